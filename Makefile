@@ -62,7 +62,7 @@ CROSS := windows/amd64 darwin/arm64 linux/arm64
 # The systems that a release has binaries for.
 SYSTEMS := linux/amd64 $(CROSS)
 
-.PHONY: help build build-ucx dist image image-push quickstart test test-torch test-ucx test-pack test-chart test-image test-chaos chaos test-kube kube-programs test-comfyui fuzz test-golden test-comfy-clients test-comfy-worker lint lint-fix bench bench-real bench-start bench-recovery bench-venv proto generate check-generated cross clean $(BIN)/distorch $(BIN)/distorch-chaos
+.PHONY: help build install build-ucx dist image image-push quickstart test test-torch test-ucx test-pack test-chart test-image test-chaos chaos test-kube kube-programs test-comfyui fuzz test-golden test-comfy-clients test-comfy-worker lint lint-fix bench bench-real bench-start bench-recovery bench-venv proto generate check-generated cross clean $(BIN)/distorch $(BIN)/distorch-chaos
 
 help: ## list the targets
 	@sed -n 's/^\([a-z-]*\):.*## \(.*\)/\1	\2/p' $(MAKEFILE_LIST) | expand -t 18
@@ -71,6 +71,12 @@ build: $(BIN)/distorch ## build bin/distorch
 
 $(BIN)/distorch: # always asked: go build knows best what is up to date
 	$(GO) build -trimpath -ldflags '$(LDFLAGS)' -o $@ ./cmd/distorch
+
+PREFIX ?= $(HOME)/.local
+install: $(BIN)/distorch ## copy bin/distorch to ~/.local/bin, or to PREFIX/bin
+	mkdir -p '$(PREFIX)/bin'
+	install $(BIN)/distorch '$(PREFIX)/bin/distorch'
+	@case ":$$PATH:" in *':$(PREFIX)/bin:'*) ;; *) echo '$(PREFIX)/bin is not on your PATH. Add it with: export PATH="$(PREFIX)/bin:$$PATH"';; esac
 
 # The library has its own devices to find, so it cannot be linked into a static binary.
 UCX = @pkg-config --exists ucx && command -v $$($(GO) env CC) >/dev/null || { echo 'make $@ needs UCX, pkg-config and a C compiler: apt-get install libucx-dev pkg-config gcc, or dnf install ucx-devel pkgconf gcc' >&2; exit 2; }
@@ -154,8 +160,10 @@ $(BIN)/distorch-chaos: # always asked, as above
 KUBE_BIN ?= $(CACHE)/kube/bin:$(CACHE)/kube/lib/cni
 KUBE_TOOLS := $(addprefix $(CACHE)/bin/,kwok kubeconform helm-unittest)
 
-# What an upgrade begins with: image and chart of an earlier commit, built once.
-KUBE_BEFORE ?= 9d3aa75
+# The upgrade test begins with the image and chart of the last release, built once.
+# Its tree is unpacked inside this checkout, where git would report HEAD as its commit.
+# COMMIT is therefore passed explicitly: otherwise both images would have the same tag.
+KUBE_BEFORE ?= 35ddda7
 BEFORE := $(CACHE)/kube/before-$(KUBE_BEFORE)
 
 test-kube: kube-programs $(BEFORE)/distorch-chart.tgz ## the Helm chart on a real control plane and real kubelets (Linux, as root); KUBEFLAGS='-run WORD' for some tests
@@ -166,7 +174,7 @@ $(BEFORE)/distorch-chart.tgz:
 	@git cat-file -e '$(KUBE_BEFORE)^{commit}' || { echo 'this clone has no commit $(KUBE_BEFORE), from which an upgrade is tested: git fetch --unshallow, or KUBE_BEFORE=COMMIT names another' >&2; exit 2; }
 	rm -rf $(BEFORE) && mkdir -p $(BEFORE)/tree
 	git archive '$(KUBE_BEFORE)' | tar -x -C $(BEFORE)/tree
-	$(MAKE) --no-print-directory -C $(BEFORE)/tree image CACHE=$(CACHE) SYSTEMS=linux/$$($(GO) env GOARCH)
+	$(MAKE) --no-print-directory -C $(BEFORE)/tree image CACHE=$(CACHE) COMMIT=$$(git rev-parse --short=12 '$(KUBE_BEFORE)^{commit}') SYSTEMS=linux/$$($(GO) env GOARCH)
 	mv $(BEFORE)/tree/dist/distorch-image.tar $(BEFORE)/tree/dist/distorch-chart.tgz $(BEFORE) && rm -rf $(BEFORE)/tree
 
 kube-programs: $(if $(filter file,$(origin KUBE_BIN)),$(CACHE)/kube/.done) $(KUBE_TOOLS)

@@ -118,17 +118,19 @@ func shows(t *testing.T, c typed, printed string) {
 	}
 }
 
-// TestReadmeWhatIf: what the README says that a change brings.
-func TestReadmeWhatIf(t *testing.T) {
+var planningPage = filepath.Join("docs", "planning.md")
+
+// TestPlanningPageWhatIf checks the effect of --what-if that the planning page quotes.
+func TestPlanningPageWhatIf(t *testing.T) {
 	t.Chdir("../..")
 	all := shownCommands(t)
 	at := slices.IndexFunc(all, func(c typed) bool {
-		return c.page == "README.md" && strings.HasPrefix(c.line, "distorch plan ") && c.shown != ""
+		return c.page == planningPage && strings.HasPrefix(c.line, "distorch plan ") && c.shown != ""
 	})
 	if at < 0 {
-		t.Fatal("README shows no plan")
+		t.Fatal(planningPage + " shows no plan")
 	}
-	text, err := os.ReadFile("README.md")
+	text, err := os.ReadFile(planningPage)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -139,7 +141,7 @@ func TestReadmeWhatIf(t *testing.T) {
 	step, percent, ok := strings.Cut(said, ", ")
 	code, rows, problem := offline(t, append(all[at].words(t), "--what-if", change))
 	if last := rows[strings.LastIndex(strings.TrimSpace(rows), "\n")+1:]; code != exitOK || !ok || !strings.Contains(last, step) || !strings.Contains(last, "-"+percent) {
-		t.Errorf("README says %q of %q, plan prints %s%s", said, change, last, problem)
+		t.Errorf("%s says %q of %q, plan prints %s%s", planningPage, said, change, last, problem)
 	}
 }
 

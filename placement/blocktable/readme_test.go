@@ -18,17 +18,17 @@ import (
 	"github.com/distorch/distorch/placement/cluster"
 )
 
-var update = flag.Bool("update", false, "rewrite the README's table of models")
+var update = flag.Bool("update", false, "rewrite the table in docs/models.md")
 
 // The example clusters, smallest first.
 var clusters = []struct{ name, file string }{
 	{"home", "home-two-pcs-1gbe"}, {"three PCs", "mixed-three-pcs-wifi"}, {"servers", "two-8x4090-servers"}, {"workshop", "workshop-eight-hosts"},
 }
 
-// TestReadmeTable: the README says of every published model where it runs, and how
+// TestReadmeTable: docs/models.md says of every published model where it runs, and how
 // fast by the forecast.
 func TestReadmeTable(t *testing.T) {
-	const readme, begin, end = "../../README.md", "<!-- models: go test ./placement/blocktable -run TestReadmeTable -update -->\n", "<!-- end of models -->\n"
+	const readme, begin, end = "../../docs/models.md", "<!-- models: go test ./placement/blocktable -run TestReadmeTable -update -->\n", "<!-- end of models -->\n"
 	text, err := os.ReadFile(readme)
 	if err != nil {
 		t.Fatal(err)
