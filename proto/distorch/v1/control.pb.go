@@ -1604,9 +1604,15 @@ func (x *LeftRecord) GetSinceUnix() int64 {
 
 // RemovedRecord is /removed/<id>: a member whose certificate nobody takes any more.
 type RemovedRecord struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
-	SinceUnix     int64                  `protobuf:"varint,2,opt,name=since_unix,json=sinceUnix,proto3" json:"since_unix,omitempty"` // by the coordinator's clock
+	state     protoimpl.MessageState `protogen:"open.v1"`
+	Name      string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	SinceUnix int64                  `protobuf:"varint,2,opt,name=since_unix,json=sinceUnix,proto3" json:"since_unix,omitempty"` // by the coordinator's clock
+	// The revision at which the node last joined. A state in which the node's name is
+	// not newer than this has lost the removal.
+	JoinedRevision int64 `protobuf:"varint,510,opt,name=joined_revision,json=joinedRevision,proto3" json:"joined_revision,omitempty"`
+	// HMAC of the id and joined_revision under a key that only coordinators have. Empty for
+	// pods, for coordinators, and in records of earlier versions.
+	Proof         []byte `protobuf:"bytes,511,opt,name=proof,proto3" json:"proof,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1653,6 +1659,20 @@ func (x *RemovedRecord) GetSinceUnix() int64 {
 		return x.SinceUnix
 	}
 	return 0
+}
+
+func (x *RemovedRecord) GetJoinedRevision() int64 {
+	if x != nil {
+		return x.JoinedRevision
+	}
+	return 0
+}
+
+func (x *RemovedRecord) GetProof() []byte {
+	if x != nil {
+		return x.Proof
+	}
+	return nil
 }
 
 // CordonRecord is /cordons/<id>: a node that gets no new stages.
@@ -8820,11 +8840,13 @@ const file_distorch_v1_control_proto_rawDesc = "" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x18\n" +
 	"\aaddress\x18\x02 \x01(\tR\aaddress\x12\x1d\n" +
 	"\n" +
-	"since_unix\x18\x03 \x01(\x03R\tsinceUnix\"B\n" +
+	"since_unix\x18\x03 \x01(\x03R\tsinceUnix\"\x83\x01\n" +
 	"\rRemovedRecord\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1d\n" +
 	"\n" +
-	"since_unix\x18\x02 \x01(\x03R\tsinceUnix\"w\n" +
+	"since_unix\x18\x02 \x01(\x03R\tsinceUnix\x12(\n" +
+	"\x0fjoined_revision\x18\xfe\x03 \x01(\x03R\x0ejoinedRevision\x12\x15\n" +
+	"\x05proof\x18\xff\x03 \x01(\fR\x05proof\"w\n" +
 	"\fCordonRecord\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n" +
 	"\x05drain\x18\x02 \x01(\bR\x05drain\x12\x1d\n" +

@@ -464,6 +464,97 @@ func (*MovedResponse) Descriptor() ([]byte, []int) {
 	return file_distorch_v1_directory_proto_rawDescGZIP(), []int{9}
 }
 
+// ReportRemovalsRequest has removals that the calling node knows and the cluster's
+// state lacks, by the ids of the removed nodes.
+type ReportRemovalsRequest struct {
+	state         protoimpl.MessageState    `protogen:"open.v1"`
+	Removals      map[string]*RemovedRecord `protobuf:"bytes,1,rep,name=removals,proto3" json:"removals,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ReportRemovalsRequest) Reset() {
+	*x = ReportRemovalsRequest{}
+	mi := &file_distorch_v1_directory_proto_msgTypes[10]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ReportRemovalsRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ReportRemovalsRequest) ProtoMessage() {}
+
+func (x *ReportRemovalsRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_distorch_v1_directory_proto_msgTypes[10]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ReportRemovalsRequest.ProtoReflect.Descriptor instead.
+func (*ReportRemovalsRequest) Descriptor() ([]byte, []int) {
+	return file_distorch_v1_directory_proto_rawDescGZIP(), []int{10}
+}
+
+func (x *ReportRemovalsRequest) GetRemovals() map[string]*RemovedRecord {
+	if x != nil {
+		return x.Removals
+	}
+	return nil
+}
+
+// ReportRemovalsResponse has the ids whose removal is in force.
+type ReportRemovalsResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Removed       []string               `protobuf:"bytes,1,rep,name=removed,proto3" json:"removed,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ReportRemovalsResponse) Reset() {
+	*x = ReportRemovalsResponse{}
+	mi := &file_distorch_v1_directory_proto_msgTypes[11]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ReportRemovalsResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ReportRemovalsResponse) ProtoMessage() {}
+
+func (x *ReportRemovalsResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_distorch_v1_directory_proto_msgTypes[11]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ReportRemovalsResponse.ProtoReflect.Descriptor instead.
+func (*ReportRemovalsResponse) Descriptor() ([]byte, []int) {
+	return file_distorch_v1_directory_proto_rawDescGZIP(), []int{11}
+}
+
+func (x *ReportRemovalsResponse) GetRemoved() []string {
+	if x != nil {
+		return x.Removed
+	}
+	return nil
+}
+
 var File_distorch_v1_directory_proto protoreflect.FileDescriptor
 
 const file_distorch_v1_directory_proto_rawDesc = "" +
@@ -490,14 +581,23 @@ const file_distorch_v1_directory_proto_rawDesc = "" +
 	"\fcoordinators\x18\x01 \x03(\tR\fcoordinators\x12\x12\n" +
 	"\x04etcd\x18\x02 \x03(\tR\x04etcd\x12\x11\n" +
 	"\x03own\x18\xa4\x01 \x01(\tR\x03own\"\x0f\n" +
-	"\rMovedResponse2\xa9\x02\n" +
+	"\rMovedResponse\"\xbe\x01\n" +
+	"\x15ReportRemovalsRequest\x12L\n" +
+	"\bremovals\x18\x01 \x03(\v20.distorch.v1.ReportRemovalsRequest.RemovalsEntryR\bremovals\x1aW\n" +
+	"\rRemovalsEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x120\n" +
+	"\x05value\x18\x02 \x01(\v2\x1a.distorch.v1.RemovedRecordR\x05value:\x028\x01\"2\n" +
+	"\x16ReportRemovalsResponse\x12\x18\n" +
+	"\aremoved\x18\x01 \x03(\tR\aremoved2\xa9\x02\n" +
 	"\tDirectory\x12J\n" +
 	"\tAddresses\x12\x1d.distorch.v1.AddressesRequest\x1a\x1e.distorch.v1.AddressesResponse\x12D\n" +
 	"\aStaying\x12\x1b.distorch.v1.StayingRequest\x1a\x1c.distorch.v1.StayingResponse\x12A\n" +
 	"\x06Labels\x12\x1a.distorch.v1.LabelsRequest\x1a\x1b.distorch.v1.LabelsResponse\x12G\n" +
 	"\bMeasured\x12\x1c.distorch.v1.MeasuredRequest\x1a\x1d.distorch.v1.MeasuredResponse2J\n" +
 	"\bFollower\x12>\n" +
-	"\x05Moved\x12\x19.distorch.v1.MovedRequest\x1a\x1a.distorch.v1.MovedResponseB;Z9github.com/distorch/distorch/proto/distorch/v1;distorchv1b\x06proto3"
+	"\x05Moved\x12\x19.distorch.v1.MovedRequest\x1a\x1a.distorch.v1.MovedResponse2e\n" +
+	"\bRemovals\x12Y\n" +
+	"\x0eReportRemovals\x12\".distorch.v1.ReportRemovalsRequest\x1a#.distorch.v1.ReportRemovalsResponseB;Z9github.com/distorch/distorch/proto/distorch/v1;distorchv1b\x06proto3"
 
 var (
 	file_distorch_v1_directory_proto_rawDescOnce sync.Once
@@ -511,42 +611,50 @@ func file_distorch_v1_directory_proto_rawDescGZIP() []byte {
 	return file_distorch_v1_directory_proto_rawDescData
 }
 
-var file_distorch_v1_directory_proto_msgTypes = make([]protoimpl.MessageInfo, 11)
+var file_distorch_v1_directory_proto_msgTypes = make([]protoimpl.MessageInfo, 14)
 var file_distorch_v1_directory_proto_goTypes = []any{
-	(*AddressesRequest)(nil),  // 0: distorch.v1.AddressesRequest
-	(*AddressesResponse)(nil), // 1: distorch.v1.AddressesResponse
-	(*StayingRequest)(nil),    // 2: distorch.v1.StayingRequest
-	(*StayingResponse)(nil),   // 3: distorch.v1.StayingResponse
-	(*LabelsRequest)(nil),     // 4: distorch.v1.LabelsRequest
-	(*LabelsResponse)(nil),    // 5: distorch.v1.LabelsResponse
-	(*MeasuredRequest)(nil),   // 6: distorch.v1.MeasuredRequest
-	(*MeasuredResponse)(nil),  // 7: distorch.v1.MeasuredResponse
-	(*MovedRequest)(nil),      // 8: distorch.v1.MovedRequest
-	(*MovedResponse)(nil),     // 9: distorch.v1.MovedResponse
-	nil,                       // 10: distorch.v1.LabelsResponse.LabelsEntry
-	(*Staying)(nil),           // 11: distorch.v1.Staying
-	(*Measurements)(nil),      // 12: distorch.v1.Measurements
+	(*AddressesRequest)(nil),       // 0: distorch.v1.AddressesRequest
+	(*AddressesResponse)(nil),      // 1: distorch.v1.AddressesResponse
+	(*StayingRequest)(nil),         // 2: distorch.v1.StayingRequest
+	(*StayingResponse)(nil),        // 3: distorch.v1.StayingResponse
+	(*LabelsRequest)(nil),          // 4: distorch.v1.LabelsRequest
+	(*LabelsResponse)(nil),         // 5: distorch.v1.LabelsResponse
+	(*MeasuredRequest)(nil),        // 6: distorch.v1.MeasuredRequest
+	(*MeasuredResponse)(nil),       // 7: distorch.v1.MeasuredResponse
+	(*MovedRequest)(nil),           // 8: distorch.v1.MovedRequest
+	(*MovedResponse)(nil),          // 9: distorch.v1.MovedResponse
+	(*ReportRemovalsRequest)(nil),  // 10: distorch.v1.ReportRemovalsRequest
+	(*ReportRemovalsResponse)(nil), // 11: distorch.v1.ReportRemovalsResponse
+	nil,                            // 12: distorch.v1.LabelsResponse.LabelsEntry
+	nil,                            // 13: distorch.v1.ReportRemovalsRequest.RemovalsEntry
+	(*Staying)(nil),                // 14: distorch.v1.Staying
+	(*Measurements)(nil),           // 15: distorch.v1.Measurements
+	(*RemovedRecord)(nil),          // 16: distorch.v1.RemovedRecord
 }
 var file_distorch_v1_directory_proto_depIdxs = []int32{
-	11, // 0: distorch.v1.StayingResponse.staying:type_name -> distorch.v1.Staying
-	10, // 1: distorch.v1.LabelsResponse.labels:type_name -> distorch.v1.LabelsResponse.LabelsEntry
-	12, // 2: distorch.v1.MeasuredRequest.keep:type_name -> distorch.v1.Measurements
-	12, // 3: distorch.v1.MeasuredResponse.kept:type_name -> distorch.v1.Measurements
-	0,  // 4: distorch.v1.Directory.Addresses:input_type -> distorch.v1.AddressesRequest
-	2,  // 5: distorch.v1.Directory.Staying:input_type -> distorch.v1.StayingRequest
-	4,  // 6: distorch.v1.Directory.Labels:input_type -> distorch.v1.LabelsRequest
-	6,  // 7: distorch.v1.Directory.Measured:input_type -> distorch.v1.MeasuredRequest
-	8,  // 8: distorch.v1.Follower.Moved:input_type -> distorch.v1.MovedRequest
-	1,  // 9: distorch.v1.Directory.Addresses:output_type -> distorch.v1.AddressesResponse
-	3,  // 10: distorch.v1.Directory.Staying:output_type -> distorch.v1.StayingResponse
-	5,  // 11: distorch.v1.Directory.Labels:output_type -> distorch.v1.LabelsResponse
-	7,  // 12: distorch.v1.Directory.Measured:output_type -> distorch.v1.MeasuredResponse
-	9,  // 13: distorch.v1.Follower.Moved:output_type -> distorch.v1.MovedResponse
-	9,  // [9:14] is the sub-list for method output_type
-	4,  // [4:9] is the sub-list for method input_type
-	4,  // [4:4] is the sub-list for extension type_name
-	4,  // [4:4] is the sub-list for extension extendee
-	0,  // [0:4] is the sub-list for field type_name
+	14, // 0: distorch.v1.StayingResponse.staying:type_name -> distorch.v1.Staying
+	12, // 1: distorch.v1.LabelsResponse.labels:type_name -> distorch.v1.LabelsResponse.LabelsEntry
+	15, // 2: distorch.v1.MeasuredRequest.keep:type_name -> distorch.v1.Measurements
+	15, // 3: distorch.v1.MeasuredResponse.kept:type_name -> distorch.v1.Measurements
+	13, // 4: distorch.v1.ReportRemovalsRequest.removals:type_name -> distorch.v1.ReportRemovalsRequest.RemovalsEntry
+	16, // 5: distorch.v1.ReportRemovalsRequest.RemovalsEntry.value:type_name -> distorch.v1.RemovedRecord
+	0,  // 6: distorch.v1.Directory.Addresses:input_type -> distorch.v1.AddressesRequest
+	2,  // 7: distorch.v1.Directory.Staying:input_type -> distorch.v1.StayingRequest
+	4,  // 8: distorch.v1.Directory.Labels:input_type -> distorch.v1.LabelsRequest
+	6,  // 9: distorch.v1.Directory.Measured:input_type -> distorch.v1.MeasuredRequest
+	8,  // 10: distorch.v1.Follower.Moved:input_type -> distorch.v1.MovedRequest
+	10, // 11: distorch.v1.Removals.ReportRemovals:input_type -> distorch.v1.ReportRemovalsRequest
+	1,  // 12: distorch.v1.Directory.Addresses:output_type -> distorch.v1.AddressesResponse
+	3,  // 13: distorch.v1.Directory.Staying:output_type -> distorch.v1.StayingResponse
+	5,  // 14: distorch.v1.Directory.Labels:output_type -> distorch.v1.LabelsResponse
+	7,  // 15: distorch.v1.Directory.Measured:output_type -> distorch.v1.MeasuredResponse
+	9,  // 16: distorch.v1.Follower.Moved:output_type -> distorch.v1.MovedResponse
+	11, // 17: distorch.v1.Removals.ReportRemovals:output_type -> distorch.v1.ReportRemovalsResponse
+	12, // [12:18] is the sub-list for method output_type
+	6,  // [6:12] is the sub-list for method input_type
+	6,  // [6:6] is the sub-list for extension type_name
+	6,  // [6:6] is the sub-list for extension extendee
+	0,  // [0:6] is the sub-list for field type_name
 }
 
 func init() { file_distorch_v1_directory_proto_init() }
@@ -562,9 +670,9 @@ func file_distorch_v1_directory_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_distorch_v1_directory_proto_rawDesc), len(file_distorch_v1_directory_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   11,
+			NumMessages:   14,
 			NumExtensions: 0,
-			NumServices:   2,
+			NumServices:   3,
 		},
 		GoTypes:           file_distorch_v1_directory_proto_goTypes,
 		DependencyIndexes: file_distorch_v1_directory_proto_depIdxs,

@@ -352,3 +352,111 @@ var Follower_ServiceDesc = grpc.ServiceDesc{
 	Streams:  []grpc.StreamDesc{},
 	Metadata: "distorch/v1/directory.proto",
 }
+
+const (
+	Removals_ReportRemovals_FullMethodName = "/distorch.v1.Removals/ReportRemovals"
+)
+
+// RemovalsClient is the client API for Removals service.
+//
+// For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
+//
+// Removals is served by coordinators, to agents. It brings back the removals that a
+// restore from an older backup has lost.
+type RemovalsClient interface {
+	ReportRemovals(ctx context.Context, in *ReportRemovalsRequest, opts ...grpc.CallOption) (*ReportRemovalsResponse, error)
+}
+
+type removalsClient struct {
+	cc grpc.ClientConnInterface
+}
+
+func NewRemovalsClient(cc grpc.ClientConnInterface) RemovalsClient {
+	return &removalsClient{cc}
+}
+
+func (c *removalsClient) ReportRemovals(ctx context.Context, in *ReportRemovalsRequest, opts ...grpc.CallOption) (*ReportRemovalsResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ReportRemovalsResponse)
+	err := c.cc.Invoke(ctx, Removals_ReportRemovals_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+// RemovalsServer is the server API for Removals service.
+// All implementations must embed UnimplementedRemovalsServer
+// for forward compatibility.
+//
+// Removals is served by coordinators, to agents. It brings back the removals that a
+// restore from an older backup has lost.
+type RemovalsServer interface {
+	ReportRemovals(context.Context, *ReportRemovalsRequest) (*ReportRemovalsResponse, error)
+	mustEmbedUnimplementedRemovalsServer()
+}
+
+// UnimplementedRemovalsServer must be embedded to have
+// forward compatible implementations.
+//
+// NOTE: this should be embedded by value instead of pointer to avoid a nil
+// pointer dereference when methods are called.
+type UnimplementedRemovalsServer struct{}
+
+func (UnimplementedRemovalsServer) ReportRemovals(context.Context, *ReportRemovalsRequest) (*ReportRemovalsResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ReportRemovals not implemented")
+}
+func (UnimplementedRemovalsServer) mustEmbedUnimplementedRemovalsServer() {}
+func (UnimplementedRemovalsServer) testEmbeddedByValue()                  {}
+
+// UnsafeRemovalsServer may be embedded to opt out of forward compatibility for this service.
+// Use of this interface is not recommended, as added methods to RemovalsServer will
+// result in compilation errors.
+type UnsafeRemovalsServer interface {
+	mustEmbedUnimplementedRemovalsServer()
+}
+
+func RegisterRemovalsServer(s grpc.ServiceRegistrar, srv RemovalsServer) {
+	// If the following call panics, it indicates UnimplementedRemovalsServer was
+	// embedded by pointer and is nil.  This will cause panics if an
+	// unimplemented method is ever invoked, so we test this at initialization
+	// time to prevent it from happening at runtime later due to I/O.
+	if t, ok := srv.(interface{ testEmbeddedByValue() }); ok {
+		t.testEmbeddedByValue()
+	}
+	s.RegisterService(&Removals_ServiceDesc, srv)
+}
+
+func _Removals_ReportRemovals_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ReportRemovalsRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(RemovalsServer).ReportRemovals(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Removals_ReportRemovals_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(RemovalsServer).ReportRemovals(ctx, req.(*ReportRemovalsRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+// Removals_ServiceDesc is the grpc.ServiceDesc for Removals service.
+// It's only intended for direct use with grpc.RegisterService,
+// and not to be introspected or modified (even as a copy)
+var Removals_ServiceDesc = grpc.ServiceDesc{
+	ServiceName: "distorch.v1.Removals",
+	HandlerType: (*RemovalsServer)(nil),
+	Methods: []grpc.MethodDesc{
+		{
+			MethodName: "ReportRemovals",
+			Handler:    _Removals_ReportRemovals_Handler,
+		},
+	},
+	Streams:  []grpc.StreamDesc{},
+	Metadata: "distorch/v1/directory.proto",
+}
