@@ -1758,7 +1758,14 @@ type BlameRecord struct {
 	SinceUnix       int64                  `protobuf:"varint,7,opt,name=since_unix,json=sinceUnix,proto3" json:"since_unix,omitempty"` // by its clock
 	// For how long the node has to answer, or how often the way to the peer is tried, for
 	// the blame to end before its time; without it, nothing ends it.
-	Probation     *durationpb.Duration `protobuf:"bytes,8,opt,name=probation,proto3" json:"probation,omitempty"`
+	Probation *durationpb.Duration `protobuf:"bytes,8,opt,name=probation,proto3" json:"probation,omitempty"`
+	Duration  *durationpb.Duration `protobuf:"bytes,430,opt,name=duration,proto3" json:"duration,omitempty"` // of the quarantine, from since_unix; absent in records of older coordinators
+	// Set for a failed load. The quarantine ends when the node's record has another revision.
+	NodeRevision int64 `protobuf:"varint,431,opt,name=node_revision,json=nodeRevision,proto3" json:"node_revision,omitempty"`
+	// Set for a load that failed because the model's file changed: HolderRecord.file at that time.
+	// The quarantine ends when the file changes again.
+	File          string `protobuf:"bytes,432,opt,name=file,proto3" json:"file,omitempty"`
+	Donor         bool   `protobuf:"varint,433,opt,name=donor,proto3" json:"donor,omitempty"` // the node failed as a donor of RAM
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1847,6 +1854,34 @@ func (x *BlameRecord) GetProbation() *durationpb.Duration {
 		return x.Probation
 	}
 	return nil
+}
+
+func (x *BlameRecord) GetDuration() *durationpb.Duration {
+	if x != nil {
+		return x.Duration
+	}
+	return nil
+}
+
+func (x *BlameRecord) GetNodeRevision() int64 {
+	if x != nil {
+		return x.NodeRevision
+	}
+	return 0
+}
+
+func (x *BlameRecord) GetFile() string {
+	if x != nil {
+		return x.File
+	}
+	return ""
+}
+
+func (x *BlameRecord) GetDonor() bool {
+	if x != nil {
+		return x.Donor
+	}
+	return false
 }
 
 // WeightEntry is one tensor of the checkpoint as stored.
@@ -3937,15 +3972,18 @@ type Plan struct {
 	Graph string `protobuf:"bytes,100,opt,name=graph,proto3" json:"graph,omitempty"`
 	// Of a model of a pair: the second one's deployment. By_turns: it has no memory of
 	// its own on devices where the other one is, so that they take turns there.
-	Pair          string `protobuf:"bytes,110,opt,name=pair,proto3" json:"pair,omitempty"`
-	ByTurns       bool   `protobuf:"varint,111,opt,name=by_turns,json=byTurns,proto3" json:"by_turns,omitempty"`
-	Cause         string `protobuf:"bytes,150,opt,name=cause,proto3" json:"cause,omitempty"`         // why it took the place of the one before: "node b lost"
-	Beside        bool   `protobuf:"varint,151,opt,name=beside,proto3" json:"beside,omitempty"`      // of /deployments/<name>/next: it is loaded while the plan serves, whose place it takes then
-	Relieves      uint64 `protobuf:"varint,152,opt,name=relieves,proto3" json:"relieves,omitempty"`  // epoch of the plan whose place it took so: its stages go on until no endpoint drives them
-	Spent         uint64 `protobuf:"varint,153,opt,name=spent,proto3" json:"spent,omitempty"`        // epoch of the last next plan that was given up: no other gets it
-	Objective     string `protobuf:"bytes,180,opt,name=objective,proto3" json:"objective,omitempty"` // as the deployment has it; empty: latency
-	Kv            string `protobuf:"bytes,340,opt,name=kv,proto3" json:"kv,omitempty"`               // as the deployment has it; a coordinator that does not know it leaves it out
-	Shared        string `protobuf:"bytes,390,opt,name=shared,proto3" json:"shared,omitempty"`       // why tokens are shared, for people; empty where they are not
+	Pair      string `protobuf:"bytes,110,opt,name=pair,proto3" json:"pair,omitempty"`
+	ByTurns   bool   `protobuf:"varint,111,opt,name=by_turns,json=byTurns,proto3" json:"by_turns,omitempty"`
+	Cause     string `protobuf:"bytes,150,opt,name=cause,proto3" json:"cause,omitempty"`         // why it took the place of the one before: "node b lost"
+	Beside    bool   `protobuf:"varint,151,opt,name=beside,proto3" json:"beside,omitempty"`      // of /deployments/<name>/next: it is loaded while the plan serves, whose place it takes then
+	Relieves  uint64 `protobuf:"varint,152,opt,name=relieves,proto3" json:"relieves,omitempty"`  // epoch of the plan whose place it took so: its stages go on until no endpoint drives them
+	Spent     uint64 `protobuf:"varint,153,opt,name=spent,proto3" json:"spent,omitempty"`        // epoch of the last next plan that was given up: no other gets it
+	Objective string `protobuf:"bytes,180,opt,name=objective,proto3" json:"objective,omitempty"` // as the deployment has it; empty: latency
+	Kv        string `protobuf:"bytes,340,opt,name=kv,proto3" json:"kv,omitempty"`               // as the deployment has it; a coordinator that does not know it leaves it out
+	Shared    string `protobuf:"bytes,390,opt,name=shared,proto3" json:"shared,omitempty"`       // why tokens are shared, for people; empty where they are not
+	// The plan that the deployment had before a failure or a drain moved it. The deployment returns
+	// to it when its nodes are back. It has no former plan of its own.
+	Former        *Plan `protobuf:"bytes,430,opt,name=former,proto3" json:"former,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4195,6 +4233,13 @@ func (x *Plan) GetShared() string {
 		return x.Shared
 	}
 	return ""
+}
+
+func (x *Plan) GetFormer() *Plan {
+	if x != nil {
+		return x.Former
+	}
+	return nil
 }
 
 // Observed is /observed/<name>/<node>, written by that agent under its lease.
@@ -7055,6 +7100,8 @@ type DeploymentStatus struct {
 	Holders       []string          `protobuf:"bytes,140,rep,name=holders,proto3" json:"holders,omitempty"`         // names of nodes that have a file of the model
 	Faster        *FasterPlan       `protobuf:"bytes,150,opt,name=faster,proto3" json:"faster,omitempty"`           // of one deployment that was asked for: the plan that would be faster, or is being loaded beside
 	Loading       []uint32          `protobuf:"varint,180,rep,packed,name=loading,proto3" json:"loading,omitempty"` // pipelines that do not run yet, or not any more, while another does
+	Quarantines   []*Quarantine     `protobuf:"bytes,430,rep,name=quarantines,proto3" json:"quarantines,omitempty"` // that exclude nodes from the deployment's plans, by node name
+	Former        *FasterPlan       `protobuf:"bytes,431,opt,name=former,proto3" json:"former,omitempty"`           // the plan that the deployment returns to, and what the return waits for
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -7166,6 +7213,20 @@ func (x *DeploymentStatus) GetLoading() []uint32 {
 	return nil
 }
 
+func (x *DeploymentStatus) GetQuarantines() []*Quarantine {
+	if x != nil {
+		return x.Quarantines
+	}
+	return nil
+}
+
+func (x *DeploymentStatus) GetFormer() *FasterPlan {
+	if x != nil {
+		return x.Former
+	}
+	return nil
+}
+
 // FasterPlan is one that a deployment may get in the place of the one that works.
 type FasterPlan struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -7227,6 +7288,91 @@ func (x *FasterPlan) GetText() string {
 	return ""
 }
 
+// Quarantine excludes a node, or the link between two nodes, from plans for a limited time.
+type Quarantine struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Node          string                 `protobuf:"bytes,1,opt,name=node,proto3" json:"node,omitempty"` // id
+	NodeName      string                 `protobuf:"bytes,2,opt,name=node_name,json=nodeName,proto3" json:"node_name,omitempty"`
+	Kind          string                 `protobuf:"bytes,3,opt,name=kind,proto3" json:"kind,omitempty"`                                       // unreachable, link, copy, load, donor, flapping
+	Reason        string                 `protobuf:"bytes,4,opt,name=reason,proto3" json:"reason,omitempty"`                                   // a sentence that names the node
+	RetrySeconds  float64                `protobuf:"fixed64,5,opt,name=retry_seconds,json=retrySeconds,proto3" json:"retry_seconds,omitempty"` // until the next try; it is earlier if the cause is known to be over
+	RetryUnix     int64                  `protobuf:"varint,6,opt,name=retry_unix,json=retryUnix,proto3" json:"retry_unix,omitempty"`           // the same as a time of day, by the answering coordinator's clock
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Quarantine) Reset() {
+	*x = Quarantine{}
+	mi := &file_distorch_v1_control_proto_msgTypes[78]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Quarantine) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Quarantine) ProtoMessage() {}
+
+func (x *Quarantine) ProtoReflect() protoreflect.Message {
+	mi := &file_distorch_v1_control_proto_msgTypes[78]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Quarantine.ProtoReflect.Descriptor instead.
+func (*Quarantine) Descriptor() ([]byte, []int) {
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{78}
+}
+
+func (x *Quarantine) GetNode() string {
+	if x != nil {
+		return x.Node
+	}
+	return ""
+}
+
+func (x *Quarantine) GetNodeName() string {
+	if x != nil {
+		return x.NodeName
+	}
+	return ""
+}
+
+func (x *Quarantine) GetKind() string {
+	if x != nil {
+		return x.Kind
+	}
+	return ""
+}
+
+func (x *Quarantine) GetReason() string {
+	if x != nil {
+		return x.Reason
+	}
+	return ""
+}
+
+func (x *Quarantine) GetRetrySeconds() float64 {
+	if x != nil {
+		return x.RetrySeconds
+	}
+	return 0
+}
+
+func (x *Quarantine) GetRetryUnix() int64 {
+	if x != nil {
+		return x.RetryUnix
+	}
+	return 0
+}
+
 // TierStats is what a stage did with the blocks of one tier since it was loaded.
 type TierStats struct {
 	state          protoimpl.MessageState `protogen:"open.v1"`
@@ -7245,7 +7391,7 @@ type TierStats struct {
 
 func (x *TierStats) Reset() {
 	*x = TierStats{}
-	mi := &file_distorch_v1_control_proto_msgTypes[78]
+	mi := &file_distorch_v1_control_proto_msgTypes[79]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7257,7 +7403,7 @@ func (x *TierStats) String() string {
 func (*TierStats) ProtoMessage() {}
 
 func (x *TierStats) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[78]
+	mi := &file_distorch_v1_control_proto_msgTypes[79]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7270,7 +7416,7 @@ func (x *TierStats) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TierStats.ProtoReflect.Descriptor instead.
 func (*TierStats) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{78}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{79}
 }
 
 func (x *TierStats) GetKind() BlockTier_Kind {
@@ -7379,7 +7525,7 @@ type StageStats struct {
 
 func (x *StageStats) Reset() {
 	*x = StageStats{}
-	mi := &file_distorch_v1_control_proto_msgTypes[79]
+	mi := &file_distorch_v1_control_proto_msgTypes[80]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7391,7 +7537,7 @@ func (x *StageStats) String() string {
 func (*StageStats) ProtoMessage() {}
 
 func (x *StageStats) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[79]
+	mi := &file_distorch_v1_control_proto_msgTypes[80]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7404,7 +7550,7 @@ func (x *StageStats) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StageStats.ProtoReflect.Descriptor instead.
 func (*StageStats) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{79}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{80}
 }
 
 func (x *StageStats) GetNode() string {
@@ -7627,7 +7773,7 @@ type MemberStats struct {
 
 func (x *MemberStats) Reset() {
 	*x = MemberStats{}
-	mi := &file_distorch_v1_control_proto_msgTypes[80]
+	mi := &file_distorch_v1_control_proto_msgTypes[81]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7639,7 +7785,7 @@ func (x *MemberStats) String() string {
 func (*MemberStats) ProtoMessage() {}
 
 func (x *MemberStats) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[80]
+	mi := &file_distorch_v1_control_proto_msgTypes[81]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7652,7 +7798,7 @@ func (x *MemberStats) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MemberStats.ProtoReflect.Descriptor instead.
 func (*MemberStats) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{80}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{81}
 }
 
 func (x *MemberStats) GetNode() string {
@@ -7720,7 +7866,7 @@ type StatusRequest struct {
 
 func (x *StatusRequest) Reset() {
 	*x = StatusRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[81]
+	mi := &file_distorch_v1_control_proto_msgTypes[82]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7732,7 +7878,7 @@ func (x *StatusRequest) String() string {
 func (*StatusRequest) ProtoMessage() {}
 
 func (x *StatusRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[81]
+	mi := &file_distorch_v1_control_proto_msgTypes[82]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7745,7 +7891,7 @@ func (x *StatusRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusRequest.ProtoReflect.Descriptor instead.
 func (*StatusRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{81}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{82}
 }
 
 func (x *StatusRequest) GetName() string {
@@ -7765,7 +7911,7 @@ type StatusResponse struct {
 
 func (x *StatusResponse) Reset() {
 	*x = StatusResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[82]
+	mi := &file_distorch_v1_control_proto_msgTypes[83]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7777,7 +7923,7 @@ func (x *StatusResponse) String() string {
 func (*StatusResponse) ProtoMessage() {}
 
 func (x *StatusResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[82]
+	mi := &file_distorch_v1_control_proto_msgTypes[83]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7790,7 +7936,7 @@ func (x *StatusResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusResponse.ProtoReflect.Descriptor instead.
 func (*StatusResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{82}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{83}
 }
 
 func (x *StatusResponse) GetDeployments() []*DeploymentStatus {
@@ -7816,7 +7962,7 @@ type UndeployRequest struct {
 
 func (x *UndeployRequest) Reset() {
 	*x = UndeployRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[83]
+	mi := &file_distorch_v1_control_proto_msgTypes[84]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7828,7 +7974,7 @@ func (x *UndeployRequest) String() string {
 func (*UndeployRequest) ProtoMessage() {}
 
 func (x *UndeployRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[83]
+	mi := &file_distorch_v1_control_proto_msgTypes[84]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7841,7 +7987,7 @@ func (x *UndeployRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UndeployRequest.ProtoReflect.Descriptor instead.
 func (*UndeployRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{83}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{84}
 }
 
 func (x *UndeployRequest) GetName() string {
@@ -7859,7 +8005,7 @@ type UndeployResponse struct {
 
 func (x *UndeployResponse) Reset() {
 	*x = UndeployResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[84]
+	mi := &file_distorch_v1_control_proto_msgTypes[85]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7871,7 +8017,7 @@ func (x *UndeployResponse) String() string {
 func (*UndeployResponse) ProtoMessage() {}
 
 func (x *UndeployResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[84]
+	mi := &file_distorch_v1_control_proto_msgTypes[85]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7884,7 +8030,7 @@ func (x *UndeployResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UndeployResponse.ProtoReflect.Descriptor instead.
 func (*UndeployResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{84}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{85}
 }
 
 type VersionRequest struct {
@@ -7895,7 +8041,7 @@ type VersionRequest struct {
 
 func (x *VersionRequest) Reset() {
 	*x = VersionRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[85]
+	mi := &file_distorch_v1_control_proto_msgTypes[86]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7907,7 +8053,7 @@ func (x *VersionRequest) String() string {
 func (*VersionRequest) ProtoMessage() {}
 
 func (x *VersionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[85]
+	mi := &file_distorch_v1_control_proto_msgTypes[86]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7920,7 +8066,7 @@ func (x *VersionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VersionRequest.ProtoReflect.Descriptor instead.
 func (*VersionRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{85}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{86}
 }
 
 type VersionResponse struct {
@@ -7935,7 +8081,7 @@ type VersionResponse struct {
 
 func (x *VersionResponse) Reset() {
 	*x = VersionResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[86]
+	mi := &file_distorch_v1_control_proto_msgTypes[87]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7947,7 +8093,7 @@ func (x *VersionResponse) String() string {
 func (*VersionResponse) ProtoMessage() {}
 
 func (x *VersionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[86]
+	mi := &file_distorch_v1_control_proto_msgTypes[87]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7960,7 +8106,7 @@ func (x *VersionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VersionResponse.ProtoReflect.Descriptor instead.
 func (*VersionResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{86}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{87}
 }
 
 func (x *VersionResponse) GetVersion() string {
@@ -8003,7 +8149,7 @@ type ComfyWorkerRecord struct {
 
 func (x *ComfyWorkerRecord) Reset() {
 	*x = ComfyWorkerRecord{}
-	mi := &file_distorch_v1_control_proto_msgTypes[87]
+	mi := &file_distorch_v1_control_proto_msgTypes[88]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8015,7 +8161,7 @@ func (x *ComfyWorkerRecord) String() string {
 func (*ComfyWorkerRecord) ProtoMessage() {}
 
 func (x *ComfyWorkerRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[87]
+	mi := &file_distorch_v1_control_proto_msgTypes[88]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8028,7 +8174,7 @@ func (x *ComfyWorkerRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ComfyWorkerRecord.ProtoReflect.Descriptor instead.
 func (*ComfyWorkerRecord) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{87}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{88}
 }
 
 func (x *ComfyWorkerRecord) GetName() string {
@@ -8074,7 +8220,7 @@ type ComfyWorker struct {
 
 func (x *ComfyWorker) Reset() {
 	*x = ComfyWorker{}
-	mi := &file_distorch_v1_control_proto_msgTypes[88]
+	mi := &file_distorch_v1_control_proto_msgTypes[89]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8086,7 +8232,7 @@ func (x *ComfyWorker) String() string {
 func (*ComfyWorker) ProtoMessage() {}
 
 func (x *ComfyWorker) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[88]
+	mi := &file_distorch_v1_control_proto_msgTypes[89]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8099,7 +8245,7 @@ func (x *ComfyWorker) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ComfyWorker.ProtoReflect.Descriptor instead.
 func (*ComfyWorker) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{88}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{89}
 }
 
 func (x *ComfyWorker) GetRecord() *ComfyWorkerRecord {
@@ -8197,7 +8343,7 @@ type AddComfyWorkerRequest struct {
 
 func (x *AddComfyWorkerRequest) Reset() {
 	*x = AddComfyWorkerRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[89]
+	mi := &file_distorch_v1_control_proto_msgTypes[90]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8209,7 +8355,7 @@ func (x *AddComfyWorkerRequest) String() string {
 func (*AddComfyWorkerRequest) ProtoMessage() {}
 
 func (x *AddComfyWorkerRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[89]
+	mi := &file_distorch_v1_control_proto_msgTypes[90]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8222,7 +8368,7 @@ func (x *AddComfyWorkerRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AddComfyWorkerRequest.ProtoReflect.Descriptor instead.
 func (*AddComfyWorkerRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{89}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{90}
 }
 
 func (x *AddComfyWorkerRequest) GetName() string {
@@ -8255,7 +8401,7 @@ type AddComfyWorkerResponse struct {
 
 func (x *AddComfyWorkerResponse) Reset() {
 	*x = AddComfyWorkerResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[90]
+	mi := &file_distorch_v1_control_proto_msgTypes[91]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8267,7 +8413,7 @@ func (x *AddComfyWorkerResponse) String() string {
 func (*AddComfyWorkerResponse) ProtoMessage() {}
 
 func (x *AddComfyWorkerResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[90]
+	mi := &file_distorch_v1_control_proto_msgTypes[91]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8280,7 +8426,7 @@ func (x *AddComfyWorkerResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AddComfyWorkerResponse.ProtoReflect.Descriptor instead.
 func (*AddComfyWorkerResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{90}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{91}
 }
 
 func (x *AddComfyWorkerResponse) GetWorker() *ComfyWorker {
@@ -8298,7 +8444,7 @@ type ListComfyWorkersRequest struct {
 
 func (x *ListComfyWorkersRequest) Reset() {
 	*x = ListComfyWorkersRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[91]
+	mi := &file_distorch_v1_control_proto_msgTypes[92]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8310,7 +8456,7 @@ func (x *ListComfyWorkersRequest) String() string {
 func (*ListComfyWorkersRequest) ProtoMessage() {}
 
 func (x *ListComfyWorkersRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[91]
+	mi := &file_distorch_v1_control_proto_msgTypes[92]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8323,7 +8469,7 @@ func (x *ListComfyWorkersRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListComfyWorkersRequest.ProtoReflect.Descriptor instead.
 func (*ListComfyWorkersRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{91}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{92}
 }
 
 type ListComfyWorkersResponse struct {
@@ -8336,7 +8482,7 @@ type ListComfyWorkersResponse struct {
 
 func (x *ListComfyWorkersResponse) Reset() {
 	*x = ListComfyWorkersResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[92]
+	mi := &file_distorch_v1_control_proto_msgTypes[93]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8348,7 +8494,7 @@ func (x *ListComfyWorkersResponse) String() string {
 func (*ListComfyWorkersResponse) ProtoMessage() {}
 
 func (x *ListComfyWorkersResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[92]
+	mi := &file_distorch_v1_control_proto_msgTypes[93]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8361,7 +8507,7 @@ func (x *ListComfyWorkersResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListComfyWorkersResponse.ProtoReflect.Descriptor instead.
 func (*ListComfyWorkersResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{92}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{93}
 }
 
 func (x *ListComfyWorkersResponse) GetWorkers() []*ComfyWorker {
@@ -8387,7 +8533,7 @@ type RemoveComfyWorkerRequest struct {
 
 func (x *RemoveComfyWorkerRequest) Reset() {
 	*x = RemoveComfyWorkerRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[93]
+	mi := &file_distorch_v1_control_proto_msgTypes[94]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8399,7 +8545,7 @@ func (x *RemoveComfyWorkerRequest) String() string {
 func (*RemoveComfyWorkerRequest) ProtoMessage() {}
 
 func (x *RemoveComfyWorkerRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[93]
+	mi := &file_distorch_v1_control_proto_msgTypes[94]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8412,7 +8558,7 @@ func (x *RemoveComfyWorkerRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveComfyWorkerRequest.ProtoReflect.Descriptor instead.
 func (*RemoveComfyWorkerRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{93}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{94}
 }
 
 func (x *RemoveComfyWorkerRequest) GetName() string {
@@ -8430,7 +8576,7 @@ type RemoveComfyWorkerResponse struct {
 
 func (x *RemoveComfyWorkerResponse) Reset() {
 	*x = RemoveComfyWorkerResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[94]
+	mi := &file_distorch_v1_control_proto_msgTypes[95]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8442,7 +8588,7 @@ func (x *RemoveComfyWorkerResponse) String() string {
 func (*RemoveComfyWorkerResponse) ProtoMessage() {}
 
 func (x *RemoveComfyWorkerResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[94]
+	mi := &file_distorch_v1_control_proto_msgTypes[95]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8455,7 +8601,7 @@ func (x *RemoveComfyWorkerResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveComfyWorkerResponse.ProtoReflect.Descriptor instead.
 func (*RemoveComfyWorkerResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{94}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{95}
 }
 
 // EventsRequest asks for what has happened.
@@ -8472,7 +8618,7 @@ type EventsRequest struct {
 
 func (x *EventsRequest) Reset() {
 	*x = EventsRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[95]
+	mi := &file_distorch_v1_control_proto_msgTypes[96]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8484,7 +8630,7 @@ func (x *EventsRequest) String() string {
 func (*EventsRequest) ProtoMessage() {}
 
 func (x *EventsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[95]
+	mi := &file_distorch_v1_control_proto_msgTypes[96]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8497,7 +8643,7 @@ func (x *EventsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EventsRequest.ProtoReflect.Descriptor instead.
 func (*EventsRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{95}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{96}
 }
 
 func (x *EventsRequest) GetFollow() bool {
@@ -8551,7 +8697,7 @@ type EventRecord struct {
 
 func (x *EventRecord) Reset() {
 	*x = EventRecord{}
-	mi := &file_distorch_v1_control_proto_msgTypes[96]
+	mi := &file_distorch_v1_control_proto_msgTypes[97]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8563,7 +8709,7 @@ func (x *EventRecord) String() string {
 func (*EventRecord) ProtoMessage() {}
 
 func (x *EventRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[96]
+	mi := &file_distorch_v1_control_proto_msgTypes[97]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8576,7 +8722,7 @@ func (x *EventRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EventRecord.ProtoReflect.Descriptor instead.
 func (*EventRecord) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{96}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{97}
 }
 
 func (x *EventRecord) GetUnixNanos() int64 {
@@ -8639,7 +8785,7 @@ type EventsResponse struct {
 
 func (x *EventsResponse) Reset() {
 	*x = EventsResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[97]
+	mi := &file_distorch_v1_control_proto_msgTypes[98]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8651,7 +8797,7 @@ func (x *EventsResponse) String() string {
 func (*EventsResponse) ProtoMessage() {}
 
 func (x *EventsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[97]
+	mi := &file_distorch_v1_control_proto_msgTypes[98]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8664,7 +8810,7 @@ func (x *EventsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EventsResponse.ProtoReflect.Descriptor instead.
 func (*EventsResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{97}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{98}
 }
 
 func (x *EventsResponse) GetEvents() []*EventRecord {
@@ -8854,7 +9000,7 @@ const file_distorch_v1_control_proto_rawDesc = "" +
 	"since_unix\x18\x03 \x01(\x03R\tsinceUnix\x12\x1e\n" +
 	"\n" +
 	"kubernetes\x18\x04 \x01(\bR\n" +
-	"kubernetes\"\xfc\x01\n" +
+	"kubernetes\"\x86\x03\n" +
 	"\vBlameRecord\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\tR\x04node\x12 \n" +
 	"\vincarnation\x18\x02 \x01(\tR\vincarnation\x12\x12\n" +
@@ -8864,7 +9010,11 @@ const file_distorch_v1_control_proto_rawDesc = "" +
 	"\x02by\x18\x06 \x01(\tR\x02by\x12\x1d\n" +
 	"\n" +
 	"since_unix\x18\a \x01(\x03R\tsinceUnix\x127\n" +
-	"\tprobation\x18\b \x01(\v2\x19.google.protobuf.DurationR\tprobation\"M\n" +
+	"\tprobation\x18\b \x01(\v2\x19.google.protobuf.DurationR\tprobation\x126\n" +
+	"\bduration\x18\xae\x03 \x01(\v2\x19.google.protobuf.DurationR\bduration\x12$\n" +
+	"\rnode_revision\x18\xaf\x03 \x01(\x03R\fnodeRevision\x12\x13\n" +
+	"\x04file\x18\xb0\x03 \x01(\tR\x04file\x12\x15\n" +
+	"\x05donor\x18\xb1\x03 \x01(\bR\x05donor\"M\n" +
 	"\vWeightEntry\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n" +
 	"\x05dtype\x18\x02 \x01(\tR\x05dtype\x12\x14\n" +
@@ -9097,7 +9247,7 @@ const file_distorch_v1_control_proto_rawDesc = "" +
 	"\brevision\x18\x05 \x01(\x03R\brevision\x12\x16\n" +
 	"\x06device\x18\x06 \x01(\tR\x06device\x12\x14\n" +
 	"\x05donor\x18\a \x01(\bR\x05donor\x12\x12\n" +
-	"\x04file\x18< \x01(\tR\x04file\"\xe8\a\n" +
+	"\x04file\x18< \x01(\tR\x04file\"\x94\b\n" +
 	"\x04Plan\x12\x1e\n" +
 	"\n" +
 	"deployment\x18\x01 \x01(\tR\n" +
@@ -9137,7 +9287,8 @@ const file_distorch_v1_control_proto_rawDesc = "" +
 	"\x05spent\x18\x99\x01 \x01(\x04R\x05spent\x12\x1d\n" +
 	"\tobjective\x18\xb4\x01 \x01(\tR\tobjective\x12\x0f\n" +
 	"\x02kv\x18\xd4\x02 \x01(\tR\x02kv\x12\x17\n" +
-	"\x06shared\x18\x86\x03 \x01(\tR\x06shared\"\xdb\x04\n" +
+	"\x06shared\x18\x86\x03 \x01(\tR\x06shared\x12*\n" +
+	"\x06former\x18\xae\x03 \x01(\v2\x11.distorch.v1.PlanR\x06former\"\xdb\x04\n" +
 	"\bObserved\x12\x1e\n" +
 	"\n" +
 	"deployment\x18\x01 \x01(\tR\n" +
@@ -9384,7 +9535,7 @@ const file_distorch_v1_control_proto_rawDesc = "" +
 	"if_changed\x18\x02 \x01(\bR\tifChanged\"v\n" +
 	"\x0eDeployResponse\x12/\n" +
 	"\x04spec\x18\x01 \x01(\v2\x1b.distorch.v1.DeploymentSpecR\x04spec\x123\n" +
-	"\x06second\x18n \x01(\v2\x1b.distorch.v1.DeploymentSpecR\x06second\"\xb5\x03\n" +
+	"\x06second\x18n \x01(\v2\x1b.distorch.v1.DeploymentSpecR\x06second\"\xa3\x04\n" +
 	"\x10DeploymentStatus\x12/\n" +
 	"\x04spec\x18\x01 \x01(\v2\x1b.distorch.v1.DeploymentSpecR\x04spec\x12%\n" +
 	"\x04plan\x18\x02 \x01(\v2\x11.distorch.v1.PlanR\x04plan\x121\n" +
@@ -9396,12 +9547,23 @@ const file_distorch_v1_control_proto_rawDesc = "" +
 	"\x06second\x18n \x01(\v2\x1d.distorch.v1.DeploymentStatusR\x06second\x12\x19\n" +
 	"\aholders\x18\x8c\x01 \x03(\tR\aholders\x120\n" +
 	"\x06faster\x18\x96\x01 \x01(\v2\x17.distorch.v1.FasterPlanR\x06faster\x12\x19\n" +
-	"\aloading\x18\xb4\x01 \x03(\rR\aloading\"Y\n" +
+	"\aloading\x18\xb4\x01 \x03(\rR\aloading\x12:\n" +
+	"\vquarantines\x18\xae\x03 \x03(\v2\x17.distorch.v1.QuarantineR\vquarantines\x120\n" +
+	"\x06former\x18\xaf\x03 \x01(\v2\x17.distorch.v1.FasterPlanR\x06former\"Y\n" +
 	"\n" +
 	"FasterPlan\x12!\n" +
 	"\fstep_seconds\x18\x01 \x01(\x01R\vstepSeconds\x12\x14\n" +
 	"\x05nodes\x18\x02 \x03(\tR\x05nodes\x12\x12\n" +
-	"\x04text\x18\x03 \x01(\tR\x04text\"\xcc\x02\n" +
+	"\x04text\x18\x03 \x01(\tR\x04text\"\xad\x01\n" +
+	"\n" +
+	"Quarantine\x12\x12\n" +
+	"\x04node\x18\x01 \x01(\tR\x04node\x12\x1b\n" +
+	"\tnode_name\x18\x02 \x01(\tR\bnodeName\x12\x12\n" +
+	"\x04kind\x18\x03 \x01(\tR\x04kind\x12\x16\n" +
+	"\x06reason\x18\x04 \x01(\tR\x06reason\x12#\n" +
+	"\rretry_seconds\x18\x05 \x01(\x01R\fretrySeconds\x12\x1d\n" +
+	"\n" +
+	"retry_unix\x18\x06 \x01(\x03R\tretryUnix\"\xcc\x02\n" +
 	"\tTierStats\x12/\n" +
 	"\x04kind\x18\x01 \x01(\x0e2\x1b.distorch.v1.BlockTier.KindR\x04kind\x12\x14\n" +
 	"\x05where\x18\x02 \x01(\tR\x05where\x12\x16\n" +
@@ -9563,7 +9725,7 @@ func file_distorch_v1_control_proto_rawDescGZIP() []byte {
 }
 
 var file_distorch_v1_control_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
-var file_distorch_v1_control_proto_msgTypes = make([]protoimpl.MessageInfo, 102)
+var file_distorch_v1_control_proto_msgTypes = make([]protoimpl.MessageInfo, 103)
 var file_distorch_v1_control_proto_goTypes = []any{
 	(BlockTier_Kind)(0),               // 0: distorch.v1.BlockTier.Kind
 	(Observed_State)(0),               // 1: distorch.v1.Observed.State
@@ -9646,171 +9808,176 @@ var file_distorch_v1_control_proto_goTypes = []any{
 	(*DeployResponse)(nil),            // 78: distorch.v1.DeployResponse
 	(*DeploymentStatus)(nil),          // 79: distorch.v1.DeploymentStatus
 	(*FasterPlan)(nil),                // 80: distorch.v1.FasterPlan
-	(*TierStats)(nil),                 // 81: distorch.v1.TierStats
-	(*StageStats)(nil),                // 82: distorch.v1.StageStats
-	(*MemberStats)(nil),               // 83: distorch.v1.MemberStats
-	(*StatusRequest)(nil),             // 84: distorch.v1.StatusRequest
-	(*StatusResponse)(nil),            // 85: distorch.v1.StatusResponse
-	(*UndeployRequest)(nil),           // 86: distorch.v1.UndeployRequest
-	(*UndeployResponse)(nil),          // 87: distorch.v1.UndeployResponse
-	(*VersionRequest)(nil),            // 88: distorch.v1.VersionRequest
-	(*VersionResponse)(nil),           // 89: distorch.v1.VersionResponse
-	(*ComfyWorkerRecord)(nil),         // 90: distorch.v1.ComfyWorkerRecord
-	(*ComfyWorker)(nil),               // 91: distorch.v1.ComfyWorker
-	(*AddComfyWorkerRequest)(nil),     // 92: distorch.v1.AddComfyWorkerRequest
-	(*AddComfyWorkerResponse)(nil),    // 93: distorch.v1.AddComfyWorkerResponse
-	(*ListComfyWorkersRequest)(nil),   // 94: distorch.v1.ListComfyWorkersRequest
-	(*ListComfyWorkersResponse)(nil),  // 95: distorch.v1.ListComfyWorkersResponse
-	(*RemoveComfyWorkerRequest)(nil),  // 96: distorch.v1.RemoveComfyWorkerRequest
-	(*RemoveComfyWorkerResponse)(nil), // 97: distorch.v1.RemoveComfyWorkerResponse
-	(*EventsRequest)(nil),             // 98: distorch.v1.EventsRequest
-	(*EventRecord)(nil),               // 99: distorch.v1.EventRecord
-	(*EventsResponse)(nil),            // 100: distorch.v1.EventsResponse
-	nil,                               // 101: distorch.v1.Workload.DimsEntry
-	nil,                               // 102: distorch.v1.NodeRecord.LabelsEntry
-	nil,                               // 103: distorch.v1.ModelRecord.HyperParametersEntry
-	nil,                               // 104: distorch.v1.LoRA.HyperParametersEntry
-	(*durationpb.Duration)(nil),       // 105: google.protobuf.Duration
-	(*Model)(nil),                     // 106: distorch.v1.Model
+	(*Quarantine)(nil),                // 81: distorch.v1.Quarantine
+	(*TierStats)(nil),                 // 82: distorch.v1.TierStats
+	(*StageStats)(nil),                // 83: distorch.v1.StageStats
+	(*MemberStats)(nil),               // 84: distorch.v1.MemberStats
+	(*StatusRequest)(nil),             // 85: distorch.v1.StatusRequest
+	(*StatusResponse)(nil),            // 86: distorch.v1.StatusResponse
+	(*UndeployRequest)(nil),           // 87: distorch.v1.UndeployRequest
+	(*UndeployResponse)(nil),          // 88: distorch.v1.UndeployResponse
+	(*VersionRequest)(nil),            // 89: distorch.v1.VersionRequest
+	(*VersionResponse)(nil),           // 90: distorch.v1.VersionResponse
+	(*ComfyWorkerRecord)(nil),         // 91: distorch.v1.ComfyWorkerRecord
+	(*ComfyWorker)(nil),               // 92: distorch.v1.ComfyWorker
+	(*AddComfyWorkerRequest)(nil),     // 93: distorch.v1.AddComfyWorkerRequest
+	(*AddComfyWorkerResponse)(nil),    // 94: distorch.v1.AddComfyWorkerResponse
+	(*ListComfyWorkersRequest)(nil),   // 95: distorch.v1.ListComfyWorkersRequest
+	(*ListComfyWorkersResponse)(nil),  // 96: distorch.v1.ListComfyWorkersResponse
+	(*RemoveComfyWorkerRequest)(nil),  // 97: distorch.v1.RemoveComfyWorkerRequest
+	(*RemoveComfyWorkerResponse)(nil), // 98: distorch.v1.RemoveComfyWorkerResponse
+	(*EventsRequest)(nil),             // 99: distorch.v1.EventsRequest
+	(*EventRecord)(nil),               // 100: distorch.v1.EventRecord
+	(*EventsResponse)(nil),            // 101: distorch.v1.EventsResponse
+	nil,                               // 102: distorch.v1.Workload.DimsEntry
+	nil,                               // 103: distorch.v1.NodeRecord.LabelsEntry
+	nil,                               // 104: distorch.v1.ModelRecord.HyperParametersEntry
+	nil,                               // 105: distorch.v1.LoRA.HyperParametersEntry
+	(*durationpb.Duration)(nil),       // 106: google.protobuf.Duration
+	(*Model)(nil),                     // 107: distorch.v1.Model
 }
 var file_distorch_v1_control_proto_depIdxs = []int32{
-	101, // 0: distorch.v1.Workload.dims:type_name -> distorch.v1.Workload.DimsEntry
+	102, // 0: distorch.v1.Workload.dims:type_name -> distorch.v1.Workload.DimsEntry
 	5,   // 1: distorch.v1.Rates.uncertainty:type_name -> distorch.v1.RateUncertainty
 	4,   // 2: distorch.v1.Device.rates:type_name -> distorch.v1.Rates
 	6,   // 3: distorch.v1.Device.feedback:type_name -> distorch.v1.Feedback
 	9,   // 4: distorch.v1.Device.peers:type_name -> distorch.v1.DevicePeer
 	8,   // 5: distorch.v1.Device.unlike_rows:type_name -> distorch.v1.UnlikeRows
 	7,   // 6: distorch.v1.NodeRecord.devices:type_name -> distorch.v1.Device
-	102, // 7: distorch.v1.NodeRecord.labels:type_name -> distorch.v1.NodeRecord.LabelsEntry
+	103, // 7: distorch.v1.NodeRecord.labels:type_name -> distorch.v1.NodeRecord.LabelsEntry
 	11,  // 8: distorch.v1.NodeRecord.lost:type_name -> distorch.v1.LostDevice
 	12,  // 9: distorch.v1.NodeRecord.seen_devices:type_name -> distorch.v1.SeenDevice
-	105, // 10: distorch.v1.PeerLink.round_trip:type_name -> google.protobuf.Duration
-	105, // 11: distorch.v1.LinkRecord.latency:type_name -> google.protobuf.Duration
+	106, // 10: distorch.v1.PeerLink.round_trip:type_name -> google.protobuf.Duration
+	106, // 11: distorch.v1.LinkRecord.latency:type_name -> google.protobuf.Duration
 	13,  // 12: distorch.v1.LinkRecord.peers:type_name -> distorch.v1.PeerLink
-	105, // 13: distorch.v1.BlameRecord.probation:type_name -> google.protobuf.Duration
-	106, // 14: distorch.v1.ModelRecord.graph:type_name -> distorch.v1.Model
-	19,  // 15: distorch.v1.ModelRecord.weights:type_name -> distorch.v1.WeightEntry
-	103, // 16: distorch.v1.ModelRecord.hyper_parameters:type_name -> distorch.v1.ModelRecord.HyperParametersEntry
-	23,  // 17: distorch.v1.HolderRecord.blocks:type_name -> distorch.v1.ContentBlock
-	22,  // 18: distorch.v1.HolderRecord.others:type_name -> distorch.v1.HolderCopy
-	23,  // 19: distorch.v1.HolderCopy.blocks:type_name -> distorch.v1.ContentBlock
-	104, // 20: distorch.v1.LoRA.hyper_parameters:type_name -> distorch.v1.LoRA.HyperParametersEntry
-	3,   // 21: distorch.v1.DeploymentSpec.workload:type_name -> distorch.v1.Workload
-	24,  // 22: distorch.v1.DeploymentSpec.pins:type_name -> distorch.v1.Pin
-	25,  // 23: distorch.v1.DeploymentSpec.loras:type_name -> distorch.v1.LoRA
-	0,   // 24: distorch.v1.BlockTier.kind:type_name -> distorch.v1.BlockTier.Kind
-	27,  // 25: distorch.v1.Stage.forecast:type_name -> distorch.v1.StageForecast
-	28,  // 26: distorch.v1.Stage.tiers:type_name -> distorch.v1.BlockTier
-	31,  // 27: distorch.v1.Stage.members:type_name -> distorch.v1.Member
-	30,  // 28: distorch.v1.Stage.ranks:type_name -> distorch.v1.Rank
-	28,  // 29: distorch.v1.Member.tiers:type_name -> distorch.v1.BlockTier
-	27,  // 30: distorch.v1.Member.forecast:type_name -> distorch.v1.StageForecast
-	3,   // 31: distorch.v1.Plan.workload:type_name -> distorch.v1.Workload
-	29,  // 32: distorch.v1.Plan.stages:type_name -> distorch.v1.Stage
-	32,  // 33: distorch.v1.Plan.forecast:type_name -> distorch.v1.Forecast
-	33,  // 34: distorch.v1.Plan.unused:type_name -> distorch.v1.UnusedNode
-	34,  // 35: distorch.v1.Plan.if_lost:type_name -> distorch.v1.NodeLoss
-	35,  // 36: distorch.v1.Plan.certificate:type_name -> distorch.v1.Certificate
-	36,  // 37: distorch.v1.Plan.barred:type_name -> distorch.v1.BarredNode
-	25,  // 38: distorch.v1.Plan.loras:type_name -> distorch.v1.LoRA
-	1,   // 39: distorch.v1.Observed.state:type_name -> distorch.v1.Observed.State
-	39,  // 40: distorch.v1.Observed.copy:type_name -> distorch.v1.WeightsCopy
-	105, // 41: distorch.v1.WeightsCopy.left:type_name -> google.protobuf.Duration
-	105, // 42: distorch.v1.TokenRecord.ttl:type_name -> google.protobuf.Duration
-	105, // 43: distorch.v1.CreateTokenRequest.ttl:type_name -> google.protobuf.Duration
-	41,  // 44: distorch.v1.ListTokensResponse.clients:type_name -> distorch.v1.ClientRecord
-	10,  // 45: distorch.v1.NodeStatus.record:type_name -> distorch.v1.NodeRecord
-	14,  // 46: distorch.v1.NodeStatus.link:type_name -> distorch.v1.LinkRecord
-	50,  // 47: distorch.v1.NodeStatus.signs:type_name -> distorch.v1.NodeSigns
-	49,  // 48: distorch.v1.ListNodesResponse.nodes:type_name -> distorch.v1.NodeStatus
-	51,  // 49: distorch.v1.ListNodesResponse.absent:type_name -> distorch.v1.AbsentNode
-	2,   // 50: distorch.v1.Finding.severity:type_name -> distorch.v1.Finding.Severity
-	105, // 51: distorch.v1.PeerReach.round_trip:type_name -> google.protobuf.Duration
-	55,  // 52: distorch.v1.DiagnoseResponse.findings:type_name -> distorch.v1.Finding
-	56,  // 53: distorch.v1.DiagnoseResponse.peers:type_name -> distorch.v1.PeerReach
-	105, // 54: distorch.v1.LendRequest.duration:type_name -> google.protobuf.Duration
-	105, // 55: distorch.v1.LendResponse.took:type_name -> google.protobuf.Duration
-	105, // 56: distorch.v1.LendResponse.left:type_name -> google.protobuf.Duration
-	59,  // 57: distorch.v1.LendResponse.stages:type_name -> distorch.v1.LentStage
-	65,  // 58: distorch.v1.CordonResponse.staying:type_name -> distorch.v1.Staying
-	20,  // 59: distorch.v1.ModelStatus.record:type_name -> distorch.v1.ModelRecord
-	68,  // 60: distorch.v1.ModelStatus.copies:type_name -> distorch.v1.ModelCopy
-	39,  // 61: distorch.v1.FetchProgress.copy:type_name -> distorch.v1.WeightsCopy
-	67,  // 62: distorch.v1.ListModelsResponse.models:type_name -> distorch.v1.ModelStatus
-	73,  // 63: distorch.v1.ListModelsResponse.unused:type_name -> distorch.v1.UnusedFile
-	26,  // 64: distorch.v1.PlanRequest.spec:type_name -> distorch.v1.DeploymentSpec
-	37,  // 65: distorch.v1.PlanResponse.plan:type_name -> distorch.v1.Plan
-	76,  // 66: distorch.v1.PlanResponse.second:type_name -> distorch.v1.PlanResponse
-	26,  // 67: distorch.v1.DeployRequest.spec:type_name -> distorch.v1.DeploymentSpec
-	26,  // 68: distorch.v1.DeployResponse.spec:type_name -> distorch.v1.DeploymentSpec
-	26,  // 69: distorch.v1.DeployResponse.second:type_name -> distorch.v1.DeploymentSpec
-	26,  // 70: distorch.v1.DeploymentStatus.spec:type_name -> distorch.v1.DeploymentSpec
-	37,  // 71: distorch.v1.DeploymentStatus.plan:type_name -> distorch.v1.Plan
-	38,  // 72: distorch.v1.DeploymentStatus.observed:type_name -> distorch.v1.Observed
-	82,  // 73: distorch.v1.DeploymentStatus.stages:type_name -> distorch.v1.StageStats
-	79,  // 74: distorch.v1.DeploymentStatus.second:type_name -> distorch.v1.DeploymentStatus
-	80,  // 75: distorch.v1.DeploymentStatus.faster:type_name -> distorch.v1.FasterPlan
-	0,   // 76: distorch.v1.TierStats.kind:type_name -> distorch.v1.BlockTier.Kind
-	105, // 77: distorch.v1.TierStats.stall:type_name -> google.protobuf.Duration
-	105, // 78: distorch.v1.TierStats.transfer:type_name -> google.protobuf.Duration
-	105, // 79: distorch.v1.StageStats.compute:type_name -> google.protobuf.Duration
-	6,   // 80: distorch.v1.StageStats.feedback:type_name -> distorch.v1.Feedback
-	81,  // 81: distorch.v1.StageStats.tiers:type_name -> distorch.v1.TierStats
-	105, // 82: distorch.v1.StageStats.stall:type_name -> google.protobuf.Duration
-	105, // 83: distorch.v1.StageStats.switch_time:type_name -> google.protobuf.Duration
-	83,  // 84: distorch.v1.StageStats.members:type_name -> distorch.v1.MemberStats
-	79,  // 85: distorch.v1.StatusResponse.deployments:type_name -> distorch.v1.DeploymentStatus
-	90,  // 86: distorch.v1.ComfyWorker.record:type_name -> distorch.v1.ComfyWorkerRecord
-	91,  // 87: distorch.v1.AddComfyWorkerResponse.worker:type_name -> distorch.v1.ComfyWorker
-	91,  // 88: distorch.v1.ListComfyWorkersResponse.workers:type_name -> distorch.v1.ComfyWorker
-	99,  // 89: distorch.v1.EventsResponse.events:type_name -> distorch.v1.EventRecord
-	88,  // 90: distorch.v1.Control.Version:input_type -> distorch.v1.VersionRequest
-	42,  // 91: distorch.v1.Control.CreateToken:input_type -> distorch.v1.CreateTokenRequest
-	44,  // 92: distorch.v1.Control.ListTokens:input_type -> distorch.v1.ListTokensRequest
-	46,  // 93: distorch.v1.Control.RevokeToken:input_type -> distorch.v1.RevokeTokenRequest
-	48,  // 94: distorch.v1.Control.ListNodes:input_type -> distorch.v1.ListNodesRequest
-	53,  // 95: distorch.v1.Control.MeasureLink:input_type -> distorch.v1.MeasureLinkRequest
-	54,  // 96: distorch.v1.Control.Diagnose:input_type -> distorch.v1.DiagnoseRequest
-	58,  // 97: distorch.v1.Control.Lend:input_type -> distorch.v1.LendRequest
-	61,  // 98: distorch.v1.Control.RemoveNode:input_type -> distorch.v1.RemoveNodeRequest
-	63,  // 99: distorch.v1.Control.Cordon:input_type -> distorch.v1.CordonRequest
-	66,  // 100: distorch.v1.Control.ListModels:input_type -> distorch.v1.ListModelsRequest
-	69,  // 101: distorch.v1.Control.Hash:input_type -> distorch.v1.HashRequest
-	71,  // 102: distorch.v1.Control.Fetch:input_type -> distorch.v1.FetchRequest
-	75,  // 103: distorch.v1.Control.Plan:input_type -> distorch.v1.PlanRequest
-	77,  // 104: distorch.v1.Control.Deploy:input_type -> distorch.v1.DeployRequest
-	84,  // 105: distorch.v1.Control.Status:input_type -> distorch.v1.StatusRequest
-	86,  // 106: distorch.v1.Control.Undeploy:input_type -> distorch.v1.UndeployRequest
-	92,  // 107: distorch.v1.Control.AddComfyWorker:input_type -> distorch.v1.AddComfyWorkerRequest
-	94,  // 108: distorch.v1.Control.ListComfyWorkers:input_type -> distorch.v1.ListComfyWorkersRequest
-	96,  // 109: distorch.v1.Control.RemoveComfyWorker:input_type -> distorch.v1.RemoveComfyWorkerRequest
-	98,  // 110: distorch.v1.Control.Events:input_type -> distorch.v1.EventsRequest
-	89,  // 111: distorch.v1.Control.Version:output_type -> distorch.v1.VersionResponse
-	43,  // 112: distorch.v1.Control.CreateToken:output_type -> distorch.v1.CreateTokenResponse
-	45,  // 113: distorch.v1.Control.ListTokens:output_type -> distorch.v1.ListTokensResponse
-	47,  // 114: distorch.v1.Control.RevokeToken:output_type -> distorch.v1.RevokeTokenResponse
-	52,  // 115: distorch.v1.Control.ListNodes:output_type -> distorch.v1.ListNodesResponse
-	13,  // 116: distorch.v1.Control.MeasureLink:output_type -> distorch.v1.PeerLink
-	57,  // 117: distorch.v1.Control.Diagnose:output_type -> distorch.v1.DiagnoseResponse
-	60,  // 118: distorch.v1.Control.Lend:output_type -> distorch.v1.LendResponse
-	62,  // 119: distorch.v1.Control.RemoveNode:output_type -> distorch.v1.RemoveNodeResponse
-	64,  // 120: distorch.v1.Control.Cordon:output_type -> distorch.v1.CordonResponse
-	74,  // 121: distorch.v1.Control.ListModels:output_type -> distorch.v1.ListModelsResponse
-	70,  // 122: distorch.v1.Control.Hash:output_type -> distorch.v1.HashProgress
-	72,  // 123: distorch.v1.Control.Fetch:output_type -> distorch.v1.FetchProgress
-	76,  // 124: distorch.v1.Control.Plan:output_type -> distorch.v1.PlanResponse
-	78,  // 125: distorch.v1.Control.Deploy:output_type -> distorch.v1.DeployResponse
-	85,  // 126: distorch.v1.Control.Status:output_type -> distorch.v1.StatusResponse
-	87,  // 127: distorch.v1.Control.Undeploy:output_type -> distorch.v1.UndeployResponse
-	93,  // 128: distorch.v1.Control.AddComfyWorker:output_type -> distorch.v1.AddComfyWorkerResponse
-	95,  // 129: distorch.v1.Control.ListComfyWorkers:output_type -> distorch.v1.ListComfyWorkersResponse
-	97,  // 130: distorch.v1.Control.RemoveComfyWorker:output_type -> distorch.v1.RemoveComfyWorkerResponse
-	100, // 131: distorch.v1.Control.Events:output_type -> distorch.v1.EventsResponse
-	111, // [111:132] is the sub-list for method output_type
-	90,  // [90:111] is the sub-list for method input_type
-	90,  // [90:90] is the sub-list for extension type_name
-	90,  // [90:90] is the sub-list for extension extendee
-	0,   // [0:90] is the sub-list for field type_name
+	106, // 13: distorch.v1.BlameRecord.probation:type_name -> google.protobuf.Duration
+	106, // 14: distorch.v1.BlameRecord.duration:type_name -> google.protobuf.Duration
+	107, // 15: distorch.v1.ModelRecord.graph:type_name -> distorch.v1.Model
+	19,  // 16: distorch.v1.ModelRecord.weights:type_name -> distorch.v1.WeightEntry
+	104, // 17: distorch.v1.ModelRecord.hyper_parameters:type_name -> distorch.v1.ModelRecord.HyperParametersEntry
+	23,  // 18: distorch.v1.HolderRecord.blocks:type_name -> distorch.v1.ContentBlock
+	22,  // 19: distorch.v1.HolderRecord.others:type_name -> distorch.v1.HolderCopy
+	23,  // 20: distorch.v1.HolderCopy.blocks:type_name -> distorch.v1.ContentBlock
+	105, // 21: distorch.v1.LoRA.hyper_parameters:type_name -> distorch.v1.LoRA.HyperParametersEntry
+	3,   // 22: distorch.v1.DeploymentSpec.workload:type_name -> distorch.v1.Workload
+	24,  // 23: distorch.v1.DeploymentSpec.pins:type_name -> distorch.v1.Pin
+	25,  // 24: distorch.v1.DeploymentSpec.loras:type_name -> distorch.v1.LoRA
+	0,   // 25: distorch.v1.BlockTier.kind:type_name -> distorch.v1.BlockTier.Kind
+	27,  // 26: distorch.v1.Stage.forecast:type_name -> distorch.v1.StageForecast
+	28,  // 27: distorch.v1.Stage.tiers:type_name -> distorch.v1.BlockTier
+	31,  // 28: distorch.v1.Stage.members:type_name -> distorch.v1.Member
+	30,  // 29: distorch.v1.Stage.ranks:type_name -> distorch.v1.Rank
+	28,  // 30: distorch.v1.Member.tiers:type_name -> distorch.v1.BlockTier
+	27,  // 31: distorch.v1.Member.forecast:type_name -> distorch.v1.StageForecast
+	3,   // 32: distorch.v1.Plan.workload:type_name -> distorch.v1.Workload
+	29,  // 33: distorch.v1.Plan.stages:type_name -> distorch.v1.Stage
+	32,  // 34: distorch.v1.Plan.forecast:type_name -> distorch.v1.Forecast
+	33,  // 35: distorch.v1.Plan.unused:type_name -> distorch.v1.UnusedNode
+	34,  // 36: distorch.v1.Plan.if_lost:type_name -> distorch.v1.NodeLoss
+	35,  // 37: distorch.v1.Plan.certificate:type_name -> distorch.v1.Certificate
+	36,  // 38: distorch.v1.Plan.barred:type_name -> distorch.v1.BarredNode
+	25,  // 39: distorch.v1.Plan.loras:type_name -> distorch.v1.LoRA
+	37,  // 40: distorch.v1.Plan.former:type_name -> distorch.v1.Plan
+	1,   // 41: distorch.v1.Observed.state:type_name -> distorch.v1.Observed.State
+	39,  // 42: distorch.v1.Observed.copy:type_name -> distorch.v1.WeightsCopy
+	106, // 43: distorch.v1.WeightsCopy.left:type_name -> google.protobuf.Duration
+	106, // 44: distorch.v1.TokenRecord.ttl:type_name -> google.protobuf.Duration
+	106, // 45: distorch.v1.CreateTokenRequest.ttl:type_name -> google.protobuf.Duration
+	41,  // 46: distorch.v1.ListTokensResponse.clients:type_name -> distorch.v1.ClientRecord
+	10,  // 47: distorch.v1.NodeStatus.record:type_name -> distorch.v1.NodeRecord
+	14,  // 48: distorch.v1.NodeStatus.link:type_name -> distorch.v1.LinkRecord
+	50,  // 49: distorch.v1.NodeStatus.signs:type_name -> distorch.v1.NodeSigns
+	49,  // 50: distorch.v1.ListNodesResponse.nodes:type_name -> distorch.v1.NodeStatus
+	51,  // 51: distorch.v1.ListNodesResponse.absent:type_name -> distorch.v1.AbsentNode
+	2,   // 52: distorch.v1.Finding.severity:type_name -> distorch.v1.Finding.Severity
+	106, // 53: distorch.v1.PeerReach.round_trip:type_name -> google.protobuf.Duration
+	55,  // 54: distorch.v1.DiagnoseResponse.findings:type_name -> distorch.v1.Finding
+	56,  // 55: distorch.v1.DiagnoseResponse.peers:type_name -> distorch.v1.PeerReach
+	106, // 56: distorch.v1.LendRequest.duration:type_name -> google.protobuf.Duration
+	106, // 57: distorch.v1.LendResponse.took:type_name -> google.protobuf.Duration
+	106, // 58: distorch.v1.LendResponse.left:type_name -> google.protobuf.Duration
+	59,  // 59: distorch.v1.LendResponse.stages:type_name -> distorch.v1.LentStage
+	65,  // 60: distorch.v1.CordonResponse.staying:type_name -> distorch.v1.Staying
+	20,  // 61: distorch.v1.ModelStatus.record:type_name -> distorch.v1.ModelRecord
+	68,  // 62: distorch.v1.ModelStatus.copies:type_name -> distorch.v1.ModelCopy
+	39,  // 63: distorch.v1.FetchProgress.copy:type_name -> distorch.v1.WeightsCopy
+	67,  // 64: distorch.v1.ListModelsResponse.models:type_name -> distorch.v1.ModelStatus
+	73,  // 65: distorch.v1.ListModelsResponse.unused:type_name -> distorch.v1.UnusedFile
+	26,  // 66: distorch.v1.PlanRequest.spec:type_name -> distorch.v1.DeploymentSpec
+	37,  // 67: distorch.v1.PlanResponse.plan:type_name -> distorch.v1.Plan
+	76,  // 68: distorch.v1.PlanResponse.second:type_name -> distorch.v1.PlanResponse
+	26,  // 69: distorch.v1.DeployRequest.spec:type_name -> distorch.v1.DeploymentSpec
+	26,  // 70: distorch.v1.DeployResponse.spec:type_name -> distorch.v1.DeploymentSpec
+	26,  // 71: distorch.v1.DeployResponse.second:type_name -> distorch.v1.DeploymentSpec
+	26,  // 72: distorch.v1.DeploymentStatus.spec:type_name -> distorch.v1.DeploymentSpec
+	37,  // 73: distorch.v1.DeploymentStatus.plan:type_name -> distorch.v1.Plan
+	38,  // 74: distorch.v1.DeploymentStatus.observed:type_name -> distorch.v1.Observed
+	83,  // 75: distorch.v1.DeploymentStatus.stages:type_name -> distorch.v1.StageStats
+	79,  // 76: distorch.v1.DeploymentStatus.second:type_name -> distorch.v1.DeploymentStatus
+	80,  // 77: distorch.v1.DeploymentStatus.faster:type_name -> distorch.v1.FasterPlan
+	81,  // 78: distorch.v1.DeploymentStatus.quarantines:type_name -> distorch.v1.Quarantine
+	80,  // 79: distorch.v1.DeploymentStatus.former:type_name -> distorch.v1.FasterPlan
+	0,   // 80: distorch.v1.TierStats.kind:type_name -> distorch.v1.BlockTier.Kind
+	106, // 81: distorch.v1.TierStats.stall:type_name -> google.protobuf.Duration
+	106, // 82: distorch.v1.TierStats.transfer:type_name -> google.protobuf.Duration
+	106, // 83: distorch.v1.StageStats.compute:type_name -> google.protobuf.Duration
+	6,   // 84: distorch.v1.StageStats.feedback:type_name -> distorch.v1.Feedback
+	82,  // 85: distorch.v1.StageStats.tiers:type_name -> distorch.v1.TierStats
+	106, // 86: distorch.v1.StageStats.stall:type_name -> google.protobuf.Duration
+	106, // 87: distorch.v1.StageStats.switch_time:type_name -> google.protobuf.Duration
+	84,  // 88: distorch.v1.StageStats.members:type_name -> distorch.v1.MemberStats
+	79,  // 89: distorch.v1.StatusResponse.deployments:type_name -> distorch.v1.DeploymentStatus
+	91,  // 90: distorch.v1.ComfyWorker.record:type_name -> distorch.v1.ComfyWorkerRecord
+	92,  // 91: distorch.v1.AddComfyWorkerResponse.worker:type_name -> distorch.v1.ComfyWorker
+	92,  // 92: distorch.v1.ListComfyWorkersResponse.workers:type_name -> distorch.v1.ComfyWorker
+	100, // 93: distorch.v1.EventsResponse.events:type_name -> distorch.v1.EventRecord
+	89,  // 94: distorch.v1.Control.Version:input_type -> distorch.v1.VersionRequest
+	42,  // 95: distorch.v1.Control.CreateToken:input_type -> distorch.v1.CreateTokenRequest
+	44,  // 96: distorch.v1.Control.ListTokens:input_type -> distorch.v1.ListTokensRequest
+	46,  // 97: distorch.v1.Control.RevokeToken:input_type -> distorch.v1.RevokeTokenRequest
+	48,  // 98: distorch.v1.Control.ListNodes:input_type -> distorch.v1.ListNodesRequest
+	53,  // 99: distorch.v1.Control.MeasureLink:input_type -> distorch.v1.MeasureLinkRequest
+	54,  // 100: distorch.v1.Control.Diagnose:input_type -> distorch.v1.DiagnoseRequest
+	58,  // 101: distorch.v1.Control.Lend:input_type -> distorch.v1.LendRequest
+	61,  // 102: distorch.v1.Control.RemoveNode:input_type -> distorch.v1.RemoveNodeRequest
+	63,  // 103: distorch.v1.Control.Cordon:input_type -> distorch.v1.CordonRequest
+	66,  // 104: distorch.v1.Control.ListModels:input_type -> distorch.v1.ListModelsRequest
+	69,  // 105: distorch.v1.Control.Hash:input_type -> distorch.v1.HashRequest
+	71,  // 106: distorch.v1.Control.Fetch:input_type -> distorch.v1.FetchRequest
+	75,  // 107: distorch.v1.Control.Plan:input_type -> distorch.v1.PlanRequest
+	77,  // 108: distorch.v1.Control.Deploy:input_type -> distorch.v1.DeployRequest
+	85,  // 109: distorch.v1.Control.Status:input_type -> distorch.v1.StatusRequest
+	87,  // 110: distorch.v1.Control.Undeploy:input_type -> distorch.v1.UndeployRequest
+	93,  // 111: distorch.v1.Control.AddComfyWorker:input_type -> distorch.v1.AddComfyWorkerRequest
+	95,  // 112: distorch.v1.Control.ListComfyWorkers:input_type -> distorch.v1.ListComfyWorkersRequest
+	97,  // 113: distorch.v1.Control.RemoveComfyWorker:input_type -> distorch.v1.RemoveComfyWorkerRequest
+	99,  // 114: distorch.v1.Control.Events:input_type -> distorch.v1.EventsRequest
+	90,  // 115: distorch.v1.Control.Version:output_type -> distorch.v1.VersionResponse
+	43,  // 116: distorch.v1.Control.CreateToken:output_type -> distorch.v1.CreateTokenResponse
+	45,  // 117: distorch.v1.Control.ListTokens:output_type -> distorch.v1.ListTokensResponse
+	47,  // 118: distorch.v1.Control.RevokeToken:output_type -> distorch.v1.RevokeTokenResponse
+	52,  // 119: distorch.v1.Control.ListNodes:output_type -> distorch.v1.ListNodesResponse
+	13,  // 120: distorch.v1.Control.MeasureLink:output_type -> distorch.v1.PeerLink
+	57,  // 121: distorch.v1.Control.Diagnose:output_type -> distorch.v1.DiagnoseResponse
+	60,  // 122: distorch.v1.Control.Lend:output_type -> distorch.v1.LendResponse
+	62,  // 123: distorch.v1.Control.RemoveNode:output_type -> distorch.v1.RemoveNodeResponse
+	64,  // 124: distorch.v1.Control.Cordon:output_type -> distorch.v1.CordonResponse
+	74,  // 125: distorch.v1.Control.ListModels:output_type -> distorch.v1.ListModelsResponse
+	70,  // 126: distorch.v1.Control.Hash:output_type -> distorch.v1.HashProgress
+	72,  // 127: distorch.v1.Control.Fetch:output_type -> distorch.v1.FetchProgress
+	76,  // 128: distorch.v1.Control.Plan:output_type -> distorch.v1.PlanResponse
+	78,  // 129: distorch.v1.Control.Deploy:output_type -> distorch.v1.DeployResponse
+	86,  // 130: distorch.v1.Control.Status:output_type -> distorch.v1.StatusResponse
+	88,  // 131: distorch.v1.Control.Undeploy:output_type -> distorch.v1.UndeployResponse
+	94,  // 132: distorch.v1.Control.AddComfyWorker:output_type -> distorch.v1.AddComfyWorkerResponse
+	96,  // 133: distorch.v1.Control.ListComfyWorkers:output_type -> distorch.v1.ListComfyWorkersResponse
+	98,  // 134: distorch.v1.Control.RemoveComfyWorker:output_type -> distorch.v1.RemoveComfyWorkerResponse
+	101, // 135: distorch.v1.Control.Events:output_type -> distorch.v1.EventsResponse
+	115, // [115:136] is the sub-list for method output_type
+	94,  // [94:115] is the sub-list for method input_type
+	94,  // [94:94] is the sub-list for extension type_name
+	94,  // [94:94] is the sub-list for extension extendee
+	0,   // [0:94] is the sub-list for field type_name
 }
 
 func init() { file_distorch_v1_control_proto_init() }
@@ -9825,7 +9992,7 @@ func file_distorch_v1_control_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_distorch_v1_control_proto_rawDesc), len(file_distorch_v1_control_proto_rawDesc)),
 			NumEnums:      3,
-			NumMessages:   102,
+			NumMessages:   103,
 			NumExtensions: 0,
 			NumServices:   1,
 		},
