@@ -7519,6 +7519,7 @@ type StageStats struct {
 	SwitchTime *durationpb.Duration `protobuf:"bytes,111,opt,name=switch_time,json=switchTime,proto3" json:"switch_time,omitempty"` // that its weights took to come back, the last time
 	// Of a stage that is shared, told by the member that leads: what each one did.
 	Members       []*MemberStats `protobuf:"bytes,164,rep,name=members,proto3" json:"members,omitempty"`
+	OpenRuns      uint32         `protobuf:"varint,430,opt,name=open_runs,json=openRuns,proto3" json:"open_runs,omitempty"` // that an endpoint has begun on the stage and not ended
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -7754,6 +7755,13 @@ func (x *StageStats) GetMembers() []*MemberStats {
 		return x.Members
 	}
 	return nil
+}
+
+func (x *StageStats) GetOpenRuns() uint32 {
+	if x != nil {
+		return x.OpenRuns
+	}
+	return 0
 }
 
 // MemberStats is what a member of a stage did in the last forward.
@@ -9573,7 +9581,7 @@ const file_distorch_v1_control_proto_rawDesc = "" +
 	"\x0fstreamed_blocks\x18\x06 \x01(\x04R\x0estreamedBlocks\x12\x12\n" +
 	"\x04hits\x18\a \x01(\x04R\x04hits\x12/\n" +
 	"\x05stall\x18\b \x01(\v2\x19.google.protobuf.DurationR\x05stall\x125\n" +
-	"\btransfer\x18\t \x01(\v2\x19.google.protobuf.DurationR\btransfer\"\xfc\a\n" +
+	"\btransfer\x18\t \x01(\v2\x19.google.protobuf.DurationR\btransfer\"\x9a\b\n" +
 	"\n" +
 	"StageStats\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\tR\x04node\x12\x1b\n" +
@@ -9611,7 +9619,8 @@ const file_distorch_v1_control_proto_rawDesc = "" +
 	"\x04idle\x18n \x01(\bR\x04idle\x12:\n" +
 	"\vswitch_time\x18o \x01(\v2\x19.google.protobuf.DurationR\n" +
 	"switchTime\x123\n" +
-	"\amembers\x18\xa4\x01 \x03(\v2\x18.distorch.v1.MemberStatsR\amembers\"\xf3\x01\n" +
+	"\amembers\x18\xa4\x01 \x03(\v2\x18.distorch.v1.MemberStatsR\amembers\x12\x1c\n" +
+	"\topen_runs\x18\xae\x03 \x01(\rR\bopenRuns\"\xf3\x01\n" +
 	"\vMemberStats\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\tR\x04node\x12\x1b\n" +
 	"\tnode_name\x18\x02 \x01(\tR\bnodeName\x12\x16\n" +
