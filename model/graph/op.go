@@ -20,7 +20,9 @@ package graph
 //	   every step; dimensions that say what they usually are
 //	5  names of weights and taps may have the block's number plus another;
 //	   more than 16 runs of blocks
-const OpSet = 5
+//	6  LoRAs may patch convolution kernels, tables and the biases of norms, and a
+//	   tensor that does not fit is skipped without the rest of its layer
+const OpSet = 6
 
 // Op names an operation. Every operation computes in float32 inside (linear
 // and attention as the numerics class says) and rounds its result once to the
