@@ -18,11 +18,13 @@ from collections.abc import Callable, Iterator
 
 import torch
 
-from . import refuse
+from . import refuse, speed
 from .errors import shown
 
 SAID = 3  # changes that a refusal names
 DEVICE = torch.Tensor.device.__get__
+# Methods that manage Qwen-Image 2.1's local K/V cache, and their results. The cluster has its own cache.
+CACHE_METHODS = {"reset_prefix_cache": None, "can_cache_prefix": False}
 
 
 class Weight(torch.Tensor):
@@ -68,6 +70,8 @@ def answer(root: torch.nn.Module, name: str):
     value = getattr(root, name)
     if not inspect.ismethod(value):
         return value
+    if name in CACHE_METHODS:
+        return lambda *args, **kwargs: CACHE_METHODS[name]
 
     @functools.wraps(value)
     @shown
@@ -82,6 +86,7 @@ class Watch:
 
     def __init__(self, root: torch.nn.Module):
         self._parts = [(name, m) for name, m in root.named_modules() if name]  # not root, which has this
+        self.compiled = False  # a node has applied torch.compile to a module in place
         self._was = dict(self._now())
         # The same once more, to be compared in a millisecond: attributes and the
         # containers among them, which are changed in place.
@@ -96,12 +101,19 @@ class Watch:
                     yield (name, key), _content(value)
 
     def _tidy(self):
-        """Who puts a part's own method back leaves it among the part's attributes."""
+        """Undoes changes that leave the formula as it is: torch.compile's marks and wrappers,
+        and a module's own method that was assigned to it as an attribute.
+        """
         for _, module in self._parts:
+            for name, child in module._modules.items():
+                module._modules[name] = speed.uncompiled(child)
+                self.compiled |= module._modules[name] is not child
             for name, value in list(vars(module).items()):
-                own = inspect.ismethod(value) and value.__self__ is module
-                if own and value.__func__ is getattr(type(module), name, None):
-                    del vars(module)[name]
+                method = speed.uncompiled(value)
+                own = inspect.ismethod(method) and method.__self__ is module
+                if name.startswith(speed.MARKS) or (own and method.__func__ is getattr(type(module), name, None)):
+                    vars(module).pop(name, None)
+                    self.compiled |= name == speed.COMPILED_CALL or (own and method is not value)
 
     def changes(self) -> dict[tuple[str, str], object]:
         """New values by part and attribute; None where one is gone."""

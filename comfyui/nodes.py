@@ -12,7 +12,7 @@ import torch
 
 import comfy.model_management
 
-from . import gantt, patcher, same
+from . import gantt, patcher, same, stale
 from .client import Call
 from .cluster import ANY, DEPLOYMENT, USUAL, Cluster, Target, seconds, size
 from .errors import ClusterError, shown
@@ -23,6 +23,7 @@ GB = 1 << 30  # as virtual VRAM is given in everywhere
 DTYPES = {"default": None, "bf16": torch.bfloat16, "f32": torch.float32}
 
 CLUSTER = Cluster()
+GENERATIONS = stale.Generations()
 
 
 def choice(*before: str):
@@ -103,10 +104,15 @@ class LoadDiffusionModel:
         specs = [d.get("spec") or {} for d in known.deployments if d["name"] == model.removesuffix(DEPLOYMENT)]
         return str(
             [(s.get("model"), s.get("dtype")) for s in specs] + [m["id"] for m in known.models if m["name"] == model]
-        )
+        ) + f" {GENERATIONS.current(model)}"
 
     @shown
     def load(self, model, dtype, virtual_vram_gb, allocation, workload=None, instead_of=""):
+        loaded = self._load(model, dtype, virtual_vram_gb, allocation, workload, instead_of)
+        GENERATIONS.track(model, loaded[0].remote)
+        return loaded
+
+    def _load(self, model, dtype, virtual_vram_gb, allocation, workload, instead_of):
         options = wanted(dtype, virtual_vram_gb, allocation)
         name, entry = CLUSTER.find(model)
         if instead_of:

@@ -17,7 +17,7 @@ import comfy.model_patcher
 import comfy.patcher_extension
 from comfy.patcher_extension import WrappersMP
 
-from . import bypass, inside, lora, refuse, sharing
+from . import bypass, easycache, inside, lora, refuse, sharing, speed
 from .errors import ClusterError, shown
 from .remote import RemoteModel, Run, tokens
 
@@ -66,7 +66,12 @@ class RemotePatcher(comfy.model_patcher.ModelPatcher):
 
     @property
     def remote(self) -> RemoteModel:
-        return self.model.diffusion_model
+        return speed.uncompiled(self.model.diffusion_model)
+
+    def _ignore(self, choice: str):
+        """Accepts a speed option without applying it. The next run reports it."""
+        options = self.model_options["transformer_options"]
+        options[speed.IGNORED] = tuple(dict.fromkeys((*options.get(speed.IGNORED, ()), choice)))
 
     @property
     def _keys(self) -> dict[str, str]:
@@ -107,7 +112,9 @@ class RemotePatcher(comfy.model_patcher.ModelPatcher):
 
     @shown
     def set_model_optimized_attention(self, optimized_attention):
-        raise refuse.refusal(["an attention override (optimized_attention_override)"])
+        if not speed.kernel_name(optimized_attention):
+            raise refuse.refusal([refuse.attention(optimized_attention)])
+        self.model_options["transformer_options"][speed.OVERRIDE] = speed.make_overrides(optimized_attention)[0]
 
     @shown
     def add_weight_wrapper(self, name, function):
@@ -116,6 +123,8 @@ class RemotePatcher(comfy.model_patcher.ModelPatcher):
     @shown
     def add_object_patch(self, name, obj):
         if refuse.inside(name):
+            if choice := speed.object_patch_name(self.model, name, obj):
+                return self._ignore(choice)
             raise refuse.refusal([f"the replaced object {name}"])
         if name == "model_sampling":
             refuse.check(refuse.sampling(obj))
@@ -123,11 +132,13 @@ class RemotePatcher(comfy.model_patcher.ModelPatcher):
 
     @shown
     def add_wrapper_with_key(self, wrapper_type, key, wrapper):
-        if wrapper_type == WrappersMP.DIFFUSION_MODEL or (
-            wrapper_type == WrappersMP.APPLY_MODEL and key == "torch.compile"
-        ):
-            raise refuse.refusal(refuse.in_options({"wrappers": {wrapper_type: {key: [wrapper]}}}))
-        return super().add_wrapper_with_key(wrapper_type, key, wrapper)
+        if wrapper_type == WrappersMP.APPLY_MODEL and key == speed.COMPILE:
+            return self._ignore(speed.COMPILE)
+        refuse.check(refuse.in_options({"wrappers": {wrapper_type: {key: [wrapper]}}}))
+        super().add_wrapper_with_key(wrapper_type, key, wrapper)
+        keyed = self.wrappers[wrapper_type]
+        if wrapper_type == WrappersMP.CALC_COND_BATCH and KEY in keyed:
+            keyed[KEY] = keyed.pop(KEY)  # innermost, so that other wrappers see one call per step
 
     @shown
     def set_injections(self, key, injections):
@@ -173,11 +184,9 @@ def sampling(executor, *args, **kwargs):
     guider = executor.class_obj
     patcher = guider.model_patcher
     remote = patcher.remote
-    refuse.check(
-        refuse.in_options(guider.model_options.get("transformer_options") or {})
-        + refuse.in_patcher(patcher)
-        + refuse.in_conditions(guider.conds)
-    )
+    options = guider.model_options.get("transformer_options") or {}
+    remote.check_patches(refuse.in_options(options) + refuse.in_patcher(patcher) + inside.named(remote.watch.changes()))
+    refuse.check(refuse.in_conditions(guider.conds))
     shape = tuple(args[0].shape) if args else ()
     share = sharing.Sharing(remote.target, patcher.load_device)
     share.before()
@@ -223,18 +232,29 @@ def end(cluster, run: Run):
 
 def conditions(executor, model, conds, x_in, timestep, model_options):
     """CALC_COND_BATCH: conditions that do not fit into one batch (texts of unlike
-    lengths) are computed side by side, as those that do are.
+    lengths) are computed side by side, as those that do are. With EasyCache each starts
+    after the previous one has passed the cache, because the first decides for all.
     """
     at = [i for i, c in enumerate(conds) if c]
     if len(at) < 2 or "model_function_wrapper" in model_options or one_batch([conds[i] for i in at]):
         return executor(model, conds, x_in, timestep, model_options)
+    ordered = bool(easycache.wrappers(model_options.get("transformer_options") or {}))
+    if ordered and not easycache.can_overlap([conds[i][0] for i in at]):
+        return executor(model, conds, x_in, timestep, model_options)
     inference, stop = torch.is_inference_mode_enabled(), threading.Event()
+    started = {i: threading.Event() for i in at}
 
     def part(i):
-        model.diffusion_model.interrupts.stop = stop
+        interrupts = model.diffusion_model.interrupts
+        interrupts.stop, interrupts.started = stop, started[i]
         options = {**model_options, "transformer_options": dict(model_options.get("transformer_options") or {})}
-        with torch.inference_mode(inference), torch.no_grad():
-            return executor(model, [c if j == i else None for j, c in enumerate(conds)], x_in, timestep, options)[i]
+        try:
+            if ordered and i != at[0]:
+                started[at[at.index(i) - 1]].wait()
+            with torch.inference_mode(inference), torch.no_grad():
+                return executor(model, [c if j == i else None for j, c in enumerate(conds)], x_in, timestep, options)[i]
+        finally:
+            started[i].set()
 
     with concurrent.futures.ThreadPoolExecutor(len(at), "distorch-cond") as threads:
         futures = {i: threads.submit(part, i) for i in at}

@@ -14,6 +14,7 @@ from __future__ import annotations
 import comfy.model_sampling
 from comfy.patcher_extension import WrappersMP
 
+from . import easycache, speed
 from .errors import ClusterError
 
 WAY_OUT = "remove the node that adds it, or use a local MODEL"
@@ -62,6 +63,11 @@ def replacement(name: str) -> str:
     return f"the replaced {name} blocks" + (f" ({source})" if source else "")
 
 
+def attention(function) -> str:
+    name = getattr(function, "__name__", type(function).__name__)
+    return f"the attention override {name}, which is not a known dense attention kernel"
+
+
 def sampling(obj) -> list[str]:
     """The ModelSampling of a family that no cluster runs."""
     for name, family in SAMPLINGS.items():
@@ -78,12 +84,10 @@ def in_options(options: dict) -> list[str]:
     found += [replacement(n) for n, v in (options.get("patches_replace") or {}).items() if v]
     wrappers = options.get("wrappers") or {}
     for key, value in (wrappers.get(WrappersMP.DIFFUSION_MODEL) or {}).items():
-        if value:
+        if value and key != easycache.KEY:
             found.append(f"the wrapper {key or 'without a name'} around the model (diffusion_model)")
-    if (wrappers.get(WrappersMP.APPLY_MODEL) or {}).get("torch.compile"):
-        found.append("torch.compile")
-    if options.get("optimized_attention_override"):
-        found.append("an attention override (optimized_attention_override)")
+    if options.get(speed.OVERRIDE) and not speed.override_name(options[speed.OVERRIDE]):
+        found.append(attention(options[speed.OVERRIDE]))
     if rope(options.get("rope_options") or {}):
         found.append("changed rope positions (rope_options)")
     return found

@@ -22,9 +22,10 @@ import weakref
 import torch
 
 import comfy.model_management
+from comfy.patcher_extension import WrapperExecutor
 
 from . import cluster as clusters
-from . import inside, late, lora, refuse, wire
+from . import easycache, inside, late, lora, refuse, speed, wire
 from .client import PATIENCE_SECONDS, Call, digest
 from .errors import Cancelled, ClusterError, Unreachable, shown
 
@@ -59,6 +60,7 @@ class Run:
         self.least = least or {}  # workload that the whole of it needs, as far as its conditions tell
         self.forwards, self.seconds, self.forecast, self.numerics, self.where = 0, 0.0, 0.0, "", ""
         self.step = -1
+        self.ignored: list[str] = []  # speed options of the workflow that the cluster does not apply
         self._lock = threading.Lock()
         self._branches, self._steps = {}, {}
         self._heard, self._news = set(), []
@@ -93,6 +95,8 @@ class Run:
             self.forwards += 1
             self.seconds += seconds
             self.numerics = metadata.get("numerics", self.numerics)
+            if self.ignored:
+                self._hear(speed.IGNORED, speed.describe_ignored(self.ignored, metadata.get("class", "")))
             if delay := metadata.get("delay"):
                 self._hear(delay, f"step {self.step + 1} took longer: {delay}")
             if self.numerics.startswith("changed at "):
@@ -128,6 +132,7 @@ class Interrupts(threading.local):
     """
 
     stop: threading.Event | None = None
+    started: threading.Event | None = None  # set when this thread's forward has passed all wrappers
 
 
 class RemoteModel(torch.nn.Module):
@@ -148,6 +153,7 @@ class RemoteModel(torch.nn.Module):
             names={},
             owner=None,
             run=None,
+            refused=False,  # a sampling was refused for a patch or an option, which may be on a cached MODEL
             interrupts=Interrupts(),
             digests=lora.Digests(),
             _conditionings=[],
@@ -172,9 +178,14 @@ class RemoteModel(torch.nn.Module):
 
     @shown
     def __setattr__(self, name: str, value):
-        if "own" in self.__dict__ and name != "training":
-            raise refuse.refusal(["torch.compile" if "compile" in name else f"the replaced {name} of the model"])
-        super().__setattr__(name, value)
+        if "own" not in self.__dict__ or name == "training":
+            super().__setattr__(name, value)
+        elif name == "current_patcher" or name.startswith(speed.MARKS):
+            self.watch.compiled |= name == speed.COMPILED_CALL  # only a local forward reads these attributes
+        elif speed.object_patch_name(self, name, value) == speed.COMPILE:
+            self.watch.compiled = True
+        else:
+            raise refuse.refusal([f"the replaced {name} of the model"])
 
     @shown
     def __deepcopy__(self, memo):
@@ -205,14 +216,31 @@ class RemoteModel(torch.nn.Module):
         patcher = self.owner().current_patcher
         found = refuse.in_options(options) + (refuse.in_patcher(patcher) if patcher is not None else [])
         found += inside.named(self.watch.changes())
-        refuse.check(found + (["ControlNet"] if control is not None else []))
+        self.check_patches(found)
+        refuse.check(["ControlNet"] if control is not None else [])
+        wrappers = easycache.wrappers(options) if easycache.runs_wrappers(self.own) else []
+        executor = WrapperExecutor.new_class_executor(self._send, self, wrappers)
+        return executor.execute(x, timestep, context, options, **conditions)
+
+    def check_patches(self, unsupported: list[str]):
+        """Refuses the unsupported patches and options, if any. The loader then runs again (stale.py)."""
+        if unsupported:
+            self.__dict__["refused"] = True
+            raise refuse.refusal(unsupported)
+
+    def _send(self, x, timestep, context, options, /, **conditions):
+        """Computes a batch on the cluster."""
+        if self.interrupts.started is not None:
+            self.interrupts.started.set()
         if context is not None:
             conditions["context"] = context
-        rows = self._rows(latents, times, conditions, options)
+        latents, patcher = several(x), self.owner().current_patcher
+        rows = self._rows(latents, several(timestep), conditions, options)
         loras = [(self.digests.of(r), r) for r in (patcher.loras if patcher is not None else ())]
         run = self.run
         if run is None or run.crowded:  # called by something that samples on its own
             run = self.__dict__["run"] = Run()
+        run.ignored = speed.ignored_choices(options, self.watch.compiled)
         parts = [torch.cat(p).to(latents[0].device) for p in zip(*self._gather(rows, loras, run))]
         return parts if len(parts) > 1 else parts[0]
 

@@ -51,11 +51,10 @@ class AtTheNode(case.Connected):
                 lambda m: m.set_model_patch_replace(id, "dit", "double_block", 0),
             ),
             (
-                "wrapper easycache around the model",
-                lambda m: m.add_wrapper_with_key(WrappersMP.DIFFUSION_MODEL, "easycache", id),
+                "wrapper teacache around the model",
+                lambda m: m.add_wrapper_with_key(WrappersMP.DIFFUSION_MODEL, "teacache", id),
             ),
             ("wrapper without a name", lambda m: m.add_wrapper(WrappersMP.DIFFUSION_MODEL, id)),
-            ("torch.compile", lambda m: m.add_wrapper_with_key(WrappersMP.APPLY_MODEL, "torch.compile", id)),
             (
                 "weight wrapper of diffusion_model.img_in.weight",
                 lambda m: m.add_weight_wrapper("diffusion_model.img_in.weight", id),

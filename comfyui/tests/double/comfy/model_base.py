@@ -7,6 +7,8 @@ from types import SimpleNamespace
 
 import torch
 
+from .patcher_extension import WrappersMP, wrapped
+
 
 class Part(torch.nn.Module):
     """Modules by the names of their weights."""
@@ -38,6 +40,9 @@ class DiffusionModel(Part):
         self.patch_size, self.hidden_size = side, unet_config["hidden_size"]
         self.in_channels = unet_config["in_channels"] * side * side
         self.params = SimpleNamespace(default_ref_method="offset")
+
+    def forward(self, img, transformer_options):
+        return wrapped(self.forward_orig, WrappersMP.DIFFUSION_MODEL, {"transformer_options": transformer_options})(img)
 
     def forward_orig(self, img):
         raise AssertionError("a part of a remote MODEL was computed here")

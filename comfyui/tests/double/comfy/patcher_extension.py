@@ -23,6 +23,16 @@ class Executor:
         return self.wrappers[0](Executor(self.function, self.wrappers[1:], self.class_obj), *args, **kwargs)
 
 
+class WrapperExecutor(Executor):
+    """The executor that a diffusion model makes for its own wrappers."""
+
+    execute = Executor.__call__
+
+    @classmethod
+    def new_class_executor(cls, original, class_obj, wrappers):
+        return cls(original, wrappers, class_obj)
+
+
 def wrapped(function, kind, options, class_obj=None):
     keyed = options.get("transformer_options", {}).get("wrappers", {}).get(kind, {})
     return Executor(function, [w for listed in keyed.values() for w in listed], class_obj)
