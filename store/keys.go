@@ -30,6 +30,8 @@ import (
 //	cordons/<id>               a coordinator; agents cannot read them
 //	coordinators/<id>          that coordinator; agents cannot read them
 //	blames/<node>/<peer or ->  a coordinator, for a while; agents cannot read them
+//	claims/<name>/<id>         that coordinator, under its lease; agents cannot read them
+//	frees/<name>               a coordinator; the leader deletes it; agents cannot read them
 const (
 	kindNodes       = "nodes"
 	kindLinks       = "links"
@@ -49,6 +51,8 @@ const (
 	kindOwner       = "cluster"
 	kindCordons     = "cordons"
 	kindBlames      = "blames"
+	kindClaims      = "claims"
+	kindFrees       = "frees"
 
 	kindCoordinators = "coordinators"
 

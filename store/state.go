@@ -39,6 +39,8 @@ type State struct {
 	Cordons  map[string]Entry[*distorchv1.CordonRecord]
 	Blames   map[NodeOf]Entry[*distorchv1.BlameRecord] // Of a node, by the peer that it does not reach
 	Nexts    map[string]Entry[*distorchv1.Plan]
+	Claims   map[NodeOf]Entry[*distorchv1.ClaimRecord] // Of a cache entry, by coordinator
+	Frees    map[string]Entry[*distorchv1.FreeRecord]
 }
 
 func newState() *State {
@@ -55,6 +57,8 @@ func newState() *State {
 		Cordons:  map[string]Entry[*distorchv1.CordonRecord]{},
 		Blames:   map[NodeOf]Entry[*distorchv1.BlameRecord]{},
 		Nexts:    map[string]Entry[*distorchv1.Plan]{},
+		Claims:   map[NodeOf]Entry[*distorchv1.ClaimRecord]{},
+		Frees:    map[string]Entry[*distorchv1.FreeRecord]{},
 	}
 }
 
@@ -74,6 +78,8 @@ func (st *State) clone() *State {
 		Cordons:  maps.Clone(st.Cordons),
 		Blames:   maps.Clone(st.Blames),
 		Nexts:    maps.Clone(st.Nexts),
+		Claims:   maps.Clone(st.Claims),
+		Frees:    maps.Clone(st.Frees),
 	}
 }
 
@@ -160,6 +166,10 @@ func (st *State) put(kv *mvccpb.KeyValue) (known bool, err error) {
 		err = take(st.Blames, NodeOf{p[1], p[2]}, kv)
 	case len(p) == 3 && p[0] == kindDeployments && p[2] == partNext:
 		err = take(st.Nexts, p[1], kv)
+	case len(p) == 3 && p[0] == kindClaims:
+		err = take(st.Claims, NodeOf{p[1], p[2]}, kv)
+	case len(p) == 2 && p[0] == kindFrees:
+		err = take(st.Frees, p[1], kv)
 	default:
 		return false, nil
 	}
@@ -202,6 +212,10 @@ func (st *State) drop(key string) (known bool) {
 		delete(st.Blames, NodeOf{p[1], p[2]})
 	case len(p) == 3 && p[0] == kindDeployments && p[2] == partNext:
 		delete(st.Nexts, p[1])
+	case len(p) == 3 && p[0] == kindClaims:
+		delete(st.Claims, NodeOf{p[1], p[2]})
+	case len(p) == 2 && p[0] == kindFrees:
+		delete(st.Frees, p[1])
 	default:
 		return false
 	}

@@ -138,7 +138,7 @@ func (x Observed_State) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use Observed_State.Descriptor instead.
 func (Observed_State) EnumDescriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{35, 0}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{39, 0}
 }
 
 type Finding_Severity int32
@@ -193,7 +193,7 @@ func (x Finding_Severity) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use Finding_Severity.Descriptor instead.
 func (Finding_Severity) EnumDescriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{52, 0}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{56, 0}
 }
 
 // Workload is the largest request that a deployment is placed for.
@@ -932,9 +932,10 @@ type NodeRecord struct {
 	// members, or pipelines, by a device each. 2: the first two also on devices that are no
 	// native ones. 3: also keep blocks in other nodes' RAM, and keep those of members.
 	Sharing       uint32 `protobuf:"varint,220,opt,name=sharing,proto3" json:"sharing,omitempty"`
-	Ranks         bool   `protobuf:"varint,240,opt,name=ranks,proto3" json:"ranks,omitempty"`     // its devices may share the weights of a stage's blocks
-	Kv8           bool   `protobuf:"varint,340,opt,name=kv8,proto3" json:"kv8,omitempty"`         // as a member it gives K and V in 8 bits where a stage says so
-	Islands       bool   `protobuf:"varint,460,opt,name=islands,proto3" json:"islands,omitempty"` // its devices may share weights with those of other nodes, as members
+	Ranks         bool   `protobuf:"varint,240,opt,name=ranks,proto3" json:"ranks,omitempty"`                                  // its devices may share the weights of a stage's blocks
+	Kv8           bool   `protobuf:"varint,340,opt,name=kv8,proto3" json:"kv8,omitempty"`                                      // as a member it gives K and V in 8 bits where a stage says so
+	Islands       bool   `protobuf:"varint,460,opt,name=islands,proto3" json:"islands,omitempty"`                              // its devices may share weights with those of other nodes, as members
+	EvictsToRam   bool   `protobuf:"varint,400,opt,name=evicts_to_ram,json=evictsToRam,proto3" json:"evicts_to_ram,omitempty"` // it keeps the stages of Eviction.in_ram in its RAM
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1203,6 +1204,13 @@ func (x *NodeRecord) GetKv8() bool {
 func (x *NodeRecord) GetIslands() bool {
 	if x != nil {
 		return x.Islands
+	}
+	return false
+}
+
+func (x *NodeRecord) GetEvictsToRam() bool {
+	if x != nil {
+		return x.EvictsToRam
 	}
 	return false
 }
@@ -2804,6 +2812,8 @@ type StageForecast struct {
 	IdleHostBytes uint64  `protobuf:"varint,111,opt,name=idle_host_bytes,json=idleHostBytes,proto3" json:"idle_host_bytes,omitempty"` // that it takes of RAM for that, beside such a device
 	SwitchSeconds float64 `protobuf:"fixed64,112,opt,name=switch_seconds,json=switchSeconds,proto3" json:"switch_seconds,omitempty"`  // until it can compute again
 	LoadBytes     uint64  `protobuf:"varint,150,opt,name=load_bytes,json=loadBytes,proto3" json:"load_bytes,omitempty"`               // of the model's file, that the node did not have when the plan was made
+	// RAM that a copy of the weights on the GPU takes; 0: the stage cannot be evicted to RAM.
+	RamCopyBytes  uint64 `protobuf:"varint,400,opt,name=ram_copy_bytes,json=ramCopyBytes,proto3" json:"ram_copy_bytes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2939,6 +2949,13 @@ func (x *StageForecast) GetSwitchSeconds() float64 {
 func (x *StageForecast) GetLoadBytes() uint64 {
 	if x != nil {
 		return x.LoadBytes
+	}
+	return 0
+}
+
+func (x *StageForecast) GetRamCopyBytes() uint64 {
+	if x != nil {
+		return x.RamCopyBytes
 	}
 	return 0
 }
@@ -3102,8 +3119,9 @@ type Stage struct {
 	// The devices of the node that share the weights of each block, the stage's own first:
 	// that one has the regions and the tail. Empty: it is alone.
 	Ranks         []*Rank `protobuf:"bytes,240,rep,name=ranks,proto3" json:"ranks,omitempty"`
-	Sums          bool    `protobuf:"varint,241,opt,name=sums,proto3" json:"sums,omitempty"` // ranks add parts of sums, so that the bits are others than one device's
-	Kv            string  `protobuf:"bytes,340,opt,name=kv,proto3" json:"kv,omitempty"`      // int8: members give each other K and V in 8 bits; empty: as they are
+	Sums          bool    `protobuf:"varint,241,opt,name=sums,proto3" json:"sums,omitempty"`                      // ranks add parts of sums, so that the bits are others than one device's
+	Kv            string  `protobuf:"bytes,340,opt,name=kv,proto3" json:"kv,omitempty"`                           // int8: members give each other K and V in 8 bits; empty: as they are
+	RamCopy       bool    `protobuf:"varint,400,opt,name=ram_copy,json=ramCopy,proto3" json:"ram_copy,omitempty"` // the agent keeps a copy of the weights in RAM, so that an eviction transfers nothing
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3325,6 +3343,13 @@ func (x *Stage) GetKv() string {
 		return x.Kv
 	}
 	return ""
+}
+
+func (x *Stage) GetRamCopy() bool {
+	if x != nil {
+		return x.RamCopy
+	}
+	return false
 }
 
 // Rank is a device that has some rows of every weight of a stage.
@@ -3983,7 +4008,9 @@ type Plan struct {
 	Shared    string `protobuf:"bytes,390,opt,name=shared,proto3" json:"shared,omitempty"`       // why tokens are shared, for people; empty where they are not
 	// The plan that the deployment had before a failure or a drain moved it. The deployment returns
 	// to it when its nodes are back. It has no former plan of its own.
-	Former        *Plan `protobuf:"bytes,430,opt,name=former,proto3" json:"former,omitempty"`
+	Former        *Plan     `protobuf:"bytes,430,opt,name=former,proto3" json:"former,omitempty"`
+	Eviction      *Eviction `protobuf:"bytes,400,opt,name=eviction,proto3" json:"eviction,omitempty"` // set if the model cache is the reason that stages are empty
+	Resumes       uint64    `protobuf:"varint,401,opt,name=resumes,proto3" json:"resumes,omitempty"`  // epoch of the plan evicted to RAM that has the same stages; 0: none
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4242,6 +4269,259 @@ func (x *Plan) GetFormer() *Plan {
 	return nil
 }
 
+func (x *Plan) GetEviction() *Eviction {
+	if x != nil {
+		return x.Eviction
+	}
+	return nil
+}
+
+func (x *Plan) GetResumes() uint64 {
+	if x != nil {
+		return x.Resumes
+	}
+	return 0
+}
+
+// Eviction explains a plan without stages: the deployment was evicted from the GPUs, or
+// it waits for memory that runs of other deployments use.
+type Eviction struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Reason        string                 `protobuf:"bytes,1,opt,name=reason,proto3" json:"reason,omitempty"`
+	InRam         *Plan                  `protobuf:"bytes,2,opt,name=in_ram,json=inRam,proto3" json:"in_ram,omitempty"`             // the plan whose stages the agents keep in RAM; absent: unloaded
+	Waiting       bool                   `protobuf:"varint,3,opt,name=waiting,proto3" json:"waiting,omitempty"`                     // it is placed as soon as the memory is free
+	BlockedBy     []string               `protobuf:"bytes,4,rep,name=blocked_by,json=blockedBy,proto3" json:"blocked_by,omitempty"` // cache entries whose runs it waits for
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Eviction) Reset() {
+	*x = Eviction{}
+	mi := &file_distorch_v1_control_proto_msgTypes[35]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Eviction) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Eviction) ProtoMessage() {}
+
+func (x *Eviction) ProtoReflect() protoreflect.Message {
+	mi := &file_distorch_v1_control_proto_msgTypes[35]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Eviction.ProtoReflect.Descriptor instead.
+func (*Eviction) Descriptor() ([]byte, []int) {
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{35}
+}
+
+func (x *Eviction) GetReason() string {
+	if x != nil {
+		return x.Reason
+	}
+	return ""
+}
+
+func (x *Eviction) GetInRam() *Plan {
+	if x != nil {
+		return x.InRam
+	}
+	return nil
+}
+
+func (x *Eviction) GetWaiting() bool {
+	if x != nil {
+		return x.Waiting
+	}
+	return false
+}
+
+func (x *Eviction) GetBlockedBy() []string {
+	if x != nil {
+		return x.BlockedBy
+	}
+	return nil
+}
+
+// ClaimRecord is /claims/<deployment>/<coordinator>, written by that coordinator under its
+// lease while its clients use a cache entry or wait for it.
+type ClaimRecord struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Clients       []string               `protobuf:"bytes,1,rep,name=clients,proto3" json:"clients,omitempty"` // empty string: an operator
+	Process       string                 `protobuf:"bytes,2,opt,name=process,proto3" json:"process,omitempty"` // random for each start of the coordinator
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ClaimRecord) Reset() {
+	*x = ClaimRecord{}
+	mi := &file_distorch_v1_control_proto_msgTypes[36]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ClaimRecord) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ClaimRecord) ProtoMessage() {}
+
+func (x *ClaimRecord) ProtoReflect() protoreflect.Message {
+	mi := &file_distorch_v1_control_proto_msgTypes[36]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ClaimRecord.ProtoReflect.Descriptor instead.
+func (*ClaimRecord) Descriptor() ([]byte, []int) {
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{36}
+}
+
+func (x *ClaimRecord) GetClients() []string {
+	if x != nil {
+		return x.Clients
+	}
+	return nil
+}
+
+func (x *ClaimRecord) GetProcess() string {
+	if x != nil {
+		return x.Process
+	}
+	return ""
+}
+
+// FreeRecord is /frees/<deployment>: a request to evict a cache entry as soon as it is
+// idle. The leader deletes it afterwards.
+type FreeRecord struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	DeploymentId  string                 `protobuf:"bytes,1,opt,name=deployment_id,json=deploymentId,proto3" json:"deployment_id,omitempty"`
+	Unload        bool                   `protobuf:"varint,2,opt,name=unload,proto3" json:"unload,omitempty"` // also from RAM
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *FreeRecord) Reset() {
+	*x = FreeRecord{}
+	mi := &file_distorch_v1_control_proto_msgTypes[37]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *FreeRecord) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*FreeRecord) ProtoMessage() {}
+
+func (x *FreeRecord) ProtoReflect() protoreflect.Message {
+	mi := &file_distorch_v1_control_proto_msgTypes[37]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use FreeRecord.ProtoReflect.Descriptor instead.
+func (*FreeRecord) Descriptor() ([]byte, []int) {
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{37}
+}
+
+func (x *FreeRecord) GetDeploymentId() string {
+	if x != nil {
+		return x.DeploymentId
+	}
+	return ""
+}
+
+func (x *FreeRecord) GetUnload() bool {
+	if x != nil {
+		return x.Unload
+	}
+	return false
+}
+
+// CacheStatus is the state of a deployment that a client made.
+type CacheStatus struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Location      string                 `protobuf:"bytes,1,opt,name=location,proto3" json:"location,omitempty"`         // gpu, ram, unloaded
+	Waiting       bool                   `protobuf:"varint,2,opt,name=waiting,proto3" json:"waiting,omitempty"`          // a request waits for the runs of other deployments
+	InUse         bool                   `protobuf:"varint,3,opt,name=in_use,json=inUse,proto3" json:"in_use,omitempty"` // a run or a request has claimed it
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *CacheStatus) Reset() {
+	*x = CacheStatus{}
+	mi := &file_distorch_v1_control_proto_msgTypes[38]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CacheStatus) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CacheStatus) ProtoMessage() {}
+
+func (x *CacheStatus) ProtoReflect() protoreflect.Message {
+	mi := &file_distorch_v1_control_proto_msgTypes[38]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CacheStatus.ProtoReflect.Descriptor instead.
+func (*CacheStatus) Descriptor() ([]byte, []int) {
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{38}
+}
+
+func (x *CacheStatus) GetLocation() string {
+	if x != nil {
+		return x.Location
+	}
+	return ""
+}
+
+func (x *CacheStatus) GetWaiting() bool {
+	if x != nil {
+		return x.Waiting
+	}
+	return false
+}
+
+func (x *CacheStatus) GetInUse() bool {
+	if x != nil {
+		return x.InUse
+	}
+	return false
+}
+
 // Observed is /observed/<name>/<node>, written by that agent under its lease.
 type Observed struct {
 	state            protoimpl.MessageState `protogen:"open.v1"`
@@ -4267,7 +4547,7 @@ type Observed struct {
 
 func (x *Observed) Reset() {
 	*x = Observed{}
-	mi := &file_distorch_v1_control_proto_msgTypes[35]
+	mi := &file_distorch_v1_control_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4279,7 +4559,7 @@ func (x *Observed) String() string {
 func (*Observed) ProtoMessage() {}
 
 func (x *Observed) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[35]
+	mi := &file_distorch_v1_control_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4292,7 +4572,7 @@ func (x *Observed) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Observed.ProtoReflect.Descriptor instead.
 func (*Observed) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{35}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *Observed) GetDeployment() string {
@@ -4421,7 +4701,7 @@ type WeightsCopy struct {
 
 func (x *WeightsCopy) Reset() {
 	*x = WeightsCopy{}
-	mi := &file_distorch_v1_control_proto_msgTypes[36]
+	mi := &file_distorch_v1_control_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4433,7 +4713,7 @@ func (x *WeightsCopy) String() string {
 func (*WeightsCopy) ProtoMessage() {}
 
 func (x *WeightsCopy) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[36]
+	mi := &file_distorch_v1_control_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4446,7 +4726,7 @@ func (x *WeightsCopy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WeightsCopy.ProtoReflect.Descriptor instead.
 func (*WeightsCopy) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{36}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *WeightsCopy) GetCopiedBytes() uint64 {
@@ -4502,7 +4782,7 @@ type TokenRecord struct {
 
 func (x *TokenRecord) Reset() {
 	*x = TokenRecord{}
-	mi := &file_distorch_v1_control_proto_msgTypes[37]
+	mi := &file_distorch_v1_control_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4514,7 +4794,7 @@ func (x *TokenRecord) String() string {
 func (*TokenRecord) ProtoMessage() {}
 
 func (x *TokenRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[37]
+	mi := &file_distorch_v1_control_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4527,7 +4807,7 @@ func (x *TokenRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TokenRecord.ProtoReflect.Descriptor instead.
 func (*TokenRecord) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{37}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *TokenRecord) GetId() string {
@@ -4608,7 +4888,7 @@ type ClientRecord struct {
 
 func (x *ClientRecord) Reset() {
 	*x = ClientRecord{}
-	mi := &file_distorch_v1_control_proto_msgTypes[38]
+	mi := &file_distorch_v1_control_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4620,7 +4900,7 @@ func (x *ClientRecord) String() string {
 func (*ClientRecord) ProtoMessage() {}
 
 func (x *ClientRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[38]
+	mi := &file_distorch_v1_control_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4633,7 +4913,7 @@ func (x *ClientRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClientRecord.ProtoReflect.Descriptor instead.
 func (*ClientRecord) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{38}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *ClientRecord) GetName() string {
@@ -4686,7 +4966,7 @@ type CreateTokenRequest struct {
 
 func (x *CreateTokenRequest) Reset() {
 	*x = CreateTokenRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[39]
+	mi := &file_distorch_v1_control_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4698,7 +4978,7 @@ func (x *CreateTokenRequest) String() string {
 func (*CreateTokenRequest) ProtoMessage() {}
 
 func (x *CreateTokenRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[39]
+	mi := &file_distorch_v1_control_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4711,7 +4991,7 @@ func (x *CreateTokenRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateTokenRequest.ProtoReflect.Descriptor instead.
 func (*CreateTokenRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{39}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *CreateTokenRequest) GetTtl() *durationpb.Duration {
@@ -4760,7 +5040,7 @@ type CreateTokenResponse struct {
 
 func (x *CreateTokenResponse) Reset() {
 	*x = CreateTokenResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[40]
+	mi := &file_distorch_v1_control_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4772,7 +5052,7 @@ func (x *CreateTokenResponse) String() string {
 func (*CreateTokenResponse) ProtoMessage() {}
 
 func (x *CreateTokenResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[40]
+	mi := &file_distorch_v1_control_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4785,7 +5065,7 @@ func (x *CreateTokenResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateTokenResponse.ProtoReflect.Descriptor instead.
 func (*CreateTokenResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{40}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *CreateTokenResponse) GetToken() string {
@@ -4810,7 +5090,7 @@ type ListTokensRequest struct {
 
 func (x *ListTokensRequest) Reset() {
 	*x = ListTokensRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[41]
+	mi := &file_distorch_v1_control_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4822,7 +5102,7 @@ func (x *ListTokensRequest) String() string {
 func (*ListTokensRequest) ProtoMessage() {}
 
 func (x *ListTokensRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[41]
+	mi := &file_distorch_v1_control_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4835,7 +5115,7 @@ func (x *ListTokensRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTokensRequest.ProtoReflect.Descriptor instead.
 func (*ListTokensRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{41}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{45}
 }
 
 type ListTokensResponse struct {
@@ -4847,7 +5127,7 @@ type ListTokensResponse struct {
 
 func (x *ListTokensResponse) Reset() {
 	*x = ListTokensResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[42]
+	mi := &file_distorch_v1_control_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4859,7 +5139,7 @@ func (x *ListTokensResponse) String() string {
 func (*ListTokensResponse) ProtoMessage() {}
 
 func (x *ListTokensResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[42]
+	mi := &file_distorch_v1_control_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4872,7 +5152,7 @@ func (x *ListTokensResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTokensResponse.ProtoReflect.Descriptor instead.
 func (*ListTokensResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{42}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *ListTokensResponse) GetClients() []*ClientRecord {
@@ -4891,7 +5171,7 @@ type RevokeTokenRequest struct {
 
 func (x *RevokeTokenRequest) Reset() {
 	*x = RevokeTokenRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[43]
+	mi := &file_distorch_v1_control_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4903,7 +5183,7 @@ func (x *RevokeTokenRequest) String() string {
 func (*RevokeTokenRequest) ProtoMessage() {}
 
 func (x *RevokeTokenRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[43]
+	mi := &file_distorch_v1_control_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4916,7 +5196,7 @@ func (x *RevokeTokenRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevokeTokenRequest.ProtoReflect.Descriptor instead.
 func (*RevokeTokenRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{43}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *RevokeTokenRequest) GetClient() string {
@@ -4934,7 +5214,7 @@ type RevokeTokenResponse struct {
 
 func (x *RevokeTokenResponse) Reset() {
 	*x = RevokeTokenResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[44]
+	mi := &file_distorch_v1_control_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4946,7 +5226,7 @@ func (x *RevokeTokenResponse) String() string {
 func (*RevokeTokenResponse) ProtoMessage() {}
 
 func (x *RevokeTokenResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[44]
+	mi := &file_distorch_v1_control_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4959,7 +5239,7 @@ func (x *RevokeTokenResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevokeTokenResponse.ProtoReflect.Descriptor instead.
 func (*RevokeTokenResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{44}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{48}
 }
 
 type ListNodesRequest struct {
@@ -4971,7 +5251,7 @@ type ListNodesRequest struct {
 
 func (x *ListNodesRequest) Reset() {
 	*x = ListNodesRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[45]
+	mi := &file_distorch_v1_control_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4983,7 +5263,7 @@ func (x *ListNodesRequest) String() string {
 func (*ListNodesRequest) ProtoMessage() {}
 
 func (x *ListNodesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[45]
+	mi := &file_distorch_v1_control_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4996,7 +5276,7 @@ func (x *ListNodesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListNodesRequest.ProtoReflect.Descriptor instead.
 func (*ListNodesRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{45}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *ListNodesRequest) GetSigns() bool {
@@ -5020,7 +5300,7 @@ type NodeStatus struct {
 
 func (x *NodeStatus) Reset() {
 	*x = NodeStatus{}
-	mi := &file_distorch_v1_control_proto_msgTypes[46]
+	mi := &file_distorch_v1_control_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5032,7 +5312,7 @@ func (x *NodeStatus) String() string {
 func (*NodeStatus) ProtoMessage() {}
 
 func (x *NodeStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[46]
+	mi := &file_distorch_v1_control_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5045,7 +5325,7 @@ func (x *NodeStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeStatus.ProtoReflect.Descriptor instead.
 func (*NodeStatus) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{46}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *NodeStatus) GetRecord() *NodeRecord {
@@ -5103,7 +5383,7 @@ type NodeSigns struct {
 
 func (x *NodeSigns) Reset() {
 	*x = NodeSigns{}
-	mi := &file_distorch_v1_control_proto_msgTypes[47]
+	mi := &file_distorch_v1_control_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5115,7 +5395,7 @@ func (x *NodeSigns) String() string {
 func (*NodeSigns) ProtoMessage() {}
 
 func (x *NodeSigns) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[47]
+	mi := &file_distorch_v1_control_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5128,7 +5408,7 @@ func (x *NodeSigns) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeSigns.ProtoReflect.Descriptor instead.
 func (*NodeSigns) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{47}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *NodeSigns) GetLeaseSeconds() float64 {
@@ -5173,7 +5453,7 @@ type AbsentNode struct {
 
 func (x *AbsentNode) Reset() {
 	*x = AbsentNode{}
-	mi := &file_distorch_v1_control_proto_msgTypes[48]
+	mi := &file_distorch_v1_control_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5185,7 +5465,7 @@ func (x *AbsentNode) String() string {
 func (*AbsentNode) ProtoMessage() {}
 
 func (x *AbsentNode) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[48]
+	mi := &file_distorch_v1_control_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5198,7 +5478,7 @@ func (x *AbsentNode) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AbsentNode.ProtoReflect.Descriptor instead.
 func (*AbsentNode) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{48}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *AbsentNode) GetName() string {
@@ -5246,7 +5526,7 @@ type ListNodesResponse struct {
 
 func (x *ListNodesResponse) Reset() {
 	*x = ListNodesResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[49]
+	mi := &file_distorch_v1_control_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5258,7 +5538,7 @@ func (x *ListNodesResponse) String() string {
 func (*ListNodesResponse) ProtoMessage() {}
 
 func (x *ListNodesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[49]
+	mi := &file_distorch_v1_control_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5271,7 +5551,7 @@ func (x *ListNodesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListNodesResponse.ProtoReflect.Descriptor instead.
 func (*ListNodesResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{49}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *ListNodesResponse) GetNodes() []*NodeStatus {
@@ -5300,7 +5580,7 @@ type MeasureLinkRequest struct {
 
 func (x *MeasureLinkRequest) Reset() {
 	*x = MeasureLinkRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[50]
+	mi := &file_distorch_v1_control_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5312,7 +5592,7 @@ func (x *MeasureLinkRequest) String() string {
 func (*MeasureLinkRequest) ProtoMessage() {}
 
 func (x *MeasureLinkRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[50]
+	mi := &file_distorch_v1_control_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5325,7 +5605,7 @@ func (x *MeasureLinkRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MeasureLinkRequest.ProtoReflect.Descriptor instead.
 func (*MeasureLinkRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{50}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *MeasureLinkRequest) GetNode() string {
@@ -5355,7 +5635,7 @@ type DiagnoseRequest struct {
 
 func (x *DiagnoseRequest) Reset() {
 	*x = DiagnoseRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[51]
+	mi := &file_distorch_v1_control_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5367,7 +5647,7 @@ func (x *DiagnoseRequest) String() string {
 func (*DiagnoseRequest) ProtoMessage() {}
 
 func (x *DiagnoseRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[51]
+	mi := &file_distorch_v1_control_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5380,7 +5660,7 @@ func (x *DiagnoseRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiagnoseRequest.ProtoReflect.Descriptor instead.
 func (*DiagnoseRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{51}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *DiagnoseRequest) GetNode() string {
@@ -5412,7 +5692,7 @@ type Finding struct {
 
 func (x *Finding) Reset() {
 	*x = Finding{}
-	mi := &file_distorch_v1_control_proto_msgTypes[52]
+	mi := &file_distorch_v1_control_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5424,7 +5704,7 @@ func (x *Finding) String() string {
 func (*Finding) ProtoMessage() {}
 
 func (x *Finding) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[52]
+	mi := &file_distorch_v1_control_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5437,7 +5717,7 @@ func (x *Finding) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Finding.ProtoReflect.Descriptor instead.
 func (*Finding) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{52}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *Finding) GetSeverity() Finding_Severity {
@@ -5497,7 +5777,7 @@ type PeerReach struct {
 
 func (x *PeerReach) Reset() {
 	*x = PeerReach{}
-	mi := &file_distorch_v1_control_proto_msgTypes[53]
+	mi := &file_distorch_v1_control_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5509,7 +5789,7 @@ func (x *PeerReach) String() string {
 func (*PeerReach) ProtoMessage() {}
 
 func (x *PeerReach) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[53]
+	mi := &file_distorch_v1_control_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5522,7 +5802,7 @@ func (x *PeerReach) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PeerReach.ProtoReflect.Descriptor instead.
 func (*PeerReach) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{53}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *PeerReach) GetNode() string {
@@ -5581,7 +5861,7 @@ type DiagnoseResponse struct {
 
 func (x *DiagnoseResponse) Reset() {
 	*x = DiagnoseResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[54]
+	mi := &file_distorch_v1_control_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5593,7 +5873,7 @@ func (x *DiagnoseResponse) String() string {
 func (*DiagnoseResponse) ProtoMessage() {}
 
 func (x *DiagnoseResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[54]
+	mi := &file_distorch_v1_control_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5606,7 +5886,7 @@ func (x *DiagnoseResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiagnoseResponse.ProtoReflect.Descriptor instead.
 func (*DiagnoseResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{54}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *DiagnoseResponse) GetNode() string {
@@ -5666,7 +5946,7 @@ type LendRequest struct {
 
 func (x *LendRequest) Reset() {
 	*x = LendRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[55]
+	mi := &file_distorch_v1_control_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5678,7 +5958,7 @@ func (x *LendRequest) String() string {
 func (*LendRequest) ProtoMessage() {}
 
 func (x *LendRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[55]
+	mi := &file_distorch_v1_control_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5691,7 +5971,7 @@ func (x *LendRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LendRequest.ProtoReflect.Descriptor instead.
 func (*LendRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{55}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{59}
 }
 
 func (x *LendRequest) GetNode() string {
@@ -5746,7 +6026,7 @@ type LentStage struct {
 
 func (x *LentStage) Reset() {
 	*x = LentStage{}
-	mi := &file_distorch_v1_control_proto_msgTypes[56]
+	mi := &file_distorch_v1_control_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5758,7 +6038,7 @@ func (x *LentStage) String() string {
 func (*LentStage) ProtoMessage() {}
 
 func (x *LentStage) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[56]
+	mi := &file_distorch_v1_control_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5771,7 +6051,7 @@ func (x *LentStage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LentStage.ProtoReflect.Descriptor instead.
 func (*LentStage) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{56}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{60}
 }
 
 func (x *LentStage) GetDeployment() string {
@@ -5846,7 +6126,7 @@ type LendResponse struct {
 
 func (x *LendResponse) Reset() {
 	*x = LendResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[57]
+	mi := &file_distorch_v1_control_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5858,7 +6138,7 @@ func (x *LendResponse) String() string {
 func (*LendResponse) ProtoMessage() {}
 
 func (x *LendResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[57]
+	mi := &file_distorch_v1_control_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5871,7 +6151,7 @@ func (x *LendResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LendResponse.ProtoReflect.Descriptor instead.
 func (*LendResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{57}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{61}
 }
 
 func (x *LendResponse) GetNode() string {
@@ -5939,7 +6219,7 @@ type RemoveNodeRequest struct {
 
 func (x *RemoveNodeRequest) Reset() {
 	*x = RemoveNodeRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[58]
+	mi := &file_distorch_v1_control_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5951,7 +6231,7 @@ func (x *RemoveNodeRequest) String() string {
 func (*RemoveNodeRequest) ProtoMessage() {}
 
 func (x *RemoveNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[58]
+	mi := &file_distorch_v1_control_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5964,7 +6244,7 @@ func (x *RemoveNodeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveNodeRequest.ProtoReflect.Descriptor instead.
 func (*RemoveNodeRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{58}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{62}
 }
 
 func (x *RemoveNodeRequest) GetName() string {
@@ -5982,7 +6262,7 @@ type RemoveNodeResponse struct {
 
 func (x *RemoveNodeResponse) Reset() {
 	*x = RemoveNodeResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[59]
+	mi := &file_distorch_v1_control_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5994,7 +6274,7 @@ func (x *RemoveNodeResponse) String() string {
 func (*RemoveNodeResponse) ProtoMessage() {}
 
 func (x *RemoveNodeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[59]
+	mi := &file_distorch_v1_control_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6007,7 +6287,7 @@ func (x *RemoveNodeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveNodeResponse.ProtoReflect.Descriptor instead.
 func (*RemoveNodeResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{59}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{63}
 }
 
 // CordonRequest keeps new stages off a node, or lets them on it again.
@@ -6023,7 +6303,7 @@ type CordonRequest struct {
 
 func (x *CordonRequest) Reset() {
 	*x = CordonRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[60]
+	mi := &file_distorch_v1_control_proto_msgTypes[64]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6035,7 +6315,7 @@ func (x *CordonRequest) String() string {
 func (*CordonRequest) ProtoMessage() {}
 
 func (x *CordonRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[60]
+	mi := &file_distorch_v1_control_proto_msgTypes[64]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6048,7 +6328,7 @@ func (x *CordonRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CordonRequest.ProtoReflect.Descriptor instead.
 func (*CordonRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{60}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{64}
 }
 
 func (x *CordonRequest) GetNode() string {
@@ -6090,7 +6370,7 @@ type CordonResponse struct {
 
 func (x *CordonResponse) Reset() {
 	*x = CordonResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[61]
+	mi := &file_distorch_v1_control_proto_msgTypes[65]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6102,7 +6382,7 @@ func (x *CordonResponse) String() string {
 func (*CordonResponse) ProtoMessage() {}
 
 func (x *CordonResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[61]
+	mi := &file_distorch_v1_control_proto_msgTypes[65]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6115,7 +6395,7 @@ func (x *CordonResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CordonResponse.ProtoReflect.Descriptor instead.
 func (*CordonResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{61}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{65}
 }
 
 func (x *CordonResponse) GetNode() string {
@@ -6150,7 +6430,7 @@ type Staying struct {
 
 func (x *Staying) Reset() {
 	*x = Staying{}
-	mi := &file_distorch_v1_control_proto_msgTypes[62]
+	mi := &file_distorch_v1_control_proto_msgTypes[66]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6162,7 +6442,7 @@ func (x *Staying) String() string {
 func (*Staying) ProtoMessage() {}
 
 func (x *Staying) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[62]
+	mi := &file_distorch_v1_control_proto_msgTypes[66]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6175,7 +6455,7 @@ func (x *Staying) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Staying.ProtoReflect.Descriptor instead.
 func (*Staying) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{62}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{66}
 }
 
 func (x *Staying) GetDeployment() string {
@@ -6205,7 +6485,7 @@ type ListModelsRequest struct {
 
 func (x *ListModelsRequest) Reset() {
 	*x = ListModelsRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[63]
+	mi := &file_distorch_v1_control_proto_msgTypes[67]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6217,7 +6497,7 @@ func (x *ListModelsRequest) String() string {
 func (*ListModelsRequest) ProtoMessage() {}
 
 func (x *ListModelsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[63]
+	mi := &file_distorch_v1_control_proto_msgTypes[67]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6230,7 +6510,7 @@ func (x *ListModelsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListModelsRequest.ProtoReflect.Descriptor instead.
 func (*ListModelsRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{63}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{67}
 }
 
 func (x *ListModelsRequest) GetGraphOf() string {
@@ -6268,7 +6548,7 @@ type ModelStatus struct {
 
 func (x *ModelStatus) Reset() {
 	*x = ModelStatus{}
-	mi := &file_distorch_v1_control_proto_msgTypes[64]
+	mi := &file_distorch_v1_control_proto_msgTypes[68]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6280,7 +6560,7 @@ func (x *ModelStatus) String() string {
 func (*ModelStatus) ProtoMessage() {}
 
 func (x *ModelStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[64]
+	mi := &file_distorch_v1_control_proto_msgTypes[68]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6293,7 +6573,7 @@ func (x *ModelStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ModelStatus.ProtoReflect.Descriptor instead.
 func (*ModelStatus) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{64}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{68}
 }
 
 func (x *ModelStatus) GetRecord() *ModelRecord {
@@ -6356,7 +6636,7 @@ type ModelCopy struct {
 
 func (x *ModelCopy) Reset() {
 	*x = ModelCopy{}
-	mi := &file_distorch_v1_control_proto_msgTypes[65]
+	mi := &file_distorch_v1_control_proto_msgTypes[69]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6368,7 +6648,7 @@ func (x *ModelCopy) String() string {
 func (*ModelCopy) ProtoMessage() {}
 
 func (x *ModelCopy) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[65]
+	mi := &file_distorch_v1_control_proto_msgTypes[69]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6381,7 +6661,7 @@ func (x *ModelCopy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ModelCopy.ProtoReflect.Descriptor instead.
 func (*ModelCopy) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{65}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{69}
 }
 
 func (x *ModelCopy) GetNode() string {
@@ -6458,7 +6738,7 @@ type HashRequest struct {
 
 func (x *HashRequest) Reset() {
 	*x = HashRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[66]
+	mi := &file_distorch_v1_control_proto_msgTypes[70]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6470,7 +6750,7 @@ func (x *HashRequest) String() string {
 func (*HashRequest) ProtoMessage() {}
 
 func (x *HashRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[66]
+	mi := &file_distorch_v1_control_proto_msgTypes[70]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6483,7 +6763,7 @@ func (x *HashRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HashRequest.ProtoReflect.Descriptor instead.
 func (*HashRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{66}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{70}
 }
 
 func (x *HashRequest) GetModel() string {
@@ -6510,7 +6790,7 @@ type HashProgress struct {
 
 func (x *HashProgress) Reset() {
 	*x = HashProgress{}
-	mi := &file_distorch_v1_control_proto_msgTypes[67]
+	mi := &file_distorch_v1_control_proto_msgTypes[71]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6522,7 +6802,7 @@ func (x *HashProgress) String() string {
 func (*HashProgress) ProtoMessage() {}
 
 func (x *HashProgress) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[67]
+	mi := &file_distorch_v1_control_proto_msgTypes[71]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6535,7 +6815,7 @@ func (x *HashProgress) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HashProgress.ProtoReflect.Descriptor instead.
 func (*HashProgress) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{67}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{71}
 }
 
 func (x *HashProgress) GetModel() string {
@@ -6598,7 +6878,7 @@ type FetchRequest struct {
 
 func (x *FetchRequest) Reset() {
 	*x = FetchRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[68]
+	mi := &file_distorch_v1_control_proto_msgTypes[72]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6610,7 +6890,7 @@ func (x *FetchRequest) String() string {
 func (*FetchRequest) ProtoMessage() {}
 
 func (x *FetchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[68]
+	mi := &file_distorch_v1_control_proto_msgTypes[72]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6623,7 +6903,7 @@ func (x *FetchRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FetchRequest.ProtoReflect.Descriptor instead.
 func (*FetchRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{68}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{72}
 }
 
 func (x *FetchRequest) GetNode() string {
@@ -6655,7 +6935,7 @@ type FetchProgress struct {
 
 func (x *FetchProgress) Reset() {
 	*x = FetchProgress{}
-	mi := &file_distorch_v1_control_proto_msgTypes[69]
+	mi := &file_distorch_v1_control_proto_msgTypes[73]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6667,7 +6947,7 @@ func (x *FetchProgress) String() string {
 func (*FetchProgress) ProtoMessage() {}
 
 func (x *FetchProgress) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[69]
+	mi := &file_distorch_v1_control_proto_msgTypes[73]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6680,7 +6960,7 @@ func (x *FetchProgress) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FetchProgress.ProtoReflect.Descriptor instead.
 func (*FetchProgress) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{69}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{73}
 }
 
 func (x *FetchProgress) GetModel() string {
@@ -6739,7 +7019,7 @@ type UnusedFile struct {
 
 func (x *UnusedFile) Reset() {
 	*x = UnusedFile{}
-	mi := &file_distorch_v1_control_proto_msgTypes[70]
+	mi := &file_distorch_v1_control_proto_msgTypes[74]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6751,7 +7031,7 @@ func (x *UnusedFile) String() string {
 func (*UnusedFile) ProtoMessage() {}
 
 func (x *UnusedFile) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[70]
+	mi := &file_distorch_v1_control_proto_msgTypes[74]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6764,7 +7044,7 @@ func (x *UnusedFile) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UnusedFile.ProtoReflect.Descriptor instead.
 func (*UnusedFile) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{70}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{74}
 }
 
 func (x *UnusedFile) GetNode() string {
@@ -6812,7 +7092,7 @@ type ListModelsResponse struct {
 
 func (x *ListModelsResponse) Reset() {
 	*x = ListModelsResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[71]
+	mi := &file_distorch_v1_control_proto_msgTypes[75]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6824,7 +7104,7 @@ func (x *ListModelsResponse) String() string {
 func (*ListModelsResponse) ProtoMessage() {}
 
 func (x *ListModelsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[71]
+	mi := &file_distorch_v1_control_proto_msgTypes[75]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6837,7 +7117,7 @@ func (x *ListModelsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListModelsResponse.ProtoReflect.Descriptor instead.
 func (*ListModelsResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{71}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{75}
 }
 
 func (x *ListModelsResponse) GetModels() []*ModelStatus {
@@ -6864,7 +7144,7 @@ type PlanRequest struct {
 
 func (x *PlanRequest) Reset() {
 	*x = PlanRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[72]
+	mi := &file_distorch_v1_control_proto_msgTypes[76]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6876,7 +7156,7 @@ func (x *PlanRequest) String() string {
 func (*PlanRequest) ProtoMessage() {}
 
 func (x *PlanRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[72]
+	mi := &file_distorch_v1_control_proto_msgTypes[76]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6889,7 +7169,7 @@ func (x *PlanRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlanRequest.ProtoReflect.Descriptor instead.
 func (*PlanRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{72}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{76}
 }
 
 func (x *PlanRequest) GetSpec() *DeploymentSpec {
@@ -6919,7 +7199,7 @@ type PlanResponse struct {
 
 func (x *PlanResponse) Reset() {
 	*x = PlanResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[73]
+	mi := &file_distorch_v1_control_proto_msgTypes[77]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6931,7 +7211,7 @@ func (x *PlanResponse) String() string {
 func (*PlanResponse) ProtoMessage() {}
 
 func (x *PlanResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[73]
+	mi := &file_distorch_v1_control_proto_msgTypes[77]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6944,7 +7224,7 @@ func (x *PlanResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlanResponse.ProtoReflect.Descriptor instead.
 func (*PlanResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{73}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{77}
 }
 
 func (x *PlanResponse) GetPlan() *Plan {
@@ -6992,7 +7272,7 @@ type DeployRequest struct {
 
 func (x *DeployRequest) Reset() {
 	*x = DeployRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[74]
+	mi := &file_distorch_v1_control_proto_msgTypes[78]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7004,7 +7284,7 @@ func (x *DeployRequest) String() string {
 func (*DeployRequest) ProtoMessage() {}
 
 func (x *DeployRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[74]
+	mi := &file_distorch_v1_control_proto_msgTypes[78]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7017,7 +7297,7 @@ func (x *DeployRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeployRequest.ProtoReflect.Descriptor instead.
 func (*DeployRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{74}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{78}
 }
 
 func (x *DeployRequest) GetSpec() *DeploymentSpec {
@@ -7044,7 +7324,7 @@ type DeployResponse struct {
 
 func (x *DeployResponse) Reset() {
 	*x = DeployResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[75]
+	mi := &file_distorch_v1_control_proto_msgTypes[79]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7056,7 +7336,7 @@ func (x *DeployResponse) String() string {
 func (*DeployResponse) ProtoMessage() {}
 
 func (x *DeployResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[75]
+	mi := &file_distorch_v1_control_proto_msgTypes[79]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7069,7 +7349,7 @@ func (x *DeployResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeployResponse.ProtoReflect.Descriptor instead.
 func (*DeployResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{75}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{79}
 }
 
 func (x *DeployResponse) GetSpec() *DeploymentSpec {
@@ -7102,13 +7382,14 @@ type DeploymentStatus struct {
 	Loading       []uint32          `protobuf:"varint,180,rep,packed,name=loading,proto3" json:"loading,omitempty"` // pipelines that do not run yet, or not any more, while another does
 	Quarantines   []*Quarantine     `protobuf:"bytes,430,rep,name=quarantines,proto3" json:"quarantines,omitempty"` // that exclude nodes from the deployment's plans, by node name
 	Former        *FasterPlan       `protobuf:"bytes,431,opt,name=former,proto3" json:"former,omitempty"`           // the plan that the deployment returns to, and what the return waits for
+	Cache         *CacheStatus      `protobuf:"bytes,400,opt,name=cache,proto3" json:"cache,omitempty"`             // absent: not a cache entry
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *DeploymentStatus) Reset() {
 	*x = DeploymentStatus{}
-	mi := &file_distorch_v1_control_proto_msgTypes[76]
+	mi := &file_distorch_v1_control_proto_msgTypes[80]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7120,7 +7401,7 @@ func (x *DeploymentStatus) String() string {
 func (*DeploymentStatus) ProtoMessage() {}
 
 func (x *DeploymentStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[76]
+	mi := &file_distorch_v1_control_proto_msgTypes[80]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7133,7 +7414,7 @@ func (x *DeploymentStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeploymentStatus.ProtoReflect.Descriptor instead.
 func (*DeploymentStatus) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{76}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{80}
 }
 
 func (x *DeploymentStatus) GetSpec() *DeploymentSpec {
@@ -7227,6 +7508,13 @@ func (x *DeploymentStatus) GetFormer() *FasterPlan {
 	return nil
 }
 
+func (x *DeploymentStatus) GetCache() *CacheStatus {
+	if x != nil {
+		return x.Cache
+	}
+	return nil
+}
+
 // FasterPlan is one that a deployment may get in the place of the one that works.
 type FasterPlan struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -7239,7 +7527,7 @@ type FasterPlan struct {
 
 func (x *FasterPlan) Reset() {
 	*x = FasterPlan{}
-	mi := &file_distorch_v1_control_proto_msgTypes[77]
+	mi := &file_distorch_v1_control_proto_msgTypes[81]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7251,7 +7539,7 @@ func (x *FasterPlan) String() string {
 func (*FasterPlan) ProtoMessage() {}
 
 func (x *FasterPlan) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[77]
+	mi := &file_distorch_v1_control_proto_msgTypes[81]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7264,7 +7552,7 @@ func (x *FasterPlan) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FasterPlan.ProtoReflect.Descriptor instead.
 func (*FasterPlan) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{77}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{81}
 }
 
 func (x *FasterPlan) GetStepSeconds() float64 {
@@ -7303,7 +7591,7 @@ type Quarantine struct {
 
 func (x *Quarantine) Reset() {
 	*x = Quarantine{}
-	mi := &file_distorch_v1_control_proto_msgTypes[78]
+	mi := &file_distorch_v1_control_proto_msgTypes[82]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7315,7 +7603,7 @@ func (x *Quarantine) String() string {
 func (*Quarantine) ProtoMessage() {}
 
 func (x *Quarantine) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[78]
+	mi := &file_distorch_v1_control_proto_msgTypes[82]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7328,7 +7616,7 @@ func (x *Quarantine) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Quarantine.ProtoReflect.Descriptor instead.
 func (*Quarantine) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{78}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{82}
 }
 
 func (x *Quarantine) GetNode() string {
@@ -7391,7 +7679,7 @@ type TierStats struct {
 
 func (x *TierStats) Reset() {
 	*x = TierStats{}
-	mi := &file_distorch_v1_control_proto_msgTypes[79]
+	mi := &file_distorch_v1_control_proto_msgTypes[83]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7403,7 +7691,7 @@ func (x *TierStats) String() string {
 func (*TierStats) ProtoMessage() {}
 
 func (x *TierStats) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[79]
+	mi := &file_distorch_v1_control_proto_msgTypes[83]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7416,7 +7704,7 @@ func (x *TierStats) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TierStats.ProtoReflect.Descriptor instead.
 func (*TierStats) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{79}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{83}
 }
 
 func (x *TierStats) GetKind() BlockTier_Kind {
@@ -7526,7 +7814,7 @@ type StageStats struct {
 
 func (x *StageStats) Reset() {
 	*x = StageStats{}
-	mi := &file_distorch_v1_control_proto_msgTypes[80]
+	mi := &file_distorch_v1_control_proto_msgTypes[84]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7538,7 +7826,7 @@ func (x *StageStats) String() string {
 func (*StageStats) ProtoMessage() {}
 
 func (x *StageStats) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[80]
+	mi := &file_distorch_v1_control_proto_msgTypes[84]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7551,7 +7839,7 @@ func (x *StageStats) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StageStats.ProtoReflect.Descriptor instead.
 func (*StageStats) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{80}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{84}
 }
 
 func (x *StageStats) GetNode() string {
@@ -7781,7 +8069,7 @@ type MemberStats struct {
 
 func (x *MemberStats) Reset() {
 	*x = MemberStats{}
-	mi := &file_distorch_v1_control_proto_msgTypes[81]
+	mi := &file_distorch_v1_control_proto_msgTypes[85]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7793,7 +8081,7 @@ func (x *MemberStats) String() string {
 func (*MemberStats) ProtoMessage() {}
 
 func (x *MemberStats) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[81]
+	mi := &file_distorch_v1_control_proto_msgTypes[85]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7806,7 +8094,7 @@ func (x *MemberStats) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MemberStats.ProtoReflect.Descriptor instead.
 func (*MemberStats) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{81}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{85}
 }
 
 func (x *MemberStats) GetNode() string {
@@ -7867,14 +8155,15 @@ func (x *MemberStats) GetWeights() bool {
 
 type StatusRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`    // empty: all
+	Load          bool                   `protobuf:"varint,400,opt,name=load,proto3" json:"load,omitempty"` // with a name: load the deployment if it was evicted, and reserve it for a run
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *StatusRequest) Reset() {
 	*x = StatusRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[82]
+	mi := &file_distorch_v1_control_proto_msgTypes[86]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7886,7 +8175,7 @@ func (x *StatusRequest) String() string {
 func (*StatusRequest) ProtoMessage() {}
 
 func (x *StatusRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[82]
+	mi := &file_distorch_v1_control_proto_msgTypes[86]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7899,7 +8188,7 @@ func (x *StatusRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusRequest.ProtoReflect.Descriptor instead.
 func (*StatusRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{82}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{86}
 }
 
 func (x *StatusRequest) GetName() string {
@@ -7907,6 +8196,13 @@ func (x *StatusRequest) GetName() string {
 		return x.Name
 	}
 	return ""
+}
+
+func (x *StatusRequest) GetLoad() bool {
+	if x != nil {
+		return x.Load
+	}
+	return false
 }
 
 type StatusResponse struct {
@@ -7919,7 +8215,7 @@ type StatusResponse struct {
 
 func (x *StatusResponse) Reset() {
 	*x = StatusResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[83]
+	mi := &file_distorch_v1_control_proto_msgTypes[87]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7931,7 +8227,7 @@ func (x *StatusResponse) String() string {
 func (*StatusResponse) ProtoMessage() {}
 
 func (x *StatusResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[83]
+	mi := &file_distorch_v1_control_proto_msgTypes[87]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7944,7 +8240,7 @@ func (x *StatusResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusResponse.ProtoReflect.Descriptor instead.
 func (*StatusResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{83}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{87}
 }
 
 func (x *StatusResponse) GetDeployments() []*DeploymentStatus {
@@ -7970,7 +8266,7 @@ type UndeployRequest struct {
 
 func (x *UndeployRequest) Reset() {
 	*x = UndeployRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[84]
+	mi := &file_distorch_v1_control_proto_msgTypes[88]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7982,7 +8278,7 @@ func (x *UndeployRequest) String() string {
 func (*UndeployRequest) ProtoMessage() {}
 
 func (x *UndeployRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[84]
+	mi := &file_distorch_v1_control_proto_msgTypes[88]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7995,7 +8291,7 @@ func (x *UndeployRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UndeployRequest.ProtoReflect.Descriptor instead.
 func (*UndeployRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{84}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{88}
 }
 
 func (x *UndeployRequest) GetName() string {
@@ -8013,7 +8309,7 @@ type UndeployResponse struct {
 
 func (x *UndeployResponse) Reset() {
 	*x = UndeployResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[85]
+	mi := &file_distorch_v1_control_proto_msgTypes[89]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8025,7 +8321,7 @@ func (x *UndeployResponse) String() string {
 func (*UndeployResponse) ProtoMessage() {}
 
 func (x *UndeployResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[85]
+	mi := &file_distorch_v1_control_proto_msgTypes[89]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8038,7 +8334,7 @@ func (x *UndeployResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UndeployResponse.ProtoReflect.Descriptor instead.
 func (*UndeployResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{85}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{89}
 }
 
 type VersionRequest struct {
@@ -8049,7 +8345,7 @@ type VersionRequest struct {
 
 func (x *VersionRequest) Reset() {
 	*x = VersionRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[86]
+	mi := &file_distorch_v1_control_proto_msgTypes[90]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8061,7 +8357,7 @@ func (x *VersionRequest) String() string {
 func (*VersionRequest) ProtoMessage() {}
 
 func (x *VersionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[86]
+	mi := &file_distorch_v1_control_proto_msgTypes[90]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8074,7 +8370,7 @@ func (x *VersionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VersionRequest.ProtoReflect.Descriptor instead.
 func (*VersionRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{86}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{90}
 }
 
 type VersionResponse struct {
@@ -8089,7 +8385,7 @@ type VersionResponse struct {
 
 func (x *VersionResponse) Reset() {
 	*x = VersionResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[87]
+	mi := &file_distorch_v1_control_proto_msgTypes[91]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8101,7 +8397,7 @@ func (x *VersionResponse) String() string {
 func (*VersionResponse) ProtoMessage() {}
 
 func (x *VersionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[87]
+	mi := &file_distorch_v1_control_proto_msgTypes[91]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8114,7 +8410,7 @@ func (x *VersionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VersionResponse.ProtoReflect.Descriptor instead.
 func (*VersionResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{87}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{91}
 }
 
 func (x *VersionResponse) GetVersion() string {
@@ -8157,7 +8453,7 @@ type ComfyWorkerRecord struct {
 
 func (x *ComfyWorkerRecord) Reset() {
 	*x = ComfyWorkerRecord{}
-	mi := &file_distorch_v1_control_proto_msgTypes[88]
+	mi := &file_distorch_v1_control_proto_msgTypes[92]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8169,7 +8465,7 @@ func (x *ComfyWorkerRecord) String() string {
 func (*ComfyWorkerRecord) ProtoMessage() {}
 
 func (x *ComfyWorkerRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[88]
+	mi := &file_distorch_v1_control_proto_msgTypes[92]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8182,7 +8478,7 @@ func (x *ComfyWorkerRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ComfyWorkerRecord.ProtoReflect.Descriptor instead.
 func (*ComfyWorkerRecord) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{88}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{92}
 }
 
 func (x *ComfyWorkerRecord) GetName() string {
@@ -8228,7 +8524,7 @@ type ComfyWorker struct {
 
 func (x *ComfyWorker) Reset() {
 	*x = ComfyWorker{}
-	mi := &file_distorch_v1_control_proto_msgTypes[89]
+	mi := &file_distorch_v1_control_proto_msgTypes[93]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8240,7 +8536,7 @@ func (x *ComfyWorker) String() string {
 func (*ComfyWorker) ProtoMessage() {}
 
 func (x *ComfyWorker) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[89]
+	mi := &file_distorch_v1_control_proto_msgTypes[93]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8253,7 +8549,7 @@ func (x *ComfyWorker) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ComfyWorker.ProtoReflect.Descriptor instead.
 func (*ComfyWorker) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{89}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{93}
 }
 
 func (x *ComfyWorker) GetRecord() *ComfyWorkerRecord {
@@ -8351,7 +8647,7 @@ type AddComfyWorkerRequest struct {
 
 func (x *AddComfyWorkerRequest) Reset() {
 	*x = AddComfyWorkerRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[90]
+	mi := &file_distorch_v1_control_proto_msgTypes[94]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8363,7 +8659,7 @@ func (x *AddComfyWorkerRequest) String() string {
 func (*AddComfyWorkerRequest) ProtoMessage() {}
 
 func (x *AddComfyWorkerRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[90]
+	mi := &file_distorch_v1_control_proto_msgTypes[94]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8376,7 +8672,7 @@ func (x *AddComfyWorkerRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AddComfyWorkerRequest.ProtoReflect.Descriptor instead.
 func (*AddComfyWorkerRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{90}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{94}
 }
 
 func (x *AddComfyWorkerRequest) GetName() string {
@@ -8409,7 +8705,7 @@ type AddComfyWorkerResponse struct {
 
 func (x *AddComfyWorkerResponse) Reset() {
 	*x = AddComfyWorkerResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[91]
+	mi := &file_distorch_v1_control_proto_msgTypes[95]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8421,7 +8717,7 @@ func (x *AddComfyWorkerResponse) String() string {
 func (*AddComfyWorkerResponse) ProtoMessage() {}
 
 func (x *AddComfyWorkerResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[91]
+	mi := &file_distorch_v1_control_proto_msgTypes[95]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8434,7 +8730,7 @@ func (x *AddComfyWorkerResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AddComfyWorkerResponse.ProtoReflect.Descriptor instead.
 func (*AddComfyWorkerResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{91}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{95}
 }
 
 func (x *AddComfyWorkerResponse) GetWorker() *ComfyWorker {
@@ -8452,7 +8748,7 @@ type ListComfyWorkersRequest struct {
 
 func (x *ListComfyWorkersRequest) Reset() {
 	*x = ListComfyWorkersRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[92]
+	mi := &file_distorch_v1_control_proto_msgTypes[96]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8464,7 +8760,7 @@ func (x *ListComfyWorkersRequest) String() string {
 func (*ListComfyWorkersRequest) ProtoMessage() {}
 
 func (x *ListComfyWorkersRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[92]
+	mi := &file_distorch_v1_control_proto_msgTypes[96]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8477,7 +8773,7 @@ func (x *ListComfyWorkersRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListComfyWorkersRequest.ProtoReflect.Descriptor instead.
 func (*ListComfyWorkersRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{92}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{96}
 }
 
 type ListComfyWorkersResponse struct {
@@ -8490,7 +8786,7 @@ type ListComfyWorkersResponse struct {
 
 func (x *ListComfyWorkersResponse) Reset() {
 	*x = ListComfyWorkersResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[93]
+	mi := &file_distorch_v1_control_proto_msgTypes[97]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8502,7 +8798,7 @@ func (x *ListComfyWorkersResponse) String() string {
 func (*ListComfyWorkersResponse) ProtoMessage() {}
 
 func (x *ListComfyWorkersResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[93]
+	mi := &file_distorch_v1_control_proto_msgTypes[97]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8515,7 +8811,7 @@ func (x *ListComfyWorkersResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListComfyWorkersResponse.ProtoReflect.Descriptor instead.
 func (*ListComfyWorkersResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{93}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{97}
 }
 
 func (x *ListComfyWorkersResponse) GetWorkers() []*ComfyWorker {
@@ -8541,7 +8837,7 @@ type RemoveComfyWorkerRequest struct {
 
 func (x *RemoveComfyWorkerRequest) Reset() {
 	*x = RemoveComfyWorkerRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[94]
+	mi := &file_distorch_v1_control_proto_msgTypes[98]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8553,7 +8849,7 @@ func (x *RemoveComfyWorkerRequest) String() string {
 func (*RemoveComfyWorkerRequest) ProtoMessage() {}
 
 func (x *RemoveComfyWorkerRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[94]
+	mi := &file_distorch_v1_control_proto_msgTypes[98]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8566,7 +8862,7 @@ func (x *RemoveComfyWorkerRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveComfyWorkerRequest.ProtoReflect.Descriptor instead.
 func (*RemoveComfyWorkerRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{94}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{98}
 }
 
 func (x *RemoveComfyWorkerRequest) GetName() string {
@@ -8584,7 +8880,7 @@ type RemoveComfyWorkerResponse struct {
 
 func (x *RemoveComfyWorkerResponse) Reset() {
 	*x = RemoveComfyWorkerResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[95]
+	mi := &file_distorch_v1_control_proto_msgTypes[99]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8596,7 +8892,7 @@ func (x *RemoveComfyWorkerResponse) String() string {
 func (*RemoveComfyWorkerResponse) ProtoMessage() {}
 
 func (x *RemoveComfyWorkerResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[95]
+	mi := &file_distorch_v1_control_proto_msgTypes[99]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8609,7 +8905,7 @@ func (x *RemoveComfyWorkerResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveComfyWorkerResponse.ProtoReflect.Descriptor instead.
 func (*RemoveComfyWorkerResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{95}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{99}
 }
 
 // EventsRequest asks for what has happened.
@@ -8626,7 +8922,7 @@ type EventsRequest struct {
 
 func (x *EventsRequest) Reset() {
 	*x = EventsRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[96]
+	mi := &file_distorch_v1_control_proto_msgTypes[100]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8638,7 +8934,7 @@ func (x *EventsRequest) String() string {
 func (*EventsRequest) ProtoMessage() {}
 
 func (x *EventsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[96]
+	mi := &file_distorch_v1_control_proto_msgTypes[100]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8651,7 +8947,7 @@ func (x *EventsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EventsRequest.ProtoReflect.Descriptor instead.
 func (*EventsRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{96}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{100}
 }
 
 func (x *EventsRequest) GetFollow() bool {
@@ -8705,7 +9001,7 @@ type EventRecord struct {
 
 func (x *EventRecord) Reset() {
 	*x = EventRecord{}
-	mi := &file_distorch_v1_control_proto_msgTypes[97]
+	mi := &file_distorch_v1_control_proto_msgTypes[101]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8717,7 +9013,7 @@ func (x *EventRecord) String() string {
 func (*EventRecord) ProtoMessage() {}
 
 func (x *EventRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[97]
+	mi := &file_distorch_v1_control_proto_msgTypes[101]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8730,7 +9026,7 @@ func (x *EventRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EventRecord.ProtoReflect.Descriptor instead.
 func (*EventRecord) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{97}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{101}
 }
 
 func (x *EventRecord) GetUnixNanos() int64 {
@@ -8793,7 +9089,7 @@ type EventsResponse struct {
 
 func (x *EventsResponse) Reset() {
 	*x = EventsResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[98]
+	mi := &file_distorch_v1_control_proto_msgTypes[102]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8805,7 +9101,7 @@ func (x *EventsResponse) String() string {
 func (*EventsResponse) ProtoMessage() {}
 
 func (x *EventsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[98]
+	mi := &file_distorch_v1_control_proto_msgTypes[102]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8818,7 +9114,7 @@ func (x *EventsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EventsResponse.ProtoReflect.Descriptor instead.
 func (*EventsResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{98}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{102}
 }
 
 func (x *EventsResponse) GetEvents() []*EventRecord {
@@ -8913,7 +9209,7 @@ const file_distorch_v1_control_proto_rawDesc = "" +
 	"\n" +
 	"DevicePeer\x12\x16\n" +
 	"\x06device\x18\x01 \x01(\tR\x06device\x12(\n" +
-	"\x10bytes_per_second\x18\x02 \x01(\x01R\x0ebytesPerSecond\"\xb3\t\n" +
+	"\x10bytes_per_second\x18\x02 \x01(\x01R\x0ebytesPerSecond\"\xd8\t\n" +
 	"\n" +
 	"NodeRecord\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x12\n" +
@@ -8951,7 +9247,8 @@ const file_distorch_v1_control_proto_rawDesc = "" +
 	"\asharing\x18\xdc\x01 \x01(\rR\asharing\x12\x15\n" +
 	"\x05ranks\x18\xf0\x01 \x01(\bR\x05ranks\x12\x11\n" +
 	"\x03kv8\x18\xd4\x02 \x01(\bR\x03kv8\x12\x19\n" +
-	"\aislands\x18\xcc\x03 \x01(\bR\aislands\x1a9\n" +
+	"\aislands\x18\xcc\x03 \x01(\bR\aislands\x12#\n" +
+	"\revicts_to_ram\x18\x90\x03 \x01(\bR\vevictsToRam\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"8\n" +
@@ -9120,7 +9417,7 @@ const file_distorch_v1_control_proto_rawDesc = "" +
 	"\x05owner\x18\xab\x01 \x01(\tR\x05owner\x12\x15\n" +
 	"\x05split\x18\xa0\x01 \x01(\tR\x05split\x12\x1b\n" +
 	"\bnumerics\x18\xca\x01 \x01(\tR\bnumerics\x12\x0f\n" +
-	"\x02kv\x18\xd4\x02 \x01(\tR\x02kv\"\xa5\x04\n" +
+	"\x02kv\x18\xd4\x02 \x01(\tR\x02kv\"\xcc\x04\n" +
 	"\rStageForecast\x12'\n" +
 	"\x0fcompute_seconds\x18\x01 \x01(\x01R\x0ecomputeSeconds\x12%\n" +
 	"\x0eexpand_seconds\x18\x02 \x01(\x01R\rexpandSeconds\x12\x1f\n" +
@@ -9144,7 +9441,8 @@ const file_distorch_v1_control_proto_rawDesc = "" +
 	"\x0fidle_host_bytes\x18o \x01(\x04R\ridleHostBytes\x12%\n" +
 	"\x0eswitch_seconds\x18p \x01(\x01R\rswitchSeconds\x12\x1e\n" +
 	"\n" +
-	"load_bytes\x18\x96\x01 \x01(\x04R\tloadBytes\"\x84\x03\n" +
+	"load_bytes\x18\x96\x01 \x01(\x04R\tloadBytes\x12%\n" +
+	"\x0eram_copy_bytes\x18\x90\x03 \x01(\x04R\framCopyBytes\"\x84\x03\n" +
 	"\tBlockTier\x12\x1f\n" +
 	"\vfirst_block\x18\x01 \x01(\rR\n" +
 	"firstBlock\x12\x16\n" +
@@ -9168,7 +9466,7 @@ const file_distorch_v1_control_proto_rawDesc = "" +
 	"\x03RAM\x10\x03\x12\n" +
 	"\n" +
 	"\x06REMOTE\x10\x04\x12\b\n" +
-	"\x04DISK\x10\x05\"\x90\x06\n" +
+	"\x04DISK\x10\x05\"\xac\x06\n" +
 	"\x05Stage\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\tR\x04node\x12\x1b\n" +
 	"\tnode_name\x18\x02 \x01(\tR\bnodeName\x12\x16\n" +
@@ -9199,7 +9497,8 @@ const file_distorch_v1_control_proto_rawDesc = "" +
 	"\x05alike\x18\xcb\x01 \x01(\bR\x05alike\x12(\n" +
 	"\x05ranks\x18\xf0\x01 \x03(\v2\x11.distorch.v1.RankR\x05ranks\x12\x13\n" +
 	"\x04sums\x18\xf1\x01 \x01(\bR\x04sums\x12\x0f\n" +
-	"\x02kv\x18\xd4\x02 \x01(\tR\x02kv\"S\n" +
+	"\x02kv\x18\xd4\x02 \x01(\tR\x02kv\x12\x1a\n" +
+	"\bram_copy\x18\x90\x03 \x01(\bR\aramCopy\"S\n" +
 	"\x04Rank\x12\x16\n" +
 	"\x06device\x18\x01 \x01(\tR\x06device\x12\x14\n" +
 	"\x05share\x18\x02 \x01(\x01R\x05share\x12\x1d\n" +
@@ -9255,7 +9554,7 @@ const file_distorch_v1_control_proto_rawDesc = "" +
 	"\brevision\x18\x05 \x01(\x03R\brevision\x12\x16\n" +
 	"\x06device\x18\x06 \x01(\tR\x06device\x12\x14\n" +
 	"\x05donor\x18\a \x01(\bR\x05donor\x12\x12\n" +
-	"\x04file\x18< \x01(\tR\x04file\"\x94\b\n" +
+	"\x04file\x18< \x01(\tR\x04file\"\xe3\b\n" +
 	"\x04Plan\x12\x1e\n" +
 	"\n" +
 	"deployment\x18\x01 \x01(\tR\n" +
@@ -9296,7 +9595,26 @@ const file_distorch_v1_control_proto_rawDesc = "" +
 	"\tobjective\x18\xb4\x01 \x01(\tR\tobjective\x12\x0f\n" +
 	"\x02kv\x18\xd4\x02 \x01(\tR\x02kv\x12\x17\n" +
 	"\x06shared\x18\x86\x03 \x01(\tR\x06shared\x12*\n" +
-	"\x06former\x18\xae\x03 \x01(\v2\x11.distorch.v1.PlanR\x06former\"\xdb\x04\n" +
+	"\x06former\x18\xae\x03 \x01(\v2\x11.distorch.v1.PlanR\x06former\x122\n" +
+	"\beviction\x18\x90\x03 \x01(\v2\x15.distorch.v1.EvictionR\beviction\x12\x19\n" +
+	"\aresumes\x18\x91\x03 \x01(\x04R\aresumes\"\x85\x01\n" +
+	"\bEviction\x12\x16\n" +
+	"\x06reason\x18\x01 \x01(\tR\x06reason\x12(\n" +
+	"\x06in_ram\x18\x02 \x01(\v2\x11.distorch.v1.PlanR\x05inRam\x12\x18\n" +
+	"\awaiting\x18\x03 \x01(\bR\awaiting\x12\x1d\n" +
+	"\n" +
+	"blocked_by\x18\x04 \x03(\tR\tblockedBy\"A\n" +
+	"\vClaimRecord\x12\x18\n" +
+	"\aclients\x18\x01 \x03(\tR\aclients\x12\x18\n" +
+	"\aprocess\x18\x02 \x01(\tR\aprocess\"I\n" +
+	"\n" +
+	"FreeRecord\x12#\n" +
+	"\rdeployment_id\x18\x01 \x01(\tR\fdeploymentId\x12\x16\n" +
+	"\x06unload\x18\x02 \x01(\bR\x06unload\"Z\n" +
+	"\vCacheStatus\x12\x1a\n" +
+	"\blocation\x18\x01 \x01(\tR\blocation\x12\x18\n" +
+	"\awaiting\x18\x02 \x01(\bR\awaiting\x12\x15\n" +
+	"\x06in_use\x18\x03 \x01(\bR\x05inUse\"\xdb\x04\n" +
 	"\bObserved\x12\x1e\n" +
 	"\n" +
 	"deployment\x18\x01 \x01(\tR\n" +
@@ -9543,7 +9861,7 @@ const file_distorch_v1_control_proto_rawDesc = "" +
 	"if_changed\x18\x02 \x01(\bR\tifChanged\"v\n" +
 	"\x0eDeployResponse\x12/\n" +
 	"\x04spec\x18\x01 \x01(\v2\x1b.distorch.v1.DeploymentSpecR\x04spec\x123\n" +
-	"\x06second\x18n \x01(\v2\x1b.distorch.v1.DeploymentSpecR\x06second\"\xa3\x04\n" +
+	"\x06second\x18n \x01(\v2\x1b.distorch.v1.DeploymentSpecR\x06second\"\xd4\x04\n" +
 	"\x10DeploymentStatus\x12/\n" +
 	"\x04spec\x18\x01 \x01(\v2\x1b.distorch.v1.DeploymentSpecR\x04spec\x12%\n" +
 	"\x04plan\x18\x02 \x01(\v2\x11.distorch.v1.PlanR\x04plan\x121\n" +
@@ -9557,7 +9875,8 @@ const file_distorch_v1_control_proto_rawDesc = "" +
 	"\x06faster\x18\x96\x01 \x01(\v2\x17.distorch.v1.FasterPlanR\x06faster\x12\x19\n" +
 	"\aloading\x18\xb4\x01 \x03(\rR\aloading\x12:\n" +
 	"\vquarantines\x18\xae\x03 \x03(\v2\x17.distorch.v1.QuarantineR\vquarantines\x120\n" +
-	"\x06former\x18\xaf\x03 \x01(\v2\x17.distorch.v1.FasterPlanR\x06former\"Y\n" +
+	"\x06former\x18\xaf\x03 \x01(\v2\x17.distorch.v1.FasterPlanR\x06former\x12/\n" +
+	"\x05cache\x18\x90\x03 \x01(\v2\x18.distorch.v1.CacheStatusR\x05cache\"Y\n" +
 	"\n" +
 	"FasterPlan\x12!\n" +
 	"\fstep_seconds\x18\x01 \x01(\x01R\vstepSeconds\x12\x14\n" +
@@ -9629,9 +9948,10 @@ const file_distorch_v1_control_proto_rawDesc = "" +
 	"\x0fcompute_seconds\x18\x05 \x01(\x01R\x0ecomputeSeconds\x12'\n" +
 	"\x0fwaiting_seconds\x18\x06 \x01(\x01R\x0ewaitingSeconds\x12\x18\n" +
 	"\aproblem\x18\a \x01(\tR\aproblem\x12\x19\n" +
-	"\aweights\x18\xcc\x03 \x01(\bR\aweights\"#\n" +
+	"\aweights\x18\xcc\x03 \x01(\bR\aweights\"8\n" +
 	"\rStatusRequest\x12\x12\n" +
-	"\x04name\x18\x01 \x01(\tR\x04name\"i\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12\x13\n" +
+	"\x04load\x18\x90\x03 \x01(\bR\x04load\"i\n" +
 	"\x0eStatusResponse\x12?\n" +
 	"\vdeployments\x18\x01 \x03(\v2\x1d.distorch.v1.DeploymentStatusR\vdeployments\x12\x16\n" +
 	"\x06leader\x18\x02 \x01(\tR\x06leader\"%\n" +
@@ -9734,7 +10054,7 @@ func file_distorch_v1_control_proto_rawDescGZIP() []byte {
 }
 
 var file_distorch_v1_control_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
-var file_distorch_v1_control_proto_msgTypes = make([]protoimpl.MessageInfo, 103)
+var file_distorch_v1_control_proto_msgTypes = make([]protoimpl.MessageInfo, 107)
 var file_distorch_v1_control_proto_goTypes = []any{
 	(BlockTier_Kind)(0),               // 0: distorch.v1.BlockTier.Kind
 	(Observed_State)(0),               // 1: distorch.v1.Observed.State
@@ -9774,100 +10094,104 @@ var file_distorch_v1_control_proto_goTypes = []any{
 	(*Certificate)(nil),               // 35: distorch.v1.Certificate
 	(*BarredNode)(nil),                // 36: distorch.v1.BarredNode
 	(*Plan)(nil),                      // 37: distorch.v1.Plan
-	(*Observed)(nil),                  // 38: distorch.v1.Observed
-	(*WeightsCopy)(nil),               // 39: distorch.v1.WeightsCopy
-	(*TokenRecord)(nil),               // 40: distorch.v1.TokenRecord
-	(*ClientRecord)(nil),              // 41: distorch.v1.ClientRecord
-	(*CreateTokenRequest)(nil),        // 42: distorch.v1.CreateTokenRequest
-	(*CreateTokenResponse)(nil),       // 43: distorch.v1.CreateTokenResponse
-	(*ListTokensRequest)(nil),         // 44: distorch.v1.ListTokensRequest
-	(*ListTokensResponse)(nil),        // 45: distorch.v1.ListTokensResponse
-	(*RevokeTokenRequest)(nil),        // 46: distorch.v1.RevokeTokenRequest
-	(*RevokeTokenResponse)(nil),       // 47: distorch.v1.RevokeTokenResponse
-	(*ListNodesRequest)(nil),          // 48: distorch.v1.ListNodesRequest
-	(*NodeStatus)(nil),                // 49: distorch.v1.NodeStatus
-	(*NodeSigns)(nil),                 // 50: distorch.v1.NodeSigns
-	(*AbsentNode)(nil),                // 51: distorch.v1.AbsentNode
-	(*ListNodesResponse)(nil),         // 52: distorch.v1.ListNodesResponse
-	(*MeasureLinkRequest)(nil),        // 53: distorch.v1.MeasureLinkRequest
-	(*DiagnoseRequest)(nil),           // 54: distorch.v1.DiagnoseRequest
-	(*Finding)(nil),                   // 55: distorch.v1.Finding
-	(*PeerReach)(nil),                 // 56: distorch.v1.PeerReach
-	(*DiagnoseResponse)(nil),          // 57: distorch.v1.DiagnoseResponse
-	(*LendRequest)(nil),               // 58: distorch.v1.LendRequest
-	(*LentStage)(nil),                 // 59: distorch.v1.LentStage
-	(*LendResponse)(nil),              // 60: distorch.v1.LendResponse
-	(*RemoveNodeRequest)(nil),         // 61: distorch.v1.RemoveNodeRequest
-	(*RemoveNodeResponse)(nil),        // 62: distorch.v1.RemoveNodeResponse
-	(*CordonRequest)(nil),             // 63: distorch.v1.CordonRequest
-	(*CordonResponse)(nil),            // 64: distorch.v1.CordonResponse
-	(*Staying)(nil),                   // 65: distorch.v1.Staying
-	(*ListModelsRequest)(nil),         // 66: distorch.v1.ListModelsRequest
-	(*ModelStatus)(nil),               // 67: distorch.v1.ModelStatus
-	(*ModelCopy)(nil),                 // 68: distorch.v1.ModelCopy
-	(*HashRequest)(nil),               // 69: distorch.v1.HashRequest
-	(*HashProgress)(nil),              // 70: distorch.v1.HashProgress
-	(*FetchRequest)(nil),              // 71: distorch.v1.FetchRequest
-	(*FetchProgress)(nil),             // 72: distorch.v1.FetchProgress
-	(*UnusedFile)(nil),                // 73: distorch.v1.UnusedFile
-	(*ListModelsResponse)(nil),        // 74: distorch.v1.ListModelsResponse
-	(*PlanRequest)(nil),               // 75: distorch.v1.PlanRequest
-	(*PlanResponse)(nil),              // 76: distorch.v1.PlanResponse
-	(*DeployRequest)(nil),             // 77: distorch.v1.DeployRequest
-	(*DeployResponse)(nil),            // 78: distorch.v1.DeployResponse
-	(*DeploymentStatus)(nil),          // 79: distorch.v1.DeploymentStatus
-	(*FasterPlan)(nil),                // 80: distorch.v1.FasterPlan
-	(*Quarantine)(nil),                // 81: distorch.v1.Quarantine
-	(*TierStats)(nil),                 // 82: distorch.v1.TierStats
-	(*StageStats)(nil),                // 83: distorch.v1.StageStats
-	(*MemberStats)(nil),               // 84: distorch.v1.MemberStats
-	(*StatusRequest)(nil),             // 85: distorch.v1.StatusRequest
-	(*StatusResponse)(nil),            // 86: distorch.v1.StatusResponse
-	(*UndeployRequest)(nil),           // 87: distorch.v1.UndeployRequest
-	(*UndeployResponse)(nil),          // 88: distorch.v1.UndeployResponse
-	(*VersionRequest)(nil),            // 89: distorch.v1.VersionRequest
-	(*VersionResponse)(nil),           // 90: distorch.v1.VersionResponse
-	(*ComfyWorkerRecord)(nil),         // 91: distorch.v1.ComfyWorkerRecord
-	(*ComfyWorker)(nil),               // 92: distorch.v1.ComfyWorker
-	(*AddComfyWorkerRequest)(nil),     // 93: distorch.v1.AddComfyWorkerRequest
-	(*AddComfyWorkerResponse)(nil),    // 94: distorch.v1.AddComfyWorkerResponse
-	(*ListComfyWorkersRequest)(nil),   // 95: distorch.v1.ListComfyWorkersRequest
-	(*ListComfyWorkersResponse)(nil),  // 96: distorch.v1.ListComfyWorkersResponse
-	(*RemoveComfyWorkerRequest)(nil),  // 97: distorch.v1.RemoveComfyWorkerRequest
-	(*RemoveComfyWorkerResponse)(nil), // 98: distorch.v1.RemoveComfyWorkerResponse
-	(*EventsRequest)(nil),             // 99: distorch.v1.EventsRequest
-	(*EventRecord)(nil),               // 100: distorch.v1.EventRecord
-	(*EventsResponse)(nil),            // 101: distorch.v1.EventsResponse
-	nil,                               // 102: distorch.v1.Workload.DimsEntry
-	nil,                               // 103: distorch.v1.NodeRecord.LabelsEntry
-	nil,                               // 104: distorch.v1.ModelRecord.HyperParametersEntry
-	nil,                               // 105: distorch.v1.LoRA.HyperParametersEntry
-	(*durationpb.Duration)(nil),       // 106: google.protobuf.Duration
-	(*Model)(nil),                     // 107: distorch.v1.Model
+	(*Eviction)(nil),                  // 38: distorch.v1.Eviction
+	(*ClaimRecord)(nil),               // 39: distorch.v1.ClaimRecord
+	(*FreeRecord)(nil),                // 40: distorch.v1.FreeRecord
+	(*CacheStatus)(nil),               // 41: distorch.v1.CacheStatus
+	(*Observed)(nil),                  // 42: distorch.v1.Observed
+	(*WeightsCopy)(nil),               // 43: distorch.v1.WeightsCopy
+	(*TokenRecord)(nil),               // 44: distorch.v1.TokenRecord
+	(*ClientRecord)(nil),              // 45: distorch.v1.ClientRecord
+	(*CreateTokenRequest)(nil),        // 46: distorch.v1.CreateTokenRequest
+	(*CreateTokenResponse)(nil),       // 47: distorch.v1.CreateTokenResponse
+	(*ListTokensRequest)(nil),         // 48: distorch.v1.ListTokensRequest
+	(*ListTokensResponse)(nil),        // 49: distorch.v1.ListTokensResponse
+	(*RevokeTokenRequest)(nil),        // 50: distorch.v1.RevokeTokenRequest
+	(*RevokeTokenResponse)(nil),       // 51: distorch.v1.RevokeTokenResponse
+	(*ListNodesRequest)(nil),          // 52: distorch.v1.ListNodesRequest
+	(*NodeStatus)(nil),                // 53: distorch.v1.NodeStatus
+	(*NodeSigns)(nil),                 // 54: distorch.v1.NodeSigns
+	(*AbsentNode)(nil),                // 55: distorch.v1.AbsentNode
+	(*ListNodesResponse)(nil),         // 56: distorch.v1.ListNodesResponse
+	(*MeasureLinkRequest)(nil),        // 57: distorch.v1.MeasureLinkRequest
+	(*DiagnoseRequest)(nil),           // 58: distorch.v1.DiagnoseRequest
+	(*Finding)(nil),                   // 59: distorch.v1.Finding
+	(*PeerReach)(nil),                 // 60: distorch.v1.PeerReach
+	(*DiagnoseResponse)(nil),          // 61: distorch.v1.DiagnoseResponse
+	(*LendRequest)(nil),               // 62: distorch.v1.LendRequest
+	(*LentStage)(nil),                 // 63: distorch.v1.LentStage
+	(*LendResponse)(nil),              // 64: distorch.v1.LendResponse
+	(*RemoveNodeRequest)(nil),         // 65: distorch.v1.RemoveNodeRequest
+	(*RemoveNodeResponse)(nil),        // 66: distorch.v1.RemoveNodeResponse
+	(*CordonRequest)(nil),             // 67: distorch.v1.CordonRequest
+	(*CordonResponse)(nil),            // 68: distorch.v1.CordonResponse
+	(*Staying)(nil),                   // 69: distorch.v1.Staying
+	(*ListModelsRequest)(nil),         // 70: distorch.v1.ListModelsRequest
+	(*ModelStatus)(nil),               // 71: distorch.v1.ModelStatus
+	(*ModelCopy)(nil),                 // 72: distorch.v1.ModelCopy
+	(*HashRequest)(nil),               // 73: distorch.v1.HashRequest
+	(*HashProgress)(nil),              // 74: distorch.v1.HashProgress
+	(*FetchRequest)(nil),              // 75: distorch.v1.FetchRequest
+	(*FetchProgress)(nil),             // 76: distorch.v1.FetchProgress
+	(*UnusedFile)(nil),                // 77: distorch.v1.UnusedFile
+	(*ListModelsResponse)(nil),        // 78: distorch.v1.ListModelsResponse
+	(*PlanRequest)(nil),               // 79: distorch.v1.PlanRequest
+	(*PlanResponse)(nil),              // 80: distorch.v1.PlanResponse
+	(*DeployRequest)(nil),             // 81: distorch.v1.DeployRequest
+	(*DeployResponse)(nil),            // 82: distorch.v1.DeployResponse
+	(*DeploymentStatus)(nil),          // 83: distorch.v1.DeploymentStatus
+	(*FasterPlan)(nil),                // 84: distorch.v1.FasterPlan
+	(*Quarantine)(nil),                // 85: distorch.v1.Quarantine
+	(*TierStats)(nil),                 // 86: distorch.v1.TierStats
+	(*StageStats)(nil),                // 87: distorch.v1.StageStats
+	(*MemberStats)(nil),               // 88: distorch.v1.MemberStats
+	(*StatusRequest)(nil),             // 89: distorch.v1.StatusRequest
+	(*StatusResponse)(nil),            // 90: distorch.v1.StatusResponse
+	(*UndeployRequest)(nil),           // 91: distorch.v1.UndeployRequest
+	(*UndeployResponse)(nil),          // 92: distorch.v1.UndeployResponse
+	(*VersionRequest)(nil),            // 93: distorch.v1.VersionRequest
+	(*VersionResponse)(nil),           // 94: distorch.v1.VersionResponse
+	(*ComfyWorkerRecord)(nil),         // 95: distorch.v1.ComfyWorkerRecord
+	(*ComfyWorker)(nil),               // 96: distorch.v1.ComfyWorker
+	(*AddComfyWorkerRequest)(nil),     // 97: distorch.v1.AddComfyWorkerRequest
+	(*AddComfyWorkerResponse)(nil),    // 98: distorch.v1.AddComfyWorkerResponse
+	(*ListComfyWorkersRequest)(nil),   // 99: distorch.v1.ListComfyWorkersRequest
+	(*ListComfyWorkersResponse)(nil),  // 100: distorch.v1.ListComfyWorkersResponse
+	(*RemoveComfyWorkerRequest)(nil),  // 101: distorch.v1.RemoveComfyWorkerRequest
+	(*RemoveComfyWorkerResponse)(nil), // 102: distorch.v1.RemoveComfyWorkerResponse
+	(*EventsRequest)(nil),             // 103: distorch.v1.EventsRequest
+	(*EventRecord)(nil),               // 104: distorch.v1.EventRecord
+	(*EventsResponse)(nil),            // 105: distorch.v1.EventsResponse
+	nil,                               // 106: distorch.v1.Workload.DimsEntry
+	nil,                               // 107: distorch.v1.NodeRecord.LabelsEntry
+	nil,                               // 108: distorch.v1.ModelRecord.HyperParametersEntry
+	nil,                               // 109: distorch.v1.LoRA.HyperParametersEntry
+	(*durationpb.Duration)(nil),       // 110: google.protobuf.Duration
+	(*Model)(nil),                     // 111: distorch.v1.Model
 }
 var file_distorch_v1_control_proto_depIdxs = []int32{
-	102, // 0: distorch.v1.Workload.dims:type_name -> distorch.v1.Workload.DimsEntry
+	106, // 0: distorch.v1.Workload.dims:type_name -> distorch.v1.Workload.DimsEntry
 	5,   // 1: distorch.v1.Rates.uncertainty:type_name -> distorch.v1.RateUncertainty
 	4,   // 2: distorch.v1.Device.rates:type_name -> distorch.v1.Rates
 	6,   // 3: distorch.v1.Device.feedback:type_name -> distorch.v1.Feedback
 	9,   // 4: distorch.v1.Device.peers:type_name -> distorch.v1.DevicePeer
 	8,   // 5: distorch.v1.Device.unlike_rows:type_name -> distorch.v1.UnlikeRows
 	7,   // 6: distorch.v1.NodeRecord.devices:type_name -> distorch.v1.Device
-	103, // 7: distorch.v1.NodeRecord.labels:type_name -> distorch.v1.NodeRecord.LabelsEntry
+	107, // 7: distorch.v1.NodeRecord.labels:type_name -> distorch.v1.NodeRecord.LabelsEntry
 	11,  // 8: distorch.v1.NodeRecord.lost:type_name -> distorch.v1.LostDevice
 	12,  // 9: distorch.v1.NodeRecord.seen_devices:type_name -> distorch.v1.SeenDevice
-	106, // 10: distorch.v1.PeerLink.round_trip:type_name -> google.protobuf.Duration
-	106, // 11: distorch.v1.LinkRecord.latency:type_name -> google.protobuf.Duration
+	110, // 10: distorch.v1.PeerLink.round_trip:type_name -> google.protobuf.Duration
+	110, // 11: distorch.v1.LinkRecord.latency:type_name -> google.protobuf.Duration
 	13,  // 12: distorch.v1.LinkRecord.peers:type_name -> distorch.v1.PeerLink
-	106, // 13: distorch.v1.BlameRecord.probation:type_name -> google.protobuf.Duration
-	106, // 14: distorch.v1.BlameRecord.duration:type_name -> google.protobuf.Duration
-	107, // 15: distorch.v1.ModelRecord.graph:type_name -> distorch.v1.Model
+	110, // 13: distorch.v1.BlameRecord.probation:type_name -> google.protobuf.Duration
+	110, // 14: distorch.v1.BlameRecord.duration:type_name -> google.protobuf.Duration
+	111, // 15: distorch.v1.ModelRecord.graph:type_name -> distorch.v1.Model
 	19,  // 16: distorch.v1.ModelRecord.weights:type_name -> distorch.v1.WeightEntry
-	104, // 17: distorch.v1.ModelRecord.hyper_parameters:type_name -> distorch.v1.ModelRecord.HyperParametersEntry
+	108, // 17: distorch.v1.ModelRecord.hyper_parameters:type_name -> distorch.v1.ModelRecord.HyperParametersEntry
 	23,  // 18: distorch.v1.HolderRecord.blocks:type_name -> distorch.v1.ContentBlock
 	22,  // 19: distorch.v1.HolderRecord.others:type_name -> distorch.v1.HolderCopy
 	23,  // 20: distorch.v1.HolderCopy.blocks:type_name -> distorch.v1.ContentBlock
-	105, // 21: distorch.v1.LoRA.hyper_parameters:type_name -> distorch.v1.LoRA.HyperParametersEntry
+	109, // 21: distorch.v1.LoRA.hyper_parameters:type_name -> distorch.v1.LoRA.HyperParametersEntry
 	3,   // 22: distorch.v1.DeploymentSpec.workload:type_name -> distorch.v1.Workload
 	24,  // 23: distorch.v1.DeploymentSpec.pins:type_name -> distorch.v1.Pin
 	25,  // 24: distorch.v1.DeploymentSpec.loras:type_name -> distorch.v1.LoRA
@@ -9887,106 +10211,109 @@ var file_distorch_v1_control_proto_depIdxs = []int32{
 	36,  // 38: distorch.v1.Plan.barred:type_name -> distorch.v1.BarredNode
 	25,  // 39: distorch.v1.Plan.loras:type_name -> distorch.v1.LoRA
 	37,  // 40: distorch.v1.Plan.former:type_name -> distorch.v1.Plan
-	1,   // 41: distorch.v1.Observed.state:type_name -> distorch.v1.Observed.State
-	39,  // 42: distorch.v1.Observed.copy:type_name -> distorch.v1.WeightsCopy
-	106, // 43: distorch.v1.WeightsCopy.left:type_name -> google.protobuf.Duration
-	106, // 44: distorch.v1.TokenRecord.ttl:type_name -> google.protobuf.Duration
-	106, // 45: distorch.v1.CreateTokenRequest.ttl:type_name -> google.protobuf.Duration
-	41,  // 46: distorch.v1.ListTokensResponse.clients:type_name -> distorch.v1.ClientRecord
-	10,  // 47: distorch.v1.NodeStatus.record:type_name -> distorch.v1.NodeRecord
-	14,  // 48: distorch.v1.NodeStatus.link:type_name -> distorch.v1.LinkRecord
-	50,  // 49: distorch.v1.NodeStatus.signs:type_name -> distorch.v1.NodeSigns
-	49,  // 50: distorch.v1.ListNodesResponse.nodes:type_name -> distorch.v1.NodeStatus
-	51,  // 51: distorch.v1.ListNodesResponse.absent:type_name -> distorch.v1.AbsentNode
-	2,   // 52: distorch.v1.Finding.severity:type_name -> distorch.v1.Finding.Severity
-	106, // 53: distorch.v1.PeerReach.round_trip:type_name -> google.protobuf.Duration
-	55,  // 54: distorch.v1.DiagnoseResponse.findings:type_name -> distorch.v1.Finding
-	56,  // 55: distorch.v1.DiagnoseResponse.peers:type_name -> distorch.v1.PeerReach
-	106, // 56: distorch.v1.LendRequest.duration:type_name -> google.protobuf.Duration
-	106, // 57: distorch.v1.LendResponse.took:type_name -> google.protobuf.Duration
-	106, // 58: distorch.v1.LendResponse.left:type_name -> google.protobuf.Duration
-	59,  // 59: distorch.v1.LendResponse.stages:type_name -> distorch.v1.LentStage
-	65,  // 60: distorch.v1.CordonResponse.staying:type_name -> distorch.v1.Staying
-	20,  // 61: distorch.v1.ModelStatus.record:type_name -> distorch.v1.ModelRecord
-	68,  // 62: distorch.v1.ModelStatus.copies:type_name -> distorch.v1.ModelCopy
-	39,  // 63: distorch.v1.FetchProgress.copy:type_name -> distorch.v1.WeightsCopy
-	67,  // 64: distorch.v1.ListModelsResponse.models:type_name -> distorch.v1.ModelStatus
-	73,  // 65: distorch.v1.ListModelsResponse.unused:type_name -> distorch.v1.UnusedFile
-	26,  // 66: distorch.v1.PlanRequest.spec:type_name -> distorch.v1.DeploymentSpec
-	37,  // 67: distorch.v1.PlanResponse.plan:type_name -> distorch.v1.Plan
-	76,  // 68: distorch.v1.PlanResponse.second:type_name -> distorch.v1.PlanResponse
-	26,  // 69: distorch.v1.DeployRequest.spec:type_name -> distorch.v1.DeploymentSpec
-	26,  // 70: distorch.v1.DeployResponse.spec:type_name -> distorch.v1.DeploymentSpec
-	26,  // 71: distorch.v1.DeployResponse.second:type_name -> distorch.v1.DeploymentSpec
-	26,  // 72: distorch.v1.DeploymentStatus.spec:type_name -> distorch.v1.DeploymentSpec
-	37,  // 73: distorch.v1.DeploymentStatus.plan:type_name -> distorch.v1.Plan
-	38,  // 74: distorch.v1.DeploymentStatus.observed:type_name -> distorch.v1.Observed
-	83,  // 75: distorch.v1.DeploymentStatus.stages:type_name -> distorch.v1.StageStats
-	79,  // 76: distorch.v1.DeploymentStatus.second:type_name -> distorch.v1.DeploymentStatus
-	80,  // 77: distorch.v1.DeploymentStatus.faster:type_name -> distorch.v1.FasterPlan
-	81,  // 78: distorch.v1.DeploymentStatus.quarantines:type_name -> distorch.v1.Quarantine
-	80,  // 79: distorch.v1.DeploymentStatus.former:type_name -> distorch.v1.FasterPlan
-	0,   // 80: distorch.v1.TierStats.kind:type_name -> distorch.v1.BlockTier.Kind
-	106, // 81: distorch.v1.TierStats.stall:type_name -> google.protobuf.Duration
-	106, // 82: distorch.v1.TierStats.transfer:type_name -> google.protobuf.Duration
-	106, // 83: distorch.v1.StageStats.compute:type_name -> google.protobuf.Duration
-	6,   // 84: distorch.v1.StageStats.feedback:type_name -> distorch.v1.Feedback
-	82,  // 85: distorch.v1.StageStats.tiers:type_name -> distorch.v1.TierStats
-	106, // 86: distorch.v1.StageStats.stall:type_name -> google.protobuf.Duration
-	106, // 87: distorch.v1.StageStats.switch_time:type_name -> google.protobuf.Duration
-	84,  // 88: distorch.v1.StageStats.members:type_name -> distorch.v1.MemberStats
-	79,  // 89: distorch.v1.StatusResponse.deployments:type_name -> distorch.v1.DeploymentStatus
-	91,  // 90: distorch.v1.ComfyWorker.record:type_name -> distorch.v1.ComfyWorkerRecord
-	92,  // 91: distorch.v1.AddComfyWorkerResponse.worker:type_name -> distorch.v1.ComfyWorker
-	92,  // 92: distorch.v1.ListComfyWorkersResponse.workers:type_name -> distorch.v1.ComfyWorker
-	100, // 93: distorch.v1.EventsResponse.events:type_name -> distorch.v1.EventRecord
-	89,  // 94: distorch.v1.Control.Version:input_type -> distorch.v1.VersionRequest
-	42,  // 95: distorch.v1.Control.CreateToken:input_type -> distorch.v1.CreateTokenRequest
-	44,  // 96: distorch.v1.Control.ListTokens:input_type -> distorch.v1.ListTokensRequest
-	46,  // 97: distorch.v1.Control.RevokeToken:input_type -> distorch.v1.RevokeTokenRequest
-	48,  // 98: distorch.v1.Control.ListNodes:input_type -> distorch.v1.ListNodesRequest
-	53,  // 99: distorch.v1.Control.MeasureLink:input_type -> distorch.v1.MeasureLinkRequest
-	54,  // 100: distorch.v1.Control.Diagnose:input_type -> distorch.v1.DiagnoseRequest
-	58,  // 101: distorch.v1.Control.Lend:input_type -> distorch.v1.LendRequest
-	61,  // 102: distorch.v1.Control.RemoveNode:input_type -> distorch.v1.RemoveNodeRequest
-	63,  // 103: distorch.v1.Control.Cordon:input_type -> distorch.v1.CordonRequest
-	66,  // 104: distorch.v1.Control.ListModels:input_type -> distorch.v1.ListModelsRequest
-	69,  // 105: distorch.v1.Control.Hash:input_type -> distorch.v1.HashRequest
-	71,  // 106: distorch.v1.Control.Fetch:input_type -> distorch.v1.FetchRequest
-	75,  // 107: distorch.v1.Control.Plan:input_type -> distorch.v1.PlanRequest
-	77,  // 108: distorch.v1.Control.Deploy:input_type -> distorch.v1.DeployRequest
-	85,  // 109: distorch.v1.Control.Status:input_type -> distorch.v1.StatusRequest
-	87,  // 110: distorch.v1.Control.Undeploy:input_type -> distorch.v1.UndeployRequest
-	93,  // 111: distorch.v1.Control.AddComfyWorker:input_type -> distorch.v1.AddComfyWorkerRequest
-	95,  // 112: distorch.v1.Control.ListComfyWorkers:input_type -> distorch.v1.ListComfyWorkersRequest
-	97,  // 113: distorch.v1.Control.RemoveComfyWorker:input_type -> distorch.v1.RemoveComfyWorkerRequest
-	99,  // 114: distorch.v1.Control.Events:input_type -> distorch.v1.EventsRequest
-	90,  // 115: distorch.v1.Control.Version:output_type -> distorch.v1.VersionResponse
-	43,  // 116: distorch.v1.Control.CreateToken:output_type -> distorch.v1.CreateTokenResponse
-	45,  // 117: distorch.v1.Control.ListTokens:output_type -> distorch.v1.ListTokensResponse
-	47,  // 118: distorch.v1.Control.RevokeToken:output_type -> distorch.v1.RevokeTokenResponse
-	52,  // 119: distorch.v1.Control.ListNodes:output_type -> distorch.v1.ListNodesResponse
-	13,  // 120: distorch.v1.Control.MeasureLink:output_type -> distorch.v1.PeerLink
-	57,  // 121: distorch.v1.Control.Diagnose:output_type -> distorch.v1.DiagnoseResponse
-	60,  // 122: distorch.v1.Control.Lend:output_type -> distorch.v1.LendResponse
-	62,  // 123: distorch.v1.Control.RemoveNode:output_type -> distorch.v1.RemoveNodeResponse
-	64,  // 124: distorch.v1.Control.Cordon:output_type -> distorch.v1.CordonResponse
-	74,  // 125: distorch.v1.Control.ListModels:output_type -> distorch.v1.ListModelsResponse
-	70,  // 126: distorch.v1.Control.Hash:output_type -> distorch.v1.HashProgress
-	72,  // 127: distorch.v1.Control.Fetch:output_type -> distorch.v1.FetchProgress
-	76,  // 128: distorch.v1.Control.Plan:output_type -> distorch.v1.PlanResponse
-	78,  // 129: distorch.v1.Control.Deploy:output_type -> distorch.v1.DeployResponse
-	86,  // 130: distorch.v1.Control.Status:output_type -> distorch.v1.StatusResponse
-	88,  // 131: distorch.v1.Control.Undeploy:output_type -> distorch.v1.UndeployResponse
-	94,  // 132: distorch.v1.Control.AddComfyWorker:output_type -> distorch.v1.AddComfyWorkerResponse
-	96,  // 133: distorch.v1.Control.ListComfyWorkers:output_type -> distorch.v1.ListComfyWorkersResponse
-	98,  // 134: distorch.v1.Control.RemoveComfyWorker:output_type -> distorch.v1.RemoveComfyWorkerResponse
-	101, // 135: distorch.v1.Control.Events:output_type -> distorch.v1.EventsResponse
-	115, // [115:136] is the sub-list for method output_type
-	94,  // [94:115] is the sub-list for method input_type
-	94,  // [94:94] is the sub-list for extension type_name
-	94,  // [94:94] is the sub-list for extension extendee
-	0,   // [0:94] is the sub-list for field type_name
+	38,  // 41: distorch.v1.Plan.eviction:type_name -> distorch.v1.Eviction
+	37,  // 42: distorch.v1.Eviction.in_ram:type_name -> distorch.v1.Plan
+	1,   // 43: distorch.v1.Observed.state:type_name -> distorch.v1.Observed.State
+	43,  // 44: distorch.v1.Observed.copy:type_name -> distorch.v1.WeightsCopy
+	110, // 45: distorch.v1.WeightsCopy.left:type_name -> google.protobuf.Duration
+	110, // 46: distorch.v1.TokenRecord.ttl:type_name -> google.protobuf.Duration
+	110, // 47: distorch.v1.CreateTokenRequest.ttl:type_name -> google.protobuf.Duration
+	45,  // 48: distorch.v1.ListTokensResponse.clients:type_name -> distorch.v1.ClientRecord
+	10,  // 49: distorch.v1.NodeStatus.record:type_name -> distorch.v1.NodeRecord
+	14,  // 50: distorch.v1.NodeStatus.link:type_name -> distorch.v1.LinkRecord
+	54,  // 51: distorch.v1.NodeStatus.signs:type_name -> distorch.v1.NodeSigns
+	53,  // 52: distorch.v1.ListNodesResponse.nodes:type_name -> distorch.v1.NodeStatus
+	55,  // 53: distorch.v1.ListNodesResponse.absent:type_name -> distorch.v1.AbsentNode
+	2,   // 54: distorch.v1.Finding.severity:type_name -> distorch.v1.Finding.Severity
+	110, // 55: distorch.v1.PeerReach.round_trip:type_name -> google.protobuf.Duration
+	59,  // 56: distorch.v1.DiagnoseResponse.findings:type_name -> distorch.v1.Finding
+	60,  // 57: distorch.v1.DiagnoseResponse.peers:type_name -> distorch.v1.PeerReach
+	110, // 58: distorch.v1.LendRequest.duration:type_name -> google.protobuf.Duration
+	110, // 59: distorch.v1.LendResponse.took:type_name -> google.protobuf.Duration
+	110, // 60: distorch.v1.LendResponse.left:type_name -> google.protobuf.Duration
+	63,  // 61: distorch.v1.LendResponse.stages:type_name -> distorch.v1.LentStage
+	69,  // 62: distorch.v1.CordonResponse.staying:type_name -> distorch.v1.Staying
+	20,  // 63: distorch.v1.ModelStatus.record:type_name -> distorch.v1.ModelRecord
+	72,  // 64: distorch.v1.ModelStatus.copies:type_name -> distorch.v1.ModelCopy
+	43,  // 65: distorch.v1.FetchProgress.copy:type_name -> distorch.v1.WeightsCopy
+	71,  // 66: distorch.v1.ListModelsResponse.models:type_name -> distorch.v1.ModelStatus
+	77,  // 67: distorch.v1.ListModelsResponse.unused:type_name -> distorch.v1.UnusedFile
+	26,  // 68: distorch.v1.PlanRequest.spec:type_name -> distorch.v1.DeploymentSpec
+	37,  // 69: distorch.v1.PlanResponse.plan:type_name -> distorch.v1.Plan
+	80,  // 70: distorch.v1.PlanResponse.second:type_name -> distorch.v1.PlanResponse
+	26,  // 71: distorch.v1.DeployRequest.spec:type_name -> distorch.v1.DeploymentSpec
+	26,  // 72: distorch.v1.DeployResponse.spec:type_name -> distorch.v1.DeploymentSpec
+	26,  // 73: distorch.v1.DeployResponse.second:type_name -> distorch.v1.DeploymentSpec
+	26,  // 74: distorch.v1.DeploymentStatus.spec:type_name -> distorch.v1.DeploymentSpec
+	37,  // 75: distorch.v1.DeploymentStatus.plan:type_name -> distorch.v1.Plan
+	42,  // 76: distorch.v1.DeploymentStatus.observed:type_name -> distorch.v1.Observed
+	87,  // 77: distorch.v1.DeploymentStatus.stages:type_name -> distorch.v1.StageStats
+	83,  // 78: distorch.v1.DeploymentStatus.second:type_name -> distorch.v1.DeploymentStatus
+	84,  // 79: distorch.v1.DeploymentStatus.faster:type_name -> distorch.v1.FasterPlan
+	85,  // 80: distorch.v1.DeploymentStatus.quarantines:type_name -> distorch.v1.Quarantine
+	84,  // 81: distorch.v1.DeploymentStatus.former:type_name -> distorch.v1.FasterPlan
+	41,  // 82: distorch.v1.DeploymentStatus.cache:type_name -> distorch.v1.CacheStatus
+	0,   // 83: distorch.v1.TierStats.kind:type_name -> distorch.v1.BlockTier.Kind
+	110, // 84: distorch.v1.TierStats.stall:type_name -> google.protobuf.Duration
+	110, // 85: distorch.v1.TierStats.transfer:type_name -> google.protobuf.Duration
+	110, // 86: distorch.v1.StageStats.compute:type_name -> google.protobuf.Duration
+	6,   // 87: distorch.v1.StageStats.feedback:type_name -> distorch.v1.Feedback
+	86,  // 88: distorch.v1.StageStats.tiers:type_name -> distorch.v1.TierStats
+	110, // 89: distorch.v1.StageStats.stall:type_name -> google.protobuf.Duration
+	110, // 90: distorch.v1.StageStats.switch_time:type_name -> google.protobuf.Duration
+	88,  // 91: distorch.v1.StageStats.members:type_name -> distorch.v1.MemberStats
+	83,  // 92: distorch.v1.StatusResponse.deployments:type_name -> distorch.v1.DeploymentStatus
+	95,  // 93: distorch.v1.ComfyWorker.record:type_name -> distorch.v1.ComfyWorkerRecord
+	96,  // 94: distorch.v1.AddComfyWorkerResponse.worker:type_name -> distorch.v1.ComfyWorker
+	96,  // 95: distorch.v1.ListComfyWorkersResponse.workers:type_name -> distorch.v1.ComfyWorker
+	104, // 96: distorch.v1.EventsResponse.events:type_name -> distorch.v1.EventRecord
+	93,  // 97: distorch.v1.Control.Version:input_type -> distorch.v1.VersionRequest
+	46,  // 98: distorch.v1.Control.CreateToken:input_type -> distorch.v1.CreateTokenRequest
+	48,  // 99: distorch.v1.Control.ListTokens:input_type -> distorch.v1.ListTokensRequest
+	50,  // 100: distorch.v1.Control.RevokeToken:input_type -> distorch.v1.RevokeTokenRequest
+	52,  // 101: distorch.v1.Control.ListNodes:input_type -> distorch.v1.ListNodesRequest
+	57,  // 102: distorch.v1.Control.MeasureLink:input_type -> distorch.v1.MeasureLinkRequest
+	58,  // 103: distorch.v1.Control.Diagnose:input_type -> distorch.v1.DiagnoseRequest
+	62,  // 104: distorch.v1.Control.Lend:input_type -> distorch.v1.LendRequest
+	65,  // 105: distorch.v1.Control.RemoveNode:input_type -> distorch.v1.RemoveNodeRequest
+	67,  // 106: distorch.v1.Control.Cordon:input_type -> distorch.v1.CordonRequest
+	70,  // 107: distorch.v1.Control.ListModels:input_type -> distorch.v1.ListModelsRequest
+	73,  // 108: distorch.v1.Control.Hash:input_type -> distorch.v1.HashRequest
+	75,  // 109: distorch.v1.Control.Fetch:input_type -> distorch.v1.FetchRequest
+	79,  // 110: distorch.v1.Control.Plan:input_type -> distorch.v1.PlanRequest
+	81,  // 111: distorch.v1.Control.Deploy:input_type -> distorch.v1.DeployRequest
+	89,  // 112: distorch.v1.Control.Status:input_type -> distorch.v1.StatusRequest
+	91,  // 113: distorch.v1.Control.Undeploy:input_type -> distorch.v1.UndeployRequest
+	97,  // 114: distorch.v1.Control.AddComfyWorker:input_type -> distorch.v1.AddComfyWorkerRequest
+	99,  // 115: distorch.v1.Control.ListComfyWorkers:input_type -> distorch.v1.ListComfyWorkersRequest
+	101, // 116: distorch.v1.Control.RemoveComfyWorker:input_type -> distorch.v1.RemoveComfyWorkerRequest
+	103, // 117: distorch.v1.Control.Events:input_type -> distorch.v1.EventsRequest
+	94,  // 118: distorch.v1.Control.Version:output_type -> distorch.v1.VersionResponse
+	47,  // 119: distorch.v1.Control.CreateToken:output_type -> distorch.v1.CreateTokenResponse
+	49,  // 120: distorch.v1.Control.ListTokens:output_type -> distorch.v1.ListTokensResponse
+	51,  // 121: distorch.v1.Control.RevokeToken:output_type -> distorch.v1.RevokeTokenResponse
+	56,  // 122: distorch.v1.Control.ListNodes:output_type -> distorch.v1.ListNodesResponse
+	13,  // 123: distorch.v1.Control.MeasureLink:output_type -> distorch.v1.PeerLink
+	61,  // 124: distorch.v1.Control.Diagnose:output_type -> distorch.v1.DiagnoseResponse
+	64,  // 125: distorch.v1.Control.Lend:output_type -> distorch.v1.LendResponse
+	66,  // 126: distorch.v1.Control.RemoveNode:output_type -> distorch.v1.RemoveNodeResponse
+	68,  // 127: distorch.v1.Control.Cordon:output_type -> distorch.v1.CordonResponse
+	78,  // 128: distorch.v1.Control.ListModels:output_type -> distorch.v1.ListModelsResponse
+	74,  // 129: distorch.v1.Control.Hash:output_type -> distorch.v1.HashProgress
+	76,  // 130: distorch.v1.Control.Fetch:output_type -> distorch.v1.FetchProgress
+	80,  // 131: distorch.v1.Control.Plan:output_type -> distorch.v1.PlanResponse
+	82,  // 132: distorch.v1.Control.Deploy:output_type -> distorch.v1.DeployResponse
+	90,  // 133: distorch.v1.Control.Status:output_type -> distorch.v1.StatusResponse
+	92,  // 134: distorch.v1.Control.Undeploy:output_type -> distorch.v1.UndeployResponse
+	98,  // 135: distorch.v1.Control.AddComfyWorker:output_type -> distorch.v1.AddComfyWorkerResponse
+	100, // 136: distorch.v1.Control.ListComfyWorkers:output_type -> distorch.v1.ListComfyWorkersResponse
+	102, // 137: distorch.v1.Control.RemoveComfyWorker:output_type -> distorch.v1.RemoveComfyWorkerResponse
+	105, // 138: distorch.v1.Control.Events:output_type -> distorch.v1.EventsResponse
+	118, // [118:139] is the sub-list for method output_type
+	97,  // [97:118] is the sub-list for method input_type
+	97,  // [97:97] is the sub-list for extension type_name
+	97,  // [97:97] is the sub-list for extension extendee
+	0,   // [0:97] is the sub-list for field type_name
 }
 
 func init() { file_distorch_v1_control_proto_init() }
@@ -10001,7 +10328,7 @@ func file_distorch_v1_control_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_distorch_v1_control_proto_rawDesc), len(file_distorch_v1_control_proto_rawDesc)),
 			NumEnums:      3,
-			NumMessages:   103,
+			NumMessages:   107,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

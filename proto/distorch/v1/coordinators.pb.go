@@ -37,8 +37,9 @@ type CoordinatorRecord struct {
 	Member        uint64                 `protobuf:"varint,5,opt,name=member,proto3" json:"member,omitempty"`      // id of the etcd inside; 0: the state is elsewhere
 	Version       string                 `protobuf:"bytes,6,opt,name=version,proto3" json:"version,omitempty"`     // of distorch
 	JoinedUnix    int64                  `protobuf:"varint,7,opt,name=joined_unix,json=joinedUnix,proto3" json:"joined_unix,omitempty"`
-	Pipelines     bool                   `protobuf:"varint,180,opt,name=pipelines,proto3" json:"pipelines,omitempty"` // it runs plans with several pipelines
-	Islands       bool                   `protobuf:"varint,460,opt,name=islands,proto3" json:"islands,omitempty"`     // it runs plans whose members share weights
+	Pipelines     bool                   `protobuf:"varint,180,opt,name=pipelines,proto3" json:"pipelines,omitempty"`                     // it runs plans with several pipelines
+	Islands       bool                   `protobuf:"varint,460,opt,name=islands,proto3" json:"islands,omitempty"`                         // it runs plans whose members share weights
+	ModelCache    bool                   `protobuf:"varint,400,opt,name=model_cache,json=modelCache,proto3" json:"model_cache,omitempty"` // it claims the cache entries that its clients use
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -132,6 +133,13 @@ func (x *CoordinatorRecord) GetPipelines() bool {
 func (x *CoordinatorRecord) GetIslands() bool {
 	if x != nil {
 		return x.Islands
+	}
+	return false
+}
+
+func (x *CoordinatorRecord) GetModelCache() bool {
+	if x != nil {
+		return x.ModelCache
 	}
 	return false
 }
@@ -549,7 +557,7 @@ var File_distorch_v1_coordinators_proto protoreflect.FileDescriptor
 
 const file_distorch_v1_coordinators_proto_rawDesc = "" +
 	"\n" +
-	"\x1edistorch/v1/coordinators.proto\x12\vdistorch.v1\"\xf6\x01\n" +
+	"\x1edistorch/v1/coordinators.proto\x12\vdistorch.v1\"\x98\x02\n" +
 	"\x11CoordinatorRecord\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x1c\n" +
@@ -560,7 +568,9 @@ const file_distorch_v1_coordinators_proto_rawDesc = "" +
 	"\vjoined_unix\x18\a \x01(\x03R\n" +
 	"joinedUnix\x12\x1d\n" +
 	"\tpipelines\x18\xb4\x01 \x01(\bR\tpipelines\x12\x19\n" +
-	"\aislands\x18\xcc\x03 \x01(\bR\aislands\"4\n" +
+	"\aislands\x18\xcc\x03 \x01(\bR\aislands\x12 \n" +
+	"\vmodel_cache\x18\x90\x03 \x01(\bR\n" +
+	"modelCache\"4\n" +
 	"\fAdmitRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x10\n" +
 	"\x03url\x18\x02 \x01(\tR\x03url\"\\\n" +
