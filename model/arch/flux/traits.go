@@ -31,29 +31,12 @@ func (f Model) Traits() arch.Traits {
 		t.Levels = func(float64) *sampling.Levels { return sampling.DiscreteFlowLevels(1, 1) }
 	}
 	if f.Concat > f.Channels {
-		t.Beside.Mask = packMask
+		t.Beside.Mask = sampling.FluxMaskChannels
 	}
 	if n := f.references(); n > 0 {
 		t.References = arch.References{Most: n, Methods: []string{RefOffset: "offset", RefIndex: "index", RefUXO: "uxo"}}
 	}
 	return t
-}
-
-// packMask makes the last 64 input channels of Fill, [n,64,h,w], of pixel masks
-// [n,1,8h,8w]: channel 8·(y mod 8)+(x mod 8) holds pixel (y,x) of each cell
-// (ComfyUI comfy/model_base.py Flux.concat_cond).
-func packMask(mask []float32, n, h, w int) []float32 {
-	out := make([]float32, len(mask))
-	for i := range n {
-		for c := range maskChannels {
-			for y := range h {
-				for x := range w {
-					out[((i*maskChannels+c)*h+y)*w+x] = mask[(i*pixels*h+y*pixels+c/pixels)*pixels*w+x*pixels+c%pixels]
-				}
-			}
-		}
-	}
-	return out
 }
 
 // Names are those of diffusers, the rows of q, k and v in a single block's first
