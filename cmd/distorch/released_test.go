@@ -21,40 +21,62 @@ import (
 	"github.com/distorch/distorch/cmd/internal/child"
 )
 
-// What a released version stored: the data directories of a coordinator with its
-// agent (127.0.0.1:27800 to 27803) and of another agent (27810), a deployment of
-// the demo model over both, a client and a ComfyUI worker; and the digest that
-// the version gave for the picture below.
-const (
-	releasedState  = "49e9627.tar.gz"
-	releasedDigest = "c4e842e6ea0098812aec5cd482e88a9e4c8f8ea1425292c026502ebe1b7f4ec3"
-)
+// releasedDigest is the digest that every release gave for the image of checkStoredCluster.
+const releasedDigest = "c4e842e6ea0098812aec5cd482e88a9e4c8f8ea1425292c026502ebe1b7f4ec3"
 
-// What the last release stored opens whole, and its deployment gives its bits.
+// TestReleasedStateOpens starts this version on the state that each release stored.
+//
+// Each archive holds the data directories of a coordinator with its agent and of a
+// second agent, with deployments of the demo model over both, a client and a ComfyUI
+// worker. The subtests run in turn, because all archives name the same ports.
 func TestReleasedStateOpens(t *testing.T) {
 	t.Parallel()
-	dir := t.TempDir()
-	unpack(t, filepath.Join("testdata", "released", releasedState), dir)
+	for _, c := range []struct {
+		name, release string
+		deployments   []string
+		backup        string // restored into a new data directory; empty: the stored one is used
+	}{
+		{name: "49e9627", release: "49e9627", deployments: []string{"picture"}},
+		{name: "35ddda7", release: "35ddda7", deployments: []string{"picture", "shared"}},
+		{name: "backup of 35ddda7", release: "35ddda7", deployments: []string{"picture", "shared"}, backup: "cluster.backup"},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			dir := t.TempDir()
+			unpack(t, filepath.Join("testdata", "released", c.release+".tar.gz"), dir)
+			data := filepath.Join(dir, "data")
+			if c.backup != "" {
+				data = filepath.Join(dir, "restored")
+				distorch(t, data, "restore", filepath.Join(dir, c.backup))
+			}
+			checkStoredCluster(t, data, filepath.Join(dir, "agent2"), c.deployments)
+		})
+	}
+}
+
+// checkStoredCluster starts both nodes on their data directories. It checks that
+// each deployment gives the released digest and that the other records are listed.
+func checkStoredCluster(t *testing.T, data, agentData string, deployments []string) {
+	t.Helper()
 	demo, err := filepath.Abs(filepath.Join("..", "..", "demo"))
 	if err != nil {
 		t.Fatal(err)
 	}
-	data := filepath.Join(dir, "data")
 	startDistorch(t, "up", "--data-dir", data, "--name", "first", "--models", demo,
 		"--listen", "127.0.0.1:27801", "--etcd-listen", "127.0.0.1:27802", "--agent-listen", "127.0.0.1:27800", "--comfy-listen", "127.0.0.1:27803")
-	startDistorch(t, "agent", "--data-dir", filepath.Join(dir, "agent2"), "--name", "second", "--models", demo, "--listen", "127.0.0.1:27810")
+	startDistorch(t, "agent", "--data-dir", agentData, "--name", "second", "--models", demo, "--listen", "127.0.0.1:27810")
 
 	// The leader's lease of the version that stored this has to end first.
-	ctx, cancel := context.WithTimeoutCause(t.Context(), 3*time.Minute, errors.New("the stored deployment was not ready in 3 minutes"))
+	ctx, cancel := context.WithTimeoutCause(t.Context(), 3*time.Minute, errors.New("the stored deployments were not ready in 3 minutes"))
 	defer cancel()
-	awaitStored(ctx, t, data)
-
-	var runs []struct {
-		Digest string `json:"digest"`
-	}
-	out := distorch(t, data, "run", "picture", "--prompt", "large red circle on blue", "--seed", "7", "--steps", "8", "-o", "json")
-	if err := json.Unmarshal(out, &runs); err != nil || len(runs) != 1 || runs[0].Digest != releasedDigest {
-		t.Errorf("%+v (%v), the release gave the digest %s", runs, err, releasedDigest)
+	for _, name := range deployments {
+		awaitStored(ctx, t, data, name)
+		var runs []struct {
+			Digest string `json:"digest"`
+		}
+		out := distorch(t, data, "run", name, "--prompt", "large red circle on blue", "--seed", "7", "--steps", "8", "-o", "json")
+		if err := json.Unmarshal(out, &runs); err != nil || len(runs) != 1 || runs[0].Digest != releasedDigest {
+			t.Errorf("%s: %+v (%v), the release gave the digest %s", name, runs, err, releasedDigest)
+		}
 	}
 	for _, c := range []struct {
 		command string
@@ -121,12 +143,12 @@ func distorch(t *testing.T, data string, args ...string) []byte {
 	return out
 }
 
-func awaitStored(ctx context.Context, t *testing.T, data string) {
+func awaitStored(ctx context.Context, t *testing.T, data, name string) {
 	t.Helper()
 	tick := time.NewTicker(200 * time.Millisecond)
 	defer tick.Stop()
 	for {
-		cmd, err := command(ctx, "--data-dir", data, "status", "picture", "-o", "json")
+		cmd, err := command(ctx, "--data-dir", data, "status", name, "-o", "json")
 		if err != nil {
 			t.Fatal(err)
 		}
