@@ -77,8 +77,8 @@ type Model struct {
 	// order, as indices of Uses.
 	Added  []int
 	Uses   []Use
-	Suffix string // of the numerics class: "+lora", "+lora-merge"
-	shapes map[string]tensor.Shape
+	Suffix string                  // of the numerics class: "+lora", "+lora-merge"
+	shapes map[string]tensor.Shape // of the checkpoint's weights, as vectors or matrices
 }
 
 // StrengthInput is the request input [L] f32 of the strengths of added LoRAs;
@@ -98,7 +98,7 @@ type Made struct {
 	count  int64
 	ranks  []int // of every added use
 	bias   bool  // an up with a column for every added use: its difference of the bias
-	use    int   // of a factor of LoKr: its use, and which one it is
+	use    int   // of an elementwise difference or a factor of LoKr
 	factor factors
 }
 
@@ -110,6 +110,7 @@ const (
 	madeUp
 	madeFactorA
 	madeFactorB
+	madeDifference
 )
 
 // part is a graph of a model and how often it is run with other weights.
@@ -132,8 +133,8 @@ func parts(g *graph.Model) []part {
 }
 
 // Apply puts LoRAs on a model: the graph gets an input for the strengths of the
-// added ones and, behind every linear that they change, low_rank and
-// low_rank_add; merged ones change no graph. A layer that one block of a run
+// added ones and, behind every linear, norm and table that they change, nodes
+// that add the difference. Merged ones change no graph. A layer that one block of a run
 // has changed is changed by zeros in the others. compute is the dtype that made
 // weights rest in, except that merged ones of F32 and BF16 weights keep those.
 func Apply(b Base, compute tensor.DType, uses []Use) (*Model, error) {
@@ -149,10 +150,15 @@ func Apply(b Base, compute tensor.DType, uses []Use) (*Model, error) {
 		return nil, err
 	}
 	r.shapes = r.out.Graph.Weights()
-	r.out.shapes = r.shapes
-	if err := r.rewrite(); err != nil {
-		return nil, err
+	r.out.shapes = maps.Clone(r.shapes)
+	for i := range r.out.Uses {
+		for name, view := range r.out.Uses[i].Patch.views {
+			if len(r.shapes[name]) != 2 || len(view) != 2 || r.shapes[name][0] != view[0] { // else the graph's, which may be wider
+				r.out.shapes[name] = view
+			}
+		}
 	}
+	r.rewrite()
 	r.merged()
 	for name, m := range r.out.Made {
 		r.out.Stored[name] = m.DType
@@ -163,14 +169,30 @@ func Apply(b Base, compute tensor.DType, uses []Use) (*Model, error) {
 	if r.mergedAny {
 		r.out.Suffix += "+lora-merge"
 	}
-	r.out.Graph.OpSet = max(r.out.Graph.OpSet, r.out.Graph.LeastOpSet())
-	if r.newer {
-		r.out.Graph.OpSet = max(r.out.Graph.OpSet, readingOpSet)
-	}
+	r.out.Graph.OpSet = r.opSet()
 	if err := graph.Validate(r.out.Graph); err != nil {
 		return nil, fmt.Errorf("model with LoRAs: %w", err)
 	}
 	return r.out, nil
+}
+
+// Agents apply LoRA files themselves. A model with LoRAs therefore asks for the
+// first op set whose nodes read its files as this package does.
+const (
+	readingOpSet  = 3 // LoHa, LoKr, DoRA, the scales of norms, further key styles
+	extendedOpSet = 6 // kernels, tables, the biases of norms, partly applied layers
+)
+
+// opSet returns the op set that a node needs for the rewritten model.
+func (r *rewriter) opSet() uint32 {
+	least := max(r.out.Graph.OpSet, r.out.Graph.LeastOpSet())
+	switch {
+	case r.extended:
+		return max(least, extendedOpSet)
+	case r.newer:
+		return max(least, readingOpSet)
+	}
+	return least
 }
 
 type rewriter struct {
@@ -179,6 +201,8 @@ type rewriter struct {
 	out     *Model
 	shapes  map[string]tensor.Shape
 	newer   bool // a node before readingOpSet would make other weights
+	// extended says the same of a node before extendedOpSet.
+	extended bool
 	// mergedAny says that a use changes weights when they are loaded.
 	mergedAny bool
 }
@@ -202,7 +226,7 @@ func (r *rewriter) take() error {
 		default:
 			r.mergedAny = true
 		}
-		r.newer = r.newer || u.Patch.newer
+		r.newer, r.extended = r.newer || u.Patch.newer, r.extended || u.Patch.extended
 	}
 	return nil
 }
@@ -238,6 +262,7 @@ func (r *rewriter) widened() (*graph.Model, error) {
 func cloned(g *graph.Model) *graph.Model {
 	m := *g
 	m.Inputs, m.Travel, m.Runs = slices.Clone(g.Inputs), slices.Clone(g.Travel), slices.Clone(g.Runs)
+	m.Constants = slices.Clone(g.Constants)
 	for i := range m.Runs {
 		if e := m.Runs[i].Entry; e != nil {
 			c := *e
@@ -246,48 +271,25 @@ func cloned(g *graph.Model) *graph.Model {
 	}
 	for _, p := range parts(&m) {
 		p.graph.Values, p.graph.Inputs, p.graph.Outputs = slices.Clone(p.graph.Values), slices.Clone(p.graph.Inputs), slices.Clone(p.graph.Outputs)
-		p.graph.Weights, p.graph.Nodes = slices.Clone(p.graph.Weights), slices.Clone(p.graph.Nodes)
+		p.graph.Weights, p.graph.Nodes, p.graph.Constants = slices.Clone(p.graph.Weights), slices.Clone(p.graph.Nodes), slices.Clone(p.graph.Constants)
 	}
 	return &m
 }
 
 // rewrite adds the input of strengths and what is behind linears.
-func (r *rewriter) rewrite() error {
+func (r *rewriter) rewrite() {
 	if len(r.out.Added) == 0 {
-		return nil
+		return
 	}
 	m := r.out.Graph
 	shape := []graph.Expr{graph.Int(int64(len(r.out.Added)))}
 	input := graph.Value{Name: StrengthInput, Shape: shape, Kind: graph.F32}
 	travel := graph.Value{Name: strengthTravel, Shape: shape, Kind: graph.F32}
 	m.Inputs, m.Travel = append(m.Inputs, input), append(m.Travel, travel)
-	known := map[string]bool{}
+	r.chooseElementwise()
 	for _, p := range parts(m) {
-		if err := r.part(p, input, travel, known); err != nil {
-			return err
-		}
+		r.part(p, input, travel)
 	}
-	return r.changeable(known)
-}
-
-// readingOpSet is the first op set whose nodes read LoRA files as this package
-// does.
-const readingOpSet = 3
-
-// changeable refuses added differences of weights that no linear and no norm
-// has, whose strength cannot be an input.
-func (r *rewriter) changeable(known map[string]bool) error {
-	for _, i := range r.out.Added {
-		u := &r.out.Uses[i]
-		names := slices.Concat(slices.Collect(maps.Keys(u.Patch.Full)), slices.Collect(maps.Keys(u.Patch.Pairs)), slices.Collect(maps.Keys(u.Patch.Products)))
-		slices.Sort(names)
-		for _, name := range names {
-			if !known[name] {
-				return fmt.Errorf("LoRA %s changes %s, which is of no linear and no norm; its strength cannot be an input: use mode %s", u.Name, name, Merge)
-			}
-		}
-	}
-	return nil
 }
 
 // merged lists the weights that change when they are loaded.
@@ -301,6 +303,8 @@ func (r *rewriter) merged() {
 			names = append(names, slices.Collect(maps.Keys(u.Patch.Products))...)
 		}
 		for _, name := range names {
+			_, reshaped := u.Patch.views[name]
+			r.extended = r.extended || reshaped
 			d := r.base.Stored[name]
 			if d != tensor.F32 && d != tensor.BF16 {
 				d = r.compute

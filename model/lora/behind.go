@@ -15,7 +15,7 @@ import (
 )
 
 // part rewrites one graph.
-func (r *rewriter) part(p part, input, travel graph.Value, known map[string]bool) error {
+func (r *rewriter) part(p part, input, travel graph.Value) {
 	g := p.graph
 	strength := graph.ValueID(-1)
 	bind := func() graph.ValueID {
@@ -31,22 +31,22 @@ func (r *rewriter) part(p part, input, travel graph.Value, known map[string]bool
 		return strength
 	}
 	var nodes []graph.Node
+	elements := &elementwiseRewriter{rewriter: r, part: p, strength: bind, cached: map[string]graph.ValueID{}}
 	for _, n := range g.Nodes {
-		norm := (n.Op == graph.OpRMSNorm || n.Op == graph.OpLayerNorm) && len(n.Weights) == 1
-		if n.Op != graph.OpLinear && !norm {
+		switch {
+		case n.Op == graph.OpLinear:
+			bias := ""
+			if len(n.Weights) > 1 {
+				bias = g.Weights[n.Weights[1]].Name
+			}
+			nodes = r.behind(nodes, p, n, g.Weights[n.Weights[0]].Name, bias, bind)
+		case len(n.Weights) == 0:
 			nodes = append(nodes, n)
-			continue
+		case n.Op == graph.OpTake:
+			nodes = elements.appendTable(nodes, n)
+		default:
+			nodes = elements.appendNorm(nodes, n)
 		}
-		weight := g.Weights[n.Weights[0]].Name
-		bias := ""
-		if len(n.Weights) > 1 {
-			bias = g.Weights[n.Weights[1]].Name
-		}
-		for i := range p.count {
-			known[graph.Resolve(weight, int(i))] = true
-			known[graph.Resolve(bias, int(i))] = true
-		}
-		nodes = r.behind(nodes, p, n, weight, bias, bind)
 	}
 	g.Nodes = nodes
 	if p.head {
@@ -56,7 +56,6 @@ func (r *rewriter) part(p part, input, travel graph.Value, known map[string]bool
 		g.Nodes = append(g.Nodes, graph.Node{Op: graph.OpCast, In: []graph.ValueID{from}, Out: []graph.ValueID{to}})
 		g.Outputs = append(g.Outputs, to)
 	}
-	return nil
 }
 
 // group is rows of one linear that pairs change together.

@@ -48,10 +48,23 @@ type Patch struct {
 	// Layers is how many of the file's layers are applied.
 	Layers int
 	newer  bool // nodes before readingOpSet read the file otherwise
+	// extended says that nodes before extendedOpSet read the file otherwise.
+	extended bool
+	// views are the model's weights whose rows and columns in files are not the
+	// graph's dimensions (layout.views).
+	views map[string]tensor.Shape
+	// elementwise are the norm weights and tables whose differences are added
+	// element by element, not as pairs. Apply sets it on its copy of the patch.
+	elementwise map[string]bool
 }
 
 func newPatch() *Patch {
 	return &Patch{Pairs: map[string][]Pair{}, Full: map[string][]Full{}, Products: map[string][]Product{}, Set: map[string]Tensor{}, Wider: map[string]tensor.Shape{}}
+}
+
+// changes reports whether the patch has a difference of the weight.
+func (p *Patch) changes(weight string) bool {
+	return len(p.Pairs[weight])+len(p.Full[weight])+len(p.Products[weight]) > 0
 }
 
 // Note is tensors of a file that are not applied, and why.
@@ -109,9 +122,11 @@ func list(names []string) string {
 func Match(g *graph.Model, p arch.Params, f *File) *Patch {
 	m := newModel(g, p)
 	out := newPatch()
+	out.views = m.views
 	if f.Patches != nil {
+		m.explicit = true
 		m.matchPatches(f, out)
-		out.newer = m.newer
+		out.newer, out.extended = m.newer, m.extended
 		return out
 	}
 	order := make([]*Change, len(f.Changes))
@@ -132,7 +147,7 @@ func Match(g *graph.Model, p arch.Params, f *File) *Patch {
 	}
 	all.settle(out)
 	f.noteScale(out)
-	out.newer = out.newer || m.newer
+	out.newer, out.extended = out.newer || m.newer, m.extended
 	slices.SortStableFunc(out.Unused, func(a, b Note) int { return cmp.Compare(a.Keys[0], b.Keys[0]) })
 	return out
 }
@@ -151,12 +166,18 @@ func (m *model) match(c *Change, all *claims, out *Patch) {
 	case to == nil:
 		unused("this model has no layer of that name")
 		return
-	}
-	found, err := m.layer(c, to)
-	if err != nil {
-		unused(err.Error())
+	case m.isUnpatchedByComfyUI(to[0].weight):
+		m.extended = true
+		unused("ComfyUI does not patch a parameter of a module that has submodules")
 		return
 	}
+	found, skipped := m.layer(c, to)
+	if len(found) == 0 {
+		unused(skipped[0].Reason)
+		return
+	}
+	out.Unused = append(out.Unused, skipped...)
+	m.extended = m.extended || len(skipped) > 0
 	all.add(found)
 	m.newer = m.newer || c.own
 	if x, ok := c.Tensors[unreadMagnitude]; ok {
@@ -253,16 +274,39 @@ func (m *model) replaced(t Tensor, to []rows) (claim, error) {
 	if err := plain(t); err != nil {
 		return claim{}, err
 	}
-	if s := m.shapes[to[0].weight]; len(to) != 1 || !s.Equal(t.Shape) {
+	if s := m.stored[to[0].weight]; len(to) != 1 || !s.Equal(t.Shape) {
 		return claim{}, fmt.Errorf("%s %v replaces no whole weight, the layer is %v", quote(t.Name), t.Shape, s)
 	}
 	return claim{weight: to[0].weight, count: to[0].count, keys: []string{t.Name}, set: &t}, nil
 }
 
-// layer is what one layer's tensors change, the later over the earlier. All of
-// it fits or none is taken.
-func (m *model) layer(c *Change, to []rows) (all []claim, err error) {
-	if all, err = m.adapter(c, to); err != nil {
+// layer returns the changes that one layer's tensors make, and notes on the
+// tensors that do not fit. At least one of the two is not empty. The weight and
+// the bias are matched independently, as in ComfyUI.
+func (m *model) layer(c *Change, to []rows) (found []claim, skipped []Note) {
+	bias, hasBias := c.Tensors[DiffBias]
+	found, err := m.weight(c, to)
+	if err != nil {
+		keys := slices.DeleteFunc(slices.Clone(c.Keys), func(key string) bool { return key == bias.Name })
+		skipped = append(skipped, Note{keys, err.Error()})
+	}
+	if hasBias {
+		claims, err := m.bias(c.Layer, bias, to)
+		if err != nil {
+			skipped = append(skipped, Note{[]string{bias.Name}, err.Error()})
+		}
+		found = append(found, claims...)
+	}
+	if len(found)+len(skipped) == 0 {
+		skipped = []Note{{c.Keys, "nothing but " + list(c.Keys)}}
+	}
+	return found, skipped
+}
+
+// weight returns the changes of a layer's weight, the later over the earlier.
+func (m *model) weight(c *Change, to []rows) ([]claim, error) {
+	all, err := m.adapter(c, to)
+	if err != nil {
 		return nil, err
 	}
 	full, err := m.full(c.Tensors[Diff], to)
@@ -277,25 +321,19 @@ func (m *model) layer(c *Change, to []rows) (all []claim, err error) {
 		}
 		all = append(all, x)
 	}
-	if t, ok := c.Tensors[DiffBias]; ok {
-		bias := slices.Clone(to)
-		for i := range bias {
-			name, ok := strings.CutSuffix(bias[i].weight, ".weight")
-			if !ok {
-				return nil, fmt.Errorf("%s has no bias", c.Layer)
-			}
-			bias[i].weight = name + ".bias"
-		}
-		full, err := m.full(t, bias)
-		if err != nil {
-			return nil, err
-		}
-		all = append(all, full...)
-	}
-	if len(all) == 0 {
-		return nil, errors.New("nothing but " + list(c.Keys))
-	}
 	return all, nil
+}
+
+// bias returns the changes that the difference t makes to the bias of a layer.
+func (m *model) bias(layer string, t Tensor, to []rows) ([]claim, error) {
+	to = slices.Clone(to)
+	for i := range to {
+		if !strings.HasSuffix(to[i].weight, ".weight") {
+			return nil, fmt.Errorf("%s has no bias", layer)
+		}
+		to[i].weight = biasOf(to[i].weight)
+	}
+	return m.full(t, to)
 }
 
 // adapter is the change by a pair, or by what is made of several matrices.
@@ -411,18 +449,39 @@ func (m *model) full(t Tensor, to []rows) (out []claim, err error) {
 		return nil, err
 	}
 	for _, r := range to {
-		want, ok := m.shapes[r.weight]
-		if !ok {
-			return nil, fmt.Errorf("this model has no %s", r.weight)
+		diff, err := m.difference(t, r.weight, total(to))
+		if err != nil {
+			return nil, err
 		}
-		want = want.Clone()
-		want[0] = total(to)
-		if !t.Shape.Equal(want) {
-			return nil, fmt.Errorf("%s is %v, the layer %v", quote(t.Name), t.Shape, want)
-		}
-		out = append(out, claim{weight: r.weight, first: r.first, count: r.count, keys: []string{t.Name}, full: &Full{t, r.first, r.from, r.count}})
+		out = append(out, claim{weight: r.weight, first: r.first, count: r.count, keys: []string{t.Name}, full: &Full{diff, r.first, r.from, r.count}})
 	}
 	return out, nil
+}
+
+// difference checks that t has the shape of n rows of a weight as files store
+// it, and returns t as a vector or matrix. A client may also send that matrix.
+func (m *model) difference(t Tensor, weight string, n int64) (Tensor, error) {
+	view, ok := m.shapes[weight]
+	if !ok {
+		return t, fmt.Errorf("this model has no %s", weight)
+	}
+	want, flat := m.stored[weight].Clone(), view.Clone()
+	if flat[0] = n; want[0] == view[0] {
+		want[0] = n
+	} else if n != view[0] {
+		want = flat
+	}
+	_, reshaped := m.views[weight]
+	switch isFlat := t.Shape.Equal(flat); {
+	case isFlat && m.explicit:
+	case t.Shape.Equal(want):
+		m.extended = m.extended || reshaped
+	default:
+		m.extended = m.extended || isFlat
+		return t, fmt.Errorf("%s is %v, the layer %v", quote(t.Name), t.Shape, want)
+	}
+	t.Shape = flat
+	return t, nil
 }
 
 func total(to []rows) (n int64) {

@@ -55,9 +55,9 @@ func (o *Overlay) through(v []float32, name string, changes []change, at, n, wid
 		var err error
 		switch {
 		case c.pair != nil:
-			err = o.addPair(v, c.use, *c.pair, at, n, width)
+			err = o.addPair(v, c.use, *c.pair, o.model.Uses[c.use].Strength, at, n, width)
 		case c.full != nil:
-			err = o.addFull(v, c.use, *c.full, at, n, width)
+			err = o.addFull(v, c.use, *c.full, o.model.Uses[c.use].Strength, at, n, width)
 		case c.product != nil:
 			err = o.addProduct(v, name, changes[:i], c, at, n, width)
 		default:
@@ -103,53 +103,8 @@ func (o *Overlay) addProduct(v []float32, name string, before []change, c change
 	return nil
 }
 
-// base reads rows of the weight without LoRAs.
-func (o *Overlay) base(v []float32, name string, at, n, width int64) error {
-	src := o.source(name)
-	begin := int64(0)
-	for _, s := range src.Slices {
-		t, ok := o.File.Lookup(s.Tensor)
-		if !ok || len(t.Shape) == 0 || len(t.Shape) > 2 {
-			return fmt.Errorf("%s: tensor %s is missing or no matrix", o.Path(), quote(s.Tensor))
-		}
-		count, have := s.Rows, int64(1)
-		if count == 0 {
-			count = t.Shape[0] - s.First
-		}
-		if len(t.Shape) == 2 {
-			have = t.Shape[1]
-		}
-		from, to := max(begin, at), min(begin+count, at+n)
-		begin += count
-		if from >= to {
-			continue
-		}
-		if have > width {
-			return fmt.Errorf("%s: tensor %s is %v, the weight has %d columns", o.Path(), quote(s.Tensor), t.Shape, width)
-		}
-		all, err := rowsOf(o.File, t, s.First+from-(begin-count), to-from, have)
-		if err != nil {
-			return err
-		}
-		scale := t.Scale
-		if scale == 0 {
-			scale = 1
-		}
-		for i := range to - from {
-			row := v[(from-at+i)*width:][:have]
-			for j, x := range all[i*have : (i+1)*have] {
-				row[j] = x * scale
-			}
-		}
-	}
-	if at+n > begin {
-		return fmt.Errorf("%s: weight %s has %d rows, row %d is wanted", o.Path(), quote(name), begin, at+n-1)
-	}
-	return nil
-}
-
 // addPair adds a low-rank difference to the rows that it changes.
-func (o *Overlay) addPair(v []float32, use int, p Pair, at, n, width int64) error {
+func (o *Overlay) addPair(v []float32, use int, p Pair, strength float32, at, n, width int64) error {
 	from, to := max(p.First, at), min(p.First+p.Rows, at+n)
 	if from >= to {
 		return nil
@@ -163,7 +118,7 @@ func (o *Overlay) addPair(v []float32, use int, p Pair, at, n, width int64) erro
 	if err != nil {
 		return err
 	}
-	by := o.model.Uses[use].Strength * o.scale(use, p)
+	by := strength * o.scale(use, p)
 	diff := make([]float32, k)
 	for i := range to - from {
 		clear(diff)
@@ -201,21 +156,18 @@ func addTimes(to, from []float32, by float32) {
 }
 
 // addFull adds a whole difference.
-func (o *Overlay) addFull(v []float32, use int, d Full, at, n, width int64) error {
+func (o *Overlay) addFull(v []float32, use int, d Full, strength float32, at, n, width int64) error {
 	from, to := max(d.First, at), min(d.First+d.Rows, at+n)
 	if from >= to {
 		return nil
 	}
-	k := int64(1)
-	if len(d.Tensor.Shape) > 1 {
-		k = d.Tensor.Shape[1]
-	}
+	k := rowWidth(d.Tensor.Shape)
 	all, err := values(o.files[use], d.Tensor.Name, d.From+from-d.First, to-from, k)
 	if err != nil {
 		return err
 	}
 	for i := range to - from {
-		addTimes(v[(from-at+i)*width:][:k], all[i*k:(i+1)*k], o.model.Uses[use].Strength)
+		addTimes(v[(from-at+i)*width:][:k], all[i*k:(i+1)*k], strength)
 	}
 	return nil
 }

@@ -10,7 +10,6 @@ import (
 
 	"github.com/distorch/distorch/model/arch"
 	"github.com/distorch/distorch/model/graph"
-	"github.com/distorch/distorch/model/tensor"
 )
 
 // rows is a stretch of a layer's rows and the weight's rows that they are.
@@ -22,18 +21,22 @@ type rows struct {
 
 // model is what names of a file may mean.
 type model struct {
-	shapes map[string]tensor.Shape // of every weight of the graph
-	layers map[string][]rows       // by dotted name: of a layer without ".weight", or of another weight's whole name
-	flat   map[string]string       // dotted name by that with underscores
+	layout
+	layers map[string][]rows // by dotted name: of a layer without ".weight", or of another weight's whole name
+	flat   map[string]string // dotted name by that with underscores
 	// newer says that nodes before readingOpSet would have read a file otherwise.
-	newer   bool
-	aliases map[string]bool // layers that those did not know
-	widened string          // the layer that files make wider without saying so
+	newer bool
+	// extended says that nodes before extendedOpSet would have read it otherwise.
+	extended bool
+	// explicit says that the file lists its patches by weight, as a client's does.
+	explicit bool
+	aliases  map[string]bool // layers that those did not know
+	widened  string          // the layer that files make wider without saying so
 }
 
 func newModel(g *graph.Model, p arch.Params) *model {
 	other := p.Names()
-	m := &model{shapes: g.Weights(), layers: map[string][]rows{}, flat: map[string]string{}, aliases: map[string]bool{}, widened: other.Widened}
+	m := &model{layout: newLayout(g.Weights(), other.Shapes), layers: map[string][]rows{}, flat: map[string]string{}, aliases: map[string]bool{}, widened: other.Widened}
 	names := slices.Sorted(maps.Keys(m.shapes))
 	for _, name := range names {
 		if s := m.shapes[name]; len(s) > 0 {

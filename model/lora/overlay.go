@@ -195,9 +195,9 @@ const stretchValues = 1 << 18
 // fill computes the bytes of a made weight from offset on, its rows spread over
 // the processors.
 func (o *Overlay) fill(dst []byte, name string, m Made, offset int64) error {
-	width := int64(1) // of a row
-	if len(m.Shape) > 1 {
-		width = m.Shape[1]
+	width := rowWidth(m.Shape)
+	if m.kind == madeMerged || m.kind == madeDifference {
+		width = rowWidth(o.model.shapes[m.target])
 	}
 	row := width * int64(m.DType.Size())
 	first, last := offset/row, (offset+int64(len(dst))+row-1)/row
@@ -251,6 +251,8 @@ func (o *Overlay) rows(v []float32, name string, m Made, at, n, width int64) err
 		return o.up(v, m, at, n, width)
 	case madeFactorA, madeFactorB:
 		return o.factorRows(v, m, at, n)
+	case madeDifference:
+		return o.differenceRows(v, m, at, n, width)
 	}
 	return o.through(v, name, o.changes(name), at, n, width)
 }

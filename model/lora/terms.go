@@ -17,8 +17,11 @@ type term interface {
 }
 
 // terms are a patch's differences of a weight but those that are added by
-// factors.
+// factors or element by element.
 func (p *Patch) terms(weight string) (all []term) {
+	if p.elementwise[weight] {
+		return nil
+	}
 	for i := range p.Pairs[weight] {
 		all = append(all, &p.Pairs[weight][i])
 	}

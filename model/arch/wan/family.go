@@ -188,9 +188,18 @@ func given(mask []float32, _, _, _ int) []float32 {
 	return slices.Repeat(out, maskChannels)
 }
 
-// Widen refuses: no LoRA makes a layer of WAN wider.
+// Widen returns the model that a control LoRA makes: its patch embedding takes
+// further channels beside the noise, as the input concat.
 func (f Model) Widen(weight string, to tensor.Shape) (arch.Params, error) {
-	return nil, arch.Unsupported("variant", "weight %s cannot become %v", arch.Quote(weight), to)
+	const cells = patch * patch
+	if weight != ownNames().patches || len(to) != 2 || to[0] != f.Hidden || to[1]%cells != 0 || to[1]/cells < f.Channels+f.Concat {
+		return nil, arch.Unsupported("variant", "weight %s cannot become %v", arch.Quote(weight), to)
+	}
+	f.Concat = to[1]/cells - f.Channels
+	if err := f.Check(); err != nil {
+		return nil, err
+	}
+	return f, nil
 }
 
 // Check bounds hyper-parameters that someone else wrote.

@@ -219,7 +219,7 @@ func (b *block) part(n *graph.Node, hints []hint, weights []float64) {
 		if f := b.cut(n.In[0]); f.parted() {
 			b.forms[out] = f.along(slices.Index(n.Attrs.Perm, f.axis))
 		}
-	case graph.OpLayerNorm, graph.OpRMSNorm:
+	case graph.OpLayerNorm, graph.OpRMSNorm, graph.OpLowRank:
 		if f := b.cut(n.In[0]); f.axis != last {
 			b.forms[out] = f
 		}
@@ -317,7 +317,7 @@ func (b *block) wants(n *graph.Node, k int) form {
 		return b.forms[n.In[k]]
 	}
 	switch n.Op {
-	case graph.OpLinear, graph.OpLowRank:
+	case graph.OpLinear:
 		return whole
 	case graph.OpReshape, graph.OpTranspose, graph.OpSplit:
 		return b.forms[n.In[0]]
@@ -326,8 +326,13 @@ func (b *block) wants(n *graph.Node, k int) form {
 			return whole
 		}
 		return f
-	case graph.OpRoPE, graph.OpLowRankAdd:
+	case graph.OpRoPE, graph.OpLowRank:
 		if k > 0 {
+			return whole
+		}
+		return f
+	case graph.OpLowRankAdd:
+		if k > 0 && f.axis == len(out)-1 { // behind a norm of each head, both inputs are parted by heads
 			return whole
 		}
 		return f

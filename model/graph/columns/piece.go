@@ -307,7 +307,7 @@ func (m *maker) run(n *graph.Node) {
 		for _, w := range n.Weights {
 			made.Weights = append(made.Weights, m.weight(w, f.of[m.rank]))
 		}
-	case n.Op == graph.OpLowRankAdd && f.parted():
+	case n.Op == graph.OpLowRankAdd && f.axis == len(m.shapes[n.Out[0]])-1:
 		m.lowRankAdd(n, &made, f.of[m.rank])
 	default:
 		for _, w := range n.Weights {
