@@ -7138,6 +7138,7 @@ type PlanRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Spec          *DeploymentSpec        `protobuf:"bytes,1,opt,name=spec,proto3" json:"spec,omitempty"`
 	Explain       bool                   `protobuf:"varint,390,opt,name=explain,proto3" json:"explain,omitempty"` // the report says why, too: runner-up plans, other rules, what would help
+	Options       *PlanOptions           `protobuf:"bytes,450,opt,name=options,proto3" json:"options,omitempty"`  // if set, the report includes a verdict
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -7186,20 +7187,139 @@ func (x *PlanRequest) GetExplain() bool {
 	return false
 }
 
+func (x *PlanRequest) GetOptions() *PlanOptions {
+	if x != nil {
+		return x.Options
+	}
+	return nil
+}
+
+// PlanOptions are the parts of a question to the planner that no deployment has.
+type PlanOptions struct {
+	state           protoimpl.MessageState `protogen:"open.v1"`
+	MaxNodes        int32                  `protobuf:"varint,1,opt,name=max_nodes,json=maxNodes,proto3" json:"max_nodes,omitempty"` // 0: no limit, as in the next two fields
+	MaxPipelines    int32                  `protobuf:"varint,2,opt,name=max_pipelines,json=maxPipelines,proto3" json:"max_pipelines,omitempty"`
+	MaxDegree       int32                  `protobuf:"varint,3,opt,name=max_degree,json=maxDegree,proto3" json:"max_degree,omitempty"`
+	Stored          string                 `protobuf:"bytes,4,opt,name=stored,proto3" json:"stored,omitempty"`                                           // dtype of the weights, such as f8_e4m3; empty: as in the file
+	Changes         []string               `protobuf:"bytes,5,rep,name=changes,proto3" json:"changes,omitempty"`                                         // in the grammar of --what-if
+	Steps           int32                  `protobuf:"varint,6,opt,name=steps,proto3" json:"steps,omitempty"`                                            // of one image; 0: the model's usual number
+	DefaultWorkload bool                   `protobuf:"varint,7,opt,name=default_workload,json=defaultWorkload,proto3" json:"default_workload,omitempty"` // the user gave no workload, so the verdict uses the model's usual one
+	ReportUsual     bool                   `protobuf:"varint,8,opt,name=report_usual,json=reportUsual,proto3" json:"report_usual,omitempty"`             // plan, report and what_if describe the verdict's request instead of the spec's
+	Chart           bool                   `protobuf:"varint,9,opt,name=chart,proto3" json:"chart,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
+}
+
+func (x *PlanOptions) Reset() {
+	*x = PlanOptions{}
+	mi := &file_distorch_v1_control_proto_msgTypes[77]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *PlanOptions) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*PlanOptions) ProtoMessage() {}
+
+func (x *PlanOptions) ProtoReflect() protoreflect.Message {
+	mi := &file_distorch_v1_control_proto_msgTypes[77]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use PlanOptions.ProtoReflect.Descriptor instead.
+func (*PlanOptions) Descriptor() ([]byte, []int) {
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{77}
+}
+
+func (x *PlanOptions) GetMaxNodes() int32 {
+	if x != nil {
+		return x.MaxNodes
+	}
+	return 0
+}
+
+func (x *PlanOptions) GetMaxPipelines() int32 {
+	if x != nil {
+		return x.MaxPipelines
+	}
+	return 0
+}
+
+func (x *PlanOptions) GetMaxDegree() int32 {
+	if x != nil {
+		return x.MaxDegree
+	}
+	return 0
+}
+
+func (x *PlanOptions) GetStored() string {
+	if x != nil {
+		return x.Stored
+	}
+	return ""
+}
+
+func (x *PlanOptions) GetChanges() []string {
+	if x != nil {
+		return x.Changes
+	}
+	return nil
+}
+
+func (x *PlanOptions) GetSteps() int32 {
+	if x != nil {
+		return x.Steps
+	}
+	return 0
+}
+
+func (x *PlanOptions) GetDefaultWorkload() bool {
+	if x != nil {
+		return x.DefaultWorkload
+	}
+	return false
+}
+
+func (x *PlanOptions) GetReportUsual() bool {
+	if x != nil {
+		return x.ReportUsual
+	}
+	return false
+}
+
+func (x *PlanOptions) GetChart() bool {
+	if x != nil {
+		return x.Chart
+	}
+	return false
+}
+
 type PlanResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Plan          *Plan                  `protobuf:"bytes,1,opt,name=plan,proto3" json:"plan,omitempty"`
-	Explanation   string                 `protobuf:"bytes,2,opt,name=explanation,proto3" json:"explanation,omitempty"`
-	Report        []byte                 `protobuf:"bytes,3,opt,name=report,proto3" json:"report,omitempty"`          // docs/schema/plan.schema.json; empty where there are no stages
-	Second        *PlanResponse          `protobuf:"bytes,110,opt,name=second,proto3" json:"second,omitempty"`        // of the other model of a pair
-	Explained     bool                   `protobuf:"varint,390,opt,name=explained,proto3" json:"explained,omitempty"` // as far as the request asks; an older coordinator never does
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state          protoimpl.MessageState `protogen:"open.v1"`
+	Plan           *Plan                  `protobuf:"bytes,1,opt,name=plan,proto3" json:"plan,omitempty"`
+	Explanation    string                 `protobuf:"bytes,2,opt,name=explanation,proto3" json:"explanation,omitempty"`
+	Report         []byte                 `protobuf:"bytes,3,opt,name=report,proto3" json:"report,omitempty"`                                          // docs/schema/plan.schema.json; empty where there are no stages
+	Second         *PlanResponse          `protobuf:"bytes,110,opt,name=second,proto3" json:"second,omitempty"`                                        // of the other model of a pair
+	Explained      bool                   `protobuf:"varint,390,opt,name=explained,proto3" json:"explained,omitempty"`                                 // as far as the request asks; an older coordinator never does
+	OptionsApplied bool                   `protobuf:"varint,450,opt,name=options_applied,json=optionsApplied,proto3" json:"options_applied,omitempty"` // false from an older coordinator, which ignores the request's options
+	WhatIf         []byte                 `protobuf:"bytes,451,opt,name=what_if,json=whatIf,proto3" json:"what_if,omitempty"`                          // the rows of the changes as JSON, if the model does not fit without them
+	Chart          []byte                 `protobuf:"bytes,452,opt,name=chart,proto3" json:"chart,omitempty"`                                          // SVG of one step, if the options ask for it
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *PlanResponse) Reset() {
 	*x = PlanResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[77]
+	mi := &file_distorch_v1_control_proto_msgTypes[78]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7211,7 +7331,7 @@ func (x *PlanResponse) String() string {
 func (*PlanResponse) ProtoMessage() {}
 
 func (x *PlanResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[77]
+	mi := &file_distorch_v1_control_proto_msgTypes[78]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7224,7 +7344,7 @@ func (x *PlanResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlanResponse.ProtoReflect.Descriptor instead.
 func (*PlanResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{77}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{78}
 }
 
 func (x *PlanResponse) GetPlan() *Plan {
@@ -7262,6 +7382,27 @@ func (x *PlanResponse) GetExplained() bool {
 	return false
 }
 
+func (x *PlanResponse) GetOptionsApplied() bool {
+	if x != nil {
+		return x.OptionsApplied
+	}
+	return false
+}
+
+func (x *PlanResponse) GetWhatIf() []byte {
+	if x != nil {
+		return x.WhatIf
+	}
+	return nil
+}
+
+func (x *PlanResponse) GetChart() []byte {
+	if x != nil {
+		return x.Chart
+	}
+	return nil
+}
+
 type DeployRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Spec          *DeploymentSpec        `protobuf:"bytes,1,opt,name=spec,proto3" json:"spec,omitempty"`
@@ -7272,7 +7413,7 @@ type DeployRequest struct {
 
 func (x *DeployRequest) Reset() {
 	*x = DeployRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[78]
+	mi := &file_distorch_v1_control_proto_msgTypes[79]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7284,7 +7425,7 @@ func (x *DeployRequest) String() string {
 func (*DeployRequest) ProtoMessage() {}
 
 func (x *DeployRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[78]
+	mi := &file_distorch_v1_control_proto_msgTypes[79]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7297,7 +7438,7 @@ func (x *DeployRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeployRequest.ProtoReflect.Descriptor instead.
 func (*DeployRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{78}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{79}
 }
 
 func (x *DeployRequest) GetSpec() *DeploymentSpec {
@@ -7324,7 +7465,7 @@ type DeployResponse struct {
 
 func (x *DeployResponse) Reset() {
 	*x = DeployResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[79]
+	mi := &file_distorch_v1_control_proto_msgTypes[80]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7336,7 +7477,7 @@ func (x *DeployResponse) String() string {
 func (*DeployResponse) ProtoMessage() {}
 
 func (x *DeployResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[79]
+	mi := &file_distorch_v1_control_proto_msgTypes[80]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7349,7 +7490,7 @@ func (x *DeployResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeployResponse.ProtoReflect.Descriptor instead.
 func (*DeployResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{79}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{80}
 }
 
 func (x *DeployResponse) GetSpec() *DeploymentSpec {
@@ -7389,7 +7530,7 @@ type DeploymentStatus struct {
 
 func (x *DeploymentStatus) Reset() {
 	*x = DeploymentStatus{}
-	mi := &file_distorch_v1_control_proto_msgTypes[80]
+	mi := &file_distorch_v1_control_proto_msgTypes[81]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7401,7 +7542,7 @@ func (x *DeploymentStatus) String() string {
 func (*DeploymentStatus) ProtoMessage() {}
 
 func (x *DeploymentStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[80]
+	mi := &file_distorch_v1_control_proto_msgTypes[81]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7414,7 +7555,7 @@ func (x *DeploymentStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeploymentStatus.ProtoReflect.Descriptor instead.
 func (*DeploymentStatus) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{80}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{81}
 }
 
 func (x *DeploymentStatus) GetSpec() *DeploymentSpec {
@@ -7527,7 +7668,7 @@ type FasterPlan struct {
 
 func (x *FasterPlan) Reset() {
 	*x = FasterPlan{}
-	mi := &file_distorch_v1_control_proto_msgTypes[81]
+	mi := &file_distorch_v1_control_proto_msgTypes[82]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7539,7 +7680,7 @@ func (x *FasterPlan) String() string {
 func (*FasterPlan) ProtoMessage() {}
 
 func (x *FasterPlan) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[81]
+	mi := &file_distorch_v1_control_proto_msgTypes[82]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7552,7 +7693,7 @@ func (x *FasterPlan) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FasterPlan.ProtoReflect.Descriptor instead.
 func (*FasterPlan) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{81}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{82}
 }
 
 func (x *FasterPlan) GetStepSeconds() float64 {
@@ -7591,7 +7732,7 @@ type Quarantine struct {
 
 func (x *Quarantine) Reset() {
 	*x = Quarantine{}
-	mi := &file_distorch_v1_control_proto_msgTypes[82]
+	mi := &file_distorch_v1_control_proto_msgTypes[83]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7603,7 +7744,7 @@ func (x *Quarantine) String() string {
 func (*Quarantine) ProtoMessage() {}
 
 func (x *Quarantine) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[82]
+	mi := &file_distorch_v1_control_proto_msgTypes[83]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7616,7 +7757,7 @@ func (x *Quarantine) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Quarantine.ProtoReflect.Descriptor instead.
 func (*Quarantine) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{82}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{83}
 }
 
 func (x *Quarantine) GetNode() string {
@@ -7679,7 +7820,7 @@ type TierStats struct {
 
 func (x *TierStats) Reset() {
 	*x = TierStats{}
-	mi := &file_distorch_v1_control_proto_msgTypes[83]
+	mi := &file_distorch_v1_control_proto_msgTypes[84]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7691,7 +7832,7 @@ func (x *TierStats) String() string {
 func (*TierStats) ProtoMessage() {}
 
 func (x *TierStats) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[83]
+	mi := &file_distorch_v1_control_proto_msgTypes[84]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7704,7 +7845,7 @@ func (x *TierStats) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TierStats.ProtoReflect.Descriptor instead.
 func (*TierStats) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{83}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{84}
 }
 
 func (x *TierStats) GetKind() BlockTier_Kind {
@@ -7814,7 +7955,7 @@ type StageStats struct {
 
 func (x *StageStats) Reset() {
 	*x = StageStats{}
-	mi := &file_distorch_v1_control_proto_msgTypes[84]
+	mi := &file_distorch_v1_control_proto_msgTypes[85]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7826,7 +7967,7 @@ func (x *StageStats) String() string {
 func (*StageStats) ProtoMessage() {}
 
 func (x *StageStats) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[84]
+	mi := &file_distorch_v1_control_proto_msgTypes[85]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7839,7 +7980,7 @@ func (x *StageStats) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StageStats.ProtoReflect.Descriptor instead.
 func (*StageStats) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{84}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{85}
 }
 
 func (x *StageStats) GetNode() string {
@@ -8069,7 +8210,7 @@ type MemberStats struct {
 
 func (x *MemberStats) Reset() {
 	*x = MemberStats{}
-	mi := &file_distorch_v1_control_proto_msgTypes[85]
+	mi := &file_distorch_v1_control_proto_msgTypes[86]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8081,7 +8222,7 @@ func (x *MemberStats) String() string {
 func (*MemberStats) ProtoMessage() {}
 
 func (x *MemberStats) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[85]
+	mi := &file_distorch_v1_control_proto_msgTypes[86]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8094,7 +8235,7 @@ func (x *MemberStats) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MemberStats.ProtoReflect.Descriptor instead.
 func (*MemberStats) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{85}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{86}
 }
 
 func (x *MemberStats) GetNode() string {
@@ -8163,7 +8304,7 @@ type StatusRequest struct {
 
 func (x *StatusRequest) Reset() {
 	*x = StatusRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[86]
+	mi := &file_distorch_v1_control_proto_msgTypes[87]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8175,7 +8316,7 @@ func (x *StatusRequest) String() string {
 func (*StatusRequest) ProtoMessage() {}
 
 func (x *StatusRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[86]
+	mi := &file_distorch_v1_control_proto_msgTypes[87]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8188,7 +8329,7 @@ func (x *StatusRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusRequest.ProtoReflect.Descriptor instead.
 func (*StatusRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{86}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{87}
 }
 
 func (x *StatusRequest) GetName() string {
@@ -8215,7 +8356,7 @@ type StatusResponse struct {
 
 func (x *StatusResponse) Reset() {
 	*x = StatusResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[87]
+	mi := &file_distorch_v1_control_proto_msgTypes[88]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8227,7 +8368,7 @@ func (x *StatusResponse) String() string {
 func (*StatusResponse) ProtoMessage() {}
 
 func (x *StatusResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[87]
+	mi := &file_distorch_v1_control_proto_msgTypes[88]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8240,7 +8381,7 @@ func (x *StatusResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusResponse.ProtoReflect.Descriptor instead.
 func (*StatusResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{87}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{88}
 }
 
 func (x *StatusResponse) GetDeployments() []*DeploymentStatus {
@@ -8266,7 +8407,7 @@ type UndeployRequest struct {
 
 func (x *UndeployRequest) Reset() {
 	*x = UndeployRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[88]
+	mi := &file_distorch_v1_control_proto_msgTypes[89]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8278,7 +8419,7 @@ func (x *UndeployRequest) String() string {
 func (*UndeployRequest) ProtoMessage() {}
 
 func (x *UndeployRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[88]
+	mi := &file_distorch_v1_control_proto_msgTypes[89]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8291,7 +8432,7 @@ func (x *UndeployRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UndeployRequest.ProtoReflect.Descriptor instead.
 func (*UndeployRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{88}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{89}
 }
 
 func (x *UndeployRequest) GetName() string {
@@ -8309,7 +8450,7 @@ type UndeployResponse struct {
 
 func (x *UndeployResponse) Reset() {
 	*x = UndeployResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[89]
+	mi := &file_distorch_v1_control_proto_msgTypes[90]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8321,7 +8462,7 @@ func (x *UndeployResponse) String() string {
 func (*UndeployResponse) ProtoMessage() {}
 
 func (x *UndeployResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[89]
+	mi := &file_distorch_v1_control_proto_msgTypes[90]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8334,7 +8475,7 @@ func (x *UndeployResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UndeployResponse.ProtoReflect.Descriptor instead.
 func (*UndeployResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{89}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{90}
 }
 
 type VersionRequest struct {
@@ -8345,7 +8486,7 @@ type VersionRequest struct {
 
 func (x *VersionRequest) Reset() {
 	*x = VersionRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[90]
+	mi := &file_distorch_v1_control_proto_msgTypes[91]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8357,7 +8498,7 @@ func (x *VersionRequest) String() string {
 func (*VersionRequest) ProtoMessage() {}
 
 func (x *VersionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[90]
+	mi := &file_distorch_v1_control_proto_msgTypes[91]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8370,7 +8511,7 @@ func (x *VersionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VersionRequest.ProtoReflect.Descriptor instead.
 func (*VersionRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{90}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{91}
 }
 
 type VersionResponse struct {
@@ -8385,7 +8526,7 @@ type VersionResponse struct {
 
 func (x *VersionResponse) Reset() {
 	*x = VersionResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[91]
+	mi := &file_distorch_v1_control_proto_msgTypes[92]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8397,7 +8538,7 @@ func (x *VersionResponse) String() string {
 func (*VersionResponse) ProtoMessage() {}
 
 func (x *VersionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[91]
+	mi := &file_distorch_v1_control_proto_msgTypes[92]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8410,7 +8551,7 @@ func (x *VersionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VersionResponse.ProtoReflect.Descriptor instead.
 func (*VersionResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{91}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{92}
 }
 
 func (x *VersionResponse) GetVersion() string {
@@ -8453,7 +8594,7 @@ type ComfyWorkerRecord struct {
 
 func (x *ComfyWorkerRecord) Reset() {
 	*x = ComfyWorkerRecord{}
-	mi := &file_distorch_v1_control_proto_msgTypes[92]
+	mi := &file_distorch_v1_control_proto_msgTypes[93]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8465,7 +8606,7 @@ func (x *ComfyWorkerRecord) String() string {
 func (*ComfyWorkerRecord) ProtoMessage() {}
 
 func (x *ComfyWorkerRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[92]
+	mi := &file_distorch_v1_control_proto_msgTypes[93]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8478,7 +8619,7 @@ func (x *ComfyWorkerRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ComfyWorkerRecord.ProtoReflect.Descriptor instead.
 func (*ComfyWorkerRecord) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{92}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{93}
 }
 
 func (x *ComfyWorkerRecord) GetName() string {
@@ -8524,7 +8665,7 @@ type ComfyWorker struct {
 
 func (x *ComfyWorker) Reset() {
 	*x = ComfyWorker{}
-	mi := &file_distorch_v1_control_proto_msgTypes[93]
+	mi := &file_distorch_v1_control_proto_msgTypes[94]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8536,7 +8677,7 @@ func (x *ComfyWorker) String() string {
 func (*ComfyWorker) ProtoMessage() {}
 
 func (x *ComfyWorker) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[93]
+	mi := &file_distorch_v1_control_proto_msgTypes[94]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8549,7 +8690,7 @@ func (x *ComfyWorker) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ComfyWorker.ProtoReflect.Descriptor instead.
 func (*ComfyWorker) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{93}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{94}
 }
 
 func (x *ComfyWorker) GetRecord() *ComfyWorkerRecord {
@@ -8647,7 +8788,7 @@ type AddComfyWorkerRequest struct {
 
 func (x *AddComfyWorkerRequest) Reset() {
 	*x = AddComfyWorkerRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[94]
+	mi := &file_distorch_v1_control_proto_msgTypes[95]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8659,7 +8800,7 @@ func (x *AddComfyWorkerRequest) String() string {
 func (*AddComfyWorkerRequest) ProtoMessage() {}
 
 func (x *AddComfyWorkerRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[94]
+	mi := &file_distorch_v1_control_proto_msgTypes[95]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8672,7 +8813,7 @@ func (x *AddComfyWorkerRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AddComfyWorkerRequest.ProtoReflect.Descriptor instead.
 func (*AddComfyWorkerRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{94}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{95}
 }
 
 func (x *AddComfyWorkerRequest) GetName() string {
@@ -8705,7 +8846,7 @@ type AddComfyWorkerResponse struct {
 
 func (x *AddComfyWorkerResponse) Reset() {
 	*x = AddComfyWorkerResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[95]
+	mi := &file_distorch_v1_control_proto_msgTypes[96]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8717,7 +8858,7 @@ func (x *AddComfyWorkerResponse) String() string {
 func (*AddComfyWorkerResponse) ProtoMessage() {}
 
 func (x *AddComfyWorkerResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[95]
+	mi := &file_distorch_v1_control_proto_msgTypes[96]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8730,7 +8871,7 @@ func (x *AddComfyWorkerResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AddComfyWorkerResponse.ProtoReflect.Descriptor instead.
 func (*AddComfyWorkerResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{95}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{96}
 }
 
 func (x *AddComfyWorkerResponse) GetWorker() *ComfyWorker {
@@ -8748,7 +8889,7 @@ type ListComfyWorkersRequest struct {
 
 func (x *ListComfyWorkersRequest) Reset() {
 	*x = ListComfyWorkersRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[96]
+	mi := &file_distorch_v1_control_proto_msgTypes[97]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8760,7 +8901,7 @@ func (x *ListComfyWorkersRequest) String() string {
 func (*ListComfyWorkersRequest) ProtoMessage() {}
 
 func (x *ListComfyWorkersRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[96]
+	mi := &file_distorch_v1_control_proto_msgTypes[97]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8773,7 +8914,7 @@ func (x *ListComfyWorkersRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListComfyWorkersRequest.ProtoReflect.Descriptor instead.
 func (*ListComfyWorkersRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{96}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{97}
 }
 
 type ListComfyWorkersResponse struct {
@@ -8786,7 +8927,7 @@ type ListComfyWorkersResponse struct {
 
 func (x *ListComfyWorkersResponse) Reset() {
 	*x = ListComfyWorkersResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[97]
+	mi := &file_distorch_v1_control_proto_msgTypes[98]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8798,7 +8939,7 @@ func (x *ListComfyWorkersResponse) String() string {
 func (*ListComfyWorkersResponse) ProtoMessage() {}
 
 func (x *ListComfyWorkersResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[97]
+	mi := &file_distorch_v1_control_proto_msgTypes[98]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8811,7 +8952,7 @@ func (x *ListComfyWorkersResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListComfyWorkersResponse.ProtoReflect.Descriptor instead.
 func (*ListComfyWorkersResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{97}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{98}
 }
 
 func (x *ListComfyWorkersResponse) GetWorkers() []*ComfyWorker {
@@ -8837,7 +8978,7 @@ type RemoveComfyWorkerRequest struct {
 
 func (x *RemoveComfyWorkerRequest) Reset() {
 	*x = RemoveComfyWorkerRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[98]
+	mi := &file_distorch_v1_control_proto_msgTypes[99]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8849,7 +8990,7 @@ func (x *RemoveComfyWorkerRequest) String() string {
 func (*RemoveComfyWorkerRequest) ProtoMessage() {}
 
 func (x *RemoveComfyWorkerRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[98]
+	mi := &file_distorch_v1_control_proto_msgTypes[99]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8862,7 +9003,7 @@ func (x *RemoveComfyWorkerRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveComfyWorkerRequest.ProtoReflect.Descriptor instead.
 func (*RemoveComfyWorkerRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{98}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{99}
 }
 
 func (x *RemoveComfyWorkerRequest) GetName() string {
@@ -8880,7 +9021,7 @@ type RemoveComfyWorkerResponse struct {
 
 func (x *RemoveComfyWorkerResponse) Reset() {
 	*x = RemoveComfyWorkerResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[99]
+	mi := &file_distorch_v1_control_proto_msgTypes[100]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8892,7 +9033,7 @@ func (x *RemoveComfyWorkerResponse) String() string {
 func (*RemoveComfyWorkerResponse) ProtoMessage() {}
 
 func (x *RemoveComfyWorkerResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[99]
+	mi := &file_distorch_v1_control_proto_msgTypes[100]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8905,7 +9046,7 @@ func (x *RemoveComfyWorkerResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveComfyWorkerResponse.ProtoReflect.Descriptor instead.
 func (*RemoveComfyWorkerResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{99}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{100}
 }
 
 // EventsRequest asks for what has happened.
@@ -8922,7 +9063,7 @@ type EventsRequest struct {
 
 func (x *EventsRequest) Reset() {
 	*x = EventsRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[100]
+	mi := &file_distorch_v1_control_proto_msgTypes[101]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8934,7 +9075,7 @@ func (x *EventsRequest) String() string {
 func (*EventsRequest) ProtoMessage() {}
 
 func (x *EventsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[100]
+	mi := &file_distorch_v1_control_proto_msgTypes[101]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8947,7 +9088,7 @@ func (x *EventsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EventsRequest.ProtoReflect.Descriptor instead.
 func (*EventsRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{100}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{101}
 }
 
 func (x *EventsRequest) GetFollow() bool {
@@ -9001,7 +9142,7 @@ type EventRecord struct {
 
 func (x *EventRecord) Reset() {
 	*x = EventRecord{}
-	mi := &file_distorch_v1_control_proto_msgTypes[101]
+	mi := &file_distorch_v1_control_proto_msgTypes[102]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9013,7 +9154,7 @@ func (x *EventRecord) String() string {
 func (*EventRecord) ProtoMessage() {}
 
 func (x *EventRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[101]
+	mi := &file_distorch_v1_control_proto_msgTypes[102]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9026,7 +9167,7 @@ func (x *EventRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EventRecord.ProtoReflect.Descriptor instead.
 func (*EventRecord) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{101}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{102}
 }
 
 func (x *EventRecord) GetUnixNanos() int64 {
@@ -9089,7 +9230,7 @@ type EventsResponse struct {
 
 func (x *EventsResponse) Reset() {
 	*x = EventsResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[102]
+	mi := &file_distorch_v1_control_proto_msgTypes[103]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9101,7 +9242,7 @@ func (x *EventsResponse) String() string {
 func (*EventsResponse) ProtoMessage() {}
 
 func (x *EventsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[102]
+	mi := &file_distorch_v1_control_proto_msgTypes[103]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9114,7 +9255,7 @@ func (x *EventsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EventsResponse.ProtoReflect.Descriptor instead.
 func (*EventsResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{102}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{103}
 }
 
 func (x *EventsResponse) GetEvents() []*EventRecord {
@@ -9845,16 +9986,31 @@ const file_distorch_v1_control_proto_rawDesc = "" +
 	"\vunsupported\x18\x05 \x01(\bR\vunsupported\"w\n" +
 	"\x12ListModelsResponse\x120\n" +
 	"\x06models\x18\x01 \x03(\v2\x18.distorch.v1.ModelStatusR\x06models\x12/\n" +
-	"\x06unused\x18( \x03(\v2\x17.distorch.v1.UnusedFileR\x06unused\"Y\n" +
+	"\x06unused\x18( \x03(\v2\x17.distorch.v1.UnusedFileR\x06unused\"\x8e\x01\n" +
 	"\vPlanRequest\x12/\n" +
 	"\x04spec\x18\x01 \x01(\v2\x1b.distorch.v1.DeploymentSpecR\x04spec\x12\x19\n" +
-	"\aexplain\x18\x86\x03 \x01(\bR\aexplain\"\xc1\x01\n" +
+	"\aexplain\x18\x86\x03 \x01(\bR\aexplain\x123\n" +
+	"\aoptions\x18\xc2\x03 \x01(\v2\x18.distorch.v1.PlanOptionsR\aoptions\"\x9a\x02\n" +
+	"\vPlanOptions\x12\x1b\n" +
+	"\tmax_nodes\x18\x01 \x01(\x05R\bmaxNodes\x12#\n" +
+	"\rmax_pipelines\x18\x02 \x01(\x05R\fmaxPipelines\x12\x1d\n" +
+	"\n" +
+	"max_degree\x18\x03 \x01(\x05R\tmaxDegree\x12\x16\n" +
+	"\x06stored\x18\x04 \x01(\tR\x06stored\x12\x18\n" +
+	"\achanges\x18\x05 \x03(\tR\achanges\x12\x14\n" +
+	"\x05steps\x18\x06 \x01(\x05R\x05steps\x12)\n" +
+	"\x10default_workload\x18\a \x01(\bR\x0fdefaultWorkload\x12!\n" +
+	"\freport_usual\x18\b \x01(\bR\vreportUsual\x12\x14\n" +
+	"\x05chart\x18\t \x01(\bR\x05chart\"\x9c\x02\n" +
 	"\fPlanResponse\x12%\n" +
 	"\x04plan\x18\x01 \x01(\v2\x11.distorch.v1.PlanR\x04plan\x12 \n" +
 	"\vexplanation\x18\x02 \x01(\tR\vexplanation\x12\x16\n" +
 	"\x06report\x18\x03 \x01(\fR\x06report\x121\n" +
 	"\x06second\x18n \x01(\v2\x19.distorch.v1.PlanResponseR\x06second\x12\x1d\n" +
-	"\texplained\x18\x86\x03 \x01(\bR\texplained\"_\n" +
+	"\texplained\x18\x86\x03 \x01(\bR\texplained\x12(\n" +
+	"\x0foptions_applied\x18\xc2\x03 \x01(\bR\x0eoptionsApplied\x12\x18\n" +
+	"\awhat_if\x18\xc3\x03 \x01(\fR\x06whatIf\x12\x15\n" +
+	"\x05chart\x18\xc4\x03 \x01(\fR\x05chart\"_\n" +
 	"\rDeployRequest\x12/\n" +
 	"\x04spec\x18\x01 \x01(\v2\x1b.distorch.v1.DeploymentSpecR\x04spec\x12\x1d\n" +
 	"\n" +
@@ -10054,7 +10210,7 @@ func file_distorch_v1_control_proto_rawDescGZIP() []byte {
 }
 
 var file_distorch_v1_control_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
-var file_distorch_v1_control_proto_msgTypes = make([]protoimpl.MessageInfo, 107)
+var file_distorch_v1_control_proto_msgTypes = make([]protoimpl.MessageInfo, 108)
 var file_distorch_v1_control_proto_goTypes = []any{
 	(BlockTier_Kind)(0),               // 0: distorch.v1.BlockTier.Kind
 	(Observed_State)(0),               // 1: distorch.v1.Observed.State
@@ -10136,62 +10292,63 @@ var file_distorch_v1_control_proto_goTypes = []any{
 	(*UnusedFile)(nil),                // 77: distorch.v1.UnusedFile
 	(*ListModelsResponse)(nil),        // 78: distorch.v1.ListModelsResponse
 	(*PlanRequest)(nil),               // 79: distorch.v1.PlanRequest
-	(*PlanResponse)(nil),              // 80: distorch.v1.PlanResponse
-	(*DeployRequest)(nil),             // 81: distorch.v1.DeployRequest
-	(*DeployResponse)(nil),            // 82: distorch.v1.DeployResponse
-	(*DeploymentStatus)(nil),          // 83: distorch.v1.DeploymentStatus
-	(*FasterPlan)(nil),                // 84: distorch.v1.FasterPlan
-	(*Quarantine)(nil),                // 85: distorch.v1.Quarantine
-	(*TierStats)(nil),                 // 86: distorch.v1.TierStats
-	(*StageStats)(nil),                // 87: distorch.v1.StageStats
-	(*MemberStats)(nil),               // 88: distorch.v1.MemberStats
-	(*StatusRequest)(nil),             // 89: distorch.v1.StatusRequest
-	(*StatusResponse)(nil),            // 90: distorch.v1.StatusResponse
-	(*UndeployRequest)(nil),           // 91: distorch.v1.UndeployRequest
-	(*UndeployResponse)(nil),          // 92: distorch.v1.UndeployResponse
-	(*VersionRequest)(nil),            // 93: distorch.v1.VersionRequest
-	(*VersionResponse)(nil),           // 94: distorch.v1.VersionResponse
-	(*ComfyWorkerRecord)(nil),         // 95: distorch.v1.ComfyWorkerRecord
-	(*ComfyWorker)(nil),               // 96: distorch.v1.ComfyWorker
-	(*AddComfyWorkerRequest)(nil),     // 97: distorch.v1.AddComfyWorkerRequest
-	(*AddComfyWorkerResponse)(nil),    // 98: distorch.v1.AddComfyWorkerResponse
-	(*ListComfyWorkersRequest)(nil),   // 99: distorch.v1.ListComfyWorkersRequest
-	(*ListComfyWorkersResponse)(nil),  // 100: distorch.v1.ListComfyWorkersResponse
-	(*RemoveComfyWorkerRequest)(nil),  // 101: distorch.v1.RemoveComfyWorkerRequest
-	(*RemoveComfyWorkerResponse)(nil), // 102: distorch.v1.RemoveComfyWorkerResponse
-	(*EventsRequest)(nil),             // 103: distorch.v1.EventsRequest
-	(*EventRecord)(nil),               // 104: distorch.v1.EventRecord
-	(*EventsResponse)(nil),            // 105: distorch.v1.EventsResponse
-	nil,                               // 106: distorch.v1.Workload.DimsEntry
-	nil,                               // 107: distorch.v1.NodeRecord.LabelsEntry
-	nil,                               // 108: distorch.v1.ModelRecord.HyperParametersEntry
-	nil,                               // 109: distorch.v1.LoRA.HyperParametersEntry
-	(*durationpb.Duration)(nil),       // 110: google.protobuf.Duration
-	(*Model)(nil),                     // 111: distorch.v1.Model
+	(*PlanOptions)(nil),               // 80: distorch.v1.PlanOptions
+	(*PlanResponse)(nil),              // 81: distorch.v1.PlanResponse
+	(*DeployRequest)(nil),             // 82: distorch.v1.DeployRequest
+	(*DeployResponse)(nil),            // 83: distorch.v1.DeployResponse
+	(*DeploymentStatus)(nil),          // 84: distorch.v1.DeploymentStatus
+	(*FasterPlan)(nil),                // 85: distorch.v1.FasterPlan
+	(*Quarantine)(nil),                // 86: distorch.v1.Quarantine
+	(*TierStats)(nil),                 // 87: distorch.v1.TierStats
+	(*StageStats)(nil),                // 88: distorch.v1.StageStats
+	(*MemberStats)(nil),               // 89: distorch.v1.MemberStats
+	(*StatusRequest)(nil),             // 90: distorch.v1.StatusRequest
+	(*StatusResponse)(nil),            // 91: distorch.v1.StatusResponse
+	(*UndeployRequest)(nil),           // 92: distorch.v1.UndeployRequest
+	(*UndeployResponse)(nil),          // 93: distorch.v1.UndeployResponse
+	(*VersionRequest)(nil),            // 94: distorch.v1.VersionRequest
+	(*VersionResponse)(nil),           // 95: distorch.v1.VersionResponse
+	(*ComfyWorkerRecord)(nil),         // 96: distorch.v1.ComfyWorkerRecord
+	(*ComfyWorker)(nil),               // 97: distorch.v1.ComfyWorker
+	(*AddComfyWorkerRequest)(nil),     // 98: distorch.v1.AddComfyWorkerRequest
+	(*AddComfyWorkerResponse)(nil),    // 99: distorch.v1.AddComfyWorkerResponse
+	(*ListComfyWorkersRequest)(nil),   // 100: distorch.v1.ListComfyWorkersRequest
+	(*ListComfyWorkersResponse)(nil),  // 101: distorch.v1.ListComfyWorkersResponse
+	(*RemoveComfyWorkerRequest)(nil),  // 102: distorch.v1.RemoveComfyWorkerRequest
+	(*RemoveComfyWorkerResponse)(nil), // 103: distorch.v1.RemoveComfyWorkerResponse
+	(*EventsRequest)(nil),             // 104: distorch.v1.EventsRequest
+	(*EventRecord)(nil),               // 105: distorch.v1.EventRecord
+	(*EventsResponse)(nil),            // 106: distorch.v1.EventsResponse
+	nil,                               // 107: distorch.v1.Workload.DimsEntry
+	nil,                               // 108: distorch.v1.NodeRecord.LabelsEntry
+	nil,                               // 109: distorch.v1.ModelRecord.HyperParametersEntry
+	nil,                               // 110: distorch.v1.LoRA.HyperParametersEntry
+	(*durationpb.Duration)(nil),       // 111: google.protobuf.Duration
+	(*Model)(nil),                     // 112: distorch.v1.Model
 }
 var file_distorch_v1_control_proto_depIdxs = []int32{
-	106, // 0: distorch.v1.Workload.dims:type_name -> distorch.v1.Workload.DimsEntry
+	107, // 0: distorch.v1.Workload.dims:type_name -> distorch.v1.Workload.DimsEntry
 	5,   // 1: distorch.v1.Rates.uncertainty:type_name -> distorch.v1.RateUncertainty
 	4,   // 2: distorch.v1.Device.rates:type_name -> distorch.v1.Rates
 	6,   // 3: distorch.v1.Device.feedback:type_name -> distorch.v1.Feedback
 	9,   // 4: distorch.v1.Device.peers:type_name -> distorch.v1.DevicePeer
 	8,   // 5: distorch.v1.Device.unlike_rows:type_name -> distorch.v1.UnlikeRows
 	7,   // 6: distorch.v1.NodeRecord.devices:type_name -> distorch.v1.Device
-	107, // 7: distorch.v1.NodeRecord.labels:type_name -> distorch.v1.NodeRecord.LabelsEntry
+	108, // 7: distorch.v1.NodeRecord.labels:type_name -> distorch.v1.NodeRecord.LabelsEntry
 	11,  // 8: distorch.v1.NodeRecord.lost:type_name -> distorch.v1.LostDevice
 	12,  // 9: distorch.v1.NodeRecord.seen_devices:type_name -> distorch.v1.SeenDevice
-	110, // 10: distorch.v1.PeerLink.round_trip:type_name -> google.protobuf.Duration
-	110, // 11: distorch.v1.LinkRecord.latency:type_name -> google.protobuf.Duration
+	111, // 10: distorch.v1.PeerLink.round_trip:type_name -> google.protobuf.Duration
+	111, // 11: distorch.v1.LinkRecord.latency:type_name -> google.protobuf.Duration
 	13,  // 12: distorch.v1.LinkRecord.peers:type_name -> distorch.v1.PeerLink
-	110, // 13: distorch.v1.BlameRecord.probation:type_name -> google.protobuf.Duration
-	110, // 14: distorch.v1.BlameRecord.duration:type_name -> google.protobuf.Duration
-	111, // 15: distorch.v1.ModelRecord.graph:type_name -> distorch.v1.Model
+	111, // 13: distorch.v1.BlameRecord.probation:type_name -> google.protobuf.Duration
+	111, // 14: distorch.v1.BlameRecord.duration:type_name -> google.protobuf.Duration
+	112, // 15: distorch.v1.ModelRecord.graph:type_name -> distorch.v1.Model
 	19,  // 16: distorch.v1.ModelRecord.weights:type_name -> distorch.v1.WeightEntry
-	108, // 17: distorch.v1.ModelRecord.hyper_parameters:type_name -> distorch.v1.ModelRecord.HyperParametersEntry
+	109, // 17: distorch.v1.ModelRecord.hyper_parameters:type_name -> distorch.v1.ModelRecord.HyperParametersEntry
 	23,  // 18: distorch.v1.HolderRecord.blocks:type_name -> distorch.v1.ContentBlock
 	22,  // 19: distorch.v1.HolderRecord.others:type_name -> distorch.v1.HolderCopy
 	23,  // 20: distorch.v1.HolderCopy.blocks:type_name -> distorch.v1.ContentBlock
-	109, // 21: distorch.v1.LoRA.hyper_parameters:type_name -> distorch.v1.LoRA.HyperParametersEntry
+	110, // 21: distorch.v1.LoRA.hyper_parameters:type_name -> distorch.v1.LoRA.HyperParametersEntry
 	3,   // 22: distorch.v1.DeploymentSpec.workload:type_name -> distorch.v1.Workload
 	24,  // 23: distorch.v1.DeploymentSpec.pins:type_name -> distorch.v1.Pin
 	25,  // 24: distorch.v1.DeploymentSpec.loras:type_name -> distorch.v1.LoRA
@@ -10215,9 +10372,9 @@ var file_distorch_v1_control_proto_depIdxs = []int32{
 	37,  // 42: distorch.v1.Eviction.in_ram:type_name -> distorch.v1.Plan
 	1,   // 43: distorch.v1.Observed.state:type_name -> distorch.v1.Observed.State
 	43,  // 44: distorch.v1.Observed.copy:type_name -> distorch.v1.WeightsCopy
-	110, // 45: distorch.v1.WeightsCopy.left:type_name -> google.protobuf.Duration
-	110, // 46: distorch.v1.TokenRecord.ttl:type_name -> google.protobuf.Duration
-	110, // 47: distorch.v1.CreateTokenRequest.ttl:type_name -> google.protobuf.Duration
+	111, // 45: distorch.v1.WeightsCopy.left:type_name -> google.protobuf.Duration
+	111, // 46: distorch.v1.TokenRecord.ttl:type_name -> google.protobuf.Duration
+	111, // 47: distorch.v1.CreateTokenRequest.ttl:type_name -> google.protobuf.Duration
 	45,  // 48: distorch.v1.ListTokensResponse.clients:type_name -> distorch.v1.ClientRecord
 	10,  // 49: distorch.v1.NodeStatus.record:type_name -> distorch.v1.NodeRecord
 	14,  // 50: distorch.v1.NodeStatus.link:type_name -> distorch.v1.LinkRecord
@@ -10225,12 +10382,12 @@ var file_distorch_v1_control_proto_depIdxs = []int32{
 	53,  // 52: distorch.v1.ListNodesResponse.nodes:type_name -> distorch.v1.NodeStatus
 	55,  // 53: distorch.v1.ListNodesResponse.absent:type_name -> distorch.v1.AbsentNode
 	2,   // 54: distorch.v1.Finding.severity:type_name -> distorch.v1.Finding.Severity
-	110, // 55: distorch.v1.PeerReach.round_trip:type_name -> google.protobuf.Duration
+	111, // 55: distorch.v1.PeerReach.round_trip:type_name -> google.protobuf.Duration
 	59,  // 56: distorch.v1.DiagnoseResponse.findings:type_name -> distorch.v1.Finding
 	60,  // 57: distorch.v1.DiagnoseResponse.peers:type_name -> distorch.v1.PeerReach
-	110, // 58: distorch.v1.LendRequest.duration:type_name -> google.protobuf.Duration
-	110, // 59: distorch.v1.LendResponse.took:type_name -> google.protobuf.Duration
-	110, // 60: distorch.v1.LendResponse.left:type_name -> google.protobuf.Duration
+	111, // 58: distorch.v1.LendRequest.duration:type_name -> google.protobuf.Duration
+	111, // 59: distorch.v1.LendResponse.took:type_name -> google.protobuf.Duration
+	111, // 60: distorch.v1.LendResponse.left:type_name -> google.protobuf.Duration
 	63,  // 61: distorch.v1.LendResponse.stages:type_name -> distorch.v1.LentStage
 	69,  // 62: distorch.v1.CordonResponse.staying:type_name -> distorch.v1.Staying
 	20,  // 63: distorch.v1.ModelStatus.record:type_name -> distorch.v1.ModelRecord
@@ -10239,81 +10396,82 @@ var file_distorch_v1_control_proto_depIdxs = []int32{
 	71,  // 66: distorch.v1.ListModelsResponse.models:type_name -> distorch.v1.ModelStatus
 	77,  // 67: distorch.v1.ListModelsResponse.unused:type_name -> distorch.v1.UnusedFile
 	26,  // 68: distorch.v1.PlanRequest.spec:type_name -> distorch.v1.DeploymentSpec
-	37,  // 69: distorch.v1.PlanResponse.plan:type_name -> distorch.v1.Plan
-	80,  // 70: distorch.v1.PlanResponse.second:type_name -> distorch.v1.PlanResponse
-	26,  // 71: distorch.v1.DeployRequest.spec:type_name -> distorch.v1.DeploymentSpec
-	26,  // 72: distorch.v1.DeployResponse.spec:type_name -> distorch.v1.DeploymentSpec
-	26,  // 73: distorch.v1.DeployResponse.second:type_name -> distorch.v1.DeploymentSpec
-	26,  // 74: distorch.v1.DeploymentStatus.spec:type_name -> distorch.v1.DeploymentSpec
-	37,  // 75: distorch.v1.DeploymentStatus.plan:type_name -> distorch.v1.Plan
-	42,  // 76: distorch.v1.DeploymentStatus.observed:type_name -> distorch.v1.Observed
-	87,  // 77: distorch.v1.DeploymentStatus.stages:type_name -> distorch.v1.StageStats
-	83,  // 78: distorch.v1.DeploymentStatus.second:type_name -> distorch.v1.DeploymentStatus
-	84,  // 79: distorch.v1.DeploymentStatus.faster:type_name -> distorch.v1.FasterPlan
-	85,  // 80: distorch.v1.DeploymentStatus.quarantines:type_name -> distorch.v1.Quarantine
-	84,  // 81: distorch.v1.DeploymentStatus.former:type_name -> distorch.v1.FasterPlan
-	41,  // 82: distorch.v1.DeploymentStatus.cache:type_name -> distorch.v1.CacheStatus
-	0,   // 83: distorch.v1.TierStats.kind:type_name -> distorch.v1.BlockTier.Kind
-	110, // 84: distorch.v1.TierStats.stall:type_name -> google.protobuf.Duration
-	110, // 85: distorch.v1.TierStats.transfer:type_name -> google.protobuf.Duration
-	110, // 86: distorch.v1.StageStats.compute:type_name -> google.protobuf.Duration
-	6,   // 87: distorch.v1.StageStats.feedback:type_name -> distorch.v1.Feedback
-	86,  // 88: distorch.v1.StageStats.tiers:type_name -> distorch.v1.TierStats
-	110, // 89: distorch.v1.StageStats.stall:type_name -> google.protobuf.Duration
-	110, // 90: distorch.v1.StageStats.switch_time:type_name -> google.protobuf.Duration
-	88,  // 91: distorch.v1.StageStats.members:type_name -> distorch.v1.MemberStats
-	83,  // 92: distorch.v1.StatusResponse.deployments:type_name -> distorch.v1.DeploymentStatus
-	95,  // 93: distorch.v1.ComfyWorker.record:type_name -> distorch.v1.ComfyWorkerRecord
-	96,  // 94: distorch.v1.AddComfyWorkerResponse.worker:type_name -> distorch.v1.ComfyWorker
-	96,  // 95: distorch.v1.ListComfyWorkersResponse.workers:type_name -> distorch.v1.ComfyWorker
-	104, // 96: distorch.v1.EventsResponse.events:type_name -> distorch.v1.EventRecord
-	93,  // 97: distorch.v1.Control.Version:input_type -> distorch.v1.VersionRequest
-	46,  // 98: distorch.v1.Control.CreateToken:input_type -> distorch.v1.CreateTokenRequest
-	48,  // 99: distorch.v1.Control.ListTokens:input_type -> distorch.v1.ListTokensRequest
-	50,  // 100: distorch.v1.Control.RevokeToken:input_type -> distorch.v1.RevokeTokenRequest
-	52,  // 101: distorch.v1.Control.ListNodes:input_type -> distorch.v1.ListNodesRequest
-	57,  // 102: distorch.v1.Control.MeasureLink:input_type -> distorch.v1.MeasureLinkRequest
-	58,  // 103: distorch.v1.Control.Diagnose:input_type -> distorch.v1.DiagnoseRequest
-	62,  // 104: distorch.v1.Control.Lend:input_type -> distorch.v1.LendRequest
-	65,  // 105: distorch.v1.Control.RemoveNode:input_type -> distorch.v1.RemoveNodeRequest
-	67,  // 106: distorch.v1.Control.Cordon:input_type -> distorch.v1.CordonRequest
-	70,  // 107: distorch.v1.Control.ListModels:input_type -> distorch.v1.ListModelsRequest
-	73,  // 108: distorch.v1.Control.Hash:input_type -> distorch.v1.HashRequest
-	75,  // 109: distorch.v1.Control.Fetch:input_type -> distorch.v1.FetchRequest
-	79,  // 110: distorch.v1.Control.Plan:input_type -> distorch.v1.PlanRequest
-	81,  // 111: distorch.v1.Control.Deploy:input_type -> distorch.v1.DeployRequest
-	89,  // 112: distorch.v1.Control.Status:input_type -> distorch.v1.StatusRequest
-	91,  // 113: distorch.v1.Control.Undeploy:input_type -> distorch.v1.UndeployRequest
-	97,  // 114: distorch.v1.Control.AddComfyWorker:input_type -> distorch.v1.AddComfyWorkerRequest
-	99,  // 115: distorch.v1.Control.ListComfyWorkers:input_type -> distorch.v1.ListComfyWorkersRequest
-	101, // 116: distorch.v1.Control.RemoveComfyWorker:input_type -> distorch.v1.RemoveComfyWorkerRequest
-	103, // 117: distorch.v1.Control.Events:input_type -> distorch.v1.EventsRequest
-	94,  // 118: distorch.v1.Control.Version:output_type -> distorch.v1.VersionResponse
-	47,  // 119: distorch.v1.Control.CreateToken:output_type -> distorch.v1.CreateTokenResponse
-	49,  // 120: distorch.v1.Control.ListTokens:output_type -> distorch.v1.ListTokensResponse
-	51,  // 121: distorch.v1.Control.RevokeToken:output_type -> distorch.v1.RevokeTokenResponse
-	56,  // 122: distorch.v1.Control.ListNodes:output_type -> distorch.v1.ListNodesResponse
-	13,  // 123: distorch.v1.Control.MeasureLink:output_type -> distorch.v1.PeerLink
-	61,  // 124: distorch.v1.Control.Diagnose:output_type -> distorch.v1.DiagnoseResponse
-	64,  // 125: distorch.v1.Control.Lend:output_type -> distorch.v1.LendResponse
-	66,  // 126: distorch.v1.Control.RemoveNode:output_type -> distorch.v1.RemoveNodeResponse
-	68,  // 127: distorch.v1.Control.Cordon:output_type -> distorch.v1.CordonResponse
-	78,  // 128: distorch.v1.Control.ListModels:output_type -> distorch.v1.ListModelsResponse
-	74,  // 129: distorch.v1.Control.Hash:output_type -> distorch.v1.HashProgress
-	76,  // 130: distorch.v1.Control.Fetch:output_type -> distorch.v1.FetchProgress
-	80,  // 131: distorch.v1.Control.Plan:output_type -> distorch.v1.PlanResponse
-	82,  // 132: distorch.v1.Control.Deploy:output_type -> distorch.v1.DeployResponse
-	90,  // 133: distorch.v1.Control.Status:output_type -> distorch.v1.StatusResponse
-	92,  // 134: distorch.v1.Control.Undeploy:output_type -> distorch.v1.UndeployResponse
-	98,  // 135: distorch.v1.Control.AddComfyWorker:output_type -> distorch.v1.AddComfyWorkerResponse
-	100, // 136: distorch.v1.Control.ListComfyWorkers:output_type -> distorch.v1.ListComfyWorkersResponse
-	102, // 137: distorch.v1.Control.RemoveComfyWorker:output_type -> distorch.v1.RemoveComfyWorkerResponse
-	105, // 138: distorch.v1.Control.Events:output_type -> distorch.v1.EventsResponse
-	118, // [118:139] is the sub-list for method output_type
-	97,  // [97:118] is the sub-list for method input_type
-	97,  // [97:97] is the sub-list for extension type_name
-	97,  // [97:97] is the sub-list for extension extendee
-	0,   // [0:97] is the sub-list for field type_name
+	80,  // 69: distorch.v1.PlanRequest.options:type_name -> distorch.v1.PlanOptions
+	37,  // 70: distorch.v1.PlanResponse.plan:type_name -> distorch.v1.Plan
+	81,  // 71: distorch.v1.PlanResponse.second:type_name -> distorch.v1.PlanResponse
+	26,  // 72: distorch.v1.DeployRequest.spec:type_name -> distorch.v1.DeploymentSpec
+	26,  // 73: distorch.v1.DeployResponse.spec:type_name -> distorch.v1.DeploymentSpec
+	26,  // 74: distorch.v1.DeployResponse.second:type_name -> distorch.v1.DeploymentSpec
+	26,  // 75: distorch.v1.DeploymentStatus.spec:type_name -> distorch.v1.DeploymentSpec
+	37,  // 76: distorch.v1.DeploymentStatus.plan:type_name -> distorch.v1.Plan
+	42,  // 77: distorch.v1.DeploymentStatus.observed:type_name -> distorch.v1.Observed
+	88,  // 78: distorch.v1.DeploymentStatus.stages:type_name -> distorch.v1.StageStats
+	84,  // 79: distorch.v1.DeploymentStatus.second:type_name -> distorch.v1.DeploymentStatus
+	85,  // 80: distorch.v1.DeploymentStatus.faster:type_name -> distorch.v1.FasterPlan
+	86,  // 81: distorch.v1.DeploymentStatus.quarantines:type_name -> distorch.v1.Quarantine
+	85,  // 82: distorch.v1.DeploymentStatus.former:type_name -> distorch.v1.FasterPlan
+	41,  // 83: distorch.v1.DeploymentStatus.cache:type_name -> distorch.v1.CacheStatus
+	0,   // 84: distorch.v1.TierStats.kind:type_name -> distorch.v1.BlockTier.Kind
+	111, // 85: distorch.v1.TierStats.stall:type_name -> google.protobuf.Duration
+	111, // 86: distorch.v1.TierStats.transfer:type_name -> google.protobuf.Duration
+	111, // 87: distorch.v1.StageStats.compute:type_name -> google.protobuf.Duration
+	6,   // 88: distorch.v1.StageStats.feedback:type_name -> distorch.v1.Feedback
+	87,  // 89: distorch.v1.StageStats.tiers:type_name -> distorch.v1.TierStats
+	111, // 90: distorch.v1.StageStats.stall:type_name -> google.protobuf.Duration
+	111, // 91: distorch.v1.StageStats.switch_time:type_name -> google.protobuf.Duration
+	89,  // 92: distorch.v1.StageStats.members:type_name -> distorch.v1.MemberStats
+	84,  // 93: distorch.v1.StatusResponse.deployments:type_name -> distorch.v1.DeploymentStatus
+	96,  // 94: distorch.v1.ComfyWorker.record:type_name -> distorch.v1.ComfyWorkerRecord
+	97,  // 95: distorch.v1.AddComfyWorkerResponse.worker:type_name -> distorch.v1.ComfyWorker
+	97,  // 96: distorch.v1.ListComfyWorkersResponse.workers:type_name -> distorch.v1.ComfyWorker
+	105, // 97: distorch.v1.EventsResponse.events:type_name -> distorch.v1.EventRecord
+	94,  // 98: distorch.v1.Control.Version:input_type -> distorch.v1.VersionRequest
+	46,  // 99: distorch.v1.Control.CreateToken:input_type -> distorch.v1.CreateTokenRequest
+	48,  // 100: distorch.v1.Control.ListTokens:input_type -> distorch.v1.ListTokensRequest
+	50,  // 101: distorch.v1.Control.RevokeToken:input_type -> distorch.v1.RevokeTokenRequest
+	52,  // 102: distorch.v1.Control.ListNodes:input_type -> distorch.v1.ListNodesRequest
+	57,  // 103: distorch.v1.Control.MeasureLink:input_type -> distorch.v1.MeasureLinkRequest
+	58,  // 104: distorch.v1.Control.Diagnose:input_type -> distorch.v1.DiagnoseRequest
+	62,  // 105: distorch.v1.Control.Lend:input_type -> distorch.v1.LendRequest
+	65,  // 106: distorch.v1.Control.RemoveNode:input_type -> distorch.v1.RemoveNodeRequest
+	67,  // 107: distorch.v1.Control.Cordon:input_type -> distorch.v1.CordonRequest
+	70,  // 108: distorch.v1.Control.ListModels:input_type -> distorch.v1.ListModelsRequest
+	73,  // 109: distorch.v1.Control.Hash:input_type -> distorch.v1.HashRequest
+	75,  // 110: distorch.v1.Control.Fetch:input_type -> distorch.v1.FetchRequest
+	79,  // 111: distorch.v1.Control.Plan:input_type -> distorch.v1.PlanRequest
+	82,  // 112: distorch.v1.Control.Deploy:input_type -> distorch.v1.DeployRequest
+	90,  // 113: distorch.v1.Control.Status:input_type -> distorch.v1.StatusRequest
+	92,  // 114: distorch.v1.Control.Undeploy:input_type -> distorch.v1.UndeployRequest
+	98,  // 115: distorch.v1.Control.AddComfyWorker:input_type -> distorch.v1.AddComfyWorkerRequest
+	100, // 116: distorch.v1.Control.ListComfyWorkers:input_type -> distorch.v1.ListComfyWorkersRequest
+	102, // 117: distorch.v1.Control.RemoveComfyWorker:input_type -> distorch.v1.RemoveComfyWorkerRequest
+	104, // 118: distorch.v1.Control.Events:input_type -> distorch.v1.EventsRequest
+	95,  // 119: distorch.v1.Control.Version:output_type -> distorch.v1.VersionResponse
+	47,  // 120: distorch.v1.Control.CreateToken:output_type -> distorch.v1.CreateTokenResponse
+	49,  // 121: distorch.v1.Control.ListTokens:output_type -> distorch.v1.ListTokensResponse
+	51,  // 122: distorch.v1.Control.RevokeToken:output_type -> distorch.v1.RevokeTokenResponse
+	56,  // 123: distorch.v1.Control.ListNodes:output_type -> distorch.v1.ListNodesResponse
+	13,  // 124: distorch.v1.Control.MeasureLink:output_type -> distorch.v1.PeerLink
+	61,  // 125: distorch.v1.Control.Diagnose:output_type -> distorch.v1.DiagnoseResponse
+	64,  // 126: distorch.v1.Control.Lend:output_type -> distorch.v1.LendResponse
+	66,  // 127: distorch.v1.Control.RemoveNode:output_type -> distorch.v1.RemoveNodeResponse
+	68,  // 128: distorch.v1.Control.Cordon:output_type -> distorch.v1.CordonResponse
+	78,  // 129: distorch.v1.Control.ListModels:output_type -> distorch.v1.ListModelsResponse
+	74,  // 130: distorch.v1.Control.Hash:output_type -> distorch.v1.HashProgress
+	76,  // 131: distorch.v1.Control.Fetch:output_type -> distorch.v1.FetchProgress
+	81,  // 132: distorch.v1.Control.Plan:output_type -> distorch.v1.PlanResponse
+	83,  // 133: distorch.v1.Control.Deploy:output_type -> distorch.v1.DeployResponse
+	91,  // 134: distorch.v1.Control.Status:output_type -> distorch.v1.StatusResponse
+	93,  // 135: distorch.v1.Control.Undeploy:output_type -> distorch.v1.UndeployResponse
+	99,  // 136: distorch.v1.Control.AddComfyWorker:output_type -> distorch.v1.AddComfyWorkerResponse
+	101, // 137: distorch.v1.Control.ListComfyWorkers:output_type -> distorch.v1.ListComfyWorkersResponse
+	103, // 138: distorch.v1.Control.RemoveComfyWorker:output_type -> distorch.v1.RemoveComfyWorkerResponse
+	106, // 139: distorch.v1.Control.Events:output_type -> distorch.v1.EventsResponse
+	119, // [119:140] is the sub-list for method output_type
+	98,  // [98:119] is the sub-list for method input_type
+	98,  // [98:98] is the sub-list for extension type_name
+	98,  // [98:98] is the sub-list for extension extendee
+	0,   // [0:98] is the sub-list for field type_name
 }
 
 func init() { file_distorch_v1_control_proto_init() }
@@ -10328,7 +10486,7 @@ func file_distorch_v1_control_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_distorch_v1_control_proto_rawDesc), len(file_distorch_v1_control_proto_rawDesc)),
 			NumEnums:      3,
-			NumMessages:   107,
+			NumMessages:   108,
 			NumExtensions: 0,
 			NumServices:   1,
 		},
