@@ -165,7 +165,7 @@ var redial = grpc.ConnectParams{
 // dialOptions keep the name that the TLS configuration expects: etcd's client
 // would expect each endpoint's host, which distorch's certificates do not say.
 func dialOptions(cfg *tls.Config) []grpc.DialOption {
-	out := []grpc.DialOption{grpc.WithConnectParams(redial)}
+	out := []grpc.DialOption{grpc.WithConnectParams(redial), grpc.WithNoProxy()}
 	if cfg.ServerName == "" {
 		return out
 	}

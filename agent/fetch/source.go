@@ -14,6 +14,8 @@ import (
 	"path/filepath"
 	"strings"
 	"time"
+
+	"golang.org/x/net/http/httpproxy"
 )
 
 // silence is how long a server may send nothing before the connection counts as broken.
@@ -67,6 +69,21 @@ func open(ctx context.Context, m Model, from int64) (*source, error) {
 	return s, nil
 }
 
+// downloadClient returns a client that honours HTTP_PROXY, HTTPS_PROXY and NO_PROXY. Downloads are
+// the only connections that do. It reads the variables itself, because the program turns off
+// http.ProxyFromEnvironment.
+func downloadClient() *http.Client {
+	base, ok := http.DefaultTransport.(*http.Transport)
+	if !ok {
+		return http.DefaultClient
+	}
+	proxy := httpproxy.FromEnvironment().ProxyFunc()
+	t := base.Clone()
+	t.Proxy = func(r *http.Request) (*url.URL, error) { return proxy(r.URL) }
+	t.DisableKeepAlives = true // the client makes one request
+	return &http.Client{Transport: t}
+}
+
 // ask requests a model from a place on, and all of it where there is nothing behind that.
 func ask(ctx context.Context, m Model, from int64) (*http.Response, error) {
 	req, err := http.NewRequestWithContext(ctx, http.MethodGet, m.URL, http.NoBody)
@@ -83,7 +100,7 @@ func ask(ctx context.Context, m Model, from int64) (*http.Response, error) {
 	if from > 0 {
 		req.Header.Set("Range", fmt.Sprintf("bytes=%d-", from))
 	}
-	resp, err := http.DefaultClient.Do(req)
+	resp, err := downloadClient().Do(req)
 	if err != nil {
 		if e, ok := errors.AsType[*url.Error](err); ok { // it has the whole URL
 			err = e.Err

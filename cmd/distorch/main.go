@@ -18,6 +18,7 @@ import (
 )
 
 func main() {
+	ignoreEnvironmentProxy()
 	code, ok := service.Run(func(ctx context.Context, log io.Writer) int {
 		return (&app{stdin: strings.NewReader(""), stdout: log, stderr: log}).run(ctx, os.Args[1:])
 	})
