@@ -2,15 +2,15 @@
 // SPDX-License-Identifier: Apache-2.0
 
 // Package distorch is what the program carries of this folder: the number of
-// its release and the demo model, so that a single file has all that
-// `distorch quickstart` needs, wherever it was installed from.
+// its release, the demo model and the node pack for ComfyUI. A single file is
+// therefore enough for `distorch quickstart` and `distorch comfy install`.
 //
 // The command imports it; it imports nothing of distorch. Other programs have
 // the commands, the HTTP routes and the gRPC services to build on.
 package distorch
 
 import (
-	_ "embed"
+	"embed"
 	"strings"
 )
 
@@ -25,3 +25,11 @@ func Release() string { return strings.TrimSpace(release) }
 //
 //go:embed demo/demo.safetensors
 var DemoModel string
+
+// NodePack holds the folder comfyui without its tests. The files are licensed under
+// GPL-3.0-or-later. The program carries their source and licence unchanged, as data, and never
+// runs them.
+//
+//go:embed comfyui/*.py comfyui/*.safetensors comfyui/example_workflows comfyui/web
+//go:embed comfyui/LICENSE comfyui/README.md comfyui/icon.png comfyui/pyproject.toml
+var NodePack embed.FS

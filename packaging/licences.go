@@ -36,6 +36,7 @@ func licences(ctx context.Context, env []string) ([]byte, error) {
 	slices.Sort(modules)
 	modules = append([]string{"go.dev " + runtime.Version() + " " + strings.TrimSpace(string(root))}, slices.Compact(modules)...)
 	var all bytes.Buffer
+	all.WriteString("distorch carries its node pack for ComfyUI as data, under GPL-3.0-or-later. `distorch comfy install DIR`\nwrites the pack's complete source and its licence.\n\n")
 	all.WriteString("distorch contains the libraries below. The source of each is at https://pkg.go.dev/NAME@VERSION.\n")
 	for _, m := range modules {
 		name, rest, _ := strings.Cut(m, " ")

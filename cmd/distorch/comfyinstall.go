@@ -7,6 +7,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io/fs"
 	"net"
 	"os"
 	"path/filepath"
@@ -14,6 +15,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	carried "github.com/distorch/distorch"
 	"github.com/distorch/distorch/coordinator/comfy/pool"
 )
 
@@ -28,13 +30,14 @@ func newComfyInstall(a *app) *cobra.Command {
 where that is a custom_nodes folder, and prints where it is. One that is there is
 replaced. ComfyUI has the nodes after its next start.
 
-The pack is in distorch's container image; elsewhere --from names its folder.`,
+This program carries the pack of its own version, so neither git nor a download is
+needed. The pack is licensed under GPL-3.0-or-later: see LICENSE in its folder.`,
 		Args: arguments(1, "DIR"),
 	}
 	program := cmd.Flags().String("program", "", "folder that this program is copied into as well, as install-into does")
-	from := cmd.Flags().String("from", "", "folder of the pack (default: share/distorch/comfyui beside this program, or below /usr)")
+	from := cmd.Flags().String("from", "", "folder of another pack (default: the one in this program)")
 	cmd.RunE = func(_ *cobra.Command, args []string) error {
-		source, err := packFolder(*from)
+		source, err := packFiles(*from)
 		if err != nil {
 			return err
 		}
@@ -53,40 +56,44 @@ The pack is in distorch's container image; elsewhere --from names its folder.`,
 	return cmd
 }
 
-// packFolder is where the node pack is on this machine.
-func packFolder(named string) (string, error) {
-	places := []string{named}
+// packFiles returns the node pack in the named folder, or the program's own if named is empty.
+func packFiles(named string) (fs.FS, error) {
 	if named == "" {
-		places = []string{"/usr/share/distorch/comfyui"}
-		if self, err := os.Executable(); err == nil {
-			places = append(places, filepath.Join(filepath.Dir(self), "..", "share", "distorch", "comfyui"))
+		return fs.Sub(carried.NodePack, "comfyui")
+	}
+	if _, err := os.Stat(filepath.Join(named, "nodes.py")); err != nil {
+		return nil, usage(fmt.Errorf("--from %s: that folder has no node pack; name the folder comfyui of distorch's repository, or leave --from out", named))
+	}
+	return os.DirFS(named), nil
+}
+
+// customNodes returns the custom_nodes folder of the ComfyUI in dir. The portable build has it
+// one level down, and dir may be that folder itself.
+func customNodes(dir string) (string, error) {
+	for _, nodes := range []string{filepath.Join(dir, "custom_nodes"), filepath.Join(dir, "ComfyUI", "custom_nodes")} {
+		if info, err := os.Stat(nodes); err == nil && info.IsDir() {
+			return nodes, nil
 		}
 	}
-	for _, p := range places {
-		if _, err := os.Stat(filepath.Join(p, "nodes.py")); err == nil {
-			return p, nil
-		}
+	if filepath.Base(filepath.Clean(dir)) != "custom_nodes" {
+		return "", usage(fmt.Errorf("%s has no custom_nodes; name the folder of a ComfyUI, or its custom_nodes", dir))
 	}
-	if named != "" {
-		return "", usage(fmt.Errorf("--from %s: that folder has no node pack; name the folder comfyui of distorch's repository, or distorch-comfyui.zip unpacked", named))
-	}
-	return "", errors.New("the node pack is not on this machine; clone it into custom_nodes: git clone --depth 1 https://github.com/distorch/distorch, or name its folder with --from")
+	return dir, nil
 }
 
 // installPack replaces the pack in a ComfyUI, whole.
-func installPack(source, dir string) (string, error) {
-	if info, err := os.Stat(filepath.Join(dir, "custom_nodes")); err == nil && info.IsDir() {
-		dir = filepath.Join(dir, "custom_nodes")
-	} else if filepath.Base(filepath.Clean(dir)) != "custom_nodes" {
-		return "", usage(fmt.Errorf("%s has no custom_nodes; name the folder of a ComfyUI, or its custom_nodes", dir))
+func installPack(source fs.FS, comfyUI string) (string, error) {
+	dir, err := customNodes(comfyUI)
+	if err != nil {
+		return "", err
 	}
 	target, part := filepath.Join(dir, packName), filepath.Join(dir, "."+packName+"-part")
 	if _, err := os.Stat(filepath.Join(target, ".git")); err == nil {
 		return "", fmt.Errorf("%s is a clone of the repository; bring it up to date with git pull, or remove it first", target)
 	}
-	err := errors.Join(os.MkdirAll(dir, 0o755), os.RemoveAll(part))
+	err = errors.Join(os.MkdirAll(dir, 0o755), os.RemoveAll(part))
 	if err == nil {
-		err = os.CopyFS(part, os.DirFS(source))
+		err = os.CopyFS(part, source)
 	}
 	if err == nil {
 		err = os.RemoveAll(target)

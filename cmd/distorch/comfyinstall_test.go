@@ -7,6 +7,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io/fs"
 	"net"
 	"os"
 	"path/filepath"
@@ -15,16 +16,23 @@ import (
 	"testing"
 	"testing/synctest"
 	"time"
+
+	"github.com/google/go-cmp/cmp"
 )
 
 func TestInstallPack(t *testing.T) {
-	ui := t.TempDir()
-	if _, err := installPack("../../comfyui", ui); err == nil || !strings.Contains(err.Error(), "has no custom_nodes") {
+	pack, err := packFiles("")
+	if err != nil {
+		t.Fatal(err)
+	}
+	portable := t.TempDir()
+	ui := filepath.Join(portable, "ComfyUI")
+	if _, err := installPack(pack, ui); err == nil || !strings.Contains(err.Error(), "has no custom_nodes") {
 		t.Errorf("a folder that is no ComfyUI: %v", err)
 	}
 	nodes := filepath.Join(ui, "custom_nodes")
-	for _, dir := range []string{nodes, ui} { // the second time it is there
-		path, err := installPack("../../comfyui", dir)
+	for _, dir := range []string{nodes, ui, portable} { // the second time it is there
+		path, err := installPack(pack, dir)
 		if err != nil || path != filepath.Join(nodes, "distorch") {
 			t.Fatal(path, err)
 		}
@@ -32,7 +40,7 @@ func TestInstallPack(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	if _, err := packFolder(filepath.Join(nodes, "distorch")); err != nil {
+	if _, err := packFiles(filepath.Join(nodes, "distorch")); err != nil {
 		t.Error(err)
 	}
 	if all, err := os.ReadDir(nodes); len(all) != 1 || err != nil {
@@ -41,11 +49,42 @@ func TestInstallPack(t *testing.T) {
 	if err := os.Mkdir(filepath.Join(nodes, "distorch", ".git"), 0o700); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := installPack("../../comfyui", ui); err == nil || !strings.Contains(err.Error(), "git pull") {
+	if _, err := installPack(pack, ui); err == nil || !strings.Contains(err.Error(), "git pull") {
 		t.Errorf("over a clone: %v", err)
 	}
-	if _, err := packFolder(ui); err == nil || !strings.Contains(err.Error(), "--from") {
+	if _, err := packFiles(ui); err == nil || !strings.Contains(err.Error(), "--from") {
 		t.Errorf("no pack: %v", err)
+	}
+}
+
+// TestProgramCarriesWholePack fails when a file of comfyui/ matches no go:embed pattern.
+func TestProgramCarriesWholePack(t *testing.T) {
+	list := func(files fs.FS) (names []string) {
+		err := fs.WalkDir(files, ".", func(name string, d fs.DirEntry, err error) error {
+			switch {
+			case err != nil || name == ".":
+				return err
+			case d.IsDir() && (name == "tests" || d.Name() == "__pycache__" || d.Name()[0] == '.'):
+				return fs.SkipDir
+			case !d.IsDir() && d.Name()[0] != '.':
+				names = append(names, name)
+			}
+			return nil
+		})
+		if err != nil {
+			t.Fatal(err)
+		}
+		return names
+	}
+	pack, err := packFiles("")
+	if err != nil {
+		t.Fatal(err)
+	}
+	if diff := cmp.Diff(list(os.DirFS("../../comfyui")), list(pack)); diff != "" {
+		t.Errorf("update the go:embed patterns of NodePack in distorch.go (-comfyui/ +carried):\n%s", diff)
+	}
+	if _, err := fs.Stat(pack, "tests"); !errors.Is(err, fs.ErrNotExist) {
+		t.Errorf("the pack's tests are carried: %v", err)
 	}
 }
 

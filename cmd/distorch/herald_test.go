@@ -40,9 +40,9 @@ func TestNext(t *testing.T) {
 			"Models: flux1-dev, b, c, and 2 more.", "distorch deploy flux1-dev --model flux1-dev --wait", "  --address 192.168.1.10", "token create --client comfyui",
 		}},
 		"odd name":    {situation{coordinator: "127.0.0.1:7801", models: []string{"sub/Flux 1 (dev)"}}, []string{"deploy Flux-1--dev --model 'sub/Flux 1 (dev)'"}},
-		"deployments": {situation{coordinator: "192.168.1.10:7801", models: []string{"x"}, deployments: []string{"flux"}}, []string{"Deployed: flux.", "distorch status", "distorch agent --join-file token.txt"}},
+		"deployments": {situation{coordinator: "192.168.1.10:7801", models: []string{"x"}, deployments: []string{"flux"}}, []string{"Deployed: flux.", "distorch status", "distorch agent --join-file token.txt --comfyui ~/ComfyUI"}},
 		"no folder":   {situation{coordinator: "localhost:7801", nodes: []string{"a"}}, []string{"--models DIR, or --comfyui DIR", "--address IP"}},
-		"no model":    {situation{coordinator: "[::1]:7801", nodes: []string{"a"}, folders: true}, []string{"put .safetensors"}},
+		"no model":    {situation{coordinator: "[::1]:7801", nodes: []string{"a"}, folders: true, comfyUI: "/opt/ui"}, []string{"put .safetensors", "distorch comfy install /opt/ui"}},
 		"no agent":    {situation{coordinator: "10.0.0.1:7801", folders: true}, []string{"token create --out token.txt"}},
 	} {
 		tc.command = "distorch"

@@ -24,6 +24,16 @@ import (
 	"github.com/distorch/distorch/transport/address"
 )
 
+const (
+	comfyUIExample = "~/ComfyUI"
+	comfyUIHint    = "(--comfyui finds the GPU's PyTorch; leave it out if that PC has no ComfyUI)"
+)
+
+// agentJoinCommand returns the command with which another machine joins by a token file.
+func agentJoinCommand(tokenFile string) string {
+	return "distorch agent --join-file " + tokenFile + " --comfyui " + comfyUIExample
+}
+
 // situation is what a cluster has, for what its owner may type next.
 type situation struct {
 	command     string // distorch, with what finds this cluster
@@ -32,6 +42,7 @@ type situation struct {
 	models      []string // that can be deployed
 	deployments []string
 	folders     bool   // some were named to look for models in
+	comfyUI     string // ComfyUI's folder, quoted for the shell; empty: none was named
 	number      string // of this machine, for others; empty: none is known
 }
 
@@ -45,6 +56,9 @@ func look(ctx context.Context, cfg *config.Config, address string) (*situation, 
 	s := &situation{command: "distorch", coordinator: address, folders: len(cfg.Models.Dirs) > 0 || cfg.Models.ComfyUI != "", number: ownNumber()}
 	if cfg.Origin("data_dir").Source != "default" {
 		s.command += " --data-dir " + diagnose.Quote(runtime.GOOS, cfg.DataDir)
+	}
+	if cfg.Models.ComfyUI != "" {
+		s.comfyUI = diagnose.Quote(runtime.GOOS, cfg.Models.ComfyUI)
 	}
 	err = s.ask(ctx, o)
 	return s, cmp.Or(err, conn.Close())
@@ -100,7 +114,8 @@ func (s *situation) next() string {
 		say("No model yet: stop it, and add the folder of your models to its command:")
 		say("  --models DIR, or --comfyui DIR")
 	}
-	say("For ComfyUI with the node pack, which takes the line that this prints:")
+	say("For ComfyUI: install the node pack, restart ComfyUI, and paste the token there:")
+	say("  distorch comfy install " + cmp.Or(s.comfyUI, comfyUIExample))
 	command("token create --client comfyui", "")
 	if host, _, err := net.SplitHostPort(s.coordinator); err == nil && address.Local(host) {
 		say("For other machines, which do not reach it yet: stop it, and add to its command:")
@@ -108,7 +123,8 @@ func (s *situation) next() string {
 	} else {
 		say("For another machine, and there, with that file:")
 		command("token create --out token.txt", "")
-		say("  distorch agent --join-file token.txt")
+		say("  " + agentJoinCommand("token.txt"))
+		say("  " + comfyUIHint)
 	}
 	say("Ctrl-C ends it. `distorch service install up`, with the same flags, has the\nmachine start it.")
 	return b.String()

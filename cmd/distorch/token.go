@@ -125,7 +125,7 @@ node pack. It works until it expires or "distorch token revoke NAME" ends it.`,
 			_, err := fmt.Fprintf(a.stderr, "distorch: copy %s to the other machine, and there: distorch coordinator --join-file %s --address ITS-ADDRESS\n", *out, filepath.Base(*out))
 			return err
 		case file != nil && *client == "" && answer.Caution == "":
-			_, err := fmt.Fprintf(a.stderr, "distorch: copy %s to the other machine, and there: distorch agent --join-file %s\n", *out, filepath.Base(*out))
+			_, err := fmt.Fprintf(a.stderr, "distorch: copy %s to the other machine, and there: %s\n%s\n", *out, agentJoinCommand(filepath.Base(*out)), comfyUIHint)
 			return err
 		case file != nil:
 			return nil
