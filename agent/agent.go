@@ -81,6 +81,9 @@ type Config struct {
 	// Copied is where weights are kept that come from other nodes; nil: they are not. It
 	// is Folders.Copies.
 	Copied *weights.Shelf
+	// Demo is the content of the built-in demo checkpoint. It is written to Folders.BuiltIn
+	// when it is first asked for. Empty: the agent offers none.
+	Demo string
 	// Staying asks a coordinator which deployments this node still has, and why, while it
 	// is drained; nil: nobody is asked.
 	Staying func(ctx context.Context) ([]*pb.Staying, error)
@@ -180,7 +183,7 @@ func New(ctx context.Context, cfg Config) (_ *Agent, err error) {
 		cfg.Copied.Wanted, cfg.Copied.Whole = a.copies.isWanted, cfg.Contents.Save
 		a.copies.check = cfg.Copied.Check
 	}
-	if err := a.openFolders(); err != nil {
+	if err := a.openFolders(ctx); err != nil {
 		return nil, err
 	}
 	a.node, err = node.New(ctx, node.Config{

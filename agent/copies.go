@@ -350,9 +350,9 @@ func (a *Agent) compareFiles(ctx context.Context) error {
 		if err != nil {
 			a.log.Warn("file not read whole; its copies cannot be compared", "path", s.path, "error", err)
 		} else {
-			a.log.Info("file read whole", "path", s.path, "content", known.ID, "seconds", time.Since(began).Seconds())
+			a.log.Log(ctx, fileLogLevel(a.folders.Listing()), "file read whole", "path", s.path, "content", known.ID, "seconds", time.Since(began).Seconds())
 		}
-		a.tellCopies(ctx)
+		a.tellCopies(ctx, s.model)
 	}
 }
 
@@ -385,14 +385,20 @@ func (a *Agent) idle(ctx context.Context) error {
 	}
 }
 
-// tellCopies renews the records of files of which more is known.
-func (a *Agent) tellCopies(ctx context.Context) {
+// tellCopies renews this node's record of a model after more became known of its files.
+func (a *Agent) tellCopies(ctx context.Context, model string) {
 	a.folders.mu.Lock()
 	defer a.folders.mu.Unlock()
-	if !a.folders.open {
+	var files []catalog.Entry
+	for _, e := range a.folders.Listing().Entries {
+		if e.Record.Id == model {
+			files = append(files, e)
+		}
+	}
+	if a.folders.told[model] == nil || len(files) == 0 { // the next look announces or withdraws it
 		return
 	}
-	if _, err := a.announce(ctx, a.folders.Listing()); err != nil && ctx.Err() == nil {
+	if _, err := a.announceModel(ctx, model, files); err != nil && ctx.Err() == nil {
 		a.log.Warn("files' contents not told; they are with the next look at the folders", "error", err)
 	}
 }

@@ -52,7 +52,7 @@ func (s *nodeService) Fetch(req *pb.FetchRequest, stream grpc.ServerStreamingSer
 
 // fetch copies a model's files to this node's disk, and says where they are.
 func (a *Agent) fetch(ctx context.Context, want asked, tell func(*pb.WeightsCopy) error) (path string, err error) {
-	own, err := a.checkpoint(ctx, want.id, "")
+	own, err := a.checkpoint(ctx, asked{id: want.id, name: want.name})
 	if own != nil {
 		return naming.Printable(own.Path), nil
 	}
@@ -87,7 +87,7 @@ func (a *Agent) fetch(ctx context.Context, want asked, tell func(*pb.WeightsCopy
 	if err := a.look(ctx, time.Now()); err != nil {
 		a.log.Warn("folders not looked through", "error", err)
 	}
-	if own, err = a.checkpoint(ctx, want.id, ""); own == nil {
+	if own, err = a.checkpoint(ctx, asked{id: want.id, name: want.name}); own == nil {
 		return "", errors.Join(fmt.Errorf("%s was copied and cannot be used", want.name), err)
 	}
 	a.log.Info("model copied from other nodes", "model", want.name, "path", own.Path, "bytes", last.CopiedBytes)

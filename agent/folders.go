@@ -44,21 +44,28 @@ type folders struct {
 	logged map[string]string           // what was said of files and folders, by path
 }
 
-func (a *Agent) openFolders() error {
-	c, err := catalog.Open(a.cfg.Folders)
+// openFolders makes the first look. Of many files it reads those that the node needs first:
+// see announcePending for the others.
+func (a *Agent) openFolders(ctx context.Context) error {
+	c := catalog.New(a.cfg.Folders)
+	l, err := c.LookFor()
+	if err == nil && l.Pending > 0 {
+		if names := a.deployedNames(ctx); len(names) > 0 {
+			l, err = c.LookFor(names...)
+		}
+	}
 	if err != nil {
 		return err
 	}
 	a.folders = folders{Catalog: c, told: map[string]*pb.HolderRecord{}, logged: map[string]string{}}
-	l := c.Listing()
 	if a.copies.unlike(l) {
-		if l, err = c.Look(); err != nil {
+		if l, err = c.LookFor(); err != nil {
 			return err
 		}
 	}
 	a.logSkipped(l)
-	if a.cfg.Folders.Named() && len(l.Entries) == 0 {
-		a.log.Warn("no checkpoint that this build runs in the named folders; distorch doctor says what lies there", "folders", a.cfg.Folders.String(), "files_not_used", len(l.Skipped))
+	if a.cfg.Folders.Named() && len(l.Entries)+l.Pending == 0 {
+		a.log.Info("no model files in the named folders; weights are copied from other nodes", "folders", a.cfg.Folders.String(), "files_not_used", len(l.Skipped))
 	}
 	return nil
 }
@@ -85,6 +92,7 @@ func (a *Agent) watchFolders(ctx context.Context) error {
 	}
 	failed := ""
 	for {
+		a.announcePending(ctx)
 		a.folders.mu.Lock()
 		wait := max(a.cfg.LookEvery, lookShare*a.folders.took)
 		a.folders.mu.Unlock()
@@ -103,19 +111,25 @@ func (a *Agent) watchFolders(ctx context.Context) error {
 	}
 }
 
-// look looks through the folders, unless that began after asked, and tells the
-// cluster what has changed.
-func (a *Agent) look(ctx context.Context, asked time.Time) error {
+// look scans the folders and announces the changes, unless a complete scan began after
+// asked. Of many new files it reads those with one of the names: see catalog.LookFor.
+func (a *Agent) look(ctx context.Context, asked time.Time, names ...string) error {
 	f := &a.folders
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	if !f.open || f.began.After(asked) {
+	if !f.open || f.began.After(asked) && f.Listing().Pending == 0 {
 		return nil
 	}
+	return a.scanAndAnnounce(ctx, func() (*catalog.Listing, error) { return f.LookFor(names...) })
+}
+
+// scanAndAnnounce runs one scan and announces its listing. The caller holds folders.mu.
+func (a *Agent) scanAndAnnounce(ctx context.Context, scan func() (*catalog.Listing, error)) error {
+	f := &a.folders
 	f.began = time.Now()
-	l, err := f.Look()
+	l, err := scan()
 	if a.copies.unlike(l) {
-		l, err = f.Look()
+		l, err = scan()
 	}
 	f.took = time.Since(f.began)
 	a.logSkipped(l)
@@ -133,26 +147,13 @@ func (a *Agent) announce(ctx context.Context, l *catalog.Listing) (came int, err
 	a.copies.look(l)
 	models, told := l.Models(), a.folders.told
 	for _, id := range slices.Sorted(maps.Keys(models)) {
-		h := a.holder(id, models[id])
-		if proto.Equal(told[id], h) {
-			continue
-		}
-		if told[id] != nil && told[id].File != h.File {
-			came++ // it is another file now
-		}
-		if told[id] == nil {
-			if _, err := store.Create(ctx, a.cfg.Store, store.ModelKey(id), models[id][0].Record); err != nil && !errors.Is(err, store.ErrExists) {
-				return came, fmt.Errorf("announce %s: %w", h.Path, err)
-			}
+		isNew, err := a.announceModel(ctx, id, models[id])
+		if isNew {
 			came++
 		}
-		if err := store.PutLeased(ctx, a.lease, store.HolderKey(id, h.Node), h); err != nil {
-			return came, fmt.Errorf("announce %s: %w", h.Path, err)
+		if err != nil {
+			return came, err
 		}
-		if told[id] == nil && a.folders.began != (time.Time{}) {
-			a.log.Info("checkpoint found", "path", models[id][0].Path, "model", id)
-		}
-		told[id] = h
 	}
 	for _, id := range slices.Sorted(maps.Keys(told)) {
 		if models[id] != nil {
@@ -167,6 +168,29 @@ func (a *Agent) announce(ctx context.Context, l *catalog.Listing) (came int, err
 	return came, nil
 }
 
+// announceModel writes this node's record of one model if it has changed. isNew reports that
+// the node did not have the model, or had it in another file. The caller holds folders.mu.
+func (a *Agent) announceModel(ctx context.Context, id string, files []catalog.Entry) (isNew bool, err error) {
+	before, h := a.folders.told[id], a.holder(id, files)
+	if proto.Equal(before, h) {
+		return false, nil
+	}
+	if before == nil {
+		if _, err := store.Create(ctx, a.cfg.Store, store.ModelKey(id), files[0].Record); err != nil && !errors.Is(err, store.ErrExists) {
+			return false, fmt.Errorf("announce %s: %w", h.Path, err)
+		}
+	}
+	isNew = before == nil || before.File != h.File
+	if err := store.PutLeased(ctx, a.lease, store.HolderKey(id, h.Node), h); err != nil {
+		return isNew, fmt.Errorf("announce %s: %w", h.Path, err)
+	}
+	if before == nil && a.folders.open {
+		a.log.Log(ctx, fileLogLevel(a.folders.Listing()), "checkpoint found", "path", files[0].Path, "model", id)
+	}
+	a.folders.told[id] = h
+	return isNew, nil
+}
+
 // holder says that this node has a model, in these files.
 func (a *Agent) holder(model string, files []catalog.Entry) *pb.HolderRecord {
 	h := &pb.HolderRecord{Model: model, Node: a.ID()}
@@ -179,14 +203,15 @@ func (a *Agent) holder(model string, files []catalog.Entry) *pb.HolderRecord {
 }
 
 // checkpoint finds a file of a model that is still as it was announced and is not
-// known to hold anything else than content, where that is given. Without one the
-// folders are looked through again. It is nil if there is none.
-func (a *Agent) checkpoint(ctx context.Context, model, content string) (*catalog.Entry, error) {
+// known to hold anything else than the wanted content, where that is given. Without one
+// the folders are looked through again. It is nil if there is none.
+func (a *Agent) checkpoint(ctx context.Context, want asked) (*catalog.Entry, error) {
+	model, content := want.id, want.content
 	before := a.folders.Listing().Models()[model]
 	if e, _ := a.asAnnounced(before, content); e != nil {
 		return e, nil
 	}
-	looked := a.look(ctx, time.Now())
+	looked := a.look(ctx, time.Now(), a.fileNames(ctx, want.id, want.name)...)
 	l := a.folders.Listing()
 	e, why := a.asAnnounced(l.Models()[model], content)
 	if e != nil {
@@ -246,7 +271,11 @@ func (s *nodeService) Look(ctx context.Context, req *pb.LookRequest) (*pb.LookRe
 		return nil, status.Errorf(codes.PermissionDenied, "a node looks through its folders for a coordinator, not for %s with the role %s", caller, role)
 	}
 	a := s.agent
-	if err := a.look(context.WithoutCancel(ctx), time.Now()); err != nil { // what was begun is told to its end
+	names := a.fileNames(ctx, req.GetNames()...)
+	if err := a.offerDemo(names); err != nil {
+		a.log.Warn("cannot write the built-in demo checkpoint", "error", err)
+	}
+	if err := a.look(context.WithoutCancel(ctx), time.Now(), names...); err != nil { // what was begun is told to its end
 		a.log.Warn("folders not looked through", "error", err)
 	}
 	out := &pb.LookResponse{}

@@ -77,7 +77,7 @@ func (s *nodeService) Hash(req *pb.HashRequest, stream grpc.ServerStreamingServe
 			if _, changed := errors.AsType[*checkpoint.ChangedError](err); changed {
 				_ = a.look(ctx, time.Now()) // the next one says what is wrong
 			}
-			a.tellCopies(ctx)
+			a.tellCopies(ctx, req.GetModel())
 			return stream.Send(p)
 		}
 	}

@@ -50,7 +50,7 @@ type origin struct {
 
 // origin opens a checkpoint: a file of this node or, where it has none, of others.
 func (a *Agent) origin(ctx context.Context, want asked) (*origin, error) {
-	entry, err := a.checkpoint(ctx, want.id, want.content)
+	entry, err := a.checkpoint(ctx, want)
 	if entry == nil {
 		return a.elsewhere(ctx, want, err)
 	}
@@ -223,7 +223,7 @@ func (s *nodeService) Share(req *pb.ShareRequest, stream grpc.ServerStreamingSer
 	g := weights.Giver{Transport: a.node.Host(), Hello: a.hello(), Find: a.copies.find, Doubt: func(model, sums string) {
 		if path := a.copies.doubt(model, sums); path != "" {
 			a.log.Warn("another node got other bytes of a file than its record names; it is read whole again", "path", path, "node_id", caller)
-			a.tellCopies(context.WithoutCancel(stream.Context()))
+			a.tellCopies(context.WithoutCancel(stream.Context()), model)
 		}
 	}}
 	return g.Serve(req, stream, caller)

@@ -20,6 +20,7 @@ import (
 	"github.com/distorch/distorch/internal/event"
 	"github.com/distorch/distorch/internal/nodename"
 	"github.com/distorch/distorch/model/lora"
+	"github.com/distorch/distorch/model/naming"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
 	"github.com/distorch/distorch/transport/identity"
@@ -354,6 +355,18 @@ func (c *Coordinator) ListModels(ctx context.Context, req *pb.ListModelsRequest)
 		}
 		out.Models = append(out.Models, m)
 	}
-	slices.SortStableFunc(out.Models, func(a, b *pb.ModelStatus) int { return cmp.Compare(a.Record.Name, b.Record.Name) })
+	slices.SortStableFunc(out.Models, compareModels)
 	return out, nil
+}
+
+// compareModels orders models by name, with the built-in demo last. Clients take the first
+// model as their default, which must be one of the user's own.
+func compareModels(a, b *pb.ModelStatus) int {
+	rank := func(m *pb.ModelStatus) int {
+		if m.Record.Name == naming.BuiltInDemo {
+			return 1
+		}
+		return 0
+	}
+	return cmp.Or(cmp.Compare(rank(a), rank(b)), cmp.Compare(a.Record.Name, b.Record.Name))
 }

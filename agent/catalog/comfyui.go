@@ -35,6 +35,8 @@ const (
 	copiesKey = "models.cache"
 	// fetchedKey is that of a folder that comes with the first model.
 	fetchedKey = "models.fetched"
+	// builtInKey labels Folders.BuiltIn, which is below the data directory.
+	builtInKey = "data_dir"
 	// extraPaths is the file in which ComfyUI has further folders.
 	extraPaths = "extra_model_paths.yaml"
 	maxExtra   = 1 << 20
@@ -54,6 +56,9 @@ func (f Folders) list() ([]Folder, error) {
 	}
 	if f.Fetched != "" {
 		out = append(out, Folder{f.Fetched, fetchedKey, true})
+	}
+	if f.BuiltIn != "" {
+		out = append(out, Folder{f.BuiltIn, builtInKey, true})
 	}
 	return out, err
 }

@@ -21,6 +21,7 @@ type Folders struct {
 	ComfyUI string   // models.comfyui: a ComfyUI's folder; "" for none
 	Copies  string   // where copies of other nodes' files lie; "" for none
 	Fetched string   // where models of a list come to; "" for none
+	BuiltIn string   // where the program's own demo checkpoint is written on request; "" for none
 }
 
 // Named says whether any folder is named.
@@ -58,6 +59,7 @@ type Listing struct {
 	Skipped []Skipped
 	Absent  []Folder // that ComfyUI's configuration names and that are not there
 	Beside  []string // files with endings of other programs' models and downloads; see Beside
+	Pending int      // files whose headers have not been read yet; see LookFor
 }
 
 // Models are the entries by the id of their content.
@@ -91,9 +93,14 @@ type known struct {
 // Open looks through the folders for the first time. A folder that was named and
 // cannot be read is an error.
 func Open(folders Folders) (*Catalog, error) {
-	c := &Catalog{folders: folders, known: map[string]known{}, listing: &Listing{}}
+	c := New(folders)
 	_, err := c.Look()
 	return c, err
+}
+
+// New returns a catalog whose listing is empty until the first look.
+func New(folders Folders) *Catalog {
+	return &Catalog{folders: folders, known: map[string]known{}, listing: &Listing{}}
 }
 
 // Listing is the latest.
@@ -106,6 +113,12 @@ func (c *Catalog) Listing() *Listing {
 // Look looks again. With an error, which names the folders that cannot be read,
 // the listing has what the others hold.
 func (c *Catalog) Look() (*Listing, error) {
+	return c.scan(func([]file) map[string]bool { return nil })
+}
+
+// scan walks the folders and reads the headers of new and changed files. postpone gets
+// the files that no scan has read yet and returns the paths to leave for a later scan.
+func (c *Catalog) scan(postpone func(unread []file) map[string]bool) (*Listing, error) {
 	c.looking.Lock()
 	defer c.looking.Unlock()
 	dirs, err := c.folders.list()
@@ -118,14 +131,22 @@ func (c *Catalog) Look() (*Listing, error) {
 		case err == nil:
 		case !d.Optional || !errors.Is(err, fs.ErrNotExist):
 			errs = append(errs, explain(d, err))
-		case d.From != comfyKey && d.From != copiesKey && d.From != fetchedKey:
+		case d.From != comfyKey && d.From != copiesKey && d.From != fetchedKey && d.From != builtInKey:
 			absent = append(absent, d)
 		}
 	}
-	l := &Listing{Skipped: w.dead, Absent: absent, Beside: w.named}
+	files := w.sorted()
+	postponed := postpone(slices.DeleteFunc(slices.Clone(files), func(f file) bool {
+		_, read := c.known[f.path]
+		return read
+	}))
+	l := &Listing{Skipped: w.dead, Absent: absent, Beside: w.named, Pending: len(postponed)}
 	now := time.Now()
 	next := make(map[string]known, len(w.files))
-	for _, f := range w.sorted() {
+	for _, f := range files {
+		if postponed[f.path] {
+			continue
+		}
 		k := c.look(f, now)
 		next[f.path] = k
 		if k.entry != nil {

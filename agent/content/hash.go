@@ -64,9 +64,9 @@ func Hash(ctx context.Context, path string, o Options) (*Content, checkpoint.Sta
 func hashPieces(ctx context.Context, f checkpoint.File, pieces []piece, o Options) ([]Digest, error) {
 	q := &queue{file: f, pieces: pieces, wait: o.Wait}
 	digests := make([]Digest, len(pieces))
-	total := int64(0)
+	var total, largest int64
 	for _, p := range pieces {
-		total += p.size
+		total, largest = total+p.size, max(largest, p.size)
 	}
 	var mu sync.Mutex
 	done := int64(0)
@@ -77,7 +77,7 @@ func hashPieces(ctx context.Context, f checkpoint.File, pieces []piece, o Option
 				runtime.LockOSThread() // and never unlocked: the thread ends with its priority
 				yield()
 			}
-			buf := make([]byte, pieceBytes)
+			buf := make([]byte, largest)
 			for {
 				i, piece, err := q.read(ctx, buf)
 				if err != nil || piece == nil {

@@ -15,6 +15,7 @@ import (
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 
+	carried "github.com/distorch/distorch"
 	"github.com/distorch/distorch/agent/diagnose"
 	"github.com/distorch/distorch/agent/examine"
 	"github.com/distorch/distorch/cmd/internal/assemble"
@@ -109,7 +110,7 @@ func (c *agentCommand) serve(cmd *cobra.Command, cfg *config.Config, log *slog.L
 		}
 	}
 	agent := assemble.Agent{
-		Config: cfg, Dir: dir, Version: version, Log: herald.log, During: herald.during, Measuring: herald.measuring, Started: here.started(partAgent), Metrics: here.metrics,
+		Config: cfg, Dir: dir, Version: version, Log: herald.log, Demo: carried.DemoModel, During: herald.during, Measuring: herald.measuring, Started: here.started(partAgent), Metrics: here.metrics,
 		Ready: func(address string) {
 			c.ready(log, c.readyFile, address, dir.Path())
 			herald.serves(dir, address)

@@ -15,6 +15,7 @@ import (
 	"github.com/spf13/pflag"
 	"golang.org/x/sync/errgroup"
 
+	carried "github.com/distorch/distorch"
 	"github.com/distorch/distorch/cmd/internal/assemble"
 	"github.com/distorch/distorch/cmd/internal/config"
 	"github.com/distorch/distorch/store"
@@ -198,7 +199,7 @@ func (c *upCommand) agent(ctx context.Context, cfg *config.Config, here *running
 	}
 	return assemble.Agent{
 		Config: cfg, Dir: dir, Version: version, Log: log, Reach: reach, Started: here.started(partAgent), Metrics: here.metrics,
-		During: c.herald.during, Measuring: c.herald.measuring,
+		During: c.herald.during, Demo: carried.DemoModel, Measuring: c.herald.measuring,
 		Ready: func(string) { c.announce(ctx, cfg, coordinator) },
 	}.Run(ctx)
 }

@@ -22,6 +22,10 @@ import (
 	"github.com/distorch/distorch/model/checkpoint"
 )
 
+// BuiltInDemo is the file name of the demo checkpoint that the program carries. Agents offer
+// it from the first request for this name on.
+const BuiltInDemo = "distorch_demo.safetensors"
+
 // Model is a checkpoint that can be named.
 type Model struct {
 	ID    string
@@ -66,6 +70,10 @@ func Base(p string) string {
 	_, file := split(p)
 	return file
 }
+
+// Key returns a checkpoint's path or name without folders and ending, in Unicode form NFC.
+// Files with equal keys compete for one name.
+func Key(ref string) string { return checkpoint.Stem(norm.NFC.String(Base(ref))) }
 
 // Match says how well ref names the file at a path: 0 not at all, more with its
 // ending than without, and most with the folders that it is in. Folders that the

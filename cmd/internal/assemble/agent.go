@@ -33,6 +33,7 @@ import (
 	"github.com/distorch/distorch/agent/weights"
 	"github.com/distorch/distorch/cmd/internal/config"
 	"github.com/distorch/distorch/cmd/internal/metrics"
+	"github.com/distorch/distorch/model/naming"
 	"github.com/distorch/distorch/model/tensor"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
@@ -51,6 +52,8 @@ type Agent struct {
 	Engine engine.Engine
 	// Measure replaces the measuring of rates; for tests.
 	Measure func(ctx context.Context, s engine.Session, d tensor.DType) ([]measure.Rates, error)
+	// Demo is the content of the built-in demo checkpoint; empty: the agent offers none.
+	Demo string
 	// LookEvery is how often folders and addresses are looked at; 0: as the parts do.
 	LookEvery time.Duration
 	// During is told of what may take long, until done is called; nil: nobody is.
@@ -249,6 +252,7 @@ func (a Agent) brought(creds *identity.Credentials) (*patches.Cache, error) {
 // Folders are where the configuration has checkpoints.
 func Folders(cfg *config.Config) catalog.Folders {
 	f := catalog.Folders{Dirs: cfg.Models.Dirs, ComfyUI: cfg.Models.ComfyUI, Copies: filepath.Join(cfg.DataDir, "weights")}
+	f.BuiltIn = filepath.Join(cfg.DataDir, "built-in")
 	if cfg.Models.List != "" {
 		f.Fetched = cmp.Or(cfg.Models.Fetched, filepath.Join(cfg.DataDir, "fetched"))
 	}
@@ -279,13 +283,13 @@ func (a Agent) configure(ctx context.Context, st *store.Store, id string) (agent
 	host, err := os.Hostname()
 	named := labels[hostLabel] != ""
 	if err == nil && !named {
-		labels[hostLabel] = host
+		labels[hostLabel] = naming.Printable(host) // records hold only valid UTF-8
 	}
 	cfg := agent.Config{
 		Listen: c.Listen, Advertise: a.Reach.advertise(c.Advertise, c.Listen), Folders: Folders(a.Config), LookEvery: a.LookEvery, Labels: labels,
 		Version: a.Version, EngineName: "native", LeaseTTL: a.Config.Coordinator.LeaseTTL, Reserve: tensor.Bytes(c.Reserve),
 		HandshakeTimeout: a.Config.Transport.HandshakeTimeout, RedialFor: a.Config.Transport.RedialFor, Clear: a.Config.Transport.ClearPayloads, Log: a.Log, Ready: a.Ready, Measure: a.Measure, Measuring: a.Measuring,
-		Calibrations: Calibrations(a.Config.DataDir), Contents: content.Dir(filepath.Join(a.Config.DataDir, "content")),
+		Calibrations: Calibrations(a.Config.DataDir), Contents: content.Dir(filepath.Join(a.Config.DataDir, "content")), Demo: a.Demo,
 	}
 	cfg.Shown = new(transport.Memory)
 	cfg.Copied = &weights.Shelf{Dir: cfg.Folders.Copies, Limit: int64(a.Config.Models.Cache), Free: examine.Free}
@@ -432,5 +436,5 @@ func hostName() (string, error) {
 	if err != nil {
 		return "", fmt.Errorf("name of this machine: %w; say it with --name", err)
 	}
-	return strings.ToLower(strings.Split(host, ".")[0]), nil
+	return nodeNameOf(host), nil
 }

@@ -9,7 +9,6 @@ import (
 	"errors"
 	"net"
 	"net/netip"
-	"os"
 	"slices"
 	"time"
 
@@ -55,7 +54,7 @@ func (c Coordinator) respond(ctx context.Context, cluster string, addresses []st
 	if err != nil {
 		return err
 	}
-	host, _ := os.Hostname()
+	host := displayedHostName()
 	r, err := mdns.New(mdns.Service{
 		Instance: "distorch-" + cluster, Kind: serviceKind, Address: at,
 		Text: []string{"txtvers=1", "cluster=" + cluster, "host=" + cmp.Or(c.Config.Agent.Name, host, at.Addr().String()), "version=" + c.Version},

@@ -414,7 +414,7 @@ func (k *council) reaches(ctx context.Context, address, id string) bool {
 
 // record is what this coordinator says of itself.
 func (c Coordinator) record(k *council, n *node.Node, own identity.Cluster) *pb.CoordinatorRecord {
-	host, _ := os.Hostname() //nolint:errcheck // then its address names it
+	host := displayedHostName()
 	r := &pb.CoordinatorRecord{
 		Id: n.ID(), Name: cmp.Or(c.Config.Agent.Name, host, n.Address()), Addresses: own.Coordinators, Etcd: own.Etcd, Version: c.Version, Pipelines: true, Islands: true,
 	}

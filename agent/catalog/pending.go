@@ -1,0 +1,63 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package catalog
+
+import (
+	"cmp"
+	"path/filepath"
+	"slices"
+
+	"github.com/distorch/distorch/model/naming"
+)
+
+const (
+	// batchFiles is the number of new files that count as few, and the size of a batch.
+	batchFiles = 64
+	// Among many new files, the largestFiles largest and all of at least largeBytes are
+	// read at once. They are likely to be models, and a disk holds few of them.
+	largestFiles = 4
+	largeBytes   = 2 << 30
+)
+
+// LookFor is Look with a cost that hardly grows with the number of new files. If there are
+// more than 64, it reads only the large ones and those that match one of the names. It
+// counts the others in Listing.Pending and leaves them to LookNext.
+func (c *Catalog) LookFor(names ...string) (*Listing, error) {
+	return c.scan(func(unread []file) map[string]bool {
+		if len(unread) <= batchFiles {
+			return nil
+		}
+		return postponed(unread, largestFiles, names)
+	})
+}
+
+// LookNext is Look for the next batch of pending files, the largest first.
+func (c *Catalog) LookNext() (*Listing, error) {
+	return c.scan(func(unread []file) map[string]bool { return postponed(unread, batchFiles, nil) })
+}
+
+// postponed returns the paths of the files that are neither large, nor among the count
+// largest, nor named. Files of one name in several folders are read together. Otherwise an
+// ambiguous name would select the file that happens to be read first. It sorts unread.
+func postponed(unread []file, count int, names []string) map[string]bool {
+	slices.SortStableFunc(unread, func(a, b file) int { return cmp.Compare(b.info.Size(), a.info.Size()) })
+	wanted := map[string]bool{}
+	for _, name := range names {
+		wanted[naming.Key(name)] = true
+	}
+	keys := make([]string, len(unread))
+	for i, f := range unread {
+		keys[i] = naming.Key(naming.Printable(filepath.Base(f.path)))
+		if i < count || f.info.Size() >= largeBytes {
+			wanted[keys[i]] = true
+		}
+	}
+	later := map[string]bool{}
+	for i, f := range unread {
+		if !wanted[keys[i]] {
+			later[f.path] = true
+		}
+	}
+	return later
+}

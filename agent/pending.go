@@ -1,0 +1,88 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package agent
+
+import (
+	"context"
+	"log/slog"
+	"slices"
+	"time"
+
+	"github.com/distorch/distorch/agent/catalog"
+	"github.com/distorch/distorch/store"
+)
+
+const (
+	// pendingDelay is the pause before the first batch of pending files. It leaves the disk
+	// and etcd to the deployments that load at the node's start.
+	pendingDelay = 2 * time.Second
+	// maxLoggedFiles is the number of files up to which each gets its own lines in the log.
+	maxLoggedFiles = 64
+)
+
+// announcePending reads and announces, in batches, the files that earlier looks have postponed.
+// It waits while the node computes, and pauses after each batch for as long as the batch took.
+// It returns when no file is pending, a batch makes no progress, or ctx ends.
+func (a *Agent) announcePending(ctx context.Context) {
+	f := &a.folders
+	pause := pendingDelay
+	for pending := f.Listing().Pending; pending > 0; {
+		select {
+		case <-time.After(pause):
+		case <-ctx.Done():
+			return
+		}
+		if a.idle(ctx) != nil {
+			return
+		}
+		f.mu.Lock()
+		began := time.Now()
+		err := a.scanAndAnnounce(ctx, f.LookNext)
+		f.mu.Unlock()
+		pause = time.Since(began)
+		l := f.Listing()
+		if err != nil && l.Pending >= pending {
+			return // the next periodic look logs the error
+		}
+		if pending = l.Pending; pending == 0 {
+			a.log.Info("all files in the model folders are announced", "files", len(l.Entries))
+		}
+	}
+}
+
+// deployedNames returns the file names of the models and LoRAs of all plans. It returns nil if
+// the plans cannot be read: those files are then read when a plan is loaded.
+func (a *Agent) deployedNames(ctx context.Context) (names []string) {
+	plans, err := store.List(ctx, a.cfg.Store, store.Plans())
+	if err != nil {
+		a.log.Debug("cannot read the plans to find their files first", "error", err)
+		return nil
+	}
+	for _, e := range plans.Entries {
+		names = append(names, e.Value.GetModelName())
+		for _, l := range e.Value.GetLoras() {
+			names = append(names, l.GetName())
+		}
+	}
+	return names
+}
+
+// fileNames returns refs and, for each that is the id of a known model, that model's file name.
+func (a *Agent) fileNames(ctx context.Context, refs ...string) []string {
+	names := slices.Clone(refs)
+	for _, ref := range refs {
+		if model, err := store.Get(ctx, a.cfg.Store, store.ModelKey(ref)); err == nil {
+			names = append(names, model.Value.GetName())
+		}
+	}
+	return names
+}
+
+// fileLogLevel returns the level of log lines about single files: debug if there are many.
+func fileLogLevel(l *catalog.Listing) slog.Level {
+	if len(l.Entries)+l.Pending > maxLoggedFiles {
+		return slog.LevelDebug
+	}
+	return slog.LevelInfo
+}
