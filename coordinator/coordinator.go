@@ -87,11 +87,11 @@ type Coordinator struct {
 	pb.UnimplementedControlServer
 	cfg    Config
 	log    *slog.Logger
-	id     string // its address when it started, by which it knows its own blames
+	id     string // its address when it started, by which it knows its own quarantine records
 	graphs graphs
 
 	absences *absences
-	blames   *blames
+	detector *detector
 
 	explains sync.Mutex // held while a plan is explained
 
@@ -126,7 +126,7 @@ func New(cfg Config) (*Coordinator, error) {
 		cfg.Log = slog.New(slog.DiscardHandler)
 	}
 	return &Coordinator{
-		cfg: cfg, log: cfg.Log, id: cfg.Addresses()[0], absences: newAbsences(), blames: newBlames(), seen: attendance{},
+		cfg: cfg, log: cfg.Log, id: cfg.Addresses()[0], absences: newAbsences(), detector: newDetector(), seen: attendance{},
 		loaded: make(chan struct{}), newer: make(chan struct{}), changed: make(chan struct{}, 1),
 	}, nil
 }
@@ -144,8 +144,7 @@ func (c *Coordinator) Run(ctx context.Context) error {
 		return nil
 	})
 	g.Go(func() error { return c.lead(gctx) })
-	g.Go(func() error { return c.hear(gctx) })
-	g.Go(func() error { return c.pardon(gctx) })
+	g.Go(func() error { return c.runDetector(gctx) })
 	return g.Wait()
 }
 
@@ -154,6 +153,7 @@ func (c *Coordinator) take(st *store.State) error {
 	c.mu.Lock()
 	first := c.state == nil
 	c.state = st
+	c.detector.step(healthCluster(st))
 	c.seen.follow(st, time.Now())
 	close(c.newer)
 	c.newer = make(chan struct{})

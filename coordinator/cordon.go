@@ -95,7 +95,7 @@ func (c *Coordinator) driven(ctx context.Context, st *store.State, node string) 
 		switch status.Code(err) {
 		case codes.Unavailable, codes.DeadlineExceeded:
 			c.Suspect(node)
-			silent = st.Blames[store.NodeOf{Of: node, Node: store.PeerPart("")}].Value.GetIncarnation() != n.GetIncarnation()
+			silent = nodeQuarantine(st, node, n.GetIncarnation()) == nil
 		}
 		if silent || len(res.GetStages()) > 0 {
 			names = append(names, name)

@@ -125,7 +125,7 @@ const writers = 16
 // settle makes the writes that a state lacks: first all that give room, see reconcile.Effect.
 // Those of other deployments are made even if one is lost.
 func (c *Coordinator) settle(ctx context.Context, l *store.Leadership, st *store.State) error {
-	c.deprive(ctx, st)
+	c.quarantineFailures(ctx, st)
 	effects := reconcile.Step(c.snapshot(st))
 	var mu sync.Mutex
 	var errs []error

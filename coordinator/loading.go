@@ -32,17 +32,17 @@ func (c *Coordinator) watchLoaders(ctx context.Context) {
 		nodes := loaders(st)
 		silent := make([]bool, len(nodes))
 		var calls errgroup.Group
-		calls.SetLimit(heartbeatsAtOnce)
+		calls.SetLimit(concurrentProbes)
 		for i, n := range nodes {
 			calls.Go(func() error {
-				silent[i] = c.answers(ctx, n) != nil
+				silent[i] = c.probeNode(ctx, n) != nil
 				return nil
 			})
 		}
 		_ = calls.Wait() // none fails
 		before := since
 		since = map[string]time.Time{}
-		if len(nodes) > 0 && !slices.Contains(silent, false) && !c.others(ctx, st, nodes[0]) {
+		if len(nodes) > 0 && !slices.Contains(silent, false) && !c.othersAnswer(ctx, st, nodes[0]) {
 			continue // this coordinator is cut off, and connections take a moment to come back
 		}
 		for i, n := range nodes {
@@ -65,8 +65,8 @@ func loaders(st *store.State) (out []*pb.NodeRecord) {
 	seen := map[string]bool{}
 	for _, p := range st.Plans {
 		for _, s := range store.Seats(p.Value) {
-			n, blame := st.Nodes[s.GetNode()].Value, st.Blames[store.NodeOf{Of: s.GetNode(), Node: store.PeerPart("")}].Value
-			if seen[s.GetNode()] || n.GetIncarnation() != s.GetIncarnation() || blame.GetIncarnation() == s.GetIncarnation() || stageState(st, p.Value, s.Stage) == "" {
+			n := st.Nodes[s.GetNode()].Value
+			if seen[s.GetNode()] || n.GetIncarnation() != s.GetIncarnation() || nodeQuarantine(st, s.GetNode(), s.GetIncarnation()) != nil || stageState(st, p.Value, s.Stage) == "" {
 				continue
 			}
 			seen[s.GetNode()] = true

@@ -53,7 +53,7 @@ func TestCutOffWhileNodesLoad(t *testing.T) {
 	}
 	st := c.until("a plan", planned("demo", 1))
 	synctest.Test(t, func(t *testing.T) {
-		watcher, l := &Coordinator{state: st, blames: newBlames()}, newLine().cut("n-a").cut("n-b")
+		watcher, l := &Coordinator{state: st, detector: newDetector()}, newLine().cut("n-a").cut("n-b")
 		l.serve(watcher)
 		go watcher.watchLoaders(t.Context())
 		<-time.After(2 * loaderSilence)
@@ -62,10 +62,10 @@ func TestCutOffWhileNodesLoad(t *testing.T) {
 				l.down.Delete(n)
 			}
 		}
-		if <-time.After(loaderSilence - callLoaders); len(watcher.blames.wake) > 0 {
+		if <-time.After(loaderSilence - callLoaders); len(watcher.detector.reports) > 0 {
 			t.Error("a node is suspected for the coordinator's absence")
 		}
-		if <-time.After(3 * callLoaders); len(watcher.blames.wake) == 0 {
+		if <-time.After(3 * callLoaders); len(watcher.detector.reports) == 0 {
 			t.Error("a node that stays silent is not suspected")
 		}
 	})

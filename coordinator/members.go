@@ -23,8 +23,7 @@ func goneMember(st *store.State, s store.Seat) bool {
 	if s.Needed() {
 		return false
 	}
-	blame := st.Blames[store.NodeOf{Of: s.GetNode(), Node: store.PeerPart("")}].Value
-	return st.Nodes[s.GetNode()].Value.GetIncarnation() != s.GetIncarnation() || blame.GetIncarnation() == s.GetIncarnation()
+	return st.Nodes[s.GetNode()].Value.GetIncarnation() != s.GetIncarnation() || nodeQuarantine(st, s.GetNode(), s.GetIncarnation()) != nil
 }
 
 // fewer names the members that a deployment's stages do without; empty for none.
@@ -48,7 +47,7 @@ func withGone(st *store.State, p *pb.Plan, stats []*pb.StageStats) []*pb.StageSt
 		if !goneMember(st, s) {
 			continue
 		}
-		why := st.Blames[store.NodeOf{Of: s.GetNode(), Node: store.PeerPart("")}].Value.GetWhy()
+		why := nodeQuarantine(st, s.GetNode(), s.GetIncarnation()).GetWhy()
 		if st.Nodes[s.GetNode()].Value.GetIncarnation() != s.GetIncarnation() {
 			why = stageState(st, p, s.Stage)
 		}

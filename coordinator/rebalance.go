@@ -107,7 +107,7 @@ func (m *mover) pursue(ctx context.Context, st *store.State, name string) error 
 		o := st.Observed[store.NodeOf{Of: store.Observing(name, true), Node: s.GetNode()}].Value
 		current := o.GetEpoch() == p.GetEpoch() && o.GetDeploymentId() == p.GetDeploymentId() && o.GetIncarnation() == s.GetIncarnation()
 		switch {
-		case n.GetIncarnation() != s.GetIncarnation() || st.Blames[store.NodeOf{Of: s.GetNode(), Node: store.PeerPart("")}].Value.GetIncarnation() == s.GetIncarnation():
+		case n.GetIncarnation() != s.GetIncarnation() || nodeQuarantine(st, s.GetNode(), s.GetIncarnation()) != nil:
 			stays, why = false, "node "+s.GetNodeName()+" is lost"
 		case drained(st, s.GetNode()):
 			stays, why = false, "node "+s.GetNodeName()+" is drained"
@@ -146,7 +146,7 @@ func (m *mover) pursue(ctx context.Context, st *store.State, name string) error 
 }
 
 // refuse has next plans of a deployment do without a node that could not load one, so that
-// others are tried. What no other node gave it is no fault of its own: see deprive.
+// others are tried. What no other node gave it is no fault of its own: see quarantineFailures.
 func (m *mover) refuse(ctx context.Context, o *pb.Observed, length time.Duration) error {
 	if _, ungiven := store.CopiedID(o.GetFile()); o == nil || ungiven {
 		return nil

@@ -6,18 +6,9 @@ package coordinator
 import (
 	"context"
 	"sync"
-	"time"
-
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
 
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
-)
-
-const (
-	heartbeatTimeout = time.Second
-	heartbeatsAtOnce = 16
 )
 
 // What a heartbeat comes to.
@@ -31,13 +22,18 @@ const (
 func (c *Coordinator) signs(ctx context.Context, nodes []*pb.NodeStatus) {
 	var wg sync.WaitGroup
 	defer wg.Wait()
-	turns := make(chan struct{}, heartbeatsAtOnce)
+	turns := make(chan struct{}, concurrentProbes)
 	for _, n := range nodes {
 		turns <- struct{}{}
 		wg.Go(func() {
 			defer func() { <-turns }()
 			id := n.Record.GetId()
-			s := &pb.NodeSigns{Heartbeat: c.heartbeat(ctx, n.Record)}
+			s := &pb.NodeSigns{}
+			if c.probeNode(ctx, n.Record) != nil {
+				s.Heartbeat = heartSilent
+			} else if c.cfg.Stats != nil {
+				s.Heartbeat = heartAnswers
+			}
 			granted, left, err := store.LeaseOf(ctx, c.cfg.Store, store.NodeKey(id))
 			if err == nil {
 				s.LeaseSeconds, s.LeaseLeftSeconds = granted.Seconds(), left.Seconds()
@@ -48,18 +44,4 @@ func (c *Coordinator) signs(ctx context.Context, nodes []*pb.NodeStatus) {
 			n.Signs = s
 		})
 	}
-}
-
-// heartbeat calls a node's agent.
-func (c *Coordinator) heartbeat(ctx context.Context, n *pb.NodeRecord) string {
-	if c.cfg.Stats == nil {
-		return ""
-	}
-	ctx, cancel := context.WithTimeout(ctx, heartbeatTimeout)
-	defer cancel()
-	_, err := c.cfg.Stats(ctx, n.GetAddress(), n.GetId(), &pb.StageStatsRequest{})
-	if code := status.Code(err); code == codes.Unavailable || code == codes.DeadlineExceeded || ctx.Err() != nil {
-		return heartSilent
-	}
-	return heartAnswers // whatever it says of a deployment without an id
 }

@@ -15,6 +15,8 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/distorch/distorch/coordinator/endpoint"
+	"github.com/distorch/distorch/coordinator/internal/health"
+	"github.com/distorch/distorch/internal/backoff"
 	"github.com/distorch/distorch/internal/event"
 	"github.com/distorch/distorch/internal/nodename"
 	"github.com/distorch/distorch/model/tensor"
@@ -156,7 +158,7 @@ func TestBlameOfNextPeer(t *testing.T) {
 		for newer := co.Changed(); co.latest().Nodes["n-b"].Value.GetIncarnation() != incarnation; newer = co.Changed() {
 			<-newer
 		}
-		co.judge(t.Context(), endpoint.Blame{Node: "n-a", Incarnation: "a1", Peer: "n-b", Why: "no route"})
+		co.detect(t.Context(), health.Report{Node: "n-a", Incarnation: "a1", Peer: "n-b", Reason: "no route"})
 		c.until("the way to "+incarnation, func(st *store.State) bool {
 			return st.Blames[store.NodeOf{Of: "n-a", Node: "n-b"}].Value.GetPeerIncarnation() == incarnation
 		})
@@ -182,7 +184,7 @@ func TestNotGiven(t *testing.T) {
 	if _, err := co.Deploy(c.as(identity.RoleOperator), &pb.DeployRequest{Spec: spec("demo", "m1", func(s *pb.DeploymentSpec) { s.Excludes = []string{"a"} })}); err != nil {
 		t.Fatal(err)
 	}
-	way := store.NodeOf{Of: "n-b", Node: "m1"}
+	way, length := store.NodeOf{Of: "n-b", Node: "m1"}, time.Duration(0)
 	for epoch := uint64(1); epoch < 4; epoch += 2 {
 		p := c.until("a plan on b", planned("demo", epoch)).Plans["demo"].Value
 		if len(p.Stages) != 1 {
@@ -196,13 +198,11 @@ func TestNotGiven(t *testing.T) {
 		if p := st.Plans["demo"].Value; len(p.Stages) > 0 || !strings.Contains(p.Infeasible, "a cannot be reached") || st.Blames[way].Value == nil {
 			t.Fatalf("placed on %v, refused with %q, blames %v", stageNames(p), p.Infeasible, st.Blames)
 		}
+		if length = backoff.Next(length); st.Blames[way].Value.GetDuration().AsDuration() != length {
+			t.Errorf("quarantined for %v, want %v", st.Blames[way].Value.GetDuration().AsDuration(), length)
+		}
 		if err := store.Expire(t.Context(), c.store, store.BlameKey("n-b", "m1"), st.Blames[way].Revision); err != nil {
 			t.Fatal(err)
 		}
-	}
-	co.blames.mu.Lock()
-	defer co.blames.mu.Unlock()
-	if got := co.blames.terms["n-b/m1/b1"].length; got != 2*firstBlame {
-		t.Errorf("the second time it is left out for %v", got)
 	}
 }

@@ -106,7 +106,7 @@ func (c *Coordinator) snapshot(st *store.State) reconcile.Snapshot {
 	for name, e := range st.Nexts {
 		s.Nexts = append(s.Nexts, planFromProto(name, e.Value))
 	}
-	s.Blames = blamesFromProto(st)
+	s.Blames = quarantinesForPlanning(st)
 	s.Coming = c.coming(st, time.Now())
 	for of, e := range st.Observed {
 		o := e.Value
@@ -118,23 +118,6 @@ func (c *Coordinator) snapshot(st *store.State) reconcile.Snapshot {
 		})
 	}
 	return s
-}
-
-func blamesFromProto(st *store.State) (out []reconcile.Blame) {
-	for _, e := range st.Blames {
-		b := e.Value
-		out = append(out, reconcile.Blame{Node: b.GetNode(), Incarnation: b.GetIncarnation(), Peer: b.GetPeer(), PeerIncarnation: b.GetPeerIncarnation(), Why: b.GetWhy()})
-	}
-	return out
-}
-
-// parted is the blame of two neighbours of a plan that do not reach each other, or nil.
-func parted(st *store.State, p *pb.Plan) *reconcile.Blame {
-	if len(st.Blames) == 0 {
-		return nil
-	}
-	plan := planFromProto(p.GetDeployment(), p)
-	return reconcile.Parted(blamesFromProto(st), &plan)
 }
 
 // maxMessage bounds what a node's report adds to a plan.

@@ -191,8 +191,7 @@ func readiness(st *store.State, d *pb.DeploymentStatus) (ready bool, message str
 func unheard(st *store.State, p *pb.Plan) string {
 	const until = "; pictures go on when that is over, or when another node has room"
 	for _, s := range store.Seats(p) {
-		b := st.Blames[store.NodeOf{Of: s.GetNode(), Node: store.PeerPart("")}].Value
-		if s.Needed() && b != nil && b.GetIncarnation() == s.GetIncarnation() {
+		if b := nodeQuarantine(st, s.GetNode(), s.GetIncarnation()); s.Needed() && b != nil {
 			return fmt.Sprintf("node %s at %s: %s", s.GetNodeName(), s.GetAddress(), b.GetWhy()) + until
 		}
 	}

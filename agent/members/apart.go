@@ -6,16 +6,12 @@ package members
 import (
 	"errors"
 	"time"
+
+	"github.com/distorch/distorch/internal/backoff"
 )
 
-const (
-	// apartFor is how long a member is done without that failed or that another one did not
-	// reach, twice as long each time, apartMost at most.
-	apartFor  = 30 * time.Second
-	apartMost = 10 * time.Minute
-	// goodAgain is after how many good forwards with it that time is half as long.
-	goodAgain = 8
-)
+// goodAgain is the number of good forwards with a member after which its backoff is halved.
+const goodAgain = 8
 
 // apart is why a member is done without, and until when.
 type apart struct {
@@ -55,9 +51,9 @@ func (g *Group) setApart(member, by int, why error) {
 	if g.rank != nil {
 		return // nobody else has its weights
 	}
-	a := &apart{length: apartFor, why: why, by: by}
+	a := &apart{length: backoff.First, why: why, by: by}
 	if old := g.apart[member]; old != nil {
-		a.length = min(max(2*old.length, apartFor), apartMost)
+		a.length = backoff.Next(old.length)
 		old.former = nil // one step back is kept
 		a.former = old
 	}
@@ -74,7 +70,7 @@ func (g *Group) with(member int) {
 	if a.good++; a.good < goodAgain {
 		return
 	}
-	if a.length, a.good = a.length/2, 0; a.length < apartFor {
+	if a.length, a.good = a.length/2, 0; a.length < backoff.First {
 		delete(g.apart, member)
 	}
 }

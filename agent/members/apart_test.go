@@ -8,6 +8,8 @@ import (
 	"testing"
 	"testing/synctest"
 	"time"
+
+	"github.com/distorch/distorch/internal/backoff"
 )
 
 // A member is done without for longer each time that it is lost, and for less again after
@@ -28,21 +30,21 @@ func TestApartForLongerAndForLess(t *testing.T) {
 				g.with(2) // which was never lost
 			}
 		}
-		lose(apartFor)
-		lose(2 * apartFor)
-		lose(4 * apartFor)
+		lose(backoff.First)
+		lose(2 * backoff.First)
+		lose(4 * backoff.First)
 		forwards(goodAgain)
-		lose(4 * apartFor)
+		lose(4 * backoff.First)
 		forwards(goodAgain - 1)
-		lose(8 * apartFor)
+		lose(8 * backoff.First)
 		forwards(4 * goodAgain)
 		if len(g.apart) > 0 {
 			t.Errorf("%v of it is kept after %d good forwards", g.apart[1].length, 4*goodAgain)
 		}
-		lose(apartFor)
+		lose(backoff.First)
 		for range 9 {
 			g.without(1, errSlowLink)
 		}
-		lose(apartMost)
+		lose(backoff.Max)
 	})
 }

@@ -17,6 +17,7 @@ import (
 
 	"github.com/distorch/distorch/agent/group"
 	"github.com/distorch/distorch/agent/stage"
+	"github.com/distorch/distorch/internal/backoff"
 	"github.com/distorch/distorch/model/graph/shares"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/transport"
@@ -120,7 +121,7 @@ func TestPardonKeepsOwnFaults(t *testing.T) {
 	g.without(2, own)
 	(&attempt{group: g, fail: func(error) {}}).blame(1, "c", errors.New("no route"))
 	g.peers[0].ended(errors.New("killed"))
-	if a := g.apart[2]; a == nil || !errors.Is(a.why, own) || a.length != apartFor {
+	if a := g.apart[2]; a == nil || !errors.Is(a.why, own) || a.length != backoff.First {
 		t.Errorf("it is apart as %+v", a)
 	}
 }

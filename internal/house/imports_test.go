@@ -14,32 +14,33 @@ import (
 // takes the rule of the nearest folder above it; every folder may import what
 // lies below itself.
 var arrows = map[string][]string{
-	".":                     {}, // what the command carries of the root's files
-	"cmd":                   {".", "agent", "chaos/wallclock", "coordinator", "internal", "model", "placement", "proto", "store", "transport", "verify"},
-	"bench":                 {"agent", "coordinator", "internal", "model", "placement", "proto", "store", "transport"},
-	"chaos":                 {"bench", "internal", "model"},
-	"test":                  {"internal"},
-	"verify":                {"agent", "model"},
-	"coordinator":           {"internal/event/wire", "model", "placement", "proto", "store", "transport"},
-	"coordinator/reconcile": {"model", "placement"},
-	"coordinator/runcore":   {},
-	"agent":                 {"internal/event/wire", "model", "proto", "store", "transport"},
-	"agent/engine":          {"agent/device", "model"},
-	"agent/stagecore":       {},
-	"transport":             {"proto"},
-	"transport/linkbench":   {"internal/cputime", "transport"},
-	"store":                 {"proto", "transport/identity"}, // who wrote a key is told by its certificate
-	"placement":             {"model"},
-	"model":                 {},
-	"model/graph/wire":      {"model", "proto"},
-	"proto":                 {},
-	"internal":              {},
-	"internal/event/wire":   {"internal/event", "proto"},
-	"packaging":             {},
+	".":                           {}, // what the command carries of the root's files
+	"cmd":                         {".", "agent", "chaos/wallclock", "coordinator", "internal", "model", "placement", "proto", "store", "transport", "verify"},
+	"bench":                       {"agent", "coordinator", "internal", "model", "placement", "proto", "store", "transport"},
+	"chaos":                       {"bench", "internal", "model"},
+	"test":                        {"internal"},
+	"verify":                      {"agent", "model"},
+	"coordinator":                 {"internal/event/wire", "model", "placement", "proto", "store", "transport"},
+	"coordinator/reconcile":       {"model", "placement"},
+	"coordinator/runcore":         {},
+	"coordinator/internal/health": {},
+	"agent":                       {"internal/event/wire", "model", "proto", "store", "transport"},
+	"agent/engine":                {"agent/device", "model"},
+	"agent/stagecore":             {},
+	"transport":                   {"proto"},
+	"transport/linkbench":         {"internal/cputime", "transport"},
+	"store":                       {"proto", "transport/identity"}, // who wrote a key is told by its certificate
+	"placement":                   {"model"},
+	"model":                       {},
+	"model/graph/wire":            {"model", "proto"},
+	"proto":                       {},
+	"internal":                    {},
+	"internal/event/wire":         {"internal/event", "proto"},
+	"packaging":                   {},
 }
 
 // everywhere may be imported by any package.
-var everywhere = []string{"internal/digestdir", "internal/edits", "internal/event", "internal/home", "internal/nodename", "internal/plaintext", "internal/svg", "internal/wholefile"}
+var everywhere = []string{"internal/backoff", "internal/digestdir", "internal/edits", "internal/event", "internal/home", "internal/nodename", "internal/plaintext", "internal/svg", "internal/wholefile"}
 
 // inTests may be imported by tests besides.
 var inTests = []string{"bench/clusters", "internal/comfyworker", "internal/netns"}

@@ -11,7 +11,8 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
-	"github.com/distorch/distorch/coordinator/endpoint"
+	"github.com/distorch/distorch/coordinator/internal/health"
+	"github.com/distorch/distorch/internal/backoff"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
 	"github.com/distorch/distorch/transport/gossip/opinion"
@@ -33,7 +34,7 @@ func TestWhoReachesWhom(t *testing.T) {
 	busy := status.Error(codes.FailedPrecondition, "node a runs something")
 	reaches := func(err error) (bool, error) {
 		state <- err
-		return co.reaches(t.Context(), st.Nodes["n-a"].Value, st.Nodes["n-b"].Value)
+		return co.measureLink(t.Context(), st.Nodes["n-a"].Value, st.Nodes["n-b"].Value)
 	}
 	if tried, _ := reaches(busy); tried {
 		t.Error("a busy node that does not answer is taken for cut off")
@@ -47,9 +48,8 @@ func TestWhoReachesWhom(t *testing.T) {
 	}
 
 	// Whom a node itself could not reach is blamed on its word, without a measurement that hangs.
-	plan := &pb.Plan{Stages: []*pb.Stage{{Node: "n-a"}, {Node: "n-b"}}}
-	cut := &store.State{Nodes: st.Nodes, Plans: map[string]store.Entry[*pb.Plan]{"demo": {Value: plan}}}
-	if got := co.examine(t.Context(), cut, st.Nodes["n-a"].Value, "n-b"); got.Node != "n-a" || got.Peer != "n-b" || got.Incarnation != "a1" {
+	reported := health.Probe{Kind: health.ProbeReportedLink, Node: "n-a", Peer: "n-b"}
+	if got := co.probe(t.Context(), reported); got.Outcome != health.Failed {
 		t.Errorf("a node that does not reach its neighbour: %+v", got)
 	}
 	late := make(chan bool, 2)
@@ -59,7 +59,7 @@ func TestWhoReachesWhom(t *testing.T) {
 		return []opinion.Word{{Of: "n-a", Reaches: <-late}}
 	}
 	state <- nil
-	if got := co.examine(t.Context(), cut, st.Nodes["n-a"].Value, "n-b"); got != (endpoint.Blame{}) {
+	if got := co.probe(t.Context(), reported); got.Outcome != health.Passed {
 		t.Errorf("a node that answers late: %+v", got)
 	}
 
@@ -77,12 +77,12 @@ func TestBlamedOnce(t *testing.T) {
 	for _, incarnation := range []string{"a1", "a1", "", ""} {
 		all.Go(func() {
 			for range 3 {
-				co.judge(t.Context(), endpoint.Blame{Node: "n-a", Incarnation: incarnation, Silent: true})
+				co.detect(t.Context(), health.Report{Node: "n-a", Incarnation: incarnation, Silent: true})
 			}
 		})
 	}
 	all.Wait()
-	if granted, _, err := store.LeaseOf(t.Context(), c.store, store.BlameKey("n-a", "")); err != nil || granted != firstBlame {
-		t.Errorf("blamed for %v, want %v: %v", granted, firstBlame, err)
+	if granted, _, err := store.LeaseOf(t.Context(), c.store, store.BlameKey("n-a", "")); err != nil || granted != backoff.First {
+		t.Errorf("blamed for %v, want %v: %v", granted, backoff.First, err)
 	}
 }

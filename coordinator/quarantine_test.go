@@ -13,7 +13,8 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/types/known/durationpb"
 
-	"github.com/distorch/distorch/coordinator/endpoint"
+	"github.com/distorch/distorch/coordinator/internal/health"
+	"github.com/distorch/distorch/internal/backoff"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
 )
@@ -91,7 +92,7 @@ func TestBlameEndsWithItsCause(t *testing.T) {
 			c.join("m1", map[string]float64{"b": 4e9, "c": 4e9})
 			for _, r := range []*pb.BlameRecord{{Node: "n-a", Incarnation: "a1", Peer: f.peer}, {Node: "n-c", Incarnation: "c1"}} {
 				r.By, r.Probation = "one:1", durationpb.New(time.Millisecond)
-				if err := store.PutFor(t.Context(), c.store, store.BlameKey(r.Node, r.Peer), r, mostBlame); err != nil {
+				if err := store.PutFor(t.Context(), c.store, store.BlameKey(r.Node, r.Peer), r, backoff.Max); err != nil {
 					t.Fatal(err)
 				}
 			}
@@ -121,8 +122,8 @@ func TestProbation(t *testing.T) {
 	l.serve(co)
 	c.start(co)
 	<-co.Loaded()
-	co.judge(t.Context(), endpoint.Blame{Node: "n-b", Incarnation: "b1", Why: "holds a forward and does not compute"})
-	co.judge(t.Context(), endpoint.Blame{Node: "n-a", Incarnation: "a1", Silent: true})
+	co.detect(t.Context(), health.Report{Node: "n-b", Incarnation: "b1", Reason: "holds a forward and does not compute"})
+	co.detect(t.Context(), health.Report{Node: "n-a", Incarnation: "a1", Silent: true})
 	c.until("the blame", blamed("n-a", "", true))
 	l.down.Clear()
 	if st := c.until("the blame's end", blamed("n-a", "", false)); !blamed("n-b", "", true)(st) {
@@ -143,7 +144,7 @@ func TestWhoEndsABlame(t *testing.T) {
 	}
 	co.cfg.Gossip = func(id string) string { return map[bool]string{true: "failed", false: "unknown"}[id == "three"] }
 	for by, want := range map[string]bool{"one:1": true, "one:2": true, "two:1": false, "three:1": true, "removed:1": true} {
-		if got := co.minds(&pb.BlameRecord{By: by}); got != want {
+		if got := co.mayLift(&pb.BlameRecord{By: by}); got != want {
 			t.Errorf("a blame by %s: %v, want %v", by, got, want)
 		}
 	}

@@ -1,0 +1,172 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package coordinator
+
+import (
+	"context"
+	"slices"
+	"strings"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/types/known/durationpb"
+
+	"github.com/distorch/distorch/coordinator/internal/health"
+	"github.com/distorch/distorch/coordinator/reconcile"
+	"github.com/distorch/distorch/internal/event"
+	"github.com/distorch/distorch/internal/nodename"
+	pb "github.com/distorch/distorch/proto/distorch/v1"
+	"github.com/distorch/distorch/store"
+)
+
+// This file is the only one that reads or writes quarantine records (BlameRecord in the store).
+
+// followTimeout bounds the wait for a written record to appear in the followed state.
+const followTimeout = 5 * time.Second
+
+func quarantineEntry(st *store.State, k health.Key) store.Entry[*pb.BlameRecord] {
+	return st.Blames[store.NodeOf{Of: k.Node, Node: store.PeerPart(k.Subject)}]
+}
+
+// nodeQuarantine returns the record that marks an incarnation of a node as unreachable, or nil.
+func nodeQuarantine(st *store.State, node, incarnation string) *pb.BlameRecord {
+	if r := quarantineEntry(st, health.Key{Node: node}).Value; r.GetIncarnation() == incarnation {
+		return r
+	}
+	return nil
+}
+
+// quarantineKind classifies a record. The store has no field for the kind.
+func quarantineKind(st *store.State, r *pb.BlameRecord) health.Kind {
+	switch {
+	case r.GetPeer() == "":
+		return health.Unreachable
+	case r.GetDonor():
+		return health.Donor
+	case r.GetProbation() != nil || r.GetPeerIncarnation() != "":
+		return health.Link
+	case st.Models[r.GetPeer()].Value != nil:
+		return health.Copy
+	}
+	return health.Load
+}
+
+// healthCluster converts a state for the failure detector.
+func healthCluster(st *store.State) health.Cluster {
+	out := health.Cluster{Nodes: make(map[string]string, len(st.Nodes)), Records: map[health.Key]health.Record{}}
+	for id, e := range st.Nodes {
+		out.Nodes[id] = e.Value.GetIncarnation()
+	}
+	for _, e := range st.Blames {
+		r := e.Value
+		k := health.Key{Node: r.GetNode(), Subject: r.GetPeer()}
+		out.Records[k] = health.Record{
+			Key: k, Kind: quarantineKind(st, r), Incarnation: r.GetIncarnation(), PeerIncarnation: r.GetPeerIncarnation(),
+			Probation: r.GetProbation().AsDuration(), Revision: e.Revision,
+		}
+	}
+	for _, p := range st.Plans {
+		for _, l := range neighbours(p.Value) {
+			if l[0] != l[1] && st.Nodes[l[0]].Value != nil && st.Nodes[l[1]].Value != nil {
+				out.Links = append(out.Links, l)
+			}
+		}
+	}
+	slices.SortFunc(out.Links, func(a, b [2]string) int { return slices.Compare(a[:], b[:]) })
+	out.Links = slices.Compact(out.Links)
+	return out
+}
+
+// quarantinesForPlanning converts the records for package reconcile.
+func quarantinesForPlanning(st *store.State) (out []reconcile.Blame) {
+	for _, e := range st.Blames {
+		r := e.Value
+		out = append(out, reconcile.Blame{Node: r.GetNode(), Incarnation: r.GetIncarnation(), Peer: r.GetPeer(), PeerIncarnation: r.GetPeerIncarnation(), Why: r.GetWhy()})
+	}
+	return out
+}
+
+// parted returns the quarantine of a link that a plan needs, or nil.
+func parted(st *store.State, p *pb.Plan) *reconcile.Blame {
+	if len(st.Blames) == 0 {
+		return nil
+	}
+	plan := planFromProto(p.GetDeployment(), p)
+	return reconcile.Parted(quarantinesForPlanning(st), &plan)
+}
+
+// writeQuarantine stores a record, with the fields that extra has, and reports the outcome to the
+// detector. It returns after the record has appeared in the followed state.
+func (c *Coordinator) writeQuarantine(ctx context.Context, st *store.State, q health.Record, extra *pb.BlameRecord) (err error) {
+	defer func() { c.detector.step(health.Written{Key: q.Key, OK: err == nil}) }()
+	n := st.Nodes[q.Node].Value
+	r := &pb.BlameRecord{
+		Node: q.Node, Incarnation: q.Incarnation, Peer: q.Subject, PeerIncarnation: q.PeerIncarnation, Donor: q.Kind == health.Donor,
+		Why: short(strings.TrimPrefix(q.Reason, "cannot be reached at "+n.GetAddress()+": "), maxMessage),
+		By:  c.id, SinceUnix: time.Now().Unix(), Duration: durationpb.New(q.Duration), NodeRevision: extra.GetNodeRevision(), File: extra.GetFile(),
+	}
+	if q.Probation > 0 {
+		r.Probation = durationpb.New(q.Probation)
+	}
+	if err := store.PutFor(ctx, c.cfg.Store, store.BlameKey(q.Node, q.Subject), r, q.Duration); err != nil {
+		if ctx.Err() == nil {
+			c.log.Warn("cannot record quarantine", "node", n.GetName(), "kind", q.Kind, "error", err)
+		}
+		return err
+	}
+	if q.Kind == health.Unreachable || q.Kind == health.Link {
+		c.cfg.Events.Emit(reachability(event.NodeUnreachable, n, st.Nodes[q.Subject].Value, r.Why))
+	} else {
+		c.log.Info("node quarantined", "node", n.GetName(), "kind", q.Kind, "subject", q.Subject, "seconds", q.Duration.Seconds(), "reason", r.Why)
+	}
+	c.await(ctx, followTimeout, func(st *store.State) bool { return st == nil || proto.Equal(quarantineEntry(st, q.Key).Value, r) })
+	return nil
+}
+
+// liftQuarantine removes a record before it expires.
+func (c *Coordinator) liftQuarantine(ctx context.Context, q health.Record) {
+	st := c.latest()
+	n := st.Nodes[q.Node].Value
+	if err := store.Expire(ctx, c.cfg.Store, store.BlameKey(q.Node, q.Subject), q.Revision); err != nil {
+		c.log.Debug("cannot lift quarantine", "node", n.GetName(), "error", err)
+		return
+	}
+	if q.Kind == health.Unreachable || q.Kind == health.Link {
+		c.cfg.Events.Emit(reachability(event.NodeReachable, n, st.Nodes[q.Subject].Value, ""))
+	}
+}
+
+// mayLift reports whether this coordinator may lift a quarantine: its own, or that of a coordinator
+// that is gone. A live coordinator may not reach a node that this one reaches.
+func (c *Coordinator) mayLift(r *pb.BlameRecord) bool {
+	if r.GetBy() == c.id || c.cfg.Coordinators == nil || c.cfg.Gossip == nil {
+		return true
+	}
+	self := c.cfg.Credentials.Self().ID
+	return !slices.ContainsFunc(c.cfg.Coordinators(), func(o *pb.CoordinatorRecord) bool {
+		return o.GetId() != self && slices.Contains(o.GetAddresses(), r.GetBy()) && !slices.Contains([]string{"failed", "left"}, c.cfg.Gossip(o.GetId()))
+	})
+}
+
+// reachability returns the event for a node or, with a peer, for the peer as the node sees it.
+func reachability(change event.NodeChange, n, peer *pb.NodeRecord, why string) event.NodeChanged {
+	e := event.NodeChanged{On: nodename.Of(n.GetName(), n.GetId()), Change: change, Address: n.GetAddress(), Why: why}
+	if peer != nil {
+		e.On, e.Address, e.Peer, e.PeerID = nodename.Of(peer.GetName(), peer.GetId()), peer.GetAddress(), n.GetName(), n.GetId()
+	}
+	return e
+}
+
+// await waits until the followed state meets a condition, or until the timeout.
+func (c *Coordinator) await(ctx context.Context, timeout time.Duration, has func(*store.State) bool) {
+	ctx, cancel := context.WithTimeout(ctx, timeout)
+	defer cancel()
+	for changed := c.Changed(); !has(c.latest()); changed = c.Changed() {
+		select {
+		case <-changed:
+		case <-ctx.Done():
+			return
+		}
+	}
+}
