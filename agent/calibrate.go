@@ -214,6 +214,7 @@ func (a *Agent) describe(ctx context.Context) *pb.NodeRecord {
 		Ranks:                 true,
 		Kv8:                   true,
 		Islands:               true,
+		AdmitsByCost:          true,
 	}
 	if rate, err := measure.Decode(); err == nil {
 		r.DecodeBytesPerSecond = rate

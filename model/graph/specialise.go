@@ -30,9 +30,13 @@ func SpecialiseKept(m *Model, free Dims, compute tensor.DType) (*Program, error)
 
 // Within specialises the same model for a request that must fit the workload
 // which p was made for: it needs no larger arena, inputs or outputs anywhere.
-// A larger request gives a *DimError that is ErrTooLarge.
+// The bound is the memory that the request takes, so a portrait fits the landscape
+// of the same size. A larger request gives a *DimError that is ErrTooLarge.
 func (p *Program) Within(request Dims) (*Program, error) {
 	if err := p.Model.Within(request, p.Dims); err != nil {
+		if q := p.withinByCost(request); q != nil {
+			return q, nil
+		}
 		return nil, err
 	}
 	return specialise(p.Model, request, p.Compute, p, p.kept)

@@ -932,10 +932,11 @@ type NodeRecord struct {
 	// members, or pipelines, by a device each. 2: the first two also on devices that are no
 	// native ones. 3: also keep blocks in other nodes' RAM, and keep those of members.
 	Sharing       uint32 `protobuf:"varint,220,opt,name=sharing,proto3" json:"sharing,omitempty"`
-	Ranks         bool   `protobuf:"varint,240,opt,name=ranks,proto3" json:"ranks,omitempty"`                                  // its devices may share the weights of a stage's blocks
-	Kv8           bool   `protobuf:"varint,340,opt,name=kv8,proto3" json:"kv8,omitempty"`                                      // as a member it gives K and V in 8 bits where a stage says so
-	Islands       bool   `protobuf:"varint,460,opt,name=islands,proto3" json:"islands,omitempty"`                              // its devices may share weights with those of other nodes, as members
-	EvictsToRam   bool   `protobuf:"varint,400,opt,name=evicts_to_ram,json=evictsToRam,proto3" json:"evicts_to_ram,omitempty"` // it keeps the stages of Eviction.in_ram in its RAM
+	Ranks         bool   `protobuf:"varint,240,opt,name=ranks,proto3" json:"ranks,omitempty"`                                     // its devices may share the weights of a stage's blocks
+	Kv8           bool   `protobuf:"varint,340,opt,name=kv8,proto3" json:"kv8,omitempty"`                                         // as a member it gives K and V in 8 bits where a stage says so
+	Islands       bool   `protobuf:"varint,460,opt,name=islands,proto3" json:"islands,omitempty"`                                 // its devices may share weights with those of other nodes, as members
+	EvictsToRam   bool   `protobuf:"varint,400,opt,name=evicts_to_ram,json=evictsToRam,proto3" json:"evicts_to_ram,omitempty"`    // it keeps the stages of Eviction.in_ram in its RAM
+	AdmitsByCost  bool   `protobuf:"varint,470,opt,name=admits_by_cost,json=admitsByCost,proto3" json:"admits_by_cost,omitempty"` // its stages take any request that fits the workload's memory, such as a portrait for a landscape
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1211,6 +1212,13 @@ func (x *NodeRecord) GetIslands() bool {
 func (x *NodeRecord) GetEvictsToRam() bool {
 	if x != nil {
 		return x.EvictsToRam
+	}
+	return false
+}
+
+func (x *NodeRecord) GetAdmitsByCost() bool {
+	if x != nil {
+		return x.AdmitsByCost
 	}
 	return false
 }
@@ -2119,6 +2127,7 @@ type HolderRecord struct {
 	// BLAKE3 of the digests of path's bytes as they lie on disk: other nodes may copy
 	// them from here. Empty: not read yet, or the agent is of a version that gives none.
 	Sums          string `protobuf:"bytes,140,opt,name=sums,proto3" json:"sums,omitempty"`
+	Cached        bool   `protobuf:"varint,470,opt,name=cached,proto3" json:"cached,omitempty"` // all of these files are copies from other nodes, in the node's file cache
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2235,6 +2244,13 @@ func (x *HolderRecord) GetSums() string {
 		return x.Sums
 	}
 	return ""
+}
+
+func (x *HolderRecord) GetCached() bool {
+	if x != nil {
+		return x.Cached
+	}
+	return false
 }
 
 // HolderCopy is a further file of a model on a node.
@@ -4540,9 +4556,13 @@ type Observed struct {
 	HostPeakBytes    uint64                 `protobuf:"varint,13,opt,name=host_peak_bytes,json=hostPeakBytes,proto3" json:"host_peak_bytes,omitempty"`
 	File             string                 `protobuf:"bytes,60,opt,name=file,proto3" json:"file,omitempty"`       // FAILED: because the model's file changed; what HolderRecord.file was
 	Unlike           bool                   `protobuf:"varint,204,opt,name=unlike,proto3" json:"unlike,omitempty"` // FAILED: for its rows have other bits when others share them, which its NodeRecord says too
-	Copy             *WeightsCopy           `protobuf:"bytes,140,opt,name=copy,proto3" json:"copy,omitempty"`      // LOADING: of what comes from other nodes; absent: nothing does
-	unknownFields    protoimpl.UnknownFields
-	sizeCache        protoimpl.SizeCache
+	// READY: the version of the model's file that was loaded, as HolderRecord.file and
+	// HolderRecord.sums had it then. Empty: not known, or not this node's own file.
+	LoadedFile    string       `protobuf:"bytes,470,opt,name=loaded_file,json=loadedFile,proto3" json:"loaded_file,omitempty"`
+	LoadedSums    string       `protobuf:"bytes,471,opt,name=loaded_sums,json=loadedSums,proto3" json:"loaded_sums,omitempty"`
+	Copy          *WeightsCopy `protobuf:"bytes,140,opt,name=copy,proto3" json:"copy,omitempty"` // LOADING: of what comes from other nodes; absent: nothing does
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Observed) Reset() {
@@ -4678,6 +4698,20 @@ func (x *Observed) GetUnlike() bool {
 		return x.Unlike
 	}
 	return false
+}
+
+func (x *Observed) GetLoadedFile() string {
+	if x != nil {
+		return x.LoadedFile
+	}
+	return ""
+}
+
+func (x *Observed) GetLoadedSums() string {
+	if x != nil {
+		return x.LoadedSums
+	}
+	return ""
 }
 
 func (x *Observed) GetCopy() *WeightsCopy {
@@ -7515,11 +7549,14 @@ type DeploymentStatus struct {
 	Ready    bool                   `protobuf:"varint,4,opt,name=ready,proto3" json:"ready,omitempty"`
 	Message  string                 `protobuf:"bytes,5,opt,name=message,proto3" json:"message,omitempty"`
 	// What the stages' agents say of them now; those that do not answer are left out.
-	Stages        []*StageStats     `protobuf:"bytes,6,rep,name=stages,proto3" json:"stages,omitempty"`
-	Copies        string            `protobuf:"bytes,60,opt,name=copies,proto3" json:"copies,omitempty"`            // what is to be said of the files that the plan uses; empty: they are alike
-	Second        *DeploymentStatus `protobuf:"bytes,110,opt,name=second,proto3" json:"second,omitempty"`           // of the other model of a pair
-	Holders       []string          `protobuf:"bytes,140,rep,name=holders,proto3" json:"holders,omitempty"`         // names of nodes that have a file of the model
-	Faster        *FasterPlan       `protobuf:"bytes,150,opt,name=faster,proto3" json:"faster,omitempty"`           // of one deployment that was asked for: the plan that would be faster, or is being loaded beside
+	Stages  []*StageStats     `protobuf:"bytes,6,rep,name=stages,proto3" json:"stages,omitempty"`
+	Copies  string            `protobuf:"bytes,60,opt,name=copies,proto3" json:"copies,omitempty"`    // what is to be said of the files that the plan uses; empty: they are alike
+	Second  *DeploymentStatus `protobuf:"bytes,110,opt,name=second,proto3" json:"second,omitempty"`   // of the other model of a pair
+	Holders []string          `protobuf:"bytes,140,rep,name=holders,proto3" json:"holders,omitempty"` // names of nodes that have a file of the model
+	Faster  *FasterPlan       `protobuf:"bytes,150,opt,name=faster,proto3" json:"faster,omitempty"`   // of one deployment that was asked for: the plan that would be faster, or is being loaded beside
+	// Models and LoRAs of the spec whose files were replaced under their names: the old id to the
+	// new one. The two are equal where the files differ in bytes that the id does not sample.
+	Replacements  map[string]string `protobuf:"bytes,470,rep,name=replacements,proto3" json:"replacements,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	Loading       []uint32          `protobuf:"varint,180,rep,packed,name=loading,proto3" json:"loading,omitempty"` // pipelines that do not run yet, or not any more, while another does
 	Quarantines   []*Quarantine     `protobuf:"bytes,430,rep,name=quarantines,proto3" json:"quarantines,omitempty"` // that exclude nodes from the deployment's plans, by node name
 	Former        *FasterPlan       `protobuf:"bytes,431,opt,name=former,proto3" json:"former,omitempty"`           // the plan that the deployment returns to, and what the return waits for
@@ -7624,6 +7661,13 @@ func (x *DeploymentStatus) GetHolders() []string {
 func (x *DeploymentStatus) GetFaster() *FasterPlan {
 	if x != nil {
 		return x.Faster
+	}
+	return nil
+}
+
+func (x *DeploymentStatus) GetReplacements() map[string]string {
+	if x != nil {
+		return x.Replacements
 	}
 	return nil
 }
@@ -9350,7 +9394,7 @@ const file_distorch_v1_control_proto_rawDesc = "" +
 	"\n" +
 	"DevicePeer\x12\x16\n" +
 	"\x06device\x18\x01 \x01(\tR\x06device\x12(\n" +
-	"\x10bytes_per_second\x18\x02 \x01(\x01R\x0ebytesPerSecond\"\xd8\t\n" +
+	"\x10bytes_per_second\x18\x02 \x01(\x01R\x0ebytesPerSecond\"\xff\t\n" +
 	"\n" +
 	"NodeRecord\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x12\n" +
@@ -9389,7 +9433,8 @@ const file_distorch_v1_control_proto_rawDesc = "" +
 	"\x05ranks\x18\xf0\x01 \x01(\bR\x05ranks\x12\x11\n" +
 	"\x03kv8\x18\xd4\x02 \x01(\bR\x03kv8\x12\x19\n" +
 	"\aislands\x18\xcc\x03 \x01(\bR\aislands\x12#\n" +
-	"\revicts_to_ram\x18\x90\x03 \x01(\bR\vevictsToRam\x1a9\n" +
+	"\revicts_to_ram\x18\x90\x03 \x01(\bR\vevictsToRam\x12%\n" +
+	"\x0eadmits_by_cost\x18\xd6\x03 \x01(\bR\fadmitsByCost\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"8\n" +
@@ -9485,7 +9530,7 @@ const file_distorch_v1_control_proto_rawDesc = "" +
 	"\x0epacked_patches\x18\r \x01(\fR\rpackedPatches\x1aB\n" +
 	"\x14HyperParametersEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xe2\x02\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xfb\x02\n" +
 	"\fHolderRecord\x12\x14\n" +
 	"\x05model\x18\x01 \x01(\tR\x05model\x12\x12\n" +
 	"\x04node\x18\x02 \x01(\tR\x04node\x12\x12\n" +
@@ -9498,7 +9543,8 @@ const file_distorch_v1_control_proto_rawDesc = "" +
 	"\aproblem\x18? \x01(\tR\aproblem\x12\x12\n" +
 	"\x04file\x18@ \x01(\tR\x04file\x12/\n" +
 	"\x06others\x18A \x03(\v2\x17.distorch.v1.HolderCopyR\x06others\x12\x13\n" +
-	"\x04sums\x18\x8c\x01 \x01(\tR\x04sums\"m\n" +
+	"\x04sums\x18\x8c\x01 \x01(\tR\x04sums\x12\x17\n" +
+	"\x06cached\x18\xd6\x03 \x01(\bR\x06cached\"m\n" +
 	"\n" +
 	"HolderCopy\x12\x12\n" +
 	"\x04path\x18\x01 \x01(\tR\x04path\x12\x18\n" +
@@ -9755,7 +9801,7 @@ const file_distorch_v1_control_proto_rawDesc = "" +
 	"\vCacheStatus\x12\x1a\n" +
 	"\blocation\x18\x01 \x01(\tR\blocation\x12\x18\n" +
 	"\awaiting\x18\x02 \x01(\bR\awaiting\x12\x15\n" +
-	"\x06in_use\x18\x03 \x01(\bR\x05inUse\"\xdb\x04\n" +
+	"\x06in_use\x18\x03 \x01(\bR\x05inUse\"\x9f\x05\n" +
 	"\bObserved\x12\x1e\n" +
 	"\n" +
 	"deployment\x18\x01 \x01(\tR\n" +
@@ -9775,7 +9821,11 @@ const file_distorch_v1_control_proto_rawDesc = "" +
 	"\x05donor\x18\f \x01(\tR\x05donor\x12&\n" +
 	"\x0fhost_peak_bytes\x18\r \x01(\x04R\rhostPeakBytes\x12\x12\n" +
 	"\x04file\x18< \x01(\tR\x04file\x12\x17\n" +
-	"\x06unlike\x18\xcc\x01 \x01(\bR\x06unlike\x12-\n" +
+	"\x06unlike\x18\xcc\x01 \x01(\bR\x06unlike\x12 \n" +
+	"\vloaded_file\x18\xd6\x03 \x01(\tR\n" +
+	"loadedFile\x12 \n" +
+	"\vloaded_sums\x18\xd7\x03 \x01(\tR\n" +
+	"loadedSums\x12-\n" +
 	"\x04copy\x18\x8c\x01 \x01(\v2\x18.distorch.v1.WeightsCopyR\x04copy\"M\n" +
 	"\x05State\x12\x15\n" +
 	"\x11STATE_UNSPECIFIED\x10\x00\x12\v\n" +
@@ -10017,7 +10067,7 @@ const file_distorch_v1_control_proto_rawDesc = "" +
 	"if_changed\x18\x02 \x01(\bR\tifChanged\"v\n" +
 	"\x0eDeployResponse\x12/\n" +
 	"\x04spec\x18\x01 \x01(\v2\x1b.distorch.v1.DeploymentSpecR\x04spec\x123\n" +
-	"\x06second\x18n \x01(\v2\x1b.distorch.v1.DeploymentSpecR\x06second\"\xd4\x04\n" +
+	"\x06second\x18n \x01(\v2\x1b.distorch.v1.DeploymentSpecR\x06second\"\xeb\x05\n" +
 	"\x10DeploymentStatus\x12/\n" +
 	"\x04spec\x18\x01 \x01(\v2\x1b.distorch.v1.DeploymentSpecR\x04spec\x12%\n" +
 	"\x04plan\x18\x02 \x01(\v2\x11.distorch.v1.PlanR\x04plan\x121\n" +
@@ -10028,11 +10078,15 @@ const file_distorch_v1_control_proto_rawDesc = "" +
 	"\x06copies\x18< \x01(\tR\x06copies\x125\n" +
 	"\x06second\x18n \x01(\v2\x1d.distorch.v1.DeploymentStatusR\x06second\x12\x19\n" +
 	"\aholders\x18\x8c\x01 \x03(\tR\aholders\x120\n" +
-	"\x06faster\x18\x96\x01 \x01(\v2\x17.distorch.v1.FasterPlanR\x06faster\x12\x19\n" +
+	"\x06faster\x18\x96\x01 \x01(\v2\x17.distorch.v1.FasterPlanR\x06faster\x12T\n" +
+	"\freplacements\x18\xd6\x03 \x03(\v2/.distorch.v1.DeploymentStatus.ReplacementsEntryR\freplacements\x12\x19\n" +
 	"\aloading\x18\xb4\x01 \x03(\rR\aloading\x12:\n" +
 	"\vquarantines\x18\xae\x03 \x03(\v2\x17.distorch.v1.QuarantineR\vquarantines\x120\n" +
 	"\x06former\x18\xaf\x03 \x01(\v2\x17.distorch.v1.FasterPlanR\x06former\x12/\n" +
-	"\x05cache\x18\x90\x03 \x01(\v2\x18.distorch.v1.CacheStatusR\x05cache\"Y\n" +
+	"\x05cache\x18\x90\x03 \x01(\v2\x18.distorch.v1.CacheStatusR\x05cache\x1a?\n" +
+	"\x11ReplacementsEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"Y\n" +
 	"\n" +
 	"FasterPlan\x12!\n" +
 	"\fstep_seconds\x18\x01 \x01(\x01R\vstepSeconds\x12\x14\n" +
@@ -10210,7 +10264,7 @@ func file_distorch_v1_control_proto_rawDescGZIP() []byte {
 }
 
 var file_distorch_v1_control_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
-var file_distorch_v1_control_proto_msgTypes = make([]protoimpl.MessageInfo, 108)
+var file_distorch_v1_control_proto_msgTypes = make([]protoimpl.MessageInfo, 109)
 var file_distorch_v1_control_proto_goTypes = []any{
 	(BlockTier_Kind)(0),               // 0: distorch.v1.BlockTier.Kind
 	(Observed_State)(0),               // 1: distorch.v1.Observed.State
@@ -10323,8 +10377,9 @@ var file_distorch_v1_control_proto_goTypes = []any{
 	nil,                               // 108: distorch.v1.NodeRecord.LabelsEntry
 	nil,                               // 109: distorch.v1.ModelRecord.HyperParametersEntry
 	nil,                               // 110: distorch.v1.LoRA.HyperParametersEntry
-	(*durationpb.Duration)(nil),       // 111: google.protobuf.Duration
-	(*Model)(nil),                     // 112: distorch.v1.Model
+	nil,                               // 111: distorch.v1.DeploymentStatus.ReplacementsEntry
+	(*durationpb.Duration)(nil),       // 112: google.protobuf.Duration
+	(*Model)(nil),                     // 113: distorch.v1.Model
 }
 var file_distorch_v1_control_proto_depIdxs = []int32{
 	107, // 0: distorch.v1.Workload.dims:type_name -> distorch.v1.Workload.DimsEntry
@@ -10337,12 +10392,12 @@ var file_distorch_v1_control_proto_depIdxs = []int32{
 	108, // 7: distorch.v1.NodeRecord.labels:type_name -> distorch.v1.NodeRecord.LabelsEntry
 	11,  // 8: distorch.v1.NodeRecord.lost:type_name -> distorch.v1.LostDevice
 	12,  // 9: distorch.v1.NodeRecord.seen_devices:type_name -> distorch.v1.SeenDevice
-	111, // 10: distorch.v1.PeerLink.round_trip:type_name -> google.protobuf.Duration
-	111, // 11: distorch.v1.LinkRecord.latency:type_name -> google.protobuf.Duration
+	112, // 10: distorch.v1.PeerLink.round_trip:type_name -> google.protobuf.Duration
+	112, // 11: distorch.v1.LinkRecord.latency:type_name -> google.protobuf.Duration
 	13,  // 12: distorch.v1.LinkRecord.peers:type_name -> distorch.v1.PeerLink
-	111, // 13: distorch.v1.BlameRecord.probation:type_name -> google.protobuf.Duration
-	111, // 14: distorch.v1.BlameRecord.duration:type_name -> google.protobuf.Duration
-	112, // 15: distorch.v1.ModelRecord.graph:type_name -> distorch.v1.Model
+	112, // 13: distorch.v1.BlameRecord.probation:type_name -> google.protobuf.Duration
+	112, // 14: distorch.v1.BlameRecord.duration:type_name -> google.protobuf.Duration
+	113, // 15: distorch.v1.ModelRecord.graph:type_name -> distorch.v1.Model
 	19,  // 16: distorch.v1.ModelRecord.weights:type_name -> distorch.v1.WeightEntry
 	109, // 17: distorch.v1.ModelRecord.hyper_parameters:type_name -> distorch.v1.ModelRecord.HyperParametersEntry
 	23,  // 18: distorch.v1.HolderRecord.blocks:type_name -> distorch.v1.ContentBlock
@@ -10372,9 +10427,9 @@ var file_distorch_v1_control_proto_depIdxs = []int32{
 	37,  // 42: distorch.v1.Eviction.in_ram:type_name -> distorch.v1.Plan
 	1,   // 43: distorch.v1.Observed.state:type_name -> distorch.v1.Observed.State
 	43,  // 44: distorch.v1.Observed.copy:type_name -> distorch.v1.WeightsCopy
-	111, // 45: distorch.v1.WeightsCopy.left:type_name -> google.protobuf.Duration
-	111, // 46: distorch.v1.TokenRecord.ttl:type_name -> google.protobuf.Duration
-	111, // 47: distorch.v1.CreateTokenRequest.ttl:type_name -> google.protobuf.Duration
+	112, // 45: distorch.v1.WeightsCopy.left:type_name -> google.protobuf.Duration
+	112, // 46: distorch.v1.TokenRecord.ttl:type_name -> google.protobuf.Duration
+	112, // 47: distorch.v1.CreateTokenRequest.ttl:type_name -> google.protobuf.Duration
 	45,  // 48: distorch.v1.ListTokensResponse.clients:type_name -> distorch.v1.ClientRecord
 	10,  // 49: distorch.v1.NodeStatus.record:type_name -> distorch.v1.NodeRecord
 	14,  // 50: distorch.v1.NodeStatus.link:type_name -> distorch.v1.LinkRecord
@@ -10382,12 +10437,12 @@ var file_distorch_v1_control_proto_depIdxs = []int32{
 	53,  // 52: distorch.v1.ListNodesResponse.nodes:type_name -> distorch.v1.NodeStatus
 	55,  // 53: distorch.v1.ListNodesResponse.absent:type_name -> distorch.v1.AbsentNode
 	2,   // 54: distorch.v1.Finding.severity:type_name -> distorch.v1.Finding.Severity
-	111, // 55: distorch.v1.PeerReach.round_trip:type_name -> google.protobuf.Duration
+	112, // 55: distorch.v1.PeerReach.round_trip:type_name -> google.protobuf.Duration
 	59,  // 56: distorch.v1.DiagnoseResponse.findings:type_name -> distorch.v1.Finding
 	60,  // 57: distorch.v1.DiagnoseResponse.peers:type_name -> distorch.v1.PeerReach
-	111, // 58: distorch.v1.LendRequest.duration:type_name -> google.protobuf.Duration
-	111, // 59: distorch.v1.LendResponse.took:type_name -> google.protobuf.Duration
-	111, // 60: distorch.v1.LendResponse.left:type_name -> google.protobuf.Duration
+	112, // 58: distorch.v1.LendRequest.duration:type_name -> google.protobuf.Duration
+	112, // 59: distorch.v1.LendResponse.took:type_name -> google.protobuf.Duration
+	112, // 60: distorch.v1.LendResponse.left:type_name -> google.protobuf.Duration
 	63,  // 61: distorch.v1.LendResponse.stages:type_name -> distorch.v1.LentStage
 	69,  // 62: distorch.v1.CordonResponse.staying:type_name -> distorch.v1.Staying
 	20,  // 63: distorch.v1.ModelStatus.record:type_name -> distorch.v1.ModelRecord
@@ -10408,70 +10463,71 @@ var file_distorch_v1_control_proto_depIdxs = []int32{
 	88,  // 78: distorch.v1.DeploymentStatus.stages:type_name -> distorch.v1.StageStats
 	84,  // 79: distorch.v1.DeploymentStatus.second:type_name -> distorch.v1.DeploymentStatus
 	85,  // 80: distorch.v1.DeploymentStatus.faster:type_name -> distorch.v1.FasterPlan
-	86,  // 81: distorch.v1.DeploymentStatus.quarantines:type_name -> distorch.v1.Quarantine
-	85,  // 82: distorch.v1.DeploymentStatus.former:type_name -> distorch.v1.FasterPlan
-	41,  // 83: distorch.v1.DeploymentStatus.cache:type_name -> distorch.v1.CacheStatus
-	0,   // 84: distorch.v1.TierStats.kind:type_name -> distorch.v1.BlockTier.Kind
-	111, // 85: distorch.v1.TierStats.stall:type_name -> google.protobuf.Duration
-	111, // 86: distorch.v1.TierStats.transfer:type_name -> google.protobuf.Duration
-	111, // 87: distorch.v1.StageStats.compute:type_name -> google.protobuf.Duration
-	6,   // 88: distorch.v1.StageStats.feedback:type_name -> distorch.v1.Feedback
-	87,  // 89: distorch.v1.StageStats.tiers:type_name -> distorch.v1.TierStats
-	111, // 90: distorch.v1.StageStats.stall:type_name -> google.protobuf.Duration
-	111, // 91: distorch.v1.StageStats.switch_time:type_name -> google.protobuf.Duration
-	89,  // 92: distorch.v1.StageStats.members:type_name -> distorch.v1.MemberStats
-	84,  // 93: distorch.v1.StatusResponse.deployments:type_name -> distorch.v1.DeploymentStatus
-	96,  // 94: distorch.v1.ComfyWorker.record:type_name -> distorch.v1.ComfyWorkerRecord
-	97,  // 95: distorch.v1.AddComfyWorkerResponse.worker:type_name -> distorch.v1.ComfyWorker
-	97,  // 96: distorch.v1.ListComfyWorkersResponse.workers:type_name -> distorch.v1.ComfyWorker
-	105, // 97: distorch.v1.EventsResponse.events:type_name -> distorch.v1.EventRecord
-	94,  // 98: distorch.v1.Control.Version:input_type -> distorch.v1.VersionRequest
-	46,  // 99: distorch.v1.Control.CreateToken:input_type -> distorch.v1.CreateTokenRequest
-	48,  // 100: distorch.v1.Control.ListTokens:input_type -> distorch.v1.ListTokensRequest
-	50,  // 101: distorch.v1.Control.RevokeToken:input_type -> distorch.v1.RevokeTokenRequest
-	52,  // 102: distorch.v1.Control.ListNodes:input_type -> distorch.v1.ListNodesRequest
-	57,  // 103: distorch.v1.Control.MeasureLink:input_type -> distorch.v1.MeasureLinkRequest
-	58,  // 104: distorch.v1.Control.Diagnose:input_type -> distorch.v1.DiagnoseRequest
-	62,  // 105: distorch.v1.Control.Lend:input_type -> distorch.v1.LendRequest
-	65,  // 106: distorch.v1.Control.RemoveNode:input_type -> distorch.v1.RemoveNodeRequest
-	67,  // 107: distorch.v1.Control.Cordon:input_type -> distorch.v1.CordonRequest
-	70,  // 108: distorch.v1.Control.ListModels:input_type -> distorch.v1.ListModelsRequest
-	73,  // 109: distorch.v1.Control.Hash:input_type -> distorch.v1.HashRequest
-	75,  // 110: distorch.v1.Control.Fetch:input_type -> distorch.v1.FetchRequest
-	79,  // 111: distorch.v1.Control.Plan:input_type -> distorch.v1.PlanRequest
-	82,  // 112: distorch.v1.Control.Deploy:input_type -> distorch.v1.DeployRequest
-	90,  // 113: distorch.v1.Control.Status:input_type -> distorch.v1.StatusRequest
-	92,  // 114: distorch.v1.Control.Undeploy:input_type -> distorch.v1.UndeployRequest
-	98,  // 115: distorch.v1.Control.AddComfyWorker:input_type -> distorch.v1.AddComfyWorkerRequest
-	100, // 116: distorch.v1.Control.ListComfyWorkers:input_type -> distorch.v1.ListComfyWorkersRequest
-	102, // 117: distorch.v1.Control.RemoveComfyWorker:input_type -> distorch.v1.RemoveComfyWorkerRequest
-	104, // 118: distorch.v1.Control.Events:input_type -> distorch.v1.EventsRequest
-	95,  // 119: distorch.v1.Control.Version:output_type -> distorch.v1.VersionResponse
-	47,  // 120: distorch.v1.Control.CreateToken:output_type -> distorch.v1.CreateTokenResponse
-	49,  // 121: distorch.v1.Control.ListTokens:output_type -> distorch.v1.ListTokensResponse
-	51,  // 122: distorch.v1.Control.RevokeToken:output_type -> distorch.v1.RevokeTokenResponse
-	56,  // 123: distorch.v1.Control.ListNodes:output_type -> distorch.v1.ListNodesResponse
-	13,  // 124: distorch.v1.Control.MeasureLink:output_type -> distorch.v1.PeerLink
-	61,  // 125: distorch.v1.Control.Diagnose:output_type -> distorch.v1.DiagnoseResponse
-	64,  // 126: distorch.v1.Control.Lend:output_type -> distorch.v1.LendResponse
-	66,  // 127: distorch.v1.Control.RemoveNode:output_type -> distorch.v1.RemoveNodeResponse
-	68,  // 128: distorch.v1.Control.Cordon:output_type -> distorch.v1.CordonResponse
-	78,  // 129: distorch.v1.Control.ListModels:output_type -> distorch.v1.ListModelsResponse
-	74,  // 130: distorch.v1.Control.Hash:output_type -> distorch.v1.HashProgress
-	76,  // 131: distorch.v1.Control.Fetch:output_type -> distorch.v1.FetchProgress
-	81,  // 132: distorch.v1.Control.Plan:output_type -> distorch.v1.PlanResponse
-	83,  // 133: distorch.v1.Control.Deploy:output_type -> distorch.v1.DeployResponse
-	91,  // 134: distorch.v1.Control.Status:output_type -> distorch.v1.StatusResponse
-	93,  // 135: distorch.v1.Control.Undeploy:output_type -> distorch.v1.UndeployResponse
-	99,  // 136: distorch.v1.Control.AddComfyWorker:output_type -> distorch.v1.AddComfyWorkerResponse
-	101, // 137: distorch.v1.Control.ListComfyWorkers:output_type -> distorch.v1.ListComfyWorkersResponse
-	103, // 138: distorch.v1.Control.RemoveComfyWorker:output_type -> distorch.v1.RemoveComfyWorkerResponse
-	106, // 139: distorch.v1.Control.Events:output_type -> distorch.v1.EventsResponse
-	119, // [119:140] is the sub-list for method output_type
-	98,  // [98:119] is the sub-list for method input_type
-	98,  // [98:98] is the sub-list for extension type_name
-	98,  // [98:98] is the sub-list for extension extendee
-	0,   // [0:98] is the sub-list for field type_name
+	111, // 81: distorch.v1.DeploymentStatus.replacements:type_name -> distorch.v1.DeploymentStatus.ReplacementsEntry
+	86,  // 82: distorch.v1.DeploymentStatus.quarantines:type_name -> distorch.v1.Quarantine
+	85,  // 83: distorch.v1.DeploymentStatus.former:type_name -> distorch.v1.FasterPlan
+	41,  // 84: distorch.v1.DeploymentStatus.cache:type_name -> distorch.v1.CacheStatus
+	0,   // 85: distorch.v1.TierStats.kind:type_name -> distorch.v1.BlockTier.Kind
+	112, // 86: distorch.v1.TierStats.stall:type_name -> google.protobuf.Duration
+	112, // 87: distorch.v1.TierStats.transfer:type_name -> google.protobuf.Duration
+	112, // 88: distorch.v1.StageStats.compute:type_name -> google.protobuf.Duration
+	6,   // 89: distorch.v1.StageStats.feedback:type_name -> distorch.v1.Feedback
+	87,  // 90: distorch.v1.StageStats.tiers:type_name -> distorch.v1.TierStats
+	112, // 91: distorch.v1.StageStats.stall:type_name -> google.protobuf.Duration
+	112, // 92: distorch.v1.StageStats.switch_time:type_name -> google.protobuf.Duration
+	89,  // 93: distorch.v1.StageStats.members:type_name -> distorch.v1.MemberStats
+	84,  // 94: distorch.v1.StatusResponse.deployments:type_name -> distorch.v1.DeploymentStatus
+	96,  // 95: distorch.v1.ComfyWorker.record:type_name -> distorch.v1.ComfyWorkerRecord
+	97,  // 96: distorch.v1.AddComfyWorkerResponse.worker:type_name -> distorch.v1.ComfyWorker
+	97,  // 97: distorch.v1.ListComfyWorkersResponse.workers:type_name -> distorch.v1.ComfyWorker
+	105, // 98: distorch.v1.EventsResponse.events:type_name -> distorch.v1.EventRecord
+	94,  // 99: distorch.v1.Control.Version:input_type -> distorch.v1.VersionRequest
+	46,  // 100: distorch.v1.Control.CreateToken:input_type -> distorch.v1.CreateTokenRequest
+	48,  // 101: distorch.v1.Control.ListTokens:input_type -> distorch.v1.ListTokensRequest
+	50,  // 102: distorch.v1.Control.RevokeToken:input_type -> distorch.v1.RevokeTokenRequest
+	52,  // 103: distorch.v1.Control.ListNodes:input_type -> distorch.v1.ListNodesRequest
+	57,  // 104: distorch.v1.Control.MeasureLink:input_type -> distorch.v1.MeasureLinkRequest
+	58,  // 105: distorch.v1.Control.Diagnose:input_type -> distorch.v1.DiagnoseRequest
+	62,  // 106: distorch.v1.Control.Lend:input_type -> distorch.v1.LendRequest
+	65,  // 107: distorch.v1.Control.RemoveNode:input_type -> distorch.v1.RemoveNodeRequest
+	67,  // 108: distorch.v1.Control.Cordon:input_type -> distorch.v1.CordonRequest
+	70,  // 109: distorch.v1.Control.ListModels:input_type -> distorch.v1.ListModelsRequest
+	73,  // 110: distorch.v1.Control.Hash:input_type -> distorch.v1.HashRequest
+	75,  // 111: distorch.v1.Control.Fetch:input_type -> distorch.v1.FetchRequest
+	79,  // 112: distorch.v1.Control.Plan:input_type -> distorch.v1.PlanRequest
+	82,  // 113: distorch.v1.Control.Deploy:input_type -> distorch.v1.DeployRequest
+	90,  // 114: distorch.v1.Control.Status:input_type -> distorch.v1.StatusRequest
+	92,  // 115: distorch.v1.Control.Undeploy:input_type -> distorch.v1.UndeployRequest
+	98,  // 116: distorch.v1.Control.AddComfyWorker:input_type -> distorch.v1.AddComfyWorkerRequest
+	100, // 117: distorch.v1.Control.ListComfyWorkers:input_type -> distorch.v1.ListComfyWorkersRequest
+	102, // 118: distorch.v1.Control.RemoveComfyWorker:input_type -> distorch.v1.RemoveComfyWorkerRequest
+	104, // 119: distorch.v1.Control.Events:input_type -> distorch.v1.EventsRequest
+	95,  // 120: distorch.v1.Control.Version:output_type -> distorch.v1.VersionResponse
+	47,  // 121: distorch.v1.Control.CreateToken:output_type -> distorch.v1.CreateTokenResponse
+	49,  // 122: distorch.v1.Control.ListTokens:output_type -> distorch.v1.ListTokensResponse
+	51,  // 123: distorch.v1.Control.RevokeToken:output_type -> distorch.v1.RevokeTokenResponse
+	56,  // 124: distorch.v1.Control.ListNodes:output_type -> distorch.v1.ListNodesResponse
+	13,  // 125: distorch.v1.Control.MeasureLink:output_type -> distorch.v1.PeerLink
+	61,  // 126: distorch.v1.Control.Diagnose:output_type -> distorch.v1.DiagnoseResponse
+	64,  // 127: distorch.v1.Control.Lend:output_type -> distorch.v1.LendResponse
+	66,  // 128: distorch.v1.Control.RemoveNode:output_type -> distorch.v1.RemoveNodeResponse
+	68,  // 129: distorch.v1.Control.Cordon:output_type -> distorch.v1.CordonResponse
+	78,  // 130: distorch.v1.Control.ListModels:output_type -> distorch.v1.ListModelsResponse
+	74,  // 131: distorch.v1.Control.Hash:output_type -> distorch.v1.HashProgress
+	76,  // 132: distorch.v1.Control.Fetch:output_type -> distorch.v1.FetchProgress
+	81,  // 133: distorch.v1.Control.Plan:output_type -> distorch.v1.PlanResponse
+	83,  // 134: distorch.v1.Control.Deploy:output_type -> distorch.v1.DeployResponse
+	91,  // 135: distorch.v1.Control.Status:output_type -> distorch.v1.StatusResponse
+	93,  // 136: distorch.v1.Control.Undeploy:output_type -> distorch.v1.UndeployResponse
+	99,  // 137: distorch.v1.Control.AddComfyWorker:output_type -> distorch.v1.AddComfyWorkerResponse
+	101, // 138: distorch.v1.Control.ListComfyWorkers:output_type -> distorch.v1.ListComfyWorkersResponse
+	103, // 139: distorch.v1.Control.RemoveComfyWorker:output_type -> distorch.v1.RemoveComfyWorkerResponse
+	106, // 140: distorch.v1.Control.Events:output_type -> distorch.v1.EventsResponse
+	120, // [120:141] is the sub-list for method output_type
+	99,  // [99:120] is the sub-list for method input_type
+	99,  // [99:99] is the sub-list for extension type_name
+	99,  // [99:99] is the sub-list for extension extendee
+	0,   // [0:99] is the sub-list for field type_name
 }
 
 func init() { file_distorch_v1_control_proto_init() }
@@ -10486,7 +10542,7 @@ func file_distorch_v1_control_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_distorch_v1_control_proto_rawDesc), len(file_distorch_v1_control_proto_rawDesc)),
 			NumEnums:      3,
-			NumMessages:   108,
+			NumMessages:   109,
 			NumExtensions: 0,
 			NumServices:   1,
 		},
