@@ -50,7 +50,7 @@ func TestOnTopRefuses(t *testing.T) {
 		"sound": write(dir, "sound.safetensors", 1), "alpha": write(dir, "alpha.safetensors", float32(math.NaN())), "gone": write(dir, "gone.safetensors", 2),
 	}
 	a := &Agent{cfg: Config{Folders: catalog.Folders{Dirs: []string{dir}}}, log: slog.New(slog.DiscardHandler)}
-	if err := a.openFolders(); err != nil {
+	if err := a.openFolders(t.Context()); err != nil {
 		t.Fatal(err)
 	}
 	ids := map[string]string{}
