@@ -62,7 +62,7 @@ CROSS := windows/amd64 darwin/arm64 linux/arm64
 # The systems that a release has binaries for.
 SYSTEMS := linux/amd64 $(CROSS)
 
-.PHONY: help build install build-ucx dist image image-push quickstart test test-torch test-ucx test-pack test-chart test-image test-chaos chaos test-kube kube-programs test-comfyui fuzz test-golden test-comfy-clients test-comfy-worker lint lint-fix bench bench-real bench-start bench-recovery bench-venv proto generate check-generated cross clean $(BIN)/distorch $(BIN)/distorch-chaos
+.PHONY: help build install build-ucx dist image image-push quickstart test test-torch test-ucx test-pack test-chart test-image test-chaos chaos test-kube kube-programs test-comfyui fuzz test-golden test-comfy-clients test-comfy-worker lint lint-python lint-fix bench bench-real bench-start bench-recovery bench-venv proto generate check-generated cross clean $(BIN)/distorch $(BIN)/distorch-chaos
 
 help: ## list the targets
 	@sed -n 's/^\([a-z-]*\):.*## \(.*\)/\1	\2/p' $(MAKEFILE_LIST) | expand -t 18
@@ -233,7 +233,7 @@ $(CACHE)/comfy-clients/.done:
 	$(CACHE)/comfy-clients/venv/bin/pip install --disable-pip-version-check --quiet websocket-client==1.9.2 comfy-cli==1.23.0
 	@touch $@
 
-lint: $(LINT) ## golangci-lint, and no function that nothing calls; the first time builds it (two minutes)
+lint: $(LINT) lint-python ## golangci-lint, ruff, mypy, and no function that nothing calls; the first time builds it (two minutes)
 	$(LINT) run ./...
 	@if command -v $$($(GO) env CC) >/dev/null; then echo 'with cgo:'; CGO_ENABLED=1 $(LINT) run ./agent/device/...; fi
 	@if pkg-config --exists ucx; then echo 'with UCX:'; CGO_ENABLED=1 $(LINT) run --build-tags ucx ./transport ./transport/ucx; fi
@@ -241,6 +241,20 @@ lint: $(LINT) ## golangci-lint, and no function that nothing calls; the first ti
 	@$(GO) -C tools build -o $(CACHE)/bin/deadcode golang.org/x/tools/cmd/deadcode
 	@unused=$$($(CACHE)/bin/deadcode -test ./...) && test -z "$$unused" || \
 	{ echo "nothing calls these, not even a test; delete them:"; echo "$$unused"; exit 1; } >&2
+
+# Python files that are older than these checks are exempt. That list may only shrink.
+CHECKED_PYTHON = $(filter-out $(shell cat tools/lint/python-exempt.txt),$(shell git ls-files --cached --others --exclude-standard '*.py'))
+TYPED_PYTHON = $(filter-out comfyui/tests/%,$(CHECKED_PYTHON))
+PYLINT := $(CACHE)/python-lint
+
+lint-python: $(PYLINT)/.done ## ruff on Python files and their tests, mypy on the source alone
+	$(PYLINT)/bin/ruff check --no-cache --config tools/lint/ruff.toml $(CHECKED_PYTHON)
+	$(if $(TYPED_PYTHON),$(PYLINT)/bin/mypy --cache-dir $(PYLINT)/mypy-cache --config-file tools/lint/mypy.ini $(TYPED_PYTHON))
+
+$(PYLINT)/.done: tools/lint/requirements.txt
+	python3 -m venv $(PYLINT)
+	$(PYLINT)/bin/pip install --disable-pip-version-check --quiet -r $<
+	@touch $@
 
 lint-fix: $(LINT) ## let golangci-lint mend what it can
 	$(LINT) run --fix ./...
