@@ -25,7 +25,7 @@ FUNCTIONS = {"swap_scale_shift"}
 KNOWN = {"glora": "GLoRA", "oft": "OFT", "boft": "BOFT"}
 # What ComfyUI's adapters have in their weights, in order; of what begins with ! a cluster knows none.
 WEIGHTS = {
-    "lora": ("up", "down", "alpha", "!a convolution's LoRA (lora_mid)", "dora_scale", "!reshape_weight"),
+    "lora": ("up", "down", "alpha", "!a convolution's LoRA (lora_mid)", "dora_scale", "reshape"),
     "loha": (
         *("hada_w1_a", "hada_w1_b", "alpha", "hada_w2_a", "hada_w2_b"),
         *("!a convolution's LoHa (hada_t1)", "!a convolution's LoHa (hada_t2)", "dora_scale"),
@@ -35,13 +35,13 @@ WEIGHTS = {
         *("!a convolution's LoKr (lokr_t2)", "dora_scale"),
     ),
 }
-LARGER = "it makes the weight larger ({}), so the model is another: deploy it on the cluster (distorch deploy --lora)"
 
 
 class Patch:
     """What one layer gets: tensors by the part that each is."""
 
-    def __init__(self, key, kind, offset, function, alpha, tensors):
+    def __init__(self, key, kind, offset, function, alpha, tensors, reshape=None):
+        self.reshape = reshape  # the shape to which the weight is padded with zeros
         self.key, self.kind, self.offset, self.function, self.alpha, self.tensors = (
             key,
             kind,
@@ -52,7 +52,7 @@ class Patch:
         )
 
     def entry(self):
-        return (self.key, self.kind, self.offset or (), self.function or "", self.alpha)
+        return (self.key, self.kind, self.offset or (), self.function or "", self.alpha, self.reshape)
 
     def same(self):
         return (*self.entry(), *self.tensors, *(id(t) for t in self.tensors.values()))
@@ -63,6 +63,14 @@ class LoRA:
 
     def __init__(self, patches: list[Patch], strength: float):
         self.patches, self.strength = patches, strength
+
+    def uploads(self) -> list[LoRA]:
+        """The LoRAs that the cluster gets. ComfyUI replaces a weight whatever the strength is,
+        so replacements are a LoRA of their own at strength 1.
+        """
+        scaled = LoRA([p for p in self.patches if p.kind != "set"], self.strength)
+        replacements = LoRA([p for p in self.patches if p.kind == "set"], 1.0)
+        return [r for r in (scaled, replacements) if r.patches]
 
     def bytes(self) -> bytearray:
         entries, tensors = [], {}
@@ -77,6 +85,7 @@ class LoRA:
                     "function": p.function,
                     "alpha": p.alpha,
                     "tensors": names,
+                    **({"reshape": list(p.reshape)} if p.reshape else {}),
                 }
             )
         text = json.dumps(entries, sort_keys=True, separators=(",", ":"))
@@ -131,11 +140,11 @@ def _patch(key, value, offset, function) -> Patch:
         raise _refused(key, f"it is a {KNOWN.get(kind, kind)}")
     found = {n: v for n, v in zip(WEIGHTS[kind], value.weights) if v is not None}
     for part in found:
-        if part == "!reshape_weight":
-            raise _refused(key, LARGER.format(part[1:]))
         if part.startswith("!"):
             raise _refused(key, f"it is {part[1:]}")
-    alpha = found.pop("alpha", None)
+    alpha, reshape = found.pop("alpha", None), found.pop("reshape", None)
+    if alpha is not None and not math.isfinite(alpha) and "lokr_w1" in found and "lokr_w2" in found:
+        alpha = None  # two whole factors do not use it, and ai-toolkit's 9999999999 is infinite in float16
     if alpha is not None and not math.isfinite(alpha):
         raise _refused(key, f"its alpha is {float(alpha)}: the file is damaged, or its training failed")
     # matrices may come as those of a convolution of one pixel
@@ -144,15 +153,21 @@ def _patch(key, value, offset, function) -> Patch:
         up, down = tensors["up"], tensors["down"]
         if up.dim() != 2 or down.dim() != 2 or up.shape[1] != down.shape[0]:
             raise _refused(key, f"its up {list(up.shape)} and down {list(down.shape)} do not fit a linear layer")
-    return Patch(key, kind, offset, name, None if alpha is None else float(alpha), tensors)
+    if reshape is not None:
+        reshape = tuple(int(n) for n in reshape)
+        if (reshape[0], math.prod(reshape[1:])) != (tensors["up"].shape[0], tensors["down"].shape[1]):
+            raise _refused(key, f"its reshape_weight {list(reshape)} is not the shape of up times down")
+    return Patch(key, kind, offset, name, None if alpha is None else float(alpha), tensors, reshape)
 
 
 def _difference(key, value, offset, name) -> Patch:
     kind, data = (value[0], value[1]) if len(value) == 2 else ("diff", value)
+    if kind == "set" and data[0].dim() == 1:  # of a norm, as in BFL's control LoRAs
+        return Patch(key, kind, offset, name, None, {"set": _plain(data[0])})
     if kind != "diff":
         raise _refused(key, f"it is a patch of the kind {kind}")
     if len(data) > 1 and isinstance(data[1], dict) and data[1].get("pad_weight"):
-        raise _refused(key, LARGER.format("pad_weight"))
+        raise _refused(key, "it is a difference that makes the weight larger (pad_weight)")
     return Patch(key, "diff", offset, name, None, {"diff": _plain(data[0])})
 
 

@@ -17,7 +17,7 @@ import comfy.model_patcher
 import comfy.patcher_extension
 from comfy.patcher_extension import WrappersMP
 
-from . import bypass, easycache, inside, lora, refuse, sharing, speed
+from . import bypass, easycache, inside, lora, lora_shapes, refuse, sharing, speed
 from .errors import ClusterError, shown
 from .remote import RemoteModel, Run, tokens
 
@@ -89,11 +89,14 @@ class RemotePatcher(comfy.model_patcher.ModelPatcher):
                 len(preferences),
             )
             patches = {k: v for k, v in patches.items() if k not in preferences}
+        shapes = lora_shapes.current(self.remote, self.distorch_loras)
+        patches, skipped = lora_shapes.split_applicable(patches, shapes)
         found = lora.read(patches, self._keys, strength_patch)
         taken = super().add_patches(patches, strength_patch, strength_model)
-        if found.patches:
-            self.distorch_loras.append(found)
-        return taken
+        self.distorch_loras.extend(found.uploads())
+        if any(p.reshape for p in found.patches):
+            self.add_object_patch("concat_cond", lora_shapes.widened_concat_cond(self.remote, self.distorch_loras))
+        return taken + skipped
 
     # Whoever asks for weights, in whatever way, is told where they are.
     get_key_patches = patch_weight_to_device = elsewhere

@@ -483,7 +483,9 @@ func findModel(cmd *cobra.Command, o *operator, d *pb.DeploymentStatus) (picture
 				m.Record.HyperParameters = map[string]string{}
 			}
 			for _, l := range d.GetPlan().GetLoras() {
-				maps.Copy(m.Record.HyperParameters, l.GetHyperParameters())
+				if !l.GetBrought() { // the endpoint pads the inputs that a client's LoRA widens
+					maps.Copy(m.Record.HyperParameters, l.GetHyperParameters())
+				}
 			}
 			model, err := picture.NewModel(m.Record)
 			return model, infeasible(err)

@@ -176,6 +176,41 @@ class Patches(case.Connected):
             seen.add(digests.of(lora.read({QKV: LoRAAdapter(*pair(seed))}, {QKV: "k"}, 1)))
         self.assertEqual(len(seen), 50)
 
+    def test_misfits_are_skipped_with_a_warning(self):
+        up, down = pair(1)
+        bias = QKV.replace(".weight", ".bias")
+        for name, at, value in (
+            ("ranks", QKV, LoRAAdapter(up, torch.ones(3, H))),
+            ("columns", QKV, LoRAAdapter(up, torch.ones(2, H + 1))),
+            ("rows of a slice", (QKV, (0, H, H)), LoRAAdapter(up, down)),
+            ("difference", QKV, ("diff", (torch.ones(3 * H, H, 1, 1),))),
+            ("LoHa", QKV, Adapter("loha", up[:H], down, None, up[:H], down, None, None, None)),
+            ("LoKr", QKV, Adapter("lokr", torch.ones(2, 2), torch.ones(3, 3), *[None] * 7)),
+        ):
+            patcher = self.load().clone()
+            with self.subTest(name):
+                with self.assertLogs("distorch", "WARNING") as logs:
+                    taken = patcher.add_patches({at: value, bias: ("diff", (torch.ones(3 * H),))})
+                self.assertIn("img_attn.qkv.weight is skipped", logs.output[0])
+                self.assertCountEqual(taken, [at, bias])
+                ((_, metadata),) = self.blobs(patcher)[1]
+                self.assertEqual([e["key"] for e in json.loads(metadata["distorch_lora"])], [bias[len(lora.PREFIX) :]])
+
+    def test_lokr_of_whole_factors_ignores_an_infinite_alpha(self):
+        whole = Adapter("lokr", torch.ones(3, 2), torch.ones(H, H // 2), float("inf"), *[None] * 6)
+        self.assertIsNone(lora.read({QKV: whole}, {QKV: "k"}, 1).patches[0].alpha)
+        paired = Adapter("lokr", torch.ones(3, 1), None, float("inf"), None, None, *pair(1, H), None, None)
+        with self.assertRaisesRegex(Exception, "alpha is inf"):
+            lora.read({QKV: paired}, {QKV: "k"}, 1)
+
+    def test_replaced_norms_go_at_strength_one(self):
+        norm = "diffusion_model.double_blocks.0.img_attn.norm.key_norm.weight"
+        patcher = self.load().clone()
+        patcher.add_patches({QKV: LoRAAdapter(*pair(1)), norm: ("set", (torch.ones(16),))}, 0.5)
+        uses, files = self.blobs(patcher)
+        self.assertEqual([u["strength"] for u in uses], [0.5, 1.0])
+        self.assertEqual([json.loads(m["distorch_lora"])[0]["type"] for _, m in files], ["lora", "set"])
+
     def test_refused(self):
         up, down = pair(1)
         for name, value, at in (
@@ -185,7 +220,6 @@ class Patches(case.Connected):
             ("lora_mid", LoRAAdapter(up, down, mid=torch.ones(1)), QKV),
             ("reshape_weight", LoRAAdapter(up, down, reshape=[1, 2]), QKV),
             ("alpha is nan", LoRAAdapter(up, down, float("nan")), QKV),
-            ("do not fit", LoRAAdapter(up, torch.ones(3, H)), QKV),
             ("kind set", ("set", (up,)), QKV),
             ("pad_weight", ("diff", (up, {"pad_weight": True})), QKV),
             ("other_function", LoRAAdapter(up, down), (QKV, None, other_function)),

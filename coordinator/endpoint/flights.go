@@ -93,6 +93,7 @@ func (o *owner) write(a runcore.Write) {
 	}
 	l := c.inputs.lengths
 	f.shape, f.bytes = l.outputShape, l.outputBytes
+	f.conditioning = padConcat(p.Plan, l.conditioning, c.conditioning)
 	f.ctx, f.end = context.WithCancel(o.server.ctx)
 	f.staged.flying++
 	p.flights[slot] = f
@@ -117,7 +118,7 @@ func (o *owner) launch(p *placed) {
 		if f == nil || f.sent || o.waiting(f.forward) == nil { // nobody wants it any more
 			continue
 		}
-		ready, fault := p.prepared(f.staged, f.call.forward.Conditioning, f.call.conditioning)
+		ready, fault := p.prepared(f.staged, f.call.forward.Conditioning, f.conditioning)
 		switch {
 		case fault != nil:
 			f.sent = true // it ends

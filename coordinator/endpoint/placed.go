@@ -42,14 +42,16 @@ type flight struct {
 	forward runcore.Forward
 	call    *call // one of those that wait for it
 	staged  *staged
-	shape   []int64 // of the output
-	bytes   uint64  // of it, without padding
-	timing  []*pb.StageTiming
-	lost    map[string]string // as an Answer has it
-	began   time.Time
-	sent    bool
-	ctx     context.Context // of the write
-	end     context.CancelFunc
+	// conditioning is the call's, in the shapes that the plan takes.
+	conditioning []*pb.Tensor
+	shape        []int64 // of the output
+	bytes        uint64  // of it, without padding
+	timing       []*pb.StageTiming
+	lost         map[string]string // as an Answer has it
+	began        time.Time
+	sent         bool
+	ctx          context.Context // of the write
+	end          context.CancelFunc
 }
 
 // staged is the run of one size as the stages of a plan know it. It ends with their

@@ -263,7 +263,7 @@ func (s *Server) PutConditioning(ctx context.Context, req *pb.PutConditioningReq
 	}
 	l, err := s.sizes.of(b.deployment, b.Dims)
 	if err == nil {
-		err = l.checkConditioning(req.Tensors)
+		err = l.checkConditioning(padConcat(b.deployment.Plan, l.conditioning, req.Tensors))
 	}
 	if err != nil {
 		return nil, toStatus(&InputError{err})

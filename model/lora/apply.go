@@ -301,6 +301,7 @@ func (r *rewriter) merged() {
 			names = append(names, slices.Collect(maps.Keys(u.Patch.Pairs))...)
 			names = append(names, slices.Collect(maps.Keys(u.Patch.Full))...)
 			names = append(names, slices.Collect(maps.Keys(u.Patch.Products))...)
+			names = append(names, slices.Collect(maps.Keys(u.Patch.towards))...)
 		}
 		for _, name := range names {
 			_, reshaped := u.Patch.views[name]

@@ -19,23 +19,10 @@ import (
 // keeps that form, so that its output is bit-identical on all nodes. The choice
 // depends on the LoRA alone, so a second LoRA at strength 0 changes no bits.
 func (r *rewriter) chooseElementwise() {
-	all, unknownToOlder := map[string]bool{}, map[string]bool{}
-	for _, p := range parts(r.out.Graph) {
-		for _, n := range p.graph.Nodes {
-			if n.Op == graph.OpLinear {
-				continue
-			}
-			for _, id := range n.Weights {
-				for i := range p.count {
-					name := graph.Resolve(p.graph.Weights[id].Name, int(i))
-					all[name] = true
-					if n.Op == graph.OpTake || len(n.Weights) > 1 || n.Attrs.Plus1 {
-						unknownToOlder[name] = true
-					}
-				}
-			}
-		}
-	}
+	all := weightsOf(r.out.Graph, func(n *graph.Node) bool { return n.Op != graph.OpLinear })
+	unknownToOlder := weightsOf(r.out.Graph, func(n *graph.Node) bool {
+		return n.Op == graph.OpTake || n.Op == graph.OpLayerNorm && len(n.Weights) > 1 || n.Attrs.Plus1
+	})
 	for _, u := range r.out.Added {
 		patch := *r.out.Uses[u].Patch
 		for name := range unknownToOlder {
@@ -46,6 +33,23 @@ func (r *rewriter) chooseElementwise() {
 			r.out.Uses[u].Patch, r.extended = &patch, true
 		}
 	}
+}
+
+// weightsOf returns the resolved names of the weights of the selected nodes.
+func weightsOf(m *graph.Model, selected func(*graph.Node) bool) map[string]bool {
+	names := map[string]bool{}
+	for _, p := range parts(m) {
+		for k := range p.graph.Nodes {
+			if n := &p.graph.Nodes[k]; selected(n) {
+				for _, id := range n.Weights {
+					for i := range p.count {
+						names[graph.Resolve(p.graph.Weights[id].Name, int(i))] = true
+					}
+				}
+			}
+		}
+	}
+	return names
 }
 
 // elementwiseRewriter adds the differences of norms and tables to one graph.
@@ -206,6 +210,9 @@ func extents(s tensor.Shape) []graph.Expr {
 // does not change.
 func (o *Overlay) differenceRows(v []float32, m Made, at, n, width int64) error {
 	patch := o.model.Uses[m.use].Patch
+	if t, ok := patch.towards[m.target]; ok {
+		return o.addReplacement(v, m.use, m.target, t.Name, 1, at, n)
+	}
 	for _, p := range patch.Pairs[m.target] {
 		if err := o.addPair(v, m.use, p, 1, at, n, width); err != nil {
 			return err
@@ -228,5 +235,21 @@ func (o *Overlay) differenceRows(v []float32, m Made, at, n, width int64) error 
 		}
 		addTimes(v[(from-at)*width:], diff, 1)
 	}
+	return nil
+}
+
+// addReplacement adds strength·(replacement - checkpoint's) to n elements of a
+// norm's weight.
+func (o *Overlay) addReplacement(v []float32, use int, weight, replacement string, strength float32, at, n int64) error {
+	diff, err := values(o.files[use], replacement, at, n, 1)
+	if err != nil {
+		return err
+	}
+	old := make([]float32, n)
+	if err := o.base(old, weight, at, n, 1); err != nil {
+		return err
+	}
+	addTimes(diff, old, -1)
+	addTimes(v, diff, strength)
 	return nil
 }

@@ -56,15 +56,18 @@ type Patch struct {
 	// elementwise are the norm weights and tables whose differences are added
 	// element by element, not as pairs. Apply sets it on its copy of the patch.
 	elementwise map[string]bool
+	// towards are a client's replacements of norm weights. Unlike those of Set they
+	// scale with the strength, so that other clients' runs keep the checkpoint's.
+	towards map[string]Tensor
 }
 
 func newPatch() *Patch {
-	return &Patch{Pairs: map[string][]Pair{}, Full: map[string][]Full{}, Products: map[string][]Product{}, Set: map[string]Tensor{}, Wider: map[string]tensor.Shape{}}
+	return &Patch{Pairs: map[string][]Pair{}, Full: map[string][]Full{}, Products: map[string][]Product{}, Set: map[string]Tensor{}, Wider: map[string]tensor.Shape{}, towards: map[string]Tensor{}}
 }
 
 // changes reports whether the patch has a difference of the weight.
 func (p *Patch) changes(weight string) bool {
-	return len(p.Pairs[weight])+len(p.Full[weight])+len(p.Products[weight]) > 0
+	return p.towards[weight].Name != "" || len(p.Pairs[weight])+len(p.Full[weight])+len(p.Products[weight]) > 0
 }
 
 // Note is tensors of a file that are not applied, and why.
@@ -125,6 +128,7 @@ func Match(g *graph.Model, p arch.Params, f *File) *Patch {
 	out.views = m.views
 	if f.Patches != nil {
 		m.explicit = true
+		m.normWeights = weightsOf(g, func(n *graph.Node) bool { return n.Op == graph.OpRMSNorm || n.Op == graph.OpLayerNorm })
 		m.matchPatches(f, out)
 		out.newer, out.extended = m.newer, m.extended
 		return out

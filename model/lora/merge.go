@@ -11,10 +11,11 @@ import (
 )
 
 // change is one step from a weight of the checkpoint to that with LoRAs: one of
-// set, pair, full and product.
+// set, towards, pair, full and product.
 type change struct {
 	use     int
 	set     string
+	towards string
 	pair    *Pair
 	full    *Full
 	product *Product
@@ -30,6 +31,9 @@ func (o *Overlay) changes(name string) (all []change) {
 		}
 		if use.Mode != Merge {
 			continue
+		}
+		if t, ok := use.Patch.towards[name]; ok {
+			all = append(all, change{use: u, towards: t.Name})
 		}
 		for i := range use.Patch.Pairs[name] {
 			all = append(all, change{use: u, pair: &use.Patch.Pairs[name][i]})
@@ -60,6 +64,8 @@ func (o *Overlay) through(v []float32, name string, changes []change, at, n, wid
 			err = o.addFull(v, c.use, *c.full, o.model.Uses[c.use].Strength, at, n, width)
 		case c.product != nil:
 			err = o.addProduct(v, name, changes[:i], c, at, n, width)
+		case c.towards != "":
+			err = o.addReplacement(v, c.use, name, c.towards, o.model.Uses[c.use].Strength, at, n)
 		default:
 			var set []float32
 			set, err = values(o.files[c.use], c.set, at, n, width)

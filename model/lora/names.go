@@ -29,9 +29,10 @@ type model struct {
 	// extended says that nodes before extendedOpSet would have read it otherwise.
 	extended bool
 	// explicit says that the file lists its patches by weight, as a client's does.
-	explicit bool
-	aliases  map[string]bool // layers that those did not know
-	widened  string          // the layer that files make wider without saying so
+	explicit    bool
+	normWeights map[string]bool // set for an explicit file only
+	aliases     map[string]bool // layers that those did not know
+	widened     string          // the layer that files make wider without saying so
 }
 
 func newModel(g *graph.Model, p arch.Params) *model {

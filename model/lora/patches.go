@@ -32,6 +32,7 @@ const (
 const (
 	patchLoRA = "lora" // tensors up [n,r] and down [r,k], maybe dora_scale
 	patchDiff = "diff" // one tensor of the shape of the weight's rows
+	patchSet  = "set"  // one tensor in place of a norm's weight
 	patchLoHa = "loha" // hada_w1_a and so on
 	patchLoKr = "lokr" // lokr_w1 and so on
 )
@@ -48,6 +49,9 @@ type WeightPatch struct {
 	Function string    // what the difference goes through; "": nothing
 	Alpha    *float32  // nil: a factor of 1
 	Tensors  []Tensor
+	// Reshape is the shape to which a pair pads the weight with zeros. It is nil
+	// for a weight that keeps its shape.
+	Reshape tensor.Shape
 	// Foreign is a property that is not known, of which nothing can be said.
 	Foreign string
 }
@@ -69,8 +73,8 @@ func Read(tensors []Tensor, metadata map[string]string) (*File, error) {
 }
 
 // ParsePatches reads the list of patches of a file with these tensors: JSON, a
-// list of objects with key, type, offset, function, alpha and tensors. What a
-// patch means to a model is Match's to say.
+// list of objects with key, type, offset, function, alpha, reshape and tensors.
+// What a patch means to a model is Match's to say.
 func ParsePatches(text string, tensors []Tensor) (*File, error) {
 	switch {
 	case len(text) > maxPatches:
@@ -124,7 +128,7 @@ func readPatch(fields map[string]json.RawMessage, known map[string]Tensor) (p We
 	var names []string
 	var alpha *float64
 	var offset []int64
-	into := map[string]any{"key": &p.Key, "type": &p.Kind, "offset": &offset, "function": &p.Function, "alpha": &alpha, "tensors": &names}
+	into := map[string]any{"key": &p.Key, "type": &p.Kind, "offset": &offset, "function": &p.Function, "alpha": &alpha, "reshape": &p.Reshape, "tensors": &names}
 	var foreign []string
 	for name, raw := range fields {
 		to, ok := into[name]
@@ -217,6 +221,9 @@ func (p *WeightPatch) change() (*Change, error) {
 			return nil, fmt.Errorf("a patch of type %s has %d tensors, up and down are taken", p.Kind, len(rest))
 		}
 		c.Tensors[Up], c.Tensors[Down], rest = rest[0], rest[1], rest[2:]
+		if p.Reshape != nil {
+			c.Tensors[Reshape] = Tensor{}
+		}
 	case patchLoHa, patchLoKr:
 	default:
 		return nil, fmt.Errorf("patches of type %s", quote(p.Kind))
@@ -245,16 +252,15 @@ func (m *model) patch(p *WeightPatch, out *Patch) error {
 		return errors.New("this model has no weight of that name")
 	case p.Foreign != "":
 		return fmt.Errorf("%s of a patch", p.Foreign)
+	case p.Reshape != nil && (p.Kind != patchLoRA || p.Offset != nil):
+		return errors.New("reshape needs a patch of type lora without an offset")
 	}
 	to, err := patchedRows(p, weight, shape)
 	if err != nil {
 		return err
 	}
-	if p.Kind == patchDiff {
-		if len(p.Tensors) != 1 {
-			return fmt.Errorf("a patch of type %s has %d tensors, 1 is taken", p.Kind, len(p.Tensors))
-		}
-		return m.patchDiff(p, to, out)
+	if p.Kind == patchDiff || p.Kind == patchSet {
+		return m.patchWhole(p, to, out)
 	}
 	c, err := p.change()
 	if err != nil {
@@ -273,17 +279,32 @@ func (m *model) patch(p *WeightPatch, out *Patch) error {
 		} else {
 			x.product.Given = p.Alpha
 		}
-		if x.wider != nil {
-			return errors.New("it makes the weight larger")
+		if p.Reshape != nil {
+			if x.pair == nil || !matrix(Tensor{Shape: p.Reshape}).Shape.Equal(tensor.Shape{shape[0], x.pair.Down.Shape[1]}) {
+				return fmt.Errorf("reshape %v is not the shape of up times down", p.Reshape)
+			}
+			m.extended = true
 		}
 		x.put(out)
 	}
 	return nil
 }
 
-func (m *model) patchDiff(p *WeightPatch, to []rows, out *Patch) error {
-	if p.Alpha != nil {
+// patchWhole adds a patch of one tensor: a difference or a replacement.
+func (m *model) patchWhole(p *WeightPatch, to []rows, out *Patch) error {
+	switch {
+	case len(p.Tensors) != 1:
+		return fmt.Errorf("a patch of type %s has %d tensors, 1 is taken", p.Kind, len(p.Tensors))
+	case p.Alpha != nil:
 		return fmt.Errorf("alpha of a patch of type %s", p.Kind)
+	case p.Kind == patchSet && !m.normWeights[to[0].weight], p.Kind == patchSet && p.Offset != nil:
+		return fmt.Errorf("patches of type %s replace only the whole weight of a norm", quote(p.Kind))
+	case p.Kind == patchSet:
+		x, err := m.replaced(p.Tensors[0], to)
+		if err == nil {
+			out.towards[x.weight], m.extended = *x.set, true
+		}
+		return err
 	}
 	full, err := m.full(p.Tensors[0], to)
 	if err != nil {

@@ -13,6 +13,7 @@ import time
 import unittest
 
 import asked
+import lora_files
 import report
 import workflows
 from graph import DISABLED, Graph
@@ -547,7 +548,7 @@ class Lost(Check):
             self.assertNotIn(lost, cluster.plan_nodes("frail"))
 
 
-ORDER = (Equality, HalfPrecision, Queue, Refusals, Asked, Families, Text, Workflows, Lost)
+ORDER = (Equality, HalfPrecision, Queue, Refusals, Asked, Families, lora_files.LoRAFiles, Text, Workflows, Lost)
 
 
 def stopped(number, _):
@@ -572,6 +573,7 @@ def run(a) -> int:
             folder.mkdir(parents=True)
         began = time.monotonic()
         world = Check.world = World(pathlib.Path(sys.executable), a.comfyui, a.distorch, folder)
+        lora_files.LoRAFiles.world = world
         try:
             if a.write_workflows:
                 workflows.write(world.comfy.get("/object_info"))
