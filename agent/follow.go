@@ -17,6 +17,7 @@ import (
 
 	"github.com/distorch/distorch/agent/donor"
 	"github.com/distorch/distorch/agent/engine"
+	"github.com/distorch/distorch/agent/stage"
 	"github.com/distorch/distorch/agent/weights"
 	"github.com/distorch/distorch/internal/event"
 	"github.com/distorch/distorch/internal/nodename"
@@ -32,6 +33,12 @@ type held struct {
 	failed  bool
 	bytes   fileBytes // of the model's file that they are of
 	before  *held     // while it is being loaded: what this node has of an earlier plan
+
+	// outgoing are the stages of other replaced plans while this plan is being loaded.
+	outgoing []*stage.Stage
+	// strict forbids slower tiers than planned. It is set while relieved stages hold memory
+	// that the plan may count on, so that the load fails and is repeated without them.
+	strict bool
 }
 
 // hosted is a stage that is served.
@@ -50,6 +57,7 @@ type follower struct {
 	gone            func(*pb.Plan) error      // why stages that are held cannot go on; may be nil
 	room            func(context.Context)     // told when freed stages have made room; may be nil
 	plans           func(map[string]*pb.Plan) // told of every change; must not block
+	converged       func()                    // called with mu held when no change is left to act on; may be nil
 
 	held map[string]*held // by name, see nameOf; the converging goroutine's
 	old  []*held          // whose place others took, until nobody drives them; likewise
@@ -79,9 +87,11 @@ func (a *Agent) follow(ctx context.Context) error {
 	f.name, f.events = a.cfg.Credentials.Self().Name, a.cfg.Events
 	f.load, f.observe, f.forget, f.gone, f.room = a.load, a.observe, a.forget, a.gone, a.tryAgain
 	f.plans = func(all map[string]*pb.Plan) {
+		a.memory.SetConverging(true)
 		a.memory.Plans(all)
 		a.copies.plans(all)
 	}
+	f.converged = func() { a.memory.SetConverging(false) }
 	g, ctx := errgroup.WithContext(ctx)
 	g.Go(func() error {
 		return store.Watch(ctx, a.cfg.Store, store.Plans(), func(c store.Change[*pb.Plan]) error {
@@ -148,11 +158,21 @@ func (f *follower) run(ctx context.Context) {
 		select {
 		case <-f.wake:
 			f.converge(ctx)
+			f.reportConverged()
 		case <-look:
 			f.leave(true)
 		case <-ctx.Done():
 			return
 		}
+	}
+}
+
+// reportConverged calls f.converged unless the plans have changed again.
+func (f *follower) reportConverged() {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	if f.converged != nil && len(f.wake) == 0 {
+		f.converged()
 	}
 }
 
@@ -184,7 +204,9 @@ func (f *follower) converge(ctx context.Context) {
 		}
 		h, began := &held{plan: p, before: before}, time.Now()
 		delete(f.held, name)
+		h.outgoing = f.retireReplaced(want)
 		err := f.insist(lctx, h)
+		h.outgoing = nil
 		given := lctx.Err() != nil
 		done()
 		if before != nil {
@@ -222,6 +244,8 @@ const askAgain = time.Second
 // left out of the deployment's plans.
 func (f *follower) insist(ctx context.Context, h *held) error {
 	for said := false; ; {
+		f.leave(true)
+		h.strict = len(f.old) > 0
 		err := f.load(ctx, h)
 		switch {
 		case err == nil || ctx.Err() != nil:

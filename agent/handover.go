@@ -4,6 +4,9 @@
 package agent
 
 import (
+	"maps"
+	"slices"
+
 	"github.com/distorch/distorch/agent/stage"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
@@ -13,6 +16,69 @@ import (
 type releaser interface {
 	hosted
 	Release() *stage.Stage
+}
+
+// retired is a stage of a replaced plan. It is no longer served, and holds only weights
+// for its successor. stage is nil if it was freed or handed over.
+type retired struct{ stage *stage.Stage }
+
+// Release hands the stage to the caller, who must close it.
+func (r *retired) Release() *stage.Stage {
+	st := r.stage
+	r.stage = nil
+	return st
+}
+
+// Close frees the stage.
+func (r *retired) Close() {
+	if st := r.Release(); st != nil {
+		st.Close()
+	}
+}
+
+// retire stops serving the stages of a replaced plan and returns those that still hold
+// weights. h remains their owner. Stages that cannot be taken over are freed.
+func (h *held) retire() (stages []*stage.Stage) {
+	for i, s := range h.stages {
+		r := &retired{}
+		if from, ok := s.(releaser); ok {
+			r.stage = from.Release()
+		} else {
+			s.Close()
+		}
+		if h.stages[i] = r; r.stage != nil {
+			stages = append(stages, r.stage)
+		}
+	}
+	return stages
+}
+
+// retireReplaced retires every held plan that is not the wanted one. The coordinator has
+// planned with their memory, so the next load must be able to evict them.
+func (f *follower) retireReplaced(want map[string]*pb.Plan) (stages []*stage.Stage) {
+	for _, name := range slices.Sorted(maps.Keys(f.held)) {
+		if h := f.held[name]; !same(want[name], h.plan) {
+			stages = append(stages, h.retire()...)
+		}
+	}
+	return stages
+}
+
+// inheritance is what the load of one stage gets from replaced plans.
+type inheritance struct {
+	previous *stage.Stage   // see stage.Config.Previous; the load closes it
+	outgoing []*stage.Stage // see stage.Config.Outgoing
+	strict   bool           // see held.strict
+}
+
+// inherit returns the inheritance of the stage with the given index, and removes its
+// previous stage from waiting.
+func (h *held) inherit(waiting handed, index int) inheritance {
+	in := inheritance{previous: waiting.take(index), outgoing: slices.Clone(h.outgoing), strict: h.strict}
+	for _, i := range slices.Sorted(maps.Keys(waiting)) {
+		in.outgoing = append(in.outgoing, waiting[i])
+	}
+	return in
 }
 
 // fileBytes name what a checkpoint holds.
@@ -55,7 +121,9 @@ func (h *held) handOver(seats []store.Seat) handed {
 			s.Close()
 			continue
 		}
-		out[best] = r.Release()
+		if st := r.Release(); st != nil {
+			out[best] = st
+		}
 	}
 	h.before.stages = nil
 	return out

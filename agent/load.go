@@ -62,7 +62,7 @@ func (a *Agent) load(ctx context.Context, h *held) (err error) {
 	previous := h.handOver(seats)
 	defer previous.close()
 	for _, s := range seats {
-		hosted, err := a.loadStage(ctx, p, s, program, weights, previous.take(s.Index), report)
+		hosted, err := a.loadStage(ctx, p, s, program, weights, h.inherit(previous, s.Index), report)
 		if err != nil {
 			return fmt.Errorf("stage %d of %s: %w", s.Index, p.Deployment, err)
 		}
@@ -77,12 +77,12 @@ const computeInt8 = "int8"
 
 // loadStage loads one stage of a plan and begins to serve it.
 func (a *Agent) loadStage(
-	ctx context.Context, p *pb.Plan, s store.Seat, program *graph.Program, file stage.Checkpoint, previous *stage.Stage, report func(done, total tensor.Bytes),
+	ctx context.Context, p *pb.Plan, s store.Seat, program *graph.Program, file stage.Checkpoint, from inheritance, report func(done, total tensor.Bytes),
 ) (_ hosted, err error) {
 	loading := false
 	defer func() {
-		if previous != nil && !loading {
-			previous.Close()
+		if from.previous != nil && !loading {
+			from.previous.Close()
 		}
 	}()
 	u, session, err := a.begin(s.Device)
@@ -96,6 +96,9 @@ func (a *Agent) loadStage(
 	fit, err := offload.ParseFit(p.Fit)
 	if err != nil {
 		return nil, err
+	}
+	if from.strict {
+		fit = offload.Strict
 	}
 	reserve := u.reserve
 	if u.device.Unified {
@@ -118,9 +121,12 @@ func (a *Agent) loadStage(
 		Tiers: tiers, Ring: int(s.Ring), Storage: s.Storage, Int8: s.Compute == computeInt8, Fit: fit, Reserve: reserve,
 		Keeper: &a.keeper, Lent: func() tensor.Bytes { return a.serve.Lent(s.Device) },
 		Turns: p.Pair != "", Aside: s.Aside,
-		Previous: previous, Progress: report, Log: a.log,
+		Previous: from.previous, Outgoing: from.outgoing, Progress: report, Log: a.log,
 	}
 	if len(s.Members)+len(s.Ranks) > 0 {
+		for _, st := range from.outgoing { // a shared stage allocates before stage.Load can evict
+			st.Close()
+		}
 		load := a.loadMember
 		if len(s.Members) == 0 {
 			load = a.loadRanks

@@ -14,6 +14,7 @@ import (
 	"maps"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"google.golang.org/grpc/codes"
@@ -28,6 +29,10 @@ import (
 const (
 	defaultKeep     = 5 * time.Second
 	defaultPlanWait = 3 * time.Second
+	// A request that finds the RAM full while this node is converging is tried again every
+	// roomRetry, for at most roomWait. With defaultPlanWait that is less than claimTimeout.
+	roomRetry = 50 * time.Millisecond
+	roomWait  = 5 * time.Second
 	// maxLeases bounds what peers can make this side keep.
 	maxLeases = 1024
 )
@@ -57,6 +62,8 @@ type MemoryConfig struct {
 type Memory struct {
 	cfg MemoryConfig
 	log *slog.Logger
+
+	converging atomic.Bool // see SetConverging
 
 	mu     sync.Mutex
 	closed bool
@@ -250,8 +257,30 @@ func tiersOf(p *pb.Plan, stage uint32, node, incarnation string) (tiers []*pb.Bl
 	return tiers, seated
 }
 
-// grant finds the lease that a request names, or makes one.
+// SetConverging records whether this node is still acting on a change of plans. Until it
+// is done, stages of replaced plans may hold RAM that the new plans give to other nodes.
+func (m *Memory) SetConverging(converging bool) { m.converging.Store(converging) }
+
+// grant is tryGrant, repeated while the RAM is full and this node is converging.
 func (m *Memory) grant(ctx context.Context, node string, req *pb.DonateRequest) (*lease, chan struct{}, error) {
+	deadline := time.Now().Add(roomWait)
+	for {
+		converging := m.converging.Load()
+		l, session, err := m.tryGrant(ctx, node, req)
+		// The request can arrive before its plan, so the flag is read before and after.
+		if status.Code(err) != codes.ResourceExhausted || !converging && !m.converging.Load() || time.Now().After(deadline) {
+			return l, session, err
+		}
+		select {
+		case <-time.After(roomRetry):
+		case <-ctx.Done():
+			return nil, nil, err
+		}
+	}
+}
+
+// tryGrant finds the lease that a request names, or makes one.
+func (m *Memory) tryGrant(ctx context.Context, node string, req *pb.DonateRequest) (*lease, chan struct{}, error) {
 	own := m.cfg.Hello
 	h := req.GetHello()
 	if h.GetProtocolMax() < own.ProtocolMin || h.GetProtocolMin() > own.ProtocolMax {

@@ -63,6 +63,12 @@ type Room Need
 // within says whether a memory suffices.
 func within(need, room tensor.Bytes) bool { return room < 0 || need <= room }
 
+// Fits reports whether every memory of r is large enough for n.
+func (r Room) Fits(n Need) bool {
+	short, _, _ := shortage(n, r)
+	return short == ""
+}
+
 // Move is a block that rests elsewhere than it was planned.
 type Move struct {
 	Block    int

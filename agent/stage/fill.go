@@ -24,8 +24,9 @@ type filler struct {
 	*Stage
 	raw, second engine.Buffer
 	donors      map[engine.DeviceID]engine.Session
+	expansion   tensor.Bytes      // device memory that Pack may take
 	claims      []kept            // by launch
-	previous    map[place]*launch // that are not taken over yet
+	previous    map[place]*launch // of the previous stage; resident is nil once taken over or evicted
 }
 
 // kept is a launch's place in another node's RAM.
@@ -34,17 +35,29 @@ type kept struct {
 	index int
 }
 
-// fill brings every launch's weights where they rest.
+// fill loads every launch's weights into their tier. It allocates only memory that a
+// load without a previous stage allocates too, and evicts blocks of the previous stage
+// when they are in the way. So it succeeds whenever such a load would.
 func (st *Stage) fill(ctx context.Context) (err error) {
 	rests := st.rests()
-	if err := st.takeStaging(rests); err != nil {
-		return fmt.Errorf("memory to bring blocks to the device: %w", err)
+	f := &filler{
+		Stage: st, donors: map[engine.DeviceID]engine.Session{}, claims: make([]kept, len(st.launches)), previous: st.earlier(), expansion: st.expansion(),
 	}
-	f := &filler{Stage: st, donors: map[engine.DeviceID]engine.Session{}, claims: make([]kept, len(st.launches)), previous: st.earlier()}
 	for _, t := range st.cfg.Tiers {
 		if t.Kind == offload.Donor {
 			f.donors[t.Donor.Device().ID] = t.Donor
 		}
+	}
+	if err := f.moveUnchanged(ctx); err != nil {
+		return err
+	}
+	buffers, err := st.takes().Of(st.takenBy(rests))
+	if err != nil {
+		return err
+	}
+	f.makeRoomFor(offload.Need{Device: buffers.Staging, Host: buffers.Bounce + buffers.Reading})
+	if err := st.takeStaging(rests); err != nil {
+		return fmt.Errorf("allocate staging buffers: %w", err)
 	}
 	if err := f.takeReading(rests); err != nil {
 		return err
@@ -63,8 +76,10 @@ func (st *Stage) fill(ctx context.Context) (err error) {
 		if len(l.weights) == 0 {
 			continue
 		}
-		if err := f.one(ctx, i, l); err != nil {
-			return fmt.Errorf("load %s: %w", l.name(), err)
+		if l.resident == nil {
+			if err := f.one(ctx, i, l); err != nil {
+				return fmt.Errorf("load %s: %w", l.name(), err)
+			}
 		}
 		if done += l.file.bytes; st.cfg.Progress != nil {
 			st.cfg.Progress(done, total)
@@ -80,7 +95,8 @@ func (f *filler) announce() {
 	}
 	var names []string
 	for i := range f.launches {
-		if l := &f.launches[i]; l.rest.Kind != offload.Disk && f.previous[l.place()] == nil {
+		l := &f.launches[i]
+		if old := f.previous[l.place()]; l.rest.Kind != offload.Disk && l.resident == nil && (old == nil || old.resident == nil) {
 			for k := range l.weights {
 				names = append(names, l.weights[k].Name)
 			}
@@ -154,13 +170,13 @@ func (f *filler) claim(ctx context.Context) error {
 
 // one brings a launch's weights where they rest.
 func (f *filler) one(ctx context.Context, i int, l *launch) (err error) {
-	if taken, err := f.takeOver(ctx, l); taken || err != nil {
-		return err
-	}
 	if l.rest.Kind == offload.Disk {
 		return f.onDisk(l)
 	}
-	if l.resident, err = f.take(l, f.atRest(l, l.rest)); err != nil {
+	if l.resident, err = f.allocateEvicting(l); err != nil {
+		return err
+	}
+	if taken, err := f.takeOver(ctx, l); taken || err != nil {
 		return err
 	}
 	raw := f.raw
@@ -217,8 +233,10 @@ func (f *filler) store(ctx context.Context, i int, l *launch, from []byte) error
 	return nil
 }
 
-// take takes memory where a launch rests; nil for another node's.
-func (f *filler) take(l *launch, n tensor.Bytes) (engine.Buffer, error) {
+// allocateAt allocates the buffer for l's weights in its tier. It returns nil for another
+// node's RAM.
+func (f *filler) allocateAt(l *launch) (engine.Buffer, error) {
+	n := f.atRest(l, l.rest)
 	switch l.rest.Kind {
 	case offload.Device:
 		return f.session.Buffer(n)
@@ -260,6 +278,7 @@ func (f *filler) onDisk(l *launch) (err error) {
 				n = max(n, x.file.bytes)
 			}
 		}
+		f.makeRoomFor(offload.Need{Host: n})
 		if st.quantise, err = st.hostBuffer(n); err != nil {
 			return err
 		}

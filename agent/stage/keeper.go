@@ -68,11 +68,21 @@ func (k *Keeper) keep(of *Stage, take func(later tensor.Bytes)) {
 	if k.paused > 0 {
 		return
 	}
-	later := tensor.Bytes(0)
+	take(k.pendingLocked(of))
+}
+
+// pending returns the memory that loaded stages may still allocate in the memory of stage of.
+func (k *Keeper) pending(of *Stage) tensor.Bytes {
+	k.mu.Lock()
+	defer k.mu.Unlock()
+	return k.pendingLocked(of)
+}
+
+func (k *Keeper) pendingLocked(of *Stage) (n tensor.Bytes) {
 	for st := range k.stages {
 		if st.session == of.session || of.session.Device().InRAM() {
-			later += st.later
+			n += st.later
 		}
 	}
-	take(later)
+	return n
 }

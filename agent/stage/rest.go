@@ -52,14 +52,8 @@ func (st *Stage) settle() error {
 	if err != nil {
 		return err
 	}
-	needs := st.needs
-	if st.session.Device().Shared { // what is for the host the device does without
-		needs = func(rests []offload.Rest) offload.Need {
-			n := st.needs(rests)
-			n.Device, n.Host = n.Device+n.Host, 0
-			return n
-		}
-	}
+	needs := func(rests []offload.Rest) offload.Need { return st.byAccount(st.needs(rests)) }
+	st.evictOutgoing(needs(rests))
 	settled, moved, err := offload.Settle(rests, st.movable(), st.room(), st.cfg.Fit, !st.session.Device().InRAM(), needs)
 	if err != nil {
 		return fmt.Errorf("blocks %d-%d on %s: %w", st.cfg.FirstBlock, st.cfg.FirstBlock+st.cfg.Blocks-1, st.session.Device().ID, err)
@@ -90,36 +84,56 @@ func (st *Stage) movable() []bool {
 	return out
 }
 
-// room is what the accounts have left.
+// byAccount adds the need for RAM to the device's where the device's memory is the RAM.
+func (st *Stage) byAccount(n offload.Need) offload.Need {
+	if st.session.Device().InRAM() {
+		n.Device, n.Host = n.Device+n.Host, 0
+	}
+	return n
+}
+
+// room returns the memory that the stage may occupy once the previous stage is gone.
 func (st *Stage) room() offload.Room {
-	free := func(used, _, limit tensor.Bytes) tensor.Bytes {
+	// The stage's need counts expansion memory, which the session may hold already.
+	held := offload.Need{Device: min(st.heldExpansion(), st.expansion()), Donors: map[engine.DeviceID]tensor.Bytes{}}
+	for _, l := range st.earlier() {
+		switch n := l.resident.Bytes(); {
+		case l.rest.Kind == offload.Donor:
+			held.Donors[l.rest.Donor] += n
+		case l.rest.Kind == offload.Device || st.session.Device().InRAM():
+			held.Device += n
+		default:
+			held.Host += n
+		}
+	}
+	held.Device -= st.cfg.Beside.Device
+	held.Host -= st.cfg.Beside.Host
+	return st.free(held)
+}
+
+// free returns what the accounts have left beyond the reserve, plus extra. The values of
+// extra may be negative.
+func (st *Stage) free(extra offload.Need) offload.Room {
+	left := func(account func() (used, peak, limit tensor.Bytes), more tensor.Bytes) tensor.Bytes {
+		used, _, limit := account()
 		if limit == 0 {
 			return -1
 		}
-		return limit - used
+		return max(limit-used+more, 0)
 	}
-	r := offload.Room{Device: free(st.session.Account()), Host: -1, Donors: map[engine.DeviceID]tensor.Bytes{}}
-	if r.Device >= 0 {
-		r.Device = max(r.Device-st.cfg.Reserve, 0)
-	}
-	switch d, host := st.session.Device(), free(st.session.HostAccount()); {
+	r := offload.Room{Device: left(st.session.Account, extra.Device-st.cfg.Reserve), Host: -1, Donors: map[engine.DeviceID]tensor.Bytes{}}
+	switch d := st.session.Device(); {
 	case !d.InRAM():
-		r.Host = host
-	case d.Shared && host >= 0 && (r.Device < 0 || host < r.Device):
-		r.Device = host
+		r.Host = left(st.session.HostAccount, extra.Host)
+	case d.Shared:
+		if host := left(st.session.HostAccount, extra.Device); host >= 0 && (r.Device < 0 || host < r.Device) {
+			r.Device = host
+		}
 	}
 	for _, t := range st.cfg.Tiers {
 		if t.Kind == offload.Donor {
-			r.Donors[t.Donor.Device().ID] = free(t.Donor.Account())
-		}
-	}
-	st.held(&r)
-	for _, of := range []struct {
-		room *tensor.Bytes
-		take tensor.Bytes
-	}{{&r.Device, st.cfg.Beside.Device}, {&r.Host, st.cfg.Beside.Host}} {
-		if *of.room >= 0 {
-			*of.room = max(*of.room-of.take, 0)
+			id := t.Donor.Device().ID
+			r.Donors[id] = left(t.Donor.Account, extra.Donors[id])
 		}
 	}
 	return r

@@ -85,6 +85,10 @@ type Config struct {
 	// both have them, instead of reading them; no forward of it may be begun any
 	// more. Load closes it, whatever comes of it.
 	Previous *Stage
+	// Outgoing are the node's other replaced stages, which wait for their own successors.
+	// No forward of them may begin any more. Load evicts their blocks as far as it needs
+	// the memory, and does not close them.
+	Outgoing []*Stage
 
 	// Progress is told the bytes loaded so far; may be nil.
 	Progress func(done, total tensor.Bytes)
@@ -195,9 +199,11 @@ func Load(ctx context.Context, cfg Config) (_ *Stage, err error) {
 	}
 	defer cfg.Keeper.GiveUp()()
 	if cfg.Previous != nil {
-		cfg.Previous.giveUp(nil)
 		cfg.Previous.strip()
 		defer cfg.Previous.Close()
+	}
+	for _, old := range cfg.Outgoing {
+		old.strip()
 	}
 	st := &Stage{cfg: cfg, session: cfg.Session, programs: map[*graph.Segment]engine.Program{}}
 	defer func() {
@@ -223,7 +229,7 @@ func Load(ctx context.Context, cfg Config) (_ *Stage, err error) {
 		}
 		st.launches = append(st.launches, launch{Launch: l, packed: st.programs[l.Segment].PackedBytes()})
 	}
-	st.shed()
+	st.dropUnusable()
 	if err := st.findWeights(); err != nil {
 		return nil, err
 	}
@@ -236,7 +242,7 @@ func Load(ctx context.Context, cfg Config) (_ *Stage, err error) {
 	if err := st.allocate(); err != nil {
 		return nil, fmt.Errorf("memory to run blocks %d-%d: %w", cfg.FirstBlock, cfg.FirstBlock+cfg.Blocks-1, err)
 	}
-	st.cfg.Previous = nil
+	st.cfg.Previous, st.cfg.Outgoing = nil, nil
 	if cfg.Turns {
 		if err := st.reopen(); err != nil {
 			return nil, err
@@ -283,10 +289,7 @@ func (st *Stage) Close() {
 	defer st.mu.Unlock()
 	st.release()
 	for i := range st.launches {
-		if l := &st.launches[i]; l.resident != nil {
-			l.resident.Free()
-			l.resident = nil
-		}
+		st.launches[i].freeWeights()
 	}
 }
 

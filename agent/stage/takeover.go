@@ -7,6 +7,7 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"fmt"
 	"slices"
 
 	"github.com/distorch/distorch/agent/engine"
@@ -16,11 +17,19 @@ import (
 	"github.com/distorch/distorch/model/tensor"
 )
 
-// strip gives back all of a stage but the weights that rest in buffers: another
-// stage may take those over. No forward may be begun any more.
+// strip frees everything of a replaced stage except its weights, which the next
+// stage may take over. A block that has yielded the device keeps its copy in RAM.
+// No forward may begin afterwards.
 func (st *Stage) strip() {
+	st.cfg.Keeper.remove(st)
+	st.giveUp(nil)
 	st.mu.Lock()
 	defer st.mu.Unlock()
+	for i := range st.launches {
+		if l := &st.launches[i]; l.resident == nil && l.aside != nil {
+			l.rest, l.resident, l.aside = offload.Rest{Kind: offload.RAM}, l.aside, nil
+		}
+	}
 	st.release()
 }
 
@@ -71,40 +80,101 @@ func (st *Stage) earlier() map[place]*launch {
 	return out
 }
 
-// shed gives back what the previous stage has of blocks that are not this one's.
-func (st *Stage) shed() {
+// dropUnusable frees the previous stage's blocks that this stage cannot take over.
+func (st *Stage) dropUnusable() {
 	if st.cfg.Previous == nil {
 		return
 	}
-	mine := map[place]bool{}
+	earlier, usable := st.earlier(), map[*launch]bool{}
 	for i := range st.launches {
-		mine[st.launches[i].place()] = true
+		usable[earlier[st.launches[i].place()]] = true
 	}
 	for i := range st.cfg.Previous.launches {
-		if l := &st.cfg.Previous.launches[i]; l.resident != nil && !mine[l.place()] {
-			l.resident.Free()
-			l.resident = nil
+		if l := &st.cfg.Previous.launches[i]; !usable[l] {
+			l.freeWeights()
 		}
 	}
 }
 
-// held adds what the previous stage has to the room that there is.
-func (st *Stage) held(r *offload.Room) {
-	for _, l := range st.earlier() {
-		n := l.resident.Bytes()
-		switch {
-		case l.rest.Kind == offload.Donor:
-			if free, ok := r.Donors[l.rest.Donor]; ok && free >= 0 {
-				r.Donors[l.rest.Donor] = free + n
-			}
-		case l.rest.Kind == offload.Device || st.session.Device().InRAM():
-			if r.Device >= 0 {
-				r.Device += n
-			}
-		case r.Host >= 0:
-			r.Host += n
+// freeWeights frees the buffer that holds the launch's weights, if it has one.
+func (l *launch) freeWeights() {
+	if l.resident != nil {
+		l.resident.Free()
+		l.resident = nil
+	}
+}
+
+// moveUnchanged takes over the blocks whose bytes stay the same. It runs before the
+// staging buffers are allocated, because a block that leaves the device makes the
+// room for them. Each move can make room for another, so it repeats until no block
+// fits. The remaining blocks are left to takeOver.
+func (f *filler) moveUnchanged(ctx context.Context) error {
+	var pending []*launch
+	for i := range f.launches {
+		l := &f.launches[i]
+		old := f.previous[l.place()]
+		if old == nil {
+			continue
+		}
+		switch unchanged, usable := f.compare(l, old); {
+		case !usable:
+			old.freeWeights()
+		case unchanged && l.rest == old.rest:
+			l.resident, old.resident = old.resident, nil
+		case unchanged:
+			pending = append(pending, l)
 		}
 	}
+	for len(pending) > 0 {
+		i := slices.IndexFunc(pending, func(l *launch) bool { return f.freeWhileFilling().Fits(f.needAt(l)) })
+		if i < 0 {
+			return nil
+		}
+		if err := f.moveWhole(ctx, pending[i]); err != nil {
+			return fmt.Errorf("move %s to %v: %w", pending[i].name(), pending[i].rest, err)
+		}
+		pending = slices.Delete(pending, i, i+1)
+	}
+	return nil
+}
+
+// compare reports whether l consists of exactly old's bytes, and whether it can use
+// any of them.
+func (f *filler) compare(l, old *launch) (unchanged, usable bool) {
+	if l.rest.Kind == offload.Remote || l.rest.Kind == offload.Disk {
+		return false, false
+	}
+	defer l.clearKept()
+	moves, kept := f.common(l, old)
+	unchanged = kept == len(l.weights) && kept == len(old.weights) && f.atRest(l, l.rest) == old.resident.Bytes() && still(moves)
+	return unchanged, len(moves) > 0
+}
+
+// clearKept resets the marks of common, so that a later Pack packs every weight.
+func (l *launch) clearKept() {
+	for i := range l.weights {
+		l.weights[i].Kept = false
+	}
+}
+
+// moveWhole copies an unchanged block to its new tier and frees the old buffer. If the
+// allocation fails for lack of memory, the block is left to takeOver.
+func (f *filler) moveWhole(ctx context.Context, l *launch) error {
+	old := f.previous[l.place()]
+	b, err := f.allocateAt(l)
+	if errors.Is(err, engine.ErrNoMemory) {
+		return nil
+	}
+	if err != nil {
+		return err
+	}
+	l.resident = b
+	defer old.freeWeights()
+	// The copy must end before its source is freed, even if ctx is cancelled.
+	if err := f.session.Wait(context.WithoutCancel(ctx), f.session.Fetch(b, 0, old.resident, 0, b.Bytes())); err != nil {
+		return err
+	}
+	return context.Cause(ctx)
 }
 
 // move is bytes of the previous stage's launch that this one's has too.
@@ -112,42 +182,16 @@ type move struct {
 	from, to, n tensor.Bytes
 }
 
-// takeOver makes a launch of what the previous stage has of it, and reads the
-// rest; false where there is nothing to take or no room for both.
+// takeOver fills l.resident from the previous stage's copy of the block and reads the
+// weights that this copy lacks. It returns false if there is no such copy.
 func (f *filler) takeOver(ctx context.Context, l *launch) (bool, error) {
 	old := f.previous[l.place()]
-	if old == nil {
+	if old == nil || old.resident == nil {
 		return false, nil
 	}
-	defer func() {
-		if old.resident != nil {
-			old.resident.Free()
-			old.resident = nil
-		}
-		for i := range l.weights {
-			l.weights[i].Kept = false // whoever packs them later packs all
-		}
-	}()
-	if l.rest.Kind == offload.Remote || l.rest.Kind == offload.Disk {
-		return false, nil
-	}
-	moves, kept := f.common(l, old)
-	if len(moves) == 0 {
-		return false, nil
-	}
-	size := f.atRest(l, l.rest)
-	if kept == len(l.weights) && len(l.weights) == len(old.weights) && size == old.resident.Bytes() && l.rest == old.rest && still(moves) {
-		l.resident, old.resident = old.resident, nil
-		return true, nil
-	}
-	b, err := f.take(l, size)
-	if errors.Is(err, engine.ErrNoMemory) {
-		return false, nil
-	}
-	if err != nil {
-		return false, err
-	}
-	l.resident = b
+	defer old.freeWeights()
+	defer l.clearKept()
+	moves, _ := f.common(l, old)
 	return true, f.merge(ctx, l, old, moves)
 }
 

@@ -71,6 +71,18 @@ func (x *expansion) grow(a *engine.Account, workers int, n tensor.Bytes) error {
 	return nil
 }
 
+// HeldExpansion implements engine.ExpansionHolder.
+func (s *session) HeldExpansion() (n tensor.Bytes) {
+	s.expand.mu.Lock()
+	defer s.expand.mu.Unlock()
+	for _, b := range s.expand.perWork {
+		if b != nil {
+			n += b.Bytes()
+		}
+	}
+	return n
+}
+
 func (x *expansion) hold() {
 	x.mu.Lock()
 	defer x.mu.Unlock()

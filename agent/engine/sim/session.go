@@ -204,6 +204,14 @@ func (s *session) Wait(ctx context.Context, e engine.Event) error { return s.nat
 // Account is of the device's arena.
 func (s *session) Account() (used, peak, limit tensor.Bytes) { return s.native.Account() }
 
+// HeldExpansion implements engine.ExpansionHolder.
+func (s *session) HeldExpansion() tensor.Bytes {
+	if h, ok := s.native.(engine.ExpansionHolder); ok {
+		return h.HeldExpansion()
+	}
+	return 0
+}
+
 // RestartPeak makes what is in use of the device its peak.
 func (s *session) RestartPeak() { s.native.RestartPeak() }
 

@@ -158,6 +158,13 @@ type expansion struct {
 	holders int
 }
 
+// HeldExpansion implements engine.ExpansionHolder.
+func (s *session) HeldExpansion() tensor.Bytes {
+	s.expand.mu.Lock()
+	defer s.expand.mu.Unlock()
+	return s.expand.taken
+}
+
 func (s *session) hold() {
 	s.expand.mu.Lock()
 	defer s.expand.mu.Unlock()

@@ -1,0 +1,121 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package stage
+
+import (
+	"errors"
+	"slices"
+
+	"github.com/distorch/distorch/agent/engine"
+	"github.com/distorch/distorch/agent/offload"
+	"github.com/distorch/distorch/model/tensor"
+)
+
+// The weights of replaced stages (Config.Previous and Config.Outgoing) are a cache of
+// the checkpoint. A load evicts them whenever it needs their memory, so that a change of
+// plan needs no more memory than the larger of the two plans.
+
+// evictOutgoing evicts blocks of the outgoing stages until the planned layout fits.
+func (st *Stage) evictOutgoing(need offload.Need) {
+	for _, old := range st.cfg.Outgoing {
+		st.evict(old, need, st.room)
+	}
+	// A session frees its expansion memory only with its last buffer.
+	if st.heldExpansion() > st.expansion() && !st.room().Fits(need) {
+		for _, old := range append(slices.Clone(st.cfg.Outgoing), st.cfg.Previous) {
+			for i := 0; old != nil && i < len(old.launches); i++ {
+				old.launches[i].freeWeights()
+			}
+		}
+	}
+}
+
+// evict frees blocks of the replaced stage old until need fits into room. It begins with
+// the last block, and skips blocks in a memory that is not short.
+func (st *Stage) evict(old *Stage, need offload.Need, room func() offload.Room) {
+	r := room()
+	for i := len(old.launches) - 1; i >= 0 && !r.Fits(need); i-- {
+		if l := &old.launches[i]; l.resident != nil && !r.Fits(st.needWhere(old, l, need)) {
+			l.freeWeights()
+			r = room()
+		}
+	}
+}
+
+// needWhere returns the part of need that concerns the memory which holds launch l of the
+// replaced stage old.
+func (st *Stage) needWhere(old *Stage, l *launch, need offload.Need) (part offload.Need) {
+	own, device := st.session.Device(), l.rest.Donor
+	if l.rest.Kind == offload.Device {
+		device = old.session.Device().ID
+	}
+	inRAM := l.rest.Kind == offload.RAM || l.rest.Kind == offload.Device && old.session.Device().InRAM()
+	if device == own.ID || inRAM && own.InRAM() {
+		part.Device = need.Device
+	}
+	if inRAM {
+		part.Host = need.Host
+	}
+	part.Donors = map[engine.DeviceID]tensor.Bytes{device: need.Donors[device]}
+	return part
+}
+
+// expansion returns the device memory that the engine needs to pack the stage's weights.
+func (st *Stage) expansion() (n tensor.Bytes) {
+	for i := range st.launches {
+		n = max(n, st.taken(&st.launches[i], offload.Rest{}).Expansion)
+	}
+	return n
+}
+
+// heldExpansion returns the expansion memory that the session holds now.
+func (st *Stage) heldExpansion() tensor.Bytes {
+	if s, ok := st.session.(engine.ExpansionHolder); ok {
+		return s.HeldExpansion()
+	}
+	return 0
+}
+
+// freeWhileFilling returns the memory that the next allocation of a load may take. It
+// excludes the memory that Pack and the runs of other stages may allocate at any time.
+func (f *filler) freeWhileFilling() offload.Room {
+	return f.free(offload.Need{Device: -max(f.expansion-f.heldExpansion(), 0) - f.cfg.Keeper.pending(f.Stage)})
+}
+
+// needAt returns the memory that l's weights need in their tier.
+func (f *filler) needAt(l *launch) (need offload.Need) {
+	switch n := f.atRest(l, l.rest); l.rest.Kind {
+	case offload.Device:
+		need.Device = n
+	case offload.RAM:
+		need.Host = n
+	case offload.Donor:
+		need.Donors = map[engine.DeviceID]tensor.Bytes{l.rest.Donor: n}
+	}
+	return need
+}
+
+// makeRoomFor evicts blocks of the previous stage until need can be allocated, or until
+// none is left in the memory that is short.
+func (f *filler) makeRoomFor(need offload.Need) {
+	if old := f.cfg.Previous; old != nil {
+		// Pack allocates on the device even for a block of another tier.
+		need.Device = max(need.Device, 1)
+		f.evict(old, f.byAccount(need), f.freeWhileFilling)
+	}
+}
+
+// allocateEvicting is allocateAt after makeRoomFor. A driver can refuse an allocation that
+// the account allows, so a failure evicts the whole previous stage and tries once more.
+func (f *filler) allocateEvicting(l *launch) (engine.Buffer, error) {
+	f.makeRoomFor(f.needAt(l))
+	b, err := f.allocateAt(l)
+	if !errors.Is(err, engine.ErrNoMemory) || len(f.previous) == 0 {
+		return b, err
+	}
+	for _, old := range f.previous {
+		old.freeWeights()
+	}
+	return f.allocateAt(l)
+}
