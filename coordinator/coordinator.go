@@ -92,6 +92,7 @@ type Coordinator struct {
 
 	absences *absences
 	detector *detector
+	drains   unfinishedDrains // owned by the goroutine of reign
 
 	explains sync.Mutex // held while a plan is explained
 

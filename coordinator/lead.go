@@ -75,6 +75,7 @@ func wait(ctx context.Context, d time.Duration) bool {
 // reign settles every new state until the leadership or ctx ends.
 func (c *Coordinator) reign(ctx context.Context, l *store.Leadership) {
 	c.poke()
+	c.drains = nil // another leader may have finished them
 	var retry <-chan time.Time
 	delay := firstRetry
 	for {
@@ -126,7 +127,10 @@ const writers = 16
 // Those of other deployments are made even if one is lost.
 func (c *Coordinator) settle(ctx context.Context, l *store.Leadership, st *store.State) error {
 	c.quarantineFailures(ctx, st)
-	effects := reconcile.Step(c.snapshot(st))
+	c.drains = c.drains.next(st)
+	snapshot := c.snapshot(st)
+	snapshot.Draining = c.drains
+	effects := reconcile.Step(snapshot)
 	var mu sync.Mutex
 	var errs []error
 	for len(effects) > 0 && !errors.Is(errors.Join(errs...), store.ErrNotLeader) {

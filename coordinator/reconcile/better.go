@@ -104,6 +104,9 @@ func (w *world) faster(spec *Spec, now *Plan) *Better {
 		if err != nil || p.borrows() || b.Leaves == "" && p.Forecast.Step*(1+worth) > b.Step {
 			continue
 		}
+		if beside && b.Leaves != "" && w.muchSlower(&p, spec, now) {
+			continue
+		}
 		p.InputDigest = problem.Digest()
 		p.Cause = fmt.Sprintf("%s per step instead of %s", shownStep(p.Forecast.Step), shownStep(b.Step))
 		if b.Leaves != "" {

@@ -26,6 +26,9 @@ type Snapshot struct {
 	Observed []Observed
 	Blames   []Blame
 	Coming   []Coming
+	// Draining maps a deployment's id to the ids of the drained nodes that it is leaving,
+	// until it has been ready without them.
+	Draining map[string][]string
 	// Pipelines says that every coordinator runs plans with several.
 	Pipelines bool
 	// Islands says that every coordinator runs plans whose members share weights.
@@ -268,16 +271,18 @@ type world struct {
 	next     map[string]*Plan
 	why      map[string]cause
 	blames   blames
-	coming   map[string]*Coming // by node
-	loads    map[string]float64 // seconds of loading that this step gave each node
-	trials   int                // that are left; see noRoom
-	many     bool               // see Snapshot.Pipelines
-	islanded bool               // see Snapshot.Islands
+	draining map[string][]string // see Snapshot.Draining
+	coming   map[string]*Coming  // by node
+	loads    map[string]float64  // seconds of loading that this step gave each node
+	trials   int                 // that are left; see noRoom
+	many     bool                // see Snapshot.Pipelines
+	islanded bool                // see Snapshot.Islands
 }
 
 func newWorld(s Snapshot) *world {
 	w := &world{
 		protocol: s.Protocol,
+		draining: s.Draining,
 		nodes:    slices.SortedFunc(slices.Values(s.Nodes), func(a, b Node) int { return cmp.Compare(a.ID, b.ID) }),
 		specs:    slices.SortedFunc(slices.Values(s.Specs), func(a, b Spec) int { return cmp.Compare(a.Name, b.Name) }),
 		node:     map[string]*Node{}, model: map[string]*Model{}, holds: map[[2]string]*Holder{},

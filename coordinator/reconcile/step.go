@@ -63,7 +63,8 @@ func Step(s Snapshot) []Effect {
 	return out
 }
 
-// rank orders effects: what ends, what moves, what begins.
+// rank orders effects so that a node never sees a plan before the one that frees its memory:
+// removals, moves that free memory (one by one, as they were planned), other moves, first plans.
 func (w *world) rank(e Effect) int {
 	old := w.stored[e.Deployment]
 	switch {
@@ -71,10 +72,12 @@ func (w *world) rank(e Effect) int {
 		return -1
 	case e.Plan == nil, len(e.Plan.Stages) == 0:
 		return 0
+	case old != nil && w.freesMemory(old, e.Plan):
+		return 1 + slices.IndexFunc(w.specs, func(s Spec) bool { return s.Name == e.Deployment })
 	case old != nil && len(old.Stages) > 0:
-		return 1
+		return 1 + len(w.specs)
 	}
-	return 2
+	return 2 + len(w.specs)
 }
 
 // settle gives a deployment another plan if it needs one.
@@ -98,6 +101,9 @@ func (w *world) settle(spec *Spec) bool {
 	}
 	if drain && p.Err != nil { // it stays where it runs
 		return false
+	}
+	if p == nil || p.Err != nil {
+		p = cmp.Or(w.undoDrain(spec, now), p)
 	}
 	if p == nil || now != nil && now.of(spec) && sameRefusal(now, &p.Plan) {
 		return false

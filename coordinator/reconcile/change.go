@@ -1,0 +1,75 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package reconcile
+
+import "slices"
+
+// freesMemory reports whether next uses less than old of some memory that other plans can
+// use: a device or the RAM of a node whose process still holds old's stages.
+func (w *world) freesMemory(old, next *Plan) bool {
+	for _, s := range old.seats() {
+		for _, t := range s.Tiers {
+			if n := w.node[t.Node]; n != nil && w.usedBy(n, next).host < w.usedBy(n, old).host {
+				return true
+			}
+		}
+		n := w.node[s.Node]
+		if n == nil || n.Incarnation != s.Incarnation || w.blamed(n) != nil || w.leave(n) != "" {
+			continue
+		}
+		before, after := w.usedBy(n, old), w.usedBy(n, next)
+		if after.host < before.host {
+			return true
+		}
+		for device, bytes := range before.devices {
+			if after.devices[device] < bytes {
+				return true
+			}
+		}
+	}
+	return false
+}
+
+// undoDrain returns a plan that uses the drained nodes which the deployment is leaving, or
+// nil if there is none. It is for a deployment that fits nowhere else after all, because the
+// new plan did not load or lost a node.
+//
+// The plan keeps the list of failed nodes. So the drain is tried again only when one of them
+// may be used again.
+func (w *world) undoDrain(spec *Spec, now *Plan) *Proposal {
+	drained := w.draining[spec.ID]
+	if now == nil || len(drained) == 0 {
+		return nil
+	}
+	for _, id := range drained {
+		if n := w.node[id]; n != nil {
+			defer func(cordoned, drained bool) { n.Cordoned, n.Drained = cordoned, drained }(n.Cordoned, n.Drained)
+			n.Cordoned, n.Drained = false, false
+		}
+	}
+	// A node that failed to load a larger stage can still run the stage that it had. It gets
+	// that chance once: if it fails again, now is a plan on the drained nodes.
+	if len(now.Stages) > 0 && !slices.ContainsFunc(drained, now.uses) {
+		if p := w.propose(spec, nil); p.Err == nil && slices.ContainsFunc(drained, p.Plan.uses) {
+			p.Plan.Barred = w.barred(spec, now)
+			return p
+		}
+	}
+	if p := w.propose(spec, now); p != nil && p.Err == nil {
+		return p
+	}
+	return nil
+}
+
+// muchSlower reports whether a plan that loads beside the running one is much slower than the
+// best plan in its place. On full GPUs only slow tiers or the CPU have memory to spare, and a
+// pause for loading costs less than running there.
+func (w *world) muchSlower(beside *Plan, spec *Spec, now *Plan) bool {
+	p := w.propose(spec, now)
+	if p == nil || p.Err != nil {
+		return false
+	}
+	inPlace := p.Plan.Forecast
+	return beside.Forecast.Step > inPlace.Step*(1+worth) && soonSteps*(beside.Forecast.Step-inPlace.Step) > inPlace.Load
+}
