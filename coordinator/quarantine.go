@@ -4,6 +4,7 @@
 package coordinator
 
 import (
+	"cmp"
 	"context"
 	"slices"
 	"strings"
@@ -14,6 +15,8 @@ import (
 
 	"github.com/distorch/distorch/coordinator/internal/health"
 	"github.com/distorch/distorch/coordinator/reconcile"
+	"github.com/distorch/distorch/coordinator/view"
+	"github.com/distorch/distorch/internal/backoff"
 	"github.com/distorch/distorch/internal/event"
 	"github.com/distorch/distorch/internal/nodename"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
@@ -35,6 +38,34 @@ func nodeQuarantine(st *store.State, node, incarnation string) *pb.BlameRecord {
 		return r
 	}
 	return nil
+}
+
+// hasQuarantine reports whether a quarantine is in force. A record that has not expired is void
+// when its cause is known to be over: the node restarted, its devices or the failing file changed,
+// or a new source for a failed copy appeared.
+func hasQuarantine(st *store.State, k health.Key) bool {
+	e, n := quarantineEntry(st, k), st.Nodes[k.Node]
+	r := e.Value
+	if r == nil || r.GetIncarnation() != n.Value.GetIncarnation() || r.GetNodeRevision() != 0 && r.GetNodeRevision() != n.Revision {
+		return false
+	}
+	switch kind := quarantineKind(st, r); {
+	case kind == health.Link:
+		return r.GetPeerIncarnation() == "" || r.GetPeerIncarnation() == st.Nodes[k.Subject].Value.GetIncarnation()
+	case kind == health.Copy:
+		for of, h := range st.Holders {
+			if of.Of == k.Subject && h.Created > e.Revision {
+				return false
+			}
+		}
+	case r.GetFile() != "":
+		for _, spec := range st.Specs {
+			if spec.Value.GetId() == k.Subject {
+				return st.Holders[store.NodeOf{Of: spec.Value.GetModel(), Node: k.Node}].Value.GetFile() == r.GetFile()
+			}
+		}
+	}
+	return true
 }
 
 // quarantineKind classifies a record. The store has no field for the kind.
@@ -82,9 +113,56 @@ func healthCluster(st *store.State) health.Cluster {
 func quarantinesForPlanning(st *store.State) (out []reconcile.Blame) {
 	for _, e := range st.Blames {
 		r := e.Value
+		if !hasQuarantine(st, health.Key{Node: r.GetNode(), Subject: r.GetPeer()}) {
+			continue
+		}
 		out = append(out, reconcile.Blame{Node: r.GetNode(), Incarnation: r.GetIncarnation(), Peer: r.GetPeer(), PeerIncarnation: r.GetPeerIncarnation(), Why: r.GetWhy()})
 	}
 	return out
+}
+
+// quarantinesOf returns the quarantines that restrict a deployment's plans, in no order.
+func quarantinesOf(st *store.State, spec *pb.DeploymentSpec, now time.Time) (out []*pb.Quarantine) {
+	for _, e := range st.Blames {
+		r := e.Value
+		kind, subject := quarantineKind(st, r), r.GetPeer()
+		ownFile := subject == spec.GetModel() || slices.ContainsFunc(spec.GetLoras(), func(l *pb.LoRA) bool { return l.GetId() == subject })
+		if kind != health.Unreachable && kind != health.Link && subject != spec.GetId() && !ownFile || !hasQuarantine(st, health.Key{Node: r.GetNode(), Subject: subject}) {
+			continue
+		}
+		// The writer's clock may be wrong, and an older one recorded no duration.
+		duration := cmp.Or(r.GetDuration().AsDuration(), backoff.First)
+		left := min(max(time.Unix(r.GetSinceUnix(), 0).Add(duration).Sub(now), 0), duration)
+		out = append(out, &pb.Quarantine{
+			Node: r.GetNode(), NodeName: nodeName(st, r.GetNode()), Kind: string(kind), Reason: quarantineReason(st, kind, r),
+			RetrySeconds: left.Round(time.Second).Seconds(), RetryUnix: now.Add(left).Unix(),
+		})
+	}
+	return out
+}
+
+func quarantineReason(st *store.State, kind health.Kind, r *pb.BlameRecord) string {
+	what := map[health.Kind]string{
+		health.Unreachable: "at " + st.Nodes[r.GetNode()].Value.GetAddress(),
+		health.Link:        "does not reach node " + nodeName(st, r.GetPeer()),
+		health.Copy:        "could not copy " + st.Models[r.GetPeer()].Value.GetName(),
+		health.Load:        "failed",
+		health.Donor:       "failed as a donor of RAM",
+	}[kind]
+	return "node " + nodeName(st, r.GetNode()) + " " + what + ": " + r.GetWhy()
+}
+
+// addQuarantines adds the quarantines to a deployment's status. The message of a deployment that
+// has no plan gets the time of the next try.
+func (c *Coordinator) addQuarantines(st *store.State, d *pb.DeploymentStatus) {
+	d.Quarantines = quarantinesOf(st, d.Spec, time.Now())
+	slices.SortFunc(d.Quarantines, func(a, b *pb.Quarantine) int {
+		return cmp.Or(cmp.Compare(a.NodeName, b.NodeName), cmp.Compare(a.Reason, b.Reason))
+	})
+	if len(d.Quarantines) > 0 && d.Message != "" && d.Message == d.Plan.GetInfeasible() {
+		first := slices.MinFunc(d.Quarantines, func(a, b *pb.Quarantine) int { return cmp.Compare(a.RetrySeconds, b.RetrySeconds) })
+		d.Message += "; " + view.NextTry(first.RetrySeconds)
+	}
 }
 
 // parted returns the quarantine of a link that a plan needs, or nil.

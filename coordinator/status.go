@@ -137,6 +137,7 @@ func (c *Coordinator) statusOf(st *store.State, name string) *pb.DeploymentStatu
 	if d.Ready, d.Message, d.Loading = readiness(st, d); d.Ready && c.otherGraph(st, name) {
 		d.Ready, d.Message = false, "the graph of "+d.Plan.GetModelName()+" was corrected; the leader has not placed it again yet"
 	}
+	c.addQuarantines(st, d)
 	d.Plan = switching(st, d)
 	if len(d.Plan.GetStages()) > 0 {
 		text, unsure := compared.plan(d.Plan)

@@ -12,6 +12,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/distorch/distorch/cmd/internal/output"
+	"github.com/distorch/distorch/coordinator/view"
 	"github.com/distorch/distorch/internal/nodename"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
@@ -87,6 +88,9 @@ type deploymentView struct {
 	Holders  []string       `json:"holders"`          // names of nodes that have a file of the model
 	Copies   string         `json:"copies,omitempty"` // what is to be known of the model's files: they differ, or are not compared yet
 
+	Quarantines []view.Quarantine `json:"quarantines,omitempty"` // nodes that its plans exclude for a limited time
+	Former      *view.Former      `json:"former,omitempty"`      // the plan that it returns to
+
 	Faster *fasterView     `json:"faster,omitempty"` // a plan that may take its place
 	Second *deploymentView `json:"second,omitempty"` // the other model of a pair
 }
@@ -111,6 +115,7 @@ func newDeploymentView(d *pb.DeploymentStatus, names map[string]string) deployme
 		Name: d.GetSpec().GetName(), Ready: d.Ready, Message: d.Message,
 		Spec: newSpecView(d.GetSpec()), Plan: newPlanView(d.Plan, names), Observed: []observedView{},
 		Holders: append([]string{}, d.Holders...), Copies: d.Copies, Faster: newFasterView(d.Faster, names),
+		Quarantines: view.Quarantines(d), Former: view.FormerPlan(d),
 	}
 	for _, o := range d.Observed {
 		name := stageName(d.Plan, o.Node)
@@ -251,6 +256,12 @@ func writeDeployments(w io.Writer, views []deploymentView) error {
 				parts = "their parts"
 			}
 			p.line("%s lies on %s; %s copied %s from there", v.Spec.ModelName, strings.Join(v.Holders, ", "), strings.Join(without, ", "), parts)
+		}
+		for _, q := range v.Quarantines {
+			p.line("%s", q.Text())
+		}
+		if v.Former != nil {
+			p.line("%s", v.Former.Text)
 		}
 		if v.Faster != nil {
 			p.line("%s", v.Faster.Text)

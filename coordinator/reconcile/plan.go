@@ -81,7 +81,7 @@ type Certificate struct {
 }
 
 // Barred is a node that an earlier plan of the same deployment used and that
-// is not used now: it failed, until its record changes or it is forgiven, or it left.
+// is not used now: it left, or it failed and is quarantined.
 type Barred struct {
 	Node, Name string
 	Failed     bool
@@ -90,6 +90,7 @@ type Barred struct {
 	Device     string // failed: the one at fault; the node's others may be used
 	Donor      bool   // failed: with blocks of another node's stage; it may run stages
 	File       string // failed: with the model's file as it was
+	Lifted     bool   // failed: its quarantine has ended, so the next plan may use it; not stored
 }
 
 // Plan is where a deployment runs. A plan without stages says why in
@@ -120,6 +121,8 @@ type Plan struct {
 	ByTurns                  bool     // it has no memory of its own where the other model of the pair is
 	Cause                    string   // why it took the place of the one before; empty: by a person's wish
 	Shared                   string   // why tokens are shared, for people
+	// Former is the plan that the deployment had before a failure or a drain; nil if none moved it.
+	Former *Plan
 }
 
 // of says whether the plan answers this very spec.

@@ -155,6 +155,9 @@ type deploymentView struct {
 	Total      uint64        `json:"total_bytes"`
 	Second     string        `json:"second,omitempty"` // of a pair: the deployment of the other model
 	First      string        `json:"first,omitempty"`  // of that one: this one
+
+	Quarantines []view.Quarantine `json:"quarantines,omitempty"`
+	Former      *view.Former      `json:"former,omitempty"`
 }
 
 func newDeploymentView(d *pb.DeploymentStatus) deploymentView {
@@ -162,7 +165,7 @@ func newDeploymentView(d *pb.DeploymentStatus) deploymentView {
 	v := deploymentView{
 		Name: d.Spec.GetName(), State: stateOf(d), Message: d.GetMessage(), Client: d.Spec.GetClient(), Epoch: p.GetEpoch(), Generation: d.Spec.GetGeneration(),
 		Spec: newSpecBody(d.Spec), Plan: []stageView{}, Forecast: newForecastView(p.GetForecast()), Numerics: p.GetNumerics(), LoRAs: []loraView{},
-		Second: d.Spec.GetSecond(), First: d.Spec.GetFirst(),
+		Second: d.Spec.GetSecond(), First: d.Spec.GetFirst(), Quarantines: view.Quarantines(d), Former: view.FormerPlan(d),
 	}
 	for _, one := range view.Stages(p) {
 		v.Plan = append(v.Plan, stageView{one, one.Class})

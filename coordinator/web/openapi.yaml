@@ -647,6 +647,27 @@ components:
         total_bytes: {type: integer}
         second: {type: string, description: "of a pair: the deployment of its second model, which comes and goes with this one"}
         first: {type: string, description: "of that one: this one"}
+        quarantines:
+          type: array
+          description: nodes that are excluded from its plans for a limited time; absent if there are none
+          items:
+            type: object
+            required: [node, node_name, node_id, kind, reason, retry_seconds, retry_at]
+            additionalProperties: false
+            properties:
+              node: {type: string}
+              node_name: {type: string}
+              node_id: {type: string}
+              kind: {enum: [unreachable, link, copy, load, donor, flapping]}
+              reason: {type: string}
+              retry_seconds: {type: number, description: until the next try; it is earlier if the cause is known to be over}
+              retry_at: {type: string, description: "the same as a time, in RFC 3339"}
+        former:
+          type: object
+          description: the plan that it had before a failure or a drain, and returns to; absent if it has that plan
+          required: [step_seconds, nodes, text]
+          additionalProperties: false
+          properties: {step_seconds: {type: number}, nodes: {type: array, items: {type: string}}, text: {type: string, description: says what the return waits for}}
     Blob:
       type: object
       required: [sha256, bytes]
