@@ -21,6 +21,8 @@ from .client import PATIENCE_SECONDS, Call, Client
 from .errors import ClusterError
 
 FRESH_SECONDS = 10.0
+BUSY_SECONDS = 0.25  # between requests for a deployment that another run is using
+ACQUIRE_SECONDS = 1800.0  # the coordinator may first read a replaced file whole
 FIRST_SECONDS = 1.5  # how long a menu waits for its first list
 LIST_TIMEOUT = 4.0
 PLANNED_MODELS = 8  # models whose forecast is asked for
@@ -45,7 +47,7 @@ class Listing:
         found = [d["name"] + DEPLOYMENT for d in self.deployments] + [
             m["name"] for m in self.models if not m.get("problem")
         ]
-        return found or [NOTHING]
+        return list(dict.fromkeys(found)) or [NOTHING]  # a replaced file may be listed beside its successor
 
     def tooltip(self) -> str:
         if self.problem:
@@ -72,8 +74,8 @@ class Cluster:
         self._listing = None
         self._refresh = None
         self._informed = {}
+        self._checked = {}  # menu entry to the coordinator's last answer about its files
         self.last = {}  # deployment to a sentence on its last run
-        self.placed = {}  # deployment to the Target that placed it last: two loaders may want one in two ways
 
     def client(self) -> Client:
         found = connection.find()
@@ -81,7 +83,7 @@ class Cluster:
             if self._client is None or self._client.connection != found:
                 if self._client is not None:
                     self._client.close()
-                self._client, self._listing, self._informed = Client(found), None, {}
+                self._client, self._listing, self._informed, self._checked = Client(found), None, {}, {}
             return self._client
 
     def listing(self) -> Listing:
@@ -132,6 +134,44 @@ class Cluster:
                 continue
         return told
 
+    def check(self, choice: str) -> dict | None:
+        """Has the nodes look at a model's files, and returns its id, its version and a revision
+        that changes only when a file was replaced. None if the coordinator is too old for that.
+        """
+        client = self.client()
+        before = self._checked.get(choice, {})
+        path = f"/v1/models/{urllib.parse.quote(choice, safe='')}/check"
+        try:
+            found = client.send("POST", path, {"version": before.get("version", "")})
+        except ClusterError as e:
+            if lacks_route(e):
+                return None
+            raise
+        if found["changed"]:
+            log.info("distorch: %s was replaced; the new file is used from now on", choice)
+        if found["warning"] and found["warning"] != before.get("warning"):
+            log.warning("distorch: %s", found["warning"])
+        found["revision"] = before["revision"] if before and not found["changed"] else found["version"]
+        self._checked[choice] = found
+        return found
+
+    def revision(self, choice: str) -> str:
+        """A text that changes whenever a menu's entry comes to mean other weights."""
+        name, model = self.find(choice)
+        if model is not None:
+            return model.get("revision") or model["id"]
+        found = self.deployment(name)
+        spec = found.get("spec") or {}
+        return str([found.get("model_id"), found.get("content"), spec.get("model"), spec.get("dtype"), spec.get("loras")])
+
+    def free(self, flags: dict):
+        """Asks the cluster to evict the idle models that clients loaded."""
+        found = self.client().send("POST", "/v1/free", flags, 60)
+        if found.get("freed"):
+            log.info("distorch: unloaded %s", ", ".join(found["freed"]))
+        if found.get("deferred"):
+            log.info("distorch: %s will be unloaded when its run ends", ", ".join(found["deferred"]))
+
     def find(self, choice: str) -> tuple[str | None, dict | None]:
         """The deployment's name or the model's list entry that a menu's entry means.
         A bare name is a deployment's first, then a model's as the cluster reads it: an id,
@@ -147,19 +187,17 @@ class Cluster:
             raise ClusterError(
                 f"the cluster has no deployment {name} ({names}); choose one in the loader, or a model", "not_found"
             )
-        models = [m for m in _items(client.get("/v1/models"), "models") if m.get("architecture") != "lora"]
         if choice == ANY:
-            sound = [m for m in models if not m.get("problem")]
+            sound = [m for m in self._models() if not m.get("problem")]
             if not sound:
                 raise ClusterError(
                     "the cluster has no model that can be used: start an agent with --models DIR", "not_found"
                 )
             return None, sound[0]
-        for m in models:
-            if name in (m["id"], m["name"]):
-                return None, m
         try:  # the cluster knows every node's name for a file, and why one is not used
-            found = self.model(name)
+            checked = self.check(name) or {}
+            which = checked.get("id", name)
+            found = next((m for m in self._models() if which in (m["id"], m["name"])), None) or self.model(which)
         except ClusterError as e:
             if e.code not in ("not_found", "bad_request"):
                 raise
@@ -168,7 +206,10 @@ class Cluster:
             raise ClusterError(
                 f"{name} is a LoRA: choose a model in the loader, and load the LoRA after it", "bad_request"
             )
-        return None, found
+        return None, {**found, **{k: checked[k] for k in ("version", "revision") if k in checked}}
+
+    def _models(self) -> list[dict]:
+        return [m for m in _items(self.client().get("/v1/models"), "models") if m.get("architecture") != "lora"]
 
     def model(self, which: str) -> dict:
         """Everything about a model, by id or name."""
@@ -191,7 +232,9 @@ class Cluster:
             return entry, None
         second = found["second"] == info["id"]
         other = self.model(found["first"] if second else found["second"])
-        return (other, {"with": info, "second": True}) if second else (entry, {"with": other, "second": False})
+        if second:  # a version is of both models
+            return {**other, "version": entry.get("version", "")}, {"with": info, "second": True}
+        return entry, {"with": other, "second": False}
 
     def own_name(self, client_name: str, model: dict) -> str:
         """The deployment that this ComfyUI makes of a model; with the model's folder
@@ -202,12 +245,13 @@ class Cluster:
         if "/" not in model["name"]:
             return name
         try:
-            there = self.deployment(name).get("spec") or {}
+            found = self.deployment(name)
         except ClusterError as e:
             if e.code != "not_found":
                 raise
             return name
-        if there.get("model") in (model["id"], model["name"]):
+        there = found.get("spec") or {}
+        if there.get("model") in (model["id"], model["name"]) or found.get("replaced"):
             return name
         return deployment_name(client_name, f"{model['name'].rpartition('/')[0]}-{bare}")
 
@@ -217,8 +261,9 @@ class Cluster:
 
 
 class Target:
-    """What a MODEL computes on: a deployment that is there, or one of a model that is
-    made when the first forward says how large it has to be.
+    """What a MODEL computes on: a deployment that is there, or one of a model. The coordinator
+    chooses the latter at the start of every run. It may have another name than this one's,
+    because clients share a loaded model.
     """
 
     WAIT = "5s"
@@ -238,8 +283,10 @@ class Target:
         self.cluster, self.name, self.model = cluster, name, model
         self.wanted, self.workload, self.pair = wanted or {}, workload or {}, pair
         self._lock = threading.Lock()
-        self._have = None  # workload of the deployment when it was last seen ready
-        self.part = name  # of a pair: the deployment of this model, when it is placed
+        self._run = None  # the run for which the deployment was last seen ready
+        self._needs = []  # requests of that run that the deployment takes
+        self.part = name  # the deployment of this model, when it is placed
+        self.waiting = ""  # why the deployment is not ready, while ready() waits for it
 
     @property
     def owned(self) -> bool:
@@ -247,24 +294,91 @@ class Target:
 
     @property
     def placed(self) -> bool:
-        return self._have is not None
+        return self._run is not None
 
     def forget(self):
         """The deployment went or changed: look again before the next forward."""
-        self._have = None
+        self._run = None
 
-    def ready(self, need: dict, call: Call) -> str:
-        """The name of the deployment that has the model, once it is ready for the workload."""
+    def ready(self, need: dict, call: Call, run: str = "") -> str:
+        """The name of the deployment that has the model, once it is ready for a request of a run."""
         with self._lock:
-            if not self.owned:
-                self._have = self._have or self._await(call)
-            elif self._have is None or not covers(self._have, need) or self.cluster.placed.get(self.name) is not self:
-                self._have = self._place(need, call)
-                self.cluster.placed[self.name] = self
-        return self.part
+            needs = self._needs if self._run == run else []
+            if not needs or self.owned and not any(covers(n, need) for n in needs):
+                try:
+                    self._await(need, needs, call, run)
+                finally:
+                    self.waiting = ""
+                self._run, self._needs = run, [*needs, need]
+            return self.part
 
-    def _place(self, need, call):
-        other = self.pair["with"] if self.pair else {}
+    def _await(self, need, earlier, call, run):
+        """Waits until the deployment is loaded. Asking again keeps this run's turn, and deploys
+        the model again if it was removed meanwhile.
+        """
+        while True:
+            try:
+                if self.owned:
+                    found = self._acquire(need, earlier, call, run)
+                    self.part = found["second"] if self.pair and self.pair["second"] else found["name"]
+            except ClusterError as e:
+                if e.code != "busy":
+                    raise
+                self._report(str(e))
+            else:
+                if self._is_ready(call):
+                    return
+            if call.cancelled.wait(BUSY_SECONDS):
+                call.check()
+
+    def _is_ready(self, call) -> bool:
+        try:
+            d = self.cluster.deployment(self.part, call, self.WAIT)
+        except ClusterError as e:
+            if e.code == "not_found" and self.owned:
+                return False
+            raise
+        state, message = d.get("state", ""), d.get("message", "")
+        if state in ("failed", "infeasible"):
+            raise ClusterError(
+                f"deployment {self.part} is {state}: {message or 'the coordinator gives no reason'}", "conflict"
+            )
+        if state != "ready":
+            self._report(f"deployment {self.part} is {state}" + (f": {message}" if message else ""))
+        elif d.get("replaced") and not self.owned:
+            log.warning("distorch: deployment %s: %s", self.part, message)
+        return state == "ready"
+
+    def _report(self, reason: str):
+        if reason != self.waiting:
+            self.waiting = reason
+            log.info("distorch: %s", reason)
+
+    def _spec(self, workload: dict) -> dict:
+        """LoRAs are not part of it: they come with the forwards that use them."""
+        other = {"with": self.pair["with"]["id"]} if self.pair else {}
+        return {"model": self.model["id"], "workload": workload, **self.wanted, **other}
+
+    def _acquire(self, need, earlier, call, run) -> dict:
+        """Returns a deployment of the model that takes the request."""
+        in_flight = {"in_flight": self.workload.get("in_flight", 2)}
+        others = [*earlier, *([self.workload] if self.workload else [])]
+        body = {
+            "name": self.name,
+            "run": run,
+            "version": self.model.get("version", ""),
+            "spec": self._spec({**need, **in_flight}),
+            "also": [{**need, **w} for w in others],
+        }
+        try:
+            return self.cluster.client().send("POST", "/v1/deployments", body, ACQUIRE_SECONDS, call, PATIENCE_SECONDS)
+        except ClusterError as e:
+            if not lacks_route(e):
+                raise
+        return self._deploy(grown(in_flight, self.workload, need), call)
+
+    def _deploy(self, workload, call) -> dict:
+        """_acquire for an older coordinator, which shares nothing and bounds each dimension."""
         try:
             found = self.cluster.deployment(self.name, call)
             there = found["spec"]
@@ -273,57 +387,23 @@ class Target:
                 raise
             found = there = None
         usual = self.model.get("dtype")  # the coordinator writes it into a spec that says none
-        same = (
+        if (
             there is not None
             and there.get("model") in (self.model["id"], self.model["name"])
-            and _same(there.get("with"), other.get("id"))
-            and all(_same(there.get(k), self.wanted.get(k)) for k in ("virtual_vram", "allocation"))
+            and all(_same(there.get(k), self._spec({}).get(k)) for k in ("with", "virtual_vram", "allocation"))
             and _same(there.get("dtype") or usual, self.wanted.get("dtype") or usual)
-        )
-        workload = grown(
-            {} if "in_flight" in self.workload else {"in_flight": 2},
-            self.workload,
-            need,
-            (there.get("workload") or {}) if same else {},
-        )
-        if not same or not covers(there.get("workload") or {}, workload):
-            spec = {
-                "model": self.model["id"],
-                "workload": workload,
-                **self.wanted,
-                **({"with": other["id"]} if other else {}),
-            }  # LoRAs come again with the forwards that use them
-            log.info(
-                "distorch: placing %s as deployment %s for %s", self.model["name"], self.name, json.dumps(workload)
-            )
-            found = self.cluster.client().send(
-                "PUT",
-                "/v1/deployments/" + urllib.parse.quote(self.name, safe=""),
-                spec,
-                120,
-                call,
-                PATIENCE_SECONDS,
-            )
-        if other and self.pair["second"]:
-            self.part = found["second"]
-        return self._await(call)
+        ):
+            if covers(there.get("workload") or {}, workload):
+                return found
+            workload = grown(workload, there.get("workload") or {})
+        log.info("distorch: placing %s as deployment %s for %s", self.model["name"], self.name, json.dumps(workload))
+        path = "/v1/deployments/" + urllib.parse.quote(self.name, safe="")
+        return self.cluster.client().send("PUT", path, self._spec(workload), 120, call, PATIENCE_SECONDS)
 
-    def _await(self, call):
-        said = None
-        while True:
-            d = self.cluster.deployment(self.part, call, self.WAIT)
-            state, message = d.get("state", ""), d.get("message", "")
-            if state == "ready":
-                return (d.get("spec") or {}).get("workload") or {}
-            if state in ("failed", "infeasible"):
-                raise ClusterError(
-                    f"deployment {self.part} is {state}: {message or 'the coordinator gives no reason'}", "conflict"
-                )
-            if message != said:
-                said = message
-                log.info("distorch: deployment %s is %s%s", self.part, state, f": {message}" if message else "")
-            if call.cancelled.wait(0.2):
-                call.check()
+
+def lacks_route(e: ClusterError) -> bool:
+    """Whether an error is an older coordinator's answer to a route that it does not have."""
+    return e.code == "not_found" and str(e).startswith("there is no route ")
 
 
 def covers(have: dict, need: dict) -> bool:

@@ -23,8 +23,8 @@ ASK_SECONDS = 1.0
 class Lookout:
     """Asks the cluster about a step, beside the forwards that it waits for."""
 
-    def __init__(self, client, deployment: str, usual: float):
-        self.client, self.deployment = client, deployment
+    def __init__(self, client, target, usual: float):
+        self.client, self.target = client, target
         self.due = time.monotonic() + max(LONG_SECONDS, 2 * usual)
         self.asked = None
         self.said = ""
@@ -41,8 +41,10 @@ class Lookout:
                 self.due = float("inf")
 
     def why(self) -> str:
+        if self.target.waiting:
+            return self.target.waiting
         try:
-            d = self.client.get("/v1/deployments/" + urllib.parse.quote(self.deployment, safe=""), 5)
+            d = self.client.get("/v1/deployments/" + urllib.parse.quote(self.target.part, safe=""), 5)
         except Unreachable:
             return "no coordinator of the cluster answers"
         except ClusterError as e:

@@ -100,11 +100,11 @@ class LoadDiffusionModel:
     @classmethod
     def IS_CHANGED(cls, model="", **inputs):
         """What the choice means on the cluster at this moment."""
-        known = CLUSTER.listing()
-        specs = [d.get("spec") or {} for d in known.deployments if d["name"] == model.removesuffix(DEPLOYMENT)]
-        return str(
-            [(s.get("model"), s.get("dtype")) for s in specs] + [m["id"] for m in known.models if m["name"] == model]
-        ) + f" {GENERATIONS.current(model)}"
+        try:
+            weights = CLUSTER.revision(model)
+        except ClusterError:
+            return float("nan")  # load runs, and reports the reason
+        return f"{weights} {GENERATIONS.current(model)}"
 
     @shown
     def load(self, model, dtype, virtual_vram_gb, allocation, workload=None, instead_of=""):
@@ -116,8 +116,7 @@ class LoadDiffusionModel:
         options = wanted(dtype, virtual_vram_gb, allocation)
         name, entry = CLUSTER.find(model)
         if instead_of:
-            spec = {} if entry else CLUSTER.deployment(name).get("spec") or {}
-            same.check(instead_of, entry or CLUSTER.model(spec.get("model", "")))
+            same.check(instead_of, entry or model_of(CLUSTER.deployment(name)))
         if name is not None:
             return (load_deployment(name, options, workload),)
         if entry.get("problem"):
@@ -145,14 +144,19 @@ def wait_for(target: Target, workload: dict):
     done.result()
 
 
+def model_of(deployment: dict) -> dict:
+    """By id where the coordinator gives one: the name may mean a newer file."""
+    return CLUSTER.model(deployment.get("model_id") or (deployment.get("spec") or {}).get("model", ""))
+
+
 def load_deployment(name: str, options: dict, workload):
     if options or workload:
         raise ClusterError(
             f"deployment {name} is placed already, so dtype, virtual VRAM, allocation and workload have no meaning for it: leave them alone, or choose the model instead",
             "bad_request",
         )
-    spec = CLUSTER.deployment(name).get("spec") or {}
-    info = CLUSTER.model(spec.get("model", ""))
+    found = CLUSTER.deployment(name)
+    spec, info = found.get("spec") or {}, model_of(found)
     dtype = DTYPES.get(spec.get("dtype")) or DTYPES.get(info.get("dtype")) or torch.bfloat16
     return patcher.build(Target(CLUSTER, name), info, dtype)
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import sys
 
-from . import connection, discovery, nodes
+from . import connection, discovery, nodes, unload
 from .client import Client
 from .errors import ClusterError
 
@@ -45,6 +45,7 @@ def serve():
     from aiohttp import web
 
     routes = server.instance.routes
+    unload.follow_queue(getattr(server.instance, "prompt_queue", None), lambda flags: nodes.CLUSTER.free(flags))
 
     @routes.get("/distorch/clusters")
     async def _clusters(request):

@@ -378,7 +378,7 @@ class RemoteModel(torch.nn.Module):
         forwards = [Forward(self, client, row, loras, run) for row in rows]
         futures = [client.threads.submit(f.run) for f in forwards]
         stop = self.interrupts.stop
-        lookout = late.Lookout(client, self.target.part, run.seconds / max(1, run.forwards))
+        lookout = late.Lookout(client, self.target, run.seconds / max(1, run.forwards))
         try:
             while True:
                 lookout.look()
@@ -478,7 +478,7 @@ class Forward:
     def _run(self) -> list[torch.Tensor]:
         target, repeats, begin = self.model.target, 0, time.monotonic()
         while True:
-            name = target.ready(self.model.need(self.row, self.of.least), self.call)
+            name = target.ready(self.model.need(self.row, self.of.least), self.call, self.of.id)
             digest_, held = self.model.conditioning(self.row) if self.row.conditions else ("", {})
             if digest_:
                 self.client.blob(digest_, lambda: wire.pack(held), self.call)
@@ -500,6 +500,7 @@ class Forward:
                     target.forget()
                 elif e.details.get("workload") and target.owned:  # more than the latent's shape tells
                     self.of.least = clusters.grown(self.of.least, e.details["workload"])
+                    target.forget()
                 else:
                     raise
 

@@ -59,8 +59,15 @@ class Sharing:
         """Devices that the deployment's plan names; None where it may be placed anew."""
         if self.target.owned and not self.target.placed:
             return None
-        plan = self.target.cluster.deployment(self.target.part).get("plan") or []
-        return {(s.get("node"), s.get("device")) for s in plan}
+        try:
+            found = self.target.cluster.deployment(self.target.part)
+        except ClusterError as e:
+            if e.code != "not_found":
+                raise
+            return None
+        if found.get("state", "ready") != "ready":  # evicted, for example
+            return None
+        return {(s.get("node"), s.get("device")) for s in found.get("plan") or []}
 
     def before(self):
         if not self.shared:

@@ -214,6 +214,8 @@ class Handler(BaseHTTPRequestHandler):
                     "client": {"name": "studio", "scopes": ["run", "deploy", "lend"]},
                 },
             )
+        if self.command == "POST" and (path == "/v1/deployments" or parts[-1] == "check"):
+            return self.fail(404, "not_found", "there is no route POST " + path)  # as an older coordinator
         if parts[1] == "nodes":
             return self.reply(
                 200,
@@ -259,7 +261,7 @@ class Handler(BaseHTTPRequestHandler):
             return self.reply(200, {})
         if parts[1] == "deployments":
             return self.deployment(parts, body)
-        return self.fail(404, "not_found", "no route " + path)
+        return self.fail(404, "not_found", "there is no route " + path)
 
     def handle(self):
         try:

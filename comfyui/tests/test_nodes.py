@@ -100,10 +100,10 @@ class Connections(case.Connected):
         model = self.load()
         self.sample(model)
         self.connect(self.server.line(token="old"))
-        with self.refused(
-            "step 1", "does not accept the connection line", "unknown, revoked or expired", "distorch token create"
-        ):
+        with self.refused("step 1", "does not accept the connection line", "unknown to this cluster"):
             self.sample(model)
+        with self.assertRaisesRegex(cluster.ClusterError, "unknown, revoked or expired.*distorch token create"):
+            self.cluster.client().blob("0" * 64, bytes)  # the answer to HEAD has no message
 
     def test_another_cluster(self):
         with open(os.path.join(os.path.dirname(__file__), "testdata", "other.pem"), encoding="ascii") as f:

@@ -85,10 +85,12 @@ class Sampling(case.Connected):
             unittest.mock.patch.multiple(late, LONG_SECONDS=0.0, ASK_SECONDS=0.01),
         ):
             self.server.gate.clear()
-            for d in self.server.deployments.values():
-                d.update(state="loading", message="node b lost, loading 1.2 GB on c, about 9 s")
+            self.server.entered.acquire()  # the forward of the first run
             run = threading.Thread(target=lambda: self.sample(patcher, 1.0, steps=1))
             run.start()
+            self.assertTrue(self.server.entered.acquire(timeout=20), "no forward came")
+            for d in self.server.deployments.values():
+                d.update(state="loading", message="node b lost, loading 1.2 GB on c, about 9 s")
             self.assertTrue(told.wait(20), "nothing was said")
             self.server.gate.set()
             run.join(20)
