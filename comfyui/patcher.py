@@ -220,9 +220,9 @@ def least(conditions: dict) -> dict:
 
 
 def end(cluster, run: Run):
-    """Tells the cluster that a run is over; without it the run would end by being idle."""
-    if not run.forwards:
-        return
+    """Tells the cluster that a run is over, even if no forward was answered. Until then
+    other clients wait for the model's memory.
+    """
 
     def tell():
         try:
