@@ -89,7 +89,7 @@ func (c *goldenCase) model(guidance bool, given []string) (modelFile, *graph.Mod
 func (c *goldenCase) unread(m *graph.Model, traits arch.Traits, name string) bool {
 	t, _ := c.io.Lookup("in." + name)
 	padding := name == "attention_mask" && t.DType == tensor.I64 && !slices.ContainsFunc(m.Inputs, func(v graph.Value) bool { return v.Name == name })
-	return padding || slices.Contains(traits.Unread, name)
+	return padding || traits.IgnoresInput(m, name)
 }
 
 // pass is one forward of a case: which output it makes, in which dtype, and
@@ -130,7 +130,7 @@ func (v *verifier) forward(c *goldenCase) error {
 	defer cp.File.Close() //nolint:errcheck // was only read
 	traits := cp.params.Traits()
 	given = slices.DeleteFunc(given, func(n string) bool { return c.unread(m, traits, n) })
-	in, at, err := c.inputs(m, traits.References.Methods, given)
+	in, at, err := c.inputs(m, given)
 	if err != nil {
 		return err
 	}

@@ -42,9 +42,8 @@ func (c *goldenCase) given() []string {
 // and of its output.
 const laterStep = "second_step."
 
-// inputs are the case's inputs as the graph takes them, and its free dimensions;
-// methods are the model's ways to place references.
-func (c *goldenCase) inputs(m *graph.Model, methods, given []string) (Tensors, graph.Dims, error) {
+// inputs are the case's inputs as the graph takes them, and its free dimensions.
+func (c *goldenCase) inputs(m *graph.Model, given []string) (Tensors, graph.Dims, error) {
 	in, shapes := Tensors{}, map[string]tensor.Shape{}
 	for _, name := range given {
 		t, _ := c.io.Lookup("in." + name)
@@ -68,25 +67,42 @@ func (c *goldenCase) inputs(m *graph.Model, methods, given []string) (Tensors, g
 	if err := c.step(in, shapes); err != nil {
 		return nil, nil, err
 	}
-	at, err := dims(m, shapes)
-	if err != nil {
-		return nil, nil, err
-	}
 	name, err := c.refMethod()
 	if err != nil {
 		return nil, nil, err
 	}
-	if name != "" {
-		i := slices.Index(methods, name)
-		if i < 0 {
-			return nil, nil, fmt.Errorf("%s is %q, known are %v", refMethodKey, name, methods)
-		}
-		at["ref_method"] = int64(i)
+	if in, shapes, err = c.adapt(m, in, shapes, name != ""); err != nil {
+		return nil, nil, err
+	}
+	at, err := dims(m, shapes)
+	if err != nil {
+		return nil, nil, err
+	}
+	method, err := c.traits.References.Method(name)
+	if err != nil {
+		return nil, nil, fmt.Errorf("%s: %w", refMethodKey, err)
+	}
+	if method != 0 {
+		at["ref_method"] = method
 	}
 	for k, slot := range c.refSlots() {
 		at[arch.TextBehind(k)] = at["S_txt"] - slot
 	}
 	return in, at, nil
+}
+
+// adapt applies the family's rules to the case's inputs.
+func (c *goldenCase) adapt(m *graph.Model, in Tensors, shapes map[string]tensor.Shape, hasMethod bool) (Tensors, map[string]tensor.Shape, error) {
+	given := map[string]arch.Input{}
+	for name, values := range in {
+		given[name] = arch.Input{Shape: shapes[name], Values: values}
+	}
+	adapted, err := c.traits.AdaptInputs(m, given, hasMethod)
+	in, shapes = Tensors{}, map[string]tensor.Shape{}
+	for name, a := range adapted {
+		in[name], shapes[name] = a.Values, a.Shape
+	}
+	return in, shapes, err
 }
 
 // refSlots are the rows of the text before which the case's reference latents stand;

@@ -104,7 +104,7 @@ func (v *verifier) lora(c *goldenCase) error {
 }
 
 func (v *verifier) loraless(c *goldenCase, cp modelFile, m *graph.Model, given []string, p pass) (Record, error) {
-	in, at, err := c.inputs(m, cp.params.Traits().References.Methods, given)
+	in, at, err := c.inputs(m, given)
 	if err != nil {
 		return Record{Output: p.output}, err
 	}
@@ -182,7 +182,7 @@ func (l *loraCase) with(given []string, p loraPass, mode lora.Mode) (Record, err
 	defer o.Close() //nolint:errcheck // was only read
 	own := *m.Graph // what the case brings; the strength comes from here
 	own.Inputs = slices.DeleteFunc(slices.Clone(own.Inputs), func(v graph.Value) bool { return v.Name == lora.StrengthInput })
-	in, at, err := l.c.inputs(&own, m.Params.Traits().References.Methods, given)
+	in, at, err := l.c.inputs(&own, given)
 	if err != nil {
 		return Record{Output: p.output}, err
 	}

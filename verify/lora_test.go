@@ -74,7 +74,7 @@ func newPatchedModel(t *testing.T, name string) *patchedModel {
 	t.Cleanup(func() { check(t, cp.File.Close()) })
 	p := &patchedModel{t: t, model: cp, random: rand.New(rand.NewPCG(24, 6)), shapes: map[string]tensor.Shape{}, values: map[string][]float32{}}
 	given = slices.DeleteFunc(given, func(n string) bool { return c.unread(m, c.traits, n) })
-	p.in, p.at, err = c.inputs(m, c.traits.References.Methods, given)
+	p.in, p.at, err = c.inputs(m, given)
 	check(t, err)
 	p.base = lora.Base{Graph: m, Params: cp.params, Options: arch.Options{OmitGuidance: !guided}, Stored: map[string]tensor.DType{}}
 	for weight, shape := range m.Weights() {

@@ -24,7 +24,7 @@ func (v *verifier) runs(c *goldenCase, cp modelFile, m *graph.Model, given []str
 	for _, name := range slices.Sorted(maps.Keys(c.Runs)) {
 		of := *c
 		of.run = name
-		in, at, err := of.inputs(m, nil, given)
+		in, at, err := of.inputs(m, given)
 		if err != nil {
 			return fmt.Errorf("run %s: %w", name, err)
 		}

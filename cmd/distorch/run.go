@@ -337,9 +337,6 @@ func (f *runFlags) build(cmd *cobra.Command, o *operator, d *pb.DeploymentStatus
 	if model.Unguided && !cmd.Flags().Changed("guidance") {
 		r.Guidance = 0
 	}
-	if methods := model.References.Methods; len(methods) > 0 && f.refMethod == "" {
-		f.refMethod = methods[0]
-	}
 	cell := model.Latent.Pixels
 	if h, w := picture.Sides(r.Shape()); w*cell != int64(r.Width) || h*cell != int64(r.Height) {
 		fmt.Fprintf(cmd.ErrOrStderr(), "distorch: %dx%d pixels become %dx%d: a latent has whole cells of %dx%[5]d\n", r.Width, r.Height, w*cell, h*cell, cell)
@@ -351,7 +348,13 @@ func (f *runFlags) build(cmd *cobra.Command, o *operator, d *pb.DeploymentStatus
 	if err := f.text(cmd.Context(), &r); err != nil {
 		return none, err
 	}
-	return r, f.images(&r)
+	if err := f.images(&r); err != nil {
+		return none, err
+	}
+	if warning := r.DropIgnoredReferences(); warning != "" {
+		fmt.Fprintln(cmd.ErrOrStderr(), "distorch:", warning)
+	}
+	return r, nil
 }
 
 // second is how the other model of a pair takes part; nil without one.

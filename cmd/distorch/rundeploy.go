@@ -119,7 +119,7 @@ func (f *runFlags) suit(cmd *cobra.Command, o *operator, spec *pb.DeploymentSpec
 func besides(r picture.Request, placed map[string]int64) map[string]int64 {
 	more := map[string]int64{}
 	for word, n := range r.Dims() {
-		if image := word == "attention_mask" || word == "text_padding" || strings.HasPrefix(word, "ref") && !r.Model.Choice(word) || r.Gives(word); image && n > placed[word] {
+		if image := word == "attention_mask" || word == "text_padding" || word == "connected_tokens" || strings.HasPrefix(word, "ref") && !r.Model.Choice(word) || r.Gives(word); image && n > placed[word] {
 			more[word] = n
 		}
 	}

@@ -28,7 +28,7 @@ func (s *Server) ask(ctx context.Context, client, deployment string, f *forwardR
 		d, err := s.target(ctx, client, deployment, f)
 		if err == nil {
 			var ask *endpoint.Forward
-			if ask, err = s.translate(d, f); err != nil {
+			if ask, err = s.translate(ctx, d, f); err != nil {
 				return nil, err
 			}
 			ask.Client, ask.Deployment, ask.Moves = client, deployment, true
@@ -83,7 +83,7 @@ func (s *Server) target(ctx context.Context, client, deployment string, f *forwa
 }
 
 // translate makes the endpoint's forward of a client's.
-func (s *Server) translate(d endpoint.Deployment, f *forwardRequest) (*endpoint.Forward, error) {
+func (s *Server) translate(ctx context.Context, d endpoint.Deployment, f *forwardRequest) (*endpoint.Forward, error) {
 	if err := f.split(d.Graph); err != nil {
 		return nil, err
 	}
@@ -91,14 +91,18 @@ func (s *Server) translate(d endpoint.Deployment, f *forwardRequest) (*endpoint.
 	if err != nil {
 		return nil, err
 	}
-	words, err := f.words(d.Graph, shapes)
+	rules, err := s.inputRulesFor(ctx, d, f)
+	if err != nil {
+		return nil, err
+	}
+	words, err := f.words(rules, shapes)
 	if err != nil {
 		return nil, err
 	}
 	if err := room(d, words); err != nil {
 		return nil, err
 	}
-	digest, err := s.keep(f)
+	digest, err := s.keep(f, rules)
 	if err != nil {
 		return nil, err
 	}
@@ -126,8 +130,8 @@ func room(d endpoint.Deployment, words map[string]int64) error {
 }
 
 // keep gives the endpoint the forward's conditioning, unless it has it.
-func (s *Server) keep(f *forwardRequest) (digest string, err error) {
-	name := f.blob + " " + f.digest
+func (s *Server) keep(f *forwardRequest, rules inputRules) (digest string, err error) {
+	name := f.blob + " " + f.digest + " " + rules.cacheKey()
 	s.mu.Lock()
 	digest = s.kept[name]
 	s.mu.Unlock()
@@ -136,6 +140,9 @@ func (s *Server) keep(f *forwardRequest) (digest string, err error) {
 	}
 	tensors, err := s.conditioning(f)
 	if err != nil {
+		return "", err
+	}
+	if tensors, err = rules.adaptTensors(tensors); err != nil {
 		return "", err
 	}
 	digest = s.cfg.Forwards.Keep(tensors)

@@ -19,6 +19,7 @@ import (
 	"time"
 
 	"github.com/distorch/distorch/coordinator/endpoint"
+	"github.com/distorch/distorch/coordinator/view"
 	"github.com/distorch/distorch/internal/nodename"
 	"github.com/distorch/distorch/model/arch"
 	"github.com/distorch/distorch/model/families"
@@ -51,6 +52,8 @@ type forwardRequest struct {
 	same         bool                  // only with the numerics that the run began with
 	class        string                // of these, as an answer said it
 	made         bool                  // step32 is what the graph takes
+
+	referenceMethod string // one of ComfyUI's names, or empty
 }
 
 func parseForward(body []byte, l Limits) (*forwardRequest, error) {
@@ -137,6 +140,8 @@ func (f *forwardRequest) metadata(m map[string]string, l Limits) error {
 			f.loras, err = parseLoRAs(value)
 		case "dims":
 			f.dims, err = parseDims(value)
+		case "reference_method":
+			f.referenceMethod = value
 		case "deadline_ms":
 			var ms uint32
 			if ms, err = number(key, value, math.MaxUint32); err == nil && ms > 0 {
@@ -150,7 +155,7 @@ func (f *forwardRequest) metadata(m map[string]string, l Limits) error {
 			f.class = value
 		case "format": // what PyTorch's own writer adds
 		default:
-			err = fail(CodeBadRequest, "metadata %.40q is not known; there are run, id, step, branch, conditioning, loras, dims, deadline_ms, failover_numerics and class", key)
+			err = fail(CodeBadRequest, "metadata %.40q is not known; there are run, id, step, branch, conditioning, loras, dims, reference_method, deadline_ms, failover_numerics and class", key)
 		}
 		if err != nil {
 			return err
@@ -244,22 +249,15 @@ func (f *forwardRequest) make(step arch.Stepwise) error {
 	if step.Inputs == nil {
 		return nil
 	}
-	given := map[string]arch.Input{}
-	for _, t := range f.step32 {
-		v := make([]float32, len(t.Data)/tensor.F32.Size())
-		if err := tensor.ToF32(v, t.Data, tensor.F32); err != nil {
-			return fmt.Errorf("tensor %s: %w", t.Name, err)
-		}
-		given[t.Name] = arch.Input{Shape: t.Shape, Values: v}
+	given, err := decodeInputs(f.step32)
+	if err != nil {
+		return err
 	}
 	made, err := step.Make(given)
 	if err != nil {
 		return &Error{CodeBadRequest, err.Error(), nil}
 	}
-	f.step32 = f.step32[:0]
-	for _, name := range slices.Sorted(maps.Keys(made)) {
-		f.step32 = append(f.step32, float32Tensor(name, made[name].Shape, made[name].Values))
-	}
+	f.step32 = encodeInputs(made)
 	return nil
 }
 
@@ -345,9 +343,13 @@ func (f *forwardRequest) shapes(blob map[string]tensor.Shape) (map[string]tensor
 }
 
 // words are the request that the forward is of.
-func (f *forwardRequest) words(g *graph.Model, blob map[string]tensor.Shape) (map[string]int64, error) {
+func (f *forwardRequest) words(rules inputRules, blob map[string]tensor.Shape) (map[string]int64, error) {
+	g := rules.graph
 	shapes, err := f.shapes(blob)
 	if err != nil {
+		return nil, err
+	}
+	if shapes, err = rules.adaptShapes(shapes); err != nil {
 		return nil, err
 	}
 	if err := namedInputs(g, shapes); err != nil {
@@ -368,7 +370,7 @@ func (f *forwardRequest) words(g *graph.Model, blob map[string]tensor.Shape) (ma
 			return nil, fail(CodeBadRequest, "the forward does not tell %s; send %s with it, or name the blob that has it as conditioning", d.Request, tellers(g, d.Name))
 		}
 	}
-	return words, nil
+	return words, rules.addMethod(words, f.referenceMethod)
 }
 
 // namedInputs returns an error if the model has no input of one of the names.
@@ -491,6 +493,7 @@ func (f *forwardRequest) reply(w http.ResponseWriter, res *endpoint.Answer, took
 	header, _, err := safetensors.Header([]safetensors.Entry{{Name: "out", DType: f.xType, Shape: res.Shape}}, map[string]string{
 		"timing":   jsonText(newTimingView(res, took)),
 		"forecast": jsonText(newForecastView(res.Plan.GetForecast())),
+		"shares":   jsonText(view.Shares(res.Plan, res.Pipeline, res.Stages)),
 		"numerics": res.Numerics,
 		"class":    res.Class,
 		"epoch":    strconv.FormatUint(res.Plan.GetEpoch(), 10),

@@ -38,6 +38,6 @@ func FuzzForward(f *testing.F) {
 		if err := r.split(g); err != nil {
 			t.Error(err) // the family takes the inputs as they are
 		}
-		_, _ = r.words(g, map[string]tensor.Shape{"context": {1, 5, 8}})
+		_, _ = r.words(inputRules{graph: g, traits: tiny.Traits()}, map[string]tensor.Shape{"context": {1, 5, 8}})
 	})
 }

@@ -122,6 +122,11 @@ type fullModelView struct {
 	Step       []string                   `json:"step_inputs"` // what else comes with every step, by ComfyUI's names
 	Tensors    []tensorView               `json:"tensors"`
 	Pair       *pairView                  `json:"pair,omitempty"` // that the model is of, by the names of its files
+
+	OtherMethod        string   `json:"other_reference_method"`        // used for an unknown name; empty: such names are refused
+	UnsupportedMethods []string `json:"unsupported_reference_methods"` // refused in spite of OtherMethod
+	AnyPooled          bool     `json:"any_pooled"`                    // y is zeros if the text encoder returns none
+	ConnectedWidth     int64    `json:"connected_text_width"`          // of text after the connectors; 0: the family has none
 }
 
 // pairView are two models, by id, of which one is used at a time.
@@ -183,7 +188,7 @@ func (s *Server) model(w http.ResponseWriter, r *http.Request, _ Client) error {
 		return fail(CodeNotFound, "model %s has left the cluster", id)
 	}
 	m := all.Models[i]
-	v := fullModelView{modelView: newModelView(m), Parameters: map[string]json.RawMessage{}, References: []string{}, Unread: []string{}, Prepares: []string{}, UNetConfig: map[string]int64{}, Inputs: []inputView{}, Step: []string{}, Tensors: []tensorView{}}
+	v := fullModelView{modelView: newModelView(m), Parameters: map[string]json.RawMessage{}, References: []string{}, UnsupportedMethods: []string{}, Unread: []string{}, Prepares: []string{}, UNetConfig: map[string]int64{}, Inputs: []inputView{}, Step: []string{}, Tensors: []tensorView{}}
 	for name, value := range m.Record.HyperParameters {
 		if json.Valid([]byte(value)) {
 			v.Parameters[name] = json.RawMessage(value)
@@ -192,10 +197,11 @@ func (s *Server) model(w http.ResponseWriter, r *http.Request, _ Client) error {
 	var stored map[string]tensor.Shape
 	if p, err := families.Params(m.Record.Architecture, m.Record.HyperParameters); err == nil {
 		t := p.Traits()
-		v.Latent, v.Unpadded = &t.Latent, t.Unpadded
+		v.Latent, v.Unpadded, v.AnyPooled = &t.Latent, t.Unpadded, t.AnyPooled
 		maps.Copy(v.UNetConfig, t.UNetConfig)
 		v.References = append(v.References, t.References.Methods...)
-		v.Asked = t.References.Asked
+		v.Asked, v.OtherMethod, v.ConnectedWidth = t.References.Asked, t.References.Other, t.ConnectedWidth
+		v.UnsupportedMethods = append(v.UnsupportedMethods, t.References.Unsupported...)
 		v.Unread = append(v.Unread, t.Unread...)
 		v.Prepares = append(v.Prepares, t.Prepares...)
 		v.Step = append(v.Step, t.Step.Given...)

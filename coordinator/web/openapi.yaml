@@ -208,7 +208,8 @@ paths:
         F16. `__metadata__`, all strings: run (the client's own name of the picture), id
         (of this forward, for its cancellation), step, branch (0 cond, 1 uncond),
         conditioning (SHA-256 of a blob), loras (JSON of the schema LoRAUses), dims (JSON
-        of whole numbers that no shape tells, such as ref_method), deadline_ms,
+        of whole numbers that no shape tells, such as ref_method), reference_method (one of
+        ComfyUI's names, in place of ref_method), deadline_ms,
         failover_numerics (any; same: only answers in the numerics that the run began
         with, for which it waits), class (as an earlier answer of the run said it). Equal
         requests have equal answers: a forward may be sent again. Closing the connection
@@ -221,7 +222,8 @@ paths:
           description: |
             A safetensors file with the tensor out in x's dtype and, as
             `__metadata__`, timing (JSON of the schema Timing), forecast (JSON of
-            the schema Forecast), numerics (the sentence), class (of the numerics that
+            the schema Forecast), shares (JSON: node_name, node_id and share of the blocks
+            for each node that computed), numerics (the sentence), class (of the numerics that
             the run began with), epoch, attempt (2 and more: a node was lost or the
             plan changed, and the forward was repeated), and delay (why it took longer, for
             people; empty where it did not).
@@ -421,7 +423,7 @@ components:
     FullModel:
       allOf: [{$ref: "#/components/schemas/Model"}]
       type: object
-      required: [parameters, latent, reference_methods, references_asked, unread, prepares, unpadded, unet_config, inputs, step_inputs, tensors]
+      required: [parameters, latent, reference_methods, references_asked, other_reference_method, unsupported_reference_methods, any_pooled, connected_text_width, unread, prepares, unpadded, unet_config, inputs, step_inputs, tensors]
       unevaluatedProperties: false
       properties:
         parameters: {type: object, description: the architecture's hyper-parameters}
@@ -433,6 +435,10 @@ components:
           properties: {channels: {type: integer}, scale: {type: number}, shift: {type: number}, pixels: {type: integer, description: "of a cell, in each direction"}, frames: {type: integer, description: "of a cell, where x is [1,C,T,H,W]; the first frame is a cell alone"}, means: {type: array, items: {type: number}}, deviations: {type: array, items: {type: number}}}
         reference_methods: {type: array, items: {type: string}, description: "how reference latents may be placed: dims say ref_method, the place in this list"}
         references_asked: {type: boolean, description: "whether ComfyUI's own model makes no use of reference latents unless a method is named"}
+        other_reference_method: {type: string, description: "the method that is used for a name that is not in reference_methods; empty if such names are refused"}
+        unsupported_reference_methods: {type: array, items: {type: string}, description: "methods that ComfyUI implements for this model and the cluster refuses"}
+        any_pooled: {type: boolean, description: "whether y may be wider than the model takes it, and is sent as zeros if the text encoder returns none"}
+        connected_text_width: {type: integer, description: "the width of text that has passed the family's text connectors, or 0 if it has none; such text goes into connected_context if the model has that input, and into context otherwise"}
         unread: {type: array, items: {type: string}, description: "inputs that ComfyUI gives such a model, which makes no use of them"}
         prepares: {type: array, items: {type: string}, description: "methods of ComfyUI's class of the model that make its text ready: the cluster does that, so a client's hand the text on"}
         unpadded: {type: boolean, description: "whether the text comes without the rows that ComfyUI's attention_mask tells to be padding"}

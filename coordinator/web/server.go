@@ -17,6 +17,7 @@ import (
 
 	"github.com/distorch/distorch/coordinator"
 	"github.com/distorch/distorch/coordinator/endpoint"
+	"github.com/distorch/distorch/model/arch"
 	"github.com/distorch/distorch/model/tensor"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
@@ -127,6 +128,7 @@ type Server struct {
 	mu       sync.Mutex
 	shapes   map[string]map[string]tensor.Shape // of conditionings' blobs, by their digests
 	kept     map[string]string                  // the endpoint's digests of conditionings, by what came
+	traits   map[string]arch.Traits             // of models, by id
 	flying   map[flightKey]*flight
 	forwards int
 	perName  map[string]int // forwards by client
@@ -145,7 +147,7 @@ func New(cfg Config) (*Server, error) {
 	}
 	s := &Server{
 		cfg: cfg, limits: cfg.Limits.filled(), log: cfg.Log, mux: http.NewServeMux(),
-		shapes: map[string]map[string]tensor.Shape{}, kept: map[string]string{}, flying: map[flightKey]*flight{}, perName: map[string]int{},
+		shapes: map[string]map[string]tensor.Shape{}, kept: map[string]string{}, traits: map[string]arch.Traits{}, flying: map[flightKey]*flight{}, perName: map[string]int{},
 	}
 	var err error
 	if s.blobs, err = OpenBlobs(cfg.BlobDir, s.limits.StoreBytes); err != nil {

@@ -44,6 +44,12 @@ type Traits struct {
 	// Unread are inputs that golden cases and ComfyUI give since upstream's model takes
 	// them, and that it makes no use of.
 	Unread []string
+	// AnyPooled is whether the model accepts the pooled vector y of any text encoder. The first
+	// columns of a wider one count. Clients send zeros for an encoder that returns none.
+	AnyPooled bool
+	// ConnectedWidth is the width of text that has passed the family's text connectors, or
+	// 0 if the family has none. See ConnectedText.
+	ConnectedWidth int64
 	// Prepares are methods of ComfyUI's class of the model that make its text ready once a
 	// run. The graph does what they do, and the node pack's hand the text on.
 	Prepares []string
@@ -181,6 +187,11 @@ type References struct {
 	Methods []string // how they may be placed, by ComfyUI's names, in the order of the word ref_method
 	// Asked says that upstream's model takes them only where a method is named.
 	Asked bool
+	// Other is the method that ComfyUI uses for a name that it does not know. If it is
+	// empty, such names are refused.
+	Other string
+	// Unsupported are methods that ComfyUI implements for the model and the graph does not.
+	Unsupported []string
 }
 
 // TextBehind is the word of a request that says how many rows of the text stand behind

@@ -55,7 +55,7 @@ func row(f arch.Family) string {
 		if form := traits.Latent.Form(); !slices.Contains(latents, form) {
 			latents = append(latents, form)
 		}
-		if r := traits.References; r.Most > 0 {
+		if r := traits.References; r.Most > 0 && !traits.IgnoresReferences(true) {
 			references = fmt.Sprintf("%d, by %s", r.Most, r.Methods[0])
 		}
 		if slices.ContainsFunc(m.Inputs, func(v graph.Value) bool { return v.Name == "guidance" }) {

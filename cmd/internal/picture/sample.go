@@ -39,7 +39,7 @@ type Request struct {
 	Text          Text
 	Negative      *Text    // needed unless CFG is 1
 	References    []Latent // placed as RefMethod says
-	RefMethod     string   // of Model.References.Methods
+	RefMethod     string   // one of ComfyUI's names; empty: the model's default
 	Given         Given    // of other pictures and videos
 	LoRAs         []LoRA
 	Second        *Second // of a pair; nil: one model computes every step
@@ -110,8 +110,11 @@ func (r Request) dims(t Text) map[string]int64 {
 		words["frames"] = int64(max(1, r.Frames))
 	}
 	for _, in := range t.Inputs {
-		if in.Name == paddingName {
+		switch in.Name {
+		case paddingName:
 			words["text_padding"] = in.Shape[1]
+		case arch.ConnectedText:
+			words["text_tokens"], words["connected_tokens"] = 0, in.Shape[1]
 		}
 	}
 	for k, s := range r.Shapes()[1:] {
@@ -128,8 +131,8 @@ func (r Request) dims(t Text) map[string]int64 {
 			words[arch.TextBehind(i)] = t.Tokens() - t.Slots[i]
 		}
 	}
-	if methods := r.Model.References.Methods; len(methods) > 1 && len(r.References) > 0 {
-		words["ref_method"] = int64(max(0, slices.Index(methods, r.RefMethod)))
+	if method, _ := r.Model.References.Method(r.RefMethod); method != 0 && len(r.References) > 0 { // Valid reports the error
+		words["ref_method"] = method
 	}
 	if r.masked() {
 		words["attention_mask"] = 1
@@ -155,6 +158,7 @@ const MaxShift = 10
 
 // Valid refuses a request that no run could answer.
 func (r Request) Valid() error {
+	_, methodErr := r.Model.References.Method(r.RefMethod)
 	switch {
 	case r.Width < 1 || r.Height < 1 || r.Width > 1<<16 || r.Height > 1<<16:
 		return fmt.Errorf("picture of %dx%d pixels", r.Width, r.Height)
@@ -174,8 +178,8 @@ func (r Request) Valid() error {
 		return fmt.Errorf("%s takes an image beside the noise; give --input FILE", r.Model.Variant)
 	case r.Model.Beside.Channels == 0 && r.Given.Beside != nil:
 		return fmt.Errorf("%s takes no latent beside the noise; leave latent_tensor out of the --input files", r.Model.Variant)
-	case len(r.References) > 0 && !slices.Contains(r.Model.References.Methods, r.RefMethod):
-		return fmt.Errorf("reference method %q: known are %v", r.RefMethod, r.Model.References.Methods)
+	case len(r.References) > 0 && methodErr != nil:
+		return methodErr
 	case r.NeedsNegative() && r.Negative == nil:
 		return fmt.Errorf("cfg other than 1 needs a negative text: tensors %s", r.Model.NegativeNames())
 	}

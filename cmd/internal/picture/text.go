@@ -73,7 +73,7 @@ func (m Model) Conditioning(path string) (positive Text, negative *Text, err err
 	if positive, err = m.readText(f, ""); err != nil {
 		return Text{}, nil, fmt.Errorf("conditioning %s: %w", path, err)
 	}
-	if !slices.ContainsFunc(m.text(), func(v graph.Value) bool {
+	if !slices.ContainsFunc(m.textAndConnected(), func(v graph.Value) bool {
 		_, ok := f.Lookup(negativePrefix + v.Name)
 		return ok
 	}) {
@@ -95,7 +95,7 @@ func (m Model) text() (out []graph.Value) {
 			continue
 		}
 		switch name, _, _ := strings.Cut(v.Name, "."); name {
-		case "x", timestepName, guidanceName, concatName, "ref", maskName, paddingName, firstFrameName:
+		case "x", timestepName, guidanceName, concatName, "ref", maskName, paddingName, firstFrameName, arch.ConnectedText:
 		default:
 			out = append(out, v)
 		}
@@ -146,17 +146,45 @@ const (
 	firstFrameName = "guiding_frame_index"
 )
 
-func (m Model) readText(f *safetensors.File, prefix string) (t Text, err error) {
+// readEncoded reads the text encoders' outputs and applies the family's rules to them.
+func (m Model) readEncoded(f *safetensors.File, prefix string) (out []Input, err error) {
+	given := map[string]arch.Input{}
+	for _, v := range m.textAndConnected() {
+		if entry, ok := f.Lookup(prefix + v.Name); ok {
+			var in arch.Input
+			if in.Values, in.Shape, err = readInput(f, entry, len(v.Shape), maxText); err != nil {
+				return nil, err
+			}
+			given[v.Name] = in
+		}
+	}
+	if given, err = m.AdaptInputs(m.graph, given, false); err != nil {
+		return nil, err
+	}
+	if in, ok := given[arch.ConnectedText]; ok {
+		return []Input{{arch.ConnectedText, in.Shape, in.Values}}, nil
+	}
 	for _, v := range m.text() {
-		in := Input{Name: v.Name}
-		entry, ok := f.Lookup(prefix + v.Name)
+		in, ok := given[v.Name]
 		if !ok {
-			return t, fmt.Errorf("tensor %s is missing; the file holds %s, and may hold the same behind %s", prefix+v.Name, m.textShapes(), negativePrefix)
+			return nil, fmt.Errorf("tensor %s is missing; the file holds %s, and may hold the same behind %s", prefix+v.Name, m.textShapes(), negativePrefix)
 		}
-		if in.Values, in.Shape, err = readInput(f, entry, len(v.Shape), maxText); err != nil {
-			return t, err
-		}
-		t.Inputs = append(t.Inputs, in)
+		out = append(out, Input{v.Name, in.Shape, in.Values})
+	}
+	return out, nil
+}
+
+// textAndConnected returns text() and the input for connected text, if the model has it.
+func (m Model) textAndConnected() []graph.Value {
+	if v, ok := m.input(arch.ConnectedText); ok {
+		return append(m.text(), v)
+	}
+	return m.text()
+}
+
+func (m Model) readText(f *safetensors.File, prefix string) (t Text, err error) {
+	if t.Inputs, err = m.readEncoded(f, prefix); err != nil {
+		return t, err
 	}
 	if _, takes := m.input(paddingName); takes {
 		if entry, ok := f.Lookup(prefix + paddingName); ok {
@@ -185,7 +213,7 @@ func (m Model) readText(f *safetensors.File, prefix string) (t Text, err error) 
 // CheckText refuses a text that other encoders than this model's gave, as far as its
 // widths tell.
 func (m Model) CheckText(t Text) error {
-	for _, v := range m.text() {
+	for _, v := range m.textAndConnected() {
 		for _, in := range t.Inputs {
 			last := len(v.Shape) - 1
 			width, err := v.Shape[last].Eval(nil)

@@ -150,13 +150,13 @@ func (family Chroma) model(file arch.File, names func(ChromaModel) chromaNames) 
 	return f, err
 }
 
-// Traits are those of FLUX.1's latents and noise levels, also for references (ComfyUI
-// comfy/supported_models.py). Guidance is 0 unless someone says otherwise.
+// Traits are those of FLUX.1's latents and noise levels (ComfyUI comfy/supported_models.py).
+// Guidance defaults to 0. ComfyUI's class ignores reference latents.
 func (f ChromaModel) Traits() arch.Traits {
 	m := f.flux()
 	m.Guidance = true
 	t := m.Traits()
-	t.Unguided, t.Unread = true, []string{"y"}
+	t.Unguided, t.Unread = true, []string{"y", arch.ReferenceLatents, "ref_latents_method"}
 	t.Companions = arch.Companions{Type: "chroma", Encoders: []string{"t5xxl"}, VAE: "ae"}
 	t.UNetConfig = map[string]int64{
 		"hidden_size": f.Hidden, "num_heads": f.Heads, "context_in_dim": f.Context, "out_dim": f.Hidden, "hidden_dim": f.Inner, "n_layers": f.Layers,

@@ -21,6 +21,8 @@ func (f Model) Traits() arch.Traits {
 		Levels: sampling.ExponentialLevels,
 		Beside: arch.Beside{Channels: f.Concat},
 
+		AnyPooled: true,
+
 		Companions: arch.Companions{Type: "flux", Encoders: []string{"clip_l", "t5xxl"}, VAE: "ae"},
 		UNetConfig: map[string]int64{
 			"hidden_size": f.Hidden, "num_heads": f.Heads, "in_channels": f.Channels + f.Concat, "out_channels": f.Channels,
@@ -34,7 +36,10 @@ func (f Model) Traits() arch.Traits {
 		t.Beside.Mask = sampling.FluxMaskChannels
 	}
 	if n := f.references(); n > 0 {
-		t.References = arch.References{Most: n, Methods: []string{RefOffset: "offset", RefIndex: "index", RefUXO: "uxo"}}
+		t.References = arch.References{
+			Most: n, Methods: []string{RefOffset: "offset", RefIndex: "index", RefUXO: "uxo"},
+			Other: "offset", Unsupported: []string{"index_timestep_zero"},
+		}
 	}
 	return t
 }

@@ -64,7 +64,7 @@ func (f Model) Traits() arch.Traits {
 		Heads:      f.Heads,
 		Shift:      2.02,
 		Levels:     sampling.ExponentialLevels,
-		References: arch.References{Most: refs, Methods: []string{"index"}},
+		References: arch.References{Most: refs, Methods: methods(), Other: "offset", Unsupported: []string{"index_timestep_zero"}},
 		Unread:     []string{"y"},
 		Companions: arch.Companions{Type: "flux2", Encoders: []string{f.encoder()}, VAE: "flux2"},
 	}

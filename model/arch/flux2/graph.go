@@ -63,10 +63,7 @@ func (f Model) shared() parts {
 	p := parts{Model: f}
 	for k := range refs {
 		p.refs = append(p.refs, graph.Value{Name: fmt.Sprintf("ref.%d", k), Shape: layers.Shape(b, graph.Int(f.Channels), layers.RefDim(k, "h"), layers.RefDim(k, "w")), Kind: graph.F32})
-		zero := graph.Int(0)
-		positions = append(positions, graph.Positions{
-			Grid: layers.Shape(layers.RefDim(k, "h"), layers.RefDim(k, "w")), Axes: []int{-1, 0, 1, -1}, Start: layers.Shape(graph.Int(refIndex*int64(k+1)), zero, zero, zero),
-		})
+		positions = append(positions, refPositions(k))
 	}
 	rope := func(name string, r graph.Recipe) graph.Constant {
 		return graph.Constant{Name: name, Recipe: r, Theta: theta, Axes: f.Axes, Shape: layers.Shape(tokens, graph.Int(f.headSize()/2)), Positions: positions}
@@ -86,6 +83,33 @@ func (f Model) shared() parts {
 	return p
 }
 
+// methods are ComfyUI's names of the reference methods, in the order of the word ref_method.
+func methods() []string { return []string{"index", "offset", "uxo"} }
+
+// refPositions returns the rotary positions of reference k's tokens for the request's
+// method (ComfyUI comfy/ldm/flux/model.py).
+func refPositions(k int) graph.Positions {
+	zero, method := graph.Int(0), graph.D("ref_method")
+	choose := func(index, offset, uxo graph.Expr) graph.Expr {
+		return graph.IfGreater(method, graph.Int(1), uxo, graph.IfGreater(method, zero, offset, index))
+	}
+	behind := func(side string) graph.Expr { // the image and the earlier references
+		end := graph.D(side)
+		for i := range k {
+			end = graph.Sum(end, layers.RefDim(i, side))
+		}
+		return end
+	}
+	down, right := zero, zero
+	if k > 0 {
+		down, right = layers.RefDim(k, "down"), layers.RefDim(k, "right")
+	}
+	return graph.Positions{
+		Grid: layers.Shape(layers.RefDim(k, "h"), layers.RefDim(k, "w")), Axes: []int{-1, 0, 1, -1},
+		Start: layers.Shape(choose(graph.Int(refIndex*int64(k+1)), graph.Int(1), zero), choose(zero, down, behind("h")), choose(zero, right, behind("w")), zero),
+	}
+}
+
 func dims() []graph.Dim {
 	derived := func(name string, e graph.Expr) graph.Dim { return graph.Dim{Name: name, Derived: &e} }
 	out := []graph.Dim{
@@ -93,9 +117,11 @@ func dims() []graph.Dim {
 		{Name: "S_txt", Min: 1, Max: 8192, Request: "text_tokens", Unit: 1},
 		{Name: "h", Min: 1, Max: 512, Request: "height", Unit: pixels},
 		{Name: "w", Min: 1, Max: 512, Request: "width", Unit: pixels},
+		{Name: "ref_method", Max: int64(len(methods()) - 1), Request: "ref_method", Unit: 1, Choice: true},
 	}
 	of, tokens := layers.RefCells(refs, pixels)
 	out, tokens = append(out, of...), append([]graph.Expr{graph.Product(graph.D("h"), graph.D("w"))}, tokens...)
+	out = append(out, layers.RefOffsets(refs)...)
 	return append(out, derived("S_img", graph.Sum(tokens...)), derived("S", graph.Sum(graph.D("S_txt"), graph.D("S_img"))))
 }
 

@@ -72,6 +72,7 @@ func (f Model) Traits() arch.Traits {
 		Levels:     func(shift float64) *sampling.Levels { return sampling.DiscreteFlowLevels(shift, 1000) },
 		Beside:     arch.Beside{Channels: f.Concat},
 		Unpadded:   true,
+		AnyPooled:  true,
 		Companions: arch.Companions{Type: "hunyuan_video", Encoders: []string{"clip_l", "llava_llama3"}, VAE: "hunyuan_video", Rate: 24},
 		Workload:   map[string]int64{"frames": 129, "text_tokens": 256},
 		UNetConfig: map[string]int64{"num_heads": f.Heads, "vec_in_dim": f.Vector},
@@ -80,7 +81,7 @@ func (f Model) Traits() arch.Traits {
 		t.Beside.Mask, t.Beside.Cells, t.Beside.Behind = given, true, true
 	}
 	if f.refs() > 0 {
-		t.References = arch.References{Most: f.refs(), Methods: []string{"index"}}
+		t.References = arch.References{Most: f.refs(), Methods: []string{"index"}, Other: "index"}
 	}
 	return t
 }

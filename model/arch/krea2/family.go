@@ -68,7 +68,7 @@ func (f Model) Traits() arch.Traits {
 		Heads:      f.Heads,
 		Shift:      1.15,
 		Levels:     sampling.ExponentialLevels,
-		References: arch.References{Most: refs, Methods: methods(), Asked: true},
+		References: arch.References{Most: refs, Methods: methods(), Asked: true, Other: "index"},
 		Companions: arch.Companions{Type: "krea2", Encoders: []string{"qwen3vl"}, VAE: "qwen_image"},
 		UNetConfig: map[string]int64{"heads": f.Heads, "kvheads": f.KVHeads, "txtheads": f.TextHeads, "txtkvheads": f.TextKVHeads},
 	}

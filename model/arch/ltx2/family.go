@@ -80,7 +80,8 @@ func (f Model) Traits() arch.Traits {
 	if f.Caption > 0 {
 		t.UNetConfig["caption_channels"], t.UNetConfig["caption_proj_before_connector"] = f.Caption, 0
 	}
-	if f.Video.Layers > 0 {
+	t.ConnectedWidth = f.connectedWidth()
+	if f.Video.Layers > 0 || f.Caption > 0 { // 2.0's two kinds of text differ in width, so the wrong one is noticed
 		t.Prepares = []string{"preprocess_text_embeds"}
 	}
 	return t

@@ -4,6 +4,8 @@
 package ltx2
 
 import (
+	"slices"
+
 	"github.com/distorch/distorch/model/arch"
 	"github.com/distorch/distorch/model/arch/layers"
 	"github.com/distorch/distorch/model/graph"
@@ -14,8 +16,9 @@ import (
 // video's tokens and one of the sound's, which look at each other in every block.
 //
 // A request brings context [B,L,…] as conditioning, the text as its encoder gives it,
-// or as the connectors do for a model without them. Everything else comes with every
-// step and is made by inputs, which see.
+// or as the connectors do for a model without them. A model with connectors also takes
+// connected_context [B,P,…] in place of context: text that has already passed them.
+// Everything else comes with every step and is made by inputs, which see.
 type Model struct {
 	Channels int64 `json:"channels"`    // of the video's latent
 	Hidden   int64 `json:"hidden"`      // width of the video's stream
@@ -99,7 +102,8 @@ type parts struct {
 	rows                       graph.Expr // of the text in blocks
 	x, sound, reference        graph.Value
 	tokens, heard              graph.Value // of the video: places and marks; of the sound: places
-	context, linked, links     graph.Value
+	context, connected         graph.Value
+	linked, links              graph.Value
 	guides, skip, skips        graph.Value
 	keep, asking, asked, muted graph.Value
 	sinusoid                   graph.Constant
@@ -138,10 +142,15 @@ func (f Model) modulations() int64 {
 
 // textWidth is that of the encoder's features, or of the connectors'.
 func (f Model) textWidth() int64 {
-	switch {
-	case f.Video.Layers > 0 && f.Caption > 0:
+	if f.Video.Layers > 0 && f.Caption > 0 {
 		return f.Video.Width // which both connectors read
-	case f.Caption > 0:
+	}
+	return f.connectedWidth()
+}
+
+// connectedWidth returns the width of the text after the connectors, both streams together.
+func (f Model) connectedWidth() int64 {
+	if f.Caption > 0 {
 		return 2 * f.Caption
 	}
 	return f.Hidden + f.Sound
@@ -151,7 +160,8 @@ func (f Model) shared() *parts {
 	b, s, one := graph.D("B"), graph.D("S"), graph.Int(1)
 	p := &parts{Model: f, rows: graph.D("L"), sinusoid: layers.Frequencies()}
 	if f.Video.Layers > 0 {
-		p.rows = graph.D("N")
+		p.rows = graph.Sum(graph.D("N"), graph.D("P"))
+		p.connected = value(graph.F32, arch.ConnectedText, b, graph.D("P"), graph.Int(f.Video.Width+f.Audio.Width))
 	}
 	p.video = f.stream(p, "", "video", f.Hidden, f.Heads, 3, s, f.Video)
 	p.audio = f.stream(p, "audio_", "audio", f.Sound, f.Voices, 1, graph.D("U"), f.Audio)
@@ -184,9 +194,16 @@ func (f Model) dims() []graph.Dim {
 	derived := func(name string, e graph.Expr) graph.Dim { return graph.Dim{Name: name, Derived: &e} }
 	heard := graph.Sum(graph.D("R"), graph.D("Ta"))
 	steps := graph.Product(graph.Int(frames), graph.D("T")) // 25 a second, of a video of as many frames
-	return []graph.Dim{
-		{Name: "B", Min: 1, Max: maxBatch, Request: "batch", Unit: 1},
-		{Name: "L", Min: 1, Max: 8192, Request: "text_tokens", Unit: 1},
+	text := []graph.Dim{{Name: "L", Min: 1, Max: 8192, Request: "text_tokens", Unit: 1}}
+	// N counts the rows that pass the connectors: the text and the registers behind it.
+	padded := graph.Product(graph.Int(registers), graph.CeilDiv(graph.Max(graph.D("L"), graph.Int(textRows)), graph.Int(registers)))
+	if f.Video.Layers > 0 {
+		zero := graph.Int(0)
+		text[0].Min = 0
+		text = append(text, graph.Dim{Name: "P", Max: 8192, Request: "connected_tokens", Unit: 1})
+		padded = graph.IfGreater(graph.D("L"), zero, padded, graph.IfGreater(graph.D("P"), zero, zero, padded))
+	}
+	return slices.Concat([]graph.Dim{{Name: "B", Min: 1, Max: maxBatch, Request: "batch", Unit: 1}}, text, []graph.Dim{
 		{Name: "T", Min: 1, Max: 256, Request: "frames", Unit: frames},
 		{Name: "h", Min: 1, Max: 256, Request: "height", Unit: cell},
 		{Name: "w", Min: 1, Max: 256, Request: "width", Unit: cell},
@@ -196,8 +213,8 @@ func (f Model) dims() []graph.Dim {
 		{Name: "Z", Max: 1, Request: "skipped_attention", Unit: 1},
 		derived("S", graph.Product(graph.D("T"), graph.D("h"), graph.D("w"))),
 		derived("U", graph.Max(heard, graph.Int(1))), // a video without sound has one silent step
-		derived("N", graph.Product(graph.Int(registers), graph.CeilDiv(graph.Max(graph.D("L"), graph.Int(textRows)), graph.Int(registers)))),
-	}
+		derived("N", padded),
+	})
 }
 
 // Build writes the model as a graph.
@@ -213,6 +230,9 @@ func (f Model) Build(arch.Options) *graph.Model {
 		},
 		Output: value(graph.F32, "out", graph.D("B"), graph.Int(1), n),
 		Travel: []graph.Value{p.links, p.keep, p.asking, p.asked, p.muted},
+	}
+	if f.Video.Layers > 0 {
+		m.Inputs = append(m.Inputs, p.connected)
 	}
 	for _, s := range []*stream{v, a} {
 		m.Travel = append(m.Travel, s.table, s.embedded, s.cross, s.hears, s.text, s.at, s.places)

@@ -157,26 +157,28 @@ func (c Connector) reads(width, caption int64) int64 {
 	return width
 }
 
-// connect runs the connectors over the text of each stream.
+// connect runs the connectors over the text of each stream and appends the connected text.
+// A request has one of the two, and the other has no rows.
 func (p *parts) connect(b *builder, given []layers.Val) []layers.Val {
 	var texts []layers.Val
 	for i, s := range []*stream{p.video, p.audio} {
 		texts = append(texts, p.connector(b, s, given[i]))
 	}
-	n := p.rows
+	n := graph.D("N")
 	widths := layers.Shape(graph.Int(p.Video.Width), graph.Int(p.Audio.Width))
 	both := b.Concat("text.both", 2, graph.Sum(widths...), texts...)
-	const shown = 16
-	rows := b.split(both, 1, "text.rows", graph.Int(shown), graph.Diff(n, graph.Int(2*shown)), graph.Int(shown))
+	shown := graph.IfGreater(n, graph.Int(0), graph.Int(16), graph.Int(0))
+	rows := b.split(both, 1, "text.rows", shown, graph.Diff(n, graph.Sum(shown, shown)), shown)
 	b.Tap("context.first_rows", graph.TapAsIs, rows[0])
 	b.Tap("context.last_rows", graph.TapAsIs, rows[2])
-	return b.split(both, 2, "text.parts", widths...)
+	all := b.Concat("text.all", 1, p.rows, both, b.Cast("connected.cast", graph.Compute, b.Input(p.connected)))
+	return b.split(all, 2, "text.parts", widths...)
 }
 
 // connector puts registers behind a text and lets all rows look at each other.
 func (p *parts) connector(b *builder, s *stream, x layers.Val) layers.Val {
 	c, prefix := s.connector, s.tap+"_embeddings_connector."
-	n, text, rows, width := graph.D("B"), graph.D("L"), p.rows, graph.Int(s.connector.Width)
+	n, text, rows, width := graph.D("B"), graph.D("L"), graph.D("N"), graph.Int(s.connector.Width)
 	which := b.numbers("registers", 0, 2, n, graph.CeilDiv(rows, graph.Int(registers)), graph.Int(registers))
 	r := b.Table(prefix+"registers", prefix+"learnable_registers", which, registers, c.Width)
 	r = b.split(b.Reshape(prefix+"registers.rows", layers.Shape(n, rows, width), r), 1, prefix+"behind", text, graph.Diff(rows, text))[1]

@@ -47,14 +47,15 @@ const (
 	byIndex  = "index"               // index 1, 2, …, each centred as the picture is
 	byOffset = "offset"              // index 1, beside or below those before
 	clean    = "index_timestep_zero" // as by index, at noise level 0
+	negative = "negative_index"      // as by index, with index -1, -2, …
 )
 
 // methods are in the order of the word ref_method: the model's own way first.
 func (f Model) methods() []string {
 	if f.CleanReferences {
-		return []string{clean, byIndex, byOffset}
+		return []string{clean, byIndex, byOffset, negative}
 	}
-	return []string{byIndex, byOffset, clean}
+	return []string{byIndex, byOffset, clean, negative}
 }
 
 // choose is is where a request has that method, and otherwise other.
@@ -110,10 +111,11 @@ func (f Model) positions() []graph.Positions {
 			down, right = begins("down"), begins("right")
 		}
 		high, wide := layers.RefDim(k, "H2"), layers.RefDim(k, "W2")
+		index := graph.Int(int64(k) + 1)
 		out = append(out, graph.Positions{
 			Grid: layers.Shape(high, wide), Axes: []int{-1, 0, 1},
-			Start: layers.Shape(f.choose(byOffset, graph.Int(1), graph.Int(int64(k)+1)), down, right),
-			Minus: layers.Shape(zero, half(high), half(wide)),
+			Start: layers.Shape(f.choose(byOffset, graph.Int(1), f.choose(negative, zero, index)), down, right),
+			Minus: layers.Shape(f.choose(negative, index, zero), half(high), half(wide)),
 		})
 	}
 	return out

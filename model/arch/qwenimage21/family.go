@@ -56,7 +56,7 @@ func (f Model) Traits() arch.Traits {
 		Heads:      f.Heads,
 		Shift:      0.69,
 		Levels:     sampling.ExponentialLevels,
-		References: arch.References{Most: refs, Methods: []string{"index"}},
+		References: arch.References{Most: refs, Methods: []string{"index"}, Other: "index"},
 		Unread:     []string{"attention_mask", "ref_latents_method"},
 	}
 }

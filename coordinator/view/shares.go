@@ -1,0 +1,62 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package view
+
+import (
+	"slices"
+
+	"github.com/distorch/distorch/internal/nodename"
+	pb "github.com/distorch/distorch/proto/distorch/v1"
+)
+
+// Share is the fraction of a forward's transformer blocks that a node computed.
+type Share struct {
+	nodename.On
+	Share float64 `json:"share"`
+}
+
+// Shares returns the share of each node in one forward of a pipeline, in the order of the
+// stages. The blocks of a shared stage are divided among its members by their planned share
+// of the tokens or weights. timings are the forward's, one for each stage of the pipeline.
+// They name the members that took no part.
+func Shares(p *pb.Plan, pipeline int, timings []*pb.StageTiming) []Share {
+	out, total := []Share{}, 0.0
+	stages := slices.DeleteFunc(slices.Clone(p.GetStages()), func(s *pb.Stage) bool { return int(s.Pipeline) != pipeline })
+	for i, s := range stages {
+		var absent []uint32
+		if i < len(timings) {
+			absent = timings[i].GetWithout()
+		}
+		for _, part := range stageShares(s, absent) {
+			at := slices.IndexFunc(out, func(known Share) bool { return known.On == part.On })
+			if at < 0 {
+				at, out = len(out), append(out, Share{On: part.On})
+			}
+			out[at].Share += part.Share * float64(s.Blocks)
+		}
+		total += float64(s.Blocks)
+	}
+	for i := range out {
+		out[i].Share /= max(total, 1)
+	}
+	return out
+}
+
+// stageShares returns the shares of a stage's members, which sum to 1. absent are the
+// indexes of members that took no part.
+func stageShares(s *pb.Stage, absent []uint32) (out []Share) {
+	sum := 0.0
+	for i, m := range s.Members {
+		if !slices.Contains(absent, uint32(i)) {
+			out, sum = append(out, Share{nodename.Of(m.NodeName, m.Node), m.Share}), sum+m.Share
+		}
+	}
+	if sum == 0 {
+		return []Share{{nodename.Of(s.NodeName, s.Node), 1}}
+	}
+	for i := range out {
+		out[i].Share /= sum
+	}
+	return out
+}
