@@ -31,6 +31,7 @@ type held struct {
 	stages  []hosted
 	indices []int // of the stages, in the plan
 	failed  bool
+	inRAM   bool      // its stages are evicted to RAM
 	bytes   fileBytes // of the model's file that they are of
 	before  *held     // while it is being loaded: what this node has of an earlier plan
 
@@ -193,6 +194,8 @@ func (f *follower) converge(ctx context.Context) {
 	f.mu.Unlock()
 	f.promote(ctx, want)
 	f.free(ctx, want)
+	f.evictToRAM(ctx, want)
+	defer f.copyToRAM(ctx)
 	for _, name := range slices.Sorted(maps.Keys(want)) {
 		p, before := want[name], f.held[name]
 		if before != nil && same(p, before.plan) || len(mine(p, f.id, f.incarnation)) == 0 {
@@ -297,6 +300,8 @@ func (f *follower) free(ctx context.Context, want map[string]*pb.Plan) {
 			f.old = append(f.old, h)
 			delete(f.held, name)
 			f.forget(ctx, name)
+			continue
+		case h.staysInRAM(p) && f.lost(h) == nil:
 			continue
 		case !h.failed && f.follows(p, h.plan):
 			continue // its load takes over what stays the same

@@ -57,7 +57,7 @@ func (h *held) retire() (stages []*stage.Stage) {
 // planned with their memory, so the next load must be able to evict them.
 func (f *follower) retireReplaced(want map[string]*pb.Plan) (stages []*stage.Stage) {
 	for _, name := range slices.Sorted(maps.Keys(f.held)) {
-		if h := f.held[name]; !same(want[name], h.plan) {
+		if h := f.held[name]; !same(want[name], h.plan) && !h.staysInRAM(want[name]) && !h.isResumedBy(want[name]) {
 			stages = append(stages, h.retire()...)
 		}
 	}

@@ -61,7 +61,7 @@ func (a *Agent) load(ctx context.Context, h *held) (err error) {
 	seats := mine(p, a.ID(), a.node.Incarnation())
 	previous := h.handOver(seats)
 	defer previous.close()
-	for _, s := range seats {
+	for _, s := range a.resumeStages(ctx, h, seats, previous) {
 		hosted, err := a.loadStage(ctx, p, s, program, weights, h.inherit(previous, s.Index), report)
 		if err != nil {
 			return fmt.Errorf("stage %d of %s: %w", s.Index, p.Deployment, err)

@@ -32,9 +32,17 @@ func (st *Stage) Yield(ctx context.Context) (err error) {
 	}
 	defer st.cfg.Keeper.GiveUp()()
 	st.drain(&st.issued)
-	if err := st.keepAside(ctx); err != nil { // it takes long, and mu is for those who only ask
-		return err
+	if st.cfg.Aside {
+		if err := st.copyAside(ctx); err != nil { // it takes long, and mu is for those who only ask
+			return err
+		}
 	}
+	st.vacate()
+	return nil
+}
+
+// vacate frees the device's memory and makes the stage idle. lending is held.
+func (st *Stage) vacate() {
 	st.mu.Lock()
 	defer st.mu.Unlock()
 	st.closeRing()
@@ -47,7 +55,6 @@ func (st *Stage) Yield(ctx context.Context) (err error) {
 	st.freeWork()
 	st.countAside()
 	st.idle = true
-	return nil
 }
 
 // Aside is what copies of weights take of RAM, for when another stage has the device.
@@ -72,9 +79,9 @@ func (st *Stage) Idle() bool {
 	return st.idle
 }
 
-// keepAside copies weights to RAM, once: they never change. lending is held.
-func (st *Stage) keepAside(ctx context.Context) error {
-	if !st.cfg.Aside || st.session.Device().InRAM() {
+// copyAside copies weights to RAM, once: they never change. lending is held.
+func (st *Stage) copyAside(ctx context.Context) error {
+	if st.session.Device().InRAM() {
 		return nil
 	}
 	var last engine.Event
@@ -196,9 +203,6 @@ func (st *Stage) refill(ctx context.Context) error {
 		return err
 	}
 	f := &filler{Stage: st, claims: make([]kept, len(st.launches))}
-	if err := f.takeReading(rests); err != nil {
-		return err
-	}
 	defer f.freeReading()
 	read := false
 	var last engine.Event
@@ -212,6 +216,11 @@ func (st *Stage) refill(ctx context.Context) error {
 			return errors.Join(context.Cause(ctx), wait())
 		}
 		if l.aside == nil {
+			if !read { // RAM may be too full for the read buffers if it holds all weights
+				if err := f.takeReading(rests); err != nil {
+					return errors.Join(err, wait())
+				}
+			}
 			read = true
 			if err := f.one(ctx, i, l); err != nil {
 				return errors.Join(fmt.Errorf("load %s: %w", l.name(), err), wait())

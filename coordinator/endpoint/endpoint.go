@@ -34,6 +34,7 @@ type Deployment struct {
 	Ready   bool   // every stage of a pipeline reports ready at the plan's epoch
 	Loading []int  // numbers of pipelines that are not ready yet; of one that is, others may serve
 	Message string // why it is not ready
+	Cached  bool   // it is a cache entry, which loads on demand
 }
 
 // never says that no node has room for the deployment, as things are.

@@ -4,6 +4,7 @@
 package endpoint
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -117,7 +118,17 @@ func (s *Server) BeginRun(ctx context.Context, req *pb.BeginRunRequest) (*pb.Beg
 	if s.Draining() {
 		return nil, toStatus(errStopped)
 	}
-	d, err := s.Deployment(ctx, req.Deployment)
+	id, _, err := newRunID()
+	if err != nil {
+		return nil, toStatus(err)
+	}
+	run := &Forward{Deployment: req.Deployment, Run: cmp.Or(req.Name, id), HandedOn: req.HandedOn, Relayed: req.Relayed}
+	unhold, err := s.holdCached(ctx, run, req.NumericsClass != "")
+	if err != nil {
+		return nil, toStatus(err)
+	}
+	defer unhold()
+	d, err := s.awaitCached(ctx, req.Deployment)
 	if err != nil {
 		return nil, err
 	}
@@ -126,10 +137,6 @@ func (s *Server) BeginRun(ctx context.Context, req *pb.BeginRunRequest) (*pb.Beg
 	}
 	if len(d.Plan.GetStages()) == 0 {
 		return nil, status.Errorf(codes.Unavailable, "deployment %s has no stages: %s", req.Deployment, d.Plan.GetInfeasible())
-	}
-	id, _, err := newRunID()
-	if err != nil {
-		return nil, toStatus(err)
 	}
 	b := &begun{id: id, deployment: d, hold: req.Name == "", Forward: Forward{
 		Deployment: req.Deployment, Run: req.Name, Dims: req.Dims, Strengths: []map[string]float32{req.LoraStrengths},
@@ -236,6 +243,7 @@ func (s *Server) unbegin(id string) (b *begun, last *pb.Plan) {
 	s.mu.Unlock()
 	if r != nil {
 		s.forget(r, "")
+		s.releaseCached(&b.Forward)
 	}
 	return b, last
 }
@@ -293,6 +301,11 @@ func (s *Server) Forward(ctx context.Context, req *pb.ForwardRequest) (*pb.Forwa
 	if b.hold {
 		f.begun = b
 	}
+	unhold, err := s.holdCached(ctx, &f, true)
+	if err != nil {
+		return nil, toStatus(err)
+	}
+	defer unhold()
 	a, err := s.Ask(ctx, &f)
 	if err != nil {
 		return nil, toStatus(err)

@@ -150,7 +150,7 @@ func (c *change) look(ctx context.Context, st *store.State) (done bool, message 
 	switch missing := lacking(spec.Value.GetLoras(), c.digests); {
 	case ready && len(missing) == 0:
 		return true, "", nil
-	case current && len(plan.GetStages()) == 0:
+	case current && len(plan.GetStages()) == 0 && plan.GetEviction() == nil:
 		return false, "", c.withdraw(ctx, spec, plan.GetInfeasible())
 	case len(missing) > 0 && ready: // a load under way is not given up
 		return false, "the leader to place it", c.add(ctx, spec, missing)

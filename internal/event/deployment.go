@@ -29,7 +29,11 @@ const (
 	CauseFiles       Cause = "files_differ"
 	CauseDrained     Cause = "drained"
 	CauseFaster      Cause = "faster_plan"
-	CauseRemoved     Cause = "removed" // with its deployment
+	CauseRemoved     Cause = "removed"   // with its deployment
+	CauseEvicted     Cause = "evicted"   // from the GPUs to RAM
+	CauseUnloaded    Cause = "unloaded"  // evicted from the GPUs and from RAM
+	CauseWaiting     Cause = "waiting"   // for runs of other deployments to end
+	CauseRequested   Cause = "requested" // it was evicted or waited before
 )
 
 // PlanChanged is that the leader placed a deployment, or found no room for it.
@@ -56,6 +60,12 @@ func (e PlanChanged) Text() string {
 	switch {
 	case e.Cause == CauseRemoved:
 		return e.Deployment + " has no plan any more: " + e.Why
+	case e.Cause == CauseEvicted:
+		return e.Deployment + " is evicted to RAM: " + e.Why
+	case e.Cause == CauseUnloaded:
+		return e.Deployment + " is unloaded: " + e.Why
+	case e.Cause == CauseWaiting:
+		return e.Deployment + " waits for its turn: " + e.Why
 	case e.NoRoom != "" && e.Cause == CauseRoom:
 		return e.Deployment + " still has no room: " + e.NoRoom
 	case e.NoRoom != "":

@@ -1,0 +1,13 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package serve
+
+import "context"
+
+// CopyToRAM copies the stage's resident weights to RAM while it serves, so that a later eviction
+// transfers nothing. The caller must not close the stage meanwhile.
+func (h *Hosted) CopyToRAM(ctx context.Context) error {
+	defer h.server.usage.work(h.session)() // forwards beside the copy do not calibrate the device
+	return h.stage.CopyToRAM(ctx)
+}
