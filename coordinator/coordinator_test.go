@@ -11,6 +11,8 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"github.com/distorch/distorch/coordinator/internal/health"
+	"github.com/distorch/distorch/internal/backoff"
 	"github.com/distorch/distorch/model/graph"
 	"github.com/distorch/distorch/model/tensor"
 	"github.com/distorch/distorch/placement/report"
@@ -254,8 +256,8 @@ func TestInfeasible(t *testing.T) {
 	}
 }
 
-// TestFailedNode: a node that could not load is left out until its record
-// changes, but for one more try when the other is lost, and a node that went is named.
+// TestFailedNode: a node that could not load is excluded until its quarantine ends or its record
+// changes. Status names the reason and the next try.
 func TestFailedNode(t *testing.T) {
 	c := newCluster(t)
 	put(c, store.ModelKey("m1"), modelRecord("m1", "tiny.safetensors", tiny, tensor.F32))
@@ -274,14 +276,27 @@ func TestFailedNode(t *testing.T) {
 	if err := store.Delete(t.Context(), c.store, store.NodeKey(q.Stages[0].Node), 0); err != nil {
 		t.Fatal(err)
 	}
-	c.loads(c.until("one more try", planned("demo", 3)).Plans["demo"].Value, pb.Observed_FAILED, "input/output error")
-	q = c.until("a refusal", planned("demo", 4)).Plans["demo"].Value
+	key := health.Key{Node: p.Stages[0].Node, Subject: p.DeploymentId}
+	st := c.until("a refusal", planned("demo", 3))
+	d := co.statusOf(st, "demo")
+	if len(d.Quarantines) != 1 || d.Quarantines[0].Kind != "load" || !strings.HasSuffix(d.Quarantines[0].Reason, "failed: input/output error") || !strings.Contains(d.Message, "; next try in ") {
+		t.Errorf("status says %q, with the quarantines %v", d.Message, d.Quarantines)
+	}
+	if err := store.Expire(t.Context(), c.store, store.BlameKey(key.Node, key.Subject), quarantineEntry(st, key).Revision); err != nil {
+		t.Fatal(err)
+	}
+	c.loads(c.until("the retry", planned("demo", 4)).Plans["demo"].Value, pb.Observed_FAILED, "input/output error")
+	st = c.until("another refusal", planned("demo", 5))
+	if got := quarantineEntry(st, key).Value.GetDuration().AsDuration(); got != 2*backoff.First {
+		t.Errorf("the second quarantine lasts %v", got)
+	}
+	q = st.Plans["demo"].Value
 	if len(q.Stages) != 0 || !strings.Contains(q.Infeasible, "input/output error") || !strings.Contains(q.Infeasible, "left the cluster") {
 		t.Fatalf("plan %v", q)
 	}
 	name := p.Stages[0].NodeName
 	put(c, store.NodeKey("n-"+name), nodeRecord(name, 1e9))
-	if q = c.until("room", planned("demo", 5)).Plans["demo"].Value; stageNames(q)[0] != name {
+	if q = c.until("room", planned("demo", 6)).Plans["demo"].Value; stageNames(q)[0] != name {
 		t.Errorf("plan %v", q)
 	}
 }

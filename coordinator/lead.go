@@ -126,9 +126,11 @@ const writers = 16
 // settle makes the writes that a state lacks: first all that give room, see reconcile.Effect.
 // Those of other deployments are made even if one is lost.
 func (c *Coordinator) settle(ctx context.Context, l *store.Leadership, st *store.State) error {
-	c.quarantineFailures(ctx, st)
 	c.drains = c.drains.next(st)
-	snapshot := c.snapshot(st)
+	snapshot, ok := c.snapshotForSettling(ctx, st)
+	if !ok {
+		return nil
+	}
 	snapshot.Draining = c.drains
 	effects := reconcile.Step(snapshot)
 	var mu sync.Mutex

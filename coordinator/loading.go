@@ -6,6 +6,7 @@ package coordinator
 import (
 	"cmp"
 	"context"
+	"maps"
 	"slices"
 	"time"
 
@@ -57,16 +58,18 @@ func (c *Coordinator) watchLoaders(ctx context.Context) {
 	}
 }
 
-// loaders are the nodes that have not yet loaded what plans give them, and are not blamed.
+// loaders returns the nodes that have not yet loaded their part of a plan or next plan, and are not
+// quarantined.
 func loaders(st *store.State) (out []*pb.NodeRecord) {
 	if st == nil {
 		return nil
 	}
 	seen := map[string]bool{}
-	for _, p := range st.Plans {
+	for _, p := range slices.AppendSeq(slices.Collect(maps.Values(st.Plans)), maps.Values(st.Nexts)) {
 		for _, s := range store.Seats(p.Value) {
 			n := st.Nodes[s.GetNode()].Value
-			if seen[s.GetNode()] || n.GetIncarnation() != s.GetIncarnation() || nodeQuarantine(st, s.GetNode(), s.GetIncarnation()) != nil || stageState(st, p.Value, s.Stage) == "" {
+			loaded := observationOf(st, p.Value, s).GetState() == pb.Observed_READY || stageState(st, p.Value, s.Stage) == ""
+			if loaded || seen[s.GetNode()] || n.GetIncarnation() != s.GetIncarnation() || nodeQuarantine(st, s.GetNode(), s.GetIncarnation()) != nil {
 				continue
 			}
 			seen[s.GetNode()] = true

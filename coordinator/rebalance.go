@@ -14,6 +14,7 @@ import (
 
 	"github.com/distorch/distorch/coordinator/reconcile"
 	"github.com/distorch/distorch/coordinator/view"
+	"github.com/distorch/distorch/internal/backoff"
 	"github.com/distorch/distorch/internal/event"
 	"github.com/distorch/distorch/internal/nodename"
 	"github.com/distorch/distorch/placement"
@@ -29,12 +30,8 @@ const (
 	mostLooks   = 10
 	// A deployment is idle when it has done no step for so long, and for as long as two take.
 	idleAfter = 20 * time.Second
-	// restFor is how long a deployment stays after it moved, or could not.
+	// restFor is how long a deployment stays after it moved to a faster plan.
 	restFor = 10 * time.Minute
-	// mostFailed bounds how often the time doubles after which a drained node is left anew.
-	mostFailed = 6
-	// refusedFor is how long next plans of a deployment do without a node that could not load one.
-	refusedFor = 6 * restFor
 )
 
 // mover looks for faster plans while its coordinator leads.
@@ -55,9 +52,9 @@ type watched struct {
 	alone   *reconcile.Better
 	better  int // how often one was found, in a row
 	rest    time.Time
-	again   time.Time // when to try anew to have it leave a drained node
-	tried   shape     // state of the cluster in which that was tried last
-	failed  int       // how many next plans were given up since the deployment moved
+	again   time.Time     // when to try anew to have it leave a drained node
+	tried   shape         // state of the cluster in which that was tried last
+	backoff time.Duration // the wait after the last next plan that was given up; 0 after a move
 }
 
 // rebalance has faster plans take the places of those that work, until ctx ends.
@@ -98,37 +95,30 @@ func (m *mover) pursue(ctx context.Context, st *store.State, name string) error 
 	leaves := leaving(st, name)
 	stays := spec.GetId() == p.GetDeploymentId() && spec.GetGeneration() == p.GetGeneration() && (leaves || spec.GetRebalance() != reconcile.RebalanceNever)
 	loaded, why := true, "the deployment changed"
-	var refused *pb.Observed
 	if b := parted(st, p); b != nil {
 		stays, why = false, "node "+nodeName(st, b.Node)+" does not reach node "+nodeName(st, b.Peer)
 	}
 	for _, s := range store.Seats(p) {
 		n := st.Nodes[s.GetNode()].Value
-		o := st.Observed[store.NodeOf{Of: store.Observing(name, true), Node: s.GetNode()}].Value
-		current := o.GetEpoch() == p.GetEpoch() && o.GetDeploymentId() == p.GetDeploymentId() && o.GetIncarnation() == s.GetIncarnation()
+		o := observationOf(st, p, s)
 		switch {
 		case n.GetIncarnation() != s.GetIncarnation() || nodeQuarantine(st, s.GetNode(), s.GetIncarnation()) != nil:
 			stays, why = false, "node "+s.GetNodeName()+" is lost"
 		case drained(st, s.GetNode()):
 			stays, why = false, "node "+s.GetNodeName()+" is drained"
-		case current && o.GetState() == pb.Observed_FAILED:
-			stays, why, refused = false, "node "+s.GetNodeName()+": "+o.GetMessage(), o
-		case !current || o.GetState() != pb.Observed_READY:
+		case o.GetState() == pb.Observed_FAILED:
+			stays, why = false, "node "+s.GetNodeName()+": "+o.GetMessage()
+		case o.GetState() != pb.Observed_READY:
 			loaded = false
 		}
 	}
 	w := m.watch(ctx, st, name, false)
 	if !stays {
-		given := time.Now()
-		pause := min(lookEvery<<w.failed, restFor)
-		w.rest, w.again = given.Add(restFor), given.Add(pause)
-		w.failed = min(w.failed+1, mostFailed)
+		w.backoff = backoff.Next(w.backoff)
+		w.rest = time.Now().Add(w.backoff)
+		w.again = w.rest
 		m.log.Info("faster plan given up", "deployment", name, "reason", why)
-		length := refusedFor
-		if leaves { // it is in a hurry, and may have nowhere else to go
-			length = 2 * pause
-		}
-		if err := m.refuse(ctx, refused, length); err != nil {
+		if _, err := m.quarantineFailures(ctx, st, p); err != nil {
 			return err
 		}
 		return store.GiveUp(ctx, m.leadership, name, before(st, name))
@@ -143,17 +133,6 @@ func (m *mover) pursue(ctx context.Context, st *store.State, name string) error 
 	w.rest = time.Now().Add(restFor)
 	m.moved(written.Value, leaves)
 	return nil
-}
-
-// refuse has next plans of a deployment do without a node that could not load one, so that
-// others are tried. What no other node gave it is no fault of its own: see quarantineFailures.
-func (m *mover) refuse(ctx context.Context, o *pb.Observed, length time.Duration) error {
-	if _, ungiven := store.CopiedID(o.GetFile()); o == nil || ungiven {
-		return nil
-	}
-	return store.PutFor(ctx, m.cfg.Store, store.BlameKey(o.GetNode(), o.GetDeploymentId()), &pb.BlameRecord{
-		Node: o.GetNode(), Incarnation: o.GetIncarnation(), Peer: o.GetDeploymentId(), Why: short(o.GetMessage(), maxMessage), By: m.id, SinceUnix: time.Now().Unix(),
-	}, length)
 }
 
 func (m *mover) moved(p *pb.Plan, left bool) {
@@ -173,7 +152,7 @@ func (m *mover) watch(ctx context.Context, st *store.State, name string, fresh b
 		m.seen[name] = w
 	}
 	if w.epoch != p.GetEpoch() {
-		w.epoch, w.steps, w.changed, w.better, w.cluster, w.alone, w.failed = p.GetEpoch(), 0, time.Now(), 0, shape{}, nil, 0
+		w.epoch, w.steps, w.changed, w.better, w.cluster, w.alone, w.backoff = p.GetEpoch(), 0, time.Now(), 0, shape{}, nil, 0
 	}
 	if g := st.Specs[name].Value.GetGeneration(); w.version != g { // who deploys it now need not wait
 		w.version, w.rest = g, time.Time{}

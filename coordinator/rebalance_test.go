@@ -179,7 +179,7 @@ func TestRebalance(t *testing.T) {
 		loads(next, pb.Observed_FAILED)
 		pursue()
 		w := m.seen["demo"]
-		longer := w.again.Sub(w.rest) + restFor // both are from one moment
+		longer := w.backoff
 		if longer <= rest {
 			t.Errorf("it rests for %v after %v", longer, rest)
 		}

@@ -101,6 +101,7 @@ func (c *Coordinator) snapshot(st *store.State) reconcile.Snapshot {
 	for name, e := range st.Plans {
 		p := planFromProto(name, e.Value)
 		p.Graph = graphOf(st, e, digests[p.Model])
+		markLifted(st, &p)
 		s.Plans = append(s.Plans, p)
 	}
 	for name, e := range st.Nexts {

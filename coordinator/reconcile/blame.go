@@ -43,7 +43,8 @@ func (w *world) blamedFor(n *Node, what string) *Blame {
 func (w *world) refused(spec *Spec, barred []Barred) []Barred {
 	out := slices.Clone(barred)
 	for i := range w.nodes {
-		if b := w.blamedFor(&w.nodes[i], spec.ID); b != nil {
+		known := slices.ContainsFunc(barred, func(b Barred) bool { return b.Node == w.nodes[i].ID }) // perhaps for one device only
+		if b := w.blamedFor(&w.nodes[i], spec.ID); b != nil && !known {
 			out = append(out, Barred{Node: b.Node, Name: w.nodes[i].Name, Failed: true, Message: b.Why})
 		}
 	}

@@ -60,7 +60,7 @@ func (w *world) deprived(file string, n *Node) *Blame { return w.blamedFor(n, fi
 func (w *world) deprive() {
 	for _, p := range w.stored {
 		for _, s := range p.seats() {
-			if o := w.failure(p, &s); o != nil && o.Ungiven != "" {
+			if o := w.failure(p, &s); o != nil && o.Ungiven != "" && !o.Lifted {
 				w.blames[[2]string{s.Node, o.Ungiven}] = &Blame{Node: s.Node, Incarnation: s.Incarnation, Peer: o.Ungiven, Why: o.Message}
 			}
 		}

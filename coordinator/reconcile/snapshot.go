@@ -246,6 +246,7 @@ type Observed struct {
 	File         string // the model's, that changed, as Holder had it
 	Ungiven      string // id of the model or LoRA whose files no other node gave it
 	Unlike       bool   // its rows have other bits when others share them, as Device.Unlike says
+	Lifted       bool   // the failure's quarantine has ended, so the next plan may try the same again
 }
 
 const defaultInFlight = 2

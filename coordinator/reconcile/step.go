@@ -96,9 +96,7 @@ func (w *world) settle(spec *Spec) bool {
 	}
 	next, reasons := maps.Clone(w.next), maps.Clone(w.why)
 	p := w.propose(spec, now)
-	if why.lost != "" && p.Err != nil {
-		p = w.forgiven(spec, now, p)
-	}
+	w.explainRefusal(spec, p)
 	if drain && p.Err != nil { // it stays where it runs
 		return false
 	}
@@ -123,21 +121,6 @@ func (w *world) settle(spec *Spec) bool {
 	w.next[spec.Name] = &p.Plan
 	w.queue(&p.Plan)
 	return true
-}
-
-// forgiven is a plan with nodes that failed earlier, for a deployment that has lost a node and has
-// no room without them: what kept them from loading may be over. Who fails again is not tried
-// before the next loss.
-func (w *world) forgiven(spec *Spec, now *Plan, refused *Proposal) *Proposal {
-	clean := *now
-	clean.Barred = slices.DeleteFunc(slices.Clone(now.Barred), func(b Barred) bool { return b.Failed })
-	if len(clean.Barred) == len(now.Barred) {
-		return refused
-	}
-	if p := w.propose(spec, &clean); p.Err == nil {
-		return p
-	}
-	return refused
 }
 
 // sameRefusal says whether both plans refuse with the same words.
@@ -299,7 +282,7 @@ func (w *world) barred(spec *Spec, p *Plan) []Barred {
 			add(Barred{Node: b.Node, Name: b.Name})
 		case b.File != "" && b.File != w.fileOf(spec.Model, b.Node), w.otherGraph(p):
 			// What failed was another file, or another graph.
-		case b.Failed && n.Revision == b.Revision:
+		case b.Failed && !b.Lifted && n.Revision == b.Revision:
 			add(b)
 		}
 	}
@@ -315,7 +298,7 @@ func (w *world) barred(spec *Spec, p *Plan) []Barred {
 		switch {
 		case n == nil:
 			add(Barred{Node: s.Node, Name: s.Name})
-		case o == nil, o.Ungiven != "", o.Unlike, o.File != "" && o.File != w.fileOf(spec.Model, s.Node), w.otherGraph(p):
+		case o == nil, o.Lifted, o.Ungiven != "", o.Unlike, o.File != "" && o.File != w.fileOf(spec.Model, s.Node), w.otherGraph(p):
 		case o.Donor != "":
 			if d := w.node[o.Donor]; d != nil {
 				add(Barred{Node: d.ID, Name: d.Name, Failed: true, Message: o.Message, Revision: d.Revision, Donor: true})

@@ -24,6 +24,7 @@ import (
 //	node NAME memory=GB [load=GB/s] [incarnation=I] [id=ID] [protocol=A-B] [op-set=N] [linear=RATE] [copies] [file=no|copied] [overhead=GB] [unmeasured] [class=C] [single]: single ones run plans of one pipeline alone
 //	cordon NAME [drain], uncordon NAME
 //	gone NAME, fail NAME deployment=D message=(words) [epoch=N] [file=F] [copying=M]
+//	lift NAME: the quarantines for its failures end
 //	blame NAME [peer=B] [copying=M] [why=(words)]: its process, or its way to another's, is to blame, or nobody gives it M; cleared NAME
 //	coming NAME seconds=S [sure]: it may register soon; came NAME
 //	copy NODE model=M [content=C] [file=F] [sums=S]: what is known of its file; without content nothing
@@ -75,6 +76,8 @@ func (c *cluster) change(t *testing.T, line string) {
 		c.correct(name)
 	case "blame":
 		c.blame(name, options)
+	case "lift":
+		c.lift(name)
 	case "cleared":
 		c.snapshot.Blames = slices.DeleteFunc(c.snapshot.Blames, func(b Blame) bool { return b.Node == "n-"+name })
 	case "coming":
@@ -91,6 +94,17 @@ func (c *cluster) change(t *testing.T, line string) {
 		c.snapshot.Coming = slices.DeleteFunc(c.snapshot.Coming, func(n Coming) bool { return n.Node == "n-"+name })
 	default:
 		t.Fatalf("unknown change %q", line)
+	}
+}
+
+func (c *cluster) lift(name string) {
+	for _, p := range c.snapshot.Plans {
+		for i := range p.Barred {
+			p.Barred[i].Lifted = p.Barred[i].Lifted || p.Barred[i].Name == name
+		}
+	}
+	for i, o := range c.snapshot.Observed {
+		c.snapshot.Observed[i].Lifted = o.Lifted || o.Node == "n-"+name
 	}
 }
 

@@ -79,7 +79,15 @@ func (d *Detector) continueRecovery(result Result) {
 	}
 }
 
-// lift ends a quarantine whose cause is over.
+// lift ends a quarantine whose cause is over. A node's outage also explains the failures that were
+// recorded for that node, and any failed copy, whose source the node may be.
 func (d *Detector) lift(r Record) {
+	if r.Kind == Unreachable {
+		for _, k := range sortedKeys(d.cluster.Records) {
+			if f := d.cluster.Records[k]; f.Kind == Copy || f.Node == r.Node && (f.Kind == Load || f.Kind == Donor) {
+				d.actions = append(d.actions, Lift{f})
+			}
+		}
+	}
 	d.actions = append(d.actions, Lift{r})
 }
