@@ -23,7 +23,7 @@ import (
 //	comfy/workers/<name>       a coordinator; agents cannot read them
 //	clients/<name>             a coordinator; agents cannot read them
 //	left/<id>                  the leader; agents cannot read them
-//	removed/<id>               a coordinator, by RemoveNode
+//	removed/<id>               a coordinator, by RemoveNode or RepeatRemoval
 //	pods/<name>                a coordinator, by ClaimForPod; agents cannot read them
 //	measured/<name>            a coordinator, for that agent; agents cannot read them
 //	cluster/id                 a coordinator, by Own, where the etcd is not its own; agents cannot read it

@@ -153,7 +153,7 @@ func (s *Store) succeedPod(ctx context.Context, name, before, id string, same bo
 		}
 		writes = append(writes, clientv3.OpPut(CordonKey(id).name, raw))
 	}
-	out, err := s.outcast(ctx, name, old, true)
+	out, err := s.outcast(ctx, name, old, 0, true)
 	if err != nil {
 		return err
 	}
@@ -164,10 +164,13 @@ func (s *Store) succeedPod(ctx context.Context, name, before, id string, same bo
 }
 
 // outcast writes that nobody takes a node's certificate any more. A pod's lasts for a
-// month, and so does the record: pods are many.
-func (s *Store) outcast(ctx context.Context, name, id string, pod bool) (clientv3.Op, error) {
-	key := RemovedKey(id).name
-	raw, err := encode(key, &distorchv1.RemovedRecord{Name: name, SinceUnix: s.now().Unix()})
+// month, and so does the record: pods are many. joined is the revision of the node's name.
+func (s *Store) outcast(ctx context.Context, name, id string, joined int64, pod bool) (clientv3.Op, error) {
+	key, record := RemovedKey(id).name, &distorchv1.RemovedRecord{Name: name, SinceUnix: s.now().Unix()}
+	if !pod {
+		record.JoinedRevision, record.Proof = joined, s.removalProof(id, joined)
+	}
+	raw, err := encode(key, record)
 	if err != nil || !pod {
 		return clientv3.OpPut(key, raw), err
 	}

@@ -66,6 +66,9 @@ type Config struct {
 	// Lost returns a LostError while most of the coordinators are away: calls then fail
 	// at once. May be nil.
 	Lost func() error
+	// RemovalKey authenticates removal records, so that nodes can hand them back after a
+	// restore. All coordinators have the same one. Nil: records get no proof.
+	RemovalKey []byte
 }
 
 // Store is a client of etcd. It is safe for concurrent use.
@@ -79,6 +82,8 @@ type Store struct {
 	gone    func(ctx context.Context, id string) bool
 	lost    func() error
 	stands  atomic.Pointer[Leadership] // or stood last, for an election
+
+	removalKey []byte
 
 	redeeming sync.Mutex // of one token at a time
 }
@@ -122,7 +127,7 @@ func Open(ctx context.Context, cfg Config) (*Store, error) {
 	if err != nil {
 		return nil, errors.Join(fmt.Errorf("connect to etcd at %s: %w", strings.Join(cfg.Endpoints, ", "), err), estate.close())
 	}
-	s := &Store{client: client, logger: cfg.Logger, timeout: cfg.Timeout, now: time.Now, issuer: newIssuer(), estate: estate, gone: cfg.Gone, lost: cfg.Lost}
+	s := &Store{client: client, logger: cfg.Logger, timeout: cfg.Timeout, now: time.Now, issuer: newIssuer(), estate: estate, gone: cfg.Gone, lost: cfg.Lost, removalKey: cfg.RemovalKey}
 	if err := s.ping(ctx); err != nil {
 		if errors.Is(err, ErrUnavailable) && ctx.Err() == nil {
 			if why := reach(ctx, cfg); why != nil {

@@ -4,6 +4,7 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -26,17 +27,44 @@ import (
 const runsTime = 2 * time.Second
 
 type backupView struct {
-	File        string   `json:"file,omitempty"`
-	Cluster     string   `json:"cluster"`
-	Node        string   `json:"node,omitempty"`
-	Name        string   `json:"node_name,omitempty"`
-	NodeID      string   `json:"node_id,omitempty"`
-	Coordinator bool     `json:"coordinator"`
-	State       bool     `json:"state"`
-	Deployments *int     `json:"deployments,omitempty"` // of a restore
-	Clients     *int     `json:"clients,omitempty"`
-	Kept        string   `json:"kept,omitempty"` // folder with what was there before
-	Notes       []string `json:"notes,omitempty"`
+	File        string      `json:"file,omitempty"`
+	Cluster     string      `json:"cluster"`
+	Node        string      `json:"node,omitempty"`
+	Name        string      `json:"node_name,omitempty"`
+	NodeID      string      `json:"node_id,omitempty"`
+	Coordinator bool        `json:"coordinator"`
+	State       bool        `json:"state"`
+	Deployments *int        `json:"deployments,omitempty"` // of a restore
+	Clients     *int        `json:"clients,omitempty"`
+	Access      *accessView `json:"access,omitempty"` // after a restore
+	Kept        string      `json:"kept,omitempty"`   // folder with what was there before
+	Notes       []string    `json:"notes,omitempty"`
+}
+
+// accessView lists who can use a restored cluster, and who has lost access since the backup.
+type accessView struct {
+	Nodes          []string `json:"nodes"`
+	Clients        []string `json:"clients"`
+	RemovedNodes   []string `json:"removed_nodes,omitempty"`
+	RevokedClients []string `json:"revoked_clients,omitempty"`
+}
+
+// describeAccess fills v.Access and v.Notes, and returns the lines for people.
+func (v *backupView) describeAccess(a backup.Access) string {
+	v.Access = &accessView{append([]string{}, a.Nodes...), append([]string{}, a.Clients...), a.RemovedNodes, a.RevokedClients}
+	list := func(names []string) string { return cmp.Or(output.Clean(strings.Join(names, ", ")), "none") }
+	text := fmt.Sprintf("machines with access: %s\nclients with access: %s\n", list(a.Nodes), list(a.Clients))
+	if len(a.RemovedNodes) > 0 {
+		text += "machines that stay removed: " + list(a.RemovedNodes) + "\n"
+	}
+	if len(a.RevokedClients) > 0 {
+		text += "clients that stay revoked: " + list(a.RevokedClients) + "\n"
+	}
+	if !a.Compared {
+		v.Notes = append(v.Notes, "this directory had no readable state of the cluster, so access that was withdrawn after the backup may be back; "+
+			"check the lists, and use `distorch token revoke NAME` and `distorch nodes remove NAME`")
+	}
+	return text
 }
 
 func newBackup(a *app) *cobra.Command {
@@ -161,8 +189,10 @@ distorch may run with it, and no coordinator of that cluster anywhere: two of th
 would each lead half of the nodes. What the directory held is kept in a folder in it.
 
 Nodes come back by themselves if they find the coordinator at its old address.
-Join tokens made before are void, machines that joined after the backup join again,
-and clients revoked after it must be revoked again. FILE may be - for standard input.`,
+Join tokens made before are void, and machines that joined after the backup join
+again. Machines stay removed and clients stay revoked if the data directory still
+knows of it; nodes bring back the removals that they know. The command lists the
+machines and clients that have access afterwards. FILE may be - for standard input.`,
 		Args: arguments(1, "FILE"),
 	}
 	format := outputFlag(cmd)
@@ -208,7 +238,7 @@ and clients revoked after it must be revoked again. FILE may be - for standard i
 		text := fmt.Sprintf("%s: cluster %s of %s, %s\n", dir.Path(), staged.Cluster, staged.Made.Format(time.RFC3339), contents(staged.About))
 		if staged.State {
 			v.Deployments, v.Clients = &staged.Deployments, &staged.Clients
-			text += fmt.Sprintf("%d deployments, %d clients\n", staged.Deployments, staged.Clients)
+			text += fmt.Sprintf("%d deployments, %d clients\n", staged.Deployments, staged.Clients) + v.describeAccess(staged.Access)
 		}
 		if kept != "" {
 			v.Notes = append(v.Notes, "what was there before is in "+kept)

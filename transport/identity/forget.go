@@ -22,7 +22,7 @@ func MemberFiles() []string {
 
 // Forget removes them, and the list of removed members: the directory belongs to no cluster afterwards.
 func (d Dir) Forget() error {
-	for _, name := range slices.Backward(append([]string{refusedFile}, MemberFiles()...)) {
+	for _, name := range slices.Backward(append([]string{refusedFile, removalsFile}, MemberFiles()...)) {
 		if err := os.Remove(d.file(name)); err != nil && !errors.Is(err, fs.ErrNotExist) {
 			return err
 		}

@@ -122,7 +122,7 @@ func (a Agent) run(ctx context.Context, running *atomic.Pointer[agent.Agent]) er
 	if a.Started != nil {
 		a.Started(a.registered(st, creds.Self().ID))
 	}
-	out := outcasts{store: st, dir: a.Dir, creds: creds, log: a.Log}
+	out := outcasts{store: st, dir: a.Dir, creds: creds, log: a.Log, report: a.removalReporter(creds)}
 	run := func() error {
 		if err := out.recall(); err != nil {
 			return err
@@ -175,6 +175,17 @@ func (a Agent) run(ctx context.Context, running *atomic.Pointer[agent.Agent]) er
 		return errors.Join(runWith(ctx, ag, addresses.Run, out.follow, renewed, func(ctx context.Context) error { return a.fetch(ctx, ag) }), end())
 	}
 	return errors.Join(run(), st.Close())
+}
+
+// removalReporter returns outcasts.report for an agent.
+func (a Agent) removalReporter(creds *identity.Credentials) func(context.Context, removals) ([]string, error) {
+	return func(ctx context.Context, lost removals) ([]string, error) {
+		cluster, err := a.Dir.Cluster()
+		if err != nil {
+			return nil, err
+		}
+		return directory.ReportRemovals(ctx, creds, cluster.Coordinators, lost)
+	}
 }
 
 func (a Agent) during(what string) (done func()) {

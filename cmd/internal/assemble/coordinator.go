@@ -151,7 +151,7 @@ func (c Coordinator) run(ctx context.Context, running *atomic.Pointer[ending]) (
 	if err != nil {
 		return err
 	}
-	out := outcasts{store: st, dir: c.Dir, creds: creds, log: c.Log}
+	out := outcasts{store: st, dir: c.Dir, creds: creds, log: c.Log, report: (&coordinator.Removals{Store: st}).Repeat}
 	if err := out.recall(); err != nil {
 		return err
 	}
@@ -272,6 +272,7 @@ func (p parts) answer(cluster func() identity.Cluster) {
 	pb.RegisterControlServer(to, p.co)
 	pb.RegisterPatchesServer(to, p.brought)
 	pb.RegisterDirectoryServer(to, &coordinator.Directory{Cluster: p.told(cluster), Left: p.co.Staying, Machine: p.labels, Keep: measured(p.store)})
+	pb.RegisterRemovalsServer(to, &coordinator.Removals{Store: p.store})
 	pb.RegisterEndpointServer(to, p.endpoint)
 	pb.RegisterCoordinatorsServer(to, p.members)
 }
@@ -532,8 +533,15 @@ func (c Coordinator) state(ctx context.Context, ca *identity.CA, k *council) (et
 func (c Coordinator) openStore(ctx context.Context, k *council, urls []string) (*store.Store, error) {
 	tls := k.creds.ClientTLS(identity.ALPNControl, identity.Expect{Roles: []identity.Role{identity.RoleEtcd}})
 	e := c.Config.Coordinator.Etcd
+	ca, err := c.Dir.CA()
+	if err != nil {
+		return nil, err
+	}
+	removalKey, err := ca.RemovalKey()
+	if err != nil {
+		return nil, err
+	}
 	if c.external() && e.CAFile != "" {
-		var err error
 		if tls, err = externalTLS(e); err != nil {
 			return nil, err
 		}
@@ -541,6 +549,7 @@ func (c Coordinator) openStore(ctx context.Context, k *council, urls []string) (
 	return patient(ctx, c.Log, func(ctx context.Context) (*store.Store, error) {
 		return store.Open(ctx, store.Config{
 			Endpoints: urls, Prefix: e.Prefix, TLS: tls, Logger: c.Log, LeaseFile: filepath.Join(c.Dir.Path(), "leading"), Gone: k.gone, Lost: k.missing,
+			RemovalKey: removalKey,
 		})
 	})
 }

@@ -30,10 +30,12 @@ type Staged struct {
 	Dir         identity.Dir
 	Deployments int
 	Clients     int
+	Access      Access // empty unless State is set
 }
 
 // Stage reads a backup into a folder in the data directory to, which stays as it
-// is. Of a coordinator's state the leases are ended and the plans renewed.
+// is. Of a coordinator's state the leases are ended and the plans renewed. Removals
+// and revoked tokens that the data directory knows are applied to it.
 func Stage(ctx context.Context, r io.Reader, to identity.Dir, log *slog.Logger) (_ *Staged, err error) {
 	path, err := os.MkdirTemp(to.Path(), ".restore-*")
 	if err != nil {
@@ -68,10 +70,10 @@ func Stage(ctx context.Context, r io.Reader, to identity.Dir, log *slog.Logger) 
 	if err := os.Remove(snapshot); err != nil {
 		return nil, err
 	}
-	return s, serve(ctx, s.Dir, s.Cluster, log, func(endpoints []string) error { return s.renew(ctx, endpoints, log) })
+	return s, serve(ctx, s.Dir, s.Cluster, log, func(endpoints []string) error { return s.renew(ctx, endpoints, to, log) })
 }
 
-func (s *Staged) renew(ctx context.Context, endpoints []string, log *slog.Logger) error {
+func (s *Staged) renew(ctx context.Context, endpoints []string, to identity.Dir, log *slog.Logger) error {
 	st, err := open(ctx, s.Dir, endpoints, log)
 	if err != nil {
 		return err
@@ -80,12 +82,11 @@ func (s *Staged) renew(ctx context.Context, endpoints []string, log *slog.Logger
 		if err := st.Renew(ctx); err != nil {
 			return err
 		}
-		specs, err := store.List(ctx, st, store.Specs())
-		if err != nil {
+		if err := s.restrictAccess(ctx, st, to, log); err != nil {
 			return err
 		}
-		clients, err := store.List(ctx, st, store.Clients())
-		s.Deployments, s.Clients = len(specs.Entries), len(clients.Entries)
+		specs, err := store.List(ctx, st, store.Specs())
+		s.Deployments, s.Clients = len(specs.Entries), len(s.Access.Clients)
 		return err
 	}
 	return errors.Join(look(), st.Close())

@@ -1,0 +1,63 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package backup
+
+import (
+	"context"
+	"log/slog"
+	"path/filepath"
+
+	"github.com/distorch/distorch/store"
+	"github.com/distorch/distorch/transport/identity"
+)
+
+// Access lists, by name, the nodes and clients that a restored cluster admits.
+type Access struct {
+	Nodes, Clients []string
+	// RemovedNodes and RevokedClients had access in the backup and have lost it since.
+	RemovedNodes, RevokedClients []string
+	// Compared is false if the data directory had no readable state of this cluster. Tokens that
+	// were revoked after the backup then work again.
+	Compared bool
+}
+
+// restrictAccess applies the revocations that the data directory knows to the restored state, and
+// fills s.Access.
+func (s *Staged) restrictAccess(ctx context.Context, st *store.Store, to identity.Dir, log *slog.Logger) error {
+	self, err := s.Dir.Load(identity.SlotCoordinator)
+	if err != nil {
+		return err
+	}
+	var known store.Revocations
+	a := &s.Access
+	if cluster, err := to.Cluster(); err == nil && cluster.ID == s.Cluster {
+		known, a.Compared = revocationsIn(to, log)
+	}
+	if a.RemovedNodes, a.RevokedClients, err = st.KeepRevocations(ctx, known, self.Self().ID); err != nil {
+		return err
+	}
+	if a.Nodes, err = st.NodeNames(ctx); err != nil {
+		return err
+	}
+	clients, err := store.List(ctx, st, store.Clients())
+	for _, e := range clients.Entries {
+		a.Clients = append(a.Clients, e.Part(1))
+	}
+	return err
+}
+
+// revocationsIn returns what a data directory knows, and whether its etcd could be read. Damage is
+// no error, because it is a usual reason for a restore.
+func revocationsIn(dir identity.Dir, log *slog.Logger) (known store.Revocations, hasState bool) {
+	known, stateErr := store.ReadRevocations(filepath.Join(dir.Path(), etcdDir))
+	if stateErr != nil {
+		log.Debug("cannot read the state that the restore replaces", "error", stateErr)
+	}
+	ids, err := dir.Refused()
+	if err != nil {
+		log.Warn("cannot read the list of removed members", "error", err)
+	}
+	known.AddRemoved(ids)
+	return known, stateErr == nil
+}
