@@ -125,7 +125,7 @@ func (h *Host) dialContext(ctx context.Context, addr string) (net.Conn, error) {
 		return h.cfg.DialContext(ctx, addr)
 	}
 	d := net.Dialer{Control: SocketControl}
-	return d.DialContext(ctx, "tcp", addr)
+	return dialHedged(ctx, func(ctx context.Context) (net.Conn, error) { return d.DialContext(ctx, "tcp", addr) })
 }
 
 // frameCallOptions send rawMessages. A committed RPC keeps no copy of what was
