@@ -570,6 +570,8 @@ func (o *owner) blame(a runcore.Blame) {
 			f := p.fault(i, pb.StageFault_PEER_UNREACHABLE, a.Why)
 			if a.Silent {
 				f.Reason = s.silence()
+			} else {
+				s.blamed = a.Why
 			}
 			o.lost(s, f)
 			for _, c := range o.calls {

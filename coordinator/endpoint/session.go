@@ -4,6 +4,7 @@
 package endpoint
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -36,6 +37,7 @@ type session struct {
 	excused bool // it is replaced for what another one did
 	told    bool // that it was lost
 	heard   time.Time
+	blamed  string // the core's reason against a stage that still sends heartbeats; empty: none
 	ping    uint64 // the newest
 	slots   []transport.RemoteKey
 	replies map[string]*reply
@@ -208,9 +210,13 @@ func (s *session) why(err error) (*Fault, runcore.Down) {
 	return f, down
 }
 
-// silence is what is wrong with a stage that says nothing.
+// silence returns why a session is given up although its stream is open. A stage whose device
+// hangs still sends heartbeats, so only a long gap in them is reported as silence.
 func (s *session) silence() string {
-	return fmt.Sprintf("has been silent for %.1f s; it is frozen or its link is cut", time.Since(s.heard).Seconds())
+	if quiet := time.Since(s.heard); quiet > manyBeats {
+		return fmt.Sprintf("has been silent for %.1f s; it is frozen or its link is cut", quiet.Seconds())
+	}
+	return cmp.Or(s.blamed, "sends heartbeats, but its session makes no progress")
 }
 
 // notReached says of an agent's error whether the next stage keeps it from attaching, and

@@ -6,6 +6,8 @@ package endpoint
 import (
 	"strings"
 	"testing"
+	"testing/synctest"
+	"time"
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
@@ -33,4 +35,24 @@ func TestStageThatDoesNotReachTheNext(t *testing.T) {
 	if down.Peer != "" || down.Cause != runcore.Refused {
 		t.Errorf("a stage that refuses the endpoint itself: %+v", down)
 	}
+}
+
+// A frozen PyTorch worker holds its forward while the agent's heartbeats go on.
+func TestStageWithHeartbeatsIsNotCalledSilent(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const why = "holds a forward and does not compute"
+		plan := planOf(1, "native/1/f32", "a")
+		o := &owner{server: &Server{}}
+		p := &placed{Deployment: Deployment{Plan: plan}, stages: plan.Stages, owner: o}
+		s := &session{placed: p, stage: plan.Stages[0], up: true, heard: time.Now()}
+		p.sessions, o.plans = []*session{s}, map[pipeline]*placed{{epoch: 1}: p}
+		o.blame(runcore.Blame{Epoch: 1, Node: "n-a", Why: why})
+		if got := s.silence(); got != why {
+			t.Errorf("with heartbeats: %q, want %q", got, why)
+		}
+		s.heard = time.Now().Add(-2 * time.Second)
+		if got := s.silence(); !strings.HasPrefix(got, "has been silent for 2.0 s") {
+			t.Errorf("without heartbeats: %q", got)
+		}
+	})
 }
