@@ -13,7 +13,7 @@ import (
 )
 
 const (
-	// maxDeployments have labels of their own, the first ones; later ones share one.
+	// maxDeployments have labels of their own at a time; further ones share one.
 	maxDeployments = 100
 	otherNames     = "others"
 )
@@ -107,11 +107,41 @@ func (c *counted) ended(e event.RunEnded) {
 func (c *counted) deployment(name string) string {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if !c.names[name] && (len(c.names) >= maxDeployments || c.known != nil && !c.known(name)) {
+	if c.names[name] {
+		return name
+	}
+	if c.known != nil && !c.known(name) {
+		return otherNames
+	}
+	if len(c.names) >= maxDeployments {
+		c.dropRemoved()
+	}
+	if len(c.names) >= maxDeployments {
 		return otherNames
 	}
 	c.names[name] = true
 	return name
+}
+
+// dropRemoved deletes the series of deployments that no longer exist and have no open run,
+// which frees their labels. The caller holds c.mu.
+func (c *counted) dropRemoved() {
+	running := map[string]bool{}
+	for _, r := range c.open {
+		running[r.label] = true
+	}
+	for name := range c.names {
+		if c.known == nil || c.known(name) || running[name] {
+			continue
+		}
+		delete(c.names, name)
+		for _, v := range []*prometheus.MetricVec{
+			c.forwards.MetricVec, c.repeated.MetricVec, c.seconds.MetricVec, c.queued.MetricVec,
+			c.stage.MetricVec, c.lost.MetricVec, c.without.MetricVec, c.runs.MetricVec,
+		} {
+			v.DeletePartialMatch(prometheus.Labels{"deployment": name})
+		}
+	}
 }
 
 // outcome of what either works or says why it does not.

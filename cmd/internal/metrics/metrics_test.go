@@ -121,6 +121,33 @@ func TestNamesOfClients(t *testing.T) {
 	}
 }
 
+func TestRemovedDeploymentsFreeTheirLabels(t *testing.T) {
+	m := New("v1")
+	current := "draining"
+	m.counted.known = func(name string) bool { return name == current }
+	m.Emit(event.RunBegan{Deployment: "draining", Run: "1"})
+	for i := range 2 * maxDeployments {
+		current = fmt.Sprint("short", i)
+		m.Emit(event.RunBegan{Deployment: current, Run: "1"})
+		m.Emit(event.ForwardDone{Deployment: current, Outcome: event.OutcomeDone})
+		m.Emit(event.ForwardRepeated{Deployment: current})
+		m.Emit(event.StageLost{Deployment: current})
+		m.Emit(event.MemberLost{Deployment: current})
+		m.Emit(event.RunEnded{Deployment: current, Run: "1"})
+	}
+	all := strings.Join(told(t, m), "\n")
+	for text, want := range map[string]bool{
+		`distorch_forwards_total{deployment="` + current + `",outcome="done"} 1`: true,
+		`distorch_runs_open{deployment="draining"} 1`:                            true,
+		`"short0"`:             false,
+		`"` + otherNames + `"`: false,
+	} {
+		if strings.Contains(all, text) != want {
+			t.Errorf("the metrics contain %s: %v, want %v", text, !want, want)
+		}
+	}
+}
+
 // What a part tells ends with it, and peers of one name are one.
 func TestLevels(t *testing.T) {
 	m := New("v1")
