@@ -14,7 +14,6 @@ import (
 	"regexp"
 	"runtime"
 	"slices"
-	"strconv"
 	"strings"
 
 	"go.yaml.in/yaml/v4"
@@ -145,11 +144,8 @@ func parseExtra(raw []byte, file string) ([]Folder, error) {
 		if strings.Contains(err.Error(), "escape") {
 			return nil, fmt.Errorf(`%w; write a path with back-slashes without quotes, or in single ones: 'D:\models'`, err)
 		}
-		if m := yamlLine.FindStringSubmatch(err.Error()); m != nil {
-			line, _ := strconv.Atoi(m[1]) //nolint:errcheck // nine digits
-			if unseen := plaintext.Unseen(text, line); unseen != "" {
-				return nil, fmt.Errorf("line %d: %s", line, unseen)
-			}
+		if unseen := plaintext.Explain(text, err); unseen != nil {
+			return nil, unseen
 		}
 		return nil, err
 	}
@@ -184,9 +180,6 @@ func parseExtra(raw []byte, file string) ([]Folder, error) {
 	}
 	return append(first, rest...), nil
 }
-
-// yamlLine is how the parser says where an error is.
-var yamlLine = regexp.MustCompile(`\bline ([0-9]{1,9})\b`)
 
 // pair is a name and its value in a mapping.
 type pair struct {

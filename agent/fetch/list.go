@@ -14,6 +14,8 @@ import (
 
 	"go.yaml.in/yaml/v4"
 
+	"github.com/distorch/distorch/internal/plaintext"
+
 	"github.com/distorch/distorch/model/checkpoint"
 )
 
@@ -39,14 +41,21 @@ func Read(file string) ([]Model, error) {
 	if info.Size() > maxList {
 		return nil, fmt.Errorf("%s has more than %d bytes: it is no list of models", file, maxList)
 	}
-	text, err := os.ReadFile(file)
+	raw, err := os.ReadFile(file)
 	if err != nil {
 		return nil, err
+	}
+	text, err := plaintext.DecodeCode(raw)
+	if err != nil {
+		return nil, fmt.Errorf("%s: %w", file, err)
 	}
 	var list struct {
 		Models []Model `yaml:"models"`
 	}
-	if err := yaml.Load(text, &list, yaml.WithKnownFields()); err != nil {
+	if err := yaml.Load([]byte(text), &list, yaml.WithKnownFields()); err != nil {
+		if unseen := plaintext.Explain(text, err); unseen != nil {
+			return nil, fmt.Errorf("%s: %w", file, unseen)
+		}
 		return nil, fmt.Errorf("%s: %w; wanted is models: [{url: URL, digest: sha256:HEX}]", file, err)
 	}
 	var wrong []error

@@ -17,6 +17,7 @@ import (
 	"go.yaml.in/yaml/v4"
 
 	"github.com/distorch/distorch/cmd/internal/output"
+	"github.com/distorch/distorch/internal/plaintext"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/transport/identity"
 )
@@ -42,15 +43,22 @@ func (a *app) readDeployments(path string) ([]*pb.DeploymentSpec, error) {
 		defer f.Close() //nolint:errcheck // was only read
 		in = f
 	}
-	text, err := io.ReadAll(io.LimitReader(in, maxApplyFile+1))
+	raw, err := io.ReadAll(io.LimitReader(in, maxApplyFile+1))
 	if err != nil {
 		return nil, err
 	}
-	if len(text) > maxApplyFile {
+	if len(raw) > maxApplyFile {
 		return nil, usage(fmt.Errorf("%s has more than %d bytes: it is no file of deployments", path, maxApplyFile))
 	}
+	text, err := plaintext.DecodeCode(raw)
+	if err != nil {
+		return nil, usage(fmt.Errorf("%s: %w", path, err))
+	}
 	var file applyFile
-	if err := yaml.Load(text, &file, yaml.WithKnownFields()); err != nil {
+	if err := yaml.Load([]byte(text), &file, yaml.WithKnownFields()); err != nil {
+		if unseen := plaintext.Explain(text, err); unseen != nil {
+			return nil, usage(fmt.Errorf("%s: %w", path, unseen))
+		}
 		return nil, usage(fmt.Errorf("%s: %w; wanted is deployments: {NAME: {model: MODEL}}", path, err))
 	}
 	var specs []*pb.DeploymentSpec

@@ -8,6 +8,7 @@ import (
 	"maps"
 	"os"
 	"slices"
+	"strings"
 	"testing"
 
 	"github.com/google/go-cmp/cmp"
@@ -50,5 +51,23 @@ func TestPlain(t *testing.T) {
 	}
 	if got, err := plain(map[string]any{"a": 1}); err == nil {
 		t.Errorf("a map is %q, want an error", got)
+	}
+}
+
+func TestApplyExplainsPastedText(t *testing.T) {
+	t.Parallel()
+	for text, want := range map[string]string{
+		"deployments:\n\td:\n\t\tmodel: m\n":               "line 2: the line begins with a tab",
+		"deployments:\n  d:\n    model: m\n\tdtype: f32\n": "line 4: the line begins with a tab",
+		"deployments:\n\u00a0\u00a0d:\n    model: m\n":     "line 2: the line has a no-break space",
+		"deployments:\n  d:\n    model:\u00a0m\n":          "line 3: the line has a no-break space",
+		"```yaml\ndeployments:\n  d:\n    model: m\n```\n": "line 1: the line with ``` is Markdown's",
+		"deployments:\n  d:\n    model: m\n```\n":          "line 4: the line with ``` is Markdown's",
+		"deployment:\n  d:\n    model: m\n":                "wanted is deployments:",
+	} {
+		_, err := (&app{stdin: strings.NewReader(text)}).readDeployments("-")
+		if exitCode(err) != exitUsage || !strings.Contains(err.Error(), want) {
+			t.Errorf("%q: %v, want a usage error with %q", text, err, want)
+		}
 	}
 }

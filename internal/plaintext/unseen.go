@@ -3,7 +3,33 @@
 
 package plaintext
 
-import "strings"
+import (
+	"regexp"
+	"strconv"
+	"strings"
+)
+
+// parserLine matches the ways in which parsers give a line number: "line 3" and "L3.C1".
+var parserLine = regexp.MustCompile(`\b(?:line |L)([0-9]{1,9})\b`)
+
+// Explain returns the first problem that Unseen finds at a line that a parser's error names, or
+// nil if there is none. An error without a line number counts as one in line 1.
+func Explain(text string, parserErr error) *Error {
+	var lines []int
+	for _, m := range parserLine.FindAllStringSubmatch(parserErr.Error(), -1) {
+		line, _ := strconv.Atoi(m[1]) //nolint:errcheck // at most nine digits
+		lines = append(lines, line)
+	}
+	if len(lines) == 0 {
+		lines = []int{1}
+	}
+	for _, line := range lines {
+		if problem := Unseen(text, line); problem != "" {
+			return &Error{Line: line, Problem: problem}
+		}
+	}
+	return nil
+}
 
 // Unseen says what of a YAML file's line, from 1, looks right and is not, or ""; for
 // errors of a parser that does not name it. The line before counts too: parsers

@@ -11,7 +11,6 @@ import (
 	"reflect"
 	"regexp"
 	"slices"
-	"strconv"
 	"strings"
 	"time"
 
@@ -274,17 +273,10 @@ func readFile(v *viper.Viper, file string) (string, error) {
 	return text, nil
 }
 
-// errorLine is how parsers say where an error is.
-var errorLine = regexp.MustCompile(`\bline ([0-9]{1,9})\b`)
-
 // unreadable is a parser's error, or what it did not see.
 func unreadable(file, text string, err error) error {
-	line := 1
-	if m := errorLine.FindStringSubmatch(err.Error()); m != nil {
-		line, _ = strconv.Atoi(m[1]) //nolint:errcheck // nine digits
-	}
-	if unseen := plaintext.Unseen(text, line); unseen != "" {
-		return fmt.Errorf("read configuration %s:%d: %s", file, line, unseen)
+	if unseen := plaintext.Explain(text, err); unseen != nil {
+		return fmt.Errorf("read configuration %s:%d: %s", file, unseen.Line, unseen.Problem)
 	}
 	return fmt.Errorf("read configuration %s: %w", file, err)
 }
