@@ -108,7 +108,7 @@ func folder(system string, d Folder) Finding {
 	case d.Error != "":
 		one.Severity, one.Text, one.Mend = Broken, d.Error, "correct "+key
 	case d.Checkpoints == 0:
-		one.Severity, one.Text, one.Mend = Warning, "no checkpoint that this build runs", "put .safetensors or .gguf files there, or name another folder in "+key
+		one.Severity, one.Text = Note, "no checkpoint that this build runs; this node copies what it needs from nodes that have it"
 	}
 	return one
 }
