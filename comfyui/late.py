@@ -60,12 +60,12 @@ class Lookout:
             log.info("distorch: a step takes longer: %s", text)
         show(text)
 
-    def over(self, news: list[str]):
-        """Ends the step; what its answers have told stays below the node."""
+    def over(self, news: list[str], notices: list[str]):
+        """Ends the step. news are its notices, which are logged. All notices of the run stay below the node."""
         for text in news:
             log.warning("distorch: %s", text)
         if self.said or news:
-            show("\n".join(news))
+            show("\n".join(notices))
 
 
 def show(text: str):
@@ -73,4 +73,4 @@ def show(text: str):
     server = getattr(getattr(sys.modules.get("server"), "PromptServer", None), "instance", None)
     tell, node = getattr(server, "send_progress_text", None), getattr(server, "last_node_id", None)
     if tell is not None and node is not None:
-        tell(text, node)
+        tell(text or " ", node)  # ComfyUI's page ignores an empty text, so the old one would stay

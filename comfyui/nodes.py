@@ -12,7 +12,7 @@ import torch
 
 import comfy.model_management
 
-from . import gantt, patcher, same, stale
+from . import gantt, outcome, patcher, same, stale
 from .client import Call
 from .cluster import ANY, DEPLOYMENT, USUAL, Cluster, Target, seconds, size
 from .errors import ClusterError, shown
@@ -246,6 +246,8 @@ def status_text() -> str:
             + (f"; {d['message']}" if d.get("message") not in (None, "", d.get("state")) else "")
             + (f"; {d['numerics']}" if d.get("numerics") else "")
         )
+        if machines := outcome.describe_machines(d):
+            lines.append(f"    on {machines}")
         if d["name"] in CLUSTER.last:
             lines.append(f"    last run: {CLUSTER.last[d['name']]}")
     return "\n".join(lines)

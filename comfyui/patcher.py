@@ -17,7 +17,7 @@ import comfy.model_patcher
 import comfy.patcher_extension
 from comfy.patcher_extension import WrappersMP
 
-from . import bypass, easycache, inside, lora, lora_shapes, refuse, sharing, speed
+from . import bypass, easycache, inputs, inside, late, lora, lora_shapes, refuse, sharing, speed
 from .errors import ClusterError, shown
 from .remote import RemoteModel, Run, tokens
 
@@ -195,8 +195,11 @@ def sampling(executor, *args, **kwargs):
     share.before()
     run, outer = Run(least(guider.conds)), remote.run
     remote.__dict__["run"] = run
+    late.show("")  # the previous image's line
     try:
-        return executor(*args, **kwargs)
+        result = executor(*args, **kwargs)
+        report(remote, run)
+        return result
     finally:
         remote.__dict__["run"] = outer
         if run.forwards:
@@ -204,6 +207,14 @@ def sampling(executor, *args, **kwargs):
         log.info("distorch: %s: %s", remote.target.part, run.summary())
         end(remote.target.cluster, run)
         share.after(shape)
+
+
+def report(remote: RemoteModel, run: Run):
+    """Shows and logs which PCs computed a finished run, and what that gained."""
+    line = run.outcome.describe(remote.baseline.result()) if run.forwards else ""
+    if line:
+        log.info("distorch: %s", line)
+        late.show("\n".join([*run.notices, line]))
 
 
 def least(conditions: dict) -> dict:
@@ -320,6 +331,8 @@ def build(target, info: dict, dtype: torch.dtype) -> RemotePatcher:
     # No memory of ComfyUI's is used, so nothing is to be reserved, moved out or split.
     model.memory_required = lambda *args, **kwargs: 0
     model.state_dict_for_saving = elsewhere
+    if info.get("connected_text_width"):
+        model.extra_conds = inputs.marking_connected_text(model, info)
     patcher = RemotePatcher(
         model,
         load_device=comfy.model_management.get_torch_device(),

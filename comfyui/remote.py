@@ -25,7 +25,7 @@ import comfy.model_management
 from comfy.patcher_extension import WrapperExecutor
 
 from . import cluster as clusters
-from . import easycache, inside, late, lora, refuse, speed, wire
+from . import easycache, inputs, inside, late, lora, outcome, refuse, speed, wire
 from .client import PATIENCE_SECONDS, Call, digest
 from .errors import Cancelled, ClusterError, Unreachable, shown
 
@@ -42,8 +42,6 @@ BRANCHES = 1 << 12  # conditions and rows that a run tells apart
 BODY_DTYPES = (torch.float32, torch.bfloat16, torch.float16)
 # What models take of a coordinator that does not say it; anything else is refused by name.
 TENSORS = ("context", "y", "guidance", "attention_mask")
-REFERENCE_METHODS = ("offset", "index", "uxo")
-REFERENCE_ALIASES = {"uso": "uxo"}
 WITHOUT_GUIDANCE = "without_guidance"
 PADDING = "context_padding"  # rows of the text that are padding, of models that look at them
 TOKEN_STEP = 64  # text lengths above it are rounded up, so that the next text needs no other plan
@@ -64,6 +62,8 @@ class Run:
         self._lock = threading.Lock()
         self._branches, self._steps = {}, {}
         self._heard, self._news = set(), []
+        self.notices: list[str] = []  # all news of the run
+        self.outcome = outcome.Outcome()
 
     def place(self, cond: int, condition, row: int) -> tuple[int, int]:
         """(step, branch) of a forward: a branch for each condition and row, which counts its
@@ -91,6 +91,7 @@ class Run:
         return len(self._branches) > BRANCHES
 
     def take(self, metadata: dict, seconds: float):
+        self.outcome.record(metadata)
         with self._lock:
             self.forwards += 1
             self.seconds += seconds
@@ -110,6 +111,7 @@ class Run:
         if what not in self._heard:
             self._heard.add(what)
             self._news.append(text)
+            self.notices.append(text)
 
     def news(self) -> list[str]:
         """What answers have told since the last call, and none before."""
@@ -156,6 +158,7 @@ class RemoteModel(torch.nn.Module):
             refused=False,  # a sampling was refused for a patch or an option, which may be on a cached MODEL
             interrupts=Interrupts(),
             digests=lora.Digests(),
+            baseline=outcome.Baseline(target),
             _conditionings=[],
             _lock=threading.Lock(),
         )
@@ -172,7 +175,9 @@ class RemoteModel(torch.nn.Module):
         own = self.__dict__.get("own")
         if own is None or name in self._modules or name.startswith("__"):
             return super().__getattr__(name)
-        if name in (self.info.get("prepares") or ()):
+        if name in (self.info.get("prepares") or ()) or (
+            name == inputs.PREPARE_TEXT and self.info.get("connected_text_width")
+        ):
             return lambda text, *args, **kwargs: text  # the cluster's part of the model does it
         return inside.answer(own, name)
 
@@ -242,6 +247,7 @@ class RemoteModel(torch.nn.Module):
             run = self.__dict__["run"] = Run()
         run.ignored = speed.ignored_choices(options, self.watch.compiled)
         parts = [torch.cat(p).to(latents[0].device) for p in zip(*self._gather(rows, loras, run))]
+        self.baseline.prefetch(run.outcome)
         return parts if len(parts) > 1 else parts[0]
 
     def preprocess_conds(self, context, ref_latents=None, **options):
@@ -305,8 +311,8 @@ class RemoteModel(torch.nn.Module):
     def _inputs(self, conditions) -> tuple[dict, dict]:
         """Tensors by the endpoint's names, and the dimensions that no shape tells."""
         tensors, dims, unknown = {}, {}, []
-        conditions = unprocessed(conditions)
-        takes = {v["name"] for v in self.info.get("inputs") or [] if isinstance(v, dict) and "name" in v}
+        conditions = inputs.rename_connected_text(unprocessed(conditions))
+        takes = inputs.declared(self.info)
         unread = list(self.info.get("unread") or ())
         if self.info.get("references_asked") and conditions.get("ref_latents_method") is None:
             unread.append("ref_latents")
@@ -320,12 +326,7 @@ class RemoteModel(torch.nn.Module):
             elif name == "attention_mask" and (PADDING in takes or self.info.get("unpadded")) and tells_padding(value):
                 tensors[name] = value.detach().to("cpu")  # for unpadded
             elif name == "ref_latents_method":
-                method = REFERENCE_ALIASES.get(value, value)
-                methods = self.info.get("reference_methods") or REFERENCE_METHODS
-                if method not in methods:
-                    unknown.append(f"the reference method {value} ({', '.join(methods)} work)")
-                elif len(methods) > 1:
-                    dims["ref_method"] = methods.index(method)
+                dims.update(inputs.method_dims(self.info, value))
             elif name == "image_slots":
                 dims.update(behind(value, conditions.get("context"), conditions.get("ref_latents")))
             elif name == "guidance" and takes and name not in takes:
@@ -337,6 +338,7 @@ class RemoteModel(torch.nn.Module):
             else:
                 unknown.append(f"the input {name}")
         refuse.check(unknown)
+        tensors.update(inputs.missing_pooled(self.info, tensors))
         if "guidance" in takes and "guidance" not in tensors:
             dims[WITHOUT_GUIDANCE] = 1  # FluxDisableGuidance: the model leaves its embedding out
         return tensors, dims
@@ -361,7 +363,7 @@ class RemoteModel(torch.nn.Module):
                     up(t.shape[-2] * side, PIXEL_STEP),
                     up(t.shape[-1] * side, PIXEL_STEP),
                 )
-        said = {v["name"]: v for v in self.info.get("inputs") or [] if isinstance(v, dict) and "name" in v}
+        said = inputs.declared(self.info)
         for name in row.step.keys() & said.keys() - {"x", "timestep"}:
             v = said[name]
             words.update({w: n * u for n, w, u in zip(row.step[name].shape, v.get("words", []), v.get("units", [])) if w})
@@ -379,6 +381,7 @@ class RemoteModel(torch.nn.Module):
         futures = [client.threads.submit(f.run) for f in forwards]
         stop = self.interrupts.stop
         lookout = late.Lookout(client, self.target, run.seconds / max(1, run.forwards))
+        run.outcome.count_in_flight(len(rows))
         try:
             while True:
                 lookout.look()
@@ -399,7 +402,8 @@ class RemoteModel(torch.nn.Module):
                 f.call.cancel()
             raise
         finally:
-            lookout.over(run.news())
+            run.outcome.count_in_flight(-len(rows))
+            lookout.over(run.news(), run.notices)
 
     def conditioning(self, row: "Row") -> tuple[str, dict]:
         """Digest of a row's conditioning. ComfyUI makes these tensors anew for each step

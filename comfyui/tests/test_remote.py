@@ -75,7 +75,8 @@ class Sampling(case.Connected):
 
         def tell(text, node):
             said.append((text, node))
-            told.set()
+            if text.strip():
+                told.set()
 
         shown = types.SimpleNamespace(instance=types.SimpleNamespace(last_node_id="7", send_progress_text=tell))
         patcher = self.load()
@@ -94,7 +95,7 @@ class Sampling(case.Connected):
             self.assertTrue(told.wait(20), "nothing was said")
             self.server.gate.set()
             run.join(20)
-        self.assertEqual(said, [("node b lost, loading 1.2 GB on c, about 9 s", "7"), ("", "7")])
+        self.assertEqual(said, [(" ", "7"), ("node b lost, loading 1.2 GB on c, about 9 s", "7"), (" ", "7")])
 
     def test_lost_member_is_told_once(self):
         said = []
@@ -109,7 +110,7 @@ class Sampling(case.Connected):
             self.assertLogs(late.log, "WARNING") as logged,
         ):
             self.sample(patcher, 3.0, steps=3)
-        self.assertEqual(said, ["step 1 took longer: node c lost\nnumerics: changed at step 1 (x/tokens2 → x)"])
+        self.assertEqual(said, [" ", "step 1 took longer: node c lost\nnumerics: changed at step 1 (x/tokens2 → x)"])
         self.assertEqual(len(logged.records), 2)
 
     def test_conditioning_goes_once(self):

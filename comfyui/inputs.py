@@ -1,0 +1,89 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Translates the conditions that ComfyUI passes to a model into the endpoint's inputs.
+
+A family's rules have their home in the coordinator, which serves them as data in
+GET /v1/models/MODEL. In this module, info is that answer. Its keys may be missing if the
+coordinator is older.
+"""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Callable
+from typing import Any
+
+import torch
+
+import comfy.conds
+
+from . import refuse
+from .errors import ClusterError, shown
+
+CONNECTED = "connected_context"  # LTX-2's input for text that has passed the connectors
+CONNECTED_FLAG = "distorch_connected_text"  # the condition that marks such text
+PREPARE_TEXT = "preprocess_text_embeds"  # the method of ComfyUI's LTX-2 that runs the connectors
+DEFAULT_METHODS = ("offset", "index", "uxo")  # for a coordinator that lists none
+METHOD_ALIASES = {"uso": "uxo"}  # as ComfyUI's node for the reference method has it
+
+
+def declared(info: dict[str, Any]) -> dict[str, dict[str, Any]]:
+    """Returns the model's inputs by name."""
+    return {v["name"]: v for v in info.get("inputs") or [] if isinstance(v, dict) and "name" in v}
+
+
+def method_dims(info: dict[str, Any], name: str) -> dict[str, int]:
+    """Returns the dims that select a reference method, or refuses the method."""
+    methods = list(info.get("reference_methods") or DEFAULT_METHODS)
+    method: str | None = METHOD_ALIASES.get(name, name)
+    if method not in methods and method not in (info.get("unsupported_reference_methods") or ()):
+        method = info.get("other_reference_method")
+    if method not in methods:
+        raise refuse.refusal([f"the reference method {name} ({', '.join(methods)} work)"])
+    return {"ref_method": methods.index(method)} if len(methods) > 1 else {}
+
+
+def missing_pooled(info: dict[str, Any], tensors: dict[str, torch.Tensor]) -> dict[str, torch.Tensor]:
+    """Returns zeros for y if the text encoder returned no pooled vector and the model accepts that."""
+    if "y" in tensors or "y" not in declared(info) or not info.get("any_pooled"):
+        return {}
+    return {"y": torch.zeros(1, int(declared(info)["y"]["dims"][-1]))}
+
+
+def marking_connected_text(model: Any, info: dict[str, Any]) -> Callable[..., dict[str, Any]]:
+    """Returns an extra_conds method for an LTX-2 BaseModel that marks connected text.
+
+    ComfyUI runs the connectors unless the text has their output's width and lacks the option
+    unprocessed_ltxav_embeds. The forward does not see that option, so a condition carries
+    the decision. The method holds the model weakly, because the model holds the method.
+    """
+    owner, has_connectors = weakref.ref(model), CONNECTED in declared(info)
+
+    @shown
+    def extra_conds(**kwargs: Any) -> dict[str, Any]:
+        base: Any = owner()
+        conditions: dict[str, Any] = type(base).extra_conds(base, **kwargs)
+        text = kwargs.get("cross_attn")
+        if text is None:
+            return conditions
+        connected = text.shape[-1] == info["connected_text_width"] and not kwargs.get("unprocessed_ltxav_embeds")
+        if not connected and not has_connectors:
+            raise ClusterError(
+                f"distorch: {info.get('name')} has no text connectors, and this text has not passed any; "
+                "choose a checkpoint that includes the connectors, or a text encoder that runs them",
+                "unsupported",
+            )
+        if connected and has_connectors:
+            conditions[CONNECTED_FLAG] = comfy.conds.CONDConstant(True)
+        return conditions
+
+    return extra_conds
+
+
+def rename_connected_text(conditions: dict[str, Any]) -> dict[str, Any]:
+    """Returns the conditions with marked text under the name of its own input."""
+    renamed = dict(conditions)
+    if renamed.pop(CONNECTED_FLAG, False):
+        renamed[CONNECTED] = renamed.pop("context")
+    return renamed
