@@ -89,6 +89,7 @@ type Coordinator struct {
 	log    *slog.Logger
 	id     string // its address when it started, by which it knows its own quarantine records
 	graphs graphs
+	claims *claims
 
 	absences *absences
 	detector *detector
@@ -126,9 +127,13 @@ func New(cfg Config) (*Coordinator, error) {
 	if cfg.Log == nil {
 		cfg.Log = slog.New(slog.DiscardHandler)
 	}
+	claims, err := newClaims(cfg.Store, cfg.Credentials.Self().ID)
+	if err != nil {
+		return nil, fmt.Errorf("coordinator: %w", err)
+	}
 	return &Coordinator{
 		cfg: cfg, log: cfg.Log, id: cfg.Addresses()[0], absences: newAbsences(), detector: newDetector(), seen: attendance{},
-		loaded: make(chan struct{}), newer: make(chan struct{}), changed: make(chan struct{}, 1),
+		loaded: make(chan struct{}), newer: make(chan struct{}), changed: make(chan struct{}, 1), claims: claims,
 	}, nil
 }
 
@@ -145,12 +150,15 @@ func (c *Coordinator) Run(ctx context.Context) error {
 		return nil
 	})
 	g.Go(func() error { return c.lead(gctx) })
+	g.Go(func() error { return c.claims.lease.Run(gctx) })
+	g.Go(func() error { return c.keepClaims(gctx) })
 	g.Go(func() error { return c.runDetector(gctx) })
 	return g.Wait()
 }
 
 // take makes a state the one that everything is answered from.
 func (c *Coordinator) take(st *store.State) error {
+	c.claims.follow(st)
 	c.mu.Lock()
 	first := c.state == nil
 	c.state = st

@@ -135,7 +135,8 @@ func (c *Coordinator) settle(ctx context.Context, l *store.Leadership, st *store
 	effects := reconcile.Step(snapshot)
 	var mu sync.Mutex
 	var errs []error
-	for len(effects) > 0 && !errors.Is(errors.Join(errs...), store.ErrNotLeader) {
+	overcommits := false // an eviction failed, whose memory later plans count on
+	for len(effects) > 0 && !overcommits && !errors.Is(errors.Join(errs...), store.ErrNotLeader) {
 		n := 1
 		for n < len(effects) && effects[n].Turn == effects[0].Turn {
 			n++
@@ -148,13 +149,14 @@ func (c *Coordinator) settle(ctx context.Context, l *store.Leadership, st *store
 				mu.Lock()
 				defer mu.Unlock()
 				errs = append(errs, err)
+				overcommits = overcommits || err != nil && (e.Cause == event.CauseEvicted || e.Cause == event.CauseUnloaded || e.Cause == event.CauseWaiting)
 				return nil
 			})
 		}
 		_ = group.Wait() // errs has them all
 		effects = effects[n:]
 	}
-	return errors.Join(errs...)
+	return errors.Join(append(errs, c.tidyCache(ctx, l, st))...)
 }
 
 func (c *Coordinator) apply(ctx context.Context, l *store.Leadership, st *store.State, e reconcile.Effect) error {
@@ -169,7 +171,11 @@ func (c *Coordinator) apply(ctx context.Context, l *store.Leadership, st *store.
 		return nil
 	}
 	model := store.Unchanged(store.ModelKey(e.Plan.Model), st.Models[e.Plan.Model].Revision) // whose graph the plan names
-	written, err := store.Replace(ctx, l, before(st, e.Deployment), planToProto(e.Plan), model)
+	conditions := []store.Condition{model}
+	if eviction := e.Plan.Eviction; eviction != nil && !eviction.Waiting {
+		conditions = append(conditions, store.NotClaimedSince(entryName(st.Specs[e.Deployment].Value), st.Revision))
+	}
+	written, err := store.Replace(ctx, l, before(st, e.Deployment), planToProto(e.Plan), conditions...)
 	if err != nil {
 		return err
 	}

@@ -19,6 +19,7 @@ func planToProto(p *reconcile.Plan) *pb.Plan {
 		Loras: lorasToProto(p.LoRAs),
 		Fit:   p.Fit, Notes: p.Notes, Content: p.Content, Graph: p.Graph, Pair: p.Pair, ByTurns: p.ByTurns, Cause: short(p.Cause, maxMessage),
 		Objective: p.Objective, Kv: p.KV, Shared: p.Shared,
+		Eviction: evictionToProto(p.Eviction), Resumes: p.Resumes,
 	}
 	if len(p.Stages) > 0 {
 		f, c := p.Forecast, p.Certificate
@@ -46,7 +47,7 @@ func planToProto(p *reconcile.Plan) *pb.Plan {
 func stageToProto(s *reconcile.Stage) *pb.Stage {
 	out := &pb.Stage{
 		Pipeline: uint32(s.Pipeline), FirstBlock: uint32(s.First), Blocks: uint32(s.Blocks), Head: s.Head, Tail: s.Tail,
-		Storage: s.Storage, Compute: s.Compute, NumericsClass: s.Class, Aside: s.Aside, Split: s.Split, Exchange: s.Exchange, HeadGroups: uint32(s.HeadGroups), Kv: s.KV, Sums: s.Sums, Alike: len(s.Members) > 1 && s.Split != store.SplitWeights && !placement.SharedRows(s.Class),
+		Storage: s.Storage, Compute: s.Compute, NumericsClass: s.Class, Aside: s.Aside, RamCopy: s.RAMCopy, Split: s.Split, Exchange: s.Exchange, HeadGroups: uint32(s.HeadGroups), Kv: s.KV, Sums: s.Sums, Alike: len(s.Members) > 1 && s.Split != store.SplitWeights && !placement.SharedRows(s.Class),
 	}
 	for _, r := range s.Ranks {
 		out.Ranks = append(out.Ranks, &pb.Rank{Device: r.Device, Share: r.Share, PeakBytes: r.PeakBytes})
@@ -74,7 +75,7 @@ func forecastToProto(f reconcile.StageForecast) *pb.StageForecast {
 		ComputeSeconds: f.Compute, ExpandSeconds: f.Expand, HopSeconds: f.Hop, LoadSeconds: f.Load, PeakBytes: f.PeakBytes,
 		Correction: f.Correction, Calibration: f.Calibration,
 		HostPeakBytes: f.HostPeakBytes, KeptBytes: f.KeptBytes, StreamSeconds: f.Stream, StallSeconds: f.Stall,
-		IdleBytes: f.Idle, IdleHostBytes: f.HostIdle, SwitchSeconds: f.Switch, LoadBytes: f.LoadBytes,
+		IdleBytes: f.Idle, IdleHostBytes: f.HostIdle, SwitchSeconds: f.Switch, LoadBytes: f.LoadBytes, RamCopyBytes: f.RAMCopyBytes,
 	}
 }
 
@@ -139,6 +140,7 @@ func planFromProto(name string, p *pb.Plan) reconcile.Plan {
 		LoRAs: lorasFromProto(p.GetLoras()),
 		Fit:   p.GetFit(), Notes: p.GetNotes(), Content: p.GetContent(), Graph: p.GetGraph(),
 		Pair: p.GetPair(), ByTurns: p.GetByTurns(), Cause: p.GetCause(), Objective: p.GetObjective(), KV: p.GetKv(), Shared: p.GetShared(),
+		Eviction: evictionFromProto(name, p.GetEviction()), Resumes: p.GetResumes(),
 	}
 	for _, s := range p.GetStages() {
 		out.Stages = append(out.Stages, stageFromProto(s))
@@ -171,7 +173,7 @@ func objectiveFromProto(text string) placement.Objective {
 func stageFromProto(s *pb.Stage) reconcile.Stage {
 	out := reconcile.Stage{
 		Seat: seatFromProto(s), Pipeline: int(s.GetPipeline()), First: int(s.GetFirstBlock()), Blocks: int(s.GetBlocks()), Head: s.GetHead(), Tail: s.GetTail(),
-		Storage: s.GetStorage(), Compute: s.GetCompute(), Class: s.GetNumericsClass(), Aside: s.GetAside(), Split: s.GetSplit(), Exchange: s.GetExchange(), HeadGroups: int(s.GetHeadGroups()), KV: s.GetKv(), Sums: s.GetSums(),
+		Storage: s.GetStorage(), Compute: s.GetCompute(), Class: s.GetNumericsClass(), Aside: s.GetAside(), RAMCopy: s.GetRamCopy(), Split: s.GetSplit(), Exchange: s.GetExchange(), HeadGroups: int(s.GetHeadGroups()), KV: s.GetKv(), Sums: s.GetSums(),
 	}
 	for _, r := range s.GetRanks() {
 		out.Ranks = append(out.Ranks, reconcile.Rank{Device: r.GetDevice(), Share: r.GetShare(), PeakBytes: r.GetPeakBytes()})
@@ -206,6 +208,6 @@ func forecastFromProto(f *pb.StageForecast) reconcile.StageForecast {
 		Compute: f.GetComputeSeconds(), Expand: f.GetExpandSeconds(), Hop: f.GetHopSeconds(), Load: f.GetLoadSeconds(),
 		PeakBytes: f.GetPeakBytes(), Correction: f.GetCorrection(), Calibration: f.GetCalibration(),
 		HostPeakBytes: f.GetHostPeakBytes(), KeptBytes: f.GetKeptBytes(), Stream: f.GetStreamSeconds(), Stall: f.GetStallSeconds(),
-		Idle: f.GetIdleBytes(), HostIdle: f.GetIdleHostBytes(), Switch: f.GetSwitchSeconds(), LoadBytes: f.GetLoadBytes(),
+		Idle: f.GetIdleBytes(), HostIdle: f.GetIdleHostBytes(), Switch: f.GetSwitchSeconds(), LoadBytes: f.GetLoadBytes(), RAMCopyBytes: f.GetRamCopyBytes(),
 	}
 }

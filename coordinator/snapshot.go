@@ -96,7 +96,9 @@ func (c *Coordinator) snapshot(st *store.State) reconcile.Snapshot {
 	}
 	s.Holders = holdersFromProto(st)
 	for name, e := range st.Specs {
-		s.Specs = append(s.Specs, specFromProto(name, e.Value))
+		spec := specFromProto(name, e.Value)
+		spec.Cache = c.cacheUse(st, e.Value)
+		s.Specs = append(s.Specs, spec)
 	}
 	for name, e := range st.Plans {
 		p := planFromProto(name, e.Value)
@@ -138,7 +140,7 @@ func nodeFromProto(id string, e store.Entry[*pb.NodeRecord], l *pb.LinkRecord) r
 		Protocol: reconcile.Versions{Min: r.GetProtocolMin(), Max: r.GetProtocolMax()}, OpSet: r.GetOpSet(),
 		Load: r.GetLoadBytesPerSecond(), Link: linkFromProto(l),
 		HostMemory: r.GetHostMemoryBytes(), Donate: r.GetDonateBytes(), Disk: r.GetDiskBytesPerSecond(), HostBus: r.GetHostBusBytesPerSecond(),
-		Decode: r.GetDecodeBytesPerSecond(), Turns: r.GetTurns(), Copies: r.GetCopies(), Beside: r.GetBeside(), Members: r.GetMembers(), Sharing: r.GetSharing(), Pipelines: r.GetPipelines(), Ranks: r.GetRanks(), KV8: r.GetKv8(),
+		Decode: r.GetDecodeBytesPerSecond(), Turns: r.GetTurns(), EvictsToRAM: r.GetEvictsToRam(), Copies: r.GetCopies(), Beside: r.GetBeside(), Members: r.GetMembers(), Sharing: r.GetSharing(), Pipelines: r.GetPipelines(), Ranks: r.GetRanks(), KV8: r.GetKv8(),
 	}
 	for _, p := range l.GetPeers() {
 		n.Peers = append(n.Peers, reconcile.PeerLink{Node: p.GetNode(), BytesPerSecond: p.GetBytesPerSecond(), Latency: p.GetRoundTrip().AsDuration().Seconds() / 2})

@@ -32,11 +32,15 @@ func (c *Coordinator) Status(ctx context.Context, req *pb.StatusRequest) (*pb.St
 		if _, ok := st.Specs[name]; !ok {
 			return nil, toStatus(unknownDeployment(st, name))
 		}
+		if req.GetLoad() && c.reserve(ctx, st, st.Specs[name].Value) {
+			return c.Status(ctx, &pb.StatusRequest{Name: name}) // it may have been evicted since st
+		}
 		names = []string{name}
 	}
 	out := &pb.StatusResponse{}
 	for _, name := range names {
 		d := c.statusOf(st, name)
+		c.describeQueue(ctx, st, d)
 		if req.GetName() != "" {
 			c.inFull(ctx, st, d)
 		}
@@ -138,6 +142,7 @@ func (c *Coordinator) statusOf(st *store.State, name string) *pb.DeploymentStatu
 		d.Ready, d.Message = false, "the graph of "+d.Plan.GetModelName()+" was corrected; the leader has not placed it again yet"
 	}
 	c.addQuarantines(st, d)
+	c.describeCache(st, d)
 	d.Plan = switching(st, d)
 	if len(d.Plan.GetStages()) > 0 {
 		text, unsure := compared.plan(d.Plan)
@@ -260,7 +265,7 @@ func (c *Coordinator) deployment(st *store.State, name string) (endpoint.Deploym
 		return endpoint.Deployment{}, unknownDeployment(st, name)
 	}
 	s := c.statusOf(st, name)
-	d := endpoint.Deployment{Plan: s.Plan, Ready: s.Ready, Message: s.Message}
+	d := endpoint.Deployment{Plan: s.Plan, Ready: s.Ready, Message: s.Message, Cached: s.Cache != nil}
 	for _, n := range s.Loading {
 		d.Loading = append(d.Loading, int(n))
 	}

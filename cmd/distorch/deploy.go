@@ -212,7 +212,7 @@ func await(ctx context.Context, o *operator, spec *pb.DeploymentSpec, progress *
 	tick := time.NewTicker(pollEvery)
 	defer tick.Stop()
 	for {
-		answer, err := ask(ctx, o, "", o.Control.Status, &pb.StatusRequest{Name: spec.Name})
+		answer, err := ask(ctx, o, "", o.Control.Status, &pb.StatusRequest{Name: spec.Name, Load: true})
 		if err != nil {
 			return nil, err
 		}

@@ -28,6 +28,7 @@ type deploymentRow struct {
 	PlacedOn  []nodename.On    `json:"placed_on"`        // the same, with their ids
 	Forecast  float64          `json:"forecast_seconds"` // per step
 	Message   string           `json:"message,omitempty"`
+	Location  string           `json:"location,omitempty"` // of a cache entry: gpu, ram, unloaded
 }
 
 func newDeploymentRow(d *pb.DeploymentStatus, names map[string]string) deploymentRow {
@@ -35,7 +36,7 @@ func newDeploymentRow(d *pb.DeploymentStatus, names map[string]string) deploymen
 	r := deploymentRow{
 		Name: v.Name, Model: v.Spec.ModelName, Workload: v.Spec.Workload, Objective: v.Spec.Objective, State: v.state(), PlacedOn: view.Nodes(d.GetPlan()),
 	}
-	r.Nodes = nodename.Names(r.PlacedOn)
+	r.Nodes, r.Location = nodename.Names(r.PlacedOn), v.Location
 	if v.Plan != nil {
 		r.Epoch, r.Forecast = v.Plan.Epoch, v.Plan.Forecast.Step
 	}

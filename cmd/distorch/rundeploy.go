@@ -21,6 +21,16 @@ import (
 // demoSize are the pixels that the demo model was trained for.
 const demoSize = 128
 
+// loadCached returns a deployment. If it is a cache entry, it first has it loaded and waits for that.
+func loadCached(cmd *cobra.Command, o *operator, d *pb.DeploymentStatus) (*pb.DeploymentStatus, error) {
+	if d.GetCache() == nil {
+		return d, nil
+	}
+	return await(cmd.Context(), o, d.GetSpec(), output.NewProgress(cmd.ErrOrStderr()), func(d *pb.DeploymentStatus) bool {
+		return d.GetSecond() == nil || d.GetSecond().GetReady() || d.GetSecond().GetPlan().GetInfeasible() != ""
+	})
+}
+
 // find is the deployment of a name, or one that is made of the model of that name.
 func (f *runFlags) find(cmd *cobra.Command, o *operator, name string) (*pb.DeploymentStatus, error) {
 	status := func(name string) (*pb.DeploymentStatus, error) {
@@ -31,7 +41,7 @@ func (f *runFlags) find(cmd *cobra.Command, o *operator, name string) (*pb.Deplo
 		if len(answer.Deployments) != 1 {
 			return nil, notFound(fmt.Errorf("no deployment %q here (`distorch deployments` lists them)", name))
 		}
-		return answer.Deployments[0], nil
+		return loadCached(cmd, o, answer.Deployments[0])
 	}
 	d, missing := status(name)
 	if exitCode(missing) != exitNotFound {

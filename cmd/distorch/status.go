@@ -93,6 +93,9 @@ type deploymentView struct {
 
 	Faster *fasterView     `json:"faster,omitempty"` // a plan that may take its place
 	Second *deploymentView `json:"second,omitempty"` // the other model of a pair
+
+	Location   string `json:"location,omitempty"` // of a cache entry: gpu, ram, unloaded
+	cacheState string // evicted, waiting or empty
 }
 
 func newSpecView(s *pb.DeploymentSpec) specView {
@@ -116,6 +119,10 @@ func newDeploymentView(d *pb.DeploymentStatus, names map[string]string) deployme
 		Spec: newSpecView(d.GetSpec()), Plan: newPlanView(d.Plan, names), Observed: []observedView{},
 		Holders: append([]string{}, d.Holders...), Copies: d.Copies, Faster: newFasterView(d.Faster, names),
 		Quarantines: view.Quarantines(d), Former: view.FormerPlan(d),
+	}
+	v.Location, v.cacheState = d.GetCache().GetLocation(), view.CacheState(d)
+	if d.Plan.GetEviction() != nil {
+		v.Plan = nil
 	}
 	for _, o := range d.Observed {
 		name := stageName(d.Plan, o.Node)
@@ -152,6 +159,8 @@ func (v deploymentView) state() string {
 	switch {
 	case v.Ready:
 		return "ready"
+	case v.cacheState != "":
+		return v.cacheState
 	case v.Plan != nil && v.Plan.Infeasible != "" && len(v.Plan.Stages) == 0:
 		return notFitting
 	}

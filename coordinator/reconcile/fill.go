@@ -363,6 +363,9 @@ func (w *world) fillSeat(out *Plan, in *inputs, s *placement.Stage, rested bool,
 		Correction: d.correction(out.DType, in.size), Calibration: d.Calibration,
 	}
 	w.idles(out, in, &stage, &f)
+	if d.own() {
+		stage.Forecast.RAMCopyBytes = uint64(f.HostIdle(true))
+	}
 	forecast := stage.Forecast
 	sooner = w.compress(&stage, atRest(&stage, in, out.DType))
 	if len(s.Members) > 0 { // a group takes as long as its last member, whichever that is then

@@ -22,6 +22,8 @@ type StageForecast struct {
 	Idle, HostIdle uint64
 	Switch         float64
 	LoadBytes      uint64 // of the file, that the node has not loaded yet; Load is for these
+	// RAMCopyBytes is the RAM that a copy of the weights on the GPU takes; 0: not a GPU with its own memory.
+	RAMCopyBytes uint64
 }
 
 // Tier is where a range of a stage's blocks rests, if not on the device that
@@ -56,6 +58,7 @@ type Stage struct {
 	Compute       string // "int8": layers of int8 codes are multiplied as integers
 	Class         string
 	Aside         bool // its weights are in RAM while the other model of a pair has the device
+	RAMCopy       bool // its agent keeps a copy of the weights in RAM, so that an eviction transfers nothing
 	// The devices that share each of its blocks, the stage's own first; none where it is alone.
 	Members         []Member
 	Split, Exchange string // what they share, and what they give each other for that
@@ -121,6 +124,9 @@ type Plan struct {
 	ByTurns                  bool     // it has no memory of its own where the other model of the pair is
 	Cause                    string   // why it took the place of the one before; empty: by a person's wish
 	Shared                   string   // why tokens are shared, for people
+
+	Eviction *Eviction // set if the model cache is the reason that there are no stages
+	Resumes  uint64    // epoch of the plan evicted to RAM that has the same stages; 0: none
 	// Former is the plan that the deployment had before a failure or a drain; nil if none moved it.
 	Former *Plan
 }

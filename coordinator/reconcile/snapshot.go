@@ -146,6 +146,7 @@ type Node struct {
 	KV8         bool    // as a member it gives K and V in 8 bits where a stage says so
 	Islands     bool    // its devices may share weights with those of other nodes
 	Turns       bool    // models of a pair may have its devices by turns
+	EvictsToRAM bool    // it keeps the stages of evicted cache entries in its RAM
 	Copies      bool    // it reads models that it has no file of from other nodes
 	Link        *Link   // nil: not measured
 	Peers       []PeerLink
@@ -227,6 +228,8 @@ type Spec struct {
 	// Pair is the name of the second deployment of two whose models are used one at a
 	// time; empty: it is none of such.
 	Pair string
+	// Cache is how clients use it; nil: it is not a cache entry, and is never evicted.
+	Cache *CacheUse
 }
 
 // manual says whether a person wrote where blocks rest.
@@ -278,6 +281,7 @@ type world struct {
 	trials   int                 // that are left; see noRoom
 	many     bool                // see Snapshot.Pipelines
 	islanded bool                // see Snapshot.Islands
+	awaited  map[[2]string]*Spec // by node and device: the first deployment that waits for it
 }
 
 func newWorld(s Snapshot) *world {

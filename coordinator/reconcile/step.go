@@ -35,8 +35,9 @@ func Step(s Snapshot) []Effect {
 	// nothing changes. A plan with stages is not touched again: it ends.
 	for range len(w.specs) + 1 {
 		changed := false
-		for i := range w.specs {
-			changed = w.settle(&w.specs[i]) || changed
+		for _, spec := range w.settleOrder() {
+			handled, evicted := w.settleCached(spec)
+			changed = !handled && w.settle(spec) || evicted || changed
 		}
 		if !changed {
 			break
@@ -68,7 +69,7 @@ func Step(s Snapshot) []Effect {
 func (w *world) rank(e Effect) int {
 	old := w.stored[e.Deployment]
 	switch {
-	case e.Model != "":
+	case e.Model != "", e.Cause == event.CauseUnloaded: // evictions to RAM need the RAM of unloaded entries
 		return -1
 	case e.Plan == nil, len(e.Plan.Stages) == 0:
 		return 0
@@ -95,7 +96,7 @@ func (w *world) settle(spec *Spec) bool {
 		return false
 	}
 	next, reasons := maps.Clone(w.next), maps.Clone(w.why)
-	p := w.propose(spec, now)
+	p := w.proposeEvicting(spec, now)
 	w.explainRefusal(spec, p)
 	if drain && p.Err != nil { // it stays where it runs
 		return false
@@ -125,7 +126,7 @@ func (w *world) settle(spec *Spec) bool {
 
 // sameRefusal says whether both plans refuse with the same words.
 func sameRefusal(a, b *Plan) bool {
-	return len(a.Stages) == 0 && len(b.Stages) == 0 && a.Infeasible == b.Infeasible && slices.Equal(a.Barred, b.Barred)
+	return len(a.Stages) == 0 && len(b.Stages) == 0 && a.Infeasible == b.Infeasible && a.Eviction.equal(b.Eviction) && slices.Equal(a.Barred, b.Barred)
 }
 
 // cause is why a deployment needs another plan; the zero one is that it needs none.
@@ -138,7 +139,7 @@ type cause struct {
 // short says it to who waits for the next plan.
 func (c cause) short() string {
 	switch {
-	case c.class == event.CauseFirst, c.class == event.CauseChanged, c.class == event.CauseRoom:
+	case c.class == event.CauseFirst, c.class == event.CauseChanged, c.class == event.CauseRoom, c.class == event.CauseRequested:
 		return ""
 	case c.lost != "":
 		return "node " + c.lost + " lost"

@@ -4,6 +4,7 @@
 package reconcile
 
 import (
+	"cmp"
 	"slices"
 
 	"github.com/distorch/distorch/placement"
@@ -85,14 +86,21 @@ func (n *Node) TakenOfRAM(plans ...*Plan) uint64 {
 	return w.used(n.ID, plans...).host
 }
 
-// touches says whether a plan has a stage or blocks on a node.
+// touches says whether a plan has a stage or blocks on a node, evicted to its RAM or not.
 func (p *Plan) touches(node string) bool {
-	return slices.Contains(p.nodes(), node)
+	return slices.Contains(cmp.Or(p.evictedToRAM(), p).nodes(), node)
 }
 
 // usedBy is what a plan uses of a node.
 func (w *world) usedBy(n *Node, p *Plan) usage {
 	u := usage{devices: map[string]uint64{}, idle: map[string]uint64{}}
+	if evicted := p.evictedToRAM(); evicted != nil {
+		for i := range evicted.Stages {
+			if s := &evicted.Stages[i]; s.Node == n.ID {
+				u.host += s.Forecast.HostPeakBytes + s.Forecast.RAMCopyBytes
+			}
+		}
+	}
 	for _, s := range p.seats() {
 		if s.Node == n.ID {
 			u.devices[s.Device] += s.Forecast.PeakBytes
@@ -101,7 +109,12 @@ func (w *world) usedBy(n *Node, p *Plan) usage {
 			}
 			u.host += n.inRAM(s.Device, s.Forecast.PeakBytes) + s.Forecast.HostPeakBytes
 			u.idle[s.Device] += s.Forecast.Idle
-			u.aside += s.Forecast.HostIdle
+			if s.RAMCopy {
+				u.host += s.Forecast.RAMCopyBytes
+			}
+			if !s.RAMCopy || !s.Aside { // turns use the same copy
+				u.aside += s.Forecast.HostIdle
+			}
 		}
 		for _, t := range s.Tiers {
 			switch {

@@ -23,6 +23,11 @@ const (
 
 // ask translates a forward for the endpoint, which owns its run and repeats it.
 func (s *Server) ask(ctx context.Context, client, deployment string, f *forwardRequest) (*endpoint.Answer, error) {
+	release, err := s.cache.Hold(ctx, deployment, f.run, f.step > 0)
+	if err != nil {
+		return nil, err
+	}
+	defer release()
 	pause, lacked, resent := firstRetry, 0, false
 	for {
 		d, err := s.target(ctx, client, deployment, f)
@@ -189,6 +194,7 @@ func (s *Server) blobShapes(digest string) (map[string]tensor.Shape, error) {
 
 func (s *Server) endRun(w http.ResponseWriter, r *http.Request, c Client) error {
 	run := r.PathValue("run")
+	s.cache.EndRun(c.Name, run)
 	if !s.cfg.Forwards.End(c.Name, run) {
 		return fail(CodeNotFound, "no run %.80q of client %s is open; it ended, or was idle for long", run, c.Name)
 	}

@@ -143,7 +143,8 @@ type deploymentView struct {
 	Name       string        `json:"name"`
 	State      string        `json:"state"`
 	Message    string        `json:"message"`
-	Client     string        `json:"client"` // that made it; empty: an operator
+	Client     string        `json:"client"`             // that made it; empty: an operator
+	Location   string        `json:"location,omitempty"` // of a cache entry: gpu, ram, unloaded
 	Epoch      uint64        `json:"epoch"`
 	Generation uint64        `json:"generation"`
 	Spec       specBody      `json:"spec"`
@@ -165,7 +166,7 @@ func newDeploymentView(d *pb.DeploymentStatus) deploymentView {
 	v := deploymentView{
 		Name: d.Spec.GetName(), State: stateOf(d), Message: d.GetMessage(), Client: d.Spec.GetClient(), Epoch: p.GetEpoch(), Generation: d.Spec.GetGeneration(),
 		Spec: newSpecBody(d.Spec), Plan: []stageView{}, Forecast: newForecastView(p.GetForecast()), Numerics: p.GetNumerics(), LoRAs: []loraView{},
-		Second: d.Spec.GetSecond(), First: d.Spec.GetFirst(), Quarantines: view.Quarantines(d), Former: view.FormerPlan(d),
+		Location: d.GetCache().GetLocation(), Second: d.Spec.GetSecond(), First: d.Spec.GetFirst(), Quarantines: view.Quarantines(d), Former: view.FormerPlan(d),
 	}
 	for _, one := range view.Stages(p) {
 		v.Plan = append(v.Plan, stageView{one, one.Class})
@@ -187,7 +188,9 @@ func stateOf(d *pb.DeploymentStatus) string {
 	switch {
 	case d.GetReady():
 		return stateReady
-	case p == nil || p.GetDeploymentId() != d.Spec.GetId() || p.GetGeneration() != d.Spec.GetGeneration():
+	case view.CacheState(d) != "":
+		return view.CacheState(d)
+	case p == nil || p.GetEviction() != nil || p.GetDeploymentId() != d.Spec.GetId() || p.GetGeneration() != d.Spec.GetGeneration():
 		return statePlacing
 	case len(p.GetStages()) == 0:
 		return stateInfeasible
@@ -200,7 +203,9 @@ func stateOf(d *pb.DeploymentStatus) string {
 	return stateLoading
 }
 
-func settled(state string) bool { return state != statePlacing && state != stateLoading }
+func settled(state string) bool {
+	return state == stateReady || state == stateFailed || state == stateInfeasible
+}
 
 func (s *Server) deployments(w http.ResponseWriter, r *http.Request, _ Client) error {
 	all, err := s.cfg.Control.Status(r.Context(), &pb.StatusRequest{})
@@ -215,10 +220,14 @@ func (s *Server) deployments(w http.ResponseWriter, r *http.Request, _ Client) e
 	return nil
 }
 
-const maxWait = time.Minute
+const (
+	maxWait = time.Minute
+	// renewEvery is the interval at which a waiting request renews its reservation.
+	renewEvery = time.Second
+)
 
 // deployment answers at once or, with wait, when the deployment is ready or
-// cannot become so by itself.
+// cannot become so by itself. With wait, an evicted deployment is loaded.
 func (s *Server) deployment(w http.ResponseWriter, r *http.Request, _ Client) error {
 	wait := time.Duration(0)
 	if text := r.URL.Query().Get("wait"); text != "" {
@@ -231,13 +240,15 @@ func (s *Server) deployment(w http.ResponseWriter, r *http.Request, _ Client) er
 	defer over.Stop()
 	for {
 		changed := s.cfg.Control.Changed()
-		v, err := s.status(r, r.PathValue("name"))
+		v, err := s.status(r, r.PathValue("name"), wait > 0)
 		if err != nil {
 			return err
 		}
 		if wait > 0 && !settled(v.State) {
 			select {
 			case <-changed:
+				continue
+			case <-time.After(renewEvery):
 				continue
 			case <-over.C:
 			case <-r.Context().Done():
@@ -249,8 +260,8 @@ func (s *Server) deployment(w http.ResponseWriter, r *http.Request, _ Client) er
 	}
 }
 
-func (s *Server) status(r *http.Request, name string) (deploymentView, error) {
-	res, err := s.cfg.Control.Status(r.Context(), &pb.StatusRequest{Name: name})
+func (s *Server) status(r *http.Request, name string, load bool) (deploymentView, error) {
+	res, err := s.cfg.Control.Status(r.Context(), &pb.StatusRequest{Name: name, Load: load})
 	if err != nil {
 		return deploymentView{}, err
 	}
@@ -317,7 +328,7 @@ func (s *Server) deploy(w http.ResponseWriter, r *http.Request, _ Client) error 
 	if _, err := s.cfg.Control.Deploy(r.Context(), &pb.DeployRequest{Spec: spec, IfChanged: true}); err != nil {
 		return err
 	}
-	v, err := s.status(r, name)
+	v, err := s.status(r, name, true)
 	if err != nil {
 		return err
 	}

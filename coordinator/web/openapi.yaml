@@ -126,7 +126,7 @@ paths:
       parameters:
         - name: wait
           in: query
-          description: How long at most, such as 30s; up to 60s.
+          description: How long at most, such as 30s; up to 60s. An evicted deployment is loaded, and reserved for the next run.
           schema: {type: string}
       responses:
         "200":
@@ -274,6 +274,37 @@ paths:
         "401": {$ref: "#/components/responses/Unauthenticated"}
         "403": {$ref: "#/components/responses/Forbidden"}
         "404": {$ref: "#/components/responses/NotFound"}
+  /v1/free:
+    post:
+      summary: Evict the deployments that clients made, as ComfyUI's POST /free does. Scope run.
+      requestBody:
+        required: false
+        description: Without a body, unload_models is true.
+        content:
+          application/json:
+            schema:
+              type: object
+              additionalProperties: false
+              properties:
+                unload_models: {type: boolean, description: evict from the GPUs}
+                free_memory: {type: boolean, description: evict from the GPUs and from RAM}
+      responses:
+        "200":
+          description: The idle deployments have released their GPU memory, or 30 s have passed.
+          content:
+            application/json:
+              schema:
+                type: object
+                required: [freed, deferred]
+                additionalProperties: false
+                properties:
+                  freed: {type: array, items: {type: string}}
+                  deferred: {type: array, items: {type: string}, description: in use; evicted when their runs have ended}
+        "400": {$ref: "#/components/responses/BadRequest"}
+        "401": {$ref: "#/components/responses/Unauthenticated"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        "408": {$ref: "#/components/responses/Timeout"}
+        "413": {$ref: "#/components/responses/TooLarge"}
   /v1/lend:
     post:
       summary: Have a node leave memory of a device to other programs, or take it back. Scope lend.
@@ -615,7 +646,8 @@ components:
       additionalProperties: false
       properties:
         name: {type: string}
-        state: {enum: [placing, loading, ready, failed, infeasible]}
+        state: {enum: [placing, loading, ready, failed, infeasible, evicted, waiting]}
+        location: {enum: [gpu, ram, unloaded], description: of a deployment that a client made}
         message: {type: string}
         client: {type: string, description: that made it; empty, an operator}
         epoch: {type: integer}

@@ -123,6 +123,7 @@ type Server struct {
 	log    *slog.Logger
 	blobs  *Blobs
 	memory *budget
+	cache  modelCache
 	mux    *http.ServeMux
 
 	mu       sync.Mutex
@@ -146,7 +147,7 @@ func New(cfg Config) (*Server, error) {
 		cfg.Log = slog.New(slog.DiscardHandler)
 	}
 	s := &Server{
-		cfg: cfg, limits: cfg.Limits.filled(), log: cfg.Log, mux: http.NewServeMux(),
+		cfg: cfg, limits: cfg.Limits.filled(), log: cfg.Log, mux: http.NewServeMux(), cache: cacheOf(cfg.Control),
 		shapes: map[string]map[string]tensor.Shape{}, kept: map[string]string{}, traits: map[string]arch.Traits{}, flying: map[flightKey]*flight{}, perName: map[string]int{},
 	}
 	var err error
@@ -193,6 +194,7 @@ func (s *Server) routes() []route {
 		{method: "POST", pattern: "/v1/deployments/{name}/forward", scope: run, serve: s.forward},
 		{method: "POST", pattern: "/v1/forwards/{id}/cancel", scope: run, serve: s.cancel},
 		{method: "DELETE", pattern: "/v1/runs/{run}", scope: run, serve: s.endRun},
+		{method: "POST", pattern: "/v1/free", scope: run, serve: s.free},
 		{method: "POST", pattern: "/v1/lend", scope: lend, serve: s.lend},
 		{method: "GET", pattern: "/v1/tokens", operator: "distorch token list"},
 		{method: "POST", pattern: "/v1/tokens", operator: "distorch token create --client NAME"},

@@ -148,6 +148,9 @@ func TestEveryDocumentedAnswer(t *testing.T) {
 		{"POST", "/v1/lend", []byte(`{"node":"x","device":"cpu"}`), 404},
 		{"POST", "/v1/lend", []byte(`{"node":"a","device":"cpu","seconds":-1}`), 400},
 		{"POST", "/v1/lend", large, 413},
+		{"POST", "/v1/free", []byte(`{"unload_models":true,"free_memory":true}`), 200},
+		{"POST", "/v1/free", []byte(`{"free_memory":1}`), 400},
+		{"POST", "/v1/free", large, 413},
 	} {
 		if a := r.do("all", c.method, c.path, c.body); a.status != c.want {
 			t.Errorf("%s %s %.80s: %d, want %d: %s", c.method, c.path, c.body, a.status, c.want, a.body)
@@ -193,7 +196,7 @@ func (r *rig) slowAnswers() {
 	slow := newRig(r.T, func(c *Config) { c.Limits.Stall = 30 * time.Millisecond })
 	slow.api = r.api
 	for _, c := range [][2]string{
-		{"POST", "/v1/plan"}, {"PUT", "/v1/deployments/d"}, {"POST", "/v1/lend"}, {"PUT", filled("/v1/blobs/{sha256}")}, {"POST", forwardPath},
+		{"POST", "/v1/plan"}, {"PUT", "/v1/deployments/d"}, {"POST", "/v1/lend"}, {"POST", "/v1/free"}, {"PUT", filled("/v1/blobs/{sha256}")}, {"POST", forwardPath},
 	} {
 		conn := slow.begin(c[0], c[1], 100, []byte("some"))
 		if a := slow.answer(conn, c[0], c[1]); a.status != http.StatusRequestTimeout {

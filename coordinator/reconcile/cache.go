@@ -1,0 +1,364 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package reconcile
+
+import (
+	"cmp"
+	"slices"
+
+	"github.com/distorch/distorch/internal/event"
+	"github.com/distorch/distorch/placement"
+)
+
+// CacheUse is how clients use a cache entry: a deployment that a client made, which is loaded
+// on demand and evicted when idle. Both models of a pair have the same. Times are revisions of
+// the store.
+type CacheUse struct {
+	ClaimedAt int64    // since when runs use it or wait for it; 0: it is idle
+	LastUsed  int64    // orders entries for eviction
+	Clients   []string // that claim it; an empty name is an operator
+	// Free asks for its eviction from the GPUs as soon as it is idle, Unload also from RAM.
+	Free, Unload bool
+}
+
+// Eviction explains a plan without stages: the deployment was evicted from the GPUs, or it
+// waits for memory that runs of other deployments use.
+type Eviction struct {
+	Reason    string
+	InRAM     *Plan    // whose stages the agents keep in RAM; nil: unloaded
+	Waiting   bool     // it is placed as soon as the memory is free
+	BlockedBy []string // cache entries whose runs it waits for
+}
+
+// equal reports whether two evictions say the same. Either may be nil.
+func (e *Eviction) equal(o *Eviction) bool {
+	if e == nil || o == nil {
+		return e == o
+	}
+	return e.Reason == o.Reason && e.Waiting == o.Waiting && (e.InRAM == nil) == (o.InRAM == nil) && slices.Equal(e.BlockedBy, o.BlockedBy)
+}
+
+// evictedToRAM returns the plan whose stages are kept in RAM, or nil. p may be nil.
+func (p *Plan) evictedToRAM() *Plan {
+	if p == nil || p.Eviction == nil {
+		return nil
+	}
+	return p.Eviction.InRAM
+}
+
+func (p *Plan) hasStages() bool { return p != nil && len(p.Stages) > 0 }
+
+func (p *Plan) isWaiting() bool { return p != nil && p.Eviction != nil && p.Eviction.Waiting }
+
+// entryKey is the same for both models of a pair.
+func (s *Spec) entryKey() string { return cmp.Or(s.Pair, s.Name) }
+
+// entry is the unit of eviction: one deployment, or both of a pair. It records their plans
+// as they were when it was made, so that a tentative eviction can be undone.
+type entry struct {
+	specs   []*Spec // the first model of a pair comes first
+	plans   []*Plan // by spec; nil: none
+	pending []*Plan // by spec, from world.next
+	causes  []cause // by spec, from world.why
+}
+
+func (e *entry) name() string   { return e.specs[0].Name }
+func (e *entry) use() *CacheUse { return e.specs[0].Cache }
+
+// isResident reports whether the entry has stages on devices.
+func (e *entry) isResident() bool { return slices.ContainsFunc(e.plans, (*Plan).hasStages) }
+
+// isInRAM reports whether a model of the entry was evicted to RAM.
+func (e *entry) isInRAM() bool {
+	return slices.ContainsFunc(e.plans, func(p *Plan) bool { return p.evictedToRAM() != nil })
+}
+
+// isBusy reports whether runs use the entry, so that it must not be evicted.
+func (e *entry) isBusy() bool { return e.use().ClaimedAt != 0 && e.isResident() }
+
+// entryOf returns the entry that a spec belongs to.
+func (w *world) entryOf(spec *Spec) *entry {
+	e := &entry{}
+	for i := range w.specs {
+		if s := &w.specs[i]; s.entryKey() == spec.entryKey() {
+			e.specs, e.plans = append(e.specs, s), append(e.plans, w.plan(s.Name))
+			e.pending, e.causes = append(e.pending, w.next[s.Name]), append(e.causes, w.why[s.Name])
+		}
+	}
+	return e
+}
+
+// loadedEntries returns the cache entries that hold memory, except that of spec, which may be
+// nil. Claimed entries come first, then the most recently used.
+func (w *world) loadedEntries(spec *Spec) (out []*entry) {
+	seen := map[string]bool{}
+	if spec != nil {
+		seen[spec.entryKey()] = true
+	}
+	for i := range w.specs {
+		s := &w.specs[i]
+		if p := w.plan(s.Name); s.Cache == nil || seen[s.entryKey()] || !p.hasStages() && p.evictedToRAM() == nil {
+			continue
+		}
+		seen[s.entryKey()] = true
+		out = append(out, w.entryOf(s))
+	}
+	slices.SortStableFunc(out, func(a, b *entry) int {
+		x, y := a.use(), b.use()
+		return cmp.Or(cmp.Compare(min(y.ClaimedAt, 1), min(x.ClaimedAt, 1)), cmp.Compare(y.LastUsed, x.LastUsed))
+	})
+	return out
+}
+
+// restore undoes all changes to the entry's plans since entryOf.
+func (w *world) restore(e *entry) {
+	for i, s := range e.specs {
+		if w.next[s.Name], w.why[s.Name] = e.pending[i], e.causes[i]; e.pending[i] == nil {
+			delete(w.next, s.Name)
+		}
+	}
+}
+
+// setPlan makes p the deployment's next plan.
+func (w *world) setPlan(p Plan, why cause) {
+	p.Epoch = 1
+	if old := w.stored[p.Deployment]; old != nil {
+		p.Epoch = old.Epoch + 1
+	}
+	w.next[p.Deployment], w.why[p.Deployment] = &p, why
+}
+
+// evictedPlan returns a plan without stages.
+func (w *world) evictedPlan(spec *Spec, e *Eviction) Plan {
+	p := draft(spec, nil)
+	if m := w.model[spec.Model]; m != nil {
+		p.ModelName = m.Name
+	}
+	p.Eviction = e
+	return p
+}
+
+// unload evicts an entry from devices and RAM.
+func (w *world) unload(e *entry, reason string) {
+	for _, s := range e.specs {
+		w.setPlan(w.evictedPlan(s, &Eviction{Reason: reason}), cause{class: event.CauseUnloaded, text: reason})
+	}
+}
+
+// evictToRAM moves a resident entry from its GPUs to RAM.
+func (w *world) evictToRAM(e *entry, reason string) {
+	for i, s := range e.specs {
+		w.setPlan(w.evictedPlan(s, &Eviction{Reason: reason, InRAM: e.plans[i]}), cause{class: event.CauseEvicted, text: reason})
+	}
+}
+
+// canEvictToRAM reports whether the agents have a resident entry loaded and can keep it in RAM.
+func (w *world) canEvictToRAM(e *entry) bool {
+	for i, p := range e.plans {
+		if !p.hasStages() || e.pending[i] != nil || !w.supportsRAMCopy(p) || w.stale(e.specs[i], p) != (cause{}) {
+			return false
+		}
+	}
+	return true
+}
+
+// supportsRAMCopy reports whether each stage of a plan is on one GPU with memory of its own,
+// has no blocks on other GPUs or nodes, and has an agent that can evict it to RAM.
+func (w *world) supportsRAMCopy(p *Plan) bool {
+	isDonated := func(t Tier) bool { return t.Kind == placement.TierDonor || t.Kind == placement.TierRemote }
+	return !slices.ContainsFunc(p.Stages, func(s Stage) bool {
+		n := w.node[s.Node]
+		return n == nil || !n.EvictsToRAM || s.Forecast.RAMCopyBytes == 0 || len(s.Members)+len(s.Ranks) > 0 || slices.ContainsFunc(s.Tiers, isDonated)
+	})
+}
+
+// settleOrder returns the specs in the order in which they get memory: idle cache entries, which
+// only release some, then operators' and running deployments, then requests in order of arrival.
+// It starts a round of Step, and so forgets the queue of the previous round.
+func (w *world) settleOrder() []*Spec {
+	w.awaited = map[[2]string]*Spec{}
+	rank := func(s *Spec) int64 {
+		switch {
+		case s.Cache != nil && s.Cache.ClaimedAt == 0:
+			return -1
+		case s.Cache == nil, w.isRunning(s, w.stored[s.Name]):
+			return 0
+		}
+		return s.Cache.ClaimedAt
+	}
+	out := make([]*Spec, len(w.specs))
+	for i := range w.specs {
+		out[i] = &w.specs[i]
+	}
+	slices.SortStableFunc(out, func(a, b *Spec) int { return cmp.Compare(rank(a), rank(b)) })
+	return out
+}
+
+// isRunning reports whether a deployment, or the other model of its pair, has stages loaded.
+func (w *world) isRunning(spec *Spec, now *Plan) bool {
+	other := w.partner(spec)
+	return loaded(spec, now) != nil || other.hasStages() && w.isCurrent(other)
+}
+
+// isCurrent reports whether a plan belongs to the deployment that has its name now.
+func (w *world) isCurrent(p *Plan) bool {
+	return slices.ContainsFunc(w.specs, func(s Spec) bool { return s.ID == p.DeploymentID })
+}
+
+// settleCached handles a cache entry that needs no new placement: an idle one, or one that
+// returns from RAM. If handled is false, the deployment is placed like any other.
+func (w *world) settleCached(spec *Spec) (handled, changed bool) {
+	if spec.Cache == nil {
+		return false, false
+	}
+	e := w.entryOf(spec)
+	switch {
+	case spec.Cache.ClaimedAt == 0:
+		return true, w.settleIdle(e)
+	case e.isInRAM():
+		return w.resume(e)
+	}
+	return false, false
+}
+
+// settleIdle evicts an idle entry if a client asked for that or its plan no longer works. An
+// idle entry is never placed, so nothing is loaded at boot.
+func (w *world) settleIdle(e *entry) (changed bool) {
+	const freed = "a client asked to free memory"
+	if !e.isResident() && !e.isInRAM() {
+		// A plan that was waiting or refused is outdated without a request.
+		if changed = slices.ContainsFunc(e.plans, func(p *Plan) bool { return p != nil && (p.Eviction == nil || p.Eviction.Waiting) }); changed {
+			w.unload(e, "no client asks for it")
+		}
+		return changed
+	}
+	// An unreachable node keeps its memory, and may answer again before the next request.
+	if why := w.unusable(e); why != (cause{}) && why.class != event.CauseUnreachable {
+		w.unload(e, why.text)
+		return true
+	}
+	switch use := e.use(); {
+	case use.Unload, use.Free && e.isResident() && !w.canEvictToRAM(e):
+		w.unload(e, freed)
+	case use.Free && e.isResident():
+		w.keepInRAM(slices.DeleteFunc(w.loadedEntries(nil), func(o *entry) bool { return o.isResident() && o.name() != e.name() }), freed)
+	case e.plans[0].isWaiting():
+		for i, s := range e.specs {
+			const reason = "no client asks for it"
+			w.setPlan(w.evictedPlan(s, &Eviction{Reason: reason, InRAM: e.plans[i].evictedToRAM()}), cause{class: event.CauseEvicted, text: reason})
+		}
+	default:
+		return false
+	}
+	return true
+}
+
+// unusable returns why the stages that an entry has on devices or in RAM cannot serve its
+// next run, or the zero cause.
+func (w *world) unusable(e *entry) cause {
+	for i, spec := range e.specs {
+		p := e.plans[i]
+		if !e.isResident() {
+			p = p.evictedToRAM()
+		}
+		if !p.hasStages() {
+			return cause{class: event.CauseRoom, text: "only one model of the pair was loaded"}
+		}
+		if why := w.stale(spec, p); why != (cause{}) {
+			return why
+		}
+		for _, id := range p.nodes() {
+			if n := w.node[id]; n != nil && w.leave(n) != "" {
+				return cause{class: event.CauseDrained, text: w.leave(n)}
+			}
+		}
+	}
+	return cause{}
+}
+
+// resume brings a claimed entry back from RAM with the stages that it had, or has it wait for
+// them. If a new placement is better, it unloads the entry and reports it as not handled.
+func (w *world) resume(e *entry) (handled, changed bool) {
+	first := e.specs[0]
+	if w.unusable(e) != (cause{}) || w.isOutdated(e) {
+		w.unload(e, "its plan is outdated")
+		return false, true
+	}
+	w.setResumed(e)
+	others := w.loadedEntries(first)
+	for _, o := range others {
+		w.unload(o, "")
+	}
+	fits := !w.overcommits(e, e)
+	for _, o := range others {
+		w.restore(o)
+	}
+	if !fits {
+		w.unload(e, "an operator's deployment has taken its memory")
+		return false, true
+	}
+	wait := w.makeRoom(e, false)
+	if wait == nil {
+		return true, true
+	}
+	if w.unload(e, "other GPUs are free"); w.isPlaceable(first) {
+		return false, true
+	}
+	w.restore(e)
+	for i, s := range e.specs {
+		waiting := *wait
+		if waiting.InRAM = e.plans[i].evictedToRAM(); !waiting.equal(e.plans[i].Eviction) {
+			w.setPlan(w.evictedPlan(s, &waiting), cause{class: event.CauseWaiting, text: wait.Reason})
+			changed = true
+		}
+	}
+	return true, changed
+}
+
+// setResumed gives an entry the plans that it had before it was evicted to RAM.
+func (w *world) setResumed(e *entry) {
+	for _, evicted := range e.plans {
+		p := *evicted.evictedToRAM()
+		p.Resumes, p.Cause, p.Stages = p.Epoch, "", slices.Clone(p.Stages)
+		for i := range p.Stages {
+			p.Stages[i].RAMCopy = true
+		}
+		w.setPlan(p, cause{class: event.CauseRequested, text: "a request brings it back from RAM"})
+	}
+}
+
+// isOutdated reports whether an entry in RAM should be placed again: one of its nodes is
+// cordoned, or a plan that is possible now is clearly faster, as after the return of a node.
+func (w *world) isOutdated(e *entry) bool {
+	used, degraded, streams := map[string]bool{}, false, false
+	for _, evicted := range e.plans {
+		p := evicted.evictedToRAM()
+		degraded, streams = degraded || len(p.Barred) > 0, streams || offloadedBytes(p) > 0
+		for _, id := range p.nodes() {
+			if used[id] = true; w.node[id].Cordoned {
+				return true
+			}
+		}
+	}
+	if len(used) == len(w.nodes) && !degraded && !streams {
+		return false // saves a search on the way to a fast switch
+	}
+	spec, had := e.specs[0], e.plans[0].evictedToRAM()
+	best := w.try(spec, nil, append(w.loadedEntries(spec), e))
+	if !best.fits() {
+		return false
+	}
+	out := draft(spec, nil)
+	in, err := w.inputs(&out, spec, nil)
+	if err != nil {
+		return true
+	}
+	margin := worth
+	if degraded {
+		margin = sameSpeed
+	}
+	// The stored forecast may rest on other rates than the new one.
+	empty := w.without(append(w.loadedEntries(spec), e))
+	return best.Plan.Forecast.Step*(1+margin) < empty.pace(&out, in, had)
+}

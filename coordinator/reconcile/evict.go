@@ -1,0 +1,338 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package reconcile
+
+import (
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+
+	"github.com/distorch/distorch/internal/event"
+	"github.com/distorch/distorch/placement"
+)
+
+// sameSpeed is the fraction by which a step may be slower without being worth an eviction.
+const sameSpeed = 0.05
+
+// errWaiting is the error of a proposal that fits when runs of other deployments have ended.
+var errWaiting = errors.New("it waits for runs of other deployments to end")
+
+// without returns a copy of the world in which the entries are unloaded.
+func (w *world) without(entries []*entry) *world {
+	out := *w
+	out.next, out.why = maps.Clone(w.next), maps.Clone(w.why)
+	for _, e := range entries {
+		out.unload(e, "")
+	}
+	return &out
+}
+
+// releaseCache unloads all cache entries, except a resident other model of the spec's pair.
+// A plan that is only asked for counts their memory as free.
+func (w *world) releaseCache(spec *Spec) {
+	for _, e := range w.loadedEntries(nil) {
+		if e.specs[0].entryKey() != spec.entryKey() || !e.isResident() {
+			w.unload(e, "")
+		}
+	}
+}
+
+// attempt is a proposal that was made in a copy of the world.
+type attempt struct {
+	*Proposal        // nil: the current plan refused the same inputs
+	world     *world // with the unloaded entries restored
+	yields    bool   // other deployments lose pipelines
+}
+
+func (a attempt) fits() bool { return a.Proposal != nil && a.Err == nil }
+
+// try places a deployment as if the entries were unloaded. It changes no plan.
+func (w *world) try(spec *Spec, now *Plan, unloaded []*entry) attempt {
+	trial := w.without(unloaded)
+	trial.trials = 0 // no search for the memory that would suffice
+	p := trial.propose(spec, now)
+	for _, e := range unloaded {
+		trial.restore(e)
+	}
+	return attempt{p, trial, !maps.Equal(trial.next, w.next)}
+}
+
+// isAsGoodAs reports whether an attempt offloads no more than the best one, has the same
+// numerics, and is slower by the margin at most.
+func (a attempt) isAsGoodAs(best attempt, margin float64) bool {
+	return a.fits() && (!a.yields || best.yields) && a.Plan.Numerics == best.Plan.Numerics &&
+		offloadedBytes(&a.Plan) <= offloadedBytes(&best.Plan) && a.Plan.picture() <= best.Plan.picture()*(1+margin)
+}
+
+// offloadedBytes returns the weights that a plan transfers to its devices in every forward.
+func offloadedBytes(p *Plan) (n uint64) {
+	for _, s := range p.seats() {
+		for _, t := range s.Tiers {
+			if t.Kind != placement.TierDevice {
+				n += t.Bytes
+			}
+		}
+	}
+	return n
+}
+
+// isPlaceable reports whether a deployment without stages would be placed without waiting.
+func (w *world) isPlaceable(spec *Spec) bool {
+	trial := w.without(nil)
+	trial.awaited = maps.Clone(w.awaited)
+	p := trial.proposeEvicting(spec, w.plan(spec.Name))
+	return p != nil && p.Err == nil
+}
+
+// proposeEvicting is propose with the model cache. It evicts idle entries rather than accept a
+// slower plan, and has the deployment wait if the memory belongs to busy ones. It evicts nothing
+// for a deployment that waits or fits nowhere.
+func (w *world) proposeEvicting(spec *Spec, now *Plan) *Proposal {
+	running := w.isRunning(spec, now)
+	if first := w.partner(spec); spec.Name == spec.Pair && first.isWaiting() && !running {
+		return w.waitingProposal(spec, now, first.Eviction)
+	}
+	if now != nil && now.Eviction != nil && now.of(spec) {
+		w.why[spec.Name] = cause{class: event.CauseRequested, text: "a request needs it"}
+	}
+	others := w.loadedEntries(spec)
+	if len(others) == 0 && len(w.awaited) == 0 {
+		return w.nameHolders(spec, w.propose(spec, now))
+	}
+	best := w.try(spec, now, others)
+	switch {
+	case best.Proposal == nil:
+		return nil
+	case best.Err != nil:
+		empty := w.without(others)
+		p := empty.nameHolders(spec, empty.propose(spec, now))
+		w.trials = empty.trials
+		return p
+	}
+	chosen := w.leastEvicting(spec, now, others, best)
+	if slices.Equal(chosen.Plan.nodes(), best.Plan.nodes()) {
+		chosen.Plan.IfLost = best.Plan.IfLost // a failover evicts too
+	}
+	next, why := w.next, w.why
+	w.next, w.why = chosen.world.next, chosen.world.why
+	w.next[spec.Name] = &chosen.Plan
+	own := w.entryOf(spec)
+	if wait := w.makeRoom(own, running); wait != nil {
+		w.next, w.why = next, why
+		return w.waitingProposal(spec, now, wait)
+	}
+	w.addRAMCopy(own, spec, &chosen.Plan)
+	return chosen.Proposal
+}
+
+func (w *world) waitingProposal(spec *Spec, now *Plan, wait *Eviction) *Proposal {
+	p := w.evictedPlan(spec, &Eviction{Reason: wait.Reason, Waiting: true, BlockedBy: wait.BlockedBy})
+	p.Barred = w.barred(spec, now)
+	w.why[spec.Name] = cause{class: event.CauseWaiting, text: wait.Reason}
+	return &Proposal{Plan: p, Err: errWaiting}
+}
+
+// leastEvicting returns a plan that is as good as the best one and needs the memory of the fewest
+// least recently used entries. A running deployment takes a slower plan rather than wait for
+// busy entries, and a new one takes a plan that is nearly as fast.
+func (w *world) leastEvicting(spec *Spec, now *Plan, others []*entry, best attempt) attempt {
+	var idle, unloaded []*entry // idle: resident, least recently used first
+	for _, e := range slices.Backward(others) {
+		if !e.isResident() {
+			unloaded = append(unloaded, e)
+		} else if !e.isBusy() {
+			idle = append(idle, e)
+		}
+	}
+	if len(idle)+len(unloaded) < len(others) {
+		beside := w.try(spec, now, slices.Concat(unloaded, idle))
+		if !beside.isAsGoodAs(best, worth) && (!beside.fits() || !w.isRunning(spec, now)) {
+			return best
+		}
+		best = beside
+	}
+	for _, e := range idle {
+		if a := w.try(spec, now, unloaded); a.isAsGoodAs(best, sameSpeed) {
+			return a
+		}
+		unloaded = append(unloaded, e)
+	}
+	return best
+}
+
+// makeRoom evicts the idle entries that the target's pending plans leave no memory for. It
+// unloads all and restores as many as fit, most recently used first, so no eviction is needless.
+// If the target must wait, it evicts nothing and returns why. A target that is not running also
+// waits behind earlier requests for the same devices, which later ones could otherwise starve.
+func (w *world) makeRoom(target *entry, running bool) *Eviction {
+	spec := target.specs[0]
+	others := w.loadedEntries(spec)
+	reason := label(spec) + " needed its memory"
+	for _, e := range others {
+		w.unload(e, reason)
+	}
+	var evicted, busy []*entry
+	for _, e := range others {
+		if e.isResident() {
+			if w.restore(e); !w.overcommits(e, target) {
+				continue
+			}
+			w.unload(e, reason)
+		}
+		if evicted = append(evicted, e); e.isBusy() {
+			busy = append(busy, e)
+		}
+	}
+	wait := w.enqueue(target, busy, running)
+	if wait == nil {
+		w.keepInRAM(evicted, reason)
+		return nil
+	}
+	for _, e := range others {
+		w.restore(e)
+	}
+	return wait
+}
+
+// enqueue returns why the target must wait, or nil. It records the devices that it waits for.
+func (w *world) enqueue(target *entry, busy []*entry, running bool) *Eviction {
+	spec := target.specs[0]
+	var devices [][2]string
+	var ahead *Spec
+	for _, own := range target.specs {
+		if p := w.plan(own.Name); p.hasStages() {
+			for _, s := range p.seats() {
+				for _, d := range s.devices() {
+					devices = append(devices, [2]string{s.Node, d})
+				}
+			}
+		}
+	}
+	for _, d := range devices {
+		if s := w.awaited[d]; s != nil && s != spec && ahead == nil && !running {
+			ahead = s
+		}
+	}
+	if len(busy) == 0 && ahead == nil {
+		return nil
+	}
+	for _, d := range devices {
+		if w.awaited[d] == nil {
+			w.awaited[d] = spec
+		}
+	}
+	if len(busy) == 0 {
+		return &Eviction{Waiting: true, Reason: label(ahead) + " asked for the same memory first"}
+	}
+	wait := &Eviction{Waiting: true}
+	var texts []string
+	slices.SortFunc(busy, func(a, b *entry) int { return strings.Compare(a.name(), b.name()) })
+	for _, e := range busy {
+		wait.BlockedBy = append(wait.BlockedBy, e.name())
+		texts = append(texts, fmt.Sprintf("deployment %s is in use by %s", e.name(), describeClients(e.use().Clients)))
+	}
+	wait.Reason = strings.Join(texts, ", and ")
+	return wait
+}
+
+func describeClients(names []string) string {
+	out := make([]string, len(names))
+	for i, name := range names {
+		if out[i] = "client " + name; name == "" {
+			out[i] = "an operator"
+		}
+	}
+	return strings.Join(out, " and ")
+}
+
+// keepInRAM takes the entries off their devices. As many as fit stay in RAM, the first ones first.
+func (w *world) keepInRAM(entries []*entry, reason string) {
+	for _, e := range entries {
+		w.unload(e, reason)
+	}
+	for _, e := range entries {
+		switch {
+		case !e.isResident():
+			w.restore(e)
+		case w.canEvictToRAM(e):
+			w.evictToRAM(e, reason)
+		default:
+			continue
+		}
+		if w.overcommits(e, e) {
+			w.unload(e, reason+", and RAM is full")
+		}
+	}
+}
+
+// addRAMCopy has a cache entry keep a copy of its weights in RAM if other entries were evicted to
+// RAM and there is memory left. Switching back to one of those then needs one transfer, not two.
+func (w *world) addRAMCopy(own *entry, spec *Spec, p *Plan) {
+	if spec.Cache == nil || !w.supportsRAMCopy(p) || !slices.ContainsFunc(w.loadedEntries(spec), (*entry).isInRAM) {
+		return
+	}
+	set := func(to bool) {
+		for i := range p.Stages {
+			p.Stages[i].RAMCopy = to
+		}
+	}
+	if set(true); w.overcommits(own, own) {
+		set(false)
+	}
+}
+
+// overcommits reports whether the pending plans of all deployments together exceed a device or
+// a node's RAM that both entries use.
+func (w *world) overcommits(e, target *entry) bool {
+	plansOf := func(specs []*Spec) (plans []*Plan) {
+		for _, s := range specs {
+			if p := w.plan(s.Name); p != nil {
+				plans = append(plans, p)
+			}
+			if p := w.nexts[s.Name]; p != nil && w.next[s.Name] == nil {
+				plans = append(plans, p)
+			}
+		}
+		return plans
+	}
+	specs := make([]*Spec, len(w.specs))
+	for i := range w.specs {
+		specs[i] = &w.specs[i]
+	}
+	everything, own, wanted := plansOf(specs), plansOf(e.specs), plansOf(target.specs)
+	for i := range w.nodes {
+		n := &w.nodes[i]
+		if !slices.ContainsFunc(own, func(p *Plan) bool { return p.touches(n.ID) }) {
+			continue
+		}
+		a, b, all := w.used(n.ID, own...), w.used(n.ID, wanted...), w.used(n.ID, everything...)
+		if a.host > 0 && b.host > 0 && all.host > n.hostMemory() || a.lent > 0 && b.lent > 0 && all.lent > n.Donate {
+			return true
+		}
+		for k := range n.Devices {
+			d := &n.Devices[k]
+			if a.devices[d.Name] > 0 && b.devices[d.Name] > 0 && all.devices[d.Name] > less(n.memory(d), target.specs[0].Reserve) {
+				return true
+			}
+		}
+	}
+	return false
+}
+
+// nameHolders adds to a refusal for lack of memory which deployments hold some. p may be nil.
+func (w *world) nameHolders(spec *Spec, p *Proposal) *Proposal {
+	if p == nil {
+		return nil
+	}
+	short, _ := errors.AsType[*placement.InfeasibleError](p.Err)
+	holders := w.others(spec)
+	if short == nil || len(short.Offers) == 0 || len(holders) == 0 {
+		return p
+	}
+	p.Err = fmt.Errorf("%w; memory is in use by %s: `distorch undeploy NAME` frees it", p.Err, strings.Join(holders, ", "))
+	p.Plan.Infeasible = p.Err.Error()
+	return p
+}

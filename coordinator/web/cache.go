@@ -1,0 +1,63 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package web
+
+import (
+	"context"
+	"net/http"
+
+	"github.com/distorch/distorch/coordinator"
+)
+
+// modelCache is the optional part of Control that evicts and loads clients' deployments.
+type modelCache interface {
+	// Hold keeps a deployment loaded for a run. It waits for the run's turn unless it has begun.
+	Hold(ctx context.Context, deployment, run string, begun bool) (release func(), err error)
+	// EndRun releases what a client's run holds.
+	EndRun(client, run string)
+	Free(context.Context, coordinator.FreeRequest) (coordinator.FreeResult, error)
+}
+
+var _ modelCache = (*coordinator.Coordinator)(nil)
+
+func cacheOf(c Control) modelCache {
+	if cache, ok := c.(modelCache); ok {
+		return cache
+	}
+	return noCache{}
+}
+
+// noCache is the cache of a Control that evicts nothing.
+type noCache struct{}
+
+func (noCache) Hold(context.Context, string, string, bool) (func(), error) { return func() {}, nil }
+
+func (noCache) EndRun(string, string) {}
+
+func (noCache) Free(context.Context, coordinator.FreeRequest) (coordinator.FreeResult, error) {
+	return coordinator.FreeResult{}, nil
+}
+
+// freeBody is the body of ComfyUI's POST /free.
+type freeBody struct {
+	UnloadModels bool `json:"unload_models"`
+	FreeMemory   bool `json:"free_memory"`
+}
+
+// free evicts the cache entries. Without a body it takes them off the GPUs.
+func (s *Server) free(w http.ResponseWriter, r *http.Request, c Client) error {
+	b := freeBody{UnloadModels: r.ContentLength == 0}
+	if r.ContentLength != 0 {
+		if err := s.readJSON(w, r, "what is to be freed", &b); err != nil {
+			return err
+		}
+	}
+	res, err := s.cache.Free(r.Context(), coordinator.FreeRequest(b))
+	if err != nil {
+		return err
+	}
+	s.log.Info("a client freed memory", "client", c.Name, "freed", res.Freed, "deferred", res.Deferred)
+	answer(w, http.StatusOK, map[string][]string{"freed": append([]string{}, res.Freed...), "deferred": append([]string{}, res.Deferred...)})
+	return nil
+}
