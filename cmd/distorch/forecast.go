@@ -4,6 +4,7 @@
 package main
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"os"
@@ -72,7 +73,7 @@ compute.`,
 			return err
 		}
 		if *dir != "" {
-			if err := plotForecasts(*dir, r); err != nil {
+			if err := plotForecasts(cmd.Context(), *dir, r); err != nil {
 				return err
 			}
 		}
@@ -111,13 +112,13 @@ func readForecastTable(path string) (t *forecast.Table, leftOut []string, err er
 	return t, leftOut, nil
 }
 
-func plotForecasts(dir string, r *forecast.Report) error {
+func plotForecasts(ctx context.Context, dir string, r *forecast.Report) error {
 	if err := os.MkdirAll(dir, 0o777); err != nil {
 		return err
 	}
 	for _, t := range r.Tables {
 		drawing := chart.Forecast(t)
-		f, err := reserve(filepath.Join(dir, t.Name+".svg"), len(drawing), 0o666)
+		f, err := reserve(ctx, filepath.Join(dir, t.Name+".svg"), len(drawing), 0o666)
 		if err != nil {
 			return err
 		}

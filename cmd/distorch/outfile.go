@@ -4,11 +4,15 @@
 package main
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"io/fs"
 	"os"
 	"path/filepath"
+
+	"github.com/distorch/distorch/agent/examine"
+	"github.com/distorch/distorch/model/tensor"
 )
 
 // outFile is a file that is to be written later. Its room on the disk is taken
@@ -20,8 +24,8 @@ type outFile struct {
 }
 
 // reserve takes room for size bytes beside path. The file gets the given
-// permissions, less the umask.
-func reserve(path string, size int, mode os.FileMode) (_ *outFile, err error) {
+// permissions, less the umask. When ctx ends, it stops and leaves no file.
+func reserve(ctx context.Context, path string, size int, mode os.FileMode) (_ *outFile, err error) {
 	fail := func(err error) error {
 		if inner, ok := errors.AsType[*fs.PathError](err); ok { // it names the temporary file
 			err = inner.Err
@@ -30,6 +34,9 @@ func reserve(path string, size int, mode os.FileMode) (_ *outFile, err error) {
 	}
 	if info, err := os.Stat(path); err == nil && !info.Mode().IsRegular() {
 		return nil, fail(errors.New("not a regular file"))
+	}
+	if free, err := examine.Free(filepath.Dir(path)); err == nil && free < int64(size) {
+		return nil, fail(fmt.Errorf("it needs up to %v, and the disk has %v free", tensor.Bytes(size), tensor.Bytes(free)))
 	}
 	name := filepath.Join(filepath.Dir(path), fmt.Sprintf(".%s.%d.part", filepath.Base(path), os.Getpid()))
 	f, err := os.OpenFile(name, os.O_CREATE|os.O_TRUNC|os.O_WRONLY, mode)
@@ -40,6 +47,10 @@ func reserve(path string, size int, mode os.FileMode) (_ *outFile, err error) {
 	// Written, not truncated to: a sparse file takes no room.
 	zeros := make([]byte, min(size, 1<<20))
 	for left := size; left > 0 && err == nil; left -= len(zeros) {
+		if ctx.Err() != nil {
+			o.abort()
+			return nil, context.Cause(ctx)
+		}
 		_, err = f.Write(zeros[:min(left, len(zeros))])
 	}
 	if err == nil {

@@ -94,7 +94,7 @@ func (a *app) quickstart(ctx context.Context, f quickstartFlags) (err error) {
 	}
 	files := make([]*outFile, 2)
 	for i, name := range []string{"out.png", "sheet.png"} {
-		if files[i], err = reserve(filepath.Join(f.out, name), 4<<20, 0o666); err != nil {
+		if files[i], err = reserve(ctx, filepath.Join(f.out, name), 4<<20, 0o666); err != nil {
 			return err
 		}
 		defer files[i].abort()

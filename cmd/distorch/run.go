@@ -202,10 +202,13 @@ func (a *app) sample(cmd *cobra.Command, o *operator, deployment string, f *runF
 	if err != nil {
 		return err
 	}
+	if err := admit(cmd.Context(), o, status.GetSpec(), request); err != nil {
+		return err
+	}
 	if f.count > 1 {
 		return a.sampleMany(cmd, o, status, request, f, format)
 	}
-	files, chosen, err := f.prepare(cmd.ErrOrStderr(), request, format == output.Table)
+	files, chosen, err := f.prepare(cmd.Context(), cmd.ErrOrStderr(), request, format == output.Table)
 	if err != nil {
 		return err
 	}
@@ -219,7 +222,7 @@ func (a *app) sample(cmd *cobra.Command, o *operator, deployment string, f *runF
 	}
 	progress := output.NewProgress(a.stderr)
 	defer progress.Done()
-	if request.State, err = f.stepFiles(request); err != nil {
+	if request.State, err = f.stepFiles(cmd.Context(), request); err != nil {
 		return err
 	}
 	var one *oneDevice

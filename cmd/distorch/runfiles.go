@@ -28,7 +28,7 @@ type runFiles struct{ picture, latent *outFile }
 const headerRoom = 64 << 10
 
 // reserve takes the files' room before any step is made.
-func (f *runFlags) reserve(r picture.Request) (files runFiles, err error) {
+func (f *runFlags) reserve(ctx context.Context, r picture.Request) (files runFiles, err error) {
 	shape, elements := r.Shape(), int64(0)
 	for _, s := range r.Shapes() {
 		n, err := s.Elements()
@@ -42,12 +42,12 @@ func (f *runFlags) reserve(r picture.Request) (files runFiles, err error) {
 		if f.comfy.address != "" {
 			dots = r.Width * r.Height * max(1, r.Frames/8)
 		}
-		if files.picture, err = reserve(f.out, 4*dots+headerRoom, 0o666); err != nil {
+		if files.picture, err = reserve(ctx, f.out, 4*dots+headerRoom, 0o666); err != nil {
 			return files, err
 		}
 	}
 	if f.saveLatent != "" {
-		if files.latent, err = reserve(f.saveLatent, 8*int(elements)+headerRoom, 0o666); err != nil {
+		if files.latent, err = reserve(ctx, f.saveLatent, 8*int(elements)+headerRoom, 0o666); err != nil {
 			files.abort()
 			return files, err
 		}
@@ -146,7 +146,7 @@ func encodeLatent(r picture.Request, latent []float32, facts map[string]string) 
 // stepFiles makes the folder of --save-steps and answers with what writes the
 // latent after a step to it, nil without the flag. The folder must not hold
 // anything yet: files of another run would be taken for this one's.
-func (f *runFlags) stepFiles(r picture.Request) (func(step int, latent []float32) error, error) {
+func (f *runFlags) stepFiles(ctx context.Context, r picture.Request) (func(step int, latent []float32) error, error) {
 	if f.saveSteps == "" {
 		return nil, nil
 	}
@@ -165,7 +165,7 @@ func (f *runFlags) stepFiles(r picture.Request) (func(step int, latent []float32
 		if err != nil {
 			return err
 		}
-		out, err := reserve(filepath.Join(f.saveSteps, fmt.Sprintf("step-%05d.latent", step)), len(raw), 0o666)
+		out, err := reserve(ctx, filepath.Join(f.saveSteps, fmt.Sprintf("step-%05d.latent", step)), len(raw), 0o666)
 		if err != nil {
 			return fmt.Errorf("--save-steps: %w", err)
 		}

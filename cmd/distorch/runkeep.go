@@ -4,6 +4,7 @@
 package main
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"io"
@@ -14,6 +15,7 @@ import (
 	"strings"
 
 	"github.com/distorch/distorch/cmd/internal/picture"
+	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 
 // Kinds of files that a run writes.
@@ -97,14 +99,25 @@ func (f *runFlags) keep(r picture.Request, person bool) (chosen string, err erro
 	return *name, nil
 }
 
+// admit asks the coordinator about a request that exceeds the deployment's workload in some
+// dimension, so that a refused request reserves no disk space. Only the coordinator knows whether
+// such a request fits.
+func admit(ctx context.Context, o *operator, spec *pb.DeploymentSpec, r picture.Request) error {
+	placed := spec.GetWorkload().GetDims()
+	if int64(r.Width) <= placed["width"] && int64(r.Height) <= placed["height"] && int64(r.Frames) <= max(1, placed["frames"]) {
+		return nil
+	}
+	return fromRPC("", picture.Admit(ctx, o.Endpoint, r))
+}
+
 // prepare takes room for the files of a run, before any step is made; chosen is the one
 // that no flag names.
-func (f *runFlags) prepare(w io.Writer, r picture.Request, person bool) (files runFiles, chosen string, err error) {
+func (f *runFlags) prepare(ctx context.Context, w io.Writer, r picture.Request, person bool) (files runFiles, chosen string, err error) {
 	if chosen, err = f.keep(r, person); err != nil {
 		return files, "", err
 	}
-	files, err = f.reserve(r)
-	if err != nil && chosen != "" { // nobody asked for it
+	files, err = f.reserve(ctx, r)
+	if err != nil && ctx.Err() == nil && chosen != "" { // nobody asked for it
 		fmt.Fprintf(w, "distorch: the result will not be kept: %v\n", err)
 		return files, "", nil
 	}

@@ -77,7 +77,7 @@ func (a *app) sampleMany(cmd *cobra.Command, o *operator, d *pb.DeploymentStatus
 		p.flags, p.request = *f, request
 		p.request.Seed += uint64(i)
 		p.flags.out, p.flags.saveLatent = numbered(f.out, i, f.count), numbered(f.saveLatent, i, f.count)
-		if p.files, _, err = p.flags.prepare(cmd.ErrOrStderr(), p.request, format == output.Table); err != nil {
+		if p.files, _, err = p.flags.prepare(cmd.Context(), cmd.ErrOrStderr(), p.request, format == output.Table); err != nil {
 			return err
 		}
 	}

@@ -99,7 +99,7 @@ node pack. It works until it expires or "distorch token revoke NAME" ends it.`,
 		defer o.close()
 		var file *outFile
 		if *out != "" { // before a token is made that nobody gets
-			if file, err = reserve(*out, tokenRoom, 0o600); err != nil {
+			if file, err = reserve(cmd.Context(), *out, tokenRoom, 0o600); err != nil {
 				return err
 			}
 			defer file.abort()
