@@ -416,7 +416,7 @@ func (k *council) reaches(ctx context.Context, address, id string) bool {
 func (c Coordinator) record(k *council, n *node.Node, own identity.Cluster) *pb.CoordinatorRecord {
 	host := displayedHostName()
 	r := &pb.CoordinatorRecord{
-		Id: n.ID(), Name: cmp.Or(c.Config.Agent.Name, host, n.Address()), Addresses: own.Coordinators, Etcd: own.Etcd, Version: c.Version, Pipelines: true, Islands: true,
+		Id: n.ID(), Name: cmp.Or(c.Config.Agent.Name, host, n.Address()), Addresses: own.Coordinators, Etcd: own.Etcd, Version: c.Version, Pipelines: true, Islands: true, ModelCache: true,
 	}
 	if k.etcd != nil {
 		r.Member = k.etcd.Member().ID
