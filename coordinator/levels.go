@@ -8,6 +8,7 @@ import (
 	"maps"
 	"slices"
 
+	"github.com/distorch/distorch/coordinator/view"
 	"github.com/distorch/distorch/placement"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
@@ -53,7 +54,11 @@ func (c *Coordinator) Levels() Levels {
 	}
 	for _, name := range slices.Sorted(maps.Keys(st.Specs)) {
 		plan := st.Plans[name].Value
-		ready, _, _ := readiness(st, &pb.DeploymentStatus{Spec: st.Specs[name].Value, Plan: plan})
+		d := &pb.DeploymentStatus{Spec: st.Specs[name].Value, Plan: plan}
+		if c.describeCache(st, d); view.CacheState(d) != "" {
+			continue // an alert on deployments that are not ready must not fire for it
+		}
+		ready, _, _ := readiness(st, d)
 		l.Deployments = append(l.Deployments, DeploymentLevel{name, ready, plan.GetForecast().GetStepSeconds(), forwardSeconds(plan)})
 	}
 	return l

@@ -111,6 +111,11 @@ func (w *world) loadedEntries(spec *Spec) (out []*entry) {
 	return out
 }
 
+// withoutIdle returns a copy of the world without the cache entries that a deployment may evict.
+func (w *world) withoutIdle(spec *Spec) *world {
+	return w.without(slices.DeleteFunc(w.loadedEntries(spec), (*entry).isBusy))
+}
+
 // restore undoes all changes to the entry's plans since entryOf.
 func (w *world) restore(e *entry) {
 	for i, s := range e.specs {
@@ -334,6 +339,10 @@ func (w *world) isOutdated(e *entry) bool {
 	used, degraded, streams := map[string]bool{}, false, false
 	for _, evicted := range e.plans {
 		p := evicted.evictedToRAM()
+		hasReturned := func(b Barred) bool { return !b.Failed && w.node[b.Node] != nil }
+		if len(e.plans) > 1 && slices.ContainsFunc(p.Barred, hasReturned) {
+			return true // the comparison below covers only the first model of a pair
+		}
 		degraded, streams = degraded || len(p.Barred) > 0, streams || offloadedBytes(p) > 0
 		for _, id := range p.nodes() {
 			if used[id] = true; w.node[id].Cordoned {

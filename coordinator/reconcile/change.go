@@ -66,7 +66,7 @@ func (w *world) undoDrain(spec *Spec, now *Plan) *Proposal {
 // best plan in its place. On full GPUs only slow tiers or the CPU have memory to spare, and a
 // pause for loading costs less than running there.
 func (w *world) muchSlower(beside *Plan, spec *Spec, now *Plan) bool {
-	p := w.propose(spec, now)
+	p := w.withoutIdle(spec).propose(spec, now)
 	if p == nil || p.Err != nil {
 		return false
 	}

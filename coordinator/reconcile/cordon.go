@@ -83,8 +83,8 @@ func Left(s Snapshot, node string) []Staying {
 			continue
 		}
 		stay := Staying{Deployment: spec.Name}
-		if now.of(spec) {
-			if p := w.propose(spec, now); p != nil {
+		if isIdle := spec.Cache != nil && spec.Cache.ClaimedAt == 0; now.of(spec) && !isIdle { // an idle entry is unloaded
+			if p := w.withoutIdle(spec).propose(spec, now); p != nil {
 				stay.Err = p.Err
 			}
 			if n := w.node[node]; n != nil && slices.ContainsFunc(spec.Pins, func(p Pin) bool { return p.Node == n.ID || p.Node == n.Name }) {
