@@ -4,6 +4,7 @@
 package agent
 
 import (
+	"slices"
 	"testing"
 
 	"github.com/distorch/distorch/agent/stage"
@@ -37,5 +38,29 @@ func TestHandOver(t *testing.T) {
 		if (got[0] != nil) != tc.kept || closed == tc.kept {
 			t.Errorf("%s: handed over: %v, freed: %v", name, got[0] != nil, closed)
 		}
+	}
+}
+
+// A load may evict the stages of other deployments whose plans were replaced too, and no others.
+func TestFollowerOffersReplacedStagesForEviction(t *testing.T) {
+	f := newFollower()
+	stageOf := func(name string) *stage.Stage {
+		st := &stage.Stage{}
+		f.held[name] = &held{plan: &pb.Plan{Deployment: name, Epoch: 1}, stages: []hosted{&retired{st}}}
+		return st
+	}
+	replaced := stageOf("replaced")
+	stageOf("unchanged")
+	sharedClosed := false
+	f.held["shared"] = &held{plan: &pb.Plan{Epoch: 1}, stages: []hosted{freed(func() { sharedClosed = true })}}
+	outgoing := f.retireReplaced(map[string]*pb.Plan{"replaced": {Epoch: 2}, "shared": {Epoch: 2}, "unchanged": {Epoch: 1}})
+	if len(outgoing) != 1 || outgoing[0] != replaced || !sharedClosed {
+		t.Fatalf("%d stages are outgoing, shared stage closed: %v; want only the replaced stage, and true", len(outgoing), sharedClosed)
+	}
+
+	own, sibling := &stage.Stage{}, &stage.Stage{}
+	got := (&held{outgoing: outgoing}).inherit(handed{0: own, 1: sibling}, 0)
+	if got.previous != own || !slices.Equal(got.outgoing, []*stage.Stage{replaced, sibling}) {
+		t.Errorf("stage 0 inherits %+v, want its own previous stage and the two others as outgoing", got)
 	}
 }

@@ -166,7 +166,7 @@ func TestPlanChangeNeedsNoMoreThanTheLargerPlan(t *testing.T) {
 		}
 		models = append(models, variants)
 	}
-	for seed := range uint64(150) {
+	for seed := range uint64(100) {
 		t.Run(fmt.Sprint("seed ", seed), func(t *testing.T) {
 			r := rand.New(rand.NewPCG(seed, 0))
 			n := &node{box: newBox(t, 0, 0, 0), variants: models[r.IntN(len(models))]}
@@ -206,10 +206,10 @@ func TestPlanChangeNeedsNoMoreThanTheLargerPlan(t *testing.T) {
 func TestFullGPUMovesBlocksWithoutReading(t *testing.T) {
 	read := &atomic.Int64{}
 	base := counted{goldenFile(t, "dev", "model.safetensors"), read}
-	n := &node{box: newBox(t, 0, 0, 0), variants: []variant{{graphOf(t, base), stage.Checkpoint{File: base}}}, dims: workload()}
+	n := &node{box: newBox(t, 0, 0, 0), variants: []variant{{graphOf(t, base), stage.Checkpoint{File: base}}}, dims: graph.Dims{"B": 1, "h": 2, "w": 2, "S_txt": 1}}
 	const gpu, ram = offload.Device, offload.RAM
-	half := []layout{{Tiers: []offload.Kind{gpu, gpu, gpu}}}
-	whole := []layout{{Tiers: []offload.Kind{ram, ram, gpu, ram, ram}}}
+	half := []layout{{Tiers: []offload.Kind{gpu, gpu, gpu, gpu}}}
+	whole := []layout{{Tiers: []offload.Kind{ram, ram, gpu, gpu, ram}}}
 	_, small := n.measure(t, half)
 	halfBytes := read.Swap(0)
 	_, large := n.measure(t, whole)

@@ -117,8 +117,9 @@ func newDrain(a *app) *cobra.Command {
 		Long: `Keeps new stages off NODE, moves the deployments away that it has a part in, and
 waits until they run elsewhere. Pictures go on meanwhile.
 
-A deployment that fits nowhere else runs on where it is, and the command says what
-it lacks and ends with code 4. It moves by itself as soon as there is room.
+A deployment that fits nowhere else, or whose new plan fails to load, keeps running
+on NODE. The command then prints the reason and exits with code 4. The deployment
+moves by itself as soon as it can.
 "distorch uncordon NODE" ends all that.`,
 		Args: arguments(1, "NODE"),
 	}
@@ -211,6 +212,9 @@ func (d *drain) look(ctx context.Context, v cordonView) error {
 		}
 		if !gone && (len(res.Deployments) != 1 || !res.Deployments[0].GetReady()) {
 			continue
+		}
+		if !gone && slices.Contains(nodename.Names(view.Nodes(res.Deployments[0].GetPlan())), v.Node) {
+			continue // the drain failed, and the next answer gives the reason
 		}
 		d.leaving = slices.DeleteFunc(d.leaving, func(n string) bool { return n == name })
 		if gone {

@@ -1,0 +1,157 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package assemble
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"log/slog"
+	"strings"
+	"sync/atomic"
+	"testing"
+
+	"google.golang.org/grpc"
+
+	"github.com/distorch/distorch/agent/engine"
+	"github.com/distorch/distorch/cmd/internal/config"
+	"github.com/distorch/distorch/model/graph"
+	pb "github.com/distorch/distorch/proto/distorch/v1"
+)
+
+// failingLoads is an engine whose next Compile, and so the next load, fails once fail is set.
+type failingLoads struct {
+	engine.Engine
+	fail *atomic.Bool
+}
+
+func (e failingLoads) Open(ctx context.Context, id engine.DeviceID) (engine.Session, error) {
+	s, err := e.Engine.Open(ctx, id)
+	if err != nil || id != "sim:0" {
+		return s, err
+	}
+	return &failingSession{s, e.fail}, nil
+}
+
+type failingSession struct {
+	engine.Session
+	fail *atomic.Bool
+}
+
+func (s *failingSession) Compile(ctx context.Context, seg *graph.Segment) (engine.Program, error) {
+	if s.fail.Swap(false) {
+		return nil, errors.New("injected failure")
+	}
+	return s.Session.Compile(ctx, seg)
+}
+
+// fullGPUs is the demo model on nodes a and b. Neither GPU holds the whole model, and their
+// buses are so slow that the planner uses both.
+type fullGPUs struct {
+	conn   *grpc.ClientConn
+	nodes  map[string]*process
+	fail   map[string]*atomic.Bool // makes the node's next load fail
+	first  *pb.Plan
+	output []byte
+}
+
+func startFullGPUs(t *testing.T) *fullGPUs {
+	t.Helper()
+	c := &fullGPUs{conn: operator(t, startCoordinator(t, testConfig(t.TempDir()))), nodes: map[string]*process{}, fail: map[string]*atomic.Bool{}}
+	for name, memory := range map[string]config.Bytes{"a": 8e6, "b": 14e6} {
+		cfg, log := testConfig(t.TempDir()), slog.New(slog.DiscardHandler)
+		cfg.Agent.Name, cfg.Agent.Engine = name, "native" // the simulated GPU computes natively
+		cfg.Agent.Devices = []config.Device{{Name: "sim:0", Memory: memory, H2D: 5e7}, {Name: "cpu", Off: true}}
+		e, _, err := machine{cfg, engine.NewAccount(2e9, ""), 1, log, nil}.engines(t.Context())
+		if err != nil {
+			t.Fatal(err)
+		}
+		dir, join, fail := openDir(t, cfg.DataDir), token(t, c.conn), &atomic.Bool{}
+		c.fail[name], c.nodes[name] = fail, start(t, "agent "+name, func(ctx context.Context, ready func(string)) error {
+			if err := JoinCluster(ctx, dir, join, name); err != nil {
+				return err
+			}
+			return Agent{Config: cfg, Dir: dir, Version: "test", Log: log, Measure: rates, Ready: ready, Engine: failingLoads{e, fail}}.Run(ctx)
+		})
+	}
+	if _, err := deployAs(t, c.conn, &pb.DeploymentSpec{Split: "layers"}); err != nil {
+		t.Fatal(err)
+	}
+	c.first = await(t, c.conn, "the first plan", ready).Plan
+	if len(c.first.Stages) != 2 {
+		t.Fatalf("the first plan is %s, want a stage on each node", tiersOf(c.first))
+	}
+	var err error
+	if c.output, _, err = picture(t, c.conn); err != nil {
+		t.Fatal(err)
+	}
+	return c
+}
+
+// awaitPlan waits until the deployment is ready with the given number of stages, after the
+// given number of plan changes. It checks that the output is unchanged.
+func (c *fullGPUs) awaitPlan(t *testing.T, changes uint64, stages int) *pb.Plan {
+	t.Helper()
+	p := await(t, c.conn, "the next plan", func(s *pb.DeploymentStatus) bool {
+		if why := s.Plan.GetInfeasible(); why != "" {
+			t.Fatalf("the deployment is not placed: %s", why)
+		}
+		return s.Ready && s.Plan.Epoch > c.first.Epoch && len(s.Plan.Stages) == stages
+	}).Plan
+	if got := p.Epoch - c.first.Epoch; got != changes {
+		t.Errorf("the plan changed %d times, want %d", got, changes)
+	}
+	output, _, err := picture(t, c.conn)
+	if err != nil {
+		t.Fatal(err)
+	}
+	if !bytes.Equal(output, c.output) {
+		t.Errorf("the output on %s differs from that on %s", tiersOf(p), tiersOf(c.first))
+	}
+	return p
+}
+
+func (c *fullGPUs) cordon(t *testing.T, req *pb.CordonRequest) []*pb.Staying {
+	t.Helper()
+	res, err := pb.NewControlClient(c.conn).Cordon(t.Context(), req)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return res.Staying
+}
+
+func TestFailoverOntoFullGPU(t *testing.T) {
+	for name, lost := range map[string]string{"onto the small GPU": "b", "onto the large GPU": "a"} {
+		t.Run(name, func(t *testing.T) {
+			c := startFullGPUs(t)
+			c.nodes[lost].stop()
+			if tiers := tiersOf(c.awaitPlan(t, 1, 1)); !strings.Contains(tiers, "ram") {
+				t.Errorf("the plan is %s, want blocks in RAM", tiers)
+			}
+		})
+	}
+}
+
+func TestDrainWithFullGPUs(t *testing.T) {
+	c := startFullGPUs(t)
+	c.cordon(t, &pb.CordonRequest{Node: "b", Drain: true})
+	if p := c.awaitPlan(t, 1, 1); p.Stages[0].NodeName != "a" {
+		t.Errorf("the plan is %s, want it on node a", tiersOf(p))
+	}
+	if staying := c.cordon(t, &pb.CordonRequest{Node: "b", Look: true}); len(staying) > 0 {
+		t.Errorf("node b still has %v", staying)
+	}
+}
+
+func TestFailedDrainLeavesDeploymentRunning(t *testing.T) {
+	c := startFullGPUs(t)
+	c.fail["a"].Store(true)
+	c.cordon(t, &pb.CordonRequest{Node: "b", Drain: true})
+	// The first change is the plan that fails, the second one is the return to both nodes.
+	c.awaitPlan(t, 2, 2)
+	staying := c.cordon(t, &pb.CordonRequest{Node: "b", Look: true})
+	if len(staying) != 1 || !strings.Contains(staying[0].Reason, "injected failure") {
+		t.Errorf("node b has %v, want the deployment with the failure as its reason", staying)
+	}
+}
