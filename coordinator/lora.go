@@ -8,6 +8,7 @@ import (
 	"fmt"
 
 	"github.com/distorch/distorch/coordinator/reconcile"
+	"github.com/distorch/distorch/model/arch"
 	"github.com/distorch/distorch/model/graph"
 	"github.com/distorch/distorch/model/graph/wire"
 	"github.com/distorch/distorch/model/lora"
@@ -45,7 +46,8 @@ func lorasToProto(in []reconcile.LoRA) (out []*pb.LoRA) {
 	return out
 }
 
-// completeLoRAs checks the LoRAs of a spec and finds their files.
+// completeLoRAs checks the LoRAs of a spec and finds their files. A name keeps the
+// suffix that assigns it to a model of a pair, for forModel.
 func completeLoRAs(st *store.State, spec *pb.DeploymentSpec) error {
 	if n := len(spec.GetLoras()); n > lora.MaxUses {
 		return invalid("%d LoRAs: at most %d", n, lora.MaxUses)
@@ -57,7 +59,8 @@ func completeLoRAs(st *store.State, spec *pb.DeploymentSpec) error {
 		has = append(has, l.GetId())
 	}
 	for _, l := range spec.GetLoras() {
-		id, err := resolve(st, kindLoRA, cmp.Or(l.GetId(), l.GetName()), has...)
+		name, expert := arch.CutExpert(l.GetName())
+		id, err := resolve(st, kindLoRA, cmp.Or(l.GetId(), name), has...)
 		if err != nil {
 			return err
 		}
@@ -69,10 +72,14 @@ func completeLoRAs(st *store.State, spec *pb.DeploymentSpec) error {
 		if err := lora.CheckStrength(float64(l.GetStrength())); err != nil {
 			return invalid("LoRA %s: %w", l.Name, err)
 		}
-		if seen[id] {
+		if seen[id+expert] {
 			return invalid("LoRA %s is named twice", l.Name)
 		}
-		seen[id] = true
+		if expert != "" && spec.GetWith() == "" {
+			return invalid("LoRA %s%s: %[2]s chooses a model of a pair; add --with, or leave %[2]s out", l.Name, expert)
+		}
+		seen[id+expert] = true
+		l.Name += expert
 	}
 	return nil
 }

@@ -8,6 +8,7 @@ import (
 	"context"
 	"crypto/rand"
 	"encoding/hex"
+	"errors"
 	"fmt"
 	"maps"
 	"slices"
@@ -43,13 +44,25 @@ func completePair(st *store.State, spec *pb.DeploymentSpec) error {
 	if err != nil {
 		return err
 	}
+	stored := spec.GetSecond() != "" // its LoRAs are this model's already
 	spec.Second = spec.GetName() + "." + experts.Words[1]
 	if old := st.Specs[spec.Second].Value; spec.GetName() != "" && old != nil && old.GetFirst() != spec.GetName() {
 		return invalid("the second model of %s would be deployment %s, which there is already; use another name", spec.GetName(), spec.Second)
 	}
+	if stored {
+		return nil
+	}
 	spec.Loras = forModel(spec.Loras, experts, 0)
+	for i, l := range spec.Loras {
+		if slices.ContainsFunc(spec.Loras[:i], func(other *pb.LoRA) bool { return other.GetId() == l.GetId() }) {
+			return invalid("LoRA %s is named twice for the model for %s noise levels", l.GetName(), experts.Words[0])
+		}
+	}
 	return nil
 }
+
+// errNoSecondFile may pass when the nodes have scanned their folders again.
+var errNoSecondFile = errors.New("no node has a file")
 
 // withOf finds the second model that a spec asks for: by its name, or by that of the
 // first one's file where the spec says no more than which one it is.
@@ -64,7 +77,7 @@ func withOf(st *store.State, spec *pb.DeploymentSpec) (string, error) {
 	}
 	first, second := byName(files(st), record, spec.GetModel())
 	if first != spec.GetModel() {
-		return "", invalid("no node has a file beside %s whose name differs in that word alone: name it with --with", modelNames(st)[spec.GetModel()])
+		return "", invalid("%w beside %s whose name differs in that word alone: name it with --with", errNoSecondFile, modelNames(st)[spec.GetModel()])
 	}
 	return second, nil
 }
@@ -86,7 +99,7 @@ func byName(all []naming.Model, record func(id string) *pb.ModelRecord, id strin
 	}
 	names := func(m naming.Model) (out []string) {
 		for _, path := range append([]string{m.Name}, m.Paths...) {
-			out = append(out, strings.ToLower(naming.Base(path)))
+			out = append(out, naming.Base(path))
 		}
 		return out
 	}
@@ -94,7 +107,7 @@ func byName(all []naming.Model, record func(id string) *pb.ModelRecord, id strin
 	for _, name := range names(own) {
 		for _, m := range all {
 			like := record(m.ID).GetArchitecture() == record(id).GetArchitecture() && maps.Equal(record(m.ID).GetHyperParameters(), record(id).GetHyperParameters())
-			if m.ID == id || !like || len(m.Paths) == 0 || !slices.Contains(names(m), e.Other(name)) {
+			if m.ID == id || !like || len(m.Paths) == 0 || !slices.ContainsFunc(names(m), func(n string) bool { return strings.ToLower(n) == e.Other(name) }) {
 				continue
 			}
 			if e.Which(name) == 0 {
@@ -165,17 +178,25 @@ func which(st *store.State, e *arch.Experts, id string) int {
 	return -1
 }
 
-// forModel are the LoRAs for one model of a pair, of all that are given: those whose
-// names say that they are for the other one are left out.
-func forModel(all []*pb.LoRA, e *arch.Experts, model int) []*pb.LoRA {
+// forModel returns the LoRAs for one model of a pair. A suffix such as "@high"
+// decides and is removed. Without one the file's name decides.
+func forModel(all []*pb.LoRA, e *arch.Experts, model int) (out []*pb.LoRA) {
 	names := make([]string, len(all))
 	for i, l := range all {
-		names[i] = l.GetName()
+		names[i], _ = arch.CutExpert(l.GetName())
 	}
-	return slices.DeleteFunc(slices.Clone(all), func(l *pb.LoRA) bool {
-		i := e.Meant(l.GetName(), names)
-		return i >= 0 && i != model
-	})
+	for _, l := range all {
+		name, suffix := arch.CutExpert(l.GetName())
+		meant := slices.Index(e.Words[:], strings.TrimPrefix(suffix, "@"))
+		if suffix == "" {
+			meant = e.Meant(name, names)
+		}
+		if meant < 0 || meant == model {
+			l = proto.CloneOf(l)
+			l.Name, out = name, append(out, l)
+		}
+	}
+	return out
 }
 
 // beside is a deployment that another one is placed next to, as if it were written.
@@ -192,23 +213,28 @@ func (b beside) in(s *reconcile.Snapshot) {
 
 // second places the second model of a pair beside the first one; nil where there is
 // none. What was asked for has the LoRAs of both.
-func (c *Coordinator) second(ctx context.Context, st *store.State, asked, first *pb.DeploymentSpec, p *reconcile.Proposal) (*pb.DeploymentSpec, *reconcile.Proposal, error) {
+func (c *Coordinator) second(ctx context.Context, _ *store.State, asked, first *pb.DeploymentSpec, p *reconcile.Proposal) (*pb.DeploymentSpec, *reconcile.Proposal, error) {
 	if first.GetSecond() == "" {
 		return nil, nil, nil
+	}
+	// The files may have been found only after st was read.
+	st, err := c.read(ctx)
+	if err != nil {
+		return nil, nil, err
 	}
 	experts, err := expertsOf(st, first.GetModel(), first.GetWith())
 	if err != nil {
 		return nil, nil, err
 	}
+	both := proto.CloneOf(asked)
+	both.Name = first.GetSecond()
+	if err := completeLoRAs(st, both); err != nil {
+		return nil, nil, err
+	}
 	in := proto.CloneOf(first)
 	in.Name, in.Model, in.ModelName, in.With, in.Second = first.GetSecond(), first.GetWith(), "", "", ""
 	in.First = cmp.Or(first.GetName(), "plan") // of a plan that is only asked for
-	if in.Loras = proto.CloneOf(asked).Loras; len(in.Loras) > 0 {
-		if err := completeLoRAs(st, in); err != nil {
-			return nil, nil, err
-		}
-		in.Loras = forModel(in.Loras, experts, 1)
-	}
+	in.Loras = forModel(both.Loras, experts, 1)
 	return c.seek(ctx, st, in, beside{first, p.Plan})
 }
 

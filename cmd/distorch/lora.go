@@ -15,6 +15,7 @@ import (
 	"github.com/distorch/distorch/cmd/internal/output"
 	"github.com/distorch/distorch/cmd/internal/picture"
 	"github.com/distorch/distorch/internal/home"
+	"github.com/distorch/distorch/model/arch"
 	"github.com/distorch/distorch/model/lora"
 	"github.com/distorch/distorch/model/naming"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
@@ -99,7 +100,8 @@ func parseLoRAs(texts []string, mode string) (out []*pb.LoRA, err error) {
 		return nil, usage(fmt.Errorf("--lora-mode %s needs a --lora", m))
 	}
 	for _, text := range texts {
-		ref, s, err := cutStrengths(text)
+		rest, expert := arch.CutExpert(text)
+		ref, s, err := cutStrengths(rest)
 		switch {
 		case err != nil:
 			return nil, err
@@ -108,7 +110,7 @@ func parseLoRAs(texts []string, mode string) (out []*pb.LoRA, err error) {
 		case len(s) == 0:
 			s = []float64{1}
 		}
-		out = append(out, &pb.LoRA{Name: ref, Mode: string(m), Strength: float32(s[0])})
+		out = append(out, &pb.LoRA{Name: ref + expert, Mode: string(m), Strength: float32(s[0])})
 	}
 	return out, nil
 }
@@ -117,11 +119,16 @@ func parseLoRAs(texts []string, mode string) (out []*pb.LoRA, err error) {
 // coordinator finds the others.
 func resolveLoRAs(cmd *cobra.Command, o *operator, all []*pb.LoRA) error {
 	for _, l := range all {
-		id, err := loraID(cmd, o, l.Name)
+		ref, expert := arch.CutExpert(l.Name)
+		id, err := loraID(cmd, o, ref)
 		if err != nil {
 			return err
 		}
 		l.Id, l.Name = id, naming.Printable(l.Name)
+		if id != "" && expert != "" {
+			// An older coordinator refuses this name. With an id it would ignore the suffix.
+			l.Id, l.Name = "", id+expert
+		}
 	}
 	return nil
 }

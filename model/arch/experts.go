@@ -8,6 +8,7 @@ import (
 	"slices"
 	"strings"
 	"unicode"
+	"unicode/utf8"
 )
 
 // Experts are two models of one graph that make a picture together: the first one's
@@ -17,73 +18,123 @@ type Experts struct {
 	Words    [2]string // in files' names, and what people call them: high, low
 }
 
-// Which says which of them a file is by its name, with folders or without: 0, 1, or -1
-// where the name does not show it.
+// Which returns the model that a file's name or folder stands for: 0, 1, or -1 if
+// neither shows it.
 func (e *Experts) Which(file string) int {
 	for _, part := range slices.Backward(strings.FieldsFunc(file, func(r rune) bool { return r == '/' || r == '\\' })) {
-		if which, _, _ := e.find(strings.ToLower(part)); which >= 0 {
-			return which
+		if m := e.find(part); m.certainty >= separateWord {
+			return m.which
 		}
 	}
-	return -1
+	return e.find(baseName(file)).which
 }
 
-// Other is the name that the other one's file has, in lower case, if the two differ in
-// the word that says which is which; "" for a name without it.
+// baseName returns the last part of a path with either kind of slash.
+func baseName(file string) string { return file[strings.LastIndexAny(file, `/\`)+1:] }
+
+// Other returns the name of the other model's file in lower case, assuming that
+// the two differ in the word alone. It is "" for a name without the word.
 func (e *Experts) Other(file string) string {
-	file = strings.ToLower(file)
-	which, from, to := e.find(file)
-	if which < 0 {
+	m := e.find(file)
+	if m.which < 0 {
 		return ""
 	}
-	return file[:from] + e.Words[1-which] + file[to:]
+	return strings.ToLower(file[:m.from] + e.Words[1-m.which] + file[m.to:])
 }
 
-// Meant says which of them a LoRA is for that is given with others, by their names; -1
-// for both. One of the words may be of what it shows, as in low_poly: it counts where
-// no other word follows, or where the LoRA for the other one is given too.
+// Meant returns the model that a LoRA is for, by its name and those of all LoRAs
+// given with it, or -1 for both. The word may describe the subject, as in low_poly.
+// It therefore counts only if no other word follows, or if the LoRA for the other
+// model is given too.
 func (e *Experts) Meant(lora string, all []string) int {
 	which := e.Which(lora)
 	other := e.Other(lora)
 	if which < 0 || slices.ContainsFunc(all, func(name string) bool { return strings.ToLower(name) == other }) {
 		return which
 	}
-	file := strings.ToLower(lora[strings.LastIndexAny(lora, `/\`)+1:])
+	file := baseName(lora)
 	file = strings.TrimSuffix(file, path.Ext(file))
-	in, _, to := e.find(file)
-	if next := following(file[max(to, 0):]); in >= 0 && next != "" && !slices.Contains([]string{noise, "lora", "model"}, next) && !strings.ContainsFunc(next, unicode.IsDigit) {
+	m := e.find(file)
+	if next := firstWord(file[m.to:]); m.which == which && next != "" && !slices.Contains([]string{noise, "lora", "model"}, next) && !strings.ContainsFunc(next, unicode.IsDigit) {
 		return -1
 	}
 	return which
 }
 
-// noise is what the words are said of.
-const noise = "noise"
-
-// find looks for one of the words in a name: high_noise, HighNoise, or else high.
-func (e *Experts) find(name string) (which, from, to int) {
-	which = -1
-	for at := 0; at < len(name); {
-		word := following(name[at:])
-		at += strings.Index(name[at:], word)
-		for i, w := range e.Words {
-			if word == w+noise || word == w && following(name[at+len(w):]) == noise {
-				return i, at, at + len(w)
-			}
-			if word == w && which < 0 {
-				which, from, to = i, at, at+len(w)
-			}
+// CutExpert splits a LoRA's reference into its name and a final "@high", "@low" or
+// "@both", which assigns the LoRA to the models of a pair. suffix is in lower
+// case, and "" if there is none.
+func CutExpert(ref string) (name, suffix string) {
+	if at := strings.LastIndexByte(ref, '@'); at > 0 {
+		if suffix := strings.ToLower(ref[at:]); slices.Contains([]string{"@high", "@low", "@both"}, suffix) {
+			return ref[:at], suffix
 		}
-		at += max(len(word), 1)
 	}
-	return which, from, to
+	return ref, ""
 }
 
-// following is the first word of a text.
-func following(text string) string {
-	words := strings.FieldsFunc(text, func(r rune) bool { return !unicode.IsLetter(r) && !unicode.IsDigit(r) })
-	if len(words) == 0 {
-		return ""
+// noise is the word that follows high and low in the makers' names.
+const noise = "noise"
+
+// wordMatch is an occurrence of one of the two words at the bytes from to to of a
+// name. which is -1 if there is none.
+type wordMatch struct{ which, from, to, certainty int }
+
+// How certain it is that an occurrence names a model of the pair.
+const (
+	insideWord   = 1 + iota // i2vHigh
+	separateWord            // i2v_high
+	beforeNoise             // high_noise, HighNoise
+)
+
+// find returns the most certain occurrence of the words in a name, and the first
+// of several that are equally certain.
+func (e *Experts) find(name string) wordMatch {
+	best := wordMatch{which: -1}
+	for at := range len(name) {
+		for i, w := range e.Words {
+			if end := at + len(w); end <= len(name) && strings.EqualFold(name[at:end], w) {
+				if c := certainty(name[:at], name[at:end], name[end:]); c > best.certainty {
+					best = wordMatch{i, at, end, c}
+				}
+			}
+		}
 	}
-	return words[0]
+	return best
+}
+
+// certainty rates a word by its neighbours. It is 0 for a part of another word, as
+// in "flow" and "highway". Digits, a change of case and i2v or t2v delimit words.
+func certainty(before, word, after string) int {
+	left, _ := utf8.DecodeLastRuneInString(before)
+	right, _ := utf8.DecodeRuneInString(after)
+	capital, endsLower := unicode.IsUpper(rune(word[0])), unicode.IsLower(rune(word[len(word)-1]))
+	begins := !unicode.IsLetter(left) || capital && (endsLower || unicode.IsLower(left)) || strings.HasSuffix(strings.ToLower(before), "2v")
+	switch {
+	case !begins:
+		return 0
+	case firstWord(after) == noise:
+		return beforeNoise
+	case isSeparator(left) && isSeparator(right):
+		return separateWord
+	case !unicode.IsLetter(right) || endsLower && unicode.IsUpper(right):
+		return insideWord
+	}
+	return 0
+}
+
+func isSeparator(r rune) bool { return !unicode.IsLetter(r) && !unicode.IsDigit(r) }
+
+// firstWord returns the first word of a text in lower case. A word ends at a
+// separator, or at a capital after a lower-case letter.
+func firstWord(text string) string {
+	text = strings.TrimLeftFunc(text, isSeparator)
+	var previous rune
+	for i, r := range text {
+		if isSeparator(r) || unicode.IsUpper(r) && unicode.IsLower(previous) {
+			return strings.ToLower(text[:i])
+		}
+		previous = r
+	}
+	return strings.ToLower(text)
 }

@@ -21,6 +21,12 @@ func TestExpertsByName(t *testing.T) {
 		"high":                                                {0, "low"},
 		"low_noise_model/diffusion_pytorch_model.safetensors": {1, ""},
 		`C:\wan\high\part-1.safetensors`:                      {0, ""},
+		"mixWan22_i2vHigh.safetensors":                        {0, "mixwan22_i2vlow.safetensors"},
+		"mixWAN22I2VLowV20.gguf":                              {1, "mixwan22i2vhighv20.gguf"},
+		"mix_I2VHIGH.gguf":                                    {0, "mix_i2vlow.gguf"},
+		"mix14blow_t2vlow.gguf":                               {1, "mix14blow_t2vhigh.gguf"},
+		"SuperHighQuality_low.gguf":                           {1, "superhighquality_high.gguf"},
+		"YELLOW-Thigh-FlowHighres-HIGHWAY.gguf":               {-1, ""},
 		"flow-slow-highway.safetensors":                       {-1, ""},
 		"été_high.gguf":                                       {0, "été_low.gguf"},
 		"low_poly_HighNoise.gguf":                             {0, "low_poly_lownoise.gguf"},
@@ -41,6 +47,7 @@ func TestExpertsOfALoRA(t *testing.T) {
 	e := &arch.Experts{Words: [2]string{"high", "low"}}
 	for name, want := range map[string]int{
 		"style_high_noise.safetensors": 0, "style-LOW.safetensors": 1, "style_low_v1.1.safetensors": 1, "low_lora.safetensors": 1, "loras/high/style.safetensors": 0,
+		"orbitWan22_i2vHigh.safetensors": 0, "orbit_lowV2.safetensors": 1, "HighHeelsV2.safetensors": -1, "myLowPoly.safetensors": -1,
 		"low_poly.safetensors": -1, "high-heels_14B.safetensors": -1, "low_poly_high_noise.safetensors": 0, "style.safetensors": -1,
 	} {
 		if got := e.Meant(name, []string{name}); got != want {

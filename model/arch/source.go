@@ -87,6 +87,19 @@ func joined(title string, s Source, own map[string]Tensor) (Tensor, error) {
 	return out, nil
 }
 
+// RestoreLeadingOne returns the file in which the named tensor has rank dimensions
+// again, if its writer left out a first dimension of 1, as ggml's tools do.
+func (f File) RestoreLeadingOne(name string, rank int) File {
+	t, ok := f.Tensors[name]
+	if !ok || len(t.Shape) != rank-1 {
+		return f
+	}
+	t.Shape = slices.Insert(t.Shape.Clone(), 0, 1)
+	f.Tensors = maps.Clone(f.Tensors)
+	f.Tensors[name] = t
+	return f
+}
+
 // RenameNorms gives the norms of queries and keys their names in BFL's files, and
 // says where in the file each comes from: ComfyUI writes them as .weight since
 // February 2026, in files that become GGUF too.

@@ -172,6 +172,7 @@ func ofGGUF(f *gguf.File) part {
 	for _, t := range f.Tensors() {
 		p.tensors = append(p.tensors, Tensor{Name: t.Name, DType: t.DType, Shape: t.Shape, Offset: t.Offset, Size: t.Size})
 	}
+	unfoldKernels(p.tensors)
 	return p
 }
 

@@ -41,7 +41,7 @@ func (w *Weight) Copy(d tensor.DType) *Weight {
 	switch {
 	case d == tensor.F32:
 		out.made = w.floats(width)
-	case d == tensor.F8E4M3B64 && w.DType == tensor.F8E4M3 && width%f8Block == 0:
+	case d == tensor.F8E4M3B64 && w.DType == tensor.F8E4M3 && width%f8Block == 0 && w.Shape[len(w.Shape)-1]%f8Block == 0: // blocks lie along the last dimension
 		scale := w.Scale
 		if scale == 0 {
 			scale = 1

@@ -52,6 +52,9 @@ func relative(name string) bool {
 // Recognise reads the hyper-parameters from shapes and checks every tensor
 // against them.
 func (family Family) Recognise(file arch.File) (*arch.Recognised, error) {
+	if err := refuseRelatives(file); err != nil {
+		return nil, err
+	}
 	file, sources := file.RenameNorms()
 	type reader = func(arch.File) (Model, error)
 	r, f, err := arch.FitNamed(family, file, sources, underDiffusersNames(file.Tensors), family.model, diffusersSizes,
@@ -61,6 +64,19 @@ func (family Family) Recognise(file arch.File) (*arch.Recognised, error) {
 	}
 	r.Variant = f.variant()
 	return r, nil
+}
+
+// refuseRelatives refuses by name the models that have FLUX.1's markers and that
+// ComfyUI builds otherwise (comfy/model_detection.py).
+func refuseRelatives(file arch.File) error {
+	const longCatText = 3584
+	if s := file.Tensors["txt_in.weight"].Shape; len(s) == 2 && s[1] == longCatText && !arch.Has(file.Tensors, "vector_in.") {
+		return arch.Unsupported("variant", "this is LongCat-Image; %s runs", title)
+	}
+	return arch.RefuseRelatives(file.Tensors, [][2]string{
+		{"double_blocks.0.img_mlp.gate_proj.", "Ovis-Image"},
+		{"txt_norm.", "a relative of " + title + " that normalises its text (txt_norm)"},
+	}, title+" runs")
 }
 
 func (family Family) model(file arch.File) (f Model, err error) {

@@ -30,6 +30,13 @@ func (family Family) Recognise(file arch.File) (*arch.Recognised, error) {
 	if err != nil {
 		return nil, err
 	}
+	// ComfyUI computes with these parts where a file has them (comfy/model_detection.py).
+	if err := arch.RefuseRelatives(file.Tensors, [][2]string{
+		{"txt_norm.", "a relative of " + title + " that normalises its text (txt_norm)"},
+		{"vector_in.", "a relative of " + title + " that takes pooled text (vector_in)"},
+	}, title+" runs"); err != nil {
+		return nil, err
+	}
 	r.Variant = title + " klein"
 	if f.Guidance {
 		r.Variant = title + " dev"

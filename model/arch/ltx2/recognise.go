@@ -33,6 +33,14 @@ func (family Family) Recognise(file arch.File) (*arch.Recognised, error) {
 	if err != nil {
 		return nil, err
 	}
+	if err := file.TransformerConfig().Require(f.variant(), map[string]any{
+		"image_model": "ltxav", "num_layers": f.Blocks, "rope_type": "split", "frequencies_precision": "float64",
+		"causal_temporal_positioning": true, "use_middle_indices_grid": true, "timestep_scale_multiplier": 1000, "av_ca_timestep_scale_multiplier": 1000,
+		"positional_embedding_theta": 10000, "positional_embedding_max_pos": []int{20, 2048, 2048}, "audio_positional_embedding_max_pos": []int{20},
+		"vae_scale_factors": []int{8, 32, 32}, "cross_attention_adaln": f.Told, "apply_gated_attention": f.Gated,
+	}); err != nil {
+		return nil, err
+	}
 	r.Variant = f.variant()
 	return r, nil
 }

@@ -38,9 +38,19 @@ func (Family) Claims(own map[string]arch.Tensor) bool {
 // Recognise reads the hyper-parameters from shapes and metadata, and checks every tensor
 // against them.
 func (family Family) Recognise(file arch.File) (*arch.Recognised, error) {
+	relatives := [][2]string{{"keyframes_abs_pos_embedding", "a relative of " + title + " that marks keyframes"}}
+	if err := arch.RefuseRelatives(file.Tensors, relatives, title+" runs"); err != nil {
+		return nil, err
+	}
 	_, ok := file.Tensors["proj_in.weight"]
-	r, _, err := arch.FitNamed(family, file, nil, ok, func(name string) string { return name }, diffusersName, family.model)
+	r, f, err := arch.FitNamed(family, file, nil, ok, func(name string) string { return name }, diffusersName, family.model)
 	if err != nil {
+		return nil, err
+	}
+	if err := file.TransformerConfig().Require(title, map[string]any{
+		"image_model": "ltxv", "num_layers": f.Blocks, "rope_type": "interleaved", "frequencies_precision": "float32", "use_middle_indices_grid": false,
+		"timestep_scale_multiplier": 1000, "cross_attention_adaln": false, "caption_proj_before_connector": false,
+	}); err != nil {
 		return nil, err
 	}
 	r.Variant = title

@@ -31,6 +31,7 @@ func (Family) Claims(own map[string]arch.Tensor) bool {
 // Recognise reads the hyper-parameters from shapes and checks every tensor
 // against them.
 func (family Family) Recognise(file arch.File) (*arch.Recognised, error) {
+	file = file.RestoreLeadingOne(ownNames().positions, 3)
 	_, ok := file.Tensors["pos_embed"]
 	r, f, err := arch.FitNamed(family, file, nil, !ok, ownNames(), diffusersNames(), family.model)
 	if err != nil {

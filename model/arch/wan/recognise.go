@@ -25,6 +25,9 @@ func (Family) Claims(own map[string]arch.Tensor) bool {
 	return arch.Has(own, "condition_embedder.time_proj.")
 }
 
+// runs ends the refusal of a relative.
+const runs = "of WAN the models that make videos of text, pictures, control videos and a camera's path are supported"
+
 // relatives are models on top of WAN, by what they add to its names.
 func relatives() [][2]string {
 	return [][2]string{
@@ -40,13 +43,20 @@ func relatives() [][2]string {
 // Recognise reads the hyper-parameters from shapes and checks every tensor
 // against them.
 func (family Family) Recognise(file arch.File) (*arch.Recognised, error) {
-	const runs = "of WAN the models that make videos of text, pictures, control videos and a camera's path are supported"
 	if err := arch.RefuseRelatives(file.Tensors, relatives(), runs); err != nil {
 		return nil, err
 	}
+	config := file.TransformerConfig()
+	if err := refuseOtherClass(config); err != nil {
+		return nil, err
+	}
+	file = file.RestoreLeadingOne(ownNames().positions, 3)
 	_, ok := file.Tensors["head.modulation"]
 	r, f, err := arch.FitNamed(family, file, nil, !ok, ownNames(), diffusersNames(), family.model)
 	if err != nil {
+		return nil, err
+	}
+	if err := f.checkConfig(config); err != nil {
 		return nil, err
 	}
 	r.Variant = f.variant()

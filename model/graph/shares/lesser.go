@@ -63,6 +63,9 @@ func (s *Sized) lesser() (streams []string, tokens int64, err error) {
 			picture = r[0]
 		}
 	}
+	if picture.Len() == 0 { // a small image is padded to as many tokens as a smaller one
+		return nil, 0, nil
+	}
 	for _, beside := range []func(Span) bool{
 		func(t Span) bool { return t.End <= picture.First },
 		func(t Span) bool { return t.First >= picture.End },
