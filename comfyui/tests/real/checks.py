@@ -13,8 +13,10 @@ import time
 import unittest
 
 import asked
+import input_rules
 import lora_files
 import report
+import speed_nodes
 import workflows
 from graph import DISABLED, Graph
 from PIL import Image, ImageChops, ImageStat
@@ -548,7 +550,7 @@ class Lost(Check):
             self.assertNotIn(lost, cluster.plan_nodes("frail"))
 
 
-ORDER = (Equality, HalfPrecision, Queue, Refusals, Asked, Families, lora_files.LoRAFiles, Text, Workflows, Lost)
+ORDER = (Equality, HalfPrecision, Queue, Refusals, speed_nodes.SpeedNodes, Asked, Families, input_rules.InputRules, lora_files.LoRAFiles, Text, Workflows, Lost)
 
 
 def stopped(number, _):
@@ -573,7 +575,7 @@ def run(a) -> int:
             folder.mkdir(parents=True)
         began = time.monotonic()
         world = Check.world = World(pathlib.Path(sys.executable), a.comfyui, a.distorch, folder)
-        lora_files.LoRAFiles.world = world
+        lora_files.LoRAFiles.world = speed_nodes.SpeedNodes.world = input_rules.InputRules.world = world
         try:
             if a.write_workflows:
                 workflows.write(world.comfy.get("/object_info"))

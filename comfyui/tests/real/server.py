@@ -30,6 +30,7 @@ class Run:
     posted: float  # time.monotonic of POST /prompt
     events: list = field(default_factory=list)  # (time.monotonic, type, data)
     previews: list = field(default_factory=list)  # (time.monotonic, JPEG)
+    texts: list = field(default_factory=list)  # shown under nodes, in order
     outputs: dict = field(default_factory=dict)
     status: str = ""
 
@@ -160,6 +161,8 @@ class ComfyUI:
                 if isinstance(message, bytes):
                     if running is not None and struct.unpack(">II", message[:8]) == (1, 1):
                         running.previews.append((now, message[8:]))
+                    elif running is not None and struct.unpack(">I", message[:4]) == (3,):
+                        running.texts.append(message[8 + struct.unpack(">I", message[4:8])[0]:].decode())
                     continue
                 event = json.loads(message)
                 run = self.runs.get(event["data"].get("prompt_id"))

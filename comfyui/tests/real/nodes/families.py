@@ -45,6 +45,10 @@ LTX2 = {
     "connector_num_layers": 1, "connector_attention_head_dim": 16, "connector_num_attention_heads": 4, "connector_apply_gated_attention": True,
     "audio_connector_attention_head_dim": 12, "audio_connector_num_attention_heads": 4, "use_keyframes_abs_pos_embedding": False,
 }
+LTX20 = {
+    **LTX2, "caption_channels": 48, "caption_proj_before_connector": False, "caption_projection_first_linear": True, "cross_attention_adaln": False,
+    "apply_gated_attention": False, "connector_attention_head_dim": 12, "connector_apply_gated_attention": False,
+}
 
 LTXV = {
     "in_channels": 128, "cross_attention_dim": 64, "attention_head_dim": 32, "num_attention_heads": 2, "caption_channels": 40, "num_layers": 2,
@@ -90,6 +94,8 @@ FAMILIES = {
     "hunyuan_video": ("HunyuanVideo", HUNYUAN, {"axes_dim": "8,12,12"}, (1, 16, 3, 8, 6), 40),
     "hunyuan_i2v": ("HunyuanVideoI2V", {**HUNYUAN, "in_channels": 33, "guidance_embed": False}, {"axes_dim": "8,12,12"}, (1, 16, 3, 8, 6), 40),
     "ltx2": ("LTXAV", LTX2, {}, (1, 128, 3, 4, 6), 112),
+    "ltx20": ("LTXAV", LTX20, {"config": json.dumps({"transformer": LTX20})}, (1, 128, 3, 4, 6), 96),  # text after the connectors
+    "ltx20_bare": ("LTXAV", LTX20, {"config": json.dumps({"transformer": LTX20})}, (1, 128, 3, 4, 6), 96),  # a file without them
     "ltxv": ("LTXV", {"image_model": "ltxv", **LTXV}, {"config": json.dumps({"transformer": LTXV})}, (1, 128, 3, 4, 4), 40),
     "lumina2": ("Lumina2", LUMINA, {"axes_dim": "8,8,8"}, (1, 16, 8, 6), 40),
     "z_image": ("ZImage", {
@@ -154,8 +160,10 @@ class Model:
     def load(self, family):
         model = config(family).get_model({}, "")
         made = weights({k: tuple(v.shape) for k, v in model.diffusion_model.state_dict().items()}, SEEDS.get(family, 1))
-        SHAPES[shapes(made)] = family
         model.diffusion_model.load_state_dict(made)
+        if family.endswith("_bare"):
+            made = {k: t for k, t in made.items() if "_connector." not in k}
+        SHAPES[shapes(made)] = family
         path = os.path.join(FOLDER, f"{family}.safetensors")
         if not os.path.exists(path):
             safetensors.torch.save_file(made, path + ".part", FAMILIES[family][2])
@@ -182,7 +190,7 @@ class Text:
 
     @classmethod
     def INPUT_TYPES(cls):
-        return {"required": {"family": (known(),), "seed": ("INT", {"default": 1}), "extra": (["", "reference", "reference index", "image", "guide", "control"],)}}
+        return {"required": {"family": (known(),), "seed": ("INT", {"default": 1}), "extra": (["", "reference", "reference index", "reference twice", "image", "guide", "control"],)}}
 
     RETURN_TYPES, FUNCTION, CATEGORY = ("CONDITIONING", "LATENT"), "make", CATEGORY
 
@@ -196,6 +204,8 @@ class Text:
             around["attention_mask"] = torch.tensor([[1, 1, 1, 1, 1, 0, 0]])
         if extra.startswith("reference"):
             around["reference_latents"] = [latent[..., :4, :4].contiguous()]
+        if extra == "reference twice":
+            around["reference_latents"].append(latent[..., 2:, :2].contiguous())
         if extra == "reference index":
             around["reference_latents_method"] = "index"
         if extra == "image":
