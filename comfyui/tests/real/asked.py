@@ -26,6 +26,7 @@ SMALL = {"width": 128, "height": 128, "batch_size": 1}
 VALUES = {
     "lora_name": "kohya.safetensors", "cfg": 2.0, "steps": STEPS, "seed": 1, "noise_seed": 1,
     "start_percent": 0.0, "end_percent": 1.0, "double_layers": "0", "single_layers": "1", "layers": "0",
+    "backend": "cudagraphs",  # inductor would need a C++ compiler and minutes for the local MODEL
 }
 TEXTS = ("large red circle on blue", "small yellow square on purple", "small white cross on red")
 SECONDS = 120

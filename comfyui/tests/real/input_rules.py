@@ -13,7 +13,7 @@ from report import distance, row
 from world import World
 
 LIMIT = 1e-4
-METHOD = "reference_latents_method"
+EAGER_CACHE = {"reuse_threshold": 3.0, "start_percent": 0.0, "end_percent": 1.0, "verbose": False}
 
 
 class InputRules(unittest.TestCase):
@@ -33,19 +33,24 @@ class InputRules(unittest.TestCase):
         cluster.wait_until(f"{family}.safetensors on an agent", lambda: cluster.copies(f"{family}.safetensors") > 0)
         return True
 
-    def compare(self, family: str, extra: str, **options: str) -> None:
+    def compare(self, family: str, extra: str, cache: bool = False, **options: str) -> None:
         """Samples a family locally and on the cluster, with options set on both conditionings."""
-        what = " ".join([family, extra, *(f"{k}={v or None}" for k, v in options.items())])
+        words = [family, extra, "EasyCache" if cache else "", *(f"{k}={v or None}" for k, v in options.items())]
+        what = ", ".join(filter(None, words))
         with self.subTest(what):
             g = Graph()
             texts = [g.add("DistorchTestFamilyText", family=family, seed=seed, extra=extra) for seed in (1, 2)]
-            inputs: dict[str, Any] = {"latent_image": [texts[0][0], 1], "seed": 3, "steps": 2, "cfg": 2.0}
+            inputs: dict[str, Any] = {"latent_image": [texts[0][0], 1], "seed": 3, "cfg": 2.0}
+            inputs["steps"] = 6 if cache else 2
             for name, value in options.items():
                 texts = [g.add("DistorchTestOption", conditioning=t, name=name, value=value) for t in texts]
             inputs.update(positive=texts[0], negative=texts[1], sampler_name="euler", scheduler="simple", denoise=1.0)
             placement = {"dtype": "f32", "virtual_vram_gb": 0.0, "allocation": ""}
             remote = g.add(self.world.loader, model=f"{family}.safetensors", **placement)
-            sampled = [g.add("KSampler", model=m, **inputs) for m in (remote, g.add("DistorchTestFamily", family=family))]
+            models = [remote, g.add("DistorchTestFamily", family=family)]
+            if cache:
+                models = [g.add("EasyCache", model=m, **EAGER_CACHE) for m in models]
+            sampled = [g.add("KSampler", model=m, **inputs) for m in models]
             saved = [g.save(g.add("DistorchTestFamilyLatent", samples=latent), "rules") for latent in sampled]
             run = self.world.comfy.run(g)
             d = distance(*(run.latent(self.world.comfy, s) for s in saved))
@@ -60,12 +65,18 @@ class InputRules(unittest.TestCase):
             ("chroma", ("index",)),
         ):
             for method in methods if self.is_known(family) else ():
-                self.compare(family, "reference twice", **{METHOD: method})
+                self.compare(family, "reference twice", reference_latents_method=method)
 
     def test_connected_text(self) -> None:
         for family in ("ltx20", "ltx20_bare", "ltx2"):
             if self.is_known(family):
                 self.compare(family, "", unprocessed_ltxav_embeds="")
+
+    def test_easycache_in_other_families(self) -> None:
+        """These have input channels beside the noise, two latents, and a class that ignores the cache."""
+        for family, extra in (("wan_i2v", "image"), ("ltx2", ""), ("sd35", "")):
+            if self.is_known(family):
+                self.compare(family, extra, cache=True)
 
     def test_no_pooled_vector(self) -> None:
         g = Graph()

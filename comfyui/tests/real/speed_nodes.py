@@ -11,7 +11,7 @@ from typing import Any
 
 from graph import Graph
 from report import distance, row
-from world import F32, STEPS, Sampling, World
+from world import F32, MODEL, STEPS, Sampling, World
 
 LIMIT = 1e-4
 LEAST_EFFECT = 1e-3  # of EasyCache on the latent, so that a cache that skips nothing cannot pass
@@ -39,11 +39,12 @@ class SpeedNodes(unittest.TestCase):
                 for _ in range(repeats):
                     negative = g.add("ConditioningConcat", conditioning_to=negative, conditioning_from=g.words("", 3.5))
                 cache = {"reuse_threshold": 0.3, "start_percent": 0.15, "end_percent": 0.95, "verbose": False}
-                models = [g.add("EasyCache", model=m, **cache) for m in (self.world.remote(g), self.world.local(g))]
+                loaded = self.world.remote(g, MODEL)
+                models = [g.add("EasyCache", model=m, **cache) for m in (loaded, self.world.local(g))]
                 inputs = {"positive": positive, "negative": negative, "cfg": cfg, "steps": STEPS, "denoise": 1.0}
                 inputs.update(sampler_name="euler", scheduler="simple", seed=5)
                 inputs.update(latent_image=g.add("EmptySD3LatentImage", width=128, height=128, batch_size=1))
-                samplers = [g.add("KSampler", model=m, **inputs) for m in (*models, self.world.remote(g))]
+                samplers = [g.add("KSampler", model=m, **inputs) for m in (*models, loaded)]
                 saved = [g.save(latent, "easycache") for latent in samplers]
                 run = comfy.run(g)
                 remote, local, uncached = (run.latent(comfy, s) for s in saved)
