@@ -13,7 +13,6 @@ import itertools
 from typing import Any
 
 import torch
-
 from comfy.patcher_extension import WrappersMP
 
 KEY = "easycache"  # under which the node registers its wrappers

@@ -14,9 +14,8 @@ import weakref
 from collections.abc import Callable
 from typing import Any
 
-import torch
-
 import comfy.conds
+import torch
 
 from . import refuse
 from .errors import ClusterError, shown

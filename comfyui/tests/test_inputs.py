@@ -11,10 +11,9 @@ import weakref
 from typing import Any
 from unittest import mock
 
-import torch
-
 import case
 import server
+import torch
 from comfy import model_base
 
 REFERENCE = [torch.ones(1, 16, 4, 6)]

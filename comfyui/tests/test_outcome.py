@@ -13,6 +13,7 @@ from unittest import mock
 
 import case
 import server
+
 from comfyui import nodes, outcome
 
 BOTH = [{"node_name": "attic", "share": 0.37}, {"node_name": "den", "share": 0.63}]

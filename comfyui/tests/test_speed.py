@@ -13,12 +13,12 @@ from collections.abc import Callable
 from typing import Any
 from unittest import mock
 
-import torch
-
 import case
 import server
+import torch
 from comfy import model_base
 from comfy.patcher_extension import WrappersMP
+
 from comfyui import nodes
 
 OVERRIDE = "optimized_attention_override"
@@ -159,7 +159,10 @@ class Kernels(case.Connected):
             ("attention override attention_override_sage", lambda m: set_override(m, wrap_attention(nag_forward))),
             ("attention override attention_override_sage", lambda m: set_scaling_override(m, get_sage_func())),
             ("attention override attention_pytorch", lambda m: m.set_model_optimized_attention(disguised)),
-            ("replaced object diffusion_model.double_blocks.0.img_attn.forward", lambda m: patch_forward(m, nag_forward)),
+            (
+                "replaced object diffusion_model.double_blocks.0.img_attn.forward",
+                lambda m: patch_forward(m, nag_forward),
+            ),
             (
                 "replaced object diffusion_model.double_blocks.0",
                 lambda m: m.add_object_patch("diffusion_model.double_blocks.0", compiled(torch.nn.Identity())),

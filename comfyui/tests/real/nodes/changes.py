@@ -7,10 +7,9 @@ from __future__ import annotations
 
 from typing import Any
 
-import torch
-
 import comfy.ldm.modules.attention as attention
 import node_helpers
+import torch
 from comfy_api.torch_helpers import set_torch_compile_wrapper
 
 
