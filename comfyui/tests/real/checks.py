@@ -13,6 +13,7 @@ import time
 import unittest
 
 import asked
+import day
 import input_rules
 import lora_files
 import report
@@ -550,7 +551,14 @@ class Lost(Check):
             self.assertNotIn(lost, cluster.plan_nodes("frail"))
 
 
-ORDER = (Equality, HalfPrecision, Queue, Refusals, speed_nodes.SpeedNodes, Asked, Families, input_rules.InputRules, lora_files.LoRAFiles, Text, Workflows, Lost)
+class Day(Check):
+    """A day of work, on a cluster and a ComfyUI of its own."""
+
+    def test_one_day(self):
+        day.Day(self, self.world).play()
+
+
+ORDER = (Equality, HalfPrecision, Queue, Refusals, speed_nodes.SpeedNodes, Asked, Families, input_rules.InputRules, lora_files.LoRAFiles, Text, Workflows, Lost, Day)
 
 
 def stopped(number, _):
