@@ -17,7 +17,6 @@ import (
 	"fmt"
 	"strings"
 
-	"github.com/distorch/distorch/internal/edits"
 	"github.com/distorch/distorch/placement"
 )
 
@@ -128,7 +127,7 @@ func (e *UnknownDeviceError) Error() string {
 	if e.Nearest != "" {
 		return fmt.Sprintf("the catalogue has no device %q; did you mean %s?", e.Name, e.Nearest)
 	}
-	return fmt.Sprintf("the catalogue has no device %q; `distorch devices` lists those it has", e.Name)
+	return fmt.Sprintf("the catalogue has no device %q; `distorch devices` lists those it has, and docs/devices.md shows how to describe another", e.Name)
 }
 
 // fold makes spellings of one name equal: "RTX 4090", "rtx_4090", "rtx4090".
@@ -150,13 +149,11 @@ func short(folded string) string {
 // *[UnknownDeviceError].
 func Lookup(name string) (Entry, error) {
 	want := fold(name)
-	var names []string
 	for _, e := range Entries() {
 		for _, known := range append([]string{e.Name}, e.Aliases...) {
 			if fold(known) == want {
 				return e, nil
 			}
-			names = append(names, known)
 		}
 	}
 	for _, e := range Entries() {
@@ -166,7 +163,12 @@ func Lookup(name string) (Entry, error) {
 			}
 		}
 	}
-	return Entry{}, &UnknownDeviceError{Name: name, Nearest: edits.Nearest(strings.ToLower(name), names)}
+	for _, e := range Entries() { // with the memory size, such as rtx5060ti-16gb
+		if short(fold(fmt.Sprintf("%s%dgb", e.Name, e.Memory/gib))) == short(want) {
+			return e, nil
+		}
+	}
+	return Entry{}, &UnknownDeviceError{Name: name, Nearest: suggestName(name)}
 }
 
 func (e Entry) fraction() Fraction {

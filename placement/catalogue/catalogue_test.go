@@ -50,7 +50,12 @@ func TestEntries(t *testing.T) {
 }
 
 func TestUnknown(t *testing.T) {
-	for name, near := range map[string]string{"rtx4091": "rtx4090", "H100-SMX": "h100-sxm", "ryzen-7950": "ryzen-7950x", "quantum": ""} {
+	for name, near := range map[string]string{
+		"rxt4090": "rtx4090", "rtx409": "rtx4090", "H100-SMX": "h100-sxm", "rtx4070-supr": "rtx4070-super", "ryzen-7950": "ryzen-7950x", "quantum": "",
+		// Other GPUs are no spellings.
+		"rtx4091": "", "rtx6060": "", "rtx4090d": "", "rtx5080-super": "", "rtx4050": "", "gtx1080": "", "gtx1660": "", "rx7900m": "", "rx6700": "",
+		"rx7800xtx": "", "rtx3080-20gb": "", "a10": "", "l40": "", "p100": "", "b200": "", "arc-a750": "",
+	} {
 		_, err := catalogue.Lookup(name)
 		var unknown *catalogue.UnknownDeviceError
 		if !errors.As(err, &unknown) || unknown.Nearest != near {
@@ -59,6 +64,8 @@ func TestUnknown(t *testing.T) {
 	}
 	for name, want := range map[string]string{
 		"RTX 4090": "rtx4090", "rtx_4090": "rtx4090", "Arc A770": "arc-a770", "3090": "rtx3090", "GeForce RTX 3090": "rtx3090", "7900 XTX": "rx7900xtx",
+		"rtx5060": "rtx5060", "RTX 5060 Ti 16GB": "rtx5060ti", "rtx5060ti-8gb": "rtx5060ti-8gb", "4070 Ti Super": "rtx4070ti-super", "RX 9070 XT": "rx9070xt",
+		"NVIDIA GeForce RTX 4060 Laptop GPU": "rtx4060-laptop", "RTX 3070 Ti Mobile": "rtx3070ti-laptop", "rtx2080ti": "rtx2080ti", "rtx3060ti": "rtx3060ti",
 	} {
 		if e, err := catalogue.Lookup(name); err != nil || e.Name != want {
 			t.Errorf("%s finds %q, %v", name, e.Name, err)
@@ -75,6 +82,19 @@ func TestUnknown(t *testing.T) {
 				t.Errorf("%s may be %s and %s", short, was, e.Name)
 			}
 			own[short] = e.Name
+		}
+	}
+}
+
+// TestDerivedPeaks compares rates that are derived from cores and clock with rates that the makers state.
+func TestDerivedPeaks(t *testing.T) {
+	for name, f16 := range map[string]float64{"rtx2080ti": 53.8, "rtx3070": 40.6, "rtx4070ti": 80.2, "rtx5070": 61.7, "rx7900xt": 103, "rx9070xt": 195} {
+		e, err := catalogue.Lookup(name)
+		if err != nil {
+			t.Fatal(err)
+		}
+		if got := e.Peaks[1].FLOPs / 1e12; math.Abs(got/f16-1) > 0.005 {
+			t.Errorf("%s: %.1f TFLOP/s in %s, want %.1f", name, got, e.Peaks[1].DType, f16)
 		}
 	}
 }

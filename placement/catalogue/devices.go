@@ -5,6 +5,7 @@ package catalogue
 
 import (
 	"slices"
+	"strings"
 
 	"github.com/distorch/distorch/placement"
 )
@@ -20,10 +21,14 @@ func peaks(bf16, f16, f32 float64) []Peak {
 	return []Peak{{"bf16", bf16 * tera}, {"f16", f16 * tera}, {"f32", f32 * tera}}
 }
 
-// Entries are all devices: GPUs by maker and age, then processors.
-func Entries() []Entry { return slices.Concat(geForce(), professional(), others(), processors()) }
+// Entries returns all devices: GeForce and Radeon GPUs by name, other GPUs, then processors.
+func Entries() []Entry {
+	consumer := slices.Concat(geForce(), consumerGPUs())
+	slices.SortFunc(consumer, func(a, b Entry) int { return strings.Compare(a.Name, b.Name) })
+	return slices.Concat(consumer, professional(), others(), processors())
+}
 
-// geForce are NVIDIA's desktop cards.
+// geForce returns the GeForce GPUs whose rates NVIDIA's whitepapers state.
 func geForce() []Entry {
 	return []Entry{
 		{
