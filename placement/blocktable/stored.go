@@ -55,27 +55,6 @@ func ParseStored(name string) (placement.DType, bool) {
 	return placement.DType(low), slices.Contains(StoredDTypes(), placement.DType(low))
 }
 
-// LookupVariant is Lookup of a model's name, or of that of its file in another
-// dtype: flux1-dev_int8_convrot, wan2.1_t2v_14B_fp8_scaled. The dtype is empty
-// without one.
-func LookupVariant(name string) (Known, placement.DType, error) {
-	words := alike(name)
-	for _, k := range all() {
-		rest, ok := strings.CutPrefix(words, alike(k.Name))
-		if ok && rest == "" {
-			return k, "", nil
-		}
-		for _, stored := range StoredNames() {
-			if ok && rest == "-"+alike(stored) {
-				d, _ := ParseStored(stored)
-				return k, d, nil
-			}
-		}
-	}
-	_, err := Lookup(name)
-	return Known{}, "", err
-}
-
 // Family are the models whose names begin with a name that is no model's, such as wan2.2,
 // flux or ltx, in the order they are listed. No number is cut, nor a word before its
 // third letter.
@@ -93,15 +72,6 @@ func Family(name string) (out []Known) {
 		}
 	}
 	return out
-}
-
-// alike is a name as it compares with others: without regard to case and to what
-// stands between words, and without words of files that have the same table.
-func alike(name string) string {
-	words := strings.FieldsFunc(strings.ReplaceAll(strings.ToLower(name), "flux.1", "flux1"), func(r rune) bool { return strings.ContainsRune("-_. ", r) })
-	return strings.Join(slices.DeleteFunc(words, func(w string) bool {
-		return slices.Contains([]string{"krea", "kontext", "t2v", "720p"}, w)
-	}), "-")
 }
 
 // stored are the bytes of parameters in a file, of which some are small and

@@ -5,6 +5,7 @@ package blocktable_test
 
 import (
 	"slices"
+	"strings"
 	"testing"
 
 	"github.com/distorch/distorch/placement"
@@ -27,9 +28,31 @@ func TestVariantsByTheirNames(t *testing.T) {
 			t.Errorf("%s: %v", name, err)
 		}
 	}
-	for _, name := range []string{"flux1-devint8", "int8", "-int8", "flux9-fp8", "", "flux1-dev_int8_convrot_x", "wan2.1_i2v_480p_14B_fp8_scaled"} {
+	for _, name := range []string{"flux1-devint8", "int8", "-int8", "flux9-fp8", "", "flux1-dev_int8_convrot_x", "wan2.2_s2v_14B_fp8_scaled", "hunyuanvideo1.5_720p_t2v_fp16", "flux1-dev-fp8-q8_0", "ltx-2.4", "flux1-dev-22b"} {
 		if _, _, err := blocktable.LookupVariant(name); err == nil {
 			t.Errorf("%s is known", name)
+		}
+	}
+}
+
+func TestSpellings(t *testing.T) {
+	for name, want := range map[string]string{
+		"qwen-image-edit": "qwen-image", "qwen_image_edit_2511_bf16.safetensors": "qwen-image bf16", "Qwen-Image-2.1": "qwen-image-2.1", "qwenimage": "qwen-image",
+		"ltx-2.3-22b-distilled-fp8": "ltx-2.3 f8_e4m3", "ltx-2-19b-dev-fp8": "ltx-2 f8_e4m3", "LTX2.3": "ltx-2.3", "ltx-video-2b-v0.9.5": "ltxv-2b",
+		"wan2.1_i2v_480p_14B_fp8_scaled": "wan2.1-i2v-14b f8_e4m3", "Wan2_1-T2V-14B_fp8_e4m3fn_scaled_KJ": "wan2.1-14b f8_e4m3", "wan22-14b": "wan2.2-14b",
+		"Wan2.2-I2V-A14B-HighNoise-Q4_K_M.gguf": "wan2.2-i2v-14b q4_k", "wan2.1_t2v_1.3B_fp16": "wan2.1-1.3b f16", "wan2.2_ti2v_5B_fp16": "wan2.2-5b f16",
+		"flux-dev": "flux1-dev", "flux-kontext": "flux1-dev", "FLUX.2-dev": "flux2-dev", "flux-2-klein-base-4b-fp8": "flux2-klein-4b f8_e4m3",
+		"flux3-klein-base": "flux3-klein-base", "zimage-turbo": "z-image-turbo", "z_image_base": "z-image", "sd35_large_turbo": "sd3.5-large-turbo",
+		"Chroma1-HD": "chroma", "hunyuan_video_image_to_video_720p_bf16": "hunyuan-video-i2v bf16",
+	} {
+		k, stored, err := blocktable.LookupVariant(name)
+		if got := strings.TrimSpace(k.Name + " " + string(stored)); err != nil || got != want {
+			t.Errorf("%s is %q (%v), want %q", name, got, err, want)
+		}
+	}
+	for _, name := range blocktable.Names() {
+		if k, _, err := blocktable.LookupVariant(name); err != nil || k.Name != name {
+			t.Errorf("%s is %q (%v)", name, k.Name, err)
 		}
 	}
 }
