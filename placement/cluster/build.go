@@ -24,6 +24,25 @@ const (
 	defaultNIC         = 1e9 / 8 * LineShare
 )
 
+// PeerLatency is the default latency between two devices of a node, in seconds.
+const PeerLatency = defaultPeerLatency
+
+// GPUReserve returns the memory that a GPU of this size keeps free by default.
+func GPUReserve(memory placement.Bytes) placement.Bytes { return min(defaultReserve, memory/8) }
+
+// RAMReserve returns the RAM that a node with this much RAM keeps free by default.
+func RAMReserve(ram placement.Bytes) placement.Bytes { return min(defaultRAMReserve, ram/4) }
+
+// NamedNetwork returns the link of a network that cluster files know by name, such as wifi6.
+func NamedNetwork(name string) (placement.Link, bool) {
+	for _, n := range networks() {
+		if n.name == name {
+			return placement.Link{BytesPerSecond: n.bytesPerSecond, Latency: n.latency, Source: placement.SourcePublished}, true
+		}
+	}
+	return placement.Link{}, false
+}
+
 func (m *mapping) number(key string, fallback float64) float64 {
 	if v := m.has[key]; v != nil {
 		return v.number
@@ -174,7 +193,7 @@ func (b *builder) node(m *mapping) placement.Node {
 	n.Link.Latency = m.number("latency", n.Link.Latency)
 	n.Link.Source = placement.Source(m.text("link_source", string(n.Link.Source)))
 	ram := m.bytes("ram", 0)
-	reserve := m.bytes("ram_reserve", min(defaultRAMReserve, ram/4))
+	reserve := m.bytes("ram_reserve", RAMReserve(ram))
 	if reserve > ram {
 		b.bad(m.spotOf("ram_reserve"), "ram_reserve is %s and ram only %s; make it smaller", reserve, ram)
 		reserve = ram
@@ -308,7 +327,7 @@ func (b *builder) room(d *placement.Device, m *mapping, host memory) bool {
 		}
 		return false
 	}
-	reserve := min(defaultReserve, d.Allocatable/8)
+	reserve := GPUReserve(d.Allocatable)
 	if d.Kind == placement.KindCPU {
 		reserve = min(host.reserve, d.Allocatable)
 	}

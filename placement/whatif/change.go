@@ -17,7 +17,7 @@ import (
 	"github.com/distorch/distorch/placement/cluster"
 )
 
-// catalogued is a device by name.
+// catalogued returns a device by name. A GPU has the reserve that a cluster file would give it.
 func (e *editor) catalogued(w word) (placement.Device, error) {
 	if e.opt.Device == nil {
 		return placement.Device{}, e.bad(w, "", "no device by name: there is no catalogue here")
@@ -28,6 +28,9 @@ func (e *editor) catalogued(w word) (placement.Device, error) {
 	d, err := e.opt.Device(w.s)
 	if err != nil {
 		return d, fmt.Errorf("what-if %q: character %d: %w", e.text, w.at+1, err)
+	}
+	if d.Kind == placement.KindGPU {
+		d.Reserve = max(d.Reserve, cluster.GPUReserve(d.Allocatable))
 	}
 	return d, nil
 }
@@ -72,7 +75,7 @@ func (e *editor) addNode(w word) error {
 		return e.bad(name, "", "a name that no node has yet")
 	}
 	n := placement.Node{
-		ID: placement.NodeID(name.s), Name: name.s, HasModel: true, Member: true, Cards: true,
+		ID: placement.NodeID(name.s), Name: name.s, HasModel: true, Member: true, Cards: true, PeerLatency: cluster.PeerLatency,
 		Link: placement.Link{BytesPerSecond: oneGigabit, Latency: 1e-4, Source: placement.SourceGiven},
 	}
 	at := items.at

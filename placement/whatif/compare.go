@@ -26,14 +26,13 @@ type Row struct {
 	Certificate placement.Certificate `json:"certificate,omitzero"`
 	Short       placement.Bytes       `json:"short_bytes,omitempty"` // what it lacks where it does not fit
 	Why         string                `json:"why,omitempty"`
-
-	otherWork bool // its step is that of another objective than the base's
+	OtherWork   bool                  `json:"other_work,omitempty"` // the change sets another objective, so the steps are not comparable
 }
 
 // Compare places the base, each change alone, and all changes together where there are several that do not take each
 // other's place. The first row is the base. Errors are those of [Apply] and of [placement.Place], but for a scenario that does not fit, which is a row.
 func Compare(base Scenario, changes []string, opt Options) ([]Row, error) {
-	texts, scenarios := []string{""}, []Scenario{base}
+	applied, scenarios := [][]string{nil}, []Scenario{base}
 	all, together := base, len(changes) > 1 && !rivals(changes)
 	for _, c := range changes {
 		s, err := Apply(base, c, opt)
@@ -45,21 +44,22 @@ func Compare(base Scenario, changes []string, opt Options) ([]Row, error) {
 				return nil, fmt.Errorf("after the changes before it: %w", err)
 			}
 		}
-		texts, scenarios = append(texts, c), append(scenarios, s)
+		applied, scenarios = append(applied, []string{c}), append(scenarios, s)
 	}
 	if together {
-		texts, scenarios = append(texts, strings.Join(changes, "; ")), append(scenarios, all)
+		applied, scenarios = append(applied, changes), append(scenarios, all)
 	}
 	var rows []Row
 	for i, s := range scenarios {
-		r, err := place(s.Problem)
+		text := strings.Join(applied[i], "; ")
+		r, err := newRow(opt.place(s, applied[i]))
 		if err != nil {
-			if texts[i] != "" {
-				err = fmt.Errorf("what-if %q: %w", texts[i], err)
+			if text != "" {
+				err = fmt.Errorf("what-if %q: %w", text, err)
 			}
 			return nil, err
 		}
-		r.Change, r.otherWork = texts[i], s.Problem.Objective != base.Problem.Objective
+		r.Change, r.OtherWork = text, s.Problem.Objective != base.Problem.Objective
 		if i > 0 && r.Fits && rows[0].Fits {
 			r.Delta = r.StepSeconds/rows[0].StepSeconds - 1
 		}
@@ -87,8 +87,15 @@ func rivals(changes []string) bool {
 	return false
 }
 
-func place(p placement.Problem) (Row, error) {
-	plan, err := placement.Place(p, placement.Options{SkipLosses: true})
+func (o Options) place(s Scenario, changes []string) (*placement.Plan, error) {
+	if o.Place != nil {
+		return o.Place(s, changes)
+	}
+	return placement.Place(s.Problem, placement.Options{SkipLosses: true})
+}
+
+// newRow converts the result of a placement. A scenario that does not fit is a row, not an error.
+func newRow(plan *placement.Plan, err error) (Row, error) {
 	if err != nil {
 		if !placement.Infeasible(err) {
 			return Row{}, err
@@ -129,7 +136,7 @@ func (r Row) Cells() []string {
 	}
 	delta := ""
 	switch {
-	case r.otherWork:
+	case r.OtherWork:
 		delta = "other work"
 	case r.Change != "" && math.Abs(r.Delta) < 0.0005:
 		delta = "="

@@ -74,6 +74,9 @@ type Options struct {
 	Table func(t Tables) (placement.Model, []placement.Batch, error)
 	// Objective reads an objective as the command line writes it.
 	Objective func(text string) (placement.Objective, error)
+	// Place plans a scenario for [Compare]. The changes led to the scenario, and are empty for the base. Nil means
+	// [placement.Place].
+	Place func(s Scenario, changes []string) (*placement.Plan, error)
 }
 
 const (
@@ -211,12 +214,17 @@ func (e *editor) do(verb string, w word) error {
 func (e *editor) figure(n *placement.Node, key string, value word) (err error) {
 	switch key {
 	case "nic":
+		if link, ok := cluster.NamedNetwork(value.s); ok {
+			n.Link = link
+			return nil
+		}
 		n.Link.BytesPerSecond, err = e.rate(value)
 		n.Link.Source = placement.SourceGiven
 	case "disk":
 		n.Disk, err = e.rate(value)
 	case "ram":
 		n.RAM, err = e.size(value)
+		n.RAM -= cluster.RAMReserve(n.RAM)
 	case "latency":
 		if n.Link.Latency, err = cluster.ParseSeconds(value.s); err != nil {
 			err = e.bad(value, "", "a time such as 100us: %v", err)
