@@ -6,7 +6,6 @@ package coordinator
 import (
 	"cmp"
 	"context"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"slices"
@@ -43,36 +42,21 @@ func (c *Coordinator) Plan(ctx context.Context, req *pb.PlanRequest) (*pb.PlanRe
 	if err != nil {
 		return nil, toStatus(err)
 	}
-	_, q, err := c.second(ctx, st, asked, spec, p)
-	if err != nil {
+	if p, err = c.askPlanner(ctx, req, p, true); err != nil {
 		return nil, toStatus(err)
 	}
-	if req.GetExplain() {
-		if err := c.explain(ctx, p, q); err != nil {
-			return nil, toStatus(err)
-		}
+	_, q, err := c.second(ctx, st, asked, spec, p)
+	if err == nil && q != nil {
+		q, err = c.askPlanner(ctx, req, q, false)
+	}
+	if err != nil {
+		return nil, toStatus(err)
 	}
 	out, err := c.answer(st, p, q)
 	if q != nil && err == nil {
 		out.Second, err = c.answer(st, q, p)
 	}
 	return out, toStatus(err)
-}
-
-// explain has proposals say why. Of many nodes that takes minutes of a processor, so it is done
-// for one who asks at a time, and for nobody who has left.
-func (c *Coordinator) explain(ctx context.Context, all ...*reconcile.Proposal) error {
-	c.explains.Lock()
-	defer c.explains.Unlock()
-	for _, p := range all {
-		if ctx.Err() != nil {
-			return context.Cause(ctx)
-		}
-		if err := p.Explain(); err != nil {
-			return err
-		}
-	}
-	return nil
 }
 
 // answer is a proposal for who asked for it; other is that of the other model of a
@@ -89,13 +73,7 @@ func (c *Coordinator) answer(st *store.State, p, other *reconcile.Proposal) (out
 	if p.Err != nil {
 		out.Explanation = p.Err.Error() + "\n"
 	}
-	if p.Report != nil {
-		p.Report.Numerics = out.Plan.Numerics
-		if out.Report, err = json.Marshal(p.Report); err != nil {
-			return nil, fmt.Errorf("plan: %w", err)
-		}
-	}
-	return out, nil
+	return out, addReport(out, p)
 }
 
 // Deploy writes what the operator wants: a new deployment, or the next

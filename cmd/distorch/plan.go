@@ -4,8 +4,10 @@
 package main
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
+	"maps"
 	"os"
 	"path/filepath"
 	"regexp"
@@ -14,12 +16,15 @@ import (
 	"time"
 
 	"github.com/spf13/cobra"
+	"google.golang.org/protobuf/proto"
 
 	"github.com/distorch/distorch/cmd/internal/output"
 	"github.com/distorch/distorch/internal/home"
+	"github.com/distorch/distorch/internal/planner"
 	"github.com/distorch/distorch/model/lora"
 	"github.com/distorch/distorch/model/naming"
 	"github.com/distorch/distorch/placement"
+	"github.com/distorch/distorch/placement/blocktable"
 	"github.com/distorch/distorch/placement/cluster"
 	"github.com/distorch/distorch/placement/report"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
@@ -215,15 +220,17 @@ func newPlan(a *app) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "plan [NAME | --model MODEL]",
 		Short: "Show how a model would be placed and how fast it would be, and change nothing",
-		Long: `With --cluster it needs no coordinator and no network: a checkpoint's header, or
-the name of a published model, and a cluster file are enough. Without, it asks
-what a deployment on the live cluster would be. The beginning of several names,
-such as wan2.2, lists their models and formats with the time per step on these
-machines. The NAME of a deployment shows how it would be placed now, with --explain
-why, with --what-if what a change would bring it.
+		Long: `The output begins with a verdict: whether more machines speed up one image or a
+queue, and the time of a step and of an image for the model's usual request.
+The best plan of each kind and the chosen plan follow.
 
---what-if, --stored, --max-nodes and the like plan here, from the live nodes' own
-figures, and may plan what agents cannot run.`,
+With --cluster no coordinator and no network are needed: a cluster file and a
+checkpoint's header, or the name of a published model, are enough. Without it,
+the plan is for the live cluster. A prefix of several names, such as wan2.2,
+lists those models in each format. The NAME of a deployment shows how it would
+be placed now.`,
+		Example: `  distorch plan --model qwen-image-edit --cluster home.yaml --steps 8
+  distorch plan --model wan2.2-14b --what-if 'add node new: rtx5070ti,ram=32GB'`,
 		Args: arguments(0, "NAME"),
 	}
 	var f specFlags
@@ -233,62 +240,81 @@ figures, and may plan what agents cannot run.`,
 	operatorFlags(cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		if len(args) == 1 {
-			return a.anew(cmd, args[0], &f, &more)
+			return a.planDeployment(cmd, args[0], &more)
+		}
+		spec, err := f.planSpec(cmd, &more)
+		if err != nil {
+			return err
 		}
 		if models := family(f.model); len(models) > 0 {
-			if done, err := a.formats(cmd, &f, &more, models); done {
+			if done, err := a.formats(cmd, spec, &more, models); done {
 				return err
 			}
 		}
-		if more.local(cmd) {
-			return a.localPlan(cmd, &f, &more)
+		if more.cluster != "" {
+			return a.offlinePlan(cmd, &more, spec)
 		}
-		err := a.livePlan(cmd, &f, &more)
+		err = a.livePlan(cmd, &more, spec)
 		if exitCode(err) == exitNotFound {
-			return a.unheldPlan(cmd, &f, &more, err)
+			return a.unheldPlan(cmd, spec, &more, err)
 		}
 		return err
 	}
 	return cmd
 }
 
-// explaining is the least that a coordinator gets to say why: of dozens of nodes that takes many plans.
-const explaining = 3 * time.Minute
-
-// livePlan shows what the coordinator would deploy.
-func (a *app) livePlan(cmd *cobra.Command, f *specFlags, more *planFlags) error {
+// planSpec returns the deployment that the flags of plan describe. A cluster file may also be planned in f16.
+func (f specFlags) planSpec(cmd *cobra.Command, more *planFlags) (*pb.DeploymentSpec, error) {
+	var dtype placement.DType
+	if more.cluster != "" {
+		if f.model == "" {
+			return nil, usage(fmt.Errorf("--model is missing: name a checkpoint file, or one of %s", output.Or(blocktable.Names())))
+		}
+		var err error
+		if dtype, err = computeDType(f.dtype); err != nil {
+			return nil, usage(err)
+		}
+		f.dtype = ""
+	}
 	spec, err := f.spec("")
 	if err != nil {
-		return err
+		return nil, err
 	}
-	if err := more.ofPlan(cmd, spec); err != nil {
-		return err
-	}
+	spec.Dtype = cmp.Or(string(dtype), spec.Dtype)
+	return spec, more.applyTo(cmd, spec)
+}
+
+// searchTimeout is the minimum timeout for a question that takes many searches, which is slow on dozens of nodes.
+const searchTimeout = 3 * time.Minute
+
+// livePlan prints the coordinator's answer.
+func (a *app) livePlan(cmd *cobra.Command, f *planFlags, asked *pb.DeploymentSpec) error {
 	o, err := a.connect(cmd)
 	if err != nil {
 		return err
 	}
 	defer o.close()
+	spec := proto.CloneOf(asked)
 	if err := resolveModels(cmd, o, spec); err != nil {
 		return err
 	}
 	if err := resolveLoRAs(cmd, o, spec.Loras); err != nil {
 		return err
 	}
-	answer, err := more.ask(cmd, o, spec)
+	answer, err := f.ask(cmd, o, spec)
 	if err != nil {
 		return err
 	}
-	if more.asks(cmd) && !answer.Explained {
-		return a.localPlan(cmd, f, more)
+	if f.needsOptions(cmd) && !answer.OptionsApplied || f.needsExplanation(cmd) && !answer.Explained {
+		return a.offlinePlan(cmd, f, asked)
 	}
-	return a.writeAnswers(cmd, o, more, spec, answer)
+	return a.writeAnswers(cmd, o, f, spec, answer)
 }
 
-// anew shows how a deployment would be placed by what is known of the nodes by now.
-func (a *app) anew(cmd *cobra.Command, name string, f *specFlags, more *planFlags) error {
+// planDeployment prints how a deployment would be placed now.
+func (a *app) planDeployment(cmd *cobra.Command, name string, f *planFlags) error {
 	others := given(cmd, &specFlags{})
-	if more.cluster != "" {
+	if f.cluster != "" {
 		others = append(others, "--cluster")
 	}
 	if len(others) > 0 {
@@ -303,69 +329,84 @@ func (a *app) anew(cmd *cobra.Command, name string, f *specFlags, more *planFlag
 	if err != nil {
 		return err
 	}
-	if more.local(cmd) {
-		if err := more.inPlaceOf(cmd, spec); err != nil {
-			return err
-		}
-		return a.localPlan(cmd, f, more)
-	}
-	if err := more.ofPlan(cmd, spec); err != nil {
+	if err := f.applyTo(cmd, spec); err != nil {
 		return err
 	}
-	answer, err := more.ask(cmd, o, spec)
+	answer, err := f.ask(cmd, o, spec)
 	if err != nil {
 		return err
 	}
-	return a.writeAnswers(cmd, o, more, spec, answer)
-}
-
-// ask has the coordinator plan.
-func (f *planFlags) ask(cmd *cobra.Command, o *operator, spec *pb.DeploymentSpec) (*pb.PlanResponse, error) {
-	if f.explain {
-		o.timeout = max(o.timeout, explaining)
+	if f.needsOptions(cmd) && !answer.OptionsApplied {
+		return a.offlinePlan(cmd, f, spec)
 	}
-	return ask(cmd.Context(), o, "", o.Control.Plan, &pb.PlanRequest{Spec: spec, Explain: f.explain})
+	return a.writeAnswers(cmd, o, f, spec, answer)
 }
 
-// writeAnswers shows the plan that a coordinator would make, and that of the other model of a pair.
-func (a *app) writeAnswers(cmd *cobra.Command, o *operator, more *planFlags, spec *pb.DeploymentSpec, answer *pb.PlanResponse) error {
+// ask sends the question to the coordinator.
+func (f *planFlags) ask(cmd *cobra.Command, o *operator, spec *pb.DeploymentSpec) (*pb.PlanResponse, error) {
+	req, err := f.request(cmd, spec)
+	if err != nil {
+		return nil, err
+	}
+	if f.explain || len(f.changes) > 0 {
+		o.timeout = max(o.timeout, searchTimeout)
+	}
+	return ask(cmd.Context(), o, "", o.Control.Plan, req)
+}
+
+// writeAnswers prints a coordinator's plan, and in a table also that of the second model of a pair.
+func (a *app) writeAnswers(cmd *cobra.Command, o *operator, f *planFlags, spec *pb.DeploymentSpec, answer *pb.PlanResponse) error {
 	if err := possible(answer, spec); err != nil {
+		for _, rows := range [][]byte{answer.GetWhatIf(), answer.GetSecond().GetWhatIf()} {
+			if r, invalid := planner.ParseReport(rows); invalid == nil {
+				return errors.Join(a.writeReport(f, r, false, nil), err)
+			}
+		}
 		return err
 	}
-	tellUsual(cmd.ErrOrStderr(), spec.GetWorkload().GetDims(), answer.Plan.GetWorkload().GetDims())
+	if !answer.OptionsApplied || cmd.Flags().Changed("workload") { // otherwise the verdict states the request
+		tellUsual(cmd.ErrOrStderr(), spec.GetWorkload().GetDims(), withoutReferences(answer.Plan.GetWorkload().GetDims()))
+	}
 	names, err := nodeNames(cmd, o)
 	if err != nil {
 		return err
 	}
-	if err := a.writeAnswer(more, answer, names); err != nil || answer.Second == nil || more.format != planFormat(output.Table) {
+	if err := a.writeAnswer(f, answer, names); err != nil || answer.Second == nil || !f.isTable() {
 		return err
 	}
-	return a.writeAnswer(more, answer.Second, names)
+	return a.writeAnswer(f, answer.Second, names)
 }
 
-// writeAnswer shows what a coordinator would place, as a plan for a cluster file is shown.
+// withoutReferences returns a workload without the sizes of its reference images.
+func withoutReferences(words map[string]int64) map[string]int64 {
+	out := maps.Clone(words)
+	maps.DeleteFunc(out, func(word string, _ int64) bool {
+		return strings.HasSuffix(word, "_width") || strings.HasSuffix(word, "_height")
+	})
+	return out
+}
+
+// writeAnswer prints a coordinator's plan in the same form as a plan for a cluster file.
 func (a *app) writeAnswer(f *planFlags, answer *pb.PlanResponse, names map[string]string) error {
-	v, table := newPlanView(answer.Plan, names), f.format == planFormat(output.Table)
-	if len(answer.Report) == 0 || table && !answer.Explained { // a coordinator of a version before
-		if table {
+	v := newPlanView(answer.Plan, names)
+	if len(answer.Report) == 0 || f.isTable() && !answer.Explained { // an older coordinator
+		if f.isTable() {
 			return v.write(a.stdout)
 		}
 		return output.Write(a.stdout, output.Format(f.format), v)
 	}
-	r, err := report.Parse(answer.Report)
+	r, err := planner.ParseReport(answer.Report)
 	if err != nil {
 		return err
 	}
-	r.Workload = showWorkload(v.Workload)
+	if r.Plan == nil {
+		return errors.New("the coordinator's answer has no plan; install the same distorch on both machines")
+	}
+	r.Chart, r.Plan.Workload = answer.Chart, showWorkload(v.Workload)
 	for _, l := range v.LoRAs {
-		r.LoRAs = append(r.LoRAs, report.LoRA(l))
+		r.Plan.LoRAs = append(r.Plan.LoRAs, report.LoRA(l))
 	}
-	if err := a.writeReport(f, r, true, ""); err != nil || !table {
-		return err
-	}
-	p := &printer{w: a.stdout}
-	v.writeBeside(p)
-	return p.err
+	return a.writeReport(f, r, true, v.writeBeside)
 }
 
 // resolveModels is resolveModel for both models of a pair.

@@ -4,12 +4,10 @@
 package main
 
 import (
-	"cmp"
 	"fmt"
 
 	"github.com/distorch/distorch/placement"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
-	"github.com/spf13/cobra"
 )
 
 // flagsOf are the flags that ask for what a deployment is, its model and LoRAs apart.
@@ -46,29 +44,4 @@ func flagsOf(spec *pb.DeploymentSpec) (flags [][2]string) {
 	add("objective", spec.GetObjective())
 	add("numerics", spec.GetNumerics())
 	return flags
-}
-
-// inPlaceOf has the flags ask for what a deployment is, as far as they were not given, with the memory that it has.
-func (f *planFlags) inPlaceOf(cmd *cobra.Command, spec *pb.DeploymentSpec) error {
-	f.instead = spec.GetName()
-	flags, given := cmd.Flags(), map[string]bool{}
-	for _, name := range []string{"objective", "numerics"} {
-		given[name] = flags.Changed(name)
-	}
-	all := append(flagsOf(spec), [2]string{"model", spec.GetModel()}, [2]string{"with", spec.GetWith()})
-	if spec.GetNumerics() == "" {
-		all = append(all, [2]string{"numerics", string(placement.NumericsStable)})
-	}
-	if len(spec.GetLoras()) > 0 {
-		all = append(all, [2]string{"lora", cmp.Or(spec.Loras[0].GetName(), spec.Loras[0].GetId())})
-	}
-	for _, x := range all {
-		if given[x[0]] || x[1] == "" {
-			continue
-		}
-		if err := flags.Set(x[0], x[1]); err != nil {
-			return fmt.Errorf("deployment %s: --%s %s: %w", f.instead, x[0], x[1], err)
-		}
-	}
-	return nil
 }

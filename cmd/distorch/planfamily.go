@@ -7,15 +7,17 @@ import (
 	"errors"
 	"fmt"
 	"os"
-	"slices"
 	"strings"
 
 	"github.com/spf13/cobra"
 
 	"github.com/distorch/distorch/cmd/internal/output"
+	"github.com/distorch/distorch/internal/planner"
+	"github.com/distorch/distorch/model/checkpoint"
 	"github.com/distorch/distorch/placement"
 	"github.com/distorch/distorch/placement/blocktable"
 	"github.com/distorch/distorch/placement/cluster"
+	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 
 // formatView is one format of a published model on somebody's machines.
@@ -44,16 +46,16 @@ func family(ref string) []blocktable.Known {
 
 // formats lists the variants of a family in their formats, each placed by itself. It is false for a name that is a
 // model's on the live cluster.
-func (a *app) formats(cmd *cobra.Command, spec *specFlags, f *planFlags, models []blocktable.Known) (done bool, err error) {
-	for _, flag := range []string{"explain", "what-if", "stored", "with", "allocation", "virtual-vram", "pin", "lora", "compute"} {
+func (a *app) formats(cmd *cobra.Command, spec *pb.DeploymentSpec, f *planFlags, models []blocktable.Known) (done bool, err error) {
+	for _, flag := range []string{"explain", "what-if", "stored", "with", "allocation", "virtual-vram", "pin", "lora", "compute", "steps"} {
 		if cmd.Flags().Changed(flag) {
-			return true, usage(fmt.Errorf("--%s is for one model, and --model %s means several: name one, such as %s-fp8", flag, spec.model, models[0].Name))
+			return true, usage(fmt.Errorf("--%s is for one model, and --model %s means several: name one, such as %s-fp8", flag, spec.Model, models[0].Name))
 		}
 	}
 	if f.format == svgFormat {
-		return true, usage(fmt.Errorf("-o svg draws one model, and --model %s means several: name one, such as %s-fp8", spec.model, models[0].Name))
+		return true, usage(fmt.Errorf("-o svg draws one model, and --model %s means several: name one, such as %s-fp8", spec.Model, models[0].Name))
 	}
-	nodes, found, err := a.machines(cmd, spec.model, spec, f)
+	nodes, found, err := a.machines(cmd, spec, f)
 	if err != nil || found {
 		return err != nil, err
 	}
@@ -67,7 +69,7 @@ func (a *app) formats(cmd *cobra.Command, spec *specFlags, f *planFlags, models 
 			views = append(views, v)
 		}
 	}
-	if f.format != planFormat(output.Table) {
+	if !f.isTable() {
 		return true, output.Write(a.stdout, output.Format(f.format), views)
 	}
 	return true, a.writeFormats(views)
@@ -75,11 +77,11 @@ func (a *app) formats(cmd *cobra.Command, spec *specFlags, f *planFlags, models 
 
 // unheldPlan is for a model that no node holds: a published one, or a file of this machine where a flag asks for more
 // than what would be deployed. refused is what was said to that.
-func (a *app) unheldPlan(cmd *cobra.Command, spec *specFlags, f *planFlags, refused error) error {
-	if info, err := os.Stat(spec.model); err == nil && info.Mode().IsRegular() && f.asks(cmd) {
-		return a.localPlan(cmd, spec, f)
+func (a *app) unheldPlan(cmd *cobra.Command, spec *pb.DeploymentSpec, f *planFlags, refused error) error {
+	if info, err := os.Stat(spec.Model); err == nil && info.Mode().IsRegular() && (f.needsExplanation(cmd) || f.needsOptions(cmd)) {
+		return a.offlinePlan(cmd, f, spec)
 	}
-	if _, _, err := blocktable.LookupVariant(spec.model); err != nil {
+	if _, err := planner.LookupPublished(spec.Model); err != nil {
 		return refused
 	}
 	o, err := a.connect(cmd)
@@ -87,15 +89,16 @@ func (a *app) unheldPlan(cmd *cobra.Command, spec *specFlags, f *planFlags, refu
 		return refused
 	}
 	defer o.close()
-	if held, err := liveModel(cmd, o, spec.model); err != nil || held != nil {
+	if held, err := liveModel(cmd, o, spec.Model); err != nil || held != nil {
 		return refused
 	}
-	fmt.Fprintf(cmd.ErrOrStderr(), "distorch: no node holds %s: this is a plan for the published one\n", spec.model)
-	return a.localPlan(cmd, spec, f)
+	fmt.Fprintf(cmd.ErrOrStderr(), "distorch: no node holds %s: this is a plan for the published one\n", spec.Model)
+	spec.Model = checkpoint.Stem(spec.Model) // findPlanModel would repeat the notice for a file name
+	return a.offlinePlan(cmd, f, spec)
 }
 
 // machines are those of a cluster file, or the live nodes. found says that one of these has a model of that very name.
-func (a *app) machines(cmd *cobra.Command, ref string, spec *specFlags, f *planFlags) (nodes cluster.Cluster, found bool, err error) {
+func (a *app) machines(cmd *cobra.Command, spec *pb.DeploymentSpec, f *planFlags) (nodes cluster.Cluster, found bool, err error) {
 	if f.cluster != "" {
 		nodes, err = readCluster(f.cluster)
 		return nodes, false, err
@@ -105,47 +108,39 @@ func (a *app) machines(cmd *cobra.Command, ref string, spec *specFlags, f *planF
 		return nodes, false, err
 	}
 	defer o.close()
-	held, err := liveModel(cmd, o, ref)
+	held, err := liveModel(cmd, o, spec.Model)
 	if err != nil || held != nil {
 		return nodes, held != nil, err
 	}
-	nodes, beside, err := inventory(cmd, o, spec, "")
-	tellBeside(cmd, beside)
+	nodes, err = inventory(cmd, o, spec)
 	return nodes, false, err
 }
 
 // one places one model in one format.
-func (f *planFlags) one(cmd *cobra.Command, spec *specFlags, m blocktable.Known, format string, nodes cluster.Cluster) (formatView, error) {
+func (f *planFlags) one(cmd *cobra.Command, spec *pb.DeploymentSpec, m blocktable.Known, format string, nodes cluster.Cluster) (formatView, error) {
 	v := formatView{Model: m.Name + "-" + format, Title: m.Title, Format: format}
 	stored, _ := blocktable.ParseStored(format)
-	s, err := f.scenario(cmd, spec, &publishedModel{m, stored}, nodes)
+	q, err := f.question(cmd, spec, &planner.Published{Known: m, Stored: stored, Spelling: m.Name}, nodes)
 	if err != nil {
 		return v, err
 	}
-	if m.Branches > 1 && !cmd.Flags().Changed("objective") {
-		s.Problem.Objective.Kind = placement.ObjectivePair
+	objective := q.Objective
+	if q.DefaultObjective && q.Usual.Guidance {
+		objective.Kind = placement.ObjectivePair
 	}
-	v.Weights = uint64(s.Problem.Model.Weights())
-	plan, err := placement.Place(s.Problem, placement.Options{SkipLosses: true})
+	placed, err := q.Source.Place(q.Tables, objective, q.Limits, planner.Brief)
 	if err != nil {
-		if err = planError(err); exitCode(err) != exitInfeasible {
+		return v, planError(err)
+	}
+	v.Weights = uint64(placed.Problem.Model.Weights())
+	if placed.Plan == nil {
+		if err = planError(placed.Err); exitCode(err) != exitInfeasible {
 			return v, err
 		}
 		v.Message = shortfall(err)
 		return v, nil
 	}
-	v.Fits, v.Step = true, plan.StepSeconds
-	for i := range plan.Stages {
-		names := []string{plan.Stages[i].Name}
-		for _, m := range plan.Stages[i].Members {
-			names = append(names, m.Name)
-		}
-		for _, name := range names {
-			if !slices.Contains(v.Nodes, name) {
-				v.Nodes = append(v.Nodes, name)
-			}
-		}
-	}
+	v.Fits, v.Step, v.Nodes = true, placed.Plan.StepSeconds, planner.Nodes(placed.Plan)
 	return v, nil
 }
 

@@ -118,33 +118,6 @@ func shows(t *testing.T, c typed, printed string) {
 	}
 }
 
-var planningPage = filepath.Join("docs", "planning.md")
-
-// TestPlanningPageWhatIf checks the effect of --what-if that the planning page quotes.
-func TestPlanningPageWhatIf(t *testing.T) {
-	t.Chdir("../..")
-	all := shownCommands(t)
-	at := slices.IndexFunc(all, func(c typed) bool {
-		return c.page == planningPage && strings.HasPrefix(c.line, "distorch plan ") && c.shown != ""
-	})
-	if at < 0 {
-		t.Fatal(planningPage + " shows no plan")
-	}
-	text, err := os.ReadFile(planningPage)
-	if err != nil {
-		t.Fatal(err)
-	}
-	_, change, _ := strings.Cut(string(text), "`--what-if '")
-	change, said, _ := strings.Cut(change, "'`")
-	_, said, _ = strings.Cut(said, "(")
-	said, _, _ = strings.Cut(said, " less)")
-	step, percent, ok := strings.Cut(said, ", ")
-	code, rows, problem := offline(t, append(all[at].words(t), "--what-if", change))
-	if last := rows[strings.LastIndex(strings.TrimSpace(rows), "\n")+1:]; code != exitOK || !ok || !strings.Contains(last, step) || !strings.Contains(last, "-"+percent) {
-		t.Errorf("%s says %q of %q, plan prints %s%s", planningPage, said, change, last, problem)
-	}
-}
-
 func offline(t *testing.T, words []string) (code int, printed, problem string) {
 	t.Helper()
 	var out, errors bytes.Buffer

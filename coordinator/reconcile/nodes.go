@@ -9,6 +9,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/distorch/distorch/internal/planner"
 	"github.com/distorch/distorch/model/graph"
 	"github.com/distorch/distorch/model/numeric"
 	"github.com/distorch/distorch/placement"
@@ -163,9 +164,10 @@ type inputs struct {
 	stored  bool              // of cut: weights rest as in the file
 	best    *placement.Plan   // beside cut, of the search; may be nil
 	cuts    *cuts
-	keep    *Plan // whose stages to keep; nil: place freely
-	trial   bool  // whether it fits is all that counts
-	alone   bool  // one pipeline, beside others that are there
+	limits  planner.Limits // of a question; a deployment has none
+	keep    *Plan          // whose stages to keep; nil: place freely
+	trial   bool           // whether it fits is all that counts
+	alone   bool           // one pipeline, beside others that are there
 
 	resident bool // no block may come from elsewhere
 	beside   bool // the plan that runs keeps its memory

@@ -9,6 +9,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/distorch/distorch/internal/planner"
 	"github.com/distorch/distorch/model/graph"
 	"github.com/distorch/distorch/model/lora"
 	"github.com/distorch/distorch/model/tensor"
@@ -24,31 +25,26 @@ type Proposal struct {
 	Explanation string // for people; empty where there are no stages
 	Report      *report.Report
 	Err         error // why there are no stages
+	// Answer is Report with the verdict and the rows of changes. Only [Proposal.Ask] sets it.
+	Answer *planner.Report
 
 	problem placement.Problem // that it answers
 	placed  *placement.Plan
-	stored  placement.DType // of most weights in the model's file
+	world   *world
+	in      *inputs // nil if the spec is invalid
+
+	snapshot Snapshot // with spec, the arguments of Propose
+	spec     Spec
 }
 
 // Explain has the report say why, too: runner-up plans, what other programs' rules would
 // take, and what would help most. That searches for as many plans again.
-func (p *Proposal) Explain() error {
+func (p *Proposal) Explain() (err error) {
 	if p == nil || p.Report == nil {
 		return nil
 	}
-	return p.report(report.Options{Queue: true, Alternatives: true, Rivals: true, Sensitivity: true})
-}
-
-// report writes the report of what was placed.
-func (p *Proposal) report(opt report.Options) (err error) {
-	if p.Report, err = report.New(p.problem, p.placed, opt); err != nil {
-		return err
-	}
-	p.Report.Model, p.Report.DType, p.Report.Stored = p.Plan.ModelName, p.Plan.DType, string(p.stored)
-	p.Report.Notes = append(p.Report.Notes, p.Plan.Notes...)
-	p.Report.Plan.Notes = p.Report.Notes
-	p.Report.Numerics = p.Plan.Numerics
-	return nil
+	p.Report, err = p.describe().Report(true, true)
+	return err
 }
 
 // Infeasible reports whether an error of a proposal is about room: there may be
@@ -59,22 +55,27 @@ func Infeasible(err error) bool {
 }
 
 // Propose places one deployment as Step would if nothing ran under its name,
-// whether or not the snapshot has its spec. The memory that all others use is
-// taken off.
-func Propose(s Snapshot, spec Spec) Proposal {
+// whether or not the snapshot has its spec. The memory that other deployments
+// use is taken off, except that of cache entries, which would be evicted.
+func Propose(s Snapshot, spec Spec) Proposal { return proposeWithin(s, spec, planner.Limits{}) }
+
+// proposeWithin is Propose with limits on the size of the plan.
+func proposeWithin(s Snapshot, spec Spec, limits planner.Limits) Proposal {
 	w := newWorld(s)
-	p := w.propose(&spec, nil)
-	short, _ := errors.AsType[*placement.InfeasibleError](p.Err)
-	if others := w.others(&spec); len(others) > 0 && short != nil && len(short.Offers) > 0 {
-		p.Err = fmt.Errorf("%w; the memory of %s is not counted: `distorch undeploy NAME` frees it", p.Err, strings.Join(others, ", "))
-		p.Plan.Infeasible = p.Err.Error()
-	}
+	w.releaseCache(&spec)
+	p := w.nameHolders(&spec, w.proposeWithin(&spec, nil, limits))
+	p.snapshot, p.spec = s, spec
 	return *p
 }
 
 // propose places a deployment beside all others. It is nil when the plan that
 // stands refused the same inputs.
 func (w *world) propose(spec *Spec, now *Plan) *Proposal {
+	return w.proposeWithin(spec, now, planner.Limits{})
+}
+
+// proposeWithin is propose with limits on the size of the plan.
+func (w *world) proposeWithin(spec *Spec, now *Plan, limits planner.Limits) *Proposal {
 	barred := w.barred(spec, now)
 	out := &Proposal{Plan: draft(spec, barred)}
 	refuse := func(err error) *Proposal {
@@ -85,6 +86,7 @@ func (w *world) propose(spec *Spec, now *Plan) *Proposal {
 	if err != nil {
 		return refuse(err)
 	}
+	in.limits, out.world, out.in = limits, w, in
 	if now != nil && w.stale(spec, now) == (cause{}) {
 		in.barred = w.refused(spec, barred)
 	}
@@ -115,8 +117,8 @@ func (w *world) propose(spec *Spec, now *Plan) *Proposal {
 	if others := w.others(spec); len(others) > 0 && spec.Name == "" {
 		out.Plan.Notes = append(out.Plan.Notes, "planned with the memory that is free beside "+strings.Join(others, ", "))
 	}
-	out.problem, out.placed, out.stored = w.known(problem), best, in.table.stored.StoredDType
-	if err := out.report(report.Options{}); err != nil {
+	out.problem, out.placed = w.known(problem), best
+	if out.Report, err = out.describe().Report(false, false); err != nil {
 		return refuse(fmt.Errorf("%s: %w", label(spec), err))
 	}
 	out.Explanation = best.Explain() + "numerics: " + out.Plan.Numerics + "\n"
@@ -269,7 +271,7 @@ func (w *world) problem(in *inputs, form int) placement.Problem {
 	} else if w.headless(in) {
 		c.Exchange = placement.ExchangeRows
 	}
-	return placement.Problem{Deployment: in.spec.Name, Model: m, Nodes: nodes, Links: w.parting(nodes), Groups: append(w.racks(nodes), w.islands(in, nodes)...), Objective: o, Constraints: c}
+	return in.limits.Apply(placement.Problem{Deployment: in.spec.Name, Model: m, Nodes: nodes, Links: w.parting(nodes), Groups: append(w.racks(nodes), w.islands(in, nodes)...), Objective: o, Constraints: c})
 }
 
 // onlyOwn says whether every node that may run the model does so on devices with
@@ -333,39 +335,44 @@ func (w *world) placed(in *inputs) (best *placement.Plan, problem placement.Prob
 		best, err = placement.Forecast(problem, in.cut, in.best, placement.Options{SkipLosses: in.trial})
 		return best, problem, form, err
 	}
-	only := in.table.storage != "" || in.spec.manual() && in.table.smaller
-	if only {
-		problem = w.problem(in, formStored)
-		best, err = w.place(in, &problem, formStored)
-		return best, problem, formStored, err
+	forms := in.forms()
+	problems := make([]placement.Problem, len(forms))
+	best, i, err := planner.Fastest(len(forms), func(i int) (*placement.Plan, error) {
+		problems[i] = w.problem(in, forms[i])
+		return w.place(in, &problems[i], forms[i])
+	})
+	if err != nil {
+		return nil, problems[0], forms[0], err
 	}
-	problem = w.problem(in, formPacked)
-	best, err = w.place(in, &problem, formPacked)
-	if !in.table.smaller || err != nil && !Infeasible(err) {
-		return best, problem, formPacked, err
-	}
-	other := w.problem(in, formStored)
-	plan, otherErr := w.place(in, &other, formStored)
-	switch {
-	case otherErr != nil && err != nil:
-		return nil, problem, formPacked, moreRoom(err, otherErr)
-	case otherErr != nil:
-		return best, problem, formPacked, nil
-	case err != nil || plan.StepSeconds < best.StepSeconds:
-		return plan, other, formStored, nil
-	}
-	for i := range best.IfLost {
-		if l := &best.IfLost[i]; !l.Continues && !best.Forced {
-			l.Continues, l.StepSeconds = without(other, l.Node)
+	if smallest := len(forms) - 1; i != smallest && !best.Forced { // the smaller form may survive the loss of a node
+		for k := range best.IfLost {
+			if l := &best.IfLost[k]; !l.Continues {
+				l.Continues, l.StepSeconds = without(problems[smallest], l.Node)
+			}
 		}
 	}
-	return best, problem, formPacked, nil
+	return best, problems[i], forms[i], nil
+}
+
+// forms returns the weight forms that are worth placing, the largest first.
+func (in *inputs) forms() []int {
+	switch {
+	case in.table.storage != "" || in.spec.manual() && in.table.smaller:
+		return []int{formStored}
+	case in.table.smaller:
+		return []int{formPacked, formStored}
+	}
+	return []int{formPacked}
 }
 
 // place is place, with the memory of a misfit as its device has it: a stage is
 // counted with regions that a device of its own memory leaves to RAM.
 func (w *world) place(in *inputs, p *placement.Problem, form int) (*placement.Plan, error) {
-	best, err := place(in.spec, p, placement.Options{SkipLosses: in.trial})
+	manual := planner.Manual{Allocation: in.spec.Allocation, Compat: in.spec.Compat, VirtualVRAM: bytesIn(in.spec.VirtualVRAM)}
+	best, err := planner.Place(p, manual, placement.Options{SkipLosses: in.trial})
+	if _, ok := errors.AsType[*planner.ManualError](err); ok {
+		return nil, fmt.Errorf("%s: %w", label(in.spec), err)
+	}
 	if misfit, ok := errors.AsType[*placement.MisfitError](err); ok {
 		n := w.node[string(misfit.Stage.Node)]
 		if d := n.device(misfit.Stage.Device); d != nil && d.own() {
@@ -378,55 +385,6 @@ func (w *world) place(in *inputs, p *placement.Problem, form int) (*placement.Pl
 		}
 	}
 	return best, err
-}
-
-// place finds the best plan, by hand where a person wrote one.
-func place(spec *Spec, p *placement.Problem, opt placement.Options) (*placement.Plan, error) {
-	switch {
-	case spec.Allocation != "":
-		a, _, err := byhand.Read(spec.Allocation, spec.Compat, p)
-		if err != nil {
-			return nil, fmt.Errorf("%s: %w", label(spec), err)
-		}
-		p.Constraints.Allocation = a
-	case spec.VirtualVRAM > 0:
-		all, err := byhand.Virtual(bytesIn(spec.VirtualVRAM), p)
-		if err != nil {
-			return nil, fmt.Errorf("%s: %w", label(spec), err)
-		}
-		return fastest(all, p)
-	}
-	return placement.Place(*p, opt)
-}
-
-// fastest places by each of several assignments.
-func fastest(all []*placement.Allocation, p *placement.Problem) (best *placement.Plan, err error) {
-	var which *placement.Allocation
-	for _, a := range all {
-		p.Constraints.Allocation = a
-		plan, problem := placement.Place(*p, placement.Options{})
-		switch {
-		case problem != nil && err == nil:
-			err = problem
-		case problem == nil && (best == nil || plan.StepSeconds < best.StepSeconds):
-			best, which = plan, a
-		}
-	}
-	if p.Constraints.Allocation = which; best == nil {
-		return nil, err
-	}
-	return best, nil
-}
-
-// moreRoom is the refusal that counts: weights as stored need less, if that
-// was the cause at all.
-func moreRoom(packed, stored error) error {
-	var nowhere *placement.InfeasibleError
-	var misfit *placement.MisfitError
-	if errors.As(stored, &nowhere) || errors.As(stored, &misfit) {
-		return stored
-	}
-	return packed
 }
 
 // without says whether the problem can be placed when a node dies.

@@ -20,8 +20,8 @@ var arrows = map[string][]string{
 	"chaos":                       {"bench", "internal", "model"},
 	"test":                        {"internal"},
 	"verify":                      {"agent", "model"},
-	"coordinator":                 {"internal/event/wire", "model", "placement", "proto", "store", "transport"},
-	"coordinator/reconcile":       {"model", "placement"},
+	"coordinator":                 {"internal/event/wire", "internal/planner", "model", "placement", "proto", "store", "transport"},
+	"coordinator/reconcile":       {"internal/planner", "model", "placement"},
 	"coordinator/runcore":         {},
 	"coordinator/internal/health": {},
 	"agent":                       {"internal/event/wire", "model", "proto", "store", "transport"},
@@ -36,6 +36,7 @@ var arrows = map[string][]string{
 	"proto":                       {},
 	"internal":                    {},
 	"internal/event/wire":         {"internal/event", "proto"},
+	"internal/planner":            {"model", "placement"},
 	"packaging":                   {},
 }
 

@@ -1,0 +1,134 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package reconcile
+
+import (
+	"cmp"
+	"fmt"
+	"path"
+	"slices"
+
+	"github.com/distorch/distorch/internal/planner"
+	"github.com/distorch/distorch/model/arch"
+	"github.com/distorch/distorch/model/families"
+	"github.com/distorch/distorch/placement"
+	"github.com/distorch/distorch/placement/whatif"
+)
+
+// Ask has the planner answer a question about a result of [Propose]. Every request that the planner considers is
+// placed as a deployment would be. stored, if set, is the dtype that the model's file is assumed to have.
+//
+// It returns the proposal that the answer describes, with Answer set. A model that does not fit is no error here: the
+// proposal's Err says so.
+func (p *Proposal) Ask(opt planner.Options, stored placement.DType) (*Proposal, error) {
+	if p.in == nil {
+		return nil, p.Err
+	}
+	source := &liveSource{first: p, proposals: map[liveRequest]*Proposal{}}
+	source.params, _ = families.Params(p.in.model.Arch, p.in.model.Params) // nil for a family of a newer build
+	var loras []string
+	for _, l := range p.spec.LoRAs {
+		loras = append(loras, l.Name)
+	}
+	q := planner.Question{
+		Source: source, Objective: p.spec.Objective, Options: opt, Usual: planner.UsualRequest(source.params, path.Base(p.Plan.ModelName), loras...),
+		Tables: whatif.Tables{Workload: planner.FormatWorkload(p.spec.Workload.Dims), DType: placement.DType(p.Plan.DType), Stored: stored},
+	}
+	source.proposals[liveRequest{q.Tables.Workload, q.Tables.DType, "", q.Objective.Word(), planner.Limits{}}] = p
+	answer, err := planner.Answer(q)
+	if answer == nil {
+		return nil, err
+	}
+	tables, objective := q.Reported()
+	reported, err := source.propose(tables, objective, opt.Limits)
+	if err != nil {
+		return nil, err
+	}
+	reported.Answer, reported.Report = answer, answer.Plan
+	return reported, nil
+}
+
+// liveSource is the [planner.Source] for a live cluster.
+type liveSource struct {
+	first     *Proposal
+	params    arch.Params
+	proposals map[liveRequest]*Proposal // a cache
+}
+
+type liveRequest struct {
+	workload      string
+	dtype, stored placement.DType
+	objective     string
+	limits        planner.Limits
+}
+
+// Place implements [planner.Source]. A proposal always has all details.
+func (s *liveSource) Place(t whatif.Tables, o placement.Objective, limits planner.Limits, _ planner.Detail) (*planner.Placed, error) {
+	p, err := s.propose(t, o, limits)
+	if err != nil {
+		return nil, err
+	}
+	out := p.describe()
+	if p.Err == nil || placement.Infeasible(p.Err) && !p.spec.manual() {
+		out.Forms, out.TensorGroups = p.forms()
+	}
+	return out, nil
+}
+
+// propose places the first proposal's spec for another request.
+func (s *liveSource) propose(t whatif.Tables, o placement.Objective, limits planner.Limits) (*Proposal, error) {
+	key := liveRequest{t.Workload, t.DType, t.Stored, o.Word(), limits}
+	if p := s.proposals[key]; p != nil {
+		return p, nil
+	}
+	spec, snapshot := s.first.spec, s.first.snapshot
+	spec.DType, spec.Objective = string(t.DType), o
+	if t.Workload != planner.FormatWorkload(spec.Workload.Dims) {
+		dims, inFlight, err := planner.ParseWorkload(t.Workload)
+		if err != nil {
+			return nil, err
+		}
+		if s.params != nil {
+			dims = families.Workload(s.params, dims)
+		}
+		spec.Workload.Dims, spec.Workload.InFlight = dims, cmp.Or(int(inFlight), spec.Workload.InFlight)
+	}
+	snapshot.Models = slices.Clone(snapshot.Models)
+	for i := range snapshot.Models {
+		if m := &snapshot.Models[i]; m.ID == spec.Model {
+			var err error
+			if m.Stored, _, err = planner.ConvertStored(m.Graph, m.Stored, t.Stored); err != nil {
+				return nil, fmt.Errorf("model %s: %w", m.Name, err)
+			}
+		}
+	}
+	p := proposeWithin(snapshot, spec, limits)
+	if p.Err != nil && !Infeasible(p.Err) {
+		return nil, p.Err
+	}
+	s.proposals[key] = &p
+	return &p, nil
+}
+
+// describe returns the proposal in the planner's terms, without forms.
+func (p *Proposal) describe() *planner.Placed {
+	return &planner.Placed{
+		Problem: p.problem, Plan: p.placed, Err: p.Err, Notes: p.Plan.Notes, Numerics: p.Plan.Numerics,
+		Model: p.Plan.ModelName, DType: p.Plan.DType, Stored: string(p.in.table.stored.StoredDType),
+	}
+}
+
+// forms returns the proposal's problem for each weight form, and the groups for forced tensor parallelism. The
+// problems allow as many pipelines as a deployment for a queue would, because comparisons change the objective.
+func (p *Proposal) forms() (problems []placement.Problem, tensorGroups []placement.Group) {
+	in, spec := *p.in, *p.in.spec
+	in.spec, spec.Objective = &spec, placement.Objective{Kind: placement.ObjectiveThroughput}
+	for _, form := range in.forms() {
+		problem := p.world.known(p.world.problem(&in, form))
+		problem.Objective, problem.Constraints.Allocation = p.spec.Objective, p.problem.Constraints.Allocation
+		problems = append(problems, problem)
+	}
+	spec.Split, in.layers = string(placement.SplitTensor), false
+	return problems, p.world.problem(&in, formPacked).Groups
+}

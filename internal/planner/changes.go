@@ -1,0 +1,85 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package planner
+
+import (
+	"slices"
+
+	"github.com/distorch/distorch/placement"
+	"github.com/distorch/distorch/placement/catalogue"
+	"github.com/distorch/distorch/placement/whatif"
+)
+
+// compare returns a row for the cluster as it is and for each change, under an objective. With usual, a workload that
+// a change sets gets the model's usual reference image.
+func (q *Question) compare(base *Placed, tables whatif.Tables, o placement.Objective, usual bool) ([]whatif.Row, error) {
+	if len(q.Changes) == 0 || len(base.Forms) == 0 {
+		return nil, nil
+	}
+	scenario := whatif.Scenario{Problem: base.Forms[0], Tables: tables}
+	scenario.Problem.Objective = o
+	opt := editOptions(scenario.Problem)
+	opt.Place = func(s whatif.Scenario, changes []string) (*placement.Plan, error) {
+		if len(changes) == 0 && o.Word() == base.Forms[0].Objective.Word() {
+			return base.Plan, base.Err
+		}
+		placed := base
+		if usual {
+			s.Tables.Workload = q.completeWorkload(s.Tables.Workload)
+		}
+		if t := s.Tables; t.Workload != tables.Workload || t.DType != tables.DType || t.Stored != tables.Stored {
+			var err error
+			if placed, err = q.Source.Place(t, base.Forms[0].Objective, q.Limits, Brief); err != nil {
+				return nil, err
+			}
+		}
+		return q.placeChanged(placed, o, changes)
+	}
+	return whatif.Compare(scenario, q.Changes, opt)
+}
+
+// placeChanged applies changes to each weight form and returns the fastest plan.
+func (q *Question) placeChanged(base *Placed, o placement.Objective, changes []string) (*placement.Plan, error) {
+	if len(base.Forms) == 0 {
+		return nil, base.Err
+	}
+	plan, _, err := Fastest(len(base.Forms), func(i int) (*placement.Plan, error) {
+		s := whatif.Scenario{Problem: base.Forms[i]}
+		s.Problem.Objective = o
+		q.Limits.tighten(&s.Problem.Constraints) // an added node may reach a limit
+		for _, change := range changes {
+			var err error
+			if s, err = whatif.Apply(s, change, editOptions(s.Problem)); err != nil {
+				return nil, err
+			}
+		}
+		if s.Problem.Constraints.Split == placement.SplitTensor && base.TensorGroups != nil {
+			s.Problem.Groups = base.TensorGroups
+		}
+		return placement.Place(withoutIdleLimits(s.Problem), placement.Options{SkipLosses: true})
+	})
+	return plan, err
+}
+
+// editOptions returns the options for editing a problem. They keep its block tables, because only the source can make
+// others.
+func editOptions(p placement.Problem) whatif.Options {
+	// A live cluster expects a GPU to keep its output bit-identical under sequence parallelism until a test fails.
+	anyRows := slices.ContainsFunc(p.Nodes, func(n placement.Node) bool {
+		return slices.ContainsFunc(n.Devices, func(d placement.Device) bool { return d.AnyRows })
+	})
+	return whatif.Options{
+		Device: func(name string) (placement.Device, error) {
+			e, err := catalogue.Lookup(name)
+			if err != nil {
+				return placement.Device{}, err
+			}
+			d := e.Device("")
+			d.AnyRows = anyRows
+			return d, nil
+		},
+		Table:     func(whatif.Tables) (placement.Model, []placement.Batch, error) { return p.Model, p.Batches, nil },
+		Objective: placement.ParseObjective,
+	}
+}

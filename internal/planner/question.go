@@ -1,0 +1,185 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package planner
+
+import (
+	"cmp"
+	"fmt"
+
+	"github.com/distorch/distorch/placement"
+	"github.com/distorch/distorch/placement/gantt"
+	"github.com/distorch/distorch/placement/report"
+	"github.com/distorch/distorch/placement/whatif"
+)
+
+// Bounds on a question.
+const (
+	maxSteps   = 10000
+	maxChanges = 64
+)
+
+// Source places one model on one cluster.
+type Source interface {
+	// Place plans a request. A model that does not fit is no error: see [Placed.Err].
+	Place(t whatif.Tables, o placement.Objective, limits Limits, detail Detail) (*Placed, error)
+}
+
+// Detail is how much a [Source] works out beside the plan.
+type Detail int
+
+// The levels of detail.
+const (
+	Brief     Detail = iota // the plan alone
+	Full                    // with notes
+	Explained               // with notes, the effect of losing each node, and variants
+)
+
+// Placed is a source's plan for one request.
+type Placed struct {
+	Problem placement.Problem
+	Plan    *placement.Plan // nil if the model does not fit
+	Err     error           // why the model does not fit
+	// Forms has the problem once for each weight form, as [Fastest] orders them. Comparisons edit these problems.
+	// It is empty if no comparison is possible.
+	Forms []placement.Problem
+	// TensorGroups replace the groups of the forms when tensor parallelism is forced. Nil keeps the groups.
+	TensorGroups []placement.Group
+
+	Model, DType, Stored string
+	Numerics             string // empty: as the plan states it
+	Caveat               string // what a deployment needs to get this plan; usually empty
+	Notes                []string
+	Variants             []report.Variant
+}
+
+// Options are the parts of a question that are the same for every source.
+type Options struct {
+	Limits  Limits
+	Changes []string // in the grammar of package whatif
+	Steps   int      // of one image; 0: the model's usual number
+
+	DefaultWorkload  bool // the user gave no workload, so the verdict uses the model's usual one
+	ExactWorkload    bool // the workload is a deployment's, so the verdict adds no reference image
+	DefaultObjective bool // the user gave no objective, so the verdict uses guidance if the model usually does
+	// ReportUsual makes [Report.Plan] describe the verdict's request instead of the question's tables and objective.
+	// An objective that the user gave is kept.
+	ReportUsual bool
+
+	Verdict bool // compare with one machine, with a queue and with each kind of plan
+	Explain bool // search for runner-up plans, other programs' plans and the most helpful upgrades
+	Chart   bool
+}
+
+// Question asks how a model would run on a cluster.
+type Question struct {
+	Source    Source
+	Tables    whatif.Tables // with the model's defaults filled in
+	Objective placement.Objective
+	Usual     Usual
+	Options
+}
+
+// Reported returns the request that the plan in the answer describes.
+func (q *Question) Reported() (whatif.Tables, placement.Objective) {
+	switch {
+	case !q.ReportUsual:
+		return q.Tables, q.Objective
+	case q.DefaultObjective:
+		return q.usualTables(), q.stepObjective()
+	}
+	return q.usualTables(), q.Objective
+}
+
+// usualTables returns the tables of the verdict's request.
+func (q *Question) usualTables() whatif.Tables {
+	t := q.Tables
+	if q.DefaultWorkload {
+		t.Workload = cmp.Or(q.Usual.Workload, t.Workload)
+	}
+	t.Workload = q.completeWorkload(t.Workload)
+	return t
+}
+
+func (q *Question) completeWorkload(workload string) string {
+	if q.ExactWorkload {
+		return workload
+	}
+	return q.Usual.withReference(workload)
+}
+
+// stepObjective returns the objective of one sampler step: a pair of forwards with guidance, one forward without.
+func (q *Question) stepObjective() placement.Objective {
+	kind := cmp.Or(q.Objective.Kind, placement.ObjectiveLatency)
+	switch {
+	case !q.DefaultObjective && (kind == placement.ObjectiveLatency || kind == placement.ObjectivePair):
+		return q.Objective
+	case q.Usual.Guidance:
+		return placement.Objective{Kind: placement.ObjectivePair}
+	}
+	return placement.Objective{Kind: placement.ObjectiveLatency}
+}
+
+func (q *Question) validate() error {
+	if q.Steps < 0 || q.Steps > maxSteps {
+		return fmt.Errorf("steps is %d: must be 1 to %d", q.Steps, maxSteps)
+	}
+	if len(q.Changes) > maxChanges {
+		return fmt.Errorf("%d what-if changes: give at most %d", len(q.Changes), maxChanges)
+	}
+	return nil
+}
+
+// Answer plans a question. If the model does not fit, it returns the reason as the error, and a report that has only
+// the rows of the changes. After any other error the report is nil.
+func Answer(q Question) (*Report, error) {
+	if err := q.validate(); err != nil {
+		return nil, err
+	}
+	tables, objective := q.Reported()
+	detail := Full
+	if q.Explain {
+		detail = Explained
+	}
+	placed, err := q.Source.Place(tables, objective, q.Limits, detail)
+	if err != nil {
+		return nil, err
+	}
+	out := &Report{}
+	if out.WhatIf, err = q.compare(placed, tables, objective, q.ReportUsual); err != nil {
+		return nil, err
+	}
+	if placed.Plan == nil {
+		return out, placed.Err
+	}
+	if out.Plan, err = placed.Report(q.Verdict, q.Explain); err != nil {
+		return nil, err
+	}
+	out.Plan.Workload, out.Plan.WhatIf = tables.Workload, out.WhatIf
+	if q.Chart {
+		out.Chart = gantt.Draw(gantt.New(&out.Plan.Plan, placed.Problem))
+	}
+	if !q.Verdict {
+		return out, nil
+	}
+	if usual, step := q.usualTables(), q.stepObjective(); usual.Workload != tables.Workload || step.Word() != objective.Word() {
+		if placed, err = q.Source.Place(usual, step, q.Limits, Brief); err != nil {
+			placed = &Placed{Err: err} // the plan above stays valid
+		}
+	}
+	out.Verdict = q.verdict(placed)
+	return out, nil
+}
+
+// Report describes a plan that fits. With queue it compares the plan with the best one for a queue. With explain it
+// also searches for runner-up plans and upgrades.
+func (p *Placed) Report(queue, explain bool) (*report.Report, error) {
+	r, err := report.New(p.Problem, p.Plan, report.Options{Queue: queue || explain, Alternatives: explain, Rivals: explain, Sensitivity: explain, Variants: p.Variants})
+	if err != nil {
+		return nil, err
+	}
+	r.Model, r.DType, r.Stored, r.Numerics = p.Model, p.DType, p.Stored, cmp.Or(p.Numerics, r.Numerics)
+	r.Notes = append(r.Notes, p.Notes...)
+	r.Plan.Notes = r.Notes
+	return r, nil
+}

@@ -1,0 +1,71 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package planner
+
+import (
+	"bytes"
+	"encoding/json"
+	"fmt"
+
+	"github.com/distorch/distorch/placement/report"
+	"github.com/distorch/distorch/placement/whatif"
+)
+
+// whatIfSchema names the JSON form of a report without a plan.
+const whatIfSchema = "distorch.what-if/1"
+
+// Report answers a [Question]. Its JSON form is docs/schema/plan.schema.json.
+type Report struct {
+	Plan    *report.Report // nil if the model does not fit
+	Verdict *Verdict       // nil unless the question asks for it and the model fits
+	WhatIf  []whatif.Row   // the cluster as it is, then each change
+	Chart   []byte         // SVG, if the question asks for it; not part of the JSON form
+}
+
+// envelope has the fields that the JSON form has beside those of the plan, or instead of them.
+type envelope struct {
+	Schema  string       `json:"schema,omitempty"`
+	WhatIf  []whatif.Row `json:"what_if,omitempty"`
+	Verdict *Verdict     `json:"verdict,omitempty"`
+}
+
+// MarshalJSON writes the plan's object with the verdict as one more field.
+func (r *Report) MarshalJSON() ([]byte, error) {
+	if r.Plan == nil {
+		return marshal(envelope{Schema: whatIfSchema, WhatIf: r.WhatIf})
+	}
+	plan, err := marshal(r.Plan)
+	if err != nil || r.Verdict == nil {
+		return plan, err
+	}
+	verdict, err := marshal(envelope{Verdict: r.Verdict})
+	if err != nil {
+		return nil, err
+	}
+	return append(append(plan[:len(plan)-1], ','), verdict[1:]...), nil // joins the two objects
+}
+
+// marshal encodes a value without escaping HTML and without a final newline.
+func marshal(v any) ([]byte, error) {
+	var b bytes.Buffer
+	enc := json.NewEncoder(&b)
+	enc.SetEscapeHTML(false)
+	err := enc.Encode(v)
+	return bytes.TrimSpace(b.Bytes()), err
+}
+
+// ParseReport reads the JSON form.
+func ParseReport(data []byte) (*Report, error) {
+	var e envelope
+	if err := json.Unmarshal(data, &e); err != nil {
+		return nil, fmt.Errorf("read plan: %w", err)
+	}
+	r := &Report{Verdict: e.Verdict, WhatIf: e.WhatIf}
+	if e.Schema == whatIfSchema {
+		return r, nil
+	}
+	var err error
+	r.Plan, err = report.Parse(data)
+	return r, err
+}

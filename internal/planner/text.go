@@ -1,0 +1,194 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package planner
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/distorch/distorch/placement"
+)
+
+// sentence states the outcome in plain words.
+func (v *Verdict) sentence(machines []machine) string {
+	noun := v.Request.noun()
+	var others []string
+	for _, m := range machines[min(1, len(machines)):] {
+		others = append(others, m.name)
+	}
+	switch v.Outcome {
+	case OutcomeNeedsSeveral:
+		return fmt.Sprintf("The model does not fit on one machine. It runs on %s.", listNames(v.Nodes))
+	case OutcomeOneMachine:
+		return fmt.Sprintf("%s is the only usable PC, so there is nothing to compare.", v.Baseline.Name)
+	case OutcomeSlower:
+		return fmt.Sprintf("With these options one %s is %s on %s alone.", noun, compareSpeed(v.Speedup, true), v.Baseline.Name)
+	case OutcomeFaster:
+		return v.fasterSentence(others)
+	}
+	verb := "do"
+	if len(others) == 1 {
+		verb = "does"
+	}
+	if v.Outcome == OutcomeQueueOnly {
+		return fmt.Sprintf("%s %s not speed up one %s; a queue is %s on %s alone.", listNames(others), verb, noun, compareSpeed(v.QueueSpeedup, true), v.Baseline.Name)
+	}
+	return fmt.Sprintf("%s %s not speed up one %s or a queue; %s alone is as fast.", listNames(others), verb, noun, v.Baseline.Name)
+}
+
+// fasterSentence states a gain for one image. The others are all machines but the baseline.
+func (v *Verdict) fasterSentence(others []string) string {
+	subject := listNames(v.Nodes) + " together make"
+	if len(v.Nodes) == 1 {
+		subject = "The GPUs of " + v.Nodes[0] + " make"
+	}
+	text := fmt.Sprintf("%s one %s %s %s alone; a queue is %s.", subject, v.Request.noun(), compareSpeed(v.Speedup, true), v.Baseline.Name, compareSpeed(v.QueueSpeedup, false))
+	idle := slices.DeleteFunc(others, func(name string) bool { return len(v.Nodes) == 1 || slices.Contains(v.Nodes, name) })
+	if len(idle) > 0 {
+		text += fmt.Sprintf(" One %s does not use %s.", v.Request.noun(), listNames(idle))
+	}
+	return text
+}
+
+// sentence states the effect of a change in plain words.
+func (c Change) sentence(r Request) string {
+	if !c.Fits {
+		return "the model does not fit."
+	}
+	return fmt.Sprintf("one %s is %s (%s, %s); a queue is %s.", r.noun(), compareSpeed(c.Speedup, false), placement.PerStep(c.StepSeconds), formatDuration(c.ImageSeconds), compareSpeed(c.QueueSpeedup, false))
+}
+
+// compareSpeed words a speed-up, such as "16 % faster" or "2.0 times as fast". With object, it ends in "than" or "as".
+func compareSpeed(speedup float64, object bool) string {
+	text, link := "no faster", " than"
+	switch {
+	case speedup >= 1.95:
+		text, link = fmt.Sprintf("%.1f times as fast", speedup), " as"
+	case speedup >= minGain:
+		text = fmt.Sprintf("%.0f %% faster", 100*(speedup-1))
+	case speedup <= 1/minGain:
+		text = fmt.Sprintf("%.0f %% slower", 100*(1-speedup))
+	}
+	if object {
+		return text + link
+	}
+	return text
+}
+
+// listNames joins up to four names, or three and the number of the others.
+func listNames(names []string) string {
+	const maxNamed = 4
+	if len(names) > maxNamed {
+		names = append(slices.Clone(names[:maxNamed-1]), fmt.Sprintf("%d more", len(names)-maxNamed+1))
+	}
+	if len(names) < 2 {
+		return strings.Join(names, "")
+	}
+	return strings.Join(names[:len(names)-1], ", ") + " and " + names[len(names)-1]
+}
+
+// formatDuration shows seconds, in minutes from 100 s on.
+func formatDuration(seconds float64) string {
+	if seconds >= 99.95 {
+		return fmt.Sprintf("%.1f min", seconds/60)
+	}
+	return placement.Seconds(seconds)
+}
+
+func (r Request) noun() string {
+	if r.Frames > 1 {
+		return "video"
+	}
+	return "image"
+}
+
+// String is, for example, "832x480, 81 frames, 20 steps, with guidance (CFG above 1)".
+func (r Request) String() string {
+	parts := []string{fmt.Sprintf("%dx%d", r.Width, r.Height)}
+	count := func(n int64, noun string) {
+		if n != 1 {
+			noun += "s"
+		}
+		parts = append(parts, fmt.Sprintf("%d %s", n, noun))
+	}
+	if r.Frames > 1 {
+		count(r.Frames, "frame")
+	}
+	if r.References > 0 {
+		count(int64(r.References), "reference image")
+	}
+	count(int64(r.Steps), "step")
+	if r.Guidance {
+		return strings.Join(parts, ", ") + ", with guidance (CFG above 1)"
+	}
+	return strings.Join(parts, ", ") + ", without guidance (CFG 1)"
+}
+
+// Lines returns the verdict for a terminal: the outcome, the effect of each change, the request and the forecast.
+func (v *Verdict) Lines() []string {
+	lines := []string{"Verdict:  " + v.Text}
+	for _, c := range v.WhatIf {
+		lines = append(lines, fmt.Sprintf("What if:  %s: %s", c.Change, c.Text))
+	}
+	if v.Outcome == OutcomeOneMachine && len(v.WhatIf) == 0 {
+		lines = append(lines, "Try:      --what-if 'add node new: rtx4090,ram=64GB,nic=2.5gbps' for the gain from a second PC")
+	}
+	lines = append(lines, "Request:  "+v.Request.String())
+	if v.Outcome == OutcomeDoesNotFit {
+		return lines
+	}
+	step := placement.PerStep(v.StepSeconds)
+	if v.StepSeconds < 1 { // ComfyUI shows fast steps as a rate
+		step += fmt.Sprintf(" = %.2f it/s", 1/v.StepSeconds)
+	}
+	if v.Band.High > v.Band.Low && v.Band.Low > 0 {
+		step += fmt.Sprintf(" (expect %s to %s)", placement.Seconds(v.Band.Low), placement.Seconds(v.Band.High))
+	}
+	lines = append(lines, fmt.Sprintf("Forecast: %s; %s per %s, without loading, text encoder and VAE", step, formatDuration(v.ImageSeconds), v.Request.noun()))
+	const worthRedeploying = 1.1
+	if v.StepSeconds/v.QueueStepSeconds >= worthRedeploying {
+		lines = append(lines, fmt.Sprintf("Queue:    %s per %s, if deployed with --objective throughput and given several at once",
+			formatDuration(float64(v.Request.Steps)*v.QueueStepSeconds), v.Request.noun()))
+	}
+	if v.Caveat != "" {
+		lines = append(lines, "Caveat:   "+v.Caveat)
+	}
+	return lines
+}
+
+// KindTable returns the best plan of each kind as the cells of a table. It has no rows for a single machine.
+func (v *Verdict) KindTable() (header []string, rows [][]string) {
+	if v.Outcome == OutcomeOneMachine || v.Outcome == OutcomeDoesNotFit {
+		return nil, nil
+	}
+	factor := func(speedup float64) string {
+		if speedup == 0 {
+			return ""
+		}
+		return fmt.Sprintf("%.2fx", speedup)
+	}
+	add := func(name string, t Times, nodes []string, chosen bool) {
+		on := listNames(nodes)
+		if chosen {
+			on += " (chosen)"
+		}
+		rows = append(rows, []string{name, placement.PerStep(t.StepSeconds), formatDuration(t.ImageSeconds), factor(t.Speedup), factor(t.QueueSpeedup), on})
+	}
+	for _, k := range v.Kinds {
+		name := strings.ReplaceAll(string(k.Kind), "_", " ")
+		if k.Kind == KindOneHost && v.Baseline != nil && !slices.Contains(k.Nodes, v.Baseline.Name) {
+			add("one GPU", v.Baseline.Times, []string{v.Baseline.Name}, false)
+		}
+		if k.Fits {
+			add(name, k.Times, k.Nodes, k.Kind == v.Kind && k.StepSeconds*minGain > v.StepSeconds)
+		} else {
+			rows = append(rows, []string{name, "", "", "", "", k.Reason})
+		}
+	}
+	if v.Kind == KindMixed {
+		add(string(KindMixed), v.Times, v.Nodes, true)
+	}
+	return []string{"PLAN", "STEP", strings.ToUpper(v.Request.noun()), "SPEED", "QUEUE", "ON"}, rows
+}
