@@ -41,6 +41,9 @@ type Config struct {
 	// Stats asks the agent at an address what its stages of a deployment did; nil
 	// asks nobody.
 	Stats func(ctx context.Context, address, node string, req *pb.StageStatsRequest) (*pb.StageStatsResponse, error)
+	// InUse reports whether a client of this process's endpoint is in the middle of a run on a
+	// deployment. A run counts as abandoned after timeout without a request. Nil: none is.
+	InUse func(deployment string, timeout time.Duration) bool
 	// Diagnose asks the agent at an address, by the node's id, what is wrong with
 	// it; nil where agents cannot be asked.
 	Diagnose func(ctx context.Context, address, node string, req *pb.DiagnoseRequest) (*pb.DiagnoseResponse, error)

@@ -30,6 +30,22 @@ func (d *detector) step(e health.Event) []health.Action {
 	return d.core.Step(time.Now(), e)
 }
 
+// flapping returns the nodes that are on hold after repeated outages, with the rest of each hold.
+func (d *detector) flapping() map[string]time.Duration {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	return d.core.Flapping(time.Now())
+}
+
+// detectedFlapping returns the ids of the nodes that are on hold.
+func (c *Coordinator) detectedFlapping() map[string]bool {
+	out := map[string]bool{}
+	for id := range c.detector.flapping() {
+		out[id] = true
+	}
+	return out
+}
+
 // Blame reports a node or link that stopped forwards. Plans exclude it for a while. Blame
 // returns at once.
 func (c *Coordinator) Blame(b endpoint.Blame) {

@@ -29,6 +29,9 @@ func planToProto(p *reconcile.Plan) *pb.Plan {
 		}
 		out.Certificate = &pb.Certificate{Optimal: c.Optimal, LowerBoundSeconds: c.LowerBound, Gap: c.Gap}
 	}
+	if p.Former != nil {
+		out.Former = planToProto(p.Former)
+	}
 	for i := range p.Stages {
 		out.Stages = append(out.Stages, stageToProto(&p.Stages[i]))
 	}
@@ -141,6 +144,10 @@ func planFromProto(name string, p *pb.Plan) reconcile.Plan {
 		Fit:   p.GetFit(), Notes: p.GetNotes(), Content: p.GetContent(), Graph: p.GetGraph(),
 		Pair: p.GetPair(), ByTurns: p.GetByTurns(), Cause: p.GetCause(), Objective: p.GetObjective(), KV: p.GetKv(), Shared: p.GetShared(),
 		Eviction: evictionFromProto(name, p.GetEviction()), Resumes: p.GetResumes(),
+	}
+	if p.GetFormer() != nil {
+		former := planFromProto(name, p.GetFormer())
+		out.Former = &former
 	}
 	for _, s := range p.GetStages() {
 		out.Stages = append(out.Stages, stageFromProto(s))

@@ -85,9 +85,12 @@ func quarantineKind(st *store.State, r *pb.BlameRecord) health.Kind {
 
 // healthCluster converts a state for the failure detector.
 func healthCluster(st *store.State) health.Cluster {
-	out := health.Cluster{Nodes: make(map[string]string, len(st.Nodes)), Records: map[health.Key]health.Record{}}
+	out := health.Cluster{Nodes: make(map[string]string, len(st.Nodes)), LostDevices: map[string]int{}, Records: map[health.Key]health.Record{}}
 	for id, e := range st.Nodes {
 		out.Nodes[id] = e.Value.GetIncarnation()
+		if lost := len(e.Value.GetLost()); lost > 0 {
+			out.LostDevices[id] = lost
+		}
 	}
 	for _, e := range st.Blames {
 		r := e.Value
@@ -155,7 +158,8 @@ func quarantineReason(st *store.State, kind health.Kind, r *pb.BlameRecord) stri
 // addQuarantines adds the quarantines to a deployment's status. The message of a deployment that
 // has no plan gets the time of the next try.
 func (c *Coordinator) addQuarantines(st *store.State, d *pb.DeploymentStatus) {
-	d.Quarantines = quarantinesOf(st, d.Spec, time.Now())
+	now := time.Now()
+	d.Quarantines = append(quarantinesOf(st, d.Spec, now), c.flappingQuarantines(st, now)...)
 	slices.SortFunc(d.Quarantines, func(a, b *pb.Quarantine) int {
 		return cmp.Or(cmp.Compare(a.NodeName, b.NodeName), cmp.Compare(a.Reason, b.Reason))
 	})

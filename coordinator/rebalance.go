@@ -38,8 +38,9 @@ const (
 type mover struct {
 	*Coordinator
 	leadership *store.Leadership
-	seen       map[string]*watched // by deployment
-	next       string              // deployment to look at first
+	seen       map[string]*watched       // by deployment
+	returns    map[string]*pendingReturn // by deployment
+	next       string                    // deployment to look at first
 }
 
 // watched is what is known of a deployment's use.
@@ -59,7 +60,7 @@ type watched struct {
 
 // rebalance has faster plans take the places of those that work, until ctx ends.
 func (c *Coordinator) rebalance(ctx context.Context, l *store.Leadership) {
-	m := &mover{Coordinator: c, leadership: l, seen: map[string]*watched{}}
+	m := &mover{Coordinator: c, leadership: l, seen: map[string]*watched{}, returns: map[string]*pendingReturn{}}
 	last := time.Now()
 	for wait(ctx, besideEvery) {
 		st := c.latest()
@@ -70,6 +71,7 @@ func (c *Coordinator) rebalance(ctx context.Context, l *store.Leadership) {
 			m.told(name, m.pursue(ctx, st, name))
 		}
 		m.vacate(ctx, st)
+		m.returnToFormer(ctx, st)
 		if time.Since(last) >= lookEvery {
 			last = time.Now()
 			m.look(ctx, st)

@@ -110,7 +110,10 @@ func (c *Coordinator) snapshot(st *store.State) reconcile.Snapshot {
 		s.Nexts = append(s.Nexts, planFromProto(name, e.Value))
 	}
 	s.Blames = quarantinesForPlanning(st)
-	s.Coming = c.coming(st, time.Now())
+	s.Coming, s.Flapping = c.coming(st, time.Now()), c.detectedFlapping()
+	for _, n := range absent(st) {
+		s.Absent = append(s.Absent, reconcile.Barred{Node: n.GetId(), Name: n.GetName()})
+	}
 	for of, e := range st.Observed {
 		o := e.Value
 		ungiven, _ := store.CopiedID(o.GetFile())
@@ -234,7 +237,7 @@ func specFromProto(name string, p *pb.DeploymentSpec) reconcile.Spec {
 		LoRAs:      lorasFromProto(p.GetLoras()),
 		Allocation: p.GetAllocation(), Compat: p.GetCompat(), VirtualVRAM: p.GetVirtualVramBytes(), Fit: p.GetFit(),
 		Reserve: p.GetReserveBytes(), Storage: p.GetStorage(), Compute: p.GetCompute(),
-		Pair: p.GetSecond(), Split: p.GetSplit(), Numerics: p.GetNumerics(), KV: p.GetKv(),
+		Pair: p.GetSecond(), Split: p.GetSplit(), Numerics: p.GetNumerics(), KV: p.GetKv(), Rebalance: p.GetRebalance(),
 	}
 	if p.GetFirst() != "" {
 		s.Pair = name

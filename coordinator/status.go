@@ -58,12 +58,13 @@ func (c *Coordinator) inFull(ctx context.Context, st *store.State, d *pb.Deploym
 	if d.Ready {
 		d.Stages = withGone(st, d.Plan, c.stats(ctx, d.Plan))
 	}
-	d.Faster = c.faster(st, d)
+	d.Faster, d.Former = c.faster(st, d), c.describeFormer(st, d.Spec.GetName(), true)
 	second := d.Spec.GetSecond()
 	if _, ok := st.Specs[second]; !ok {
 		return
 	}
 	d.Second = c.statusOf(st, second)
+	d.Second.Former = c.describeFormer(st, second, true)
 	if d.Second.Ready {
 		d.Second.Stages = withGone(st, d.Second.Plan, c.stats(ctx, d.Second.Plan))
 	}
@@ -142,6 +143,7 @@ func (c *Coordinator) statusOf(st *store.State, name string) *pb.DeploymentStatu
 		d.Ready, d.Message = false, "the graph of "+d.Plan.GetModelName()+" was corrected; the leader has not placed it again yet"
 	}
 	c.addQuarantines(st, d)
+	d.Former = c.describeFormer(st, name, false)
 	c.describeCache(st, d)
 	d.Plan = switching(st, d)
 	if len(d.Plan.GetStages()) > 0 {

@@ -49,6 +49,9 @@ func (h *Hosted) stats(runID string) *pb.StageStats {
 		s.VmHwmBytes = facts.Memory()
 	}
 	s.Feedback = h.feedback(st.Device)
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	s.OpenRuns = uint32(len(h.runs))
 	return s
 }
 

@@ -67,7 +67,7 @@ func Faster(s Snapshot, deployment string) *Better {
 	if i < 0 || now == nil || len(now.Stages) == 0 {
 		return nil
 	}
-	return w.faster(&w.specs[i], now)
+	return w.withFormer(&w.specs[i], now, w.faster(&w.specs[i], now))
 }
 
 func (w *world) faster(spec *Spec, now *Plan) *Better {

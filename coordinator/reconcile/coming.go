@@ -42,6 +42,9 @@ func (w *world) waits(now, next *Plan) bool {
 			lacks = true
 			continue
 		}
+		if w.flapping[s.Node] && len(next.Stages) > 0 {
+			return false
+		}
 		c := w.coming[s.Node]
 		if c == nil || w.node[s.Node] != nil || !c.Sure && len(next.Stages) > 0 && c.Seconds > hope*next.Forecast.Load {
 			return false

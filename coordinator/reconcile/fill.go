@@ -185,18 +185,7 @@ func (w *world) fill(out *Plan, in *inputs, best *placement.Plan, rested bool) e
 	out.hasten(sooner)
 	w.alternate(out, in)
 	out.Numerics = numerics(out)
-	out.Content = in.files[0].content
-	if out.Content = w.contentOf(out); out.Content == "" && w.copied(out) {
-		out.Content = w.given(out.Model)
-	}
-	for i := range out.LoRAs {
-		out.LoRAs[i].Content = ""
-		for _, f := range in.files[1:] {
-			if f.id == out.LoRAs[i].ID {
-				out.LoRAs[i].Content = f.content
-			}
-		}
-	}
+	w.setContents(out, in)
 	unlike := w.unshared(in)
 	out.Notes = append(w.notes(out), unlike...)
 	if why := w.alone(out, in); why != "" && len(unlike) == 0 {
@@ -209,6 +198,22 @@ func (w *world) fill(out *Plan, in *inputs, best *placement.Plan, rested bool) e
 		out.Notes = append(out.Notes, why)
 	}
 	return nil
+}
+
+// setContents records which contents of the model's and the LoRAs' files a plan reads.
+func (w *world) setContents(out *Plan, in *inputs) {
+	out.Content = in.files[0].content
+	if out.Content = w.contentOf(out); out.Content == "" && w.copied(out) {
+		out.Content = w.given(out.Model)
+	}
+	for i := range out.LoRAs {
+		out.LoRAs[i].Content = ""
+		for _, f := range in.files[1:] {
+			if f.id == out.LoRAs[i].ID {
+				out.LoRAs[i].Content = f.content
+			}
+		}
+	}
 }
 
 // lends says whether a node keeps blocks of a plan.

@@ -26,6 +26,8 @@ type Snapshot struct {
 	Observed []Observed
 	Blames   []Blame
 	Coming   []Coming
+	Absent   []Barred        // members of the cluster that are not registered: Node and Name only
+	Flapping map[string]bool // ids of the nodes that are on hold after repeated outages
 	// Draining maps a deployment's id to the ids of the drained nodes that it is leaving,
 	// until it has been ready without them.
 	Draining map[string][]string
@@ -225,6 +227,7 @@ type Spec struct {
 	Split       string // layers, tokens, or empty: what is faster
 	Numerics    string // any, one, or empty: stable
 	KV          string // int8: nodes that share tokens give each other K and V so; empty: as they are
+	Rebalance   string // RebalanceNever, RebalanceIdle, RebalanceLive, or empty
 	// Pair is the name of the second deployment of two whose models are used one at a
 	// time; empty: it is none of such.
 	Pair string
@@ -275,6 +278,8 @@ type world struct {
 	next     map[string]*Plan
 	why      map[string]cause
 	blames   blames
+	absent   []Barred
+	flapping map[string]bool
 	draining map[string][]string // see Snapshot.Draining
 	coming   map[string]*Coming  // by node
 	loads    map[string]float64  // seconds of loading that this step gave each node
@@ -288,6 +293,8 @@ func newWorld(s Snapshot) *world {
 	w := &world{
 		protocol: s.Protocol,
 		draining: s.Draining,
+		absent:   s.Absent,
+		flapping: s.Flapping,
 		nodes:    slices.SortedFunc(slices.Values(s.Nodes), func(a, b Node) int { return cmp.Compare(a.ID, b.ID) }),
 		specs:    slices.SortedFunc(slices.Values(s.Specs), func(a, b Spec) int { return cmp.Compare(a.Name, b.Name) }),
 		node:     map[string]*Node{}, model: map[string]*Model{}, holds: map[[2]string]*Holder{},

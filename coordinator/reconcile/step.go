@@ -96,7 +96,7 @@ func (w *world) settle(spec *Spec) bool {
 		return false
 	}
 	next, reasons := maps.Clone(w.next), maps.Clone(w.why)
-	p := w.proposeEvicting(spec, now)
+	p := w.replace(spec, now, why)
 	w.explainRefusal(spec, p)
 	if drain && p.Err != nil { // it stays where it runs
 		return false
@@ -111,6 +111,7 @@ func (w *world) settle(spec *Spec) bool {
 		w.next, w.why = next, reasons // nobody makes room for it yet
 		return false
 	}
+	w.rememberFormer(spec, now, &p.Plan, why, next)
 	p.Plan.Epoch = 1
 	if old := w.stored[spec.Name]; old != nil {
 		p.Plan.Epoch = old.Epoch + 1

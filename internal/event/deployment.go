@@ -29,11 +29,12 @@ const (
 	CauseFiles       Cause = "files_differ"
 	CauseDrained     Cause = "drained"
 	CauseFaster      Cause = "faster_plan"
-	CauseRemoved     Cause = "removed"   // with its deployment
-	CauseEvicted     Cause = "evicted"   // from the GPUs to RAM
-	CauseUnloaded    Cause = "unloaded"  // evicted from the GPUs and from RAM
-	CauseWaiting     Cause = "waiting"   // for runs of other deployments to end
-	CauseRequested   Cause = "requested" // it was evicted or waited before
+	CauseReturned    Cause = "node_returned" // the nodes that it had lost are back
+	CauseRemoved     Cause = "removed"       // with its deployment
+	CauseEvicted     Cause = "evicted"       // from the GPUs to RAM
+	CauseUnloaded    Cause = "unloaded"      // evicted from the GPUs and from RAM
+	CauseWaiting     Cause = "waiting"       // for runs of other deployments to end
+	CauseRequested   Cause = "requested"     // it was evicted or waited before
 )
 
 // PlanChanged is that the leader placed a deployment, or found no room for it.

@@ -191,6 +191,8 @@ func (c Coordinator) run(ctx context.Context, running *atomic.Pointer[ending]) (
 		Deserted: deserted, Ask: n.Gossip().Ask, Gossip: n.Gossip().State, ProtocolMin: node.ProtocolMin, ProtocolMax: node.ProtocolMax,
 		Beside: c.beside(),
 	}
+	var ep *endpoint.Server
+	cfg.InUse = func(deployment string, timeout time.Duration) bool { return ep.InUse(deployment, timeout) }
 	askAgents(n, &cfg)
 	co, err = coordinator.New(cfg)
 	if err != nil {
@@ -198,7 +200,7 @@ func (c Coordinator) run(ctx context.Context, running *atomic.Pointer[ending]) (
 	}
 	driven := newHandover(k)
 	defer driven.close()
-	ep, err := endpoint.New(endpoint.Config{
+	ep, err = endpoint.New(endpoint.Config{
 		Driven: driven.ask, CutOff: k.cutOff,
 		Plans: co, Blame: co.Blame, Events: sink, Transport: n.Host(), Address: n.Address, Log: c.Log, Silence: c.Config.Transport.SilenceLimit, Allow: mayRun,
 		Hello: &pb.Hello{

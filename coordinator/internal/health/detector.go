@@ -22,6 +22,7 @@ type Detector struct {
 	writing        map[Key]string            // incarnations of the records that are being written
 	history        map[historyKey]history
 	recoveries     map[Key]*recovery
+	presences      map[string]*presence // by node id
 }
 
 type historyKey struct {
@@ -43,7 +44,7 @@ const historyTimeout = 2 * backoff.Max
 func New() *Detector {
 	return &Detector{
 		investigations: map[uint64]*investigation{}, suspicions: map[string]suspicion{},
-		writing: map[Key]string{}, history: map[historyKey]history{}, recoveries: map[Key]*recovery{},
+		writing: map[Key]string{}, history: map[historyKey]history{}, recoveries: map[Key]*recovery{}, presences: map[string]*presence{},
 	}
 }
 
@@ -55,6 +56,7 @@ func (d *Detector) Step(now time.Time, e Event) []Action {
 	case Cluster:
 		d.cluster = e
 		d.trackRecoveries()
+		d.trackPresence()
 	case Report:
 		d.investigate(e)
 	case Failure:

@@ -40,9 +40,10 @@ type Event interface{ event() }
 
 // Cluster is the current state of the cluster. It replaces the previous one.
 type Cluster struct {
-	Nodes   map[string]string // incarnations of the registered nodes, by id
-	Records map[Key]Record
-	Links   [][2]string // sender and receiver, for the pairs of nodes that exchange activations
+	Nodes       map[string]string // incarnations of the registered nodes, by id
+	LostDevices map[string]int    // by node id
+	Records     map[Key]Record
+	Links       [][2]string // sender and receiver, for the pairs of nodes that exchange activations
 }
 
 // Report is a complaint about a node, or about its link to a peer.

@@ -1,0 +1,179 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package coordinator
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/distorch/distorch/coordinator/reconcile"
+	pb "github.com/distorch/distorch/proto/distorch/v1"
+	"github.com/distorch/distorch/store"
+)
+
+// formerPlan returns the plan that a deployment returns to, or nil. A stage that has lost a member
+// keeps its plan, which is then also the former one.
+func formerPlan(st *store.State, name string) *pb.Plan {
+	p, spec := st.Plans[name].Value, st.Specs[name].Value
+	if spec.GetRebalance() == reconcile.RebalanceNever || p.GetDeploymentId() != spec.GetId() {
+		return nil
+	}
+	lacksMember := slices.ContainsFunc(store.Seats(p), func(s store.Seat) bool { return goneMember(st, s) })
+	if p.GetFormer() == nil && lacksMember {
+		return p
+	}
+	return p.GetFormer()
+}
+
+// mayReturn reports whether a deployment has a former plan, or is a client's and was placed while
+// nodes were absent.
+func mayReturn(st *store.State, name string) bool {
+	p := st.Plans[name].Value
+	return len(p.GetStages()) > 0 && (formerPlan(st, name) != nil || st.Specs[name].Value.GetClient() != "" && len(p.GetBarred()) > 0)
+}
+
+// pendingReturn is the last decision about a deployment's return to its former plan.
+type pendingReturn struct {
+	reconcile.Return
+	inputs returnInputs
+	idle   bool // at the previous check
+}
+
+// returnInputs changes whenever a decision about a return may change.
+type returnInputs struct {
+	cluster                 shape
+	nexts, claims, flapping int
+}
+
+// returnToFormer moves idle deployments back to their former plans. It replaces a plan in place,
+// so it needs no spare memory.
+func (m *mover) returnToFormer(ctx context.Context, st *store.State) {
+	maps.DeleteFunc(m.returns, func(name string, _ *pendingReturn) bool { return !mayReturn(st, name) })
+	// Exact returns go first, because they may free the memory that another exact return needs.
+	for _, exact := range []bool{true, false} {
+		moved := false
+		for _, name := range slices.Sorted(maps.Keys(st.Plans)) {
+			if !mayReturn(st, name) {
+				continue
+			}
+			r := m.decideReturn(st, name)
+			if r.Exact != exact || !r.Forget && !m.isDue(ctx, st, name, r) {
+				continue
+			}
+			err := m.applyReturn(ctx, st, name, r)
+			if err == nil {
+				moved = true
+				st, err = m.cfg.Store.ReadState(ctx)
+			}
+			if err != nil {
+				r.inputs = returnInputs{}
+				m.told(name, err)
+				return
+			}
+		}
+		if moved {
+			return
+		}
+	}
+}
+
+// decideReturn returns the decision for a deployment. It plans again only if the cluster has changed.
+func (m *mover) decideReturn(st *store.State, name string) *pendingReturn {
+	r := m.returns[name]
+	if r == nil {
+		r = &pendingReturn{}
+		m.returns[name] = r
+	}
+	if now := (returnInputs{shapeOf(st), len(st.Nexts), len(st.Claims), len(m.detector.flapping())}); now != r.inputs {
+		r.inputs, r.Return = now, reconcile.PlanReturn(m.snapshot(st), name)
+	}
+	return r
+}
+
+// isDue reports whether a deployment can return and was idle at two checks in a row. One check is
+// not enough, because an image may consist of several runs that follow each other at once.
+func (m *mover) isDue(ctx context.Context, st *store.State, name string, r *pendingReturn) bool {
+	wasIdle := r.idle
+	r.idle = len(r.Effects) > 0 && !m.inUse(ctx, st, name)
+	return wasIdle && r.idle
+}
+
+func (m *mover) applyReturn(ctx context.Context, st *store.State, name string, r *pendingReturn) error {
+	r.idle = false
+	if r.Forget {
+		return store.ForgetFormer(ctx, m.leadership, before(st, name))
+	}
+	for _, e := range r.Effects {
+		if err := m.apply(ctx, m.leadership, st, e); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// inUse reports whether a run is open on a deployment or on the other model of its pair. The agents
+// know of runs that other coordinators drive.
+func (c *Coordinator) inUse(ctx context.Context, st *store.State, name string) bool {
+	spec := st.Specs[name].Value
+	for _, name := range []string{name, cmp.Or(spec.GetSecond(), spec.GetFirst())} {
+		p := st.Plans[name].Value
+		if p == nil {
+			continue
+		}
+		if c.cfg.InUse != nil && c.cfg.InUse(name, idleAfter) {
+			return true
+		}
+		if slices.ContainsFunc(c.stats(ctx, p), func(s *pb.StageStats) bool { return s.GetOpenRuns() > 0 }) {
+			return true
+		}
+	}
+	return false
+}
+
+// describeFormer returns a deployment's former plan for its status, or nil. With explain it finds
+// the obstacle to the return, which may take a search for a plan.
+func (c *Coordinator) describeFormer(st *store.State, name string, explain bool) *pb.FasterPlan {
+	p := formerPlan(st, name)
+	if p == nil {
+		return nil
+	}
+	text := "it returns to its former plan on " + strings.Join(nodesOf(p), ", ")
+	if p.GetGeneration() != st.Specs[name].Value.GetGeneration() {
+		text = "it is placed again for the nodes " + strings.Join(nodesOf(p), ", ")
+	}
+	if !explain {
+		return fasterPlan(p, text+" when that is possible and no image is in progress")
+	}
+	switch r := reconcile.PlanReturn(c.snapshot(st), name); {
+	case r.Forget:
+		return nil
+	case len(r.Effects) > 0 && !r.Exact:
+		text = "it is placed again on the nodes that are back, as soon as no image is in progress"
+	case len(r.Effects) > 0:
+		text += " as soon as no image is in progress"
+	case r.Obstacle != "":
+		text += " later: " + r.Obstacle
+	default:
+		text += " when that is possible"
+	}
+	return fasterPlan(p, text)
+}
+
+// flappingQuarantines returns the registered nodes that are on hold after repeated outages.
+func (c *Coordinator) flappingQuarantines(st *store.State, now time.Time) (out []*pb.Quarantine) {
+	for id, left := range c.detector.flapping() {
+		if n := st.Nodes[id].Value; n != nil {
+			out = append(out, &pb.Quarantine{
+				Node: id, NodeName: n.GetName(), Kind: "flapping", Reason: fmt.Sprintf("node %s had several outages in a row", n.GetName()),
+				RetrySeconds: left.Round(time.Second).Seconds(), RetryUnix: now.Add(left).Unix(),
+			})
+		}
+	}
+	return out
+}
