@@ -142,7 +142,7 @@ func (c *Coordinator) attend(ctx context.Context, st *store.State) error {
 			err = store.Delete(ctx, c.cfg.Store, store.LeftKey(id), 0)
 		} else {
 			if left.Address != "" { // it was seen here
-				c.cfg.Events.Emit(event.NodeChanged{On: nodename.Of(left.Name, id), Change: event.NodeLeft, Address: left.Address})
+				c.cfg.Events.Emit(c.nodeLeft(id, left))
 			}
 			_, err = store.Put(ctx, c.cfg.Store, store.LeftKey(id), left)
 		}
@@ -151,6 +151,14 @@ func (c *Coordinator) attend(ctx context.Context, st *store.State) error {
 		}
 	}
 	return nil
+}
+
+// nodeLeft returns the event for a node whose record is gone. A stopped agent ends its lease
+// before gossip could find it failed, and that is no warning. A crashed agent whose lease the
+// coordinator ends early has had its warning as an unreachable node.
+func (c *Coordinator) nodeLeft(id string, left *pb.LeftRecord) event.NodeChanged {
+	expected := c.cfg.Gossip != nil && c.cfg.Gossip(id) != "failed"
+	return event.NodeChanged{On: nodename.Of(left.Name, id), Change: event.NodeLeft, Address: left.Address, Expected: expected}
 }
 
 // lacking says which nodes are not there, and whether they will be in a moment; empty

@@ -6,6 +6,7 @@ package coordinator
 import (
 	"errors"
 	"fmt"
+	"log/slog"
 	"strings"
 	"testing"
 	"time"
@@ -205,5 +206,14 @@ func TestNodeThatIsAway(t *testing.T) {
 	records, _ := journal.After(0, false)
 	if e, _ := records[len(records)-1].Event.(event.NodeChanged); e.Change != event.NodeRemoved || e.NodeID != creds.Self().ID {
 		t.Errorf("removed: %+v", e)
+	}
+}
+
+func TestStoppedNodeIsNoWarning(t *testing.T) {
+	for gossip, want := range map[string]slog.Level{"left": slog.LevelInfo, "alive": slog.LevelInfo, "failed": slog.LevelWarn} {
+		co := &Coordinator{cfg: Config{Gossip: func(string) string { return gossip }}}
+		if got := co.nodeLeft("n-b", &pb.LeftRecord{Name: "b"}).Level(); got != want {
+			t.Errorf("a node that gossip knows as %s leaves at level %v, want %v", gossip, got, want)
+		}
 	}
 }

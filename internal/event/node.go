@@ -34,6 +34,8 @@ type NodeChanged struct {
 	Peer    string `json:"peer,omitempty"` // unreachable, or reachable again, from this node alone
 	PeerID  string `json:"peer_id,omitempty"`
 	Why     string `json:"why,omitempty"`
+	// Expected makes NodeLeft no warning: the node was not seen to fail.
+	Expected bool `json:"-"`
 }
 
 // Kind implements Event.
@@ -41,7 +43,7 @@ func (NodeChanged) Kind() string { return "node_changed" }
 
 // Level implements Event.
 func (e NodeChanged) Level() slog.Level {
-	return warnIf(e.Change == NodeLeft || e.Change == NodeUnreachable)
+	return warnIf(e.Change == NodeLeft && !e.Expected || e.Change == NodeUnreachable)
 }
 
 // Text implements Event.

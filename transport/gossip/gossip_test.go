@@ -378,6 +378,20 @@ func TestLogOfUDP(t *testing.T) {
 	}
 }
 
+func TestRestartAndStopLogNoWarning(t *testing.T) {
+	for line, isQuiet := range map[string]bool{
+		"[WARN] memberlist: Refuting a dead message (from: n-2)":                                      true,
+		"[ERR] memberlist: Failed to send gossip to 127.0.0.1:7800: use of closed network connection": true,
+		"[ERR] memberlist: Failed to send ping: dial tcp 127.0.0.1:7800: connection refused":          true,
+		"[ERR] memberlist: Decrypt packet failed: no installed keys could decrypt the message":        false,
+	} {
+		var b bytes.Buffer
+		if _, err := (logWriter{slog.New(slog.NewTextHandler(&b, nil))}).Write([]byte(line)); err != nil || (b.Len() == 0) != isQuiet {
+			t.Errorf("%s: logged %q, %v", line, b.String(), err)
+		}
+	}
+}
+
 // A whole cluster that is told to end at once does so: nobody waits for those who have
 // gone before.
 func TestAllLeaveAtOnce(t *testing.T) {
