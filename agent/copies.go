@@ -430,17 +430,28 @@ type readFiles struct {
 type readFile struct {
 	epoch uint64
 	mark  string
+	sums  string // of the model's file; empty: not known
 	stamp checkpoint.Stamp
 }
 
 // opened says which files a plan's stages were loaded from.
-func (r *readFiles) opened(p *pb.Plan, mark string, stamp checkpoint.Stamp) {
+func (r *readFiles) opened(p *pb.Plan, mark, sums string, stamp checkpoint.Stamp) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if r.of == nil {
 		r.of = map[string]readFile{}
 	}
-	r.of[p.Deployment] = readFile{p.Epoch, mark, stamp}
+	r.of[p.Deployment] = readFile{p.Epoch, mark, sums, stamp}
+}
+
+// version returns the mark and the sums of the file that a plan's stages were loaded from.
+func (r *readFiles) version(p *pb.Plan) (mark, sums string) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if f := r.of[p.Deployment]; f.epoch == p.Epoch {
+		return f.mark, f.sums
+	}
+	return "", ""
 }
 
 // found says that a stage found a file changed.

@@ -198,6 +198,7 @@ func (a *Agent) holder(model string, files []catalog.Entry) *pb.HolderRecord {
 		h.Paths = append(h.Paths, naming.Printable(e.Path))
 	}
 	h.Path = h.Paths[0]
+	h.Cached = !slices.ContainsFunc(files, func(e catalog.Entry) bool { return !a.cfg.Copied.Holds(e.Path) })
 	a.copies.tell(h, files)
 	return h
 }

@@ -436,6 +436,7 @@ func (a *Agent) observe(ctx context.Context, p *pb.Plan, o *pb.Observed) {
 	o.Deployment, o.DeploymentId, o.Node, o.Epoch, o.Incarnation = p.Deployment, p.DeploymentId, a.ID(), p.Epoch, a.node.Incarnation()
 	if o.State == pb.Observed_READY {
 		o.AccountPeakBytes, o.HostPeakBytes = a.peaks(p)
+		o.LoadedFile, o.LoadedSums = a.reads.version(p)
 	}
 	key := store.ObservedKey(nameOf(p), a.ID())
 	var err error

@@ -49,7 +49,7 @@ func (a *Agent) load(ctx context.Context, h *held) (err error) {
 	}
 	defer func() { err = errors.Join(err, done()) }()
 	weights.Stamp, weights.Ahead = append(o.stamp, weights.Stamp...), o.ahead(known.Source)
-	a.reads.opened(p, o.announced, weights.Stamp)
+	a.reads.opened(p, o.announced, o.bytes.sums, weights.Stamp)
 	program, err := specialise(p, model)
 	if err != nil {
 		return err

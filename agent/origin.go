@@ -50,6 +50,7 @@ type origin struct {
 
 // origin opens a checkpoint: a file of this node or, where it has none, of others.
 func (a *Agent) origin(ctx context.Context, want asked) (*origin, error) {
+	a.removeOutdatedCopies(ctx, want)
 	entry, err := a.checkpoint(ctx, want)
 	if entry == nil {
 		return a.elsewhere(ctx, want, err)
@@ -66,6 +67,19 @@ func (a *Agent) origin(ctx context.Context, want asked) (*origin, error) {
 	}
 	o.file, err = checkpoint.Open(entry.Path)
 	return o, changedFile(err, o.announced)
+}
+
+// removeOutdatedCopies deletes cached copies of a model that have other content than the plan
+// wants. Their original was replaced by a file with the same id.
+func (a *Agent) removeOutdatedCopies(ctx context.Context, want asked) {
+	for _, e := range a.folders.Listing().Models()[want.id] {
+		if _, other := a.copies.holds(e.Path, want.content); !other || !a.cfg.Copied.Holds(e.Path) {
+			continue
+		}
+		if err := errors.Join(a.cfg.Copied.Remove(e.Path), a.look(ctx, time.Now())); err != nil {
+			a.log.Warn("cannot remove the cached copy of a replaced file", "path", e.Path, "error", err)
+		}
+	}
 }
 
 // elsewhere opens a checkpoint in other nodes' files. own is what is wrong with this

@@ -7,6 +7,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"math"
 	"slices"
 
 	"google.golang.org/protobuf/proto"
@@ -58,12 +59,7 @@ func (c *Coordinator) Bring(ctx context.Context, deployment string, digests []st
 	case e.Revision != revision:
 		return 0, toStatus(fmt.Errorf("LoRAs of deployment %s: %w", deployment, store.ErrConflict))
 	}
-	in := proto.CloneOf(e.Value)
-	in.Loras = slices.DeleteFunc(in.Loras, (*pb.LoRA).GetBrought)
-	for _, d := range digests {
-		in.Loras = append(in.Loras, &pb.LoRA{Id: d, Mode: string(lora.Add), Brought: true})
-	}
-	spec, p, err := c.propose(st, in)
+	spec, p, err := c.propose(st, withBrought(e.Value, digests))
 	switch {
 	case err != nil:
 		return 0, toStatus(err)
@@ -78,6 +74,38 @@ func (c *Coordinator) Bring(ctx context.Context, deployment string, digests []st
 	}
 	c.log.Info("clients' LoRAs changed", "deployment", deployment, "generation", spec.Generation, "loras", len(digests))
 	return at, nil
+}
+
+// withBrought returns a copy of a spec with exactly these LoRAs of clients. They are sorted,
+// because their order is the order of a sum: the output must not depend on what was evicted.
+func withBrought(spec *pb.DeploymentSpec, digests []string) *pb.DeploymentSpec {
+	out := proto.CloneOf(spec)
+	out.Loras = slices.DeleteFunc(out.Loras, (*pb.LoRA).GetBrought)
+	for _, d := range slices.Sorted(slices.Values(digests)) {
+		out.Loras = append(out.Loras, &pb.LoRA{Id: d, Mode: string(lora.Add), Brought: true})
+	}
+	return out
+}
+
+// ForecastLoRAs returns the seconds of a forward if a deployment had exactly these LoRAs of
+// clients, or +Inf if it would not fit. It changes nothing.
+func (c *Coordinator) ForecastLoRAs(ctx context.Context, deployment string, digests []string) (float64, error) {
+	st, err := c.cfg.Store.ReadState(ctx)
+	if err != nil {
+		return 0, toStatus(err)
+	}
+	e, ok := st.Specs[deployment]
+	if !ok {
+		return 0, toStatus(unknownDeployment(st, deployment))
+	}
+	_, p, err := c.propose(st, withBrought(e.Value, digests))
+	switch {
+	case err != nil:
+		return 0, toStatus(err)
+	case p.Err != nil:
+		return math.Inf(1), nil
+	}
+	return p.Plan.Forecast.Step, nil
 }
 
 // Announce writes the record of a client's LoRA where there is none.

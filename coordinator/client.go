@@ -80,7 +80,8 @@ func (c *Coordinator) createClient(ctx context.Context, req *pb.CreateTokenReque
 		switch {
 		case e.Value.GetName() != name:
 		case now.Unix() < e.Value.GetExpiresUnix():
-			return nil, fmt.Errorf("client %s has a token already; revoke it with `distorch token revoke %s`, or choose another name: %w", name, name, store.ErrExists)
+			return nil, fmt.Errorf("client %s has a token already; `distorch token create --client %s` makes one for another client, and `distorch token revoke %s` ends this one: %w",
+				name, unusedClientName(name, all.Entries), name, store.ErrExists)
 		default:
 			before = e.Revision
 		}
@@ -105,6 +106,16 @@ func (c *Coordinator) createClient(ctx context.Context, req *pb.CreateTokenReque
 	}
 	c.log.Info("client's token created", "client", name, "scopes", scopes, "ttl", ttl)
 	return &pb.CreateTokenResponse{Token: text, Caution: c.cfg.Caution(false)}, nil
+}
+
+// unusedClientName returns the name with the lowest number behind it that no client has.
+func unusedClientName(name string, clients []store.Entry[*pb.ClientRecord]) string {
+	for n := 2; ; n++ {
+		numbered := fmt.Sprintf("%.50s-%d", name, n)
+		if !slices.ContainsFunc(clients, func(e store.Entry[*pb.ClientRecord]) bool { return e.Value.GetName() == numbered }) {
+			return numbered
+		}
+	}
 }
 
 // parseScopes are the scopes asked for, in order and once; none means all.

@@ -30,6 +30,12 @@ type ComfyWorkers interface {
 	States() (workers map[string]*pb.ComfyWorker, listen string)
 }
 
+// packProber is the optional part of ComfyWorkers that says why a worker's node pack cannot use
+// the cluster.
+type packProber interface {
+	ProbePack(ctx context.Context, worker, url string) string
+}
+
 const (
 	maxComfyWorkers = 1000
 	probeTimeout    = 5 * time.Second
@@ -72,6 +78,9 @@ func (c *Coordinator) AddComfyWorker(ctx context.Context, req *pb.AddComfyWorker
 	if !req.GetUnchecked() {
 		pctx, cancel := context.WithTimeout(ctx, probeTimeout)
 		version, err := c.cfg.Comfy.Probe(pctx, address)
+		if packs, ok := c.cfg.Comfy.(packProber); ok && err == nil {
+			w.Problem = packs.ProbePack(pctx, name, address)
+		}
 		cancel()
 		if err != nil {
 			return nil, toStatus(invalid("no ComfyUI answers at %s, as seen from the coordinator: %w; start it with --listen on an address that the coordinator reaches, or add it all the same with --no-check", address, err))
@@ -171,8 +180,9 @@ func (c *Coordinator) ModelFiles() []ModelFile {
 		return nil
 	}
 	var out []ModelFile
+	originals := c.compare(st).originals
 	for id, e := range st.Models {
-		if e.Value.GetArchitecture() == lora.Architecture {
+		if e.Value.GetArchitecture() == lora.Architecture || originals.successor(id, e.Value.GetName()) != "" {
 			continue
 		}
 		m := ModelFile{File: e.Value.GetName(), ID: id, Bytes: int64(e.Value.GetFileBytes())}

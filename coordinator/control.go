@@ -368,5 +368,6 @@ func compareModels(a, b *pb.ModelStatus) int {
 		}
 		return 0
 	}
-	return cmp.Or(cmp.Compare(rank(a), rank(b)), cmp.Compare(a.Record.Name, b.Record.Name))
+	heldFirst := cmp.Compare(min(len(b.Holders), 1), min(len(a.Holders), 1)) // a replaced file follows its successor
+	return cmp.Or(cmp.Compare(rank(a), rank(b)), cmp.Compare(a.Record.Name, b.Record.Name), heldFirst)
 }

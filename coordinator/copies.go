@@ -25,9 +25,10 @@ import (
 
 // comparison is what is known of all nodes' files in one state of the cluster.
 type comparison struct {
-	st      *store.State
-	holders map[string][]string // ids of nodes, by file
-	common  map[string]string   // content that counts, by file; of those that differ
+	st        *store.State
+	holders   map[string][]string // ids of nodes, by file
+	originals originals
+	common    map[string]string // content that counts, by file; of those that differ
 }
 
 // compare looks at the files of a state. The last one is kept.
@@ -38,9 +39,12 @@ func (c *Coordinator) compare(st *store.State) *comparison {
 	if last != nil && last.st == st {
 		return last
 	}
-	out := &comparison{st: st, holders: map[string][]string{}}
+	out := &comparison{st: st, holders: map[string][]string{}, originals: indexOriginals(st)}
 	contents, differ := map[string]string{}, false
 	for of, e := range st.Holders {
+		if out.originals.isRenamed(e.Value) || out.originals.isOutdated(e.Value) {
+			continue
+		}
 		out.holders[of.Of] = append(out.holders[of.Of], of.Node)
 		if now := e.Value.GetContent(); now != "" {
 			was, known := contents[of.Of]
@@ -229,7 +233,11 @@ func common(st *store.State) map[string]string {
 
 func holdersFromProto(st *store.State) []reconcile.Holder {
 	out := make([]reconcile.Holder, 0, len(st.Holders))
+	originals := indexOriginals(st)
 	for of, e := range st.Holders {
+		if originals.isOutdated(e.Value) {
+			continue // the node copies the new file
+		}
 		h := reconcile.Holder{Model: of.Of, Node: of.Node, Content: e.Value.GetContent(), File: e.Value.GetFile(), Sums: e.Value.GetSums()}
 		for _, o := range e.Value.GetOthers() {
 			h.Others = append(h.Others, o.GetContent())

@@ -25,9 +25,11 @@ const kindModel, kindLoRA, kindToken, kindNode = "model", "LoRA", "client's toke
 
 // files are the models of the cluster with their files.
 func files(st *store.State) []naming.Model {
-	held := map[string][]string{}
+	held, originals := map[string][]string{}, indexOriginals(st)
 	for of, e := range st.Holders {
-		held[of.Of] = append(held[of.Of], paths(st, e.Value)...)
+		if !originals.isRenamed(e.Value) {
+			held[of.Of] = append(held[of.Of], paths(st, e.Value)...)
+		}
 	}
 	out := make([]naming.Model, 0, len(st.Models))
 	for id, e := range st.Models {

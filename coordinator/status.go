@@ -145,6 +145,7 @@ func (c *Coordinator) statusOf(st *store.State, name string) *pb.DeploymentStatu
 	c.addQuarantines(st, d)
 	d.Former = c.describeFormer(st, name, false)
 	c.describeCache(st, d)
+	compared.originals.addReplacements(st, d)
 	d.Plan = switching(st, d)
 	if len(d.Plan.GetStages()) > 0 {
 		text, unsure := compared.plan(d.Plan)
@@ -268,6 +269,8 @@ func (c *Coordinator) deployment(st *store.State, name string) (endpoint.Deploym
 	}
 	s := c.statusOf(st, name)
 	d := endpoint.Deployment{Plan: s.Plan, Ready: s.Ready, Message: s.Message, Cached: s.Cache != nil}
+	d.Weights, d.Replaced = loadedVersion(s), len(s.Replacements) > 0
+	d.ByCost = !slices.ContainsFunc(store.Seats(s.Plan), func(seat store.Seat) bool { return !admitsByCost(st, seat.GetNode()) })
 	for _, n := range s.Loading {
 		d.Loading = append(d.Loading, int(n))
 	}

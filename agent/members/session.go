@@ -238,9 +238,6 @@ func (s *session) begin(req *pb.BeginStageRun) error {
 		return fmt.Errorf("%d runs are open on this member, the limit", maxRuns)
 	}
 	dims := graph.Dims(req.Dims)
-	if err := p.Model.Within(dims, p.Dims); err != nil {
-		return err
-	}
 	at, err := p.Within(dims)
 	if err != nil {
 		return err

@@ -506,5 +506,8 @@ func (st *Stage) Request(words map[string]int64) (graph.Dims, error) {
 	if err != nil {
 		return nil, err
 	}
-	return dims, st.cfg.Program.Model.Within(dims, st.cfg.Program.Dims)
+	if st.cfg.Program.Model.Within(dims, st.cfg.Program.Dims) != nil { // it may still fit the memory
+		_, err = st.cfg.Program.Within(dims)
+	}
+	return dims, err
 }

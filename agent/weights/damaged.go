@@ -83,3 +83,21 @@ func (s *Shelf) keeps(dir string) bool {
 	own, err := filepath.Abs(s.Dir)
 	return err == nil && filepath.Dir(dir) == own
 }
+
+// Holds reports whether a file is a copy in this cache. A nil Shelf holds nothing.
+func (s *Shelf) Holds(path string) bool { return s != nil && s.keeps(filepath.Dir(path)) }
+
+// Remove deletes the copy that a file belongs to. It does nothing for a file outside the cache.
+func (s *Shelf) Remove(path string) error {
+	if !s.Holds(path) {
+		return nil
+	}
+	dir := s.folder(filepath.Base(filepath.Dir(path)))
+	s.mu.Lock()
+	if x := s.open[dir]; x != nil {
+		s.mu.Unlock() // a writer holds the copy's mutex and waits for this one
+		return x.unname()
+	}
+	defer s.mu.Unlock()
+	return os.RemoveAll(dir)
+}

@@ -72,6 +72,9 @@ A worker sees every prompt and picture that it is given.`,
 			what = "ComfyUI " + v.Version
 		}
 		_, err = fmt.Fprintf(a.stdout, "worker %s: %s, %s\n", v.Name, v.URL, what)
+		if v.Problem != "" {
+			fmt.Fprintf(a.stderr, "distorch: worker %s: %s\n", v.Name, v.Problem)
+		}
 		return err
 	})
 	return cmd

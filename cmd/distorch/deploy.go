@@ -73,7 +73,8 @@ refused with exit code 4 and nothing is written. With --wait the command ends
 when every node has loaded its blocks.
 
 With --again a deployment is placed anew as it was asked for, by what is known of the
-nodes by now: that takes a faster plan that "distorch status NAME" offers.`,
+nodes by now: that takes a faster plan that "distorch status NAME" offers, and the
+new version of a file that was replaced under its name.`,
 		Args: arguments(1, "NAME"),
 	}
 	var f deployFlags
@@ -170,6 +171,11 @@ func former(ctx context.Context, o *operator, anew *pb.DeploymentSpec) (*pb.Depl
 	}
 	spec := proto.CloneOf(all.Deployments[0].GetSpec())
 	spec.Rebalance = cmp.Or(anew.Rebalance, spec.Rebalance)
+	current := func(id string) string { return cmp.Or(all.Deployments[0].GetReplacements()[id], id) }
+	spec.Model, spec.With = current(spec.Model), current(spec.With)
+	for _, l := range spec.Loras {
+		l.Id = current(l.Id)
+	}
 	return spec, nil
 }
 

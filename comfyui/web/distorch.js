@@ -76,10 +76,12 @@ async function offer({ cluster, machine, address }) {
 	if (said.includes(cluster)) {
 		return false;
 	}
+	// A client's name takes one token, and another ComfyUI may have asked before.
+	const client = `comfyui-${Math.random().toString(36).slice(2, 6)}`;
 	for (;;) {
 		const line = await app.extensionManager.dialog.prompt({
 			title: `distorch runs on ${machine} (${address})`,
-			message: `To use its cluster here, type \`distorch token create --client comfyui\` on ${machine} and paste the line that it prints.`,
+			message: `To use its cluster here, type \`distorch token create --client ${client}\` on ${machine} and paste the line that it prints.`,
 		});
 		if (line == null) {
 			localStorage.setItem(DECLINED, JSON.stringify([...said, cluster]));

@@ -95,6 +95,9 @@ func (s *Server) Ask(ctx context.Context, f *Forward) (*Answer, error) {
 	if f.Relayed && errors.Is(err, ErrDriverGone) {
 		return nil, err // it goes on elsewhere
 	}
+	if err == nil {
+		err = s.checkWeights(ctx, f, answer)
+	}
 	done := event.ForwardDone{Deployment: f.Deployment, Run: f.Run, Step: f.Step, Branch: f.Branch, Outcome: outcomeOf(err), Seconds: time.Since(began).Seconds()}
 	if err != nil {
 		done.Why = err.Error()

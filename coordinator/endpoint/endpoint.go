@@ -21,6 +21,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/distorch/distorch/coordinator/internal/fileversion"
 	"github.com/distorch/distorch/internal/event"
 	"github.com/distorch/distorch/model/graph"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
@@ -34,7 +35,11 @@ type Deployment struct {
 	Ready   bool   // every stage of a pipeline reports ready at the plan's epoch
 	Loading []int  // numbers of pipelines that are not ready yet; of one that is, others may serve
 	Message string // why it is not ready
-	Cached  bool   // it is a cache entry, which loads on demand
+
+	ByCost   bool                // its nodes admit a request by the memory that it takes
+	Weights  fileversion.Version // that its nodes have loaded
+	Replaced bool                // one of its files was replaced, so waiting does not bring it back
+	Cached   bool                // it is a cache entry, which loads on demand
 }
 
 // never says that no node has room for the deployment, as things are.
@@ -230,7 +235,7 @@ func (s *Server) Await(ctx context.Context, name string, begun bool) (Deployment
 		switch {
 		case err != nil:
 			return d, err
-		case d.never() && !begun:
+		case d.never() && (!begun || d.Replaced):
 			return d, &NotReadyError{name, d.Message}
 		case d.Graph != nil && len(d.Plan.GetStages()) > 0:
 			return d, nil

@@ -118,8 +118,12 @@ func (o *owner) launch(p *placed) {
 		if f == nil || f.sent || o.waiting(f.forward) == nil { // nobody wants it any more
 			continue
 		}
+		if first := o.starved(p); first != nil && first != f {
+			continue
+		}
 		ready, fault := p.prepared(f.staged, f.call.forward.Conditioning, f.conditioning)
 		switch {
+		case fault != nil && isOutOfMemory(fault) && o.evictFor(p, f):
 		case fault != nil:
 			f.sent = true // it ends
 			o.failed(f, fault)
@@ -127,6 +131,10 @@ func (o *owner) launch(p *placed) {
 		case ready:
 			f.sent = true
 			o.send(p, f)
+		}
+		if f.starved && f.sent { // the attempts before it in the list have waited too
+			f.starved = false
+			o.launch(p)
 		}
 	}
 	for _, h := range o.holds {

@@ -62,7 +62,7 @@ func (s *sizes) of(d Deployment, request map[string]int64) (*lengths, error) {
 }
 
 // newLengths specialises the deployment's graph to words such as width and
-// height. Words beyond the workload are refused.
+// height. A request that takes more memory than the workload is refused.
 func newLengths(d Deployment, words map[string]int64) (*lengths, error) {
 	dtype, err := tensor.ParseDType(strings.ToUpper(d.Plan.Dtype))
 	if err != nil {
@@ -72,11 +72,7 @@ func newLengths(d Deployment, words map[string]int64) (*lengths, error) {
 	if err != nil {
 		return nil, err
 	}
-	most, err := d.Graph.Request(d.Plan.Workload.GetDims())
-	if err != nil {
-		return nil, fmt.Errorf("workload of %s: %w", d.Plan.Deployment, err)
-	}
-	if err := d.Graph.Within(dims, most); err != nil {
+	if err := d.Admit(words); err != nil {
 		return nil, fmt.Errorf("deployment %s: %w", d.Plan.Deployment, err)
 	}
 	p, err := graph.Specialise(d.Graph, dims, dtype)

@@ -238,6 +238,7 @@ func (o *owner) step(e runcore.Event) {
 		}
 	}
 	o.busy = false
+	o.launchStarved()
 }
 
 func (o *owner) act(a runcore.Action) {

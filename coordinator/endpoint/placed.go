@@ -50,6 +50,8 @@ type flight struct {
 	lost         map[string]string // as an Answer has it
 	began        time.Time
 	sent         bool
+	starved      bool            // it waits for memory at a stage
+	alone        bool            // all runs were evicted for it
 	ctx          context.Context // of the write
 	end          context.CancelFunc
 }
@@ -276,10 +278,15 @@ func (p *placed) unstage(which func(key string, st *staged) bool) {
 			continue
 		}
 		delete(p.staged, key)
-		for _, s := range p.sessions {
-			if s != nil && s.forget(st) {
-				s.send(&pb.StageCommand{Command: &pb.StageCommand_EndRun{EndRun: st.id}})
-			}
+		p.endAtStages(st)
+	}
+}
+
+// endAtStages frees a run's constants and conditionings at the stages that have them.
+func (p *placed) endAtStages(st *staged) {
+	for _, s := range p.sessions {
+		if s != nil && s.forget(st) {
+			s.send(&pb.StageCommand{Command: &pb.StageCommand_EndRun{EndRun: st.id}})
 		}
 	}
 }

@@ -24,6 +24,8 @@ type run struct {
 
 	history numerics.History
 	absent  absentees
+	weights weightsPin
+	loras   []string // ids of those that its forwards have named
 	used    time.Time
 	plan    *pb.Plan // of the newest answer
 	active  int      // calls
@@ -50,6 +52,11 @@ func (s *Server) use(f *Forward) (release func(), err error) {
 		r = &run{client: f.Client, deployment: f.Deployment, name: f.Run, absent: absentees{}}
 		s.runs[f.run()] = r
 		s.cfg.Events.Emit(event.RunBegan{Deployment: f.Deployment, Run: f.Run})
+	}
+	for _, id := range f.LoRAs {
+		if !slices.Contains(r.loras, id) {
+			r.loras = append(r.loras, id)
+		}
 	}
 	r.active++
 	r.used = time.Now()

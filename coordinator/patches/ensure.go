@@ -181,6 +181,9 @@ func (c *change) add(ctx context.Context, spec store.Entry[*pb.DeploymentSpec], 
 			return err
 		}
 	}
+	if next, err = c.evict(ctx, next); err != nil {
+		return err
+	}
 	at, err := c.cfg.Deployments.Bring(ctx, c.deployment, next, spec.Revision)
 	switch {
 	case status.Code(err) == codes.Aborted: // somebody changed it: from the newer state again
@@ -226,13 +229,13 @@ func (c *change) choose(spec *pb.DeploymentSpec, missing []string) ([]string, er
 		if len(next)+len(missing) <= room {
 			break
 		}
-		if !slices.Contains(c.digests, d) && c.idle(c.deployment, d) > busyFor {
+		if !slices.Contains(c.digests, d) && !c.isBusy(c.deployment, d) {
 			next = slices.DeleteFunc(next, func(x string) bool { return x == d })
 		}
 	}
 	if len(next)+len(missing) > room {
-		return nil, status.Errorf(codes.ResourceExhausted, "LoRA %s: deployment %s has %d LoRAs that clients used within %v, at most %d; try again later, or use another deployment",
-			missing[0], c.deployment, own+len(next), busyFor, lora.MaxUses)
+		return nil, status.Errorf(codes.ResourceExhausted, "LoRA %s: deployment %s has %d LoRAs that are in use, at most %d; try again later, or use another deployment",
+			missing[0], c.deployment, own+len(next), lora.MaxUses)
 	}
 	return append(next, missing...), nil
 }

@@ -45,11 +45,13 @@ type Config struct {
 	Dir         string           // where files are kept while a deployment has them
 	Now         func() time.Time // nil: the system's
 	Log         *slog.Logger
+	// InUse returns the LoRAs that open runs on a deployment use. If it is nil, a LoRA counts as
+	// in use for a minute after its last forward.
+	InUse func(deployment string) []string
 }
 
-// What is dropped, and when: a LoRA that no client used for idleAfter, when
-// others come; where a deployment has no room for those, the ones used longest
-// ago but not within busyFor.
+// A LoRA that no client has used for idleAfter is evicted when another one comes, even if it
+// costs nothing. busyFor stands in for Config.InUse.
 const (
 	idleAfter = 10 * time.Minute
 	busyFor   = time.Minute

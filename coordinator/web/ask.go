@@ -11,6 +11,7 @@ import (
 
 	"github.com/distorch/distorch/coordinator/endpoint"
 	"github.com/distorch/distorch/coordinator/runcore"
+	"github.com/distorch/distorch/model/graph"
 	"github.com/distorch/distorch/model/tensor"
 )
 
@@ -28,6 +29,7 @@ func (s *Server) ask(ctx context.Context, client, deployment string, f *forwardR
 		return nil, err
 	}
 	defer release()
+	defer s.pinLoRAs(f)()
 	pause, lacked, resent := firstRetry, 0, false
 	for {
 		d, err := s.target(ctx, client, deployment, f)
@@ -46,7 +48,7 @@ func (s *Server) ask(ctx context.Context, client, deployment string, f *forwardR
 			case gone && !resent: // the conditioning is sent again
 				resent = true
 			default:
-				return answer, err
+				return answer, withWorkload(err, ask.Dims)
 			}
 			continue
 		}
@@ -74,6 +76,12 @@ func isFinal(err error) bool {
 func (s *Server) target(ctx context.Context, client, deployment string, f *forwardRequest) (endpoint.Deployment, error) {
 	begun := s.cfg.Forwards.Begun(client, deployment, f.run)
 	d, err := s.cfg.Forwards.Await(ctx, deployment, begun)
+	if err == nil && !begun {
+		var again bool
+		if again, err = s.trimLoRAs(ctx, d.Plan, f); again && err == nil {
+			d, err = s.cfg.Forwards.Await(ctx, deployment, begun)
+		}
+	}
 	if err != nil || len(f.loras) == 0 {
 		return d, err
 	}
@@ -104,9 +112,6 @@ func (s *Server) translate(ctx context.Context, d endpoint.Deployment, f *forwar
 	if err != nil {
 		return nil, err
 	}
-	if err := room(d, words); err != nil {
-		return nil, err
-	}
 	digest, err := s.keep(f, rules)
 	if err != nil {
 		return nil, err
@@ -117,21 +122,13 @@ func (s *Server) translate(ctx context.Context, d endpoint.Deployment, f *forwar
 	}, nil
 }
 
-// room refuses a forward that the deployment is not placed for, with the workload that
-// has room for it: no client can tell that of inputs which the family makes.
-func room(d endpoint.Deployment, words map[string]int64) error {
-	wanted, err := d.Graph.RequestRun(words)
-	if err != nil {
-		return nil //nolint:nilerr // said by the endpoint
+// withWorkload adds the request's words to the error of a forward that is too large for its
+// deployment. A client cannot derive those of the inputs that the family makes.
+func withWorkload(err error, words map[string]int64) error {
+	if e, ok := errors.AsType[*graph.DimError](err); ok && e.Workload {
+		return &Error{CodeBadRequest, err.Error(), map[string]any{"workload": words}}
 	}
-	most, err := d.Graph.Request(d.Plan.GetWorkload().GetDims())
-	if err != nil {
-		return nil //nolint:nilerr // likewise
-	}
-	if err := d.Graph.Within(wanted, most); err != nil {
-		return &Error{CodeBadRequest, "deployment " + d.Plan.Deployment + ": " + err.Error(), map[string]any{"workload": words}}
-	}
-	return nil
+	return err
 }
 
 // keep gives the endpoint the forward's conditioning, unless it has it.

@@ -148,6 +148,9 @@ type deploymentView struct {
 	Epoch      uint64        `json:"epoch"`
 	Generation uint64        `json:"generation"`
 	Spec       specBody      `json:"spec"`
+	ModelID    string        `json:"model_id"`
+	Content    string        `json:"content"`  // hash of the model's file; empty: not known when it was placed
+	Replaced   bool          `json:"replaced"` // a file was replaced after it was deployed
 	Plan       []stageView   `json:"plan"`
 	Forecast   *forecastView `json:"forecast"`
 	Numerics   string        `json:"numerics"`
@@ -167,6 +170,10 @@ func newDeploymentView(d *pb.DeploymentStatus) deploymentView {
 		Name: d.Spec.GetName(), State: stateOf(d), Message: d.GetMessage(), Client: d.Spec.GetClient(), Epoch: p.GetEpoch(), Generation: d.Spec.GetGeneration(),
 		Spec: newSpecBody(d.Spec), Plan: []stageView{}, Forecast: newForecastView(p.GetForecast()), Numerics: p.GetNumerics(), LoRAs: []loraView{},
 		Location: d.GetCache().GetLocation(), Second: d.Spec.GetSecond(), First: d.Spec.GetFirst(), Quarantines: view.Quarantines(d), Former: view.FormerPlan(d),
+	}
+	v.ModelID, v.Content, v.Replaced = d.Spec.GetModel(), p.GetContent(), len(d.GetReplacements()) > 0
+	if next := d.GetReplacements()[v.ModelID]; v.Client != "" && next != "" && next != v.ModelID {
+		v.Spec.Model = v.ModelID // the name means the new file, and older node packs compare names
 	}
 	for _, one := range view.Stages(p) {
 		v.Plan = append(v.Plan, stageView{one, one.Class})

@@ -6,6 +6,8 @@ package web
 import (
 	"context"
 	"slices"
+
+	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 
 // LoRAs makes a deployment have LoRAs that clients brought, by digest.
@@ -65,4 +67,29 @@ func (s *Server) ensure(ctx context.Context, deployment string, uses []loraUse, 
 		return missing(gone...)
 	}
 	return s.cfg.LoRAs.Ensure(ctx, deployment, digests(uses), s.blobs.Path)
+}
+
+// loraCache is the optional part of LoRAs that evicts idle ones.
+type loraCache interface {
+	Pin(digests []string) (release func())
+	Trim(ctx context.Context, deployment string, digests []string) error
+}
+
+// pinLoRAs keeps a forward's LoRAs from being evicted until release is called.
+func (s *Server) pinLoRAs(f *forwardRequest) (release func()) {
+	if cache, ok := s.cfg.LoRAs.(loraCache); ok {
+		return cache.Pin(digests(f.loras))
+	}
+	return func() {}
+}
+
+// trimLoRAs evicts idle LoRAs that would slow a run which is about to begin. It reports whether the
+// plan has any LoRA of a client that the run does not use.
+func (s *Server) trimLoRAs(ctx context.Context, p *pb.Plan, f *forwardRequest) (hasOthers bool, err error) {
+	own := digests(f.loras)
+	cache, ok := s.cfg.LoRAs.(loraCache)
+	if !ok || !slices.ContainsFunc(p.GetLoras(), func(l *pb.LoRA) bool { return l.GetBrought() && !slices.Contains(own, l.GetId()) }) {
+		return false, nil
+	}
+	return true, cache.Trim(ctx, p.GetDeployment(), own)
 }

@@ -91,6 +91,41 @@ paths:
         "401": {$ref: "#/components/responses/Unauthenticated"}
         "403": {$ref: "#/components/responses/Forbidden"}
         "404": {$ref: "#/components/responses/NotFound"}
+  /v1/models/{model}/check:
+    post:
+      summary: Have the nodes look at a model's files, and say which weights its name means now. Scope run.
+      parameters:
+        - {name: model, in: path, required: true, description: Its id or name., schema: {type: string}}
+      requestBody:
+        required: true
+        content:
+          application/json:
+            schema:
+              type: object
+              additionalProperties: false
+              properties:
+                version: {type: string, description: of an earlier answer}
+      responses:
+        "200":
+          description: The model. While its file is being written, the answer is 409.
+          content:
+            application/json:
+              schema:
+                type: object
+                required: [id, version, changed, warning]
+                additionalProperties: false
+                properties:
+                  id: {type: string}
+                  version: {type: string, description: "Opaque. It also covers the other model of a pair, and may change while the weights stay."}
+                  changed: {type: boolean, description: the weights differ from those of the version that was sent}
+                  warning: {type: string, description: names copies of the file that differ; or empty}
+        "400": {$ref: "#/components/responses/BadRequest"}
+        "401": {$ref: "#/components/responses/Unauthenticated"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        "404": {$ref: "#/components/responses/NotFound"}
+        "408": {$ref: "#/components/responses/Timeout"}
+        "409": {$ref: "#/components/responses/Conflict"}
+        "413": {$ref: "#/components/responses/TooLarge"}
   /v1/plan:
     post:
       summary: What a deployment would look like; changes nothing. Scope run.
@@ -118,6 +153,38 @@ paths:
               schema: {type: object, required: [deployments], properties: {deployments: {type: array, items: {$ref: "#/components/schemas/Deployment"}}}, additionalProperties: false}
         "401": {$ref: "#/components/responses/Unauthenticated"}
         "403": {$ref: "#/components/responses/Forbidden"}
+    post:
+      summary: Find or make a deployment that takes a run's request. Clients with the same model and settings share one. Scope deploy.
+      requestBody:
+        required: true
+        content:
+          application/json:
+            schema:
+              type: object
+              required: [name, spec]
+              additionalProperties: false
+              properties:
+                name: {type: string, description: of the deployment if there is none to share}
+                run: {type: string, maxLength: 64, description: the run that is about to begin or to go on; the deployment does not change under it}
+                version: {type: string, description: "of the model's check; if its file was replaced since, the answer is 409"}
+                spec: {$ref: "#/components/schemas/Spec"}
+                also:
+                  type: array
+                  maxItems: 256
+                  description: further workloads that it has to take
+                  items: {type: object, additionalProperties: {type: integer}}
+      responses:
+        "200":
+          description: The deployment, which may not be ready yet. While it would have to change under another run, the answer is 429.
+          content: {application/json: {schema: {$ref: "#/components/schemas/Deployment"}}}
+        "400": {$ref: "#/components/responses/BadRequest"}
+        "401": {$ref: "#/components/responses/Unauthenticated"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        "404": {$ref: "#/components/responses/NotFound"}
+        "408": {$ref: "#/components/responses/Timeout"}
+        "409": {$ref: "#/components/responses/Conflict"}
+        "413": {$ref: "#/components/responses/TooLarge"}
+        "429": {$ref: "#/components/responses/Busy"}
   /v1/deployments/{name}:
     parameters:
       - {$ref: "#/components/parameters/Name"}
@@ -653,6 +720,9 @@ components:
         epoch: {type: integer}
         generation: {type: integer}
         spec: {$ref: "#/components/schemas/Spec"}
+        model_id: {type: string}
+        content: {type: string, description: "hash of the model's file; empty if it was not known when it was placed"}
+        replaced: {type: boolean, description: one of its files was replaced after it was deployed}
         plan:
           type: array
           description: in the words of `distorch status -o json`

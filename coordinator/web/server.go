@@ -135,6 +135,9 @@ type Server struct {
 	perName  map[string]int // forwards by client
 
 	conns connections
+
+	acquiring sync.Mutex // held while a shared deployment is chosen and changed
+	turns     changeTurns
 }
 
 // New checks the configuration and opens the blob store.
@@ -160,7 +163,7 @@ func New(cfg Config) (*Server, error) {
 		s.mux.HandleFunc(r.method+" "+r.pattern, s.handler(r))
 	}
 	s.mux.HandleFunc("/", func(w http.ResponseWriter, r *http.Request) {
-		s.refuse(w, r, fail(CodeNotFound, "there is no route %.10s %.80s; GET /v1/openapi.yaml lists them", r.Method, r.URL.Path))
+		s.refuse(w, r, noRoute(r))
 	})
 	return s, nil
 }
@@ -184,8 +187,10 @@ func (s *Server) routes() []route {
 		{method: "DELETE", pattern: "/v1/nodes/{name}", operator: "distorch nodes remove NAME"},
 		{method: "GET", pattern: "/v1/models", scope: run, serve: s.models},
 		{method: "GET", pattern: "/v1/models/{model}", scope: run, serve: s.model},
+		{method: "POST", pattern: "/v1/models/{model}/check", scope: run, serve: s.checkModel},
 		{method: "POST", pattern: "/v1/plan", scope: run, serve: s.plan},
 		{method: "GET", pattern: "/v1/deployments", scope: run, serve: s.deployments},
+		{method: "POST", pattern: "/v1/deployments", scope: deploy, serve: s.acquire},
 		{method: "GET", pattern: "/v1/deployments/{name}", scope: run, serve: s.deployment},
 		{method: "PUT", pattern: "/v1/deployments/{name}", scope: deploy, serve: s.deploy},
 		{method: "DELETE", pattern: "/v1/deployments/{name}", scope: deploy, serve: s.undeploy},

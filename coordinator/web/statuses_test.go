@@ -151,6 +151,17 @@ func TestEveryDocumentedAnswer(t *testing.T) {
 		{"POST", "/v1/free", []byte(`{"unload_models":true,"free_memory":true}`), 200},
 		{"POST", "/v1/free", []byte(`{"free_memory":1}`), 400},
 		{"POST", "/v1/free", large, 413},
+		{"POST", "/v1/models/demo/check", []byte(`{}`), 200},
+		{"POST", "/v1/models/demo/check", []byte(`{"version":1}`), 400},
+		{"POST", "/v1/models/missing/check", []byte(`{}`), 404},
+		{"POST", "/v1/models/replaced/check", []byte(`{}`), 409},
+		{"POST", "/v1/models/demo/check", large, 413},
+		{"POST", "/v1/deployments", acquiring("first", "demo"), 200},
+		{"POST", "/v1/deployments", acquiring(strings.Repeat("r", 65), "demo"), 400},
+		{"POST", "/v1/deployments", acquiring("first", "missing"), 404},
+		{"POST", "/v1/deployments", acquiring("first", "replaced"), 409},
+		{"POST", "/v1/deployments", acquiring("second", "demo"), 429},
+		{"POST", "/v1/deployments", large, 413},
 	} {
 		if a := r.do("all", c.method, c.path, c.body); a.status != c.want {
 			t.Errorf("%s %s %.80s: %d, want %d: %s", c.method, c.path, c.body, a.status, c.want, a.body)
@@ -197,6 +208,7 @@ func (r *rig) slowAnswers() {
 	slow.api = r.api
 	for _, c := range [][2]string{
 		{"POST", "/v1/plan"}, {"PUT", "/v1/deployments/d"}, {"POST", "/v1/lend"}, {"POST", "/v1/free"}, {"PUT", filled("/v1/blobs/{sha256}")}, {"POST", forwardPath},
+		{"POST", "/v1/deployments"}, {"POST", "/v1/models/demo/check"},
 	} {
 		conn := slow.begin(c[0], c[1], 100, []byte("some"))
 		if a := slow.answer(conn, c[0], c[1]); a.status != http.StatusRequestTimeout {

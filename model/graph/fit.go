@@ -9,10 +9,10 @@ import (
 	"strings"
 )
 
-// isExtent reports whether the dimension is a width, a height or a number of frames. A
+// IsExtent reports whether a workload's word is a width, a height or a number of frames. A
 // request may exceed its workload in one extent if it is smaller in another.
-func (d Dim) isExtent() bool {
-	return d.Request == "frames" || strings.HasSuffix(d.Request, "width") || strings.HasSuffix(d.Request, "height")
+func IsExtent(word string) bool {
+	return word == "frames" || strings.HasSuffix(word, "width") || strings.HasSuffix(word, "height")
 }
 
 // withinByCost specialises the model for a request that exceeds p in some extent, such as a
@@ -21,7 +21,7 @@ func (d Dim) isExtent() bool {
 func (p *Program) withinByCost(request Dims) *Program {
 	bounds := maps.Clone(p.Dims)
 	for _, d := range p.Model.Dims {
-		if d.isExtent() {
+		if IsExtent(d.Request) {
 			bounds[d.Name] = d.Max
 		}
 	}

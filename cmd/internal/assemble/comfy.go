@@ -47,7 +47,7 @@ func (c Coordinator) comfy(ctx context.Context, st *store.Store, sink event.Sink
 	}
 	dir := filepath.Join(c.Dir.Path(), "comfy")
 	workers := pool.Config{
-		Workers: pool.Registered(st), Models: a.models, Dir: filepath.Join(dir, "files"), Storage: int64(cfg.Storage), Events: sink, Log: c.Log,
+		Workers: pool.Registered(st), Models: a.models, Free: a.free, Dir: filepath.Join(dir, "files"), Storage: int64(cfg.Storage), Events: sink, Log: c.Log,
 	}
 	var resting func() bool
 	if cfg.Scale.StatefulSet != "" {
@@ -131,6 +131,23 @@ func (a *comfyAPI) models() (out []pool.Model) {
 		out = append(out, pool.Model{ID: m.ID, File: m.File, Deployment: m.Deployment, Paths: m.Paths, Bytes: m.Bytes})
 	}
 	return out
+}
+
+// free evicts the cluster's idle models.
+func (a *comfyAPI) free(ctx context.Context, unloadModels, freeMemory bool) error {
+	a.mu.Lock()
+	co := a.cluster
+	a.mu.Unlock()
+	if co == nil {
+		return nil
+	}
+	_, err := co.Free(ctx, coordinator.FreeRequest{UnloadModels: unloadModels, FreeMemory: freeMemory})
+	return err
+}
+
+// ProbePack returns why a worker's node pack cannot use the cluster, or "".
+func (a *comfyAPI) ProbePack(ctx context.Context, worker, url string) string {
+	return pool.ProbePack(ctx, worker, url)
 }
 
 // Parse implements coordinator.ComfyWorkers.

@@ -238,7 +238,7 @@ func (c Coordinator) run(ctx context.Context, running *atomic.Pointer[ending]) (
 
 // https is what clients reach, and what they bring.
 func (c Coordinator) https(co *coordinator.Coordinator, ep *endpoint.Server, clients *web.Directory, all func() []string) (*patches.Patches, *web.Server, error) {
-	brought, err := patches.New(patches.Config{Deployments: co, Dir: filepath.Join(c.Dir.Path(), "patches", "kept"), Log: c.Log})
+	brought, err := patches.New(patches.Config{Deployments: co, Dir: filepath.Join(c.Dir.Path(), "patches", "kept"), InUse: ep.LoRAsInUse, Log: c.Log})
 	if err != nil {
 		return nil, nil, err
 	}

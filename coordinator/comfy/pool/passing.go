@@ -331,6 +331,14 @@ func (p *Pool) first(ctx context.Context, workers []*worker, path string, q url.
 // Free implements comfy.Backend.
 func (p *Pool) Free(ctx context.Context, body json.RawMessage) error {
 	var g errgroup.Group
+	if p.cfg.Free != nil { // there may be no worker, or none whose node pack passes it on
+		flags, _ := asObject(body)
+		isSet := func(name string) bool {
+			value, _ := flags.at(name)
+			return string(value) == "true"
+		}
+		g.Go(func() error { return p.cfg.Free(ctx, isSet("unload_models"), isSet("free_memory")) })
+	}
 	for _, w := range p.living() {
 		g.Go(func() error {
 			err := w.within(ctx, func(ctx context.Context) error {

@@ -51,7 +51,9 @@ type Config struct {
 	Workers func(ctx context.Context, fn func([]Registration)) error
 	// Models are the cluster's models; nil: no loader is replaced.
 	Models func() []Model
-	Dir    string // for files; it is made
+	// Free evicts the cluster's idle models for POST /free; may be nil.
+	Free func(ctx context.Context, unloadModels, freeMemory bool) error
+	Dir  string // for files; it is made
 	// Memory is a folder for what scaled workers have, which stays on offer while none
 	// of them is there; empty: nothing does.
 	Memory string
@@ -318,14 +320,14 @@ func (w *worker) replacement(old string) (comfy.Replacement, bool) {
 type WorkerState struct {
 	Registration
 	Live     bool
-	Problem  string // why it is not live
+	Problem  string // why it is not live, or why its node pack cannot use the cluster
 	Version  string // of ComfyUI
 	Classes  int
 	Busy     bool // runs a prompt of ours
 	Queued   int  // prompts of others in its own queue
 	Prompts  int64
 	Lost     int64 // prompts that it lost
-	Replaces bool  // has the node that loads a model of the cluster
+	Replaces bool  // has the node that loads a model of the cluster, and is connected
 	Devices  []comfy.DeviceStats
 }
 
@@ -336,8 +338,13 @@ func (p *Pool) State() (out []WorkerState) {
 	for _, name := range slices.Sorted(maps.Keys(p.workers)) {
 		w := p.workers[name]
 		_, replaces := w.classes[p.cfg.Loader]
+		problem := w.problem
+		if w.live {
+			problem = p.packProblem(w)
+			replaces = replaces && problem == ""
+		}
 		out = append(out, WorkerState{
-			Registration: w.registration, Live: w.live, Problem: w.problem, Version: w.stats.System.ComfyUIVersion,
+			Registration: w.registration, Live: w.live, Problem: problem, Version: w.stats.System.ComfyUIVersion,
 			Classes: len(w.classes), Busy: w.lease != nil, Queued: w.foreign, Prompts: w.prompts, Lost: w.lost,
 			Replaces: replaces, Devices: w.stats.Devices,
 		})

@@ -1,0 +1,343 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package coordinator
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+	"sync"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/distorch/distorch/coordinator/internal/fileversion"
+	"github.com/distorch/distorch/coordinator/internal/sizing"
+	"github.com/distorch/distorch/coordinator/reconcile"
+	"github.com/distorch/distorch/model/families"
+	"github.com/distorch/distorch/placement"
+	pb "github.com/distorch/distorch/proto/distorch/v1"
+	"github.com/distorch/distorch/store"
+	"github.com/distorch/distorch/transport/identity"
+)
+
+// AcquireRequest asks for a deployment that takes a request.
+type AcquireRequest struct {
+	// Spec has the model, its settings and the request as the workload. Its name is used if no
+	// client has deployed the model with these settings.
+	Spec *pb.DeploymentSpec
+	// Also are further requests that the deployment has to take at the same time.
+	Also []map[string]int64
+	// Version is the result of CheckModel that the client's prompt began with; empty: any.
+	Version string
+	// Lock is held while the deployment is chosen and changed. Concurrent callers pass the same one.
+	Lock sync.Locker
+	// Enter is called last, with the names of the chosen deployment and of a pair's second one.
+	// change reports that Acquire is about to place it again. An error ends Acquire.
+	Enter func(deployments []string, change bool) error
+}
+
+// acquisition is a resolved AcquireRequest.
+type acquisition struct {
+	AcquireRequest
+	st    *store.State
+	want  *pb.DeploymentSpec // with ids and a workload that covers all requests
+	model sizing.Model
+}
+
+// Acquire returns the name of a client's deployment that has a model's current weights and takes
+// a request. Clients with equal settings share one. It is created, resized or reloaded if need be,
+// and may not be ready yet. Errors are gRPC's.
+func (c *Coordinator) Acquire(ctx context.Context, req AcquireRequest) (string, error) {
+	st, err := c.read(ctx)
+	if err != nil {
+		return "", err
+	}
+	a, err := c.resolveAcquisition(st, req)
+	if err != nil {
+		return "", toStatus(err)
+	}
+	c.hashChangedFiles(ctx, st, a.models()...)
+
+	req.Lock.Lock()
+	defer req.Lock.Unlock()
+	if a.st, err = c.read(ctx); err != nil {
+		return "", err
+	}
+	shared := a.findShared()
+	reload, err := c.needsReload(a, shared)
+	switch {
+	case err != nil:
+		return "", err
+	case shared == nil:
+		return a.want.Name, c.deployAcquired(ctx, a)
+	}
+	return shared.Name, c.resize(ctx, a, shared, reload)
+}
+
+func (c *Coordinator) resolveAcquisition(st *store.State, req AcquireRequest) (*acquisition, error) {
+	if req.Spec.GetWorkload() == nil {
+		return nil, invalid("the request has no deployment with a workload")
+	}
+	if err := identity.ValidName(req.Spec.Name); err != nil {
+		return nil, invalid("deployment: %w", err)
+	}
+	want := byOperator(st, req.Spec)
+	if err := checkSpec(want); err != nil {
+		return nil, err
+	}
+	id, err := resolve(st, kindModel, want.Model)
+	if err != nil {
+		return nil, err
+	}
+	want.Model = id
+	if err := completeLoRAs(st, want); err != nil {
+		return nil, err
+	}
+	if want.With != "" {
+		if want.With, err = withOf(st, want); err != nil {
+			return nil, err
+		}
+	}
+	record := st.Models[id].Value
+	a := &acquisition{AcquireRequest: req, st: st, want: want}
+	a.model = sizing.Model{DType: cmp.Or(want.Dtype, record.GetDefaultDtype()), ByCost: true}
+	for node := range st.Nodes {
+		a.model.ByCost = a.model.ByCost && admitsByCost(st, node)
+	}
+	if a.model.Graph, err = c.deployedGraph(st, nil, id); err != nil || a.model.Graph == nil {
+		return nil, invalid("model %s cannot be used; `distorch models` gives the reason", modelNames(st)[id])
+	}
+	var covered sizing.Words
+	for _, request := range append([]sizing.Words{want.Workload.Dims}, req.Also...) {
+		words := workloadFor(record, request)
+		if _, err := a.model.Graph.Request(words); err != nil {
+			return nil, invalid("workload: %w", err)
+		}
+		if covered != nil {
+			words = a.model.Cover(covered, words)
+		}
+		covered = words
+	}
+	want.Workload.Dims = covered
+	return a, nil
+}
+
+// workloadFor returns a request as a complete workload, without the words that only runs have.
+func workloadFor(r *pb.ModelRecord, request sizing.Words) sizing.Words {
+	words := maps.Clone(request)
+	maps.DeleteFunc(words, func(word string, _ int64) bool { return strings.HasPrefix(word, "without_") })
+	if p, err := families.Params(r.GetArchitecture(), r.GetHyperParameters()); err == nil {
+		return families.Workload(p, words)
+	}
+	return words
+}
+
+// admitsByCost reports whether a node takes any request that fits a workload's memory. One that
+// has left is no obstacle: its stages are placed elsewhere.
+func admitsByCost(st *store.State, node string) bool {
+	n := st.Nodes[node].Value
+	return n == nil || n.GetAdmitsByCost()
+}
+
+// models returns the id of the model, and of the second one of a pair.
+func (a *acquisition) models() []string { return nonEmpty(a.want.Model, a.want.With) }
+
+func nonEmpty(all ...string) []string {
+	return slices.DeleteFunc(all, func(s string) bool { return s == "" })
+}
+
+// findShared returns a client's deployment with the wanted model and settings, or nil.
+func (a *acquisition) findShared() *pb.DeploymentSpec {
+	want := a.settings(a.want)
+	for _, name := range append([]string{a.want.Name}, slices.Sorted(maps.Keys(a.st.Specs))...) {
+		s := a.st.Specs[name].Value
+		if s.GetClient() != "" && s.GetFirst() == "" && s.GetModel() == a.want.Model && proto.Equal(a.settings(s), want) {
+			return s
+		}
+	}
+	return nil
+}
+
+// settings returns the fields of a spec in which clients must agree to share it, with defaults
+// filled in.
+func (a *acquisition) settings(s *pb.DeploymentSpec) *pb.DeploymentSpec {
+	record := a.st.Models[s.Model].Value
+	out := &pb.DeploymentSpec{
+		With: s.With, Dtype: cmp.Or(s.Dtype, record.GetDefaultDtype()), Objective: objectiveOf(record, s),
+		Pins: s.Pins, Excludes: s.Excludes, Allocation: s.Allocation, Compat: s.Compat, VirtualVramBytes: s.VirtualVramBytes,
+		Fit: s.Fit, ReserveBytes: s.ReserveBytes, Storage: s.Storage, Compute: s.Compute, Rebalance: s.Rebalance,
+		Split: s.Split, Numerics: s.Numerics, Kv: s.Kv,
+	}
+	for _, l := range s.Loras {
+		if !l.Brought {
+			out.Loras = append(out.Loras, &pb.LoRA{Id: l.Id, Mode: l.Mode, Strength: l.Strength})
+		}
+	}
+	return out
+}
+
+// needsReload reports whether a shared deployment, which may be nil, has other weights than its
+// files. A prompt that began before the files changed gets an error instead: it must not mix both.
+func (c *Coordinator) needsReload(a *acquisition, shared *pb.DeploymentSpec) (bool, error) {
+	began, err := fileversion.Parse(a.Version)
+	if err != nil {
+		return false, toStatus(&InvalidError{err})
+	}
+	files := c.compare(a.st).originals
+	now := files.version(a.models()...)
+	if len(began.Models) > 0 {
+		began.Models = now.Models // the client names the models by id, and may use one of a pair alone
+	}
+	if began.Differs(now) {
+		return false, status.Errorf(codes.FailedPrecondition, "the file %s was replaced while this prompt ran; queue the prompt again", modelNames(a.st)[a.want.Model])
+	}
+	return slices.ContainsFunc(nonEmpty(shared.GetName(), shared.GetSecond()), func(name string) bool {
+		return a.st.Specs[name].Value != nil && files.hasStaleWeights(c.statusOf(a.st, name))
+	}), nil
+}
+
+// deployAcquired deploys the model under the client's name, in the place of what has that name.
+func (c *Coordinator) deployAcquired(ctx context.Context, a *acquisition) error {
+	if err := a.Enter(nonEmpty(a.want.Name, a.st.Specs[a.want.Name].Value.GetSecond()), true); err != nil {
+		return err
+	}
+	p, err := c.proposeWorkload(ctx, a.st, a.want, a.want.Workload)
+	if err = cmp.Or(err, p.refusal(a.want.Name)); err != nil {
+		return err
+	}
+	_, err = c.Deploy(ctx, &pb.DeployRequest{Spec: a.want})
+	return err
+}
+
+// resize makes a shared deployment take the request. It keeps room for earlier requests too,
+// unless the plan for that is worse than the plan for this request alone.
+func (c *Coordinator) resize(ctx context.Context, a *acquisition, shared *pb.DeploymentSpec, reload bool) error {
+	have, want := shared.GetWorkload(), a.want.Workload
+	names := nonEmpty(shared.Name, shared.Second)
+	fits := a.model.Admit(have.GetDims(), want.Dims) == nil && have.GetInFlight() >= want.InFlight && !reload
+	if fits && (isUnburdened(a.st.Plans[shared.Name].Value) || !a.model.IsOversized(have.GetDims(), want.Dims)) {
+		return a.Enter(names, false)
+	}
+	if !fits {
+		if err := a.Enter(names, true); err != nil {
+			return err
+		}
+	}
+	both := &pb.Workload{Dims: a.model.Cover(have.GetDims(), want.Dims), InFlight: max(have.GetInFlight(), want.InFlight)}
+	best, err := c.proposeWorkload(ctx, a.st, shared, both)
+	if !proto.Equal(both, want) {
+		alone, aloneErr := c.proposeWorkload(ctx, a.st, shared, want)
+		if err != nil || aloneErr == nil && best.isWorseThan(alone) {
+			best, err = alone, aloneErr
+		}
+	}
+	if err = cmp.Or(err, best.refusal(shared.Name)); err != nil {
+		return err
+	}
+	// Shrinking only gains speed, so it does not wait for other runs.
+	if fits && (proto.Equal(best.spec.Workload, have) || a.Enter(names, true) != nil) {
+		return a.Enter(names, false)
+	}
+	return c.writeResized(ctx, a.st, best)
+}
+
+// isUnburdened reports whether a plan keeps all blocks on the devices that compute them.
+func isUnburdened(p *pb.Plan) bool {
+	return len(p.GetStages()) > 0 && !slices.ContainsFunc(p.GetStages(), func(s *pb.Stage) bool {
+		return slices.ContainsFunc(s.GetTiers(), func(t *pb.BlockTier) bool { return t.GetKind() != pb.BlockTier_DEVICE })
+	})
+}
+
+// sized is a deployment planned for a workload. second is that of a pair, or nil.
+type sized struct {
+	spec, second *pb.DeploymentSpec
+	proposals    []*reconcile.Proposal
+}
+
+func (c *Coordinator) proposeWorkload(ctx context.Context, st *store.State, spec *pb.DeploymentSpec, w *pb.Workload) (out sized, err error) {
+	asked := byOperator(st, spec)
+	asked.Workload = w
+	for _, l := range st.Specs[spec.GetSecond()].Value.GetLoras() {
+		if !l.Brought && !slices.ContainsFunc(asked.Loras, func(x *pb.LoRA) bool { return x.Id == l.Id }) {
+			asked.Loras = append(asked.Loras, l)
+		}
+	}
+	var p, q *reconcile.Proposal
+	if out.spec, p, err = c.seek(ctx, st, asked); err != nil {
+		return sized{}, toStatus(err)
+	}
+	if out.second, q, err = c.second(ctx, st, asked, out.spec, p); err != nil {
+		return sized{}, toStatus(err)
+	}
+	if out.proposals = []*reconcile.Proposal{p}; q != nil {
+		out.proposals = append(out.proposals, q)
+	}
+	return out, nil
+}
+
+// refusal returns an error if the deployment fits nowhere.
+func (s sized) refusal(name string) error {
+	for _, p := range s.proposals {
+		if p.Err != nil {
+			return status.Errorf(codes.FailedPrecondition, "deployment %s fits nowhere: %v", name, p.Err)
+		}
+	}
+	return nil
+}
+
+// isWorseThan reports whether s would run a request more slowly than other. Forecasts cannot tell,
+// because each is for its own workload. The causes of a slowdown are compared instead.
+func (s sized) isWorseThan(other sized) bool {
+	return slices.Compare(s.burden(), other.burden()) > 0
+}
+
+// burden counts, from the costliest on: plans that fit nowhere, offloaded blocks, blocks that are
+// dequantised at every use, and stages of a pipeline.
+func (s sized) burden() []int {
+	var refused, offloaded, stored, stages int
+	for _, p := range s.proposals {
+		if p.Err != nil {
+			refused++
+		}
+		for _, stage := range p.Plan.Stages {
+			if stage.Pipeline > 0 {
+				continue
+			}
+			stages++
+			if stage.Stored {
+				stored += stage.Blocks
+			}
+			for _, t := range stage.Tiers {
+				if t.Kind != placement.TierDevice {
+					offloaded += t.Blocks
+				}
+			}
+		}
+	}
+	return []int{refused, offloaded, stored, stages}
+}
+
+// writeResized writes the next generation of a deployment under its present id, so that agents
+// keep the weights that they have loaded. Any client may do that, since the settings stay.
+func (c *Coordinator) writeResized(ctx context.Context, st *store.State, s sized) error {
+	var writes []store.Write[*pb.DeploymentSpec]
+	for _, spec := range []*pb.DeploymentSpec{s.spec, s.second} {
+		if spec == nil {
+			continue
+		}
+		old := st.Specs[spec.Name]
+		spec.Id, spec.Generation = old.Value.GetId(), old.Value.GetGeneration()+1
+		writes = append(writes, store.Write[*pb.DeploymentSpec]{Key: store.SpecKey(spec.Name), Value: spec, Revision: old.Revision})
+	}
+	if _, err := store.UpdateAll(ctx, c.cfg.Store, writes...); err != nil {
+		return toStatus(fmt.Errorf("resize deployment %s: %w", s.spec.Name, err))
+	}
+	c.log.Info("deployment placed again for a request", "deployment", s.spec.Name, "generation", s.spec.Generation, "workload", s.spec.Workload.GetDims())
+	return nil
+}

@@ -1,0 +1,107 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package endpoint
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/distorch/distorch/coordinator/internal/fileversion"
+	"github.com/distorch/distorch/coordinator/internal/sizing"
+)
+
+// Admit returns nil if the deployment has memory for a request. A request that is too large
+// gives a *graph.DimError.
+func (d Deployment) Admit(request map[string]int64) error {
+	return sizing.Model{Graph: d.Graph, DType: d.Plan.GetDtype(), ByCost: d.ByCost}.Admit(d.Plan.GetWorkload().GetDims(), request)
+}
+
+// OpenRun is a run that uses a deployment.
+type OpenRun struct{ Client, Deployment, Name string }
+
+// runTimeout is how long a run without a request still counts as using its deployment. A client
+// that crashed does not end its run.
+const runTimeout = 20 * time.Second
+
+// isOpen needs Server.mu.
+func (r *run) isOpen() bool { return r.active > 0 || time.Since(r.used) < runTimeout }
+
+// OpenRuns returns the runs that use any of these deployments.
+func (s *Server) OpenRuns(deployments []string) (open []OpenRun) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for _, r := range s.runs {
+		if slices.Contains(deployments, r.deployment) && r.isOpen() {
+			open = append(open, OpenRun{r.client, r.deployment, r.name})
+		}
+	}
+	return open
+}
+
+// LoRAsInUse returns the ids of the LoRAs that open runs on a deployment have named.
+func (s *Server) LoRAsInUse(deployment string) (ids []string) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for _, r := range s.runs {
+		if r.deployment == deployment && r.isOpen() {
+			ids = append(ids, r.loras...)
+		}
+	}
+	return ids
+}
+
+// Begin opens a run before its first forward, or marks an open one as used.
+func (s *Server) Begin(r OpenRun) error {
+	release, err := s.use(&Forward{Client: r.Client, Deployment: r.Deployment, Run: r.Name})
+	if err == nil {
+		release()
+	}
+	return err
+}
+
+// weightsPin holds a run to the weights of its first answer.
+type weightsPin struct {
+	version fileversion.Version
+	plan    string          // deployment id and epoch of the last plan that is known to have them
+	begun   map[uint32]bool // branches that have had an answer
+}
+
+// restartAt forgets the weights if a branch is at its first step again: a client may use the name
+// of a run for its next image.
+func (p *weightsPin) restartAt(step, branch uint32) {
+	if p.begun == nil || step == 0 && p.begun[branch] {
+		*p = weightsPin{begun: map[uint32]bool{}}
+	}
+	p.begun[branch] = true
+}
+
+// checkWeights returns an *InputError if an answer comes from other weights than the run's first.
+func (s *Server) checkWeights(ctx context.Context, f *Forward, a *Answer) error {
+	plan := fmt.Sprint(a.Plan.GetDeploymentId(), " ", a.Plan.GetEpoch())
+	s.mu.Lock()
+	r := s.runs[f.run()]
+	if r != nil {
+		r.weights.restartAt(f.Step, f.Branch)
+	}
+	known := r == nil || r.weights.plan == plan
+	s.mu.Unlock()
+	if known {
+		return nil
+	}
+	loaded := fileversion.New([]string{a.Plan.GetModel()}, nil)
+	if d, err := s.cfg.Plans.Deployment(ctx, f.Deployment); err == nil && d.Plan.GetModel() == a.Plan.GetModel() {
+		loaded = d.Weights
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if r.weights.version.Differs(loaded) {
+		return &InputError{fmt.Errorf("the file %s was replaced during this run, and deployment %s has loaded the new one; start the run again", a.Plan.GetModelName(), f.Deployment)}
+	}
+	if r.weights.plan = plan; len(r.weights.version.Files) == 0 {
+		r.weights.version = loaded
+	}
+	return nil
+}
