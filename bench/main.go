@@ -78,6 +78,7 @@ func sections() []section {
 		{"torch", "the torch engine against eager PyTorch on the CPU", torchFigures},
 		{"keep", "a step with what is kept over the steps, and without", keepFigures},
 		{"offload", "blocks that stream against computing and copying alone", offloadFigures},
+		{"switching", "switching back to a model that was evicted to RAM", switchFigures},
 		{"stages", "three stages against one in one process", stageFigures},
 		{"tokens", "two members that share a stage's tokens against one", tokenFigures},
 		{"tensor", "two ranks that share a stage's weights against one", tensorFigures},

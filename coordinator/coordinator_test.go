@@ -251,7 +251,7 @@ func TestInfeasible(t *testing.T) {
 		t.Errorf("reasons %s, %v", dry.Report, err)
 	}
 	dry, err = co.Plan(op, &pb.PlanRequest{Spec: spec("flux", "flux1-dev", func(s *pb.DeploymentSpec) { s.Name = "" })})
-	if err != nil || !strings.Contains(dry.Explanation, "needs 23.8 GB, nodes offer") || !strings.Contains(dry.Explanation, "the memory of flux is not counted") || dry.Plan.Deployment != "" {
+	if err != nil || !strings.Contains(dry.Explanation, "needs 23.8 GB, nodes offer") || !strings.Contains(dry.Explanation, "memory is in use by flux") || dry.Plan.Deployment != "" {
 		t.Errorf("a second one beside it: %v, %v", dry, err)
 	}
 }

@@ -205,6 +205,8 @@ func (d *drain) look(ctx context.Context, v cordonView) error {
 		if err != nil && !gone {
 			return err
 		}
+		// An idle cache entry is unloaded, not moved.
+		gone = gone || len(res.Deployments) == 1 && view.CacheState(res.Deployments[0]) == view.Evicted
 		if !gone && len(res.Deployments) == 1 {
 			if why := res.Deployments[0].GetPlan().GetInfeasible(); why != "" {
 				return infeasible(fmt.Errorf("%s left node %s and has no room elsewhere: %s", name, d.node, why))
