@@ -263,16 +263,14 @@ type sized struct {
 func (c *Coordinator) proposeWorkload(ctx context.Context, st *store.State, spec *pb.DeploymentSpec, w *pb.Workload) (out sized, err error) {
 	asked := byOperator(st, spec)
 	asked.Workload = w
-	for _, l := range st.Specs[spec.GetSecond()].Value.GetLoras() {
-		if !l.Brought && !slices.ContainsFunc(asked.Loras, func(x *pb.LoRA) bool { return x.Id == l.Id }) {
-			asked.Loras = append(asked.Loras, l)
-		}
+	if second := st.Specs[spec.GetSecond()].Value; second != nil {
+		asked.Loras = append(assignLoRAs(asked.Loras, "@high"), assignLoRAs(second.GetLoras(), "@low")...)
 	}
 	var p, q *reconcile.Proposal
 	if out.spec, p, err = c.seek(ctx, st, asked); err != nil {
 		return sized{}, toStatus(err)
 	}
-	if out.second, q, err = c.second(ctx, st, asked, out.spec, p); err != nil {
+	if out.second, q, err = c.second(ctx, asked, out.spec, p); err != nil {
 		return sized{}, toStatus(err)
 	}
 	if out.proposals = []*reconcile.Proposal{p}; q != nil {

@@ -45,7 +45,7 @@ func (c *Coordinator) Plan(ctx context.Context, req *pb.PlanRequest) (*pb.PlanRe
 	if p, err = c.askPlanner(ctx, req, p, true); err != nil {
 		return nil, toStatus(err)
 	}
-	_, q, err := c.second(ctx, st, asked, spec, p)
+	_, q, err := c.second(ctx, asked, spec, p)
 	if err == nil && q != nil {
 		q, err = c.askPlanner(ctx, req, q, false)
 	}
@@ -96,7 +96,7 @@ func (c *Coordinator) Deploy(ctx context.Context, req *pb.DeployRequest) (*pb.De
 	if err != nil {
 		return nil, toStatus(err)
 	}
-	second, _, err := c.second(ctx, st, asked, spec, p)
+	second, _, err := c.second(ctx, asked, spec, p)
 	if err != nil {
 		return nil, toStatus(err)
 	}
@@ -108,7 +108,7 @@ func (c *Coordinator) Deploy(ctx context.Context, req *pb.DeployRequest) (*pb.De
 		spec.Owner = before.Value.GetOwner()
 	}
 	switch {
-	case req.GetIfChanged() && sameSpec(before.Value, req.GetSpec(), spec):
+	case req.GetIfChanged() && sameSpec(before.Value, req.GetSpec(), spec) && hasSameLoRAs(st.Specs[spec.GetSecond()].Value, second):
 		return &pb.DeployResponse{Spec: before.Value, Second: st.Specs[before.Value.GetSecond()].Value}, nil
 	case before.Value != nil:
 		if err := c.mayChange(ctx, before.Value); err != nil {

@@ -14,6 +14,7 @@ import (
 	"time"
 
 	"github.com/distorch/distorch/coordinator/reconcile"
+	"github.com/distorch/distorch/model/arch"
 	"github.com/distorch/distorch/model/graph/wire"
 	"github.com/distorch/distorch/model/lora"
 	"github.com/distorch/distorch/model/naming"
@@ -156,12 +157,17 @@ func (c *Coordinator) seek(ctx context.Context, st *store.State, in *pb.Deployme
 	defer func() { err = soon(st, p, err) }()
 	spec, p, err = c.propose(st, in, beside...)
 	unknown, ok := errors.AsType[*UnknownError](err)
-	if c.cfg.Look == nil || (err != nil || p.Err == nil) && (!ok || unknown.Kind != kindModel && unknown.Kind != kindLoRA) {
+	missing := errors.Is(err, errNoSecondFile) || ok && (unknown.Kind == kindModel || unknown.Kind == kindLoRA)
+	if c.cfg.Look == nil || (err != nil || p.Err == nil) && !missing {
 		return spec, p, err
 	}
 	names := []string{cmp.Or(in.GetModel(), in.GetModelName())}
 	for _, l := range in.GetLoras() {
-		names = append(names, cmp.Or(l.GetId(), l.GetName()))
+		name, _ := arch.CutExpert(l.GetName())
+		names = append(names, cmp.Or(l.GetId(), name))
+	}
+	if in.GetWith() != "" {
+		names = append(names, in.GetWith())
 	}
 	unused := c.look(ctx, st, names)
 	now, err := c.cfg.Store.ReadState(ctx)

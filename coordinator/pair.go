@@ -199,6 +199,27 @@ func forModel(all []*pb.LoRA, e *arch.Experts, model int) (out []*pb.LoRA) {
 	return out
 }
 
+// assignLoRAs returns copies of an operator's stored LoRAs with the suffix that
+// makes forModel give them to the same model again.
+func assignLoRAs(stored []*pb.LoRA, suffix string) (out []*pb.LoRA) {
+	for _, l := range stored {
+		if !l.GetBrought() {
+			l = proto.CloneOf(l)
+			l.Name, out = l.GetName()+suffix, append(out, l)
+		}
+	}
+	return out
+}
+
+// hasSameLoRAs reports whether a stored spec has the operator's LoRAs of a new one,
+// with their modes and strengths. A nil spec has none.
+func hasSameLoRAs(stored, spec *pb.DeploymentSpec) bool {
+	operators := slices.DeleteFunc(slices.Clone(stored.GetLoras()), (*pb.LoRA).GetBrought)
+	return slices.EqualFunc(operators, spec.GetLoras(), func(a, b *pb.LoRA) bool {
+		return a.GetId() == b.GetId() && a.GetMode() == b.GetMode() && a.GetStrength() == b.GetStrength()
+	})
+}
+
 // beside is a deployment that another one is placed next to, as if it were written.
 type beside struct {
 	spec *pb.DeploymentSpec
@@ -213,11 +234,12 @@ func (b beside) in(s *reconcile.Snapshot) {
 
 // second places the second model of a pair beside the first one; nil where there is
 // none. What was asked for has the LoRAs of both.
-func (c *Coordinator) second(ctx context.Context, _ *store.State, asked, first *pb.DeploymentSpec, p *reconcile.Proposal) (*pb.DeploymentSpec, *reconcile.Proposal, error) {
+func (c *Coordinator) second(ctx context.Context, asked, first *pb.DeploymentSpec, p *reconcile.Proposal) (*pb.DeploymentSpec, *reconcile.Proposal, error) {
 	if first.GetSecond() == "" {
 		return nil, nil, nil
 	}
-	// The files may have been found only after st was read.
+	// Placing the first model may have made the nodes find the files, so the caller's
+	// state may lack them.
 	st, err := c.read(ctx)
 	if err != nil {
 		return nil, nil, err

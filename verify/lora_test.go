@@ -312,3 +312,18 @@ func TestLoRAPatchesEveryTensorOnPyTorch(t *testing.T) {
 		t.Run(name, func(t *testing.T) { newPatchedModel(t, name).compareWithMergedCheckpoint(l) })
 	}
 }
+
+// PyTorch chooses kernels by the number of rows, which sequence parallelism changes.
+func TestLoRAIsBitIdenticalUnderSplitsOnPyTorch(t *testing.T) {
+	engines := []engine.Engine{torchtest.Engine(t, torch.Config{Threads: 1})}
+	p := newPatchedModel(t, "wan/flf2v")
+	want := p.run(Layout{Engines: engines}, lora.Add, tensor.BF16, fileStrength, clientStrength)
+	for split, l := range map[string]Layout{
+		"layers": {Engines: engines, Stages: 2},
+		"tokens": {Engines: engines, Shares: []float64{3, 2}, Groups: 2, Chunks: 2},
+	} {
+		if !bytes.Equal(p.run(l, lora.Add, tensor.BF16, fileStrength, clientStrength), want) {
+			t.Errorf("the split by %s gives other bits than one device", split)
+		}
+	}
+}

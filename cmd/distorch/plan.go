@@ -48,7 +48,7 @@ func (f *specFlags) add(cmd *cobra.Command) {
 	flags.StringVar(&f.dtype, "dtype", "", "compute dtype, f32 or bf16 (default: the model's own)")
 	flags.StringSliceVar(&f.pins, "pin", nil, "AGENT=BLOCKS: put a number of blocks (a=21) or a range (a=0-20) on a node; pins together name every block, in order")
 	flags.StringSliceVar(&f.excludes, "exclude", nil, "node not to use")
-	flags.StringArrayVar(&f.loras, "lora", nil, "FILE[:STRENGTH]: LoRA on the model, by its name, its id, or a file that nodes hold too; may be given several times")
+	flags.StringArrayVar(&f.loras, "lora", nil, "FILE[:STRENGTH][@high|@low|@both]: LoRA on the model, by its name, its id, or a file that nodes hold too; the suffix chooses a model of a pair; may be given several times")
 	flags.StringVar(&f.loraMode, "lora-mode", string(lora.Add), "add: strengths may change with every run and step; merge: into the weights at load, as ComfyUI does")
 	flags.StringVar(&f.allocation, "allocation", "", "place by hand: an allocation string, its devices as cuda:0 or NODE/cuda:0")
 	flags.StringVar(&f.compat, "compat", "", "distorch2: read the allocation string by ComfyUI-MultiGPU's rules")
