@@ -352,7 +352,10 @@ func (a *Agent) compareFiles(ctx context.Context) error {
 		} else {
 			a.log.Log(ctx, fileLogLevel(a.folders.Listing()), "file read whole", "path", s.path, "content", known.ID, "seconds", time.Since(began).Seconds())
 		}
-		a.tellCopies(ctx, s.model)
+		// Among many files, the next look announces the small, unused ones together.
+		if !hasManyFiles(a.folders.Listing()) || s.stamp.Bytes() >= catalog.LargeBytes || a.copies.isWanted(s.model) {
+			a.tellCopies(ctx, s.model)
+		}
 	}
 }
 
@@ -398,7 +401,7 @@ func (a *Agent) tellCopies(ctx context.Context, model string) {
 	if a.folders.told[model] == nil || len(files) == 0 { // the next look announces or withdraws it
 		return
 	}
-	if _, err := a.announceModel(ctx, model, files); err != nil && ctx.Err() == nil {
+	if _, err := a.announceModels(ctx, map[string][]catalog.Entry{model: files}); err != nil && ctx.Err() == nil {
 		a.log.Warn("files' contents not told; they are with the next look at the folders", "error", err)
 	}
 }

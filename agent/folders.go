@@ -146,14 +146,8 @@ func (a *Agent) scanAndAnnounce(ctx context.Context, scan func() (*catalog.Listi
 func (a *Agent) announce(ctx context.Context, l *catalog.Listing) (came int, err error) {
 	a.copies.look(l)
 	models, told := l.Models(), a.folders.told
-	for _, id := range slices.Sorted(maps.Keys(models)) {
-		isNew, err := a.announceModel(ctx, id, models[id])
-		if isNew {
-			came++
-		}
-		if err != nil {
-			return came, err
-		}
+	if came, err = a.announceModels(ctx, models); err != nil {
+		return came, err
 	}
 	for _, id := range slices.Sorted(maps.Keys(told)) {
 		if models[id] != nil {
@@ -168,27 +162,38 @@ func (a *Agent) announce(ctx context.Context, l *catalog.Listing) (came int, err
 	return came, nil
 }
 
-// announceModel writes this node's record of one model if it has changed. isNew reports that
-// the node did not have the model, or had it in another file. The caller holds folders.mu.
-func (a *Agent) announceModel(ctx context.Context, id string, files []catalog.Entry) (isNew bool, err error) {
-	before, h := a.folders.told[id], a.holder(id, files)
-	if proto.Equal(before, h) {
-		return false, nil
-	}
-	if before == nil {
-		if _, err := store.Create(ctx, a.cfg.Store, store.ModelKey(id), files[0].Record); err != nil && !errors.Is(err, store.ErrExists) {
-			return false, fmt.Errorf("announce %s: %w", h.Path, err)
+// announceModels writes this node's records of those models, given by id, that have changed. came
+// counts the models that the node did not have, or had in another file. The caller holds folders.mu.
+func (a *Agent) announceModels(ctx context.Context, models map[string][]catalog.Entry) (came int, err error) {
+	told := a.folders.told
+	var records []*pb.ModelRecord
+	var holders []*pb.HolderRecord
+	for _, id := range slices.Sorted(maps.Keys(models)) {
+		h := a.holder(id, models[id])
+		if proto.Equal(told[id], h) {
+			continue
+		}
+		holders = append(holders, h)
+		if told[id] == nil {
+			records = append(records, models[id][0].Record)
+		}
+		if told[id] == nil || told[id].File != h.File {
+			came++
 		}
 	}
-	isNew = before == nil || before.File != h.File
-	if err := store.PutLeased(ctx, a.lease, store.HolderKey(id, h.Node), h); err != nil {
-		return isNew, fmt.Errorf("announce %s: %w", h.Path, err)
+	if err := store.CreateModels(ctx, a.cfg.Store, records); err != nil {
+		return 0, fmt.Errorf("announce %d files: %w", len(holders), err)
 	}
-	if before == nil && a.folders.open {
-		a.log.Log(ctx, fileLogLevel(a.folders.Listing()), "checkpoint found", "path", files[0].Path, "model", id)
+	if err := store.PutHolders(ctx, a.lease, holders); err != nil {
+		return came, fmt.Errorf("announce %d files: %w", len(holders), err)
 	}
-	a.folders.told[id] = h
-	return isNew, nil
+	for _, h := range holders {
+		if told[h.Model] == nil && a.folders.open {
+			a.log.Log(ctx, fileLogLevel(a.folders.Listing()), "checkpoint found", "path", h.Path, "model", h.Model)
+		}
+		told[h.Model] = h
+	}
+	return came, nil
 }
 
 // holder says that this node has a model, in these files.

@@ -17,8 +17,8 @@ const (
 	// pendingDelay is the pause before the first batch of pending files. It leaves the disk
 	// and etcd to the deployments that load at the node's start.
 	pendingDelay = 2 * time.Second
-	// maxLoggedFiles is the number of files up to which each gets its own lines in the log.
-	maxLoggedFiles = 64
+	// fewFiles is the number of files up to which each is logged and announced by itself.
+	fewFiles = 64
 )
 
 // announcePending reads and announces, in batches, the files that earlier looks have postponed.
@@ -79,9 +79,11 @@ func (a *Agent) fileNames(ctx context.Context, refs ...string) []string {
 	return names
 }
 
+func hasManyFiles(l *catalog.Listing) bool { return len(l.Entries)+l.Pending > fewFiles }
+
 // fileLogLevel returns the level of log lines about single files: debug if there are many.
 func fileLogLevel(l *catalog.Listing) slog.Level {
-	if len(l.Entries)+l.Pending > maxLoggedFiles {
+	if hasManyFiles(l) {
 		return slog.LevelDebug
 	}
 	return slog.LevelInfo

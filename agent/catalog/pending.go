@@ -14,10 +14,11 @@ import (
 const (
 	// batchFiles is the number of new files that count as few, and the size of a batch.
 	batchFiles = 64
-	// Among many new files, the largestFiles largest and all of at least largeBytes are
-	// read at once. They are likely to be models, and a disk holds few of them.
+	// largestFiles is how many of the largest new files are read at once, whatever their size.
 	largestFiles = 4
-	largeBytes   = 2 << 30
+	// LargeBytes is the size from which a file is never postponed. Such files are likely to be
+	// models, and a disk holds few of them.
+	LargeBytes = 2 << 30
 )
 
 // LookFor is Look with a cost that hardly grows with the number of new files. If there are
@@ -49,7 +50,7 @@ func postponed(unread []file, count int, names []string) map[string]bool {
 	keys := make([]string, len(unread))
 	for i, f := range unread {
 		keys[i] = naming.Key(naming.Printable(filepath.Base(f.path)))
-		if i < count || f.info.Size() >= largeBytes {
+		if i < count || f.info.Size() >= LargeBytes {
 			wanted[keys[i]] = true
 		}
 	}

@@ -1,0 +1,95 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package store
+
+import (
+	"context"
+	"fmt"
+	"slices"
+
+	clientv3 "go.etcd.io/etcd/client/v3"
+
+	distorchv1 "github.com/distorch/distorch/proto/distorch/v1"
+)
+
+// CreateModels writes those of the records that do not exist yet. It uses few transactions, because
+// every revision makes the coordinators go through all models.
+func CreateModels(ctx context.Context, s *Store, records []*distorchv1.ModelRecord) error {
+	batch, size := map[string]string{}, 0
+	for _, r := range records {
+		key := ModelKey(r.GetId())
+		if key.err != nil {
+			return key.err
+		}
+		raw, err := encode(key.name, r)
+		if err != nil {
+			return err
+		}
+		if len(batch) == mostTogether || size+len(raw) > maxValueBytes {
+			if err := s.createMissing(ctx, batch); err != nil {
+				return err
+			}
+			batch, size = map[string]string{}, 0
+		}
+		batch[key.name], size = raw, size+len(raw)
+	}
+	return s.createMissing(ctx, batch)
+}
+
+// createMissing writes the values whose keys do not exist. It deletes the others from values.
+func (s *Store) createMissing(ctx context.Context, values map[string]string) error {
+	ctx, cancel := s.call(ctx)
+	defer cancel()
+	for len(values) > 0 {
+		var absent []clientv3.Cmp
+		var puts, gets []clientv3.Op
+		for key, raw := range values {
+			absent = append(absent, clientv3.Compare(clientv3.CreateRevision(key), "=", 0))
+			puts, gets = append(puts, clientv3.OpPut(key, raw)), append(gets, clientv3.OpGet(key, clientv3.WithKeysOnly()))
+		}
+		resp, err := s.client.Txn(ctx).If(absent...).Then(puts...).Else(gets...).Commit()
+		if err != nil {
+			return fmt.Errorf("write %d model records: %w", len(values), explain(err))
+		}
+		if resp.Succeeded {
+			return nil
+		}
+		for _, r := range resp.Responses {
+			for _, kv := range r.GetResponseRange().GetKvs() {
+				delete(values, string(kv.Key))
+			}
+		}
+	}
+	return nil
+}
+
+// PutHolders is PutLeased for many holder records, in few transactions.
+func PutHolders(ctx context.Context, l *Lease, holders []*distorchv1.HolderRecord) error {
+	var keys []string
+	for _, h := range holders {
+		key := HolderKey(h.GetModel(), h.GetNode())
+		if key.err != nil {
+			return key.err
+		}
+		raw, err := encode(key.name, h)
+		if err != nil {
+			return err
+		}
+		l.mu.Lock()
+		l.want[key.name] = raw
+		l.mu.Unlock()
+		keys = append(keys, key.name)
+	}
+	for some := range slices.Chunk(keys, mostTogether) {
+		for _, key := range l.together(ctx, some) {
+			if err := l.put(ctx, key); err != nil {
+				for _, key := range keys {
+					l.fell(key)
+				}
+				return err
+			}
+		}
+	}
+	return nil
+}
