@@ -126,7 +126,7 @@ func TestComingBeside(t *testing.T) {
 	st, ids := attended(t, "a", "b")
 	co, now := &Coordinator{seen: attendance{}, cfg: Config{Beside: ids["a"]}}, time.Unix(100_000, 0)
 	co.seen.follow(st, now)
-	if got := co.coming(st, now.Add(time.Second)); len(got) != 1 || got[0].Node != ids["a"] || !got[0].Sure {
+	if got := co.coming(st, now.Add(time.Second)); len(got) != 1 || got[0].Node != ids["a"] || !got[0].Sure || !got[0].Own {
 		t.Errorf("just begun: %+v", got)
 	}
 	if got := co.coming(st, now.Add(measuring)); len(got) != 0 {

@@ -39,9 +39,9 @@ func (c *Coordinator) coming(st *store.State, now time.Time) (out []reconcile.Co
 		}
 		switch away, measures := now.Sub(seen.gone), !seen.began.IsZero(); {
 		case measures && now.Sub(seen.began) < 2*takes:
-			out = append(out, reconcile.Coming{Node: id, Sure: true, Seconds: max(takes-now.Sub(seen.began), time.Second).Seconds()})
+			out = append(out, reconcile.Coming{Node: id, Sure: true, Own: own, Seconds: max(takes-now.Sub(seen.began), time.Second).Seconds()})
 		case own && !measures && away < measuring:
-			out = append(out, reconcile.Coming{Node: id, Sure: true, Seconds: max(takes-away, time.Second).Seconds()})
+			out = append(out, reconcile.Coming{Node: id, Sure: true, Own: own, Seconds: max(takes-away, time.Second).Seconds()})
 		case !own && !measures && away < hopedFor:
 			out = append(out, reconcile.Coming{Node: id, Seconds: (hopedFor - away).Seconds()})
 		}

@@ -10,6 +10,7 @@ type Coming struct {
 	Node    string  // id
 	Seconds float64 // until then
 	Sure    bool    // its agent has started; otherwise it left a moment ago, and may be restarted
+	Own     bool    // its agent is in the coordinator's process, which has just started
 }
 
 // hope is the part of a plan's loading that may be spent on waiting for a node that nobody
@@ -20,7 +21,13 @@ const hope = 0.1
 // one: all that it lacks are nodes that come again, and others would read for longer. Where
 // nothing else fits, nodes that are there and do not answer, or not each other, keep it, too.
 func (w *world) waits(now, next *Plan) bool {
-	if now == nil || len(now.Stages) == 0 || now.DeploymentID != next.DeploymentID || now.Generation != next.Generation {
+	if now == nil || now.DeploymentID != next.DeploymentID || now.Generation != next.Generation {
+		return false
+	}
+	if next.Infeasible != "" && w.isOwnAgentStarting() { // the refusal would blame a node that is about to register
+		return true
+	}
+	if len(now.Stages) == 0 {
 		return false
 	}
 	a, _ := w.parted(now)
@@ -53,4 +60,13 @@ func (w *world) waits(now, next *Plan) bool {
 		wait = max(wait, c.Seconds+s.Forecast.Load)
 	}
 	return lacks && (len(next.Stages) == 0 || wait < next.Forecast.Load)
+}
+
+func (w *world) isOwnAgentStarting() bool {
+	for _, c := range w.coming {
+		if c.Own && w.node[c.Node] == nil {
+			return true
+		}
+	}
+	return false
 }

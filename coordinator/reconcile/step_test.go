@@ -26,7 +26,7 @@ import (
 //	gone NAME, fail NAME deployment=D message=(words) [epoch=N] [file=F] [copying=M]
 //	lift NAME: the quarantines for its failures end
 //	blame NAME [peer=B] [copying=M] [why=(words)]: its process, or its way to another's, is to blame, or nobody gives it M; cleared NAME
-//	coming NAME seconds=S [sure]: it may register soon; came NAME
+//	coming NAME seconds=S [sure|own]: it may register soon; came NAME
 //	copy NODE model=M [content=C] [file=F] [sums=S]: what is known of its file; without content nothing
 //	correct NAME: this build makes another graph of the model
 //	deploy NAME model=M [objective=O] [dtype=T] [size=N] [pins=(a:0:20,b:20:37)] [exclude=(a,b)], undeploy NAME
@@ -83,9 +83,12 @@ func (c *cluster) change(t *testing.T, line string) {
 	case "coming":
 		n := Coming{Node: "n-" + name}
 		for _, o := range options {
-			if o.Key == "sure" {
+			switch o.Key {
+			case "sure":
 				n.Sure = true
-			} else {
+			case "own":
+				n.Sure, n.Own = true, true
+			default:
 				n.Seconds = number(t, o.Vals[0])
 			}
 		}
