@@ -27,6 +27,16 @@ class Examples(unittest.TestCase):
         self.assertEqual(names("", ".json"), names("", ".jpg"))
         self.assertGreaterEqual(len(names("", ".json")), 19)
 
+    def test_notes_name_every_file(self):
+        for name in sorted(names("", ".json")):
+            with self.subTest(name):
+                (note,) = (n["widgets_values"][0] for n in read(name + ".json")["nodes"] if n["type"] == "MarkdownNote")
+                values = [v for n in read("api", name + ".json").values() for v in n["inputs"].values()]
+                files = {v for v in values if isinstance(v, str) and v.endswith(".safetensors")}
+                files.discard("distorch_demo.safetensors")  # agents carry it
+                self.assertEqual({f for f in files if f not in note}, set())
+                self.assertEqual("needs no files" in note, not files)
+
     def test_own_nodes(self):
         """Our nodes get what they have, by name and in order."""
         for name in sorted(names("", ".json")):

@@ -31,6 +31,11 @@ FOLDERS = {
     "VAELoader": "vae", "LoraLoaderModelOnly": "loras", "LTXVAudioVAELoader": "checkpoints", "LTXAVTextEncoderLoader": "text_encoders",
 }
 
+# Download links by file name, as ComfyUI's own templates give them (comfyui-workflow-templates-json 0.1.123).
+DOWNLOADS = pathlib.Path(__file__).with_name("downloads.json")
+DEMO_MODEL = "distorch_demo.safetensors"
+NOTE = (440, 360)  # pixels
+
 
 def names() -> list[str]:
     return sorted(p.stem for p in FOLDER.glob("*.json"))
@@ -48,6 +53,36 @@ def files(prompt: dict) -> list[str]:
         for node in prompt.values() if node["class_type"] in FOLDERS
         for name, value in node["inputs"].items() if isinstance(value, str) and value.endswith(".safetensors")
     ]
+
+
+def note_text(prompt: dict) -> str:
+    """Returns the Markdown that lists the files that a workflow needs, and their folders."""
+    links = json.loads(DOWNLOADS.read_text(encoding="utf-8"))
+
+    def items(paths) -> str:
+        split = (path.rpartition("/") for path in sorted(set(paths)))
+        return "\n".join(f"- `models/{folder}/` " + (f"[{name}]({links[name]})" if name in links else name) for folder, _, name in split)
+
+    models = [n["inputs"]["model"] for n in prompt.values() if n["class_type"] == "DistorchLoadDiffusionModel"]
+    models = [f"diffusion_models/{name}" for name in models if name != DEMO_MODEL]
+    if not models:
+        return "This workflow needs no files. Start `distorch up`, connect ComfyUI, and run it."
+    return (
+        f"**On one PC of the cluster**, in the ComfyUI that `--comfyui` names:\n\n{items(models)}\n\n"
+        f"**In this ComfyUI:**\n\n{items(files(prompt))}\n\n"
+        "Other files of the same model work too: choose them in the loaders."
+    )
+
+
+def with_note(editor: dict, prompt: dict) -> dict:
+    """Returns the editor's form with the note on its files at the top left."""
+    number, shift = editor["last_node_id"] + 1, NOTE[0] + GAP
+    note = {
+        "id": number, "type": "MarkdownNote", "pos": [0, 0], "size": list(NOTE), "flags": {}, "order": len(editor["nodes"]), "mode": 0,
+        "inputs": [], "outputs": [], "properties": {}, "widgets_values": [note_text(prompt)], "title": "Files",
+    }
+    moved = [{**node, "pos": [node["pos"][0] + shift, node["pos"][1]]} for node in editor["nodes"]]
+    return {**editor, "last_node_id": number, "nodes": [*moved, note]}
 
 
 def inputs(info: dict) -> list[tuple[str, object, dict, bool]]:
@@ -78,7 +113,7 @@ def to_prompt(editor: dict, classes: dict) -> dict:
     links = {entry[0]: entry for entry in editor["links"]}
     prompt = {}
     for node in editor["nodes"]:
-        if node["type"] == "Note":
+        if node["type"] in ("Note", "MarkdownNote"):
             continue
         values, slots = list(node["widgets_values"]), {s["name"]: s for s in node["inputs"]}
         given = {}
@@ -173,5 +208,6 @@ def to_editor(prompt: dict, classes: dict) -> dict:
 def write(classes: dict):
     """Makes the editor's forms anew from the prompts."""
     for path in sorted((FOLDER / "api").glob("*.json")):
-        editor = to_editor(json.loads(path.read_text(encoding="utf-8")), classes)
+        prompt = json.loads(path.read_text(encoding="utf-8"))
+        editor = with_note(to_editor(prompt, classes), prompt)
         (FOLDER / path.name).write_text(json.dumps(editor, indent=1) + "\n", encoding="utf-8")
