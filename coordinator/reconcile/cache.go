@@ -154,7 +154,8 @@ func (w *world) unload(e *entry, reason string) {
 // evictToRAM moves a resident entry from its GPUs to RAM.
 func (w *world) evictToRAM(e *entry, reason string) {
 	for i, s := range e.specs {
-		w.setPlan(w.evictedPlan(s, &Eviction{Reason: reason, InRAM: e.plans[i]}), cause{class: event.CauseEvicted, text: reason})
+		kept := *e.plans[i] // effects must not point into the snapshot
+		w.setPlan(w.evictedPlan(s, &Eviction{Reason: reason, InRAM: &kept}), cause{class: event.CauseEvicted, text: reason})
 	}
 }
 

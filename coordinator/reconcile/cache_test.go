@@ -9,6 +9,8 @@ import (
 	"slices"
 	"strings"
 	"testing"
+
+	"github.com/distorch/distorch/model/tensor"
 )
 
 // Sizes of a GPU and of RAM by the number of FLUX.1-dev models that they hold.
@@ -144,7 +146,7 @@ func TestModelCache(t *testing.T) {
 		"an operator's deployment evicts":           {one(holdsOne, holdsTwo), "a op", "a=ram op=gpu"},
 		"after the run":                             {one(holdsOne, holdsTwo), "+a op", "a=gpu op=waiting"},
 		"an entry whose memory an operator took":    {one(holdsOne, holdsTwo), "a op a", "a=streamed op=gpu"},
-		"a failover evicts":                         {two, "op b kill:n", "b=ram op=gpu"},
+		"a failover evicts":                         {two, "b op kill:o", "b=ram op=gpu"},
 		"a failover does not wait":                  {two, "+a +b kill:n", "a=streamed b=gpu"},
 		"an idle entry does not fail over":          {two, "a kill:n", "a=unloaded"},
 		"nothing is loaded at boot":                 {one(holdsOne, holdsTwo), "a b restart:n", "a=unloaded b=unloaded"},
@@ -185,6 +187,17 @@ func TestSwitchingBackResumesTheSameStages(t *testing.T) {
 	}
 	if c.play(t, "-b"); c.plan("a").Resumes != first {
 		t.Errorf("a resumes epoch %d, want %d", c.plan("a").Resumes, first)
+	}
+}
+
+func TestLossForecastCountsOnEvictions(t *testing.T) {
+	c := newCluster()
+	c.cacheNode("n", holdsNone, holdsOne)
+	c.cacheNode("o", holdsNone, holdsOne)
+	c.play(t, "a b")
+	want := c.plan("a").IfLost[0].Consequence
+	if got := c.plan("b").IfLost; len(got) != 1 || got[0].Node != "o" || got[0].Consequence != want || c.plan("b").Fit != "" {
+		t.Errorf("b has fit %q and the losses %+v, want %q", c.plan("b").Fit, got, want)
 	}
 }
 
@@ -238,6 +251,9 @@ func TestModelCacheProperties(t *testing.T) {
 	for seed := range uint64(12) {
 		t.Run(fmt.Sprint("seed ", seed), func(t *testing.T) {
 			r, c := rand.New(rand.NewPCG(seed, 0)), newCluster()
+			coarse := dev // as large, with fewer blocks to search
+			coarse.Hidden, coarse.Heads, coarse.MLP, coarse.Double, coarse.Single = 7680, 60, 30720, 3, 6
+			c.snapshot.Models[0] = testModel("flux-bf16", coarse, tensor.BF16)
 			for i := range 1 + r.IntN(2) {
 				c.cacheNode(fmt.Sprint("n", i), 30e9+r.Uint64N(70e9), 12e9+r.Uint64N(45e9))
 			}

@@ -60,6 +60,38 @@ func (w *world) try(spec *Spec, now *Plan, unloaded []*entry) attempt {
 	return attempt{p, trial, !maps.Equal(trial.next, w.next)}
 }
 
+// tryToMatch is try, aiming at a plan that is as good as the best one. Placement may prefer
+// streaming on an occupied GPU to a free one if compute hides the transfers. A second search
+// therefore forbids offloading.
+func (w *world) tryToMatch(spec *Spec, now *Plan, unloaded []*entry, best attempt) attempt {
+	a := w.try(spec, now, unloaded)
+	if !a.fits() || offloadedBytes(&a.Plan) == 0 || offloadedBytes(&best.Plan) > 0 {
+		return a
+	}
+	strict := *spec
+	strict.Fit = string(placement.FitStrict)
+	resident := w.try(&strict, now, unloaded)
+	if !resident.isAsGoodAs(best, worth) {
+		return a
+	}
+	resident.Plan.Fit = a.Plan.Fit
+	return resident
+}
+
+// lossesOf returns what the loss of each node would mean for a plan.
+func (w *world) lossesOf(spec *Spec, p *Plan) []Loss {
+	out := draft(spec, p.Barred)
+	in, err := w.inputs(&out, spec, p.Barred)
+	if err != nil || len(p.seats()) > len(p.Stages) { // a cut cannot describe shared stages
+		return p.IfLost
+	}
+	in.cut, in.stored, in.turns = in.table.cut(p.Stages), p.Stages[0].Stored, p.ByTurns
+	if _, _, err := w.settleMemory(&out, in); err != nil {
+		return p.IfLost
+	}
+	return out.IfLost
+}
+
 // isAsGoodAs reports whether an attempt offloads no more than the best one, has the same
 // numerics, and is slower by the margin at most.
 func (a attempt) isAsGoodAs(best attempt, margin float64) bool {
@@ -113,8 +145,11 @@ func (w *world) proposeEvicting(spec *Spec, now *Plan) *Proposal {
 		return p
 	}
 	chosen := w.leastEvicting(spec, now, others, best)
+	// A failover evicts too, so losses are forecast with an empty cache.
 	if slices.Equal(chosen.Plan.nodes(), best.Plan.nodes()) {
-		chosen.Plan.IfLost = best.Plan.IfLost // a failover evicts too
+		chosen.Plan.IfLost = best.Plan.IfLost
+	} else {
+		chosen.Plan.IfLost = w.without(others).lossesOf(spec, &chosen.Plan)
 	}
 	next, why := w.next, w.why
 	w.next, w.why = chosen.world.next, chosen.world.why
@@ -148,14 +183,14 @@ func (w *world) leastEvicting(spec *Spec, now *Plan, others []*entry, best attem
 		}
 	}
 	if len(idle)+len(unloaded) < len(others) {
-		beside := w.try(spec, now, slices.Concat(unloaded, idle))
+		beside := w.tryToMatch(spec, now, slices.Concat(unloaded, idle), best)
 		if !beside.isAsGoodAs(best, worth) && (!beside.fits() || !w.isRunning(spec, now)) {
 			return best
 		}
 		best = beside
 	}
 	for _, e := range idle {
-		if a := w.try(spec, now, unloaded); a.isAsGoodAs(best, sameSpeed) {
+		if a := w.tryToMatch(spec, now, unloaded, best); a.isAsGoodAs(best, sameSpeed) {
 			return a
 		}
 		unloaded = append(unloaded, e)
