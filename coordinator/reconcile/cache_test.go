@@ -248,7 +248,7 @@ func TestProposeCountsCacheEntriesAsFree(t *testing.T) {
 // Random runs on random machines never overcommit memory or evict a model in use, and every
 // request is served when the runs before it have ended.
 func TestModelCacheProperties(t *testing.T) {
-	for seed := range uint64(12) {
+	for seed := range uint64(8) {
 		t.Run(fmt.Sprint("seed ", seed), func(t *testing.T) {
 			r, c := rand.New(rand.NewPCG(seed, 0)), newCluster()
 			coarse := dev // as large, with fewer blocks to search

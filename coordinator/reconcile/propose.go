@@ -179,7 +179,7 @@ func (w *world) inputs(out *Plan, spec *Spec, barred []Barred) (*inputs, error) 
 	if err != nil {
 		return nil, fmt.Errorf("%s: %w", label(spec), err)
 	}
-	t, err := specialise(spec, m, dtype)
+	t, err := w.tableOf(spec, m, dtype)
 	if err != nil {
 		return nil, fmt.Errorf("%s: %w", label(spec), err)
 	}
@@ -205,6 +205,16 @@ func computeDType(spec *Spec, m *Model) string {
 		return strings.ToLower(m.DefaultDType)
 	}
 	return "bf16"
+}
+
+// tableOf is specialise with a cache. The search for evictions places one deployment several
+// times, and its table takes longer than a placement.
+func (w *world) tableOf(spec *Spec, m *Model, dtype string) (t *table, err error) {
+	key := fmt.Sprintf("%#v", []any{spec.Model, spec.LoRAs, spec.Workload, spec.Storage, spec.Compute, dtype})
+	if w.tables[key] == nil {
+		w.tables[key], err = specialise(spec, m, dtype)
+	}
+	return w.tables[key], err
 }
 
 func specialise(spec *Spec, m *Model, dtype string) (*table, error) {

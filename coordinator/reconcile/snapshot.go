@@ -287,11 +287,13 @@ type world struct {
 	many     bool                // see Snapshot.Pipelines
 	islanded bool                // see Snapshot.Islands
 	awaited  map[[2]string]*Spec // by node and device: the first deployment that waits for it
+	tables   map[string]*table   // see tableOf; copies of the world share it
 }
 
 func newWorld(s Snapshot) *world {
 	w := &world{
 		protocol: s.Protocol,
+		tables:   map[string]*table{},
 		draining: s.Draining,
 		absent:   s.Absent,
 		flapping: s.Flapping,
