@@ -29,8 +29,8 @@ func requests() []request {
 	return []request{
 		{"FLUX.1 dev, one picture of 1024x1024", "--model flux1-dev"},
 		{"FLUX.1 dev in Q8_0, a queue of pictures", "--model flux1-dev --stored q8_0 --objective throughput"},
-		{"Qwen-Image, 1328x1328, with guidance (two forwards a step)", "--model qwen-image --objective pair"},
-		{"WAN 2.1 14B, five seconds of 832x480, with guidance", "--model wan2.1-14b --objective pair"},
+		{"Qwen-Image, 1328x1328, with guidance (two forwards a step)", "--model qwen-image"},
+		{"WAN 2.1 14B, five seconds of 832x480, with guidance", "--model wan2.1-14b"},
 	}
 }
 

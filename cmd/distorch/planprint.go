@@ -4,6 +4,7 @@
 package main
 
 import (
+	"slices"
 	"strings"
 
 	"github.com/distorch/distorch/cmd/internal/output"
@@ -44,6 +45,9 @@ func (a *app) writeReport(f *planFlags, r *planner.Report, reasons bool, beside 
 		var cells [][]string
 		for _, row := range r.WhatIf {
 			cells = append(cells, row.Cells())
+			if !r.WhatIf[0].Fits { // there is no step to compare with
+				cells[len(cells)-1][slices.Index(whatif.Header(), "DELTA")] = ""
+			}
 		}
 		p.table(whatif.Header(), cells)
 	}

@@ -129,6 +129,6 @@ func (p *Proposal) forms() (problems []placement.Problem, tensorGroups []placeme
 		problem.Objective, problem.Constraints.Allocation = p.spec.Objective, p.problem.Constraints.Allocation
 		problems = append(problems, problem)
 	}
-	spec.Split, in.layers = string(placement.SplitTensor), false
+	spec.Split, spec.Pins, in.layers = string(placement.SplitTensor), nil, false
 	return problems, p.world.problem(&in, formPacked).Groups
 }

@@ -7,6 +7,7 @@ import (
 	"cmp"
 	"errors"
 	"slices"
+	"strings"
 
 	"github.com/distorch/distorch/placement"
 )
@@ -118,6 +119,9 @@ func (c *comparison) split(kind Kind, split placement.Split) KindPlan {
 	if err == nil && kind == KindLayers && len(plan.Stages) == 1 {
 		plan, err = c.forceLayers(plan.Stages[0])
 	}
+	if err != nil && c.limits.MaxNodes == 1 && len(usableNodes(c.base.Problem)) > 1 {
+		return KindPlan{Kind: kind, Reason: "the limits allow one node"}
+	}
 	if err != nil {
 		return KindPlan{Kind: kind, Reason: reasonFor(kind, err)}
 	}
@@ -167,7 +171,7 @@ func reasonFor(kind Kind, err error) string {
 	case kind == KindTensor:
 		return "needs equal GPUs in one PC or on a fast fabric, with enough memory"
 	case e.Why != "":
-		return e.Why
+		return strings.TrimPrefix(e.Why, "nobody can share it: ")
 	}
 	return "not enough memory"
 }

@@ -122,7 +122,7 @@ func Nodes(plan *placement.Plan) []string {
 		}
 	}
 	for _, s := range plan.Stages {
-		if len(s.Island) == 0 || len(s.Seats) > 0 {
+		if len(s.Island) == 0 { // an island's stage is named after the island
 			add(s.Name, s.Tiers)
 		}
 		for _, m := range s.Members {

@@ -85,13 +85,13 @@ func TestVerdicts(t *testing.T) {
 		{"a fast link without guidance", "wan2.2-14b-lightning", pcs(t, "10gbps", "rtx3090", "rtx3090", "rtx3050-laptop"), nil, planner.OutcomeFaster, planner.KindTokens,
 			"One video does not use c."},
 		{"a limit of one node", "wan2.2-14b", pcs(t, "1gbps", "rtx4090", "rtx4090"), func(q *planner.Question) { q.Limits.MaxNodes = 1 }, planner.OutcomeNoGain, planner.KindOneHost,
-			"b does not speed up one video or a queue"},
+			"Within the given limits: b does not speed up one video or a queue"},
 		{"one GPU", "flux1-dev", pcs(t, "1gbps", "rtx4090"), nil, planner.OutcomeOneMachine, planner.KindOneHost, "a is the only usable PC"},
 		{"two GPUs in one PC", "flux1-dev", pcs(t, "1gbps", "rtx5090, count: 2"), nil, planner.OutcomeFaster, planner.KindTokens, "than a/cuda:0 alone"},
 		{"too large for one PC", "qwen-image", small, nil, planner.OutcomeNeedsSeveral, planner.KindLayers, "does not fit on one machine"},
 		{"pins", "flux1-dev", pcs(t, "1gbps", "rtx4090", "rtx3060"), func(q *planner.Question) {
 			offline(*q).Constraints.Pins = []placement.Pin{{Node: "a", Count: 40}, {Node: "b", Count: 17}}
-		}, planner.OutcomeSlower, planner.KindLayers, "% slower than on a alone"},
+		}, planner.OutcomeSlower, planner.KindLayers, "times as slow as on a alone"},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			q := question(t, c.model, c.cluster)
@@ -159,11 +159,35 @@ func TestEachKindIsOfItsKind(t *testing.T) {
 	}
 }
 
+// TestIslandNodes: a plan over an island lists the island's nodes.
+func TestIslandNodes(t *testing.T) {
+	c := pcs(t, "200gbps", "h100", "h100")
+	c.Groups = []placement.Group{{Name: "fabric", Kind: placement.GroupIsland, Nodes: []placement.NodeID{"a", "b"}, BytesPerSecond: 25e9, Latency: 5e-6}}
+	tensor := answer(t, question(t, "flux1-dev", c)).Verdict.Kinds[3]
+	if diff := cmp.Diff([]string{"a", "b"}, tensor.Nodes); diff != "" || tensor.Kind != planner.KindTensor {
+		t.Errorf("%+v\n%s", tensor, diff)
+	}
+}
+
+// TestSuggestionsHaveKinds: programs need not parse the sentences of --explain.
+func TestSuggestionsHaveKinds(t *testing.T) {
+	q := question(t, "flux1-dev", pcs(t, "1gbps", "rtx3090", "rtx3060"))
+	q.Explain = true
+	r := answer(t, q).Plan
+	if a := r.Alternatives[0]; a.What != "without a" || a.Kind != "without_node" || a.Node != "a" {
+		t.Errorf("%+v", a)
+	}
+	if g := r.Sensitivity[0]; g.Change != "10 Gbit/s on every network" || g.Kind != "network" || g.BytesPerSecond != 1.175e9 {
+		t.Errorf("%+v", g)
+	}
+}
+
 func TestIdleLimitsChangeNothing(t *testing.T) {
 	for _, name := range []string{"home-two-pcs-10gbe", "mixed-three-pcs-wifi"} {
 		q := question(t, "qwen-image", exampleCluster(t, name))
 		q.Explain, q.Changes = true, []string{"add node new: rtx4090,ram=64GB"}
 		want := answer(t, q)
+		checkJSON(t, want)
 		for _, limits := range []planner.Limits{{MaxNodes: 9}, {MaxPipelines: 9}, {MaxDegree: 9}} {
 			q.Limits = limits
 			if diff := cmp.Diff(want, answer(t, q)); diff != "" {

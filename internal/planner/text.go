@@ -68,8 +68,10 @@ func compareSpeed(speedup float64, object bool) string {
 		text, link = fmt.Sprintf("%.1f times as fast", speedup), " as"
 	case speedup >= minGain:
 		text = fmt.Sprintf("%.0f %% faster", 100*(speedup-1))
+	case speedup <= 1/1.95:
+		text, link = fmt.Sprintf("%.1f times as slow", 1/speedup), " as"
 	case speedup <= 1/minGain:
-		text = fmt.Sprintf("%.0f %% slower", 100*(1-speedup))
+		text = fmt.Sprintf("%.0f %% slower", 100*(1/speedup-1))
 	}
 	if object {
 		return text + link

@@ -127,6 +127,9 @@ func (q *Question) verdict(placed *Placed) *Verdict {
 	}
 	v.Outcome = v.outcome(len(c.machines))
 	v.Text = v.sentence(c.machines)
+	if q.Limits.reachableOn(placed.Problem.Nodes) != (Limits{}) {
+		v.Text = "Within the given limits: " + v.Text
+	}
 	v.WhatIf = q.changes(placed, v, c.forwards)
 	return v
 }

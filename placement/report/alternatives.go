@@ -21,6 +21,9 @@ type Alternative struct {
 	Stages      int      `json:"stages"`
 	Pipelines   int      `json:"pipelines"`
 	Cut         string   `json:"cut"` // "a 0-20, b 21-39"
+
+	Kind string `json:"kind,omitempty"`      // What for programs; docs/plan-json.md lists the values
+	Node string `json:"node_name,omitempty"` // the node that the kind without_node leaves out
 }
 
 func (a Alternative) String() string {
@@ -37,11 +40,11 @@ const (
 func (s *searcher) alternatives() []Alternative {
 	type found struct {
 		plan *placement.Plan
-		what string
-		kind bool // of another way to use several machines, which is told whatever it takes
+		what Alternative // only What, Kind and Node
+		kind bool        // of another way to use several machines, which is told whatever it takes
 	}
 	var all []found
-	try := func(what string, p placement.Problem) {
+	try := func(what Alternative, p placement.Problem) {
 		plan := s.place(p)
 		if plan == nil || samePlan(plan, s.plan) || slices.ContainsFunc(all, func(f found) bool { return samePlan(f.plan, plan) }) {
 			return
@@ -55,44 +58,44 @@ func (s *searcher) alternatives() []Alternative {
 		return p
 	}
 	if s.plan.Forced {
-		try("without pins", with(func(c *placement.Constraints) { c.Pins, c.Allocation = nil, nil }))
+		try(Alternative{What: "without pins", Kind: "unpinned"}, with(func(c *placement.Constraints) { c.Pins, c.Allocation = nil, nil }))
 	}
 	free := func(c *placement.Constraints) { c.Pins, c.Allocation = nil, nil }
 	nodes := usedNodes(s.plan)
 	if len(nodes) > 1 {
-		try("on one host", with(func(c *placement.Constraints) { free(c); c.MaxNodes, c.MaxPipelines = 1, 1 }))
+		try(Alternative{What: "on one host", Kind: "one_host"}, with(func(c *placement.Constraints) { free(c); c.MaxNodes, c.MaxPipelines = 1, 1 }))
 	}
 	if s.problem.Constraints.Split == placement.SplitAuto {
 		known := len(all)
 		for _, k := range kinds() {
-			try(k.what, with(func(c *placement.Constraints) { free(c); c.Cut(k.split) }))
+			try(Alternative{What: k.what, Kind: string(k.split)}, with(func(c *placement.Constraints) { free(c); c.Cut(k.split) }))
 		}
 		for i := range all[known:] {
 			all[known+i].kind = true
 		}
 	}
 	if len(s.plan.Pipelines) > 1 {
-		try("in one pipeline", with(func(c *placement.Constraints) { free(c); c.MaxPipelines = 1 }))
+		try(Alternative{What: "in one pipeline", Kind: "one_pipeline"}, with(func(c *placement.Constraints) { free(c); c.MaxPipelines = 1 }))
 	}
 	for i, n := range nodes {
 		if i < maxWithout {
-			try("without "+n.name, with(func(c *placement.Constraints) { free(c); c.Exclude = append(c.Exclude, string(n.id)) }))
+			try(Alternative{What: "without " + n.name, Kind: "without_node", Node: n.name}, with(func(c *placement.Constraints) { free(c); c.Exclude = append(c.Exclude, string(n.id)) }))
 		}
 	}
 	if n := len(nodes); n > 2 {
-		try(fmt.Sprintf("on at most %d nodes", n-1), with(func(c *placement.Constraints) { free(c); c.MaxNodes = n - 1 }))
+		try(Alternative{What: fmt.Sprintf("on at most %d nodes", n-1), Kind: "fewer_nodes"}, with(func(c *placement.Constraints) { free(c); c.MaxNodes = n - 1 }))
 	}
 	if s.problem.Constraints.MaxNodes > 0 {
-		try(fmt.Sprintf("on at most %d nodes", s.problem.Constraints.MaxNodes+1), with(func(c *placement.Constraints) { free(c); c.MaxNodes++ }))
+		try(Alternative{What: fmt.Sprintf("on at most %d nodes", s.problem.Constraints.MaxNodes+1), Kind: "more_nodes"}, with(func(c *placement.Constraints) { free(c); c.MaxNodes++ }))
 	}
 	if slices.ContainsFunc(s.plan.Stages, func(g placement.Stage) bool { return g.Degree > 1 }) {
-		try("without tensor parallelism", with(func(c *placement.Constraints) { free(c); c.MaxDegree = 1 }))
+		try(Alternative{What: "without tensor parallelism", Kind: "no_tensor"}, with(func(c *placement.Constraints) { free(c); c.MaxDegree = 1 }))
 	}
 	if slices.ContainsFunc(s.plan.Stages, streams) {
-		try("with all weights resident", with(func(c *placement.Constraints) { free(c); c.Fit = placement.FitStrict }))
+		try(Alternative{What: "with all weights resident", Kind: "resident"}, with(func(c *placement.Constraints) { free(c); c.Fit = placement.FitStrict }))
 	}
 	if strings.HasPrefix(s.plan.Numerics(), "stable") {
-		try("in one numerics class", with(func(c *placement.Constraints) {
+		try(Alternative{What: "in one numerics class", Kind: "one_class"}, with(func(c *placement.Constraints) {
 			free(c)
 			c.Numerics, c.SameRows, c.KV = placement.NumericsOne, true, ""
 		}))
@@ -102,7 +105,7 @@ func (s *searcher) alternatives() []Alternative {
 		p.Objective = o
 		if other := s.place(p); other != nil {
 			if plan, err := placement.Reprice(s.problem, other.Stages); err == nil && plan.Objective == s.plan.Objective && !samePlan(plan, s.plan) && !slices.ContainsFunc(all, func(f found) bool { return samePlan(f.plan, plan) }) {
-				all = append(all, found{plan, "the plan for " + string(o.Kind), false})
+				all = append(all, found{plan, Alternative{What: "the plan for " + string(o.Kind), Kind: "other_objective"}, false})
 			}
 		}
 	}
@@ -154,9 +157,9 @@ func samePlan(a, b *placement.Plan) bool {
 	})
 }
 
-func alternative(what string, plan *placement.Plan, step float64) Alternative {
+func alternative(what Alternative, plan *placement.Plan, step float64) Alternative {
 	a := Alternative{
-		What: what, StepSeconds: plan.StepSeconds, Factor: plan.StepSeconds / step,
+		What: what.What, Kind: what.Kind, Node: what.Node, StepSeconds: plan.StepSeconds, Factor: plan.StepSeconds / step,
 		Stages: len(plan.Stages), Pipelines: max(1, len(plan.Pipelines)), Nodes: []string{},
 	}
 	for _, n := range usedNodes(plan) {

@@ -18,6 +18,13 @@ type Gain struct {
 	Change      string  `json:"change"` // "8 GB more on a/cuda:0"
 	StepSeconds float64 `json:"step_seconds"`
 	Saved       float64 `json:"saved"` // of the step: 0.1 is a tenth less time
+
+	// These fields state Change for programs.
+	Kind           string          `json:"kind,omitempty"`      // storage, network, device_memory, ram or kv_int8
+	Node           string          `json:"node_name,omitempty"` // empty if the change is to all nodes or to none
+	Device         string          `json:"device,omitempty"`
+	Bytes          placement.Bytes `json:"added_bytes,omitempty"`
+	BytesPerSecond float64         `json:"bytes_per_second,omitempty"` // the new payload rate of the network
 }
 
 func (g Gain) String() string {
@@ -39,7 +46,7 @@ const (
 func (s *searcher) sensitivity(variants []Variant) []Gain {
 	var gains []Gain
 	tries := 0
-	try := func(change string, p placement.Problem) {
+	try := func(g Gain, p placement.Problem) {
 		if tries == maxTries {
 			return
 		}
@@ -49,11 +56,12 @@ func (s *searcher) sensitivity(variants []Variant) []Gain {
 			return
 		}
 		if saved := 1 - plan.StepSeconds/s.plan.StepSeconds; saved >= leastSaved {
-			gains = append(gains, Gain{change, plan.StepSeconds, saved})
+			g.StepSeconds, g.Saved = plan.StepSeconds, saved
+			gains = append(gains, g)
 		}
 	}
 	for _, v := range variants {
-		try(v.Name, v.Problem)
+		try(Gain{Change: v.Name, Kind: "storage"}, v.Problem)
 	}
 	if s.problem.Constraints.Split == placement.SplitAuto && len(s.problem.Nodes) > 1 {
 		p := s.problem
@@ -70,37 +78,44 @@ func (s *searcher) sensitivity(variants []Variant) []Gain {
 			p.Nodes[i].Link.BytesPerSecond = math.Max(p.Nodes[i].Link.BytesPerSecond, better)
 		}
 		p.Links = nil
-		try(gigabits(better)+" on every network", p)
+		try(Gain{Change: gigabits(better) + " on every network", Kind: "network", BytesPerSecond: better}, p)
 	}
 	for _, i := range s.interesting() {
-		n := s.problem.Nodes[i]
-		changed := func(change func(n *placement.Node)) placement.Problem {
-			p := s.problem
-			p.Nodes = slices.Clone(p.Nodes)
-			m := &p.Nodes[i]
-			m.Devices = slices.Clone(m.Devices)
-			change(m)
-			return p
-		}
-		if b := n.Link.BytesPerSecond; !math.IsInf(b, 1) && len(s.problem.Nodes) > 1 {
-			faster := b + math.Min(b, 10*gigabit)
-			try(fmt.Sprintf("%s instead of %s on %s's network", gigabits(faster), gigabits(b), n.Label()), changed(func(n *placement.Node) { n.Link.BytesPerSecond = faster }))
-		}
-		seen := map[string]bool{}
-		for d, device := range n.Devices {
-			kind := fmt.Sprint(device.Kind, device.Model, device.Allocatable, device.Reserve)
-			if seen[kind] {
-				continue
-			}
-			seen[kind] = true
-			try(fmt.Sprintf("%s more on %s/%s", moreMemory, n.Label(), device.ID), changed(func(n *placement.Node) { n.Devices[d].Allocatable += moreMemory }))
-		}
-		if n.RAM > 0 && slices.ContainsFunc(n.Devices, func(d placement.Device) bool { return d.Kind == placement.KindGPU }) {
-			try(fmt.Sprintf("%s more RAM on %s", moreMemory, n.Label()), changed(func(n *placement.Node) { n.RAM += moreMemory }))
-		}
+		s.upgradeNode(i, try)
 	}
 	slices.SortStableFunc(gains, func(a, b Gain) int { return cmp.Compare(a.StepSeconds, b.StepSeconds) })
 	return append(s.narrow(), gains[:min(len(gains), maxGains)]...)
+}
+
+// upgradeNode calls try with a faster network, more device memory and more RAM for node i.
+func (s *searcher) upgradeNode(i int, try func(Gain, placement.Problem)) {
+	n := s.problem.Nodes[i]
+	changed := func(change func(n *placement.Node)) placement.Problem {
+		p := s.problem
+		p.Nodes = slices.Clone(p.Nodes)
+		m := &p.Nodes[i]
+		m.Devices = slices.Clone(m.Devices)
+		change(m)
+		return p
+	}
+	if b := n.Link.BytesPerSecond; !math.IsInf(b, 1) && len(s.problem.Nodes) > 1 {
+		faster := b + math.Min(b, 10*gigabit)
+		change := fmt.Sprintf("%s instead of %s on %s's network", gigabits(faster), gigabits(b), n.Label())
+		try(Gain{Change: change, Kind: "network", Node: n.Label(), BytesPerSecond: faster}, changed(func(n *placement.Node) { n.Link.BytesPerSecond = faster }))
+	}
+	seen := map[string]bool{}
+	for d, device := range n.Devices {
+		kind := fmt.Sprint(device.Kind, device.Model, device.Allocatable, device.Reserve)
+		if seen[kind] {
+			continue
+		}
+		seen[kind] = true
+		change := fmt.Sprintf("%s more on %s/%s", moreMemory, n.Label(), device.ID)
+		try(Gain{Change: change, Kind: "device_memory", Node: n.Label(), Device: device.ID, Bytes: moreMemory}, changed(func(n *placement.Node) { n.Devices[d].Allocatable += moreMemory }))
+	}
+	if n.RAM > 0 && slices.ContainsFunc(n.Devices, func(d placement.Device) bool { return d.Kind == placement.KindGPU }) {
+		try(Gain{Change: fmt.Sprintf("%s more RAM on %s", moreMemory, n.Label()), Kind: "ram", Node: n.Label(), Bytes: moreMemory}, changed(func(n *placement.Node) { n.RAM += moreMemory }))
+	}
 }
 
 // narrow is what K and V in 8 bits would bring, which costs a word and no hardware.
@@ -115,7 +130,7 @@ func (s *searcher) narrow() []Gain {
 	if plan == nil || plan.NotNarrow() != "" || 1-plan.StepSeconds/s.plan.StepSeconds < leastNarrow {
 		return nil
 	}
-	return []Gain{{"with --kv int8, which changes values", plan.StepSeconds, 1 - plan.StepSeconds/s.plan.StepSeconds}}
+	return []Gain{{Change: "with --kv int8, which changes values", Kind: "kv_int8", StepSeconds: plan.StepSeconds, Saved: 1 - plan.StepSeconds/s.plan.StepSeconds}}
 }
 
 // interesting are indices of nodes whose figures may matter: the plan's, then a few of the others, each kind once.
