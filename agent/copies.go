@@ -131,7 +131,11 @@ func (c *copies) tell(h *pb.HolderRecord, files []catalog.Entry) {
 	if first.known == nil {
 		return
 	}
-	h.Verified, h.Content, h.Blocks, h.Sums = true, first.known.ID, first.blocks, first.sums
+	h.Content, h.Blocks, h.Sums = first.known.ID, first.blocks, first.sums
+	h.Verified = !slices.ContainsFunc(apart(files), func(e catalog.Entry) bool { // of every file, links aside
+		s := c.files[e.Path]
+		return s != nil && s.known == nil && s.problem == ""
+	})
 	for _, s := range all {
 		if s.known != nil && s.known.ID != first.known.ID && len(h.Others) < maxOthers {
 			h.Others = append(h.Others, &pb.HolderCopy{Path: naming.Printable(s.path), Content: s.known.ID, Blocks: s.blocks})

@@ -22,6 +22,7 @@ from .errors import ClusterError
 
 FRESH_SECONDS = 10.0
 BUSY_SECONDS = 0.25  # between requests for a deployment that another run is using
+FAILED_SECONDS = 5.0  # in which the coordinator replaces a plan that a node could not load
 ACQUIRE_SECONDS = 1800.0  # the coordinator may first read a replaced file whole
 FIRST_SECONDS = 1.5  # how long a menu waits for its first list
 LIST_TIMEOUT = 4.0
@@ -206,7 +207,7 @@ class Cluster:
             raise ClusterError(
                 f"{name} is a LoRA: choose a model in the loader, and load the LoRA after it", "bad_request"
             )
-        return None, {**found, **{k: checked[k] for k in ("version", "revision") if k in checked}}
+        return None, {**found, "file": name, **{k: checked[k] for k in ("version", "revision") if k in checked}}
 
     def _models(self) -> list[dict]:
         return [m for m in _items(self.client().get("/v1/models"), "models") if m.get("architecture") != "lora"]
@@ -285,6 +286,7 @@ class Target:
         self._lock = threading.Lock()
         self._run = None  # the run for which the deployment was last seen ready
         self._needs = []  # requests of that run that the deployment takes
+        self._failed_since = None
         self.part = name  # the deployment of this model, when it is placed
         self.waiting = ""  # why the deployment is not ready, while ready() waits for it
 
@@ -308,7 +310,7 @@ class Target:
                 try:
                     self._await(need, needs, call, run)
                 finally:
-                    self.waiting = ""
+                    self.waiting, self._failed_since = "", None
                 self._run, self._needs = run, [*needs, need]
             return self.part
 
@@ -339,7 +341,8 @@ class Target:
                 return False
             raise
         state, message = d.get("state", ""), d.get("message", "")
-        if state in ("failed", "infeasible"):
+        self._failed_since = (self._failed_since or time.monotonic()) if state == "failed" else None
+        if state == "infeasible" or self._failed_since and time.monotonic() - self._failed_since >= FAILED_SECONDS:
             raise ClusterError(
                 f"deployment {self.part} is {state}: {message or 'the coordinator gives no reason'}", "conflict"
             )
@@ -367,6 +370,7 @@ class Target:
             "name": self.name,
             "run": run,
             "version": self.model.get("version", ""),
+            "file": self.model.get("file", ""),
             "spec": self._spec({**need, **in_flight}),
             "also": [{**need, **w} for w in others],
         }

@@ -35,6 +35,8 @@ type AcquireRequest struct {
 	Also []map[string]int64
 	// Version is the result of CheckModel that the client's prompt began with; empty: any.
 	Version string
+	// File is the name by which the user chose the model; may be empty.
+	File string
 	// Lock is held while the deployment is chosen and changed. Concurrent callers pass the same one.
 	Lock sync.Locker
 	// Enter is called last, with the names of the chosen deployment and of a pair's second one.
@@ -67,6 +69,9 @@ func (c *Coordinator) Acquire(ctx context.Context, req AcquireRequest) (string, 
 	req.Lock.Lock()
 	defer req.Lock.Unlock()
 	if a.st, err = c.read(ctx); err != nil {
+		return "", err
+	}
+	if err := c.compare(a.st).checkNamedCopies(a.want.Model, req.File); err != nil {
 		return "", err
 	}
 	shared := a.findShared()

@@ -79,7 +79,11 @@ func (o originals) version(models ...string) fileversion.Version {
 	var all []fileversion.File
 	for _, id := range models {
 		for _, h := range o.byModel[id] {
-			all = append(all, fileversion.File{Model: id, Node: h.GetNode(), Stamp: h.GetFile(), Hash: h.GetSums()})
+			f := fileversion.File{Model: id, Node: h.GetNode(), Stamp: h.GetFile()}
+			if h.GetVerified() {
+				f.Hash = h.GetSums()
+			}
+			all = append(all, f)
 		}
 	}
 	return fileversion.New(models, all)
@@ -176,8 +180,34 @@ func (c *Coordinator) CheckModel(ctx context.Context, name, since string) (Model
 	return ModelCheck{ID: id, Version: now.String(), Changed: before.Differs(now), Warning: difference(name, files.copies(id))}, nil
 }
 
-// hashChangedFiles has nodes hash those originals of the models that may differ from a cached copy
-// or from loaded weights. Without the hashes a plan could mix the old file and the new one.
+// checkNamedCopies returns an error if plans would not use the content that most files of a name
+// have. Files that differ only in bytes that the id does not sample count as copies of one model,
+// and plans use one of their contents.
+func (c *comparison) checkNamedCopies(id, name string) error {
+	var odd, used int
+	var files []string
+	for _, file := range c.copies(id) {
+		if c.st.Holders[store.NodeOf{Of: id, Node: file.NodeId}].Value.GetCached() {
+			continue
+		}
+		files = append(files, file.Path+" on "+file.Node)
+		switch {
+		case !slices.ContainsFunc(file.Paths, func(path string) bool { return naming.Match(path, name) > 0 }):
+		case file.Odd:
+			odd++
+		case file.Content != "":
+			used++
+		}
+	}
+	if odd == 0 || odd < used {
+		return nil
+	}
+	return status.Errorf(codes.FailedPrecondition, "%s have the same header and differ in a few weights, so the cluster cannot tell which is %s; "+
+		"move the unwanted ones out of the model folders, or overwrite them", some(files), name)
+}
+
+// hashChangedFiles has nodes hash those originals of the models that may differ from a cached copy,
+// from another file with the same id or from loaded weights. Without the hashes a plan could mix the old file and the new one.
 func (c *Coordinator) hashChangedFiles(ctx context.Context, st *store.State, models ...string) {
 	if c.cfg.Hash == nil {
 		return
@@ -192,7 +222,10 @@ func (c *Coordinator) hashChangedFiles(ctx context.Context, st *store.State, mod
 		hasCachedCopy := len(files.holders[id]) > len(files.originals.byModel[id])
 		for _, h := range files.originals.byModel[id] {
 			n := st.Nodes[h.GetNode()].Value
-			if n == nil || h.GetContent() != "" || h.GetProblem() != "" || !hasCachedCopy && !slices.ContainsFunc(slices.Collect(maps.Keys(st.Specs)), isStale) {
+			if n == nil || h.GetVerified() || h.GetProblem() != "" {
+				continue
+			}
+			if !hasCachedCopy && len(h.GetPaths()) < 2 && !slices.ContainsFunc(slices.Collect(maps.Keys(st.Specs)), isStale) {
 				continue
 			}
 			wg.Go(func() {

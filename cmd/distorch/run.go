@@ -399,7 +399,7 @@ func of(all []picture.LoRA, spec *pb.DeploymentSpec) []picture.LoRA {
 func placedFor(spec *pb.DeploymentSpec, r picture.Request) error {
 	placed := spec.GetWorkload().GetDims()
 	more := besides(r, placed)
-	if len(more) == 0 {
+	if len(more) == 0 || r.Model.Fits(placed, r.Dims()) {
 		return nil
 	}
 	needed := maps.Clone(placed)

@@ -494,6 +494,28 @@ class Picture(unittest.TestCase):
         self.assertTrue(torch.isfinite(sample(patcher, self.noise, steps=1)).all())
         cluster.tell("undeploy", "small")
 
+    def test_portrait_on_a_deployment_for_a_landscape(self):
+        """`distorch run` gets the bits of a deployment for the portrait, however the blocks are shared."""
+        reference = os.path.join(cluster.dir, "reference.safetensors")
+        with open(reference, "wb") as f:
+            f.write(wire.pack({"latent": torch.ones(1, 16, 12, 4)}))
+        latents = []
+        for workload, *how in (
+            ("64x128,ref=32x96",),
+            ("128x64,ref=96x32", "--pin", "a=0-2", "--pin", "b=3-5"),
+            ("128x64,ref=96x32", "--split", "tokens"),
+            ("128x64,ref=96x32", "--split", "tensor"),
+        ):
+            cluster.tell("deploy", "turned", "--model", "demo", "--workload", workload + ",tokens=5", "--wait", *how)
+            path = os.path.join(cluster.dir, f"turned-{len(latents)}.safetensors")
+            size = "--width", "64", "--height", "128", "--reference", reference
+            prompt = "--prompt", "large red circle on blue", "--steps", "1", "--seed", "1"
+            cluster.tell("run", "turned", *prompt, *size, "--save-latent", path)
+            with open(path, "rb") as f:
+                latents.append(wire.unpack(bytearray(f.read()))[0]["latent"])
+            self.assertTrue(torch.equal(latents[-1], latents[0]), how)
+        cluster.tell("undeploy", "turned")
+
     def test_revoked_token(self):
         line = cluster.tell("token", "create", "--client", "gone").strip()
         cluster.tell("token", "revoke", "gone")

@@ -97,6 +97,15 @@ class Sampling(case.Connected):
             run.join(20)
         self.assertEqual(said, [(" ", "7"), ("node b lost, loading 1.2 GB on c, about 9 s", "7"), (" ", "7")])
 
+    def test_a_plan_that_failed_to_load_is_waited_out(self):
+        patcher, there = self.load(), self.server.deployments["there"]
+        there.update(state="failed", message="out of memory")
+        with unittest.mock.patch("comfyui.cluster.FAILED_SECONDS", 0.0), self.refused("is failed: out of memory"):
+            self.sample(patcher, steps=1)
+        with unittest.mock.patch.object(patcher.remote.target, "_report", lambda why: there.update(state="ready")):
+            self.sample(patcher, steps=1)
+        self.assertEqual(len(self.server.forwards), 1)
+
     def test_lost_member_is_told_once(self):
         said = []
         shown = types.SimpleNamespace(

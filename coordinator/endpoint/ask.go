@@ -12,6 +12,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/distorch/distorch/coordinator/internal/fileversion"
 	"github.com/distorch/distorch/coordinator/runcore"
 	"github.com/distorch/distorch/internal/event"
 	"github.com/distorch/distorch/internal/nodename"
@@ -77,7 +78,8 @@ type Answer struct {
 	Numerics string // the sentence about the run
 	Delay    string // why it took longer, for people; empty: it did not
 
-	lost map[string]string // why members were left out on the way, by their nodes' ids
+	lost    map[string]string   // why members were left out on the way, by their nodes' ids
+	weights fileversion.Version // that computed it; zero where another coordinator has checked them
 }
 
 const maxForwardTime = 30 * time.Minute
@@ -96,7 +98,7 @@ func (s *Server) Ask(ctx context.Context, f *Forward) (*Answer, error) {
 		return nil, err // it goes on elsewhere
 	}
 	if err == nil {
-		err = s.checkWeights(ctx, f, answer)
+		err = s.checkWeights(f, answer)
 	}
 	done := event.ForwardDone{Deployment: f.Deployment, Run: f.Run, Step: f.Step, Branch: f.Branch, Outcome: outcomeOf(err), Seconds: time.Since(began).Seconds()}
 	if err != nil {

@@ -214,7 +214,7 @@ func (o *owner) answer(a runcore.Answer) {
 	}
 	c.done <- outcome{answer: &Answer{
 		Out: bytes.Clone(p.outputs[f.Slot].buf[:f.bytes]), Shape: f.shape, Plan: p.Plan, Pipeline: p.pipeline, Stages: f.timing,
-		Queued: f.began.Sub(c.asked), Attempts: a.Tries, Class: a.Class, Delay: why, lost: f.lost,
+		Queued: f.began.Sub(c.asked), Attempts: a.Tries, Class: a.Class, Delay: why, lost: f.lost, weights: p.Weights,
 	}}
 }
 

@@ -43,6 +43,7 @@ type stages struct {
 	dead    map[string]error                   // what nodes answer
 	frozen  map[string]bool                    // nodes that say nothing
 	begun   map[string]int                     // runs by node
+	maxRuns int                                // that a node has memory for; 0: any number
 	put     int
 	writes  int
 	blamed  []Blame
@@ -228,7 +229,11 @@ func (a *agent) Send(c *pb.StageCommand) error {
 		if a.runs[ready.Run] {
 			ready.Error = "run was begun before"
 		}
-		a.runs[ready.Run] = true
+		if a.maxRuns > 0 && len(a.runs) >= a.maxRuns {
+			ready.Error = "memory for constant cos: device memory: 1 kB asked, 9 MB of 9 MB in use"
+		} else {
+			a.runs[ready.Run] = true
+		}
 		say(&pb.StageEvent{Event: &pb.StageEvent_RunReady{RunReady: ready}})
 	case *pb.StageCommand_EndRun:
 		delete(a.runs, c.EndRun)

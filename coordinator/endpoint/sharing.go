@@ -4,7 +4,6 @@
 package endpoint
 
 import (
-	"context"
 	"fmt"
 	"slices"
 	"time"
@@ -65,43 +64,25 @@ func (s *Server) Begin(r OpenRun) error {
 // weightsPin holds a run to the weights of its first answer.
 type weightsPin struct {
 	version fileversion.Version
-	plan    string          // deployment id and epoch of the last plan that is known to have them
 	begun   map[uint32]bool // branches that have had an answer
 }
 
-// restartAt forgets the weights if a branch is at its first step again: a client may use the name
-// of a run for its next image.
-func (p *weightsPin) restartAt(step, branch uint32) {
-	if p.begun == nil || step == 0 && p.begun[branch] {
-		*p = weightsPin{begun: map[uint32]bool{}}
+// accept reports whether an answer comes from the run's weights. A branch that is at its first
+// step again begins anew, because a client may use the name of a run for its next image.
+func (p *weightsPin) accept(f *Forward, weights fileversion.Version) bool {
+	if p.begun == nil || f.Step == 0 && p.begun[f.Branch] {
+		*p = weightsPin{version: weights, begun: map[uint32]bool{}}
 	}
-	p.begun[branch] = true
+	p.begun[f.Branch] = true
+	return !p.version.Differs(weights)
 }
 
 // checkWeights returns an *InputError if an answer comes from other weights than the run's first.
-func (s *Server) checkWeights(ctx context.Context, f *Forward, a *Answer) error {
-	plan := fmt.Sprint(a.Plan.GetDeploymentId(), " ", a.Plan.GetEpoch())
-	s.mu.Lock()
-	r := s.runs[f.run()]
-	if r != nil {
-		r.weights.restartAt(f.Step, f.Branch)
-	}
-	known := r == nil || r.weights.plan == plan
-	s.mu.Unlock()
-	if known {
-		return nil
-	}
-	loaded := fileversion.New([]string{a.Plan.GetModel()}, nil)
-	if d, err := s.cfg.Plans.Deployment(ctx, f.Deployment); err == nil && d.Plan.GetModel() == a.Plan.GetModel() {
-		loaded = d.Weights
-	}
+func (s *Server) checkWeights(f *Forward, a *Answer) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if r.weights.version.Differs(loaded) {
-		return &InputError{fmt.Errorf("the file %s was replaced during this run, and deployment %s has loaded the new one; start the run again", a.Plan.GetModelName(), f.Deployment)}
+	if r := s.runs[f.run()]; r == nil || r.weights.accept(f, a.weights) {
+		return nil
 	}
-	if r.weights.plan = plan; len(r.weights.version.Files) == 0 {
-		r.weights.version = loaded
-	}
-	return nil
+	return &InputError{fmt.Errorf("the file %s was replaced during this run, and deployment %s has loaded the new one; start the run again", a.Plan.GetModelName(), f.Deployment)}
 }

@@ -60,6 +60,7 @@ type acquireBody struct {
 	Name    string             `json:"name"` // of the deployment, if there is none to share
 	Run     string             `json:"run"`
 	Version string             `json:"version"`
+	File    string             `json:"file"`
 	Spec    specBody           `json:"spec"`
 	Also    []map[string]int64 `json:"also"`
 }
@@ -87,7 +88,7 @@ func (s *Server) acquire(w http.ResponseWriter, r *http.Request, c Client) error
 		delete(request, inFlightWord)
 	}
 	name, err := control.Acquire(r.Context(), coordinator.AcquireRequest{
-		Spec: spec, Also: b.Also, Version: b.Version, Lock: &s.acquiring,
+		Spec: spec, Also: b.Also, Version: b.Version, File: b.File, Lock: &s.acquiring,
 		Enter: func(deployments []string, change bool) error {
 			run := endpoint.OpenRun{Client: c.Name, Deployment: deployments[0], Name: b.Run}
 			if err := s.turns.enter(run, runs.OpenRuns(deployments), change, time.Now()); err != nil || b.Run == "" {

@@ -97,3 +97,18 @@ func (m Model) shapeOf(in graph.Value, words map[string]int64) (tensor.Shape, er
 	}
 	return s, nil
 }
+
+// Fits reports whether a request takes no more memory than a workload, as a portrait and its
+// reference do for a landscape and its own.
+func (m Model) Fits(workload, request map[string]int64) bool {
+	bounds, boundsErr := m.graph.Request(workload)
+	dims, err := m.graph.RequestRun(request)
+	if boundsErr != nil || err != nil {
+		return false
+	}
+	p, err := graph.Specialise(m.graph, bounds, tensor.F32)
+	if err == nil {
+		_, err = p.Within(dims)
+	}
+	return err == nil
+}
