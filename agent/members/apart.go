@@ -61,6 +61,18 @@ func (g *Group) setApart(member, by int, why error) {
 	g.apart[member] = a
 }
 
+// reconnected shortens a member's exclusion after its broken session has been restored, because the
+// outage that caused the exclusion is over. A slow link stays slow. It needs mu.
+func (g *Group) reconnected(member int) {
+	a := g.apart[member]
+	if a == nil || errors.Is(a.why, errSlowLink) {
+		return
+	}
+	if soon := time.Now().Add(backoff.Probation(a.length)); soon.Before(a.until) {
+		a.until = soon
+	}
+}
+
 // with notes a good forward with a member. It needs mu.
 func (g *Group) with(member int) {
 	a := g.apart[member]

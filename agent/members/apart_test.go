@@ -48,3 +48,17 @@ func TestApartForLongerAndForLess(t *testing.T) {
 		lose(backoff.Max)
 	})
 }
+
+// A member that is reached again after an outage is used after its probation. One on a slow link is not.
+func TestReconnectedMemberIsUsedSoon(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		g := &Group{apart: map[int]*apart{}}
+		g.without(1, errSilent)
+		g.without(2, errSlowLink)
+		for member, want := range map[int]time.Duration{1: 500 * time.Millisecond, 2: backoff.First} {
+			if g.reconnected(member); time.Until(g.apart[member].until) != want {
+				t.Errorf("member %d is excluded for %v, want %v", member, time.Until(g.apart[member].until), want)
+			}
+		}
+	})
+}

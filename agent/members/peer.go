@@ -129,6 +129,9 @@ func (p *peer) meet(parent context.Context) error {
 		if ctx.Err() != nil {
 			return // the next one may have begun
 		}
+		if p.tried && p.why != nil {
+			g.reconnected(p.member)
+		}
 		p.tried, p.why, p.out, p.end, p.inputs, p.quiet = true, nil, out, end, inputs, 0
 		p.key, p.given, p.after, p.runs, p.knows = transport.RemoteKey{}, 0, 0, map[string]error{}, map[known]bool{}
 		for id, r := range g.runs {

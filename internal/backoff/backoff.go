@@ -21,3 +21,7 @@ const (
 func Next(previous time.Duration) time.Duration {
 	return min(max(2*previous, First), Max)
 }
+
+// Probation returns how long something must work again for an exclusion of this duration to end
+// early: 0.5 s for the first, 10 s for the longest.
+func Probation(duration time.Duration) time.Duration { return duration / 60 }

@@ -115,7 +115,7 @@ func (d *Detector) quarantineFailure(f Failure) {
 		// A donor usually fails because the network was down, so an answer earns it a retry.
 		// One that answers and fails again has another problem, and waits out its quarantine.
 		if f.Kind == Donor && duration == backoff.First {
-			return duration / nodeProbationDivisor
+			return backoff.Probation(duration)
 		}
 		return 0
 	})

@@ -6,6 +6,8 @@ package health
 import (
 	"maps"
 	"time"
+
+	"github.com/distorch/distorch/internal/backoff"
 )
 
 const (
@@ -148,7 +150,7 @@ func (d *Detector) quarantineCulprit(v Report) {
 		case r.Kind == Link:
 			return duration / linkProbesPerQuarantine
 		case v.Silent:
-			return duration / nodeProbationDivisor
+			return backoff.Probation(duration)
 		}
 		return 0 // the node answers and does not compute, so an answer proves nothing
 	})

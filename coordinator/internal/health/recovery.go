@@ -13,8 +13,6 @@ import (
 const (
 	// TickInterval is the time between two probes of a quarantined node.
 	TickInterval = 250 * time.Millisecond
-	// A node must answer for its quarantine's duration divided by nodeProbationDivisor.
-	nodeProbationDivisor = 60
 	// linkProbesPerQuarantine is how often a link is probed during its quarantine.
 	linkProbesPerQuarantine = 6
 )
