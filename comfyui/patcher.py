@@ -198,7 +198,7 @@ def sampling(executor, *args, **kwargs):
     late.show("")  # the previous image's line
     try:
         result = executor(*args, **kwargs)
-        report(remote, run)
+        report(run)
         return result
     finally:
         remote.__dict__["run"] = outer
@@ -209,10 +209,9 @@ def sampling(executor, *args, **kwargs):
         share.after(shape)
 
 
-def report(remote: RemoteModel, run: Run):
+def report(run: Run):
     """Shows and logs which PCs computed a finished run, and what that gained."""
-    line = run.outcome.describe(remote.baseline.result()) if run.forwards else ""
-    if line:
+    if line := run.outcome.describe():
         log.info("distorch: %s", line)
         late.show("\n".join([*run.notices, line]))
 

@@ -158,7 +158,6 @@ class RemoteModel(torch.nn.Module):
             refused=False,  # a sampling was refused for a patch or an option, which may be on a cached MODEL
             interrupts=Interrupts(),
             digests=lora.Digests(),
-            baseline=outcome.Baseline(target),
             _conditionings=[],
             _lock=threading.Lock(),
         )
@@ -247,7 +246,6 @@ class RemoteModel(torch.nn.Module):
             run = self.__dict__["run"] = Run()
         run.ignored = speed.ignored_choices(options, self.watch.compiled)
         parts = [torch.cat(p).to(latents[0].device) for p in zip(*self._gather(rows, loras, run))]
-        self.baseline.prefetch(run.outcome)
         return parts if len(parts) > 1 else parts[0]
 
     def preprocess_conds(self, context, ref_latents=None, **options):

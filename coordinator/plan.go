@@ -6,6 +6,7 @@ package coordinator
 import (
 	"github.com/distorch/distorch/coordinator/reconcile"
 	"github.com/distorch/distorch/coordinator/view"
+	"github.com/distorch/distorch/internal/planner"
 	"github.com/distorch/distorch/placement"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
@@ -26,6 +27,9 @@ func planToProto(p *reconcile.Plan) *pb.Plan {
 		out.Forecast = &pb.Forecast{
 			StepSeconds: f.Step, PairSeconds: f.Pair, ComputeSeconds: f.Compute, ExpandSeconds: f.Expand,
 			HopSeconds: f.Hop, WaitingSeconds: f.Waiting, LoadSeconds: f.Load, SwitchSeconds: f.Switch, ForwardSeconds: f.Forward,
+		}
+		if s := p.Speedup; s != nil {
+			out.Speedup = &pb.Speedup{NodeName: s.Node, Forward: s.Forward, Pair: s.Pair}
 		}
 		out.Certificate = &pb.Certificate{Optimal: c.Optimal, LowerBoundSeconds: c.LowerBound, Gap: c.Gap}
 	}
@@ -144,6 +148,9 @@ func planFromProto(name string, p *pb.Plan) reconcile.Plan {
 		Fit:   p.GetFit(), Notes: p.GetNotes(), Content: p.GetContent(), Graph: p.GetGraph(),
 		Pair: p.GetPair(), ByTurns: p.GetByTurns(), Cause: p.GetCause(), Objective: p.GetObjective(), KV: p.GetKv(), Shared: p.GetShared(),
 		Eviction: evictionFromProto(name, p.GetEviction()), Resumes: p.GetResumes(),
+	}
+	if s := p.GetSpeedup(); s != nil {
+		out.Speedup = &planner.Speedup{Node: s.NodeName, Forward: s.Forward, Pair: s.Pair}
 	}
 	if p.GetFormer() != nil {
 		former := planFromProto(name, p.GetFormer())

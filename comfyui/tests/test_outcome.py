@@ -20,41 +20,36 @@ BOTH = [{"node_name": "attic", "share": 0.37}, {"node_name": "den", "share": 0.6
 DEN = [{"node_name": "den", "share": 1.0}]
 
 
-def den_alone(seconds: float) -> dict[str, Any]:
-    return {"fits": True, "name": "den", "step_seconds": seconds}
-
-
-def answer(shares: list[dict[str, Any]], epoch: int = 1) -> dict[str, str]:
-    """Returns the metadata of an answer whose plan takes 1 s for a forward and 1.25 s for two."""
-    return {"shares": json.dumps(shares), "epoch": str(epoch), "forecast": json.dumps({"step_s": 1, "pair_s": 1.25})}
+def answer(shares: list[dict[str, Any]], forward: float | None, epoch: int = 1) -> dict[str, str]:
+    """Returns the metadata of an answer whose plan has this speedup over den for one forward, and 2 for a pair.
+    A speedup of 0 means that the model fits on no single PC, and None that an older coordinator made the plan.
+    """
+    speedup = None if forward is None else {"fits": forward > 0, "node_name": "den", "forward": forward, "pair": 2}
+    return {"shares": json.dumps(shares), "epoch": str(epoch), "speedup": json.dumps(speedup)}
 
 
 class Line(unittest.TestCase):
     def test_wording(self) -> None:
         older = {"timing": json.dumps({"stages": [{"node_name": "den"}, {"node_name": "attic"}]})}
         attic = [{"node_name": "attic", "share": 1.0}]
-        cases: list[tuple[list[dict[str, str]], dict[str, Any] | None, str]] = [
-            ([answer(BOTH)], den_alone(1.5), "den 63 %, attic 37 %; 1.5 times as fast as den alone (forecast)"),
-            ([answer(BOTH)], den_alone(1.04), "den 63 %, attic 37 %; no faster than den alone (forecast)"),
-            ([answer(BOTH)], den_alone(0.5), "den 63 %, attic 37 %; takes 2.0 times as long as den alone (forecast)"),
-            ([answer(BOTH)], {"fits": False}, "den 63 %, attic 37 %; the model does not fit on one PC"),
-            ([answer(BOTH)], None, "den 63 %, attic 37 %"),
-            ([answer(DEN)], den_alone(1), "den 100 %; no gain from other PCs"),
-            ([answer(attic)], den_alone(0.25), "attic 100 %; takes 4.0 times as long as den alone (forecast)"),
-            (
-                [answer(BOTH), answer(DEN, 2), answer(DEN, 2)],
-                den_alone(1.5),
-                "den 88 %, attic 12 %; the plan changed during the run",
-            ),
-            ([older], None, "den, attic"),
-            ([{"shares": "[1]", "forecast": "{"}], den_alone(1), ""),
-        ]
-        for answers, baseline, expected in cases:
+        failover = [answer(BOTH, 1.5), answer(DEN, 1, epoch=2), answer(DEN, 1, epoch=2)]
+        for answers, expected in (
+            ([answer(BOTH, 1.5)], "den 63 %, attic 37 %; 1.5 times as fast as den alone (forecast)"),
+            ([answer(BOTH, 1.04)], "den 63 %, attic 37 %; no faster than den alone (forecast)"),
+            ([answer(BOTH, 0.5)], "den 63 %, attic 37 %; takes 2.0 times as long as den alone (forecast)"),
+            ([answer(BOTH, 0)], "den 63 %, attic 37 %; the model does not fit on one PC"),
+            ([answer(BOTH, None)], "den 63 %, attic 37 %"),
+            ([answer(DEN, 1)], "den 100 %; no gain from other PCs"),
+            ([answer(attic, 0.25)], "attic 100 %; takes 4.0 times as long as den alone (forecast)"),
+            (failover, "den 88 %, attic 12 %; the plan changed during the run"),
+            ([older], "den, attic"),
+            ([{"shares": "[1]", "speedup": "{"}], ""),
+        ):
             with self.subTest(expected):
                 run = outcome.Outcome()
                 for metadata in answers:
                     run.record(metadata)
-                self.assertEqual(run.describe(baseline), expected)
+                self.assertEqual(run.describe(), expected)
 
 
 class Sampling(case.Connected):
@@ -64,24 +59,21 @@ class Sampling(case.Connected):
         page = types.SimpleNamespace(last_node_id="7", send_progress_text=lambda text, _: self.shown.append(text))
         for patch in (
             mock.patch.object(server, "PromptServer", types.SimpleNamespace(instance=page), create=True),
-            mock.patch.object(outcome, "WAIT_SECONDS", 60),
             mock.patch("comfyui.late.LONG_SECONDS", 600),
         ):
             patch.start()
             self.addCleanup(patch.stop)
-        self.server.told = answer(BOTH)
-        self.server.plan = {"feasible": True, "report": {"single_host": den_alone(2.5)}}
+        self.server.told = answer(BOTH, 1.1)
 
     def test_the_line_is_shown_and_logged(self) -> None:
         model = self.load()
-        for cfg, gain in ((1.0, "2.5"), (3.0, "2.0"), (3.0, "2.0")):
+        for cfg, gain in ((1.0, "1.1"), (3.0, "2.0")):
             self.shown.clear()
             with self.assertLogs("distorch", "INFO") as logs:
                 self.sample(model, cfg)
             line = f"den 63 %, attic 37 %; {gain} times as fast as den alone (forecast)"
             self.assertEqual(self.shown, [" ", line])
             self.assertIn(f"INFO:distorch:distorch: {line}", logs.output)
-        self.assertEqual(self.server.requests.count(("POST", "/v1/plan")), 2, "one request for each kind of step")
 
     def test_notices_stay_above_the_line(self) -> None:
         self.server.told["delay"] = "node c lost"
@@ -96,15 +88,6 @@ class Sampling(case.Connected):
         with self.refused("too large"):
             self.sample(model)
         self.assertEqual(self.shown[-1], " ")
-
-    def test_a_failed_baseline_leaves_the_gain_out_and_is_repeated(self) -> None:
-        model = self.load()
-        self.server.plan, working = ["not a plan"], self.server.plan
-        self.sample(model)
-        self.assertEqual(self.shown[-1], "den 63 %, attic 37 %")
-        self.server.plan = working
-        self.sample(model)
-        self.assertIn("2.5 times as fast", self.shown[-1])
 
     def test_status_lists_the_machines_of_a_deployment(self) -> None:
         gpu0, gpu1 = {"device": "cuda:0"}, {"device": "cuda:1"}

@@ -8,6 +8,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/distorch/distorch/internal/planner"
 	"github.com/distorch/distorch/model/graph/shares"
 	"github.com/distorch/distorch/placement"
 	"github.com/distorch/distorch/placement/report"
@@ -31,6 +32,7 @@ func (w *world) settleMemory(out *Plan, in *inputs) (*placement.Plan, placement.
 			return nil, problem, fmt.Errorf("%s: %w", label(in.spec), err)
 		}
 		if over = w.cut(out, in, best); over == nil {
+			out.Speedup = w.speedup(in, best)
 			return best, problem, nil
 		}
 		if in.spec.manual() {
@@ -39,6 +41,20 @@ func (w *world) settleMemory(out *Plan, in *inputs) (*placement.Plan, placement.
 	}
 	out.Stages = nil
 	return nil, placement.Problem{}, &placement.MisfitError{Label: label(in.spec), Stage: over.stage}
+}
+
+// speedup compares a placement with the best single node. It returns nil for a trial.
+func (w *world) speedup(in *inputs, best *placement.Plan) *planner.Speedup {
+	if in.trial {
+		return nil
+	}
+	s := planner.SpeedupOf(best, func() (problems []placement.Problem) {
+		for _, form := range in.forms() {
+			problems = append(problems, w.problem(in, form))
+		}
+		return problems
+	})
+	return &s
 }
 
 // shortage is a stage that takes more memory than there is.

@@ -4,6 +4,7 @@
 package reconcile
 
 import (
+	"github.com/distorch/distorch/internal/planner"
 	"github.com/distorch/distorch/placement"
 	"github.com/distorch/distorch/placement/report"
 )
@@ -124,6 +125,8 @@ type Plan struct {
 	ByTurns                  bool     // it has no memory of its own where the other model of the pair is
 	Cause                    string   // why it took the place of the one before; empty: by a person's wish
 	Shared                   string   // why tokens are shared, for people
+
+	Speedup *planner.Speedup // over the best single node; nil if it is not known
 
 	Eviction *Eviction // set if the model cache is the reason that there are no stages
 	Resumes  uint64    // epoch of the plan evicted to RAM that has the same stages; 0: none

@@ -43,6 +43,23 @@ func Shares(p *pb.Plan, pipeline int, timings []*pb.StageTiming) []Share {
 	return out
 }
 
+// Speedup is a plan's forecast speed, relative to the best single node.
+type Speedup struct {
+	Fits     bool    `json:"fits"` // the model fits on a single node; the other fields are empty otherwise
+	NodeName string  `json:"node_name"`
+	Forward  float64 `json:"forward"`
+	Pair     float64 `json:"pair"` // for two forwards in flight
+}
+
+// SpeedupOf returns a plan's speedup, or nil if an older coordinator made the plan.
+func SpeedupOf(p *pb.Plan) *Speedup {
+	s := p.GetSpeedup()
+	if s == nil {
+		return nil
+	}
+	return &Speedup{s.NodeName != "", s.NodeName, s.Forward, s.Pair}
+}
+
 // stageShares returns the shares of a stage's members, which sum to 1. absent are the
 // indexes of members that took no part.
 func stageShares(s *pb.Stage, absent []uint32) (out []Share) {

@@ -494,6 +494,7 @@ func (f *forwardRequest) reply(w http.ResponseWriter, res *endpoint.Answer, took
 		"timing":   jsonText(newTimingView(res, took)),
 		"forecast": jsonText(newForecastView(res.Plan.GetForecast())),
 		"shares":   jsonText(view.Shares(res.Plan, res.Pipeline, res.Stages)),
+		"speedup":  jsonText(view.SpeedupOf(res.Plan)),
 		"numerics": res.Numerics,
 		"class":    res.Class,
 		"epoch":    strconv.FormatUint(res.Plan.GetEpoch(), 10),

@@ -290,7 +290,9 @@ paths:
             A safetensors file with the tensor out in x's dtype and, as
             `__metadata__`, timing (JSON of the schema Timing), forecast (JSON of
             the schema Forecast), shares (JSON: node_name, node_id and share of the blocks
-            for each node that computed), numerics (the sentence), class (of the numerics that
+            for each node that computed), speedup (JSON or null: whether the model fits on
+            a single node, the best one's node_name, and how many times as fast as it the
+            plan is forecast to be for one forward and for a pair), numerics (the sentence), class (of the numerics that
             the run began with), epoch, attempt (2 and more: a node was lost or the
             plan changed, and the forward was repeated), and delay (why it took longer, for
             people; empty where it did not).

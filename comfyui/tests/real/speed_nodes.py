@@ -89,8 +89,7 @@ class SpeedNodes(unittest.TestCase):
                 row(f"{change}: refused, and the next prompt without it runs", "yes")
 
     def test_the_last_line(self) -> None:
-        for _ in range(2):  # the baseline may be too late for the first image on a loaded machine
-            line = self.sample()[0].texts[-1]
+        line = self.sample()[0].texts[-1]
         print(f"  {line}")
         self.assertRegex(line, r"^[ab] 50 %, [ab] 50 %; .* [ab] alone \(forecast\)$")
         g = Graph()

@@ -138,7 +138,7 @@ func (x Observed_State) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use Observed_State.Descriptor instead.
 func (Observed_State) EnumDescriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{39, 0}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{40, 0}
 }
 
 type Finding_Severity int32
@@ -193,7 +193,7 @@ func (x Finding_Severity) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use Finding_Severity.Descriptor instead.
 func (Finding_Severity) EnumDescriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{56, 0}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{57, 0}
 }
 
 // Workload is the largest request that a deployment is placed for.
@@ -3699,6 +3699,67 @@ func (x *Forecast) GetForwardSeconds() float64 {
 	return 0
 }
 
+// Speedup compares a plan's forecast with that of the best single node when the plan was made.
+type Speedup struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	NodeName      string                 `protobuf:"bytes,1,opt,name=node_name,json=nodeName,proto3" json:"node_name,omitempty"` // empty if the model fits on no single node
+	Forward       float64                `protobuf:"fixed64,2,opt,name=forward,proto3" json:"forward,omitempty"`                 // time of one forward on that node, divided by the plan's
+	Pair          float64                `protobuf:"fixed64,3,opt,name=pair,proto3" json:"pair,omitempty"`                       // the same for two forwards in flight
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Speedup) Reset() {
+	*x = Speedup{}
+	mi := &file_distorch_v1_control_proto_msgTypes[30]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Speedup) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Speedup) ProtoMessage() {}
+
+func (x *Speedup) ProtoReflect() protoreflect.Message {
+	mi := &file_distorch_v1_control_proto_msgTypes[30]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Speedup.ProtoReflect.Descriptor instead.
+func (*Speedup) Descriptor() ([]byte, []int) {
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{30}
+}
+
+func (x *Speedup) GetNodeName() string {
+	if x != nil {
+		return x.NodeName
+	}
+	return ""
+}
+
+func (x *Speedup) GetForward() float64 {
+	if x != nil {
+		return x.Forward
+	}
+	return 0
+}
+
+func (x *Speedup) GetPair() float64 {
+	if x != nil {
+		return x.Pair
+	}
+	return 0
+}
+
 type UnusedNode struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Node          string                 `protobuf:"bytes,1,opt,name=node,proto3" json:"node,omitempty"`
@@ -3710,7 +3771,7 @@ type UnusedNode struct {
 
 func (x *UnusedNode) Reset() {
 	*x = UnusedNode{}
-	mi := &file_distorch_v1_control_proto_msgTypes[30]
+	mi := &file_distorch_v1_control_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3722,7 +3783,7 @@ func (x *UnusedNode) String() string {
 func (*UnusedNode) ProtoMessage() {}
 
 func (x *UnusedNode) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[30]
+	mi := &file_distorch_v1_control_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3735,7 +3796,7 @@ func (x *UnusedNode) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UnusedNode.ProtoReflect.Descriptor instead.
 func (*UnusedNode) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{30}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *UnusedNode) GetNode() string {
@@ -3770,7 +3831,7 @@ type NodeLoss struct {
 
 func (x *NodeLoss) Reset() {
 	*x = NodeLoss{}
-	mi := &file_distorch_v1_control_proto_msgTypes[31]
+	mi := &file_distorch_v1_control_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3782,7 +3843,7 @@ func (x *NodeLoss) String() string {
 func (*NodeLoss) ProtoMessage() {}
 
 func (x *NodeLoss) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[31]
+	mi := &file_distorch_v1_control_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3795,7 +3856,7 @@ func (x *NodeLoss) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeLoss.ProtoReflect.Descriptor instead.
 func (*NodeLoss) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{31}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *NodeLoss) GetNode() string {
@@ -3830,7 +3891,7 @@ type Certificate struct {
 
 func (x *Certificate) Reset() {
 	*x = Certificate{}
-	mi := &file_distorch_v1_control_proto_msgTypes[32]
+	mi := &file_distorch_v1_control_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3842,7 +3903,7 @@ func (x *Certificate) String() string {
 func (*Certificate) ProtoMessage() {}
 
 func (x *Certificate) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[32]
+	mi := &file_distorch_v1_control_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3855,7 +3916,7 @@ func (x *Certificate) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Certificate.ProtoReflect.Descriptor instead.
 func (*Certificate) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{32}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *Certificate) GetOptimal() bool {
@@ -3898,7 +3959,7 @@ type BarredNode struct {
 
 func (x *BarredNode) Reset() {
 	*x = BarredNode{}
-	mi := &file_distorch_v1_control_proto_msgTypes[33]
+	mi := &file_distorch_v1_control_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3910,7 +3971,7 @@ func (x *BarredNode) String() string {
 func (*BarredNode) ProtoMessage() {}
 
 func (x *BarredNode) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[33]
+	mi := &file_distorch_v1_control_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3923,7 +3984,7 @@ func (x *BarredNode) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BarredNode.ProtoReflect.Descriptor instead.
 func (*BarredNode) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{33}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *BarredNode) GetNode() string {
@@ -4025,6 +4086,7 @@ type Plan struct {
 	// The plan that the deployment had before a failure or a drain moved it. The deployment returns
 	// to it when its nodes are back. It has no former plan of its own.
 	Former        *Plan     `protobuf:"bytes,430,opt,name=former,proto3" json:"former,omitempty"`
+	Speedup       *Speedup  `protobuf:"bytes,500,opt,name=speedup,proto3" json:"speedup,omitempty"`   // missing in the plans of older coordinators
 	Eviction      *Eviction `protobuf:"bytes,400,opt,name=eviction,proto3" json:"eviction,omitempty"` // set if the model cache is the reason that stages are empty
 	Resumes       uint64    `protobuf:"varint,401,opt,name=resumes,proto3" json:"resumes,omitempty"`  // epoch of the plan evicted to RAM that has the same stages; 0: none
 	unknownFields protoimpl.UnknownFields
@@ -4033,7 +4095,7 @@ type Plan struct {
 
 func (x *Plan) Reset() {
 	*x = Plan{}
-	mi := &file_distorch_v1_control_proto_msgTypes[34]
+	mi := &file_distorch_v1_control_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4045,7 +4107,7 @@ func (x *Plan) String() string {
 func (*Plan) ProtoMessage() {}
 
 func (x *Plan) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[34]
+	mi := &file_distorch_v1_control_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4058,7 +4120,7 @@ func (x *Plan) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Plan.ProtoReflect.Descriptor instead.
 func (*Plan) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{34}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *Plan) GetDeployment() string {
@@ -4285,6 +4347,13 @@ func (x *Plan) GetFormer() *Plan {
 	return nil
 }
 
+func (x *Plan) GetSpeedup() *Speedup {
+	if x != nil {
+		return x.Speedup
+	}
+	return nil
+}
+
 func (x *Plan) GetEviction() *Eviction {
 	if x != nil {
 		return x.Eviction
@@ -4313,7 +4382,7 @@ type Eviction struct {
 
 func (x *Eviction) Reset() {
 	*x = Eviction{}
-	mi := &file_distorch_v1_control_proto_msgTypes[35]
+	mi := &file_distorch_v1_control_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4325,7 +4394,7 @@ func (x *Eviction) String() string {
 func (*Eviction) ProtoMessage() {}
 
 func (x *Eviction) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[35]
+	mi := &file_distorch_v1_control_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4338,7 +4407,7 @@ func (x *Eviction) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Eviction.ProtoReflect.Descriptor instead.
 func (*Eviction) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{35}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *Eviction) GetReason() string {
@@ -4381,7 +4450,7 @@ type ClaimRecord struct {
 
 func (x *ClaimRecord) Reset() {
 	*x = ClaimRecord{}
-	mi := &file_distorch_v1_control_proto_msgTypes[36]
+	mi := &file_distorch_v1_control_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4393,7 +4462,7 @@ func (x *ClaimRecord) String() string {
 func (*ClaimRecord) ProtoMessage() {}
 
 func (x *ClaimRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[36]
+	mi := &file_distorch_v1_control_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4406,7 +4475,7 @@ func (x *ClaimRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClaimRecord.ProtoReflect.Descriptor instead.
 func (*ClaimRecord) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{36}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *ClaimRecord) GetClients() []string {
@@ -4435,7 +4504,7 @@ type FreeRecord struct {
 
 func (x *FreeRecord) Reset() {
 	*x = FreeRecord{}
-	mi := &file_distorch_v1_control_proto_msgTypes[37]
+	mi := &file_distorch_v1_control_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4447,7 +4516,7 @@ func (x *FreeRecord) String() string {
 func (*FreeRecord) ProtoMessage() {}
 
 func (x *FreeRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[37]
+	mi := &file_distorch_v1_control_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4460,7 +4529,7 @@ func (x *FreeRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FreeRecord.ProtoReflect.Descriptor instead.
 func (*FreeRecord) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{37}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *FreeRecord) GetDeploymentId() string {
@@ -4489,7 +4558,7 @@ type CacheStatus struct {
 
 func (x *CacheStatus) Reset() {
 	*x = CacheStatus{}
-	mi := &file_distorch_v1_control_proto_msgTypes[38]
+	mi := &file_distorch_v1_control_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4501,7 +4570,7 @@ func (x *CacheStatus) String() string {
 func (*CacheStatus) ProtoMessage() {}
 
 func (x *CacheStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[38]
+	mi := &file_distorch_v1_control_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4514,7 +4583,7 @@ func (x *CacheStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CacheStatus.ProtoReflect.Descriptor instead.
 func (*CacheStatus) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{38}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *CacheStatus) GetLocation() string {
@@ -4567,7 +4636,7 @@ type Observed struct {
 
 func (x *Observed) Reset() {
 	*x = Observed{}
-	mi := &file_distorch_v1_control_proto_msgTypes[39]
+	mi := &file_distorch_v1_control_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4579,7 +4648,7 @@ func (x *Observed) String() string {
 func (*Observed) ProtoMessage() {}
 
 func (x *Observed) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[39]
+	mi := &file_distorch_v1_control_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4592,7 +4661,7 @@ func (x *Observed) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Observed.ProtoReflect.Descriptor instead.
 func (*Observed) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{39}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *Observed) GetDeployment() string {
@@ -4735,7 +4804,7 @@ type WeightsCopy struct {
 
 func (x *WeightsCopy) Reset() {
 	*x = WeightsCopy{}
-	mi := &file_distorch_v1_control_proto_msgTypes[40]
+	mi := &file_distorch_v1_control_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4747,7 +4816,7 @@ func (x *WeightsCopy) String() string {
 func (*WeightsCopy) ProtoMessage() {}
 
 func (x *WeightsCopy) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[40]
+	mi := &file_distorch_v1_control_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4760,7 +4829,7 @@ func (x *WeightsCopy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WeightsCopy.ProtoReflect.Descriptor instead.
 func (*WeightsCopy) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{40}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *WeightsCopy) GetCopiedBytes() uint64 {
@@ -4816,7 +4885,7 @@ type TokenRecord struct {
 
 func (x *TokenRecord) Reset() {
 	*x = TokenRecord{}
-	mi := &file_distorch_v1_control_proto_msgTypes[41]
+	mi := &file_distorch_v1_control_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4828,7 +4897,7 @@ func (x *TokenRecord) String() string {
 func (*TokenRecord) ProtoMessage() {}
 
 func (x *TokenRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[41]
+	mi := &file_distorch_v1_control_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4841,7 +4910,7 @@ func (x *TokenRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TokenRecord.ProtoReflect.Descriptor instead.
 func (*TokenRecord) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{41}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *TokenRecord) GetId() string {
@@ -4922,7 +4991,7 @@ type ClientRecord struct {
 
 func (x *ClientRecord) Reset() {
 	*x = ClientRecord{}
-	mi := &file_distorch_v1_control_proto_msgTypes[42]
+	mi := &file_distorch_v1_control_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4934,7 +5003,7 @@ func (x *ClientRecord) String() string {
 func (*ClientRecord) ProtoMessage() {}
 
 func (x *ClientRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[42]
+	mi := &file_distorch_v1_control_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4947,7 +5016,7 @@ func (x *ClientRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClientRecord.ProtoReflect.Descriptor instead.
 func (*ClientRecord) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{42}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *ClientRecord) GetName() string {
@@ -5000,7 +5069,7 @@ type CreateTokenRequest struct {
 
 func (x *CreateTokenRequest) Reset() {
 	*x = CreateTokenRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[43]
+	mi := &file_distorch_v1_control_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5012,7 +5081,7 @@ func (x *CreateTokenRequest) String() string {
 func (*CreateTokenRequest) ProtoMessage() {}
 
 func (x *CreateTokenRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[43]
+	mi := &file_distorch_v1_control_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5025,7 +5094,7 @@ func (x *CreateTokenRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateTokenRequest.ProtoReflect.Descriptor instead.
 func (*CreateTokenRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{43}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *CreateTokenRequest) GetTtl() *durationpb.Duration {
@@ -5074,7 +5143,7 @@ type CreateTokenResponse struct {
 
 func (x *CreateTokenResponse) Reset() {
 	*x = CreateTokenResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[44]
+	mi := &file_distorch_v1_control_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5086,7 +5155,7 @@ func (x *CreateTokenResponse) String() string {
 func (*CreateTokenResponse) ProtoMessage() {}
 
 func (x *CreateTokenResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[44]
+	mi := &file_distorch_v1_control_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5099,7 +5168,7 @@ func (x *CreateTokenResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateTokenResponse.ProtoReflect.Descriptor instead.
 func (*CreateTokenResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{44}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *CreateTokenResponse) GetToken() string {
@@ -5124,7 +5193,7 @@ type ListTokensRequest struct {
 
 func (x *ListTokensRequest) Reset() {
 	*x = ListTokensRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[45]
+	mi := &file_distorch_v1_control_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5136,7 +5205,7 @@ func (x *ListTokensRequest) String() string {
 func (*ListTokensRequest) ProtoMessage() {}
 
 func (x *ListTokensRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[45]
+	mi := &file_distorch_v1_control_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5149,7 +5218,7 @@ func (x *ListTokensRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTokensRequest.ProtoReflect.Descriptor instead.
 func (*ListTokensRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{45}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{46}
 }
 
 type ListTokensResponse struct {
@@ -5161,7 +5230,7 @@ type ListTokensResponse struct {
 
 func (x *ListTokensResponse) Reset() {
 	*x = ListTokensResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[46]
+	mi := &file_distorch_v1_control_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5173,7 +5242,7 @@ func (x *ListTokensResponse) String() string {
 func (*ListTokensResponse) ProtoMessage() {}
 
 func (x *ListTokensResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[46]
+	mi := &file_distorch_v1_control_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5186,7 +5255,7 @@ func (x *ListTokensResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTokensResponse.ProtoReflect.Descriptor instead.
 func (*ListTokensResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{46}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *ListTokensResponse) GetClients() []*ClientRecord {
@@ -5205,7 +5274,7 @@ type RevokeTokenRequest struct {
 
 func (x *RevokeTokenRequest) Reset() {
 	*x = RevokeTokenRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[47]
+	mi := &file_distorch_v1_control_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5217,7 +5286,7 @@ func (x *RevokeTokenRequest) String() string {
 func (*RevokeTokenRequest) ProtoMessage() {}
 
 func (x *RevokeTokenRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[47]
+	mi := &file_distorch_v1_control_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5230,7 +5299,7 @@ func (x *RevokeTokenRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevokeTokenRequest.ProtoReflect.Descriptor instead.
 func (*RevokeTokenRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{47}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *RevokeTokenRequest) GetClient() string {
@@ -5248,7 +5317,7 @@ type RevokeTokenResponse struct {
 
 func (x *RevokeTokenResponse) Reset() {
 	*x = RevokeTokenResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[48]
+	mi := &file_distorch_v1_control_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5260,7 +5329,7 @@ func (x *RevokeTokenResponse) String() string {
 func (*RevokeTokenResponse) ProtoMessage() {}
 
 func (x *RevokeTokenResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[48]
+	mi := &file_distorch_v1_control_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5273,7 +5342,7 @@ func (x *RevokeTokenResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevokeTokenResponse.ProtoReflect.Descriptor instead.
 func (*RevokeTokenResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{48}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{49}
 }
 
 type ListNodesRequest struct {
@@ -5285,7 +5354,7 @@ type ListNodesRequest struct {
 
 func (x *ListNodesRequest) Reset() {
 	*x = ListNodesRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[49]
+	mi := &file_distorch_v1_control_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5297,7 +5366,7 @@ func (x *ListNodesRequest) String() string {
 func (*ListNodesRequest) ProtoMessage() {}
 
 func (x *ListNodesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[49]
+	mi := &file_distorch_v1_control_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5310,7 +5379,7 @@ func (x *ListNodesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListNodesRequest.ProtoReflect.Descriptor instead.
 func (*ListNodesRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{49}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *ListNodesRequest) GetSigns() bool {
@@ -5334,7 +5403,7 @@ type NodeStatus struct {
 
 func (x *NodeStatus) Reset() {
 	*x = NodeStatus{}
-	mi := &file_distorch_v1_control_proto_msgTypes[50]
+	mi := &file_distorch_v1_control_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5346,7 +5415,7 @@ func (x *NodeStatus) String() string {
 func (*NodeStatus) ProtoMessage() {}
 
 func (x *NodeStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[50]
+	mi := &file_distorch_v1_control_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5359,7 +5428,7 @@ func (x *NodeStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeStatus.ProtoReflect.Descriptor instead.
 func (*NodeStatus) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{50}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *NodeStatus) GetRecord() *NodeRecord {
@@ -5417,7 +5486,7 @@ type NodeSigns struct {
 
 func (x *NodeSigns) Reset() {
 	*x = NodeSigns{}
-	mi := &file_distorch_v1_control_proto_msgTypes[51]
+	mi := &file_distorch_v1_control_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5429,7 +5498,7 @@ func (x *NodeSigns) String() string {
 func (*NodeSigns) ProtoMessage() {}
 
 func (x *NodeSigns) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[51]
+	mi := &file_distorch_v1_control_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5442,7 +5511,7 @@ func (x *NodeSigns) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeSigns.ProtoReflect.Descriptor instead.
 func (*NodeSigns) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{51}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *NodeSigns) GetLeaseSeconds() float64 {
@@ -5487,7 +5556,7 @@ type AbsentNode struct {
 
 func (x *AbsentNode) Reset() {
 	*x = AbsentNode{}
-	mi := &file_distorch_v1_control_proto_msgTypes[52]
+	mi := &file_distorch_v1_control_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5499,7 +5568,7 @@ func (x *AbsentNode) String() string {
 func (*AbsentNode) ProtoMessage() {}
 
 func (x *AbsentNode) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[52]
+	mi := &file_distorch_v1_control_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5512,7 +5581,7 @@ func (x *AbsentNode) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AbsentNode.ProtoReflect.Descriptor instead.
 func (*AbsentNode) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{52}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *AbsentNode) GetName() string {
@@ -5560,7 +5629,7 @@ type ListNodesResponse struct {
 
 func (x *ListNodesResponse) Reset() {
 	*x = ListNodesResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[53]
+	mi := &file_distorch_v1_control_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5572,7 +5641,7 @@ func (x *ListNodesResponse) String() string {
 func (*ListNodesResponse) ProtoMessage() {}
 
 func (x *ListNodesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[53]
+	mi := &file_distorch_v1_control_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5585,7 +5654,7 @@ func (x *ListNodesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListNodesResponse.ProtoReflect.Descriptor instead.
 func (*ListNodesResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{53}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *ListNodesResponse) GetNodes() []*NodeStatus {
@@ -5614,7 +5683,7 @@ type MeasureLinkRequest struct {
 
 func (x *MeasureLinkRequest) Reset() {
 	*x = MeasureLinkRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[54]
+	mi := &file_distorch_v1_control_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5626,7 +5695,7 @@ func (x *MeasureLinkRequest) String() string {
 func (*MeasureLinkRequest) ProtoMessage() {}
 
 func (x *MeasureLinkRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[54]
+	mi := &file_distorch_v1_control_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5639,7 +5708,7 @@ func (x *MeasureLinkRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MeasureLinkRequest.ProtoReflect.Descriptor instead.
 func (*MeasureLinkRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{54}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *MeasureLinkRequest) GetNode() string {
@@ -5669,7 +5738,7 @@ type DiagnoseRequest struct {
 
 func (x *DiagnoseRequest) Reset() {
 	*x = DiagnoseRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[55]
+	mi := &file_distorch_v1_control_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5681,7 +5750,7 @@ func (x *DiagnoseRequest) String() string {
 func (*DiagnoseRequest) ProtoMessage() {}
 
 func (x *DiagnoseRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[55]
+	mi := &file_distorch_v1_control_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5694,7 +5763,7 @@ func (x *DiagnoseRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiagnoseRequest.ProtoReflect.Descriptor instead.
 func (*DiagnoseRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{55}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *DiagnoseRequest) GetNode() string {
@@ -5726,7 +5795,7 @@ type Finding struct {
 
 func (x *Finding) Reset() {
 	*x = Finding{}
-	mi := &file_distorch_v1_control_proto_msgTypes[56]
+	mi := &file_distorch_v1_control_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5738,7 +5807,7 @@ func (x *Finding) String() string {
 func (*Finding) ProtoMessage() {}
 
 func (x *Finding) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[56]
+	mi := &file_distorch_v1_control_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5751,7 +5820,7 @@ func (x *Finding) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Finding.ProtoReflect.Descriptor instead.
 func (*Finding) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{56}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *Finding) GetSeverity() Finding_Severity {
@@ -5811,7 +5880,7 @@ type PeerReach struct {
 
 func (x *PeerReach) Reset() {
 	*x = PeerReach{}
-	mi := &file_distorch_v1_control_proto_msgTypes[57]
+	mi := &file_distorch_v1_control_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5823,7 +5892,7 @@ func (x *PeerReach) String() string {
 func (*PeerReach) ProtoMessage() {}
 
 func (x *PeerReach) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[57]
+	mi := &file_distorch_v1_control_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5836,7 +5905,7 @@ func (x *PeerReach) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PeerReach.ProtoReflect.Descriptor instead.
 func (*PeerReach) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{57}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *PeerReach) GetNode() string {
@@ -5895,7 +5964,7 @@ type DiagnoseResponse struct {
 
 func (x *DiagnoseResponse) Reset() {
 	*x = DiagnoseResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[58]
+	mi := &file_distorch_v1_control_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5907,7 +5976,7 @@ func (x *DiagnoseResponse) String() string {
 func (*DiagnoseResponse) ProtoMessage() {}
 
 func (x *DiagnoseResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[58]
+	mi := &file_distorch_v1_control_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5920,7 +5989,7 @@ func (x *DiagnoseResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiagnoseResponse.ProtoReflect.Descriptor instead.
 func (*DiagnoseResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{58}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{59}
 }
 
 func (x *DiagnoseResponse) GetNode() string {
@@ -5980,7 +6049,7 @@ type LendRequest struct {
 
 func (x *LendRequest) Reset() {
 	*x = LendRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[59]
+	mi := &file_distorch_v1_control_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5992,7 +6061,7 @@ func (x *LendRequest) String() string {
 func (*LendRequest) ProtoMessage() {}
 
 func (x *LendRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[59]
+	mi := &file_distorch_v1_control_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6005,7 +6074,7 @@ func (x *LendRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LendRequest.ProtoReflect.Descriptor instead.
 func (*LendRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{59}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{60}
 }
 
 func (x *LendRequest) GetNode() string {
@@ -6060,7 +6129,7 @@ type LentStage struct {
 
 func (x *LentStage) Reset() {
 	*x = LentStage{}
-	mi := &file_distorch_v1_control_proto_msgTypes[60]
+	mi := &file_distorch_v1_control_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6072,7 +6141,7 @@ func (x *LentStage) String() string {
 func (*LentStage) ProtoMessage() {}
 
 func (x *LentStage) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[60]
+	mi := &file_distorch_v1_control_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6085,7 +6154,7 @@ func (x *LentStage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LentStage.ProtoReflect.Descriptor instead.
 func (*LentStage) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{60}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{61}
 }
 
 func (x *LentStage) GetDeployment() string {
@@ -6160,7 +6229,7 @@ type LendResponse struct {
 
 func (x *LendResponse) Reset() {
 	*x = LendResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[61]
+	mi := &file_distorch_v1_control_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6172,7 +6241,7 @@ func (x *LendResponse) String() string {
 func (*LendResponse) ProtoMessage() {}
 
 func (x *LendResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[61]
+	mi := &file_distorch_v1_control_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6185,7 +6254,7 @@ func (x *LendResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LendResponse.ProtoReflect.Descriptor instead.
 func (*LendResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{61}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{62}
 }
 
 func (x *LendResponse) GetNode() string {
@@ -6253,7 +6322,7 @@ type RemoveNodeRequest struct {
 
 func (x *RemoveNodeRequest) Reset() {
 	*x = RemoveNodeRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[62]
+	mi := &file_distorch_v1_control_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6265,7 +6334,7 @@ func (x *RemoveNodeRequest) String() string {
 func (*RemoveNodeRequest) ProtoMessage() {}
 
 func (x *RemoveNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[62]
+	mi := &file_distorch_v1_control_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6278,7 +6347,7 @@ func (x *RemoveNodeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveNodeRequest.ProtoReflect.Descriptor instead.
 func (*RemoveNodeRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{62}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{63}
 }
 
 func (x *RemoveNodeRequest) GetName() string {
@@ -6296,7 +6365,7 @@ type RemoveNodeResponse struct {
 
 func (x *RemoveNodeResponse) Reset() {
 	*x = RemoveNodeResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[63]
+	mi := &file_distorch_v1_control_proto_msgTypes[64]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6308,7 +6377,7 @@ func (x *RemoveNodeResponse) String() string {
 func (*RemoveNodeResponse) ProtoMessage() {}
 
 func (x *RemoveNodeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[63]
+	mi := &file_distorch_v1_control_proto_msgTypes[64]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6321,7 +6390,7 @@ func (x *RemoveNodeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveNodeResponse.ProtoReflect.Descriptor instead.
 func (*RemoveNodeResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{63}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{64}
 }
 
 // CordonRequest keeps new stages off a node, or lets them on it again.
@@ -6337,7 +6406,7 @@ type CordonRequest struct {
 
 func (x *CordonRequest) Reset() {
 	*x = CordonRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[64]
+	mi := &file_distorch_v1_control_proto_msgTypes[65]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6349,7 +6418,7 @@ func (x *CordonRequest) String() string {
 func (*CordonRequest) ProtoMessage() {}
 
 func (x *CordonRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[64]
+	mi := &file_distorch_v1_control_proto_msgTypes[65]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6362,7 +6431,7 @@ func (x *CordonRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CordonRequest.ProtoReflect.Descriptor instead.
 func (*CordonRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{64}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{65}
 }
 
 func (x *CordonRequest) GetNode() string {
@@ -6404,7 +6473,7 @@ type CordonResponse struct {
 
 func (x *CordonResponse) Reset() {
 	*x = CordonResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[65]
+	mi := &file_distorch_v1_control_proto_msgTypes[66]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6416,7 +6485,7 @@ func (x *CordonResponse) String() string {
 func (*CordonResponse) ProtoMessage() {}
 
 func (x *CordonResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[65]
+	mi := &file_distorch_v1_control_proto_msgTypes[66]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6429,7 +6498,7 @@ func (x *CordonResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CordonResponse.ProtoReflect.Descriptor instead.
 func (*CordonResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{65}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{66}
 }
 
 func (x *CordonResponse) GetNode() string {
@@ -6464,7 +6533,7 @@ type Staying struct {
 
 func (x *Staying) Reset() {
 	*x = Staying{}
-	mi := &file_distorch_v1_control_proto_msgTypes[66]
+	mi := &file_distorch_v1_control_proto_msgTypes[67]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6476,7 +6545,7 @@ func (x *Staying) String() string {
 func (*Staying) ProtoMessage() {}
 
 func (x *Staying) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[66]
+	mi := &file_distorch_v1_control_proto_msgTypes[67]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6489,7 +6558,7 @@ func (x *Staying) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Staying.ProtoReflect.Descriptor instead.
 func (*Staying) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{66}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{67}
 }
 
 func (x *Staying) GetDeployment() string {
@@ -6519,7 +6588,7 @@ type ListModelsRequest struct {
 
 func (x *ListModelsRequest) Reset() {
 	*x = ListModelsRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[67]
+	mi := &file_distorch_v1_control_proto_msgTypes[68]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6531,7 +6600,7 @@ func (x *ListModelsRequest) String() string {
 func (*ListModelsRequest) ProtoMessage() {}
 
 func (x *ListModelsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[67]
+	mi := &file_distorch_v1_control_proto_msgTypes[68]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6544,7 +6613,7 @@ func (x *ListModelsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListModelsRequest.ProtoReflect.Descriptor instead.
 func (*ListModelsRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{67}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{68}
 }
 
 func (x *ListModelsRequest) GetGraphOf() string {
@@ -6582,7 +6651,7 @@ type ModelStatus struct {
 
 func (x *ModelStatus) Reset() {
 	*x = ModelStatus{}
-	mi := &file_distorch_v1_control_proto_msgTypes[68]
+	mi := &file_distorch_v1_control_proto_msgTypes[69]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6594,7 +6663,7 @@ func (x *ModelStatus) String() string {
 func (*ModelStatus) ProtoMessage() {}
 
 func (x *ModelStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[68]
+	mi := &file_distorch_v1_control_proto_msgTypes[69]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6607,7 +6676,7 @@ func (x *ModelStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ModelStatus.ProtoReflect.Descriptor instead.
 func (*ModelStatus) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{68}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{69}
 }
 
 func (x *ModelStatus) GetRecord() *ModelRecord {
@@ -6670,7 +6739,7 @@ type ModelCopy struct {
 
 func (x *ModelCopy) Reset() {
 	*x = ModelCopy{}
-	mi := &file_distorch_v1_control_proto_msgTypes[69]
+	mi := &file_distorch_v1_control_proto_msgTypes[70]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6682,7 +6751,7 @@ func (x *ModelCopy) String() string {
 func (*ModelCopy) ProtoMessage() {}
 
 func (x *ModelCopy) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[69]
+	mi := &file_distorch_v1_control_proto_msgTypes[70]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6695,7 +6764,7 @@ func (x *ModelCopy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ModelCopy.ProtoReflect.Descriptor instead.
 func (*ModelCopy) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{69}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{70}
 }
 
 func (x *ModelCopy) GetNode() string {
@@ -6772,7 +6841,7 @@ type HashRequest struct {
 
 func (x *HashRequest) Reset() {
 	*x = HashRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[70]
+	mi := &file_distorch_v1_control_proto_msgTypes[71]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6784,7 +6853,7 @@ func (x *HashRequest) String() string {
 func (*HashRequest) ProtoMessage() {}
 
 func (x *HashRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[70]
+	mi := &file_distorch_v1_control_proto_msgTypes[71]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6797,7 +6866,7 @@ func (x *HashRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HashRequest.ProtoReflect.Descriptor instead.
 func (*HashRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{70}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{71}
 }
 
 func (x *HashRequest) GetModel() string {
@@ -6824,7 +6893,7 @@ type HashProgress struct {
 
 func (x *HashProgress) Reset() {
 	*x = HashProgress{}
-	mi := &file_distorch_v1_control_proto_msgTypes[71]
+	mi := &file_distorch_v1_control_proto_msgTypes[72]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6836,7 +6905,7 @@ func (x *HashProgress) String() string {
 func (*HashProgress) ProtoMessage() {}
 
 func (x *HashProgress) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[71]
+	mi := &file_distorch_v1_control_proto_msgTypes[72]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6849,7 +6918,7 @@ func (x *HashProgress) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HashProgress.ProtoReflect.Descriptor instead.
 func (*HashProgress) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{71}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{72}
 }
 
 func (x *HashProgress) GetModel() string {
@@ -6912,7 +6981,7 @@ type FetchRequest struct {
 
 func (x *FetchRequest) Reset() {
 	*x = FetchRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[72]
+	mi := &file_distorch_v1_control_proto_msgTypes[73]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6924,7 +6993,7 @@ func (x *FetchRequest) String() string {
 func (*FetchRequest) ProtoMessage() {}
 
 func (x *FetchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[72]
+	mi := &file_distorch_v1_control_proto_msgTypes[73]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6937,7 +7006,7 @@ func (x *FetchRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FetchRequest.ProtoReflect.Descriptor instead.
 func (*FetchRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{72}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{73}
 }
 
 func (x *FetchRequest) GetNode() string {
@@ -6969,7 +7038,7 @@ type FetchProgress struct {
 
 func (x *FetchProgress) Reset() {
 	*x = FetchProgress{}
-	mi := &file_distorch_v1_control_proto_msgTypes[73]
+	mi := &file_distorch_v1_control_proto_msgTypes[74]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6981,7 +7050,7 @@ func (x *FetchProgress) String() string {
 func (*FetchProgress) ProtoMessage() {}
 
 func (x *FetchProgress) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[73]
+	mi := &file_distorch_v1_control_proto_msgTypes[74]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6994,7 +7063,7 @@ func (x *FetchProgress) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FetchProgress.ProtoReflect.Descriptor instead.
 func (*FetchProgress) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{73}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{74}
 }
 
 func (x *FetchProgress) GetModel() string {
@@ -7053,7 +7122,7 @@ type UnusedFile struct {
 
 func (x *UnusedFile) Reset() {
 	*x = UnusedFile{}
-	mi := &file_distorch_v1_control_proto_msgTypes[74]
+	mi := &file_distorch_v1_control_proto_msgTypes[75]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7065,7 +7134,7 @@ func (x *UnusedFile) String() string {
 func (*UnusedFile) ProtoMessage() {}
 
 func (x *UnusedFile) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[74]
+	mi := &file_distorch_v1_control_proto_msgTypes[75]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7078,7 +7147,7 @@ func (x *UnusedFile) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UnusedFile.ProtoReflect.Descriptor instead.
 func (*UnusedFile) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{74}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{75}
 }
 
 func (x *UnusedFile) GetNode() string {
@@ -7126,7 +7195,7 @@ type ListModelsResponse struct {
 
 func (x *ListModelsResponse) Reset() {
 	*x = ListModelsResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[75]
+	mi := &file_distorch_v1_control_proto_msgTypes[76]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7138,7 +7207,7 @@ func (x *ListModelsResponse) String() string {
 func (*ListModelsResponse) ProtoMessage() {}
 
 func (x *ListModelsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[75]
+	mi := &file_distorch_v1_control_proto_msgTypes[76]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7151,7 +7220,7 @@ func (x *ListModelsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListModelsResponse.ProtoReflect.Descriptor instead.
 func (*ListModelsResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{75}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{76}
 }
 
 func (x *ListModelsResponse) GetModels() []*ModelStatus {
@@ -7179,7 +7248,7 @@ type PlanRequest struct {
 
 func (x *PlanRequest) Reset() {
 	*x = PlanRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[76]
+	mi := &file_distorch_v1_control_proto_msgTypes[77]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7191,7 +7260,7 @@ func (x *PlanRequest) String() string {
 func (*PlanRequest) ProtoMessage() {}
 
 func (x *PlanRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[76]
+	mi := &file_distorch_v1_control_proto_msgTypes[77]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7204,7 +7273,7 @@ func (x *PlanRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlanRequest.ProtoReflect.Descriptor instead.
 func (*PlanRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{76}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{77}
 }
 
 func (x *PlanRequest) GetSpec() *DeploymentSpec {
@@ -7246,7 +7315,7 @@ type PlanOptions struct {
 
 func (x *PlanOptions) Reset() {
 	*x = PlanOptions{}
-	mi := &file_distorch_v1_control_proto_msgTypes[77]
+	mi := &file_distorch_v1_control_proto_msgTypes[78]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7258,7 +7327,7 @@ func (x *PlanOptions) String() string {
 func (*PlanOptions) ProtoMessage() {}
 
 func (x *PlanOptions) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[77]
+	mi := &file_distorch_v1_control_proto_msgTypes[78]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7271,7 +7340,7 @@ func (x *PlanOptions) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlanOptions.ProtoReflect.Descriptor instead.
 func (*PlanOptions) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{77}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{78}
 }
 
 func (x *PlanOptions) GetMaxNodes() int32 {
@@ -7353,7 +7422,7 @@ type PlanResponse struct {
 
 func (x *PlanResponse) Reset() {
 	*x = PlanResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[78]
+	mi := &file_distorch_v1_control_proto_msgTypes[79]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7365,7 +7434,7 @@ func (x *PlanResponse) String() string {
 func (*PlanResponse) ProtoMessage() {}
 
 func (x *PlanResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[78]
+	mi := &file_distorch_v1_control_proto_msgTypes[79]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7378,7 +7447,7 @@ func (x *PlanResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlanResponse.ProtoReflect.Descriptor instead.
 func (*PlanResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{78}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{79}
 }
 
 func (x *PlanResponse) GetPlan() *Plan {
@@ -7447,7 +7516,7 @@ type DeployRequest struct {
 
 func (x *DeployRequest) Reset() {
 	*x = DeployRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[79]
+	mi := &file_distorch_v1_control_proto_msgTypes[80]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7459,7 +7528,7 @@ func (x *DeployRequest) String() string {
 func (*DeployRequest) ProtoMessage() {}
 
 func (x *DeployRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[79]
+	mi := &file_distorch_v1_control_proto_msgTypes[80]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7472,7 +7541,7 @@ func (x *DeployRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeployRequest.ProtoReflect.Descriptor instead.
 func (*DeployRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{79}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{80}
 }
 
 func (x *DeployRequest) GetSpec() *DeploymentSpec {
@@ -7499,7 +7568,7 @@ type DeployResponse struct {
 
 func (x *DeployResponse) Reset() {
 	*x = DeployResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[80]
+	mi := &file_distorch_v1_control_proto_msgTypes[81]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7511,7 +7580,7 @@ func (x *DeployResponse) String() string {
 func (*DeployResponse) ProtoMessage() {}
 
 func (x *DeployResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[80]
+	mi := &file_distorch_v1_control_proto_msgTypes[81]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7524,7 +7593,7 @@ func (x *DeployResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeployResponse.ProtoReflect.Descriptor instead.
 func (*DeployResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{80}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{81}
 }
 
 func (x *DeployResponse) GetSpec() *DeploymentSpec {
@@ -7567,7 +7636,7 @@ type DeploymentStatus struct {
 
 func (x *DeploymentStatus) Reset() {
 	*x = DeploymentStatus{}
-	mi := &file_distorch_v1_control_proto_msgTypes[81]
+	mi := &file_distorch_v1_control_proto_msgTypes[82]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7579,7 +7648,7 @@ func (x *DeploymentStatus) String() string {
 func (*DeploymentStatus) ProtoMessage() {}
 
 func (x *DeploymentStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[81]
+	mi := &file_distorch_v1_control_proto_msgTypes[82]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7592,7 +7661,7 @@ func (x *DeploymentStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeploymentStatus.ProtoReflect.Descriptor instead.
 func (*DeploymentStatus) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{81}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{82}
 }
 
 func (x *DeploymentStatus) GetSpec() *DeploymentSpec {
@@ -7712,7 +7781,7 @@ type FasterPlan struct {
 
 func (x *FasterPlan) Reset() {
 	*x = FasterPlan{}
-	mi := &file_distorch_v1_control_proto_msgTypes[82]
+	mi := &file_distorch_v1_control_proto_msgTypes[83]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7724,7 +7793,7 @@ func (x *FasterPlan) String() string {
 func (*FasterPlan) ProtoMessage() {}
 
 func (x *FasterPlan) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[82]
+	mi := &file_distorch_v1_control_proto_msgTypes[83]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7737,7 +7806,7 @@ func (x *FasterPlan) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FasterPlan.ProtoReflect.Descriptor instead.
 func (*FasterPlan) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{82}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{83}
 }
 
 func (x *FasterPlan) GetStepSeconds() float64 {
@@ -7776,7 +7845,7 @@ type Quarantine struct {
 
 func (x *Quarantine) Reset() {
 	*x = Quarantine{}
-	mi := &file_distorch_v1_control_proto_msgTypes[83]
+	mi := &file_distorch_v1_control_proto_msgTypes[84]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7788,7 +7857,7 @@ func (x *Quarantine) String() string {
 func (*Quarantine) ProtoMessage() {}
 
 func (x *Quarantine) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[83]
+	mi := &file_distorch_v1_control_proto_msgTypes[84]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7801,7 +7870,7 @@ func (x *Quarantine) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Quarantine.ProtoReflect.Descriptor instead.
 func (*Quarantine) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{83}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{84}
 }
 
 func (x *Quarantine) GetNode() string {
@@ -7864,7 +7933,7 @@ type TierStats struct {
 
 func (x *TierStats) Reset() {
 	*x = TierStats{}
-	mi := &file_distorch_v1_control_proto_msgTypes[84]
+	mi := &file_distorch_v1_control_proto_msgTypes[85]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7876,7 +7945,7 @@ func (x *TierStats) String() string {
 func (*TierStats) ProtoMessage() {}
 
 func (x *TierStats) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[84]
+	mi := &file_distorch_v1_control_proto_msgTypes[85]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7889,7 +7958,7 @@ func (x *TierStats) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TierStats.ProtoReflect.Descriptor instead.
 func (*TierStats) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{84}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{85}
 }
 
 func (x *TierStats) GetKind() BlockTier_Kind {
@@ -7999,7 +8068,7 @@ type StageStats struct {
 
 func (x *StageStats) Reset() {
 	*x = StageStats{}
-	mi := &file_distorch_v1_control_proto_msgTypes[85]
+	mi := &file_distorch_v1_control_proto_msgTypes[86]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8011,7 +8080,7 @@ func (x *StageStats) String() string {
 func (*StageStats) ProtoMessage() {}
 
 func (x *StageStats) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[85]
+	mi := &file_distorch_v1_control_proto_msgTypes[86]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8024,7 +8093,7 @@ func (x *StageStats) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StageStats.ProtoReflect.Descriptor instead.
 func (*StageStats) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{85}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{86}
 }
 
 func (x *StageStats) GetNode() string {
@@ -8254,7 +8323,7 @@ type MemberStats struct {
 
 func (x *MemberStats) Reset() {
 	*x = MemberStats{}
-	mi := &file_distorch_v1_control_proto_msgTypes[86]
+	mi := &file_distorch_v1_control_proto_msgTypes[87]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8266,7 +8335,7 @@ func (x *MemberStats) String() string {
 func (*MemberStats) ProtoMessage() {}
 
 func (x *MemberStats) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[86]
+	mi := &file_distorch_v1_control_proto_msgTypes[87]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8279,7 +8348,7 @@ func (x *MemberStats) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MemberStats.ProtoReflect.Descriptor instead.
 func (*MemberStats) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{86}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{87}
 }
 
 func (x *MemberStats) GetNode() string {
@@ -8348,7 +8417,7 @@ type StatusRequest struct {
 
 func (x *StatusRequest) Reset() {
 	*x = StatusRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[87]
+	mi := &file_distorch_v1_control_proto_msgTypes[88]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8360,7 +8429,7 @@ func (x *StatusRequest) String() string {
 func (*StatusRequest) ProtoMessage() {}
 
 func (x *StatusRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[87]
+	mi := &file_distorch_v1_control_proto_msgTypes[88]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8373,7 +8442,7 @@ func (x *StatusRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusRequest.ProtoReflect.Descriptor instead.
 func (*StatusRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{87}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{88}
 }
 
 func (x *StatusRequest) GetName() string {
@@ -8400,7 +8469,7 @@ type StatusResponse struct {
 
 func (x *StatusResponse) Reset() {
 	*x = StatusResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[88]
+	mi := &file_distorch_v1_control_proto_msgTypes[89]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8412,7 +8481,7 @@ func (x *StatusResponse) String() string {
 func (*StatusResponse) ProtoMessage() {}
 
 func (x *StatusResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[88]
+	mi := &file_distorch_v1_control_proto_msgTypes[89]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8425,7 +8494,7 @@ func (x *StatusResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusResponse.ProtoReflect.Descriptor instead.
 func (*StatusResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{88}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{89}
 }
 
 func (x *StatusResponse) GetDeployments() []*DeploymentStatus {
@@ -8451,7 +8520,7 @@ type UndeployRequest struct {
 
 func (x *UndeployRequest) Reset() {
 	*x = UndeployRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[89]
+	mi := &file_distorch_v1_control_proto_msgTypes[90]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8463,7 +8532,7 @@ func (x *UndeployRequest) String() string {
 func (*UndeployRequest) ProtoMessage() {}
 
 func (x *UndeployRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[89]
+	mi := &file_distorch_v1_control_proto_msgTypes[90]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8476,7 +8545,7 @@ func (x *UndeployRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UndeployRequest.ProtoReflect.Descriptor instead.
 func (*UndeployRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{89}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{90}
 }
 
 func (x *UndeployRequest) GetName() string {
@@ -8494,7 +8563,7 @@ type UndeployResponse struct {
 
 func (x *UndeployResponse) Reset() {
 	*x = UndeployResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[90]
+	mi := &file_distorch_v1_control_proto_msgTypes[91]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8506,7 +8575,7 @@ func (x *UndeployResponse) String() string {
 func (*UndeployResponse) ProtoMessage() {}
 
 func (x *UndeployResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[90]
+	mi := &file_distorch_v1_control_proto_msgTypes[91]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8519,7 +8588,7 @@ func (x *UndeployResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UndeployResponse.ProtoReflect.Descriptor instead.
 func (*UndeployResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{90}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{91}
 }
 
 type VersionRequest struct {
@@ -8530,7 +8599,7 @@ type VersionRequest struct {
 
 func (x *VersionRequest) Reset() {
 	*x = VersionRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[91]
+	mi := &file_distorch_v1_control_proto_msgTypes[92]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8542,7 +8611,7 @@ func (x *VersionRequest) String() string {
 func (*VersionRequest) ProtoMessage() {}
 
 func (x *VersionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[91]
+	mi := &file_distorch_v1_control_proto_msgTypes[92]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8555,7 +8624,7 @@ func (x *VersionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VersionRequest.ProtoReflect.Descriptor instead.
 func (*VersionRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{91}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{92}
 }
 
 type VersionResponse struct {
@@ -8570,7 +8639,7 @@ type VersionResponse struct {
 
 func (x *VersionResponse) Reset() {
 	*x = VersionResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[92]
+	mi := &file_distorch_v1_control_proto_msgTypes[93]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8582,7 +8651,7 @@ func (x *VersionResponse) String() string {
 func (*VersionResponse) ProtoMessage() {}
 
 func (x *VersionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[92]
+	mi := &file_distorch_v1_control_proto_msgTypes[93]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8595,7 +8664,7 @@ func (x *VersionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VersionResponse.ProtoReflect.Descriptor instead.
 func (*VersionResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{92}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{93}
 }
 
 func (x *VersionResponse) GetVersion() string {
@@ -8638,7 +8707,7 @@ type ComfyWorkerRecord struct {
 
 func (x *ComfyWorkerRecord) Reset() {
 	*x = ComfyWorkerRecord{}
-	mi := &file_distorch_v1_control_proto_msgTypes[93]
+	mi := &file_distorch_v1_control_proto_msgTypes[94]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8650,7 +8719,7 @@ func (x *ComfyWorkerRecord) String() string {
 func (*ComfyWorkerRecord) ProtoMessage() {}
 
 func (x *ComfyWorkerRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[93]
+	mi := &file_distorch_v1_control_proto_msgTypes[94]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8663,7 +8732,7 @@ func (x *ComfyWorkerRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ComfyWorkerRecord.ProtoReflect.Descriptor instead.
 func (*ComfyWorkerRecord) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{93}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{94}
 }
 
 func (x *ComfyWorkerRecord) GetName() string {
@@ -8709,7 +8778,7 @@ type ComfyWorker struct {
 
 func (x *ComfyWorker) Reset() {
 	*x = ComfyWorker{}
-	mi := &file_distorch_v1_control_proto_msgTypes[94]
+	mi := &file_distorch_v1_control_proto_msgTypes[95]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8721,7 +8790,7 @@ func (x *ComfyWorker) String() string {
 func (*ComfyWorker) ProtoMessage() {}
 
 func (x *ComfyWorker) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[94]
+	mi := &file_distorch_v1_control_proto_msgTypes[95]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8734,7 +8803,7 @@ func (x *ComfyWorker) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ComfyWorker.ProtoReflect.Descriptor instead.
 func (*ComfyWorker) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{94}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{95}
 }
 
 func (x *ComfyWorker) GetRecord() *ComfyWorkerRecord {
@@ -8832,7 +8901,7 @@ type AddComfyWorkerRequest struct {
 
 func (x *AddComfyWorkerRequest) Reset() {
 	*x = AddComfyWorkerRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[95]
+	mi := &file_distorch_v1_control_proto_msgTypes[96]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8844,7 +8913,7 @@ func (x *AddComfyWorkerRequest) String() string {
 func (*AddComfyWorkerRequest) ProtoMessage() {}
 
 func (x *AddComfyWorkerRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[95]
+	mi := &file_distorch_v1_control_proto_msgTypes[96]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8857,7 +8926,7 @@ func (x *AddComfyWorkerRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AddComfyWorkerRequest.ProtoReflect.Descriptor instead.
 func (*AddComfyWorkerRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{95}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{96}
 }
 
 func (x *AddComfyWorkerRequest) GetName() string {
@@ -8890,7 +8959,7 @@ type AddComfyWorkerResponse struct {
 
 func (x *AddComfyWorkerResponse) Reset() {
 	*x = AddComfyWorkerResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[96]
+	mi := &file_distorch_v1_control_proto_msgTypes[97]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8902,7 +8971,7 @@ func (x *AddComfyWorkerResponse) String() string {
 func (*AddComfyWorkerResponse) ProtoMessage() {}
 
 func (x *AddComfyWorkerResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[96]
+	mi := &file_distorch_v1_control_proto_msgTypes[97]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8915,7 +8984,7 @@ func (x *AddComfyWorkerResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AddComfyWorkerResponse.ProtoReflect.Descriptor instead.
 func (*AddComfyWorkerResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{96}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{97}
 }
 
 func (x *AddComfyWorkerResponse) GetWorker() *ComfyWorker {
@@ -8933,7 +9002,7 @@ type ListComfyWorkersRequest struct {
 
 func (x *ListComfyWorkersRequest) Reset() {
 	*x = ListComfyWorkersRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[97]
+	mi := &file_distorch_v1_control_proto_msgTypes[98]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8945,7 +9014,7 @@ func (x *ListComfyWorkersRequest) String() string {
 func (*ListComfyWorkersRequest) ProtoMessage() {}
 
 func (x *ListComfyWorkersRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[97]
+	mi := &file_distorch_v1_control_proto_msgTypes[98]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8958,7 +9027,7 @@ func (x *ListComfyWorkersRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListComfyWorkersRequest.ProtoReflect.Descriptor instead.
 func (*ListComfyWorkersRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{97}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{98}
 }
 
 type ListComfyWorkersResponse struct {
@@ -8971,7 +9040,7 @@ type ListComfyWorkersResponse struct {
 
 func (x *ListComfyWorkersResponse) Reset() {
 	*x = ListComfyWorkersResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[98]
+	mi := &file_distorch_v1_control_proto_msgTypes[99]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8983,7 +9052,7 @@ func (x *ListComfyWorkersResponse) String() string {
 func (*ListComfyWorkersResponse) ProtoMessage() {}
 
 func (x *ListComfyWorkersResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[98]
+	mi := &file_distorch_v1_control_proto_msgTypes[99]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8996,7 +9065,7 @@ func (x *ListComfyWorkersResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListComfyWorkersResponse.ProtoReflect.Descriptor instead.
 func (*ListComfyWorkersResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{98}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{99}
 }
 
 func (x *ListComfyWorkersResponse) GetWorkers() []*ComfyWorker {
@@ -9022,7 +9091,7 @@ type RemoveComfyWorkerRequest struct {
 
 func (x *RemoveComfyWorkerRequest) Reset() {
 	*x = RemoveComfyWorkerRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[99]
+	mi := &file_distorch_v1_control_proto_msgTypes[100]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9034,7 +9103,7 @@ func (x *RemoveComfyWorkerRequest) String() string {
 func (*RemoveComfyWorkerRequest) ProtoMessage() {}
 
 func (x *RemoveComfyWorkerRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[99]
+	mi := &file_distorch_v1_control_proto_msgTypes[100]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9047,7 +9116,7 @@ func (x *RemoveComfyWorkerRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveComfyWorkerRequest.ProtoReflect.Descriptor instead.
 func (*RemoveComfyWorkerRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{99}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{100}
 }
 
 func (x *RemoveComfyWorkerRequest) GetName() string {
@@ -9065,7 +9134,7 @@ type RemoveComfyWorkerResponse struct {
 
 func (x *RemoveComfyWorkerResponse) Reset() {
 	*x = RemoveComfyWorkerResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[100]
+	mi := &file_distorch_v1_control_proto_msgTypes[101]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9077,7 +9146,7 @@ func (x *RemoveComfyWorkerResponse) String() string {
 func (*RemoveComfyWorkerResponse) ProtoMessage() {}
 
 func (x *RemoveComfyWorkerResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[100]
+	mi := &file_distorch_v1_control_proto_msgTypes[101]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9090,7 +9159,7 @@ func (x *RemoveComfyWorkerResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveComfyWorkerResponse.ProtoReflect.Descriptor instead.
 func (*RemoveComfyWorkerResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{100}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{101}
 }
 
 // EventsRequest asks for what has happened.
@@ -9107,7 +9176,7 @@ type EventsRequest struct {
 
 func (x *EventsRequest) Reset() {
 	*x = EventsRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[101]
+	mi := &file_distorch_v1_control_proto_msgTypes[102]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9119,7 +9188,7 @@ func (x *EventsRequest) String() string {
 func (*EventsRequest) ProtoMessage() {}
 
 func (x *EventsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[101]
+	mi := &file_distorch_v1_control_proto_msgTypes[102]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9132,7 +9201,7 @@ func (x *EventsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EventsRequest.ProtoReflect.Descriptor instead.
 func (*EventsRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{101}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{102}
 }
 
 func (x *EventsRequest) GetFollow() bool {
@@ -9186,7 +9255,7 @@ type EventRecord struct {
 
 func (x *EventRecord) Reset() {
 	*x = EventRecord{}
-	mi := &file_distorch_v1_control_proto_msgTypes[102]
+	mi := &file_distorch_v1_control_proto_msgTypes[103]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9198,7 +9267,7 @@ func (x *EventRecord) String() string {
 func (*EventRecord) ProtoMessage() {}
 
 func (x *EventRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[102]
+	mi := &file_distorch_v1_control_proto_msgTypes[103]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9211,7 +9280,7 @@ func (x *EventRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EventRecord.ProtoReflect.Descriptor instead.
 func (*EventRecord) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{102}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{103}
 }
 
 func (x *EventRecord) GetUnixNanos() int64 {
@@ -9274,7 +9343,7 @@ type EventsResponse struct {
 
 func (x *EventsResponse) Reset() {
 	*x = EventsResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[103]
+	mi := &file_distorch_v1_control_proto_msgTypes[104]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9286,7 +9355,7 @@ func (x *EventsResponse) String() string {
 func (*EventsResponse) ProtoMessage() {}
 
 func (x *EventsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[103]
+	mi := &file_distorch_v1_control_proto_msgTypes[104]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9299,7 +9368,7 @@ func (x *EventsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EventsResponse.ProtoReflect.Descriptor instead.
 func (*EventsResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{103}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{104}
 }
 
 func (x *EventsResponse) GetEvents() []*EventRecord {
@@ -9718,7 +9787,11 @@ const file_distorch_v1_control_proto_rawDesc = "" +
 	"\x0fwaiting_seconds\x18\x06 \x01(\x01R\x0ewaitingSeconds\x12!\n" +
 	"\fload_seconds\x18\a \x01(\x01R\vloadSeconds\x12%\n" +
 	"\x0eswitch_seconds\x18n \x01(\x01R\rswitchSeconds\x12(\n" +
-	"\x0fforward_seconds\x18\xb4\x01 \x01(\x01R\x0eforwardSeconds\"R\n" +
+	"\x0fforward_seconds\x18\xb4\x01 \x01(\x01R\x0eforwardSeconds\"T\n" +
+	"\aSpeedup\x12\x1b\n" +
+	"\tnode_name\x18\x01 \x01(\tR\bnodeName\x12\x18\n" +
+	"\aforward\x18\x02 \x01(\x01R\aforward\x12\x12\n" +
+	"\x04pair\x18\x03 \x01(\x01R\x04pair\"R\n" +
 	"\n" +
 	"UnusedNode\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\tR\x04node\x12\x16\n" +
@@ -9741,7 +9814,7 @@ const file_distorch_v1_control_proto_rawDesc = "" +
 	"\brevision\x18\x05 \x01(\x03R\brevision\x12\x16\n" +
 	"\x06device\x18\x06 \x01(\tR\x06device\x12\x14\n" +
 	"\x05donor\x18\a \x01(\bR\x05donor\x12\x12\n" +
-	"\x04file\x18< \x01(\tR\x04file\"\xe3\b\n" +
+	"\x04file\x18< \x01(\tR\x04file\"\x94\t\n" +
 	"\x04Plan\x12\x1e\n" +
 	"\n" +
 	"deployment\x18\x01 \x01(\tR\n" +
@@ -9782,7 +9855,8 @@ const file_distorch_v1_control_proto_rawDesc = "" +
 	"\tobjective\x18\xb4\x01 \x01(\tR\tobjective\x12\x0f\n" +
 	"\x02kv\x18\xd4\x02 \x01(\tR\x02kv\x12\x17\n" +
 	"\x06shared\x18\x86\x03 \x01(\tR\x06shared\x12*\n" +
-	"\x06former\x18\xae\x03 \x01(\v2\x11.distorch.v1.PlanR\x06former\x122\n" +
+	"\x06former\x18\xae\x03 \x01(\v2\x11.distorch.v1.PlanR\x06former\x12/\n" +
+	"\aspeedup\x18\xf4\x03 \x01(\v2\x14.distorch.v1.SpeedupR\aspeedup\x122\n" +
 	"\beviction\x18\x90\x03 \x01(\v2\x15.distorch.v1.EvictionR\beviction\x12\x19\n" +
 	"\aresumes\x18\x91\x03 \x01(\x04R\aresumes\"\x85\x01\n" +
 	"\bEviction\x12\x16\n" +
@@ -10264,7 +10338,7 @@ func file_distorch_v1_control_proto_rawDescGZIP() []byte {
 }
 
 var file_distorch_v1_control_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
-var file_distorch_v1_control_proto_msgTypes = make([]protoimpl.MessageInfo, 109)
+var file_distorch_v1_control_proto_msgTypes = make([]protoimpl.MessageInfo, 110)
 var file_distorch_v1_control_proto_goTypes = []any{
 	(BlockTier_Kind)(0),               // 0: distorch.v1.BlockTier.Kind
 	(Observed_State)(0),               // 1: distorch.v1.Observed.State
@@ -10299,111 +10373,112 @@ var file_distorch_v1_control_proto_goTypes = []any{
 	(*Rank)(nil),                      // 30: distorch.v1.Rank
 	(*Member)(nil),                    // 31: distorch.v1.Member
 	(*Forecast)(nil),                  // 32: distorch.v1.Forecast
-	(*UnusedNode)(nil),                // 33: distorch.v1.UnusedNode
-	(*NodeLoss)(nil),                  // 34: distorch.v1.NodeLoss
-	(*Certificate)(nil),               // 35: distorch.v1.Certificate
-	(*BarredNode)(nil),                // 36: distorch.v1.BarredNode
-	(*Plan)(nil),                      // 37: distorch.v1.Plan
-	(*Eviction)(nil),                  // 38: distorch.v1.Eviction
-	(*ClaimRecord)(nil),               // 39: distorch.v1.ClaimRecord
-	(*FreeRecord)(nil),                // 40: distorch.v1.FreeRecord
-	(*CacheStatus)(nil),               // 41: distorch.v1.CacheStatus
-	(*Observed)(nil),                  // 42: distorch.v1.Observed
-	(*WeightsCopy)(nil),               // 43: distorch.v1.WeightsCopy
-	(*TokenRecord)(nil),               // 44: distorch.v1.TokenRecord
-	(*ClientRecord)(nil),              // 45: distorch.v1.ClientRecord
-	(*CreateTokenRequest)(nil),        // 46: distorch.v1.CreateTokenRequest
-	(*CreateTokenResponse)(nil),       // 47: distorch.v1.CreateTokenResponse
-	(*ListTokensRequest)(nil),         // 48: distorch.v1.ListTokensRequest
-	(*ListTokensResponse)(nil),        // 49: distorch.v1.ListTokensResponse
-	(*RevokeTokenRequest)(nil),        // 50: distorch.v1.RevokeTokenRequest
-	(*RevokeTokenResponse)(nil),       // 51: distorch.v1.RevokeTokenResponse
-	(*ListNodesRequest)(nil),          // 52: distorch.v1.ListNodesRequest
-	(*NodeStatus)(nil),                // 53: distorch.v1.NodeStatus
-	(*NodeSigns)(nil),                 // 54: distorch.v1.NodeSigns
-	(*AbsentNode)(nil),                // 55: distorch.v1.AbsentNode
-	(*ListNodesResponse)(nil),         // 56: distorch.v1.ListNodesResponse
-	(*MeasureLinkRequest)(nil),        // 57: distorch.v1.MeasureLinkRequest
-	(*DiagnoseRequest)(nil),           // 58: distorch.v1.DiagnoseRequest
-	(*Finding)(nil),                   // 59: distorch.v1.Finding
-	(*PeerReach)(nil),                 // 60: distorch.v1.PeerReach
-	(*DiagnoseResponse)(nil),          // 61: distorch.v1.DiagnoseResponse
-	(*LendRequest)(nil),               // 62: distorch.v1.LendRequest
-	(*LentStage)(nil),                 // 63: distorch.v1.LentStage
-	(*LendResponse)(nil),              // 64: distorch.v1.LendResponse
-	(*RemoveNodeRequest)(nil),         // 65: distorch.v1.RemoveNodeRequest
-	(*RemoveNodeResponse)(nil),        // 66: distorch.v1.RemoveNodeResponse
-	(*CordonRequest)(nil),             // 67: distorch.v1.CordonRequest
-	(*CordonResponse)(nil),            // 68: distorch.v1.CordonResponse
-	(*Staying)(nil),                   // 69: distorch.v1.Staying
-	(*ListModelsRequest)(nil),         // 70: distorch.v1.ListModelsRequest
-	(*ModelStatus)(nil),               // 71: distorch.v1.ModelStatus
-	(*ModelCopy)(nil),                 // 72: distorch.v1.ModelCopy
-	(*HashRequest)(nil),               // 73: distorch.v1.HashRequest
-	(*HashProgress)(nil),              // 74: distorch.v1.HashProgress
-	(*FetchRequest)(nil),              // 75: distorch.v1.FetchRequest
-	(*FetchProgress)(nil),             // 76: distorch.v1.FetchProgress
-	(*UnusedFile)(nil),                // 77: distorch.v1.UnusedFile
-	(*ListModelsResponse)(nil),        // 78: distorch.v1.ListModelsResponse
-	(*PlanRequest)(nil),               // 79: distorch.v1.PlanRequest
-	(*PlanOptions)(nil),               // 80: distorch.v1.PlanOptions
-	(*PlanResponse)(nil),              // 81: distorch.v1.PlanResponse
-	(*DeployRequest)(nil),             // 82: distorch.v1.DeployRequest
-	(*DeployResponse)(nil),            // 83: distorch.v1.DeployResponse
-	(*DeploymentStatus)(nil),          // 84: distorch.v1.DeploymentStatus
-	(*FasterPlan)(nil),                // 85: distorch.v1.FasterPlan
-	(*Quarantine)(nil),                // 86: distorch.v1.Quarantine
-	(*TierStats)(nil),                 // 87: distorch.v1.TierStats
-	(*StageStats)(nil),                // 88: distorch.v1.StageStats
-	(*MemberStats)(nil),               // 89: distorch.v1.MemberStats
-	(*StatusRequest)(nil),             // 90: distorch.v1.StatusRequest
-	(*StatusResponse)(nil),            // 91: distorch.v1.StatusResponse
-	(*UndeployRequest)(nil),           // 92: distorch.v1.UndeployRequest
-	(*UndeployResponse)(nil),          // 93: distorch.v1.UndeployResponse
-	(*VersionRequest)(nil),            // 94: distorch.v1.VersionRequest
-	(*VersionResponse)(nil),           // 95: distorch.v1.VersionResponse
-	(*ComfyWorkerRecord)(nil),         // 96: distorch.v1.ComfyWorkerRecord
-	(*ComfyWorker)(nil),               // 97: distorch.v1.ComfyWorker
-	(*AddComfyWorkerRequest)(nil),     // 98: distorch.v1.AddComfyWorkerRequest
-	(*AddComfyWorkerResponse)(nil),    // 99: distorch.v1.AddComfyWorkerResponse
-	(*ListComfyWorkersRequest)(nil),   // 100: distorch.v1.ListComfyWorkersRequest
-	(*ListComfyWorkersResponse)(nil),  // 101: distorch.v1.ListComfyWorkersResponse
-	(*RemoveComfyWorkerRequest)(nil),  // 102: distorch.v1.RemoveComfyWorkerRequest
-	(*RemoveComfyWorkerResponse)(nil), // 103: distorch.v1.RemoveComfyWorkerResponse
-	(*EventsRequest)(nil),             // 104: distorch.v1.EventsRequest
-	(*EventRecord)(nil),               // 105: distorch.v1.EventRecord
-	(*EventsResponse)(nil),            // 106: distorch.v1.EventsResponse
-	nil,                               // 107: distorch.v1.Workload.DimsEntry
-	nil,                               // 108: distorch.v1.NodeRecord.LabelsEntry
-	nil,                               // 109: distorch.v1.ModelRecord.HyperParametersEntry
-	nil,                               // 110: distorch.v1.LoRA.HyperParametersEntry
-	nil,                               // 111: distorch.v1.DeploymentStatus.ReplacementsEntry
-	(*durationpb.Duration)(nil),       // 112: google.protobuf.Duration
-	(*Model)(nil),                     // 113: distorch.v1.Model
+	(*Speedup)(nil),                   // 33: distorch.v1.Speedup
+	(*UnusedNode)(nil),                // 34: distorch.v1.UnusedNode
+	(*NodeLoss)(nil),                  // 35: distorch.v1.NodeLoss
+	(*Certificate)(nil),               // 36: distorch.v1.Certificate
+	(*BarredNode)(nil),                // 37: distorch.v1.BarredNode
+	(*Plan)(nil),                      // 38: distorch.v1.Plan
+	(*Eviction)(nil),                  // 39: distorch.v1.Eviction
+	(*ClaimRecord)(nil),               // 40: distorch.v1.ClaimRecord
+	(*FreeRecord)(nil),                // 41: distorch.v1.FreeRecord
+	(*CacheStatus)(nil),               // 42: distorch.v1.CacheStatus
+	(*Observed)(nil),                  // 43: distorch.v1.Observed
+	(*WeightsCopy)(nil),               // 44: distorch.v1.WeightsCopy
+	(*TokenRecord)(nil),               // 45: distorch.v1.TokenRecord
+	(*ClientRecord)(nil),              // 46: distorch.v1.ClientRecord
+	(*CreateTokenRequest)(nil),        // 47: distorch.v1.CreateTokenRequest
+	(*CreateTokenResponse)(nil),       // 48: distorch.v1.CreateTokenResponse
+	(*ListTokensRequest)(nil),         // 49: distorch.v1.ListTokensRequest
+	(*ListTokensResponse)(nil),        // 50: distorch.v1.ListTokensResponse
+	(*RevokeTokenRequest)(nil),        // 51: distorch.v1.RevokeTokenRequest
+	(*RevokeTokenResponse)(nil),       // 52: distorch.v1.RevokeTokenResponse
+	(*ListNodesRequest)(nil),          // 53: distorch.v1.ListNodesRequest
+	(*NodeStatus)(nil),                // 54: distorch.v1.NodeStatus
+	(*NodeSigns)(nil),                 // 55: distorch.v1.NodeSigns
+	(*AbsentNode)(nil),                // 56: distorch.v1.AbsentNode
+	(*ListNodesResponse)(nil),         // 57: distorch.v1.ListNodesResponse
+	(*MeasureLinkRequest)(nil),        // 58: distorch.v1.MeasureLinkRequest
+	(*DiagnoseRequest)(nil),           // 59: distorch.v1.DiagnoseRequest
+	(*Finding)(nil),                   // 60: distorch.v1.Finding
+	(*PeerReach)(nil),                 // 61: distorch.v1.PeerReach
+	(*DiagnoseResponse)(nil),          // 62: distorch.v1.DiagnoseResponse
+	(*LendRequest)(nil),               // 63: distorch.v1.LendRequest
+	(*LentStage)(nil),                 // 64: distorch.v1.LentStage
+	(*LendResponse)(nil),              // 65: distorch.v1.LendResponse
+	(*RemoveNodeRequest)(nil),         // 66: distorch.v1.RemoveNodeRequest
+	(*RemoveNodeResponse)(nil),        // 67: distorch.v1.RemoveNodeResponse
+	(*CordonRequest)(nil),             // 68: distorch.v1.CordonRequest
+	(*CordonResponse)(nil),            // 69: distorch.v1.CordonResponse
+	(*Staying)(nil),                   // 70: distorch.v1.Staying
+	(*ListModelsRequest)(nil),         // 71: distorch.v1.ListModelsRequest
+	(*ModelStatus)(nil),               // 72: distorch.v1.ModelStatus
+	(*ModelCopy)(nil),                 // 73: distorch.v1.ModelCopy
+	(*HashRequest)(nil),               // 74: distorch.v1.HashRequest
+	(*HashProgress)(nil),              // 75: distorch.v1.HashProgress
+	(*FetchRequest)(nil),              // 76: distorch.v1.FetchRequest
+	(*FetchProgress)(nil),             // 77: distorch.v1.FetchProgress
+	(*UnusedFile)(nil),                // 78: distorch.v1.UnusedFile
+	(*ListModelsResponse)(nil),        // 79: distorch.v1.ListModelsResponse
+	(*PlanRequest)(nil),               // 80: distorch.v1.PlanRequest
+	(*PlanOptions)(nil),               // 81: distorch.v1.PlanOptions
+	(*PlanResponse)(nil),              // 82: distorch.v1.PlanResponse
+	(*DeployRequest)(nil),             // 83: distorch.v1.DeployRequest
+	(*DeployResponse)(nil),            // 84: distorch.v1.DeployResponse
+	(*DeploymentStatus)(nil),          // 85: distorch.v1.DeploymentStatus
+	(*FasterPlan)(nil),                // 86: distorch.v1.FasterPlan
+	(*Quarantine)(nil),                // 87: distorch.v1.Quarantine
+	(*TierStats)(nil),                 // 88: distorch.v1.TierStats
+	(*StageStats)(nil),                // 89: distorch.v1.StageStats
+	(*MemberStats)(nil),               // 90: distorch.v1.MemberStats
+	(*StatusRequest)(nil),             // 91: distorch.v1.StatusRequest
+	(*StatusResponse)(nil),            // 92: distorch.v1.StatusResponse
+	(*UndeployRequest)(nil),           // 93: distorch.v1.UndeployRequest
+	(*UndeployResponse)(nil),          // 94: distorch.v1.UndeployResponse
+	(*VersionRequest)(nil),            // 95: distorch.v1.VersionRequest
+	(*VersionResponse)(nil),           // 96: distorch.v1.VersionResponse
+	(*ComfyWorkerRecord)(nil),         // 97: distorch.v1.ComfyWorkerRecord
+	(*ComfyWorker)(nil),               // 98: distorch.v1.ComfyWorker
+	(*AddComfyWorkerRequest)(nil),     // 99: distorch.v1.AddComfyWorkerRequest
+	(*AddComfyWorkerResponse)(nil),    // 100: distorch.v1.AddComfyWorkerResponse
+	(*ListComfyWorkersRequest)(nil),   // 101: distorch.v1.ListComfyWorkersRequest
+	(*ListComfyWorkersResponse)(nil),  // 102: distorch.v1.ListComfyWorkersResponse
+	(*RemoveComfyWorkerRequest)(nil),  // 103: distorch.v1.RemoveComfyWorkerRequest
+	(*RemoveComfyWorkerResponse)(nil), // 104: distorch.v1.RemoveComfyWorkerResponse
+	(*EventsRequest)(nil),             // 105: distorch.v1.EventsRequest
+	(*EventRecord)(nil),               // 106: distorch.v1.EventRecord
+	(*EventsResponse)(nil),            // 107: distorch.v1.EventsResponse
+	nil,                               // 108: distorch.v1.Workload.DimsEntry
+	nil,                               // 109: distorch.v1.NodeRecord.LabelsEntry
+	nil,                               // 110: distorch.v1.ModelRecord.HyperParametersEntry
+	nil,                               // 111: distorch.v1.LoRA.HyperParametersEntry
+	nil,                               // 112: distorch.v1.DeploymentStatus.ReplacementsEntry
+	(*durationpb.Duration)(nil),       // 113: google.protobuf.Duration
+	(*Model)(nil),                     // 114: distorch.v1.Model
 }
 var file_distorch_v1_control_proto_depIdxs = []int32{
-	107, // 0: distorch.v1.Workload.dims:type_name -> distorch.v1.Workload.DimsEntry
+	108, // 0: distorch.v1.Workload.dims:type_name -> distorch.v1.Workload.DimsEntry
 	5,   // 1: distorch.v1.Rates.uncertainty:type_name -> distorch.v1.RateUncertainty
 	4,   // 2: distorch.v1.Device.rates:type_name -> distorch.v1.Rates
 	6,   // 3: distorch.v1.Device.feedback:type_name -> distorch.v1.Feedback
 	9,   // 4: distorch.v1.Device.peers:type_name -> distorch.v1.DevicePeer
 	8,   // 5: distorch.v1.Device.unlike_rows:type_name -> distorch.v1.UnlikeRows
 	7,   // 6: distorch.v1.NodeRecord.devices:type_name -> distorch.v1.Device
-	108, // 7: distorch.v1.NodeRecord.labels:type_name -> distorch.v1.NodeRecord.LabelsEntry
+	109, // 7: distorch.v1.NodeRecord.labels:type_name -> distorch.v1.NodeRecord.LabelsEntry
 	11,  // 8: distorch.v1.NodeRecord.lost:type_name -> distorch.v1.LostDevice
 	12,  // 9: distorch.v1.NodeRecord.seen_devices:type_name -> distorch.v1.SeenDevice
-	112, // 10: distorch.v1.PeerLink.round_trip:type_name -> google.protobuf.Duration
-	112, // 11: distorch.v1.LinkRecord.latency:type_name -> google.protobuf.Duration
+	113, // 10: distorch.v1.PeerLink.round_trip:type_name -> google.protobuf.Duration
+	113, // 11: distorch.v1.LinkRecord.latency:type_name -> google.protobuf.Duration
 	13,  // 12: distorch.v1.LinkRecord.peers:type_name -> distorch.v1.PeerLink
-	112, // 13: distorch.v1.BlameRecord.probation:type_name -> google.protobuf.Duration
-	112, // 14: distorch.v1.BlameRecord.duration:type_name -> google.protobuf.Duration
-	113, // 15: distorch.v1.ModelRecord.graph:type_name -> distorch.v1.Model
+	113, // 13: distorch.v1.BlameRecord.probation:type_name -> google.protobuf.Duration
+	113, // 14: distorch.v1.BlameRecord.duration:type_name -> google.protobuf.Duration
+	114, // 15: distorch.v1.ModelRecord.graph:type_name -> distorch.v1.Model
 	19,  // 16: distorch.v1.ModelRecord.weights:type_name -> distorch.v1.WeightEntry
-	109, // 17: distorch.v1.ModelRecord.hyper_parameters:type_name -> distorch.v1.ModelRecord.HyperParametersEntry
+	110, // 17: distorch.v1.ModelRecord.hyper_parameters:type_name -> distorch.v1.ModelRecord.HyperParametersEntry
 	23,  // 18: distorch.v1.HolderRecord.blocks:type_name -> distorch.v1.ContentBlock
 	22,  // 19: distorch.v1.HolderRecord.others:type_name -> distorch.v1.HolderCopy
 	23,  // 20: distorch.v1.HolderCopy.blocks:type_name -> distorch.v1.ContentBlock
-	110, // 21: distorch.v1.LoRA.hyper_parameters:type_name -> distorch.v1.LoRA.HyperParametersEntry
+	111, // 21: distorch.v1.LoRA.hyper_parameters:type_name -> distorch.v1.LoRA.HyperParametersEntry
 	3,   // 22: distorch.v1.DeploymentSpec.workload:type_name -> distorch.v1.Workload
 	24,  // 23: distorch.v1.DeploymentSpec.pins:type_name -> distorch.v1.Pin
 	25,  // 24: distorch.v1.DeploymentSpec.loras:type_name -> distorch.v1.LoRA
@@ -10417,117 +10492,118 @@ var file_distorch_v1_control_proto_depIdxs = []int32{
 	3,   // 32: distorch.v1.Plan.workload:type_name -> distorch.v1.Workload
 	29,  // 33: distorch.v1.Plan.stages:type_name -> distorch.v1.Stage
 	32,  // 34: distorch.v1.Plan.forecast:type_name -> distorch.v1.Forecast
-	33,  // 35: distorch.v1.Plan.unused:type_name -> distorch.v1.UnusedNode
-	34,  // 36: distorch.v1.Plan.if_lost:type_name -> distorch.v1.NodeLoss
-	35,  // 37: distorch.v1.Plan.certificate:type_name -> distorch.v1.Certificate
-	36,  // 38: distorch.v1.Plan.barred:type_name -> distorch.v1.BarredNode
+	34,  // 35: distorch.v1.Plan.unused:type_name -> distorch.v1.UnusedNode
+	35,  // 36: distorch.v1.Plan.if_lost:type_name -> distorch.v1.NodeLoss
+	36,  // 37: distorch.v1.Plan.certificate:type_name -> distorch.v1.Certificate
+	37,  // 38: distorch.v1.Plan.barred:type_name -> distorch.v1.BarredNode
 	25,  // 39: distorch.v1.Plan.loras:type_name -> distorch.v1.LoRA
-	37,  // 40: distorch.v1.Plan.former:type_name -> distorch.v1.Plan
-	38,  // 41: distorch.v1.Plan.eviction:type_name -> distorch.v1.Eviction
-	37,  // 42: distorch.v1.Eviction.in_ram:type_name -> distorch.v1.Plan
-	1,   // 43: distorch.v1.Observed.state:type_name -> distorch.v1.Observed.State
-	43,  // 44: distorch.v1.Observed.copy:type_name -> distorch.v1.WeightsCopy
-	112, // 45: distorch.v1.WeightsCopy.left:type_name -> google.protobuf.Duration
-	112, // 46: distorch.v1.TokenRecord.ttl:type_name -> google.protobuf.Duration
-	112, // 47: distorch.v1.CreateTokenRequest.ttl:type_name -> google.protobuf.Duration
-	45,  // 48: distorch.v1.ListTokensResponse.clients:type_name -> distorch.v1.ClientRecord
-	10,  // 49: distorch.v1.NodeStatus.record:type_name -> distorch.v1.NodeRecord
-	14,  // 50: distorch.v1.NodeStatus.link:type_name -> distorch.v1.LinkRecord
-	54,  // 51: distorch.v1.NodeStatus.signs:type_name -> distorch.v1.NodeSigns
-	53,  // 52: distorch.v1.ListNodesResponse.nodes:type_name -> distorch.v1.NodeStatus
-	55,  // 53: distorch.v1.ListNodesResponse.absent:type_name -> distorch.v1.AbsentNode
-	2,   // 54: distorch.v1.Finding.severity:type_name -> distorch.v1.Finding.Severity
-	112, // 55: distorch.v1.PeerReach.round_trip:type_name -> google.protobuf.Duration
-	59,  // 56: distorch.v1.DiagnoseResponse.findings:type_name -> distorch.v1.Finding
-	60,  // 57: distorch.v1.DiagnoseResponse.peers:type_name -> distorch.v1.PeerReach
-	112, // 58: distorch.v1.LendRequest.duration:type_name -> google.protobuf.Duration
-	112, // 59: distorch.v1.LendResponse.took:type_name -> google.protobuf.Duration
-	112, // 60: distorch.v1.LendResponse.left:type_name -> google.protobuf.Duration
-	63,  // 61: distorch.v1.LendResponse.stages:type_name -> distorch.v1.LentStage
-	69,  // 62: distorch.v1.CordonResponse.staying:type_name -> distorch.v1.Staying
-	20,  // 63: distorch.v1.ModelStatus.record:type_name -> distorch.v1.ModelRecord
-	72,  // 64: distorch.v1.ModelStatus.copies:type_name -> distorch.v1.ModelCopy
-	43,  // 65: distorch.v1.FetchProgress.copy:type_name -> distorch.v1.WeightsCopy
-	71,  // 66: distorch.v1.ListModelsResponse.models:type_name -> distorch.v1.ModelStatus
-	77,  // 67: distorch.v1.ListModelsResponse.unused:type_name -> distorch.v1.UnusedFile
-	26,  // 68: distorch.v1.PlanRequest.spec:type_name -> distorch.v1.DeploymentSpec
-	80,  // 69: distorch.v1.PlanRequest.options:type_name -> distorch.v1.PlanOptions
-	37,  // 70: distorch.v1.PlanResponse.plan:type_name -> distorch.v1.Plan
-	81,  // 71: distorch.v1.PlanResponse.second:type_name -> distorch.v1.PlanResponse
-	26,  // 72: distorch.v1.DeployRequest.spec:type_name -> distorch.v1.DeploymentSpec
-	26,  // 73: distorch.v1.DeployResponse.spec:type_name -> distorch.v1.DeploymentSpec
-	26,  // 74: distorch.v1.DeployResponse.second:type_name -> distorch.v1.DeploymentSpec
-	26,  // 75: distorch.v1.DeploymentStatus.spec:type_name -> distorch.v1.DeploymentSpec
-	37,  // 76: distorch.v1.DeploymentStatus.plan:type_name -> distorch.v1.Plan
-	42,  // 77: distorch.v1.DeploymentStatus.observed:type_name -> distorch.v1.Observed
-	88,  // 78: distorch.v1.DeploymentStatus.stages:type_name -> distorch.v1.StageStats
-	84,  // 79: distorch.v1.DeploymentStatus.second:type_name -> distorch.v1.DeploymentStatus
-	85,  // 80: distorch.v1.DeploymentStatus.faster:type_name -> distorch.v1.FasterPlan
-	111, // 81: distorch.v1.DeploymentStatus.replacements:type_name -> distorch.v1.DeploymentStatus.ReplacementsEntry
-	86,  // 82: distorch.v1.DeploymentStatus.quarantines:type_name -> distorch.v1.Quarantine
-	85,  // 83: distorch.v1.DeploymentStatus.former:type_name -> distorch.v1.FasterPlan
-	41,  // 84: distorch.v1.DeploymentStatus.cache:type_name -> distorch.v1.CacheStatus
-	0,   // 85: distorch.v1.TierStats.kind:type_name -> distorch.v1.BlockTier.Kind
-	112, // 86: distorch.v1.TierStats.stall:type_name -> google.protobuf.Duration
-	112, // 87: distorch.v1.TierStats.transfer:type_name -> google.protobuf.Duration
-	112, // 88: distorch.v1.StageStats.compute:type_name -> google.protobuf.Duration
-	6,   // 89: distorch.v1.StageStats.feedback:type_name -> distorch.v1.Feedback
-	87,  // 90: distorch.v1.StageStats.tiers:type_name -> distorch.v1.TierStats
-	112, // 91: distorch.v1.StageStats.stall:type_name -> google.protobuf.Duration
-	112, // 92: distorch.v1.StageStats.switch_time:type_name -> google.protobuf.Duration
-	89,  // 93: distorch.v1.StageStats.members:type_name -> distorch.v1.MemberStats
-	84,  // 94: distorch.v1.StatusResponse.deployments:type_name -> distorch.v1.DeploymentStatus
-	96,  // 95: distorch.v1.ComfyWorker.record:type_name -> distorch.v1.ComfyWorkerRecord
-	97,  // 96: distorch.v1.AddComfyWorkerResponse.worker:type_name -> distorch.v1.ComfyWorker
-	97,  // 97: distorch.v1.ListComfyWorkersResponse.workers:type_name -> distorch.v1.ComfyWorker
-	105, // 98: distorch.v1.EventsResponse.events:type_name -> distorch.v1.EventRecord
-	94,  // 99: distorch.v1.Control.Version:input_type -> distorch.v1.VersionRequest
-	46,  // 100: distorch.v1.Control.CreateToken:input_type -> distorch.v1.CreateTokenRequest
-	48,  // 101: distorch.v1.Control.ListTokens:input_type -> distorch.v1.ListTokensRequest
-	50,  // 102: distorch.v1.Control.RevokeToken:input_type -> distorch.v1.RevokeTokenRequest
-	52,  // 103: distorch.v1.Control.ListNodes:input_type -> distorch.v1.ListNodesRequest
-	57,  // 104: distorch.v1.Control.MeasureLink:input_type -> distorch.v1.MeasureLinkRequest
-	58,  // 105: distorch.v1.Control.Diagnose:input_type -> distorch.v1.DiagnoseRequest
-	62,  // 106: distorch.v1.Control.Lend:input_type -> distorch.v1.LendRequest
-	65,  // 107: distorch.v1.Control.RemoveNode:input_type -> distorch.v1.RemoveNodeRequest
-	67,  // 108: distorch.v1.Control.Cordon:input_type -> distorch.v1.CordonRequest
-	70,  // 109: distorch.v1.Control.ListModels:input_type -> distorch.v1.ListModelsRequest
-	73,  // 110: distorch.v1.Control.Hash:input_type -> distorch.v1.HashRequest
-	75,  // 111: distorch.v1.Control.Fetch:input_type -> distorch.v1.FetchRequest
-	79,  // 112: distorch.v1.Control.Plan:input_type -> distorch.v1.PlanRequest
-	82,  // 113: distorch.v1.Control.Deploy:input_type -> distorch.v1.DeployRequest
-	90,  // 114: distorch.v1.Control.Status:input_type -> distorch.v1.StatusRequest
-	92,  // 115: distorch.v1.Control.Undeploy:input_type -> distorch.v1.UndeployRequest
-	98,  // 116: distorch.v1.Control.AddComfyWorker:input_type -> distorch.v1.AddComfyWorkerRequest
-	100, // 117: distorch.v1.Control.ListComfyWorkers:input_type -> distorch.v1.ListComfyWorkersRequest
-	102, // 118: distorch.v1.Control.RemoveComfyWorker:input_type -> distorch.v1.RemoveComfyWorkerRequest
-	104, // 119: distorch.v1.Control.Events:input_type -> distorch.v1.EventsRequest
-	95,  // 120: distorch.v1.Control.Version:output_type -> distorch.v1.VersionResponse
-	47,  // 121: distorch.v1.Control.CreateToken:output_type -> distorch.v1.CreateTokenResponse
-	49,  // 122: distorch.v1.Control.ListTokens:output_type -> distorch.v1.ListTokensResponse
-	51,  // 123: distorch.v1.Control.RevokeToken:output_type -> distorch.v1.RevokeTokenResponse
-	56,  // 124: distorch.v1.Control.ListNodes:output_type -> distorch.v1.ListNodesResponse
-	13,  // 125: distorch.v1.Control.MeasureLink:output_type -> distorch.v1.PeerLink
-	61,  // 126: distorch.v1.Control.Diagnose:output_type -> distorch.v1.DiagnoseResponse
-	64,  // 127: distorch.v1.Control.Lend:output_type -> distorch.v1.LendResponse
-	66,  // 128: distorch.v1.Control.RemoveNode:output_type -> distorch.v1.RemoveNodeResponse
-	68,  // 129: distorch.v1.Control.Cordon:output_type -> distorch.v1.CordonResponse
-	78,  // 130: distorch.v1.Control.ListModels:output_type -> distorch.v1.ListModelsResponse
-	74,  // 131: distorch.v1.Control.Hash:output_type -> distorch.v1.HashProgress
-	76,  // 132: distorch.v1.Control.Fetch:output_type -> distorch.v1.FetchProgress
-	81,  // 133: distorch.v1.Control.Plan:output_type -> distorch.v1.PlanResponse
-	83,  // 134: distorch.v1.Control.Deploy:output_type -> distorch.v1.DeployResponse
-	91,  // 135: distorch.v1.Control.Status:output_type -> distorch.v1.StatusResponse
-	93,  // 136: distorch.v1.Control.Undeploy:output_type -> distorch.v1.UndeployResponse
-	99,  // 137: distorch.v1.Control.AddComfyWorker:output_type -> distorch.v1.AddComfyWorkerResponse
-	101, // 138: distorch.v1.Control.ListComfyWorkers:output_type -> distorch.v1.ListComfyWorkersResponse
-	103, // 139: distorch.v1.Control.RemoveComfyWorker:output_type -> distorch.v1.RemoveComfyWorkerResponse
-	106, // 140: distorch.v1.Control.Events:output_type -> distorch.v1.EventsResponse
-	120, // [120:141] is the sub-list for method output_type
-	99,  // [99:120] is the sub-list for method input_type
-	99,  // [99:99] is the sub-list for extension type_name
-	99,  // [99:99] is the sub-list for extension extendee
-	0,   // [0:99] is the sub-list for field type_name
+	38,  // 40: distorch.v1.Plan.former:type_name -> distorch.v1.Plan
+	33,  // 41: distorch.v1.Plan.speedup:type_name -> distorch.v1.Speedup
+	39,  // 42: distorch.v1.Plan.eviction:type_name -> distorch.v1.Eviction
+	38,  // 43: distorch.v1.Eviction.in_ram:type_name -> distorch.v1.Plan
+	1,   // 44: distorch.v1.Observed.state:type_name -> distorch.v1.Observed.State
+	44,  // 45: distorch.v1.Observed.copy:type_name -> distorch.v1.WeightsCopy
+	113, // 46: distorch.v1.WeightsCopy.left:type_name -> google.protobuf.Duration
+	113, // 47: distorch.v1.TokenRecord.ttl:type_name -> google.protobuf.Duration
+	113, // 48: distorch.v1.CreateTokenRequest.ttl:type_name -> google.protobuf.Duration
+	46,  // 49: distorch.v1.ListTokensResponse.clients:type_name -> distorch.v1.ClientRecord
+	10,  // 50: distorch.v1.NodeStatus.record:type_name -> distorch.v1.NodeRecord
+	14,  // 51: distorch.v1.NodeStatus.link:type_name -> distorch.v1.LinkRecord
+	55,  // 52: distorch.v1.NodeStatus.signs:type_name -> distorch.v1.NodeSigns
+	54,  // 53: distorch.v1.ListNodesResponse.nodes:type_name -> distorch.v1.NodeStatus
+	56,  // 54: distorch.v1.ListNodesResponse.absent:type_name -> distorch.v1.AbsentNode
+	2,   // 55: distorch.v1.Finding.severity:type_name -> distorch.v1.Finding.Severity
+	113, // 56: distorch.v1.PeerReach.round_trip:type_name -> google.protobuf.Duration
+	60,  // 57: distorch.v1.DiagnoseResponse.findings:type_name -> distorch.v1.Finding
+	61,  // 58: distorch.v1.DiagnoseResponse.peers:type_name -> distorch.v1.PeerReach
+	113, // 59: distorch.v1.LendRequest.duration:type_name -> google.protobuf.Duration
+	113, // 60: distorch.v1.LendResponse.took:type_name -> google.protobuf.Duration
+	113, // 61: distorch.v1.LendResponse.left:type_name -> google.protobuf.Duration
+	64,  // 62: distorch.v1.LendResponse.stages:type_name -> distorch.v1.LentStage
+	70,  // 63: distorch.v1.CordonResponse.staying:type_name -> distorch.v1.Staying
+	20,  // 64: distorch.v1.ModelStatus.record:type_name -> distorch.v1.ModelRecord
+	73,  // 65: distorch.v1.ModelStatus.copies:type_name -> distorch.v1.ModelCopy
+	44,  // 66: distorch.v1.FetchProgress.copy:type_name -> distorch.v1.WeightsCopy
+	72,  // 67: distorch.v1.ListModelsResponse.models:type_name -> distorch.v1.ModelStatus
+	78,  // 68: distorch.v1.ListModelsResponse.unused:type_name -> distorch.v1.UnusedFile
+	26,  // 69: distorch.v1.PlanRequest.spec:type_name -> distorch.v1.DeploymentSpec
+	81,  // 70: distorch.v1.PlanRequest.options:type_name -> distorch.v1.PlanOptions
+	38,  // 71: distorch.v1.PlanResponse.plan:type_name -> distorch.v1.Plan
+	82,  // 72: distorch.v1.PlanResponse.second:type_name -> distorch.v1.PlanResponse
+	26,  // 73: distorch.v1.DeployRequest.spec:type_name -> distorch.v1.DeploymentSpec
+	26,  // 74: distorch.v1.DeployResponse.spec:type_name -> distorch.v1.DeploymentSpec
+	26,  // 75: distorch.v1.DeployResponse.second:type_name -> distorch.v1.DeploymentSpec
+	26,  // 76: distorch.v1.DeploymentStatus.spec:type_name -> distorch.v1.DeploymentSpec
+	38,  // 77: distorch.v1.DeploymentStatus.plan:type_name -> distorch.v1.Plan
+	43,  // 78: distorch.v1.DeploymentStatus.observed:type_name -> distorch.v1.Observed
+	89,  // 79: distorch.v1.DeploymentStatus.stages:type_name -> distorch.v1.StageStats
+	85,  // 80: distorch.v1.DeploymentStatus.second:type_name -> distorch.v1.DeploymentStatus
+	86,  // 81: distorch.v1.DeploymentStatus.faster:type_name -> distorch.v1.FasterPlan
+	112, // 82: distorch.v1.DeploymentStatus.replacements:type_name -> distorch.v1.DeploymentStatus.ReplacementsEntry
+	87,  // 83: distorch.v1.DeploymentStatus.quarantines:type_name -> distorch.v1.Quarantine
+	86,  // 84: distorch.v1.DeploymentStatus.former:type_name -> distorch.v1.FasterPlan
+	42,  // 85: distorch.v1.DeploymentStatus.cache:type_name -> distorch.v1.CacheStatus
+	0,   // 86: distorch.v1.TierStats.kind:type_name -> distorch.v1.BlockTier.Kind
+	113, // 87: distorch.v1.TierStats.stall:type_name -> google.protobuf.Duration
+	113, // 88: distorch.v1.TierStats.transfer:type_name -> google.protobuf.Duration
+	113, // 89: distorch.v1.StageStats.compute:type_name -> google.protobuf.Duration
+	6,   // 90: distorch.v1.StageStats.feedback:type_name -> distorch.v1.Feedback
+	88,  // 91: distorch.v1.StageStats.tiers:type_name -> distorch.v1.TierStats
+	113, // 92: distorch.v1.StageStats.stall:type_name -> google.protobuf.Duration
+	113, // 93: distorch.v1.StageStats.switch_time:type_name -> google.protobuf.Duration
+	90,  // 94: distorch.v1.StageStats.members:type_name -> distorch.v1.MemberStats
+	85,  // 95: distorch.v1.StatusResponse.deployments:type_name -> distorch.v1.DeploymentStatus
+	97,  // 96: distorch.v1.ComfyWorker.record:type_name -> distorch.v1.ComfyWorkerRecord
+	98,  // 97: distorch.v1.AddComfyWorkerResponse.worker:type_name -> distorch.v1.ComfyWorker
+	98,  // 98: distorch.v1.ListComfyWorkersResponse.workers:type_name -> distorch.v1.ComfyWorker
+	106, // 99: distorch.v1.EventsResponse.events:type_name -> distorch.v1.EventRecord
+	95,  // 100: distorch.v1.Control.Version:input_type -> distorch.v1.VersionRequest
+	47,  // 101: distorch.v1.Control.CreateToken:input_type -> distorch.v1.CreateTokenRequest
+	49,  // 102: distorch.v1.Control.ListTokens:input_type -> distorch.v1.ListTokensRequest
+	51,  // 103: distorch.v1.Control.RevokeToken:input_type -> distorch.v1.RevokeTokenRequest
+	53,  // 104: distorch.v1.Control.ListNodes:input_type -> distorch.v1.ListNodesRequest
+	58,  // 105: distorch.v1.Control.MeasureLink:input_type -> distorch.v1.MeasureLinkRequest
+	59,  // 106: distorch.v1.Control.Diagnose:input_type -> distorch.v1.DiagnoseRequest
+	63,  // 107: distorch.v1.Control.Lend:input_type -> distorch.v1.LendRequest
+	66,  // 108: distorch.v1.Control.RemoveNode:input_type -> distorch.v1.RemoveNodeRequest
+	68,  // 109: distorch.v1.Control.Cordon:input_type -> distorch.v1.CordonRequest
+	71,  // 110: distorch.v1.Control.ListModels:input_type -> distorch.v1.ListModelsRequest
+	74,  // 111: distorch.v1.Control.Hash:input_type -> distorch.v1.HashRequest
+	76,  // 112: distorch.v1.Control.Fetch:input_type -> distorch.v1.FetchRequest
+	80,  // 113: distorch.v1.Control.Plan:input_type -> distorch.v1.PlanRequest
+	83,  // 114: distorch.v1.Control.Deploy:input_type -> distorch.v1.DeployRequest
+	91,  // 115: distorch.v1.Control.Status:input_type -> distorch.v1.StatusRequest
+	93,  // 116: distorch.v1.Control.Undeploy:input_type -> distorch.v1.UndeployRequest
+	99,  // 117: distorch.v1.Control.AddComfyWorker:input_type -> distorch.v1.AddComfyWorkerRequest
+	101, // 118: distorch.v1.Control.ListComfyWorkers:input_type -> distorch.v1.ListComfyWorkersRequest
+	103, // 119: distorch.v1.Control.RemoveComfyWorker:input_type -> distorch.v1.RemoveComfyWorkerRequest
+	105, // 120: distorch.v1.Control.Events:input_type -> distorch.v1.EventsRequest
+	96,  // 121: distorch.v1.Control.Version:output_type -> distorch.v1.VersionResponse
+	48,  // 122: distorch.v1.Control.CreateToken:output_type -> distorch.v1.CreateTokenResponse
+	50,  // 123: distorch.v1.Control.ListTokens:output_type -> distorch.v1.ListTokensResponse
+	52,  // 124: distorch.v1.Control.RevokeToken:output_type -> distorch.v1.RevokeTokenResponse
+	57,  // 125: distorch.v1.Control.ListNodes:output_type -> distorch.v1.ListNodesResponse
+	13,  // 126: distorch.v1.Control.MeasureLink:output_type -> distorch.v1.PeerLink
+	62,  // 127: distorch.v1.Control.Diagnose:output_type -> distorch.v1.DiagnoseResponse
+	65,  // 128: distorch.v1.Control.Lend:output_type -> distorch.v1.LendResponse
+	67,  // 129: distorch.v1.Control.RemoveNode:output_type -> distorch.v1.RemoveNodeResponse
+	69,  // 130: distorch.v1.Control.Cordon:output_type -> distorch.v1.CordonResponse
+	79,  // 131: distorch.v1.Control.ListModels:output_type -> distorch.v1.ListModelsResponse
+	75,  // 132: distorch.v1.Control.Hash:output_type -> distorch.v1.HashProgress
+	77,  // 133: distorch.v1.Control.Fetch:output_type -> distorch.v1.FetchProgress
+	82,  // 134: distorch.v1.Control.Plan:output_type -> distorch.v1.PlanResponse
+	84,  // 135: distorch.v1.Control.Deploy:output_type -> distorch.v1.DeployResponse
+	92,  // 136: distorch.v1.Control.Status:output_type -> distorch.v1.StatusResponse
+	94,  // 137: distorch.v1.Control.Undeploy:output_type -> distorch.v1.UndeployResponse
+	100, // 138: distorch.v1.Control.AddComfyWorker:output_type -> distorch.v1.AddComfyWorkerResponse
+	102, // 139: distorch.v1.Control.ListComfyWorkers:output_type -> distorch.v1.ListComfyWorkersResponse
+	104, // 140: distorch.v1.Control.RemoveComfyWorker:output_type -> distorch.v1.RemoveComfyWorkerResponse
+	107, // 141: distorch.v1.Control.Events:output_type -> distorch.v1.EventsResponse
+	121, // [121:142] is the sub-list for method output_type
+	100, // [100:121] is the sub-list for method input_type
+	100, // [100:100] is the sub-list for extension type_name
+	100, // [100:100] is the sub-list for extension extendee
+	0,   // [0:100] is the sub-list for field type_name
 }
 
 func init() { file_distorch_v1_control_proto_init() }
@@ -10542,7 +10618,7 @@ func file_distorch_v1_control_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_distorch_v1_control_proto_rawDesc), len(file_distorch_v1_control_proto_rawDesc)),
 			NumEnums:      3,
-			NumMessages:   109,
+			NumMessages:   110,
 			NumExtensions: 0,
 			NumServices:   1,
 		},
