@@ -17,6 +17,10 @@ import (
 	"github.com/distorch/distorch/store"
 )
 
+// reconnectTime is how long a new leader moves no deployment back. Clients whose coordinator was
+// lost in the middle of an image need that time to resume their runs.
+const reconnectTime = 3 * time.Second
+
 // formerPlan returns the plan that a deployment returns to, or nil. A stage that has lost a member
 // keeps its plan, which is then also the former one.
 func formerPlan(st *store.State, name string) *pb.Plan {

@@ -61,7 +61,8 @@ type watched struct {
 // rebalance has faster plans take the places of those that work, until ctx ends.
 func (c *Coordinator) rebalance(ctx context.Context, l *store.Leadership) {
 	m := &mover{Coordinator: c, leadership: l, seen: map[string]*watched{}, returns: map[string]*pendingReturn{}}
-	last := time.Now()
+	elected := time.Now()
+	last := elected
 	for wait(ctx, besideEvery) {
 		st := c.latest()
 		if st == nil {
@@ -71,7 +72,9 @@ func (c *Coordinator) rebalance(ctx context.Context, l *store.Leadership) {
 			m.told(name, m.pursue(ctx, st, name))
 		}
 		m.vacate(ctx, st)
-		m.returnToFormer(ctx, st)
+		if time.Since(elected) >= reconnectTime {
+			m.returnToFormer(ctx, st)
+		}
 		if time.Since(last) >= lookEvery {
 			last = time.Now()
 			m.look(ctx, st)
