@@ -11,7 +11,7 @@ func (s *Server) InUse(deployment string, timeout time.Duration) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for _, r := range s.runs {
-		if r.deployment == deployment && (r.active > 0 || r.handles > 0 || time.Since(r.used) < timeout) {
+		if r.deployment == deployment && (r.active > 0 || time.Since(r.used) < timeout) {
 			return true
 		}
 	}
