@@ -246,7 +246,7 @@ func judge(answer *pb.StatusResponse, spec *pb.DeploymentSpec) (d *pb.Deployment
 	switch {
 	case d.GetSpec().GetId() != spec.Id:
 		return d, false, fmt.Errorf("deployment %s was changed by someone else meanwhile; `distorch status %s` shows it", spec.Name, spec.Name)
-	case p.GetGeneration() != spec.Generation || p.GetDeploymentId() != spec.Id:
+	case p.GetGeneration() < spec.Generation || p.GetDeploymentId() != spec.Id: // LoRAs of clients add generations
 		return d, false, nil
 	case p.GetInfeasible() != "":
 		return d, false, infeasible(errors.New(p.Infeasible))
