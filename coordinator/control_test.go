@@ -325,7 +325,7 @@ func FuzzDeploymentSpec(f *testing.F) {
 		if proto.Unmarshal(raw, &s) != nil {
 			return
 		}
-		co := &Coordinator{cfg: Config{ProtocolMin: 1, ProtocolMax: 1}}
+		co := &Coordinator{detector: newDetector(), cfg: Config{ProtocolMin: 1, ProtocolMax: 1}}
 		_, p, err := co.propose(st, &s)
 		if err != nil {
 			return
