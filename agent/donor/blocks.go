@@ -82,7 +82,7 @@ func (c *Claim) Store(ctx context.Context, i int, src []byte) error {
 
 func (c *Claim) write(ctx context.Context, at uint64, src []byte) error {
 	if err := c.owner.cfg.Transport.WriteImm(ctx, c.want.Address, c.want.Node, c.key, at, [][]byte{src}, c.imm); err != nil {
-		return c.trouble(err)
+		return c.trouble(ctx, err)
 	}
 	return nil
 }
@@ -157,7 +157,7 @@ func (c *Claim) fetch(ctx context.Context, dst []byte, g *group) error {
 		to = dst[len(dst)-g.coded:]
 	}
 	if err := c.owner.cfg.Transport.Read(ctx, c.want.Address, c.want.Node, c.key, g.at, to, c.imm); err != nil {
-		return c.trouble(err)
+		return c.trouble(ctx, err)
 	}
 	if xxh3.HashSeed(to, c.seed) != g.sum {
 		return ErrAltered
@@ -174,9 +174,10 @@ func (c *Claim) fetch(ctx context.Context, dst []byte, g *group) error {
 // Close lets the reader go; the memory is the claim's.
 func (r *Reader) Close() error { return nil }
 
-// trouble names the node and says where its memory is gone.
-func (c *Claim) trouble(err error) error {
-	if errors.Is(err, context.Canceled) || errors.Is(err, context.DeadlineExceeded) {
+// trouble returns the error for a failed transfer. The donor is at fault unless ctx has ended.
+// The type of err does not tell: a dial that times out returns a context's error too.
+func (c *Claim) trouble(ctx context.Context, err error) error {
+	if ctx.Err() != nil {
 		return fmt.Errorf("blocks in the RAM of node %s: %w", c.want.NodeName, err) // not that node's fault
 	}
 	if lost := c.Err(); lost != nil {
