@@ -7,10 +7,13 @@ import (
 	"bytes"
 	"context"
 	"errors"
+	"fmt"
 	"log/slog"
+	"path/filepath"
 	"strings"
 	"sync/atomic"
 	"testing"
+	"time"
 
 	"google.golang.org/grpc"
 
@@ -56,13 +59,15 @@ type fullGPUs struct {
 	output []byte
 }
 
-func startFullGPUs(t *testing.T) *fullGPUs {
+// startSmallGPUs starts the nodes without a deployment. They also search the folders models.
+func startSmallGPUs(t *testing.T, models ...string) *fullGPUs {
 	t.Helper()
 	c := &fullGPUs{conn: operator(t, startCoordinator(t, testConfig(t.TempDir()))), nodes: map[string]*process{}, fail: map[string]*atomic.Bool{}}
 	for name, memory := range map[string]config.Bytes{"a": 8e6, "b": 14e6} {
 		cfg, log := testConfig(t.TempDir()), slog.New(slog.DiscardHandler)
 		cfg.Agent.Name, cfg.Agent.Engine = name, "native" // the simulated GPU computes natively
 		cfg.Agent.Devices = []config.Device{{Name: "sim:0", Memory: memory, H2D: 5e7}, {Name: "cpu", Off: true}}
+		cfg.Models.Dirs = append(cfg.Models.Dirs, models...)
 		e, _, err := machine{cfg, engine.NewAccount(2e9, ""), 1, log, nil}.engines(t.Context())
 		if err != nil {
 			t.Fatal(err)
@@ -75,6 +80,12 @@ func startFullGPUs(t *testing.T) *fullGPUs {
 			return Agent{Config: cfg, Dir: dir, Version: "test", Log: log, Measure: rates, Ready: ready, Engine: failingLoads{e, fail}}.Run(ctx)
 		})
 	}
+	return c
+}
+
+func startFullGPUs(t *testing.T) *fullGPUs {
+	t.Helper()
+	c := startSmallGPUs(t)
 	if _, err := deployAs(t, c.conn, &pb.DeploymentSpec{Split: "layers"}); err != nil {
 		t.Fatal(err)
 	}
@@ -133,14 +144,99 @@ func TestFailoverOntoFullGPU(t *testing.T) {
 	}
 }
 
-func TestDrainWithFullGPUs(t *testing.T) {
-	c := startFullGPUs(t)
-	c.cordon(t, &pb.CordonRequest{Node: "b", Drain: true})
-	if p := c.awaitPlan(t, 1, 1); p.Stages[0].NodeName != "a" {
-		t.Errorf("the plan is %s, want it on node a", tiersOf(p))
+// awaitLayouts waits until all deployments are ready with plans that accept takes, and returns
+// their layouts. No load may fail on the way.
+func (c *fullGPUs) awaitLayouts(t *testing.T, what string, accept func(layouts string) bool) (layouts string) {
+	t.Helper()
+	done := func() bool {
+		res, err := pb.NewControlClient(c.conn).Status(t.Context(), &pb.StatusRequest{})
+		if err != nil {
+			return false
+		}
+		all, ready := []string{}, true
+		for _, d := range res.Deployments {
+			if len(d.Quarantines) > 0 || d.Plan.GetInfeasible() != "" {
+				t.Fatalf("%s: deployment %s has the quarantines %v: %s", what, d.Spec.Name, d.Quarantines, d.Message)
+			}
+			layout := tiersOf(d.Plan)
+			for _, s := range d.Plan.GetStages() {
+				layout += fmt.Sprintf(" (%d blocks)", s.Blocks)
+				for _, m := range s.Members {
+					layout += " " + m.NodeName + "/" + m.Device
+				}
+			}
+			if d.Plan.GetByTurns() {
+				layout += " by turns"
+			}
+			all, ready = append(all, layout), ready && d.Ready
+		}
+		layouts = strings.Join(all, "\n")
+		return ready && len(all) > 0 && accept(layouts)
 	}
-	if staying := c.cordon(t, &pb.CordonRequest{Node: "b", Look: true}); len(staying) > 0 {
-		t.Errorf("node b still has %v", staying)
+	tick := time.NewTicker(50 * time.Millisecond)
+	defer tick.Stop()
+	for deadline := time.Now().Add(time.Minute); !done(); <-tick.C {
+		if time.Now().After(deadline) {
+			t.Fatalf("waited a minute for %s; the plans are\n%s", what, layouts)
+		}
+	}
+	return layouts
+}
+
+// Every kind of plan leaves a drained node and returns to it without a failed load.
+func TestDrainAndReturnWithFullGPUs(t *testing.T) {
+	models := t.TempDir()
+	videoFile(t, filepath.Join(models, "wan_high_noise.safetensors"), 100)
+	videoFile(t, filepath.Join(models, "wan_low_noise.safetensors"), 900)
+	c := startSmallGPUs(t, models)
+	control := pb.NewControlClient(c.conn)
+	demo := func(split string) *pb.DeploymentSpec {
+		return &pb.DeploymentSpec{Name: "demo", Model: "demo.safetensors", Split: split, Workload: &pb.Workload{Dims: demoDims, InFlight: 2}}
+	}
+	image := func(t *testing.T) string {
+		out, _, err := picture(t, c.conn)
+		if err != nil {
+			t.Fatal(err)
+		}
+		return string(out)
+	}
+	pair := &pb.DeploymentSpec{Name: "wan", Model: "wan_high_noise", With: "wan_low_noise", Split: "layers", Dtype: "bf16", Workload: &pb.Workload{
+		Dims: map[string]int64{"width": 64, "height": 48, "frames": 5, "text_tokens": 6, "batch": 1}, InFlight: 2,
+	}}
+	for _, kind := range []struct {
+		name   string
+		spec   *pb.DeploymentSpec
+		output func(*testing.T) string
+	}{
+		{"layers", demo("layers"), image},
+		{"sequence parallelism", demo("tokens"), image},
+		{"a pair by turns", pair, func(t *testing.T) string { return filmed(t, c.conn, "wan", "wan.low").Digest }},
+	} {
+		t.Run(kind.name, func(t *testing.T) {
+			if _, err := control.Deploy(t.Context(), &pb.DeployRequest{Spec: kind.spec}); err != nil {
+				t.Fatal(err)
+			}
+			first := c.awaitLayouts(t, "a plan that uses node b", func(l string) bool { return strings.Contains(l, "b/") })
+			want := kind.output(t)
+			for _, s := range c.cordon(t, &pb.CordonRequest{Node: "b", Drain: true}) {
+				if s.Reason != "" {
+					t.Fatalf("the plans\n%s\ncannot leave node b: %s", first, s.Reason)
+				}
+			}
+			drained := c.awaitLayouts(t, "a plan without node b", func(l string) bool { return !strings.Contains(l, "b/") })
+			t.Logf("before the drain:\n%s\nafter it:\n%s", first, drained)
+			if kind.output(t) != want {
+				t.Error("the output differs after the drain")
+			}
+			c.cordon(t, &pb.CordonRequest{Node: "b", Lift: true})
+			c.awaitLayouts(t, "the former plan", func(l string) bool { return l == first })
+			if kind.output(t) != want {
+				t.Error("the output differs after the return")
+			}
+			if _, err := control.Undeploy(t.Context(), &pb.UndeployRequest{Name: kind.spec.Name}); err != nil {
+				t.Fatal(err)
+			}
+		})
 	}
 }
 
