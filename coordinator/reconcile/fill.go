@@ -14,8 +14,8 @@ import (
 	"github.com/distorch/distorch/placement/report"
 )
 
-// tries bounds how often a plan is made again that takes more memory than was
-// counted for it.
+// tries bounds, for each weight form, how often a plan is made again because it takes
+// more memory than was counted for it.
 const tries = 8
 
 // settleMemory places a deployment and fills the plan. placement counts stages by
@@ -23,7 +23,7 @@ const tries = 8
 // made again with less.
 func (w *world) settleMemory(out *Plan, in *inputs) (*placement.Plan, placement.Problem, error) {
 	var over *shortage
-	for range tries {
+	for range tries * len(in.forms()) {
 		best, problem, form, err := w.choose(in)
 		if err != nil {
 			return nil, problem, err
@@ -31,7 +31,7 @@ func (w *world) settleMemory(out *Plan, in *inputs) (*placement.Plan, placement.
 		if err := w.fill(out, in, best, form == formStored); err != nil {
 			return nil, problem, fmt.Errorf("%s: %w", label(in.spec), err)
 		}
-		if over = w.cut(out, in, best); over == nil {
+		if over = w.cut(out, in, best, form); over == nil {
 			out.Speedup = w.speedup(in, best)
 			return best, problem, nil
 		}
@@ -62,13 +62,13 @@ type shortage struct{ stage placement.Stage }
 
 // cut compares a plan with the memory that there is, and takes what is missing
 // off the next try; nil where nothing is.
-func (w *world) cut(p *Plan, in *inputs, best *placement.Plan) (short *shortage) {
+func (w *world) cut(p *Plan, in *inputs, best *placement.Plan, form int) (short *shortage) {
 	seats, placed := p.seats(), placedSeats(best)
 	for i := range seats {
 		s, of := &seats[i], placed[i]
 		n := w.node[s.Node]
 		if of.Ring > 0 && !of.Whole {
-			in.cuts.ram[n.ID] += uint64(largestBlock(in.table))
+			in.cuts[form].ram[n.ID] += uint64(largestBlock(in.table))
 			short = &shortage{of}
 		}
 		for k := range n.Devices {
@@ -82,13 +82,13 @@ func (w *world) cut(p *Plan, in *inputs, best *placement.Plan) (short *shortage)
 			if slices.Contains(s.devices(), d.Name) { // what is counted for the stage has to shrink by so much
 				over += less(uint64(placed[i].Available), uint64(in.counted[i]))
 			}
-			in.cuts.devices[[2]string{n.ID, d.Name}] += over
+			in.cuts[form].devices[[2]string{n.ID, d.Name}] += over
 			of.Device, of.Peak, of.Available = d.Name, bytesIn(need), bytesIn(has)
 			short = &shortage{of}
 		}
 	}
 	for _, id := range p.nodes() {
-		if s := w.cutHost(p, in, best, id); s != nil {
+		if s := w.cutHost(p, in, best, form, id); s != nil {
 			short = s
 		}
 	}
@@ -96,7 +96,7 @@ func (w *world) cut(p *Plan, in *inputs, best *placement.Plan) (short *shortage)
 }
 
 // cutHost is cut for a node's RAM.
-func (w *world) cutHost(p *Plan, in *inputs, best *placement.Plan, id string) *shortage {
+func (w *world) cutHost(p *Plan, in *inputs, best *placement.Plan, form int, id string) *shortage {
 	n := w.node[id]
 	use := w.used(id, p)
 	taken := w.taken(id, in)
@@ -115,11 +115,11 @@ func (w *world) cutHost(p *Plan, in *inputs, best *placement.Plan, id string) *s
 	of.Peak, of.Available = bytesIn(use.host), bytesIn(has)
 	switch {
 	case use.lent > 0:
-		in.cuts.lend[id] += less(less(min(n.Donate, has), taken.lent, in.cuts.lend[id]), less(use.lent, over))
+		in.cuts[form].lend[id] += less(less(min(n.Donate, has), taken.lent, in.cuts[form].lend[id]), less(use.lent, over))
 	case use.ram > 0:
-		in.cuts.ram[id] += less(less(has, uint64(in.table.host), in.cuts.ram[id]), less(use.ram, over))
+		in.cuts[form].ram[id] += less(less(has, uint64(in.table.host), in.cuts[form].ram[id]), less(use.ram, over))
 	default:
-		in.cuts.devices[[2]string{id, n.inHost(p)}] += over
+		in.cuts[form].devices[[2]string{id, n.inHost(p)}] += over
 	}
 	return &shortage{of}
 }

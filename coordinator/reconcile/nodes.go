@@ -133,18 +133,29 @@ func (d *Device) class(dtype string) string {
 	return ""
 }
 
-// cuts is memory that a plan is to do without, since an earlier one took more
-// than was counted: by node and device, and of a node's RAM by what it is for.
-type cuts struct {
+// withheld is memory that the next try of a search must leave free, because an earlier
+// plan took more than placement had counted. Devices are keyed by node and device, and a
+// node's RAM by its purpose.
+type withheld struct {
 	devices   map[[2]string]uint64
 	ram, lend map[string]uint64
 }
 
-// none says whether nothing was cut.
-func (c *cuts) none() bool { return len(c.devices)+len(c.ram)+len(c.lend) == 0 }
+// cuts holds the withheld memory of each weight form. An overflow of one form says
+// nothing about the other, whose plan may fit exactly.
+type cuts [formStored + 1]withheld
+
+// none reports whether no memory is withheld.
+func (c *cuts) none() bool {
+	return !slices.ContainsFunc(c[:], func(w withheld) bool { return len(w.devices)+len(w.ram)+len(w.lend) > 0 })
+}
 
 func newCuts() *cuts {
-	return &cuts{devices: map[[2]string]uint64{}, ram: map[string]uint64{}, lend: map[string]uint64{}}
+	var c cuts
+	for form := range c {
+		c[form] = withheld{devices: map[[2]string]uint64{}, ram: map[string]uint64{}, lend: map[string]uint64{}}
+	}
+	return &c
 }
 
 // inputs are what nodes are converted for.
@@ -181,7 +192,7 @@ type inputs struct {
 // offer is every node as placement sees it for a deployment, those that left
 // included. slack is what placement counts too much on devices with memory of
 // their own.
-func (w *world) offer(in *inputs, slack placement.Bytes) []placement.Node {
+func (w *world) offer(in *inputs, form int, slack placement.Bytes) []placement.Node {
 	out := make([]placement.Node, 0, len(w.nodes)+len(in.barred))
 	for _, b := range in.barred {
 		// One that joined again has a new id: what is pinned to its name is the new one's.
@@ -194,7 +205,7 @@ func (w *world) offer(in *inputs, slack placement.Bytes) []placement.Node {
 		}
 	}
 	for i := range w.nodes {
-		n := w.convert(&w.nodes[i], in, slack)
+		n := w.convert(&w.nodes[i], in, form, slack)
 		n.Rejected = w.reject(&w.nodes[i], n, in)
 		if why := w.nodes[i].cordoned(in); why.Kind != "" {
 			n.Rejected, n.Lend = why, 0
@@ -232,7 +243,7 @@ func less(a uint64, b ...uint64) uint64 {
 
 func bytesIn(n uint64) placement.Bytes { return placement.Bytes(min(n, math.MaxInt64)) }
 
-func (w *world) convert(n *Node, in *inputs, slack placement.Bytes) placement.Node {
+func (w *world) convert(n *Node, in *inputs, form int, slack placement.Bytes) placement.Node {
 	out := n.bare()
 	rate, copied, has := w.reads(in, n)
 	out.HasModel, out.Member = has, w.many && n.member(in.dtype) // a coordinator that knows no pipelines counts no members
@@ -244,8 +255,8 @@ func (w *world) convert(n *Node, in *inputs, slack placement.Bytes) placement.No
 	}
 	use := w.taken(n.ID, in)
 	free := less(n.hostMemory(), use.host)
-	out.RAM = bytesIn(less(free, uint64(in.table.host), in.cuts.ram[n.ID]))
-	out.Lend = bytesIn(less(min(n.Donate, free), use.lent, in.cuts.lend[n.ID]))
+	out.RAM = bytesIn(less(free, uint64(in.table.host), in.cuts[form].ram[n.ID]))
+	out.Lend = bytesIn(less(min(n.Donate, free), use.lent, in.cuts[form].lend[n.ID]))
 	if out.HostBus = n.HostBus; !copied {
 		out.Disk = n.Disk
 	}
@@ -258,7 +269,7 @@ func (w *world) convert(n *Node, in *inputs, slack placement.Bytes) placement.No
 		}
 		c := d.bare(in.dtype)
 		c.AnyRows = d.alike(in.spec.Model, in.dtype)
-		left := less(n.memory(d), use.devices[d.Name], in.cuts.devices[[2]string{n.ID, d.Name}])
+		left := less(n.memory(d), use.devices[d.Name], in.cuts[form].devices[[2]string{n.ID, d.Name}])
 		if d.own() {
 			gpus = true
 			left = less(left, d.Overhead) + uint64(slack)
@@ -266,7 +277,7 @@ func (w *world) convert(n *Node, in *inputs, slack placement.Bytes) placement.No
 			if d.Apart { // the RAM is the host's part of its stages too
 				free = less(free, uint64(in.table.host))
 			}
-			left = min(left, less(free, in.cuts.devices[[2]string{n.ID, d.Name}]))
+			left = min(left, less(free, in.cuts[form].devices[[2]string{n.ID, d.Name}]))
 		}
 		c.Allocatable = bytesIn(left)
 		if r, ok := d.rates(in.dtype, size); ok {

@@ -275,7 +275,7 @@ func (w *world) problem(in *inputs, form int) placement.Problem {
 	if in.layers {
 		c.Split = placement.SplitLayers
 	}
-	nodes, m := w.offer(in, slack), in.table.model(form, own)
+	nodes, m := w.offer(in, form, slack), in.table.model(form, own)
 	if w.plain(in.dtype) {
 		c.Exchange, m.Lesser = placement.ExchangeRows, 0
 	} else if w.headless(in) {

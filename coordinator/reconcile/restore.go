@@ -30,7 +30,7 @@ func (w *world) restorePlan(spec *Spec, former, now *Plan) (*Plan, obstacle) {
 	if err != nil {
 		return nil, obstacle{text: err.Error()}
 	}
-	offers := w.offer(in, 0)
+	offers := w.offer(in, formPacked, 0)
 	for _, s := range p.seats() {
 		n := offers[slices.IndexFunc(offers, func(n placement.Node) bool { return string(n.ID) == s.Node })]
 		if n.Rejected.Kind != "" {

@@ -74,3 +74,34 @@ func TestFastDiskIsNoObstacle(t *testing.T) {
 		}
 	}
 }
+
+// A file in bf16 can be held in either weight form, a file in f32 only packed. So the
+// first is never slower, even where a plan of its stored form overflows a GPU.
+func TestOverflowOfOneFormKeepsTheOther(t *testing.T) {
+	shape := flux.Model{Channels: 16, Hidden: 256, Heads: 2, MLP: 1024, Context: 64, Vector: 64, Double: 2, Single: 4, Axes: []int64{16, 56, 56}, Guidance: true}
+	step := func(stored tensor.DType, large, small uint64, slowdown float64) float64 {
+		c := newCluster()
+		c.snapshot.Models = []Model{testModel("m", shape, stored)}
+		for name, memory := range map[string]uint64{"large": large, "small": small} {
+			gpu := c.gpuNode(name, memory, 1e9).device("cuda:0")
+			gpu.HostToDevice, gpu.Overlaps = 2e8, false
+			rate := 5e10
+			if name == "small" {
+				rate /= slowdown
+			}
+			gpu.Rates = []Rates{{DType: "f32", Elements: 1, Linear: rate, Attention: rate, Expand: 5e9, Elementwise: 1e10}}
+		}
+		dims := map[string]int64{"width": 256, "height": 64, "text_tokens": 5, "batch": 1}
+		c.deploy(Spec{Name: "d", Model: "id-m", DType: "f32", Workload: Workload{Dims: dims}})
+		c.step(t)
+		return c.plan("d").Forecast.Step
+	}
+	for large := uint64(22e6); large <= 26e6; large += 1e6 {
+		for _, slowdown := range []float64{1, 2, 3, 4} {
+			either, packed := step(tensor.BF16, large, 19e6, slowdown), step(tensor.F32, large, 19e6, slowdown)
+			if either == 0 || either > packed*1.001 {
+				t.Errorf("GPUs of %d and 19e6 bytes, the second %g times as slow: %.4f s per step, packed weights take %.4f s", large, slowdown, either, packed)
+			}
+		}
+	}
+}
