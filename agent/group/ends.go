@@ -46,7 +46,11 @@ func (x *forward) begin(ctx context.Context) error {
 		x.named = own
 	default:
 		for _, at := range x.sized.HeadSteps() {
-			if err := x.issue(ctx, m.launch[launchKey{part: head, step: at}], nil, headBlock, 0, 0); err != nil {
+			launch, has := m.launch[launchKey{part: head, step: at}]
+			if !has {
+				continue
+			}
+			if err := x.issue(ctx, launch, nil, headBlock, 0, 0); err != nil {
 				return err
 			}
 		}
@@ -76,7 +80,10 @@ func (x *forward) head(ctx context.Context, p *graph.Program, state engine.Buffe
 	}
 	x.made = state
 	for _, at := range x.sized.HeadSteps() {
-		launch := x.member.launch[launchKey{part: head, step: at}]
+		launch, has := x.member.launch[launchKey{part: head, step: at}]
+		if !has { // the step serves only streams that this member is without
+			continue
+		}
 		key := programKey{part: head, step: at, own: x.own}
 		do := func() (*shares.Piece, error) { return x.sized.Head(at, x.own) }
 		if x.items > 1 {

@@ -39,7 +39,12 @@ type world struct {
 
 func newWorld(t *testing.T, members int, change ...func(member int, c *group.Config)) *world {
 	t.Helper()
-	demo := stagetest.Demo(t, filepath.Join("..", ".."))
+	return newWorldOf(t, stagetest.Demo(t, filepath.Join("..", "..")), members, change...)
+}
+
+// newWorldOf is newWorld for any model.
+func newWorldOf(t *testing.T, demo stage.Config, members int, change ...func(member int, c *group.Config)) *world {
+	t.Helper()
 	p := demo.Program
 	e, err := native.New(native.Config{ISA: slices.Max(isa.Supported()), Threads: 1, Copiers: 1})
 	if err != nil {

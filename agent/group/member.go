@@ -171,7 +171,9 @@ func (m *Member) launches() ([]graph.Launch, error) {
 			if err != nil {
 				return nil, err
 			}
-			add(launchKey{part: head, step: at}, graph.Launch{Segment: made.Segment, Run: -1, Block: -1})
+			if made != nil { // nil: the step serves only streams that this member is without
+				add(launchKey{part: head, step: at}, graph.Launch{Segment: made.Segment, Run: -1, Block: -1})
+			}
 		}
 	}
 	segments := map[launchKey]*graph.Segment{} // by run in place of the block
