@@ -58,7 +58,10 @@ func (c *Coordinator) inFull(ctx context.Context, st *store.State, d *pb.Deploym
 	if d.Ready {
 		d.Stages = withGone(st, d.Plan, c.stats(ctx, d.Plan))
 	}
-	d.Faster, d.Former = c.faster(st, d), c.describeFormer(st, d.Spec.GetName(), true)
+	d.Former = c.describeFormer(st, d.Spec.GetName(), true)
+	if _, overHTTPS := Client(ctx); !overHTTPS { // clients are not shown the result, and the search would delay their runs
+		d.Faster = c.faster(st, d)
+	}
 	second := d.Spec.GetSecond()
 	if _, ok := st.Specs[second]; !ok {
 		return

@@ -74,6 +74,10 @@ func (e *entry) isInRAM() bool {
 	return slices.ContainsFunc(e.plans, func(p *Plan) bool { return p.evictedToRAM() != nil })
 }
 
+// loadedPlan returns the plan whose stages model i has on devices or in RAM. The plans of a pair
+// are written one by one, so a snapshot may show one model in each place.
+func (e *entry) loadedPlan(i int) *Plan { return cmp.Or(e.plans[i].evictedToRAM(), e.plans[i]) }
+
 // isBusy reports whether runs use the entry, so that it must not be evicted.
 func (e *entry) isBusy() bool { return e.use().ClaimedAt != 0 && e.isResident() }
 
@@ -151,10 +155,10 @@ func (w *world) unload(e *entry, reason string) {
 	}
 }
 
-// evictToRAM moves a resident entry from its GPUs to RAM.
+// evictToRAM moves an entry from its GPUs to RAM, or leaves it there with another reason.
 func (w *world) evictToRAM(e *entry, reason string) {
 	for i, s := range e.specs {
-		kept := *e.plans[i] // effects must not point into the snapshot
+		kept := *e.loadedPlan(i) // effects must not point into the snapshot
 		w.setPlan(w.evictedPlan(s, &Eviction{Reason: reason, InRAM: &kept}), cause{class: event.CauseEvicted, text: reason})
 	}
 }
@@ -162,6 +166,9 @@ func (w *world) evictToRAM(e *entry, reason string) {
 // canEvictToRAM reports whether the agents have a resident entry loaded and can keep it in RAM.
 func (w *world) canEvictToRAM(e *entry) bool {
 	for i, p := range e.plans {
+		if p.evictedToRAM() != nil {
+			continue
+		}
 		if !p.hasStages() || e.pending[i] != nil || !w.supportsRAMCopy(p) || w.stale(e.specs[i], p) != (cause{}) {
 			return false
 		}
@@ -244,16 +251,17 @@ func (w *world) settleIdle(e *entry) (changed bool) {
 		w.unload(e, why.text)
 		return true
 	}
-	switch use := e.use(); {
-	case use.Unload, use.Free && e.isResident() && !w.canEvictToRAM(e):
-		w.unload(e, freed)
-	case use.Free && e.isResident():
-		w.keepInRAM(slices.DeleteFunc(w.loadedEntries(nil), func(o *entry) bool { return o.isResident() && o.name() != e.name() }), freed)
-	case e.plans[0].isWaiting():
-		for i, s := range e.specs {
-			const reason = "no client asks for it"
-			w.setPlan(w.evictedPlan(s, &Eviction{Reason: reason, InRAM: e.plans[i].evictedToRAM()}), cause{class: event.CauseEvicted, text: reason})
-		}
+	reason := freed
+	if !e.use().Free {
+		reason = "the other model of its pair was evicted"
+	}
+	switch leaves := e.isResident() && (e.use().Free || e.isInRAM()); {
+	case e.use().Unload, leaves && !w.canEvictToRAM(e):
+		w.unload(e, reason)
+	case leaves:
+		w.keepInRAM(slices.DeleteFunc(w.loadedEntries(nil), func(o *entry) bool { return o.isResident() && o.name() != e.name() }), reason)
+	case slices.ContainsFunc(e.plans, (*Plan).isWaiting):
+		w.evictToRAM(e, "no client asks for it")
 	default:
 		return false
 	}
@@ -264,10 +272,7 @@ func (w *world) settleIdle(e *entry) (changed bool) {
 // next run, or the zero cause.
 func (w *world) unusable(e *entry) cause {
 	for i, spec := range e.specs {
-		p := e.plans[i]
-		if !e.isResident() {
-			p = p.evictedToRAM()
-		}
+		p := e.loadedPlan(i)
 		if !p.hasStages() {
 			return cause{class: event.CauseRoom, text: "only one model of the pair was loaded"}
 		}
@@ -313,8 +318,8 @@ func (w *world) resume(e *entry) (handled, changed bool) {
 	}
 	w.restore(e)
 	for i, s := range e.specs {
-		waiting := *wait
-		if waiting.InRAM = e.plans[i].evictedToRAM(); !waiting.equal(e.plans[i].Eviction) {
+		waiting, kept := *wait, *e.loadedPlan(i)
+		if waiting.InRAM = &kept; !waiting.equal(e.plans[i].Eviction) {
 			w.setPlan(w.evictedPlan(s, &waiting), cause{class: event.CauseWaiting, text: wait.Reason})
 			changed = true
 		}
@@ -325,6 +330,9 @@ func (w *world) resume(e *entry) (handled, changed bool) {
 // setResumed gives an entry the plans that it had before it was evicted to RAM.
 func (w *world) setResumed(e *entry) {
 	for _, evicted := range e.plans {
+		if evicted.hasStages() {
+			continue
+		}
 		p := *evicted.evictedToRAM()
 		p.Resumes, p.Cause, p.Stages = p.Epoch, "", slices.Clone(p.Stages)
 		for i := range p.Stages {
@@ -338,8 +346,8 @@ func (w *world) setResumed(e *entry) {
 // cordoned, or a plan that is possible now is clearly faster, as after the return of a node.
 func (w *world) isOutdated(e *entry) bool {
 	used, degraded, streams := map[string]bool{}, false, false
-	for _, evicted := range e.plans {
-		p := evicted.evictedToRAM()
+	for i := range e.plans {
+		p := e.loadedPlan(i)
 		hasReturned := func(b Barred) bool { return !b.Failed && w.node[b.Node] != nil }
 		if len(e.plans) > 1 && slices.ContainsFunc(p.Barred, hasReturned) {
 			return true // the comparison below covers only the first model of a pair
@@ -354,7 +362,7 @@ func (w *world) isOutdated(e *entry) bool {
 	if len(used) == len(w.nodes) && !degraded && !streams {
 		return false // saves a search on the way to a fast switch
 	}
-	spec, had := e.specs[0], e.plans[0].evictedToRAM()
+	spec, had := e.specs[0], e.loadedPlan(0)
 	best := w.try(spec, nil, append(w.loadedEntries(spec), e))
 	if !best.fits() {
 		return false

@@ -190,6 +190,24 @@ func TestSwitchingBackResumesTheSameStages(t *testing.T) {
 	}
 }
 
+func TestPairSurvivesASnapshotBetweenItsTwoWrites(t *testing.T) {
+	c := newCluster()
+	c.cacheNode("n", holdsThree, holdsTwo)
+	c.play(t, "pair")
+	epoch := c.plan("pair.low").Epoch
+	c.changeUse("pair", func(u *CacheUse) { u.Free = true })
+	c.apply(Step(c.snapshot)[:1])
+	c.changeUse("pair", func(u *CacheUse) { u.Free = false })
+	if c.step(t); c.locations() != "pair.low=ram pair=ram" {
+		t.Fatalf("after half of an eviction: %s", c.locations())
+	}
+	c.claim("pair")
+	c.apply(Step(c.snapshot)[:1])
+	if c.step(t); c.locations() != "pair.low=gpu pair=gpu" || c.plan("pair.low").Resumes != epoch {
+		t.Errorf("after half of a return: %s, resuming epoch %d", c.locations(), c.plan("pair.low").Resumes)
+	}
+}
+
 func TestLossForecastCountsOnEvictions(t *testing.T) {
 	c := newCluster()
 	c.cacheNode("n", holdsNone, holdsOne)

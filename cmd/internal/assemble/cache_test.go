@@ -77,16 +77,18 @@ func (r *cacheRig) image(c *webClient, name string) string {
 // expect waits until a client sees the deployments in these states and locations.
 func (r *cacheRig) expect(c *webClient, want string) {
 	r.Helper()
-	got := ""
+	got, messages := "", []any(nil)
 	defer func() {
 		if got != want {
-			r.Logf("the deployments are %s", got)
+			r.Logf("the deployments are %s: %q", got, messages)
 		}
 	}()
 	within(r.T, want, func() bool {
 		var all []string
+		messages = nil
 		for _, d := range c.json("GET", "/v1/deployments", nil)["deployments"].([]any) {
 			v := d.(map[string]any)
+			messages = append(messages, v["message"])
 			all = append(all, fmt.Sprintf("%s:%s:%s", v["name"], v["state"], v["location"]))
 		}
 		got = strings.Join(all, " ")
