@@ -498,7 +498,7 @@ class Picture(unittest.TestCase):
         """`distorch run` gets the bits of a deployment for the portrait, however the blocks are shared."""
         reference = os.path.join(cluster.dir, "reference.safetensors")
         with open(reference, "wb") as f:
-            f.write(wire.pack({"latent": torch.ones(1, 16, 12, 4)}))
+            f.write(wire.pack({"latent_tensor": torch.ones(1, 16, 12, 4)}))
         latents = []
         for workload, *how in (
             ("64x128,ref=32x96",),

@@ -167,6 +167,7 @@ paths:
                 name: {type: string, description: of the deployment if there is none to share}
                 run: {type: string, maxLength: 64, description: the run that is about to begin or to go on; the deployment does not change under it}
                 version: {type: string, description: "of the model's check; if its file was replaced since, the answer is 409"}
+                file: {type: string, description: "the name by which the user chose the model; if plans would use another file with the same id, the answer is 409"}
                 spec: {$ref: "#/components/schemas/Spec"}
                 also:
                   type: array

@@ -21,6 +21,7 @@ import speed_nodes
 import workflows
 from graph import DISABLED, Graph
 from PIL import Image, ImageChops, ImageStat
+from processes import wait_for
 from report import distance, row
 from safetensors.torch import load_file
 from server import Rejected
@@ -142,6 +143,17 @@ class Equality(Check):
         self.equal("deployed by the node, f32", Sampling(seed=3), MODEL)
         self.equal("deployed by the node, CFG 3 and a LoRA", Sampling(seed=3, cfg=3.0, loras=[KOHYA]), MODEL)
         self.equal("placed anew for a larger picture", Sampling(seed=3, width=192, height=160), MODEL)
+
+    def test_unload_models(self):
+        """ComfyUI's POST /free reaches the cluster, and the next prompt loads the model again."""
+
+        def evicted():
+            return any(d["state"] == "evicted" for d in json.loads(self.world.cluster.command("deployments", "-o", "json")))
+
+        self.equal("before Unload Models", Sampling(seed=4), MODEL)
+        self.comfy.post("/free", {"unload_models": True})
+        wait_for("the model is evicted", 60, evicted, 0.5)
+        self.equal("after Unload Models", Sampling(seed=5), MODEL)
 
     def test_reference_latent(self):
         latents = []

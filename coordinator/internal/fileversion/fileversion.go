@@ -6,7 +6,7 @@
 // A model's id only samples the file, and hashing a whole file takes long. So a version
 // combines three facts: the id, each node's file metadata, and the hash where it is known.
 //
-// Imported by the coordinator and its endpoint. It is pure.
+// The coordinator and its endpoint import it. It is pure, and must not import the store or proto.
 package fileversion
 
 import (

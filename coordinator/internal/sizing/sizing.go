@@ -4,7 +4,9 @@
 // Package sizing chooses the workload of a deployment that several requests share.
 //
 // A workload is the largest request that a deployment has memory for, given in words such as
-// width and text_tokens. Imported by the coordinator and its endpoint. It is pure.
+// width and text_tokens.
+//
+// The coordinator and its endpoint import it. It is pure, and must not import the store or proto.
 package sizing
 
 import (
