@@ -86,6 +86,7 @@ func sections() []section {
 		{"agents", "three agents against one, forecasts against measurements", agentFigures},
 		{"endpoint", "the HTTPS endpoint: overhead, both branches of CFG, load", endpointFigures},
 		{"pipelines", "both forwards of a step with guidance on an agent each", pipelineFigures},
+		{"failover", "failover onto a full GPU, and the return to the former plan", failoverFigures},
 		{"transport", "what carries bytes between nodes, beside raw TCP", transportFigures},
 		{"donor", "a step whose blocks come out of another node's RAM", donorFigures},
 		{"copy", "copying a model to a node that has no file of it, over 1 Gbit/s", copyFigures},

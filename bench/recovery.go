@@ -131,7 +131,7 @@ func lossFigures(ctx context.Context, o *options, r *report) (err error) {
 		return err
 	}
 	defer w.Close()
-	if _, err := w.Call(ctx, "PUT", "/v1/deployments/lost", fmt.Appendf(nil, `{"model":"lost","workload":{"width":%d,"height":%[1]d,"text_tokens":%d},"fit":"strict"}`, lostPixels, lostText)); err != nil {
+	if _, err := c.Command(ctx, "deploy", "lost", "--model", "lost", "--workload", fmt.Sprintf("%dx%[1]d,tokens=%d", lostPixels, lostText), "--fit", "strict"); err != nil {
 		return err
 	}
 	d, err := ready(ctx, w, "lost", len(members))
@@ -334,7 +334,8 @@ func movingFigures(ctx context.Context, o *options, r *report) (err error) {
 	}
 	defer w.Close()
 	for i := range movingDeployments {
-		if _, err := w.Call(ctx, "PUT", fmt.Sprintf("/v1/deployments/d%d", i), []byte(`{"model":"demo","workload":{"width":64,"height":64,"text_tokens":5}}`)); err != nil {
+		// An operator deploys them, because idle deployments of clients are unloaded instead of moved.
+		if _, err := c.Command(ctx, "deploy", fmt.Sprint("d", i), "--model", "demo", "--workload", "64x64,tokens=5"); err != nil {
 			return err
 		}
 	}

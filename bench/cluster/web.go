@@ -16,7 +16,6 @@ import (
 	"net/http"
 	"net/netip"
 	"slices"
-	"strings"
 	"sync/atomic"
 	"time"
 
@@ -92,30 +91,6 @@ func (c *Cluster) Web(ctx context.Context) (*Web, error) {
 		case <-tick.C:
 		}
 	}
-}
-
-// Deployment is what a client sees of one.
-type Deployment struct {
-	State   string `json:"state"`
-	Message string `json:"message"`
-	Epoch   int    `json:"epoch"`
-	Loaded  int64  `json:"loaded_bytes"`
-	Plan    []struct {
-		Node   string `json:"node"`
-		Blocks int    `json:"blocks"`
-	} `json:"plan"`
-}
-
-// Nodes are those of the stages, from head to tail.
-func (d *Deployment) Nodes() (all []string) {
-	for _, p := range d.Plan {
-		all = append(all, p.Node)
-	}
-	return all
-}
-
-func (d *Deployment) String() string {
-	return fmt.Sprintf("%s, epoch %d on %s: %s", d.State, d.Epoch, strings.Join(d.Nodes(), ", "), d.Message)
 }
 
 const askWithin = 3 * time.Second
