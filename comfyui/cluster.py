@@ -152,7 +152,12 @@ class Cluster:
             log.info("distorch: %s was replaced; the new file is used from now on", choice)
         if found["warning"] and found["warning"] != before.get("warning"):
             log.warning("distorch: %s", found["warning"])
-        found["revision"] = before["revision"] if before and not found["changed"] else found["version"]
+        if before and not found["changed"]:
+            found["revision"] = before["revision"]
+        else:
+            found["revision"] = found["version"]
+            with self._lock:
+                self._informed.pop(found["id"], None)  # the other model of its pair may be another file now
         self._checked[choice] = found
         return found
 

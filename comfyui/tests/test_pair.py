@@ -3,6 +3,8 @@
 
 """Two loaders of a pair of models, as WAN 2.2's workflows have them, share a deployment."""
 
+import unittest.mock
+
 import case
 
 
@@ -38,6 +40,15 @@ class Pairs(case.Connected):
                 self.assertEqual(self.puts(), ["/v1/deployments/" + name])
                 self.assertEqual(self.server.deployments[name]["with"], "1234low")
                 self.assertEqual(self.server.deployments[name]["model"], self.server.model["id"])
+
+    def test_the_first_loader_follows_a_replaced_second_model(self):
+        high = self.server.model
+        for low in ("1234low", "5678low"):
+            high["pair"] = {"first": high["id"], "second": low}
+            self.server.others[low] = {**self.low, "id": low}
+            checked = {"id": high["id"], "version": low, "changed": True, "warning": ""}
+            with unittest.mock.patch.object(self.cluster.client(), "send", lambda *_, checked=checked: checked):
+                self.assertEqual(self.load("wan_high_noise.safetensors").remote.target.pair["with"]["id"], low)
 
     def test_alone_where_it_is_placed_by_hand(self):
         self.sample(self.load("wan_low_noise.safetensors", vram=1.0), steps=1)
