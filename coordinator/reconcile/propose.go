@@ -43,7 +43,9 @@ func (p *Proposal) Explain() (err error) {
 	if p == nil || p.Report == nil {
 		return nil
 	}
-	p.Report, err = p.describe().Report(true, true)
+	placed := p.describe()
+	placed.Forms, _ = p.forms()
+	p.Report, err = placed.Report(true, true)
 	return err
 }
 
@@ -354,13 +356,7 @@ func (w *world) placed(in *inputs) (best *placement.Plan, problem placement.Prob
 	if err != nil {
 		return nil, problems[0], forms[0], err
 	}
-	if smallest := len(forms) - 1; i != smallest && !best.Forced { // the smaller form may survive the loss of a node
-		for k := range best.IfLost {
-			if l := &best.IfLost[k]; !l.Continues {
-				l.Continues, l.StepSeconds = without(problems[smallest], l.Node)
-			}
-		}
-	}
+	planner.ImproveLosses(best, problems, i)
 	return best, problems[i], forms[i], nil
 }
 

@@ -55,6 +55,36 @@ func TestIdleOptionsChangeNothing(t *testing.T) {
 	}
 }
 
+// TestFiguresAgreeAcrossForms: two nodes hold the dequantised weights, and one alone needs them as stored. Every figure
+// for one node is that of the plan that a deployment on it gets.
+func TestFiguresAgreeAcrossForms(t *testing.T) {
+	c := newCluster()
+	for _, name := range []string{"a", "b"} {
+		c.node(name, 16e9).Disk = 50e6 // the dequantised weights also run on one node, slowly
+	}
+	spec := Spec{Model: "id-flux-fp8", Workload: Workload{Dims: words(512)}}
+	p := askPlanner(t, c, spec, planner.Options{Explain: true}, "")
+	spec.Excludes = []string{"b"}
+	alone := Propose(c.snapshot, spec).Plan
+	if len(p.Plan.Stages) != 2 || p.Plan.Stages[0].Stored || !alone.Stages[0].Stored {
+		t.Fatalf("the plans use one form: %+v and %+v", p.Plan.Stages, alone.Stages)
+	}
+	r := p.Report
+	got := map[string]float64{
+		"verdict": p.Answer.Verdict.Baseline.StepSeconds, "single host": r.Single.StepSeconds, "if lost": r.IfLost[0].StepSeconds, "rival": r.Rivals[0].StepSeconds, "alternative": 0,
+	}
+	for _, a := range r.Alternatives {
+		if a.Kind == "one_host" {
+			got["alternative"] = a.StepSeconds
+		}
+	}
+	for name, step := range got {
+		if math.Abs(step/alone.Forecast.Step-1) > 1e-9 {
+			t.Errorf("%s: %g s, a deployment on one node takes %g s", name, step, alone.Forecast.Step)
+		}
+	}
+}
+
 func TestBindingOptions(t *testing.T) {
 	c := newCluster()
 	c.node("a", 16e9)

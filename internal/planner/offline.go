@@ -58,6 +58,7 @@ func (s *Offline) Place(t whatif.Tables, o placement.Objective, limits Limits, d
 	if plan == nil {
 		return out, nil
 	}
+	ImproveLosses(plan, forms, form)
 	if s.NoteNumerics {
 		_, out.Caveat = numericsCondition(plan, p.Constraints)
 	}

@@ -109,10 +109,15 @@ func placeVirtual(p *placement.Problem, offloaded placement.Bytes, opt placement
 
 // Fastest places a model in each of its weight forms, and returns the fastest plan and the index of its form. A form
 // is how weights are held in memory: dequantised at load, or as in the file. Forms are ordered from the largest to the
-// smallest, and the first wins a tie. If none fits, the error is that of the smallest.
+// smallest, and the first wins a tie. If none fits, the error is that of the smallest. The plan's comparison with a
+// single host is the best of all forms.
 func Fastest(forms int, place func(form int) (*placement.Plan, error)) (best *placement.Plan, form int, err error) {
+	var single placement.Single
 	for i := range forms {
 		plan, failure := place(i)
+		if failure == nil && plan.Single.Fits && (!single.Fits || plan.Single.StepSeconds < single.StepSeconds) {
+			single = plan.Single
+		}
 		switch {
 		case failure == nil && (best == nil || plan.StepSeconds < best.StepSeconds):
 			best, form, err = plan, i, nil
@@ -122,6 +127,9 @@ func Fastest(forms int, place func(form int) (*placement.Plan, error)) (best *pl
 		default:
 			form, err = i, failure
 		}
+	}
+	if single.Fits {
+		best.Single = single
 	}
 	return best, form, err
 }

@@ -174,7 +174,12 @@ func Answer(q Question) (*Report, error) {
 // Report describes a plan that fits. With queue it compares the plan with the best one for a queue. With explain it
 // also searches for runner-up plans and upgrades.
 func (p *Placed) Report(queue, explain bool) (*report.Report, error) {
-	r, err := report.New(p.Problem, p.Plan, report.Options{Queue: queue || explain, Alternatives: explain, Rivals: explain, Sensitivity: explain, Variants: p.Variants})
+	r, err := report.New(p.Problem, p.Plan, report.Options{
+		Queue: queue || explain, Alternatives: explain, Rivals: explain, Sensitivity: explain, Variants: p.Variants, Place: p.placeVariation,
+	})
+	if err == nil && explain {
+		err = p.improveRivals(r.Rivals)
+	}
 	if err != nil {
 		return nil, err
 	}

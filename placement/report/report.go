@@ -86,6 +86,8 @@ type Options struct {
 	Rivals       bool
 	Sensitivity  bool
 	Variants     []Variant // other tables of the model that sensitivity may try
+	// Place plans a variation of the problem. Nil means [placement.Place] without losses.
+	Place func(placement.Problem) (*placement.Plan, error)
 }
 
 // Variant is the same problem with another table, such as weights stored in eight bits.
@@ -102,7 +104,12 @@ func New(p placement.Problem, plan *placement.Plan, opt Options) (*Report, error
 		r.Size = max(p.Objective.Size, 1)
 	}
 	r.Objective = string(cmp.Or(p.Objective.Kind, placement.ObjectiveLatency)) // without the size
-	s := &searcher{problem: p, plan: plan}
+	s := &searcher{problem: p, plan: plan, search: opt.Place}
+	if s.search == nil {
+		s.search = func(p placement.Problem) (*placement.Plan, error) {
+			return placement.Place(p, placement.Options{SkipLosses: true})
+		}
+	}
 	if opt.Queue && !plan.Forced {
 		r.Queue = s.queue()
 	}
@@ -228,6 +235,7 @@ func published(p placement.Problem, plan *placement.Plan) []string {
 type searcher struct {
 	problem placement.Problem
 	plan    *placement.Plan
+	search  func(placement.Problem) (*placement.Plan, error)
 	err     error // the first that is not a lack of room
 }
 
@@ -236,7 +244,7 @@ func (s *searcher) place(p placement.Problem) *placement.Plan {
 	if s.err != nil {
 		return nil
 	}
-	plan, err := placement.Place(p, placement.Options{SkipLosses: true})
+	plan, err := s.search(p)
 	var pin *placement.PinError
 	switch {
 	case err == nil:
