@@ -217,7 +217,11 @@ func (a *Agent) checkpoint(ctx context.Context, want asked) (*catalog.Entry, err
 	if e, _ := a.asAnnounced(before, content); e != nil {
 		return e, nil
 	}
-	looked := a.look(ctx, time.Now(), a.fileNames(ctx, want.id, want.name)...)
+	looked := a.look(ctx, time.Now(), want.name)
+	if l := a.folders.Listing(); l.Pending > 0 && len(l.Models()[model]) == 0 {
+		// The file may be among the pending ones, under the name in the model's record.
+		looked = a.look(ctx, time.Now(), a.fileNames(ctx, want.id)...)
+	}
 	l := a.folders.Listing()
 	e, why := a.asAnnounced(l.Models()[model], content)
 	if e != nil {
