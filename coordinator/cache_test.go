@@ -105,6 +105,25 @@ func TestStoredEntriesAreNotLoadedAtBoot(t *testing.T) {
 	}
 }
 
+// Programs of earlier releases deploy and then poll Status without its field load.
+func TestOperatorsDeployLoadsAnEntry(t *testing.T) {
+	for _, ifChanged := range []bool{false, true} {
+		t.Run(fmt.Sprint("ifChanged=", ifChanged), func(t *testing.T) {
+			c := newCacheCluster(t)
+			co, _ := c.run("one:1")
+			made, err := co.Deploy(OnBehalf(t.Context(), "comfy"), &pb.DeployRequest{Spec: spec("x", "m")})
+			if err != nil {
+				t.Fatal(err)
+			}
+			again, err := co.Deploy(c.as(identity.RoleOperator), &pb.DeployRequest{Spec: made.Spec, IfChanged: ifChanged})
+			if err != nil || again.Spec.Client != "comfy" {
+				t.Fatalf("%v, %v", again, err)
+			}
+			c.until("x is placed", isAt("x", view.OnGPU))
+		})
+	}
+}
+
 func TestEvictionLosesToANewClaim(t *testing.T) {
 	c := newCacheCluster(t, "x", "y")
 	co := c.new("one:1")

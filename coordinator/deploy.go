@@ -109,6 +109,7 @@ func (c *Coordinator) Deploy(ctx context.Context, req *pb.DeployRequest) (*pb.De
 	}
 	switch {
 	case req.GetIfChanged() && sameSpec(before.Value, req.GetSpec(), spec) && hasSameLoRAs(st.Specs[spec.GetSecond()].Value, second):
+		c.loadForOperator(ctx, st, before.Value)
 		return &pb.DeployResponse{Spec: before.Value, Second: st.Specs[before.Value.GetSecond()].Value}, nil
 	case before.Value != nil:
 		if err := c.mayChange(ctx, before.Value); err != nil {
@@ -127,7 +128,16 @@ func (c *Coordinator) Deploy(ctx context.Context, req *pb.DeployRequest) (*pb.De
 		return nil, toStatus(err)
 	}
 	c.log.Info("deployment changed", "deployment", name, "generation", spec.Generation, "model", spec.ModelName)
+	c.loadForOperator(ctx, st, spec)
 	return &pb.DeployResponse{Spec: spec, Second: second}, nil
+}
+
+// loadForOperator loads a cache entry that an operator has deployed again. Programs of earlier
+// releases do not set StatusRequest.load, and would otherwise wait for it forever.
+func (c *Coordinator) loadForOperator(ctx context.Context, st *store.State, spec *pb.DeploymentSpec) {
+	if _, isClient := Client(ctx); !isClient {
+		c.reserve(ctx, st, spec)
+	}
 }
 
 // Undeploy removes a deployment; its plan follows and agents free its memory.
