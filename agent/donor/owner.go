@@ -23,6 +23,8 @@ import (
 
 const (
 	claimTimeout = 10 * time.Second
+	// connectFor is how long a new claim tries to reach a node.
+	connectFor = 4 * time.Second
 	// attachPause is between tries to come back to a node after a break.
 	attachPause = 200 * time.Millisecond
 	// releaseTimeout bounds Close: the node frees what a silent owner has.
@@ -116,7 +118,7 @@ func (o *Owner) Claim(ctx context.Context, w Want) (*Claim, error) {
 	if c.seed, err = newSeed(); err != nil {
 		return nil, err
 	}
-	s, err := c.open(ctx)
+	s, err := c.openRetrying(ctx)
 	if err != nil {
 		return nil, c.fail(err)
 	}
@@ -165,6 +167,23 @@ func (c *Claim) fail(err error) error {
 type session struct {
 	stream pb.StageService_DonateClient
 	end    context.CancelFunc
+}
+
+// openRetrying is open, repeated for connectFor while the node is unavailable. Just after an
+// outage, gRPC still fails calls with the error of its last dial.
+func (c *Claim) openRetrying(ctx context.Context) (*session, error) {
+	deadline := time.Now().Add(connectFor)
+	for {
+		s, err := c.open(ctx)
+		if status.Code(err) != codes.Unavailable || time.Now().After(deadline) {
+			return s, err
+		}
+		select {
+		case <-time.After(attachPause):
+		case <-ctx.Done():
+			return nil, context.Cause(ctx)
+		}
+	}
 }
 
 // open asks for the memory, or for the lease that is there already. The answer
