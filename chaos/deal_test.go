@@ -6,8 +6,11 @@
 package main
 
 import (
+	"encoding/json"
 	"strings"
 	"testing"
+
+	"github.com/distorch/distorch/bench/cluster"
 )
 
 // TestDealHasAll: thirty seeds, wherever they begin, have every phase and every
@@ -28,7 +31,7 @@ func TestDealHasAll(t *testing.T) {
 		}
 	}
 	if a, b := deal(17, all), deal(17, all); a != b {
-		t.Errorf("a seed is dealt as %v and as %v", a, b)
+		t.Errorf("a seed is dealt as %v and as %v", a.hold, b.hold)
 	}
 }
 
@@ -91,6 +94,68 @@ func TestSpan(t *testing.T) {
 		from, to, err := span(text)
 		if [2]uint64{from, to} != want || (err == nil) != (want[0] > 0) {
 			t.Errorf("%q: %d to %d, %v", text, from, to, err)
+		}
+	}
+}
+
+// The seeds of `make test-chaos` are one cycle. It has every setup, and short and long outages
+// in each setup that has its own faults. Two cycles have each of these faults in both lengths.
+func TestOneCycleCoversEverySetup(t *testing.T) {
+	const cycle = 37
+	all, kinds := setups(190e6), faults()
+	type kind struct {
+		setup *setup
+		fault *fault
+		short bool
+	}
+	seen := map[kind]bool{}
+	for seed := uint64(1); seed <= 2*cycle; seed++ {
+		d := trialOf(seed, all, kinds)
+		if seen[kind{d.setup, d.fault, d.short}] = true; seed <= cycle {
+			seen[kind{d.setup, nil, d.short}] = true
+		}
+	}
+	for _, s := range all {
+		if !seen[kind{s, nil, false}] || s.faults != nil && !seen[kind{s, nil, true}] {
+			t.Errorf("setup %q lacks a long or a short outage in the first cycle", s.name)
+		}
+		for _, f := range s.faults {
+			if !seen[kind{s, f, false}] || !seen[kind{s, f, true}] {
+				t.Errorf("setup %q lacks a long or a short %s in two cycles", s.name, f.name)
+			}
+		}
+	}
+	if last, next := trialOf(cycle, all, kinds), trialOf(cycle+1, all, kinds); last.setup != all[len(all)-1] || next.setup != all[0] {
+		t.Errorf("seeds %d and %d are %v and %v, want the end of a cycle between them", cycle, cycle+1, last, next)
+	}
+}
+
+func TestDegraded(t *testing.T) {
+	parse := func(text string) *cluster.Deployment {
+		d := &cluster.Deployment{State: "ready"}
+		if err := json.Unmarshal([]byte("{"+text+"}"), d); err != nil {
+			t.Fatal(err)
+		}
+		return d
+	}
+	const plan = `"plan":[{"node":"a","blocks":4},{"node":"b","blocks":5}]`
+	const swapped = `"plan":[{"node":"b","blocks":4},{"node":"a","blocks":5}]`
+	for _, c := range []struct {
+		now   string
+		exact bool
+		want  string // part of the answer; empty: it is healthy
+	}{
+		{plan, true, ""},
+		{swapped, false, ""},
+		{swapped, true, "the original one"},
+		{`"plan":[{"node":"a","blocks":9}]`, false, "the original one"},
+		{`"plan":[{"node":"a","blocks":4,"tiers":[{"tier":"ram","blocks":1}]},{"node":"b","blocks":5}]`, true, "0-0:ram"},
+		{plan + `,"quarantines":[{"node_name":"c","reason":"no answer"}]`, true, "node c is excluded"},
+		{plan + `,"former":{"text":"it returns"}`, true, "it returns"},
+		{plan + `,"state":"loading"`, true, "loading"},
+	} {
+		if got := degraded(parse(c.now), parse(plan), c.exact); !strings.Contains(got, c.want) || c.want == "" && got != "" {
+			t.Errorf("%s: got %q, want %q", c.now, got, c.want)
 		}
 	}
 }

@@ -21,6 +21,7 @@ type fault struct {
 	coordinator bool
 	pair        bool // it lies between the victim and the stage before it
 	harmless    bool // what runs goes on, no plan has to change
+	twice       bool // its end is an outage too
 	begin       func(context.Context, *world, string) error
 	end         func(context.Context, *world, string) error
 }
@@ -49,12 +50,25 @@ func faults() []*fault {
 		{name: "closed port", begin: on(func(h *netns.Host) error { return h.Lose(netns.Loss{Port: agentPort}) }), end: on((*netns.Host).Deliver)},
 		{name: "cut pair", pair: true, begin: cutPair, end: healPair},
 		{name: "disk full", harmless: true, begin: fillDisk, end: freeDisk},
-		{name: "address change", begin: on(move(100)), end: on(move(-100))},
+		{name: "address change", twice: true, begin: on(move(100)), end: on(move(-100))},
 		{name: "clock jump", harmless: true, begin: jump(3 * 3600), end: jump(0)},
 		{name: "SIGKILL", coordinator: true, begin: kill, end: restart},
 		{name: "SIGSTOP", coordinator: true, begin: signal(syscall.SIGSTOP), end: signal(syscall.SIGCONT)},
 		{name: "cut", coordinator: true, begin: on(plug(false)), end: on(plug(true))},
 	}
+}
+
+// drainFault moves the deployment off a node on purpose, and then lets it return.
+func drainFault() *fault {
+	command := func(name string) func(context.Context, *world, string) error {
+		return func(ctx context.Context, w *world, node string) error {
+			ctx, cancel := context.WithTimeout(ctx, answerWithin)
+			defer cancel()
+			_, err := w.c.Command(ctx, name, node)
+			return err
+		}
+	}
+	return &fault{name: "drain", begin: command("drain"), end: command("uncordon")}
 }
 
 // cutPair has the victim and the stage before it, or the coordinator where it has

@@ -100,7 +100,7 @@ func span(text string) (from, to uint64, err error) {
 }
 
 func (r *record) String() string {
-	verdict := fmt.Sprintf("longest step %.1f s", r.Longest)
+	verdict := fmt.Sprintf("longest step %.1f s, recovered after %.1f s", r.Longest, r.Back)
 	if r.Repeats > 0 {
 		verdict += fmt.Sprintf(", repeated %d times", r.Repeats)
 	}
@@ -108,7 +108,7 @@ func (r *record) String() string {
 		verdict += "; it hit " + string(r.Phase)
 	}
 	var text strings.Builder
-	fmt.Fprintf(&text, "seed %-4d %-50s %-11s %s", r.Seed, r.Trial, r.Node, verdict)
+	fmt.Fprintf(&text, "seed %-4d %-68s %-11s %s", r.Seed, r.Trial, r.Node, verdict)
 	for _, w := range r.Wrong {
 		text.WriteString("\n    WRONG: " + w)
 	}

@@ -3,13 +3,13 @@
 
 //go:build linux
 
-// Command chaos breaks a cluster in every way that it knows, in every phase of a
-// picture, and holds what a user gets against the same picture without a fault:
-// equal bits, every answer in time, the culprit named, nothing left behind.
+// Command chaos injects faults into a cluster in every phase of an image, and compares the
+// result with the same image without a fault. It checks that the output is bit-identical,
+// that every request is answered in time, that messages name the failed node, and that
+// nothing leaks. Afterwards the original plan must be back, with no node excluded.
 //
-// Each seed is one fault on five hosts in network namespaces. What a seed did is
-// kept in a journal, so that the next run goes on behind it; the logs of one that
-// found something are kept too.
+// Each seed is one fault in one setup (see setups), on hosts in network namespaces. A journal
+// records each seed, so that the next run continues after it. The logs of a failed seed are kept.
 //
 // Nothing imports it. It knows distorch by its commands and its HTTPS endpoint, as
 // a user does.
@@ -44,11 +44,12 @@ func main() {
 func run(ctx context.Context, args []string) error {
 	flags := flag.NewFlagSet("chaos", flag.ContinueOnError)
 	binary := flags.String("distorch", filepath.FromSlash("bin/distorch-chaos"), "distorch `program` whose wall clock can be moved")
-	seeds := flags.String("seeds", "1-30", "`seeds`, as 1-300 or 17")
+	seeds := flags.String("seeds", "1-37", "`seeds`, as 1-300 or 17")
 	dir := flags.String("dir", filepath.FromSlash(".cache/chaos"), "`folder` for what is known of each seed, and for logs of those that failed")
-	memory := flags.Int64("memory", 190, "`MB` for each agent")
+	memory := flags.Int64("memory", 190, "`MB` for each agent of the setup \"layers\"")
 	coordinators := flags.Int("coordinators", 1, "`number` of coordinators; with three the one that leads has the faults, or whose etcd does")
 	possible := flags.Bool("where-possible", false, "end well where this system or user cannot make network namespaces")
+	keep := flags.Bool("keep-logs", false, "keep the logs of seeds that pass too")
 	again := flags.Bool("again", false, "do seeds again that this build has passed")
 	if err := flags.Parse(args); err != nil {
 		if errors.Is(err, flag.ErrHelp) {
@@ -70,7 +71,7 @@ func run(ctx context.Context, args []string) error {
 	if err != nil {
 		return err
 	}
-	cfg := worldConfig{binary: *binary, dir: *dir, memory: tensor.Bytes(*memory) * 1e6, coordinators: *coordinators}
+	cfg := worldConfig{binary: *binary, dir: *dir, memory: tensor.Bytes(*memory) * 1e6, coordinators: *coordinators, keepLogs: *keep}
 	began := time.Now()
 	if err := trials(ctx, cfg, j, from, to); *possible && errors.Is(err, netns.ErrUnsupported) {
 		fmt.Println("chaos is left out:", err)
@@ -99,24 +100,32 @@ func trials(ctx context.Context, cfg worldConfig, j *journal, from, to uint64) (
 		return err
 	}
 	defer func() { err = errors.Join(err, leave()) }()
-	all := faults()
+	all, kinds := setups(cfg.memory), faults()
 	for seed := from; seed <= to; seed++ {
 		if j.passed(seed) {
 			continue
 		}
-		if w == nil {
-			began := time.Now()
-			if w, err = newWorld(ctx, cfg); err != nil {
+		t := trialOf(seed, all, kinds)
+		if w != nil && w.setup != t.setup {
+			if err := leave(); err != nil {
 				return err
 			}
-			fmt.Printf("a cluster of %d hosts after %.1f s: %s; a forward takes %v\n", 1+len(agents()), time.Since(began).Seconds(), w.first, w.pilot.typical.Round(time.Millisecond))
 		}
-		r, sound := w.try(ctx, deal(seed, all))
+		if w == nil {
+			began := time.Now()
+			if w, err = newWorld(ctx, cfg, t.setup); err != nil {
+				return fmt.Errorf("setup %q: %w", t.setup.name, err)
+			}
+			fmt.Printf("setup %q is ready after %.1f s: %s; a forward takes %v\n", t.setup.name, time.Since(began).Seconds(), w.original.Layout(), w.pilot.typical.Round(time.Millisecond))
+		}
+		r, sound := w.try(ctx, t)
 		if ctx.Err() != nil {
 			return context.Cause(ctx)
 		}
 		if len(r.Wrong) > 0 {
 			r.Seen = r.story.brief()
+		}
+		if len(r.Wrong) > 0 || cfg.keepLogs {
 			w.keepLogs(j.folder(seed), r)
 		}
 		if !sound {

@@ -43,7 +43,7 @@ func (w *world) paint(ctx context.Context) (*painting, error) {
 	cmd.WaitDelay = 10 * time.Second
 	var out, complaints bytes.Buffer
 	cmd.Stdout, cmd.Stderr = &out, &complaints
-	if err := w.c.Network.Hosts()[1+len(agents())].Start(cmd); err != nil {
+	if err := w.c.Network.Hosts()[w.setup.clientHost()].Start(cmd); err != nil {
 		return nil, errors.Join(err, os.RemoveAll(dir))
 	}
 	go func() {

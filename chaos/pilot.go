@@ -28,10 +28,11 @@ type pilot struct {
 	web          *cluster.Web
 	conditioning []byte
 	digest       string
-	reference    [steps]string // of a step's output, before any fault
-	typical      time.Duration // of a forward
-	plan         []string      // nodes, when the fault came
-	patience     time.Duration // for one forward, refusals that ask to come back included
+	deployments  []string          // one image of each, in turn
+	reference    map[stepOf]string // digests of the outputs before any fault
+	typical      time.Duration     // of a forward
+	plan         []string          // nodes, when the fault came
+	patience     time.Duration     // for one forward, refusals that ask to come back included
 
 	gate sync.Mutex // held while a forward begins: whoever has it knows that none does
 	mu   sync.Mutex
@@ -39,9 +40,15 @@ type pilot struct {
 	done []flight
 }
 
+// stepOf is one step of a deployment's image.
+type stepOf struct {
+	deployment string
+	step       int
+}
+
 // flight is one forward.
 type flight struct {
-	step    int
+	stepOf
 	began   time.Time
 	took    time.Duration
 	digest  string
@@ -65,8 +72,8 @@ func encoded(metadata map[string]string, all ...safetensors.Data) ([]byte, error
 	return b.Bytes(), err
 }
 
-func newPilot(ctx context.Context, web *cluster.Web) (*pilot, error) {
-	p := &pilot{web: web, patience: time.Minute}
+func newPilot(ctx context.Context, web *cluster.Web, deployments []string) (*pilot, error) {
+	p := &pilot{web: web, patience: time.Minute, deployments: deployments, reference: map[stepOf]string{}}
 	m := small()
 	text, err := random("context", 1, textTokens, m.Context)
 	if err != nil {
@@ -81,22 +88,31 @@ func newPilot(ctx context.Context, web *cluster.Web) (*pilot, error) {
 	}
 	sum := sha256.Sum256(p.conditioning)
 	p.digest = hex.EncodeToString(sum[:])
-	for range 2 { // the second time is the typical one
-		for step := range steps {
-			f := p.forward(ctx, "reference", step)
+	for _, name := range deployments {
+		for i := range 2 * steps { // the second image has the typical times
+			f := p.forward(ctx, name, "reference", i%steps)
 			if f.err != nil {
-				return nil, fmt.Errorf("the picture without a fault: %w", f.err)
+				return nil, fmt.Errorf("the image without a fault: %w", f.err)
 			}
-			p.reference[step], p.typical = f.digest, f.took
+			p.reference[f.stepOf], p.typical = f.digest, f.took
 		}
+		p.endRun(ctx, "reference")
 	}
 	return p, nil
 }
 
+// endRun ends a run, so that its deployment is idle. It ignores errors: a coordinator that was
+// restarted does not know the run, and a run that stays open expires.
+func (p *pilot) endRun(ctx context.Context, run string) {
+	ctx, cancel := context.WithTimeout(ctx, answerWithin)
+	defer cancel()
+	_, _ = p.web.Call(ctx, "DELETE", "/v1/runs/"+run, nil)
+}
+
 // forward asks for one until it is answered, as ComfyUI's node pack does: again
 // where the answer says so, or where nobody answers.
-func (p *pilot) forward(ctx context.Context, run string, step int) (f flight) {
-	f.step, f.began = step, time.Now()
+func (p *pilot) forward(ctx context.Context, deployment, run string, step int) (f flight) {
+	f.stepOf, f.began = stepOf{deployment, step}, time.Now()
 	p.gate.Lock()
 	p.set(&f)
 	p.gate.Unlock()
@@ -188,8 +204,11 @@ func (p *pilot) begin(plan []string) {
 
 // fly asks for pictures until it is told to stop; the last forward is finished.
 func (p *pilot) fly(ctx context.Context, run string, stop <-chan struct{}) {
-	for step := 0; ; step = (step + 1) % steps {
-		f := p.forward(ctx, run, step)
+	for i := 0; ; i++ {
+		f := p.forward(ctx, p.deployments[i/steps%len(p.deployments)], run, i%steps)
+		if len(p.deployments) > 1 && f.step == steps-1 {
+			p.endRun(ctx, run)
+		}
 		p.mu.Lock()
 		p.done = append(p.done, f)
 		p.mu.Unlock()

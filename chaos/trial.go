@@ -34,7 +34,7 @@ type record struct {
 	Aimed   phase    `json:"aimed"`
 	Phase   phase    `json:"phase"` // that it hit
 	Longest float64  `json:"longest_forward_seconds"`
-	Back    float64  `json:"all_back_seconds"`
+	Back    float64  `json:"all_back_seconds"` // from the end of the fault to the original plan
 	Repeats int      `json:"repeats"`
 	Wrong   []string `json:"wrong,omitempty"`
 	Seen    []string `json:"seen,omitempty"` // in short, where something was wrong
@@ -117,32 +117,25 @@ func (s *story) tells(names ...string) bool {
 	})
 }
 
-// try does one trial on a cluster on which all is well, and leaves it so, or says
-// that it could not.
+// try runs one trial on a healthy cluster. sound is false if the cluster cannot be used for the
+// next one.
 func (w *world) try(ctx context.Context, t trial) (r *record, sound bool) {
 	r = &record{Seed: t.seed, Trial: t.String(), Fault: t.fault.name, Aimed: t.phase, story: new(story)}
-	began, err := w.ready(ctx, backWithin)
-	if err != nil {
+	if err := w.prepare(ctx, t, r); err != nil {
 		r.wrong("before the fault: %v", err)
 		return r, false
 	}
-	w.pilot.begin(began.Nodes())
-	if r.Node, err = w.choose(ctx, t); err != nil {
-		r.wrong("%v", err)
-		return r, false
-	}
-	r.story.say("plan on %v; %s has the fault", w.pilot.plan, r.Node)
 	start := time.Now()
 	watched, done := context.WithCancel(ctx)
 	stop := make(chan struct{})
-	var wg sync.WaitGroup
-	wg.Go(func() { w.watch(watched, r.story) })
+	var watcher, flying sync.WaitGroup
+	watcher.Go(func() { w.watch(watched, r.story) })
 	painter, putDown := context.WithCancel(ctx)
 	defer putDown()
 	var picture *painting
 	var painted error
 	fly := sync.OnceFunc(func() {
-		loads := t.phase == beforeLoad || t.phase == loading
+		loads := (t.phase == beforeLoad || t.phase == loading) && !w.setup.switches
 		// A command that finds no coordinator says so and ends.
 		if !loads || !t.fault.coordinator {
 			picture, painted = w.paint(painter)
@@ -150,41 +143,14 @@ func (w *world) try(ctx context.Context, t trial) (r *record, sound bool) {
 		if painted == nil && !loads {
 			painted = picture.begun(ctx)
 		}
-		wg.Go(func() { w.pilot.fly(ctx, runOf(t.seed), stop) })
+		flying.Go(func() { w.pilot.fly(ctx, runOf(t.seed), stop) })
 	})
 	other, err := w.strike(ctx, t, r, fly)
 	fly()
 	if err != nil {
 		r.wrong("inject the fault: %v", err)
 	}
-	end := func() {
-		if err := t.fault.end(ctx, w, r.Node); err != nil {
-			r.wrong("end the fault: %v", err)
-		}
-		r.story.say(faultEnded)
-	}
-	if t.fault.coordinator && w.coordinators < 2 || t.fault.harmless {
-		pause(ctx, t.hold)
-		end()
-		w.answered(ctx, r)
-	} else {
-		w.answered(ctx, r)
-		end()
-	}
-	if other != "" {
-		if err := w.c.Restart(ctx, other); err != nil {
-			r.wrong("start %s again: %v", other, err)
-		}
-	}
-	ended := time.Now()
-	_, err = w.ready(ctx, backWithin)
-	r.Back = time.Since(ended).Seconds()
-	if err != nil {
-		r.wrong("after the fault: %v", err)
-	}
-	if err == nil {
-		w.answered(ctx, r)
-	}
+	ended := w.endFault(ctx, t, r, other)
 	close(stop)
 	if picture != nil {
 		painted = errors.Join(painted, picture.finished(answerWithin, putDown))
@@ -196,11 +162,67 @@ func (w *world) try(ctx context.Context, t trial) (r *record, sound bool) {
 	if painted != nil {
 		r.wrong("%v", painted)
 	}
+	flying.Wait()
+	w.pilot.endRun(ctx, runOf(t.seed))
+	if err := w.recovered(ctx); err != nil {
+		r.wrong("after the fault: %v", err)
+	}
+	r.Back = time.Since(ended).Seconds()
 	done()
-	wg.Wait()
+	watcher.Wait()
 	w.once(ctx, start, r)
 	w.judge(t, r, other)
-	return r, err == nil && len(r.Wrong) == 0
+	w.countOutages(t, r.Node, other)
+	return r, len(r.Wrong) == 0
+}
+
+// prepare waits for a healthy cluster, records its plan and chooses the victim.
+func (w *world) prepare(ctx context.Context, t trial, r *record) error {
+	if err := w.forgetOutages(ctx); err != nil {
+		return err
+	}
+	began, err := w.ready(ctx, backWithin)
+	if err != nil {
+		return err
+	}
+	if !w.setup.switches {
+		w.original = began
+	}
+	w.pilot.begin(w.original.Participants())
+	if r.Node, err = w.choose(ctx, t); err != nil {
+		return err
+	}
+	r.story.say("plan %s; %s has the fault", w.original.Layout(), r.Node)
+	return nil
+}
+
+// endFault ends the fault when it is due, restarts the node other if there is one, and waits
+// until the cluster answers with all nodes. It returns when the fault ended.
+func (w *world) endFault(ctx context.Context, t trial, r *record, other string) time.Time {
+	if t.endsByItself(w.coordinators) {
+		pause(ctx, t.hold)
+	} else {
+		w.answered(ctx, r)
+	}
+	if err := t.fault.end(ctx, w, r.Node); err != nil {
+		r.wrong("end the fault: %v", err)
+	}
+	r.story.say(faultEnded)
+	if other != "" {
+		if t.endsByItself(w.coordinators) {
+			w.answered(ctx, r) // the failover must not need the killed node
+		}
+		if err := w.c.Restart(ctx, other); err != nil {
+			r.wrong("start %s again: %v", other, err)
+		}
+	}
+	ended := time.Now()
+	if _, err := w.ready(ctx, backWithin); err != nil {
+		r.wrong("after the fault: %v", err)
+	} else {
+		w.answered(ctx, r)
+	}
+	return ended
 }
 
 // choose gives the victim's name.
@@ -217,7 +239,7 @@ func (w *world) choose(ctx context.Context, t trial) (string, error) {
 	case first:
 		return plan[0], nil
 	case spare:
-		for _, a := range agents() {
+		for _, a := range w.setup.names() {
 			if !slices.Contains(plan, a) {
 				return a, nil
 			}
@@ -259,6 +281,10 @@ func (w *world) strike(ctx context.Context, t trial, r *record, fly func()) (oth
 	}
 	switch t.phase {
 	case beforeLoad, loading:
+		if w.setup.switches {
+			missed := w.strikeSwitch(ctx, t, r, fly, strike)
+			return "", errors.Join(missed, err)
+		}
 		missed := w.strikeLoading(ctx, t, r, strike)
 		return "", errors.Join(missed, err) // strike sets it
 	case between:
@@ -307,26 +333,23 @@ func (w *world) strikeLoading(ctx context.Context, t trial, r *record, strike fu
 	if err := w.undeploy(ctx); err != nil {
 		return err
 	}
-	if err := w.deploy(ctx); err != nil {
-		return err
-	}
-	quick := func() {}
-	if t.phase == loading {
-		quick = w.slow(ctx)
-	}
-	s, err := w.status(ctx)
-	for ; err == nil && t.phase == loading && s.Loaded == 0 && s.State != "ready"; s, err = w.status(ctx) {
+	quick := w.slow(ctx)
+	var s *cluster.Deployment
+	err := w.deploy(ctx)
+	for err == nil && (s == nil || s.State == "placing" || t.phase == loading && s.Loaded == 0 && s.State == "loading") {
+		s, err = w.status(ctx)
 	}
 	quick()
 	if err != nil {
 		return err
 	}
-	if len(s.Plan) > 0 {
-		w.pilot.plan = s.Nodes()
-		if !t.fault.coordinator {
-			if r.Node, err = w.choose(ctx, t); err != nil {
-				return err
-			}
+	if len(s.Plan) == 0 {
+		return fmt.Errorf("the deployment is not placed: %v", s)
+	}
+	w.original, w.pilot.plan = s, s.Participants()
+	if !t.fault.coordinator {
+		if r.Node, err = w.choose(ctx, t); err != nil {
+			return err
 		}
 	}
 	strike()
@@ -341,12 +364,29 @@ func (w *world) strikeLoading(ctx context.Context, t trial, r *record, strike fu
 	return nil
 }
 
+// strikeSwitch strikes while the second model replaces the first one on the GPUs.
+func (w *world) strikeSwitch(ctx context.Context, t trial, r *record, fly, strike func()) error {
+	fly()
+	err := until(ctx, answerWithin, "the second model is loaded", func(ctx context.Context) (bool, string) {
+		d, err := w.web.Deployment(ctx, secondDeployment)
+		if err != nil {
+			return false, err.Error()
+		}
+		if r.Phase = between; d.State == "loading" {
+			r.Phase = t.phase
+		}
+		return d.State == "loading" || d.State == "ready", d.String()
+	})
+	strike()
+	return err
+}
+
 // slow lets the agents run for a part of the time only, until quick is called: a small
 // model loads too fast to be hit.
 func (w *world) slow(ctx context.Context) (quick func()) {
 	const runs, rests = time.Millisecond, 30 * time.Millisecond
 	signal := func(s syscall.Signal) {
-		for _, a := range agents() {
+		for _, a := range w.setup.names() {
 			_ = w.c.Process(a).Signal(s) // one that is gone is found by the trial
 		}
 	}
@@ -470,8 +510,8 @@ func (w *world) judge(t trial, r *record, other string) {
 		case f.err != nil:
 			r.wrong("step %d: %v", f.step, f.err)
 			r.story.read(f.err.Error())
-		case f.digest != w.pilot.reference[f.step]:
-			r.wrong("step %d has other bits than without a fault: %s, not %s", f.step, f.digest, w.pilot.reference[f.step])
+		case f.digest != w.pilot.reference[f.stepOf]:
+			r.wrong("step %d has other bits than without a fault: %s, not %s", f.step, f.digest, w.pilot.reference[f.stepOf])
 		}
 		r.Repeats += max(0, f.attempt-1)
 		changed = changed || f.attempt > 1
@@ -491,7 +531,7 @@ func (w *world) judge(t trial, r *record, other string) {
 	if other != "" && !t.fault.coordinator && !r.story.tells(other) {
 		r.wrong("nothing that a user sees names %s", other)
 	}
-	for _, a := range agents() {
+	for _, a := range w.setup.names() {
 		if err := w.c.Process(a).Ended(); err != nil {
 			r.wrong("%v", err)
 		}

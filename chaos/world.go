@@ -26,9 +26,11 @@ import (
 const (
 	agentPort  = 7800
 	deployment = "picture"
-	pixels     = 128
-	textTokens = 5
-	steps      = 4 // of a picture; each has inputs of its own
+	// secondDeployment exists only in a setup that switches models.
+	secondDeployment = "second"
+	pixels           = 128
+	textTokens       = 5
+	steps            = 4 // of a picture; each has inputs of its own
 )
 
 // small is a FLUX that computes a step in a blink and yet needs two of the agents.
@@ -39,17 +41,36 @@ func small() flux.Model {
 	}
 }
 
-// agents have names that no sentence has by chance.
-func agents() []string { return []string{"anvil", "bellows", "chisel", "drill"} }
+// writeModels writes the checkpoints that dir lacks. The second model has other blocks and
+// nearly the same size.
+func writeModels(dir string) error {
+	if err := os.MkdirAll(dir, 0o700); err != nil {
+		return err
+	}
+	second := small()
+	second.Double, second.Single = 2, 8
+	for name, m := range map[string]flux.Model{deployment: small(), secondDeployment: second} {
+		file := filepath.Join(dir, name+".safetensors")
+		if _, err := os.Stat(file); err == nil {
+			continue
+		}
+		if err := weights.Write(file, weights.Entries(m.Build(arch.Options{}), func(string) tensor.DType { return tensor.BF16 })); err != nil {
+			return err
+		}
+	}
+	return nil
+}
 
-// world is a cluster on five hosts with one deployment, and what is known of it.
+// world is a running cluster of one setup, with the reference results of its deployments.
 type world struct {
+	setup        *setup
 	c            *cluster.Cluster
 	web          *cluster.Web
 	coordinators int
 	dir          string // outlives the cluster, for logs
 	disks        map[string]*disk
-	first        *cluster.Deployment
+	original     *cluster.Deployment // before the fault
+	outages      map[string]int      // by node, since the coordinators started
 	pilot        *pilot
 	// picture is the digest of the latent that distorch run makes without a fault.
 	picture string
@@ -59,22 +80,17 @@ type world struct {
 
 type worldConfig struct {
 	binary, dir string
-	memory      tensor.Bytes // of each agent
+	memory      tensor.Bytes // see setups
 	// coordinators: the second and third share the hosts of agents.
 	coordinators int
+	keepLogs     bool // of seeds that pass too
 }
 
-func newWorld(ctx context.Context, cfg worldConfig) (_ *world, err error) {
-	w := &world{coordinators: cfg.coordinators, dir: cfg.dir, disks: map[string]*disk{}}
+func newWorld(ctx context.Context, cfg worldConfig, s *setup) (_ *world, err error) {
+	w := &world{setup: s, coordinators: cfg.coordinators, dir: cfg.dir, disks: map[string]*disk{}, outages: map[string]int{}}
 	models := filepath.Join(cfg.dir, "models")
-	if err := os.MkdirAll(models, 0o700); err != nil {
+	if err := writeModels(models); err != nil {
 		return nil, err
-	}
-	file := filepath.Join(models, "small.safetensors")
-	if _, err := os.Stat(file); err != nil {
-		if err := weights.Write(file, weights.Entries(small().Build(arch.Options{}), func(string) tensor.DType { return tensor.BF16 })); err != nil {
-			return nil, err
-		}
 	}
 	defer func() {
 		if err != nil {
@@ -86,8 +102,8 @@ func newWorld(ctx context.Context, cfg worldConfig) (_ *world, err error) {
 		return nil, err
 	}
 	w.c, err = cluster.Start(ctx, cluster.Config{
-		Binary: cfg.binary, Dir: cfg.dir, Models: models, Calibrated: calibrated, Network: netns.Options{Hosts: 2 + len(agents())},
-		Coordinators: cfg.coordinators, Client: 1 + len(agents()),
+		Binary: cfg.binary, Dir: cfg.dir, Models: models, Calibrated: calibrated, Network: netns.Options{Hosts: s.clientHost() + 1},
+		Coordinators: cfg.coordinators, Client: s.clientHost(),
 		Env: []string{"DISTORCH_CHAOS_CLOCK=" + clockFile(cfg.dir), "DISTORCH_LOG_LEVEL=info"},
 		State: func(name string) (string, error) {
 			d, err := newDisk()
@@ -101,49 +117,70 @@ func newWorld(ctx context.Context, cfg worldConfig) (_ *world, err error) {
 	if err != nil {
 		return nil, err
 	}
-	for i, name := range agents() {
-		if err := w.c.Join(ctx, i+1, cluster.Member{Name: name, Threads: 1, Memory: cfg.memory}); err != nil {
+	for i, m := range s.agents {
+		if err := w.c.Join(ctx, i+1, m); err != nil {
 			return nil, err
 		}
 	}
 	if w.web, err = w.c.Web(ctx); err != nil {
 		return nil, err
 	}
+	return w, w.recordReferences(ctx)
+}
+
+// recordReferences deploys, and records the results and the state of the healthy cluster.
+func (w *world) recordReferences(ctx context.Context) (err error) {
 	if w.free, err = w.web.Nodes(ctx); err != nil {
-		return nil, err
+		return err
 	}
 	if err := w.deploy(ctx); err != nil {
-		return nil, err
+		return err
 	}
-	if w.first, err = w.ready(ctx, time.Minute); err != nil {
-		return nil, err
+	if _, err = w.ready(ctx, time.Minute); err != nil {
+		return err
 	}
-	if w.pilot, err = newPilot(ctx, w.web); err != nil {
-		return nil, err
+	if w.pilot, err = newPilot(ctx, w.web, w.setup.deployments()); err != nil {
+		return err
 	}
 	p, err := w.paint(ctx)
 	if err != nil {
-		return nil, err
+		return err
 	}
 	if err := p.finished(time.Minute, func() {}); err != nil {
-		return nil, err
+		return err
 	}
 	w.picture = p.digest
+	if w.original, err = w.status(ctx); err != nil {
+		return err
+	}
+	if len(w.original.Participants()) < 2 {
+		return fmt.Errorf("the plan is %s, but the faults need a plan on two nodes or more", w.original.Layout())
+	}
 	w.usage, err = w.measure()
-	return w, err
+	return err
 }
 
 func (w *world) host(name string) *netns.Host { return w.c.Network.Hosts()[w.c.HostOf(name)] }
 
-// deploy asks for the deployment and does not wait.
+// deploy creates the deployments and does not wait for them. An operator's deployment stays
+// loaded while it is idle, so that its plan can be compared after a fault.
 func (w *world) deploy(ctx context.Context) error {
-	spec := fmt.Sprintf(`{"model":"small","workload":{"width":%d,"height":%[1]d,"text_tokens":%d},"fit":"strict"}`, pixels, textTokens)
-	_, err := w.web.Call(ctx, "PUT", "/v1/deployments/"+deployment, []byte(spec))
-	return err
+	if !w.setup.switches {
+		args := []string{"deploy", deployment, "--model", deployment, "--workload", fmt.Sprintf("%dx%[1]d,tokens=%d", pixels, textTokens)}
+		_, err := w.c.Command(ctx, append(args, w.setup.flags...)...)
+		return err
+	}
+	for _, name := range w.setup.deployments() {
+		spec := fmt.Sprintf(`{"model":%q,"workload":{"width":%d,"height":%[2]d,"text_tokens":%d},"split":"layers"}`, name, pixels, textTokens)
+		if _, err := w.web.Call(ctx, "PUT", "/v1/deployments/"+name, []byte(spec)); err != nil {
+			return err
+		}
+	}
+	return nil
 }
 
 func (w *world) undeploy(ctx context.Context) error {
-	if _, err := w.web.Call(ctx, "DELETE", "/v1/deployments/"+deployment, nil); err != nil {
+	if _, err := w.c.Command(ctx, "undeploy", deployment); err != nil {
 		return err
 	}
 	return until(ctx, backWithin, "the deployment is gone and its memory free", func(ctx context.Context) (bool, string) {
@@ -161,17 +198,18 @@ func (w *world) status(ctx context.Context) (*cluster.Deployment, error) {
 	return w.web.Deployment(ctx, deployment)
 }
 
-// ready waits until all nodes are there and the deployment is ready.
+// ready waits until all nodes are there and the deployment is ready. Where models switch, it
+// may be evicted instead.
 func (w *world) ready(ctx context.Context, within time.Duration) (s *cluster.Deployment, err error) {
 	err = until(ctx, within, "all nodes and the deployment are ready", func(ctx context.Context) (bool, string) {
 		there, err := w.web.Nodes(ctx)
-		if err != nil || len(there) < len(agents()) {
+		if err != nil || len(there) < len(w.setup.agents) {
 			return false, fmt.Sprintf("nodes %v, %v", there, err)
 		}
 		if s, err = w.status(ctx); err != nil {
 			return false, err.Error()
 		}
-		return s.State == "ready", s.String()
+		return s.State == "ready" || w.setup.switches && s.State == "evicted", s.String()
 	})
 	return s, err
 }
