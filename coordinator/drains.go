@@ -11,7 +11,8 @@ import (
 )
 
 // unfinishedDrains maps a deployment's id to the ids of the drained nodes that it is leaving.
-// A drain is finished once the deployment is ready without these nodes.
+// A drain is finished once the deployment is ready without these nodes, or is unloaded from
+// the model cache.
 type unfinishedDrains map[string][]string
 
 // next returns the drains that are unfinished in st. A node that is only being stopped is
@@ -23,6 +24,9 @@ func (d unfinishedDrains) next(st *store.State) unfinishedDrains {
 	out := unfinishedDrains{}
 	for name, e := range st.Plans {
 		plan, id := e.Value, e.Value.GetDeploymentId()
+		if eviction := plan.GetEviction(); eviction != nil && !eviction.GetWaiting() {
+			continue // `distorch drain` has reported that nothing runs there
+		}
 		var nodes []string
 		for _, s := range store.Seats(plan) {
 			nodes = append(nodes, s.GetNode())
