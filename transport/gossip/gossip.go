@@ -475,7 +475,7 @@ type logWriter struct{ log *slog.Logger }
 func (w logWriter) Write(p []byte) (int, error) {
 	level := slog.LevelDebug
 	switch {
-	case bytes.Contains(p, []byte("Refuting a dead message")):
+	case bytes.Contains(p, []byte("Refuting a dead message")), bytes.Contains(p, []byte("Refuting an alive message")):
 		// The others remember this member's last process: every restart causes it.
 	case bytes.Contains(p, []byte(net.ErrClosed.Error())), bytes.Contains(p, []byte("Failed to send")):
 		// This member or its peer is stopping. A peer that has failed is reported as an Event.
