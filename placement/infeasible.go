@@ -36,7 +36,7 @@ func (e *InfeasibleError) Error() string {
 	if len(e.Offers) == 0 && len(e.Barred) > 0 {
 		return e.unusable()
 	}
-	div, unit := unitFor(max(e.Needs, e.Total))
+	div, unit := unitFor(cmp.Or(e.Needs, e.Total)) // a larger unit could round the need to 0.0
 	show := func(b Bytes) string { return fmt.Sprintf("%.1f", float64(b)/div) }
 	var b strings.Builder
 	fmt.Fprintf(&b, "%s: needs %s %s, nodes offer %s %s", e.Label, show(e.Needs), unit, show(e.Total), unit)
