@@ -71,7 +71,7 @@ func (e *UnknownModelError) Error() string {
 	if e.Nearest != "" {
 		hint = fmt.Sprintf(", did you mean %q?", e.Nearest)
 	}
-	return fmt.Sprintf("no block table of a model %q%s (known are %s)", e.Name, hint, strings.Join(e.Known, ", "))
+	return fmt.Sprintf("no supported model is named %q%s (supported are %s)", e.Name, hint, strings.Join(e.Known, ", "))
 }
 
 // WorkloadError is a workload that a model does not take.

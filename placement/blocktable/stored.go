@@ -5,6 +5,7 @@ package blocktable
 
 import (
 	"maps"
+	"regexp"
 	"slices"
 	"strings"
 
@@ -55,6 +56,9 @@ func ParseStored(name string) (placement.DType, bool) {
 	return placement.DType(low), slices.Contains(StoredDTypes(), placement.DType(low))
 }
 
+// dottedVersion matches a name that begins with a two-digit version, such as wan22 or "wan 2.2".
+var dottedVersion = regexp.MustCompile(`^([a-z]+)[-_ ]?(\d)\.?(\d)\b`)
+
 // Family are the models whose names begin with a name that is no model's, such as wan2.2,
 // flux or ltx, in the order they are listed. No number is cut, nor a word before its
 // third letter.
@@ -63,8 +67,12 @@ func Family(name string) (out []Known) {
 	if _, _, err := LookupVariant(name); err == nil || low == "" {
 		return nil
 	}
+	dotted := dottedVersion.ReplaceAllString(low, "$1$2.$3")
 	for _, k := range all() {
 		rest, ok := strings.CutPrefix(k.Name, low)
+		if !ok {
+			rest, ok = strings.CutPrefix(k.Name, dotted)
+		}
 		digit := func(c byte) bool { return '0' <= c && c <= '9' }
 		letter := func(c byte) bool { return 'a' <= c && c <= 'z' }
 		if ok && rest != "" && !(digit(rest[0]) && digit(low[len(low)-1])) && !(letter(rest[0]) && len(low) < 3) {

@@ -15,6 +15,7 @@ package catalogue
 
 import (
 	"fmt"
+	"regexp"
 	"strings"
 
 	"github.com/distorch/distorch/placement"
@@ -144,11 +145,14 @@ func short(folded string) string {
 	return folded
 }
 
+// shortSuper matches the end of a folded name that abbreviates SUPER, as rtx4070s and 4070tis do.
+var shortSuper = regexp.MustCompile(`(\d{4}(?:ti)?)s$`)
+
 // Lookup finds a device by name or alias, or by what its maker and nvidia-smi call
 // it, whatever the case, spaces and hyphens; the error is an
 // *[UnknownDeviceError].
 func Lookup(name string) (Entry, error) {
-	want := fold(name)
+	want := shortSuper.ReplaceAllString(fold(name), "${1}super")
 	for _, e := range Entries() {
 		for _, known := range append([]string{e.Name}, e.Aliases...) {
 			if fold(known) == want {

@@ -66,6 +66,7 @@ func TestUnknown(t *testing.T) {
 		"RTX 4090": "rtx4090", "rtx_4090": "rtx4090", "Arc A770": "arc-a770", "3090": "rtx3090", "GeForce RTX 3090": "rtx3090", "7900 XTX": "rx7900xtx",
 		"rtx5060": "rtx5060", "RTX 5060 Ti 16GB": "rtx5060ti", "rtx5060ti-8gb": "rtx5060ti-8gb", "4070 Ti Super": "rtx4070ti-super", "RX 9070 XT": "rx9070xt",
 		"NVIDIA GeForce RTX 4060 Laptop GPU": "rtx4060-laptop", "RTX 3070 Ti Mobile": "rtx3070ti-laptop", "rtx2080ti": "rtx2080ti", "rtx3060ti": "rtx3060ti",
+		"rtx4070s": "rtx4070-super", "4070 Ti S": "rtx4070ti-super", "L40S": "l40s",
 	} {
 		if e, err := catalogue.Lookup(name); err != nil || e.Name != want {
 			t.Errorf("%s finds %q, %v", name, e.Name, err)
