@@ -35,6 +35,7 @@ type world struct {
 	one          *stage.Stage
 	members      []*group.Member
 	conditioning engine.Buffer
+	leaderSplits bool
 }
 
 func newWorld(t *testing.T, members int, change ...func(member int, c *group.Config)) *world {
@@ -92,6 +93,12 @@ func (w *world) request(side int64, seed uint64, more ...string) (want []byte, r
 	for _, word := range more {
 		words[word] = 1
 	}
+	return w.requestOf(words, seed)
+}
+
+// requestOf is request for any words.
+func (w *world) requestOf(words map[string]int64, seed uint64) (want []byte, runs []*group.Run) {
+	w.t.Helper()
 	dims, err := w.one.Request(words)
 	if err != nil {
 		w.t.Fatal(err)
@@ -132,7 +139,7 @@ func (w *world) request(side int64, seed uint64, more ...string) (want []byte, r
 // forward runs members by these weights; stop may be nil.
 func (w *world) forward(runs []*group.Run, stop func() bool, local *group.Local, weights ...float64) ([]byte, error) {
 	var all errgroup.Group
-	split := group.Split(runs[0].Tokens(), weights...)
+	split := w.split(runs[0], weights)
 	for i, r := range runs[:len(weights)] {
 		all.Go(func() error {
 			_, err := r.Do(w.t.Context(), group.Forward{Conditioning: w.conditioning, Shares: split, Heads: weights, Rank: i, Exchange: local.Of(i), Stop: stop})
@@ -441,4 +448,12 @@ func TestShareOfWorkDone(t *testing.T) {
 			t.Errorf("step %d did %v of its work, %v", step, share, err)
 		}
 	}
+}
+
+// split partitions the tokens as the leader does if it must have some streams, else evenly by weight.
+func (w *world) split(leader *group.Run, weights []float64) []shares.Span {
+	if w.leaderSplits {
+		return leader.Split(weights...)
+	}
+	return group.Split(leader.Tokens(), weights...)
 }

@@ -114,6 +114,7 @@ func (c *Cut) Without(p *graph.Program, streams ...string) (*Cut, error) {
 	}
 	spare := func(of *part, b *block) *part {
 		reduced, needed := *of, b.needs(absent)
+		b.markNeededByOthers(needed, of.deal.live, absent)
 		reduced.skip = make([]bool, len(needed))
 		for i := range needed {
 			reduced.skip[i] = !needed[i]

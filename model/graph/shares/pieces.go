@@ -80,6 +80,25 @@ func (b *block) needs(absent func(rows) bool) []bool {
 	return needed
 }
 
+// markNeededByOthers adds the nodes that a member computes for the tokens that it lacks. These
+// are the keys and values that those tokens attend to, as LTX-2's sound does to the video. If
+// heads are partitioned, they include the attention itself.
+func (b *block) markNeededByOthers(needed, live []bool, absent func(rows) bool) {
+	isPresent := func(_ int, id graph.ValueID) bool { return !absent(b.values[id].rows) }
+	for i := range b.Nodes {
+		n := &b.Nodes[i]
+		if !live[i] || !b.gathers(n) {
+			continue
+		}
+		needed[i] = needed[i] || b.heads
+		for k, id := range b.reads(n) {
+			if b.heads || slices.Contains(b.exchanged(n), k) {
+				b.visit([]graph.ValueID{id}, needed, isPresent)
+			}
+		}
+	}
+}
+
 // visit marks the nodes that values are made by, as far as enter lets it.
 func (b *block) visit(ids []graph.ValueID, seen []bool, enter func(node int, id graph.ValueID) bool) {
 	for left := slices.Clone(ids); len(left) > 0; {
