@@ -25,7 +25,7 @@ export GOFLAGS := -buildvcs=false
 # Packages whose tests are arithmetic: minutes under the race detector, seconds
 # without. Their concurrency is tested on other packages' terms (equal bits at
 # every thread count).
-PLAIN := agent/engine,coordinator/runcore,model,placement,bench,verify
+PLAIN := agent/engine,coordinator/runcore,internal/planner,model,placement,bench,verify
 
 # The golden folders that this build answers for, a line for each family.
 GOLDEN_CASES := tables safetensors bad/safetensors bad/gguf bad/model
