@@ -34,14 +34,22 @@ func requests() []request {
 	}
 }
 
+// buildWithoutRaceDetector returns the path of a new distorch program. Planning takes ten times
+// as long with the race detector.
+func buildWithoutRaceDetector(t *testing.T) string {
+	t.Helper()
+	program := filepath.Join(t.TempDir(), "distorch")
+	if out, err := exec.CommandContext(t.Context(), "go", "build", "-trimpath", "-o", program, ".").CombinedOutput(); err != nil {
+		t.Fatalf("%v: %s", err, out)
+	}
+	return program
+}
+
 // TestHardwarePages: docs/hardware has a page for each example, with what plan
 // prints.
 func TestHardwarePages(t *testing.T) {
 	const docs, examples = "docs/hardware/", "examples/clusters/"
-	program := filepath.Join(t.TempDir(), "distorch") // without the race detector, which takes ten times as long
-	if out, err := exec.CommandContext(t.Context(), "go", "build", "-trimpath", "-o", program, ".").CombinedOutput(); err != nil {
-		t.Fatalf("%v: %s", err, out)
-	}
+	program := buildWithoutRaceDetector(t)
 	t.Chdir("../..")
 	files, err := filepath.Glob(examples + "*.yaml")
 	if err != nil || len(files) == 0 {

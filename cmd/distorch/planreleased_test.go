@@ -4,13 +4,12 @@
 package main
 
 import (
-	"bytes"
 	"crypto/sha256"
 	"encoding/json"
 	"fmt"
-	"io"
 	"maps"
 	"os"
+	"os/exec"
 	"path/filepath"
 	"slices"
 	"strings"
@@ -56,14 +55,19 @@ func TestReleasedPlanJSON(t *testing.T) {
 	}
 	fieldList, recorded, _ := strings.Cut(string(text), "\n")
 	released := strings.Fields(fieldList)
+	program := buildWithoutRaceDetector(t)
 	var lines strings.Builder
 	for _, c := range releasedPlanCases() {
 		words := strings.Fields(c)
 		args := append([]string{"plan", "-o", "json", "--cluster", filepath.Join("..", "..", "examples", "clusters", words[0]+".yaml")}, words[1:]...)
-		var out bytes.Buffer
-		code := (&app{stdout: &out, stderr: io.Discard}).run(t.Context(), args)
+		cmd := exec.CommandContext(t.Context(), program, args...)
+		out, err := cmd.Output()
+		code := cmd.ProcessState.ExitCode()
+		if code < 0 {
+			t.Fatalf("%s: %v", c, err)
+		}
 		plan := map[string]any{}
-		if err := json.Unmarshal(out.Bytes(), &plan); err != nil && out.Len() > 0 {
+		if err := json.Unmarshal(out, &plan); err != nil && len(out) > 0 {
 			t.Fatalf("%s: %v", c, err)
 		}
 		plan, _ = releasedPart(plan, "", released).(map[string]any)
