@@ -53,6 +53,16 @@ type pendingReturn struct {
 type returnInputs struct {
 	cluster                 shape
 	nexts, claims, flapping int
+	newestClaim             int64 // revision; one claim may replace another between two checks
+}
+
+// returnInputsOf returns the inputs of a state in which the given number of nodes is flapping.
+func returnInputsOf(st *store.State, flapping int) returnInputs {
+	in := returnInputs{cluster: shapeOf(st), nexts: len(st.Nexts), claims: len(st.Claims), flapping: flapping}
+	for _, e := range st.Claims {
+		in.newestClaim = max(in.newestClaim, e.Revision)
+	}
+	return in
 }
 
 // returnToFormer moves idle deployments back to their former plans. It replaces a plan in place,
@@ -94,7 +104,7 @@ func (m *mover) decideReturn(st *store.State, name string) *pendingReturn {
 		r = &pendingReturn{}
 		m.returns[name] = r
 	}
-	if now := (returnInputs{shapeOf(st), len(st.Nexts), len(st.Claims), len(m.detector.flapping())}); now != r.inputs {
+	if now := returnInputsOf(st, len(m.detector.flapping())); now != r.inputs {
 		r.inputs, r.Return = now, reconcile.PlanReturn(m.snapshot(st), name)
 	}
 	return r

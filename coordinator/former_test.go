@@ -106,3 +106,13 @@ func TestReturnAndHold(t *testing.T) {
 		t.Errorf("status has the quarantines %v", d.Quarantines)
 	}
 }
+
+// A decision that evicts an idle cache entry must not outlive a new claim on that entry.
+func TestReturnIsDecidedAgainForAnotherClaim(t *testing.T) {
+	claimed := func(entry string, revision int64) returnInputs {
+		return returnInputsOf(&store.State{Claims: map[store.NodeOf]store.Entry[*pb.ClaimRecord]{{Of: entry, Node: "one"}: {Revision: revision}}}, 0)
+	}
+	if claimed("x", 5) == claimed("y", 7) {
+		t.Error("the decision is kept although another entry is in use now")
+	}
+}
