@@ -111,7 +111,7 @@ type begun struct {
 // BeginRun takes what a run's forwards have in common. It fails when the deployment
 // does not exist, has no plan, or is smaller than the request; for a run without a name
 // also when it is not ready, or a stage does not take it.
-func (s *Server) BeginRun(ctx context.Context, req *pb.BeginRunRequest) (*pb.BeginRunResponse, error) {
+func (s *Server) BeginRun(ctx context.Context, req *pb.BeginRunRequest) (_ *pb.BeginRunResponse, err error) {
 	if err := s.allow(ctx); err != nil {
 		return nil, err
 	}
@@ -127,7 +127,11 @@ func (s *Server) BeginRun(ctx context.Context, req *pb.BeginRunRequest) (*pb.Beg
 	if err != nil {
 		return nil, toStatus(err)
 	}
-	defer unhold()
+	defer func() {
+		if unhold(); err != nil && !s.Begun(run.Client, run.Deployment, run.Run) {
+			s.releaseCached(run) // a refused run has no id by which its client could end it
+		}
+	}()
 	d, err := s.awaitCached(ctx, req.Deployment)
 	if err != nil {
 		return nil, err

@@ -4,9 +4,11 @@
 package assemble
 
 import (
+	"context"
 	"encoding/json"
 	"errors"
 	"fmt"
+	"log/slog"
 	"net/http"
 	"os"
 	"path/filepath"
@@ -15,6 +17,7 @@ import (
 	"strings"
 	"sync"
 	"testing"
+	"time"
 
 	"google.golang.org/grpc"
 
@@ -36,15 +39,28 @@ func newCacheRig(t *testing.T, change ...func(*config.Config)) *cacheRig {
 	t.Helper()
 	r := &cacheRig{T: t, config: testConfig(t.TempDir())}
 	r.conn = operator(t, startCoordinator(t, testConfig(t.TempDir())))
-	r.config.Agent.Engine = "native"
+	r.config.Agent.Name, r.config.Agent.Engine = "pc", "native"
 	r.config.Agent.Devices = []config.Device{{Name: "sim:0", Memory: 26e6, H2D: 4e8}, {Name: "cpu", Off: true}}
 	for _, f := range change {
 		f(r.config)
 	}
-	r.agent = startAgentWith(t, "pc", token(t, r.conn), r.config)
+	if err := JoinCluster(t.Context(), openDir(t, r.config.DataDir), token(t, r.conn), "pc"); err != nil {
+		t.Fatal(err)
+	}
+	r.startAgent()
 	cond, step := request(t, "large red circle on blue")
 	r.inputs = slices.Concat(cond, step)
 	return r
+}
+
+// startAgent starts the agent without periodic scans of its folders. A scan would detect
+// scrambleUnnoticed by the file's change time.
+func (r *cacheRig) startAgent() {
+	r.Helper()
+	dir := openDir(r.T, r.config.DataDir)
+	r.agent = start(r.T, "agent pc", func(ctx context.Context, ready func(string)) error {
+		return Agent{Config: r.config, Dir: dir, Version: "test", Log: slog.New(slog.DiscardHandler), Measure: rates, LookEvery: time.Hour, Ready: ready}.Run(ctx)
+	})
 }
 
 // load deploys the demo model as the node pack does.
@@ -130,7 +146,7 @@ func TestCacheSwitchesModels(t *testing.T) {
 	r.expect(c, "a:evicted:ram demo:evicted:ram")
 	r.image(c, "a")
 	r.agent.stop()
-	startAgentWith(t, "pc", "", r.config)
+	r.startAgent()
 	r.expect(c, "a:evicted:unloaded demo:evicted:unloaded")
 	if r.image(c, "demo") != want {
 		t.Error("the model gives another output after a restart")
@@ -243,6 +259,14 @@ func TestCacheRefusesWhatFitsNowhere(t *testing.T) {
 	}
 	c.json("POST", "/v1/free", map[string]bool{"unload_models": false})
 	r.expect(c, "a:ready:gpu")
+
+	tooLarge := map[string]int64{"width": 4096, "height": 4096, "text_tokens": 5, "batch": 1}
+	if _, err := pb.NewEndpointClient(r.conn).BeginRun(t.Context(), &pb.BeginRunRequest{Deployment: "a", Dims: tooLarge}); err == nil {
+		t.Error("a run that is too large for the deployment begins")
+	}
+	if v := c.json("POST", "/v1/free", nil); fmt.Sprint(v) != "map[deferred:[] freed:[a]]" {
+		t.Errorf("free after a refused run: %v", v)
+	}
 }
 
 func TestCacheEvictsAPairAsOne(t *testing.T) {
