@@ -14,23 +14,6 @@ import (
 	"github.com/distorch/distorch/store"
 )
 
-// evictedStage is a stage whose weights are in RAM. It is not served.
-type evictedStage struct{ stage *stage.Stage }
-
-// Release implements releaser.
-func (e *evictedStage) Release() *stage.Stage {
-	st := e.stage
-	e.stage = nil
-	return st
-}
-
-// Close implements hosted.
-func (e *evictedStage) Close() {
-	if st := e.Release(); st != nil {
-		st.Close()
-	}
-}
-
 // staysInRAM reports whether the wanted plan, which may be nil, keeps the held stages in RAM.
 func (h *held) staysInRAM(want *pb.Plan) bool {
 	return !h.failed && same(want.GetEviction().GetInRam(), h.plan)
@@ -60,7 +43,7 @@ func (h *held) evictToRAM(ctx context.Context) error {
 	for i, s := range h.stages {
 		if r, ok := s.(releaser); ok {
 			st := r.Release()
-			h.stages[i] = &evictedStage{st}
+			h.stages[i] = &retired{st}
 			stages = append(stages, st)
 		}
 	}

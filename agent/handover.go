@@ -18,8 +18,8 @@ type releaser interface {
 	Release() *stage.Stage
 }
 
-// retired is a stage of a replaced plan. It is no longer served, and holds only weights
-// for its successor. stage is nil if it was freed or handed over.
+// retired is a stage of a replaced or evicted plan. It is no longer served, and holds only
+// weights for its successor. stage is nil if it was freed or handed over.
 type retired struct{ stage *stage.Stage }
 
 // Release hands the stage to the caller, who must close it.
