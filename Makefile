@@ -142,8 +142,8 @@ test-chart: ## what the Helm chart writes, for each file of values in charts/dis
 test-image: $(BIN)/distorch ## the container image: its program run from nothing else, and a push to a registry of the test's (Linux)
 	DISTORCH_BIN=$(CURDIR)/$(BIN)/distorch $(GO) -C tools test ./image
 
-test-chaos: $(BIN)/distorch-chaos ## 30 faults on a cluster of five hosts in network namespaces (Linux, as root)
-	$(GO) run ./chaos -seeds 1-30 -again -where-possible $(CHAOSFLAGS)
+test-chaos: $(BIN)/distorch-chaos ## 37 faults on five kinds of cluster in network namespaces (Linux, as root)
+	$(GO) run ./chaos -seeds 1-37 -again -where-possible $(CHAOSFLAGS)
 
 SEEDS ?= 1-300
 chaos: $(BIN)/distorch-chaos ## SEEDS=1-300: a fault for each seed, in every phase of a picture; goes on where it stopped
