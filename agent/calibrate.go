@@ -210,7 +210,7 @@ func (a *Agent) describe(ctx context.Context) *pb.NodeRecord {
 		Copies:                true,
 		Beside:                true,
 		Members:               true,
-		Sharing:               3,
+		Sharing:               4,
 		Pipelines:             true,
 		Ranks:                 true,
 		Kv8:                   true,

@@ -9,6 +9,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/distorch/distorch/model/arch/ltx2"
 	"github.com/distorch/distorch/model/graph"
 	"github.com/distorch/distorch/model/graph/shares"
 	"github.com/distorch/distorch/model/tensor"
@@ -140,9 +141,10 @@ const native = "native/"
 
 // What members of a level of sharing know.
 const (
-	sharing         = 1 // to attend heads for all tokens, and to do without some streams
-	sharingAnywhere = 2 // the same on devices that are no native ones
-	sharingLoans    = 3 // to keep blocks in other nodes' RAM, and those of members in its own
+	sharing          = 1 // to attend heads for all tokens, and to do without some streams
+	sharingAnywhere  = 2 // the same on devices that are no native ones
+	sharingLoans     = 3 // to keep blocks in other nodes' RAM, and those of members in its own
+	sharingForOthers = 4 // to compute the keys and values that only an omitted stream reads
 )
 
 // plain says whether members are asked for K and V of their tokens alone, and have all weights,
@@ -152,6 +154,15 @@ func (w *world) plain(dtype string) bool {
 		return n.Members && (n.Sharing < sharing || n.Sharing < sharingAnywhere && slices.ContainsFunc(n.Devices, func(d Device) bool {
 			return d.class(dtype) != "" && !strings.HasPrefix(d.class(dtype), native)
 		}))
+	})
+}
+
+// mustHoldAllStreams reports whether every member needs the weights of all token streams.
+// LTX-2's sound has its own keys and values of the video. An agent below sharingForOthers
+// skips them if it has no sound tokens, and the output is then wrong.
+func (w *world) mustHoldAllStreams(m *Model) bool {
+	return m.Arch == (ltx2.Family{}).Name() && slices.ContainsFunc(w.nodes, func(n Node) bool {
+		return n.Members && n.Sharing < sharingForOthers
 	})
 }
 

@@ -248,3 +248,26 @@ func TestMembersReadTheFileOnce(t *testing.T) {
 		t.Errorf("%d bytes, and %d beside a slow disk", alike, unlike)
 	}
 }
+
+// Agents of earlier releases compute LTX-2 incorrectly if they omit a stream of tokens.
+func TestOldMembersHoldAllStreamsOfLTX2(t *testing.T) {
+	for _, x := range []struct {
+		arch    string
+		sharing uint32
+		omits   bool
+	}{{"ltx2", sharingLoans, false}, {"ltx2", sharingForOthers, true}, {"flux", sharingLoans, true}} {
+		c := newCluster()
+		c.snapshot.Models[0].Arch = x.arch
+		for name, level := range map[string]uint32{"a": sharingForOthers, "b": x.sharing} {
+			n := c.node(name, 60e9)
+			n.Members, n.Sharing = true, level
+		}
+		p := Propose(c.snapshot, fluxSpec(Spec{Split: "tokens"}))
+		if p.Err != nil {
+			t.Fatal(p.Err)
+		}
+		if members := p.Plan.Stages[0].Members; len(members) != 2 || (len(members[1].Without) > 0) != x.omits {
+			t.Errorf("%+v: members %+v", x, members)
+		}
+	}
+}

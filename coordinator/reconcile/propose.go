@@ -278,7 +278,7 @@ func (w *world) problem(in *inputs, form int) placement.Problem {
 		c.Split = placement.SplitLayers
 	}
 	nodes, m := w.offer(in, form, slack), in.table.model(form, own)
-	if w.plain(in.dtype) {
+	if w.plain(in.dtype) || w.mustHoldAllStreams(in.model) {
 		c.Exchange, m.Lesser = placement.ExchangeRows, 0
 	} else if w.headless(in) {
 		c.Exchange = placement.ExchangeRows

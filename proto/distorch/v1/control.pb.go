@@ -931,6 +931,7 @@ type NodeRecord struct {
 	// for all tokens, do without weights of tokens that it never has, and be several
 	// members, or pipelines, by a device each. 2: the first two also on devices that are no
 	// native ones. 3: also keep blocks in other nodes' RAM, and keep those of members.
+	// 4: also compute the keys and values that only an omitted stream of tokens reads.
 	Sharing       uint32 `protobuf:"varint,220,opt,name=sharing,proto3" json:"sharing,omitempty"`
 	Ranks         bool   `protobuf:"varint,240,opt,name=ranks,proto3" json:"ranks,omitempty"`                                     // its devices may share the weights of a stage's blocks
 	Kv8           bool   `protobuf:"varint,340,opt,name=kv8,proto3" json:"kv8,omitempty"`                                         // as a member it gives K and V in 8 bits where a stage says so
