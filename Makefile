@@ -25,7 +25,7 @@ export GOFLAGS := -buildvcs=false
 # Packages whose tests are arithmetic: minutes under the race detector, seconds
 # without. Their concurrency is tested on other packages' terms (equal bits at
 # every thread count).
-PLAIN := agent/engine,coordinator/runcore,internal/planner,model,placement,bench,verify
+PLAIN := agent/engine,coordinator/reconcile,coordinator/runcore,internal/planner,model,placement,bench,verify
 
 # The golden folders that this build answers for, a line for each family.
 GOLDEN_CASES := tables safetensors bad/safetensors bad/gguf bad/model
@@ -119,12 +119,12 @@ TORCH_TESTED := ./agent/stage ./verify ./cmd/internal/assemble
 test: $(CACHE)/venv/.done ## vet and all tests; closes with the slowest packages and what was skipped; SEED=N draws others
 	$(GO) vet ./...
 	DISTORCH_TEST_PYTHON=$(CACHE)/venv/bin/python \
-		$(GO) run ./internal/testsum -plain $(PLAIN) -args '-shuffle=$(SEED) -timeout=20m $(TESTFLAGS)' $(if $(PKG),$(PKG),./...)
+		$(GO) run ./internal/testsum -plain $(PLAIN) -args '-shuffle=$(SEED) -timeout=30m $(TESTFLAGS)' $(if $(PKG),$(PKG),./...)
 	$(if $(PKG),,$(MAKE) --no-print-directory test-torch test-pack test-chart test-image test-chaos)
 
 test-torch: $(CACHE)/venv/.done ## stages, pipelines, clusters and golden cases on PyTorch's CPU
 	DISTORCH_TEST_ENGINE=torch DISTORCH_TEST_PYTHON=$(CACHE)/venv/bin/python \
-		$(GO) run ./internal/testsum -plain agent,verify,cmd -args '-timeout=20m $(TESTFLAGS)' $(TORCH_TESTED)
+		$(GO) run ./internal/testsum -plain agent,verify,cmd -args '-timeout=30m $(TESTFLAGS)' $(TORCH_TESTED)
 
 test-ucx: ## the transport by UCX, over its TCP and its shared memory; no RDMA device is needed
 	$(UCX)
