@@ -288,7 +288,8 @@ func (c *Coordinator) proposeWorkload(ctx context.Context, st *store.State, spec
 func (s sized) refusal(name string) error {
 	for _, p := range s.proposals {
 		if p.Err != nil {
-			return status.Errorf(codes.FailedPrecondition, "deployment %s fits nowhere: %v", name, p.Err)
+			why := strings.TrimPrefix(p.Err.Error(), "deployment "+name+": ")
+			return status.Errorf(codes.FailedPrecondition, "deployment %s fits nowhere: %s", name, why)
 		}
 	}
 	return nil
