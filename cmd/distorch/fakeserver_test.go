@@ -57,6 +57,8 @@ type fakeServer struct {
 	ended  int
 	forgot bool // one forward has been answered that its conditioning is missing
 	hashed bool // the copies of demo.safetensors have been read
+
+	drained bool // node a was drained, so its stage has moved to node e
 }
 
 // startFake serves until ctx ends; done is closed when all of it has ended.
@@ -185,6 +187,9 @@ func (f *fakeServer) Cordon(_ context.Context, r *pb.CordonRequest) (*pb.CordonR
 	case r.Node != "a":
 		return nil, status.Errorf(codes.NotFound, "no node %q here; did you mean %q? (`distorch nodes` lists them)", r.Node, "a")
 	case !r.Lift && !r.Look:
+		f.mu.Lock()
+		defer f.mu.Unlock()
+		f.drained = f.drained || r.Drain
 		out.Staying = []*pb.Staying{{Deployment: "flux"}}
 	}
 	return out, nil
@@ -456,6 +461,9 @@ func (f *fakeServer) Status(_ context.Context, r *pb.StatusRequest) (*pb.StatusR
 		d := &pb.DeploymentStatus{Spec: s, Plan: f.plan(s), Ready: f.asked[name] > 2, Message: "stage 1 on b: loading"}
 		if d.Ready {
 			d.Message = "ready"
+		}
+		if f.drained {
+			d.Plan.Stages[0].Node, d.Plan.Stages[0].NodeName = "n-e", "e"
 		}
 		if name == "unplaced" && !d.Ready {
 			d.Plan = nil
