@@ -221,6 +221,7 @@ func TestPlanRoundTrip(t *testing.T) {
 	var p reconcile.Plan
 	n := 0
 	fill(reflect.ValueOf(&p).Elem(), &n)
+	p.Barred[0].Lifted = false // derived from the quarantine records for each snapshot
 	if diff := cmp.Diff(p, planFromProto(p.Deployment, planToProto(&p))); diff != "" {
 		t.Error(diff)
 	}
