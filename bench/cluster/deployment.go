@@ -78,14 +78,14 @@ func (d *Deployment) Participants() (all []string) {
 func (d *Deployment) Layout() string {
 	var stages []string
 	for _, s := range d.Plan {
-		text := fmt.Sprintf("%s/%s %d blocks", s.Node, s.Device, s.Blocks)
+		parts := []string{fmt.Sprintf("%s/%s %d blocks", s.Node, s.Device, s.Blocks)}
 		for _, m := range s.Members[min(1, len(s.Members)):] {
-			text += " with " + m.Node
+			parts = append(parts, "with "+m.Node)
 		}
 		for _, t := range s.Tiers {
-			text += strings.TrimRight(fmt.Sprintf(" %d-%d:%s %s", t.First, t.First+t.Blocks-1, t.Tier, t.Node), " ")
+			parts = append(parts, strings.TrimRight(fmt.Sprintf("%d-%d:%s %s", t.First, t.First+t.Blocks-1, t.Tier, t.Node), " "))
 		}
-		stages = append(stages, text)
+		stages = append(stages, strings.Join(parts, " "))
 	}
 	return "[" + strings.Join(stages, ", ") + "]"
 }

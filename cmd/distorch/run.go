@@ -198,11 +198,8 @@ const (
 
 // sample makes the picture that the flags ask for.
 func (a *app) sample(cmd *cobra.Command, o *operator, deployment string, f *runFlags, format output.Format) (err error) {
-	request, status, err := f.request(cmd, o, deployment)
+	request, status, err := f.admittedRequest(cmd, o, deployment)
 	if err != nil {
-		return err
-	}
-	if err := admit(cmd.Context(), o, status.GetSpec(), request); err != nil {
 		return err
 	}
 	if f.count > 1 {
@@ -279,6 +276,15 @@ func (a *app) sample(cmd *cobra.Command, o *operator, deployment string, f *runF
 		}
 	}
 	return broken
+}
+
+// admittedRequest returns the request after checking that the deployment takes its size.
+func (f *runFlags) admittedRequest(cmd *cobra.Command, o *operator, deployment string) (picture.Request, *pb.DeploymentStatus, error) {
+	request, status, err := f.request(cmd, o, deployment)
+	if err != nil {
+		return request, nil, err
+	}
+	return request, status, admit(cmd.Context(), o, status.GetSpec(), request)
 }
 
 // request finds the deployment and its model and reads the text.

@@ -59,8 +59,8 @@ func (o *owner) evictFor(p *placed, f *flight) bool {
 			p.restage(st)
 		}
 	}
-	p.prepared(f.staged, f.call.forward.Conditioning, f.conditioning) // the stages' replies call launch
-	return true
+	_, fault := p.prepared(f.staged, f.call.forward.Conditioning, f.conditioning) // the stages' replies call launch
+	return fault == nil
 }
 
 // restage has the stages drop a run, and gives it a new id under which it is announced again.

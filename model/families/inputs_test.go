@@ -32,7 +32,7 @@ func TestReferenceMethodsFollowComfyUI(t *testing.T) {
 		"flux2-dev":      {"index", "index", "offset", "uxo", refused, "offset", "offset"},
 		"qwen-image":     {"index", "index", "offset", "offset", zero, "negative_index", "offset"},
 		"qwen-image-2.1": {"index", "index", "index", "index", "index", "index", "index"},
-		"krea2-turbo":          {"index", "index", "offset", "uxo", zero, "index", "index"},
+		"krea2-turbo":    {"index", "index", "offset", "uxo", zero, "index", "index"},
 	} {
 		references := publishedParams(t, model).Traits().References
 		var got []string

@@ -218,12 +218,7 @@ func (c Coordinator) run(ctx context.Context, running *atomic.Pointer[ending]) (
 		return room(c.Dir, err)
 	}
 	ui.serve(co)
-	if c.Metrics != nil {
-		defer c.Metrics.Coordinator(co, n.Host(), ep.Open, ui.levels())()
-		if k.etcd != nil {
-			c.Metrics.Etcd()
-		}
-	}
+	defer c.registerMetrics(co, n, ep, ui, k.etcd != nil)()
 	p := parts{
 		co: co, out: out, node: n, store: st, council: k, clients: clients, ui: ui, endpoint: ep, brought: brought, web: ws,
 		whereabouts: func(ctx context.Context) error { return c.whereabouts(ctx, n, st, etcd, k, cluster) },
@@ -234,6 +229,19 @@ func (c Coordinator) run(ctx context.Context, running *atomic.Pointer[ending]) (
 	}
 	p.answer(cluster)
 	return c.serve(ctx, p)
+}
+
+// registerMetrics registers the coordinator's metrics, if they are served, and returns the
+// function that unregisters them.
+func (c Coordinator) registerMetrics(co *coordinator.Coordinator, n *node.Node, ep *endpoint.Server, ui *comfyAPI, embedsEtcd bool) (unregister func()) {
+	if c.Metrics == nil {
+		return func() {}
+	}
+	unregister = c.Metrics.Coordinator(co, n.Host(), ep.Open, ui.levels())
+	if embedsEtcd {
+		c.Metrics.Etcd()
+	}
+	return unregister
 }
 
 // https is what clients reach, and what they bring.
