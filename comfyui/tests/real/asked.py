@@ -19,6 +19,10 @@ from workflows import inputs
 
 RECORD = pathlib.Path(__file__).resolve().parents[1] / "models.json"
 LIMIT = 1e-4
+# These nodes multiply the timestep by 1,000, and the demo model does so again. At angles of a
+# million radians the last bit of a frequency matters, and PyTorch's exp rounds it differently
+# on different CPUs (docs/numerics.md).
+WIDER_LIMITS = {"ModelSamplingSD3": 5e-3, "MiniMaxH3SigmaShift": 5e-3}
 STEPS = 3
 SMALL = {"width": 128, "height": 128, "batch_size": 1}
 
@@ -134,7 +138,7 @@ def answer(comfy, name: str, info: dict, remote, local) -> str:
     if hasattr(ours, "shape") and hasattr(theirs, "shape"):
         if ours.isfinite().all() or theirs.isfinite().all():
             d = distance(ours, theirs) if theirs.any() else float(ours.any())
-            return "equal" if d <= LIMIT else f"WRONG: {d:.1e} from a local MODEL"
+            return "equal" if d <= WIDER_LIMITS.get(name, LIMIT) else f"WRONG: {d:.1e} from a local MODEL"
         return "as local"
     return "equal" if ours == theirs else f"WRONG: {str(ours)[:200]}; a local MODEL: {str(theirs)[:200]}"
 

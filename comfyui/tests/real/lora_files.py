@@ -106,7 +106,8 @@ class LoRAFiles(unittest.TestCase):
             ("ltxv", "", "128x128,frames=17,tokens=16,batch=1"),
             ("ltx2", "", "192x128,frames=17,tokens=16,batch=1"),
             ("flux2", "", "256x256,tokens=512,batch=1"),
-            *((name, "", IMAGE) for name in ("qwen_image", "chroma", "krea2", "sd35", "lumina2", "z_image")),
+            ("sd35", "", "128x128,tokens=16,batch=1"),  # its position table ends there
+            *((name, "", IMAGE) for name in ("qwen_image", "chroma", "krea2", "lumina2", "z_image")),
         ):
             if family not in info["input"]["required"]["family"][0]:
                 row(f"{family}: this ComfyUI does not know it", "-")
