@@ -60,7 +60,8 @@ func manyLoRAFigures(ctx context.Context, o *options, r *report) (err error) {
 		if startErr != nil {
 			return startErr
 		}
-		defer func() { err = errors.Join(err, c.Stop()) }()
+		// Stop reports a process that has ended as a failure, so the node is started once more.
+		defer func() { err = errors.Join(err, c.Restart(ctx, loraNode), c.Stop()) }()
 		if err := errors.Join(awaitListed(ctx, c, of.loras+1), c.Process(loraNode).Stop()); err != nil {
 			return err
 		}
