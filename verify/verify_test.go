@@ -408,7 +408,7 @@ func TestWhatCannotRunFailsByName(t *testing.T) {
 		want   string
 	}{
 		"option":       {change: func(c map[string]any) { c["options"] = map[string]any{"steps": 3} }, want: "option steps"},
-		"method":       {change: func(c map[string]any) { c["options"] = map[string]any{"ref_latents_method": "spiral"} }, want: `ref_latents_method is "spiral", known are [offset index uxo]`},
+		"method":       {change: func(c map[string]any) { c["options"] = map[string]any{"ref_latents_method": "index_timestep_zero"} }, want: `reference method "index_timestep_zero" is not supported for this model; use one of offset, index, uxo`},
 		"lora":         {change: func(c map[string]any) { c["lora"] = "lora.safetensors" }, want: "LoRA"},
 		"architecture": {change: func(c map[string]any) { c["architecture"] = "wan" }, want: `architecture "wan"`},
 		"other file":   {change: func(c map[string]any) { c["model"] = "io.safetensors" }, want: "io.safetensors: not supported"},
