@@ -91,17 +91,17 @@ REGISTRY :=
 endif
 
 # Files are dated by the commit, so that it gives the same bytes again.
-PACKAGING = $(GO) run ./packaging -nfpm $(CACHE)/bin/nfpm -imager $(CACHE)/bin/image -registry '$(REGISTRY)' -version '$(VERSION)' -time $$(git log -1 --format=%ct 2>/dev/null || echo 0) -ldflags '$(LDFLAGS)'
+PACKAGING = $(CACHE)/bin/packaging -nfpm $(CACHE)/bin/nfpm -imager $(CACHE)/bin/image -registry '$(REGISTRY)' -version '$(VERSION)' -time $$(git log -1 --format=%ct 2>/dev/null || echo 0) -ldflags '$(LDFLAGS)'
 
 dist: ## archives, packages, image, chart and install scripts of this version into dist/; SYSTEMS='linux/amd64 ...' for fewer systems
 	@mkdir -p $(CACHE)/bin
-	$(GO) -C tools build -o $(CACHE)/bin/ github.com/goreleaser/nfpm/v2/cmd/nfpm ./image
+	$(GO) -C tools build -o $(CACHE)/bin/ github.com/goreleaser/nfpm/v2/cmd/nfpm ./image ./packaging
 	$(PACKAGING) $(SYSTEMS)
 	@ls -l dist
 
 image: ## the container image as an OCI archive and the Helm chart, into dist/
 	@mkdir -p $(CACHE)/bin
-	$(GO) -C tools build -o $(CACHE)/bin/ ./image
+	$(GO) -C tools build -o $(CACHE)/bin/ ./image ./packaging
 	$(PACKAGING) -containers $(filter linux/%,$(SYSTEMS))
 	@ls -l dist/distorch-image.tar dist/distorch-chart.tgz
 
@@ -140,14 +140,14 @@ test-chart: ## what the Helm chart writes, for each file of values in charts/dis
 	$(GO) -C tools/chart test -trimpath -count=1 ./...
 
 test-image: $(BIN)/distorch ## the container image: its program run from nothing else, and a push to a registry of the test's (Linux)
-	DISTORCH_BIN=$(CURDIR)/$(BIN)/distorch $(GO) -C tools test ./image
+	DISTORCH_BIN=$(CURDIR)/$(BIN)/distorch $(GO) -C tools test ./image ./packaging
 
 test-chaos: $(BIN)/distorch-chaos ## 37 faults on five kinds of cluster in network namespaces (Linux, as root)
-	$(GO) run ./chaos -seeds 1-37 -again -where-possible $(CHAOSFLAGS)
+	$(GO) run ./test/chaos -seeds 1-37 -again -where-possible $(CHAOSFLAGS)
 
 SEEDS ?= 1-300
 chaos: $(BIN)/distorch-chaos ## SEEDS=1-300: a fault for each seed, in every phase of a picture; goes on where it stopped
-	$(GO) run ./chaos -seeds '$(SEEDS)' $(CHAOSFLAGS)
+	$(GO) run ./test/chaos -seeds '$(SEEDS)' $(CHAOSFLAGS)
 
 # A distorch whose wall clock can be moved. Its version is always the same, so that
 # the machine is measured once.

@@ -17,7 +17,8 @@ var arrows = map[string][]string{
 	".":                           {}, // what the command carries of the root's files
 	"cmd":                         {".", "agent", "chaos/wallclock", "coordinator", "internal", "model", "placement", "proto", "store", "transport", "verify"},
 	"bench":                       {"agent", "coordinator", "internal", "model", "placement", "proto", "store", "transport"},
-	"chaos":                       {"bench", "internal", "model"},
+	"test/chaos":                  {"bench", "internal", "model"},
+	"chaos":                       {},
 	"test":                        {"internal"},
 	"verify":                      {"agent", "model"},
 	"coordinator":                 {"internal/event/wire", "internal/planner", "model", "placement", "proto", "store", "transport"},
@@ -37,7 +38,6 @@ var arrows = map[string][]string{
 	"internal":                    {},
 	"internal/event/wire":         {"internal/event", "proto"},
 	"internal/planner":            {"model", "placement"},
-	"packaging":                   {},
 }
 
 // everywhere may be imported by any package.

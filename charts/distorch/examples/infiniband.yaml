@@ -7,7 +7,7 @@ agents:
     gpu: {vendor: nvidia, count: 8}
     memory: 256Gi
     models: [{hostPath: /var/lib/models}]
-    # PyTorch, distorch built with UCX, and UCX: packaging/Dockerfile.rdma makes it.
+    # PyTorch, distorch built with UCX, and UCX: tools/packaging/Dockerfile.rdma makes it.
     image: registry.example.com/distorch-rdma:0.2.0
     program: /usr/local/bin/distorch
     hostNetwork: true

@@ -12,14 +12,14 @@ import (
 	"strings"
 )
 
-// packages makes the Debian and the RPM package as packaging/nfpm.yaml says.
+// packages makes the Debian and the RPM package as tools/packaging/nfpm.yaml says.
 func (r *release) packages(ctx context.Context, base, arch, binary string, notices []byte) error {
 	libraries := filepath.Join(r.work, "LICENSES-OF-LIBRARIES.txt")
 	if err := os.WriteFile(libraries, notices, 0o644); err != nil {
 		return err
 	}
 	for _, kind := range []string{"deb", "rpm"} {
-		nfpm := exec.CommandContext(ctx, r.nfpm, "package", "--config", "packaging/nfpm.yaml", "--packager", kind, "--target", base+"."+kind)
+		nfpm := exec.CommandContext(ctx, r.nfpm, "package", "--config", "tools/packaging/nfpm.yaml", "--packager", kind, "--target", base+"."+kind)
 		nfpm.Env = append(os.Environ(),
 			"PACKAGE_ARCH="+arch, "PACKAGE_VERSION="+r.packageVersion(), "PACKAGE_BINARY="+binary, "PACKAGE_LIBRARIES="+libraries,
 			fmt.Sprintf("SOURCE_DATE_EPOCH=%d", r.date.Unix()))

@@ -102,7 +102,7 @@ func (r *release) rest() error {
 		return fmt.Errorf("node pack: %w", err)
 	}
 	for _, name := range []string{"install.sh", "install.ps1"} {
-		text, err := os.ReadFile(filepath.Join("packaging", name))
+		text, err := os.ReadFile(filepath.Join("tools", "packaging", name))
 		if err != nil {
 			return err
 		}

@@ -22,7 +22,7 @@ func content(t *testing.T, files []file, name string) string {
 
 // TestChart packs the chart of this tree for a release and for a registry.
 func TestChart(t *testing.T) {
-	t.Chdir("..")
+	t.Chdir("../..")
 	number, err := os.ReadFile("VERSION")
 	if err != nil {
 		t.Fatal(err)

@@ -25,7 +25,7 @@ contents:
     dst: /usr/share/doc/distorch/LICENSES-OF-LIBRARIES.txt
     file_info: {mode: 0644}
 scripts:
-  postinstall: packaging/after-install.sh
-  preremove: packaging/before-remove.sh
+  postinstall: tools/packaging/after-install.sh
+  preremove: tools/packaging/before-remove.sh
 rpm:
   buildhost: distorch

@@ -4,7 +4,7 @@
 #
 # DIR has the release's archives, or those of `make dist`:
 #
-#   docker build -f packaging/Dockerfile --build-arg BASE=pytorch/pytorch:TAG -t distorch-gpu DIR
+#   docker build -f tools/packaging/Dockerfile --build-arg BASE=pytorch/pytorch:TAG -t distorch-gpu DIR
 ARG BASE
 FROM ${BASE}
 ARG TARGETARCH
