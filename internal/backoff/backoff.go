@@ -1,10 +1,12 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// Package backoff defines the exponential backoff schedule for excluding something that failed:
-// a node, a link, or a member of a sequence-parallel group.
+// Package backoff implements exponential backoff and a cancellable sleep.
 //
-// The coordinator and the agent import it. It is pure and imports only the standard library.
+// [Retry] spaces the attempts of a retry loop. [Next] is the schedule for excluding something that
+// failed: a node, a link, or a member of a sequence-parallel group.
+//
+// Any package may import it. It imports only the standard library.
 package backoff
 
 import "time"
@@ -19,7 +21,12 @@ const (
 // Next returns the duration that follows previous: twice as long, between First and Max.
 // Previous is 0 before the first failure.
 func Next(previous time.Duration) time.Duration {
-	return min(max(2*previous, First), Max)
+	return Double(previous, First, Max)
+}
+
+// Double returns twice previous, but at least first and at most limit.
+func Double[T ~int | ~int64](previous, first, limit T) T {
+	return min(max(2*previous, first), limit)
 }
 
 // Probation returns how long something must work again for an exclusion of this duration to end
