@@ -15,6 +15,7 @@ import (
 	"context"
 	"fmt"
 	"runtime"
+	"sync"
 
 	"github.com/distorch/distorch/agent/engine"
 	"github.com/distorch/distorch/agent/engine/native/attention"
@@ -80,10 +81,7 @@ func New(cfg Config) (*Engine, error) {
 	if err != nil {
 		return nil, err
 	}
-	if err := matmul.SelfTest(cfg.ISA); err != nil {
-		return nil, fmt.Errorf("cpu_isa %s does not round as native/1 asks; force a lower one with agent.cpu_isa: %w", cfg.ISA, err)
-	}
-	if err := int8mul.SelfTest(cfg.ISA); err != nil {
+	if err := selfTest(cfg.ISA); err != nil {
 		return nil, err
 	}
 	i, err := int8mul.New(cfg.ISA)
@@ -99,6 +97,25 @@ func New(cfg Config) (*Engine, error) {
 		return nil, err
 	}
 	return &Engine{cfg: cfg, matmul: m, vector: v, attention: a, int8: i}, nil
+}
+
+// passedSelfTest holds the instruction sets that have passed. The result depends on the CPU alone
+// and is costly to compute, so a process with many engines tests each set once.
+var passedSelfTest sync.Map
+
+// selfTest checks that the kernels of set round as the numerics class requires.
+func selfTest(set isa.ISA) error {
+	if _, ok := passedSelfTest.Load(set); ok {
+		return nil
+	}
+	if err := matmul.SelfTest(set); err != nil {
+		return fmt.Errorf("cpu_isa %s does not round as native/1 asks; force a lower one with agent.cpu_isa: %w", set, err)
+	}
+	if err := int8mul.SelfTest(set); err != nil {
+		return err
+	}
+	passedSelfTest.Store(set, true)
+	return nil
 }
 
 // Devices is the CPU.
