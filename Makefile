@@ -1,5 +1,5 @@
-# make help lists the targets. Go, git and make are all that a fresh clone needs to
-# build; the tests of the torch engine install PyTorch with python3 (bench-venv).
+# make help lists the targets. A fresh clone needs only Go, git and make to build and to run
+# make test. make test-all also needs a C compiler and python3, with which it installs PyTorch.
 
 SHELL := /bin/sh
 GO ?= go
@@ -20,12 +20,8 @@ export CGO_ENABLED := 0
 # What a user's environment may hold must not change the build: no workspace of
 # theirs, and no stamp from git, which fails in a checkout that another user owns.
 export GOWORK := off
-export GOFLAGS := -buildvcs=false
-
-# Packages whose tests are arithmetic: minutes under the race detector, seconds
-# without. Their concurrency is tested on other packages' terms (equal bits at
-# every thread count).
-PLAIN := agent/engine,coordinator/reconcile,coordinator/runcore,internal/planner,model,placement,bench,verify
+# With -trimpath everywhere, builds, tests, lint and packages share one build cache.
+export GOFLAGS := -buildvcs=false -trimpath
 
 # The golden folders that this build answers for, a line for each family.
 GOLDEN_CASES := tables safetensors bad/safetensors bad/gguf bad/model
@@ -62,7 +58,7 @@ CROSS := windows/amd64 darwin/arm64 linux/arm64
 # The systems that a release has binaries for.
 SYSTEMS := linux/amd64 $(CROSS)
 
-.PHONY: help build install build-ucx dist image image-push quickstart test test-torch test-ucx test-pack test-chart test-image test-chaos chaos test-kube kube-programs test-comfyui fuzz test-golden test-comfy-clients test-comfy-worker lint lint-python lint-fix bench bench-real bench-start bench-recovery bench-venv proto generate check-generated cross clean $(BIN)/distorch $(BIN)/distorch-chaos
+.PHONY: help build install build-ucx dist image image-push quickstart test test-all test-rest test-race test-torch test-ucx test-pack test-chart test-image test-chaos chaos test-kube kube-programs test-comfyui fuzz test-golden test-comfy-clients test-comfy-worker lint lint-python lint-fix bench bench-real bench-start bench-recovery bench-venv proto generate check-generated cross clean $(BIN)/distorch $(BIN)/distorch-chaos
 
 help: ## list the targets
 	@sed -n 's/^\([a-z-]*\):.*## \(.*\)/\1	\2/p' $(MAKEFILE_LIST) | expand -t 18
@@ -70,7 +66,7 @@ help: ## list the targets
 build: $(BIN)/distorch ## build bin/distorch
 
 $(BIN)/distorch: # always asked: go build knows best what is up to date
-	$(GO) build -trimpath -ldflags '$(LDFLAGS)' -o $@ ./cmd/distorch
+	$(GO) build -ldflags '$(LDFLAGS)' -o $@ ./cmd/distorch
 
 PREFIX ?= $(HOME)/.local
 install: $(BIN)/distorch ## copy bin/distorch to ~/.local/bin, or to PREFIX/bin
@@ -83,7 +79,7 @@ UCX = @pkg-config --exists ucx && command -v $$($(GO) env CC) >/dev/null || { ec
 
 build-ucx: ## build bin/distorch for RDMA fabrics (InfiniBand, RoCE) as well
 	$(UCX)
-	CGO_ENABLED=1 $(GO) build -trimpath -tags ucx -ldflags '$(LDFLAGS)' -o $(BIN)/distorch ./cmd/distorch
+	CGO_ENABLED=1 $(GO) build -tags ucx -ldflags '$(LDFLAGS)' -o $(BIN)/distorch ./cmd/distorch
 
 # A registry of the environment's must not change the chart.
 ifneq ($(origin REGISTRY),command line)
@@ -113,18 +109,38 @@ image-push: ## REGISTRY=HOST/PATH: both to a registry, as `docker login` or `pod
 quickstart: $(BIN)/distorch ## one picture on three agents, then on one; NETNS=1: each in a network namespace
 	./$(BIN)/distorch quickstart $(if $(filter 1,$(NETNS)),--netns) $(QUICKSTARTFLAGS)
 
-# The tests that run a second time, with the torch engine in native's place.
-TORCH_TESTED := ./agent/stage ./verify ./cmd/internal/assemble
+# Four packages and four tests run at a time even on two cores, because many tests wait for I/O.
+# Tests allocate and drop large buffers, so they run faster with less garbage collection.
+TESTSUM = GOGC=400 $(GO) run ./internal/testsum -p 4 -parallel 4 -shuffle=$(SEED) -timeout=20m
+PKG ?= ./...
+packages-except = $$($(GO) list $(PKG) | grep -vE '^$(MODULE)/($(subst $() ,|,$(strip $1)))(/|$$)')
+MODULE := github.com/distorch/distorch
 
-test: $(CACHE)/venv/.done ## vet and all tests; closes with the slowest packages and what was skipped; SEED=N draws others
-	$(GO) vet ./...
-	DISTORCH_TEST_PYTHON=$(CACHE)/venv/bin/python \
-		$(GO) run ./internal/testsum -plain $(PLAIN) -args '-shuffle=$(SEED) -timeout=30m $(TESTFLAGS)' $(if $(PKG),$(PKG),./...)
-	$(if $(PKG),,$(MAKE) --no-print-directory test-torch test-pack test-chart test-image test-chaos)
+# A test that needs Python has "PyTorch" in its name, or belongs to the torch engine.
+test: ## all tests that need only Go; PKG=./store for some packages, SEED=N for another order and other random inputs
+	$(TESTSUM) -skip PyTorch $(TESTFLAGS) $(call packages-except,agent/engine/torch)
 
-test-torch: $(CACHE)/venv/.done ## stages, pipelines, clusters and golden cases on PyTorch's CPU
-	DISTORCH_TEST_ENGINE=torch DISTORCH_TEST_PYTHON=$(CACHE)/venv/bin/python \
-		$(GO) run ./internal/testsum -plain agent,verify,cmd -args '-timeout=30m $(TESTFLAGS)' $(TORCH_TESTED)
+test-all: test test-rest ## make test, then race detector, PyTorch, node pack, chart, image and chaos
+
+test-rest: test-race test-torch test-pack test-chart test-image test-chaos ## the suites of test-all without make test
+
+# These packages are single-threaded, or test their threads by comparing output bits. Under the
+# race detector they would take minutes and find nothing.
+NO_RACE := agent/engine bench coordinator/reconcile coordinator/runcore internal/house internal/planner model placement verify
+
+test-race: ## the concurrent packages again, under the race detector (needs a C compiler)
+	@command -v $$($(GO) env CC) >/dev/null || { echo 'make test-race needs a C compiler: install gcc or clang' >&2; exit 2; }
+	CGO_ENABLED=1 CGO_CFLAGS="$${CGO_CFLAGS:--O2 -g -Wno-deprecated-declarations}" \
+		$(TESTSUM) -race -skip PyTorch $(TESTFLAGS) $(call packages-except,$(NO_RACE))
+
+# Tests that make test runs on the native engine, and whose subject depends on the engine.
+REPEATED_ON_TORCH := .
+
+test-torch: export DISTORCH_TEST_PYTHON := $(CACHE)/venv/bin/python
+test-torch: $(CACHE)/venv/.done ## the torch engine, and the tests that depend on the engine again, on PyTorch's CPU
+	$(TESTSUM) $(TESTFLAGS) ./agent/engine/torch
+	$(TESTSUM) -run PyTorch $(TESTFLAGS) $$(grep -rl --include='*_test.go' '^func Test.*PyTorch' ./agent ./cmd ./transport ./verify | sed 's|/[^/]*$$||' | grep -v engine/torch | sort -u)
+	DISTORCH_TEST_ENGINE=torch $(TESTSUM) -run '$(REPEATED_ON_TORCH)' -skip PyTorch $(TESTFLAGS) ./agent/stage ./verify ./cmd/internal/assemble
 
 test-ucx: ## the transport by UCX, over its TCP and its shared memory; no RDMA device is needed
 	$(UCX)
@@ -137,7 +153,7 @@ test-pack: $(BIN)/distorch $(CACHE)/venv/.pillow ## the ComfyUI node pack on a d
 # both, for a minute or two; what tools/kube compiled is taken with the same versions.
 # Without -count=1 go would not see that the chart has changed.
 test-chart: ## what the Helm chart writes, for each file of values in charts/distorch/ci, read as Kubernetes would
-	$(GO) -C tools/chart test -trimpath -count=1 ./...
+	$(GO) -C tools/chart test -count=1 ./...
 
 test-image: $(BIN)/distorch ## the container image: its program run from nothing else, and a push to a registry of the test's (Linux)
 	DISTORCH_BIN=$(CURDIR)/$(BIN)/distorch $(GO) -C tools test ./image ./packaging
@@ -152,7 +168,7 @@ chaos: $(BIN)/distorch-chaos ## SEEDS=1-300: a fault for each seed, in every pha
 # A distorch whose wall clock can be moved. Its version is always the same, so that
 # the machine is measured once.
 $(BIN)/distorch-chaos: # always asked, as above
-	$(GO) build -trimpath -tags chaosclock -ldflags '-s -w -checklinkname=0 -X main.stamp=$(RELEASE)+chaos' -o $@ ./cmd/distorch
+	$(GO) build -tags chaosclock -ldflags '-s -w -checklinkname=0 -X main.stamp=$(RELEASE)+chaos' -o $@ ./cmd/distorch
 
 # Kubernetes' own programs, and what tests it. KUBE_BIN=DIR names a folder that has the
 # first: kube-apiserver, kube-controller-manager, kube-scheduler, kubectl, helm and
@@ -191,7 +207,7 @@ $(CACHE)/bin/kwok: PACKAGE := sigs.k8s.io/kwok/cmd/kwok
 $(CACHE)/bin/kubeconform: PACKAGE := github.com/yannh/kubeconform/cmd/kubeconform
 $(CACHE)/bin/helm-unittest: PACKAGE := github.com/helm-unittest/helm-unittest/cmd/helm-unittest
 $(KUBE_TOOLS):
-	$(GO) -C tools/kube build -trimpath -ldflags '-s -w' -o $@ $(PACKAGE)
+	$(GO) -C tools/kube build -ldflags '-s -w' -o $@ $(PACKAGE)
 	@touch $@
 
 # Its own environment has PyTorch from the one above and what the checkout's
@@ -256,7 +272,7 @@ $(PYLINT)/.done: tools/lint/requirements.txt
 	$(PYLINT)/bin/pip install --disable-pip-version-check --quiet -r $<
 	@touch $@
 
-lint-fix: $(LINT) ## let golangci-lint mend what it can
+lint-fix: $(LINT) ## let golangci-lint fix what it can
 	$(LINT) run --fix ./...
 
 $(LINT): tools/lint/go.mod tools/lint/go.sum
@@ -300,12 +316,11 @@ check-generated: ## fail if generating again changes what generated code there i
 	@diff $(CACHE)/generated.before $(CACHE)/generated.after || \
 	{ echo 'generated code was not up to date; it is now: commit it' >&2; exit 1; }
 
-# With -trimpath, as `make dist` builds: what one has compiled the other need not.
 cross: ## compile and vet for the systems that are built but not run
 	@for t in $(CROSS); do \
 		echo "cross $$t"; \
-		GOOS=$${t%/*} GOARCH=$${t#*/} $(GO) build -trimpath ./... || exit 1; \
-		GOOS=$${t%/*} GOARCH=$${t#*/} $(GO) vet -trimpath ./... || exit 1; \
+		GOOS=$${t%/*} GOARCH=$${t#*/} $(GO) build ./... || exit 1; \
+		GOOS=$${t%/*} GOARCH=$${t#*/} $(GO) vet ./... || exit 1; \
 	done
 
 clean: ## remove what was built; the caches stay (rm -r .cache for those)

@@ -86,26 +86,30 @@ func TestInt8ByChoice(t *testing.T) {
 // A stage takes int8 layers over from one that computes them alike, and from no
 // other.
 func TestInt8TakeOver(t *testing.T) {
+	takeOverInt8(t, opened(t, plainNative(t, 0), native.CPU))
+}
+
+func TestInt8TakeOverOnPyTorch(t *testing.T) {
+	takeOverInt8(t, opened(t, torchtest.Streams(t, torch.Config{Threads: 2}), torchtest.StreamsDevice))
+}
+
+func takeOverInt8(t *testing.T, s engine.Session) {
+	t.Helper()
 	b := newBox(t, 0, 0, 0)
-	for name, s := range map[string]engine.Session{
-		"native":  opened(t, plainNative(t, 0), native.CPU),
-		"PyTorch": opened(t, torchtest.Streams(t, torch.Config{Threads: 2}), torchtest.StreamsDevice),
-	} {
-		var st *stage.Stage
-		for i, step := range []struct {
-			mode lora.Mode
-			int8 bool
-		}{{lora.Add, true}, {lora.Merge, true}, {lora.Add, true}, {lora.Add, false}, {lora.Add, true}} {
-			cfg := int8Stage(t, b, step.mode)
-			cfg.Session, cfg.Int8 = s, step.int8
-			fresh := load(t, cfg, nil)
-			want := output(t, s, fresh, 0.7)
-			fresh.Close()
-			st = load(t, cfg, st)
-			if !bytes.Equal(output(t, s, st, 0.7), want) {
-				t.Errorf("%s, step %d: other bits than loaded from the files", name, i)
-			}
+	var st *stage.Stage
+	for i, step := range []struct {
+		mode lora.Mode
+		int8 bool
+	}{{lora.Add, true}, {lora.Merge, true}, {lora.Add, true}, {lora.Add, false}, {lora.Add, true}} {
+		cfg := int8Stage(t, b, step.mode)
+		cfg.Session, cfg.Int8 = s, step.int8
+		fresh := load(t, cfg, nil)
+		want := output(t, s, fresh, 0.7)
+		fresh.Close()
+		st = load(t, cfg, st)
+		if !bytes.Equal(output(t, s, st, 0.7), want) {
+			t.Errorf("step %d: other bits than loaded from the files", i)
 		}
-		st.Close()
 	}
+	st.Close()
 }

@@ -67,17 +67,9 @@ func TestSummary(t *testing.T) {
 	}
 }
 
-func TestBelow(t *testing.T) {
-	prefixes := []string{"model", "agent/engine"}
-	for path, want := range map[string]bool{"model": true, "model/graph": true, "models": false, "agent": false, "agent/engine/native": true} {
-		if got := below(path, prefixes); got != want {
-			t.Errorf("below(%q) = %v", path, got)
-		}
-	}
-}
-
 func TestRunRefusesAnUnknownMode(t *testing.T) {
-	if _, err := run(t.Context(), []string{"-race=maybe"}, new(strings.Builder)); err == nil || !strings.Contains(err.Error(), "maybe") {
-		t.Errorf("got %v", err)
+	var out strings.Builder
+	if passed, err := run(t.Context(), []string{"-covermode=sometimes", "."}, &out); passed || err == nil || !strings.Contains(out.String(), "FAIL") {
+		t.Errorf("passed %v, error %v, output %q", passed, err, out.String())
 	}
 }

@@ -13,7 +13,7 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
-	"runtime"
+	"strings"
 	"sync"
 	"testing"
 
@@ -25,25 +25,26 @@ import (
 // Variable names the environment variable that holds the Python for tests.
 const Variable = "DISTORCH_TEST_PYTHON"
 
-// Python is the interpreter whose PyTorch tests use: Variable's, or the one
-// that `make bench-venv` installs. Without the latter the test is skipped; one
-// that was asked for and is not there fails.
+// Python returns the interpreter that Variable names, which `make test-torch` sets. The test is
+// skipped if there is none, as under a plain `go test`.
+//
+// The Makefile selects the tests that need Python by name, so Python fails a test that it would
+// miss: outside the torch engine's own package, the name must contain "PyTorch".
 func Python(t testing.TB) string {
 	t.Helper()
-	if p := os.Getenv(Variable); p != "" {
-		if _, err := os.Stat(p); err != nil {
-			t.Fatalf("%s: %v", Variable, err)
-		}
-		return p
+	dir, _ := os.Getwd()
+	name, _, _ := strings.Cut(t.Name(), "/")
+	if !Chosen() && !strings.Contains(name, "PyTorch") && filepath.Base(dir) != "torch" {
+		t.Fatalf("%s needs PyTorch: add OnPyTorch to its name, so that make test-torch runs it", name)
 	}
-	_, self, _, ok := runtime.Caller(0)
-	if p := filepath.Join(self, "..", "..", "..", "..", "..", ".cache", "venv", "bin", "python"); ok {
-		if _, err := os.Stat(filepath.Join(p, "..", "..", ".done")); err == nil {
-			return filepath.Clean(p)
-		}
+	p := os.Getenv(Variable)
+	if p == "" {
+		t.Skip("no PyTorch for tests: make test-torch installs it")
 	}
-	t.Skip("no PyTorch for tests: make bench-venv installs one")
-	return ""
+	if _, err := os.Stat(p); err != nil {
+		t.Fatalf("%s: %v", Variable, err)
+	}
+	return p
 }
 
 // Engine is a torch engine that ends with the test. The Python is filled in.
@@ -155,9 +156,7 @@ $3"
 	return python
 }
 
-// Chosen says whether `make test` runs the tests of stages, pipelines and golden
-// cases with PyTorch instead of the native engine: unchanged but for what only
-// native's class promises.
+// Chosen reports whether `make test-torch` is repeating tests of the native engine on PyTorch.
 func Chosen() bool { return os.Getenv("DISTORCH_TEST_ENGINE") == "torch" }
 
 // Threads of the CPU in a Suite: PyTorch gives the same bits at equal threads.
