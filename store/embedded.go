@@ -23,9 +23,13 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/client/pkg/v3/transport"
 	"go.etcd.io/etcd/server/v3/embed"
+	"go.etcd.io/etcd/server/v3/etcdserver/api/v3rpc"
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/keepalive"
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/wrapperspb"
+
+	"github.com/distorch/distorch/internal/network"
 )
 
 const (
@@ -80,9 +84,10 @@ type Embedded struct {
 	lock      io.Closer
 	peers     net.Listener // nil as long as there are no other members
 	door      *door
-	changing  sync.Mutex // of members
-	joining   uint64     // the member that was last seen not to have started
-	since     time.Time  // when that was first
+	clients   *grpc.Server // nil where etcd serves its clients itself
+	changing  sync.Mutex   // of members
+	joining   uint64       // the member that was last seen not to have started
+	since     time.Time    // when that was first
 	address   string
 	advertise []string
 	fatal     chan error
@@ -128,6 +133,10 @@ func StartEmbedded(ctx context.Context, cfg EmbeddedConfig) (*Embedded, error) {
 	keeper := &upkeep{quota: cfg.QuotaBytes}
 	ecfg := etcdConfig(cfg, e.onFatal, newGuard(cfg.Cluster, &running), keeper.unary(running.Load))
 
+	if network.From(ctx) != nil {
+		ecfg.ListenClientUrls = nil // see serveClients
+	}
+
 	joins := cfg.Join != nil && !begun(cfg.Dir)
 	if joins {
 		if err := e.join(ctx, ecfg); err != nil {
@@ -162,12 +171,35 @@ func StartEmbedded(ctx context.Context, cfg EmbeddedConfig) (*Embedded, error) {
 			cfg.Logger.Warn("etcd has little room", "error", err)
 		}
 	}
-	e.address = e.etcd.Clients[0].Addr().String()
+	if err := e.serveClients(ctx, ecfg); err != nil {
+		return nil, errors.Join(err, e.Close())
+	}
 	e.advertise = cfg.Advertise
 	if len(e.advertise) == 0 {
 		e.advertise = []string{e.address}
 	}
 	return e, nil
+}
+
+// serveClients sets e.address. etcd opens its client port itself, but only on the operating
+// system's network. On a test's network, this function serves the same gRPC API.
+func (e *Embedded) serveClients(ctx context.Context, cfg *embed.Config) error {
+	if len(e.etcd.Clients) > 0 {
+		e.address = e.etcd.Clients[0].Addr().String()
+		return nil
+	}
+	tlsConfig, err := cfg.ClientTLSInfo.ServerConfig()
+	if err != nil {
+		return err
+	}
+	ln, err := network.ListenConfig{}.Listen(ctx, "tcp", e.cfg.Address)
+	if err != nil {
+		return addressError(e.cfg.Address, err)
+	}
+	pings := grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{MinTime: cfg.GRPCKeepAliveMinTime})
+	e.address, e.clients = ln.Addr().String(), v3rpc.Server(e.etcd.Server, tlsConfig, nil, append(cfg.GRPCAdditionalServerOptions, pings)...)
+	go e.clients.Serve(ln) //nolint:errcheck // it ends when close stops it
+	return nil
 }
 
 // behindPause is between attempts to join while other members learn of this one.
@@ -329,7 +361,7 @@ func checkAddress(ctx context.Context, address string) error {
 	if _, _, err := net.SplitHostPort(address); err != nil {
 		return fmt.Errorf("etcd's address %q is not host:port", address)
 	}
-	var lc net.ListenConfig
+	var lc network.ListenConfig
 	ln, err := lc.Listen(ctx, "tcp", address)
 	if err != nil {
 		return addressError(address, err)
@@ -388,6 +420,9 @@ func (e *Embedded) close(patience time.Duration) error {
 		done := make(chan struct{})
 		go func() {
 			defer close(done)
+			if e.clients != nil {
+				e.clients.Stop()
+			}
 			e.etcd.Close()
 			e.shut()
 		}()

@@ -19,6 +19,8 @@ import (
 	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/keepalive"
 	"google.golang.org/protobuf/types/known/wrapperspb"
+
+	"github.com/distorch/distorch/internal/network"
 )
 
 // GateConfig configures a Gate.
@@ -39,7 +41,7 @@ type Gate struct {
 
 // OpenGate serves until Close. Close it before the store.
 func (s *Store) OpenGate(ctx context.Context, cfg GateConfig) (*Gate, error) {
-	var lc net.ListenConfig
+	var lc network.ListenConfig
 	ln, err := lc.Listen(ctx, "tcp", cfg.Address)
 	if err != nil {
 		return nil, addressError(cfg.Address, err)

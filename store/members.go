@@ -5,7 +5,6 @@ package store
 
 import (
 	"context"
-	"crypto/tls"
 	"errors"
 	"fmt"
 	"log/slog"
@@ -24,6 +23,7 @@ import (
 	"go.etcd.io/etcd/server/v3/etcdserver/api/rafthttp"
 	etcderrors "go.etcd.io/etcd/server/v3/etcdserver/errors"
 
+	"github.com/distorch/distorch/internal/network"
 	"github.com/distorch/distorch/transport/identity"
 )
 
@@ -307,7 +307,7 @@ func (e *Embedded) answers(ctx context.Context, m Member) bool {
 	ctx, cancel := context.WithTimeout(ctx, peerAnswerTime)
 	defer cancel()
 	for _, at := range m.Peers {
-		conn, err := (&tls.Dialer{Config: cfg}).DialContext(ctx, "tcp", strings.TrimPrefix(at, "https://"))
+		conn, err := network.DialTLS(ctx, strings.TrimPrefix(at, "https://"), cfg)
 		if err == nil {
 			return conn.Close() == nil
 		}

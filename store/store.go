@@ -22,6 +22,8 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/status"
+
+	"github.com/distorch/distorch/internal/network"
 )
 
 const (
@@ -122,7 +124,7 @@ func Open(ctx context.Context, cfg Config) (*Store, error) {
 		DialKeepAliveTimeout: keepAliveTimeout,
 		MaxCallRecvMsgSize:   maxReceiveBytes,
 		Logger:               zapTo(cfg.Logger, nil),
-		DialOptions:          append(dialOptions(cfg.TLS), prefix(cfg.Prefix).options()...),
+		DialOptions:          append(dialOptions(ctx, cfg.TLS), prefix(cfg.Prefix).options()...),
 	})
 	if err != nil {
 		return nil, errors.Join(fmt.Errorf("connect to etcd at %s: %w", strings.Join(cfg.Endpoints, ", "), err), estate.close())
@@ -146,12 +148,7 @@ func reach(ctx context.Context, cfg Config) error {
 	defer cancel()
 	var errs []error
 	for _, e := range cfg.Endpoints {
-		c := cfg.TLS.Clone()
-		host := strings.TrimPrefix(e, "https://")
-		if h, _, err := net.SplitHostPort(host); c.ServerName == "" && err == nil {
-			c.ServerName = h
-		}
-		conn, err := (&tls.Dialer{Config: c}).DialContext(ctx, "tcp", host)
+		conn, err := network.DialTLS(ctx, strings.TrimPrefix(e, "https://"), cfg.TLS)
 		if err == nil {
 			return conn.Close()
 		}
@@ -169,8 +166,8 @@ var redial = grpc.ConnectParams{
 
 // dialOptions keep the name that the TLS configuration expects: etcd's client
 // would expect each endpoint's host, which distorch's certificates do not say.
-func dialOptions(cfg *tls.Config) []grpc.DialOption {
-	out := []grpc.DialOption{grpc.WithConnectParams(redial), grpc.WithNoProxy()}
+func dialOptions(ctx context.Context, cfg *tls.Config) []grpc.DialOption {
+	out := []grpc.DialOption{network.DialOption(ctx), grpc.WithConnectParams(redial), grpc.WithNoProxy()}
 	if cfg.ServerName == "" {
 		return out
 	}

@@ -12,6 +12,8 @@ import (
 	"sync"
 
 	"google.golang.org/grpc/credentials"
+
+	"github.com/distorch/distorch/internal/network"
 )
 
 // batchBytes is how much goes to or comes from a socket in one system call
@@ -22,7 +24,7 @@ const batchBytes = 256 << 10
 // as SocketControl sets it, and few system calls when a TLS connection above
 // it reads its records.
 func Listen(ctx context.Context, addr string) (net.Listener, error) {
-	lc := net.ListenConfig{Control: SocketControl}
+	lc := network.ListenConfig{Control: SocketControl}
 	ln, err := lc.Listen(ctx, "tcp", addr)
 	if err != nil {
 		return nil, fmt.Errorf("listen on %s: %w", addr, err)

@@ -13,6 +13,8 @@ import (
 	"google.golang.org/grpc/backoff"
 	"google.golang.org/grpc/connectivity"
 	"google.golang.org/grpc/keepalive"
+
+	"github.com/distorch/distorch/internal/network"
 )
 
 const (
@@ -97,12 +99,9 @@ func (h *Host) newConn(t target, dial func(context.Context, string) (net.Conn, e
 	if creds.Info().SecurityProtocol == "tls" {
 		creds = batchCredentials{creds}
 	}
-	c, err := grpc.NewClient("passthrough:///"+t.addr,
-		grpc.WithTransportCredentials(creds),
+	c, err := network.NewClient(h.ctx, t.addr, creds,
 		grpc.WithContextDialer(dial),
-		grpc.WithNoProxy(),
 		grpc.WithDisableRetry(),
-		grpc.WithDisableServiceConfig(),
 		grpc.WithInitialWindowSize(streamWindow),
 		grpc.WithInitialConnWindowSize(connWindow),
 		grpc.WithReadBufferSize(socketBuffer),
@@ -124,7 +123,7 @@ func (h *Host) dialContext(ctx context.Context, addr string) (net.Conn, error) {
 	if h.cfg.DialContext != nil {
 		return h.cfg.DialContext(ctx, addr)
 	}
-	d := net.Dialer{Control: SocketControl}
+	d := network.Dialer{Control: SocketControl}
 	return dialHedged(ctx, func(ctx context.Context) (net.Conn, error) { return d.DialContext(ctx, "tcp", addr) })
 }
 

@@ -23,6 +23,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"github.com/distorch/distorch/internal/network"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/transport/gossip"
 	"github.com/distorch/distorch/transport/identity"
@@ -66,7 +67,7 @@ func Ask(ctx context.Context, creds *identity.Credentials, addresses []string) (
 }
 
 func ask(ctx context.Context, creds *identity.Credentials, address string) (*pb.AddressesResponse, error) {
-	conn, err := dial(creds, address)
+	conn, err := dial(ctx, creds, address)
 	if err != nil {
 		return nil, err
 	}
@@ -74,9 +75,8 @@ func ask(ctx context.Context, creds *identity.Credentials, address string) (*pb.
 	return pb.NewDirectoryClient(conn).Addresses(ctx, &pb.AddressesRequest{})
 }
 
-func dial(creds *identity.Credentials, address string) (*grpc.ClientConn, error) {
-	return grpc.NewClient("passthrough:///"+address, grpc.WithNoProxy(), grpc.WithDisableServiceConfig(),
-		grpc.WithTransportCredentials(creds.ClientCredentials(identity.Expect{Roles: []identity.Role{identity.RoleCoordinator}})))
+func dial(ctx context.Context, creds *identity.Credentials, address string) (*grpc.ClientConn, error) {
+	return network.NewClient(ctx, address, creds.ClientCredentials(identity.Expect{Roles: []identity.Role{identity.RoleCoordinator}}))
 }
 
 // Staying has the coordinators at some host:port say which deployments this node still has.
@@ -118,7 +118,7 @@ func first[A any](ctx context.Context, creds *identity.Credentials, addresses []
 	answers, errs := make(chan *A, len(addresses)), make(chan error, len(addresses))
 	for _, a := range addresses {
 		asking.Go(func() {
-			conn, err := dial(creds, a)
+			conn, err := dial(ctx, creds, a)
 			if err != nil {
 				errs <- err
 				return

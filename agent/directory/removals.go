@@ -20,7 +20,7 @@ import (
 // takes none.
 func ReportRemovals(ctx context.Context, creds *identity.Credentials, addresses []string, removals map[string]*pb.RemovedRecord) ([]string, error) {
 	report := func(address string) (*pb.ReportRemovalsResponse, error) {
-		conn, err := dial(creds, address)
+		conn, err := dial(ctx, creds, address)
 		if err != nil {
 			return nil, err
 		}

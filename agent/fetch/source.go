@@ -16,6 +16,8 @@ import (
 	"time"
 
 	"golang.org/x/net/http/httpproxy"
+
+	"github.com/distorch/distorch/internal/network"
 )
 
 // silence is how long a server may send nothing before the connection counts as broken.
@@ -79,6 +81,7 @@ func downloadClient() *http.Client {
 	}
 	proxy := httpproxy.FromEnvironment().ProxyFunc()
 	t := base.Clone()
+	t.DialContext = network.Dialer{Timeout: 30 * time.Second, KeepAlive: 30 * time.Second}.DialContext // as the default
 	t.Proxy = func(r *http.Request) (*url.URL, error) { return proxy(r.URL) }
 	t.DisableKeepAlives = true // the client makes one request
 	return &http.Client{Transport: t}

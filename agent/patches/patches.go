@@ -18,12 +18,12 @@ import (
 	"math"
 	"time"
 
-	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/status"
 
 	"github.com/distorch/distorch/internal/digestdir"
+	"github.com/distorch/distorch/internal/network"
 	"github.com/distorch/distorch/model/tensor"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
@@ -131,7 +131,7 @@ func (c *Cache) fetch(ctx context.Context, digest string) (string, func(), error
 
 // from fetches a file from one coordinator.
 func (c *Cache) from(ctx context.Context, address, digest string) (path string, release func(), err error) {
-	conn, err := grpc.NewClient("passthrough:///"+address, grpc.WithTransportCredentials(c.cfg.Credentials), grpc.WithNoProxy(), grpc.WithDisableServiceConfig())
+	conn, err := network.NewClient(ctx, address, c.cfg.Credentials)
 	if err != nil {
 		return "", nil, err
 	}

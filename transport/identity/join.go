@@ -18,6 +18,8 @@ import (
 	"time"
 
 	"github.com/go-json-experiment/json"
+
+	"github.com/distorch/distorch/internal/network"
 )
 
 // The join exchange, over TLS with ALPNJoin: one request and one answer, each a
@@ -218,7 +220,7 @@ func exchange(ctx context.Context, address string, token Token, request joinRequ
 	ctx, cancel := context.WithTimeout(ctx, joinTimeout)
 	defer cancel()
 	var ca *x509.Certificate
-	dialer := tls.Dialer{Config: &tls.Config{
+	raw, err := network.DialTLS(ctx, address, &tls.Config{
 		MinVersion: tls.VersionTLS13,
 		NextProtos: []string{ALPNJoin},
 		// The roots are not known yet, only their hash: VerifyConnection does
@@ -228,15 +230,14 @@ func exchange(ctx context.Context, address string, token Token, request joinRequ
 			ca, err = verifyPinned(state, token)
 			return err
 		},
-	}}
-	raw, err := dialer.DialContext(ctx, "tcp", address)
+	})
 	if err != nil {
 		return joinAnswer{}, nil, err
 	}
 	defer raw.Close()
 	stop := context.AfterFunc(ctx, func() { _ = raw.SetDeadline(time.Unix(1, 0)) })
 	defer stop()
-	if conn, ok := raw.(*tls.Conn); !ok || conn.ConnectionState().NegotiatedProtocol != ALPNJoin {
+	if raw.ConnectionState().NegotiatedProtocol != ALPNJoin {
 		return joinAnswer{}, nil, errors.New("the server does not take joins; use a coordinator's address")
 	}
 	var answer joinAnswer

@@ -14,6 +14,8 @@ import (
 
 	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/peer"
+
+	"github.com/distorch/distorch/internal/network"
 )
 
 // ALPN protocols of a node's one port.
@@ -129,19 +131,17 @@ func (c *Credentials) verify(want Expect) func(tls.ConnectionState) error {
 
 // Dial connects to a peer, completes the handshake and checks the protocol.
 func (c *Credentials) Dial(ctx context.Context, address, protocol string, want Expect) (*tls.Conn, error) {
-	dialer := tls.Dialer{Config: c.ClientTLS(protocol, want)}
-	conn, err := dialer.DialContext(ctx, "tcp", address)
+	conn, err := network.DialTLS(ctx, address, c.ClientTLS(protocol, want))
 	if err != nil {
 		return nil, fmt.Errorf("dial %s: %w", address, explain(err))
 	}
-	tlsConn, ok := conn.(*tls.Conn)
-	if !ok || tlsConn.ConnectionState().NegotiatedProtocol != protocol {
+	if conn.ConnectionState().NegotiatedProtocol != protocol {
 		return nil, errors.Join(fmt.Errorf("dial %s: it does not speak %s", address, protocol), conn.Close())
 	}
-	if err := c.hold(tlsConn); err != nil {
+	if err := c.hold(conn); err != nil {
 		return nil, errors.Join(fmt.Errorf("dial %s: %w", address, err), conn.Close())
 	}
-	return tlsConn, nil
+	return conn, nil
 }
 
 // BulkClient completes the handshake of a bulk connection over raw. ok is false where

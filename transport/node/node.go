@@ -30,6 +30,7 @@ import (
 	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/keepalive"
 
+	"github.com/distorch/distorch/internal/network"
 	"github.com/distorch/distorch/transport"
 	"github.com/distorch/distorch/transport/address"
 	"github.com/distorch/distorch/transport/gossip"
@@ -124,15 +125,18 @@ func New(ctx context.Context, cfg Config) (_ *Node, err error) {
 	}
 	n.server = grpc.NewServer(append(transport.ServerOptions(), grpc.Creds(transport.ServerCredentials(identity.AcceptedCredentials())), grpc.WaitForHandlers(true),
 		grpc.KeepaliveParams(keepalive.ServerParameters{Time: keepaliveTime, Timeout: keepaliveTimeout}))...)
-	n.host, err = transport.New(transport.Config{
+	hostConfig := transport.Config{
 		PeerFrom: PeerFrom,
 		Credentials: func(id transport.NodeID) (credentials.TransportCredentials, error) {
 			return cfg.Credentials.ClientCredentials(identity.Expect{ID: string(id)}), nil
 		},
 		Secure: Secure(cfg.Credentials), Clear: cfg.Clear, Apart: cfg.Apart, Memory: cfg.Memory, NoRDMA: cfg.NoRDMA,
 		RedialFor: cfg.RedialFor, Logger: cfg.Log,
-	})
-	if err != nil {
+	}
+	if other := network.From(ctx); other != nil { // shared memory and RDMA would bypass it
+		hostConfig.DialContext, hostConfig.Apart, hostConfig.NoRDMA = other.Dial, true, true
+	}
+	if n.host, err = transport.New(hostConfig); err != nil {
 		return nil, err
 	}
 	n.host.RegisterService(n.server)
@@ -242,8 +246,8 @@ func (n *Node) startGossip(ctx context.Context) error {
 	n.gossip, err = gossip.New(gossip.Config{
 		Meta:      gossip.Meta{ID: n.cfg.Credentials.Self().ID, Incarnation: n.incarnation, Port: addr.Port()},
 		Advertise: addr, Listener: n.gossipLn, SecretKey: n.cfg.GossipKey, Seeds: n.cfg.Seeds, Events: n.cfg.Events, Logger: n.log,
-		Dial: func(ctx context.Context, addr, node string) (net.Conn, error) {
-			return n.cfg.Credentials.Dial(ctx, addr, identity.ALPNGossip,
+		Dial: func(dialCtx context.Context, addr, node string) (net.Conn, error) {
+			return n.cfg.Credentials.Dial(network.With(dialCtx, network.From(ctx)), addr, identity.ALPNGossip,
 				identity.Expect{Roles: []identity.Role{identity.RoleAgent, identity.RoleCoordinator}, ID: node})
 		},
 	})

@@ -28,6 +28,7 @@ import (
 	"google.golang.org/grpc/resolver"
 	"google.golang.org/grpc/resolver/manual"
 
+	"github.com/distorch/distorch/internal/network"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/transport"
 	"github.com/distorch/distorch/transport/identity"
@@ -72,7 +73,7 @@ func Connect(ctx context.Context, cfg Config) (*Conn, error) {
 		addresses = append(slices.Clone(cluster.Coordinators), cfg.Default)
 	}
 	if cfg.Dial == nil {
-		cfg.Dial = (&net.Dialer{}).DialContext
+		cfg.Dial = network.Dialer{}.DialContext
 	}
 	tried := map[string]bool{"": true}
 	addresses = slices.DeleteFunc(addresses, func(a string) bool {

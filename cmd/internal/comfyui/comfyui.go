@@ -21,6 +21,8 @@ import (
 	"slices"
 	"strings"
 	"time"
+
+	"github.com/distorch/distorch/internal/network"
 )
 
 const (
@@ -62,7 +64,8 @@ func New(address string) (*Client, error) {
 		return nil, fmt.Errorf("ComfyUI's address %q: want one such as http://127.0.0.1:8188", address)
 	}
 	transport := http.DefaultTransport.(*http.Transport).Clone()
-	transport.Proxy = nil // a ComfyUI is in the local network
+	transport.DialContext = network.Dialer{Timeout: 30 * time.Second, KeepAlive: 30 * time.Second}.DialContext // as the default
+	transport.Proxy = nil                                                                                      // a ComfyUI is in the local network
 	transport.ResponseHeaderTimeout = patience
 	return &Client{base: u, http: &http.Client{Transport: transport}}, nil
 }

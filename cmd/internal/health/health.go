@@ -20,6 +20,8 @@ import (
 	"os"
 	"sync"
 	"time"
+
+	"github.com/distorch/distorch/internal/network"
 )
 
 const (
@@ -54,7 +56,7 @@ type Server struct {
 // Listen opens the port at an address; port 0 takes a free one. The parts are
 // those that will start.
 func Listen(ctx context.Context, address, version string, parts ...string) (*Server, error) {
-	var lc net.ListenConfig
+	var lc network.ListenConfig
 	ln, err := lc.Listen(ctx, "tcp", address)
 	if err != nil {
 		return nil, fmt.Errorf("health port: %w", err)

@@ -13,7 +13,6 @@ import (
 	"maps"
 	"mime"
 	"mime/multipart"
-	"net"
 	"net/http"
 	"net/url"
 	"slices"
@@ -22,6 +21,7 @@ import (
 	"time"
 
 	"github.com/distorch/distorch/coordinator/comfy"
+	"github.com/distorch/distorch/internal/network"
 )
 
 // Sizes of a worker's answers.
@@ -94,7 +94,7 @@ func newClient(t http.RoundTripper) *http.Client {
 
 func newTransport() *http.Transport {
 	return &http.Transport{
-		DialContext:           (&net.Dialer{Timeout: 5 * time.Second, KeepAlive: 15 * time.Second}).DialContext,
+		DialContext:           network.Dialer{Timeout: 5 * time.Second, KeepAlive: 15 * time.Second}.DialContext,
 		TLSHandshakeTimeout:   10 * time.Second,
 		ResponseHeaderTimeout: 5 * time.Minute, // a ComfyUI that loads a model answers late
 		MaxIdleConnsPerHost:   8,
