@@ -10,6 +10,7 @@ import (
 	"sync"
 	"time"
 
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/mvccpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
@@ -136,16 +137,14 @@ func (l *Leadership) predecessor(ctx context.Context) (*mvccpb.KeyValue, int64, 
 
 // waitDeleted returns when the key is deleted or the watch must be made anew.
 func (s *Store) waitDeleted(ctx context.Context, key string, from int64) error {
-	ctx, cancel := context.WithCancel(ctx)
-	defer cancel()
-	for resp := range s.client.Watch(ctx, key, clientv3.WithRev(from)) {
-		if resp.CompactRevision != 0 {
+	for events, err := range s.events(ctx, &pb.WatchCreateRequest{Key: []byte(key), StartRevision: from}) {
+		if errors.Is(err, rpctypes.ErrCompacted) {
 			return nil
 		}
-		if err := resp.Err(); err != nil {
+		if err != nil {
 			return err
 		}
-		for _, ev := range resp.Events {
+		for _, ev := range events {
 			if ev.Type == mvccpb.Event_DELETE {
 				return nil
 			}

@@ -4,14 +4,23 @@
 package store
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
+	"iter"
 	"time"
 
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/mvccpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
+
+	"github.com/distorch/distorch/internal/backoff"
 )
 
 const (
@@ -121,25 +130,21 @@ func (s *Store) followOnce(ctx context.Context, prefix string, next *int64, fn f
 		}
 		*next, progressed = resp.Header.Revision+1, true
 	}
-	wctx, cancel := context.WithCancel(clientv3.WithRequireLeader(ctx))
-	defer cancel()
-	// Without WithFragment a response holds all events of its revisions.
-	for resp := range s.client.Watch(wctx, prefix, clientv3.WithPrefix(), clientv3.WithRev(*next)) {
-		if resp.CompactRevision != 0 {
+	// Without Fragment a response holds all events of its revisions.
+	request := &pb.WatchCreateRequest{Key: []byte(prefix), RangeEnd: []byte(clientv3.GetPrefixRangeEnd(prefix)), StartRevision: *next}
+	for events, err := range s.events(clientv3.WithRequireLeader(ctx), request) {
+		if errors.Is(err, rpctypes.ErrCompacted) {
 			*next = 0
 		}
-		if err := resp.Err(); err != nil {
+		if err != nil {
 			return progressed, explain(err)
 		}
-		if len(resp.Events) == 0 {
-			continue
-		}
-		b := batch{revision: resp.Header.Revision}
+		b := batch{revision: events[len(events)-1].Kv.ModRevision} // the header may be ahead of the events
 		seen := map[string]int{}
-		for i, ev := range resp.Events {
+		for i, ev := range events {
 			seen[string(ev.Kv.Key)] = i
 		}
-		for i, ev := range resp.Events {
+		for i, ev := range events {
 			switch {
 			case seen[string(ev.Kv.Key)] != i: // a later event of this response replaces it
 			case ev.Type == mvccpb.Event_DELETE:
@@ -148,12 +153,59 @@ func (s *Store) followOnce(ctx context.Context, prefix string, next *int64, fn f
 				b.put = append(b.put, ev.Kv)
 			}
 		}
-		// The header may be ahead of the events: more of them follow.
-		b.revision = resp.Events[len(resp.Events)-1].Kv.ModRevision
 		if err := fn(b); err != nil {
 			return true, &stopError{err}
 		}
 		*next, progressed = b.revision+1, true
 	}
 	return progressed, errors.New("stream ended")
+}
+
+// events yields the events of a watch, one response at a time, until it yields an error. It
+// resumes a broken stream after the last event. request is changed and needs a StartRevision.
+//
+// It replaces clientv3.Watcher, which waits on a package-level channel and thereby stops the
+// virtual clock of testing/synctest.
+func (s *Store) events(ctx context.Context, request *pb.WatchCreateRequest) iter.Seq2[[]*mvccpb.Event, error] {
+	return func(yield func([]*mvccpb.Event, error) bool) {
+		retry := backoff.Retry{First: time.Millisecond, Max: firstWatchDelay}
+		for {
+			err := s.streamEvents(ctx, request, yield)
+			if err == nil {
+				return
+			}
+			broken := status.Code(err) == codes.Unavailable || status.Code(err) == codes.Internal
+			if err = clientv3.ContextError(ctx, err); !broken || errors.Is(err, rpctypes.ErrNoLeader) || !retry.Wait(ctx) {
+				yield(nil, cmp.Or(ctx.Err(), err))
+				return
+			}
+		}
+	}
+}
+
+// streamEvents yields the events of one gRPC stream. It returns nil when yield returns false.
+func (s *Store) streamEvents(ctx context.Context, request *pb.WatchCreateRequest, yield func([]*mvccpb.Event, error) bool) error {
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	stream, err := pb.NewWatchClient(s.client.ActiveConnection()).Watch(ctx, grpc.WaitForReady(true), large())
+	if err != nil {
+		return err
+	}
+	_ = stream.Send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: request}}) //nolint:errcheck // Recv returns the reason
+	for {
+		resp, err := stream.Recv()
+		switch {
+		case err != nil:
+			return err
+		case resp.CompactRevision != 0:
+			return rpctypes.ErrCompacted
+		case resp.Canceled:
+			return status.Error(codes.FailedPrecondition, cmp.Or(resp.CancelReason, "etcd cancelled the watch"))
+		case len(resp.Events) > 0:
+			request.StartRevision = resp.Events[len(resp.Events)-1].Kv.ModRevision + 1
+			if !yield(resp.Events, nil) {
+				return nil
+			}
+		}
+	}
 }
