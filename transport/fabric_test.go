@@ -110,7 +110,7 @@ func (nearWay) End() {}
 // crossed is a fixture whose fabrics a test can look at: first that of b, then that of a.
 func crossed(t *testing.T) (f *fixture, opened *[]*nearFabric) {
 	opened = new([]*nearFabric)
-	return &fixture{t: t, patient: true, ca: newTestCA(t), rails: true, clear: true, fabric: func(testing.TB) (fabric, error) {
+	return &fixture{t: t, ca: newTestCA(t), rails: true, clear: true, fabric: func(testing.TB) (fabric, error) {
 		n := newNearFabric()
 		*opened = append(*opened, n)
 		return n, nil

@@ -19,6 +19,7 @@ import (
 	"net"
 	"sync"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"go.uber.org/goleak"
@@ -27,6 +28,9 @@ import (
 	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/mem"
 	"google.golang.org/grpc/peer"
+
+	"github.com/distorch/distorch/internal/memnet"
+	"github.com/distorch/distorch/internal/network"
 )
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
@@ -91,22 +95,23 @@ type fixture struct {
 	memory *Memory
 	// fabric makes clear rails whose payloads go by it.
 	fabric func(t testing.TB) (fabric, error)
-	// patient is for tests in which every peer answers, however busy the machine is.
-	patient bool
+	// virtual is the network of a test in a synctest bubble. Only there do hosts have the
+	// default timeouts: on real sockets a busy machine would exceed them. Nil: loopback.
+	virtual *memnet.Network
 }
 
 // everyCarrier is a fixture for what holds whatever carries the frames.
 func everyCarrier(t *testing.T, test func(t *testing.T, f *fixture)) {
 	carriers(t, test)
 	t.Run("shared memory", func(t *testing.T) {
-		test(t, &fixture{t: t, patient: true, ca: newTestCA(t), rails: true, near: true})
+		test(t, &fixture{t: t, ca: newTestCA(t), rails: true, near: true})
 	})
 	t.Run("shown memory", func(t *testing.T) {
-		test(t, &fixture{t: t, patient: true, ca: newTestCA(t), rails: true, near: true, memory: new(Memory)})
+		test(t, &fixture{t: t, ca: newTestCA(t), rails: true, near: true, memory: new(Memory)})
 	})
 	for name, open := range fabrics {
 		t.Run(name, func(t *testing.T) {
-			test(t, &fixture{t: t, patient: true, ca: newTestCA(t), rails: true, clear: true, fabric: open})
+			test(t, &fixture{t: t, ca: newTestCA(t), rails: true, clear: true, fabric: open})
 		})
 	}
 }
@@ -118,15 +123,40 @@ func carriers(t *testing.T, test func(t *testing.T, f *fixture)) {
 		"grpc": {}, "grpc over tls": {ca: ca}, "rails": {ca: ca, rails: true}, "clear rails": {ca: ca, rails: true, clear: true},
 	} {
 		t.Run(name, func(t *testing.T) {
-			f.t, f.patient = t, true
+			f.t = t
 			test(t, &f)
 		})
 	}
 }
 
+// virtualCarriers is carriers in virtual time. It is for tests that count connections: the
+// transport replaces a connection after as little as 50 ms without progress.
+func virtualCarriers(t *testing.T, test func(t *testing.T, f *fixture)) {
+	carriers(t, func(t *testing.T, carrier *fixture) {
+		inVirtualTime(t, func(t *testing.T, f *fixture) {
+			f.rails, f.clear = carrier.rails, carrier.clear
+			if carrier.ca != nil {
+				f.ca = newTestCA(t) // valid at the virtual date
+			}
+			test(t, f)
+		})
+	})
+}
+
+// inVirtualTime runs a test in a synctest bubble, on an in-memory network without TLS.
+func inVirtualTime(t *testing.T, test func(t *testing.T, f *fixture)) {
+	synctest.Test(t, func(t *testing.T) { test(t, &fixture{t: t, virtual: new(memnet.Network)}) })
+}
+
+// dialTCP dials on the fixture's network, when a Host calls it.
+func dialTCP(ctx context.Context, addr string) (net.Conn, error) {
+	return network.Dialer{}.DialContext(ctx, "tcp", addr)
+}
+
 const (
 	protocolRails = "distorch-bulk/1"
 	protocolGRPC  = "h2"
+	addrB         = "127.0.0.1:7000" // of host b on a virtual network
 )
 
 // splitter gives the connections of a listener to gRPC or to ServeRails.
@@ -227,8 +257,10 @@ func (f *fixture) host(id NodeID, ln net.Listener, edit func(*Config)) *Host {
 		}
 		return f.fabric(f.t)
 	}
-	if f.fabric != nil {
-		cfg.SilentFor = 20 * time.Second // half of it for a write, however busy the machine is
+	if f.virtual == nil {
+		cfg.SilentFor, cfg.RedialFor = time.Minute, time.Minute
+	} else {
+		cfg.DialContext = dialTCP
 	}
 	if f.rails {
 		cert := f.ca.issue(f.t, id)
@@ -246,11 +278,13 @@ func (f *fixture) host(id NodeID, ln net.Listener, edit func(*Config)) *Host {
 		}
 		server = shaken{server}
 	}
-	if f.patient {
-		cfg.RedialFor = 20 * time.Second
-	}
 	if edit != nil {
 		edit(&cfg)
+	}
+	if dial := cfg.DialContext; f.virtual != nil {
+		cfg.DialContext = func(ctx context.Context, addr string) (net.Conn, error) {
+			return dial(network.With(ctx, f.virtual), addr)
+		}
 	}
 	h, err := New(cfg)
 	if err != nil {
@@ -299,9 +333,18 @@ func (f *fixture) serve(h *Host, ln net.Listener, creds credentials.TransportCre
 
 func listen(t testing.TB) net.Listener {
 	t.Helper()
-	ln, err := Listen(context.Background(), "127.0.0.1:0")
+	return (&fixture{t: t}).listen("127.0.0.1:0")
+}
+
+func (f *fixture) listen(addr string) net.Listener {
+	f.t.Helper()
+	ctx := context.Background()
+	if f.virtual != nil {
+		ctx = network.With(ctx, f.virtual)
+	}
+	ln, err := Listen(ctx, addr)
 	if err != nil {
-		t.Fatal(err)
+		f.t.Fatal(err)
 	}
 	return ln
 }
@@ -309,7 +352,7 @@ func listen(t testing.TB) net.Listener {
 // pair is host a, which writes, and host b, which has the regions.
 func (f *fixture) pair(editA, editB func(*Config)) (a, b *Host, addr string) {
 	f.t.Helper()
-	ln := listen(f.t)
+	ln := f.listen("127.0.0.1:0")
 	b = f.host("b", ln, editB)
 	a = f.host("a", nil, editA)
 	return a, b, ln.Addr().String()
@@ -418,8 +461,7 @@ func (k *cutter) counts() (cuts, dials int) {
 }
 
 func (k *cutter) dial(ctx context.Context, addr string) (net.Conn, error) {
-	var d net.Dialer
-	raw, err := d.DialContext(ctx, "tcp", addr)
+	raw, err := dialTCP(ctx, addr)
 	if err != nil {
 		return nil, err
 	}

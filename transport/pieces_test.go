@@ -40,7 +40,7 @@ func TestCut(t *testing.T) {
 
 // Pieces that nobody wants are skipped: what follows on the connection is well.
 func TestRefusedPieces(t *testing.T) {
-	a, b, addr := (&fixture{t: t, ca: newTestCA(t), rails: true, patient: true}).pair(nil, nil)
+	a, b, addr := (&fixture{t: t, ca: newTestCA(t), rails: true}).pair(nil, nil)
 	const n = 9<<20 + 5
 	src := pattern(n, 1)
 	gone := RemoteKey{Region: 99, Bytes: n}
@@ -59,7 +59,7 @@ func TestRefusedPieces(t *testing.T) {
 
 // On a slow link a payload is sealed whole: who cancels has its buffer back before it is sent.
 func TestNoPiecesOnSlowLinks(t *testing.T) {
-	a, _, addr := (&fixture{t: t, ca: newTestCA(t), rails: true, patient: true}).pair(nil, nil)
+	a, _, addr := (&fixture{t: t, ca: newTestCA(t), rails: true}).pair(nil, nil)
 	r, err := a.openRail(t.Context(), target{addr, "b"}, newOrder(), header{kind: kindHello, offset: helloProbe}, nil)
 	if err != nil {
 		t.Fatal(err)

@@ -29,9 +29,10 @@ func testProbe(t *testing.T, f *fixture) {
 	}
 }
 
-func TestProbeOfNobody(t *testing.T) {
-	f := &fixture{t: t}
-	ln := listen(t)
+func TestProbeOfNobody(t *testing.T) { inVirtualTime(t, testProbeOfNobody) }
+
+func testProbeOfNobody(t *testing.T, f *fixture) {
+	ln := f.listen("127.0.0.1:0")
 	addr := ln.Addr().String()
 	ln.Close()
 	a := f.host("a", nil, func(c *Config) { c.RedialFor = 50 * time.Millisecond })
@@ -75,13 +76,11 @@ func (b *bucket) take(n float64) {
 
 func TestProbeSeesThroughTokenBuckets(t *testing.T) {
 	for _, rate := range []float64{125e6, 12.5e6, 1.25e6} {
-		synctest.Test(t, func(t *testing.T) {
-			m := newMemoryNetwork()
-			f := &fixture{t: t}
-			f.host("b", m, nil)
+		inVirtualTime(t, func(t *testing.T, f *fixture) {
+			f.host("b", f.listen(addrB), nil)
 			a := f.host("a", nil, func(c *Config) {
-				c.DialContext = func(ctx context.Context, _ string) (net.Conn, error) {
-					raw, err := m.dial(ctx)
+				c.DialContext = func(ctx context.Context, addr string) (net.Conn, error) {
+					raw, err := dialTCP(ctx, addr)
 					if err != nil {
 						return nil, err
 					}
@@ -89,7 +88,7 @@ func TestProbeSeesThroughTokenBuckets(t *testing.T) {
 				}
 			})
 			begin := time.Now()
-			res, err := a.Probe(t.Context(), "b", "b")
+			res, err := a.Probe(t.Context(), addrB, "b")
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -101,44 +100,5 @@ func TestProbeSeesThroughTokenBuckets(t *testing.T) {
 			}
 			synctest.Wait()
 		})
-	}
-}
-
-// memoryNetwork is a listener whose connections are pipes with a buffer.
-type memoryNetwork struct {
-	accept chan net.Conn
-	closed chan struct{}
-	once   sync.Once
-}
-
-func newMemoryNetwork() *memoryNetwork {
-	return &memoryNetwork{accept: make(chan net.Conn), closed: make(chan struct{})}
-}
-
-func (m *memoryNetwork) Accept() (net.Conn, error) {
-	select {
-	case c := <-m.accept:
-		return c, nil
-	case <-m.closed:
-		return nil, net.ErrClosed
-	}
-}
-
-func (m *memoryNetwork) Close() error {
-	m.once.Do(func() { close(m.closed) })
-	return nil
-}
-
-func (m *memoryNetwork) Addr() net.Addr { return &net.UnixAddr{Name: "memory"} }
-
-func (m *memoryNetwork) dial(ctx context.Context) (net.Conn, error) {
-	client, server := net.Pipe()
-	select {
-	case m.accept <- server:
-		return client, nil
-	case <-m.closed:
-		return nil, net.ErrClosed
-	case <-ctx.Done():
-		return nil, ctx.Err()
 	}
 }

@@ -45,8 +45,7 @@ func TestDamagedRailResumes(t *testing.T) {
 	var large atomic.Int32 // writes; no lock, for one rail's waits until another's is through
 	a, b, addr := f.pair(func(c *Config) {
 		c.DialContext = func(ctx context.Context, addr string) (net.Conn, error) {
-			var d net.Dialer
-			raw, err := d.DialContext(ctx, "tcp", addr)
+			raw, err := dialTCP(ctx, addr)
 			return &brokenConn{raw, func(c net.Conn, p []byte) (int, error) {
 				if len(p) > pieceBytes && large.Add(1) <= 2 {
 					p = append([]byte(nil), p...)

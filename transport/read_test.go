@@ -13,7 +13,6 @@ import (
 	"sync"
 	"sync/atomic"
 	"testing"
-	"testing/synctest"
 	"time"
 
 	"google.golang.org/grpc"
@@ -127,7 +126,6 @@ func TestReadAfterRefusal(t *testing.T) { everyCarrier(t, testReadAfterRefusal) 
 func testReadAfterRefusal(t *testing.T, f *fixture) {
 	var dials atomic.Int64
 	a, b, addr := f.pair(func(c *Config) {
-		c.SilentFor = 20 * time.Second
 		c.DialContext = dialer(&dials, func(int) func(net.Conn, []byte) (int, error) { return net.Conn.Read })
 	}, nil)
 	r, buf := register(t, b, 3<<20, Readable())
@@ -168,8 +166,7 @@ func (c *receiving) Read(p []byte) (int, error) { return c.onRead(c.Conn, p) }
 func dialer(dials *atomic.Int64, edit func(n int) func(c net.Conn, p []byte) (int, error)) func(context.Context, string) (net.Conn, error) {
 	var mu sync.Mutex
 	return func(ctx context.Context, addr string) (net.Conn, error) {
-		var d net.Dialer
-		raw, err := d.DialContext(ctx, "tcp", addr)
+		raw, err := dialTCP(ctx, addr)
 		if err != nil {
 			return nil, err
 		}
@@ -182,40 +179,41 @@ func dialer(dials *atomic.Int64, edit func(n int) func(c net.Conn, p []byte) (in
 func TestReadResumesAfterThreeCuts(t *testing.T) {
 	for _, secure := range []bool{false, true} {
 		t.Run(fmt.Sprintf("tls=%v", secure), func(t *testing.T) {
-			f := &fixture{t: t}
-			if secure {
-				f.ca = newTestCA(t)
-			}
-			after := []int{9<<20 + 77, 12 << 20, 7<<20 + 5, 1 << 30}
-			var dials atomic.Int64
-			received := 0
-			a, b, addr := f.pair(func(c *Config) {
-				c.DialContext = dialer(&dials, func(n int) func(net.Conn, []byte) (int, error) {
-					left := after[min(n, len(after))-1]
-					return func(c net.Conn, p []byte) (int, error) {
-						k, err := c.Read(p)
-						received += k
-						if left -= k; left < 0 {
-							c.Close()
+			inVirtualTime(t, func(t *testing.T, f *fixture) {
+				if secure {
+					f.ca = newTestCA(t)
+				}
+				after := []int{9<<20 + 77, 12 << 20, 7<<20 + 5, 1 << 30}
+				var dials atomic.Int64
+				received := 0
+				a, b, addr := f.pair(func(c *Config) {
+					c.DialContext = dialer(&dials, func(n int) func(net.Conn, []byte) (int, error) {
+						left := after[min(n, len(after))-1]
+						return func(c net.Conn, p []byte) (int, error) {
+							k, err := c.Read(p)
+							received += k
+							if left -= k; left < 0 {
+								c.Close()
+							}
+							return k, err
 						}
-						return k, err
-					}
-				})
-			}, nil)
-			const n = 40 << 20
-			r, buf := register(t, b, n, Readable())
-			copy(buf, pattern(n, 3))
-			dst := make([]byte, n)
-			if err := a.Read(t.Context(), addr, "b", r.Key(), 0, dst, testImmediate()); err != nil {
-				t.Fatal(err)
-			}
-			requireEqual(t, dst, buf)
-			if n := dials.Load(); n != 4 {
-				t.Errorf("%d dials", n)
-			}
-			if received > n+16<<20 { // a cut loses what gRPC had not handed over yet
-				t.Errorf("%d bytes were received for %d: the read began again", received, n)
-			}
+					})
+				}, nil)
+				const n = 40 << 20
+				r, buf := register(t, b, n, Readable())
+				copy(buf, pattern(n, 3))
+				dst := make([]byte, n)
+				if err := a.Read(t.Context(), addr, "b", r.Key(), 0, dst, testImmediate()); err != nil {
+					t.Fatal(err)
+				}
+				requireEqual(t, dst, buf)
+				if n := dials.Load(); n != 4 {
+					t.Errorf("%d dials", n)
+				}
+				if received > n+16<<20 { // a cut loses what gRPC had not handed over yet
+					t.Errorf("%d bytes were received for %d: the read began again", received, n)
+				}
+			})
 		})
 	}
 }
@@ -260,9 +258,10 @@ func TestReadFromDamagedLink(t *testing.T) {
 	}
 }
 
-func TestReadFromNobody(t *testing.T) {
-	f := &fixture{t: t}
-	ln := listen(t)
+func TestReadFromNobody(t *testing.T) { inVirtualTime(t, testReadFromNobody) }
+
+func testReadFromNobody(t *testing.T, f *fixture) {
+	ln := f.listen("127.0.0.1:0")
 	addr := ln.Addr().String()
 	ln.Close()
 	a := f.host("a", nil, func(c *Config) { c.RedialFor = 100 * time.Millisecond })
@@ -271,10 +270,7 @@ func TestReadFromNobody(t *testing.T) {
 		t.Fatalf("got %v", err)
 	}
 	// The same link works once the peer is there.
-	if ln, err = net.Listen("tcp", addr); err != nil {
-		t.Fatal(err)
-	}
-	b := f.host("b", ln, nil)
+	b := f.host("b", f.listen(addr), nil)
 	r, buf := register(t, b, 10, Readable())
 	buf[0] = 7
 	dst := make([]byte, 1)
@@ -285,14 +281,12 @@ func TestReadFromNobody(t *testing.T) {
 
 // A peer that is frozen, or whose cable is pulled, keeps its connections.
 func TestReadFromSilentPeerEndsAfterTwoSeconds(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		m := newMemoryNetwork()
-		f := &fixture{t: t}
-		b := f.host("b", m, nil)
+	inVirtualTime(t, func(t *testing.T, f *fixture) {
+		b := f.host("b", f.listen(addrB), nil)
 		var frozen atomic.Bool
 		a := f.host("a", nil, func(c *Config) {
-			c.DialContext = func(ctx context.Context, _ string) (net.Conn, error) {
-				raw, err := m.dial(ctx)
+			c.DialContext = func(ctx context.Context, addr string) (net.Conn, error) {
+				raw, err := dialTCP(ctx, addr)
 				closed := make(chan struct{})
 				return &receiving{Conn: raw, closed: closed, onRead: func(c net.Conn, p []byte) (int, error) {
 					n, err := c.Read(p)
@@ -306,12 +300,12 @@ func TestReadFromSilentPeerEndsAfterTwoSeconds(t *testing.T) {
 		})
 		r, _ := register(t, b, 5<<20, Readable())
 		dst := make([]byte, 5<<20)
-		if err := a.Read(t.Context(), "b", "b", r.Key(), 0, dst, Immediate{}); err != nil {
+		if err := a.Read(t.Context(), addrB, "b", r.Key(), 0, dst, Immediate{}); err != nil {
 			t.Fatal(err)
 		}
 		frozen.Store(true)
 		begin := time.Now()
-		err := a.Read(t.Context(), "b", "b", r.Key(), 0, dst, Immediate{})
+		err := a.Read(t.Context(), addrB, "b", r.Key(), 0, dst, Immediate{})
 		if _, ok := errors.AsType[ErrPeerUnreachable](err); !ok {
 			t.Error(err)
 		}
@@ -322,7 +316,7 @@ func TestReadFromSilentPeerEndsAfterTwoSeconds(t *testing.T) {
 }
 
 func TestCancelledReadLeavesTheBufferAlone(t *testing.T) {
-	carriers(t, testCancelledReadLeavesTheBufferAlone)
+	virtualCarriers(t, testCancelledReadLeavesTheBufferAlone)
 }
 
 func testCancelledReadLeavesTheBufferAlone(t *testing.T, f *fixture) {

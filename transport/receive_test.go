@@ -8,7 +8,6 @@ import (
 	"errors"
 	"net"
 	"testing"
-	"testing/synctest"
 	"time"
 
 	"github.com/zeebo/xxh3"
@@ -250,13 +249,12 @@ func TestLinksOfEndedProcessesAreForgotten(t *testing.T) {
 }
 
 func TestUnreachableAfterOneSecond(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		f := &fixture{t: t}
+	inVirtualTime(t, func(t *testing.T, f *fixture) {
 		a := f.host("a", nil, func(c *Config) {
 			c.DialContext = func(context.Context, string) (net.Conn, error) { return nil, errors.New("no route") }
 		})
 		begin := time.Now()
-		err := a.WriteImm(t.Context(), "b", "b", RemoteKey{Region: 1, Bytes: 10}, 0, [][]byte{{1}}, Immediate{})
+		err := a.WriteImm(t.Context(), addrB, "b", RemoteKey{Region: 1, Bytes: 10}, 0, [][]byte{{1}}, Immediate{})
 		var u ErrPeerUnreachable
 		if d := time.Since(begin); !errors.As(err, &u) || d < time.Second || d > 1100*time.Millisecond {
 			t.Fatalf("after %v: %v", d, err)
@@ -265,22 +263,18 @@ func TestUnreachableAfterOneSecond(t *testing.T) {
 }
 
 func TestIdleStreamStaysUpForADay(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		m := newMemoryNetwork()
-		f := &fixture{t: t}
-		b := f.host("b", m, nil)
-		a := f.host("a", nil, func(c *Config) {
-			c.DialContext = func(ctx context.Context, _ string) (net.Conn, error) { return m.dial(ctx) }
-		})
+	inVirtualTime(t, func(t *testing.T, f *fixture) {
+		b := f.host("b", f.listen(addrB), nil)
+		a := f.host("a", nil, nil)
 		r, _ := register(t, b, 10)
-		if err := a.WriteImm(t.Context(), "b", "b", r.Key(), 0, [][]byte{{1}}, Immediate{}); err != nil {
+		if err := a.WriteImm(t.Context(), addrB, "b", r.Key(), 0, [][]byte{{1}}, Immediate{}); err != nil {
 			t.Fatal(err)
 		}
 		<-b.Completions()
 		// The server must not take keepalive's pings for an attack, nor may
 		// anything time out.
 		<-time.After(24 * time.Hour)
-		if err := a.WriteImm(t.Context(), "b", "b", r.Key(), 0, [][]byte{{2}}, Immediate{}); err != nil {
+		if err := a.WriteImm(t.Context(), addrB, "b", r.Key(), 0, [][]byte{{2}}, Immediate{}); err != nil {
 			t.Fatal(err)
 		}
 		if n := connections(a); n != 1 {

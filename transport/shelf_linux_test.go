@@ -126,8 +126,7 @@ func TestShelvesGoBack(t *testing.T) {
 	late := func(c *Config) {
 		c.RedialFor = time.Second
 		c.DialContext = func(ctx context.Context, addr string) (net.Conn, error) {
-			var d net.Dialer
-			raw, err := d.DialContext(ctx, "tcp", addr)
+			raw, err := dialTCP(ctx, addr)
 			return &brokenConn{raw, func(c net.Conn, p []byte) (int, error) {
 				n, err := c.Write(p)
 				if len(p) == headBytes+sealBytes {
@@ -154,7 +153,7 @@ func TestShelvesGoBack(t *testing.T) {
 		}},
 	} {
 		t.Run(name, func(t *testing.T) {
-			a, _, addr := (&fixture{t: t, ca: newTestCA(t), rails: true, near: true, patient: true}).pair(c.edit, nil)
+			a, _, addr := (&fixture{t: t, ca: newTestCA(t), rails: true, near: true}).pair(c.edit, nil)
 			err := c.use(a, addr)
 			if _, unreachable := errors.AsType[ErrPeerUnreachable](err); unreachable != (c.edit != nil) {
 				t.Fatal(err)
@@ -172,7 +171,7 @@ func TestShelvesGoBack(t *testing.T) {
 // Processes that do without shared memory since it has failed once look again, also where
 // their connections stand all the while.
 func TestSharedMemoryAgain(t *testing.T) {
-	a, b, addr := (&fixture{t: t, ca: newTestCA(t), rails: true, near: true, patient: true}).pair(nil, nil)
+	a, b, addr := (&fixture{t: t, ca: newTestCA(t), rails: true, near: true}).pair(nil, nil)
 	r, _ := register(t, b, 10)
 	until := time.Now().Add(time.Second)
 	b.far.of = map[NodeID]lapse{"a": {until: until}}

@@ -15,7 +15,7 @@ import (
 )
 
 func nearby(t *testing.T) *fixture {
-	return &fixture{t: t, ca: newTestCA(t), rails: true, near: true, patient: true, memory: new(Memory)}
+	return &fixture{t: t, ca: newTestCA(t), rails: true, near: true, memory: new(Memory)}
 }
 
 // What was shown may change once WriteImm has returned, whatever the peer does with it:

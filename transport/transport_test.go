@@ -132,7 +132,7 @@ func connections(h *Host) uint64 {
 	return 0
 }
 
-func TestThreeCutsOneCompletion(t *testing.T) { carriers(t, testThreeCuts) }
+func TestThreeCutsOneCompletion(t *testing.T) { virtualCarriers(t, testThreeCuts) }
 
 func testThreeCuts(t *testing.T, f *fixture) {
 	k := &cutter{after: []int{9<<20 + 77, 20 << 20, 13<<20 + 5}}
@@ -171,8 +171,7 @@ type flipper struct {
 }
 
 func (k *flipper) dial(ctx context.Context, addr string) (net.Conn, error) {
-	var d net.Dialer
-	raw, err := d.DialContext(ctx, "tcp", addr)
+	raw, err := dialTCP(ctx, addr)
 	if err != nil {
 		return nil, err
 	}
@@ -229,8 +228,7 @@ func TestFlippedByteUnderTLSBreaksAndResumes(t *testing.T) {
 	var writes, flips atomic.Int32
 	a, b, addr := f.pair(func(c *Config) {
 		c.DialContext = func(ctx context.Context, addr string) (net.Conn, error) {
-			var d net.Dialer
-			raw, err := d.DialContext(ctx, "tcp", addr)
+			raw, err := dialTCP(ctx, addr)
 			if err != nil {
 				return nil, err
 			}
@@ -258,9 +256,10 @@ func TestFlippedByteUnderTLSBreaksAndResumes(t *testing.T) {
 	requireNone(t, a, b, addr)
 }
 
-func TestUnreachable(t *testing.T) {
-	f := &fixture{t: t}
-	ln := listen(t)
+func TestUnreachable(t *testing.T) { inVirtualTime(t, testUnreachable) }
+
+func testUnreachable(t *testing.T, f *fixture) {
+	ln := f.listen("127.0.0.1:0")
 	addr := ln.Addr().String()
 	ln.Close()
 	a := f.host("a", nil, func(c *Config) { c.RedialFor = 100 * time.Millisecond })
@@ -271,11 +270,7 @@ func TestUnreachable(t *testing.T) {
 		t.Fatalf("got %v", err)
 	}
 	// The same link works once the peer is there.
-	ln, err = net.Listen("tcp", addr)
-	if err != nil {
-		t.Fatal(err)
-	}
-	b := f.host("b", ln, nil)
+	b := f.host("b", f.listen(addr), nil)
 	r, _ := register(t, b, 10)
 	if err := a.WriteImm(t.Context(), addr, "b", r.Key(), 0, [][]byte{{1}}, Immediate{}); err != nil {
 		t.Fatal(err)
@@ -318,8 +313,7 @@ func newGate(after int) *gate {
 }
 
 func (g *gate) dial(ctx context.Context, addr string) (net.Conn, error) {
-	var d net.Dialer
-	raw, err := d.DialContext(ctx, "tcp", addr)
+	raw, err := dialTCP(ctx, addr)
 	if err != nil {
 		return nil, err
 	}

@@ -111,9 +111,9 @@ func read(t *testing.T, c *net.UDPConn, ask func()) []byte {
 	return nil
 }
 
-// TestFoundByTheNodePack has ComfyUI's part search in both of its ways: on another
-// machine, and on the one that announces.
-func TestFoundByTheNodePack(t *testing.T) {
+// The node pack finds the service in both of its ways: on another
+// machine, and on the one that announces. The test needs Python, so it runs with the PyTorch tests.
+func TestFoundByTheNodePackInPyTorchEnv(t *testing.T) {
 	python := cmp.Or(os.Getenv("DISTORCH_TEST_PYTHON"), "python3")
 	hosts := network(t)
 	s := service()
