@@ -17,6 +17,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/distorch/distorch/agent/catalog"
+	"github.com/distorch/distorch/internal/backoff"
 	"github.com/distorch/distorch/model/naming"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
@@ -96,9 +97,7 @@ func (a *Agent) watchFolders(ctx context.Context) error {
 		a.folders.mu.Lock()
 		wait := max(a.cfg.LookEvery, lookShare*a.folders.took)
 		a.folders.mu.Unlock()
-		select {
-		case <-time.After(wait):
-		case <-ctx.Done():
+		if !backoff.Sleep(ctx, wait) {
 			return nil
 		}
 		now := ""

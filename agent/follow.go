@@ -19,6 +19,7 @@ import (
 	"github.com/distorch/distorch/agent/engine"
 	"github.com/distorch/distorch/agent/stage"
 	"github.com/distorch/distorch/agent/weights"
+	"github.com/distorch/distorch/internal/backoff"
 	"github.com/distorch/distorch/internal/event"
 	"github.com/distorch/distorch/internal/nodename"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
@@ -263,9 +264,7 @@ func (f *follower) insist(ctx context.Context, h *held) error {
 				f.log.Warn("loading waits for the cluster's state", "deployment", h.plan.Deployment, "error", err)
 			}
 			said = true
-			select {
-			case <-time.After(askAgain):
-			case <-ctx.Done():
+			if !backoff.Sleep(ctx, askAgain) {
 				return context.Cause(ctx)
 			}
 		default:

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/distorch/distorch/agent/engine"
+	"github.com/distorch/distorch/internal/backoff"
 	"github.com/distorch/distorch/internal/event"
 	"github.com/distorch/distorch/model/checkpoint"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
@@ -92,7 +93,7 @@ func (a *Agent) revive(ctx context.Context, wake func()) error {
 		case <-a.losses:
 			wait = reviveFirst
 		case <-again:
-			wait = min(2*wait, reviveMost)
+			wait = backoff.Double(wait, reviveFirst, reviveMost)
 		case <-ctx.Done():
 			return nil
 		}

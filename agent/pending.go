@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/distorch/distorch/agent/catalog"
+	"github.com/distorch/distorch/internal/backoff"
 	"github.com/distorch/distorch/store"
 )
 
@@ -28,9 +29,7 @@ func (a *Agent) announcePending(ctx context.Context) {
 	f := &a.folders
 	pause := pendingDelay
 	for pending := f.Listing().Pending; pending > 0; {
-		select {
-		case <-time.After(pause):
-		case <-ctx.Done():
+		if !backoff.Sleep(ctx, pause) {
 			return
 		}
 		if a.idle(ctx) != nil {

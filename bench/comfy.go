@@ -18,6 +18,7 @@ import (
 	"github.com/coder/websocket"
 
 	"github.com/distorch/distorch/bench/comfystack"
+	"github.com/distorch/distorch/internal/backoff"
 	"github.com/distorch/distorch/internal/comfyworker"
 )
 
@@ -157,7 +158,7 @@ func comfyLoss(ctx context.Context, o *options, r *report) error {
 	kill, dying := make(chan struct{}), make(chan struct{})
 	pause := func(ctx context.Context, n comfyworker.Node, _ int) error {
 		if n.Class == "KSampler" {
-			wait(ctx, 5*time.Millisecond)
+			backoff.Sleep(ctx, 5*time.Millisecond)
 		}
 		return nil
 	}
@@ -250,13 +251,4 @@ func (c *comfyClient) results(ctx context.Context, ids []string, all map[string]
 		results++
 	}
 	return results, twice, nil
-}
-
-func wait(ctx context.Context, d time.Duration) {
-	t := time.NewTimer(d)
-	defer t.Stop()
-	select {
-	case <-t.C:
-	case <-ctx.Done():
-	}
 }

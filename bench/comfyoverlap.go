@@ -22,6 +22,7 @@ import (
 
 	"github.com/distorch/distorch/bench/cluster"
 	"github.com/distorch/distorch/bench/comfystack"
+	"github.com/distorch/distorch/internal/backoff"
 	"github.com/distorch/distorch/internal/comfyworker"
 	"github.com/distorch/distorch/model/safetensors"
 	"github.com/distorch/distorch/model/tensor"
@@ -126,7 +127,7 @@ func (d *denoiser) known(ctx context.Context) error {
 		if err = d.step(ctx, "first", 0); err == nil || !strings.Contains(err.Error(), "401") {
 			return err
 		}
-		wait(ctx, 100*time.Millisecond)
+		backoff.Sleep(ctx, 100*time.Millisecond)
 	}
 	return err
 }
@@ -183,7 +184,7 @@ func (d *denoiser) queueOf(ctx context.Context, o *options, workers int, pause t
 	node := func(ctx context.Context, n comfyworker.Node, step int) error {
 		switch n.Class {
 		case "CLIPTextEncode", "VAEDecode":
-			wait(ctx, pause)
+			backoff.Sleep(ctx, pause)
 		case "KSampler":
 			return d.step(ctx, n.Prompt, step-1)
 		}

@@ -16,6 +16,7 @@ import (
 
 	"github.com/distorch/distorch/bench/cluster"
 	"github.com/distorch/distorch/bench/weights"
+	"github.com/distorch/distorch/internal/backoff"
 	"github.com/distorch/distorch/model/arch"
 	"github.com/distorch/distorch/model/safetensors"
 	"github.com/distorch/distorch/model/tensor"
@@ -163,7 +164,7 @@ func (b *failoverBench) round(ctx context.Context, reset bool) (m failoverRound,
 			_, m.load, err = b.planTimes(ctx, d.Epoch)
 			return m, err
 		}
-		wait(ctx, 20*time.Millisecond)
+		backoff.Sleep(ctx, 20*time.Millisecond)
 	}
 	return m, fmt.Errorf("the former plan %s is not back after %v", former.Layout(), backWithin)
 }

@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/distorch/distorch/bench/cluster"
+	"github.com/distorch/distorch/internal/backoff"
 	"github.com/distorch/distorch/model/safetensors"
 	"github.com/distorch/distorch/model/tensor"
 )
@@ -146,9 +147,7 @@ func awaitListed(ctx context.Context, c *cluster.Cluster, count int) error {
 		if err := c.Query(ctx, &models, "models"); err != nil || len(models) >= count {
 			return err
 		}
-		select {
-		case <-time.After(2 * time.Second):
-		case <-ctx.Done():
+		if !backoff.Sleep(ctx, 2*time.Second) {
 			return fmt.Errorf("%d of %d files are listed: %w", len(models), count, ctx.Err())
 		}
 	}

@@ -20,6 +20,7 @@ import (
 
 	"github.com/distorch/distorch/bench/cluster"
 	"github.com/distorch/distorch/bench/weights"
+	"github.com/distorch/distorch/internal/backoff"
 	"github.com/distorch/distorch/internal/netns"
 	"github.com/distorch/distorch/model/arch"
 	"github.com/distorch/distorch/model/tensor"
@@ -72,7 +73,7 @@ func ready(ctx context.Context, w *cluster.Web, name string, nodes int) (d *clus
 		if ctx.Err() != nil {
 			return nil, fmt.Errorf("%s is not ready in %v: %v, nodes %v: %w", name, backWithin, d, there, errors.Join(err, ctx.Err()))
 		}
-		wait(ctx, 20*time.Millisecond)
+		backoff.Sleep(ctx, 20*time.Millisecond)
 	}
 }
 
@@ -209,7 +210,7 @@ func (l *loss) lose(ctx context.Context, begin func(*cluster.Process) error, end
 		_, _, err := l.ask.forward(ctx, l.w, l.digest, "lost", l.step, 0)
 		answered <- err
 	}()
-	wait(ctx, s.step/2)
+	backoff.Sleep(ctx, s.step/2)
 	lost := time.Now()
 	if err := begin(l.c.Process(last.Node)); err != nil {
 		return s, err
@@ -342,7 +343,7 @@ func movingFigures(ctx context.Context, o *options, r *report) (err error) {
 	until := func(node string) (ready, refused int, took time.Duration, err error) {
 		began := time.Now()
 		for ready+refused < movingDeployments && time.Since(began) < backWithin {
-			wait(ctx, 100*time.Millisecond)
+			backoff.Sleep(ctx, 100*time.Millisecond)
 			if ready, refused, err = deployments(ctx, w, func(on []string) bool { return slices.Contains(on, node) }); err != nil {
 				return 0, 0, 0, err
 			}
@@ -400,14 +401,14 @@ func watchingFigures(ctx context.Context, o *options, r *report) (err error) {
 			return err
 		}
 	}
-	wait(ctx, idleFor) // what follows a start is over
+	backoff.Sleep(ctx, idleFor) // what follows a start is over
 	p := c.Process(cluster.Coordinator)
 	before, err := p.CPUTime()
 	if err != nil {
 		return err
 	}
 	began := time.Now()
-	wait(ctx, 2*idleFor)
+	backoff.Sleep(ctx, 2*idleFor)
 	after, err := p.CPUTime()
 	if err != nil {
 		return err

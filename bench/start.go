@@ -16,6 +16,7 @@ import (
 	"time"
 
 	"github.com/distorch/distorch/bench/cluster"
+	"github.com/distorch/distorch/internal/backoff"
 	"github.com/distorch/distorch/internal/netns"
 )
 
@@ -145,10 +146,8 @@ func (h *home) until(ctx context.Context, what string, is func(string) bool, arg
 				return fmt.Errorf("%s: %w", what, err)
 			}
 		}
-		select {
-		case <-ctx.Done():
+		if !backoff.Sleep(ctx, 100*time.Millisecond) {
 			return fmt.Errorf("%s: %w; last answer: %s", what, errors.Join(ctx.Err(), err), out)
-		case <-time.After(100 * time.Millisecond):
 		}
 	}
 }

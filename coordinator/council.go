@@ -17,6 +17,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"github.com/distorch/distorch/internal/backoff"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
 	"github.com/distorch/distorch/transport/identity"
@@ -214,7 +215,7 @@ func (c *Council) Run(ctx context.Context) error {
 		if err := c.finish(ctx); err != nil && ctx.Err() == nil {
 			c.Log.Debug("a coordinator stays half removed", "error", err)
 		}
-		if !wait(ctx, finishEvery) {
+		if !backoff.Sleep(ctx, finishEvery) {
 			return nil
 		}
 	}
@@ -273,7 +274,7 @@ func insist(ctx context.Context, write func(context.Context) error) error {
 		err := write(once)
 		cancel()
 		_, lost := errors.AsType[*store.LostError](err)
-		if lost || !errors.Is(err, store.ErrUnavailable) || !wait(ctx, firstRetry) {
+		if lost || !errors.Is(err, store.ErrUnavailable) || !backoff.Sleep(ctx, firstRetry) {
 			return err
 		}
 	}

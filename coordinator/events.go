@@ -16,6 +16,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"github.com/distorch/distorch/internal/backoff"
 	"github.com/distorch/distorch/internal/event"
 	"github.com/distorch/distorch/internal/event/wire"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
@@ -243,7 +244,7 @@ func (l *listening) listen(ctx context.Context, t Teller, from heard) {
 		if err != nil && say(told{t, nil, err}) != nil {
 			return
 		}
-		if !req.Follow || status.Code(err) == codes.Unimplemented || !wait(ctx, eventsRetry) {
+		if !req.Follow || status.Code(err) == codes.Unimplemented || !backoff.Sleep(ctx, eventsRetry) {
 			return
 		}
 	}

@@ -13,6 +13,7 @@ import (
 
 	"github.com/distorch/distorch/coordinator/reconcile"
 	"github.com/distorch/distorch/coordinator/view"
+	"github.com/distorch/distorch/internal/backoff"
 	"github.com/distorch/distorch/internal/event"
 	"github.com/distorch/distorch/placement"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
@@ -26,7 +27,7 @@ const (
 
 // lead stands for election again and again until ctx ends.
 func (c *Coordinator) lead(ctx context.Context) error {
-	delay := firstRetry
+	delay := backoff.Retry{First: firstRetry, Max: maxRetry}
 	for {
 		l, err := c.cfg.Store.Campaign(ctx, c.address(), c.cfg.LeaseTTL)
 		if ctx.Err() != nil {
@@ -40,13 +41,12 @@ func (c *Coordinator) lead(ctx context.Context) error {
 				return err
 			}
 			c.log.Warn("election interrupted", "error", err)
-			if !wait(ctx, delay) {
+			if !delay.Wait(ctx) {
 				return nil
 			}
-			delay = min(2*delay, maxRetry)
 			continue
 		}
-		delay = firstRetry
+		delay.Reset()
 		c.cfg.Events.Emit(event.Leading{Coordinator: c.address(), Leads: true})
 		better, stop := context.WithCancel(ctx)
 		var moves sync.WaitGroup
@@ -61,23 +61,12 @@ func (c *Coordinator) lead(ctx context.Context) error {
 	}
 }
 
-func wait(ctx context.Context, d time.Duration) bool {
-	t := time.NewTimer(d)
-	defer t.Stop()
-	select {
-	case <-t.C:
-		return true
-	case <-ctx.Done():
-		return false
-	}
-}
-
 // reign settles every new state until the leadership or ctx ends.
 func (c *Coordinator) reign(ctx context.Context, l *store.Leadership) {
 	c.poke()
 	c.drains = nil // another leader may have finished them
 	var retry <-chan time.Time
-	delay := firstRetry
+	delay := backoff.Retry{First: firstRetry, Max: maxRetry}
 	for {
 		select {
 		case <-ctx.Done():
@@ -96,7 +85,7 @@ func (c *Coordinator) reign(ctx context.Context, l *store.Leadership) {
 		err := c.settle(ctx, l, st)
 		switch {
 		case err == nil:
-			delay = firstRetry
+			delay.Reset()
 		case ctx.Err() != nil, errors.Is(err, store.ErrNotLeader):
 			return
 		case errors.Is(err, store.ErrConflict):
@@ -104,8 +93,7 @@ func (c *Coordinator) reign(ctx context.Context, l *store.Leadership) {
 			c.log.Debug("plan overtaken", "error", err)
 		default:
 			c.log.Warn("plans not written", "error", err)
-			retry = time.After(delay)
-			delay = min(2*delay, maxRetry)
+			retry = time.After(delay.Next())
 		}
 		if retry == nil && hoping {
 			retry = time.After(comingEvery) // it may not come
@@ -114,7 +102,7 @@ func (c *Coordinator) reign(ctx context.Context, l *store.Leadership) {
 		if err := c.attend(ctx, st); err != nil && ctx.Err() == nil {
 			c.log.Warn("not written down which nodes are away", "error", err)
 			if retry == nil {
-				retry = time.After(delay)
+				retry = time.After(delay.Next())
 			}
 		}
 	}

@@ -12,6 +12,7 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
+	"github.com/distorch/distorch/internal/backoff"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
 )
@@ -28,7 +29,7 @@ const (
 // with them yet, and gossip takes 5 to 15 s to find one gone.
 func (c *Coordinator) watchLoaders(ctx context.Context) {
 	var since map[string]time.Time // the first call without an answer, by incarnation
-	for wait(ctx, callLoaders) {
+	for backoff.Sleep(ctx, callLoaders) {
 		st, began := c.latest(), time.Now()
 		nodes := loaders(st)
 		silent := make([]bool, len(nodes))

@@ -8,6 +8,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/distorch/distorch/internal/backoff"
 	"github.com/distorch/distorch/internal/event"
 	"github.com/distorch/distorch/internal/nodename"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
@@ -23,7 +24,7 @@ func (c *Coordinator) kubernetes(ctx context.Context) {
 	if c.cfg.OutOfService == nil {
 		return
 	}
-	for told := false; wait(ctx, serviceEvery); {
+	for told := false; backoff.Sleep(ctx, serviceEvery); {
 		names, err := c.cfg.OutOfService(ctx)
 		if st := c.latest(); err == nil && st != nil {
 			err = c.cordonAs(ctx, st, names)

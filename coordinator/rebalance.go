@@ -63,7 +63,7 @@ func (c *Coordinator) rebalance(ctx context.Context, l *store.Leadership) {
 	m := &mover{Coordinator: c, leadership: l, seen: map[string]*watched{}, returns: map[string]*pendingReturn{}}
 	elected := time.Now()
 	last := elected
-	for wait(ctx, besideEvery) {
+	for backoff.Sleep(ctx, besideEvery) {
 		st := c.latest()
 		if st == nil {
 			continue

@@ -8,6 +8,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/distorch/distorch/internal/backoff"
 	"github.com/distorch/distorch/store"
 )
 
@@ -48,7 +49,7 @@ func (c *Coordinator) callNode(ctx context.Context, node string) {
 			return
 		}
 		if i < calls-1 {
-			if !wait(ctx, callPause) {
+			if !backoff.Sleep(ctx, callPause) {
 				return
 			}
 			continue

@@ -8,9 +8,10 @@ import (
 	"errors"
 	"maps"
 	"slices"
-	"time"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
+
+	"github.com/distorch/distorch/internal/backoff"
 )
 
 // mostTogether bounds the records of one write; etcd takes 128.
@@ -31,7 +32,7 @@ func (l *Lease) fell(key string) {
 
 // catchUp settles such records, again and again until etcd takes them or ctx ends.
 func (l *Lease) catchUp(ctx context.Context) {
-	delay := leaseRetryFirst
+	delay := backoff.Retry{First: leaseRetryFirst, Max: leaseRetryMost}
 	for {
 		select {
 		case <-l.late:
@@ -52,17 +53,12 @@ func (l *Lease) catchUp(ctx context.Context) {
 			}
 		}
 		if settled {
-			delay = leaseRetryFirst
+			delay.Reset()
 			continue
 		}
-		timer := time.NewTimer(delay)
-		select {
-		case <-timer.C:
-		case <-ctx.Done():
-			timer.Stop()
+		if !delay.Wait(ctx) {
 			return
 		}
-		delay = min(2*delay, leaseRetryMost)
 	}
 }
 

@@ -17,6 +17,7 @@ import (
 	"go.etcd.io/etcd/client/v3/concurrency"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/distorch/distorch/internal/backoff"
 	distorchv1 "github.com/distorch/distorch/proto/distorch/v1"
 )
 
@@ -192,7 +193,7 @@ func (l *Lease) tryPut(ctx context.Context, key string) (<-chan struct{}, error)
 // Run registers and keeps the records until ctx ends, then takes them back (if
 // etcd cannot be reached then, they go when the lease ends). A record that this machine may not write ends it with ErrDenied.
 func (l *Lease) Run(ctx context.Context) error {
-	delay := leaseRetryFirst
+	retry := backoff.Retry{First: leaseRetryFirst, Max: leaseRetryMost}
 	for again := false; ; {
 		registered, err := l.hold(ctx, again)
 		if ctx.Err() != nil {
@@ -202,16 +203,12 @@ func (l *Lease) Run(ctx context.Context) error {
 			return fmt.Errorf("register: %w", err)
 		}
 		if registered {
-			again, delay = true, leaseRetryFirst
+			again = true
+			retry.Reset()
 		}
+		delay := retry.Next()
 		l.store.logger.Warn("lease lost, registering again", "error", err, "delay", delay)
-		timer := time.NewTimer(delay)
-		select {
-		case <-timer.C:
-		case <-ctx.Done():
-			timer.Stop()
-		}
-		delay = min(2*delay, leaseRetryMost)
+		backoff.Sleep(ctx, delay)
 	}
 }
 

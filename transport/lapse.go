@@ -6,6 +6,8 @@ package transport
 import (
 	"sync"
 	"time"
+
+	"github.com/distorch/distorch/internal/backoff"
 )
 
 const (
@@ -34,7 +36,7 @@ func (l *lapses) note(peer NodeID) time.Duration {
 	case now.Before(last.until): // with another rail of the same session
 		return last.until.Sub(now)
 	case now.Before(last.until.Add(last.pause)):
-		last.pause = min(2*last.pause, longestLapse)
+		last.pause = backoff.Double(last.pause, firstLapse, longestLapse)
 	default:
 		last.pause = firstLapse
 	}

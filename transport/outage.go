@@ -3,7 +3,11 @@
 
 package transport
 
-import "time"
+import (
+	"time"
+
+	"github.com/distorch/distorch/internal/backoff"
+)
 
 const (
 	firstPause = 5 * time.Millisecond
@@ -13,7 +17,7 @@ const (
 // outage is how long a target has given no sign of life; the zero value is none.
 type outage struct {
 	since time.Time
-	pause time.Duration
+	retry backoff.Retry
 }
 
 // remaining is how long the outage may still last.
@@ -29,7 +33,7 @@ func (o *outage) remaining(limit time.Duration) time.Duration {
 func (o *outage) again(limit time.Duration, dialled bool) (pause time.Duration, spent bool) {
 	now := time.Now()
 	if o.since.IsZero() {
-		o.since, o.pause = now, firstPause
+		o.since, o.retry = now, backoff.Retry{First: firstPause, Max: maxPause}
 		if dialled {
 			o.since = now.Add(-limit)
 		}
@@ -37,20 +41,12 @@ func (o *outage) again(limit time.Duration, dialled bool) (pause time.Duration, 
 	if now.Sub(o.since) >= limit {
 		return 0, true
 	}
-	pause = o.pause
-	o.pause = min(2*pause, maxPause)
-	return pause, false
+	return o.retry.Next(), false
 }
 
 // rest waits, at most until the Host closes.
 func (h *Host) rest(pause time.Duration) {
-	if pause <= 0 {
-		return
-	}
-	timer := time.NewTimer(pause)
-	defer timer.Stop()
-	select {
-	case <-timer.C:
-	case <-h.ctx.Done():
+	if pause > 0 {
+		backoff.Sleep(h.ctx, pause)
 	}
 }

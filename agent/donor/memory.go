@@ -21,6 +21,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/distorch/distorch/agent/engine"
+	"github.com/distorch/distorch/internal/backoff"
 	"github.com/distorch/distorch/model/tensor"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/transport"
@@ -271,9 +272,7 @@ func (m *Memory) grant(ctx context.Context, node string, req *pb.DonateRequest) 
 		if status.Code(err) != codes.ResourceExhausted || !converging && !m.converging.Load() || time.Now().After(deadline) {
 			return l, session, err
 		}
-		select {
-		case <-time.After(roomRetry):
-		case <-ctx.Done():
+		if !backoff.Sleep(ctx, roomRetry) {
 			return nil, nil, err
 		}
 	}

@@ -15,6 +15,7 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/types/known/durationpb"
 
+	"github.com/distorch/distorch/internal/backoff"
 	"github.com/distorch/distorch/model/planes"
 	"github.com/distorch/distorch/model/tensor"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
@@ -178,9 +179,7 @@ func (c *Claim) openRetrying(ctx context.Context) (*session, error) {
 		if status.Code(err) != codes.Unavailable || time.Now().After(deadline) {
 			return s, err
 		}
-		select {
-		case <-time.After(attachPause):
-		case <-ctx.Done():
+		if !backoff.Sleep(ctx, attachPause) {
 			return nil, context.Cause(ctx)
 		}
 	}

@@ -12,6 +12,7 @@ import (
 	"path/filepath"
 	"time"
 
+	"github.com/distorch/distorch/internal/backoff"
 	"github.com/distorch/distorch/store"
 )
 
@@ -59,9 +60,7 @@ func (f *Follower) Run(ctx context.Context) error {
 			f.Log.Warn("models not fetched", "error", err)
 		}
 		f.said = said
-		select {
-		case <-time.After(wait):
-		case <-ctx.Done():
+		if !backoff.Sleep(ctx, wait) {
 			return nil
 		}
 	}

@@ -3,6 +3,8 @@
 
 package members
 
+import "github.com/distorch/distorch/internal/backoff"
+
 // ending chooses in how many chunks of their rows members end each block. With several the
 // others have the first ones sooner, but small matrices take a little longer: that is worth
 // it where members wait for each other. It is pure.
@@ -46,7 +48,7 @@ func (e *ending) learn(tokens int64, chunks int, seconds, waited float64) {
 			e.many, e.tried = true, 0
 		}
 	case e.tried == triesOf && seconds >= e.one:
-		e.again = min(max(2*e.again, vain), mostVain)
+		e.again = backoff.Double(e.again, vain, mostVain)
 		e.many, e.tried, e.rest = false, 0, e.again
 	}
 }

@@ -11,6 +11,7 @@ import (
 
 	"google.golang.org/protobuf/types/known/durationpb"
 
+	"github.com/distorch/distorch/internal/backoff"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/transport"
 )
@@ -74,9 +75,7 @@ func (p *peer) hold(ctx context.Context) {
 			said = err.Error()
 			p.group.server.log.Info("member not there", "deployment", p.group.plan.Deployment, "node", p.at.NodeName, "error", err)
 		}
-		select {
-		case <-time.After(meetAgain):
-		case <-ctx.Done():
+		if !backoff.Sleep(ctx, meetAgain) {
 			return
 		}
 	}

@@ -19,6 +19,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/distorch/distorch/internal/backoff"
 	"github.com/distorch/distorch/transport/identity"
 )
 
@@ -162,10 +163,8 @@ const frozen = 5 * time.Second
 func (w *Web) watch(ctx context.Context, end func(), address string) {
 	for silent := 0; silent < 2; {
 		if silent == 0 {
-			select {
-			case <-ctx.Done():
+			if !backoff.Sleep(ctx, frozen) {
 				return
-			case <-time.After(frozen):
 			}
 		}
 		once, done := context.WithTimeout(ctx, frozen)

@@ -26,6 +26,7 @@ import (
 	"time"
 
 	"github.com/distorch/distorch/bench/comfystack"
+	"github.com/distorch/distorch/internal/backoff"
 	"github.com/distorch/distorch/internal/comfyworker"
 )
 
@@ -79,12 +80,7 @@ func node(ctx context.Context, n comfyworker.Node, step int) error {
 	if step == 0 {
 		return nil
 	}
-	t := time.NewTimer(stepTime)
-	defer t.Stop()
-	select {
-	case <-t.C:
-	case <-ctx.Done():
-	}
+	backoff.Sleep(ctx, stepTime)
 	return nil
 }
 

@@ -13,6 +13,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"github.com/distorch/distorch/internal/backoff"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 
@@ -78,12 +79,8 @@ func (s *Server) handOn(ctx context.Context, coordinator string, f *Forward, con
 	if f.Relayed {
 		return nil, err
 	}
-	timer := time.NewTimer(driverPause)
-	defer timer.Stop()
-	select {
-	case <-timer.C:
-		return nil, err
-	case <-ctx.Done():
+	if !backoff.Sleep(ctx, driverPause) {
 		return nil, context.Cause(ctx)
 	}
+	return nil, err
 }

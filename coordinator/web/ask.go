@@ -11,6 +11,7 @@ import (
 
 	"github.com/distorch/distorch/coordinator/endpoint"
 	"github.com/distorch/distorch/coordinator/runcore"
+	"github.com/distorch/distorch/internal/backoff"
 	"github.com/distorch/distorch/model/graph"
 	"github.com/distorch/distorch/model/tensor"
 )
@@ -30,7 +31,7 @@ func (s *Server) ask(ctx context.Context, client, deployment string, f *forwardR
 	}
 	defer release()
 	defer s.pinLoRAs(f)()
-	pause, lacked, resent := firstRetry, 0, false
+	retry, lacked, resent := backoff.Retry{First: firstRetry, Max: lastRetry}, 0, false
 	for {
 		d, err := s.target(ctx, client, deployment, f)
 		if err == nil {
@@ -55,12 +56,7 @@ func (s *Server) ask(ctx context.Context, client, deployment string, f *forwardR
 		if codeOf(err) != CodeUnavailable || ctx.Err() != nil || isFinal(err) {
 			return nil, err
 		}
-		timer := time.NewTimer(pause)
-		select {
-		case <-timer.C:
-			pause = min(2*pause, lastRetry)
-		case <-ctx.Done():
-			timer.Stop()
+		if !retry.Wait(ctx) {
 			return nil, &endpoint.WaitedError{Err: context.Cause(ctx), For: asError(err).Message}
 		}
 	}

@@ -18,6 +18,7 @@ import (
 
 	"github.com/distorch/distorch/bench/cluster"
 	"github.com/distorch/distorch/bench/weights"
+	"github.com/distorch/distorch/internal/backoff"
 	"github.com/distorch/distorch/model/safetensors"
 	"github.com/distorch/distorch/model/tensor"
 )
@@ -158,11 +159,9 @@ func (p *pilot) forward(ctx context.Context, deployment, run string, step int) (
 			f.resent++
 		}
 		f.refused = append(f.refused, err.Error())
-		select {
-		case <-ctx.Done():
+		if !backoff.Sleep(ctx, 100*time.Millisecond) {
 			f.err = fmt.Errorf("no answer in %v: %w", p.patience, err)
 			return f
-		case <-time.After(100 * time.Millisecond):
 		}
 	}
 }

@@ -16,6 +16,7 @@ import (
 	"time"
 
 	"github.com/distorch/distorch/bench/cluster"
+	"github.com/distorch/distorch/internal/backoff"
 )
 
 // Bounds of what may be waited for. They are for a machine that is busy.
@@ -200,7 +201,7 @@ func (w *world) prepare(ctx context.Context, t trial, r *record) error {
 // until the cluster answers with all nodes. It returns when the fault ended.
 func (w *world) endFault(ctx context.Context, t trial, r *record, other string) time.Time {
 	if t.endsByItself(w.coordinators) {
-		pause(ctx, t.hold)
+		backoff.Sleep(ctx, t.hold)
 	} else {
 		w.answered(ctx, r)
 	}
@@ -289,19 +290,19 @@ func (w *world) strike(ctx context.Context, t trial, r *record, fly func()) (oth
 		return "", errors.Join(missed, err) // strike sets it
 	case between:
 		fly()
-		pause(ctx, 2*w.pilot.typical)
+		backoff.Sleep(ctx, 2*w.pilot.typical)
 		// Whoever has the gate waits for the forward that flies, and the next waits.
 		w.pilot.gate.Lock()
 		defer w.pilot.gate.Unlock()
 		for !w.pilot.flying().IsZero() && ctx.Err() == nil {
-			pause(ctx, time.Millisecond)
+			backoff.Sleep(ctx, time.Millisecond)
 		}
 		strike()
 		r.Phase = between
 		return "", err
 	case failingOver:
 		fly()
-		pause(ctx, w.pilot.typical)
+		backoff.Sleep(ctx, w.pilot.typical)
 		for _, n := range w.pilot.plan {
 			if n != r.Node {
 				other = n
@@ -316,7 +317,7 @@ func (w *world) strike(ctx context.Context, t trial, r *record, fly func()) (oth
 		}
 		r.story.say("%s is killed", other)
 		killed := time.Now()
-		pause(ctx, time.Duration(t.after*float64(200*time.Millisecond)))
+		backoff.Sleep(ctx, time.Duration(t.after*float64(200*time.Millisecond)))
 		strike()
 		r.Phase = midStep
 		if since := w.pilot.flying(); !since.IsZero() && since.Before(killed.Add(w.pilot.typical)) {
@@ -396,9 +397,9 @@ func (w *world) slow(ctx context.Context) (quick func()) {
 		defer signal(syscall.SIGCONT)
 		for ctx.Err() == nil {
 			signal(syscall.SIGSTOP)
-			pause(ctx, rests)
+			backoff.Sleep(ctx, rests)
 			signal(syscall.SIGCONT)
-			pause(ctx, runs)
+			backoff.Sleep(ctx, runs)
 		}
 	})
 	return func() {
@@ -421,7 +422,7 @@ func (w *world) strikeStep(ctx context.Context, t trial, r *record, fly, strike 
 		}()
 	}
 	fly()
-	pause(ctx, 2*w.pilot.typical)
+	backoff.Sleep(ctx, 2*w.pilot.typical)
 	for try := 0; try < 200 && ctx.Err() == nil; try++ {
 		from, err := sender.Sent()
 		if err != nil {
@@ -429,7 +430,7 @@ func (w *world) strikeStep(ctx context.Context, t trial, r *record, fly, strike 
 		}
 		began := w.pilot.flying()
 		for w.pilot.flying().Equal(began) && ctx.Err() == nil { // a forward from its beginning
-			pause(ctx, time.Millisecond)
+			backoff.Sleep(ctx, time.Millisecond)
 			if from, err = sender.Sent(); err != nil {
 				return err
 			}
@@ -453,7 +454,7 @@ func (w *world) strikeStep(ctx context.Context, t trial, r *record, fly, strike 
 				}
 				return err
 			}
-			pause(ctx, time.Millisecond)
+			backoff.Sleep(ctx, time.Millisecond)
 		}
 	}
 	strike() // forwards are too quick for this phase, or the machine too busy
@@ -463,13 +464,6 @@ func (w *world) strikeStep(ctx context.Context, t trial, r *record, fly, strike 
 
 // hopBytes are what a stage sends to the next: the tokens' activations.
 const hopBytes = (pixels/16*pixels/16 + textTokens) * 512 * 4
-
-func pause(ctx context.Context, d time.Duration) {
-	select {
-	case <-ctx.Done():
-	case <-time.After(d):
-	}
-}
 
 // answered waits until a forward is answered that began after now.
 func (w *world) answered(ctx context.Context, r *record) {
@@ -493,7 +487,7 @@ func (w *world) watch(ctx context.Context, s *story) {
 		} else if ctx.Err() == nil {
 			s.say("status: %v", err)
 		}
-		pause(ctx, 100*time.Millisecond)
+		backoff.Sleep(ctx, 100*time.Millisecond)
 	}
 }
 

@@ -18,6 +18,8 @@ import (
 	"time"
 
 	"github.com/hashicorp/memberlist"
+
+	"github.com/distorch/distorch/internal/backoff"
 )
 
 // Config of a Gossip.
@@ -217,11 +219,7 @@ func (g *Gossip) keepJoined(ctx context.Context, list *memberlist.Memberlist) {
 			g.log.Info("all gossip seeds are joined")
 		}
 		apart = err != nil
-		timer := time.NewTimer(pause)
-		select {
-		case <-timer.C:
-		case <-ctx.Done():
-			timer.Stop()
+		if !backoff.Sleep(ctx, pause) {
 			return
 		}
 	}

@@ -14,6 +14,8 @@ import (
 	"sync"
 	"syscall"
 	"time"
+
+	"github.com/distorch/distorch/internal/backoff"
 )
 
 const (
@@ -105,7 +107,7 @@ func (m *Mux) Run(ctx context.Context) error {
 	stop := context.AfterFunc(ctx, func() { _ = m.cfg.Listener.Close() })
 	defer stop()
 
-	var delay time.Duration
+	delay := backoff.Retry{First: 5 * time.Millisecond, Max: maxAcceptDelay}
 	for {
 		conn, err := m.cfg.Listener.Accept()
 		if ctx.Err() != nil {
@@ -119,31 +121,19 @@ func (m *Mux) Run(ctx context.Context) error {
 				return fmt.Errorf("accept on %s: %w", m.Addr(), err)
 			}
 			// Out of file descriptors, or a client that left: wait and go on.
-			delay = min(max(2*delay, 5*time.Millisecond), maxAcceptDelay)
 			m.cfg.Logger.Warn("accept failed", "address", m.Addr().String(), "error", err)
-			if !wait(ctx, delay) {
+			if !delay.Wait(ctx) {
 				return nil
 			}
 			continue
 		}
-		delay = 0
+		delay.Reset()
 		host := hostOf(conn)
 		if !m.enter(host) {
 			_ = conn.Close()
 			continue
 		}
 		wg.Go(func() { m.serve(ctx, conn, host) })
-	}
-}
-
-func wait(ctx context.Context, d time.Duration) bool {
-	timer := time.NewTimer(d)
-	defer timer.Stop()
-	select {
-	case <-timer.C:
-		return true
-	case <-ctx.Done():
-		return false
 	}
 }
 

@@ -19,6 +19,7 @@ import (
 	"time"
 
 	"github.com/distorch/distorch/coordinator/comfy"
+	"github.com/distorch/distorch/internal/backoff"
 )
 
 // collect gives each file of a node's output the coordinator's own name and copies
@@ -124,12 +125,8 @@ func (r *run) transfer(ctx context.Context) (tctx context.Context, stalled *time
 		case <-tctx.Done():
 			return
 		}
-		t := time.NewTimer(r.pool.cfg.Halt)
-		defer t.Stop()
-		select {
-		case <-t.C:
+		if backoff.Sleep(tctx, r.pool.cfg.Halt) {
 			cancel(comfy.ErrInterrupted)
-		case <-tctx.Done():
 		}
 	})
 	return tctx, stalled, func() {

@@ -16,6 +16,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/distorch/distorch/coordinator/comfy"
+	"github.com/distorch/distorch/internal/backoff"
 	"github.com/distorch/distorch/internal/event"
 )
 
@@ -70,7 +71,7 @@ type sent struct {
 
 // run connects and polls until ctx ends, waiting longer after each failure.
 func (w *worker) run(ctx context.Context) error {
-	delay := firstDelay
+	delay := backoff.Retry{First: firstDelay, Max: maxDelay}
 	for {
 		began := time.Now()
 		err := w.converse(ctx)
@@ -79,16 +80,11 @@ func (w *worker) run(ctx context.Context) error {
 			return nil
 		}
 		if time.Since(began) > maxDelay {
-			delay = firstDelay
+			delay.Reset()
 		}
-		t := time.NewTimer(delay)
-		select {
-		case <-t.C:
-		case <-ctx.Done():
-			t.Stop()
+		if !delay.Wait(ctx) {
 			return nil
 		}
-		delay = min(2*delay, maxDelay)
 	}
 }
 

@@ -16,6 +16,7 @@ import (
 	"syscall"
 	"time"
 
+	"github.com/distorch/distorch/internal/backoff"
 	"github.com/distorch/distorch/internal/comfyworker"
 )
 
@@ -50,10 +51,7 @@ func run(args []string) error {
 			if n.Class != "KSampler" {
 				return nil
 			}
-			select {
-			case <-time.After(step):
-			case <-ctx.Done():
-			}
+			backoff.Sleep(ctx, step)
 			return ctx.Err()
 		},
 	})
