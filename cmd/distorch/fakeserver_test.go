@@ -22,6 +22,7 @@ import (
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/durationpb"
 
+	"github.com/distorch/distorch/cmd/internal/cli/deployspec"
 	"github.com/distorch/distorch/coordinator"
 	"github.com/distorch/distorch/model/arch"
 	"github.com/distorch/distorch/model/arch/flux"
@@ -247,12 +248,17 @@ func (f *fakeServer) RemoveNode(_ context.Context, r *pb.RemoveNodeRequest) (*pb
 
 // withGraph adds what the demo's node registered of it.
 func withGraph(m *pb.ModelRecord) error {
-	h, err := openHeader(filepath.Join("..", "..", "demo", "demo.safetensors"))
+	f, err := deployspec.OpenCheckpoint(filepath.Join("..", "..", "demo", "demo.safetensors"))
 	if err != nil {
 		return err
 	}
-	m.Graph = wire.ToProto(h.graph)
-	for name, d := range h.stored {
+	defer f.Close()
+	r, err := deployspec.Recognise(f)
+	if err != nil {
+		return err
+	}
+	m.Graph = wire.ToProto(r.Params.Build(arch.Options{}))
+	for name, d := range r.Stored {
 		m.Weights = append(m.Weights, &pb.WeightEntry{Name: name, Dtype: d.String(), Shape: []int64{1}})
 	}
 	return nil

@@ -16,6 +16,7 @@ import (
 
 	"github.com/google/go-cmp/cmp"
 
+	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
 	"github.com/distorch/distorch/placement"
 	"github.com/distorch/distorch/placement/cluster"
 )
@@ -128,7 +129,7 @@ func page(t *testing.T, program, base, title, about string, c cluster.Cluster) s
 		var out, problem bytes.Buffer
 		cmd := exec.CommandContext(t.Context(), program, strings.Fields(line)...)
 		cmd.Stdout, cmd.Stderr = &out, &problem
-		if err := cmd.Run(); err != nil && cmd.ProcessState.ExitCode() != exitInfeasible {
+		if err := cmd.Run(); err != nil && cmd.ProcessState.ExitCode() != cmdutil.ExitInfeasible {
 			t.Fatalf("%s: %v, %s", line, err, problem.String())
 		}
 		fmt.Fprintf(&b, "\n## %s\n\n```\n$ distorch %s\n%s%s```\n", q.title, line, out.String(), problem.String())

@@ -10,6 +10,9 @@ import (
 	"testing"
 	"unicode/utf8"
 
+	"github.com/distorch/distorch/cmd/internal/cli"
+	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
+	"github.com/distorch/distorch/cmd/internal/cli/planview"
 	"github.com/distorch/distorch/cmd/internal/output"
 	"github.com/distorch/distorch/coordinator/view"
 	"github.com/distorch/distorch/placement/report"
@@ -21,13 +24,13 @@ func TestPlanTablesFitTheTerminal(t *testing.T) {
 	stage := view.Stage{Node: "attic", Stage: report.Stage{
 		Seat: report.Seat{Device: "cuda:0", Class: "native/1/bf16", PeakBytes: 25_600_000, Compute: 0.348}, FirstBlock: 12, Blocks: 44, Tail: true, Hop: 0.00267,
 	}}
-	view := planView{ModelName: "demo", DType: "bf16", Stages: []view.Stage{stage}}
+	view := planview.Plan{ModelName: "demo", DType: "bf16", Stages: []view.Stage{stage}}
 	file := filepath.Join("..", "..", "examples", "clusters", "workshop-eight-hosts.yaml")
 	for name, write := range map[string]func(io.Writer) error{
-		"of the cluster": view.write,
+		"of the cluster": view.Write,
 		"of a file": func(w io.Writer) error {
-			a := &app{stdout: w, stderr: io.Discard}
-			if code := a.run(t.Context(), []string{"plan", "--model", "wan2.1-14b", "--cluster", file, "--max-pipelines", "1", "--explain"}); code != 0 {
+			env := &cmdutil.Env{Stdout: w, Stderr: io.Discard}
+			if code := cli.Run(t.Context(), env, []string{"plan", "--model", "wan2.1-14b", "--cluster", file, "--max-pipelines", "1", "--explain"}); code != 0 {
 				t.Errorf("exit code %d", code)
 			}
 			return nil

@@ -10,6 +10,9 @@ import (
 	"slices"
 	"strings"
 	"testing"
+
+	"github.com/distorch/distorch/cmd/internal/cli"
+	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
 )
 
 // typed is a command as a page shows it, with what stands below it where the page
@@ -78,7 +81,7 @@ func TestPagesShowCommands(t *testing.T) {
 	ran := 0
 	for _, c := range shownCommands(t) {
 		words := c.words(t)
-		if code, _, problem := offline(t, append(slices.Clone(words), "--help")); code != exitOK {
+		if code, _, problem := offline(t, append(slices.Clone(words), "--help")); code != cmdutil.ExitOK {
 			t.Errorf("%s: %s: %s", c.page, c.line, problem)
 			continue
 		}
@@ -91,7 +94,7 @@ func TestPagesShowCommands(t *testing.T) {
 			continue
 		}
 		code, printed, problem := offline(t, words)
-		if code != exitOK {
+		if code != cmdutil.ExitOK {
 			t.Errorf("%s: %s: code %d, %s", c.page, c.line, code, problem)
 		}
 		shows(t, c, printed)
@@ -121,6 +124,6 @@ func shows(t *testing.T, c typed, printed string) {
 func offline(t *testing.T, words []string) (code int, printed, problem string) {
 	t.Helper()
 	var out, errors bytes.Buffer
-	code = (&app{stdin: strings.NewReader(""), stdout: &out, stderr: &errors}).run(t.Context(), words)
+	code = cli.Run(t.Context(), &cmdutil.Env{Stdin: strings.NewReader(""), Stdout: &out, Stderr: &errors}, words)
 	return code, out.String(), errors.String()
 }

@@ -27,7 +27,7 @@ import (
 )
 
 func TestMain(m *testing.M) {
-	testscript.Main(m, map[string]func(){"distorch": func() { os.Exit(start()) }})
+	testscript.Main(m, map[string]func(){"distorch": main})
 }
 
 type fakeKey struct{}
@@ -167,7 +167,13 @@ func exits(ts *testscript.TestScript, neg bool, args []string) {
 }
 
 func assignment(ts *testscript.TestScript, _ bool, args []string) {
-	var v allocationView
+	var v struct {
+		Assignment []struct {
+			Device string
+			First  int `json:"first_block"`
+			Blocks int
+		}
+	}
 	if err := json.Unmarshal([]byte(ts.ReadFile("stdout")), &v); err != nil {
 		ts.Fatalf("%v", err)
 	}

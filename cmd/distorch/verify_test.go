@@ -11,14 +11,17 @@ import (
 	"testing"
 
 	"go.yaml.in/yaml/v4"
+
+	"github.com/distorch/distorch/cmd/internal/cli"
+	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
 )
 
 // verifyRun runs `distorch verify` and returns its output and exit code.
 func verifyRun(t *testing.T, args ...string) (stdout, stderr string, code int) {
 	t.Helper()
 	var out, errs bytes.Buffer
-	a := &app{stdin: strings.NewReader(""), stdout: &out, stderr: &errs}
-	code = a.run(t.Context(), append([]string{"verify"}, args...))
+	env := &cmdutil.Env{Stdin: strings.NewReader(""), Stdout: &out, Stderr: &errs}
+	code = cli.Run(t.Context(), env, append([]string{"verify"}, args...))
 	return out.String(), errs.String(), code
 }
 
@@ -26,7 +29,7 @@ func TestVerify(t *testing.T) {
 	flux := filepath.Join("..", "..", "model", "arch", "testdata", "golden", "flux")
 	out, _, code := verifyRun(t, filepath.Join(flux, "dev-bf16"), filepath.Join(flux, "schedules"), "--stages", "3", "--threads", "2", "--isa", "generic", "-o", "json")
 	var records []map[string]any
-	if err := json.Unmarshal([]byte(out), &records); err != nil || code != exitOK || len(records) != 87 {
+	if err := json.Unmarshal([]byte(out), &records); err != nil || code != cmdutil.ExitOK || len(records) != 87 {
 		t.Fatalf("%d records, %v, exit %d", len(records), err, code)
 	}
 	for _, key := range []string{"case", "output", "dtype", "error", "tolerance", "first_tap_off", "digest"} {
@@ -36,24 +39,24 @@ func TestVerify(t *testing.T) {
 	}
 	out, _, code = verifyRun(t, filepath.Join(flux, "dev-bf16"), filepath.Join(flux, "schedules"), "--stages", "3", "--threads", "2", "-o", "yaml")
 	var inYAML []map[string]any
-	if err := yaml.Load([]byte(out), &inYAML); err != nil || code != exitOK || len(inYAML) != len(records) || inYAML[0]["digest"] != records[0]["digest"] {
+	if err := yaml.Load([]byte(out), &inYAML); err != nil || code != cmdutil.ExitOK || len(inYAML) != len(records) || inYAML[0]["digest"] != records[0]["digest"] {
 		t.Errorf("%d records, %v, exit %d", len(inYAML), err, code)
 	}
 	table, _, code := verifyRun(t, filepath.Join(flux, "dev-bf16"))
 	digest, _ := records[0]["digest"].(string)
-	if code != exitOK || !strings.Contains(table, "17 inner values") || len(digest) != 64 || !strings.Contains(table, digest[:16]) {
+	if code != cmdutil.ExitOK || !strings.Contains(table, "17 inner values") || len(digest) != 64 || !strings.Contains(table, digest[:16]) {
 		t.Errorf("exit %d, digest %s of another instruction set and cut is not in\n%s", code, digest, table)
 	}
 	shared, _, code := verifyRun(t, filepath.Join(flux, "dev-bf16"), "--shares", "50,30,20")
-	if code != exitOK || !strings.Contains(shared, digest[:16]) {
+	if code != cmdutil.ExitOK || !strings.Contains(shared, digest[:16]) {
 		t.Errorf("exit %d, digest %s of one device is not in that of three members\n%s", code, digest, shared)
 	}
 	ranks, _, code := verifyRun(t, filepath.Join(flux, "dev-bf16"), "--tensor", "2")
-	if code != exitOK || !strings.Contains(ranks, digest[:16]) {
+	if code != cmdutil.ExitOK || !strings.Contains(ranks, digest[:16]) {
 		t.Errorf("exit %d, digest %s of one device is not in that of two ranks\n%s", code, digest, ranks)
 	}
 	many, _, code := verifyRun(t, filepath.Join(flux, "dev-bf16"), "--stages", "99")
-	if code != exitOK || !strings.Contains(many, "stages, as there are no more blocks)") {
+	if code != cmdutil.ExitOK || !strings.Contains(many, "stages, as there are no more blocks)") {
 		t.Errorf("exit %d, more stages than blocks are not told of in\n%s", code, many)
 	}
 	for want, args := range map[string][]string{
@@ -72,14 +75,8 @@ func TestVerify(t *testing.T) {
 		"--output":                     {flux, "-o", "yml"},
 		"folder of a cas":              {},
 	} {
-		if out, errs, code := verifyRun(t, args...); code != exitUsage || !strings.Contains(errs, want) || out != "" {
+		if out, errs, code := verifyRun(t, args...); code != cmdutil.ExitUsage || !strings.Contains(errs, want) || out != "" {
 			t.Errorf("%v: exit %d, %q, want an error about %q", args, code, errs, want)
 		}
-	}
-}
-
-func TestSharesByNumber(t *testing.T) {
-	if got, err := weightsOf("2"); err != nil || len(got) != 2 || got[0] != got[1] {
-		t.Errorf("--shares 2 gives %v, %v", got, err)
 	}
 }

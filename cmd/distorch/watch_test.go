@@ -18,6 +18,8 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/distorch/distorch/cmd/internal/cli"
+	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
 	"github.com/distorch/distorch/cmd/internal/output"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
@@ -72,14 +74,14 @@ func watched(t *testing.T, args ...string) (f *fakeServer, out, errs *seen, lose
 	lose = func() { cancel(); <-ended }
 	t.Cleanup(lose)
 	out, errs = newSeen(), newSeen()
-	a := &app{stdin: strings.NewReader(""), stdout: out, stderr: errs}
+	env := &cmdutil.Env{Stdin: strings.NewReader(""), Stdout: out, Stderr: errs}
 	running, stop := context.WithCancelCause(t.Context())
 	code := make(chan int, 1)
 	go func() {
-		code <- a.run(running, append(args, "--data-dir", f.dataDir, "--coordinator", f.address))
+		code <- cli.Run(running, env, append(args, "--data-dir", f.dataDir, "--coordinator", f.address))
 	}()
 	return f, out, errs, lose, func() int {
-		stop(interruptedError{os.Interrupt})
+		stop(cmdutil.InterruptedError{Signal: os.Interrupt})
 		return <-code
 	}
 }
@@ -93,7 +95,7 @@ func TestWatch(t *testing.T) {
 	}
 	out.await(t, "loading")
 	out.await(t, "ready") // at the third question
-	if code := interrupt(); code != exitOK || errs.String() != "" {
+	if code := interrupt(); code != cmdutil.ExitOK || errs.String() != "" {
 		t.Errorf("exit %d, %q", code, errs)
 	}
 	if n := strings.Count(out.String(), "NAME"); n != 3 {
@@ -106,7 +108,7 @@ func TestWatchDocuments(t *testing.T) {
 	for format, begins := range map[string]string{"json": `[{"name":"a"`, "yaml": "---\n- name: a\n"} {
 		_, out, _, _, interrupt := watched(t, "nodes", "-w", "--interval", "100ms", "-o", format)
 		out.await(t, "\n")
-		if code := interrupt(); code != exitOK || !strings.HasPrefix(out.String(), begins) {
+		if code := interrupt(); code != cmdutil.ExitOK || !strings.HasPrefix(out.String(), begins) {
 			t.Errorf("%s: exit %d,\n%s", format, code, out)
 		}
 		if format == "json" && (strings.Count(out.String(), "\n") != 1 || !json.Valid([]byte(out.String()))) {
@@ -121,7 +123,7 @@ func TestWatchLoss(t *testing.T) {
 	out.await(t, "NAME")
 	lose()
 	errs.await(t, "trying again every 100ms")
-	if code := interrupt(); code != exitOK {
+	if code := interrupt(); code != cmdutil.ExitOK {
 		t.Errorf("exit %d", code)
 	}
 	if n := strings.Count(errs.String(), "distorch:"); n != 1 {
@@ -139,21 +141,21 @@ func TestWatchReturn(t *testing.T) {
 	}
 	defer func() { cancel(); <-done }()
 	var out, errs bytes.Buffer
-	a := &app{stdout: &out, stderr: &errs}
-	replies := []error{nil, unreachable(errors.New("no answer")), unreachable(errors.New("no answer")), nil, notFound(errors.New("removed"))}
+	env := &cmdutil.Env{Stdout: &out, Stderr: &errs}
+	replies := []error{nil, cmdutil.UnreachableError(errors.New("no answer")), cmdutil.UnreachableError(errors.New("no answer")), nil, cmdutil.NotFoundError(errors.New("removed"))}
 	cmd := &cobra.Command{Use: "x", SilenceErrors: true, SilenceUsage: true}
-	operatorFlags(cmd)
-	w := &watching{on: true, every: watchSpeedy}
+	cmdutil.AddClientFlags(cmd)
+	w := &cmdutil.WatchFlags{Enabled: true, Interval: cmdutil.MinWatchInterval}
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
-		return a.show(cmd, w, output.Table, func(*cobra.Command, *operator) (answer, error) {
+		return cmdutil.Show(env, cmd, w, output.Table, func(*cobra.Command, *cmdutil.Client) (cmdutil.Result, error) {
 			err := replies[0]
 			replies = replies[1:]
-			return answer{table: func(w io.Writer) error { _, err := io.WriteString(w, "table\n"); return err }}, err
+			return cmdutil.Result{Table: func(w io.Writer) error { _, err := io.WriteString(w, "table\n"); return err }}, err
 		})
 	}
 	t.Setenv("DISTORCH_DATA_DIR", f.dataDir)
 	cmd.SetArgs([]string{"--coordinator", f.address})
-	if err := cmd.ExecuteContext(t.Context()); exitCode(err) != exitNotFound {
+	if err := cmd.ExecuteContext(t.Context()); cmdutil.ExitCode(err) != cmdutil.ExitNotFound {
 		t.Errorf("ended with %v", err)
 	}
 	want := "distorch: no answer; trying again every 100ms\ndistorch: coordinator " + f.address + " answers again\n"
@@ -166,7 +168,7 @@ func TestWatchReturn(t *testing.T) {
 func TestWatchedNodes(t *testing.T) {
 	_, out, _, _, interrupt := watched(t, "nodes", "--watch")
 	out.await(t, "missing since")
-	if code := interrupt(); code != exitOK {
+	if code := interrupt(); code != cmdutil.ExitOK {
 		t.Errorf("ended with %d", code)
 	}
 	lines := strings.Split(out.String(), "\n")
@@ -174,31 +176,5 @@ func TestWatchedNodes(t *testing.T) {
 		if !regexp.MustCompile(want).MatchString(lines[i]) {
 			t.Errorf("line %d is %q, want %s", i, lines[i], want)
 		}
-	}
-}
-
-// TestLeaseThatEnds: the last second of a lease is no whole one.
-func TestLeaseThatEnds(t *testing.T) {
-	for left, want := range map[float64]string{17: "20 s", 7: "7 of 20 s", 0: "0 of 20 s"} {
-		if cells := newSignsView(&pb.NodeSigns{LeaseSeconds: 20, LeaseLeftSeconds: left}).cells(); cells[0] != want {
-			t.Errorf("%v s left: %q, want %q", left, cells[0], want)
-		}
-	}
-}
-
-// TestWhatMayBeLost: with most coordinators away nothing can be removed, so that is not
-// what is advised.
-func TestWhatMayBeLost(t *testing.T) {
-	three := func(states ...string) (v coordinatorsView) {
-		for _, s := range states {
-			v.Coordinators = append(v.Coordinators, coordinatorView{State: s, Votes: true})
-		}
-		return v
-	}
-	if text := bears(three("leads", "ready", nodeMissing)); !strings.Contains(text, "coordinators remove") {
-		t.Errorf("one is missing: %s", text)
-	}
-	if text := bears(three("ready", nodeMissing, nodeMissing)); !strings.Contains(text, "distorch backup") || strings.Contains(text, "coordinators remove") {
-		t.Errorf("two are missing: %s", text)
 	}
 }

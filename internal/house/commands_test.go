@@ -27,11 +27,11 @@ func text(e ast.Expr) (string, bool) {
 }
 
 // commandLine finds the names of commands and flags in the source of
-// cmd/distorch.
+// cmd/internal/cli.
 func commandLine(t *testing.T) (commands, flags []string) {
 	t.Helper()
 	sources(t, func(name string, _ fs.FileInfo) {
-		if path.Dir(name) != "cmd/distorch" || path.Ext(name) != ".go" || strings.HasSuffix(name, "_test.go") {
+		if !within(name, "cmd/internal/cli") || path.Ext(name) != ".go" || strings.HasSuffix(name, "_test.go") {
 			return
 		}
 		_, f := parse(t, name)
@@ -66,7 +66,7 @@ func TestCommandsAreDocumented(t *testing.T) {
 	doc := contents(t, "docs/cli.md")
 	commands, flags := commandLine(t)
 	if len(commands) < 10 || len(flags) < 20 {
-		t.Fatalf("%d commands and %d flags found in cmd/distorch", len(commands), len(flags))
+		t.Fatalf("%d commands and %d flags found in cmd/internal/cli", len(commands), len(flags))
 	}
 	for _, c := range commands {
 		if c != "distorch" && !regexp.MustCompile(`(?m)^### .*\bdistorch( \w+)* `+c+`\b`).MatchString(doc) {

@@ -14,7 +14,7 @@ import (
 
 // answering are the packages whose types are answers in JSON: of commands, HTTPS, events
 // and the doctor. Plans are told by placement/report, whose own test looks at them.
-var answering = []string{"cmd/distorch", "coordinator/view", "coordinator/web", "internal/event", "agent/diagnose"}
+var answering = []string{"cmd/internal/cli", "coordinator/view", "coordinator/web", "internal/event", "agent/diagnose"}
 
 // asking are types that a client sends, which name a node as it likes.
 var asking = []string{"coordinator/web.lendBody"}
@@ -90,7 +90,7 @@ func TestAnswersNameNodes(t *testing.T) {
 	for name := range all {
 		pkg := name[:strings.LastIndex(name, ".")]
 		fields := all.all(name)
-		if !slices.Contains(answering, pkg) || slices.Contains(asking, name) || !slices.Contains(fields, "node") {
+		if !slices.ContainsFunc(answering, func(folder string) bool { return within(pkg, folder) }) || slices.Contains(asking, name) || !slices.Contains(fields, "node") {
 			continue
 		}
 		found++

@@ -1,0 +1,147 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package cluster
+
+import (
+	"fmt"
+	"strings"
+
+	"github.com/spf13/cobra"
+
+	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
+	"github.com/distorch/distorch/cmd/internal/output"
+	"github.com/distorch/distorch/coordinator"
+	pb "github.com/distorch/distorch/proto/distorch/v1"
+)
+
+// coordinatorView is one of the cluster's coordinators.
+type coordinatorView struct {
+	Name      string   `json:"name"`
+	ID        string   `json:"id"`
+	Addresses []string `json:"addresses"`
+	State     string   `json:"state"` // leads, ready or missing
+	Votes     bool     `json:"votes"` // its etcd counts for the majority
+	Version   string   `json:"version"`
+}
+
+type coordinatorsView struct {
+	Coordinators []coordinatorView `json:"coordinators"`
+	MayFail      uint32            `json:"may_fail"` // before nothing can be changed any more
+}
+
+func newCoordinatorView(s *pb.CoordinatorStatus) coordinatorView {
+	r := s.GetRecord()
+	v := coordinatorView{Name: r.GetName(), ID: r.GetId(), Addresses: r.GetAddresses(), State: nodeReady, Votes: s.GetVotes(), Version: r.GetVersion()}
+	switch {
+	case !s.GetAnswers():
+		v.State = nodeMissing
+	case s.GetLeads():
+		v.State = "leads"
+	}
+	return v
+}
+
+func newCoordinators(env *cmdutil.Env) *cobra.Command {
+	cmd := &cobra.Command{
+		Use:   "coordinators",
+		Short: "List the cluster's coordinators",
+		Long: `Lists the coordinators: any of them serves everybody, one leads. Each has all that the
+cluster knows. It can be changed as long as most of those live that vote: three bear
+the loss of one. "distorch token create --for-coordinator" makes the token for another.`,
+		Args: cmdutil.Args(0),
+	}
+	cmdutil.AddClientFlags(cmd)
+	format := cmdutil.AddOutputFlag(cmd)
+	cmd.RunE = env.WithClient(func(cmd *cobra.Command, o *cmdutil.Client, _ []string) error {
+		answer, err := cmdutil.Call(cmd.Context(), o, "list coordinators", o.Coordinators.ListCoordinators, &pb.ListCoordinatorsRequest{})
+		if err != nil {
+			return err
+		}
+		v := coordinatorsView{Coordinators: []coordinatorView{}, MayFail: answer.MayFail}
+		var rows [][]string
+		for _, s := range answer.Coordinators {
+			one := newCoordinatorView(s)
+			v.Coordinators = append(v.Coordinators, one)
+			votes := "no"
+			switch {
+			case one.Votes:
+				votes = "yes"
+			case s.GetRecord().GetMember() == 0:
+				votes = "" // the state is in an etcd of its own
+			}
+			rows = append(rows, []string{apart(one, answer.Coordinators), strings.Join(one.Addresses, ", "), one.State, votes, one.Version})
+		}
+		if *format != output.Table {
+			return output.Write(env.Stdout, *format, v)
+		}
+		if err := output.WriteTable(env.Stdout, []string{"COORDINATOR", "ADDRESS", "STATE", "VOTES", "VERSION"}, rows); err != nil {
+			return err
+		}
+		_, err = fmt.Fprintln(env.Stdout, bears(v))
+		return err
+	})
+	cmd.AddCommand(newCoordinatorsRemove(env))
+	return cmd
+}
+
+// apart is a coordinator's name, with the first digits of its id where another has the same:
+// machines that were made alike are called alike.
+func apart(v coordinatorView, all []*pb.CoordinatorStatus) string {
+	for _, s := range all {
+		if r := s.GetRecord(); r.GetName() == v.Name && r.GetId() != v.ID {
+			return fmt.Sprintf("%s (%.*s)", v.Name, coordinator.ShortID, v.ID)
+		}
+	}
+	return v.Name
+}
+
+// bears says what the loss of a coordinator would mean.
+func bears(v coordinatorsView) string {
+	votes, missing, lost := 0, 0, 0
+	for _, c := range v.Coordinators {
+		if c.Votes {
+			votes++
+		}
+		if c.State == nodeMissing {
+			missing++
+			if c.Votes {
+				lost++
+			}
+		}
+	}
+	switch {
+	case 2*lost >= votes && lost > 0:
+		return "nothing can be changed until one that is missing is back. If they are gone for good, stop this one;\n" +
+			"`distorch backup FILE` and `distorch restore FILE` there make it a cluster of its own"
+	case v.MayFail == 1:
+		return "one of them may be lost: the others go on"
+	case v.MayFail > 1:
+		return fmt.Sprintf("%d of them may be lost: the others go on", v.MayFail)
+	case missing > 0:
+		return "none may be lost any more: start what is missing, or remove it with `distorch coordinators remove` and join another"
+	case votes < 2:
+		return "if the one that votes is lost, nothing can be changed until it is back; three coordinators bear the loss of one"
+	}
+	return "if one of them is lost, nothing can be changed until it is back; join a third, and one may be lost"
+}
+
+func newCoordinatorsRemove(env *cmdutil.Env) *cobra.Command {
+	cmd := &cobra.Command{
+		Use:   "remove NAME",
+		Short: "Take a coordinator out for good",
+		Long: `Takes a coordinator out that is gone for good, so that another can take its place;
+one that runs ends. NAME may be its address or id. A machine that was a coordinator has the
+cluster's keys: wipe its data directory.`,
+		Args: cmdutil.Args(1, "NAME"),
+	}
+	cmdutil.AddClientFlags(cmd)
+	cmd.RunE = env.WithClient(func(cmd *cobra.Command, o *cmdutil.Client, args []string) error {
+		if _, err := cmdutil.Call(cmd.Context(), o, "remove coordinator", o.Coordinators.RemoveCoordinator, &pb.RemoveCoordinatorRequest{Name: args[0]}); err != nil {
+			return err
+		}
+		_, err := fmt.Fprintf(env.Stdout, "coordinator %s removed; `distorch token create --for-coordinator` makes a token for another one\n", output.Clean(args[0]))
+		return err
+	})
+	return cmd
+}

@@ -1,0 +1,235 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package cluster
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
+	"github.com/distorch/distorch/cmd/internal/output"
+	"github.com/distorch/distorch/coordinator/view"
+	"github.com/distorch/distorch/internal/nodename"
+	pb "github.com/distorch/distorch/proto/distorch/v1"
+)
+
+// cordonView is a node that gets no new stages, or gets them again.
+type cordonView struct {
+	nodename.On
+	Cordoned bool          `json:"cordoned"`
+	Staying  []stayingView `json:"staying"` // deployments that still have something there
+	Moved    []movedView   `json:"moved,omitempty"`
+}
+
+type stayingView struct {
+	Deployment string `json:"deployment"`
+	Reason     string `json:"reason,omitempty"` // why it fits nowhere else
+}
+
+type movedView struct {
+	Deployment string        `json:"deployment"`
+	Nodes      []string      `json:"nodes"`     // where it runs instead
+	PlacedOn   []nodename.On `json:"placed_on"` // the same, with their ids
+}
+
+func newMovedView(deployment string, p *pb.Plan) movedView {
+	nodes := view.Nodes(p)
+	return movedView{deployment, nodename.Names(nodes), nodes}
+}
+
+func newCordonView(r *pb.CordonResponse, cordoned bool) cordonView {
+	v := cordonView{On: nodename.Of(r.GetNode(), r.GetNodeId()), Cordoned: cordoned, Staying: []stayingView{}}
+	for _, s := range r.GetStaying() {
+		v.Staying = append(v.Staying, stayingView{s.GetDeployment(), s.GetReason()})
+	}
+	return v
+}
+
+func newCordon(env *cmdutil.Env) *cobra.Command {
+	cmd := &cobra.Command{
+		Use:   "cordon NODE",
+		Short: "Keep new stages off a node; what runs there stays",
+		Args:  cmdutil.Args(1, "NODE"),
+	}
+	return cordoning(env, cmd, &pb.CordonRequest{}, func(v cordonView) string {
+		text := fmt.Sprintf("node %s is cordoned: it gets no new stages until `distorch uncordon %s`", v.Node, v.Node)
+		if len(v.Staying) > 0 {
+			text += fmt.Sprintf("; %s on there, which `distorch drain %s` moves", runs(v.deployments()), v.Node)
+		}
+		return text
+	})
+}
+
+func newUncordon(env *cmdutil.Env) *cobra.Command {
+	cmd := &cobra.Command{
+		Use:   "uncordon NODE",
+		Short: "Let stages on a node again that was cordoned or drained",
+		Args:  cmdutil.Args(1, "NODE"),
+	}
+	return cordoning(env, cmd, &pb.CordonRequest{Lift: true}, func(v cordonView) string { return fmt.Sprintf("node %s gets stages again", v.Node) })
+}
+
+// cordoning makes a command that asks for one thing and says what came of it.
+func cordoning(env *cmdutil.Env, cmd *cobra.Command, req *pb.CordonRequest, say func(cordonView) string) *cobra.Command {
+	cmdutil.AddClientFlags(cmd)
+	format := cmdutil.AddOutputFlag(cmd)
+	cmd.RunE = env.WithClient(func(cmd *cobra.Command, o *cmdutil.Client, args []string) error {
+		req.Node = args[0]
+		res, err := cmdutil.Call(cmd.Context(), o, "", o.Control.Cordon, req)
+		if err != nil {
+			return err
+		}
+		v := newCordonView(res, !req.GetLift())
+		if *format != output.Table {
+			return output.Write(env.Stdout, *format, v)
+		}
+		_, err = fmt.Fprintln(env.Stdout, output.Clean(say(v)))
+		return err
+	})
+	return cmd
+}
+
+func (v cordonView) deployments() []string {
+	var out []string
+	for _, s := range v.Staying {
+		out = append(out, s.Deployment)
+	}
+	return out
+}
+
+// runs is "d runs", or "d and e run".
+func runs(names []string) string {
+	if len(names) == 1 {
+		return names[0] + " runs"
+	}
+	return strings.Join(names[:len(names)-1], ", ") + " and " + names[len(names)-1] + " run"
+}
+
+func newDrain(env *cmdutil.Env) *cobra.Command {
+	cmd := &cobra.Command{
+		Use:   "drain NODE",
+		Short: "Move what runs on a node to others, before it is switched off",
+		Long: `Keeps new stages off NODE, moves the deployments away that it has a part in, and
+waits until they run elsewhere. Pictures go on meanwhile.
+
+A deployment that fits nowhere else, or whose new plan fails to load, keeps running
+on NODE. The command then prints the reason and exits with code 4. The deployment
+moves by itself as soon as it can.
+"distorch uncordon NODE" ends all that.`,
+		Args: cmdutil.Args(1, "NODE"),
+	}
+	cmdutil.AddClientFlags(cmd)
+	format := cmdutil.AddOutputFlag(cmd)
+	cmd.RunE = env.WithClient(func(cmd *cobra.Command, o *cmdutil.Client, args []string) error {
+		d := &drain{Env: env, o: o, node: args[0], quiet: *format != output.Table}
+		v, err := d.run(cmd.Context())
+		if cmdutil.IsInterrupt(err) {
+			fmt.Fprintf(env.Stderr, "distorch: node %s goes on being drained; `distorch uncordon %s` ends that\n", args[0], args[0])
+		}
+		if err != nil {
+			return err
+		}
+		if *format != output.Table {
+			err = output.Write(env.Stdout, *format, v)
+		} else if len(v.Staying) == 0 {
+			_, err = fmt.Fprintf(env.Stdout, "node %s is drained: nothing runs there, and it gets no stages until `distorch uncordon %s`\n", v.Node, v.Node)
+		}
+		if err != nil || len(v.Staying) == 0 {
+			return err
+		}
+		why := make([]string, len(v.Staying))
+		for i, s := range v.Staying {
+			why[i] = s.Reason
+		}
+		return cmdutil.InfeasibleError(fmt.Errorf("node %s still runs %s: %s", v.Node, strings.Join(v.deployments(), ", "), strings.Join(why, "; ")))
+	})
+	return cmd
+}
+
+// drain waits for what leaves a node.
+type drain struct {
+	*cmdutil.Env
+	o     *cmdutil.Client
+	node  string
+	quiet bool // says nothing of what it sees
+
+	leaving []string // deployments that were there and do not run elsewhere yet
+	moved   []movedView
+}
+
+func (d *drain) run(ctx context.Context) (cordonView, error) {
+	req := &pb.CordonRequest{Node: d.node, Drain: true}
+	tick := time.NewTicker(cmdutil.PollInterval)
+	defer tick.Stop()
+	for {
+		res, err := cmdutil.Call(ctx, d.o, "", d.o.Control.Cordon, req)
+		if err != nil {
+			return cordonView{}, err
+		}
+		v := newCordonView(res, true)
+		for _, s := range v.Staying {
+			if !slices.Contains(d.leaving, s.Deployment) {
+				d.leaving = append(d.leaving, s.Deployment)
+			}
+		}
+		if err := d.look(ctx, v); err != nil {
+			return v, err
+		}
+		v.Moved = d.moved
+		if waits := func(s stayingView) bool { return s.Reason == "" }; !slices.ContainsFunc(v.Staying, waits) && len(d.leaving) == len(v.Staying) {
+			return v, nil
+		}
+		req = &pb.CordonRequest{Node: d.node, Look: true}
+		select {
+		case <-ctx.Done():
+			return v, context.Cause(ctx)
+		case <-tick.C:
+		}
+	}
+}
+
+// look notes which deployments run elsewhere by now.
+func (d *drain) look(ctx context.Context, v cordonView) error {
+	there := v.deployments()
+	for _, name := range slices.Clone(d.leaving) {
+		if slices.Contains(there, name) {
+			continue
+		}
+		res, err := cmdutil.Call(ctx, d.o, "", d.o.Control.Status, &pb.StatusRequest{Name: name})
+		gone := cmdutil.ExitCode(err) == cmdutil.ExitNotFound
+		if err != nil && !gone {
+			return err
+		}
+		// An idle cache entry is unloaded, not moved.
+		gone = gone || len(res.Deployments) == 1 && view.CacheState(res.Deployments[0]) == view.Evicted
+		if !gone && len(res.Deployments) == 1 {
+			if why := res.Deployments[0].GetPlan().GetInfeasible(); why != "" {
+				return cmdutil.InfeasibleError(fmt.Errorf("%s left node %s and has no room elsewhere: %s", name, d.node, why))
+			}
+		}
+		if !gone && (len(res.Deployments) != 1 || !res.Deployments[0].GetReady()) {
+			continue
+		}
+		if !gone && slices.Contains(nodename.Names(view.Nodes(res.Deployments[0].GetPlan())), v.Node) {
+			continue // the drain failed, and the next answer gives the reason
+		}
+		d.leaving = slices.DeleteFunc(d.leaving, func(n string) bool { return n == name })
+		if gone {
+			continue
+		}
+		m := newMovedView(name, res.Deployments[0].GetPlan())
+		d.moved = append(d.moved, m)
+		if !d.quiet {
+			if _, err := fmt.Fprintln(d.Stdout, output.Clean(fmt.Sprintf("%s runs on %s", name, strings.Join(m.Nodes, ", ")))); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
+}

@@ -1,0 +1,242 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package cluster
+
+import (
+	"bytes"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"log/slog"
+	"maps"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
+	"github.com/distorch/distorch/cmd/internal/output"
+	pb "github.com/distorch/distorch/proto/distorch/v1"
+)
+
+const (
+	eventsBefore = 100
+	eventsAgain  = time.Second // after a coordinator was lost
+)
+
+// eventView is an event in JSON, with the fields of its kind beside these.
+type eventView struct {
+	Time   time.Time `json:"time"`
+	Source string    `json:"source"` // the process that tells it
+	Kind   string    `json:"kind"`
+	Level  string    `json:"level"`
+	Text   string    `json:"text"`
+
+	fields json.RawMessage
+}
+
+func newEventView(e *pb.EventRecord) eventView {
+	return eventView{
+		Time: time.Unix(0, e.GetUnixNanos()), Source: e.GetFrom(), Kind: e.GetKind(),
+		Level: strings.ToLower(slog.Level(e.GetLevel()).String()), Text: e.GetText(), fields: e.GetFields(),
+	}
+}
+
+// MarshalJSON puts the fields behind what all events have.
+func (v eventView) MarshalJSON() ([]byte, error) {
+	type common eventView
+	out, err := json.Marshal(common(v))
+	if fields := bytes.TrimSpace(v.fields); err == nil && len(fields) > 2 && fields[0] == '{' {
+		out = append(append(out[:len(out)-1], ','), fields[1:]...)
+	}
+	return out, err
+}
+
+// names says whether an event is of a deployment, node, model, prompt or process.
+func (v eventView) names(name string) bool {
+	var fields map[string]any
+	if json.Unmarshal(v.fields, &fields) != nil {
+		return false
+	}
+	for _, value := range fields {
+		if list, ok := value.([]any); value == name || ok && slices.Contains(list, any(name)) {
+			return true
+		}
+	}
+	return v.Source == name
+}
+
+// eventsCommand is `distorch events`.
+type eventsCommand struct {
+	*cmdutil.Env
+	format      output.Format
+	follow, all bool
+	last        int
+	name        string
+	seen        map[string]time.Time // the newest of each process that was shown
+	ended       bool                 // there is nothing to ask for again
+	trouble     bool                 // it was said that no coordinator answers
+}
+
+func newEvents(env *cmdutil.Env) *cobra.Command {
+	c := &eventsCommand{Env: env, seen: map[string]time.Time{}}
+	cmd := &cobra.Command{
+		Use:   "events [NAME]",
+		Short: "Tell what happened in the cluster, and what happens",
+		Long: `Tells what happened on all nodes and coordinators: deployments that were placed
+again and why, stages that were lost, weights that were loaded, prompts that were
+queued and finished. With a NAME, what concerns this deployment, node, model or
+prompt alone. Each process remembers its newest events until it ends.`,
+		Args: cmdutil.Args(0, "NAME"),
+	}
+	cmdutil.AddClientFlags(cmd)
+	format := cmdutil.AddOutputFlag(cmd)
+	cmd.Flags().BoolVarP(&c.follow, "follow", "f", false, "go on with what happens, until Ctrl-C")
+	cmd.Flags().BoolVar(&c.all, "all", false, "also what comes with every step: forwards and runs")
+	cmd.Flags().IntVar(&c.last, "last", eventsBefore, "how many to show of those before")
+	cmd.RunE = func(cmd *cobra.Command, args []string) error {
+		c.format, c.name = *format, strings.Join(args, "")
+		if c.last < 0 {
+			return cmdutil.UsageError(fmt.Errorf("--last %d: want 0 or more", c.last))
+		}
+		return c.run(cmd)
+	}
+	return cmd
+}
+
+func (c *eventsCommand) run(cmd *cobra.Command) error {
+	for {
+		err := c.ask(cmd)
+		switch {
+		case c.ended:
+			return err
+		case c.follow && cmdutil.IsInterrupt(context.Cause(cmd.Context())):
+			return nil
+		case !c.follow || cmdutil.ExitCode(err) != cmdutil.ExitUnreachable && cmdutil.ExitCode(err) != cmdutil.ExitFailure:
+			return err
+		case !c.trouble:
+			c.trouble = true
+			fmt.Fprintf(c.Stderr, "distorch: %s; trying again every %s\n", cmdutil.OneLine(err), eventsAgain)
+		}
+		select {
+		case <-time.After(eventsAgain):
+		case <-cmd.Context().Done():
+		}
+	}
+}
+
+// ask shows what a coordinator tells until it ends.
+func (c *eventsCommand) ask(cmd *cobra.Command) error {
+	o, err := c.Connect(cmd)
+	if err != nil {
+		return err
+	}
+	defer o.Disconnect()
+	ctx, end := context.WithCancel(cmd.Context())
+	defer end()
+	stream, err := o.Control.Events(ctx, &pb.EventsRequest{Follow: c.follow, All: c.all})
+	if err != nil {
+		return cmdutil.FromRPC("", err)
+	}
+	for first := true; ; first = false {
+		answer, err := stream.Recv()
+		if errors.Is(err, io.EOF) && !c.follow {
+			c.ended = true
+			return nil
+		}
+		if status.Code(err) == codes.Unimplemented {
+			return cmdutil.InfeasibleError(fmt.Errorf("coordinator %s is of an older version, which tells no events; update it", o.Address))
+		}
+		if errors.Is(err, io.EOF) {
+			return cmdutil.UnreachableError(fmt.Errorf("coordinator %s ended the connection", o.Address))
+		}
+		if err != nil {
+			return cmdutil.FromRPC("", err)
+		}
+		if c.trouble {
+			c.trouble = false
+			fmt.Fprintf(c.Stderr, "distorch: coordinator %s answers\n", o.Address)
+		}
+		if err := c.show(answer, first); err != nil {
+			c.ended = true // another coordinator would not help a full disk
+			return err
+		}
+	}
+}
+
+// show prints those events of an answer that are wanted and were not shown before.
+func (c *eventsCommand) show(answer *pb.EventsResponse, first bool) error {
+	var views []eventView
+	again := len(c.seen) > 0
+	newest := map[string]time.Time{}
+	for _, e := range answer.GetEvents() {
+		v := newEventView(e)
+		if !v.Time.After(c.seen[v.Source]) && first {
+			continue
+		}
+		newest[v.Source] = v.Time
+		if c.name == "" || v.names(c.name) {
+			views = append(views, v)
+		}
+	}
+	maps.Copy(c.seen, newest)
+	if first && !again {
+		views = views[max(0, len(views)-c.last):]
+	}
+	for _, v := range views {
+		if err := c.write(v); err != nil {
+			return err
+		}
+	}
+	if !first || again {
+		return nil
+	}
+	for _, who := range answer.GetSilent() {
+		fmt.Fprintf(c.Stderr, "distorch: no events of %s\n", output.Clean(who))
+	}
+	if len(views) == 0 && !c.follow && c.last > 0 {
+		of := ""
+		if c.name != "" {
+			of = " of " + output.Clean(c.name)
+		}
+		fmt.Fprintf(c.Stderr, "distorch: no events%s yet; --all has those of every step\n", of)
+	}
+	return nil
+}
+
+func (c *eventsCommand) write(v eventView) error {
+	switch c.format {
+	case output.JSON:
+		enc := json.NewEncoder(c.Stdout) // one on a line, for programs that follow
+		enc.SetEscapeHTML(false)
+		return enc.Encode(v)
+	case output.YAML:
+		if _, err := io.WriteString(c.Stdout, "---\n"); err != nil {
+			return err
+		}
+		return output.WriteYAML(c.Stdout, v)
+	}
+	at := v.Time.Local().Format("15:04:05")
+	if time.Since(v.Time) > 12*time.Hour {
+		at = v.Time.Local().Format("Jan _2 15:04:05")
+	}
+	room := 0
+	if columns := output.Columns(c.Stdout); columns > 0 {
+		room = max(columns-len(at)-2, 20)
+	}
+	for i, line := range output.Wrap(output.Clean(v.Text), room) {
+		if i > 0 {
+			at = strings.Repeat(" ", len(at))
+		}
+		if _, err := fmt.Fprintf(c.Stdout, "%s  %s\n", at, line); err != nil {
+			return err
+		}
+	}
+	return nil
+}

@@ -1,0 +1,114 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package cluster
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
+	"github.com/distorch/distorch/cmd/internal/kubernetes"
+	"github.com/distorch/distorch/transport/identity"
+)
+
+const (
+	authorityFile  = "ca.crt"
+	lookForSecret  = 2 * time.Second
+	sayAboutSecret = 30 * time.Second
+)
+
+func newKubernetes(env *cmdutil.Env) *cobra.Command {
+	root := cmdutil.Group(&cobra.Command{Use: "kubernetes", Short: "What the Helm chart has done in its jobs"})
+	root.AddCommand(newKubernetesCA(env))
+	return root
+}
+
+func newKubernetesCA(env *cmdutil.Env) *cobra.Command {
+	cmd := &cobra.Command{
+		Use:   "ca",
+		Short: "Make the cluster's CA in a secret, once, and tell pods of it",
+		Long: `Makes the CA of a distorch cluster in a secret, unless the secret is there, and puts
+its certificate, which is no secret, into a ConfigMap for the pods that join. With --wait
+it makes none: cert-manager does, or you do. It runs in a pod of Kubernetes whose service
+account may do so.`,
+		Args: cmdutil.Args(0),
+	}
+	secret := cmd.Flags().String("secret", "", "name of the secret, with ca.crt and ca.key, or tls.crt and tls.key")
+	configMap := cmd.Flags().String("config-map", "", "name of the ConfigMap that gets ca.crt")
+	namespace := cmd.Flags().String("namespace", "", "of both (default: this pod's)")
+	wait := cmd.Flags().Bool("wait", false, "wait for the secret instead of making it")
+	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
+		if *secret == "" || *configMap == "" {
+			return cmdutil.UsageError(errors.New("name the secret with --secret and the ConfigMap with --config-map"))
+		}
+		cfg, log, err := env.LoadConfig(cmd)
+		if err != nil {
+			return err
+		}
+		api, err := kubernetes.New(kubernetes.Config{Server: cfg.Kubernetes.API, Account: cfg.Kubernetes.AccountDir})
+		if err != nil {
+			return err
+		}
+		if *namespace == "" {
+			if *namespace, err = api.Namespace(); err != nil {
+				return err
+			}
+		}
+		files, made, err := authority(cmd.Context(), api, *namespace, *secret, *wait, log)
+		if err != nil {
+			return err
+		}
+		cert, err := identity.AuthorityCertificate(files)
+		if err != nil {
+			return fmt.Errorf("secret %s in namespace %s %w", *secret, *namespace, err)
+		}
+		if err := api.SetConfigMap(cmd.Context(), *namespace, *configMap, map[string]string{authorityFile: string(cert)}); err != nil {
+			return err
+		}
+		what := "found"
+		if made {
+			what = "made"
+		}
+		_, err = fmt.Fprintf(env.Stdout, "CA %s in secret %s, its certificate is in ConfigMap %s\n", what, *secret, *configMap)
+		return err
+	}
+	return cmd
+}
+
+// authority reads the secret with the CA, and makes it or waits for it where there is none.
+func authority(ctx context.Context, api *kubernetes.API, namespace, name string, wait bool, log *slog.Logger) (files map[string][]byte, made bool, err error) {
+	var said time.Time
+	for {
+		files, err = api.Secret(ctx, namespace, name)
+		if !errors.Is(err, kubernetes.ErrNotFound) {
+			return files, false, err
+		}
+		if !wait {
+			break
+		}
+		if now := time.Now(); now.Sub(said) >= sayAboutSecret {
+			log.Warn("waiting for the secret with the CA", "namespace", namespace, "secret", name)
+			said = now
+		}
+		select {
+		case <-time.After(lookForSecret):
+		case <-ctx.Done():
+			return nil, false, context.Cause(ctx)
+		}
+	}
+	if files, err = identity.NewAuthority(time.Now()); err != nil {
+		return nil, false, err
+	}
+	err = api.CreateSecret(ctx, namespace, name, map[string]string{"app.kubernetes.io/name": "distorch"}, files)
+	if errors.Is(err, kubernetes.ErrExists) { // by another job meanwhile
+		files, err = api.Secret(ctx, namespace, name)
+		return files, false, err
+	}
+	return files, true, err
+}

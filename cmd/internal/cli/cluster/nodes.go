@@ -1,0 +1,387 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package cluster
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"io"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
+	"github.com/distorch/distorch/cmd/internal/output"
+	"github.com/distorch/distorch/coordinator"
+	"github.com/distorch/distorch/internal/nodename"
+	"github.com/distorch/distorch/placement/cluster"
+	pb "github.com/distorch/distorch/proto/distorch/v1"
+)
+
+type nodeView struct {
+	Name        string            `json:"name"`
+	NodeName    string            `json:"node_name"` // the same as name and id, as all answers call them
+	NodeID      string            `json:"node_id"`
+	State       string            `json:"state"`           // ready; with --all also measuring and missing
+	Since       string            `json:"since,omitempty"` // of a node that is not ready
+	ID          string            `json:"id"`
+	Address     string            `json:"address"`
+	Version     string            `json:"version"`
+	Platform    string            `json:"platform"`
+	Engine      string            `json:"engine"`
+	PID         int64             `json:"pid"`
+	Incarnation string            `json:"incarnation"`
+	Labels      map[string]string `json:"labels,omitempty"`
+	Devices     []deviceView      `json:"devices"`
+	Seen        []seenView        `json:"seen_devices,omitempty"` // cards, used or not
+	LoadRate    float64           `json:"load_bytes_per_second"`
+	NIC         float64           `json:"nic_bytes_per_second"`
+	Latency     float64           `json:"latency_seconds"`
+	Peers       []peerView        `json:"peers,omitempty"`
+	Models      []string          `json:"models"`
+	HostMemory  uint64            `json:"host_memory_bytes"` // RAM for stages, tiers and other nodes' blocks together
+	Donate      uint64            `json:"donate_bytes"`
+	HostBus     float64           `json:"host_bus_bytes_per_second,omitempty"` // from RAM to all cards, if they share a bus
+	Lost        []lostView        `json:"lost_devices,omitempty"`
+	Cordoned    bool              `json:"cordoned,omitempty"` // it gets no new stages
+	Draining    bool              `json:"draining,omitempty"` // and those that it has are moved away
+	Signs       *signsView        `json:"signs,omitempty"`    // with --watch
+}
+
+// signsView are signs of life. They change when something is wrong alone, so that a
+// watched list stands still.
+type signsView struct {
+	Lease     float64  `json:"lease_seconds"`
+	Left      *float64 `json:"lease_left_seconds,omitempty"` // of one that was not renewed in time
+	Heartbeat string   `json:"heartbeat"`                    // answers, silent
+	Gossip    string   `json:"gossip"`                       // alive, failed, left, unknown
+}
+
+func newSignsView(s *pb.NodeSigns) *signsView {
+	if s == nil {
+		return nil
+	}
+	v := &signsView{Lease: s.GetLeaseSeconds(), Heartbeat: s.GetHeartbeat(), Gossip: s.GetGossip()}
+	if left := s.GetLeaseLeftSeconds(); left < v.Lease/2 { // agents renew it after a third
+		v.Left = &left
+	}
+	return v
+}
+
+// cells are those of the table, empty for a node that has none.
+func (v *signsView) cells() []string {
+	switch {
+	case v == nil:
+		return []string{"", "", ""}
+	case v.Lease == 0:
+		return []string{"none", v.Heartbeat, v.Gossip}
+	case v.Left != nil:
+		return []string{fmt.Sprintf("%.0f of %.0f s", *v.Left, v.Lease), v.Heartbeat, v.Gossip}
+	}
+	return []string{fmt.Sprintf("%.0f s", v.Lease), v.Heartbeat, v.Gossip}
+}
+
+type deviceView struct {
+	Name        string            `json:"name"`
+	Model       string            `json:"model"`
+	Memory      uint64            `json:"memory_total_bytes"`
+	Allocatable uint64            `json:"memory_allocatable_bytes"`
+	Threads     uint32            `json:"threads"`
+	ISA         string            `json:"isa"`
+	Classes     []string          `json:"numerics_classes"`
+	Rates       []rateView        `json:"rates"`
+	Calibration string            `json:"calibration"` // names the rates
+	Learned     []learnedRateView `json:"learned,omitempty"`
+
+	Kind         string     `json:"kind,omitempty"` // cpu, cuda, rocm, xpu, mps, sim
+	Simulated    bool       `json:"simulated,omitempty"`
+	InRAM        bool       `json:"in_ram,omitempty"` // a card whose memory is a part of the node's RAM
+	Reserve      uint64     `json:"reserve_bytes"`
+	HostToDevice float64    `json:"host_to_device_bytes_per_second,omitempty"`
+	DeviceToHost float64    `json:"device_to_host_bytes_per_second,omitempty"`
+	Peers        []pathView `json:"peers,omitempty"`
+
+	Unlike []unlikeView `json:"unlike_rows,omitempty"`
+}
+
+// unlikeView is a model whose tokens a device does not share with the bits of one device.
+type unlikeView struct {
+	Model  string `json:"model"` // id
+	Class  string `json:"numerics_class"`
+	Reason string `json:"reason"`
+
+	Exchange string `json:"exchange,omitempty"` // heads: members exchange K and V instead; empty: it shares none
+	Untried  bool   `json:"untried,omitempty"`  // memory was short to compare rows; it is tried again when there is room
+}
+
+// pathView is a measured path from another device of the node.
+type pathView struct {
+	From string  `json:"from"`
+	Rate float64 `json:"bytes_per_second"`
+}
+
+// lostView is a device that was there when the agent started.
+type lostView struct {
+	Name   string `json:"name"`
+	Reason string `json:"reason"`
+}
+
+func newDeviceView(d *pb.Device) deviceView {
+	v := deviceView{
+		Name: d.Name, Model: d.Model, Memory: d.MemoryTotalBytes, Allocatable: d.MemoryAllocatableBytes, Threads: d.Threads, ISA: d.Isa,
+		Classes: d.NumericsClasses, Rates: []rateView{}, Calibration: d.Calibration,
+		Kind: d.Kind, Simulated: d.Simulated, InRAM: d.Apart, Reserve: d.ReserveBytes,
+		HostToDevice: d.HostToDeviceBytesPerSecond, DeviceToHost: d.DeviceToHostBytesPerSecond,
+	}
+	for _, rate := range largest(d.Rates) {
+		v.Rates = append(v.Rates, rateView{rate.Dtype, rate.LinearFlopsPerSecond, rate.AttentionFlopsPerSecond, rate.ExpandBytesPerSecond})
+	}
+	for _, f := range d.GetFeedback() {
+		v.Learned = append(v.Learned, learnedRateView{f.Dtype, f.Elements, f.Ratio, f.Samples})
+	}
+	for _, p := range d.GetPeers() {
+		v.Peers = append(v.Peers, pathView{p.Device, p.BytesPerSecond})
+	}
+	for _, u := range d.GetUnlikeRows() {
+		v.Unlike = append(v.Unlike, unlikeView{u.Model, u.NumericsClass, u.Reason, u.Exchange, u.Untried})
+	}
+	return v
+}
+
+// learnedRateView is what forwards have taught of the rates, for activations of
+// like size.
+type learnedRateView struct {
+	DType    string  `json:"dtype"`
+	Elements uint64  `json:"elements"`
+	Ratio    float64 `json:"ratio"` // measured over what the rates say
+	Samples  uint64  `json:"forwards"`
+}
+
+type rateView struct {
+	DType     string  `json:"dtype"`
+	Linear    float64 `json:"linear_flops_per_second"`
+	Attention float64 `json:"attention_flops_per_second"`
+	Expand    float64 `json:"expand_bytes_per_second"`
+}
+
+type peerView struct {
+	nodename.On         // node is its id here
+	Bandwidth   float64 `json:"bytes_per_second"`
+	RoundTrip   float64 `json:"round_trip_seconds"`
+}
+
+// newNodeView shows a node; names are all nodes' names by id.
+func newNodeView(n *pb.NodeStatus, names map[string]string) nodeView {
+	r := n.GetRecord()
+	v := nodeView{
+		Name: r.GetName(), NodeName: r.GetName(), NodeID: r.GetId(), State: nodeReady, ID: r.GetId(), Address: r.GetAddress(), Version: r.GetVersion(), Platform: r.GetPlatform(),
+		Engine: r.GetEngine(), PID: r.GetPid(), Incarnation: r.GetIncarnation(), Labels: r.GetLabels(), LoadRate: r.GetLoadBytesPerSecond(),
+		NIC: n.GetLink().GetNicBytesPerSecond(), Latency: n.GetLink().GetLatency().AsDuration().Seconds(),
+		Devices: []deviceView{}, Seen: seenViews(r.GetSeenDevices()), Models: append([]string{}, n.Models...),
+		HostMemory: r.GetHostMemoryBytes(), Donate: r.GetDonateBytes(), HostBus: r.GetHostBusBytesPerSecond(),
+		Cordoned: n.GetCordoned(), Draining: n.GetDraining(), Signs: newSignsView(n.GetSigns()),
+	}
+	for _, d := range r.GetLost() {
+		v.Lost = append(v.Lost, lostView{d.Name, d.Reason})
+	}
+	for _, d := range r.GetDevices() {
+		v.Devices = append(v.Devices, newDeviceView(d))
+	}
+	for _, p := range n.GetLink().GetPeers() {
+		v.Peers = append(v.Peers, peerView{nodename.On{Node: p.Node, NodeName: cmp.Or(names[p.Node], p.Node), NodeID: p.Node}, p.BytesPerSecond, p.RoundTrip.AsDuration().Seconds()})
+	}
+	return v
+}
+
+func (v nodeView) row() []string {
+	var devices, memory, compute, rates []string
+	for _, d := range v.Devices {
+		name := d.Name
+		if d.Simulated {
+			name += " (simulated)"
+		}
+		devices = append(devices, name)
+		if d.InRAM {
+			memory = append(memory, "shared")
+		} else {
+			memory = append(memory, fmt.Sprintf("%s of %s", output.Bytes(d.Allocatable), output.Bytes(d.Memory)))
+		}
+		compute = append(compute, fmt.Sprintf("%d %s", d.Threads, d.ISA))
+		for _, r := range d.Rates {
+			rates = append(rates, r.DType+" "+output.Rate(r.Linear, "FLOP"))
+		}
+	}
+	for _, d := range v.Lost {
+		devices = append(devices, d.Name+" (lost: "+d.Reason+")")
+	}
+	link := ""
+	if v.NIC > 0 {
+		link = fmt.Sprintf("%s, %s", output.Rate(v.NIC, "B"), output.Seconds(v.Latency))
+	}
+	join := func(s []string) string { return strings.Join(s, ", ") }
+	state := v.State
+	switch {
+	case v.Draining:
+		state = nodeDraining
+	case v.Cordoned:
+		state = nodeCordoned
+	}
+	return []string{v.Name, v.Address, state, join(devices), join(memory), join(compute), join(rates), link, join(cmdutil.FirstFew(v.Models))}
+}
+
+func newNodes(env *cmdutil.Env) *cobra.Command {
+	cmd := &cobra.Command{
+		Use:   "nodes",
+		Short: "List the nodes: devices, memory, measured speed, checkpoints",
+	}
+	cmdutil.Group(cmd)
+	cmdutil.AddClientFlags(cmd)
+	format, watch := nodesFormat(output.Table), cmdutil.AddWatchFlags(cmd)
+	all := cmd.Flags().Bool("all", false, "with -o json and -o yaml: also nodes that are not there, as the table has them")
+	cmd.Flags().VarP(&format, "output", "o", "how to print the result; cluster is a file for plan --cluster")
+	unknown := cmd.RunE
+	cmd.RunE = func(cmd *cobra.Command, args []string) error {
+		if len(args) > 0 {
+			return unknown(cmd, args)
+		}
+		if format == clusterFile {
+			return writeCluster(env, cmd, watch)
+		}
+		return cmdutil.Show(env, cmd, watch, output.Format(format), func(cmd *cobra.Command, o *cmdutil.Client) (cmdutil.Result, error) {
+			return listNodes(cmd, o, *all, watch.Enabled)
+		})
+	}
+	cmd.AddCommand(newNodesRemove(env))
+	return cmd
+}
+
+// clusterFile is the format of nodes alone: what a plan rests on, as a file.
+const clusterFile nodesFormat = "cluster"
+
+// nodesFormat is an output.Format, or clusterFile.
+type nodesFormat output.Format
+
+func (f *nodesFormat) Set(s string) error {
+	if err := output.OneOf(s, cmdutil.Choices("nodes "+cmdutil.OutputFlagName)); err != nil {
+		return err
+	}
+	*f = nodesFormat(s)
+	return nil
+}
+
+func (f *nodesFormat) String() string { return string(*f) }
+
+func (f *nodesFormat) Type() string {
+	return strings.Join(cmdutil.Choices("nodes "+cmdutil.OutputFlagName), "|")
+}
+
+// writeCluster prints the live nodes as a cluster file.
+func writeCluster(env *cmdutil.Env, cmd *cobra.Command, watch *cmdutil.WatchFlags) error {
+	if watch.Enabled {
+		return cmdutil.UsageError(errors.New("-o cluster writes one file; leave --watch out"))
+	}
+	o, err := env.Connect(cmd)
+	if err != nil {
+		return err
+	}
+	defer o.Disconnect()
+	all, err := cmdutil.Call(cmd.Context(), o, "list nodes", o.Control.ListNodes, &pb.ListNodesRequest{})
+	if err != nil {
+		return err
+	}
+	if len(all.Nodes) == 0 {
+		err := errors.New("no node is ready, of which a cluster file could be written; `distorch nodes` shows which are missing")
+		if slices.ContainsFunc(all.Absent, (*pb.AbsentNode).GetMeasuring) {
+			err = errors.New("no node is ready yet: the first is measuring its machine; ask again in some seconds")
+		}
+		return cmdutil.NotFoundError(err)
+	}
+	text, err := cluster.Marshal(coordinator.Inventory(all.Nodes))
+	if err != nil {
+		return err
+	}
+	_, err = env.Stdout.Write(text)
+	return err
+}
+
+// listNodes shows the nodes, whole with those that are not there, signs with what says
+// that each lives.
+func listNodes(cmd *cobra.Command, o *cmdutil.Client, whole, signs bool) (cmdutil.Result, error) {
+	all, err := cmdutil.Call(cmd.Context(), o, "list nodes", o.Control.ListNodes, &pb.ListNodesRequest{Signs: signs})
+	if err != nil {
+		return cmdutil.Result{}, err
+	}
+	views, rows := []nodeView{}, [][]string{}
+	header := []string{"NAME", "ADDRESS", "STATE", "DEVICES", "MEMORY", "THREADS", "RATES", "LINK", "MODELS"}
+	spare := []string{"LINK", "RATES", "THREADS", "ADDRESS"}
+	add := func(row []string, _ *signsView) { rows = append(rows, row) }
+	if signs {
+		const after = 3 // STATE
+		header, spare = slices.Insert(header, after, "LEASE", "HEARTBEAT", "GOSSIP"), append(spare, "MODELS", "MEMORY")
+		add = func(row []string, s *signsView) { rows = append(rows, slices.Insert(row, after, s.cells()...)) }
+	}
+	names := cmdutil.NodeNames(all.Nodes)
+	for _, n := range all.Nodes {
+		v := newNodeView(n, names)
+		views = append(views, v)
+		add(v.row(), v.Signs)
+	}
+	for _, n := range all.Absent {
+		add(absentRow(n, time.Now()), nil)
+		if whole {
+			views = append(views, newAbsentView(n))
+		}
+	}
+	slices.SortStableFunc(rows, func(a, b []string) int { return cmp.Compare(a[0], b[0]) })
+	return cmdutil.Result{Value: views, Table: func(w io.Writer) error {
+		if len(rows) == 0 {
+			_, err := fmt.Fprintln(w, "no node yet: `distorch token create` makes the token with which `distorch agent` joins on another machine")
+			return err
+		}
+		header, rows := output.Narrow(w, header, rows, spare...)
+		if err := output.WriteTable(w, header, rows); err != nil {
+			return err
+		}
+		return writeSeen(w, views)
+	}}, nil
+}
+
+func newNodesRemove(env *cmdutil.Env) *cobra.Command {
+	cmd := &cobra.Command{
+		Use:   "remove NAME",
+		Short: "Take a node's name and records away; it must join again",
+		Args:  cmdutil.Args(1, "NAME"),
+	}
+	cmdutil.AddClientFlags(cmd)
+	format := cmdutil.AddOutputFlag(cmd)
+	cmd.RunE = env.WithClient(func(cmd *cobra.Command, o *cmdutil.Client, args []string) error {
+		if _, err := cmdutil.Call(cmd.Context(), o, "", o.Control.RemoveNode, &pb.RemoveNodeRequest{Name: args[0]}); err != nil {
+			return err
+		}
+		if *format != output.Table {
+			return output.Write(env.Stdout, *format, cmdutil.Removed{Removed: args[0]})
+		}
+		_, err := fmt.Fprintf(env.Stdout, "node %s removed\n", output.Clean(args[0]))
+		return err
+	})
+	return cmd
+}
+
+// largest are the rates at the largest measured size, one for each dtype.
+func largest(all []*pb.Rates) []*pb.Rates {
+	var out []*pb.Rates
+	for _, r := range all {
+		i := slices.IndexFunc(out, func(o *pb.Rates) bool { return o.Dtype == r.Dtype })
+		switch {
+		case i < 0:
+			out = append(out, r)
+		case r.Elements > out[i].Elements:
+			out[i] = r
+		}
+	}
+	return out
+}

@@ -1,0 +1,176 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package cluster
+
+import (
+	"errors"
+	"fmt"
+	"math"
+	"path/filepath"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+	"google.golang.org/protobuf/types/known/durationpb"
+
+	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
+	"github.com/distorch/distorch/cmd/internal/output"
+	pb "github.com/distorch/distorch/proto/distorch/v1"
+)
+
+const (
+	defaultTokenTTL = 24 * time.Hour
+	clientTokenTTL  = 365 * 24 * time.Hour
+	tokenRoom       = 4096
+	maxUses         = 1000
+)
+
+// tokenView has the token, or the file that it was written to.
+type tokenView struct {
+	Token  string   `json:"token,omitempty"`
+	File   string   `json:"file,omitempty"`
+	TTL    float64  `json:"ttl_seconds"`
+	Client string   `json:"client,omitempty"`
+	Scopes []string `json:"scopes,omitempty"`
+	Uses   uint32   `json:"uses,omitempty"` // machines that may join with it
+	// Coordinator says that it makes coordinators, not nodes.
+	Coordinator bool `json:"coordinator,omitempty"`
+	// Caution says what keeps other machines from using it.
+	Caution string `json:"caution,omitempty"`
+}
+
+func newToken(env *cmdutil.Env) *cobra.Command {
+	root := cmdutil.Group(&cobra.Command{Use: "token", Short: "Make tokens that let machines join and programs call the HTTPS endpoint"})
+	root.AddCommand(newTokenCreate(env), newTokenList(env), newTokenRevoke(env))
+	return root
+}
+
+func newTokenCreate(env *cmdutil.Env) *cobra.Command {
+	cmd := &cobra.Command{
+		Use:   "create",
+		Short: "Make a token that lets machines join, or a program call the HTTPS endpoint",
+		Long: `Makes a token that lets one machine join, once, with "distorch agent --join-file";
+with --uses N so many machines, such as those of one image or the pods of one set.
+It holds a secret: give it to those machines alone. With --out it is written to a
+file that only you can read, and not shown.
+
+With --for-coordinator it makes the machine another coordinator, with "distorch
+coordinator --join-file". That one holds the cluster's keys afterwards, as the first
+does: give it to machines that you trust as much.
+
+With --client NAME it makes a connection line instead: addresses, the cluster's
+CA and a secret, for a program that calls the HTTPS endpoint, such as ComfyUI's
+node pack. It works until it expires or "distorch token revoke NAME" ends it.`,
+		Args: cmdutil.Args(0),
+	}
+	cmdutil.AddClientFlags(cmd)
+	format := cmdutil.AddOutputFlag(cmd)
+	ttl := defaultTokenTTL
+	cmd.Flags().Var((*days)(&ttl), "ttl", "how long it may wait to be used, such as 12h or 30d; how long a client's works (365d unless given)")
+	client := cmd.Flags().String("client", "", "name of the client of the HTTPS endpoint that it is for")
+	scopes := cmd.Flags().StringSlice("scopes", nil, "what the client may do: run, deploy, lend; all of it unless given")
+	uses := cmd.Flags().Int("uses", 1, "how many machines may join with it")
+	other := cmd.Flags().Bool("for-coordinator", false, "it is for another coordinator, not for a node")
+	out := cmd.Flags().String("out", "", "file to write it to, not one that is there already; - for standard output")
+	force := cmd.Flags().Bool("force", false, "write over the file of --out")
+	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
+		request := &pb.CreateTokenRequest{Client: *client, Scopes: *scopes, Coordinator: *other}
+		if *out == "-" {
+			*out = ""
+		}
+		if *out != "" && !*force && cmdutil.FileExists(*out) {
+			return cmdutil.UsageError(fmt.Errorf("--out %s: there is a file of that name; name another, or write over it with --force", *out))
+		}
+		if *client == "" && len(*scopes) > 0 {
+			return cmdutil.UsageError(errors.New("--scopes says what a client may do; name it with --client"))
+		}
+		if err := usesOf(request, *uses, cmd.Flags().Changed("uses")); err != nil {
+			return cmdutil.UsageError(err)
+		}
+		if *client != "" && !cmd.Flags().Changed("ttl") {
+			ttl = clientTokenTTL
+		}
+		request.Ttl = durationpb.New(ttl)
+		o, err := env.Connect(cmd)
+		if err != nil {
+			return err
+		}
+		defer o.Disconnect()
+		var file *cmdutil.OutFile
+		if *out != "" { // before a token is made that nobody gets
+			if file, err = cmdutil.ReserveFile(cmd.Context(), *out, tokenRoom, 0o600); err != nil {
+				return err
+			}
+			defer file.Abort()
+		}
+		answer, err := cmdutil.Call(cmd.Context(), o, "create token", o.Control.CreateToken, request)
+		if err != nil {
+			return err
+		}
+		if answer.Caution != "" {
+			fmt.Fprintf(env.Stderr, "distorch: %s\n", answer.Caution)
+		}
+		v := tokenView{Token: answer.Token, TTL: ttl.Seconds(), Client: *client, Scopes: *scopes, Uses: request.Uses, Coordinator: *other, Caution: answer.Caution}
+		if file != nil {
+			if err := file.Commit([]byte(answer.Token + "\n")); err != nil {
+				return err
+			}
+			v.Token, v.File = "", *out
+		}
+		switch {
+		case *format != output.Table:
+			return output.Write(env.Stdout, *format, v)
+		case file != nil && *other && answer.Caution == "":
+			_, err := fmt.Fprintf(env.Stderr, "distorch: copy %s to the other machine, and there: distorch coordinator --join-file %s --address ITS-ADDRESS\n", *out, filepath.Base(*out))
+			return err
+		case file != nil && *client == "" && answer.Caution == "":
+			_, err := fmt.Fprintf(env.Stderr, "distorch: copy %s to the other machine, and there: %s\n%s\n", *out, cmdutil.AgentJoinCommand(filepath.Base(*out)), cmdutil.ComfyUIHint)
+			return err
+		case file != nil:
+			return nil
+		}
+		_, err = fmt.Fprintln(env.Stdout, answer.Token)
+		return err
+	}
+	return cmd
+}
+
+// usesOf says in a request how many machines may join with its token.
+func usesOf(request *pb.CreateTokenRequest, uses int, given bool) error {
+	switch {
+	case request.Client != "" && request.Coordinator:
+		return errors.New("--client and --for-coordinator are both given; a token is for one of them")
+	case uses < 1 || uses > maxUses:
+		return fmt.Errorf("--uses %d: give the number of machines that may join with it, 1 to %d", uses, maxUses)
+	case request.Client != "" && given:
+		return errors.New("--uses is for machines that join; a client's token works until it expires or is revoked")
+	case uses > 1:
+		request.Uses = uint32(uses)
+	}
+	return nil
+}
+
+// days is a duration that may be written in days.
+type days time.Duration
+
+// Set reads 30d, 1.5d or what time.ParseDuration reads.
+func (d *days) Set(s string) error {
+	if number, ok := strings.CutSuffix(strings.TrimSpace(s), "d"); ok {
+		n, err := strconv.ParseFloat(number, 64)
+		if err != nil || !(math.Abs(n) < 1e5) {
+			return fmt.Errorf("%q is not a number of days", s)
+		}
+		*d = days(n * 24 * float64(time.Hour))
+		return nil
+	}
+	v, err := time.ParseDuration(s)
+	*d = days(v)
+	return err
+}
+
+func (d *days) String() string { return time.Duration(*d).String() }
+
+// Type names the value in a flag's help and errors.
+func (d *days) Type() string { return "duration" }

@@ -1,0 +1,137 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package cmdutil
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"strings"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+)
+
+// Exit codes. ExitHelp documents them.
+const (
+	ExitOK          = 0
+	ExitFailure     = 1
+	ExitUsage       = 2
+	ExitNotFound    = 3
+	ExitInfeasible  = 4
+	ExitUnreachable = 5
+	ExitBroken      = 6
+	ExitInterrupted = 130
+)
+
+// ExitHelp lists the exit codes for the root command's help.
+const ExitHelp = `Exit codes:
+  0    done
+  1    failed
+  2    the command line, the configuration or the request is wrong
+  3    there is no such node, model or deployment
+  4    it cannot be done here: it does not fit, or is not supported
+  5    a coordinator or node cannot be reached
+  6    doctor or models verify found something broken
+  130  interrupted`
+
+// ExitError is an error with an exit code.
+type ExitError struct {
+	code int
+	err  error
+}
+
+// Error returns the message of the wrapped error.
+func (e *ExitError) Error() string { return e.err.Error() }
+
+// Unwrap returns the wrapped error.
+func (e *ExitError) Unwrap() error { return e.err }
+
+// UsageError gives err the exit code ExitUsage. It returns nil for nil.
+func UsageError(err error) error { return WithExitCode(ExitUsage, err) }
+
+// NotFoundError gives err the exit code ExitNotFound. It returns nil for nil.
+func NotFoundError(err error) error { return WithExitCode(ExitNotFound, err) }
+
+// InfeasibleError gives err the exit code ExitInfeasible. It returns nil for nil.
+func InfeasibleError(err error) error { return WithExitCode(ExitInfeasible, err) }
+
+// UnreachableError gives err the exit code ExitUnreachable. It returns nil for nil.
+func UnreachableError(err error) error { return WithExitCode(ExitUnreachable, err) }
+
+// WithExitCode wraps err so that the process exits with code. It returns nil for nil.
+func WithExitCode(code int, err error) error {
+	if err == nil {
+		return nil
+	}
+	return &ExitError{code, err}
+}
+
+// InterruptedError is the cause of a context that a signal cancelled.
+type InterruptedError struct{ Signal os.Signal }
+
+func (e InterruptedError) Error() string { return fmt.Sprintf("stopped by signal: %v", e.Signal) }
+
+// IsInterrupt reports whether err wraps an InterruptedError.
+func IsInterrupt(err error) bool {
+	var i InterruptedError
+	return errors.As(err, &i)
+}
+
+// ExitCode returns the process's exit code for a command's error.
+func ExitCode(err error) int {
+	var c *ExitError
+	switch {
+	case err == nil:
+		return ExitOK
+	case IsInterrupt(err):
+		return ExitInterrupted
+	case errors.As(err, &c):
+		return c.code
+	case errors.Is(err, context.DeadlineExceeded):
+		return ExitUnreachable
+	}
+	return ExitFailure
+}
+
+// BrokenConnection is the prefix of the error of a call that got no response.
+const BrokenConnection = "the connection to the coordinator broke: "
+
+// FromRPC converts a gRPC error to a command's error: the message without gRPC's wrapping, prefixed
+// with what, and the matching exit code.
+func FromRPC(what string, err error) error {
+	var wire interface {
+		error
+		GRPCStatus() *status.Status
+	}
+	if !errors.As(err, &wire) {
+		return err
+	}
+	s := wire.GRPCStatus()
+	message := s.Message()
+	for _, broken := range []string{"connection error: ", "error reading from server: "} {
+		if rest, ok := strings.CutPrefix(message, broken); ok { // gRPC's own words, here
+			rest = strings.TrimPrefix(strings.TrimSuffix(rest, `"`), `desc = "transport: `)
+			message = BrokenConnection + rest
+		}
+	}
+	text := strings.Replace(err.Error(), wire.Error(), message, 1)
+	if what != "" {
+		text = what + ": " + text
+	}
+	code, known := map[codes.Code]int{
+		codes.InvalidArgument:    ExitUsage,
+		codes.NotFound:           ExitNotFound,
+		codes.FailedPrecondition: ExitInfeasible,
+		codes.ResourceExhausted:  ExitInfeasible,
+		codes.Unimplemented:      ExitInfeasible,
+		codes.Unavailable:        ExitUnreachable,
+		codes.DeadlineExceeded:   ExitUnreachable,
+	}[s.Code()]
+	if !known {
+		code = ExitFailure
+	}
+	return WithExitCode(code, errors.New(text))
+}

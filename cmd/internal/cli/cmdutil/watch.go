@@ -1,0 +1,189 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package cmdutil
+
+import (
+	"bytes"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/distorch/distorch/cmd/internal/output"
+)
+
+// Limits of --interval.
+const (
+	defaultWatchInterval = 2 * time.Second
+	MinWatchInterval     = 100 * time.Millisecond // the least interval
+)
+
+// Result is a command's output: Value for JSON and YAML, and Table for people.
+type Result struct {
+	Value any
+	Table func(io.Writer) error
+}
+
+// Write prints the result in the given format.
+func (v Result) Write(w io.Writer, format output.Format) error {
+	if format == output.Table {
+		return v.Table(w)
+	}
+	return output.Write(w, format, v.Value)
+}
+
+// document is the answer as one of a stream: a line of JSON, a YAML document
+// behind its marker, or a table for a terminal of so many columns.
+func (v Result) document(format output.Format, columns int) (string, error) {
+	var b bytes.Buffer
+	switch format {
+	case output.JSON:
+		enc := json.NewEncoder(&b)
+		enc.SetEscapeHTML(false)
+		err := enc.Encode(v.Value)
+		return b.String(), err
+	case output.YAML:
+		b.WriteString("---\n")
+	}
+	err := v.Write(output.Sized{Writer: &b, Columns: columns}, format)
+	return b.String(), err
+}
+
+// WatchFlags hold --watch and --interval.
+type WatchFlags struct {
+	Enabled  bool
+	Interval time.Duration
+}
+
+// AddWatchFlags adds --watch and --interval.
+func AddWatchFlags(cmd *cobra.Command) *WatchFlags {
+	w := &WatchFlags{}
+	cmd.Flags().BoolVarP(&w.Enabled, "watch", "w", false, "show it again whenever it changes, until Ctrl-C")
+	cmd.Flags().DurationVar(&w.Interval, "interval", defaultWatchInterval, "with --watch: how often to look")
+	return w
+}
+
+// Show prints the result of ask. With --watch it prints every change until the command is interrupted.
+func Show(env *Env, cmd *cobra.Command, w *WatchFlags, format output.Format, ask func(*cobra.Command, *Client) (Result, error)) error {
+	switch {
+	case !w.Enabled && cmd.Flags().Changed("interval"):
+		return UsageError(errors.New("--interval is of use with --watch only"))
+	case w.Interval < MinWatchInterval:
+		return UsageError(fmt.Errorf("--interval %s: want %s or more", w.Interval, MinWatchInterval))
+	}
+	o, err := env.Connect(cmd)
+	if err != nil {
+		return err
+	}
+	if w.Enabled {
+		v := &viewer{Env: env, cmd: cmd, format: format, every: w.Interval, ask: ask, operator: o, screen: output.NewScreen(env.Stdout)}
+		return v.watch(cmd.Context())
+	}
+	defer o.Disconnect()
+	v, err := ask(cmd, o)
+	if err != nil {
+		return err
+	}
+	return v.Write(env.Stdout, format)
+}
+
+// viewer shows an answer again whenever it is another.
+type viewer struct {
+	*Env
+	cmd    *cobra.Command
+	format output.Format
+	every  time.Duration
+	ask    func(*cobra.Command, *Client) (Result, error)
+	screen *output.Screen
+
+	operator *Client // nil: the coordinator is lost
+	text     string  // the last answer
+	shown    bool
+	trouble  string // what was said of the coordinator last
+}
+
+// watch ends without an error when the command is interrupted: that is how it
+// is meant to end.
+func (v *viewer) watch(ctx context.Context) error {
+	defer v.disconnect()
+	tick := time.NewTicker(v.every)
+	defer tick.Stop()
+	for {
+		text, err := v.fetch()
+		if IsInterrupt(context.Cause(ctx)) {
+			return nil
+		}
+		if err := v.update(text, err); err != nil {
+			return err
+		}
+		select {
+		case <-ctx.Done():
+		case <-tick.C:
+		}
+	}
+}
+
+// update shows what came of asking. Its error is one that asking again will not
+// mend.
+func (v *viewer) update(text string, err error) error {
+	switch code := ExitCode(err); {
+	case err == nil:
+	case code == ExitUnreachable || code == ExitFailure:
+		v.disconnect() // the next one may be another coordinator
+		return v.lost(err)
+	default:
+		return err
+	}
+	back := v.trouble != ""
+	v.trouble = ""
+	if back && !v.screen.Terminal() {
+		fmt.Fprintf(v.Stderr, "distorch: coordinator %s answers again\n", v.operator.Address)
+		back = false // nothing is to be wiped away
+	}
+	if v.shown && v.text == text && !back {
+		return nil
+	}
+	v.text, v.shown = text, true
+	return v.screen.Show(text)
+}
+
+func (v *viewer) fetch() (string, error) {
+	if v.operator == nil {
+		o, err := v.Connect(v.cmd)
+		if err != nil {
+			return "", err
+		}
+		v.operator = o
+	}
+	a, err := v.ask(v.cmd, v.operator)
+	if err != nil {
+		return "", err
+	}
+	return a.document(v.format, output.Columns(v.Stdout))
+}
+
+// lost says once that the coordinator does not answer: below the table on a
+// terminal, on standard error elsewhere.
+func (v *viewer) lost(err error) error {
+	if v.trouble != "" {
+		return nil
+	}
+	v.trouble = fmt.Sprintf("distorch: %s; trying again every %s\n", OneLine(err), v.every)
+	if v.screen.Terminal() {
+		return v.screen.Show(v.text + v.trouble)
+	}
+	_, werr := io.WriteString(v.Stderr, v.trouble)
+	return werr
+}
+
+func (v *viewer) disconnect() {
+	if v.operator != nil {
+		v.operator.Disconnect()
+		v.operator = nil
+	}
+}

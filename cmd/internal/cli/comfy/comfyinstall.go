@@ -1,0 +1,159 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package comfy
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io/fs"
+	"net"
+	"os"
+	"path/filepath"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	carried "github.com/distorch/distorch"
+	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
+	"github.com/distorch/distorch/coordinator/comfy/pool"
+)
+
+// packName is what the node pack is called in custom_nodes.
+const packName = "distorch"
+
+func newComfyInstall(env *cmdutil.Env) *cobra.Command {
+	cmd := &cobra.Command{
+		Use:   "install DIR",
+		Short: "Put distorch's node pack into a ComfyUI",
+		Long: `Copies distorch's node pack into the custom_nodes of the ComfyUI in DIR, or into DIR
+where that is a custom_nodes folder, and prints where it is. One that is there is
+replaced. ComfyUI has the nodes after its next start.
+
+This program carries the pack of its own version, so neither git nor a download is
+needed. The pack is licensed under GPL-3.0-or-later: see LICENSE in its folder.`,
+		Args: cmdutil.Args(1, "DIR"),
+	}
+	program := cmd.Flags().String("program", "", "folder that this program is copied into as well, as install-into does")
+	from := cmd.Flags().String("from", "", "folder of another pack (default: the one in this program)")
+	cmd.RunE = func(_ *cobra.Command, args []string) error {
+		source, err := packFiles(*from)
+		if err != nil {
+			return err
+		}
+		path, err := installPack(source, args[0])
+		if err != nil {
+			return err
+		}
+		if *program != "" {
+			if _, err := installInto(*program); err != nil {
+				return err
+			}
+		}
+		_, err = fmt.Fprintln(env.Stdout, path)
+		return err
+	}
+	return cmd
+}
+
+// packFiles returns the node pack in the named folder, or the program's own if named is empty.
+func packFiles(named string) (fs.FS, error) {
+	if named == "" {
+		return fs.Sub(carried.NodePack, "comfyui")
+	}
+	if _, err := os.Stat(filepath.Join(named, "nodes.py")); err != nil {
+		return nil, cmdutil.UsageError(fmt.Errorf("--from %s: that folder has no node pack; name the folder comfyui of distorch's repository, or leave --from out", named))
+	}
+	return os.DirFS(named), nil
+}
+
+// customNodes returns the custom_nodes folder of the ComfyUI in dir. The portable build has it
+// one level down, and dir may be that folder itself.
+func customNodes(dir string) (string, error) {
+	for _, nodes := range []string{filepath.Join(dir, "custom_nodes"), filepath.Join(dir, "ComfyUI", "custom_nodes")} {
+		if info, err := os.Stat(nodes); err == nil && info.IsDir() {
+			return nodes, nil
+		}
+	}
+	if filepath.Base(filepath.Clean(dir)) != "custom_nodes" {
+		return "", cmdutil.UsageError(fmt.Errorf("%s has no custom_nodes; name the folder of a ComfyUI, or its custom_nodes", dir))
+	}
+	return dir, nil
+}
+
+// installPack replaces the pack in a ComfyUI, whole.
+func installPack(source fs.FS, comfyUI string) (string, error) {
+	dir, err := customNodes(comfyUI)
+	if err != nil {
+		return "", err
+	}
+	target, part := filepath.Join(dir, packName), filepath.Join(dir, "."+packName+"-part")
+	if _, err := os.Stat(filepath.Join(target, ".git")); err == nil {
+		return "", fmt.Errorf("%s is a clone of the repository; bring it up to date with git pull, or remove it first", target)
+	}
+	err = errors.Join(os.MkdirAll(dir, 0o755), os.RemoveAll(part))
+	if err == nil {
+		err = os.CopyFS(part, source)
+	}
+	if err == nil {
+		err = os.RemoveAll(target)
+	}
+	if err == nil {
+		err = os.Rename(part, target)
+	}
+	if err != nil {
+		return "", errors.Join(fmt.Errorf("install the node pack into %s: %w", dir, err), os.RemoveAll(part))
+	}
+	return target, nil
+}
+
+func newComfyWait() *cobra.Command {
+	cmd := &cobra.Command{
+		Use:   "wait URL",
+		Short: "Wait until a ComfyUI has no prompt left",
+		Long: `Waits until the ComfyUI at URL has had no prompt for as long as --quiet says, or is
+gone. On Kubernetes a worker's pod runs it before it ends: the coordinator gives a pod
+that is to end no other prompt, and the one that runs comes to its end.`,
+		Args: cmdutil.Args(1, "URL"),
+	}
+	quiet := cmd.Flags().Duration("quiet", 5*time.Second, "how long no prompt may be there before it ends")
+	cmd.RunE = func(cmd *cobra.Command, args []string) error {
+		url, err := pool.ParseURL(args[0])
+		if err != nil {
+			return cmdutil.UsageError(err)
+		}
+		return waitForQuiet(cmd.Context(), *quiet, func(ctx context.Context) (int, error) { return pool.Prompts(ctx, url) })
+	}
+	return cmd
+}
+
+// refused says whether nobody listens there.
+func refused(err error) bool {
+	dial, ok := errors.AsType[*net.OpError](err)
+	return ok && dial.Op == "dial" && !dial.Timeout()
+}
+
+// waitForQuiet asks until no prompt was there for a time. A ComfyUI that does not answer
+// may be at work; one whose port is closed is not.
+func waitForQuiet(ctx context.Context, quiet time.Duration, prompts func(context.Context) (int, error)) error {
+	t := time.NewTicker(max(min(quiet/5, time.Second), 10*time.Millisecond))
+	defer t.Stop()
+	since := time.Now()
+	for {
+		n, err := prompts(ctx)
+		switch {
+		case refused(err):
+			return nil
+		case n > 0 || err != nil:
+			since = time.Now()
+		case time.Since(since) >= quiet:
+			return nil
+		}
+		select {
+		case <-t.C:
+		case <-ctx.Done():
+			return context.Cause(ctx)
+		}
+	}
+}

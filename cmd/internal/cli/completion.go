@@ -1,0 +1,291 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package cli
+
+import (
+	"context"
+	"fmt"
+	"io"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+	"github.com/spf13/pflag"
+
+	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
+	"github.com/distorch/distorch/cmd/internal/output"
+	"github.com/distorch/distorch/placement/blocktable"
+	pb "github.com/distorch/distorch/proto/distorch/v1"
+	"github.com/distorch/distorch/transport/address"
+)
+
+// completionTimeout is how long a shell waits for names of the cluster.
+const completionTimeout = time.Second
+
+const completionHelp = `Prints a script that lets a shell complete commands, flags, their values, and the
+names of deployments, nodes and models, for which it asks the coordinator (and
+offers none where that does not answer within a second).
+
+  bash        distorch completion bash > ~/.local/share/bash-completion/completions/distorch
+  zsh         distorch completion zsh > "${fpath[1]}/_distorch"
+  fish        distorch completion fish > ~/.config/fish/completions/distorch.fish
+  powershell  distorch completion powershell >> $PROFILE
+
+Open a new shell afterwards. bash needs the package bash-completion, zsh the line
+"autoload -U compinit; compinit" in ~/.zshrc.`
+
+// shells are those that a script can be made for.
+func shells() []string { return []string{"bash", "zsh", "fish", "powershell"} }
+
+func newCompletion(env *cmdutil.Env) *cobra.Command {
+	return &cobra.Command{
+		Use:       "completion SHELL",
+		Short:     "Print a script that lets a shell complete commands and names",
+		Long:      completionHelp,
+		Args:      cmdutil.Args(1, "SHELL"),
+		ValidArgs: shells(),
+		RunE: func(cmd *cobra.Command, args []string) error {
+			root := cmd.Root()
+			switch args[0] {
+			case "bash":
+				return root.GenBashCompletionV2(env.Stdout, true)
+			case "zsh":
+				return root.GenZshCompletion(env.Stdout)
+			case "fish":
+				return root.GenFishCompletion(env.Stdout, true)
+			case "powershell":
+				return root.GenPowerShellCompletionWithDesc(env.Stdout)
+			}
+			return cmdutil.UsageError(fmt.Errorf("shell %w", output.OneOf(args[0], shells())))
+		},
+	}
+}
+
+// source gives names to complete with; none if the cluster does not answer.
+type source func(ctx context.Context, o *cmdutil.Client) []string
+
+// complete tells a command and those below it what their arguments and flags take.
+func complete(env *cmdutil.Env, cmd *cobra.Command) error {
+	for _, sub := range cmd.Commands() {
+		if err := complete(env, sub); err != nil {
+			return err
+		}
+	}
+	completeArguments(env, cmd)
+	var err error
+	cmd.LocalFlags().VisitAll(func(f *pflag.Flag) {
+		if fn := flagCompletion(env, f); fn != nil && err == nil {
+			err = cmd.RegisterFlagCompletionFunc(f.Name, fn)
+		}
+	})
+	return err
+}
+
+// completeArguments goes by the words of a command's usage.
+func completeArguments(env *cmdutil.Env, cmd *cobra.Command) {
+	_, word, _ := strings.Cut(cmd.Use, " ")
+	switch {
+	case len(cmd.ValidArgs) > 0:
+	case cmd.Name() == "remove" && cmd.Parent().Name() == "coordinators":
+		cmd.ValidArgsFunction = onlyFirst(asked(env, coordinatorsOf))
+	case cmd.Name() == "remove", cmd.Name() == "doctor", cmd.Name() == "lend", cmd.Name() == "cordon", cmd.Name() == "uncordon", cmd.Name() == "drain":
+		cmd.ValidArgsFunction = onlyFirst(asked(env, nodesOf))
+	case cmd.Name() == "events":
+		cmd.ValidArgsFunction = onlyFirst(asked(env, func(ctx context.Context, o *cmdutil.Client) []string {
+			return append(deploymentsOf(ctx, o), nodesOf(ctx, o)...)
+		}))
+	case cmd.Name() == "revoke":
+		cmd.ValidArgsFunction = onlyFirst(asked(env, tokensOf))
+	case cmd.Name() == "inspect":
+		cmd.ValidArgsFunction = onlyFirst(cobra.FixedCompletions([]string{"safetensors", "sft", "gguf"}, cobra.ShellCompDirectiveFilterFileExt))
+	case cmd.Name() == "verify":
+		cmd.ValidArgsFunction = cobra.FixedCompletions(nil, cobra.ShellCompDirectiveFilterDirs)
+	case strings.Contains(word, "NAME") || strings.Contains(word, "DEPLOYMENT"):
+		cmd.ValidArgsFunction = onlyFirst(asked(env, deploymentsOf))
+	case word == "" || strings.HasPrefix(word, "-"): // others may take files
+		cmd.ValidArgsFunction = cobra.NoFileCompletions
+	}
+}
+
+// flagCompletion is how a flag's value is completed; nil: by files.
+func flagCompletion(env *cmdutil.Env, f *pflag.Flag) cobra.CompletionFunc {
+	switch f.Name {
+	case "exclude":
+		return listed(asked(env, nodesOf))
+	case "pin":
+		return listed(asked(env, func(ctx context.Context, o *cmdutil.Client) []string {
+			var out []string
+			for _, n := range nodesOf(ctx, o) {
+				out = append(out, n+"=")
+			}
+			return out
+		}))
+	case "model":
+		return withFiles(publishedWith(asked(env, modelsOf)))
+	case "data-dir", "keep", "models", "comfyui":
+		return cobra.FixedCompletions(nil, cobra.ShellCompDirectiveFilterDirs)
+	case "address":
+		return ownAddresses
+	case "listen", "advertise", "etcd", "etcd-listen", "etcd-advertise", "agent-listen", "agent-advertise", "coordinator", "name", "client", "join", "prompt", "workload",
+		"devices", "blocks", "compute", "virtual-vram", "reserve", "what-if":
+		return cobra.NoFileCompletions
+	}
+	words := cmdutil.Choices(f.Name)
+	if f.Name == cmdutil.OutputFlagName { // some commands have a format of their own
+		words = strings.Split(f.Value.Type(), "|")
+	}
+	if words != nil {
+		return listed(cobra.FixedCompletions(words, cobra.ShellCompDirectiveNoFileComp))
+	}
+	switch f.Value.Type() {
+	case "int", "uint64", "float64", "duration", "bytes":
+		return cobra.NoFileCompletions
+	}
+	return nil
+}
+
+// ownAddresses completes with those of this machine, and their interfaces.
+func ownAddresses(*cobra.Command, []string, string) (out []string, _ cobra.ShellCompDirective) {
+	m, err := address.This()
+	if err != nil {
+		return nil, cobra.ShellCompDirectiveNoFileComp
+	}
+	for _, n := range m.Numbers() {
+		out = append(out, n.String())
+	}
+	for _, i := range m.Interfaces {
+		out = append(out, i.Name)
+	}
+	return out, cobra.ShellCompDirectiveNoFileComp
+}
+
+// publishedWith completes with the names of published models too, and with a cluster file with them alone.
+func publishedWith(asked cobra.CompletionFunc) cobra.CompletionFunc {
+	return func(cmd *cobra.Command, args []string, word string) ([]string, cobra.ShellCompDirective) {
+		f := cmd.Flags().Lookup("cluster")
+		if f == nil {
+			return asked(cmd, args, word)
+		}
+		if f.Changed {
+			return blocktable.Names(), cobra.ShellCompDirectiveDefault
+		}
+		live, directive := asked(cmd, args, word)
+		return append(live, blocktable.Names()...), directive
+	}
+}
+
+// asked completes with what a coordinator answers.
+func asked(env *cmdutil.Env, names source) cobra.CompletionFunc {
+	return func(cmd *cobra.Command, _ []string, _ string) ([]string, cobra.ShellCompDirective) {
+		ctx, cancel := context.WithTimeout(cmd.Context(), completionTimeout)
+		defer cancel()
+		cmd.SetContext(ctx)
+		// A log would stand between the words.
+		silent := &cmdutil.Env{Stdin: env.Stdin, Stdout: io.Discard, Stderr: io.Discard, ConfigFile: env.ConfigFile}
+		o, err := silent.Connect(cmd)
+		if err != nil {
+			return nil, cobra.ShellCompDirectiveNoFileComp
+		}
+		defer o.Disconnect()
+		var out []string
+		for _, n := range names(ctx, o) {
+			out = append(out, output.Clean(n)) // a name may come from a file's
+		}
+		return out, cobra.ShellCompDirectiveNoFileComp
+	}
+}
+
+func nodesOf(ctx context.Context, o *cmdutil.Client) (names []string) {
+	all, err := o.Control.ListNodes(ctx, &pb.ListNodesRequest{})
+	if err != nil {
+		return nil
+	}
+	for _, n := range all.Nodes {
+		names = append(names, n.GetRecord().GetName())
+	}
+	return names
+}
+
+func modelsOf(ctx context.Context, o *cmdutil.Client) (names []string) {
+	all, err := o.Control.ListModels(ctx, &pb.ListModelsRequest{})
+	if err != nil {
+		return nil
+	}
+	for _, m := range all.Models {
+		names = append(names, m.GetRecord().GetName())
+	}
+	return names
+}
+
+func deploymentsOf(ctx context.Context, o *cmdutil.Client) (names []string) {
+	all, err := o.Control.Status(ctx, &pb.StatusRequest{})
+	if err != nil {
+		return nil
+	}
+	for _, d := range all.Deployments {
+		names = append(names, d.GetSpec().GetName())
+	}
+	return names
+}
+
+// onlyFirst completes one argument.
+func onlyFirst(f cobra.CompletionFunc) cobra.CompletionFunc {
+	return func(cmd *cobra.Command, args []string, word string) ([]string, cobra.ShellCompDirective) {
+		if len(args) > 0 {
+			return nil, cobra.ShellCompDirectiveNoFileComp
+		}
+		return f(cmd, args, word)
+	}
+}
+
+// withFiles lets the shell complete with files where no name fits.
+func withFiles(f cobra.CompletionFunc) cobra.CompletionFunc {
+	return func(cmd *cobra.Command, args []string, word string) ([]string, cobra.ShellCompDirective) {
+		names, _ := f(cmd, args, word)
+		return names, cobra.ShellCompDirectiveDefault
+	}
+}
+
+// listed completes the last of several values with commas between them. After
+// a word that ends with = more is to be typed.
+func listed(f cobra.CompletionFunc) cobra.CompletionFunc {
+	return func(cmd *cobra.Command, args []string, word string) ([]string, cobra.ShellCompDirective) {
+		before := word[:strings.LastIndexByte(word, ',')+1]
+		names, directive := f(cmd, args, word)
+		out := make([]string, len(names))
+		for i, n := range names {
+			if strings.HasSuffix(n, "=") {
+				directive |= cobra.ShellCompDirectiveNoSpace
+			}
+			out[i] = before + n
+		}
+		return out, directive
+	}
+}
+
+// coordinatorsOf are the names of coordinators.
+func coordinatorsOf(ctx context.Context, o *cmdutil.Client) []string {
+	all, err := o.Coordinators.ListCoordinators(ctx, &pb.ListCoordinatorsRequest{})
+	if err != nil {
+		return nil
+	}
+	var names []string
+	for _, s := range all.Coordinators {
+		names = append(names, s.GetRecord().GetName())
+	}
+	return names
+}
+
+// tokensOf are the names of clients with a token.
+func tokensOf(ctx context.Context, o *cmdutil.Client) []string {
+	all, err := o.Control.ListTokens(ctx, &pb.ListTokensRequest{})
+	if err != nil {
+		return nil
+	}
+	var names []string
+	for _, c := range all.Clients {
+		names = append(names, c.Name)
+	}
+	return names
+}

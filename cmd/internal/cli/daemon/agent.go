@@ -1,0 +1,207 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package daemon
+
+import (
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"log/slog"
+	"os"
+	"strings"
+
+	"github.com/spf13/cobra"
+	"github.com/spf13/pflag"
+
+	carried "github.com/distorch/distorch"
+	"github.com/distorch/distorch/agent/diagnose"
+	"github.com/distorch/distorch/agent/examine"
+	"github.com/distorch/distorch/cmd/internal/assemble"
+	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
+	"github.com/distorch/distorch/cmd/internal/config"
+	"github.com/distorch/distorch/internal/plaintext"
+	"github.com/distorch/distorch/internal/wholefile"
+	"github.com/distorch/distorch/store"
+	"github.com/distorch/distorch/transport/identity"
+)
+
+// agentFlags are the flags that `agent` and `up` share.
+func agentFlags(flags *pflag.FlagSet) {
+	config.Flag(flags, "name", "agent.name", "name of this node (default: the host's name)")
+	config.Flag(flags, "memory", "agent.memory", "RAM for the agent (96 MB) and its stages, such as 6GB (default: nine tenths of what is free)")
+	config.Flag(flags, "reserve", "agent.reserve", "part of that memory to keep free")
+	config.Flag(flags, "donate", "agent.donate", "part of that memory that blocks of other nodes' stages may take, or none (default: what its own stages leave)")
+	config.Flag(flags, "threads", "agent.threads", "threads that compute (default: cores divided by the agents on this host)")
+	config.Flag(flags, "device", "agent.devices", "what may be used of a device, such as 'cuda:1 off' or 'cuda:0 memory=8GB reserve=1GB'; 'sim:0 memory=2GiB h2d=4GB/s' simulates one")
+	config.Flag(flags, "cpu-isa", "agent.cpu_isa", "instruction set: auto, avx512bf16, avx512, avx2 or generic")
+	cmdutil.AddModelFlags(flags, "folders with checkpoints")
+}
+
+// agentCommand is `distorch agent`.
+type agentCommand struct {
+	*cmdutil.Env
+	join, readyFile string
+}
+
+func newAgent(env *cmdutil.Env) *cobra.Command {
+	c := &agentCommand{Env: env}
+	cmd := &cobra.Command{
+		Use:   "agent",
+		Short: "Run this machine as a node of a cluster",
+		Long: `Runs this machine as a node: it joins by a token the first time, reports its
+device and its checkpoints, and loads and runs the stages that plans give it.
+
+A token comes from "distorch token create" on the coordinator. It works once;
+afterwards the identity in --data-dir is enough.`,
+		Args: cmdutil.Args(0),
+		RunE: func(cmd *cobra.Command, _ []string) error { return c.run(cmd) },
+	}
+	flags := cmd.Flags()
+	agentFlags(flags)
+	config.Flag(flags, "address", "address", "address, name or network interface at which other nodes reach this one (default: the one with which it reaches the coordinator)")
+	config.Flag(flags, "listen", "agent.listen", "address of this node's one port, where --address does not do")
+	config.Flag(flags, "advertise", "agent.advertise", "host:port at which other nodes reach this one, if it is another than its own, as behind NAT")
+	config.Flag(flags, "join-file", "agent.join_file", "file with a join token; - reads standard input")
+	config.Flag(flags, "join-kubernetes", "kubernetes.join", "join by the service account of the pod that this is, at client.coordinator")
+	flags.StringVar(&c.join, "join", "", "one-time join token itself (a file is safer: others on this machine see flags)")
+	healthFlag(flags)
+	flags.StringVar(&c.readyFile, "ready-file", "", "write {\"address\",\"data_dir\"} to this file once registered")
+	return cmd
+}
+
+func (c *agentCommand) run(cmd *cobra.Command) error {
+	cfg, log, err := c.LoadConfig(cmd)
+	if err != nil {
+		return err
+	}
+	herald := newHerald(c.Env, cfg, log)
+	return herald.again(c.serve(cmd, cfg, log, herald))
+}
+
+func (c *agentCommand) serve(cmd *cobra.Command, cfg *config.Config, log *slog.Logger, herald *herald) error {
+	if err := assemble.Check(cfg); err != nil { // before a token is used up
+		return cmdutil.UsageError(err)
+	}
+	here, err := begin(cmd.Context(), c.Env, cfg, log, partAgent)
+	if err != nil {
+		return err
+	}
+	defer here.end()
+	dir := here.dir
+	token, err := c.token(cfg.Agent.JoinFile)
+	if err != nil {
+		return err
+	}
+	if token != "" {
+		if err := assemble.JoinCluster(cmd.Context(), dir, token, cfg.Agent.Name); err != nil {
+			return notJoined(token, err)
+		}
+	}
+	if cfg.Kubernetes.Join {
+		if err := assemble.JoinByAccount(cmd.Context(), cfg, dir, identity.SlotNode, identity.RoleAgent, cfg.Agent.Name, log); err != nil {
+			return told(cmd.Context(), err)
+		}
+	}
+	agent := assemble.Agent{
+		Config: cfg, Dir: dir, Version: c.Version, Log: herald.log, Demo: carried.DemoModel, During: herald.during, Measuring: herald.measuring, Started: here.started(partAgent), Metrics: here.metrics,
+		Ready: func(address string) {
+			ready(c.Env, log, c.readyFile, address, dir.Path())
+			herald.serves(dir, address)
+		},
+	}
+	agent.Drain = c.EnableDrain()
+	err = agent.Run(cmd.Context())
+	if errors.Is(err, store.ErrDenied) && token != "" { // it was removed, and has a token to come back with
+		if again := assemble.JoinAgain(cmd.Context(), dir, token); again != nil {
+			err = fmt.Errorf("%w; the token does not bring it back: %w", err, again)
+		} else {
+			err = agent.Run(cmd.Context())
+		}
+	}
+	if errors.Is(err, store.ErrDenied) && cfg.Kubernetes.Join && c.DisableDrain() { // the cluster's state may be a new one
+		if err = assemble.JoinByAccount(cmd.Context(), cfg, dir, identity.SlotNode, identity.RoleAgent, cfg.Agent.Name, log); err == nil {
+			agent.Drain = c.EnableDrain()
+			err = agent.Run(cmd.Context())
+		}
+	}
+	if errors.Is(err, identity.ErrNotJoined) && token == "" {
+		if empty := emptyToken(cmd.Flags(), cfg.Agent.JoinFile, partAgent); empty != nil {
+			return empty
+		}
+	}
+	return told(cmd.Context(), err)
+}
+
+// emptyToken is the error where a command was given a token that is empty, as a variable is
+// that nobody has set; nil where it was given none.
+func emptyToken(flags *pflag.FlagSet, file, command string) error {
+	given, makes := file, "distorch token create"
+	if command != partAgent {
+		makes += " --for-coordinator"
+	}
+	switch {
+	case flags.Changed("join"):
+		given = "--join"
+	case file == "" && flags.Changed("join-file"):
+		given = "--join-file"
+	case file == "":
+		return nil
+	}
+	return cmdutil.UsageError(fmt.Errorf("join token: %s is empty; put the line there that `%s` prints", given, makes))
+}
+
+// notJoined adds the way out where the coordinator could not be reached.
+func notJoined(token string, err error) error {
+	failure := examine.Failure(err)
+	t, bad := identity.ParseToken(token)
+	if bad != nil || len(t.Addresses) == 0 || failure == diagnose.PeerIdentity || failure == diagnose.PeerOther {
+		return err
+	}
+	f := diagnose.Coordinator("", diagnose.Peer{Name: "the coordinator's machine", Address: t.Addresses[0], Failure: failure})
+	return fmt.Errorf("%w; %s", err, f.Mend)
+}
+
+// maxTokenFile bounds what is read of a token's file.
+const maxTokenFile = 64 << 10
+
+func (c *agentCommand) token(file string) (string, error) {
+	switch {
+	case c.join != "" && file != "":
+		return "", cmdutil.UsageError(errors.New("--join and --join-file are both given; use one"))
+	case c.join != "":
+		return c.join, nil
+	case file == "":
+		return "", nil
+	}
+	in := c.Stdin
+	if file != "-" {
+		f, err := os.Open(file)
+		if err != nil {
+			return "", fmt.Errorf("join token: %w", err)
+		}
+		defer f.Close()
+		in = f
+	}
+	b, err := io.ReadAll(io.LimitReader(in, maxTokenFile))
+	if err != nil {
+		return "", fmt.Errorf("join token: %w", err)
+	}
+	text, _ := plaintext.Decode(b) //nolint:errcheck // a token is plain letters; who parses it says what is wrong, and only if it is needed
+	return strings.TrimSpace(text), nil
+}
+
+// ready tells a supervising program that the process serves.
+func ready(env *cmdutil.Env, log *slog.Logger, file, address, dataDir string) {
+	if file == "" {
+		return
+	}
+	b, err := json.Marshal(map[string]string{"address": address, "data_dir": dataDir})
+	if err == nil {
+		err = wholefile.Bytes(file, wholefile.Private, append(b, '\n'))
+	}
+	if err != nil {
+		log.Error("ready file not written", "path", file, "error", err)
+	}
+}

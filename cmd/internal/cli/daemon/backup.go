@@ -1,0 +1,266 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package daemon
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"os"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/distorch/distorch/cmd/internal/backup"
+	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
+	"github.com/distorch/distorch/cmd/internal/client"
+	"github.com/distorch/distorch/cmd/internal/config"
+	"github.com/distorch/distorch/cmd/internal/output"
+	"github.com/distorch/distorch/internal/wholefile"
+	"github.com/distorch/distorch/transport/identity"
+)
+
+// runsTime is how long a restore looks for a coordinator that still runs.
+const runsTime = 2 * time.Second
+
+type backupView struct {
+	File        string      `json:"file,omitempty"`
+	Cluster     string      `json:"cluster"`
+	Node        string      `json:"node,omitempty"`
+	Name        string      `json:"node_name,omitempty"`
+	NodeID      string      `json:"node_id,omitempty"`
+	Coordinator bool        `json:"coordinator"`
+	State       bool        `json:"state"`
+	Deployments *int        `json:"deployments,omitempty"` // of a restore
+	Clients     *int        `json:"clients,omitempty"`
+	Access      *accessView `json:"access,omitempty"` // after a restore
+	Kept        string      `json:"kept,omitempty"`   // folder with what was there before
+	Notes       []string    `json:"notes,omitempty"`
+}
+
+// accessView lists who can use a restored cluster, and who has lost access since the backup.
+type accessView struct {
+	Nodes          []string `json:"nodes"`
+	Clients        []string `json:"clients"`
+	RemovedNodes   []string `json:"removed_nodes,omitempty"`
+	RevokedClients []string `json:"revoked_clients,omitempty"`
+}
+
+// describeAccess fills v.Access and v.Notes, and returns the lines for people.
+func (v *backupView) describeAccess(a backup.Access) string {
+	v.Access = &accessView{append([]string{}, a.Nodes...), append([]string{}, a.Clients...), a.RemovedNodes, a.RevokedClients}
+	list := func(names []string) string { return cmp.Or(output.Clean(strings.Join(names, ", ")), "none") }
+	text := fmt.Sprintf("machines with access: %s\nclients with access: %s\n", list(a.Nodes), list(a.Clients))
+	if len(a.RemovedNodes) > 0 {
+		text += "machines that stay removed: " + list(a.RemovedNodes) + "\n"
+	}
+	if len(a.RevokedClients) > 0 {
+		text += "clients that stay revoked: " + list(a.RevokedClients) + "\n"
+	}
+	if !a.Compared {
+		v.Notes = append(v.Notes, "this directory had no readable state of the cluster, so access that was withdrawn after the backup may be back; "+
+			"check the lists, and use `distorch token revoke NAME` and `distorch nodes remove NAME`")
+	}
+	return text
+}
+
+func newBackup(env *cmdutil.Env) *cobra.Command {
+	cmd := &cobra.Command{
+		Use:   "backup FILE",
+		Short: "Save this machine's identity, on a coordinator with the whole cluster's state",
+		Long: `Writes one file with what this machine is in its cluster: its identities and, where
+the coordinator runs, the certificate authority and etcd's snapshot (deployments,
+nodes' names, clients). Nothing has to be stopped. "distorch restore" reads it.
+
+Whoever has a coordinator's file is the cluster: keep it where only you can read
+it. Checkpoints, measurements and pictures are not in it. FILE may be - for
+standard output. With --last it is a folder for the last backups, named by their time.`,
+		Args: cmdutil.Args(1, "FILE"),
+	}
+	format := cmdutil.AddOutputFlag(cmd)
+	force := cmd.Flags().Bool("force", false, "write over FILE")
+	last := cmd.Flags().Int("last", 0, "FILE is a folder that keeps so many backups; older ones are removed")
+	cmd.RunE = func(cmd *cobra.Command, args []string) error {
+		cfg, log, err := env.LoadConfig(cmd)
+		if err != nil {
+			return err
+		}
+		file := args[0]
+		if *last < 0 || *last > 0 && file == "-" {
+			return cmdutil.UsageError(errors.New("--last is the number of backups that a folder keeps, 1 or more; name the folder"))
+		}
+		if *last == 0 && file != "-" && !*force && cmdutil.FileExists(file) {
+			return cmdutil.UsageError(fmt.Errorf("%s: there is a file of that name; name another, or write over it with --force", file))
+		}
+		dir, err := joined(cfg)
+		if err != nil {
+			return err
+		}
+		if file == "-" {
+			_, err := backup.Write(cmd.Context(), dir, env.Version, time.Now(), env.Stdout, log)
+			return err
+		}
+		if *last > 0 {
+			if file, err = newestBackup(file, time.Now()); err != nil {
+				return err
+			}
+		}
+		var about backup.About
+		err = wholefile.Write(file, wholefile.Private, func(w io.Writer) (err error) {
+			about, err = backup.Write(cmd.Context(), dir, env.Version, time.Now(), w, log)
+			return err
+		})
+		if err == nil && *last > 0 {
+			err = dropBackups(file, *last)
+		}
+		if err != nil {
+			return err
+		}
+		v := backupView{File: file, Cluster: about.Cluster, Node: about.Node, Name: about.Node, NodeID: about.NodeID, Coordinator: about.Coordinator, State: about.State}
+		switch {
+		case !about.Coordinator:
+			v.Notes = append(v.Notes, "this machine is a node: the cluster's state is saved where its coordinator runs")
+		case !about.State:
+			v.Notes = append(v.Notes, "the state is in an etcd of your own: save that with `etcdctl snapshot save`")
+		}
+		if about.Coordinator {
+			v.Notes = append(v.Notes, "whoever has this file is the cluster; keep it where only you can read it")
+		}
+		return writeBackup(env, *format, v, fmt.Sprintf("%s: cluster %s, %s\n", file, about.Cluster, contents(about)))
+	}
+	return cmd
+}
+
+// contents are in words what a backup has.
+func contents(b backup.About) string {
+	var has []string
+	if b.Coordinator {
+		has = append(has, "certificate authority")
+	}
+	if b.State {
+		has = append(has, "state")
+	}
+	if b.Node != "" {
+		has = append(has, "node "+output.Clean(b.Node))
+	}
+	return strings.Join(has, ", ")
+}
+
+func writeBackup(env *cmdutil.Env, format output.Format, v backupView, text string) error {
+	if format != output.Table {
+		return output.Write(env.Stdout, format, v)
+	}
+	_, err := fmt.Fprint(env.Stdout, text)
+	for _, n := range v.Notes {
+		fmt.Fprintf(env.Stderr, "distorch: %s\n", n)
+	}
+	return err
+}
+
+// joined is the configured data directory, which must belong to a cluster.
+func joined(cfg *config.Config) (identity.Dir, error) {
+	if !cmdutil.FileExists(cfg.DataDir) {
+		return identity.Dir{}, cmdutil.NotFoundError(fmt.Errorf("there is no data directory %s; name the one of `distorch up` or `distorch agent` with --data-dir", cfg.DataDir))
+	}
+	dir, err := identity.OpenDir(cfg.DataDir)
+	if err == nil {
+		err = othersState(dir.Path())
+	}
+	if err != nil {
+		return dir, err
+	}
+	if _, err := dir.Cluster(); errors.Is(err, identity.ErrNotJoined) {
+		return dir, cmdutil.NotFoundError(fmt.Errorf("%s belongs to no cluster; name the data directory of `distorch up` or `distorch agent` with --data-dir", dir.Path()))
+	} else if err != nil {
+		return dir, err
+	}
+	return dir, nil
+}
+
+func newRestore(env *cmdutil.Env) *cobra.Command {
+	cmd := &cobra.Command{
+		Use:   "restore FILE",
+		Short: "Make this machine what it was when `distorch backup` wrote FILE",
+		Long: `Puts the identities and the state of a backup into the data directory. Nothing of
+distorch may run with it, and no coordinator of that cluster anywhere: two of them
+would each lead half of the nodes. What the directory held is kept in a folder in it.
+
+Nodes come back by themselves if they find the coordinator at its old address.
+Join tokens made before are void, and machines that joined after the backup join
+again. Machines stay removed and clients stay revoked if the data directory still
+knows of it; nodes bring back the removals that they know. The command lists the
+machines and clients that have access afterwards. FILE may be - for standard input.`,
+		Args: cmdutil.Args(1, "FILE"),
+	}
+	format := cmdutil.AddOutputFlag(cmd)
+	force := cmd.Flags().Bool("force", false, "even if the directory belongs to another cluster")
+	cmd.RunE = func(cmd *cobra.Command, args []string) error {
+		cfg, log, err := env.LoadConfig(cmd)
+		if err != nil {
+			return err
+		}
+		if err := cfg.CheckState(); err != nil {
+			return cmdutil.UsageError(err)
+		}
+		in := env.Stdin
+		if args[0] != "-" {
+			f, err := os.Open(args[0])
+			if err != nil {
+				return cmdutil.NotFoundError(err)
+			}
+			defer f.Close()
+			in = f
+		}
+		dir, err := identity.OpenDir(cfg.DataDir)
+		if err != nil {
+			return err
+		}
+		locks, err := hold(dir, partCoordinator, partAgent, partEtcd)
+		if err != nil {
+			return err
+		}
+		defer func() { _ = release(locks) }() // the process ends here
+		staged, err := backup.Stage(cmd.Context(), in, dir, log)
+		if err != nil {
+			return fmt.Errorf("restore %s: %w", args[0], err)
+		}
+		if err := mayRestore(cmd.Context(), staged, dir, cfg, *force); err != nil {
+			return errors.Join(err, staged.Discard())
+		}
+		kept, err := staged.Adopt(dir, time.Now())
+		if err != nil {
+			return fmt.Errorf("restore %s: %w; what was there is in %s", args[0], err, kept)
+		}
+		v := backupView{Cluster: staged.Cluster, Node: staged.Node, Name: staged.Node, NodeID: staged.NodeID, Coordinator: staged.Coordinator, State: staged.State, Kept: kept}
+		text := fmt.Sprintf("%s: cluster %s of %s, %s\n", dir.Path(), staged.Cluster, staged.Made.Format(time.RFC3339), contents(staged.About))
+		if staged.State {
+			v.Deployments, v.Clients = &staged.Deployments, &staged.Clients
+			text += fmt.Sprintf("%d deployments, %d clients\n", staged.Deployments, staged.Clients) + v.describeAccess(staged.Access)
+		}
+		if kept != "" {
+			v.Notes = append(v.Notes, "what was there before is in "+kept)
+		}
+		return writeBackup(env, *format, v, text)
+	}
+	return cmd
+}
+
+// mayRestore refuses a backup whose cluster runs, and one of another cluster than
+// the directory's.
+func mayRestore(ctx context.Context, s *backup.Staged, dir identity.Dir, cfg *config.Config, force bool) error {
+	if old, err := dir.Cluster(); err == nil && old.ID != s.Cluster && !force {
+		return cmdutil.UsageError(fmt.Errorf("%s belongs to cluster %s, the backup to %s; use another --data-dir, or --force, which keeps the old one in a folder there", dir.Path(), old.ID, s.Cluster))
+	}
+	if !s.Coordinator {
+		return nil
+	}
+	conn, err := client.Connect(ctx, client.Config{DataDir: s.Dir.Path(), Default: cfg.Client.Coordinator, Timeout: runsTime})
+	if err != nil {
+		return nil // nobody answers
+	}
+	return errors.Join(cmdutil.InfeasibleError(fmt.Errorf("the cluster runs: its coordinator answers at %s; stop that first", conn.Address)), conn.Close())
+}

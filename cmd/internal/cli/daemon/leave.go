@@ -1,0 +1,177 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package daemon
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+
+	"github.com/spf13/cobra"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/distorch/distorch/cmd/internal/backup"
+	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
+	"github.com/distorch/distorch/cmd/internal/client"
+	"github.com/distorch/distorch/cmd/internal/config"
+	"github.com/distorch/distorch/cmd/internal/output"
+	pb "github.com/distorch/distorch/proto/distorch/v1"
+	"github.com/distorch/distorch/transport/identity"
+)
+
+// clusterState is what a data directory has of its cluster beside identities.
+// Measurements and what is known of checkpoints are the machine's: they stay.
+func clusterState() []string {
+	return []string{"etcd", backup.OthersFile, "blobs", "patches", "copies"}
+}
+
+type leaveView struct {
+	Cluster string `json:"cluster"`
+	Node    string `json:"node,omitempty"`
+	Name    string `json:"node_name,omitempty"`
+	NodeID  string `json:"node_id,omitempty"`
+	Told    bool   `json:"told"` // the coordinator knows
+	Ended   bool   `json:"ended"`
+	Note    string `json:"note,omitempty"`
+}
+
+func newLeave(env *cmdutil.Env) *cobra.Command {
+	cmd := &cobra.Command{
+		Use:   "leave",
+		Short: "Take this machine out of its cluster, so that it can join another",
+		Long: `Gives the node's name back and removes this machine's identity; its agent must not
+run any more. Measurements stay, and checkpoints are never touched. Afterwards
+"distorch agent" with a token joins any cluster, and "distorch up" makes one.
+
+One of several coordinators is taken out of their number. On the machine of the only
+one the cluster itself ends with that, for all its nodes: it takes --end-cluster.
+"distorch backup FILE" first keeps a way back.`,
+		Args: cmdutil.Args(0),
+	}
+	config.Flag(cmd.Flags(), "timeout", "client.timeout", "limit of one call that does not compute")
+	format := cmdutil.AddOutputFlag(cmd)
+	end := cmd.Flags().Bool("end-cluster", false, "on the coordinator's machine: remove the cluster's authority and state for good")
+	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
+		cfg, _, err := env.LoadConfig(cmd)
+		if err != nil {
+			return err
+		}
+		dir, err := joined(cfg)
+		if err != nil {
+			return err
+		}
+		locks, err := hold(dir, partCoordinator, partAgent, partEtcd)
+		if err != nil {
+			return err
+		}
+		defer func() { _ = release(locks) }() // the process ends here
+		cluster, err := dir.Cluster()
+		if err != nil {
+			return err
+		}
+		v := leaveView{Cluster: cluster.ID}
+		if creds, err := dir.Load(identity.SlotNode); err == nil {
+			v.Node, v.Name, v.NodeID = creds.Self().Name, creds.Self().Name, creds.Self().ID
+		}
+		ca, err := dir.CA()
+		switch {
+		case err == nil && !*end && cmdutil.FileExists(filepath.Join(dir.Path(), backup.OthersFile)):
+			if err := resign(cmd.Context(), cfg, dir); err != nil {
+				return fmt.Errorf("the other coordinators of cluster %s were not told that this one leaves, which `distorch leave --end-cluster` does all the same: %w", ca.Cluster(), err)
+			}
+			v.Told = true
+		case err == nil && !*end:
+			return cmdutil.UsageError(fmt.Errorf("this machine is the coordinator of cluster %s, which ends for all its nodes if it leaves; `distorch backup FILE` keeps a way back, `distorch leave --end-cluster` does it", cluster.ID))
+		case err == nil:
+			v.Ended = true
+		case !errors.Is(err, identity.ErrNotJoined):
+			return err
+		case *end:
+			return cmdutil.UsageError(errors.New("--end-cluster: this machine is no coordinator; leave that out, and it leaves alone"))
+		case v.Node != "":
+			v.tell(cmd.Context(), cfg)
+		}
+		if err := forget(dir); err != nil {
+			return err
+		}
+		if *format != output.Table {
+			return output.Write(env.Stdout, *format, v)
+		}
+		return v.write(env)
+	}
+	return cmd
+}
+
+// resign has one of the other coordinators take this one out.
+func resign(ctx context.Context, cfg *config.Config, dir identity.Dir) error {
+	creds, err := dir.Load(identity.SlotCoordinator)
+	if err != nil {
+		return err
+	}
+	conn, err := client.Connect(ctx, client.Config{DataDir: cfg.DataDir, Timeout: cfg.Client.Timeout})
+	if err != nil {
+		return err
+	}
+	ctx, cancel := context.WithTimeout(ctx, cfg.Client.Timeout)
+	defer cancel()
+	_, err = conn.Coordinators.RemoveCoordinator(ctx, &pb.RemoveCoordinatorRequest{Name: creds.Self().ID})
+	if status.Code(err) == codes.NotFound {
+		err = nil // they had removed it before
+	}
+	return errors.Join(cmdutil.FromRPC("", err), conn.Close())
+}
+
+// tell gives the node's name back. A coordinator that is gone keeps nobody here.
+func (v *leaveView) tell(ctx context.Context, cfg *config.Config) {
+	err := func() error {
+		conn, err := client.Connect(ctx, client.Config{DataDir: cfg.DataDir, Slot: identity.SlotNode, Timeout: cfg.Client.Timeout})
+		if err != nil {
+			return err
+		}
+		ctx, cancel := context.WithTimeout(ctx, cfg.Client.Timeout)
+		defer cancel()
+		_, err = conn.Control.RemoveNode(ctx, &pb.RemoveNodeRequest{Name: v.Node})
+		return errors.Join(cmdutil.FromRPC("", err), conn.Close())
+	}()
+	if v.Told = err == nil; !v.Told {
+		v.Note = fmt.Sprintf("the coordinator was not told (%s); run `distorch nodes remove %s` there", cmdutil.OneLine(err), v.Node)
+	}
+}
+
+func (v *leaveView) write(env *cmdutil.Env) error {
+	what := "left cluster " + v.Cluster
+	if v.Node != "" {
+		what = "node " + output.Clean(v.Node) + " " + what
+	}
+	if v.Ended {
+		what = "cluster " + v.Cluster + " ended"
+	}
+	if v.Note != "" {
+		fmt.Fprintf(env.Stderr, "distorch: %s\n", v.Note)
+	}
+	_, err := fmt.Fprintln(env.Stdout, what)
+	return err
+}
+
+// forget removes what ties a data directory to its cluster.
+func forget(dir identity.Dir) error {
+	// A service's settings name the file of its token, which may be for more machines.
+	if file := filepath.Join(dir.Path(), tokenFile); cmdutil.FileExists(file) {
+		if err := os.Truncate(file, 0); err != nil {
+			return err
+		}
+	}
+	if err := dir.Forget(); err != nil {
+		return err
+	}
+	for _, name := range clusterState() {
+		if err := os.RemoveAll(filepath.Join(dir.Path(), name)); err != nil {
+			return err
+		}
+	}
+	return nil
+}

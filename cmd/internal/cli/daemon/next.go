@@ -1,0 +1,128 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package daemon
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"net"
+	"path"
+	"runtime"
+	"strings"
+
+	"github.com/distorch/distorch/agent/diagnose"
+	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
+	"github.com/distorch/distorch/cmd/internal/cli/deployspec"
+	"github.com/distorch/distorch/cmd/internal/client"
+	"github.com/distorch/distorch/cmd/internal/config"
+	"github.com/distorch/distorch/model/lora"
+	pb "github.com/distorch/distorch/proto/distorch/v1"
+	"github.com/distorch/distorch/transport/address"
+)
+
+// situation is what a cluster has, for what its owner may type next.
+type situation struct {
+	command     string // distorch, with what finds this cluster
+	coordinator string // address
+	nodes       []string
+	models      []string // that can be deployed
+	deployments []string
+	folders     bool   // some were named to look for models in
+	comfyUI     string // ComfyUI's folder, quoted for the shell; empty: none was named
+	number      string // of this machine, for others; empty: none is known
+}
+
+// look asks the coordinator that has just started.
+func look(ctx context.Context, cfg *config.Config, address string) (*situation, error) {
+	conn, err := client.Connect(ctx, client.Config{DataDir: cfg.DataDir, Address: address, Timeout: cfg.Client.Timeout})
+	if err != nil {
+		return nil, err
+	}
+	o := &cmdutil.Client{Conn: conn, Timeout: cfg.Client.Timeout}
+	s := &situation{command: "distorch", coordinator: address, folders: len(cfg.Models.Dirs) > 0 || cfg.Models.ComfyUI != "", number: ownNumber()}
+	if cfg.Origin("data_dir").Source != "default" {
+		s.command += " --data-dir " + diagnose.Quote(runtime.GOOS, cfg.DataDir)
+	}
+	if cfg.Models.ComfyUI != "" {
+		s.comfyUI = diagnose.Quote(runtime.GOOS, cfg.Models.ComfyUI)
+	}
+	err = s.ask(ctx, o)
+	return s, cmp.Or(err, conn.Close())
+}
+
+func (s *situation) ask(ctx context.Context, o *cmdutil.Client) error {
+	nodes, err := cmdutil.Call(ctx, o, "list nodes", o.Control.ListNodes, &pb.ListNodesRequest{})
+	if err != nil {
+		return err
+	}
+	for _, n := range nodes.Nodes {
+		s.nodes = append(s.nodes, n.GetRecord().GetName())
+	}
+	models, err := cmdutil.Call(ctx, o, "list models", o.Control.ListModels, &pb.ListModelsRequest{})
+	if err != nil {
+		return err
+	}
+	for _, m := range models.Models {
+		if m.GetRecord().GetArchitecture() != lora.Architecture && m.Problem == "" && len(m.Holders) > 0 {
+			name := m.GetRecord().GetName()
+			s.models = append(s.models, strings.TrimSuffix(name, path.Ext(name)))
+		}
+	}
+	all, err := cmdutil.Call(ctx, o, "", o.Control.Status, &pb.StatusRequest{})
+	if err != nil {
+		return err
+	}
+	for _, d := range all.Deployments {
+		s.deployments = append(s.deployments, d.GetSpec().GetName())
+	}
+	return nil
+}
+
+// next are the lines to type, below what there is.
+func (s *situation) next() string {
+	var b strings.Builder
+	say := func(text string) { b.WriteString(text + "\n") }
+	command := func(args, what string) {
+		say(strings.TrimRight(fmt.Sprintf("  %-44s %s", s.command+" "+args, what), " "))
+	}
+	say("")
+	switch {
+	case len(s.deployments) > 0:
+		say("Deployed: " + cmdutil.JoinFew(s.deployments) + ". In another terminal:")
+		command("status", "what runs, and where")
+	case len(s.models) > 0:
+		say("Models: " + cmdutil.JoinFew(s.models) + ". In another terminal:")
+		command("nodes", "the machines, and what they have")
+		command(fmt.Sprintf("deploy %s --model %s --wait", deployspec.DeploymentName(s.models[0]), diagnose.Quote(runtime.GOOS, s.models[0])), "")
+	case s.folders && len(s.nodes) > 0:
+		say("No model yet: put .safetensors or .gguf files into the folder that you named.")
+	case len(s.nodes) > 0:
+		say("No model yet: stop it, and add the folder of your models to its command:")
+		say("  --models DIR, or --comfyui DIR")
+	}
+	say("For ComfyUI: install the node pack, restart ComfyUI, and paste the token there:")
+	say("  distorch comfy install " + cmp.Or(s.comfyUI, cmdutil.ComfyUIExample))
+	command("token create --client comfyui", "")
+	if host, _, err := net.SplitHostPort(s.coordinator); err == nil && address.Local(host) {
+		say("For other machines, which do not reach it yet: stop it, and add to its command:")
+		say("  --address " + cmp.Or(s.number, "IP"))
+	} else {
+		say("For another machine, and there, with that file:")
+		command("token create --out token.txt", "")
+		say("  " + cmdutil.AgentJoinCommand("token.txt"))
+		say("  " + cmdutil.ComfyUIHint)
+	}
+	say("Ctrl-C ends it. `distorch service install up`, with the same flags, has the\nmachine start it.")
+	return b.String()
+}
+
+// ownNumber is a number of this machine in its network; empty without any.
+func ownNumber() string {
+	m, err := address.This()
+	if numbers := m.Numbers(); err == nil && len(numbers) > 0 {
+		return numbers[0].String()
+	}
+	return ""
+}

@@ -1,0 +1,240 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package deploy
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"slices"
+	"time"
+
+	"github.com/spf13/cobra"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
+	"github.com/distorch/distorch/cmd/internal/cli/deployspec"
+	"github.com/distorch/distorch/cmd/internal/output"
+	pb "github.com/distorch/distorch/proto/distorch/v1"
+)
+
+// applyAgain is how long `distorch apply` waits before it tries again what could not be
+// done yet.
+const applyAgain = 2 * time.Second
+
+// appliedView is what became of one deployment.
+type appliedView struct {
+	Name       string `json:"name"`
+	Change     string `json:"change"` // made, changed, unchanged, removed
+	Generation uint64 `json:"generation,omitempty"`
+}
+
+// applying is one run of `distorch apply`.
+type applying struct {
+	env     *cmdutil.Env
+	cmd     *cobra.Command
+	owner   string
+	names   []string             // of all that the file has
+	pending []*pb.DeploymentSpec // still to be done
+	done    []*pb.DeploymentSpec // as the coordinator has them
+	views   []appliedView
+	said    map[string]string // why something waits, by name
+}
+
+func newApply(env *cmdutil.Env) *cobra.Command {
+	cmd := &cobra.Command{
+		Use:   "apply -f FILE",
+		Short: "Make the deployments what a file says",
+		Long: `Makes and changes deployments as FILE has them, which is YAML or JSON:
+
+  deployments:
+    flux:
+      model: flux1-dev
+      workload: 1024x1024
+
+The keys of a deployment are the flags of "distorch deploy". One that is as the file has
+it already is left alone. With --owner those are removed that an earlier apply with the
+same owner made and that the file has no more; all others stay. FILE may be - for
+standard input.`,
+		Args: cmdutil.Args(0),
+	}
+	file := cmd.Flags().StringP("file", "f", "", "the file")
+	owner := cmd.Flags().String("owner", "", "name of this set of deployments, so that what leaves the file is removed")
+	within := cmd.Flags().Duration("within", 0, "go on trying for so long where a coordinator, a model or room is still missing")
+	wait := cmd.Flags().Bool("wait", false, "wait until all are ready")
+	cmdutil.AddClientFlags(cmd)
+	format := cmdutil.AddOutputFlag(cmd)
+	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
+		if *file == "" {
+			return cmdutil.UsageError(errors.New("name the file with -f FILE"))
+		}
+		specs, err := readDeployments(env, *file)
+		if err != nil {
+			return err
+		}
+		r := &applying{env: env, cmd: cmd, owner: *owner, pending: specs, said: map[string]string{}}
+		for _, s := range specs {
+			r.names = append(r.names, s.Name)
+		}
+		err = r.run(cmd.Context(), *within)
+		if err == nil && *wait {
+			err = r.await()
+		}
+		return errors.Join(r.write(*format), err)
+	}
+	return cmd
+}
+
+// run tries until all is done, something is wrong that no waiting mends, or the time is up.
+func (r *applying) run(ctx context.Context, within time.Duration) error {
+	end := time.Now().Add(within)
+	for {
+		err := r.try()
+		if err == nil || !mayPass(err) || time.Until(end) < applyAgain {
+			return err
+		}
+		select {
+		case <-ctx.Done():
+			return context.Cause(ctx)
+		case <-time.After(applyAgain):
+		}
+	}
+}
+
+// mayPass says whether what stands against a deployment can change by itself: a
+// coordinator starts, a model's file comes, a node joins.
+func mayPass(err error) bool {
+	return slices.Contains([]int{cmdutil.ExitNotFound, cmdutil.ExitInfeasible, cmdutil.ExitUnreachable}, cmdutil.ExitCode(err))
+}
+
+// try does what can be done now.
+func (r *applying) try() error {
+	o, err := r.env.Connect(r.cmd)
+	if err != nil {
+		r.say("", err)
+		return err
+	}
+	defer o.Disconnect()
+	all, err := cmdutil.Call(r.cmd.Context(), o, "", o.Control.Status, &pb.StatusRequest{})
+	if err != nil {
+		r.say("", err)
+		return err
+	}
+	before := map[string]*pb.DeploymentSpec{}
+	for _, d := range all.Deployments {
+		before[d.GetSpec().GetName()] = d.GetSpec()
+	}
+	if err := r.remove(o, all.Deployments); err != nil { // first: what comes may need their room
+		return err
+	}
+	var failed []error
+	for _, spec := range slices.Clone(r.pending) {
+		made, err := r.deploy(o, spec)
+		if err != nil {
+			r.say(spec.Name, err)
+			failed = append(failed, cmdutil.WithExitCode(cmdutil.ExitCode(err), fmt.Errorf("deployment %s: %w", spec.Name, err)))
+			continue
+		}
+		r.pending = slices.DeleteFunc(r.pending, func(s *pb.DeploymentSpec) bool { return s == spec })
+		r.done = append(r.done, made)
+		r.views = append(r.views, appliedView{made.Name, changeOf(before[made.Name], made), made.Generation})
+	}
+	// What no waiting mends comes first: its code is that of all.
+	slices.SortStableFunc(failed, func(a, b error) int { return cmp.Compare(passes(a), passes(b)) })
+	return errors.Join(failed...)
+}
+
+func passes(err error) int {
+	if mayPass(err) {
+		return 1
+	}
+	return 0
+}
+
+func changeOf(before, after *pb.DeploymentSpec) string {
+	switch {
+	case before == nil:
+		return "made"
+	case before.GetId() == after.GetId() && before.GetGeneration() == after.GetGeneration():
+		return "unchanged"
+	}
+	return "changed"
+}
+
+// remove takes away what this owner made and the file has no more.
+func (r *applying) remove(o *cmdutil.Client, all []*pb.DeploymentStatus) error {
+	for _, d := range all {
+		s := d.GetSpec()
+		if r.owner == "" || s.GetOwner() != r.owner || s.GetFirst() != "" || slices.Contains(r.names, s.GetName()) {
+			continue
+		}
+		_, err := cmdutil.Call(r.cmd.Context(), o, "", o.Control.Undeploy, &pb.UndeployRequest{Name: s.GetName()})
+		if err != nil && cmdutil.ExitCode(err) != cmdutil.ExitNotFound {
+			return fmt.Errorf("remove deployment %s: %w", s.GetName(), err)
+		}
+		r.views = append(r.views, appliedView{Name: s.GetName(), Change: "removed"})
+	}
+	return nil
+}
+
+func (r *applying) deploy(o *cmdutil.Client, want *pb.DeploymentSpec) (*pb.DeploymentSpec, error) {
+	spec := proto.CloneOf(want)
+	spec.Owner = r.owner
+	if err := deployspec.ResolveModels(r.cmd, o, spec); err != nil {
+		return nil, err
+	}
+	if err := deployspec.ResolveLoRAs(r.cmd, o, spec.Loras); err != nil {
+		return nil, err
+	}
+	made, _, err := Submit(r.cmd.Context(), o, &pb.DeployRequest{Spec: spec, IfChanged: true})
+	return made, err
+}
+
+// say tells once why something waits.
+func (r *applying) say(name string, err error) {
+	if r.said[name] == err.Error() || !mayPass(err) {
+		return
+	}
+	r.said[name] = err.Error()
+	fmt.Fprintf(r.env.Stderr, "distorch: %s: not yet: %s\n", cmp.Or(name, "coordinator"), output.Clean(err.Error()))
+}
+
+func (r *applying) await() error {
+	for _, spec := range r.done {
+		o, err := r.env.Connect(r.cmd)
+		if err != nil {
+			return err
+		}
+		_, err = WaitReady(r.cmd.Context(), o, spec, output.NewProgress(r.env.Stderr))
+		o.Disconnect()
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func (r *applying) write(format output.Format) error {
+	if format != output.Table {
+		return output.Write(r.env.Stdout, format, append([]appliedView{}, r.views...))
+	}
+	return writeApplied(r.env.Stdout, r.views, len(r.names))
+}
+
+func writeApplied(w io.Writer, views []appliedView, asked int) error {
+	p := &cmdutil.Printer{W: w}
+	if asked == 0 && len(views) == 0 {
+		p.Line("the file has no deployments")
+	}
+	for _, v := range views {
+		if v.Generation > 0 {
+			p.Line("deployment %s %s, generation %d", v.Name, v.Change, v.Generation)
+		} else {
+			p.Line("deployment %s %s", v.Name, v.Change)
+		}
+	}
+	return p.Err
+}

@@ -1,0 +1,253 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package deploy
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
+	"github.com/distorch/distorch/cmd/internal/cli/deployspec"
+	"github.com/distorch/distorch/cmd/internal/output"
+	"github.com/distorch/distorch/placement"
+	pb "github.com/distorch/distorch/proto/distorch/v1"
+	"github.com/distorch/distorch/store"
+)
+
+// deployFlags say all that a deployment can be told.
+type deployFlags struct {
+	deployspec.Flags
+
+	rebalance, objective, numerics string
+}
+
+func (f *deployFlags) add(cmd *cobra.Command) {
+	f.Flags.Add(cmd)
+	cmd.Flags().StringVar(&f.objective, "objective", "", "what is to be fast: latency, one forward; pair, the two of a step with guidance; batch=N, so many pictures at once; throughput, a queue of them (default: a step of the model as it is commonly used)")
+	cmd.Flags().StringVar(&f.numerics, "numerics", string(placement.NumericsStable), "one: all blocks in one numerics class; stable: a plan gives the same bits each time; any: nodes may share tokens, too, that give them other bits than one device")
+	cmd.Flags().StringVar(&f.rebalance, "rebalance", "", "when a faster plan takes the place of one that works: never; idle, while nobody uses it; live, also between two steps (default: idle, if pictures keep their bits)")
+}
+
+func (f *deployFlags) spec(name string) (*pb.DeploymentSpec, error) {
+	spec, err := f.Flags.Spec(name)
+	if err != nil {
+		return nil, err
+	}
+	if f.objective != "" {
+		o, err := deployspec.ParseObjective(f.objective)
+		if err != nil {
+			return nil, cmdutil.UsageError(fmt.Errorf("--objective: %w", err))
+		}
+		spec.Objective = o.Word()
+	}
+	if err := cmdutil.CheckChoice("rebalance", f.rebalance); f.rebalance != "" && err != nil {
+		return nil, cmdutil.UsageError(err)
+	}
+	if err := cmdutil.CheckChoice("numerics", f.numerics); f.numerics != "" && err != nil {
+		return nil, cmdutil.UsageError(err)
+	}
+	spec.Numerics = deployspec.Numerics(f.numerics)
+	spec.Rebalance = strings.ToLower(f.rebalance)
+	return spec, nil
+}
+
+func newDeploy(env *cmdutil.Env) *cobra.Command {
+	cmd := &cobra.Command{
+		Use:   "deploy NAME [--model MODEL | --again]",
+		Short: "Keep a model loaded under a name, or change how",
+		Long: `Writes what is wanted: a model, the largest request it is placed for, and pins.
+The coordinator places it and the nodes load it. A model that does not fit is
+refused with exit code 4 and nothing is written. With --wait the command ends
+when every node has loaded its blocks.
+
+With --again a deployment is placed anew as it was asked for, by what is known of the
+nodes by now: that takes a faster plan that "distorch status NAME" offers, and the
+new version of a file that was replaced under its name.`,
+		Args: cmdutil.Args(1, "NAME"),
+	}
+	var f deployFlags
+	f.add(cmd)
+	cmdutil.AddClientFlags(cmd)
+	format := cmdutil.AddOutputFlag(cmd)
+	wait := cmd.Flags().Bool("wait", false, "wait until it is ready, and show what is loaded")
+	again := cmd.Flags().Bool("again", false, "place a deployment anew, as it was asked for")
+	cmd.RunE = func(cmd *cobra.Command, args []string) error {
+		spec, err := f.wanted(cmd, args[0], *again)
+		if err != nil {
+			return err
+		}
+		o, err := env.Connect(cmd)
+		if err != nil {
+			return err
+		}
+		defer o.Disconnect()
+		if *again {
+			spec, err = deployspec.Existing(cmd.Context(), o, spec)
+		} else {
+			err = errors.Join(deployspec.ResolveModels(cmd, o, spec), deployspec.ResolveLoRAs(cmd, o, spec.Loras))
+		}
+		if err != nil {
+			return err
+		}
+		asked := spec.GetWorkload().GetDims()
+		spec, second, err := Submit(cmd.Context(), o, &pb.DeployRequest{Spec: spec})
+		if err != nil {
+			return err
+		}
+		deployspec.NoteDefaults(cmd.ErrOrStderr(), asked, spec.GetWorkload().GetDims())
+		if !*wait {
+			if *format != output.Table {
+				return output.Write(env.Stdout, *format, newSpecView(spec))
+			}
+			_, err = fmt.Fprintf(env.Stdout, "deployment %s, generation %d; `distorch status %s` shows how far it is\n", spec.Name, spec.Generation, spec.Name)
+			return err
+		}
+		d, err := WaitReady(cmd.Context(), o, spec, output.NewProgress(env.Stderr))
+		if cmdutil.IsInterrupt(err) {
+			fmt.Fprintf(env.Stderr, "distorch: deployment %s stays, and goes on loading: `distorch status %s` shows it, `distorch undeploy %s` ends it\n", spec.Name, spec.Name, spec.Name)
+		}
+		if err != nil {
+			return err
+		}
+		if second != nil {
+			if _, err := WaitReady(cmd.Context(), o, second, output.NewProgress(env.Stderr)); err != nil {
+				return err
+			}
+			if d, err = WaitReady(cmd.Context(), o, spec, output.NewProgress(env.Stderr)); err != nil { // with what both are now
+				return err
+			}
+		}
+		return fullDeployments([]deploymentView{newDeploymentView(d, nil)}).Write(env.Stdout, *format)
+	}
+	return cmd
+}
+
+// wanted is what the flags ask for; again leaves all but --rebalance to what there is.
+func (f *deployFlags) wanted(cmd *cobra.Command, name string, again bool) (*pb.DeploymentSpec, error) {
+	if !again {
+		return f.spec(name)
+	}
+	if others := slices.DeleteFunc(deployspec.ChangedFlags(cmd, new(deployFlags).add), func(flag string) bool { return flag == "--rebalance" }); len(others) > 0 {
+		return nil, cmdutil.UsageError(fmt.Errorf("--again places %s as it was asked for: leave %s out, or leave --again out and give all", name, strings.Join(others, " and ")))
+	}
+	if err := cmdutil.CheckChoice("rebalance", f.rebalance); f.rebalance != "" && err != nil {
+		return nil, cmdutil.UsageError(err)
+	}
+	return &pb.DeploymentSpec{Name: name, Rebalance: strings.ToLower(f.rebalance)}, nil
+}
+
+// Submit plans a deployment and stores it only if it fits. The second spec is that of a pair's other
+// model, or nil.
+func Submit(ctx context.Context, o *cmdutil.Client, req *pb.DeployRequest) (first, second *pb.DeploymentSpec, err error) {
+	notes, besides := o.Notes, &bytes.Buffer{}
+	o.Notes = besides // where nothing can be written that is the error, too
+	planned, err := cmdutil.Call(ctx, o, "", o.Control.Plan, &pb.PlanRequest{Spec: req.Spec})
+	o.Notes = notes
+	if err == nil {
+		err = deployspec.CheckFeasible(planned, req.Spec)
+	}
+	if err != nil {
+		if notes != nil {
+			_, _ = besides.WriteTo(notes) // the terminal
+		}
+		return nil, nil, err
+	}
+	answer, err := cmdutil.Call(ctx, o, "", o.Control.Deploy, req)
+	if err != nil {
+		return nil, nil, err
+	}
+	return answer.Spec, answer.Second, nil
+}
+
+// WaitReady polls a deployment until every pipeline is ready, it cannot be placed, or a stage fails to
+// load.
+func WaitReady(ctx context.Context, o *cmdutil.Client, spec *pb.DeploymentSpec, progress *output.Progress) (*pb.DeploymentStatus, error) {
+	return Wait(ctx, o, spec, progress, func(d *pb.DeploymentStatus) bool { return d.Ready && len(d.Loading) == 0 })
+}
+
+// WaitUsable is like WaitReady, but returns when the first pipeline is ready.
+func WaitUsable(ctx context.Context, o *cmdutil.Client, spec *pb.DeploymentSpec, progress *output.Progress) (*pb.DeploymentStatus, error) {
+	return Wait(ctx, o, spec, progress, (*pb.DeploymentStatus).GetReady)
+}
+
+// Wait polls a deployment until enough returns true, it cannot be placed, or a stage fails to load.
+func Wait(ctx context.Context, o *cmdutil.Client, spec *pb.DeploymentSpec, progress *output.Progress, enough func(*pb.DeploymentStatus) bool) (*pb.DeploymentStatus, error) {
+	defer progress.Done()
+	tick := time.NewTicker(cmdutil.PollInterval)
+	defer tick.Stop()
+	for {
+		answer, err := cmdutil.Call(ctx, o, "", o.Control.Status, &pb.StatusRequest{Name: spec.Name, Load: true})
+		if err != nil {
+			return nil, err
+		}
+		d, done, err := judge(answer, spec)
+		if err != nil || done && enough(d) {
+			return d, err
+		}
+		showLoading(progress, d)
+		select {
+		case <-ctx.Done():
+			return nil, context.Cause(ctx)
+		case <-tick.C:
+		}
+	}
+}
+
+// judge says whether the deployment is ready; the error is what keeps it from
+// ever becoming so by itself.
+func judge(answer *pb.StatusResponse, spec *pb.DeploymentSpec) (d *pb.DeploymentStatus, ready bool, err error) {
+	if len(answer.Deployments) != 1 {
+		return nil, false, cmdutil.NotFoundError(fmt.Errorf("deployment %s was removed meanwhile", spec.Name))
+	}
+	d = answer.Deployments[0]
+	p := d.GetPlan()
+	switch {
+	case d.GetSpec().GetId() != spec.Id:
+		return d, false, fmt.Errorf("deployment %s was changed by someone else meanwhile; `distorch status %s` shows it", spec.Name, spec.Name)
+	case p.GetGeneration() < spec.Generation || p.GetDeploymentId() != spec.Id: // LoRAs of clients add generations
+		return d, false, nil
+	case p.GetInfeasible() != "":
+		return d, false, cmdutil.InfeasibleError(errors.New(p.Infeasible))
+	}
+	for _, ob := range d.Observed {
+		if ob.State == pb.Observed_FAILED && ob.Epoch == p.Epoch && ob.DeploymentId == spec.Id {
+			return d, false, fmt.Errorf("deployment %s: node %s: %s", spec.Name, stageName(p, ob.Node), ob.Message)
+		}
+	}
+	return d, d.Ready, nil
+}
+
+func stageName(p *pb.Plan, id string) string {
+	for _, s := range store.Seats(p) {
+		if s.Node == id && s.NodeName != "" {
+			return s.NodeName
+		}
+	}
+	return id
+}
+
+func showLoading(progress *output.Progress, d *pb.DeploymentStatus) {
+	p := d.GetPlan()
+	var loaded, total int64
+	var note strings.Builder
+	for _, ob := range d.Observed {
+		if ob.Epoch != p.GetEpoch() || ob.TotalBytes == 0 {
+			continue
+		}
+		loaded += int64(ob.LoadedBytes)
+		total += int64(ob.TotalBytes)
+		fmt.Fprintf(&note, " %s %d%%", stageName(p, ob.Node), 100*ob.LoadedBytes/ob.TotalBytes)
+	}
+	if total > 0 {
+		const mb = 1_000_000
+		progress.Step("loading MB", loaded/mb, max(total/mb, 1), note.String())
+	}
+}

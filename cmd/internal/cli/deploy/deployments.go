@@ -1,0 +1,88 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package deploy
+
+import (
+	"fmt"
+	"io"
+	"strings"
+
+	"github.com/spf13/cobra"
+
+	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
+	"github.com/distorch/distorch/cmd/internal/cli/deployspec"
+	"github.com/distorch/distorch/cmd/internal/output"
+	"github.com/distorch/distorch/coordinator/view"
+	"github.com/distorch/distorch/internal/nodename"
+	pb "github.com/distorch/distorch/proto/distorch/v1"
+)
+
+// deploymentRow is a deployment in short.
+type deploymentRow struct {
+	Name      string           `json:"name"`
+	Model     string           `json:"model"`
+	Workload  map[string]int64 `json:"workload"`
+	Objective string           `json:"objective"`
+	State     string           `json:"state"`
+	Epoch     uint64           `json:"epoch"`            // of its plan; 0: not placed yet
+	Nodes     []string         `json:"nodes"`            // in the order of the pipeline
+	PlacedOn  []nodename.On    `json:"placed_on"`        // the same, with their ids
+	Forecast  float64          `json:"forecast_seconds"` // per step
+	Message   string           `json:"message,omitempty"`
+	Location  string           `json:"location,omitempty"` // of a cache entry: gpu, ram, unloaded
+}
+
+func newDeploymentRow(d *pb.DeploymentStatus, names map[string]string) deploymentRow {
+	v := newDeploymentView(d, names)
+	r := deploymentRow{
+		Name: v.Name, Model: v.Spec.ModelName, Workload: v.Spec.Workload, Objective: v.Spec.Objective, State: v.state(), PlacedOn: view.Nodes(d.GetPlan()),
+	}
+	r.Nodes, r.Location = nodename.Names(r.PlacedOn), v.Location
+	if v.Plan != nil {
+		r.Epoch, r.Forecast = v.Plan.Epoch, v.Plan.Forecast.Step
+	}
+	if !v.Ready {
+		r.Message = v.Message
+	}
+	return r
+}
+
+func newDeployments(env *cmdutil.Env) *cobra.Command {
+	cmd := &cobra.Command{
+		Use:   "deployments",
+		Short: "List the deployments in short",
+		Args:  cmdutil.Args(0),
+	}
+	cmdutil.AddClientFlags(cmd)
+	format, watch := cmdutil.AddOutputFlag(cmd), cmdutil.AddWatchFlags(cmd)
+	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
+		return cmdutil.Show(env, cmd, watch, *format, listDeployments)
+	}
+	return cmd
+}
+
+func listDeployments(cmd *cobra.Command, o *cmdutil.Client) (cmdutil.Result, error) {
+	all, err := cmdutil.Call(cmd.Context(), o, "", o.Control.Status, &pb.StatusRequest{})
+	if err != nil {
+		return cmdutil.Result{}, err
+	}
+	names, err := cmdutil.FetchNodeNames(cmd, o)
+	if err != nil {
+		return cmdutil.Result{}, err
+	}
+	short, rows := []deploymentRow{}, [][]string{}
+	for _, d := range all.Deployments {
+		r := newDeploymentRow(d, names)
+		short = append(short, r)
+		forecast, epoch := "", ""
+		if r.Epoch > 0 {
+			forecast, epoch = output.Seconds(r.Forecast), fmt.Sprint(r.Epoch)
+		}
+		rows = append(rows, []string{r.Name, r.Model, deployspec.FormatWorkload(r.Workload), r.Objective, shownState(r.State), epoch, strings.Join(r.Nodes, ", "), forecast, r.Message})
+	}
+	return cmdutil.Result{Value: short, Table: func(w io.Writer) error {
+		header, rows := output.Narrow(w, []string{"NAME", "MODEL", "WORKLOAD", "OBJECTIVE", "STATE", "EPOCH", "NODES", "FORECAST", "MESSAGE"}, rows, "EPOCH", "OBJECTIVE")
+		return output.WriteMessages(w, header, rows)
+	}}, nil
+}

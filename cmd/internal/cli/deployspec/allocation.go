@@ -1,0 +1,62 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package deployspec
+
+import (
+	"errors"
+	"fmt"
+
+	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
+	"github.com/distorch/distorch/cmd/internal/output"
+	"github.com/distorch/distorch/placement/allocation"
+)
+
+// virtual reads --virtual-vram; its units are binary, as in allocation strings.
+func (f *Flags) virtual() (allocation.Bytes, error) {
+	if f.virtualVRAM == "" {
+		return 0, nil
+	}
+	n, err := allocation.ParseBytes(f.virtualVRAM)
+	if err != nil || n <= 0 {
+		return 0, cmdutil.UsageError(fmt.Errorf("--virtual-vram %q: want an amount such as 8GB (2^30 bytes each)", f.virtualVRAM))
+	}
+	return n, nil
+}
+
+// modes checks the flags that say where blocks rest.
+func (f *Flags) modes() error {
+	if f.compat != "" {
+		if err := cmdutil.CheckChoice("compat", f.compat); err != nil {
+			return cmdutil.UsageError(err)
+		}
+		if f.allocation == "" {
+			return cmdutil.UsageError(errors.New("--compat is for --allocation STRING"))
+		}
+	}
+	if f.allocation != "" && f.virtualVRAM != "" {
+		return cmdutil.UsageError(errors.New("--allocation and --virtual-vram are both given; a string can say both: #cuda:0;8gb;cpu"))
+	}
+	if len(f.pins) > 0 && (f.allocation != "" || f.virtualVRAM != "") {
+		return cmdutil.UsageError(errors.New("--pin puts blocks on nodes, --allocation and --virtual-vram on devices of one: use one of them"))
+	}
+	if f.storage != "" {
+		if err := output.OneOf(f.storage, cmdutil.Choices("storage")); err != nil {
+			return cmdutil.UsageError(fmt.Errorf("--storage %w", err))
+		}
+	}
+	if err := cmdutil.CheckChoice("split", f.split); f.split != "" && err != nil {
+		return cmdutil.UsageError(err)
+	}
+	if f.kv != "" {
+		if err := cmdutil.CheckChoice("kv", f.kv); err != nil {
+			return cmdutil.UsageError(err)
+		}
+	}
+	if f.compute != "" {
+		if err := cmdutil.CheckChoice("compute", f.compute); err != nil {
+			return cmdutil.UsageError(err)
+		}
+	}
+	return nil
+}

@@ -1,0 +1,75 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package deployspec
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
+	pb "github.com/distorch/distorch/proto/distorch/v1"
+)
+
+// Existing returns the stored spec of a deployment, with the rebalance setting of anew and the current
+// ids of its files.
+func Existing(ctx context.Context, o *cmdutil.Client, anew *pb.DeploymentSpec) (*pb.DeploymentSpec, error) {
+	all, err := cmdutil.Call(ctx, o, "", o.Control.Status, &pb.StatusRequest{Name: anew.Name})
+	if err != nil {
+		return nil, err
+	}
+	if len(all.Deployments) != 1 {
+		return nil, cmdutil.NotFoundError(fmt.Errorf("no deployment %q here; `distorch deployments` lists them", anew.Name))
+	}
+	spec := proto.CloneOf(all.Deployments[0].GetSpec())
+	spec.Rebalance = cmp.Or(anew.Rebalance, spec.Rebalance)
+	current := func(id string) string { return cmp.Or(all.Deployments[0].GetReplacements()[id], id) }
+	spec.Model, spec.With = current(spec.Model), current(spec.With)
+	for _, l := range spec.Loras {
+		l.Id = current(l.Id)
+	}
+	return spec, nil
+}
+
+// CheckFeasible returns an error if the coordinator's plan cannot be carried out as spec asks.
+func CheckFeasible(p *pb.PlanResponse, spec *pb.DeploymentSpec) error {
+	if err := errors.Join(fits(p.Plan), heeds(p.Plan, spec)); err != nil || spec.With == "" {
+		return err
+	}
+	if p.Second == nil {
+		return cmdutil.InfeasibleError(errors.New("the coordinator does not know --with; install a newer distorch on it, or deploy both models by themselves"))
+	}
+	if err := fits(p.Second.Plan); err != nil {
+		return fmt.Errorf("the second model, %s, beside the first: %w", p.Second.Plan.GetModelName(), err)
+	}
+	return nil
+}
+
+// heeds is the error of a plan by a coordinator that passed --compute or --kv over,
+// as those of earlier releases do.
+func heeds(p *pb.Plan, spec *pb.DeploymentSpec) error {
+	for _, s := range p.GetStages() {
+		if s.GetCompute() != spec.GetCompute() {
+			return cmdutil.InfeasibleError(fmt.Errorf("the coordinator does not know --compute %s; install a newer distorch on it", spec.GetCompute()))
+		}
+	}
+	if len(p.GetStages()) > 0 && p.GetKv() != spec.GetKv() {
+		return cmdutil.InfeasibleError(fmt.Errorf("the coordinator does not know --kv %s; install a newer distorch on it", spec.GetKv()))
+	}
+	return nil
+}
+
+// fits is the error of a plan that cannot be made.
+func fits(p *pb.Plan) error {
+	switch {
+	case p.GetInfeasible() != "":
+		return cmdutil.InfeasibleError(errors.New(p.Infeasible))
+	case len(p.GetStages()) == 0:
+		return cmdutil.InfeasibleError(errors.New("the coordinator found no plan"))
+	}
+	return nil
+}

@@ -1,0 +1,192 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package diagnostics
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"strings"
+
+	"github.com/spf13/cobra"
+
+	"github.com/distorch/distorch/cmd/internal/chart"
+	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
+	"github.com/distorch/distorch/cmd/internal/output"
+	"github.com/distorch/distorch/placement/forecast"
+)
+
+func newForecast(env *cmdutil.Env) *cobra.Command {
+	cmd := cmdutil.Group(&cobra.Command{
+		Use:   "forecast",
+		Short: "Hold the forecast's rules against measurements",
+	})
+	cmd.AddCommand(newForecastValidate(env))
+	return cmd
+}
+
+func newForecastValidate(env *cmdutil.Env) *cobra.Command {
+	cmd := &cobra.Command{
+		Use:   "validate TABLE.csv...",
+		Short: "Forecast measured offloading from its two smallest offloads, and say how far off that is",
+		Long: `Reads tables of seconds per iteration against gigabytes of weights kept off the
+compute device, a column for each kind of link:
+
+  # RTX 3090, 1024x1024. Two forward passes per iteration.
+  offload_gb,pcie3x8,nvlink
+  0,4.28,4.28
+  1.2,4.71,4.37
+  4.8,6.07,
+
+One offload is 0; cells may be empty but for that row's; each link has three values
+at least. What spreadsheets make of such a file is read, too. Each
+column is fitted on its two smallest offloads and the rest is predicted, with what
+its name says of the link (pcie4x16) and how sure that is. Beside it stand each row
+from all smaller offloads, "no slowdown", the first table's seconds per GB on later
+tables' columns of the same name, and the time of a step whose copies run under
+compute.`,
+		Args: atLeastOne("TABLE.csv"),
+	}
+	format := cmdutil.AddOutputFlag(cmd)
+	dir := cmd.Flags().String("svg", "", "folder for a plot of each table, TABLE.svg")
+	cmd.RunE = func(_ *cobra.Command, args []string) error {
+		var tables []*forecast.Table
+		for _, path := range args {
+			t, leftOut, err := readForecastTable(path)
+			if err != nil {
+				return err
+			}
+			if len(leftOut) > 0 {
+				fmt.Fprintf(env.Stderr, "%s: no seconds in %s: left out\n", path, output.Clean(strings.Join(leftOut, ", ")))
+			}
+			for i, other := range tables {
+				if *dir != "" && other.Name == t.Name {
+					return cmdutil.UsageError(fmt.Errorf("%s and %s would both be plotted as %s.svg; rename one", args[i], path, t.Name))
+				}
+			}
+			tables = append(tables, t)
+		}
+		r, err := forecast.Validate(tables...)
+		if err != nil {
+			return err
+		}
+		if *dir != "" {
+			if err := plotForecasts(cmd.Context(), *dir, r); err != nil {
+				return err
+			}
+		}
+		if *format != output.Table {
+			return output.Write(env.Stdout, *format, r)
+		}
+		return writeForecasts(env, r)
+	}
+	return cmd
+}
+
+// atLeastOne checks that a command is given one argument or more.
+func atLeastOne(name string) cobra.PositionalArgs {
+	return func(cmd *cobra.Command, args []string) error {
+		if len(args) == 0 {
+			return cmdutil.Args(1, name)(cmd, args)
+		}
+		return nil
+	}
+}
+
+func readForecastTable(path string) (t *forecast.Table, leftOut []string, err error) {
+	f, err := os.Open(path)
+	if err != nil {
+		return nil, nil, cmdutil.UsageError(err)
+	}
+	defer f.Close()
+	name := strings.TrimSuffix(filepath.Base(path), filepath.Ext(path))
+	t, leftOut, err = forecast.Read(name, f)
+	if syntax, ok := errors.AsType[*forecast.SyntaxError](err); ok {
+		return nil, nil, cmdutil.UsageError(fmt.Errorf("%s:%w", path, syntax))
+	}
+	if err != nil {
+		return nil, nil, cmdutil.UsageError(fmt.Errorf("%s: %w", path, err))
+	}
+	return t, leftOut, nil
+}
+
+func plotForecasts(ctx context.Context, dir string, r *forecast.Report) error {
+	if err := os.MkdirAll(dir, 0o777); err != nil {
+		return err
+	}
+	for _, t := range r.Tables {
+		drawing := chart.Forecast(t)
+		f, err := cmdutil.ReserveFile(ctx, filepath.Join(dir, t.Name+".svg"), len(drawing), 0o666)
+		if err != nil {
+			return err
+		}
+		if err := f.Commit(drawing); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func writeForecasts(env *cmdutil.Env, r *forecast.Report) error {
+	for _, t := range r.Tables {
+		passes := "1 forward"
+		if t.Forwards > 1 {
+			passes = fmt.Sprintf("%d forwards", t.Forwards)
+		}
+		if _, err := fmt.Fprintf(env.Stdout, "%s, %s per iteration\n", output.Clean(t.Name), passes); err != nil {
+			return err
+		}
+		links, rows := [][]string{}, [][]string{}
+		for _, c := range t.Columns {
+			rate := ""
+			if c.GBPerSecond > 0 {
+				rate = fmt.Sprintf("%.3g", c.GBPerSecond)
+			}
+			links = append(links, []string{c.Name, fmt.Sprintf("%.2f", c.BaseSeconds), fmt.Sprintf("%.4f", c.SecondsPerGB), rate, fmt.Sprint(c.Compared), chart.Percent(c.Mean), chart.Percent(c.Worst)})
+			for _, x := range c.Rows {
+				predicted, sure, off := fmt.Sprintf("%.2f", x.Predicted), fmt.Sprintf("%.2f to %.2f", x.Low, x.High), chart.SignedPercent(x.Error)
+				if x.Fitted {
+					predicted, sure, off = "fitted", "", ""
+				}
+				rows = append(rows, []string{c.Name, fmt.Sprint(x.OffloadGB), fmt.Sprint(x.Measured), predicted, off, fmt.Sprintf("%.2f", x.Overlapped), sure})
+			}
+		}
+		if err := output.WriteTable(env.Stdout, []string{"LINK", "BASE S", "S PER GB", "GB/S", "PREDICTED", "MEAN ERROR", "WORST"}, links); err != nil {
+			return err
+		}
+		if _, err := fmt.Fprintln(env.Stdout); err != nil {
+			return err
+		}
+		if err := output.WriteTable(env.Stdout, []string{"LINK", "OFFLOAD GB", "MEASURED S", "FORECAST S", "ERROR", "OVERLAPPED S", "9 OF 10 LIE IN"}, rows); err != nil {
+			return err
+		}
+		if _, err := fmt.Fprintln(env.Stdout); err != nil {
+			return err
+		}
+	}
+	if err := output.WriteTable(env.Stdout, []string{"RULE", "ROWS", "MEAN ERROR", "WORST"}, forecastRules(r)); err != nil {
+		return err
+	}
+	_, err := fmt.Fprintf(env.Stdout, "\ncopies under compute would save %s of the measured time of these rows in the mean, %s at best\n",
+		chart.Percent(r.Overlap.MeanSaving), chart.Percent(r.Overlap.BestSaving))
+	return err
+}
+
+// forecastRules are the lines of the closing table: the forecast over all rows it
+// predicts, and the cruder rules.
+func forecastRules(r *forecast.Report) (rows [][]string) {
+	add := func(rule string, e forecast.Errors) {
+		rows = append(rows, []string{rule, fmt.Sprint(e.Compared), chart.Percent(e.Mean), chart.Percent(e.Worst)})
+	}
+	add("two smallest offloads", r.Errors)
+	add("all smaller offloads", r.InTurn)
+	add("no slowdown", r.Baselines.NoSlowdown)
+	if other := r.Baselines.OtherTable; other != nil {
+		add(fmt.Sprintf("seconds per GB of %s", other.From), other.Errors)
+		add("the same, on the rows of the first rule", other.SameRows)
+	}
+	return rows
+}

@@ -1,0 +1,110 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package models
+
+import (
+	"fmt"
+	"io"
+	"slices"
+	"strings"
+
+	"github.com/spf13/cobra"
+
+	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
+	"github.com/distorch/distorch/cmd/internal/output"
+	"github.com/distorch/distorch/model/naming"
+	pb "github.com/distorch/distorch/proto/distorch/v1"
+)
+
+type modelView struct {
+	Name            string            `json:"name"`
+	ID              string            `json:"id"`
+	Architecture    string            `json:"architecture"`
+	Variant         string            `json:"variant"`
+	FileBytes       uint64            `json:"file_bytes"`
+	Parameters      uint64            `json:"parameters"`
+	DefaultDType    string            `json:"default_dtype"`
+	HyperParameters map[string]string `json:"hyper_parameters,omitempty"`
+	Holders         []string          `json:"holders"`
+	Copies          []copyView        `json:"copies"`
+	Difference      string            `json:"difference,omitempty"` // between the copies; empty: none that is known
+}
+
+// holding are the nodes that have a model, with the file's name where it is
+// another there.
+func (v *modelView) holding() string {
+	out := slices.Clone(v.Holders)
+	for i, node := range out {
+		var other []string
+		for _, c := range v.Copies {
+			for _, path := range c.Paths {
+				if name := naming.Base(path); c.Node == node && name != naming.Base(v.Name) && !slices.Contains(other, name) {
+					other = append(other, name)
+				}
+			}
+		}
+		if len(other) > 0 {
+			out[i] += " (" + strings.Join(other, ", ") + ")"
+		}
+	}
+	return strings.Join(out, ", ")
+}
+
+func newModels(env *cmdutil.Env) *cobra.Command {
+	cmd := &cobra.Command{
+		Use:   "models",
+		Short: "List the checkpoints that the nodes hold",
+	}
+	cmdutil.Group(cmd)
+	cmdutil.AddClientFlags(cmd)
+	format, watch := cmdutil.AddOutputFlag(cmd), cmdutil.AddWatchFlags(cmd)
+	unknown := cmd.RunE
+	cmd.RunE = func(cmd *cobra.Command, args []string) error {
+		if len(args) > 0 {
+			return unknown(cmd, args)
+		}
+		return cmdutil.Show(env, cmd, watch, *format, func(cmd *cobra.Command, o *cmdutil.Client) (cmdutil.Result, error) {
+			return listModels(env, cmd, o, !watch.Enabled)
+		})
+	}
+	cmd.AddCommand(newModelsInspect(env), newModelsVerify(env), newModelsFetch(env))
+	return cmd
+}
+
+// listModels has the nodes look through their folders first, unless it is asked again and
+// again: they do so by themselves now and then.
+func listModels(env *cmdutil.Env, cmd *cobra.Command, o *cmdutil.Client, look bool) (cmdutil.Result, error) {
+	all, err := cmdutil.Call(cmd.Context(), o, "list models", o.Control.ListModels, &pb.ListModelsRequest{Look: look})
+	if err != nil {
+		return cmdutil.Result{}, err
+	}
+	views, rows := []modelView{}, [][]string{}
+	for _, m := range all.Models {
+		r := m.GetRecord()
+		v := modelView{
+			r.GetName(), r.GetId(), r.GetArchitecture(), r.GetVariant(), r.GetFileBytes(), r.GetParameters(), r.GetDefaultDtype(),
+			r.GetHyperParameters(), append([]string{}, m.Holders...), newCopyViews(m), m.Difference,
+		}
+		views = append(views, v)
+		rows = append(rows, []string{
+			v.Name, v.ID[:min(len(v.ID), cmdutil.ShortIDLength)], v.Architecture, v.Variant, output.Bytes(v.FileBytes),
+			output.Count(float64(v.Parameters), ""), v.DefaultDType, v.holding(),
+		})
+	}
+	for _, f := range all.Unused {
+		if f.GetGrowing() {
+			fmt.Fprintf(env.Stderr, "%s has %s: %s\n", output.Clean(f.GetNode()), output.Clean(naming.Base(f.GetPath())), output.Clean(f.GetReason()))
+		}
+	}
+	return cmdutil.Result{Value: views, Table: func(w io.Writer) error {
+		p := &cmdutil.Printer{W: w}
+		p.Table(output.Narrow(w, []string{"NAME", "ID", "ARCHITECTURE", "VARIANT", "FILE", "PARAMETERS", "DTYPE", "NODES"}, rows, "PARAMETERS", "ARCHITECTURE", "ID", "DTYPE"))
+		for _, v := range views {
+			if v.Difference != "" {
+				p.Line("%s", v.Difference)
+			}
+		}
+		return p.Err
+	}}, nil
+}

@@ -1,0 +1,226 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package models
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"slices"
+	"strings"
+
+	"github.com/spf13/cobra"
+
+	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
+	"github.com/distorch/distorch/cmd/internal/output"
+	"github.com/distorch/distorch/internal/nodename"
+	"github.com/distorch/distorch/model/naming"
+	pb "github.com/distorch/distorch/proto/distorch/v1"
+)
+
+// copyView is a node's file of a model.
+type copyView struct {
+	nodename.On
+	Path        string   `json:"path"`
+	Paths       []string `json:"paths,omitempty"`        // all files of this content there
+	Content     string   `json:"content,omitempty"`      // BLAKE3 of all of it; empty: not read yet
+	HashedBytes uint64   `json:"hashed_bytes,omitempty"` // while it is read
+	Problem     string   `json:"problem,omitempty"`
+	Odd         bool     `json:"odd"` // it is not what plans use
+	Differs     []string `json:"differs,omitempty"`
+}
+
+func newCopyViews(m *pb.ModelStatus) []copyView {
+	out := []copyView{}
+	for _, c := range m.GetCopies() {
+		out = append(out, copyView{nodename.Of(c.Node, c.NodeId), c.Path, c.Paths, c.Content, c.HashedBytes, c.Problem, c.Odd, c.Differs})
+	}
+	return out
+}
+
+// verifiedView is a model whose copies were read.
+type verifiedView struct {
+	Name       string     `json:"name"`
+	ID         string     `json:"id"`
+	Alike      bool       `json:"alike"` // every copy was read, and all hold the same
+	Difference string     `json:"difference,omitempty"`
+	Copies     []copyView `json:"copies"`
+}
+
+func newModelsVerify(env *cmdutil.Env) *cobra.Command {
+	cmd := &cobra.Command{
+		Use:   "verify [MODEL]",
+		Short: "Have the nodes read their copies of a model whole, and compare them",
+		Long: `Has every node that holds MODEL, or any model or LoRA, read its file whole now,
+whatever it knows of it, and compares what the files hold. The copy that is not
+like the others is named, with the blocks where it differs.
+
+Nodes do the same by themselves, once for each file, while they have nothing else
+to do. Ends with code 6 if copies differ or one could not be read.`,
+		Args: cmdutil.Args(0, "MODEL"),
+	}
+	cmdutil.AddClientFlags(cmd)
+	format := cmdutil.AddOutputFlag(cmd)
+	cmd.RunE = env.WithClient(func(cmd *cobra.Command, o *cmdutil.Client, args []string) error {
+		models, err := modelsNamed(cmd.Context(), o, strings.Join(args, ""))
+		if err != nil {
+			return err
+		}
+		progress := output.NewProgress(env.Stderr)
+		defer progress.Done()
+		failed := map[string]map[string]string{} // what went wrong, by model and node
+		for _, m := range models {
+			if failed[m.Record.Id], err = hashCopies(cmd.Context(), o, m, progress); err != nil {
+				return err
+			}
+		}
+		progress.Done()
+		views, err := verified(cmd.Context(), o, models, failed)
+		if err != nil {
+			return err
+		}
+		if *format != output.Table {
+			err = output.Write(env.Stdout, *format, views)
+		} else {
+			err = writeVerified(env.Stdout, views)
+		}
+		if err != nil {
+			return err
+		}
+		odd := 0
+		for _, v := range views {
+			if !v.Alike {
+				odd++
+			}
+		}
+		if odd > 0 {
+			return cmdutil.WithExitCode(cmdutil.ExitBroken, fmt.Errorf("of %s the copies are not alike or could not be read; see above", cmdutil.Pluralize(odd, "file")))
+		}
+		return nil
+	})
+	return cmd
+}
+
+// modelsNamed are the held models and LoRAs of a name or id, or all for none.
+// Files of one name may be several models: of a damaged copy that differs in what
+// its id is made of, too.
+func modelsNamed(ctx context.Context, o *cmdutil.Client, name string) ([]*pb.ModelStatus, error) {
+	answer, err := cmdutil.Call(ctx, o, "list models", o.Control.ListModels, &pb.ListModelsRequest{Look: true})
+	if err != nil {
+		return nil, err
+	}
+	var out []*pb.ModelStatus
+	for _, m := range answer.Models {
+		r := m.GetRecord()
+		id := len(name) >= 6 && strings.HasPrefix(r.GetId(), strings.ToLower(name))
+		named := slices.ContainsFunc(m.Copies, func(c *pb.ModelCopy) bool { return naming.Match(c.Path, name) > 0 })
+		if len(m.Holders) > 0 && (name == "" || id || named || naming.Match(r.GetName(), name) > 0) {
+			out = append(out, m)
+		}
+	}
+	if len(out) > 0 || name == "" {
+		return out, nil
+	}
+	// The coordinator knows the nearest name.
+	stream, err := o.Control.Hash(ctx, &pb.HashRequest{Model: name})
+	if err == nil {
+		_, err = stream.Recv()
+	}
+	if err == nil || errors.Is(err, io.EOF) {
+		return nil, cmdutil.NotFoundError(fmt.Errorf("no node holds %q now", name))
+	}
+	return nil, cmdutil.FromRPC("", err)
+}
+
+// hashCopies has the holders of a model read their files, and says what went
+// wrong, by node.
+func hashCopies(ctx context.Context, o *cmdutil.Client, m *pb.ModelStatus, progress *output.Progress) (map[string]string, error) {
+	ctx, end := context.WithCancel(ctx)
+	defer end()
+	stream, err := o.Control.Hash(ctx, &pb.HashRequest{Model: m.Record.Id})
+	if err != nil {
+		return nil, cmdutil.FromRPC("", err)
+	}
+	const mb = 1_000_000
+	done, failed := map[string]uint64{}, map[string]string{}
+	total := m.Record.FileBytes * uint64(len(m.Holders))
+	label := "reading MB of " + output.Clean(m.Record.Name)
+	progress.Step(label, 0, int64(max(total/mb, 1)), "")
+	for {
+		p, err := stream.Recv()
+		if errors.Is(err, io.EOF) {
+			progress.Step(label, int64(max(total/mb, 1)), int64(max(total/mb, 1)), "")
+			return failed, nil
+		}
+		if err != nil {
+			return nil, cmdutil.FromRPC("", err)
+		}
+		if done[p.Node] = p.HashedBytes; p.Error != "" {
+			failed[p.Node] = p.Error
+		}
+		sum := uint64(0)
+		for _, n := range done {
+			sum += n
+		}
+		progress.Step(label, int64(min(sum, total)/mb), int64(max(total/mb, 1)), output.Clean(p.Node))
+	}
+}
+
+// verified is what the cluster knows of the copies now.
+func verified(ctx context.Context, o *cmdutil.Client, models []*pb.ModelStatus, failed map[string]map[string]string) ([]verifiedView, error) {
+	answer, err := cmdutil.Call(ctx, o, "list models", o.Control.ListModels, &pb.ListModelsRequest{})
+	if err != nil {
+		return nil, err
+	}
+	out := []verifiedView{}
+	for _, m := range answer.Models {
+		id := m.GetRecord().GetId()
+		if !slices.ContainsFunc(models, func(x *pb.ModelStatus) bool { return x.Record.Id == id }) {
+			continue
+		}
+		v := verifiedView{Name: m.Record.Name, ID: id, Difference: m.Difference, Copies: newCopyViews(m)}
+		v.Alike = m.Difference == "" && len(v.Copies) > 0
+		for i := range v.Copies {
+			c := &v.Copies[i]
+			if why := failed[id][c.Node]; why != "" {
+				c.Problem = why
+			}
+			v.Alike = v.Alike && c.Problem == "" && c.Content != ""
+		}
+		out = append(out, v)
+	}
+	return out, nil
+}
+
+func writeVerified(w io.Writer, views []verifiedView) error {
+	rows := [][]string{}
+	for _, v := range views {
+		for _, c := range v.Copies {
+			rows = append(rows, []string{v.Name, c.Node, c.Path, c.Content[:min(len(c.Content), cmdutil.ShortIDLength)], c.result(len(v.Copies))})
+		}
+	}
+	p := &cmdutil.Printer{W: w}
+	p.Table([]string{"FILE", "NODE", "PATH", "CONTENT", "RESULT"}, rows)
+	for _, v := range views {
+		if v.Difference != "" {
+			p.Line("%s", v.Difference)
+		}
+	}
+	return p.Err
+}
+
+func (c *copyView) result(copies int) string {
+	switch {
+	case c.Problem != "":
+		return "not read: " + c.Problem
+	case c.Odd:
+		return "differs in " + strings.Join(c.Differs, ", ")
+	case c.Content == "":
+		return "not read"
+	case copies == 1:
+		return "read whole; the only copy"
+	}
+	return "ok"
+}

@@ -1,0 +1,219 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package plan
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"maps"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
+	"github.com/distorch/distorch/cmd/internal/cli/deployspec"
+	"github.com/distorch/distorch/cmd/internal/cli/planview"
+	"github.com/distorch/distorch/cmd/internal/output"
+	"github.com/distorch/distorch/internal/planner"
+	"github.com/distorch/distorch/placement"
+	"github.com/distorch/distorch/placement/blocktable"
+	"github.com/distorch/distorch/placement/report"
+	pb "github.com/distorch/distorch/proto/distorch/v1"
+)
+
+func newPlan(env *cmdutil.Env) *cobra.Command {
+	cmd := &cobra.Command{
+		Use:   "plan [NAME | --model MODEL]",
+		Short: "Show how a model would be placed and how fast it would be, and change nothing",
+		Long: `The output begins with a verdict: whether more machines speed up one image or a
+queue, and the time of a step and of an image for the model's usual request.
+The best plan of each kind and the chosen plan follow.
+
+With --cluster no coordinator and no network are needed: a cluster file and a
+checkpoint's header, or the name of a published model, are enough. Without it,
+the plan is for the live cluster. A prefix of several names, such as wan2.2,
+lists those models in each format. The NAME of a deployment shows how it would
+be placed now.`,
+		Example: `  distorch plan --model qwen-image-edit --cluster home.yaml --steps 8
+  distorch plan --model wan2.2-14b --what-if 'add node new: rtx5070ti,ram=32GB'`,
+		Args: cmdutil.Args(0, "NAME"),
+	}
+	var f deployspec.Flags
+	f.Add(cmd)
+	var more planFlags
+	more.add(cmd)
+	cmdutil.AddClientFlags(cmd)
+	cmd.RunE = func(cmd *cobra.Command, args []string) error {
+		if len(args) == 1 {
+			return planDeployment(env, cmd, args[0], &more)
+		}
+		spec, err := planSpec(cmd, f, &more)
+		if err != nil {
+			return err
+		}
+		if models := family(f.Model); len(models) > 0 {
+			if done, err := formats(env, cmd, spec, &more, models); done {
+				return err
+			}
+		}
+		if more.cluster != "" {
+			return offlinePlan(env, cmd, &more, spec)
+		}
+		err = livePlan(env, cmd, &more, spec)
+		if cmdutil.ExitCode(err) == cmdutil.ExitNotFound {
+			return unheldPlan(env, cmd, spec, &more, err)
+		}
+		return err
+	}
+	return cmd
+}
+
+// planSpec returns the deployment that the flags of plan describe. A cluster file may also be planned in f16.
+func planSpec(cmd *cobra.Command, f deployspec.Flags, more *planFlags) (*pb.DeploymentSpec, error) {
+	var dtype placement.DType
+	if more.cluster != "" {
+		if f.Model == "" {
+			return nil, cmdutil.UsageError(fmt.Errorf("--model is missing: name a checkpoint file, or one of %s", output.Or(blocktable.Names())))
+		}
+		var err error
+		if dtype, err = computeDType(f.DType); err != nil {
+			return nil, cmdutil.UsageError(err)
+		}
+		f.DType = ""
+	}
+	spec, err := f.Spec("")
+	if err != nil {
+		return nil, err
+	}
+	spec.Dtype = cmp.Or(string(dtype), spec.Dtype)
+	return spec, more.applyTo(cmd, spec)
+}
+
+// searchTimeout is the minimum timeout for a question that takes many searches, which is slow on dozens of nodes.
+const searchTimeout = 3 * time.Minute
+
+// livePlan prints the coordinator's answer.
+func livePlan(env *cmdutil.Env, cmd *cobra.Command, f *planFlags, asked *pb.DeploymentSpec) error {
+	o, err := env.Connect(cmd)
+	if err != nil {
+		return err
+	}
+	defer o.Disconnect()
+	spec := proto.CloneOf(asked)
+	if err := deployspec.ResolveModels(cmd, o, spec); err != nil {
+		return err
+	}
+	if err := deployspec.ResolveLoRAs(cmd, o, spec.Loras); err != nil {
+		return err
+	}
+	answer, err := f.ask(cmd, o, spec)
+	if err != nil {
+		return err
+	}
+	if f.needsOptions(cmd) && !answer.OptionsApplied || f.needsExplanation(cmd) && !answer.Explained {
+		return offlinePlan(env, cmd, f, asked)
+	}
+	return writeAnswers(env, cmd, o, f, spec, answer)
+}
+
+// planDeployment prints how a deployment would be placed now.
+func planDeployment(env *cmdutil.Env, cmd *cobra.Command, name string, f *planFlags) error {
+	others := deployspec.ChangedFlags(cmd, new(deployspec.Flags).Add)
+	if f.cluster != "" {
+		others = append(others, "--cluster")
+	}
+	if len(others) > 0 {
+		return cmdutil.UsageError(fmt.Errorf("plan %s is for the deployment as it was asked for: leave %s out, or give --model instead of the name", name, strings.Join(others, " and ")))
+	}
+	o, err := env.Connect(cmd)
+	if err != nil {
+		return err
+	}
+	defer o.Disconnect()
+	spec, err := deployspec.Existing(cmd.Context(), o, &pb.DeploymentSpec{Name: name})
+	if err != nil {
+		return err
+	}
+	if err := f.applyTo(cmd, spec); err != nil {
+		return err
+	}
+	answer, err := f.ask(cmd, o, spec)
+	if err != nil {
+		return err
+	}
+	if f.needsOptions(cmd) && !answer.OptionsApplied {
+		return offlinePlan(env, cmd, f, spec)
+	}
+	return writeAnswers(env, cmd, o, f, spec, answer)
+}
+
+// ask sends the question to the coordinator.
+func (f *planFlags) ask(cmd *cobra.Command, o *cmdutil.Client, spec *pb.DeploymentSpec) (*pb.PlanResponse, error) {
+	req, err := f.request(cmd, spec)
+	if err != nil {
+		return nil, err
+	}
+	if f.explain || len(f.changes) > 0 {
+		o.Timeout = max(o.Timeout, searchTimeout)
+	}
+	return cmdutil.Call(cmd.Context(), o, "", o.Control.Plan, req)
+}
+
+// writeAnswers prints a coordinator's plan, and in a table also that of the second model of a pair.
+func writeAnswers(env *cmdutil.Env, cmd *cobra.Command, o *cmdutil.Client, f *planFlags, spec *pb.DeploymentSpec, answer *pb.PlanResponse) error {
+	if err := deployspec.CheckFeasible(answer, spec); err != nil {
+		for _, rows := range [][]byte{answer.GetWhatIf(), answer.GetSecond().GetWhatIf()} {
+			if r, invalid := planner.ParseReport(rows); invalid == nil {
+				return errors.Join(writeReport(env, f, r, false, nil), err)
+			}
+		}
+		return err
+	}
+	if !answer.OptionsApplied || cmd.Flags().Changed("workload") { // otherwise the verdict states the request
+		deployspec.NoteDefaults(cmd.ErrOrStderr(), spec.GetWorkload().GetDims(), withoutReferences(answer.Plan.GetWorkload().GetDims()))
+	}
+	names, err := cmdutil.FetchNodeNames(cmd, o)
+	if err != nil {
+		return err
+	}
+	if err := writeAnswer(env, f, answer, names); err != nil || answer.Second == nil || !f.isTable() {
+		return err
+	}
+	return writeAnswer(env, f, answer.Second, names)
+}
+
+// withoutReferences returns a workload without the sizes of its reference images.
+func withoutReferences(words map[string]int64) map[string]int64 {
+	out := maps.Clone(words)
+	maps.DeleteFunc(out, func(word string, _ int64) bool {
+		return strings.HasSuffix(word, "_width") || strings.HasSuffix(word, "_height")
+	})
+	return out
+}
+
+// writeAnswer prints a coordinator's plan in the same form as a plan for a cluster file.
+func writeAnswer(env *cmdutil.Env, f *planFlags, answer *pb.PlanResponse, names map[string]string) error {
+	v := planview.New(answer.Plan, names)
+	if len(answer.Report) == 0 || f.isTable() && !answer.Explained { // an older coordinator
+		if f.isTable() {
+			return v.Write(env.Stdout)
+		}
+		return output.Write(env.Stdout, output.Format(f.format), v)
+	}
+	r, err := planner.ParseReport(answer.Report)
+	if err != nil {
+		return err
+	}
+	if r.Plan == nil {
+		return errors.New("the coordinator's answer has no plan; install the same distorch on both machines")
+	}
+	r.Chart, r.Plan.Workload = answer.Chart, deployspec.FormatWorkload(v.Workload)
+	for _, l := range v.LoRAs {
+		r.Plan.LoRAs = append(r.Plan.LoRAs, report.LoRA(l))
+	}
+	return writeReport(env, f, r, true, v.WriteExtras)
+}

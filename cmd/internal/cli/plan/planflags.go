@@ -1,0 +1,167 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package plan
+
+import (
+	"errors"
+	"fmt"
+	"math"
+	"slices"
+	"strings"
+
+	"github.com/spf13/cobra"
+
+	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
+	"github.com/distorch/distorch/cmd/internal/cli/deployspec"
+	"github.com/distorch/distorch/cmd/internal/output"
+	"github.com/distorch/distorch/internal/planner"
+	"github.com/distorch/distorch/placement"
+	"github.com/distorch/distorch/placement/blocktable"
+	pb "github.com/distorch/distorch/proto/distorch/v1"
+)
+
+// planFormat is an output.Format, or svg.
+type planFormat output.Format
+
+const svgFormat planFormat = "svg"
+
+func (f *planFormat) Set(s string) error {
+	if err := output.OneOf(s, cmdutil.Choices("plan "+cmdutil.OutputFlagName)); err != nil {
+		return err
+	}
+	*f = planFormat(s)
+	return nil
+}
+
+func (f *planFormat) String() string { return string(*f) }
+
+func (f *planFormat) Type() string {
+	return strings.Join(cmdutil.Choices("plan "+cmdutil.OutputFlagName), "|")
+}
+
+// planFlags are the flags that plan has and deploy does not.
+type planFlags struct {
+	cluster, objective, stored, numerics string
+	changes                              []string
+	explain                              bool
+	steps                                int
+	limits                               planner.Limits
+	format                               planFormat
+}
+
+func (f *planFlags) add(cmd *cobra.Command) {
+	flags := cmd.Flags()
+	flags.StringVar(&f.cluster, "cluster", "", "cluster file to plan for, without a coordinator (default: the live cluster)")
+	flags.StringVar(&f.objective, "objective", "latency", "latency (a step without guidance), pair (with guidance), batch=N or throughput; unless given, the verdict uses the model's usual step")
+	flags.IntVar(&f.steps, "steps", 0, "sampler steps of one image (default: the model's usual number)")
+	flags.StringVar(&f.stored, "stored", "", "how weights are stored, such as fp8 (default: as in the file)")
+	flags.StringVar(&f.numerics, "numerics", "any", "one: all blocks in one numerics class; stable: the same bits each time; any: the fastest plan")
+	flags.IntVar(&f.limits.MaxNodes, "max-nodes", 0, "use at most so many nodes (default: no limit)")
+	flags.IntVar(&f.limits.MaxPipelines, "max-pipelines", 0, "at most so many replicas or branches; 1 forbids them (default: as many as help)")
+	flags.IntVar(&f.limits.MaxDegree, "max-degree", 0, "tensor parallelism over at most so many devices; 1 forbids it (default: no limit)")
+	flags.BoolVar(&f.explain, "explain", false, "say why: runner-up plans, other programs' rules, lost nodes, what would help most")
+	flags.StringArrayVar(&f.changes, "what-if", nil, "compare with a change, such as 'nic a=10gbps' or 'add b/cuda:0=rtx4090'; may be given again")
+	f.format = planFormat(output.Table)
+	flags.VarP(&f.format, "output", "o", "how to print the result; svg is a chart of one step")
+}
+
+func (f *planFlags) isTable() bool { return f.format == planFormat(output.Table) }
+
+// needsOptions reports whether the flags ask for something that a coordinator of the previous release ignores.
+func (f *planFlags) needsOptions(cmd *cobra.Command) bool {
+	return f.format == svgFormat || slices.ContainsFunc([]string{"stored", "max-nodes", "max-pipelines", "max-degree", "what-if", "steps"}, cmd.Flags().Changed)
+}
+
+// needsExplanation reports whether the flags ask for something that even older coordinators ignore.
+func (f *planFlags) needsExplanation(cmd *cobra.Command) bool {
+	return slices.ContainsFunc([]string{"objective", "numerics", "explain"}, cmd.Flags().Changed)
+}
+
+// applyTo checks the flags and writes the objective and numerics into a spec, if they were given.
+func (f *planFlags) applyTo(cmd *cobra.Command, spec *pb.DeploymentSpec) error {
+	if cmd.Flags().Changed("steps") && f.steps < 1 {
+		return cmdutil.UsageError(fmt.Errorf("--steps %d: must be 1 or more", f.steps))
+	}
+	if cmd.Flags().Changed("objective") {
+		o, err := deployspec.ParseObjective(f.objective)
+		if err != nil {
+			return cmdutil.UsageError(err)
+		}
+		spec.Objective = o.Word()
+	}
+	if cmd.Flags().Changed("numerics") {
+		if err := cmdutil.CheckChoice("numerics", f.numerics); err != nil {
+			return cmdutil.UsageError(err)
+		}
+		spec.Numerics = deployspec.Numerics(f.numerics)
+	}
+	return nil
+}
+
+// options returns the planner's options for a spec. A spec with a name is a deployment's.
+func (f *planFlags) options(cmd *cobra.Command, spec *pb.DeploymentSpec) planner.Options {
+	deployed := spec.GetName() != ""
+	return planner.Options{
+		Limits: f.limits, Changes: f.changes, Steps: f.steps,
+		DefaultWorkload: !deployed && !cmd.Flags().Changed("workload"), ExactWorkload: deployed, DefaultObjective: spec.GetObjective() == "",
+		// JSON and YAML keep the request that their fields have always described.
+		ReportUsual: f.isTable() || f.format == svgFormat,
+		Verdict:     f.format != svgFormat, Explain: f.explain, Chart: f.format == svgFormat,
+	}
+}
+
+// request returns the question to a coordinator.
+func (f *planFlags) request(cmd *cobra.Command, spec *pb.DeploymentSpec) (*pb.PlanRequest, error) {
+	stored, err := storedDType(f.stored)
+	if err != nil {
+		return nil, cmdutil.UsageError(err)
+	}
+	o := f.options(cmd, spec)
+	narrow := func(n int) int32 { return int32(max(math.MinInt32, min(n, math.MaxInt32))) }
+	return &pb.PlanRequest{Spec: spec, Explain: o.Explain, Options: &pb.PlanOptions{
+		MaxNodes: narrow(o.Limits.MaxNodes), MaxPipelines: narrow(o.Limits.MaxPipelines), MaxDegree: narrow(o.Limits.MaxDegree),
+		Stored: string(stored), Changes: o.Changes, Steps: narrow(o.Steps),
+		DefaultWorkload: o.DefaultWorkload, ReportUsual: o.ReportUsual, Chart: o.Chart,
+	}}, nil
+}
+
+// storedDType reads --stored.
+func storedDType(text string) (placement.DType, error) {
+	if text == "" {
+		return "", nil
+	}
+	d, ok := blocktable.ParseStored(text)
+	if !ok {
+		return "", fmt.Errorf("--stored %w", output.OneOf(strings.ToLower(text), blocktable.StoredNames()))
+	}
+	return d, nil
+}
+
+// computeDType reads --dtype of a plan, which may be one that this build does not compute in.
+func computeDType(text string) (placement.DType, error) {
+	low := strings.ToLower(text)
+	if low != "" && low != "f16" {
+		if err := cmdutil.CheckChoice("dtype", low); err != nil {
+			return "", err
+		}
+	}
+	return placement.DType(low), nil
+}
+
+// planError gives an error of the planner its exit code.
+func planError(err error) error {
+	var hasCode *cmdutil.ExitError
+	var manual *planner.ManualError
+	var nowhere *placement.InfeasibleError
+	var misfit *placement.MisfitError
+	switch {
+	case err == nil, errors.As(err, &hasCode):
+		return err
+	case errors.As(err, &manual):
+		return allocationError(err)
+	case errors.As(err, &nowhere), errors.As(err, &misfit):
+		return cmdutil.InfeasibleError(err)
+	}
+	return cmdutil.UsageError(err)
+}

@@ -1,0 +1,252 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package planview
+
+import (
+	"cmp"
+	"fmt"
+	"io"
+	"slices"
+	"strings"
+
+	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
+	"github.com/distorch/distorch/cmd/internal/cli/deployspec"
+	"github.com/distorch/distorch/cmd/internal/output"
+	"github.com/distorch/distorch/coordinator/view"
+	"github.com/distorch/distorch/internal/nodename"
+	"github.com/distorch/distorch/placement"
+	"github.com/distorch/distorch/placement/report"
+	pb "github.com/distorch/distorch/proto/distorch/v1"
+)
+
+// Plan is a plan as commands print it.
+type Plan struct {
+	Deployment  string           `json:"deployment,omitempty"`
+	Epoch       uint64           `json:"epoch"`
+	Generation  uint64           `json:"generation"`
+	Model       string           `json:"model"`
+	ModelName   string           `json:"model_name"`
+	DType       string           `json:"dtype"`
+	Workload    map[string]int64 `json:"workload"`
+	InFlight    uint32           `json:"in_flight"`
+	Objective   string           `json:"objective,omitempty"`
+	Stages      []view.Stage     `json:"stages"`
+	Forecast    report.Forecast  `json:"forecast"`
+	Unused      []reasonView     `json:"unused"`
+	IfLost      []reasonView     `json:"if_lost"`
+	Certificate certificateView  `json:"certificate"`
+	Numerics    string           `json:"numerics"`
+	Infeasible  string           `json:"infeasible,omitempty"`
+	LoRAs       []LoRA           `json:"loras,omitempty"`
+	Fit         string           `json:"fit,omitempty"`
+	Notes       []string         `json:"notes,omitempty"`
+	Content     string           `json:"content,omitempty"` // of the model's file; empty: not known when it was placed
+	Pair        string           `json:"pair,omitempty"`    // of a model of a pair: the second one's deployment
+	Shared      string           `json:"shared,omitempty"`  // why tokens are shared
+	Graph       string           `json:"graph,omitempty"`   // digest of the model's graph; empty: a coordinator of an older build placed it
+}
+
+// restView is what of a stage rests in one tier.
+type restView struct {
+	name   string
+	blocks uint32
+	bytes  uint64
+	ranges []string
+}
+
+// rests sums a stage's ranges up by tier, in their order.
+func rests(s view.Stage) []restView {
+	var out []restView
+	for _, t := range s.Tiers {
+		i := slices.IndexFunc(out, func(r restView) bool { return r.name == t.Name() })
+		if i < 0 {
+			i = len(out)
+			out = append(out, restView{name: t.Name()})
+		}
+		r := &out[i]
+		r.blocks += t.Blocks
+		r.bytes += t.Bytes
+		span := fmt.Sprint(t.FirstBlock)
+		if t.Blocks > 1 {
+			span = fmt.Sprintf("%d-%d", t.FirstBlock, t.FirstBlock+t.Blocks-1)
+		}
+		r.ranges = append(r.ranges, span)
+	}
+	return out
+}
+
+type reasonView struct {
+	nodename.On
+	Reason string `json:"reason"`
+}
+
+type certificateView struct {
+	Optimal    bool    `json:"optimal"`
+	LowerBound float64 `json:"lower_bound_seconds"`
+	Gap        float64 `json:"gap"`
+}
+
+// New converts a plan. Names holds the node names, keyed by node id.
+func New(p *pb.Plan, names map[string]string) *Plan {
+	if p == nil {
+		return nil
+	}
+	c := p.GetCertificate()
+	v := &Plan{
+		Deployment: p.Deployment, Epoch: p.Epoch, Generation: p.Generation, Model: p.Model, ModelName: p.ModelName, DType: p.Dtype,
+		Workload: p.GetWorkload().GetDims(), InFlight: p.GetWorkload().GetInFlight(), Objective: p.Objective, Stages: view.Stages(p),
+		Forecast:    view.Forecast(p.GetForecast()),
+		Certificate: certificateView{c.GetOptimal(), c.GetLowerBoundSeconds(), c.GetGap()},
+		Numerics:    p.Numerics, Infeasible: p.Infeasible, Unused: []reasonView{}, IfLost: []reasonView{},
+		LoRAs: NewLoRAs(p.Loras), Fit: p.Fit, Notes: p.Notes, Content: p.Content, Graph: p.Graph, Pair: p.Pair, Shared: p.Shared,
+	}
+	node := func(known, id string) nodename.On {
+		return nodename.Of(cmp.Or(names[known], known), cmp.Or(id, known)) // older coordinators have one of both
+	}
+	for _, u := range p.Unused {
+		v.Unused = append(v.Unused, reasonView{node(u.Node, u.NodeId), u.Reason})
+	}
+	for _, l := range p.IfLost {
+		v.IfLost = append(v.IfLost, reasonView{node(l.Node, l.NodeId), l.Consequence})
+	}
+	return v
+}
+
+// Write prints the plan as a table.
+func (v *Plan) Write(w io.Writer) error {
+	p := &cmdutil.Printer{W: w}
+	p.Line("%s in %s at %s", v.ModelName, v.DType, deployspec.FormatWorkload(v.Workload))
+	if v.Infeasible != "" {
+		p.Line("no plan: %s", v.Infeasible)
+		return p.Err
+	}
+	rows := [][]string{}
+	several := slices.ContainsFunc(v.Stages, func(s view.Stage) bool { return s.Pipeline > 0 })
+	for i, s := range v.Stages {
+		weights := "packed"
+		if s.Stored {
+			weights = fmt.Sprintf("stored, %d slots", s.Slots)
+		}
+		if s.Storage != "" {
+			weights = s.Storage + ", " + weights
+		}
+		number := fmt.Sprint(i)
+		if several {
+			number += " " + placement.PipelineName(int(s.Pipeline))
+		}
+		rows = append(rows, []string{
+			number, s.Node, s.Devices(), s.Span(), weights, output.Bytes(s.PeakBytes),
+			output.Seconds(s.Compute), output.Seconds(s.Expand), output.Seconds(s.Hop), s.Class,
+		})
+	}
+	// the line of the forecast sums up what is left out, and the last one is about numerics
+	p.Table(output.Narrow(w, []string{"STAGE", "NODE", "DEVICE", "BLOCKS", "WEIGHTS", "PEAK", "COMPUTE", "EXPAND", "HOP", "NUMERICS"}, rows, "EXPAND", "HOP", "NUMERICS"))
+	for i, s := range v.Stages {
+		var shared []string
+		if s.Split == string(placement.SplitTensor) {
+			for _, m := range s.Members {
+				shared = append(shared, fmt.Sprintf("%s/%s %.0f %% (%s)", m.Node, m.Device, 100*m.Share, output.Bytes(m.PeakBytes)))
+			}
+		} else if len(s.Members) > 0 {
+			p.Line("%s", sharedBy(i, &s))
+		}
+		for _, r := range s.Ranks {
+			shared = append(shared, fmt.Sprintf("%s %.0f %% (%s)", r.Device, 100*r.Share, output.Bytes(r.PeakBytes)))
+		}
+		if len(shared) > 0 {
+			how := ""
+			if s.Sums {
+				how = ", who add parts of sums"
+			}
+			p.Line("stage %d: its weights are shared by %s%s", i, strings.Join(shared, ", "), how)
+		}
+		if len(s.Tiers) > 0 {
+			p.Line("stage %d: %s; ring %d, %s of RAM; copies %s per forward, of which %s are waited for", i, resting(s), s.Ring,
+				output.Bytes(s.HostPeakBytes), output.Seconds(s.Stream), output.Seconds(s.Stall))
+		}
+		for _, m := range s.Members[min(1, len(s.Members)):] {
+			if len(m.Tiers) > 0 {
+				p.Line("stage %d on %s/%s: %s; ring %d; copies %s per forward", i, m.Node, m.Device, resting(view.Stage{Tiers: m.Tiers}), m.Ring, output.Seconds(m.Stream))
+			}
+		}
+	}
+	if v.Shared != "" {
+		p.Line("%s", v.Shared)
+	}
+	f := v.Forecast
+	p.Line("forecast %s %s: compute %s, expansion %s, hops %s, waiting %s; %s with cond and uncond; loading %s", output.Seconds(f.Step), v.per(),
+		output.Seconds(f.Compute), output.Seconds(f.Expand), output.Seconds(f.Hop), output.Seconds(f.Waiting), output.Seconds(f.Pair), output.Seconds(f.Load))
+	if v.Certificate.Optimal {
+		p.Line("proven optimal for the cost model")
+	} else {
+		p.Line("at most %.1f %% above the best possible for the cost model (%s)", 100*v.Certificate.Gap, output.Seconds(v.Certificate.LowerBound))
+	}
+	v.WriteExtras(p)
+	for _, u := range v.Unused {
+		p.Line("not used: %s: %s", u.Node, u.Reason)
+	}
+	for _, l := range v.IfLost {
+		p.Line("if %s is lost: %s", l.Node, l.Reason)
+	}
+	for _, n := range v.Notes {
+		p.Line("note: %s", n)
+	}
+	p.Line("numerics: %s", v.Numerics)
+	return p.Err
+}
+
+// WriteExtras prints the plan's LoRAs and companion models.
+func (v *Plan) WriteExtras(p *cmdutil.Printer) {
+	switch {
+	case v.Pair != "" && v.Forecast.Switch > 0:
+		p.Line("shares devices with the other model of its pair, one at a time: %s until it can compute after that one", output.Seconds(v.Forecast.Switch))
+	case v.Pair != "":
+		p.Line("has memory of its own beside the other model of its pair: nothing moves between them")
+	}
+	WriteLoRAs(p, v.LoRAs)
+}
+
+// resting says where blocks rest that do not rest on a stage's device.
+func resting(s view.Stage) string {
+	var parts []string
+	for _, r := range rests(s) {
+		parts = append(parts, fmt.Sprintf("blocks %s (%s) in %s", strings.Join(r.ranges, ","), output.Bytes(r.bytes), r.name))
+	}
+	return strings.Join(parts, ", ")
+}
+
+// sharedBy says what each member of a stage does, and which weights it has.
+func sharedBy(number int, s *view.Stage) string {
+	var shared []string
+	weights := "each has all of its weights"
+	for _, m := range s.Members {
+		part := fmt.Sprintf("%s/%s %.0f %%", m.Node, m.Device, 100*m.Share)
+		if s.Exchange == string(placement.ExchangeHeads) {
+			part += fmt.Sprintf(" and %.0f %% of the heads", 100*m.Heads)
+		}
+		shared = append(shared, fmt.Sprintf("%s (%s)", part, output.Seconds(m.Compute)))
+		if len(m.Without) > 0 {
+			weights = fmt.Sprintf("the first has all of its weights, the others none for %s", strings.Join(m.Without, ", "))
+		}
+	}
+	if s.KV != "" {
+		weights += "; K and V pass between them in 8 bits"
+	}
+	return fmt.Sprintf("stage %d: its %s are shared by %s; %s", number, s.Split, strings.Join(shared, ", "), weights)
+}
+
+// per is what the forecast's time is of.
+func (v *Plan) per() string {
+	o, err := placement.ParseObjective(v.Objective)
+	switch {
+	case err != nil:
+	case o.Kind == placement.ObjectivePair:
+		return "per step of two forwards"
+	case o.Kind == placement.ObjectiveThroughput:
+		return "from one forward of a queue to the next"
+	case o.Kind == placement.ObjectiveBatch:
+		return fmt.Sprintf("per step of %d pictures", o.Size)
+	}
+	return "per step"
+}

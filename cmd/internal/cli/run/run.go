@@ -1,0 +1,510 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package run
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"math"
+	"os"
+	"slices"
+	"strings"
+
+	"github.com/spf13/cobra"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
+	"github.com/distorch/distorch/cmd/internal/cli/deployspec"
+	"github.com/distorch/distorch/cmd/internal/cli/planview"
+	"github.com/distorch/distorch/cmd/internal/output"
+	"github.com/distorch/distorch/cmd/internal/picture"
+	"github.com/distorch/distorch/model/families"
+	"github.com/distorch/distorch/model/sampling"
+	pb "github.com/distorch/distorch/proto/distorch/v1"
+)
+
+// runFlags are what `distorch run` can be told.
+type runFlags struct {
+	prompt, conditioning string
+	seed                 uint64
+	steps, repeat, count int
+	cfg, guidance, shift float64
+	width, height        int
+	frames               int
+	scheduler            string
+	out, saveLatent      string
+	saveSteps            string
+	checkEvery           int
+	references, inputs   []string
+	refMethod            string
+	loras                []string
+	failover             string // what it may do to the numerics
+	comfy                comfyFlags
+	encoded              string // file of the text that --comfy encoded
+}
+
+func newRun(env *cmdutil.Env) *cobra.Command {
+	cmd := &cobra.Command{
+		Use:   "run DEPLOYMENT",
+		Short: "Sample a picture with a deployment",
+		Long: `Samples a picture or video as ComfyUI does (Euler; a seed means the same noise as
+there), and prints the plan and the forecast before the first step, the measured
+time beside the forecast after the last, what each agent ran, and the BLAKE3 digest
+of the final latent.
+
+Of a deployment of two models (deploy --with), each computes its own steps: the
+second one takes over below the noise level that the models were trained for.
+
+The text is a --prompt. --comfy names a ComfyUI that encodes it and decodes the
+result; the demo model knows a few words without one. Or it is a --conditioning
+file, as the node Save Conditioning (distorch) writes it: the tensors that the model
+takes from its text encoders, such as context [1,tokens,width] and, for FLUX.1, y
+[1,width], and the same behind negative. when --cfg is not 1.
+
+Where no deployment has the name and a model has, that is deployed first.
+
+Sizes are in pixels, in whole cells of the model's latent (8, 16 or 32 pixels), and
+at most those that the deployment is placed for. The demo model makes latents of
+16x16 cells, so its size is 128x128, though it draws a picture of 32x32 dots, shown
+8 times as large.
+
+Pictures and videos come as files of latents, as ComfyUI's SaveLatent and
+--save-latent write them. --reference, several times if need be, is for models that
+take references; the deployment must be placed for them (--workload
+1024x1024,ref=1024x1024). --input is for what else a model takes, such as the latent
+that stands beside the noise: with it mask, of Fill [1,1,height,width], 1 where the
+picture is to be made anew, of image to video models [1,1,T,H,W] over the latent's
+cells, 0 for the frames that are given.
+
+The --conditioning file may hold attention_mask [1,S,S], which is added to the scores
+of attention (--workload 1024x1024,mask=1), and for Qwen-Image 2.1 image_slots
+[references], the row of the text before which each reference stands; without it
+they stand behind the text.
+
+--save-latent writes the tensors latent (the model's space, what the digest is
+of) and latent_tensor (what ComfyUI's LoadLatent reads). --save-steps does so
+after each step, for ` + "`distorch compare`" + `.
+
+--count N makes N pictures that differ in their seeds, --seed and those after it. As
+many are made at once as keep all pipelines of the deployment busy, which deploy
+--objective throughput gives it; --out fox.png writes fox-1.png, fox-2.png and so on.
+
+--check-every N loads the model on one device besides, whole, computes every N-th
+step there as well, reports how far the predictions are apart, and removes it
+again. The exit code is 1 when the plan's numerics class promises equal bits and
+they differ, 4 when the model fits on no device alone.`,
+		Args: cmdutil.Args(1, "DEPLOYMENT"),
+	}
+	var f runFlags
+	f.add(cmd)
+	cmdutil.AddClientFlags(cmd)
+	format := cmdutil.AddOutputFlag(cmd)
+	cmd.RunE = func(cmd *cobra.Command, args []string) error {
+		if err := f.check(); err != nil {
+			return cmdutil.UsageError(err)
+		}
+		if cmd.Flags().Changed("reference-method") && len(f.references) == 0 {
+			return cmdutil.UsageError(errors.New("--reference-method needs a --reference"))
+		}
+		o, err := connectWithRetry(env, cmd)
+		if err != nil {
+			return err
+		}
+		defer o.Disconnect()
+		defer func() {
+			if f.encoded != "" {
+				_ = os.Remove(f.encoded) //nolint:errcheck // it is in the folder for such files
+			}
+		}()
+		return sample(env, cmd, o, args[0], &f, *format)
+	}
+	return cmd
+}
+
+func (f *runFlags) add(cmd *cobra.Command) {
+	flags := cmd.Flags()
+	flags.StringVar(&f.prompt, "prompt", "", `text, such as "large red circle on blue" for the demo model; for others with --comfy`)
+	f.comfy.add(cmd)
+	flags.StringVar(&f.conditioning, "conditioning", "", "safetensors file with the text's tensors")
+	flags.Uint64Var(&f.seed, "seed", 0, "seed of the noise")
+	flags.IntVar(&f.steps, "steps", 20, "Euler steps")
+	flags.Float64Var(&f.cfg, "cfg", 1, "weight of the text against the negative one; 1 leaves that out")
+	flags.Float64Var(&f.guidance, "guidance", 3.5, "guidance value, where the model takes one; of Chroma 0 unless given")
+	flags.Float64Var(&f.shift, "shift", 0, "shift of the noise levels, where the model was trained with one (default: the model's own, such as 1.15)")
+	flags.IntVar(&f.width, "width", 0, "pixels; 0: as the deployment is placed for")
+	flags.IntVar(&f.height, "height", 0, "pixels; 0: as the deployment is placed for")
+	flags.IntVar(&f.frames, "frames", 0, "frames of a video; 0: as the deployment is placed for")
+	flags.StringVar(&f.scheduler, "scheduler", string(sampling.Simple), "which noise levels the steps visit, by ComfyUI's names")
+	flags.StringVar(&f.out, "out", "", "picture or video to write: of the demo model, or decoded by --comfy")
+	flags.StringVar(&f.saveLatent, "save-latent", "", "safetensors file to write the final latent to")
+	flags.StringVar(&f.saveSteps, "save-steps", "", "empty or new folder to write the latent after each step to")
+	flags.IntVar(&f.checkEvery, "check-every", 0, "compute every so many-th step on one device as well, where the model fits, and compare; 0: none")
+	flags.StringArrayVar(&f.references, "reference", nil, "file with a reference latent, for models that take them; may be given again")
+	flags.StringVar(&f.refMethod, "reference-method", "", "how references are placed: "+strings.Join(families.ReferenceMethods(), ", ")+" (default: the model's own way)")
+	flags.StringArrayVar(&f.inputs, "input", nil, "file with what else the model takes of pictures and videos, such as the latent that stands beside the noise; may be given again")
+	flags.StringArrayVar(&f.loras, "lora", nil, "NAME:STRENGTH or NAME:FIRST:LAST of a LoRA of the deployment: its strength in this run, or in the first and the last step; may be given several times")
+	flags.StringVar(&f.failover, "failover-numerics", failoverAny, "what may change when a node is lost: any, and from which step is said; same: the picture waits for numerics as it began with")
+	flags.IntVar(&f.count, "count", 1, "make so many pictures, with seeds from --seed on, as many at once as keep all pipelines of the deployment busy")
+	flags.IntVar(&f.repeat, "repeat", 1, "make the same picture so many times; their digests must be equal")
+}
+
+// maxWeight bounds cfg and guidance: pictures are noise long before.
+const maxWeight = 1000.0
+
+// check checks what can be checked without a coordinator.
+func (f *runFlags) check() error {
+	switch {
+	case f.prompt == "" && f.conditioning == "":
+		return errors.New("--prompt (for the demo model, for others with --comfy) or --conditioning is missing")
+	case f.prompt != "" && f.conditioning != "":
+		return errors.New("--prompt and --conditioning are both given; use one")
+	case f.steps < 1 || f.steps > 10_000:
+		return fmt.Errorf("--steps %d: want 1 to 10000", f.steps)
+	case f.checkEvery < 0:
+		return fmt.Errorf("--check-every %d: want 1 for every step, or more; 0 for none", f.checkEvery)
+	case f.checkEvery > f.steps:
+		return fmt.Errorf("--check-every %d: of %d steps (--steps) none would be checked", f.checkEvery, f.steps)
+	case f.repeat < 1:
+		return fmt.Errorf("--repeat %d: want 1 or more", f.repeat)
+	case !(f.cfg >= 0 && f.cfg <= maxWeight):
+		return fmt.Errorf("--cfg %g: want 0 to %g", f.cfg, maxWeight)
+	case !(f.guidance >= 0 && f.guidance <= maxWeight):
+		return fmt.Errorf("--guidance %g: want 0 to %g", f.guidance, maxWeight)
+	case !(math.Abs(f.shift) <= picture.MaxShift):
+		return fmt.Errorf("--shift %g: want -%d to %[2]d", f.shift, picture.MaxShift)
+	case f.width < 0 || f.height < 0 || f.width > 1<<16 || f.height > 1<<16:
+		return fmt.Errorf("--width %d --height %d: want 1 to %d pixels, or 0", f.width, f.height, 1<<16)
+	}
+	if f.frames < 0 || f.frames > 1<<16 {
+		return fmt.Errorf("--frames %d: want 1 to %d, or 0", f.frames, 1<<16)
+	}
+	if f.refMethod != "" && !slices.Contains(families.ReferenceMethods(), f.refMethod) {
+		return fmt.Errorf("--reference-method %q: want one of %s", f.refMethod, strings.Join(families.ReferenceMethods(), ", "))
+	}
+	if err := errors.Join(f.comfy.check(f.prompt), f.checkCount()); err != nil {
+		return err
+	}
+	if err := cmdutil.CheckChoice("failover-numerics", f.failover); err != nil {
+		return err
+	}
+	return cmdutil.CheckChoice("scheduler", f.scheduler)
+}
+
+// What a failover may do to the numerics of a picture.
+const (
+	failoverAny  = "any"
+	failoverSame = "same"
+)
+
+// sample makes the picture that the flags ask for.
+func sample(env *cmdutil.Env, cmd *cobra.Command, o *cmdutil.Client, deployment string, f *runFlags, format output.Format) (err error) {
+	request, status, err := f.admittedRequest(cmd, o, deployment)
+	if err != nil {
+		return err
+	}
+	if f.count > 1 {
+		return sampleMany(env, cmd, o, status, request, f, format)
+	}
+	files, chosen, err := f.prepare(cmd.Context(), cmd.ErrOrStderr(), request, format == output.Table)
+	if err != nil {
+		return err
+	}
+	defer files.abort()
+	if err := f.decodable(cmd.Context(), request); err != nil {
+		return err
+	}
+	names, err := cmdutil.FetchNodeNames(cmd, o)
+	if err != nil {
+		return err
+	}
+	progress := output.NewProgress(env.Stderr)
+	defer progress.Done()
+	if request.State, err = f.stepFiles(cmd.Context(), request); err != nil {
+		return err
+	}
+	var one *oneDevice
+	if f.checkEvery > 0 {
+		if one, err = alone(cmd.Context(), o, status, request, progress); err != nil {
+			return err
+		}
+		defer func() { err = errors.Join(err, one.end()) }()
+		request.Check = &picture.Checking{Every: f.checkEvery, Deployment: one.spec.Name}
+	}
+	var printing error
+	planned := format != output.Table
+	request.Planned = func(p *pb.Plan) {
+		if !planned {
+			planned, printing = true, planview.New(p, names).Write(env.Stdout)
+		}
+	}
+	views := []*Report{}
+	var last *picture.Result
+	var broken error
+	for range f.repeat {
+		end := lookOut(cmd.Context(), o, &request, progress)
+		result, err := picture.Sample(cmd.Context(), o.Endpoint, request)
+		end()
+		progress.Done()
+		if err := errors.Join(err, printing); err != nil {
+			return cmdutil.FromRPC("", err)
+		}
+		if last != nil && last.Digest != result.Digest {
+			return fmt.Errorf("deployment %s: the same request gave two pictures: digest %s, then %s", deployment, last.Digest, result.Digest)
+		}
+		last, request.State = result, nil
+		v := NewReport(request, result, names)
+		if one != nil {
+			v.Check = newCheckView(f.checkEvery, one, result)
+			if !v.Check.EqualBits {
+				broken = errors.Join(broken, v.Check.broken(deployment, suspect(cmd.Context(), o, result.Plan, v.Check.Node)))
+			}
+		}
+		views = append(views, v)
+		if format == output.Table {
+			if err := v.write(env.Stdout); err != nil {
+				return err
+			}
+		}
+	}
+	if err := files.commit(cmd.Context(), f, request, last); err != nil {
+		return err
+	}
+	tellResult(cmd.ErrOrStderr(), chosen, last)
+	if format != output.Table {
+		if err := output.Write(env.Stdout, format, views); err != nil {
+			return err
+		}
+	}
+	return broken
+}
+
+// admittedRequest returns the request after checking that the deployment takes its size.
+func (f *runFlags) admittedRequest(cmd *cobra.Command, o *cmdutil.Client, deployment string) (picture.Request, *pb.DeploymentStatus, error) {
+	request, status, err := f.request(cmd, o, deployment)
+	if err != nil {
+		return request, nil, err
+	}
+	return request, status, admit(cmd.Context(), o, status.GetSpec(), request)
+}
+
+// request finds the deployment and its model and reads the text.
+func (f *runFlags) request(cmd *cobra.Command, o *cmdutil.Client, deployment string) (picture.Request, *pb.DeploymentStatus, error) {
+	var none picture.Request
+	d, err := f.find(cmd, o, deployment)
+	if err != nil {
+		return none, nil, err
+	}
+	r, err := f.of(cmd, o, d)
+	return r, d, err
+}
+
+// of is the request to a deployment.
+func (f *runFlags) of(cmd *cobra.Command, o *cmdutil.Client, d *pb.DeploymentStatus) (picture.Request, error) {
+	r, err := f.build(cmd, o, d)
+	if err == nil {
+		err = placedFor(d.GetSpec(), r)
+	}
+	if err != nil {
+		return picture.Request{}, err
+	}
+	return r, cmdutil.UsageError(r.Valid())
+}
+
+// build is the request as the flags have it.
+func (f *runFlags) build(cmd *cobra.Command, o *cmdutil.Client, d *pb.DeploymentStatus) (picture.Request, error) {
+	var none picture.Request
+	spec := d.GetSpec()
+	model, err := findModel(cmd, o, d)
+	if err != nil {
+		return none, err
+	}
+	strengths, err := runStrengths(cmd, o, ofBoth(d), f.loras)
+	if err != nil {
+		return none, err
+	}
+	second, err := f.second(d, model, strengths)
+	if err != nil {
+		return none, err
+	}
+	r := picture.Request{
+		LoRAs: of(strengths, spec), Second: second,
+		Deployment: spec.GetName(), Model: model, Width: f.width, Height: f.height, Seed: f.seed, Steps: f.steps,
+		SameNumerics: f.failover == failoverSame, CFG: f.cfg, Guidance: f.guidance, Scheduler: sampling.Scheduler(f.scheduler), Shift: f.shift,
+	}
+	if r.Width == 0 {
+		r.Width = int(spec.GetWorkload().GetDims()["width"])
+	}
+	if r.Height == 0 {
+		r.Height = int(spec.GetWorkload().GetDims()["height"])
+	}
+	if r.Frames = f.frames; r.Frames == 0 {
+		r.Frames = int(spec.GetWorkload().GetDims()["frames"])
+	}
+	if !cmd.Flags().Changed("shift") {
+		r.Shift = model.Shift
+	}
+	if model.Unguided && !cmd.Flags().Changed("guidance") {
+		r.Guidance = 0
+	}
+	cell := model.Latent.Pixels
+	if h, w := picture.Sides(r.Shape()); w*cell != int64(r.Width) || h*cell != int64(r.Height) {
+		fmt.Fprintf(cmd.ErrOrStderr(), "distorch: %dx%d pixels become %dx%d: a latent has whole cells of %dx%[5]d\n", r.Width, r.Height, w*cell, h*cell, cell)
+	}
+	if n := int(model.Latent.Frames); model.Video() && r.Frames > 1 && (r.Frames-1)%n != 0 {
+		whole := (r.Frames-1)/n*n + 1
+		fmt.Fprintf(cmd.ErrOrStderr(), "distorch: %d frames become %d: a latent has whole cells of %d frames behind the first\n", r.Frames, whole, n)
+	}
+	if err := f.text(cmd.Context(), &r); err != nil {
+		return none, err
+	}
+	if err := f.images(&r); err != nil {
+		return none, err
+	}
+	if warning := r.DropIgnoredReferences(); warning != "" {
+		fmt.Fprintln(cmd.ErrOrStderr(), "distorch:", warning)
+	}
+	return r, nil
+}
+
+// second is how the other model of a pair takes part; nil without one.
+func (f *runFlags) second(d *pb.DeploymentStatus, model picture.Model, strengths []picture.LoRA) (*picture.Second, error) {
+	s, name := d.GetSecond(), d.GetSpec().GetName()
+	switch {
+	case s == nil:
+		return nil, nil
+	case model.Experts == nil:
+		return nil, cmdutil.InfeasibleError(fmt.Errorf("deployment %s: this distorch does not know when the second model of %s takes over; install a newer one", name, model.Variant))
+	case !s.Ready:
+		return nil, fmt.Errorf("deployment %s is not ready: %s", s.GetSpec().GetName(), s.Message)
+	case f.checkEvery > 0:
+		return nil, cmdutil.UsageError(fmt.Errorf("--check-every: deployment %s has two models, and one is checked at a time: deploy it by itself", name))
+	}
+	return &picture.Second{Deployment: s.GetSpec().GetName(), Boundary: model.Experts.Boundary, LoRAs: of(strengths, s.GetSpec())}, nil
+}
+
+// ofBoth is a deployment's spec with the LoRAs of both models of a pair.
+func ofBoth(d *pb.DeploymentStatus) *pb.DeploymentSpec {
+	spec := proto.CloneOf(d.GetSpec())
+	for _, l := range d.GetSecond().GetSpec().GetLoras() {
+		if !slices.ContainsFunc(spec.Loras, func(x *pb.LoRA) bool { return x.Id == l.Id }) {
+			spec.Loras = append(spec.Loras, l)
+		}
+	}
+	return spec
+}
+
+// of are the strengths of the LoRAs that a deployment has.
+func of(all []picture.LoRA, spec *pb.DeploymentSpec) []picture.LoRA {
+	return slices.DeleteFunc(slices.Clone(all), func(l picture.LoRA) bool {
+		return !slices.ContainsFunc(spec.GetLoras(), func(x *pb.LoRA) bool { return x.Id == l.ID })
+	})
+}
+
+// placedFor refuses references and a mask that the deployment has no room for,
+// with the workload that has.
+func placedFor(spec *pb.DeploymentSpec, r picture.Request) error {
+	placed := spec.GetWorkload().GetDims()
+	more := besides(r, placed)
+	if len(more) == 0 || r.Model.Fits(placed, r.Dims()) {
+		return nil
+	}
+	needed := maps.Clone(placed)
+	maps.Copy(needed, more)
+	return cmdutil.UsageError(fmt.Errorf("deployment %s is placed for %s; for this request deploy it again with --workload %s", spec.GetName(), deployspec.FormatWorkload(placed), deployspec.FormatWorkload(needed)))
+}
+
+// images reads the files of latents.
+func (f *runFlags) images(r *picture.Request) error {
+	r.RefMethod = f.refMethod
+	for _, path := range f.references {
+		l, err := r.Model.ReadLatent(path)
+		if err != nil {
+			return err
+		}
+		r.References = append(r.References, l)
+	}
+	most := r.Model.References.Most
+	if len(f.references) > 0 && most == 0 {
+		return cmdutil.UsageError(fmt.Errorf("--reference: %s takes none; leave it out", r.Model.Variant))
+	}
+	if len(f.references) > most {
+		return cmdutil.UsageError(fmt.Errorf("%d times --reference: at most %d are taken", len(f.references), most))
+	}
+	switch {
+	case len(f.inputs) == 0 && r.Model.Beside.Channels > 0:
+		return cmdutil.UsageError(fmt.Errorf("%s takes an image beside the noise; give --input FILE", r.Model.Variant))
+	case len(f.inputs) > 0 && r.Model.Beside.Channels == 0 && len(r.Model.Given) == 0:
+		return cmdutil.UsageError(fmt.Errorf("--input: %s takes nothing beside text, references and noise; leave it out", r.Model.Variant))
+	}
+	var err error
+	if r.Given, err = r.Model.ReadGiven(f.inputs, r.Width, r.Height, r.Frames); len(f.inputs) == 0 {
+		return cmdutil.UsageError(err) // an --input is missing
+	}
+	return err
+}
+
+func (f *runFlags) text(ctx context.Context, r *picture.Request) (err error) {
+	if f.out != "" && !r.Model.Demo && f.comfy.address == "" {
+		return cmdutil.UsageError(fmt.Errorf("--out: distorch has no VAE for %s; have a ComfyUI decode it with --comfy, or use --save-latent", r.Model.Name))
+	}
+	from := f.conditioning
+	switch {
+	case f.comfy.address != "":
+		if f.encoded == "" {
+			if f.encoded, err = f.comfy.encode(ctx, r.Model, f.prompt, r.NeedsNegative()); err != nil {
+				return err
+			}
+		}
+		from = f.encoded
+	case f.prompt != "":
+		if !r.Model.Demo {
+			return cmdutil.UsageError(fmt.Errorf("--prompt: distorch has no text encoder for %s; have a ComfyUI encode it with --comfy, or give what one gave with --conditioning FILE.safetensors", r.Model.Name))
+		}
+		positive, negative, err := picture.Prompt(f.prompt)
+		r.Text, r.Negative = positive, &negative
+		return cmdutil.UsageError(err)
+	}
+	positive, negative, err := r.Model.Conditioning(from)
+	if err != nil {
+		return err
+	}
+	for _, text := range []*picture.Text{&positive, negative} {
+		if text == nil {
+			continue
+		}
+		if err := r.Model.CheckText(*text); err != nil {
+			return cmdutil.UsageError(fmt.Errorf("conditioning %s: %w", from, err))
+		}
+	}
+	r.Text, r.Negative = positive, negative
+	if r.NeedsNegative() && negative == nil {
+		return cmdutil.UsageError(fmt.Errorf("--cfg %g needs the tensors %s in %s", f.cfg, r.Model.NegativeNames(), from))
+	}
+	return nil
+}
+
+func findModel(cmd *cobra.Command, o *cmdutil.Client, d *pb.DeploymentStatus) (picture.Model, error) {
+	spec := d.GetSpec()
+	answer, err := cmdutil.Call(cmd.Context(), o, "list models", o.Control.ListModels, &pb.ListModelsRequest{})
+	if err != nil {
+		return picture.Model{}, err
+	}
+	for _, m := range answer.Models {
+		if m.GetRecord().GetId() == spec.GetModel() {
+			if m.Record.HyperParameters == nil {
+				m.Record.HyperParameters = map[string]string{}
+			}
+			for _, l := range d.GetPlan().GetLoras() {
+				if !l.GetBrought() { // the endpoint pads the inputs that a client's LoRA widens
+					maps.Copy(m.Record.HyperParameters, l.GetHyperParameters())
+				}
+			}
+			model, err := picture.NewModel(m.Record)
+			return model, cmdutil.InfeasibleError(err)
+		}
+	}
+	return picture.Model{}, cmdutil.NotFoundError(fmt.Errorf("deployment %s: its model %s is not known to the cluster any more", spec.GetName(), spec.GetModelName()))
+}

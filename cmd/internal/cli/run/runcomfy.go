@@ -1,0 +1,261 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package run
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"crypto/sha256"
+	"errors"
+	"fmt"
+	"image/png"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+
+	"github.com/spf13/cobra"
+
+	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
+	"github.com/distorch/distorch/cmd/internal/comfyui"
+	"github.com/distorch/distorch/cmd/internal/picture"
+	"github.com/distorch/distorch/model/demo"
+)
+
+// comfyFlags have a ComfyUI encode the text and decode the picture.
+type comfyFlags struct {
+	address  string
+	negative string
+	clips    []string
+	vae      string
+}
+
+func (c *comfyFlags) add(cmd *cobra.Command) {
+	flags := cmd.Flags()
+	flags.StringVar(&c.address, "comfy", "", "address of a ComfyUI with distorch's node pack, which encodes the --prompt and decodes the picture, such as http://127.0.0.1:8188")
+	flags.StringVar(&c.negative, "negative", "", "with --comfy: text that --cfg leads away from")
+	flags.StringArrayVar(&c.clips, "clip", nil, "with --comfy: file of a text encoder there; may be given several times (default: the model's usual ones)")
+	flags.StringVar(&c.vae, "vae", "", "with --comfy: file of the VAE there (default: the model's usual one)")
+}
+
+func (c *comfyFlags) check(prompt string) error {
+	switch {
+	case c.address == "" && (c.negative != "" || len(c.clips) > 0 || c.vae != ""):
+		return errors.New("--negative, --clip and --vae say what a ComfyUI is to do; name it with --comfy")
+	case c.address != "" && prompt == "":
+		return errors.New("--comfy encodes a --prompt; give one")
+	}
+	return nil
+}
+
+// Nodes of the prompts that a ComfyUI gets.
+const (
+	nodeModel    = "model"
+	nodeClip     = "clip"
+	nodePositive = "positive"
+	nodeNegative = "negative"
+	nodeLatent   = "latent"
+	nodeVAE      = "vae"
+	nodePicture  = "picture"
+	nodeVideo    = "video"
+	nodeSave     = "save"
+)
+
+// encode has the ComfyUI make the conditioning file of a text, and gives the file's
+// name here; it is to be removed.
+func (c *comfyFlags) encode(ctx context.Context, m picture.Model, prompt string, negative bool) (string, error) {
+	at, err := comfyui.New(c.address)
+	if err != nil {
+		return "", cmdutil.UsageError(err)
+	}
+	nodes := map[string]comfyui.Node{
+		nodeModel: {Class: "DistorchLoadDiffusionModel", Inputs: map[string]any{"model": m.Name, "dtype": "default", "virtual_vram_gb": 0, "allocation": ""}},
+		nodeSave:  {Class: "DistorchSaveConditioning", Inputs: map[string]any{"model": comfyui.From(nodeModel, 0), "positive": comfyui.From(nodePositive, 0), "filename_prefix": "distorch/text"}},
+	}
+	text := func(s string) comfyui.Node {
+		return comfyui.Node{Class: "CLIPTextEncode", Inputs: map[string]any{"text": s, "clip": comfyui.From(nodeClip, 0)}}
+	}
+	if m.Demo {
+		if c.vae != "" || len(c.clips) > 0 {
+			return "", cmdutil.UsageError(errors.New("--clip and --vae: the demo model needs neither; leave them out"))
+		}
+		text = func(s string) comfyui.Node {
+			return comfyui.Node{Class: "DistorchDemoText", Inputs: map[string]any{"prompt": s}}
+		}
+	} else if nodes[nodeClip], err = c.loader(ctx, at, m); err != nil {
+		return "", err
+	}
+	nodes[nodePositive] = text(prompt)
+	if negative {
+		nodes[nodeNegative] = text(c.negative)
+		nodes[nodeSave].Inputs["negative"] = comfyui.From(nodeNegative, 0)
+	}
+	files, err := at.Run(ctx, nodes, "conditioning")
+	if err != nil {
+		return "", fromComfy(err)
+	}
+	content, err := at.Fetch(ctx, files[0])
+	if err != nil {
+		return "", fromComfy(err)
+	}
+	f, err := os.CreateTemp("", "distorch-text-*.safetensors")
+	if err != nil {
+		return "", err
+	}
+	_, err = f.Write(content)
+	if err = errors.Join(err, f.Close()); err != nil {
+		return "", errors.Join(err, os.Remove(f.Name()))
+	}
+	return f.Name(), nil
+}
+
+// loader is the node that loads the model's text encoders.
+func (c *comfyFlags) loader(ctx context.Context, at *comfyui.Client, m picture.Model) (comfyui.Node, error) {
+	var none comfyui.Node
+	if m.Companions.Type == "" {
+		return none, cmdutil.InfeasibleError(fmt.Errorf("--comfy: how the text of %s is encoded is not known here; save it in ComfyUI with Save Conditioning (distorch) and give the file with --conditioning", m.Variant))
+	}
+	want := m.Companions.Encoders
+	class := []string{"CLIPLoader", "DualCLIPLoader", "TripleCLIPLoader"}[len(want)-1]
+	input := func(i int) string {
+		if len(want) == 1 {
+			return "clip_name"
+		}
+		return fmt.Sprintf("clip_name%d", i+1)
+	}
+	if n := len(c.clips); n > 0 && n != len(want) {
+		return none, cmdutil.UsageError(fmt.Errorf("--clip %d times: %s has %d text encoders (%s)", n, m.Variant, len(want), strings.Join(want, ", ")))
+	}
+	there, err := at.Choices(ctx, class, input(0))
+	if err != nil {
+		return none, fromComfy(err)
+	}
+	node := comfyui.Node{Class: class, Inputs: map[string]any{}}
+	if len(want) < 3 {
+		node.Inputs["type"] = m.Companions.Type
+	}
+	for i, part := range want {
+		name, ok := comfyui.Pick(there, part)
+		if len(c.clips) > 0 {
+			name, ok = c.clips[i], true
+		}
+		if !ok {
+			return none, cmdutil.NotFoundError(fmt.Errorf("--comfy: that ComfyUI has no text encoder %s in models/text_encoders, which %s takes; put it there, or name the file with --clip", part, m.Variant))
+		}
+		node.Inputs[input(i)] = name
+	}
+	return node, nil
+}
+
+// decodes checks, before any step is made, that the ComfyUI has what decode needs.
+func (c *comfyFlags) decodes(ctx context.Context, m picture.Model) error {
+	if m.Demo {
+		return nil
+	}
+	at, err := comfyui.New(c.address)
+	if err != nil {
+		return cmdutil.UsageError(err)
+	}
+	_, err = c.vaeFile(ctx, at, m)
+	return err
+}
+
+// vaeFile is the model's VAE as that ComfyUI calls it.
+func (c *comfyFlags) vaeFile(ctx context.Context, at *comfyui.Client, m picture.Model) (string, error) {
+	there, err := at.Choices(ctx, "VAELoader", "vae_name")
+	if err != nil {
+		return "", fromComfy(err)
+	}
+	if c.vae != "" {
+		if !slices.Contains(there, c.vae) {
+			return "", cmdutil.NotFoundError(fmt.Errorf("--vae %s: that ComfyUI has no such file in models/vae; it has %s", c.vae, cmp.Or(cmdutil.JoinFew(there), "none")))
+		}
+		return c.vae, nil
+	}
+	file, ok := comfyui.Pick(there, m.Companions.VAE)
+	if !ok {
+		return "", cmdutil.NotFoundError(fmt.Errorf("--comfy: that ComfyUI has no VAE %s in models/vae, which %s takes; put it there, or name the file with --vae", m.Companions.VAE, m.Variant))
+	}
+	return file, nil
+}
+
+// decodable finds out before the first step whether the ComfyUI can decode the result.
+func (f *runFlags) decodable(ctx context.Context, r picture.Request) error {
+	if f.out == "" || f.comfy.address == "" {
+		return nil
+	}
+	return f.comfy.decodes(ctx, r.Model)
+}
+
+// decode has the ComfyUI make a picture or video of a file of a latent.
+func (c *comfyFlags) decode(ctx context.Context, m picture.Model, latent []byte) ([]byte, error) {
+	at, err := comfyui.New(c.address)
+	if err != nil {
+		return nil, cmdutil.UsageError(err)
+	}
+	name, err := at.Put(ctx, fmt.Sprintf("distorch-%x.latent", sha256.Sum256(latent)), latent)
+	if err != nil {
+		return nil, fromComfy(err)
+	}
+	nodes := map[string]comfyui.Node{
+		nodeLatent:  {Class: "LoadLatent", Inputs: map[string]any{"latent": name}},
+		nodePicture: {Class: "VAEDecode", Inputs: map[string]any{"samples": comfyui.From(nodeLatent, 0), "vae": comfyui.From(nodeVAE, 0)}},
+		nodeSave:    {Class: "SaveImage", Inputs: map[string]any{"images": comfyui.From(nodePicture, 0), "filename_prefix": "distorch/picture"}},
+	}
+	if m.Demo {
+		nodes[nodePicture] = comfyui.Node{Class: "DistorchDemoPicture", Inputs: map[string]any{"samples": comfyui.From(nodeLatent, 0), "enlarge": demo.Zoom}}
+	} else {
+		file, err := c.vaeFile(ctx, at, m)
+		if err != nil {
+			return nil, err
+		}
+		nodes[nodeVAE] = comfyui.Node{Class: "VAELoader", Inputs: map[string]any{"vae_name": file}}
+	}
+	if m.Companions.Rate > 0 {
+		nodes[nodeVideo] = comfyui.Node{Class: "CreateVideo", Inputs: map[string]any{"images": comfyui.From(nodePicture, 0), "fps": m.Companions.Rate}}
+		nodes[nodeSave] = comfyui.Node{Class: "SaveVideo", Inputs: map[string]any{"video": comfyui.From(nodeVideo, 0), "filename_prefix": "distorch/video", "format": "mp4", "codec": "h264"}}
+	}
+	files, err := at.Run(ctx, nodes, "images")
+	if err != nil {
+		return nil, fromComfy(err)
+	}
+	content, err := at.Fetch(ctx, files[0])
+	return content, fromComfy(err)
+}
+
+// fromComfy gives an error its exit code.
+func fromComfy(err error) error {
+	if _, ok := errors.AsType[*comfyui.UnreachableError](err); ok {
+		return cmdutil.UnreachableError(err)
+	}
+	return err
+}
+
+// asJPEG is a picture that ComfyUI wrote as PNG.
+func asJPEG(content []byte) ([]byte, error) {
+	img, err := png.Decode(bytes.NewReader(content))
+	if err != nil {
+		return nil, fmt.Errorf("the picture from ComfyUI: %w", err)
+	}
+	return encodeJPEG(img)
+}
+
+// decoded writes what the ComfyUI makes of the latent. Where it makes nothing, the latent
+// is kept.
+func (f *runFlags) decoded(ctx context.Context, r picture.Request, to *cmdutil.OutFile, latent []byte) error {
+	content, err := f.comfy.decode(ctx, r.Model, latent)
+	if err == nil && jpegs(to.Path) {
+		content, err = asJPEG(content)
+	}
+	if err == nil {
+		return to.Commit(content)
+	}
+	to.Abort()
+	name := free(strings.TrimSuffix(to.Path, filepath.Ext(to.Path)), ".latent")
+	if written := os.WriteFile(name, latent, 0o666); written != nil {
+		return errors.Join(err, written)
+	}
+	return fmt.Errorf("%w; the latent is in %s", err, name)
+}

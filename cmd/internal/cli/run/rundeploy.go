@@ -1,0 +1,140 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package run
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"maps"
+	"strings"
+
+	"github.com/spf13/cobra"
+
+	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
+	"github.com/distorch/distorch/cmd/internal/cli/deploy"
+	"github.com/distorch/distorch/cmd/internal/cli/deployspec"
+	"github.com/distorch/distorch/cmd/internal/output"
+	"github.com/distorch/distorch/cmd/internal/picture"
+	"github.com/distorch/distorch/placement"
+	pb "github.com/distorch/distorch/proto/distorch/v1"
+)
+
+// demoSize are the pixels that the demo model was trained for.
+const demoSize = 128
+
+// loadCached returns a deployment. If it is a cache entry, it first has it loaded and waits for that.
+func loadCached(cmd *cobra.Command, o *cmdutil.Client, d *pb.DeploymentStatus) (*pb.DeploymentStatus, error) {
+	if d.GetCache() == nil {
+		return d, nil
+	}
+	return deploy.Wait(cmd.Context(), o, d.GetSpec(), output.NewProgress(cmd.ErrOrStderr()), func(d *pb.DeploymentStatus) bool {
+		return d.GetSecond() == nil || d.GetSecond().GetReady() || d.GetSecond().GetPlan().GetInfeasible() != ""
+	})
+}
+
+// find is the deployment of a name, or one that is made of the model of that name.
+func (f *runFlags) find(cmd *cobra.Command, o *cmdutil.Client, name string) (*pb.DeploymentStatus, error) {
+	status := func(name string) (*pb.DeploymentStatus, error) {
+		answer, err := cmdutil.Call(cmd.Context(), o, "", o.Control.Status, &pb.StatusRequest{Name: name})
+		if err != nil {
+			return nil, err
+		}
+		if len(answer.Deployments) != 1 {
+			return nil, cmdutil.NotFoundError(fmt.Errorf("no deployment %q here (`distorch deployments` lists them)", name))
+		}
+		return loadCached(cmd, o, answer.Deployments[0])
+	}
+	d, missing := status(name)
+	if cmdutil.ExitCode(missing) != cmdutil.ExitNotFound {
+		return d, missing
+	}
+	spec, plan, err := f.deployable(cmd, o, name)
+	if cmdutil.ExitCode(err) == cmdutil.ExitNotFound {
+		return nil, cmdutil.NotFoundError(fmt.Errorf("%w; %w", missing, err)) // nor a model
+	}
+	if err != nil {
+		return nil, err
+	}
+	there, err := status(spec.Name)
+	switch {
+	case err == nil && there.GetSpec().GetModel() == spec.Model:
+		return there, nil
+	case err == nil:
+		return nil, cmdutil.UsageError(fmt.Errorf("deployment %s has another model, %s; deploy this one under a name of its own: `distorch deploy NAME --model %s`", spec.Name, there.GetSpec().GetModelName(), name))
+	case cmdutil.ExitCode(err) != cmdutil.ExitNotFound:
+		return nil, err
+	}
+	if err := f.suit(cmd, o, spec, plan); err != nil {
+		return nil, err
+	}
+	spec, _, err = deploy.Submit(cmd.Context(), o, &pb.DeployRequest{Spec: spec})
+	if err != nil {
+		return nil, err
+	}
+	fmt.Fprintf(cmd.ErrOrStderr(), "distorch: there is no deployment %s, so the model of that name is deployed as %s; `distorch undeploy %[2]s` frees its memory\n", name, spec.Name)
+	d, err = deploy.WaitUsable(cmd.Context(), o, spec, output.NewProgress(cmd.ErrOrStderr()))
+	if cmdutil.IsInterrupt(err) {
+		return nil, fmt.Errorf("%w; deployment %s stays, and goes on loading", err, spec.Name)
+	}
+	return d, err
+}
+
+// deployable is a spec of the model that ref means, and a plan for it.
+func (f *runFlags) deployable(cmd *cobra.Command, o *cmdutil.Client, ref string) (*pb.DeploymentSpec, *pb.Plan, error) {
+	const usual = 1024
+	load, err := deployspec.Workload(fmt.Sprintf("%dx%d", cmp.Or(f.width, usual), cmp.Or(f.height, usual)))
+	if err != nil {
+		return nil, nil, err
+	}
+	spec := &pb.DeploymentSpec{Name: deployspec.DeploymentName(ref), Model: ref, Workload: load}
+	if f.cfg != 1 { // it compares the text with another, whatever the model is
+		spec.Objective = string(placement.ObjectivePair)
+	}
+	if f.frames > 0 {
+		spec.Workload.Dims["frames"] = int64(f.frames)
+	}
+	if err := deployspec.ResolveModels(cmd, o, spec); err != nil {
+		return nil, nil, err
+	}
+	planned, err := cmdutil.Call(cmd.Context(), o, "", o.Control.Plan, &pb.PlanRequest{Spec: spec})
+	if err != nil {
+		return nil, nil, err
+	}
+	spec.Model = planned.GetPlan().GetModel()
+	return spec, planned.GetPlan(), nil
+}
+
+// suit makes the spec large enough for this request.
+func (f *runFlags) suit(cmd *cobra.Command, o *cmdutil.Client, spec *pb.DeploymentSpec, plan *pb.Plan) error {
+	d := &pb.DeploymentStatus{Spec: spec, Plan: plan}
+	model, err := findModel(cmd, o, d)
+	if err != nil {
+		return err
+	}
+	if model.Demo {
+		spec.Workload.Dims["width"], spec.Workload.Dims["height"] = cmp.Or(int64(f.width), demoSize), cmp.Or(int64(f.height), demoSize)
+	}
+	if len(f.loras) > 0 {
+		return cmdutil.UsageError(errors.New("--lora: a LoRA is part of a deployment; deploy the model with it first: `distorch deploy NAME --model MODEL --lora FILE`"))
+	}
+	r, err := f.build(cmd, o, d)
+	if err != nil {
+		return err
+	}
+	maps.Copy(spec.Workload.Dims, besides(r, nil))
+	return nil
+}
+
+// besides are the words of a request's references, masks and the like that a
+// deployment with these words has no room for.
+func besides(r picture.Request, placed map[string]int64) map[string]int64 {
+	more := map[string]int64{}
+	for word, n := range r.Dims() {
+		if image := word == "attention_mask" || word == "text_padding" || word == "connected_tokens" || strings.HasPrefix(word, "ref") && !r.Model.Choice(word) || r.Gives(word); image && n > placed[word] {
+			more[word] = n
+		}
+	}
+	return more
+}

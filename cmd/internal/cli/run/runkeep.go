@@ -1,0 +1,154 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package run
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+
+	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
+	"github.com/distorch/distorch/cmd/internal/picture"
+	pb "github.com/distorch/distorch/proto/distorch/v1"
+)
+
+// Kinds of files that a run writes.
+const (
+	kindPicture = "picture"
+	kindLatent  = "latent"
+)
+
+func pictureNames() []string { return []string{".png", ".jpg", ".jpeg"} }
+
+// otherPictures are names of pictures that are not written here.
+func otherPictures() []string {
+	return []string{".webp", ".gif", ".bmp", ".tif", ".tiff", ".avif", ".jxl", ".mp4", ".webm"}
+}
+
+// kindOf is what a file is by its first bytes; empty where it is neither, or is not
+// there.
+func kindOf(path string) string {
+	f, err := os.Open(path)
+	if err != nil {
+		return ""
+	}
+	defer f.Close()
+	head := make([]byte, 9)
+	n, _ := io.ReadFull(f, head)
+	switch start := string(head[:n]); {
+	case strings.HasPrefix(start, "\x89PNG"), strings.HasPrefix(start, "\xff\xd8\xff"), strings.HasPrefix(start, "RIFF"), strings.HasPrefix(start, "GIF8"):
+		return kindPicture
+	case n == len(head) && head[8] == '{' && head[7] == 0:
+		return kindLatent
+	}
+	return ""
+}
+
+// ofKind refuses a file whose name or content says that it is of the other kind.
+func ofKind(flag, path, kind string) error {
+	if path == "" {
+		return nil
+	}
+	end := strings.ToLower(filepath.Ext(path))
+	says := ""
+	if slices.Contains(append(pictureNames(), otherPictures()...), end) {
+		says = kindPicture
+	}
+	switch is := kindOf(path); {
+	case kind == kindPicture && slices.Contains(otherPictures(), end):
+		return cmdutil.UsageError(fmt.Errorf("%s %s: pictures are written as PNG or JPEG; call it %s.png", flag, path, strings.TrimSuffix(path, filepath.Ext(path))))
+	case kind == kindLatent && says == kindPicture:
+		return cmdutil.UsageError(fmt.Errorf("%s %s: what is written there is a latent, no picture; call it %s.latent", flag, path, strings.TrimSuffix(path, filepath.Ext(path))))
+	case is != "" && is != kind:
+		return cmdutil.UsageError(fmt.Errorf("%s %s: a %s of that name is there, and a %s would take its place; choose another name", flag, path, is, kind))
+	}
+	return nil
+}
+
+// keep chooses a file for the result where no flag names one; chosen is its name. A
+// program, which reads JSON, gets the files that it asks for.
+func (f *runFlags) keep(r picture.Request, person bool) (chosen string, err error) {
+	video := r.Model.Companions.Rate > 0 && f.comfy.address != ""
+	if ends := strings.EqualFold(filepath.Ext(f.out), ".mp4"); video && f.out != "" && !ends {
+		return "", cmdutil.UsageError(fmt.Errorf("--out %s: %s makes videos; call it %s.mp4", f.out, r.Model.Variant, strings.TrimSuffix(f.out, filepath.Ext(f.out))))
+	}
+	picture := f.out
+	if video {
+		picture = ""
+	}
+	if err := errors.Join(ofKind("--out", picture, kindPicture), ofKind("--save-latent", f.saveLatent, kindLatent)); err != nil {
+		return "", err
+	}
+	if f.out != "" || f.saveLatent != "" || f.saveSteps != "" || !person {
+		return "", nil
+	}
+	name, end := &f.saveLatent, ".latent"
+	switch {
+	case video:
+		name, end = &f.out, ".mp4"
+	case r.Model.Demo || f.comfy.address != "":
+		name, end = &f.out, ".png"
+	}
+	*name = free(r.Deployment, end)
+	return *name, nil
+}
+
+// admit asks the coordinator about a request that exceeds the deployment's workload in some
+// dimension, so that a refused request reserves no disk space. Only the coordinator knows whether
+// such a request fits.
+func admit(ctx context.Context, o *cmdutil.Client, spec *pb.DeploymentSpec, r picture.Request) error {
+	placed := spec.GetWorkload().GetDims()
+	if int64(r.Width) <= placed["width"] && int64(r.Height) <= placed["height"] && int64(r.Frames) <= max(1, placed["frames"]) {
+		return nil
+	}
+	return cmdutil.FromRPC("", picture.Admit(ctx, o.Endpoint, r))
+}
+
+// prepare takes room for the files of a run, before any step is made; chosen is the one
+// that no flag names.
+func (f *runFlags) prepare(ctx context.Context, w io.Writer, r picture.Request, person bool) (files runFiles, chosen string, err error) {
+	if chosen, err = f.keep(r, person); err != nil {
+		return files, "", err
+	}
+	files, err = f.reserve(ctx, r)
+	if err != nil && ctx.Err() == nil && chosen != "" { // nobody asked for it
+		fmt.Fprintf(w, "distorch: the result will not be kept: %v\n", err)
+		return files, "", nil
+	}
+	return files, chosen, err
+}
+
+// tellResult says where the result is, if nobody named a file, and what is wrong with it.
+func tellResult(w io.Writer, chosen string, r *picture.Result) {
+	if chosen != "" {
+		fmt.Fprintf(w, "distorch: the result is in %s; --out and --save-latent choose another file\n", chosen)
+	}
+	if !numbers(r.Latent) {
+		tellDamaged(w)
+	}
+}
+
+// tellDamaged says what to do about a latent that has values which are no numbers.
+func tellDamaged(w io.Writer) {
+	fmt.Fprintln(w, "distorch: the latent has values that are no numbers, so the checkpoint or a LoRA is damaged: run with every LoRA at 0 to see which, and download that file again")
+}
+
+// free is a name that no file has, and that no run which is under way has claimed.
+func free(base, end string) string {
+	name := base + end
+	for n := 2; ; n++ {
+		_, err := os.Lstat(name)
+		claimed, _ := filepath.Glob(filepath.Join(filepath.Dir(name), "."+filepath.Base(name)+".*.part")) //nolint:errcheck // nobody claims what is no pattern
+		if errors.Is(err, fs.ErrNotExist) && len(claimed) == 0 || n > 1e6 {
+			return name
+		}
+		name = fmt.Sprintf("%s-%d%s", base, n, end)
+	}
+}

@@ -1,0 +1,220 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package run
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"path/filepath"
+	"slices"
+	"strings"
+	"sync/atomic"
+	"time"
+
+	"github.com/spf13/cobra"
+	"golang.org/x/sync/errgroup"
+
+	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
+	"github.com/distorch/distorch/cmd/internal/cli/deploy"
+	"github.com/distorch/distorch/cmd/internal/cli/planview"
+	"github.com/distorch/distorch/cmd/internal/output"
+	"github.com/distorch/distorch/cmd/internal/picture"
+	"github.com/distorch/distorch/placement"
+	pb "github.com/distorch/distorch/proto/distorch/v1"
+)
+
+// maxCount bounds the pictures of one run: each has its room on the disk before the first step.
+const maxCount = 1000
+
+// checkCount refuses flags that say nothing of several pictures.
+func (f *runFlags) checkCount() error {
+	switch {
+	case f.count < 1 || f.count > maxCount:
+		return fmt.Errorf("--count %d: want 1 to %d", f.count, maxCount)
+	case f.count == 1:
+		return nil
+	case f.repeat > 1:
+		return errors.New("--count makes different pictures, --repeat the same one again; use one of them")
+	case f.checkEvery > 0:
+		return errors.New("--check-every checks one picture; leave --count out")
+	case f.saveSteps != "":
+		return errors.New("--save-steps keeps the steps of one picture; leave --count out")
+	}
+	return nil
+}
+
+// oneOfMany is one of several pictures that differ in their seeds.
+type oneOfMany struct {
+	flags   runFlags // with its own files
+	request picture.Request
+	files   runFiles
+	result  *picture.Result // without the latent, which its files have
+	damaged bool            // the latent has values that are no numbers
+	unkept  error           // why its files were not written
+}
+
+// sampleMany makes several pictures, as many at once as keep all pipelines of the deployment busy.
+func sampleMany(env *cmdutil.Env, cmd *cobra.Command, o *cmdutil.Client, d *pb.DeploymentStatus, request picture.Request, f *runFlags, format output.Format) error {
+	names, err := cmdutil.FetchNodeNames(cmd, o)
+	if err != nil {
+		return err
+	}
+	progress := output.NewProgress(env.Stderr)
+	if d.GetPlan() == nil { // a new deployment; its plan says how many to make at once
+		if d, err = deploy.WaitUsable(cmd.Context(), o, d.GetSpec(), progress); err != nil {
+			return err
+		}
+	}
+	all := make([]oneOfMany, f.count)
+	defer func() {
+		for i := range all {
+			all[i].files.abort()
+		}
+	}()
+	for i := range all {
+		p := &all[i]
+		p.flags, p.request = *f, request
+		p.request.Seed += uint64(i)
+		p.flags.out, p.flags.saveLatent = numbered(f.out, i, f.count), numbered(f.saveLatent, i, f.count)
+		if p.files, _, err = p.flags.prepare(cmd.Context(), cmd.ErrOrStderr(), p.request, format == output.Table); err != nil {
+			return err
+		}
+	}
+	if err := all[0].flags.decodable(cmd.Context(), request); err != nil {
+		return err
+	}
+	if format == output.Table {
+		if err := planview.New(d.GetPlan(), names).Write(env.Stdout); err != nil {
+			return err
+		}
+	}
+	took, err := makeAll(cmd.Context(), o, all, atOnce(d, request), progress)
+	if err != nil {
+		return err
+	}
+	if slices.ContainsFunc(all, func(p oneOfMany) bool { return p.damaged }) {
+		tellDamaged(cmd.ErrOrStderr())
+	}
+	if format == output.Table {
+		return writeMany(env.Stdout, d, all, took)
+	}
+	views := []*Report{}
+	for i := range all {
+		views = append(views, NewReport(all[i].request, all[i].result, names))
+		views[i].Files = all[i].written()
+	}
+	return output.Write(env.Stdout, format, views)
+}
+
+// makeAll makes the pictures, so many at once, and says how long that took. Each is kept as soon as it is done.
+func makeAll(ctx context.Context, o *cmdutil.Client, all []oneOfMany, most int, progress *output.Progress) (time.Duration, error) {
+	defer progress.Done()
+	began, steps := time.Now(), len(all)*all[0].request.Steps
+	watch := newLookout(progress, steps)
+	defer watch.start(ctx, o, all[0].request)()
+	var done atomic.Int64
+	group, ctx := errgroup.WithContext(ctx)
+	group.SetLimit(most)
+	for i := range all {
+		p := &all[i]
+		p.request.Repeated, p.request.Changed = watch.repeated, watch.changed
+		p.request.Stepped = func(_, _ int, took time.Duration) { watch.stepped(int(done.Add(1)), steps, took) }
+		group.Go(func() (err error) {
+			if p.result, err = picture.Sample(ctx, o.Endpoint, p.request); err != nil {
+				return fmt.Errorf("picture %d of %d (seed %d): %w", i+1, len(all), p.request.Seed, cmdutil.FromRPC("", err))
+			}
+			p.unkept = p.files.commit(ctx, &p.flags, p.request, p.result) // a reason to end no other picture
+			p.damaged, p.result.Latent = !numbers(p.result.Latent), nil
+			return nil
+		})
+	}
+	err := group.Wait()
+	for i := range all {
+		err = errors.Join(err, all[i].unkept)
+	}
+	return time.Since(began), err
+}
+
+// atOnce is how many pictures keep all pipelines busy: a forward for each of their stages, as far as there are slots,
+// and one that waits where there are several.
+func atOnce(d *pb.DeploymentStatus, r picture.Request) int {
+	stages := map[uint32]int{}
+	for _, s := range d.GetPlan().GetStages() {
+		stages[s.Pipeline]++
+	}
+	forwards := min(len(stages)-1, 1)
+	for _, n := range stages {
+		forwards += min(n, max(int(d.GetSpec().GetWorkload().GetInFlight()), 1))
+	}
+	if r.NeedsNegative() {
+		forwards = (forwards + 1) / 2
+	}
+	return max(forwards, 1)
+}
+
+// numbered is the name of a file for the i-th of n pictures: fox.png, fox-03.png.
+func numbered(name string, i, n int) string {
+	if name == "" {
+		return ""
+	}
+	end := filepath.Ext(name)
+	return fmt.Sprintf("%s-%0*d%s", strings.TrimSuffix(name, end), len(fmt.Sprint(n)), i+1, end)
+}
+
+// written are the picture's files.
+func (p *oneOfMany) written() (out []string) {
+	for _, name := range []string{p.flags.out, p.flags.saveLatent} {
+		if name != "" {
+			out = append(out, name)
+		}
+	}
+	return out
+}
+
+// writeMany shows what came out, and what all nodes did for it.
+func writeMany(w io.Writer, d *pb.DeploymentStatus, all []oneOfMany, took time.Duration) error {
+	p, rows := &cmdutil.Printer{W: w}, [][]string{}
+	var first, second picture.Part // of a pair's models
+	var numerics []string
+	for i := range all {
+		r := all[i].result
+		rows = append(rows, []string{
+			fmt.Sprint(all[i].request.Seed), output.Duration(r.Median()), cmp.Or(strings.Join(all[i].written(), ", "), "-"), r.Digest,
+		})
+		first.Add(&r.Part)
+		if r.After != nil {
+			second.Add(&r.After.Part)
+		}
+		if !slices.Contains(numerics, r.Numerics) {
+			numerics = append(numerics, r.Numerics)
+		}
+	}
+	each := took / time.Duration(len(all))
+	p.Line("%d pictures in %s, one every %s%s", len(all), output.Duration(took), output.Duration(each), queueForecast(d, all[0].request))
+	p.Table([]string{"SEED", "STEP", "FILE", "DIGEST"}, rows)
+	WriteAgents(p, newAgentViews(&first))
+	if second.Forwards > 0 {
+		p.Line("deployment %s, for low noise levels:", all[0].request.Second.Deployment)
+		WriteAgents(p, newAgentViews(&second))
+	}
+	for _, n := range numerics {
+		p.Line("numerics: %s", n)
+	}
+	return p.Err
+}
+
+// queueForecast is how often a picture of a queue is done by the plan, where that was made for one.
+func queueForecast(d *pb.DeploymentStatus, r picture.Request) string {
+	if d.GetPlan().GetObjective() != string(placement.ObjectiveThroughput) || r.Second != nil {
+		return ""
+	}
+	forwards := r.Steps
+	if r.NeedsNegative() {
+		forwards *= 2
+	}
+	return fmt.Sprintf("; forecast of a queue %s", output.Seconds(float64(forwards)*d.GetPlan().GetForecast().GetStepSeconds()))
+}
