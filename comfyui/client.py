@@ -52,7 +52,7 @@ class Call:
 
     def check(self):
         if self.cancelled.is_set():
-            raise Cancelled("given up", "canceled")
+            raise Cancelled("cancelled", "canceled")
 
 
 def hang_up(connection):
@@ -121,7 +121,7 @@ class Client:
             self._context.load_verify_locations(cadata=connection.ca)
         except (ssl.SSLError, ValueError):
             raise ClusterError(
-                f"the connection line of {connection.source} holds no usable certificate; {NEW_LINE}", "bad_connection"
+                f"the connection line in {connection.source} has no usable certificate; {NEW_LINE}", "bad_connection"
             ) from None
         self._lock = threading.Lock()
         self._idle: list[tuple[int, _Connection]] = []
@@ -343,7 +343,7 @@ def _object(body):
         return json.loads(bytes(body)) if body else {}
     except ValueError:
         raise ClusterError(
-            f"the cluster answered with what is no JSON: {bytes(body[:80])!r}; is the port of the connection line another program's?",
+            f"the cluster's answer is not JSON: {bytes(body[:80])!r}; check that no other program uses the port in the connection line",
             "internal",
         ) from None
 
@@ -375,9 +375,9 @@ def _error(status: int, body, source: str) -> ClusterError:
     if not message and code == "unauthenticated":  # an answer to HEAD has no words
         message = f"its token is unknown, revoked or expired; {NEW_LINE}"
     if not message:
-        message = f"the cluster answered with status {status} and no explanation; the coordinator's log has more"
+        message = f"the cluster answered with status {status} and no explanation; see the coordinator's log"
     if code == "unauthenticated":
-        message = f"the cluster does not accept the connection line of {source}: {message}"
+        message = f"the cluster does not accept the connection line in {source}: {message}"
     return ClusterError(message, code, details if isinstance(details, dict) else {})
 
 
@@ -385,23 +385,23 @@ def _unreachable(failures, source: str) -> ClusterError:
     for _, e in failures:
         if isinstance(e, ssl.SSLCertVerificationError):
             return Unreachable(
-                f"what answers at the address of {source} is not the cluster that its line names ({e.verify_message}); {NEW_LINE}",
+                f"the server at the address in {source} is not the cluster that issued this connection line ({e.verify_message}); {NEW_LINE}",
                 "unavailable",
             )
     said = "; ".join(f"{host}:{port}: {_why(e)}" for (host, port), e in failures)
     return Unreachable(
-        f"the cluster of {source} does not answer ({said}); see that its coordinator is running and the port open from here",
+        f"the cluster of {source} does not answer ({said}); check that its coordinator is running and that no firewall blocks the port",
         "unavailable",
     )
 
 
 def _why(e: Exception) -> str:
     if isinstance(e, TimeoutError):
-        return "no answer in time"
+        return "timed out"
     if isinstance(e, ConnectionRefusedError):
         return "connection refused"
     if isinstance(e, http.client.IncompleteRead):
-        return "the answer broke off"
+        return "the response was cut off"
     if getattr(e, "reason", "") == "WRONG_VERSION_NUMBER":
-        return "another program, which does not speak TLS, has this port"
+        return "another program, which does not use TLS, listens on this port"
     return getattr(e, "strerror", None) or str(e) or type(e).__name__

@@ -100,7 +100,7 @@ class Cluster:
         if known is None:
             refresh.join(FIRST_SECONDS)
         with self._lock:
-            return self._listing or Listing(problem="the cluster has not answered yet; press R to read the lists again")
+            return self._listing or Listing(problem="the cluster has not answered yet; press R to refresh the list")
 
     def _fetch(self):
         try:
@@ -189,7 +189,7 @@ class Cluster:
         if any(d["name"] == name for d in deployments):
             return name, None
         if choice.endswith(DEPLOYMENT):
-            names = ", ".join(d["name"] for d in deployments) or "there is none"
+            names = ", ".join(d["name"] for d in deployments) or "it has none"
             raise ClusterError(
                 f"the cluster has no deployment {name} ({names}); choose one in the loader, or a model", "not_found"
             )
@@ -405,7 +405,7 @@ class Target:
             if covers(there.get("workload") or {}, workload):
                 return found
             workload = grown(workload, there.get("workload") or {})
-        log.info("distorch: placing %s as deployment %s for %s", self.model["name"], self.name, json.dumps(workload))
+        log.info("distorch: deploying %s as %s for the workload %s", self.model["name"], self.name, json.dumps(workload))
         path = "/v1/deployments/" + urllib.parse.quote(self.name, safe="")
         return self.cluster.client().send("PUT", path, self._spec(workload), 120, call, PATIENCE_SECONDS)
 
@@ -458,7 +458,7 @@ def _items(answer, key: str) -> list[dict]:
     found = answer.get(key) if isinstance(answer, dict) else answer
     if not isinstance(found, list) or not all(isinstance(v, dict) and isinstance(v.get("name"), str) for v in found):
         raise ClusterError(
-            f"the cluster's list of {key} has an unknown form; are this pack and the coordinator of one version?",
+            f"the cluster's list of {key} has an unknown format; install the same version of distorch and of this node pack",
             "internal",
         )
     return found

@@ -127,11 +127,11 @@ def _setting(user: str) -> str:
 def parse(line: str, source: str) -> Connection:
     """Reads distorch1. and base64url of {"a": [host:port], "ca": PEM, "t": secret}."""
     bad = ClusterError(
-        f"what {source} holds is no connection line ({PREFIX} and one long word); {NEW_LINE}", "bad_connection"
+        f"{source} does not hold a connection line ({PREFIX} followed by one long word); {NEW_LINE}", "bad_connection"
     )
     if JOIN in line:
         raise ClusterError(
-            f"what {source} holds lets a machine join the cluster, not ComfyUI; {NEW_LINE}", "bad_connection"
+            f"{source} holds a join token, which is for a PC, but ComfyUI needs a connection line; {NEW_LINE}", "bad_connection"
         )
     _, found, after = line.partition(PREFIX)
     if len(line) > LIMIT or not found:

@@ -44,7 +44,7 @@ class Vocabulary:
 
 
 class DemoText:
-    DESCRIPTION = "The conditioning of the demo checkpoint: five words such as large red circle on blue; empty is the unconditional text."
+    DESCRIPTION = "Encodes a prompt for the demo model. The prompt is five words, such as: large red circle on blue. Leave it empty for the negative prompt."
     CATEGORY, FUNCTION = "distorch/demo", "encode"
     RETURN_TYPES = ("CONDITIONING",)
 
@@ -60,7 +60,7 @@ class DemoText:
 
 
 class DemoPicture:
-    DESCRIPTION = "The picture of a latent of the demo checkpoint, without a VAE."
+    DESCRIPTION = "Decodes a latent of the demo model into an image. It needs no VAE."
     CATEGORY, FUNCTION = "distorch/demo", "decode"
     RETURN_TYPES = ("IMAGE",)
 
@@ -73,7 +73,7 @@ class DemoPicture:
         z = samples["samples"]
         if z.dim() != 4 or z.shape[1] < CHANNELS:
             raise ClusterError(
-                f"a latent {list(z.shape)} is not the demo checkpoint's; it has 16 channels", "bad_request"
+                f"the latent {list(z.shape)} is not from the demo model, which has 16 channels", "bad_request"
             )
         x = (z[:, :CHANNELS].float() - SHIFT) * SCALE
         picture = torch.nn.functional.pixel_shuffle(x, 2).movedim(1, -1)

@@ -38,7 +38,7 @@ def timeline(report: dict, forwards: int = 1) -> tuple[list[Row], float]:
         lines = [
             (
                 Row(name(s)),
-                Row("  copies of weights"),
+                Row("  weight transfers"),
                 Row(f"  to {part[i + 1].get('name', '')}" if i + 1 < len(part) else "  to the endpoint"),
             )
             for i, s in enumerate(part)
@@ -117,10 +117,10 @@ def legend(d, y: float, used: set):
     x = 16.0
     for colour, text in (
         (FORWARDS[0], "computes"),
-        (FORWARDS[1], "the second forward"),
+        (FORWARDS[1], "second call"),
         (WAITS, "waits for weights"),
-        (COPIES, "copies"),
-        (HOPS, "activations travel"),
+        (COPIES, "weight transfer"),
+        (HOPS, "activation transfer"),
     ):
         if colour in used:
             d.rectangle((x, y - 9, x + 18, y + 9), fill=colour)

@@ -39,7 +39,7 @@ def method_dims(info: dict[str, Any], name: str) -> dict[str, int]:
     if method not in methods and method not in (info.get("unsupported_reference_methods") or ()):
         method = info.get("other_reference_method")
     if method not in methods:
-        raise refuse.refusal([f"the reference method {name} ({', '.join(methods)} work)"])
+        raise refuse.refusal([f"the reference method {name} (supported: {', '.join(methods)})"])
     return {"ref_method": methods.index(method)} if len(methods) > 1 else {}
 
 
@@ -69,7 +69,7 @@ def marking_connected_text(model: Any, info: dict[str, Any]) -> Callable[..., di
         connected = text.shape[-1] == info["connected_text_width"] and not kwargs.get("unprocessed_ltxav_embeds")
         if not connected and not has_connectors:
             raise ClusterError(
-                f"distorch: {info.get('name')} has no text connectors, and this text has not passed any; "
+                f"distorch: {info.get('name')} has no text connectors, and the text encoder did not apply them; "
                 "choose a checkpoint that includes the connectors, or a text encoder that runs them",
                 "unsupported",
             )

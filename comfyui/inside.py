@@ -59,7 +59,7 @@ def guard(root: torch.nn.Module) -> None:
 
 @shown
 def _called(name: str, module, args):
-    raise refuse.refusal([f"a call of the model's own part {name}"])
+    raise refuse.refusal([f"a direct call of the model's submodule {name}"])
 
 
 def answer(root: torch.nn.Module, name: str):
@@ -76,7 +76,7 @@ def answer(root: torch.nn.Module, name: str):
     @functools.wraps(value)
     @shown
     def elsewhere(*args, **kwargs):
-        raise refuse.refusal([f"a call of the model's own {name}"])
+        raise refuse.refusal([f"a direct call of the model's method {name}"])
 
     return elsewhere
 
@@ -132,7 +132,7 @@ class Watch:
 def named(changes: dict[tuple[str, str], object]) -> list[str]:
     """What a refusal says of changes."""
     names = [f"the changed {attribute.strip('_')} of {part}" for part, attribute in changes]
-    return names[:SAID] + ([f"{len(names) - SAID} changes more"] if len(names) > SAID else [])
+    return names[:SAID] + ([f"{len(names) - SAID} more changes"] if len(names) > SAID else [])
 
 
 def _content(value):

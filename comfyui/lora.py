@@ -178,6 +178,6 @@ def _plain(t: torch.Tensor) -> torch.Tensor:
 
 def _refused(key: str, why: str) -> ClusterError:
     return ClusterError(
-        f"distorch cannot apply the patch of {key}: {why}; LoRA, LoHa, LoKr, DoRA and plain differences work, so merge this one into the checkpoint or leave it out",
+        f"distorch cannot apply the patch of {key}: {why}; only LoRA, LoHa, LoKr, DoRA and plain differences are supported, so merge this patch into the checkpoint or remove it",
         "unsupported",
     )

@@ -38,7 +38,7 @@ def placement_inputs() -> dict:
             list(DTYPES),
             {
                 "default": "default",
-                "tooltip": "Of the computation, where a model is deployed; default is the model's own choice.",
+                "tooltip": "The data type to compute in. The default is the model's own. It applies to a model, not to an existing deployment.",
             },
         ),
         "virtual_vram_gb": (
@@ -48,14 +48,14 @@ def placement_inputs() -> dict:
                 "min": 0.0,
                 "max": 1024.0,
                 "step": 0.1,
-                "tooltip": "Memory of donors to use instead of the compute device's, in GB; 0 places automatically.",
+                "tooltip": "How many GB of the model to offload from the GPU to other memory. With 0, distorch decides.",
             },
         ),
         "allocation": (
             "STRING",
             {
                 "default": "",
-                "tooltip": "An allocation string such as a/cuda:0,6gb;a/cpu,*; empty places automatically.",
+                "tooltip": "Places the model by hand. For example, den/cuda:0,6gb;den/cpu,* keeps 6 GB on the GPU of the PC den and the rest in its RAM. If empty, distorch decides.",
             },
         ),
     }
@@ -65,7 +65,7 @@ def wanted(dtype: str, virtual_vram_gb: float, allocation: str) -> dict:
     """The parts of a deployment's spec that a node's inputs say."""
     if virtual_vram_gb > 0 and allocation.strip():
         raise ClusterError(
-            "give virtual VRAM or an allocation string, not both: set virtual_vram_gb to 0 or empty allocation",
+            "give virtual VRAM or an allocation string, not both: set virtual_vram_gb to 0 or clear allocation",
             "bad_request",
         )
     out = {}
@@ -79,7 +79,7 @@ def wanted(dtype: str, virtual_vram_gb: float, allocation: str) -> dict:
 
 
 class LoadDiffusionModel:
-    DESCRIPTION = "A diffusion model that runs on a distorch cluster. Choose a deployment that is there, or a model: it is then deployed when the first step says how large the picture is, or at once for a workload."
+    DESCRIPTION = "Loads a diffusion model on a distorch cluster. Choose a model file, or a deployment (a model that is already loaded). A model file is loaded at the first step, when the image size is known, or at once if a workload is connected."
     CATEGORY, FUNCTION = CATEGORY, "load"
     RETURN_TYPES, RETURN_NAMES = ("MODEL",), ("MODEL",)
 
@@ -88,7 +88,7 @@ class LoadDiffusionModel:
         return {
             "required": {"model": choice(), **placement_inputs()},
             "optional": {
-                "workload": (WORKLOAD, {"tooltip": "The largest picture; without it the first step decides."})
+                "workload": (WORKLOAD, {"tooltip": "The largest image or video to reserve memory for. Without it, the size at the first step is used."})
             },
             "hidden": {"instead_of": ("STRING", {})},  # a file of this ComfyUI, as the coordinator's API gives it
         }
@@ -152,7 +152,7 @@ def model_of(deployment: dict) -> dict:
 def load_deployment(name: str, options: dict, workload):
     if options or workload:
         raise ClusterError(
-            f"deployment {name} is placed already, so dtype, virtual VRAM, allocation and workload have no meaning for it: leave them alone, or choose the model instead",
+            f"deployment {name} is already loaded, so dtype, virtual VRAM, allocation and workload do not apply to it: reset these inputs, or choose the model file instead",
             "bad_request",
         )
     found = CLUSTER.deployment(name)
@@ -162,7 +162,7 @@ def load_deployment(name: str, options: dict, workload):
 
 
 class Workload:
-    DESCRIPTION = "The largest request that a model is placed for. Connect it to Load Diffusion Model to deploy before the first step, or to Plan."
+    DESCRIPTION = "The largest image or video to reserve memory for. Connect it to Load Diffusion Model to load the model before the first step, or to Plan."
     CATEGORY, FUNCTION = CATEGORY, "make"
     RETURN_TYPES, RETURN_NAMES = (WORKLOAD,), ("workload",)
 
@@ -173,7 +173,7 @@ class Workload:
             "required": {
                 "width": ("INT", {"default": 1024, **extent}),
                 "height": ("INT", {"default": 1024, **extent}),
-                "frames": ("INT", {"default": 1, "min": 1, "max": 4096, "tooltip": "Of a clip; 1 for pictures."}),
+                "frames": ("INT", {"default": 1, "min": 1, "max": 4096, "tooltip": "Frames of a video. Use 1 for images."}),
                 "text_tokens": ("INT", {"default": 512, "min": 1, "max": 65536}),
                 "in_flight": (
                     "INT",
@@ -181,7 +181,7 @@ class Workload:
                         "default": 2,
                         "min": 1,
                         "max": 64,
-                        "tooltip": "Forwards at the same time; CFG above 1 has two a picture.",
+                        "tooltip": "How many model calls run at the same time. With CFG above 1, each image needs two.",
                     },
                 ),
             }
@@ -195,7 +195,7 @@ class Workload:
 
 
 class ClusterStatus:
-    DESCRIPTION = "The nodes, models and deployments of the cluster, and what the last runs measured."
+    DESCRIPTION = "Shows the cluster's PCs, models and deployments, and the speed of the last runs."
     CATEGORY, FUNCTION, OUTPUT_NODE = CATEGORY, "show", True
     RETURN_TYPES, RETURN_NAMES = ("STRING",), ("text",)
 
@@ -225,7 +225,7 @@ def status_text() -> str:
         lines.append(f"  {n['name']}: {n.get('state', '')}, {n.get('address', '')}")
         for d in n.get("devices") or []:
             if d.get("lost"):
-                lines.append(f"    {d.get('name', '')}: not used any more: {d['lost']}")
+                lines.append(f"    {d.get('name', '')}: no longer used: {d['lost']}")
                 continue
             lines.append(
                 f"    {d.get('name', '')}: {d.get('model') or d.get('kind', '')}, {size(d.get('memory') or 0)}, {size(d.get('free') or 0)} free; {', '.join(d.get('class') or [])}"
@@ -259,7 +259,7 @@ def listed(answer, key: str) -> list:
 
 
 class Plan:
-    DESCRIPTION = "How a model would be placed, in words and as a drawing of one step over time. Nothing is deployed."
+    DESCRIPTION = "Forecasts how a model would be split across the PCs and how fast it would run, as text and as a timeline of one step. It loads nothing."
     CATEGORY, FUNCTION, OUTPUT_NODE = CATEGORY, "plan", True
     RETURN_TYPES, RETURN_NAMES = ("STRING", "IMAGE"), ("text", "chart")
 
@@ -267,7 +267,7 @@ class Plan:
     def INPUT_TYPES(cls):
         return {
             "required": {"model": choice(ANY), **placement_inputs()},
-            "optional": {"workload": (WORKLOAD, {"tooltip": "1024x1024 with 512 tokens unless connected."})},
+            "optional": {"workload": (WORKLOAD, {"tooltip": "The size to plan for. The default is 1024x1024 with 512 text tokens."})},
         }
 
     @classmethod
@@ -297,6 +297,6 @@ class Plan:
         if not answer.get("feasible") and answer.get("message", "") not in text:
             text = "\n".join(t for t in (answer["message"], text) if t)
         if not answer.get("report"):
-            raise ClusterError(text or "the cluster gave no plan", "conflict")
+            raise ClusterError(text or "the cluster returned no plan", "conflict")
         forwards = 2 if (body["workload"] or {}).get("in_flight", 0) > 1 else 1
         return {"ui": {"text": (text,)}, "result": (text, gantt.draw(answer["report"], forwards))}

@@ -85,7 +85,7 @@ class RemotePatcher(comfy.model_patcher.ModelPatcher):
         preferences = [k for k in patches if isinstance(k, str) and k.endswith(PREFERENCE)]
         if preferences:
             log.info(
-                "distorch: %d layers prefer one of ComfyUI's ways to compute attention: the cluster has its own",
+                "distorch: the attention preference of %d layers is ignored: the cluster uses its own kernels",
                 len(preferences),
             )
             patches = {k: v for k, v in patches.items() if k not in preferences}
@@ -159,7 +159,7 @@ class RemotePatcher(comfy.model_patcher.ModelPatcher):
         if found is None or self.remote.watch.changes():
             raise refuse.refusal([f"the injection {key}"] + inside.named(changed))
         if key in self.distorch_injected:
-            log.warning("distorch: %s again: it replaces the one before, as it does on a local MODEL", key)
+            log.warning("distorch: the injection %s was added again and replaces the earlier one, as on a local MODEL", key)
         self.distorch_injected[key] = injections, found
 
     def get_injections(self, key):

@@ -18,17 +18,17 @@ from . import easycache, speed
 from .errors import ClusterError
 
 WAY_OUT = "remove the node that adds it, or use a local MODEL"
-WEIGHTS = "the weights of a distorch MODEL are on the cluster, so ComfyUI can neither merge nor save them, nor train with them; use a local MODEL for that"
-COPY = "a distorch MODEL cannot be copied with its weights, for several GPUs or for training: they are on the cluster, which spreads them over its devices itself; remove the node that does, or use a local MODEL"
+WEIGHTS = "the weights of a distorch MODEL are on the cluster, so ComfyUI cannot merge, save or train them; use a local MODEL for that"
+COPY = "a distorch MODEL cannot be copied for several GPUs or for training: its weights are on the cluster, which already splits them across its GPUs; remove the node that copies it, or use a local MODEL"
 
 SOURCES = {
-    "attn1_patch": "ToMe, HyperTile and alike",
-    "attn1_output_patch": "IPAdapter, NAG and alike",
-    "attn2_patch": "IPAdapter and alike",
-    "double_block": "a ControlNet patch and alike",
-    "dit": "SkipLayerGuidance, first-block caches and alike",
-    "attn1": "PAG, SAG and alike",
-    "attn2": "IPAdapter and alike",
+    "attn1_patch": "ToMe, HyperTile and similar",
+    "attn1_output_patch": "IPAdapter, NAG and similar",
+    "attn2_patch": "IPAdapter and similar",
+    "double_block": "a ControlNet patch and similar",
+    "dit": "SkipLayerGuidance, first-block caches and similar",
+    "attn1": "PAG, SAG and similar",
+    "attn2": "IPAdapter and similar",
 }
 
 
@@ -37,7 +37,7 @@ SOURCES = {
 SAMPLINGS = {
     "StableCascadeSampling": "Stable Cascade",
     "COSMOS_RFLOW": "Cosmos",
-    "EDM": "Playground v2.5 and alike",
+    "EDM": "Playground v2.5 and similar",
     "EPS": "Stable Diffusion 1.x, 2.x and SDXL",
 }
 
@@ -121,9 +121,9 @@ def in_patcher(patcher) -> list[str]:
     found += [f"the replaced object {n}" for n in patcher.object_patches if inside(n)]
     found += [f"the injection {n}" for n, v in patcher.injections.items() if v]
     if patcher.hook_patches or patcher.current_hooks:
-        found.append("weight hooks (Create Hook LoRA and alike)")
+        found.append("weight hooks (Create Hook LoRA and similar)")
     if sum(len(v) for v in patcher.patches.values()) != sum(len(r.patches) for r in patcher.distorch_loras):
-        found.append("weights that were patched past add_patches")
+        found.append("weights that were patched without add_patches")
     return found
 
 

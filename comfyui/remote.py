@@ -121,8 +121,8 @@ class Run:
 
     def summary(self) -> str:
         if not self.forwards:
-            return "no forward"
-        text = f"{self.forwards} forwards, {clusters.seconds(self.seconds / self.forwards)} each"
+            return "no model calls"
+        text = f"{self.forwards} model calls, {clusters.seconds(self.seconds / self.forwards)} each"
         if self.forecast:
             text += f" (forecast {clusters.seconds(self.forecast)})"
         return text + (f"; {self.numerics}" if self.numerics else "")
@@ -214,7 +214,7 @@ class RemoteModel(torch.nn.Module):
         if not all(torch.is_tensor(t) for t in latents + times):
             name = self.info.get("architecture") or "diffusion"
             raise refuse.refusal(
-                [f"a call that is not of a sampler (this is a {name} model, and the node wants another)"]
+                [f"a call that does not come from a sampler (this is a {name} model, and the node expects another architecture)"]
             )
         options = transformer_options or {}
         patcher = self.owner().current_patcher
@@ -391,7 +391,7 @@ class RemoteModel(torch.nn.Module):
                 if stop is None:
                     comfy.model_management.throw_exception_if_processing_interrupted()
                 elif stop.is_set():
-                    raise Cancelled("given up", "canceled")
+                    raise Cancelled("cancelled", "canceled")
                 overdue = [f for f in forwards if f.end is not None and time.monotonic() > f.end]
                 if overdue:
                     raise overdue[0].named(ClusterError("no answer within the deadline", "deadline"))
@@ -459,13 +459,13 @@ class Forward:
         except ClusterError as e:
             raise self.named(e) from None
         except wire.Malformed as e:
-            raise self.named(ClusterError(f"the answer is no safetensors ({e})", "internal")) from None
+            raise self.named(ClusterError(f"the cluster's answer is not in safetensors format ({e})", "internal")) from None
 
     def named(self, e: ClusterError) -> ClusterError:
         """The error with the deployment and the step, and a way out where it has none."""
         if WITHOUT_GUIDANCE in str(e):  # an older coordinator or agent does not know the word
             e = ClusterError(
-                f"a node of the cluster cannot leave guidance out ({e}); install this pack's version of distorch on every node, or remove Flux Disable Guidance",
+                f"a PC of the cluster cannot disable guidance ({e}); install this node pack's version of distorch on every PC, or remove Flux Disable Guidance",
                 "unsupported",
             )
         out = (
@@ -624,7 +624,7 @@ def behind(slots, context: torch.Tensor, references) -> dict:
     rows, least, words = context.shape[1], 0, {}
     for i, slot in enumerate(slots[: len(references or [])]):
         if not least <= slot <= rows:
-            raise refuse.refusal([f"reference {i + 1} before row {slot} of the text ({least} to {rows} work)"])
+            raise refuse.refusal([f"reference {i + 1} before row {slot} of the text (supported: {least} to {rows})"])
         words[f"ref{i}_text_behind"] = rows - slot
         least = slot
     return words

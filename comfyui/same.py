@@ -57,7 +57,7 @@ def check(file: str, model: dict):
     found = identity(path) if path else ""
     if found and found != model.get("id"):
         raise ClusterError(
-            f"{name} of this ComfyUI has other content than the cluster's {model.get('name')}; use a local MODEL",
+            f"{name} in this ComfyUI differs from the cluster's {model.get('name')}; use a local MODEL",
             "unsupported",
         )
 

@@ -21,7 +21,7 @@ OTHERS = ("guidance", "ref_latents", "concat")
 
 
 class SaveConditioning:
-    DESCRIPTION = "Writes a text as `distorch run --conditioning` reads it, to ComfyUI's output folder."
+    DESCRIPTION = "Saves an encoded prompt to ComfyUI's output folder, as a file for `distorch run --conditioning`."
     CATEGORY, FUNCTION, OUTPUT_NODE = "distorch", "save", True
     RETURN_TYPES = ()
 
@@ -29,11 +29,11 @@ class SaveConditioning:
     def INPUT_TYPES(cls):
         return {
             "required": {
-                "model": ("MODEL", {"tooltip": "The model on the cluster that the text is for."}),
+                "model": ("MODEL", {"tooltip": "The distorch model that the prompt is for."}),
                 "positive": ("CONDITIONING",),
                 "filename_prefix": ("STRING", {"default": "text"}),
             },
-            "optional": {"negative": ("CONDITIONING", {"tooltip": "For --cfg above 1."})},
+            "optional": {"negative": ("CONDITIONING", {"tooltip": "The negative prompt, which --cfg above 1 needs."})},
         }
 
     @shown
@@ -55,12 +55,12 @@ def encoded(model, conditioning, which: str) -> dict:
     remote = getattr(model.model, "diffusion_model", None)
     if not isinstance(remote, RemoteModel):
         raise ClusterError(
-            "the model is not on a cluster: connect Load Diffusion Model (distorch), which knows what its text is called",
+            "the model is not on a cluster: connect the output of Load Diffusion Model (distorch)",
             "bad_request",
         )
     if len(conditioning) != 1:
         raise ClusterError(
-            f"the {which} conditioning has {len(conditioning)} texts, for parts of the picture or of the run; save one at a time",
+            f"the {which} conditioning has {len(conditioning)} prompts, for different areas or steps; save one at a time",
             "bad_request",
         )
     form, side = model.model.latent_format, 16

@@ -45,7 +45,7 @@ def pack(tensors: dict, metadata: dict | None = None) -> bytearray:
     for name in sorted(tensors):
         t = tensors[name].detach().to("cpu").contiguous()
         if t.dtype not in NAMES:
-            raise Malformed(f"tensor {name} is {t.dtype}, which safetensors bodies do not carry")
+            raise Malformed(f"tensor {name} is {t.dtype}, which cannot be sent to the cluster")
         size = t.numel() * t.element_size()
         header[name] = {"dtype": NAMES[t.dtype], "shape": list(t.shape), "data_offsets": [at, at + size]}
         blocks.append(t)
@@ -67,19 +67,19 @@ def pack(tensors: dict, metadata: dict | None = None) -> bytearray:
 def unpack(body) -> tuple[dict, dict]:
     """Tensors (on the CPU, copied) and metadata of a file, or Malformed."""
     if len(body) < 8:
-        raise Malformed(f"{len(body)} bytes are no safetensors file")
+        raise Malformed(f"{len(body)} bytes are too few for a safetensors file")
     n = int.from_bytes(body[:8], "little")
     if n > HEADER_LIMIT or 8 + n > len(body):
         raise Malformed(f"a header of {n} bytes in a file of {len(body)}")
     try:
         header = json.loads(bytes(body[8 : 8 + n]))
     except ValueError as e:
-        raise Malformed(f"the header is no JSON: {e}") from None
+        raise Malformed(f"the header is not JSON: {e}") from None
     if not isinstance(header, dict):
-        raise Malformed("the header is no JSON object")
+        raise Malformed("the header is not a JSON object")
     metadata = header.pop("__metadata__", {})
     if not isinstance(metadata, dict):
-        raise Malformed("__metadata__ is no JSON object")
+        raise Malformed("__metadata__ is not a JSON object")
     return {name: _tensor(name, entry, body, 8 + n) for name, entry in header.items()}, metadata
 
 

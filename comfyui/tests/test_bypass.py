@@ -61,5 +61,5 @@ class Bypass(case.Connected):
             patcher.add_patches(
                 {"diffusion_model.double_blocks.0.comfy_attention.config": preference, QKV: LoRAAdapter(*pair(1))}
             )
-        self.assertIn("1 layers prefer", said.output[0])
+        self.assertIn("attention preference of 1 layers", said.output[0])
         self.assertEqual(len(self.blobs(patcher)[0]), 1)

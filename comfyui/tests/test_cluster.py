@@ -482,7 +482,7 @@ class Picture(unittest.TestCase):
             for name in ("demo.safetensors", "gone.safetensors"):
                 loader.load("demo", "f32", 0.0, "", instead_of="diffusion_models/" + name)
             with self.assertRaisesRegex(
-                RuntimeError, "other.safetensors of this ComfyUI has other content.*local MODEL"
+                RuntimeError, "other.safetensors in this ComfyUI differs from.*local MODEL"
             ):
                 loader.load("demo", "f32", 0.0, "", instead_of="diffusion_models/other.safetensors")
 

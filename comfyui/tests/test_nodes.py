@@ -78,13 +78,13 @@ class Connections(case.Connected):
             good.replace("distorch1.", "distorch1.A"),
         ):
             self.connect(line)
-            self.says("no connection line", "distorch token create")
+            self.says("does not hold a connection line", "distorch token create")
         with self.assertRaises(ClusterError):
             connection.parse("distorch2.abc", "x")
 
     def test_a_machines_token(self):
         self.connect("distorch-join-1.c2VjcmV0")
-        self.says("lets a machine join the cluster, not ComfyUI", "distorch token create --client")
+        self.says("holds a join token, which is for a PC", "distorch token create --client")
         with self.assertRaises(ClusterError) as e:
             connection.find()
         self.assertNotIn("c2VjcmV0", str(e.exception))
@@ -92,7 +92,7 @@ class Connections(case.Connected):
     def test_wrong_token(self):
         self.connect(self.server.line(token="old"))
         self.says(
-            "does not accept the connection line of the environment variable DISTORCH_CONNECTION",
+            "does not accept the connection line in the environment variable DISTORCH_CONNECTION",
             "unknown to this cluster",
         )
 
@@ -112,7 +112,7 @@ class Connections(case.Connected):
         with unittest.mock.patch(
             "comfyui.connection.find", lambda: connection.Connection(c.addresses, ca, c.token, "x")
         ):
-            self.says("not the cluster that its line names", "distorch token create")
+            self.says("not the cluster that issued this connection line", "distorch token create")
 
     def test_unreachable(self):
         self.server.close()
@@ -322,7 +322,7 @@ class Loader(case.Connected):
                 self.load(name)
         with self.refused("virtual VRAM or an allocation string, not both"):
             self.load("tiny", vram=1.0, allocation="a,1gb")
-        with self.refused("deployment there is placed already"):
+        with self.refused("deployment there is already loaded"):
             self.load(vram=1.0)
         self.server.deployments["there"].update(state="infeasible", message="5.1 GB short")
         with self.refused("deployment there is infeasible: 5.1 GB short"):
@@ -382,7 +382,7 @@ class Texts(case.Connected):
             "cpu: cpu, 8 GB, 4 GB free; native/1/bf16",
             "tiny.safetensors: flux dev",
             "there: ready, 250 ms per step",
-            "last run: 2 forwards",
+            "last run: 2 model calls",
             "equals one device",
         ):
             self.assertIn(part, out["result"][0])
@@ -421,7 +421,7 @@ class Texts(case.Connected):
         rows, end = gantt.timeline(server.REPORT, 1)
         self.assertEqual(
             [r.name for r in rows],
-            ["a cuda:0", "  copies of weights", "  to b", "b cuda:0,cuda:1", "  to the endpoint"],
+            ["a cuda:0", "  weight transfers", "  to b", "b cuda:0,cuda:1", "  to the endpoint"],
         )
         self.assertAlmostEqual(end, 0.25)
         _, pair = gantt.timeline(server.REPORT, 2)

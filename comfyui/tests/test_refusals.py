@@ -75,12 +75,12 @@ class AtTheNode(case.Connected):
             ("injection Outside", lambda m: m.set_injections("Outside", [Change(lambda m: None)])),
             ("attention override", lambda m: m.set_model_optimized_attention(id)),
             ("hook WeightHook .weight", lambda m: m.add_hook_patches(WeightHook(), {})),
-            ("neither merge nor save", lambda m: m.add_patches({}, 0.5, 0.5)),
-            ("neither merge nor save", lambda m: m.add_patches({"diffusion_model.img_in.bias": [(torch.ones(1), id)]})),
-            ("neither merge nor save", lambda m: m.get_key_patches("diffusion_model.")),
-            ("neither merge nor save", lambda m: m.model.state_dict_for_saving()),
-            ("neither merge nor save", lambda m: m.state_dict_for_saving()),
-            ("neither merge nor save", lambda m: m.patch_weight_to_device("diffusion_model.img_in.weight")),
+            ("cannot merge, save or train", lambda m: m.add_patches({}, 0.5, 0.5)),
+            ("cannot merge, save or train", lambda m: m.add_patches({"diffusion_model.img_in.bias": [(torch.ones(1), id)]})),
+            ("cannot merge, save or train", lambda m: m.get_key_patches("diffusion_model.")),
+            ("cannot merge, save or train", lambda m: m.model.state_dict_for_saving()),
+            ("cannot merge, save or train", lambda m: m.state_dict_for_saving()),
+            ("cannot merge, save or train", lambda m: m.patch_weight_to_device("diffusion_model.img_in.weight")),
             ("several GPUs or for training", lambda m: m.clone(force_deepcopy=True)),
             ("several GPUs or for training", lambda m: copy.deepcopy(m.model)),
             ("several GPUs or for training", lambda m: m.deepclone_multigpu(new_load_device="cuda:1")),
@@ -120,7 +120,7 @@ class BeforeSampling(case.Connected):
         self.refuses("weight wrapper of w", lambda m: m.weight_wrapper_patches.update(w=[id]))
         self.refuses("weight hooks", lambda m: m.hook_patches.update(h={}))
         self.refuses(
-            "patched past add_patches", lambda m: m.patches.update(w=[(1, ("diff", (torch.zeros(1),)), 1, None, None)])
+            "patched without add_patches", lambda m: m.patches.update(w=[(1, ("diff", (torch.zeros(1),)), 1, None, None)])
         )
 
     def test_empty_options_mean_nothing(self):
@@ -208,11 +208,11 @@ class Inside(case.Connected):
 
     def test_calls(self):
         inner = self.load().model.diffusion_model
-        with self.refused("call of the model's own part img_in"):
+        with self.refused("call of the model's submodule img_in"):
             inner.img_in(torch.zeros(1, 64))
-        with self.refused("call that is not of a sampler .this is a flux model"):
+        with self.refused("call that does not come from a sampler .this is a flux model"):
             inner((torch.zeros(1), torch.zeros(1)))
-        with self.refused("call of the model's own forward_orig"):
+        with self.refused("call of the model's method forward_orig"):
             inner.forward_orig(torch.zeros(1, 64))
 
     def test_changes(self):

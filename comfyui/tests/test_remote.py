@@ -219,7 +219,7 @@ class Sampling(case.Connected):
         given = {"context": torch.ones(1, 9, 3), "guidance": torch.ones(1), "ref_latents": [torch.ones(1, 16, 4, 6)] * 2}
         _, dims = model._inputs({**given, "image_slots": [2, 9, 9]})
         self.assertEqual(dims, {"ref0_text_behind": 7, "ref1_text_behind": 0})
-        for slots, want in (([10], "1 before row 10 of the text"), ([5, 4], "2 before row 4 of the text .5 to 9 work")):
+        for slots, want in (([10], "1 before row 10 of the text"), ([5, 4], "2 before row 4 of the text .supported: 5 to 9")):
             with self.assertRaisesRegex(Exception, "reference " + want):
                 model._inputs({**given, "image_slots": slots})
 
@@ -294,7 +294,7 @@ class Sampling(case.Connected):
         self.sample(self.load(), steps=1)
         run = self.server.forwards[0][0]["run"]
         self.assertTrue(until(lambda: f"/v1/runs/{run}" in self.server.cancelled))
-        self.assertIn("1 forwards", self.cluster.last["there"])
+        self.assertIn("1 model calls", self.cluster.last["there"])
 
 
 class DisabledGuidance(case.Connected):
@@ -309,7 +309,7 @@ class DisabledGuidance(case.Connected):
 
     def test_older_cluster(self):
         self.server.fault = lambda h, m: h.fail(400, "bad_request", 'flux does not know "without_guidance"; it takes …')
-        with self.refused("cannot leave guidance out", "install this pack's version", "remove Flux Disable Guidance"):
+        with self.refused("cannot disable guidance", "install this node pack's version", "remove Flux Disable Guidance"):
             self.sample(self.load(), positive=server.condition(guidance=None))
 
 
@@ -378,10 +378,10 @@ class Faults(case.Connected):
             h.close_connection = True
 
         with unittest.mock.patch("comfyui.remote.PATIENCE_SECONDS", 0.2):
-            self.fails(cut, "broke off", "queue the prompt again")
+            self.fails(cut, "was cut off", "queue the prompt again")
 
     def test_no_safetensors(self):
-        self.fails(lambda h, m: h.reply(200, b"<html>proxy</html>"), "no safetensors")
+        self.fails(lambda h, m: h.reply(200, b"<html>proxy</html>"), "not in safetensors format")
 
     def test_wrong_shape(self):
         from comfyui import wire

@@ -85,7 +85,7 @@ async function offer({ cluster, machine, address }) {
 		});
 		if (line == null) {
 			localStorage.setItem(DECLINED, JSON.stringify([...said, cluster]));
-			say("info", "Not connected. ComfyUI's settings have a field for the line under distorch.");
+			say("info", "Not connected. To connect later, paste the line into ComfyUI's settings, under distorch.");
 			return false;
 		}
 		const answer = await api.fetchApi("/distorch/connection", { method: "POST", body: line });
@@ -124,7 +124,7 @@ app.registerExtension({
 			type: "text",
 			defaultValue: "",
 			attrs: { type: "password", autocomplete: "off" },
-			tooltip: "The line that `distorch token create --client NAME` prints, or the path of a file with it. Empty: distorch.txt in ComfyUI's user directory.",
+			tooltip: "The line that `distorch token create --client NAME` prints, or the path of a file with it. If empty, distorch.txt in ComfyUI's user directory is used.",
 			// A coordinator's page refuses it and says where it counts; ComfyUI's own page shows no refusal.
 			onChange: async (value) => {
 				if (!value) {
