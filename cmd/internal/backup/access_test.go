@@ -41,7 +41,7 @@ func TestRestoreKeepsRevocations(t *testing.T) {
 	backUpAfter := func(change func(*store.Store) error) []byte {
 		t.Helper()
 		var file bytes.Buffer
-		err := serve(ctx, dir, ca.Cluster(), quiet, func(endpoints []string) error {
+		err := withEtcd(ctx, dir, ca.Cluster(), quiet, func(endpoints []string) error {
 			st, err := open(ctx, dir, endpoints, quiet)
 			if err != nil {
 				return err

@@ -1,12 +1,12 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// Package backup puts what a machine is in its cluster into one file, and back:
-// the identities, on a coordinator the certificate authority, and a snapshot of
-// the embedded etcd.
+// Package backup writes and restores backups of a data directory. A backup is one file
+// with the machine's identities and, on a coordinator, the certificate authority and a
+// snapshot of the embedded etcd.
 //
 // The commands import it. Measurements, caches and clients' files are left out:
-// they are made again.
+// they can be recreated.
 package backup
 
 import (
@@ -38,16 +38,16 @@ const (
 	snapshotName = "etcd.snapshot"
 	etcdDir      = "etcd"
 
-	// OthersFile has in a data directory where the other coordinators are, if there are any.
+	// OthersFile is the file in a data directory that lists the other coordinators, if any.
 	OthersFile = "coordinators.json"
 
 	maxAbout    = 64 << 10
 	maxIdentity = 1 << 20
 	maxSnapshot = 16 << 30
-	answerTime  = 20 * time.Second // of etcd to one call, on a busy machine
+	etcdTimeout = 20 * time.Second // of etcd to one call, on a busy machine
 )
 
-// About says what a file holds.
+// About is the manifest of a backup.
 type About struct {
 	Format       int       `json:"format"`
 	Cluster      string    `json:"cluster"`
@@ -60,7 +60,7 @@ type About struct {
 	Made         time.Time `json:"made"`
 }
 
-// Write makes the file of a data directory. A coordinator may run meanwhile.
+// Write writes a backup of a data directory. Its coordinator may be running.
 func Write(ctx context.Context, dir identity.Dir, version string, now time.Time, w io.Writer, log *slog.Logger) (About, error) {
 	cluster, err := dir.Cluster()
 	if err != nil {
@@ -141,7 +141,7 @@ func takeSnapshot(ctx context.Context, dir identity.Dir, cluster identity.Cluste
 	if errors.Is(err, store.ErrInUse) {
 		err := take(cluster.Etcd)
 		if several && errors.Is(err, store.ErrUnavailable) {
-			err = fmt.Errorf("most of the coordinators are away; stop this one, and its own copy of the state is saved: %w", err)
+			err = fmt.Errorf("the coordinators have no quorum; stop this coordinator and run the backup again to save its own copy of the state: %w", err)
 		}
 		return f.Name(), err
 	}
@@ -154,7 +154,7 @@ func takeSnapshot(ctx context.Context, dir identity.Dir, cluster identity.Cluste
 	if err != nil {
 		return "", err
 	}
-	return f.Name(), serve(ctx, dir, cluster.ID, log, take)
+	return f.Name(), withEtcd(ctx, dir, cluster.ID, log, take)
 }
 
 func open(ctx context.Context, dir identity.Dir, endpoints []string, log *slog.Logger) (*store.Store, error) {
@@ -163,13 +163,13 @@ func open(ctx context.Context, dir identity.Dir, endpoints []string, log *slog.L
 		return nil, err
 	}
 	return store.Open(ctx, store.Config{
-		Endpoints: endpoints, Timeout: answerTime, Logger: log,
+		Endpoints: endpoints, Timeout: etcdTimeout, Logger: log,
 		TLS: creds.ClientTLS(identity.ALPNControl, identity.Expect{Roles: []identity.Role{identity.RoleEtcd}}),
 	})
 }
 
-// serve runs the data directory's etcd on a free port of this machine, for do.
-func serve(ctx context.Context, dir identity.Dir, cluster string, log *slog.Logger, do func(endpoints []string) error) error {
+// withEtcd runs the data directory's etcd on a free local port while it calls do.
+func withEtcd(ctx context.Context, dir identity.Dir, cluster string, log *slog.Logger, do func(endpoints []string) error) error {
 	e, err := store.StartEmbedded(ctx, store.EmbeddedConfig{
 		Dir: filepath.Join(dir.Path(), etcdDir), Address: "127.0.0.1:0", Cluster: cluster, Logger: log,
 		CertFile: dir.CertFile(identity.SlotEtcd), KeyFile: dir.KeyFile(identity.SlotEtcd), CAFile: dir.CAFile(),
@@ -205,8 +205,8 @@ func addFile(t *tar.Writer, name, file string, made time.Time) error {
 	return err
 }
 
-// limit is how large an entry may be; 0: no backup has it.
-func limit(name string) int64 {
+// maxEntrySize returns the size limit of an entry in bytes, or 0 for an unknown entry.
+func maxEntrySize(name string) int64 {
 	switch {
 	case name == aboutName:
 		return maxAbout

@@ -43,7 +43,7 @@ func coordinator(t *testing.T) identity.Dir {
 			t.Fatal(err)
 		}
 	}
-	err = serve(t.Context(), dir, ca.Cluster(), quiet, func(endpoints []string) error {
+	err = withEtcd(t.Context(), dir, ca.Cluster(), quiet, func(endpoints []string) error {
 		st, err := open(t.Context(), dir, endpoints, quiet)
 		if err != nil {
 			return err
@@ -116,9 +116,9 @@ func TestBadBackups(t *testing.T) {
 		file []byte
 		want string
 	}{
-		"nothing":             {nil, "no file that `distorch backup` wrote"},
+		"nothing":             {nil, "not written by `distorch backup`"},
 		"half of one":         {whole.Bytes()[:whole.Len()/2], "ends too early"},
-		"another file":        {[]byte("distorch-join-1.eyJ"), "no file that `distorch backup` wrote"},
+		"another file":        {[]byte("distorch-join-1.eyJ"), "not written by `distorch backup`"},
 		"a newer one":         {archive(t, aboutName, `{"format":2,"version":"v7"}`), "format 2"},
 		"a way out":           {archive(t, aboutName, about, "identity/../../evil", "x"), "does not belong"},
 		"an unknown file":     {archive(t, aboutName, about, "identity/x.key", "x"), "does not belong"},

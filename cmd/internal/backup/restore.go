@@ -23,8 +23,8 @@ import (
 	"github.com/distorch/distorch/transport/identity"
 )
 
-// Staged is a backup that was read and found whole, beside the data directory
-// that it is for. Adopt or Discard it.
+// Staged is a backup that was unpacked and verified but is not in use yet. Call Adopt
+// or Discard.
 type Staged struct {
 	About
 	Dir         identity.Dir
@@ -70,7 +70,7 @@ func Stage(ctx context.Context, r io.Reader, to identity.Dir, log *slog.Logger) 
 	if err := os.Remove(snapshot); err != nil {
 		return nil, err
 	}
-	return s, serve(ctx, s.Dir, s.Cluster, log, func(endpoints []string) error { return s.renew(ctx, endpoints, to, log) })
+	return s, withEtcd(ctx, s.Dir, s.Cluster, log, func(endpoints []string) error { return s.renew(ctx, endpoints, to, log) })
 }
 
 func (s *Staged) renew(ctx context.Context, endpoints []string, to identity.Dir, log *slog.Logger) error {
@@ -95,7 +95,7 @@ func (s *Staged) renew(ctx context.Context, endpoints []string, to identity.Dir,
 func (s *Staged) unpack(r io.Reader) error {
 	z, err := gzip.NewReader(r)
 	if errors.Is(err, io.EOF) || errors.Is(err, gzip.ErrHeader) {
-		return fmt.Errorf("this is no file that `distorch backup` wrote: %w", err)
+		return fmt.Errorf("this file was not written by `distorch backup`: %w", err)
 	}
 	if err != nil {
 		return err
@@ -106,14 +106,14 @@ func (s *Staged) unpack(r io.Reader) error {
 			break
 		}
 		if err != nil {
-			return short(err)
+			return explainTruncation(err)
 		}
-		most := limit(h.Name)
+		most := maxEntrySize(h.Name)
 		if h.Typeflag != tar.TypeReg || most == 0 || h.Size > most {
-			return fmt.Errorf("entry %.80q of %d bytes does not belong into one", h.Name, h.Size)
+			return fmt.Errorf("entry %.80q of %d bytes does not belong in a backup", h.Name, h.Size)
 		}
 		if h.Name == aboutName {
-			if err := s.about(t); err != nil {
+			if err := s.readAbout(t); err != nil {
 				return err
 			}
 			continue
@@ -121,8 +121,8 @@ func (s *Staged) unpack(r io.Reader) error {
 		if s.Format == 0 {
 			return fmt.Errorf("it does not begin with %s", aboutName)
 		}
-		if err := put(filepath.Join(s.Dir.Path(), path.Base(h.Name)), t); err != nil {
-			return short(err)
+		if err := writeEntry(filepath.Join(s.Dir.Path(), path.Base(h.Name)), t); err != nil {
+			return explainTruncation(err)
 		}
 	}
 	if _, err := io.Copy(io.Discard, io.LimitReader(z, 1<<20)); err != nil { // with the checksum of all
@@ -134,15 +134,15 @@ func (s *Staged) unpack(r io.Reader) error {
 	return nil
 }
 
-// short says so of a file that was not copied to its end.
-func short(err error) error {
+// explainTruncation adds a hint to the error of a truncated file.
+func explainTruncation(err error) error {
 	if errors.Is(err, io.ErrUnexpectedEOF) {
 		return fmt.Errorf("the file ends too early; copy it again: %w", err)
 	}
 	return err
 }
 
-func (s *Staged) about(r io.Reader) error {
+func (s *Staged) readAbout(r io.Reader) error {
 	if err := json.NewDecoder(r).Decode(&s.About); err != nil {
 		return fmt.Errorf("%s: %w", aboutName, err)
 	}
@@ -152,7 +152,7 @@ func (s *Staged) about(r io.Reader) error {
 	return nil
 }
 
-func put(file string, r io.Reader) error {
+func writeEntry(file string, r io.Reader) error {
 	f, err := os.OpenFile(file, os.O_CREATE|os.O_EXCL|os.O_WRONLY, 0o600)
 	if err != nil {
 		return err
@@ -167,8 +167,8 @@ func put(file string, r io.Reader) error {
 // Discard removes what was read.
 func (s *Staged) Discard() error { return os.RemoveAll(s.Dir.Path()) }
 
-// Adopt puts the backup in the place of what the data directory has. That is
-// kept in the folder that is returned; empty if there was nothing.
+// Adopt replaces the contents of the data directory with the backup. It returns the
+// folder to which it moved the old contents, or "" if there were none.
 func (s *Staged) Adopt(to identity.Dir, now time.Time) (kept string, err error) {
 	names := append([]string{etcdDir, OthersFile}, identity.MemberFiles()...)
 	aside := filepath.Join(to.Path(), "before-restore-"+now.UTC().Format("20060102-150405"))

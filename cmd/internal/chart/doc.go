@@ -3,6 +3,5 @@
 
 // Package chart draws results as SVG files.
 //
-// The commands import it; it imports what the results are made of and
-// internal/svg, and does no I/O. The same result gives the same bytes.
+// The commands import it. It does no I/O, and its output is deterministic.
 package chart

@@ -118,7 +118,7 @@ func shortened(text string, size, width float64) string {
 	return text
 }
 
-// Percent shows a share of one: "2.0 %".
+// Percent formats a fraction: "2.0 %".
 func Percent(v float64) string { return fmt.Sprintf("%.1f %%", v*100) }
 
 // SignedPercent shows a difference: "+0.4 %", "-2.0 %", "0.0 %".

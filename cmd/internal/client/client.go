@@ -1,8 +1,8 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// Package client is an operator's connection to a coordinator: it finds one
-// that answers, proves who it is, and says in words why that failed.
+// Package client connects the commands to a coordinator over gRPC with mutual TLS. It
+// finds a coordinator that answers, fails over to the next, and explains errors.
 //
 // The commands import it; it must not import the coordinator or the agent.
 package client
@@ -84,7 +84,7 @@ func Connect(ctx context.Context, cfg Config) (*Conn, error) {
 	if len(addresses) == 0 {
 		return nil, fmt.Errorf("the coordinator %w: %s does not say where it is; name it with --coordinator", ErrUnreachable, cfg.DataDir)
 	}
-	first, failed := race(ctx, addresses, func(ctx context.Context, a string) error { return probe(ctx, cfg, creds, a) })
+	first, failed := firstReachable(ctx, addresses, func(ctx context.Context, a string) error { return probe(ctx, cfg, creds, a) })
 	if first == "" {
 		return nil, failed.join()
 	}
@@ -95,9 +95,9 @@ func Connect(ctx context.Context, cfg Config) (*Conn, error) {
 // headStart is how long an address is waited for before the next is tried beside it.
 const headStart = 250 * time.Millisecond
 
-// race is the address that answers first: one that is silent keeps nobody waiting.
-// Without any it has what is wrong with each, in their order.
-func race(ctx context.Context, addresses []string, try func(ctx context.Context, address string) error) (string, failures) {
+// firstReachable tries the addresses with staggered starts ("happy eyeballs") and returns
+// the first that answers. If none does, it returns the error of each, in order.
+func firstReachable(ctx context.Context, addresses []string, try func(ctx context.Context, address string) error) (string, failures) {
 	ctx, end := context.WithCancel(ctx)
 	var trying sync.WaitGroup
 	defer trying.Wait()
@@ -135,7 +135,7 @@ func race(ctx context.Context, addresses []string, try func(ctx context.Context,
 	return "", failed
 }
 
-// failures are addresses with what is wrong there; those that fail alike are one.
+// failures groups addresses by their error.
 type failures []failure
 
 type failure struct {
@@ -156,12 +156,12 @@ func (f failures) with(address string, err error) failures {
 func (f failures) join() error {
 	var errs []error
 	for _, one := range f {
-		errs = append(errs, refused(one.addresses, one.err))
+		errs = append(errs, explainFailure(one.addresses, one.err))
 	}
 	return errors.Join(errs...)
 }
 
-// Identity is the operator's, for what asks nodes themselves.
+// Identity returns the operator's credentials, for commands that call nodes directly.
 func Identity(dir string) (*identity.Credentials, error) {
 	c, _, err := credentials(dir, identity.SlotOperator)
 	return c, err
@@ -186,7 +186,7 @@ func credentials(dir string, slot identity.Slot) (*identity.Credentials, identit
 		}
 		return nil, identity.Cluster{}, missing(identity.ErrNotJoined)
 	case errors.Is(err, fs.ErrPermission):
-		return nil, identity.Cluster{}, fmt.Errorf("the identity in %s is another user's: run this as that user, or as administrator: %w", dir, err)
+		return nil, identity.Cluster{}, fmt.Errorf("the identity in %s belongs to another user: run this as that user, or as administrator: %w", dir, err)
 	case err != nil:
 		return nil, identity.Cluster{}, err
 	}
@@ -232,7 +232,7 @@ func probe(ctx context.Context, cfg Config, creds *identity.Credentials, address
 	return nil
 }
 
-// cause is what went wrong, without the address.
+// cause returns the underlying error, without the address.
 func cause(ctx context.Context, err error) error {
 	if ctx.Err() != nil && !errors.Is(err, syscall.ECONNREFUSED) {
 		return context.Cause(ctx)
@@ -243,8 +243,8 @@ func cause(ctx context.Context, err error) error {
 	return err
 }
 
-// refused names the coordinator, what is wrong and the way out.
-func refused(address string, err error) error {
+// explainFailure returns an error that names the coordinator, the problem and the fix.
+func explainFailure(address string, err error) error {
 	var alert tls.AlertError
 	var op *net.OpError
 	var foreign x509.UnknownAuthorityError
@@ -252,7 +252,7 @@ func refused(address string, err error) error {
 	case errors.Is(err, syscall.ECONNREFUSED):
 		return fmt.Errorf("coordinator %s %w: nothing listens there; start it with `distorch up`, or name another with --coordinator", address, ErrUnreachable)
 	case errors.As(err, &foreign):
-		return fmt.Errorf("coordinator %s is of another cluster than this identity; use the data directory of its own cluster: %w", address, err)
+		return fmt.Errorf("coordinator %s belongs to a different cluster than this identity; use the data directory of its own cluster: %w", address, err)
 	case errors.As(err, &alert), errors.As(err, &op) && op.Op == "remote error":
 		return fmt.Errorf("coordinator %s refuses this identity; use the data directory of its own cluster: %w", address, err)
 	}

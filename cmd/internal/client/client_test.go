@@ -18,7 +18,7 @@ import (
 func TestRace(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		began := time.Now()
-		got, _ := race(t.Context(), []string{"silent", "off", "on", "later"}, func(ctx context.Context, a string) error {
+		got, _ := firstReachable(t.Context(), []string{"silent", "off", "on", "later"}, func(ctx context.Context, a string) error {
 			switch a {
 			case "silent":
 				<-ctx.Done()
@@ -31,7 +31,7 @@ func TestRace(t *testing.T) {
 		if took := time.Since(began); got != "on" || took != headStart {
 			t.Errorf("%q after %v", got, took)
 		}
-		if got, failed := race(t.Context(), []string{"a", "b"}, func(context.Context, string) error { return syscall.ECONNREFUSED }); got != "" || len(failed) != 1 {
+		if got, failed := firstReachable(t.Context(), []string{"a", "b"}, func(context.Context, string) error { return syscall.ECONNREFUSED }); got != "" || len(failed) != 1 {
 			t.Errorf("%q, %v", got, failed)
 		}
 	})

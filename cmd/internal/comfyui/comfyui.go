@@ -1,11 +1,10 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// Package comfyui has a ComfyUI that runs elsewhere do a few nodes: encode a text,
-// decode a latent.
+// Package comfyui is a client of ComfyUI's HTTP API. It queues small workflows that
+// encode a prompt or decode a latent.
 //
-// The run command imports it. It imports nothing of distorch, and knows prompts as
-// ComfyUI's API takes them.
+// The run command imports it.
 package comfyui
 
 import (
@@ -26,10 +25,10 @@ import (
 )
 
 const (
-	maxAnswer = 64 << 20 // of JSON; the list of all nodes has a few MB
-	maxFile   = 1 << 30
-	lookEvery = 250 * time.Millisecond
-	patience  = 30 * time.Second // for an answer to begin
+	maxAnswer       = 64 << 20 // of JSON; the list of all nodes has a few MB
+	maxFile         = 1 << 30
+	pollInterval    = 250 * time.Millisecond
+	responseTimeout = 30 * time.Second // for an answer to begin
 )
 
 // Node is one of a prompt; inputs are values or links made by From.
@@ -66,11 +65,11 @@ func New(address string) (*Client, error) {
 	transport := http.DefaultTransport.(*http.Transport).Clone()
 	transport.DialContext = network.Dialer{Timeout: 30 * time.Second, KeepAlive: 30 * time.Second}.DialContext // as the default
 	transport.Proxy = nil                                                                                      // a ComfyUI is in the local network
-	transport.ResponseHeaderTimeout = patience
+	transport.ResponseHeaderTimeout = responseTimeout
 	return &Client{base: u, http: &http.Client{Transport: transport}}, nil
 }
 
-// UnreachableError says that nothing answers, or no ComfyUI.
+// UnreachableError reports that no ComfyUI answers at an address.
 type UnreachableError struct {
 	Address string
 	Err     error
@@ -117,7 +116,7 @@ func (c *Client) json(ctx context.Context, method, path string, body io.Reader, 
 		return err
 	}
 	if status != http.StatusOK {
-		return fmt.Errorf("ComfyUI at %s: %s: %s", c.base.Host, path, refusal(status, answer))
+		return fmt.Errorf("ComfyUI at %s: %s: %s", c.base.Host, path, describeRejection(status, answer))
 	}
 	if err := json.Unmarshal(answer, into); err != nil {
 		return &UnreachableError{c.base.Host, fmt.Errorf("the answer to %s is not a ComfyUI's", path)}
@@ -125,8 +124,8 @@ func (c *Client) json(ctx context.Context, method, path string, body io.Reader, 
 	return nil
 }
 
-// refusal is what ComfyUI says of a prompt that it does not take.
-func refusal(status int, answer []byte) string {
+// describeRejection returns ComfyUI's reasons for rejecting a prompt.
+func describeRejection(status int, answer []byte) string {
 	type problem struct{ Message, Details string }
 	var said struct {
 		Error problem `json:"error"`
@@ -188,7 +187,7 @@ func (c *Client) Run(ctx context.Context, prompt map[string]Node, key string) ([
 	if err := c.json(ctx, http.MethodPost, "prompt", bytes.NewReader(body), &queued); err != nil {
 		return nil, err
 	}
-	tick := time.NewTicker(lookEvery)
+	tick := time.NewTicker(pollInterval)
 	defer tick.Stop()
 	for gone := false; ; {
 		files, done, err := c.outcome(ctx, queued.ID, key)
@@ -204,14 +203,14 @@ func (c *Client) Run(ctx context.Context, prompt map[string]Node, key string) ([
 		select {
 		case <-tick.C:
 		case <-ctx.Done():
-			c.drop(queued.ID)
+			c.dequeue(queued.ID)
 			return nil, context.Cause(ctx)
 		}
 	}
 }
 
-// drop takes a prompt back that nobody waits for.
-func (c *Client) drop(id string) {
+// dequeue removes an abandoned prompt from ComfyUI's queue.
+func (c *Client) dequeue(id string) {
 	ctx, cancel := context.WithTimeout(context.Background(), time.Second)
 	defer cancel()
 	body, _ := json.Marshal(map[string]any{"delete": []string{id}})
@@ -285,7 +284,7 @@ func (c *Client) Put(ctx context.Context, name string, content []byte) (string, 
 	}
 	var put struct{ Name string }
 	if json.Unmarshal(answer, &put) != nil || status != http.StatusOK || put.Name == "" {
-		return "", fmt.Errorf("ComfyUI at %s does not take the latent: %s", c.base.Host, http.StatusText(status))
+		return "", fmt.Errorf("ComfyUI at %s rejected the upload of the latent: %s", c.base.Host, http.StatusText(status))
 	}
 	return put.Name, nil
 }

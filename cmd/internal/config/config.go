@@ -1,25 +1,29 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// Package config reads the configuration of every distorch command: flags over
-// the environment over a file over defaults.
+// Package config loads and validates the configuration of every distorch command.
+// Flags override environment variables, which override the file, which overrides
+// the defaults.
 //
-// Only the commands import it, and it is the only importer of viper;
-// components take plain structs of their own. Of distorch it imports internal/edits,
-// internal/home and internal/plaintext alone.
+// Only the commands import it, and it is the only importer of viper. Components
+// take plain structs of their own.
 //
-// A key is a field of Config: its name is the path of mapstructure tags, its
-// default the field's value in Default, its environment variable DISTORCH_
-// followed by the name in capitals with dots as underscores. Secrets are given
-// as paths of files.
+// A key is a field of Config. Its name is the path of mapstructure tags, and its
+// default is the field's value in Default. Its environment variable is DISTORCH_
+// and the name in capitals, with underscores for dots. The comment above the field
+// is its description in docs/reference/configuration.md. Secrets are given as file
+// paths.
 package config
 
 import "time"
 
-// Config is what a distorch process can be told.
+// Config is the complete configuration of a distorch process.
 type Config struct {
-	DataDir     string      `mapstructure:"data_dir"` // identity, etcd's data and caches
-	Address     string      `mapstructure:"address"`  // of this machine, for every port that has none of its own
+	// Folder for this machine's identity, etcd's data and caches.
+	DataDir string `mapstructure:"data_dir"`
+	// IP address, host name or network interface at which other machines reach this one.
+	// It applies to every port that has no address of its own.
+	Address     string      `mapstructure:"address"`
 	Log         Log         `mapstructure:"log"`
 	Coordinator Coordinator `mapstructure:"coordinator"`
 	Comfy       Comfy       `mapstructure:"comfy"`
@@ -29,132 +33,228 @@ type Config struct {
 	Client      Client      `mapstructure:"client"`
 	Health      Health      `mapstructure:"health"`
 	Kubernetes  Kubernetes  `mapstructure:"kubernetes"`
-	// StopWithin is how long a machine that SIGTERM ends has for what it does to be taken
-	// over; 0: it ends at once.
+	// How long a machine has to hand over its work after SIGTERM. With 0 it stops at once.
 	StopWithin time.Duration `mapstructure:"stop_within"`
 
 	origins map[string]Origin
 }
 
-// Log says what is logged and how.
+// Log configures logging.
 type Log struct {
-	Level  string `mapstructure:"level"`  // debug, info, warn or error
-	Format string `mapstructure:"format"` // text or json
+	// Lowest level to log: debug, info, warn or error.
+	Level string `mapstructure:"level"`
+	// Log format: text or json.
+	Format string `mapstructure:"format"`
 }
 
-// Coordinator configures `up` and `coordinator`.
+// Coordinator configures the commands `up` and `coordinator`.
 type Coordinator struct {
-	Listen    string        `mapstructure:"listen"`
-	Advertise []string      `mapstructure:"advertise"` // addresses put into tokens; empty: the listening ones
-	LeaseTTL  time.Duration `mapstructure:"lease_ttl"` // how long a silent node stays registered
-	NoMDNS    bool          `mapstructure:"no_mdns"`   // do not tell the local network where it is
-	JoinFile  string        `mapstructure:"join_file"` // holds a token that makes it another coordinator
-	CADir     string        `mapstructure:"ca_dir"`    // folder with the cluster's CA; empty: it makes one
-	Etcd      Etcd          `mapstructure:"etcd"`
+	// Address of the coordinator's port.
+	Listen string `mapstructure:"listen"`
+	// Addresses at which others reach the coordinator. They are written into tokens. If
+	// empty, the listening address is used.
+	Advertise []string `mapstructure:"advertise"`
+	// How long an unresponsive node stays registered. Agents read this key too. Among
+	// several coordinators, an unresponsive leader keeps the lead for 5 s.
+	LeaseTTL time.Duration `mapstructure:"lease_ttl"`
+	// Do not announce the coordinator by multicast DNS. Otherwise a coordinator with an
+	// `address` announces itself, so that ComfyUI finds it.
+	NoMDNS bool `mapstructure:"no_mdns"`
+	// File with a token that makes this machine an additional coordinator of a cluster.
+	JoinFile string `mapstructure:"join_file"`
+	// Folder with the certificate authority (CA) for the cluster: `ca.crt` and `ca.key`,
+	// or `tls.crt` and `tls.key` as in a mounted Secret. If empty, the coordinator creates
+	// a CA.
+	CADir string `mapstructure:"ca_dir"`
+	Etcd  Etcd   `mapstructure:"etcd"`
 }
 
-// Comfy configures ComfyUI's own API on the coordinator.
+// Comfy configures the ComfyUI-compatible API of the coordinator.
 type Comfy struct {
-	Listen  string   `mapstructure:"listen"`  // empty: off
-	Allow   []string `mapstructure:"allow"`   // networks besides loopback whose clients are answered
-	Origins []string `mapstructure:"origins"` // of other web pages that may use it; *: any
-	Storage Bytes    `mapstructure:"storage"` // of files that are kept
-	Host    string   `mapstructure:"host"`    // of several coordinators, the one that serves it; empty: all
-	Scale   Scale    `mapstructure:"scale"`
+	// Address of the ComfyUI API. If empty, the API is off.
+	Listen string `mapstructure:"listen"`
+	// Networks, such as 192.168.1.0/24, that may use the API in addition to this host. The
+	// API has no authentication.
+	Allow []string `mapstructure:"allow"`
+	// Origins of other web pages that may use the API. `*` allows any.
+	Origins []string `mapstructure:"origins"`
+	// Disk space for stored images and videos. The least recently used files are evicted.
+	Storage Bytes `mapstructure:"storage"`
+	// Name of the machine or pod whose coordinator serves the API, when several have the
+	// same settings. If empty, each serves it.
+	Host  string `mapstructure:"host"`
+	Scale Scale  `mapstructure:"scale"`
 }
 
-// Scale has ComfyUI workers on Kubernetes come and go with the queue.
+// Scale configures autoscaling of ComfyUI workers on Kubernetes by queue length.
 type Scale struct {
-	StatefulSet string        `mapstructure:"statefulset"` // whose pods are workers; empty: none
-	Min         int           `mapstructure:"min"`
-	Max         int           `mapstructure:"max"`
-	Prompts     int           `mapstructure:"prompts"` // in the queue for each worker
-	Idle        time.Duration `mapstructure:"idle"`    // how long a worker is kept that nobody needs
+	// StatefulSet whose pods are the ComfyUI workers. It needs a headless Service of the
+	// same name. If empty, nothing is scaled.
+	StatefulSet string `mapstructure:"statefulset"`
+	// Minimum number of workers.
+	Min int `mapstructure:"min"`
+	// Maximum number of workers.
+	Max int `mapstructure:"max"`
+	// Queued prompts per worker.
+	Prompts int `mapstructure:"prompts"`
+	// How long an idle worker is kept.
+	Idle time.Duration `mapstructure:"idle"`
 }
 
-// Etcd says which etcd keeps the state. Without endpoints the coordinator
-// embeds one.
+// Etcd configures the store of the cluster's state. Without endpoints, the
+// coordinator embeds an etcd.
 type Etcd struct {
-	Endpoints    []string `mapstructure:"endpoints"`
-	Prefix       string   `mapstructure:"prefix"` // before all keys, in one that others use too
-	ClientListen string   `mapstructure:"client_listen"`
-	PeerListen   string   `mapstructure:"peer_listen"` // for other coordinators' embedded ones; closed without any
-	Advertise    []string `mapstructure:"advertise"`   // where agents reach the embedded one; empty: the coordinator's hosts
-	CAFile       string   `mapstructure:"ca_file"`
-	CertFile     string   `mapstructure:"cert_file"`
-	KeyFile      string   `mapstructure:"key_file"`
-	Quota        Bytes    `mapstructure:"quota"` // of the embedded etcd's file
+	// URLs of an external etcd. Only coordinators connect to it.
+	Endpoints []string `mapstructure:"endpoints"`
+	// Prefix of every key in a shared external etcd, such as `/team-a`.
+	Prefix string `mapstructure:"prefix"`
+	// Address at which agents reach etcd: the embedded one, or an external one through the
+	// coordinator.
+	ClientListen string `mapstructure:"client_listen"`
+	// Address at which the embedded etcds of other coordinators reach this one. The port
+	// stays closed while there are none.
+	PeerListen string `mapstructure:"peer_listen"`
+	// Addresses at which others reach the embedded etcd. If empty, the coordinator's hosts
+	// are used.
+	Advertise []string `mapstructure:"advertise"`
+	// CA certificate of an external etcd, if it differs from the cluster's.
+	CAFile string `mapstructure:"ca_file"`
+	// The coordinator's client certificate for an external etcd.
+	CertFile string `mapstructure:"cert_file"`
+	// Private key of `cert_file`.
+	KeyFile string `mapstructure:"key_file"`
+	// Maximum size of the embedded etcd's database, from 16MiB to 8GiB. Old revisions are
+	// compacted when it is reached, so only current state can fill it.
+	Quota Bytes `mapstructure:"quota"`
 }
 
-// Agent configures `agent`, and the agent inside `up`.
+// Agent configures the command `agent`, and the agent inside `up`.
 type Agent struct {
-	Name      string   `mapstructure:"name"` // empty: the host's name
-	Listen    string   `mapstructure:"listen"`
-	Advertise string   `mapstructure:"advertise"` // empty: the listening address
-	JoinFile  string   `mapstructure:"join_file"` // holds a join token
-	Memory    Bytes    `mapstructure:"memory"`    // 0: what the host and its cgroup allow
-	Reserve   Bytes    `mapstructure:"reserve"`   // left free for others
-	Donate    string   `mapstructure:"donate"`    // of the memory, for other nodes' blocks; empty: what stages leave, none: nothing
-	Threads   int      `mapstructure:"threads"`   // 0: cores divided by the agents on this host
-	CPUISA    string   `mapstructure:"cpu_isa"`   // empty: the best the CPU has
-	Engine    string   `mapstructure:"engine"`    // auto, native or torch
-	Torch     Torch    `mapstructure:"torch"`
-	Labels    []string `mapstructure:"labels"`  // key=value
-	Devices   []Device `mapstructure:"devices"` // what may be used of devices; simulated ones
+	// Name of this node. If empty, the host name is used.
+	Name string `mapstructure:"name"`
+	// Address of the agent's port.
+	Listen string `mapstructure:"listen"`
+	// The host:port at which other nodes reach this one, if it differs from the listening
+	// address.
+	Advertise string `mapstructure:"advertise"`
+	// File with a join token.
+	JoinFile string `mapstructure:"join_file"`
+	// RAM for the agent: 96 MB for the process and the rest for models. With 0 it uses 90
+	// % of the free RAM.
+	Memory Bytes `mapstructure:"memory"`
+	// Part of `agent.memory` to keep free.
+	Reserve Bytes `mapstructure:"reserve"`
+	// Part of `agent.memory` that may hold offloaded blocks of other nodes, such as 8GB,
+	// or `none`. If empty, all memory that this node's own stages leave free.
+	Donate string `mapstructure:"donate"`
+	// Number of compute threads. With 0, the cores are divided among the agents on this
+	// host.
+	Threads int `mapstructure:"threads"`
+	// CPU instruction set: avx512bf16, avx512, avx2 or generic. If empty, the best one is
+	// used.
+	CPUISA string `mapstructure:"cpu_isa"`
+	// Compute engine: `native` (CPU only), `torch` (PyTorch on GPUs and the CPU), or
+	// `auto` (native on the CPU, PyTorch on GPUs).
+	Engine string `mapstructure:"engine"`
+	Torch  Torch  `mapstructure:"torch"`
+	// Labels as key=value, which `nodes -o json` shows. `rack` and `zone` give the node's
+	// location, and plans count the slower links between locations. Pods inherit
+	// `topology.kubernetes.io/zone` from their machine. Nodes with the same `island` may
+	// use tensor parallelism together when that is faster.
+	Labels []string `mapstructure:"labels"`
+	// Limits for devices, such as `{name: cuda:0, memory: 8GB, reserve: 1GB}` or `{name:
+	// cuda:1, off: true}`, and simulated devices, such as `{name: sim:0, memory: 2GiB,
+	// h2d: 4GB/s}`.
+	Devices []Device `mapstructure:"devices"`
 }
 
-// Torch says which Python with PyTorch computes, and how.
+// Torch configures the PyTorch engine.
 type Torch struct {
-	Python    string `mapstructure:"python"`    // empty: a ComfyUI's or the one on PATH
-	ComfyUI   string `mapstructure:"comfyui"`   // folder of a ComfyUI whose Python is used
-	Attention string `mapstructure:"attention"` // kernels on a GPU
+	// The Python whose PyTorch is used. If empty, that of a ComfyUI or the one on PATH.
+	Python string `mapstructure:"python"`
+	// Folder of a ComfyUI whose Python is used. If empty, `models.comfyui`, or a ComfyUI
+	// that is found through `models.dirs`.
+	ComfyUI string `mapstructure:"comfyui"`
+	// Attention kernel on GPUs: flash, efficient, cudnn, math, or auto for the fastest. It
+	// is part of the numerics class.
+	Attention string `mapstructure:"attention"`
 }
 
-// Models says where checkpoints are looked for.
+// Models configures where checkpoints are found and cached.
 type Models struct {
-	Dirs    []string `mapstructure:"dirs"`
-	ComfyUI string   `mapstructure:"comfyui"` // folder of a ComfyUI whose models are used, and its Python
-	Cache   Bytes    `mapstructure:"cache"`   // of disk, for weights that come from other nodes; 0: none are kept
-	List    string   `mapstructure:"list"`    // file with models that this node fetches; empty: none
-	Fetched string   `mapstructure:"fetched"` // folder that they come to; empty: in the data directory
+	// Folders with checkpoints.
+	Dirs []string `mapstructure:"dirs"`
+	// Folder of a ComfyUI whose models and Python are used.
+	ComfyUI string `mapstructure:"comfyui"`
+	// Disk space in `data_dir` for weights that were copied from other nodes. A tenth of
+	// the free space always stays free. With 0, nothing is cached.
+	Cache Bytes `mapstructure:"cache"`
+	// File that lists models by URL. This node downloads them before they are deployed.
+	List string `mapstructure:"list"`
+	// Folder for the downloads of `models.list`. If empty, `fetched` in `data_dir`.
+	Fetched string `mapstructure:"fetched"`
 }
 
 // Transport tunes the connections between nodes.
 type Transport struct {
+	// Timeout of a TLS handshake.
 	HandshakeTimeout time.Duration `mapstructure:"handshake_timeout"`
-	RedialFor        time.Duration `mapstructure:"redial_for"`     // a broken connection is dialled again this long
-	SilenceLimit     time.Duration `mapstructure:"silence_limit"`  // without one, a node counts as lost
-	ClearPayloads    bool          `mapstructure:"clear_payloads"` // where both nodes allow it, activations and weights are not encrypted
+	// How long a broken connection is dialled again. An unanswered attempt is joined by a
+	// second one after 250 ms and a third after 500 ms, so one lost packet does not use up
+	// this time.
+	RedialFor time.Duration `mapstructure:"redial_for"`
+	// A stage with work in flight counts as lost when it is unresponsive for this long.
+	SilenceLimit time.Duration `mapstructure:"silence_limit"`
+	// Send activations and weights unencrypted between nodes that both set this, by RDMA
+	// if both have it. This is two to three times as fast. Use it only on a trusted
+	// network.
+	ClearPayloads bool `mapstructure:"clear_payloads"`
 }
 
-// Client configures the commands that ask a coordinator.
+// Client configures the commands that call a coordinator.
 type Client struct {
-	Coordinator string        `mapstructure:"coordinator"`
-	Timeout     time.Duration `mapstructure:"timeout"` // of one call that does not compute
+	// Address of the coordinator. If it is not set, the addresses in the data directory
+	// are tried first.
+	Coordinator string `mapstructure:"coordinator"`
+	// Timeout of one call to the coordinator, except for calls that run a model.
+	Timeout time.Duration `mapstructure:"timeout"`
 }
 
-// Health configures what up, coordinator and agent tell of themselves to whoever
-// watches over them.
+// Health configures the health and metrics port of `up`, `coordinator` and `agent`.
 type Health struct {
-	Listen string `mapstructure:"listen"` // empty: off
+	// Address of `/healthz`, `/readyz` and `/metrics` (plain HTTP). If the default port is
+	// taken, a free one is used. If empty, the port is off.
+	Listen string `mapstructure:"listen"`
 }
 
-// Kubernetes configures what runs in its pods.
+// Kubernetes configures processes that run in pods.
 type Kubernetes struct {
-	Join         bool     `mapstructure:"join"`         // by the pod's service account, at client.coordinator
-	TokenFile    string   `mapstructure:"token_file"`   // of the service account, for the audience distorch
-	CAFile       string   `mapstructure:"ca_file"`      // the CA of the distorch cluster to join
-	Accounts     []string `mapstructure:"accounts"`     // role=namespace/name: who may join
-	Coordinators []string `mapstructure:"coordinators"` // addresses of all, the one that begins the cluster first
-	ConfigMap    string   `mapstructure:"config_map"`   // in which they note that there are several
-	API          string   `mapstructure:"api"`          // URL of the API server; empty: as the pod's environment says
-	AccountDir   string   `mapstructure:"account_dir"`  // token and CA for the API server
+	// Join the cluster at `client.coordinator` with the pod's service account.
+	Join bool `mapstructure:"join"`
+	// The service account's token, projected for the audience `distorch`.
+	TokenFile string `mapstructure:"token_file"`
+	// Certificate of the cluster's CA. A pod sends its token only to a server that this CA
+	// signed.
+	CAFile string `mapstructure:"ca_file"`
+	// Service accounts whose pods may join without a token, with their roles:
+	// `agent=NAMESPACE/NAME`, `operator=...` or `coordinator=...`.
+	Accounts []string `mapstructure:"accounts"`
+	// The host:port of every coordinator of a StatefulSet. The first one creates the
+	// cluster.
+	Coordinators []string `mapstructure:"coordinators"`
+	// ConfigMap in which coordinators record that there are several of them.
+	ConfigMap string `mapstructure:"config_map"`
+	// URL of the Kubernetes API server. If empty, it is read from the pod's environment.
+	API string `mapstructure:"api"`
+	// Folder with the credentials of a coordinator for the API server: `token`, `ca.crt`
+	// and `namespace`.
+	AccountDir string `mapstructure:"account_dir"`
 }
 
 // Default is the configuration without flags, environment and file.
 func Default() Config {
 	return Config{
-		DataDir: here().dataDir(),
+		DataDir: currentEnvironment().dataDir(),
 		Log:     Log{Level: "info", Format: "text"},
 		Coordinator: Coordinator{
 			Listen:   "127.0.0.1:7801",

@@ -195,7 +195,7 @@ transport: {silence_limit: 1ms}
 client: {coordinator: "127.0.0.1:0"}
 comfy: {listen: "0.0.0.0:8188", origins: [x], storage: 1MB}
 `, want: []string{
-			"comfy.listen", "ComfyUI's API knows no passwords", "comfy.origins", "comfy.storage",
+			"comfy.listen", "the ComfyUI API has no authentication", "comfy.origins", "comfy.storage",
 			"log.level", "debug, info, warn, error", "log.format", "coordinator.listen", "coordinator.lease_ttl", "coordinator.etcd.endpoints", "https://",
 			"coordinator.etcd.cert_file", "agent.name", "agent.listen", "agent.advertise", "agent.threads", "agent.cpu_isa", "avx512bf16, avx512, avx2, generic", "agent.engine",
 			"agent.labels", "agent.reserve", "transport.silence_limit", "client.coordinator",

@@ -11,25 +11,33 @@ import (
 	"strings"
 )
 
-// Device is what is said of a device of an agent: what of it may be used, or,
-// of a name such as sim:0, what the simulated device is like. It is
-// `{name: sim:0, memory: 2GiB}` in a file, "sim:0 memory=2GiB" elsewhere. Rates
-// of 0 are as fast as the machine copies.
+// Device limits the use of one of an agent's devices, or describes a simulated
+// device. It is written `{name: sim:0, memory: 2GiB}` in a file, and
+// "sim:0 memory=2GiB" in a flag or variable.
 type Device struct {
-	Name    string `mapstructure:"name"`
-	Off     bool   `mapstructure:"off"`     // not to be used
-	Memory  Bytes  `mapstructure:"memory"`  // at most; of a simulated device, all it has
-	Reserve string `mapstructure:"reserve"` // of that, kept free; empty: 2GiB where a desktop or a ComfyUI uses the card
-	H2D     Rate   `mapstructure:"h2d"`     // from RAM
-	D2H     Rate   `mapstructure:"d2h"`     // to RAM; as h2d where it is not said
-	Peer    Rate   `mapstructure:"peer"`    // from another simulated device; as h2d where it is not said
-	Threads int    `mapstructure:"threads"` // of a simulated device, that compute
+	// Name as `distorch nodes` shows it, such as cuda:0. The names sim:0 to sim:99
+	// create simulated devices.
+	Name string `mapstructure:"name"`
+	// Do not use the device.
+	Off bool `mapstructure:"off"`
+	// Maximum memory to use. For a simulated device, its size.
+	Memory Bytes `mapstructure:"memory"`
+	// Part of `memory` to keep free. If empty, 2GiB on a GPU that a desktop or a ComfyUI uses.
+	Reserve string `mapstructure:"reserve"`
+	// Simulated transfer rate from RAM, such as 4GB/s. With 0 it is not limited.
+	H2D Rate `mapstructure:"h2d"`
+	// Simulated transfer rate to RAM. The default is `h2d`.
+	D2H Rate `mapstructure:"d2h"`
+	// Simulated transfer rate from another simulated device. The default is `h2d`.
+	Peer Rate `mapstructure:"peer"`
+	// Number of compute threads of a simulated device. The default is 1.
+	Threads int `mapstructure:"threads"`
 }
 
-// Simulated says whether the device is made up.
+// Simulated reports whether the device is simulated.
 func (d *Device) Simulated() bool { return strings.HasPrefix(d.Name, "sim:") }
 
-// Kept is the reserve; false where none is said.
+// Kept returns the reserve, and false if none is set.
 func (d *Device) Kept() (Bytes, bool, error) {
 	if d.Reserve == "" {
 		return 0, false, nil
@@ -113,10 +121,10 @@ func (d Device) String() string {
 	return strings.Join(words, " ")
 }
 
-// deviceName is what devices are called. Nobody takes a simulated one for a GPU.
+// deviceName matches valid device names. A simulated device cannot have a GPU's name.
 var deviceName = regexp.MustCompile(`^(cpu|mps|(cuda|rocm|xpu|sim):(0|[1-9][0-9]?))$`)
 
-// devices checks what is said of devices.
+// devices validates agent.devices.
 func (a *Agent) devices() error {
 	known := map[string]bool{}
 	for i := range a.Devices {
@@ -125,7 +133,7 @@ func (a *Agent) devices() error {
 			return err
 		}
 		if known[d.Name] {
-			return fmt.Errorf("%s is there twice", d.Name)
+			return fmt.Errorf("%s is listed twice", d.Name)
 		}
 		known[d.Name] = true
 	}
@@ -143,11 +151,11 @@ func (d *Device) check() error {
 	case d.Memory > 0 && kept >= d.Memory:
 		return fmt.Errorf("%s: reserve %s leaves nothing of memory %s", d.Name, kept, d.Memory)
 	case d.Name == "cpu" && (d.Memory > 0 || d.Reserve != ""):
-		return errors.New("cpu: its memory is agent.memory, and its reserve agent.reserve")
+		return errors.New("cpu: set its memory with agent.memory, and its reserve with agent.reserve")
 	case !d.Simulated() && (d.H2D > 0 || d.D2H > 0 || d.Peer > 0 || d.Threads > 0):
-		return fmt.Errorf("%s: h2d, d2h, peer and threads are a simulated device's; a real one's are measured", d.Name)
+		return fmt.Errorf("%s: h2d, d2h, peer and threads apply only to simulated devices; real devices are measured", d.Name)
 	case d.Simulated() && d.Memory == 0 && !d.Off:
-		return fmt.Errorf("%s has no memory; say how much, such as memory: 2GiB", d.Name)
+		return fmt.Errorf("%s has no memory; give it a size, such as memory: 2GiB", d.Name)
 	case d.Threads < 0 || d.Threads > 4096:
 		return fmt.Errorf("%s: %d threads: want 1 to 4096, or 0 for 1", d.Name, d.Threads)
 	}

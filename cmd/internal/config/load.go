@@ -191,7 +191,7 @@ func (c *Config) paths() []*string {
 	}
 }
 
-// Absolute makes every path one that holds from any folder.
+// Absolute makes every path absolute.
 func (c *Config) Absolute() error {
 	all := c.paths()
 	for i := range c.Models.Dirs {
@@ -210,8 +210,8 @@ func (c *Config) Absolute() error {
 	return nil
 }
 
-// expand puts the user's folder in for ~ in every path: no shell has read a
-// file, a variable, or the second of several folders.
+// expand replaces ~ with the home directory in every path. A shell does not do that
+// in a file, in a variable, or after a comma.
 func (c *Config) expand() {
 	for _, path := range c.paths() {
 		*path = home.Expand(*path)
@@ -225,7 +225,7 @@ func (c *Config) expand() {
 // quotedKey is how the decoder names the key of a value and what it wants.
 var quotedKey = regexp.MustCompile(`^'([a-z0-9_.]+)' (?:cannot parse value as '(\w+)')?`)
 
-// listHook cuts the text of a list, which a variable holds, at its commas.
+// listHook splits a list from an environment variable at its commas.
 func listHook(from, to reflect.Type, value any) (any, error) {
 	if from.Kind() != reflect.String || to.Kind() != reflect.Slice {
 		return value, nil
@@ -247,7 +247,7 @@ func readFile(v *viper.Viper, file string) (string, error) {
 		return "", fmt.Errorf("read configuration: %w", err)
 	}
 	if info.Size() > maxFileBytes {
-		return "", fmt.Errorf("read configuration %s: %d bytes, at most %d are read", file, info.Size(), maxFileBytes)
+		return "", fmt.Errorf("read configuration %s: the file has %d bytes, but at most %d are allowed", file, info.Size(), maxFileBytes)
 	}
 	raw, err := os.ReadFile(file)
 	if err != nil {
@@ -259,7 +259,7 @@ func readFile(v *viper.Viper, file string) (string, error) {
 	}
 	kind := strings.ToLower(strings.TrimPrefix(filepath.Ext(file), "."))
 	if !slices.Contains(viper.SupportedExts, kind) {
-		return "", fmt.Errorf("read configuration %s: its name must end in .yaml, .toml or .json, as what is in it", file)
+		return "", fmt.Errorf("read configuration %s: its name must end in .yaml, .toml or .json, to match its format", file)
 	}
 	v.SetConfigType(kind)
 	err = v.ReadConfig(strings.NewReader(text))
@@ -273,7 +273,7 @@ func readFile(v *viper.Viper, file string) (string, error) {
 	return text, nil
 }
 
-// unreadable is a parser's error, or what it did not see.
+// unreadable returns a parse error. It names invisible characters that may have caused it.
 func unreadable(file, text string, err error) error {
 	if unseen := plaintext.Explain(text, err); unseen != nil {
 		return fmt.Errorf("read configuration %s:%d: %s", file, unseen.Line, unseen.Problem)
@@ -357,5 +357,5 @@ func misspeltEnv(keys []string) error {
 	return errors.Join(errs...)
 }
 
-// Sets says whether a flag sets a key.
+// Sets reports whether a flag sets a configuration key.
 func Sets(f *pflag.Flag) bool { return len(f.Annotations[annotation]) > 0 }

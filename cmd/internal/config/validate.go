@@ -18,7 +18,7 @@ import (
 	"github.com/distorch/distorch/internal/edits"
 )
 
-// Donation is what of memory may hold other nodes' blocks.
+// Donation returns how much of memory may hold offloaded blocks of other nodes.
 func (a *Agent) Donation(memory Bytes) (Bytes, error) {
 	switch a.Donate {
 	case "":
@@ -42,7 +42,7 @@ func (c *Config) Validate() error {
 		}
 	}
 	check("data_dir", notEmpty(c.DataDir))
-	check("address", machine(c.Address))
+	check("address", machineAddress(c.Address))
 	check("log.level", oneOf(c.Log.Level, "debug", "info", "warn", "error"))
 	check("log.format", oneOf(c.Log.Format, "text", "json"))
 
@@ -73,14 +73,14 @@ func (c *Config) Validate() error {
 	if a.Advertise != "" {
 		check("agent.advertise", dialAddress(a.Advertise))
 	}
-	check("agent.memory", unitless(a.Memory))
-	check("agent.reserve", unitless(a.Reserve))
+	check("agent.memory", checkUnit(a.Memory))
+	check("agent.reserve", checkUnit(a.Reserve))
 	if a.Memory > 0 && a.Reserve >= a.Memory {
 		check("agent.reserve", fmt.Errorf("%s leaves nothing of agent.memory %s", a.Reserve, a.Memory))
 	}
 	if give, err := a.Donation(a.Memory); err != nil {
 		check("agent.donate", err)
-	} else if err := unitless(give); err != nil && a.Donate != "" {
+	} else if err := checkUnit(give); err != nil && a.Donate != "" {
 		check("agent.donate", err)
 	} else if a.Memory > 0 && give > a.Memory {
 		check("agent.donate", fmt.Errorf("%s is more than agent.memory %s", give, a.Memory))
@@ -101,7 +101,7 @@ func (c *Config) Validate() error {
 	t := &c.Transport
 	check("transport.handshake_timeout", between(t.HandshakeTimeout, 100*time.Millisecond, 5*time.Minute))
 	check("transport.redial_for", between(t.RedialFor, 0, time.Minute))
-	// Agents send a sign of life every 250 ms.
+	// Agents send a heartbeat every 250 ms.
 	check("transport.silence_limit", between(t.SilenceLimit, 500*time.Millisecond, time.Minute))
 	check("client.coordinator", dialAddress(c.Client.Coordinator))
 	if c.Health.Listen != "" {
@@ -112,7 +112,7 @@ func (c *Config) Validate() error {
 	return errors.Join(errs...)
 }
 
-// Networks are those besides loopback whose clients the API answers.
+// Networks returns the networks that may use the API in addition to loopback.
 func (c *Comfy) Networks() (out []netip.Prefix, err error) {
 	for _, a := range c.Allow {
 		p, err := netip.ParsePrefix(a)
@@ -150,7 +150,7 @@ func (c *Comfy) check(check func(key string, err error)) {
 	check("comfy.listen", err)
 	host, _, _ := net.SplitHostPort(c.Listen) //nolint:errcheck // told above
 	if ip, parsed := netip.ParseAddr(host); err == nil && host != "localhost" && (parsed != nil || !ip.IsLoopback()) && len(c.Allow) == 0 {
-		check("comfy.listen", fmt.Errorf("%q: others reach this address, and ComfyUI's API knows no passwords; name the networks to trust in comfy.allow, or listen on 127.0.0.1", c.Listen))
+		check("comfy.listen", fmt.Errorf("%q: other machines can reach this address, and the ComfyUI API has no authentication; list the trusted networks in comfy.allow, or listen on 127.0.0.1", c.Listen))
 	}
 }
 
@@ -183,8 +183,8 @@ func (a *Agent) LabelMap() (map[string]string, error) {
 	return labels, nil
 }
 
-// unitless refuses a few bytes: they were meant as gigabytes.
-func unitless(b Bytes) error {
+// checkUnit rejects a tiny amount, which was probably meant as gigabytes.
+func checkUnit(b Bytes) error {
 	if b > 0 && b < 10_000 {
 		return fmt.Errorf("%d bytes are nothing to work with; write the unit, such as %dGB", uint64(b), uint64(b))
 	}
@@ -210,16 +210,16 @@ func oneOf(s string, allowed ...string) error {
 	return fmt.Errorf("%q: want one of %s%s", s, strings.Join(allowed, ", "), hint)
 }
 
-func between(d, least, most time.Duration) error {
-	if d < least || d > most {
-		return fmt.Errorf("%s: want %s to %s", d, least, most)
+func between(d, low, high time.Duration) error {
+	if d < low || d > high {
+		return fmt.Errorf("%s: want %s to %s", d, low, high)
 	}
 	return nil
 }
 
 func together(a, b, other string) error {
 	if (a == "") != (b == "") {
-		return fmt.Errorf("goes together with %s; give both or neither", other)
+		return fmt.Errorf("must be set together with %s; give both or neither", other)
 	}
 	return nil
 }
@@ -238,10 +238,10 @@ func listenAddress(s string) error {
 	return portNumber(s, port, 0)
 }
 
-// machine is a number, a name or a network interface, without a port.
-func machine(s string) error {
+// machineAddress accepts an IP address, a host name or a network interface, without a port.
+func machineAddress(s string) error {
 	if host, port, err := net.SplitHostPort(s); err == nil && host != "" && strings.Trim(port, "0123456789") == "" {
-		return fmt.Errorf("%q: want %s without a port; --listen and its like set the port of each", s, host)
+		return fmt.Errorf("%q: want %s without a port; set ports with --listen and the other listen flags", s, host)
 	}
 	if strings.ContainsAny(s, " ,/\t") {
 		return fmt.Errorf("%q: want one address, name or network interface of this machine, such as 192.168.1.10", s)
@@ -257,21 +257,21 @@ func dialAddress(s string) error {
 	return portNumber(s, port, 1)
 }
 
-func portNumber(address, port string, least uint64) error {
-	if n, err := strconv.ParseUint(port, 10, 16); err != nil || n < least {
-		return fmt.Errorf("%q: want a port from %d to 65535", address, least)
+func portNumber(address, port string, lowest uint64) error {
+	if n, err := strconv.ParseUint(port, 10, 16); err != nil || n < lowest {
+		return fmt.Errorf("%q: want a port from %d to 65535", address, lowest)
 	}
 	return nil
 }
 
 func endpoint(s string) error {
 	if strings.HasPrefix(s, "http://") {
-		return fmt.Errorf("%q: etcd is spoken to over TLS only; use https://", s)
+		return fmt.Errorf("%q: distorch connects to etcd only over TLS; use https://", s)
 	}
 	return dialAddress(strings.TrimPrefix(s, "https://"))
 }
 
-// nodeName is what certificates, tables and pins can carry.
+// nodeName accepts names that are valid in certificates, tables and --pin.
 func nodeName(s string) error {
 	if s == "" || regexp.MustCompile(`^[A-Za-z0-9]([A-Za-z0-9._-]{0,251}[A-Za-z0-9])?$`).MatchString(s) {
 		return nil

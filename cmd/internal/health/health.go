@@ -1,9 +1,9 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// Package health tells whoever watches over a process how it is, by plain HTTP on
-// a port of its own: /healthz answers as long as the process does, /readyz says
-// whether each of its parts can do its work now.
+// Package health serves liveness and readiness probes over plain HTTP on a separate
+// port. /healthz succeeds while the process runs. /readyz succeeds when every part of
+// the process can work.
 //
 // The commands import it. It knows nothing of what the parts are.
 package health
@@ -25,13 +25,13 @@ import (
 )
 
 const (
-	checkTime   = 2 * time.Second // of one part
-	readTime    = 5 * time.Second
-	closeTime   = time.Second
-	maxHeader   = 8 << 10
-	starting    = "starting"
-	ready       = "ready"
-	unavailable = "not ready"
+	checkTimeout = 2 * time.Second // of one part
+	readTimeout  = 5 * time.Second
+	closeTimeout = time.Second
+	maxHeader    = 8 << 10
+	starting     = "starting"
+	ready        = "ready"
+	unavailable  = "not ready"
 )
 
 // Status is the answer of both paths.
@@ -71,7 +71,7 @@ func Listen(ctx context.Context, address, version string, parts ...string) (*Ser
 // Address is where it listens.
 func (s *Server) Address() string { return s.listener.Addr().String() }
 
-// Started says that a part has started, and how to ask whether it can work.
+// Started marks a part as started and registers its readiness check.
 func (s *Server) Started(part string, check func(context.Context) error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -85,7 +85,7 @@ func (s *Server) Handle(pattern string, h http.Handler) { s.mux.Handle(pattern, 
 func (s *Server) Run(ctx context.Context, log *slog.Logger) error {
 	mux := s.mux
 	mux.HandleFunc("GET /healthz", func(w http.ResponseWriter, _ *http.Request) {
-		answer(w, http.StatusOK, Status{Status: "ok", Version: s.version, PID: os.Getpid()})
+		writeStatus(w, http.StatusOK, Status{Status: "ok", Version: s.version, PID: os.Getpid()})
 	})
 	mux.HandleFunc("GET /readyz", func(w http.ResponseWriter, r *http.Request) {
 		status := s.Ask(r.Context())
@@ -93,16 +93,16 @@ func (s *Server) Run(ctx context.Context, log *slog.Logger) error {
 		if !status.Ready() {
 			code = http.StatusServiceUnavailable
 		}
-		answer(w, code, status)
+		writeStatus(w, code, status)
 	})
 	server := &http.Server{
-		Handler: mux, ReadTimeout: readTime, WriteTimeout: readTime + checkTime, MaxHeaderBytes: maxHeader,
+		Handler: mux, ReadTimeout: readTimeout, WriteTimeout: readTimeout + checkTimeout, MaxHeaderBytes: maxHeader,
 		ErrorLog: slog.NewLogLogger(log.Handler(), slog.LevelDebug),
 	}
 	done := make(chan struct{})
 	stop := context.AfterFunc(ctx, func() {
 		defer close(done)
-		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), closeTime)
+		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), closeTimeout)
 		defer cancel()
 		if server.Shutdown(ctx) != nil {
 			_ = server.Close()
@@ -118,26 +118,26 @@ func (s *Server) Run(ctx context.Context, log *slog.Logger) error {
 	return fmt.Errorf("health port: %w", err)
 }
 
-// Ask asks all parts at once.
+// Ask runs the readiness checks of all parts concurrently.
 func (s *Server) Ask(ctx context.Context) Status {
-	ctx, cancel := context.WithTimeoutCause(ctx, checkTime, fmt.Errorf("no answer in %v", checkTime))
+	ctx, cancel := context.WithTimeoutCause(ctx, checkTimeout, fmt.Errorf("no answer in %v", checkTimeout))
 	defer cancel()
 	s.mu.Lock()
 	checks := maps.Clone(s.checks)
 	s.mu.Unlock()
 	out := Status{Status: ready, Parts: map[string]string{}, Version: s.version, PID: os.Getpid()}
-	said := make(map[string]chan error, len(checks))
+	results := make(map[string]chan error, len(checks))
 	for part, check := range checks {
 		if check == nil {
 			out.Status, out.Parts[part] = starting, starting
 			continue
 		}
-		told := make(chan error, 1)
-		said[part] = told
-		go func() { told <- check(ctx) }()
+		result := make(chan error, 1)
+		results[part] = result
+		go func() { result <- check(ctx) }()
 	}
-	for part, told := range said {
-		err := <-told
+	for part, result := range results {
+		err := <-result
 		out.Parts[part] = ready
 		if err != nil {
 			out.Status, out.Parts[part] = unavailable, err.Error()
@@ -146,17 +146,17 @@ func (s *Server) Ask(ctx context.Context) Status {
 	return out
 }
 
-func answer(w http.ResponseWriter, code int, s Status) {
+func writeStatus(w http.ResponseWriter, code int, s Status) {
 	w.Header().Set("Content-Type", "application/json")
 	w.Header().Set("Cache-Control", "no-store")
 	w.WriteHeader(code)
 	_ = json.NewEncoder(w).Encode(s) // to a client that is gone
 }
 
-// Ready says whether the process is.
+// Ready reports whether the process is ready.
 func (s Status) Ready() bool { return s.Status == ready }
 
-// Dialled is where this machine reaches a listening address.
+// Dialled returns the address at which this machine reaches a listening address.
 func Dialled(address string) string {
 	host, port, err := net.SplitHostPort(address)
 	if ip := net.ParseIP(host); err == nil && (host == "" || ip != nil && ip.IsUnspecified()) {

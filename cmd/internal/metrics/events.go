@@ -13,13 +13,13 @@ import (
 )
 
 const (
-	// maxDeployments have labels of their own at a time; further ones share one.
+	// maxDeployments is how many deployments get their own label. Further ones share a label.
 	maxDeployments = 100
 	otherNames     = "others"
 )
 
-// counted are the metrics that events move.
-type counted struct {
+// eventMetrics are the metrics that events update.
+type eventMetrics struct {
 	events, forwards, repeated, stage, lost, without, plans, loads, copied, copies, prompts *prometheus.CounterVec
 
 	seconds, queued *prometheus.HistogramVec
@@ -31,35 +31,35 @@ type counted struct {
 	open  map[[2]string]openRuns // by deployment and name
 }
 
-func newCounted() *counted {
+func newEventMetrics() *eventMetrics {
 	counter := func(name, help string, labels ...string) *prometheus.CounterVec {
 		return prometheus.NewCounterVec(prometheus.CounterOpts{Name: name, Help: help}, labels)
 	}
 	seconds := func(name, help string, first float64) *prometheus.HistogramVec {
 		return prometheus.NewHistogramVec(prometheus.HistogramOpts{Name: name, Help: help, Buckets: prometheus.ExponentialBuckets(first, 2, 13)}, []string{"deployment"})
 	}
-	return &counted{
+	return &eventMetrics{
 		names:    map[string]bool{},
 		open:     map[[2]string]openRuns{},
-		events:   counter("distorch_events_total", "Events by kind, as `distorch events` has them.", "kind"),
+		events:   counter("distorch_events_total", "Events by kind, as `distorch events` shows them.", "kind"),
 		forwards: counter("distorch_forwards_total", "Forwards that ended: done, failed, cancelled or refused.", "deployment", "outcome"),
-		repeated: counter("distorch_forwards_repeated_total", "Forwards that began again on another plan.", "deployment"),
-		seconds:  seconds("distorch_forward_seconds", "What forwards took that were done.", 0.05),
-		queued:   seconds("distorch_forward_queued_seconds", "What forwards waited for their turn, of that.", 0.001),
-		stage:    counter("distorch_stage_seconds_total", "What stages of forwards spent computing, and waiting for their device or weights.", "deployment", "stage", "node", "part"),
-		lost:     counter("distorch_stages_lost_total", "Stages that were lost while they were driven.", "deployment"),
-		without:  counter("distorch_members_lost_total", "Nodes that shared a stage which went on without them.", "deployment"),
-		plans:    counter("distorch_plans_changed_total", "Plans that this coordinator made or took away, by why.", "cause"),
+		repeated: counter("distorch_forwards_repeated_total", "Forwards that were retried on another plan.", "deployment"),
+		seconds:  seconds("distorch_forward_seconds", "Duration of completed forwards.", 0.05),
+		queued:   seconds("distorch_forward_queued_seconds", "Part of the duration that completed forwards spent in the queue.", 0.001),
+		stage:    counter("distorch_stage_seconds_total", "Time that stages spent computing, and waiting for their device or weights.", "deployment", "stage", "node", "part"),
+		lost:     counter("distorch_stages_lost_total", "Stages that were lost while in use.", "deployment"),
+		without:  counter("distorch_members_lost_total", "Nodes that dropped out of a parallel stage, which continued without them.", "deployment"),
+		plans:    counter("distorch_plans_changed_total", "Plans that this coordinator created or removed, by cause.", "cause"),
 		loads:    counter("distorch_weights_loads_total", "Loads of stages' weights on this node.", "outcome"),
-		copied:   counter("distorch_weights_copied_bytes_total", "Weights that this node has read from others.", "from"),
+		copied:   counter("distorch_weights_copied_bytes_total", "Bytes of weights that this node has read from other nodes.", "from"),
 		copies:   counter("distorch_weights_copies_total", "Copies of weights from other nodes.", "outcome"),
-		prompts:  counter("distorch_prompts_total", "Prompts of ComfyUI's API that ended.", "outcome"),
+		prompts:  counter("distorch_prompts_total", "Finished prompts of the ComfyUI API.", "outcome"),
 		runs:     prometheus.NewGaugeVec(prometheus.GaugeOpts{Name: "distorch_runs_open", Help: "Runs that are open at this coordinator."}, []string{"deployment"}),
-		leads:    prometheus.NewGaugeVec(prometheus.GaugeOpts{Name: "distorch_leading", Help: "1 while this coordinator leads."}, nil),
+		leads:    prometheus.NewGaugeVec(prometheus.GaugeOpts{Name: "distorch_leading", Help: "1 while this coordinator is the leader."}, nil),
 	}
 }
 
-func (c *counted) all() []prometheus.Collector {
+func (c *eventMetrics) all() []prometheus.Collector {
 	return []prometheus.Collector{
 		c.events, c.forwards, c.repeated, c.seconds, c.queued, c.stage, c.lost, c.without, c.plans, c.loads, c.copied, c.copies, c.prompts, c.runs, c.leads,
 	}
@@ -72,7 +72,7 @@ type openRuns struct {
 	n     int
 }
 
-func (c *counted) began(e event.RunBegan) (label string) {
+func (c *eventMetrics) began(e event.RunBegan) (label string) {
 	label = c.deployment(e.Deployment)
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -87,7 +87,7 @@ func (c *counted) began(e event.RunBegan) (label string) {
 	return label
 }
 
-func (c *counted) ended(e event.RunEnded) {
+func (c *eventMetrics) ended(e event.RunEnded) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	name := [2]string{e.Deployment, e.Run}
@@ -104,7 +104,7 @@ func (c *counted) ended(e event.RunEnded) {
 }
 
 // deployment is the label of a deployment.
-func (c *counted) deployment(name string) string {
+func (c *eventMetrics) deployment(name string) string {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.names[name] {
@@ -125,7 +125,7 @@ func (c *counted) deployment(name string) string {
 
 // dropRemoved deletes the series of deployments that no longer exist and have no open run,
 // which frees their labels. The caller holds c.mu.
-func (c *counted) dropRemoved() {
+func (c *eventMetrics) dropRemoved() {
 	running := map[string]bool{}
 	for _, r := range c.open {
 		running[r.label] = true
@@ -144,7 +144,7 @@ func (c *counted) dropRemoved() {
 	}
 }
 
-// outcome of what either works or says why it does not.
+// outcome returns the label for an operation's error text, which is empty on success.
 func outcome(failed string) string {
 	if failed != "" {
 		return string(event.OutcomeFailed)
@@ -189,7 +189,7 @@ func (m *Metrics) Emit(e event.Event) {
 	}
 }
 
-func (c *counted) forward(e event.ForwardDone) {
+func (c *eventMetrics) forward(e event.ForwardDone) {
 	name := c.deployment(e.Deployment)
 	c.forwards.WithLabelValues(name, string(e.Outcome)).Inc()
 	if e.Outcome != event.OutcomeDone {

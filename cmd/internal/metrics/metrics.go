@@ -1,12 +1,12 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// Package metrics has what a process tells Prometheus: counters of its events, and
-// what its parts have at the moment that somebody asks.
+// Package metrics exports Prometheus metrics: counters that events increment, and
+// gauges that are read at scrape time.
 //
 // The commands and cmd/internal/assemble import it. It is the only importer of
-// client_golang, and the one home of the metrics' names. Labels are bounded: nodes and
-// devices are as many as a cluster has, of deployments maxDeployments have their own.
+// client_golang, and it defines all metric names. Label cardinality is bounded by the
+// cluster's nodes and devices, and by maxDeployments.
 package metrics
 
 import (
@@ -24,18 +24,18 @@ import (
 // Metrics of one process. Make them with New.
 type Metrics struct {
 	registry *prometheus.Registry
-	counted  *counted
+	counted  *eventMetrics
 
 	mu     sync.Mutex
-	levels []func(*sample)
+	gauges []func(*sample)
 	etcd   bool
 }
 
 // New makes the metrics of a process of a version.
 func New(version string) *Metrics {
-	m := &Metrics{registry: prometheus.NewRegistry(), counted: newCounted()}
+	m := &Metrics{registry: prometheus.NewRegistry(), counted: newEventMetrics()}
 	build := prometheus.NewGauge(prometheus.GaugeOpts{
-		Name: "distorch_build_info", Help: "1, with the version that runs.", ConstLabels: prometheus.Labels{"version": version},
+		Name: "distorch_build_info", Help: "Always 1. The label has the running version.", ConstLabels: prometheus.Labels{"version": version},
 	})
 	build.Set(1)
 	m.registry.MustRegister(build, collectors.NewGoCollector(), collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}), m)
@@ -43,7 +43,7 @@ func New(version string) *Metrics {
 	return m
 }
 
-// Etcd says that an etcd runs in this process, whose own metrics are told too.
+// Etcd adds the metrics of the etcd that is embedded in this process.
 func (m *Metrics) Etcd() {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -52,14 +52,14 @@ func (m *Metrics) Etcd() {
 
 // Handler answers GET /metrics.
 func (m *Metrics) Handler() http.Handler {
-	return promhttp.HandlerFor(prometheus.Gatherers{m.registry, prometheus.GathererFunc(m.etcds)}, promhttp.HandlerOpts{
+	return promhttp.HandlerFor(prometheus.Gatherers{m.registry, prometheus.GathererFunc(m.gatherEtcd)}, promhttp.HandlerOpts{
 		ErrorHandling: promhttp.ContinueOnError, MaxRequestsInFlight: 4,
 	})
 }
 
-// etcds are the families that etcd counts in the registry of all of a process, where
-// they are there, with zeros, without an etcd too.
-func (m *Metrics) etcds() ([]*dto.MetricFamily, error) {
+// gatherEtcd returns etcd's metric families from the default registry. That registry
+// has them, with zeros, even if no etcd runs.
+func (m *Metrics) gatherEtcd() ([]*dto.MetricFamily, error) {
 	m.mu.Lock()
 	runs := m.etcd
 	m.mu.Unlock()
@@ -76,29 +76,29 @@ func (m *Metrics) etcds() ([]*dto.MetricFamily, error) {
 	return out, err
 }
 
-// add has put called for what a part has at the moment, whenever somebody asks.
+// add registers a function that reports gauges at each scrape.
 func (m *Metrics) add(put func(*sample)) (remove func()) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	at := len(m.levels)
-	m.levels = append(m.levels, put)
+	at := len(m.gauges)
+	m.gauges = append(m.gauges, put)
 	return func() {
 		m.mu.Lock()
 		defer m.mu.Unlock()
-		m.levels[at] = func(*sample) {}
+		m.gauges[at] = func(*sample) {}
 	}
 }
 
-// Describe implements prometheus.Collector: what there is depends on the cluster.
+// Describe implements prometheus.Collector. It is empty because the series depend on the cluster.
 func (m *Metrics) Describe(chan<- *prometheus.Desc) {}
 
 // Collect implements prometheus.Collector.
 func (m *Metrics) Collect(out chan<- prometheus.Metric) {
 	m.mu.Lock()
-	levels := slices.Clone(m.levels) // remove writes into it
+	gauges := slices.Clone(m.gauges) // remove writes into it
 	m.mu.Unlock()
 	s := &sample{out: out}
-	for _, put := range levels {
+	for _, put := range gauges {
 		put(s)
 	}
 }

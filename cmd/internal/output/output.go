@@ -1,8 +1,8 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// Package output writes what commands show: tables, JSON or YAML, and progress
-// as a bar on a terminal and as plain lines elsewhere.
+// Package output formats the results of commands as tables, JSON or YAML. It shows
+// progress as a bar on a terminal and as plain lines elsewhere.
 //
 // The commands import it; of distorch it imports internal/edits alone.
 package output
@@ -106,8 +106,8 @@ func WriteTable(w io.Writer, header []string, rows [][]string) error {
 			cells[i] = append(cells[i], cmp.Or(Clean(c), "-"))
 		}
 	}
-	if most := Columns(w); most > 0 && total(widths(cells)) > most {
-		_, err := io.WriteString(w, fold(cells, most))
+	if limit := Columns(w); limit > 0 && total(widths(cells)) > limit {
+		_, err := io.WriteString(w, fold(cells, limit))
 		return err
 	}
 	for _, row := range cells {

@@ -21,7 +21,7 @@ const (
 	plainLines = 10 // of one piece of work, at most
 )
 
-// Progress shows how far some work has come: on a terminal as a bar that is
+// Progress shows the progress of a task: on a terminal as a bar that is
 // drawn over itself, elsewhere as about ten lines. Safe for concurrent use.
 type Progress struct {
 	w        io.Writer
@@ -42,7 +42,7 @@ func NewProgress(w io.Writer) *Progress {
 	return &Progress{w: w, terminal: ok && term.IsTerminal(int(f.Fd())), now: time.Now, tenth: -1}
 }
 
-// Terminal says whether progress is drawn as a bar.
+// Terminal reports whether progress is drawn as a bar.
 func (p *Progress) Terminal() bool { return p.terminal }
 
 // Line prints a line of its own.

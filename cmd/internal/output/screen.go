@@ -36,7 +36,7 @@ func NewScreen(w io.Writer) *Screen {
 	return s
 }
 
-// Terminal says whether texts are drawn in place.
+// Terminal reports whether texts are drawn in place.
 func (s *Screen) Terminal() bool { return s.size != nil }
 
 // Show shows a text of whole lines.

@@ -14,10 +14,10 @@ import (
 )
 
 const (
-	// gap is what stands between the columns of a table.
+	// gap is the number of spaces between the columns of a table.
 	gap = 2
-	// leastCell is what a column keeps, so that its words stay words.
-	leastCell = 10
+	// minCellWidth is the width below which a column is not shrunk.
+	minCellWidth = 10
 )
 
 // Sized is a writer whose text comes to a terminal of so many columns.
@@ -26,7 +26,7 @@ type Sized struct {
 	Columns int
 }
 
-// Columns is how wide a line may be; 0: as it likes.
+// Columns returns the terminal's width, or 0 if w is not a terminal.
 func Columns(w io.Writer) int {
 	switch w := w.(type) {
 	case Sized:
@@ -39,13 +39,13 @@ func Columns(w io.Writer) int {
 	return 0
 }
 
-// Narrow leaves out columns that a table can do without, one after another, until it
-// fits a terminal. Elsewhere nothing is left out.
+// Narrow drops the spare columns, in order, until the table fits the terminal. It drops
+// nothing if w is not a terminal.
 func Narrow(w io.Writer, header []string, rows [][]string, spare ...string) ([]string, [][]string) {
 	rows = append([][]string{header}, rows...)
 	for _, name := range spare {
 		at := slices.Index(rows[0], name)
-		if most := Columns(w); most == 0 || at < 0 || total(widths(rows)) <= most {
+		if limit := Columns(w); limit == 0 || at < 0 || total(widths(rows)) <= limit {
 			continue
 		}
 		for i, row := range rows {
@@ -58,15 +58,15 @@ func Narrow(w io.Writer, header []string, rows [][]string, spare ...string) ([]s
 // WriteMessages is WriteTable of rows whose last cell is a message. Where that makes the
 // table too wide for a terminal it stands below, behind the row's first cell.
 func WriteMessages(w io.Writer, header []string, rows [][]string) error {
-	most, last := Columns(w), len(header)-1
-	if most == 0 || total(widths(append([][]string{header}, rows...))) <= most {
+	limit, last := Columns(w), len(header)-1
+	if limit == 0 || total(widths(append([][]string{header}, rows...))) <= limit {
 		return WriteTable(w, header, rows)
 	}
 	short, below := make([][]string, len(rows)), ""
 	for i, row := range rows {
 		short[i] = row[:last]
 		if row[last] != "" {
-			below += strings.Join(Wrap(Clean(row[0]+": "+row[last]), most), "\n") + "\n"
+			below += strings.Join(Wrap(Clean(row[0]+": "+row[last]), limit), "\n") + "\n"
 		}
 	}
 	if err := WriteTable(w, header[:last], short); err != nil {
@@ -98,13 +98,13 @@ func total(widths []int) int {
 	return n
 }
 
-// fold is a table whose widest columns have cells of several lines, so that it fits.
+// fold renders a table within limit columns by wrapping the cells of its widest columns.
 // Words stay whole: a table of long ones is still too wide.
-func fold(rows [][]string, most int) string {
+func fold(rows [][]string, limit int) string {
 	wide := widths(rows)
-	for total(wide) > most {
+	for total(wide) > limit {
 		i := slices.Index(wide, slices.Max(wide))
-		if wide[i] <= leastCell {
+		if wide[i] <= minCellWidth {
 			break
 		}
 		wide[i]--
@@ -140,27 +140,27 @@ func fold(rows [][]string, most int) string {
 }
 
 // Wrap breaks a text between words, and long words after a comma, into lines of at most
-// so many characters; 0: one line. What is longer still has a line of its own.
-func Wrap(text string, most int) []string {
-	if most <= 0 || utf8.RuneCountInString(text) <= most {
+// limit characters. With limit 0 it returns one line. A longer word gets its own line.
+func Wrap(text string, limit int) []string {
+	if limit <= 0 || utf8.RuneCountInString(text) <= limit {
 		return []string{text}
 	}
 	var out []string
-	room := func(part string) bool {
-		return len(out) > 0 && utf8.RuneCountInString(out[len(out)-1])+utf8.RuneCountInString(part) <= most
+	fits := func(part string) bool {
+		return len(out) > 0 && utf8.RuneCountInString(out[len(out)-1])+utf8.RuneCountInString(part) <= limit
 	}
 	for word := range strings.FieldsSeq(text) {
 		parts := []string{word}
-		if utf8.RuneCountInString(word) > most {
+		if utf8.RuneCountInString(word) > limit {
 			parts = strings.SplitAfter(word, ",")
 		}
-		if room(" " + parts[0]) {
+		if fits(" " + parts[0]) {
 			out[len(out)-1] += " " + parts[0]
 		} else {
 			out = append(out, parts[0])
 		}
 		for _, part := range parts[1:] {
-			if room(part) {
+			if fits(part) {
 				out[len(out)-1] += part
 			} else {
 				out = append(out, part)

@@ -15,13 +15,13 @@ import (
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 
-// Checking says which steps are computed a second time, and where.
+// Checking selects the steps that are computed a second time, and the deployment for that.
 type Checking struct {
-	Every      int    // every so many-th step
+	Every      int    // interval in steps
 	Deployment string // that computes them as well: the same model placed otherwise
 }
 
-// Check is what a step's second computation came to: A are the predictions of
+// Check is the result of computing a step twice: A are the predictions of
 // the deployment, B those of the other, of all branches together.
 type Check struct {
 	Step int // from 1
@@ -29,9 +29,9 @@ type Check struct {
 	Took time.Duration // of the second computation
 }
 
-// checked is predict, with every so many-th step computed by the other
-// deployment as well. end ends the other run.
-func (s *session) checked(ctx context.Context, result *Result) (predict sampling.Predict, end func() error, err error) {
+// withCheck wraps predict so that the other deployment also computes the selected
+// steps. end ends the other run.
+func (s *session) withCheck(ctx context.Context, result *Result) (predict sampling.Predict, end func() error, err error) {
 	c := s.request.Check
 	if c == nil {
 		return s.predict, func() error { return nil }, nil
@@ -69,7 +69,7 @@ func (s *session) checked(ctx context.Context, result *Result) (predict sampling
 	}, end, nil
 }
 
-// compare computes a step and holds what another computed against it.
+// compare computes a step and compares it with the given predictions.
 func (s *session) compare(ctx context.Context, step int, sigma float32, x, cond, uncond []float32) (Check, error) {
 	began := time.Now()
 	ownCond, ownUncond, err := s.predict(ctx, step, sigma, x)
@@ -89,7 +89,7 @@ func (s *session) compare(ctx context.Context, step int, sigma float32, x, cond,
 }
 
 // SingleClass is the numerics class of a plan that has one, "" otherwise. Two
-// plans of one class give the same bits.
+// plans of one class give bit-identical output.
 func SingleClass(p *pb.Plan) string {
 	class := ""
 	for _, st := range p.GetStages() {

@@ -1,10 +1,11 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// Package picture samples a picture with a deployment: the sampler's state is
-// here, the forwards run at the endpoint.
+// Package picture is the client-side sampler: it generates an image or video with a
+// deployment. The denoising loop runs here, and each forward runs on the cluster.
+// Forwards are retried when a node or a coordinator is lost.
 //
 // The commands run and quickstart import it; it must not import the
-// coordinator or the agent. A picture keeps the plan that its run began with;
-// whatever happens, the run is ended at the endpoint before Sample returns.
+// coordinator or the agent. Sample always ends its run at the endpoint before it
+// returns.
 package picture

@@ -45,13 +45,13 @@ func NewModel(r *pb.ModelRecord) (Model, error) {
 	return m, nil
 }
 
-// Video says whether requests say how many frames they want.
+// Video reports whether the model generates videos.
 func (m Model) Video() bool {
 	return slices.ContainsFunc(m.graph.Dims, func(d graph.Dim) bool { return d.Request == "frames" })
 }
 
-// Choice says whether a word of a request chooses between ways to compute, and is no
-// size that a deployment must be placed for.
+// Choice reports whether a workload dimension selects a mode rather than a size that a
+// deployment must reserve memory for.
 func (m Model) Choice(word string) bool {
 	return slices.ContainsFunc(m.graph.Dims, func(d graph.Dim) bool { return d.Request == word && d.Choice })
 }
@@ -63,8 +63,8 @@ func (m Model) side() int64 {
 	return m.graph.Dims[i].Unit
 }
 
-// whole says whether the model takes a latent of such sides.
-func (m Model) whole(s tensor.Shape) bool {
+// acceptsSides reports whether the model accepts a latent of this height and width.
+func (m Model) acceptsSides(s tensor.Shape) bool {
 	h, w := Sides(s)
 	return h*m.Latent.Pixels%m.side() == 0 && w*m.Latent.Pixels%m.side() == 0
 }

@@ -317,11 +317,11 @@ func TestRunIsEnded(t *testing.T) {
 
 func TestRefusals(t *testing.T) {
 	for want, change := range map[string]func(*Request){
-		"negative text": func(r *Request) { r.CFG, r.Negative = 2, nil },
-		"steps 0":       func(r *Request) { r.Steps = 0 },
-		"0x24 pixels":   func(r *Request) { r.Width = 0 },
-		"scheduler":     func(r *Request) { r.Scheduler = "x" },
-		"shift":         func(r *Request) { r.Shift = 1e9 },
+		"negative prompt": func(r *Request) { r.CFG, r.Negative = 2, nil },
+		"steps 0":         func(r *Request) { r.Steps = 0 },
+		"0x24 pixels":     func(r *Request) { r.Width = 0 },
+		"scheduler":       func(r *Request) { r.Scheduler = "x" },
+		"shift":           func(r *Request) { r.Shift = 1e9 },
 	} {
 		r := request(t)
 		change(&r)
@@ -344,10 +344,10 @@ func TestInputFiles(t *testing.T) {
 		want    string
 	}{
 		"control":            {2, []safetensors.Data{image}, ""},
-		"control and a mask": {2, []safetensors.Data{image, mask(8, 16)}, "takes no mask, and the file has one"},
+		"control and a mask": {2, []safetensors.Data{image, mask(8, 16)}, "takes no mask, but the file has one"},
 		"fill":               {66, []safetensors.Data{image, mask(8, 16)}, ""},
-		"fill and no mask":   {66, []safetensors.Data{image}, "takes a tensor mask [1,1,8,16], 1 where the picture is to be made anew; the file has none"},
-		"mask of latents":    {66, []safetensors.Data{image, mask(1, 2)}, "tensor mask is [1,1,1,2], a picture of 16x8 pixels takes [1,1,8,16]"},
+		"fill and no mask":   {66, []safetensors.Data{image}, "takes a tensor mask [1,1,8,16], 1 where the image is to be repainted; the file has none"},
+		"mask of latents":    {66, []safetensors.Data{image, mask(1, 2)}, "tensor mask is [1,1,1,2], an image of 16x8 pixels needs [1,1,8,16]"},
 		"no latent":          {2, []safetensors.Data{mask(8, 16)}, "latent_tensor is missing"},
 	} {
 		path := filepath.Join(t.TempDir(), "i.safetensors")
@@ -397,7 +397,7 @@ func TestConditioningFiles(t *testing.T) {
 			t.Errorf("want an error about %q, got %v", want, err)
 		}
 	}
-	m, want := model(16, 0), "context is 8 wide, FLUX.1 dev takes 64: this text was encoded for another model"
+	m, want := model(16, 0), "context is 8 wide, FLUX.1 dev takes 64: this prompt was encoded for another model"
 	m.Variant = "FLUX.1 dev"
 	if err := m.CheckText(positive); err == nil || !strings.Contains(err.Error(), want) {
 		t.Errorf("a text of another model: %v", err)

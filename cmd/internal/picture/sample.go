@@ -24,7 +24,7 @@ import (
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 
-// Request is a picture to make.
+// Request describes an image or video to generate.
 type Request struct {
 	Deployment    string
 	Model         Model
@@ -156,32 +156,32 @@ func (r Request) NeedsNegative() bool { return sampling.Config{CFG: r.CFG}.Needs
 // MaxShift bounds a request's shift, up and down.
 const MaxShift = 10
 
-// Valid refuses a request that no run could answer.
+// Valid returns an error for a request that no deployment could run.
 func (r Request) Valid() error {
 	_, methodErr := r.Model.References.Method(r.RefMethod)
 	switch {
 	case r.Width < 1 || r.Height < 1 || r.Width > 1<<16 || r.Height > 1<<16:
-		return fmt.Errorf("picture of %dx%d pixels", r.Width, r.Height)
+		return fmt.Errorf("invalid image size of %dx%d pixels", r.Width, r.Height)
 	case r.Frames < 0 || r.Frames > 1<<16:
-		return fmt.Errorf("video of %d frames", r.Frames)
+		return fmt.Errorf("invalid video length of %d frames", r.Frames)
 	case r.Frames > 1 && !r.Model.Video():
 		return fmt.Errorf("%s makes pictures, not %d frames: leave --frames out", r.Model.Variant, r.Frames)
-	case !r.Model.whole(r.Shape()):
-		return fmt.Errorf("%s takes sides that are multiples of %d pixels, not %dx%d", r.Model.Variant, r.Model.side(), r.Width, r.Height)
+	case !r.Model.acceptsSides(r.Shape()):
+		return fmt.Errorf("%s needs a width and height that are multiples of %d pixels, not %dx%d", r.Model.Variant, r.Model.side(), r.Width, r.Height)
 	case math.IsNaN(r.CFG) || math.IsInf(r.CFG, 0):
-		return fmt.Errorf("cfg %g is not a number to scale by", r.CFG)
+		return fmt.Errorf("cfg %g is not a valid guidance scale", r.CFG)
 	case math.IsNaN(r.Guidance) || math.IsInf(r.Guidance, 0):
 		return fmt.Errorf("guidance %g is not a number", r.Guidance)
 	case !(math.Abs(r.Shift) <= MaxShift):
 		return fmt.Errorf("shift %g is not between -%d and %[2]d", r.Shift, MaxShift)
 	case r.Model.Beside.Channels > 0 && r.Given.Beside == nil:
-		return fmt.Errorf("%s takes an image beside the noise; give --input FILE", r.Model.Variant)
+		return fmt.Errorf("%s needs an input image; give --input FILE", r.Model.Variant)
 	case r.Model.Beside.Channels == 0 && r.Given.Beside != nil:
-		return fmt.Errorf("%s takes no latent beside the noise; leave latent_tensor out of the --input files", r.Model.Variant)
+		return fmt.Errorf("%s takes no input latent; remove latent_tensor from the --input files", r.Model.Variant)
 	case len(r.References) > 0 && methodErr != nil:
 		return methodErr
 	case r.NeedsNegative() && r.Negative == nil:
-		return fmt.Errorf("cfg other than 1 needs a negative text: tensors %s", r.Model.NegativeNames())
+		return fmt.Errorf("cfg other than 1 needs a negative prompt: tensors %s", r.Model.NegativeNames())
 	}
 	return nil
 }
@@ -227,7 +227,7 @@ func (r Request) Forecast(p *pb.Plan) float64 {
 
 const endTimeout = 5 * time.Second
 
-// Sample makes the picture. It ends the run at the endpoint in any case.
+// Sample generates the image. It ends the run at the endpoint in any case.
 func Sample(ctx context.Context, endpoint pb.EndpointClient, r Request) (_ *Result, err error) {
 	if err := r.Valid(); err != nil {
 		return nil, err
@@ -257,7 +257,7 @@ func Sample(ctx context.Context, endpoint pb.EndpointClient, r Request) (_ *Resu
 	if err := s.condition(ctx); err != nil {
 		return result, err
 	}
-	predict, end, err := s.checked(ctx, result)
+	predict, end, err := s.withCheck(ctx, result)
 	if err != nil {
 		return result, err
 	}
@@ -266,7 +266,7 @@ func Sample(ctx context.Context, endpoint pb.EndpointClient, r Request) (_ *Resu
 			err = endErr
 		}
 	}()
-	predict, endBoth := s.both(predict, result)
+	predict, endBoth := s.withSecond(predict, result)
 	defer func() {
 		if endErr := endBoth(ctx); err == nil {
 			err = endErr
@@ -342,7 +342,7 @@ type session struct {
 	endpoint pb.EndpointClient
 	request  Request
 	name     string
-	opened   []*opened // the first is of the request's text; others are of texts of another length, or with references elsewhere
+	opened   []*endpointRun // the first is of the request's text; others are of texts of another length, or with references elsewhere
 	levels   *sampling.Levels
 	sigmas   []float32    // of all steps
 	times    tensor.Shape // of the input timestep
@@ -360,7 +360,7 @@ type session struct {
 
 // branch is one text of the run.
 type branch struct {
-	*opened
+	*endpointRun
 	index   uint32
 	tensors []*pb.Tensor
 }
@@ -378,7 +378,7 @@ func begin(ctx context.Context, endpoint pb.EndpointClient, r Request, levels *s
 	if err != nil {
 		return nil, err
 	}
-	s := &session{endpoint: endpoint, request: r, name: newName(), levels: levels, times: times, stages: map[string]Time{}, computed: map[string]int{}}
+	s := &session{endpoint: endpoint, request: r, name: newRunName(), levels: levels, times: times, stages: map[string]Time{}, computed: map[string]int{}}
 	_, err = s.open(ctx, r.Text)
 	return s, err
 }
@@ -401,10 +401,10 @@ func (s *session) condition(ctx context.Context) error {
 		texts = append(texts, *s.request.Negative)
 	}
 	for _, t := range texts {
-		b := branch{opened: s.first(), index: uint32(len(s.branches))}
+		b := branch{endpointRun: s.first(), index: uint32(len(s.branches))}
 		if !maps.Equal(s.request.dims(t), s.request.dims(s.request.Text)) {
 			var err error
-			if b.opened, err = s.open(ctx, t); err != nil {
+			if b.endpointRun, err = s.open(ctx, t); err != nil {
 				return err
 			}
 		}
@@ -419,7 +419,7 @@ func (s *session) condition(ctx context.Context) error {
 			return err
 		}
 		b.tensors = append(b.tensors, extra...)
-		if err = s.insist(ctx, func() error { _, _, err := b.ready(ctx, b); return err }); err != nil {
+		if err = s.retryUntilAnswered(ctx, func() error { _, _, err := b.ready(ctx, b); return err }); err != nil {
 			return err
 		}
 		s.branches = append(s.branches, b)
@@ -528,16 +528,16 @@ func (s *session) inputs(sigma float32, x []float32) ([]*pb.Tensor, error) {
 	return out, nil
 }
 
-// forward sends a forward until it is answered: whoever is lost, another one can.
+// forward sends a forward and retries it while a node or coordinator is replaced.
 func (s *session) forward(ctx context.Context, step, i int, inputs []*pb.Tensor) (*pb.ForwardResponse, error) {
-	b, p := s.branches[i], patience{}
+	b, p := s.branches[i], retryPolicy{}
 	f := &pb.ForwardRequest{Step: uint32(step), Branch: b.index, Tensors: inputs, LoraStrengths: s.request.changing(step)}
 	for {
 		answer, begun, err := b.forward(ctx, b, f)
 		if err == nil && answer.Delay != "" && s.request.Repeated != nil {
 			s.request.Repeated(step+1, errors.New(answer.Delay))
 		}
-		if err == nil || !p.again(ctx, begun, err) {
+		if err == nil || !p.shouldRetry(ctx, begun, err) {
 			return answer, err
 		}
 		if s.request.Repeated != nil {

@@ -18,7 +18,7 @@ func (p *Part) Add(o *Part) {
 	for node, n := range o.Computed {
 		p.Computed[node] += n
 	}
-	if seen(o.Stages) >= seen(p.Stages) {
+	if totalForwards(o.Stages) >= totalForwards(p.Stages) {
 		p.Stages = o.Stages
 	}
 }
@@ -27,8 +27,8 @@ func (t Time) plus(o Time) Time {
 	return Time{t.Compute + o.Compute, t.Hops + o.Hops, t.Waiting + o.Waiting}
 }
 
-// seen are the forwards of all stages.
-func seen(stages []*pb.StageStats) (n uint64) {
+// totalForwards sums the forwards of all stages.
+func totalForwards(stages []*pb.StageStats) (n uint64) {
 	for _, s := range stages {
 		n += s.Forwards
 	}

@@ -218,7 +218,7 @@ func (m Model) CheckText(t Text) error {
 			last := len(v.Shape) - 1
 			width, err := v.Shape[last].Eval(nil)
 			if in.Name == v.Name && err == nil && in.Shape[last] != width {
-				return fmt.Errorf("%s is %d wide, %s takes %d: this text was encoded for another model; use the text encoders of this one", v.Name, in.Shape[last], m.Variant, width)
+				return fmt.Errorf("%s is %d wide, %s takes %d: this prompt was encoded for another model; use this model's text encoders", v.Name, in.Shape[last], m.Variant, width)
 			}
 		}
 	}
@@ -246,12 +246,12 @@ func readSlots(f *safetensors.File, name string, rows int64) ([]int64, error) {
 }
 
 // readInput reads a tensor for one request.
-func readInput(f *safetensors.File, entry safetensors.Tensor, rank int, most tensor.Bytes) ([]float32, tensor.Shape, error) {
+func readInput(f *safetensors.File, entry safetensors.Tensor, rank int, limit tensor.Bytes) ([]float32, tensor.Shape, error) {
 	switch {
 	case len(entry.Shape) != rank || entry.Shape[0] != 1 || entry.Size == 0:
 		return nil, nil, fmt.Errorf("tensor %s is %v: want %d dimensions, the first of them 1", entry.Name, entry.Shape, rank)
-	case entry.Size > most:
-		return nil, nil, fmt.Errorf("tensor %s has %v, at most %v are taken", entry.Name, entry.Size, most)
+	case entry.Size > limit:
+		return nil, nil, fmt.Errorf("tensor %s has %v, and the limit is %v", entry.Name, entry.Size, limit)
 	}
 	return f.Float32s(entry.Name)
 }

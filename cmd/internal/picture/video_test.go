@@ -153,7 +153,7 @@ func TestGivenOfAVideo(t *testing.T) {
 		"twice":              {"wan2.1-vace-14b", []string{controls, controls}, "two files with a tensor vace_context"},
 		"of other frames":    {"wan2.1-vace-14b", []string{write("long", whole("vace_context", 0, 1, 1, 96, 3, 2, 2))}, "must be [1,1,96,2,2,2] for 16x16 pixels"},
 		"odd":                {"wan2.1-vace-14b", []string{write("odd", whole("vace_context", 0, 1, 1, 96, 2, 3, 2))}, "must be a multiple of 16"},
-		"three latents":      {"wan2.2-fun-control-14b", []string{latent, start, latent}, "takes 2 beside the noise"},
+		"three latents":      {"wan2.2-fun-control-14b", []string{latent, start, latent}, "3 --input files have a latent_tensor, but  takes 2"},
 		"nothing it can use": {"wan2.1-14b", []string{reference}, "latent_tensor is missing"},
 	} {
 		if _, err := published(t, c.model).ReadGiven(c.paths, 16, 16, 5); err == nil || !strings.Contains(err.Error(), c.want) {

@@ -20,8 +20,8 @@ import (
 // Run is for Windows, where a service must answer the system.
 func Run(func(ctx context.Context, log io.Writer) int) (code int, ok bool) { return 0, false }
 
-// tell runs one of the system's commands and returns what it printed.
-func tell(ctx context.Context, name string, args ...string) (string, error) {
+// runCommand runs one of the system's commands and returns what it printed.
+func runCommand(ctx context.Context, name string, args ...string) (string, error) {
 	out, err := exec.CommandContext(ctx, name, args...).CombinedOutput()
 	text := strings.TrimSpace(string(out))
 	if err != nil {
@@ -30,7 +30,7 @@ func tell(ctx context.Context, name string, args ...string) (string, error) {
 	return text, nil
 }
 
-// write replaces a file that everybody may read.
+// write replaces a world-readable file.
 func write(path, text string) error {
 	if err := os.MkdirAll(filepath.Dir(path), 0o755); err != nil {
 		return err

@@ -1,11 +1,11 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// Package service has a system start distorch when it boots, and again when it
-// ends: by a systemd unit, a launchd daemon or a Windows service.
+// Package service installs distorch as a system service that starts at boot and
+// restarts when it exits: a systemd unit, a launchd daemon or a Windows service.
 //
-// The commands import it. What a unit or plist says is made here for every
-// system; the files that end in a system's name ask that system's own manager.
+// The commands import it. This file renders the unit and the property list on every
+// system. The system-specific files call that system's service manager.
 package service
 
 import (
@@ -16,20 +16,20 @@ import (
 	"strings"
 )
 
-// Name is the service's, everywhere.
+// Name is the name of the service on every system.
 const Name = "distorch"
 
-// Spec is a service to be.
+// Spec describes a service to install.
 type Spec struct {
 	Program string   // absolute path of distorch
 	Args    []string // its command line
-	User    string   // whom it runs as
+	User    string   // the account that it runs as
 	State   string   // its data directory, absolute
 	Default bool     // State is where the system keeps it for services
 	Reads   []string // files and folders that it must be able to read
 }
 
-// State is what the system says of the service.
+// State is the service's state as the service manager reports it.
 type State struct {
 	Installed bool
 	Running   bool
@@ -41,8 +41,8 @@ type State struct {
 // ErrAbsent is returned where the system has no such service.
 var ErrAbsent = errors.New("the service is not installed")
 
-// How distorch ends when its settings are wrong, which starting it again does not
-// mend, and when it is told to end before it was ready.
+// Exit codes of distorch for invalid settings, which a restart does not fix, and for
+// a stop before it was ready.
 const (
 	exitUsage       = 2
 	exitInterrupted = 130
@@ -55,7 +55,7 @@ func Unit(s Spec) string {
 		words = append(words, unitWord(a))
 	}
 	var b strings.Builder
-	fmt.Fprintf(&b, `# Written by "distorch service install"; changes of one's own belong into
+	fmt.Fprintf(&b, `# Written by "distorch service install"; put your own changes into
 # /etc/systemd/system/%s.service.d/.
 [Unit]
 Description=distorch: one ComfyUI model across several machines

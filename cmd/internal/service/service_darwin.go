@@ -22,23 +22,23 @@ const (
 	lookEvery = 200 * time.Millisecond
 )
 
-// Restart, Stop and Logs are what a person types for the service.
+// Restart, Stop and Logs are the shell commands that control the service.
 const (
 	Restart = "sudo launchctl kickstart -k " + target
 	Stop    = "sudo launchctl bootout " + target
 	Logs    = "tail -n 50 " + logFile
 )
 
-// Text is what Install writes.
+// Text returns the service definition that Install writes.
 func Text(s Spec) string { return Plist(s, logFile) }
 
-// Install writes the daemon's property list and starts it, anew if it runs.
+// Install writes the daemon's property list and starts or restarts it.
 func Install(ctx context.Context, s Spec) (started bool, err error) {
 	// launchd makes the log as the service's user.
 	if err := os.MkdirAll(filepath.Dir(logFile), 0o755); err != nil {
 		return false, err
 	}
-	if _, err := tell(ctx, "chown", s.User, filepath.Dir(logFile)); err != nil {
+	if _, err := runCommand(ctx, "chown", s.User, filepath.Dir(logFile)); err != nil {
 		return false, err
 	}
 	if err := write(plistFile, Text(s)); err != nil {
@@ -48,7 +48,7 @@ func Install(ctx context.Context, s Spec) (started bool, err error) {
 		return false, err
 	}
 	for _, args := range [][]string{{"enable", target}, {"bootstrap", "system", plistFile}} {
-		if _, err := tell(ctx, "launchctl", args...); err != nil {
+		if _, err := runCommand(ctx, "launchctl", args...); err != nil {
 			return false, err
 		}
 	}
@@ -56,7 +56,7 @@ func Install(ctx context.Context, s Spec) (started bool, err error) {
 }
 
 func loaded(ctx context.Context) bool {
-	_, err := tell(ctx, "launchctl", "print", target)
+	_, err := runCommand(ctx, "launchctl", "print", target)
 	return err == nil
 }
 
@@ -66,7 +66,7 @@ func unload(ctx context.Context) error {
 	if !loaded(ctx) {
 		return nil
 	}
-	if _, err := tell(ctx, "launchctl", "bootout", target); err != nil {
+	if _, err := runCommand(ctx, "launchctl", "bootout", target); err != nil {
 		return err
 	}
 	ctx, cancel := context.WithTimeoutCause(ctx, stopTime, errors.New("the service did not stop"))
@@ -101,7 +101,7 @@ func Query(ctx context.Context) (State, error) {
 		return State{}, nil
 	}
 	s := State{Installed: true, Boot: true, Detail: "not loaded"}
-	out, err := tell(ctx, "launchctl", "print", target)
+	out, err := runCommand(ctx, "launchctl", "print", target)
 	if err != nil {
 		return s, nil // that is how it says so
 	}
@@ -114,9 +114,9 @@ func Query(ctx context.Context) (State, error) {
 	return s, nil
 }
 
-// Tail are the last lines that the service logged.
+// Tail returns the last lines of the service's log.
 func Tail(ctx context.Context) string {
-	out, err := tell(ctx, "tail", "-n", "10", logFile)
+	out, err := runCommand(ctx, "tail", "-n", "10", logFile)
 	if err != nil {
 		return ""
 	}

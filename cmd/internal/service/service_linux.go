@@ -15,14 +15,14 @@ import (
 
 const unitFile = "/etc/systemd/system/" + Name + ".service"
 
-// Restart, Stop and Logs are what a person types for the service.
+// Restart, Stop and Logs are the shell commands that control the service.
 const (
 	Restart = "sudo systemctl restart " + Name
 	Stop    = "sudo systemctl stop " + Name
 	Logs    = "journalctl -u " + Name
 )
 
-// Text is what Install writes.
+// Text returns the service definition that Install writes.
 func Text(s Spec) string { return Unit(s) }
 
 // booted says whether systemd runs here, as sd_booted(3) tells it.
@@ -31,22 +31,22 @@ func booted() bool {
 	return err == nil
 }
 
-// Install writes the unit, has it start with the system, and starts it, anew if
-// it runs. Where systemd is there and does not run, as in an image that is being
-// made, it starts with the next boot: started is false.
+// Install writes and enables the unit, and starts or restarts it. If systemd is
+// installed but not running, as during an image build, the service starts at the next
+// boot and started is false.
 func Install(ctx context.Context, s Spec) (started bool, err error) {
 	if _, err := exec.LookPath("systemctl"); err != nil {
-		return false, fmt.Errorf("this system has no systemd; have what starts its services run: %s %s", s.Program, strings.Join(s.Args, " "))
+		return false, fmt.Errorf("this system has no systemd; configure its init system to run: %s %s", s.Program, strings.Join(s.Args, " "))
 	}
 	if err := write(unitFile, Unit(s)); err != nil {
 		return false, err
 	}
 	if !booted() {
-		_, err := tell(ctx, "systemctl", "enable", Name)
+		_, err := runCommand(ctx, "systemctl", "enable", Name)
 		return false, err
 	}
 	for _, args := range [][]string{{"daemon-reload"}, {"enable", Name}, {"restart", Name}} {
-		if _, err := tell(ctx, "systemctl", args...); err != nil {
+		if _, err := runCommand(ctx, "systemctl", args...); err != nil {
 			return false, err
 		}
 	}
@@ -62,13 +62,13 @@ func Uninstall(ctx context.Context) error {
 	if booted() {
 		args = []string{"disable", "--now", Name}
 	}
-	if _, err := tell(ctx, "systemctl", args...); err != nil {
+	if _, err := runCommand(ctx, "systemctl", args...); err != nil {
 		return err
 	}
 	if err := os.Remove(unitFile); err != nil || !booted() {
 		return err
 	}
-	_, err := tell(ctx, "systemctl", "daemon-reload")
+	_, err := runCommand(ctx, "systemctl", "daemon-reload")
 	return err
 }
 
@@ -79,11 +79,11 @@ func Query(ctx context.Context) (State, error) {
 	}
 	s := State{Installed: true}
 	if !booted() {
-		out, err := tell(ctx, "systemctl", "is-enabled", Name)
-		s.Boot, s.Detail = err == nil && out == "enabled", "systemd does not run here"
+		out, err := runCommand(ctx, "systemctl", "is-enabled", Name)
+		s.Boot, s.Detail = err == nil && out == "enabled", "systemd is not running"
 		return s, nil
 	}
-	out, err := tell(ctx, "systemctl", "show", Name, "--property=ActiveState,SubState,UnitFileState,Result")
+	out, err := runCommand(ctx, "systemctl", "show", Name, "--property=ActiveState,SubState,UnitFileState,Result")
 	if err != nil {
 		return s, err
 	}
@@ -101,9 +101,9 @@ func Query(ctx context.Context) (State, error) {
 	return s, nil
 }
 
-// Tail are the last lines that the service logged.
+// Tail returns the last lines of the service's log.
 func Tail(ctx context.Context) string {
-	out, err := tell(ctx, "journalctl", "--unit", Name, "--lines", "10", "--output", "cat", "--no-pager")
+	out, err := runCommand(ctx, "journalctl", "--unit", Name, "--lines", "10", "--output", "cat", "--no-pager")
 	if err != nil {
 		return ""
 	}

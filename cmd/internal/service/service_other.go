@@ -10,16 +10,16 @@ import (
 	"errors"
 )
 
-// Restart, Stop and Logs are what a person types for the service.
+// Restart, Stop and Logs are the shell commands that control the service.
 const (
 	Restart = ""
 	Stop    = ""
 	Logs    = ""
 )
 
-var errNone = errors.New("distorch installs no service on this system; have what starts its services run `distorch up` or `distorch agent`")
+var errNone = errors.New("distorch cannot install a service on this system; configure its init system to run `distorch up` or `distorch agent`")
 
-// Text is what Install writes.
+// Text returns the service definition that Install writes.
 func Text(Spec) string { return "" }
 
 // Install is refused.
@@ -31,5 +31,5 @@ func Uninstall(context.Context) error { return errNone }
 // Query is refused.
 func Query(context.Context) (State, error) { return State{}, errNone }
 
-// Tail are no lines.
+// Tail returns no lines.
 func Tail(context.Context) string { return "" }

@@ -20,7 +20,7 @@ import (
 	"golang.org/x/sys/windows/svc/mgr"
 )
 
-// Restart, Stop and Logs are what a person types for the service.
+// Restart, Stop and Logs are the shell commands that control the service.
 const (
 	Restart = "Restart-Service " + Name
 	Stop    = "Stop-Service " + Name
@@ -46,8 +46,8 @@ func Text(s Spec) string {
 	return fmt.Sprintf("service %s, account %s, starts with the system:\n%s\n", Name, account, windows.ComposeCommandLine(append([]string{s.Program}, s.Args...)))
 }
 
-// Install makes the service, lets its account read what it needs, and starts it,
-// anew if it runs.
+// Install makes the service, lets its account read what it needs, and starts or
+// restarts it.
 func Install(ctx context.Context, s Spec) (started bool, err error) {
 	m, err := mgr.Connect()
 	if err != nil {
@@ -147,7 +147,7 @@ func Uninstall(ctx context.Context) (err error) {
 	return errors.Join(stop(ctx, sv), sv.Delete(), sv.Close())
 }
 
-// Query asks Windows, which tells everybody.
+// Query asks the Windows service manager. It needs no administrator rights.
 func Query(context.Context) (State, error) {
 	h, err := windows.OpenSCManager(nil, nil, windows.SC_MANAGER_CONNECT)
 	if err != nil {
@@ -176,7 +176,7 @@ func Query(context.Context) (State, error) {
 	}, errors.Join(err, cerr, sv.Close(), m.Disconnect())
 }
 
-// Tail are the last lines that the service logged.
+// Tail returns the last lines of the service's log.
 func Tail(context.Context) string {
 	raw, err := os.ReadFile(logPath())
 	if err != nil {
@@ -219,12 +219,12 @@ type handler struct {
 }
 
 // Execute ends the process in order when Windows asks for it.
-func (h *handler) Execute(_ []string, asked <-chan svc.ChangeRequest, tell chan<- svc.Status) (bool, uint32) {
+func (h *handler) Execute(_ []string, asked <-chan svc.ChangeRequest, status chan<- svc.Status) (bool, uint32) {
 	ctx, cancel := context.WithCancel(context.Background())
 	defer cancel()
 	done := make(chan int, 1)
 	go func() { done <- h.run(ctx, h.log) }()
-	tell <- svc.Status{State: svc.Running, Accepts: svc.AcceptStop | svc.AcceptShutdown}
+	status <- svc.Status{State: svc.Running, Accepts: svc.AcceptStop | svc.AcceptShutdown}
 	for {
 		select {
 		case h.code = <-done:
@@ -235,9 +235,9 @@ func (h *handler) Execute(_ []string, asked <-chan svc.ChangeRequest, tell chan<
 		case r := <-asked:
 			switch r.Cmd {
 			case svc.Interrogate:
-				tell <- r.CurrentStatus
+				status <- r.CurrentStatus
 			case svc.Stop, svc.Shutdown:
-				tell <- svc.Status{State: svc.StopPending, WaitHint: uint32(stopTime / time.Millisecond)}
+				status <- svc.Status{State: svc.StopPending, WaitHint: uint32(stopTime / time.Millisecond)}
 				cancel()
 			}
 		}

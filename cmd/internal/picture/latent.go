@@ -48,7 +48,7 @@ func (m Model) readLatent(f *safetensors.File) (l Latent, err error) {
 	case len(t.Shape) != len(m.Latent.Shape(1, 1, 1)) || t.Shape[0] != 1 || t.Shape[1] != channels || t.Size == 0:
 		return l, fmt.Errorf("tensor %s is %v: must be %s", name, t.Shape, m.Latent.Form())
 	case t.Size > maxLatent:
-		return l, fmt.Errorf("tensor %s has %v, at most %v are taken", name, t.Size, maxLatent)
+		return l, fmt.Errorf("tensor %s has %v, and the limit is %v", name, t.Size, maxLatent)
 	}
 	if l.Values, l.Shape, err = f.Float32s(name); err != nil {
 		return l, err
@@ -59,7 +59,7 @@ func (m Model) readLatent(f *safetensors.File) (l Latent, err error) {
 
 // readBeside reads a latent that stands beside the noise, of the picture's size, and
 // where one is with it the channels made of its mask [1,1,height,width], or of a latent's
-// cells [1,1,frames,height,width], 1 where it is to be made anew.
+// cells [1,1,frames,height,width], 1 where it is to be repainted.
 func (m Model) readBeside(f *safetensors.File, size tensor.Shape, masked bool) (l Latent, channels []float32, err error) {
 	pixels := m.Latent.Pixels
 	if l, err = m.readLatent(f); err != nil {
@@ -68,7 +68,7 @@ func (m Model) readBeside(f *safetensors.File, size tensor.Shape, masked bool) (
 	h, w := Sides(size)
 	if !l.Shape.Equal(size) {
 		ownH, ownW := Sides(l.Shape)
-		return l, nil, fmt.Errorf("tensor latent_tensor is %v, a picture of %dx%d pixels takes %v; give --width %d --height %d%s", l.Shape, w*pixels, h*pixels, size, ownW*pixels, ownH*pixels, m.framesOf(l.Shape))
+		return l, nil, fmt.Errorf("tensor latent_tensor is %v, an image of %dx%d pixels needs %v; give --width %d --height %d%s", l.Shape, w*pixels, h*pixels, size, ownW*pixels, ownH*pixels, m.framesOf(l.Shape))
 	}
 	const name = "mask"
 	want := tensor.Shape{1, 1, h * pixels, w * pixels}
@@ -79,13 +79,13 @@ func (m Model) readBeside(f *safetensors.File, size tensor.Shape, masked bool) (
 	t, ok := f.Lookup(name)
 	switch masked = masked && m.Beside.Mask != nil; {
 	case !masked && ok:
-		return l, nil, fmt.Errorf("%s takes no mask, and the file has one; leave it out", m.Variant)
+		return l, nil, fmt.Errorf("%s takes no mask, but the file has one; remove it", m.Variant)
 	case !masked:
 		return l, nil, nil
 	case !ok:
-		return l, nil, fmt.Errorf("%s takes a tensor mask %v, 1 where the picture is to be made anew; the file has none", m.Variant, want)
+		return l, nil, fmt.Errorf("%s takes a tensor mask %v, 1 where the image is to be repainted; the file has none", m.Variant, want)
 	case !slices.Equal(t.Shape, want):
-		return l, nil, fmt.Errorf("tensor mask is %v, a picture of %dx%d pixels takes %v, 1 where it is to be made anew", t.Shape, w*pixels, h*pixels, want)
+		return l, nil, fmt.Errorf("tensor mask is %v, an image of %dx%d pixels needs %v, 1 where it is to be repainted", t.Shape, w*pixels, h*pixels, want)
 	}
 	mask, _, err := f.Float32s(name)
 	if err != nil {

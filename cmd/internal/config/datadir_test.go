@@ -31,8 +31,8 @@ func TestDataDir(t *testing.T) {
 		"root with an old state":             {root: true, files: []string{lost + "/cluster.json"}, want: service.State, refused: "mv /tmp/distorch /var/lib/distorch"},
 		"root with an old state and a new":   {root: true, files: []string{lost + "/cluster.json", service.State + "/cluster.json"}, want: service.State},
 	} {
-		s := surroundings{
-			system: "linux", getenv: func(key string) string { return c.env[key] }, home: c.home, root: c.root, lost: lost, service: service,
+		s := environment{
+			system: "linux", getenv: func(key string) string { return c.env[key] }, home: c.home, root: c.root, tempDir: lost, service: service,
 			exists: func(path string) bool { return slices.Contains(c.files, path) },
 		}
 		got := s.dataDir()

@@ -13,11 +13,10 @@ import (
 	"strings"
 )
 
-// Places are where a system keeps what belongs to the machine and not to one
-// user: the settings and the state of distorch's service.
+// Places are the system-wide paths of the service's settings file and data directory.
 type Places struct{ Settings, State string }
 
-// ServicePlaces are those of this system.
+// ServicePlaces returns the paths for this operating system.
 func ServicePlaces() Places {
 	switch runtime.GOOS {
 	case "windows":
@@ -30,32 +29,32 @@ func ServicePlaces() Places {
 	return Places{"/etc/distorch/distorch.yaml", "/var/lib/distorch"}
 }
 
-// surroundings are what the data directory follows from.
-type surroundings struct {
+// environment holds the inputs that determine the default data directory.
+type environment struct {
 	system  string              // as runtime.GOOS has it
 	getenv  func(string) string // of this process
 	home    string              // the user's; empty: none
 	root    bool
-	lost    string // a folder that is emptied when the machine restarts
+	tempDir string // a folder that is emptied when the machine restarts
 	service Places
 	exists  func(path string) bool
 }
 
-func here() surroundings {
+func currentEnvironment() environment {
 	home, err := os.UserHomeDir()
 	if err != nil {
 		home = ""
 	}
-	return surroundings{
-		system: runtime.GOOS, getenv: os.Getenv, home: home, root: os.Geteuid() == 0, lost: filepath.Join(os.TempDir(), "distorch"), service: ServicePlaces(),
+	return environment{
+		system: runtime.GOOS, getenv: os.Getenv, home: home, root: os.Geteuid() == 0, tempDir: filepath.Join(os.TempDir(), "distorch"), service: ServicePlaces(),
 		exists: func(path string) bool { _, err := os.Stat(path); return err == nil },
 	}
 }
 
-// dataDir is the user's own, unless it belongs to no cluster and this machine
-// has a service, whose state all commands mean then.
-func (s surroundings) dataDir() string {
-	own := s.ownDir()
+// dataDir returns the user's data directory. If that belongs to no cluster and the
+// machine has a service, it returns the service's.
+func (s environment) dataDir() string {
+	own := s.userDir()
 	switch {
 	case own != "" && s.exists(filepath.Join(own, "cluster.json")):
 		return own
@@ -73,12 +72,11 @@ func (s surroundings) dataDir() string {
 	case s.root:
 		return s.service.State
 	}
-	return s.lost // CheckState keeps identities out of it
+	return s.tempDir // CheckState keeps identities out of it
 }
 
-// ownDir is where this system keeps a program's data for one user; empty if the
-// process has none.
-func (s surroundings) ownDir() string {
+// userDir returns the per-user data directory, or "" if the process has no home.
+func (s environment) userDir() string {
 	if dir := s.getenv("XDG_DATA_HOME"); dir != "" && s.system == "linux" {
 		return filepath.Join(dir, "distorch")
 	}
@@ -98,22 +96,22 @@ func OwnDir(system, home string) string {
 	return filepath.Join(home, ".local", "share", "distorch")
 }
 
-// CheckState says why the data directory must not take an identity: nobody has
-// named it, and it would not outlast a restart of the machine.
+// CheckState returns an error if the data directory is a default that would not
+// survive a reboot, and so must not hold an identity.
 func (c *Config) CheckState() error {
 	if c.origins["data_dir"].Source != "default" {
 		return nil
 	}
-	return here().checkState(c.DataDir)
+	return currentEnvironment().checkState(c.DataDir)
 }
 
-func (s surroundings) checkState(dir string) error {
-	if dir == s.lost {
-		return errors.New("data_dir: this process has no HOME to keep its identity in; name a folder that outlasts a restart with --data-dir or DISTORCH_DATA_DIR")
+func (s environment) checkState(dir string) error {
+	if dir == s.tempDir {
+		return errors.New("data_dir: this process has no HOME to keep its identity in; name a folder that survives a reboot with --data-dir or DISTORCH_DATA_DIR")
 	}
 	// Earlier versions kept it there where there was no HOME.
-	if s.ownDir() == "" && s.exists(filepath.Join(s.lost, "cluster.json")) && !s.exists(filepath.Join(dir, "cluster.json")) {
-		return fmt.Errorf("data_dir: there is nothing in %s, and a cluster's identity in %s, which is lost when the machine restarts; if it is this machine's, stop what uses it and run mv %s %s; otherwise delete it", dir, s.lost, s.lost, dir)
+	if s.userDir() == "" && s.exists(filepath.Join(s.tempDir, "cluster.json")) && !s.exists(filepath.Join(dir, "cluster.json")) {
+		return fmt.Errorf("data_dir: %s is empty, but there is a cluster's identity in %s, which is lost at a reboot; if it is this machine's, stop distorch and run mv %s %s; otherwise delete it", dir, s.tempDir, s.tempDir, dir)
 	}
 	return nil
 }

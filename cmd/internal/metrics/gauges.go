@@ -14,26 +14,26 @@ import (
 	"github.com/distorch/distorch/transport"
 )
 
-// described are the metrics that are read when somebody asks.
+// described holds the descriptions of the metrics that are read at scrape time.
 var described = struct {
 	nodes, node, ready, forecast, forward, open, sent, received, prompts, workers, queue, share, member, used, peak, limit, lent *prometheus.Desc
 }{
-	nodes:    desc("distorch_nodes", "Nodes with a name in the cluster, by whether they are there.", "state"),
-	node:     desc("distorch_node_info", "1 for each node with a name in the cluster: its id, which JSON has as node_id.", "node", "node_id"),
+	nodes:    desc("distorch_nodes", "Nodes that have joined the cluster, by state.", "state"),
+	node:     desc("distorch_node_info", "1 for each node that has joined the cluster, with its node_id.", "node", "node_id"),
 	ready:    desc("distorch_deployment_ready", "1 for a deployment whose stages are all loaded.", "deployment"),
-	forecast: desc("distorch_deployment_forecast_seconds", "What a step takes by the plan.", "deployment"),
-	forward:  desc("distorch_forward_forecast_seconds", "What a forward takes by the plan, as a mean over its pipelines.", "deployment"),
-	open:     desc("distorch_forwards_open", "Forwards that wait or are computed.", "deployment"),
+	forecast: desc("distorch_deployment_forecast_seconds", "Forecast duration of a step.", "deployment"),
+	forward:  desc("distorch_forward_forecast_seconds", "Forecast duration of a forward, averaged over the plan's pipelines.", "deployment"),
+	open:     desc("distorch_forwards_open", "Forwards that are queued or running.", "deployment"),
 	sent:     desc("distorch_link_sent_bytes_total", "Tensors and weights sent to another process.", "peer"),
 	received: desc("distorch_link_received_bytes_total", "Tensors and weights received from another process.", "peer"),
-	prompts:  desc("distorch_prompts", "Prompts of ComfyUI's API that wait for a worker, or run.", "state"),
+	prompts:  desc("distorch_prompts", "Prompts of the ComfyUI API that are queued or running.", "state"),
 	workers:  desc("distorch_comfy_workers", "ComfyUI workers, by whether they answer.", "state"),
 	queue:    desc("distorch_stage_queue", "Forwards that wait for a stage to compute them.", "deployment", "stage"),
-	share:    desc("distorch_member_share", "Part of the tokens, or on an island of the weights, that each device had of a shared stage's last forward; 0: it takes no part.", "deployment", "stage", "node", "device"),
-	member:   desc("distorch_member_seconds", "What each device did in a shared stage's last forward: it computed, and waited for the others.", "deployment", "stage", "node", "device", "part"),
-	used:     desc("distorch_device_used_bytes", "Memory that stages have of a device, by its account.", "device"),
-	peak:     desc("distorch_device_peak_bytes", "The most that they have had.", "device"),
-	limit:    desc("distorch_device_limit_bytes", "Memory that stages may have.", "device"),
+	share:    desc("distorch_member_share", "Each device's fraction of the tokens (sequence parallelism) or weights (tensor parallelism across nodes) in the last forward. 0 if it takes no part.", "deployment", "stage", "node", "device"),
+	member:   desc("distorch_member_seconds", "Time that each device of a parallel stage spent computing and waiting in the last forward.", "deployment", "stage", "node", "device", "part"),
+	used:     desc("distorch_device_used_bytes", "Device memory that stages have allocated.", "device"),
+	peak:     desc("distorch_device_peak_bytes", "Peak device memory that stages have allocated.", "device"),
+	limit:    desc("distorch_device_limit_bytes", "Device memory that stages may allocate.", "device"),
 	lent:     desc("distorch_device_lent_bytes", "Memory that is lent to other programs.", "device"),
 }
 
@@ -41,7 +41,7 @@ func desc(name, help string, labels ...string) *prometheus.Desc {
 	return prometheus.NewDesc(name, help, labels, nil)
 }
 
-// sample is one answer's metrics.
+// sample collects the metrics of one scrape.
 type sample struct{ out chan<- prometheus.Metric }
 
 func (s *sample) gauge(d *prometheus.Desc, value float64, labels ...string) {
@@ -68,8 +68,8 @@ type Comfy struct {
 	Workers, Missing int // that answer, and that do not
 }
 
-// Coordinator has a coordinator tell how its cluster is, until remove is called. Open are
-// forwards that have no answer yet, by deployment; comfy is nil without ComfyUI's API.
+// Coordinator exports the cluster's gauges until remove is called. open returns the
+// number of unanswered forwards by deployment. comfy is nil if the ComfyUI API is off.
 func (m *Metrics) Coordinator(c *coordinator.Coordinator, host *transport.Host, open func() map[string]int, comfy func() Comfy) (remove func()) {
 	m.counted.mu.Lock()
 	m.counted.known = c.Has
@@ -115,7 +115,7 @@ func (m *Metrics) Coordinator(c *coordinator.Coordinator, host *transport.Host, 
 	})
 }
 
-// Agent has an agent tell how its devices are, until remove is called.
+// Agent exports the gauges of an agent's devices until remove is called.
 func (m *Metrics) Agent(a *agent.Agent) (remove func()) {
 	return m.add(func(s *sample) {
 		l := a.Levels()

@@ -18,7 +18,7 @@ type Second struct {
 	LoRAs      []LoRA
 }
 
-// Part is what one model did of a picture.
+// Part holds the statistics of one model's steps of an image.
 type Part struct {
 	Plan     *pb.Plan // of the newest answer
 	Numerics string   // the sentence, with what changed on the way
@@ -39,10 +39,10 @@ func (s *session) part() Part {
 	return Part{Plan: s.plan, Numerics: s.numerics, Forwards: s.forwards, Time: s.time, PerNode: s.stages, Computed: s.computed}
 }
 
-// both is predict with the second model for its steps. Its run begins with the first of
+// withSecond wraps predict to use the second model for its steps. Its run begins with the first of
 // them, when the first model is done: where they share a device, it is the second
 // one's then. end ends it.
-func (s *session) both(predict sampling.Predict, result *Result) (_ sampling.Predict, end func(context.Context) error) {
+func (s *session) withSecond(predict sampling.Predict, result *Result) (_ sampling.Predict, end func(context.Context) error) {
 	second := s.request.Second
 	if second == nil {
 		return predict, func(context.Context) error { return nil }

@@ -20,9 +20,9 @@ import (
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 
-// opened is the run of the texts of one size, at whichever endpoint answers. One that
-// does not know it begins it anew: all that a forward depends on is here.
-type opened struct {
+// endpointRun is an open run for prompts of one length. It holds everything that a
+// forward depends on, so it can begin the run again at another endpoint.
+type endpointRun struct {
 	endpoint pb.EndpointClient
 	request  *pb.BeginRunRequest
 
@@ -34,20 +34,20 @@ type opened struct {
 }
 
 // open begins a run for texts of t's size.
-func (s *session) open(ctx context.Context, t Text) (*opened, error) {
-	o := &opened{endpoint: s.endpoint, request: s.request.begin(t)}
+func (s *session) open(ctx context.Context, t Text) (*endpointRun, error) {
+	o := &endpointRun{endpoint: s.endpoint, request: s.request.begin(t)}
 	o.request.Name = s.name
-	if err := s.insist(ctx, func() error { return o.begin(ctx) }); err != nil {
+	if err := s.retryUntilAnswered(ctx, func() error { return o.begin(ctx) }); err != nil {
 		return nil, err
 	}
 	s.opened = append(s.opened, o)
 	return o, nil
 }
 
-func (s *session) first() *opened { return s.opened[0] }
+func (s *session) first() *endpointRun { return s.opened[0] }
 
-// begin needs o.mu, or nobody else who has o.
-func (o *opened) begin(ctx context.Context) error {
+// begin opens the run. The caller holds o.mu or has the only reference to o.
+func (o *endpointRun) begin(ctx context.Context) error {
 	begun, err := o.endpoint.BeginRun(ctx, o.request)
 	if err != nil {
 		return err
@@ -60,7 +60,7 @@ func (o *opened) begin(ctx context.Context) error {
 }
 
 // ready is the run with a branch's conditioning, begun and sent if need be.
-func (o *opened) ready(ctx context.Context, b branch) (run, digest string, err error) {
+func (o *endpointRun) ready(ctx context.Context, b branch) (run, digest string, err error) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	if o.run == "" {
@@ -73,26 +73,26 @@ func (o *opened) ready(ctx context.Context, b branch) (run, digest string, err e
 	}
 	put, err := o.endpoint.PutConditioning(ctx, &pb.PutConditioningRequest{Run: o.run, Tensors: b.tensors})
 	if err != nil {
-		o.lost(err)
+		o.forgetIfLost(err)
 		return "", "", err
 	}
 	o.sent[b.index] = put.Digest
 	return o.run, put.Digest, nil
 }
 
-// lost forgets a run that can take no forwards any more. It needs o.mu.
-func (o *opened) lost(err error) {
-	if lost(err) {
+// forgetIfLost forgets a run that can take no forwards any more. It needs o.mu.
+func (o *endpointRun) forgetIfLost(err error) {
+	if isLost(err) {
 		o.run = ""
 	}
 }
 
-// insist makes a call that comes before the first step until a coordinator takes it: one
-// that restarts answers nobody.
-func (s *session) insist(ctx context.Context, call func() error) error {
-	for p := (patience{}); ; {
+// retryUntilAnswered repeats a call that precedes the first step until a coordinator
+// answers, for example after its restart.
+func (s *session) retryUntilAnswered(ctx context.Context, call func() error) error {
+	for p := (retryPolicy{}); ; {
 		err := call()
-		if err == nil || !unanswered(err) || !p.again(ctx, false, err) {
+		if err == nil || !isConnectionError(err) || !p.shouldRetry(ctx, false, err) {
 			return err
 		}
 		if s.request.Repeated != nil {
@@ -101,21 +101,21 @@ func (s *session) insist(ctx context.Context, call func() error) error {
 	}
 }
 
-// unanswered says that no coordinator has taken a call: the words are gRPC's own.
-func unanswered(err error) bool {
+// isConnectionError reports whether no coordinator received a call. It matches gRPC's messages.
+func isConnectionError(err error) bool {
 	says := status.Convert(err).Message()
 	return server.IsStopping(err) || status.Code(err) == codes.Unavailable &&
 		(strings.HasPrefix(says, "connection error: ") || strings.HasPrefix(says, "error reading from server: "))
 }
 
-func lost(err error) bool {
+func isLost(err error) bool {
 	c := status.Code(err)
 	return c == codes.Unavailable || c == codes.NotFound
 }
 
 // forward sends a forward once; begun says that it got as far as that. The answer
 // names its plan.
-func (o *opened) forward(ctx context.Context, b branch, f *pb.ForwardRequest) (answer *pb.ForwardResponse, begun bool, err error) {
+func (o *endpointRun) forward(ctx context.Context, b branch, f *pb.ForwardRequest) (answer *pb.ForwardResponse, begun bool, err error) {
 	run, digest, err := o.ready(ctx, b)
 	if err != nil {
 		return nil, false, err
@@ -136,16 +136,16 @@ func (o *opened) forward(ctx context.Context, b branch, f *pb.ForwardRequest) (a
 	case status.Code(err) == codes.FailedPrecondition:
 		delete(o.sent, b.index)
 	default:
-		o.lost(err)
+		o.forgetIfLost(err)
 	}
 	return answer, true, err
 }
 
 // end ends the run wherever it may be known and answers with what the stages counted.
-func (o *opened) end(ctx context.Context) (stages []*pb.StageStats, failed error) {
+func (o *endpointRun) end(ctx context.Context) (stages []*pb.StageStats, failed error) {
 	for _, run := range o.runs {
 		ended, err := o.endpoint.EndRun(ctx, &pb.EndRunRequest{Run: run})
-		if err != nil && !lost(err) {
+		if err != nil && !isLost(err) {
 			failed = errors.Join(failed, fmt.Errorf("end run: %w", err))
 		}
 		if len(ended.GetStages()) > 0 {
@@ -158,24 +158,24 @@ func (o *opened) end(ctx context.Context) (stages []*pb.StageStats, failed error
 const (
 	firstPause = 50 * time.Millisecond
 	lastPause  = time.Second
-	// maxLost is how long a forward is sent again while nobody can take it.
-	maxLost = 10 * time.Minute
-	// maxFailed is how often it may fail on runs that began well: sending it again
-	// does not mend that.
-	maxFailed = 3
+	// retryTimeout is how long a forward is retried while no node can run it.
+	retryTimeout = 10 * time.Minute
+	// maxFailures is how often it may fail on runs that began well: sending it again
+	// does not fix that.
+	maxFailures = 3
 )
 
-// patience decides how long one forward is sent again: it is pure, so the picture
-// does not change by that.
-type patience struct {
+// retryPolicy decides how long one forward is retried. A forward has no side effects,
+// so a retry does not change the image.
+type retryPolicy struct {
 	since  time.Time // the first failure
 	pause  time.Duration
 	failed int // in a row, on runs that began well
 	resent bool
 }
 
-// again waits after an error, or says that it is final.
-func (p *patience) again(ctx context.Context, begun bool, err error) bool {
+// shouldRetry waits after a retryable error, and returns false after a final one.
+func (p *retryPolicy) shouldRetry(ctx context.Context, begun bool, err error) bool {
 	if status.Code(err) == codes.FailedPrecondition && begun { // the endpoint has dropped the conditioning
 		first := !p.resent
 		p.resent = true
@@ -187,7 +187,7 @@ func (p *patience) again(ctx context.Context, begun bool, err error) bool {
 	if p.since.IsZero() {
 		p.since = time.Now()
 	}
-	if !lost(err) || status.Code(err) == codes.NotFound && !begun || server.IsFinal(err) || p.failed >= maxFailed || time.Since(p.since) > maxLost {
+	if !isLost(err) || status.Code(err) == codes.NotFound && !begun || server.IsFinal(err) || p.failed >= maxFailures || time.Since(p.since) > retryTimeout {
 		return false
 	}
 	p.pause = min(max(2*p.pause, firstPause), lastPause)
@@ -201,5 +201,5 @@ func (p *patience) again(ctx context.Context, begun bool, err error) bool {
 	}
 }
 
-// newName names a run, so that an endpoint knows it again.
-func newName() string { return "run-" + rand.Text() }
+// newRunName names a run, so that an endpoint knows it again.
+func newRunName() string { return "run-" + rand.Text() }

@@ -15,7 +15,7 @@ import (
 	"github.com/distorch/distorch/model/tensor"
 )
 
-// Given is what a model takes of pictures and videos beside references.
+// Given holds a model's image and video inputs, other than reference latents.
 type Given struct {
 	Beside *Latent // [1, Model.Beside.Channels, …]; nil for models that take none
 	Inputs []Input // of Model.Given
@@ -41,7 +41,7 @@ func (m Model) ReadGiven(paths []string, width, height, frames int) (g Given, er
 		if err != nil {
 			return g, err
 		}
-		own, err := m.named(f, words)
+		own, err := m.readNamed(f, words)
 		if _, ok := f.Lookup(latentTensor); err == nil && (ok || len(own) == 0) {
 			var l Latent
 			last := len(latents) == m.latentsBeside()-1
@@ -55,7 +55,7 @@ func (m Model) ReadGiven(paths []string, width, height, frames int) (g Given, er
 		g.Inputs = append(g.Inputs, own...)
 	}
 	if len(latents) > m.latentsBeside() {
-		return g, fmt.Errorf("%d files with a latent_tensor; %s takes %d beside the noise", len(latents), m.Variant, m.latentsBeside())
+		return g, fmt.Errorf("%d --input files have a latent_tensor, but %s takes %d", len(latents), m.Variant, m.latentsBeside())
 	}
 	if len(latents) > 0 {
 		g.Beside = m.beside(latents, mask, size)
@@ -98,15 +98,15 @@ func (m Model) beside(latents []Latent, mask []float32, size tensor.Shape) *Late
 	return out
 }
 
-// named reads the inputs that a file has by their names.
-func (m Model) named(f *safetensors.File, words map[string]int64) (out []Input, err error) {
+// readNamed reads the inputs that a file has by their names.
+func (m Model) readNamed(f *safetensors.File, words map[string]int64) (out []Input, err error) {
 	for _, g := range m.Given {
 		t, ok := f.Lookup(g.Name)
 		if !ok {
 			continue
 		}
 		if t.Size > maxGiven {
-			return nil, fmt.Errorf("tensor %s has %v, at most %v are taken", t.Name, t.Size, maxGiven)
+			return nil, fmt.Errorf("tensor %s has %v, and the limit is %v", t.Name, t.Size, maxGiven)
 		}
 		v, _ := m.input(g.Name)
 		want, err := m.givenShape(v, t.Shape, words)
@@ -165,8 +165,7 @@ func (m Model) normalise(v graph.Value, g arch.Given, in Input) {
 	}
 }
 
-// complete adds inputs that are usual where no file says them, and refuses to go on
-// without one that the model cannot do without.
+// complete adds defaults for missing inputs. It fails if a required input is missing.
 func (m Model) complete(g *Given, words map[string]int64) error {
 	shapes := map[string]tensor.Shape{}
 	for _, in := range g.Inputs {
@@ -201,7 +200,7 @@ func (m Model) complete(g *Given, words map[string]int64) error {
 	return nil
 }
 
-// words are what the given inputs say of a request.
+// words returns the workload dimensions that follow from the inputs.
 func (g Given) words(m Model) map[string]int64 {
 	shapes := map[string]tensor.Shape{}
 	for _, in := range g.Inputs {
@@ -214,7 +213,7 @@ func (g Given) words(m Model) map[string]int64 {
 	return words
 }
 
-// Gives says whether a word of the request comes of pictures and videos alone.
+// Gives reports whether a workload dimension comes only from image and video inputs.
 func (r Request) Gives(word string) bool {
 	switch word {
 	case "width", "height", "frames", "batch":
