@@ -99,9 +99,9 @@ func TestFileRefuses(t *testing.T) {
 	digest, n := hex.EncodeToString(sum[:]), uint64(len(file))
 	for want, give := range map[string]func(send func(uint64, []byte) error) error{
 		"not those of the digest": func(send func(uint64, []byte) error) error { return send(n, bytes.Repeat([]byte("x"), len(file))) },
-		"bytes came":              func(send func(uint64, []byte) error) error { return send(n, append(file, 'x')) },
-		"26 bytes of 27":          func(send func(uint64, []byte) error) error { return send(n, file[1:]) },
-		"no room":                 func(send func(uint64, []byte) error) error { return send(1001, file) },
+		"received more than":      func(send func(uint64, []byte) error) error { return send(n, append(file, 'x')) },
+		"26 of 27 bytes":          func(send func(uint64, []byte) error) error { return send(n, file[1:]) },
+		"cache is full":           func(send func(uint64, []byte) error) error { return send(1001, file) },
 		"a file of 0 bytes":       func(send func(uint64, []byte) error) error { return send(0, nil) },
 		"a file of 18446744":      func(send func(uint64, []byte) error) error { return send(1<<64-1, file) },
 		"sent nothing":            func(func(uint64, []byte) error) error { return nil },

@@ -143,7 +143,8 @@ func (p *Patches) sweep(ctx context.Context) error {
 		held[of.Of] = true
 	}
 	wanted := p.wanted(st)
-	errs := []error{p.files.Keep(func(digest string) bool { return named[digest] || wanted[digest] })}
+	p.files.Keep(func(digest string) bool { return named[digest] || wanted[digest] })
+	var errs []error
 	for id, e := range st.Models {
 		if len(e.Value.GetPackedPatches()) == 0 || named[id] || held[id] || wanted[id] {
 			continue

@@ -4,123 +4,49 @@
 package web
 
 import (
-	"cmp"
-	"crypto/sha256"
-	"encoding/hex"
 	"errors"
 	"fmt"
-	"hash"
 	"io"
-	"io/fs"
 	"net/http"
 	"os"
-	"path/filepath"
 	"slices"
 	"strconv"
 	"strings"
-	"sync"
 	"time"
 
+	"github.com/distorch/distorch/internal/digestdir"
+	"github.com/distorch/distorch/internal/filecache"
 	"github.com/distorch/distorch/model/safetensors"
 )
 
-// Blobs keeps files that clients brought, named by their SHA-256, in one folder.
-// When there is no room for another, the one that was used longest ago goes.
-type Blobs struct {
-	dir  string
-	most int64
-
-	mu     sync.Mutex
-	all    int64 // bytes, those that arrive included
-	byHash map[string]*blob
-}
-
-type blob struct {
-	digest string
-	bytes  int64
-	used   time.Time
-}
+// Blobs is the cache of files that clients upload. Each is named by its SHA-256, and the least recently
+// used is evicted first.
+type Blobs struct{ cache *filecache.Cache }
 
 const (
 	arrivingPrefix = "arriving-"
-	// touchEvery is how exactly the order of use outlives a restart.
+	// touchEvery is the precision with which the order of use survives a restart.
 	touchEvery = time.Minute
 )
 
-// OpenBlobs takes in what the folder has; it makes the folder.
-func OpenBlobs(dir string, most int64) (*Blobs, error) {
-	if err := os.MkdirAll(dir, 0o700); err != nil {
-		return nil, fmt.Errorf("folder of blobs: %w", err)
-	}
-	entries, err := os.ReadDir(dir)
+// OpenBlobs opens or creates the cache in dir. The limit is in bytes.
+func OpenBlobs(dir string, limit int64) (*Blobs, error) {
+	cache, err := filecache.Open(filecache.Config{Dir: dir, Limit: limit, Temp: arrivingPrefix + "*", Owns: isDigest})
 	if err != nil {
 		return nil, fmt.Errorf("folder of blobs: %w", err)
 	}
-	b := &Blobs{dir: dir, most: most, byHash: map[string]*blob{}}
-	for _, e := range entries {
-		info, err := e.Info()
-		switch {
-		case err != nil || !info.Mode().IsRegular():
-		case strings.HasPrefix(e.Name(), arrivingPrefix):
-			_ = os.Remove(filepath.Join(dir, e.Name())) // of a process that ended meanwhile
-		case isDigest(e.Name()):
-			b.byHash[e.Name()] = &blob{e.Name(), info.Size(), info.ModTime()}
-			b.all += info.Size()
-		}
-	}
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	b.evict(0)
-	return b, nil
+	return &Blobs{cache}, nil
 }
 
-func isDigest(s string) bool {
-	return len(s) == hex.EncodedLen(sha256.Size) && strings.Trim(s, "0123456789abcdef") == ""
-}
+func isDigest(s string) bool { return digestdir.Check(s) == nil }
 
-// evict makes room for n bytes more, as far as there are files to drop.
-func (b *Blobs) evict(n int64) {
-	if b.all+n <= b.most {
-		return
-	}
-	old := make([]*blob, 0, len(b.byHash))
-	for _, e := range b.byHash {
-		old = append(old, e)
-	}
-	slices.SortFunc(old, func(x, y *blob) int { return cmp.Or(x.used.Compare(y.used), cmp.Compare(x.digest, y.digest)) })
-	for _, e := range old {
-		if b.all+n <= b.most {
-			return
-		}
-		if err := os.Remove(filepath.Join(b.dir, e.digest)); err != nil && !errors.Is(err, fs.ErrNotExist) {
-			continue // someone reads it, on a system that minds
-		}
-		delete(b.byHash, e.digest)
-		b.all -= e.bytes
-	}
-}
-
-// Use is a blob's file, and marks it as used. The file may go at any time
-// afterwards: open it at once, and take a file that is not there as one that the
-// store has not.
+// Use returns a blob's file and marks it as used. The file may be evicted at any time afterwards:
+// open it at once, and treat a missing file as a missing blob.
 func (b *Blobs) Use(digest string) (path string, bytes int64, ok bool) {
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	e := b.byHash[digest]
-	if e == nil {
-		return "", 0, false
+	if bytes, ok = b.cache.Use(digest, touchEvery); ok {
+		path = b.cache.Path(digest)
 	}
-	path = filepath.Join(b.dir, digest)
-	now := time.Now()
-	if now.Sub(e.used) > touchEvery {
-		if err := os.Chtimes(path, now, now); errors.Is(err, fs.ErrNotExist) {
-			delete(b.byHash, digest)
-			b.all -= e.bytes
-			return "", 0, false
-		}
-	}
-	e.used = now
-	return path, e.bytes, true
+	return path, bytes, ok
 }
 
 // Path is Use for LoRAs.Ensure: a blob that is not there is an error.
@@ -137,80 +63,29 @@ func missing(digests ...string) *Error {
 	return &Error{CodeMissingBlobs, "the store has not, or has dropped, blob " + strings.Join(digests, ", ") + "; send it with PUT /v1/blobs/SHA256 and repeat the request", map[string]any{"missing": digests}}
 }
 
-// Put keeps n bytes of body under their digest, once they are here and right.
-func (b *Blobs) Put(digest string, n int64, body io.Reader) (err error) {
-	b.mu.Lock()
-	b.evict(n)
-	if b.all+n > b.most {
-		b.mu.Unlock()
-		return fail(CodeBusy, "the blob store is full of blobs that arrive at this moment; send it again in a while")
-	}
-	b.all += n
-	b.mu.Unlock()
-	kept := false
-	defer func() {
-		if !kept {
-			b.mu.Lock()
-			b.all -= n
-			b.mu.Unlock()
-		}
-	}()
-	f, err := os.CreateTemp(b.dir, arrivingPrefix)
-	if err != nil {
-		return storeError(err)
-	}
-	defer func() {
-		if err != nil {
-			_ = f.Close()
-			_ = os.Remove(f.Name())
-		}
-	}()
-	if err := receive(f, digest, n, body); err != nil {
+// Put stores n bytes of body under their digest, after checking the digest and the safetensors header.
+func (b *Blobs) Put(digest string, n int64, body io.Reader) error {
+	err := b.cache.Put(digest, n, func(w io.Writer) error {
+		_, err := io.CopyBuffer(w, body, make([]byte, min(n, chunkBytes)))
 		return err
-	}
-	if err := f.Close(); err != nil {
-		return storeError(err)
-	}
-	if err := isSafetensors(f.Name()); err != nil {
-		return err
-	}
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	if b.byHash[digest] != nil { // it came twice at the same time
-		kept = true
-		b.all -= n
-		return os.Remove(f.Name())
-	}
-	if err := os.Rename(f.Name(), filepath.Join(b.dir, digest)); err != nil {
-		return storeError(err)
-	}
-	kept = true
-	b.byHash[digest] = &blob{digest, n, time.Now()}
-	return nil
-}
-
-// receive writes a body and compares its hash.
-func receive(f io.Writer, digest string, n int64, body io.Reader) error {
-	h := sha256.New()
-	got, err := io.CopyBuffer(io.MultiWriter(onlyWrite{f}, h), body, make([]byte, min(n, chunkBytes)))
-	var e *Error
-	switch {
-	case errors.As(err, &e):
+	}, func(f *os.File, bytes int64, got string) error {
+		switch {
+		case bytes != n:
+			return fail(CodeBadRequest, "the body ends after %d of its %d bytes", bytes, n)
+		case got != digest:
+			return fail(CodeBadRequest, "the body's SHA-256 is %s, not %s as its address says; it was damaged on the way, or the address is of another file", got, digest)
+		}
+		return isSafetensors(f.Name())
+	})
+	switch e, known := errors.AsType[*Error](err); {
+	case known:
 		return e
+	case errors.Is(err, filecache.ErrFull):
+		return fail(CodeBusy, "uploads in progress fill the blob store; send the blob again later")
+	case errors.As(err, new(*os.LinkError)) && b.cache.Has(digest): // uploaded twice, and Windows cannot replace an open file
+		return nil
 	case err != nil:
 		return storeError(err)
-	case got != n:
-		return fail(CodeBadRequest, "the body ends after %d of its %d bytes", got, n)
-	}
-	return check(h, digest)
-}
-
-// onlyWrite hides ReadFrom, so that the hash sees what the file gets.
-type onlyWrite struct{ io.Writer }
-
-func check(h hash.Hash, digest string) error {
-	if got := hex.EncodeToString(h.Sum(nil)); got != digest {
-		return fail(CodeBadRequest, "the body's SHA-256 is %s, not %s as its address says; it was damaged on the way, or the address is of another file", got, digest)
 	}
 	return nil
 }

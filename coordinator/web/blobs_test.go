@@ -45,8 +45,8 @@ func TestBlobsDropTheLeastRecentlyUsed(t *testing.T) {
 	kept := func() (out string) {
 		for i, d := range names {
 			_, err := os.Stat(filepath.Join(dir, d))
-			if b.byHash[d] != nil != (err == nil) {
-				t.Errorf("blob %d is known: %v; its file: %v", i, b.byHash[d] != nil, err)
+			if b.cache.Has(d) != (err == nil) {
+				t.Errorf("blob %d is known: %v; its file: %v", i, b.cache.Has(d), err)
 			}
 			if err == nil {
 				out += string(rune('0' + i))
@@ -71,11 +71,11 @@ func TestBlobsDropTheLeastRecentlyUsed(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	if err := os.WriteFile(filepath.Join(dir, arrivingPrefix+"1"), []byte("half"), 0o600); err != nil {
+	if err := os.WriteFile(filepath.Join(dir, "arriving-1"), []byte("half"), 0o600); err != nil {
 		t.Fatal(err)
 	}
 	b = open()
-	if _, err := os.Stat(filepath.Join(dir, arrivingPrefix+"1")); err == nil {
+	if _, err := os.Stat(filepath.Join(dir, "arriving-1")); err == nil {
 		t.Error("what an earlier process began is there")
 	}
 	put(each + 4)
@@ -114,8 +114,8 @@ func TestBadBlobs(t *testing.T) {
 		}
 	}
 	left, err := os.ReadDir(dir)
-	if err != nil || len(left) != 0 || b.all != 0 {
-		t.Errorf("%d files and %d bytes are left; %v", len(left), b.all, err)
+	if err != nil || len(left) != 0 || b.cache.Bytes() != 0 {
+		t.Errorf("%d files and %d bytes are left; %v", len(left), b.cache.Bytes(), err)
 	}
 }
 
@@ -137,7 +137,7 @@ func TestOneBlobFromMany(t *testing.T) {
 	}
 	wg.Wait()
 	left, err := os.ReadDir(dir)
-	if err != nil || len(left) != 1 || b.all != int64(len(raw)) {
-		t.Errorf("%d files, %d bytes of %d; %v", len(left), b.all, len(raw), err)
+	if err != nil || len(left) != 1 || b.cache.Bytes() != int64(len(raw)) {
+		t.Errorf("%d files, %d bytes of %d; %v", len(left), b.cache.Bytes(), len(raw), err)
 	}
 }

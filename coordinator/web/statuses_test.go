@@ -234,9 +234,7 @@ func (r *rig) limitedAnswers(blob []byte) {
 	}
 	full.begin("PUT", filled("/v1/blobs/{sha256}"), int(n), blob[:10])
 	until(r.T, "a blob to arrive", func() bool {
-		full.server.blobs.mu.Lock()
-		defer full.server.blobs.mu.Unlock()
-		return full.server.blobs.all > 0
+		return full.server.blobs.cache.Bytes() > 0
 	})
 	if a := full.do("all", "PUT", path, blob); a.status != http.StatusTooManyRequests {
 		r.Errorf("a blob beside one that arrives: %d %s", a.status, a.body)

@@ -44,10 +44,10 @@ func TestWhatIsPutIsThere(t *testing.T) {
 	d := open(t, 0)
 	b := []byte("some bytes")
 	put(t, d, b)()
-	if err := os.WriteFile(filepath.Join(d.path, writing+"x"), b, 0o600); err != nil {
+	if err := os.WriteFile(filepath.Join(d.cache.Path(""), writing+"x"), b, 0o600); err != nil {
 		t.Fatal(err)
 	}
-	again, err := Open(d.path, 0)
+	again, err := Open(d.cache.Path(""), 0)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -56,7 +56,7 @@ func TestWhatIsPutIsThere(t *testing.T) {
 	} else {
 		release()
 	}
-	if left, _ := filepath.Glob(filepath.Join(d.path, writing+"*")); len(left) > 0 {
+	if left, _ := filepath.Glob(filepath.Join(d.cache.Path(""), writing+"*")); len(left) > 0 {
 		t.Errorf("%v is left of a process that ended", left)
 	}
 	// Changed on disk: another process finds it, and it is gone afterwards.
@@ -68,6 +68,25 @@ func TestWhatIsPutIsThere(t *testing.T) {
 	}
 	if _, _, err := again.Use(digestOf(b)); !errors.Is(err, ErrMissing) {
 		t.Errorf("afterwards: %v", err)
+	}
+}
+
+// TestReleasedCacheOpens pins the file names that released versions write.
+func TestReleasedCacheOpens(t *testing.T) {
+	dir, b := t.TempDir(), []byte("some bytes")
+	kept, incomplete := filepath.Join(dir, digestOf(b)+".safetensors"), filepath.Join(dir, ".writing-123")
+	if err := errors.Join(os.WriteFile(kept, b, 0o600), os.WriteFile(incomplete, b, 0o600)); err != nil {
+		t.Fatal(err)
+	}
+	d, err := Open(dir, 100)
+	if err != nil {
+		t.Fatal(err)
+	}
+	if path, _, err := d.Use(digestOf(b)); err != nil || path != kept {
+		t.Errorf("got %q, %v, want %q", path, err, kept)
+	}
+	if _, err := os.Stat(incomplete); err == nil {
+		t.Error("the incomplete file remains")
 	}
 }
 
@@ -99,7 +118,7 @@ func TestPutRefuses(t *testing.T) {
 			t.Errorf("digest %q was looked for", bad)
 		}
 	}
-	if left, err := os.ReadDir(d.path); err != nil || len(left) > 0 {
+	if left, err := os.ReadDir(d.cache.Path("")); err != nil || len(left) > 0 {
 		t.Errorf("%v is left (%v)", left, err)
 	}
 }
@@ -120,9 +139,7 @@ func TestRoomIsMade(t *testing.T) {
 	if _, _, err := d.Put(digestOf(c), 20, nil); !errors.Is(err, ErrFull) {
 		t.Errorf("beside a file in use: %v", err)
 	}
-	if err := d.Keep(func(string) bool { return false }); err != nil {
-		t.Fatal(err)
-	}
+	d.Keep(func(string) bool { return false })
 	if d.Has(digestOf(a)) || !d.Has(digestOf(b)) {
 		t.Error("Keep drops what nobody uses and nothing else")
 	}

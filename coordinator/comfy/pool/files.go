@@ -7,7 +7,6 @@ import (
 	"bytes"
 	"cmp"
 	"context"
-	"encoding/hex"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -215,7 +214,7 @@ func (r *run) give(ctx context.Context, f file) (file, error) {
 	if err != nil {
 		return f, err
 	}
-	key := sent{f, hex.EncodeToString(sum[:])}
+	key := sent{f, sum}
 	p.mu.Lock()
 	theirs, done := w.sent[key]
 	if !done {

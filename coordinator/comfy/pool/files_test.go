@@ -21,6 +21,7 @@ import (
 
 	"github.com/distorch/distorch/coordinator/comfy"
 	"github.com/distorch/distorch/internal/comfyworker"
+	"github.com/distorch/distorch/internal/filecache"
 )
 
 func uploaded(t *testing.T, p *Pool, f file, overwrite bool, content string) file {
@@ -120,7 +121,7 @@ func TestUploadsOfOneName(t *testing.T) {
 		t.Fatal(err)
 	}
 	for i, name := range names {
-		got, err := os.ReadFile(s.path(name))
+		got, err := os.ReadFile(s.cache.Path(nameOf(name)))
 		if want := fmt.Sprint("cat ", i); err != nil || string(got) != want {
 			t.Errorf("%s has %q (%v), want %q", name.Name, got, err, want)
 		}
@@ -186,7 +187,7 @@ func TestShelfIsBounded(t *testing.T) {
 		t.Error(d)
 	}
 	// The next process finds them, drops what is temporary or was cut off, and goes on counting.
-	for name, content := range map[string]string{"output/a_00041_.png": "x", "temp/t.png": "x", "output/y" + partial: "x"} {
+	for name, content := range map[string]string{"output/a_00041_.png": "x", "temp/t.png": "x", "output/y.distorch-part": "x"} {
 		if err := os.WriteFile(filepath.Join(dir, name), []byte(content), 0o600); err != nil {
 			t.Fatal(err)
 		}
@@ -208,7 +209,7 @@ func TestShelfIsBounded(t *testing.T) {
 // TestClaimedNamesDiffer: whatever workers call their files, two have never one name.
 func TestClaimedNamesDiffer(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
-		s := &shelf{files: map[file]*kept{}, taken: map[file]bool{}, counters: map[string]int{}}
+		s := &shelf{cache: &filecache.Cache{}, taken: map[file]bool{}, counters: map[string]int{}}
 		seen := map[file]bool{}
 		for _, name := range rapid.SliceOfN(rapid.SampledFrom([]string{"a_00001_.png", "a_00002_.png", "a_00003_.png", "b.png", "b (1).png", "c", "a_00001.mp4", "a_99999_.png"}), 1, 60).Draw(t, "names") {
 			f, err := s.claim(file{Type: kindOutput, Name: name})

@@ -193,7 +193,7 @@ func (m *memory) keep(path string, q url.Values, resp *http.Response) (*http.Res
 	}
 	f, content := pageFile(path, q), slices.Concat(head, []byte("\n"), body)
 	if m.pages.has(f) {
-		if sum, err := m.pages.sum(f); err == nil && sum == sha256.Sum256(content) {
+		if sum, err := m.pages.sum(f); err == nil && sum == fmt.Sprintf("%x", sha256.Sum256(content)) {
 			return resp, nil
 		}
 	}

@@ -4,22 +4,21 @@
 package pool
 
 import (
-	"container/list"
 	"crypto/sha256"
+	"encoding/hex"
 	"errors"
 	"fmt"
 	"io"
-	"io/fs"
+	"math"
 	"os"
 	"path"
 	"path/filepath"
-	"slices"
 	"strconv"
 	"strings"
 	"sync"
-	"time"
 
 	"github.com/distorch/distorch/coordinator/comfy"
+	"github.com/distorch/distorch/internal/filecache"
 )
 
 // Kinds of files, as ComfyUI names its folders.
@@ -68,119 +67,60 @@ func valid(f file) error {
 // partial ends the name of a file that is being written.
 const partial = ".distorch-part"
 
-// shelf keeps files on disk under ComfyUI's own names, the least recently used
-// ones dropped when they have more than limit bytes together.
+// shelf stores files under ComfyUI's own names in a file cache, and assigns unique names to new files.
 type shelf struct {
-	dir   string
-	limit int64
+	cache *filecache.Cache
+	limit int64 // in bytes
 
 	mu       sync.Mutex
-	files    map[file]*kept
-	order    *list.List // of *kept, the most recently used first
-	bytes    int64
-	taken    map[file]bool  // names given out for files that are not here yet
-	counters map[string]int // last number given out, by kind, folder and prefix
+	taken    map[file]bool  // names reserved for files that are not stored yet
+	counters map[string]int // last number assigned, by kind, folder and prefix
 }
 
-type kept struct {
-	file  file
-	bytes int64
-	sum   [sha256.Size]byte
-	known bool // sum is known: not so for files of an earlier process
-	at    *list.Element
-}
-
-// openShelf takes in the files that an earlier process left; temporary ones go.
+// openShelf opens the files of an earlier process, except the temporary ones, which it removes.
 func openShelf(dir string, limit int64) (*shelf, error) {
-	s := &shelf{dir: dir, limit: limit, files: map[file]*kept{}, order: list.New(), taken: map[file]bool{}, counters: map[string]int{}}
 	if err := os.RemoveAll(filepath.Join(dir, kindTemp)); err != nil {
 		return nil, fmt.Errorf("clear temporary files: %w", err)
 	}
-	type found struct {
-		file  file
-		bytes int64
-		used  time.Time
-	}
-	var all []found
 	for _, kind := range []string{kindInput, kindOutput, kindTemp} {
-		top := filepath.Join(dir, kind)
-		if err := os.MkdirAll(top, 0o700); err != nil {
-			return nil, fmt.Errorf("make folder for files of ComfyUI: %w", err)
-		}
-		err := filepath.WalkDir(top, func(p string, d fs.DirEntry, err error) error {
-			if err != nil || !d.Type().IsRegular() {
-				return err
-			}
-			rel, err := filepath.Rel(top, p)
-			if err != nil {
-				return err
-			}
-			folder, name := path.Split(filepath.ToSlash(rel))
-			f := file{Type: kind, Subfolder: strings.TrimSuffix(folder, "/"), Name: name}
-			info, err := d.Info()
-			switch {
-			case err != nil:
-				return err
-			case strings.HasSuffix(name, partial):
-				return os.Remove(p)
-			case valid(f) != nil:
-				return nil
-			}
-			all = append(all, found{f, info.Size(), info.ModTime()})
-			return nil
-		})
-		if err != nil {
-			return nil, fmt.Errorf("read files of ComfyUI in %s: %w", top, err)
+		if err := os.MkdirAll(filepath.Join(dir, kind), 0o700); err != nil {
+			return nil, fmt.Errorf("create the folder for ComfyUI's files: %w", err)
 		}
 	}
-	slices.SortFunc(all, func(a, b found) int { return a.used.Compare(b.used) })
-	for _, f := range all {
-		s.enter(&kept{file: f.file, bytes: f.bytes})
-		s.count(f.file)
+	s := &shelf{limit: limit, taken: map[file]bool{}, counters: map[string]int{}}
+	var err error
+	s.cache, err = filecache.Open(filecache.Config{Dir: dir, Limit: limit, Temp: "*" + partial, Owns: func(name string) bool {
+		kind, rest, _ := strings.Cut(name, "/")
+		folder, base := path.Split(rest)
+		f := file{Type: kind, Subfolder: strings.TrimSuffix(folder, "/"), Name: base}
+		if strings.HasSuffix(name, "/") {
+			return kind == kindInput || kind == kindOutput
+		}
+		s.count(f)
+		return valid(f) == nil
+	}})
+	if err != nil {
+		return nil, fmt.Errorf("open the folder for ComfyUI's files: %w", err)
 	}
-	s.evict(nil)
 	return s, nil
 }
 
-func (s *shelf) path(f file) string {
-	return filepath.Join(s.dir, f.Type, filepath.FromSlash(f.Subfolder), f.Name)
+// withCopyNumber turns a.png into "a (n).png".
+func withCopyNumber(name string, n int) string {
+	stem, ext := splitExtension(name)
+	return fmt.Sprintf("%s (%d)%s", stem, n, ext)
 }
 
-func (s *shelf) enter(k *kept) {
-	if old := s.files[k.file]; old != nil {
-		s.bytes -= old.bytes
-		s.order.Remove(old.at)
+func splitExtension(name string) (stem, ext string) {
+	if i := strings.LastIndexByte(name, '.'); i > 0 {
+		return name[:i], name[i:]
 	}
-	k.at = s.order.PushFront(k)
-	s.files[k.file] = k
-	s.bytes += k.bytes
-}
-
-// evict drops the least recently used files, not the one just written.
-func (s *shelf) evict(but *kept) {
-	for s.bytes > s.limit {
-		e := s.order.Back()
-		k, _ := e.Value.(*kept)
-		if k == nil || k == but {
-			return
-		}
-		s.drop(k)
-	}
-}
-
-func (s *shelf) drop(k *kept) {
-	s.order.Remove(k.at)
-	delete(s.files, k.file)
-	s.bytes -= k.bytes
-	_ = os.Remove(s.path(k.file)) //nolint:errcheck // somebody else removed it
+	return name, ""
 }
 
 // numbered splits golden/a_00012_.png into a_, 12 and _.png.
 func numbered(name string) (before string, n int, after string, ok bool) {
-	stem, ext := name, ""
-	if i := strings.LastIndexByte(name, '.'); i > 0 {
-		stem, ext = name[:i], name[i:]
-	}
+	stem, ext := splitExtension(name)
 	tail := ""
 	if strings.HasSuffix(stem, "_") {
 		stem, tail = stem[:len(stem)-1], "_"
@@ -223,17 +163,13 @@ func (s *shelf) claim(f file) (file, error) {
 		n = max(n, s.counters[counter(f, before)]+1)
 		f.Name = fmt.Sprintf("%s%05d%s", before, n, after)
 	}
-	for i := 1; s.taken[f] || s.files[f] != nil; i++ {
+	for i := 1; s.taken[f] || s.has(f); i++ {
 		if ok {
 			n++
 			f.Name = fmt.Sprintf("%s%05d%s", before, n, after)
 			continue
 		}
-		stem, ext := wanted.Name, ""
-		if at := strings.LastIndexByte(stem, '.'); at > 0 {
-			stem, ext = stem[:at], stem[at:]
-		}
-		f.Name = fmt.Sprintf("%s (%d)%s", stem, i, ext)
+		f.Name = withCopyNumber(wanted.Name, i)
 	}
 	s.count(f)
 	s.taken[f] = true
@@ -249,100 +185,46 @@ func (s *shelf) release(f file) {
 
 var errTooLarge = errors.New("larger than all files of ComfyUI may be together")
 
-// put writes a file under a name that was claimed or is to be written over.
+// put stores a file under a name that was claimed or is to be overwritten.
 func (s *shelf) put(f file, content io.Reader) error {
 	if err := valid(f); err != nil {
 		return err
 	}
-	target := s.path(f)
-	if err := os.MkdirAll(filepath.Dir(target), 0o700); err != nil {
+	if err := os.MkdirAll(filepath.Dir(s.cache.Path(nameOf(f))), 0o700); err != nil {
 		return err
 	}
-	w, err := os.CreateTemp(filepath.Dir(target), "*"+partial)
-	if err != nil {
+	err := s.cache.Put(nameOf(f), 0, func(w io.Writer) error {
+		_, err := io.Copy(w, io.LimitReader(content, s.limit+1))
 		return err
+	}, func(_ *os.File, bytes int64, _ string) error {
+		if bytes > s.limit {
+			return fmt.Errorf("%s is %w: %d bytes (comfy.storage)", nameOf(f), errTooLarge, s.limit)
+		}
+		return nil
+	})
+	if err == nil {
+		s.mu.Lock()
+		defer s.mu.Unlock()
+		delete(s.taken, f)
+		s.count(f)
 	}
-	defer os.Remove(w.Name()) //nolint:errcheck // gone when all went well
-	sum := sha256.New()
-	n, err := io.Copy(io.MultiWriter(w, sum), io.LimitReader(content, s.limit+1))
-	if err == nil && n > s.limit {
-		err = fmt.Errorf("%s is %w: %d bytes (comfy.storage)", nameOf(f), errTooLarge, s.limit)
-	}
-	if err = errors.Join(err, w.Close()); err != nil {
-		return err
-	}
-	k := &kept{file: f, bytes: n, known: true}
-	sum.Sum(k.sum[:0])
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if err := os.Rename(w.Name(), target); err != nil {
-		return err
-	}
-	delete(s.taken, f)
-	s.enter(k)
-	s.count(f)
-	s.evict(k)
-	return nil
+	return err
 }
 
-// has reports whether a file is here.
-func (s *shelf) has(f file) bool {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	return s.files[f] != nil
-}
+// has reports whether a file is stored. An invalid name is never stored, whatever it resolves to.
+func (s *shelf) has(f file) bool { return valid(f) == nil && s.cache.Has(nameOf(f)) }
 
-// open reads a file; fs.ErrNotExist if it is not here (any more).
+// open opens a file and marks it as used. It returns fs.ErrNotExist if the file is not stored.
 func (s *shelf) open(f file) (*os.File, error) {
 	if err := valid(f); err != nil {
 		return nil, err
 	}
-	s.mu.Lock()
-	k := s.files[f]
-	if k != nil {
-		s.order.MoveToFront(k.at)
-	}
-	s.mu.Unlock()
-	if k == nil {
-		return nil, fs.ErrNotExist
-	}
-	r, err := os.Open(s.path(f))
-	if errors.Is(err, fs.ErrNotExist) {
-		s.mu.Lock()
-		if s.files[f] == k {
-			s.drop(k)
-		}
-		s.mu.Unlock()
-	}
-	return r, err
+	s.cache.Use(nameOf(f), math.MaxInt64) // the modification time stays that of the write
+	return s.cache.Open(nameOf(f))
 }
 
-// sum is the digest of a file's content.
-func (s *shelf) sum(f file) (digest [sha256.Size]byte, err error) {
-	s.mu.Lock()
-	k := s.files[f]
-	if k != nil && k.known {
-		defer s.mu.Unlock()
-		return k.sum, nil
-	}
-	s.mu.Unlock()
-	r, err := s.open(f)
-	if err != nil {
-		return digest, err
-	}
-	defer r.Close()
-	h := sha256.New()
-	if _, err := io.Copy(h, r); err != nil {
-		return digest, err
-	}
-	h.Sum(digest[:0])
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if k != nil && s.files[f] == k {
-		k.sum, k.known = digest, true
-	}
-	return digest, nil
-}
+// sum returns the SHA-256 of a file with a valid name, in hexadecimal.
+func (s *shelf) sum(f file) (string, error) { return s.cache.Digest(nameOf(f)) }
 
 // keep takes an upload: a file of the same name and content is used again, one of
 // other content gets a number, unless it is to be written over.
@@ -361,14 +243,10 @@ func (s *shelf) keep(f file, overwrite bool, content io.ReadSeeker) (file, error
 		wanted := f
 		for i := 1; !s.take(f); i++ {
 			sum, err := s.sum(f)
-			if err == nil && string(sum[:]) == string(h.Sum(nil)) {
+			if err == nil && sum == hex.EncodeToString(h.Sum(nil)) {
 				return f, nil
 			}
-			stem, ext := wanted.Name, ""
-			if at := strings.LastIndexByte(stem, '.'); at > 0 {
-				stem, ext = stem[:at], stem[at:]
-			}
-			f.Name = fmt.Sprintf("%s (%d)%s", stem, i, ext)
+			f.Name = withCopyNumber(wanted.Name, i)
 		}
 	}
 	err := s.put(f, content)
@@ -382,7 +260,7 @@ func (s *shelf) keep(f file, overwrite bool, content io.ReadSeeker) (file, error
 func (s *shelf) take(f file) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.taken[f] || s.files[f] != nil {
+	if s.taken[f] || s.has(f) {
 		return false
 	}
 	s.taken[f] = true
