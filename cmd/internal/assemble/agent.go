@@ -12,7 +12,6 @@ import (
 	"log/slog"
 	"os"
 	"path/filepath"
-	"strings"
 	"sync/atomic"
 	"time"
 
@@ -31,8 +30,13 @@ import (
 	"github.com/distorch/distorch/agent/measure"
 	"github.com/distorch/distorch/agent/patches"
 	"github.com/distorch/distorch/agent/weights"
+	"github.com/distorch/distorch/cmd/internal/advertise"
 	"github.com/distorch/distorch/cmd/internal/config"
+	"github.com/distorch/distorch/cmd/internal/ha"
+	"github.com/distorch/distorch/cmd/internal/kubernetes"
+	"github.com/distorch/distorch/cmd/internal/machine"
 	"github.com/distorch/distorch/cmd/internal/metrics"
+	"github.com/distorch/distorch/cmd/internal/revocation"
 	"github.com/distorch/distorch/model/naming"
 	"github.com/distorch/distorch/model/tensor"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
@@ -47,7 +51,7 @@ type Agent struct {
 	Dir     identity.Dir
 	Version string
 	Log     *slog.Logger
-	Reach   *Reach // of the machine, where the coordinator inside has found it; may be nil
+	Reach   *advertise.Tracker // of the machine, where the coordinator inside has found it; may be nil
 	// Engine replaces the one that the configuration names; for tests.
 	Engine engine.Engine
 	// Measure replaces the measuring of rates; for tests.
@@ -76,9 +80,6 @@ func Calibrations(dataDir string) calibration.Dir {
 	return calibration.Dir(filepath.Join(dataDir, "calibration"))
 }
 
-// hostLabel is the label that says on which host an agent runs.
-const hostLabel = "distorch.host"
-
 // Run joins nothing: the data directory must hold the node's identity. It
 // blocks until ctx ends, or it was drained.
 func (a Agent) Run(ctx context.Context) error {
@@ -103,7 +104,7 @@ func (a Agent) run(ctx context.Context, running *atomic.Pointer[agent.Agent]) er
 	if a.Started != nil {
 		a.Started(waitingForState)
 	}
-	st, err := patient(ctx, a.Log, func(ctx context.Context) (*store.Store, error) {
+	st, err := ha.AwaitStore(ctx, a.Log, func(ctx context.Context) (*store.Store, error) {
 		cluster, err := a.Dir.Cluster()
 		if err != nil {
 			return nil, err
@@ -122,24 +123,27 @@ func (a Agent) run(ctx context.Context, running *atomic.Pointer[agent.Agent]) er
 	if a.Started != nil {
 		a.Started(a.registered(st, creds.Self().ID))
 	}
-	out := outcasts{store: st, dir: a.Dir, creds: creds, log: a.Log, report: a.removalReporter(creds)}
+	revoked := revocation.List{Store: st, Dir: a.Dir, Credentials: creds, Log: a.Log, Report: a.removalReporter(creds)}
+	pod := kubernetes.Agent{Config: a.Config, Dir: a.Dir, Credentials: creds, Calibrations: Calibrations(a.Config.DataDir), Log: a.Log}
 	run := func() error {
-		if err := out.recall(); err != nil {
+		if err := revoked.Load(); err != nil {
 			return err
 		}
 		cluster, err := a.Dir.Cluster() // whose addresses may be others by now
 		if err != nil {
 			return err
 		}
-		if err := a.settle(ctx, cluster.Coordinators); err != nil {
-			return err
+		if a.Reach == nil {
+			if a.Reach, err = advertise.ForAgent(ctx, a.Config, cluster.Coordinators); err != nil {
+				return err
+			}
 		}
 		cfg, err := a.configure(ctx, st, creds.Self().ID)
 		if err != nil {
 			return err
 		}
 		cfg.Credentials, cfg.GossipKey, cfg.Store = creds, key, st
-		a.label(ctx, creds, cluster.Coordinators, cfg.Labels)
+		pod.Prepare(ctx, cluster.Coordinators, cfg.Labels)
 		sink, journal, logged := events(a.Metrics, a.Log)
 		defer logged()
 		cfg.Events, cfg.Journal = sink, journal
@@ -171,15 +175,14 @@ func (a Agent) run(ctx context.Context, running *atomic.Pointer[agent.Agent]) er
 			defer a.Metrics.Agent(ag)()
 		}
 		running.Store(ag)
-		renewed := func(ctx context.Context) error { return a.renewed(ctx, creds) }
-		return errors.Join(runWith(ctx, ag, addresses.Run, out.follow, renewed, func(ctx context.Context) error { return a.fetch(ctx, ag) }), end())
+		return errors.Join(runWith(ctx, ag, addresses.Run, revoked.Run, pod.Run, func(ctx context.Context) error { return a.fetch(ctx, ag) }), end())
 	}
 	return errors.Join(run(), st.Close())
 }
 
-// removalReporter returns outcasts.report for an agent.
-func (a Agent) removalReporter(creds *identity.Credentials) func(context.Context, removals) ([]string, error) {
-	return func(ctx context.Context, lost removals) ([]string, error) {
+// removalReporter returns revocation.List.Report for an agent.
+func (a Agent) removalReporter(creds *identity.Credentials) func(context.Context, revocation.Removals) ([]string, error) {
+	return func(ctx context.Context, lost revocation.Removals) ([]string, error) {
 		cluster, err := a.Dir.Cluster()
 		if err != nil {
 			return nil, err
@@ -292,12 +295,12 @@ func (a Agent) configure(ctx context.Context, st *store.Store, id string) (agent
 		return agent.Config{}, err
 	}
 	host, err := os.Hostname()
-	named := labels[hostLabel] != ""
+	named := labels[machine.HostLabel] != ""
 	if err == nil && !named {
-		labels[hostLabel] = naming.Printable(host) // records hold only valid UTF-8
+		labels[machine.HostLabel] = naming.Printable(host) // records hold only valid UTF-8
 	}
 	cfg := agent.Config{
-		Listen: c.Listen, Advertise: a.Reach.advertise(c.Advertise, c.Listen), Folders: Folders(a.Config), LookEvery: a.LookEvery, Labels: labels,
+		Listen: c.Listen, Advertise: a.Reach.Primary(c.Advertise, c.Listen), Folders: Folders(a.Config), LookEvery: a.LookEvery, Labels: labels,
 		Version: a.Version, EngineName: "native", LeaseTTL: a.Config.Coordinator.LeaseTTL, Reserve: tensor.Bytes(c.Reserve),
 		HandshakeTimeout: a.Config.Transport.HandshakeTimeout, RedialFor: a.Config.Transport.RedialFor, Clear: a.Config.Transport.ClearPayloads, Log: a.Log, Ready: a.Ready, Measure: a.Measure, Measuring: a.Measuring,
 		Calibrations: Calibrations(a.Config.DataDir), Contents: content.Dir(filepath.Join(a.Config.DataDir, "content")), Demo: a.Demo,
@@ -306,7 +309,7 @@ func (a Agent) configure(ctx context.Context, st *store.Store, id string) (agent
 	cfg.Copied = &weights.Shelf{Dir: cfg.Folders.Copies, Limit: int64(a.Config.Models.Cache), Free: examine.Free}
 	if cfg.Advertise != c.Advertise {
 		cfg.Follow = func(ctx context.Context, moved func(string) bool) error {
-			return a.Reach.follow(ctx, a.LookEvery, func() bool { return moved(a.Reach.Hosts()[0]) })
+			return a.Reach.Follow(ctx, a.LookEvery, func() bool { return moved(a.Reach.Hosts()[0]) })
 		}
 	}
 	if cfg.Memory, err = memory(tensor.Bytes(c.Memory), cfg.Reserve); err != nil {
@@ -326,10 +329,10 @@ func (a Agent) configure(ctx context.Context, st *store.Store, id string) (agent
 	cfg.Host = engine.NewAccount(cfg.Memory, "raise agent.memory or place fewer blocks here")
 	threads := c.Threads
 	if threads == 0 {
-		threads = share(ctx, st, self{id: id, host: labels[hostLabel], named: named}, a.Log)
+		threads = machine.Agent{ID: id, Host: labels[machine.HostLabel], Explicit: named}.Threads(ctx, st, a.Log)
 	}
 	defer a.during("looking for cards and starting PyTorch, which takes a while from a cold disk")()
-	cfg.Engine, cfg.EngineName, err = machine{a.Config, cfg.Host, threads, a.Log, cfg.Shown}.engines(ctx)
+	cfg.Engine, cfg.EngineName, err = engineFactory{a.Config, cfg.Host, threads, a.Log, cfg.Shown}.engines(ctx)
 	return cfg, err
 }
 
@@ -350,102 +353,4 @@ func memory(asked, reserve tensor.Bytes) (tensor.Bytes, error) {
 		return 0, fmt.Errorf("agent.reserve is %v of agent.memory %v: nothing is left for weights", reserve, asked)
 	}
 	return asked - reserve, nil
-}
-
-// JoinCluster gives this machine a node's identity by a token, unless it has
-// one of the same cluster already.
-func JoinCluster(ctx context.Context, dir identity.Dir, token, name string) error {
-	if name == "" {
-		var err error
-		if name, err = hostName(); err != nil {
-			return err
-		}
-	}
-	t, err := identity.ParseToken(token)
-	if err != nil {
-		return err
-	}
-	if creds, err := dir.Load(identity.SlotNode); err == nil && creds.Self().Cluster == t.Cluster && creds.Self().Name == name {
-		return renew(ctx, dir, creds, t.Addresses) // joined before; the token may be used up
-	}
-	_, err = identity.Join(ctx, dir, identity.SlotNode, t, name)
-	return room(dir, err)
-}
-
-// JoinAgain takes the name back of a node that was removed, or that the coordinator
-// does not know since its state was restored, by a new token.
-func JoinAgain(ctx context.Context, dir identity.Dir, token string) error {
-	t, err := identity.ParseToken(token)
-	if err != nil {
-		return err
-	}
-	creds, err := dir.Load(identity.SlotNode)
-	if err != nil {
-		return err
-	}
-	_, err = identity.Join(ctx, dir, identity.SlotNode, t, creds.Self().Name)
-	return room(dir, err)
-}
-
-// renew takes from a token of the same cluster where it is reached now.
-func renew(ctx context.Context, dir identity.Dir, creds *identity.Credentials, addresses []string) error {
-	known, err := dir.Cluster()
-	if err != nil {
-		return err
-	}
-	told, err := directory.Ask(ctx, creds, both(addresses, known.Coordinators))
-	if err != nil {
-		// Nobody answers yet, or a coordinator of an older version does: its etcd is
-		// where it was, on the machine that the token names.
-		told = identity.Cluster{Coordinators: known.Coordinators, Etcd: known.Etcd}
-		for _, host := range hostsOf(addresses) {
-			for _, url := range known.Etcd {
-				told.Etcd = both(told.Etcd, secure([]string{withHost(host, strings.TrimPrefix(url, "https://"))}))
-			}
-		}
-		told.Coordinators = both(told.Coordinators, addresses)
-	}
-	return dir.SaveCluster(directory.Renew(known, told))
-}
-
-// LocalAgent gives the machine that holds the CA a node's identity of its own
-// and reserves its name.
-func LocalAgent(ctx context.Context, dir identity.Dir, name string, now time.Time) error {
-	ca, err := dir.CA()
-	if err != nil {
-		return err
-	}
-	if name == "" {
-		if name, err = hostName(); err != nil {
-			return err
-		}
-	}
-	creds, err := dir.Ensure(ca, identity.SlotNode, identity.Subject{Role: identity.RoleAgent, Name: name}, now)
-	if err != nil {
-		return err
-	}
-	cluster, err := dir.Cluster()
-	if err != nil {
-		return err
-	}
-	admin, err := dir.Load(identity.SlotCoordinator)
-	if err != nil {
-		return err
-	}
-	st, err := store.Open(ctx, store.Config{
-		Endpoints: cluster.Etcd,
-		TLS:       admin.ClientTLS(identity.ALPNControl, identity.Expect{Roles: []identity.Role{identity.RoleEtcd}}),
-	})
-	if err != nil {
-		return err
-	}
-	return errors.Join(st.ClaimName(ctx, name, creds.Self().KeyHash), st.Close())
-}
-
-func hostName() (string, error) {
-	host, err := os.Hostname()
-	if err != nil {
-		return "", fmt.Errorf("name of this machine: %w; say it with --name", err)
-	}
-	return nodeNameOf(host), nil
 }

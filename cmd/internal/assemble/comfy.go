@@ -12,12 +12,14 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
+	"github.com/distorch/distorch/cmd/internal/machine"
 	"github.com/distorch/distorch/cmd/internal/metrics"
 	"github.com/distorch/distorch/coordinator"
 	"github.com/distorch/distorch/coordinator/comfy"
 	"github.com/distorch/distorch/coordinator/comfy/fleet"
 	"github.com/distorch/distorch/coordinator/comfy/pool"
 	"github.com/distorch/distorch/internal/event"
+	"github.com/distorch/distorch/internal/network"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
 )
@@ -61,13 +63,13 @@ func (c Coordinator) comfy(ctx context.Context, st *store.Store, sink event.Sink
 	}
 	a.pool, err = pool.New(workers)
 	if err != nil {
-		return nil, room(c.Dir, err)
+		return nil, machine.ExplainFullDisk(c.Dir, err)
 	}
 	a.server, err = comfy.New(comfy.Config{Backend: a.pool, Dir: dir, Allow: allow, Origins: cfg.Origins, Resting: resting, Events: sink, Log: c.Log})
 	if err != nil {
-		return nil, room(c.Dir, err)
+		return nil, machine.ExplainFullDisk(c.Dir, err)
 	}
-	var lc net.ListenConfig
+	var lc network.ListenConfig
 	a.listener, err = lc.Listen(ctx, "tcp", cfg.Listen)
 	if err != nil {
 		return nil, fmt.Errorf("listen for ComfyUI's clients (comfy.listen): %w", err)

@@ -25,7 +25,7 @@ func serves(host string) bool {
 // fleet has Kubernetes run as many workers as the queue of a needs.
 func (c Coordinator) fleet(a *comfyAPI) (*fleet.Fleet, error) {
 	k, s := c.Config.Kubernetes, c.Config.Comfy.Scale
-	api, err := kubernetes.New(kubernetes.Config{Server: k.API, Account: k.AccountDir})
+	api, err := kubernetes.Connect(k)
 	if err != nil {
 		return nil, fmt.Errorf("scale ComfyUI workers (comfy.scale.statefulset): %w", err)
 	}

@@ -11,7 +11,6 @@ import (
 	"log/slog"
 	"os"
 	"path/filepath"
-	"slices"
 	"testing"
 	"time"
 
@@ -20,9 +19,9 @@ import (
 
 	"github.com/distorch/distorch/cmd/internal/backup"
 	"github.com/distorch/distorch/cmd/internal/config"
+	"github.com/distorch/distorch/cmd/internal/ha"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
-	"github.com/distorch/distorch/transport/identity"
 )
 
 // another starts a coordinator that joins those there are.
@@ -39,7 +38,7 @@ func coordinatorConfig(t *testing.T, by *grpc.ClientConn) *config.Config {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if err := JoinCoordinators(t.Context(), openDir(t, cfg.DataDir), res.Token, false); err != nil {
+	if err := ha.Join(t.Context(), openDir(t, cfg.DataDir), res.Token, false); err != nil {
 		t.Fatal(err)
 	}
 	return cfg
@@ -83,29 +82,6 @@ func named(t *testing.T, conn *grpc.ClientConn, name string) func() ([]byte, err
 	}
 }
 
-// A join that is cut off leaves no coordinator that begins a state of its own, and one that
-// came to nothing keeps no other cluster's coordinators.
-func TestOthersOfAJoin(t *testing.T) {
-	dir := openDir(t, t.TempDir())
-	ca, err := dir.InitCluster(time.Now())
-	if err != nil {
-		t.Fatal(err)
-	}
-	etcd := []string{"https://127.0.0.1:2"}
-	if err := dir.SaveCluster(identity.Cluster{ID: ca.Cluster(), Etcd: etcd}); err != nil {
-		t.Fatal(err)
-	}
-	if err := keepOthers(dir, identity.Cluster{ID: ca.Cluster(), Coordinators: []string{"127.0.0.1:1"}}); err != nil {
-		t.Fatal(err)
-	}
-	if c, err := readOthers(dir, ca.Cluster()); err != nil || len(c.Coordinators) != 1 || !slices.Equal(c.Etcd, etcd) {
-		t.Errorf("%+v, %v", c, err)
-	}
-	if c, err := readOthers(dir, "another"); err != nil || len(c.Coordinators) != 0 {
-		t.Errorf("of another cluster: %+v, %v", c, err)
-	}
-}
-
 // One that was removed does not take its seat again when it starts.
 func TestRemovedKeepsOut(t *testing.T) {
 	cfg := testConfig(t.TempDir())
@@ -114,7 +90,7 @@ func TestRemovedKeepsOut(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	k, err := newCouncil(c.Dir, creds)
+	k, err := ha.NewMembership(c.Dir, creds, c.Log)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -127,14 +103,14 @@ func TestRemovedKeepsOut(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	own := &pb.CoordinatorRecord{Id: k.self, Name: "a", Addresses: []string{"a:7801"}}
-	if err := k.write(t.Context(), st, own); err != nil {
+	own := &pb.CoordinatorRecord{Id: creds.Self().ID, Name: "a", Addresses: []string{"a:7801"}}
+	if err := k.Register(t.Context(), st, own); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := store.Put(t.Context(), st, store.RemovedKey(k.self), &pb.RemovedRecord{Name: "a"}); err != nil {
+	if _, err := store.Put(t.Context(), st, store.RemovedKey(creds.Self().ID), &pb.RemovedRecord{Name: "a"}); err != nil {
 		t.Fatal(err)
 	}
-	if err := k.write(t.Context(), st, own); !errors.Is(err, store.ErrRemoved) {
+	if err := k.Register(t.Context(), st, own); !errors.Is(err, store.ErrRemoved) {
 		t.Errorf("got %v", err)
 	}
 }
@@ -145,7 +121,7 @@ func TestThreeCoordinators(t *testing.T) {
 	conn := operator(t, first)
 	nodeToken := token(t, conn)
 	refused := openDir(t, t.TempDir())
-	if err := JoinCoordinators(t.Context(), refused, nodeToken, false); err == nil {
+	if err := ha.Join(t.Context(), refused, nodeToken, false); err == nil {
 		t.Error("a node's token made a coordinator")
 	}
 	if _, err := os.Stat(filepath.Join(refused.Path(), backup.OthersFile)); !errors.Is(err, fs.ErrNotExist) {

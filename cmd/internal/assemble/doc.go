@@ -1,10 +1,9 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// Package assemble puts the parts of a process together from the
-// configuration: an agent, or a coordinator with its embedded etcd.
+// Package assemble is the wiring of a process: it builds an agent, or a coordinator with its embedded
+// etcd, from the configuration.
 //
-// Commands and whole-cluster tests import it, and it must not be imported by
-// any part. It holds no decisions: what it adds to the parts is their order of
-// starting and stopping.
+// The commands and whole-cluster tests import it. It only connects the parts and orders their start
+// and stop. A loop or a watch belongs in the package of its subsystem.
 package assemble

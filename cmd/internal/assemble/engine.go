@@ -20,12 +20,13 @@ import (
 	"github.com/distorch/distorch/agent/engine/sim"
 	"github.com/distorch/distorch/agent/engine/torch"
 	"github.com/distorch/distorch/cmd/internal/config"
+	"github.com/distorch/distorch/cmd/internal/machine"
 	"github.com/distorch/distorch/model/tensor"
 	"github.com/distorch/distorch/transport"
 )
 
-// machine is what engines are made for.
-type machine struct {
+// engineFactory creates the engines of this machine.
+type engineFactory struct {
 	config  *config.Config
 	host    *engine.Account // of RAM
 	threads int
@@ -36,7 +37,7 @@ type machine struct {
 // engines are those that the configuration names, side by side, and the name of
 // what computes on GPUs or, without, on the CPU. auto is native on the CPU and
 // PyTorch on the GPUs that there are.
-func (m machine) engines(ctx context.Context) (_ engine.Engine, name string, err error) {
+func (m engineFactory) engines(ctx context.Context) (_ engine.Engine, name string, err error) {
 	c := &m.config.Agent
 	cpu, err := m.native()
 	if err != nil {
@@ -67,7 +68,7 @@ func (m machine) engines(ctx context.Context) (_ engine.Engine, name string, err
 
 // cards is PyTorch if it sees a GPU. It is asked where that is worth its seconds:
 // there are cards, some may be hidden, or a Python or a ComfyUI is named.
-func (m machine) cards(ctx context.Context) engine.Engine {
+func (m engineFactory) cards(ctx context.Context) engine.Engine {
 	found, named := device.Discover(ctx, device.Options{}), m.config.Agent.Torch.Python != "" || m.config.Agent.Torch.ComfyUI != ""
 	if len(found.GPUs) == 0 && found.Unlisted == "" && !named {
 		return nil
@@ -99,7 +100,7 @@ func TorchSearch(cfg *config.Config) torch.Search {
 	return torch.Search{Python: cfg.Agent.Torch.Python, ComfyUI: cfg.Agent.Torch.ComfyUI, Models: cfg.Models.Dirs}
 }
 
-func (m machine) torch(ctx context.Context) (*torch.Engine, error) {
+func (m engineFactory) torch(ctx context.Context) (*torch.Engine, error) {
 	limits := map[engine.DeviceID]tensor.Bytes{}
 	for i := range m.config.Agent.Devices {
 		if d := &m.config.Agent.Devices[i]; d.Memory > 0 && !d.Simulated() {
@@ -117,18 +118,18 @@ func (m machine) torch(ctx context.Context) (*torch.Engine, error) {
 	return t, err
 }
 
-func (m machine) native() (engine.Engine, error) {
+func (m engineFactory) native() (engine.Engine, error) {
 	set, err := isa.Parse(m.config.Agent.CPUISA)
 	if err != nil {
 		return nil, fmt.Errorf("agent.%w", err)
 	}
 	_, _, memory := m.host.Use()
-	roomForWires(m.threads)
+	machine.ReserveNetworkThreads(m.threads)
 	return native.New(native.Config{ISA: set, Threads: m.threads, Memory: memory, Account: m.host, Host: m.shown.Alloc})
 }
 
 // simulated are the devices that are made up; nil without.
-func (m machine) simulated() (engine.Engine, error) {
+func (m engineFactory) simulated() (engine.Engine, error) {
 	c := &m.config.Agent
 	set, err := isa.Parse(c.CPUISA)
 	if err != nil {

@@ -14,6 +14,7 @@ import (
 	"github.com/distorch/distorch/cmd/internal/metrics"
 	"github.com/distorch/distorch/coordinator"
 	"github.com/distorch/distorch/internal/event"
+	"github.com/distorch/distorch/internal/network"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/transport"
 	"github.com/distorch/distorch/transport/identity"
@@ -39,9 +40,8 @@ func askEvents(n *node.Node, creds *identity.Credentials) func(context.Context, 
 				return s.Events(ctx, req)
 			})
 		}
-		conn, err := grpc.NewClient("passthrough:///"+t.Address, grpc.WithNoProxy(), grpc.WithDisableServiceConfig(),
-			grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(transport.MaxMessageBytes)), // all that it remembers comes at once
-			grpc.WithTransportCredentials(creds.ClientCredentials(identity.Expect{Roles: []identity.Role{identity.RoleCoordinator}})))
+		conn, err := network.NewClient(ctx, t.Address, creds.ClientCredentials(identity.Expect{Roles: []identity.Role{identity.RoleCoordinator}}),
+			grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(transport.MaxMessageBytes))) // the whole journal arrives in one message
 		if err != nil {
 			return err
 		}

@@ -68,7 +68,7 @@ func startSmallGPUs(t *testing.T, models ...string) *fullGPUs {
 		cfg.Agent.Name, cfg.Agent.Engine = name, "native" // the simulated GPU computes natively
 		cfg.Agent.Devices = []config.Device{{Name: "sim:0", Memory: memory, H2D: 5e7}, {Name: "cpu", Off: true}}
 		cfg.Models.Dirs = append(cfg.Models.Dirs, models...)
-		e, _, err := machine{cfg, engine.NewAccount(2e9, ""), 1, log, nil}.engines(t.Context())
+		e, _, err := engineFactory{cfg, engine.NewAccount(2e9, ""), 1, log, nil}.engines(t.Context())
 		if err != nil {
 			t.Fatal(err)
 		}

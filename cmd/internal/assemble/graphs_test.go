@@ -12,6 +12,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/distorch/distorch/cmd/internal/config"
+	"github.com/distorch/distorch/cmd/internal/ha"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
 )
@@ -28,7 +29,7 @@ func openState(t testing.TB, cfg *config.Config, urls []string) *store.Store {
 	if err != nil {
 		t.Fatal(err)
 	}
-	k, err := newCouncil(c.Dir, creds)
+	k, err := ha.NewMembership(c.Dir, creds, slog.New(slog.DiscardHandler))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -116,7 +117,7 @@ func asWritten(t *testing.T, cfg *config.Config) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	k, err := newCouncil(c.Dir, creds)
+	k, err := ha.NewMembership(c.Dir, creds, slog.New(slog.DiscardHandler))
 	if err != nil {
 		t.Fatal(err)
 	}

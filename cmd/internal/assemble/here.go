@@ -17,6 +17,8 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/distorch/distorch/agent"
+	"github.com/distorch/distorch/cmd/internal/hostport"
+	"github.com/distorch/distorch/internal/network"
 	"github.com/distorch/distorch/internal/wholefile"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/transport"
@@ -36,7 +38,7 @@ type Here struct {
 // cannot, as on a full disk, runs without.
 func (a Agent) here(ag *agent.Agent) (forget func()) {
 	h := Here{PID: os.Getpid(), Addresses: []string{ag.Address()}}
-	near := here(a.Config.Agent.Listen)
+	near := hostport.Loopback(a.Config.Agent.Listen)
 	if _, port, err := net.SplitHostPort(near); err == nil && port != "0" && near != ag.Address() {
 		h.Addresses = slices.Insert(h.Addresses, 0, near)
 	}
@@ -82,8 +84,7 @@ func (h Here) Diagnose(ctx context.Context, dir identity.Dir) (*pb.DiagnoseRespo
 		if err := probe.Close(); err != nil {
 			return nil, err
 		}
-		conn, err := grpc.NewClient("passthrough:///"+address, grpc.WithTransportCredentials(creds.ClientCredentials(self)), grpc.WithNoProxy(),
-			grpc.WithDisableServiceConfig(), grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(transport.MaxMessageBytes)))
+		conn, err := network.NewClient(ctx, address, creds.ClientCredentials(self), grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(transport.MaxMessageBytes)))
 		if err != nil {
 			return nil, fmt.Errorf("dial %s: %w", address, err)
 		}

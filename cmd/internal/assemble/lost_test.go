@@ -60,7 +60,7 @@ func TestDeviceIsLost(t *testing.T) {
 	cfg.Agent.Devices = []config.Device{{Name: "sim:0", Memory: 60e6}}
 	host := engine.NewAccount(2e9, "")
 	cfg.Agent.Engine = "native" // as the simulated device
-	real, _, err := machine{cfg, host, 1, slog.New(slog.DiscardHandler), nil}.engines(t.Context())
+	real, _, err := engineFactory{cfg, host, 1, slog.New(slog.DiscardHandler), nil}.engines(t.Context())
 	if err != nil {
 		t.Fatal(err)
 	}

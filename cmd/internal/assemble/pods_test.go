@@ -17,7 +17,6 @@ import (
 	"strings"
 	"sync/atomic"
 	"testing"
-	"testing/synctest"
 	"time"
 
 	"github.com/distorch/distorch/agent/engine"
@@ -41,7 +40,7 @@ func playedAPI(t *testing.T, c *config.Config) {
 			noted.Store(noted.Load() || r.Method == http.MethodPatch)
 			data := map[string]string{}
 			if noted.Load() {
-				data[severalNote] = "true"
+				data["several-coordinators"] = "true"
 			}
 			_ = json.NewEncoder(w).Encode(map[string]any{"data": data}) //nolint:errcheck // as below
 			return
@@ -115,7 +114,7 @@ func startPodWith(t *testing.T, co *process, token string, m measuring) *process
 	cfg := podConfig(t, co, token)
 	dir := openDir(t, cfg.DataDir)
 	p := start(t, "pod "+token, func(ctx context.Context, ready func(string)) error {
-		if err := JoinByAccount(ctx, cfg, dir, identity.SlotNode, identity.RoleAgent, "", slog.New(slog.DiscardHandler)); err != nil {
+		if err := kubernetes.JoinByAccount(ctx, cfg, dir, identity.SlotNode, identity.RoleAgent, "", slog.New(slog.DiscardHandler)); err != nil {
 			return err
 		}
 		return Agent{Config: cfg, Dir: dir, Version: "test", Log: slog.New(slog.DiscardHandler), Measure: m, Ready: ready}.Run(ctx)
@@ -131,7 +130,7 @@ func TestPodsMeasureOnce(t *testing.T) {
 	co := startCoordinator(t, c)
 	first := startPod(t, co, "agent agent-1 u1 m1")
 	st := storeOf(t, co)
-	for end := time.Now().Add(keepMeasured / 2); ; <-time.After(20 * time.Millisecond) {
+	for end := time.Now().Add(30 * time.Second); ; <-time.After(20 * time.Millisecond) {
 		if _, err := store.Get(t.Context(), st, store.MeasuredKey("m1")); err == nil {
 			break
 		} else if time.Now().After(end) {
@@ -186,59 +185,32 @@ func TestPods(t *testing.T) {
 		"forged":          "Kubernetes does not take this pod's service account",
 	} {
 		cfg := podConfig(t, co, token)
-		err := JoinByAccount(t.Context(), cfg, openDir(t, cfg.DataDir), identity.SlotNode, identity.RoleAgent, "", slog.New(slog.DiscardHandler))
+		err := kubernetes.JoinByAccount(t.Context(), cfg, openDir(t, cfg.DataDir), identity.SlotNode, identity.RoleAgent, "", slog.New(slog.DiscardHandler))
 		if err == nil || !strings.Contains(err.Error(), want) {
 			t.Errorf("%s: got %v, want %q", token, err, want)
 		}
 	}
 	cfg := podConfig(t, co, "agent agent-9 u9 m9")
-	err = JoinByAccount(t.Context(), cfg, openDir(t, cfg.DataDir), identity.SlotNode, identity.RoleAgent, "m1.example.com", slog.New(slog.DiscardHandler))
+	err = kubernetes.JoinByAccount(t.Context(), cfg, openDir(t, cfg.DataDir), identity.SlotNode, identity.RoleAgent, "m1.example.com", slog.New(slog.DiscardHandler))
 	if err == nil || !strings.Contains(err.Error(), "a pod on node m9 may be called m9") {
 		t.Errorf("a pod took another machine's name: %v", err)
 	}
 
 	gone := func(_ context.Context, machine string) (bool, error) { return machine != "m2.example.com", nil }
 	st := storeOf(t, co)
-	if err := removeMachines(t.Context(), gone, st, slog.New(slog.DiscardHandler)); err != nil {
+	if err := kubernetes.RemoveDeletedMachines(t.Context(), gone, st, slog.New(slog.DiscardHandler)); err != nil {
 		t.Fatal(err)
 	}
 	if _, err := store.Get(t.Context(), st, store.PodKey("m2.example.com")); err != nil {
 		t.Errorf("a node that runs was removed: %v", err)
 	}
 	third.stop()
-	if err := removeMachines(t.Context(), gone, st, slog.New(slog.DiscardHandler)); err != nil {
+	if err := kubernetes.RemoveDeletedMachines(t.Context(), gone, st, slog.New(slog.DiscardHandler)); err != nil {
 		t.Fatal(err)
 	}
 	if _, err := store.Get(t.Context(), st, store.PodKey("m2.example.com")); !errors.Is(err, store.ErrNotFound) {
 		t.Errorf("a node whose machine is gone is still there: %v", err)
 	}
-}
-
-// TestRenewing: a certificate that cannot last longer, as the cluster's CA ends, is not asked
-// for again and again.
-func TestRenewing(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		ca, err := identity.NewCA(time.Now())
-		if err != nil {
-			t.Fatal(err)
-		}
-		creds, err := ca.Issue(identity.Subject{Role: identity.RoleAgent, Name: "m1", Lifetime: 24 * time.Hour}, time.Now())
-		if err != nil {
-			t.Fatal(err)
-		}
-		ctx, cancel := context.WithTimeout(t.Context(), time.Hour)
-		defer cancel()
-		asked := 0
-		renewing(ctx, creds, slog.New(slog.DiscardHandler), func(context.Context) (*identity.Credentials, error) {
-			if asked++; asked > 10 {
-				cancel()
-			}
-			return creds, nil
-		})
-		if asked == 0 || asked > 6 {
-			t.Errorf("asked %d times in an hour", asked)
-		}
-	})
 }
 
 // storeOf reads the cluster's state as its coordinator does.
@@ -268,33 +240,39 @@ func TestPeers(t *testing.T) {
 	c := testConfig(t.TempDir())
 	playedAPI(t, c)
 	log := slog.New(slog.DiscardHandler)
-	api, err := kubernetes.New(kubernetes.Config{Server: c.Kubernetes.API, Account: c.Kubernetes.AccountDir})
-	if err != nil {
-		t.Fatal(err)
+	// joinPeers joins as the first or as the last pod of a StatefulSet.
+	joinPeers := func(ctx context.Context, cfg *config.Config, dir identity.Dir, others []string, first bool) error {
+		pod := *cfg
+		pod.Coordinator.Advertise = []string{"127.0.0.1:1"}
+		k := &pod.Kubernetes
+		k.API, k.AccountDir, k.ConfigMap = c.Kubernetes.API, c.Kubernetes.AccountDir, c.Kubernetes.ConfigMap
+		if k.Coordinators = slices.Concat(others, pod.Coordinator.Advertise); first {
+			slices.Reverse(k.Coordinators)
+		}
+		return kubernetes.JoinPeers(ctx, &pod, dir, log)
 	}
-	notes := several{api, c.Kubernetes.ConfigMap}
 	co := startCoordinator(t, c)
 	deaf := httptest.NewServer(nil) // speaks no TLS
 	t.Cleanup(deaf.Close)
 	nobody := []string{deaf.Listener.Addr().String()}
 	cfg := podConfig(t, co, "coordinator co-1 u1 m1")
 	dir := openDir(t, cfg.DataDir)
-	if err := joinPeers(t.Context(), cfg, dir, nobody, true, notes, log); err != nil {
+	if err := joinPeers(t.Context(), cfg, dir, nobody, true); err != nil {
 		t.Errorf("the first one waits for others that never were: %v", err)
 	}
 	if _, err := dir.Cluster(); !errors.Is(err, identity.ErrNotJoined) {
 		t.Fatalf("it is of a cluster already: %v", err)
 	}
 
-	if err := joinPeers(t.Context(), cfg, dir, []string{co.address}, false, notes, log); err != nil {
+	if err := joinPeers(t.Context(), cfg, dir, []string{co.address}, false); err != nil {
 		t.Fatal(err)
 	}
 	startCoordinator(t, cfg)
 	awaitCoordinators(t, operator(t, co), func(r *pb.ListCoordinatorsResponse) bool { return len(r.Coordinators) == 2 })
 
-	ctx, cancel := context.WithTimeout(t.Context(), callTimeout)
+	ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 	defer cancel()
-	if err := joinPeers(ctx, cfg, openDir(t, t.TempDir()), nobody, true, notes, log); err == nil {
+	if err := joinPeers(ctx, cfg, openDir(t, t.TempDir()), nobody, true); err == nil {
 		t.Error("one whose data are gone begins a cluster beside that of the others")
 	}
 }
@@ -320,7 +298,7 @@ func TestScaledAway(t *testing.T) {
 		t.Fatal(err)
 	}
 	for pod, want := range map[string]bool{"co-0": false, "co-1": true, "other-1": false, "machine": false} {
-		if got, err := (Coordinator{pod: pod}).scaledAway(t.Context(), api); err != nil || got != want {
+		if got, err := kubernetes.IsScaledDown(t.Context(), api, pod); err != nil || got != want {
 			t.Errorf("%s: %v, %v", pod, got, err)
 		}
 	}

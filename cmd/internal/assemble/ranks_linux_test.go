@@ -25,7 +25,7 @@ func TestDevicesShareWeights(t *testing.T) {
 	cfg := testConfig(t.TempDir())
 	cfg.Agent.Name, cfg.Agent.Engine = "gpus", "native" // as the simulated devices
 	cfg.Agent.Devices = []config.Device{{Name: "sim:0", Memory: 60e6}, {Name: "sim:1", Memory: 60e6}}
-	real, _, err := machine{cfg, engine.NewAccount(2e9, ""), 1, slog.New(slog.DiscardHandler), nil}.engines(t.Context())
+	real, _, err := engineFactory{cfg, engine.NewAccount(2e9, ""), 1, slog.New(slog.DiscardHandler), nil}.engines(t.Context())
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -13,6 +13,7 @@ import (
 
 	"github.com/distorch/distorch/agent/directory"
 	"github.com/distorch/distorch/cmd/internal/backup"
+	"github.com/distorch/distorch/cmd/internal/revocation"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/transport/identity"
 )
@@ -52,7 +53,7 @@ func TestNodesBringBackRemovals(t *testing.T) {
 	awaitRemoval := func(dir identity.Dir) *pb.RemovedRecord {
 		t.Helper()
 		for deadline := time.Now().Add(time.Minute); time.Now().Before(deadline); <-time.After(20 * time.Millisecond) {
-			if r := (&outcasts{dir: dir, log: quiet}).saved()[soldID]; r != nil {
+			if r := (&revocation.List{Dir: dir, Log: quiet}).Saved()[soldID]; r != nil {
 				return r
 			}
 		}
@@ -77,7 +78,7 @@ func TestNodesBringBackRemovals(t *testing.T) {
 	must(err)
 	isInForce := func(id string) bool {
 		t.Helper()
-		ids, err := directory.ReportRemovals(ctx, denCreds, []string{co.address}, removals{id: record})
+		ids, err := directory.ReportRemovals(ctx, denCreds, []string{co.address}, revocation.Removals{id: record})
 		must(err)
 		return len(ids) > 0
 	}

@@ -1,11 +1,12 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// Package kubernetes asks the API server of the cluster that a pod runs in, as the pod's
-// own service account: who shows a token, which nodes there are.
+// Package kubernetes runs distorch in pods. It joins a pod to the cluster by its service account,
+// forms the coordinators of a StatefulSet into one cluster, follows cordoned and deleted machines,
+// and scales ComfyUI workers.
 //
-// cmd/distorch and cmd/internal/assemble import it. Of distorch it imports nothing. A few
-// calls of plain HTTPS do, so that there is no client library.
+// The commands and assemble import it. It calls the API server by plain HTTPS, because a few
+// calls do not justify a client library.
 package kubernetes
 
 import (
@@ -24,6 +25,9 @@ import (
 	"path/filepath"
 	"strings"
 	"time"
+
+	"github.com/distorch/distorch/cmd/internal/config"
+	"github.com/distorch/distorch/internal/network"
 )
 
 const (
@@ -74,10 +78,15 @@ func New(cfg Config) (*API, error) {
 	}
 	transport := &http.Transport{
 		TLSClientConfig: &tls.Config{MinVersion: tls.VersionTLS12, RootCAs: pool}, ForceAttemptHTTP2: true,
-		MaxIdleConns: 2, IdleConnTimeout: time.Minute,
+		DialContext: network.Dialer{}.DialContext, MaxIdleConns: 2, IdleConnTimeout: time.Minute,
 	}
 	refuse := func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse } // the token is for this server
 	return &API{server: strings.TrimSuffix(server, "/"), account: cfg.Account, client: &http.Client{Transport: transport, CheckRedirect: refuse}}, nil
+}
+
+// Connect returns the API server that the configuration names.
+func Connect(k config.Kubernetes) (*API, error) {
+	return New(Config{Server: k.API, Account: k.AccountDir})
 }
 
 // Namespace is the pod's own.

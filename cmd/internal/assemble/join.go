@@ -1,0 +1,127 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package assemble
+
+import (
+	"context"
+	"errors"
+	"strings"
+	"time"
+
+	"github.com/distorch/distorch/agent/directory"
+	"github.com/distorch/distorch/cmd/internal/advertise"
+	"github.com/distorch/distorch/cmd/internal/config"
+	"github.com/distorch/distorch/cmd/internal/ha"
+	"github.com/distorch/distorch/cmd/internal/hostport"
+	"github.com/distorch/distorch/cmd/internal/kubernetes"
+	"github.com/distorch/distorch/cmd/internal/machine"
+	"github.com/distorch/distorch/store"
+	"github.com/distorch/distorch/transport/identity"
+)
+
+// Reach holds the hosts at which other machines reach this one.
+type Reach = advertise.Tracker
+
+// Settle chooses the listen addresses of a machine that runs a coordinator.
+func Settle(ctx context.Context, cfg *config.Config) (*Reach, error) {
+	return advertise.ForCoordinator(ctx, cfg)
+}
+
+// The ways in which a coordinator or a pod joins a cluster.
+var (
+	JoinCoordinators = ha.Join
+	JoinByAccount    = kubernetes.JoinByAccount
+	JoinPeers        = kubernetes.JoinPeers
+	JoinPeersAgain   = kubernetes.JoinPeersAgain
+)
+
+// JoinCluster gives this machine a node's identity by a token, unless it has
+// one of the same cluster already.
+func JoinCluster(ctx context.Context, dir identity.Dir, token, name string) error {
+	if name == "" {
+		var err error
+		if name, err = machine.NodeName(); err != nil {
+			return err
+		}
+	}
+	t, err := identity.ParseToken(token)
+	if err != nil {
+		return err
+	}
+	if creds, err := dir.Load(identity.SlotNode); err == nil && creds.Self().Cluster == t.Cluster && creds.Self().Name == name {
+		return renew(ctx, dir, creds, t.Addresses) // joined before; the token may be used up
+	}
+	_, err = identity.Join(ctx, dir, identity.SlotNode, t, name)
+	return machine.ExplainFullDisk(dir, err)
+}
+
+// JoinAgain takes the name back of a node that was removed, or that the coordinator
+// does not know since its state was restored, by a new token.
+func JoinAgain(ctx context.Context, dir identity.Dir, token string) error {
+	t, err := identity.ParseToken(token)
+	if err != nil {
+		return err
+	}
+	creds, err := dir.Load(identity.SlotNode)
+	if err != nil {
+		return err
+	}
+	_, err = identity.Join(ctx, dir, identity.SlotNode, t, creds.Self().Name)
+	return machine.ExplainFullDisk(dir, err)
+}
+
+// renew takes from a token of the same cluster where it is reached now.
+func renew(ctx context.Context, dir identity.Dir, creds *identity.Credentials, addresses []string) error {
+	known, err := dir.Cluster()
+	if err != nil {
+		return err
+	}
+	told, err := directory.Ask(ctx, creds, hostport.Union(addresses, known.Coordinators))
+	if err != nil {
+		// Nobody answers yet, or a coordinator of an older version does: its etcd is
+		// where it was, on the machine that the token names.
+		told = identity.Cluster{Coordinators: known.Coordinators, Etcd: known.Etcd}
+		for _, host := range hostport.Hosts(addresses) {
+			for _, url := range known.Etcd {
+				told.Etcd = hostport.Union(told.Etcd, hostport.URLs([]string{hostport.WithHost(host, strings.TrimPrefix(url, "https://"))}))
+			}
+		}
+		told.Coordinators = hostport.Union(told.Coordinators, addresses)
+	}
+	return dir.SaveCluster(directory.Renew(known, told))
+}
+
+// LocalAgent gives the machine that holds the CA a node's identity of its own
+// and reserves its name.
+func LocalAgent(ctx context.Context, dir identity.Dir, name string, now time.Time) error {
+	ca, err := dir.CA()
+	if err != nil {
+		return err
+	}
+	if name == "" {
+		if name, err = machine.NodeName(); err != nil {
+			return err
+		}
+	}
+	creds, err := dir.Ensure(ca, identity.SlotNode, identity.Subject{Role: identity.RoleAgent, Name: name}, now)
+	if err != nil {
+		return err
+	}
+	cluster, err := dir.Cluster()
+	if err != nil {
+		return err
+	}
+	admin, err := dir.Load(identity.SlotCoordinator)
+	if err != nil {
+		return err
+	}
+	st, err := store.Open(ctx, store.Config{
+		Endpoints: cluster.Etcd,
+		TLS:       admin.ClientTLS(identity.ALPNControl, identity.Expect{Roles: []identity.Role{identity.RoleEtcd}}),
+	})
+	if err != nil {
+		return err
+	}
+	return errors.Join(st.ClaimName(ctx, name, creds.Self().KeyHash), st.Close())
+}

@@ -1,0 +1,79 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package assemble
+
+import (
+	"context"
+	"errors"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/distorch/distorch/cmd/internal/ha"
+	"github.com/distorch/distorch/cmd/internal/kubernetes"
+	"github.com/distorch/distorch/coordinator/endpoint"
+)
+
+// shutdown holds the parts that a coordinator needs for a graceful stop.
+type shutdown struct {
+	endpoint *endpoint.Server
+	api      *kubernetes.API // nil outside Kubernetes
+	members  *ha.Membership
+	resigned atomic.Bool
+}
+
+// finish drains the endpoint until ctx ends. If Kubernetes has scaled this coordinator away, it
+// also leaves the cluster.
+func (c Coordinator) finish(ctx context.Context, e *shutdown) {
+	away, err := kubernetes.IsScaledDown(ctx, e.api, c.pod)
+	if err != nil {
+		c.Log.Warn("not known how many coordinators there are to be; the others wait for this one", "error", err)
+	}
+	if !away {
+		e.endpoint.Drain(ctx)
+		return
+	}
+	half, cancel := context.WithTimeout(ctx, c.Config.StopWithin/2)
+	e.endpoint.Drain(half)
+	cancel()
+	e.resigned.Store(true)
+	if err := e.members.Leave(ctx, c.Dir); err != nil {
+		c.Log.Error("this coordinator is one too many, and the others still count on it: run `distorch coordinators remove` there", "error", err)
+		return
+	}
+	c.Log.Info("left the other coordinators: Kubernetes is to run fewer")
+}
+
+// errStopping is why a part is not ready that was told to end.
+var errStopping = errors.New("it is being stopped")
+
+// waitingForState is why a part is not ready that has just begun.
+func waitingForState(context.Context) error {
+	return errors.New("waiting for the cluster's state: no etcd answers yet")
+}
+
+// draining runs a part of a process until ctx ends, or drain is closed and finish has
+// returned, which has so long at most.
+func draining(ctx context.Context, drain <-chan struct{}, within time.Duration, finish func(context.Context), run func(context.Context) error) error {
+	staying, left := context.WithCancel(ctx)
+	var waiting sync.WaitGroup
+	defer waiting.Wait()
+	defer left()
+	waiting.Go(func() {
+		select {
+		case <-drain:
+		case <-staying.Done():
+			return
+		}
+		limit, cancel := context.WithTimeout(staying, within)
+		defer cancel()
+		finish(limit)
+		left()
+	})
+	err := run(staying)
+	if errors.Is(err, context.Canceled) && ctx.Err() == nil {
+		return nil // told to end while it started
+	}
+	return err
+}

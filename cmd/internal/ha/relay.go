@@ -1,0 +1,254 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package ha
+
+import (
+	"context"
+	"crypto/sha256"
+	"encoding/hex"
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+	"sync"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/distorch/distorch/coordinator/endpoint"
+	"github.com/distorch/distorch/internal/backoff"
+	pb "github.com/distorch/distorch/proto/distorch/v1"
+	"github.com/distorch/distorch/transport"
+)
+
+// maxRemoteRuns bounds the cache of runs begun at other coordinators. An evicted run expires there.
+const maxRemoteRuns = 256
+
+// Relay sends forwards to the coordinator that drives their stages. A stage accepts only one
+// coordinator at a time.
+type Relay struct {
+	members *Membership
+	routes  routes
+
+	mu     sync.Mutex
+	conns  map[string]*grpc.ClientConn // by a coordinator's id
+	runs   map[string]*pb.BeginRunResponse
+	recent []string // keys of runs, the newest last
+}
+
+// NewRelay returns a relay to the coordinators of a membership.
+func NewRelay(m *Membership) *Relay {
+	return &Relay{members: m, conns: map[string]*grpc.ClientConn{}, runs: map[string]*pb.BeginRunResponse{}}
+}
+
+// Close closes all connections.
+func (r *Relay) Close() {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	for _, c := range r.conns {
+		_ = c.Close() //nolint:errcheck // no caller waits for it
+	}
+	clear(r.conns)
+}
+
+// client returns the cached client of another coordinator, and connects if there is none.
+func (r *Relay) client(ctx context.Context, id string) (pb.EndpointClient, error) {
+	r.mu.Lock()
+	c := r.conns[id]
+	r.mu.Unlock()
+	if c != nil {
+		return pb.NewEndpointClient(c), nil
+	}
+	if !r.isReachable(ctx, id) {
+		return nil, fmt.Errorf("coordinator %s, which drives the deployment, does not answer: %w", id, endpoint.ErrDriverGone)
+	}
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if c := r.conns[id]; c != nil { // another forward has connected meanwhile
+		return pb.NewEndpointClient(c), nil
+	}
+	for _, one := range r.members.Records() {
+		if one.Id != id {
+			continue
+		}
+		c, err := dialCoordinator(ctx, r.members.creds, one.Addresses[0], id, grpc.WithDefaultCallOptions(
+			grpc.MaxCallRecvMsgSize(transport.MaxMessageBytes), grpc.MaxCallSendMsgSize(transport.MaxMessageBytes)))
+		if err != nil {
+			return nil, err
+		}
+		r.conns[id] = c
+		return pb.NewEndpointClient(c), nil
+	}
+	return nil, fmt.Errorf("coordinator %s, which drives the deployment, is not known: %w", id, endpoint.ErrDriverGone)
+}
+
+// drop closes the connection to a coordinator that has failed.
+func (r *Relay) drop(id string) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if c := r.conns[id]; c != nil {
+		_ = c.Close() //nolint:errcheck // it is broken
+		delete(r.conns, id)
+	}
+}
+
+// begin begins a run at another coordinator, unless the run is cached.
+func (r *Relay) begin(ctx context.Context, to pb.EndpointClient, key string, req *pb.BeginRunRequest) (*pb.BeginRunResponse, error) {
+	r.mu.Lock()
+	known := r.runs[key]
+	r.mu.Unlock()
+	if known != nil {
+		return known, nil
+	}
+	run, err := to.BeginRun(ctx, req)
+	if err != nil {
+		return nil, err
+	}
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if len(r.recent) >= maxRemoteRuns {
+		delete(r.runs, r.recent[0])
+		r.recent = slices.Delete(r.recent, 0, 1)
+	}
+	r.runs[key], r.recent = run, append(r.recent, key)
+	return run, nil
+}
+
+func (r *Relay) forget(key string) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	delete(r.runs, key)
+	r.recent = slices.DeleteFunc(r.recent, func(m string) bool { return m == key })
+}
+
+// Forward has the coordinator with an id run a forward. It implements endpoint.Config.Driven.
+func (r *Relay) Forward(ctx context.Context, id string, f *endpoint.Forward, conditioning []*pb.Tensor) (*endpoint.Answer, error) {
+	if f.Relayed {
+		return r.send(ctx, id, f, conditioning, false)
+	}
+	var others []string
+	for _, one := range r.members.Records() {
+		if one.Id != id && one.Id != r.members.self {
+			others = append(others, one.Id)
+		}
+	}
+	return r.routes.send(ctx, id, others, r.isReachable, func(ctx context.Context, to string) (*endpoint.Answer, error) {
+		return r.send(ctx, to, f, conditioning, to != id)
+	})
+}
+
+// send sends a forward to another coordinator: the driver of its stages or, if relayed is set, an
+// intermediary that passes it on to the driver.
+func (r *Relay) send(ctx context.Context, id string, f *endpoint.Forward, conditioning []*pb.Tensor, relayed bool) (*endpoint.Answer, error) {
+	to, err := r.client(ctx, id)
+	if err != nil {
+		return nil, err
+	}
+	strengths := map[string]float32{}
+	for _, s := range f.Strengths {
+		maps.Copy(strengths, s)
+	}
+	name := sha256.Sum256([]byte(f.Client + "/" + f.Run))
+	req := &pb.BeginRunRequest{
+		Deployment: f.Deployment, Dims: f.Dims, Name: "handed-on-" + hex.EncodeToString(name[:16]), SameNumerics: f.SameNumerics, NumericsClass: f.Class,
+		Loras: f.LoRAs, Apart: f.Apart, HandedOn: !relayed, Relayed: relayed,
+	}
+	key := fmt.Sprint(id, relayed, req.Name, req.Deployment, req.Dims, req.Loras, req.Apart)
+	call, end := withHeartbeat(ctx, func(ctx context.Context) bool { return r.isReachable(ctx, id) }, func() { r.drop(id) })
+	defer end()
+	for tries := 0; ; tries++ {
+		run, err := r.begin(call, to, key, req)
+		if err != nil {
+			return nil, r.classify(ctx, id, err)
+		}
+		res, err := to.Forward(call, &pb.ForwardRequest{
+			Run: run.Run, Step: f.Step, Branch: f.Branch, Conditioning: f.Conditioning, Tensors: f.Tensors, LoraStrengths: strengths,
+		})
+		switch code := status.Code(err); {
+		case err == nil:
+			plan := run.Plan
+			if res.Plan != nil {
+				plan = res.Plan
+			}
+			return &endpoint.Answer{
+				Out: res.Out.GetData(), Shape: res.Out.GetShape(), Plan: plan, Pipeline: int(res.Pipeline), Stages: res.Stages,
+				Queued: res.Queued.AsDuration(), Attempts: int(res.Attempts), Class: res.NumericsClass, Delay: res.Delay,
+			}, nil
+		case tries > 1:
+		case code == codes.NotFound:
+			r.forget(key)
+			continue
+		case code == codes.FailedPrecondition:
+			if _, err = to.PutConditioning(call, &pb.PutConditioningRequest{Run: run.Run, Tensors: conditioning}); err == nil {
+				continue
+			}
+		}
+		return nil, r.classify(ctx, id, err)
+	}
+}
+
+const (
+	// A coordinator that runs a relayed forward gets a heartbeat at every interval.
+	heartbeatInterval   = time.Second
+	heartbeatTimeout    = 1500 * time.Millisecond
+	maxMissedHeartbeats = 2
+)
+
+// withHeartbeat returns a context for calls to a peer. When the peer misses too many heartbeats, it
+// calls gone and cancels the context. A frozen or partitioned peer breaks no connection by itself.
+func withHeartbeat(ctx context.Context, isReachable func(context.Context) bool, gone func()) (_ context.Context, stop func()) {
+	call, end := context.WithCancel(ctx)
+	var watch sync.WaitGroup
+	watch.Go(func() {
+		defer end()
+		for missed := 0; missed < maxMissedHeartbeats; {
+			if !backoff.Sleep(call, heartbeatInterval) {
+				return
+			}
+			if missed++; isReachable(call) {
+				missed = 0
+			}
+		}
+		if call.Err() == nil { // the call has not finished meanwhile
+			gone()
+		}
+	})
+	return call, func() { end(); watch.Wait() }
+}
+
+// isReachable reports whether a coordinator accepts a new connection.
+func (r *Relay) isReachable(ctx context.Context, id string) bool {
+	ctx, cancel := context.WithTimeout(ctx, heartbeatTimeout)
+	defer cancel()
+	for _, one := range r.members.Records() {
+		if one.Id != id {
+			continue
+		}
+		conn, err := dialCoordinator(ctx, r.members.creds, one.Addresses[0], id)
+		if err != nil {
+			return false
+		}
+		defer conn.Close() //nolint:errcheck // nothing is in flight
+		return transport.Connects(ctx, conn)
+	}
+	return false
+}
+
+// classify joins endpoint.ErrDriverGone to err if the other coordinator has failed, so that this
+// one takes over. It does not if the other refused the forward or exhausted its own retries.
+func (r *Relay) classify(ctx context.Context, id string, err error) error {
+	switch code := status.Code(err); {
+	case ctx.Err() != nil, endpoint.IsFinal(err):
+		return err
+	case code == codes.Canceled: // another forward has dropped the connection
+	case endpoint.IsDriverGone(err): // the intermediary itself is healthy
+	case code == codes.Unavailable:
+		r.drop(id)
+	default:
+		return err
+	}
+	return errors.Join(endpoint.ErrDriverGone, err)
+}
