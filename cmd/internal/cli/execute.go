@@ -15,7 +15,7 @@ import (
 
 // Run executes one command line and returns the exit code.
 func Run(ctx context.Context, env *cmdutil.Env, args []string) int {
-	root := newRoot(env)
+	root := NewRoot(env)
 	root.SetArgs(args)
 	root.SetIn(env.Stdin)
 	root.SetOut(env.Stdout)

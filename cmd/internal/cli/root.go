@@ -7,7 +7,6 @@ import (
 	"errors"
 	"fmt"
 	"slices"
-	"strings"
 
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
@@ -18,6 +17,7 @@ import (
 	"github.com/distorch/distorch/cmd/internal/cli/daemon"
 	"github.com/distorch/distorch/cmd/internal/cli/deploy"
 	"github.com/distorch/distorch/cmd/internal/cli/diagnostics"
+	"github.com/distorch/distorch/cmd/internal/cli/help"
 	"github.com/distorch/distorch/cmd/internal/cli/models"
 	"github.com/distorch/distorch/cmd/internal/cli/plan"
 	"github.com/distorch/distorch/cmd/internal/cli/quickstart"
@@ -27,39 +27,45 @@ import (
 	"github.com/distorch/distorch/internal/home"
 )
 
-func newRoot(env *cmdutil.Env) *cobra.Command {
+// NewRoot returns the command tree.
+func NewRoot(env *cmdutil.Env) *cobra.Command {
 	root := cmdutil.Group(&cobra.Command{
 		Use:   "distorch",
-		Short: "One ComfyUI model across mixed machines",
-		Long: `distorch runs one ComfyUI model across mixed machines. It tells you the speed
-before it runs, and the split never changes the picture.
+		Short: "Run ComfyUI's diffusion models across several machines",
+		Long: `distorch runs ComfyUI's diffusion models across several machines, and forecasts
+their speed before anything is loaded. A cluster has a coordinator, which decides
+where each model runs, and nodes, which are the machines that compute. A deployment
+is a model that is loaded on the cluster under a name.
 
-Settings come from flags, the environment (DISTORCH_AGENT_MEMORY for
-agent.memory), the file of --config, and defaults, in this order.
+Flags override environment variables, which override the --config file.
+"distorch config show" lists all settings.
 
 ` + cmdutil.ExitHelp,
+		Example: `# Try distorch on this machine. It needs no GPU and no model file.
+distorch quickstart
+
+# Start a cluster that other PCs can join, with the models of your ComfyUI.
+distorch up --address 192.168.1.10 --comfyui ~/ComfyUI`,
 	})
 	root.SilenceErrors, root.SilenceUsage = true, true
 	root.SetFlagErrorFunc(flagError)
-	root.PersistentPreRunE = func(cmd *cobra.Command, args []string) error { return homes(env, cmd, args) }
+	root.PersistentPreRunE = func(cmd *cobra.Command, args []string) error { return expandHome(env, cmd, args) }
 	flags := root.PersistentFlags()
-	flags.StringVar(&env.ConfigFile, "config", "", "file of settings (YAML, TOML or JSON)")
-	config.Flag(flags, "data-dir", "data_dir", "folder of this machine's identity, state and caches")
-	config.Flag(flags, "log-level", "log.level", "debug, info, warn or error")
-	config.Flag(flags, "log-format", "log.format", "text or json")
+	flags.StringVar(&env.ConfigFile, "config", "", "configuration `file` in YAML, TOML or JSON")
+	config.Flag(flags, "data-dir", "data_dir", "`folder` for this machine's identity, state and caches")
+	config.Flag(flags, "log-level", "log.level", "lowest `level` to log: debug, info, warn or error")
+	config.Flag(flags, "log-format", "log.format", "log `format`: text or json")
 	root.AddCommand(commands(env)...)
-	if columns := output.Columns(env.Stdout); columns > 0 {
-		root.SetUsageTemplate(strings.ReplaceAll(root.UsageTemplate(), ".FlagUsages", fmt.Sprintf(".FlagUsagesWrapped %d", columns)))
-	}
+	root.SetHelpFunc(help.Print)
 	if err := complete(env, root); err != nil {
-		panic(err) // of a flag that is completed twice
+		panic(err) // a flag has two completion functions
 	}
 	return root
 }
 
-// homes puts the user's folder in for ~ in arguments and flags that take files,
-// which not every shell does.
-func homes(env *cmdutil.Env, cmd *cobra.Command, args []string) (err error) {
+// expandHome replaces ~ with the home directory in arguments and in flags that take
+// files, because not every shell does.
+func expandHome(env *cmdutil.Env, cmd *cobra.Command, args []string) (err error) {
 	for i := range args {
 		args[i] = home.Expand(args[i])
 	}
@@ -88,9 +94,9 @@ func commands(env *cmdutil.Env) []*cobra.Command {
 	)
 }
 
-// wanted are values of a flag's type in words; empty where its own error says
-// them.
-func wanted(flagType string) string {
+// describeType returns a flag type's valid values in words, or "" if the type's own
+// error describes them.
+func describeType(flagType string) string {
 	switch flagType {
 	case "int":
 		return "a whole number"
@@ -108,10 +114,13 @@ func wanted(flagType string) string {
 
 // flagError names the nearest flag, or what is wrong with the value of one.
 func flagError(cmd *cobra.Command, err error) error {
+	if args := cmd.Flags().Args(); cmd.HasSubCommands() && len(args) > 0 {
+		return cmdutil.UnknownCommand(cmd, args[0]) // the flag is meant for that command
+	}
 	if wrong, ok := errors.AsType[*pflag.InvalidValueError](err); ok {
 		f := wrong.GetFlag()
 		err = fmt.Errorf("--%s %w", f.Name, errors.Unwrap(wrong))
-		if want := wanted(f.Value.Type()); want != "" {
+		if want := describeType(f.Value.Type()); want != "" {
 			err = fmt.Errorf("--%s %q: want %s", f.Name, wrong.GetValue(), want)
 		}
 	}

@@ -5,9 +5,11 @@ package cmdutil
 
 import (
 	"fmt"
+	"strings"
 
 	"github.com/spf13/cobra"
 
+	"github.com/distorch/distorch/cmd/internal/cli/help"
 	"github.com/distorch/distorch/cmd/internal/output"
 )
 
@@ -19,15 +21,25 @@ func Group(c *cobra.Command) *cobra.Command {
 		if len(args) == 0 {
 			return cmd.Help()
 		}
-		var names []string
-		for _, sub := range cmd.Commands() {
-			if !sub.Hidden {
-				names = append(names, sub.Name())
-			}
-		}
-		return UsageError(fmt.Errorf("there is no command %q%s (%q lists them)", cmd.CommandPath()+" "+args[0], output.DidYouMean(args[0], names), cmd.CommandPath()+" --help"))
+		return UnknownCommand(cmd, args[0])
 	}
 	return c
+}
+
+// UnknownCommand returns the error for a word that is not a subcommand of cmd. It has a hint for a
+// well-known word, and otherwise the nearest name.
+func UnknownCommand(cmd *cobra.Command, word string) error {
+	typed := cmd.CommandPath() + " " + word
+	if hint := help.Hint(strings.TrimPrefix(typed, cmd.Root().Name()+" ")); hint != "" {
+		return UsageError(fmt.Errorf("there is no command %q: %s", typed, hint))
+	}
+	var names []string
+	for _, sub := range cmd.Commands() {
+		if !sub.Hidden {
+			names = append(names, sub.Name())
+		}
+	}
+	return UsageError(fmt.Errorf("there is no command %q%s (%q lists them)", typed, output.DidYouMean(word, names), cmd.CommandPath()+" --help"))
 }
 
 // Args returns a check that a command has at least least and at most len(names) arguments. Names

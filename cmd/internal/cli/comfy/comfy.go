@@ -38,7 +38,20 @@ type comfyListView struct {
 }
 
 func newComfy(env *cmdutil.Env) *cobra.Command {
-	root := cmdutil.Group(&cobra.Command{Use: "comfy", Short: "Register the ComfyUI workers behind the coordinator's ComfyUI API"})
+	root := cmdutil.Group(&cobra.Command{
+		Use:   "comfy",
+		Short: "Install the ComfyUI node pack and manage ComfyUI workers",
+		Long: `To use the cluster from your own ComfyUI, you only need "comfy install".
+
+The other commands manage workers. A coordinator that runs with --comfy-listen
+serves ComfyUI's API itself, and sends each queued prompt to a registered ComfyUI,
+which is called a worker.`,
+		Example: `# Install the node pack.
+distorch comfy install ~/ComfyUI
+
+# Register a worker for the coordinator's ComfyUI API.
+distorch comfy add http://192.168.1.20:8188`,
+	})
 	root.AddCommand(newComfyAdd(env), newComfyList(env), newComfyRemove(env), newComfyInstall(env), newComfyWait())
 	return root
 }
@@ -46,19 +59,25 @@ func newComfy(env *cmdutil.Env) *cobra.Command {
 func newComfyAdd(env *cmdutil.Env) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "add URL",
-		Short: "Register a ComfyUI, such as http://192.168.1.20:8188",
-		Long: `Registers a ComfyUI that the coordinator reaches at URL, such as
-http://192.168.1.20:8188. Whole prompts that clients send to the coordinator's own
-ComfyUI API (comfy.listen) go to the registered workers. The coordinator asks the
-URL for its version first; --no-check registers one that does not run yet.
+		Short: "Register a ComfyUI as a worker",
+		Long: `Registers the ComfyUI that the coordinator reaches at URL. Prompts that clients send
+to the coordinator's ComfyUI API (--comfy-listen) run on the registered workers. The
+coordinator first asks the worker for its version. A worker stays registered until
+you remove it.
 
-A worker sees every prompt and picture that it is given.`,
+Register only machines that you trust: a worker sees every prompt and image that it
+is given.`,
+		Example: `# Register a running ComfyUI.
+distorch comfy add http://192.168.1.20:8188 --name den
+
+# Register one that will start later.
+distorch comfy add http://192.168.1.21:8188 --no-check`,
 		Args: cmdutil.Args(1, "URL"),
 	}
 	cmdutil.AddClientFlags(cmd)
 	format := cmdutil.AddOutputFlag(cmd)
-	name := cmd.Flags().String("name", "", "name of the worker (default: its host and port)")
-	unchecked := cmd.Flags().Bool("no-check", false, "register it although it may not answer yet")
+	name := cmd.Flags().String("name", "", "`name` of the worker (default: its host and port)")
+	unchecked := cmd.Flags().Bool("no-check", false, "register the worker even if it is not running yet")
 	cmd.RunE = env.WithClient(func(cmd *cobra.Command, o *cmdutil.Client, args []string) error {
 		answer, err := cmdutil.Call(cmd.Context(), o, "", o.Control.AddComfyWorker, &pb.AddComfyWorkerRequest{Name: *name, Url: args[0], Unchecked: *unchecked})
 		if err != nil {
@@ -82,7 +101,21 @@ A worker sees every prompt and picture that it is given.`,
 }
 
 func newComfyList(env *cmdutil.Env) *cobra.Command {
-	cmd := &cobra.Command{Use: "list", Short: "List the registered ComfyUI workers", Args: cmdutil.Args(0)}
+	cmd := &cobra.Command{
+		Use:   "list",
+		Short: "List the ComfyUI workers",
+		Long: `Shows the address of the coordinator's ComfyUI API and lists the workers. Each has
+its state, its ComfyUI version and its number of node classes. The table also counts
+the prompts that a worker was given, those that were lost with it, and those that
+other clients queued there. MODELS says whether the worker runs the cluster's models
+on the cluster.`,
+		Example: `# List the workers.
+distorch comfy list
+
+# Get the list as JSON.
+distorch comfy list -o json`,
+		Args: cmdutil.Args(0),
+	}
 	cmdutil.AddClientFlags(cmd)
 	format := cmdutil.AddOutputFlag(cmd)
 	cmd.RunE = env.WithClient(func(cmd *cobra.Command, o *cmdutil.Client, _ []string) error {
@@ -151,9 +184,15 @@ func writeComfyWorkers(env *cmdutil.Env, v comfyListView) error {
 func newComfyRemove(env *cmdutil.Env) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "remove NAME",
-		Short: "Take a ComfyUI worker off the list",
-		Long:  "Takes a ComfyUI worker off the list. A prompt that it runs is queued again.",
-		Args:  cmdutil.Args(1, "NAME"),
+		Short: "Unregister a ComfyUI worker",
+		Long: `Unregisters a ComfyUI worker. If the worker is running a prompt, that prompt is
+queued again.`,
+		Example: `# Unregister the worker den.
+distorch comfy remove den
+
+# Allow a busy coordinator more time.
+distorch comfy remove den --timeout 30s`,
+		Args: cmdutil.Args(1, "NAME"),
 	}
 	cmdutil.AddClientFlags(cmd)
 	cmd.RunE = env.WithClient(func(cmd *cobra.Command, o *cmdutil.Client, args []string) error {

@@ -26,17 +26,22 @@ const packName = "distorch"
 func newComfyInstall(env *cmdutil.Env) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "install DIR",
-		Short: "Put distorch's node pack into a ComfyUI",
-		Long: `Copies distorch's node pack into the custom_nodes of the ComfyUI in DIR, or into DIR
-where that is a custom_nodes folder, and prints where it is. One that is there is
-replaced. ComfyUI has the nodes after its next start.
+		Short: "Install the distorch node pack into a ComfyUI",
+		Long: `Copies the distorch node pack into the ComfyUI in DIR, and prints its path. DIR may
+also be the custom_nodes folder itself. An installed pack is replaced. Restart
+ComfyUI afterwards.
 
-This program carries the pack of its own version, so neither git nor a download is
-needed. The pack is licensed under GPL-3.0-or-later: see LICENSE in its folder.`,
+The pack is built into this program, so neither git nor a download is needed. It is
+licensed under GPL-3.0-or-later: see LICENSE in its folder.`,
+		Example: `# Install or upgrade the node pack.
+distorch comfy install ~/ComfyUI
+
+# Name the custom_nodes folder directly.
+distorch comfy install ~/ComfyUI/custom_nodes`,
 		Args: cmdutil.Args(1, "DIR"),
 	}
-	program := cmd.Flags().String("program", "", "folder that this program is copied into as well, as install-into does")
-	from := cmd.Flags().String("from", "", "folder of another pack (default: the one in this program)")
+	program := cmd.Flags().String("program", "", "also copy the distorch program into this `folder`, as install-into does")
+	from := cmd.Flags().String("from", "", "install the pack from this `folder` (default: the pack built into distorch)")
 	cmd.RunE = func(_ *cobra.Command, args []string) error {
 		source, err := packFiles(*from)
 		if err != nil {
@@ -111,13 +116,18 @@ func installPack(source fs.FS, comfyUI string) (string, error) {
 func newComfyWait() *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "wait URL",
-		Short: "Wait until a ComfyUI has no prompt left",
-		Long: `Waits until the ComfyUI at URL has had no prompt for as long as --quiet says, or is
-gone. On Kubernetes a worker's pod runs it before it ends: the coordinator gives a pod
-that is to end no other prompt, and the one that runs comes to its end.`,
+		Short: "Wait until a ComfyUI's queue is empty",
+		Long: `Waits until the queue of the ComfyUI at URL has been empty for the --quiet time, or
+until that ComfyUI has stopped. On Kubernetes, a worker's pod runs this before it
+stops, so that its current prompt can finish.`,
+		Example: `# Wait until ComfyUI is idle.
+distorch comfy wait http://127.0.0.1:8188
+
+# Wait until it has been idle for a minute.
+distorch comfy wait http://127.0.0.1:8188 --quiet 1m`,
 		Args: cmdutil.Args(1, "URL"),
 	}
-	quiet := cmd.Flags().Duration("quiet", 5*time.Second, "how long no prompt may be there before it ends")
+	quiet := cmd.Flags().Duration("quiet", 5*time.Second, "how long the queue must stay empty")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		url, err := pool.ParseURL(args[0])
 		if err != nil {

@@ -21,11 +21,18 @@ import (
 func newInstallInto(env *cmdutil.Env) *cobra.Command {
 	return &cobra.Command{
 		Use:   "install-into DIR",
-		Short: "Copy this program into a folder, for a container without it",
-		Long: `Copies this program into DIR, which is made if it is not there, and prints its
-path. On Kubernetes an init container of distorch's own image, which has no shell,
-puts it so into a volume; the container with PyTorch beside it runs it from there:
-it needs no library. A program of that name in DIR is replaced in one step.`,
+		Short: "Copy the distorch program into a folder",
+		Long: `Copies this program into DIR and prints the path of the copy. DIR is created if
+needed, and an existing copy is replaced atomically.
+
+On Kubernetes, an init container uses this to put distorch into a volume, because
+the distorch image has no shell. A container with PyTorch then runs it from there.
+The program needs no libraries.`,
+		Example: `# Copy distorch into your own bin folder.
+distorch install-into ~/.local/bin
+
+# Copy it into a folder that a container will mount.
+distorch install-into volume/bin`,
 		Args: cmdutil.Args(1, "DIR"),
 		RunE: func(_ *cobra.Command, args []string) error {
 			path, err := installInto(args[0])

@@ -47,24 +47,32 @@ type applying struct {
 func newApply(env *cmdutil.Env) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "apply -f FILE",
-		Short: "Make the deployments what a file says",
-		Long: `Makes and changes deployments as FILE has them, which is YAML or JSON:
+		Short: "Create or update deployments from a file",
+		Long: `Creates and updates deployments to match FILE, which is YAML or JSON:
 
   deployments:
     flux:
       model: flux1-dev
       workload: 1024x1024
+      lora: [watercolour:0.8]
 
-The keys of a deployment are the flags of "distorch deploy". One that is as the file has
-it already is left alone. With --owner those are removed that an earlier apply with the
-same owner made and that the file has no more; all others stay. FILE may be - for
-standard input.`,
+The keys of a deployment are the flags of "distorch deploy". A repeatable flag takes
+a list. A deployment that already matches is left alone. If any line of the file is
+invalid, nothing changes.
+
+With --owner, a deployment is removed if an earlier apply with the same owner
+created it and the file no longer has it. All other deployments stay.`,
+		Example: `# Apply a file, and wait until its deployments are ready.
+distorch apply -f deployments.yaml --wait
+
+# Also remove deployments that left the file, and retry for 10 minutes.
+distorch apply -f deployments.yaml --owner studio --within 10m`,
 		Args: cmdutil.Args(0),
 	}
-	file := cmd.Flags().StringP("file", "f", "", "the file")
-	owner := cmd.Flags().String("owner", "", "name of this set of deployments, so that what leaves the file is removed")
-	within := cmd.Flags().Duration("within", 0, "go on trying for so long where a coordinator, a model or room is still missing")
-	wait := cmd.Flags().Bool("wait", false, "wait until all are ready")
+	file := cmd.Flags().StringP("file", "f", "", "YAML or JSON `file` with the deployments; - reads standard input")
+	owner := cmd.Flags().String("owner", "", "`name` for this set of deployments; those that leave the file are then removed")
+	within := cmd.Flags().Duration("within", 0, "keep retrying for this long while a coordinator, a model or free memory is missing")
+	wait := cmd.Flags().Bool("wait", false, "wait until all deployments are ready")
 	cmdutil.AddClientFlags(cmd)
 	format := cmdutil.AddOutputFlag(cmd)
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {

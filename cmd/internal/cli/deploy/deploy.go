@@ -16,6 +16,7 @@ import (
 
 	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
 	"github.com/distorch/distorch/cmd/internal/cli/deployspec"
+	"github.com/distorch/distorch/cmd/internal/cli/help"
 	"github.com/distorch/distorch/cmd/internal/output"
 	"github.com/distorch/distorch/placement"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
@@ -31,9 +32,10 @@ type deployFlags struct {
 
 func (f *deployFlags) add(cmd *cobra.Command) {
 	f.Flags.Add(cmd)
-	cmd.Flags().StringVar(&f.objective, "objective", "", "what is to be fast: latency, one forward; pair, the two of a step with guidance; batch=N, so many pictures at once; throughput, a queue of them (default: a step of the model as it is commonly used)")
-	cmd.Flags().StringVar(&f.numerics, "numerics", string(placement.NumericsStable), "one: all blocks in one numerics class; stable: a plan gives the same bits each time; any: nodes may share tokens, too, that give them other bits than one device")
-	cmd.Flags().StringVar(&f.rebalance, "rebalance", "", "when a faster plan takes the place of one that works: never; idle, while nobody uses it; live, also between two steps (default: idle, if pictures keep their bits)")
+	cmd.Flags().StringVar(&f.objective, "objective", "", "the `goal` to optimise: latency, pair, batch=N or throughput (default: the model's usual step)")
+	cmd.Flags().StringVar(&f.numerics, "numerics", string(placement.NumericsStable), "`rule` for the result: stable is the same on every run; one is identical to a single device's; any also allows sequence parallelism on GPUs where it changes the result")
+	cmd.Flags().StringVar(&f.rebalance, "rebalance", "", "`when` to move to a faster plan: never, idle or live (default: idle, if images stay identical)")
+	help.Advanced(cmd.Flags(), "numerics", "rebalance")
 }
 
 func (f *deployFlags) spec(name string) (*pb.DeploymentSpec, error) {
@@ -62,23 +64,57 @@ func (f *deployFlags) spec(name string) (*pb.DeploymentSpec, error) {
 func newDeploy(env *cmdutil.Env) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "deploy NAME [--model MODEL | --again]",
-		Short: "Keep a model loaded under a name, or change how",
-		Long: `Writes what is wanted: a model, the largest request it is placed for, and pins.
-The coordinator places it and the nodes load it. A model that does not fit is
-refused with exit code 4 and nothing is written. With --wait the command ends
-when every node has loaded its blocks.
+		Short: "Load a model on the cluster and keep it loaded",
+		Long: `Creates a deployment: a model that stays loaded under a name. The coordinator
+decides how to split it, and the nodes load it. Deploying an existing name changes
+that deployment. If the model does not fit, nothing changes and the exit code is 4.
 
-With --again a deployment is placed anew as it was asked for, by what is known of the
-nodes by now: that takes a faster plan that "distorch status NAME" offers, and the
-new version of a file that was replaced under its name.`,
+Use --again to plan a deployment again for the nodes as they are now. This takes a
+faster plan that "distorch status NAME" offers, and the new version of a file that
+was replaced.
+
+The --objective flag sets the goal. Some goals load several copies of the model
+(pipelines), which costs memory. The deployment is ready when its first pipeline is.
+
+  latency     one model call; one pipeline
+  pair        a step with CFG; two pipelines if that is faster
+  batch=N     N images at once
+  throughput  a queue of images; as many pipelines as help
+  (default)   pair for models that use CFG, such as WAN and Qwen-Image; latency
+              for FLUX.1 and for turbo, lightning or distilled files
+
+The --rebalance flag sets when a faster plan replaces the running one. A move
+happens only if it is expected to save more time than loading takes, and at most
+once in 10 minutes.
+
+  never       stay while the plan works, even when a lost node returns
+  idle        move after 20 s and two steps' time without use
+  live        also move between two steps, which may change the image
+  (default)   like idle, but only to plans that give identical images and do
+              not start sequence parallelism
+
+Except with never, a deployment returns to its former plan when a lost or drained
+node is back.
+
+With --allocation or --virtual-vram you place the blocks by hand. Such a plan is
+refused if it does not fit, and the error suggests a string that does.`,
+		Example: `# Load FLUX.1 under the name flux, and wait until it is ready.
+distorch deploy flux --model flux1-dev --wait
+
+# Reserve memory for larger images, and optimise for a queue.
+distorch deploy flux --model flux1-dev --workload 1536x1536 \
+  --objective throughput
+
+# Plan it again after a machine has joined.
+distorch deploy flux --again`,
 		Args: cmdutil.Args(1, "NAME"),
 	}
 	var f deployFlags
 	f.add(cmd)
 	cmdutil.AddClientFlags(cmd)
 	format := cmdutil.AddOutputFlag(cmd)
-	wait := cmd.Flags().Bool("wait", false, "wait until it is ready, and show what is loaded")
-	again := cmd.Flags().Bool("again", false, "place a deployment anew, as it was asked for")
+	wait := cmd.Flags().Bool("wait", false, "show the progress of loading, and wait until the deployment is ready")
+	again := cmd.Flags().Bool("again", false, "plan an existing deployment again, with its current settings")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		spec, err := f.wanted(cmd, args[0], *again)
 		if err != nil {

@@ -51,8 +51,19 @@ func newDeploymentRow(d *pb.DeploymentStatus, names map[string]string) deploymen
 func newDeployments(env *cmdutil.Env) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "deployments",
-		Short: "List the deployments in short",
-		Args:  cmdutil.Args(0),
+		Short: "List the deployments",
+		Long: `Lists each deployment with its model, workload, objective, state, nodes and forecast
+time per step. EPOCH counts its plans.
+
+A deployment that a client such as ComfyUI created can be "evicted" to free memory.
+Any deployment can be "waiting" for a run to end. The message says why, and
+"location" in JSON says where the weights are.`,
+		Example: `# List the deployments.
+distorch deployments
+
+# Keep the list up to date until Ctrl-C.
+distorch deployments --watch`,
+		Args: cmdutil.Args(0),
 	}
 	cmdutil.AddClientFlags(cmd)
 	format, watch := cmdutil.AddOutputFlag(cmd), cmdutil.AddWatchFlags(cmd)

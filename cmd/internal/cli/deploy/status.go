@@ -4,6 +4,7 @@
 package deploy
 
 import (
+	"cmp"
 	"fmt"
 	"io"
 	"slices"
@@ -178,8 +179,27 @@ func (v deploymentView) state() string {
 func newStatus(env *cmdutil.Env) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "status [NAME]",
-		Short: "Show the deployments, or one with its plan and what each node has loaded",
-		Args:  cmdutil.Args(0, "NAME"),
+		Short: "Show all deployments, or one in detail",
+		Long: `Without NAME, lists all deployments with their state and forecast. With NAME, shows
+that deployment's plan and what each node has loaded, or why it has not.
+
+For a ready deployment it also shows measurements beside their forecasts. A stage is
+the range of blocks that one device runs, and a forward is one call of the model.
+Each stage has its time per forward, its time waiting for offloaded weights (STALL),
+and its peak memory. Each memory tier has the bytes stored and streamed, and how
+often a block arrived in time (HITS). Nodes that compute a stage together have their
+share and their times in the last step.
+
+It also names quarantined nodes with the time of the next retry, and the former plan
+of a deployment that a failure or a drain has moved. If another plan would be at
+least a quarter faster, it says so, and "distorch deploy NAME --again" switches to
+it.`,
+		Example: `# List all deployments.
+distorch status
+
+# Show the plan and the measurements of one deployment.
+distorch status flux`,
+		Args: cmdutil.Args(0, "NAME"),
 	}
 	cmdutil.AddClientFlags(cmd)
 	format, watch := cmdutil.AddOutputFlag(cmd), cmdutil.AddWatchFlags(cmd)
@@ -312,14 +332,21 @@ func loaded(o observedView) string {
 func newUndeploy(env *cmdutil.Env) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "undeploy NAME",
-		Short: "Remove a deployment; the nodes free its memory",
-		Args:  cmdutil.Args(1, "NAME"),
+		Short: "Unload a model by removing its deployment",
+		Long: `Removes a deployment, and the nodes free its memory. The model's files stay on disk.
+NAME is the name of the deployment, as "distorch deployments" lists it.`,
+		Example: `# Unload the deployment flux.
+distorch undeploy flux
+
+# Do the same from a script.
+distorch undeploy flux -o json`,
+		Args: cmdutil.Args(1, "NAME"),
 	}
 	cmdutil.AddClientFlags(cmd)
 	format := cmdutil.AddOutputFlag(cmd)
 	cmd.RunE = env.WithClient(func(cmd *cobra.Command, o *cmdutil.Client, args []string) error {
 		if _, err := cmdutil.Call(cmd.Context(), o, "", o.Control.Undeploy, &pb.UndeployRequest{Name: args[0]}); err != nil {
-			return err
+			return suggestDeployments(cmd, o, args[0], err)
 		}
 		if *format != output.Table {
 			return output.Write(env.Stdout, *format, cmdutil.Removed{Removed: args[0]})
@@ -328,4 +355,24 @@ func newUndeploy(env *cmdutil.Env) *cobra.Command {
 		return err
 	})
 	return cmd
+}
+
+// suggestDeployments replaces the error for an unknown deployment if name is that of a deployed
+// model file. The new error names the deployments of that file.
+func suggestDeployments(cmd *cobra.Command, o *cmdutil.Client, name string, unknown error) error {
+	if cmdutil.ExitCode(unknown) != cmdutil.ExitNotFound {
+		return unknown
+	}
+	all, err := cmdutil.Call(cmd.Context(), o, "", o.Control.Status, &pb.StatusRequest{})
+	var commands []string
+	for _, d := range all.GetDeployments() {
+		if spec := d.GetSpec(); strings.EqualFold(deployspec.DeploymentName(spec.GetModelName()), deployspec.DeploymentName(name)) {
+			commands = append(commands, "`distorch undeploy "+output.Clean(cmp.Or(spec.GetFirst(), spec.GetName()))+"`")
+		}
+	}
+	if err != nil || len(commands) == 0 {
+		return unknown
+	}
+	slices.Sort(commands)
+	return cmdutil.NotFoundError(fmt.Errorf("%q is a model, not a deployment; to unload it, run %s", name, strings.Join(slices.Compact(commands), " and ")))
 }

@@ -12,6 +12,7 @@ import (
 	"github.com/spf13/pflag"
 
 	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
+	"github.com/distorch/distorch/cmd/internal/cli/help"
 	"github.com/distorch/distorch/cmd/internal/output"
 	"github.com/distorch/distorch/model/lora"
 	"github.com/distorch/distorch/model/tensor"
@@ -69,23 +70,24 @@ type Flags struct {
 // Add defines the flags on cmd.
 func (f *Flags) Add(cmd *cobra.Command) {
 	flags := cmd.Flags()
-	flags.StringVar(&f.Model, "model", "", "checkpoint: its name, its id, or a file that a node holds too")
-	flags.StringVar(&f.with, "with", "", "second checkpoint of a pair, such as WAN 2.2's for low noise levels beside --model's for high ones")
+	flags.StringVar(&f.Model, "model", "", "the `model`: its file name on any node (folder and extension are optional), its id (at least 6 digits), or the path of a file that a node also has")
+	flags.StringVar(&f.with, "with", "", "second `model` of a pair, such as WAN 2.2's low-noise model; \"low\" finds it by the name of --model")
 	flags.StringVar(&f.workload, "workload", "1024x1024", WorkloadHelp)
-	flags.StringVar(&f.DType, "dtype", "", "compute dtype, f32 or bf16 (default: the model's own)")
-	flags.StringSliceVar(&f.pins, "pin", nil, "AGENT=BLOCKS: put a number of blocks (a=21) or a range (a=0-20) on a node; pins together name every block, in order")
-	flags.StringSliceVar(&f.excludes, "exclude", nil, "node not to use")
-	flags.StringArrayVar(&f.loras, "lora", nil, "FILE[:STRENGTH][@high|@low|@both]: LoRA on the model, by its name, its id, or a file that nodes hold too; the suffix chooses a model of a pair; may be given several times")
-	flags.StringVar(&f.loraMode, "lora-mode", string(lora.Add), "add: strengths may change with every run and step; merge: into the weights at load, as ComfyUI does")
-	flags.StringVar(&f.allocation, "allocation", "", "place by hand: an allocation string, its devices as cuda:0 or NODE/cuda:0")
-	flags.StringVar(&f.compat, "compat", "", "distorch2: read the allocation string by ComfyUI-MultiGPU's rules")
-	flags.StringVar(&f.virtualVRAM, "virtual-vram", "", "keep all but so much of the model on one GPU and the rest in its node's RAM, such as 8GB (2^30 bytes each)")
-	flags.StringVar(&f.fit, "fit", "fallback", "strict: all weights resident; fallback: stream what does not fit")
-	flags.StringVar(&f.reserve, "reserve", "", "memory to keep free on every device, such as 1GB")
-	flags.StringVar(&f.storage, "storage", "", "fp8: blocks rest in 8 bits, which changes values (default: as in the file)")
-	flags.StringVar(&f.compute, "compute", "", "int8: multiply int8 layers as integers, which is faster and changes values (default: expand them)")
-	flags.StringVar(&f.split, "split", string(placement.SplitAuto), "layers: each device has blocks of its own; tokens: nodes share each block, which is faster where links are; tensor: devices, of one node or of several, share the weights of each block; auto: what is faster")
-	flags.StringVar(&f.kv, "kv", "", "int8: nodes that share tokens give each other K and V in 8 bits, which is half as much to send on slow links and changes values (default: as they are)")
+	flags.StringVar(&f.DType, "dtype", "", "data `type` to compute in: f32 or bf16 (default: the model's own)")
+	flags.StringSliceVar(&f.pins, "pin", nil, "place blocks on a node by hand, as `node=blocks`: a count (den=21) or a range (den=0-20); the pins together must name every block, in order")
+	flags.StringSliceVar(&f.excludes, "exclude", nil, "do not use this `node`")
+	flags.StringArrayVar(&f.loras, "lora", nil, "apply a LoRA, as `file[:strength]`, by name, id or path; with --with, the suffix @high, @low or @both chooses the model; repeatable")
+	flags.StringVar(&f.loraMode, "lora-mode", string(lora.Add), "`mode` of applying LoRAs: add lets strengths change with every run and step; merge writes them into the weights at load time, as ComfyUI does")
+	flags.StringVar(&f.allocation, "allocation", "", "place blocks by hand with an allocation `string`; devices are cuda:0 or NODE/cuda:0, and NODE/cpu may be another node's RAM")
+	flags.StringVar(&f.compat, "compat", "", "with distorch2, read --allocation by the `rules` of ComfyUI-MultiGPU")
+	flags.StringVar(&f.virtualVRAM, "virtual-vram", "", "offload this `size` of the model to RAM and keep the rest on the fastest GPU, such as 8GB (1 GB is 2^30 bytes here)")
+	flags.StringVar(&f.fit, "fit", "fallback", "`policy` for weights that do not fit: fallback streams them from other devices, RAM or disk; strict refuses the model")
+	flags.StringVar(&f.reserve, "reserve", "", "`size` of memory to keep free on every device, such as 1GB")
+	flags.StringVar(&f.storage, "storage", "", "with fp8, keep weights in this 8-bit `format` in memory, which changes the result (default: as in the file)")
+	flags.StringVar(&f.compute, "compute", "", "with int8, multiply the int8 layers of a quantised model in that `type`, which is faster and changes the result (default: dequantise them)")
+	flags.StringVar(&f.split, "split", string(placement.SplitAuto), "`kind` of parallelism: layers gives each device its own blocks; tokens is sequence parallelism, which needs fast links and the weights on every node; tensor is tensor parallelism, which divides each block's weights; sums is tensor with partial sums, which changes the result; auto takes the fastest that --numerics allows")
+	flags.StringVar(&f.kv, "kv", "", "with int8, sequence-parallel nodes exchange attention keys and values in that `type`, which halves the traffic and changes the result")
+	help.Advanced(flags, "dtype", "pin", "lora-mode", "allocation", "compat", "virtual-vram", "fit", "reserve", "storage", "compute", "split", "kv")
 }
 
 // Spec returns the spec that the flags describe. The model reference is not resolved yet.

@@ -15,7 +15,7 @@ import (
 )
 
 // WorkloadHelp is the usage text of --workload.
-const WorkloadHelp = "largest request: WxH[,frames=N][,tokens=N][,batch=N][,ref=WxH]...[,mask=1][,in_flight=N]; tokens is 512, batch 1 and frames those of the model unless given"
+const WorkloadHelp = "largest `request` to reserve memory for: WxH and comma-separated options, such as 832x480,frames=81; the options are frames=N, tokens=N (512), batch=N (1), in_flight=N (2), mask=1, and ref=WxH for each reference image"
 
 // ParseWorkload parses --workload. The result inFlight is 0 if it is not given.
 func ParseWorkload(text string) (words map[string]int64, inFlight uint32, err error) {

@@ -3,16 +3,19 @@
 
 // Package help lays out the output of --help: commands in groups, examples,
 // common flags before advanced flags, and lines wrapped to the terminal. It also
-// has the hints for words that people try as commands, such as "stop".
+// has the hints for words that people try as commands, such as "stop". The
+// command packages import it.
 //
-// A command's Long text is reflowed, except for lines that start with a space. Its
-// Example text is a "# Comment." line and a command line for each example, with a
+// The first paragraph of a command's Long text opens its help, and the rest follows
+// the examples. The text is reflowed, except for lines that start with a space. The
+// Example text has a "# Comment." line and a command line for each example, with a
 // blank line between examples and without indentation.
 package help
 
 import (
 	"cmp"
 	"fmt"
+	"regexp"
 	"slices"
 	"strings"
 
@@ -27,8 +30,8 @@ const (
 	Width = 80
 	// maxWidth keeps paragraphs readable on a wide terminal.
 	maxWidth = 100
-	// maxIndent is the last column at which the description of a list entry starts.
-	maxIndent = 26
+	// commandColumn and flagColumn are where the descriptions in lists start.
+	commandColumn, flagColumn = 16, 26
 
 	advancedAnnotation = "distorch_advanced"
 )
@@ -56,26 +59,36 @@ func Advanced(flags *pflag.FlagSet, names ...string) {
 func Print(cmd *cobra.Command, _ []string) {
 	w := cmd.OutOrStdout()
 	width := min(cmp.Or(output.Columns(w), Width), maxWidth)
-	fmt.Fprintf(w, "%s\n\nUsage:\n%s\n", Reflow(cmp.Or(cmd.Long, cmd.Short+"."), width), indent(Usage(cmd), 2))
+	summary, details := Description(cmd)
+	fmt.Fprintf(w, "%s\n\nUsage:\n%s\n", Reflow(summary, width), indent(Usage(cmd), 2))
 	for _, s := range Commands(cmd) {
-		fmt.Fprint(w, s.format(width))
+		fmt.Fprint(w, s.format(commandColumn, width))
 	}
 	if cmd.Example != "" {
 		fmt.Fprintf(w, "\nExamples:\n%s\n", indent(cmd.Example, 2))
 	}
-	for _, s := range Flags(cmd) {
-		fmt.Fprint(w, s.format(width))
+	if details != "" {
+		fmt.Fprintf(w, "\n%s\n", Reflow(details, width))
 	}
-	if footer := cmd.Annotations[Footer]; footer != "" {
-		fmt.Fprintf(w, "\n%s\n", Reflow(footer, width))
+	for _, s := range Flags(cmd) {
+		fmt.Fprint(w, s.format(flagColumn, width))
 	}
 	if cmd.HasAvailableSubCommands() {
 		fmt.Fprintf(w, "\nRun \"%s COMMAND --help\" for the details of a command.\n", cmd.CommandPath())
 	}
 }
 
-// Footer is the key of a command's annotation whose text follows the flags.
-const Footer = "distorch_footer"
+var paragraphStart = regexp.MustCompile(`\n\n\S`)
+
+// Description splits the text of cmd after its first paragraph and any indented lines that
+// follow that paragraph.
+func Description(cmd *cobra.Command) (summary, details string) {
+	text := cmp.Or(cmd.Long, cmd.Short+".")
+	if at := paragraphStart.FindStringIndex(text); at != nil {
+		return text[:at[0]], text[at[0]+2:]
+	}
+	return text, ""
+}
 
 // Usage returns the synopsis of cmd, one form per line. A command that only groups
 // its subcommands has one form.
@@ -123,11 +136,7 @@ func flagEntry(f *pflag.Flag) Entry {
 
 // format returns the section as two columns. A description starts on the next line
 // if its name is too long for the first column.
-func (s Section) format(width int) string {
-	column := 0
-	for _, e := range s.Entries {
-		column = min(max(column, len(e.Name)+4), maxIndent)
-	}
+func (s Section) format(column, width int) string {
 	out := "\n" + s.Title + ":\n"
 	for _, e := range s.Entries {
 		name, text := "  "+e.Name, indent(wrap(e.Text, width-column), column)

@@ -59,29 +59,58 @@ type allocationFlags struct {
 
 func (f *allocationFlags) add(cmd *cobra.Command) {
 	flags := cmd.Flags()
-	flags.StringVar(&f.devices, "devices", "", "DEVICE=TOTAL or DEVICE=FREE/TOTAL, separated by commas: cpu=64GB,cuda:0=20GB/24GB (here 1 GB is 2^30 bytes)")
-	flags.StringVar(&f.blocks, "blocks", "", "COUNTxSIZE from head to tail, separated by commas: 19x680MB,38x283MB (here 1 GB is 2^30 bytes)")
-	flags.StringVar(&f.model, "model", "", "checkpoint whose blocks are meant, as they are stored")
-	flags.StringVar(&f.compat, "compat", "", "distorch2: by the rules of ComfyUI-MultiGPU 2.6.3")
+	flags.StringVar(&f.devices, "devices", "", "comma-separated `list` of DEVICE=TOTAL or DEVICE=FREE/TOTAL, such as cpu=64GB,cuda:0=20GB/24GB")
+	flags.StringVar(&f.blocks, "blocks", "", "the model's blocks from first to last, as a `list` of COUNTxSIZE, such as 19x680MB,38x283MB")
+	flags.StringVar(&f.model, "model", "", "read the block sizes from this checkpoint `file` instead of --blocks")
+	flags.StringVar(&f.compat, "compat", "", "with distorch2, follow the `rules` of ComfyUI-MultiGPU 2.6.3")
 	f.format = cmdutil.AddOutputFlag(cmd)
 }
 
 func newAllocation(env *cmdutil.Env) *cobra.Command {
 	cmd := cmdutil.Group(&cobra.Command{
 		Use:   "allocation",
-		Short: "Check, explain or write an allocation string of ComfyUI-MultiGPU",
-		Long: `Allocation strings such as "cuda:0,2.5gb;cpu,*#cuda:0" say how much of a model
-lies on which device. These commands need no cluster.`,
+		Short: "Check, explain or generate a ComfyUI-MultiGPU allocation string",
+		Long: `An allocation string, such as "cuda:0,2.5gb;cpu,*#cuda:0", says how much of a model
+is stored on each device. These commands need no cluster. In their flags, as in the
+strings, 1 GB is 2^30 bytes.
+
+The exit code is 2 for an invalid string. It is 4 for a string that does not fit or
+that names an unsupported kind of device. JSON and YAML list the result under
+"assignment", from the first block to the last.`,
+		Example: `# Generate a string for a 20 GB model and an 8 GB GPU.
+distorch allocation generate --devices cpu=64GB,cuda:0=8GB --blocks 40x0.5GB
+
+# See where a string puts each block.
+distorch allocation explain 'cuda:0,2.5gb;cpu,*' --blocks 40x0.5GB --devices \
+  cpu=64GB,cuda:0=24GB`,
 	})
 	check := &cobra.Command{
 		Use:   "check STRING",
-		Short: "Say whether an allocation string is valid and fits",
-		Args:  cmdutil.Args(1, "STRING"),
+		Short: "Check that an allocation string is valid and fits",
+		Long: `Checks that an allocation string is valid and that the model fits on the devices.
+The exit code is 2 if the string is invalid, and 4 if the model does not fit.`,
+		Example: `# Check a string against block sizes.
+distorch allocation check 'cuda:0,2.5gb;cpu,*' \
+  --devices cpu=64GB,cuda:0=24GB --blocks 40x0.5GB
+
+# Check it against a checkpoint.
+distorch allocation check 'cuda:0,50%;cpu,50%' \
+  --devices cpu=64GB,cuda:0=24GB --model demo.safetensors`,
+		Args: cmdutil.Args(1, "STRING"),
 	}
 	explain := &cobra.Command{
 		Use:   "explain STRING",
-		Short: "Show which blocks an allocation string puts on which device, and why",
-		Args:  cmdutil.Args(1, "STRING"),
+		Short: "Show which blocks an allocation string puts on each device",
+		Long: `Shows which blocks an allocation string puts on each device. For each device it also
+shows the amount that the string asks for and the amount that the device gets.`,
+		Example: `# Keep 2.5 GB on the GPU and the rest in RAM.
+distorch allocation explain 'cuda:0,2.5gb;cpu,*' \
+  --devices cpu=64GB,cuda:0=24GB --blocks 40x0.5GB
+
+# Read the same string as ComfyUI-MultiGPU does.
+distorch allocation explain 'cuda:0,2.5gb;cpu,*' --compat distorch2 \
+  --devices cpu=64GB,cuda:0=24GB --blocks 40x0.5GB`,
+		Args: cmdutil.Args(1, "STRING"),
 	}
 	for _, sub := range []*cobra.Command{check, explain} {
 		var f allocationFlags
@@ -105,15 +134,23 @@ lies on which device. These commands need no cluster.`,
 func newAllocationGenerate(env *cmdutil.Env) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "generate",
-		Short: "Write an allocation string that fits",
-		Args:  cmdutil.Args(0),
+		Short: "Generate an allocation string that fits",
+		Long: `Generates an allocation string with which the model fits. By default it keeps as
+much as possible on the GPU that computes, and offloads the rest.`,
+		Example: `# Fit a 20 GB model on an 8 GB GPU.
+distorch allocation generate --devices cpu=64GB,cuda:0=8GB --blocks 40x0.5GB
+
+# Offload 4 GB although the model would fit.
+distorch allocation generate --virtual-vram 4GB \
+  --devices cpu=64GB,cuda:0=24GB --blocks 40x0.5GB`,
+		Args: cmdutil.Args(0),
 	}
 	var f allocationFlags
 	f.add(cmd)
 	flags := cmd.Flags()
-	compute := flags.String("compute", "", "device that computes (default: the first accelerator)")
-	virtual := flags.String("virtual-vram", "", "how much of the model lies elsewhere, such as 4GB (default: what does not fit)")
-	reserve := flags.String("reserve", "", "memory to keep free on every device")
+	compute := flags.String("compute", "", "the `device` that computes (default: the first GPU)")
+	virtual := flags.String("virtual-vram", "", "`size` of the model to offload from that device, such as 4GB (default: as much as does not fit)")
+	reserve := flags.String("reserve", "", "`size` of memory to keep free on every device")
 	cmd.RunE = func(*cobra.Command, []string) error {
 		devices, blocks, mode, err := f.input()
 		if err != nil {

@@ -40,8 +40,18 @@ type plannedRate struct {
 func newDevices(env *cmdutil.Env) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "devices",
-		Short: "List the devices that a cluster file can name, with their published figures",
-		Args:  cmdutil.Args(0),
+		Short: "List the GPUs and CPUs that a cluster file can name",
+		Long: `Lists the devices that a cluster file or --what-if can name, with their published
+memory and speed and the source of each specification. It needs no cluster.
+"distorch nodes" shows the devices of your own machines.
+
+JSON and YAML also have the rates that plans assume for each device.`,
+		Example: `# List the known devices.
+distorch devices
+
+# Include the rates that plans assume.
+distorch devices -o json`,
+		Args: cmdutil.Args(0),
 	}
 	format := cmdutil.AddOutputFlag(cmd)
 	cmd.RunE = func(*cobra.Command, []string) error {

@@ -28,18 +28,40 @@ import (
 func newPlan(env *cmdutil.Env) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "plan [NAME | --model MODEL]",
-		Short: "Show how a model would be placed and how fast it would be, and change nothing",
-		Long: `The output begins with a verdict: whether more machines speed up one image or a
-queue, and the time of a step and of an image for the model's usual request.
-The best plan of each kind and the chosen plan follow.
+		Short: "Forecast how fast a model would run, and on which GPUs",
+		Long: `Forecasts how a model would be split across your machines and how fast it would run.
+It changes nothing. The output begins with a verdict: whether more machines speed up
+one image or a queue, and how long a step and an image take. The best plan of each
+kind and the chosen plan follow.
 
-With --cluster no coordinator and no network are needed: a cluster file and a
-checkpoint's header, or the name of a published model, are enough. Without it,
-the plan is for the live cluster. A prefix of several names, such as wan2.2,
-lists those models in each format. The NAME of a deployment shows how it would
-be placed now.`,
-		Example: `  distorch plan --model qwen-image-edit --cluster home.yaml --steps 8
-  distorch plan --model wan2.2-14b --what-if 'add node new: rtx5070ti,ram=32GB'`,
+With --cluster, no coordinator and no network are needed. The cluster file describes
+the machines. --model is then a safetensors or GGUF file, or the name of a published
+model such as flux1-dev. LoRAs must be local files, and --dtype may also be f16.
+Without --cluster, you get the plan that a deployment would get on the live cluster.
+
+A prefix of several published names, such as wan2.2, lists those models in five
+formats. The NAME of a deployment shows how it would be placed now.
+
+A --what-if change is one or more of these edits, separated by ";":
+
+  add den/cuda:1=rtx4090          add a GPU that "distorch devices" lists
+  add node new: rtx3090,ram=64GB  add a machine; also nic=, disk=, latency=
+  remove den, remove den/cuda:1   remove a machine or a GPU; also exclude den
+  nic den=10gbps, nic den=wifi6   change a machine's network speed
+  link den-attic=10gbps           change the speed between two machines
+  ram den=64GB, disk den=2GB/s    change RAM or disk speed
+  memory den/cuda:0=24GB          change a GPU's memory
+  stored=fp8, workload=768x768    change a flag; also dtype, objective, fit,
+                                  reserve, numerics, split, kv, max-nodes,
+                                  max-pipelines, max-degree
+
+If the model does not fit, the exit code is 4. The error says how much memory is
+missing and which change would make it fit.`,
+		Example: `# Forecast a published model on the machines in a cluster file.
+distorch plan --model qwen-image-edit --cluster home.yaml --steps 8
+
+# See what another PC would add to the live cluster.
+distorch plan --model wan2.2-14b --what-if 'add node new: rtx5070ti,ram=32GB'`,
 		Args: cmdutil.Args(0, "NAME"),
 	}
 	var f deployspec.Flags

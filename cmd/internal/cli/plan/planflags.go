@@ -14,6 +14,7 @@ import (
 
 	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
 	"github.com/distorch/distorch/cmd/internal/cli/deployspec"
+	"github.com/distorch/distorch/cmd/internal/cli/help"
 	"github.com/distorch/distorch/cmd/internal/output"
 	"github.com/distorch/distorch/internal/planner"
 	"github.com/distorch/distorch/placement"
@@ -52,18 +53,19 @@ type planFlags struct {
 
 func (f *planFlags) add(cmd *cobra.Command) {
 	flags := cmd.Flags()
-	flags.StringVar(&f.cluster, "cluster", "", "cluster file to plan for, without a coordinator (default: the live cluster)")
-	flags.StringVar(&f.objective, "objective", "latency", "latency (a step without guidance), pair (with guidance), batch=N or throughput; unless given, the verdict uses the model's usual step")
-	flags.IntVar(&f.steps, "steps", 0, "sampler steps of one image (default: the model's usual number)")
-	flags.StringVar(&f.stored, "stored", "", "how weights are stored, such as fp8 (default: as in the file)")
-	flags.StringVar(&f.numerics, "numerics", "any", "one: all blocks in one numerics class; stable: the same bits each time; any: the fastest plan")
-	flags.IntVar(&f.limits.MaxNodes, "max-nodes", 0, "use at most so many nodes (default: no limit)")
-	flags.IntVar(&f.limits.MaxPipelines, "max-pipelines", 0, "at most so many replicas or branches; 1 forbids them (default: as many as help)")
-	flags.IntVar(&f.limits.MaxDegree, "max-degree", 0, "tensor parallelism over at most so many devices; 1 forbids it (default: no limit)")
-	flags.BoolVar(&f.explain, "explain", false, "say why: runner-up plans, other programs' rules, lost nodes, what would help most")
-	flags.StringArrayVar(&f.changes, "what-if", nil, "compare with a change, such as 'nic a=10gbps' or 'add b/cuda:0=rtx4090'; may be given again")
+	flags.StringVar(&f.cluster, "cluster", "", "plan for the machines in this cluster `file`, without a coordinator (default: the live cluster)")
+	flags.StringVar(&f.objective, "objective", "latency", "the `goal` to optimise: latency (a step without CFG), pair (a step with CFG), batch=N (N images at once) or throughput (a queue); without this flag, the verdict and the table use the model's usual step")
+	flags.IntVar(&f.steps, "steps", 0, "sampler steps per image (default: the model's usual number)")
+	flags.StringVar(&f.stored, "stored", "", "plan as if the weights had this `format`: f32, bf16, f16, fp8, f8_e5m2, int8, int8_convrot, w6a8, w4a8, w4a4, mxfp8, nvfp4, or a GGUF type such as q8_0 or q4_k (default: as in the file)")
+	flags.StringVar(&f.numerics, "numerics", "any", "`rule` for the result: one is identical to a single device's; stable is the same on every run, as for deployments; any allows the fastest plan")
+	flags.IntVar(&f.limits.MaxNodes, "max-nodes", 0, "maximum number of nodes to use (default: no limit)")
+	flags.IntVar(&f.limits.MaxPipelines, "max-pipelines", 0, "maximum number of copies of the model (default: as many as help)")
+	flags.IntVar(&f.limits.MaxDegree, "max-degree", 0, "maximum number of devices for tensor parallelism; 1 forbids it (default: no limit)")
+	flags.BoolVar(&f.explain, "explain", false, "also show why nodes are unused, the runner-up plans, what other programs would do, what happens when a node is lost, and what would help most")
+	flags.StringArrayVar(&f.changes, "what-if", nil, "compare the plan with this `change`, such as 'nic den=10gbps'; repeatable")
 	f.format = planFormat(output.Table)
-	flags.VarP(&f.format, "output", "o", "how to print the result; svg is a chart of one step")
+	flags.VarP(&f.format, "output", "o", "output format; svg is a timeline of one step")
+	help.Advanced(flags, "objective", "numerics", "max-nodes", "max-pipelines", "max-degree")
 }
 
 func (f *planFlags) isTable() bool { return f.format == planFormat(output.Table) }

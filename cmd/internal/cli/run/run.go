@@ -18,6 +18,7 @@ import (
 
 	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
 	"github.com/distorch/distorch/cmd/internal/cli/deployspec"
+	"github.com/distorch/distorch/cmd/internal/cli/help"
 	"github.com/distorch/distorch/cmd/internal/cli/planview"
 	"github.com/distorch/distorch/cmd/internal/output"
 	"github.com/distorch/distorch/cmd/internal/picture"
@@ -49,53 +50,54 @@ type runFlags struct {
 func newRun(env *cmdutil.Env) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "run DEPLOYMENT",
-		Short: "Sample a picture with a deployment",
-		Long: `Samples a picture or video as ComfyUI does (Euler; a seed means the same noise as
-there), and prints the plan and the forecast before the first step, the measured
-time beside the forecast after the last, what each agent ran, and the BLAKE3 digest
-of the final latent.
+		Short: "Generate an image or video",
+		Long: `Generates an image or video with a deployment. If no deployment has that name but a
+model does, the model is deployed first and stays loaded. The sampler is Euler, and
+a seed gives the same noise as in ComfyUI. The command prints the plan and its
+forecast first. At the end it prints the measured time, the work of each node, and
+the BLAKE3 digest of the final latent.
 
-Of a deployment of two models (deploy --with), each computes its own steps: the
-second one takes over below the noise level that the models were trained for.
+distorch has no text encoders and no VAE. With --comfy, a running ComfyUI encodes
+the prompt and decodes the result. The demo model needs neither, and takes five
+words such as "large red circle on blue". If you name no file and do not ask for
+JSON, the result goes to DEPLOYMENT.latent (DEPLOYMENT.png for the demo model), with
+a number if that file exists.
 
-The text is a --prompt. --comfy names a ComfyUI that encodes it and decodes the
-result; the demo model knows a few words without one. Or it is a --conditioning
-file, as the node Save Conditioning (distorch) writes it: the tensors that the model
-takes from its text encoders, such as context [1,tokens,width] and, for FLUX.1, y
-[1,width], and the same behind negative. when --cfg is not 1.
+The size can be at most the deployment's workload. Width and height are rounded up
+to whole latent cells of 8, 16 or 32 pixels, and frames are rounded down. With
+--count, as many images run at once as keep all pipelines busy, and --out fox.png
+writes fox-1.png, fox-2.png and so on.
 
-Where no deployment has the name and a model has, that is deployed first.
+If a node or a coordinator is lost, the step is computed again and the command
+prints why it takes longer. At the start it waits three times --timeout for a
+coordinator. In a deployment of two models, the second takes over below the noise
+level that the pair was trained for.
 
-Sizes are in pixels, in whole cells of the model's latent (8, 16 or 32 pixels), and
-at most those that the deployment is placed for. The demo model makes latents of
-16x16 cells, so its size is 128x128, though it draws a picture of 32x32 dots, shown
-8 times as large.
+The files are in safetensors format, with these tensors:
 
-Pictures and videos come as files of latents, as ComfyUI's SaveLatent and
---save-latent write them. --reference, several times if need be, is for models that
-take references; the deployment must be placed for them (--workload
-1024x1024,ref=1024x1024). --input is for what else a model takes, such as the latent
-that stands beside the noise: with it mask, of Fill [1,1,height,width], 1 where the
-picture is to be made anew, of image to video models [1,1,T,H,W] over the latent's
-cells, 0 for the frames that are given.
+  conditioning  Written by the node Save Conditioning (distorch). It has context
+                [1,tokens,width] and, for some models, y [1,width]. With CFG it
+                also has negative.context and negative.y. It may have
+                attention_mask [1,S,S], which needs mask=1 in the workload. For
+                Qwen-Image 2.1, image_slots gives the text row before which each
+                reference goes; by default they follow the text.
+  reference     latent_tensor, as ComfyUI's SaveLatent writes it. The workload
+                needs ref=WxH for each reference.
+  input         latent_tensor, and other inputs by name. For FLUX.1 Fill, mask
+                [1,1,height,width] is 1 where the image is repainted. For image
+                to video, mask [1,1,T,H,W] is 0 for the given frames.
+  saved latent  latent, in the model's space, from which the digest is computed,
+                and latent_tensor, which ComfyUI's LoadLatent reads.
 
-The --conditioning file may hold attention_mask [1,S,S], which is added to the scores
-of attention (--workload 1024x1024,mask=1), and for Qwen-Image 2.1 image_slots
-[references], the row of the text before which each reference stands; without it
-they stand behind the text.
+With --check-every, the whole model is also loaded on one device until the run ends.
+The exit code is 1 if results differ that must be identical, and 4 if the model fits
+on no single device.`,
+		Example: `# Try the demo model, which needs no ComfyUI.
+distorch run demo --prompt "large red circle on blue" --out circle.png
 
---save-latent writes the tensors latent (the model's space, what the digest is
-of) and latent_tensor (what ComfyUI's LoadLatent reads). --save-steps does so
-after each step, for ` + "`distorch compare`" + `.
-
---count N makes N pictures that differ in their seeds, --seed and those after it. As
-many are made at once as keep all pipelines of the deployment busy, which deploy
---objective throughput gives it; --out fox.png writes fox-1.png, fox-2.png and so on.
-
---check-every N loads the model on one device besides, whole, computes every N-th
-step there as well, reports how far the predictions are apart, and removes it
-again. The exit code is 1 when the plan's numerics class promises equal bits and
-they differ, 4 when the model fits on no device alone.`,
+# Generate four images. A running ComfyUI encodes and decodes them.
+distorch run flux --comfy http://127.0.0.1:8188 \
+  --prompt "a red fox in the snow" --count 4 --out fox.png`,
 		Args: cmdutil.Args(1, "DEPLOYMENT"),
 	}
 	var f runFlags
@@ -126,29 +128,30 @@ they differ, 4 when the model fits on no device alone.`,
 
 func (f *runFlags) add(cmd *cobra.Command) {
 	flags := cmd.Flags()
-	flags.StringVar(&f.prompt, "prompt", "", `text, such as "large red circle on blue" for the demo model; for others with --comfy`)
+	flags.StringVar(&f.prompt, "prompt", "", "the prompt `text`; it needs --comfy, except for the demo model")
 	f.comfy.add(cmd)
-	flags.StringVar(&f.conditioning, "conditioning", "", "safetensors file with the text's tensors")
-	flags.Uint64Var(&f.seed, "seed", 0, "seed of the noise")
-	flags.IntVar(&f.steps, "steps", 20, "Euler steps")
-	flags.Float64Var(&f.cfg, "cfg", 1, "weight of the text against the negative one; 1 leaves that out")
-	flags.Float64Var(&f.guidance, "guidance", 3.5, "guidance value, where the model takes one; of Chroma 0 unless given")
-	flags.Float64Var(&f.shift, "shift", 0, "shift of the noise levels, where the model was trained with one (default: the model's own, such as 1.15)")
-	flags.IntVar(&f.width, "width", 0, "pixels; 0: as the deployment is placed for")
-	flags.IntVar(&f.height, "height", 0, "pixels; 0: as the deployment is placed for")
-	flags.IntVar(&f.frames, "frames", 0, "frames of a video; 0: as the deployment is placed for")
-	flags.StringVar(&f.scheduler, "scheduler", string(sampling.Simple), "which noise levels the steps visit, by ComfyUI's names")
-	flags.StringVar(&f.out, "out", "", "picture or video to write: of the demo model, or decoded by --comfy")
-	flags.StringVar(&f.saveLatent, "save-latent", "", "safetensors file to write the final latent to")
-	flags.StringVar(&f.saveSteps, "save-steps", "", "empty or new folder to write the latent after each step to")
-	flags.IntVar(&f.checkEvery, "check-every", 0, "compute every so many-th step on one device as well, where the model fits, and compare; 0: none")
-	flags.StringArrayVar(&f.references, "reference", nil, "file with a reference latent, for models that take them; may be given again")
-	flags.StringVar(&f.refMethod, "reference-method", "", "how references are placed: "+strings.Join(families.ReferenceMethods(), ", ")+" (default: the model's own way)")
-	flags.StringArrayVar(&f.inputs, "input", nil, "file with what else the model takes of pictures and videos, such as the latent that stands beside the noise; may be given again")
-	flags.StringArrayVar(&f.loras, "lora", nil, "NAME:STRENGTH or NAME:FIRST:LAST of a LoRA of the deployment: its strength in this run, or in the first and the last step; may be given several times")
-	flags.StringVar(&f.failover, "failover-numerics", failoverAny, "what may change when a node is lost: any, and from which step is said; same: the picture waits for numerics as it began with")
-	flags.IntVar(&f.count, "count", 1, "make so many pictures, with seeds from --seed on, as many at once as keep all pipelines of the deployment busy")
-	flags.IntVar(&f.repeat, "repeat", 1, "make the same picture so many times; their digests must be equal")
+	flags.StringVar(&f.conditioning, "conditioning", "", "safetensors `file` with an encoded prompt, instead of --prompt")
+	flags.Uint64Var(&f.seed, "seed", 0, "seed of the noise, as in ComfyUI")
+	flags.IntVar(&f.steps, "steps", 20, "number of sampler steps")
+	flags.Float64Var(&f.cfg, "cfg", 1, "classifier-free guidance (CFG) `scale`; 1 ignores the negative prompt")
+	flags.Float64Var(&f.guidance, "guidance", 3.5, "guidance `value` for models that take one; Chroma uses 0 unless it is given")
+	flags.Float64Var(&f.shift, "shift", 0, "shift of the noise levels, for models that were trained with a shift `value` (default: the model's own, such as 1.15)")
+	flags.IntVar(&f.width, "width", 0, "width in pixels (default: the deployment's)")
+	flags.IntVar(&f.height, "height", 0, "height in pixels (default: the deployment's)")
+	flags.IntVar(&f.frames, "frames", 0, "number of frames of a video (default: the deployment's)")
+	flags.StringVar(&f.scheduler, "scheduler", string(sampling.Simple), "`name` of the noise schedule, as in ComfyUI")
+	flags.StringVar(&f.out, "out", "", "write the result to this .png, .jpg or .mp4 `file`; it needs --comfy, except for the demo model")
+	flags.StringVar(&f.saveLatent, "save-latent", "", "write the final latent to this `file`")
+	flags.StringVar(&f.saveSteps, "save-steps", "", "write the latent of each step to this new or empty `folder`")
+	flags.IntVar(&f.checkEvery, "check-every", 0, "also compute every `N`th step on a single device, and compare the results")
+	flags.StringArrayVar(&f.references, "reference", nil, "`file` with a reference latent, for models that take them; repeatable")
+	flags.StringVar(&f.refMethod, "reference-method", "", "`method` of positioning references: "+strings.Join(families.ReferenceMethods(), ", ")+" (default: the model's own)")
+	flags.StringArrayVar(&f.inputs, "input", nil, "`file` with other image or video inputs, such as a latent and a mask for inpainting; repeatable")
+	flags.StringArrayVar(&f.loras, "lora", nil, "set one of the deployment's LoRAs for this run, as `name:strength`; name:first:last changes it from the first step to the last; repeatable")
+	flags.StringVar(&f.failover, "failover-numerics", failoverAny, "`rule` when a node is lost: any continues and reports from which step the result may differ; same waits for a plan that gives an identical result")
+	flags.IntVar(&f.count, "count", 1, "number of images, with consecutive seeds from --seed")
+	flags.IntVar(&f.repeat, "repeat", 1, "generate the same image this many times, and fail if the results differ")
+	help.Advanced(flags, "clip", "vae", "conditioning", "shift", "scheduler", "save-latent", "save-steps", "check-every", "reference", "reference-method", "input", "failover-numerics", "repeat")
 }
 
 // maxWeight bounds cfg and guidance: pictures are noise long before.

@@ -34,10 +34,10 @@ type comfyFlags struct {
 
 func (c *comfyFlags) add(cmd *cobra.Command) {
 	flags := cmd.Flags()
-	flags.StringVar(&c.address, "comfy", "", "address of a ComfyUI with distorch's node pack, which encodes the --prompt and decodes the picture, such as http://127.0.0.1:8188")
-	flags.StringVar(&c.negative, "negative", "", "with --comfy: text that --cfg leads away from")
-	flags.StringArrayVar(&c.clips, "clip", nil, "with --comfy: file of a text encoder there; may be given several times (default: the model's usual ones)")
-	flags.StringVar(&c.vae, "vae", "", "with --comfy: file of the VAE there (default: the model's usual one)")
+	flags.StringVar(&c.address, "comfy", "", "`URL` of a ComfyUI with distorch's node pack, which encodes the prompt and decodes the result")
+	flags.StringVar(&c.negative, "negative", "", "the negative prompt `text`, with --comfy and --cfg")
+	flags.StringArrayVar(&c.clips, "clip", nil, "text encoder `file` in that ComfyUI; repeatable (default: the model's usual ones)")
+	flags.StringVar(&c.vae, "vae", "", "VAE `file` in that ComfyUI (default: the model's usual one)")
 }
 
 func (c *comfyFlags) check(prompt string) error {
