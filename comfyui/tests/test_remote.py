@@ -452,7 +452,7 @@ class Faults(case.Connected):
             unittest.mock.patch("comfyui.remote.DEADLINE_SECONDS", 0.5),
             unittest.mock.patch("comfyui.remote.PATIENCE_SECONDS", 0.0),
         ):
-            with self.refused("deployment there, step 1", "(no answer|deadline)"):
+            with self.refused("deployment there, step 1", "(timed out|deadline)"):
                 self.sample(patcher)
 
 

@@ -39,7 +39,7 @@ class Saved(case.Connected):
         self.assertEqual(sorted(self.read(again)), ["context", "y"])
 
     def test_what_is_no_text(self):
-        with self.refused("has 2 texts", "one at a time"):
+        with self.refused("has 2 prompts", "one at a time"):
             SaveConditioning().save(self.load(), server.condition() * 2, "a")
         with self.refused("not on a cluster", "Load Diffusion Model"):
             own = SimpleNamespace(model=SimpleNamespace(diffusion_model=torch.nn.Linear(1, 1)))
