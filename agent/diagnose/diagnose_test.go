@@ -156,15 +156,15 @@ func TestVisible(t *testing.T) {
 	}
 }
 
-// TestDocumented: docs/doctor.md has every check.
+// TestDocumented: docs/reference/doctor.md has every check.
 func TestDocumented(t *testing.T) {
-	doc, err := os.ReadFile("../../docs/doctor.md")
+	doc, err := os.ReadFile("../../docs/reference/doctor.md")
 	if err != nil {
 		t.Fatal(err)
 	}
 	for _, c := range Checks() {
 		if !strings.Contains(string(doc), "| `"+c+"` |") {
-			t.Errorf("docs/doctor.md does not have the check %s", c)
+			t.Errorf("docs/reference/doctor.md does not have the check %s", c)
 		}
 	}
 }

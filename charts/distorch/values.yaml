@@ -1,19 +1,18 @@
-# Each part of the chart has its section here. A cluster needs no more than one kind of
-# node in `agents`.
+# The only required value is one kind of node in `agents`.
 
-# The image with distorch in it, for amd64 and arm64.
+# distorch's container image, for amd64 and arm64.
 image:
-  # The registry, with the path in it.
+  # The registry and the path within it.
   registry: ghcr.io/distorch
-  # The image's name there.
+  # The image's name in the registry.
   repository: distorch
   # Empty: the chart's appVersion.
   tag: ""
-  # sha256:..., wins over the tag.
+  # A digest (sha256:...), which overrides the tag.
   digest: ""
   pullPolicy: IfNotPresent
-  # A private registry that has all images of the chart, such as registry.example.com/ai:
-  # distorch is distorch there, pytorch/pytorch is pytorch/pytorch.
+  # A private registry that has all images of the chart, such as registry.example.com/ai.
+  # The images keep their names there, such as distorch and pytorch/pytorch.
   mirror: ""
   # On nodes with GPUs distorch runs in an image that has Python with PyTorch.
   # agents.KIND.image names another one.
@@ -22,14 +21,14 @@ image:
     nvidia: pytorch/pytorch:2.10.0-cuda12.8-cudnn9-runtime
     # For ROCm.
     amd: rocm/pytorch:rocm7.2_ubuntu24.04_py3.12_pytorch_release_2.10.0
-# Secrets of the registry: [{name: NAME}]
+# Pull secrets for the registry: [{name: NAME}]
 imagePullSecrets: []
 
-# The coordinators. Any of them serves everybody, one leads.
+# The coordinators. Each one serves clients, and one of them leads.
 coordinator:
-  # 1, or 3 to bear the loss of one, or 5 for two.
+  # Use 1, or 3 to survive the loss of one, or 5 to survive the loss of two.
   replicas: 1
-  # Each keeps its identity and its copy of the cluster's state on a claim.
+  # A volume claim holds each coordinator's identity and its copy of the cluster's state.
   storage:
     size: 10Gi
     # Empty: the cluster's default storage class.
@@ -37,32 +36,32 @@ coordinator:
   resources:
     requests: {cpu: 250m, memory: 512Mi}
     limits: {memory: 4Gi}
-  # How long one that is told to end may take for pictures that it drives.
+  # How long a terminating coordinator may take to finish its requests, in seconds.
   graceSeconds: 60
   nodeSelector: {}
   tolerations: []
   priorityClassName: ""
-  # Of its pods.
+  # Annotations of the pods.
   annotations: {}
-  # Variables of docs/cli.md, such as DISTORCH_LOG_LEVEL: debug
+  # Environment variables of docs/reference/configuration.md, such as DISTORCH_LOG_LEVEL: debug
   env: {}
 
 # The etcd inside the coordinators, or one of your own.
 etcd:
-  # Room for its file, 16MiB to 8GiB.
+  # Size limit of the embedded database, from 16MiB to 8GiB.
   quota: 512MiB
-  # URLs of an etcd of your own, such as [https://etcd-0.example.com:2379]. Empty: inside.
-  # Coordinators alone speak to it; agents reach it through them.
+  # URLs of an etcd of your own, such as [https://etcd-0.example.com:2379]. Empty: embedded.
+  # Only coordinators connect to it, and agents reach it through them.
   endpoints: []
   # A secret with its CA and a client certificate: ca.crt, tls.crt, tls.key.
   secret: ""
-  # Before every key, such as /team-a, where others use that etcd, too. Each
-  # release needs one of its own: a second one under the same prefix is refused.
+  # A prefix for all keys, such as /team-a, for an etcd that other programs share. Each
+  # release needs its own prefix. A second release with the same prefix is refused.
   prefix: ""
 
-# Kinds of node, each a DaemonSet under a name of yours. A node has one agent: a kind
-# with a nodeSelector takes the nodes that it selects, one with `gpu` the nodes where such
-# a card was found, one without both takes the rest.
+# Kinds of node. Each is a DaemonSet under a name that you choose, and each machine runs one
+# agent. A kind with a nodeSelector takes the nodes that it selects. A kind with `gpu` takes
+# the nodes that have such a GPU. A kind with neither takes the remaining nodes.
 #
 #   gpu:
 #     gpu: {vendor: nvidia, count: 8}       # or amd, intel
@@ -71,69 +70,69 @@ etcd:
 #   ram:
 #     memory: 200Gi
 #
-# memory             RAM that a pod may have; its agent offers it to the cluster
-# models             folders with checkpoints, in the order in which they are searched:
-#                    {hostPath: DIR}, {claim: NAME} or {image: REFERENCE}, read-only: the
-#                    fast one first; a claim that many nodes can mount, an image from
-#                    Kubernetes 1.35 on (before, with its feature gate ImageVolume). With
-#                    fetch: true that of `models` below, which the user of podSecurity must
-#                    be able to write to; without one they lie in the pod, and end with it.
+# memory             the pod's RAM limit, which its agent offers to the cluster
+# models             read-only folders with checkpoints, in search order, so list the fastest
+#                    first. Each is {hostPath: DIR}, {claim: NAME} or {image: REFERENCE}. A
+#                    claim must allow many nodes to mount it. An image needs Kubernetes 1.35
+#                    or the feature gate ImageVolume. A folder with fetch: true receives the
+#                    downloads of `models` below, and podSecurity.user must be able to write
+#                    to it. Without such a folder, downloads are lost with the pod.
 # gpu.vendor         nvidia, amd or intel
-# gpu.access         devicePlugin (default): `count` cards, as its device plugin gives them;
-#                    runtimeClass: all cards, and others may have them as well;
-#                    dra: `count` cards by a resource claim
-# gpu.count          cards of each node, 1
-# gpu.resource       the device plugin's name of a card: nvidia.com/gpu, amd.com/gpu, gpu.intel.com/xe
+# gpu.access         devicePlugin (default): `count` GPUs from the device plugin;
+#                    runtimeClass: all GPUs, shared with other pods;
+#                    dra: `count` GPUs through a resource claim
+# gpu.count          GPUs per node (default 1)
+# gpu.resource       the device plugin's resource name: nvidia.com/gpu, amd.com/gpu, gpu.intel.com/xe
 # gpu.runtimeClass   nvidia or amd
 # gpu.deviceClass    gpu.nvidia.com, gpu.amd.com or gpu.intel.com
 # gpu.groups         groups that /dev/dri and /dev/kfd belong to on the nodes, such as [109];
-#                    cards of amd and intel mostly need them
-# image              image with PyTorch, where image.pytorch has none that does
-# program            path of distorch in that image, if it has one of its own, such as one with
-#                    RDMA; otherwise it is brought there
-# hostNetwork        true: the node's own network, for speed
-# graceSeconds       how long a node that is told to end may take to hand its work over, 600
+#                    AMD and Intel GPUs usually need them
+# image              image with PyTorch, if none in image.pytorch is suitable
+# program            path of distorch in that image, if it has its own, such as a build with
+#                    RDMA; otherwise the chart copies the program there
+# hostNetwork        true uses the node's own network, which is faster
+# graceSeconds       how long a terminating agent may take to hand over its work (default 600)
 # nodeSelector, tolerations, priorityClassName, annotations, resources, env  as for coordinators
 agents: {}
 
-# The cluster's authority (CA), by which all of its machines know each other. A job makes it
-# once, in the secret NAME-ca. That stays over upgrades and `helm uninstall`: keep a copy.
+# The cluster's certificate authority (CA). A job creates it once, in the secret NAME-ca,
+# which survives upgrades and `helm uninstall`. Keep a copy of it.
 tls:
   # Name of a secret with a CA of your own: ca.crt and ca.key, or tls.crt and tls.key.
   existingSecret: ""
-  # Or have cert-manager make it.
+  # Let cert-manager create the CA instead.
   certManager:
     enabled: false
-    # Who signs it, such as {name: NAME, kind: ClusterIssuer}; empty: it signs itself.
+    # The issuer, such as {name: NAME, kind: ClusterIssuer}; empty: self-signed.
     issuerRef: {}
-    # How long it holds.
+    # The CA's lifetime.
     duration: 87600h
 
 # Pods join the cluster by their service accounts, without a token.
 join:
-  # A ClusterRole for the coordinators: to ask who shows a service account's token, and
-  # which nodes Kubernetes has. false: somebody else binds one to NAME-coordinator.
+  # Creates a ClusterRole that lets the coordinators create TokenReviews and read nodes.
+  # With false, you must bind such a role to the service account NAME-coordinator.
   clusterRole: true
 
 # How activations and weights travel between the machines.
 transport:
-  # true: unencrypted, two to three times as fast, and by RDMA where machines have that. For
-  # networks that nobody else can listen to or change packets in.
+  # true sends them unencrypted, which is faster and allows RDMA. Use it only on a network
+  # where no stranger can read or change packets.
   clearPayloads: false
 
-# Ways to the HTTPS endpoint from outside the cluster. What connects by them checks the
-# cluster's own certificate, which is for the name coordinator.distorch.
+# Access to the HTTPS endpoint from outside the cluster. Clients verify the cluster's own
+# certificate, which is issued for the name coordinator.distorch.
 endpoint:
-  # Where clients outside reach it, such as [distorch.example.com:443]. The lines of
-  # `distorch token create --client NAME` have it.
+  # Public addresses, such as [distorch.example.com:443]. The connection lines of
+  # `distorch token create --client NAME` contain them.
   addresses: []
   service:
     # ClusterIP, NodePort or LoadBalancer
     type: ClusterIP
     annotations: {}
-    # Who makes the load balancer; empty: the cluster's default.
+    # The load balancer's class; empty: the cluster's default.
     loadBalancerClass: ""
-    # Networks that a load balancer takes calls from; empty: all.
+    # Networks that may connect to the load balancer; empty: all.
     sourceRanges: []
     # 0: the cluster chooses.
     nodePort: 0
@@ -141,11 +140,11 @@ endpoint:
     enabled: false
     # Empty: the cluster's default.
     className: ""
-    # The name that connections ask for. ComfyUI's node pack asks for coordinator.distorch.
+    # The TLS server name that clients request. ComfyUI's node pack asks for coordinator.distorch.
     host: coordinator.distorch
-    # Empty: the controller hands TLS through as it is; ingress-nginx does so if it was started
-    # with --enable-ssl-passthrough, Traefik never for an Ingress. A secret of type
-    # kubernetes.io/tls for `host`: it ends TLS there, for browsers and curl alone.
+    # Empty: TLS passthrough. ingress-nginx needs --enable-ssl-passthrough for that, and Traefik
+    # does not support it for an Ingress. With a secret of type kubernetes.io/tls for `host`,
+    # the controller terminates TLS, which suits only browsers and curl.
     tlsSecret: ""
     annotations: {}
   # A TLSRoute of the Gateway API, to a listener with protocol TLS and mode Passthrough.
@@ -153,11 +152,11 @@ endpoint:
     enabled: false
     # The gateways: [{name: NAME, namespace: NAMESPACE, sectionName: LISTENER}]
     parentRefs: []
-    # The name that connections ask for.
+    # The TLS server name that clients request.
     host: coordinator.distorch
 
 # Models that nodes fetch before a deployment needs them, into the folder with `fetch` of
-# their kind. `distorch models` says how far each node is. Another list starts no pod anew.
+# their kind. `distorch models` shows the progress. Changing the list restarts no pod.
 #
 #   - url: https://example.com/flux1-dev.safetensors
 #     digest: sha256:...       of the file, as sha256sum prints it
@@ -165,12 +164,12 @@ endpoint:
 #   - {claim: archive, path: wan/wan2.2.gguf, digest: "sha256:..."}
 #   - {peer: flux1-fill-dev, digest: "sha256:..."}     from nodes that have it
 #
-# name     of the file on the nodes, if not as the URL or the path ends
+# name     the file's name on the nodes; by default the last part of the URL or path
 # kinds    kinds of node that fetch it, such as [gpu]; all unless given
 models: []
 
-# Deployments that the cluster has, under names of yours. Their keys are the flags of
-# `distorch deploy`. One that leaves the list is removed; those that others made stay.
+# Deployments, under names that you choose. Their keys are the flags of
+# `distorch deploy`. Deleting an entry removes its deployment. Other deployments stay.
 #
 #   flux: {model: flux1-dev, workload: 1024x1024}
 #   wan:
@@ -179,88 +178,89 @@ models: []
 #     workload: 832x480,frames=81
 deployments: {}
 
-# Backups of the cluster's state and its authority: whoever has one is the cluster.
-# `distorch restore` reads them.
+# Backups of the cluster's state and CA, for `distorch restore`. A backup gives full control
+# of the cluster.
 backup:
   enabled: false
-  # As of a CronJob, in UTC unless the cluster's controllers have another time.
+  # A CronJob schedule, in the time zone of the cluster's controllers, usually UTC.
   schedule: "0 3 * * *"
-  # How many are kept.
+  # How many backups are kept.
   last: 14
-  # Name of the claim that they go to. Empty: the chart makes NAME-backup, which stays
-  # after `helm uninstall`, of this size and storage class. The coordinator's machine must
-  # reach it.
+  # The volume claim for the backups. Empty: the chart creates NAME-backup with this size and
+  # storage class, and `helm uninstall` keeps it. The coordinator's machine must be able to
+  # mount it.
   claim: ""
   size: 10Gi
   className: ""
 
-# ComfyUI beside the cluster: its API and web page at the coordinator, and workers that
-# come with the first prompt and go when none is left.
+# ComfyUI in the cluster. The coordinator serves its API and web page, and scales the
+# workers with the queue.
 comfyui:
   enabled: false
   # An image with ComfyUI 0.3.64 or newer and all that it needs. distorch's nodes are added.
   image: ""
-  # What starts ComfyUI there.
+  # The command that starts ComfyUI.
   command: [python3, main.py]
-  # The folder it is started in; empty: the image's own.
+  # The working directory; empty: the image's own.
   directory: ""
-  # More of its options, such as [--lowvram] or, without a GPU, [--cpu].
+  # Further arguments, such as [--lowvram] or, without a GPU, [--cpu].
   args: []
   # true: the image needs root, which the restricted Pod Security standard refuses.
   root: false
-  # Networks whose clients may use the API, such as [10.0.0.0/8]. It knows no passwords,
-  # and a prompt may run any node. Empty: `kubectl port-forward` alone.
+  # Networks whose clients may use the API, such as [10.0.0.0/8]. The API has no password,
+  # and a prompt may run any node. Empty: only `kubectl port-forward`.
   allow: []
   # Origins of other web pages that may use it, such as [https://studio.example.com]
   origins: []
-  # Room for pictures and clips on the coordinator's claim, which has coordinator.storage.size.
+  # Disk space for images and videos, out of coordinator.storage.size.
   pictures: 4GB
   workers:
-    # That run without a prompt, too.
+    # The minimum number of workers.
     min: 0
-    # That run at most.
+    # The maximum number of workers.
     max: 1
     # Prompts in the queue for each worker.
     prompts: 4
-    # How long one is kept that nobody needs.
+    # How long an idle worker is kept.
     idle: 10m
-  # The cards of each worker, as of a kind of node: {vendor: nvidia}
+  # The GPUs of each worker, in the form of agents.KIND.gpu: {vendor: nvidia}
   gpu: {}
-  # Folders with models/ as ComfyUI has them (text_encoders, vae, loras), as of a kind of node.
+  # Model folders in ComfyUI's layout (text_encoders, vae, loras), in the form of agents.KIND.models.
   models: []
   # ComfyUI's own folders. Each worker has a claim of `size` for each, in the storage class
-  # `className`; `claim` names one that all share; without either a folder ends with its pod.
+  # `className`. `claim` names one that all workers share. Without either, a folder is lost
+  # with its pod.
   storage:
-    # Pictures that prompts begin with.
+    # Input images.
     input: {size: 10Gi, className: "", claim: ""}
-    # What nodes save.
+    # Files that workflows save.
     output: {size: 10Gi, className: "", claim: ""}
     # Settings and workflows.
     user: {size: 1Gi, className: "", claim: ""}
-    # Nodes of your own, beside distorch's.
+    # Your own custom nodes, beside distorch's.
     customNodes: {size: 10Gi, className: "", claim: ""}
   resources:
     requests: {cpu: "1", memory: 8Gi}
-  # How long a worker that is told to end may take for its prompt.
+  # How long a terminating worker may take to finish its prompt, in seconds.
   graceSeconds: 1800
   nodeSelector: {}
   tolerations: []
   priorityClassName: ""
-  # Of its pods.
+  # Annotations of the pods.
   annotations: {}
-  # Variables of ComfyUI and its nodes.
+  # Environment variables of ComfyUI.
   env: {}
 
-# What Prometheus and Grafana get.
+# Resources for Prometheus and Grafana.
 monitoring:
   # For the Prometheus operator: /metrics of every pod, with the label `release`.
   podMonitor:
     enabled: false
     # Labels that your Prometheus looks for, such as {release: prometheus}
     labels: {}
-    # How often it asks.
+    # The scrape interval.
     interval: 15s
-  # For the Prometheus operator: the alerts of docs/watching.md. They are for this release's
+  # For the Prometheus operator: the alerts of docs/guides/monitoring.md. They are for this release's
   # metrics, which have the labels `namespace` and `release`, as podMonitor gives them.
   rules:
     enabled: false
@@ -272,18 +272,18 @@ monitoring:
     # Labels by which Grafana's sidecar finds it.
     labels: {grafana_dashboard: "1"}
 
-# Who may reach the pods. Where the cluster's network plugin knows no NetworkPolicy, it
-# does nothing; certificates protect every port but that of health and metrics either way.
+# Limits the traffic to the pods, if the cluster's network plugin supports NetworkPolicy.
+# Certificates protect the cluster's ports in any case, except for health checks and metrics.
 networkPolicy:
   enabled: true
-  # Who may ask the coordinators, besides this release's pods, as `from` of a
-  # NetworkPolicy; empty: everybody. With hostNetwork the nodes' addresses belong here,
-  # too: {ipBlock: {cidr: 10.0.0.0/16}}
+  # Sources that may reach the coordinators besides this release's pods, in the form of a
+  # NetworkPolicy's `from`. Empty: all. With hostNetwork, also list the nodes' addresses
+  # here: {ipBlock: {cidr: 10.0.0.0/16}}
   clients: []
-  # Who may read /metrics, in the same form; empty: everybody.
+  # Sources that may read /metrics, in the same form. Empty: all.
   monitoring: []
 
-# Pods run by the restricted Pod Security standard, but for kinds of node with a hostPath
+# Pods meet the restricted Pod Security standard, except for kinds of node with a hostPath
 # or the host's network.
 podSecurity:
   # User and group of every process; null: the cluster chooses, as OpenShift does.

@@ -24,15 +24,15 @@ const (
 
 // usual says what keys are that every Kubernetes chart has: values.yaml need not.
 var usual = map[string]string{
-	"enabled":           "Whether it is there.",
+	"enabled":           "Whether the chart creates it.",
 	"pullPolicy":        "`Always`, `IfNotPresent` or `Never`.",
-	"resources":         "Requests and limits, as of any container.",
-	"nodeSelector":      "Labels of the nodes that its pods may stand on.",
-	"tolerations":       "Taints of nodes that its pods bear.",
-	"priorityClassName": "Of its pods.",
-	"annotations":       "Of the object.",
+	"resources":         "Resource requests and limits of the container.",
+	"nodeSelector":      "Labels of the nodes on which the pods may run.",
+	"tolerations":       "Tolerations of the pods.",
+	"priorityClassName": "Priority class of the pods.",
+	"annotations":       "Annotations of the object.",
 	"className":         "Empty: the cluster's default.",
-	"size":              "Room of each claim.",
+	"size":              "Size of each volume claim.",
 	"image":             "Reference of the image.",
 }
 
@@ -56,7 +56,7 @@ func TestChartPage(t *testing.T) {
 			fmt.Fprintf(&page, "\nDefault: `%s`\n", inline(t, value))
 			continue
 		}
-		page.WriteString("\n| value | default | |\n|---|---|---|\n")
+		page.WriteString("\n| value | default | meaning |\n|---|---|---|\n")
 		page.WriteString(strings.Join(rowsOf(t, key.Value, value), ""))
 	}
 	before, after, found := strings.Cut(contents(t, chartPage), chartMarker)
@@ -125,7 +125,7 @@ func written(text string) string {
 		case strings.HasPrefix(lines[0], "  "):
 			out = append(out, "```yaml\n"+strings.ReplaceAll(strings.TrimPrefix(paragraph, "  "), "\n  ", "\n")+"\n```\n")
 		case columns && name != "":
-			table := "| | |\n|---|---|"
+			table := "| key | meaning |\n|---|---|"
 			for _, line := range lines {
 				if name, said, ok := strings.Cut(line, "  "); ok && name != "" {
 					table += fmt.Sprintf(" |\n| `%s` | %s", strings.ReplaceAll(name, ", ", "`, `"), cell(strings.TrimSpace(said)))
@@ -157,12 +157,12 @@ func inline(t *testing.T, value *yaml.Node) string {
 
 var metric = regexp.MustCompile(`distorch_[a-z_]+`)
 
-// TestChartWatches: the chart's alerts are those of docs/watching.md, and its dashboard
+// TestChartWatches: the chart's alerts are those of docs/guides/monitoring.md, and its dashboard
 // asks for metrics that there are.
 func TestChartWatches(t *testing.T) {
 	alerts := contents(t, "charts/distorch/files/alerts.yaml")
-	if !strings.Contains(contents(t, "docs/watching.md"), "```yaml\n"+alerts+"```") {
-		t.Error("charts/distorch/files/alerts.yaml is not the distorch.rules.yml of docs/watching.md; make them the same")
+	if !strings.Contains(contents(t, "docs/guides/monitoring.md"), "```yaml\n"+alerts+"```") {
+		t.Error("charts/distorch/files/alerts.yaml is not the distorch.rules.yml of docs/guides/monitoring.md; make them the same")
 	}
 	var source strings.Builder
 	for _, file := range []string{"events", "levels", "metrics"} {
