@@ -4,31 +4,57 @@
 package house
 
 import (
+	"io/fs"
+	"path"
 	"path/filepath"
+	"regexp"
 	"strings"
 	"testing"
 )
 
-// TestPagesAreNamed: README leads to every page of docs, and docs/comfyui.md names
-// every example workflow.
+// TestPagesAreNamed checks that README links the manual's index, that the index links
+// every page, and that the node reference names every example workflow.
 func TestPagesAreNamed(t *testing.T) {
-	for _, c := range []struct{ page, files, as string }{
-		{"README.md", "docs/*.md", "(docs/%s.md)"},
-		{"docs/comfyui.md", "comfyui/example_workflows/*.json", "%s"},
-	} {
-		found, err := filepath.Glob(filepath.Join(root, filepath.FromSlash(c.files)))
-		if err != nil || len(found) == 0 {
-			t.Fatalf("%s: %d files, %v", c.files, len(found), err)
+	if !strings.Contains(contents(t, "README.md"), "](docs/README.md)") {
+		t.Error("README.md does not link docs/README.md")
+	}
+	sources(t, func(name string, _ fs.FileInfo) {
+		page, inManual := strings.CutPrefix(name, "docs/")
+		if !inManual || path.Ext(page) != ".md" || path.Dir(page) == "." {
+			return
 		}
-		names := map[string]bool{}
-		for _, word := range strings.FieldsFunc(contents(t, c.page), func(r rune) bool { return strings.ContainsRune(" ,|\n[]", r) }) {
-			names[word] = true
+		index := "docs/README.md"
+		if path.Dir(page) == "hardware" && path.Base(page) != "README.md" { // generated, with its own index
+			index, page = "docs/hardware/README.md", path.Base(page)
 		}
-		for _, file := range found {
-			name := strings.TrimSuffix(filepath.Base(file), filepath.Ext(file))
-			if !names[strings.Replace(c.as, "%s", name, 1)] {
-				t.Errorf("%s does not name %s", c.page, file)
-			}
+		if !strings.Contains(contents(t, index), "]("+page+")") {
+			t.Errorf("%s does not link %s", index, name)
+		}
+	})
+
+	const reference = "docs/reference/comfyui-nodes.md"
+	workflows, err := filepath.Glob(filepath.Join(root, "comfyui", "example_workflows", "*.json"))
+	if err != nil || len(workflows) == 0 {
+		t.Fatalf("%d example workflows found: %v", len(workflows), err)
+	}
+	text := contents(t, reference)
+	for _, file := range workflows {
+		name := strings.TrimSuffix(filepath.Base(file), ".json")
+		if !regexp.MustCompile(`\b` + regexp.QuoteMeta(name) + `\b`).MatchString(text) {
+			t.Errorf("%s does not name the example workflow %s", reference, name)
 		}
 	}
+}
+
+// TestOldPagesRedirect checks that each page directly in docs is one line with a link.
+// Those paths exist only because messages of earlier releases cite them.
+func TestOldPagesRedirect(t *testing.T) {
+	sources(t, func(name string, _ fs.FileInfo) {
+		if path.Dir(name) != "docs" || path.Ext(name) != ".md" || name == "docs/README.md" {
+			return
+		}
+		if text := contents(t, name); strings.Count(text, "\n") != 1 || !linked.MatchString(text) {
+			t.Errorf("%s must be one line with a link; put its text into one of the manual's five parts", name)
+		}
+	})
 }
