@@ -1,13 +1,17 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// Package agent is a node of the cluster: it reports its devices and its
-// checkpoints into the store under a lease, loads the stages that plans give
-// it, and serves them.
+// Package agent runs one worker node of the cluster. It registers the node's devices and model
+// files in the store under a lease, loads the stages that plans assign to the node, and serves
+// them.
 //
-// Imported by the commands and by tests. It must not import the coordinator or
-// placement: it executes plans or refuses with numbers, and decides nothing.
-// Run owns every goroutine, the devices' sessions and all loaded stages.
+// Agent connects three subsystems, each with its own state and locks: internal/modelfiles finds,
+// hashes and copies checkpoints, internal/rates measures device speeds, and internal/follower
+// loads and frees stages as plans change.
+//
+// The commands and tests import this package. It must not import the coordinator or placement: an
+// agent executes a plan or reports why it cannot, and makes no placement decisions. Run owns every
+// goroutine, the device sessions and all loaded stages.
 package agent
 
 import (
@@ -52,66 +56,64 @@ type Config struct {
 	GossipKey   []byte
 	Store       *store.Store
 	Engine      engine.Engine
-	Devices     map[engine.DeviceID]Limit // of those that are not to be used whole
-	Host        *engine.Account           // of RAM, where the engine's sessions share it; may be nil
+	Devices     map[engine.DeviceID]Limit // limits for devices that may only be used in part
+	Host        *engine.Account           // the RAM account that the engine's sessions share; may be nil
 
 	Listen, Advertise string
-	// Follow calls moved whenever peers reach this machine at another host, again
-	// until that is done, until ctx ends; nil: they never do.
+	// Follow watches this machine's address until ctx ends. After each change it calls moved until
+	// that returns true. Nil means that the address never changes.
 	Follow           func(ctx context.Context, moved func(host string) (done bool)) error
-	Shown            *transport.Memory // where engines have their host buffers; may be nil
-	Memory           tensor.Bytes      // of RAM, what stages, their tiers and donations may take
-	Reserve          tensor.Bytes      // of RAM, kept free; already taken off Memory
-	Donate           tensor.Bytes      // of Memory, at most for blocks of other nodes' stages
+	Shown            *transport.Memory // shared memory for the engines' host buffers; may be nil
+	Memory           tensor.Bytes      // RAM for stages, offloaded blocks and donations
+	Reserve          tensor.Bytes      // RAM to leave free; already subtracted from Memory
+	Donate           tensor.Bytes      // the most of Memory that other nodes may offload blocks to
 	Folders          catalog.Folders
-	LookEvery        time.Duration // through the folders; 0: 10 s
+	LookEvery        time.Duration // interval between scans of Folders; 0 means 10 s
 	Labels           map[string]string
 	Version          string
 	EngineName       string
 	LeaseTTL         time.Duration
 	HandshakeTimeout time.Duration
 	RedialFor        time.Duration
-	Clear            bool            // payloads of transfers need not be encrypted
+	Clear            bool            // allows unencrypted transfer payloads
 	Log              *slog.Logger    // may be nil
-	Calibrations     calibration.Dir // where what was measured is kept; "": nowhere
-	Contents         content.Dir     // where is kept what files hold; "": nowhere
-	// Brought has the LoRA files that clients brought; nil: only those in Folders
-	// can be used.
+	Calibrations     calibration.Dir // cache of measured rates; empty disables it
+	Contents         content.Dir     // cache of file hashes; empty disables it
+	// Brought provides LoRA files that clients uploaded. If it is nil, only LoRAs in Folders can be
+	// used.
 	Brought Brought
-	// Copied is where weights are kept that come from other nodes; nil: they are not. It
-	// is Folders.Copies.
+	// Copied is the file cache for weights copied from other nodes. Its directory is Folders.Copies.
+	// Nil disables the cache.
 	Copied *weights.Shelf
 	// Demo is the content of the built-in demo checkpoint. It is written to Folders.BuiltIn
 	// when it is first asked for. Empty: the agent offers none.
 	Demo string
-	// Staying asks a coordinator which deployments this node still has, and why, while it
-	// is drained; nil: nobody is asked.
+	// Staying asks a coordinator which deployments remain on this draining node, and why. It may be
+	// nil.
 	Staying func(ctx context.Context) ([]*pb.Staying, error)
-	// Follower is told by coordinators where they are; may be nil.
+	// Follower receives the coordinators' addresses. It may be nil.
 	Follower Follower
-	// Measure finds the device's rates; nil runs programs on it for some seconds.
+	// Measure measures a device's rates. Nil selects a benchmark that takes a few seconds.
 	Measure func(ctx context.Context, s engine.Session, d tensor.DType) ([]measure.Rates, error)
-	// Examine says what else to look at for a diagnosis; the agent fills in what it
-	// knows itself.
+	// Examine configures the inspection for `distorch doctor`. The agent adds its own details.
 	Examine examine.Config
-	// Measuring is told how many of the programs that measure a device are done, at the
-	// start of an agent that knows no rates of it; may be nil.
+	// Measuring reports the progress of a device's calibration at startup. It may be nil.
 	Measuring func(device string, done, programs int)
 	// Ready is called once the agent is registered; may be nil.
 	Ready func(address string)
-	// Events is told what happens here; may be nil.
+	// Events receives this node's events. It may be nil.
 	Events event.Sink
-	// Journal has this node's events for coordinators that ask; may be nil.
+	// Journal stores this node's events for coordinators that subscribe. It may be nil.
 	Journal *event.Journal
 }
 
-// Follower knows where the coordinators are that have told it.
+// Follower tracks the addresses that coordinators announce.
 type Follower interface {
 	pb.FollowerServer
 	Seeds() []gossip.Seed
 }
 
-// Brought finds a client's file by its SHA-256; the file stays until release is
+// Brought finds a file that a client uploaded, by its SHA-256. The file remains until release is
 // called.
 type Brought interface {
 	File(ctx context.Context, digest string) (path string, release func(), err error)
@@ -119,18 +121,18 @@ type Brought interface {
 
 // Agent is one node.
 type Agent struct {
-	cfg     Config
-	log     *slog.Logger
-	node    *node.Node
-	serve   *serve.Server
-	units   []*unit // in the engine's order
-	bus     float64 // bytes/s from RAM to all of them that share a bus; 0: they do not
-	folders folders
-	copies  copies        // what is known of the bytes in them
-	reads   readFiles     // of stages
-	losses  chan struct{} // holds a token when a device was lost
-	keeper  stage.Keeper
-	graph   atomic.Pointer[readGraph] // that a plan was loaded by last
+	cfg        Config
+	log        *slog.Logger
+	node       *node.Node
+	serve      *serve.Server
+	devices    []*localDevice // in the engine's order
+	bus        float64        // bytes/s from RAM to all of them that share a bus; 0: they do not
+	folders    folders
+	copies     hashIndex                   // what is known of the bytes in them
+	reads      filesInUse                  // of stages
+	losses     chan struct{}               // holds a token when a device was lost
+	stepCaches stage.Keeper                // of all stages
+	graph      atomic.Pointer[cachedGraph] // the most recently loaded graph
 
 	mu    sync.Mutex
 	lease *store.Lease
@@ -138,20 +140,20 @@ type Agent struct {
 	links     links
 	peerNames peerNames
 
-	groups *members.Server // of nodes that share stages
+	groups *members.Server // process groups of stages that span several devices
 
-	memory *donor.Memory // given to other nodes' stages
-	owner  *donor.Owner  // asks others for theirs
-	claims claims        // what others have given
+	memory *donor.Memory // RAM donated to other nodes' stages
+	owner  *donor.Owner  // claims RAM from donors
+	claims claims        // RAM that donors have granted
 
 	measuring sync.Mutex // of one device at a time
 	started   progress   // of measuring at the start
 
 	registered atomic.Bool
 
-	recordMu sync.Mutex
-	record   *pb.NodeRecord // of this node
-	behind   bool           // etcd has not taken the record
+	recordMu    sync.Mutex
+	record      *pb.NodeRecord // of this node
+	recordDirty bool           // etcd has not accepted the latest record
 }
 
 // New opens the agent's port and devices and finds its checkpoints.
@@ -162,8 +164,8 @@ func New(ctx context.Context, cfg Config) (_ *Agent, err error) {
 	if cfg.Log == nil {
 		cfg.Log = slog.New(slog.DiscardHandler)
 	}
-	cfg.LookEvery = cmp.Or(cfg.LookEvery, lookEvery)
-	a := &Agent{log: cfg.Log, losses: make(chan struct{}, 1), started: progress{tell: cfg.Measuring}}
+	cfg.LookEvery = cmp.Or(cfg.LookEvery, defaultScanInterval)
+	a := &Agent{log: cfg.Log, losses: make(chan struct{}, 1), started: progress{callback: cfg.Measuring}}
 	if cfg.Measure == nil {
 		cfg.Measure = func(ctx context.Context, s engine.Session, d tensor.DType) ([]measure.Rates, error) {
 			return measure.Briefly(ctx, s, d, a.started.step)
@@ -183,7 +185,7 @@ func New(ctx context.Context, cfg Config) (_ *Agent, err error) {
 		cfg.Copied.Wanted, cfg.Copied.Whole = a.copies.isWanted, cfg.Contents.Save
 		a.copies.check = cfg.Copied.Check
 	}
-	if err := a.openFolders(ctx); err != nil {
+	if err := a.firstScan(ctx); err != nil {
 		return nil, err
 	}
 	a.node, err = node.New(ctx, node.Config{
@@ -197,7 +199,7 @@ func New(ctx context.Context, cfg Config) (_ *Agent, err error) {
 		return nil, errors.Join(err, a.node.Close())
 	}
 	a.groups, err = members.New(members.Config{
-		Transport: a.node.Host(), Hello: a.hello(), NodeName: cfg.Credentials.Self().Name, Failed: a.lose, Log: cfg.Log,
+		Transport: a.node.Host(), Hello: a.hello(), NodeName: cfg.Credentials.Self().Name, Failed: a.handleFailure, Log: cfg.Log,
 		Open: func() (release func()) { return a.serve.Open() },
 		Work: func(on engine.Session) (end func(*serve.Part)) { return a.serve.Work(on) },
 	})
@@ -210,10 +212,10 @@ func New(ctx context.Context, cfg Config) (_ *Agent, err error) {
 			NodeName: cfg.Credentials.Self().Name, PID: int64(os.Getpid()),
 			Memory: func() uint64 { return uint64(device.PeakResident()) },
 		},
-		Link:     a.link,
-		Taught:   a.taught,
-		Feedback: a.feedback,
-		Failed:   a.lose,
+		Link:     a.remeasureLink,
+		Taught:   a.Observe,
+		Feedback: a.Feedback,
+		Failed:   a.handleFailure,
 	})
 	if err != nil {
 		return nil, errors.Join(err, a.node.Close())
@@ -226,11 +228,11 @@ func New(ctx context.Context, cfg Config) (_ *Agent, err error) {
 	return a, nil
 }
 
-// openDonor makes both ends of keeping blocks in other nodes' RAM.
+// openDonor creates both sides of offloading to other nodes: the donor and the owner.
 func (a *Agent) openDonor() (err error) {
 	a.cfg.Donate = max(0, min(a.cfg.Donate, a.cfg.Memory-overhead))
 	a.memory, err = donor.NewMemory(donor.MemoryConfig{
-		Transport: a.node.Host(), Room: a.host().session, Spare: a.keeper.GiveUp, Offer: a.cfg.Donate, Hello: a.hello(), NodeName: a.cfg.Credentials.Self().Name, Log: a.log,
+		Transport: a.node.Host(), Room: a.hostDevice().session, Spare: a.stepCaches.GiveUp, Offer: a.cfg.Donate, Hello: a.hello(), NodeName: a.cfg.Credentials.Self().Name, Log: a.log,
 	})
 	if err != nil {
 		return err
@@ -265,27 +267,27 @@ func (a *Agent) Run(ctx context.Context) (err error) {
 		if err := a.register(ctx, g); err != nil {
 			return err
 		}
-		for _, u := range a.units {
-			g.Go(func() error { return a.learn(ctx, u) })
+		for _, u := range a.devices {
+			g.Go(func() error { return a.learnDevice(ctx, u) })
 		}
 		if a.cfg.Follow != nil {
-			g.Go(func() error { return a.cfg.Follow(ctx, func(host string) bool { return a.move(ctx, host) }) })
+			g.Go(func() error { return a.cfg.Follow(ctx, func(host string) bool { return a.publishAddress(ctx, host) }) })
 		}
-		g.Go(func() error { return a.watchFolders(ctx) })
-		g.Go(func() error { return a.compareFiles(ctx) })
-		return a.follow(ctx)
+		g.Go(func() error { return a.WatchFolders(ctx) })
+		g.Go(func() error { return a.HashFiles(ctx) })
+		return a.followPlans(ctx)
 	})
 	return g.Wait()
 }
 
-// register finds the devices' rates, measures the link to the coordinators and
-// writes the node's records under a lease that g keeps.
+// register calibrates the devices, measures the network links, and writes the node's records under
+// a lease that g renews.
 func (a *Agent) register(ctx context.Context, g *errgroup.Group) error {
 	lease, err := a.cfg.Store.NewLease(store.LeaseConfig{
-		TTL: a.cfg.LeaseTTL, Self: store.NodeKey(a.ID()), OnTaken: a.taken,
+		TTL: a.cfg.LeaseTTL, Self: store.NodeKey(a.ID()), OnTaken: a.warnIdentityTaken,
 		OnRegister: func(again bool) {
 			if again {
-				a.joined()
+				a.emitJoined()
 			}
 		},
 	})
@@ -296,18 +298,18 @@ func (a *Agent) register(ctx context.Context, g *errgroup.Group) error {
 	a.lease = lease
 	a.mu.Unlock()
 	g.Go(func() error { return lease.Run(ctx) })
-	if err := a.arrive(ctx, lease); err != nil {
+	if err := a.announceArrival(ctx, lease); err != nil {
 		return err
 	}
 	if err := a.measureDevices(ctx); err != nil {
 		return err
 	}
-	a.started.tell = nil
+	a.started.callback = nil
 	a.record = a.describe(ctx)
-	a.record.SeenDevices = a.seen(ctx, a.record.Devices)
-	link := a.links.first(ctx, a)
-	a.copies.look(a.folders.Listing())
-	if err := a.copies.readSmall(ctx); err != nil {
+	a.record.SeenDevices = a.detectGPUs(ctx, a.record.Devices)
+	link := a.links.measureAtStart(ctx, a)
+	a.copies.update(a.folders.Listing())
+	if err := a.copies.hashSmallFiles(ctx); err != nil {
 		return err
 	}
 	// The node's own record comes last: whoever sees it finds the rest.
@@ -322,36 +324,36 @@ func (a *Agent) register(ctx context.Context, g *errgroup.Group) error {
 	if err := store.PutLeased(ctx, lease, store.LinkKey(a.ID()), link); err != nil {
 		return err
 	}
-	before := a.before(ctx)
+	before := a.previousRecord(ctx)
 	if err := store.PutLeased(ctx, lease, store.NodeKey(a.ID()), a.record); err != nil {
 		return err
 	}
 	g.Go(func() error {
-		a.greet(ctx, before)
+		a.checkDuplicateIdentity(ctx, before)
 		return nil
 	})
 	a.registered.Store(true)
-	a.joined()
+	a.emitJoined()
 	if a.cfg.Ready != nil {
 		a.cfg.Ready(a.Address())
 	}
 	return nil
 }
 
-// joined tells that this node is there, also after the others thought it gone.
-func (a *Agent) joined() {
-	a.cfg.Events.Emit(event.NodeChanged{On: a.named(), Change: event.NodeJoined, Address: a.Address()})
+// emitJoined emits the event that this node has joined, or rejoined after its lease expired.
+func (a *Agent) emitJoined() {
+	a.cfg.Events.Emit(event.NodeChanged{On: a.eventSource(), Change: event.NodeJoined, Address: a.Address()})
 }
 
-// move tells the cluster where this node is reached now.
-func (a *Agent) move(ctx context.Context, host string) (done bool) {
+// publishAddress records this node's new address and reports whether etcd accepted it.
+func (a *Agent) publishAddress(ctx context.Context, host string) (done bool) {
 	a.node.Move(host)
 	a.log.Info("this machine has another address", "address", a.Address())
 	return a.publish(ctx, func(r *pb.NodeRecord) { r.Address = a.Address() })
 }
 
-// members lists the nodes that are registered, without this one.
-func (a *Agent) members(ctx context.Context) ([]*pb.NodeRecord, error) {
+// otherNodes returns all registered nodes except this one.
+func (a *Agent) otherNodes(ctx context.Context) ([]*pb.NodeRecord, error) {
 	snap, err := store.List(ctx, a.cfg.Store, store.Nodes())
 	if err != nil {
 		return nil, err
@@ -366,7 +368,7 @@ func (a *Agent) members(ctx context.Context) ([]*pb.NodeRecord, error) {
 }
 
 func (a *Agent) seeds(ctx context.Context) ([]gossip.Seed, error) {
-	members, err := a.members(ctx)
+	members, err := a.otherNodes(ctx)
 	if err != nil {
 		return nil, err
 	}

@@ -12,10 +12,9 @@ import (
 	"github.com/distorch/distorch/store"
 )
 
-// arrive tells the cluster that this node is about to register: it measures its
-// machine first. Until then its link's record has what the last process measured, if
-// that is still there: plans wait for this node to come back.
-func (a *Agent) arrive(ctx context.Context, lease *store.Lease) error {
+// announceArrival records that this node is calibrating and will register soon, so that plans wait
+// for it. The link record keeps the previous process's measurements until then.
+func (a *Agent) announceArrival(ctx context.Context, lease *store.Lease) error {
 	r := &pb.LinkRecord{}
 	if last, err := store.Get(ctx, a.cfg.Store, store.LinkKey(a.ID())); err == nil {
 		r = last.Value
@@ -29,26 +28,25 @@ func (a *Agent) arrive(ctx context.Context, lease *store.Lease) error {
 	return nil
 }
 
-// progress tells how far measuring a device is. Devices are measured one after
-// another.
+// progress reports how far the calibration at startup is. Devices are measured one at a time.
 type progress struct {
-	tell           func(device string, done, programs int) // nil: nobody
+	callback       func(device string, done, programs int) // may be nil
 	device         string
 	done, programs int
 }
 
 func (p *progress) begin(device string, programs int) {
 	p.device, p.done, p.programs = device, 0, programs
-	p.say()
+	p.report()
 }
 
 func (p *progress) step() {
 	p.done++
-	p.say()
+	p.report()
 }
 
-func (p *progress) say() {
-	if p.tell != nil {
-		p.tell(p.device, p.done, p.programs)
+func (p *progress) report() {
+	if p.callback != nil {
+		p.callback(p.device, p.done, p.programs)
 	}
 }

@@ -23,32 +23,31 @@ import (
 	"github.com/distorch/distorch/transport/node"
 )
 
-// overhead is what the process takes beside the account: the Go runtime, the
-// connections' buffers and the kernels' scratch.
+// overhead is the memory that the process uses outside the account: the Go runtime, connection
+// buffers and kernel scratch space.
 const overhead = 96 * tensor.MB
 
-// kernels is what the native kernels' scratch takes of a simulated device.
-const kernels = tensor.MiB
+// simulatedOverhead is the native kernels' scratch space on a simulated device.
+const simulatedOverhead = tensor.MiB
 
-// measureDevices finds the rates of every device, one after another. A device
-// with memory of its own on which that fails is left out, so that the node serves
-// with the others.
+// measureDevices calibrates every device in turn. A GPU whose calibration fails is dropped, and
+// the node serves with the remaining devices.
 func (a *Agent) measureDevices(ctx context.Context) error {
-	for _, measure := range []func(context.Context, *unit) error{a.measureUnit, a.measureCopies} {
-		var fit []*unit
-		for _, u := range a.units {
+	for _, measure := range []func(context.Context, *localDevice) error{a.measureCompute, a.measureCopies} {
+		var fit []*localDevice
+		for _, u := range a.devices {
 			err := measure(ctx, u)
-			if err != nil && (u.device.Unified || ctx.Err() != nil) {
+			if err != nil && (u.info.Unified || ctx.Err() != nil) {
 				return err
 			}
 			if err != nil {
-				a.log.Warn("device not used: its rates cannot be measured", "device", string(u.device.ID), "reason", err)
+				a.log.Warn("device not used: its rates cannot be measured", "device", string(u.info.ID), "reason", err)
 				_ = u.session.Close() // nothing was done on it
 				continue
 			}
 			fit = append(fit, u)
 		}
-		if a.units = fit; len(fit) == 0 {
+		if a.devices = fit; len(fit) == 0 {
 			return errors.New("no device is left to use: the rates of none could be measured")
 		}
 	}
@@ -61,56 +60,56 @@ func (a *Agent) measureDevices(ctx context.Context) error {
 	return nil
 }
 
-// measureUnit finds what a device computes at, and what was learned of it before.
-func (a *Agent) measureUnit(ctx context.Context, u *unit) error {
-	c, former, err := a.calibrate(ctx, u)
+// measureCompute finds a device's compute rates and loads its saved correction factors.
+func (a *Agent) measureCompute(ctx context.Context, u *localDevice) error {
+	c, former, err := a.loadOrMeasure(ctx, u)
 	if err != nil {
 		return err
 	}
 	lessons, err := a.cfg.Calibrations.Lessons(c)
 	if err != nil {
-		a.log.Warn("what was learned before is not used", "device", string(u.device.ID), "error", err)
+		a.log.Warn("what was learned before is not used", "device", string(u.info.ID), "error", err)
 	}
 	u.calibration = c
-	u.learner = newLearner(fmt.Sprintf("node %s, %s", a.cfg.Credentials.Self().Name, u.device.ID), a.log, c, lessons)
-	u.learner.again = former
+	u.learner = newLearner(fmt.Sprintf("node %s, %s", a.cfg.Credentials.Self().Name, u.info.ID), a.log, c, lessons)
+	u.learner.stale = former
 	return nil
 }
 
-// measureCopies finds how fast bytes come to a device of its own memory and leave
-// it, in sessions of their own.
-func (a *Agent) measureCopies(ctx context.Context, u *unit) (err error) {
-	if u.device.Unified {
+// measureCopies measures host-to-device, device-to-host and peer-to-peer bandwidth of a device
+// with its own memory. It uses separate sessions.
+func (a *Agent) measureCopies(ctx context.Context, u *localDevice) (err error) {
+	if u.info.Unified {
 		return nil
 	}
-	own, err := a.cfg.Engine.Open(ctx, u.device.ID)
+	own, err := a.cfg.Engine.Open(ctx, u.info.ID)
 	if err != nil {
 		return err
 	}
 	defer func() { err = errors.Join(err, own.Close()) }()
 	if u.bus, err = measure.Copies(ctx, own); err != nil {
-		return fmt.Errorf("measure copies to and from %s: %w", u.device.ID, err)
+		return fmt.Errorf("measure copies to and from %s: %w", u.info.ID, err)
 	}
-	for _, o := range a.units {
-		if o == u || o.device.Unified {
+	for _, o := range a.devices {
+		if o == u || o.info.Unified {
 			continue
 		}
-		other, err := a.cfg.Engine.Open(ctx, o.device.ID)
+		other, err := a.cfg.Engine.Open(ctx, o.info.ID)
 		if err != nil {
 			return err
 		}
 		rate, err := measure.Peer(ctx, own, other)
 		if err = errors.Join(err, other.Close()); err != nil {
-			a.log.Info("devices do not copy to each other", "from", string(o.device.ID), "to", string(u.device.ID), "reason", err)
+			a.log.Info("devices do not copy to each other", "from", string(o.info.ID), "to", string(u.info.ID), "reason", err)
 			continue
 		}
-		u.peers[o.device.ID] = rate
+		u.peers[o.info.ID] = rate
 	}
 	return nil
 }
 
-// measureBus finds how fast bytes come to all cards at a time, where that is slower
-// than to each alone by more than measuring is off.
+// measureBus measures the bandwidth from RAM to all GPUs at once. It records the result only if
+// that is over 10 % below the sum of the single rates.
 func (a *Agent) measureBus(ctx context.Context) (err error) {
 	var sessions []engine.Session
 	defer func() {
@@ -119,11 +118,11 @@ func (a *Agent) measureBus(ctx context.Context) (err error) {
 		}
 	}()
 	alone := 0.0
-	for _, u := range a.units {
-		if u.device.InRAM() || u.device.Simulated {
+	for _, u := range a.devices {
+		if u.info.InRAM() || u.info.Simulated {
 			continue
 		}
-		s, err := a.cfg.Engine.Open(ctx, u.device.ID)
+		s, err := a.cfg.Engine.Open(ctx, u.info.ID)
 		if err != nil {
 			return err
 		}
@@ -139,33 +138,33 @@ func (a *Agent) measureBus(ctx context.Context) (err error) {
 	return err
 }
 
-// calibrate finds a device's rates: those that were kept for this very machine, or by
-// running its programs for a few seconds. Another build's do for a start: former says so.
-func (a *Agent) calibrate(ctx context.Context, u *unit) (c *calibration.Calibration, former bool, err error) {
-	id := calibration.Of(u.device, a.cfg.EngineName, a.cfg.Version)
+// loadOrMeasure returns the cached calibration for this machine, or measures one in a few seconds.
+// If only another build's calibration is cached, it returns that and sets former.
+func (a *Agent) loadOrMeasure(ctx context.Context, u *localDevice) (c *calibration.Calibration, former bool, err error) {
+	id := calibration.Of(u.info, a.cfg.EngineName, a.cfg.Version)
 	c, err = a.cfg.Calibrations.Load(id)
 	if err != nil {
 		a.log.Warn("calibration not used, measuring again", "error", err)
 	}
 	if c != nil {
-		a.log.Info("calibration loaded", "device", string(u.device.ID), "path", a.cfg.Calibrations.Path(id), "extent", c.Extent, "measured", c.Measured)
+		a.log.Info("calibration loaded", "device", string(u.info.ID), "path", a.cfg.Calibrations.Path(id), "extent", c.Extent, "measured", c.Measured)
 		return c, false, nil
 	}
 	if c = a.cfg.Calibrations.Former(id); c != nil {
-		a.log.Info("calibration of another build taken, measuring again when the device is idle", "device", string(u.device.ID), "measured", c.Measured)
+		a.log.Info("calibration of another build taken, measuring again when the device is idle", "device", string(u.info.ID), "measured", c.Measured)
 		return c, true, nil
 	}
-	rates, err := a.rates(ctx, u)
+	rates, err := a.runBenchmark(ctx, u)
 	if err != nil {
 		return nil, false, err
 	}
 	c = calibration.New(id, calibration.Quick, rates, time.Now())
-	a.keep(c)
+	a.saveCalibration(c)
 	return c, false, nil
 }
 
-// keep writes a calibration; an agent that cannot works without.
-func (a *Agent) keep(c *calibration.Calibration) {
+// saveCalibration writes a calibration to the cache. A failure is only logged.
+func (a *Agent) saveCalibration(c *calibration.Calibration) {
 	path, err := a.cfg.Calibrations.Save(c)
 	switch {
 	case err != nil:
@@ -175,16 +174,16 @@ func (a *Agent) keep(c *calibration.Calibration) {
 	}
 }
 
-// rates measures in a session of its own: the stages' account starts at zero.
-func (a *Agent) rates(ctx context.Context, u *unit) (_ [][]measure.Rates, err error) {
-	s, err := a.cfg.Engine.Open(ctx, u.device.ID)
+// runBenchmark measures in a separate session, so that the stages' memory account starts at zero.
+func (a *Agent) runBenchmark(ctx context.Context, u *localDevice) (_ [][]measure.Rates, err error) {
+	s, err := a.cfg.Engine.Open(ctx, u.info.ID)
 	if err != nil {
-		return nil, fmt.Errorf("open %s to measure it: %w", u.device.ID, err)
+		return nil, fmt.Errorf("open %s to measure it: %w", u.info.ID, err)
 	}
 	defer func() { err = errors.Join(err, s.Close()) }()
-	a.started.begin(string(u.device.ID), len(u.device.DTypes)*measure.BriefPrograms())
+	a.started.begin(string(u.info.ID), len(u.info.DTypes)*measure.BriefPrograms())
 	var out [][]measure.Rates
-	for _, t := range u.device.DTypes {
+	for _, t := range u.info.DTypes {
 		r, err := a.cfg.Measure(ctx, s, t)
 		if err != nil {
 			return nil, err
@@ -194,10 +193,10 @@ func (a *Agent) rates(ctx context.Context, u *unit) (_ [][]measure.Rates, err er
 	return out, nil
 }
 
-// describe is the node's record.
+// describe builds the node's record.
 func (a *Agent) describe(ctx context.Context) *pb.NodeRecord {
 	self := a.cfg.Credentials.Self()
-	load := a.loadRate(ctx, a.host().calibration)
+	load := a.LoadRate(ctx, a.hostDevice().calibration)
 	r := &pb.NodeRecord{
 		Id: a.ID(), Name: self.Name, Incarnation: a.node.Incarnation(), Address: a.Address(),
 		Labels: a.cfg.Labels, Version: a.cfg.Version, ProtocolMin: node.ProtocolMin, ProtocolMax: node.ProtocolMax,
@@ -220,51 +219,51 @@ func (a *Agent) describe(ctx context.Context) *pb.NodeRecord {
 	if rate, err := measure.Decode(); err == nil {
 		r.DecodeBytesPerSecond = rate
 	}
-	for _, u := range a.units {
+	for _, u := range a.devices {
 		r.Devices = append(r.Devices, a.describeDevice(u))
 	}
 	return r
 }
 
-// describeDevice is a device's part of the record.
-func (a *Agent) describeDevice(u *unit) *pb.Device {
+// describeDevice builds a device's part of the node's record.
+func (a *Agent) describeDevice(u *localDevice) *pb.Device {
 	c := u.learner.latest()
 	d := &pb.Device{
-		Name: string(u.device.ID), Uuid: u.device.UUID, Model: u.device.Model, Kind: u.device.Kind,
-		Unified: u.device.InRAM(), Apart: u.device.Shared, Simulated: u.device.Simulated,
-		Overlaps:         !u.device.Unified && u.device.Kind != "mps", // where one thread does all
+		Name: string(u.info.ID), Uuid: u.info.UUID, Model: u.info.Model, Kind: u.info.Kind,
+		Unified: u.info.InRAM(), Apart: u.info.Shared, Simulated: u.info.Simulated,
+		Overlaps:         !u.info.Unified && u.info.Kind != "mps", // where one thread does all
 		MemoryTotalBytes: uint64(u.total), MemoryAllocatableBytes: uint64(u.total - u.reserve),
-		ReserveBytes: uint64(u.reserve), Threads: uint32(u.device.Threads), Isa: u.device.ISA,
+		ReserveBytes: uint64(u.reserve), Threads: uint32(u.info.Threads), Isa: u.info.ISA,
 		MemoryBytesPerSecond: c.Memory.All.PerSecond, HostCopyBytesPerSecond: c.Memory.Copy.PerSecond,
 		HostToDeviceBytesPerSecond: u.bus.HostToDevice, DeviceToHostBytesPerSecond: u.bus.DeviceToHost,
-		Feedback: u.learner.told(), MemberClasses: memberClasses(u.device),
+		Feedback: u.learner.published(), MemberClasses: memberClasses(u.info),
 	}
 	u.mu.Lock()
-	d.UnlikeRows = u.unlike
+	d.UnlikeRows = u.notInvariant
 	u.mu.Unlock()
 	switch {
-	case u.device.Unified:
+	case u.info.Unified:
 		d.OverheadBytes = uint64(overhead)
-	case u.device.Simulated:
-		d.OverheadBytes = uint64(kernels)
+	case u.info.Simulated:
+		d.OverheadBytes = uint64(simulatedOverhead)
 	}
-	if m := device.CPUModel(); m != "" && u.device.ID == "cpu" {
+	if m := device.CPUModel(); m != "" && u.info.ID == "cpu" {
 		d.Model = m
 	}
-	for _, t := range u.device.DTypes {
-		d.NumericsClasses = append(d.NumericsClasses, u.device.Class(t))
+	for _, t := range u.info.DTypes {
+		d.NumericsClasses = append(d.NumericsClasses, u.info.Class(t))
 	}
-	for _, o := range a.units {
-		if rate := u.peers[o.device.ID]; rate > 0 {
-			d.Peers = append(d.Peers, &pb.DevicePeer{Device: string(o.device.ID), BytesPerSecond: rate})
+	for _, o := range a.devices {
+		if rate := u.peers[o.info.ID]; rate > 0 {
+			d.Peers = append(d.Peers, &pb.DevicePeer{Device: string(o.info.ID), BytesPerSecond: rate})
 		}
 	}
-	rated(d, c)
+	setRates(d, c)
 	return d
 }
 
-// rated gives a device the rates of a calibration.
-func rated(d *pb.Device, c *calibration.Calibration) {
+// setRates copies a calibration's rates into a device's record.
+func setRates(d *pb.Device, c *calibration.Calibration) {
 	d.Rates, d.Calibration = nil, c.ID()
 	for _, r := range c.Rates {
 		t, err := tensor.ParseDType(r.DType)
@@ -284,12 +283,12 @@ func rated(d *pb.Device, c *calibration.Calibration) {
 	}
 }
 
-// probeBytes is what loadRate reads of a checkpoint.
+// probeBytes is how much of a checkpoint LoadRate reads.
 const probeBytes = 64 << 20
 
-// loadRate is the calibration's where that is of the largest checkpoint's
-// folder; otherwise the beginning of that file is read. 0 without checkpoints.
-func (a *Agent) loadRate(ctx context.Context, c *calibration.Calibration) measure.Disk {
+// LoadRate returns the disk's read rate. It uses the calibration if that covers the folder of the
+// largest checkpoint, and otherwise reads the start of that file. It is zero without checkpoints.
+func (a *Agent) LoadRate(ctx context.Context, c *calibration.Calibration) measure.Disk {
 	largest := catalog.Largest(a.folders.Listing().Entries)
 	if largest == nil {
 		return measure.Disk{}

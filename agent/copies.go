@@ -24,42 +24,41 @@ import (
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 
-// copies is what is known of the bytes in this node's files, so that the cluster
-// can compare them with others'.
-type copies struct {
+// hashIndex holds the content hashes of this node's files, which the cluster uses to compare
+// copies of a model.
+type hashIndex struct {
 	dir content.Dir
 	log *slog.Logger
-	// check is weights.Shelf's; nil: this node keeps no copies of others' files.
+	// check is weights.Shelf.Check. It is nil if this node has no file cache.
 	check func(path, model, sums string) error
 
-	mu     sync.Mutex
-	files  map[string]*copyState // by path
-	wanted map[string]bool       // models that deployments have
-	held   int                   // who does not want files to be read now
-	free   chan struct{}         // closed when held is 0 again; nil when it is
-	wake   chan struct{}         // holds a token when there may be something to read
+	mu      sync.Mutex
+	files   map[string]*fileState // by path
+	wanted  map[string]bool       // models and LoRAs that deployments use
+	pauses  int                   // callers that have paused background hashing
+	resumed chan struct{}         // closed when pauses returns to 0; nil while it is 0
+	wake    chan struct{}         // holds a token when a file may need hashing
 
-	damaged []*weights.DamagedError // that nobody has looked after yet
-	renewed map[string]time.Time    // when copies were brought anew, by model
+	damaged  []*weights.DamagedError // cached copies that wait for repair
+	repaired map[string]time.Time    // time of the last repair, by model
 }
 
-// copyState is a file as it was when it was looked at. What is known of it is
-// replaced with it when it changes.
-type copyState struct {
+// fileState describes one version of a file. It is replaced when the file changes.
+type fileState struct {
 	path, model string
 	stamp       checkpoint.Stamp
-	mark        string // of the stamp
+	mark        string // hash of the stamp
 	known       *content.Content
-	sums        string // names those of known; empty: not known
+	sums        string // id of the chunk checksums in known; empty if unknown
 	blocks      []*pb.ContentBlock
 	hashed      int64
 	problem     string
-	read        bool // whole, by this process
+	read        bool // this process has hashed the whole file
 	damaged     error
-	doubted     time.Time
+	rehashed    time.Time // when a peer's report last caused a rehash
 }
 
-// markOf names a state of a file.
+// markOf returns a short identifier of a file's version.
 func markOf(s checkpoint.Stamp) string {
 	b, err := json.Marshal(s)
 	if err != nil {
@@ -69,9 +68,10 @@ func markOf(s checkpoint.Stamp) string {
 	return hex.EncodeToString(sum[:8])
 }
 
-// look finds out which files are not what they were, and what is kept of them.
-func (c *copies) look(l *catalog.Listing) {
-	now := make(map[string]*copyState, len(l.Entries))
+// update synchronises the index with a listing. For a new or changed file it loads the cached
+// hashes.
+func (c *hashIndex) update(l *catalog.Listing) {
+	now := make(map[string]*fileState, len(l.Entries))
 	for _, e := range l.Entries {
 		stamp, err := checkpoint.StampOf(e.Path)
 		if err != nil {
@@ -81,30 +81,31 @@ func (c *copies) look(l *catalog.Listing) {
 		s := c.files[e.Path]
 		c.mu.Unlock()
 		if s == nil || !s.stamp.Equal(stamp) || s.model != e.Record.Id {
-			s = &copyState{path: e.Path, model: e.Record.Id, stamp: stamp, mark: markOf(stamp)}
+			s = &fileState{path: e.Path, model: e.Record.Id, stamp: stamp, mark: markOf(stamp)}
 			kept, err := c.dir.Load(stamp)
 			if err != nil {
 				c.log.Warn("what is kept of a file's content cannot be used; the file is read again", "error", err)
 			}
-			s.learn(kept)
+			s.setContent(kept)
 		}
 		now[e.Path] = s
 	}
 	c.mu.Lock()
 	c.files = now
 	c.mu.Unlock()
-	c.poke()
+	c.signal()
 }
 
-func (c *copies) poke() {
+func (c *hashIndex) signal() {
 	select {
 	case c.wake <- struct{}{}:
 	default:
 	}
 }
 
-// learn needs the lock of copies, once the state is in it.
-func (s *copyState) learn(known *content.Content) {
+// setContent stores a file's hashes, or clears them for nil. Once s is in the index, the caller
+// holds hashIndex.mu.
+func (s *fileState) setContent(known *content.Content) {
 	s.known, s.sums, s.blocks, s.hashed, s.problem = known, "", nil, 0, ""
 	if known == nil {
 		return
@@ -117,22 +118,22 @@ func (s *copyState) learn(known *content.Content) {
 	}
 }
 
-// tell says in a holder's record what is known of its files: of the first that
-// was read whole, and of those that hold something else.
-func (c *copies) tell(h *pb.HolderRecord, files []catalog.Entry) {
-	all := c.of(files)
+// describe fills a holder record from the first fully hashed file, and lists the files whose
+// content differs from it.
+func (c *hashIndex) describe(h *pb.HolderRecord, files []catalog.Entry) {
+	all := c.statesOf(files)
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if len(all) == 0 {
 		return
 	}
-	first := all[max(0, slices.IndexFunc(all, func(s *copyState) bool { return s.known != nil }))]
+	first := all[max(0, slices.IndexFunc(all, func(s *fileState) bool { return s.known != nil }))]
 	h.Path, h.File, h.HashedBytes, h.Problem = naming.Printable(first.path), markOfAll(all), uint64(first.hashed), first.problem
 	if first.known == nil {
 		return
 	}
 	h.Content, h.Blocks, h.Sums = first.known.ID, first.blocks, first.sums
-	h.Verified = !slices.ContainsFunc(apart(files), func(e catalog.Entry) bool { // of every file, links aside
+	h.Verified = !slices.ContainsFunc(distinctFiles(files), func(e catalog.Entry) bool { // of every file, links aside
 		s := c.files[e.Path]
 		return s != nil && s.known == nil && s.problem == ""
 	})
@@ -143,11 +144,11 @@ func (c *copies) tell(h *pb.HolderRecord, files []catalog.Entry) {
 	}
 }
 
-// maxOthers bounds what a record says of further files.
+// maxOthers limits the differing files that a holder record lists.
 const maxOthers = 8
 
-// of is what is known of a model's files.
-func (c *copies) of(files []catalog.Entry) (out []*copyState) {
+// statesOf returns the states of those files that are in the index.
+func (c *hashIndex) statesOf(files []catalog.Entry) (out []*fileState) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for _, e := range files {
@@ -158,8 +159,8 @@ func (c *copies) of(files []catalog.Entry) (out []*copyState) {
 	return out
 }
 
-// markOfAll names a state of a model's files.
-func markOfAll(all []*copyState) string {
+// markOfAll returns an identifier of the versions of all files of a model.
+func markOfAll(all []*fileState) string {
 	if len(all) == 1 {
 		return all[0].mark
 	}
@@ -170,19 +171,19 @@ func markOfAll(all []*copyState) string {
 	return hex.EncodeToString(h.Sum(nil)[:8])
 }
 
-// bytesNow are a file's as it was announced.
-func (c *copies) bytesNow(path string) fileBytes {
+// version returns the announced version of a file.
+func (c *hashIndex) version(path string) Version {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if s := c.files[path]; s != nil {
-		return fileBytes{s.mark, s.sums}
+		return Version{s.mark, s.sums}
 	}
-	return fileBytes{}
+	return Version{}
 }
 
-// holds says whether a file is known to have the content that a plan wants, and
-// whether it is known to have another.
-func (c *copies) holds(path, want string) (it, other bool) {
+// matches reports whether a file is known to have the wanted content, and whether it is known to
+// have other content.
+func (c *hashIndex) matches(path, want string) (it, other bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	s := c.files[path]
@@ -192,8 +193,8 @@ func (c *copies) holds(path, want string) (it, other bool) {
 	return s.known.ID == want, s.known.ID != want
 }
 
-// plans takes what is deployed: those files are read first.
-func (c *copies) plans(all map[string]*pb.Plan) {
+// setPlans records the deployed models, whose files are hashed first.
+func (c *hashIndex) setPlans(all map[string]*pb.Plan) {
 	wanted := map[string]bool{}
 	for _, p := range all {
 		wanted[p.Model] = true
@@ -206,13 +207,13 @@ func (c *copies) plans(all map[string]*pb.Plan) {
 	c.wanted = wanted
 }
 
-// next is a file to read: one that is deployed, then the smallest; nil when all
-// are read.
-func (c *copies) next() *copyState {
+// next returns the next file to hash: deployed files first, then the smallest. It returns nil when
+// none is left.
+func (c *hashIndex) next() *fileState {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	var best *copyState
-	before := func(a, b *copyState) int {
+	var best *fileState
+	before := func(a, b *fileState) int {
 		if c.wanted[a.model] != c.wanted[b.model] {
 			if c.wanted[a.model] {
 				return -1
@@ -230,33 +231,33 @@ func (c *copies) next() *copyState {
 	return best
 }
 
-// hold keeps files from being read in the background until it is released.
-func (c *copies) hold() (release func()) {
+// pause suspends background hashing until release is called.
+func (c *hashIndex) pause() (release func()) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if c.held++; c.held == 1 {
-		c.free = make(chan struct{})
+	if c.pauses++; c.pauses == 1 {
+		c.resumed = make(chan struct{})
 	}
 	return func() {
 		c.mu.Lock()
 		defer c.mu.Unlock()
-		if c.held--; c.held == 0 {
-			close(c.free)
-			c.free = nil
+		if c.pauses--; c.pauses == 0 {
+			close(c.resumed)
+			c.resumed = nil
 		}
 	}
 }
 
-// busy is closed when files may be read again; nil when they may now.
-func (c *copies) busy() <-chan struct{} {
+// paused returns a channel that is closed when hashing may resume, or nil if it is not paused.
+func (c *hashIndex) paused() <-chan struct{} {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	return c.free
+	return c.resumed
 }
 
-// read reads a file whole and keeps what it finds. What went wrong is said of
-// the file, too.
-func (c *copies) read(ctx context.Context, s *copyState, o content.Options) (*content.Content, error) {
+// hashFile hashes a whole file and caches the result. It also records an error in the file's
+// state.
+func (c *hashIndex) hashFile(ctx context.Context, s *fileState, o content.Options) (*content.Content, error) {
 	tell := o.Progress
 	o.Progress = func(done, total int64) {
 		c.mu.Lock()
@@ -271,7 +272,7 @@ func (c *copies) read(ctx context.Context, s *copyState, o content.Options) (*co
 		err = &checkpoint.ChangedError{Path: s.path, What: "it was written to"}
 	}
 	if err == nil && known.Sums != nil {
-		err = c.compare(s.path, "", known.Sums.ID())
+		err = c.checkCached(s.path, "", known.Sums.ID())
 	}
 	c.mu.Lock()
 	if _, damaged := errors.AsType[*weights.DamagedError](err); damaged {
@@ -281,15 +282,15 @@ func (c *copies) read(ctx context.Context, s *copyState, o content.Options) (*co
 	}
 	switch {
 	case err == nil:
-		s.learn(known)
+		s.setContent(known)
 		s.read = true
 	case ctx.Err() != nil:
 		s.hashed = 0
 		if s.known == nil { // whoever gave up leaves it to the background
-			defer c.poke()
+			defer c.signal()
 		}
 	default:
-		s.learn(nil)
+		s.setContent(nil)
 		s.problem = err.Error()
 	}
 	c.mu.Unlock()
@@ -303,21 +304,19 @@ func (c *copies) read(ctx context.Context, s *copyState, o content.Options) (*co
 }
 
 const (
-	// smallFile and smallFiles are what is read before a node is announced: it
-	// takes a moment, and a cluster of small models never has files that are not
-	// compared.
+	// smallFile and smallFiles limit the bytes that are hashed before the node registers, for each
+	// file and in total. In a cluster of small models, all copies are then compared from the start.
 	smallFile, smallFiles = 64 << 20, 256 << 20
-	// crumb is how long a node that never rests keeps the next piece of a file
-	// waiting.
-	crumb = time.Second
+	// maxHashDelay is the longest that a busy node delays the next chunk of a file.
+	maxHashDelay = time.Second
 )
 
-// readSmall reads small files at once.
-func (c *copies) readSmall(ctx context.Context) error {
+// hashSmallFiles hashes the small files in the foreground.
+func (c *hashIndex) hashSmallFiles(ctx context.Context) error {
 	left := int64(smallFiles)
 	for s := c.next(); s != nil && s.stamp.Bytes() <= min(smallFile, left); s = c.next() {
 		left -= s.stamp.Bytes()
-		if _, err := c.read(ctx, s, content.Options{Foreground: true}); ctx.Err() != nil {
+		if _, err := c.hashFile(ctx, s, content.Options{Foreground: true}); ctx.Err() != nil {
 			return context.Cause(ctx)
 		} else if err != nil {
 			c.log.Warn("file not read", "path", s.path, "error", err)
@@ -326,12 +325,12 @@ func (c *copies) readSmall(ctx context.Context) error {
 	return nil
 }
 
-// compareFiles reads every file whole, once and at the lowest priority, and tells
-// the cluster what it holds, until ctx ends.
-func (a *Agent) compareFiles(ctx context.Context) error {
+// HashFiles hashes every file once, at the lowest priority, and announces the results. It also
+// repairs damaged copies. It returns when ctx ends.
+func (a *Agent) HashFiles(ctx context.Context) error {
 	for {
-		if d := a.copies.spoilt(); d != nil {
-			a.renew(ctx, d)
+		if d := a.copies.nextDamaged(); d != nil {
+			a.repair(ctx, d)
 			continue
 		}
 		s := a.copies.next()
@@ -344,7 +343,7 @@ func (a *Agent) compareFiles(ctx context.Context) error {
 			}
 		}
 		began := time.Now()
-		known, err := a.copies.read(ctx, s, content.Options{Wait: a.idle})
+		known, err := a.copies.hashFile(ctx, s, content.Options{Wait: a.waitIdle})
 		if ctx.Err() != nil {
 			return nil
 		}
@@ -358,18 +357,17 @@ func (a *Agent) compareFiles(ctx context.Context) error {
 		}
 		// Among many files, the next look announces the small, unused ones together.
 		if !hasManyFiles(a.folders.Listing()) || s.stamp.Bytes() >= catalog.LargeBytes || a.copies.isWanted(s.model) {
-			a.tellCopies(ctx, s.model)
+			a.announceHashes(ctx, s.model)
 		}
 	}
 }
 
-// idle waits while stages load or compute, devices are measured or an operator
-// has files read. Now and then it lets a piece through, so that a node that never
-// rests comes to an end too.
-func (a *Agent) idle(ctx context.Context) error {
-	late := time.After(crumb)
+// waitIdle blocks while hashing is paused, and for up to maxHashDelay while stages load or
+// compute. The limit lets a node that is never idle finish hashing.
+func (a *Agent) waitIdle(ctx context.Context) error {
+	late := time.After(maxHashDelay)
 	for {
-		held := a.copies.busy()
+		held := a.copies.paused()
 		working, rested := a.serve.Working()
 		switch {
 		case held != nil:
@@ -392,8 +390,8 @@ func (a *Agent) idle(ctx context.Context) error {
 	}
 }
 
-// tellCopies renews this node's record of a model after more became known of its files.
-func (a *Agent) tellCopies(ctx context.Context, model string) {
+// announceHashes rewrites this node's record of a model after its hashes have changed.
+func (a *Agent) announceHashes(ctx context.Context, model string) {
 	a.folders.mu.Lock()
 	defer a.folders.mu.Unlock()
 	var files []catalog.Entry
@@ -402,7 +400,7 @@ func (a *Agent) tellCopies(ctx context.Context, model string) {
 			files = append(files, e)
 		}
 	}
-	if a.folders.told[model] == nil || len(files) == 0 { // the next look announces or withdraws it
+	if a.folders.announced[model] == nil || len(files) == 0 { // the next look announces or withdraws it
 		return
 	}
 	if _, err := a.announceModels(ctx, map[string][]catalog.Entry{model: files}); err != nil && ctx.Err() == nil {
@@ -410,49 +408,49 @@ func (a *Agent) tellCopies(ctx context.Context, model string) {
 	}
 }
 
-// fileError is a file that changed under a stage.
-type fileError struct {
+// FileError reports that a file changed while a stage was using it.
+type FileError struct {
 	err  error
-	file string // its mark before
+	Mark string // of the version before the change
 }
 
-func (e *fileError) Error() string { return e.err.Error() }
-func (e *fileError) Unwrap() error { return e.err }
+func (e *FileError) Error() string { return e.err.Error() }
+func (e *FileError) Unwrap() error { return e.err }
 
-// changedFile is err with the file's state if it is about a change of the file.
+// changedFile wraps err in a FileError if it reports a changed file.
 func changedFile(err error, file string) error {
 	if _, ok := errors.AsType[*checkpoint.ChangedError](err); ok && file != "" {
-		return &fileError{err, file}
+		return &FileError{err, file}
 	}
 	return err
 }
 
-// readFiles are what the stages of this node's plans read, by deployment.
-type readFiles struct {
+// filesInUse records the file versions that this node's stages were loaded from, by deployment.
+type filesInUse struct {
 	mu     sync.Mutex
-	of     map[string]readFile
-	broken []string // paths that a stage found changed
+	of     map[string]fileInUse
+	broken []string // paths that were found changed or damaged
 }
 
-type readFile struct {
+type fileInUse struct {
 	epoch uint64
 	mark  string
 	sums  string // of the model's file; empty: not known
 	stamp checkpoint.Stamp
 }
 
-// opened says which files a plan's stages were loaded from.
-func (r *readFiles) opened(p *pb.Plan, mark, sums string, stamp checkpoint.Stamp) {
+// opened records the files that a plan's stages were loaded from.
+func (r *filesInUse) opened(p *pb.Plan, mark, sums string, stamp checkpoint.Stamp) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if r.of == nil {
-		r.of = map[string]readFile{}
+		r.of = map[string]fileInUse{}
 	}
-	r.of[p.Deployment] = readFile{p.Epoch, mark, sums, stamp}
+	r.of[p.Deployment] = fileInUse{p.Epoch, mark, sums, stamp}
 }
 
 // version returns the mark and the sums of the file that a plan's stages were loaded from.
-func (r *readFiles) version(p *pb.Plan) (mark, sums string) {
+func (r *filesInUse) version(p *pb.Plan) (mark, sums string) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if f := r.of[p.Deployment]; f.epoch == p.Epoch {
@@ -461,8 +459,8 @@ func (r *readFiles) version(p *pb.Plan) (mark, sums string) {
 	return "", ""
 }
 
-// found says that a stage found a file changed.
-func (r *readFiles) found(path string) {
+// markChanged records that a file was found changed or damaged.
+func (r *filesInUse) markChanged(path string) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if !slices.Contains(r.broken, path) {
@@ -470,8 +468,8 @@ func (r *readFiles) found(path string) {
 	}
 }
 
-// lost says why a plan's stages cannot go on reading their files.
-func (r *readFiles) lost(p *pb.Plan) error {
+// lost returns why a plan's stages can no longer read their files, or nil.
+func (r *filesInUse) lost(p *pb.Plan) error {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	f, ok := r.of[p.Deployment]

@@ -14,7 +14,7 @@ import (
 )
 
 // offerDemo writes the built-in demo checkpoint to Folders.BuiltIn if one of the names asks for
-// it. The next look announces it like any other file. Until then no list of models shows it.
+// it. The next scan announces it like any other file. Until then no list of models shows it.
 func (a *Agent) offerDemo(names []string) error {
 	isDemo := func(name string) bool { return naming.Match(naming.BuiltInDemo, name) > 0 }
 	if a.cfg.Demo == "" || a.cfg.Folders.BuiltIn == "" || !slices.ContainsFunc(names, isDemo) {

@@ -21,32 +21,32 @@ import (
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 
-// Limit is what may be used of a device.
+// Limit restricts the use of a device.
 type Limit struct {
-	Off     bool         // not used at all
-	Memory  tensor.Bytes // at most; 0: all that is free
-	Reserve tensor.Bytes // of that, kept free; below 0: as the device asks
+	Off     bool         // do not use the device
+	Memory  tensor.Bytes // the maximum; 0 means all free memory
+	Reserve tensor.Bytes // part of Memory to leave free; negative selects the default
 }
 
-// unit is a device of this node with its session: stages run on it, or it keeps
-// blocks for those of others.
-type unit struct {
-	device      engine.Device
-	total       tensor.Bytes // of the device, as it may be used
-	reserve     tensor.Bytes // of total, kept free
+// localDevice is a device of this node with its session. It runs stages, or holds blocks offloaded
+// by stages on other devices.
+type localDevice struct {
+	info        engine.Device
+	total       tensor.Bytes // usable memory
+	reserve     tensor.Bytes // part of total to leave free
 	calibration *calibration.Calibration
 	bus         measure.Bus
 	peers       map[engine.DeviceID]float64 // bytes/s from those devices
 	learner     *learner                    // set before stages are served
 
-	mu      sync.Mutex
-	session engine.Session
-	lost    error // why the session is of no use; nil while it is
-	unlike  []*pb.UnlikeRows
+	mu           sync.Mutex
+	session      engine.Session
+	lost         error            // why the session is unusable; nil while it works
+	notInvariant []*pb.UnlikeRows // models that failed the batch-invariance check here
 }
 
-// open is the session, or why there is none.
-func (u *unit) open() (engine.Session, error) {
+// open returns the session, or the error with which it was lost.
+func (u *localDevice) open() (engine.Session, error) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
 	if u.lost != nil {
@@ -55,7 +55,7 @@ func (u *unit) open() (engine.Session, error) {
 	return u.session, nil
 }
 
-// deviceError is about one device of this node.
+// deviceError is an error on one device of this node.
 type deviceError struct {
 	device engine.DeviceID
 	err    error
@@ -65,13 +65,12 @@ func (e *deviceError) Error() string { return fmt.Sprintf("device %s: %v", e.dev
 
 func (e *deviceError) Unwrap() error { return e.err }
 
-func (u *unit) fault(err error) error { return &deviceError{u.device.ID, err} }
+func (u *localDevice) fault(err error) error { return &deviceError{u.info.ID, err} }
 
-// displayReserve is left to a desktop or a ComfyUI that shares a card.
+// displayReserve is the memory left free on a GPU that a desktop or ComfyUI also uses.
 const displayReserve = 2 * tensor.GiB
 
-// openDevices opens a session on every device that is not off, and finds how
-// much of each may be used.
+// openDevices opens a session on every enabled device and determines its usable memory.
 func (a *Agent) openDevices(ctx context.Context) error {
 	all, err := a.cfg.Engine.Devices(ctx)
 	if err != nil {
@@ -103,8 +102,8 @@ func (a *Agent) openDevices(ctx context.Context) error {
 		if l.Off {
 			continue
 		}
-		u := &unit{device: d, peers: map[engine.DeviceID]float64{}}
-		if u.total, u.reserve, err = a.share(d, l, cards); err != nil {
+		u := &localDevice{info: d, peers: map[engine.DeviceID]float64{}}
+		if u.total, u.reserve, err = a.usableMemory(d, l, cards); err != nil {
 			return err
 		}
 		if u.session, err = a.cfg.Engine.Open(ctx, d.ID); err != nil && !d.Unified && !named && ctx.Err() == nil {
@@ -114,17 +113,17 @@ func (a *Agent) openDevices(ctx context.Context) error {
 		if err != nil {
 			return fmt.Errorf("open %s: %w", d.ID, err)
 		}
-		a.units = append(a.units, u)
+		a.devices = append(a.devices, u)
 	}
-	if len(a.units) == 0 {
+	if len(a.devices) == 0 {
 		return fmt.Errorf("no device is left to use: agent.devices turns off %s", strings.Join(names, ", "))
 	}
 	return nil
 }
 
-// share is how much of a device's memory there is for distorch and how much of
-// that it leaves free.
-func (a *Agent) share(d engine.Device, l Limit, cards []device.GPU) (total, reserve tensor.Bytes, err error) {
+// usableMemory returns how much of a device's memory distorch may use, and how much of that it
+// leaves free.
+func (a *Agent) usableMemory(d engine.Device, l Limit, cards []device.GPU) (total, reserve tensor.Bytes, err error) {
 	if d.Unified {
 		return a.cfg.Memory + a.cfg.Reserve, a.cfg.Reserve, nil
 	}
@@ -136,7 +135,7 @@ func (a *Agent) share(d engine.Device, l Limit, cards []device.GPU) (total, rese
 		if free := cards[i].MemoryFree; free > 0 {
 			total = min(total, free)
 		}
-		if shared(cards[i], ownChild) {
+		if hasOtherUsers(cards[i], isOwnChild) {
 			reserve = displayReserve
 		}
 	}
@@ -152,9 +151,9 @@ func (a *Agent) share(d engine.Device, l Limit, cards []device.GPU) (total, rese
 	return total, reserve, nil
 }
 
-// shared says whether a desktop or a ComfyUI uses the card too. A ComfyUI's
-// process is a Python that this agent has not started.
-func shared(g device.GPU, own func(pid int) bool) bool {
+// hasOtherUsers reports whether a desktop or ComfyUI also uses the GPU. Any Python process that
+// this agent did not start counts as ComfyUI.
+func hasOtherUsers(g device.GPU, own func(pid int) bool) bool {
 	for _, p := range g.Processes {
 		name := strings.ToLower(p.Name)
 		for _, other := range []string{"comfyui", "xorg", "xwayland", "gnome-shell", "kwin", "mutter", "plasmashell", "hyprland", "sway", "dwm.exe"} {
@@ -169,9 +168,9 @@ func shared(g device.GPU, own func(pid int) bool) bool {
 	return false
 }
 
-// ownChild says whether this process started another; true where the system does
-// not tell, so that no memory is kept free for the agent's own worker.
-func ownChild(pid int) bool {
+// isOwnChild reports whether this process started process pid. It returns true if the system
+// cannot tell, so that no memory is reserved for the agent's own worker.
+func isOwnChild(pid int) bool {
 	status, err := os.ReadFile(fmt.Sprintf("/proc/%d/status", pid))
 	if err != nil {
 		return true
@@ -179,32 +178,32 @@ func ownChild(pid int) bool {
 	return strings.Contains(string(status), fmt.Sprintf("\nPPid:\t%d\n", os.Getpid()))
 }
 
-// unit is one of this node's devices.
-func (a *Agent) unit(name string) (*unit, error) {
+// findDevice returns the device with the given name.
+func (a *Agent) findDevice(name string) (*localDevice, error) {
 	var names []string
-	for _, u := range a.units {
-		if string(u.device.ID) == name {
+	for _, u := range a.devices {
+		if string(u.info.ID) == name {
 			return u, nil
 		}
-		names = append(names, string(u.device.ID))
+		names = append(names, string(u.info.ID))
 	}
 	return nil, fmt.Errorf("device %q is not one of this node (%s)", name, strings.Join(names, ", "))
 }
 
-// host is the device whose session stands for the node's RAM.
-func (a *Agent) host() *unit {
-	for _, u := range a.units {
-		if u.device.Unified {
+// hostDevice returns the device whose session accounts for the node's RAM.
+func (a *Agent) hostDevice() *localDevice {
+	for _, u := range a.devices {
+		if u.info.Unified {
 			return u
 		}
 	}
-	return a.units[0]
+	return a.devices[0]
 }
 
 // closeDevices closes every session.
 func (a *Agent) closeDevices() error {
 	var errs []error
-	for _, u := range a.units {
+	for _, u := range a.devices {
 		u.mu.Lock()
 		s := u.session
 		u.session = nil

@@ -42,7 +42,7 @@ func TestShareOfADevice(t *testing.T) {
 		{name: "nothing left", device: gpu, limit: Limit{Memory: tensor.GB, Reserve: 2 * tensor.GB}, says: "device cuda:0: 2.0 GB is kept free of 1.0 GB"},
 	} {
 		t.Run(c.name, func(t *testing.T) {
-			total, reserve, err := a.share(c.device, c.limit, c.cards)
+			total, reserve, err := a.usableMemory(c.device, c.limit, c.cards)
 			if c.says != "" {
 				if err == nil || !strings.Contains(err.Error(), c.says) {
 					t.Errorf("%v, want %q", err, c.says)
@@ -60,7 +60,7 @@ func TestShareOfADevice(t *testing.T) {
 // worker is not.
 func TestWhoSharesACard(t *testing.T) {
 	g := device.GPU{Processes: []device.Process{{PID: 7, Name: "python3.12"}}}
-	if shared(g, func(int) bool { return true }) || !shared(g, func(int) bool { return false }) {
+	if hasOtherUsers(g, func(int) bool { return true }) || !hasOtherUsers(g, func(int) bool { return false }) {
 		t.Error("a Python on the card: its parent decides")
 	}
 }

@@ -21,7 +21,7 @@ import (
 	"github.com/distorch/distorch/transport/node"
 )
 
-// nodeService answers what a coordinator asks of the node as a whole.
+// nodeService implements the RPCs that concern the whole node.
 type nodeService struct {
 	pb.UnimplementedNodeServiceServer
 	agent *Agent
@@ -39,7 +39,7 @@ func (s *nodeService) Diagnose(ctx context.Context, req *pb.DiagnoseRequest) (*p
 		return nil, status.Errorf(codes.PermissionDenied, "a node is diagnosed for a coordinator or for itself, not for %s with the role %s", caller, role)
 	}
 	out := &pb.DiagnoseResponse{Node: a.cfg.Credentials.Self().Name, NodeId: a.ID(), UnixNanos: time.Now().UnixNano()}
-	peers, ids, err := a.peers(ctx, req.GetReach())
+	peers, ids, err := a.peersToDial(ctx, req.GetReach())
 	if err != nil && !own {
 		return nil, status.Error(codes.Unavailable, err.Error())
 	}
@@ -75,9 +75,9 @@ func (s *nodeService) Diagnose(ctx context.Context, req *pb.DiagnoseRequest) (*p
 	return out, nil
 }
 
-// peers are the nodes to dial: all others, or the one whose id is given.
-func (a *Agent) peers(ctx context.Context, only string) (peers []diagnose.Peer, ids map[string]string, err error) {
-	members, err := a.members(ctx)
+// peersToDial returns all other nodes, or only the node with the given id.
+func (a *Agent) peersToDial(ctx context.Context, only string) (peers []diagnose.Peer, ids map[string]string, err error) {
+	members, err := a.otherNodes(ctx)
 	if err != nil {
 		return nil, nil, err
 	}
@@ -90,7 +90,7 @@ func (a *Agent) peers(ctx context.Context, only string) (peers []diagnose.Peer, 
 	return peers, ids, nil
 }
 
-// examination is what there is to look at here.
+// examination returns the configuration for inspecting this machine.
 func (a *Agent) examination() examine.Config {
 	cfg := a.cfg.Examine
 	cfg.Address, cfg.NodeID = a.Address(), a.ID()
@@ -107,9 +107,9 @@ func findingToProto(f diagnose.Finding) *pb.Finding {
 	return &pb.Finding{Severity: severity, Check: f.Check, Subject: text(f.Subject), Text: text(f.Text), Mend: text(f.Mend), Unused: f.Unused}
 }
 
-// seen are the cards of this machine for its record, with the devices that the
-// node computes on, by which cards are known as used.
-func (a *Agent) seen(ctx context.Context, devices []*pb.Device) []*pb.SeenDevice {
+// detectGPUs lists this machine's GPUs for the node's record. Each is matched to one of devices,
+// or has the reason why it is unused.
+func (a *Agent) detectGPUs(ctx context.Context, devices []*pb.Device) []*pb.SeenDevice {
 	facts := examine.Cards(ctx, a.examination())
 	a.record.System = facts.System()
 	var out []*pb.SeenDevice

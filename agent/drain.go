@@ -13,39 +13,38 @@ import (
 )
 
 const (
-	// leftEvery is how often a node that is drained looks for what it still has.
-	leftEvery = 500 * time.Millisecond
-	// askWithin bounds one question and one write meanwhile.
-	askWithin = 3 * time.Second
-	// unanswered is how many questions in a row without an answer say that nobody places
-	// anything anew.
-	unanswered = 3
+	// drainPollInterval is how often a draining node checks for remaining deployments.
+	drainPollInterval = 500 * time.Millisecond
+	// drainCallTimeout limits each query and each write during a drain.
+	drainCallTimeout = 3 * time.Second
+	// maxMissedPolls is the number of consecutive failed queries after which the node assumes that no
+	// coordinator will move its deployments.
+	maxMissedPolls = 3
 )
 
-// Drain has what runs on this node move to others, as by `distorch drain`, and returns
-// when it has: at once where nothing does. Pictures go on meanwhile; those of deployments
-// that fit nowhere else are finished here. The end of ctx ends it earlier. Until the process
-// ends the node gets no stages.
+// Drain moves this node's deployments to other nodes, like `distorch drain`, and returns when that
+// is done or ctx ends. Requests continue meanwhile. Runs of deployments that fit nowhere else
+// finish here. The node gets no new stages until the process restarts.
 func (a *Agent) Drain(ctx context.Context) {
 	if !a.registered.Load() {
 		return
 	}
-	within(ctx, func(ctx context.Context) {
+	withDrainTimeout(ctx, func(ctx context.Context) {
 		a.publish(ctx, func(r *pb.NodeRecord) { r.Stopping = true })
 	})
-	tick := time.NewTicker(leftEvery)
+	tick := time.NewTicker(drainPollInterval)
 	defer tick.Stop()
-	var look leaving
+	var look drainState
 	for said := false; ; {
 		var staying []*pb.Staying
 		var err error
-		within(ctx, func(ctx context.Context) { staying, err = a.staying(ctx) })
-		if look.over(staying, err, a.serve.Empty() && a.groups.Empty(), a.serve.Running() || a.groups.Running()) {
+		withDrainTimeout(ctx, func(ctx context.Context) { staying, err = a.staying(ctx) })
+		if look.isDone(staying, err, a.serve.Empty() && a.groups.Empty(), a.serve.Running() || a.groups.Running()) {
 			return
 		}
 		if !said {
 			said = true
-			a.cfg.Events.Emit(event.NodeChanged{On: a.named(), Change: event.NodeDrained, Why: "it was told to end"})
+			a.cfg.Events.Emit(event.NodeChanged{On: a.eventSource(), Change: event.NodeDrained, Why: "it was told to end"})
 		}
 		select {
 		case <-tick.C:
@@ -58,15 +57,15 @@ func (a *Agent) Drain(ctx context.Context) {
 	}
 }
 
-// leaving is what a node that ends has asked for.
-type leaving struct{ missed int } // questions without an answer, in a row
+// drainState counts consecutive failed queries during a drain.
+type drainState struct{ missed int } // questions without an answer, in a row
 
-// over says that nothing more will move: empty is a node without stages and parts of them,
-// running one with open runs.
-func (l *leaving) over(staying []*pb.Staying, err error, empty, running bool) bool {
+// isDone reports whether nothing more will move. empty means that the node has no stages or
+// shards, and running that it has open runs.
+func (l *drainState) isDone(staying []*pb.Staying, err error, empty, running bool) bool {
 	if err != nil {
 		l.missed++
-		return empty || l.missed >= unanswered && !running
+		return empty || l.missed >= maxMissedPolls && !running
 	}
 	l.missed = 0
 	moves := slices.ContainsFunc(staying, func(s *pb.Staying) bool { return s.GetReason() == "" })
@@ -80,9 +79,9 @@ func (a *Agent) staying(ctx context.Context) ([]*pb.Staying, error) {
 	return a.cfg.Staying(ctx)
 }
 
-// within does one thing in a bounded time.
-func within(ctx context.Context, do func(context.Context)) {
-	ctx, cancel := context.WithTimeout(ctx, askWithin)
+// withDrainTimeout calls do with a deadline of drainCallTimeout.
+func withDrainTimeout(ctx context.Context, do func(context.Context)) {
+	ctx, cancel := context.WithTimeout(ctx, drainCallTimeout)
 	defer cancel()
 	do(ctx)
 }

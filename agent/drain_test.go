@@ -30,7 +30,7 @@ func TestLeaving(t *testing.T) {
 		{name: "nobody answers", errs: []error{lost, lost, lost}, over: true},
 		{name: "nobody answers and a picture is made", errs: []error{lost, lost, lost, lost}, running: true},
 	} {
-		var l leaving
+		var l drainState
 		over := false
 		for i, err := range c.errs {
 			if over {
@@ -40,7 +40,7 @@ func TestLeaving(t *testing.T) {
 			if err != nil {
 				staying = nil
 			}
-			over = l.over(staying, err, c.empty, c.running)
+			over = l.isDone(staying, err, c.empty, c.running)
 		}
 		if over != c.over {
 			t.Errorf("%s: over is %v", c.name, over)

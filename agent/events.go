@@ -16,7 +16,7 @@ import (
 	"github.com/distorch/distorch/transport/node"
 )
 
-// Events tells a coordinator what happens on this node.
+// Events streams this node's events to a coordinator.
 func (s *nodeService) Events(req *pb.EventsRequest, stream grpc.ServerStreamingServer[pb.EventsResponse]) error {
 	caller, role, err := node.PeerFrom(stream.Context())
 	if err != nil {
@@ -32,5 +32,5 @@ func (s *nodeService) Events(req *pb.EventsRequest, stream grpc.ServerStreamingS
 	return wire.Tell(stream.Context(), j, s.agent.cfg.Credentials.Self().Name, req, stream.Send)
 }
 
-// named is this node as events have it.
-func (a *Agent) named() nodename.On { return nodename.Of(a.cfg.Credentials.Self().Name, a.ID()) }
+// eventSource identifies this node in events.
+func (a *Agent) eventSource() nodename.On { return nodename.Of(a.cfg.Credentials.Self().Name, a.ID()) }

@@ -37,7 +37,7 @@ func (s *nodeService) Fetch(req *pb.FetchRequest, stream grpc.ServerStreamingSer
 		return status.Error(codes.NotFound, err.Error())
 	}
 	p := &pb.FetchProgress{Model: e.Value.Name, Node: a.cfg.Credentials.Self().Name, NodeId: a.ID()}
-	p.Path, err = a.fetch(ctx, asked{id: req.GetModel(), name: e.Value.Name}, func(c *pb.WeightsCopy) error {
+	p.Path, err = a.fetch(ctx, Ref{ID: req.GetModel(), Name: e.Value.Name}, func(c *pb.WeightsCopy) error {
 		p.Copy = c
 		return stream.Send(p)
 	})
@@ -50,62 +50,62 @@ func (s *nodeService) Fetch(req *pb.FetchRequest, stream grpc.ServerStreamingSer
 	return stream.Send(p)
 }
 
-// fetch copies a model's files to this node's disk, and says where they are.
-func (a *Agent) fetch(ctx context.Context, want asked, tell func(*pb.WeightsCopy) error) (path string, err error) {
-	own, err := a.checkpoint(ctx, asked{id: want.id, name: want.name})
+// fetch copies a model's files from other nodes to this node's disk and returns their path.
+func (a *Agent) fetch(ctx context.Context, want Ref, tell func(*pb.WeightsCopy) error) (path string, err error) {
+	own, err := a.findLocal(ctx, Ref{ID: want.ID, Name: want.Name})
 	if own != nil {
 		return naming.Printable(own.Path), nil
 	}
 	if a.cfg.Copied == nil || a.cfg.Copied.Limit == 0 {
 		return "", errors.New("models.cache is 0 on this node, so that it keeps no copies")
 	}
-	o, err := a.elsewhere(ctx, want, err)
+	o, err := a.openRemote(ctx, want, err)
 	if err != nil {
 		return "", err
 	}
 	done := make(chan error, 1)
 	go func() { done <- o.copy.Fetch() }()
-	tick := time.NewTicker(hashProgressEvery)
+	tick := time.NewTicker(progressInterval)
 	defer tick.Stop()
 	for fetched := false; !fetched; {
 		select {
 		case err = <-done:
 			fetched = true
 		case <-tick.C:
-			if tellErr := tell(o.progress()); tellErr != nil { // ctx has ended with the call
-				return "", errors.Join(tellErr, <-done, o.file.Close())
+			if tellErr := tell(o.Progress()); tellErr != nil { // ctx has ended with the call
+				return "", errors.Join(tellErr, <-done, o.File.Close())
 			}
 		}
 	}
-	last := o.progress()
-	if err = errors.Join(err, o.file.Close()); err != nil {
+	last := o.Progress()
+	if err = errors.Join(err, o.File.Close()); err != nil {
 		return "", err
 	}
 	if err := tell(last); err != nil {
 		return "", err
 	}
-	if err := a.look(ctx, time.Now()); err != nil {
+	if err := a.rescan(ctx, time.Now()); err != nil {
 		a.log.Warn("folders not looked through", "error", err)
 	}
-	if own, err = a.checkpoint(ctx, asked{id: want.id, name: want.name}); own == nil {
-		return "", errors.Join(fmt.Errorf("%s was copied and cannot be used", want.name), err)
+	if own, err = a.findLocal(ctx, Ref{ID: want.ID, Name: want.Name}); own == nil {
+		return "", errors.Join(fmt.Errorf("%s was copied and cannot be used", want.Name), err)
 	}
-	a.log.Info("model copied from other nodes", "model", want.name, "path", own.Path, "bytes", last.CopiedBytes)
+	a.log.Info("model copied from other nodes", "model", want.Name, "path", own.Path, "bytes", last.CopiedBytes)
 	return naming.Printable(own.Path), nil
 }
 
-// Bring copies a model that other nodes have to this node's disk, unless it is there, and
-// says where it lies. It is called as its file is.
+// Bring copies a model from other nodes to this node's disk, unless it is already there, and
+// returns its path. name is the model's file name.
 func (a *Agent) Bring(ctx context.Context, name string) (path string, err error) {
 	all, err := store.List(ctx, a.cfg.Store, store.Models())
 	if err != nil {
 		return "", err
 	}
-	var want asked
+	var want Ref
 	best := 0
 	for _, e := range all.Entries {
 		if n := naming.Match(e.Value.GetName(), name); n > best {
-			want, best = asked{id: e.Value.GetId(), name: e.Value.GetName()}, n
+			want, best = Ref{ID: e.Value.GetId(), Name: e.Value.GetName()}, n
 		}
 	}
 	if best == 0 {

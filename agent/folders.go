@@ -26,28 +26,27 @@ import (
 )
 
 const (
-	// lookEvery is how often the folders are looked through; a look that takes
-	// long, as on a network drive, is made more rarely, to take lookShare of the
-	// time at most.
-	lookEvery = 10 * time.Second
-	lookShare = 50
+	// defaultScanInterval is the time between scans of the folders. Slow scans, such as those of a
+	// network drive, are spaced out to take at most 1/scanDutyCycle of the time.
+	defaultScanInterval = 10 * time.Second
+	scanDutyCycle       = 50
 )
 
-// folders is what this node has told the cluster of its files. Its lock is held
-// for a look and what follows from it.
+// folders is the catalog of the model folders, with the records announced from it. mu is held
+// during a scan and its announcement.
 type folders struct {
 	*catalog.Catalog
-	mu     sync.Mutex
-	open   bool                        // the node is registered
-	began  time.Time                   // of the last look
-	took   time.Duration               // by it
-	told   map[string]*pb.HolderRecord // by model
-	logged map[string]string           // what was said of files and folders, by path
+	mu        sync.Mutex
+	open      bool                        // the node is registered
+	began     time.Time                   // start of the last scan
+	took      time.Duration               // duration of the last scan
+	announced map[string]*pb.HolderRecord // by model
+	logged    map[string]string           // last logged reason for skipping, by path
 }
 
-// openFolders makes the first look. Of many files it reads those that the node needs first:
-// see announcePending for the others.
-func (a *Agent) openFolders(ctx context.Context) error {
+// firstScan scans the folders. If there are many files, it reads only those that deployments need.
+// announcePending reads the others later.
+func (a *Agent) firstScan(ctx context.Context) error {
 	c := catalog.New(a.cfg.Folders)
 	l, err := c.LookFor()
 	if err == nil && l.Pending > 0 {
@@ -58,8 +57,8 @@ func (a *Agent) openFolders(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	a.folders = folders{Catalog: c, told: map[string]*pb.HolderRecord{}, logged: map[string]string{}}
-	if a.copies.unlike(l) {
+	a.folders = folders{Catalog: c, announced: map[string]*pb.HolderRecord{}, logged: map[string]string{}}
+	if a.copies.findDamaged(l) {
 		if l, err = c.LookFor(); err != nil {
 			return err
 		}
@@ -71,7 +70,7 @@ func (a *Agent) openFolders(ctx context.Context) error {
 	return nil
 }
 
-// logSkipped says once of each file why it is not used.
+// logSkipped logs once for each unused file why it is skipped.
 func (a *Agent) logSkipped(l *catalog.Listing) {
 	now := make(map[string]string, len(l.Skipped))
 	for _, s := range l.Skipped {
@@ -86,8 +85,8 @@ func (a *Agent) logSkipped(l *catalog.Listing) {
 	a.folders.logged = now
 }
 
-// watchFolders looks through the folders until ctx ends.
-func (a *Agent) watchFolders(ctx context.Context) error {
+// WatchFolders rescans the folders periodically until ctx ends.
+func (a *Agent) WatchFolders(ctx context.Context) error {
 	if !a.cfg.Folders.Named() && a.cfg.Folders.Copies == "" {
 		return nil
 	}
@@ -95,13 +94,13 @@ func (a *Agent) watchFolders(ctx context.Context) error {
 	for {
 		a.announcePending(ctx)
 		a.folders.mu.Lock()
-		wait := max(a.cfg.LookEvery, lookShare*a.folders.took)
+		wait := max(a.cfg.LookEvery, scanDutyCycle*a.folders.took)
 		a.folders.mu.Unlock()
 		if !backoff.Sleep(ctx, wait) {
 			return nil
 		}
 		now := ""
-		if err := a.look(ctx, time.Now()); err != nil && ctx.Err() == nil {
+		if err := a.rescan(ctx, time.Now()); err != nil && ctx.Err() == nil {
 			if now = err.Error(); now != failed {
 				a.log.Warn("folders not looked through", "error", err)
 			}
@@ -110,9 +109,9 @@ func (a *Agent) watchFolders(ctx context.Context) error {
 	}
 }
 
-// look scans the folders and announces the changes, unless a complete scan began after
+// rescan scans the folders and announces the changes, unless a complete scan began after
 // asked. Of many new files it reads those with one of the names: see catalog.LookFor.
-func (a *Agent) look(ctx context.Context, asked time.Time, names ...string) error {
+func (a *Agent) rescan(ctx context.Context, asked time.Time, names ...string) error {
 	f := &a.folders
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -127,7 +126,7 @@ func (a *Agent) scanAndAnnounce(ctx context.Context, scan func() (*catalog.Listi
 	f := &a.folders
 	f.began = time.Now()
 	l, err := scan()
-	if a.copies.unlike(l) {
+	if a.copies.findDamaged(l) {
 		l, err = scan()
 	}
 	f.took = time.Since(f.began)
@@ -140,11 +139,11 @@ func (a *Agent) scanAndAnnounce(ctx context.Context, scan func() (*catalog.Listi
 	return errors.Join(err, tellErr)
 }
 
-// announce registers the models whose files came or changed, and withdraws those
-// that have none any more.
+// announce registers the models whose files are new or changed, and withdraws those that have no
+// file left.
 func (a *Agent) announce(ctx context.Context, l *catalog.Listing) (came int, err error) {
-	a.copies.look(l)
-	models, told := l.Models(), a.folders.told
+	a.copies.update(l)
+	models, told := l.Models(), a.folders.announced
 	if came, err = a.announceModels(ctx, models); err != nil {
 		return came, err
 	}
@@ -164,11 +163,11 @@ func (a *Agent) announce(ctx context.Context, l *catalog.Listing) (came int, err
 // announceModels writes this node's records of those models, given by id, that have changed. came
 // counts the models that the node did not have, or had in another file. The caller holds folders.mu.
 func (a *Agent) announceModels(ctx context.Context, models map[string][]catalog.Entry) (came int, err error) {
-	told := a.folders.told
+	told := a.folders.announced
 	var records []*pb.ModelRecord
 	var holders []*pb.HolderRecord
 	for _, id := range slices.Sorted(maps.Keys(models)) {
-		h := a.holder(id, models[id])
+		h := a.holderRecord(id, models[id])
 		if proto.Equal(told[id], h) {
 			continue
 		}
@@ -195,34 +194,34 @@ func (a *Agent) announceModels(ctx context.Context, models map[string][]catalog.
 	return came, nil
 }
 
-// holder says that this node has a model, in these files.
-func (a *Agent) holder(model string, files []catalog.Entry) *pb.HolderRecord {
+// holderRecord builds the record that this node holds a model in the given files.
+func (a *Agent) holderRecord(model string, files []catalog.Entry) *pb.HolderRecord {
 	h := &pb.HolderRecord{Model: model, Node: a.ID()}
 	for _, e := range files {
 		h.Paths = append(h.Paths, naming.Printable(e.Path))
 	}
 	h.Path = h.Paths[0]
 	h.Cached = !slices.ContainsFunc(files, func(e catalog.Entry) bool { return !a.cfg.Copied.Holds(e.Path) })
-	a.copies.tell(h, files)
+	a.copies.describe(h, files)
 	return h
 }
 
-// checkpoint finds a file of a model that is still as it was announced and is not
-// known to hold anything else than the wanted content, where that is given. Without one
-// the folders are looked through again. It is nil if there is none.
-func (a *Agent) checkpoint(ctx context.Context, want asked) (*catalog.Entry, error) {
-	model, content := want.id, want.content
+// findLocal returns a file of the model that is unchanged since its announcement and is not known
+// to have other content than wanted. It rescans the folders if necessary, and returns nil if there
+// is no such file.
+func (a *Agent) findLocal(ctx context.Context, want Ref) (*catalog.Entry, error) {
+	model, content := want.ID, want.Content
 	before := a.folders.Listing().Models()[model]
-	if e, _ := a.asAnnounced(before, content); e != nil {
+	if e, _ := a.firstUnchanged(before, content); e != nil {
 		return e, nil
 	}
-	looked := a.look(ctx, time.Now(), want.name)
+	looked := a.rescan(ctx, time.Now(), want.Name)
 	if l := a.folders.Listing(); l.Pending > 0 && len(l.Models()[model]) == 0 {
 		// The file may be among the pending ones, under the name in the model's record.
-		looked = a.look(ctx, time.Now(), a.fileNames(ctx, want.id)...)
+		looked = a.rescan(ctx, time.Now(), a.fileNames(ctx, want.ID)...)
 	}
 	l := a.folders.Listing()
-	e, why := a.asAnnounced(l.Models()[model], content)
+	e, why := a.firstUnchanged(l.Models()[model], content)
 	if e != nil {
 		return e, nil
 	}
@@ -232,31 +231,29 @@ func (a *Agent) checkpoint(ctx context.Context, want asked) (*catalog.Entry, err
 		}
 	}
 	if why == nil && looked != nil {
-		why = &unseenError{looked}
+		why = &incompleteScanError{looked}
 	}
 	return nil, why
 }
 
-// unseenError says why not all folders were looked through: there may be a file, and
-// there may be none.
-type unseenError struct{ err error }
+// incompleteScanError reports that some folders could not be scanned, so the file may still exist.
+type incompleteScanError struct{ err error }
 
-func (e *unseenError) Error() string { return e.err.Error() }
-func (e *unseenError) Unwrap() error { return e.err }
+func (e *incompleteScanError) Error() string { return e.err.Error() }
+func (e *incompleteScanError) Unwrap() error { return e.err }
 
-// asAnnounced is a file of a model that is as it was announced: the first that is
-// known to hold content, else the first that may. The error says why the last one
-// is not.
-func (a *Agent) asAnnounced(files []catalog.Entry, content string) (*catalog.Entry, error) {
+// firstUnchanged returns the first unchanged file that is known to have the content, or else the
+// first that may have it. Otherwise the error explains why the last file was rejected.
+func (a *Agent) firstUnchanged(files []catalog.Entry, content string) (*catalog.Entry, error) {
 	var why error
 	var may *catalog.Entry
 	for _, e := range files {
-		it, other := a.copies.holds(e.Path, content)
+		it, other := a.copies.matches(e.Path, content)
 		if other {
 			why = fmt.Errorf("%s is another copy than the plan is for; the deployment is placed again", naming.Printable(e.Path))
 			continue
 		}
-		if err := unchanged(&e); err != nil {
+		if err := checkUnchanged(&e); err != nil {
 			why = err
 		} else if it {
 			return &e, nil
@@ -284,7 +281,7 @@ func (s *nodeService) Look(ctx context.Context, req *pb.LookRequest) (*pb.LookRe
 	if err := a.offerDemo(names); err != nil {
 		a.log.Warn("cannot write the built-in demo checkpoint", "error", err)
 	}
-	if err := a.look(context.WithoutCancel(ctx), time.Now(), names...); err != nil { // what was begun is told to its end
+	if err := a.rescan(context.WithoutCancel(ctx), time.Now(), names...); err != nil { // what was begun is told to its end
 		a.log.Warn("folders not looked through", "error", err)
 	}
 	out := &pb.LookResponse{}
@@ -310,5 +307,5 @@ func (s *nodeService) Look(ctx context.Context, req *pb.LookRequest) (*pb.LookRe
 	return out, nil
 }
 
-// maxUnused bounds an answer.
+// maxUnused limits the unused files that a response lists.
 const maxUnused = 100

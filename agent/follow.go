@@ -26,15 +26,15 @@ import (
 	"github.com/distorch/distorch/store"
 )
 
-// held is a deployment of which this node has stages, or could not load them.
-type held struct {
-	plan    *pb.Plan
-	stages  []hosted
-	indices []int // of the stages, in the plan
+// Deployment holds this node's stages of one plan, or records that they failed to load.
+type Deployment struct {
+	Plan    *pb.Plan
+	Stages  []Stage
+	Indices []int // of the stages in the plan
 	failed  bool
-	inRAM   bool      // its stages are evicted to RAM
-	bytes   fileBytes // of the model's file that they are of
-	before  *held     // while it is being loaded: what this node has of an earlier plan
+	inRAM   bool        // its stages are evicted to RAM
+	Version Version     // of the checkpoint that the stages were loaded from
+	before  *Deployment // this node's stages of the previous plan, during the load
 
 	// outgoing are the stages of other replaced plans while this plan is being loaded.
 	outgoing []*stage.Stage
@@ -43,90 +43,90 @@ type held struct {
 	strict bool
 }
 
-// hosted is a stage that is served.
-type hosted interface{ Close() }
+// Stage is a stage that is being served.
+type Stage interface{ Close() }
 
-// follower converges this node on the plans: one goroutine watches them, one
-// frees and loads.
-type follower struct {
-	id, incarnation string // of this process
-	name            string
-	log             *slog.Logger
-	events          event.Sink
-	load            func(context.Context, *held) error            // fills the stages; on an error some may be there
-	observe         func(context.Context, *pb.Plan, *pb.Observed) // tells the cluster
-	forget          func(ctx context.Context, deployment string)
-	gone            func(*pb.Plan) error      // why stages that are held cannot go on; may be nil
-	room            func(context.Context)     // told when freed stages have made room; may be nil
-	plans           func(map[string]*pb.Plan) // told of every change; must not block
-	converged       func()                    // called with mu held when no change is left to act on; may be nil
+// Reconciler keeps the node's loaded stages in line with the plans. One goroutine passes plan
+// changes to Update, and another frees and loads stages in Run.
+type Reconciler struct {
+	NodeID, Incarnation string // of this process
+	NodeName            string
+	Log                 *slog.Logger
+	Events              event.Sink
+	Load                func(context.Context, *Deployment) error      // adds the stages; some may remain after an error
+	Report              func(context.Context, *pb.Plan, *pb.Observed) // records a plan's state in the store
+	Withdraw            func(ctx context.Context, deployment string)
+	Check               func(*pb.Plan) error      // returns why loaded stages cannot continue; may be nil
+	OnFreed             func(context.Context)     // called after memory was freed; may be nil
+	OnPlans             func(map[string]*pb.Plan) // called for every change; must not block
+	OnConverged         func()                    // called with mu held when no change is pending; may be nil
 
-	held map[string]*held // by name, see nameOf; the converging goroutine's
-	old  []*held          // whose place others took, until nobody drives them; likewise
+	loaded   map[string]*Deployment // by NameOf; owned by Run
+	draining []*Deployment          // replaced, but still in use by an endpoint; owned by Run
 
-	mu     sync.Mutex
-	want   map[string]*pb.Plan // by name
-	wake   chan struct{}       // holds one token when want has changed
-	loads  *pb.Plan            // what is being loaded; nil for nothing
-	giveUp context.CancelCauseFunc
+	mu         sync.Mutex
+	want       map[string]*pb.Plan // by name
+	wake       chan struct{}       // holds one token when want has changed
+	loading    *pb.Plan            // nil between loads
+	cancelLoad context.CancelCauseFunc
 }
 
-// nameOf tells a deployment's plan from the next one, which is loaded beside it.
-func nameOf(p *pb.Plan) string { return store.Observing(p.Deployment, p.Beside) }
+// NameOf returns the name under which a plan is reported. A deployment's next plan, which loads
+// beside the current one, has a different name.
+func NameOf(p *pb.Plan) string { return store.Observing(p.Deployment, p.Beside) }
 
-// errChanged ends a load whose plan is not the deployment's any more.
-var errChanged = errors.New("the plan was replaced while it was being loaded")
+// errPlanReplaced cancels the load of a plan that is no longer current.
+var errPlanReplaced = errors.New("the plan was replaced while it was being loaded")
 
-func newFollower() *follower {
-	return &follower{held: map[string]*held{}, want: map[string]*pb.Plan{}, wake: make(chan struct{}, 1)}
+func newFollower() *Reconciler {
+	return &Reconciler{loaded: map[string]*Deployment{}, want: map[string]*pb.Plan{}, wake: make(chan struct{}, 1)}
 }
 
-// follow acts on plans from the revision of their first read until ctx ends,
-// then frees everything.
-func (a *Agent) follow(ctx context.Context) error {
+// followPlans loads and frees stages as the plans change. When ctx ends it frees all stages.
+func (a *Agent) followPlans(ctx context.Context) error {
 	f := newFollower()
-	f.id, f.incarnation, f.log = a.ID(), a.node.Incarnation(), a.log
-	f.name, f.events = a.cfg.Credentials.Self().Name, a.cfg.Events
-	f.load, f.observe, f.forget, f.gone, f.room = a.load, a.observe, a.forget, a.gone, a.tryAgain
-	f.plans = func(all map[string]*pb.Plan) {
+	f.NodeID, f.Incarnation, f.Log = a.ID(), a.node.Incarnation(), a.log
+	f.NodeName, f.Events = a.cfg.Credentials.Self().Name, a.cfg.Events
+	f.Load, f.Report, f.Withdraw, f.Check, f.OnFreed = a.load, a.reportState, a.withdrawState, a.checkStages, a.retryInvarianceChecks
+	f.OnPlans = func(all map[string]*pb.Plan) {
 		a.memory.SetConverging(true)
 		a.memory.Plans(all)
-		a.copies.plans(all)
+		a.copies.setPlans(all)
 	}
-	f.converged = func() { a.memory.SetConverging(false) }
+	f.OnConverged = func() { a.memory.SetConverging(false) }
 	g, ctx := errgroup.WithContext(ctx)
 	g.Go(func() error {
 		return store.Watch(ctx, a.cfg.Store, store.Plans(), func(c store.Change[*pb.Plan]) error {
-			f.learn(c)
+			f.Update(c)
 			return nil
 		})
 	})
-	g.Go(func() error { return a.revive(ctx, f.look) })
+	g.Go(func() error { return a.recoverDevices(ctx, f.Wake) })
 	g.Go(func() error {
-		f.run(ctx)
+		f.Run(ctx)
 		return nil
 	})
 	return g.Wait()
 }
 
-// look wakes the converging goroutine.
-func (f *follower) look() {
+// Wake makes Run reconcile again. It does not block.
+func (f *Reconciler) Wake() {
 	select {
 	case f.wake <- struct{}{}:
 	default:
 	}
 }
 
-// learn takes a change of the plans. It never waits for a load; one that
-// nobody wants any more is given up.
-func (f *follower) learn(c store.Change[*pb.Plan]) {
+// Update applies a change of the plans. It never waits for a load, and cancels one that is no
+// longer wanted.
+func (f *Reconciler) Update(c store.Change[*pb.Plan]) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	if c.Reset {
 		clear(f.want)
 	}
 	for _, e := range c.Entries {
-		f.want[nameOf(e.Value)] = e.Value
+		f.want[NameOf(e.Value)] = e.Value
 	}
 	for _, key := range c.Deleted {
 		// /distorch/deployments/<name>/plan or next
@@ -135,81 +135,81 @@ func (f *follower) learn(c store.Change[*pb.Plan]) {
 			delete(f.want, store.Observing(parts[2], parts[3] == "next"))
 		}
 	}
-	if f.plans != nil {
-		f.plans(f.want)
+	if f.OnPlans != nil {
+		f.OnPlans(f.want)
 	}
-	if f.loads != nil && !same(f.want[nameOf(f.loads)], f.loads) {
-		f.giveUp(errChanged)
+	if f.loading != nil && !samePlan(f.want[NameOf(f.loading)], f.loading) {
+		f.cancelLoad(errPlanReplaced)
 	}
-	f.look()
+	f.Wake()
 }
 
-// run converges whenever plans have changed, and frees everything at the end.
-func (f *follower) run(ctx context.Context) {
+// Run reconciles after each change of the plans. When ctx ends it frees all stages and returns.
+func (f *Reconciler) Run(ctx context.Context) {
 	defer func() {
-		for _, h := range f.held {
+		for _, h := range f.loaded {
 			h.close()
 		}
-		f.leave(false)
+		f.freeDraining(false)
 	}()
 	for {
 		var look <-chan time.Time
-		if len(f.old) > 0 {
-			look = time.After(leaveEvery)
+		if len(f.draining) > 0 {
+			look = time.After(drainInterval)
 		}
 		select {
 		case <-f.wake:
 			f.converge(ctx)
 			f.reportConverged()
 		case <-look:
-			f.leave(true)
+			f.freeDraining(true)
 		case <-ctx.Done():
 			return
 		}
 	}
 }
 
-// reportConverged calls f.converged unless the plans have changed again.
-func (f *follower) reportConverged() {
+// reportConverged calls OnConverged unless the plans have changed again.
+func (f *Reconciler) reportConverged() {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	if f.converged != nil && len(f.wake) == 0 {
-		f.converged()
+	if f.OnConverged != nil && len(f.wake) == 0 {
+		f.OnConverged()
 	}
 }
 
-// same says whether two plans of a deployment are the same one. An older coordinator uses the
-// epoch of a next plan that was given up again, with other stages.
-func same(a, b *pb.Plan) bool {
+// samePlan reports whether two plans of a deployment are identical. It also compares the stages,
+// because older coordinators reuse the epoch of an abandoned next plan.
+func samePlan(a, b *pb.Plan) bool {
 	return a != nil && b != nil && a.Epoch == b.Epoch && a.DeploymentId == b.DeploymentId &&
 		slices.EqualFunc(store.Seats(a), store.Seats(b), func(a, b store.Seat) bool {
-			return a.Index == b.Index && a.Node == b.Node && a.Device == b.Device && a.FirstBlock == b.FirstBlock && a.Blocks == b.Blocks && a.Sums == b.Sums && slices.Equal(devicesOf(a), devicesOf(b))
+			return a.Index == b.Index && a.Node == b.Node && a.Device == b.Device && a.FirstBlock == b.FirstBlock && a.Blocks == b.Blocks && a.Sums == b.Sums && slices.Equal(DevicesOf(a), DevicesOf(b))
 		})
 }
 
-// converge frees what no plan asks for, then loads what is missing. Plans that
-// change meanwhile wake the follower again, so it looks at one state of them.
-func (f *follower) converge(ctx context.Context) {
+// converge frees the stages that no plan needs, then loads the missing ones. It works on one
+// snapshot of the plans. A change in the meantime triggers another pass.
+func (f *Reconciler) converge(ctx context.Context) {
 	f.mu.Lock()
 	want := maps.Clone(f.want)
 	f.mu.Unlock()
 	f.promote(ctx, want)
-	f.free(ctx, want)
+	f.freeUnwanted(ctx, want)
 	f.evictToRAM(ctx, want)
 	defer f.copyToRAM(ctx)
 	for _, name := range slices.Sorted(maps.Keys(want)) {
-		p, before := want[name], f.held[name]
-		if before != nil && same(p, before.plan) || len(mine(p, f.id, f.incarnation)) == 0 {
+		p, before := want[name], f.loaded[name]
+		if before != nil && samePlan(p, before.Plan) || len(OwnSeats(p, f.NodeID, f.Incarnation)) == 0 {
 			continue
 		}
-		lctx, done := f.begin(ctx, p)
+		lctx, done := f.beginLoad(ctx, p)
 		if lctx == nil {
 			continue // it changed already
 		}
-		h, began := &held{plan: p, before: before}, time.Now()
-		delete(f.held, name)
+		h, began := &Deployment{Plan: p, before: before}, time.Now()
+		delete(f.loaded, name)
 		h.outgoing = f.retireReplaced(want)
-		err := f.insist(lctx, h)
+		err := f.loadWithRetry(lctx, h)
 		h.outgoing = nil
 		given := lctx.Err() != nil
 		done()
@@ -226,45 +226,45 @@ func (f *follower) converge(ctx context.Context) {
 			return
 		case given:
 			h.close()
-			f.forget(ctx, name) // with its progress
-			f.log.Info("load given up", "deployment", p.Deployment, "epoch", p.Epoch, "reason", errChanged)
+			f.Withdraw(ctx, name) // with its progress
+			f.Log.Info("load given up", "deployment", p.Deployment, "epoch", p.Epoch, "reason", errPlanReplaced)
 		case err != nil:
 			h.failed = true
-			f.held[name] = h
-			f.events.Emit(event.WeightsLoaded{Deployment: p.Deployment, Epoch: p.Epoch, On: nodename.Of(f.name, f.id), Seconds: time.Since(began).Seconds(), Failed: err.Error()})
-			f.observe(ctx, p, failure(err))
+			f.loaded[name] = h
+			f.Events.Emit(event.WeightsLoaded{Deployment: p.Deployment, Epoch: p.Epoch, On: nodename.Of(f.NodeName, f.NodeID), Seconds: time.Since(began).Seconds(), Failed: err.Error()})
+			f.Report(ctx, p, failure(err))
 		default:
-			f.held[name] = h
-			f.events.Emit(event.WeightsLoaded{Deployment: p.Deployment, Epoch: p.Epoch, On: nodename.Of(f.name, f.id), Seconds: time.Since(began).Seconds()})
-			f.observe(ctx, p, &pb.Observed{State: pb.Observed_READY})
+			f.loaded[name] = h
+			f.Events.Emit(event.WeightsLoaded{Deployment: p.Deployment, Epoch: p.Epoch, On: nodename.Of(f.NodeName, f.NodeID), Seconds: time.Since(began).Seconds()})
+			f.Report(ctx, p, &pb.Observed{State: pb.Observed_READY})
 		}
 	}
 }
 
-// askAgain is between loads that could not read the cluster's state.
-const askAgain = time.Second
+// storeRetryInterval is the pause before retrying a load that could not reach the store.
+const storeRetryInterval = time.Second
 
-// insist loads, and again after what is no fault of this node: one that reports a failure is
-// left out of the deployment's plans.
-func (f *follower) insist(ctx context.Context, h *held) error {
+// loadWithRetry loads a plan, and retries after errors that are not this node's fault. Reporting
+// those would exclude the node from the deployment's plans.
+func (f *Reconciler) loadWithRetry(ctx context.Context, h *Deployment) error {
 	for said := false; ; {
-		f.leave(true)
-		h.strict = len(f.old) > 0
-		err := f.load(ctx, h)
+		f.freeDraining(true)
+		h.strict = len(f.draining) > 0
+		err := f.Load(ctx, h)
 		switch {
 		case err == nil || ctx.Err() != nil:
 			return err
-		case full(err) && len(f.old) > 0: // they may have what it lacks
+		case isOutOfMemory(err) && len(f.draining) > 0: // they may have what it lacks
 			h.close()
-			f.leave(false)
-			f.tell(ctx)
+			f.freeDraining(false)
+			f.notifyFreed(ctx)
 		case errors.Is(err, store.ErrUnavailable):
 			h.close()
 			if !said {
-				f.log.Warn("loading waits for the cluster's state", "deployment", h.plan.Deployment, "error", err)
+				f.Log.Warn("loading waits for the cluster's state", "deployment", h.Plan.Deployment, "error", err)
 			}
 			said = true
-			if !backoff.Sleep(ctx, askAgain) {
+			if !backoff.Sleep(ctx, storeRetryInterval) {
 				return context.Cause(ctx)
 			}
 		default:
@@ -273,123 +273,124 @@ func (f *follower) insist(ctx context.Context, h *held) error {
 	}
 }
 
-// full says whether a load failed for lack of memory, here or in a donor's RAM.
-func full(err error) bool {
+// isOutOfMemory reports whether a load failed for lack of memory, here or on a donor.
+func isOutOfMemory(err error) bool {
 	return errors.Is(err, engine.ErrNoMemory) || errors.Is(err, donor.ErrFull)
 }
 
-// free gives back what is not wanted. What could not be loaded before is tried
-// again when that made room.
-func (f *follower) free(ctx context.Context, want map[string]*pb.Plan) {
+// freeUnwanted frees the stages that no plan needs. If that frees memory, failed loads are
+// retried.
+func (f *Reconciler) freeUnwanted(ctx context.Context, want map[string]*pb.Plan) {
 	room := false
-	for name, h := range f.held {
+	for name, h := range f.loaded {
 		p := want[name]
-		if same(p, h.plan) {
-			if err := f.lost(h); err != nil {
+		if samePlan(p, h.Plan) {
+			if err := f.check(h); err != nil {
 				h.close()
 				h.failed = true
-				f.log.Warn("stages freed", "deployment", h.plan.Deployment, "epoch", h.plan.Epoch, "reason", err)
-				f.observe(ctx, p, failure(err))
+				f.Log.Warn("stages freed", "deployment", h.Plan.Deployment, "epoch", h.Plan.Epoch, "reason", err)
+				f.Report(ctx, p, failure(err))
 			}
 			continue
 		}
-		relieved := !h.failed && p != nil && p.DeploymentId == h.plan.DeploymentId && p.Relieves == h.plan.Epoch
+		relieved := !h.failed && p != nil && p.DeploymentId == h.Plan.DeploymentId && p.Relieves == h.Plan.Epoch
 		switch {
 		case relieved:
-			f.old = append(f.old, h)
-			delete(f.held, name)
-			f.forget(ctx, name)
+			f.draining = append(f.draining, h)
+			delete(f.loaded, name)
+			f.Withdraw(ctx, name)
 			continue
-		case h.staysInRAM(p) && f.lost(h) == nil:
+		case h.staysInRAM(p) && f.check(h) == nil:
 			continue
-		case !h.failed && f.follows(p, h.plan):
+		case !h.failed && f.isSuccessor(p, h.Plan):
 			continue // its load takes over what stays the same
 		}
 		h.close()
 		room = room || !h.failed
-		delete(f.held, name)
-		f.log.Info("stages freed", "deployment", h.plan.Deployment, "epoch", h.plan.Epoch)
-		if p == nil || len(mine(p, f.id, f.incarnation)) == 0 {
-			f.forget(ctx, name)
+		delete(f.loaded, name)
+		f.Log.Info("stages freed", "deployment", h.Plan.Deployment, "epoch", h.Plan.Epoch)
+		if p == nil || len(OwnSeats(p, f.NodeID, f.Incarnation)) == 0 {
+			f.Withdraw(ctx, name)
 		}
 	}
 	if room {
-		maps.DeleteFunc(f.held, func(_ string, h *held) bool { return h.failed })
-		f.tell(ctx)
+		maps.DeleteFunc(f.loaded, func(_ string, h *Deployment) bool { return h.failed })
+		f.notifyFreed(ctx)
 	}
 }
 
-// tell says that freed stages have made room.
-func (f *follower) tell(ctx context.Context) {
-	if f.room != nil {
-		f.room(ctx)
+// notifyFreed calls OnFreed, if it is set.
+func (f *Reconciler) notifyFreed(ctx context.Context) {
+	if f.OnFreed != nil {
+		f.OnFreed(ctx)
 	}
 }
 
-// leaveEvery is how often it is looked whether stages of a former plan are driven still.
-const leaveEvery = 250 * time.Millisecond
+// drainInterval is how often replaced stages are checked for remaining users.
+const drainInterval = 250 * time.Millisecond
 
-// promote has plans that were loaded beside others take their places. What was there goes on
-// until no endpoint drives it.
-func (f *follower) promote(ctx context.Context, want map[string]*pb.Plan) {
+// promote makes current the plans that were loaded beside their predecessors. The replaced stages
+// keep serving until no endpoint uses them.
+func (f *Reconciler) promote(ctx context.Context, want map[string]*pb.Plan) {
 	for name, p := range want {
 		beside := store.Observing(p.Deployment, true)
-		next := f.held[beside]
-		if p.Relieves == 0 || next == nil || next.failed || !same(p, next.plan) {
+		next := f.loaded[beside]
+		if p.Relieves == 0 || next == nil || next.failed || !samePlan(p, next.Plan) {
 			continue
 		}
-		if before := f.held[name]; before != nil {
-			f.old = append(f.old, before)
+		if before := f.loaded[name]; before != nil {
+			f.draining = append(f.draining, before)
 		}
-		next.plan = p
-		f.held[name] = next
-		delete(f.held, beside)
-		f.log.Info("stages take over", "deployment", p.Deployment, "epoch", p.Epoch)
-		f.observe(ctx, p, &pb.Observed{State: pb.Observed_READY})
-		f.forget(ctx, beside)
+		next.Plan = p
+		f.loaded[name] = next
+		delete(f.loaded, beside)
+		f.Log.Info("stages take over", "deployment", p.Deployment, "epoch", p.Epoch)
+		f.Report(ctx, p, &pb.Observed{State: pb.Observed_READY})
+		f.Withdraw(ctx, beside)
 	}
 }
 
-// leave frees what is left of former plans, or only what nobody drives.
-func (f *follower) leave(driven bool) {
-	f.old = slices.DeleteFunc(f.old, func(h *held) bool {
-		for _, s := range h.stages {
+// freeDraining frees replaced stages. If driven is true, it keeps those that an endpoint still
+// uses.
+func (f *Reconciler) freeDraining(driven bool) {
+	f.draining = slices.DeleteFunc(f.draining, func(h *Deployment) bool {
+		for _, s := range h.Stages {
 			if d, ok := s.(interface{ Driven() bool }); driven && ok && d.Driven() {
 				return false
 			}
 		}
 		h.close()
-		f.log.Info("stages freed", "deployment", h.plan.Deployment, "epoch", h.plan.Epoch)
+		f.Log.Info("stages freed", "deployment", h.Plan.Deployment, "epoch", h.Plan.Epoch)
 		return true
 	})
 }
 
-// follows says whether a plan is a later one of the same deployment, by the same
-// graph, that this node has a part in.
-func (f *follower) follows(p, held *pb.Plan) bool {
-	return p != nil && p.DeploymentId == held.DeploymentId && p.Model == held.Model && p.Dtype == held.Dtype && p.Graph == held.Graph && len(mine(p, f.id, f.incarnation)) > 0
+// isSuccessor reports whether p is a later plan of the same deployment and graph, with a stage on
+// this node.
+func (f *Reconciler) isSuccessor(p, held *pb.Plan) bool {
+	return p != nil && p.DeploymentId == held.DeploymentId && p.Model == held.Model && p.Dtype == held.Dtype && p.Graph == held.Graph && len(OwnSeats(p, f.NodeID, f.Incarnation)) > 0
 }
 
-// lost says why what is held cannot go on.
-func (f *follower) lost(h *held) error {
-	if h.failed || f.gone == nil {
+// check returns why a deployment's stages cannot continue, or nil.
+func (f *Reconciler) check(h *Deployment) error {
+	if h.failed || f.Check == nil {
 		return nil
 	}
-	return f.gone(h.plan)
+	return f.Check(h.Plan)
 }
 
-// failure reports an error, with the device or the other node that it is of.
+// failure converts an error into a status report that names the device, file or donor at fault.
 func failure(err error) *pb.Observed {
 	// A path in the message may be no UTF-8, which no record takes.
 	o := &pb.Observed{State: pb.Observed_FAILED, Message: strings.ToValidUTF8(err.Error(), "\ufffd")}
 	if d, ok := errors.AsType[*deviceError](err); ok {
 		o.Device = string(d.device)
 	}
-	if _, ok := errors.AsType[*unlikeError](err); ok {
+	if _, ok := errors.AsType[*notInvariantError](err); ok {
 		o.Unlike = true
 	}
-	if f, ok := errors.AsType[*fileError](err); ok {
-		o.File = f.file
+	if f, ok := errors.AsType[*FileError](err); ok {
+		o.File = f.Mark
 	}
 	if n, ok := errors.AsType[*weights.NobodyError](err); ok {
 		o.File = store.CopiedFile(n.Model)
@@ -400,44 +401,44 @@ func failure(err error) *pb.Observed {
 	return o
 }
 
-// begin says that a plan is being loaded; ctx is nil when it is not the
-// deployment's any more.
-func (f *follower) begin(parent context.Context, p *pb.Plan) (ctx context.Context, done func()) {
+// beginLoad registers the load of a plan, so that Update can cancel it. ctx is nil if the plan is
+// no longer current.
+func (f *Reconciler) beginLoad(parent context.Context, p *pb.Plan) (ctx context.Context, done func()) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	if !same(f.want[nameOf(p)], p) {
+	if !samePlan(f.want[NameOf(p)], p) {
 		return nil, nil
 	}
 	ctx, giveUp := context.WithCancelCause(parent)
-	f.loads, f.giveUp = p, giveUp
+	f.loading, f.cancelLoad = p, giveUp
 	return ctx, func() {
 		f.mu.Lock()
 		defer f.mu.Unlock()
-		f.loads, f.giveUp = nil, nil
+		f.loading, f.cancelLoad = nil, nil
 		giveUp(nil)
 	}
 }
 
-// mine lists the parts of a plan that are for this very process.
-func mine(p *pb.Plan, node, incarnation string) []store.Seat {
+// OwnSeats returns the device assignments of a plan that belong to this incarnation of the node.
+func OwnSeats(p *pb.Plan, node, incarnation string) []store.Seat {
 	return slices.DeleteFunc(store.Seats(p), func(s store.Seat) bool { return s.Node != node || s.Incarnation != incarnation })
 }
 
-func (h *held) close() {
-	for _, s := range h.stages {
+func (h *Deployment) close() {
+	for _, s := range h.Stages {
 		s.Close()
 	}
-	h.stages, h.indices = nil, nil // it may be loaded once more
+	h.Stages, h.Indices = nil, nil // it may be loaded once more
 }
 
-// observe writes what this node has of a deployment.
-func (a *Agent) observe(ctx context.Context, p *pb.Plan, o *pb.Observed) {
+// reportState records the state of a deployment on this node.
+func (a *Agent) reportState(ctx context.Context, p *pb.Plan, o *pb.Observed) {
 	o.Deployment, o.DeploymentId, o.Node, o.Epoch, o.Incarnation = p.Deployment, p.DeploymentId, a.ID(), p.Epoch, a.node.Incarnation()
 	if o.State == pb.Observed_READY {
 		o.AccountPeakBytes, o.HostPeakBytes = a.peaks(p)
 		o.LoadedFile, o.LoadedSums = a.reads.version(p)
 	}
-	key := store.ObservedKey(nameOf(p), a.ID())
+	key := store.ObservedKey(NameOf(p), a.ID())
 	var err error
 	if o.State == pb.Observed_READY && p.Relieves == 0 { // the next one is loaded meanwhile
 		err = store.SetLeased(a.lease, key, o)
@@ -449,13 +450,13 @@ func (a *Agent) observe(ctx context.Context, p *pb.Plan, o *pb.Observed) {
 	}
 }
 
-// peaks are the most that the devices of a plan's stages here have held, and
-// their host memory beside them.
+// peaks returns the sum of the peak memory of the plan's devices on this node, and the peak of
+// their host memory.
 func (a *Agent) peaks(p *pb.Plan) (devices, host uint64) {
 	seen := map[string]bool{}
-	for _, own := range mine(p, a.ID(), a.node.Incarnation()) {
-		for _, name := range devicesOf(own) {
-			u, err := a.unit(name)
+	for _, own := range OwnSeats(p, a.ID(), a.node.Incarnation()) {
+		for _, name := range DevicesOf(own) {
+			u, err := a.findDevice(name)
 			if err != nil || seen[name] {
 				continue
 			}
@@ -466,7 +467,7 @@ func (a *Agent) peaks(p *pb.Plan) (devices, host uint64) {
 			}
 			_, peak, _ := s.Account()
 			devices += uint64(peak)
-			if !u.device.Unified {
+			if !u.info.Unified {
 				_, peak, _ := s.HostAccount()
 				host = max(host, uint64(peak))
 			}
@@ -475,7 +476,7 @@ func (a *Agent) peaks(p *pb.Plan) (devices, host uint64) {
 	return devices, host
 }
 
-func (a *Agent) forget(ctx context.Context, deployment string) {
+func (a *Agent) withdrawState(ctx context.Context, deployment string) {
 	if err := store.DeleteLeased(ctx, a.lease, store.ObservedKey(deployment, a.ID())); err != nil && ctx.Err() == nil {
 		a.log.Warn("state not withdrawn", "deployment", deployment, "error", err)
 	}

@@ -23,7 +23,7 @@ import (
 
 // shelf has room for two plans; it writes down what happens.
 type shelf struct {
-	*follower
+	*Reconciler
 	room   int
 	stuck  map[string]bool // loads that go on until they are given up
 	broken error           // of every load
@@ -36,10 +36,10 @@ type freed func()
 func (f freed) Close() { f() }
 
 func newShelf(t *testing.T) *shelf {
-	d := &shelf{follower: newFollower(), room: 2, stuck: map[string]bool{}}
-	d.id, d.incarnation, d.log = "a", "i", slog.New(slog.DiscardHandler)
+	d := &shelf{Reconciler: newFollower(), room: 2, stuck: map[string]bool{}}
+	d.NodeID, d.Incarnation, d.Log = "a", "i", slog.New(slog.DiscardHandler)
 	name := func(p *pb.Plan) string { return fmt.Sprintf("%s@%d", p.Deployment, p.Epoch) }
-	d.load = func(ctx context.Context, h *held) error {
+	d.Load = func(ctx context.Context, h *Deployment) error {
 		if d.broken != nil {
 			return d.broken
 		}
@@ -47,26 +47,26 @@ func newShelf(t *testing.T) *shelf {
 			return fmt.Errorf("load: %w", engine.ErrNoMemory)
 		}
 		d.room--
-		h.stages = append(h.stages, freed(func() {
+		h.Stages = append(h.Stages, freed(func() {
 			d.room++
-			d.note("free", name(h.plan))
+			d.note("free", name(h.Plan))
 		}))
-		if d.stuck[h.plan.Deployment] {
-			d.note("stuck", name(h.plan))
+		if d.stuck[h.Plan.Deployment] {
+			d.note("stuck", name(h.Plan))
 			<-ctx.Done()
 			return context.Cause(ctx)
 		}
 		return nil
 	}
-	d.observe = func(_ context.Context, p *pb.Plan, o *pb.Observed) {
+	d.Report = func(_ context.Context, p *pb.Plan, o *pb.Observed) {
 		d.note(strings.ToLower(o.State.String()), name(p))
 	}
-	d.forget = func(_ context.Context, deployment string) { d.note("forget", deployment) }
+	d.Withdraw = func(_ context.Context, deployment string) { d.note("forget", deployment) }
 	ctx, cancel := context.WithCancel(t.Context())
 	ended := make(chan struct{})
 	go func() {
 		defer close(ended)
-		d.run(ctx)
+		d.Run(ctx)
 	}()
 	d.stop = func() { cancel(); <-ended }
 	return d
@@ -93,10 +93,10 @@ func (d *shelf) is(t *testing.T, want ...string) {
 	d.events = nil
 }
 
-func (d *shelf) put(e ...store.Entry[*pb.Plan]) { d.learn(store.Change[*pb.Plan]{Entries: e}) }
+func (d *shelf) put(e ...store.Entry[*pb.Plan]) { d.Update(store.Change[*pb.Plan]{Entries: e}) }
 
 func (d *shelf) remove(name string) {
-	d.learn(store.Change[*pb.Plan]{Deleted: []string{"/distorch/deployments/" + name + "/plan"}})
+	d.Update(store.Change[*pb.Plan]{Deleted: []string{"/distorch/deployments/" + name + "/plan"}})
 }
 
 func TestFollowerFreesBeforeItLoads(t *testing.T) {
@@ -112,7 +112,7 @@ func TestFollowerFreesBeforeItLoads(t *testing.T) {
 		d.is(t, "free b@1", "forget b", "ready c@1")
 		d.remove("a")
 		d.is(t, "free a@2", "forget a")
-		d.learn(store.Change[*pb.Plan]{Reset: true, Entries: []store.Entry[*pb.Plan]{plan("c", 1, true)}})
+		d.Update(store.Change[*pb.Plan]{Reset: true, Entries: []store.Entry[*pb.Plan]{plan("c", 1, true)}})
 		d.is(t)
 		d.stop()
 		d.is(t, "free c@1")
@@ -135,8 +135,8 @@ func TestFollowerGivesUpALoad(t *testing.T) {
 		d.is(t, "stuck a@3")
 		d.stop()
 		d.is(t, "free a@3", "free b@1")
-		if d.room != 2 || d.loads != nil {
-			t.Errorf("room for %d is left, %v is being loaded", d.room, d.loads)
+		if d.room != 2 || d.loading != nil {
+			t.Errorf("room for %d is left, %v is being loaded", d.room, d.loading)
 		}
 	})
 }
@@ -146,8 +146,8 @@ func TestFollowerWaitsForTheState(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		d := newShelf(t)
 		var cut atomic.Bool
-		load := d.load
-		d.load = func(ctx context.Context, h *held) error {
+		load := d.Load
+		d.Load = func(ctx context.Context, h *Deployment) error {
 			if err := load(ctx, h); err != nil || !cut.Load() {
 				return err
 			}
@@ -159,7 +159,7 @@ func TestFollowerWaitsForTheState(t *testing.T) {
 		d.put(plan("a", 2, true)) // it waits no longer than its plan is wanted
 		d.is(t, "forget a", "free a@2")
 		cut.Store(false)
-		<-time.After(askAgain)
+		<-time.After(storeRetryInterval)
 		d.is(t, "ready a@2")
 		d.stop()
 	})
@@ -227,11 +227,11 @@ func TestFollowerLoadsBeside(t *testing.T) {
 		d := newShelf(t)
 		busy := &atomic.Bool{}
 		busy.Store(true)
-		load := d.load
-		d.load = func(ctx context.Context, h *held) error {
+		load := d.Load
+		d.Load = func(ctx context.Context, h *Deployment) error {
 			err := load(ctx, h)
-			for i, s := range h.stages {
-				h.stages[i] = driven{freed: s.(freed), busy: busy}
+			for i, s := range h.Stages {
+				h.Stages[i] = driven{freed: s.(freed), busy: busy}
 			}
 			return err
 		}
@@ -244,16 +244,16 @@ func TestFollowerLoadsBeside(t *testing.T) {
 			return e
 		}
 		replace := func(epoch uint64) {
-			d.learn(store.Change[*pb.Plan]{Entries: []store.Entry[*pb.Plan]{next(epoch, false)}, Deleted: []string{"/distorch/deployments/a/next"}})
+			d.Update(store.Change[*pb.Plan]{Entries: []store.Entry[*pb.Plan]{next(epoch, false)}, Deleted: []string{"/distorch/deployments/a/next"}})
 		}
 		d.put(next(1, false), next(2, true))
 		d.is(t, "ready a@1", "ready a@2")
 		replace(2)
 		d.is(t, "ready a@2", "forget a~next")
-		<-time.After(2 * leaveEvery) // of the bubble
+		<-time.After(2 * drainInterval) // of the bubble
 		d.is(t)
 		busy.Store(false)
-		<-time.After(2 * leaveEvery)
+		<-time.After(2 * drainInterval)
 		d.is(t, "free a@1")
 		d.put(next(3, true))
 		d.is(t, "ready a@3")
@@ -265,7 +265,7 @@ func TestFollowerLoadsBeside(t *testing.T) {
 		d.broken = nil
 		d.remove("c")
 		told := 0
-		d.follower.room = func(context.Context) { told++ }
+		d.Reconciler.OnFreed = func(context.Context) { told++ }
 		d.put(plan("b", 1, true)) // has no room beside both
 		d.is(t, "forget c", "free a@2", "ready b@1")
 		if told != 1 {
@@ -276,11 +276,11 @@ func TestFollowerLoadsBeside(t *testing.T) {
 		d.put(away)
 		d.is(t, "forget a")
 		busy.Store(false)
-		<-time.After(2 * leaveEvery)
+		<-time.After(2 * drainInterval)
 		d.is(t, "free a@3")
 		d.put(next(5, false), next(6, true))
 		d.is(t, "ready a@5", "failed a@6")
-		d.learn(store.Change[*pb.Plan]{Deleted: []string{"/distorch/deployments/a/next"}})
+		d.Update(store.Change[*pb.Plan]{Deleted: []string{"/distorch/deployments/a/next"}})
 		d.is(t, "forget a~next")
 		d.stop()
 	})

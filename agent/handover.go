@@ -12,9 +12,9 @@ import (
 	"github.com/distorch/distorch/store"
 )
 
-// releaser is a hosted stage that can be given up without being freed.
+// releaser is a stage that can stop serving without being freed.
 type releaser interface {
-	hosted
+	Stage
 	Release() *stage.Stage
 }
 
@@ -38,15 +38,15 @@ func (r *retired) Close() {
 
 // retire stops serving the stages of a replaced plan and returns those that still hold
 // weights. h remains their owner. Stages that cannot be taken over are freed.
-func (h *held) retire() (stages []*stage.Stage) {
-	for i, s := range h.stages {
+func (h *Deployment) retire() (stages []*stage.Stage) {
+	for i, s := range h.Stages {
 		r := &retired{}
 		if from, ok := s.(releaser); ok {
 			r.stage = from.Release()
 		} else {
 			s.Close()
 		}
-		if h.stages[i] = r; r.stage != nil {
+		if h.Stages[i] = r; r.stage != nil {
 			stages = append(stages, r.stage)
 		}
 	}
@@ -55,65 +55,64 @@ func (h *held) retire() (stages []*stage.Stage) {
 
 // retireReplaced retires every held plan that is not the wanted one. The coordinator has
 // planned with their memory, so the next load must be able to evict them.
-func (f *follower) retireReplaced(want map[string]*pb.Plan) (stages []*stage.Stage) {
-	for _, name := range slices.Sorted(maps.Keys(f.held)) {
-		if h := f.held[name]; !same(want[name], h.plan) && !h.staysInRAM(want[name]) && !h.isResumedBy(want[name]) {
+func (f *Reconciler) retireReplaced(want map[string]*pb.Plan) (stages []*stage.Stage) {
+	for _, name := range slices.Sorted(maps.Keys(f.loaded)) {
+		if h := f.loaded[name]; !samePlan(want[name], h.Plan) && !h.staysInRAM(want[name]) && !h.isResumedBy(want[name]) {
 			stages = append(stages, h.retire()...)
 		}
 	}
 	return stages
 }
 
-// inheritance is what the load of one stage gets from replaced plans.
-type inheritance struct {
-	previous *stage.Stage   // see stage.Config.Previous; the load closes it
-	outgoing []*stage.Stage // see stage.Config.Outgoing
-	strict   bool           // see held.strict
+// Inheritance is what the load of one stage gets from replaced plans.
+type Inheritance struct {
+	Previous *stage.Stage   // see stage.Config.Previous; the load closes it
+	Outgoing []*stage.Stage // see stage.Config.Outgoing
+	Strict   bool           // see Deployment.strict
 }
 
-// inherit returns the inheritance of the stage with the given index, and removes its
-// previous stage from waiting.
-func (h *held) inherit(waiting handed, index int) inheritance {
-	in := inheritance{previous: waiting.take(index), outgoing: slices.Clone(h.outgoing), strict: h.strict}
+// Inherit returns the inheritance of the stage with the given index, and removes its previous
+// stage from waiting.
+func (h *Deployment) Inherit(waiting Handover, index int) Inheritance {
+	in := Inheritance{Previous: waiting.take(index), Outgoing: slices.Clone(h.outgoing), Strict: h.strict}
 	for _, i := range slices.Sorted(maps.Keys(waiting)) {
-		in.outgoing = append(in.outgoing, waiting[i])
+		in.Outgoing = append(in.Outgoing, waiting[i])
 	}
 	return in
 }
 
-// fileBytes name what a checkpoint holds.
-type fileBytes struct {
-	mark string // of the file's state
-	sums string // of its bytes, which other files may hold as well; empty: not known
+// Version identifies the bytes of a checkpoint.
+type Version struct {
+	Mark string // identifies the version of the file on disk
+	Sums string // identifies the content, which other files may share; empty if unknown
 }
 
-// same says whether two checkpoints are known to hold the same.
-func (b fileBytes) same(c fileBytes) bool {
-	return b.mark == c.mark || b.sums != "" && b.sums == c.sums
+// Same reports whether two checkpoints are known to have the same bytes.
+func (b Version) Same(c Version) bool {
+	return b.Mark == c.Mark || b.Sums != "" && b.Sums == c.Sums
 }
 
-// handed are stages of an earlier plan, by the stage of the new one that takes
-// them over.
-type handed map[int]*stage.Stage
+// Handover holds stages of the previous plan, by the index of the new stage that takes over their
+// weights.
+type Handover map[int]*stage.Stage
 
-// handOver ends what this node serves of the earlier plan. Each stage is kept for that
-// of the new plan which has most of its blocks on the same device, if it was read from the
-// same bytes; all others are freed.
-func (h *held) handOver(seats []store.Seat) handed {
-	out := handed{}
+// HandOver stops serving the previous plan. Each old stage goes to the new stage that shares the
+// most blocks with it on the same device, if both read the same bytes. The other stages are freed.
+func (h *Deployment) HandOver(seats []store.Seat) Handover {
+	out := Handover{}
 	if h.before == nil {
 		return out
 	}
-	was := h.before.indices
-	for k, s := range h.before.stages {
+	was := h.before.Indices
+	for k, s := range h.before.Stages {
 		best, most := -1, 0
 		r, ok := s.(releaser)
 		for _, to := range seats {
 			i := to.Index
-			if !ok || out[i] != nil || !h.before.bytes.same(h.bytes) || k >= len(was) {
+			if !ok || out[i] != nil || !h.before.Version.Same(h.Version) || k >= len(was) {
 				continue
 			}
-			if n := common(h.before.plan.Stages[was[k]], h.plan.Stages[i]); n > most {
+			if n := sharedBlocks(h.before.Plan.Stages[was[k]], h.Plan.Stages[i]); n > most {
 				best, most = i, n
 			}
 		}
@@ -125,28 +124,28 @@ func (h *held) handOver(seats []store.Seat) handed {
 			out[best] = st
 		}
 	}
-	h.before.stages = nil
+	h.before.Stages = nil
 	return out
 }
 
-// common is how many blocks two stages both have on the same device in the same form. One
-// that is shared has its weights in another.
-func common(a, b *pb.Stage) int {
+// sharedBlocks counts the blocks that two stages hold on the same device in the same form.
+// Sequence-parallel and tensor-parallel stages share none.
+func sharedBlocks(a, b *pb.Stage) int {
 	if len(a.Members)+len(b.Members)+len(a.Ranks)+len(b.Ranks) > 0 || a.Device != b.Device || a.Stored != b.Stored || a.Storage != b.Storage || a.Compute != b.Compute {
 		return 0
 	}
 	return int(min(a.FirstBlock+a.Blocks, b.FirstBlock+b.Blocks)) - int(max(a.FirstBlock, b.FirstBlock))
 }
 
-// take gives a stage to whoever closes it; nil for none.
-func (h handed) take(index int) *stage.Stage {
+// take removes and returns a stage, which the caller must close. It returns nil if there is none.
+func (h Handover) take(index int) *stage.Stage {
 	st := h[index]
 	delete(h, index)
 	return st
 }
 
-// close frees what nobody took.
-func (h handed) close() {
+// Close frees the stages that were not taken over.
+func (h Handover) Close() {
 	for _, st := range h {
 		st.Close()
 	}

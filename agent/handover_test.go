@@ -22,19 +22,19 @@ func (kept) Release() *stage.Stage { return &stage.Stage{} }
 func TestHandOver(t *testing.T) {
 	p := &pb.Plan{Stages: []*pb.Stage{{Device: "cpu", Blocks: 8}}}
 	for name, tc := range map[string]struct {
-		was, is fileBytes
+		was, is Version
 		kept    bool
 	}{
-		"the same file":              {fileBytes{"1", ""}, fileBytes{"1", "s"}, true},
-		"a copy that is whole":       {fileBytes{"sums s", "s"}, fileBytes{"2", "s"}, true},
-		"a file that was changed":    {fileBytes{"1", "s"}, fileBytes{"2", "t"}, false},
-		"a file that is not read":    {fileBytes{"1", ""}, fileBytes{"2", ""}, false},
-		"a copy of another content":  {fileBytes{"sums s", "s"}, fileBytes{"sums t", "t"}, false},
-		"a copy and an unknown file": {fileBytes{"sums s", "s"}, fileBytes{"2", ""}, false},
+		"the same file":              {Version{"1", ""}, Version{"1", "s"}, true},
+		"a copy that is whole":       {Version{"sums s", "s"}, Version{"2", "s"}, true},
+		"a file that was changed":    {Version{"1", "s"}, Version{"2", "t"}, false},
+		"a file that is not read":    {Version{"1", ""}, Version{"2", ""}, false},
+		"a copy of another content":  {Version{"sums s", "s"}, Version{"sums t", "t"}, false},
+		"a copy and an unknown file": {Version{"sums s", "s"}, Version{"2", ""}, false},
 	} {
 		closed := false
-		before := &held{plan: p, bytes: tc.was, indices: []int{0}, stages: []hosted{kept{func() { closed = true }}}}
-		got := (&held{plan: p, bytes: tc.is, before: before}).handOver([]store.Seat{{Stage: p.Stages[0]}})
+		before := &Deployment{Plan: p, Version: tc.was, Indices: []int{0}, Stages: []Stage{kept{func() { closed = true }}}}
+		got := (&Deployment{Plan: p, Version: tc.is, before: before}).HandOver([]store.Seat{{Stage: p.Stages[0]}})
 		if (got[0] != nil) != tc.kept || closed == tc.kept {
 			t.Errorf("%s: handed over: %v, freed: %v", name, got[0] != nil, closed)
 		}
@@ -46,21 +46,21 @@ func TestFollowerOffersReplacedStagesForEviction(t *testing.T) {
 	f := newFollower()
 	stageOf := func(name string) *stage.Stage {
 		st := &stage.Stage{}
-		f.held[name] = &held{plan: &pb.Plan{Deployment: name, Epoch: 1}, stages: []hosted{&retired{st}}}
+		f.loaded[name] = &Deployment{Plan: &pb.Plan{Deployment: name, Epoch: 1}, Stages: []Stage{&retired{st}}}
 		return st
 	}
 	replaced := stageOf("replaced")
 	stageOf("unchanged")
 	sharedClosed := false
-	f.held["shared"] = &held{plan: &pb.Plan{Epoch: 1}, stages: []hosted{freed(func() { sharedClosed = true })}}
+	f.loaded["shared"] = &Deployment{Plan: &pb.Plan{Epoch: 1}, Stages: []Stage{freed(func() { sharedClosed = true })}}
 	outgoing := f.retireReplaced(map[string]*pb.Plan{"replaced": {Epoch: 2}, "shared": {Epoch: 2}, "unchanged": {Epoch: 1}})
 	if len(outgoing) != 1 || outgoing[0] != replaced || !sharedClosed {
 		t.Fatalf("%d stages are outgoing, shared stage closed: %v; want only the replaced stage, and true", len(outgoing), sharedClosed)
 	}
 
 	own, sibling := &stage.Stage{}, &stage.Stage{}
-	got := (&held{outgoing: outgoing}).inherit(handed{0: own, 1: sibling}, 0)
-	if got.previous != own || !slices.Equal(got.outgoing, []*stage.Stage{replaced, sibling}) {
+	got := (&Deployment{outgoing: outgoing}).Inherit(Handover{0: own, 1: sibling}, 0)
+	if got.Previous != own || !slices.Equal(got.Outgoing, []*stage.Stage{replaced, sibling}) {
 		t.Errorf("stage 0 inherits %+v, want its own previous stage and the two others as outgoing", got)
 	}
 }

@@ -24,8 +24,8 @@ import (
 	"github.com/distorch/distorch/transport/node"
 )
 
-// hashProgressEvery is how often an operator is told how far a file is.
-const hashProgressEvery = 200 * time.Millisecond
+// progressInterval is the time between progress messages while files are hashed or copied.
+const progressInterval = 200 * time.Millisecond
 
 // Hash reads this node's files of a model whole for a coordinator, whatever is
 // known of them, and renews its record before it ends.
@@ -39,14 +39,14 @@ func (s *nodeService) Hash(req *pb.HashRequest, stream grpc.ServerStreamingServe
 		return status.Errorf(codes.PermissionDenied, "a node reads its files for a coordinator, not for %s with the role %s", caller, role)
 	}
 	a := s.agent
-	if err := a.look(ctx, time.Now()); err != nil {
+	if err := a.rescan(ctx, time.Now()); err != nil {
 		a.log.Warn("folders not looked through", "error", err)
 	}
-	files := a.copies.of(apart(a.folders.Listing().Models()[req.GetModel()]))
+	files := a.copies.statesOf(distinctFiles(a.folders.Listing().Models()[req.GetModel()]))
 	if len(files) == 0 {
 		return status.Errorf(codes.NotFound, "no file of model %.80q is in the folders of node %s any more", req.GetModel(), a.cfg.Credentials.Self().Name)
 	}
-	defer a.copies.hold()()
+	defer a.copies.pause()()
 	p := &pb.HashProgress{Model: req.GetModel(), Node: a.cfg.Credentials.Self().Name, Path: naming.Printable(files[0].path)}
 	for _, f := range files {
 		p.TotalBytes += uint64(f.stamp.Bytes())
@@ -54,7 +54,7 @@ func (s *nodeService) Hash(req *pb.HashRequest, stream grpc.ServerStreamingServe
 	news := make(chan int64, 1)
 	done := make(chan error, 1)
 	go func() {
-		id, err := a.copies.readAll(ctx, files, latest(news))
+		id, err := a.copies.hashAll(ctx, files, throttledProgress(news))
 		p.Content = id // which nobody reads before done
 		done <- err
 	}()
@@ -75,16 +75,16 @@ func (s *nodeService) Hash(req *pb.HashRequest, stream grpc.ServerStreamingServe
 				p.HashedBytes = p.TotalBytes
 			}
 			if _, changed := errors.AsType[*checkpoint.ChangedError](err); changed {
-				_ = a.look(ctx, time.Now()) // the next one says what is wrong
+				_ = a.rescan(ctx, time.Now()) // the next one says what is wrong
 			}
-			a.tellCopies(ctx, req.GetModel())
+			a.announceHashes(ctx, req.GetModel())
 			return stream.Send(p)
 		}
 	}
 }
 
-// apart leaves out further links to a file.
-func apart(files []catalog.Entry) (out []catalog.Entry) {
+// distinctFiles removes entries that are further links to the same file.
+func distinctFiles(files []catalog.Entry) (out []catalog.Entry) {
 	for _, e := range files {
 		if !slices.ContainsFunc(out, func(o catalog.Entry) bool { return o.Real == e.Real }) {
 			out = append(out, e)
@@ -93,12 +93,11 @@ func apart(files []catalog.Entry) (out []catalog.Entry) {
 	return out
 }
 
-// readAll reads files one after another. The content is the first one's; the error
-// is of all that could not be read.
-func (c *copies) readAll(ctx context.Context, files []*copyState, progress func(done, total int64)) (id string, err error) {
+// hashAll hashes files in turn. It returns the content id of the first file and the errors of all.
+func (c *hashIndex) hashAll(ctx context.Context, files []*fileState, progress func(done, total int64)) (id string, err error) {
 	before, errs := int64(0), []error{}
 	for i, f := range files {
-		known, err := c.read(ctx, f, content.Options{Progress: func(done, total int64) { progress(before+done, total) }})
+		known, err := c.hashFile(ctx, f, content.Options{Progress: func(done, total int64) { progress(before+done, total) }})
 		if err != nil {
 			errs = append(errs, err)
 		} else if i == 0 {
@@ -112,11 +111,12 @@ func (c *copies) readAll(ctx context.Context, files []*copyState, progress func(
 	return id, errors.Join(errs...)
 }
 
-// latest hands on how far a file is, now and then, and never waits.
-func latest(news chan<- int64) func(done, total int64) {
+// throttledProgress returns a progress callback that sends at most once per progressInterval and
+// never blocks.
+func throttledProgress(news chan<- int64) func(done, total int64) {
 	last := time.Now()
 	return func(done, _ int64) {
-		if time.Since(last) < hashProgressEvery {
+		if time.Since(last) < progressInterval {
 			return
 		}
 		select {

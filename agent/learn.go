@@ -28,56 +28,56 @@ import (
 	"github.com/distorch/distorch/store"
 )
 
-// subject is what a lesson is about: a dtype, and activations of like size.
-type subject struct {
+// workloadClass groups forwards by dtype and activation size.
+type workloadClass struct {
 	dtype tensor.DType
 	class int // a power of four, in elements
 }
 
-func subjectOf(d tensor.DType, elements uint64) subject {
-	return subject{d, (bits.Len64(max(elements, 1)) - 1) / 2}
+func classOf(d tensor.DType, elements uint64) workloadClass {
+	return workloadClass{d, (bits.Len64(max(elements, 1)) - 1) / 2}
 }
 
-// lesson is what was learned of a subject.
-type lesson struct {
-	state    feedback.State
-	elements uint64  // of the last forward
-	told     float64 // what the cluster knows; 0: nothing
-	event    string  // that no run's end has told yet
+// correction is the measured ratio of actual to forecast time for one workload class.
+type correction struct {
+	state     feedback.State
+	elements  uint64  // of the last forward
+	published float64 // the factor in the node's record; 0 for none
+	event     string  // a message to report at the end of the next run
 }
 
-// learner holds forwards against forecasts. Its methods are called from the
-// stages' loops; none waits.
+// learner compares the duration of forwards with their forecasts and derives correction factors.
+// Its methods never block, because the stages' loops call them.
 type learner struct {
 	name string // "node a, cpu"
 	log  *slog.Logger
 	now  func() time.Time
 
-	mu      sync.Mutex
-	current *calibration.Calibration
-	older   map[string]*calibration.Calibration // by id, that plans of this process were made with
-	lessons map[subject]*lesson
-	toldAt  time.Time     // when the cluster was told last
-	again   bool          // the device is to be measured
-	kept    bool          // all lessons are on the disk
-	wake    chan struct{} // holds a token when there may be something to do
+	mu          sync.Mutex
+	current     *calibration.Calibration
+	older       map[string]*calibration.Calibration // by id; plans may refer to any calibration of this process
+	corrections map[workloadClass]*correction
+	publishedAt time.Time     // when the factors were last published
+	stale       bool          // the device needs a new calibration
+	saved       bool          // all corrections are on disk
+	wake        chan struct{} // holds a token when there may be work
 }
 
 func newLearner(name string, log *slog.Logger, c *calibration.Calibration, lessons []calibration.Lesson) *learner {
 	l := &learner{
 		name: name, log: log, now: time.Now, current: c, older: map[string]*calibration.Calibration{c.ID(): c},
-		lessons: map[subject]*lesson{}, kept: true, wake: make(chan struct{}, 1),
+		corrections: map[workloadClass]*correction{}, saved: true, wake: make(chan struct{}, 1),
 	}
 	for _, x := range lessons {
 		if d, err := tensor.ParseDType(x.DType); err == nil {
-			l.lessons[subjectOf(d, x.Elements)] = &lesson{state: x.State(), elements: x.Elements, told: x.Told}
+			l.corrections[classOf(d, x.Elements)] = &correction{state: x.State(), elements: x.Elements, published: x.Told}
 		}
 	}
 	return l
 }
 
-// taught takes one forward.
-func (l *learner) taught(f serve.Forward) {
+// observe adds the duration of one forward.
+func (l *learner) observe(f serve.Forward) {
 	d, err := tensor.ParseDType(strings.ToUpper(f.Plan.Dtype))
 	if err != nil || f.Plan.Stages[f.Stage].GetCompute() != "" {
 		return // other rates than the dtype's own
@@ -99,28 +99,28 @@ func (l *learner) taught(f serve.Forward) {
 		}
 		forecast *= calibration.Change(old, l.current, d, float64(f.Elements))
 	}
-	key := subjectOf(d, f.Elements)
-	x := l.lessons[key]
+	key := classOf(d, f.Elements)
+	x := l.corrections[key]
 	if x == nil {
-		if len(l.lessons) >= calibration.MaxLessons {
+		if len(l.corrections) >= calibration.MaxLessons {
 			return
 		}
-		x = &lesson{}
-		l.lessons[key] = x
+		x = &correction{}
+		l.corrections[key] = x
 	}
-	x.elements, l.kept = f.Elements, false
+	x.elements, l.saved = f.Elements, false
 	var e *feedback.Event
 	if x.state, e = feedback.Step(x.state, forecast, f.Compute.Seconds()); e != nil {
 		x.event = l.name + ": " + e.String()
 		l.log.Warn("device is not as fast as it was measured, measuring again when it is idle", "what", x.event, "dtype", d, "elements", f.Elements)
-		l.again = true
+		l.stale = true
 	}
-	if l.again || l.due(x) == 0 {
-		l.poke()
+	if l.stale || l.due(x) == 0 {
+		l.signal()
 	}
 }
 
-func (l *learner) poke() {
+func (l *learner) signal() {
 	select {
 	case l.wake <- struct{}{}:
 	default:
@@ -130,19 +130,19 @@ func (l *learner) poke() {
 // forever is longer than any wait.
 const forever = time.Duration(math.MaxInt64)
 
-// due is how long a lesson has to wait until the cluster is told.
-func (l *learner) due(x *lesson) time.Duration {
-	if !x.state.Settled() || !feedback.Publish(x.told, x.state.Factor(), forever) {
+// due returns the time until a correction should be published.
+func (l *learner) due(x *correction) time.Duration {
+	if !x.state.Settled() || !feedback.Publish(x.published, x.state.Factor(), forever) {
 		return forever
 	}
-	if l.toldAt.IsZero() {
+	if l.publishedAt.IsZero() {
 		return 0
 	}
-	return max(0, feedback.Least-l.now().Sub(l.toldAt))
+	return max(0, feedback.Least-l.now().Sub(l.publishedAt))
 }
 
-// feedback is what a run's end tells of forwards of one dtype and size; events
-// are told once.
+// feedback returns the correction that is reported at the end of a run. Each event is returned
+// once.
 func (l *learner) feedback(dtype string, elements uint64) *pb.Feedback {
 	d, err := tensor.ParseDType(strings.ToUpper(dtype))
 	if err != nil {
@@ -150,155 +150,156 @@ func (l *learner) feedback(dtype string, elements uint64) *pb.Feedback {
 	}
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	key := subjectOf(d, elements)
-	x := l.lessons[key]
+	key := classOf(d, elements)
+	x := l.corrections[key]
 	if x == nil || !x.state.Settled() && x.event == "" {
 		return nil
 	}
-	f := message(key, x)
+	f := toProto(key, x)
 	f.Ratio, f.Event, x.event = x.state.Ratio, x.event, ""
 	return f
 }
 
-// message is a lesson with the ratio that the cluster knows.
-func message(key subject, x *lesson) *pb.Feedback {
+// toProto converts a correction, using its published ratio.
+func toProto(key workloadClass, x *correction) *pb.Feedback {
 	base := x.state.Base
 	if base == 0 {
 		base = 1
 	}
-	return &pb.Feedback{Dtype: lower(key.dtype), Elements: x.elements, Ratio: x.told, Samples: x.state.Samples, Base: base}
+	return &pb.Feedback{Dtype: lower(key.dtype), Elements: x.elements, Ratio: x.published, Samples: x.state.Samples, Base: base}
 }
 
-// sorted are the subjects in order. It needs l.mu.
-func (l *learner) sorted() []subject {
-	return slices.SortedFunc(maps.Keys(l.lessons), func(a, b subject) int {
+// sorted returns the workload classes in order. The caller holds l.mu.
+func (l *learner) sorted() []workloadClass {
+	return slices.SortedFunc(maps.Keys(l.corrections), func(a, b workloadClass) int {
 		return cmp.Or(cmp.Compare(a.dtype, b.dtype), cmp.Compare(a.class, b.class))
 	})
 }
 
-// tell is what the cluster is to know of all lessons now, or how long to wait
-// for it; what forever, until something is learned.
-func (l *learner) tell() (news []*pb.Feedback, wait time.Duration) {
+// takeDue returns all corrections if one is due, and marks them as published. Otherwise it returns
+// the time to wait, which may be forever.
+func (l *learner) takeDue() (news []*pb.Feedback, wait time.Duration) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	wait = forever
-	for _, x := range l.lessons {
+	for _, x := range l.corrections {
 		wait = min(wait, l.due(x))
 	}
 	if wait > 0 {
 		return nil, wait
 	}
-	l.toldAt = l.now()
-	for _, x := range l.lessons {
+	l.publishedAt = l.now()
+	for _, x := range l.corrections {
 		if x.state.Settled() {
-			x.told = x.state.Factor()
+			x.published = x.state.Factor()
 		}
 	}
-	return l.known(), 0
+	return l.publishedLocked(), 0
 }
 
-// known is what the cluster has been told. It needs l.mu.
-func (l *learner) known() []*pb.Feedback {
+// publishedLocked returns the published corrections. The caller holds l.mu.
+func (l *learner) publishedLocked() []*pb.Feedback {
 	var out []*pb.Feedback
 	for _, key := range l.sorted() {
-		if x := l.lessons[key]; x.told > 0 {
-			out = append(out, message(key, x))
+		if x := l.corrections[key]; x.published > 0 {
+			out = append(out, toProto(key, x))
 		}
 	}
 	return out
 }
 
-// told is what the cluster has been told.
-func (l *learner) told() []*pb.Feedback {
+// published returns the published corrections.
+func (l *learner) published() []*pb.Feedback {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	return l.known()
+	return l.publishedLocked()
 }
 
-// latest is the calibration that counts.
+// latest returns the current calibration.
 func (l *learner) latest() *calibration.Calibration {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return l.current
 }
 
-// wanted says whether the device is to be measured again.
-func (l *learner) wanted() (*calibration.Calibration, bool) {
+// needsCalibration returns the current calibration and whether the device should be measured
+// again.
+func (l *learner) needsCalibration() (*calibration.Calibration, bool) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	return l.current, l.again
+	return l.current, l.stale
 }
 
-// drop gives the wish to measure up: what was learned corrects forecasts.
-func (l *learner) drop() {
+// skipCalibration abandons a pending calibration. The correction factors apply instead.
+func (l *learner) skipCalibration() {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	l.again = false
+	l.stale = false
 }
 
-// measured takes a newer calibration and says what the cluster is to know.
-func (l *learner) measured(c *calibration.Calibration) []*pb.Feedback {
+// setCalibration switches to a newer calibration and returns the corrections to publish.
+func (l *learner) setCalibration(c *calibration.Calibration) []*pb.Feedback {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	l.again, l.kept = false, false
+	l.stale, l.saved = false, false
 	for _, key := range l.sorted() {
-		x := l.lessons[key]
+		x := l.corrections[key]
 		change := calibration.Change(l.current, c, key.dtype, float64(x.elements))
-		tell := x.told > 0 || x.state.Settled()
+		tell := x.published > 0 || x.state.Settled()
 		if x.state = feedback.Measured(x.state, change); tell {
-			x.told = min(max(x.state.Ratio, 1/feedback.MaxFactor), feedback.MaxFactor)
+			x.published = min(max(x.state.Ratio, 1/feedback.MaxFactor), feedback.MaxFactor)
 		}
-		l.log.Info("device measured again", "dtype", key.dtype, "elements", x.elements, "times_slower", change, "left_to_correct", x.told)
+		l.log.Info("device measured again", "dtype", key.dtype, "elements", x.elements, "times_slower", change, "left_to_correct", x.published)
 	}
-	l.current, l.older[c.ID()], l.toldAt = c, c, l.now()
-	return l.known()
+	l.current, l.older[c.ID()], l.publishedAt = c, c, l.now()
+	return l.publishedLocked()
 }
 
-// unkept are the lessons if they have changed since they were asked for last.
-func (l *learner) unkept() (*calibration.Calibration, []calibration.Lesson) {
+// takeUnsaved returns the corrections if they have changed since the last call, and otherwise nil.
+func (l *learner) takeUnsaved() (*calibration.Calibration, []calibration.Lesson) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	if l.kept {
+	if l.saved {
 		return nil, nil
 	}
-	l.kept = true
+	l.saved = true
 	out := []calibration.Lesson{}
 	for _, key := range l.sorted() {
-		x := l.lessons[key]
+		x := l.corrections[key]
 		if s := x.state; s.Ratio > 0 {
 			out = append(out, calibration.Lesson{
-				DType: key.dtype.String(), Elements: x.elements, Ratio: s.Ratio, Samples: s.Samples, Base: s.Base, Again: s.Again, Told: x.told,
+				DType: key.dtype.String(), Elements: x.elements, Ratio: s.Ratio, Samples: s.Samples, Base: s.Base, Again: s.Again, Told: x.published,
 			})
 		}
 	}
 	return l.current, out
 }
 
-// taught holds a forward against the forecast of the device that ran it.
-func (a *Agent) taught(f serve.Forward) {
-	if u, err := a.unit(cmp.Or(f.Member.GetDevice(), f.Plan.Stages[f.Stage].Device)); err == nil {
-		u.learner.taught(f)
+// Observe compares a forward's duration with the forecast for its device.
+func (a *Agent) Observe(f serve.Forward) {
+	if u, err := a.findDevice(cmp.Or(f.Member.GetDevice(), f.Plan.Stages[f.Stage].Device)); err == nil {
+		u.learner.observe(f)
 	}
 }
 
-// feedback is what a run's end tells of a device.
-func (a *Agent) feedback(device, dtype string, elements uint64) *pb.Feedback {
-	u, err := a.unit(device)
+// Feedback returns a device's correction for the report at the end of a run, or nil.
+func (a *Agent) Feedback(device, dtype string, elements uint64) *pb.Feedback {
+	u, err := a.findDevice(device)
 	if err != nil {
 		return nil
 	}
 	return u.learner.feedback(dtype, elements)
 }
 
-// learn acts on what a device's forwards teach, until ctx ends. A device that is to be measured
-// again waits until no run is open and nothing loads; the cluster is told meanwhile.
-func (a *Agent) learn(ctx context.Context, u *unit) error {
-	defer a.keepLessons(u)
+// learnDevice publishes a device's correction factors until ctx ends. If the calibration is off,
+// it recalibrates once no run is open and no stage is loading.
+func (a *Agent) learnDevice(ctx context.Context, u *localDevice) error {
+	defer a.saveCorrections(u)
 	for {
-		news, wait := u.learner.tell()
+		news, wait := u.learner.takeDue()
 		if wait == 0 {
 			a.publishDevice(ctx, u, func(d *pb.Device) { d.Feedback = news })
-			a.keepLessons(u)
+			a.saveCorrections(u)
 			continue
 		}
 		var timer, rest <-chan time.Time
@@ -306,10 +307,10 @@ func (a *Agent) learn(ctx context.Context, u *unit) error {
 			timer = time.After(wait)
 		}
 		var changed <-chan struct{}
-		if _, again := u.learner.wanted(); again {
+		if _, again := u.learner.needsCalibration(); again {
 			var idle bool
 			if idle, changed = a.serve.Idle(); idle {
-				rest = time.After(quiet)
+				rest = time.After(idleDelay)
 			}
 		}
 		select {
@@ -317,26 +318,26 @@ func (a *Agent) learn(ctx context.Context, u *unit) error {
 		case <-timer:
 		case <-changed:
 		case <-rest:
-			a.measureAgain(ctx, u, changed)
+			a.recalibrate(ctx, u, changed)
 		case <-ctx.Done():
 			return nil
 		}
 	}
 }
 
-// publish changes the node's record, and says whether etcd has it. If not, it is
-// written with the next change, or the next lease.
+// publish changes the node's record and reports whether etcd accepted it. After a failure the
+// record is written with the next change or the next lease.
 func (a *Agent) publish(ctx context.Context, change func(*pb.NodeRecord)) (done bool) {
 	a.recordMu.Lock()
 	defer a.recordMu.Unlock()
 	next := proto.CloneOf(a.record)
 	change(next)
-	if proto.Equal(next, a.record) && !a.behind {
+	if proto.Equal(next, a.record) && !a.recordDirty {
 		return true
 	}
 	a.record = next
 	err := store.PutLeased(ctx, a.lease, store.NodeKey(a.ID()), next)
-	a.behind = err != nil
+	a.recordDirty = err != nil
 	if err != nil && ctx.Err() == nil {
 		a.log.Warn("node's record not renewed", "error", err)
 	}
@@ -344,18 +345,18 @@ func (a *Agent) publish(ctx context.Context, change func(*pb.NodeRecord)) (done 
 }
 
 // publishDevice changes a device in the node's record, if it is there.
-func (a *Agent) publishDevice(ctx context.Context, u *unit, change func(*pb.Device)) {
+func (a *Agent) publishDevice(ctx context.Context, u *localDevice, change func(*pb.Device)) {
 	a.publish(ctx, func(r *pb.NodeRecord) {
 		for _, d := range r.Devices {
-			if d.Name == string(u.device.ID) {
+			if d.Name == string(u.info.ID) {
 				change(d)
 			}
 		}
 	})
 }
 
-func (a *Agent) keepLessons(u *unit) {
-	c, lessons := u.learner.unkept()
+func (a *Agent) saveCorrections(u *localDevice) {
+	c, lessons := u.learner.takeUnsaved()
 	if c == nil {
 		return
 	}
@@ -364,33 +365,33 @@ func (a *Agent) keepLessons(u *unit) {
 	}
 }
 
-// quiet is how long the device is left alone after its last run: another one
-// often follows.
-const quiet = time.Second
+// idleDelay is the pause between the last run and a recalibration, because another run often
+// follows.
+const idleDelay = time.Second
 
-// errNeeded ends a measuring for which there is no time.
-var errNeeded = errors.New("the device is needed")
+// errPreempted cancels a calibration when a run or a load needs the device.
+var errPreempted = errors.New("the device is needed")
 
-// measureAgain measures an idle device. A run that begins ends it; it is made up for afterwards.
-func (a *Agent) measureAgain(ctx context.Context, u *unit, needed <-chan struct{}) {
+// recalibrate measures an idle device. A new run cancels the measurement, which is repeated later.
+func (a *Agent) recalibrate(ctx context.Context, u *localDevice, needed <-chan struct{}) {
 	err := a.measureUntil(ctx, u, needed)
-	if err != nil && !errors.Is(err, errNeeded) && ctx.Err() == nil {
-		u.learner.drop()
-		a.lose(string(u.device.ID), err)
-		a.log.Warn("device not measured again; forecasts are corrected instead", "device", string(u.device.ID), "error", err)
+	if err != nil && !errors.Is(err, errPreempted) && ctx.Err() == nil {
+		u.learner.skipCalibration()
+		a.handleFailure(string(u.info.ID), err)
+		a.log.Warn("device not measured again; forecasts are corrected instead", "device", string(u.info.ID), "error", err)
 	}
 }
 
-// measured returns when no measuring has the devices' memory any more. Whoever needs it
-// has occupied the node before, which ends what is under way.
-func (a *Agent) measured() {
+// Wait blocks until no calibration holds device memory. The caller must first mark the node as
+// busy, which cancels a running calibration.
+func (a *Agent) Wait() {
 	a.measuring.Lock()
 	a.measuring.Unlock() //nolint:staticcheck // whoever has it is waited for
 }
 
-// roomToMeasure keeps the memory of measuring's programs from the stages of a session, and
-// out of their peaks.
-func (a *Agent) roomToMeasure(u *unit, s engine.Session) (release func(), err error) {
+// reserveMemory reserves the benchmark's memory in the stages' session, without counting it in
+// their peaks.
+func (a *Agent) reserveMemory(u *localDevice, s engine.Session) (release func(), err error) {
 	var undo []func()
 	release = func() {
 		for _, f := range slices.Backward(undo) {
@@ -399,7 +400,7 @@ func (a *Agent) roomToMeasure(u *unit, s engine.Session) (release func(), err er
 	}
 	if a.cfg.Host != nil {
 		undo = append(undo, a.cfg.Host.PausePeak())
-		if u.device.Unified { // the programs take from that account themselves
+		if u.info.Unified { // the programs take from that account themselves
 			return release, nil
 		}
 	}
@@ -415,20 +416,20 @@ func (a *Agent) roomToMeasure(u *unit, s engine.Session) (release func(), err er
 	return release, nil
 }
 
-func (a *Agent) measureUntil(ctx context.Context, u *unit, needed <-chan struct{}) error {
+func (a *Agent) measureUntil(ctx context.Context, u *localDevice, needed <-chan struct{}) error {
 	a.measuring.Lock()
 	defer a.measuring.Unlock()
 	select {
 	case <-needed: // while it waited
-		return errNeeded
+		return errPreempted
 	default:
 	}
-	defer a.copies.hold()() // reading files takes the memory's bandwidth
+	defer a.copies.pause()() // reading files takes the memory's bandwidth
 	s, err := u.open()
 	if err != nil {
 		return err
 	}
-	release, err := a.roomToMeasure(u, s)
+	release, err := a.reserveMemory(u, s)
 	if err != nil {
 		return err
 	}
@@ -441,11 +442,11 @@ func (a *Agent) measureUntil(ctx context.Context, u *unit, needed <-chan struct{
 	wg.Go(func() {
 		select {
 		case <-needed:
-			end(errNeeded)
+			end(errPreempted)
 		case <-mctx.Done():
 		}
 	})
-	rates, err := a.rates(mctx, u)
+	rates, err := a.runBenchmark(mctx, u)
 	if err != nil {
 		return err
 	}
@@ -454,12 +455,12 @@ func (a *Agent) measureUntil(ctx context.Context, u *unit, needed <-chan struct{
 	if err := c.Check(); err != nil {
 		return err
 	}
-	a.keep(c)
-	news := u.learner.measured(c)
+	a.saveCalibration(c)
+	news := u.learner.setCalibration(c)
 	a.publishDevice(ctx, u, func(d *pb.Device) {
-		rated(d, c)
+		setRates(d, c)
 		d.Feedback = news
 	})
-	a.keepLessons(u)
+	a.saveCorrections(u)
 	return nil
 }

@@ -46,34 +46,34 @@ func TestLearnerTells(t *testing.T) {
 	c, now := calibrated(1e9), time.Unix(1000, 0)
 	l := newLearner("node a, cpu", slog.New(slog.DiscardHandler), c, nil)
 	l.now = func() time.Time { return now }
-	if news, wait := l.tell(); news != nil || wait != forever {
+	if news, wait := l.takeDue(); news != nil || wait != forever {
 		t.Fatalf("nothing was learned, and it tells %v in %v", news, wait)
 	}
-	times(9, func() { l.taught(took(c, 1<<20, 1.1, 0)) })
-	if news, wait := l.tell(); news != nil || wait != forever || l.feedback("bf16", 1<<20) != nil {
+	times(9, func() { l.observe(took(c, 1<<20, 1.1, 0)) })
+	if news, wait := l.takeDue(); news != nil || wait != forever || l.feedback("bf16", 1<<20) != nil {
 		t.Fatalf("nine forwards tell %v in %v", news, wait)
 	}
-	l.taught(took(c, 1<<20, 1.1, 0))
-	news, wait := l.tell()
+	l.observe(took(c, 1<<20, 1.1, 0))
+	news, wait := l.takeDue()
 	if wait != 0 || len(news) != 1 || news[0].Dtype != "bf16" || news[0].Elements != 1<<20 || !near(news[0].Ratio, 1.1) {
 		t.Fatalf("ten forwards tell %v in %v", news, wait)
 	}
 	// The forecast of a plan that was corrected is taken back to the model's.
-	times(50, func() { l.taught(took(c, 1<<20, 1.1, 1.1)) })
-	if news, wait := l.tell(); wait != forever {
+	times(50, func() { l.observe(took(c, 1<<20, 1.1, 1.1)) })
+	if news, wait := l.takeDue(); wait != forever {
 		t.Errorf("the same again tells %v in %v", news, wait)
 	}
 	now = now.Add(20 * time.Second)
-	times(10, func() { l.taught(took(c, 1<<26, 0.9, 0)) })
-	if news, wait := l.tell(); news != nil || wait != 40*time.Second {
+	times(10, func() { l.observe(took(c, 1<<26, 0.9, 0)) })
+	if news, wait := l.takeDue(); news != nil || wait != 40*time.Second {
 		t.Errorf("20 s later it tells %v in %v", news, wait)
 	}
 	now = now.Add(40 * time.Second)
-	news, _ = l.tell()
+	news, _ = l.takeDue()
 	if len(news) != 2 || !near(news[0].Ratio, 1.1) || !near(news[1].Ratio, 0.9) {
 		t.Errorf("a minute later it tells %v", news)
 	}
-	if _, again := l.wanted(); again {
+	if _, again := l.needsCalibration(); again {
 		t.Error("it wants to measure")
 	}
 	f := l.feedback("bf16", 1<<26)
@@ -85,22 +85,22 @@ func TestLearnerTells(t *testing.T) {
 func TestLearnerMeasures(t *testing.T) {
 	fast, slow := calibrated(2e9), calibrated(1e9)
 	l := newLearner("node a, cpu", slog.New(slog.DiscardHandler), fast, nil)
-	times(10, func() { l.taught(took(fast, 1<<20, 2, 0)) })
-	if _, again := l.wanted(); !again {
+	times(10, func() { l.observe(took(fast, 1<<20, 2, 0)) })
+	if _, again := l.needsCalibration(); !again {
 		t.Fatal("ten forwards of twice the time and it does not want to measure")
 	}
 	if f := l.feedback("bf16", 1<<20); f.GetEvent() != "node a, cpu: 100 % slower than its calibration for 10 steps; measuring again" {
 		t.Errorf("a run's end tells %v", f)
 	}
 	// The device is half as fast, which explains all.
-	if news := l.measured(slow); len(news) != 1 || !near(news[0].Ratio, 1) {
+	if news := l.setCalibration(slow); len(news) != 1 || !near(news[0].Ratio, 1) {
 		t.Errorf("it tells %v", news)
 	}
 	// A plan that is older than the rates is held against the new ones; one of
 	// rates that nobody knows, against none.
-	times(20, func() { l.taught(took(fast, 1<<20, 2, 0)) })
-	times(20, func() { l.taught(took(calibrated(5), 1<<20, 3, 0)) })
-	c, again := l.wanted()
+	times(20, func() { l.observe(took(fast, 1<<20, 2, 0)) })
+	times(20, func() { l.observe(took(calibrated(5), 1<<20, 3, 0)) })
+	c, again := l.needsCalibration()
 	if f := l.feedback("bf16", 1<<20); again || c != slow || !near(f.GetRatio(), 1) || f.GetSamples() != 20 {
 		t.Errorf("it measures %v, a run's end tells %v", again, f)
 	}
@@ -109,26 +109,26 @@ func TestLearnerMeasures(t *testing.T) {
 func TestLearnerGoesOn(t *testing.T) {
 	c := calibrated(1e9)
 	l := newLearner("node a, cpu", slog.New(slog.DiscardHandler), c, nil)
-	if of, lessons := l.unkept(); of != nil {
+	if of, lessons := l.takeUnsaved(); of != nil {
 		t.Fatalf("nothing was learned, and it keeps %v", lessons)
 	}
-	times(12, func() { l.taught(took(c, 1<<20, 1.1, 0)) })
-	l.tell()
-	of, lessons := l.unkept()
+	times(12, func() { l.observe(took(c, 1<<20, 1.1, 0)) })
+	l.takeDue()
+	of, lessons := l.takeUnsaved()
 	if of != c || len(lessons) != 1 {
 		t.Fatalf("it keeps %v", lessons)
 	}
 	next := newLearner("node a, cpu", slog.New(slog.DiscardHandler), c, lessons)
-	if known := next.known(); len(known) != 1 || !near(known[0].Ratio, 1.1) || known[0].Samples != 12 {
+	if known := next.publishedLocked(); len(known) != 1 || !near(known[0].Ratio, 1.1) || known[0].Samples != 12 {
 		t.Errorf("after a start it tells %v", known)
 	}
-	if _, wait := next.tell(); wait != forever {
+	if _, wait := next.takeDue(); wait != forever {
 		t.Error("it tells again what it told")
 	}
 	for i := range 100 {
-		next.taught(took(c, 1<<min(i, 62), 1, 0))
+		next.observe(took(c, 1<<min(i, 62), 1, 0))
 	}
-	if _, lessons := next.unkept(); len(lessons) > calibration.MaxLessons {
+	if _, lessons := next.takeUnsaved(); len(lessons) > calibration.MaxLessons {
 		t.Errorf("%d lessons", len(lessons))
 	}
 }
@@ -155,7 +155,7 @@ func TestMeasuringIsInNoPeak(t *testing.T) {
 			return b
 		}
 		take(s, stages).Free()
-		release, err := a.roomToMeasure(&unit{device: s.Device()}, s)
+		release, err := a.reserveMemory(&localDevice{info: s.Device()}, s)
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -10,26 +10,26 @@ import (
 	"github.com/distorch/distorch/model/tensor"
 )
 
-// lending is how memory of this node's devices is left to other programs.
+// lending configures how device memory is lent to other programs.
 func (a *Agent) lending() serve.Lending {
 	return serve.Lending{
 		Device: func(name string) (engine.Session, error) {
-			u, err := a.unit(name)
+			u, err := a.findDevice(name)
 			if err != nil {
 				return nil, err
 			}
 			return u.open()
 		},
 		Bus: func(name string) float64 {
-			u, err := a.unit(name)
+			u, err := a.findDevice(name)
 			if err != nil {
 				return 0
 			}
 			return u.bus.HostToDevice
 		},
-		GiveUp: a.keeper.GiveUp,
+		GiveUp: a.stepCaches.GiveUp,
 		Changed: func(device string, lent tensor.Bytes) {
-			a.cfg.Events.Emit(event.MemoryLent{On: a.named(), Device: device, Bytes: uint64(lent)})
+			a.cfg.Events.Emit(event.MemoryLent{On: a.eventSource(), Device: device, Bytes: uint64(lent)})
 		},
 	}
 }

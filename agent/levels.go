@@ -15,7 +15,7 @@ import (
 	"github.com/distorch/distorch/transport"
 )
 
-// Levels are what a node has at a moment, for metrics.
+// Levels is a snapshot of a node's gauges, for metrics.
 type Levels struct {
 	Devices []DeviceLevel
 	Queues  []serve.Queue
@@ -24,45 +24,45 @@ type Levels struct {
 	Names   map[string]string // of the peers in Traffic, by id
 }
 
-// DeviceLevel is the account of a device.
+// DeviceLevel is the memory account of a device.
 type DeviceLevel struct {
 	Name                    string
 	Used, Peak, Limit, Lent tensor.Bytes
 }
 
-// Levels asks nobody but this process, and the cluster's state for names of new peers.
+// Levels returns the current gauges. It reads the store only to find the names of new peers.
 func (a *Agent) Levels() Levels {
 	l := Levels{Queues: a.serve.Queues(), Groups: a.serve.Groups(), Traffic: a.node.Host().Traffic()}
-	for _, u := range a.units {
+	for _, u := range a.devices {
 		s, err := u.open()
 		if err != nil {
 			continue // it is lost
 		}
-		d := DeviceLevel{Name: string(u.device.ID), Lent: a.serve.Lent(string(u.device.ID))}
+		d := DeviceLevel{Name: string(u.info.ID), Lent: a.serve.Lent(string(u.info.ID))}
 		d.Used, d.Peak, d.Limit = s.Account()
 		l.Devices = append(l.Devices, d)
 	}
-	l.Names = a.peerNames.of(l.Traffic, a.members)
+	l.Names = a.peerNames.resolve(l.Traffic, a.otherNodes)
 	return l
 }
 
 const (
-	namesEvery   = time.Minute
-	namesTimeout = time.Second
+	namesRefreshInterval = time.Minute
+	namesTimeout         = time.Second
 )
 
-// peerNames are names of nodes by id. What has none is a coordinator, or is gone.
+// peerNames caches node names by id. A peer without a name is a coordinator or has left.
 type peerNames struct {
 	mu     sync.Mutex
 	known  map[string]string
 	looked time.Time
 }
 
-func (p *peerNames) of(all []transport.Traffic, members func(context.Context) ([]*pb.NodeRecord, error)) map[string]string {
+func (p *peerNames) resolve(all []transport.Traffic, members func(context.Context) ([]*pb.NodeRecord, error)) map[string]string {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	for _, t := range all {
-		if p.known[string(t.Peer)] != "" || time.Since(p.looked) < namesEvery {
+		if p.known[string(t.Peer)] != "" || time.Since(p.looked) < namesRefreshInterval {
 			continue
 		}
 		p.looked = time.Now()

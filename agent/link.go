@@ -21,24 +21,24 @@ import (
 const (
 	// maxPeers bounds the links that one agent measures at its start.
 	maxPeers = 8
-	// maxLinks is how many a record holds.
+	// maxLinks limits the links in a record.
 	maxLinks = 64
 )
 
-// links is what this node measured of its network; one link at a time.
+// links holds this node's network measurements. Links are measured one at a time, under mu.
 type links struct {
-	mu     sync.Mutex
-	record *pb.LinkRecord
-	here   map[string]bool // peers that share this host's memory
+	mu       sync.Mutex
+	record   *pb.LinkRecord
+	sameHost map[string]bool // peers that are reached through shared memory
 }
 
-// first probes the nodes that are there; without any, the link is as fast as
-// this machine talks to itself over the network's slowest way.
-func (l *links) first(ctx context.Context, a *Agent) *pb.LinkRecord {
+// measureAtStart probes the registered nodes. Without any, it measures gRPC over this node's own
+// address.
+func (l *links) measureAtStart(ctx context.Context, a *Agent) *pb.LinkRecord {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.record = &pb.LinkRecord{Node: a.ID()}
-	members, err := a.members(ctx)
+	members, err := a.otherNodes(ctx)
 	if err != nil {
 		a.log.Warn("peers are not known yet", "error", err)
 	}
@@ -46,7 +46,7 @@ func (l *links) first(ctx context.Context, a *Agent) *pb.LinkRecord {
 		if i == maxPeers {
 			break
 		}
-		p, err := a.probe(ctx, m.Id, m.Address, transport.Best)
+		p, err := a.probeLink(ctx, m.Id, m.Address, transport.Best)
 		if err != nil {
 			a.log.Warn("link not measured", "peer", m.Name, "address", m.Address, "error", err)
 			continue
@@ -54,8 +54,8 @@ func (l *links) first(ctx context.Context, a *Agent) *pb.LinkRecord {
 		l.put(p)
 	}
 	if l.record.NicBytesPerSecond == 0 {
-		if p, err := a.probe(ctx, a.ID(), a.Address(), transport.GRPC); err == nil {
-			l.best(p)
+		if p, err := a.probeLink(ctx, a.ID(), a.Address(), transport.GRPC); err == nil {
+			l.setRate(p)
 		} else {
 			a.log.Warn("own link not measured", "error", err)
 		}
@@ -63,8 +63,8 @@ func (l *links) first(ctx context.Context, a *Agent) *pb.LinkRecord {
 	return proto.CloneOf(l.record)
 }
 
-// put takes one link into the record, whose rate is that of the best: of those to other
-// hosts, if there are any, since what shares memory says nothing of the network.
+// put adds a link to the record and sets the record's rate to that of the fastest link. It prefers
+// links to other hosts, because shared memory says nothing about the network.
 func (l *links) put(p *pb.PeerLink) {
 	r := l.record
 	if i := slices.IndexFunc(r.Peers, func(x *pb.PeerLink) bool { return x.Node == p.Node }); i >= 0 {
@@ -75,39 +75,39 @@ func (l *links) put(p *pb.PeerLink) {
 		}
 		r.Peers = append(r.Peers, p)
 	}
-	l.best(slices.MaxFunc(r.Peers, func(a, b *pb.PeerLink) int {
+	l.setRate(slices.MaxFunc(r.Peers, func(a, b *pb.PeerLink) int {
 		switch {
-		case l.here[a.Node] == l.here[b.Node]:
+		case l.sameHost[a.Node] == l.sameHost[b.Node]:
 			return cmp.Compare(a.BytesPerSecond, b.BytesPerSecond)
-		case l.here[a.Node]:
+		case l.sameHost[a.Node]:
 			return -1
 		}
 		return 1
 	}))
 }
 
-func (l *links) best(p *pb.PeerLink) {
+func (l *links) setRate(p *pb.PeerLink) {
 	l.record.NicBytesPerSecond, l.record.Latency = p.BytesPerSecond, durationpb.New(p.RoundTrip.AsDuration()/2)
 }
 
-// probe needs the mutex of a.links.
-func (a *Agent) probe(ctx context.Context, id, address string, by transport.Carrier) (*pb.PeerLink, error) {
+// probeLink measures the link to a node. The caller holds a.links.mu.
+func (a *Agent) probeLink(ctx context.Context, id, address string, by transport.Carrier) (*pb.PeerLink, error) {
 	r, err := a.node.Host().ProbeBy(ctx, address, transport.NodeID(id), by)
 	if err != nil {
 		return nil, err
 	}
-	if a.links.here == nil {
-		a.links.here = map[string]bool{}
+	if a.links.sameHost == nil {
+		a.links.sameHost = map[string]bool{}
 	}
-	a.links.here[id] = r.Carrier == transport.Shared
+	a.links.sameHost[id] = r.Carrier == transport.Shared
 	return &pb.PeerLink{Node: id, BytesPerSecond: r.BytesPerSecond, RoundTrip: durationpb.New(r.RoundTrip)}, nil
 }
 
-// link measures the link to one node again and tells the cluster.
-func (a *Agent) link(ctx context.Context, peer string) (*pb.PeerLink, error) {
+// remeasureLink measures the link to one node again and records the result.
+func (a *Agent) remeasureLink(ctx context.Context, peer string) (*pb.PeerLink, error) {
 	a.links.mu.Lock()
 	defer a.links.mu.Unlock()
-	members, err := a.members(ctx)
+	members, err := a.otherNodes(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -115,7 +115,7 @@ func (a *Agent) link(ctx context.Context, peer string) (*pb.PeerLink, error) {
 	if i < 0 || a.links.record == nil {
 		return nil, fmt.Errorf("node %.80q is not registered", peer)
 	}
-	p, err := a.probe(ctx, peer, members[i].Address, transport.Best)
+	p, err := a.probeLink(ctx, peer, members[i].Address, transport.Best)
 	if err != nil {
 		return nil, err
 	}

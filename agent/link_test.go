@@ -11,7 +11,7 @@ import (
 
 // Two agents of one host pass bytes in its memory: their network is no faster for it.
 func TestNICIsNotMemory(t *testing.T) {
-	l := links{record: &pb.LinkRecord{}, here: map[string]bool{"here": true}}
+	l := links{record: &pb.LinkRecord{}, sameHost: map[string]bool{"here": true}}
 	for _, step := range []struct {
 		peer       string
 		rate, want float64

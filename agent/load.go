@@ -27,65 +27,64 @@ import (
 func lower(d tensor.DType) string { return strings.ToLower(d.String()) }
 
 // load loads this node's stages of a plan and begins to serve them.
-func (a *Agent) load(ctx context.Context, h *held) (err error) {
-	p := h.plan
-	model, err := a.model(ctx, p)
+func (a *Agent) load(ctx context.Context, h *Deployment) (err error) {
+	p := h.Plan
+	model, err := a.loadGraph(ctx, p)
 	if err != nil {
 		return err
 	}
-	o, err := a.origin(ctx, asked{p.Model, p.ModelName, p.Content})
+	o, err := a.Open(ctx, Ref{p.Model, p.ModelName, p.Content})
 	if err != nil {
 		return err
 	}
-	defer func() { err = o.end(err) }()
-	h.bytes = o.bytes
-	known, err := catalog.Recognise(o.file)
+	defer func() { err = o.Close(err) }()
+	h.Version = o.Version
+	known, err := catalog.Recognise(o.File)
 	if err != nil {
-		return fmt.Errorf("%s: %w", o.file.Path(), err)
+		return fmt.Errorf("%s: %w", o.File.Path(), err)
 	}
-	model, weights, done, err := a.onTop(ctx, p, model, o.file, known)
+	model, weights, done, err := a.applyLoRAs(ctx, p, model, o.File, known)
 	if err != nil {
 		return err
 	}
 	defer func() { err = errors.Join(err, done()) }()
-	weights.Stamp, weights.Ahead = append(o.stamp, weights.Stamp...), o.ahead(known.Source)
-	a.reads.opened(p, o.announced, o.bytes.sums, weights.Stamp)
+	weights.Stamp, weights.Ahead = append(o.Stamp, weights.Stamp...), o.Prefetcher(known.Source)
+	a.reads.opened(p, o.announced, o.Version.Sums, weights.Stamp)
 	program, err := specialise(p, model)
 	if err != nil {
 		return err
 	}
-	report, stop := a.progress(ctx, p, o)
+	report, stop := a.startProgress(ctx, p, o)
 	defer stop()
 	defer a.serve.Occupy()()
-	a.measured()
-	seats := mine(p, a.ID(), a.node.Incarnation())
-	previous := h.handOver(seats)
-	defer previous.close()
+	a.Wait()
+	seats := OwnSeats(p, a.ID(), a.node.Incarnation())
+	previous := h.HandOver(seats)
+	defer previous.Close()
 	for _, s := range a.resumeStages(ctx, h, seats, previous) {
-		hosted, err := a.loadStage(ctx, p, s, program, weights, h.inherit(previous, s.Index), report)
+		hosted, err := a.loadStage(ctx, p, s, program, weights, h.Inherit(previous, s.Index), report)
 		if err != nil {
 			return fmt.Errorf("stage %d of %s: %w", s.Index, p.Deployment, err)
 		}
-		h.stages, h.indices = append(h.stages, hosted), append(h.indices, s.Index)
+		h.Stages, h.Indices = append(h.Stages, hosted), append(h.Indices, s.Index)
 	}
 	return weights.Stamp.Check() // nothing changed while it was read
 }
 
-// computeInt8 is a stage's compute where layers of int8 codes are multiplied as
-// integers.
+// computeInt8 selects integer matrix multiplication for int8 layers.
 const computeInt8 = "int8"
 
 // loadStage loads one stage of a plan and begins to serve it.
 func (a *Agent) loadStage(
-	ctx context.Context, p *pb.Plan, s store.Seat, program *graph.Program, file stage.Checkpoint, from inheritance, report func(done, total tensor.Bytes),
-) (_ hosted, err error) {
+	ctx context.Context, p *pb.Plan, s store.Seat, program *graph.Program, file stage.Checkpoint, from Inheritance, report func(done, total tensor.Bytes),
+) (_ Stage, err error) {
 	loading := false
 	defer func() {
-		if from.previous != nil && !loading {
-			from.previous.Close()
+		if from.Previous != nil && !loading {
+			from.Previous.Close()
 		}
 	}()
-	u, session, err := a.begin(s.Device)
+	u, session, err := a.prepareDevice(s.Device)
 	if err != nil {
 		return nil, err
 	}
@@ -97,11 +96,11 @@ func (a *Agent) loadStage(
 	if err != nil {
 		return nil, err
 	}
-	if from.strict {
+	if from.Strict {
 		fit = offload.Strict
 	}
 	reserve := u.reserve
-	if u.device.Unified {
+	if u.info.Unified {
 		reserve = 0 // its account is without
 	}
 	reserve = max(reserve, a.serve.Lent(s.Device))
@@ -119,12 +118,12 @@ func (a *Agent) loadStage(
 		FirstBlock: int(s.FirstBlock), Blocks: int(s.Blocks), Head: s.Head, Tail: s.Tail,
 		Stored: s.Stored, Slots: int(s.Slots), InFlight: int(p.Workload.GetInFlight()),
 		Tiers: tiers, Ring: int(s.Ring), Storage: s.Storage, Int8: s.Compute == computeInt8, Fit: fit, Reserve: reserve,
-		Keeper: &a.keeper, Lent: func() tensor.Bytes { return a.serve.Lent(s.Device) },
+		Keeper: &a.stepCaches, Lent: func() tensor.Bytes { return a.serve.Lent(s.Device) },
 		Turns: p.Pair != "", Aside: s.Aside,
-		Previous: from.previous, Outgoing: from.outgoing, Progress: report, Log: a.log,
+		Previous: from.Previous, Outgoing: from.Outgoing, Progress: report, Log: a.log,
 	}
 	if len(s.Members)+len(s.Ranks) > 0 {
-		for _, st := range from.outgoing { // a shared stage allocates before stage.Load can evict
+		for _, st := range from.Outgoing { // a shared stage allocates before stage.Load can evict
 			st.Close()
 		}
 		load := a.loadMember
@@ -133,14 +132,14 @@ func (a *Agent) loadStage(
 		}
 		h, err := load(ctx, p, s, cfg)
 		if err != nil {
-			a.lose(s.Device, err)
-			return nil, a.atFault(u, err).fault(err)
+			a.handleFailure(s.Device, err)
+			return nil, a.deviceAtFault(u, err).fault(err)
 		}
 		return h, nil
 	}
 	st, err := stage.Load(ctx, cfg)
 	if err != nil {
-		a.lose(s.Device, err)
+		a.handleFailure(s.Device, err)
 		return nil, u.fault(err)
 	}
 	h, err := a.serve.Host(p, s.Index, st, session)
@@ -151,9 +150,9 @@ func (a *Agent) loadStage(
 	return h, nil
 }
 
-// begin opens a device for a stage that is to be loaded.
-func (a *Agent) begin(device string) (*unit, engine.Session, error) {
-	u, err := a.unit(device)
+// prepareDevice returns a device and its session for a stage that is about to load.
+func (a *Agent) prepareDevice(device string) (*localDevice, engine.Session, error) {
+	u, err := a.findDevice(device)
 	if err != nil {
 		return nil, nil, err
 	}
@@ -165,10 +164,9 @@ func (a *Agent) begin(device string) (*unit, engine.Session, error) {
 	return u, session, nil
 }
 
-// restartPeaks begins peaks anew where nothing is loaded, so that what is reported
-// is of these stages.
-func (a *Agent) restartPeaks(u *unit, s engine.Session) {
-	if r, ok := s.(interface{ RestartPeak() }); ok && !u.device.Unified && !a.serve.Uses(s) {
+// restartPeaks resets the memory peaks if nothing is loaded, so that they describe the new stages.
+func (a *Agent) restartPeaks(u *localDevice, s engine.Session) {
+	if r, ok := s.(interface{ RestartPeak() }); ok && !u.info.Unified && !a.serve.Uses(s) {
 		r.RestartPeak()
 	}
 	if a.cfg.Host != nil && a.serve.Empty() {
@@ -176,8 +174,8 @@ func (a *Agent) restartPeaks(u *unit, s engine.Session) {
 	}
 }
 
-// unchanged says whether a file is the one that was announced.
-func unchanged(e *catalog.Entry) error {
+// checkUnchanged returns an error if a file has changed since it was announced.
+func checkUnchanged(e *catalog.Entry) error {
 	now, err := catalog.StampOf(e.Path)
 	if err != nil {
 		return fmt.Errorf("the checkpoint is gone: %w; put it back", err)
@@ -188,15 +186,15 @@ func unchanged(e *catalog.Entry) error {
 	return nil
 }
 
-// readGraph is a graph that was read; nobody changes it.
-type readGraph struct {
+// cachedGraph is a parsed graph. It is immutable.
+type cachedGraph struct {
 	digest string
 	model  *graph.Model
 }
 
-// model is the graph of the plan's model, without LoRAs. The last one is kept: where many
-// deployments come at once, most are of the same model.
-func (a *Agent) model(ctx context.Context, p *pb.Plan) (*graph.Model, error) {
+// loadGraph returns the graph of the plan's model, without LoRAs. It caches the last graph,
+// because simultaneous deployments usually share a model.
+func (a *Agent) loadGraph(ctx context.Context, p *pb.Plan) (*graph.Model, error) {
 	if last := a.graph.Load(); last != nil && p.Graph != "" && last.digest == p.Graph {
 		return last.model, nil
 	}
@@ -211,16 +209,16 @@ func (a *Agent) model(ctx context.Context, p *pb.Plan) (*graph.Model, error) {
 	if m.OpSet > graph.OpSet {
 		return nil, fmt.Errorf("graph of %s needs op set %d, this agent has %d; update it", p.ModelName, m.OpSet, graph.OpSet)
 	}
-	if err := sameGraph(p, m); err != nil {
+	if err := checkGraph(p, m); err != nil {
 		return nil, err
 	}
-	a.graph.Store(&readGraph{p.Graph, m})
+	a.graph.Store(&cachedGraph{p.Graph, m})
 	return m, nil
 }
 
-// sameGraph refuses a graph that is not the plan's: its stages would compute
-// something else than those of other nodes.
-func sameGraph(p *pb.Plan, m *graph.Model) error {
+// checkGraph rejects a graph that differs from the plan's. Its stages would not match those of
+// other nodes.
+func checkGraph(p *pb.Plan, m *graph.Model) error {
 	digest, err := wire.Digest(m)
 	if err != nil || p.Graph == "" || p.Graph == digest {
 		return err
@@ -230,7 +228,7 @@ func sameGraph(p *pb.Plan, m *graph.Model) error {
 		p.ModelName, shown, digest, shown, p.Graph)
 }
 
-// specialise is the plan's graph at its workload.
+// specialise returns the graph specialised for the plan's workload.
 func specialise(p *pb.Plan, m *graph.Model) (*graph.Program, error) {
 	dtype, err := tensor.ParseDType(strings.ToUpper(p.Dtype))
 	if err != nil {
@@ -243,18 +241,18 @@ func specialise(p *pb.Plan, m *graph.Model) (*graph.Program, error) {
 	return graph.Specialise(m, dims, dtype)
 }
 
-// progressEvery is how often a loading stage reports.
-const progressEvery = 500 * time.Millisecond
+// loadProgressInterval is the time between progress reports of a load.
+const loadProgressInterval = 500 * time.Millisecond
 
-// progress reports how far a load is until it is stopped. Loading does not
-// wait for the store.
-func (a *Agent) progress(ctx context.Context, p *pb.Plan, from *origin) (report func(done, total tensor.Bytes), stop func()) {
+// startProgress reports a load's progress in the background until stop is called, so that the load
+// never waits for the store.
+func (a *Agent) startProgress(ctx context.Context, p *pb.Plan, from *Source) (report func(done, total tensor.Bytes), stop func()) {
 	var mu sync.Mutex
 	var loaded, all tensor.Bytes
 	stopped := make(chan struct{})
 	var wg sync.WaitGroup
 	wg.Go(func() {
-		tick := time.NewTicker(progressEvery)
+		tick := time.NewTicker(loadProgressInterval)
 		defer tick.Stop()
 		var last *pb.Observed
 		for {
@@ -264,11 +262,11 @@ func (a *Agent) progress(ctx context.Context, p *pb.Plan, from *origin) (report 
 				return
 			}
 			mu.Lock()
-			o := &pb.Observed{State: pb.Observed_LOADING, LoadedBytes: uint64(loaded), TotalBytes: uint64(all), Copy: from.progress()}
+			o := &pb.Observed{State: pb.Observed_LOADING, LoadedBytes: uint64(loaded), TotalBytes: uint64(all), Copy: from.Progress()}
 			mu.Unlock()
 			if (o.TotalBytes > 0 || o.Copy.GetTotalBytes() > 0) && !proto.Equal(o, last) {
 				last = proto.CloneOf(o)
-				a.observe(ctx, p, o)
+				a.reportState(ctx, p, o)
 			}
 		}
 	})

@@ -21,11 +21,11 @@ func TestSameGraph(t *testing.T) {
 		t.Fatal(err)
 	}
 	for _, named := range []string{digest, ""} { // an older coordinator names none
-		if err := sameGraph(&pb.Plan{Graph: named}, g); err != nil {
+		if err := checkGraph(&pb.Plan{Graph: named}, g); err != nil {
 			t.Errorf("the graph %q: %v", named, err)
 		}
 	}
-	err = sameGraph(&pb.Plan{ModelName: "m", Graph: "0123456789abcdef"}, g)
+	err = checkGraph(&pb.Plan{ModelName: "m", Graph: "0123456789abcdef"}, g)
 	want := "the graph of m is " + digest[:12] + " here and 0123456789ab in the plan; "
 	if err == nil || !strings.HasPrefix(err.Error(), want) || !strings.Contains(err.Error(), "install the same distorch") {
 		t.Errorf("another graph: %v", err)
@@ -35,10 +35,10 @@ func TestSameGraph(t *testing.T) {
 // What is loaded once more after a failure has each of its stages once.
 func TestHeldLoadsAgain(t *testing.T) {
 	closed := 0
-	h := &held{stages: []hosted{freed(func() { closed++ })}, indices: []int{3}}
+	h := &Deployment{Stages: []Stage{freed(func() { closed++ })}, Indices: []int{3}}
 	h.close()
-	if closed != 1 || len(h.stages) != 0 || len(h.indices) != 0 {
-		t.Errorf("closed %d times, %d stages of %v are left", closed, len(h.stages), h.indices)
+	if closed != 1 || len(h.Stages) != 0 || len(h.Indices) != 0 {
+		t.Errorf("closed %d times, %d stages of %v are left", closed, len(h.Stages), h.Indices)
 	}
 }
 
@@ -46,7 +46,7 @@ func TestHeldLoadsAgain(t *testing.T) {
 func TestMeasuringMakesWay(t *testing.T) {
 	needed := make(chan struct{})
 	close(needed)
-	if err := new(Agent).measureUntil(t.Context(), nil, needed); !errors.Is(err, errNeeded) {
+	if err := new(Agent).measureUntil(t.Context(), nil, needed); !errors.Is(err, errPreempted) {
 		t.Errorf("it began: %v", err)
 	}
 }

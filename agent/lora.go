@@ -20,10 +20,9 @@ import (
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 
-// onTop puts the plan's LoRAs on a model and its file, which stays the
-// caller's; done closes what was opened besides and says whether a LoRA's file
-// is still the one that was announced.
-func (a *Agent) onTop(ctx context.Context, p *pb.Plan, m *graph.Model, file checkpoint.File, known *arch.Recognised) (_ *graph.Model, _ stage.Checkpoint, done func() error, err error) {
+// applyLoRAs applies the plan's LoRAs to a model and its file, which the caller still owns. done
+// closes the LoRA files and returns an error if one has changed since its announcement.
+func (a *Agent) applyLoRAs(ctx context.Context, p *pb.Plan, m *graph.Model, file checkpoint.File, known *arch.Recognised) (_ *graph.Model, _ stage.Checkpoint, done func() error, err error) {
 	plain := stage.Checkpoint{File: file, Source: known.Source}
 	if len(p.Loras) == 0 {
 		return m, plain, func() error { return nil }, nil
@@ -52,7 +51,7 @@ func (a *Agent) onTop(ctx context.Context, p *pb.Plan, m *graph.Model, file chec
 	var uses []lora.Use
 	var stamp checkpoint.Stamp
 	for _, l := range p.Loras {
-		f, was, end, err := a.loraFile(ctx, l)
+		f, was, end, err := a.OpenLoRA(ctx, l)
 		if err != nil {
 			return nil, plain, nil, err
 		}
@@ -69,7 +68,7 @@ func (a *Agent) onTop(ctx context.Context, p *pb.Plan, m *graph.Model, file chec
 	}
 	if slices.ContainsFunc(p.Loras, func(l *pb.LoRA) bool { return len(l.HyperParameters) > 0 }) {
 		// The model becomes another variant, whose graph this build makes.
-		if err := sameGraph(p, known.Params.Build(arch.Options{})); err != nil {
+		if err := checkGraph(p, known.Params.Build(arch.Options{})); err != nil {
 			return nil, plain, nil, err
 		}
 	}
@@ -88,14 +87,14 @@ func (a *Agent) onTop(ctx context.Context, p *pb.Plan, m *graph.Model, file chec
 	return with.Graph, stage.Checkpoint{File: over, Source: over.Source, Made: made, Stamp: stamp}, closeAll, nil
 }
 
-// loraFile opens the file of a LoRA: in a folder of this node, of other nodes, or, of
-// one that a client brought, with a coordinator. stamp is of files that may change. end
-// lets it go, once it is closed, and says whether it is still the one that was announced.
-func (a *Agent) loraFile(ctx context.Context, l *pb.LoRA) (f checkpoint.File, stamp checkpoint.Stamp, end func() error, err error) {
+// OpenLoRA opens a LoRA from a local folder, from other nodes or, if a client uploaded it, from a
+// coordinator. stamp covers the files that may change. Call end after closing the file. It returns
+// an error if the file has changed since its announcement.
+func (a *Agent) OpenLoRA(ctx context.Context, l *pb.LoRA) (f checkpoint.File, stamp checkpoint.Stamp, end func() error, err error) {
 	if !l.Brought || len(a.folders.Listing().Models()[l.Id]) > 0 {
-		o, err := a.origin(ctx, asked{l.Id, "LoRA " + l.Name, l.Content})
+		o, err := a.Open(ctx, Ref{l.Id, "LoRA " + l.Name, l.Content})
 		if err == nil {
-			return o.file, o.stamp, o.settle, nil
+			return o.File, o.Stamp, o.settle, nil
 		}
 		if !l.Brought {
 			return nil, nil, nil, err

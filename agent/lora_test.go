@@ -50,7 +50,7 @@ func TestOnTopRefuses(t *testing.T) {
 		"sound": write(dir, "sound.safetensors", 1), "alpha": write(dir, "alpha.safetensors", float32(math.NaN())), "gone": write(dir, "gone.safetensors", 2),
 	}
 	a := &Agent{cfg: Config{Folders: catalog.Folders{Dirs: []string{dir}}}, log: slog.New(slog.DiscardHandler)}
-	if err := a.openFolders(t.Context()); err != nil {
+	if err := a.firstScan(t.Context()); err != nil {
 		t.Fatal(err)
 	}
 	ids := map[string]string{}
@@ -66,7 +66,7 @@ func TestOnTopRefuses(t *testing.T) {
 	}
 	for id, want := range map[string]string{"sound": "", "alpha": "alpha\" is NaN", "gone": "gone.safetensors"} {
 		p := &pb.Plan{Dtype: "f32", Loras: []*pb.LoRA{{Id: ids["sound"], Name: "sound", Strength: 1}, {Id: ids[id], Name: id, Strength: 1}}}
-		_, _, done, err := a.onTop(t.Context(), p, known.Params.Build(arch.Options{}), file, known)
+		_, _, done, err := a.applyLoRAs(t.Context(), p, known.Params.Build(arch.Options{}), file, known)
 		if want != "" {
 			if err == nil || !strings.Contains(err.Error(), want) {
 				t.Errorf("%s: %v, want %s", id, err, want)

@@ -18,27 +18,27 @@ import (
 
 // The waits between tries to open a device that was lost.
 const (
-	reviveFirst = time.Second
-	reviveMost  = time.Minute
+	reopenMinBackoff = time.Second
+	reopenMaxBackoff = time.Minute
 )
 
-// lose notes that a session's device is gone, if the error says so. It does not
-// wait: revive does the rest.
-func (a *Agent) lose(name string, err error) {
+// handleFailure marks a device as lost, or a file as changed, if the error indicates that. It does
+// not block: recoverDevices does the rest.
+func (a *Agent) handleFailure(name string, err error) {
 	if f, ok := errors.AsType[*checkpoint.ChangedError](err); ok {
-		a.reads.found(f.Path)
-		a.lookAgain()
+		a.reads.markChanged(f.Path)
+		a.recheckStages()
 		return
 	}
 	if !errors.Is(err, engine.ErrLost) {
 		return
 	}
-	u, unknown := a.unit(name)
+	u, unknown := a.findDevice(name)
 	if unknown != nil {
 		return
 	}
-	u = a.atFault(u, err)
-	name = string(u.device.ID)
+	u = a.deviceAtFault(u, err)
+	name = string(u.info.ID)
 	u.mu.Lock()
 	already := u.lost != nil
 	if !already {
@@ -48,32 +48,32 @@ func (a *Agent) lose(name string, err error) {
 	if already {
 		return
 	}
-	a.cfg.Events.Emit(event.DeviceChanged{On: a.named(), Device: name, Lost: err.Error()})
-	a.lookAgain()
+	a.cfg.Events.Emit(event.DeviceChanged{On: a.eventSource(), Device: name, Lost: err.Error()})
+	a.recheckStages()
 }
 
-// lookAgain has stages freed that cannot go on.
-func (a *Agent) lookAgain() {
+// recheckStages triggers freeing the stages that cannot continue.
+func (a *Agent) recheckStages() {
 	select {
 	case a.losses <- struct{}{}:
 	default: // revive looks at all devices
 	}
 }
 
-// gone says why a plan's stages of this node cannot go on; nil if they can.
-func (a *Agent) gone(p *pb.Plan) error {
+// checkStages returns why this node's stages of a plan cannot continue, or nil.
+func (a *Agent) checkStages(p *pb.Plan) error {
 	if err := errors.Join(a.claims.lost(p), a.reads.lost(p)); err != nil {
 		return err
 	}
-	for _, own := range mine(p, a.ID(), a.node.Incarnation()) {
-		names := devicesOf(own)
+	for _, own := range OwnSeats(p, a.ID(), a.node.Incarnation()) {
+		names := DevicesOf(own)
 		for _, t := range own.Tiers {
 			if t.Kind == pb.BlockTier_DONOR {
 				names = append(names, t.Device)
 			}
 		}
 		for _, name := range names {
-			if u, err := a.unit(name); err == nil {
+			if u, err := a.findDevice(name); err == nil {
 				if _, err := u.open(); err != nil {
 					return err
 				}
@@ -83,17 +83,17 @@ func (a *Agent) gone(p *pb.Plan) error {
 	return nil
 }
 
-// revive tells the cluster of devices that are lost, has their stages freed and
-// opens them again when that works.
-func (a *Agent) revive(ctx context.Context, wake func()) error {
-	wait := reviveFirst
+// recoverDevices reports lost devices, frees their stages, and reopens the devices with
+// exponential backoff.
+func (a *Agent) recoverDevices(ctx context.Context, wake func()) error {
+	wait := reopenMinBackoff
 	var again <-chan time.Time
 	for {
 		select {
 		case <-a.losses:
-			wait = reviveFirst
+			wait = reopenMinBackoff
 		case <-again:
-			wait = backoff.Double(wait, reviveFirst, reviveMost)
+			wait = backoff.Double(wait, reopenMinBackoff, reopenMaxBackoff)
 		case <-ctx.Done():
 			return nil
 		}
@@ -109,9 +109,9 @@ func (a *Agent) revive(ctx context.Context, wake func()) error {
 	}
 }
 
-// reopen tries every lost device and says how many are left.
+// reopen tries to reopen every lost device and returns how many are still lost.
 func (a *Agent) reopen(ctx context.Context) (left int) {
-	for _, u := range a.units {
+	for _, u := range a.devices {
 		u.mu.Lock()
 		lost, old := u.lost, u.session
 		u.mu.Unlock()
@@ -122,7 +122,7 @@ func (a *Agent) reopen(ctx context.Context) (left int) {
 			left++ // its stages are being freed
 			continue
 		}
-		s, err := a.cfg.Engine.Open(ctx, u.device.ID)
+		s, err := a.cfg.Engine.Open(ctx, u.info.ID)
 		if err != nil {
 			left++
 			continue
@@ -131,38 +131,38 @@ func (a *Agent) reopen(ctx context.Context) (left int) {
 		u.mu.Lock()
 		u.session, u.lost = s, nil
 		u.mu.Unlock()
-		a.cfg.Events.Emit(event.DeviceChanged{On: a.named(), Device: string(u.device.ID)})
+		a.cfg.Events.Emit(event.DeviceChanged{On: a.eventSource(), Device: string(u.info.ID)})
 	}
 	return left
 }
 
-// publishLost writes which devices the node has now.
+// publishLost updates the available and the lost devices in the node's record.
 func (a *Agent) publishLost(ctx context.Context) {
 	a.publish(ctx, func(r *pb.NodeRecord) {
 		r.Lost = nil
-		for _, u := range a.units {
-			name := string(u.device.ID)
+		for _, u := range a.devices {
+			name := string(u.info.ID)
 			at := slices.IndexFunc(r.Devices, func(d *pb.Device) bool { return d.Name == name })
 			_, err := u.open()
 			switch {
 			case err == nil && at < 0:
 				r.Devices = append(r.Devices, a.describeDevice(u))
 			case err != nil:
-				r.Lost = append(r.Lost, &pb.LostDevice{Name: name, Reason: u.reason()})
+				r.Lost = append(r.Lost, &pb.LostDevice{Name: name, Reason: u.lostReason()})
 				if at >= 0 {
 					r.Devices = slices.Delete(r.Devices, at, at+1)
 				}
 			}
 		}
-		slices.SortStableFunc(r.Devices, func(x, y *pb.Device) int { return a.order(x.Name) - a.order(y.Name) })
+		slices.SortStableFunc(r.Devices, func(x, y *pb.Device) int { return a.deviceIndex(x.Name) - a.deviceIndex(y.Name) })
 	})
 }
 
-func (a *Agent) order(device string) int {
-	return slices.IndexFunc(a.units, func(u *unit) bool { return string(u.device.ID) == device })
+func (a *Agent) deviceIndex(device string) int {
+	return slices.IndexFunc(a.devices, func(u *localDevice) bool { return string(u.info.ID) == device })
 }
 
-func (u *unit) reason() string {
+func (u *localDevice) lostReason() string {
 	u.mu.Lock()
 	defer u.mu.Unlock()
 	if u.lost == nil {

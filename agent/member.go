@@ -20,19 +20,19 @@ import (
 	"github.com/distorch/distorch/store"
 )
 
-// unlikeError is that a plan counts on rows having the bits of one device, which they have
-// not here. The plan's next one is made without that.
-type unlikeError struct{ error }
+// notInvariantError reports that a plan requires bit-identical output, but the device's kernels
+// are not batch-invariant. The next plan avoids this.
+type notInvariantError struct{ error }
 
-func (e *unlikeError) Unwrap() error { return e.error }
+func (e *notInvariantError) Unwrap() error { return e.error }
 
-// mostUnlike bounds the models that a device's record names.
-const mostUnlike = 64
+// maxNotInvariant limits the models that a device's record lists as not batch-invariant.
+const maxNotInvariant = 64
 
-// unlike notes for the cluster that a device does not share a model's tokens with the bits of
-// one device.
-func (a *Agent) unlike(ctx context.Context, p *pb.Plan, s store.Seat, why error) {
-	u, err := a.unit(s.Device)
+// reportNotInvariant records that sequence parallelism does not give bit-identical output for a
+// model on a device.
+func (a *Agent) reportNotInvariant(ctx context.Context, p *pb.Plan, s store.Seat, why error) {
+	u, err := a.findDevice(s.Device)
 	if err != nil {
 		return
 	}
@@ -40,45 +40,45 @@ func (a *Agent) unlike(ctx context.Context, p *pb.Plan, s store.Seat, why error)
 	if err != nil {
 		return
 	}
-	row := &pb.UnlikeRows{Model: p.Model, NumericsClass: u.device.Class(d), Reason: why.Error()}
+	row := &pb.UnlikeRows{Model: p.Model, NumericsClass: u.info.Class(d), Reason: why.Error()}
 	if e, ok := errors.AsType[*rowtest.UnlikeError](why); !ok {
 		row.Untried = true
 	} else if e.All > 0 && s.Exchange == members.ExchangeHeads { // of fewer heads: each may attend its own tokens
 		row.Exchange = s.Exchange
 	}
 	a.log.Info("tokens of this model are not shared here with the bits of one device", "device", s.Device, "model", p.ModelName, "reason", why)
-	a.note(ctx, u, func(all []*pb.UnlikeRows) []*pb.UnlikeRows {
+	a.updateNotInvariant(ctx, u, func(all []*pb.UnlikeRows) []*pb.UnlikeRows {
 		all = slices.DeleteFunc(all, func(o *pb.UnlikeRows) bool {
 			return o.Model == row.Model && o.NumericsClass == row.NumericsClass && o.Exchange == row.Exchange
 		})
 		all = append(all, row)
-		return all[max(0, len(all)-mostUnlike):]
+		return all[max(0, len(all)-maxNotInvariant):]
 	})
 }
 
-// note changes what a device's record says of rows, if it does.
-func (a *Agent) note(ctx context.Context, u *unit, change func([]*pb.UnlikeRows) []*pb.UnlikeRows) {
+// updateNotInvariant changes a device's list of failed batch-invariance checks and publishes it.
+func (a *Agent) updateNotInvariant(ctx context.Context, u *localDevice, change func([]*pb.UnlikeRows) []*pb.UnlikeRows) {
 	u.mu.Lock()
-	before := len(u.unlike)
-	all := change(slices.Clone(u.unlike))
-	u.unlike = all
+	before := len(u.notInvariant)
+	all := change(slices.Clone(u.notInvariant))
+	u.notInvariant = all
 	u.mu.Unlock()
 	if before+len(all) > 0 {
 		a.publishDevice(ctx, u, func(d *pb.Device) { d.UnlikeRows = all })
 	}
 }
 
-// tryAgain forgets what could not be found out for lack of memory, as there is more by now.
-func (a *Agent) tryAgain(ctx context.Context) {
-	for _, u := range a.units {
-		a.note(ctx, u, func(all []*pb.UnlikeRows) []*pb.UnlikeRows {
+// retryInvarianceChecks forgets the checks that failed for lack of memory, after memory was freed.
+func (a *Agent) retryInvarianceChecks(ctx context.Context) {
+	for _, u := range a.devices {
+		a.updateNotInvariant(ctx, u, func(all []*pb.UnlikeRows) []*pb.UnlikeRows {
 			return slices.DeleteFunc(all, func(o *pb.UnlikeRows) bool { return o.Untried })
 		})
 	}
 }
 
-// memberClasses are those in which a device may share blocks with others, that the native
-// engine's own do not stand for.
+// memberClasses returns the numerics classes in which a device can be part of a sequence-parallel
+// group. It returns nil if the engine guarantees batch invariance.
 func memberClasses(d engine.Device) (out []string) {
 	if d.AnyRows {
 		return nil
@@ -89,14 +89,14 @@ func memberClasses(d engine.Device) (out []string) {
 	return out
 }
 
-// splitTokens is what members of a stage may share.
+// splitTokens selects sequence parallelism.
 const splitTokens = "tokens"
 
-// kvInt8 is how K and V may pass between members, where not as they are.
+// kvInt8 selects int8 for the keys and values that members exchange.
 const kvInt8 = "int8"
 
-// loadMember loads this node's part of a stage that several devices share.
-func (a *Agent) loadMember(ctx context.Context, p *pb.Plan, s store.Seat, cfg stage.Config) (hosted, error) {
+// loadMember loads this node's shard of a stage that runs in a process group.
+func (a *Agent) loadMember(ctx context.Context, p *pb.Plan, s store.Seat, cfg stage.Config) (Stage, error) {
 	if s.Split == store.SplitWeights {
 		return a.loadIsland(ctx, p, s, cfg)
 	}
@@ -124,8 +124,8 @@ func (a *Agent) loadMember(ctx context.Context, p *pb.Plan, s store.Seat, cfg st
 	m, err := group.Load(ctx, of)
 	_, unlike := errors.AsType[*rowtest.UnlikeError](err)
 	if _, short := errors.AsType[*rowtest.RoomError](err); short || unlike {
-		a.unlike(ctx, p, s, err)
-		return nil, &unlikeError{err}
+		a.reportNotInvariant(ctx, p, s, err)
+		return nil, &notInvariantError{err}
 	}
 	if err != nil {
 		return nil, err
@@ -140,8 +140,8 @@ func (a *Agent) loadMember(ctx context.Context, p *pb.Plan, s store.Seat, cfg st
 	return a.hostGroup(p, s, g)
 }
 
-// hostGroup serves a stage whose members this node leads, or frees it.
-func (a *Agent) hostGroup(p *pb.Plan, s store.Seat, g *members.Group) (hosted, error) {
+// hostGroup serves a stage whose group this node leads. On an error it frees the stage.
+func (a *Agent) hostGroup(p *pb.Plan, s store.Seat, g *members.Group) (Stage, error) {
 	h, err := a.serve.HostShared(p, s.Index, g, g.Session())
 	if err != nil {
 		g.Close()

@@ -32,71 +32,71 @@ import (
 	"github.com/distorch/distorch/transport/node"
 )
 
-// asked is a model or LoRA that a plan wants.
-type asked struct {
-	id, name string
-	content  string // empty: any
+// Ref identifies a model or LoRA that a plan needs.
+type Ref struct {
+	ID, Name string
+	Content  string // content hash; empty accepts any
 }
 
-// origin is where a checkpoint is read from: a file of this node, or those of others.
-type origin struct {
-	file      checkpoint.File
-	stamp     checkpoint.Stamp // of files on this node's disk
-	bytes     fileBytes
-	announced string         // the state that this node's files were announced in
-	entry     *catalog.Entry // nil: other nodes' files
+// Source is an open checkpoint: a local file, or a stream from other nodes.
+type Source struct {
+	File      checkpoint.File
+	Stamp     checkpoint.Stamp // of the local files
+	Version   Version
+	announced string         // mark of the local files when they were announced
+	entry     *catalog.Entry // nil if the checkpoint comes from other nodes
 	copy      *weights.Copy
 }
 
-// origin opens a checkpoint: a file of this node or, where it has none, of others.
-func (a *Agent) origin(ctx context.Context, want asked) (*origin, error) {
+// Open opens a checkpoint from a local file, or from other nodes if there is none.
+func (a *Agent) Open(ctx context.Context, want Ref) (*Source, error) {
 	a.removeOutdatedCopies(ctx, want)
-	entry, err := a.checkpoint(ctx, want)
+	entry, err := a.findLocal(ctx, want)
 	if entry == nil {
-		return a.elsewhere(ctx, want, err)
+		return a.openRemote(ctx, want, err)
 	}
 	if a.cfg.Copied != nil {
 		a.cfg.Copied.Use(entry.Path)
 	}
-	o := &origin{entry: entry, bytes: a.copies.bytesNow(entry.Path), announced: markOfAll(a.copies.of(a.folders.Listing().Models()[want.id]))}
-	if o.stamp, err = checkpoint.StampOf(entry.Path); err != nil {
+	o := &Source{entry: entry, Version: a.copies.version(entry.Path), announced: markOfAll(a.copies.statesOf(a.folders.Listing().Models()[want.ID]))}
+	if o.Stamp, err = checkpoint.StampOf(entry.Path); err != nil {
 		return nil, err
 	}
-	if err := unchanged(entry); err != nil {
+	if err := checkUnchanged(entry); err != nil {
 		return nil, changedFile(err, o.announced)
 	}
-	o.file, err = checkpoint.Open(entry.Path)
+	o.File, err = checkpoint.Open(entry.Path)
 	return o, changedFile(err, o.announced)
 }
 
 // removeOutdatedCopies deletes cached copies of a model that have other content than the plan
 // wants. Their original was replaced by a file with the same id.
-func (a *Agent) removeOutdatedCopies(ctx context.Context, want asked) {
-	for _, e := range a.folders.Listing().Models()[want.id] {
-		if _, other := a.copies.holds(e.Path, want.content); !other || !a.cfg.Copied.Holds(e.Path) {
+func (a *Agent) removeOutdatedCopies(ctx context.Context, want Ref) {
+	for _, e := range a.folders.Listing().Models()[want.ID] {
+		if _, other := a.copies.matches(e.Path, want.Content); !other || !a.cfg.Copied.Holds(e.Path) {
 			continue
 		}
-		if err := errors.Join(a.cfg.Copied.Remove(e.Path), a.look(ctx, time.Now())); err != nil {
+		if err := errors.Join(a.cfg.Copied.Remove(e.Path), a.rescan(ctx, time.Now())); err != nil {
 			a.log.Warn("cannot remove the cached copy of a replaced file", "path", e.Path, "error", err)
 		}
 	}
 }
 
-// elsewhere opens a checkpoint in other nodes' files. own is what is wrong with this
-// node's: a folder that is not there does not matter where others have the file.
-func (a *Agent) elsewhere(ctx context.Context, want asked, own error) (*origin, error) {
-	if _, unseen := errors.AsType[*unseenError](own); own != nil && !unseen {
+// openRemote opens a checkpoint on other nodes. own is the error of the local search. An
+// unreadable folder does not matter if other nodes have the file.
+func (a *Agent) openRemote(ctx context.Context, want Ref, own error) (*Source, error) {
+	if _, unseen := errors.AsType[*incompleteScanError](own); own != nil && !unseen {
 		return nil, own
 	}
-	sums, known, ids, err := a.sums(ctx, want)
+	sums, known, ids, err := a.findSums(ctx, want)
 	if err != nil {
 		return nil, errors.Join(own, err)
 	}
-	o := &origin{bytes: fileBytes{"sums " + sums, sums}, stamp: checkpoint.Stamp{}} // it has no files here that change
-	a.log.Info("weights are read from other nodes", "model", want.name, "node_ids", ids)
-	o.copy, o.file, err = weights.Open(ctx, weights.Config{Transport: a.node.Host(), Shelf: a.cfg.Copied, Node: a.named(), Events: a.cfg.Events, Log: a.log}, weights.Want{
-		Model: want.id, Name: want.name, Sums: sums, Content: known,
-		Peers: func(ctx context.Context) ([]weights.Peer, error) { return a.givers(ctx, want.id, sums) },
+	o := &Source{Version: Version{"sums " + sums, sums}, Stamp: checkpoint.Stamp{}} // it has no files here that change
+	a.log.Info("weights are read from other nodes", "model", want.Name, "node_ids", ids)
+	o.copy, o.File, err = weights.Open(ctx, weights.Config{Transport: a.node.Host(), Shelf: a.cfg.Copied, Node: a.eventSource(), Events: a.cfg.Events, Log: a.log}, weights.Want{
+		Model: want.ID, Name: want.Name, Sums: sums, Content: known,
+		Peers: func(ctx context.Context) ([]weights.Peer, error) { return a.holdersOf(ctx, want.ID, sums) },
 	})
 	if err != nil {
 		return nil, errors.Join(own, err)
@@ -104,10 +104,10 @@ func (a *Agent) elsewhere(ctx context.Context, want asked, own error) (*origin, 
 	return o, nil
 }
 
-// sums are those of the files that most other nodes have of what is wanted, with their
-// content.
-func (a *Agent) sums(ctx context.Context, want asked) (sums, known string, nodes []string, err error) {
-	all, err := store.List(ctx, a.cfg.Store, store.Holders(want.id))
+// findSums returns the checksum id and the content id of the most common copy of a model, and the
+// nodes that hold it.
+func (a *Agent) findSums(ctx context.Context, want Ref) (sums, known string, nodes []string, err error) {
+	all, err := store.List(ctx, a.cfg.Store, store.Holders(want.ID))
 	if err != nil {
 		return "", "", nil, err
 	}
@@ -115,7 +115,7 @@ func (a *Agent) sums(ctx context.Context, want asked) (sums, known string, nodes
 	for i, e := range all.Entries {
 		holders[i] = e.Value
 	}
-	sums, nodes, err = choose(holders, want)
+	sums, nodes, err = mostCommonSums(holders, want)
 	for _, h := range holders {
 		if h.Sums == sums {
 			known = h.Content
@@ -124,35 +124,36 @@ func (a *Agent) sums(ctx context.Context, want asked) (sums, known string, nodes
 	return sums, known, nodes, err
 }
 
-// choose is sums of these holders.
-func choose(holders []*pb.HolderRecord, want asked) (sums string, nodes []string, err error) {
+// mostCommonSums returns the checksum id that most holders of the wanted content share, and their
+// nodes.
+func mostCommonSums(holders []*pb.HolderRecord, want Ref) (sums string, nodes []string, err error) {
 	have, unread := map[string][]string{}, 0
 	for _, h := range holders {
 		switch {
 		case h.Sums == "":
 			unread++
-		case want.content == "" || h.Content == want.content:
+		case want.Content == "" || h.Content == want.Content:
 			have[h.Sums] = append(have[h.Sums], h.Node)
 		}
 	}
 	if len(have) == 0 {
 		what := "no other node has one either; put the file into a folder that --models names"
 		if unread > 0 {
-			what = "the nodes that have one have not read it whole yet; wait, or have them do it now: distorch models verify " + want.name
+			what = "the nodes that have one have not read it whole yet; wait, or have them do it now: distorch models verify " + want.Name
 		}
-		return "", nil, fmt.Errorf("no file of %s (%.12s) in models.dirs, and %s", want.name, want.id, what)
+		return "", nil, fmt.Errorf("no file of %s (%.12s) in models.dirs, and %s", want.Name, want.ID, what)
 	}
 	best := slices.MaxFunc(slices.Sorted(maps.Keys(have)), func(a, b string) int { return cmp.Compare(len(have[a]), len(have[b])) })
 	return best, have[best], nil
 }
 
-// givers are the nodes that have a model's files with these sums now.
-func (a *Agent) givers(ctx context.Context, model, sums string) (out []weights.Peer, err error) {
+// holdersOf returns the registered nodes that hold a model with the given checksums.
+func (a *Agent) holdersOf(ctx context.Context, model, sums string) (out []weights.Peer, err error) {
 	holders, err := store.List(ctx, a.cfg.Store, store.Holders(model))
 	if err != nil {
 		return nil, err
 	}
-	members, err := a.members(ctx)
+	members, err := a.otherNodes(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -164,39 +165,39 @@ func (a *Agent) givers(ctx context.Context, model, sums string) (out []weights.P
 	return out, nil
 }
 
-// settle says whether a file of this node is still the one that was announced. What was
-// opened from other nodes' once more goes on being read.
-func (o *origin) settle() error {
+// settle returns an error if a local file has changed since its announcement. For a remote
+// checkpoint it lets the transfer outlive the load.
+func (o *Source) settle() error {
 	if o.copy != nil {
 		o.copy.Keep()
 		return nil
 	}
-	return unchanged(o.entry)
+	return checkUnchanged(o.entry)
 }
 
-// end closes the file after a load, which may have failed.
-func (o *origin) end(err error) error {
+// Close closes the checkpoint after a load that ended with err, which may be nil.
+func (o *Source) Close(err error) error {
 	if o.copy != nil && err == nil {
 		o.copy.Keep()
 	}
-	return errors.Join(o.fault(err), o.file.Close())
+	return errors.Join(o.annotate(err), o.File.Close())
 }
 
-// fault is err with the state of the file that it is about.
-func (o *origin) fault(err error) error {
+// annotate adds the file's version to an error about a changed file.
+func (o *Source) annotate(err error) error {
 	return changedFile(err, o.announced)
 }
 
-// ahead has what stages are going to read come before they do; nil for a file of this
-// node. source is where the checkpoint has weights.
-func (o *origin) ahead(source func(weight string) arch.Source) func([]string) {
+// Prefetcher returns a function that prefetches the named weights from other nodes, or nil for a
+// local file. source locates a weight in the checkpoint.
+func (o *Source) Prefetcher(source func(weight string) arch.Source) func([]string) {
 	if o.copy == nil {
 		return nil
 	}
 	layer := func(tensor string) string { return tensor[:strings.LastIndexByte(tensor, '.')+1] }
 	return func(names []string) {
 		of := map[string][]checkpoint.Tensor{}
-		for _, t := range checkpoint.Raw(o.file) {
+		for _, t := range checkpoint.Raw(o.File) {
 			of[layer(t.Name)] = append(of[layer(t.Name)], t)
 		}
 		var all []checkpoint.Tensor
@@ -211,8 +212,8 @@ func (o *origin) ahead(source func(weight string) arch.Source) func([]string) {
 	}
 }
 
-// progress is what comes from other nodes; nil where nothing does.
-func (o *origin) progress() *pb.WeightsCopy {
+// Progress returns the state of the transfer from other nodes, or nil for a local file.
+func (o *Source) Progress() *pb.WeightsCopy {
 	if o.copy == nil {
 		return nil
 	}
@@ -224,7 +225,7 @@ func (o *origin) progress() *pb.WeightsCopy {
 	return out
 }
 
-// Share gives another agent this node's files of a model.
+// Share streams this node's files of a model to another agent.
 func (s *nodeService) Share(req *pb.ShareRequest, stream grpc.ServerStreamingServer[pb.ShareResponse]) error {
 	caller, role, err := node.PeerFrom(stream.Context())
 	if err != nil {
@@ -235,23 +236,23 @@ func (s *nodeService) Share(req *pb.ShareRequest, stream grpc.ServerStreamingSer
 	}
 	a := s.agent
 	g := weights.Giver{Transport: a.node.Host(), Hello: a.hello(), Find: a.copies.find, Doubt: func(model, sums string) {
-		if path := a.copies.doubt(model, sums); path != "" {
+		if path := a.copies.invalidate(model, sums); path != "" {
 			a.log.Warn("another node got other bytes of a file than its record names; it is read whole again", "path", path, "node_id", caller)
-			a.tellCopies(context.WithoutCancel(stream.Context()), model)
+			a.announceHashes(context.WithoutCancel(stream.Context()), model)
 		}
 	}}
 	return g.Serve(req, stream, caller)
 }
 
-// isWanted says whether a deployment has a model or LoRA.
-func (c *copies) isWanted(model string) bool {
+// isWanted reports whether a deployment uses a model or LoRA.
+func (c *hashIndex) isWanted(model string) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return c.wanted[model]
 }
 
-// find is a file by its sums.
-func (c *copies) find(model, sums string) (string, *content.Content, bool) {
+// find returns the file with the given checksums.
+func (c *hashIndex) find(model, sums string) (string, *content.Content, bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for _, s := range c.files {
@@ -262,19 +263,20 @@ func (c *copies) find(model, sums string) (string, *content.Content, bool) {
 	return "", nil, false
 }
 
-// doubtEvery is how often a file is read again because of what others say: one with
-// broken memory, or a bad will, would keep it from ever being given.
-const doubtEvery = time.Hour
+// rehashInterval limits how often a peer's report causes a file to be hashed again. Otherwise a
+// faulty peer could keep the file from ever being served.
+const rehashInterval = time.Hour
 
-// doubt has a file read again by whose sums somebody got other bytes, and says which.
-func (c *copies) doubt(model, sums string) (path string) {
+// invalidate discards the hashes of a file after a peer received other bytes, so that it is hashed
+// again. It returns the file's path, or an empty string if nothing was discarded.
+func (c *hashIndex) invalidate(model, sums string) (path string) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for _, s := range c.files {
-		if s.model == model && s.sums == sums && sums != "" && (s.doubted.IsZero() || time.Since(s.doubted) >= doubtEvery) {
-			s.doubted = time.Now()
-			s.learn(nil)
-			c.poke()
+		if s.model == model && s.sums == sums && sums != "" && (s.rehashed.IsZero() || time.Since(s.rehashed) >= rehashInterval) {
+			s.rehashed = time.Now()
+			s.setContent(nil)
+			c.signal()
 			return naming.Printable(s.path)
 		}
 	}

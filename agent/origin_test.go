@@ -13,14 +13,14 @@ import (
 func TestDoubt(t *testing.T) {
 	known := content.Of(nil, &content.Sums{})
 	sums := known.Sums.ID()
-	s := &copyState{path: "a.safetensors", model: "m"}
-	s.learn(known)
-	c := &copies{files: map[string]*copyState{s.path: s}, wake: make(chan struct{}, 1)}
-	if path := c.doubt("m", sums); path != s.path || s.known != nil || len(c.wake) != 1 {
+	s := &fileState{path: "a.safetensors", model: "m"}
+	s.setContent(known)
+	c := &hashIndex{files: map[string]*fileState{s.path: s}, wake: make(chan struct{}, 1)}
+	if path := c.invalidate("m", sums); path != s.path || s.known != nil || len(c.wake) != 1 {
 		t.Errorf("%q is read again, its content is %v", path, s.known)
 	}
-	s.learn(known) // it is what it was
-	if path := c.doubt("m", sums); path != "" || s.known == nil {
+	s.setContent(known) // it is what it was
+	if path := c.invalidate("m", sums); path != "" || s.known == nil {
 		t.Errorf("%q is read again at once", path)
 	}
 }

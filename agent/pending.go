@@ -32,7 +32,7 @@ func (a *Agent) announcePending(ctx context.Context) {
 		if !backoff.Sleep(ctx, pause) {
 			return
 		}
-		if a.idle(ctx) != nil {
+		if a.waitIdle(ctx) != nil {
 			return
 		}
 		f.mu.Lock()

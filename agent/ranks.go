@@ -16,11 +16,11 @@ import (
 	"github.com/distorch/distorch/store"
 )
 
-// loadRanks loads a stage whose weights several devices of this node share.
-func (a *Agent) loadRanks(ctx context.Context, p *pb.Plan, s store.Seat, cfg stage.Config) (hosted, error) {
+// loadRanks loads a tensor-parallel stage on several devices of this node.
+func (a *Agent) loadRanks(ctx context.Context, p *pb.Plan, s store.Seat, cfg stage.Config) (Stage, error) {
 	c := ranks.Config{Stage: cfg, Sums: s.Sums}
 	for _, r := range s.Ranks {
-		u, session, err := a.begin(r.Device)
+		u, session, err := a.prepareDevice(r.Device)
 		if err != nil {
 			return nil, err
 		}
@@ -30,7 +30,7 @@ func (a *Agent) loadRanks(ctx context.Context, p *pb.Plan, s store.Seat, cfg sta
 	if err != nil {
 		return nil, err
 	}
-	h, err := a.serve.HostShared(p, s.Index, ranked{st}, c.Ranks[0].Session)
+	h, err := a.serve.HostShared(p, s.Index, localRanks{st}, c.Ranks[0].Session)
 	if err != nil {
 		st.Close()
 		return nil, err
@@ -38,8 +38,8 @@ func (a *Agent) loadRanks(ctx context.Context, p *pb.Plan, s store.Seat, cfg sta
 	return h, nil
 }
 
-// loadIsland loads one rank of a stage whose weights several nodes share.
-func (a *Agent) loadIsland(ctx context.Context, p *pb.Plan, s store.Seat, cfg stage.Config) (hosted, error) {
+// loadIsland loads one rank of a multi-node tensor-parallel stage.
+func (a *Agent) loadIsland(ctx context.Context, p *pb.Plan, s store.Seat, cfg stage.Config) (Stage, error) {
 	island := &ranks.Island{Rank: s.Member}
 	for _, m := range s.Members {
 		island.Shares = append(island.Shares, m.Share)
@@ -58,13 +58,13 @@ func (a *Agent) loadIsland(ctx context.Context, p *pb.Plan, s store.Seat, cfg st
 	return a.hostGroup(p, s, g)
 }
 
-// ranked is a stage of several devices as it is served.
-type ranked struct{ *ranks.Group }
+// localRanks adapts a single-node tensor-parallel stage to serve.Shared.
+type localRanks struct{ *ranks.Group }
 
-var _ serve.Shared = ranked{}
+var _ serve.Shared = localRanks{}
 
 // Begin prepares for requests of these dimensions.
-func (r ranked) Begin(ctx context.Context, dims graph.Dims) (serve.Run, error) {
+func (r localRanks) Begin(ctx context.Context, dims graph.Dims) (serve.Run, error) {
 	run, err := r.NewRun(ctx, dims)
 	if err != nil {
 		return nil, err
@@ -72,22 +72,22 @@ func (r ranked) Begin(ctx context.Context, dims graph.Dims) (serve.Run, error) {
 	return run, nil
 }
 
-// Members are none: they are nodes that share tokens.
-func (r ranked) Members() []*pb.MemberStats { return nil }
+// Members returns nil: ranks on one node report no member statistics.
+func (r localRanks) Members() []*pb.MemberStats { return nil }
 
-// atFault is the device that an error of a stage is about: its own, unless another one that
-// shares the weights failed.
-func (a *Agent) atFault(own *unit, err error) *unit {
+// deviceAtFault returns the device that caused a stage's error: the failed tensor-parallel rank,
+// or else own.
+func (a *Agent) deviceAtFault(own *localDevice, err error) *localDevice {
 	if r, ok := errors.AsType[*ranks.Error](err); ok {
-		if u, err := a.unit(string(r.Device)); err == nil {
+		if u, err := a.findDevice(string(r.Device)); err == nil {
 			return u
 		}
 	}
 	return own
 }
 
-// devicesOf are those that a seat computes on.
-func devicesOf(s store.Seat) []string {
+// DevicesOf returns the devices that an assignment computes on.
+func DevicesOf(s store.Seat) []string {
 	names := []string{s.Device}
 	for _, r := range s.Ranks {
 		if r.Device != s.Device {

@@ -17,7 +17,7 @@ import (
 	"github.com/distorch/distorch/transport"
 )
 
-// tiers are those of a stage of a plan, for the stage runtime.
+// tiers converts a plan's offload tiers for the stage runtime.
 func (a *Agent) tiers(p *pb.Plan, s store.Seat) ([]offload.Tier, error) {
 	var out []offload.Tier
 	for _, t := range s.Tiers {
@@ -30,7 +30,7 @@ func (a *Agent) tiers(p *pb.Plan, s store.Seat) ([]offload.Tier, error) {
 		case pb.BlockTier_DISK:
 			tier.Kind = offload.Disk
 		case pb.BlockTier_DONOR:
-			u, err := a.unit(t.Device)
+			u, err := a.findDevice(t.Device)
 			if err != nil {
 				return nil, fmt.Errorf("donor of blocks %d-%d: %w", t.FirstBlock, t.FirstBlock+t.Blocks-1, err)
 			}
@@ -39,7 +39,7 @@ func (a *Agent) tiers(p *pb.Plan, s store.Seat) ([]offload.Tier, error) {
 				return nil, err
 			}
 		case pb.BlockTier_REMOTE:
-			tier.Kind, tier.Place = offload.Remote, a.place(p, s.Index, t)
+			tier.Kind, tier.Place = offload.Remote, a.newRemoteTier(p, s.Index, t)
 		default:
 			return nil, fmt.Errorf("blocks %d-%d rest in tier %v, which this agent does not know; update it", t.FirstBlock, t.FirstBlock+t.Blocks-1, t.Kind)
 		}
@@ -48,23 +48,23 @@ func (a *Agent) tiers(p *pb.Plan, s store.Seat) ([]offload.Tier, error) {
 	return out, nil
 }
 
-// place is another node's RAM that a plan gives to a stage.
-type place struct {
+// remoteTier is RAM on another node that a plan assigns to a stage.
+type remoteTier struct {
 	owner *donor.Owner
 	all   *claims
 	want  donor.Want
 }
 
-func (a *Agent) place(p *pb.Plan, index int, t *pb.BlockTier) *place {
-	return &place{a.owner, &a.claims, donor.Want{
+func (a *Agent) newRemoteTier(p *pb.Plan, index int, t *pb.BlockTier) *remoteTier {
+	return &remoteTier{a.owner, &a.claims, donor.Want{
 		Node: transport.NodeID(t.Node), NodeName: cmp.Or(t.NodeName, t.Node), Address: t.Address, Incarnation: t.Incarnation,
 		Deployment: p.Deployment, DeploymentID: p.DeploymentId, Epoch: p.Epoch, Stage: uint32(index),
-		Compressed: t.Compressed, Lost: a.lookAgain,
+		Compressed: t.Compressed, Lost: a.recheckStages,
 	}}
 }
 
-// claims are those of stages that are held, so that a stage ends when a node has
-// lost its blocks.
+// claims tracks the donor memory of loaded stages, so that a stage is freed when a donor loses its
+// blocks.
 type claims struct {
 	mu   sync.Mutex
 	open map[*claim]bool
@@ -83,7 +83,7 @@ func (c *claims) put(x *claim, open bool) {
 	}
 }
 
-// lost says why blocks of a plan are gone; nil where they are not.
+// lost returns why offloaded blocks of a plan are gone, or nil.
 func (c *claims) lost(p *pb.Plan) error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -97,11 +97,11 @@ func (c *claims) lost(p *pb.Plan) error {
 	return nil
 }
 
-// Name is the node's.
-func (l *place) Name() string { return l.want.NodeName }
+// Name returns the donor's node name.
+func (l *remoteTier) Name() string { return l.want.NodeName }
 
-// Claim asks the node for room.
-func (l *place) Claim(ctx context.Context, sizes []tensor.Bytes) (offload.Claim, error) {
+// Claim reserves memory on the donor.
+func (l *remoteTier) Claim(ctx context.Context, sizes []tensor.Bytes) (offload.Claim, error) {
 	w := l.want
 	w.Blocks = sizes
 	c, err := l.owner.Claim(ctx, w)
@@ -113,7 +113,7 @@ func (l *place) Claim(ctx context.Context, sizes []tensor.Bytes) (offload.Claim,
 	return x, nil
 }
 
-// claim is room that a node gave.
+// claim is memory that a donor has granted.
 type claim struct {
 	*donor.Claim
 	all   *claims
@@ -121,10 +121,10 @@ type claim struct {
 	epoch uint64
 }
 
-// Reader gives one block that is kept there.
+// Reader returns a reader for block i.
 func (c *claim) Reader(i int) offload.Reader { return c.Claim.Reader(i) }
 
-// Close gives the room back.
+// Close releases the memory.
 func (c *claim) Close() {
 	c.all.put(c, false)
 	c.Claim.Close()

@@ -14,20 +14,19 @@ import (
 	"github.com/distorch/distorch/transport/identity"
 )
 
-// separate is how two machines with one identity get two.
-const separate = "one data directory is a copy of the other: stop one of the two and start it with an empty --data-dir, a --name of its own and a join token"
+// duplicateIdentityFix explains how to give two machines separate identities.
+const duplicateIdentityFix = "one data directory is a copy of the other: stop one of the two and start it with an empty --data-dir, a --name of its own and a join token"
 
-const twinTime = 5 * time.Second
+const duplicateProbeTimeout = 5 * time.Second
 
-// taken is told that another process registered with this node's identity.
-func (a *Agent) taken(by *pb.NodeRecord) {
+// warnIdentityTaken logs that another process has registered with this node's identity.
+func (a *Agent) warnIdentityTaken(by *pb.NodeRecord) {
 	a.log.Warn("another agent took this node's place; it is back when that one ends",
-		"node", by.GetName(), "other", by.GetAddress(), "here", a.Address(), "mend", separate)
+		"node", by.GetName(), "other", by.GetAddress(), "here", a.Address(), "mend", duplicateIdentityFix)
 }
 
-// before is the record of this node that was there before this process wrote its
-// own, or nil.
-func (a *Agent) before(ctx context.Context) *pb.NodeRecord {
+// previousRecord returns this node's record from before this process registered, or nil.
+func (a *Agent) previousRecord(ctx context.Context) *pb.NodeRecord {
 	e, err := store.Get(ctx, a.cfg.Store, store.NodeKey(a.ID()))
 	if err != nil {
 		return nil
@@ -35,13 +34,12 @@ func (a *Agent) before(ctx context.Context) *pb.NodeRecord {
 	return e.Value
 }
 
-// greet looks whether the agent of an earlier record lives elsewhere. At this one's
-// own address nobody else can.
-func (a *Agent) greet(ctx context.Context, before *pb.NodeRecord) {
+// checkDuplicateIdentity warns if the agent of the previous record still runs at another address.
+func (a *Agent) checkDuplicateIdentity(ctx context.Context, before *pb.NodeRecord) {
 	if before == nil || before.GetAddress() == a.Address() {
 		return
 	}
-	ctx, cancel := context.WithTimeout(ctx, twinTime)
+	ctx, cancel := context.WithTimeout(ctx, duplicateProbeTimeout)
 	defer cancel()
 	conn, err := a.cfg.Credentials.Dial(ctx, before.GetAddress(), identity.ALPNControl, identity.Expect{ID: a.ID()})
 	if err != nil {
@@ -55,5 +53,5 @@ func (a *Agent) greet(ctx context.Context, before *pb.NodeRecord) {
 		return // this very agent, at an address that it had before
 	}
 	a.log.Warn("this agent took the place of another with the same identity, which runs",
-		"node", before.GetName(), "other", before.GetAddress(), "here", a.Address(), "mend", separate)
+		"node", before.GetName(), "other", before.GetAddress(), "here", a.Address(), "mend", duplicateIdentityFix)
 }
