@@ -8,6 +8,7 @@ import (
 	"errors"
 
 	"github.com/distorch/distorch/agent/engine"
+	"github.com/distorch/distorch/agent/internal/stepcache"
 	"github.com/distorch/distorch/agent/stage"
 	"github.com/distorch/distorch/model/graph"
 	"github.com/distorch/distorch/model/graph/shares"
@@ -17,7 +18,7 @@ import (
 // begin makes the first state: by the head, or of what arrived.
 func (x *forward) begin(ctx context.Context) error {
 	m, p := x.member, x.sized.Program
-	x.named = map[string]engine.Binding{}
+	x.named = stepcache.Bindings{}
 	at := tensor.Bytes(0)
 	for _, t := range p.Travel {
 		x.named[t.Name] = engine.Binding{Buffer: m.memory.travel, Offset: at}
@@ -36,10 +37,8 @@ func (x *forward) begin(ctx context.Context) error {
 			return err
 		}
 		own := x.named
-		x.named = map[string]engine.Binding{}
-		for _, v := range all.Values {
-			x.named[v.Name] = engine.Binding{Buffer: m.memory.batch, Offset: v.Place.Offset}
-		}
+		x.named = stepcache.Bindings{}
+		x.named.Bind(all, m.memory.batch)
 		if err := x.head(ctx, x.program, m.memory.batch); err != nil {
 			return err
 		}
@@ -70,14 +69,8 @@ func (x *forward) head(ctx context.Context, p *graph.Program, state engine.Buffe
 		e = x.member.session.Copy(cond, 0, conditioning, 0, graph.ConditioningLayout(p).Bytes, e)
 		x.last, input, conditioning = stage.Copied(e), in, cond
 	}
-	for _, from := range []struct {
-		graph.Layout
-		engine.Buffer
-	}{{step, input}, {graph.ConditioningLayout(p), conditioning}} {
-		for _, v := range from.Values {
-			x.named[v.Name] = engine.Binding{Buffer: from.Buffer, Offset: v.Place.Offset}
-		}
-	}
+	x.named.Bind(step, input)
+	x.named.Bind(graph.ConditioningLayout(p), conditioning)
 	x.made = state
 	for _, at := range x.sized.HeadSteps() {
 		launch, has := x.member.launch[launchKey{part: head, step: at}]
@@ -268,7 +261,7 @@ func (x *forward) output(ctx context.Context, at tensor.Bytes) error {
 	}
 	for _, id := range p.Tail.Constants {
 		name := p.Tail.Values[id].Name
-		k, err := x.constant(name)
+		k, err := x.constants.Get(p, name, m.stage)
 		if err != nil {
 			return err
 		}

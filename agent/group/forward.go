@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/distorch/distorch/agent/engine"
+	"github.com/distorch/distorch/agent/internal/stepcache"
 	"github.com/distorch/distorch/agent/stage"
 	"github.com/distorch/distorch/model/graph"
 	"github.com/distorch/distorch/model/graph/shares"
@@ -40,10 +41,10 @@ type forward struct {
 	f       *Forward
 	own     shares.Span
 	chunks  []shares.Span
-	named   map[string]engine.Binding // constants, travelling values and what the head reads
-	made    engine.Buffer             // by the head: the first state
-	kept    *kept                     // nil: nothing is
-	porter  *carrier                  // nil: the device computes in host memory
+	named   stepcache.Bindings // constants, travelling values and what the head reads
+	made    engine.Buffer      // by the head: the first state
+	kept    *cacheEntry        // nil: nothing is
+	porter  *carrier           // nil: the device computes in host memory
 	last    stage.Issued
 	watch   sync.WaitGroup             // of what idle began
 	keys    []stage.Issued             // by chunk: keys of the next block
@@ -81,7 +82,7 @@ func (r *Run) Do(ctx context.Context, f Forward) (res Result, err error) {
 			err = ended
 		}
 	}()
-	k := r.keeping(&f, own)
+	k := r.cacheFor(&f, own)
 	for i := range r.items {
 		if err := st.Begin(); err != nil {
 			return res, err
@@ -93,7 +94,7 @@ func (r *Run) Do(ctx context.Context, f Forward) (res Result, err error) {
 			return res, err
 		}
 	}
-	k.done()
+	k.MarkFilled()
 	return res, nil
 }
 
@@ -209,11 +210,11 @@ func (x *forward) where(a shares.Argument, i, from, to int) (engine.Binding, err
 	default:
 		at, ok := x.named[a.Of]
 		if !ok {
-			p := x.sized.Program
+			p, constants := x.sized.Program, x.constants
 			if i == headBlock && x.items > 1 {
-				p = x.program
+				p, constants = x.program, x.batchConstants
 			}
-			c, err := x.constantOf(p, a.Of)
+			c, err := constants.Get(p, a.Of, x.member.stage)
 			if err != nil {
 				return b, err
 			}

@@ -8,9 +8,9 @@ import (
 	"context"
 	"fmt"
 	"slices"
-	"unsafe"
 
 	"github.com/distorch/distorch/agent/engine"
+	"github.com/distorch/distorch/agent/internal/stepcache"
 	"github.com/distorch/distorch/model/graph"
 	"github.com/distorch/distorch/model/graph/shares"
 	"github.com/distorch/distorch/model/tensor"
@@ -18,17 +18,22 @@ import (
 
 // Run is a member at the dimensions of one request.
 type Run struct {
-	member    *Member
-	program   *graph.Program // with all items of the batch
-	items     int
-	sized     *shares.Sized // for one of them
-	others    shares.Span   // tokens that others than the first member can have
-	constants map[string]engine.Buffer
-	programs  map[programKey]*program
-	blocks    []block
-	output    tensor.Bytes
-	kept      []*kept
-	alike     map[string]error // by shares
+	member         *Member
+	program        *graph.Program // with all items of the batch
+	items          int
+	sized          *shares.Sized       // for one of them
+	others         shares.Span         // tokens that others than the first member can have
+	constants      stepcache.Constants // for one item
+	batchConstants stepcache.Constants // for all items, where the head needs them
+	programs       map[programKey]*program
+	blocks         []block
+	output         tensor.Bytes
+	alike          map[string]error // by shares
+
+	cache       stepcache.Cache[[]tensor.Bytes]
+	cacheLayout []tensor.Bytes // see cacheEntry
+	input       graph.Layout
+	steady      graph.Steady // the step-invariant values of input
 }
 
 // programKey names a piece for some rows.
@@ -61,7 +66,8 @@ func (m *Member) NewRun(ctx context.Context, dims graph.Dims) (_ *Run, err error
 	if err != nil {
 		return nil, err
 	}
-	r := &Run{member: m, program: p, items: 1, constants: map[string]engine.Buffer{}, programs: map[programKey]*program{}, alike: map[string]error{}}
+	r := &Run{member: m, program: p, items: 1, programs: map[programKey]*program{}, alike: map[string]error{}}
+	r.constants, r.batchConstants = stepcache.Constants{}, stepcache.Constants{}
 	if r.sized, err = m.cut.At(p); err != nil {
 		return nil, err
 	}
@@ -99,6 +105,9 @@ func (m *Member) NewRun(ctx context.Context, dims graph.Dims) (_ *Run, err error
 		k.next = state
 		r.blocks = append(r.blocks, k)
 	}
+	if err := r.planCache(); err != nil {
+		return nil, err
+	}
 	return r, nil
 }
 
@@ -114,32 +123,6 @@ func (r *Run) Program() *graph.Program { return r.program }
 
 // OutputBytes is the length of what leaves the stage.
 func (r *Run) OutputBytes() tensor.Bytes { return r.output }
-
-// constant is one of the model's, on the device.
-func (r *Run) constant(name string) (engine.Buffer, error) {
-	return r.constantOf(r.sized.Program, name)
-}
-
-// constantOf is a constant for one item of a batch, or for all.
-func (r *Run) constantOf(p *graph.Program, name string) (engine.Buffer, error) {
-	key := name
-	if p != r.sized.Program {
-		key += " of all items"
-	}
-	if b := r.constants[key]; b != nil {
-		return b, nil
-	}
-	values, err := p.Constant(name)
-	if err != nil {
-		return nil, err
-	}
-	b, err := r.member.stage.Upload(unsafe.Slice((*byte)(unsafe.Pointer(unsafe.SliceData(values))), 4*len(values)))
-	if err != nil {
-		return nil, fmt.Errorf("memory for constant %s: %w", name, err)
-	}
-	r.constants[key] = b
-	return b, nil
-}
 
 // most is how many programs a run has at one time: shares may change with every step.
 const most = 4096
@@ -171,10 +154,8 @@ func (r *Run) piece(ctx context.Context, k programKey, launch int, do func() (*s
 // Close gives the run's memory back. No forward of it may be in progress.
 func (r *Run) Close() {
 	r.member.stage.Drain()
-	for _, b := range r.constants {
-		b.Free()
-	}
-	r.constants = nil
+	r.constants.Free()
+	r.batchConstants.Free()
 }
 
 // Forward is one execution of the stage by a group.

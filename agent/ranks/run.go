@@ -8,9 +8,9 @@ import (
 	"errors"
 	"fmt"
 	"time"
-	"unsafe"
 
 	"github.com/distorch/distorch/agent/engine"
+	"github.com/distorch/distorch/agent/internal/stepcache"
 	"github.com/distorch/distorch/agent/stage"
 	"github.com/distorch/distorch/model/footprint"
 	"github.com/distorch/distorch/model/graph"
@@ -20,18 +20,19 @@ import (
 
 // Run is a stage at the dimensions of one request.
 type Run struct {
-	group     *Group
-	program   *graph.Program
-	parts     []columns.Part
-	input     graph.Layout
-	output    graph.Layout
-	programs  [][]engine.Program         // by part and rank; nil: it does nothing
-	constants []map[string]engine.Buffer // by rank
-	steady    graph.Steady               // of what arrives
-	keeps     tensor.Bytes               // of what stays the same over the steps of a run
-	share     float64                    // of the work that is left when that is there
-	kept      []*kept
-	short     bool // a rank had no memory to keep more in
+	group       *Group
+	program     *graph.Program
+	parts       []columns.Part
+	input       graph.Layout
+	output      graph.Layout
+	programs    [][]engine.Program    // by part and rank; nil: it does nothing
+	constants   []stepcache.Constants // by rank
+	steady      graph.Steady          // of what arrives
+	keeps       tensor.Bytes          // of what stays the same over the steps of a run
+	share       float64               // of the work that is left when that is there
+	cache       stepcache.Cache[[]tensor.Bytes]
+	cacheLayout []tensor.Bytes // see cacheEntry
+	short       bool           // a rank had no memory to keep more in
 }
 
 // NewRun specialises the stage for a request that fits its workload.
@@ -69,7 +70,7 @@ func (g *Group) NewRun(ctx context.Context, dims graph.Dims) (_ *Run, err error)
 	r.input, r.output = in, out
 	r.programs = make([][]engine.Program, len(r.parts))
 	for rank, st := range g.stages {
-		r.constants = append(r.constants, map[string]engine.Buffer{})
+		r.constants = append(r.constants, stepcache.Constants{})
 		compiled, launch := map[*graph.Segment]engine.Program{}, 0
 		for i := range r.parts {
 			l := r.parts[i].Of(g.first + rank)
@@ -87,42 +88,8 @@ func (g *Group) NewRun(ctx context.Context, dims graph.Dims) (_ *Run, err error)
 		}
 	}
 	r.steady, err = p.Steady(c.Head, c.FirstBlock)
-	r.count()
+	r.planCache()
 	return r, err
-}
-
-// count sums up what can be kept, and the work that it saves.
-func (r *Run) count() {
-	all, still := 0., 0.
-	for i := range r.parts {
-		if l := r.parts[i].Of(0); l != nil {
-			work := l.Segment.Work()
-			if all += work; r.parts[i].Still {
-				still += work
-			}
-		}
-		if r.parts[i].Still && r.makesKept(i) {
-			r.keeps += footprint.Aligned(r.parts[i].Kept)
-		}
-	}
-	r.share = 1 - still/all
-}
-
-// constant is one of the model's, on a rank's device.
-func (r *Run) constant(rank int, name string) (engine.Binding, error) {
-	if b := r.constants[rank][name]; b != nil {
-		return engine.Binding{Buffer: b}, nil
-	}
-	values, err := r.program.Constant(name)
-	if err != nil {
-		return engine.Binding{}, err
-	}
-	b, err := r.group.stages[rank].Upload(unsafe.Slice((*byte)(unsafe.Pointer(unsafe.SliceData(values))), 4*len(values)))
-	if err != nil {
-		return engine.Binding{}, fmt.Errorf("memory for constant %s: %w", name, err)
-	}
-	r.constants[rank][name] = b
-	return engine.Binding{Buffer: b}, nil
 }
 
 // Program is the specialisation.
@@ -138,9 +105,7 @@ func (r *Run) OutputBytes() tensor.Bytes { return r.output.Bytes }
 func (r *Run) Close() {
 	for rank, constants := range r.constants {
 		r.group.stages[rank].Drain()
-		for _, b := range constants {
-			b.Free()
-		}
+		constants.Free()
 	}
 	r.constants = nil
 }
@@ -149,7 +114,7 @@ func (r *Run) Close() {
 type forward struct {
 	*Run
 	f     stage.Forward
-	kept  *kept // nil: nothing is
+	kept  *cacheEntry // nil: nothing is
 	ranks []*rank
 	gives engine.Buffer // the first rank's, that has what leaves the stage
 	// copies of what ranks gave each other that may go on while the next part runs: those
@@ -163,7 +128,7 @@ type rank struct {
 	*stage.Stage
 	session engine.Session
 	number  int
-	named   map[string]engine.Binding
+	named   stepcache.Bindings
 	state   [2]engine.Buffer
 	travel  engine.Buffer
 	turn    int // the state buffer that is written next
@@ -177,7 +142,7 @@ func (r *Run) Do(ctx context.Context, f stage.Forward) (stage.Result, error) {
 	if r.group.cfg.Island != nil {
 		return stage.Result{}, errors.New("a rank of an island computes no forward without the others")
 	}
-	return (&forward{Run: r, f: f, kept: r.keeping(&f)}).do(ctx)
+	return (&forward{Run: r, f: f, kept: r.cacheFor(&f)}).do(ctx)
 }
 
 func (x *forward) do(ctx context.Context) (res stage.Result, err error) {
@@ -220,12 +185,10 @@ func (x *forward) do(ctx context.Context) (res stage.Result, err error) {
 	if err := x.end(ctx); err != nil {
 		return res, err
 	}
-	if k := x.kept; k != nil && !k.broken {
-		if k.made {
-			res.Share = r.share
-		}
-		k.made = true
+	if k := x.kept; k != nil && k.Filled && !k.Broken {
+		res.Share = r.share
 	}
+	x.kept.MarkFilled()
 	return res, nil
 }
 
@@ -241,7 +204,7 @@ func (x *forward) begin() error {
 		if err := st.Begin(); err != nil {
 			return err
 		}
-		k := &rank{Stage: st, session: x.group.cfg.Ranks[i].Session, number: i, named: map[string]engine.Binding{}}
+		k := &rank{Stage: st, session: x.group.cfg.Ranks[i].Session, number: i, named: stepcache.Bindings{}}
 		k.state, k.travel = st.Between()
 		input, given := leader.Inputs[x.f.Slot], x.f.Conditioning
 		if near, cond, out := st.Near(); near != nil {
@@ -254,12 +217,8 @@ func (x *forward) begin() error {
 				x.gives = out
 			}
 		}
-		for _, v := range x.input.Values {
-			k.named[v.Name] = engine.Binding{Buffer: input, Offset: v.Place.Offset}
-		}
-		for _, v := range conditioning.Values {
-			k.named[v.Name] = engine.Binding{Buffer: given, Offset: v.Place.Offset}
-		}
+		k.named.Bind(x.input, input)
+		k.named.Bind(conditioning, given)
 		x.ranks = append(x.ranks, k)
 	}
 	return nil
@@ -405,7 +364,7 @@ func (x *forward) bind(p *columns.Part, k *rank, next []engine.Binding) (bound [
 	named := func(name, of string) error {
 		b, ok := k.named[of]
 		if !ok {
-			if b, err = x.constant(k.number, of); err != nil {
+			if b.Buffer, err = x.constants[k.number].Get(x.program, of, k.Stage); err != nil {
 				return fmt.Errorf("segment %s: input %s: %w", p.Segment.Name, of, err)
 			}
 		}

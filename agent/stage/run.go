@@ -10,9 +10,9 @@ import (
 	"slices"
 	"sync/atomic"
 	"time"
-	"unsafe"
 
 	"github.com/distorch/distorch/agent/engine"
+	"github.com/distorch/distorch/agent/internal/stepcache"
 	"github.com/distorch/distorch/agent/offload"
 	"github.com/distorch/distorch/model/graph"
 	"github.com/distorch/distorch/model/tensor"
@@ -29,7 +29,8 @@ type Run struct {
 	output    graph.Layout
 	launches  []graph.Launch
 	programs  []engine.Program
-	constants map[string]engine.Buffer
+	constants stepcache.Constants
+	cache     stepcache.Cache[cacheLayout]
 	issued    atomic.Uint64 // the last event on the queue
 	keepable  *keepable     // nil before the first forward that may keep something
 }
@@ -41,7 +42,7 @@ func (st *Stage) NewRun(ctx context.Context, dims graph.Dims) (_ *Run, err error
 	if err != nil {
 		return nil, err
 	}
-	r := &Run{stage: st, program: p, constants: map[string]engine.Buffer{}}
+	r := &Run{stage: st, program: p, constants: stepcache.Constants{}}
 	defer func() {
 		if err != nil {
 			r.Close()
@@ -65,8 +66,10 @@ func (st *Stage) NewRun(ctx context.Context, dims graph.Dims) (_ *Run, err error
 			return nil, fmt.Errorf("segment %s needs %v of scratch at these dimensions, the stage has %v", l.Segment.Name, c.Scratch(), st.work.room)
 		}
 		r.programs = append(r.programs, c)
-		if err := r.makeConstants(l.Segment); err != nil {
-			return nil, err
+		for _, id := range l.Segment.Constants {
+			if _, err := r.constants.Get(p, l.Segment.Values[id].Name, st); err != nil {
+				return nil, err
+			}
 		}
 	}
 	if r.input, err = st.takes().Input(p); err != nil {
@@ -76,25 +79,6 @@ func (st *Stage) NewRun(ctx context.Context, dims graph.Dims) (_ *Run, err error
 		return nil, err
 	}
 	return r, nil
-}
-
-func (r *Run) makeConstants(s *graph.Segment) error {
-	for _, id := range s.Constants {
-		name := s.Values[id].Name
-		if r.constants[name] != nil {
-			continue
-		}
-		values, err := r.program.Constant(name)
-		if err != nil {
-			return err
-		}
-		b, err := r.stage.Upload(unsafe.Slice((*byte)(unsafe.Pointer(unsafe.SliceData(values))), 4*len(values)))
-		if err != nil {
-			return fmt.Errorf("memory for constant %s: %w", name, err)
-		}
-		r.constants[name] = b
-	}
-	return nil
 }
 
 // Upload is a new buffer of the device that holds bytes.
@@ -126,11 +110,8 @@ func (st *Stage) Upload(from []byte) (engine.Buffer, error) {
 // running is waited for: after Close nothing reads the forward's conditioning.
 func (r *Run) Close() {
 	r.stage.drain(&r.issued)
-	r.stage.giveUp(func(k *saved) bool { return k.run == r })
-	for _, b := range r.constants {
-		b.Free()
-	}
-	r.constants = nil
+	r.cache.Free()
+	r.constants.Free()
 }
 
 // Program is the specialisation.
@@ -201,7 +182,7 @@ func (r *Run) Do(ctx context.Context, f Forward) (res Result, err error) {
 		return res, errIdle
 	}
 	began := time.Now()
-	if res, err = r.forward(ctx, f, r.keeping(ctx, f)); errors.Is(err, errGivenUp) {
+	if res, err = r.forward(ctx, f, r.cacheFor(ctx, f)); errors.Is(err, errGivenUp) {
 		res, err = r.forward(ctx, f, nil)
 	}
 	res.Compute = time.Since(began)
@@ -209,10 +190,12 @@ func (r *Run) Do(ctx context.Context, f Forward) (res Result, err error) {
 }
 
 // forward runs the launches, of which k has what is kept.
-func (r *Run) forward(ctx context.Context, f Forward, k *saved) (res Result, err error) {
+func (r *Run) forward(ctx context.Context, f Forward, k *cacheEntry) (res Result, err error) {
 	st := r.stage
 	defer func() {
-		st.done(k, err)
+		if k != nil {
+			k.Filled = err == nil
+		}
 		if err == nil {
 			return
 		}
@@ -222,7 +205,7 @@ func (r *Run) forward(ctx context.Context, f Forward, k *saved) (res Result, err
 		st.rewind()
 	}()
 	last := r.bringIn(f)
-	env := r.environment(f)
+	env := r.bindInputs(f)
 	var queue []pending
 	for i := range r.launches {
 		if f.Stop != nil && f.Stop() {
@@ -257,8 +240,8 @@ func (r *Run) forward(ctx context.Context, f Forward, k *saved) (res Result, err
 			return res, err
 		}
 	}
-	if res.Share = 1; k != nil && k.made {
-		res.Share = k.share
+	if res.Share = 1; k != nil && k.Filled {
+		res.Share = k.Layout.share
 	}
 	return res, r.passOn(ctx, f, env, last)
 }
@@ -277,28 +260,21 @@ func (st *Stage) waitFor(ctx context.Context, p pending) error {
 	return err
 }
 
-// environment maps value names to where they lie now.
-type environment map[string]engine.Binding
-
-func (r *Run) environment(f Forward) environment {
-	env := environment{}
-	put := func(l graph.Layout, b engine.Buffer) {
-		for _, v := range l.Values {
-			env[v.Name] = engine.Binding{Name: v.Name, Buffer: b, Offset: v.Place.Offset}
-		}
-	}
+// bindInputs returns the places of a forward's input, conditioning, constants and output.
+func (r *Run) bindInputs(f Forward) stepcache.Bindings {
 	input, conditioning, output := r.stage.Inputs[f.Slot], f.Conditioning, r.stage.Outputs[f.Slot]
 	if n := r.stage.work.near; n != nil {
 		input, conditioning, output = n.input, n.conditioning, n.output
 	}
-	put(r.input, input)
+	env := stepcache.Bindings{outputKey: {Buffer: output}}
+	env.Bind(r.input, input)
 	if r.stage.cfg.Head {
-		put(graph.ConditioningLayout(r.program), conditioning)
+		env.Bind(graph.ConditioningLayout(r.program), conditioning)
 	}
 	for name, b := range r.constants {
 		env[name] = engine.Binding{Name: name, Buffer: b}
 	}
-	return env.withOutput(output)
+	return env
 }
 
 // bringIn copies what a forward reads to a device of its own memory.
@@ -319,11 +295,6 @@ func (r *Run) bringIn(f Forward) (e engine.Event) {
 // outputKey is where the environment keeps the output region; no value has
 // this name.
 const outputKey = ""
-
-func (e environment) withOutput(b engine.Buffer) environment {
-	e[outputKey] = engine.Binding{Buffer: b}
-	return e
-}
 
 // tap shows the values of launch i, brought to the host where it cannot see them.
 func (r *Run) tap(ctx context.Context, f Forward, i int, bound []engine.Binding) error {
@@ -380,7 +351,7 @@ func (st *Stage) download(ctx context.Context, from engine.Buffer, at, n tensor.
 }
 
 // issue starts launch i, records where its outputs lie and says what it bound.
-func (r *Run) issue(ctx context.Context, i int, env environment, k *saved, before engine.Event) (p pending, bindings []engine.Binding, err error) {
+func (r *Run) issue(ctx context.Context, i int, env stepcache.Bindings, k *cacheEntry, before engine.Event) (p pending, bindings []engine.Binding, err error) {
 	seg := r.launches[i].Segment
 	for _, ids := range [][]graph.ValueID{seg.Inputs, seg.Constants} {
 		for _, id := range ids {
@@ -405,11 +376,11 @@ func (r *Run) issue(ctx context.Context, i int, env environment, k *saved, befor
 }
 
 // launch puts launch i on the queue. Blocks do not change their place meanwhile.
-func (r *Run) launch(ctx context.Context, i int, bindings []engine.Binding, k *saved, before engine.Event) (p pending, err error) {
+func (r *Run) launch(ctx context.Context, i int, bindings []engine.Binding, k *cacheEntry, before engine.Event) (p pending, err error) {
 	st := r.stage
 	st.mu.Lock()
 	defer st.mu.Unlock()
-	kept, err := k.has(i)
+	kept, err := usesCache(k, i)
 	if err != nil {
 		return p, err
 	}
@@ -446,7 +417,7 @@ func (r *Run) note(e engine.Event) {
 
 // outputs places what launch i makes: state in the two state buffers by turns,
 // travelling values in theirs, and what leaves the stage in the slot's output.
-func (r *Run) outputs(i int, env environment) []engine.Binding {
+func (r *Run) outputs(i int, env stepcache.Bindings) []engine.Binding {
 	l := r.launches[i]
 	var out []engine.Binding
 	if i == len(r.launches)-1 {
@@ -473,7 +444,7 @@ func (r *Run) outputs(i int, env environment) []engine.Binding {
 
 // passOn copies the travelling values behind the state that leaves, and all of
 // it to the host.
-func (r *Run) passOn(ctx context.Context, f Forward, env environment, after engine.Event) error {
+func (r *Run) passOn(ctx context.Context, f Forward, env stepcache.Bindings, after engine.Event) error {
 	st, out := r.stage, env[outputKey].Buffer
 	travel := map[string]bool{}
 	if !st.cfg.Tail {

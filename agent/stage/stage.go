@@ -12,6 +12,7 @@ import (
 	"sync/atomic"
 
 	"github.com/distorch/distorch/agent/engine"
+	"github.com/distorch/distorch/agent/internal/stepcache"
 	"github.com/distorch/distorch/agent/offload"
 	"github.com/distorch/distorch/model/arch"
 	"github.com/distorch/distorch/model/checkpoint"
@@ -123,12 +124,7 @@ type Stage struct {
 	lent    []int            // launches that Lend moved, in that order
 	idle    bool             // Yield left the device
 	aside   atomic.Int64     // bytes of copies in RAM for that
-	kept    []*saved
-	uses    uint64 // of what is kept
-
-	// Of what is kept: bytes now, and the most at one time. They are read without mu,
-	// which a change of turns holds for long.
-	keeps, most atomic.Int64
+	cache   stepcache.Pool
 
 	later tensor.Bytes // that the stage may take beside what it has
 
@@ -206,6 +202,7 @@ func Load(ctx context.Context, cfg Config) (_ *Stage, err error) {
 		old.strip()
 	}
 	st := &Stage{cfg: cfg, session: cfg.Session, programs: map[*graph.Segment]engine.Program{}}
+	st.cache = stepcache.Pool{Session: st.session, Limit: cfg.Keeps, Mu: &st.mu, Issued: &st.issued}
 	defer func() {
 		if err != nil {
 			st.Close()
@@ -284,7 +281,7 @@ func (st *Stage) hostBuffer(n tensor.Bytes) (engine.Buffer, error) {
 // a cancelled one left running is waited for.
 func (st *Stage) Close() {
 	st.cfg.Keeper.remove(st)
-	st.giveUp(nil)
+	st.cache.Clear()
 	st.mu.Lock()
 	defer st.mu.Unlock()
 	st.release()

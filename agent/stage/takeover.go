@@ -22,7 +22,7 @@ import (
 // No forward may begin afterwards.
 func (st *Stage) strip() {
 	st.cfg.Keeper.remove(st)
-	st.giveUp(nil)
+	st.cache.Clear()
 	st.mu.Lock()
 	defer st.mu.Unlock()
 	for i := range st.launches {

@@ -5,9 +5,14 @@ package stage
 
 import (
 	"errors"
+	"math"
 	"sync"
 
+	"github.com/zeebo/blake3"
+
 	"github.com/distorch/distorch/agent/engine"
+	"github.com/distorch/distorch/agent/internal/stepcache"
+	"github.com/distorch/distorch/model/graph"
 	"github.com/distorch/distorch/model/tensor"
 )
 
@@ -27,7 +32,7 @@ func (k *Keeper) GiveUp() (resume func()) {
 	defer k.mu.Unlock()
 	k.paused++
 	for st := range k.stages {
-		st.giveUp(nil)
+		st.cache.Clear()
 	}
 	return sync.OnceFunc(func() {
 		k.mu.Lock()
@@ -85,4 +90,60 @@ func (k *Keeper) pendingLocked(of *Stage) (n tensor.Bytes) {
 		}
 	}
 	return n
+}
+
+// Digest tells apart what kept values are made of: what of the input stays the same over
+// the steps of a run, and the conditioning.
+func (st *Stage) Digest(p *graph.Program, input graph.Layout, steady graph.Steady, f *Forward) (out [32]byte) {
+	h := blake3.New()
+	host := st.Inputs[f.Slot].Host()
+	for _, v := range input.Values {
+		if steady[v.Name] {
+			_, _ = h.Write(host[v.Place.Offset : v.Place.Offset+v.Bytes]) // never fails
+		}
+	}
+	if st.cfg.Head {
+		given := f.Digest[:]
+		if f.Digest == [32]byte{} && f.Conditioning != nil {
+			given = f.Conditioning.Host()[:graph.ConditioningLayout(p).Bytes]
+		}
+		_, _ = h.Write(given)
+	}
+	h.Sum(out[:0])
+	return out
+}
+
+// Kept is the most that the stage kept at one time of what stays the same over the
+// steps, beside its Need. It waits for nothing.
+func (st *Stage) Kept() tensor.Bytes { return st.cache.Peak() }
+
+// unneeded is what is free of the device beside what stages may still take and what
+// is lent.
+func (st *Stage) unneeded(later tensor.Bytes) tensor.Bytes {
+	left := tensor.Bytes(math.MaxInt64)
+	if used, _, limit := st.session.Account(); limit > 0 {
+		left = limit - used
+	}
+	if used, _, limit := st.session.HostAccount(); limit > 0 && st.session.Device().Shared {
+		left = min(left, limit-used)
+	}
+	if left == math.MaxInt64 {
+		return left
+	}
+	return left - max(st.cfg.Reserve, st.cfg.Lent()) - later
+}
+
+// Kept is step-cache memory that may be evicted at any time.
+type Kept = stepcache.Buffer
+
+// Keep allocates n bytes of device memory for the step cache. It returns nil unless that much
+// memory is free and needed by no stage.
+func (st *Stage) Keep(n tensor.Bytes) (k *Kept) {
+	st.cache.Trim()
+	st.cfg.Keeper.keep(st, func(later tensor.Bytes) {
+		if n <= st.unneeded(later) {
+			k = st.cache.Allocate(n)
+		}
+	})
+	return k
 }

@@ -1,0 +1,83 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+// Package stepcache is the step cache. It stores step-invariant values, such as the projections
+// of a prompt, which are the same in every denoising step of a run. The first forward computes
+// them, and later forwards reuse them with bit-identical output.
+//
+// The cache uses only device memory that nothing else needs, so any buffer may be evicted at any
+// time. A Pool owns the buffers of one stage. A Cache finds a run's entries by their inputs.
+// Constants and Bindings locate the other values that a forward reads.
+//
+// The three stage executors import this package: agent/stage, agent/group and agent/ranks. Each
+// decides which values to cache and when to compute them.
+package stepcache
+
+import (
+	"slices"
+
+	"github.com/distorch/distorch/model/graph/shares"
+)
+
+// Key identifies the inputs that cached values were computed from.
+type Key struct {
+	Digest [32]byte    // of the conditioning and the step-invariant inputs
+	Tokens shares.Span // of a sequence-parallel member; otherwise zero
+}
+
+// Entry holds the cached values for one key. L tells the executor where each value lies.
+type Entry[L any] struct {
+	Layout  L
+	Buffers []*Buffer // one for each device
+	Filled  bool      // an earlier forward has computed all values
+	Broken  bool      // a buffer was evicted during a forward
+	key     Key
+}
+
+// MarkFilled records that a forward has computed all values. e may be nil.
+func (e *Entry[L]) MarkFilled() {
+	if e != nil && !e.Broken {
+		e.Filled = true
+	}
+}
+
+// Cache holds the entries of one run. Only the run's forwards use it, one at a time. The zero
+// value is an empty cache.
+type Cache[L any] struct{ entries []*Entry[L] }
+
+// Find returns the entry for a key and marks it as recently used, or returns nil. It forgets
+// the entries that have lost a buffer.
+func (c *Cache[L]) Find(key Key) *Entry[L] {
+	c.entries = slices.DeleteFunc(c.entries, func(e *Entry[L]) bool {
+		return e.Broken || slices.ContainsFunc(e.Buffers, (*Buffer).isEvicted)
+	})
+	for _, e := range c.entries {
+		if e.key == key {
+			for _, b := range e.Buffers {
+				b.There() // the forward notices an eviction that happens from here on
+			}
+			return e
+		}
+	}
+	return nil
+}
+
+// Add returns a new, unfilled entry. It returns nil if one of the buffers is nil.
+func (c *Cache[L]) Add(key Key, layout L, buffers ...*Buffer) *Entry[L] {
+	if slices.Contains(buffers, nil) {
+		return nil
+	}
+	e := &Entry[L]{Layout: layout, Buffers: buffers, key: key}
+	c.entries = append(c.entries, e)
+	return e
+}
+
+// Free evicts the buffers of all entries.
+func (c *Cache[L]) Free() {
+	for _, e := range c.entries {
+		for _, b := range e.Buffers {
+			b.pool.evict(func(i int) bool { return b.pool.buffers[i] == b })
+		}
+	}
+	c.entries = nil
+}

@@ -1,0 +1,103 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package ranks
+
+import (
+	"context"
+
+	"github.com/distorch/distorch/agent/internal/stepcache"
+	"github.com/distorch/distorch/agent/stage"
+	"github.com/distorch/distorch/model/footprint"
+	"github.com/distorch/distorch/model/tensor"
+)
+
+// cacheEntry holds the step-invariant values of one conditioning, in one buffer for each rank.
+// Its layout has the offset of each part.
+type cacheEntry = stepcache.Entry[[]tensor.Bytes]
+
+// planCache lays out the run's cache entries and computes the work that they save.
+func (r *Run) planCache() {
+	all, still := 0., 0.
+	r.cacheLayout = make([]tensor.Bytes, len(r.parts))
+	for i := range r.parts {
+		if l := r.parts[i].Of(0); l != nil {
+			work := l.Segment.Work()
+			if all += work; r.parts[i].Still {
+				still += work
+			}
+		}
+		if r.cacheLayout[i] = r.keeps; r.makesKept(i) {
+			r.keeps += footprint.Aligned(r.parts[i].Kept)
+		}
+	}
+	r.share = 1 - still/all
+}
+
+// cacheFor returns the step-cache entry for a forward, and allocates one on a miss. It returns
+// nil if the forward runs without the cache.
+func (r *Run) cacheFor(f *stage.Forward) *cacheEntry {
+	if f.Anew || r.keeps == 0 {
+		return nil
+	}
+	key := stepcache.Key{Digest: r.group.stages[0].Digest(r.program, r.input, r.steady, f)}
+	if k := r.cache.Find(key); k != nil || r.short {
+		return k
+	}
+	buffers := make([]*stepcache.Buffer, len(r.group.stages))
+	for i, st := range r.group.stages {
+		if buffers[i] = st.Keep(r.keeps); buffers[i] == nil {
+			r.short = true // the other ranks evict theirs when they need the memory
+			return nil
+		}
+	}
+	return r.cache.Add(key, r.cacheLayout, buffers...)
+}
+
+// makesKept says whether behind part i all is there that its block keeps.
+func (r *Run) makesKept(i int) bool {
+	return r.parts[i].Still && !r.parts[i+1].Still
+}
+
+// still does the parts from i on that make what stays the same, or brings what is kept of
+// it, and says which part is next.
+func (x *forward) still(ctx context.Context, i int, part func(int) error) (next int, err error) {
+	last := i
+	for !x.makesKept(last) {
+		last++
+	}
+	for range x.copies { // what is brought may lie where others read
+		if err := x.settle(ctx); err != nil {
+			return i, err
+		}
+	}
+	if k := x.kept; k != nil && k.Filled && x.move(last, false) {
+		for ; i <= last; i++ {
+			if err := x.pass(ctx, i); err != nil {
+				return i, err
+			}
+		}
+		return i, nil
+	}
+	for ; i <= last; i++ {
+		if err := part(i); err != nil {
+			return i, err
+		}
+	}
+	if x.kept != nil && (x.kept.Filled || !x.move(last, true)) {
+		x.kept.Broken = true
+	}
+	return i, nil
+}
+
+// move copies what part i has completed to where it is kept, or with in false from there.
+func (x *forward) move(i int, in bool) bool {
+	for _, k := range x.ranks {
+		e, ok := x.kept.Buffers[k.number].Copy(in, x.kept.Layout[i], x.group.between[k.number], 0, x.parts[i].Kept, k.last.Event())
+		if !ok {
+			return false
+		}
+		k.last = stage.Copied(e)
+	}
+	return true
+}
