@@ -48,7 +48,7 @@ func (g *Group) pardon(by int) {
 
 // setApart does without a member for a while, longer each time. It needs mu.
 func (g *Group) setApart(member, by int, why error) {
-	if g.rank != nil {
+	if g.tensorParallel {
 		return // nobody else has its weights
 	}
 	a := &apart{length: backoff.First, why: why, by: by}

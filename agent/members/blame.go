@@ -97,7 +97,7 @@ func (t *attempt) unreached(u *UnreachedError) error {
 		}
 	})
 	why := u.Err
-	if t.group.rank != nil {
+	if t.group.tensorParallel {
 		why = t.group.parted(0, u.Node, errors.New(u.reason()))
 	}
 	return t.group.lost(lost[0], why)

@@ -7,15 +7,12 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"maps"
 	"slices"
 	"time"
 
 	"github.com/distorch/distorch/agent/group"
 	"github.com/distorch/distorch/agent/ranks"
-	"github.com/distorch/distorch/agent/serve"
 	"github.com/distorch/distorch/agent/stage"
-	"github.com/distorch/distorch/model/graph"
 	"github.com/distorch/distorch/model/graph/shares"
 	"github.com/distorch/distorch/model/tensor"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
@@ -23,33 +20,25 @@ import (
 
 // LeadRanks is Lead for the first rank of an island.
 func (s *Server) LeadRanks(plan *pb.Plan, index int, r *ranks.Group) (*Group, error) {
-	return s.lead(plan, index, holding{loaded: r, rank: r})
+	return s.lead(&Group{plan: plan, shard: weightShard{r}, tensorParallel: true}, index)
 }
 
 // SitRank is Sit for a further one.
 func (s *Server) SitRank(plan *pb.Plan, index, member int, r *ranks.Group) (*Seat, error) {
-	return s.sit(plan, index, member, holding{loaded: r, rank: r})
+	return s.sit(plan, index, member, weightShard{r})
 }
 
 // rankRun is a run of all ranks of an island.
 type rankRun struct {
 	*ranks.Run
-	shared *groupRun // without tokens to share
-}
-
-func (g *Group) beginRanks(ctx context.Context, dims graph.Dims) (serve.Run, error) {
-	r, err := g.rank.NewRun(ctx, dims)
-	if err != nil {
-		return nil, err
-	}
-	shared := &groupRun{group: g, dims: maps.Clone(dims), program: r.Program(), in: r.InputBytes(), out: r.OutputBytes()}
-	g.announce(shared)
-	return &rankRun{r, shared}, nil
+	shared *groupRun // the leader's state; nil on a follower
 }
 
 // Close ends the run everywhere.
 func (r *rankRun) Close() {
-	r.shared.end()
+	if r.shared != nil {
+		r.shared.end()
+	}
 	r.Run.Close()
 }
 
@@ -83,7 +72,7 @@ func (e *partedError) Witness() string { return e.from.Node }
 func (g *Group) parted(member int, node string, why error) error {
 	all := g.members()
 	at := slices.IndexFunc(all, func(m *pb.Member) bool { return m.Node == node })
-	if g.rank == nil || at < 0 || all[member].Node == node {
+	if !g.tensorParallel || at < 0 || all[member].Node == node {
 		return why
 	}
 	if at > 0 { // of the way to the first one the member says what to do
@@ -169,7 +158,7 @@ func (r *rankRun) try(parent context.Context, f stage.Forward) (stage.Result, er
 	msg.Cut = r.Cut()
 	var res group.Result
 	err := t.carry(ctx, all, msg, others, func(x *exchange) (err error) {
-		res, err = x.columns(ctx, r.Run, f)
+		res, err = r.compute(ctx, x, group.Forward{Slot: f.Slot, Conditioning: f.Conditioning, Digest: f.Digest, Stop: f.Stop})
 		return err
 	})
 	if err != nil {
@@ -180,12 +169,6 @@ func (r *rankRun) try(parent context.Context, f stage.Forward) (stage.Result, er
 		t.did(0, took{res.Compute - res.Waited, res.Waited})
 	})
 	return stage.Result{Blocks: res.Blocks, Compute: res.Compute, Share: 1}, nil // as in forecasts, gathers are a part of it
-}
-
-// columns does a rank's part of an attempt.
-func (x *exchange) columns(ctx context.Context, r *ranks.Run, f stage.Forward) (group.Result, error) {
-	res, err := r.With(ctx, f, x)
-	return group.Result{Blocks: res.Blocks, Compute: res.Compute, Waited: x.waited}, err
 }
 
 // mostWritten is the size of one write of columns: what is larger keeps several writers busy.

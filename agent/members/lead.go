@@ -39,12 +39,13 @@ type Group struct {
 	server *Server
 	plan   *pb.Plan
 	imm    transport.Immediate // what names the stage
-	holding
+	shard
 	box *box
 	wg  sync.WaitGroup
 
-	anyRows bool   // shares change no bits, and need no trial
-	trials  trials // the forward's that is under way
+	tensorParallel bool   // each member has unique weights, so none can be left out
+	anyRows        bool   // shares change no bits, and need no trial
+	trials         trials // the forward's that is under way
 
 	mu      sync.Mutex
 	changed chan struct{} // closed at each change of what follows
@@ -69,18 +70,19 @@ type Group struct {
 
 // Lead has a loaded member lead the others of a plan's stage. The group owns it.
 func (s *Server) Lead(plan *pb.Plan, index int, m *group.Member) (*Group, error) {
-	return s.lead(plan, index, holding{loaded: m, own: m})
+	return s.lead(&Group{plan: plan, shard: tokenShard{m}, anyRows: anyRows(m, plan.Stages[index])}, index)
 }
 
-func (s *Server) lead(plan *pb.Plan, index int, m holding) (_ *Group, err error) {
-	g := &Group{server: s, plan: plan, holding: m, changed: make(chan struct{}), runs: map[string]*groupRun{}, apart: map[int]*apart{}}
+// lead completes a group that has its plan and its shard. On an error it frees the shard.
+func (s *Server) lead(g *Group, index int) (_ *Group, err error) {
+	g.server, g.changed, g.runs, g.apart = s, make(chan struct{}), map[string]*groupRun{}, map[int]*apart{}
 	defer func() {
 		if err != nil {
 			g.free()
 		}
 	}()
-	st := plan.Stages[index]
-	if g.box, err = s.box(plan, index, m.Window()); err != nil {
+	st := g.plan.Stages[index]
+	if g.box, err = s.box(g.plan, index, g.Window()); err != nil {
 		return nil, err
 	}
 	g.imm = g.box.imm
@@ -98,7 +100,6 @@ func (s *Server) lead(plan *pb.Plan, index int, m holding) (_ *Group, err error)
 			g.peers = append(g.peers, &peer{group: g, member: i, at: m, node: transport.NodeID(m.Node), why: errNotMet})
 		}
 	}
-	g.anyRows = m.own != nil && anyRows(m.own, st)
 	g.ending.whole = !g.anyRows
 	g.pace, g.lately = newPace(planned, heads), make([]took, len(planned))
 	return g, nil
@@ -138,7 +139,7 @@ func (g *Group) free() {
 	if g.box != nil {
 		g.box.close()
 	}
-	g.loaded.Close()
+	g.shard.Close()
 }
 
 // meet begins the sessions with the others. It needs mu.
@@ -172,13 +173,14 @@ func (g *Group) part() {
 // groupRun is a run of all members.
 type groupRun struct {
 	*group.Run
-	group   *Group
-	id      string
-	dims    graph.Dims
-	program *graph.Program
-	in, out tensor.Bytes // of what arrives and leaves
-	work    work
-	told    bool // why the first member is alone
+	group      *Group
+	id         string
+	dims       graph.Dims
+	program    *graph.Program
+	in, out    tensor.Bytes // of what arrives and leaves
+	work       work
+	headGroups int
+	told       bool // why the first member is alone
 }
 
 // Program is the specialisation.
@@ -190,11 +192,8 @@ func (r *groupRun) InputBytes() tensor.Bytes { return r.in }
 // OutputBytes is the length of what leaves.
 func (r *groupRun) OutputBytes() tensor.Bytes { return r.out }
 
-// Begin prepares for requests of these dimensions, here and at the others.
+// Begin starts a run with these dimensions on all members.
 func (g *Group) Begin(ctx context.Context, dims graph.Dims) (serve.Run, error) {
-	if g.rank != nil {
-		return g.beginRanks(ctx, dims)
-	}
 	p, err := g.Stage().Program().Within(dims)
 	if err != nil {
 		return nil, err
@@ -202,17 +201,17 @@ func (g *Group) Begin(ctx context.Context, dims graph.Dims) (serve.Run, error) {
 	st := g.plan.Stages[g.imm.Stage]
 	shape := footprint.Stage{First: int(st.FirstBlock), Blocks: int(st.Blocks), Head: st.Head, Tail: st.Tail}
 	in, inErr := shape.Input(p)
-	left, outErr := shape.Output(p)
+	out, outErr := shape.Output(p)
 	if err := errors.Join(inErr, outErr); err != nil {
 		return nil, err
 	}
-	r, w, err := newRun(ctx, g.own, st, dims)
+	shared := &groupRun{group: g, dims: maps.Clone(dims), program: p, in: in.Bytes, out: out.Bytes}
+	r, err := g.leadRun(ctx, shared)
 	if err != nil {
 		return nil, err
 	}
-	out := &groupRun{Run: r, group: g, dims: maps.Clone(dims), program: p, in: in.Bytes, out: left.Bytes, work: w}
-	g.announce(out)
-	return out, nil
+	g.announce(shared)
+	return r, nil
 }
 
 // announce begins a run at the others.
@@ -343,7 +342,7 @@ type attempt struct {
 // did notes how long a member took for its part. It needs Group.mu.
 func (t *attempt) did(member int, x took) {
 	t.group.lately[member] = x
-	if t.group.rank == nil {
+	if !t.group.tensorParallel {
 		t.group.pace.learn(member, &t.deal, x.compute.Seconds())
 	}
 }
@@ -364,7 +363,7 @@ func (g *Group) try(parent context.Context, r *groupRun, f stage.Forward, d deal
 		chunks = g.ending.chunks(r.Tokens())
 		patience = time.Duration(g.pace.patience(r.dims) * float64(time.Second))
 	})
-	msg.Groups, msg.Chunks = uint32(g.own.Groups()), uint32(chunks)
+	msg.Groups, msg.Chunks = uint32(r.headGroups), uint32(chunks)
 	for i, x := range t.parts {
 		msg.Parts[i].FirstRow, msg.Parts[i].Rows = uint64(x.First), uint64(x.Len())
 	}

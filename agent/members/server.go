@@ -125,7 +125,7 @@ type Seat struct {
 	key    key
 	plan   *pb.Plan
 	leader *pb.Member
-	holding
+	shard
 	box    *box
 	forget func() // the box
 
@@ -137,11 +137,11 @@ type Seat struct {
 
 // Sit has a loaded member follow the first one of a plan's stage. The seat owns it.
 func (s *Server) Sit(plan *pb.Plan, index, member int, m *group.Member) (*Seat, error) {
-	return s.sit(plan, index, member, holding{loaded: m, own: m})
+	return s.sit(plan, index, member, tokenShard{m})
 }
 
-func (s *Server) sit(plan *pb.Plan, index, member int, m holding) (*Seat, error) {
-	t := &Seat{server: s, key: key{plan.DeploymentId, plan.Epoch, uint32(index), uint32(member)}, plan: plan, leader: plan.Stages[index].Members[0], holding: m}
+func (s *Server) sit(plan *pb.Plan, index, member int, m shard) (*Seat, error) {
+	t := &Seat{server: s, key: key{plan.DeploymentId, plan.Epoch, uint32(index), uint32(member)}, plan: plan, leader: plan.Stages[index].Members[0], shard: m}
 	var err error
 	if t.box, err = s.box(plan, index, m.Window()); err != nil {
 		m.Close()
@@ -182,7 +182,7 @@ func (t *Seat) Close() {
 	}
 	t.forget()
 	t.box.close()
-	t.loaded.Close()
+	t.shard.Close()
 }
 
 // seatOf is a member's in this process; nil where it is in another one.

@@ -18,7 +18,6 @@ import (
 
 	"github.com/distorch/distorch/agent/engine"
 	"github.com/distorch/distorch/agent/group"
-	"github.com/distorch/distorch/agent/ranks"
 	"github.com/distorch/distorch/agent/serve"
 	"github.com/distorch/distorch/agent/stage"
 	"github.com/distorch/distorch/model/graph"
@@ -53,10 +52,7 @@ type session struct {
 
 // seatRun is a run of this member.
 type seatRun struct {
-	*group.Run              // nil: it shares weights
-	rank         *ranks.Run // nil: it shares tokens
-	program      *graph.Program
-	work         work // where it shares tokens
+	shardRun
 	conditioning map[[32]byte]engine.Buffer
 	refused      error // why one is not there
 }
@@ -233,21 +229,10 @@ func (s *session) command(c *pb.MeetCommand) {
 }
 
 func (s *session) begin(req *pb.BeginStageRun) error {
-	p := s.seat.Stage().Program()
 	if len(s.runs) >= maxRuns {
 		return fmt.Errorf("%d runs are open on this member, the limit", maxRuns)
 	}
-	dims := graph.Dims(req.Dims)
-	at, err := p.Within(dims)
-	if err != nil {
-		return err
-	}
-	r := &seatRun{program: at, conditioning: map[[32]byte]engine.Buffer{}}
-	if rank := s.seat.rank; rank != nil {
-		r.rank, err = rank.NewRun(s.ctx, dims)
-	} else {
-		r.Run, r.work, err = newRun(s.ctx, s.seat.own, s.seat.plan.Stages[s.seat.key.stage], dims)
-	}
+	run, err := s.seat.followRun(s.ctx, s.seat.plan.Stages[s.seat.key.stage], graph.Dims(req.Dims))
 	if err != nil {
 		return err
 	}
@@ -255,7 +240,7 @@ func (s *session) begin(req *pb.BeginStageRun) error {
 	if open := s.seat.server.cfg.Open; open != nil && s.release == nil {
 		s.release = open()
 	}
-	s.runs[req.Run] = r
+	s.runs[req.Run] = &seatRun{shardRun: run, conditioning: map[[32]byte]engine.Buffer{}}
 	s.seat.server.runs.Add(1)
 	return nil
 }
@@ -267,11 +252,7 @@ func (s *session) forget(run string) {
 	}
 	delete(s.runs, run)
 	s.seat.server.runs.Add(-1)
-	if r.rank != nil {
-		r.rank.Close()
-	} else {
-		r.Close()
-	}
+	r.Close()
 	for _, b := range r.conditioning {
 		b.Free()
 	}
@@ -292,7 +273,7 @@ func (s *session) keep(r *seatRun, c *pb.MemberConditioning) error {
 	case len(r.conditioning) >= maxConditioning:
 		return fmt.Errorf("a run holds %d conditionings, the limit", maxConditioning)
 	}
-	b, err := s.seat.Stage().HostBuffer(graph.ConditioningLayout(r.program).Bytes)
+	b, err := s.seat.Stage().HostBuffer(graph.ConditioningLayout(r.Program()).Bytes)
 	if err != nil {
 		return fmt.Errorf("memory for the conditioning: %w", err)
 	}
@@ -335,7 +316,7 @@ func (s *session) forward(m *pb.MemberForward) {
 		if leader := s.seat.leader; u.Node == leader.Node { // which did reach this one
 			f.Message = fmt.Sprintf("it does not reach node %s at %s, though that one reaches it: let the port in through the firewall of %[1]s, or give the agent there an --advertise address that all reach",
 				leader.NodeName, leader.Address)
-		} else if s.seat.rank != nil { // the first one names both
+		} else if _, ok := s.seat.shard.(weightShard); ok { // the first one names both
 			f.Message = u.reason()
 		}
 	} else if failed := s.seat.server.cfg.Failed; failed != nil && s.ctx.Err() == nil {
@@ -345,28 +326,13 @@ func (s *session) forward(m *pb.MemberForward) {
 	s.tell(&pb.MeetEvent{Event: &pb.MeetEvent_Fault{Fault: f}})
 }
 
-// agrees refuses a forward that the first member has cut in another way, and says how many
-// tokens there are to share out.
-func (t *Seat) agrees(r *seatRun, m *pb.MemberForward) (tokens uint64, _ error) {
-	if r.rank != nil {
-		if m.Cut != r.rank.Cut() {
-			return 0, fmt.Errorf("it cuts the weights in another way than node %s; install the same distorch on both", t.leader.NodeName)
-		}
-		return 0, nil
-	}
-	if n := t.own.Groups(); m.Groups > 0 && int(m.Groups) != n {
-		return 0, fmt.Errorf("the first member has attention in %d groups of heads, this one in %d; give both nodes the same PyTorch and driver", m.Groups, n)
-	}
-	return uint64(r.Tokens()), nil
-}
-
 func (s *session) part(ctx context.Context, fail context.CancelCauseFunc, m *pb.MemberForward) (res group.Result, err error) {
 	t := s.seat
 	r := s.runs[m.Run]
 	if r == nil {
 		return res, fmt.Errorf("run %.40q is not open on this member", m.Run)
 	}
-	tokens, err := t.agrees(r, m)
+	tokens, err := r.check(m, t.leader.NodeName)
 	if err != nil {
 		return res, err
 	}
@@ -409,23 +375,17 @@ func (s *session) part(ctx context.Context, fail context.CancelCauseFunc, m *pb.
 	end := t.server.cfg.Work(t.Session())
 	defer func() { end(done) }()
 	x := t.box.exchange(ctx, fail, t.server.incarnation, m.Attempt, others)
-	if f.Exchange = x; r.rank != nil {
-		res, err = x.columns(ctx, r.rank, stage.Forward{Conditioning: f.Conditioning, Digest: f.Digest, Stop: f.Stop})
-	} else {
-		res, err = r.Do(ctx, f)
-	}
-	if err != nil {
+	if res, err = r.compute(ctx, x, f); err != nil {
 		fail(err)
 	}
 	x.flush()
 	if err == nil && ctx.Err() != nil {
 		err = stage.ErrStopped // its rows did not all get there
 	}
-	if st := t.plan.Stages[t.key.stage]; err == nil && r.rank == nil {
-		d := deal{work: r.work, parts: f.Shares, heads: f.Heads}
+	if fraction, ok := r.workDone(t.plan.Stages[t.key.stage], f); ok && err == nil {
 		done = &serve.Part{
-			Plan: t.plan, Stage: int(t.key.stage), Member: f.Rank, Ran: r.program, Placed: t.Stage().Program(),
-			Compute: res.Compute - res.Waited, Share: res.Share() * d.ofPlanned(st, f.Rank),
+			Plan: t.plan, Stage: int(t.key.stage), Member: f.Rank, Ran: r.Program(), Placed: t.Stage().Program(),
+			Compute: res.Compute - res.Waited, Share: res.Share() * fraction,
 		}
 	}
 	return res, err

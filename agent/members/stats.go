@@ -19,7 +19,7 @@ func (g *Group) Members() []*pb.MemberStats {
 	var out []*pb.MemberStats
 	for i, m := range g.plan.Stages[g.imm.Stage].Members {
 		s := &pb.MemberStats{Node: m.Node, NodeName: m.NodeName, Device: m.Device}
-		if s.Weights = g.rank != nil; s.Weights && g.last != nil {
+		if s.Weights = g.tensorParallel; s.Weights && g.last != nil {
 			s.Share = m.Share
 		} else if g.last != nil {
 			s.Share = float64(g.last.parts[i].Len()) / float64(max(1, g.last.run.Tokens()))

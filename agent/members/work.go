@@ -4,8 +4,6 @@
 package members
 
 import (
-	"context"
-
 	"github.com/distorch/distorch/agent/group"
 	"github.com/distorch/distorch/model/graph"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
@@ -13,20 +11,6 @@ import (
 
 // ExchangeHeads is the exchange of a stage whose members each attend some heads for all tokens.
 const ExchangeHeads = "heads"
-
-// newRun begins a member's run, and says what its forwards are to the members of its stage.
-func newRun(ctx context.Context, m *group.Member, s *pb.Stage, dims graph.Dims) (*group.Run, work, error) {
-	r, err := m.NewRun(ctx, dims)
-	if err != nil {
-		return nil, work{}, err
-	}
-	w, err := workOf(s, r)
-	if err != nil {
-		r.Close()
-		return nil, w, err
-	}
-	return r, w, nil
-}
 
 // workOf is what a run's forwards are to members of a stage.
 func workOf(s *pb.Stage, r *group.Run) (w work, err error) {
