@@ -6,7 +6,7 @@
 // them.
 //
 // Agent connects three subsystems, each with its own state and locks: internal/modelfiles finds,
-// hashes and copies checkpoints, internal/rates measures device speeds, and internal/follower
+// hashes and copies checkpoints, internal/rates measures device speeds, and internal/loader
 // loads and frees stages as plans change.
 //
 // The commands and tests import this package. It must not import the coordinator or placement: an
@@ -15,7 +15,6 @@
 package agent
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"log/slog"
@@ -34,12 +33,15 @@ import (
 	"github.com/distorch/distorch/agent/donor"
 	"github.com/distorch/distorch/agent/engine"
 	"github.com/distorch/distorch/agent/examine"
+	"github.com/distorch/distorch/agent/internal/modelfiles"
+	"github.com/distorch/distorch/agent/internal/rates"
 	"github.com/distorch/distorch/agent/measure"
 	"github.com/distorch/distorch/agent/members"
 	"github.com/distorch/distorch/agent/serve"
 	"github.com/distorch/distorch/agent/stage"
 	"github.com/distorch/distorch/agent/weights"
 	"github.com/distorch/distorch/internal/event"
+	"github.com/distorch/distorch/internal/nodename"
 	"github.com/distorch/distorch/model/graph"
 	"github.com/distorch/distorch/model/tensor"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
@@ -126,10 +128,8 @@ type Agent struct {
 	node       *node.Node
 	serve      *serve.Server
 	devices    []*localDevice // in the engine's order
-	bus        float64        // bytes/s from RAM to all of them that share a bus; 0: they do not
-	folders    folders
-	copies     hashIndex                   // what is known of the bytes in them
-	reads      filesInUse                  // of stages
+	files      *modelfiles.Manager
+	rates      *rates.Meter
 	losses     chan struct{}               // holds a token when a device was lost
 	stepCaches stage.Keeper                // of all stages
 	graph      atomic.Pointer[cachedGraph] // the most recently loaded graph
@@ -146,9 +146,6 @@ type Agent struct {
 	owner  *donor.Owner  // claims RAM from donors
 	claims claims        // RAM that donors have granted
 
-	measuring sync.Mutex // of one device at a time
-	started   progress   // of measuring at the start
-
 	registered atomic.Bool
 
 	recordMu    sync.Mutex
@@ -164,14 +161,7 @@ func New(ctx context.Context, cfg Config) (_ *Agent, err error) {
 	if cfg.Log == nil {
 		cfg.Log = slog.New(slog.DiscardHandler)
 	}
-	cfg.LookEvery = cmp.Or(cfg.LookEvery, defaultScanInterval)
-	a := &Agent{log: cfg.Log, losses: make(chan struct{}, 1), started: progress{callback: cfg.Measuring}}
-	if cfg.Measure == nil {
-		cfg.Measure = func(ctx context.Context, s engine.Session, d tensor.DType) ([]measure.Rates, error) {
-			return measure.Briefly(ctx, s, d, a.started.step)
-		}
-	}
-	a.cfg = cfg
+	a := &Agent{cfg: cfg, log: cfg.Log, losses: make(chan struct{}, 1)}
 	defer func() {
 		if err != nil {
 			err = errors.Join(err, a.closeDevices())
@@ -180,12 +170,7 @@ func New(ctx context.Context, cfg Config) (_ *Agent, err error) {
 	if err := a.openDevices(ctx); err != nil {
 		return nil, err
 	}
-	a.copies.dir, a.copies.log, a.copies.wake = cfg.Contents, cfg.Log, make(chan struct{}, 1)
-	if cfg.Copied != nil {
-		cfg.Copied.Wanted, cfg.Copied.Whole = a.copies.isWanted, cfg.Contents.Save
-		a.copies.check = cfg.Copied.Check
-	}
-	if err := a.firstScan(ctx); err != nil {
+	if err := a.openSubsystems(ctx); err != nil {
 		return nil, err
 	}
 	a.node, err = node.New(ctx, node.Config{
@@ -213,8 +198,8 @@ func New(ctx context.Context, cfg Config) (_ *Agent, err error) {
 			Memory: func() uint64 { return uint64(device.PeakResident()) },
 		},
 		Link:     a.remeasureLink,
-		Taught:   a.Observe,
-		Feedback: a.Feedback,
+		Taught:   a.rates.Observe,
+		Feedback: a.rates.Feedback,
 		Failed:   a.handleFailure,
 	})
 	if err != nil {
@@ -226,6 +211,36 @@ func New(ctx context.Context, cfg Config) (_ *Agent, err error) {
 		pb.RegisterFollowerServer(a.node.Server(), cfg.Follower)
 	}
 	return a, nil
+}
+
+// openSubsystems scans the model folders and prepares the calibration. The subsystems call the
+// node and the stage server only after New has created them.
+func (a *Agent) openSubsystems(ctx context.Context) (err error) {
+	cfg, self := &a.cfg, a.cfg.Credentials.Self()
+	a.files, err = modelfiles.New(ctx, modelfiles.Config{
+		NodeID: self.ID, NodeName: self.Name, Store: cfg.Store, Folders: cfg.Folders, ScanInterval: cfg.LookEvery,
+		Contents: cfg.Contents, Cache: cfg.Copied, Uploads: cfg.Brought, Demo: cfg.Demo, Events: cfg.Events, Log: a.log,
+		Hello: a.hello, OtherNodes: a.otherNodes, OnDamaged: a.recheckStages,
+		Transport: func() *transport.Host { return a.node.Host() },
+		Working:   func() (bool, <-chan struct{}) { return a.serve.Working() },
+		OnAdded: func(ctx context.Context, n int) {
+			a.publish(ctx, func(r *pb.NodeRecord) { r.FilesCame += uint64(n) })
+		},
+	})
+	if err != nil {
+		return err
+	}
+	var devices []engine.Device
+	for _, u := range a.devices {
+		devices = append(devices, u.info)
+	}
+	a.rates = rates.New(rates.Config{
+		NodeName: self.Name, EngineName: cfg.EngineName, Version: cfg.Version, Engine: cfg.Engine, Host: cfg.Host,
+		Calibrations: cfg.Calibrations, Measure: cfg.Measure, Progress: cfg.Measuring, Log: a.log,
+		Session: a.session, PauseHashing: a.files.PauseHashing, Publish: a.publishDevice, OnFailure: a.handleFailure,
+		Idle: func() (bool, <-chan struct{}) { return a.serve.Idle() },
+	}, devices)
+	return nil
 }
 
 // openDonor creates both sides of offloading to other nodes: the donor and the owner.
@@ -268,13 +283,13 @@ func (a *Agent) Run(ctx context.Context) (err error) {
 			return err
 		}
 		for _, u := range a.devices {
-			g.Go(func() error { return a.learnDevice(ctx, u) })
+			g.Go(func() error { return a.rates.Learn(ctx, string(u.info.ID)) })
 		}
 		if a.cfg.Follow != nil {
 			g.Go(func() error { return a.cfg.Follow(ctx, func(host string) bool { return a.publishAddress(ctx, host) }) })
 		}
-		g.Go(func() error { return a.WatchFolders(ctx) })
-		g.Go(func() error { return a.HashFiles(ctx) })
+		g.Go(func() error { return a.files.WatchFolders(ctx) })
+		g.Go(func() error { return a.files.HashFiles(ctx) })
 		return a.followPlans(ctx)
 	})
 	return g.Wait()
@@ -301,24 +316,14 @@ func (a *Agent) register(ctx context.Context, g *errgroup.Group) error {
 	if err := a.announceArrival(ctx, lease); err != nil {
 		return err
 	}
-	if err := a.measureDevices(ctx); err != nil {
+	if err := a.rates.Calibrate(ctx, a.dropDevice); err != nil {
 		return err
 	}
-	a.started.callback = nil
 	a.record = a.describe(ctx)
 	a.record.SeenDevices = a.detectGPUs(ctx, a.record.Devices)
 	link := a.links.measureAtStart(ctx, a)
-	a.copies.update(a.folders.Listing())
-	if err := a.copies.hashSmallFiles(ctx); err != nil {
-		return err
-	}
-	// The node's own record comes last: whoever sees it finds the rest.
-	a.folders.mu.Lock()
-	listing := a.folders.Listing()
-	_, err = a.announce(ctx, listing)
-	a.folders.open = err == nil
-	a.folders.mu.Unlock()
-	if err != nil {
+	// The node's record comes last, so that any reader of it also finds the other records.
+	if err := a.files.Announce(ctx, lease); err != nil {
 		return err
 	}
 	if err := store.PutLeased(ctx, lease, store.LinkKey(a.ID()), link); err != nil {
@@ -343,13 +348,6 @@ func (a *Agent) register(ctx context.Context, g *errgroup.Group) error {
 // emitJoined emits the event that this node has joined, or rejoined after its lease expired.
 func (a *Agent) emitJoined() {
 	a.cfg.Events.Emit(event.NodeChanged{On: a.eventSource(), Change: event.NodeJoined, Address: a.Address()})
-}
-
-// publishAddress records this node's new address and reports whether etcd accepted it.
-func (a *Agent) publishAddress(ctx context.Context, host string) (done bool) {
-	a.node.Move(host)
-	a.log.Info("this machine has another address", "address", a.Address())
-	return a.publish(ctx, func(r *pb.NodeRecord) { r.Address = a.Address() })
 }
 
 // otherNodes returns all registered nodes except this one.
@@ -380,4 +378,13 @@ func (a *Agent) seeds(ctx context.Context) ([]gossip.Seed, error) {
 		out = append(out, a.cfg.Follower.Seeds()...)
 	}
 	return out, nil
+}
+
+// eventSource identifies this node in events.
+func (a *Agent) eventSource() nodename.On { return nodename.Of(a.cfg.Credentials.Self().Name, a.ID()) }
+
+// Bring copies a model from other nodes to this node's disk, unless it is already there, and
+// returns its path. name is the model's file name.
+func (a *Agent) Bring(ctx context.Context, name string) (path string, err error) {
+	return a.files.FetchByName(ctx, name)
 }

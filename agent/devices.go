@@ -13,10 +13,8 @@ import (
 	"strings"
 	"sync"
 
-	"github.com/distorch/distorch/agent/calibration"
 	"github.com/distorch/distorch/agent/device"
 	"github.com/distorch/distorch/agent/engine"
-	"github.com/distorch/distorch/agent/measure"
 	"github.com/distorch/distorch/model/tensor"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
@@ -31,13 +29,9 @@ type Limit struct {
 // localDevice is a device of this node with its session. It runs stages, or holds blocks offloaded
 // by stages on other devices.
 type localDevice struct {
-	info        engine.Device
-	total       tensor.Bytes // usable memory
-	reserve     tensor.Bytes // part of total to leave free
-	calibration *calibration.Calibration
-	bus         measure.Bus
-	peers       map[engine.DeviceID]float64 // bytes/s from those devices
-	learner     *learner                    // set before stages are served
+	info    engine.Device
+	total   tensor.Bytes // usable memory
+	reserve tensor.Bytes // part of total to leave free
 
 	mu           sync.Mutex
 	session      engine.Session
@@ -102,7 +96,7 @@ func (a *Agent) openDevices(ctx context.Context) error {
 		if l.Off {
 			continue
 		}
-		u := &localDevice{info: d, peers: map[engine.DeviceID]float64{}}
+		u := &localDevice{info: d}
 		if u.total, u.reserve, err = a.usableMemory(d, l, cards); err != nil {
 			return err
 		}
@@ -213,4 +207,20 @@ func (a *Agent) closeDevices() error {
 		}
 	}
 	return errors.Join(errs...)
+}
+
+// dropDevice closes a device that could not be calibrated, and stops using it.
+func (a *Agent) dropDevice(id engine.DeviceID) {
+	i := a.deviceIndex(string(id))
+	_ = a.devices[i].session.Close() // no stage has used it
+	a.devices = slices.Delete(slices.Clone(a.devices), i, i+1)
+}
+
+// session returns the session of the device with the given name.
+func (a *Agent) session(name string) (engine.Session, error) {
+	u, err := a.findDevice(name)
+	if err != nil {
+		return nil, err
+	}
+	return u.open()
 }

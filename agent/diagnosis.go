@@ -21,12 +21,6 @@ import (
 	"github.com/distorch/distorch/transport/node"
 )
 
-// nodeService implements the RPCs that concern the whole node.
-type nodeService struct {
-	pb.UnimplementedNodeServiceServer
-	agent *Agent
-}
-
 // Diagnose examines this node for a coordinator.
 func (s *nodeService) Diagnose(ctx context.Context, req *pb.DiagnoseRequest) (*pb.DiagnoseResponse, error) {
 	caller, role, err := node.PeerFrom(ctx)

@@ -4,7 +4,6 @@
 package agent
 
 import (
-	"github.com/distorch/distorch/agent/engine"
 	"github.com/distorch/distorch/agent/serve"
 	"github.com/distorch/distorch/internal/event"
 	"github.com/distorch/distorch/model/tensor"
@@ -13,20 +12,8 @@ import (
 // lending configures how device memory is lent to other programs.
 func (a *Agent) lending() serve.Lending {
 	return serve.Lending{
-		Device: func(name string) (engine.Session, error) {
-			u, err := a.findDevice(name)
-			if err != nil {
-				return nil, err
-			}
-			return u.open()
-		},
-		Bus: func(name string) float64 {
-			u, err := a.findDevice(name)
-			if err != nil {
-				return 0
-			}
-			return u.bus.HostToDevice
-		},
+		Device: a.session,
+		Bus:    a.rates.HostToDevice,
 		GiveUp: a.stepCaches.GiveUp,
 		Changed: func(device string, lent tensor.Bytes) {
 			a.cfg.Events.Emit(event.MemoryLent{On: a.eventSource(), Device: device, Bytes: uint64(lent)})

@@ -15,6 +15,8 @@ import (
 
 	"github.com/distorch/distorch/agent/catalog"
 	"github.com/distorch/distorch/agent/engine"
+	"github.com/distorch/distorch/agent/internal/loader"
+	"github.com/distorch/distorch/agent/internal/modelfiles"
 	"github.com/distorch/distorch/agent/offload"
 	"github.com/distorch/distorch/agent/stage"
 	"github.com/distorch/distorch/model/graph"
@@ -24,16 +26,14 @@ import (
 	"github.com/distorch/distorch/store"
 )
 
-func lower(d tensor.DType) string { return strings.ToLower(d.String()) }
-
 // load loads this node's stages of a plan and begins to serve them.
-func (a *Agent) load(ctx context.Context, h *Deployment) (err error) {
+func (a *Agent) load(ctx context.Context, h *loader.Deployment) (err error) {
 	p := h.Plan
 	model, err := a.loadGraph(ctx, p)
 	if err != nil {
 		return err
 	}
-	o, err := a.Open(ctx, Ref{p.Model, p.ModelName, p.Content})
+	o, err := a.files.Open(ctx, modelfiles.Ref{ID: p.Model, Name: p.ModelName, Content: p.Content})
 	if err != nil {
 		return err
 	}
@@ -49,7 +49,7 @@ func (a *Agent) load(ctx context.Context, h *Deployment) (err error) {
 	}
 	defer func() { err = errors.Join(err, done()) }()
 	weights.Stamp, weights.Ahead = append(o.Stamp, weights.Stamp...), o.Prefetcher(known.Source)
-	a.reads.opened(p, o.announced, o.Version.Sums, weights.Stamp)
+	a.files.InUse.Opened(p, o, weights.Stamp)
 	program, err := specialise(p, model)
 	if err != nil {
 		return err
@@ -57,11 +57,18 @@ func (a *Agent) load(ctx context.Context, h *Deployment) (err error) {
 	report, stop := a.startProgress(ctx, p, o)
 	defer stop()
 	defer a.serve.Occupy()()
-	a.Wait()
-	seats := OwnSeats(p, a.ID(), a.node.Incarnation())
+	a.rates.Wait()
+	seats := loader.OwnSeats(p, a.ID(), a.node.Incarnation())
 	previous := h.HandOver(seats)
 	defer previous.Close()
-	for _, s := range a.resumeStages(ctx, h, seats, previous) {
+	resume := func(s store.Seat, st *stage.Stage) (loader.Stage, error) {
+		resumed, err := a.resumeStage(ctx, p, s, st)
+		if err != nil {
+			a.log.Info("cannot resume the evicted stage; loading it", "deployment", p.Deployment, "stage", s.Index, "error", err)
+		}
+		return resumed, err
+	}
+	for _, s := range h.Resume(seats, previous, resume) {
 		hosted, err := a.loadStage(ctx, p, s, program, weights, h.Inherit(previous, s.Index), report)
 		if err != nil {
 			return fmt.Errorf("stage %d of %s: %w", s.Index, p.Deployment, err)
@@ -76,8 +83,8 @@ const computeInt8 = "int8"
 
 // loadStage loads one stage of a plan and begins to serve it.
 func (a *Agent) loadStage(
-	ctx context.Context, p *pb.Plan, s store.Seat, program *graph.Program, file stage.Checkpoint, from Inheritance, report func(done, total tensor.Bytes),
-) (_ Stage, err error) {
+	ctx context.Context, p *pb.Plan, s store.Seat, program *graph.Program, file stage.Checkpoint, from loader.Inheritance, report func(done, total tensor.Bytes),
+) (_ loader.Stage, err error) {
 	loading := false
 	defer func() {
 		if from.Previous != nil && !loading {
@@ -174,18 +181,6 @@ func (a *Agent) restartPeaks(u *localDevice, s engine.Session) {
 	}
 }
 
-// checkUnchanged returns an error if a file has changed since it was announced.
-func checkUnchanged(e *catalog.Entry) error {
-	now, err := catalog.StampOf(e.Path)
-	if err != nil {
-		return fmt.Errorf("the checkpoint is gone: %w; put it back", err)
-	}
-	if !now.Equal(e.Stamp) {
-		return fmt.Errorf("%s was changed since it was looked at (%d bytes then, %d now); leave it alone while it is loaded", e.Path, e.Stamp.Bytes, now.Bytes)
-	}
-	return nil
-}
-
 // cachedGraph is a parsed graph. It is immutable.
 type cachedGraph struct {
 	digest string
@@ -246,7 +241,7 @@ const loadProgressInterval = 500 * time.Millisecond
 
 // startProgress reports a load's progress in the background until stop is called, so that the load
 // never waits for the store.
-func (a *Agent) startProgress(ctx context.Context, p *pb.Plan, from *Source) (report func(done, total tensor.Bytes), stop func()) {
+func (a *Agent) startProgress(ctx context.Context, p *pb.Plan, from *modelfiles.Source) (report func(done, total tensor.Bytes), stop func()) {
 	var mu sync.Mutex
 	var loaded, all tensor.Bytes
 	stopped := make(chan struct{})
@@ -276,4 +271,26 @@ func (a *Agent) startProgress(ctx context.Context, p *pb.Plan, from *Source) (re
 		loaded, all = done, total
 	}
 	return report, func() { close(stopped); wg.Wait() }
+}
+
+// resumeStage brings an evicted stage back to its device and serves it.
+func (a *Agent) resumeStage(ctx context.Context, p *pb.Plan, s store.Seat, st *stage.Stage) (loader.Stage, error) {
+	_, session, err := a.prepareDevice(s.Device)
+	if err != nil {
+		return nil, err
+	}
+	if !st.RunsIn(session) {
+		return nil, fmt.Errorf("device %s was opened again", s.Device)
+	}
+	if !p.ByTurns { // else it takes the device when its run begins
+		end, err := a.serve.Turn(ctx, p, s.Device)
+		if err != nil {
+			return nil, err
+		}
+		defer end()
+		if err := st.ReturnFromRAM(ctx, a.serve.Lent(s.Device)); err != nil {
+			return nil, err
+		}
+	}
+	return a.serve.Host(p, s.Index, st, session)
 }

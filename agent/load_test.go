@@ -5,13 +5,16 @@ package agent
 
 import (
 	"errors"
+	"fmt"
 	"strings"
 	"testing"
 
+	"github.com/distorch/distorch/agent/weights"
 	"github.com/distorch/distorch/model/arch"
 	"github.com/distorch/distorch/model/arch/flux"
 	"github.com/distorch/distorch/model/graph/wire"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
+	"github.com/distorch/distorch/store"
 )
 
 func TestSameGraph(t *testing.T) {
@@ -32,21 +35,12 @@ func TestSameGraph(t *testing.T) {
 	}
 }
 
-// What is loaded once more after a failure has each of its stages once.
-func TestHeldLoadsAgain(t *testing.T) {
-	closed := 0
-	h := &Deployment{Stages: []Stage{freed(func() { closed++ })}, Indices: []int{3}}
-	h.close()
-	if closed != 1 || len(h.Stages) != 0 || len(h.Indices) != 0 {
-		t.Errorf("closed %d times, %d stages of %v are left", closed, len(h.Stages), h.Indices)
-	}
-}
-
-// Measuring has memory that stages need: it does not begin where a load did meanwhile.
-func TestMeasuringMakesWay(t *testing.T) {
-	needed := make(chan struct{})
-	close(needed)
-	if err := new(Agent).measureUntil(t.Context(), nil, needed); !errors.Is(err, errPreempted) {
-		t.Errorf("it began: %v", err)
+// TestFailure: a node that no other gives a model's files says which, not that a file of its
+// own changed.
+func TestFailure(t *testing.T) {
+	err := fmt.Errorf("stage 0 of a: %w", errors.Join(&weights.NobodyError{Model: "m", Why: errors.New("node b: it cannot be reached")}))
+	o := failure(err)
+	if id, ok := store.CopiedID(o.File); !ok || id != "m" || o.Message != "stage 0 of a: no node gives its weights now: node b: it cannot be reached" {
+		t.Errorf("it reports %v", o)
 	}
 }

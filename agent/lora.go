@@ -51,7 +51,7 @@ func (a *Agent) applyLoRAs(ctx context.Context, p *pb.Plan, m *graph.Model, file
 	var uses []lora.Use
 	var stamp checkpoint.Stamp
 	for _, l := range p.Loras {
-		f, was, end, err := a.OpenLoRA(ctx, l)
+		f, was, end, err := a.files.OpenLoRA(ctx, l)
 		if err != nil {
 			return nil, plain, nil, err
 		}
@@ -85,31 +85,4 @@ func (a *Agent) applyLoRAs(ctx context.Context, p *pb.Plan, m *graph.Model, file
 		return ok
 	}
 	return with.Graph, stage.Checkpoint{File: over, Source: over.Source, Made: made, Stamp: stamp}, closeAll, nil
-}
-
-// OpenLoRA opens a LoRA from a local folder, from other nodes or, if a client uploaded it, from a
-// coordinator. stamp covers the files that may change. Call end after closing the file. It returns
-// an error if the file has changed since its announcement.
-func (a *Agent) OpenLoRA(ctx context.Context, l *pb.LoRA) (f checkpoint.File, stamp checkpoint.Stamp, end func() error, err error) {
-	if !l.Brought || len(a.folders.Listing().Models()[l.Id]) > 0 {
-		o, err := a.Open(ctx, Ref{l.Id, "LoRA " + l.Name, l.Content})
-		if err == nil {
-			return o.File, o.Stamp, o.settle, nil
-		}
-		if !l.Brought {
-			return nil, nil, nil, err
-		}
-	}
-	if a.cfg.Brought == nil {
-		return nil, nil, nil, fmt.Errorf("LoRA %s is a client's, and this agent asks no coordinator for files", l.Id)
-	}
-	path, release, err := a.cfg.Brought.File(ctx, l.Id)
-	if err != nil {
-		return nil, nil, nil, err
-	}
-	end = func() error { release(); return nil }
-	if f, err = checkpoint.Open(path); err != nil {
-		return nil, nil, nil, errors.Join(err, end())
-	}
-	return f, nil, end, nil // what a client brought never changes, and may be dropped once it is open
 }

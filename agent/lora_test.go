@@ -12,6 +12,7 @@ import (
 	"testing"
 
 	"github.com/distorch/distorch/agent/catalog"
+	"github.com/distorch/distorch/agent/internal/modelfiles"
 	"github.com/distorch/distorch/model/arch"
 	"github.com/distorch/distorch/model/checkpoint"
 	"github.com/distorch/distorch/model/safetensors"
@@ -49,12 +50,12 @@ func TestOnTopRefuses(t *testing.T) {
 	files := map[string]string{
 		"sound": write(dir, "sound.safetensors", 1), "alpha": write(dir, "alpha.safetensors", float32(math.NaN())), "gone": write(dir, "gone.safetensors", 2),
 	}
-	a := &Agent{cfg: Config{Folders: catalog.Folders{Dirs: []string{dir}}}, log: slog.New(slog.DiscardHandler)}
-	if err := a.firstScan(t.Context()); err != nil {
+	a := &Agent{}
+	if a.files, err = modelfiles.New(t.Context(), modelfiles.Config{Folders: catalog.Folders{Dirs: []string{dir}}, Log: slog.New(slog.DiscardHandler)}); err != nil {
 		t.Fatal(err)
 	}
 	ids := map[string]string{}
-	for _, e := range a.folders.Listing().Entries {
+	for _, e := range a.files.Listing().Entries {
 		for name, path := range files {
 			if path == e.Path {
 				ids[name] = e.Record.Id

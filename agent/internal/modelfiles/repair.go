@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package agent
+package modelfiles
 
 import (
 	"context"
@@ -69,22 +69,22 @@ func (c *hashIndex) mayRepair(model string, now time.Time) bool {
 }
 
 // repair frees the stages that use a damaged copy, and downloads the differing chunks again.
-func (a *Agent) repair(ctx context.Context, d *weights.DamagedError) {
-	a.log.Warn("file not used any more", "error", d)
-	a.reads.markChanged(d.Path)
-	a.recheckStages()
-	if err := a.rescan(ctx, time.Now()); err != nil {
-		a.log.Warn("folders not looked through", "error", err)
+func (m *Manager) repair(ctx context.Context, d *weights.DamagedError) {
+	m.log.Warn("file not used any more", "error", d)
+	m.InUse.MarkChanged(d.Path)
+	m.cfg.OnDamaged()
+	if err := m.rescan(ctx, time.Now()); err != nil {
+		m.log.Warn("folders not looked through", "error", err)
 	}
-	if !a.copies.mayRepair(d.Model, time.Now()) {
-		a.log.Warn("a copy is damaged again soon after it was copied anew; the disk may be failing", "path", d.Path)
+	if !m.hashes.mayRepair(d.Model, time.Now()) {
+		m.log.Warn("a copy is damaged again soon after it was copied anew; the disk may be failing", "path", d.Path)
 		return
 	}
-	e, err := store.Get(ctx, a.cfg.Store, store.ModelKey(d.Model))
+	e, err := store.Get(ctx, m.cfg.Store, store.ModelKey(d.Model))
 	if err == nil {
-		_, err = a.fetch(ctx, Ref{ID: d.Model, Name: e.Value.Name}, func(*pb.WeightsCopy) error { return nil })
+		_, err = m.fetch(ctx, Ref{ID: d.Model, Name: e.Value.Name}, func(*pb.WeightsCopy) error { return nil })
 	}
 	if err != nil && ctx.Err() == nil {
-		a.log.Warn("a damaged copy is not copied anew; that is tried again when it is needed", "path", d.Path, "error", err)
+		m.log.Warn("a damaged copy is not copied anew; that is tried again when it is needed", "path", d.Path, "error", err)
 	}
 }

@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package agent
+package modelfiles
 
 import (
 	"cmp"
@@ -20,41 +20,31 @@ import (
 	"github.com/distorch/distorch/model/checkpoint"
 	"github.com/distorch/distorch/model/naming"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
-	"github.com/distorch/distorch/transport/identity"
-	"github.com/distorch/distorch/transport/node"
 )
 
 // progressInterval is the time between progress messages while files are hashed or copied.
 const progressInterval = 200 * time.Millisecond
 
-// Hash reads this node's files of a model whole for a coordinator, whatever is
-// known of them, and renews its record before it ends.
-func (s *nodeService) Hash(req *pb.HashRequest, stream grpc.ServerStreamingServer[pb.HashProgress]) error {
+// Hash hashes this node's files of a model again for a coordinator, ignoring cached hashes.
+// It announces the result before it returns.
+func (m *Manager) Hash(req *pb.HashRequest, stream grpc.ServerStreamingServer[pb.HashProgress]) error {
 	ctx := stream.Context()
-	caller, role, err := node.PeerFrom(ctx)
-	if err != nil {
-		return status.Error(codes.Unauthenticated, err.Error())
+	if err := m.rescan(ctx, time.Now()); err != nil {
+		m.log.Warn("folders not looked through", "error", err)
 	}
-	if role != string(identity.RoleCoordinator) {
-		return status.Errorf(codes.PermissionDenied, "a node reads its files for a coordinator, not for %s with the role %s", caller, role)
-	}
-	a := s.agent
-	if err := a.rescan(ctx, time.Now()); err != nil {
-		a.log.Warn("folders not looked through", "error", err)
-	}
-	files := a.copies.statesOf(distinctFiles(a.folders.Listing().Models()[req.GetModel()]))
+	files := m.hashes.statesOf(distinctFiles(m.folders.Listing().Models()[req.GetModel()]))
 	if len(files) == 0 {
-		return status.Errorf(codes.NotFound, "no file of model %.80q is in the folders of node %s any more", req.GetModel(), a.cfg.Credentials.Self().Name)
+		return status.Errorf(codes.NotFound, "no file of model %.80q is in the folders of node %s any more", req.GetModel(), m.cfg.NodeName)
 	}
-	defer a.copies.pause()()
-	p := &pb.HashProgress{Model: req.GetModel(), Node: a.cfg.Credentials.Self().Name, Path: naming.Printable(files[0].path)}
+	defer m.hashes.pause()()
+	p := &pb.HashProgress{Model: req.GetModel(), Node: m.cfg.NodeName, Path: naming.Printable(files[0].path)}
 	for _, f := range files {
 		p.TotalBytes += uint64(f.stamp.Bytes())
 	}
 	news := make(chan int64, 1)
 	done := make(chan error, 1)
 	go func() {
-		id, err := a.copies.hashAll(ctx, files, throttledProgress(news))
+		id, err := m.hashes.hashAll(ctx, files, throttledProgress(news))
 		p.Content = id // which nobody reads before done
 		done <- err
 	}()
@@ -75,9 +65,9 @@ func (s *nodeService) Hash(req *pb.HashRequest, stream grpc.ServerStreamingServe
 				p.HashedBytes = p.TotalBytes
 			}
 			if _, changed := errors.AsType[*checkpoint.ChangedError](err); changed {
-				_ = a.rescan(ctx, time.Now()) // the next one says what is wrong
+				_ = m.rescan(ctx, time.Now()) // the next one says what is wrong
 			}
-			a.announceHashes(ctx, req.GetModel())
+			m.announceHashes(ctx, req.GetModel())
 			return stream.Send(p)
 		}
 	}

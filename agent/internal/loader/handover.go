@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package agent
+package loader
 
 import (
 	"maps"
@@ -79,17 +79,6 @@ func (h *Deployment) Inherit(waiting Handover, index int) Inheritance {
 		in.Outgoing = append(in.Outgoing, waiting[i])
 	}
 	return in
-}
-
-// Version identifies the bytes of a checkpoint.
-type Version struct {
-	Mark string // identifies the version of the file on disk
-	Sums string // identifies the content, which other files may share; empty if unknown
-}
-
-// Same reports whether two checkpoints are known to have the same bytes.
-func (b Version) Same(c Version) bool {
-	return b.Mark == c.Mark || b.Sums != "" && b.Sums == c.Sums
 }
 
 // Handover holds stages of the previous plan, by the index of the new stage that takes over their

@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package agent
+package rates
 
 import (
 	"errors"
@@ -137,10 +137,10 @@ func TestLearnerGoesOn(t *testing.T) {
 func TestMeasuringIsInNoPeak(t *testing.T) {
 	const stages = 20 * tensor.MB
 	for _, shared := range []bool{true, false} {
-		a, cfg := &Agent{}, native.Config{Threads: 1, Memory: stages + measure.Bytes}
+		m, cfg := &Meter{}, native.Config{Threads: 1, Memory: stages + measure.Bytes}
 		if shared {
 			cfg.Account = engine.NewAccount(cfg.Memory, "")
-			a.cfg.Host = cfg.Account
+			m.cfg.Host = cfg.Account
 		}
 		e, err := native.New(cfg)
 		if err != nil {
@@ -155,7 +155,7 @@ func TestMeasuringIsInNoPeak(t *testing.T) {
 			return b
 		}
 		take(s, stages).Free()
-		release, err := a.reserveMemory(&localDevice{info: s.Device()}, s)
+		release, err := m.reserveMemory(&device{info: s.Device()}, s)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -167,5 +167,14 @@ func TestMeasuringIsInNoPeak(t *testing.T) {
 		if err := errors.Join(s.Close(), own.Close()); err != nil {
 			t.Error(err)
 		}
+	}
+}
+
+// Measuring has memory that stages need: it does not begin where a load did meanwhile.
+func TestMeasuringMakesWay(t *testing.T) {
+	needed := make(chan struct{})
+	close(needed)
+	if err := new(Meter).measureUntil(t.Context(), nil, needed); !errors.Is(err, errPreempted) {
+		t.Errorf("it began: %v", err)
 	}
 }

@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package agent
+package modelfiles
 
 import (
 	"context"
@@ -12,8 +12,6 @@ import (
 	"sync"
 	"time"
 
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
 	"github.com/distorch/distorch/agent/catalog"
@@ -21,8 +19,6 @@ import (
 	"github.com/distorch/distorch/model/naming"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
-	"github.com/distorch/distorch/transport/identity"
-	"github.com/distorch/distorch/transport/node"
 )
 
 const (
@@ -36,6 +32,7 @@ const (
 // during a scan and its announcement.
 type folders struct {
 	*catalog.Catalog
+	lease     *store.Lease // of the holder records; set by Announce
 	mu        sync.Mutex
 	open      bool                        // the node is registered
 	began     time.Time                   // start of the last scan
@@ -46,63 +43,63 @@ type folders struct {
 
 // firstScan scans the folders. If there are many files, it reads only those that deployments need.
 // announcePending reads the others later.
-func (a *Agent) firstScan(ctx context.Context) error {
-	c := catalog.New(a.cfg.Folders)
+func (m *Manager) firstScan(ctx context.Context) error {
+	c := catalog.New(m.cfg.Folders)
 	l, err := c.LookFor()
 	if err == nil && l.Pending > 0 {
-		if names := a.deployedNames(ctx); len(names) > 0 {
+		if names := m.deployedNames(ctx); len(names) > 0 {
 			l, err = c.LookFor(names...)
 		}
 	}
 	if err != nil {
 		return err
 	}
-	a.folders = folders{Catalog: c, announced: map[string]*pb.HolderRecord{}, logged: map[string]string{}}
-	if a.copies.findDamaged(l) {
+	m.folders = folders{Catalog: c, announced: map[string]*pb.HolderRecord{}, logged: map[string]string{}}
+	if m.hashes.findDamaged(l) {
 		if l, err = c.LookFor(); err != nil {
 			return err
 		}
 	}
-	a.logSkipped(l)
-	if a.cfg.Folders.Named() && len(l.Entries)+l.Pending == 0 {
-		a.log.Info("no model files in the named folders; weights are copied from other nodes", "folders", a.cfg.Folders.String(), "files_not_used", len(l.Skipped))
+	m.logSkipped(l)
+	if m.cfg.Folders.Named() && len(l.Entries)+l.Pending == 0 {
+		m.log.Info("no model files in the named folders; weights are copied from other nodes", "folders", m.cfg.Folders.String(), "files_not_used", len(l.Skipped))
 	}
 	return nil
 }
 
 // logSkipped logs once for each unused file why it is skipped.
-func (a *Agent) logSkipped(l *catalog.Listing) {
+func (m *Manager) logSkipped(l *catalog.Listing) {
 	now := make(map[string]string, len(l.Skipped))
 	for _, s := range l.Skipped {
 		reason := s.Reason()
 		if s.Growing {
 			reason = "it is still being written" // without its size, which changes
 		}
-		if now[s.Path] = reason; a.folders.logged[s.Path] != reason {
-			a.log.Info("checkpoint not used", "path", s.Path, "reason", reason)
+		if now[s.Path] = reason; m.folders.logged[s.Path] != reason {
+			m.log.Info("checkpoint not used", "path", s.Path, "reason", reason)
 		}
 	}
-	a.folders.logged = now
+	m.folders.logged = now
 }
 
 // WatchFolders rescans the folders periodically until ctx ends.
-func (a *Agent) WatchFolders(ctx context.Context) error {
-	if !a.cfg.Folders.Named() && a.cfg.Folders.Copies == "" {
+func (m *Manager) WatchFolders(ctx context.Context) error {
+	if !m.cfg.Folders.Named() && m.cfg.Folders.Copies == "" {
 		return nil
 	}
 	failed := ""
 	for {
-		a.announcePending(ctx)
-		a.folders.mu.Lock()
-		wait := max(a.cfg.LookEvery, scanDutyCycle*a.folders.took)
-		a.folders.mu.Unlock()
+		m.announcePending(ctx)
+		m.folders.mu.Lock()
+		wait := max(m.cfg.ScanInterval, scanDutyCycle*m.folders.took)
+		m.folders.mu.Unlock()
 		if !backoff.Sleep(ctx, wait) {
 			return nil
 		}
 		now := ""
-		if err := a.rescan(ctx, time.Now()); err != nil && ctx.Err() == nil {
+		if err := m.rescan(ctx, time.Now()); err != nil && ctx.Err() == nil {
 			if now = err.Error(); now != failed {
-				a.log.Warn("folders not looked through", "error", err)
+				m.log.Warn("folders not looked through", "error", err)
 			}
 		}
 		failed = now
@@ -111,50 +108,50 @@ func (a *Agent) WatchFolders(ctx context.Context) error {
 
 // rescan scans the folders and announces the changes, unless a complete scan began after
 // asked. Of many new files it reads those with one of the names: see catalog.LookFor.
-func (a *Agent) rescan(ctx context.Context, asked time.Time, names ...string) error {
-	f := &a.folders
+func (m *Manager) rescan(ctx context.Context, asked time.Time, names ...string) error {
+	f := &m.folders
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	if !f.open || f.began.After(asked) && f.Listing().Pending == 0 {
 		return nil
 	}
-	return a.scanAndAnnounce(ctx, func() (*catalog.Listing, error) { return f.LookFor(names...) })
+	return m.scanAndAnnounce(ctx, func() (*catalog.Listing, error) { return f.LookFor(names...) })
 }
 
 // scanAndAnnounce runs one scan and announces its listing. The caller holds folders.mu.
-func (a *Agent) scanAndAnnounce(ctx context.Context, scan func() (*catalog.Listing, error)) error {
-	f := &a.folders
+func (m *Manager) scanAndAnnounce(ctx context.Context, scan func() (*catalog.Listing, error)) error {
+	f := &m.folders
 	f.began = time.Now()
 	l, err := scan()
-	if a.copies.findDamaged(l) {
+	if m.hashes.findDamaged(l) {
 		l, err = scan()
 	}
 	f.took = time.Since(f.began)
-	a.logSkipped(l)
-	came, tellErr := a.announce(ctx, l)
+	m.logSkipped(l)
+	came, tellErr := m.announce(ctx, l)
 	if came > 0 {
 		// A plan that failed for want of a file is tried again once the record changes.
-		a.publish(ctx, func(r *pb.NodeRecord) { r.FilesCame += uint64(came) })
+		m.cfg.OnAdded(ctx, came)
 	}
 	return errors.Join(err, tellErr)
 }
 
 // announce registers the models whose files are new or changed, and withdraws those that have no
 // file left.
-func (a *Agent) announce(ctx context.Context, l *catalog.Listing) (came int, err error) {
-	a.copies.update(l)
-	models, told := l.Models(), a.folders.announced
-	if came, err = a.announceModels(ctx, models); err != nil {
+func (m *Manager) announce(ctx context.Context, l *catalog.Listing) (came int, err error) {
+	m.hashes.update(l)
+	models, told := l.Models(), m.folders.announced
+	if came, err = m.announceModels(ctx, models); err != nil {
 		return came, err
 	}
 	for _, id := range slices.Sorted(maps.Keys(told)) {
 		if models[id] != nil {
 			continue
 		}
-		if err := store.DeleteLeased(ctx, a.lease, store.HolderKey(id, a.ID())); err != nil && !errors.Is(err, store.ErrNotFound) {
+		if err := store.DeleteLeased(ctx, m.folders.lease, store.HolderKey(id, m.cfg.NodeID)); err != nil && !errors.Is(err, store.ErrNotFound) {
 			return came, fmt.Errorf("withdraw %s: %w", told[id].Path, err)
 		}
-		a.log.Info("checkpoint gone", "path", told[id].Path, "model", id)
+		m.log.Info("checkpoint gone", "path", told[id].Path, "model", id)
 		delete(told, id)
 	}
 	return came, nil
@@ -162,12 +159,12 @@ func (a *Agent) announce(ctx context.Context, l *catalog.Listing) (came int, err
 
 // announceModels writes this node's records of those models, given by id, that have changed. came
 // counts the models that the node did not have, or had in another file. The caller holds folders.mu.
-func (a *Agent) announceModels(ctx context.Context, models map[string][]catalog.Entry) (came int, err error) {
-	told := a.folders.announced
+func (m *Manager) announceModels(ctx context.Context, models map[string][]catalog.Entry) (came int, err error) {
+	told := m.folders.announced
 	var records []*pb.ModelRecord
 	var holders []*pb.HolderRecord
 	for _, id := range slices.Sorted(maps.Keys(models)) {
-		h := a.holderRecord(id, models[id])
+		h := m.holderRecord(id, models[id])
 		if proto.Equal(told[id], h) {
 			continue
 		}
@@ -179,15 +176,15 @@ func (a *Agent) announceModels(ctx context.Context, models map[string][]catalog.
 			came++
 		}
 	}
-	if err := store.CreateModels(ctx, a.cfg.Store, records); err != nil {
+	if err := store.CreateModels(ctx, m.cfg.Store, records); err != nil {
 		return 0, fmt.Errorf("announce %d files: %w", len(holders), err)
 	}
-	if err := store.PutHolders(ctx, a.lease, holders); err != nil {
+	if err := store.PutHolders(ctx, m.folders.lease, holders); err != nil {
 		return came, fmt.Errorf("announce %d files: %w", len(holders), err)
 	}
 	for _, h := range holders {
-		if told[h.Model] == nil && a.folders.open {
-			a.log.Log(ctx, fileLogLevel(a.folders.Listing()), "checkpoint found", "path", h.Path, "model", h.Model)
+		if told[h.Model] == nil && m.folders.open {
+			m.log.Log(ctx, fileLogLevel(m.folders.Listing()), "checkpoint found", "path", h.Path, "model", h.Model)
 		}
 		told[h.Model] = h
 	}
@@ -195,33 +192,33 @@ func (a *Agent) announceModels(ctx context.Context, models map[string][]catalog.
 }
 
 // holderRecord builds the record that this node holds a model in the given files.
-func (a *Agent) holderRecord(model string, files []catalog.Entry) *pb.HolderRecord {
-	h := &pb.HolderRecord{Model: model, Node: a.ID()}
+func (m *Manager) holderRecord(model string, files []catalog.Entry) *pb.HolderRecord {
+	h := &pb.HolderRecord{Model: model, Node: m.cfg.NodeID}
 	for _, e := range files {
 		h.Paths = append(h.Paths, naming.Printable(e.Path))
 	}
 	h.Path = h.Paths[0]
-	h.Cached = !slices.ContainsFunc(files, func(e catalog.Entry) bool { return !a.cfg.Copied.Holds(e.Path) })
-	a.copies.describe(h, files)
+	h.Cached = !slices.ContainsFunc(files, func(e catalog.Entry) bool { return !m.cfg.Cache.Holds(e.Path) })
+	m.hashes.describe(h, files)
 	return h
 }
 
 // findLocal returns a file of the model that is unchanged since its announcement and is not known
 // to have other content than wanted. It rescans the folders if necessary, and returns nil if there
 // is no such file.
-func (a *Agent) findLocal(ctx context.Context, want Ref) (*catalog.Entry, error) {
+func (m *Manager) findLocal(ctx context.Context, want Ref) (*catalog.Entry, error) {
 	model, content := want.ID, want.Content
-	before := a.folders.Listing().Models()[model]
-	if e, _ := a.firstUnchanged(before, content); e != nil {
+	before := m.folders.Listing().Models()[model]
+	if e, _ := m.firstUnchanged(before, content); e != nil {
 		return e, nil
 	}
-	looked := a.rescan(ctx, time.Now(), want.Name)
-	if l := a.folders.Listing(); l.Pending > 0 && len(l.Models()[model]) == 0 {
+	looked := m.rescan(ctx, time.Now(), want.Name)
+	if l := m.folders.Listing(); l.Pending > 0 && len(l.Models()[model]) == 0 {
 		// The file may be among the pending ones, under the name in the model's record.
-		looked = a.rescan(ctx, time.Now(), a.fileNames(ctx, want.ID)...)
+		looked = m.rescan(ctx, time.Now(), m.fileNames(ctx, want.ID)...)
 	}
-	l := a.folders.Listing()
-	e, why := a.firstUnchanged(l.Models()[model], content)
+	l := m.folders.Listing()
+	e, why := m.firstUnchanged(l.Models()[model], content)
 	if e != nil {
 		return e, nil
 	}
@@ -244,11 +241,11 @@ func (e *incompleteScanError) Unwrap() error { return e.err }
 
 // firstUnchanged returns the first unchanged file that is known to have the content, or else the
 // first that may have it. Otherwise the error explains why the last file was rejected.
-func (a *Agent) firstUnchanged(files []catalog.Entry, content string) (*catalog.Entry, error) {
+func (m *Manager) firstUnchanged(files []catalog.Entry, content string) (*catalog.Entry, error) {
 	var why error
 	var may *catalog.Entry
 	for _, e := range files {
-		it, other := a.copies.matches(e.Path, content)
+		it, other := m.hashes.matches(e.Path, content)
 		if other {
 			why = fmt.Errorf("%s is another copy than the plan is for; the deployment is placed again", naming.Printable(e.Path))
 			continue
@@ -267,22 +264,15 @@ func (a *Agent) firstUnchanged(files []catalog.Entry, content string) (*catalog.
 	return nil, why
 }
 
-// Look looks through this node's folders for a coordinator.
-func (s *nodeService) Look(ctx context.Context, req *pb.LookRequest) (*pb.LookResponse, error) {
-	caller, role, err := node.PeerFrom(ctx)
-	if err != nil {
-		return nil, status.Error(codes.Unauthenticated, err.Error())
+// Look rescans the folders for a coordinator. It lists the files that are still being written,
+// and the unused files that have one of the requested names.
+func (m *Manager) Look(ctx context.Context, req *pb.LookRequest) *pb.LookResponse {
+	names := m.fileNames(ctx, req.GetNames()...)
+	if err := m.offerDemo(names); err != nil {
+		m.log.Warn("cannot write the built-in demo checkpoint", "error", err)
 	}
-	if role != string(identity.RoleCoordinator) {
-		return nil, status.Errorf(codes.PermissionDenied, "a node looks through its folders for a coordinator, not for %s with the role %s", caller, role)
-	}
-	a := s.agent
-	names := a.fileNames(ctx, req.GetNames()...)
-	if err := a.offerDemo(names); err != nil {
-		a.log.Warn("cannot write the built-in demo checkpoint", "error", err)
-	}
-	if err := a.rescan(context.WithoutCancel(ctx), time.Now(), names...); err != nil { // what was begun is told to its end
-		a.log.Warn("folders not looked through", "error", err)
+	if err := m.rescan(context.WithoutCancel(ctx), time.Now(), names...); err != nil { // what was begun is told to its end
+		m.log.Warn("folders not looked through", "error", err)
 	}
 	out := &pb.LookResponse{}
 	asked := func(path string) bool {
@@ -290,10 +280,10 @@ func (s *nodeService) Look(ctx context.Context, req *pb.LookRequest) (*pb.LookRe
 	}
 	add := func(f catalog.Skipped) {
 		out.Unused = append(out.Unused, &pb.UnusedFile{
-			Node: a.cfg.Credentials.Self().Name, Path: naming.Printable(f.Path), Reason: naming.Printable(f.Reason()), Growing: f.Growing, Unsupported: f.Unsupported(),
+			Node: m.cfg.NodeName, Path: naming.Printable(f.Path), Reason: naming.Printable(f.Reason()), Growing: f.Growing, Unsupported: f.Unsupported(),
 		})
 	}
-	l := a.folders.Listing()
+	l := m.folders.Listing()
 	for _, f := range l.Skipped {
 		if len(out.Unused) < maxUnused && (f.Growing || asked(f.Path)) {
 			add(f)
@@ -304,8 +294,20 @@ func (s *nodeService) Look(ctx context.Context, req *pb.LookRequest) (*pb.LookRe
 			add(catalog.Beside(path))
 		}
 	}
-	return out, nil
+	return out
 }
 
 // maxUnused limits the unused files that a response lists.
 const maxUnused = 100
+
+// checkUnchanged returns an error if a file has changed since it was announced.
+func checkUnchanged(e *catalog.Entry) error {
+	now, err := catalog.StampOf(e.Path)
+	if err != nil {
+		return fmt.Errorf("the checkpoint is gone: %w; put it back", err)
+	}
+	if !now.Equal(e.Stamp) {
+		return fmt.Errorf("%s was changed since it was looked at (%d bytes then, %d now); leave it alone while it is loaded", e.Path, e.Stamp.Bytes, now.Bytes)
+	}
+	return nil
+}

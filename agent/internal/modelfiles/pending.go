@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package agent
+package modelfiles
 
 import (
 	"context"
@@ -25,19 +25,19 @@ const (
 // announcePending reads and announces, in batches, the files that earlier looks have postponed.
 // It waits while the node computes, and pauses after each batch for as long as the batch took.
 // It returns when no file is pending, a batch makes no progress, or ctx ends.
-func (a *Agent) announcePending(ctx context.Context) {
-	f := &a.folders
+func (m *Manager) announcePending(ctx context.Context) {
+	f := &m.folders
 	pause := pendingDelay
 	for pending := f.Listing().Pending; pending > 0; {
 		if !backoff.Sleep(ctx, pause) {
 			return
 		}
-		if a.waitIdle(ctx) != nil {
+		if m.waitIdle(ctx) != nil {
 			return
 		}
 		f.mu.Lock()
 		began := time.Now()
-		err := a.scanAndAnnounce(ctx, f.LookNext)
+		err := m.scanAndAnnounce(ctx, f.LookNext)
 		f.mu.Unlock()
 		pause = time.Since(began)
 		l := f.Listing()
@@ -45,17 +45,17 @@ func (a *Agent) announcePending(ctx context.Context) {
 			return // the next periodic look logs the error
 		}
 		if pending = l.Pending; pending == 0 {
-			a.log.Info("all files in the model folders are announced", "files", len(l.Entries))
+			m.log.Info("all files in the model folders are announced", "files", len(l.Entries))
 		}
 	}
 }
 
 // deployedNames returns the file names of the models and LoRAs of all plans. It returns nil if
 // the plans cannot be read: those files are then read when a plan is loaded.
-func (a *Agent) deployedNames(ctx context.Context) (names []string) {
-	plans, err := store.List(ctx, a.cfg.Store, store.Plans())
+func (m *Manager) deployedNames(ctx context.Context) (names []string) {
+	plans, err := store.List(ctx, m.cfg.Store, store.Plans())
 	if err != nil {
-		a.log.Debug("cannot read the plans to find their files first", "error", err)
+		m.log.Debug("cannot read the plans to find their files first", "error", err)
 		return nil
 	}
 	for _, e := range plans.Entries {
@@ -68,10 +68,10 @@ func (a *Agent) deployedNames(ctx context.Context) (names []string) {
 }
 
 // fileNames returns refs and, for each that is the id of a known model, that model's file name.
-func (a *Agent) fileNames(ctx context.Context, refs ...string) []string {
+func (m *Manager) fileNames(ctx context.Context, refs ...string) []string {
 	names := slices.Clone(refs)
 	for _, ref := range refs {
-		if model, err := store.Get(ctx, a.cfg.Store, store.ModelKey(ref)); err == nil {
+		if model, err := store.Get(ctx, m.cfg.Store, store.ModelKey(ref)); err == nil {
 			names = append(names, model.Value.GetName())
 		}
 	}

@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package agent
+package modelfiles
 
 import (
 	"cmp"
@@ -327,23 +327,23 @@ func (c *hashIndex) hashSmallFiles(ctx context.Context) error {
 
 // HashFiles hashes every file once, at the lowest priority, and announces the results. It also
 // repairs damaged copies. It returns when ctx ends.
-func (a *Agent) HashFiles(ctx context.Context) error {
+func (m *Manager) HashFiles(ctx context.Context) error {
 	for {
-		if d := a.copies.nextDamaged(); d != nil {
-			a.repair(ctx, d)
+		if d := m.hashes.nextDamaged(); d != nil {
+			m.repair(ctx, d)
 			continue
 		}
-		s := a.copies.next()
+		s := m.hashes.next()
 		if s == nil {
 			select {
-			case <-a.copies.wake:
+			case <-m.hashes.wake:
 				continue
 			case <-ctx.Done():
 				return nil
 			}
 		}
 		began := time.Now()
-		known, err := a.copies.hashFile(ctx, s, content.Options{Wait: a.waitIdle})
+		known, err := m.hashes.hashFile(ctx, s, content.Options{Wait: m.waitIdle})
 		if ctx.Err() != nil {
 			return nil
 		}
@@ -351,24 +351,24 @@ func (a *Agent) HashFiles(ctx context.Context) error {
 			continue
 		}
 		if err != nil {
-			a.log.Warn("file not read whole; its copies cannot be compared", "path", s.path, "error", err)
+			m.log.Warn("file not read whole; its copies cannot be compared", "path", s.path, "error", err)
 		} else {
-			a.log.Log(ctx, fileLogLevel(a.folders.Listing()), "file read whole", "path", s.path, "content", known.ID, "seconds", time.Since(began).Seconds())
+			m.log.Log(ctx, fileLogLevel(m.folders.Listing()), "file read whole", "path", s.path, "content", known.ID, "seconds", time.Since(began).Seconds())
 		}
 		// Among many files, the next look announces the small, unused ones together.
-		if !hasManyFiles(a.folders.Listing()) || s.stamp.Bytes() >= catalog.LargeBytes || a.copies.isWanted(s.model) {
-			a.announceHashes(ctx, s.model)
+		if !hasManyFiles(m.folders.Listing()) || s.stamp.Bytes() >= catalog.LargeBytes || m.hashes.isWanted(s.model) {
+			m.announceHashes(ctx, s.model)
 		}
 	}
 }
 
 // waitIdle blocks while hashing is paused, and for up to maxHashDelay while stages load or
 // compute. The limit lets a node that is never idle finish hashing.
-func (a *Agent) waitIdle(ctx context.Context) error {
+func (m *Manager) waitIdle(ctx context.Context) error {
 	late := time.After(maxHashDelay)
 	for {
-		held := a.copies.paused()
-		working, rested := a.serve.Working()
+		held := m.hashes.paused()
+		working, rested := m.cfg.Working()
 		switch {
 		case held != nil:
 			select {
@@ -391,90 +391,58 @@ func (a *Agent) waitIdle(ctx context.Context) error {
 }
 
 // announceHashes rewrites this node's record of a model after its hashes have changed.
-func (a *Agent) announceHashes(ctx context.Context, model string) {
-	a.folders.mu.Lock()
-	defer a.folders.mu.Unlock()
+func (m *Manager) announceHashes(ctx context.Context, model string) {
+	m.folders.mu.Lock()
+	defer m.folders.mu.Unlock()
 	var files []catalog.Entry
-	for _, e := range a.folders.Listing().Entries {
+	for _, e := range m.folders.Listing().Entries {
 		if e.Record.Id == model {
 			files = append(files, e)
 		}
 	}
-	if a.folders.announced[model] == nil || len(files) == 0 { // the next look announces or withdraws it
+	if m.folders.announced[model] == nil || len(files) == 0 { // the next look announces or withdraws it
 		return
 	}
-	if _, err := a.announceModels(ctx, map[string][]catalog.Entry{model: files}); err != nil && ctx.Err() == nil {
-		a.log.Warn("files' contents not told; they are with the next look at the folders", "error", err)
+	if _, err := m.announceModels(ctx, map[string][]catalog.Entry{model: files}); err != nil && ctx.Err() == nil {
+		m.log.Warn("files' contents not told; they are with the next look at the folders", "error", err)
 	}
 }
 
-// FileError reports that a file changed while a stage was using it.
-type FileError struct {
-	err  error
-	Mark string // of the version before the change
+// isWanted reports whether a deployment uses a model or LoRA.
+func (c *hashIndex) isWanted(model string) bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return c.wanted[model]
 }
 
-func (e *FileError) Error() string { return e.err.Error() }
-func (e *FileError) Unwrap() error { return e.err }
-
-// changedFile wraps err in a FileError if it reports a changed file.
-func changedFile(err error, file string) error {
-	if _, ok := errors.AsType[*checkpoint.ChangedError](err); ok && file != "" {
-		return &FileError{err, file}
+// find returns the file with the given checksums.
+func (c *hashIndex) find(model, sums string) (string, *content.Content, bool) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for _, s := range c.files {
+		if s.model == model && s.sums == sums && sums != "" {
+			return s.path, s.known, true
+		}
 	}
-	return err
+	return "", nil, false
 }
 
-// filesInUse records the file versions that this node's stages were loaded from, by deployment.
-type filesInUse struct {
-	mu     sync.Mutex
-	of     map[string]fileInUse
-	broken []string // paths that were found changed or damaged
-}
+// rehashInterval limits how often a peer's report causes a file to be hashed again. Otherwise a
+// faulty peer could keep the file from ever being served.
+const rehashInterval = time.Hour
 
-type fileInUse struct {
-	epoch uint64
-	mark  string
-	sums  string // of the model's file; empty: not known
-	stamp checkpoint.Stamp
-}
-
-// opened records the files that a plan's stages were loaded from.
-func (r *filesInUse) opened(p *pb.Plan, mark, sums string, stamp checkpoint.Stamp) {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	if r.of == nil {
-		r.of = map[string]fileInUse{}
+// invalidate discards the hashes of a file after a peer received other bytes, so that it is hashed
+// again. It returns the file's path, or an empty string if nothing was discarded.
+func (c *hashIndex) invalidate(model, sums string) (path string) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for _, s := range c.files {
+		if s.model == model && s.sums == sums && sums != "" && (s.rehashed.IsZero() || time.Since(s.rehashed) >= rehashInterval) {
+			s.rehashed = time.Now()
+			s.setContent(nil)
+			c.signal()
+			return naming.Printable(s.path)
+		}
 	}
-	r.of[p.Deployment] = fileInUse{p.Epoch, mark, sums, stamp}
-}
-
-// version returns the mark and the sums of the file that a plan's stages were loaded from.
-func (r *filesInUse) version(p *pb.Plan) (mark, sums string) {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	if f := r.of[p.Deployment]; f.epoch == p.Epoch {
-		return f.mark, f.sums
-	}
-	return "", ""
-}
-
-// markChanged records that a file was found changed or damaged.
-func (r *filesInUse) markChanged(path string) {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	if !slices.Contains(r.broken, path) {
-		r.broken = append(r.broken, path)
-	}
-}
-
-// lost returns why a plan's stages can no longer read their files, or nil.
-func (r *filesInUse) lost(p *pb.Plan) error {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	f, ok := r.of[p.Deployment]
-	if !ok || f.epoch != p.Epoch || !slices.ContainsFunc(f.stamp, func(s checkpoint.FileStamp) bool { return slices.Contains(r.broken, s.Path) }) {
-		return nil
-	}
-	return changedFile(f.stamp.Check(), f.mark)
+	return ""
 }

@@ -1,12 +1,11 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package agent
+package loader
 
 import (
 	"context"
 	"errors"
-	"fmt"
 	"slices"
 
 	"github.com/distorch/distorch/agent/stage"
@@ -81,43 +80,20 @@ func (h *Deployment) isResumedBy(p *pb.Plan) bool {
 	return h != nil && p.GetDeploymentId() == h.Plan.DeploymentId && p.GetResumes() == h.Plan.Epoch
 }
 
-// resumeStages serves the stages of an evicted plan again, and returns the seats that have to be
-// loaded instead. It takes the stages that it serves out of previous.
-func (a *Agent) resumeStages(ctx context.Context, h *Deployment, seats []store.Seat, previous Handover) []store.Seat {
+// Resume serves the stages of an evicted plan again by calling resume, and returns the
+// assignments that must be loaded instead. It removes the resumed stages from previous.
+func (h *Deployment) Resume(seats []store.Seat, previous Handover, resume func(store.Seat, *stage.Stage) (Stage, error)) []store.Seat {
 	for ; len(seats) > 0 && h.before.isResumedBy(h.Plan); seats = seats[1:] {
 		s := seats[0]
 		if previous[s.Index] == nil {
 			break
 		}
-		resumed, err := a.resumeStage(ctx, h.Plan, s, previous[s.Index])
+		resumed, err := resume(s, previous[s.Index])
 		if err != nil {
-			a.log.Info("cannot resume the evicted stage; loading it", "deployment", h.Plan.Deployment, "stage", s.Index, "error", err)
 			break
 		}
 		delete(previous, s.Index)
 		h.Stages, h.Indices = append(h.Stages, resumed), append(h.Indices, s.Index)
 	}
 	return seats
-}
-
-// resumeStage brings an evicted stage back to its device and serves it.
-func (a *Agent) resumeStage(ctx context.Context, p *pb.Plan, s store.Seat, st *stage.Stage) (Stage, error) {
-	_, session, err := a.prepareDevice(s.Device)
-	if err != nil {
-		return nil, err
-	}
-	if !st.RunsIn(session) {
-		return nil, fmt.Errorf("device %s was opened again", s.Device)
-	}
-	if !p.ByTurns { // else it takes the device when its run begins
-		end, err := a.serve.Turn(ctx, p, s.Device)
-		if err != nil {
-			return nil, err
-		}
-		defer end()
-		if err := st.ReturnFromRAM(ctx, a.serve.Lent(s.Device)); err != nil {
-			return nil, err
-		}
-	}
-	return a.serve.Host(p, s.Index, st, session)
 }

@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package agent
+package modelfiles
 
 import (
 	"context"
@@ -17,27 +17,17 @@ import (
 	"github.com/distorch/distorch/model/naming"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
-	"github.com/distorch/distorch/transport/identity"
-	"github.com/distorch/distorch/transport/node"
 )
 
-// Fetch copies a model's files to this node for a coordinator, and registers them.
-func (s *nodeService) Fetch(req *pb.FetchRequest, stream grpc.ServerStreamingServer[pb.FetchProgress]) error {
+// Fetch copies a model's files to this node for a coordinator, and announces them.
+func (m *Manager) Fetch(req *pb.FetchRequest, stream grpc.ServerStreamingServer[pb.FetchProgress]) error {
 	ctx := stream.Context()
-	caller, role, err := node.PeerFrom(ctx)
-	if err != nil {
-		return status.Error(codes.Unauthenticated, err.Error())
-	}
-	if role != string(identity.RoleCoordinator) {
-		return status.Errorf(codes.PermissionDenied, "a node copies models for a coordinator, not for %s with the role %s", caller, role)
-	}
-	a := s.agent
-	e, err := store.Get(ctx, a.cfg.Store, store.ModelKey(req.GetModel()))
+	e, err := store.Get(ctx, m.cfg.Store, store.ModelKey(req.GetModel()))
 	if err != nil {
 		return status.Error(codes.NotFound, err.Error())
 	}
-	p := &pb.FetchProgress{Model: e.Value.Name, Node: a.cfg.Credentials.Self().Name, NodeId: a.ID()}
-	p.Path, err = a.fetch(ctx, Ref{ID: req.GetModel(), Name: e.Value.Name}, func(c *pb.WeightsCopy) error {
+	p := &pb.FetchProgress{Model: e.Value.Name, Node: m.cfg.NodeName, NodeId: m.cfg.NodeID}
+	p.Path, err = m.fetch(ctx, Ref{ID: req.GetModel(), Name: e.Value.Name}, func(c *pb.WeightsCopy) error {
 		p.Copy = c
 		return stream.Send(p)
 	})
@@ -51,15 +41,15 @@ func (s *nodeService) Fetch(req *pb.FetchRequest, stream grpc.ServerStreamingSer
 }
 
 // fetch copies a model's files from other nodes to this node's disk and returns their path.
-func (a *Agent) fetch(ctx context.Context, want Ref, tell func(*pb.WeightsCopy) error) (path string, err error) {
-	own, err := a.findLocal(ctx, Ref{ID: want.ID, Name: want.Name})
+func (m *Manager) fetch(ctx context.Context, want Ref, tell func(*pb.WeightsCopy) error) (path string, err error) {
+	own, err := m.findLocal(ctx, Ref{ID: want.ID, Name: want.Name})
 	if own != nil {
 		return naming.Printable(own.Path), nil
 	}
-	if a.cfg.Copied == nil || a.cfg.Copied.Limit == 0 {
+	if m.cfg.Cache == nil || m.cfg.Cache.Limit == 0 {
 		return "", errors.New("models.cache is 0 on this node, so that it keeps no copies")
 	}
-	o, err := a.openRemote(ctx, want, err)
+	o, err := m.openRemote(ctx, want, err)
 	if err != nil {
 		return "", err
 	}
@@ -84,20 +74,20 @@ func (a *Agent) fetch(ctx context.Context, want Ref, tell func(*pb.WeightsCopy) 
 	if err := tell(last); err != nil {
 		return "", err
 	}
-	if err := a.rescan(ctx, time.Now()); err != nil {
-		a.log.Warn("folders not looked through", "error", err)
+	if err := m.rescan(ctx, time.Now()); err != nil {
+		m.log.Warn("folders not looked through", "error", err)
 	}
-	if own, err = a.findLocal(ctx, Ref{ID: want.ID, Name: want.Name}); own == nil {
+	if own, err = m.findLocal(ctx, Ref{ID: want.ID, Name: want.Name}); own == nil {
 		return "", errors.Join(fmt.Errorf("%s was copied and cannot be used", want.Name), err)
 	}
-	a.log.Info("model copied from other nodes", "model", want.Name, "path", own.Path, "bytes", last.CopiedBytes)
+	m.log.Info("model copied from other nodes", "model", want.Name, "path", own.Path, "bytes", last.CopiedBytes)
 	return naming.Printable(own.Path), nil
 }
 
-// Bring copies a model from other nodes to this node's disk, unless it is already there, and
-// returns its path. name is the model's file name.
-func (a *Agent) Bring(ctx context.Context, name string) (path string, err error) {
-	all, err := store.List(ctx, a.cfg.Store, store.Models())
+// FetchByName copies a model from other nodes to this node's disk, unless it is already there,
+// and returns its path. name is the model's file name.
+func (m *Manager) FetchByName(ctx context.Context, name string) (path string, err error) {
+	all, err := store.List(ctx, m.cfg.Store, store.Models())
 	if err != nil {
 		return "", err
 	}
@@ -111,5 +101,5 @@ func (a *Agent) Bring(ctx context.Context, name string) (path string, err error)
 	if best == 0 {
 		return "", fmt.Errorf("no node has a model %s", name)
 	}
-	return a.fetch(ctx, want, func(*pb.WeightsCopy) error { return nil })
+	return m.fetch(ctx, want, func(*pb.WeightsCopy) error { return nil })
 }

@@ -1,12 +1,13 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package agent
+package loader
 
 import (
 	"slices"
 	"testing"
 
+	"github.com/distorch/distorch/agent/internal/modelfiles"
 	"github.com/distorch/distorch/agent/stage"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
@@ -22,15 +23,15 @@ func (kept) Release() *stage.Stage { return &stage.Stage{} }
 func TestHandOver(t *testing.T) {
 	p := &pb.Plan{Stages: []*pb.Stage{{Device: "cpu", Blocks: 8}}}
 	for name, tc := range map[string]struct {
-		was, is Version
+		was, is modelfiles.Version
 		kept    bool
 	}{
-		"the same file":              {Version{"1", ""}, Version{"1", "s"}, true},
-		"a copy that is whole":       {Version{"sums s", "s"}, Version{"2", "s"}, true},
-		"a file that was changed":    {Version{"1", "s"}, Version{"2", "t"}, false},
-		"a file that is not read":    {Version{"1", ""}, Version{"2", ""}, false},
-		"a copy of another content":  {Version{"sums s", "s"}, Version{"sums t", "t"}, false},
-		"a copy and an unknown file": {Version{"sums s", "s"}, Version{"2", ""}, false},
+		"the same file":              {modelfiles.Version{Mark: "1", Sums: ""}, modelfiles.Version{Mark: "1", Sums: "s"}, true},
+		"a copy that is whole":       {modelfiles.Version{Mark: "sums s", Sums: "s"}, modelfiles.Version{Mark: "2", Sums: "s"}, true},
+		"a file that was changed":    {modelfiles.Version{Mark: "1", Sums: "s"}, modelfiles.Version{Mark: "2", Sums: "t"}, false},
+		"a file that is not read":    {modelfiles.Version{Mark: "1", Sums: ""}, modelfiles.Version{Mark: "2", Sums: ""}, false},
+		"a copy of another content":  {modelfiles.Version{Mark: "sums s", Sums: "s"}, modelfiles.Version{Mark: "sums t", Sums: "t"}, false},
+		"a copy and an unknown file": {modelfiles.Version{Mark: "sums s", Sums: "s"}, modelfiles.Version{Mark: "2", Sums: ""}, false},
 	} {
 		closed := false
 		before := &Deployment{Plan: p, Version: tc.was, Indices: []int{0}, Stages: []Stage{kept{func() { closed = true }}}}
@@ -43,7 +44,7 @@ func TestHandOver(t *testing.T) {
 
 // A load may evict the stages of other deployments whose plans were replaced too, and no others.
 func TestFollowerOffersReplacedStagesForEviction(t *testing.T) {
-	f := newFollower()
+	f := New(Config{})
 	stageOf := func(name string) *stage.Stage {
 		st := &stage.Stage{}
 		f.loaded[name] = &Deployment{Plan: &pb.Plan{Deployment: name, Epoch: 1}, Stages: []Stage{&retired{st}}}

@@ -1,12 +1,10 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package agent
+package rates
 
 import (
 	"cmp"
-	"context"
-	"errors"
 	"log/slog"
 	"maps"
 	"math"
@@ -16,16 +14,11 @@ import (
 	"sync"
 	"time"
 
-	"google.golang.org/protobuf/proto"
-
 	"github.com/distorch/distorch/agent/calibration"
-	"github.com/distorch/distorch/agent/engine"
 	"github.com/distorch/distorch/agent/feedback"
-	"github.com/distorch/distorch/agent/measure"
 	"github.com/distorch/distorch/agent/serve"
 	"github.com/distorch/distorch/model/tensor"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
-	"github.com/distorch/distorch/store"
 )
 
 // workloadClass groups forwards by dtype and activation size.
@@ -166,7 +159,7 @@ func toProto(key workloadClass, x *correction) *pb.Feedback {
 	if base == 0 {
 		base = 1
 	}
-	return &pb.Feedback{Dtype: lower(key.dtype), Elements: x.elements, Ratio: x.published, Samples: x.state.Samples, Base: base}
+	return &pb.Feedback{Dtype: strings.ToLower(key.dtype.String()), Elements: x.elements, Ratio: x.published, Samples: x.state.Samples, Base: base}
 }
 
 // sorted returns the workload classes in order. The caller holds l.mu.
@@ -273,194 +266,4 @@ func (l *learner) takeUnsaved() (*calibration.Calibration, []calibration.Lesson)
 		}
 	}
 	return l.current, out
-}
-
-// Observe compares a forward's duration with the forecast for its device.
-func (a *Agent) Observe(f serve.Forward) {
-	if u, err := a.findDevice(cmp.Or(f.Member.GetDevice(), f.Plan.Stages[f.Stage].Device)); err == nil {
-		u.learner.observe(f)
-	}
-}
-
-// Feedback returns a device's correction for the report at the end of a run, or nil.
-func (a *Agent) Feedback(device, dtype string, elements uint64) *pb.Feedback {
-	u, err := a.findDevice(device)
-	if err != nil {
-		return nil
-	}
-	return u.learner.feedback(dtype, elements)
-}
-
-// learnDevice publishes a device's correction factors until ctx ends. If the calibration is off,
-// it recalibrates once no run is open and no stage is loading.
-func (a *Agent) learnDevice(ctx context.Context, u *localDevice) error {
-	defer a.saveCorrections(u)
-	for {
-		news, wait := u.learner.takeDue()
-		if wait == 0 {
-			a.publishDevice(ctx, u, func(d *pb.Device) { d.Feedback = news })
-			a.saveCorrections(u)
-			continue
-		}
-		var timer, rest <-chan time.Time
-		if wait < forever {
-			timer = time.After(wait)
-		}
-		var changed <-chan struct{}
-		if _, again := u.learner.needsCalibration(); again {
-			var idle bool
-			if idle, changed = a.serve.Idle(); idle {
-				rest = time.After(idleDelay)
-			}
-		}
-		select {
-		case <-u.learner.wake:
-		case <-timer:
-		case <-changed:
-		case <-rest:
-			a.recalibrate(ctx, u, changed)
-		case <-ctx.Done():
-			return nil
-		}
-	}
-}
-
-// publish changes the node's record and reports whether etcd accepted it. After a failure the
-// record is written with the next change or the next lease.
-func (a *Agent) publish(ctx context.Context, change func(*pb.NodeRecord)) (done bool) {
-	a.recordMu.Lock()
-	defer a.recordMu.Unlock()
-	next := proto.CloneOf(a.record)
-	change(next)
-	if proto.Equal(next, a.record) && !a.recordDirty {
-		return true
-	}
-	a.record = next
-	err := store.PutLeased(ctx, a.lease, store.NodeKey(a.ID()), next)
-	a.recordDirty = err != nil
-	if err != nil && ctx.Err() == nil {
-		a.log.Warn("node's record not renewed", "error", err)
-	}
-	return err == nil
-}
-
-// publishDevice changes a device in the node's record, if it is there.
-func (a *Agent) publishDevice(ctx context.Context, u *localDevice, change func(*pb.Device)) {
-	a.publish(ctx, func(r *pb.NodeRecord) {
-		for _, d := range r.Devices {
-			if d.Name == string(u.info.ID) {
-				change(d)
-			}
-		}
-	})
-}
-
-func (a *Agent) saveCorrections(u *localDevice) {
-	c, lessons := u.learner.takeUnsaved()
-	if c == nil {
-		return
-	}
-	if err := a.cfg.Calibrations.SaveLessons(c, lessons); err != nil {
-		a.log.Warn("what was learned is not kept", "error", err)
-	}
-}
-
-// idleDelay is the pause between the last run and a recalibration, because another run often
-// follows.
-const idleDelay = time.Second
-
-// errPreempted cancels a calibration when a run or a load needs the device.
-var errPreempted = errors.New("the device is needed")
-
-// recalibrate measures an idle device. A new run cancels the measurement, which is repeated later.
-func (a *Agent) recalibrate(ctx context.Context, u *localDevice, needed <-chan struct{}) {
-	err := a.measureUntil(ctx, u, needed)
-	if err != nil && !errors.Is(err, errPreempted) && ctx.Err() == nil {
-		u.learner.skipCalibration()
-		a.handleFailure(string(u.info.ID), err)
-		a.log.Warn("device not measured again; forecasts are corrected instead", "device", string(u.info.ID), "error", err)
-	}
-}
-
-// Wait blocks until no calibration holds device memory. The caller must first mark the node as
-// busy, which cancels a running calibration.
-func (a *Agent) Wait() {
-	a.measuring.Lock()
-	a.measuring.Unlock() //nolint:staticcheck // whoever has it is waited for
-}
-
-// reserveMemory reserves the benchmark's memory in the stages' session, without counting it in
-// their peaks.
-func (a *Agent) reserveMemory(u *localDevice, s engine.Session) (release func(), err error) {
-	var undo []func()
-	release = func() {
-		for _, f := range slices.Backward(undo) {
-			f()
-		}
-	}
-	if a.cfg.Host != nil {
-		undo = append(undo, a.cfg.Host.PausePeak())
-		if u.info.Unified { // the programs take from that account themselves
-			return release, nil
-		}
-	}
-	if p, ok := s.(interface{ PausePeak() func() }); ok {
-		undo = append(undo, p.PausePeak())
-	}
-	room, err := s.Buffer(measure.Bytes)
-	if err != nil {
-		release()
-		return nil, err
-	}
-	undo = append(undo, room.Free)
-	return release, nil
-}
-
-func (a *Agent) measureUntil(ctx context.Context, u *localDevice, needed <-chan struct{}) error {
-	a.measuring.Lock()
-	defer a.measuring.Unlock()
-	select {
-	case <-needed: // while it waited
-		return errPreempted
-	default:
-	}
-	defer a.copies.pause()() // reading files takes the memory's bandwidth
-	s, err := u.open()
-	if err != nil {
-		return err
-	}
-	release, err := a.reserveMemory(u, s)
-	if err != nil {
-		return err
-	}
-	defer release()
-	mctx, end := context.WithCancelCause(ctx)
-	defer end(nil)
-	var wg sync.WaitGroup
-	defer wg.Wait()
-	defer end(nil)
-	wg.Go(func() {
-		select {
-		case <-needed:
-			end(errPreempted)
-		case <-mctx.Done():
-		}
-	})
-	rates, err := a.runBenchmark(mctx, u)
-	if err != nil {
-		return err
-	}
-	old := u.learner.latest()
-	c := old.Renew(calibration.New(old.Identity, calibration.Quick, rates, time.Now()))
-	if err := c.Check(); err != nil {
-		return err
-	}
-	a.saveCalibration(c)
-	news := u.learner.setCalibration(c)
-	a.publishDevice(ctx, u, func(d *pb.Device) {
-		setRates(d, c)
-		d.Feedback = news
-	})
-	a.saveCorrections(u)
-	return nil
 }

@@ -12,6 +12,7 @@ import (
 
 	"github.com/distorch/distorch/agent/engine"
 	"github.com/distorch/distorch/agent/group"
+	"github.com/distorch/distorch/agent/internal/loader"
 	"github.com/distorch/distorch/agent/members"
 	"github.com/distorch/distorch/agent/rowtest"
 	"github.com/distorch/distorch/agent/stage"
@@ -64,7 +65,7 @@ func (a *Agent) updateNotInvariant(ctx context.Context, u *localDevice, change f
 	u.notInvariant = all
 	u.mu.Unlock()
 	if before+len(all) > 0 {
-		a.publishDevice(ctx, u, func(d *pb.Device) { d.UnlikeRows = all })
+		a.publishDevice(ctx, string(u.info.ID), func(d *pb.Device) { d.UnlikeRows = all })
 	}
 }
 
@@ -96,7 +97,7 @@ const splitTokens = "tokens"
 const kvInt8 = "int8"
 
 // loadMember loads this node's shard of a stage that runs in a process group.
-func (a *Agent) loadMember(ctx context.Context, p *pb.Plan, s store.Seat, cfg stage.Config) (Stage, error) {
+func (a *Agent) loadMember(ctx context.Context, p *pb.Plan, s store.Seat, cfg stage.Config) (loader.Stage, error) {
 	if s.Split == store.SplitWeights {
 		return a.loadIsland(ctx, p, s, cfg)
 	}
@@ -141,7 +142,7 @@ func (a *Agent) loadMember(ctx context.Context, p *pb.Plan, s store.Seat, cfg st
 }
 
 // hostGroup serves a stage whose group this node leads. On an error it frees the stage.
-func (a *Agent) hostGroup(p *pb.Plan, s store.Seat, g *members.Group) (Stage, error) {
+func (a *Agent) hostGroup(p *pb.Plan, s store.Seat, g *members.Group) (loader.Stage, error) {
 	h, err := a.serve.HostShared(p, s.Index, g, g.Session())
 	if err != nil {
 		g.Close()

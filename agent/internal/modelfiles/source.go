@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package agent
+package modelfiles
 
 import (
 	"cmp"
@@ -14,22 +14,17 @@ import (
 	"time"
 
 	"google.golang.org/grpc"
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	"github.com/distorch/distorch/agent/catalog"
-	"github.com/distorch/distorch/agent/content"
 	"github.com/distorch/distorch/agent/weights"
+	"github.com/distorch/distorch/internal/nodename"
 	"github.com/distorch/distorch/model/arch"
 	"github.com/distorch/distorch/model/checkpoint"
-	"github.com/distorch/distorch/model/naming"
 	"github.com/distorch/distorch/model/quantised"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
 	"github.com/distorch/distorch/transport"
-	"github.com/distorch/distorch/transport/identity"
-	"github.com/distorch/distorch/transport/node"
 )
 
 // Ref identifies a model or LoRA that a plan needs.
@@ -49,16 +44,16 @@ type Source struct {
 }
 
 // Open opens a checkpoint from a local file, or from other nodes if there is none.
-func (a *Agent) Open(ctx context.Context, want Ref) (*Source, error) {
-	a.removeOutdatedCopies(ctx, want)
-	entry, err := a.findLocal(ctx, want)
+func (m *Manager) Open(ctx context.Context, want Ref) (*Source, error) {
+	m.removeOutdatedCopies(ctx, want)
+	entry, err := m.findLocal(ctx, want)
 	if entry == nil {
-		return a.openRemote(ctx, want, err)
+		return m.openRemote(ctx, want, err)
 	}
-	if a.cfg.Copied != nil {
-		a.cfg.Copied.Use(entry.Path)
+	if m.cfg.Cache != nil {
+		m.cfg.Cache.Use(entry.Path)
 	}
-	o := &Source{entry: entry, Version: a.copies.version(entry.Path), announced: markOfAll(a.copies.statesOf(a.folders.Listing().Models()[want.ID]))}
+	o := &Source{entry: entry, Version: m.hashes.version(entry.Path), announced: markOfAll(m.hashes.statesOf(m.folders.Listing().Models()[want.ID]))}
 	if o.Stamp, err = checkpoint.StampOf(entry.Path); err != nil {
 		return nil, err
 	}
@@ -71,32 +66,32 @@ func (a *Agent) Open(ctx context.Context, want Ref) (*Source, error) {
 
 // removeOutdatedCopies deletes cached copies of a model that have other content than the plan
 // wants. Their original was replaced by a file with the same id.
-func (a *Agent) removeOutdatedCopies(ctx context.Context, want Ref) {
-	for _, e := range a.folders.Listing().Models()[want.ID] {
-		if _, other := a.copies.matches(e.Path, want.Content); !other || !a.cfg.Copied.Holds(e.Path) {
+func (m *Manager) removeOutdatedCopies(ctx context.Context, want Ref) {
+	for _, e := range m.folders.Listing().Models()[want.ID] {
+		if _, other := m.hashes.matches(e.Path, want.Content); !other || !m.cfg.Cache.Holds(e.Path) {
 			continue
 		}
-		if err := errors.Join(a.cfg.Copied.Remove(e.Path), a.rescan(ctx, time.Now())); err != nil {
-			a.log.Warn("cannot remove the cached copy of a replaced file", "path", e.Path, "error", err)
+		if err := errors.Join(m.cfg.Cache.Remove(e.Path), m.rescan(ctx, time.Now())); err != nil {
+			m.log.Warn("cannot remove the cached copy of a replaced file", "path", e.Path, "error", err)
 		}
 	}
 }
 
 // openRemote opens a checkpoint on other nodes. own is the error of the local search. An
 // unreadable folder does not matter if other nodes have the file.
-func (a *Agent) openRemote(ctx context.Context, want Ref, own error) (*Source, error) {
+func (m *Manager) openRemote(ctx context.Context, want Ref, own error) (*Source, error) {
 	if _, unseen := errors.AsType[*incompleteScanError](own); own != nil && !unseen {
 		return nil, own
 	}
-	sums, known, ids, err := a.findSums(ctx, want)
+	sums, known, ids, err := m.findSums(ctx, want)
 	if err != nil {
 		return nil, errors.Join(own, err)
 	}
 	o := &Source{Version: Version{"sums " + sums, sums}, Stamp: checkpoint.Stamp{}} // it has no files here that change
-	a.log.Info("weights are read from other nodes", "model", want.Name, "node_ids", ids)
-	o.copy, o.File, err = weights.Open(ctx, weights.Config{Transport: a.node.Host(), Shelf: a.cfg.Copied, Node: a.eventSource(), Events: a.cfg.Events, Log: a.log}, weights.Want{
+	m.log.Info("weights are read from other nodes", "model", want.Name, "node_ids", ids)
+	o.copy, o.File, err = weights.Open(ctx, weights.Config{Transport: m.cfg.Transport(), Shelf: m.cfg.Cache, Node: nodename.Of(m.cfg.NodeName, m.cfg.NodeID), Events: m.cfg.Events, Log: m.log}, weights.Want{
 		Model: want.ID, Name: want.Name, Sums: sums, Content: known,
-		Peers: func(ctx context.Context) ([]weights.Peer, error) { return a.holdersOf(ctx, want.ID, sums) },
+		Peers: func(ctx context.Context) ([]weights.Peer, error) { return m.holdersOf(ctx, want.ID, sums) },
 	})
 	if err != nil {
 		return nil, errors.Join(own, err)
@@ -106,8 +101,8 @@ func (a *Agent) openRemote(ctx context.Context, want Ref, own error) (*Source, e
 
 // findSums returns the checksum id and the content id of the most common copy of a model, and the
 // nodes that hold it.
-func (a *Agent) findSums(ctx context.Context, want Ref) (sums, known string, nodes []string, err error) {
-	all, err := store.List(ctx, a.cfg.Store, store.Holders(want.ID))
+func (m *Manager) findSums(ctx context.Context, want Ref) (sums, known string, nodes []string, err error) {
+	all, err := store.List(ctx, m.cfg.Store, store.Holders(want.ID))
 	if err != nil {
 		return "", "", nil, err
 	}
@@ -148,18 +143,18 @@ func mostCommonSums(holders []*pb.HolderRecord, want Ref) (sums string, nodes []
 }
 
 // holdersOf returns the registered nodes that hold a model with the given checksums.
-func (a *Agent) holdersOf(ctx context.Context, model, sums string) (out []weights.Peer, err error) {
-	holders, err := store.List(ctx, a.cfg.Store, store.Holders(model))
+func (m *Manager) holdersOf(ctx context.Context, model, sums string) (out []weights.Peer, err error) {
+	holders, err := store.List(ctx, m.cfg.Store, store.Holders(model))
 	if err != nil {
 		return nil, err
 	}
-	members, err := a.otherNodes(ctx)
+	members, err := m.cfg.OtherNodes(ctx)
 	if err != nil {
 		return nil, err
 	}
-	for _, m := range members {
-		if slices.ContainsFunc(holders.Entries, func(e store.Entry[*pb.HolderRecord]) bool { return e.Value.Node == m.Id && e.Value.Sums == sums }) {
-			out = append(out, weights.Peer{ID: transport.NodeID(m.Id), Name: m.Name, Address: m.Address})
+	for _, n := range members {
+		if slices.ContainsFunc(holders.Entries, func(e store.Entry[*pb.HolderRecord]) bool { return e.Value.Node == n.Id && e.Value.Sums == sums }) {
+			out = append(out, weights.Peer{ID: transport.NodeID(n.Id), Name: n.Name, Address: n.Address})
 		}
 	}
 	return out, nil
@@ -226,59 +221,39 @@ func (o *Source) Progress() *pb.WeightsCopy {
 }
 
 // Share streams this node's files of a model to another agent.
-func (s *nodeService) Share(req *pb.ShareRequest, stream grpc.ServerStreamingServer[pb.ShareResponse]) error {
-	caller, role, err := node.PeerFrom(stream.Context())
-	if err != nil {
-		return status.Error(codes.Unauthenticated, err.Error())
-	}
-	if role != string(identity.RoleAgent) {
-		return status.Errorf(codes.PermissionDenied, "a node gives its models' files to agents, not to %s with the role %s", caller, role)
-	}
-	a := s.agent
-	g := weights.Giver{Transport: a.node.Host(), Hello: a.hello(), Find: a.copies.find, Doubt: func(model, sums string) {
-		if path := a.copies.invalidate(model, sums); path != "" {
-			a.log.Warn("another node got other bytes of a file than its record names; it is read whole again", "path", path, "node_id", caller)
-			a.announceHashes(context.WithoutCancel(stream.Context()), model)
+func (m *Manager) Share(req *pb.ShareRequest, stream grpc.ServerStreamingServer[pb.ShareResponse], caller string) error {
+	g := weights.Giver{Transport: m.cfg.Transport(), Hello: m.cfg.Hello(), Find: m.hashes.find, Doubt: func(model, sums string) {
+		if path := m.hashes.invalidate(model, sums); path != "" {
+			m.log.Warn("another node got other bytes of a file than its record names; it is read whole again", "path", path, "node_id", caller)
+			m.announceHashes(context.WithoutCancel(stream.Context()), model)
 		}
 	}}
 	return g.Serve(req, stream, caller)
 }
 
-// isWanted reports whether a deployment uses a model or LoRA.
-func (c *hashIndex) isWanted(model string) bool {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	return c.wanted[model]
-}
-
-// find returns the file with the given checksums.
-func (c *hashIndex) find(model, sums string) (string, *content.Content, bool) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	for _, s := range c.files {
-		if s.model == model && s.sums == sums && sums != "" {
-			return s.path, s.known, true
+// OpenLoRA opens a LoRA from a local folder, from other nodes or, if a client uploaded it, from a
+// coordinator. stamp covers the files that may change. Call end after closing the file. It returns
+// an error if the file has changed since its announcement.
+func (m *Manager) OpenLoRA(ctx context.Context, l *pb.LoRA) (f checkpoint.File, stamp checkpoint.Stamp, end func() error, err error) {
+	if !l.Brought || len(m.folders.Listing().Models()[l.Id]) > 0 {
+		o, err := m.Open(ctx, Ref{l.Id, "LoRA " + l.Name, l.Content})
+		if err == nil {
+			return o.File, o.Stamp, o.settle, nil
+		}
+		if !l.Brought {
+			return nil, nil, nil, err
 		}
 	}
-	return "", nil, false
-}
-
-// rehashInterval limits how often a peer's report causes a file to be hashed again. Otherwise a
-// faulty peer could keep the file from ever being served.
-const rehashInterval = time.Hour
-
-// invalidate discards the hashes of a file after a peer received other bytes, so that it is hashed
-// again. It returns the file's path, or an empty string if nothing was discarded.
-func (c *hashIndex) invalidate(model, sums string) (path string) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	for _, s := range c.files {
-		if s.model == model && s.sums == sums && sums != "" && (s.rehashed.IsZero() || time.Since(s.rehashed) >= rehashInterval) {
-			s.rehashed = time.Now()
-			s.setContent(nil)
-			c.signal()
-			return naming.Printable(s.path)
-		}
+	if m.cfg.Uploads == nil {
+		return nil, nil, nil, fmt.Errorf("LoRA %s is a client's, and this agent asks no coordinator for files", l.Id)
 	}
-	return ""
+	path, release, err := m.cfg.Uploads.File(ctx, l.Id)
+	if err != nil {
+		return nil, nil, nil, err
+	}
+	end = func() error { release(); return nil }
+	if f, err = checkpoint.Open(path); err != nil {
+		return nil, nil, nil, errors.Join(err, end())
+	}
+	return f, nil, end, nil // what a client brought never changes, and may be dropped once it is open
 }

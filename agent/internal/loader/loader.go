@@ -1,7 +1,12 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package agent
+// Package loader decides when a node loads, frees and evicts stages. It reconciles the loaded
+// stages with the plans: it cancels outdated loads, hands weights over from a replaced plan to its
+// successor, evicts idle models to RAM, and keeps replaced stages serving until their runs end.
+//
+// Only package agent imports it, and supplies the function that performs a load.
+package loader
 
 import (
 	"context"
@@ -13,12 +18,10 @@ import (
 	"sync"
 	"time"
 
-	"golang.org/x/sync/errgroup"
-
 	"github.com/distorch/distorch/agent/donor"
 	"github.com/distorch/distorch/agent/engine"
+	"github.com/distorch/distorch/agent/internal/modelfiles"
 	"github.com/distorch/distorch/agent/stage"
-	"github.com/distorch/distorch/agent/weights"
 	"github.com/distorch/distorch/internal/backoff"
 	"github.com/distorch/distorch/internal/event"
 	"github.com/distorch/distorch/internal/nodename"
@@ -32,9 +35,9 @@ type Deployment struct {
 	Stages  []Stage
 	Indices []int // of the stages in the plan
 	failed  bool
-	inRAM   bool        // its stages are evicted to RAM
-	Version Version     // of the checkpoint that the stages were loaded from
-	before  *Deployment // this node's stages of the previous plan, during the load
+	inRAM   bool               // its stages are evicted to RAM
+	Version modelfiles.Version // of the checkpoint that the stages were loaded from
+	before  *Deployment        // this node's stages of the previous plan, during the load
 
 	// outgoing are the stages of other replaced plans while this plan is being loaded.
 	outgoing []*stage.Stage
@@ -46,9 +49,8 @@ type Deployment struct {
 // Stage is a stage that is being served.
 type Stage interface{ Close() }
 
-// Reconciler keeps the node's loaded stages in line with the plans. One goroutine passes plan
-// changes to Update, and another frees and loads stages in Run.
-type Reconciler struct {
+// Config configures a Reconciler.
+type Config struct {
 	NodeID, Incarnation string // of this process
 	NodeName            string
 	Log                 *slog.Logger
@@ -60,6 +62,13 @@ type Reconciler struct {
 	OnFreed             func(context.Context)     // called after memory was freed; may be nil
 	OnPlans             func(map[string]*pb.Plan) // called for every change; must not block
 	OnConverged         func()                    // called with mu held when no change is pending; may be nil
+	Failure             func(error) *pb.Observed  // converts an error into a report
+}
+
+// Reconciler keeps the node's loaded stages in line with the plans. One goroutine passes plan
+// changes to Update, and another frees and loads stages in Run.
+type Reconciler struct {
+	Config
 
 	loaded   map[string]*Deployment // by NameOf; owned by Run
 	draining []*Deployment          // replaced, but still in use by an endpoint; owned by Run
@@ -78,35 +87,9 @@ func NameOf(p *pb.Plan) string { return store.Observing(p.Deployment, p.Beside) 
 // errPlanReplaced cancels the load of a plan that is no longer current.
 var errPlanReplaced = errors.New("the plan was replaced while it was being loaded")
 
-func newFollower() *Reconciler {
-	return &Reconciler{loaded: map[string]*Deployment{}, want: map[string]*pb.Plan{}, wake: make(chan struct{}, 1)}
-}
-
-// followPlans loads and frees stages as the plans change. When ctx ends it frees all stages.
-func (a *Agent) followPlans(ctx context.Context) error {
-	f := newFollower()
-	f.NodeID, f.Incarnation, f.Log = a.ID(), a.node.Incarnation(), a.log
-	f.NodeName, f.Events = a.cfg.Credentials.Self().Name, a.cfg.Events
-	f.Load, f.Report, f.Withdraw, f.Check, f.OnFreed = a.load, a.reportState, a.withdrawState, a.checkStages, a.retryInvarianceChecks
-	f.OnPlans = func(all map[string]*pb.Plan) {
-		a.memory.SetConverging(true)
-		a.memory.Plans(all)
-		a.copies.setPlans(all)
-	}
-	f.OnConverged = func() { a.memory.SetConverging(false) }
-	g, ctx := errgroup.WithContext(ctx)
-	g.Go(func() error {
-		return store.Watch(ctx, a.cfg.Store, store.Plans(), func(c store.Change[*pb.Plan]) error {
-			f.Update(c)
-			return nil
-		})
-	})
-	g.Go(func() error { return a.recoverDevices(ctx, f.Wake) })
-	g.Go(func() error {
-		f.Run(ctx)
-		return nil
-	})
-	return g.Wait()
+// New returns a Reconciler without plans.
+func New(cfg Config) *Reconciler {
+	return &Reconciler{Config: cfg, loaded: map[string]*Deployment{}, want: map[string]*pb.Plan{}, wake: make(chan struct{}, 1)}
 }
 
 // Wake makes Run reconcile again. It does not block.
@@ -232,7 +215,7 @@ func (f *Reconciler) converge(ctx context.Context) {
 			h.failed = true
 			f.loaded[name] = h
 			f.Events.Emit(event.WeightsLoaded{Deployment: p.Deployment, Epoch: p.Epoch, On: nodename.Of(f.NodeName, f.NodeID), Seconds: time.Since(began).Seconds(), Failed: err.Error()})
-			f.Report(ctx, p, failure(err))
+			f.Report(ctx, p, f.Failure(err))
 		default:
 			f.loaded[name] = h
 			f.Events.Emit(event.WeightsLoaded{Deployment: p.Deployment, Epoch: p.Epoch, On: nodename.Of(f.NodeName, f.NodeID), Seconds: time.Since(began).Seconds()})
@@ -289,7 +272,7 @@ func (f *Reconciler) freeUnwanted(ctx context.Context, want map[string]*pb.Plan)
 				h.close()
 				h.failed = true
 				f.Log.Warn("stages freed", "deployment", h.Plan.Deployment, "epoch", h.Plan.Epoch, "reason", err)
-				f.Report(ctx, p, failure(err))
+				f.Report(ctx, p, f.Failure(err))
 			}
 			continue
 		}
@@ -379,28 +362,6 @@ func (f *Reconciler) check(h *Deployment) error {
 	return f.Check(h.Plan)
 }
 
-// failure converts an error into a status report that names the device, file or donor at fault.
-func failure(err error) *pb.Observed {
-	// A path in the message may be no UTF-8, which no record takes.
-	o := &pb.Observed{State: pb.Observed_FAILED, Message: strings.ToValidUTF8(err.Error(), "\ufffd")}
-	if d, ok := errors.AsType[*deviceError](err); ok {
-		o.Device = string(d.device)
-	}
-	if _, ok := errors.AsType[*notInvariantError](err); ok {
-		o.Unlike = true
-	}
-	if f, ok := errors.AsType[*FileError](err); ok {
-		o.File = f.Mark
-	}
-	if n, ok := errors.AsType[*weights.NobodyError](err); ok {
-		o.File = store.CopiedFile(n.Model)
-	}
-	if d, ok := errors.AsType[*donor.Error](err); ok {
-		o.Device, o.Donor = "", d.Culprit()
-	}
-	return o
-}
-
 // beginLoad registers the load of a plan, so that Update can cancel it. ctx is nil if the plan is
 // no longer current.
 func (f *Reconciler) beginLoad(parent context.Context, p *pb.Plan) (ctx context.Context, done func()) {
@@ -431,53 +392,13 @@ func (h *Deployment) close() {
 	h.Stages, h.Indices = nil, nil // it may be loaded once more
 }
 
-// reportState records the state of a deployment on this node.
-func (a *Agent) reportState(ctx context.Context, p *pb.Plan, o *pb.Observed) {
-	o.Deployment, o.DeploymentId, o.Node, o.Epoch, o.Incarnation = p.Deployment, p.DeploymentId, a.ID(), p.Epoch, a.node.Incarnation()
-	if o.State == pb.Observed_READY {
-		o.AccountPeakBytes, o.HostPeakBytes = a.peaks(p)
-		o.LoadedFile, o.LoadedSums = a.reads.version(p)
-	}
-	key := store.ObservedKey(NameOf(p), a.ID())
-	var err error
-	if o.State == pb.Observed_READY && p.Relieves == 0 { // the next one is loaded meanwhile
-		err = store.SetLeased(a.lease, key, o)
-	} else {
-		err = store.PutLeased(ctx, a.lease, key, o)
-	}
-	if err != nil && ctx.Err() == nil {
-		a.log.Warn("state not reported", "deployment", p.Deployment, "error", err)
-	}
-}
-
-// peaks returns the sum of the peak memory of the plan's devices on this node, and the peak of
-// their host memory.
-func (a *Agent) peaks(p *pb.Plan) (devices, host uint64) {
-	seen := map[string]bool{}
-	for _, own := range OwnSeats(p, a.ID(), a.node.Incarnation()) {
-		for _, name := range DevicesOf(own) {
-			u, err := a.findDevice(name)
-			if err != nil || seen[name] {
-				continue
-			}
-			seen[name] = true
-			s, err := u.open()
-			if err != nil {
-				continue
-			}
-			_, peak, _ := s.Account()
-			devices += uint64(peak)
-			if !u.info.Unified {
-				_, peak, _ := s.HostAccount()
-				host = max(host, uint64(peak))
-			}
+// DevicesOf returns the devices that an assignment computes on.
+func DevicesOf(s store.Seat) []string {
+	names := []string{s.Device}
+	for _, r := range s.Ranks {
+		if r.Device != s.Device {
+			names = append(names, r.Device)
 		}
 	}
-	return devices, host
-}
-
-func (a *Agent) withdrawState(ctx context.Context, deployment string) {
-	if err := store.DeleteLeased(ctx, a.lease, store.ObservedKey(deployment, a.ID())); err != nil && ctx.Err() == nil {
-		a.log.Warn("state not withdrawn", "deployment", deployment, "error", err)
-	}
+	return names
 }

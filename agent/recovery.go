@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/distorch/distorch/agent/engine"
+	"github.com/distorch/distorch/agent/internal/loader"
 	"github.com/distorch/distorch/internal/backoff"
 	"github.com/distorch/distorch/internal/event"
 	"github.com/distorch/distorch/model/checkpoint"
@@ -26,7 +27,7 @@ const (
 // not block: recoverDevices does the rest.
 func (a *Agent) handleFailure(name string, err error) {
 	if f, ok := errors.AsType[*checkpoint.ChangedError](err); ok {
-		a.reads.markChanged(f.Path)
+		a.files.InUse.MarkChanged(f.Path)
 		a.recheckStages()
 		return
 	}
@@ -62,11 +63,11 @@ func (a *Agent) recheckStages() {
 
 // checkStages returns why this node's stages of a plan cannot continue, or nil.
 func (a *Agent) checkStages(p *pb.Plan) error {
-	if err := errors.Join(a.claims.lost(p), a.reads.lost(p)); err != nil {
+	if err := errors.Join(a.claims.lost(p), a.files.InUse.Check(p)); err != nil {
 		return err
 	}
-	for _, own := range OwnSeats(p, a.ID(), a.node.Incarnation()) {
-		names := DevicesOf(own)
+	for _, own := range loader.OwnSeats(p, a.ID(), a.node.Incarnation()) {
+		names := loader.DevicesOf(own)
 		for _, t := range own.Tiers {
 			if t.Kind == pb.BlockTier_DONOR {
 				names = append(names, t.Device)

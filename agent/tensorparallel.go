@@ -7,6 +7,7 @@ import (
 	"context"
 	"errors"
 
+	"github.com/distorch/distorch/agent/internal/loader"
 	"github.com/distorch/distorch/agent/ranks"
 	"github.com/distorch/distorch/agent/serve"
 	"github.com/distorch/distorch/agent/stage"
@@ -17,7 +18,7 @@ import (
 )
 
 // loadRanks loads a tensor-parallel stage on several devices of this node.
-func (a *Agent) loadRanks(ctx context.Context, p *pb.Plan, s store.Seat, cfg stage.Config) (Stage, error) {
+func (a *Agent) loadRanks(ctx context.Context, p *pb.Plan, s store.Seat, cfg stage.Config) (loader.Stage, error) {
 	c := ranks.Config{Stage: cfg, Sums: s.Sums}
 	for _, r := range s.Ranks {
 		u, session, err := a.prepareDevice(r.Device)
@@ -39,7 +40,7 @@ func (a *Agent) loadRanks(ctx context.Context, p *pb.Plan, s store.Seat, cfg sta
 }
 
 // loadIsland loads one rank of a multi-node tensor-parallel stage.
-func (a *Agent) loadIsland(ctx context.Context, p *pb.Plan, s store.Seat, cfg stage.Config) (Stage, error) {
+func (a *Agent) loadIsland(ctx context.Context, p *pb.Plan, s store.Seat, cfg stage.Config) (loader.Stage, error) {
 	island := &ranks.Island{Rank: s.Member}
 	for _, m := range s.Members {
 		island.Shares = append(island.Shares, m.Share)
@@ -84,15 +85,4 @@ func (a *Agent) deviceAtFault(own *localDevice, err error) *localDevice {
 		}
 	}
 	return own
-}
-
-// DevicesOf returns the devices that an assignment computes on.
-func DevicesOf(s store.Seat) []string {
-	names := []string{s.Device}
-	for _, r := range s.Ranks {
-		if r.Device != s.Device {
-			names = append(names, r.Device)
-		}
-	}
-	return names
 }

@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package agent
+package loader
 
 import (
 	"context"
@@ -16,7 +16,6 @@ import (
 	"time"
 
 	"github.com/distorch/distorch/agent/engine"
-	"github.com/distorch/distorch/agent/weights"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
 )
@@ -36,7 +35,7 @@ type freed func()
 func (f freed) Close() { f() }
 
 func newShelf(t *testing.T) *shelf {
-	d := &shelf{Reconciler: newFollower(), room: 2, stuck: map[string]bool{}}
+	d := &shelf{Reconciler: New(Config{Failure: func(error) *pb.Observed { return &pb.Observed{State: pb.Observed_FAILED} }}), room: 2, stuck: map[string]bool{}}
 	d.NodeID, d.Incarnation, d.Log = "a", "i", slog.New(slog.DiscardHandler)
 	name := func(p *pb.Plan) string { return fmt.Sprintf("%s@%d", p.Deployment, p.Epoch) }
 	d.Load = func(ctx context.Context, h *Deployment) error {
@@ -286,12 +285,12 @@ func TestFollowerLoadsBeside(t *testing.T) {
 	})
 }
 
-// TestFailure: a node that no other gives a model's files says which, not that a file of its
-// own changed.
-func TestFailure(t *testing.T) {
-	err := fmt.Errorf("stage 0 of a: %w", errors.Join(&weights.NobodyError{Model: "m", Why: errors.New("node b: it cannot be reached")}))
-	o := failure(err)
-	if id, ok := store.CopiedID(o.File); !ok || id != "m" || o.Message != "stage 0 of a: no node gives its weights now: node b: it cannot be reached" {
-		t.Errorf("it reports %v", o)
+// What is loaded once more after a failure has each of its stages once.
+func TestHeldLoadsAgain(t *testing.T) {
+	closed := 0
+	h := &Deployment{Stages: []Stage{freed(func() { closed++ })}, Indices: []int{3}}
+	h.close()
+	if closed != 1 || len(h.Stages) != 0 || len(h.Indices) != 0 {
+		t.Errorf("closed %d times, %d stages of %v are left", closed, len(h.Stages), h.Indices)
 	}
 }

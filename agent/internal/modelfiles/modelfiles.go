@@ -1,0 +1,98 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+// Package modelfiles manages a node's checkpoints and LoRA files. It scans the model folders,
+// announces the files to the cluster, hashes them in the background, and opens them for a load.
+// It downloads missing files from other nodes, serves files to them, and repairs damaged copies.
+//
+// The work on single files is done by agent/catalog (scanning), agent/content (hashing) and
+// agent/weights (transfers and the file cache). Only package agent imports this package.
+package modelfiles
+
+import (
+	"cmp"
+	"context"
+	"log/slog"
+	"time"
+
+	"github.com/distorch/distorch/agent/catalog"
+	"github.com/distorch/distorch/agent/content"
+	"github.com/distorch/distorch/agent/weights"
+	"github.com/distorch/distorch/internal/event"
+	pb "github.com/distorch/distorch/proto/distorch/v1"
+	"github.com/distorch/distorch/store"
+	"github.com/distorch/distorch/transport"
+)
+
+// Config configures a Manager. New calls none of its functions.
+type Config struct {
+	NodeID, NodeName string
+	Store            *store.Store
+	Folders          catalog.Folders
+	ScanInterval     time.Duration  // 0 means 10 s
+	Contents         content.Dir    // cache of file hashes; empty disables it
+	Cache            *weights.Shelf // for files copied from other nodes; may be nil
+	Uploads          Uploads        // may be nil
+	Demo             string         // content of the built-in demo checkpoint; may be empty
+	Events           event.Sink
+	Log              *slog.Logger
+
+	Transport  func() *transport.Host
+	Hello      func() *pb.Hello
+	OtherNodes func(context.Context) ([]*pb.NodeRecord, error)
+	// Working reports whether stages load or compute, and returns a channel that signals the end.
+	Working func() (bool, <-chan struct{})
+	// OnAdded is called after n new or changed models were announced.
+	OnAdded func(ctx context.Context, n int)
+	// OnDamaged is called when stages may be using a damaged file. It must not block.
+	OnDamaged func()
+}
+
+// Uploads finds a file that a client uploaded, by its SHA-256.
+type Uploads interface {
+	File(ctx context.Context, digest string) (path string, release func(), err error)
+}
+
+// Manager owns a node's model files.
+type Manager struct {
+	InUse InUse
+
+	cfg     Config
+	log     *slog.Logger
+	folders folders
+	hashes  hashIndex
+}
+
+// New scans the folders. The files are not visible to the cluster before Announce.
+func New(ctx context.Context, cfg Config) (*Manager, error) {
+	cfg.ScanInterval = cmp.Or(cfg.ScanInterval, defaultScanInterval)
+	m := &Manager{cfg: cfg, log: cfg.Log, hashes: hashIndex{dir: cfg.Contents, log: cfg.Log, wake: make(chan struct{}, 1)}}
+	if cfg.Cache != nil {
+		cfg.Cache.Wanted, cfg.Cache.Whole = m.hashes.isWanted, cfg.Contents.Save
+		m.hashes.check = cfg.Cache.Check
+	}
+	return m, m.firstScan(ctx)
+}
+
+// Announce hashes the small files and records all files in the store, under the node's lease.
+func (m *Manager) Announce(ctx context.Context, lease *store.Lease) error {
+	m.hashes.update(m.folders.Listing())
+	if err := m.hashes.hashSmallFiles(ctx); err != nil {
+		return err
+	}
+	m.folders.mu.Lock()
+	defer m.folders.mu.Unlock()
+	m.folders.lease = lease
+	_, err := m.announce(ctx, m.folders.Listing())
+	m.folders.open = err == nil
+	return err
+}
+
+// Listing returns the result of the latest scan.
+func (m *Manager) Listing() *catalog.Listing { return m.folders.Listing() }
+
+// SetPlans records the deployed models. Their files are hashed first and stay in the cache.
+func (m *Manager) SetPlans(all map[string]*pb.Plan) { m.hashes.setPlans(all) }
+
+// PauseHashing suspends background hashing until resume is called.
+func (m *Manager) PauseHashing() (resume func()) { return m.hashes.pause() }
