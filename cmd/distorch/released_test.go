@@ -31,6 +31,9 @@ const releasedDigest = "c4e842e6ea0098812aec5cd482e88a9e4c8f8ea1425292c026502ebe
 // worker. The subtests run in turn, because all archives name the same ports.
 func TestReleasedStateOpens(t *testing.T) {
 	t.Parallel()
+	// Six agents start here. They share one calibration instead of measuring this machine six times.
+	measured := t.TempDir()
+	distorch(t, measured, "calibrate", "--quick", "--threads", "1")
 	for _, c := range []struct {
 		name, release string
 		deployments   []string
@@ -48,7 +51,13 @@ func TestReleasedStateOpens(t *testing.T) {
 				data = filepath.Join(dir, "restored")
 				distorch(t, data, "restore", filepath.Join(dir, c.backup))
 			}
-			checkStoredCluster(t, data, filepath.Join(dir, "agent2"), c.deployments)
+			agentData := filepath.Join(dir, "agent2")
+			for _, to := range []string{data, agentData} {
+				if err := os.CopyFS(filepath.Join(to, "calibration"), os.DirFS(filepath.Join(measured, "calibration"))); err != nil {
+					t.Fatal(err)
+				}
+			}
+			checkStoredCluster(t, data, agentData, c.deployments)
 		})
 	}
 }
@@ -61,9 +70,9 @@ func checkStoredCluster(t *testing.T, data, agentData string, deployments []stri
 	if err != nil {
 		t.Fatal(err)
 	}
-	startDistorch(t, "up", "--data-dir", data, "--name", "first", "--models", demo,
+	startDistorch(t, "up", "--data-dir", data, "--name", "first", "--models", demo, "--threads", "1",
 		"--listen", "127.0.0.1:27801", "--etcd-listen", "127.0.0.1:27802", "--agent-listen", "127.0.0.1:27800", "--comfy-listen", "127.0.0.1:27803")
-	startDistorch(t, "agent", "--data-dir", agentData, "--name", "second", "--models", demo, "--listen", "127.0.0.1:27810")
+	startDistorch(t, "agent", "--data-dir", agentData, "--name", "second", "--models", demo, "--threads", "1", "--listen", "127.0.0.1:27810")
 
 	// The leader's lease of the version that stored this has to end first.
 	ctx, cancel := context.WithTimeoutCause(t.Context(), 3*time.Minute, errors.New("the stored deployments were not ready in 3 minutes"))

@@ -18,6 +18,7 @@ import (
 
 // A picture waits for a coordinator that restarts, and says so.
 func TestRunWaitsForCoordinator(t *testing.T) {
+	t.Parallel()
 	ctx, cancel := context.WithCancel(t.Context())
 	f, done, err := startFake(ctx, filepath.Join(t.TempDir(), "fake"))
 	if err != nil {

@@ -40,6 +40,7 @@ type fakeKey struct{}
 //	forwarding           waits until a forward of the deployment "slow" has begun
 //	runs BEGUN OPEN      checks how many runs were begun and how many are not ended
 func TestScripts(t *testing.T) {
+	t.Parallel()
 	demo, err := filepath.Abs(filepath.Join("..", "..", "demo"))
 	if err != nil {
 		t.Fatal(err)
@@ -79,6 +80,7 @@ func TestScripts(t *testing.T) {
 				return err
 			}
 			e.Vars = append(e.Vars, "OTHER="+other, "NODE="+node, "DISTORCH_DATA_DIR="+f.dataDir, "DISTORCH_CLIENT_COORDINATOR="+f.address, "DEMO="+demo, "BAD="+bad, "GGUF="+gguf, "FOREIGN="+foreign)
+			e.Vars = append(e.Vars, "GOGC=400") // hundreds of short processes would mostly collect garbage
 			return writeConditioning(e.WorkDir)
 		},
 		Cmds: map[string]func(ts *testscript.TestScript, neg bool, args []string){

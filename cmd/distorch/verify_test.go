@@ -26,6 +26,7 @@ func verifyRun(t *testing.T, args ...string) (stdout, stderr string, code int) {
 }
 
 func TestVerify(t *testing.T) {
+	t.Parallel()
 	flux := filepath.Join("..", "..", "model", "arch", "testdata", "golden", "flux")
 	out, _, code := verifyRun(t, filepath.Join(flux, "dev-bf16"), filepath.Join(flux, "schedules"), "--stages", "3", "--threads", "2", "--isa", "generic", "-o", "json")
 	var records []map[string]any

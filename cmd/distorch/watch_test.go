@@ -20,6 +20,7 @@ import (
 
 	"github.com/distorch/distorch/cmd/internal/cli"
 	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
+	"github.com/distorch/distorch/cmd/internal/config"
 	"github.com/distorch/distorch/cmd/internal/output"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
@@ -88,6 +89,7 @@ func watched(t *testing.T, args ...string) (f *fakeServer, out, errs *seen, lose
 
 // TestWatch: a table for each change and no other; Ctrl-C is how it ends.
 func TestWatch(t *testing.T) {
+	t.Parallel()
 	f, out, errs, _, interrupt := watched(t, "deployments", "--watch", "--interval", "100ms")
 	out.await(t, "NAME  MODEL")
 	if _, err := f.Deploy(t.Context(), &pb.DeployRequest{Spec: &pb.DeploymentSpec{Name: "flux"}}); err != nil {
@@ -105,6 +107,7 @@ func TestWatch(t *testing.T) {
 
 // TestWatchDocuments: JSON is a line for each change, YAML a document.
 func TestWatchDocuments(t *testing.T) {
+	t.Parallel()
 	for format, begins := range map[string]string{"json": `[{"name":"a"`, "yaml": "---\n- name: a\n"} {
 		_, out, _, _, interrupt := watched(t, "nodes", "-w", "--interval", "100ms", "-o", format)
 		out.await(t, "\n")
@@ -119,6 +122,7 @@ func TestWatchDocuments(t *testing.T) {
 
 // TestWatchLoss: that the coordinator is lost is said once.
 func TestWatchLoss(t *testing.T) {
+	t.Parallel()
 	_, out, errs, lose, interrupt := watched(t, "status", "--watch", "--interval", "100ms")
 	out.await(t, "NAME")
 	lose()
@@ -134,6 +138,7 @@ func TestWatchLoss(t *testing.T) {
 // TestWatchReturn: asked again, a coordinator that answers is asked further; an
 // answer that stays the same is not shown twice. What cannot mend ends it.
 func TestWatchReturn(t *testing.T) {
+	t.Parallel()
 	ctx, cancel := context.WithCancel(t.Context())
 	f, done, err := startFake(ctx, t.TempDir())
 	if err != nil {
@@ -145,6 +150,7 @@ func TestWatchReturn(t *testing.T) {
 	replies := []error{nil, cmdutil.UnreachableError(errors.New("no answer")), cmdutil.UnreachableError(errors.New("no answer")), nil, cmdutil.NotFoundError(errors.New("removed"))}
 	cmd := &cobra.Command{Use: "x", SilenceErrors: true, SilenceUsage: true}
 	cmdutil.AddClientFlags(cmd)
+	config.Flag(cmd.Flags(), "data-dir", "data_dir", "")
 	w := &cmdutil.WatchFlags{Enabled: true, Interval: cmdutil.MinWatchInterval}
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
 		return cmdutil.Show(env, cmd, w, output.Table, func(*cobra.Command, *cmdutil.Client) (cmdutil.Result, error) {
@@ -153,8 +159,7 @@ func TestWatchReturn(t *testing.T) {
 			return cmdutil.Result{Table: func(w io.Writer) error { _, err := io.WriteString(w, "table\n"); return err }}, err
 		})
 	}
-	t.Setenv("DISTORCH_DATA_DIR", f.dataDir)
-	cmd.SetArgs([]string{"--coordinator", f.address})
+	cmd.SetArgs([]string{"--data-dir", f.dataDir, "--coordinator", f.address})
 	if err := cmd.ExecuteContext(t.Context()); cmdutil.ExitCode(err) != cmdutil.ExitNotFound {
 		t.Errorf("ended with %v", err)
 	}
@@ -166,6 +171,7 @@ func TestWatchReturn(t *testing.T) {
 
 // A watched list of nodes has what says that each lives, on a narrow terminal too.
 func TestWatchedNodes(t *testing.T) {
+	t.Parallel()
 	_, out, _, _, interrupt := watched(t, "nodes", "--watch")
 	out.await(t, "missing since")
 	if code := interrupt(); code != cmdutil.ExitOK {

@@ -1,11 +1,10 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package main
+package plan_test
 
 import (
 	"io"
-	"path/filepath"
 	"strings"
 	"testing"
 	"unicode/utf8"
@@ -20,12 +19,13 @@ import (
 
 // The tables of plans fit a terminal, and lose nothing elsewhere.
 func TestPlanTablesFitTheTerminal(t *testing.T) {
+	t.Parallel()
 	const columns = 80
 	stage := view.Stage{Node: "attic", Stage: report.Stage{
 		Seat: report.Seat{Device: "cuda:0", Class: "native/1/bf16", PeakBytes: 25_600_000, Compute: 0.348}, FirstBlock: 12, Blocks: 44, Tail: true, Hop: 0.00267,
 	}}
 	view := planview.Plan{ModelName: "demo", DType: "bf16", Stages: []view.Stage{stage}}
-	file := filepath.Join("..", "..", "examples", "clusters", "workshop-eight-hosts.yaml")
+	const file = "examples/clusters/workshop-eight-hosts.yaml"
 	for name, write := range map[string]func(io.Writer) error{
 		"of the cluster": view.Write,
 		"of a file": func(w io.Writer) error {

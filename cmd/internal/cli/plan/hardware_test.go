@@ -1,14 +1,12 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package main
+package plan_test
 
 import (
-	"bytes"
 	"flag"
 	"fmt"
 	"os"
-	"os/exec"
 	"path/filepath"
 	"slices"
 	"strings"
@@ -35,29 +33,17 @@ func requests() []request {
 	}
 }
 
-// buildWithoutRaceDetector returns the path of a new distorch program. Planning takes ten times
-// as long with the race detector.
-func buildWithoutRaceDetector(t *testing.T) string {
-	t.Helper()
-	program := filepath.Join(t.TempDir(), "distorch")
-	if out, err := exec.CommandContext(t.Context(), "go", "build", "-trimpath", "-o", program, ".").CombinedOutput(); err != nil {
-		t.Fatalf("%v: %s", err, out)
-	}
-	return program
-}
-
 // TestHardwarePages: docs/hardware has a page for each example, with what plan
 // prints.
 func TestHardwarePages(t *testing.T) {
+	t.Parallel()
 	const docs, examples = "docs/hardware/", "examples/clusters/"
-	program := buildWithoutRaceDetector(t)
-	t.Chdir("../..")
 	files, err := filepath.Glob(examples + "*.yaml")
 	if err != nil || len(files) == 0 {
 		t.Fatalf("%d examples, %v", len(files), err)
 	}
 	var index strings.Builder
-	index.WriteString("# Hardware\n\nWhat plans come to on six clusters, from two PCs at home to a lab of 64 machines. The pages are generated from [examples/clusters](../../examples/clusters) by `go test ./cmd/distorch -run TestHardwarePages -update`; a test fails when one is stale. All figures rest on what makers publish ([devices.md](../devices.md)), not on measurements.\n\n")
+	index.WriteString("# Hardware\n\nWhat plans come to on six clusters, from two PCs at home to a lab of 64 machines. The pages are generated from [examples/clusters](../../examples/clusters) by `go test ./cmd/internal/cli/plan -run TestHardwarePages -update`; a test fails when one is stale. All figures rest on what makers publish ([devices.md](../devices.md)), not on measurements.\n\n")
 	for _, name := range files {
 		base := strings.TrimSuffix(filepath.Base(name), ".yaml")
 		text, err := os.ReadFile(name)
@@ -70,7 +56,10 @@ func TestHardwarePages(t *testing.T) {
 		}
 		title, about := heading(string(text))
 		fmt.Fprintf(&index, "- [%s](%s.md)\n", title, base)
-		current(t, docs+base+".md", page(t, program, base, title, about, c))
+		t.Run(base, func(t *testing.T) {
+			t.Parallel()
+			current(t, docs+base+".md", page(t, base, title, about, c))
+		})
 	}
 	current(t, docs+"README.md", index.String())
 }
@@ -89,7 +78,7 @@ func current(t *testing.T, name, want string) {
 		t.Fatal(err)
 	}
 	if diff := cmp.Diff(string(text), want); diff != "" {
-		t.Errorf("%s is stale; go test ./cmd/distorch -run TestHardwarePages -update rewrites it\n%s", name, diff)
+		t.Errorf("%s is stale; go test ./cmd/internal/cli/plan -run TestHardwarePages -update rewrites it\n%s", name, diff)
 	}
 }
 
@@ -113,7 +102,7 @@ func heading(text string) (title, about string) {
 	return paragraphs[0], strings.Join(paragraphs[1:], "\n\n")
 }
 
-func page(t *testing.T, program, base, title, about string, c cluster.Cluster) string {
+func page(t *testing.T, base, title, about string, c cluster.Cluster) string {
 	var b strings.Builder
 	fmt.Fprintf(&b, "# %s\n\n", title)
 	if about != "" {
@@ -126,13 +115,11 @@ func page(t *testing.T, program, base, title, about string, c cluster.Cluster) s
 	}
 	for _, q := range requests() {
 		line := fmt.Sprintf("plan %s --cluster examples/clusters/%s.yaml --explain", q.flags, base)
-		var out, problem bytes.Buffer
-		cmd := exec.CommandContext(t.Context(), program, strings.Fields(line)...)
-		cmd.Stdout, cmd.Stderr = &out, &problem
-		if err := cmd.Run(); err != nil && cmd.ProcessState.ExitCode() != cmdutil.ExitInfeasible {
-			t.Fatalf("%s: %v, %s", line, err, problem.String())
+		r := offline(strings.Fields(line)...)
+		if r.code != cmdutil.ExitOK && r.code != cmdutil.ExitInfeasible {
+			t.Fatalf("%s: exit code %d, %s", line, r.code, r.stderr)
 		}
-		fmt.Fprintf(&b, "\n## %s\n\n```\n$ distorch %s\n%s%s```\n", q.title, line, out.String(), problem.String())
+		fmt.Fprintf(&b, "\n## %s\n\n```\n$ distorch %s\n%s%s```\n", q.title, line, r.stdout, r.stderr)
 	}
 	return b.String()
 }

@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package main
+package plan_test
 
 import (
 	"crypto/sha256"
@@ -9,8 +9,6 @@ import (
 	"fmt"
 	"maps"
 	"os"
-	"os/exec"
-	"path/filepath"
 	"slices"
 	"strings"
 	"testing"
@@ -48,24 +46,22 @@ func releasedPlanCases() (cases []string) {
 // fields, and other fields are ignored. Each further line has a plan's exit code, its main values, and a digest of each
 // top-level field.
 func TestReleasedPlanJSON(t *testing.T) {
-	const file = "testdata/released-plans.txt"
+	t.Parallel()
+	const file = "cmd/internal/cli/plan/testdata/released-plans.txt"
 	text, err := os.ReadFile(file)
 	if err != nil {
 		t.Fatal(err)
 	}
 	fieldList, recorded, _ := strings.Cut(string(text), "\n")
 	released := strings.Fields(fieldList)
-	program := buildWithoutRaceDetector(t)
 	var lines strings.Builder
 	for _, c := range releasedPlanCases() {
 		words := strings.Fields(c)
-		args := append([]string{"plan", "-o", "json", "--cluster", filepath.Join("..", "..", "examples", "clusters", words[0]+".yaml")}, words[1:]...)
-		cmd := exec.CommandContext(t.Context(), program, args...)
-		out, err := cmd.Output()
-		code := cmd.ProcessState.ExitCode()
-		if code < 0 {
-			t.Fatalf("%s: %v", c, err)
+		for i := range words {
+			words[i] = strings.TrimPrefix(words[i], "../../") // the record names files relative to cmd/distorch
 		}
+		r := offline(append([]string{"plan", "-o", "json", "--cluster", "examples/clusters/" + words[0] + ".yaml"}, words[1:]...)...)
+		out, code := []byte(r.stdout), r.code
 		plan := map[string]any{}
 		if err := json.Unmarshal(out, &plan); err != nil && len(out) > 0 {
 			t.Fatalf("%s: %v", c, err)
@@ -81,7 +77,7 @@ func TestReleasedPlanJSON(t *testing.T) {
 	if *update {
 		current(t, file, fieldList+"\n"+lines.String())
 	} else if diff := cmp.Diff(strings.Split(recorded, " "), strings.Split(lines.String(), " ")); diff != "" {
-		t.Errorf("released JSON fields changed. If the cost model changed on purpose, go test ./cmd/distorch -run TestReleasedPlanJSON -update records it\n%s", diff)
+		t.Errorf("released JSON fields changed. If the cost model changed on purpose, go test ./cmd/internal/cli/plan -run TestReleasedPlanJSON -update records it\n%s", diff)
 	}
 }
 

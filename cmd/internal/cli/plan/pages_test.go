@@ -1,17 +1,16 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package main
+package plan_test
 
 import (
-	"bytes"
+	"io/fs"
 	"os"
 	"path/filepath"
 	"slices"
 	"strings"
 	"testing"
 
-	"github.com/distorch/distorch/cmd/internal/cli"
 	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
 )
 
@@ -25,7 +24,16 @@ type typed struct {
 // shownCommands are those in the fenced blocks of the pages.
 func shownCommands(t *testing.T) []typed {
 	t.Helper()
-	pages, err := filepath.Glob("docs/*.md")
+	var pages []string
+	err := filepath.WalkDir("docs", func(path string, _ fs.DirEntry, err error) error {
+		if path == filepath.Join("docs", "hardware") { // see TestHardwarePages
+			return fs.SkipDir
+		}
+		if filepath.Ext(path) == ".md" {
+			pages = append(pages, path)
+		}
+		return err
+	})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -77,12 +85,12 @@ func (c typed) words(t *testing.T) []string {
 // needs no cluster prints what stands below it; "…" stands for lines that are left
 // out.
 func TestPagesShowCommands(t *testing.T) {
-	t.Chdir("../..")
+	t.Parallel()
 	ran := 0
 	for _, c := range shownCommands(t) {
 		words := c.words(t)
-		if code, _, problem := offline(t, append(slices.Clone(words), "--help")); code != cmdutil.ExitOK {
-			t.Errorf("%s: %s: %s", c.page, c.line, problem)
+		if r := offline(append(slices.Clone(words), "--help")...); r.code != cmdutil.ExitOK {
+			t.Errorf("%s: %s: %s", c.page, c.line, r.stderr)
 			continue
 		}
 		at := slices.Index(words, "--cluster")
@@ -93,11 +101,11 @@ func TestPagesShowCommands(t *testing.T) {
 			}
 			continue
 		}
-		code, printed, problem := offline(t, words)
-		if code != cmdutil.ExitOK {
-			t.Errorf("%s: %s: code %d, %s", c.page, c.line, code, problem)
+		r := offline(words...)
+		if r.code != cmdutil.ExitOK {
+			t.Errorf("%s: %s: code %d, %s", c.page, c.line, r.code, r.stderr)
 		}
-		shows(t, c, printed)
+		shows(t, c, r.stdout)
 		ran++
 	}
 	if ran < 3 {
@@ -119,11 +127,4 @@ func shows(t *testing.T, c typed, printed string) {
 		}
 		rest = after
 	}
-}
-
-func offline(t *testing.T, words []string) (code int, printed, problem string) {
-	t.Helper()
-	var out, errors bytes.Buffer
-	code = cli.Run(t.Context(), &cmdutil.Env{Stdin: strings.NewReader(""), Stdout: &out, Stderr: &errors}, words)
-	return code, out.String(), errors.String()
 }
