@@ -21,9 +21,9 @@ import (
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 
-// applyAgain is how long `distorch apply` waits before it tries again what could not be
+// applyRetryDelay is how long `distorch apply` waits before it tries again what could not be
 // done yet.
-const applyAgain = 2 * time.Second
+const applyRetryDelay = 2 * time.Second
 
 // appliedView is what became of one deployment.
 type appliedView struct {
@@ -32,8 +32,8 @@ type appliedView struct {
 	Generation uint64 `json:"generation,omitempty"`
 }
 
-// applying is one run of `distorch apply`.
-type applying struct {
+// applier is one run of `distorch apply`.
+type applier struct {
 	env     *cmdutil.Env
 	cmd     *cobra.Command
 	owner   string
@@ -83,7 +83,7 @@ distorch apply -f deployments.yaml --owner studio --within 10m`,
 		if err != nil {
 			return err
 		}
-		r := &applying{env: env, cmd: cmd, owner: *owner, pending: specs, said: map[string]string{}}
+		r := &applier{env: env, cmd: cmd, owner: *owner, pending: specs, said: map[string]string{}}
 		for _, s := range specs {
 			r.names = append(r.names, s.Name)
 		}
@@ -96,53 +96,53 @@ distorch apply -f deployments.yaml --owner studio --within 10m`,
 	return cmd
 }
 
-// run tries until all is done, something is wrong that no waiting mends, or the time is up.
-func (r *applying) run(ctx context.Context, within time.Duration) error {
+// run retries until all deployments are applied, an error is permanent, or the time is up.
+func (r *applier) run(ctx context.Context, within time.Duration) error {
 	end := time.Now().Add(within)
 	for {
 		err := r.try()
-		if err == nil || !mayPass(err) || time.Until(end) < applyAgain {
+		if err == nil || !isTransient(err) || time.Until(end) < applyRetryDelay {
 			return err
 		}
 		select {
 		case <-ctx.Done():
 			return context.Cause(ctx)
-		case <-time.After(applyAgain):
+		case <-time.After(applyRetryDelay):
 		}
 	}
 }
 
-// mayPass says whether what stands against a deployment can change by itself: a
-// coordinator starts, a model's file comes, a node joins.
-func mayPass(err error) bool {
+// isTransient reports whether an error may go away by itself, when a coordinator starts,
+// a model file appears or a node joins.
+func isTransient(err error) bool {
 	return slices.Contains([]int{cmdutil.ExitNotFound, cmdutil.ExitInfeasible, cmdutil.ExitUnreachable}, cmdutil.ExitCode(err))
 }
 
 // try does what can be done now.
-func (r *applying) try() error {
+func (r *applier) try() error {
 	o, err := r.env.Connect(r.cmd)
 	if err != nil {
-		r.say("", err)
+		r.reportWaiting("", err)
 		return err
 	}
 	defer o.Disconnect()
 	all, err := cmdutil.Call(r.cmd.Context(), o, "", o.Control.Status, &pb.StatusRequest{})
 	if err != nil {
-		r.say("", err)
+		r.reportWaiting("", err)
 		return err
 	}
 	before := map[string]*pb.DeploymentSpec{}
 	for _, d := range all.Deployments {
 		before[d.GetSpec().GetName()] = d.GetSpec()
 	}
-	if err := r.remove(o, all.Deployments); err != nil { // first: what comes may need their room
+	if err := r.remove(o, all.Deployments); err != nil { // first, because new deployments may need the memory
 		return err
 	}
 	var failed []error
 	for _, spec := range slices.Clone(r.pending) {
 		made, err := r.deploy(o, spec)
 		if err != nil {
-			r.say(spec.Name, err)
+			r.reportWaiting(spec.Name, err)
 			failed = append(failed, cmdutil.WithExitCode(cmdutil.ExitCode(err), fmt.Errorf("deployment %s: %w", spec.Name, err)))
 			continue
 		}
@@ -150,13 +150,13 @@ func (r *applying) try() error {
 		r.done = append(r.done, made)
 		r.views = append(r.views, appliedView{made.Name, changeOf(before[made.Name], made), made.Generation})
 	}
-	// What no waiting mends comes first: its code is that of all.
+	// Permanent errors come first, because the first error sets the exit code.
 	slices.SortStableFunc(failed, func(a, b error) int { return cmp.Compare(passes(a), passes(b)) })
 	return errors.Join(failed...)
 }
 
 func passes(err error) int {
-	if mayPass(err) {
+	if isTransient(err) {
 		return 1
 	}
 	return 0
@@ -172,8 +172,8 @@ func changeOf(before, after *pb.DeploymentSpec) string {
 	return "changed"
 }
 
-// remove takes away what this owner made and the file has no more.
-func (r *applying) remove(o *cmdutil.Client, all []*pb.DeploymentStatus) error {
+// remove undeploys this owner's deployments that the file no longer has.
+func (r *applier) remove(o *cmdutil.Client, all []*pb.DeploymentStatus) error {
 	for _, d := range all {
 		s := d.GetSpec()
 		if r.owner == "" || s.GetOwner() != r.owner || s.GetFirst() != "" || slices.Contains(r.names, s.GetName()) {
@@ -188,7 +188,7 @@ func (r *applying) remove(o *cmdutil.Client, all []*pb.DeploymentStatus) error {
 	return nil
 }
 
-func (r *applying) deploy(o *cmdutil.Client, want *pb.DeploymentSpec) (*pb.DeploymentSpec, error) {
+func (r *applier) deploy(o *cmdutil.Client, want *pb.DeploymentSpec) (*pb.DeploymentSpec, error) {
 	spec := proto.CloneOf(want)
 	spec.Owner = r.owner
 	if err := deployspec.ResolveModels(r.cmd, o, spec); err != nil {
@@ -201,16 +201,16 @@ func (r *applying) deploy(o *cmdutil.Client, want *pb.DeploymentSpec) (*pb.Deplo
 	return made, err
 }
 
-// say tells once why something waits.
-func (r *applying) say(name string, err error) {
-	if r.said[name] == err.Error() || !mayPass(err) {
+// reportWaiting prints once why a deployment is waiting.
+func (r *applier) reportWaiting(name string, err error) {
+	if r.said[name] == err.Error() || !isTransient(err) {
 		return
 	}
 	r.said[name] = err.Error()
 	fmt.Fprintf(r.env.Stderr, "distorch: %s: not yet: %s\n", cmp.Or(name, "coordinator"), output.Clean(err.Error()))
 }
 
-func (r *applying) await() error {
+func (r *applier) await() error {
 	for _, spec := range r.done {
 		o, err := r.env.Connect(r.cmd)
 		if err != nil {
@@ -225,7 +225,7 @@ func (r *applying) await() error {
 	return nil
 }
 
-func (r *applying) write(format output.Format) error {
+func (r *applier) write(format output.Format) error {
 	if format != output.Table {
 		return output.Write(r.env.Stdout, format, append([]appliedView{}, r.views...))
 	}

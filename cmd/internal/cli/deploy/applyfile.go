@@ -97,7 +97,7 @@ func specOf(name string, words map[string]any) (*pb.DeploymentSpec, error) {
 			return nil, fmt.Errorf("%s takes one value, not a list", word)
 		}
 		for _, v := range list {
-			text, err := plain(v)
+			text, err := flagValue(v)
 			if err == nil {
 				err = flags.Set(word, text)
 			}
@@ -112,8 +112,8 @@ func specOf(name string, words map[string]any) (*pb.DeploymentSpec, error) {
 	return f.spec(name)
 }
 
-// plain is a value as it is written on a command line. Helm gives whole numbers as 1e+09.
-func plain(v any) (string, error) {
+// flagValue is a value as it is written on a command line. Helm gives whole numbers as 1e+09.
+func flagValue(v any) (string, error) {
 	switch v := v.(type) {
 	case nil:
 		return "", nil

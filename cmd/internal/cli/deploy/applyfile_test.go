@@ -47,11 +47,11 @@ func TestChartKnowsDeployments(t *testing.T) {
 func TestPlain(t *testing.T) {
 	t.Parallel()
 	for want, v := range map[string]any{"1000000000": 1e+09, "0.5": 0.5, "3": 3, "1GB": "1GB", "": nil} {
-		if got, err := plain(v); err != nil || got != want {
+		if got, err := flagValue(v); err != nil || got != want {
 			t.Errorf("%v is %q, %v; want %q", v, got, err, want)
 		}
 	}
-	if got, err := plain(map[string]any{"a": 1}); err == nil {
+	if got, err := flagValue(map[string]any{"a": 1}); err == nil {
 		t.Errorf("a map is %q, want an error", got)
 	}
 }

@@ -23,7 +23,7 @@ import (
 	"github.com/distorch/distorch/store"
 )
 
-// deployFlags say all that a deployment can be told.
+// deployFlags are the flags that describe a deployment.
 type deployFlags struct {
 	deployspec.Flags
 
@@ -116,7 +116,7 @@ distorch deploy flux --again`,
 	wait := cmd.Flags().Bool("wait", false, "show the progress of loading, and wait until the deployment is ready")
 	again := cmd.Flags().Bool("again", false, "plan an existing deployment again, with its current settings")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
-		spec, err := f.wanted(cmd, args[0], *again)
+		spec, err := f.requestedSpec(cmd, args[0], *again)
 		if err != nil {
 			return err
 		}
@@ -166,8 +166,8 @@ distorch deploy flux --again`,
 	return cmd
 }
 
-// wanted is what the flags ask for; again leaves all but --rebalance to what there is.
-func (f *deployFlags) wanted(cmd *cobra.Command, name string, again bool) (*pb.DeploymentSpec, error) {
+// requestedSpec returns the spec that the flags describe. With again, it has only the name and --rebalance.
+func (f *deployFlags) requestedSpec(cmd *cobra.Command, name string, again bool) (*pb.DeploymentSpec, error) {
 	if !again {
 		return f.spec(name)
 	}
@@ -224,7 +224,7 @@ func Wait(ctx context.Context, o *cmdutil.Client, spec *pb.DeploymentSpec, progr
 		if err != nil {
 			return nil, err
 		}
-		d, done, err := judge(answer, spec)
+		d, done, err := checkReady(answer, spec)
 		if err != nil || done && enough(d) {
 			return d, err
 		}
@@ -237,9 +237,9 @@ func Wait(ctx context.Context, o *cmdutil.Client, spec *pb.DeploymentSpec, progr
 	}
 }
 
-// judge says whether the deployment is ready; the error is what keeps it from
-// ever becoming so by itself.
-func judge(answer *pb.StatusResponse, spec *pb.DeploymentSpec) (d *pb.DeploymentStatus, ready bool, err error) {
+// checkReady reports whether the deployment is ready. It returns an error if the
+// deployment cannot become ready by itself.
+func checkReady(answer *pb.StatusResponse, spec *pb.DeploymentSpec) (d *pb.DeploymentStatus, ready bool, err error) {
 	if len(answer.Deployments) != 1 {
 		return nil, false, cmdutil.NotFoundError(fmt.Errorf("deployment %s was removed meanwhile", spec.Name))
 	}

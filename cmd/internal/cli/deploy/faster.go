@@ -8,7 +8,7 @@ import (
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 
-// fasterView is a plan that a deployment may get in the place of the one that works.
+// fasterView is a faster plan that could replace the running one.
 type fasterView struct {
 	Step     float64       `json:"step_seconds"`
 	Nodes    []string      `json:"nodes"`

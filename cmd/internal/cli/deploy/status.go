@@ -155,9 +155,9 @@ func shownState(state string) string {
 	return state
 }
 
-// told says whether the message has more than the state: also of a deployment that is
-// loaded and has a node that does not answer.
-func (v deploymentView) told() bool { return v.Message != "" && v.Message != v.state() }
+// hasMessage reports whether the message adds to the state. A ready deployment has one
+// when a node is unresponsive.
+func (v deploymentView) hasMessage() bool { return v.Message != "" && v.Message != v.state() }
 
 func (v deploymentView) state() string {
 	switch {
@@ -244,7 +244,7 @@ func (v deploymentView) row() []string {
 		}
 		row[5], row[6], row[7] = strings.Join(stages, ", "), output.Seconds(v.Plan.Forecast.Step), fmt.Sprint(v.Plan.Epoch)
 	}
-	if row[8] = v.Copies; v.told() {
+	if row[8] = v.Copies; v.hasMessage() {
 		row[8] = strings.TrimPrefix(v.Message, "deployment "+v.Name+": ")
 	}
 	return row
@@ -255,9 +255,9 @@ func fullDeployments(views []deploymentView) cmdutil.Result {
 	return cmdutil.Result{Value: views, Table: func(w io.Writer) error { return writeDeployments(w, views) }}
 }
 
-// without are the nodes of a deployment that runs whose weights came from others. Of one
-// that is gone nobody knows: it is no holder any more, whatever it has.
-func (v deploymentView) without() (out []string) {
+// nodesWithoutFile returns the nodes of a ready deployment that copied their weights from
+// other nodes. It skips nodes that are gone, because their files are unknown.
+func (v deploymentView) nodesWithoutFile() (out []string) {
 	if v.Plan == nil || !v.Ready || len(v.Holders) == 0 {
 		return nil
 	}
@@ -276,13 +276,13 @@ func writeDeployments(w io.Writer, views []deploymentView) error {
 	for _, v := range views {
 		p := &cmdutil.Printer{W: w}
 		p.Line("deployment %s, generation %d: %s", v.Name, v.Spec.Generation, shownState(v.state()))
-		if v.told() {
+		if v.hasMessage() {
 			p.Line("%s", v.Message)
 		}
 		if v.Copies != "" {
 			p.Line("%s", v.Copies)
 		}
-		if without := v.without(); len(without) > 0 {
+		if without := v.nodesWithoutFile(); len(without) > 0 {
 			parts := "its part"
 			if len(without) > 1 {
 				parts = "their parts"
@@ -305,7 +305,7 @@ func writeDeployments(w io.Writer, views []deploymentView) error {
 		}
 		rows := [][]string{}
 		for _, o := range v.Observed {
-			rows = append(rows, []string{o.Node, o.State, fmt.Sprint(o.Epoch), loaded(o), output.Bytes(o.PeakBytes), o.Message})
+			rows = append(rows, []string{o.Node, o.State, fmt.Sprint(o.Epoch), formatLoaded(o), output.Bytes(o.PeakBytes), o.Message})
 		}
 		if len(rows) > 0 {
 			p.Table([]string{"NODE", "STATE", "EPOCH", "LOADED", "PEAK", "MESSAGE"}, rows)
@@ -321,8 +321,8 @@ func writeDeployments(w io.Writer, views []deploymentView) error {
 	return nil
 }
 
-// loaded is how far a load is; nodes say it while they load.
-func loaded(o observedView) string {
+// formatLoaded is how far a load is; nodes say it while they load.
+func formatLoaded(o observedView) string {
 	if o.TotalBytes == 0 {
 		return ""
 	}

@@ -26,7 +26,7 @@ func sharedByThree() *pb.DeploymentStatus {
 
 func TestWhoIsGoneHasCopiedNothing(t *testing.T) {
 	v := newDeploymentView(sharedByThree(), map[string]string{"n-a": "a", "n-b": "b"})
-	if diff := cmp.Diff([]string{"b"}, v.without()); diff != "" {
+	if diff := cmp.Diff([]string{"b"}, v.nodesWithoutFile()); diff != "" {
 		t.Error(diff)
 	}
 }

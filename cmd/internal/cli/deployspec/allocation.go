@@ -12,8 +12,8 @@ import (
 	"github.com/distorch/distorch/placement/allocation"
 )
 
-// virtual reads --virtual-vram; its units are binary, as in allocation strings.
-func (f *Flags) virtual() (allocation.Bytes, error) {
+// parseVirtualVRAM reads --virtual-vram; its units are binary, as in allocation strings.
+func (f *Flags) parseVirtualVRAM() (allocation.Bytes, error) {
 	if f.virtualVRAM == "" {
 		return 0, nil
 	}
@@ -24,8 +24,8 @@ func (f *Flags) virtual() (allocation.Bytes, error) {
 	return n, nil
 }
 
-// modes checks the flags that say where blocks rest.
-func (f *Flags) modes() error {
+// checkPlacementFlags validates the flags that control offloading and parallelism.
+func (f *Flags) checkPlacementFlags() error {
 	if f.compat != "" {
 		if err := cmdutil.CheckChoice("compat", f.compat); err != nil {
 			return cmdutil.UsageError(err)

@@ -37,21 +37,21 @@ func Existing(ctx context.Context, o *cmdutil.Client, anew *pb.DeploymentSpec) (
 
 // CheckFeasible returns an error if the coordinator's plan cannot be carried out as spec asks.
 func CheckFeasible(p *pb.PlanResponse, spec *pb.DeploymentSpec) error {
-	if err := errors.Join(fits(p.Plan), heeds(p.Plan, spec)); err != nil || spec.With == "" {
+	if err := errors.Join(checkFits(p.Plan), checkOptionsApplied(p.Plan, spec)); err != nil || spec.With == "" {
 		return err
 	}
 	if p.Second == nil {
 		return cmdutil.InfeasibleError(errors.New("the coordinator does not know --with; install a newer distorch on it, or deploy both models by themselves"))
 	}
-	if err := fits(p.Second.Plan); err != nil {
+	if err := checkFits(p.Second.Plan); err != nil {
 		return fmt.Errorf("the second model, %s, beside the first: %w", p.Second.Plan.GetModelName(), err)
 	}
 	return nil
 }
 
-// heeds is the error of a plan by a coordinator that passed --compute or --kv over,
-// as those of earlier releases do.
-func heeds(p *pb.Plan, spec *pb.DeploymentSpec) error {
+// checkOptionsApplied returns an error if the coordinator ignored --compute or --kv, as
+// earlier releases do.
+func checkOptionsApplied(p *pb.Plan, spec *pb.DeploymentSpec) error {
 	for _, s := range p.GetStages() {
 		if s.GetCompute() != spec.GetCompute() {
 			return cmdutil.InfeasibleError(fmt.Errorf("the coordinator does not know --compute %s; install a newer distorch on it", spec.GetCompute()))
@@ -63,8 +63,8 @@ func heeds(p *pb.Plan, spec *pb.DeploymentSpec) error {
 	return nil
 }
 
-// fits is the error of a plan that cannot be made.
-func fits(p *pb.Plan) error {
+// checkFits returns an error for an infeasible plan.
+func checkFits(p *pb.Plan) error {
 	switch {
 	case p.GetInfeasible() != "":
 		return cmdutil.InfeasibleError(errors.New(p.Infeasible))

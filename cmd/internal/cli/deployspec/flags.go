@@ -117,24 +117,24 @@ func (f *Flags) Spec(name string) (*pb.DeploymentSpec, error) {
 		Loras: loras, Allocation: f.allocation, Compat: f.compat, Fit: f.fit, Storage: f.storage, Compute: strings.ToLower(f.compute),
 		With: f.with, Split: splitOf(f.split), Kv: strings.ToLower(f.kv),
 	}
-	if err := f.modes(); err != nil {
+	if err := f.checkPlacementFlags(); err != nil {
 		return nil, err
 	}
 	if err := cmdutil.CheckChoice("fit", f.fit); f.fit != "" && err != nil {
 		return nil, cmdutil.UsageError(err)
 	}
-	off, err := f.virtual()
+	off, err := f.parseVirtualVRAM()
 	if err != nil {
 		return nil, err
 	}
 	spec.VirtualVramBytes = uint64(off)
-	reserve, err := f.reserved()
+	reserve, err := f.parseReserve()
 	spec.ReserveBytes = uint64(reserve)
 	return spec, err
 }
 
-// reserved reads --reserve.
-func (f *Flags) reserved() (placement.Bytes, error) {
+// parseReserve reads --reserve.
+func (f *Flags) parseReserve() (placement.Bytes, error) {
 	if f.reserve == "" {
 		return 0, nil
 	}

@@ -105,5 +105,5 @@ func LoRAID(cmd *cobra.Command, o *cmdutil.Client, ref string) (string, error) {
 	if err != nil {
 		return "", fmt.Errorf("%s: %w", ref, err)
 	}
-	return id, heldSomewhere(cmd, o, ref, id)
+	return id, checkHeld(cmd, o, ref, id)
 }

@@ -80,10 +80,10 @@ func resolveModel(cmd *cobra.Command, o *cmdutil.Client, ref string) (string, er
 		if err != nil {
 			return "", fmt.Errorf("%s: %w", ref, err)
 		}
-		return id, heldSomewhere(cmd, o, ref, id)
+		return id, checkHeld(cmd, o, ref, id)
 	}
 	if !IDPrefix.MatchString(ref) {
-		return naming.Printable(ref), tellTaken(cmd, o, naming.Printable(ref))
+		return naming.Printable(ref), warnMissingPath(cmd, o, naming.Printable(ref))
 	}
 	answer, err := cmdutil.Call(cmd.Context(), o, "list models", o.Control.ListModels, &pb.ListModelsRequest{})
 	if err != nil {
@@ -104,9 +104,9 @@ func resolveModel(cmd *cobra.Command, o *cmdutil.Client, ref string) (string, er
 	return "", cmdutil.UsageError(fmt.Errorf("model %s: the ids of %d checkpoints begin so; give more of it", ref, len(found)))
 }
 
-// tellTaken says of a path where no file lies, neither here nor on a node, that it
-// counts as the file's name.
-func tellTaken(cmd *cobra.Command, o *cmdutil.Client, ref string) error {
+// warnMissingPath warns if a path exists neither here nor on a node. The model is then
+// looked up by its file name.
+func warnMissingPath(cmd *cobra.Command, o *cmdutil.Client, ref string) error {
 	if !filepath.IsAbs(ref) && !strings.HasPrefix(ref, "./") && !strings.HasPrefix(ref, "../") {
 		return nil
 	}
@@ -125,8 +125,8 @@ func tellTaken(cmd *cobra.Command, o *cmdutil.Client, ref string) error {
 	return nil
 }
 
-// heldSomewhere fails for a file of this machine that no node has.
-func heldSomewhere(cmd *cobra.Command, o *cmdutil.Client, path, id string) error {
+// checkHeld fails for a file of this machine that no node has.
+func checkHeld(cmd *cobra.Command, o *cmdutil.Client, path, id string) error {
 	for _, look := range []bool{false, true} { // a copy may have come a moment ago
 		answer, err := cmdutil.Call(cmd.Context(), o, "list models", o.Control.ListModels, &pb.ListModelsRequest{Look: look})
 		if err != nil {

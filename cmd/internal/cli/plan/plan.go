@@ -77,8 +77,8 @@ distorch plan --model wan2.2-14b --what-if 'add node new: rtx5070ti,ram=32GB'`,
 		if err != nil {
 			return err
 		}
-		if models := family(f.Model); len(models) > 0 {
-			if done, err := formats(env, cmd, spec, &more, models); done {
+		if models := matchFamily(f.Model); len(models) > 0 {
+			if done, err := planFormats(env, cmd, spec, &more, models); done {
 				return err
 			}
 		}
@@ -87,7 +87,7 @@ distorch plan --model wan2.2-14b --what-if 'add node new: rtx5070ti,ram=32GB'`,
 		}
 		err = livePlan(env, cmd, &more, spec)
 		if cmdutil.ExitCode(err) == cmdutil.ExitNotFound {
-			return unheldPlan(env, cmd, spec, &more, err)
+			return planUnheldModel(env, cmd, spec, &more, err)
 		}
 		return err
 	}

@@ -47,22 +47,22 @@ type Plan struct {
 	Graph       string           `json:"graph,omitempty"`   // digest of the model's graph; empty: a coordinator of an older build placed it
 }
 
-// restView is what of a stage rests in one tier.
-type restView struct {
+// tierTotal is the part of a stage's weights in one memory tier.
+type tierTotal struct {
 	name   string
 	blocks uint32
 	bytes  uint64
 	ranges []string
 }
 
-// rests sums a stage's ranges up by tier, in their order.
-func rests(s view.Stage) []restView {
-	var out []restView
+// tierTotals sums a stage's ranges up by tier, in their order.
+func tierTotals(s view.Stage) []tierTotal {
+	var out []tierTotal
 	for _, t := range s.Tiers {
-		i := slices.IndexFunc(out, func(r restView) bool { return r.name == t.Name() })
+		i := slices.IndexFunc(out, func(r tierTotal) bool { return r.name == t.Name() })
 		if i < 0 {
 			i = len(out)
-			out = append(out, restView{name: t.Name()})
+			out = append(out, tierTotal{name: t.Name()})
 		}
 		r := &out[i]
 		r.blocks += t.Blocks
@@ -149,7 +149,7 @@ func (v *Plan) Write(w io.Writer) error {
 				shared = append(shared, fmt.Sprintf("%s/%s %.0f %% (%s)", m.Node, m.Device, 100*m.Share, output.Bytes(m.PeakBytes)))
 			}
 		} else if len(s.Members) > 0 {
-			p.Line("%s", sharedBy(i, &s))
+			p.Line("%s", describeSequenceParallel(i, &s))
 		}
 		for _, r := range s.Ranks {
 			shared = append(shared, fmt.Sprintf("%s %.0f %% (%s)", r.Device, 100*r.Share, output.Bytes(r.PeakBytes)))
@@ -162,12 +162,12 @@ func (v *Plan) Write(w io.Writer) error {
 			p.Line("stage %d: its weights are shared by %s%s", i, strings.Join(shared, ", "), how)
 		}
 		if len(s.Tiers) > 0 {
-			p.Line("stage %d: %s; ring %d, %s of RAM; copies %s per forward, of which %s are waited for", i, resting(s), s.Ring,
+			p.Line("stage %d: %s; ring %d, %s of RAM; copies %s per forward, of which %s are waited for", i, describeOffload(s), s.Ring,
 				output.Bytes(s.HostPeakBytes), output.Seconds(s.Stream), output.Seconds(s.Stall))
 		}
 		for _, m := range s.Members[min(1, len(s.Members)):] {
 			if len(m.Tiers) > 0 {
-				p.Line("stage %d on %s/%s: %s; ring %d; copies %s per forward", i, m.Node, m.Device, resting(view.Stage{Tiers: m.Tiers}), m.Ring, output.Seconds(m.Stream))
+				p.Line("stage %d on %s/%s: %s; ring %d; copies %s per forward", i, m.Node, m.Device, describeOffload(view.Stage{Tiers: m.Tiers}), m.Ring, output.Seconds(m.Stream))
 			}
 		}
 	}
@@ -207,17 +207,17 @@ func (v *Plan) WriteExtras(p *cmdutil.Printer) {
 	WriteLoRAs(p, v.LoRAs)
 }
 
-// resting says where blocks rest that do not rest on a stage's device.
-func resting(s view.Stage) string {
+// describeOffload lists where a stage's offloaded blocks are stored.
+func describeOffload(s view.Stage) string {
 	var parts []string
-	for _, r := range rests(s) {
+	for _, r := range tierTotals(s) {
 		parts = append(parts, fmt.Sprintf("blocks %s (%s) in %s", strings.Join(r.ranges, ","), output.Bytes(r.bytes), r.name))
 	}
 	return strings.Join(parts, ", ")
 }
 
-// sharedBy says what each member of a stage does, and which weights it has.
-func sharedBy(number int, s *view.Stage) string {
+// describeSequenceParallel says what each member of a stage does, and which weights it has.
+func describeSequenceParallel(number int, s *view.Stage) string {
 	var shared []string
 	weights := "each has all of its weights"
 	for _, m := range s.Members {

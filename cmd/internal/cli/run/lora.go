@@ -64,11 +64,11 @@ func deployedLoRA(cmd *cobra.Command, o *cmdutil.Client, spec *pb.DeploymentSpec
 			return l, nil
 		}
 	}
-	return nil, cmdutil.UsageError(fmt.Errorf("deployment %s has no LoRA %s%s; this adds it: %s", spec.GetName(), ref, named(spec.GetLoras()), deployCommand(spec, ref)))
+	return nil, cmdutil.UsageError(fmt.Errorf("deployment %s has no LoRA %s%s; this adds it: %s", spec.GetName(), ref, listLoRAs(spec.GetLoras()), deployCommand(spec, ref)))
 }
 
-// named lists what a deployment has, in brackets.
-func named(all []*pb.LoRA) string {
+// listLoRAs lists what a deployment has, in brackets.
+func listLoRAs(all []*pb.LoRA) string {
 	var names []string
 	for _, l := range all {
 		names = append(names, l.GetName())

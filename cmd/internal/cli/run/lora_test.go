@@ -59,12 +59,12 @@ func TestPlacedFor(t *testing.T) {
 	}
 	model := picture.ModelOf(flux.Model{Channels: 16, Hidden: 64, Heads: 2, MLP: 256, Context: 64, Vector: 64, Double: 1, Single: 1, Axes: []int64{8, 12, 12}, Guidance: true})
 	r := picture.Request{Model: model, Width: 128, Height: 128, RefMethod: "uxo", References: []picture.Latent{latent(8, 16)}, Text: picture.Text{Inputs: []picture.Input{{Name: "context", Shape: tensor.Shape{1, 16, 4}}}}}
-	if err := placedFor(spec, r); err != nil {
+	if err := checkWorkload(spec, r); err != nil {
 		t.Error(err)
 	}
 	r.References = []picture.Latent{latent(16, 8), latent(4, 4)}
 	r.Text.Mask = []float32{0}
-	err := placedFor(spec, r)
+	err := checkWorkload(spec, r)
 	want := "deployment flux is placed for 128x128,batch=1,ref=128x64,tokens=16; for this request deploy it again with --workload 128x128,mask=1,batch=1,ref=128x128,ref=32x32,tokens=16"
 	if err == nil || cmdutil.ExitCode(err) != cmdutil.ExitUsage || err.Error() != want {
 		t.Errorf("got  %v\nwant %s", err, want)

@@ -27,7 +27,7 @@ import (
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 
-// runFlags are what `distorch run` can be told.
+// runFlags are the flags of `distorch run`.
 type runFlags struct {
 	prompt, conditioning string
 	seed                 uint64
@@ -42,7 +42,7 @@ type runFlags struct {
 	references, inputs   []string
 	refMethod            string
 	loras                []string
-	failover             string // what it may do to the numerics
+	failover             string // value of --failover-numerics
 	comfy                comfyFlags
 	encoded              string // file of the text that --comfy encoded
 }
@@ -154,7 +154,7 @@ func (f *runFlags) add(cmd *cobra.Command) {
 	help.Advanced(flags, "clip", "vae", "conditioning", "shift", "scheduler", "save-latent", "save-steps", "check-every", "reference", "reference-method", "input", "failover-numerics", "repeat")
 }
 
-// maxWeight bounds cfg and guidance: pictures are noise long before.
+// maxWeight bounds cfg and guidance. Far smaller values already give only noise.
 const maxWeight = 1000.0
 
 // check checks what can be checked without a coordinator.
@@ -196,27 +196,27 @@ func (f *runFlags) check() error {
 	return cmdutil.CheckChoice("scheduler", f.scheduler)
 }
 
-// What a failover may do to the numerics of a picture.
+// Values of --failover-numerics.
 const (
 	failoverAny  = "any"
 	failoverSame = "same"
 )
 
-// sample makes the picture that the flags ask for.
+// sample generates the image that the flags ask for.
 func sample(env *cmdutil.Env, cmd *cobra.Command, o *cmdutil.Client, deployment string, f *runFlags, format output.Format) (err error) {
 	request, status, err := f.admittedRequest(cmd, o, deployment)
 	if err != nil {
 		return err
 	}
 	if f.count > 1 {
-		return sampleMany(env, cmd, o, status, request, f, format)
+		return sampleBatch(env, cmd, o, status, request, f, format)
 	}
 	files, chosen, err := f.prepare(cmd.Context(), cmd.ErrOrStderr(), request, format == output.Table)
 	if err != nil {
 		return err
 	}
 	defer files.abort()
-	if err := f.decodable(cmd.Context(), request); err != nil {
+	if err := f.checkDecodable(cmd.Context(), request); err != nil {
 		return err
 	}
 	names, err := cmdutil.FetchNodeNames(cmd, o)
@@ -228,9 +228,9 @@ func sample(env *cmdutil.Env, cmd *cobra.Command, o *cmdutil.Client, deployment 
 	if request.State, err = f.stepFiles(cmd.Context(), request); err != nil {
 		return err
 	}
-	var one *oneDevice
+	var one *referenceDeployment
 	if f.checkEvery > 0 {
-		if one, err = alone(cmd.Context(), o, status, request, progress); err != nil {
+		if one, err = deployReference(cmd.Context(), o, status, request, progress); err != nil {
 			return err
 		}
 		defer func() { err = errors.Join(err, one.end()) }()
@@ -247,7 +247,7 @@ func sample(env *cmdutil.Env, cmd *cobra.Command, o *cmdutil.Client, deployment 
 	var last *picture.Result
 	var broken error
 	for range f.repeat {
-		end := lookOut(cmd.Context(), o, &request, progress)
+		end := monitorDelays(cmd.Context(), o, &request, progress)
 		result, err := picture.Sample(cmd.Context(), o.Endpoint, request)
 		end()
 		progress.Done()
@@ -262,7 +262,7 @@ func sample(env *cmdutil.Env, cmd *cobra.Command, o *cmdutil.Client, deployment 
 		if one != nil {
 			v.Check = newCheckView(f.checkEvery, one, result)
 			if !v.Check.EqualBits {
-				broken = errors.Join(broken, v.Check.broken(deployment, suspect(cmd.Context(), o, result.Plan, v.Check.Node)))
+				broken = errors.Join(broken, v.Check.mismatchError(deployment, describeSuspectFiles(cmd.Context(), o, result.Plan, v.Check.Node)))
 			}
 		}
 		views = append(views, v)
@@ -275,7 +275,7 @@ func sample(env *cmdutil.Env, cmd *cobra.Command, o *cmdutil.Client, deployment 
 	if err := files.commit(cmd.Context(), f, request, last); err != nil {
 		return err
 	}
-	tellResult(cmd.ErrOrStderr(), chosen, last)
+	reportResult(cmd.ErrOrStderr(), chosen, last)
 	if format != output.Table {
 		if err := output.Write(env.Stdout, format, views); err != nil {
 			return err
@@ -296,19 +296,19 @@ func (f *runFlags) admittedRequest(cmd *cobra.Command, o *cmdutil.Client, deploy
 // request finds the deployment and its model and reads the text.
 func (f *runFlags) request(cmd *cobra.Command, o *cmdutil.Client, deployment string) (picture.Request, *pb.DeploymentStatus, error) {
 	var none picture.Request
-	d, err := f.find(cmd, o, deployment)
+	d, err := f.findOrDeploy(cmd, o, deployment)
 	if err != nil {
 		return none, nil, err
 	}
-	r, err := f.of(cmd, o, d)
+	r, err := f.requestFor(cmd, o, d)
 	return r, d, err
 }
 
-// of is the request to a deployment.
-func (f *runFlags) of(cmd *cobra.Command, o *cmdutil.Client, d *pb.DeploymentStatus) (picture.Request, error) {
+// requestFor returns the validated request for a deployment.
+func (f *runFlags) requestFor(cmd *cobra.Command, o *cmdutil.Client, d *pb.DeploymentStatus) (picture.Request, error) {
 	r, err := f.build(cmd, o, d)
 	if err == nil {
-		err = placedFor(d.GetSpec(), r)
+		err = checkWorkload(d.GetSpec(), r)
 	}
 	if err != nil {
 		return picture.Request{}, err
@@ -316,7 +316,7 @@ func (f *runFlags) of(cmd *cobra.Command, o *cmdutil.Client, d *pb.DeploymentSta
 	return r, cmdutil.UsageError(r.Valid())
 }
 
-// build is the request as the flags have it.
+// build converts the flags to a request.
 func (f *runFlags) build(cmd *cobra.Command, o *cmdutil.Client, d *pb.DeploymentStatus) (picture.Request, error) {
 	var none picture.Request
 	spec := d.GetSpec()
@@ -324,7 +324,7 @@ func (f *runFlags) build(cmd *cobra.Command, o *cmdutil.Client, d *pb.Deployment
 	if err != nil {
 		return none, err
 	}
-	strengths, err := runStrengths(cmd, o, ofBoth(d), f.loras)
+	strengths, err := runStrengths(cmd, o, withPairLoRAs(d), f.loras)
 	if err != nil {
 		return none, err
 	}
@@ -333,7 +333,7 @@ func (f *runFlags) build(cmd *cobra.Command, o *cmdutil.Client, d *pb.Deployment
 		return none, err
 	}
 	r := picture.Request{
-		LoRAs: of(strengths, spec), Second: second,
+		LoRAs: filterLoRAs(strengths, spec), Second: second,
 		Deployment: spec.GetName(), Model: model, Width: f.width, Height: f.height, Seed: f.seed, Steps: f.steps,
 		SameNumerics: f.failover == failoverSame, CFG: f.cfg, Guidance: f.guidance, Scheduler: sampling.Scheduler(f.scheduler), Shift: f.shift,
 	}
@@ -360,10 +360,10 @@ func (f *runFlags) build(cmd *cobra.Command, o *cmdutil.Client, d *pb.Deployment
 		whole := (r.Frames-1)/n*n + 1
 		fmt.Fprintf(cmd.ErrOrStderr(), "distorch: %d frames become %d: a latent has whole cells of %d frames behind the first\n", r.Frames, whole, n)
 	}
-	if err := f.text(cmd.Context(), &r); err != nil {
+	if err := f.readPrompt(cmd.Context(), &r); err != nil {
 		return none, err
 	}
-	if err := f.images(&r); err != nil {
+	if err := f.readImageInputs(&r); err != nil {
 		return none, err
 	}
 	if warning := r.DropIgnoredReferences(); warning != "" {
@@ -372,7 +372,7 @@ func (f *runFlags) build(cmd *cobra.Command, o *cmdutil.Client, d *pb.Deployment
 	return r, nil
 }
 
-// second is how the other model of a pair takes part; nil without one.
+// second returns the settings for the second model of a pair, or nil if there is none.
 func (f *runFlags) second(d *pb.DeploymentStatus, model picture.Model, strengths []picture.LoRA) (*picture.Second, error) {
 	s, name := d.GetSecond(), d.GetSpec().GetName()
 	switch {
@@ -385,11 +385,11 @@ func (f *runFlags) second(d *pb.DeploymentStatus, model picture.Model, strengths
 	case f.checkEvery > 0:
 		return nil, cmdutil.UsageError(fmt.Errorf("--check-every: deployment %s has two models, and one is checked at a time: deploy it by itself", name))
 	}
-	return &picture.Second{Deployment: s.GetSpec().GetName(), Boundary: model.Experts.Boundary, LoRAs: of(strengths, s.GetSpec())}, nil
+	return &picture.Second{Deployment: s.GetSpec().GetName(), Boundary: model.Experts.Boundary, LoRAs: filterLoRAs(strengths, s.GetSpec())}, nil
 }
 
-// ofBoth is a deployment's spec with the LoRAs of both models of a pair.
-func ofBoth(d *pb.DeploymentStatus) *pb.DeploymentSpec {
+// withPairLoRAs is a deployment's spec with the LoRAs of both models of a pair.
+func withPairLoRAs(d *pb.DeploymentStatus) *pb.DeploymentSpec {
 	spec := proto.CloneOf(d.GetSpec())
 	for _, l := range d.GetSecond().GetSpec().GetLoras() {
 		if !slices.ContainsFunc(spec.Loras, func(x *pb.LoRA) bool { return x.Id == l.Id }) {
@@ -399,18 +399,18 @@ func ofBoth(d *pb.DeploymentStatus) *pb.DeploymentSpec {
 	return spec
 }
 
-// of are the strengths of the LoRAs that a deployment has.
-func of(all []picture.LoRA, spec *pb.DeploymentSpec) []picture.LoRA {
+// requestFor are the strengths of the LoRAs that a deployment has.
+func filterLoRAs(all []picture.LoRA, spec *pb.DeploymentSpec) []picture.LoRA {
 	return slices.DeleteFunc(slices.Clone(all), func(l picture.LoRA) bool {
 		return !slices.ContainsFunc(spec.GetLoras(), func(x *pb.LoRA) bool { return x.Id == l.ID })
 	})
 }
 
-// placedFor refuses references and a mask that the deployment has no room for,
-// with the workload that has.
-func placedFor(spec *pb.DeploymentSpec, r picture.Request) error {
+// checkWorkload rejects references and masks for which the deployment has reserved no
+// memory. The error names the workload that is needed.
+func checkWorkload(spec *pb.DeploymentSpec, r picture.Request) error {
 	placed := spec.GetWorkload().GetDims()
-	more := besides(r, placed)
+	more := missingDimensions(r, placed)
 	if len(more) == 0 || r.Model.Fits(placed, r.Dims()) {
 		return nil
 	}
@@ -419,8 +419,8 @@ func placedFor(spec *pb.DeploymentSpec, r picture.Request) error {
 	return cmdutil.UsageError(fmt.Errorf("deployment %s is placed for %s; for this request deploy it again with --workload %s", spec.GetName(), deployspec.FormatWorkload(placed), deployspec.FormatWorkload(needed)))
 }
 
-// images reads the files of latents.
-func (f *runFlags) images(r *picture.Request) error {
+// readImageInputs reads the files of latents.
+func (f *runFlags) readImageInputs(r *picture.Request) error {
 	r.RefMethod = f.refMethod
 	for _, path := range f.references {
 		l, err := r.Model.ReadLatent(path)
@@ -449,7 +449,7 @@ func (f *runFlags) images(r *picture.Request) error {
 	return err
 }
 
-func (f *runFlags) text(ctx context.Context, r *picture.Request) (err error) {
+func (f *runFlags) readPrompt(ctx context.Context, r *picture.Request) (err error) {
 	if f.out != "" && !r.Model.Demo && f.comfy.address == "" {
 		return cmdutil.UsageError(fmt.Errorf("--out: distorch has no VAE for %s; have a ComfyUI decode it with --comfy, or use --save-latent", r.Model.Name))
 	}

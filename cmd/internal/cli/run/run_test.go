@@ -36,7 +36,7 @@ func TestMissingInput(t *testing.T) {
 			continue
 		}
 		r := picture.Request{Model: picture.ModelOf(p.Params), Width: 64, Height: 64, Frames: 5}
-		if err := (&runFlags{}).images(&r); cmdutil.ExitCode(err) != cmdutil.ExitUsage || !strings.Contains(err.Error(), "give --input FILE") {
+		if err := (&runFlags{}).readImageInputs(&r); cmdutil.ExitCode(err) != cmdutil.ExitUsage || !strings.Contains(err.Error(), "give --input FILE") {
 			t.Errorf("%s: %v, code %d", p.Name, err, cmdutil.ExitCode(err))
 		}
 	}

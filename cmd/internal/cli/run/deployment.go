@@ -34,8 +34,8 @@ func loadCached(cmd *cobra.Command, o *cmdutil.Client, d *pb.DeploymentStatus) (
 	})
 }
 
-// find is the deployment of a name, or one that is made of the model of that name.
-func (f *runFlags) find(cmd *cobra.Command, o *cmdutil.Client, name string) (*pb.DeploymentStatus, error) {
+// findOrDeploy returns the named deployment. If there is none, it deploys the model of that name.
+func (f *runFlags) findOrDeploy(cmd *cobra.Command, o *cmdutil.Client, name string) (*pb.DeploymentStatus, error) {
 	status := func(name string) (*pb.DeploymentStatus, error) {
 		answer, err := cmdutil.Call(cmd.Context(), o, "", o.Control.Status, &pb.StatusRequest{Name: name})
 		if err != nil {
@@ -50,7 +50,7 @@ func (f *runFlags) find(cmd *cobra.Command, o *cmdutil.Client, name string) (*pb
 	if cmdutil.ExitCode(missing) != cmdutil.ExitNotFound {
 		return d, missing
 	}
-	spec, plan, err := f.deployable(cmd, o, name)
+	spec, plan, err := f.specForModel(cmd, o, name)
 	if cmdutil.ExitCode(err) == cmdutil.ExitNotFound {
 		return nil, cmdutil.NotFoundError(fmt.Errorf("%w; %w", missing, err)) // nor a model
 	}
@@ -66,7 +66,7 @@ func (f *runFlags) find(cmd *cobra.Command, o *cmdutil.Client, name string) (*pb
 	case cmdutil.ExitCode(err) != cmdutil.ExitNotFound:
 		return nil, err
 	}
-	if err := f.suit(cmd, o, spec, plan); err != nil {
+	if err := f.sizeForRequest(cmd, o, spec, plan); err != nil {
 		return nil, err
 	}
 	spec, _, err = deploy.Submit(cmd.Context(), o, &pb.DeployRequest{Spec: spec})
@@ -81,8 +81,8 @@ func (f *runFlags) find(cmd *cobra.Command, o *cmdutil.Client, name string) (*pb
 	return d, err
 }
 
-// deployable is a spec of the model that ref means, and a plan for it.
-func (f *runFlags) deployable(cmd *cobra.Command, o *cmdutil.Client, ref string) (*pb.DeploymentSpec, *pb.Plan, error) {
+// specForModel returns a spec and a plan for the model that ref names.
+func (f *runFlags) specForModel(cmd *cobra.Command, o *cmdutil.Client, ref string) (*pb.DeploymentSpec, *pb.Plan, error) {
 	const usual = 1024
 	load, err := deployspec.Workload(fmt.Sprintf("%dx%d", cmp.Or(f.width, usual), cmp.Or(f.height, usual)))
 	if err != nil {
@@ -106,8 +106,8 @@ func (f *runFlags) deployable(cmd *cobra.Command, o *cmdutil.Client, ref string)
 	return spec, planned.GetPlan(), nil
 }
 
-// suit makes the spec large enough for this request.
-func (f *runFlags) suit(cmd *cobra.Command, o *cmdutil.Client, spec *pb.DeploymentSpec, plan *pb.Plan) error {
+// sizeForRequest makes the spec large enough for this request.
+func (f *runFlags) sizeForRequest(cmd *cobra.Command, o *cmdutil.Client, spec *pb.DeploymentSpec, plan *pb.Plan) error {
 	d := &pb.DeploymentStatus{Spec: spec, Plan: plan}
 	model, err := findModel(cmd, o, d)
 	if err != nil {
@@ -123,13 +123,13 @@ func (f *runFlags) suit(cmd *cobra.Command, o *cmdutil.Client, spec *pb.Deployme
 	if err != nil {
 		return err
 	}
-	maps.Copy(spec.Workload.Dims, besides(r, nil))
+	maps.Copy(spec.Workload.Dims, missingDimensions(r, nil))
 	return nil
 }
 
-// besides are the words of a request's references, masks and the like that a
-// deployment with these words has no room for.
-func besides(r picture.Request, placed map[string]int64) map[string]int64 {
+// missingDimensions returns the request's dimensions for references, masks and other
+// inputs that exceed the given workload.
+func missingDimensions(r picture.Request, placed map[string]int64) map[string]int64 {
 	more := map[string]int64{}
 	for word, n := range r.Dims() {
 		if image := word == "attention_mask" || word == "text_padding" || word == "connected_tokens" || strings.HasPrefix(word, "ref") && !r.Model.Choice(word) || r.Gives(word); image && n > placed[word] {

@@ -138,8 +138,8 @@ distorch comfy wait http://127.0.0.1:8188 --quiet 1m`,
 	return cmd
 }
 
-// refused says whether nobody listens there.
-func refused(err error) bool {
+// isRefused reports whether a connection was refused.
+func isRefused(err error) bool {
 	dial, ok := errors.AsType[*net.OpError](err)
 	return ok && dial.Op == "dial" && !dial.Timeout()
 }
@@ -153,7 +153,7 @@ func waitForQuiet(ctx context.Context, quiet time.Duration, prompts func(context
 	for {
 		n, err := prompts(ctx)
 		switch {
-		case refused(err):
+		case isRefused(err):
 			return nil
 		case n > 0 || err != nil:
 			since = time.Now()

@@ -31,20 +31,20 @@ func TestLookoutSaysItOnce(t *testing.T) {
 	for _, terminal := range []bool{false, true} {
 		synctest.Test(t, func(t *testing.T) {
 			screen := &lasting{terminal: terminal}
-			l := newLookout(screen, 9)
+			l := newDelayMonitor(screen, 9)
 			for step, why := range []string{
 				"node n1 lost, loading 1.2 GB on b, about 9 s", "node n1 lost, loading 300 MB on b, about 2 s",
 				"node n2 lost; the others compute its tokens too (it is frozen)", "node n2 takes no part; the others compute its tokens too (see status)",
 				"node n3 lost; the others compute its tokens too",
 			} {
-				l.say(why)
+				l.showReason(why)
 				if step >= 3 {
 					l.changed(fmt.Sprintf("changed at step %d (x/tokens2 → x, blocks 0-5)", step))
 				}
 				l.stepped(step+1, 9, time.Second)
 			}
-			<-time.After(2 * newsAfter)
-			l.say("node n3 lost; the others compute its tokens too")
+			<-time.After(2 * repeatNoticeAfter)
+			l.showReason("node n3 lost; the others compute its tokens too")
 			l.stepped(6, 9, time.Second)
 			want := []string{
 				"step 1 takes longer: node n1 lost, loading 1.2 GB on b, about 9 s",

@@ -40,7 +40,7 @@ func TestNumbers(t *testing.T) {
 		{[]float32{0, float32(math.NaN())}, false},
 		{[]float32{float32(math.Inf(-1)), 0}, false},
 	} {
-		if got := numbers(c.latent); got != c.want {
+		if got := isFinite(c.latent); got != c.want {
 			t.Errorf("%v: %v", c.latent, got)
 		}
 	}

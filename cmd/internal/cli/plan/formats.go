@@ -21,7 +21,7 @@ import (
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 
-// formatView is one format of a published model on somebody's machines.
+// formatView is the forecast for a published model in one format.
 type formatView struct {
 	Model   string   `json:"model"` // as --model takes it, for the plan in full
 	Title   string   `json:"title"`
@@ -36,18 +36,18 @@ type formatView struct {
 // commonFormats are those in which most models are published, the largest first.
 func commonFormats() []string { return []string{"bf16", "fp8", "q8_0", "q6_k", "q4_k"} }
 
-// family are the published models that a name without a variant means, such as wan2.2; none for one model's name or a
+// matchFamily are the published models that a name without a variant means, such as wan2.2; none for one model's name or a
 // file.
-func family(ref string) []blocktable.Known {
+func matchFamily(ref string) []blocktable.Known {
 	if _, err := os.Stat(ref); err == nil {
 		return nil
 	}
 	return blocktable.Family(ref)
 }
 
-// formats lists the variants of a family in their formats, each placed by itself. It is false for a name that is a
+// planFormats lists the variants of a family in their formats, each placed by itself. It is false for a name that is a
 // model's on the live cluster.
-func formats(env *cmdutil.Env, cmd *cobra.Command, spec *pb.DeploymentSpec, f *planFlags, models []blocktable.Known) (done bool, err error) {
+func planFormats(env *cmdutil.Env, cmd *cobra.Command, spec *pb.DeploymentSpec, f *planFlags, models []blocktable.Known) (done bool, err error) {
 	for _, flag := range []string{"explain", "what-if", "stored", "with", "allocation", "virtual-vram", "pin", "lora", "compute", "steps"} {
 		if cmd.Flags().Changed(flag) {
 			return true, cmdutil.UsageError(fmt.Errorf("--%s is for one model, and --model %s means several: name one, such as %s-fp8", flag, spec.Model, models[0].Name))
@@ -56,14 +56,14 @@ func formats(env *cmdutil.Env, cmd *cobra.Command, spec *pb.DeploymentSpec, f *p
 	if f.format == svgFormat {
 		return true, cmdutil.UsageError(fmt.Errorf("-o svg draws one model, and --model %s means several: name one, such as %s-fp8", spec.Model, models[0].Name))
 	}
-	nodes, found, err := machines(env, cmd, spec, f)
+	nodes, found, err := loadMachines(env, cmd, spec, f)
 	if err != nil || found {
 		return err != nil, err
 	}
 	views := []formatView{}
 	for _, m := range models {
 		for _, format := range commonFormats() {
-			v, err := f.one(cmd, spec, m, format, nodes)
+			v, err := f.planFormatOf(cmd, spec, m, format, nodes)
 			if err != nil {
 				return true, err
 			}
@@ -76,9 +76,9 @@ func formats(env *cmdutil.Env, cmd *cobra.Command, spec *pb.DeploymentSpec, f *p
 	return true, writeFormats(env, views)
 }
 
-// unheldPlan is for a model that no node holds: a published one, or a file of this machine where a flag asks for more
-// than what would be deployed. refused is what was said to that.
-func unheldPlan(env *cmdutil.Env, cmd *cobra.Command, spec *pb.DeploymentSpec, f *planFlags, refused error) error {
+// planUnheldModel plans a model that no node holds: a published one, or a local file if a flag asks for more
+// than a deployment's plan. refused is the coordinator's error.
+func planUnheldModel(env *cmdutil.Env, cmd *cobra.Command, spec *pb.DeploymentSpec, f *planFlags, refused error) error {
 	if info, err := os.Stat(spec.Model); err == nil && info.Mode().IsRegular() && (f.needsExplanation(cmd) || f.needsOptions(cmd)) {
 		return offlinePlan(env, cmd, f, spec)
 	}
@@ -98,8 +98,8 @@ func unheldPlan(env *cmdutil.Env, cmd *cobra.Command, spec *pb.DeploymentSpec, f
 	return offlinePlan(env, cmd, f, spec)
 }
 
-// machines are those of a cluster file, or the live nodes. found says that one of these has a model of that very name.
-func machines(env *cmdutil.Env, cmd *cobra.Command, spec *pb.DeploymentSpec, f *planFlags) (nodes cluster.Cluster, found bool, err error) {
+// loadMachines are those of a cluster file, or the live nodes. found says that one of these has a model of that very name.
+func loadMachines(env *cmdutil.Env, cmd *cobra.Command, spec *pb.DeploymentSpec, f *planFlags) (nodes cluster.Cluster, found bool, err error) {
 	if f.cluster != "" {
 		nodes, err = readCluster(f.cluster)
 		return nodes, false, err
@@ -117,8 +117,8 @@ func machines(env *cmdutil.Env, cmd *cobra.Command, spec *pb.DeploymentSpec, f *
 	return nodes, false, err
 }
 
-// one places one model in one format.
-func (f *planFlags) one(cmd *cobra.Command, spec *pb.DeploymentSpec, m blocktable.Known, format string, nodes cluster.Cluster) (formatView, error) {
+// planFormatOf places one model in one format.
+func (f *planFlags) planFormatOf(cmd *cobra.Command, spec *pb.DeploymentSpec, m blocktable.Known, format string, nodes cluster.Cluster) (formatView, error) {
 	v := formatView{Model: m.Name + "-" + format, Title: m.Title, Format: format}
 	stored, _ := blocktable.ParseStored(format)
 	q, err := f.question(cmd, spec, &planner.Published{Known: m, Stored: stored, Spelling: m.Name}, nodes)

@@ -27,10 +27,10 @@ import (
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 
-// maxCount bounds the pictures of one run: each has its room on the disk before the first step.
+// maxCount bounds --count, because disk space for every image is reserved before the first step.
 const maxCount = 1000
 
-// checkCount refuses flags that say nothing of several pictures.
+// checkCount rejects flags that cannot be combined with --count.
 func (f *runFlags) checkCount() error {
 	switch {
 	case f.count < 1 || f.count > maxCount:
@@ -47,8 +47,8 @@ func (f *runFlags) checkCount() error {
 	return nil
 }
 
-// oneOfMany is one of several pictures that differ in their seeds.
-type oneOfMany struct {
+// batchItem is one image of --count.
+type batchItem struct {
 	flags   runFlags // with its own files
 	request picture.Request
 	files   runFiles
@@ -57,8 +57,8 @@ type oneOfMany struct {
 	unkept  error           // why its files were not written
 }
 
-// sampleMany makes several pictures, as many at once as keep all pipelines of the deployment busy.
-func sampleMany(env *cmdutil.Env, cmd *cobra.Command, o *cmdutil.Client, d *pb.DeploymentStatus, request picture.Request, f *runFlags, format output.Format) error {
+// sampleBatch makes several pictures, as many at once as keep all pipelines of the deployment busy.
+func sampleBatch(env *cmdutil.Env, cmd *cobra.Command, o *cmdutil.Client, d *pb.DeploymentStatus, request picture.Request, f *runFlags, format output.Format) error {
 	names, err := cmdutil.FetchNodeNames(cmd, o)
 	if err != nil {
 		return err
@@ -69,7 +69,7 @@ func sampleMany(env *cmdutil.Env, cmd *cobra.Command, o *cmdutil.Client, d *pb.D
 			return err
 		}
 	}
-	all := make([]oneOfMany, f.count)
+	all := make([]batchItem, f.count)
 	defer func() {
 		for i := range all {
 			all[i].files.abort()
@@ -84,7 +84,7 @@ func sampleMany(env *cmdutil.Env, cmd *cobra.Command, o *cmdutil.Client, d *pb.D
 			return err
 		}
 	}
-	if err := all[0].flags.decodable(cmd.Context(), request); err != nil {
+	if err := all[0].flags.checkDecodable(cmd.Context(), request); err != nil {
 		return err
 	}
 	if format == output.Table {
@@ -92,15 +92,15 @@ func sampleMany(env *cmdutil.Env, cmd *cobra.Command, o *cmdutil.Client, d *pb.D
 			return err
 		}
 	}
-	took, err := makeAll(cmd.Context(), o, all, atOnce(d, request), progress)
+	took, err := runBatch(cmd.Context(), o, all, concurrency(d, request), progress)
 	if err != nil {
 		return err
 	}
-	if slices.ContainsFunc(all, func(p oneOfMany) bool { return p.damaged }) {
-		tellDamaged(cmd.ErrOrStderr())
+	if slices.ContainsFunc(all, func(p batchItem) bool { return p.damaged }) {
+		warnNotFinite(cmd.ErrOrStderr())
 	}
 	if format == output.Table {
-		return writeMany(env.Stdout, d, all, took)
+		return writeBatch(env.Stdout, d, all, took)
 	}
 	views := []*Report{}
 	for i := range all {
@@ -110,11 +110,11 @@ func sampleMany(env *cmdutil.Env, cmd *cobra.Command, o *cmdutil.Client, d *pb.D
 	return output.Write(env.Stdout, format, views)
 }
 
-// makeAll makes the pictures, so many at once, and says how long that took. Each is kept as soon as it is done.
-func makeAll(ctx context.Context, o *cmdutil.Client, all []oneOfMany, most int, progress *output.Progress) (time.Duration, error) {
+// runBatch generates the images with limited concurrency and returns the total time. It saves each when it is done.
+func runBatch(ctx context.Context, o *cmdutil.Client, all []batchItem, most int, progress *output.Progress) (time.Duration, error) {
 	defer progress.Done()
 	began, steps := time.Now(), len(all)*all[0].request.Steps
-	watch := newLookout(progress, steps)
+	watch := newDelayMonitor(progress, steps)
 	defer watch.start(ctx, o, all[0].request)()
 	var done atomic.Int64
 	group, ctx := errgroup.WithContext(ctx)
@@ -128,7 +128,7 @@ func makeAll(ctx context.Context, o *cmdutil.Client, all []oneOfMany, most int, 
 				return fmt.Errorf("picture %d of %d (seed %d): %w", i+1, len(all), p.request.Seed, cmdutil.FromRPC("", err))
 			}
 			p.unkept = p.files.commit(ctx, &p.flags, p.request, p.result) // a reason to end no other picture
-			p.damaged, p.result.Latent = !numbers(p.result.Latent), nil
+			p.damaged, p.result.Latent = !isFinite(p.result.Latent), nil
 			return nil
 		})
 	}
@@ -139,9 +139,9 @@ func makeAll(ctx context.Context, o *cmdutil.Client, all []oneOfMany, most int, 
 	return time.Since(began), err
 }
 
-// atOnce is how many pictures keep all pipelines busy: a forward for each of their stages, as far as there are slots,
+// concurrency is how many pictures keep all pipelines busy: a forward for each of their stages, as far as there are slots,
 // and one that waits where there are several.
-func atOnce(d *pb.DeploymentStatus, r picture.Request) int {
+func concurrency(d *pb.DeploymentStatus, r picture.Request) int {
 	stages := map[uint32]int{}
 	for _, s := range d.GetPlan().GetStages() {
 		stages[s.Pipeline]++
@@ -166,7 +166,7 @@ func numbered(name string, i, n int) string {
 }
 
 // written are the picture's files.
-func (p *oneOfMany) written() (out []string) {
+func (p *batchItem) written() (out []string) {
 	for _, name := range []string{p.flags.out, p.flags.saveLatent} {
 		if name != "" {
 			out = append(out, name)
@@ -175,8 +175,8 @@ func (p *oneOfMany) written() (out []string) {
 	return out
 }
 
-// writeMany shows what came out, and what all nodes did for it.
-func writeMany(w io.Writer, d *pb.DeploymentStatus, all []oneOfMany, took time.Duration) error {
+// writeBatch shows what came out, and what all nodes did for it.
+func writeBatch(w io.Writer, d *pb.DeploymentStatus, all []batchItem, took time.Duration) error {
 	p, rows := &cmdutil.Printer{W: w}, [][]string{}
 	var first, second picture.Part // of a pair's models
 	var numerics []string

@@ -251,7 +251,7 @@ func (v *Report) writeLearned(p *cmdutil.Printer) {
 	}
 }
 
-// numbers says whether a latent has finite values alone.
-func numbers(latent []float32) bool {
+// isFinite reports whether all values of a latent are finite.
+func isFinite(latent []float32) bool {
 	return !slices.ContainsFunc(latent, func(x float32) bool { return math.IsNaN(float64(x)) || math.IsInf(float64(x), 0) })
 }

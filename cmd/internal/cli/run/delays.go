@@ -20,20 +20,20 @@ import (
 )
 
 const (
-	// askEvery is how often a coordinator is asked why a step takes long.
-	askEvery = time.Second
-	// longStep is what no step is asked about before, whatever others took.
+	// statusInterval is how often a coordinator is asked why a step takes long.
+	statusInterval = time.Second
+	// longStep is the minimum duration of a step before its delay is looked up.
 	longStep = 2 * time.Second
-	// newsAfter is how long nothing was heard of a reason that is said again.
-	newsAfter = time.Minute
-	// connectCalls is how long it is looked for, in times of one call's limit.
+	// repeatNoticeAfter is how long a reason must be absent before it is printed again.
+	repeatNoticeAfter = time.Minute
+	// connectCalls is how long to wait for a coordinator, as a multiple of --timeout.
 	connectCalls = 3
 	// restartTime is how long one that was there may take to come back, as a pod does on a
 	// busy machine.
 	restartTime = 2 * time.Minute
 )
 
-// connectWithRetry is connect for a picture: a coordinator that restarts is waited for.
+// connectWithRetry connects to a coordinator, and waits for one that is restarting.
 func connectWithRetry(env *cmdutil.Env, cmd *cobra.Command) (*cmdutil.Client, error) {
 	cfg, _, err := env.LoadConfig(cmd)
 	if err != nil {
@@ -66,15 +66,15 @@ func connectWithRetry(env *cmdutil.Env, cmd *cobra.Command) (*cmdutil.Client, er
 	}
 }
 
-// display is what a lookout needs of an output.Progress.
+// display is what a delayMonitor needs of an output.Progress.
 type display interface {
 	Step(label string, done, total int64, note string)
 	Instead(text string) bool
 	Line(format string, args ...any)
 }
 
-// lookout tells why a step takes long, while it does.
-type lookout struct {
+// delayMonitor shows why a step is delayed, while the delay lasts.
+type delayMonitor struct {
 	progress display
 
 	mu          sync.Mutex
@@ -85,22 +85,22 @@ type lookout struct {
 	shown       notice               // in the bar's place
 }
 
-func newLookout(progress display, steps int) *lookout {
-	return &lookout{progress: progress, steps: steps, began: time.Now(), heard: map[string]time.Time{}}
+func newDelayMonitor(progress display, steps int) *delayMonitor {
+	return &delayMonitor{progress: progress, steps: steps, began: time.Now(), heard: map[string]time.Time{}}
 }
 
 // stepped counts a step that is done.
-func (l *lookout) stepped(step, steps int, took time.Duration) {
+func (l *delayMonitor) stepped(step, steps int, took time.Duration) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	l.keep()
+	l.flush()
 	l.done, l.steps, l.began = step, steps, time.Now()
 	l.usual = max(l.usual, took)
 	l.progress.Step("sampling", int64(step), int64(steps), output.Duration(took)+"/it")
 }
 
 // repeated tells that a forward is sent again.
-func (l *lookout) repeated(_ int, why error) {
+func (l *delayMonitor) repeated(_ int, why error) {
 	text := cmdutil.FromRPC("", why).Error()
 	if strings.HasPrefix(text, cmdutil.BrokenConnection) {
 		text = "no coordinator answers; it is sent again to the first that does"
@@ -108,41 +108,41 @@ func (l *lookout) repeated(_ int, why error) {
 	if _, reason, ok := strings.Cut(text, " is not ready: "); ok { // as a status has it
 		text = reason
 	}
-	l.say(text)
+	l.showReason(text)
 }
 
-// say shows a reason: in the bar's place on a terminal that has room for it, and as a line
+// showReason shows a reason: in the bar's place on a terminal that has room for it, and as a line
 // when the step is done; else as a line at once.
-func (l *lookout) say(why string) {
+func (l *delayMonitor) showReason(why string) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	n := notice{fmt.Sprintf("step %d takes longer: %s", l.done+1, output.Clean(why)), gist(why)}
+	n := notice{fmt.Sprintf("step %d takes longer: %s", l.done+1, output.Clean(why)), noticeKey(why)}
 	if n.gist != l.shown.gist {
-		l.keep()
+		l.flush()
 	}
 	if l.progress.Instead(n.text) {
 		l.shown = n
 		return
 	}
-	l.once(n)
+	l.printOnce(n)
 }
 
 // changed tells that the numerics are others from now on.
-func (l *lookout) changed(sentence string) {
+func (l *delayMonitor) changed(sentence string) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	l.keep()
-	l.once(notice{"numerics: " + output.Clean(sentence), figures.ReplaceAllString(sentence, "")})
+	l.flush()
+	l.printOnce(notice{"numerics: " + output.Clean(sentence), figures.ReplaceAllString(sentence, "")})
 }
 
-// notice is a line, and what of it stays while its cause does.
+// notice is a message and a key that stays the same while its cause does.
 type notice struct{ text, gist string }
 
 // figures are what changes of a notice while its cause stays.
 var figures = regexp.MustCompile(`\bstep \d+|\b[\d.]+ (?:[kMGT]?B|s|min|h)\b|\b[\d.]+ %`)
 
-// gist is a reason without its figures and without details in brackets at its end.
-func gist(why string) string {
+// noticeKey is a reason without its figures and without details in brackets at its end.
+func noticeKey(why string) string {
 	if at := strings.Index(why, " ("); at > 0 && strings.HasSuffix(why, ")") {
 		why = why[:at]
 	}
@@ -150,25 +150,25 @@ func gist(why string) string {
 	return figures.ReplaceAllString(why, "")
 }
 
-// keep makes a line of what stands in the bar's place, before it is drawn over. It needs mu.
-func (l *lookout) keep() {
+// flush prints the notice that replaced the progress bar as a permanent line. The caller holds mu.
+func (l *delayMonitor) flush() {
 	if l.shown != (notice{}) {
-		l.once(l.shown)
+		l.printOnce(l.shown)
 		l.shown = notice{}
 	}
 }
 
-// once prints what is news: each forward of each picture under way tells of one loss. It needs mu.
-func (l *lookout) once(n notice) {
-	if last, ok := l.heard[n.gist]; !ok || time.Since(last) > newsAfter {
+// printOnce prints a notice unless it is a repeat: every running forward reports the same loss. The caller holds mu.
+func (l *delayMonitor) printOnce(n notice) {
+	if last, ok := l.heard[n.gist]; !ok || time.Since(last) > repeatNoticeAfter {
 		l.progress.Line("%s", n.text)
 	}
 	l.heard[n.gist] = time.Now()
 }
 
 // watch asks about a step that takes long, until ctx ends.
-func (l *lookout) watch(ctx context.Context, o *cmdutil.Client, r picture.Request) {
-	tick := time.NewTicker(askEvery)
+func (l *delayMonitor) watch(ctx context.Context, o *cmdutil.Client, r picture.Request) {
+	tick := time.NewTicker(statusInterval)
 	defer tick.Stop()
 	for {
 		select {
@@ -189,21 +189,21 @@ func (l *lookout) watch(ctx context.Context, o *cmdutil.Client, r picture.Reques
 		for _, d := range of.Deployments {
 			name := d.GetSpec().GetName()
 			if (!d.Ready || d.Message != "ready") && (name == r.Deployment || r.Second != nil && name == r.Second.Deployment) {
-				l.say(d.Message)
+				l.showReason(d.Message)
 			}
 		}
 	}
 }
 
-// lookOut watches over a picture until end is called.
-func lookOut(ctx context.Context, o *cmdutil.Client, r *picture.Request, progress *output.Progress) (end func()) {
-	l := newLookout(progress, r.Steps)
+// monitorDelays reports the delays of a request until end is called.
+func monitorDelays(ctx context.Context, o *cmdutil.Client, r *picture.Request, progress *output.Progress) (end func()) {
+	l := newDelayMonitor(progress, r.Steps)
 	r.Stepped, r.Repeated, r.Changed = l.stepped, l.repeated, l.changed
 	return l.start(ctx, o, *r)
 }
 
 // start watches until end is called.
-func (l *lookout) start(ctx context.Context, o *cmdutil.Client, r picture.Request) (end func()) {
+func (l *delayMonitor) start(ctx context.Context, o *cmdutil.Client, r picture.Request) (end func()) {
 	ctx, cancel := context.WithCancel(ctx)
 	var wg sync.WaitGroup
 	wg.Go(func() { l.watch(ctx, o, r) })

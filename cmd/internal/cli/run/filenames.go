@@ -21,14 +21,14 @@ import (
 
 // Kinds of files that a run writes.
 const (
-	kindPicture = "picture"
-	kindLatent  = "latent"
+	kindImage  = "picture"
+	kindLatent = "latent"
 )
 
-func pictureNames() []string { return []string{".png", ".jpg", ".jpeg"} }
+func imageExtensions() []string { return []string{".png", ".jpg", ".jpeg"} }
 
-// otherPictures are names of pictures that are not written here.
-func otherPictures() []string {
+// unsupportedExtensions are names of pictures that are not written here.
+func unsupportedExtensions() []string {
 	return []string{".webp", ".gif", ".bmp", ".tif", ".tiff", ".avif", ".jxl", ".mp4", ".webm"}
 }
 
@@ -44,27 +44,27 @@ func kindOf(path string) string {
 	n, _ := io.ReadFull(f, head)
 	switch start := string(head[:n]); {
 	case strings.HasPrefix(start, "\x89PNG"), strings.HasPrefix(start, "\xff\xd8\xff"), strings.HasPrefix(start, "RIFF"), strings.HasPrefix(start, "GIF8"):
-		return kindPicture
+		return kindImage
 	case n == len(head) && head[8] == '{' && head[7] == 0:
 		return kindLatent
 	}
 	return ""
 }
 
-// ofKind refuses a file whose name or content says that it is of the other kind.
-func ofKind(flag, path, kind string) error {
+// checkFileKind refuses a file whose name or content says that it is of the other kind.
+func checkFileKind(flag, path, kind string) error {
 	if path == "" {
 		return nil
 	}
 	end := strings.ToLower(filepath.Ext(path))
 	says := ""
-	if slices.Contains(append(pictureNames(), otherPictures()...), end) {
-		says = kindPicture
+	if slices.Contains(append(imageExtensions(), unsupportedExtensions()...), end) {
+		says = kindImage
 	}
 	switch is := kindOf(path); {
-	case kind == kindPicture && slices.Contains(otherPictures(), end):
+	case kind == kindImage && slices.Contains(unsupportedExtensions(), end):
 		return cmdutil.UsageError(fmt.Errorf("%s %s: pictures are written as PNG or JPEG; call it %s.png", flag, path, strings.TrimSuffix(path, filepath.Ext(path))))
-	case kind == kindLatent && says == kindPicture:
+	case kind == kindLatent && says == kindImage:
 		return cmdutil.UsageError(fmt.Errorf("%s %s: what is written there is a latent, no picture; call it %s.latent", flag, path, strings.TrimSuffix(path, filepath.Ext(path))))
 	case is != "" && is != kind:
 		return cmdutil.UsageError(fmt.Errorf("%s %s: a %s of that name is there, and a %s would take its place; choose another name", flag, path, is, kind))
@@ -72,9 +72,9 @@ func ofKind(flag, path, kind string) error {
 	return nil
 }
 
-// keep chooses a file for the result where no flag names one; chosen is its name. A
+// chooseFile chooses a file for the result where no flag names one; chosen is its name. A
 // program, which reads JSON, gets the files that it asks for.
-func (f *runFlags) keep(r picture.Request, person bool) (chosen string, err error) {
+func (f *runFlags) chooseFile(r picture.Request, person bool) (chosen string, err error) {
 	video := r.Model.Companions.Rate > 0 && f.comfy.address != ""
 	if ends := strings.EqualFold(filepath.Ext(f.out), ".mp4"); video && f.out != "" && !ends {
 		return "", cmdutil.UsageError(fmt.Errorf("--out %s: %s makes videos; call it %s.mp4", f.out, r.Model.Variant, strings.TrimSuffix(f.out, filepath.Ext(f.out))))
@@ -83,7 +83,7 @@ func (f *runFlags) keep(r picture.Request, person bool) (chosen string, err erro
 	if video {
 		picture = ""
 	}
-	if err := errors.Join(ofKind("--out", picture, kindPicture), ofKind("--save-latent", f.saveLatent, kindLatent)); err != nil {
+	if err := errors.Join(checkFileKind("--out", picture, kindImage), checkFileKind("--save-latent", f.saveLatent, kindLatent)); err != nil {
 		return "", err
 	}
 	if f.out != "" || f.saveLatent != "" || f.saveSteps != "" || !person {
@@ -96,7 +96,7 @@ func (f *runFlags) keep(r picture.Request, person bool) (chosen string, err erro
 	case r.Model.Demo || f.comfy.address != "":
 		name, end = &f.out, ".png"
 	}
-	*name = free(r.Deployment, end)
+	*name = unusedName(r.Deployment, end)
 	return *name, nil
 }
 
@@ -111,10 +111,10 @@ func admit(ctx context.Context, o *cmdutil.Client, spec *pb.DeploymentSpec, r pi
 	return cmdutil.FromRPC("", picture.Admit(ctx, o.Endpoint, r))
 }
 
-// prepare takes room for the files of a run, before any step is made; chosen is the one
-// that no flag names.
+// prepare reserves disk space for a run's files before the first step. chosen is the default
+// file name, if no flag names a file.
 func (f *runFlags) prepare(ctx context.Context, w io.Writer, r picture.Request, person bool) (files runFiles, chosen string, err error) {
-	if chosen, err = f.keep(r, person); err != nil {
+	if chosen, err = f.chooseFile(r, person); err != nil {
 		return files, "", err
 	}
 	files, err = f.reserve(ctx, r)
@@ -125,23 +125,23 @@ func (f *runFlags) prepare(ctx context.Context, w io.Writer, r picture.Request, 
 	return files, chosen, err
 }
 
-// tellResult says where the result is, if nobody named a file, and what is wrong with it.
-func tellResult(w io.Writer, chosen string, r *picture.Result) {
+// reportResult says where the result is, if nobody named a file, and what is wrong with it.
+func reportResult(w io.Writer, chosen string, r *picture.Result) {
 	if chosen != "" {
 		fmt.Fprintf(w, "distorch: the result is in %s; --out and --save-latent choose another file\n", chosen)
 	}
-	if !numbers(r.Latent) {
-		tellDamaged(w)
+	if !isFinite(r.Latent) {
+		warnNotFinite(w)
 	}
 }
 
-// tellDamaged says what to do about a latent that has values which are no numbers.
-func tellDamaged(w io.Writer) {
+// warnNotFinite says what to do about a latent that has values which are no numbers.
+func warnNotFinite(w io.Writer) {
 	fmt.Fprintln(w, "distorch: the latent has values that are no numbers, so the checkpoint or a LoRA is damaged: run with every LoRA at 0 to see which, and download that file again")
 }
 
-// free is a name that no file has, and that no run which is under way has claimed.
-func free(base, end string) string {
+// unusedName returns a file name that neither exists nor is reserved by another run.
+func unusedName(base, end string) string {
 	name := base + end
 	for n := 2; ; n++ {
 		_, err := os.Lstat(name)

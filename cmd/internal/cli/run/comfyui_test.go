@@ -31,7 +31,7 @@ func TestComfyDecodes(t *testing.T) {
 		{"nope.safetensors", "ae", "--vae nope.safetensors: that ComfyUI has no such file in models/vae; it has ae.safetensors, mine.safetensors"},
 	} {
 		flags := comfyFlags{address: comfy.URL, vae: c.given}
-		err := flags.decodes(t.Context(), picture.Model{Traits: arch.Traits{Companions: arch.Companions{VAE: c.usual}}})
+		err := flags.checkDecoder(t.Context(), picture.Model{Traits: arch.Traits{Companions: arch.Companions{VAE: c.usual}}})
 		if c.want == "" && err != nil || c.want != "" && (cmdutil.ExitCode(err) != cmdutil.ExitNotFound || !strings.Contains(err.Error(), c.want)) {
 			t.Errorf("%+v: %v", c, err)
 		}

@@ -106,7 +106,7 @@ func (f *planFlags) question(cmd *cobra.Command, spec *pb.DeploymentSpec, m plan
 	if f.cluster == "" && q.DefaultObjective && q.Usual.Guidance {
 		q.Objective.Kind = placement.ObjectivePair // as a deployment on the live cluster has it
 	}
-	if err := knownNodes(spec.GetExcludes(), nodes.Nodes); err != nil {
+	if err := checkExcludes(spec.GetExcludes(), nodes.Nodes); err != nil {
 		return q, cmdutil.UsageError(err)
 	}
 	defaultNumerics := spec.GetName() == "" && !cmd.Flags().Changed("numerics")
@@ -148,8 +148,8 @@ func (f *planFlags) tables(cmd *cobra.Command, spec *pb.DeploymentSpec, m planne
 	return t, nil
 }
 
-// knownNodes fails for an exclude that names no node.
-func knownNodes(refs []string, nodes []placement.Node) error {
+// checkExcludes fails for an exclude that names no node.
+func checkExcludes(refs []string, nodes []placement.Node) error {
 	var names []string
 	for _, n := range nodes {
 		names = append(names, string(n.ID), n.Label())

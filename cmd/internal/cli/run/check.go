@@ -25,11 +25,11 @@ import (
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 
-// errBits is the error of a plan that did not give the bits that its class
-// promises.
-var errBits = errors.New("the bits differ, which must never be")
+// errNotIdentical reports that a plan's output is not bit-identical although its
+// numerics class guarantees that.
+var errNotIdentical = errors.New("the bits differ, which must never be")
 
-// checkView is what checked steps came to.
+// checkView is the result of --check-every.
 type checkView struct {
 	Every int `json:"every"`
 	nodename.On
@@ -40,26 +40,25 @@ type checkView struct {
 	Steps     []checkedStepView `json:"steps"`
 }
 
-// checkedStepView is a step's: A in it is the deployment, B the one device.
+// checkedStepView is the result of one step. A is the deployment and B the reference.
 type checkedStepView struct {
 	Step int     `json:"step"`
 	Took float64 `json:"one_device_seconds"`
 	compare.Result
 }
 
-// oneDevice is the deployment of a model on one device, for checks.
-type oneDevice struct {
+// referenceDeployment is the deployment of a model on one device, for checks.
+type referenceDeployment struct {
 	spec *pb.DeploymentSpec
 	plan *pb.Plan
 	end  func() error
 }
 
-// alone deploys the model of a deployment once more, whole on one device and for
-// this request's size: of the same numerics class where one has room, on a node that has no part in the
-// deployment if there is one, and else the fastest. end removes it again. Where
-// no device has room the error says why not of each node.
-func alone(ctx context.Context, o *cmdutil.Client, d *pb.DeploymentStatus, r picture.Request, progress *output.Progress) (_ *oneDevice, err error) {
-	spec, plan, err := whereAlone(ctx, o, d, r)
+// deployReference deploys the model again on a single device, for this request's size.
+// It prefers a device of the same numerics class, then a node outside the deployment, then the
+// fastest. The caller must call end. If no device fits, the error has each node's reason.
+func deployReference(ctx context.Context, o *cmdutil.Client, d *pb.DeploymentStatus, r picture.Request, progress *output.Progress) (_ *referenceDeployment, err error) {
+	spec, plan, err := placeReference(ctx, o, d, r)
 	if err != nil {
 		return nil, err
 	}
@@ -85,11 +84,11 @@ func alone(ctx context.Context, o *cmdutil.Client, d *pb.DeploymentStatus, r pic
 	if err != nil {
 		return nil, errors.Join(fmt.Errorf("check: %w", err), end())
 	}
-	return &oneDevice{spec, ready.Plan, end}, nil
+	return &referenceDeployment{spec, ready.Plan, end}, nil
 }
 
-// whereAlone asks for a plan on each node and takes the best.
-func whereAlone(ctx context.Context, o *cmdutil.Client, d *pb.DeploymentStatus, r picture.Request) (*pb.DeploymentSpec, *pb.Plan, error) {
+// placeReference asks for a plan on each node and takes the best.
+func placeReference(ctx context.Context, o *cmdutil.Client, d *pb.DeploymentStatus, r picture.Request) (*pb.DeploymentSpec, *pb.Plan, error) {
 	nodes, err := cmdutil.Call(ctx, o, "", o.Control.ListNodes, &pb.ListNodesRequest{})
 	if err != nil {
 		return nil, nil, err
@@ -122,7 +121,7 @@ func whereAlone(ctx context.Context, o *cmdutil.Client, d *pb.DeploymentStatus, 
 		spec.Workload = &pb.Workload{Dims: size, InFlight: d.GetSpec().GetWorkload().GetInFlight()}
 		spec.Allocation, spec.Compat, spec.VirtualVramBytes, spec.Fit = "", "", 0, ""
 		spec.Pins = []*pb.Pin{{Node: n.GetRecord().GetId(), Blocks: blocks}}
-		p, why := planAlone(ctx, o, spec)
+		p, why := planSingleDevice(ctx, o, spec)
 		if ctx.Err() != nil {
 			return nil, nil, context.Cause(ctx)
 		}
@@ -153,9 +152,9 @@ func whereAlone(ctx context.Context, o *cmdutil.Client, d *pb.DeploymentStatus, 
 	return best.spec, best.plan, nil
 }
 
-// planAlone is the plan of a deployment that may use one device; the error says
+// planSingleDevice is the plan of a deployment that may use one device; the error says
 // why there is none.
-func planAlone(ctx context.Context, o *cmdutil.Client, spec *pb.DeploymentSpec) (*pb.Plan, error) {
+func planSingleDevice(ctx context.Context, o *cmdutil.Client, spec *pb.DeploymentSpec) (*pb.Plan, error) {
 	answer, err := cmdutil.Call(ctx, o, "", o.Control.Plan, &pb.PlanRequest{Spec: spec})
 	if err != nil {
 		return nil, err
@@ -178,7 +177,7 @@ func checkName(deployment string) string {
 	return fmt.Sprintf("check-%s-%s", deployment[:min(len(deployment), maxCheckName)], strings.ToLower(rand.Text()[:8]))
 }
 
-func newCheckView(every int, one *oneDevice, result *picture.Result) *checkView {
+func newCheckView(every int, one *referenceDeployment, result *picture.Result) *checkView {
 	where := one.plan.Stages[0]
 	v := &checkView{Every: every, On: nodename.Of(where.GetNodeName(), where.GetNode()), Device: where.GetDevice(), Class: where.GetNumericsClass(), EqualBits: true, Steps: []checkedStepView{}}
 	v.Promised = v.Class != "" && picture.SingleClass(result.Plan) == v.Class
@@ -237,21 +236,21 @@ func (v *checkView) line() string {
 	return fmt.Sprintf("check: %d of %d steps differ from %s alone, %s; at worst step %d: max error %s, relative L2 %s", differing, len(v.Steps), where, promise, worst.Step, cmdutil.FormatDeviation(worst.MaxError), cmdutil.FormatDeviation(worst.Relative))
 }
 
-// broken is the error of bits that differ where they must not. suspect is what to
-// say of the model's files, if there is anything.
-func (v *checkView) broken(deployment, suspect string) error {
+// mismatchError returns the error for results that must be identical and are not.
+// suspect describes doubtful model files, or is empty.
+func (v *checkView) mismatchError(deployment, suspect string) error {
 	if v == nil || v.EqualBits || !v.Promised {
 		return nil
 	}
 	if suspect != "" {
 		suspect = "suspect the file first: " + suspect + "; if the copies are alike, "
 	}
-	return fmt.Errorf("deployment %s: %w: all of it is of class %s, and so is %s/%s; %s`distorch verify` on golden cases finds the operation", deployment, errBits, v.Class, v.Node, v.Device, suspect)
+	return fmt.Errorf("deployment %s: %w: all of it is of class %s, and so is %s/%s; %s`distorch verify` on golden cases finds the operation", deployment, errNotIdentical, v.Class, v.Node, v.Device, suspect)
 }
 
-// suspect says which copies of a plan's model, and that of the node that checked
+// describeSuspectFiles says which copies of a plan's model, and that of the node that checked
 // it, are known to differ or were never compared; empty where all are alike.
-func suspect(ctx context.Context, o *cmdutil.Client, p *pb.Plan, checked string) string {
+func describeSuspectFiles(ctx context.Context, o *cmdutil.Client, p *pb.Plan, checked string) string {
 	answer, err := cmdutil.Call(ctx, o, "", o.Control.ListModels, &pb.ListModelsRequest{})
 	if err != nil {
 		return "" // the bits are the error

@@ -24,7 +24,7 @@ import (
 	"github.com/distorch/distorch/model/demo"
 )
 
-// comfyFlags have a ComfyUI encode the text and decode the picture.
+// comfyFlags configure the ComfyUI that encodes the prompt and decodes the result.
 type comfyFlags struct {
 	address  string
 	negative string
@@ -94,11 +94,11 @@ func (c *comfyFlags) encode(ctx context.Context, m picture.Model, prompt string,
 	}
 	files, err := at.Run(ctx, nodes, "conditioning")
 	if err != nil {
-		return "", fromComfy(err)
+		return "", comfyError(err)
 	}
 	content, err := at.Fetch(ctx, files[0])
 	if err != nil {
-		return "", fromComfy(err)
+		return "", comfyError(err)
 	}
 	f, err := os.CreateTemp("", "distorch-text-*.safetensors")
 	if err != nil {
@@ -130,7 +130,7 @@ func (c *comfyFlags) loader(ctx context.Context, at *comfyui.Client, m picture.M
 	}
 	there, err := at.Choices(ctx, class, input(0))
 	if err != nil {
-		return none, fromComfy(err)
+		return none, comfyError(err)
 	}
 	node := comfyui.Node{Class: class, Inputs: map[string]any{}}
 	if len(want) < 3 {
@@ -149,8 +149,8 @@ func (c *comfyFlags) loader(ctx context.Context, at *comfyui.Client, m picture.M
 	return node, nil
 }
 
-// decodes checks, before any step is made, that the ComfyUI has what decode needs.
-func (c *comfyFlags) decodes(ctx context.Context, m picture.Model) error {
+// checkDecoder checks, before any step is made, that the ComfyUI has what decode needs.
+func (c *comfyFlags) checkDecoder(ctx context.Context, m picture.Model) error {
 	if m.Demo {
 		return nil
 	}
@@ -166,7 +166,7 @@ func (c *comfyFlags) decodes(ctx context.Context, m picture.Model) error {
 func (c *comfyFlags) vaeFile(ctx context.Context, at *comfyui.Client, m picture.Model) (string, error) {
 	there, err := at.Choices(ctx, "VAELoader", "vae_name")
 	if err != nil {
-		return "", fromComfy(err)
+		return "", comfyError(err)
 	}
 	if c.vae != "" {
 		if !slices.Contains(there, c.vae) {
@@ -181,12 +181,12 @@ func (c *comfyFlags) vaeFile(ctx context.Context, at *comfyui.Client, m picture.
 	return file, nil
 }
 
-// decodable finds out before the first step whether the ComfyUI can decode the result.
-func (f *runFlags) decodable(ctx context.Context, r picture.Request) error {
+// checkDecodable finds out before the first step whether the ComfyUI can decode the result.
+func (f *runFlags) checkDecodable(ctx context.Context, r picture.Request) error {
 	if f.out == "" || f.comfy.address == "" {
 		return nil
 	}
-	return f.comfy.decodes(ctx, r.Model)
+	return f.comfy.checkDecoder(ctx, r.Model)
 }
 
 // decode has the ComfyUI make a picture or video of a file of a latent.
@@ -197,7 +197,7 @@ func (c *comfyFlags) decode(ctx context.Context, m picture.Model, latent []byte)
 	}
 	name, err := at.Put(ctx, fmt.Sprintf("distorch-%x.latent", sha256.Sum256(latent)), latent)
 	if err != nil {
-		return nil, fromComfy(err)
+		return nil, comfyError(err)
 	}
 	nodes := map[string]comfyui.Node{
 		nodeLatent:  {Class: "LoadLatent", Inputs: map[string]any{"latent": name}},
@@ -219,14 +219,14 @@ func (c *comfyFlags) decode(ctx context.Context, m picture.Model, latent []byte)
 	}
 	files, err := at.Run(ctx, nodes, "images")
 	if err != nil {
-		return nil, fromComfy(err)
+		return nil, comfyError(err)
 	}
 	content, err := at.Fetch(ctx, files[0])
-	return content, fromComfy(err)
+	return content, comfyError(err)
 }
 
-// fromComfy gives an error its exit code.
-func fromComfy(err error) error {
+// comfyError gives an error its exit code.
+func comfyError(err error) error {
 	if _, ok := errors.AsType[*comfyui.UnreachableError](err); ok {
 		return cmdutil.UnreachableError(err)
 	}
@@ -242,18 +242,18 @@ func asJPEG(content []byte) ([]byte, error) {
 	return encodeJPEG(img)
 }
 
-// decoded writes what the ComfyUI makes of the latent. Where it makes nothing, the latent
+// writeDecoded writes what the ComfyUI makes of the latent. Where it makes nothing, the latent
 // is kept.
-func (f *runFlags) decoded(ctx context.Context, r picture.Request, to *cmdutil.OutFile, latent []byte) error {
+func (f *runFlags) writeDecoded(ctx context.Context, r picture.Request, to *cmdutil.OutFile, latent []byte) error {
 	content, err := f.comfy.decode(ctx, r.Model, latent)
-	if err == nil && jpegs(to.Path) {
+	if err == nil && isJPEGName(to.Path) {
 		content, err = asJPEG(content)
 	}
 	if err == nil {
 		return to.Commit(content)
 	}
 	to.Abort()
-	name := free(strings.TrimSuffix(to.Path, filepath.Ext(to.Path)), ".latent")
+	name := unusedName(strings.TrimSuffix(to.Path, filepath.Ext(to.Path)), ".latent")
 	if written := os.WriteFile(name, latent, 0o666); written != nil {
 		return errors.Join(err, written)
 	}

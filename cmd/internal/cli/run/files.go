@@ -25,10 +25,10 @@ import (
 // runFiles are the files that a run will write. A nil one is not wanted.
 type runFiles struct{ picture, latent *cmdutil.OutFile }
 
-// headerRoom is more than what a PNG or a latent file has beside its values.
-const headerRoom = 64 << 10
+// headerBytes is more than what a PNG or a latent file has beside its values.
+const headerBytes = 64 << 10
 
-// reserve takes the files' room before any step is made.
+// reserve allocates disk space for the files before the first step.
 func (f *runFlags) reserve(ctx context.Context, r picture.Request) (files runFiles, err error) {
 	shape, elements := r.Shape(), int64(0)
 	for _, s := range r.Shapes() {
@@ -43,12 +43,12 @@ func (f *runFlags) reserve(ctx context.Context, r picture.Request) (files runFil
 		if f.comfy.address != "" {
 			dots = r.Width * r.Height * max(1, r.Frames/8)
 		}
-		if files.picture, err = cmdutil.ReserveFile(ctx, f.out, 4*dots+headerRoom, 0o666); err != nil {
+		if files.picture, err = cmdutil.ReserveFile(ctx, f.out, 4*dots+headerBytes, 0o666); err != nil {
 			return files, err
 		}
 	}
 	if f.saveLatent != "" {
-		if files.latent, err = cmdutil.ReserveFile(ctx, f.saveLatent, 8*int(elements)+headerRoom, 0o666); err != nil {
+		if files.latent, err = cmdutil.ReserveFile(ctx, f.saveLatent, 8*int(elements)+headerBytes, 0o666); err != nil {
 			files.abort()
 			return files, err
 		}
@@ -80,7 +80,7 @@ func (f *runFiles) commit(ctx context.Context, flags *runFlags, r picture.Reques
 		if err != nil {
 			return err
 		}
-		return flags.decoded(ctx, r, f.picture, raw)
+		return flags.writeDecoded(ctx, r, f.picture, raw)
 	}
 	raw, err := EncodeImage(result, f.picture.Path)
 	if err != nil {
@@ -89,7 +89,7 @@ func (f *runFiles) commit(ctx context.Context, flags *runFlags, r picture.Reques
 	return f.picture.Commit(raw)
 }
 
-func jpegs(name string) bool {
+func isJPEGName(name string) bool {
 	end := strings.ToLower(filepath.Ext(name))
 	return end == ".jpg" || end == ".jpeg"
 }
@@ -108,7 +108,7 @@ func EncodeImage(r *picture.Result, name string) ([]byte, error) {
 	}
 	var b bytes.Buffer
 	large := demo.Enlarge(img, demo.Zoom)
-	if jpegs(name) {
+	if isJPEGName(name) {
 		return encodeJPEG(large)
 	}
 	err = demo.EncodePNG(&b, large)
