@@ -31,6 +31,7 @@ func main() {
 		rotary(m, t)
 		softmax(m, t)
 	}
+	rowMax(m)
 	conversions(m)
 	blocks(m)
 	build.Generate()

@@ -90,8 +90,6 @@ func (m *machine) rms(x array, n reg.Register) vec {
 func norms(m *machine, t element) {
 	m.layerNorm("layerNorm", t, func(h vec, _ []vec) vec { return h })
 	m.layerNorm("layerNormAffine", t, func(h vec, v []vec) vec { m.mulAdd(h, v[0], v[1]); return h }, "w", "b")
-	m.layerNorm("layerNormModulate", t,
-		func(h vec, v []vec) vec { return m.modulate(t, m.round(t, h), v[0], v[1]) }, "w", "b")
 
 	m.rmsNorm("rmsNorm", "func(dst, x, w []%s, eps float32)", t, func(w vec) vec { return w })
 	m.rmsNorm("rmsNormPlus1", "func(dst, x, w []%s, eps float32)", t, func(w vec) vec { return m.add(w, m.f(1)) })
@@ -153,28 +151,12 @@ func rotary(m *machine, t element) {
 		m.store(dst, j, tail, m.add(m.mul(a, s), m.mul(b, c)))
 	})
 	m.end()
-
-	m.function("rmsNormRope", fmt.Sprintf("func(dst, x, w []%s, cos, sin []float32, eps float32)", t.goType()), t)
-	dst, x, n = m.param("dst", t), m.param("x", t), count("dst")
-	w := m.param("w", t)
-	cos, sin = m.param("cos", f32), m.param("sin", f32)
-	r := m.rms(x, n)
-	m.holdStore(t)
-	m.loop(n, func(i reg.Register, tail bool) {
-		v := m.mul(m.load(x, i, tail), r)
-		v = m.round(t, m.mul(v, m.load(w, i, tail)))
-		m.store(dst, i, tail, m.turn(v, m.table(cos, i, tail), m.table(sin, i, tail)))
-	})
-	m.end()
 }
 
-func softmax(m *machine, t element) {
-	m.function("rowSum", fmt.Sprintf("func(x []%s) float32", t.goType()), t)
-	result(m.sum(m.param("x", t), count("x"), func(acc, v vec, _ bool) { m.addTo(acc, v) }))
-	m.end()
-
-	m.function("rowMax", fmt.Sprintf("func(x []%s) float32", t.goType()), t)
-	x, n := m.param("x", t), count("x")
+// rowMax emits the maximum of a row of attention scores, which are always f32.
+func rowMax(m *machine) {
+	m.function("rowMax", "func(x []float32) float32", f32)
+	x, n := m.param("x", f32), count("x")
 	acc := m.copy(m.f(minusInf()))
 	m.loop(n, func(i reg.Register, tail bool) {
 		v := m.load(x, i, tail)
@@ -187,7 +169,9 @@ func softmax(m *machine, t element) {
 	})
 	result(m.fold(VMAXPS, acc))
 	m.end()
+}
 
+func softmax(m *machine, t element) {
 	m.function("expSub", fmt.Sprintf("func(dst []%s, x []float32, scale, ref float32) float32", t.goType()), t)
 	dst, x, n := m.param("dst", t), m.param("x", f32), count("dst")
 	scale, ref := m.scalar("scale"), m.scalar("ref")

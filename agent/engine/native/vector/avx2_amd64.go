@@ -44,9 +44,6 @@ func layerNormF32AVX2(dst []float32, x []float32, eps float32)
 func layerNormAffineF32AVX2(dst []float32, x []float32, w []float32, b []float32, eps float32)
 
 //go:noescape
-func layerNormModulateF32AVX2(dst []float32, x []float32, w []float32, b []float32, eps float32)
-
-//go:noescape
 func rmsNormF32AVX2(dst []float32, x []float32, w []float32, eps float32)
 
 //go:noescape
@@ -60,15 +57,6 @@ func ropeF32AVX2(dst []float32, x []float32, cos []float32, sin []float32)
 
 //go:noescape
 func ropeHalvesF32AVX2(dst []float32, x []float32, cos []float32, sin []float32)
-
-//go:noescape
-func rmsNormRopeF32AVX2(dst []float32, x []float32, w []float32, cos []float32, sin []float32, eps float32)
-
-//go:noescape
-func rowSumF32AVX2(x []float32) float32
-
-//go:noescape
-func rowMaxF32AVX2(x []float32) float32
 
 //go:noescape
 func expSubF32AVX2(dst []float32, x []float32, scale float32, ref float32) float32
@@ -119,9 +107,6 @@ func layerNormBF16AVX2(dst []uint16, x []uint16, eps float32)
 func layerNormAffineBF16AVX2(dst []uint16, x []uint16, w []uint16, b []uint16, eps float32)
 
 //go:noescape
-func layerNormModulateBF16AVX2(dst []uint16, x []uint16, w []uint16, b []uint16, eps float32)
-
-//go:noescape
 func rmsNormBF16AVX2(dst []uint16, x []uint16, w []uint16, eps float32)
 
 //go:noescape
@@ -137,15 +122,6 @@ func ropeBF16AVX2(dst []uint16, x []uint16, cos []float32, sin []float32)
 func ropeHalvesBF16AVX2(dst []uint16, x []uint16, cos []float32, sin []float32)
 
 //go:noescape
-func rmsNormRopeBF16AVX2(dst []uint16, x []uint16, w []uint16, cos []float32, sin []float32, eps float32)
-
-//go:noescape
-func rowSumBF16AVX2(x []uint16) float32
-
-//go:noescape
-func rowMaxBF16AVX2(x []uint16) float32
-
-//go:noescape
 func expSubBF16AVX2(dst []uint16, x []float32, scale float32, ref float32) float32
 
 //go:noescape
@@ -153,6 +129,9 @@ func rowScaleBF16AVX2(dst []uint16, x []float32, s float32)
 
 //go:noescape
 func scaleBF16AVX2(dst []uint16, x []uint16, s float32)
+
+//go:noescape
+func rowMaxF32AVX2(x []float32) float32
 
 //go:noescape
 func convertF32ToBF16AVX2(dst []uint16, src []float32)

@@ -2824,243 +2824,6 @@ done111:
 	VZEROUPPER
 	RET
 
-// func layerNormModulateF32AVX2(dst []float32, x []float32, w []float32, b []float32, eps float32)
-// Requires: AVX, AVX2, FMA3
-TEXT ·layerNormModulateF32AVX2(SB), NOSPLIT, $64-100
-	MOVQ   dst_base+0(FP), AX
-	MOVQ   x_base+24(FP), CX
-	MOVQ   dst_len+8(FP), DX
-	MOVQ   w_base+48(FP), BX
-	MOVQ   b_base+72(FP), SI
-	VXORPS Y0, Y0, Y0
-	VXORPS Y1, Y1, Y1
-	XORQ   DI, DI
-	MOVQ   DX, R8
-	SUBQ   $0x10, R8
-	JLT    tail120
-
-full119:
-	VMOVUPS (CX)(DI*4), Y2
-	VMOVUPS 32(CX)(DI*4), Y3
-	VADDPS  Y2, Y0, Y0
-	VADDPS  Y3, Y1, Y1
-	ADDQ    $0x10, DI
-	CMPQ    DI, R8
-	JLE     full119
-
-tail120:
-	MOVQ    DX, R8
-	SUBQ    DI, R8
-	JLE     done121
-	VXORPS  Y2, Y2, Y2
-	VMOVUPS Y2, (SP)
-	VMOVUPS Y2, 32(SP)
-	LEAQ    (CX)(DI*4), DI
-	XORQ    R9, R9
-
-copy122:
-	CMPQ R9, R8
-	JGE  copied123
-	MOVL (DI)(R9*4), R10
-	MOVL R10, (SP)(R9*4)
-	INCQ R9
-	JMP  copy122
-
-copied123:
-	VMOVUPS (SP), Y2
-	VMOVUPS 32(SP), Y3
-	VADDPS  Y2, Y0, Y0
-	VADDPS  Y3, Y1, Y1
-
-done121:
-	VADDPS       Y0, Y1, Y0
-	VEXTRACTF128 $0x01, Y0, X1
-	VADDPS       X0, X1, X0
-	VPERMILPS    $0x4e, X0, X1
-	VADDPS       X0, X1, X0
-	VPERMILPS    $0xb1, X0, X1
-	VADDPS       X0, X1, X0
-	VXORPS       X1, X1, X1
-	VCVTSI2SSQ   DX, X1, X1
-	VDIVSS       X1, X0, X0
-	VBROADCASTSS X0, Y0
-	VXORPS       Y1, Y1, Y1
-	VXORPS       Y2, Y2, Y2
-	XORQ         DI, DI
-	MOVQ         DX, R8
-	SUBQ         $0x10, R8
-	JLT          tail125
-
-full124:
-	VMOVUPS     (CX)(DI*4), Y3
-	VMOVUPS     32(CX)(DI*4), Y4
-	VSUBPS      Y0, Y3, Y3
-	VSUBPS      Y0, Y4, Y4
-	VFMADD231PS Y3, Y3, Y1
-	VFMADD231PS Y4, Y4, Y2
-	ADDQ        $0x10, DI
-	CMPQ        DI, R8
-	JLE         full124
-
-tail125:
-	MOVQ    DX, R8
-	SUBQ    DI, R8
-	JLE     done126
-	VXORPS  Y3, Y3, Y3
-	VMOVUPS Y3, (SP)
-	VMOVUPS Y3, 32(SP)
-	LEAQ    (CX)(DI*4), DI
-	XORQ    R9, R9
-
-copy127:
-	CMPQ R9, R8
-	JGE  copied128
-	MOVL (DI)(R9*4), R10
-	MOVL R10, (SP)(R9*4)
-	INCQ R9
-	JMP  copy127
-
-copied128:
-	VMOVUPS     (SP), Y3
-	VMOVUPS     32(SP), Y4
-	VSUBPS      Y0, Y3, Y3
-	VSUBPS      Y0, Y4, Y4
-	LEAQ        lanes<>+0(SB), DI
-	SHLQ        $0x02, R8
-	SUBQ        R8, DI
-	VANDPS      64(DI), Y3, Y3
-	VANDPS      96(DI), Y4, Y4
-	VFMADD231PS Y3, Y3, Y1
-	VFMADD231PS Y4, Y4, Y2
-
-done126:
-	VADDPS       Y1, Y2, Y1
-	VEXTRACTF128 $0x01, Y1, X2
-	VADDPS       X1, X2, X1
-	VPERMILPS    $0x4e, X1, X2
-	VADDPS       X1, X2, X1
-	VPERMILPS    $0xb1, X1, X2
-	VADDPS       X1, X2, X1
-	VXORPS       X2, X2, X2
-	VCVTSI2SSQ   DX, X2, X2
-	VDIVSS       X2, X1, X1
-	VADDSS       eps+96(FP), X1, X1
-	VSQRTSS      X1, X1, X1
-	VMOVSS       c_3f800000<>+0(SB), X2
-	VDIVSS       X1, X2, X1
-	VBROADCASTSS X1, Y1
-	XORQ         DI, DI
-	MOVQ         DX, R8
-	SUBQ         $0x10, R8
-	JLT          tail130
-
-full129:
-	VMOVUPS     (CX)(DI*4), Y2
-	VMOVUPS     32(CX)(DI*4), Y3
-	VSUBPS      Y0, Y2, Y2
-	VSUBPS      Y0, Y3, Y3
-	VMULPS      Y1, Y2, Y2
-	VMULPS      Y1, Y3, Y3
-	VMOVUPS     (BX)(DI*4), Y4
-	VMOVUPS     32(BX)(DI*4), Y5
-	VMOVUPS     (SI)(DI*4), Y6
-	VMOVUPS     32(SI)(DI*4), Y7
-	VADDPS      c_3f800000<>+0(SB), Y4, Y4
-	VADDPS      c_3f800000<>+0(SB), Y5, Y5
-	VFMADD213PS Y6, Y4, Y2
-	VFMADD213PS Y7, Y5, Y3
-	VCMPPS      $0x03, Y2, Y2, Y4
-	VBLENDVPS   Y4, c_7fc00000<>+0(SB), Y2, Y4
-	VCMPPS      $0x03, Y3, Y3, Y2
-	VBLENDVPS   Y2, c_7fc00000<>+0(SB), Y3, Y2
-	VMOVUPS     Y4, (AX)(DI*4)
-	VMOVUPS     Y2, 32(AX)(DI*4)
-	ADDQ        $0x10, DI
-	CMPQ        DI, R8
-	JLE         full129
-
-tail130:
-	SUBQ    DI, DX
-	JLE     done131
-	VXORPS  Y2, Y2, Y2
-	VMOVUPS Y2, (SP)
-	VMOVUPS Y2, 32(SP)
-	LEAQ    (CX)(DI*4), CX
-	XORQ    R8, R8
-
-copy132:
-	CMPQ R8, DX
-	JGE  copied133
-	MOVL (CX)(R8*4), R9
-	MOVL R9, (SP)(R8*4)
-	INCQ R8
-	JMP  copy132
-
-copied133:
-	VMOVUPS (SP), Y2
-	VMOVUPS 32(SP), Y3
-	VSUBPS  Y0, Y2, Y2
-	VSUBPS  Y0, Y3, Y0
-	VMULPS  Y1, Y2, Y2
-	VMULPS  Y1, Y0, Y0
-	VXORPS  Y1, Y1, Y1
-	VMOVUPS Y1, (SP)
-	VMOVUPS Y1, 32(SP)
-	LEAQ    (BX)(DI*4), CX
-	XORQ    BX, BX
-
-copy134:
-	CMPQ BX, DX
-	JGE  copied135
-	MOVL (CX)(BX*4), R8
-	MOVL R8, (SP)(BX*4)
-	INCQ BX
-	JMP  copy134
-
-copied135:
-	VMOVUPS (SP), Y1
-	VMOVUPS 32(SP), Y3
-	VXORPS  Y4, Y4, Y4
-	VMOVUPS Y4, (SP)
-	VMOVUPS Y4, 32(SP)
-	LEAQ    (SI)(DI*4), CX
-	XORQ    BX, BX
-
-copy136:
-	CMPQ BX, DX
-	JGE  copied137
-	MOVL (CX)(BX*4), SI
-	MOVL SI, (SP)(BX*4)
-	INCQ BX
-	JMP  copy136
-
-copied137:
-	VMOVUPS     (SP), Y4
-	VMOVUPS     32(SP), Y5
-	VADDPS      c_3f800000<>+0(SB), Y1, Y1
-	VADDPS      c_3f800000<>+0(SB), Y3, Y3
-	VFMADD213PS Y4, Y1, Y2
-	VFMADD213PS Y5, Y3, Y0
-	VCMPPS      $0x03, Y2, Y2, Y1
-	VBLENDVPS   Y1, c_7fc00000<>+0(SB), Y2, Y1
-	VCMPPS      $0x03, Y0, Y0, Y2
-	VBLENDVPS   Y2, c_7fc00000<>+0(SB), Y0, Y2
-	VMOVUPS     Y1, (SP)
-	VMOVUPS     Y2, 32(SP)
-	LEAQ        (AX)(DI*4), AX
-	XORQ        CX, CX
-
-copy138:
-	MOVL (SP)(CX*4), BX
-	MOVL BX, (AX)(CX*4)
-	INCQ CX
-	CMPQ CX, DX
-	JLT  copy138
-
-done131:
-	VZEROUPPER
-	RET
-
 // func rmsNormF32AVX2(dst []float32, x []float32, w []float32, eps float32)
 // Requires: AVX, AVX2, FMA3
 TEXT ·rmsNormF32AVX2(SB), NOSPLIT, $64-76
@@ -3073,42 +2836,42 @@ TEXT ·rmsNormF32AVX2(SB), NOSPLIT, $64-76
 	XORQ   SI, SI
 	MOVQ   DX, DI
 	SUBQ   $0x10, DI
-	JLT    tail140
+	JLT    tail120
 
-full139:
+full119:
 	VMOVUPS     (CX)(SI*4), Y2
 	VMOVUPS     32(CX)(SI*4), Y3
 	VFMADD231PS Y2, Y2, Y0
 	VFMADD231PS Y3, Y3, Y1
 	ADDQ        $0x10, SI
 	CMPQ        SI, DI
-	JLE         full139
+	JLE         full119
 
-tail140:
+tail120:
 	MOVQ    DX, DI
 	SUBQ    SI, DI
-	JLE     done141
+	JLE     done121
 	VXORPS  Y2, Y2, Y2
 	VMOVUPS Y2, (SP)
 	VMOVUPS Y2, 32(SP)
 	LEAQ    (CX)(SI*4), SI
 	XORQ    R8, R8
 
-copy142:
+copy122:
 	CMPQ R8, DI
-	JGE  copied143
+	JGE  copied123
 	MOVL (SI)(R8*4), R9
 	MOVL R9, (SP)(R8*4)
 	INCQ R8
-	JMP  copy142
+	JMP  copy122
 
-copied143:
+copied123:
 	VMOVUPS     (SP), Y2
 	VMOVUPS     32(SP), Y3
 	VFMADD231PS Y2, Y2, Y0
 	VFMADD231PS Y3, Y3, Y1
 
-done141:
+done121:
 	VADDPS       Y0, Y1, Y0
 	VEXTRACTF128 $0x01, Y0, X1
 	VADDPS       X0, X1, X0
@@ -3127,9 +2890,9 @@ done141:
 	XORQ         SI, SI
 	MOVQ         DX, DI
 	SUBQ         $0x10, DI
-	JLT          tail145
+	JLT          tail125
 
-full144:
+full124:
 	VMOVUPS   (CX)(SI*4), Y1
 	VMOVUPS   32(CX)(SI*4), Y2
 	VMULPS    Y0, Y1, Y1
@@ -3146,26 +2909,26 @@ full144:
 	VMOVUPS   Y1, 32(AX)(SI*4)
 	ADDQ      $0x10, SI
 	CMPQ      SI, DI
-	JLE       full144
+	JLE       full124
 
-tail145:
+tail125:
 	SUBQ    SI, DX
-	JLE     done146
+	JLE     done126
 	VXORPS  Y1, Y1, Y1
 	VMOVUPS Y1, (SP)
 	VMOVUPS Y1, 32(SP)
 	LEAQ    (CX)(SI*4), CX
 	XORQ    DI, DI
 
-copy147:
+copy127:
 	CMPQ DI, DX
-	JGE  copied148
+	JGE  copied128
 	MOVL (CX)(DI*4), R8
 	MOVL R8, (SP)(DI*4)
 	INCQ DI
-	JMP  copy147
+	JMP  copy127
 
-copied148:
+copied128:
 	VMOVUPS (SP), Y1
 	VMOVUPS 32(SP), Y2
 	VMULPS  Y0, Y1, Y1
@@ -3176,15 +2939,15 @@ copied148:
 	LEAQ    (BX)(SI*4), CX
 	XORQ    BX, BX
 
-copy149:
+copy129:
 	CMPQ BX, DX
-	JGE  copied150
+	JGE  copied130
 	MOVL (CX)(BX*4), DI
 	MOVL DI, (SP)(BX*4)
 	INCQ BX
-	JMP  copy149
+	JMP  copy129
 
-copied150:
+copied130:
 	VMOVUPS   (SP), Y2
 	VMOVUPS   32(SP), Y3
 	VMULPS    Y2, Y1, Y1
@@ -3198,14 +2961,14 @@ copied150:
 	LEAQ      (AX)(SI*4), AX
 	XORQ      CX, CX
 
-copy151:
+copy131:
 	MOVL (SP)(CX*4), BX
 	MOVL BX, (AX)(CX*4)
 	INCQ CX
 	CMPQ CX, DX
-	JLT  copy151
+	JLT  copy131
 
-done146:
+done126:
 	VZEROUPPER
 	RET
 
@@ -3221,42 +2984,42 @@ TEXT ·rmsNormPlus1F32AVX2(SB), NOSPLIT, $64-76
 	XORQ   SI, SI
 	MOVQ   DX, DI
 	SUBQ   $0x10, DI
-	JLT    tail153
+	JLT    tail133
 
-full152:
+full132:
 	VMOVUPS     (CX)(SI*4), Y2
 	VMOVUPS     32(CX)(SI*4), Y3
 	VFMADD231PS Y2, Y2, Y0
 	VFMADD231PS Y3, Y3, Y1
 	ADDQ        $0x10, SI
 	CMPQ        SI, DI
-	JLE         full152
+	JLE         full132
 
-tail153:
+tail133:
 	MOVQ    DX, DI
 	SUBQ    SI, DI
-	JLE     done154
+	JLE     done134
 	VXORPS  Y2, Y2, Y2
 	VMOVUPS Y2, (SP)
 	VMOVUPS Y2, 32(SP)
 	LEAQ    (CX)(SI*4), SI
 	XORQ    R8, R8
 
-copy155:
+copy135:
 	CMPQ R8, DI
-	JGE  copied156
+	JGE  copied136
 	MOVL (SI)(R8*4), R9
 	MOVL R9, (SP)(R8*4)
 	INCQ R8
-	JMP  copy155
+	JMP  copy135
 
-copied156:
+copied136:
 	VMOVUPS     (SP), Y2
 	VMOVUPS     32(SP), Y3
 	VFMADD231PS Y2, Y2, Y0
 	VFMADD231PS Y3, Y3, Y1
 
-done154:
+done134:
 	VADDPS       Y0, Y1, Y0
 	VEXTRACTF128 $0x01, Y0, X1
 	VADDPS       X0, X1, X0
@@ -3275,9 +3038,9 @@ done154:
 	XORQ         SI, SI
 	MOVQ         DX, DI
 	SUBQ         $0x10, DI
-	JLT          tail158
+	JLT          tail138
 
-full157:
+full137:
 	VMOVUPS   (CX)(SI*4), Y1
 	VMOVUPS   32(CX)(SI*4), Y2
 	VMULPS    Y0, Y1, Y1
@@ -3296,26 +3059,26 @@ full157:
 	VMOVUPS   Y1, 32(AX)(SI*4)
 	ADDQ      $0x10, SI
 	CMPQ      SI, DI
-	JLE       full157
+	JLE       full137
 
-tail158:
+tail138:
 	SUBQ    SI, DX
-	JLE     done159
+	JLE     done139
 	VXORPS  Y1, Y1, Y1
 	VMOVUPS Y1, (SP)
 	VMOVUPS Y1, 32(SP)
 	LEAQ    (CX)(SI*4), CX
 	XORQ    DI, DI
 
-copy160:
+copy140:
 	CMPQ DI, DX
-	JGE  copied161
+	JGE  copied141
 	MOVL (CX)(DI*4), R8
 	MOVL R8, (SP)(DI*4)
 	INCQ DI
-	JMP  copy160
+	JMP  copy140
 
-copied161:
+copied141:
 	VMOVUPS (SP), Y1
 	VMOVUPS 32(SP), Y2
 	VMULPS  Y0, Y1, Y1
@@ -3326,15 +3089,15 @@ copied161:
 	LEAQ    (BX)(SI*4), CX
 	XORQ    BX, BX
 
-copy162:
+copy142:
 	CMPQ BX, DX
-	JGE  copied163
+	JGE  copied143
 	MOVL (CX)(BX*4), DI
 	MOVL DI, (SP)(BX*4)
 	INCQ BX
-	JMP  copy162
+	JMP  copy142
 
-copied163:
+copied143:
 	VMOVUPS   (SP), Y2
 	VMOVUPS   32(SP), Y3
 	VADDPS    c_3f800000<>+0(SB), Y2, Y2
@@ -3350,14 +3113,14 @@ copied163:
 	LEAQ      (AX)(SI*4), AX
 	XORQ      CX, CX
 
-copy164:
+copy144:
 	MOVL (SP)(CX*4), BX
 	MOVL BX, (AX)(CX*4)
 	INCQ CX
 	CMPQ CX, DX
-	JLT  copy164
+	JLT  copy144
 
-done159:
+done139:
 	VZEROUPPER
 	RET
 
@@ -3372,42 +3135,42 @@ TEXT ·rmsNormPlainF32AVX2(SB), NOSPLIT, $64-52
 	XORQ   BX, BX
 	MOVQ   DX, SI
 	SUBQ   $0x10, SI
-	JLT    tail166
+	JLT    tail146
 
-full165:
+full145:
 	VMOVUPS     (CX)(BX*4), Y2
 	VMOVUPS     32(CX)(BX*4), Y3
 	VFMADD231PS Y2, Y2, Y0
 	VFMADD231PS Y3, Y3, Y1
 	ADDQ        $0x10, BX
 	CMPQ        BX, SI
-	JLE         full165
+	JLE         full145
 
-tail166:
+tail146:
 	MOVQ    DX, SI
 	SUBQ    BX, SI
-	JLE     done167
+	JLE     done147
 	VXORPS  Y2, Y2, Y2
 	VMOVUPS Y2, (SP)
 	VMOVUPS Y2, 32(SP)
 	LEAQ    (CX)(BX*4), BX
 	XORQ    DI, DI
 
-copy168:
+copy148:
 	CMPQ DI, SI
-	JGE  copied169
+	JGE  copied149
 	MOVL (BX)(DI*4), R8
 	MOVL R8, (SP)(DI*4)
 	INCQ DI
-	JMP  copy168
+	JMP  copy148
 
-copied169:
+copied149:
 	VMOVUPS     (SP), Y2
 	VMOVUPS     32(SP), Y3
 	VFMADD231PS Y2, Y2, Y0
 	VFMADD231PS Y3, Y3, Y1
 
-done167:
+done147:
 	VADDPS       Y0, Y1, Y0
 	VEXTRACTF128 $0x01, Y0, X1
 	VADDPS       X0, X1, X0
@@ -3426,9 +3189,9 @@ done167:
 	XORQ         BX, BX
 	MOVQ         DX, SI
 	SUBQ         $0x10, SI
-	JLT          tail171
+	JLT          tail151
 
-full170:
+full150:
 	VMOVUPS   (CX)(BX*4), Y1
 	VMOVUPS   32(CX)(BX*4), Y2
 	VMULPS    Y0, Y1, Y1
@@ -3441,26 +3204,26 @@ full170:
 	VMOVUPS   Y1, 32(AX)(BX*4)
 	ADDQ      $0x10, BX
 	CMPQ      BX, SI
-	JLE       full170
+	JLE       full150
 
-tail171:
+tail151:
 	SUBQ    BX, DX
-	JLE     done172
+	JLE     done152
 	VXORPS  Y1, Y1, Y1
 	VMOVUPS Y1, (SP)
 	VMOVUPS Y1, 32(SP)
 	LEAQ    (CX)(BX*4), CX
 	XORQ    SI, SI
 
-copy173:
+copy153:
 	CMPQ SI, DX
-	JGE  copied174
+	JGE  copied154
 	MOVL (CX)(SI*4), DI
 	MOVL DI, (SP)(SI*4)
 	INCQ SI
-	JMP  copy173
+	JMP  copy153
 
-copied174:
+copied154:
 	VMOVUPS   (SP), Y1
 	VMOVUPS   32(SP), Y2
 	VMULPS    Y0, Y1, Y1
@@ -3474,14 +3237,14 @@ copied174:
 	LEAQ      (AX)(BX*4), AX
 	XORQ      CX, CX
 
-copy175:
+copy155:
 	MOVL (SP)(CX*4), BX
 	MOVL BX, (AX)(CX*4)
 	INCQ CX
 	CMPQ CX, DX
-	JLT  copy175
+	JLT  copy155
 
-done172:
+done152:
 	VZEROUPPER
 	RET
 
@@ -3496,9 +3259,9 @@ TEXT ·ropeF32AVX2(SB), NOSPLIT, $64-96
 	XORQ DI, DI
 	MOVQ DX, R8
 	SUBQ $0x10, R8
-	JLT  tail177
+	JLT  tail157
 
-full176:
+full156:
 	VMOVUPS   (CX)(DI*4), Y0
 	VMOVUPS   32(CX)(DI*4), Y1
 	VPMOVZXDQ (BX)(DI*2), Y2
@@ -3527,26 +3290,26 @@ full176:
 	VMOVUPS   Y0, 32(AX)(DI*4)
 	ADDQ      $0x10, DI
 	CMPQ      DI, R8
-	JLE       full176
+	JLE       full156
 
-tail177:
+tail157:
 	SUBQ    DI, DX
-	JLE     done178
+	JLE     done158
 	VXORPS  Y0, Y0, Y0
 	VMOVUPS Y0, (SP)
 	VMOVUPS Y0, 32(SP)
 	LEAQ    (CX)(DI*4), CX
 	XORQ    R8, R8
 
-copy179:
+copy159:
 	CMPQ R8, DX
-	JGE  copied180
+	JGE  copied160
 	MOVL (CX)(R8*4), R9
 	MOVL R9, (SP)(R8*4)
 	INCQ R8
-	JMP  copy179
+	JMP  copy159
 
-copied180:
+copied160:
 	VMOVUPS (SP), Y0
 	VMOVUPS 32(SP), Y1
 	MOVQ    DX, CX
@@ -3557,15 +3320,15 @@ copied180:
 	LEAQ    (BX)(DI*2), BX
 	XORQ    R8, R8
 
-copy181:
+copy161:
 	CMPQ R8, CX
-	JGE  copied182
+	JGE  copied162
 	MOVL (BX)(R8*4), R9
 	MOVL R9, (SP)(R8*4)
 	INCQ R8
-	JMP  copy181
+	JMP  copy161
 
-copied182:
+copied162:
 	VPMOVZXDQ (SP), Y2
 	VMOVSLDUP Y2, Y2
 	VPMOVZXDQ 16(SP), Y3
@@ -3578,15 +3341,15 @@ copied182:
 	LEAQ      (SI)(DI*2), BX
 	XORQ      SI, SI
 
-copy183:
+copy163:
 	CMPQ SI, CX
-	JGE  copied184
+	JGE  copied164
 	MOVL (BX)(SI*4), R8
 	MOVL R8, (SP)(SI*4)
 	INCQ SI
-	JMP  copy183
+	JMP  copy163
 
-copied184:
+copied164:
 	VPMOVZXDQ (SP), Y4
 	VMOVSLDUP Y4, Y4
 	VPMOVZXDQ 16(SP), Y5
@@ -3610,14 +3373,14 @@ copied184:
 	LEAQ      (AX)(DI*4), AX
 	XORQ      CX, CX
 
-copy185:
+copy165:
 	MOVL (SP)(CX*4), BX
 	MOVL BX, (AX)(CX*4)
 	INCQ CX
 	CMPQ CX, DX
-	JLT  copy185
+	JLT  copy165
 
-done178:
+done158:
 	VZEROUPPER
 	RET
 
@@ -3650,9 +3413,9 @@ TEXT ·ropeHalvesF32AVX2(SB), NOSPLIT, $64-96
 	XORQ DI, DI
 	MOVQ DX, R8
 	SUBQ $0x10, R8
-	JLT  tail187
+	JLT  tail167
 
-full186:
+full166:
 	LEAQ      (DI)(DX*1), R9
 	VMOVUPS   (CX)(DI*4), Y0
 	VMOVUPS   32(CX)(DI*4), Y1
@@ -3688,12 +3451,12 @@ full186:
 	VMOVUPS   Y0, 32(AX)(R9*4)
 	ADDQ      $0x10, DI
 	CMPQ      DI, R8
-	JLE       full186
+	JLE       full166
 
-tail187:
+tail167:
 	MOVQ    DX, R8
 	SUBQ    DI, R8
-	JLE     done188
+	JLE     done168
 	LEAQ    (DI)(DX*1), DX
 	VXORPS  Y0, Y0, Y0
 	VMOVUPS Y0, (SP)
@@ -3701,15 +3464,15 @@ tail187:
 	LEAQ    (CX)(DI*4), R9
 	XORQ    R10, R10
 
-copy189:
+copy169:
 	CMPQ R10, R8
-	JGE  copied190
+	JGE  copied170
 	MOVL (R9)(R10*4), R11
 	MOVL R11, (SP)(R10*4)
 	INCQ R10
-	JMP  copy189
+	JMP  copy169
 
-copied190:
+copied170:
 	VMOVUPS (SP), Y0
 	VMOVUPS 32(SP), Y1
 	VXORPS  Y2, Y2, Y2
@@ -3718,15 +3481,15 @@ copied190:
 	LEAQ    (CX)(DX*4), CX
 	XORQ    R9, R9
 
-copy191:
+copy171:
 	CMPQ R9, R8
-	JGE  copied192
+	JGE  copied172
 	MOVL (CX)(R9*4), R10
 	MOVL R10, (SP)(R9*4)
 	INCQ R9
-	JMP  copy191
+	JMP  copy171
 
-copied192:
+copied172:
 	VMOVUPS (SP), Y2
 	VMOVUPS 32(SP), Y3
 	VXORPS  Y4, Y4, Y4
@@ -3735,15 +3498,15 @@ copied192:
 	LEAQ    (BX)(DI*4), CX
 	XORQ    BX, BX
 
-copy193:
+copy173:
 	CMPQ BX, R8
-	JGE  copied194
+	JGE  copied174
 	MOVL (CX)(BX*4), R9
 	MOVL R9, (SP)(BX*4)
 	INCQ BX
-	JMP  copy193
+	JMP  copy173
 
-copied194:
+copied174:
 	VMOVUPS (SP), Y4
 	VMOVUPS 32(SP), Y5
 	VXORPS  Y6, Y6, Y6
@@ -3752,15 +3515,15 @@ copied194:
 	LEAQ    (SI)(DI*4), CX
 	XORQ    BX, BX
 
-copy195:
+copy175:
 	CMPQ BX, R8
-	JGE  copied196
+	JGE  copied176
 	MOVL (CX)(BX*4), SI
 	MOVL SI, (SP)(BX*4)
 	INCQ BX
-	JMP  copy195
+	JMP  copy175
 
-copied196:
+copied176:
 	VMOVUPS   (SP), Y6
 	VMOVUPS   32(SP), Y7
 	VMULPS    Y4, Y0, Y8
@@ -3778,12 +3541,12 @@ copied196:
 	LEAQ      (AX)(DI*4), CX
 	XORQ      BX, BX
 
-copy197:
+copy177:
 	MOVL      (SP)(BX*4), SI
 	MOVL      SI, (CX)(BX*4)
 	INCQ      BX
 	CMPQ      BX, R8
-	JLT       copy197
+	JLT       copy177
 	VMULPS    Y6, Y0, Y0
 	VMULPS    Y7, Y1, Y1
 	VMULPS    Y4, Y2, Y2
@@ -3799,377 +3562,16 @@ copy197:
 	LEAQ      (AX)(DX*4), AX
 	XORQ      CX, CX
 
-copy198:
+copy178:
 	MOVL (SP)(CX*4), DX
 	MOVL DX, (AX)(CX*4)
 	INCQ CX
 	CMPQ CX, R8
-	JLT  copy198
+	JLT  copy178
 
-done188:
+done168:
 	VZEROUPPER
 	RET
-
-// func rmsNormRopeF32AVX2(dst []float32, x []float32, w []float32, cos []float32, sin []float32, eps float32)
-// Requires: AVX, AVX2, FMA3
-TEXT ·rmsNormRopeF32AVX2(SB), NOSPLIT, $64-124
-	MOVQ   dst_base+0(FP), AX
-	MOVQ   x_base+24(FP), CX
-	MOVQ   dst_len+8(FP), DX
-	MOVQ   w_base+48(FP), BX
-	MOVQ   cos_base+72(FP), SI
-	MOVQ   sin_base+96(FP), DI
-	VXORPS Y0, Y0, Y0
-	VXORPS Y1, Y1, Y1
-	XORQ   R8, R8
-	MOVQ   DX, R9
-	SUBQ   $0x10, R9
-	JLT    tail200
-
-full199:
-	VMOVUPS     (CX)(R8*4), Y2
-	VMOVUPS     32(CX)(R8*4), Y3
-	VFMADD231PS Y2, Y2, Y0
-	VFMADD231PS Y3, Y3, Y1
-	ADDQ        $0x10, R8
-	CMPQ        R8, R9
-	JLE         full199
-
-tail200:
-	MOVQ    DX, R9
-	SUBQ    R8, R9
-	JLE     done201
-	VXORPS  Y2, Y2, Y2
-	VMOVUPS Y2, (SP)
-	VMOVUPS Y2, 32(SP)
-	LEAQ    (CX)(R8*4), R8
-	XORQ    R10, R10
-
-copy202:
-	CMPQ R10, R9
-	JGE  copied203
-	MOVL (R8)(R10*4), R11
-	MOVL R11, (SP)(R10*4)
-	INCQ R10
-	JMP  copy202
-
-copied203:
-	VMOVUPS     (SP), Y2
-	VMOVUPS     32(SP), Y3
-	VFMADD231PS Y2, Y2, Y0
-	VFMADD231PS Y3, Y3, Y1
-
-done201:
-	VADDPS       Y0, Y1, Y0
-	VEXTRACTF128 $0x01, Y0, X1
-	VADDPS       X0, X1, X0
-	VPERMILPS    $0x4e, X0, X1
-	VADDPS       X0, X1, X0
-	VPERMILPS    $0xb1, X0, X1
-	VADDPS       X0, X1, X0
-	VXORPS       X1, X1, X1
-	VCVTSI2SSQ   DX, X1, X1
-	VDIVSS       X1, X0, X0
-	VADDSS       eps+120(FP), X0, X0
-	VSQRTSS      X0, X0, X0
-	VMOVSS       c_3f800000<>+0(SB), X1
-	VDIVSS       X0, X1, X0
-	VBROADCASTSS X0, Y0
-	XORQ         R8, R8
-	MOVQ         DX, R9
-	SUBQ         $0x10, R9
-	JLT          tail205
-
-full204:
-	VMOVUPS   (CX)(R8*4), Y1
-	VMOVUPS   32(CX)(R8*4), Y2
-	VMULPS    Y0, Y1, Y1
-	VMULPS    Y0, Y2, Y2
-	VMOVUPS   (BX)(R8*4), Y3
-	VMOVUPS   32(BX)(R8*4), Y4
-	VMULPS    Y3, Y1, Y1
-	VMULPS    Y4, Y2, Y2
-	VPMOVZXDQ (SI)(R8*2), Y3
-	VMOVSLDUP Y3, Y3
-	VPMOVZXDQ 16(SI)(R8*2), Y4
-	VMOVSLDUP Y4, Y4
-	VPMOVZXDQ (DI)(R8*2), Y5
-	VMOVSLDUP Y5, Y5
-	VPMOVZXDQ 16(DI)(R8*2), Y6
-	VMOVSLDUP Y6, Y6
-	VPERMILPS $0xb1, Y1, Y7
-	VPERMILPS $0xb1, Y2, Y8
-	VMULPS    Y3, Y1, Y1
-	VMULPS    Y4, Y2, Y2
-	VMULPS    Y5, Y7, Y3
-	VMULPS    Y6, Y8, Y4
-	VXORPS    c_80000000_00000000<>+0(SB), Y3, Y3
-	VXORPS    c_80000000_00000000<>+0(SB), Y4, Y4
-	VADDPS    Y3, Y1, Y1
-	VADDPS    Y4, Y2, Y2
-	VCMPPS    $0x03, Y1, Y1, Y3
-	VBLENDVPS Y3, c_7fc00000<>+0(SB), Y1, Y3
-	VCMPPS    $0x03, Y2, Y2, Y1
-	VBLENDVPS Y1, c_7fc00000<>+0(SB), Y2, Y1
-	VMOVUPS   Y3, (AX)(R8*4)
-	VMOVUPS   Y1, 32(AX)(R8*4)
-	ADDQ      $0x10, R8
-	CMPQ      R8, R9
-	JLE       full204
-
-tail205:
-	SUBQ    R8, DX
-	JLE     done206
-	VXORPS  Y1, Y1, Y1
-	VMOVUPS Y1, (SP)
-	VMOVUPS Y1, 32(SP)
-	LEAQ    (CX)(R8*4), CX
-	XORQ    R9, R9
-
-copy207:
-	CMPQ R9, DX
-	JGE  copied208
-	MOVL (CX)(R9*4), R10
-	MOVL R10, (SP)(R9*4)
-	INCQ R9
-	JMP  copy207
-
-copied208:
-	VMOVUPS (SP), Y1
-	VMOVUPS 32(SP), Y2
-	VMULPS  Y0, Y1, Y1
-	VMULPS  Y0, Y2, Y0
-	VXORPS  Y2, Y2, Y2
-	VMOVUPS Y2, (SP)
-	VMOVUPS Y2, 32(SP)
-	LEAQ    (BX)(R8*4), CX
-	XORQ    BX, BX
-
-copy209:
-	CMPQ BX, DX
-	JGE  copied210
-	MOVL (CX)(BX*4), R9
-	MOVL R9, (SP)(BX*4)
-	INCQ BX
-	JMP  copy209
-
-copied210:
-	VMOVUPS (SP), Y2
-	VMOVUPS 32(SP), Y3
-	VMULPS  Y2, Y1, Y1
-	VMULPS  Y3, Y0, Y0
-	MOVQ    DX, CX
-	SHRQ    $0x01, CX
-	VXORPS  Y2, Y2, Y2
-	VMOVUPS Y2, (SP)
-	VMOVUPS Y2, 32(SP)
-	LEAQ    (SI)(R8*2), BX
-	XORQ    SI, SI
-
-copy211:
-	CMPQ SI, CX
-	JGE  copied212
-	MOVL (BX)(SI*4), R9
-	MOVL R9, (SP)(SI*4)
-	INCQ SI
-	JMP  copy211
-
-copied212:
-	VPMOVZXDQ (SP), Y2
-	VMOVSLDUP Y2, Y2
-	VPMOVZXDQ 16(SP), Y3
-	VMOVSLDUP Y3, Y3
-	MOVQ      DX, CX
-	SHRQ      $0x01, CX
-	VXORPS    Y4, Y4, Y4
-	VMOVUPS   Y4, (SP)
-	VMOVUPS   Y4, 32(SP)
-	LEAQ      (DI)(R8*2), BX
-	XORQ      SI, SI
-
-copy213:
-	CMPQ SI, CX
-	JGE  copied214
-	MOVL (BX)(SI*4), DI
-	MOVL DI, (SP)(SI*4)
-	INCQ SI
-	JMP  copy213
-
-copied214:
-	VPMOVZXDQ (SP), Y4
-	VMOVSLDUP Y4, Y4
-	VPMOVZXDQ 16(SP), Y5
-	VMOVSLDUP Y5, Y5
-	VPERMILPS $0xb1, Y1, Y6
-	VPERMILPS $0xb1, Y0, Y7
-	VMULPS    Y2, Y1, Y1
-	VMULPS    Y3, Y0, Y0
-	VMULPS    Y4, Y6, Y2
-	VMULPS    Y5, Y7, Y3
-	VXORPS    c_80000000_00000000<>+0(SB), Y2, Y2
-	VXORPS    c_80000000_00000000<>+0(SB), Y3, Y3
-	VADDPS    Y2, Y1, Y1
-	VADDPS    Y3, Y0, Y0
-	VCMPPS    $0x03, Y1, Y1, Y2
-	VBLENDVPS Y2, c_7fc00000<>+0(SB), Y1, Y2
-	VCMPPS    $0x03, Y0, Y0, Y1
-	VBLENDVPS Y1, c_7fc00000<>+0(SB), Y0, Y1
-	VMOVUPS   Y2, (SP)
-	VMOVUPS   Y1, 32(SP)
-	LEAQ      (AX)(R8*4), AX
-	XORQ      CX, CX
-
-copy215:
-	MOVL (SP)(CX*4), BX
-	MOVL BX, (AX)(CX*4)
-	INCQ CX
-	CMPQ CX, DX
-	JLT  copy215
-
-done206:
-	VZEROUPPER
-	RET
-
-// func rowSumF32AVX2(x []float32) float32
-// Requires: AVX
-TEXT ·rowSumF32AVX2(SB), NOSPLIT, $64-28
-	MOVQ   x_base+0(FP), AX
-	MOVQ   x_len+8(FP), CX
-	VXORPS Y0, Y0, Y0
-	VXORPS Y1, Y1, Y1
-	XORQ   DX, DX
-	MOVQ   CX, BX
-	SUBQ   $0x10, BX
-	JLT    tail217
-
-full216:
-	VMOVUPS (AX)(DX*4), Y2
-	VMOVUPS 32(AX)(DX*4), Y3
-	VADDPS  Y2, Y0, Y0
-	VADDPS  Y3, Y1, Y1
-	ADDQ    $0x10, DX
-	CMPQ    DX, BX
-	JLE     full216
-
-tail217:
-	SUBQ    DX, CX
-	JLE     done218
-	VXORPS  Y2, Y2, Y2
-	VMOVUPS Y2, (SP)
-	VMOVUPS Y2, 32(SP)
-	LEAQ    (AX)(DX*4), AX
-	XORQ    DX, DX
-
-copy219:
-	CMPQ DX, CX
-	JGE  copied220
-	MOVL (AX)(DX*4), BX
-	MOVL BX, (SP)(DX*4)
-	INCQ DX
-	JMP  copy219
-
-copied220:
-	VMOVUPS (SP), Y2
-	VMOVUPS 32(SP), Y3
-	VADDPS  Y2, Y0, Y0
-	VADDPS  Y3, Y1, Y1
-
-done218:
-	VADDPS       Y0, Y1, Y0
-	VEXTRACTF128 $0x01, Y0, X1
-	VADDPS       X0, X1, X0
-	VPERMILPS    $0x4e, X0, X1
-	VADDPS       X0, X1, X0
-	VPERMILPS    $0xb1, X0, X1
-	VADDPS       X0, X1, X0
-	VMOVSS       X0, ret+24(FP)
-	VZEROUPPER
-	RET
-
-// func rowMaxF32AVX2(x []float32) float32
-// Requires: AVX
-TEXT ·rowMaxF32AVX2(SB), NOSPLIT, $64-28
-	MOVQ    x_base+0(FP), AX
-	MOVQ    x_len+8(FP), CX
-	VMOVUPS c_ff800000<>+0(SB), Y0
-	VMOVUPS c_ff800000<>+0(SB), Y1
-	XORQ    DX, DX
-	MOVQ    CX, BX
-	SUBQ    $0x10, BX
-	JLT     tail222
-
-full221:
-	VMOVUPS (AX)(DX*4), Y2
-	VMOVUPS 32(AX)(DX*4), Y3
-	VMAXPS  Y0, Y2, Y0
-	VMAXPS  Y1, Y3, Y1
-	ADDQ    $0x10, DX
-	CMPQ    DX, BX
-	JLE     full221
-
-tail222:
-	SUBQ    DX, CX
-	JLE     done223
-	VXORPS  Y2, Y2, Y2
-	VMOVUPS Y2, (SP)
-	VMOVUPS Y2, 32(SP)
-	LEAQ    (AX)(DX*4), AX
-	XORQ    DX, DX
-
-copy224:
-	CMPQ DX, CX
-	JGE  copied225
-	MOVL (AX)(DX*4), BX
-	MOVL BX, (SP)(DX*4)
-	INCQ DX
-	JMP  copy224
-
-copied225:
-	VMOVUPS   (SP), Y2
-	VMOVUPS   32(SP), Y3
-	LEAQ      lanes<>+0(SB), AX
-	SHLQ      $0x02, CX
-	SUBQ      CX, AX
-	VMOVUPS   64(AX), Y4
-	VMOVUPS   c_ff800000<>+0(SB), Y5
-	VMOVUPS   c_ff800000<>+0(SB), Y6
-	VBLENDVPS Y4, Y2, Y5, Y4
-	VMOVUPS   96(AX), Y2
-	VMOVUPS   c_ff800000<>+0(SB), Y5
-	VMOVUPS   c_ff800000<>+0(SB), Y5
-	VBLENDVPS Y2, Y3, Y5, Y2
-	VMAXPS    Y0, Y4, Y0
-	VMAXPS    Y1, Y2, Y1
-
-done223:
-	VMAXPS       Y0, Y1, Y0
-	VEXTRACTF128 $0x01, Y0, X1
-	VMAXPS       X0, X1, X0
-	VPERMILPS    $0x4e, X0, X1
-	VMAXPS       X0, X1, X0
-	VPERMILPS    $0xb1, X0, X1
-	VMAXPS       X0, X1, X0
-	VMOVSS       X0, ret+24(FP)
-	VZEROUPPER
-	RET
-
-DATA c_ff800000<>+0(SB)/4, $0xff800000
-DATA c_ff800000<>+4(SB)/4, $0xff800000
-DATA c_ff800000<>+8(SB)/4, $0xff800000
-DATA c_ff800000<>+12(SB)/4, $0xff800000
-DATA c_ff800000<>+16(SB)/4, $0xff800000
-DATA c_ff800000<>+20(SB)/4, $0xff800000
-DATA c_ff800000<>+24(SB)/4, $0xff800000
-DATA c_ff800000<>+28(SB)/4, $0xff800000
-DATA c_ff800000<>+32(SB)/4, $0xff800000
-DATA c_ff800000<>+36(SB)/4, $0xff800000
-DATA c_ff800000<>+40(SB)/4, $0xff800000
-DATA c_ff800000<>+44(SB)/4, $0xff800000
-DATA c_ff800000<>+48(SB)/4, $0xff800000
-DATA c_ff800000<>+52(SB)/4, $0xff800000
-DATA c_ff800000<>+56(SB)/4, $0xff800000
-DATA c_ff800000<>+60(SB)/4, $0xff800000
-GLOBL c_ff800000<>(SB), RODATA|NOPTR, $64
 
 // func expSubF32AVX2(dst []float32, x []float32, scale float32, ref float32) float32
 // Requires: AVX, AVX2, FMA3
@@ -4184,9 +3586,9 @@ TEXT ·expSubF32AVX2(SB), NOSPLIT, $64-60
 	XORQ         BX, BX
 	MOVQ         DX, SI
 	SUBQ         $0x10, SI
-	JLT          tail227
+	JLT          tail180
 
-full226:
+full179:
 	VMOVUPS      (CX)(BX*4), Y4
 	VMOVUPS      32(CX)(BX*4), Y5
 	VFMSUB213PS  Y1, Y0, Y4
@@ -4245,26 +3647,26 @@ full226:
 	VMOVUPS      Y4, 32(AX)(BX*4)
 	ADDQ         $0x10, BX
 	CMPQ         BX, SI
-	JLE          full226
+	JLE          full179
 
-tail227:
+tail180:
 	SUBQ    BX, DX
-	JLE     done228
+	JLE     done181
 	VXORPS  Y4, Y4, Y4
 	VMOVUPS Y4, (SP)
 	VMOVUPS Y4, 32(SP)
 	LEAQ    (CX)(BX*4), CX
 	XORQ    SI, SI
 
-copy229:
+copy182:
 	CMPQ SI, DX
-	JGE  copied230
+	JGE  copied183
 	MOVL (CX)(SI*4), DI
 	MOVL DI, (SP)(SI*4)
 	INCQ SI
-	JMP  copy229
+	JMP  copy182
 
-copied230:
+copied183:
 	VMOVUPS      (SP), Y4
 	VMOVUPS      32(SP), Y5
 	VFMSUB213PS  Y1, Y0, Y4
@@ -4330,14 +3732,14 @@ copied230:
 	LEAQ         (AX)(BX*4), AX
 	XORQ         CX, CX
 
-copy231:
+copy184:
 	MOVL (SP)(CX*4), BX
 	MOVL BX, (AX)(CX*4)
 	INCQ CX
 	CMPQ CX, DX
-	JLT  copy231
+	JLT  copy184
 
-done228:
+done181:
 	VADDPS       Y2, Y3, Y0
 	VEXTRACTF128 $0x01, Y0, X1
 	VADDPS       X0, X1, X0
@@ -4395,9 +3797,9 @@ TEXT ·rowScaleF32AVX2(SB), NOSPLIT, $64-52
 	XORQ         BX, BX
 	MOVQ         DX, SI
 	SUBQ         $0x10, SI
-	JLT          tail233
+	JLT          tail186
 
-full232:
+full185:
 	VMOVUPS   (CX)(BX*4), Y1
 	VMOVUPS   32(CX)(BX*4), Y2
 	VMULPS    Y0, Y1, Y1
@@ -4410,26 +3812,26 @@ full232:
 	VMOVUPS   Y1, 32(AX)(BX*4)
 	ADDQ      $0x10, BX
 	CMPQ      BX, SI
-	JLE       full232
+	JLE       full185
 
-tail233:
+tail186:
 	SUBQ    BX, DX
-	JLE     done234
+	JLE     done187
 	VXORPS  Y1, Y1, Y1
 	VMOVUPS Y1, (SP)
 	VMOVUPS Y1, 32(SP)
 	LEAQ    (CX)(BX*4), CX
 	XORQ    SI, SI
 
-copy235:
+copy188:
 	CMPQ SI, DX
-	JGE  copied236
+	JGE  copied189
 	MOVL (CX)(SI*4), DI
 	MOVL DI, (SP)(SI*4)
 	INCQ SI
-	JMP  copy235
+	JMP  copy188
 
-copied236:
+copied189:
 	VMOVUPS   (SP), Y1
 	VMOVUPS   32(SP), Y2
 	VMULPS    Y0, Y1, Y1
@@ -4443,14 +3845,14 @@ copied236:
 	LEAQ      (AX)(BX*4), AX
 	XORQ      CX, CX
 
-copy237:
+copy190:
 	MOVL (SP)(CX*4), BX
 	MOVL BX, (AX)(CX*4)
 	INCQ CX
 	CMPQ CX, DX
-	JLT  copy237
+	JLT  copy190
 
-done234:
+done187:
 	VZEROUPPER
 	RET
 
@@ -4464,9 +3866,9 @@ TEXT ·scaleF32AVX2(SB), NOSPLIT, $64-52
 	XORQ         BX, BX
 	MOVQ         DX, SI
 	SUBQ         $0x10, SI
-	JLT          tail239
+	JLT          tail192
 
-full238:
+full191:
 	VMOVUPS   (CX)(BX*4), Y1
 	VMOVUPS   32(CX)(BX*4), Y2
 	VMULPS    Y0, Y1, Y1
@@ -4479,26 +3881,26 @@ full238:
 	VMOVUPS   Y1, 32(AX)(BX*4)
 	ADDQ      $0x10, BX
 	CMPQ      BX, SI
-	JLE       full238
+	JLE       full191
 
-tail239:
+tail192:
 	SUBQ    BX, DX
-	JLE     done240
+	JLE     done193
 	VXORPS  Y1, Y1, Y1
 	VMOVUPS Y1, (SP)
 	VMOVUPS Y1, 32(SP)
 	LEAQ    (CX)(BX*4), CX
 	XORQ    SI, SI
 
-copy241:
+copy194:
 	CMPQ SI, DX
-	JGE  copied242
+	JGE  copied195
 	MOVL (CX)(SI*4), DI
 	MOVL DI, (SP)(SI*4)
 	INCQ SI
-	JMP  copy241
+	JMP  copy194
 
-copied242:
+copied195:
 	VMOVUPS   (SP), Y1
 	VMOVUPS   32(SP), Y2
 	VMULPS    Y0, Y1, Y1
@@ -4512,14 +3914,14 @@ copied242:
 	LEAQ      (AX)(BX*4), AX
 	XORQ      CX, CX
 
-copy243:
+copy196:
 	MOVL (SP)(CX*4), BX
 	MOVL BX, (AX)(CX*4)
 	INCQ CX
 	CMPQ CX, DX
-	JLT  copy243
+	JLT  copy196
 
-done240:
+done193:
 	VZEROUPPER
 	RET
 
@@ -4533,9 +3935,9 @@ TEXT ·addBF16AVX2(SB), NOSPLIT, $64-72
 	XORQ SI, SI
 	MOVQ CX, DI
 	SUBQ $0x10, DI
-	JLT  tail245
+	JLT  tail198
 
-full244:
+full197:
 	VPMOVZXWD (DX)(SI*2), Y0
 	VPMOVZXWD 16(DX)(SI*2), Y1
 	VPSLLD    $0x10, Y0, Y0
@@ -4565,26 +3967,26 @@ full244:
 	VMOVDQU   Y0, (AX)(SI*2)
 	ADDQ      $0x10, SI
 	CMPQ      SI, DI
-	JLE       full244
+	JLE       full197
 
-tail245:
+tail198:
 	SUBQ    SI, CX
-	JLE     done246
+	JLE     done199
 	VXORPS  Y0, Y0, Y0
 	VMOVUPS Y0, (SP)
 	VMOVUPS Y0, 32(SP)
 	LEAQ    (DX)(SI*2), DX
 	XORQ    DI, DI
 
-copy247:
+copy200:
 	CMPQ DI, CX
-	JGE  copied248
+	JGE  copied201
 	MOVW (DX)(DI*2), R8
 	MOVW R8, (SP)(DI*2)
 	INCQ DI
-	JMP  copy247
+	JMP  copy200
 
-copied248:
+copied201:
 	VPMOVZXWD (SP), Y0
 	VPMOVZXWD 16(SP), Y1
 	VPSLLD    $0x10, Y0, Y0
@@ -4595,15 +3997,15 @@ copied248:
 	LEAQ      (BX)(SI*2), DX
 	XORQ      BX, BX
 
-copy249:
+copy202:
 	CMPQ BX, CX
-	JGE  copied250
+	JGE  copied203
 	MOVW (DX)(BX*2), DI
 	MOVW DI, (SP)(BX*2)
 	INCQ BX
-	JMP  copy249
+	JMP  copy202
 
-copied250:
+copied203:
 	VPMOVZXWD (SP), Y2
 	VPMOVZXWD 16(SP), Y3
 	VPSLLD    $0x10, Y2, Y2
@@ -4630,14 +4032,14 @@ copied250:
 	LEAQ      (AX)(SI*2), AX
 	XORQ      DX, DX
 
-copy251:
+copy204:
 	MOVW (SP)(DX*2), BX
 	MOVW BX, (AX)(DX*2)
 	INCQ DX
 	CMPQ DX, CX
-	JLT  copy251
+	JLT  copy204
 
-done246:
+done199:
 	VZEROUPPER
 	RET
 
@@ -4705,9 +4107,9 @@ TEXT ·mulBF16AVX2(SB), NOSPLIT, $64-72
 	XORQ SI, SI
 	MOVQ CX, DI
 	SUBQ $0x10, DI
-	JLT  tail253
+	JLT  tail206
 
-full252:
+full205:
 	VPMOVZXWD (DX)(SI*2), Y0
 	VPMOVZXWD 16(DX)(SI*2), Y1
 	VPSLLD    $0x10, Y0, Y0
@@ -4737,26 +4139,26 @@ full252:
 	VMOVDQU   Y0, (AX)(SI*2)
 	ADDQ      $0x10, SI
 	CMPQ      SI, DI
-	JLE       full252
+	JLE       full205
 
-tail253:
+tail206:
 	SUBQ    SI, CX
-	JLE     done254
+	JLE     done207
 	VXORPS  Y0, Y0, Y0
 	VMOVUPS Y0, (SP)
 	VMOVUPS Y0, 32(SP)
 	LEAQ    (DX)(SI*2), DX
 	XORQ    DI, DI
 
-copy255:
+copy208:
 	CMPQ DI, CX
-	JGE  copied256
+	JGE  copied209
 	MOVW (DX)(DI*2), R8
 	MOVW R8, (SP)(DI*2)
 	INCQ DI
-	JMP  copy255
+	JMP  copy208
 
-copied256:
+copied209:
 	VPMOVZXWD (SP), Y0
 	VPMOVZXWD 16(SP), Y1
 	VPSLLD    $0x10, Y0, Y0
@@ -4767,15 +4169,15 @@ copied256:
 	LEAQ      (BX)(SI*2), DX
 	XORQ      BX, BX
 
-copy257:
+copy210:
 	CMPQ BX, CX
-	JGE  copied258
+	JGE  copied211
 	MOVW (DX)(BX*2), DI
 	MOVW DI, (SP)(BX*2)
 	INCQ BX
-	JMP  copy257
+	JMP  copy210
 
-copied258:
+copied211:
 	VPMOVZXWD (SP), Y2
 	VPMOVZXWD 16(SP), Y3
 	VPSLLD    $0x10, Y2, Y2
@@ -4802,14 +4204,14 @@ copied258:
 	LEAQ      (AX)(SI*2), AX
 	XORQ      DX, DX
 
-copy259:
+copy212:
 	MOVW (SP)(DX*2), BX
 	MOVW BX, (AX)(DX*2)
 	INCQ DX
 	CMPQ DX, CX
-	JLT  copy259
+	JLT  copy212
 
-done254:
+done207:
 	VZEROUPPER
 	RET
 
@@ -4822,9 +4224,9 @@ TEXT ·siluBF16AVX2(SB), NOSPLIT, $64-48
 	XORQ BX, BX
 	MOVQ CX, SI
 	SUBQ $0x10, SI
-	JLT  tail261
+	JLT  tail214
 
-full260:
+full213:
 	VPMOVZXWD    (DX)(BX*2), Y0
 	VPMOVZXWD    16(DX)(BX*2), Y1
 	VPSLLD       $0x10, Y0, Y0
@@ -4910,26 +4312,26 @@ full260:
 	VMOVDQU      Y0, (AX)(BX*2)
 	ADDQ         $0x10, BX
 	CMPQ         BX, SI
-	JLE          full260
+	JLE          full213
 
-tail261:
+tail214:
 	SUBQ    BX, CX
-	JLE     done262
+	JLE     done215
 	VXORPS  Y0, Y0, Y0
 	VMOVUPS Y0, (SP)
 	VMOVUPS Y0, 32(SP)
 	LEAQ    (DX)(BX*2), DX
 	XORQ    SI, SI
 
-copy263:
+copy216:
 	CMPQ SI, CX
-	JGE  copied264
+	JGE  copied217
 	MOVW (DX)(SI*2), DI
 	MOVW DI, (SP)(SI*2)
 	INCQ SI
-	JMP  copy263
+	JMP  copy216
 
-copied264:
+copied217:
 	VPMOVZXWD    (SP), Y0
 	VPMOVZXWD    16(SP), Y1
 	VPSLLD       $0x10, Y0, Y0
@@ -5016,14 +4418,14 @@ copied264:
 	LEAQ         (AX)(BX*2), AX
 	XORQ         DX, DX
 
-copy265:
+copy218:
 	MOVW (SP)(DX*2), BX
 	MOVW BX, (AX)(DX*2)
 	INCQ DX
 	CMPQ DX, CX
-	JLT  copy265
+	JLT  copy218
 
-done262:
+done215:
 	VZEROUPPER
 	RET
 
@@ -5036,9 +4438,9 @@ TEXT ·geluBF16AVX2(SB), NOSPLIT, $64-48
 	XORQ BX, BX
 	MOVQ CX, SI
 	SUBQ $0x10, SI
-	JLT  tail267
+	JLT  tail220
 
-full266:
+full219:
 	VPMOVZXWD   (DX)(BX*2), Y0
 	VPMOVZXWD   16(DX)(BX*2), Y1
 	VPSLLD      $0x10, Y0, Y0
@@ -5126,26 +4528,26 @@ full266:
 	VMOVDQU     Y0, (AX)(BX*2)
 	ADDQ        $0x10, BX
 	CMPQ        BX, SI
-	JLE         full266
+	JLE         full219
 
-tail267:
+tail220:
 	SUBQ    BX, CX
-	JLE     done268
+	JLE     done221
 	VXORPS  Y0, Y0, Y0
 	VMOVUPS Y0, (SP)
 	VMOVUPS Y0, 32(SP)
 	LEAQ    (DX)(BX*2), DX
 	XORQ    SI, SI
 
-copy269:
+copy222:
 	CMPQ SI, CX
-	JGE  copied270
+	JGE  copied223
 	MOVW (DX)(SI*2), DI
 	MOVW DI, (SP)(SI*2)
 	INCQ SI
-	JMP  copy269
+	JMP  copy222
 
-copied270:
+copied223:
 	VPMOVZXWD   (SP), Y0
 	VPMOVZXWD   16(SP), Y1
 	VPSLLD      $0x10, Y0, Y0
@@ -5234,14 +4636,14 @@ copied270:
 	LEAQ        (AX)(BX*2), AX
 	XORQ        DX, DX
 
-copy271:
+copy224:
 	MOVW (SP)(DX*2), BX
 	MOVW BX, (AX)(DX*2)
 	INCQ DX
 	CMPQ DX, CX
-	JLT  copy271
+	JLT  copy224
 
-done268:
+done221:
 	VZEROUPPER
 	RET
 
@@ -5272,9 +4674,9 @@ TEXT ·geluErfBF16AVX2(SB), NOSPLIT, $64-48
 	XORQ BX, BX
 	MOVQ CX, SI
 	SUBQ $0x10, SI
-	JLT  tail273
+	JLT  tail226
 
-full272:
+full225:
 	VPMOVZXWD   (DX)(BX*2), Y0
 	VPMOVZXWD   16(DX)(BX*2), Y1
 	VPSLLD      $0x10, Y0, Y0
@@ -5408,26 +4810,26 @@ full272:
 	VMOVDQU     Y0, (AX)(BX*2)
 	ADDQ        $0x10, BX
 	CMPQ        BX, SI
-	JLE         full272
+	JLE         full225
 
-tail273:
+tail226:
 	SUBQ    BX, CX
-	JLE     done274
+	JLE     done227
 	VXORPS  Y0, Y0, Y0
 	VMOVUPS Y0, (SP)
 	VMOVUPS Y0, 32(SP)
 	LEAQ    (DX)(BX*2), DX
 	XORQ    SI, SI
 
-copy275:
+copy228:
 	CMPQ SI, CX
-	JGE  copied276
+	JGE  copied229
 	MOVW (DX)(SI*2), DI
 	MOVW DI, (SP)(SI*2)
 	INCQ SI
-	JMP  copy275
+	JMP  copy228
 
-copied276:
+copied229:
 	VPMOVZXWD   (SP), Y0
 	VPMOVZXWD   16(SP), Y1
 	VPSLLD      $0x10, Y0, Y0
@@ -5562,14 +4964,14 @@ copied276:
 	LEAQ        (AX)(BX*2), AX
 	XORQ        DX, DX
 
-copy277:
+copy230:
 	MOVW (SP)(DX*2), BX
 	MOVW BX, (AX)(DX*2)
 	INCQ DX
 	CMPQ DX, CX
-	JLT  copy277
+	JLT  copy230
 
-done274:
+done227:
 	VZEROUPPER
 	RET
 
@@ -5582,9 +4984,9 @@ TEXT ·tanhBF16AVX2(SB), NOSPLIT, $64-48
 	XORQ BX, BX
 	MOVQ CX, SI
 	SUBQ $0x10, SI
-	JLT  tail279
+	JLT  tail232
 
-full278:
+full231:
 	VPMOVZXWD    (DX)(BX*2), Y0
 	VPMOVZXWD    16(DX)(BX*2), Y1
 	VPSLLD       $0x10, Y0, Y0
@@ -5662,26 +5064,26 @@ full278:
 	VMOVDQU      Y0, (AX)(BX*2)
 	ADDQ         $0x10, BX
 	CMPQ         BX, SI
-	JLE          full278
+	JLE          full231
 
-tail279:
+tail232:
 	SUBQ    BX, CX
-	JLE     done280
+	JLE     done233
 	VXORPS  Y0, Y0, Y0
 	VMOVUPS Y0, (SP)
 	VMOVUPS Y0, 32(SP)
 	LEAQ    (DX)(BX*2), DX
 	XORQ    SI, SI
 
-copy281:
+copy234:
 	CMPQ SI, CX
-	JGE  copied282
+	JGE  copied235
 	MOVW (DX)(SI*2), DI
 	MOVW DI, (SP)(SI*2)
 	INCQ SI
-	JMP  copy281
+	JMP  copy234
 
-copied282:
+copied235:
 	VPMOVZXWD    (SP), Y0
 	VPMOVZXWD    16(SP), Y1
 	VPSLLD       $0x10, Y0, Y0
@@ -5760,14 +5162,14 @@ copied282:
 	LEAQ         (AX)(BX*2), AX
 	XORQ         DX, DX
 
-copy283:
+copy236:
 	MOVW (SP)(DX*2), BX
 	MOVW BX, (AX)(DX*2)
 	INCQ DX
 	CMPQ DX, CX
-	JLT  copy283
+	JLT  copy236
 
-done280:
+done233:
 	VZEROUPPER
 	RET
 
@@ -5780,9 +5182,9 @@ TEXT ·sigmoidBF16AVX2(SB), NOSPLIT, $64-48
 	XORQ BX, BX
 	MOVQ CX, SI
 	SUBQ $0x10, SI
-	JLT  tail285
+	JLT  tail238
 
-full284:
+full237:
 	VPMOVZXWD    (DX)(BX*2), Y0
 	VPMOVZXWD    16(DX)(BX*2), Y1
 	VPSLLD       $0x10, Y0, Y0
@@ -5864,26 +5266,26 @@ full284:
 	VMOVDQU      Y0, (AX)(BX*2)
 	ADDQ         $0x10, BX
 	CMPQ         BX, SI
-	JLE          full284
+	JLE          full237
 
-tail285:
+tail238:
 	SUBQ    BX, CX
-	JLE     done286
+	JLE     done239
 	VXORPS  Y0, Y0, Y0
 	VMOVUPS Y0, (SP)
 	VMOVUPS Y0, 32(SP)
 	LEAQ    (DX)(BX*2), DX
 	XORQ    SI, SI
 
-copy287:
+copy240:
 	CMPQ SI, CX
-	JGE  copied288
+	JGE  copied241
 	MOVW (DX)(SI*2), DI
 	MOVW DI, (SP)(SI*2)
 	INCQ SI
-	JMP  copy287
+	JMP  copy240
 
-copied288:
+copied241:
 	VPMOVZXWD    (SP), Y0
 	VPMOVZXWD    16(SP), Y1
 	VPSLLD       $0x10, Y0, Y0
@@ -5966,14 +5368,14 @@ copied288:
 	LEAQ         (AX)(BX*2), AX
 	XORQ         DX, DX
 
-copy289:
+copy242:
 	MOVW (SP)(DX*2), BX
 	MOVW BX, (AX)(DX*2)
 	INCQ DX
 	CMPQ DX, CX
-	JLT  copy289
+	JLT  copy242
 
-done286:
+done239:
 	VZEROUPPER
 	RET
 
@@ -5986,9 +5388,9 @@ TEXT ·reluBF16AVX2(SB), NOSPLIT, $64-48
 	XORQ BX, BX
 	MOVQ CX, SI
 	SUBQ $0x10, SI
-	JLT  tail291
+	JLT  tail244
 
-full290:
+full243:
 	VPMOVZXWD (DX)(BX*2), Y0
 	VPMOVZXWD 16(DX)(BX*2), Y1
 	VPSLLD    $0x10, Y0, Y0
@@ -6016,26 +5418,26 @@ full290:
 	VMOVDQU   Y0, (AX)(BX*2)
 	ADDQ      $0x10, BX
 	CMPQ      BX, SI
-	JLE       full290
+	JLE       full243
 
-tail291:
+tail244:
 	SUBQ    BX, CX
-	JLE     done292
+	JLE     done245
 	VXORPS  Y0, Y0, Y0
 	VMOVUPS Y0, (SP)
 	VMOVUPS Y0, 32(SP)
 	LEAQ    (DX)(BX*2), DX
 	XORQ    SI, SI
 
-copy293:
+copy246:
 	CMPQ SI, CX
-	JGE  copied294
+	JGE  copied247
 	MOVW (DX)(SI*2), DI
 	MOVW DI, (SP)(SI*2)
 	INCQ SI
-	JMP  copy293
+	JMP  copy246
 
-copied294:
+copied247:
 	VPMOVZXWD (SP), Y0
 	VPMOVZXWD 16(SP), Y1
 	VPSLLD    $0x10, Y0, Y0
@@ -6064,14 +5466,14 @@ copied294:
 	LEAQ      (AX)(BX*2), AX
 	XORQ      DX, DX
 
-copy295:
+copy248:
 	MOVW (SP)(DX*2), BX
 	MOVW BX, (AX)(DX*2)
 	INCQ DX
 	CMPQ DX, CX
-	JLT  copy295
+	JLT  copy248
 
-done292:
+done245:
 	VZEROUPPER
 	RET
 
@@ -6086,9 +5488,9 @@ TEXT ·modulateBF16AVX2(SB), NOSPLIT, $64-96
 	XORQ DI, DI
 	MOVQ CX, R8
 	SUBQ $0x10, R8
-	JLT  tail297
+	JLT  tail250
 
-full296:
+full249:
 	VPMOVZXWD   (DX)(DI*2), Y0
 	VPMOVZXWD   16(DX)(DI*2), Y1
 	VPSLLD      $0x10, Y0, Y0
@@ -6138,26 +5540,26 @@ full296:
 	VMOVDQU     Y0, (AX)(DI*2)
 	ADDQ        $0x10, DI
 	CMPQ        DI, R8
-	JLE         full296
+	JLE         full249
 
-tail297:
+tail250:
 	SUBQ    DI, CX
-	JLE     done298
+	JLE     done251
 	VXORPS  Y0, Y0, Y0
 	VMOVUPS Y0, (SP)
 	VMOVUPS Y0, 32(SP)
 	LEAQ    (DX)(DI*2), DX
 	XORQ    R8, R8
 
-copy299:
+copy252:
 	CMPQ R8, CX
-	JGE  copied300
+	JGE  copied253
 	MOVW (DX)(R8*2), R9
 	MOVW R9, (SP)(R8*2)
 	INCQ R8
-	JMP  copy299
+	JMP  copy252
 
-copied300:
+copied253:
 	VPMOVZXWD (SP), Y0
 	VPMOVZXWD 16(SP), Y1
 	VPSLLD    $0x10, Y0, Y0
@@ -6168,15 +5570,15 @@ copied300:
 	LEAQ      (BX)(DI*2), DX
 	XORQ      BX, BX
 
-copy301:
+copy254:
 	CMPQ BX, CX
-	JGE  copied302
+	JGE  copied255
 	MOVW (DX)(BX*2), R8
 	MOVW R8, (SP)(BX*2)
 	INCQ BX
-	JMP  copy301
+	JMP  copy254
 
-copied302:
+copied255:
 	VPMOVZXWD (SP), Y2
 	VPMOVZXWD 16(SP), Y3
 	VPSLLD    $0x10, Y2, Y2
@@ -6187,15 +5589,15 @@ copied302:
 	LEAQ      (SI)(DI*2), DX
 	XORQ      BX, BX
 
-copy303:
+copy256:
 	CMPQ BX, CX
-	JGE  copied304
+	JGE  copied257
 	MOVW (DX)(BX*2), SI
 	MOVW SI, (SP)(BX*2)
 	INCQ BX
-	JMP  copy303
+	JMP  copy256
 
-copied304:
+copied257:
 	VPMOVZXWD   (SP), Y4
 	VPMOVZXWD   16(SP), Y5
 	VPSLLD      $0x10, Y4, Y4
@@ -6238,14 +5640,14 @@ copied304:
 	LEAQ        (AX)(DI*2), AX
 	XORQ        DX, DX
 
-copy305:
+copy258:
 	MOVW (SP)(DX*2), BX
 	MOVW BX, (AX)(DX*2)
 	INCQ DX
 	CMPQ DX, CX
-	JLT  copy305
+	JLT  copy258
 
-done298:
+done251:
 	VZEROUPPER
 	RET
 
@@ -6278,9 +5680,9 @@ TEXT ·gatedAddBF16AVX2(SB), NOSPLIT, $64-96
 	XORQ DI, DI
 	MOVQ CX, R8
 	SUBQ $0x10, R8
-	JLT  tail307
+	JLT  tail260
 
-full306:
+full259:
 	VPMOVZXWD (DX)(DI*2), Y0
 	VPMOVZXWD 16(DX)(DI*2), Y1
 	VPSLLD    $0x10, Y0, Y0
@@ -6330,26 +5732,26 @@ full306:
 	VMOVDQU   Y0, (AX)(DI*2)
 	ADDQ      $0x10, DI
 	CMPQ      DI, R8
-	JLE       full306
+	JLE       full259
 
-tail307:
+tail260:
 	SUBQ    DI, CX
-	JLE     done308
+	JLE     done261
 	VXORPS  Y0, Y0, Y0
 	VMOVUPS Y0, (SP)
 	VMOVUPS Y0, 32(SP)
 	LEAQ    (DX)(DI*2), DX
 	XORQ    R8, R8
 
-copy309:
+copy262:
 	CMPQ R8, CX
-	JGE  copied310
+	JGE  copied263
 	MOVW (DX)(R8*2), R9
 	MOVW R9, (SP)(R8*2)
 	INCQ R8
-	JMP  copy309
+	JMP  copy262
 
-copied310:
+copied263:
 	VPMOVZXWD (SP), Y0
 	VPMOVZXWD 16(SP), Y1
 	VPSLLD    $0x10, Y0, Y0
@@ -6360,15 +5762,15 @@ copied310:
 	LEAQ      (BX)(DI*2), DX
 	XORQ      BX, BX
 
-copy311:
+copy264:
 	CMPQ BX, CX
-	JGE  copied312
+	JGE  copied265
 	MOVW (DX)(BX*2), R8
 	MOVW R8, (SP)(BX*2)
 	INCQ BX
-	JMP  copy311
+	JMP  copy264
 
-copied312:
+copied265:
 	VPMOVZXWD (SP), Y2
 	VPMOVZXWD 16(SP), Y3
 	VPSLLD    $0x10, Y2, Y2
@@ -6379,15 +5781,15 @@ copied312:
 	LEAQ      (SI)(DI*2), DX
 	XORQ      BX, BX
 
-copy313:
+copy266:
 	CMPQ BX, CX
-	JGE  copied314
+	JGE  copied267
 	MOVW (DX)(BX*2), SI
 	MOVW SI, (SP)(BX*2)
 	INCQ BX
-	JMP  copy313
+	JMP  copy266
 
-copied314:
+copied267:
 	VPMOVZXWD (SP), Y4
 	VPMOVZXWD 16(SP), Y5
 	VPSLLD    $0x10, Y4, Y4
@@ -6430,14 +5832,14 @@ copied314:
 	LEAQ      (AX)(DI*2), AX
 	XORQ      DX, DX
 
-copy315:
+copy268:
 	MOVW (SP)(DX*2), BX
 	MOVW BX, (AX)(DX*2)
 	INCQ DX
 	CMPQ DX, CX
-	JLT  copy315
+	JLT  copy268
 
-done308:
+done261:
 	VZEROUPPER
 	RET
 
@@ -6452,9 +5854,9 @@ TEXT ·gatedAddFusedBF16AVX2(SB), NOSPLIT, $64-96
 	XORQ DI, DI
 	MOVQ CX, R8
 	SUBQ $0x10, R8
-	JLT  tail317
+	JLT  tail270
 
-full316:
+full269:
 	VPMOVZXWD   (DX)(DI*2), Y0
 	VPMOVZXWD   16(DX)(DI*2), Y1
 	VPSLLD      $0x10, Y0, Y0
@@ -6488,26 +5890,26 @@ full316:
 	VMOVDQU     Y0, (AX)(DI*2)
 	ADDQ        $0x10, DI
 	CMPQ        DI, R8
-	JLE         full316
+	JLE         full269
 
-tail317:
+tail270:
 	SUBQ    DI, CX
-	JLE     done318
+	JLE     done271
 	VXORPS  Y0, Y0, Y0
 	VMOVUPS Y0, (SP)
 	VMOVUPS Y0, 32(SP)
 	LEAQ    (DX)(DI*2), DX
 	XORQ    R8, R8
 
-copy319:
+copy272:
 	CMPQ R8, CX
-	JGE  copied320
+	JGE  copied273
 	MOVW (DX)(R8*2), R9
 	MOVW R9, (SP)(R8*2)
 	INCQ R8
-	JMP  copy319
+	JMP  copy272
 
-copied320:
+copied273:
 	VPMOVZXWD (SP), Y0
 	VPMOVZXWD 16(SP), Y1
 	VPSLLD    $0x10, Y0, Y0
@@ -6518,15 +5920,15 @@ copied320:
 	LEAQ      (BX)(DI*2), DX
 	XORQ      BX, BX
 
-copy321:
+copy274:
 	CMPQ BX, CX
-	JGE  copied322
+	JGE  copied275
 	MOVW (DX)(BX*2), R8
 	MOVW R8, (SP)(BX*2)
 	INCQ BX
-	JMP  copy321
+	JMP  copy274
 
-copied322:
+copied275:
 	VPMOVZXWD (SP), Y2
 	VPMOVZXWD 16(SP), Y3
 	VPSLLD    $0x10, Y2, Y2
@@ -6537,15 +5939,15 @@ copied322:
 	LEAQ      (SI)(DI*2), DX
 	XORQ      BX, BX
 
-copy323:
+copy276:
 	CMPQ BX, CX
-	JGE  copied324
+	JGE  copied277
 	MOVW (DX)(BX*2), SI
 	MOVW SI, (SP)(BX*2)
 	INCQ BX
-	JMP  copy323
+	JMP  copy276
 
-copied324:
+copied277:
 	VPMOVZXWD   (SP), Y4
 	VPMOVZXWD   16(SP), Y5
 	VPSLLD      $0x10, Y4, Y4
@@ -6572,14 +5974,14 @@ copied324:
 	LEAQ        (AX)(DI*2), AX
 	XORQ        DX, DX
 
-copy325:
+copy278:
 	MOVW (SP)(DX*2), BX
 	MOVW BX, (AX)(DX*2)
 	INCQ DX
 	CMPQ DX, CX
-	JLT  copy325
+	JLT  copy278
 
-done318:
+done271:
 	VZEROUPPER
 	RET
 
@@ -6594,9 +5996,9 @@ TEXT ·layerNormBF16AVX2(SB), NOSPLIT, $64-52
 	XORQ   BX, BX
 	MOVQ   DX, SI
 	SUBQ   $0x10, SI
-	JLT    tail327
+	JLT    tail280
 
-full326:
+full279:
 	VPMOVZXWD (CX)(BX*2), Y2
 	VPMOVZXWD 16(CX)(BX*2), Y3
 	VPSLLD    $0x10, Y2, Y2
@@ -6605,27 +6007,27 @@ full326:
 	VADDPS    Y3, Y1, Y1
 	ADDQ      $0x10, BX
 	CMPQ      BX, SI
-	JLE       full326
+	JLE       full279
 
-tail327:
+tail280:
 	MOVQ    DX, SI
 	SUBQ    BX, SI
-	JLE     done328
+	JLE     done281
 	VXORPS  Y2, Y2, Y2
 	VMOVUPS Y2, (SP)
 	VMOVUPS Y2, 32(SP)
 	LEAQ    (CX)(BX*2), BX
 	XORQ    DI, DI
 
-copy329:
+copy282:
 	CMPQ DI, SI
-	JGE  copied330
+	JGE  copied283
 	MOVW (BX)(DI*2), R8
 	MOVW R8, (SP)(DI*2)
 	INCQ DI
-	JMP  copy329
+	JMP  copy282
 
-copied330:
+copied283:
 	VPMOVZXWD (SP), Y2
 	VPMOVZXWD 16(SP), Y3
 	VPSLLD    $0x10, Y2, Y2
@@ -6633,7 +6035,7 @@ copied330:
 	VADDPS    Y2, Y0, Y0
 	VADDPS    Y3, Y1, Y1
 
-done328:
+done281:
 	VADDPS       Y0, Y1, Y0
 	VEXTRACTF128 $0x01, Y0, X1
 	VADDPS       X0, X1, X0
@@ -6650,9 +6052,9 @@ done328:
 	XORQ         BX, BX
 	MOVQ         DX, SI
 	SUBQ         $0x10, SI
-	JLT          tail332
+	JLT          tail285
 
-full331:
+full284:
 	VPMOVZXWD   (CX)(BX*2), Y3
 	VPMOVZXWD   16(CX)(BX*2), Y4
 	VPSLLD      $0x10, Y3, Y3
@@ -6663,27 +6065,27 @@ full331:
 	VFMADD231PS Y4, Y4, Y2
 	ADDQ        $0x10, BX
 	CMPQ        BX, SI
-	JLE         full331
+	JLE         full284
 
-tail332:
+tail285:
 	MOVQ    DX, SI
 	SUBQ    BX, SI
-	JLE     done333
+	JLE     done286
 	VXORPS  Y3, Y3, Y3
 	VMOVUPS Y3, (SP)
 	VMOVUPS Y3, 32(SP)
 	LEAQ    (CX)(BX*2), BX
 	XORQ    DI, DI
 
-copy334:
+copy287:
 	CMPQ DI, SI
-	JGE  copied335
+	JGE  copied288
 	MOVW (BX)(DI*2), R8
 	MOVW R8, (SP)(DI*2)
 	INCQ DI
-	JMP  copy334
+	JMP  copy287
 
-copied335:
+copied288:
 	VPMOVZXWD   (SP), Y3
 	VPMOVZXWD   16(SP), Y4
 	VPSLLD      $0x10, Y3, Y3
@@ -6698,7 +6100,7 @@ copied335:
 	VFMADD231PS Y3, Y3, Y1
 	VFMADD231PS Y4, Y4, Y2
 
-done333:
+done286:
 	VADDPS       Y1, Y2, Y1
 	VEXTRACTF128 $0x01, Y1, X2
 	VADDPS       X1, X2, X1
@@ -6717,9 +6119,9 @@ done333:
 	XORQ         BX, BX
 	MOVQ         DX, SI
 	SUBQ         $0x10, SI
-	JLT          tail337
+	JLT          tail290
 
-full336:
+full289:
 	VPMOVZXWD (CX)(BX*2), Y2
 	VPMOVZXWD 16(CX)(BX*2), Y3
 	VPSLLD    $0x10, Y2, Y2
@@ -6747,26 +6149,26 @@ full336:
 	VMOVDQU   Y2, (AX)(BX*2)
 	ADDQ      $0x10, BX
 	CMPQ      BX, SI
-	JLE       full336
+	JLE       full289
 
-tail337:
+tail290:
 	SUBQ    BX, DX
-	JLE     done338
+	JLE     done291
 	VXORPS  Y2, Y2, Y2
 	VMOVUPS Y2, (SP)
 	VMOVUPS Y2, 32(SP)
 	LEAQ    (CX)(BX*2), CX
 	XORQ    SI, SI
 
-copy339:
+copy292:
 	CMPQ SI, DX
-	JGE  copied340
+	JGE  copied293
 	MOVW (CX)(SI*2), DI
 	MOVW DI, (SP)(SI*2)
 	INCQ SI
-	JMP  copy339
+	JMP  copy292
 
-copied340:
+copied293:
 	VPMOVZXWD (SP), Y2
 	VPMOVZXWD 16(SP), Y3
 	VPSLLD    $0x10, Y2, Y2
@@ -6795,14 +6197,14 @@ copied340:
 	LEAQ      (AX)(BX*2), AX
 	XORQ      CX, CX
 
-copy341:
+copy294:
 	MOVW (SP)(CX*2), BX
 	MOVW BX, (AX)(CX*2)
 	INCQ CX
 	CMPQ CX, DX
-	JLT  copy341
+	JLT  copy294
 
-done338:
+done291:
 	VZEROUPPER
 	RET
 
@@ -6819,9 +6221,9 @@ TEXT ·layerNormAffineBF16AVX2(SB), NOSPLIT, $64-100
 	XORQ   DI, DI
 	MOVQ   DX, R8
 	SUBQ   $0x10, R8
-	JLT    tail343
+	JLT    tail296
 
-full342:
+full295:
 	VPMOVZXWD (CX)(DI*2), Y2
 	VPMOVZXWD 16(CX)(DI*2), Y3
 	VPSLLD    $0x10, Y2, Y2
@@ -6830,27 +6232,27 @@ full342:
 	VADDPS    Y3, Y1, Y1
 	ADDQ      $0x10, DI
 	CMPQ      DI, R8
-	JLE       full342
+	JLE       full295
 
-tail343:
+tail296:
 	MOVQ    DX, R8
 	SUBQ    DI, R8
-	JLE     done344
+	JLE     done297
 	VXORPS  Y2, Y2, Y2
 	VMOVUPS Y2, (SP)
 	VMOVUPS Y2, 32(SP)
 	LEAQ    (CX)(DI*2), DI
 	XORQ    R9, R9
 
-copy345:
+copy298:
 	CMPQ R9, R8
-	JGE  copied346
+	JGE  copied299
 	MOVW (DI)(R9*2), R10
 	MOVW R10, (SP)(R9*2)
 	INCQ R9
-	JMP  copy345
+	JMP  copy298
 
-copied346:
+copied299:
 	VPMOVZXWD (SP), Y2
 	VPMOVZXWD 16(SP), Y3
 	VPSLLD    $0x10, Y2, Y2
@@ -6858,7 +6260,7 @@ copied346:
 	VADDPS    Y2, Y0, Y0
 	VADDPS    Y3, Y1, Y1
 
-done344:
+done297:
 	VADDPS       Y0, Y1, Y0
 	VEXTRACTF128 $0x01, Y0, X1
 	VADDPS       X0, X1, X0
@@ -6875,9 +6277,9 @@ done344:
 	XORQ         DI, DI
 	MOVQ         DX, R8
 	SUBQ         $0x10, R8
-	JLT          tail348
+	JLT          tail301
 
-full347:
+full300:
 	VPMOVZXWD   (CX)(DI*2), Y3
 	VPMOVZXWD   16(CX)(DI*2), Y4
 	VPSLLD      $0x10, Y3, Y3
@@ -6888,27 +6290,27 @@ full347:
 	VFMADD231PS Y4, Y4, Y2
 	ADDQ        $0x10, DI
 	CMPQ        DI, R8
-	JLE         full347
+	JLE         full300
 
-tail348:
+tail301:
 	MOVQ    DX, R8
 	SUBQ    DI, R8
-	JLE     done349
+	JLE     done302
 	VXORPS  Y3, Y3, Y3
 	VMOVUPS Y3, (SP)
 	VMOVUPS Y3, 32(SP)
 	LEAQ    (CX)(DI*2), DI
 	XORQ    R9, R9
 
-copy350:
+copy303:
 	CMPQ R9, R8
-	JGE  copied351
+	JGE  copied304
 	MOVW (DI)(R9*2), R10
 	MOVW R10, (SP)(R9*2)
 	INCQ R9
-	JMP  copy350
+	JMP  copy303
 
-copied351:
+copied304:
 	VPMOVZXWD   (SP), Y3
 	VPMOVZXWD   16(SP), Y4
 	VPSLLD      $0x10, Y3, Y3
@@ -6923,7 +6325,7 @@ copied351:
 	VFMADD231PS Y3, Y3, Y1
 	VFMADD231PS Y4, Y4, Y2
 
-done349:
+done302:
 	VADDPS       Y1, Y2, Y1
 	VEXTRACTF128 $0x01, Y1, X2
 	VADDPS       X1, X2, X1
@@ -6942,9 +6344,9 @@ done349:
 	XORQ         DI, DI
 	MOVQ         DX, R8
 	SUBQ         $0x10, R8
-	JLT          tail353
+	JLT          tail306
 
-full352:
+full305:
 	VPMOVZXWD   (CX)(DI*2), Y2
 	VPMOVZXWD   16(CX)(DI*2), Y3
 	VPSLLD      $0x10, Y2, Y2
@@ -6982,26 +6384,26 @@ full352:
 	VMOVDQU     Y2, (AX)(DI*2)
 	ADDQ        $0x10, DI
 	CMPQ        DI, R8
-	JLE         full352
+	JLE         full305
 
-tail353:
+tail306:
 	SUBQ    DI, DX
-	JLE     done354
+	JLE     done307
 	VXORPS  Y2, Y2, Y2
 	VMOVUPS Y2, (SP)
 	VMOVUPS Y2, 32(SP)
 	LEAQ    (CX)(DI*2), CX
 	XORQ    R8, R8
 
-copy355:
+copy308:
 	CMPQ R8, DX
-	JGE  copied356
+	JGE  copied309
 	MOVW (CX)(R8*2), R9
 	MOVW R9, (SP)(R8*2)
 	INCQ R8
-	JMP  copy355
+	JMP  copy308
 
-copied356:
+copied309:
 	VPMOVZXWD (SP), Y2
 	VPMOVZXWD 16(SP), Y3
 	VPSLLD    $0x10, Y2, Y2
@@ -7016,15 +6418,15 @@ copied356:
 	LEAQ      (BX)(DI*2), CX
 	XORQ      BX, BX
 
-copy357:
+copy310:
 	CMPQ BX, DX
-	JGE  copied358
+	JGE  copied311
 	MOVW (CX)(BX*2), R8
 	MOVW R8, (SP)(BX*2)
 	INCQ BX
-	JMP  copy357
+	JMP  copy310
 
-copied358:
+copied311:
 	VPMOVZXWD (SP), Y1
 	VPMOVZXWD 16(SP), Y3
 	VPSLLD    $0x10, Y1, Y1
@@ -7035,15 +6437,15 @@ copied358:
 	LEAQ      (SI)(DI*2), CX
 	XORQ      BX, BX
 
-copy359:
+copy312:
 	CMPQ BX, DX
-	JGE  copied360
+	JGE  copied313
 	MOVW (CX)(BX*2), SI
 	MOVW SI, (SP)(BX*2)
 	INCQ BX
-	JMP  copy359
+	JMP  copy312
 
-copied360:
+copied313:
 	VPMOVZXWD   (SP), Y4
 	VPMOVZXWD   16(SP), Y5
 	VPSLLD      $0x10, Y4, Y4
@@ -7070,349 +6472,14 @@ copied360:
 	LEAQ        (AX)(DI*2), AX
 	XORQ        CX, CX
 
-copy361:
+copy314:
 	MOVW (SP)(CX*2), BX
 	MOVW BX, (AX)(CX*2)
 	INCQ CX
 	CMPQ CX, DX
-	JLT  copy361
+	JLT  copy314
 
-done354:
-	VZEROUPPER
-	RET
-
-// func layerNormModulateBF16AVX2(dst []uint16, x []uint16, w []uint16, b []uint16, eps float32)
-// Requires: AVX, AVX2, FMA3
-TEXT ·layerNormModulateBF16AVX2(SB), NOSPLIT, $64-100
-	MOVQ   dst_base+0(FP), AX
-	MOVQ   x_base+24(FP), CX
-	MOVQ   dst_len+8(FP), DX
-	MOVQ   w_base+48(FP), BX
-	MOVQ   b_base+72(FP), SI
-	VXORPS Y0, Y0, Y0
-	VXORPS Y1, Y1, Y1
-	XORQ   DI, DI
-	MOVQ   DX, R8
-	SUBQ   $0x10, R8
-	JLT    tail363
-
-full362:
-	VPMOVZXWD (CX)(DI*2), Y2
-	VPMOVZXWD 16(CX)(DI*2), Y3
-	VPSLLD    $0x10, Y2, Y2
-	VPSLLD    $0x10, Y3, Y3
-	VADDPS    Y2, Y0, Y0
-	VADDPS    Y3, Y1, Y1
-	ADDQ      $0x10, DI
-	CMPQ      DI, R8
-	JLE       full362
-
-tail363:
-	MOVQ    DX, R8
-	SUBQ    DI, R8
-	JLE     done364
-	VXORPS  Y2, Y2, Y2
-	VMOVUPS Y2, (SP)
-	VMOVUPS Y2, 32(SP)
-	LEAQ    (CX)(DI*2), DI
-	XORQ    R9, R9
-
-copy365:
-	CMPQ R9, R8
-	JGE  copied366
-	MOVW (DI)(R9*2), R10
-	MOVW R10, (SP)(R9*2)
-	INCQ R9
-	JMP  copy365
-
-copied366:
-	VPMOVZXWD (SP), Y2
-	VPMOVZXWD 16(SP), Y3
-	VPSLLD    $0x10, Y2, Y2
-	VPSLLD    $0x10, Y3, Y3
-	VADDPS    Y2, Y0, Y0
-	VADDPS    Y3, Y1, Y1
-
-done364:
-	VADDPS       Y0, Y1, Y0
-	VEXTRACTF128 $0x01, Y0, X1
-	VADDPS       X0, X1, X0
-	VPERMILPS    $0x4e, X0, X1
-	VADDPS       X0, X1, X0
-	VPERMILPS    $0xb1, X0, X1
-	VADDPS       X0, X1, X0
-	VXORPS       X1, X1, X1
-	VCVTSI2SSQ   DX, X1, X1
-	VDIVSS       X1, X0, X0
-	VBROADCASTSS X0, Y0
-	VXORPS       Y1, Y1, Y1
-	VXORPS       Y2, Y2, Y2
-	XORQ         DI, DI
-	MOVQ         DX, R8
-	SUBQ         $0x10, R8
-	JLT          tail368
-
-full367:
-	VPMOVZXWD   (CX)(DI*2), Y3
-	VPMOVZXWD   16(CX)(DI*2), Y4
-	VPSLLD      $0x10, Y3, Y3
-	VPSLLD      $0x10, Y4, Y4
-	VSUBPS      Y0, Y3, Y3
-	VSUBPS      Y0, Y4, Y4
-	VFMADD231PS Y3, Y3, Y1
-	VFMADD231PS Y4, Y4, Y2
-	ADDQ        $0x10, DI
-	CMPQ        DI, R8
-	JLE         full367
-
-tail368:
-	MOVQ    DX, R8
-	SUBQ    DI, R8
-	JLE     done369
-	VXORPS  Y3, Y3, Y3
-	VMOVUPS Y3, (SP)
-	VMOVUPS Y3, 32(SP)
-	LEAQ    (CX)(DI*2), DI
-	XORQ    R9, R9
-
-copy370:
-	CMPQ R9, R8
-	JGE  copied371
-	MOVW (DI)(R9*2), R10
-	MOVW R10, (SP)(R9*2)
-	INCQ R9
-	JMP  copy370
-
-copied371:
-	VPMOVZXWD   (SP), Y3
-	VPMOVZXWD   16(SP), Y4
-	VPSLLD      $0x10, Y3, Y3
-	VPSLLD      $0x10, Y4, Y4
-	VSUBPS      Y0, Y3, Y3
-	VSUBPS      Y0, Y4, Y4
-	LEAQ        lanes<>+0(SB), DI
-	SHLQ        $0x02, R8
-	SUBQ        R8, DI
-	VANDPS      64(DI), Y3, Y3
-	VANDPS      96(DI), Y4, Y4
-	VFMADD231PS Y3, Y3, Y1
-	VFMADD231PS Y4, Y4, Y2
-
-done369:
-	VADDPS       Y1, Y2, Y1
-	VEXTRACTF128 $0x01, Y1, X2
-	VADDPS       X1, X2, X1
-	VPERMILPS    $0x4e, X1, X2
-	VADDPS       X1, X2, X1
-	VPERMILPS    $0xb1, X1, X2
-	VADDPS       X1, X2, X1
-	VXORPS       X2, X2, X2
-	VCVTSI2SSQ   DX, X2, X2
-	VDIVSS       X2, X1, X1
-	VADDSS       eps+96(FP), X1, X1
-	VSQRTSS      X1, X1, X1
-	VMOVSS       c_3f800000<>+0(SB), X2
-	VDIVSS       X1, X2, X1
-	VBROADCASTSS X1, Y1
-	XORQ         DI, DI
-	MOVQ         DX, R8
-	SUBQ         $0x10, R8
-	JLT          tail373
-
-full372:
-	VPMOVZXWD   (CX)(DI*2), Y2
-	VPMOVZXWD   16(CX)(DI*2), Y3
-	VPSLLD      $0x10, Y2, Y2
-	VPSLLD      $0x10, Y3, Y3
-	VSUBPS      Y0, Y2, Y2
-	VSUBPS      Y0, Y3, Y3
-	VMULPS      Y1, Y2, Y2
-	VMULPS      Y1, Y3, Y3
-	VPMOVZXWD   (BX)(DI*2), Y4
-	VPMOVZXWD   16(BX)(DI*2), Y5
-	VPSLLD      $0x10, Y4, Y4
-	VPSLLD      $0x10, Y5, Y5
-	VPMOVZXWD   (SI)(DI*2), Y6
-	VPMOVZXWD   16(SI)(DI*2), Y7
-	VPSLLD      $0x10, Y6, Y6
-	VPSLLD      $0x10, Y7, Y7
-	VPSRLD      $0x10, Y2, Y8
-	VPSRLD      $0x10, Y3, Y9
-	VPAND       c_00000001<>+0(SB), Y8, Y8
-	VPAND       c_00000001<>+0(SB), Y9, Y9
-	VPADDD      c_00007fff<>+0(SB), Y8, Y8
-	VPADDD      c_00007fff<>+0(SB), Y9, Y9
-	VPADDD      Y2, Y8, Y8
-	VPADDD      Y3, Y9, Y9
-	VPAND       c_ffff0000<>+0(SB), Y8, Y8
-	VPAND       c_ffff0000<>+0(SB), Y9, Y9
-	VCMPPS      $0x03, Y2, Y2, Y2
-	VBLENDVPS   Y2, c_7fc00000<>+0(SB), Y8, Y2
-	VCMPPS      $0x03, Y3, Y3, Y3
-	VBLENDVPS   Y3, c_7fc00000<>+0(SB), Y9, Y3
-	VADDPS      c_3f800000<>+0(SB), Y4, Y4
-	VADDPS      c_3f800000<>+0(SB), Y5, Y5
-	VPSRLD      $0x10, Y4, Y8
-	VPSRLD      $0x10, Y5, Y9
-	VPAND       c_00000001<>+0(SB), Y8, Y8
-	VPAND       c_00000001<>+0(SB), Y9, Y9
-	VPADDD      c_00007fff<>+0(SB), Y8, Y8
-	VPADDD      c_00007fff<>+0(SB), Y9, Y9
-	VPADDD      Y4, Y8, Y8
-	VPADDD      Y5, Y9, Y9
-	VPAND       c_ffff0000<>+0(SB), Y8, Y8
-	VPAND       c_ffff0000<>+0(SB), Y9, Y9
-	VCMPPS      $0x03, Y4, Y4, Y4
-	VBLENDVPS   Y4, c_7fc00000<>+0(SB), Y8, Y4
-	VCMPPS      $0x03, Y5, Y5, Y5
-	VBLENDVPS   Y5, c_7fc00000<>+0(SB), Y9, Y5
-	VFMADD213PS Y6, Y4, Y2
-	VFMADD213PS Y7, Y5, Y3
-	VPSRLD      $0x10, Y2, Y4
-	VPSRLD      $0x10, Y3, Y5
-	VPAND       c_00000001<>+0(SB), Y4, Y4
-	VPAND       c_00000001<>+0(SB), Y5, Y5
-	VPADDD      c_00007fff<>+0(SB), Y4, Y4
-	VPADDD      c_00007fff<>+0(SB), Y5, Y5
-	VPADDD      Y2, Y4, Y4
-	VPADDD      Y3, Y5, Y5
-	VPSRLD      $0x10, Y4, Y4
-	VPSRLD      $0x10, Y5, Y5
-	VCMPPS      $0x03, Y2, Y2, Y2
-	VBLENDVPS   Y2, c_00007fc0<>+0(SB), Y4, Y2
-	VCMPPS      $0x03, Y3, Y3, Y3
-	VBLENDVPS   Y3, c_00007fc0<>+0(SB), Y5, Y3
-	VPACKUSDW   Y3, Y2, Y2
-	VPERMQ      $0xd8, Y2, Y2
-	VMOVDQU     Y2, (AX)(DI*2)
-	ADDQ        $0x10, DI
-	CMPQ        DI, R8
-	JLE         full372
-
-tail373:
-	SUBQ    DI, DX
-	JLE     done374
-	VXORPS  Y2, Y2, Y2
-	VMOVUPS Y2, (SP)
-	VMOVUPS Y2, 32(SP)
-	LEAQ    (CX)(DI*2), CX
-	XORQ    R8, R8
-
-copy375:
-	CMPQ R8, DX
-	JGE  copied376
-	MOVW (CX)(R8*2), R9
-	MOVW R9, (SP)(R8*2)
-	INCQ R8
-	JMP  copy375
-
-copied376:
-	VPMOVZXWD (SP), Y2
-	VPMOVZXWD 16(SP), Y3
-	VPSLLD    $0x10, Y2, Y2
-	VPSLLD    $0x10, Y3, Y3
-	VSUBPS    Y0, Y2, Y2
-	VSUBPS    Y0, Y3, Y0
-	VMULPS    Y1, Y2, Y2
-	VMULPS    Y1, Y0, Y0
-	VXORPS    Y1, Y1, Y1
-	VMOVUPS   Y1, (SP)
-	VMOVUPS   Y1, 32(SP)
-	LEAQ      (BX)(DI*2), CX
-	XORQ      BX, BX
-
-copy377:
-	CMPQ BX, DX
-	JGE  copied378
-	MOVW (CX)(BX*2), R8
-	MOVW R8, (SP)(BX*2)
-	INCQ BX
-	JMP  copy377
-
-copied378:
-	VPMOVZXWD (SP), Y1
-	VPMOVZXWD 16(SP), Y3
-	VPSLLD    $0x10, Y1, Y1
-	VPSLLD    $0x10, Y3, Y3
-	VXORPS    Y4, Y4, Y4
-	VMOVUPS   Y4, (SP)
-	VMOVUPS   Y4, 32(SP)
-	LEAQ      (SI)(DI*2), CX
-	XORQ      BX, BX
-
-copy379:
-	CMPQ BX, DX
-	JGE  copied380
-	MOVW (CX)(BX*2), SI
-	MOVW SI, (SP)(BX*2)
-	INCQ BX
-	JMP  copy379
-
-copied380:
-	VPMOVZXWD   (SP), Y4
-	VPMOVZXWD   16(SP), Y5
-	VPSLLD      $0x10, Y4, Y4
-	VPSLLD      $0x10, Y5, Y5
-	VPSRLD      $0x10, Y2, Y6
-	VPSRLD      $0x10, Y0, Y7
-	VPAND       c_00000001<>+0(SB), Y6, Y6
-	VPAND       c_00000001<>+0(SB), Y7, Y7
-	VPADDD      c_00007fff<>+0(SB), Y6, Y6
-	VPADDD      c_00007fff<>+0(SB), Y7, Y7
-	VPADDD      Y2, Y6, Y6
-	VPADDD      Y0, Y7, Y7
-	VPAND       c_ffff0000<>+0(SB), Y6, Y6
-	VPAND       c_ffff0000<>+0(SB), Y7, Y7
-	VCMPPS      $0x03, Y2, Y2, Y2
-	VBLENDVPS   Y2, c_7fc00000<>+0(SB), Y6, Y2
-	VCMPPS      $0x03, Y0, Y0, Y0
-	VBLENDVPS   Y0, c_7fc00000<>+0(SB), Y7, Y0
-	VADDPS      c_3f800000<>+0(SB), Y1, Y1
-	VADDPS      c_3f800000<>+0(SB), Y3, Y3
-	VPSRLD      $0x10, Y1, Y6
-	VPSRLD      $0x10, Y3, Y7
-	VPAND       c_00000001<>+0(SB), Y6, Y6
-	VPAND       c_00000001<>+0(SB), Y7, Y7
-	VPADDD      c_00007fff<>+0(SB), Y6, Y6
-	VPADDD      c_00007fff<>+0(SB), Y7, Y7
-	VPADDD      Y1, Y6, Y6
-	VPADDD      Y3, Y7, Y7
-	VPAND       c_ffff0000<>+0(SB), Y6, Y6
-	VPAND       c_ffff0000<>+0(SB), Y7, Y7
-	VCMPPS      $0x03, Y1, Y1, Y1
-	VBLENDVPS   Y1, c_7fc00000<>+0(SB), Y6, Y1
-	VCMPPS      $0x03, Y3, Y3, Y3
-	VBLENDVPS   Y3, c_7fc00000<>+0(SB), Y7, Y3
-	VFMADD213PS Y4, Y1, Y2
-	VFMADD213PS Y5, Y3, Y0
-	VPSRLD      $0x10, Y2, Y1
-	VPSRLD      $0x10, Y0, Y3
-	VPAND       c_00000001<>+0(SB), Y1, Y1
-	VPAND       c_00000001<>+0(SB), Y3, Y3
-	VPADDD      c_00007fff<>+0(SB), Y1, Y1
-	VPADDD      c_00007fff<>+0(SB), Y3, Y3
-	VPADDD      Y2, Y1, Y1
-	VPADDD      Y0, Y3, Y3
-	VPSRLD      $0x10, Y1, Y1
-	VPSRLD      $0x10, Y3, Y3
-	VCMPPS      $0x03, Y2, Y2, Y2
-	VBLENDVPS   Y2, c_00007fc0<>+0(SB), Y1, Y2
-	VCMPPS      $0x03, Y0, Y0, Y0
-	VBLENDVPS   Y0, c_00007fc0<>+0(SB), Y3, Y0
-	VPACKUSDW   Y0, Y2, Y0
-	VPERMQ      $0xd8, Y0, Y0
-	VMOVDQU     Y0, (SP)
-	LEAQ        (AX)(DI*2), AX
-	XORQ        CX, CX
-
-copy381:
-	MOVW (SP)(CX*2), BX
-	MOVW BX, (AX)(CX*2)
-	INCQ CX
-	CMPQ CX, DX
-	JLT  copy381
-
-done374:
+done307:
 	VZEROUPPER
 	RET
 
@@ -7428,9 +6495,9 @@ TEXT ·rmsNormBF16AVX2(SB), NOSPLIT, $64-76
 	XORQ   SI, SI
 	MOVQ   DX, DI
 	SUBQ   $0x10, DI
-	JLT    tail383
+	JLT    tail316
 
-full382:
+full315:
 	VPMOVZXWD   (CX)(SI*2), Y2
 	VPMOVZXWD   16(CX)(SI*2), Y3
 	VPSLLD      $0x10, Y2, Y2
@@ -7439,27 +6506,27 @@ full382:
 	VFMADD231PS Y3, Y3, Y1
 	ADDQ        $0x10, SI
 	CMPQ        SI, DI
-	JLE         full382
+	JLE         full315
 
-tail383:
+tail316:
 	MOVQ    DX, DI
 	SUBQ    SI, DI
-	JLE     done384
+	JLE     done317
 	VXORPS  Y2, Y2, Y2
 	VMOVUPS Y2, (SP)
 	VMOVUPS Y2, 32(SP)
 	LEAQ    (CX)(SI*2), SI
 	XORQ    R8, R8
 
-copy385:
+copy318:
 	CMPQ R8, DI
-	JGE  copied386
+	JGE  copied319
 	MOVW (SI)(R8*2), R9
 	MOVW R9, (SP)(R8*2)
 	INCQ R8
-	JMP  copy385
+	JMP  copy318
 
-copied386:
+copied319:
 	VPMOVZXWD   (SP), Y2
 	VPMOVZXWD   16(SP), Y3
 	VPSLLD      $0x10, Y2, Y2
@@ -7467,7 +6534,7 @@ copied386:
 	VFMADD231PS Y2, Y2, Y0
 	VFMADD231PS Y3, Y3, Y1
 
-done384:
+done317:
 	VADDPS       Y0, Y1, Y0
 	VEXTRACTF128 $0x01, Y0, X1
 	VADDPS       X0, X1, X0
@@ -7486,9 +6553,9 @@ done384:
 	XORQ         SI, SI
 	MOVQ         DX, DI
 	SUBQ         $0x10, DI
-	JLT          tail388
+	JLT          tail321
 
-full387:
+full320:
 	VPMOVZXWD (CX)(SI*2), Y1
 	VPMOVZXWD 16(CX)(SI*2), Y2
 	VPSLLD    $0x10, Y1, Y1
@@ -7520,26 +6587,26 @@ full387:
 	VMOVDQU   Y1, (AX)(SI*2)
 	ADDQ      $0x10, SI
 	CMPQ      SI, DI
-	JLE       full387
+	JLE       full320
 
-tail388:
+tail321:
 	SUBQ    SI, DX
-	JLE     done389
+	JLE     done322
 	VXORPS  Y1, Y1, Y1
 	VMOVUPS Y1, (SP)
 	VMOVUPS Y1, 32(SP)
 	LEAQ    (CX)(SI*2), CX
 	XORQ    DI, DI
 
-copy390:
+copy323:
 	CMPQ DI, DX
-	JGE  copied391
+	JGE  copied324
 	MOVW (CX)(DI*2), R8
 	MOVW R8, (SP)(DI*2)
 	INCQ DI
-	JMP  copy390
+	JMP  copy323
 
-copied391:
+copied324:
 	VPMOVZXWD (SP), Y1
 	VPMOVZXWD 16(SP), Y2
 	VPSLLD    $0x10, Y1, Y1
@@ -7552,15 +6619,15 @@ copied391:
 	LEAQ      (BX)(SI*2), CX
 	XORQ      BX, BX
 
-copy392:
+copy325:
 	CMPQ BX, DX
-	JGE  copied393
+	JGE  copied326
 	MOVW (CX)(BX*2), DI
 	MOVW DI, (SP)(BX*2)
 	INCQ BX
-	JMP  copy392
+	JMP  copy325
 
-copied393:
+copied326:
 	VPMOVZXWD (SP), Y2
 	VPMOVZXWD 16(SP), Y3
 	VPSLLD    $0x10, Y2, Y2
@@ -7587,14 +6654,14 @@ copied393:
 	LEAQ      (AX)(SI*2), AX
 	XORQ      CX, CX
 
-copy394:
+copy327:
 	MOVW (SP)(CX*2), BX
 	MOVW BX, (AX)(CX*2)
 	INCQ CX
 	CMPQ CX, DX
-	JLT  copy394
+	JLT  copy327
 
-done389:
+done322:
 	VZEROUPPER
 	RET
 
@@ -7610,9 +6677,9 @@ TEXT ·rmsNormPlus1BF16AVX2(SB), NOSPLIT, $64-76
 	XORQ   SI, SI
 	MOVQ   DX, DI
 	SUBQ   $0x10, DI
-	JLT    tail396
+	JLT    tail329
 
-full395:
+full328:
 	VPMOVZXWD   (CX)(SI*2), Y2
 	VPMOVZXWD   16(CX)(SI*2), Y3
 	VPSLLD      $0x10, Y2, Y2
@@ -7621,27 +6688,27 @@ full395:
 	VFMADD231PS Y3, Y3, Y1
 	ADDQ        $0x10, SI
 	CMPQ        SI, DI
-	JLE         full395
+	JLE         full328
 
-tail396:
+tail329:
 	MOVQ    DX, DI
 	SUBQ    SI, DI
-	JLE     done397
+	JLE     done330
 	VXORPS  Y2, Y2, Y2
 	VMOVUPS Y2, (SP)
 	VMOVUPS Y2, 32(SP)
 	LEAQ    (CX)(SI*2), SI
 	XORQ    R8, R8
 
-copy398:
+copy331:
 	CMPQ R8, DI
-	JGE  copied399
+	JGE  copied332
 	MOVW (SI)(R8*2), R9
 	MOVW R9, (SP)(R8*2)
 	INCQ R8
-	JMP  copy398
+	JMP  copy331
 
-copied399:
+copied332:
 	VPMOVZXWD   (SP), Y2
 	VPMOVZXWD   16(SP), Y3
 	VPSLLD      $0x10, Y2, Y2
@@ -7649,7 +6716,7 @@ copied399:
 	VFMADD231PS Y2, Y2, Y0
 	VFMADD231PS Y3, Y3, Y1
 
-done397:
+done330:
 	VADDPS       Y0, Y1, Y0
 	VEXTRACTF128 $0x01, Y0, X1
 	VADDPS       X0, X1, X0
@@ -7668,9 +6735,9 @@ done397:
 	XORQ         SI, SI
 	MOVQ         DX, DI
 	SUBQ         $0x10, DI
-	JLT          tail401
+	JLT          tail334
 
-full400:
+full333:
 	VPMOVZXWD (CX)(SI*2), Y1
 	VPMOVZXWD 16(CX)(SI*2), Y2
 	VPSLLD    $0x10, Y1, Y1
@@ -7704,26 +6771,26 @@ full400:
 	VMOVDQU   Y1, (AX)(SI*2)
 	ADDQ      $0x10, SI
 	CMPQ      SI, DI
-	JLE       full400
+	JLE       full333
 
-tail401:
+tail334:
 	SUBQ    SI, DX
-	JLE     done402
+	JLE     done335
 	VXORPS  Y1, Y1, Y1
 	VMOVUPS Y1, (SP)
 	VMOVUPS Y1, 32(SP)
 	LEAQ    (CX)(SI*2), CX
 	XORQ    DI, DI
 
-copy403:
+copy336:
 	CMPQ DI, DX
-	JGE  copied404
+	JGE  copied337
 	MOVW (CX)(DI*2), R8
 	MOVW R8, (SP)(DI*2)
 	INCQ DI
-	JMP  copy403
+	JMP  copy336
 
-copied404:
+copied337:
 	VPMOVZXWD (SP), Y1
 	VPMOVZXWD 16(SP), Y2
 	VPSLLD    $0x10, Y1, Y1
@@ -7736,15 +6803,15 @@ copied404:
 	LEAQ      (BX)(SI*2), CX
 	XORQ      BX, BX
 
-copy405:
+copy338:
 	CMPQ BX, DX
-	JGE  copied406
+	JGE  copied339
 	MOVW (CX)(BX*2), DI
 	MOVW DI, (SP)(BX*2)
 	INCQ BX
-	JMP  copy405
+	JMP  copy338
 
-copied406:
+copied339:
 	VPMOVZXWD (SP), Y2
 	VPMOVZXWD 16(SP), Y3
 	VPSLLD    $0x10, Y2, Y2
@@ -7773,14 +6840,14 @@ copied406:
 	LEAQ      (AX)(SI*2), AX
 	XORQ      CX, CX
 
-copy407:
+copy340:
 	MOVW (SP)(CX*2), BX
 	MOVW BX, (AX)(CX*2)
 	INCQ CX
 	CMPQ CX, DX
-	JLT  copy407
+	JLT  copy340
 
-done402:
+done335:
 	VZEROUPPER
 	RET
 
@@ -7795,9 +6862,9 @@ TEXT ·rmsNormPlainBF16AVX2(SB), NOSPLIT, $64-52
 	XORQ   BX, BX
 	MOVQ   DX, SI
 	SUBQ   $0x10, SI
-	JLT    tail409
+	JLT    tail342
 
-full408:
+full341:
 	VPMOVZXWD   (CX)(BX*2), Y2
 	VPMOVZXWD   16(CX)(BX*2), Y3
 	VPSLLD      $0x10, Y2, Y2
@@ -7806,27 +6873,27 @@ full408:
 	VFMADD231PS Y3, Y3, Y1
 	ADDQ        $0x10, BX
 	CMPQ        BX, SI
-	JLE         full408
+	JLE         full341
 
-tail409:
+tail342:
 	MOVQ    DX, SI
 	SUBQ    BX, SI
-	JLE     done410
+	JLE     done343
 	VXORPS  Y2, Y2, Y2
 	VMOVUPS Y2, (SP)
 	VMOVUPS Y2, 32(SP)
 	LEAQ    (CX)(BX*2), BX
 	XORQ    DI, DI
 
-copy411:
+copy344:
 	CMPQ DI, SI
-	JGE  copied412
+	JGE  copied345
 	MOVW (BX)(DI*2), R8
 	MOVW R8, (SP)(DI*2)
 	INCQ DI
-	JMP  copy411
+	JMP  copy344
 
-copied412:
+copied345:
 	VPMOVZXWD   (SP), Y2
 	VPMOVZXWD   16(SP), Y3
 	VPSLLD      $0x10, Y2, Y2
@@ -7834,7 +6901,7 @@ copied412:
 	VFMADD231PS Y2, Y2, Y0
 	VFMADD231PS Y3, Y3, Y1
 
-done410:
+done343:
 	VADDPS       Y0, Y1, Y0
 	VEXTRACTF128 $0x01, Y0, X1
 	VADDPS       X0, X1, X0
@@ -7853,9 +6920,9 @@ done410:
 	XORQ         BX, BX
 	MOVQ         DX, SI
 	SUBQ         $0x10, SI
-	JLT          tail414
+	JLT          tail347
 
-full413:
+full346:
 	VPMOVZXWD (CX)(BX*2), Y1
 	VPMOVZXWD 16(CX)(BX*2), Y2
 	VPSLLD    $0x10, Y1, Y1
@@ -7881,26 +6948,26 @@ full413:
 	VMOVDQU   Y1, (AX)(BX*2)
 	ADDQ      $0x10, BX
 	CMPQ      BX, SI
-	JLE       full413
+	JLE       full346
 
-tail414:
+tail347:
 	SUBQ    BX, DX
-	JLE     done415
+	JLE     done348
 	VXORPS  Y1, Y1, Y1
 	VMOVUPS Y1, (SP)
 	VMOVUPS Y1, 32(SP)
 	LEAQ    (CX)(BX*2), CX
 	XORQ    SI, SI
 
-copy416:
+copy349:
 	CMPQ SI, DX
-	JGE  copied417
+	JGE  copied350
 	MOVW (CX)(SI*2), DI
 	MOVW DI, (SP)(SI*2)
 	INCQ SI
-	JMP  copy416
+	JMP  copy349
 
-copied417:
+copied350:
 	VPMOVZXWD (SP), Y1
 	VPMOVZXWD 16(SP), Y2
 	VPSLLD    $0x10, Y1, Y1
@@ -7927,14 +6994,14 @@ copied417:
 	LEAQ      (AX)(BX*2), AX
 	XORQ      CX, CX
 
-copy418:
+copy351:
 	MOVW (SP)(CX*2), BX
 	MOVW BX, (AX)(CX*2)
 	INCQ CX
 	CMPQ CX, DX
-	JLT  copy418
+	JLT  copy351
 
-done415:
+done348:
 	VZEROUPPER
 	RET
 
@@ -7949,9 +7016,9 @@ TEXT ·ropeBF16AVX2(SB), NOSPLIT, $64-96
 	XORQ DI, DI
 	MOVQ DX, R8
 	SUBQ $0x10, R8
-	JLT  tail420
+	JLT  tail353
 
-full419:
+full352:
 	VPMOVZXWD (CX)(DI*2), Y0
 	VPMOVZXWD 16(CX)(DI*2), Y1
 	VPSLLD    $0x10, Y0, Y0
@@ -7993,26 +7060,26 @@ full419:
 	VMOVDQU   Y0, (AX)(DI*2)
 	ADDQ      $0x10, DI
 	CMPQ      DI, R8
-	JLE       full419
+	JLE       full352
 
-tail420:
+tail353:
 	SUBQ    DI, DX
-	JLE     done421
+	JLE     done354
 	VXORPS  Y0, Y0, Y0
 	VMOVUPS Y0, (SP)
 	VMOVUPS Y0, 32(SP)
 	LEAQ    (CX)(DI*2), CX
 	XORQ    R8, R8
 
-copy422:
+copy355:
 	CMPQ R8, DX
-	JGE  copied423
+	JGE  copied356
 	MOVW (CX)(R8*2), R9
 	MOVW R9, (SP)(R8*2)
 	INCQ R8
-	JMP  copy422
+	JMP  copy355
 
-copied423:
+copied356:
 	VPMOVZXWD (SP), Y0
 	VPMOVZXWD 16(SP), Y1
 	VPSLLD    $0x10, Y0, Y0
@@ -8025,15 +7092,15 @@ copied423:
 	LEAQ      (BX)(DI*2), BX
 	XORQ      R8, R8
 
-copy424:
+copy357:
 	CMPQ R8, CX
-	JGE  copied425
+	JGE  copied358
 	MOVL (BX)(R8*4), R9
 	MOVL R9, (SP)(R8*4)
 	INCQ R8
-	JMP  copy424
+	JMP  copy357
 
-copied425:
+copied358:
 	VPMOVZXDQ (SP), Y2
 	VMOVSLDUP Y2, Y2
 	VPMOVZXDQ 16(SP), Y3
@@ -8046,15 +7113,15 @@ copied425:
 	LEAQ      (SI)(DI*2), BX
 	XORQ      SI, SI
 
-copy426:
+copy359:
 	CMPQ SI, CX
-	JGE  copied427
+	JGE  copied360
 	MOVL (BX)(SI*4), R8
 	MOVL R8, (SP)(SI*4)
 	INCQ SI
-	JMP  copy426
+	JMP  copy359
 
-copied427:
+copied360:
 	VPMOVZXDQ (SP), Y4
 	VMOVSLDUP Y4, Y4
 	VPMOVZXDQ 16(SP), Y5
@@ -8089,14 +7156,14 @@ copied427:
 	LEAQ      (AX)(DI*2), AX
 	XORQ      CX, CX
 
-copy428:
+copy361:
 	MOVW (SP)(CX*2), BX
 	MOVW BX, (AX)(CX*2)
 	INCQ CX
 	CMPQ CX, DX
-	JLT  copy428
+	JLT  copy361
 
-done421:
+done354:
 	VZEROUPPER
 	RET
 
@@ -8111,9 +7178,9 @@ TEXT ·ropeHalvesBF16AVX2(SB), NOSPLIT, $64-96
 	XORQ DI, DI
 	MOVQ DX, R8
 	SUBQ $0x10, R8
-	JLT  tail430
+	JLT  tail363
 
-full429:
+full362:
 	LEAQ      (DI)(DX*1), R9
 	VPMOVZXWD (CX)(DI*2), Y0
 	VPMOVZXWD 16(CX)(DI*2), Y1
@@ -8175,12 +7242,12 @@ full429:
 	VMOVDQU   Y0, (AX)(R9*2)
 	ADDQ      $0x10, DI
 	CMPQ      DI, R8
-	JLE       full429
+	JLE       full362
 
-tail430:
+tail363:
 	MOVQ    DX, R8
 	SUBQ    DI, R8
-	JLE     done431
+	JLE     done364
 	LEAQ    (DI)(DX*1), DX
 	VXORPS  Y0, Y0, Y0
 	VMOVUPS Y0, (SP)
@@ -8188,15 +7255,15 @@ tail430:
 	LEAQ    (CX)(DI*2), R9
 	XORQ    R10, R10
 
-copy432:
+copy365:
 	CMPQ R10, R8
-	JGE  copied433
+	JGE  copied366
 	MOVW (R9)(R10*2), R11
 	MOVW R11, (SP)(R10*2)
 	INCQ R10
-	JMP  copy432
+	JMP  copy365
 
-copied433:
+copied366:
 	VPMOVZXWD (SP), Y0
 	VPMOVZXWD 16(SP), Y1
 	VPSLLD    $0x10, Y0, Y0
@@ -8207,15 +7274,15 @@ copied433:
 	LEAQ      (CX)(DX*2), CX
 	XORQ      R9, R9
 
-copy434:
+copy367:
 	CMPQ R9, R8
-	JGE  copied435
+	JGE  copied368
 	MOVW (CX)(R9*2), R10
 	MOVW R10, (SP)(R9*2)
 	INCQ R9
-	JMP  copy434
+	JMP  copy367
 
-copied435:
+copied368:
 	VPMOVZXWD (SP), Y2
 	VPMOVZXWD 16(SP), Y3
 	VPSLLD    $0x10, Y2, Y2
@@ -8226,15 +7293,15 @@ copied435:
 	LEAQ      (BX)(DI*4), CX
 	XORQ      BX, BX
 
-copy436:
+copy369:
 	CMPQ BX, R8
-	JGE  copied437
+	JGE  copied370
 	MOVL (CX)(BX*4), R9
 	MOVL R9, (SP)(BX*4)
 	INCQ BX
-	JMP  copy436
+	JMP  copy369
 
-copied437:
+copied370:
 	VMOVUPS (SP), Y4
 	VMOVUPS 32(SP), Y5
 	VXORPS  Y6, Y6, Y6
@@ -8243,15 +7310,15 @@ copied437:
 	LEAQ    (SI)(DI*4), CX
 	XORQ    BX, BX
 
-copy438:
+copy371:
 	CMPQ BX, R8
-	JGE  copied439
+	JGE  copied372
 	MOVL (CX)(BX*4), SI
 	MOVL SI, (SP)(BX*4)
 	INCQ BX
-	JMP  copy438
+	JMP  copy371
 
-copied439:
+copied372:
 	VMOVUPS   (SP), Y6
 	VMOVUPS   32(SP), Y7
 	VMULPS    Y4, Y0, Y8
@@ -8280,12 +7347,12 @@ copied439:
 	LEAQ      (AX)(DI*2), CX
 	XORQ      BX, BX
 
-copy440:
+copy373:
 	MOVW      (SP)(BX*2), SI
 	MOVW      SI, (CX)(BX*2)
 	INCQ      BX
 	CMPQ      BX, R8
-	JLT       copy440
+	JLT       copy373
 	VMULPS    Y6, Y0, Y0
 	VMULPS    Y7, Y1, Y1
 	VMULPS    Y4, Y2, Y2
@@ -8312,427 +7379,14 @@ copy440:
 	LEAQ      (AX)(DX*2), AX
 	XORQ      CX, CX
 
-copy441:
+copy374:
 	MOVW (SP)(CX*2), DX
 	MOVW DX, (AX)(CX*2)
 	INCQ CX
 	CMPQ CX, R8
-	JLT  copy441
+	JLT  copy374
 
-done431:
-	VZEROUPPER
-	RET
-
-// func rmsNormRopeBF16AVX2(dst []uint16, x []uint16, w []uint16, cos []float32, sin []float32, eps float32)
-// Requires: AVX, AVX2, FMA3
-TEXT ·rmsNormRopeBF16AVX2(SB), NOSPLIT, $64-124
-	MOVQ   dst_base+0(FP), AX
-	MOVQ   x_base+24(FP), CX
-	MOVQ   dst_len+8(FP), DX
-	MOVQ   w_base+48(FP), BX
-	MOVQ   cos_base+72(FP), SI
-	MOVQ   sin_base+96(FP), DI
-	VXORPS Y0, Y0, Y0
-	VXORPS Y1, Y1, Y1
-	XORQ   R8, R8
-	MOVQ   DX, R9
-	SUBQ   $0x10, R9
-	JLT    tail443
-
-full442:
-	VPMOVZXWD   (CX)(R8*2), Y2
-	VPMOVZXWD   16(CX)(R8*2), Y3
-	VPSLLD      $0x10, Y2, Y2
-	VPSLLD      $0x10, Y3, Y3
-	VFMADD231PS Y2, Y2, Y0
-	VFMADD231PS Y3, Y3, Y1
-	ADDQ        $0x10, R8
-	CMPQ        R8, R9
-	JLE         full442
-
-tail443:
-	MOVQ    DX, R9
-	SUBQ    R8, R9
-	JLE     done444
-	VXORPS  Y2, Y2, Y2
-	VMOVUPS Y2, (SP)
-	VMOVUPS Y2, 32(SP)
-	LEAQ    (CX)(R8*2), R8
-	XORQ    R10, R10
-
-copy445:
-	CMPQ R10, R9
-	JGE  copied446
-	MOVW (R8)(R10*2), R11
-	MOVW R11, (SP)(R10*2)
-	INCQ R10
-	JMP  copy445
-
-copied446:
-	VPMOVZXWD   (SP), Y2
-	VPMOVZXWD   16(SP), Y3
-	VPSLLD      $0x10, Y2, Y2
-	VPSLLD      $0x10, Y3, Y3
-	VFMADD231PS Y2, Y2, Y0
-	VFMADD231PS Y3, Y3, Y1
-
-done444:
-	VADDPS       Y0, Y1, Y0
-	VEXTRACTF128 $0x01, Y0, X1
-	VADDPS       X0, X1, X0
-	VPERMILPS    $0x4e, X0, X1
-	VADDPS       X0, X1, X0
-	VPERMILPS    $0xb1, X0, X1
-	VADDPS       X0, X1, X0
-	VXORPS       X1, X1, X1
-	VCVTSI2SSQ   DX, X1, X1
-	VDIVSS       X1, X0, X0
-	VADDSS       eps+120(FP), X0, X0
-	VSQRTSS      X0, X0, X0
-	VMOVSS       c_3f800000<>+0(SB), X1
-	VDIVSS       X0, X1, X0
-	VBROADCASTSS X0, Y0
-	XORQ         R8, R8
-	MOVQ         DX, R9
-	SUBQ         $0x10, R9
-	JLT          tail448
-
-full447:
-	VPMOVZXWD (CX)(R8*2), Y1
-	VPMOVZXWD 16(CX)(R8*2), Y2
-	VPSLLD    $0x10, Y1, Y1
-	VPSLLD    $0x10, Y2, Y2
-	VMULPS    Y0, Y1, Y1
-	VMULPS    Y0, Y2, Y2
-	VPMOVZXWD (BX)(R8*2), Y3
-	VPMOVZXWD 16(BX)(R8*2), Y4
-	VPSLLD    $0x10, Y3, Y3
-	VPSLLD    $0x10, Y4, Y4
-	VMULPS    Y3, Y1, Y1
-	VMULPS    Y4, Y2, Y2
-	VPSRLD    $0x10, Y1, Y3
-	VPSRLD    $0x10, Y2, Y4
-	VPAND     c_00000001<>+0(SB), Y3, Y3
-	VPAND     c_00000001<>+0(SB), Y4, Y4
-	VPADDD    c_00007fff<>+0(SB), Y3, Y3
-	VPADDD    c_00007fff<>+0(SB), Y4, Y4
-	VPADDD    Y1, Y3, Y3
-	VPADDD    Y2, Y4, Y4
-	VPAND     c_ffff0000<>+0(SB), Y3, Y3
-	VPAND     c_ffff0000<>+0(SB), Y4, Y4
-	VCMPPS    $0x03, Y1, Y1, Y1
-	VBLENDVPS Y1, c_7fc00000<>+0(SB), Y3, Y1
-	VCMPPS    $0x03, Y2, Y2, Y2
-	VBLENDVPS Y2, c_7fc00000<>+0(SB), Y4, Y2
-	VPMOVZXDQ (SI)(R8*2), Y3
-	VMOVSLDUP Y3, Y3
-	VPMOVZXDQ 16(SI)(R8*2), Y4
-	VMOVSLDUP Y4, Y4
-	VPMOVZXDQ (DI)(R8*2), Y5
-	VMOVSLDUP Y5, Y5
-	VPMOVZXDQ 16(DI)(R8*2), Y6
-	VMOVSLDUP Y6, Y6
-	VPERMILPS $0xb1, Y1, Y7
-	VPERMILPS $0xb1, Y2, Y8
-	VMULPS    Y3, Y1, Y1
-	VMULPS    Y4, Y2, Y2
-	VMULPS    Y5, Y7, Y3
-	VMULPS    Y6, Y8, Y4
-	VXORPS    c_80000000_00000000<>+0(SB), Y3, Y3
-	VXORPS    c_80000000_00000000<>+0(SB), Y4, Y4
-	VADDPS    Y3, Y1, Y1
-	VADDPS    Y4, Y2, Y2
-	VPSRLD    $0x10, Y1, Y3
-	VPSRLD    $0x10, Y2, Y4
-	VPAND     c_00000001<>+0(SB), Y3, Y3
-	VPAND     c_00000001<>+0(SB), Y4, Y4
-	VPADDD    c_00007fff<>+0(SB), Y3, Y3
-	VPADDD    c_00007fff<>+0(SB), Y4, Y4
-	VPADDD    Y1, Y3, Y3
-	VPADDD    Y2, Y4, Y4
-	VPSRLD    $0x10, Y3, Y3
-	VPSRLD    $0x10, Y4, Y4
-	VCMPPS    $0x03, Y1, Y1, Y1
-	VBLENDVPS Y1, c_00007fc0<>+0(SB), Y3, Y1
-	VCMPPS    $0x03, Y2, Y2, Y2
-	VBLENDVPS Y2, c_00007fc0<>+0(SB), Y4, Y2
-	VPACKUSDW Y2, Y1, Y1
-	VPERMQ    $0xd8, Y1, Y1
-	VMOVDQU   Y1, (AX)(R8*2)
-	ADDQ      $0x10, R8
-	CMPQ      R8, R9
-	JLE       full447
-
-tail448:
-	SUBQ    R8, DX
-	JLE     done449
-	VXORPS  Y1, Y1, Y1
-	VMOVUPS Y1, (SP)
-	VMOVUPS Y1, 32(SP)
-	LEAQ    (CX)(R8*2), CX
-	XORQ    R9, R9
-
-copy450:
-	CMPQ R9, DX
-	JGE  copied451
-	MOVW (CX)(R9*2), R10
-	MOVW R10, (SP)(R9*2)
-	INCQ R9
-	JMP  copy450
-
-copied451:
-	VPMOVZXWD (SP), Y1
-	VPMOVZXWD 16(SP), Y2
-	VPSLLD    $0x10, Y1, Y1
-	VPSLLD    $0x10, Y2, Y2
-	VMULPS    Y0, Y1, Y1
-	VMULPS    Y0, Y2, Y0
-	VXORPS    Y2, Y2, Y2
-	VMOVUPS   Y2, (SP)
-	VMOVUPS   Y2, 32(SP)
-	LEAQ      (BX)(R8*2), CX
-	XORQ      BX, BX
-
-copy452:
-	CMPQ BX, DX
-	JGE  copied453
-	MOVW (CX)(BX*2), R9
-	MOVW R9, (SP)(BX*2)
-	INCQ BX
-	JMP  copy452
-
-copied453:
-	VPMOVZXWD (SP), Y2
-	VPMOVZXWD 16(SP), Y3
-	VPSLLD    $0x10, Y2, Y2
-	VPSLLD    $0x10, Y3, Y3
-	VMULPS    Y2, Y1, Y1
-	VMULPS    Y3, Y0, Y0
-	VPSRLD    $0x10, Y1, Y2
-	VPSRLD    $0x10, Y0, Y3
-	VPAND     c_00000001<>+0(SB), Y2, Y2
-	VPAND     c_00000001<>+0(SB), Y3, Y3
-	VPADDD    c_00007fff<>+0(SB), Y2, Y2
-	VPADDD    c_00007fff<>+0(SB), Y3, Y3
-	VPADDD    Y1, Y2, Y2
-	VPADDD    Y0, Y3, Y3
-	VPAND     c_ffff0000<>+0(SB), Y2, Y2
-	VPAND     c_ffff0000<>+0(SB), Y3, Y3
-	VCMPPS    $0x03, Y1, Y1, Y1
-	VBLENDVPS Y1, c_7fc00000<>+0(SB), Y2, Y1
-	VCMPPS    $0x03, Y0, Y0, Y0
-	VBLENDVPS Y0, c_7fc00000<>+0(SB), Y3, Y0
-	MOVQ      DX, CX
-	SHRQ      $0x01, CX
-	VXORPS    Y2, Y2, Y2
-	VMOVUPS   Y2, (SP)
-	VMOVUPS   Y2, 32(SP)
-	LEAQ      (SI)(R8*2), BX
-	XORQ      SI, SI
-
-copy454:
-	CMPQ SI, CX
-	JGE  copied455
-	MOVL (BX)(SI*4), R9
-	MOVL R9, (SP)(SI*4)
-	INCQ SI
-	JMP  copy454
-
-copied455:
-	VPMOVZXDQ (SP), Y2
-	VMOVSLDUP Y2, Y2
-	VPMOVZXDQ 16(SP), Y3
-	VMOVSLDUP Y3, Y3
-	MOVQ      DX, CX
-	SHRQ      $0x01, CX
-	VXORPS    Y4, Y4, Y4
-	VMOVUPS   Y4, (SP)
-	VMOVUPS   Y4, 32(SP)
-	LEAQ      (DI)(R8*2), BX
-	XORQ      SI, SI
-
-copy456:
-	CMPQ SI, CX
-	JGE  copied457
-	MOVL (BX)(SI*4), DI
-	MOVL DI, (SP)(SI*4)
-	INCQ SI
-	JMP  copy456
-
-copied457:
-	VPMOVZXDQ (SP), Y4
-	VMOVSLDUP Y4, Y4
-	VPMOVZXDQ 16(SP), Y5
-	VMOVSLDUP Y5, Y5
-	VPERMILPS $0xb1, Y1, Y6
-	VPERMILPS $0xb1, Y0, Y7
-	VMULPS    Y2, Y1, Y1
-	VMULPS    Y3, Y0, Y0
-	VMULPS    Y4, Y6, Y2
-	VMULPS    Y5, Y7, Y3
-	VXORPS    c_80000000_00000000<>+0(SB), Y2, Y2
-	VXORPS    c_80000000_00000000<>+0(SB), Y3, Y3
-	VADDPS    Y2, Y1, Y1
-	VADDPS    Y3, Y0, Y0
-	VPSRLD    $0x10, Y1, Y2
-	VPSRLD    $0x10, Y0, Y3
-	VPAND     c_00000001<>+0(SB), Y2, Y2
-	VPAND     c_00000001<>+0(SB), Y3, Y3
-	VPADDD    c_00007fff<>+0(SB), Y2, Y2
-	VPADDD    c_00007fff<>+0(SB), Y3, Y3
-	VPADDD    Y1, Y2, Y2
-	VPADDD    Y0, Y3, Y3
-	VPSRLD    $0x10, Y2, Y2
-	VPSRLD    $0x10, Y3, Y3
-	VCMPPS    $0x03, Y1, Y1, Y1
-	VBLENDVPS Y1, c_00007fc0<>+0(SB), Y2, Y1
-	VCMPPS    $0x03, Y0, Y0, Y0
-	VBLENDVPS Y0, c_00007fc0<>+0(SB), Y3, Y0
-	VPACKUSDW Y0, Y1, Y0
-	VPERMQ    $0xd8, Y0, Y0
-	VMOVDQU   Y0, (SP)
-	LEAQ      (AX)(R8*2), AX
-	XORQ      CX, CX
-
-copy458:
-	MOVW (SP)(CX*2), BX
-	MOVW BX, (AX)(CX*2)
-	INCQ CX
-	CMPQ CX, DX
-	JLT  copy458
-
-done449:
-	VZEROUPPER
-	RET
-
-// func rowSumBF16AVX2(x []uint16) float32
-// Requires: AVX, AVX2
-TEXT ·rowSumBF16AVX2(SB), NOSPLIT, $64-28
-	MOVQ   x_base+0(FP), AX
-	MOVQ   x_len+8(FP), CX
-	VXORPS Y0, Y0, Y0
-	VXORPS Y1, Y1, Y1
-	XORQ   DX, DX
-	MOVQ   CX, BX
-	SUBQ   $0x10, BX
-	JLT    tail460
-
-full459:
-	VPMOVZXWD (AX)(DX*2), Y2
-	VPMOVZXWD 16(AX)(DX*2), Y3
-	VPSLLD    $0x10, Y2, Y2
-	VPSLLD    $0x10, Y3, Y3
-	VADDPS    Y2, Y0, Y0
-	VADDPS    Y3, Y1, Y1
-	ADDQ      $0x10, DX
-	CMPQ      DX, BX
-	JLE       full459
-
-tail460:
-	SUBQ    DX, CX
-	JLE     done461
-	VXORPS  Y2, Y2, Y2
-	VMOVUPS Y2, (SP)
-	VMOVUPS Y2, 32(SP)
-	LEAQ    (AX)(DX*2), AX
-	XORQ    DX, DX
-
-copy462:
-	CMPQ DX, CX
-	JGE  copied463
-	MOVW (AX)(DX*2), BX
-	MOVW BX, (SP)(DX*2)
-	INCQ DX
-	JMP  copy462
-
-copied463:
-	VPMOVZXWD (SP), Y2
-	VPMOVZXWD 16(SP), Y3
-	VPSLLD    $0x10, Y2, Y2
-	VPSLLD    $0x10, Y3, Y3
-	VADDPS    Y2, Y0, Y0
-	VADDPS    Y3, Y1, Y1
-
-done461:
-	VADDPS       Y0, Y1, Y0
-	VEXTRACTF128 $0x01, Y0, X1
-	VADDPS       X0, X1, X0
-	VPERMILPS    $0x4e, X0, X1
-	VADDPS       X0, X1, X0
-	VPERMILPS    $0xb1, X0, X1
-	VADDPS       X0, X1, X0
-	VMOVSS       X0, ret+24(FP)
-	VZEROUPPER
-	RET
-
-// func rowMaxBF16AVX2(x []uint16) float32
-// Requires: AVX, AVX2
-TEXT ·rowMaxBF16AVX2(SB), NOSPLIT, $64-28
-	MOVQ    x_base+0(FP), AX
-	MOVQ    x_len+8(FP), CX
-	VMOVUPS c_ff800000<>+0(SB), Y0
-	VMOVUPS c_ff800000<>+0(SB), Y1
-	XORQ    DX, DX
-	MOVQ    CX, BX
-	SUBQ    $0x10, BX
-	JLT     tail465
-
-full464:
-	VPMOVZXWD (AX)(DX*2), Y2
-	VPMOVZXWD 16(AX)(DX*2), Y3
-	VPSLLD    $0x10, Y2, Y2
-	VPSLLD    $0x10, Y3, Y3
-	VMAXPS    Y0, Y2, Y0
-	VMAXPS    Y1, Y3, Y1
-	ADDQ      $0x10, DX
-	CMPQ      DX, BX
-	JLE       full464
-
-tail465:
-	SUBQ    DX, CX
-	JLE     done466
-	VXORPS  Y2, Y2, Y2
-	VMOVUPS Y2, (SP)
-	VMOVUPS Y2, 32(SP)
-	LEAQ    (AX)(DX*2), AX
-	XORQ    DX, DX
-
-copy467:
-	CMPQ DX, CX
-	JGE  copied468
-	MOVW (AX)(DX*2), BX
-	MOVW BX, (SP)(DX*2)
-	INCQ DX
-	JMP  copy467
-
-copied468:
-	VPMOVZXWD (SP), Y2
-	VPMOVZXWD 16(SP), Y3
-	VPSLLD    $0x10, Y2, Y2
-	VPSLLD    $0x10, Y3, Y3
-	LEAQ      lanes<>+0(SB), AX
-	SHLQ      $0x02, CX
-	SUBQ      CX, AX
-	VMOVUPS   64(AX), Y4
-	VMOVUPS   c_ff800000<>+0(SB), Y5
-	VMOVUPS   c_ff800000<>+0(SB), Y6
-	VBLENDVPS Y4, Y2, Y5, Y4
-	VMOVUPS   96(AX), Y2
-	VMOVUPS   c_ff800000<>+0(SB), Y5
-	VMOVUPS   c_ff800000<>+0(SB), Y5
-	VBLENDVPS Y2, Y3, Y5, Y2
-	VMAXPS    Y0, Y4, Y0
-	VMAXPS    Y1, Y2, Y1
-
-done466:
-	VMAXPS       Y0, Y1, Y0
-	VEXTRACTF128 $0x01, Y0, X1
-	VMAXPS       X0, X1, X0
-	VPERMILPS    $0x4e, X0, X1
-	VMAXPS       X0, X1, X0
-	VPERMILPS    $0xb1, X0, X1
-	VMAXPS       X0, X1, X0
-	VMOVSS       X0, ret+24(FP)
+done364:
 	VZEROUPPER
 	RET
 
@@ -8749,9 +7403,9 @@ TEXT ·expSubBF16AVX2(SB), NOSPLIT, $64-60
 	XORQ         BX, BX
 	MOVQ         DX, SI
 	SUBQ         $0x10, SI
-	JLT          tail470
+	JLT          tail376
 
-full469:
+full375:
 	VMOVUPS      (CX)(BX*4), Y4
 	VMOVUPS      32(CX)(BX*4), Y5
 	VFMSUB213PS  Y1, Y0, Y4
@@ -8821,26 +7475,26 @@ full469:
 	VMOVDQU      Y4, (AX)(BX*2)
 	ADDQ         $0x10, BX
 	CMPQ         BX, SI
-	JLE          full469
+	JLE          full375
 
-tail470:
+tail376:
 	SUBQ    BX, DX
-	JLE     done471
+	JLE     done377
 	VXORPS  Y4, Y4, Y4
 	VMOVUPS Y4, (SP)
 	VMOVUPS Y4, 32(SP)
 	LEAQ    (CX)(BX*4), CX
 	XORQ    SI, SI
 
-copy472:
+copy378:
 	CMPQ SI, DX
-	JGE  copied473
+	JGE  copied379
 	MOVL (CX)(SI*4), DI
 	MOVL DI, (SP)(SI*4)
 	INCQ SI
-	JMP  copy472
+	JMP  copy378
 
-copied473:
+copied379:
 	VMOVUPS      (SP), Y4
 	VMOVUPS      32(SP), Y5
 	VFMSUB213PS  Y1, Y0, Y4
@@ -8917,14 +7571,14 @@ copied473:
 	LEAQ         (AX)(BX*2), AX
 	XORQ         CX, CX
 
-copy474:
+copy380:
 	MOVW (SP)(CX*2), BX
 	MOVW BX, (AX)(CX*2)
 	INCQ CX
 	CMPQ CX, DX
-	JLT  copy474
+	JLT  copy380
 
-done471:
+done377:
 	VADDPS       Y2, Y3, Y0
 	VEXTRACTF128 $0x01, Y0, X1
 	VADDPS       X0, X1, X0
@@ -8946,9 +7600,9 @@ TEXT ·rowScaleBF16AVX2(SB), NOSPLIT, $64-52
 	XORQ         BX, BX
 	MOVQ         DX, SI
 	SUBQ         $0x10, SI
-	JLT          tail476
+	JLT          tail382
 
-full475:
+full381:
 	VMOVUPS   (CX)(BX*4), Y1
 	VMOVUPS   32(CX)(BX*4), Y2
 	VMULPS    Y0, Y1, Y1
@@ -8972,26 +7626,26 @@ full475:
 	VMOVDQU   Y1, (AX)(BX*2)
 	ADDQ      $0x10, BX
 	CMPQ      BX, SI
-	JLE       full475
+	JLE       full381
 
-tail476:
+tail382:
 	SUBQ    BX, DX
-	JLE     done477
+	JLE     done383
 	VXORPS  Y1, Y1, Y1
 	VMOVUPS Y1, (SP)
 	VMOVUPS Y1, 32(SP)
 	LEAQ    (CX)(BX*4), CX
 	XORQ    SI, SI
 
-copy478:
+copy384:
 	CMPQ SI, DX
-	JGE  copied479
+	JGE  copied385
 	MOVL (CX)(SI*4), DI
 	MOVL DI, (SP)(SI*4)
 	INCQ SI
-	JMP  copy478
+	JMP  copy384
 
-copied479:
+copied385:
 	VMOVUPS   (SP), Y1
 	VMOVUPS   32(SP), Y2
 	VMULPS    Y0, Y1, Y1
@@ -9016,14 +7670,14 @@ copied479:
 	LEAQ      (AX)(BX*2), AX
 	XORQ      CX, CX
 
-copy480:
+copy386:
 	MOVW (SP)(CX*2), BX
 	MOVW BX, (AX)(CX*2)
 	INCQ CX
 	CMPQ CX, DX
-	JLT  copy480
+	JLT  copy386
 
-done477:
+done383:
 	VZEROUPPER
 	RET
 
@@ -9037,9 +7691,9 @@ TEXT ·scaleBF16AVX2(SB), NOSPLIT, $64-52
 	XORQ         BX, BX
 	MOVQ         DX, SI
 	SUBQ         $0x10, SI
-	JLT          tail482
+	JLT          tail388
 
-full481:
+full387:
 	VPMOVZXWD (CX)(BX*2), Y1
 	VPMOVZXWD 16(CX)(BX*2), Y2
 	VPSLLD    $0x10, Y1, Y1
@@ -9065,26 +7719,26 @@ full481:
 	VMOVDQU   Y1, (AX)(BX*2)
 	ADDQ      $0x10, BX
 	CMPQ      BX, SI
-	JLE       full481
+	JLE       full387
 
-tail482:
+tail388:
 	SUBQ    BX, DX
-	JLE     done483
+	JLE     done389
 	VXORPS  Y1, Y1, Y1
 	VMOVUPS Y1, (SP)
 	VMOVUPS Y1, 32(SP)
 	LEAQ    (CX)(BX*2), CX
 	XORQ    SI, SI
 
-copy484:
+copy390:
 	CMPQ SI, DX
-	JGE  copied485
+	JGE  copied391
 	MOVW (CX)(SI*2), DI
 	MOVW DI, (SP)(SI*2)
 	INCQ SI
-	JMP  copy484
+	JMP  copy390
 
-copied485:
+copied391:
 	VPMOVZXWD (SP), Y1
 	VPMOVZXWD 16(SP), Y2
 	VPSLLD    $0x10, Y1, Y1
@@ -9111,16 +7765,101 @@ copied485:
 	LEAQ      (AX)(BX*2), AX
 	XORQ      CX, CX
 
-copy486:
+copy392:
 	MOVW (SP)(CX*2), BX
 	MOVW BX, (AX)(CX*2)
 	INCQ CX
 	CMPQ CX, DX
-	JLT  copy486
+	JLT  copy392
 
-done483:
+done389:
 	VZEROUPPER
 	RET
+
+// func rowMaxF32AVX2(x []float32) float32
+// Requires: AVX
+TEXT ·rowMaxF32AVX2(SB), NOSPLIT, $64-28
+	MOVQ    x_base+0(FP), AX
+	MOVQ    x_len+8(FP), CX
+	VMOVUPS c_ff800000<>+0(SB), Y0
+	VMOVUPS c_ff800000<>+0(SB), Y1
+	XORQ    DX, DX
+	MOVQ    CX, BX
+	SUBQ    $0x10, BX
+	JLT     tail394
+
+full393:
+	VMOVUPS (AX)(DX*4), Y2
+	VMOVUPS 32(AX)(DX*4), Y3
+	VMAXPS  Y0, Y2, Y0
+	VMAXPS  Y1, Y3, Y1
+	ADDQ    $0x10, DX
+	CMPQ    DX, BX
+	JLE     full393
+
+tail394:
+	SUBQ    DX, CX
+	JLE     done395
+	VXORPS  Y2, Y2, Y2
+	VMOVUPS Y2, (SP)
+	VMOVUPS Y2, 32(SP)
+	LEAQ    (AX)(DX*4), AX
+	XORQ    DX, DX
+
+copy396:
+	CMPQ DX, CX
+	JGE  copied397
+	MOVL (AX)(DX*4), BX
+	MOVL BX, (SP)(DX*4)
+	INCQ DX
+	JMP  copy396
+
+copied397:
+	VMOVUPS   (SP), Y2
+	VMOVUPS   32(SP), Y3
+	LEAQ      lanes<>+0(SB), AX
+	SHLQ      $0x02, CX
+	SUBQ      CX, AX
+	VMOVUPS   64(AX), Y4
+	VMOVUPS   c_ff800000<>+0(SB), Y5
+	VMOVUPS   c_ff800000<>+0(SB), Y6
+	VBLENDVPS Y4, Y2, Y5, Y4
+	VMOVUPS   96(AX), Y2
+	VMOVUPS   c_ff800000<>+0(SB), Y5
+	VMOVUPS   c_ff800000<>+0(SB), Y5
+	VBLENDVPS Y2, Y3, Y5, Y2
+	VMAXPS    Y0, Y4, Y0
+	VMAXPS    Y1, Y2, Y1
+
+done395:
+	VMAXPS       Y0, Y1, Y0
+	VEXTRACTF128 $0x01, Y0, X1
+	VMAXPS       X0, X1, X0
+	VPERMILPS    $0x4e, X0, X1
+	VMAXPS       X0, X1, X0
+	VPERMILPS    $0xb1, X0, X1
+	VMAXPS       X0, X1, X0
+	VMOVSS       X0, ret+24(FP)
+	VZEROUPPER
+	RET
+
+DATA c_ff800000<>+0(SB)/4, $0xff800000
+DATA c_ff800000<>+4(SB)/4, $0xff800000
+DATA c_ff800000<>+8(SB)/4, $0xff800000
+DATA c_ff800000<>+12(SB)/4, $0xff800000
+DATA c_ff800000<>+16(SB)/4, $0xff800000
+DATA c_ff800000<>+20(SB)/4, $0xff800000
+DATA c_ff800000<>+24(SB)/4, $0xff800000
+DATA c_ff800000<>+28(SB)/4, $0xff800000
+DATA c_ff800000<>+32(SB)/4, $0xff800000
+DATA c_ff800000<>+36(SB)/4, $0xff800000
+DATA c_ff800000<>+40(SB)/4, $0xff800000
+DATA c_ff800000<>+44(SB)/4, $0xff800000
+DATA c_ff800000<>+48(SB)/4, $0xff800000
+DATA c_ff800000<>+52(SB)/4, $0xff800000
+DATA c_ff800000<>+56(SB)/4, $0xff800000
+DATA c_ff800000<>+60(SB)/4, $0xff800000
+GLOBL c_ff800000<>(SB), RODATA|NOPTR, $64
 
 // func convertF32ToBF16AVX2(dst []uint16, src []float32)
 // Requires: AVX, AVX2
@@ -9131,9 +7870,9 @@ TEXT ·convertF32ToBF16AVX2(SB), NOSPLIT, $64-48
 	XORQ BX, BX
 	MOVQ DX, SI
 	SUBQ $0x10, SI
-	JLT  tail488
+	JLT  tail399
 
-full487:
+full398:
 	VMOVUPS   (CX)(BX*4), Y0
 	VMOVUPS   32(CX)(BX*4), Y1
 	VPSRLD    $0x10, Y0, Y2
@@ -9155,26 +7894,26 @@ full487:
 	VMOVDQU   Y0, (AX)(BX*2)
 	ADDQ      $0x10, BX
 	CMPQ      BX, SI
-	JLE       full487
+	JLE       full398
 
-tail488:
+tail399:
 	SUBQ    BX, DX
-	JLE     done489
+	JLE     done400
 	VXORPS  Y0, Y0, Y0
 	VMOVUPS Y0, (SP)
 	VMOVUPS Y0, 32(SP)
 	LEAQ    (CX)(BX*4), CX
 	XORQ    SI, SI
 
-copy490:
+copy401:
 	CMPQ SI, DX
-	JGE  copied491
+	JGE  copied402
 	MOVL (CX)(SI*4), DI
 	MOVL DI, (SP)(SI*4)
 	INCQ SI
-	JMP  copy490
+	JMP  copy401
 
-copied491:
+copied402:
 	VMOVUPS   (SP), Y0
 	VMOVUPS   32(SP), Y1
 	VPSRLD    $0x10, Y0, Y2
@@ -9197,14 +7936,14 @@ copied491:
 	LEAQ      (AX)(BX*2), AX
 	XORQ      CX, CX
 
-copy492:
+copy403:
 	MOVW (SP)(CX*2), BX
 	MOVW BX, (AX)(CX*2)
 	INCQ CX
 	CMPQ CX, DX
-	JLT  copy492
+	JLT  copy403
 
-done489:
+done400:
 	VZEROUPPER
 	RET
 
@@ -9217,9 +7956,9 @@ TEXT ·convertBF16ToF32AVX2(SB), NOSPLIT, $64-48
 	XORQ BX, BX
 	MOVQ DX, SI
 	SUBQ $0x10, SI
-	JLT  tail494
+	JLT  tail405
 
-full493:
+full404:
 	VPMOVZXWD (CX)(BX*2), Y0
 	VPMOVZXWD 16(CX)(BX*2), Y1
 	VPSLLD    $0x10, Y0, Y0
@@ -9232,26 +7971,26 @@ full493:
 	VMOVUPS   Y0, 32(AX)(BX*4)
 	ADDQ      $0x10, BX
 	CMPQ      BX, SI
-	JLE       full493
+	JLE       full404
 
-tail494:
+tail405:
 	SUBQ    BX, DX
-	JLE     done495
+	JLE     done406
 	VXORPS  Y0, Y0, Y0
 	VMOVUPS Y0, (SP)
 	VMOVUPS Y0, 32(SP)
 	LEAQ    (CX)(BX*2), CX
 	XORQ    SI, SI
 
-copy496:
+copy407:
 	CMPQ SI, DX
-	JGE  copied497
+	JGE  copied408
 	MOVW (CX)(SI*2), DI
 	MOVW DI, (SP)(SI*2)
 	INCQ SI
-	JMP  copy496
+	JMP  copy407
 
-copied497:
+copied408:
 	VPMOVZXWD (SP), Y0
 	VPMOVZXWD 16(SP), Y1
 	VPSLLD    $0x10, Y0, Y0
@@ -9265,14 +8004,14 @@ copied497:
 	LEAQ      (AX)(BX*4), AX
 	XORQ      CX, CX
 
-copy498:
+copy409:
 	MOVL (SP)(CX*4), BX
 	MOVL BX, (AX)(CX*4)
 	INCQ CX
 	CMPQ CX, DX
-	JLT  copy498
+	JLT  copy409
 
-done495:
+done406:
 	VZEROUPPER
 	RET
 
@@ -9285,9 +8024,9 @@ TEXT ·convertF16ToF32AVX2(SB), NOSPLIT, $64-48
 	XORQ BX, BX
 	MOVQ DX, SI
 	SUBQ $0x10, SI
-	JLT  tail500
+	JLT  tail411
 
-full499:
+full410:
 	VPMOVZXWD (CX)(BX*2), Y0
 	VPMOVZXWD 16(CX)(BX*2), Y1
 	VPAND     c_00007fff<>+0(SB), Y0, Y2
@@ -9326,26 +8065,26 @@ full499:
 	VMOVUPS   Y0, 32(AX)(BX*4)
 	ADDQ      $0x10, BX
 	CMPQ      BX, SI
-	JLE       full499
+	JLE       full410
 
-tail500:
+tail411:
 	SUBQ    BX, DX
-	JLE     done501
+	JLE     done412
 	VXORPS  Y0, Y0, Y0
 	VMOVUPS Y0, (SP)
 	VMOVUPS Y0, 32(SP)
 	LEAQ    (CX)(BX*2), CX
 	XORQ    SI, SI
 
-copy502:
+copy413:
 	CMPQ SI, DX
-	JGE  copied503
+	JGE  copied414
 	MOVW (CX)(SI*2), DI
 	MOVW DI, (SP)(SI*2)
 	INCQ SI
-	JMP  copy502
+	JMP  copy413
 
-copied503:
+copied414:
 	VPMOVZXWD (SP), Y0
 	VPMOVZXWD 16(SP), Y1
 	VPAND     c_00007fff<>+0(SB), Y0, Y2
@@ -9385,14 +8124,14 @@ copied503:
 	LEAQ      (AX)(BX*4), AX
 	XORQ      CX, CX
 
-copy504:
+copy415:
 	MOVL (SP)(CX*4), BX
 	MOVL BX, (AX)(CX*4)
 	INCQ CX
 	CMPQ CX, DX
-	JLT  copy504
+	JLT  copy415
 
-done501:
+done412:
 	VZEROUPPER
 	RET
 
@@ -9495,9 +8234,9 @@ TEXT ·convertF16ToBF16AVX2(SB), NOSPLIT, $64-48
 	XORQ BX, BX
 	MOVQ DX, SI
 	SUBQ $0x10, SI
-	JLT  tail506
+	JLT  tail417
 
-full505:
+full416:
 	VPMOVZXWD (CX)(BX*2), Y0
 	VPMOVZXWD 16(CX)(BX*2), Y1
 	VPAND     c_00007fff<>+0(SB), Y0, Y2
@@ -9551,26 +8290,26 @@ full505:
 	VMOVDQU   Y0, (AX)(BX*2)
 	ADDQ      $0x10, BX
 	CMPQ      BX, SI
-	JLE       full505
+	JLE       full416
 
-tail506:
+tail417:
 	SUBQ    BX, DX
-	JLE     done507
+	JLE     done418
 	VXORPS  Y0, Y0, Y0
 	VMOVUPS Y0, (SP)
 	VMOVUPS Y0, 32(SP)
 	LEAQ    (CX)(BX*2), CX
 	XORQ    SI, SI
 
-copy508:
+copy419:
 	CMPQ SI, DX
-	JGE  copied509
+	JGE  copied420
 	MOVW (CX)(SI*2), DI
 	MOVW DI, (SP)(SI*2)
 	INCQ SI
-	JMP  copy508
+	JMP  copy419
 
-copied509:
+copied420:
 	VPMOVZXWD (SP), Y0
 	VPMOVZXWD 16(SP), Y1
 	VPAND     c_00007fff<>+0(SB), Y0, Y2
@@ -9625,14 +8364,14 @@ copied509:
 	LEAQ      (AX)(BX*2), AX
 	XORQ      CX, CX
 
-copy510:
+copy421:
 	MOVW (SP)(CX*2), BX
 	MOVW BX, (AX)(CX*2)
 	INCQ CX
 	CMPQ CX, DX
-	JLT  copy510
+	JLT  copy421
 
-done507:
+done418:
 	VZEROUPPER
 	RET
 
@@ -9645,9 +8384,9 @@ TEXT ·convertE4M3ToF32AVX2(SB), NOSPLIT, $64-48
 	XORQ BX, BX
 	MOVQ DX, SI
 	SUBQ $0x10, SI
-	JLT  tail512
+	JLT  tail423
 
-full511:
+full422:
 	VPMOVZXBD (CX)(BX*1), Y0
 	VPMOVZXBD 8(CX)(BX*1), Y1
 	VPAND     c_0000007f<>+0(SB), Y0, Y2
@@ -9680,26 +8419,26 @@ full511:
 	VMOVUPS   Y0, 32(AX)(BX*4)
 	ADDQ      $0x10, BX
 	CMPQ      BX, SI
-	JLE       full511
+	JLE       full422
 
-tail512:
+tail423:
 	SUBQ    BX, DX
-	JLE     done513
+	JLE     done424
 	VXORPS  Y0, Y0, Y0
 	VMOVUPS Y0, (SP)
 	VMOVUPS Y0, 32(SP)
 	LEAQ    (CX)(BX*1), CX
 	XORQ    SI, SI
 
-copy514:
+copy425:
 	CMPQ SI, DX
-	JGE  copied515
+	JGE  copied426
 	MOVB (CX)(SI*1), DI
 	MOVB DI, (SP)(SI*1)
 	INCQ SI
-	JMP  copy514
+	JMP  copy425
 
-copied515:
+copied426:
 	VPMOVZXBD (SP), Y0
 	VPMOVZXBD 8(SP), Y1
 	VPAND     c_0000007f<>+0(SB), Y0, Y2
@@ -9733,14 +8472,14 @@ copied515:
 	LEAQ      (AX)(BX*4), AX
 	XORQ      CX, CX
 
-copy516:
+copy427:
 	MOVL (SP)(CX*4), BX
 	MOVL BX, (AX)(CX*4)
 	INCQ CX
 	CMPQ CX, DX
-	JLT  copy516
+	JLT  copy427
 
-done513:
+done424:
 	VZEROUPPER
 	RET
 
@@ -9843,9 +8582,9 @@ TEXT ·convertE4M3ToBF16AVX2(SB), NOSPLIT, $64-48
 	XORQ BX, BX
 	MOVQ DX, SI
 	SUBQ $0x10, SI
-	JLT  tail518
+	JLT  tail429
 
-full517:
+full428:
 	VPMOVZXBD (CX)(BX*1), Y0
 	VPMOVZXBD 8(CX)(BX*1), Y1
 	VPAND     c_0000007f<>+0(SB), Y0, Y2
@@ -9881,26 +8620,26 @@ full517:
 	VMOVDQU   Y0, (AX)(BX*2)
 	ADDQ      $0x10, BX
 	CMPQ      BX, SI
-	JLE       full517
+	JLE       full428
 
-tail518:
+tail429:
 	SUBQ    BX, DX
-	JLE     done519
+	JLE     done430
 	VXORPS  Y0, Y0, Y0
 	VMOVUPS Y0, (SP)
 	VMOVUPS Y0, 32(SP)
 	LEAQ    (CX)(BX*1), CX
 	XORQ    SI, SI
 
-copy520:
+copy431:
 	CMPQ SI, DX
-	JGE  copied521
+	JGE  copied432
 	MOVB (CX)(SI*1), DI
 	MOVB DI, (SP)(SI*1)
 	INCQ SI
-	JMP  copy520
+	JMP  copy431
 
-copied521:
+copied432:
 	VPMOVZXBD (SP), Y0
 	VPMOVZXBD 8(SP), Y1
 	VPAND     c_0000007f<>+0(SB), Y0, Y2
@@ -9937,14 +8676,14 @@ copied521:
 	LEAQ      (AX)(BX*2), AX
 	XORQ      CX, CX
 
-copy522:
+copy433:
 	MOVW (SP)(CX*2), BX
 	MOVW BX, (AX)(CX*2)
 	INCQ CX
 	CMPQ CX, DX
-	JLT  copy522
+	JLT  copy433
 
-done519:
+done430:
 	VZEROUPPER
 	RET
 
@@ -9957,9 +8696,9 @@ TEXT ·convertE5M2ToF32AVX2(SB), NOSPLIT, $64-48
 	XORQ BX, BX
 	MOVQ DX, SI
 	SUBQ $0x10, SI
-	JLT  tail524
+	JLT  tail435
 
-full523:
+full434:
 	VPMOVZXBD (CX)(BX*1), Y0
 	VPMOVZXBD 8(CX)(BX*1), Y1
 	VPSLLD    $0x08, Y0, Y0
@@ -10000,26 +8739,26 @@ full523:
 	VMOVUPS   Y0, 32(AX)(BX*4)
 	ADDQ      $0x10, BX
 	CMPQ      BX, SI
-	JLE       full523
+	JLE       full434
 
-tail524:
+tail435:
 	SUBQ    BX, DX
-	JLE     done525
+	JLE     done436
 	VXORPS  Y0, Y0, Y0
 	VMOVUPS Y0, (SP)
 	VMOVUPS Y0, 32(SP)
 	LEAQ    (CX)(BX*1), CX
 	XORQ    SI, SI
 
-copy526:
+copy437:
 	CMPQ SI, DX
-	JGE  copied527
+	JGE  copied438
 	MOVB (CX)(SI*1), DI
 	MOVB DI, (SP)(SI*1)
 	INCQ SI
-	JMP  copy526
+	JMP  copy437
 
-copied527:
+copied438:
 	VPMOVZXBD (SP), Y0
 	VPMOVZXBD 8(SP), Y1
 	VPSLLD    $0x08, Y0, Y0
@@ -10061,14 +8800,14 @@ copied527:
 	LEAQ      (AX)(BX*4), AX
 	XORQ      CX, CX
 
-copy528:
+copy439:
 	MOVL (SP)(CX*4), BX
 	MOVL BX, (AX)(CX*4)
 	INCQ CX
 	CMPQ CX, DX
-	JLT  copy528
+	JLT  copy439
 
-done525:
+done436:
 	VZEROUPPER
 	RET
 
@@ -10081,9 +8820,9 @@ TEXT ·convertE5M2ToBF16AVX2(SB), NOSPLIT, $64-48
 	XORQ BX, BX
 	MOVQ DX, SI
 	SUBQ $0x10, SI
-	JLT  tail530
+	JLT  tail441
 
-full529:
+full440:
 	VPMOVZXBD (CX)(BX*1), Y0
 	VPMOVZXBD 8(CX)(BX*1), Y1
 	VPSLLD    $0x08, Y0, Y0
@@ -10127,26 +8866,26 @@ full529:
 	VMOVDQU   Y0, (AX)(BX*2)
 	ADDQ      $0x10, BX
 	CMPQ      BX, SI
-	JLE       full529
+	JLE       full440
 
-tail530:
+tail441:
 	SUBQ    BX, DX
-	JLE     done531
+	JLE     done442
 	VXORPS  Y0, Y0, Y0
 	VMOVUPS Y0, (SP)
 	VMOVUPS Y0, 32(SP)
 	LEAQ    (CX)(BX*1), CX
 	XORQ    SI, SI
 
-copy532:
+copy443:
 	CMPQ SI, DX
-	JGE  copied533
+	JGE  copied444
 	MOVB (CX)(SI*1), DI
 	MOVB DI, (SP)(SI*1)
 	INCQ SI
-	JMP  copy532
+	JMP  copy443
 
-copied533:
+copied444:
 	VPMOVZXBD (SP), Y0
 	VPMOVZXBD 8(SP), Y1
 	VPSLLD    $0x08, Y0, Y0
@@ -10191,14 +8930,14 @@ copied533:
 	LEAQ      (AX)(BX*2), AX
 	XORQ      CX, CX
 
-copy534:
+copy445:
 	MOVW (SP)(CX*2), BX
 	MOVW BX, (AX)(CX*2)
 	INCQ CX
 	CMPQ CX, DX
-	JLT  copy534
+	JLT  copy445
 
-done531:
+done442:
 	VZEROUPPER
 	RET
 
@@ -10210,9 +8949,9 @@ TEXT ·expandQ8_0ToF32AVX2(SB), NOSPLIT, $192-48
 	MOVQ src_base+24(FP), DX
 	XORQ BX, BX
 
-block535:
+block446:
 	CMPQ         BX, CX
-	JGE          done536
+	JGE          done447
 	MOVWLZX      (DX), SI
 	VMOVD        SI, X0
 	VCVTPH2PS    X0, X0
@@ -10243,9 +8982,9 @@ block535:
 	VMOVUPS      Y1, 96(AX)(BX*4)
 	ADDQ         $0x00000022, DX
 	ADDQ         $0x00000020, BX
-	JMP          block535
+	JMP          block446
 
-done536:
+done447:
 	VZEROUPPER
 	RET
 
@@ -10257,9 +8996,9 @@ TEXT ·expandQ8_0ToBF16AVX2(SB), NOSPLIT, $192-48
 	MOVQ src_base+24(FP), DX
 	XORQ BX, BX
 
-block537:
+block448:
 	CMPQ         BX, CX
-	JGE          done538
+	JGE          done449
 	MOVWLZX      (DX), SI
 	VMOVD        SI, X0
 	VCVTPH2PS    X0, X0
@@ -10312,9 +9051,9 @@ block537:
 	VMOVDQU      Y0, 32(AX)(BX*2)
 	ADDQ         $0x00000022, DX
 	ADDQ         $0x00000020, BX
-	JMP          block537
+	JMP          block448
 
-done538:
+done449:
 	VZEROUPPER
 	RET
 
@@ -10326,9 +9065,9 @@ TEXT ·expandQ4_0ToF32AVX2(SB), NOSPLIT, $192-48
 	MOVQ src_base+24(FP), DX
 	XORQ BX, BX
 
-block539:
+block450:
 	CMPQ         BX, CX
-	JGE          done540
+	JGE          done451
 	MOVWLZX      (DX), SI
 	VMOVD        SI, X0
 	VCVTPH2PS    X0, X0
@@ -10365,9 +9104,9 @@ block539:
 	VMOVUPS      Y1, 96(AX)(BX*4)
 	ADDQ         $0x00000012, DX
 	ADDQ         $0x00000020, BX
-	JMP          block539
+	JMP          block450
 
-done540:
+done451:
 	VZEROUPPER
 	RET
 
@@ -10415,9 +9154,9 @@ TEXT ·expandQ4_0ToBF16AVX2(SB), NOSPLIT, $192-48
 	MOVQ src_base+24(FP), DX
 	XORQ BX, BX
 
-block541:
+block452:
 	CMPQ         BX, CX
-	JGE          done542
+	JGE          done453
 	MOVWLZX      (DX), SI
 	VMOVD        SI, X0
 	VCVTPH2PS    X0, X0
@@ -10476,9 +9215,9 @@ block541:
 	VMOVDQU      Y0, 32(AX)(BX*2)
 	ADDQ         $0x00000012, DX
 	ADDQ         $0x00000020, BX
-	JMP          block541
+	JMP          block452
 
-done542:
+done453:
 	VZEROUPPER
 	RET
 
@@ -10490,9 +9229,9 @@ TEXT ·expandQ4_1ToF32AVX2(SB), NOSPLIT, $192-48
 	MOVQ src_base+24(FP), DX
 	XORQ BX, BX
 
-block543:
+block454:
 	CMPQ         BX, CX
-	JGE          done544
+	JGE          done455
 	MOVWLZX      (DX), SI
 	VMOVD        SI, X0
 	VCVTPH2PS    X0, X0
@@ -10533,9 +9272,9 @@ block543:
 	VMOVUPS      Y2, 96(AX)(BX*4)
 	ADDQ         $0x00000014, DX
 	ADDQ         $0x00000020, BX
-	JMP          block543
+	JMP          block454
 
-done544:
+done455:
 	VZEROUPPER
 	RET
 
@@ -10547,9 +9286,9 @@ TEXT ·expandQ4_1ToBF16AVX2(SB), NOSPLIT, $192-48
 	MOVQ src_base+24(FP), DX
 	XORQ BX, BX
 
-block545:
+block456:
 	CMPQ         BX, CX
-	JGE          done546
+	JGE          done457
 	MOVWLZX      (DX), SI
 	VMOVD        SI, X0
 	VCVTPH2PS    X0, X0
@@ -10612,9 +9351,9 @@ block545:
 	VMOVDQU      Y0, 32(AX)(BX*2)
 	ADDQ         $0x00000014, DX
 	ADDQ         $0x00000020, BX
-	JMP          block545
+	JMP          block456
 
-done546:
+done457:
 	VZEROUPPER
 	RET
 
@@ -10626,9 +9365,9 @@ TEXT ·expandQ5_0ToF32AVX2(SB), NOSPLIT, $192-48
 	MOVQ src_base+24(FP), DX
 	XORQ BX, BX
 
-block547:
+block458:
 	CMPQ         BX, CX
-	JGE          done548
+	JGE          done459
 	MOVWLZX      (DX), SI
 	VMOVD        SI, X0
 	VCVTPH2PS    X0, X0
@@ -10685,9 +9424,9 @@ block547:
 	VMOVUPS      Y1, 96(AX)(BX*4)
 	ADDQ         $0x00000016, DX
 	ADDQ         $0x00000020, BX
-	JMP          block547
+	JMP          block458
 
-done548:
+done459:
 	VZEROUPPER
 	RET
 
@@ -10753,9 +9492,9 @@ TEXT ·expandQ5_0ToBF16AVX2(SB), NOSPLIT, $192-48
 	MOVQ src_base+24(FP), DX
 	XORQ BX, BX
 
-block549:
+block460:
 	CMPQ         BX, CX
-	JGE          done550
+	JGE          done461
 	MOVWLZX      (DX), SI
 	VMOVD        SI, X0
 	VCVTPH2PS    X0, X0
@@ -10834,9 +9573,9 @@ block549:
 	VMOVDQU      Y0, 32(AX)(BX*2)
 	ADDQ         $0x00000016, DX
 	ADDQ         $0x00000020, BX
-	JMP          block549
+	JMP          block460
 
-done550:
+done461:
 	VZEROUPPER
 	RET
 
@@ -10848,9 +9587,9 @@ TEXT ·expandQ5_1ToF32AVX2(SB), NOSPLIT, $192-48
 	MOVQ src_base+24(FP), DX
 	XORQ BX, BX
 
-block551:
+block462:
 	CMPQ         BX, CX
-	JGE          done552
+	JGE          done463
 	MOVWLZX      (DX), SI
 	VMOVD        SI, X0
 	VCVTPH2PS    X0, X0
@@ -10911,9 +9650,9 @@ block551:
 	VMOVUPS      Y2, 96(AX)(BX*4)
 	ADDQ         $0x00000018, DX
 	ADDQ         $0x00000020, BX
-	JMP          block551
+	JMP          block462
 
-done552:
+done463:
 	VZEROUPPER
 	RET
 
@@ -10925,9 +9664,9 @@ TEXT ·expandQ5_1ToBF16AVX2(SB), NOSPLIT, $192-48
 	MOVQ src_base+24(FP), DX
 	XORQ BX, BX
 
-block553:
+block464:
 	CMPQ         BX, CX
-	JGE          done554
+	JGE          done465
 	MOVWLZX      (DX), SI
 	VMOVD        SI, X0
 	VCVTPH2PS    X0, X0
@@ -11010,9 +9749,9 @@ block553:
 	VMOVDQU      Y0, 32(AX)(BX*2)
 	ADDQ         $0x00000018, DX
 	ADDQ         $0x00000020, BX
-	JMP          block553
+	JMP          block464
 
-done554:
+done465:
 	VZEROUPPER
 	RET
 
@@ -11024,9 +9763,9 @@ TEXT ·expandIQ4_NLToF32AVX2(SB), NOSPLIT, $192-48
 	MOVQ src_base+24(FP), DX
 	XORQ BX, BX
 
-block555:
+block466:
 	CMPQ         BX, CX
-	JGE          done556
+	JGE          done467
 	MOVWLZX      (DX), SI
 	VMOVD        SI, X0
 	VCVTPH2PS    X0, X0
@@ -11067,9 +9806,9 @@ block555:
 	VMOVUPS      Y2, 96(AX)(BX*4)
 	ADDQ         $0x00000012, DX
 	ADDQ         $0x00000020, BX
-	JMP          block555
+	JMP          block466
 
-done556:
+done467:
 	VZEROUPPER
 	RET
 
@@ -11117,9 +9856,9 @@ TEXT ·expandIQ4_NLToBF16AVX2(SB), NOSPLIT, $192-48
 	MOVQ src_base+24(FP), DX
 	XORQ BX, BX
 
-block557:
+block468:
 	CMPQ         BX, CX
-	JGE          done558
+	JGE          done469
 	MOVWLZX      (DX), SI
 	VMOVD        SI, X0
 	VCVTPH2PS    X0, X0
@@ -11182,9 +9921,9 @@ block557:
 	VMOVDQU      Y0, 32(AX)(BX*2)
 	ADDQ         $0x00000012, DX
 	ADDQ         $0x00000020, BX
-	JMP          block557
+	JMP          block468
 
-done558:
+done469:
 	VZEROUPPER
 	RET
 
@@ -11196,9 +9935,9 @@ TEXT ·expandQ2_KToF32AVX2(SB), NOSPLIT, $192-48
 	MOVQ src_base+24(FP), DX
 	XORQ BX, BX
 
-block559:
+block470:
 	CMPQ         BX, CX
-	JGE          done560
+	JGE          done471
 	VPMOVZXBD    (DX), Y0
 	VPMOVZXBD    8(DX), Y1
 	VPAND        c_0000000f<>+0(SB), Y0, Y2
@@ -11539,9 +10278,9 @@ block559:
 	VMOVUPS      Y0, 992(AX)(BX*4)
 	ADDQ         $0x00000054, DX
 	ADDQ         $0x00000100, BX
-	JMP          block559
+	JMP          block470
 
-done560:
+done471:
 	VZEROUPPER
 	RET
 
@@ -11625,9 +10364,9 @@ TEXT ·expandQ2_KToBF16AVX2(SB), NOSPLIT, $192-48
 	MOVQ src_base+24(FP), DX
 	XORQ BX, BX
 
-block561:
+block472:
 	CMPQ         BX, CX
-	JGE          done562
+	JGE          done473
 	VPMOVZXBD    (DX), Y0
 	VPMOVZXBD    8(DX), Y1
 	VPAND        c_0000000f<>+0(SB), Y0, Y2
@@ -12144,9 +10883,9 @@ block561:
 	VMOVDQU      Y0, 480(AX)(BX*2)
 	ADDQ         $0x00000054, DX
 	ADDQ         $0x00000100, BX
-	JMP          block561
+	JMP          block472
 
-done562:
+done473:
 	VZEROUPPER
 	RET
 
@@ -12158,9 +10897,9 @@ TEXT ·expandQ3_KToF32AVX2(SB), NOSPLIT, $192-48
 	MOVQ src_base+24(FP), DX
 	XORQ BX, BX
 
-block563:
+block474:
 	CMPQ         BX, CX
-	JGE          done564
+	JGE          done475
 	MOVL         96(DX), SI
 	MOVL         100(DX), DI
 	MOVL         104(DX), R8
@@ -12628,9 +11367,9 @@ block563:
 	VMOVUPS      Y0, 992(AX)(BX*4)
 	ADDQ         $0x0000006e, DX
 	ADDQ         $0x00000100, BX
-	JMP          block563
+	JMP          block474
 
-done564:
+done475:
 	VZEROUPPER
 	RET
 
@@ -12786,9 +11525,9 @@ TEXT ·expandQ3_KToBF16AVX2(SB), NOSPLIT, $192-48
 	MOVQ src_base+24(FP), DX
 	XORQ BX, BX
 
-block565:
+block476:
 	CMPQ         BX, CX
-	JGE          done566
+	JGE          done477
 	MOVL         96(DX), SI
 	MOVL         100(DX), DI
 	MOVL         104(DX), R8
@@ -13432,9 +12171,9 @@ block565:
 	VMOVDQU      Y0, 480(AX)(BX*2)
 	ADDQ         $0x0000006e, DX
 	ADDQ         $0x00000100, BX
-	JMP          block565
+	JMP          block476
 
-done566:
+done477:
 	VZEROUPPER
 	RET
 
@@ -13446,9 +12185,9 @@ TEXT ·expandQ4_KToF32AVX2(SB), NOSPLIT, $192-48
 	MOVQ src_base+24(FP), DX
 	XORQ BX, BX
 
-block567:
+block478:
 	CMPQ         BX, CX
-	JGE          done568
+	JGE          done479
 	MOVL         4(DX), SI
 	MOVL         8(DX), DI
 	MOVL         12(DX), R8
@@ -13761,9 +12500,9 @@ block567:
 	VMOVUPS      Y0, 992(AX)(BX*4)
 	ADDQ         $0x00000090, DX
 	ADDQ         $0x00000100, BX
-	JMP          block567
+	JMP          block478
 
-done568:
+done479:
 	VZEROUPPER
 	RET
 
@@ -13775,9 +12514,9 @@ TEXT ·expandQ4_KToBF16AVX2(SB), NOSPLIT, $192-48
 	MOVQ src_base+24(FP), DX
 	XORQ BX, BX
 
-block569:
+block480:
 	CMPQ         BX, CX
-	JGE          done570
+	JGE          done481
 	MOVL         4(DX), SI
 	MOVL         8(DX), DI
 	MOVL         12(DX), R8
@@ -14266,9 +13005,9 @@ block569:
 	VMOVDQU      Y0, 480(AX)(BX*2)
 	ADDQ         $0x00000090, DX
 	ADDQ         $0x00000100, BX
-	JMP          block569
+	JMP          block480
 
-done570:
+done481:
 	VZEROUPPER
 	RET
 
@@ -14280,9 +13019,9 @@ TEXT ·expandQ5_KToF32AVX2(SB), NOSPLIT, $192-48
 	MOVQ src_base+24(FP), DX
 	XORQ BX, BX
 
-block571:
+block482:
 	CMPQ         BX, CX
-	JGE          done572
+	JGE          done483
 	MOVL         4(DX), SI
 	MOVL         8(DX), DI
 	MOVL         12(DX), R8
@@ -14719,9 +13458,9 @@ block571:
 	VMOVUPS      Y0, 992(AX)(BX*4)
 	ADDQ         $0x000000b0, DX
 	ADDQ         $0x00000100, BX
-	JMP          block571
+	JMP          block482
 
-done572:
+done483:
 	VZEROUPPER
 	RET
 
@@ -14733,9 +13472,9 @@ TEXT ·expandQ5_KToBF16AVX2(SB), NOSPLIT, $192-48
 	MOVQ src_base+24(FP), DX
 	XORQ BX, BX
 
-block573:
+block484:
 	CMPQ         BX, CX
-	JGE          done574
+	JGE          done485
 	MOVL         4(DX), SI
 	MOVL         8(DX), DI
 	MOVL         12(DX), R8
@@ -15348,9 +14087,9 @@ block573:
 	VMOVDQU      Y0, 480(AX)(BX*2)
 	ADDQ         $0x000000b0, DX
 	ADDQ         $0x00000100, BX
-	JMP          block573
+	JMP          block484
 
-done574:
+done485:
 	VZEROUPPER
 	RET
 
@@ -15362,9 +14101,9 @@ TEXT ·expandQ6_KToF32AVX2(SB), NOSPLIT, $192-48
 	MOVQ src_base+24(FP), DX
 	XORQ BX, BX
 
-block575:
+block486:
 	CMPQ         BX, CX
-	JGE          done576
+	JGE          done487
 	VPMOVSXBD    192(DX), Y0
 	VPMOVSXBD    200(DX), Y1
 	VCVTDQ2PS    Y0, Y0
@@ -15787,9 +14526,9 @@ block575:
 	VMOVUPS      Y0, 992(AX)(BX*4)
 	ADDQ         $0x000000d2, DX
 	ADDQ         $0x00000100, BX
-	JMP          block575
+	JMP          block486
 
-done576:
+done487:
 	VZEROUPPER
 	RET
 
@@ -15819,9 +14558,9 @@ TEXT ·expandQ6_KToBF16AVX2(SB), NOSPLIT, $192-48
 	MOVQ src_base+24(FP), DX
 	XORQ BX, BX
 
-block577:
+block488:
 	CMPQ         BX, CX
-	JGE          done578
+	JGE          done489
 	VPMOVSXBD    192(DX), Y0
 	VPMOVSXBD    200(DX), Y1
 	VCVTDQ2PS    Y0, Y0
@@ -16420,9 +15159,9 @@ block577:
 	VMOVDQU      Y0, 480(AX)(BX*2)
 	ADDQ         $0x000000d2, DX
 	ADDQ         $0x00000100, BX
-	JMP          block577
+	JMP          block488
 
-done578:
+done489:
 	VZEROUPPER
 	RET
 
@@ -16434,9 +15173,9 @@ TEXT ·expandIQ4_XSToF32AVX2(SB), NOSPLIT, $192-48
 	MOVQ src_base+24(FP), DX
 	XORQ BX, BX
 
-block579:
+block490:
 	CMPQ         BX, CX
-	JGE          done580
+	JGE          done491
 	MOVWLZX      (DX), SI
 	VMOVD        SI, X0
 	VCVTPH2PS    X0, X0
@@ -16833,9 +15572,9 @@ block579:
 	VMOVUPS      Y2, 992(AX)(BX*4)
 	ADDQ         $0x00000088, DX
 	ADDQ         $0x00000100, BX
-	JMP          block579
+	JMP          block490
 
-done580:
+done491:
 	VZEROUPPER
 	RET
 
@@ -16847,9 +15586,9 @@ TEXT ·expandIQ4_XSToBF16AVX2(SB), NOSPLIT, $192-48
 	MOVQ src_base+24(FP), DX
 	XORQ BX, BX
 
-block581:
+block492:
 	CMPQ         BX, CX
-	JGE          done582
+	JGE          done493
 	MOVWLZX      (DX), SI
 	VMOVD        SI, X0
 	VCVTPH2PS    X0, X0
@@ -17422,9 +16161,9 @@ block581:
 	VMOVDQU      Y0, 480(AX)(BX*2)
 	ADDQ         $0x00000088, DX
 	ADDQ         $0x00000100, BX
-	JMP          block581
+	JMP          block492
 
-done582:
+done493:
 	VZEROUPPER
 	RET
 
@@ -17436,9 +16175,9 @@ TEXT ·expandF8E4M3B64ToF32AVX2(SB), NOSPLIT, $192-48
 	MOVQ src_base+24(FP), DX
 	XORQ BX, BX
 
-block583:
+block494:
 	CMPQ         BX, CX
-	JGE          done584
+	JGE          done495
 	VBROADCASTSS (DX), Y0
 	VPMOVZXBD    4(DX), Y1
 	VPMOVZXBD    12(DX), Y2
@@ -17586,9 +16325,9 @@ block583:
 	VMOVUPS      Y2, 224(AX)(BX*4)
 	ADDQ         $0x00000044, DX
 	ADDQ         $0x00000040, BX
-	JMP          block583
+	JMP          block494
 
-done584:
+done495:
 	VZEROUPPER
 	RET
 
@@ -17600,9 +16339,9 @@ TEXT ·expandF8E4M3B64ToBF16AVX2(SB), NOSPLIT, $192-48
 	MOVQ src_base+24(FP), DX
 	XORQ BX, BX
 
-block585:
+block496:
 	CMPQ         BX, CX
-	JGE          done586
+	JGE          done497
 	VBROADCASTSS (DX), Y0
 	VPMOVZXBD    4(DX), Y1
 	VPMOVZXBD    12(DX), Y2
@@ -17794,9 +16533,9 @@ block585:
 	VMOVDQU      Y0, 96(AX)(BX*2)
 	ADDQ         $0x00000044, DX
 	ADDQ         $0x00000040, BX
-	JMP          block585
+	JMP          block496
 
-done586:
+done497:
 	VZEROUPPER
 	RET
 
@@ -17808,9 +16547,9 @@ TEXT ·expandI8B64ToF32AVX2(SB), NOSPLIT, $192-48
 	MOVQ src_base+24(FP), DX
 	XORQ BX, BX
 
-block587:
+block498:
 	CMPQ         BX, CX
-	JGE          done588
+	JGE          done499
 	VBROADCASTSS (DX), Y0
 	VPMOVSXBD    4(DX), Y1
 	VPMOVSXBD    12(DX), Y2
@@ -17862,9 +16601,9 @@ block587:
 	VMOVUPS      Y1, 224(AX)(BX*4)
 	ADDQ         $0x00000044, DX
 	ADDQ         $0x00000040, BX
-	JMP          block587
+	JMP          block498
 
-done588:
+done499:
 	VZEROUPPER
 	RET
 
@@ -17876,9 +16615,9 @@ TEXT ·expandI8B64ToBF16AVX2(SB), NOSPLIT, $192-48
 	MOVQ src_base+24(FP), DX
 	XORQ BX, BX
 
-block589:
+block500:
 	CMPQ         BX, CX
-	JGE          done590
+	JGE          done501
 	VBROADCASTSS (DX), Y0
 	VPMOVSXBD    4(DX), Y1
 	VPMOVSXBD    12(DX), Y2
@@ -17974,9 +16713,9 @@ block589:
 	VMOVDQU      Y0, 96(AX)(BX*2)
 	ADDQ         $0x00000044, DX
 	ADDQ         $0x00000040, BX
-	JMP          block589
+	JMP          block500
 
-done590:
+done501:
 	VZEROUPPER
 	RET
 
@@ -17988,9 +16727,9 @@ TEXT ·expandI8H16ToF32AVX2(SB), NOSPLIT, $192-48
 	MOVQ src_base+24(FP), DX
 	XORQ BX, BX
 
-block591:
+block502:
 	CMPQ         BX, CX
-	JGE          done592
+	JGE          done503
 	VBROADCASTSS (DX), Y0
 	VPMOVSXBW    4(DX), Y1
 	VPSHUFD      $0xb1, Y1, Y2
@@ -18020,9 +16759,9 @@ block591:
 	VMOVUPS      Y2, 32(AX)(BX*4)
 	ADDQ         $0x00000014, DX
 	ADDQ         $0x00000010, BX
-	JMP          block591
+	JMP          block502
 
-done592:
+done503:
 	VZEROUPPER
 	RET
 
@@ -18070,9 +16809,9 @@ TEXT ·expandI8H16ToBF16AVX2(SB), NOSPLIT, $192-48
 	MOVQ src_base+24(FP), DX
 	XORQ BX, BX
 
-block593:
+block504:
 	CMPQ         BX, CX
-	JGE          done594
+	JGE          done505
 	VBROADCASTSS (DX), Y0
 	VPMOVSXBW    4(DX), Y1
 	VPSHUFD      $0xb1, Y1, Y2
@@ -18113,9 +16852,9 @@ block593:
 	VMOVDQU      Y0, (AX)(BX*2)
 	ADDQ         $0x00000014, DX
 	ADDQ         $0x00000010, BX
-	JMP          block593
+	JMP          block504
 
-done594:
+done505:
 	VZEROUPPER
 	RET
 
@@ -18127,9 +16866,9 @@ TEXT ·expandI8H64ToF32AVX2(SB), NOSPLIT, $192-48
 	MOVQ src_base+24(FP), DX
 	XORQ BX, BX
 
-block595:
+block506:
 	CMPQ         BX, CX
-	JGE          done596
+	JGE          done507
 	VBROADCASTSS (DX), Y0
 	VPMOVSXBW    4(DX), Y1
 	VPSHUFD      $0xb1, Y1, Y2
@@ -18245,9 +16984,9 @@ block595:
 	VMOVUPS      Y2, 224(AX)(BX*4)
 	ADDQ         $0x00000044, DX
 	ADDQ         $0x00000040, BX
-	JMP          block595
+	JMP          block506
 
-done596:
+done507:
 	VZEROUPPER
 	RET
 
@@ -18277,9 +17016,9 @@ TEXT ·expandI8H64ToBF16AVX2(SB), NOSPLIT, $192-48
 	MOVQ src_base+24(FP), DX
 	XORQ BX, BX
 
-block597:
+block508:
 	CMPQ         BX, CX
-	JGE          done598
+	JGE          done509
 	VBROADCASTSS (DX), Y0
 	VPMOVSXBW    4(DX), Y1
 	VPSHUFD      $0xb1, Y1, Y2
@@ -18439,9 +17178,9 @@ block597:
 	VMOVDQU      Y0, 96(AX)(BX*2)
 	ADDQ         $0x00000044, DX
 	ADDQ         $0x00000040, BX
-	JMP          block597
+	JMP          block508
 
-done598:
+done509:
 	VZEROUPPER
 	RET
 
@@ -18453,9 +17192,9 @@ TEXT ·expandI8H256ToF32AVX2(SB), NOSPLIT, $576-48
 	MOVQ src_base+24(FP), DX
 	XORQ BX, BX
 
-block599:
+block510:
 	CMPQ         BX, CX
-	JGE          done600
+	JGE          done511
 	VPMOVSXBW    4(DX), Y0
 	VPSHUFD      $0xb1, Y0, Y1
 	VPADDW       Y1, Y0, Y2
@@ -18971,9 +17710,9 @@ block599:
 	VMOVUPS      Y2, 992(AX)(BX*4)
 	ADDQ         $0x00000104, DX
 	ADDQ         $0x00000100, BX
-	JMP          block599
+	JMP          block510
 
-done600:
+done511:
 	VZEROUPPER
 	RET
 
@@ -19003,9 +17742,9 @@ TEXT ·expandI8H256ToBF16AVX2(SB), NOSPLIT, $576-48
 	MOVQ src_base+24(FP), DX
 	XORQ BX, BX
 
-block601:
+block512:
 	CMPQ         BX, CX
-	JGE          done602
+	JGE          done513
 	VPMOVSXBW    4(DX), Y0
 	VPSHUFD      $0xb1, Y0, Y1
 	VPADDW       Y1, Y0, Y2
@@ -19697,8 +18436,8 @@ block601:
 	VMOVDQU      Y0, 480(AX)(BX*2)
 	ADDQ         $0x00000104, DX
 	ADDQ         $0x00000100, BX
-	JMP          block601
+	JMP          block512
 
-done602:
+done513:
 	VZEROUPPER
 	RET

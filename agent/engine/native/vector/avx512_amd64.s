@@ -1816,139 +1816,6 @@ done51:
 	VZEROUPPER
 	RET
 
-// func layerNormModulateF32AVX512(dst []float32, x []float32, w []float32, b []float32, eps float32)
-// Requires: AVX, AVX512DQ, AVX512F, AVX512VL
-TEXT ·layerNormModulateF32AVX512(SB), NOSPLIT, $0-100
-	MOVQ   dst_base+0(FP), AX
-	MOVQ   x_base+24(FP), CX
-	MOVQ   dst_len+8(FP), DX
-	MOVQ   w_base+48(FP), BX
-	MOVQ   b_base+72(FP), SI
-	VXORPS Z0, Z0, Z0
-	XORQ   DI, DI
-	MOVQ   DX, R8
-	SUBQ   $0x10, R8
-	JLT    tail53
-
-full52:
-	VMOVUPS (CX)(DI*4), Z1
-	VADDPS  Z1, Z0, Z0
-	ADDQ    $0x10, DI
-	CMPQ    DI, R8
-	JLE     full52
-
-tail53:
-	MOVQ      DX, R8
-	SUBQ      DI, R8
-	JLE       done54
-	LEAQ      tails<>+0(SB), R9
-	KMOVW     (R9)(R8*2), K1
-	SHRQ      $0x01, R8
-	KMOVW     (R9)(R8*2), K2
-	VMOVUPS.Z (CX)(DI*4), K1, Z1
-	VADDPS    Z1, Z0, Z0
-
-done54:
-	VEXTRACTF64X4 $0x01, Z0, Y1
-	VADDPS        Y0, Y1, Y0
-	VEXTRACTF32X4 $0x01, Y0, X1
-	VADDPS        X0, X1, X0
-	VPERMILPS     $0x4e, X0, X1
-	VADDPS        X0, X1, X0
-	VPERMILPS     $0xb1, X0, X1
-	VADDPS        X0, X1, X0
-	VXORPS        X1, X1, X1
-	VCVTSI2SSQ    DX, X1, X1
-	VDIVSS        X1, X0, X0
-	VBROADCASTSS  X0, Z0
-	VXORPS        Z1, Z1, Z1
-	XORQ          DI, DI
-	MOVQ          DX, R8
-	SUBQ          $0x10, R8
-	JLT           tail56
-
-full55:
-	VMOVUPS     (CX)(DI*4), Z4
-	VSUBPS      Z0, Z4, Z4
-	VFMADD231PS Z4, Z4, Z1
-	ADDQ        $0x10, DI
-	CMPQ        DI, R8
-	JLE         full55
-
-tail56:
-	MOVQ        DX, R8
-	SUBQ        DI, R8
-	JLE         done57
-	LEAQ        tails<>+0(SB), R9
-	KMOVW       (R9)(R8*2), K1
-	SHRQ        $0x01, R8
-	KMOVW       (R9)(R8*2), K2
-	VMOVUPS.Z   (CX)(DI*4), K1, Z4
-	VSUBPS      Z0, Z4, Z4
-	VMOVAPS.Z   Z4, K1, Z4
-	VFMADD231PS Z4, Z4, Z1
-
-done57:
-	VEXTRACTF64X4 $0x01, Z1, Y4
-	VADDPS        Y1, Y4, Y1
-	VEXTRACTF32X4 $0x01, Y1, X4
-	VADDPS        X1, X4, X1
-	VPERMILPS     $0x4e, X1, X4
-	VADDPS        X1, X4, X1
-	VPERMILPS     $0xb1, X1, X4
-	VADDPS        X1, X4, X1
-	VXORPS        X4, X4, X4
-	VCVTSI2SSQ    DX, X4, X4
-	VDIVSS        X4, X1, X1
-	VADDSS        eps+96(FP), X1, X1
-	VSQRTSS       X1, X1, X1
-	VMOVSS        c_3f800000<>+0(SB), X4
-	VDIVSS        X1, X4, X1
-	VBROADCASTSS  X1, Z1
-	VMOVUPS       c_3f800000<>+0(SB), Z4
-	VMOVUPS       c_7fc00000<>+0(SB), Z5
-	XORQ          DI, DI
-	MOVQ          DX, R8
-	SUBQ          $0x10, R8
-	JLT           tail59
-
-full58:
-	VMOVUPS     (CX)(DI*4), Z6
-	VSUBPS      Z0, Z6, Z6
-	VMULPS      Z1, Z6, Z6
-	VMOVUPS     (BX)(DI*4), Z7
-	VMOVUPS     (SI)(DI*4), Z8
-	VADDPS      Z4, Z7, Z7
-	VFMADD213PS Z8, Z7, Z6
-	VCMPPS      $0x03, Z6, Z6, K1
-	VBLENDMPS   Z5, Z6, K1, Z2
-	VMOVUPS     Z2, (AX)(DI*4)
-	ADDQ        $0x10, DI
-	CMPQ        DI, R8
-	JLE         full58
-
-tail59:
-	SUBQ        DI, DX
-	JLE         done60
-	LEAQ        tails<>+0(SB), R8
-	KMOVW       (R8)(DX*2), K1
-	SHRQ        $0x01, DX
-	KMOVW       (R8)(DX*2), K2
-	VMOVUPS.Z   (CX)(DI*4), K1, Z2
-	VSUBPS      Z0, Z2, Z0
-	VMULPS      Z1, Z0, Z0
-	VMOVUPS.Z   (BX)(DI*4), K1, Z1
-	VMOVUPS.Z   (SI)(DI*4), K1, Z2
-	VADDPS      Z4, Z1, Z1
-	VFMADD213PS Z2, Z1, Z0
-	VCMPPS      $0x03, Z0, Z0, K2
-	VBLENDMPS   Z5, Z0, K2, Z3
-	VMOVUPS     Z3, K1, (AX)(DI*4)
-
-done60:
-	VZEROUPPER
-	RET
-
 // func rmsNormF32AVX512(dst []float32, x []float32, w []float32, eps float32)
 // Requires: AVX, AVX512DQ, AVX512F, AVX512VL
 TEXT ·rmsNormF32AVX512(SB), NOSPLIT, $0-76
@@ -1960,19 +1827,19 @@ TEXT ·rmsNormF32AVX512(SB), NOSPLIT, $0-76
 	XORQ   SI, SI
 	MOVQ   DX, DI
 	SUBQ   $0x10, DI
-	JLT    tail62
+	JLT    tail53
 
-full61:
+full52:
 	VMOVUPS     (CX)(SI*4), Z1
 	VFMADD231PS Z1, Z1, Z0
 	ADDQ        $0x10, SI
 	CMPQ        SI, DI
-	JLE         full61
+	JLE         full52
 
-tail62:
+tail53:
 	MOVQ        DX, DI
 	SUBQ        SI, DI
-	JLE         done63
+	JLE         done54
 	LEAQ        tails<>+0(SB), R8
 	KMOVW       (R8)(DI*2), K1
 	SHRQ        $0x01, DI
@@ -1980,7 +1847,7 @@ tail62:
 	VMOVUPS.Z   (CX)(SI*4), K1, Z1
 	VFMADD231PS Z1, Z1, Z0
 
-done63:
+done54:
 	VEXTRACTF64X4 $0x01, Z0, Y1
 	VADDPS        Y0, Y1, Y0
 	VEXTRACTF32X4 $0x01, Y0, X1
@@ -2001,9 +1868,9 @@ done63:
 	XORQ          SI, SI
 	MOVQ          DX, DI
 	SUBQ          $0x10, DI
-	JLT           tail65
+	JLT           tail56
 
-full64:
+full55:
 	VMOVUPS   (CX)(SI*4), Z4
 	VMULPS    Z0, Z4, Z4
 	VMOVUPS   (BX)(SI*4), Z5
@@ -2013,11 +1880,11 @@ full64:
 	VMOVUPS   Z2, (AX)(SI*4)
 	ADDQ      $0x10, SI
 	CMPQ      SI, DI
-	JLE       full64
+	JLE       full55
 
-tail65:
+tail56:
 	SUBQ      SI, DX
-	JLE       done66
+	JLE       done57
 	LEAQ      tails<>+0(SB), DI
 	KMOVW     (DI)(DX*2), K1
 	SHRQ      $0x01, DX
@@ -2030,7 +1897,7 @@ tail65:
 	VBLENDMPS Z1, Z0, K2, Z3
 	VMOVUPS   Z3, K1, (AX)(SI*4)
 
-done66:
+done57:
 	VZEROUPPER
 	RET
 
@@ -2045,19 +1912,19 @@ TEXT ·rmsNormPlus1F32AVX512(SB), NOSPLIT, $0-76
 	XORQ   SI, SI
 	MOVQ   DX, DI
 	SUBQ   $0x10, DI
-	JLT    tail68
+	JLT    tail59
 
-full67:
+full58:
 	VMOVUPS     (CX)(SI*4), Z1
 	VFMADD231PS Z1, Z1, Z0
 	ADDQ        $0x10, SI
 	CMPQ        SI, DI
-	JLE         full67
+	JLE         full58
 
-tail68:
+tail59:
 	MOVQ        DX, DI
 	SUBQ        SI, DI
-	JLE         done69
+	JLE         done60
 	LEAQ        tails<>+0(SB), R8
 	KMOVW       (R8)(DI*2), K1
 	SHRQ        $0x01, DI
@@ -2065,7 +1932,7 @@ tail68:
 	VMOVUPS.Z   (CX)(SI*4), K1, Z1
 	VFMADD231PS Z1, Z1, Z0
 
-done69:
+done60:
 	VEXTRACTF64X4 $0x01, Z0, Y1
 	VADDPS        Y0, Y1, Y0
 	VEXTRACTF32X4 $0x01, Y0, X1
@@ -2086,9 +1953,9 @@ done69:
 	XORQ          SI, SI
 	MOVQ          DX, DI
 	SUBQ          $0x10, DI
-	JLT           tail71
+	JLT           tail62
 
-full70:
+full61:
 	VMOVUPS   (CX)(SI*4), Z4
 	VMULPS    Z0, Z4, Z4
 	VMOVUPS   (BX)(SI*4), Z5
@@ -2099,11 +1966,11 @@ full70:
 	VMOVUPS   Z2, (AX)(SI*4)
 	ADDQ      $0x10, SI
 	CMPQ      SI, DI
-	JLE       full70
+	JLE       full61
 
-tail71:
+tail62:
 	SUBQ      SI, DX
-	JLE       done72
+	JLE       done63
 	LEAQ      tails<>+0(SB), DI
 	KMOVW     (DI)(DX*2), K1
 	SHRQ      $0x01, DX
@@ -2117,7 +1984,7 @@ tail71:
 	VBLENDMPS Z1, Z0, K2, Z3
 	VMOVUPS   Z3, K1, (AX)(SI*4)
 
-done72:
+done63:
 	VZEROUPPER
 	RET
 
@@ -2131,19 +1998,19 @@ TEXT ·rmsNormPlainF32AVX512(SB), NOSPLIT, $0-52
 	XORQ   BX, BX
 	MOVQ   DX, SI
 	SUBQ   $0x10, SI
-	JLT    tail74
+	JLT    tail65
 
-full73:
+full64:
 	VMOVUPS     (CX)(BX*4), Z1
 	VFMADD231PS Z1, Z1, Z0
 	ADDQ        $0x10, BX
 	CMPQ        BX, SI
-	JLE         full73
+	JLE         full64
 
-tail74:
+tail65:
 	MOVQ        DX, SI
 	SUBQ        BX, SI
-	JLE         done75
+	JLE         done66
 	LEAQ        tails<>+0(SB), DI
 	KMOVW       (DI)(SI*2), K1
 	SHRQ        $0x01, SI
@@ -2151,7 +2018,7 @@ tail74:
 	VMOVUPS.Z   (CX)(BX*4), K1, Z1
 	VFMADD231PS Z1, Z1, Z0
 
-done75:
+done66:
 	VEXTRACTF64X4 $0x01, Z0, Y1
 	VADDPS        Y0, Y1, Y0
 	VEXTRACTF32X4 $0x01, Y0, X1
@@ -2172,9 +2039,9 @@ done75:
 	XORQ          BX, BX
 	MOVQ          DX, SI
 	SUBQ          $0x10, SI
-	JLT           tail77
+	JLT           tail68
 
-full76:
+full67:
 	VMOVUPS   (CX)(BX*4), Z4
 	VMULPS    Z0, Z4, Z4
 	VCMPPS    $0x03, Z4, Z4, K1
@@ -2182,11 +2049,11 @@ full76:
 	VMOVUPS   Z2, (AX)(BX*4)
 	ADDQ      $0x10, BX
 	CMPQ      BX, SI
-	JLE       full76
+	JLE       full67
 
-tail77:
+tail68:
 	SUBQ      BX, DX
-	JLE       done78
+	JLE       done69
 	LEAQ      tails<>+0(SB), SI
 	KMOVW     (SI)(DX*2), K1
 	SHRQ      $0x01, DX
@@ -2197,7 +2064,7 @@ tail77:
 	VBLENDMPS Z1, Z0, K2, Z3
 	VMOVUPS   Z3, K1, (AX)(BX*4)
 
-done78:
+done69:
 	VZEROUPPER
 	RET
 
@@ -2213,9 +2080,9 @@ TEXT ·ropeF32AVX512(SB), NOSPLIT, $0-96
 	XORQ    DI, DI
 	MOVQ    DX, R8
 	SUBQ    $0x10, R8
-	JLT     tail80
+	JLT     tail71
 
-full79:
+full70:
 	VMOVUPS   (CX)(DI*4), Z1
 	VPMOVZXDQ (BX)(DI*2), Z2
 	VMOVSLDUP Z2, Z2
@@ -2231,11 +2098,11 @@ full79:
 	VMOVUPS   Z5, (AX)(DI*4)
 	ADDQ      $0x10, DI
 	CMPQ      DI, R8
-	JLE       full79
+	JLE       full70
 
-tail80:
+tail71:
 	SUBQ        DI, DX
-	JLE         done81
+	JLE         done72
 	LEAQ        tails<>+0(SB), R8
 	KMOVW       (R8)(DX*2), K1
 	SHRQ        $0x01, DX
@@ -2254,7 +2121,7 @@ tail80:
 	VBLENDMPS   Z0, Z1, K2, Z6
 	VMOVUPS     Z6, K1, (AX)(DI*4)
 
-done81:
+done72:
 	VZEROUPPER
 	RET
 
@@ -2288,9 +2155,9 @@ TEXT ·ropeHalvesF32AVX512(SB), NOSPLIT, $0-96
 	XORQ    DI, DI
 	MOVQ    DX, R8
 	SUBQ    $0x10, R8
-	JLT     tail83
+	JLT     tail74
 
-full82:
+full73:
 	LEAQ      (DI)(DX*1), R9
 	VMOVUPS   (CX)(DI*4), Z1
 	VMOVUPS   (CX)(R9*4), Z2
@@ -2310,12 +2177,12 @@ full82:
 	VMOVUPS   Z8, (AX)(R9*4)
 	ADDQ      $0x10, DI
 	CMPQ      DI, R8
-	JLE       full82
+	JLE       full73
 
-tail83:
+tail74:
 	MOVQ      DX, R8
 	SUBQ      DI, R8
-	JLE       done84
+	JLE       done75
 	LEAQ      tails<>+0(SB), R9
 	KMOVW     (R9)(R8*2), K1
 	SHRQ      $0x01, R8
@@ -2338,216 +2205,9 @@ tail83:
 	VBLENDMPS Z0, Z1, K2, Z10
 	VMOVUPS   Z10, K1, (AX)(DX*4)
 
-done84:
+done75:
 	VZEROUPPER
 	RET
-
-// func rmsNormRopeF32AVX512(dst []float32, x []float32, w []float32, cos []float32, sin []float32, eps float32)
-// Requires: AVX, AVX512DQ, AVX512F, AVX512VL
-TEXT ·rmsNormRopeF32AVX512(SB), NOSPLIT, $0-124
-	MOVQ   dst_base+0(FP), AX
-	MOVQ   x_base+24(FP), CX
-	MOVQ   dst_len+8(FP), DX
-	MOVQ   w_base+48(FP), BX
-	MOVQ   cos_base+72(FP), SI
-	MOVQ   sin_base+96(FP), DI
-	VXORPS Z0, Z0, Z0
-	XORQ   R8, R8
-	MOVQ   DX, R9
-	SUBQ   $0x10, R9
-	JLT    tail86
-
-full85:
-	VMOVUPS     (CX)(R8*4), Z1
-	VFMADD231PS Z1, Z1, Z0
-	ADDQ        $0x10, R8
-	CMPQ        R8, R9
-	JLE         full85
-
-tail86:
-	MOVQ        DX, R9
-	SUBQ        R8, R9
-	JLE         done87
-	LEAQ        tails<>+0(SB), R10
-	KMOVW       (R10)(R9*2), K1
-	SHRQ        $0x01, R9
-	KMOVW       (R10)(R9*2), K2
-	VMOVUPS.Z   (CX)(R8*4), K1, Z1
-	VFMADD231PS Z1, Z1, Z0
-
-done87:
-	VEXTRACTF64X4 $0x01, Z0, Y1
-	VADDPS        Y0, Y1, Y0
-	VEXTRACTF32X4 $0x01, Y0, X1
-	VADDPS        X0, X1, X0
-	VPERMILPS     $0x4e, X0, X1
-	VADDPS        X0, X1, X0
-	VPERMILPS     $0xb1, X0, X1
-	VADDPS        X0, X1, X0
-	VXORPS        X1, X1, X1
-	VCVTSI2SSQ    DX, X1, X1
-	VDIVSS        X1, X0, X0
-	VADDSS        eps+120(FP), X0, X0
-	VSQRTSS       X0, X0, X0
-	VMOVSS        c_3f800000<>+0(SB), X1
-	VDIVSS        X0, X1, X0
-	VBROADCASTSS  X0, Z0
-	VMOVUPS       c_7fc00000<>+0(SB), Z1
-	XORQ          R8, R8
-	MOVQ          DX, R9
-	SUBQ          $0x10, R9
-	JLT           tail89
-
-full88:
-	VMOVUPS   (CX)(R8*4), Z4
-	VMULPS    Z0, Z4, Z4
-	VMOVUPS   (BX)(R8*4), Z5
-	VMULPS    Z5, Z4, Z4
-	VPMOVZXDQ (SI)(R8*2), Z5
-	VMOVSLDUP Z5, Z5
-	VPMOVZXDQ (DI)(R8*2), Z6
-	VMOVSLDUP Z6, Z6
-	VPERMILPS $0xb1, Z4, Z7
-	VMULPS    Z5, Z4, Z4
-	VMULPS    Z6, Z7, Z5
-	VXORPS    c_80000000_00000000<>+0(SB), Z5, Z5
-	VADDPS    Z5, Z4, Z4
-	VCMPPS    $0x03, Z4, Z4, K1
-	VBLENDMPS Z1, Z4, K1, Z2
-	VMOVUPS   Z2, (AX)(R8*4)
-	ADDQ      $0x10, R8
-	CMPQ      R8, R9
-	JLE       full88
-
-tail89:
-	SUBQ        R8, DX
-	JLE         done90
-	LEAQ        tails<>+0(SB), R9
-	KMOVW       (R9)(DX*2), K1
-	SHRQ        $0x01, DX
-	KMOVW       (R9)(DX*2), K2
-	VMOVUPS.Z   (CX)(R8*4), K1, Z2
-	VMULPS      Z0, Z2, Z0
-	VMOVUPS.Z   (BX)(R8*4), K1, Z2
-	VMULPS      Z2, Z0, Z0
-	VPMOVZXDQ.Z (SI)(R8*2), K2, Z2
-	VMOVSLDUP   Z2, Z2
-	VPMOVZXDQ.Z (DI)(R8*2), K2, Z4
-	VMOVSLDUP   Z4, Z4
-	VPERMILPS   $0xb1, Z0, Z5
-	VMULPS      Z2, Z0, Z0
-	VMULPS      Z4, Z5, Z2
-	VXORPS      c_80000000_00000000<>+0(SB), Z2, Z2
-	VADDPS      Z2, Z0, Z0
-	VCMPPS      $0x03, Z0, Z0, K2
-	VBLENDMPS   Z1, Z0, K2, Z3
-	VMOVUPS     Z3, K1, (AX)(R8*4)
-
-done90:
-	VZEROUPPER
-	RET
-
-// func rowSumF32AVX512(x []float32) float32
-// Requires: AVX, AVX512DQ, AVX512F, AVX512VL
-TEXT ·rowSumF32AVX512(SB), NOSPLIT, $0-28
-	MOVQ   x_base+0(FP), AX
-	MOVQ   x_len+8(FP), CX
-	VXORPS Z0, Z0, Z0
-	XORQ   DX, DX
-	MOVQ   CX, BX
-	SUBQ   $0x10, BX
-	JLT    tail92
-
-full91:
-	VMOVUPS (AX)(DX*4), Z1
-	VADDPS  Z1, Z0, Z0
-	ADDQ    $0x10, DX
-	CMPQ    DX, BX
-	JLE     full91
-
-tail92:
-	SUBQ      DX, CX
-	JLE       done93
-	LEAQ      tails<>+0(SB), BX
-	KMOVW     (BX)(CX*2), K1
-	SHRQ      $0x01, CX
-	KMOVW     (BX)(CX*2), K2
-	VMOVUPS.Z (AX)(DX*4), K1, Z1
-	VADDPS    Z1, Z0, Z0
-
-done93:
-	VEXTRACTF64X4 $0x01, Z0, Y1
-	VADDPS        Y0, Y1, Y0
-	VEXTRACTF32X4 $0x01, Y0, X1
-	VADDPS        X0, X1, X0
-	VPERMILPS     $0x4e, X0, X1
-	VADDPS        X0, X1, X0
-	VPERMILPS     $0xb1, X0, X1
-	VADDPS        X0, X1, X0
-	VMOVSS        X0, ret+24(FP)
-	VZEROUPPER
-	RET
-
-// func rowMaxF32AVX512(x []float32) float32
-// Requires: AVX, AVX512F, AVX512VL
-TEXT ·rowMaxF32AVX512(SB), NOSPLIT, $0-28
-	MOVQ    x_base+0(FP), AX
-	MOVQ    x_len+8(FP), CX
-	VMOVUPS c_ff800000<>+0(SB), Z0
-	XORQ    DX, DX
-	MOVQ    CX, BX
-	SUBQ    $0x10, BX
-	JLT     tail95
-
-full94:
-	VMOVUPS (AX)(DX*4), Z1
-	VMAXPS  Z0, Z1, Z0
-	ADDQ    $0x10, DX
-	CMPQ    DX, BX
-	JLE     full94
-
-tail95:
-	SUBQ      DX, CX
-	JLE       done96
-	LEAQ      tails<>+0(SB), BX
-	KMOVW     (BX)(CX*2), K1
-	SHRQ      $0x01, CX
-	KMOVW     (BX)(CX*2), K2
-	VMOVUPS.Z (AX)(DX*4), K1, Z1
-	VMOVUPS   c_ff800000<>+0(SB), Z3
-	VBLENDMPS Z1, Z3, K1, Z2
-	VMAXPS    Z0, Z2, Z0
-
-done96:
-	VEXTRACTF64X4 $0x01, Z0, Y1
-	VMAXPS        Y0, Y1, Y0
-	VEXTRACTF32X4 $0x01, Y0, X1
-	VMAXPS        X0, X1, X0
-	VPERMILPS     $0x4e, X0, X1
-	VMAXPS        X0, X1, X0
-	VPERMILPS     $0xb1, X0, X1
-	VMAXPS        X0, X1, X0
-	VMOVSS        X0, ret+24(FP)
-	VZEROUPPER
-	RET
-
-DATA c_ff800000<>+0(SB)/4, $0xff800000
-DATA c_ff800000<>+4(SB)/4, $0xff800000
-DATA c_ff800000<>+8(SB)/4, $0xff800000
-DATA c_ff800000<>+12(SB)/4, $0xff800000
-DATA c_ff800000<>+16(SB)/4, $0xff800000
-DATA c_ff800000<>+20(SB)/4, $0xff800000
-DATA c_ff800000<>+24(SB)/4, $0xff800000
-DATA c_ff800000<>+28(SB)/4, $0xff800000
-DATA c_ff800000<>+32(SB)/4, $0xff800000
-DATA c_ff800000<>+36(SB)/4, $0xff800000
-DATA c_ff800000<>+40(SB)/4, $0xff800000
-DATA c_ff800000<>+44(SB)/4, $0xff800000
-DATA c_ff800000<>+48(SB)/4, $0xff800000
-DATA c_ff800000<>+52(SB)/4, $0xff800000
-DATA c_ff800000<>+56(SB)/4, $0xff800000
-DATA c_ff800000<>+60(SB)/4, $0xff800000
-GLOBL c_ff800000<>(SB), RODATA|NOPTR, $64
 
 // func expSubF32AVX512(dst []float32, x []float32, scale float32, ref float32) float32
 // Requires: AVX, AVX512DQ, AVX512F, AVX512VL
@@ -2574,9 +2234,9 @@ TEXT ·expSubF32AVX512(SB), NOSPLIT, $0-60
 	XORQ         BX, BX
 	MOVQ         DX, SI
 	SUBQ         $0x10, SI
-	JLT          tail98
+	JLT          tail77
 
-full97:
+full76:
 	VMOVUPS      (CX)(BX*4), Z16
 	VFMSUB213PS  Z1, Z0, Z16
 	VMINPS       Z16, Z13, Z17
@@ -2603,11 +2263,11 @@ full97:
 	VMOVUPS      Z20, (AX)(BX*4)
 	ADDQ         $0x10, BX
 	CMPQ         BX, SI
-	JLE          full97
+	JLE          full76
 
-tail98:
+tail77:
 	SUBQ         BX, DX
-	JLE          done99
+	JLE          done78
 	LEAQ         tails<>+0(SB), SI
 	KMOVW        (SI)(DX*2), K1
 	SHRQ         $0x01, DX
@@ -2638,7 +2298,7 @@ tail98:
 	VBLENDMPS    Z14, Z0, K2, Z22
 	VMOVUPS      Z22, K1, (AX)(BX*4)
 
-done99:
+done78:
 	VEXTRACTF64X4 $0x01, Z15, Y0
 	VADDPS        Y15, Y0, Y0
 	VEXTRACTF32X4 $0x01, Y0, X1
@@ -2698,9 +2358,9 @@ TEXT ·rowScaleF32AVX512(SB), NOSPLIT, $0-52
 	XORQ         BX, BX
 	MOVQ         DX, SI
 	SUBQ         $0x10, SI
-	JLT          tail101
+	JLT          tail80
 
-full100:
+full79:
 	VMOVUPS   (CX)(BX*4), Z2
 	VMULPS    Z0, Z2, Z2
 	VCMPPS    $0x03, Z2, Z2, K1
@@ -2708,11 +2368,11 @@ full100:
 	VMOVUPS   Z3, (AX)(BX*4)
 	ADDQ      $0x10, BX
 	CMPQ      BX, SI
-	JLE       full100
+	JLE       full79
 
-tail101:
+tail80:
 	SUBQ      BX, DX
-	JLE       done102
+	JLE       done81
 	LEAQ      tails<>+0(SB), SI
 	KMOVW     (SI)(DX*2), K1
 	SHRQ      $0x01, DX
@@ -2723,7 +2383,7 @@ tail101:
 	VBLENDMPS Z1, Z0, K2, Z4
 	VMOVUPS   Z4, K1, (AX)(BX*4)
 
-done102:
+done81:
 	VZEROUPPER
 	RET
 
@@ -2738,9 +2398,9 @@ TEXT ·scaleF32AVX512(SB), NOSPLIT, $0-52
 	XORQ         BX, BX
 	MOVQ         DX, SI
 	SUBQ         $0x10, SI
-	JLT          tail104
+	JLT          tail83
 
-full103:
+full82:
 	VMOVUPS   (CX)(BX*4), Z2
 	VMULPS    Z0, Z2, Z2
 	VCMPPS    $0x03, Z2, Z2, K1
@@ -2748,11 +2408,11 @@ full103:
 	VMOVUPS   Z3, (AX)(BX*4)
 	ADDQ      $0x10, BX
 	CMPQ      BX, SI
-	JLE       full103
+	JLE       full82
 
-tail104:
+tail83:
 	SUBQ      BX, DX
-	JLE       done105
+	JLE       done84
 	LEAQ      tails<>+0(SB), SI
 	KMOVW     (SI)(DX*2), K1
 	SHRQ      $0x01, DX
@@ -2763,7 +2423,7 @@ tail104:
 	VBLENDMPS Z1, Z0, K2, Z4
 	VMOVUPS   Z4, K1, (AX)(BX*4)
 
-done105:
+done84:
 	VZEROUPPER
 	RET
 
@@ -2782,9 +2442,9 @@ TEXT ·addBF16AVX512(SB), NOSPLIT, $0-72
 	XORQ    SI, SI
 	MOVQ    CX, DI
 	SUBQ    $0x10, DI
-	JLT     tail107
+	JLT     tail86
 
-full106:
+full85:
 	VPMOVZXWD (DX)(SI*2), Z3
 	VPSLLD    $0x10, Z3, Z3
 	VPMOVZXWD (BX)(SI*2), Z6
@@ -2801,11 +2461,11 @@ full106:
 	VMOVDQU16 Y3, (AX)(SI*2)
 	ADDQ      $0x10, SI
 	CMPQ      SI, DI
-	JLE       full106
+	JLE       full85
 
-tail107:
+tail86:
 	SUBQ        SI, CX
-	JLE         done108
+	JLE         done87
 	LEAQ        tails<>+0(SB), DI
 	KMOVW       (DI)(CX*2), K1
 	SHRQ        $0x01, CX
@@ -2825,7 +2485,7 @@ tail107:
 	VPMOVDW     Z5, Y0
 	VMOVDQU16   Y0, K1, (AX)(SI*2)
 
-done108:
+done87:
 	VZEROUPPER
 	RET
 
@@ -2916,9 +2576,9 @@ TEXT ·mulBF16AVX512(SB), NOSPLIT, $0-72
 	XORQ    SI, SI
 	MOVQ    CX, DI
 	SUBQ    $0x10, DI
-	JLT     tail110
+	JLT     tail89
 
-full109:
+full88:
 	VPMOVZXWD (DX)(SI*2), Z3
 	VPSLLD    $0x10, Z3, Z3
 	VPMOVZXWD (BX)(SI*2), Z6
@@ -2935,11 +2595,11 @@ full109:
 	VMOVDQU16 Y3, (AX)(SI*2)
 	ADDQ      $0x10, SI
 	CMPQ      SI, DI
-	JLE       full109
+	JLE       full88
 
-tail110:
+tail89:
 	SUBQ        SI, CX
-	JLE         done111
+	JLE         done90
 	LEAQ        tails<>+0(SB), DI
 	KMOVW       (DI)(CX*2), K1
 	SHRQ        $0x01, CX
@@ -2959,7 +2619,7 @@ tail110:
 	VPMOVDW     Z5, Y0
 	VMOVDQU16   Y0, K1, (AX)(SI*2)
 
-done111:
+done90:
 	VZEROUPPER
 	RET
 
@@ -2989,9 +2649,9 @@ TEXT ·siluBF16AVX512(SB), NOSPLIT, $0-48
 	XORQ    BX, BX
 	MOVQ    CX, SI
 	SUBQ    $0x10, SI
-	JLT     tail113
+	JLT     tail92
 
-full112:
+full91:
 	VPMOVZXWD    (DX)(BX*2), Z15
 	VPSLLD       $0x10, Z15, Z15
 	VORPS        Z10, Z15, Z20
@@ -3027,11 +2687,11 @@ full112:
 	VMOVDQU16    Y15, (AX)(BX*2)
 	ADDQ         $0x10, BX
 	CMPQ         BX, SI
-	JLE          full112
+	JLE          full91
 
-tail113:
+tail92:
 	SUBQ         BX, CX
-	JLE          done114
+	JLE          done93
 	LEAQ         tails<>+0(SB), SI
 	KMOVW        (SI)(CX*2), K1
 	SHRQ         $0x01, CX
@@ -3070,7 +2730,7 @@ tail113:
 	VPMOVDW      Z19, Y0
 	VMOVDQU16    Y0, K1, (AX)(BX*2)
 
-done114:
+done93:
 	VZEROUPPER
 	RET
 
@@ -3103,9 +2763,9 @@ TEXT ·geluBF16AVX512(SB), NOSPLIT, $0-48
 	XORQ    BX, BX
 	MOVQ    CX, SI
 	SUBQ    $0x10, SI
-	JLT     tail116
+	JLT     tail95
 
-full115:
+full94:
 	VPMOVZXWD   (DX)(BX*2), Z19
 	VPSLLD      $0x10, Z19, Z19
 	VORPS       Z15, Z19, Z20
@@ -3142,11 +2802,11 @@ full115:
 	VMOVDQU16   Y19, (AX)(BX*2)
 	ADDQ        $0x10, BX
 	CMPQ        BX, SI
-	JLE         full115
+	JLE         full94
 
-tail116:
+tail95:
 	SUBQ        BX, CX
-	JLE         done117
+	JLE         done96
 	LEAQ        tails<>+0(SB), SI
 	KMOVW       (SI)(CX*2), K1
 	SHRQ        $0x01, CX
@@ -3186,7 +2846,7 @@ tail116:
 	VPMOVDW     Z5, Y0
 	VMOVDQU16   Y0, K1, (AX)(BX*2)
 
-done117:
+done96:
 	VZEROUPPER
 	RET
 
@@ -3204,9 +2864,9 @@ TEXT ·geluErfBF16AVX512(SB), NOSPLIT, $0-48
 	XORQ    BX, BX
 	MOVQ    CX, SI
 	SUBQ    $0x10, SI
-	JLT     tail119
+	JLT     tail98
 
-full118:
+full97:
 	VPMOVZXWD   (DX)(BX*2), Z3
 	VPSLLD      $0x10, Z3, Z3
 	VORPS       c_80000000<>+0(SB), Z3, Z8
@@ -3267,11 +2927,11 @@ full118:
 	VMOVDQU16   Y3, (AX)(BX*2)
 	ADDQ        $0x10, BX
 	CMPQ        BX, SI
-	JLE         full118
+	JLE         full97
 
-tail119:
+tail98:
 	SUBQ        BX, CX
-	JLE         done120
+	JLE         done99
 	LEAQ        tails<>+0(SB), SI
 	KMOVW       (SI)(CX*2), K1
 	SHRQ        $0x01, CX
@@ -3335,7 +2995,7 @@ tail119:
 	VPMOVDW     Z7, Y0
 	VMOVDQU16   Y0, K1, (AX)(BX*2)
 
-done120:
+done99:
 	VZEROUPPER
 	RET
 
@@ -3366,9 +3026,9 @@ TEXT ·tanhBF16AVX512(SB), NOSPLIT, $0-48
 	XORQ    BX, BX
 	MOVQ    CX, SI
 	SUBQ    $0x10, SI
-	JLT     tail122
+	JLT     tail101
 
-full121:
+full100:
 	VPMOVZXWD    (DX)(BX*2), Z16
 	VPSLLD       $0x10, Z16, Z16
 	VORPS        Z10, Z16, Z21
@@ -3409,11 +3069,11 @@ full121:
 	VMOVDQU16    Y16, (AX)(BX*2)
 	ADDQ         $0x10, BX
 	CMPQ         BX, SI
-	JLE          full121
+	JLE          full100
 
-tail122:
+tail101:
 	SUBQ         BX, CX
-	JLE          done123
+	JLE          done102
 	LEAQ         tails<>+0(SB), SI
 	KMOVW        (SI)(CX*2), K1
 	SHRQ         $0x01, CX
@@ -3457,7 +3117,7 @@ tail122:
 	VPMOVDW      Z20, Y0
 	VMOVDQU16    Y0, K1, (AX)(BX*2)
 
-done123:
+done102:
 	VZEROUPPER
 	RET
 
@@ -3487,9 +3147,9 @@ TEXT ·sigmoidBF16AVX512(SB), NOSPLIT, $0-48
 	XORQ    BX, BX
 	MOVQ    CX, SI
 	SUBQ    $0x10, SI
-	JLT     tail125
+	JLT     tail104
 
-full124:
+full103:
 	VPMOVZXWD    (DX)(BX*2), Z15
 	VPSLLD       $0x10, Z15, Z15
 	VORPS        Z10, Z15, Z20
@@ -3523,11 +3183,11 @@ full124:
 	VMOVDQU16    Y15, (AX)(BX*2)
 	ADDQ         $0x10, BX
 	CMPQ         BX, SI
-	JLE          full124
+	JLE          full103
 
-tail125:
+tail104:
 	SUBQ         BX, CX
-	JLE          done126
+	JLE          done105
 	LEAQ         tails<>+0(SB), SI
 	KMOVW        (SI)(CX*2), K1
 	SHRQ         $0x01, CX
@@ -3564,7 +3224,7 @@ tail125:
 	VPMOVDW      Z19, Y0
 	VMOVDQU16    Y0, K1, (AX)(BX*2)
 
-done126:
+done105:
 	VZEROUPPER
 	RET
 
@@ -3582,9 +3242,9 @@ TEXT ·reluBF16AVX512(SB), NOSPLIT, $0-48
 	XORQ    BX, BX
 	MOVQ    CX, SI
 	SUBQ    $0x10, SI
-	JLT     tail128
+	JLT     tail107
 
-full127:
+full106:
 	VPMOVZXWD (DX)(BX*2), Z3
 	VPSLLD    $0x10, Z3, Z3
 	VXORPS    Z6, Z6, Z6
@@ -3600,11 +3260,11 @@ full127:
 	VMOVDQU16 Y3, (AX)(BX*2)
 	ADDQ      $0x10, BX
 	CMPQ      BX, SI
-	JLE       full127
+	JLE       full106
 
-tail128:
+tail107:
 	SUBQ        BX, CX
-	JLE         done129
+	JLE         done108
 	LEAQ        tails<>+0(SB), SI
 	KMOVW       (SI)(CX*2), K1
 	SHRQ        $0x01, CX
@@ -3623,7 +3283,7 @@ tail128:
 	VPMOVDW     Z5, Y0
 	VMOVDQU16   Y0, K1, (AX)(BX*2)
 
-done129:
+done108:
 	VZEROUPPER
 	RET
 
@@ -3644,9 +3304,9 @@ TEXT ·modulateBF16AVX512(SB), NOSPLIT, $0-96
 	XORQ    DI, DI
 	MOVQ    CX, R8
 	SUBQ    $0x10, R8
-	JLT     tail131
+	JLT     tail110
 
-full130:
+full109:
 	VPMOVZXWD   (DX)(DI*2), Z6
 	VPSLLD      $0x10, Z6, Z6
 	VPMOVZXWD   (BX)(DI*2), Z11
@@ -3673,11 +3333,11 @@ full130:
 	VMOVDQU16   Y6, (AX)(DI*2)
 	ADDQ        $0x10, DI
 	CMPQ        DI, R8
-	JLE         full130
+	JLE         full109
 
-tail131:
+tail110:
 	SUBQ        DI, CX
-	JLE         done132
+	JLE         done111
 	LEAQ        tails<>+0(SB), R8
 	KMOVW       (R8)(CX*2), K1
 	SHRQ        $0x01, CX
@@ -3707,7 +3367,7 @@ tail131:
 	VPMOVDW     Z10, Y0
 	VMOVDQU16   Y0, K1, (AX)(DI*2)
 
-done132:
+done111:
 	VZEROUPPER
 	RET
 
@@ -3727,9 +3387,9 @@ TEXT ·gatedAddBF16AVX512(SB), NOSPLIT, $0-96
 	XORQ    DI, DI
 	MOVQ    CX, R8
 	SUBQ    $0x10, R8
-	JLT     tail134
+	JLT     tail113
 
-full133:
+full112:
 	VPMOVZXWD (DX)(DI*2), Z5
 	VPSLLD    $0x10, Z5, Z5
 	VPMOVZXWD (BX)(DI*2), Z10
@@ -3756,11 +3416,11 @@ full133:
 	VMOVDQU16 Y5, (AX)(DI*2)
 	ADDQ      $0x10, DI
 	CMPQ      DI, R8
-	JLE       full133
+	JLE       full112
 
-tail134:
+tail113:
 	SUBQ        DI, CX
-	JLE         done135
+	JLE         done114
 	LEAQ        tails<>+0(SB), R8
 	KMOVW       (R8)(CX*2), K1
 	SHRQ        $0x01, CX
@@ -3790,7 +3450,7 @@ tail134:
 	VPMOVDW     Z9, Y0
 	VMOVDQU16   Y0, K1, (AX)(DI*2)
 
-done135:
+done114:
 	VZEROUPPER
 	RET
 
@@ -3810,9 +3470,9 @@ TEXT ·gatedAddFusedBF16AVX512(SB), NOSPLIT, $0-96
 	XORQ    DI, DI
 	MOVQ    CX, R8
 	SUBQ    $0x10, R8
-	JLT     tail137
+	JLT     tail116
 
-full136:
+full115:
 	VPMOVZXWD   (DX)(DI*2), Z3
 	VPSLLD      $0x10, Z3, Z3
 	VPMOVZXWD   (BX)(DI*2), Z6
@@ -3831,11 +3491,11 @@ full136:
 	VMOVDQU16   Y3, (AX)(DI*2)
 	ADDQ        $0x10, DI
 	CMPQ        DI, R8
-	JLE         full136
+	JLE         full115
 
-tail137:
+tail116:
 	SUBQ        DI, CX
-	JLE         done138
+	JLE         done117
 	LEAQ        tails<>+0(SB), R8
 	KMOVW       (R8)(CX*2), K1
 	SHRQ        $0x01, CX
@@ -3857,7 +3517,7 @@ tail137:
 	VPMOVDW     Z5, Y0
 	VMOVDQU16   Y0, K1, (AX)(DI*2)
 
-done138:
+done117:
 	VZEROUPPER
 	RET
 
@@ -3871,20 +3531,20 @@ TEXT ·layerNormBF16AVX512(SB), NOSPLIT, $0-52
 	XORQ   BX, BX
 	MOVQ   DX, SI
 	SUBQ   $0x10, SI
-	JLT    tail140
+	JLT    tail119
 
-full139:
+full118:
 	VPMOVZXWD (CX)(BX*2), Z1
 	VPSLLD    $0x10, Z1, Z1
 	VADDPS    Z1, Z0, Z0
 	ADDQ      $0x10, BX
 	CMPQ      BX, SI
-	JLE       full139
+	JLE       full118
 
-tail140:
+tail119:
 	MOVQ        DX, SI
 	SUBQ        BX, SI
-	JLE         done141
+	JLE         done120
 	LEAQ        tails<>+0(SB), DI
 	KMOVW       (DI)(SI*2), K1
 	SHRQ        $0x01, SI
@@ -3893,7 +3553,7 @@ tail140:
 	VPSLLD      $0x10, Z1, Z1
 	VADDPS      Z1, Z0, Z0
 
-done141:
+done120:
 	VEXTRACTF64X4 $0x01, Z0, Y1
 	VADDPS        Y0, Y1, Y0
 	VEXTRACTF32X4 $0x01, Y0, X1
@@ -3910,21 +3570,21 @@ done141:
 	XORQ          BX, BX
 	MOVQ          DX, SI
 	SUBQ          $0x10, SI
-	JLT           tail143
+	JLT           tail122
 
-full142:
+full121:
 	VPMOVZXWD   (CX)(BX*2), Z4
 	VPSLLD      $0x10, Z4, Z4
 	VSUBPS      Z0, Z4, Z4
 	VFMADD231PS Z4, Z4, Z1
 	ADDQ        $0x10, BX
 	CMPQ        BX, SI
-	JLE         full142
+	JLE         full121
 
-tail143:
+tail122:
 	MOVQ        DX, SI
 	SUBQ        BX, SI
-	JLE         done144
+	JLE         done123
 	LEAQ        tails<>+0(SB), DI
 	KMOVW       (DI)(SI*2), K1
 	SHRQ        $0x01, SI
@@ -3935,7 +3595,7 @@ tail143:
 	VMOVAPS.Z   Z4, K1, Z4
 	VFMADD231PS Z4, Z4, Z1
 
-done144:
+done123:
 	VEXTRACTF64X4 $0x01, Z1, Y4
 	VADDPS        Y1, Y4, Y1
 	VEXTRACTF32X4 $0x01, Y1, X4
@@ -3961,9 +3621,9 @@ done144:
 	XORQ          BX, BX
 	MOVQ          DX, SI
 	SUBQ          $0x10, SI
-	JLT           tail146
+	JLT           tail125
 
-full145:
+full124:
 	VPMOVZXWD (CX)(BX*2), Z7
 	VPSLLD    $0x10, Z7, Z7
 	VSUBPS    Z0, Z7, Z7
@@ -3979,11 +3639,11 @@ full145:
 	VMOVDQU16 Y7, (AX)(BX*2)
 	ADDQ      $0x10, BX
 	CMPQ      BX, SI
-	JLE       full145
+	JLE       full124
 
-tail146:
+tail125:
 	SUBQ        BX, DX
-	JLE         done147
+	JLE         done126
 	LEAQ        tails<>+0(SB), SI
 	KMOVW       (SI)(DX*2), K1
 	SHRQ        $0x01, DX
@@ -4002,7 +3662,7 @@ tail146:
 	VPMOVDW     Z3, Y0
 	VMOVDQU16   Y0, K1, (AX)(BX*2)
 
-done147:
+done126:
 	VZEROUPPER
 	RET
 
@@ -4018,20 +3678,20 @@ TEXT ·layerNormAffineBF16AVX512(SB), NOSPLIT, $0-100
 	XORQ   DI, DI
 	MOVQ   DX, R8
 	SUBQ   $0x10, R8
-	JLT    tail149
+	JLT    tail128
 
-full148:
+full127:
 	VPMOVZXWD (CX)(DI*2), Z1
 	VPSLLD    $0x10, Z1, Z1
 	VADDPS    Z1, Z0, Z0
 	ADDQ      $0x10, DI
 	CMPQ      DI, R8
-	JLE       full148
+	JLE       full127
 
-tail149:
+tail128:
 	MOVQ        DX, R8
 	SUBQ        DI, R8
-	JLE         done150
+	JLE         done129
 	LEAQ        tails<>+0(SB), R9
 	KMOVW       (R9)(R8*2), K1
 	SHRQ        $0x01, R8
@@ -4040,7 +3700,7 @@ tail149:
 	VPSLLD      $0x10, Z1, Z1
 	VADDPS      Z1, Z0, Z0
 
-done150:
+done129:
 	VEXTRACTF64X4 $0x01, Z0, Y1
 	VADDPS        Y0, Y1, Y0
 	VEXTRACTF32X4 $0x01, Y0, X1
@@ -4057,21 +3717,21 @@ done150:
 	XORQ          DI, DI
 	MOVQ          DX, R8
 	SUBQ          $0x10, R8
-	JLT           tail152
+	JLT           tail131
 
-full151:
+full130:
 	VPMOVZXWD   (CX)(DI*2), Z4
 	VPSLLD      $0x10, Z4, Z4
 	VSUBPS      Z0, Z4, Z4
 	VFMADD231PS Z4, Z4, Z1
 	ADDQ        $0x10, DI
 	CMPQ        DI, R8
-	JLE         full151
+	JLE         full130
 
-tail152:
+tail131:
 	MOVQ        DX, R8
 	SUBQ        DI, R8
-	JLE         done153
+	JLE         done132
 	LEAQ        tails<>+0(SB), R9
 	KMOVW       (R9)(R8*2), K1
 	SHRQ        $0x01, R8
@@ -4082,7 +3742,7 @@ tail152:
 	VMOVAPS.Z   Z4, K1, Z4
 	VFMADD231PS Z4, Z4, Z1
 
-done153:
+done132:
 	VEXTRACTF64X4 $0x01, Z1, Y4
 	VADDPS        Y1, Y4, Y1
 	VEXTRACTF32X4 $0x01, Y1, X4
@@ -4108,9 +3768,9 @@ done153:
 	XORQ          DI, DI
 	MOVQ          DX, R8
 	SUBQ          $0x10, R8
-	JLT           tail155
+	JLT           tail134
 
-full154:
+full133:
 	VPMOVZXWD   (CX)(DI*2), Z7
 	VPSLLD      $0x10, Z7, Z7
 	VSUBPS      Z0, Z7, Z7
@@ -4131,11 +3791,11 @@ full154:
 	VMOVDQU16   Y7, (AX)(DI*2)
 	ADDQ        $0x10, DI
 	CMPQ        DI, R8
-	JLE         full154
+	JLE         full133
 
-tail155:
+tail134:
 	SUBQ        DI, DX
-	JLE         done156
+	JLE         done135
 	LEAQ        tails<>+0(SB), R8
 	KMOVW       (R8)(DX*2), K1
 	SHRQ        $0x01, DX
@@ -4159,194 +3819,7 @@ tail155:
 	VPMOVDW     Z3, Y0
 	VMOVDQU16   Y0, K1, (AX)(DI*2)
 
-done156:
-	VZEROUPPER
-	RET
-
-// func layerNormModulateBF16AVX512(dst []uint16, x []uint16, w []uint16, b []uint16, eps float32)
-// Requires: AVX, AVX512BW, AVX512DQ, AVX512F, AVX512VL
-TEXT ·layerNormModulateBF16AVX512(SB), NOSPLIT, $0-100
-	MOVQ   dst_base+0(FP), AX
-	MOVQ   x_base+24(FP), CX
-	MOVQ   dst_len+8(FP), DX
-	MOVQ   w_base+48(FP), BX
-	MOVQ   b_base+72(FP), SI
-	VXORPS Z0, Z0, Z0
-	XORQ   DI, DI
-	MOVQ   DX, R8
-	SUBQ   $0x10, R8
-	JLT    tail158
-
-full157:
-	VPMOVZXWD (CX)(DI*2), Z1
-	VPSLLD    $0x10, Z1, Z1
-	VADDPS    Z1, Z0, Z0
-	ADDQ      $0x10, DI
-	CMPQ      DI, R8
-	JLE       full157
-
-tail158:
-	MOVQ        DX, R8
-	SUBQ        DI, R8
-	JLE         done159
-	LEAQ        tails<>+0(SB), R9
-	KMOVW       (R9)(R8*2), K1
-	SHRQ        $0x01, R8
-	KMOVW       (R9)(R8*2), K2
-	VPMOVZXWD.Z (CX)(DI*2), K1, Z1
-	VPSLLD      $0x10, Z1, Z1
-	VADDPS      Z1, Z0, Z0
-
-done159:
-	VEXTRACTF64X4 $0x01, Z0, Y1
-	VADDPS        Y0, Y1, Y0
-	VEXTRACTF32X4 $0x01, Y0, X1
-	VADDPS        X0, X1, X0
-	VPERMILPS     $0x4e, X0, X1
-	VADDPS        X0, X1, X0
-	VPERMILPS     $0xb1, X0, X1
-	VADDPS        X0, X1, X0
-	VXORPS        X1, X1, X1
-	VCVTSI2SSQ    DX, X1, X1
-	VDIVSS        X1, X0, X0
-	VBROADCASTSS  X0, Z0
-	VXORPS        Z1, Z1, Z1
-	XORQ          DI, DI
-	MOVQ          DX, R8
-	SUBQ          $0x10, R8
-	JLT           tail161
-
-full160:
-	VPMOVZXWD   (CX)(DI*2), Z8
-	VPSLLD      $0x10, Z8, Z8
-	VSUBPS      Z0, Z8, Z8
-	VFMADD231PS Z8, Z8, Z1
-	ADDQ        $0x10, DI
-	CMPQ        DI, R8
-	JLE         full160
-
-tail161:
-	MOVQ        DX, R8
-	SUBQ        DI, R8
-	JLE         done162
-	LEAQ        tails<>+0(SB), R9
-	KMOVW       (R9)(R8*2), K1
-	SHRQ        $0x01, R8
-	KMOVW       (R9)(R8*2), K2
-	VPMOVZXWD.Z (CX)(DI*2), K1, Z8
-	VPSLLD      $0x10, Z8, Z8
-	VSUBPS      Z0, Z8, Z8
-	VMOVAPS.Z   Z8, K1, Z8
-	VFMADD231PS Z8, Z8, Z1
-
-done162:
-	VEXTRACTF64X4 $0x01, Z1, Y8
-	VADDPS        Y1, Y8, Y1
-	VEXTRACTF32X4 $0x01, Y1, X8
-	VADDPS        X1, X8, X1
-	VPERMILPS     $0x4e, X1, X8
-	VADDPS        X1, X8, X1
-	VPERMILPS     $0xb1, X1, X8
-	VADDPS        X1, X8, X1
-	VXORPS        X8, X8, X8
-	VCVTSI2SSQ    DX, X8, X8
-	VDIVSS        X8, X1, X1
-	VADDSS        eps+96(FP), X1, X1
-	VSQRTSS       X1, X1, X1
-	VMOVSS        c_3f800000<>+0(SB), X8
-	VDIVSS        X1, X8, X1
-	VBROADCASTSS  X1, Z1
-	VMOVUPS       c_3f800000<>+0(SB), Z8
-	VMOVUPS       c_00000001<>+0(SB), Z9
-	VMOVUPS       c_00007fff<>+0(SB), Z10
-	VMOVUPS       c_00007fc0<>+0(SB), Z11
-	VMOVUPS       c_7fc00000<>+0(SB), Z12
-	VMOVUPS       c_ffff0000<>+0(SB), Z13
-	XORQ          DI, DI
-	MOVQ          DX, R8
-	SUBQ          $0x10, R8
-	JLT           tail164
-
-full163:
-	VPMOVZXWD   (CX)(DI*2), Z14
-	VPSLLD      $0x10, Z14, Z14
-	VSUBPS      Z0, Z14, Z14
-	VMULPS      Z1, Z14, Z14
-	VPMOVZXWD   (BX)(DI*2), Z15
-	VPSLLD      $0x10, Z15, Z15
-	VPMOVZXWD   (SI)(DI*2), Z16
-	VPSLLD      $0x10, Z16, Z16
-	VPSRLD      $0x10, Z14, Z17
-	VPANDD      Z9, Z17, Z17
-	VPADDD      Z10, Z17, Z17
-	VPADDD      Z14, Z17, Z17
-	VPANDD      Z13, Z17, Z17
-	VCMPPS      $0x03, Z14, Z14, K1
-	VBLENDMPS   Z12, Z17, K1, Z2
-	VADDPS      Z8, Z15, Z14
-	VPSRLD      $0x10, Z14, Z15
-	VPANDD      Z9, Z15, Z15
-	VPADDD      Z10, Z15, Z15
-	VPADDD      Z14, Z15, Z15
-	VPANDD      Z13, Z15, Z15
-	VCMPPS      $0x03, Z14, Z14, K1
-	VBLENDMPS   Z12, Z15, K1, Z3
-	VFMADD213PS Z16, Z3, Z2
-	VPSRLD      $0x10, Z2, Z14
-	VPANDD      Z9, Z14, Z14
-	VPADDD      Z10, Z14, Z14
-	VPADDD      Z2, Z14, Z14
-	VPSRLD      $0x10, Z14, Z14
-	VCMPPS      $0x03, Z2, Z2, K1
-	VBLENDMPS   Z11, Z14, K1, Z4
-	VPMOVDW     Z4, Y14
-	VMOVDQU16   Y14, (AX)(DI*2)
-	ADDQ        $0x10, DI
-	CMPQ        DI, R8
-	JLE         full163
-
-tail164:
-	SUBQ        DI, DX
-	JLE         done165
-	LEAQ        tails<>+0(SB), R8
-	KMOVW       (R8)(DX*2), K1
-	SHRQ        $0x01, DX
-	KMOVW       (R8)(DX*2), K2
-	VPMOVZXWD.Z (CX)(DI*2), K1, Z2
-	VPSLLD      $0x10, Z2, Z2
-	VSUBPS      Z0, Z2, Z0
-	VMULPS      Z1, Z0, Z0
-	VPMOVZXWD.Z (BX)(DI*2), K1, Z1
-	VPSLLD      $0x10, Z1, Z1
-	VPMOVZXWD.Z (SI)(DI*2), K1, Z2
-	VPSLLD      $0x10, Z2, Z2
-	VPSRLD      $0x10, Z0, Z3
-	VPANDD      Z9, Z3, Z3
-	VPADDD      Z10, Z3, Z3
-	VPADDD      Z0, Z3, Z3
-	VPANDD      Z13, Z3, Z3
-	VCMPPS      $0x03, Z0, Z0, K2
-	VBLENDMPS   Z12, Z3, K2, Z5
-	VADDPS      Z8, Z1, Z0
-	VPSRLD      $0x10, Z0, Z1
-	VPANDD      Z9, Z1, Z1
-	VPADDD      Z10, Z1, Z1
-	VPADDD      Z0, Z1, Z1
-	VPANDD      Z13, Z1, Z1
-	VCMPPS      $0x03, Z0, Z0, K2
-	VBLENDMPS   Z12, Z1, K2, Z6
-	VFMADD213PS Z2, Z6, Z5
-	VPSRLD      $0x10, Z5, Z0
-	VPANDD      Z9, Z0, Z0
-	VPADDD      Z10, Z0, Z0
-	VPADDD      Z5, Z0, Z0
-	VPSRLD      $0x10, Z0, Z0
-	VCMPPS      $0x03, Z5, Z5, K2
-	VBLENDMPS   Z11, Z0, K2, Z7
-	VPMOVDW     Z7, Y0
-	VMOVDQU16   Y0, K1, (AX)(DI*2)
-
-done165:
+done135:
 	VZEROUPPER
 	RET
 
@@ -4361,20 +3834,20 @@ TEXT ·rmsNormBF16AVX512(SB), NOSPLIT, $0-76
 	XORQ   SI, SI
 	MOVQ   DX, DI
 	SUBQ   $0x10, DI
-	JLT    tail167
+	JLT    tail137
 
-full166:
+full136:
 	VPMOVZXWD   (CX)(SI*2), Z1
 	VPSLLD      $0x10, Z1, Z1
 	VFMADD231PS Z1, Z1, Z0
 	ADDQ        $0x10, SI
 	CMPQ        SI, DI
-	JLE         full166
+	JLE         full136
 
-tail167:
+tail137:
 	MOVQ        DX, DI
 	SUBQ        SI, DI
-	JLE         done168
+	JLE         done138
 	LEAQ        tails<>+0(SB), R8
 	KMOVW       (R8)(DI*2), K1
 	SHRQ        $0x01, DI
@@ -4383,7 +3856,7 @@ tail167:
 	VPSLLD      $0x10, Z1, Z1
 	VFMADD231PS Z1, Z1, Z0
 
-done168:
+done138:
 	VEXTRACTF64X4 $0x01, Z0, Y1
 	VADDPS        Y0, Y1, Y0
 	VEXTRACTF32X4 $0x01, Y0, X1
@@ -4408,9 +3881,9 @@ done168:
 	XORQ          SI, SI
 	MOVQ          DX, DI
 	SUBQ          $0x10, DI
-	JLT           tail170
+	JLT           tail140
 
-full169:
+full139:
 	VPMOVZXWD (CX)(SI*2), Z6
 	VPSLLD    $0x10, Z6, Z6
 	VMULPS    Z0, Z6, Z6
@@ -4428,11 +3901,11 @@ full169:
 	VMOVDQU16 Y6, (AX)(SI*2)
 	ADDQ      $0x10, SI
 	CMPQ      SI, DI
-	JLE       full169
+	JLE       full139
 
-tail170:
+tail140:
 	SUBQ        SI, DX
-	JLE         done171
+	JLE         done141
 	LEAQ        tails<>+0(SB), DI
 	KMOVW       (DI)(DX*2), K1
 	SHRQ        $0x01, DX
@@ -4453,7 +3926,7 @@ tail170:
 	VPMOVDW     Z3, Y0
 	VMOVDQU16   Y0, K1, (AX)(SI*2)
 
-done171:
+done141:
 	VZEROUPPER
 	RET
 
@@ -4468,20 +3941,20 @@ TEXT ·rmsNormPlus1BF16AVX512(SB), NOSPLIT, $0-76
 	XORQ   SI, SI
 	MOVQ   DX, DI
 	SUBQ   $0x10, DI
-	JLT    tail173
+	JLT    tail143
 
-full172:
+full142:
 	VPMOVZXWD   (CX)(SI*2), Z1
 	VPSLLD      $0x10, Z1, Z1
 	VFMADD231PS Z1, Z1, Z0
 	ADDQ        $0x10, SI
 	CMPQ        SI, DI
-	JLE         full172
+	JLE         full142
 
-tail173:
+tail143:
 	MOVQ        DX, DI
 	SUBQ        SI, DI
-	JLE         done174
+	JLE         done144
 	LEAQ        tails<>+0(SB), R8
 	KMOVW       (R8)(DI*2), K1
 	SHRQ        $0x01, DI
@@ -4490,7 +3963,7 @@ tail173:
 	VPSLLD      $0x10, Z1, Z1
 	VFMADD231PS Z1, Z1, Z0
 
-done174:
+done144:
 	VEXTRACTF64X4 $0x01, Z0, Y1
 	VADDPS        Y0, Y1, Y0
 	VEXTRACTF32X4 $0x01, Y0, X1
@@ -4515,9 +3988,9 @@ done174:
 	XORQ          SI, SI
 	MOVQ          DX, DI
 	SUBQ          $0x10, DI
-	JLT           tail176
+	JLT           tail146
 
-full175:
+full145:
 	VPMOVZXWD (CX)(SI*2), Z6
 	VPSLLD    $0x10, Z6, Z6
 	VMULPS    Z0, Z6, Z6
@@ -4536,11 +4009,11 @@ full175:
 	VMOVDQU16 Y6, (AX)(SI*2)
 	ADDQ      $0x10, SI
 	CMPQ      SI, DI
-	JLE       full175
+	JLE       full145
 
-tail176:
+tail146:
 	SUBQ        SI, DX
-	JLE         done177
+	JLE         done147
 	LEAQ        tails<>+0(SB), DI
 	KMOVW       (DI)(DX*2), K1
 	SHRQ        $0x01, DX
@@ -4562,7 +4035,7 @@ tail176:
 	VPMOVDW     Z3, Y0
 	VMOVDQU16   Y0, K1, (AX)(SI*2)
 
-done177:
+done147:
 	VZEROUPPER
 	RET
 
@@ -4576,20 +4049,20 @@ TEXT ·rmsNormPlainBF16AVX512(SB), NOSPLIT, $0-52
 	XORQ   BX, BX
 	MOVQ   DX, SI
 	SUBQ   $0x10, SI
-	JLT    tail179
+	JLT    tail149
 
-full178:
+full148:
 	VPMOVZXWD   (CX)(BX*2), Z1
 	VPSLLD      $0x10, Z1, Z1
 	VFMADD231PS Z1, Z1, Z0
 	ADDQ        $0x10, BX
 	CMPQ        BX, SI
-	JLE         full178
+	JLE         full148
 
-tail179:
+tail149:
 	MOVQ        DX, SI
 	SUBQ        BX, SI
-	JLE         done180
+	JLE         done150
 	LEAQ        tails<>+0(SB), DI
 	KMOVW       (DI)(SI*2), K1
 	SHRQ        $0x01, SI
@@ -4598,7 +4071,7 @@ tail179:
 	VPSLLD      $0x10, Z1, Z1
 	VFMADD231PS Z1, Z1, Z0
 
-done180:
+done150:
 	VEXTRACTF64X4 $0x01, Z0, Y1
 	VADDPS        Y0, Y1, Y0
 	VEXTRACTF32X4 $0x01, Y0, X1
@@ -4623,9 +4096,9 @@ done180:
 	XORQ          BX, BX
 	MOVQ          DX, SI
 	SUBQ          $0x10, SI
-	JLT           tail182
+	JLT           tail152
 
-full181:
+full151:
 	VPMOVZXWD (CX)(BX*2), Z6
 	VPSLLD    $0x10, Z6, Z6
 	VMULPS    Z0, Z6, Z6
@@ -4640,11 +4113,11 @@ full181:
 	VMOVDQU16 Y6, (AX)(BX*2)
 	ADDQ      $0x10, BX
 	CMPQ      BX, SI
-	JLE       full181
+	JLE       full151
 
-tail182:
+tail152:
 	SUBQ        BX, DX
-	JLE         done183
+	JLE         done153
 	LEAQ        tails<>+0(SB), SI
 	KMOVW       (SI)(DX*2), K1
 	SHRQ        $0x01, DX
@@ -4662,7 +4135,7 @@ tail182:
 	VPMOVDW     Z3, Y0
 	VMOVDQU16   Y0, K1, (AX)(BX*2)
 
-done183:
+done153:
 	VZEROUPPER
 	RET
 
@@ -4682,9 +4155,9 @@ TEXT ·ropeBF16AVX512(SB), NOSPLIT, $0-96
 	XORQ    DI, DI
 	MOVQ    DX, R8
 	SUBQ    $0x10, R8
-	JLT     tail185
+	JLT     tail155
 
-full184:
+full154:
 	VPMOVZXWD (CX)(DI*2), Z3
 	VPSLLD    $0x10, Z3, Z3
 	VPMOVZXDQ (BX)(DI*2), Z6
@@ -4707,11 +4180,11 @@ full184:
 	VMOVDQU16 Y3, (AX)(DI*2)
 	ADDQ      $0x10, DI
 	CMPQ      DI, R8
-	JLE       full184
+	JLE       full154
 
-tail185:
+tail155:
 	SUBQ        DI, DX
-	JLE         done186
+	JLE         done156
 	LEAQ        tails<>+0(SB), R8
 	KMOVW       (R8)(DX*2), K1
 	SHRQ        $0x01, DX
@@ -4737,7 +4210,7 @@ tail185:
 	VPMOVDW     Z5, Y0
 	VMOVDQU16   Y0, K1, (AX)(DI*2)
 
-done186:
+done156:
 	VZEROUPPER
 	RET
 
@@ -4757,9 +4230,9 @@ TEXT ·ropeHalvesBF16AVX512(SB), NOSPLIT, $0-96
 	XORQ    DI, DI
 	MOVQ    DX, R8
 	SUBQ    $0x10, R8
-	JLT     tail188
+	JLT     tail158
 
-full187:
+full157:
 	LEAQ      (DI)(DX*1), R9
 	VPMOVZXWD (CX)(DI*2), Z3
 	VPSLLD    $0x10, Z3, Z3
@@ -4793,12 +4266,12 @@ full187:
 	VMOVDQU16 Y3, (AX)(R9*2)
 	ADDQ      $0x10, DI
 	CMPQ      DI, R8
-	JLE       full187
+	JLE       full157
 
-tail188:
+tail158:
 	MOVQ        DX, R8
 	SUBQ        DI, R8
-	JLE         done189
+	JLE         done159
 	LEAQ        tails<>+0(SB), R9
 	KMOVW       (R9)(R8*2), K1
 	SHRQ        $0x01, R8
@@ -4835,236 +4308,7 @@ tail188:
 	VPMOVDW     Z7, Y0
 	VMOVDQU16   Y0, K1, (AX)(DX*2)
 
-done189:
-	VZEROUPPER
-	RET
-
-// func rmsNormRopeBF16AVX512(dst []uint16, x []uint16, w []uint16, cos []float32, sin []float32, eps float32)
-// Requires: AVX, AVX512BW, AVX512DQ, AVX512F, AVX512VL
-TEXT ·rmsNormRopeBF16AVX512(SB), NOSPLIT, $0-124
-	MOVQ   dst_base+0(FP), AX
-	MOVQ   x_base+24(FP), CX
-	MOVQ   dst_len+8(FP), DX
-	MOVQ   w_base+48(FP), BX
-	MOVQ   cos_base+72(FP), SI
-	MOVQ   sin_base+96(FP), DI
-	VXORPS Z0, Z0, Z0
-	XORQ   R8, R8
-	MOVQ   DX, R9
-	SUBQ   $0x10, R9
-	JLT    tail191
-
-full190:
-	VPMOVZXWD   (CX)(R8*2), Z1
-	VPSLLD      $0x10, Z1, Z1
-	VFMADD231PS Z1, Z1, Z0
-	ADDQ        $0x10, R8
-	CMPQ        R8, R9
-	JLE         full190
-
-tail191:
-	MOVQ        DX, R9
-	SUBQ        R8, R9
-	JLE         done192
-	LEAQ        tails<>+0(SB), R10
-	KMOVW       (R10)(R9*2), K1
-	SHRQ        $0x01, R9
-	KMOVW       (R10)(R9*2), K2
-	VPMOVZXWD.Z (CX)(R8*2), K1, Z1
-	VPSLLD      $0x10, Z1, Z1
-	VFMADD231PS Z1, Z1, Z0
-
-done192:
-	VEXTRACTF64X4 $0x01, Z0, Y1
-	VADDPS        Y0, Y1, Y0
-	VEXTRACTF32X4 $0x01, Y0, X1
-	VADDPS        X0, X1, X0
-	VPERMILPS     $0x4e, X0, X1
-	VADDPS        X0, X1, X0
-	VPERMILPS     $0xb1, X0, X1
-	VADDPS        X0, X1, X0
-	VXORPS        X1, X1, X1
-	VCVTSI2SSQ    DX, X1, X1
-	VDIVSS        X1, X0, X0
-	VADDSS        eps+120(FP), X0, X0
-	VSQRTSS       X0, X0, X0
-	VMOVSS        c_3f800000<>+0(SB), X1
-	VDIVSS        X0, X1, X0
-	VBROADCASTSS  X0, Z0
-	VMOVUPS       c_00000001<>+0(SB), Z1
-	VMOVUPS       c_00007fff<>+0(SB), Z6
-	VMOVUPS       c_00007fc0<>+0(SB), Z7
-	VMOVUPS       c_7fc00000<>+0(SB), Z8
-	VMOVUPS       c_ffff0000<>+0(SB), Z9
-	XORQ          R8, R8
-	MOVQ          DX, R9
-	SUBQ          $0x10, R9
-	JLT           tail194
-
-full193:
-	VPMOVZXWD (CX)(R8*2), Z10
-	VPSLLD    $0x10, Z10, Z10
-	VMULPS    Z0, Z10, Z10
-	VPMOVZXWD (BX)(R8*2), Z11
-	VPSLLD    $0x10, Z11, Z11
-	VMULPS    Z11, Z10, Z10
-	VPSRLD    $0x10, Z10, Z11
-	VPANDD    Z1, Z11, Z11
-	VPADDD    Z6, Z11, Z11
-	VPADDD    Z10, Z11, Z11
-	VPANDD    Z9, Z11, Z11
-	VCMPPS    $0x03, Z10, Z10, K1
-	VBLENDMPS Z8, Z11, K1, Z2
-	VPMOVZXDQ (SI)(R8*2), Z10
-	VMOVSLDUP Z10, Z10
-	VPMOVZXDQ (DI)(R8*2), Z11
-	VMOVSLDUP Z11, Z11
-	VPERMILPS $0xb1, Z2, Z12
-	VMULPS    Z10, Z2, Z10
-	VMULPS    Z11, Z12, Z11
-	VXORPS    c_80000000_00000000<>+0(SB), Z11, Z11
-	VADDPS    Z11, Z10, Z10
-	VPSRLD    $0x10, Z10, Z11
-	VPANDD    Z1, Z11, Z11
-	VPADDD    Z6, Z11, Z11
-	VPADDD    Z10, Z11, Z11
-	VPSRLD    $0x10, Z11, Z11
-	VCMPPS    $0x03, Z10, Z10, K1
-	VBLENDMPS Z7, Z11, K1, Z3
-	VPMOVDW   Z3, Y10
-	VMOVDQU16 Y10, (AX)(R8*2)
-	ADDQ      $0x10, R8
-	CMPQ      R8, R9
-	JLE       full193
-
-tail194:
-	SUBQ        R8, DX
-	JLE         done195
-	LEAQ        tails<>+0(SB), R9
-	KMOVW       (R9)(DX*2), K1
-	SHRQ        $0x01, DX
-	KMOVW       (R9)(DX*2), K2
-	VPMOVZXWD.Z (CX)(R8*2), K1, Z2
-	VPSLLD      $0x10, Z2, Z2
-	VMULPS      Z0, Z2, Z0
-	VPMOVZXWD.Z (BX)(R8*2), K1, Z2
-	VPSLLD      $0x10, Z2, Z2
-	VMULPS      Z2, Z0, Z0
-	VPSRLD      $0x10, Z0, Z2
-	VPANDD      Z1, Z2, Z2
-	VPADDD      Z6, Z2, Z2
-	VPADDD      Z0, Z2, Z2
-	VPANDD      Z9, Z2, Z2
-	VCMPPS      $0x03, Z0, Z0, K3
-	VBLENDMPS   Z8, Z2, K3, Z4
-	VPMOVZXDQ.Z (SI)(R8*2), K2, Z0
-	VMOVSLDUP   Z0, Z0
-	VPMOVZXDQ.Z (DI)(R8*2), K2, Z2
-	VMOVSLDUP   Z2, Z2
-	VPERMILPS   $0xb1, Z4, Z3
-	VMULPS      Z0, Z4, Z0
-	VMULPS      Z2, Z3, Z2
-	VXORPS      c_80000000_00000000<>+0(SB), Z2, Z2
-	VADDPS      Z2, Z0, Z0
-	VPSRLD      $0x10, Z0, Z2
-	VPANDD      Z1, Z2, Z1
-	VPADDD      Z6, Z1, Z1
-	VPADDD      Z0, Z1, Z1
-	VPSRLD      $0x10, Z1, Z1
-	VCMPPS      $0x03, Z0, Z0, K2
-	VBLENDMPS   Z7, Z1, K2, Z5
-	VPMOVDW     Z5, Y0
-	VMOVDQU16   Y0, K1, (AX)(R8*2)
-
-done195:
-	VZEROUPPER
-	RET
-
-// func rowSumBF16AVX512(x []uint16) float32
-// Requires: AVX, AVX512DQ, AVX512F, AVX512VL
-TEXT ·rowSumBF16AVX512(SB), NOSPLIT, $0-28
-	MOVQ   x_base+0(FP), AX
-	MOVQ   x_len+8(FP), CX
-	VXORPS Z0, Z0, Z0
-	XORQ   DX, DX
-	MOVQ   CX, BX
-	SUBQ   $0x10, BX
-	JLT    tail197
-
-full196:
-	VPMOVZXWD (AX)(DX*2), Z1
-	VPSLLD    $0x10, Z1, Z1
-	VADDPS    Z1, Z0, Z0
-	ADDQ      $0x10, DX
-	CMPQ      DX, BX
-	JLE       full196
-
-tail197:
-	SUBQ        DX, CX
-	JLE         done198
-	LEAQ        tails<>+0(SB), BX
-	KMOVW       (BX)(CX*2), K1
-	SHRQ        $0x01, CX
-	KMOVW       (BX)(CX*2), K2
-	VPMOVZXWD.Z (AX)(DX*2), K1, Z1
-	VPSLLD      $0x10, Z1, Z1
-	VADDPS      Z1, Z0, Z0
-
-done198:
-	VEXTRACTF64X4 $0x01, Z0, Y1
-	VADDPS        Y0, Y1, Y0
-	VEXTRACTF32X4 $0x01, Y0, X1
-	VADDPS        X0, X1, X0
-	VPERMILPS     $0x4e, X0, X1
-	VADDPS        X0, X1, X0
-	VPERMILPS     $0xb1, X0, X1
-	VADDPS        X0, X1, X0
-	VMOVSS        X0, ret+24(FP)
-	VZEROUPPER
-	RET
-
-// func rowMaxBF16AVX512(x []uint16) float32
-// Requires: AVX, AVX512F, AVX512VL
-TEXT ·rowMaxBF16AVX512(SB), NOSPLIT, $0-28
-	MOVQ    x_base+0(FP), AX
-	MOVQ    x_len+8(FP), CX
-	VMOVUPS c_ff800000<>+0(SB), Z0
-	XORQ    DX, DX
-	MOVQ    CX, BX
-	SUBQ    $0x10, BX
-	JLT     tail200
-
-full199:
-	VPMOVZXWD (AX)(DX*2), Z1
-	VPSLLD    $0x10, Z1, Z1
-	VMAXPS    Z0, Z1, Z0
-	ADDQ      $0x10, DX
-	CMPQ      DX, BX
-	JLE       full199
-
-tail200:
-	SUBQ        DX, CX
-	JLE         done201
-	LEAQ        tails<>+0(SB), BX
-	KMOVW       (BX)(CX*2), K1
-	SHRQ        $0x01, CX
-	KMOVW       (BX)(CX*2), K2
-	VPMOVZXWD.Z (AX)(DX*2), K1, Z1
-	VPSLLD      $0x10, Z1, Z1
-	VMOVUPS     c_ff800000<>+0(SB), Z3
-	VBLENDMPS   Z1, Z3, K1, Z2
-	VMAXPS      Z0, Z2, Z0
-
-done201:
-	VEXTRACTF64X4 $0x01, Z0, Y1
-	VMAXPS        Y0, Y1, Y0
-	VEXTRACTF32X4 $0x01, Y0, X1
-	VMAXPS        X0, X1, X0
-	VPERMILPS     $0x4e, X0, X1
-	VMAXPS        X0, X1, X0
-	VPERMILPS     $0xb1, X0, X1
-	VMAXPS        X0, X1, X0
-	VMOVSS        X0, ret+24(FP)
+done159:
 	VZEROUPPER
 	RET
 
@@ -5097,9 +4341,9 @@ TEXT ·expSubBF16AVX512(SB), NOSPLIT, $0-60
 	XORQ         BX, BX
 	MOVQ         DX, SI
 	SUBQ         $0x10, SI
-	JLT          tail203
+	JLT          tail161
 
-full202:
+full160:
 	VMOVUPS      (CX)(BX*4), Z22
 	VFMSUB213PS  Z1, Z0, Z22
 	VMINPS       Z22, Z13, Z23
@@ -5132,11 +4376,11 @@ full202:
 	VMOVDQU16    Y22, (AX)(BX*2)
 	ADDQ         $0x10, BX
 	CMPQ         BX, SI
-	JLE          full202
+	JLE          full160
 
-tail203:
+tail161:
 	SUBQ         BX, DX
-	JLE          done204
+	JLE          done162
 	LEAQ         tails<>+0(SB), SI
 	KMOVW        (SI)(DX*2), K1
 	SHRQ         $0x01, DX
@@ -5173,7 +4417,7 @@ tail203:
 	VPMOVDW      Z21, Y0
 	VMOVDQU16    Y0, K1, (AX)(BX*2)
 
-done204:
+done162:
 	VEXTRACTF64X4 $0x01, Z17, Y0
 	VADDPS        Y17, Y0, Y0
 	VEXTRACTF32X4 $0x01, Y0, X1
@@ -5201,9 +4445,9 @@ TEXT ·rowScaleBF16AVX512(SB), NOSPLIT, $0-52
 	XORQ         BX, BX
 	MOVQ         DX, SI
 	SUBQ         $0x10, SI
-	JLT          tail206
+	JLT          tail164
 
-full205:
+full163:
 	VMOVUPS   (CX)(BX*4), Z4
 	VMULPS    Z0, Z4, Z4
 	VPSRLD    $0x10, Z4, Z7
@@ -5217,11 +4461,11 @@ full205:
 	VMOVDQU16 Y4, (AX)(BX*2)
 	ADDQ      $0x10, BX
 	CMPQ      BX, SI
-	JLE       full205
+	JLE       full163
 
-tail206:
+tail164:
 	SUBQ      BX, DX
-	JLE       done207
+	JLE       done165
 	LEAQ      tails<>+0(SB), SI
 	KMOVW     (SI)(DX*2), K1
 	SHRQ      $0x01, DX
@@ -5238,7 +4482,7 @@ tail206:
 	VPMOVDW   Z6, Y0
 	VMOVDQU16 Y0, K1, (AX)(BX*2)
 
-done207:
+done165:
 	VZEROUPPER
 	RET
 
@@ -5257,9 +4501,9 @@ TEXT ·scaleBF16AVX512(SB), NOSPLIT, $0-52
 	XORQ         BX, BX
 	MOVQ         DX, SI
 	SUBQ         $0x10, SI
-	JLT          tail209
+	JLT          tail167
 
-full208:
+full166:
 	VPMOVZXWD (CX)(BX*2), Z4
 	VPSLLD    $0x10, Z4, Z4
 	VMULPS    Z0, Z4, Z4
@@ -5274,11 +4518,11 @@ full208:
 	VMOVDQU16 Y4, (AX)(BX*2)
 	ADDQ      $0x10, BX
 	CMPQ      BX, SI
-	JLE       full208
+	JLE       full166
 
-tail209:
+tail167:
 	SUBQ        BX, DX
-	JLE         done210
+	JLE         done168
 	LEAQ        tails<>+0(SB), SI
 	KMOVW       (SI)(DX*2), K1
 	SHRQ        $0x01, DX
@@ -5296,9 +4540,70 @@ tail209:
 	VPMOVDW     Z6, Y0
 	VMOVDQU16   Y0, K1, (AX)(BX*2)
 
-done210:
+done168:
 	VZEROUPPER
 	RET
+
+// func rowMaxF32AVX512(x []float32) float32
+// Requires: AVX, AVX512F, AVX512VL
+TEXT ·rowMaxF32AVX512(SB), NOSPLIT, $0-28
+	MOVQ    x_base+0(FP), AX
+	MOVQ    x_len+8(FP), CX
+	VMOVUPS c_ff800000<>+0(SB), Z0
+	XORQ    DX, DX
+	MOVQ    CX, BX
+	SUBQ    $0x10, BX
+	JLT     tail170
+
+full169:
+	VMOVUPS (AX)(DX*4), Z1
+	VMAXPS  Z0, Z1, Z0
+	ADDQ    $0x10, DX
+	CMPQ    DX, BX
+	JLE     full169
+
+tail170:
+	SUBQ      DX, CX
+	JLE       done171
+	LEAQ      tails<>+0(SB), BX
+	KMOVW     (BX)(CX*2), K1
+	SHRQ      $0x01, CX
+	KMOVW     (BX)(CX*2), K2
+	VMOVUPS.Z (AX)(DX*4), K1, Z1
+	VMOVUPS   c_ff800000<>+0(SB), Z3
+	VBLENDMPS Z1, Z3, K1, Z2
+	VMAXPS    Z0, Z2, Z0
+
+done171:
+	VEXTRACTF64X4 $0x01, Z0, Y1
+	VMAXPS        Y0, Y1, Y0
+	VEXTRACTF32X4 $0x01, Y0, X1
+	VMAXPS        X0, X1, X0
+	VPERMILPS     $0x4e, X0, X1
+	VMAXPS        X0, X1, X0
+	VPERMILPS     $0xb1, X0, X1
+	VMAXPS        X0, X1, X0
+	VMOVSS        X0, ret+24(FP)
+	VZEROUPPER
+	RET
+
+DATA c_ff800000<>+0(SB)/4, $0xff800000
+DATA c_ff800000<>+4(SB)/4, $0xff800000
+DATA c_ff800000<>+8(SB)/4, $0xff800000
+DATA c_ff800000<>+12(SB)/4, $0xff800000
+DATA c_ff800000<>+16(SB)/4, $0xff800000
+DATA c_ff800000<>+20(SB)/4, $0xff800000
+DATA c_ff800000<>+24(SB)/4, $0xff800000
+DATA c_ff800000<>+28(SB)/4, $0xff800000
+DATA c_ff800000<>+32(SB)/4, $0xff800000
+DATA c_ff800000<>+36(SB)/4, $0xff800000
+DATA c_ff800000<>+40(SB)/4, $0xff800000
+DATA c_ff800000<>+44(SB)/4, $0xff800000
+DATA c_ff800000<>+48(SB)/4, $0xff800000
+DATA c_ff800000<>+52(SB)/4, $0xff800000
+DATA c_ff800000<>+56(SB)/4, $0xff800000
+DATA c_ff800000<>+60(SB)/4, $0xff800000
+GLOBL c_ff800000<>(SB), RODATA|NOPTR, $64
 
 // func convertF32ToBF16AVX512(dst []uint16, src []float32)
 // Requires: AVX, AVX512BW, AVX512F, AVX512VL
@@ -5317,9 +4622,9 @@ TEXT ·convertF32ToBF16AVX512(SB), NOSPLIT, $0-48
 	XORQ    BX, BX
 	MOVQ    DX, SI
 	SUBQ    $0x10, SI
-	JLT     tail212
+	JLT     tail173
 
-full211:
+full172:
 	VMOVUPS   (CX)(BX*4), Z3
 	VPSRLD    $0x10, Z3, Z4
 	VPANDD    Z0, Z4, Z4
@@ -5332,11 +4637,11 @@ full211:
 	VMOVDQU16 Y3, (AX)(BX*2)
 	ADDQ      $0x10, BX
 	CMPQ      BX, SI
-	JLE       full211
+	JLE       full172
 
-tail212:
+tail173:
 	SUBQ      BX, DX
-	JLE       done213
+	JLE       done174
 	LEAQ      tails<>+0(SB), SI
 	KMOVW     (SI)(DX*2), K1
 	SHRQ      $0x01, DX
@@ -5352,7 +4657,7 @@ tail212:
 	VPMOVDW   Z6, Y0
 	VMOVDQU16 Y0, K1, (AX)(BX*2)
 
-done213:
+done174:
 	VZEROUPPER
 	RET
 
@@ -5387,9 +4692,9 @@ TEXT ·convertBF16ToF32AVX512(SB), NOSPLIT, $0-48
 	XORQ    BX, BX
 	MOVQ    DX, SI
 	SUBQ    $0x10, SI
-	JLT     tail215
+	JLT     tail176
 
-full214:
+full175:
 	VPMOVZXWD (CX)(BX*2), Z1
 	VPSLLD    $0x10, Z1, Z1
 	VCMPPS    $0x03, Z1, Z1, K1
@@ -5397,11 +4702,11 @@ full214:
 	VMOVUPS   Z2, (AX)(BX*4)
 	ADDQ      $0x10, BX
 	CMPQ      BX, SI
-	JLE       full214
+	JLE       full175
 
-tail215:
+tail176:
 	SUBQ        BX, DX
-	JLE         done216
+	JLE         done177
 	LEAQ        tails<>+0(SB), SI
 	KMOVW       (SI)(DX*2), K1
 	SHRQ        $0x01, DX
@@ -5412,7 +4717,7 @@ tail215:
 	VBLENDMPS   Z0, Z1, K2, Z3
 	VMOVUPS     Z3, K1, (AX)(BX*4)
 
-done216:
+done177:
 	VZEROUPPER
 	RET
 
@@ -5434,9 +4739,9 @@ TEXT ·convertF16ToF32AVX512(SB), NOSPLIT, $0-48
 	XORQ    BX, BX
 	MOVQ    DX, SI
 	SUBQ    $0x10, SI
-	JLT     tail218
+	JLT     tail179
 
-full217:
+full178:
 	VPMOVZXWD (CX)(BX*2), Z14
 	VPANDD    Z9, Z14, Z15
 	VPSLLD    $0x10, Z14, Z14
@@ -5456,11 +4761,11 @@ full217:
 	VMOVUPS   Z5, (AX)(BX*4)
 	ADDQ      $0x10, BX
 	CMPQ      BX, SI
-	JLE       full217
+	JLE       full178
 
-tail218:
+tail179:
 	SUBQ        BX, DX
-	JLE         done219
+	JLE         done180
 	LEAQ        tails<>+0(SB), SI
 	KMOVW       (SI)(DX*2), K1
 	SHRQ        $0x01, DX
@@ -5483,7 +4788,7 @@ tail218:
 	VBLENDMPS   Z0, Z1, K2, Z8
 	VMOVUPS     Z8, K1, (AX)(BX*4)
 
-done219:
+done180:
 	VZEROUPPER
 	RET
 
@@ -5581,9 +4886,9 @@ TEXT ·convertF16ToBF16AVX512(SB), NOSPLIT, $0-48
 	XORQ    BX, BX
 	MOVQ    DX, SI
 	SUBQ    $0x10, SI
-	JLT     tail221
+	JLT     tail182
 
-full220:
+full181:
 	VPMOVZXWD (CX)(BX*2), Z18
 	VPANDD    Z1, Z18, Z19
 	VPSLLD    $0x10, Z18, Z18
@@ -5611,11 +4916,11 @@ full220:
 	VMOVDQU16 Y18, (AX)(BX*2)
 	ADDQ      $0x10, BX
 	CMPQ      BX, SI
-	JLE       full220
+	JLE       full181
 
-tail221:
+tail182:
 	SUBQ        BX, DX
-	JLE         done222
+	JLE         done183
 	LEAQ        tails<>+0(SB), SI
 	KMOVW       (SI)(DX*2), K1
 	SHRQ        $0x01, DX
@@ -5646,7 +4951,7 @@ tail221:
 	VPMOVDW     Z12, Y0
 	VMOVDQU16   Y0, K1, (AX)(BX*2)
 
-done222:
+done183:
 	VZEROUPPER
 	RET
 
@@ -5668,9 +4973,9 @@ TEXT ·convertE4M3ToF32AVX512(SB), NOSPLIT, $0-48
 	XORQ    BX, BX
 	MOVQ    DX, SI
 	SUBQ    $0x10, SI
-	JLT     tail224
+	JLT     tail185
 
-full223:
+full184:
 	VPMOVZXBD (CX)(BX*1), Z12
 	VPANDD    Z7, Z12, Z13
 	VPSLLD    $0x18, Z12, Z12
@@ -5687,11 +4992,11 @@ full223:
 	VMOVUPS   Z4, (AX)(BX*4)
 	ADDQ      $0x10, BX
 	CMPQ      BX, SI
-	JLE       full223
+	JLE       full184
 
-tail224:
+tail185:
 	SUBQ        BX, DX
-	JLE         done225
+	JLE         done186
 	LEAQ        tails<>+0(SB), SI
 	KMOVW       (SI)(DX*2), K1
 	SHRQ        $0x01, DX
@@ -5711,7 +5016,7 @@ tail224:
 	VPBLENDMD   Z0, Z1, K2, Z6
 	VMOVUPS     Z6, K1, (AX)(BX*4)
 
-done225:
+done186:
 	VZEROUPPER
 	RET
 
@@ -5827,9 +5132,9 @@ TEXT ·convertE4M3ToBF16AVX512(SB), NOSPLIT, $0-48
 	XORQ    BX, BX
 	MOVQ    DX, SI
 	SUBQ    $0x10, SI
-	JLT     tail227
+	JLT     tail188
 
-full226:
+full187:
 	VPMOVZXBD (CX)(BX*1), Z12
 	VPANDD    Z7, Z12, Z13
 	VPSLLD    $0x18, Z12, Z12
@@ -5848,11 +5153,11 @@ full226:
 	VMOVDQU16 Y12, (AX)(BX*2)
 	ADDQ      $0x10, BX
 	CMPQ      BX, SI
-	JLE       full226
+	JLE       full187
 
-tail227:
+tail188:
 	SUBQ        BX, DX
-	JLE         done228
+	JLE         done189
 	LEAQ        tails<>+0(SB), SI
 	KMOVW       (SI)(DX*2), K1
 	SHRQ        $0x01, DX
@@ -5874,7 +5179,7 @@ tail227:
 	VPMOVDW     Z0, Y0
 	VMOVDQU16   Y0, K1, (AX)(BX*2)
 
-done228:
+done189:
 	VZEROUPPER
 	RET
 
@@ -5896,9 +5201,9 @@ TEXT ·convertE5M2ToF32AVX512(SB), NOSPLIT, $0-48
 	XORQ    BX, BX
 	MOVQ    DX, SI
 	SUBQ    $0x10, SI
-	JLT     tail230
+	JLT     tail191
 
-full229:
+full190:
 	VPMOVZXBD (CX)(BX*1), Z14
 	VPSLLD    $0x08, Z14, Z14
 	VPANDD    Z9, Z14, Z15
@@ -5919,11 +5224,11 @@ full229:
 	VMOVUPS   Z5, (AX)(BX*4)
 	ADDQ      $0x10, BX
 	CMPQ      BX, SI
-	JLE       full229
+	JLE       full190
 
-tail230:
+tail191:
 	SUBQ        BX, DX
-	JLE         done231
+	JLE         done192
 	LEAQ        tails<>+0(SB), SI
 	KMOVW       (SI)(DX*2), K1
 	SHRQ        $0x01, DX
@@ -5947,7 +5252,7 @@ tail230:
 	VBLENDMPS   Z0, Z1, K2, Z8
 	VMOVUPS     Z8, K1, (AX)(BX*4)
 
-done231:
+done192:
 	VZEROUPPER
 	RET
 
@@ -5973,9 +5278,9 @@ TEXT ·convertE5M2ToBF16AVX512(SB), NOSPLIT, $0-48
 	XORQ    BX, BX
 	MOVQ    DX, SI
 	SUBQ    $0x10, SI
-	JLT     tail233
+	JLT     tail194
 
-full232:
+full193:
 	VPMOVZXBD (CX)(BX*1), Z14
 	VPSLLD    $0x08, Z14, Z14
 	VPANDD    Z0, Z14, Z15
@@ -5998,11 +5303,11 @@ full232:
 	VMOVDQU16 Y14, (AX)(BX*2)
 	ADDQ      $0x10, BX
 	CMPQ      BX, SI
-	JLE       full232
+	JLE       full193
 
-tail233:
+tail194:
 	SUBQ        BX, DX
-	JLE         done234
+	JLE         done195
 	LEAQ        tails<>+0(SB), SI
 	KMOVW       (SI)(DX*2), K1
 	SHRQ        $0x01, DX
@@ -6028,7 +5333,7 @@ tail233:
 	VPMOVDW     Z0, Y0
 	VMOVDQU16   Y0, K1, (AX)(BX*2)
 
-done234:
+done195:
 	VZEROUPPER
 	RET
 
@@ -6041,9 +5346,9 @@ TEXT ·expandQ8_0ToF32AVX512(SB), NOSPLIT, $128-48
 	VMOVUPS c_7fc00000<>+0(SB), Z0
 	XORQ    BX, BX
 
-block235:
+block196:
 	CMPQ         BX, CX
-	JGE          done236
+	JGE          done197
 	MOVWLZX      (DX), SI
 	VMOVD        SI, X1
 	VCVTPH2PS    X1, X1
@@ -6062,9 +5367,9 @@ block235:
 	VMOVUPS      Z3, 64(AX)(BX*4)
 	ADDQ         $0x00000022, DX
 	ADDQ         $0x00000020, BX
-	JMP          block235
+	JMP          block196
 
-done236:
+done197:
 	VZEROUPPER
 	RET
 
@@ -6081,9 +5386,9 @@ TEXT ·expandQ8_0ToBF16AVX512(SB), NOSPLIT, $128-48
 	VMOVUPS c_ffff0000<>+0(SB), Z3
 	XORQ    BX, BX
 
-block237:
+block198:
 	CMPQ         BX, CX
-	JGE          done238
+	JGE          done199
 	MOVWLZX      (DX), SI
 	VMOVD        SI, X3
 	VCVTPH2PS    X3, X3
@@ -6114,9 +5419,9 @@ block237:
 	VMOVDQU16    Y3, 32(AX)(BX*2)
 	ADDQ         $0x00000022, DX
 	ADDQ         $0x00000020, BX
-	JMP          block237
+	JMP          block198
 
-done238:
+done199:
 	VZEROUPPER
 	RET
 
@@ -6129,9 +5434,9 @@ TEXT ·expandQ4_0ToF32AVX512(SB), NOSPLIT, $128-48
 	VMOVUPS c_7fc00000<>+0(SB), Z0
 	XORQ    BX, BX
 
-block239:
+block200:
 	CMPQ         BX, CX
-	JGE          done240
+	JGE          done201
 	MOVWLZX      (DX), SI
 	VMOVD        SI, X1
 	VCVTPH2PS    X1, X1
@@ -6153,9 +5458,9 @@ block239:
 	VMOVUPS      Z3, 64(AX)(BX*4)
 	ADDQ         $0x00000012, DX
 	ADDQ         $0x00000020, BX
-	JMP          block239
+	JMP          block200
 
-done240:
+done201:
 	VZEROUPPER
 	RET
 
@@ -6208,9 +5513,9 @@ TEXT ·expandQ4_0ToBF16AVX512(SB), NOSPLIT, $128-48
 	VMOVUPS c_ffff0000<>+0(SB), Z3
 	XORQ    BX, BX
 
-block241:
+block202:
 	CMPQ         BX, CX
-	JGE          done242
+	JGE          done203
 	MOVWLZX      (DX), SI
 	VMOVD        SI, X3
 	VCVTPH2PS    X3, X3
@@ -6244,9 +5549,9 @@ block241:
 	VMOVDQU16    Y3, 32(AX)(BX*2)
 	ADDQ         $0x00000012, DX
 	ADDQ         $0x00000020, BX
-	JMP          block241
+	JMP          block202
 
-done242:
+done203:
 	VZEROUPPER
 	RET
 
@@ -6259,9 +5564,9 @@ TEXT ·expandQ4_1ToF32AVX512(SB), NOSPLIT, $128-48
 	VMOVUPS c_7fc00000<>+0(SB), Z0
 	XORQ    BX, BX
 
-block243:
+block204:
 	CMPQ         BX, CX
-	JGE          done244
+	JGE          done205
 	MOVWLZX      (DX), SI
 	VMOVD        SI, X1
 	VCVTPH2PS    X1, X1
@@ -6287,9 +5592,9 @@ block243:
 	VMOVUPS      Z3, 64(AX)(BX*4)
 	ADDQ         $0x00000014, DX
 	ADDQ         $0x00000020, BX
-	JMP          block243
+	JMP          block204
 
-done244:
+done205:
 	VZEROUPPER
 	RET
 
@@ -6306,9 +5611,9 @@ TEXT ·expandQ4_1ToBF16AVX512(SB), NOSPLIT, $128-48
 	VMOVUPS c_ffff0000<>+0(SB), Z3
 	XORQ    BX, BX
 
-block245:
+block206:
 	CMPQ         BX, CX
-	JGE          done246
+	JGE          done207
 	MOVWLZX      (DX), SI
 	VMOVD        SI, X3
 	VCVTPH2PS    X3, X3
@@ -6346,9 +5651,9 @@ block245:
 	VMOVDQU16    Y3, 32(AX)(BX*2)
 	ADDQ         $0x00000014, DX
 	ADDQ         $0x00000020, BX
-	JMP          block245
+	JMP          block206
 
-done246:
+done207:
 	VZEROUPPER
 	RET
 
@@ -6361,9 +5666,9 @@ TEXT ·expandQ5_0ToF32AVX512(SB), NOSPLIT, $128-48
 	VMOVUPS c_7fc00000<>+0(SB), Z0
 	XORQ    BX, BX
 
-block247:
+block208:
 	CMPQ         BX, CX
-	JGE          done248
+	JGE          done209
 	MOVWLZX      (DX), SI
 	VMOVD        SI, X1
 	VCVTPH2PS    X1, X1
@@ -6395,9 +5700,9 @@ block247:
 	VMOVUPS      Z3, 64(AX)(BX*4)
 	ADDQ         $0x00000016, DX
 	ADDQ         $0x00000020, BX
-	JMP          block247
+	JMP          block208
 
-done248:
+done209:
 	VZEROUPPER
 	RET
 
@@ -6468,9 +5773,9 @@ TEXT ·expandQ5_0ToBF16AVX512(SB), NOSPLIT, $128-48
 	VMOVUPS c_ffff0000<>+0(SB), Z3
 	XORQ    BX, BX
 
-block249:
+block210:
 	CMPQ         BX, CX
-	JGE          done250
+	JGE          done211
 	MOVWLZX      (DX), SI
 	VMOVD        SI, X3
 	VCVTPH2PS    X3, X3
@@ -6514,9 +5819,9 @@ block249:
 	VMOVDQU16    Y3, 32(AX)(BX*2)
 	ADDQ         $0x00000016, DX
 	ADDQ         $0x00000020, BX
-	JMP          block249
+	JMP          block210
 
-done250:
+done211:
 	VZEROUPPER
 	RET
 
@@ -6529,9 +5834,9 @@ TEXT ·expandQ5_1ToF32AVX512(SB), NOSPLIT, $128-48
 	VMOVUPS c_7fc00000<>+0(SB), Z0
 	XORQ    BX, BX
 
-block251:
+block212:
 	CMPQ         BX, CX
-	JGE          done252
+	JGE          done213
 	MOVWLZX      (DX), SI
 	VMOVD        SI, X1
 	VCVTPH2PS    X1, X1
@@ -6567,9 +5872,9 @@ block251:
 	VMOVUPS      Z3, 64(AX)(BX*4)
 	ADDQ         $0x00000018, DX
 	ADDQ         $0x00000020, BX
-	JMP          block251
+	JMP          block212
 
-done252:
+done213:
 	VZEROUPPER
 	RET
 
@@ -6586,9 +5891,9 @@ TEXT ·expandQ5_1ToBF16AVX512(SB), NOSPLIT, $128-48
 	VMOVUPS c_ffff0000<>+0(SB), Z3
 	XORQ    BX, BX
 
-block253:
+block214:
 	CMPQ         BX, CX
-	JGE          done254
+	JGE          done215
 	MOVWLZX      (DX), SI
 	VMOVD        SI, X3
 	VCVTPH2PS    X3, X3
@@ -6636,9 +5941,9 @@ block253:
 	VMOVDQU16    Y3, 32(AX)(BX*2)
 	ADDQ         $0x00000018, DX
 	ADDQ         $0x00000020, BX
-	JMP          block253
+	JMP          block214
 
-done254:
+done215:
 	VZEROUPPER
 	RET
 
@@ -6651,9 +5956,9 @@ TEXT ·expandIQ4_NLToF32AVX512(SB), NOSPLIT, $128-48
 	VMOVUPS c_7fc00000<>+0(SB), Z0
 	XORQ    BX, BX
 
-block255:
+block216:
 	CMPQ         BX, CX
-	JGE          done256
+	JGE          done217
 	MOVWLZX      (DX), SI
 	VMOVD        SI, X1
 	VCVTPH2PS    X1, X1
@@ -6680,9 +5985,9 @@ block255:
 	VMOVUPS      Z3, 64(AX)(BX*4)
 	ADDQ         $0x00000012, DX
 	ADDQ         $0x00000020, BX
-	JMP          block255
+	JMP          block216
 
-done256:
+done217:
 	VZEROUPPER
 	RET
 
@@ -6735,9 +6040,9 @@ TEXT ·expandIQ4_NLToBF16AVX512(SB), NOSPLIT, $128-48
 	VMOVUPS c_ffff0000<>+0(SB), Z3
 	XORQ    BX, BX
 
-block257:
+block218:
 	CMPQ         BX, CX
-	JGE          done258
+	JGE          done219
 	MOVWLZX      (DX), SI
 	VMOVD        SI, X3
 	VCVTPH2PS    X3, X3
@@ -6776,9 +6081,9 @@ block257:
 	VMOVDQU16    Y3, 32(AX)(BX*2)
 	ADDQ         $0x00000012, DX
 	ADDQ         $0x00000020, BX
-	JMP          block257
+	JMP          block218
 
-done258:
+done219:
 	VZEROUPPER
 	RET
 
@@ -6791,9 +6096,9 @@ TEXT ·expandQ2_KToF32AVX512(SB), NOSPLIT, $128-48
 	VMOVUPS c_7fc00000<>+0(SB), Z0
 	XORQ    BX, BX
 
-block259:
+block220:
 	CMPQ         BX, CX
-	JGE          done260
+	JGE          done221
 	VPMOVZXBD    (DX), Z1
 	VPANDD       c_0000000f<>+0(SB), Z1, Z2
 	VPSRLD       $0x04, Z1, Z1
@@ -6985,9 +6290,9 @@ block259:
 	VMOVUPS      Z18, 960(AX)(BX*4)
 	ADDQ         $0x00000054, DX
 	ADDQ         $0x00000100, BX
-	JMP          block259
+	JMP          block220
 
-done260:
+done221:
 	VZEROUPPER
 	RET
 
@@ -7076,9 +6381,9 @@ TEXT ·expandQ2_KToBF16AVX512(SB), NOSPLIT, $128-48
 	VMOVUPS c_ffff0000<>+0(SB), Z3
 	XORQ    BX, BX
 
-block261:
+block222:
 	CMPQ         BX, CX
-	JGE          done262
+	JGE          done223
 	VPMOVZXBD    (DX), Z3
 	VPANDD       c_0000000f<>+0(SB), Z3, Z20
 	VPSRLD       $0x04, Z3, Z3
@@ -7366,9 +6671,9 @@ block261:
 	VMOVDQU16    Y3, 480(AX)(BX*2)
 	ADDQ         $0x00000054, DX
 	ADDQ         $0x00000100, BX
-	JMP          block261
+	JMP          block222
 
-done262:
+done223:
 	VZEROUPPER
 	RET
 
@@ -7381,9 +6686,9 @@ TEXT ·expandQ3_KToF32AVX512(SB), NOSPLIT, $128-48
 	VMOVUPS c_7fc00000<>+0(SB), Z0
 	XORQ    BX, BX
 
-block263:
+block224:
 	CMPQ         BX, CX
-	JGE          done264
+	JGE          done225
 	MOVL         96(DX), SI
 	MOVL         100(DX), DI
 	MOVL         104(DX), R8
@@ -7644,9 +6949,9 @@ block263:
 	VMOVUPS      Z17, 960(AX)(BX*4)
 	ADDQ         $0x0000006e, DX
 	ADDQ         $0x00000100, BX
-	JMP          block263
+	JMP          block224
 
-done264:
+done225:
 	VZEROUPPER
 	RET
 
@@ -7807,9 +7112,9 @@ TEXT ·expandQ3_KToBF16AVX512(SB), NOSPLIT, $128-48
 	VMOVUPS c_ffff0000<>+0(SB), Z3
 	XORQ    BX, BX
 
-block265:
+block226:
 	CMPQ         BX, CX
-	JGE          done266
+	JGE          done227
 	MOVL         96(DX), SI
 	MOVL         100(DX), DI
 	MOVL         104(DX), R8
@@ -8166,9 +7471,9 @@ block265:
 	VMOVDQU16    Y3, 480(AX)(BX*2)
 	ADDQ         $0x0000006e, DX
 	ADDQ         $0x00000100, BX
-	JMP          block265
+	JMP          block226
 
-done266:
+done227:
 	VZEROUPPER
 	RET
 
@@ -8181,9 +7486,9 @@ TEXT ·expandQ4_KToF32AVX512(SB), NOSPLIT, $128-48
 	VMOVUPS c_7fc00000<>+0(SB), Z0
 	XORQ    BX, BX
 
-block267:
+block228:
 	CMPQ         BX, CX
-	JGE          done268
+	JGE          done229
 	MOVL         4(DX), SI
 	MOVL         8(DX), DI
 	MOVL         12(DX), R8
@@ -8376,9 +7681,9 @@ block267:
 	VMOVUPS      Z17, 960(AX)(BX*4)
 	ADDQ         $0x00000090, DX
 	ADDQ         $0x00000100, BX
-	JMP          block267
+	JMP          block228
 
-done268:
+done229:
 	VZEROUPPER
 	RET
 
@@ -8395,9 +7700,9 @@ TEXT ·expandQ4_KToBF16AVX512(SB), NOSPLIT, $128-48
 	VMOVUPS c_ffff0000<>+0(SB), Z3
 	XORQ    BX, BX
 
-block269:
+block230:
 	CMPQ         BX, CX
-	JGE          done270
+	JGE          done231
 	MOVL         4(DX), SI
 	MOVL         8(DX), DI
 	MOVL         12(DX), R8
@@ -8686,9 +7991,9 @@ block269:
 	VMOVDQU16    Y3, 480(AX)(BX*2)
 	ADDQ         $0x00000090, DX
 	ADDQ         $0x00000100, BX
-	JMP          block269
+	JMP          block230
 
-done270:
+done231:
 	VZEROUPPER
 	RET
 
@@ -8701,9 +8006,9 @@ TEXT ·expandQ5_KToF32AVX512(SB), NOSPLIT, $128-48
 	VMOVUPS c_7fc00000<>+0(SB), Z0
 	XORQ    BX, BX
 
-block271:
+block232:
 	CMPQ         BX, CX
-	JGE          done272
+	JGE          done233
 	MOVL         4(DX), SI
 	MOVL         8(DX), DI
 	MOVL         12(DX), R8
@@ -8958,9 +8263,9 @@ block271:
 	VMOVUPS      Z17, 960(AX)(BX*4)
 	ADDQ         $0x000000b0, DX
 	ADDQ         $0x00000100, BX
-	JMP          block271
+	JMP          block232
 
-done272:
+done233:
 	VZEROUPPER
 	RET
 
@@ -8977,9 +8282,9 @@ TEXT ·expandQ5_KToBF16AVX512(SB), NOSPLIT, $128-48
 	VMOVUPS c_ffff0000<>+0(SB), Z3
 	XORQ    BX, BX
 
-block273:
+block234:
 	CMPQ         BX, CX
-	JGE          done274
+	JGE          done235
 	MOVL         4(DX), SI
 	MOVL         8(DX), DI
 	MOVL         12(DX), R8
@@ -9330,9 +8635,9 @@ block273:
 	VMOVDQU16    Y3, 480(AX)(BX*2)
 	ADDQ         $0x000000b0, DX
 	ADDQ         $0x00000100, BX
-	JMP          block273
+	JMP          block234
 
-done274:
+done235:
 	VZEROUPPER
 	RET
 
@@ -9345,9 +8650,9 @@ TEXT ·expandQ6_KToF32AVX512(SB), NOSPLIT, $128-48
 	VMOVUPS c_7fc00000<>+0(SB), Z0
 	XORQ    BX, BX
 
-block275:
+block236:
 	CMPQ         BX, CX
-	JGE          done276
+	JGE          done237
 	VPMOVSXBD    192(DX), Z1
 	VCVTDQ2PS    Z1, Z1
 	MOVWLZX      208(DX), SI
@@ -9570,9 +8875,9 @@ block275:
 	VMOVUPS      Z17, 960(AX)(BX*4)
 	ADDQ         $0x000000d2, DX
 	ADDQ         $0x00000100, BX
-	JMP          block275
+	JMP          block236
 
-done276:
+done237:
 	VZEROUPPER
 	RET
 
@@ -9607,9 +8912,9 @@ TEXT ·expandQ6_KToBF16AVX512(SB), NOSPLIT, $128-48
 	VMOVUPS c_ffff0000<>+0(SB), Z3
 	XORQ    BX, BX
 
-block277:
+block238:
 	CMPQ         BX, CX
-	JGE          done278
+	JGE          done239
 	VPMOVSXBD    192(DX), Z3
 	VCVTDQ2PS    Z3, Z3
 	MOVWLZX      208(DX), SI
@@ -9928,9 +9233,9 @@ block277:
 	VMOVDQU16    Y3, 480(AX)(BX*2)
 	ADDQ         $0x000000d2, DX
 	ADDQ         $0x00000100, BX
-	JMP          block277
+	JMP          block238
 
-done278:
+done239:
 	VZEROUPPER
 	RET
 
@@ -9943,9 +9248,9 @@ TEXT ·expandIQ4_XSToF32AVX512(SB), NOSPLIT, $128-48
 	VMOVUPS c_7fc00000<>+0(SB), Z0
 	XORQ    BX, BX
 
-block279:
+block240:
 	CMPQ         BX, CX
-	JGE          done280
+	JGE          done241
 	MOVWLZX      (DX), SI
 	VMOVD        SI, X1
 	VCVTPH2PS    X1, X1
@@ -10206,9 +9511,9 @@ block279:
 	VMOVUPS      Z17, 960(AX)(BX*4)
 	ADDQ         $0x00000088, DX
 	ADDQ         $0x00000100, BX
-	JMP          block279
+	JMP          block240
 
-done280:
+done241:
 	VZEROUPPER
 	RET
 
@@ -10225,9 +9530,9 @@ TEXT ·expandIQ4_XSToBF16AVX512(SB), NOSPLIT, $128-48
 	VMOVUPS c_ffff0000<>+0(SB), Z3
 	XORQ    BX, BX
 
-block281:
+block242:
 	CMPQ         BX, CX
-	JGE          done282
+	JGE          done243
 	MOVWLZX      (DX), SI
 	VMOVD        SI, X3
 	VCVTPH2PS    X3, X3
@@ -10584,9 +9889,9 @@ block281:
 	VMOVDQU16    Y3, 480(AX)(BX*2)
 	ADDQ         $0x00000088, DX
 	ADDQ         $0x00000100, BX
-	JMP          block281
+	JMP          block242
 
-done282:
+done243:
 	VZEROUPPER
 	RET
 
@@ -10607,9 +9912,9 @@ TEXT ·expandF8E4M3B64ToF32AVX512(SB), NOSPLIT, $128-48
 	VMOVUPS c_0000007e<>+0(SB), Z19
 	XORQ    BX, BX
 
-block283:
+block244:
 	CMPQ         BX, CX
-	JGE          done284
+	JGE          done245
 	VBROADCASTSS (DX), Z20
 	VPMOVZXBD    4(DX), Z21
 	VPANDD       Z15, Z21, Z22
@@ -10681,9 +9986,9 @@ block283:
 	VMOVUPS      Z14, 192(AX)(BX*4)
 	ADDQ         $0x00000044, DX
 	ADDQ         $0x00000040, BX
-	JMP          block283
+	JMP          block244
 
-done284:
+done245:
 	VZEROUPPER
 	RET
 
@@ -10708,9 +10013,9 @@ TEXT ·expandF8E4M3B64ToBF16AVX512(SB), NOSPLIT, $128-48
 	VMOVUPS c_0000007e<>+0(SB), Z22
 	XORQ    BX, BX
 
-block285:
+block246:
 	CMPQ         BX, CX
-	JGE          done286
+	JGE          done247
 	VBROADCASTSS (DX), Z23
 	VPMOVZXBD    4(DX), Z24
 	VPANDD       Z18, Z24, Z25
@@ -10806,9 +10111,9 @@ block285:
 	VMOVDQU16    Y23, 96(AX)(BX*2)
 	ADDQ         $0x00000044, DX
 	ADDQ         $0x00000040, BX
-	JMP          block285
+	JMP          block246
 
-done286:
+done247:
 	VZEROUPPER
 	RET
 
@@ -10821,9 +10126,9 @@ TEXT ·expandI8B64ToF32AVX512(SB), NOSPLIT, $128-48
 	VMOVUPS c_7fc00000<>+0(SB), Z0
 	XORQ    BX, BX
 
-block287:
+block248:
 	CMPQ         BX, CX
-	JGE          done288
+	JGE          done249
 	VBROADCASTSS (DX), Z1
 	VPMOVSXBD    4(DX), Z2
 	VCVTDQ2PS    Z2, Z2
@@ -10851,9 +10156,9 @@ block287:
 	VMOVUPS      Z6, 192(AX)(BX*4)
 	ADDQ         $0x00000044, DX
 	ADDQ         $0x00000040, BX
-	JMP          block287
+	JMP          block248
 
-done288:
+done249:
 	VZEROUPPER
 	RET
 
@@ -10870,9 +10175,9 @@ TEXT ·expandI8B64ToBF16AVX512(SB), NOSPLIT, $128-48
 	VMOVUPS c_ffff0000<>+0(SB), Z3
 	XORQ    BX, BX
 
-block289:
+block250:
 	CMPQ         BX, CX
-	JGE          done290
+	JGE          done251
 	VBROADCASTSS (DX), Z3
 	VPMOVSXBD    4(DX), Z8
 	VCVTDQ2PS    Z8, Z8
@@ -10924,9 +10229,9 @@ block289:
 	VMOVDQU16    Y3, 96(AX)(BX*2)
 	ADDQ         $0x00000044, DX
 	ADDQ         $0x00000040, BX
-	JMP          block289
+	JMP          block250
 
-done290:
+done251:
 	VZEROUPPER
 	RET
 
@@ -10939,9 +10244,9 @@ TEXT ·expandI8H16ToF32AVX512(SB), NOSPLIT, $128-48
 	VMOVUPS c_7fc00000<>+0(SB), Z0
 	XORQ    BX, BX
 
-block291:
+block252:
 	CMPQ         BX, CX
-	JGE          done292
+	JGE          done253
 	VBROADCASTSS (DX), Z1
 	VPMOVSXBW    4(DX), Y2
 	VPSHUFD      $0xb1, Y2, Y3
@@ -10963,9 +10268,9 @@ block291:
 	VMOVUPS      Z5, (AX)(BX*4)
 	ADDQ         $0x00000014, DX
 	ADDQ         $0x00000010, BX
-	JMP          block291
+	JMP          block252
 
-done292:
+done253:
 	VZEROUPPER
 	RET
 
@@ -11018,9 +10323,9 @@ TEXT ·expandI8H16ToBF16AVX512(SB), NOSPLIT, $128-48
 	VMOVUPS c_ffff0000<>+0(SB), Z3
 	XORQ    BX, BX
 
-block293:
+block254:
 	CMPQ         BX, CX
-	JGE          done294
+	JGE          done255
 	VBROADCASTSS (DX), Z3
 	VPMOVSXBW    4(DX), Y5
 	VPSHUFD      $0xb1, Y5, Y6
@@ -11048,9 +10353,9 @@ block293:
 	VMOVDQU16    Y3, (AX)(BX*2)
 	ADDQ         $0x00000014, DX
 	ADDQ         $0x00000010, BX
-	JMP          block293
+	JMP          block254
 
-done294:
+done255:
 	VZEROUPPER
 	RET
 
@@ -11063,9 +10368,9 @@ TEXT ·expandI8H64ToF32AVX512(SB), NOSPLIT, $128-48
 	VMOVUPS c_7fc00000<>+0(SB), Z0
 	XORQ    BX, BX
 
-block295:
+block256:
 	CMPQ         BX, CX
-	JGE          done296
+	JGE          done257
 	VBROADCASTSS (DX), Z1
 	VPMOVSXBW    4(DX), Y2
 	VPSHUFD      $0xb1, Y2, Y3
@@ -11149,9 +10454,9 @@ block295:
 	VMOVUPS      Z8, 192(AX)(BX*4)
 	ADDQ         $0x00000044, DX
 	ADDQ         $0x00000040, BX
-	JMP          block295
+	JMP          block256
 
-done296:
+done257:
 	VZEROUPPER
 	RET
 
@@ -11186,9 +10491,9 @@ TEXT ·expandI8H64ToBF16AVX512(SB), NOSPLIT, $128-48
 	VMOVUPS c_ffff0000<>+0(SB), Z3
 	XORQ    BX, BX
 
-block297:
+block258:
 	CMPQ         BX, CX
-	JGE          done298
+	JGE          done259
 	VBROADCASTSS (DX), Z3
 	VPMOVSXBW    4(DX), Y8
 	VPSHUFD      $0xb1, Y8, Y9
@@ -11296,9 +10601,9 @@ block297:
 	VMOVDQU16    Y3, 96(AX)(BX*2)
 	ADDQ         $0x00000044, DX
 	ADDQ         $0x00000040, BX
-	JMP          block297
+	JMP          block258
 
-done298:
+done259:
 	VZEROUPPER
 	RET
 
@@ -11311,9 +10616,9 @@ TEXT ·expandI8H256ToF32AVX512(SB), NOSPLIT, $512-48
 	VMOVUPS c_7fc00000<>+0(SB), Z0
 	XORQ    BX, BX
 
-block299:
+block260:
 	CMPQ         BX, CX
-	JGE          done300
+	JGE          done261
 	VPMOVSXBW    4(DX), Y1
 	VPSHUFD      $0xb1, Y1, Y2
 	VPADDW       Y2, Y1, Y3
@@ -11701,9 +11006,9 @@ block299:
 	VMOVUPS      Z19, 960(AX)(BX*4)
 	ADDQ         $0x00000104, DX
 	ADDQ         $0x00000100, BX
-	JMP          block299
+	JMP          block260
 
-done300:
+done261:
 	VZEROUPPER
 	RET
 
@@ -11738,9 +11043,9 @@ TEXT ·expandI8H256ToBF16AVX512(SB), NOSPLIT, $512-48
 	VMOVUPS c_ffff0000<>+0(SB), Z3
 	XORQ    BX, BX
 
-block301:
+block262:
 	CMPQ         BX, CX
-	JGE          done302
+	JGE          done263
 	VPMOVSXBW    4(DX), Y3
 	VPSHUFD      $0xb1, Y3, Y20
 	VPADDW       Y20, Y3, Y21
@@ -12224,8 +11529,8 @@ block301:
 	VMOVDQU16    Y3, 480(AX)(BX*2)
 	ADDQ         $0x00000104, DX
 	ADDQ         $0x00000100, BX
-	JMP          block301
+	JMP          block262
 
-done302:
+done263:
 	VZEROUPPER
 	RET

@@ -46,18 +46,17 @@ type table[T Elem] struct {
 	modulate                func(dst, x, scale, shift []T)
 	gatedAdd, gatedAddFused func(dst, x, gate, y []T)
 
-	layerNorm                          func(dst, x []T, eps float32)
-	layerNormAffine, layerNormModulate func(dst, x, w, b []T, eps float32)
-	rmsNorm, rmsNormPlus1              func(dst, x, w []T, eps float32)
-	rmsNormPlain                       func(dst, x []T, eps float32)
+	layerNorm             func(dst, x []T, eps float32)
+	layerNormAffine       func(dst, x, w, b []T, eps float32)
+	rmsNorm, rmsNormPlus1 func(dst, x, w []T, eps float32)
+	rmsNormPlain          func(dst, x []T, eps float32)
 
 	rope, ropeHalves func(dst, x []T, cos, sin []float32)
-	rmsNormRope      func(dst, x, w []T, cos, sin []float32, eps float32)
 
-	rowMax, rowSum func(x []T) float32
-	expSub         func(dst []T, x []float32, scale, ref float32) float32
-	rowScale       func(dst []T, x []float32, s float32)
-	scale          func(dst, x []T, s float32)
+	rowMax   func(x []T) float32
+	expSub   func(dst []T, x []float32, scale, ref float32) float32
+	rowScale func(dst []T, x []float32, s float32)
+	scale    func(dst, x []T, s float32)
 }
 
 // conversions expand or round n = len(dst) elements.
@@ -98,30 +97,27 @@ func generic() *Kernels {
 
 func genericTable[T Elem]() table[T] {
 	return table[T]{
-		add:               addRow[T],
-		mul:               mulRow[T],
-		silu:              siluRow[T],
-		gelu:              geluRow[T],
-		geluErf:           geluErfRow[T],
-		tanh:              tanhRow[T],
-		sigmoid:           sigmoidRow[T],
-		relu:              reluRow[T],
-		modulate:          modulateRow[T],
-		gatedAdd:          gatedAddRow[T],
-		gatedAddFused:     gatedAddFusedRow[T],
-		layerNorm:         layerNormRow[T],
-		layerNormAffine:   layerNormAffineRow[T],
-		layerNormModulate: layerNormModulateRow[T],
-		rmsNorm:           rmsNormRow[T],
-		rmsNormPlus1:      rmsNormPlus1Row[T],
-		rmsNormPlain:      rmsNormPlainRow[T],
-		rope:              ropeRow[T],
-		ropeHalves:        ropeHalvesRow[T],
-		rmsNormRope:       rmsNormRopeRow[T],
-		rowMax:            rowMaxRow[T],
-		rowSum:            rowSumRow[T],
-		expSub:            expSubRow[T],
-		rowScale:          rowScaleRow[T],
-		scale:             scaleRow[T],
+		add:             addRow[T],
+		mul:             mulRow[T],
+		silu:            siluRow[T],
+		gelu:            geluRow[T],
+		geluErf:         geluErfRow[T],
+		tanh:            tanhRow[T],
+		sigmoid:         sigmoidRow[T],
+		relu:            reluRow[T],
+		modulate:        modulateRow[T],
+		gatedAdd:        gatedAddRow[T],
+		gatedAddFused:   gatedAddFusedRow[T],
+		layerNorm:       layerNormRow[T],
+		layerNormAffine: layerNormAffineRow[T],
+		rmsNorm:         rmsNormRow[T],
+		rmsNormPlus1:    rmsNormPlus1Row[T],
+		rmsNormPlain:    rmsNormPlainRow[T],
+		rope:            ropeRow[T],
+		ropeHalves:      ropeHalvesRow[T],
+		rowMax:          rowMaxRow[T],
+		expSub:          expSubRow[T],
+		rowScale:        rowScaleRow[T],
+		scale:           scaleRow[T],
 	}
 }

@@ -19,10 +19,11 @@ func (o *Ops[T]) LayerNormAffine(dst, x Rows[T], w, b []T, eps float32, rows, n 
 	}
 }
 
-// LayerNormModulate gives the bits of LayerNorm followed by Modulate.
+// LayerNormModulate is bit-identical to LayerNorm followed by Modulate.
+// The engine does not use it, so it has no assembly version.
 func (o *Ops[T]) LayerNormModulate(dst, x Rows[T], scale, shift []T, eps float32, rows, n int) {
 	for i := range rows {
-		o.k.layerNormModulate(dst.row(i, n), x.row(i, n), scale[:n], shift[:n], eps)
+		layerNormModulateRow(dst.row(i, n), x.row(i, n), scale[:n], shift[:n], eps)
 	}
 }
 

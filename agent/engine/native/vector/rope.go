@@ -50,13 +50,13 @@ func (o *Ops[T]) RoPEHalves(dst, x Heads[T], rot Rotation, rows, heads, size int
 	}
 }
 
-// RMSNormRoPE gives the bits of RMSNorm over each head, with weight w [size],
-// followed by RoPE.
+// RMSNormRoPE is bit-identical to RMSNorm over each head, with weight w [size],
+// followed by RoPE. The engine does not use it, so it has no assembly version.
 func (o *Ops[T]) RMSNormRoPE(dst, x Heads[T], w []T, eps float32, rot Rotation, rows, heads, size int) {
 	for i := range rows {
 		cos, sin := rot.row(i, size/2)
 		for h := range heads {
-			o.k.rmsNormRope(dst.row(i, h, size), x.row(i, h, size), w[:size], cos, sin, eps)
+			rmsNormRopeRow(dst.row(i, h, size), x.row(i, h, size), w[:size], cos, sin, eps)
 		}
 	}
 }

@@ -69,9 +69,10 @@ func (o *Ops[T]) RowMax(dst []float32, x Rows[T], rows, n int) {
 }
 
 // RowSum writes the 16-lane sum of each row.
+// The engine does not use it, so it has no assembly version.
 func (o *Ops[T]) RowSum(dst []float32, x Rows[T], rows, n int) {
 	for i := range rows {
-		dst[i] = canonical(o.k.rowSum(x.row(i, n)))
+		dst[i] = canonical(rowSumRow(x.row(i, n)))
 	}
 }
 
