@@ -19,6 +19,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/distorch/distorch/coordinator/reconcile"
+	"github.com/distorch/distorch/internal/plaintext"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
 )
@@ -117,14 +118,8 @@ func unlike(a, b []*pb.ContentBlock) []string {
 	return out
 }
 
-// some lists the first names and how many more there are.
-func some(names []string) string {
-	const most = 3
-	if n := len(names); n > most {
-		return fmt.Sprintf("%s and %d more", strings.Join(names[:most], ", "), n-most)
-	}
-	return strings.Join(names, ", ")
-}
+// some lists three names and counts the others.
+func some(names []string) string { return plaintext.ListAnd(names, 3) }
 
 // difference says which copies of a file are not like the others, and in what;
 // empty where none is known to be.

@@ -8,6 +8,8 @@ import (
 	"slices"
 	"strings"
 	"text/tabwriter"
+
+	"github.com/distorch/distorch/internal/plaintext"
 )
 
 // PerStep shows seconds per step with three digits: "1.24 s/it".
@@ -67,7 +69,7 @@ func (p *Plan) Summary() string {
 				fmt.Fprintf(&b, "pipeline %s: %s\n", PipelineName(i), p.Pipelines[i].describe())
 			}
 			if len(alike) > 1 {
-				fmt.Fprintf(&b, "  and %s like it: %s\n", plural(len(alike)-1, "pipeline"), p.named(alike[1:]))
+				fmt.Fprintf(&b, "  and %s like it: %s\n", plaintext.Count(len(alike)-1, "pipeline"), p.named(alike[1:]))
 			}
 		}
 	} else if p.Pair.StepSeconds > 0 && (p.Objective == "" || p.Objective == string(ObjectiveLatency)) {
@@ -92,18 +94,11 @@ func (p *Plan) Extent() string {
 	for _, id := range p.nodes() {
 		seen[id] = true
 	}
-	text := plural(len(seen), "node")
+	text := plaintext.Count(len(seen), "node")
 	if len(p.Pipelines) > 1 {
 		text += fmt.Sprintf(" in %d pipelines", len(p.Pipelines))
 	}
 	return text
-}
-
-func plural(n int, noun string) string {
-	if n == 1 {
-		return "1 " + noun
-	}
-	return fmt.Sprintf("%d %ss", n, noun)
 }
 
 // PipelineName is how texts call the i-th pipeline: A, B, ... Z, then 27, 28, ...
@@ -120,7 +115,7 @@ func (r Pipeline) describe() string {
 		text += " (" + r.Where + ")"
 	}
 	if r.Share > 0 {
-		text += fmt.Sprintf("; %s of the batch in %s", plural(r.Share, "request"), perStep(r.StepSeconds))
+		text += fmt.Sprintf("; %s of the batch in %s", plaintext.Count(r.Share, "request"), perStep(r.StepSeconds))
 	}
 	return text
 }
@@ -204,12 +199,7 @@ func (p *Plan) shapeOf(r Pipeline) string {
 
 // named is "H on lab-08, I on lab-09 and lab-10, 3 more".
 func (p *Plan) named(pipelines []int) string {
-	var out []string
-	for k, i := range pipelines {
-		if k == maxNamed {
-			out = append(out, fmt.Sprintf("%d more", len(pipelines)-k))
-			break
-		}
+	return strings.Join(plaintext.First(pipelines, maxNamed, func(i int) string {
 		var nodes []string
 		r := p.Pipelines[i]
 		for _, s := range p.Stages[r.First : r.First+r.Stages] {
@@ -217,9 +207,8 @@ func (p *Plan) named(pipelines []int) string {
 				nodes = append(nodes, s.Name)
 			}
 		}
-		out = append(out, fmt.Sprintf("%s on %s", PipelineName(i), strings.Join(nodes, " and ")))
-	}
-	return strings.Join(out, ", ")
+		return fmt.Sprintf("%s on %s", PipelineName(i), strings.Join(nodes, " and "))
+	}), ", ")
 }
 
 // lossLines is one line per node, or where there are many one per consequence.
@@ -244,10 +233,7 @@ func (p *Plan) lossLines() []string {
 			lines = append(lines, fmt.Sprintf("%s is lost: %s", who[0], text))
 			continue
 		}
-		if len(who) > maxNamed {
-			who = append(slices.Clone(who[:maxNamed]), fmt.Sprintf("%d more", len(who)-maxNamed))
-		}
-		lines = append(lines, fmt.Sprintf("one of %s is lost: %s", strings.Join(who, ", "), text))
+		lines = append(lines, fmt.Sprintf("one of %s is lost: %s", plaintext.List(who, maxNamed), text))
 	}
 	return lines
 }
@@ -285,7 +271,7 @@ func (s Stage) weights() string {
 		text += fmt.Sprintf("; ring %d", s.Ring)
 	}
 	if s.Slots > 0 {
-		text += "; " + plural(s.Slots, "slot")
+		text += "; " + plaintext.Count(s.Slots, "slot")
 	}
 	return text
 }
@@ -317,11 +303,7 @@ func (p *Plan) unusedLines() []string {
 	}
 	lines := make([]string, len(reasons))
 	for i, r := range reasons {
-		who := names[r]
-		if len(who) > maxNamed {
-			who = append(slices.Clone(who[:maxNamed]), fmt.Sprintf("%d more", len(who)-maxNamed))
-		}
-		lines[i] = fmt.Sprintf("%s (%s)", strings.Join(who, ", "), r)
+		lines[i] = fmt.Sprintf("%s (%s)", plaintext.List(names[r], maxNamed), r)
 	}
 	return lines
 }

@@ -8,6 +8,9 @@ import (
 	"fmt"
 	"slices"
 	"strings"
+
+	"github.com/distorch/distorch/internal/bytesize"
+	"github.com/distorch/distorch/internal/plaintext"
 )
 
 // InfeasibleError says that no cut fits, by how much, and what would make it fit.
@@ -36,19 +39,12 @@ func (e *InfeasibleError) Error() string {
 	if len(e.Offers) == 0 && len(e.Barred) > 0 {
 		return e.unusable()
 	}
-	div, unit := unitFor(cmp.Or(e.Needs, e.Total)) // a larger unit could round the need to 0.0
+	unit, div := bytesize.Scale(float64(cmp.Or(e.Needs, e.Total)), 1000, bytesize.Giga) // a larger unit could round the need to 0.0
 	show := func(b Bytes) string { return fmt.Sprintf("%.1f", float64(b)/div) }
 	var b strings.Builder
 	fmt.Fprintf(&b, "%s: needs %s %s, nodes offer %s %s", e.Label, show(e.Needs), unit, show(e.Total), unit)
 	if len(e.Offers) > 0 {
-		parts := make([]string, 0, maxNamed+1)
-		for i, o := range e.Offers {
-			if i == maxNamed {
-				parts = append(parts, fmt.Sprintf("%d more", len(e.Offers)-i))
-				break
-			}
-			parts = append(parts, o.Name+": "+show(o.Bytes))
-		}
+		parts := plaintext.First(e.Offers, maxNamed, func(o Offer) string { return o.Name + ": " + show(o.Bytes) })
 		b.WriteString(" (" + strings.Join(parts, ", ") + ")")
 	}
 	if e.Why != "" {

@@ -9,6 +9,8 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+
+	"github.com/distorch/distorch/internal/plaintext"
 )
 
 // Split says how machines share a model.
@@ -239,12 +241,12 @@ func (p *Plan) SharedText() string {
 func (s *Stage) over() string {
 	n := s.machines()
 	if n == len(s.Members) {
-		return plural(n, "node")
+		return plaintext.Count(n, "node")
 	}
 	if n == 1 {
-		return plural(len(s.Members), "device")
+		return plaintext.Count(len(s.Members), "device")
 	}
-	return fmt.Sprintf("%s of %s", plural(len(s.Members), "device"), plural(n, "node"))
+	return fmt.Sprintf("%s of %s", plaintext.Count(len(s.Members), "device"), plaintext.Count(n, "node"))
 }
 
 // NeedsText is "needs 2.5 Gbit/s, has 9.4": what the exchange of a group that shares tokens asks of the link that it leans

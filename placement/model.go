@@ -3,32 +3,17 @@
 
 package placement
 
-import "fmt"
+import (
+	"fmt"
+
+	"github.com/distorch/distorch/internal/bytesize"
+)
 
 // Bytes is a size in bytes. Texts show decimal units: 1 GB is 1e9 bytes.
 type Bytes int64
 
-// String shows the size as "23.8 GB", "31.0 MB" or "512 B".
-func (b Bytes) String() string {
-	div, unit := unitFor(max(b, -b))
-	if div == 1 {
-		return fmt.Sprintf("%d B", int64(b))
-	}
-	return fmt.Sprintf("%.1f %s", float64(b)/div, unit)
-}
-
-func unitFor(b Bytes) (float64, string) {
-	switch {
-	case b >= 1e9:
-		return 1e9, "GB"
-	case b >= 1e6:
-		return 1e6, "MB"
-	case b >= 1e3:
-		return 1e3, "kB"
-	default:
-		return 1, "B"
-	}
-}
+// String formats the size as "23.8 GB", "31.0 MB" or "512 B". The largest unit is GB.
+func (b Bytes) String() string { return bytesize.Decimal(int64(b), 1000, bytesize.Giga) }
 
 // DType names a compute or storage dtype: "f32", "bf16", "f16", "f8_e4m3".
 type DType string

@@ -7,6 +7,8 @@ import (
 	"fmt"
 	"math"
 	"strings"
+
+	"github.com/distorch/distorch/internal/plaintext"
 )
 
 // Problem is everything that a placement depends on.
@@ -269,14 +271,7 @@ func lookup(nodes []Node, where, ref string) (int, error) {
 	if i, ok := find(nodes, ref); ok {
 		return i, nil
 	}
-	known := make([]string, 0, len(nodes))
-	for i, n := range nodes {
-		if i == 8 {
-			known = append(known, fmt.Sprintf("%d more", len(nodes)-i))
-			break
-		}
-		known = append(known, n.Label())
-	}
+	known := plaintext.First(nodes, 8, func(n Node) string { return n.Label() })
 	return -1, &UnknownNodeError{Where: where, Node: ref, Known: known}
 }
 

@@ -19,10 +19,7 @@ func CreateModels(ctx context.Context, s *Store, records []*distorchv1.ModelReco
 	batch, size := map[string]string{}, 0
 	for _, r := range records {
 		key := ModelKey(r.GetId())
-		if key.err != nil {
-			return key.err
-		}
-		raw, err := encode(key.name, r)
+		raw, err := key.encode(r)
 		if err != nil {
 			return err
 		}
@@ -69,10 +66,7 @@ func PutHolders(ctx context.Context, l *Lease, holders []*distorchv1.HolderRecor
 	var keys []string
 	for _, h := range holders {
 		key := HolderKey(h.GetModel(), h.GetNode())
-		if key.err != nil {
-			return key.err
-		}
-		raw, err := encode(key.name, h)
+		raw, err := key.encode(h)
 		if err != nil {
 			return err
 		}

@@ -40,10 +40,7 @@ func CopiedID(file string) (id string, ok bool) { return strings.CutPrefix(file,
 
 // PutFor writes a record, whatever was there, that goes away when its time is up.
 func PutFor[T proto.Message](ctx context.Context, s *Store, key Key[T], value T, ttl time.Duration) error {
-	if key.err != nil {
-		return key.err
-	}
-	raw, err := encode(key.name, value)
+	raw, err := key.encode(value)
 	if err != nil {
 		return err
 	}

@@ -17,6 +17,8 @@ import (
 	"go.etcd.io/etcd/client/v3/concurrency"
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/wrapperspb"
+
+	"github.com/distorch/distorch/internal/backoff"
 )
 
 const (
@@ -114,12 +116,7 @@ func (s *Store) depose(ctx context.Context, lease clientv3.LeaseID) {
 		if err == nil || errors.Is(err, rpctypes.ErrLeaseNotFound) {
 			return
 		}
-		pause := time.NewTimer(firstWatchDelay)
-		select {
-		case <-pause.C:
-		case <-ctx.Done():
-			pause.Stop()
-		}
+		backoff.Sleep(ctx, firstWatchDelay)
 	}
 }
 
@@ -205,10 +202,7 @@ func Unchanged[T proto.Message](key Key[T], revision int64) Condition {
 // Fenced writes a record if l still leads (ErrNotLeader) and every condition
 // holds (ErrConflict).
 func Fenced[T proto.Message](ctx context.Context, l *Leadership, key Key[T], value T, conditions ...Condition) (int64, error) {
-	if key.err != nil {
-		return 0, key.err
-	}
-	raw, err := encode(key.name, value)
+	raw, err := key.encode(value)
 	if err != nil {
 		return 0, err
 	}

@@ -29,6 +29,7 @@ import (
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/wrapperspb"
 
+	"github.com/distorch/distorch/internal/backoff"
 	"github.com/distorch/distorch/internal/network"
 )
 
@@ -150,7 +151,7 @@ func StartEmbedded(ctx context.Context, cfg EmbeddedConfig) (*Embedded, error) {
 		}
 	}
 	err = e.launch(ctx, ecfg)
-	for late := time.Now().Add(startTimeout); joins && behind(err) && time.Now().Before(late) && pause(ctx, behindPause); {
+	for late := time.Now().Add(startTimeout); joins && behind(err) && time.Now().Before(late) && backoff.Sleep(ctx, behindPause); {
 		err = e.launch(ctx, ecfg)
 	}
 	if err != nil {
@@ -209,18 +210,6 @@ const behindPause = 100 * time.Millisecond
 // it may itself have joined a moment ago, or that none has said its version yet.
 func behind(err error) bool {
 	return err != nil && (strings.Contains(err.Error(), "member count is unequal") || strings.Contains(err.Error(), "incompatible with current running cluster"))
-}
-
-// pause is false when ctx has ended.
-func pause(ctx context.Context, d time.Duration) bool {
-	timer := time.NewTimer(d)
-	defer timer.Stop()
-	select {
-	case <-timer.C:
-		return true
-	case <-ctx.Done():
-		return false
-	}
 }
 
 // launch survives what etcd does when it cannot start: panic, or end the

@@ -11,7 +11,6 @@ import (
 	"net"
 	"path"
 	"sync"
-	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
@@ -20,6 +19,7 @@ import (
 	"google.golang.org/grpc/keepalive"
 	"google.golang.org/protobuf/types/known/wrapperspb"
 
+	"github.com/distorch/distorch/internal/backoff"
 	"github.com/distorch/distorch/internal/network"
 )
 
@@ -115,10 +115,7 @@ func (h *holders) follow(ctx context.Context) {
 			h.mu.Lock()
 			clear(h.held)
 			h.mu.Unlock()
-			select {
-			case <-time.After(maxWatchDelay):
-			case <-ctx.Done():
-			}
+			backoff.Sleep(ctx, maxWatchDelay)
 		}
 	}
 }

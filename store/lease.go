@@ -82,10 +82,7 @@ func (s *Store) NewLease(cfg LeaseConfig) (*Lease, error) {
 // PutLeased sets a record of the set and returns when etcd has it or the call's
 // time is up. Either way it stays in the set: it is written as soon as etcd takes it.
 func PutLeased[T proto.Message](ctx context.Context, l *Lease, key Key[T], value T) error {
-	if key.err != nil {
-		return key.err
-	}
-	raw, err := encode(key.name, value)
+	raw, err := key.encode(value)
 	if err != nil {
 		return err
 	}
@@ -101,10 +98,7 @@ func PutLeased[T proto.Message](ctx context.Context, l *Lease, key Key[T], value
 // SetLeased sets a record of the set and waits for nothing: it is written soon, in one go
 // with others that are set meanwhile.
 func SetLeased[T proto.Message](l *Lease, key Key[T], value T) error {
-	if key.err != nil {
-		return key.err
-	}
-	raw, err := encode(key.name, value)
+	raw, err := key.encode(value)
 	if err != nil {
 		return err
 	}

@@ -23,6 +23,7 @@ import (
 	"go.etcd.io/etcd/server/v3/etcdserver/api/rafthttp"
 	etcderrors "go.etcd.io/etcd/server/v3/etcdserver/errors"
 
+	"github.com/distorch/distorch/internal/backoff"
 	"github.com/distorch/distorch/internal/network"
 	"github.com/distorch/distorch/transport/identity"
 )
@@ -231,11 +232,7 @@ func (e *Embedded) Remove(ctx context.Context, id uint64) error {
 		case !again, time.Since(began) > settleTime:
 			return explainMembers("remove a member", err)
 		}
-		pause := time.NewTimer(settlePause)
-		select {
-		case <-pause.C:
-		case <-ctx.Done():
-			pause.Stop()
+		if !backoff.Sleep(ctx, settlePause) {
 			return explainMembers("remove a member", err)
 		}
 	}

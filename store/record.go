@@ -119,6 +119,14 @@ func decode[T proto.Message](kv *mvccpb.KeyValue) (Entry[T], error) {
 }
 
 // encode is deterministic, so that equal records have equal bytes.
+// encode returns the record's bytes, or the error of an invalid key.
+func (k Key[T]) encode(value T) (string, error) {
+	if k.err != nil {
+		return "", k.err
+	}
+	return encode(k.name, value)
+}
+
 func encode(key string, value proto.Message) (string, error) {
 	raw, err := proto.MarshalOptions{Deterministic: true}.Marshal(value)
 	if err != nil {
@@ -191,10 +199,7 @@ func Update[T proto.Message](ctx context.Context, s *Store, key Key[T], value T,
 }
 
 func write[T proto.Message](ctx context.Context, s *Store, key Key[T], value T, lost error, conditions []clientv3.Cmp) (int64, error) {
-	if key.err != nil {
-		return 0, key.err
-	}
-	raw, err := encode(key.name, value)
+	raw, err := key.encode(value)
 	if err != nil {
 		return 0, err
 	}

@@ -88,7 +88,7 @@ type stopError struct{ err error }
 func (e *stopError) Error() string { return e.err.Error() }
 
 func (s *Store) follow(ctx context.Context, prefix string, fn func(batch) error) error {
-	delay := firstWatchDelay
+	delay := backoff.Retry{First: firstWatchDelay, Max: maxWatchDelay}
 	var next int64 // revision to watch from; 0: a snapshot is needed
 	for {
 		progressed, err := s.followOnce(ctx, prefix, &next, fn)
@@ -103,16 +103,11 @@ func (s *Store) follow(ctx context.Context, prefix string, fn func(batch) error)
 		}
 		s.logger.Warn("watch interrupted", "prefix", prefix, "error", err)
 		if progressed {
-			delay = firstWatchDelay
+			delay.Reset()
 		}
-		timer := time.NewTimer(delay)
-		select {
-		case <-timer.C:
-		case <-ctx.Done():
-			timer.Stop()
+		if !delay.Wait(ctx) {
 			return nil
 		}
-		delay = min(2*delay, maxWatchDelay)
 	}
 }
 

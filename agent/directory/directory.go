@@ -23,6 +23,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"github.com/distorch/distorch/internal/backoff"
 	"github.com/distorch/distorch/internal/network"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/transport/gossip"
@@ -211,11 +212,7 @@ func (k *Keeper) Run(ctx context.Context) error {
 			k.cfg.Log.Debug("addresses of the cluster not renewed", "error", err)
 			wait = min(wait, retryEvery)
 		}
-		t := time.NewTimer(wait)
-		select {
-		case <-t.C:
-		case <-ctx.Done():
-			t.Stop()
+		if !backoff.Sleep(ctx, wait) {
 			return nil
 		}
 	}

@@ -22,6 +22,7 @@ import (
 	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/status"
 
+	"github.com/distorch/distorch/internal/backoff"
 	"github.com/distorch/distorch/internal/digestdir"
 	"github.com/distorch/distorch/internal/network"
 	"github.com/distorch/distorch/model/tensor"
@@ -119,11 +120,7 @@ func (c *Cache) fetch(ctx context.Context, digest string) (string, func(), error
 		if !again || time.Now().After(until) || ctx.Err() != nil {
 			return "", nil, errors.Join(errs...)
 		}
-		t := time.NewTimer(pause)
-		select {
-		case <-t.C:
-		case <-ctx.Done():
-			t.Stop()
+		if !backoff.Sleep(ctx, pause) {
 			return "", nil, context.Cause(ctx)
 		}
 	}

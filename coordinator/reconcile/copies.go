@@ -7,8 +7,8 @@ import (
 	"cmp"
 	"fmt"
 	"slices"
-	"strings"
 
+	"github.com/distorch/distorch/internal/plaintext"
 	"github.com/distorch/distorch/placement"
 )
 
@@ -132,10 +132,7 @@ func (w *world) holding(f file) string {
 		}
 	}
 	slices.Sort(names)
-	if n := len(names); n > most {
-		return fmt.Sprintf("%s and %d more", strings.Join(names[:most], ", "), n-most)
-	}
-	return strings.Join(names, ", ")
+	return plaintext.ListAnd(names, most)
 }
 
 // staleCopy says why a plan's nodes do not read the same bytes, or not those

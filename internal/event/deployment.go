@@ -8,6 +8,7 @@ import (
 	"log/slog"
 	"strings"
 
+	"github.com/distorch/distorch/internal/bytesize"
 	"github.com/distorch/distorch/internal/nodename"
 )
 
@@ -180,14 +181,10 @@ func warnIf(bad bool) slog.Level {
 	return slog.LevelInfo
 }
 
-// amount says bytes with three digits.
+// amount formats bytes with three significant digits.
 func amount(n uint64) string {
-	f, unit := float64(n), 0
-	units := []string{"B", "kB", "MB", "GB", "TB"}
-	for f >= 999.5 && unit < len(units)-1 {
-		f, unit = f/1000, unit+1
-	}
-	return fmt.Sprintf("%.3g %s", f, units[unit])
+	unit, size := bytesize.Scale(float64(n), 999.5, bytesize.Tera)
+	return fmt.Sprintf("%.3g %s", float64(n)/size, unit)
 }
 
 // seconds says a duration as a person does.

@@ -46,16 +46,6 @@ func tickStep(low, high float64, most int) float64 {
 	return 10 * power
 }
 
-// Ceiling is the lowest number not below high that is a tick of [low, high'],
-// so that an axis can end on a tick.
-func Ceiling(low, high float64, most int) float64 {
-	step := tickStep(low, high, most)
-	if step == 0 {
-		return high
-	}
-	return math.Ceil(high/step-1e-9) * step
-}
-
 // Axis is a range of values with what they are.
 type Axis struct {
 	Low, High float64

@@ -96,9 +96,6 @@ func TestTicksLieInside(t *testing.T) {
 				t.Fatalf("ticks %v", ticks)
 			}
 		}
-		if top := Ceiling(low, high, most); top < high-slack {
-			t.Fatalf("ceiling %v of %v", top, high)
-		}
 	})
 }
 

@@ -6,7 +6,8 @@ package arch
 import (
 	"errors"
 	"fmt"
-	"strings"
+
+	"github.com/distorch/distorch/internal/plaintext"
 )
 
 // ErrNotSupported is in every refusal of a file that may be sound, but not of
@@ -48,28 +49,9 @@ func Malformed(reason, format string, args ...any) error {
 }
 
 // Quote makes a name from a file safe and short enough to print.
-func Quote(name string) string {
-	const limit = 120
-	if len(name) > limit {
-		name = name[:limit] + "…"
-	}
-	return fmt.Sprintf("%q", name)
-}
+func Quote(name string) string { return plaintext.Quote(name) }
 
 const maxListed = 6
 
-// list is the first few names and how many more there are.
-func list(names []string) string {
-	var b strings.Builder
-	for i, n := range names {
-		if i == maxListed {
-			fmt.Fprintf(&b, " and %d more", len(names)-i)
-			break
-		}
-		if i > 0 {
-			b.WriteString(", ")
-		}
-		b.WriteString(Quote(n))
-	}
-	return b.String()
-}
+// list returns the first few names, quoted, and the number of the others.
+func list(names []string) string { return plaintext.ListAndFunc(names, maxListed, plaintext.Quote) }

@@ -11,6 +11,7 @@ import (
 	"strconv"
 	"strings"
 
+	"github.com/distorch/distorch/internal/plaintext"
 	"github.com/distorch/distorch/model/tensor"
 )
 
@@ -88,17 +89,6 @@ func emptyShape(s tensor.Shape) bool { return slices.Contains(s, 0) }
 
 // some lists the first few names.
 func some(list []string) string {
-	const most = 8
-	sorted := slices.SortedFunc(slices.Values(list), Order)
-	if len(sorted) == 0 {
-		return "none"
-	}
-	more := ""
-	if n := len(sorted) - most; n > 0 {
-		sorted, more = sorted[:most], fmt.Sprintf(" and %d more", n)
-	}
-	for i, n := range sorted {
-		sorted[i] = fmt.Sprintf("%.80q", n)
-	}
-	return strings.Join(sorted, ", ") + more
+	quote := func(name string) string { return fmt.Sprintf("%.80q", name) }
+	return cmp.Or(plaintext.ListAndFunc(slices.SortedFunc(slices.Values(list), Order), 8, quote), "none")
 }

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"strconv"
 
+	"github.com/distorch/distorch/internal/plaintext"
 	"github.com/distorch/distorch/model/source"
 )
 
@@ -91,12 +92,7 @@ func (e *FormatError) unsupported() bool {
 }
 
 // shorten keeps a hostile name from filling a log.
-func shorten(s string) string {
-	if len(s) > 200 {
-		return s[:200] + "..."
-	}
-	return s
-}
+func shorten(s string) string { return plaintext.Truncate(s, 200, "...") }
 
 func refuse(r Reason, name, format string, args ...any) error {
 	return &FormatError{Reason: r, Name: name, Detail: fmt.Sprintf(format, args...)}

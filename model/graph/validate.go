@@ -6,8 +6,11 @@ package graph
 import (
 	"fmt"
 	"slices"
+	"strconv"
 	"strings"
 	"unicode/utf8"
+
+	"github.com/distorch/distorch/internal/plaintext"
 )
 
 // Bounds of a valid Model.
@@ -61,12 +64,7 @@ func Validate(m *Model) error {
 	return nil
 }
 
-func quote(s string) string {
-	if len(s) > maxNameBytes {
-		s = s[:maxNameBytes] + "…"
-	}
-	return fmt.Sprintf("%q", s)
-}
+func quote(s string) string { return strconv.Quote(plaintext.Truncate(s, maxNameBytes, "…")) }
 
 func checkName(what, name string) error {
 	if name == "" || len(name) > maxNameBytes || !utf8.ValidString(name) || strings.ContainsAny(name, "\x00\n\r") {

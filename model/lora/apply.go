@@ -10,6 +10,7 @@ import (
 	"math"
 	"slices"
 
+	"github.com/distorch/distorch/internal/plaintext"
 	"github.com/distorch/distorch/model/arch"
 	"github.com/distorch/distorch/model/graph"
 	"github.com/distorch/distorch/model/tensor"
@@ -38,7 +39,7 @@ func ParseMode(s string) (Mode, error) {
 	case Add, Merge:
 		return m, nil
 	}
-	return "", fmt.Errorf("LoRA mode %s: use %s or %s", quote(s), Add, Merge)
+	return "", fmt.Errorf("LoRA mode %s: use %s or %s", plaintext.Quote(s), Add, Merge)
 }
 
 // CheckStrength refuses strengths that are no numbers or senseless.
@@ -212,7 +213,7 @@ func (r *rewriter) take() error {
 	for i := range r.out.Uses {
 		u := &r.out.Uses[i]
 		if u.Mode != Add && u.Mode != Merge {
-			return fmt.Errorf("LoRA %s: mode %s: use %s or %s", u.Name, quote(string(u.Mode)), Add, Merge)
+			return fmt.Errorf("LoRA %s: mode %s: use %s or %s", u.Name, plaintext.Quote(string(u.Mode)), Add, Merge)
 		}
 		if err := errors.Join(u.Patch.Err(), CheckStrength(float64(u.Strength))); err != nil {
 			return fmt.Errorf("LoRA %s: %w", u.Name, err)

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"strings"
 
+	"github.com/distorch/distorch/internal/plaintext"
 	"github.com/distorch/distorch/model/checkpoint"
 	"github.com/distorch/distorch/model/tensor"
 )
@@ -77,7 +78,7 @@ func (o *Overlay) stretches(name string) (all []stretch, total int64, err error)
 		t, ok := o.File.Lookup(s.Tensor)
 		n, err := t.Shape.Elements()
 		if !ok || err != nil || n == 0 || len(t.Shape) == 0 {
-			return nil, 0, fmt.Errorf("%s: tensor %s is missing or empty", o.Path(), quote(s.Tensor))
+			return nil, 0, fmt.Errorf("%s: tensor %s is missing or empty", o.Path(), plaintext.Quote(s.Tensor))
 		}
 		row := n / t.Shape[0]
 		part := stretch{t, s.First * row, s.Rows * row}
@@ -119,7 +120,7 @@ func (o *Overlay) base(v []float32, name string, at, n, width int64) error {
 	rows := o.model.shapes[name][0]
 	have := total / rows
 	if have*rows != total || have > width || at+n > rows {
-		return fmt.Errorf("%s: weight %s has %d elements, which are not %d rows of up to %d", o.Path(), quote(name), total, rows, width)
+		return fmt.Errorf("%s: weight %s has %d elements, which are not %d rows of up to %d", o.Path(), plaintext.Quote(name), total, rows, width)
 	}
 	begin := int64(0)
 	for i := range all {

@@ -10,6 +10,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/distorch/distorch/internal/plaintext"
 	"github.com/distorch/distorch/model/arch"
 	"github.com/distorch/distorch/model/graph"
 	"github.com/distorch/distorch/model/tensor"
@@ -106,20 +107,8 @@ func (p *Patch) Err() error {
 
 const maxListed = 6
 
-func list(names []string) string {
-	var b strings.Builder
-	for i, n := range names {
-		if i == maxListed {
-			fmt.Fprintf(&b, " and %d more", len(names)-i)
-			break
-		}
-		if i > 0 {
-			b.WriteString(", ")
-		}
-		b.WriteString(quote(n))
-	}
-	return b.String()
-}
+// list returns the first few names, quoted, and the number of the others.
+func list(names []string) string { return plaintext.ListAndFunc(names, maxListed, plaintext.Quote) }
 
 // Match says what the file changes of a model. What it cannot apply it lists.
 func Match(g *graph.Model, p arch.Params, f *File) *Patch {
@@ -234,7 +223,7 @@ func (c *claims) settle(out *Patch) {
 	for i, x := range c.all {
 		if by := last[slot{x.weight, x.first, x.count}]; by != i {
 			out.newer = true
-			out.Unused = append(out.Unused, Note{x.keys, fmt.Sprintf("%s changes the same weight and counts alone, as in ComfyUI", quote(c.all[by].keys[0]))})
+			out.Unused = append(out.Unused, Note{x.keys, fmt.Sprintf("%s changes the same weight and counts alone, as in ComfyUI", plaintext.Quote(c.all[by].keys[0]))})
 			continue
 		}
 		layers[c.layer[i]] = true
@@ -279,7 +268,7 @@ func (m *model) replaced(t Tensor, to []rows) (claim, error) {
 		return claim{}, err
 	}
 	if s := m.stored[to[0].weight]; len(to) != 1 || !s.Equal(t.Shape) {
-		return claim{}, fmt.Errorf("%s %v replaces no whole weight, the layer is %v", quote(t.Name), t.Shape, s)
+		return claim{}, fmt.Errorf("%s %v replaces no whole weight, the layer is %v", plaintext.Quote(t.Name), t.Shape, s)
 	}
 	return claim{weight: to[0].weight, count: to[0].count, keys: []string{t.Name}, set: &t}, nil
 }
@@ -345,7 +334,7 @@ func (m *model) adapter(c *Change, to []rows) (all []claim, err error) {
 	alpha := ""
 	if a, ok := c.Tensors[Alpha]; ok {
 		if n, err := a.Shape.Elements(); err != nil || n != 1 || !number(a.DType) {
-			return nil, fmt.Errorf("%s is %v %v: must be one number", quote(a.Name), a.DType, a.Shape)
+			return nil, fmt.Errorf("%s is %v %v: must be one number", plaintext.Quote(a.Name), a.DType, a.Shape)
 		}
 		alpha, m.newer = a.Name, m.newer || plain(a) != nil || a.DType == tensor.F64
 	}
@@ -403,9 +392,9 @@ func (m *model) pair(c *Change, to []rows) ([]Pair, error) {
 	case !hasUp && !hasDown:
 		return nil, nil
 	case !hasUp:
-		return nil, fmt.Errorf("%s has no up beside it", quote(down.Name))
+		return nil, fmt.Errorf("%s has no up beside it", plaintext.Quote(down.Name))
 	case !hasDown:
-		return nil, fmt.Errorf("%s has no down beside it", quote(up.Name))
+		return nil, fmt.Errorf("%s has no down beside it", plaintext.Quote(up.Name))
 	}
 	m.newer = m.newer || len(up.Shape) > 2 || len(down.Shape) > 2
 	up, down = matrix(up), matrix(down)
@@ -482,7 +471,7 @@ func (m *model) difference(t Tensor, weight string, n int64) (Tensor, error) {
 		m.extended = m.extended || reshaped
 	default:
 		m.extended = m.extended || isFlat
-		return t, fmt.Errorf("%s is %v, the layer %v", quote(t.Name), t.Shape, want)
+		return t, fmt.Errorf("%s is %v, the layer %v", plaintext.Quote(t.Name), t.Shape, want)
 	}
 	t.Shape = flat
 	return t, nil
@@ -501,5 +490,5 @@ func plain(t Tensor) error {
 	case tensor.F32, tensor.BF16, tensor.F16, tensor.F64, tensor.F8E4M3, tensor.F8E5M2:
 		return nil
 	}
-	return fmt.Errorf("%s is stored as %v: must be F32, BF16, F16, F64, F8_E4M3 or F8_E5M2", quote(t.Name), t.DType)
+	return fmt.Errorf("%s is stored as %v: must be F32, BF16, F16, F64, F8_E4M3 or F8_E5M2", plaintext.Quote(t.Name), t.DType)
 }

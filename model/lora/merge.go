@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"slices"
 
+	"github.com/distorch/distorch/internal/plaintext"
 	"github.com/distorch/distorch/model/tensor"
 )
 
@@ -183,7 +184,7 @@ func (o *Overlay) addFull(v []float32, use int, d Full, strength float32, at, n,
 func (o *Overlay) Float32s(name string) ([]float32, tensor.Shape, error) {
 	t, ok := o.Lookup(madePrefix + name)
 	if !ok {
-		return nil, nil, fmt.Errorf("no LoRA changes weight %s", quote(name))
+		return nil, nil, fmt.Errorf("no LoRA changes weight %s", plaintext.Quote(name))
 	}
 	raw := make([]byte, t.Size)
 	if err := o.ReadAt(raw, t, 0); err != nil {

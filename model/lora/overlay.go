@@ -14,6 +14,7 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
+	"github.com/distorch/distorch/internal/plaintext"
 	"github.com/distorch/distorch/model/arch"
 	"github.com/distorch/distorch/model/checkpoint"
 	"github.com/distorch/distorch/model/tensor"
@@ -94,7 +95,7 @@ func readAlphas(f checkpoint.File, p *Patch) (map[string]float32, error) {
 			return nil, err
 		}
 		if math.IsNaN(a) || math.IsInf(a, 0) || math.Abs(a) > math.MaxFloat32 {
-			return nil, fmt.Errorf("%s is %g: the file is damaged, or its training failed", quote(name), a)
+			return nil, fmt.Errorf("%s is %g: the file is damaged, or its training failed", plaintext.Quote(name), a)
 		}
 		out[name] = float32(a)
 	}

@@ -9,6 +9,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/distorch/distorch/internal/plaintext"
 	"github.com/distorch/distorch/model/tensor"
 )
 
@@ -203,7 +204,7 @@ func Parse(tensors []Tensor) (*File, error) {
 		case e.kind != "":
 			c.Kind = e.kind
 		case twice:
-			return nil, fmt.Errorf("layer %s has two tensors for its %s, %s and %s", quote(layer), e.role, quote(c.Tensors[e.role].Name), quote(t.Name))
+			return nil, fmt.Errorf("layer %s has two tensors for its %s, %s and %s", plaintext.Quote(layer), e.role, plaintext.Quote(c.Tensors[e.role].Name), plaintext.Quote(t.Name))
 		default:
 			c.Tensors[e.role] = t
 		}
@@ -237,12 +238,3 @@ func (f *File) style() string {
 
 // ranked are the roles whose rows are a rank.
 func ranked() []Role { return []Role{Down, HadaDown1, HadaDown2, KronDown1, KronDown2} }
-
-// quote makes a name from a file safe and short enough to print.
-func quote(name string) string {
-	const limit = 120
-	if len(name) > limit {
-		name = name[:limit] + "…"
-	}
-	return fmt.Sprintf("%q", name)
-}

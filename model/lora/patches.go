@@ -12,6 +12,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/distorch/distorch/internal/plaintext"
 	"github.com/distorch/distorch/model/tensor"
 )
 
@@ -101,7 +102,7 @@ func ParsePatches(text string, tensors []Tensor) (*File, error) {
 		}
 		p, err := readPatch(fields, known)
 		if err != nil {
-			return nil, fmt.Errorf("patch %d of %s: %w", i, quote(p.Key), err)
+			return nil, fmt.Errorf("patch %d of %s: %w", i, plaintext.Quote(p.Key), err)
 		}
 		for _, t := range p.Tensors {
 			used[t.Name] = true
@@ -167,7 +168,7 @@ func readPatch(fields map[string]json.RawMessage, known map[string]Tensor) (p We
 	for _, n := range names {
 		t, ok := known[n]
 		if !ok {
-			return p, fmt.Errorf("tensor %s is not in the file", quote(n))
+			return p, fmt.Errorf("tensor %s is not in the file", plaintext.Quote(n))
 		}
 		p.Tensors = append(p.Tensors, t)
 	}
@@ -226,13 +227,13 @@ func (p *WeightPatch) change() (*Change, error) {
 		}
 	case patchLoHa, patchLoKr:
 	default:
-		return nil, fmt.Errorf("patches of type %s", quote(p.Kind))
+		return nil, fmt.Errorf("patches of type %s", plaintext.Quote(p.Kind))
 	}
 	for _, t := range rest {
 		_, e := cut(endings(), t.Name)
 		own := e.role == Magnitude || p.Kind == patchLoHa && strings.HasPrefix(string(e.role), "hada_") || p.Kind == patchLoKr && strings.HasPrefix(string(e.role), "lokr_")
 		if _, twice := c.Tensors[e.role]; !own || twice {
-			return nil, fmt.Errorf("tensor %s of a patch of type %s (a convolution's mid, or another part that is not known)", quote(t.Name), p.Kind)
+			return nil, fmt.Errorf("tensor %s of a patch of type %s (a convolution's mid, or another part that is not known)", plaintext.Quote(t.Name), p.Kind)
 		}
 		c.Tensors[e.role] = t
 	}
@@ -298,7 +299,7 @@ func (m *model) patchWhole(p *WeightPatch, to []rows, out *Patch) error {
 	case p.Alpha != nil:
 		return fmt.Errorf("alpha of a patch of type %s", p.Kind)
 	case p.Kind == patchSet && !m.normWeights[to[0].weight], p.Kind == patchSet && p.Offset != nil:
-		return fmt.Errorf("patches of type %s replace only the whole weight of a norm", quote(p.Kind))
+		return fmt.Errorf("patches of type %s replace only the whole weight of a norm", plaintext.Quote(p.Kind))
 	case p.Kind == patchSet:
 		x, err := m.replaced(p.Tensors[0], to)
 		if err == nil {
@@ -333,7 +334,7 @@ func patchedRows(p *WeightPatch, weight string, shape tensor.Shape) ([]rows, err
 	case p.Function == "":
 		return []rows{all}, nil
 	case p.Function != swapScaleShift:
-		return nil, fmt.Errorf("the function %s of a patch", quote(p.Function))
+		return nil, fmt.Errorf("the function %s of a patch", plaintext.Quote(p.Function))
 	case all.count%2 != 0 || p.Offset != nil:
 		return nil, fmt.Errorf("the function %s on %d rows of %d", swapScaleShift, all.count, shape[0])
 	default:

@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"slices"
 
+	"github.com/distorch/distorch/internal/plaintext"
 	"github.com/distorch/distorch/model/tensor"
 )
 
@@ -97,7 +98,7 @@ func (m *model) product(c *Change, to []rows) (*Product, []string, error) {
 	if p.dora() {
 		s := p.Magnitude.Shape
 		if len(s) != 2 || !s.Equal(tensor.Shape{p.Rows, 1}) && !s.Equal(tensor.Shape{1, p.K}) {
-			return nil, nil, fmt.Errorf("%s is %v: must be [%d,1] or [1,%d]", quote(p.Magnitude.Name), s, p.Rows, p.K)
+			return nil, nil, fmt.Errorf("%s is %v: must be [%d,1] or [1,%d]", plaintext.Quote(p.Magnitude.Name), s, p.Rows, p.K)
 		}
 		if err := plain(p.Magnitude); err != nil {
 			return nil, nil, err
@@ -175,7 +176,7 @@ func (c *Change) factor(whole, up, down Role) (Factor, error) {
 	if t, ok := c.Tensors[whole]; ok {
 		t = matrix(t)
 		if len(t.Shape) != 2 || t.Shape[0] < 1 || t.Shape[1] < 1 {
-			return Factor{}, fmt.Errorf("%s is %v: must be a matrix", quote(t.Name), t.Shape)
+			return Factor{}, fmt.Errorf("%s is %v: must be a matrix", plaintext.Quote(t.Name), t.Shape)
 		}
 		return Factor{Up: t}, plain(t)
 	}

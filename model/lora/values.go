@@ -9,6 +9,7 @@ import (
 	"math"
 	"strings"
 
+	"github.com/distorch/distorch/internal/plaintext"
 	"github.com/distorch/distorch/model/checkpoint"
 	"github.com/distorch/distorch/model/tensor"
 )
@@ -18,7 +19,7 @@ import (
 func values(f checkpoint.File, name string, first, n, width int64) ([]float32, error) {
 	t, ok := f.Lookup(name)
 	if !ok {
-		return nil, fmt.Errorf("%s: tensor %s is missing; the file is not the one that was placed", f.Path(), quote(name))
+		return nil, fmt.Errorf("%s: tensor %s is missing; the file is not the one that was placed", f.Path(), plaintext.Quote(name))
 	}
 	return rowsOf(f, t, first, n, width)
 }
@@ -27,14 +28,14 @@ func values(f checkpoint.File, name string, first, n, width int64) ([]float32, e
 func rowsOf(f checkpoint.File, t checkpoint.Tensor, first, n, width int64) ([]float32, error) {
 	row, err := tensor.Shape{width}.Bytes(t.DType)
 	if err != nil {
-		return nil, fmt.Errorf("%s: tensor %s: %w", f.Path(), quote(t.Name), err)
+		return nil, fmt.Errorf("%s: tensor %s: %w", f.Path(), plaintext.Quote(t.Name), err)
 	}
 	if (first+n)*int64(row) > int64(t.Size) {
-		return nil, fmt.Errorf("%s: tensor %s is %v, rows %d to %d of %d elements are wanted; the file is not the one that was placed", f.Path(), quote(t.Name), t.Shape, first, first+n, width)
+		return nil, fmt.Errorf("%s: tensor %s is %v, rows %d to %d of %d elements are wanted; the file is not the one that was placed", f.Path(), plaintext.Quote(t.Name), t.Shape, first, first+n, width)
 	}
 	raw := make([]byte, n*int64(row))
 	if err := f.ReadAt(raw, t, first*int64(row)); err != nil {
-		return nil, fmt.Errorf("read tensor %s of %s: %w", quote(t.Name), f.Path(), err)
+		return nil, fmt.Errorf("read tensor %s of %s: %w", plaintext.Quote(t.Name), f.Path(), err)
 	}
 	out := make([]float32, n*width)
 	return out, tensor.ToF32(out, raw, t.DType)
@@ -54,11 +55,11 @@ func number(d tensor.DType) bool {
 func readNumber(f checkpoint.File, name string) (float64, error) {
 	t, ok := f.Lookup(name)
 	if !ok || !number(t.DType) || t.Size != tensor.Bytes(t.DType.Size()) {
-		return 0, fmt.Errorf("%s: tensor %s is no longer one number; the file is not the one that was placed", f.Path(), quote(name))
+		return 0, fmt.Errorf("%s: tensor %s is no longer one number; the file is not the one that was placed", f.Path(), plaintext.Quote(name))
 	}
 	raw := make([]byte, 8)
 	if err := f.ReadAt(raw[:t.Size], t, 0); err != nil {
-		return 0, fmt.Errorf("read tensor %s of %s: %w", quote(name), f.Path(), err)
+		return 0, fmt.Errorf("read tensor %s of %s: %w", plaintext.Quote(name), f.Path(), err)
 	}
 	bits := binary.LittleEndian.Uint64(raw) // what is not there is zero
 	switch t.DType {

@@ -10,6 +10,8 @@ import (
 	"maps"
 	"slices"
 	"strings"
+
+	"github.com/distorch/distorch/internal/plaintext"
 )
 
 // metadataKey is where a file's metadata describes its layers.
@@ -79,7 +81,7 @@ func (r *reader) described(metadata map[string]string) (map[string]description, 
 		if _, known := r.tensors[layer+".weight"]; !known {
 			continue // of another model than the file's
 		}
-		out[layer] = describe(q.Layers[name], fmt.Sprintf("layer %s in metadata %s", quote(name), metadataKey))
+		out[layer] = describe(q.Layers[name], fmt.Sprintf("layer %s in metadata %s", plaintext.Quote(name), metadataKey))
 	}
 	return out, nil
 }

@@ -7,6 +7,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/distorch/distorch/internal/plaintext"
 	"github.com/distorch/distorch/model/tensor"
 )
 
@@ -15,7 +16,7 @@ import (
 func (r *reader) foreign() {
 	refuse := func(weight, what string) {
 		if t, ok := r.tensors[weight]; ok {
-			r.out.Weights[weight] = &Weight{Tensor: t, Form: Form{Refused: foreign("tensor %s is quantised as %s, which this build does not read", quote(weight), what)}}
+			r.out.Weights[weight] = &Weight{Tensor: t, Form: Form{Refused: foreign("tensor %s is quantised as %s, which this build does not read", plaintext.Quote(weight), what)}}
 		}
 	}
 	for name := range r.tensors {
@@ -71,7 +72,7 @@ func (r *reader) unscaled(tensors []Tensor) {
 				continue
 			}
 			if w := r.out.Weights[weight.Name]; w == nil || !w.Made() && w.Scale == 0 && w.Refused == nil {
-				r.out.Weights[weight.Name] = &Weight{Tensor: weight, Form: Form{Refused: foreign("tensor %s is %v with the scale %s, which this build does not read", quote(weight.Name), weight.DType, quote(t.Name))}}
+				r.out.Weights[weight.Name] = &Weight{Tensor: weight, Form: Form{Refused: foreign("tensor %s is %v with the scale %s, which this build does not read", plaintext.Quote(weight.Name), weight.DType, plaintext.Quote(t.Name))}}
 			}
 		}
 	}

@@ -53,12 +53,3 @@ func foreign(format string, args ...any) *Refusal {
 func broken(format string, args ...any) *Refusal {
 	return &Refusal{false, fmt.Sprintf(format, args...)}
 }
-
-// quote makes a name from a file safe and short enough to print.
-func quote(name string) string {
-	const limit = 120
-	if len(name) > limit {
-		name = name[:limit] + "…"
-	}
-	return fmt.Sprintf("%q", name)
-}

@@ -6,6 +6,7 @@ package quantised
 import (
 	"math"
 
+	"github.com/distorch/distorch/internal/plaintext"
 	"github.com/distorch/distorch/model/tensor"
 )
 
@@ -21,7 +22,7 @@ type packing struct {
 func (r *reader) int8(w *Weight, l *layer, d description, p packing) (*Refusal, error) {
 	stored := w.Shape
 	if len(stored) != 2 || w.DType != tensor.I8 && (p.bits == 8 || w.DType != tensor.U8) || stored[1]*8%p.bits != 0 {
-		return broken("layer %s is described as codes of %d bits, and its weight is %v %v; download the file again", quote(l.name), p.bits, w.DType, stored), nil
+		return broken("layer %s is described as codes of %d bits, and its weight is %v %v; download the file again", plaintext.Quote(l.name), p.bits, w.DType, stored), nil
 	}
 	k := stored[1] * 8 / p.bits
 	m := &byRow{k: k, group: 1}
@@ -44,7 +45,7 @@ func (r *reader) int8(w *Weight, l *layer, d description, p packing) (*Refusal, 
 		}
 		m.scale = v
 	case !perRow(s, stored):
-		return foreign("scale %s is %v %v, for an int8 weight of %v: one for the whole tensor or for each row is read", quote(s.Name), s.DType, s.Shape, stored), nil
+		return foreign("scale %s is %v %v, for an int8 weight of %v: one for the whole tensor or for each row is read", plaintext.Quote(s.Name), s.DType, s.Shape, stored), nil
 	default:
 		m.scales = s
 	}
@@ -96,7 +97,7 @@ func rotation(m *byRow, l *layer, d description, always bool) *Refusal {
 		return nil
 	}
 	if group < 4 || group > tensor.MaxRotation || group&(group-1) != 0 || group&0x5555555555555555 == 0 || m.k%group != 0 {
-		return foreign("layer %s is rotated in groups of %d, and a power of 4 that divides its %d columns is read", quote(l.name), group, m.k)
+		return foreign("layer %s is rotated in groups of %d, and a power of 4 that divides its %d columns is read", plaintext.Quote(l.name), group, m.k)
 	}
 	m.group = int(group)
 	for _, to := range []tensor.DType{tensor.I8H16, tensor.I8H64, tensor.I8H256} {
@@ -144,7 +145,7 @@ func (r *reader) levels(l *layer, d description, bits int64, shape tensor.Shape)
 		x.relative = tensor.F8E4M3
 	}
 	if x.group < 1 || shape[1]%x.group != 0 || !s.Shape.Equal(tensor.Shape{shape[0], shape[1] / x.group}) || x.relative != tensor.F8E4M3 && x.relative != tensor.F32 {
-		return nil, broken("scale %s is %v %v: must be F8_E4M3 or F32, one for %d of %d columns in each of %d rows; download the file again", quote(s.Name), s.DType, s.Shape, x.group, shape[1], shape[0]), nil
+		return nil, broken("scale %s is %v %v: must be F8_E4M3 or F32, one for %d of %d columns in each of %d rows; download the file again", plaintext.Quote(s.Name), s.DType, s.Shape, x.group, shape[1], shape[0]), nil
 	}
 	x.input = input{s.Name, 1, s.Shape[1] * int64(x.relative.Size())}
 	x.book = make([]float32, 1<<bits)
@@ -156,7 +157,7 @@ func (r *reader) levels(l *layer, d description, bits int64, shape tensor.Shape)
 		return x, nil, nil
 	}
 	if bits != 4 || b.DType != tensor.F32 || !b.Shape.Equal(tensor.Shape{16}) {
-		return nil, broken("%s is %v %v: must be F32 [16], of a layer of 4 bits; download the file again", quote(b.Name), b.DType, b.Shape), nil
+		return nil, broken("%s is %v %v: must be F32 [16], of a layer of 4 bits; download the file again", plaintext.Quote(b.Name), b.DType, b.Shape), nil
 	}
 	x.uniform = false
 	raw := make([]byte, 64)

@@ -8,6 +8,7 @@ import (
 	"math"
 	"strings"
 
+	"github.com/distorch/distorch/internal/plaintext"
 	"github.com/distorch/distorch/model/tensor"
 )
 
@@ -138,7 +139,7 @@ func (r *reader) description(l *layer) (d description, err error) {
 	if !ok {
 		return d, nil
 	}
-	d.from = quote(t.Name)
+	d.from = plaintext.Quote(t.Name)
 	n, err := t.Shape.Bytes(t.DType)
 	switch {
 	case err != nil:
@@ -180,7 +181,7 @@ func (r *reader) decide(w *Weight, l *layer, d description) (*Refusal, error) {
 	case d.from != "" && format == "":
 		return broken("%s names no format; download the file again", d.from), nil
 	case experts > 0 || corrected || corrects:
-		return foreign("layer %s is quantised as %s with num_experts or weight_correction, which this build does not read", quote(l.name), quote(format)), nil
+		return foreign("layer %s is quantised as %s with num_experts or weight_correction, which this build does not read", plaintext.Quote(l.name), plaintext.Quote(format)), nil
 	}
 	switch format {
 	case "", "float8_e4m3fn", "float8_e5m2":
@@ -198,7 +199,7 @@ func (r *reader) decide(w *Weight, l *layer, d description) (*Refusal, error) {
 	case "nvfp4":
 		return r.nvfp4(w, l)
 	}
-	return foreign("layer %s is quantised as %s, which this build does not read", quote(l.name), quote(format)), nil
+	return foreign("layer %s is quantised as %s, which this build does not read", plaintext.Quote(l.name), plaintext.Quote(format)), nil
 }
 
 // scaled is a weight whose elements are multiplied by one scale, or by one for
@@ -208,7 +209,7 @@ func (r *reader) scaled(w *Weight, l *layer, format string) (*Refusal, error) {
 	older, twice := l.beside[scaleWeight]
 	switch {
 	case newer && twice:
-		return broken("tensor %s has two scales, %s and %s", quote(w.Name), quote(older.Name), quote(s.Name)), nil
+		return broken("tensor %s has two scales, %s and %s", plaintext.Quote(w.Name), plaintext.Quote(older.Name), plaintext.Quote(s.Name)), nil
 	case twice:
 		s = older
 	case !newer && format != "":
@@ -220,9 +221,9 @@ func (r *reader) scaled(w *Weight, l *layer, format string) (*Refusal, error) {
 	case tensor.F8E4M3, tensor.F8E5M2, tensor.BF16, tensor.F16, tensor.F32:
 	default:
 		if format != "" {
-			return broken("layer %s is described as %s and stored as %v; download the file again", quote(l.name), format, w.DType), nil
+			return broken("layer %s is described as %s and stored as %v; download the file again", plaintext.Quote(l.name), format, w.DType), nil
 		}
-		return foreign("tensor %s is stored as %v with the scale %s, and no comfy_quant says how", quote(w.Name), w.DType, quote(s.Name)), nil
+		return foreign("tensor %s is stored as %v with the scale %s, and no comfy_quant says how", plaintext.Quote(w.Name), w.DType, plaintext.Quote(s.Name)), nil
 	}
 	if n, err := s.Shape.Elements(); err != nil || n != 1 {
 		return r.scaledRows(w, s), nil
@@ -235,7 +236,7 @@ func (r *reader) scaled(w *Weight, l *layer, format string) (*Refusal, error) {
 // scaledRows is fp8 with a scale for each row: each of its blocks has it.
 func (r *reader) scaledRows(w *Weight, s Tensor) *Refusal {
 	if !perRow(s, w.Shape) || w.DType != tensor.F8E4M3 || w.Shape[1]%f8Block != 0 {
-		return foreign("scale %s is %v %v, for a weight of %v %v: one for the whole tensor or for each row of F8_E4M3 is read", quote(s.Name), s.DType, s.Shape, w.DType, w.Shape)
+		return foreign("scale %s is %v %v, for a weight of %v %v: one for the whole tensor or for each row of F8_E4M3 is read", plaintext.Quote(s.Name), s.DType, s.Shape, w.DType, w.Shape)
 	}
 	w.DType = tensor.F8E4M3B64
 	w.made = (&byRow{to: w.DType, k: w.Shape[1], scales: s}).joint(input{w.Name, 1, w.Shape[1]})
@@ -254,7 +255,7 @@ func float(d tensor.DType) bool { return d == tensor.F32 || d == tensor.BF16 || 
 // one reads a scale for a whole tensor.
 func (r *reader) one(s Tensor) (float32, *Refusal, error) {
 	if n, err := s.Shape.Elements(); err != nil || n != 1 || !float(s.DType) {
-		return 0, foreign("scale %s is %v %v, and one number is read", quote(s.Name), s.DType, s.Shape), nil
+		return 0, foreign("scale %s is %v %v, and one number is read", plaintext.Quote(s.Name), s.DType, s.Shape), nil
 	}
 	raw, v := make([]byte, s.DType.Size()), make([]float32, 1)
 	if err := r.read(raw, s.Name, 0); err != nil {
@@ -272,11 +273,11 @@ func (r *reader) one(s Tensor) (float32, *Refusal, error) {
 func finite(x float32) bool { return !math.IsNaN(float64(x)) && !math.IsInf(float64(x), 0) }
 
 func notFinite(name string, x float32) error {
-	return fmt.Errorf("scale %s is %g where a number must be: the file is damaged, download it again", quote(name), x)
+	return fmt.Errorf("scale %s is %g where a number must be: the file is damaged, download it again", plaintext.Quote(name), x)
 }
 
 func missing(l *layer, kind string) *Refusal {
-	return broken("layer %s is quantised and has no %s.%s: the file is incomplete, download it again", quote(l.name), l.name, kind)
+	return broken("layer %s is quantised and has no %s.%s: the file is incomplete, download it again", plaintext.Quote(l.name), l.name, kind)
 }
 
 // rowsOf is how many rows of a weight that is stored with more are its own: as

@@ -7,6 +7,7 @@ import (
 	"encoding/binary"
 	"math"
 
+	"github.com/distorch/distorch/internal/plaintext"
 	"github.com/distorch/distorch/model/tensor"
 )
 
@@ -37,12 +38,12 @@ func (r *reader) mxfp8(w *Weight, l *layer) (*Refusal, error) {
 		return missing(l, weightScale), nil
 	}
 	if len(w.Shape) != 2 || w.DType != tensor.F8E4M3 && w.DType != tensor.U8 || w.Shape[1]%block != 0 {
-		return broken("layer %s is described as mxfp8, and its weight is %v %v: must be F8_E4M3 with rows of whole blocks of %d; download the file again", quote(l.name), w.DType, w.Shape, block), nil
+		return broken("layer %s is described as mxfp8, and its weight is %v %v: must be F8_E4M3 with rows of whole blocks of %d; download the file again", plaintext.Quote(l.name), w.DType, w.Shape, block), nil
 	}
 	k := w.Shape[1]
 	in, c := tiles(s, w.Shape[0], k/block)
 	if c == 0 || s.DType != tensor.U8 && s.DType != tensor.F8E8M0 {
-		return broken("scale %s is %v %v, which does not fit its weight of %v; download the file again", quote(s.Name), s.DType, s.Shape, w.Shape), nil
+		return broken("scale %s is %v %v, which does not fit its weight of %v; download the file again", plaintext.Quote(s.Name), s.DType, s.Shape, w.Shape), nil
 	}
 	w.made = &joint{tensor.F8MX32.RowBytes(k), []input{{w.Name, 1, k}, in}, func(dst []byte, first, n int64, in [][]byte) error {
 		base := first / tileRows * tileRows
@@ -76,12 +77,12 @@ func (r *reader) nvfp4(w *Weight, l *layer) (*Refusal, error) {
 		return missing(l, tensorScale), nil
 	}
 	if len(w.Shape) != 2 || w.DType != tensor.U8 || w.Shape[1]%(block/2) != 0 {
-		return broken("layer %s is described as nvfp4, and its weight is %v %v: must be U8 with rows of whole blocks of %d bytes; download the file again", quote(l.name), w.DType, w.Shape, block/2), nil
+		return broken("layer %s is described as nvfp4, and its weight is %v %v: must be U8 with rows of whole blocks of %d bytes; download the file again", plaintext.Quote(l.name), w.DType, w.Shape, block/2), nil
 	}
 	x := &nvfp4Rows{k: 2 * w.Shape[1], name: s.Name}
 	in, c := tiles(s, w.Shape[0], x.k/block)
 	if c == 0 || s.DType != tensor.U8 && s.DType != tensor.F8E4M3 {
-		return broken("scale %s is %v %v, which does not fit its weight of %v; download the file again", quote(s.Name), s.DType, s.Shape, w.Shape), nil
+		return broken("scale %s is %v %v, which does not fit its weight of %v; download the file again", plaintext.Quote(s.Name), s.DType, s.Shape, w.Shape), nil
 	}
 	v, refused, err := r.one(whole)
 	if refused != nil || err != nil {
@@ -92,7 +93,7 @@ func (r *reader) nvfp4(w *Weight, l *layer) (*Refusal, error) {
 	to := tensor.F4NV64
 	if f, ok := l.beside[inputFactors]; ok {
 		if n, err := f.Shape.Elements(); err != nil || n > x.k || n <= x.k-block || !float(f.DType) {
-			return broken("%s is %v %v, which does not fit its weight of %d columns; download the file again", quote(f.Name), f.DType, f.Shape, x.k), nil
+			return broken("%s is %v %v, which does not fit its weight of %d columns; download the file again", plaintext.Quote(f.Name), f.DType, f.Shape, x.k), nil
 		}
 		n, _ := f.Shape.Bytes(f.DType)
 		inputs = append(inputs, input{f.Name, max(w.Shape[0], 1), int64(n)})

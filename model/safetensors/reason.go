@@ -8,6 +8,7 @@ import (
 	"strconv"
 	"strings"
 
+	"github.com/distorch/distorch/internal/plaintext"
 	"github.com/distorch/distorch/model/source"
 )
 
@@ -95,12 +96,7 @@ func (e *FormatError) Error() string {
 }
 
 // shorten keeps a hostile name from filling a log.
-func shorten(s string) string {
-	if len(s) > 200 {
-		return s[:200] + "..."
-	}
-	return s
-}
+func shorten(s string) string { return plaintext.Truncate(s, 200, "...") }
 
 func refuse(r Reason, name, format string, args ...any) error {
 	return &FormatError{Reason: r, Tensor: name, Detail: fmt.Sprintf(format, args...)}

@@ -3,10 +3,7 @@
 
 package tensor
 
-import (
-	"math"
-	"strconv"
-)
+import "github.com/distorch/distorch/internal/bytesize"
 
 // Bytes is a number of bytes.
 type Bytes int64
@@ -26,18 +23,5 @@ const (
 	GiB Bytes = 1 << 30
 )
 
-// String is the count in decimal units with one decimal, as disks and networks
-// are sold: "512 B", "23.8 GB".
-func (b Bytes) String() string {
-	v := float64(b)
-	if math.Abs(v) < 1000 {
-		return strconv.FormatInt(int64(b), 10) + " B"
-	}
-	for _, unit := range []string{"kB", "MB", "GB", "TB", "PB"} {
-		v /= 1000
-		if math.Abs(v) < 999.95 {
-			return strconv.FormatFloat(v, 'f', 1, 64) + " " + unit
-		}
-	}
-	return strconv.FormatFloat(v/1000, 'f', 1, 64) + " EB"
-}
+// String formats the size in decimal units with one decimal place: "512 B", "23.8 GB".
+func (b Bytes) String() string { return bytesize.Decimal(int64(b), 999.95, bytesize.Exa) }

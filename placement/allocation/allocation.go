@@ -19,6 +19,8 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+
+	"github.com/distorch/distorch/internal/bytesize"
 )
 
 // Mode is by whose rules a string is read and assigned.
@@ -42,19 +44,8 @@ const (
 	maxBytes = 1 << 56
 )
 
-// String shows the amount in binary units with up to three digits behind the point.
-func (b Bytes) String() string {
-	for _, u := range [...]struct {
-		name  string
-		bytes Bytes
-	}{{"TiB", tib}, {"GiB", gib}, {"MiB", mib}, {"KiB", kib}} {
-		if b >= u.bytes || -b >= u.bytes {
-			s := strconv.FormatFloat(float64(b)/float64(u.bytes), 'f', 3, 64)
-			return strings.TrimSuffix(strings.TrimRight(s, "0"), ".") + " " + u.name
-		}
-	}
-	return strconv.FormatInt(int64(b), 10) + " B"
-}
+// String formats the amount in binary units with up to three decimal places.
+func (b Bytes) String() string { return bytesize.Binary(int64(b)) }
 
 // DeviceID names a device: "cpu", "cuda:0", "xpu:1" or "mps", with the node before a slash ("attic/cuda:0") where several
 // machines are meant.

@@ -9,6 +9,8 @@ import (
 	"math"
 	"slices"
 	"strings"
+
+	"github.com/distorch/distorch/internal/plaintext"
 )
 
 // Result says which blocks lie where, and why.
@@ -204,11 +206,7 @@ func missing(e *Expr, d DeviceRef, devices []Usage, several []int) error {
 		}
 	}
 	p.mended = nearestWord(string(d.ID), names)
-	const most = 8
-	if len(names) > most {
-		names = append(names[:most], fmt.Sprintf("%d more", len(names)-most))
-	}
-	p.expected = "one of " + strings.Join(names, ", ")
+	p.expected = "one of " + plaintext.List(names, 8)
 	return fault(e.Text, e.Mode, p)
 }
 

@@ -9,6 +9,8 @@ import (
 	"math"
 	"slices"
 	"strconv"
+
+	"github.com/distorch/distorch/internal/plaintext"
 )
 
 // quota is what a device may still take. Its key is the device as written.
@@ -75,11 +77,11 @@ func (c *compatExpr) assign(e *Expr, r *Result, t table, fixed Bytes) error {
 	place, orphans, tiny := firstFit(q, t, compute)
 	r.collect(place, t)
 	if orphans > 0 {
-		r.warn("no quota has room for %s: the compute device %s takes what is left over", count(orphans), r.Compute)
-		r.Devices[compute].Why = join(r.Devices[compute].Why, count(orphans)+" for which no quota has room")
+		r.warn("no quota has room for %s: the compute device %s takes what is left over", plaintext.Count(orphans, "block"), r.Compute)
+		r.Devices[compute].Why = join(r.Devices[compute].Why, plaintext.Count(orphans, "block")+" for which no quota has room")
 	}
 	if tiny > 0 {
-		r.warn("%s takes %s below 0.01 %% of the model", r.Compute, count(tiny))
+		r.warn("%s takes %s below 0.01 %% of the model", r.Compute, plaintext.Count(tiny, "block"))
 	}
 	r.judgeCompat()
 	return nil

@@ -6,6 +6,8 @@ package allocation
 import (
 	"fmt"
 	"strings"
+
+	"github.com/distorch/distorch/internal/plaintext"
 )
 
 // explain says why a device got its blocks, and warns where that may surprise.
@@ -23,7 +25,7 @@ func (a *assigner) explain(x ask, i, from, to int) {
 		u.Why = "takes the rest"
 		if len(a.Entries) > 0 && u.Blocks > 0 {
 			u.Why = "takes what the amounts leave, as distorch2's cpu does"
-			a.warn("%s is not named and takes the rest: %s", u.ID, count(u.Blocks))
+			a.warn("%s is not named and takes the rest: %s", u.ID, plaintext.Count(u.Blocks, "block"))
 		}
 	case x.rest && u.Asked == "donor":
 		u.Why = "donor: what the compute device does not keep, up to its free memory"
@@ -71,13 +73,6 @@ func (a *assigner) restBefore(i int) bool {
 		}
 	}
 	return false
-}
-
-func count(blocks int) string {
-	if blocks == 1 {
-		return "1 block"
-	}
-	return fmt.Sprintf("%d blocks", blocks)
 }
 
 // span shows the blocks of a segment.

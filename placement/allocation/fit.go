@@ -9,6 +9,7 @@ import (
 	"strconv"
 
 	"github.com/distorch/distorch/internal/edits"
+	"github.com/distorch/distorch/internal/plaintext"
 )
 
 // FitError says what does not fit. Its Nearest string does, on the same devices.
@@ -25,10 +26,10 @@ type FitError struct {
 }
 
 func (e *FitError) Error() string {
-	s := fmt.Sprintf("%s would hold %s (%s) and has %s free, %s short", e.Device, e.Needed, count(e.Blocks), e.Free, e.Short)
+	s := fmt.Sprintf("%s would hold %s (%s) and has %s free, %s short", e.Device, e.Needed, plaintext.Count(e.Blocks, "block"), e.Free, e.Short)
 	switch {
 	case e.Device == "":
-		s = fmt.Sprintf("%s (%s, from block %d on) fit nowhere", count(e.Blocks), e.Needed, e.First)
+		s = fmt.Sprintf("%s (%s, from block %d on) fit nowhere", plaintext.Count(e.Blocks, "block"), e.Needed, e.First)
 	case e.Blocks == 0:
 		s = fmt.Sprintf("%s computes, has to hold %s beside the blocks and has %s free, %s short", e.Device, e.Needed, e.Free, e.Short)
 	}

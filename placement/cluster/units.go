@@ -10,6 +10,7 @@ import (
 	"strconv"
 	"strings"
 
+	"github.com/distorch/distorch/internal/bytesize"
 	"github.com/distorch/distorch/internal/edits"
 	"github.com/distorch/distorch/internal/plaintext"
 	"github.com/distorch/distorch/placement"
@@ -247,16 +248,8 @@ func formatFLOPs(v float64) string   { return scaled(v, 0, 15, prefixes(), "FLOP
 func formatSeconds(v float64) string { return scaled(v, -9, 0, prefixes(), "s") }
 
 func formatSize(b placement.Bytes) string {
-	for _, u := range []struct {
-		size placement.Bytes
-		text string
-	}{{1e12, "TB"}, {1 << 40, "TiB"}, {1e9, "GB"}, {1 << 30, "GiB"}, {1e6, "MB"}, {1 << 20, "MiB"}, {1e3, "kB"}, {1 << 10, "KiB"}} {
-		if b >= u.size && b%u.size == 0 {
-			return fmt.Sprintf("%d%s", b/u.size, u.text)
-		}
-	}
 	if b == 0 {
 		return "0"
 	}
-	return fmt.Sprintf("%dB", b)
+	return bytesize.Exact(uint64(b), false)
 }

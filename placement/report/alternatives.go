@@ -9,6 +9,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/distorch/distorch/internal/plaintext"
 	"github.com/distorch/distorch/placement"
 )
 
@@ -169,7 +170,7 @@ func alternative(what Alternative, plan *placement.Plan, step float64) Alternati
 	for _, g := range plan.Stages {
 		parts = append(parts, fmt.Sprintf("%s %d-%d", g.Names(), g.First, g.First+g.Blocks-1))
 	}
-	a.Cut = listed(parts)
+	a.Cut = plaintext.List(parts, 8)
 	if needs := plan.NeedsText(); needs != "" {
 		a.Cut += "; " + needs
 	}

@@ -17,6 +17,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/distorch/distorch/internal/plaintext"
 	"github.com/distorch/distorch/placement"
 	"github.com/distorch/distorch/placement/rivals"
 	"github.com/distorch/distorch/placement/whatif"
@@ -226,7 +227,7 @@ func published(p placement.Problem, plan *placement.Plan) []string {
 	}
 	slices.Sort(out)
 	if slices.Sort(links); len(links) > 0 {
-		out = append(out, "network of "+listed(links))
+		out = append(out, "network of "+plaintext.List(links, 8))
 	}
 	return out
 }
@@ -315,16 +316,7 @@ func (r *Report) closing() string {
 		fmt.Fprintf(&b, "numerics: %s\n", r.Numerics)
 	}
 	if len(r.Published) > 0 {
-		fmt.Fprintf(&b, "published, not measured: %s\n", listed(r.Published))
+		fmt.Fprintf(&b, "published, not measured: %s\n", plaintext.List(r.Published, 8))
 	}
 	return b.String()
-}
-
-// listed joins the first eight.
-func listed(names []string) string {
-	const named = 8
-	if len(names) > named {
-		return strings.Join(names[:named], ", ") + fmt.Sprintf(", %d more", len(names)-named)
-	}
-	return strings.Join(names, ", ")
 }

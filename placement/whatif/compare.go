@@ -10,6 +10,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/distorch/distorch/internal/plaintext"
 	"github.com/distorch/distorch/placement"
 )
 
@@ -151,15 +152,7 @@ func (r Row) Cells() []string {
 	if !r.Certificate.Optimal {
 		certificate = fmt.Sprintf("gap %.2f %%", 100*r.Certificate.Gap)
 	}
-	return []string{name, placement.PerStep(r.StepSeconds), delta, stages, nodesText(r.Nodes), r.Peak.String(), certificate}
-}
-
-func nodesText(names []string) string {
-	const named = 4
-	if len(names) > named {
-		return strings.Join(names[:named], ", ") + fmt.Sprintf(", %d more", len(names)-named)
-	}
-	return strings.Join(names, ", ")
+	return []string{name, placement.PerStep(r.StepSeconds), delta, stages, plaintext.List(r.Nodes, 4), r.Peak.String(), certificate}
 }
 
 // refused is the row of a scenario that does not fit.

@@ -32,6 +32,7 @@ import (
 	"strings"
 
 	"github.com/distorch/distorch/internal/edits"
+	"github.com/distorch/distorch/internal/plaintext"
 	"github.com/distorch/distorch/placement"
 	"github.com/distorch/distorch/placement/cluster"
 )
@@ -253,18 +254,9 @@ func (e *editor) find(name string) int {
 func (e *editor) node(w word) (int, error) {
 	i := e.find(w.s)
 	if i < 0 {
-		return -1, e.bad(w, edits.Nearest(w.s, e.names()), "a node of the cluster (%s)", some(e.names()))
+		return -1, e.bad(w, edits.Nearest(w.s, e.names()), "a node of the cluster (%s)", plaintext.List(e.names(), 8))
 	}
 	return i, nil
-}
-
-// some lists the first eight names.
-func some(names []string) string {
-	const named = 8
-	if len(names) > named {
-		return strings.Join(names[:named], ", ") + fmt.Sprintf(", %d more", len(names)-named)
-	}
-	return strings.Join(names, ", ")
 }
 
 // device finds NODE/DEVICE.
@@ -283,5 +275,5 @@ func (e *editor) device(w word) (node, device int, err error) {
 		}
 		ids = append(ids, d.ID)
 	}
-	return 0, 0, e.bad(id, edits.Nearest(id.s, ids), "a device of node %s (%s)", name.s, some(ids))
+	return 0, 0, e.bad(id, edits.Nearest(id.s, ids), "a device of node %s (%s)", name.s, plaintext.List(ids, 8))
 }

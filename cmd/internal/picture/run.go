@@ -17,6 +17,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	server "github.com/distorch/distorch/coordinator/endpoint"
+	"github.com/distorch/distorch/internal/backoff"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 
@@ -190,15 +191,8 @@ func (p *retryPolicy) shouldRetry(ctx context.Context, begun bool, err error) bo
 	if !isLost(err) || status.Code(err) == codes.NotFound && !begun || server.IsFinal(err) || p.failed >= maxFailures || time.Since(p.since) > retryTimeout {
 		return false
 	}
-	p.pause = min(max(2*p.pause, firstPause), lastPause)
-	timer := time.NewTimer(p.pause)
-	defer timer.Stop()
-	select {
-	case <-timer.C:
-		return true
-	case <-ctx.Done():
-		return false
-	}
+	p.pause = backoff.Double(p.pause, firstPause, lastPause)
+	return backoff.Sleep(ctx, p.pause)
 }
 
 // newRunName names a run, so that an endpoint knows it again.
