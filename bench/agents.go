@@ -110,7 +110,7 @@ func networkFigures(ctx context.Context, o *options, r *report, models, conditio
 		seconds(median(times[0])), seconds(median(times[1])), runs["three"].PerForward.Hops)
 	for i, d := range []deployment{three, one} {
 		measured, forecast := median(times[i]).Seconds(), runs[d.name].Forecast
-		r.figure(fmt.Sprintf("forecast off, %s, %s", d.name, network), math.Abs(forecast/measured-1), target{0.15, true}, "forecast %.4g s, measured %.4g s per step",
+		r.figure(fmt.Sprintf("forecast error, %s, %s", d.name, network), math.Abs(forecast/measured-1), target{0.15, true}, "forecast %.4g s, measured %.4g s per step",
 			forecast, measured)
 	}
 	return nil

@@ -124,6 +124,7 @@ func (g *gpuBench) residentFigures(ctx context.Context) (err error) {
 	defer h.close()
 	g.need = h.stages[0].Need().Device
 	d := h.sessions[0].Device()
+	g.r.gpu = d.Model
 	g.r.note("%s (%s), %v; %v of weights loaded in %s; %d+%d blocks, %d tokens", d.Model, d.ISA, d.Class(tensor.BF16), g.file.Size(), seconds(time.Since(began)),
 		g.z.double, g.z.single, g.program.Dims["S"])
 	if err := g.againstEager(ctx, h); err != nil {

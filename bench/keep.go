@@ -49,7 +49,6 @@ func keepFigures(ctx context.Context, o *options, r *report) error {
 		}
 	}
 	r.note("one picture of %d×%[1]d with %d rows of text, %v, %d threads; kept of one conditioning", keepSide, keepText, smallCompute(), o.threads)
-	r.note("%-28s %10s %10s %7s %10s", "MODEL", "WITHOUT", "WITH", "RATIO", "KEPT")
 	for _, name := range order {
 		model := smallest[name]
 		words := map[string]int64{"width": keepSide, "height": keepSide, "text_tokens": keepText, "batch": 1}
@@ -120,7 +119,8 @@ func keepFigure(ctx context.Context, o *options, r *report, e engine.Engine, mod
 	for _, t := range rounds {
 		with, without = append(with, t[0]), append(without, t[1])
 	}
-	r.note("%-28s %10s %10s %7.3f %10v", row, seconds(median(without)), seconds(median(with)), medianRatio(with, without), kept/tensor.Bytes(footprint.Keeps(whole.InFlight)))
+	r.row("step cache, "+row, fmt.Sprintf("%.3f", medianRatio(with, without)), "", "%s without and %s with a cache of %v",
+		seconds(median(without)), seconds(median(with)), kept/tensor.Bytes(footprint.Keeps(whole.InFlight)))
 	return nil
 }
 

@@ -135,7 +135,7 @@ func linkFigures(ctx context.Context, o *options, r *report) (err error) {
 		{"slow link, WAN", wan, b.shaped},
 		{"narrow", wan, b.narrow},
 		{"falling link", wan, b.falling},
-		{"unlike cores", wan, b.unlike}, // last: the slow one is believed to be so afterwards
+		{"unequal cores", wan, b.unlike}, // last: the slow one is believed to be so afterwards
 	} {
 		if !o.parts.MatchString(f.name) {
 			continue
@@ -264,7 +264,7 @@ func (b *linkBench) shared(ctx context.Context) error {
 
 func (b *linkBench) forecast(name string, forecast float64, times []time.Duration) {
 	measured := median(times).Seconds()
-	b.figure("forecast off, "+name, math.Abs(forecast/measured-1), target{0.1, true}, "forecast %.4g s, measured %.4g s", forecast, measured)
+	b.figure("forecast error, "+name, math.Abs(forecast/measured-1), target{0.1, true}, "forecast %.4g s, measured %.4g s", forecast, measured)
 }
 
 // free is the link as it is.
@@ -278,11 +278,11 @@ func (b *linkBench) free(ctx context.Context) error {
 		return err
 	}
 	b.figure("two agents ÷ one, no limit, "+b.model.name, medianRatio(times[0], times[1]), target{1.85, false}, "%s, %s", seconds(median(times[0])), seconds(median(times[1])))
-	b.forecast("no limit", forecast, times[0])
+	b.forecast("no limit, "+b.model.name, forecast, times[0])
 	return nil
 }
 
-// rate is that of a link on which K and V take so much of the time in which an agent
+// rate is that of a link where K and V take so much of the time in which an agent
 // computes half of a forward.
 func (b *linkBench) rate(ctx context.Context) (bitsPerSecond uint64, err error) {
 	p, half := b.model.program, tensor.Bytes(0)
@@ -355,9 +355,9 @@ func (b *linkBench) shaped(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	b.figure("two agents ÷ one, slow link, "+b.model.name, medianRatio(times[0], times[1]), target{1.6, false}, "%s, %s; %.3g Mbit/s, on which K and V take %.2g of the time of a half",
+	b.figure("two agents ÷ one, slow link, "+b.model.name, medianRatio(times[0], times[1]), target{1.6, false}, "%s, %s; %.3g Mbit/s, where K and V take %.2g of an agent's compute time",
 		seconds(median(times[0])), seconds(median(times[1])), float64(rate)/1e6, linksBusy)
-	b.forecast("slow link", forecast, times[0])
+	b.forecast("slow link, "+b.model.name, forecast, times[0])
 	return nil
 }
 
@@ -392,14 +392,14 @@ func (b *linkBench) unlike(ctx context.Context) error {
 		both, a, b := times[0][i].Seconds(), times[1][i].Seconds(), times[2][i].Seconds()
 		parts = append(parts, 1/both/(1/a+1/b))
 	}
-	b.figure("unlike agents ÷ sum of their rates", median(parts), target{0.9, false}, "%s together, %s and %s alone",
+	b.figure("unequal agents ÷ sum of their rates", median(parts), target{0.9, false}, "%s together, %s and %s alone",
 		seconds(median(times[0])), seconds(median(times[1])), seconds(median(times[2])))
 	// The core was slowed after it was measured: the forwards of its own have told how much.
 	forecast, err := b.deploy(ctx, "both", "--split", "tokens")
 	if err != nil {
 		return err
 	}
-	b.forecast("unlike cores", forecast, times[0])
+	b.forecast("unequal cores", forecast, times[0])
 	return nil
 }
 
@@ -440,7 +440,7 @@ func (b *linkBench) falling(ctx context.Context) error {
 		}
 		times = append(times, t)
 	}
-	b.figure("first forward on a tenth of the link ÷ one", times[3].Seconds()/alone.Seconds(), target{3, true}, "%s, %s before, %s alone; the same bits", seconds(times[3]), seconds(times[2]), seconds(alone))
-	b.figure("those after it ÷ one", median(times[4:]).Seconds()/alone.Seconds(), target{1.1, true}, "%s", seconds(median(times[4:])))
+	b.figure("time of the first forward after the link drops to a tenth ÷ one agent's", times[3].Seconds()/alone.Seconds(), target{3, true}, "%s, %s before, %s alone; bit-identical output", seconds(times[3]), seconds(times[2]), seconds(alone))
+	b.figure("time of later forwards on that link ÷ one agent's", median(times[4:]).Seconds()/alone.Seconds(), target{1.1, true}, "%s", seconds(median(times[4:])))
 	return nil
 }

@@ -9,19 +9,17 @@
 //
 // Every ratio is the median over rounds in which both sides take turns; the
 // figures below it are the medians of the two sides. A target that is missed is
-// printed as short and changes nothing else: how fast a machine is, is not a
+// marked as missed and changes nothing else: how fast a machine is, is not a
 // test. A side that cannot run, or an output that is wrong, is an error.
 //
 // Nothing imports it. It may import all of distorch.
 package main
 
 import (
-	"bytes"
 	"context"
 	"errors"
 	"flag"
 	"fmt"
-	"io"
 	"os"
 	"os/signal"
 	"path/filepath"
@@ -45,7 +43,7 @@ type options struct {
 	parts   *regexp.Regexp
 	small   bool
 	only    *regexp.Regexp
-	page    bool   // write docs/figures.md
+	page    bool   // record the figures in figuresPage
 	group   string // of sections: make's word for them
 }
 
@@ -119,7 +117,7 @@ func run(ctx context.Context, args []string) error {
 	flags.StringVar(&o.device, "device", "", "gpu: `device`, the first GPU otherwise")
 	parts := flags.String("parts", "", "run the parts that this `regexp` matches: of gpu resident, streamed, rivals, shared; of families a model such as ltx-2")
 	flags.IntVar(&o.ring, "ring", 3, "gpu: `slots` of the ring")
-	flags.BoolVar(&o.page, "page", false, "write what is printed to "+figuresPage+", if it is whole and comes from 9 rounds or more")
+	flags.BoolVar(&o.page, "page", false, "record the figures of complete sections with 9 or more rounds in "+figuresPage)
 	flags.BoolVar(&o.small, "small", false, "gpu: a small model, to try the program itself")
 	all := sections()
 	if len(args) > 0 && args[0] == "real" {
@@ -171,14 +169,13 @@ func startCluster(ctx context.Context, o *options, models string, bitsPerSecond 
 
 // runSections goes on after a section that failed, and says so in the end.
 func runSections(ctx context.Context, o *options, all []section) error {
-	var printed bytes.Buffer
-	r := newReport(io.MultiWriter(os.Stdout, &printed))
+	r := newReport(os.Stdout)
 	var failed []error
 	for _, s := range all {
 		if !o.only.MatchString(s.name) {
 			continue
 		}
-		printed.Reset()
+		r.rows = nil
 		r.heading(s.what)
 		if err := s.run(ctx, o, r); err != nil {
 			if ctx.Err() != nil {
@@ -188,7 +185,7 @@ func runSections(ctx context.Context, o *options, all []section) error {
 			r.note("failed: %v", err)
 			failed = append(failed, err)
 		} else if o.page && o.rounds >= 9 && o.parts.String() == "" && !o.small {
-			failed = append(failed, keep(s.name, s.command(o.group, len(all) == 1), &printed))
+			failed = append(failed, record(s.command(o.group, len(all) == 1), r))
 		}
 	}
 	return errors.Join(failed...)

@@ -5,6 +5,7 @@ package main
 
 import (
 	"context"
+	"fmt"
 	"math"
 
 	"github.com/distorch/distorch/model/tensor"
@@ -49,14 +50,14 @@ func (b *linkBench) narrow(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	b.figure("K and V in 8 bits ÷ as they are, slow link", medianRatio(times[1], times[0]), target{1.2, false}, "%s, %s; %.3g Mbit/s, on which they take %.2g of the time of a half as they are",
+	b.figure("K and V in 8 bits ÷ unquantised, slow link", medianRatio(times[1], times[0]), target{1.2, false}, "%s, %s; %.3g Mbit/s, where unquantised K and V take %.2g of an agent's compute time",
 		seconds(median(times[1])), seconds(median(times[0])), float64(rate)/1e6, narrowBusy)
 	b.forecast("8 bits", forecasts[1], times[1])
 	peak, err := peakToNoise(outputs[1], outputs[0])
 	if err != nil {
 		return err
 	}
-	b.note("outputs of random weights: %.1f dB from those with K and V as they are", peak)
+	b.row("peak signal-to-noise ratio with K and V in 8 bits", fmt.Sprintf("%.1f dB", peak), "", "random weights, against unquantised K and V")
 	return nil
 }
 

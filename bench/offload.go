@@ -222,7 +222,7 @@ func (g *grid) judge(p *graph.Program, points []*point) error {
 
 func (g *grid) verdict() error {
 	g.r.figure("largest step over max", g.worst, target{1.05, true}, "over the grid")
-	g.r.figure("forecast off, largest", g.worstGuess, target{0.1, true}, "placement's cost model from the device's rates, corrected by a resident forward, and the link's")
+	g.r.figure("forecast error, largest", g.worstGuess, target{0.1, true}, "placement's cost model from the device's rates, corrected by a resident forward, and the link's")
 	g.r.figure("points where both are alike", float64(g.near), target{3, false}, "computing over copying from 0.8 to 1.25")
 	return nil
 }

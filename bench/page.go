@@ -4,43 +4,42 @@
 package main
 
 import (
-	"bytes"
 	"cmp"
 	"fmt"
 	"os"
 	"runtime"
+	"slices"
 	"strings"
-	"time"
 
 	"github.com/distorch/distorch/agent/device"
-	"github.com/distorch/distorch/agent/engine/native/isa"
 )
 
-// figuresPage is what `make bench` writes: a part for each section, between two
-// marks, as it was printed.
-const figuresPage = "docs/figures.md"
+// figuresPage has one table row for each figure. It must end with a table.
+const figuresPage = "docs/reference/benchmarks.md"
 
-// enter puts what a section printed into the page's text, in its place or at the end.
-func enter(page, section, command, machine, printed string) string {
-	begin, end := "<!-- bench "+section+" -->\n", "<!-- end of bench "+section+" -->\n"
-	title, rest, _ := strings.Cut(strings.TrimLeft(printed, "\n"), "\n")
-	part := fmt.Sprintf("%s## %s%s\n\n`%s`, %s\n\n```\n%s```\n%s", begin, strings.ToUpper(title[:1]), title[1:], command, machine, rest, end)
-	before, after, there := strings.Cut(page, begin)
-	if !there {
-		return strings.TrimRight(page, "\n") + "\n\n" + part
+// replaceRows returns page with rows in the place of the rows that command measured
+// before. The rows of a new command are appended to the last table.
+func replaceRows(page, command, hardware string, rows []string) string {
+	cell := "| `" + command + "` |"
+	isOld := func(line string) bool { return strings.Contains(line, cell) }
+	lines := slices.Collect(strings.Lines(page))
+	at := slices.IndexFunc(lines, isOld)
+	if at < 0 {
+		at = len(lines)
 	}
-	if _, after, there = strings.Cut(after, end); !there {
-		after = ""
+	lines = slices.DeleteFunc(lines, isOld)
+	for i, row := range rows {
+		lines = slices.Insert(lines, at+i, fmt.Sprintf("| %s %s %s |\n", row, cell, hardware))
 	}
-	return before + part + after
+	return strings.Join(lines, "")
 }
 
-// keep writes a section into the page.
-func keep(section, command string, printed *bytes.Buffer) error {
+// record writes the figures of one section into the page.
+func record(command string, r *report) error {
 	text, err := os.ReadFile(figuresPage)
 	if err != nil {
-		return fmt.Errorf("write the figures down: %w; run this in the repository", err)
+		return fmt.Errorf("record the figures: %w; run this in the repository", err)
 	}
-	machine := fmt.Sprintf("%s, %d CPUs, %s, %s", cmp.Or(device.CPUModel(), runtime.GOARCH), runtime.NumCPU(), isa.Supported()[len(isa.Supported())-1], time.Now().Format(time.DateOnly))
-	return os.WriteFile(figuresPage, []byte(enter(string(text), section, command, machine, printed.String())), 0o644)
+	cpu := fmt.Sprintf("%s, %d CPUs, %s", cmp.Or(device.CPUModel(), runtime.GOARCH), runtime.NumCPU(), best())
+	return os.WriteFile(figuresPage, []byte(replaceRows(string(text), command, cmp.Or(r.gpu, cpu), r.rows)), 0o644)
 }

@@ -4,19 +4,89 @@
 package main
 
 import (
+	"context"
+	"errors"
+	"os"
+	"path/filepath"
+	"regexp"
+	"slices"
 	"strings"
 	"testing"
+
+	"github.com/google/go-cmp/cmp"
 )
 
-// TestEnter: a section's figures take the place of its former ones, and new ones come
-// last.
+// TestEnter checks that a command's rows replace its former ones, that other rows keep
+// their hardware, and that the rows of a new command come last.
 func TestEnter(t *testing.T) {
-	page := enter("# Figures\n\nText.\n", "files", "make files", "a CPU", "\nreading\n  cold  0.9\n")
-	page = enter(page, "isa", "make isa", "a CPU", "\ninstruction sets\n  1.0\n")
-	page = enter(page, "files", "make files", "another CPU", "\nreading\n  cold  0.8\n")
-	want := "# Figures\n\nText.\n\n<!-- bench files -->\n## Reading\n\n`make files`, another CPU\n\n```\n  cold  0.8\n```\n<!-- end of bench files -->\n\n" +
-		"<!-- bench isa -->\n## Instruction sets\n\n`make isa`, a CPU\n\n```\n  1.0\n```\n<!-- end of bench isa -->\n"
-	if page != want {
-		t.Errorf("%s\nwant\n%s", strings.TrimSpace(page), want)
+	page := replaceRows("# Figures\n\n|---|\n", "make files", "a CPU", []string{"cold | 0.9", "gone | 1"})
+	page = replaceRows(page, "make isa", "a CPU", []string{"avx2 | 1.0"})
+	page = replaceRows(page, "make files", "another CPU", []string{"cold | 0.8", "warm | 1.4"})
+	want := "# Figures\n\n|---|\n" +
+		"| cold | 0.8 | `make files` | another CPU |\n" +
+		"| warm | 1.4 | `make files` | another CPU |\n" +
+		"| avx2 | 1.0 | `make isa` | a CPU |\n"
+	if diff := cmp.Diff(want, page); diff != "" {
+		t.Errorf("-want +got:\n%s", diff)
+	}
+}
+
+// TestPageRecordsCompleteSections checks that -page records the figures of a section, but
+// not its notes, a failed section or a run with too few rounds.
+func TestPageRecordsCompleteSections(t *testing.T) {
+	t.Chdir(t.TempDir())
+	if err := os.MkdirAll(filepath.Dir(figuresPage), 0o755); err != nil {
+		t.Fatal(err)
+	}
+	errBroken := errors.New("broken")
+	all := []section{
+		{"broken", "fails", func(_ context.Context, _ *options, r *report) error {
+			r.figure("partial", 1, target{want: 1}, "")
+			return errBroken
+		}},
+		{"whole", "succeeds", func(_ context.Context, _ *options, r *report) error {
+			r.gpu = "a GPU"
+			r.note("a note")
+			r.figure("speed-up", 1.7, target{want: 1.8}, "%d s | %d s", 1, 2)
+			return nil
+		}},
+	}
+	for rounds, want := range map[int]string{
+		8: "|---|\n",
+		9: "|---|\n| speed-up | 1.700 | ≥ 1.8 (missed) | 1 s \\| 2 s | `make bench BENCHFLAGS='-only ^whole$'` | a GPU |\n",
+	} {
+		if err := os.WriteFile(figuresPage, []byte("|---|\n"), 0o644); err != nil {
+			t.Fatal(err)
+		}
+		o := &options{page: true, rounds: rounds, group: "bench", only: regexp.MustCompile(""), parts: regexp.MustCompile("")}
+		if err := runSections(t.Context(), o, all); !errors.Is(err, errBroken) {
+			t.Errorf("%d rounds: got error %v, want %v", rounds, err, errBroken)
+		}
+		if got, err := os.ReadFile(figuresPage); err != nil || string(got) != want {
+			t.Errorf("%d rounds: got %q, %v; want %q", rounds, got, err, want)
+		}
+	}
+}
+
+// TestPageNamesRealCommands checks that every benchmark command in the page is spelled
+// as the program spells it. Otherwise its rows would never be replaced.
+func TestPageNamesRealCommands(t *testing.T) {
+	text, err := os.ReadFile(filepath.Join("..", figuresPage))
+	if err != nil {
+		t.Fatal(err)
+	}
+	known := []string{"go run ./bench real", "go run ./bench gpu", "go run ./bench start"}
+	for group, all := range map[string][]section{"bench": sections(), "bench-recovery": recoverySections()} {
+		for _, s := range all {
+			known = append(known, s.command(group, false))
+		}
+	}
+	for _, m := range regexp.MustCompile("(?m)\\| `((?:make bench|go run ./bench)[^`]*)` \\|[^|]*\\|$").FindAllStringSubmatch(string(text), -1) {
+		if !slices.Contains(known, m[1]) {
+			t.Errorf("%s has rows of %q, which is not a benchmark", figuresPage, m[1])
+		}
+	}
+	if !strings.HasSuffix(string(text), "|\n") {
+		t.Errorf("%s must end with a table, because new rows are appended", figuresPage)
 	}
 }

@@ -101,7 +101,7 @@ func pipelineFigures(ctx context.Context, o *options, r *report) (err error) {
 	r.figure("cond and uncond on two agents against one", medianRatio(times[0], times[1]), target{1.9, false}, "%s and %s per step", seconds(median(times[0])), seconds(median(times[1])))
 	for i, name := range []string{"two agents", "one"} {
 		measured := median(times[i]).Seconds()
-		r.figure("forecast off, "+name, math.Abs(forecasts[i]/measured-1), target{0.1, true}, "forecast %.4g s, measured %.4g s per step", forecasts[i], measured)
+		r.figure("forecast error, "+name, math.Abs(forecasts[i]/measured-1), target{0.1, true}, "forecast %.4g s, measured %.4g s per step", forecasts[i], measured)
 	}
 	return nil
 }

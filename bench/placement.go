@@ -46,7 +46,6 @@ func placementFigures(ctx context.Context, _ *options, r *report) error {
 		return err
 	}
 	r.note("CPU time of one search on one thread; %d clusters of %d hosts a row, in half of them no host can hold the model", placementDraws, placementHosts)
-	r.note("%-20s %-11s %10s %10s  %s", "MODEL", "OBJECTIVE", "MEDIAN", "WORST", "TARGET")
 	for i, m := range models {
 		for _, o := range objectives() {
 			if err := searchRow(ctx, r, m, o, i >= 2); err != nil {
@@ -99,15 +98,8 @@ func searchRow(ctx context.Context, r *report, m clusters.Model, o placement.Obj
 	if twoRuns {
 		ok, want = mid <= 250*time.Millisecond && worst <= time.Second, "median ≤ 250 ms, worst ≤ 1 s"
 	}
-	r.note("%-20s %-11s %10s %10s  %-28s %s, %d of %d proven optimal", m.Name, objectiveName(o), milliseconds(mid), milliseconds(worst), want, verdict(ok), optimal, len(times))
+	r.row(m.Name+", "+objectiveName(o), milliseconds(mid), verdict(want, ok), "worst %s; %d of %d proven optimal", milliseconds(worst), optimal, len(times))
 	return nil
-}
-
-func verdict(ok bool) string {
-	if ok {
-		return "PASS"
-	}
-	return "short"
 }
 
 func milliseconds(d time.Duration) string {
@@ -122,15 +114,13 @@ func manyRow(ctx context.Context, r *report, m clusters.Model) error {
 	if err != nil {
 		return fmt.Errorf("%d hosts: %w", manyHosts, err)
 	}
-	r.note("%-20s %-11s %10s %10s  %-28s %s", fmt.Sprintf("%s, %d hosts", m.Name, manyHosts), "latency", milliseconds(took), "", "≤ 1 s", verdict(took <= time.Second))
+	r.row(fmt.Sprintf("%s, %d hosts, latency", m.Name, manyHosts), milliseconds(took), verdict("≤ 1 s", took <= time.Second), "one search")
 	return nil
 }
 
 // sharedRows are searches that may also have nodes share tokens.
 func sharedRows(ctx context.Context, r *report, models []clusters.Model) error {
-	r.note("")
 	r.note("where nodes may share tokens: latency, hosts of up to %d kinds, half of the clusters with no host that can hold the model", manyHostClasses)
-	r.note("%-20s %10s %10s %10s  %s", "HOSTS", "MEDIAN", "WORST", "MEDIAN GAP", "TARGET")
 	for _, row := range []struct {
 		hosts, draws int
 		most         time.Duration
@@ -152,16 +142,15 @@ func sharedRows(ctx context.Context, r *report, models []clusters.Model) error {
 			}
 		}
 		worst := slices.Max(times)
-		r.note("%-20d %10s %10s %8.2f %%  %-28s %s", row.hosts, milliseconds(median(times)), milliseconds(worst), 100*median(gaps), fmt.Sprintf("worst ≤ %s", row.most), verdict(worst <= row.most))
+		r.row(fmt.Sprintf("with sequence parallelism, %d hosts", row.hosts), milliseconds(median(times)), verdict(fmt.Sprintf("worst ≤ %s", row.most), worst <= row.most),
+			"worst %s; median gap %.2f %%", milliseconds(worst), 100*median(gaps))
 	}
 	return nil
 }
 
 // outsideRows are problems that the exact class does not cover.
 func outsideRows(ctx context.Context, r *report, models []clusters.Model) error {
-	r.note("")
 	r.note("outside the exact class, %d unlike hosts, %d clusters a row; a gap is what the certificate leaves open", placementHosts, outsideDraws)
-	r.note("%-20s %-16s %10s %10s %11s %10s  %s", "MODEL", "LINKS", "MEDIAN", "WORST", "MEDIAN GAP", "WORST GAP", "TARGET")
 	kinds := []struct {
 		name string
 		add  func(p *placement.Problem, seed uint64)
@@ -186,7 +175,8 @@ func outsideRows(ctx context.Context, r *report, models []clusters.Model) error 
 			}
 			mid, worst, gap := median(times), slices.Max(times), median(gaps)
 			ok := worst <= 2*time.Second && gap <= 0.05
-			r.note("%-20s %-16s %10s %10s %9.2f %% %8.2f %%  worst ≤ 2 s, median gap ≤ 5 %%  %s", m.Name, k.name, milliseconds(mid), milliseconds(worst), 100*gap, 100*slices.Max(gaps), verdict(ok))
+			r.row(m.Name+", "+k.name, milliseconds(mid), verdict("worst ≤ 2 s, median gap ≤ 5 %", ok),
+				"worst %s; median gap %.2f %%, worst gap %.2f %%", milliseconds(worst), 100*gap, 100*slices.Max(gaps))
 		}
 	}
 	return nil

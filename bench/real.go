@@ -74,7 +74,7 @@ func realFigures(ctx context.Context, o *options, r *report) (err error) {
 		return err
 	}
 	r.note("one forward at %d×%d with %d text tokens; digest %s", realPixels, realPixels, realText, answer.Digest)
-	r.figure("forecast off", math.Abs(answer.Forecast/answer.Steps[0]-1), target{0.15, true}, "forecast %.1f s, measured %.1f s", answer.Forecast, answer.Steps[0])
+	r.figure("forecast error", math.Abs(answer.Forecast/answer.Steps[0]-1), target{0.15, true}, "forecast %.1f s, measured %.1f s", answer.Forecast, answer.Steps[0])
 	return realPeaks(r, c, answer)
 }
 

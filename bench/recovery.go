@@ -30,7 +30,7 @@ import (
 func recoverySections() []section {
 	return []section{
 		{"recovery", "a step whose machine is lost, a FLUX of 1 GB on two of four", lossFigures},
-		{"suspicion", "machines taken for lost while every core is busy", suspicionFigures},
+		{"suspicion", "nodes wrongly reported lost while every core is busy", suspicionFigures},
 		{"moving", "200 deployments of one lost machine", movingFigures},
 		{"watching", "a coordinator of 64 idle agents and 20 deployments", watchingFigures},
 	}
@@ -167,7 +167,7 @@ func lossFigures(ctx context.Context, o *options, r *report) (err error) {
 			}
 			took, must, said = append(took, t.took), append(must, way.noticeAfter+t.load+t.step), append(said, t.said)
 		}
-		r.figure("a step whose machine is "+way.name+" ÷ forecast", medianRatio(must, took), target{1.2, true}, "%s; noticed in %v, loaded and computed it is %s; the cluster said loading takes %s",
+		r.figure("a step whose machine is "+way.name+" ÷ forecast", medianRatio(must, took), target{1.2, true}, "%s; forecast: detection %v, with loading and computing %s; the cluster said loading takes %s",
 			seconds(median(took)), way.noticeAfter, seconds(median(must)), cmp.Or(said[len(said)/2], "under a second"))
 	}
 	return nil
@@ -287,7 +287,7 @@ func suspicionFigures(ctx context.Context, o *options, r *report) (err error) {
 	if err != nil {
 		return err
 	}
-	r.figure("machines taken for lost", float64(after-before), target{1, true}, "in %v with %d threads that only compute beside the cluster; %d pictures were made meanwhile", suspectFor, runtime.NumCPU(), pictures)
+	r.figure("nodes wrongly reported lost", float64(after-before), target{1, true}, "in %v with %d busy threads beside the cluster; %d images were made meanwhile", suspectFor, runtime.NumCPU(), pictures)
 	return ctx.Err()
 }
 

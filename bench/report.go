@@ -9,15 +9,20 @@ import (
 	"io"
 	"runtime"
 	"slices"
+	"strings"
 	"time"
 )
 
-// report prints figures as they come.
-type report struct{ w io.Writer }
+// report prints figures as they are measured, and collects them as table rows.
+type report struct {
+	w    io.Writer
+	rows []string // of the current section: the cells before the command
+	gpu  string   // the model of the measured GPU, or "" for the CPU
+}
 
 func newReport(w io.Writer) *report {
 	fmt.Fprintf(w, "distorch bench, %s/%s, %d CPUs\n", runtime.GOOS, runtime.GOARCH, runtime.NumCPU())
-	return &report{w}
+	return &report{w: w}
 }
 
 func (r *report) heading(what string) { fmt.Fprintf(r.w, "\n%s\n", what) }
@@ -36,11 +41,22 @@ func (r *report) figure(name string, ratio float64, t target, detail string, arg
 	if t.below {
 		sign, ok = "≤", ratio <= t.want
 	}
-	verdict := "PASS"
-	if !ok {
-		verdict = "short"
+	r.row(name, fmt.Sprintf("%.3f", ratio), verdict(fmt.Sprintf("%s %.4g", sign, t.want), ok), detail, args...)
+}
+
+// row prints and collects one figure. goal is "" for a figure without a target.
+func (r *report) row(name, value, goal, detail string, args ...any) {
+	detail = fmt.Sprintf(detail, args...)
+	r.note("%-44s %8s  %-16s  %s", name, value, goal, detail)
+	r.rows = append(r.rows, strings.Join([]string{name, value, goal, strings.ReplaceAll(detail, "|", `\|`)}, " | "))
+}
+
+// verdict returns goal, marked if it was not met.
+func verdict(goal string, met bool) string {
+	if met {
+		return goal
 	}
-	fmt.Fprintf(r.w, "  %-44s %6.3f  %s%-5.4g %-5s  %s\n", name, ratio, sign, t.want, verdict, fmt.Sprintf(detail, args...))
+	return goal + " (missed)"
 }
 
 // side is one of the things compared: do it once and say how long it took.

@@ -8,7 +8,6 @@ import (
 	"fmt"
 	"math"
 	"slices"
-	"strings"
 
 	"github.com/distorch/distorch/bench/clusters"
 	"github.com/distorch/distorch/placement"
@@ -72,17 +71,10 @@ func rivalFigures(ctx context.Context, _ *options, r *report) error {
 	}
 	r.note("against the plan of one pipeline, in distorch's cost model: simulated, no program ran")
 	r.note("%d clusters of 6 to 25 weak hosts with 1 or 2 GPUs, the four models by turns (%d more were too small); geomean/p90/max, and how often out of memory", rivalDraws, small)
-	var header strings.Builder
-	for _, o := range objectives {
-		fmt.Fprintf(&header, " %-24s", objectiveName(o))
-	}
-	r.note("%-56s%s", "RULE", header.String())
 	for _, rule := range rivals.Rules() {
-		var line strings.Builder
-		for _, t := range all[rule] {
-			fmt.Fprintf(&line, " %-24s", t)
+		for i, t := range all[rule] {
+			r.row(rule.Title()+", "+objectiveName(objectives[i]), t.String(), "", "")
 		}
-		r.note("%-56s%s", rule.Title(), line.String())
 	}
 	return nil
 }

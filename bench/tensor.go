@@ -100,8 +100,8 @@ func cardFigure(ctx context.Context, o *options, r *report) (err error) {
 	if err != nil {
 		return err
 	}
-	r.figure("two cards ÷ one, an agent's", medianRatio(times[0], times[1]), target{1.7, false}, "%s, %s", seconds(median(times[0])), seconds(median(times[1])))
-	b.forecast("two cards", forecast, times[0])
+	r.figure("two simulated GPUs ÷ one, in an agent", medianRatio(times[0], times[1]), target{1.7, false}, "%s, %s", seconds(median(times[0])), seconds(median(times[1])))
+	b.forecast("two simulated GPUs", forecast, times[0])
 	return nil
 }
 
@@ -306,7 +306,7 @@ func streamFigure(ctx context.Context, o *options, r *report, numbers []byte) (e
 	if !bytes.Equal(outputs[0], outputs[1]) {
 		return errors.New("two cards give other bits than one that streams")
 	}
-	r.figure("two cards ÷ one that streams half", medianRatio(times[1], times[0]), target{1.8, false}, "%s, %s; %v come in the time in which one computes", seconds(median(times[1])), seconds(median(times[0])), bytesOf)
+	r.figure("two simulated GPUs ÷ one that offloads half", medianRatio(times[1], times[0]), target{1.8, false}, "%s, %s; %v take as long to copy as one GPU computes", seconds(median(times[1])), seconds(median(times[0])), bytesOf)
 	return nil
 }
 

@@ -146,7 +146,7 @@ func tokenFigure(ctx context.Context, o *options, r *report, name string, m *gra
 	if !bytes.Equal(outputs[0], outputs[1]) {
 		return errors.New("two members give other bits than one")
 	}
-	r.figure(name+", two members ÷ one", medianRatio(times[1], times[0]), target{1.85, false}, "%s, %s; each core by itself would give %.3g",
+	r.figure(name+", two members ÷ one", medianRatio(times[1], times[0]), target{1.85, false}, "%s, %s; two independent cores would give %.3g",
 		seconds(median(times[1])), seconds(median(times[0])), 2*medianRatio(times[2], times[0]))
 	return nil
 }

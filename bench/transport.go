@@ -27,7 +27,7 @@ func transportFigures(ctx context.Context, o *options, r *report) error {
 	}
 	on := byCarrier(results)
 	raw, tls, shared, plain, sealed := on[transport.RawTCP], on[linkbench.GoTLS], on[transport.Shared], on[transport.Unencrypted], on[transport.Encrypted]
-	r.note("loopback, 64 MiB at a time; raw TCP %s, %.3g ms for 1 MiB with its answer", gigabytes(raw), raw.Latency*1e3)
+	r.row("raw TCP on loopback", gigabytes(raw), "", "64 MiB at a time; %.3g ms for 1 MiB with its answer", raw.Latency*1e3)
 	r.figure("shared memory ÷ raw TCP", shared.OfRawTCP, target{want: 3}, "%s", gigabytes(shared))
 	r.figure("unencrypted ÷ raw TCP", plain.OfRawTCP, target{want: 0.9}, "%s", gigabytes(plain))
 	r.figure("unencrypted, core-seconds per GB", plain.CPUPerGB, target{0.45, true}, "both ends; raw TCP %.3g", raw.CPUPerGB)
@@ -38,7 +38,7 @@ func transportFigures(ctx context.Context, o *options, r *report) error {
 		return err
 	}
 	on = byCarrier(results)
-	r.note("two hosts, %d Gbit/s; raw TCP %s", transportLink/1_000_000_000, gigabytes(on[transport.RawTCP]))
+	r.row("raw TCP, shaped", gigabytes(on[transport.RawTCP]), "", "two hosts, %d Gbit/s", transportLink/1_000_000_000)
 	for _, by := range []transport.Carrier{transport.Unencrypted, transport.Encrypted} {
 		r.figure(fmt.Sprintf("%s ÷ raw TCP, shaped", by), on[by].OfRawTCP, target{want: 0.95}, "%s", gigabytes(on[by]))
 	}
