@@ -279,7 +279,7 @@ $(LINT): tools/lint/go.mod tools/lint/go.sum
 	$(GO) -C tools/lint build -o $@ github.com/golangci/golangci-lint/v2/cmd/golangci-lint
 	@touch $@
 
-bench: $(BIN)/distorch ## figures as ratios against PyTorch, dd and one agent; writes docs/figures.md
+bench: $(BIN)/distorch ## run the benchmarks and record their figures in docs/reference/benchmarks.md
 	$(GO) run ./bench -page $(BENCHFLAGS)
 
 bench-real: $(BIN)/distorch ## a checkpoint of FLUX.1-dev's size on three agents of 6 GB

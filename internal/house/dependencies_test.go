@@ -55,7 +55,7 @@ func owner(importPath string, modules []string) (module string) {
 var row = regexp.MustCompile("(?m)^\\| `([^`]+)` \\| (.+) \\|$")
 
 // TestDependencies compares what the source imports with go.mod's direct
-// requirements and with the reasons in docs/dependencies.md.
+// requirements and with the reasons in docs/contributing/dependencies.md.
 func TestDependencies(t *testing.T) {
 	direct, indirect, _ := required(t, "go.mod")
 	var want []string
@@ -96,23 +96,23 @@ func TestDependencies(t *testing.T) {
 	want = slices.Compact(want)
 
 	var documented []string
-	for _, r := range row.FindAllStringSubmatch(contents(t, "docs/dependencies.md"), -1) {
+	for _, r := range row.FindAllStringSubmatch(contents(t, "docs/contributing/dependencies.md"), -1) {
 		if len(strings.Fields(r[2])) < 3 {
-			t.Errorf("docs/dependencies.md: %s needs a reason", r[1])
+			t.Errorf("docs/contributing/dependencies.md: %s needs a reason", r[1])
 		}
 		if slices.Contains(documented, r[1]) {
-			t.Errorf("docs/dependencies.md lists %s twice", r[1])
+			t.Errorf("docs/contributing/dependencies.md lists %s twice", r[1])
 		}
 		documented = append(documented, r[1])
 	}
 	for _, m := range want {
 		if !slices.Contains(documented, m) {
-			t.Errorf("docs/dependencies.md does not say why %s is used", m)
+			t.Errorf("docs/contributing/dependencies.md does not say why %s is used", m)
 		}
 	}
 	for _, m := range documented {
 		if !slices.Contains(want, m) {
-			t.Errorf("docs/dependencies.md explains %s, which nothing uses", m)
+			t.Errorf("docs/contributing/dependencies.md explains %s, which nothing uses", m)
 		}
 	}
 }

@@ -18,12 +18,12 @@ import (
 	"github.com/distorch/distorch/placement/cluster"
 )
 
-var update = flag.Bool("update", false, "rewrite the generated tables in README.md and docs/models.md")
+var update = flag.Bool("update", false, "rewrite the generated tables in README.md and docs/reference/models.md")
 
 // TestDocTables checks that the forecasts in the docs are the planner's.
 func TestDocTables(t *testing.T) {
 	checkTable(t, "../../README.md", "gains", gainsTable(t))
-	checkTable(t, "../../docs/models.md", "models", modelsTable(t))
+	checkTable(t, "../../docs/reference/models.md", "models", modelsTable(t))
 }
 
 // checkTable compares the text between a table's markers with want, or rewrites it.
@@ -78,7 +78,7 @@ func gainsTable(t *testing.T) string {
 		fmt.Fprintf(&b, "| %s | %s | %s, %s | %s | %s | %s | %s |\n", gpus, c.network, c.title, guidance,
 			placement.Seconds(v.Baseline.StepSeconds), placement.Seconds(v.StepSeconds), gain(v.Speedup), gain(v.QueueSpeedup))
 	}
-	b.WriteString("\nEach PC has 64 GB of RAM. The models are fp8 files at their [usual sizes](docs/models.md).\n")
+	b.WriteString("\nEach PC has 64 GB of RAM. The models are fp8 files at their [usual sizes](docs/reference/models.md).\n")
 	return b.String()
 }
 

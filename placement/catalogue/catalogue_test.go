@@ -16,7 +16,7 @@ import (
 	"github.com/distorch/distorch/placement/catalogue"
 )
 
-var update = flag.Bool("update", false, "rewrite docs/devices.md")
+var update = flag.Bool("update", false, "rewrite docs/reference/devices.md")
 
 // TestEntries: every device can be placed on, and its names are its own.
 func TestEntries(t *testing.T) {
@@ -133,7 +133,7 @@ func forward(t *testing.T, device, model string, w blocktable.Workload) float64 
 }
 
 // TestPublishedTimes holds the planning rates against measurements that others
-// published; docs/devices.md has the same table.
+// published; docs/reference/devices.md has the same table.
 func TestPublishedTimes(t *testing.T) {
 	for _, tc := range []struct {
 		device, model string
@@ -157,9 +157,9 @@ func TestPublishedTimes(t *testing.T) {
 
 const begin, end = "<!-- generated: go test ./placement/catalogue -update -->\n", "<!-- end of generated -->\n"
 
-// TestDocument: docs/devices.md has the tables of this catalogue.
+// TestDocument: docs/reference/devices.md has the tables of this catalogue.
 func TestDocument(t *testing.T) {
-	const name = "../../docs/devices.md"
+	const name = "../../docs/reference/devices.md"
 	text, err := os.ReadFile(name)
 	if err != nil {
 		t.Fatal(err)

@@ -20,7 +20,7 @@ import (
 	"github.com/distorch/distorch/placement/cluster"
 )
 
-var update = flag.Bool("update", false, "rewrite docs/schema/cluster.schema.json and the tables of docs/cluster-file.md")
+var update = flag.Bool("update", false, "rewrite docs/schema/cluster.schema.json and the tables of docs/reference/cluster-file.md")
 
 func committed(t *testing.T, name, want string) {
 	t.Helper()
@@ -45,7 +45,7 @@ func TestSchemaIsCommitted(t *testing.T) {
 const begin, end = "<!-- generated: go test ./placement/cluster -update -->\n", "<!-- end of generated -->\n"
 
 func TestReference(t *testing.T) {
-	const name = "../../docs/cluster-file.md"
+	const name = "../../docs/reference/cluster-file.md"
 	text, err := os.ReadFile(name)
 	if err != nil {
 		t.Fatal(err)
@@ -60,7 +60,7 @@ func TestReference(t *testing.T) {
 
 // TestDocumentedExamples: every file in the reference's text can be read.
 func TestDocumentedExamples(t *testing.T) {
-	text, err := os.ReadFile("../../docs/cluster-file.md")
+	text, err := os.ReadFile("../../docs/reference/cluster-file.md")
 	if err != nil {
 		t.Fatal(err)
 	}

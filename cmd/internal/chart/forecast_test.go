@@ -72,22 +72,22 @@ func compare(t *testing.T, name, want string) {
 	}
 }
 
-// TestDocumentedForecast: the plots and tables of docs/forecast.md are the code's.
+// TestDocumentedForecast: the plots and tables of docs/reference/forecast-validation.md are the code's.
 func TestDocumentedForecast(t *testing.T) {
 	r := report(t)
 	for _, table := range r.Tables {
 		compare(t, "img/forecast-"+strings.TrimPrefix(table.Name, "distorch-published-")+".svg", string(Forecast(table)))
 	}
-	page, err := os.ReadFile(filepath.Join(docs, "forecast.md"))
+	page, err := os.ReadFile(filepath.Join(docs, "reference/forecast-validation.md"))
 	if err != nil {
 		t.Fatal(err)
 	}
 	before, rest, ok := strings.Cut(string(page), begin)
 	_, after, closed := strings.Cut(rest, end)
 	if !ok || !closed {
-		t.Fatalf("docs/forecast.md lacks the lines\n%s%s", begin, end)
+		t.Fatalf("docs/reference/forecast-validation.md lacks the lines\n%s%s", begin, end)
 	}
-	compare(t, "forecast.md", before+begin+markdown(r)+end+after)
+	compare(t, "reference/forecast-validation.md", before+begin+markdown(r)+end+after)
 }
 
 func markdown(r *forecast.Report) string {
