@@ -1,7 +1,7 @@
 # Two PCs at home, joined by a 10 Gbit/s cable
 #
-# Two PCs with an RTX 3090 each, and a 10 Gbit/s card in both with one cable between
-# them: no switch is needed. Links like this let both work on the same blocks.
+# Each PC has an RTX 3090 and a 10 Gbit/s network card. A direct cable needs no
+# switch. A link of this speed lets both PCs work on the same blocks.
 version: 1
 nodes:
   - name: den

@@ -1,8 +1,8 @@
 # Two PCs at home, 1 GbE
 #
-# On the 1 Gbit/s ports of the router. This is the least that a file needs: names
-# from the catalogue (`distorch devices`), the network card, the RAM. Everything
-# else has a default.
+# Both PCs use the router's 1 Gbit/s ports. This is a minimal cluster file: it has
+# device names from the catalogue (`distorch devices`), the network card and the RAM.
+# All other keys have defaults.
 version: 1
 nodes:
   - name: den

@@ -1,10 +1,10 @@
 # A lab of 64 machines
 #
-# Four racks, which share an uplink each; half of the newest machines have a
-# fabric besides.
+# The machines are in four racks, each with a shared uplink. Half of the newest
+# machines also have a fast fabric.
 version: 1
 nodes:
-  # A range in a name stands for several machines alike.
+  # A range in a name stands for several identical machines.
   - name: lab-{01..16} # the newest
     nic: 100gbps
     latency: 15us
@@ -25,7 +25,7 @@ nodes:
     ram: 128GB
     disk: nvme
     devices: [{device: rtx4090, count: 2}]
-  - name: lab-{49..64} # what students work at; some memory is theirs
+  - name: lab-{49..64} # students' desktops, which use some of the memory
     nic: 10gbps
     latency: 40us
     ram: 64GB

@@ -1,7 +1,7 @@
 # Three mixed PCs, one on Wi-Fi
 #
-# A shared flat: one PC with a 10 Gbit/s card, one with the 2.5 Gbit/s port of its
-# board, and one on Wi-Fi, measured through the wall.
+# One PC has a 10 Gbit/s network card, and one uses its mainboard's 2.5 Gbit/s port.
+# The third is on Wi-Fi, with a rate that was measured through a wall.
 version: 1
 nodes:
   - name: studio

@@ -1,8 +1,8 @@
 # Two servers with eight RTX 4090 each
 #
-# Side by side on 25 Gbit/s. These cards do not copy from one to the other
-# directly: what passes between them goes through host memory (the catalogue's
-# peer rate). The bus of host memory is shared by all eight.
+# The servers are connected at 25 Gbit/s. These GPUs cannot copy to each other
+# directly, so their transfers pass through RAM, at the catalogue's peer rate. All
+# eight GPUs of a server share its memory bus.
 version: 1
 nodes:
   - name: left

@@ -1,8 +1,8 @@
-# A workshop of eight unlike hosts
+# A workshop of eight different hosts
 #
-# Machines that came together over the years, on a 10 Gbit/s switch; the two
-# oldest have 1 Gbit/s cards. One has no GPU and serves with its processor and
-# memory.
+# Machines of different ages share a 10 Gbit/s switch. The two oldest have 1 Gbit/s
+# network cards. One machine has no GPU, and contributes only its CPU and
+# its RAM.
 version: 1
 nodes:
   - name: anvil

@@ -65,11 +65,11 @@ type Fraction struct {
 // Fractions are those of all tiers.
 func Fractions() []Fraction {
 	return []Fraction{
-		{Desktop, 0.85, 0.60, "tensor cores that add up in float32 run at half rate, so that memory and shared memory keep up with them; with these the published FLUX.1 times come out"},
-		{Full, 0.65, 0.40, "at full rate large products are bound by power and shared memory; 0.6 to 0.7 is what libraries reach on the sizes of transformers, attention less"},
-		{Limited, 0.40, 0.25, "75 W do not hold the clock that the peak assumes"},
+		{Desktop, 0.85, 0.60, "tensor cores run at half rate when they accumulate in float32, so memory keeps up with them; fitted to published FLUX.1 times"},
+		{Full, 0.65, 0.40, "large products are limited by power and shared memory; libraries reach 0.6 to 0.7 at transformer sizes, and less in attention"},
+		{Limited, 0.40, 0.25, "a 75 W card cannot sustain the clock that the peak assumes"},
 		{OtherGPU, 0.45, 0.25, "libraries reach less of the peak than on NVIDIA's devices"},
-		{Processor, 0.70, 0.35, "all cores at the base clock with vector units busy; attention has more to do beside products"},
+		{Processor, 0.70, 0.35, "all cores at the base clock with busy vector units; attention has more work besides products"},
 		{Integrated, 0.70, 0.40, "no separate memory to wait for, and few products are large enough"},
 	}
 }

@@ -129,68 +129,68 @@ func sources() []string {
 }
 
 func fileTable() *table {
-	return &table{name: "cluster file", about: "The file.", fields: []field{
+	return &table{name: "cluster file", about: "The top-level keys.", fields: []field{
 		{key: "nodes", kind: objects, of: nodeTable(), most: maxNodes, required: true, about: "the machines"},
-		{key: "version", kind: number, low: 1, high: 1, whole: true, about: "of the format", fallback: "1"},
-		{key: "links", kind: objects, of: linkTable(), most: maxLinks, about: "measured links; each replaces the estimate from both nodes' cards for one direction"},
+		{key: "version", kind: number, low: 1, high: 1, whole: true, about: "version of the file format", fallback: "1"},
+		{key: "links", kind: objects, of: linkTable(), most: maxLinks, about: "measured links, which replace the estimates from the nodes' network cards"},
 		{key: "groups", kind: objects, of: groupTable(), most: maxGroups, about: "racks and islands"},
 	}}
 }
 
 func nodeTable() *table {
-	return &table{name: "node", about: "One machine, or several alike.", fields: []field{
-		{key: "name", kind: text, required: true, about: "shown and used in pins; `lab-{01..16}` stands for sixteen machines alike"},
-		{key: "id", kind: text, fallback: "the name", about: "of the node in a running cluster"},
-		{key: "nic", kind: positive, words: words(networks()), fallback: "1gbps", about: "network card: `10gbps` counts bits on the line, of which 94 % are payload, `1.2GB/s` payload; or a name"},
-		{key: "latency", kind: seconds, fallback: "100us; by name of the card on Wi-Fi", about: "one way, from here to any other node"},
+	return &table{name: "node", about: "One machine, or several identical ones.", fields: []field{
+		{key: "name", kind: text, required: true, about: "the name in plans and pins; `lab-{01..16}` stands for sixteen identical machines"},
+		{key: "id", kind: text, fallback: "the name", about: "the node's id in a running cluster"},
+		{key: "nic", kind: positive, words: words(networks()), fallback: "1gbps", about: "rate of the network card, such as `10gbps` or `1.2GB/s`, or a kind of Wi-Fi"},
+		{key: "latency", kind: seconds, fallback: "100us, or that of the kind of Wi-Fi", about: "one-way latency to any other node"},
 		{key: "link_source", kind: word, words: sources(), fallback: "published for bits and names, given for bytes", about: "where `nic` and `latency` come from"},
-		{key: "ram", kind: size, fallback: "0: nothing is streamed from it", about: "host memory"},
-		{key: "ram_reserve", kind: size, fallback: "4GB, a quarter of a smaller `ram`", about: "part of it that neither weights nor a processor's stages get"},
-		{key: "lend", kind: size, fallback: "0", about: "host memory for the weights of other nodes"},
-		{key: "disk", kind: rate, words: words(disks()), fallback: "0: a running stage does not read it", about: "read rate of the disk with the checkpoints, or a kind of disk"},
+		{key: "ram", kind: size, fallback: "0: no offloading to RAM", about: "host memory"},
+		{key: "ram_reserve", kind: size, fallback: "4GB, at most a quarter of `ram`", about: "RAM to keep free"},
+		{key: "lend", kind: size, fallback: "0", about: "RAM that this node donates for the weights of other nodes"},
+		{key: "disk", kind: rate, words: words(disks()), fallback: "0: no offloading to disk", about: "read rate of the disk with the checkpoints, or a kind of disk"},
 		{key: "load", kind: rate, fallback: "`disk`", about: "rate at which a stage loads; 0 when unknown"},
-		{key: "host_bus", kind: rate, fallback: "0: no limit", about: "from host memory to all devices together"},
-		{key: "peer_latency", kind: seconds, fallback: "20us", about: "of a transfer between devices of this node"},
-		{key: "member", kind: flag, fallback: "true", about: "whether its devices may share blocks with each other and with other nodes, each for a part of the tokens"},
-		{key: "has_model", kind: flag, fallback: "true", about: "whether the checkpoint lies here"},
+		{key: "host_bus", kind: rate, fallback: "0: no limit", about: "combined copy rate from RAM to all devices"},
+		{key: "peer_latency", kind: seconds, fallback: "20us", about: "latency of a transfer between this node's devices"},
+		{key: "member", kind: flag, fallback: "true", about: "whether its devices may take part in sequence parallelism"},
+		{key: "has_model", kind: flag, fallback: "true", about: "whether the node has the checkpoint"},
 		{key: "rejected", kind: object, of: rejectedTable(), about: "why the node must not be used"},
-		{key: "devices", kind: objects, of: deviceTable(), most: maxOnNode, required: true, about: "what computes, at least one unless the node is rejected"},
+		{key: "devices", kind: objects, of: deviceTable(), most: maxOnNode, required: true, about: "GPUs and CPUs, at least one unless the node is rejected"},
 	}}
 }
 
 func rejectedTable() *table {
 	return &table{name: "rejected", about: "Why a node must not be used.", fields: []field{
 		{key: "kind", kind: text, required: true, about: "`draining`, `offline`, `protocol`, …"},
-		{key: "detail", kind: text, about: "for people"},
+		{key: "detail", kind: text, about: "an explanation for the reader"},
 	}}
 }
 
 func deviceTable() *table {
-	return &table{name: "device", about: "A GPU or processor, by its name in the catalogue, by figures, or by a name and figures that replace the catalogue's.", fields: []field{
+	return &table{name: "device", about: "A GPU or CPU. Give its name in the catalogue, its specifications, or both. Specifications override the catalogue.", fields: []field{
 		{key: "device", kind: text, about: "name in the [catalogue](devices.md): `rtx4090`"},
-		{key: "count", kind: number, low: 1, high: maxOnNode, whole: true, fallback: "1", about: "so many alike"},
-		{key: "id", kind: text, fallback: "`cuda:0`, `cuda:1`, … and `cpu`, in the order of the file", about: "used in allocations"},
-		{key: "kind", kind: word, words: []string{string(placement.KindGPU), string(placement.KindCPU)}, fallback: "the catalogue's, else gpu", about: "what it is"},
-		{key: "model", kind: text, fallback: "the catalogue's", about: "what its maker calls it; devices of unlike models are never grouped"},
-		{key: "memory", kind: size, fallback: "the catalogue's; `ram` for a processor", about: "all that it has"},
-		{key: "free", kind: size, fallback: "`memory`", about: "what of it is free, if other programs use some"},
-		{key: "reserve", kind: size, fallback: "1GB on a GPU (an eighth of less than 8GB), `ram_reserve` on a processor", about: "part of that to keep free"},
+		{key: "count", kind: number, low: 1, high: maxOnNode, whole: true, fallback: "1", about: "number of identical devices"},
+		{key: "id", kind: text, fallback: "`cuda:0`, `cuda:1`, … and `cpu`, in the order of the file", about: "the name in allocation strings"},
+		{key: "kind", kind: word, words: []string{string(placement.KindGPU), string(placement.KindCPU)}, fallback: "the catalogue's, else gpu", about: "kind of device"},
+		{key: "model", kind: text, fallback: "the catalogue's", about: "the maker's name for it; tensor parallelism groups only devices of one model"},
+		{key: "memory", kind: size, fallback: "the catalogue's; `ram` for a CPU", about: "total memory"},
+		{key: "free", kind: size, fallback: "`memory`", about: "free memory, if other programs use some"},
+		{key: "reserve", kind: size, fallback: "1GB on a GPU, at most an eighth of its memory; `ram_reserve` on a CPU", about: "memory to keep free"},
 		{key: "rates", kind: curves, of: pointTable(), fallback: "the catalogue's", about: "compute rates by dtype: one point, or a list of points over tokens"},
-		{key: "memory_bandwidth", kind: positive, fallback: "the catalogue's", about: "of its memory"},
-		{key: "expansion", kind: rate, fallback: "`memory_bandwidth` / 1.5", about: "bytes at the compute dtype that it makes of stored weights"},
-		{key: "overlap", kind: flag, fallback: "false", about: "whether it expands weights beside computing"},
-		{key: "in_ram", kind: flag, fallback: "false", about: "whether its memory is a part of the host's, as on a Mac; blocks do not rest in RAM beside it then"},
-		{key: "host_to_device", kind: rate, fallback: "the catalogue's; else that of PCIe 4.0 x16; 0 for a processor", about: "from host memory to it alone; 0: no weights are streamed to it"},
-		{key: "peer", kind: rate, fallback: "as with `host_to_device`", about: "to and from other devices of the node; 0: it works alone"},
+		{key: "memory_bandwidth", kind: positive, fallback: "the catalogue's", about: "memory bandwidth"},
+		{key: "expansion", kind: rate, fallback: "`memory_bandwidth` / 1.5", about: "dequantisation rate, in output bytes"},
+		{key: "overlap", kind: flag, fallback: "false", about: "whether it can dequantise weights while it computes"},
+		{key: "in_ram", kind: flag, fallback: "false", about: "whether it shares the host's memory, as on a Mac; it then does not offload to RAM"},
+		{key: "host_to_device", kind: rate, fallback: "the catalogue's; else that of PCIe 4.0 x16; 0 for a CPU", about: "copy rate from RAM to this device; 0 disables offloading"},
+		{key: "peer", kind: rate, fallback: "as with `host_to_device`", about: "copy rate to and from the node's other devices; 0 means that it works alone"},
 		{key: "class", kind: text, about: "numerics class, without the dtype"},
-		{key: "source", kind: word, words: sources(), fallback: "published with figures of the catalogue, else given", about: "where the rates come from"},
-		{key: "spread", kind: number, low: 0, high: 0.9, fallback: "0.25 with figures of the catalogue, else the source's", about: "relative uncertainty of the rates"},
+		{key: "source", kind: word, words: sources(), fallback: "published for catalogue rates, else given", about: "where the rates come from"},
+		{key: "spread", kind: number, low: 0, high: 0.9, fallback: "0.25 for catalogue rates, else that of `source`", about: "relative uncertainty of the rates"},
 	}, either: [][]string{{"device"}, {"rates", "memory_bandwidth"}}, not: [][2]string{{"id", "count"}}}
 }
 
 func pointTable() *table {
 	return &table{name: "point", about: "Compute rates at one number of tokens.", fields: []field{
-		{key: "tokens", kind: number, low: 0, high: 1e12, fallback: "0: for every number", about: "of the forward that they were measured with"},
+		{key: "tokens", kind: number, low: 0, high: 1e12, fallback: "0: any number", about: "number of tokens at which the rates apply"},
 		{key: "linear", kind: compute, required: true, about: "matrix products with weights"},
 		{key: "attention", kind: compute, fallback: "half of `linear`", about: "attention"},
 	}}
@@ -201,19 +201,19 @@ func linkTable() *table {
 		{key: "from", kind: text, about: "node that sends"},
 		{key: "to", kind: text, about: "node that receives"},
 		{key: "between", kind: pair, about: "two nodes, instead of `from` and `to`: the same in both directions"},
-		{key: "rate", kind: positive, required: true, about: "as with `nic`"},
-		{key: "latency", kind: seconds, fallback: "the larger of both nodes'", about: "one way"},
-		{key: "round_trip", kind: seconds, about: "twice the latency, instead of it"},
+		{key: "rate", kind: positive, required: true, about: "rate of the link, written like `nic`"},
+		{key: "latency", kind: seconds, fallback: "the larger of both nodes'", about: "one-way latency"},
+		{key: "round_trip", kind: seconds, about: "round-trip time, as an alternative to `latency`"},
 	}, either: [][]string{{"from", "to"}, {"between"}}, not: [][2]string{{"from", "between"}, {"to", "between"}, {"latency", "round_trip"}}}
 }
 
 func groupTable() *table {
 	kinds := []string{string(placement.GroupRack), string(placement.GroupIsland)}
-	return &table{name: "group", about: "Nodes that share an uplink (a rack) or a fabric fast enough for tensor parallelism (an island; agents know theirs by the label island). A node is in at most one of each kind.", fields: []field{
-		{key: "name", kind: text, required: true, about: "shown"},
-		{key: "kind", kind: word, words: kinds, required: true, about: "what they share"},
+	return &table{name: "group", about: "A rack is a set of nodes that share an uplink. An island is a set of nodes whose fabric is fast enough for tensor parallelism; running agents declare it with the label island. A node is in at most one group of each kind.", fields: []field{
+		{key: "name", kind: text, required: true, about: "the name in plans"},
+		{key: "kind", kind: word, words: kinds, required: true, about: "kind of group"},
 		{key: "nodes", kind: names, most: maxNodes, required: true, about: "names, ids or ranges like `lab-{01..16}`"},
-		{key: "rate", kind: positive, required: true, about: "rack: of one transfer that leaves it; island: of one device's transfers on the fabric"},
-		{key: "latency", kind: seconds, fallback: "0 for a rack, 5us for an island", about: "added to a transfer that leaves the rack; of one on the fabric"},
+		{key: "rate", kind: positive, required: true, about: "rate of one transfer that leaves the rack, or of one device on the island's fabric"},
+		{key: "latency", kind: seconds, fallback: "0 for a rack, 5us for an island", about: "extra latency of leaving the rack, or the latency of the island's fabric"},
 	}}
 }

@@ -165,7 +165,7 @@ var plainNumber = regexp.MustCompile(`^[0-9]+(\.[0-9]+)?$`)
 func Reference() string {
 	var b strings.Builder
 	for _, t := range []*table{fileTable(), nodeTable(), deviceTable(), pointTable(), linkTable(), groupTable(), rejectedTable()} {
-		fmt.Fprintf(&b, "### %s\n\n%s\n\n| key | | default |\n|---|---|---|\n", strings.ToUpper(t.name[:1])+t.name[1:], t.about)
+		fmt.Fprintf(&b, "### %s\n\n%s\n\n| key | meaning | default |\n|---|---|---|\n", strings.ToUpper(t.name[:1])+t.name[1:], t.about)
 		for _, f := range t.fields {
 			form := map[kind]string{size: "size", rate: "rate", positive: "rate", compute: "compute rate", seconds: "time", flag: "true or false", number: "number"}[f.kind]
 			if len(f.words) > 0 {
@@ -192,7 +192,7 @@ func Reference() string {
 		}
 		b.WriteByte('\n')
 	}
-	b.WriteString("### Names that stand for a rate\n\n| name | payload | latency | |\n|---|---|---|---|\n")
+	b.WriteString("### Names that stand for a rate\n\n| name | payload | latency | meaning |\n|---|---|---|---|\n")
 	for _, n := range append(networks()[:3:3], disks()...) {
 		latency := ""
 		if n.latency > 0 {

@@ -26,8 +26,8 @@ type request struct{ title, flags string }
 
 func requests() []request {
 	return []request{
-		{"FLUX.1 dev, one picture of 1024x1024", "--model flux1-dev"},
-		{"FLUX.1 dev in Q8_0, a queue of pictures", "--model flux1-dev --stored q8_0 --objective throughput"},
+		{"FLUX.1 dev, one image of 1024x1024", "--model flux1-dev"},
+		{"FLUX.1 dev in Q8_0, a queue of images", "--model flux1-dev --stored q8_0 --objective throughput"},
 		{"Qwen-Image, 1328x1328, with guidance (two forwards a step)", "--model qwen-image"},
 		{"WAN 2.1 14B, five seconds of 832x480, with guidance", "--model wan2.1-14b"},
 	}
@@ -43,7 +43,7 @@ func TestHardwarePages(t *testing.T) {
 		t.Fatalf("%d examples, %v", len(files), err)
 	}
 	var index strings.Builder
-	index.WriteString("# Hardware\n\nWhat plans come to on six clusters, from two PCs at home to a lab of 64 machines. The pages are generated from [examples/clusters](../../examples/clusters) by `go test ./cmd/internal/cli/plan -run TestHardwarePages -update`; a test fails when one is stale. All figures rest on what makers publish ([devices.md](../devices.md)), not on measurements.\n\n")
+	index.WriteString("# Example hardware\n\nThese pages show the output of `distorch plan` for six clusters, from two PCs at home to a lab of 64 machines. All times are forecasts from the [makers' specifications](../reference/devices.md). None of these clusters has been run. `go test ./cmd/internal/cli/plan -run TestHardwarePages -update` generates the pages from [examples/clusters](../../examples/clusters).\n\n")
 	for _, name := range files {
 		base := strings.TrimSuffix(filepath.Base(name), ".yaml")
 		text, err := os.ReadFile(name)
@@ -108,7 +108,7 @@ func page(t *testing.T, base, title, about string, c cluster.Cluster) string {
 	if about != "" {
 		fmt.Fprintf(&b, "%s\n\n", about)
 	}
-	fmt.Fprintf(&b, "Cluster file: [%s.yaml](../../examples/clusters/%s.yaml). This page is generated; [README.md](README.md) says how.\n\n", base, base)
+	fmt.Fprintf(&b, "Cluster file: [%s.yaml](../../examples/clusters/%s.yaml). This page is [generated](README.md), and its times are forecasts.\n\n", base, base)
 	b.WriteString("| nodes | devices | network | RAM for weights |\n|---|---|---|---|\n")
 	for _, row := range machines(c) {
 		fmt.Fprintf(&b, "| %s |\n", strings.Join(row, " | "))
