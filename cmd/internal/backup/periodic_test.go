@@ -23,7 +23,7 @@ func TestStateIsCopied(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	err = serve(t.Context(), dir, ca.Cluster(), quiet, func(endpoints []string) error {
+	err = withEtcd(t.Context(), dir, ca.Cluster(), quiet, func(endpoints []string) error {
 		if err := dir.SaveCluster(identity.Cluster{ID: ca.Cluster(), Etcd: endpoints, Coordinators: []string{"127.0.0.1:1"}}); err != nil {
 			return err
 		}
