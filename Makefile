@@ -255,8 +255,7 @@ lint: $(LINT) lint-python ## golangci-lint, ruff, mypy, and no function that not
 	@if pkg-config --exists ucx; then echo 'with UCX:'; CGO_ENABLED=1 $(LINT) run --build-tags ucx ./transport ./transport/ucx; fi
 	cd tools && $(LINT) run --config ../.golangci.yml ./...
 	@$(GO) -C tools build -o $(CACHE)/bin/deadcode golang.org/x/tools/cmd/deadcode
-	@unused=$$($(CACHE)/bin/deadcode -test ./...) && test -z "$$unused" || \
-	{ echo "nothing calls these, not even a test; delete them:"; echo "$$unused"; exit 1; } >&2
+	sh tools/lint/deadcode.sh $(CACHE)/bin/deadcode
 
 # Python files that are older than these checks are exempt. That list may only shrink.
 CHECKED_PYTHON = $(filter-out $(shell cat tools/lint/python-exempt.txt),$(shell git ls-files --cached --others --exclude-standard '*.py'))
