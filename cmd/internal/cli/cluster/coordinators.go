@@ -21,13 +21,13 @@ type coordinatorView struct {
 	ID        string   `json:"id"`
 	Addresses []string `json:"addresses"`
 	State     string   `json:"state"` // leads, ready or missing
-	Votes     bool     `json:"votes"` // its etcd counts for the majority
+	Votes     bool     `json:"votes"` // its etcd member counts for the quorum
 	Version   string   `json:"version"`
 }
 
 type coordinatorsView struct {
 	Coordinators []coordinatorView `json:"coordinators"`
-	MayFail      uint32            `json:"may_fail"` // before nothing can be changed any more
+	MayFail      uint32            `json:"may_fail"` // without losing the quorum
 }
 
 func newCoordinatorView(s *pb.CoordinatorStatus) coordinatorView {
@@ -68,9 +68,9 @@ the loss of one. "distorch token create --for-coordinator" makes the token for a
 			case one.Votes:
 				votes = "yes"
 			case s.GetRecord().GetMember() == 0:
-				votes = "" // the state is in an etcd of its own
+				votes = "" // the cluster uses an external etcd
 			}
-			rows = append(rows, []string{apart(one, answer.Coordinators), strings.Join(one.Addresses, ", "), one.State, votes, one.Version})
+			rows = append(rows, []string{uniqueName(one, answer.Coordinators), strings.Join(one.Addresses, ", "), one.State, votes, one.Version})
 		}
 		if *format != output.Table {
 			return output.Write(env.Stdout, *format, v)
@@ -78,16 +78,16 @@ the loss of one. "distorch token create --for-coordinator" makes the token for a
 		if err := output.WriteTable(env.Stdout, []string{"COORDINATOR", "ADDRESS", "STATE", "VOTES", "VERSION"}, rows); err != nil {
 			return err
 		}
-		_, err = fmt.Fprintln(env.Stdout, bears(v))
+		_, err = fmt.Fprintln(env.Stdout, quorumSummary(v))
 		return err
 	})
 	cmd.AddCommand(newCoordinatorsRemove(env))
 	return cmd
 }
 
-// apart is a coordinator's name, with the first digits of its id where another has the same:
-// machines that were made alike are called alike.
-func apart(v coordinatorView, all []*pb.CoordinatorStatus) string {
+// uniqueName returns a coordinator's name. It appends the id prefix if another coordinator has the
+// same name, as cloned machines do.
+func uniqueName(v coordinatorView, all []*pb.CoordinatorStatus) string {
 	for _, s := range all {
 		if r := s.GetRecord(); r.GetName() == v.Name && r.GetId() != v.ID {
 			return fmt.Sprintf("%s (%.*s)", v.Name, coordinator.ShortID, v.ID)
@@ -96,8 +96,8 @@ func apart(v coordinatorView, all []*pb.CoordinatorStatus) string {
 	return v.Name
 }
 
-// bears says what the loss of a coordinator would mean.
-func bears(v coordinatorsView) string {
+// quorumSummary describes how many coordinators may fail before the quorum is lost.
+func quorumSummary(v coordinatorsView) string {
 	votes, missing, lost := 0, 0, 0
 	for _, c := range v.Coordinators {
 		if c.Votes {

@@ -18,7 +18,7 @@ func TestApart(t *testing.T) {
 		{Record: &pb.CoordinatorRecord{Id: "9876543210", Name: "den"}},
 	}
 	for i, want := range []string{"box (01234567)", "box (abcdefab)", "den"} {
-		if got := apart(newCoordinatorView(all[i]), all); got != want {
+		if got := uniqueName(newCoordinatorView(all[i]), all); got != want {
 			t.Errorf("got %q, want %q", got, want)
 		}
 	}
@@ -33,10 +33,10 @@ func TestWhatMayBeLost(t *testing.T) {
 		}
 		return v
 	}
-	if text := bears(three("leads", "ready", nodeMissing)); !strings.Contains(text, "coordinators remove") {
+	if text := quorumSummary(three("leads", "ready", nodeMissing)); !strings.Contains(text, "coordinators remove") {
 		t.Errorf("one is missing: %s", text)
 	}
-	if text := bears(three("ready", nodeMissing, nodeMissing)); !strings.Contains(text, "distorch backup") || strings.Contains(text, "coordinators remove") {
+	if text := quorumSummary(three("ready", nodeMissing, nodeMissing)); !strings.Contains(text, "distorch backup") || strings.Contains(text, "coordinators remove") {
 		t.Errorf("two are missing: %s", text)
 	}
 }

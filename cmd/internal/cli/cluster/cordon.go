@@ -19,7 +19,7 @@ import (
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 
-// cordonView is a node that gets no new stages, or gets them again.
+// cordonView is the result of cordon, uncordon and drain.
 type cordonView struct {
 	nodename.On
 	Cordoned bool          `json:"cordoned"`
@@ -57,10 +57,10 @@ func newCordon(env *cmdutil.Env) *cobra.Command {
 		Short: "Keep new stages off a node; what runs there stays",
 		Args:  cmdutil.Args(1, "NODE"),
 	}
-	return cordoning(env, cmd, &pb.CordonRequest{}, func(v cordonView) string {
+	return withCordonRequest(env, cmd, &pb.CordonRequest{}, func(v cordonView) string {
 		text := fmt.Sprintf("node %s is cordoned: it gets no new stages until `distorch uncordon %s`", v.Node, v.Node)
 		if len(v.Staying) > 0 {
-			text += fmt.Sprintf("; %s on there, which `distorch drain %s` moves", runs(v.deployments()), v.Node)
+			text += fmt.Sprintf("; %s on there, which `distorch drain %s` moves", listRunning(v.deployments()), v.Node)
 		}
 		return text
 	})
@@ -72,11 +72,11 @@ func newUncordon(env *cmdutil.Env) *cobra.Command {
 		Short: "Let stages on a node again that was cordoned or drained",
 		Args:  cmdutil.Args(1, "NODE"),
 	}
-	return cordoning(env, cmd, &pb.CordonRequest{Lift: true}, func(v cordonView) string { return fmt.Sprintf("node %s gets stages again", v.Node) })
+	return withCordonRequest(env, cmd, &pb.CordonRequest{Lift: true}, func(v cordonView) string { return fmt.Sprintf("node %s gets stages again", v.Node) })
 }
 
-// cordoning makes a command that asks for one thing and says what came of it.
-func cordoning(env *cmdutil.Env, cmd *cobra.Command, req *pb.CordonRequest, say func(cordonView) string) *cobra.Command {
+// withCordonRequest makes cmd send req and print the result as say formats it.
+func withCordonRequest(env *cmdutil.Env, cmd *cobra.Command, req *pb.CordonRequest, say func(cordonView) string) *cobra.Command {
 	cmdutil.AddClientFlags(cmd)
 	format := cmdutil.AddOutputFlag(cmd)
 	cmd.RunE = env.WithClient(func(cmd *cobra.Command, o *cmdutil.Client, args []string) error {
@@ -103,8 +103,8 @@ func (v cordonView) deployments() []string {
 	return out
 }
 
-// runs is "d runs", or "d and e run".
-func runs(names []string) string {
+// listRunning returns "d is running" or "d and e are running".
+func listRunning(names []string) string {
 	if len(names) == 1 {
 		return names[0] + " runs"
 	}
@@ -127,7 +127,7 @@ moves by itself as soon as it can.
 	cmdutil.AddClientFlags(cmd)
 	format := cmdutil.AddOutputFlag(cmd)
 	cmd.RunE = env.WithClient(func(cmd *cobra.Command, o *cmdutil.Client, args []string) error {
-		d := &drain{Env: env, o: o, node: args[0], quiet: *format != output.Table}
+		d := &drainer{Env: env, o: o, node: args[0], quiet: *format != output.Table}
 		v, err := d.run(cmd.Context())
 		if cmdutil.IsInterrupt(err) {
 			fmt.Fprintf(env.Stderr, "distorch: node %s goes on being drained; `distorch uncordon %s` ends that\n", args[0], args[0])
@@ -152,18 +152,18 @@ moves by itself as soon as it can.
 	return cmd
 }
 
-// drain waits for what leaves a node.
-type drain struct {
+// drainer waits until the deployments of a drained node run elsewhere.
+type drainer struct {
 	*cmdutil.Env
 	o     *cmdutil.Client
 	node  string
-	quiet bool // says nothing of what it sees
+	quiet bool // print no progress
 
 	leaving []string // deployments that were there and do not run elsewhere yet
 	moved   []movedView
 }
 
-func (d *drain) run(ctx context.Context) (cordonView, error) {
+func (d *drainer) run(ctx context.Context) (cordonView, error) {
 	req := &pb.CordonRequest{Node: d.node, Drain: true}
 	tick := time.NewTicker(cmdutil.PollInterval)
 	defer tick.Stop()
@@ -178,7 +178,7 @@ func (d *drain) run(ctx context.Context) (cordonView, error) {
 				d.leaving = append(d.leaving, s.Deployment)
 			}
 		}
-		if err := d.look(ctx, v); err != nil {
+		if err := d.updateMoved(ctx, v); err != nil {
 			return v, err
 		}
 		v.Moved = d.moved
@@ -194,8 +194,8 @@ func (d *drain) run(ctx context.Context) (cordonView, error) {
 	}
 }
 
-// look notes which deployments run elsewhere by now.
-func (d *drain) look(ctx context.Context, v cordonView) error {
+// updateMoved records the deployments that now run on other nodes.
+func (d *drainer) updateMoved(ctx context.Context, v cordonView) error {
 	there := v.deployments()
 	for _, name := range slices.Clone(d.leaving) {
 		if slices.Contains(there, name) {

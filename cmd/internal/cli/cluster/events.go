@@ -22,18 +22,19 @@ import (
 
 	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
 	"github.com/distorch/distorch/cmd/internal/output"
+	"github.com/distorch/distorch/internal/backoff"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 
 const (
-	eventsBefore = 100
-	eventsAgain  = time.Second // after a coordinator was lost
+	defaultEventCount = 100
+	eventsRetryDelay  = time.Second // after a coordinator was lost
 )
 
-// eventView is an event in JSON, with the fields of its kind beside these.
+// eventView is an event. In JSON, the fields of its kind follow the common ones.
 type eventView struct {
 	Time   time.Time `json:"time"`
-	Source string    `json:"source"` // the process that tells it
+	Source string    `json:"source"` // the process that emitted it
 	Kind   string    `json:"kind"`
 	Level  string    `json:"level"`
 	Text   string    `json:"text"`
@@ -48,7 +49,7 @@ func newEventView(e *pb.EventRecord) eventView {
 	}
 }
 
-// MarshalJSON puts the fields behind what all events have.
+// MarshalJSON appends the event's own fields to the common ones.
 func (v eventView) MarshalJSON() ([]byte, error) {
 	type common eventView
 	out, err := json.Marshal(common(v))
@@ -58,8 +59,8 @@ func (v eventView) MarshalJSON() ([]byte, error) {
 	return out, err
 }
 
-// names says whether an event is of a deployment, node, model, prompt or process.
-func (v eventView) names(name string) bool {
+// mentions reports whether the event concerns the named deployment, node, model, prompt or process.
+func (v eventView) mentions(name string) bool {
 	var fields map[string]any
 	if json.Unmarshal(v.fields, &fields) != nil {
 		return false
@@ -79,9 +80,9 @@ type eventsCommand struct {
 	follow, all bool
 	last        int
 	name        string
-	seen        map[string]time.Time // the newest of each process that was shown
-	ended       bool                 // there is nothing to ask for again
-	trouble     bool                 // it was said that no coordinator answers
+	seen        map[string]time.Time // time of the newest printed event, by process
+	ended       bool                 // do not reconnect
+	warned      bool                 // the outage has been reported
 }
 
 func newEvents(env *cmdutil.Env) *cobra.Command {
@@ -99,7 +100,7 @@ prompt alone. Each process remembers its newest events until it ends.`,
 	format := cmdutil.AddOutputFlag(cmd)
 	cmd.Flags().BoolVarP(&c.follow, "follow", "f", false, "go on with what happens, until Ctrl-C")
 	cmd.Flags().BoolVar(&c.all, "all", false, "also what comes with every step: forwards and runs")
-	cmd.Flags().IntVar(&c.last, "last", eventsBefore, "how many to show of those before")
+	cmd.Flags().IntVar(&c.last, "last", defaultEventCount, "how many to show of those before")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		c.format, c.name = *format, strings.Join(args, "")
 		if c.last < 0 {
@@ -112,7 +113,7 @@ prompt alone. Each process remembers its newest events until it ends.`,
 
 func (c *eventsCommand) run(cmd *cobra.Command) error {
 	for {
-		err := c.ask(cmd)
+		err := c.stream(cmd)
 		switch {
 		case c.ended:
 			return err
@@ -120,19 +121,16 @@ func (c *eventsCommand) run(cmd *cobra.Command) error {
 			return nil
 		case !c.follow || cmdutil.ExitCode(err) != cmdutil.ExitUnreachable && cmdutil.ExitCode(err) != cmdutil.ExitFailure:
 			return err
-		case !c.trouble:
-			c.trouble = true
-			fmt.Fprintf(c.Stderr, "distorch: %s; trying again every %s\n", cmdutil.OneLine(err), eventsAgain)
+		case !c.warned:
+			c.warned = true
+			fmt.Fprintf(c.Stderr, "distorch: %s; trying again every %s\n", cmdutil.OneLine(err), eventsRetryDelay)
 		}
-		select {
-		case <-time.After(eventsAgain):
-		case <-cmd.Context().Done():
-		}
+		backoff.Sleep(cmd.Context(), eventsRetryDelay)
 	}
 }
 
-// ask shows what a coordinator tells until it ends.
-func (c *eventsCommand) ask(cmd *cobra.Command) error {
+// stream prints the events of one coordinator until the stream ends.
+func (c *eventsCommand) stream(cmd *cobra.Command) error {
 	o, err := c.Connect(cmd)
 	if err != nil {
 		return err
@@ -159,8 +157,8 @@ func (c *eventsCommand) ask(cmd *cobra.Command) error {
 		if err != nil {
 			return cmdutil.FromRPC("", err)
 		}
-		if c.trouble {
-			c.trouble = false
+		if c.warned {
+			c.warned = false
 			fmt.Fprintf(c.Stderr, "distorch: coordinator %s answers\n", o.Address)
 		}
 		if err := c.show(answer, first); err != nil {
@@ -170,7 +168,7 @@ func (c *eventsCommand) ask(cmd *cobra.Command) error {
 	}
 }
 
-// show prints those events of an answer that are wanted and were not shown before.
+// show prints the matching events of a response that were not printed before.
 func (c *eventsCommand) show(answer *pb.EventsResponse, first bool) error {
 	var views []eventView
 	again := len(c.seen) > 0
@@ -181,7 +179,7 @@ func (c *eventsCommand) show(answer *pb.EventsResponse, first bool) error {
 			continue
 		}
 		newest[v.Source] = v.Time
-		if c.name == "" || v.names(c.name) {
+		if c.name == "" || v.mentions(c.name) {
 			views = append(views, v)
 		}
 	}
@@ -226,11 +224,11 @@ func (c *eventsCommand) write(v eventView) error {
 	if time.Since(v.Time) > 12*time.Hour {
 		at = v.Time.Local().Format("Jan _2 15:04:05")
 	}
-	room := 0
+	width := 0
 	if columns := output.Columns(c.Stdout); columns > 0 {
-		room = max(columns-len(at)-2, 20)
+		width = max(columns-len(at)-2, 20)
 	}
-	for i, line := range output.Wrap(output.Clean(v.Text), room) {
+	for i, line := range output.Wrap(output.Clean(v.Text), width) {
 		if i > 0 {
 			at = strings.Repeat(" ", len(at))
 		}

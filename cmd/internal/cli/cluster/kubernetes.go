@@ -14,13 +14,14 @@ import (
 
 	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
 	"github.com/distorch/distorch/cmd/internal/kubernetes"
+	"github.com/distorch/distorch/internal/backoff"
 	"github.com/distorch/distorch/transport/identity"
 )
 
 const (
-	authorityFile  = "ca.crt"
-	lookForSecret  = 2 * time.Second
-	sayAboutSecret = 30 * time.Second
+	authorityFile      = "ca.crt"
+	secretPollInterval = 2 * time.Second
+	secretLogInterval  = 30 * time.Second
 )
 
 func newKubernetes(env *cmdutil.Env) *cobra.Command {
@@ -60,7 +61,7 @@ account may do so.`,
 				return err
 			}
 		}
-		files, made, err := authority(cmd.Context(), api, *namespace, *secret, *wait, log)
+		files, made, err := ensureCA(cmd.Context(), api, *namespace, *secret, *wait, log)
 		if err != nil {
 			return err
 		}
@@ -81,9 +82,10 @@ account may do so.`,
 	return cmd
 }
 
-// authority reads the secret with the CA, and makes it or waits for it where there is none.
-func authority(ctx context.Context, api *kubernetes.API, namespace, name string, wait bool, log *slog.Logger) (files map[string][]byte, made bool, err error) {
-	var said time.Time
+// ensureCA returns the Secret with the CA. If it does not exist, ensureCA creates it or waits for
+// it.
+func ensureCA(ctx context.Context, api *kubernetes.API, namespace, name string, wait bool, log *slog.Logger) (files map[string][]byte, made bool, err error) {
+	var logged time.Time
 	for {
 		files, err = api.Secret(ctx, namespace, name)
 		if !errors.Is(err, kubernetes.ErrNotFound) {
@@ -92,13 +94,11 @@ func authority(ctx context.Context, api *kubernetes.API, namespace, name string,
 		if !wait {
 			break
 		}
-		if now := time.Now(); now.Sub(said) >= sayAboutSecret {
+		if now := time.Now(); now.Sub(logged) >= secretLogInterval {
 			log.Warn("waiting for the secret with the CA", "namespace", namespace, "secret", name)
-			said = now
+			logged = now
 		}
-		select {
-		case <-time.After(lookForSecret):
-		case <-ctx.Done():
+		if !backoff.Sleep(ctx, secretPollInterval) {
 			return nil, false, context.Cause(ctx)
 		}
 	}

@@ -18,7 +18,7 @@ import (
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 
-// lendView is what a node left to other programs.
+// lendView describes the device memory that a node has freed for other programs.
 type lendView struct {
 	nodename.On
 	Device string          `json:"device"`

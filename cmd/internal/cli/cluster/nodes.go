@@ -37,7 +37,7 @@ type nodeView struct {
 	Incarnation string            `json:"incarnation"`
 	Labels      map[string]string `json:"labels,omitempty"`
 	Devices     []deviceView      `json:"devices"`
-	Seen        []seenView        `json:"seen_devices,omitempty"` // cards, used or not
+	Seen        []gpuView         `json:"seen_devices,omitempty"` // detected GPUs, used or not
 	LoadRate    float64           `json:"load_bytes_per_second"`
 	NIC         float64           `json:"nic_bytes_per_second"`
 	Latency     float64           `json:"latency_seconds"`
@@ -45,35 +45,35 @@ type nodeView struct {
 	Models      []string          `json:"models"`
 	HostMemory  uint64            `json:"host_memory_bytes"` // RAM for stages, tiers and other nodes' blocks together
 	Donate      uint64            `json:"donate_bytes"`
-	HostBus     float64           `json:"host_bus_bytes_per_second,omitempty"` // from RAM to all cards, if they share a bus
+	HostBus     float64           `json:"host_bus_bytes_per_second,omitempty"` // from RAM to all GPUs, if they share a bus
 	Lost        []lostView        `json:"lost_devices,omitempty"`
 	Cordoned    bool              `json:"cordoned,omitempty"` // it gets no new stages
 	Draining    bool              `json:"draining,omitempty"` // and those that it has are moved away
-	Signs       *signsView        `json:"signs,omitempty"`    // with --watch
+	Signs       *livenessView     `json:"signs,omitempty"`    // with --watch
 }
 
-// signsView are signs of life. They change when something is wrong alone, so that a
-// watched list stands still.
-type signsView struct {
+// livenessView is a node's state in the three failure detectors: lease, heartbeat and gossip. It is
+// constant while the node is healthy, so that --watch does not redraw.
+type livenessView struct {
 	Lease     float64  `json:"lease_seconds"`
 	Left      *float64 `json:"lease_left_seconds,omitempty"` // of one that was not renewed in time
 	Heartbeat string   `json:"heartbeat"`                    // answers, silent
 	Gossip    string   `json:"gossip"`                       // alive, failed, left, unknown
 }
 
-func newSignsView(s *pb.NodeSigns) *signsView {
+func newLivenessView(s *pb.NodeSigns) *livenessView {
 	if s == nil {
 		return nil
 	}
-	v := &signsView{Lease: s.GetLeaseSeconds(), Heartbeat: s.GetHeartbeat(), Gossip: s.GetGossip()}
+	v := &livenessView{Lease: s.GetLeaseSeconds(), Heartbeat: s.GetHeartbeat(), Gossip: s.GetGossip()}
 	if left := s.GetLeaseLeftSeconds(); left < v.Lease/2 { // agents renew it after a third
 		v.Left = &left
 	}
 	return v
 }
 
-// cells are those of the table, empty for a node that has none.
-func (v *signsView) cells() []string {
+// cells returns the table cells, which are empty for nil.
+func (v *livenessView) cells() []string {
 	switch {
 	case v == nil:
 		return []string{"", "", ""}
@@ -99,17 +99,18 @@ type deviceView struct {
 
 	Kind         string     `json:"kind,omitempty"` // cpu, cuda, rocm, xpu, mps, sim
 	Simulated    bool       `json:"simulated,omitempty"`
-	InRAM        bool       `json:"in_ram,omitempty"` // a card whose memory is a part of the node's RAM
+	InRAM        bool       `json:"in_ram,omitempty"` // a GPU whose memory is a part of the node's RAM
 	Reserve      uint64     `json:"reserve_bytes"`
 	HostToDevice float64    `json:"host_to_device_bytes_per_second,omitempty"`
 	DeviceToHost float64    `json:"device_to_host_bytes_per_second,omitempty"`
 	Peers        []pathView `json:"peers,omitempty"`
 
-	Unlike []unlikeView `json:"unlike_rows,omitempty"`
+	Unlike []batchVarianceView `json:"unlike_rows,omitempty"`
 }
 
-// unlikeView is a model whose tokens a device does not share with the bits of one device.
-type unlikeView struct {
+// batchVarianceView names a model for which sequence parallelism on a device is not bit-identical
+// to a single device.
+type batchVarianceView struct {
 	Model  string `json:"model"` // id
 	Class  string `json:"numerics_class"`
 	Reason string `json:"reason"`
@@ -118,13 +119,13 @@ type unlikeView struct {
 	Untried  bool   `json:"untried,omitempty"`  // memory was short to compare rows; it is tried again when there is room
 }
 
-// pathView is a measured path from another device of the node.
+// pathView is the measured bandwidth from another device of the node.
 type pathView struct {
 	From string  `json:"from"`
 	Rate float64 `json:"bytes_per_second"`
 }
 
-// lostView is a device that was there when the agent started.
+// lostView is a device that has disappeared since the agent started.
 type lostView struct {
 	Name   string `json:"name"`
 	Reason string `json:"reason"`
@@ -137,7 +138,7 @@ func newDeviceView(d *pb.Device) deviceView {
 		Kind: d.Kind, Simulated: d.Simulated, InRAM: d.Apart, Reserve: d.ReserveBytes,
 		HostToDevice: d.HostToDeviceBytesPerSecond, DeviceToHost: d.DeviceToHostBytesPerSecond,
 	}
-	for _, rate := range largest(d.Rates) {
+	for _, rate := range largestRates(d.Rates) {
 		v.Rates = append(v.Rates, rateView{rate.Dtype, rate.LinearFlopsPerSecond, rate.AttentionFlopsPerSecond, rate.ExpandBytesPerSecond})
 	}
 	for _, f := range d.GetFeedback() {
@@ -147,13 +148,13 @@ func newDeviceView(d *pb.Device) deviceView {
 		v.Peers = append(v.Peers, pathView{p.Device, p.BytesPerSecond})
 	}
 	for _, u := range d.GetUnlikeRows() {
-		v.Unlike = append(v.Unlike, unlikeView{u.Model, u.NumericsClass, u.Reason, u.Exchange, u.Untried})
+		v.Unlike = append(v.Unlike, batchVarianceView{u.Model, u.NumericsClass, u.Reason, u.Exchange, u.Untried})
 	}
 	return v
 }
 
-// learnedRateView is what forwards have taught of the rates, for activations of
-// like size.
+// learnedRateView is a correction factor for the calibrated rates, learned from forwards with
+// activations of a similar size.
 type learnedRateView struct {
 	DType    string  `json:"dtype"`
 	Elements uint64  `json:"elements"`
@@ -174,16 +175,16 @@ type peerView struct {
 	RoundTrip   float64 `json:"round_trip_seconds"`
 }
 
-// newNodeView shows a node; names are all nodes' names by id.
+// newNodeView converts a node. Names holds the node names, keyed by node id.
 func newNodeView(n *pb.NodeStatus, names map[string]string) nodeView {
 	r := n.GetRecord()
 	v := nodeView{
 		Name: r.GetName(), NodeName: r.GetName(), NodeID: r.GetId(), State: nodeReady, ID: r.GetId(), Address: r.GetAddress(), Version: r.GetVersion(), Platform: r.GetPlatform(),
 		Engine: r.GetEngine(), PID: r.GetPid(), Incarnation: r.GetIncarnation(), Labels: r.GetLabels(), LoadRate: r.GetLoadBytesPerSecond(),
 		NIC: n.GetLink().GetNicBytesPerSecond(), Latency: n.GetLink().GetLatency().AsDuration().Seconds(),
-		Devices: []deviceView{}, Seen: seenViews(r.GetSeenDevices()), Models: append([]string{}, n.Models...),
+		Devices: []deviceView{}, Seen: newGPUViews(r.GetSeenDevices()), Models: append([]string{}, n.Models...),
 		HostMemory: r.GetHostMemoryBytes(), Donate: r.GetDonateBytes(), HostBus: r.GetHostBusBytesPerSecond(),
-		Cordoned: n.GetCordoned(), Draining: n.GetDraining(), Signs: newSignsView(n.GetSigns()),
+		Cordoned: n.GetCordoned(), Draining: n.GetDraining(), Signs: newLivenessView(n.GetSigns()),
 	}
 	for _, d := range r.GetLost() {
 		v.Lost = append(v.Lost, lostView{d.Name, d.Reason})
@@ -259,7 +260,7 @@ func newNodes(env *cmdutil.Env) *cobra.Command {
 	return cmd
 }
 
-// clusterFile is the format of nodes alone: what a plan rests on, as a file.
+// clusterFile is the output format of `nodes` that `plan --cluster` reads.
 const clusterFile nodesFormat = "cluster"
 
 // nodesFormat is an output.Format, or clusterFile.
@@ -308,21 +309,21 @@ func writeCluster(env *cmdutil.Env, cmd *cobra.Command, watch *cmdutil.WatchFlag
 	return err
 }
 
-// listNodes shows the nodes, whole with those that are not there, signs with what says
-// that each lives.
-func listNodes(cmd *cobra.Command, o *cmdutil.Client, whole, signs bool) (cmdutil.Result, error) {
-	all, err := cmdutil.Call(cmd.Context(), o, "list nodes", o.Control.ListNodes, &pb.ListNodesRequest{Signs: signs})
+// listNodes returns the nodes. With withAbsent, JSON includes absent nodes. With liveness, the failure
+// detectors' state is included.
+func listNodes(cmd *cobra.Command, o *cmdutil.Client, withAbsent, liveness bool) (cmdutil.Result, error) {
+	all, err := cmdutil.Call(cmd.Context(), o, "list nodes", o.Control.ListNodes, &pb.ListNodesRequest{Signs: liveness})
 	if err != nil {
 		return cmdutil.Result{}, err
 	}
 	views, rows := []nodeView{}, [][]string{}
 	header := []string{"NAME", "ADDRESS", "STATE", "DEVICES", "MEMORY", "THREADS", "RATES", "LINK", "MODELS"}
-	spare := []string{"LINK", "RATES", "THREADS", "ADDRESS"}
-	add := func(row []string, _ *signsView) { rows = append(rows, row) }
-	if signs {
+	optional := []string{"LINK", "RATES", "THREADS", "ADDRESS"}
+	add := func(row []string, _ *livenessView) { rows = append(rows, row) }
+	if liveness {
 		const after = 3 // STATE
-		header, spare = slices.Insert(header, after, "LEASE", "HEARTBEAT", "GOSSIP"), append(spare, "MODELS", "MEMORY")
-		add = func(row []string, s *signsView) { rows = append(rows, slices.Insert(row, after, s.cells()...)) }
+		header, optional = slices.Insert(header, after, "LEASE", "HEARTBEAT", "GOSSIP"), append(optional, "MODELS", "MEMORY")
+		add = func(row []string, s *livenessView) { rows = append(rows, slices.Insert(row, after, s.cells()...)) }
 	}
 	names := cmdutil.NodeNames(all.Nodes)
 	for _, n := range all.Nodes {
@@ -332,7 +333,7 @@ func listNodes(cmd *cobra.Command, o *cmdutil.Client, whole, signs bool) (cmduti
 	}
 	for _, n := range all.Absent {
 		add(absentRow(n, time.Now()), nil)
-		if whole {
+		if withAbsent {
 			views = append(views, newAbsentView(n))
 		}
 	}
@@ -342,11 +343,11 @@ func listNodes(cmd *cobra.Command, o *cmdutil.Client, whole, signs bool) (cmduti
 			_, err := fmt.Fprintln(w, "no node yet: `distorch token create` makes the token with which `distorch agent` joins on another machine")
 			return err
 		}
-		header, rows := output.Narrow(w, header, rows, spare...)
+		header, rows := output.Narrow(w, header, rows, optional...)
 		if err := output.WriteTable(w, header, rows); err != nil {
 			return err
 		}
-		return writeSeen(w, views)
+		return writeUnusedGPUs(w, views)
 	}}, nil
 }
 
@@ -371,8 +372,8 @@ func newNodesRemove(env *cmdutil.Env) *cobra.Command {
 	return cmd
 }
 
-// largest are the rates at the largest measured size, one for each dtype.
-func largest(all []*pb.Rates) []*pb.Rates {
+// largestRates returns the rates at the largest measured size, one for each dtype.
+func largestRates(all []*pb.Rates) []*pb.Rates {
 	var out []*pb.Rates
 	for _, r := range all {
 		i := slices.IndexFunc(out, func(o *pb.Rates) bool { return o.Dtype == r.Dtype })
@@ -384,4 +385,34 @@ func largest(all []*pb.Rates) []*pb.Rates {
 		}
 	}
 	return out
+}
+
+// States of a node.
+const (
+	nodeReady     = "ready"
+	nodeMeasuring = "measuring" // its agent is starting
+	nodeMissing   = "missing"
+	nodeCordoned  = "cordoned" // ready, but it gets no new stages
+	nodeDraining  = "draining" // cordoned, and its stages are being moved away
+)
+
+func absentState(n *pb.AbsentNode) string {
+	if n.GetMeasuring() {
+		return nodeMeasuring
+	}
+	return nodeMissing
+}
+
+// newAbsentView converts an absent node, which has no devices or models.
+func newAbsentView(n *pb.AbsentNode) nodeView {
+	v := nodeView{Name: n.GetName(), ID: n.GetId(), NodeName: n.GetName(), NodeID: n.GetId(), Address: n.GetAddress(), State: absentState(n), Devices: []deviceView{}, Models: []string{}}
+	if n.GetSinceUnix() != 0 {
+		v.Since = time.Unix(n.GetSinceUnix(), 0).UTC().Format(time.RFC3339)
+	}
+	return v
+}
+
+// absentRow returns the table row of an absent node.
+func absentRow(n *pb.AbsentNode, now time.Time) []string {
+	return []string{n.GetName(), n.GetAddress(), absentState(n) + cmdutil.Since(n.GetSinceUnix(), now), "", "", "", "", "", ""}
 }

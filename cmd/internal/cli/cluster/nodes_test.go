@@ -12,7 +12,7 @@ import (
 // TestLeaseThatEnds: the last second of a lease is no whole one.
 func TestLeaseThatEnds(t *testing.T) {
 	for left, want := range map[float64]string{17: "20 s", 7: "7 of 20 s", 0: "0 of 20 s"} {
-		if cells := newSignsView(&pb.NodeSigns{LeaseSeconds: 20, LeaseLeftSeconds: left}).cells(); cells[0] != want {
+		if cells := newLivenessView(&pb.NodeSigns{LeaseSeconds: 20, LeaseLeftSeconds: left}).cells(); cells[0] != want {
 			t.Errorf("%v s left: %q, want %q", left, cells[0], want)
 		}
 	}

@@ -23,7 +23,7 @@ import (
 const (
 	defaultTokenTTL = 24 * time.Hour
 	clientTokenTTL  = 365 * 24 * time.Hour
-	tokenRoom       = 4096
+	maxTokenBytes   = 4096
 	maxUses         = 1000
 )
 
@@ -86,7 +86,7 @@ node pack. It works until it expires or "distorch token revoke NAME" ends it.`,
 		if *client == "" && len(*scopes) > 0 {
 			return cmdutil.UsageError(errors.New("--scopes says what a client may do; name it with --client"))
 		}
-		if err := usesOf(request, *uses, cmd.Flags().Changed("uses")); err != nil {
+		if err := setUses(request, *uses, cmd.Flags().Changed("uses")); err != nil {
 			return cmdutil.UsageError(err)
 		}
 		if *client != "" && !cmd.Flags().Changed("ttl") {
@@ -100,7 +100,7 @@ node pack. It works until it expires or "distorch token revoke NAME" ends it.`,
 		defer o.Disconnect()
 		var file *cmdutil.OutFile
 		if *out != "" { // before a token is made that nobody gets
-			if file, err = cmdutil.ReserveFile(cmd.Context(), *out, tokenRoom, 0o600); err != nil {
+			if file, err = cmdutil.ReserveFile(cmd.Context(), *out, maxTokenBytes, 0o600); err != nil {
 				return err
 			}
 			defer file.Abort()
@@ -137,8 +137,8 @@ node pack. It works until it expires or "distorch token revoke NAME" ends it.`,
 	return cmd
 }
 
-// usesOf says in a request how many machines may join with its token.
-func usesOf(request *pb.CreateTokenRequest, uses int, given bool) error {
+// setUses validates --uses and stores it in the request.
+func setUses(request *pb.CreateTokenRequest, uses int, given bool) error {
 	switch {
 	case request.Client != "" && request.Coordinator:
 		return errors.New("--client and --for-coordinator are both given; a token is for one of them")
@@ -174,3 +174,63 @@ func (d *days) String() string { return time.Duration(*d).String() }
 
 // Type names the value in a flag's help and errors.
 func (d *days) Type() string { return "duration" }
+
+// clientView is a client's token, without its secret.
+type clientView struct {
+	Name    string    `json:"name"`
+	Scopes  []string  `json:"scopes"`
+	Created time.Time `json:"created"`
+	Expires time.Time `json:"expires"`
+	Expired bool      `json:"expired"`
+}
+
+func newTokenList(env *cmdutil.Env) *cobra.Command {
+	cmd := &cobra.Command{
+		Use:   "list",
+		Short: "List the tokens of the HTTPS endpoint's clients",
+		Args:  cmdutil.Args(0),
+	}
+	cmdutil.AddClientFlags(cmd)
+	format := cmdutil.AddOutputFlag(cmd)
+	cmd.RunE = env.WithClient(func(cmd *cobra.Command, o *cmdutil.Client, _ []string) error {
+		answer, err := cmdutil.Call(cmd.Context(), o, "list tokens", o.Control.ListTokens, &pb.ListTokensRequest{})
+		if err != nil {
+			return err
+		}
+		views := []clientView{}
+		for _, c := range answer.Clients {
+			expires := time.Unix(c.ExpiresUnix, 0).UTC()
+			views = append(views, clientView{c.Name, append([]string{}, c.Scopes...), time.Unix(c.CreatedUnix, 0).UTC(), expires, time.Now().After(expires)})
+		}
+		if *format != output.Table {
+			return output.Write(env.Stdout, *format, views)
+		}
+		rows := [][]string{}
+		for _, v := range views {
+			expires := v.Expires.Format(time.DateOnly)
+			if v.Expired {
+				expires += " (expired)"
+			}
+			rows = append(rows, []string{v.Name, strings.Join(v.Scopes, ","), v.Created.Format(time.DateOnly), expires})
+		}
+		return output.WriteTable(env.Stdout, []string{"CLIENT", "SCOPES", "CREATED", "EXPIRES"}, rows)
+	})
+	return cmd
+}
+
+func newTokenRevoke(env *cmdutil.Env) *cobra.Command {
+	cmd := &cobra.Command{
+		Use:   "revoke NAME",
+		Short: "End the token of a client of the HTTPS endpoint, at once",
+		Args:  cmdutil.Args(1, "NAME"),
+	}
+	cmdutil.AddClientFlags(cmd)
+	cmd.RunE = env.WithClient(func(cmd *cobra.Command, o *cmdutil.Client, args []string) error {
+		if _, err := cmdutil.Call(cmd.Context(), o, "revoke token", o.Control.RevokeToken, &pb.RevokeTokenRequest{Client: args[0]}); err != nil {
+			return err
+		}
+		_, err := fmt.Fprintf(env.Stdout, "the token of client %s works no longer\n", args[0])
+		return err
+	})
+	return cmd
+}

@@ -16,11 +16,12 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/metadata"
 
-	"github.com/distorch/distorch/cmd/internal/assemble"
 	"github.com/distorch/distorch/cmd/internal/client"
 	"github.com/distorch/distorch/cmd/internal/config"
+	"github.com/distorch/distorch/cmd/internal/kubernetes"
 	"github.com/distorch/distorch/cmd/internal/output"
 	"github.com/distorch/distorch/coordinator"
+	"github.com/distorch/distorch/internal/backoff"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/transport/identity"
 )
@@ -55,11 +56,11 @@ type Client struct {
 	RetryFor time.Duration // how long Call retries after the connection broke
 }
 
-// note shows what an answer says besides, once.
-func (o *Client) note(header metadata.MD) {
-	if said := strings.Join(header.Get(coordinator.NoteHeader), "; "); said != "" && said != o.noted && o.Notes != nil {
-		o.noted = said
-		fmt.Fprintf(o.Notes, "distorch: %s\n", output.Clean(said))
+// printNote prints the coordinator's note from a response header, unless it repeats the last one.
+func (o *Client) printNote(header metadata.MD) {
+	if note := strings.Join(header.Get(coordinator.NoteHeader), "; "); note != "" && note != o.noted && o.Notes != nil {
+		o.noted = note
+		fmt.Fprintf(o.Notes, "distorch: %s\n", output.Clean(note))
 	}
 }
 
@@ -74,7 +75,7 @@ func (env *Env) Connect(cmd *cobra.Command) (*Client, error) {
 		c.Address, c.Default = "", cfg.Client.Coordinator
 	}
 	if cfg.Kubernetes.Join {
-		if err := operatorByAccount(cmd.Context(), cfg, log); err != nil {
+		if err := joinAsOperator(cmd.Context(), cfg, log); err != nil {
 			return nil, err
 		}
 	}
@@ -88,9 +89,9 @@ func (env *Env) Connect(cmd *cobra.Command) (*Client, error) {
 	return &Client{Conn: conn, Log: log, Timeout: cfg.Client.Timeout, Notes: env.Stderr}, nil
 }
 
-// operatorByAccount gives a pod an operator's identity by its service account, unless it has
-// one that will do.
-func operatorByAccount(ctx context.Context, cfg *config.Config, log *slog.Logger) error {
+// joinAsOperator gets an operator identity for a pod through its service account, unless it has one
+// that is valid for another hour.
+func joinAsOperator(ctx context.Context, cfg *config.Config, log *slog.Logger) error {
 	dir, err := identity.OpenDir(cfg.DataDir)
 	if err != nil {
 		return err
@@ -100,7 +101,7 @@ func operatorByAccount(ctx context.Context, cfg *config.Config, log *slog.Logger
 	}
 	ctx, cancel := context.WithTimeout(ctx, cfg.Client.Timeout)
 	defer cancel()
-	err = assemble.JoinByAccount(ctx, cfg, dir, identity.SlotOperator, identity.RoleOperator, "", log)
+	err = kubernetes.JoinByAccount(ctx, cfg, dir, identity.SlotOperator, identity.RoleOperator, "", log)
 	if err != nil && identity.Later(err) {
 		return UnreachableError(err)
 	}
@@ -134,9 +135,7 @@ func Call[Q, A any](ctx context.Context, o *Client, what string, call func(conte
 		if err == nil || !strings.Contains(err.Error(), BrokenConnection) || time.Since(began) >= o.RetryFor {
 			return answer, err
 		}
-		select {
-		case <-time.After(ReconnectDelay):
-		case <-ctx.Done():
+		if !backoff.Sleep(ctx, ReconnectDelay) {
 			return answer, err
 		}
 	}
@@ -148,7 +147,7 @@ func callOnce[Q, A any](ctx context.Context, o *Client, what string, call func(c
 	var header metadata.MD
 	answer, err := call(ctx, q, grpc.Header(&header))
 	if err == nil {
-		o.note(header)
+		o.printNote(header)
 	}
 	if err != nil {
 		if errors.Is(ctx.Err(), context.DeadlineExceeded) {

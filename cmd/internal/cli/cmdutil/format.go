@@ -93,3 +93,8 @@ func (p *Printer) Table(header []string, rows [][]string) {
 type Removed struct {
 	Removed string `json:"removed"` // its name
 }
+
+// Print writes value to Stdout as JSON or YAML, or calls table for the table format.
+func (env *Env) Print(format output.Format, value any, table func(io.Writer) error) error {
+	return Result{Value: value, Table: table}.Write(env.Stdout, format)
+}

@@ -20,7 +20,7 @@ import (
 // Limits of --interval.
 const (
 	defaultWatchInterval = 2 * time.Second
-	MinWatchInterval     = 100 * time.Millisecond // the least interval
+	MinWatchInterval     = 100 * time.Millisecond
 )
 
 // Result is a command's output: Value for JSON and YAML, and Table for people.
@@ -37,8 +37,8 @@ func (v Result) Write(w io.Writer, format output.Format) error {
 	return output.Write(w, format, v.Value)
 }
 
-// document is the answer as one of a stream: a line of JSON, a YAML document
-// behind its marker, or a table for a terminal of so many columns.
+// document formats the result as an item of a stream: a JSON line, a YAML document, or a table of
+// the given width.
 func (v Result) document(format output.Format, columns int) (string, error) {
 	var b bytes.Buffer
 	switch format {
@@ -81,7 +81,7 @@ func Show(env *Env, cmd *cobra.Command, w *WatchFlags, format output.Format, ask
 		return err
 	}
 	if w.Enabled {
-		v := &viewer{Env: env, cmd: cmd, format: format, every: w.Interval, ask: ask, operator: o, screen: output.NewScreen(env.Stdout)}
+		v := &watcher{Env: env, cmd: cmd, format: format, every: w.Interval, ask: ask, client: o, screen: output.NewScreen(env.Stdout)}
 		return v.watch(cmd.Context())
 	}
 	defer o.Disconnect()
@@ -92,8 +92,8 @@ func Show(env *Env, cmd *cobra.Command, w *WatchFlags, format output.Format, ask
 	return v.Write(env.Stdout, format)
 }
 
-// viewer shows an answer again whenever it is another.
-type viewer struct {
+// watcher polls a coordinator and prints the result whenever it changes.
+type watcher struct {
 	*Env
 	cmd    *cobra.Command
 	format output.Format
@@ -101,15 +101,14 @@ type viewer struct {
 	ask    func(*cobra.Command, *Client) (Result, error)
 	screen *output.Screen
 
-	operator *Client // nil: the coordinator is lost
-	text     string  // the last answer
-	shown    bool
-	trouble  string // what was said of the coordinator last
+	client *Client // nil: the coordinator is lost
+	text   string  // the last answer
+	shown  bool
+	outage string // message about the current outage; empty if there is none
 }
 
-// watch ends without an error when the command is interrupted: that is how it
-// is meant to end.
-func (v *viewer) watch(ctx context.Context) error {
+// watch polls until the command is interrupted, which is not an error.
+func (v *watcher) watch(ctx context.Context) error {
 	defer v.disconnect()
 	tick := time.NewTicker(v.every)
 	defer tick.Stop()
@@ -128,22 +127,21 @@ func (v *viewer) watch(ctx context.Context) error {
 	}
 }
 
-// update shows what came of asking. Its error is one that asking again will not
-// mend.
-func (v *viewer) update(text string, err error) error {
+// update prints the outcome of one poll. It returns an error only if a retry cannot help.
+func (v *watcher) update(text string, err error) error {
 	switch code := ExitCode(err); {
 	case err == nil:
 	case code == ExitUnreachable || code == ExitFailure:
 		v.disconnect() // the next one may be another coordinator
-		return v.lost(err)
+		return v.reportOutage(err)
 	default:
 		return err
 	}
-	back := v.trouble != ""
-	v.trouble = ""
+	back := v.outage != ""
+	v.outage = ""
 	if back && !v.screen.Terminal() {
-		fmt.Fprintf(v.Stderr, "distorch: coordinator %s answers again\n", v.operator.Address)
-		back = false // nothing is to be wiped away
+		fmt.Fprintf(v.Stderr, "distorch: coordinator %s answers again\n", v.client.Address)
+		back = false // there is no message to erase
 	}
 	if v.shown && v.text == text && !back {
 		return nil
@@ -152,38 +150,38 @@ func (v *viewer) update(text string, err error) error {
 	return v.screen.Show(text)
 }
 
-func (v *viewer) fetch() (string, error) {
-	if v.operator == nil {
+func (v *watcher) fetch() (string, error) {
+	if v.client == nil {
 		o, err := v.Connect(v.cmd)
 		if err != nil {
 			return "", err
 		}
-		v.operator = o
+		v.client = o
 	}
-	a, err := v.ask(v.cmd, v.operator)
+	a, err := v.ask(v.cmd, v.client)
 	if err != nil {
 		return "", err
 	}
 	return a.document(v.format, output.Columns(v.Stdout))
 }
 
-// lost says once that the coordinator does not answer: below the table on a
-// terminal, on standard error elsewhere.
-func (v *viewer) lost(err error) error {
-	if v.trouble != "" {
+// reportOutage reports once that the coordinator is unreachable: below the table on a terminal,
+// otherwise on Stderr.
+func (v *watcher) reportOutage(err error) error {
+	if v.outage != "" {
 		return nil
 	}
-	v.trouble = fmt.Sprintf("distorch: %s; trying again every %s\n", OneLine(err), v.every)
+	v.outage = fmt.Sprintf("distorch: %s; trying again every %s\n", OneLine(err), v.every)
 	if v.screen.Terminal() {
-		return v.screen.Show(v.text + v.trouble)
+		return v.screen.Show(v.text + v.outage)
 	}
-	_, werr := io.WriteString(v.Stderr, v.trouble)
+	_, werr := io.WriteString(v.Stderr, v.outage)
 	return werr
 }
 
-func (v *viewer) disconnect() {
-	if v.operator != nil {
-		v.operator.Disconnect()
-		v.operator = nil
+func (v *watcher) disconnect() {
+	if v.client != nil {
+		v.client.Disconnect()
+		v.client = nil
 	}
 }

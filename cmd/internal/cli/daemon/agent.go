@@ -21,14 +21,15 @@ import (
 	"github.com/distorch/distorch/cmd/internal/assemble"
 	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
 	"github.com/distorch/distorch/cmd/internal/config"
+	"github.com/distorch/distorch/cmd/internal/kubernetes"
 	"github.com/distorch/distorch/internal/plaintext"
 	"github.com/distorch/distorch/internal/wholefile"
 	"github.com/distorch/distorch/store"
 	"github.com/distorch/distorch/transport/identity"
 )
 
-// agentFlags are the flags that `agent` and `up` share.
-func agentFlags(flags *pflag.FlagSet) {
+// addAgentFlags adds the flags that `agent` and `up` share.
+func addAgentFlags(flags *pflag.FlagSet) {
 	config.Flag(flags, "name", "agent.name", "name of this node (default: the host's name)")
 	config.Flag(flags, "memory", "agent.memory", "RAM for the agent (96 MB) and its stages, such as 6GB (default: nine tenths of what is free)")
 	config.Flag(flags, "reserve", "agent.reserve", "part of that memory to keep free")
@@ -59,14 +60,14 @@ afterwards the identity in --data-dir is enough.`,
 		RunE: func(cmd *cobra.Command, _ []string) error { return c.run(cmd) },
 	}
 	flags := cmd.Flags()
-	agentFlags(flags)
+	addAgentFlags(flags)
 	config.Flag(flags, "address", "address", "address, name or network interface at which other nodes reach this one (default: the one with which it reaches the coordinator)")
 	config.Flag(flags, "listen", "agent.listen", "address of this node's one port, where --address does not do")
 	config.Flag(flags, "advertise", "agent.advertise", "host:port at which other nodes reach this one, if it is another than its own, as behind NAT")
 	config.Flag(flags, "join-file", "agent.join_file", "file with a join token; - reads standard input")
 	config.Flag(flags, "join-kubernetes", "kubernetes.join", "join by the service account of the pod that this is, at client.coordinator")
 	flags.StringVar(&c.join, "join", "", "one-time join token itself (a file is safer: others on this machine see flags)")
-	healthFlag(flags)
+	addHealthFlag(flags)
 	flags.StringVar(&c.readyFile, "ready-file", "", "write {\"address\",\"data_dir\"} to this file once registered")
 	return cmd
 }
@@ -76,70 +77,70 @@ func (c *agentCommand) run(cmd *cobra.Command) error {
 	if err != nil {
 		return err
 	}
-	herald := newHerald(c.Env, cfg, log)
-	return herald.again(c.serve(cmd, cfg, log, herald))
+	startup := newStartupReporter(c.Env, cfg, log)
+	return startup.restartable(c.serve(cmd, cfg, log, startup))
 }
 
-func (c *agentCommand) serve(cmd *cobra.Command, cfg *config.Config, log *slog.Logger, herald *herald) error {
-	if err := assemble.Check(cfg); err != nil { // before a token is used up
+func (c *agentCommand) serve(cmd *cobra.Command, cfg *config.Config, log *slog.Logger, startup *startupReporter) error {
+	if err := assemble.Check(cfg); err != nil { // before the single-use token is spent
 		return cmdutil.UsageError(err)
 	}
-	here, err := begin(cmd.Context(), c.Env, cfg, log, partAgent)
+	proc, err := openProcess(cmd.Context(), c.Env, cfg, log, componentAgent)
 	if err != nil {
 		return err
 	}
-	defer here.end()
-	dir := here.dir
-	token, err := c.token(cfg.Agent.JoinFile)
+	defer proc.close()
+	dir := proc.dir
+	token, err := readToken(c.Stdin, c.join, cfg.Agent.JoinFile)
 	if err != nil {
 		return err
 	}
 	if token != "" {
 		if err := assemble.JoinCluster(cmd.Context(), dir, token, cfg.Agent.Name); err != nil {
-			return notJoined(token, err)
+			return explainJoinError(token, err)
 		}
 	}
 	if cfg.Kubernetes.Join {
-		if err := assemble.JoinByAccount(cmd.Context(), cfg, dir, identity.SlotNode, identity.RoleAgent, cfg.Agent.Name, log); err != nil {
-			return told(cmd.Context(), err)
+		if err := kubernetes.JoinByAccount(cmd.Context(), cfg, dir, identity.SlotNode, identity.RoleAgent, cfg.Agent.Name, log); err != nil {
+			return ignoreInterrupt(cmd.Context(), err)
 		}
 	}
 	agent := assemble.Agent{
-		Config: cfg, Dir: dir, Version: c.Version, Log: herald.log, Demo: carried.DemoModel, During: herald.during, Measuring: herald.measuring, Started: here.started(partAgent), Metrics: here.metrics,
+		Config: cfg, Dir: dir, Version: c.Version, Log: startup.log, Demo: carried.DemoModel, During: startup.reportIfSlow, Measuring: startup.calibrationProgress, Started: proc.readiness(componentAgent), Metrics: proc.metrics,
 		Ready: func(address string) {
-			ready(c.Env, log, c.readyFile, address, dir.Path())
-			herald.serves(dir, address)
+			writeReadyFile(log, c.readyFile, address, dir.Path())
+			startup.agentReady(dir, address)
 		},
 	}
 	agent.Drain = c.EnableDrain()
 	err = agent.Run(cmd.Context())
-	if errors.Is(err, store.ErrDenied) && token != "" { // it was removed, and has a token to come back with
+	if errors.Is(err, store.ErrDenied) && token != "" { // the node was removed: rejoin with the token
 		if again := assemble.JoinAgain(cmd.Context(), dir, token); again != nil {
 			err = fmt.Errorf("%w; the token does not bring it back: %w", err, again)
 		} else {
 			err = agent.Run(cmd.Context())
 		}
 	}
-	if errors.Is(err, store.ErrDenied) && cfg.Kubernetes.Join && c.DisableDrain() { // the cluster's state may be a new one
-		if err = assemble.JoinByAccount(cmd.Context(), cfg, dir, identity.SlotNode, identity.RoleAgent, cfg.Agent.Name, log); err == nil {
+	if errors.Is(err, store.ErrDenied) && cfg.Kubernetes.Join && c.DisableDrain() { // the cluster may have been recreated
+		if err = kubernetes.JoinByAccount(cmd.Context(), cfg, dir, identity.SlotNode, identity.RoleAgent, cfg.Agent.Name, log); err == nil {
 			agent.Drain = c.EnableDrain()
 			err = agent.Run(cmd.Context())
 		}
 	}
 	if errors.Is(err, identity.ErrNotJoined) && token == "" {
-		if empty := emptyToken(cmd.Flags(), cfg.Agent.JoinFile, partAgent); empty != nil {
+		if empty := emptyTokenError(cmd.Flags(), cfg.Agent.JoinFile, componentAgent); empty != nil {
 			return empty
 		}
 	}
-	return told(cmd.Context(), err)
+	return ignoreInterrupt(cmd.Context(), err)
 }
 
-// emptyToken is the error where a command was given a token that is empty, as a variable is
-// that nobody has set; nil where it was given none.
-func emptyToken(flags *pflag.FlagSet, file, command string) error {
-	given, makes := file, "distorch token create"
-	if command != partAgent {
-		makes += " --for-coordinator"
+// emptyTokenError returns an error if --join or a token file was given but is empty, as with an
+// unset shell variable. It returns nil if no token was given.
+func emptyTokenError(flags *pflag.FlagSet, file, command string) error {
+	given, create := file, "distorch token create"
+	if command != componentAgent {
+		create += " --for-coordinator"
 	}
 	switch {
 	case flags.Changed("join"):
@@ -149,11 +150,11 @@ func emptyToken(flags *pflag.FlagSet, file, command string) error {
 	case file == "":
 		return nil
 	}
-	return cmdutil.UsageError(fmt.Errorf("join token: %s is empty; put the line there that `%s` prints", given, makes))
+	return cmdutil.UsageError(fmt.Errorf("join token: %s is empty; put the line there that `%s` prints", given, create))
 }
 
-// notJoined adds the way out where the coordinator could not be reached.
-func notJoined(token string, err error) error {
+// explainJoinError adds a suggested fix to err if the coordinator could not be reached.
+func explainJoinError(token string, err error) error {
 	failure := examine.Failure(err)
 	t, bad := identity.ParseToken(token)
 	if bad != nil || len(t.Addresses) == 0 || failure == diagnose.PeerIdentity || failure == diagnose.PeerOther {
@@ -163,19 +164,21 @@ func notJoined(token string, err error) error {
 	return fmt.Errorf("%w; %s", err, f.Mend)
 }
 
-// maxTokenFile bounds what is read of a token's file.
+// maxTokenFile is the maximum number of bytes read from a token file.
 const maxTokenFile = 64 << 10
 
-func (c *agentCommand) token(file string) (string, error) {
+// readToken returns the join token given by --join or in a file, where "-" means stdin. It
+// returns "" if there is neither.
+func readToken(stdin io.Reader, token, file string) (string, error) {
 	switch {
-	case c.join != "" && file != "":
+	case token != "" && file != "":
 		return "", cmdutil.UsageError(errors.New("--join and --join-file are both given; use one"))
-	case c.join != "":
-		return c.join, nil
+	case token != "":
+		return token, nil
 	case file == "":
 		return "", nil
 	}
-	in := c.Stdin
+	in := stdin
 	if file != "-" {
 		f, err := os.Open(file)
 		if err != nil {
@@ -188,12 +191,12 @@ func (c *agentCommand) token(file string) (string, error) {
 	if err != nil {
 		return "", fmt.Errorf("join token: %w", err)
 	}
-	text, _ := plaintext.Decode(b) //nolint:errcheck // a token is plain letters; who parses it says what is wrong, and only if it is needed
+	text, _ := plaintext.Decode(b) //nolint:errcheck // a token is ASCII, and the parser reports a bad one if it is needed
 	return strings.TrimSpace(text), nil
 }
 
-// ready tells a supervising program that the process serves.
-func ready(env *cmdutil.Env, log *slog.Logger, file, address, dataDir string) {
+// writeReadyFile tells a supervisor that the process is serving. It does nothing if file is empty.
+func writeReadyFile(log *slog.Logger, file, address, dataDir string) {
 	if file == "" {
 		return
 	}

@@ -10,8 +10,6 @@ import (
 	"testing"
 
 	"golang.org/x/text/encoding/unicode"
-
-	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
 )
 
 // TestTokenFiles: a token as Notepad and PowerShell save it is the same token.
@@ -31,9 +29,8 @@ func TestTokenFiles(t *testing.T) {
 		if err := os.WriteFile(file, []byte(text), 0o600); err != nil {
 			t.Fatal(err)
 		}
-		c := &agentCommand{Env: &cmdutil.Env{Stdin: strings.NewReader(text)}}
 		for _, from := range []string{file, "-"} {
-			if got, err := c.token(from); err != nil || got != token {
+			if got, err := readToken(strings.NewReader(text), "", from); err != nil || got != token {
 				t.Errorf("%s, from %s: %q, %v", name, from, got, err)
 			}
 		}

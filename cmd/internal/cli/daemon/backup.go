@@ -10,6 +10,8 @@ import (
 	"fmt"
 	"io"
 	"os"
+	"path/filepath"
+	"slices"
 	"strings"
 	"time"
 
@@ -24,8 +26,8 @@ import (
 	"github.com/distorch/distorch/transport/identity"
 )
 
-// runsTime is how long a restore looks for a coordinator that still runs.
-const runsTime = 2 * time.Second
+// probeTimeout is how long restore tries to reach a coordinator that may still be running.
+const probeTimeout = 2 * time.Second
 
 type backupView struct {
 	File        string      `json:"file,omitempty"`
@@ -96,7 +98,7 @@ standard output. With --last it is a folder for the last backups, named by their
 		if *last == 0 && file != "-" && !*force && cmdutil.FileExists(file) {
 			return cmdutil.UsageError(fmt.Errorf("%s: there is a file of that name; name another, or write over it with --force", file))
 		}
-		dir, err := joined(cfg)
+		dir, err := openJoinedDir(cfg)
 		if err != nil {
 			return err
 		}
@@ -105,7 +107,7 @@ standard output. With --last it is a folder for the last backups, named by their
 			return err
 		}
 		if *last > 0 {
-			if file, err = newestBackup(file, time.Now()); err != nil {
+			if file, err = nextBackupPath(file, time.Now()); err != nil {
 				return err
 			}
 		}
@@ -115,7 +117,7 @@ standard output. With --last it is a folder for the last backups, named by their
 			return err
 		})
 		if err == nil && *last > 0 {
-			err = dropBackups(file, *last)
+			err = pruneBackups(file, *last)
 		}
 		if err != nil {
 			return err
@@ -130,13 +132,13 @@ standard output. With --last it is a folder for the last backups, named by their
 		if about.Coordinator {
 			v.Notes = append(v.Notes, "whoever has this file is the cluster; keep it where only you can read it")
 		}
-		return writeBackup(env, *format, v, fmt.Sprintf("%s: cluster %s, %s\n", file, about.Cluster, contents(about)))
+		return writeBackup(env, *format, v, fmt.Sprintf("%s: cluster %s, %s\n", file, about.Cluster, describeBackup(about)))
 	}
 	return cmd
 }
 
-// contents are in words what a backup has.
-func contents(b backup.About) string {
+// describeBackup lists the parts of a backup.
+func describeBackup(b backup.About) string {
 	var has []string
 	if b.Coordinator {
 		has = append(has, "certificate authority")
@@ -161,14 +163,14 @@ func writeBackup(env *cmdutil.Env, format output.Format, v backupView, text stri
 	return err
 }
 
-// joined is the configured data directory, which must belong to a cluster.
-func joined(cfg *config.Config) (identity.Dir, error) {
+// openJoinedDir opens the configured data directory, which must belong to a cluster.
+func openJoinedDir(cfg *config.Config) (identity.Dir, error) {
 	if !cmdutil.FileExists(cfg.DataDir) {
 		return identity.Dir{}, cmdutil.NotFoundError(fmt.Errorf("there is no data directory %s; name the one of `distorch up` or `distorch agent` with --data-dir", cfg.DataDir))
 	}
 	dir, err := identity.OpenDir(cfg.DataDir)
 	if err == nil {
-		err = othersState(dir.Path())
+		err = checkStateOwner(dir.Path())
 	}
 	if err != nil {
 		return dir, err
@@ -219,16 +221,16 @@ machines and clients that have access afterwards. FILE may be - for standard inp
 		if err != nil {
 			return err
 		}
-		locks, err := hold(dir, partCoordinator, partAgent, partEtcd)
+		locks, err := lockComponents(dir, componentCoordinator, componentAgent, componentEtcd)
 		if err != nil {
 			return err
 		}
-		defer func() { _ = release(locks) }() // the process ends here
+		defer func() { _ = unlock(locks) }() // the process ends here
 		staged, err := backup.Stage(cmd.Context(), in, dir, log)
 		if err != nil {
 			return fmt.Errorf("restore %s: %w", args[0], err)
 		}
-		if err := mayRestore(cmd.Context(), staged, dir, cfg, *force); err != nil {
+		if err := checkRestorable(cmd.Context(), staged, dir, cfg, *force); err != nil {
 			return errors.Join(err, staged.Discard())
 		}
 		kept, err := staged.Adopt(dir, time.Now())
@@ -236,7 +238,7 @@ machines and clients that have access afterwards. FILE may be - for standard inp
 			return fmt.Errorf("restore %s: %w; what was there is in %s", args[0], err, kept)
 		}
 		v := backupView{Cluster: staged.Cluster, Node: staged.Node, Name: staged.Node, NodeID: staged.NodeID, Coordinator: staged.Coordinator, State: staged.State, Kept: kept}
-		text := fmt.Sprintf("%s: cluster %s of %s, %s\n", dir.Path(), staged.Cluster, staged.Made.Format(time.RFC3339), contents(staged.About))
+		text := fmt.Sprintf("%s: cluster %s of %s, %s\n", dir.Path(), staged.Cluster, staged.Made.Format(time.RFC3339), describeBackup(staged.About))
 		if staged.State {
 			v.Deployments, v.Clients = &staged.Deployments, &staged.Clients
 			text += fmt.Sprintf("%d deployments, %d clients\n", staged.Deployments, staged.Clients) + v.describeAccess(staged.Access)
@@ -249,18 +251,47 @@ machines and clients that have access afterwards. FILE may be - for standard inp
 	return cmd
 }
 
-// mayRestore refuses a backup whose cluster runs, and one of another cluster than
-// the directory's.
-func mayRestore(ctx context.Context, s *backup.Staged, dir identity.Dir, cfg *config.Config, force bool) error {
+// checkRestorable refuses a backup whose cluster is running. Without force, it also refuses to
+// replace another cluster's state.
+func checkRestorable(ctx context.Context, s *backup.Staged, dir identity.Dir, cfg *config.Config, force bool) error {
 	if old, err := dir.Cluster(); err == nil && old.ID != s.Cluster && !force {
 		return cmdutil.UsageError(fmt.Errorf("%s belongs to cluster %s, the backup to %s; use another --data-dir, or --force, which keeps the old one in a folder there", dir.Path(), old.ID, s.Cluster))
 	}
 	if !s.Coordinator {
 		return nil
 	}
-	conn, err := client.Connect(ctx, client.Config{DataDir: s.Dir.Path(), Default: cfg.Client.Coordinator, Timeout: runsTime})
+	conn, err := client.Connect(ctx, client.Config{DataDir: s.Dir.Path(), Default: cfg.Client.Coordinator, Timeout: probeTimeout})
 	if err != nil {
-		return nil // nobody answers
+		return nil // no coordinator is running
 	}
 	return errors.Join(cmdutil.InfeasibleError(fmt.Errorf("the cluster runs: its coordinator answers at %s; stop that first", conn.Address)), conn.Close())
+}
+
+// backupNameFormat names the files of `backup --last`. They sort by time.
+const backupNameFormat = "backup-%s.distorch"
+
+// nextBackupPath creates the folder of `backup --last` and returns the path for a backup made now.
+func nextBackupPath(dir string, now time.Time) (string, error) {
+	if info, err := os.Stat(dir); err == nil && !info.IsDir() {
+		return "", cmdutil.UsageError(fmt.Errorf("%s is a file, and --last wants a folder for several", dir))
+	}
+	if err := os.MkdirAll(dir, 0o700); err != nil {
+		return "", err
+	}
+	return filepath.Join(dir, fmt.Sprintf(backupNameFormat, now.UTC().Format("20060102T150405.000Z"))), nil
+}
+
+// pruneBackups deletes the oldest backups until last remain. It always keeps newest, even if the
+// clock went backwards.
+func pruneBackups(newest string, last int) error {
+	all, err := filepath.Glob(filepath.Join(filepath.Dir(newest), fmt.Sprintf(backupNameFormat, "*")))
+	if err != nil {
+		return err
+	}
+	all = slices.DeleteFunc(all, func(path string) bool { return path == newest })
+	slices.Sort(all)
+	for _, old := range all[:max(0, len(all)+1-last)] {
+		err = errors.Join(err, os.Remove(old))
+	}
+	return err
 }

@@ -16,7 +16,7 @@ import (
 	"github.com/distorch/distorch/cmd/internal/output"
 )
 
-// settingView is a key with its value and where that came from.
+// settingView is a configuration key with its value and source.
 type settingView struct {
 	Key    string `json:"key"`
 	Value  any    `json:"value"`
@@ -42,7 +42,7 @@ source of each value. Files that keys name are not opened.`,
 		Args: cmdutil.Args(0),
 	}
 	cmdutil.AddClientFlags(cmd)
-	agentFlags(cmd.Flags())
+	addAgentFlags(cmd.Flags())
 	format := cmdutil.AddOutputFlag(cmd)
 	origin := cmd.Flags().Bool("origin", false, "say where each value comes from")
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
@@ -60,7 +60,7 @@ source of each value. Files that keys name are not opened.`,
 		case *origin:
 			return output.Write(env.Stdout, *format, views)
 		}
-		return output.Write(env.Stdout, *format, nested(cfg.Settings(), ""))
+		return output.Write(env.Stdout, *format, nestSettings(cfg.Settings(), ""))
 	}
 	return cmd
 }
@@ -114,9 +114,9 @@ func (t tree) MarshalJSON() ([]byte, error) {
 	return b.Bytes(), nil
 }
 
-// nested are the settings below a prefix in sections, as a file has them. Keys
-// of one section stand together.
-func nested(settings []config.Setting, prefix string) tree {
+// nestSettings groups the settings below prefix into sections, as in a configuration file. The keys
+// of a section must be adjacent.
+func nestSettings(settings []config.Setting, prefix string) tree {
 	out := tree{}
 	for i := 0; i < len(settings); {
 		name, _, section := strings.Cut(strings.TrimPrefix(settings[i].Key, prefix), ".")
@@ -130,7 +130,7 @@ func nested(settings []config.Setting, prefix string) tree {
 		for end < len(settings) && strings.HasPrefix(settings[end].Key, below) {
 			end++
 		}
-		out = append(out, branch{name, nested(settings[i:end], below)})
+		out = append(out, branch{name, nestSettings(settings[i:end], below)})
 		i = end
 	}
 	return out

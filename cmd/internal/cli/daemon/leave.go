@@ -23,8 +23,8 @@ import (
 	"github.com/distorch/distorch/transport/identity"
 )
 
-// clusterState is what a data directory has of its cluster beside identities.
-// Measurements and what is known of checkpoints are the machine's: they stay.
+// clusterState returns the entries of a data directory that belong to its cluster, apart from
+// identities. Calibrations and checkpoint hashes belong to the machine.
 func clusterState() []string {
 	return []string{"etcd", backup.OthersFile, "blobs", "patches", "copies"}
 }
@@ -60,15 +60,15 @@ one the cluster itself ends with that, for all its nodes: it takes --end-cluster
 		if err != nil {
 			return err
 		}
-		dir, err := joined(cfg)
+		dir, err := openJoinedDir(cfg)
 		if err != nil {
 			return err
 		}
-		locks, err := hold(dir, partCoordinator, partAgent, partEtcd)
+		locks, err := lockComponents(dir, componentCoordinator, componentAgent, componentEtcd)
 		if err != nil {
 			return err
 		}
-		defer func() { _ = release(locks) }() // the process ends here
+		defer func() { _ = unlock(locks) }() // the process ends here
 		cluster, err := dir.Cluster()
 		if err != nil {
 			return err
@@ -80,7 +80,7 @@ one the cluster itself ends with that, for all its nodes: it takes --end-cluster
 		ca, err := dir.CA()
 		switch {
 		case err == nil && !*end && cmdutil.FileExists(filepath.Join(dir.Path(), backup.OthersFile)):
-			if err := resign(cmd.Context(), cfg, dir); err != nil {
+			if err := removeOwnCoordinator(cmd.Context(), cfg, dir); err != nil {
 				return fmt.Errorf("the other coordinators of cluster %s were not told that this one leaves, which `distorch leave --end-cluster` does all the same: %w", ca.Cluster(), err)
 			}
 			v.Told = true
@@ -93,9 +93,9 @@ one the cluster itself ends with that, for all its nodes: it takes --end-cluster
 		case *end:
 			return cmdutil.UsageError(errors.New("--end-cluster: this machine is no coordinator; leave that out, and it leaves alone"))
 		case v.Node != "":
-			v.tell(cmd.Context(), cfg)
+			v.deregister(cmd.Context(), cfg)
 		}
-		if err := forget(dir); err != nil {
+		if err := clearClusterState(dir); err != nil {
 			return err
 		}
 		if *format != output.Table {
@@ -106,8 +106,8 @@ one the cluster itself ends with that, for all its nodes: it takes --end-cluster
 	return cmd
 }
 
-// resign has one of the other coordinators take this one out.
-func resign(ctx context.Context, cfg *config.Config, dir identity.Dir) error {
+// removeOwnCoordinator asks another coordinator to remove this one.
+func removeOwnCoordinator(ctx context.Context, cfg *config.Config, dir identity.Dir) error {
 	creds, err := dir.Load(identity.SlotCoordinator)
 	if err != nil {
 		return err
@@ -125,8 +125,9 @@ func resign(ctx context.Context, cfg *config.Config, dir identity.Dir) error {
 	return errors.Join(cmdutil.FromRPC("", err), conn.Close())
 }
 
-// tell gives the node's name back. A coordinator that is gone keeps nobody here.
-func (v *leaveView) tell(ctx context.Context, cfg *config.Config) {
+// deregister removes the node from the cluster. If no coordinator answers, it sets v.Note and the
+// machine still leaves.
+func (v *leaveView) deregister(ctx context.Context, cfg *config.Config) {
 	err := func() error {
 		conn, err := client.Connect(ctx, client.Config{DataDir: cfg.DataDir, Slot: identity.SlotNode, Timeout: cfg.Client.Timeout})
 		if err != nil {
@@ -157,8 +158,8 @@ func (v *leaveView) write(env *cmdutil.Env) error {
 	return err
 }
 
-// forget removes what ties a data directory to its cluster.
-func forget(dir identity.Dir) error {
+// clearClusterState removes the identities and the cluster's state from a data directory.
+func clearClusterState(dir identity.Dir) error {
 	// A service's settings name the file of its token, which may be for more machines.
 	if file := filepath.Join(dir.Path(), tokenFile); cmdutil.FileExists(file) {
 		if err := os.Truncate(file, 0); err != nil {

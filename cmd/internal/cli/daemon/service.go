@@ -41,7 +41,7 @@ func newServiceUninstall(env *cmdutil.Env) *cobra.Command {
 		Short: "Stop the service and remove it; settings and state are kept",
 		Args:  cmdutil.Args(0),
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			if err := administrator(); err != nil {
+			if err := requireAdmin(); err != nil {
 				return err
 			}
 			if err := service.Uninstall(cmd.Context()); errors.Is(err, service.ErrAbsent) {
@@ -60,7 +60,7 @@ type serviceView struct {
 	Installed bool              `json:"installed"`
 	Running   bool              `json:"running"`
 	Boot      bool              `json:"starts_at_boot"`
-	Detail    string            `json:"detail,omitempty"` // the system's words
+	Detail    string            `json:"detail,omitempty"` // the service manager's own description
 	Ready     bool              `json:"ready"`
 	Parts     map[string]string `json:"parts,omitempty"`
 	Version   string            `json:"version,omitempty"`
@@ -87,11 +87,7 @@ installed, and with 5 if it does not run or is not ready.`,
 		if err != nil {
 			return err
 		}
-		if *format != output.Table {
-			err = output.Write(env.Stdout, *format, v)
-		} else {
-			err = v.write(env.Stdout)
-		}
+		err = env.Print(*format, v, v.write)
 		switch {
 		case err != nil:
 			return err
@@ -123,12 +119,12 @@ func serviceStatus(ctx context.Context) (serviceView, error) {
 	if !s.Running {
 		return v, nil
 	}
-	if cfg.Health.Listen == "" { // nothing says more than that it runs
+	if cfg.Health.Listen == "" { // readiness is unknown without the health port
 		v.Ready, v.Parts = true, map[string]string{"process": "runs; its health port is off (health.listen)"}
 		return v, nil
 	}
 	var status health.Status
-	v.Health, status, err = healthHere(ctx, cfg)
+	v.Health, status, err = localHealth(ctx, cfg)
 	if err != nil {
 		v.Parts = map[string]string{"process": err.Error()}
 		return v, nil
@@ -137,35 +133,35 @@ func serviceStatus(ctx context.Context) (serviceView, error) {
 	return v, nil
 }
 
-// serviceSettings are what the service was installed with.
+// serviceSettings loads the service's configuration file.
 func serviceSettings() (*config.Config, error) {
 	return config.Load(nil, config.ServicePlaces().Settings)
 }
 
-// healthHere is how the process of a data directory is, and the address that tells
-// it. Another process may have the port of one that was killed.
-func healthHere(ctx context.Context, cfg *config.Config) (string, health.Status, error) {
-	r, err := healthOf(cfg.DataDir)
+// localHealth returns the health address and status of the process that uses cfg's data directory.
+// It compares process ids, because another process may have taken over the port of a killed one.
+func localHealth(ctx context.Context, cfg *config.Config) (string, health.Status, error) {
+	r, err := readHealthRecord(cfg.DataDir)
 	switch {
 	case errors.Is(err, fs.ErrNotExist):
-		return cfg.Health.Listen, health.Status{}, errStarts
-	case errors.Is(err, fs.ErrPermission): // another user's: nothing says where
+		return cfg.Health.Listen, health.Status{}, errStarting
+	case errors.Is(err, fs.ErrPermission): // another user's directory: assume the configured address
 		r.Address = cfg.Health.Listen
 	case err != nil:
 		return cfg.Health.Listen, health.Status{}, err
 	}
-	status, err := askHealth(ctx, r.Address)
+	status, err := fetchHealth(ctx, r.Address)
 	if err == nil && r.PID != 0 && status.PID != r.PID {
-		err = errStarts
+		err = errStarting
 	}
 	return r.Address, status, err
 }
 
-// errStarts is said of a process that has not opened its health port yet.
-var errStarts = errors.New("it does not answer yet")
+// errStarting means that the process has not opened its health port yet.
+var errStarting = errors.New("it does not answer yet")
 
-// askHealth asks a process of this machine whether it is ready.
-func askHealth(ctx context.Context, address string) (health.Status, error) {
+// fetchHealth requests /readyz from a process on this machine.
+func fetchHealth(ctx context.Context, address string) (health.Status, error) {
 	var s health.Status
 	ctx, cancel := context.WithTimeout(ctx, 5*time.Second)
 	defer cancel()
@@ -176,7 +172,7 @@ func askHealth(ctx context.Context, address string) (health.Status, error) {
 	client := http.Client{Transport: &http.Transport{DisableKeepAlives: true}} // no proxy of the environment
 	resp, err := client.Do(req)
 	if err != nil {
-		return s, errStarts
+		return s, errStarting
 	}
 	defer resp.Body.Close()
 	return s, json.NewDecoder(io.LimitReader(resp.Body, 64<<10)).Decode(&s)
@@ -193,9 +189,9 @@ func (v serviceView) write(w io.Writer) error {
 		return "no"
 	}
 	rows := [][]string{{"service", v.Detail}, {"starts at boot", yes(v.Boot)}}
-	for _, part := range []string{partCoordinator, partAgent, "process"} {
-		if says := v.Parts[part]; says != "" {
-			rows = append(rows, []string{part, says})
+	for _, part := range []string{componentCoordinator, componentAgent, "process"} {
+		if state := v.Parts[part]; state != "" {
+			rows = append(rows, []string{part, state})
 		}
 	}
 	rows = append(rows, []string{"settings", v.Settings}, []string{"state", v.State}, []string{"log", v.Logs})
@@ -207,15 +203,15 @@ func (v serviceView) write(w io.Writer) error {
 	return nil
 }
 
-// administrator refuses everybody who may not change this machine's services.
-func administrator() error {
-	if mayManage() {
+// requireAdmin returns an error unless the user may manage this machine's services.
+func requireAdmin() error {
+	if isAdmin() {
 		return nil
 	}
 	return cmdutil.UsageError(fmt.Errorf("this changes the machine's services; run it as administrator: %s", elevated(os.Args)))
 }
 
-// elevated is a command line as an administrator types it.
+// elevated returns instructions for running a command line as administrator.
 func elevated(args []string) string {
 	if elevate == "" {
 		return "open PowerShell with \"Run as administrator\" and type it there"

@@ -19,13 +19,13 @@ import (
 	"github.com/distorch/distorch/cmd/internal/config"
 )
 
-// elevate is what a person puts before a command that only root may run.
+// elevate is the command prefix that gives root privileges.
 const elevate = "sudo"
 
-func mayManage() bool { return os.Geteuid() == 0 }
+func isAdmin() bool { return os.Geteuid() == 0 }
 
-// serviceUser is who the service runs as: who called sudo, unless another is named.
-// The models and the Python of a ComfyUI are that user's.
+// serviceUser returns the user that the service runs as: the named one, or else the caller of sudo.
+// That user owns the models and ComfyUI's Python.
 func serviceUser(name string) (*user.User, error) {
 	if name = cmp.Or(name, os.Getenv("SUDO_USER")); name == "" {
 		return user.Current()
@@ -37,9 +37,9 @@ func serviceUser(name string) (*user.User, error) {
 	return u, nil
 }
 
-// othersState refuses root the state of a service that runs as somebody else: what
-// root writes there the service cannot read.
-func othersState(dir string) error {
+// checkStateOwner refuses to let root use the state of a service that runs as another user. The
+// service could not read the files that root writes.
+func checkStateOwner(dir string) error {
 	at := config.ServicePlaces()
 	info, err := os.Stat(dir)
 	if err != nil || os.Geteuid() != 0 || dir != at.State || !cmdutil.FileExists(at.Settings) {
@@ -56,8 +56,8 @@ func othersState(dir string) error {
 	return cmdutil.UsageError(fmt.Errorf("%s is the state of this machine's service, which runs as %s: run this as %s, without sudo", dir, name, name))
 }
 
-// own gives a folder and all in it to the service's user.
-func own(path string, u *user.User) error {
+// chownAll makes u the owner of a folder and its contents.
+func chownAll(path string, u *user.User) error {
 	uid, err := strconv.Atoi(u.Uid)
 	if err != nil {
 		return err

@@ -10,13 +10,13 @@ import (
 	"golang.org/x/sys/windows"
 )
 
-// elevate is empty: Windows has no word to put before a command.
+// elevate is empty: Windows has no equivalent of sudo.
 const elevate = ""
 
-func mayManage() bool { return windows.GetCurrentProcessToken().IsElevated() }
+func isAdmin() bool { return windows.GetCurrentProcessToken().IsElevated() }
 
-// serviceUser is who installs the service, whose state it takes over. It runs as an
-// account of its own.
+// serviceUser returns the installing user, whose state the service takes over. The service
+// itself runs under its own account.
 func serviceUser(name string) (*user.User, error) {
 	if name != "" {
 		return nil, errors.New("--user: on Windows the service has an account of its own")
@@ -24,8 +24,9 @@ func serviceUser(name string) (*user.User, error) {
 	return user.Current()
 }
 
-// othersState refuses nobody: what administrators write there inherits the rights.
-func othersState(string) error { return nil }
+// checkStateOwner accepts every user, because files that administrators write inherit the
+// folder's permissions.
+func checkStateOwner(string) error { return nil }
 
-// own does nothing: the service's account is given its folders when it is made.
-func own(string, *user.User) error { return nil }
+// chownAll does nothing. The service's account gets access to its folders at installation.
+func chownAll(string, *user.User) error { return nil }

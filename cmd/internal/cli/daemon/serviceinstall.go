@@ -21,6 +21,7 @@ import (
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 
+	"github.com/distorch/distorch/cmd/internal/advertise"
 	"github.com/distorch/distorch/cmd/internal/assemble"
 	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
 	"github.com/distorch/distorch/cmd/internal/config"
@@ -31,11 +32,11 @@ import (
 )
 
 const (
-	// serviceReadyTime is how long an installation waits: a first start measures
+	// serviceReadyTimeout is how long an installation waits: a first start measures
 	// the machine.
-	serviceReadyTime = 2 * time.Minute
-	serviceLookEvery = 500 * time.Millisecond
-	// tokenFile is where the state has the token that the service joins with.
+	serviceReadyTimeout = 2 * time.Minute
+	servicePollInterval = 500 * time.Millisecond
+	// tokenFile is the file in the data directory that holds the service's join token.
 	tokenFile = "join-token"
 )
 
@@ -54,37 +55,37 @@ as --user. Its state is kept where the system has it for services; a cluster tha
 you ran by hand before goes on there. All commands find it.`,
 	})
 	for _, run := range []*cobra.Command{newUp(env), newCoordinator(env), newAgent(env)} {
-		i := &installing{Env: env, command: run.Name()}
+		i := &installer{Env: env, command: run.Name()}
 		run.Short = "Install a service that runs `distorch " + i.command + "`"
 		run.Long = ""
 		run.Flags().StringVar(&i.user, "user", "", "who it runs as; who called sudo unless given")
-		run.Flags().BoolVar(&i.show, "print", false, "show what would be written, and change nothing")
+		run.Flags().BoolVar(&i.dryRun, "print", false, "show what would be written, and change nothing")
 		run.RunE = func(cmd *cobra.Command, _ []string) error { return i.run(cmd) }
 		root.AddCommand(run)
 	}
 	return root
 }
 
-// installing is one `distorch service install COMMAND`.
-type installing struct {
+// installer runs one `distorch service install COMMAND`.
+type installer struct {
 	*cmdutil.Env
 	command, user string
-	show          bool
+	dryRun        bool
 
-	places config.Places
-	cfg    *config.Config
-	fresh  bool // something is said that the file of settings does not have
-	as     *user.User
-	token  string
+	places  config.Places
+	cfg     *config.Config
+	changed bool // a setting differs from the existing file
+	account *user.User
+	token   string
 }
 
-func (i *installing) run(cmd *cobra.Command) error {
-	if !i.show {
-		if err := administrator(); err != nil {
+func (i *installer) run(cmd *cobra.Command) error {
+	if !i.dryRun {
+		if err := requireAdmin(); err != nil {
 			return err
 		}
 	}
-	if err := i.settle(cmd); err != nil {
+	if err := i.resolve(cmd); err != nil {
 		return err
 	}
 	spec, err := i.spec(cmd.Flags())
@@ -95,7 +96,7 @@ func (i *installing) run(cmd *cobra.Command) error {
 	if err != nil {
 		return err
 	}
-	if i.show {
+	if i.dryRun {
 		_, err := fmt.Fprintf(i.Stdout, "# %s\n%s\n%s", i.places.Settings, settings, service.Text(spec))
 		return err
 	}
@@ -110,14 +111,14 @@ func (i *installing) run(cmd *cobra.Command) error {
 		_, err := fmt.Fprintln(i.Stdout, "service installed; it starts when the machine boots")
 		return err
 	}
-	if _, err := assemble.Settle(cmd.Context(), i.cfg); err != nil { // the service would wait for it
+	if _, err := advertise.ForCoordinator(cmd.Context(), i.cfg); err != nil { // the service would wait for it
 		return cmdutil.UsageError(fmt.Errorf("the service is installed, and tries again until this is mended: %w", err))
 	}
-	return i.await(cmd.Context())
+	return i.waitReady(cmd.Context())
 }
 
-// settle reads what is wanted: the flags over the settings that are there.
-func (i *installing) settle(cmd *cobra.Command) (err error) {
+// resolve merges the flags into the existing settings, and reads the service's user and join token.
+func (i *installer) resolve(cmd *cobra.Command) (err error) {
 	i.places = config.ServicePlaces()
 	if i.ConfigFile == "" && cmdutil.FileExists(i.places.Settings) {
 		i.ConfigFile = i.places.Settings
@@ -125,12 +126,12 @@ func (i *installing) settle(cmd *cobra.Command) (err error) {
 	if i.cfg, _, err = i.LoadConfig(cmd); err != nil {
 		return err
 	}
-	if i.command != partCoordinator {
+	if i.command != componentCoordinator {
 		if err := assemble.Check(i.cfg); err != nil {
 			return cmdutil.UsageError(err)
 		}
 	}
-	if i.as, err = serviceUser(i.user); err != nil {
+	if i.account, err = serviceUser(i.user); err != nil {
 		return cmdutil.UsageError(err)
 	}
 	join := ""
@@ -139,9 +140,9 @@ func (i *installing) settle(cmd *cobra.Command) (err error) {
 	}
 	key, file := i.joinFile()
 	if join != "" && i.cfg.Origin(key).Source == "file" {
-		*file = "" // of the installation before
+		*file = "" // left by an earlier installation
 	}
-	if i.token, err = (&agentCommand{Env: i.Env, join: join}).token(*file); err != nil {
+	if i.token, err = readToken(i.Stdin, join, *file); err != nil {
 		return err
 	}
 	if i.token != "" {
@@ -152,29 +153,29 @@ func (i *installing) settle(cmd *cobra.Command) (err error) {
 	if i.cfg.Origin("data_dir").Source == "default" {
 		i.cfg.DataDir = i.places.State
 	}
-	moves := i.cfg.DataDir == i.places.State && member(config.OwnDir(runtime.GOOS, i.as.HomeDir))
-	if i.token == "" && !moves && !member(i.cfg.DataDir) {
+	moves := i.cfg.DataDir == i.places.State && isJoined(config.OwnDir(runtime.GOOS, i.account.HomeDir))
+	if i.token == "" && !moves && !isJoined(i.cfg.DataDir) {
 		given := ""
 		if cmd.Flags().Changed("join-file") {
 			given = *file
 		}
-		if err := emptyToken(cmd.Flags(), given, i.command); err != nil { // the service would make a cluster of its own
+		if err := emptyTokenError(cmd.Flags(), given, i.command); err != nil { // the service would create a new cluster
 			return err
 		}
 	}
 	return i.cfg.Absolute()
 }
 
-// joinFile is the setting with the file of the service's token.
-func (i *installing) joinFile() (key string, file *string) {
-	if i.command == partAgent {
+// joinFile returns the setting that names the service's token file.
+func (i *installer) joinFile() (key string, file *string) {
+	if i.command == componentAgent {
 		return "agent.join_file", &i.cfg.Agent.JoinFile
 	}
 	return "coordinator.join_file", &i.cfg.Coordinator.JoinFile
 }
 
-// spec is the service: flags that are no settings stay on its command line.
-func (i *installing) spec(flags *pflag.FlagSet) (service.Spec, error) {
+// spec returns the service definition. Flags that are not settings stay on its command line.
+func (i *installer) spec(flags *pflag.FlagSet) (service.Spec, error) {
 	program, err := os.Executable()
 	if err != nil {
 		return service.Spec{}, err
@@ -182,11 +183,11 @@ func (i *installing) spec(flags *pflag.FlagSet) (service.Spec, error) {
 	if program, err = filepath.EvalSymlinks(program); err != nil {
 		return service.Spec{}, err
 	}
-	if !i.show && strings.HasPrefix(program, filepath.Clean(os.TempDir())+string(filepath.Separator)) {
+	if !i.dryRun && strings.HasPrefix(program, filepath.Clean(os.TempDir())+string(filepath.Separator)) {
 		return service.Spec{}, cmdutil.UsageError(fmt.Errorf("%s is lost when the machine restarts; copy it to where programs are, such as /usr/local/bin, and run it there", program))
 	}
 	s := service.Spec{
-		Program: program, Args: []string{i.command, "--config", i.places.Settings}, User: i.as.Username,
+		Program: program, Args: []string{i.command, "--config", i.places.Settings}, User: i.account.Username,
 		State: i.cfg.DataDir, Default: i.cfg.DataDir == i.places.State, Reads: slices.Clone(i.cfg.Models.Dirs),
 	}
 	if i.cfg.Models.ComfyUI != "" {
@@ -200,9 +201,9 @@ func (i *installing) spec(flags *pflag.FlagSet) (service.Spec, error) {
 	return s, nil
 }
 
-// settings are the text of the file.
-func (i *installing) settings() ([]byte, error) {
-	var said []config.Setting
+// settings returns the content of the configuration file.
+func (i *installer) settings() ([]byte, error) {
+	var given []config.Setting
 	join, _ := i.joinFile()
 	for _, s := range i.cfg.Settings() {
 		switch {
@@ -214,27 +215,27 @@ func (i *installing) settings() ([]byte, error) {
 		case s.Origin.Source == "default":
 			continue
 		}
-		i.fresh = i.fresh || s.Origin.Source != "file" || s.Origin.Name != i.places.Settings
-		said = append(said, s)
+		i.changed = i.changed || s.Origin.Source != "file" || s.Origin.Name != i.places.Settings
+		given = append(given, s)
 	}
 	var b bytes.Buffer
 	fmt.Fprintf(&b, "# Settings of distorch's service. `distorch config show` lists what there is. After a\n# change: %s\n", service.Restart)
-	err := output.Write(&b, output.YAML, nested(said, ""))
+	err := output.Write(&b, output.YAML, nestSettings(given, ""))
 	return b.Bytes(), err
 }
 
-// prepare writes the settings and makes the data directory, with the state that the
-// user's own had.
-func (i *installing) prepare(settings []byte) error {
+// prepare writes the settings and creates the data directory. It moves the user's previous state
+// there.
+func (i *installer) prepare(settings []byte) error {
 	if err := os.MkdirAll(filepath.Dir(i.places.Settings), 0o755); err != nil {
 		return err
 	}
-	from, err := i.before()
+	from, err := i.previousDataDir()
 	if err != nil {
 		return err
 	}
 	if from != "" {
-		if err := move(from, i.cfg.DataDir); err != nil {
+		if err := moveDir(from, i.cfg.DataDir); err != nil {
 			return fmt.Errorf("move %s to %s: %w", from, i.cfg.DataDir, err)
 		}
 		fmt.Fprintf(i.Stdout, "this machine's state was moved from %s to %s\n", from, i.cfg.DataDir)
@@ -247,23 +248,24 @@ func (i *installing) prepare(settings []byte) error {
 			return err
 		}
 	}
-	if err := own(i.cfg.DataDir, i.as); err != nil {
+	if err := chownAll(i.cfg.DataDir, i.account); err != nil {
 		return err
 	}
-	if !i.fresh && cmdutil.FileExists(i.places.Settings) {
-		return nil // with the comments that it may have
+	if !i.changed && cmdutil.FileExists(i.places.Settings) {
+		return nil // keep the user's comments in the file
 	}
 	return wholefile.Bytes(i.places.Settings, 0o644, settings) // it has no secrets
 }
 
-// member says whether a data directory belongs to a cluster.
-func member(dir string) bool { return cmdutil.FileExists(filepath.Join(dir, "cluster.json")) }
+// isJoined reports whether a data directory belongs to a cluster.
+func isJoined(dir string) bool { return cmdutil.FileExists(filepath.Join(dir, "cluster.json")) }
 
-// before is the data directory that the user had until now, if the service's is
-// empty and it belongs to the cluster that is to be joined.
-func (i *installing) before() (string, error) {
-	dir := config.OwnDir(runtime.GOOS, i.as.HomeDir)
-	if i.cfg.DataDir != i.places.State || !member(dir) || member(i.places.State) {
+// previousDataDir returns the user's own data directory if its state should move to the service.
+// That requires that the service has no state yet, and that the token, if any, is for the same
+// cluster.
+func (i *installer) previousDataDir() (string, error) {
+	dir := config.OwnDir(runtime.GOOS, i.account.HomeDir)
+	if i.cfg.DataDir != i.places.State || !isJoined(dir) || isJoined(i.places.State) {
 		return "", nil
 	}
 	d, err := identity.OpenDir(dir)
@@ -279,19 +281,19 @@ func (i *installing) before() (string, error) {
 			return "", nil
 		}
 	}
-	locks, err := hold(d, partCoordinator, partAgent, partEtcd)
-	if err := errors.Join(err, own(dir, i.as)); err != nil { // the locks too: the user goes on here
+	locks, err := lockComponents(d, componentCoordinator, componentAgent, componentEtcd)
+	if err := errors.Join(err, chownAll(dir, i.account)); err != nil { // including the lock files, so that the user can still use it
 		return "", err
 	}
-	return dir, release(locks)
+	return dir, unlock(locks)
 }
 
-// move gives a folder another place, maybe on another disk.
-func move(from, to string) error {
+// moveDir moves a folder, across disks if necessary.
+func moveDir(from, to string) error {
 	if err := os.MkdirAll(filepath.Dir(to), 0o755); err != nil {
 		return err
 	}
-	if err := os.Remove(to); err != nil && !errors.Is(err, fs.ErrNotExist) { // an empty one, or of no cluster
+	if err := os.Remove(to); err != nil && !errors.Is(err, fs.ErrNotExist) { // it is empty or belongs to no cluster
 		if err := os.Rename(to, to+time.Now().UTC().Format(".before-20060102-150405")); err != nil {
 			return err
 		}
@@ -338,11 +340,11 @@ func copyTree(from, to string) error {
 	})
 }
 
-// await says what the service does until it is ready, or why it is not.
-func (i *installing) await(ctx context.Context) error {
-	ctx, cancel := context.WithTimeout(ctx, serviceReadyTime)
+// waitReady polls the service until it is ready, has failed, or serviceReadyTimeout has passed.
+func (i *installer) waitReady(ctx context.Context) error {
+	ctx, cancel := context.WithTimeout(ctx, serviceReadyTimeout)
 	defer cancel()
-	tick := time.NewTicker(serviceLookEvery)
+	tick := time.NewTicker(servicePollInterval)
 	defer tick.Stop()
 	fmt.Fprintln(i.Stderr, "distorch: service installed; it starts, and measures this machine the first time")
 	for {
@@ -355,23 +357,23 @@ func (i *installing) await(ctx context.Context) error {
 			return err
 		}
 		if v.failed {
-			return i.late(ctx, v)
+			return i.startError(ctx, v)
 		}
 		select {
 		case <-tick.C:
 		case <-ctx.Done():
-			return i.late(context.WithoutCancel(ctx), v)
+			return i.startError(context.WithoutCancel(ctx), v)
 		}
 	}
 }
 
-// late shows the service's last words.
-func (i *installing) late(ctx context.Context, v serviceView) error {
+// startError prints the end of the service's log and returns the reason why it is not ready.
+func (i *installer) startError(ctx context.Context, v serviceView) error {
 	if tail := service.Tail(ctx); tail != "" {
 		fmt.Fprintln(i.Stderr, strings.TrimSpace(tail))
 	}
 	why := []string{v.Detail}
-	for _, part := range []string{partCoordinator, partAgent} {
+	for _, part := range []string{componentCoordinator, componentAgent} {
 		if says := v.Parts[part]; says != "" && says != "ready" {
 			why = append(why, part+": "+says)
 		}
@@ -379,5 +381,5 @@ func (i *installing) late(ctx context.Context, v serviceView) error {
 	if v.failed {
 		return fmt.Errorf("the service is installed and does not start: %s; mend it and install it again, or run %s", strings.Join(why, ", "), service.Restart)
 	}
-	return cmdutil.UnreachableError(fmt.Errorf("the service is installed and was not ready in %v: %s; it goes on trying, and %s has its log", serviceReadyTime, strings.Join(why, ", "), service.Logs))
+	return cmdutil.UnreachableError(fmt.Errorf("the service is installed and was not ready in %v: %s; it goes on trying, and %s has its log", serviceReadyTimeout, strings.Join(why, ", "), service.Logs))
 }

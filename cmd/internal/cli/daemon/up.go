@@ -16,9 +16,12 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	carried "github.com/distorch/distorch"
+	"github.com/distorch/distorch/cmd/internal/advertise"
 	"github.com/distorch/distorch/cmd/internal/assemble"
 	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
 	"github.com/distorch/distorch/cmd/internal/config"
+	"github.com/distorch/distorch/cmd/internal/ha"
+	"github.com/distorch/distorch/cmd/internal/kubernetes"
 	"github.com/distorch/distorch/store"
 	"github.com/distorch/distorch/transport/identity"
 )
@@ -29,12 +32,12 @@ type upCommand struct {
 	withAgent, noAgent bool
 	readyFile          string
 	join               string
-	herald             *herald
-	served             atomic.Bool // the coordinator was ready once
+	startup            *startupReporter
+	served             atomic.Bool // the coordinator has been ready at least once
 }
 
-// coordinatorFlags are the flags that `up` and `coordinator` share.
-func (c *upCommand) coordinatorFlags(flags *pflag.FlagSet) {
+// addFlags adds the flags that `up` and `coordinator` share.
+func (c *upCommand) addFlags(flags *pflag.FlagSet) {
 	config.Flag(flags, "address", "address", "address, name or network interface at which other machines reach this one, for all of its ports (default: this machine alone)")
 	config.Flag(flags, "listen", "coordinator.listen", "address of the coordinator's one port")
 	config.Flag(flags, "advertise", "coordinator.advertise", "host:port at which others reach it (default: the listening address)")
@@ -43,7 +46,7 @@ func (c *upCommand) coordinatorFlags(flags *pflag.FlagSet) {
 	config.Flag(flags, "etcd-peer-listen", "coordinator.etcd.peer_listen", "address of the embedded etcd for those of other coordinators, closed as long as there are none")
 	config.Flag(flags, "etcd-advertise", "coordinator.etcd.advertise", "host:port at which others reach the embedded etcd (default: the coordinator's hosts)")
 	config.Flag(flags, "comfy-listen", "comfy.listen", "address of ComfyUI's own API, such as 127.0.0.1:8188 (default: off)")
-	healthFlag(flags)
+	addHealthFlag(flags)
 	config.Flag(flags, "no-mdns", "coordinator.no_mdns", "do not tell the local network where the coordinator is, which --address does for ComfyUI")
 	flags.StringVar(&c.readyFile, "ready-file", "", "write {\"address\",\"data_dir\"} to this file once everything answers")
 	config.Flag(flags, "join-file", "coordinator.join_file", "file with a token of `distorch token create --for-coordinator`, to be another coordinator of that cluster; - reads standard input")
@@ -64,8 +67,8 @@ with on another machine.`,
 		Args: cmdutil.Args(0),
 		RunE: func(cmd *cobra.Command, _ []string) error { return c.run(cmd) },
 	}
-	c.coordinatorFlags(cmd.Flags())
-	agentFlags(cmd.Flags())
+	c.addFlags(cmd.Flags())
+	addAgentFlags(cmd.Flags())
 	config.Flag(cmd.Flags(), "agent-listen", "agent.listen", "address of the agent's one port")
 	config.Flag(cmd.Flags(), "agent-advertise", "agent.advertise", "host:port at which other nodes reach the agent (default: where others reach the coordinator)")
 	cmd.Flags().BoolVar(&c.noAgent, "no-agent", false, "run no agent on this machine")
@@ -89,7 +92,7 @@ identity in --data-dir is enough. "distorch coordinators" shows them.`,
 		Args: cmdutil.Args(0),
 		RunE: func(cmd *cobra.Command, _ []string) error { return c.run(cmd) },
 	}
-	c.coordinatorFlags(cmd.Flags())
+	c.addFlags(cmd.Flags())
 	return cmd
 }
 
@@ -98,115 +101,114 @@ func (c *upCommand) run(cmd *cobra.Command) error {
 	if err != nil {
 		return err
 	}
-	c.herald = newHerald(c.Env, cfg, log)
-	return c.herald.again(c.serve(cmd, cfg))
+	c.startup = newStartupReporter(c.Env, cfg, log)
+	return c.startup.restartable(c.serve(cmd, cfg))
 }
 
 func (c *upCommand) serve(cmd *cobra.Command, cfg *config.Config) error {
-	log := c.herald.log
+	log := c.startup.log
 	if c.withAgent && !c.noAgent {
 		if err := assemble.Check(cfg); err != nil {
 			return cmdutil.UsageError(err)
 		}
 	}
-	reach, err := assemble.Settle(cmd.Context(), cfg)
+	hosts, err := advertise.ForCoordinator(cmd.Context(), cfg)
 	if err != nil {
 		return cmdutil.UsageError(err)
 	}
-	parts := []string{partCoordinator}
+	parts := []string{componentCoordinator}
 	if c.withAgent && !c.noAgent {
-		parts = append(parts, partAgent)
+		parts = append(parts, componentAgent)
 	}
-	here, err := begin(cmd.Context(), c.Env, cfg, log, parts...)
+	proc, err := openProcess(cmd.Context(), c.Env, cfg, log, parts...)
 	if err != nil {
 		return err
 	}
-	defer here.end()
-	dir := here.dir
-	cfg.DataDir = dir.Path() // for whoever is in another folder
-	token, err := (&agentCommand{Env: c.Env, join: c.join}).token(cfg.Coordinator.JoinFile)
+	defer proc.close()
+	dir := proc.dir
+	cfg.DataDir = dir.Path() // absolute, for processes in another working directory
+	token, err := readToken(c.Stdin, c.join, cfg.Coordinator.JoinFile)
 	if err != nil {
 		return err
 	}
 	if _, err := dir.Cluster(); token == "" && errors.Is(err, identity.ErrNotJoined) {
-		if err := emptyToken(cmd.Flags(), cfg.Coordinator.JoinFile, partCoordinator); err != nil { // no cluster of its own
+		if err := emptyTokenError(cmd.Flags(), cfg.Coordinator.JoinFile, componentCoordinator); err != nil { // do not create a new cluster by mistake
 			return err
 		}
 	}
 	if token != "" {
-		if err := assemble.JoinCoordinators(cmd.Context(), dir, token, false); err != nil {
-			return notJoined(token, err)
+		if err := ha.Join(cmd.Context(), dir, token, false); err != nil {
+			return explainJoinError(token, err)
 		}
 	}
 	if cfg.Kubernetes.Join {
-		if err := assemble.JoinPeers(cmd.Context(), cfg, dir, log); err != nil {
-			return told(cmd.Context(), err)
+		if err := kubernetes.JoinPeers(cmd.Context(), cfg, dir, log); err != nil {
+			return ignoreInterrupt(cmd.Context(), err)
 		}
 	}
-	err = c.parts(cmd.Context(), cfg, here, reach)
-	if errors.Is(err, store.ErrRemoved) && token != "" { // it was removed, and has a token to come back with
-		if again := assemble.JoinCoordinators(cmd.Context(), dir, token, true); again != nil {
+	err = c.runComponents(cmd.Context(), cfg, proc, hosts)
+	if errors.Is(err, store.ErrRemoved) && token != "" { // the coordinator was removed: rejoin with the token
+		if again := ha.Join(cmd.Context(), dir, token, true); again != nil {
 			err = fmt.Errorf("%w; the token does not bring it back: %w", err, again)
 		} else {
-			err = c.parts(cmd.Context(), cfg, here, reach)
+			err = c.runComponents(cmd.Context(), cfg, proc, hosts)
 		}
 	}
-	if errors.Is(err, store.ErrRemoved) && cfg.Kubernetes.Join && (c.DisableDrain() || c.served.Load()) { // one that served does not wait
+	if errors.Is(err, store.ErrRemoved) && cfg.Kubernetes.Join && (c.DisableDrain() || c.served.Load()) { // a coordinator that has served does not wait
 		var again bool
-		if again, err = assemble.JoinPeersAgain(cmd.Context(), cfg, dir, c.served.Load(), err, log); again && err == nil {
-			err = c.parts(cmd.Context(), cfg, here, reach)
+		if again, err = kubernetes.JoinPeersAgain(cmd.Context(), cfg, dir, c.served.Load(), err, log); again && err == nil {
+			err = c.runComponents(cmd.Context(), cfg, proc, hosts)
 		}
 	}
-	c.herald.wait()
-	return told(cmd.Context(), err)
+	c.startup.wait()
+	return ignoreInterrupt(cmd.Context(), err)
 }
 
-// parts runs the coordinator and, with up, this machine's agent.
-func (c *upCommand) parts(asked context.Context, cfg *config.Config, here *running, reach *assemble.Reach) error {
-	dir, log := here.dir, c.herald.log
-	running, end := context.WithCancel(asked)
+// runComponents runs the coordinator and, for `up`, this machine's agent.
+func (c *upCommand) runComponents(parent context.Context, cfg *config.Config, proc *process, hosts *advertise.Tracker) error {
+	dir, log := proc.dir, c.startup.log
+	running, end := context.WithCancel(parent)
 	defer end()
 	g, ctx := errgroup.WithContext(running)
 	g.Go(func() error {
 		err := assemble.Coordinator{
 			Drain: c.EnableDrain(), Agent: c.withAgent && !c.noAgent,
-			Config: cfg, Dir: dir, Version: c.Version, Log: log, Reach: reach, Started: here.started(partCoordinator), Metrics: here.metrics,
+			Config: cfg, Dir: dir, Version: c.Version, Log: log, Reach: hosts, Started: proc.readiness(componentCoordinator), Metrics: proc.metrics,
 			Ready: func(ctx context.Context, address string) {
 				c.served.Store(true)
 				if !c.withAgent || c.noAgent {
 					c.announce(ctx, cfg, address)
 					return
 				}
-				g.Go(func() error { return c.agent(ctx, cfg, here, log, reach, address) })
+				g.Go(func() error { return c.runAgent(ctx, cfg, proc, log, hosts, address) })
 			},
 		}.Run(ctx)
 		if err == nil {
-			end() // it was drained, and the agent is of no use without it
+			end() // the coordinator was drained, so stop the agent too
 		}
 		return err
 	})
-	if err := g.Wait(); !errors.Is(err, context.Canceled) || asked.Err() != nil {
+	if err := g.Wait(); !errors.Is(err, context.Canceled) || parent.Err() != nil {
 		return err
 	}
 	return nil
 }
 
-// agent runs this machine's own agent, which needs no token: the machine holds
-// the CA.
-func (c *upCommand) agent(ctx context.Context, cfg *config.Config, here *running, log *slog.Logger, reach *assemble.Reach, coordinator string) error {
-	dir := here.dir
+// runAgent runs this machine's agent. It needs no token, because this machine holds the CA.
+func (c *upCommand) runAgent(ctx context.Context, cfg *config.Config, proc *process, log *slog.Logger, hosts *advertise.Tracker, coordinator string) error {
+	dir := proc.dir
 	if err := assemble.LocalAgent(ctx, dir, cfg.Agent.Name, time.Now()); err != nil {
 		return err
 	}
 	return assemble.Agent{
-		Config: cfg, Dir: dir, Version: c.Version, Log: log, Reach: reach, Started: here.started(partAgent), Metrics: here.metrics,
-		During: c.herald.during, Demo: carried.DemoModel, Measuring: c.herald.measuring,
+		Config: cfg, Dir: dir, Version: c.Version, Log: log, Reach: hosts, Started: proc.readiness(componentAgent), Metrics: proc.metrics,
+		During: c.startup.reportIfSlow, Demo: carried.DemoModel, Measuring: c.startup.calibrationProgress,
 		Ready: func(string) { c.announce(ctx, cfg, coordinator) },
 	}.Run(ctx)
 }
 
 func (c *upCommand) announce(ctx context.Context, cfg *config.Config, address string) {
-	c.herald.progress.Line("distorch: coordinator ready at %s", address)
-	ready(c.Env, c.herald.log, c.readyFile, address, cfg.DataDir)
-	c.herald.next(ctx, cfg, address)
+	c.startup.progress.Line("distorch: coordinator ready at %s", address)
+	writeReadyFile(c.startup.log, c.readyFile, address, cfg.DataDir)
+	c.startup.suggestNextSteps(ctx, cfg, address)
 }

@@ -69,7 +69,7 @@ and the latency of 64 bytes. It is true only if nothing else computes meanwhile.
 	return cmd
 }
 
-// benchTo measures the way to a node of the cluster.
+// benchTo measures the link from this machine to a node.
 func benchTo(env *cmdutil.Env, cmd *cobra.Command, name string, rounds int, step func(done, total int64)) ([]linkbench.Result, error) {
 	o, err := env.Connect(cmd)
 	if err != nil {

@@ -4,11 +4,14 @@
 package diagnostics
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
+	"io"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"time"
 
@@ -24,9 +27,10 @@ import (
 	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
 	"github.com/distorch/distorch/cmd/internal/config"
 	"github.com/distorch/distorch/cmd/internal/output"
+	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 
-// calibrationView is what was measured and where it is kept.
+// calibrationView is a calibration and the path of its file.
 type calibrationView struct {
 	Path   string `json:"path"`
 	ID     string `json:"id"`
@@ -34,7 +38,6 @@ type calibrationView struct {
 	*calibration.Calibration
 }
 
-// calibrateFlags are what `distorch calibrate` can be told.
 type calibrateFlags struct{ quick, force, cluster, refresh bool }
 
 func newCalibrate(env *cmdutil.Env) *cobra.Command {
@@ -81,15 +84,12 @@ shown, with --refresh after each node has measured its own again, one by one.`,
 		if err != nil {
 			return err
 		}
-		if *format != output.Table {
-			return output.Write(env.Stdout, *format, v)
-		}
-		return v.write(env)
+		return env.Print(*format, v, v.write)
 	}
 	return cmd
 }
 
-// calibrate loads what is kept, or measures and keeps it.
+// calibrate returns the stored calibration, or measures and stores a new one.
 func calibrate(env *cmdutil.Env, cmd *cobra.Command, f calibrateFlags) (*calibrationView, error) {
 	cfg, log, err := env.LoadConfig(cmd)
 	if err != nil {
@@ -117,7 +117,7 @@ func calibrate(env *cmdutil.Env, cmd *cobra.Command, f calibrateFlags) (*calibra
 			return &calibrationView{dir.Path(id), c.ID(), true, c}, nil
 		}
 	}
-	m := measuring{engine: e, device: devices[0], progress: output.NewProgress(env.Stderr)}
+	m := calibrator{engine: e, device: devices[0], progress: output.NewProgress(env.Stderr)}
 	defer m.progress.Done()
 	c, err := m.run(cmd.Context(), id, cfg, f.quick)
 	if err != nil {
@@ -130,14 +130,14 @@ func calibrate(env *cmdutil.Env, cmd *cobra.Command, f calibrateFlags) (*calibra
 	return &calibrationView{path, c.ID(), false, c}, nil
 }
 
-// measuring is one run of all programs.
-type measuring struct {
+// calibrator runs the calibration benchmarks on one device.
+type calibrator struct {
 	engine   engine.Engine
 	device   engine.Device
 	progress *output.Progress
 }
 
-func (m *measuring) run(ctx context.Context, id calibration.Identity, cfg *config.Config, quick bool) (*calibration.Calibration, error) {
+func (m *calibrator) run(ctx context.Context, id calibration.Identity, cfg *config.Config, quick bool) (*calibration.Calibration, error) {
 	rates, err := m.rates(ctx, quick)
 	if err != nil || quick {
 		return calibration.New(id, calibration.Quick, rates, time.Now()), err
@@ -153,7 +153,7 @@ func (m *measuring) run(ctx context.Context, id calibration.Identity, cfg *confi
 		Copy: calibration.Rate{PerSecond: ram.Copy, Uncertainty: ram.CopyUncertainty},
 	}
 	m.progress.Step("memory and disk", 1, 2, "")
-	if c.Disk, err = disk(ctx, cfg); err != nil {
+	if c.Disk, err = measureDisk(ctx, cfg); err != nil {
 		return nil, err
 	}
 	m.progress.Step("memory and disk", 2, 2, "")
@@ -161,7 +161,7 @@ func (m *measuring) run(ctx context.Context, id calibration.Identity, cfg *confi
 }
 
 // rates measures each dtype in one session.
-func (m *measuring) rates(ctx context.Context, quick bool) (all [][]measure.Rates, err error) {
+func (m *calibrator) rates(ctx context.Context, quick bool) (all [][]measure.Rates, err error) {
 	s, err := m.engine.Open(ctx, m.device.ID)
 	if err != nil {
 		return nil, err
@@ -190,29 +190,29 @@ func (m *measuring) rates(ctx context.Context, quick bool) (all [][]measure.Rate
 	return all, nil
 }
 
-// diskBytes is what is read of a checkpoint.
+// diskBytes is the number of bytes that the disk benchmark reads.
 const diskBytes = 512 << 20
 
-// disk reads the largest checkpoint, as an agent would choose it, or a file of
-// its own in the data directory.
-func disk(ctx context.Context, cfg *config.Config) (calibration.Disk, error) {
+// measureDisk measures the read rate of the largest checkpoint, or else of a temporary file in the
+// data directory.
+func measureDisk(ctx context.Context, cfg *config.Config) (calibration.Disk, error) {
 	found, err := catalog.Scan(assemble.Folders(cfg))
 	if err != nil {
 		return calibration.Disk{}, err
 	}
 	if largest := catalog.Largest(found.Entries); largest != nil {
 		d, err := measure.File(ctx, largest.Path, diskBytes)
-		return kept(filepath.Dir(largest.Path), d, err)
+		return diskResult(filepath.Dir(largest.Path), d, err)
 	}
 	dir := string(assemble.Calibrations(cfg.DataDir))
 	if err := os.MkdirAll(dir, 0o700); err != nil {
 		return calibration.Disk{}, err
 	}
 	d, err := measure.Folder(ctx, dir)
-	return kept(dir, d, err)
+	return diskResult(dir, d, err)
 }
 
-func kept(folder string, d measure.Disk, err error) (calibration.Disk, error) {
+func diskResult(folder string, d measure.Disk, err error) (calibration.Disk, error) {
 	if err != nil {
 		return calibration.Disk{}, fmt.Errorf("measure the disk: %w", err)
 	}
@@ -222,8 +222,8 @@ func kept(folder string, d measure.Disk, err error) (calibration.Disk, error) {
 	return calibration.Disk{Folder: folder, Bytes: calibration.Rate{PerSecond: d.PerSecond, Uncertainty: d.Uncertainty}, Cold: d.Cold}, nil
 }
 
-func (v *calibrationView) write(env *cmdutil.Env) error {
-	p := &cmdutil.Printer{W: env.Stdout}
+func (v *calibrationView) write(w io.Writer) error {
+	p := &cmdutil.Printer{W: w}
 	id := v.Identity
 	cpu := id.CPU
 	if cpu == "" {
@@ -234,19 +234,19 @@ func (v *calibrationView) write(env *cmdutil.Env) error {
 	for _, r := range v.Rates {
 		rows = append(rows, []string{
 			strings.ToLower(r.DType), fmt.Sprint(r.Tokens), output.Count(float64(r.Elements), ""),
-			rate(r.Linear, "FLOP"), rate(r.Attention, "FLOP"), rate(r.Elementwise, "B"), rate(r.Expand, "B"), rate(r.Int8, "OP"),
+			formatRate(r.Linear, "FLOP"), formatRate(r.Attention, "FLOP"), formatRate(r.Elementwise, "B"), formatRate(r.Expand, "B"), formatRate(r.Int8, "OP"),
 		})
 	}
 	p.Table([]string{"DTYPE", "TOKENS", "ELEMENTS", "LINEAR", "ATTENTION", "ELEMENTWISE", "EXPAND", "INT8"}, rows)
 	if v.Extent == calibration.Full {
-		p.Line("memory: %s read and written by %d threads, %s copied by one", rate(v.Memory.All, "B"), id.Threads, rate(v.Memory.Copy, "B"))
+		p.Line("memory: %s read and written by %d threads, %s copied by one", formatRate(v.Memory.All, "B"), id.Threads, formatRate(v.Memory.Copy, "B"))
 		how := "warm, from the system's file cache"
 		if v.Disk.Cold {
 			how = "cold"
 		}
-		p.Line("disk: %s, %s, in %s", rate(v.Disk.Bytes, "B"), how, v.Disk.Folder)
+		p.Line("disk: %s, %s, in %s", formatRate(v.Disk.Bytes, "B"), how, v.Disk.Folder)
 	}
-	if worst := v.worst(); worst > noisy {
+	if worst := v.maxUncertainty(); worst > noiseThreshold {
 		p.Line("repetitions differ by up to ±%.0f %%: something else computes on this machine; `distorch calibrate --force` measures again", 100*worst)
 	}
 	if v.Cached {
@@ -257,12 +257,12 @@ func (v *calibrationView) write(env *cmdutil.Env) error {
 	return p.Err
 }
 
-// noisy is how far repetitions differ on a machine that does something else
-// too.
-const noisy = 0.25
+// noiseThreshold is the relative uncertainty above which the machine was probably busy.
+const noiseThreshold = 0.25
 
-// worst is the largest uncertainty of what a forecast rests on most.
-func (v *calibrationView) worst() float64 {
+// maxUncertainty returns the largest uncertainty of the linear and attention rates, which dominate
+// a forecast.
+func (v *calibrationView) maxUncertainty() float64 {
 	worst := 0.0
 	for _, r := range v.Rates {
 		worst = max(worst, r.Linear.Uncertainty, r.Attention.Uncertainty)
@@ -270,7 +270,104 @@ func (v *calibrationView) worst() float64 {
 	return worst
 }
 
-// rate is a speed with its uncertainty: "69.1 GFLOP/s ±2 %".
-func rate(r calibration.Rate, unit string) string {
+// formatRate formats a rate with its uncertainty: "69.1 GFLOP/s ±2 %".
+func formatRate(r calibration.Rate, unit string) string {
 	return fmt.Sprintf("%s ±%.0f %%", output.Rate(r.PerSecond, unit), 100*r.Uncertainty)
+}
+
+// linkView is the measured link from one node to another.
+type linkView struct {
+	From      string  `json:"from"`
+	FromID    string  `json:"from_id"`
+	To        string  `json:"to"`
+	ToID      string  `json:"to_id"`
+	Bandwidth float64 `json:"bytes_per_second"` // 0: not measured
+	RoundTrip float64 `json:"round_trip_seconds"`
+	Error     string  `json:"error,omitempty"` // why it was not measured again
+}
+
+// calibrateLinks shows every ordered pair of nodes.
+func calibrateLinks(env *cmdutil.Env, cmd *cobra.Command, refresh bool, format output.Format) error {
+	o, err := env.Connect(cmd)
+	if err != nil {
+		return err
+	}
+	defer o.Disconnect()
+	answer, err := cmdutil.Call(cmd.Context(), o, "list nodes", o.Control.ListNodes, &pb.ListNodesRequest{})
+	if err != nil {
+		return err
+	}
+	views := linkViews(answer.Nodes)
+	failed := 0
+	if refresh {
+		if failed, err = refreshLinks(env, cmd, o, views); err != nil {
+			return err
+		}
+	}
+	err = env.Print(format, views, func(w io.Writer) error { return writeLinks(w, views) })
+	if err == nil && failed > 0 {
+		err = fmt.Errorf("%d of %d links could not be measured", failed, len(views))
+	}
+	return err
+}
+
+func linkViews(nodes []*pb.NodeStatus) []linkView {
+	views := []linkView{}
+	for _, from := range nodes {
+		for _, to := range nodes {
+			if from == to {
+				continue
+			}
+			v := linkView{
+				From: from.GetRecord().GetName(), FromID: from.GetRecord().GetId(), To: to.GetRecord().GetName(), ToID: to.GetRecord().GetId(),
+			}
+			for _, p := range from.GetLink().GetPeers() {
+				if p.GetNode() == to.GetRecord().GetId() {
+					v.set(p)
+				}
+			}
+			views = append(views, v)
+		}
+	}
+	slices.SortFunc(views, func(a, b linkView) int { return cmp.Or(cmp.Compare(a.From, b.From), cmp.Compare(a.To, b.To)) })
+	return views
+}
+
+func (v *linkView) set(p *pb.PeerLink) {
+	v.Bandwidth, v.RoundTrip = p.GetBytesPerSecond(), p.GetRoundTrip().AsDuration().Seconds()
+}
+
+// refreshLinks measures the links one at a time, because concurrent measurements would share
+// bandwidth.
+func refreshLinks(env *cmdutil.Env, cmd *cobra.Command, o *cmdutil.Client, views []linkView) (failed int, err error) {
+	progress := output.NewProgress(env.Stderr)
+	defer progress.Done()
+	for i := range views {
+		v := &views[i]
+		progress.Step("measuring links", int64(i), int64(len(views)), v.From+" to "+v.To)
+		p, err := cmdutil.Call(cmd.Context(), o, "", o.Control.MeasureLink, &pb.MeasureLinkRequest{Node: v.From, Peer: v.To})
+		if cmd.Context().Err() != nil {
+			return failed, err
+		}
+		if err != nil {
+			v.Error = err.Error()
+			failed++
+			continue
+		}
+		v.set(p)
+	}
+	progress.Step("measuring links", int64(len(views)), int64(len(views)), "")
+	return failed, nil
+}
+
+func writeLinks(w io.Writer, views []linkView) error {
+	var rows [][]string
+	for _, v := range views {
+		trip := ""
+		if v.Bandwidth > 0 {
+			trip = output.Seconds(v.RoundTrip)
+		}
+		rows = append(rows, []string{v.From, v.To, output.Rate(v.Bandwidth, "B"), trip, v.Error})
+	}
+	return output.WriteTable(w, []string{"FROM", "TO", "RATE", "ROUND TRIP", "NOT MEASURED"}, rows)
 }

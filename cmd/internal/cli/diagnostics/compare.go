@@ -21,10 +21,9 @@ import (
 	byposition "github.com/distorch/distorch/model/source"
 )
 
-// errApart is the error of a comparison that found more than was allowed.
-var errApart = errors.New("beyond the tolerance")
+// errBeyondTolerance means that a comparison exceeded --tolerance.
+var errBeyondTolerance = errors.New("beyond the tolerance")
 
-// compareFlags are what `distorch compare` can be told.
 type compareFlags struct {
 	tensors   []string
 	tolerance *float64 // nil: none was given
@@ -71,7 +70,7 @@ with 2.`,
 		if err := v.print(env.Stdout, *format); err != nil {
 			return err
 		}
-		return v.apart()
+		return v.toleranceError()
 	}
 	return cmd
 }
@@ -93,7 +92,7 @@ func compareSides(ctx context.Context, a, b string, f compareFlags) (*compareVie
 	case 1:
 		return nil, fmt.Errorf("of %s and %s one is a folder and one a file; give two of a kind", a, b)
 	case 0:
-		if err := v.files(ctx, "", a, b, f); err != nil {
+		if err := v.addFiles(ctx, "", a, b, f); err != nil {
 			return nil, err
 		}
 		v.conclude()
@@ -113,7 +112,7 @@ func compareSides(ctx context.Context, a, b string, f compareFlags) (*compareVie
 	}
 	v.OnlyA, v.OnlyB = append(v.OnlyA, onlyA...), append(v.OnlyB, onlyB...)
 	for _, name := range both {
-		if err := v.files(ctx, name, filepath.Join(a, name), filepath.Join(b, name), f); err != nil {
+		if err := v.addFiles(ctx, name, filepath.Join(a, name), filepath.Join(b, name), f); err != nil {
 			return nil, err
 		}
 	}
@@ -121,7 +120,7 @@ func compareSides(ctx context.Context, a, b string, f compareFlags) (*compareVie
 	return v, nil
 }
 
-// filesIn are the names of a folder's regular files, hidden ones left out.
+// filesIn returns the names of a folder's regular files, without hidden ones.
 func filesIn(folder string) ([]string, error) {
 	entries, err := os.ReadDir(folder)
 	if err != nil {
@@ -143,8 +142,9 @@ func filesIn(folder string) ([]string, error) {
 	return names, nil
 }
 
-// files adds what two files hold. name is theirs within two folders.
-func (v *compareView) files(ctx context.Context, name, pathA, pathB string, f compareFlags) error {
+// addFiles compares two files and adds the results. Name is their path within the compared folders,
+// or empty.
+func (v *compareView) addFiles(ctx context.Context, name, pathA, pathB string, f compareFlags) error {
 	a, closeA, err := openSide(ctx, pathA)
 	if err != nil {
 		return err
@@ -199,7 +199,7 @@ func openSide(ctx context.Context, path string) (*compare.File, func(), error) {
 	return f, end, nil
 }
 
-// interruptible is a source that is read until ctx ends.
+// interruptible is a source whose reads fail once ctx has ended.
 type interruptible struct {
 	ctx context.Context
 	byposition.Source
@@ -212,13 +212,13 @@ func (s interruptible) ReadAt(dst []byte, at int64) (int, error) {
 	return s.Source.ReadAt(dst, at)
 }
 
-// apart is the error of a comparison beyond its tolerance.
-func (v *compareView) apart() error {
+// toleranceError returns an error if the comparison exceeds the tolerance.
+func (v *compareView) toleranceError() error {
 	if v.Within == nil || *v.Within {
 		return nil
 	}
 	if n := len(v.OnlyA) + len(v.OnlyB); n > 0 {
-		return fmt.Errorf("%w %g: %d tensors or files are on one side alone", errApart, *v.Tolerance, n)
+		return fmt.Errorf("%w %g: %d tensors or files are on one side alone", errBeyondTolerance, *v.Tolerance, n)
 	}
 	worst, far := v.Tensors[0], 0
 	for _, t := range v.Tensors {
@@ -236,5 +236,5 @@ func (v *compareView) apart() error {
 	case *v.Tolerance == 0:
 		what = fmt.Sprintf("%d of %d values differ, relative L2 %s", worst.Differing, worst.Values, cmdutil.FormatDeviation(worst.Relative))
 	}
-	return fmt.Errorf("%w %g: %s: %s", errApart, *v.Tolerance, output.Clean(worst.label()), what)
+	return fmt.Errorf("%w %g: %s: %s", errBeyondTolerance, *v.Tolerance, output.Clean(worst.label()), what)
 }

@@ -44,7 +44,7 @@ func newComparedView(file string, p compare.Pair, r compare.Result) comparedView
 	return comparedView{file, p.A.Name, append([]int64{}, p.A.Shape...), p.A.DType.String(), p.B.DType.String(), r}
 }
 
-// label names it among all.
+// label returns the file name, or else the tensor name.
 func (t comparedView) label() string {
 	if t.File != "" {
 		return t.File
@@ -52,7 +52,7 @@ func (t comparedView) label() string {
 	return t.Tensor
 }
 
-// conclude says what all results come to.
+// conclude computes the summary fields from the results.
 func (v *compareView) conclude() {
 	v.EqualBits = len(v.OnlyA)+len(v.OnlyB) == 0
 	within := v.EqualBits
@@ -92,12 +92,12 @@ func (v *compareView) print(w io.Writer, f output.Format) error {
 		rows = append(rows, row)
 	}
 	p.Table(header, rows)
-	for _, n := range append(v.reasons(), v.Notes...) {
+	for _, n := range append(v.ssimNotes(), v.Notes...) {
 		p.Line("%s", n)
 	}
-	v.odd(p)
-	onOneSide(p, "only in A", v.OnlyA)
-	onOneSide(p, "only in B", v.OnlyB)
+	v.writeNonFinite(p)
+	writeNames(p, "only in A", v.OnlyA)
+	writeNames(p, "only in B", v.OnlyB)
 	p.Line("%s", v.verdict())
 	if v.Within != nil && *v.Within {
 		p.Line("within the tolerance of %g", *v.Tolerance)
@@ -135,8 +135,8 @@ func (t comparedView) maxError() string {
 	return fmt.Sprintf("%s at %s", cmdutil.FormatDeviation(t.MaxError), strings.ReplaceAll(fmt.Sprint(t.MaxAt), " ", ","))
 }
 
-// reasons say why pictures and latents have no SSIM.
-func (v *compareView) reasons() (out []string) {
+// ssimNotes explains why images or latents have no SSIM.
+func (v *compareView) ssimNotes() (out []string) {
 	for _, t := range v.Tensors {
 		if t.NoSSIM == "" || t.NoSSIM == compare.NoPlanes {
 			continue
@@ -148,20 +148,22 @@ func (v *compareView) reasons() (out []string) {
 	return out
 }
 
-// odd says how many values are not finite.
-func (v *compareView) odd(p *cmdutil.Printer) {
+// writeNonFinite prints the numbers of NaN and infinite values.
+func (v *compareView) writeNonFinite(p *cmdutil.Printer) {
 	for _, t := range v.Tensors {
 		if t.Result.A == (compare.Odd{}) && t.Result.B == (compare.Odd{}) {
 			continue
 		}
-		p.Line("%s: not finite: %s in A, %s in B, %d of them on one side alone; the errors are those of the other values", t.label(), showOdd(t.Result.A), showOdd(t.Result.B), t.Unlike)
+		p.Line("%s: not finite: %s in A, %s in B, %d of them on one side alone; the errors are those of the other values", t.label(), formatNonFinite(t.Result.A), formatNonFinite(t.Result.B), t.Unlike)
 	}
 }
 
-func showOdd(o compare.Odd) string { return fmt.Sprintf("%d NaN and %d infinite", o.NaN, o.Inf) }
+func formatNonFinite(o compare.Odd) string {
+	return fmt.Sprintf("%d NaN and %d infinite", o.NaN, o.Inf)
+}
 
-// listed prints names, of many the first.
-func onOneSide(p *cmdutil.Printer, what string, names []string) {
+// writeNames prints a list of at most 20 names.
+func writeNames(p *cmdutil.Printer, what string, names []string) {
 	const most = 20
 	if len(names) == 0 {
 		return
@@ -173,7 +175,7 @@ func onOneSide(p *cmdutil.Printer, what string, names []string) {
 	p.Line("%s: %s%s", what, strings.Join(names, ", "), more)
 }
 
-// verdict is one sentence.
+// verdict summarises the comparison in one sentence.
 func (v *compareView) verdict() string {
 	differing := 0
 	for _, t := range v.Tensors {

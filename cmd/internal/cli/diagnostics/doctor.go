@@ -27,8 +27,7 @@ import (
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 
-// doctorView is a diagnosis of one node, or of several with what is between
-// them.
+// doctorView holds the findings for one or more nodes and for the links between them.
 type doctorView struct {
 	Worst   diagnose.Severity  `json:"worst"`
 	Nodes   []diagnosisView    `json:"nodes"`
@@ -42,10 +41,10 @@ type diagnosisView struct {
 }
 
 const (
-	// doctorTime bounds the answer of a node: PyTorch's start from a cold disk.
-	doctorTime = 90 * time.Second
-	// doctorCalls is how many nodes are asked at one time.
-	doctorCalls = 16
+	// doctorTimeout bounds the answer of a node: PyTorch's start from a cold disk.
+	doctorTimeout = 90 * time.Second
+	// doctorConcurrency is how many nodes are asked at one time.
+	doctorConcurrency = 16
 	// maxFacts bounds a file of --facts.
 	maxFacts = 16 << 20
 )
@@ -82,7 +81,7 @@ Ends with code 6 if something is broken, and with 0 if there are warnings at mos
 		case *all || len(args) > 0:
 			v, err = diagnoseNodes(env, cmd, strings.Join(args, ""))
 		default:
-			v, err = diagnoseHere(env, cmd)
+			v, err = diagnoseLocal(env, cmd)
 		}
 		if err != nil {
 			return err
@@ -92,8 +91,8 @@ Ends with code 6 if something is broken, and with 0 if there are warnings at mos
 	return cmd
 }
 
-// listening says whether something has the agent's port: the agent, most likely.
-func listening(ctx context.Context, address string) bool {
+// isListening reports whether a process accepts connections at address.
+func isListening(ctx context.Context, address string) bool {
 	ctx, cancel := context.WithTimeout(ctx, time.Second)
 	defer cancel()
 	conn, err := (&net.Dialer{}).DialContext(ctx, "tcp", address)
@@ -112,18 +111,18 @@ func newDoctorView(facts ...diagnose.Facts) (*doctorView, error) {
 		}
 		v.Nodes = append(v.Nodes, diagnosisView{nodename.Of(f.Node, f.NodeID), diagnose.Check(f), text})
 	}
-	v.judge()
+	v.updateWorst()
 	return v, nil
 }
 
-func (v *doctorView) judge() {
+func (v *doctorView) updateWorst() {
 	v.Worst = diagnose.Worst(v.Cluster)
 	for _, n := range v.Nodes {
 		v.Worst = diagnose.Worst([]diagnose.Finding{{Severity: v.Worst}, {Severity: diagnose.Worst(n.Findings)}})
 	}
 }
 
-// diagnoseFile judges facts that were collected elsewhere.
+// diagnoseFile diagnoses facts that were collected on another machine.
 func diagnoseFile(name string) (*doctorView, error) {
 	f, err := os.Open(name)
 	if err != nil {
@@ -171,8 +170,8 @@ func readFacts(b []byte) ([]diagnose.Facts, error) {
 	return out, nil
 }
 
-// diagnoseNodes asks the agents, of one node or all. The nodes that are not
-// looked at are asked whether they reach the one that is.
+// diagnoseNodes diagnoses the named node, or all nodes for "". The other nodes only test whether
+// they can reach it.
 func diagnoseNodes(env *cmdutil.Env, cmd *cobra.Command, name string) (*doctorView, error) {
 	o, err := env.Connect(cmd)
 	if err != nil {
@@ -191,7 +190,7 @@ func diagnoseNodes(env *cmdutil.Env, cmd *cobra.Command, name string) (*doctorVi
 		}
 	}
 	if name == "" {
-		v.Cluster = diagnose.Away(away(answer.Absent))
+		v.Cluster = diagnose.Away(missingNodes(answer.Absent))
 	}
 	if len(about) == 0 && name != "" { // the coordinator knows the nearest name
 		_, err := cmdutil.Call(cmd.Context(), o, "", o.Control.Diagnose, &pb.DiagnoseRequest{Node: name})
@@ -203,12 +202,12 @@ func diagnoseNodes(env *cmdutil.Env, cmd *cobra.Command, name string) (*doctorVi
 	members := make([]diagnose.Member, len(answer.Nodes))
 	found := make([]*diagnosisView, len(answer.Nodes))
 	var group sync.WaitGroup
-	turn := make(chan struct{}, doctorCalls)
+	slots := make(chan struct{}, doctorConcurrency)
 	for i, n := range answer.Nodes {
 		group.Go(func() {
-			turn <- struct{}{}
-			defer func() { <-turn }()
-			members[i], found[i] = askNode(cmd.Context(), o, n.GetRecord(), about)
+			slots <- struct{}{}
+			defer func() { <-slots }()
+			members[i], found[i] = diagnoseNode(cmd.Context(), o, n.GetRecord(), about)
 		})
 	}
 	group.Wait()
@@ -225,13 +224,13 @@ func diagnoseNodes(env *cmdutil.Env, cmd *cobra.Command, name string) (*doctorVi
 	if err != nil {
 		return nil, err
 	}
-	v.Cluster = append(v.Cluster, diagnose.Copies(files(models.Models, about))...)
-	v.judge()
+	v.Cluster = append(v.Cluster, diagnose.Copies(filesOn(models.Models, about))...)
+	v.updateWorst()
 	return v, nil
 }
 
-// away are the nodes that should be there.
-func away(all []*pb.AbsentNode) []diagnose.Missing {
+// missingNodes are the nodes that should be there.
+func missingNodes(all []*pb.AbsentNode) []diagnose.Missing {
 	var out []diagnose.Missing
 	for _, n := range all {
 		out = append(out, diagnose.Missing{Name: n.GetName(), Since: strings.TrimSpace(cmdutil.Since(n.GetSinceUnix(), time.Now())), Measuring: n.GetMeasuring()})
@@ -239,8 +238,8 @@ func away(all []*pb.AbsentNode) []diagnose.Missing {
 	return out
 }
 
-// files are those that one of the nodes holds.
-func files(models []*pb.ModelStatus, about []string) []diagnose.File {
+// filesOn returns the model files that at least one of the named nodes has.
+func filesOn(models []*pb.ModelStatus, about []string) []diagnose.File {
 	var out []diagnose.File
 	for _, m := range models {
 		f := diagnose.File{Name: m.GetRecord().GetName(), Difference: m.Difference}
@@ -256,26 +255,26 @@ func files(models []*pb.ModelStatus, about []string) []diagnose.File {
 	return out
 }
 
-// askNode asks one node for everything, or, if it is not what the doctor is
-// asked about, whether it reaches the one that is.
-func askNode(ctx context.Context, o *cmdutil.Client, r *pb.NodeRecord, about []string) (diagnose.Member, *diagnosisView) {
+// diagnoseNode requests a full diagnosis if the node is in about. Otherwise it only tests the
+// node's connection to about[0].
+func diagnoseNode(ctx context.Context, o *cmdutil.Client, r *pb.NodeRecord, about []string) (diagnose.Member, *diagnosisView) {
 	m := diagnose.Member{
 		Name: r.GetName(), Address: r.GetAddress(), Version: r.GetVersion(), ProtocolMin: r.GetProtocolMin(), ProtocolMax: r.GetProtocolMax(), OpSet: r.GetOpSet(), Asked: true,
 		System: diagnose.SystemOf(r.GetSystem(), r.GetPlatform()),
 	}
 	req := &pb.DiagnoseRequest{Node: r.GetId()}
-	whole := slices.Contains(about, m.Name)
-	if !whole {
+	full := slices.Contains(about, m.Name)
+	if !full {
 		req.Reach = about[0]
 	}
-	ctx, cancel := context.WithTimeout(ctx, max(doctorTime, o.Timeout))
+	ctx, cancel := context.WithTimeout(ctx, max(doctorTimeout, o.Timeout))
 	defer cancel()
 	begin := time.Now()
 	res, err := o.Control.Diagnose(ctx, req)
 	took := time.Since(begin)
 	if err != nil {
 		m.Error = cmdutil.FromRPC("", err).Error()
-		if whole {
+		if full {
 			return m, &diagnosisView{On: nodename.Of(m.Name, r.GetId()), Findings: []diagnose.Finding{}}
 		}
 		return m, nil
@@ -287,7 +286,7 @@ func askNode(ctx context.Context, o *cmdutil.Client, r *pb.NodeRecord, about []s
 			Name: p.GetName(), Address: p.GetAddress(), Failure: diagnose.Failure(p.GetFailure()), Error: p.GetError(), RoundTrip: p.GetRoundTrip().AsDuration(),
 		})
 	}
-	if !whole {
+	if !full {
 		return m, nil
 	}
 	v := &diagnosisView{On: nodename.Of(m.Name, r.GetId()), Findings: []diagnose.Finding{}, Facts: res.GetFacts()}
@@ -310,15 +309,9 @@ func findingFromProto(f *pb.Finding) diagnose.Finding {
 	return diagnose.Finding{Severity: severity, Check: f.GetCheck(), Subject: f.GetSubject(), Text: f.GetText(), Mend: f.GetMend(), Unused: f.GetUnused()}
 }
 
-// writeDiagnosis prints the findings; something broken is the command's error.
+// writeDiagnosis prints the findings. It returns ExitBroken if any of them is broken.
 func writeDiagnosis(env *cmdutil.Env, v *doctorView, format output.Format) error {
-	var err error
-	if format != output.Table {
-		err = output.Write(env.Stdout, format, v)
-	} else {
-		err = v.write(env.Stdout)
-	}
-	if err != nil {
+	if err := env.Print(format, v, v.write); err != nil {
 		return err
 	}
 	if n := v.count(diagnose.Broken); n > 0 {
@@ -334,7 +327,7 @@ func things(n int) string {
 	return fmt.Sprintf("%d things are", n)
 }
 
-// count is how many findings have a severity.
+// count returns the number of findings with severity s.
 func (v *doctorView) count(s diagnose.Severity) (n int) {
 	count := func(all []diagnose.Finding) {
 		for _, f := range all {
@@ -369,7 +362,7 @@ func (v *doctorView) write(w io.Writer) error {
 	return p.Err
 }
 
-// writeFindings prints one finding a line, and what mends it on the next.
+// writeFindings prints each finding, followed by its fix.
 func writeFindings(p *cmdutil.Printer, all []diagnose.Finding) {
 	for _, f := range all {
 		text := f.Text

@@ -86,16 +86,6 @@ compute.`,
 	return cmd
 }
 
-// atLeastOne checks that a command is given one argument or more.
-func atLeastOne(name string) cobra.PositionalArgs {
-	return func(cmd *cobra.Command, args []string) error {
-		if len(args) == 0 {
-			return cmdutil.Args(1, name)(cmd, args)
-		}
-		return nil
-	}
-}
-
 func readForecastTable(path string) (t *forecast.Table, leftOut []string, err error) {
 	f, err := os.Open(path)
 	if err != nil {
@@ -131,14 +121,9 @@ func plotForecasts(ctx context.Context, dir string, r *forecast.Report) error {
 }
 
 func writeForecasts(env *cmdutil.Env, r *forecast.Report) error {
+	p := &cmdutil.Printer{W: env.Stdout}
 	for _, t := range r.Tables {
-		passes := "1 forward"
-		if t.Forwards > 1 {
-			passes = fmt.Sprintf("%d forwards", t.Forwards)
-		}
-		if _, err := fmt.Fprintf(env.Stdout, "%s, %s per iteration\n", output.Clean(t.Name), passes); err != nil {
-			return err
-		}
+		p.Line("%s, %s per iteration", output.Clean(t.Name), cmdutil.Pluralize(max(t.Forwards, 1), "forward"))
 		links, rows := [][]string{}, [][]string{}
 		for _, c := range t.Columns {
 			rate := ""
@@ -154,29 +139,20 @@ func writeForecasts(env *cmdutil.Env, r *forecast.Report) error {
 				rows = append(rows, []string{c.Name, fmt.Sprint(x.OffloadGB), fmt.Sprint(x.Measured), predicted, off, fmt.Sprintf("%.2f", x.Overlapped), sure})
 			}
 		}
-		if err := output.WriteTable(env.Stdout, []string{"LINK", "BASE S", "S PER GB", "GB/S", "PREDICTED", "MEAN ERROR", "WORST"}, links); err != nil {
-			return err
-		}
-		if _, err := fmt.Fprintln(env.Stdout); err != nil {
-			return err
-		}
-		if err := output.WriteTable(env.Stdout, []string{"LINK", "OFFLOAD GB", "MEASURED S", "FORECAST S", "ERROR", "OVERLAPPED S", "9 OF 10 LIE IN"}, rows); err != nil {
-			return err
-		}
-		if _, err := fmt.Fprintln(env.Stdout); err != nil {
-			return err
-		}
+		p.Table([]string{"LINK", "BASE S", "S PER GB", "GB/S", "PREDICTED", "MEAN ERROR", "WORST"}, links)
+		p.Line("")
+		p.Table([]string{"LINK", "OFFLOAD GB", "MEASURED S", "FORECAST S", "ERROR", "OVERLAPPED S", "9 OF 10 LIE IN"}, rows)
+		p.Line("")
 	}
-	if err := output.WriteTable(env.Stdout, []string{"RULE", "ROWS", "MEAN ERROR", "WORST"}, forecastRules(r)); err != nil {
-		return err
-	}
-	_, err := fmt.Fprintf(env.Stdout, "\ncopies under compute would save %s of the measured time of these rows in the mean, %s at best\n",
+	p.Table([]string{"RULE", "ROWS", "MEAN ERROR", "WORST"}, forecastRules(r))
+	p.Line("")
+	p.Line("copies under compute would save %s of the measured time of these rows in the mean, %s at best",
 		chart.Percent(r.Overlap.MeanSaving), chart.Percent(r.Overlap.BestSaving))
-	return err
+	return p.Err
 }
 
-// forecastRules are the lines of the closing table: the forecast over all rows it
-// predicts, and the cruder rules.
+// forecastRules returns the rows of the summary table: the errors of the forecast and of the
+// baselines.
 func forecastRules(r *forecast.Report) (rows [][]string) {
 	add := func(rule string, e forecast.Errors) {
 		rows = append(rows, []string{rule, fmt.Sprint(e.Compared), chart.Percent(e.Mean), chart.Percent(e.Worst)})

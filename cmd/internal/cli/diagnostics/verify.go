@@ -25,10 +25,9 @@ import (
 	"github.com/distorch/distorch/verify"
 )
 
-// errVerify is the error of a verification that found something off.
+// errVerify means that an output is beyond its tolerance or could not be computed.
 var errVerify = errors.New("verification failed")
 
-// verifyFlags are what `distorch verify` can be told.
 type verifyFlags struct {
 	engine  string
 	stages  int
@@ -58,12 +57,7 @@ the output's bytes, which is the same on every machine of a numerics class.
 A DIR is a case folder or a folder of them. The exit status is 1 when an output is
 beyond its tolerance or a case cannot be run. The table sums up inner values that
 are within their tolerance; the JSON and YAML forms, an array, list all.`,
-		Args: func(cmd *cobra.Command, args []string) error {
-			if len(args) == 0 {
-				return cmdutil.UsageError(fmt.Errorf("%s needs the folder of a case; %q shows how", cmd.CommandPath(), cmd.CommandPath()+" --help"))
-			}
-			return nil
-		},
+		Args: atLeastOne("the folder of a case"),
 		RunE: func(cmd *cobra.Command, args []string) error { return runVerify(cmd, args, f) },
 	}
 	flags := cmd.Flags()
@@ -84,40 +78,40 @@ are within their tolerance; the JSON and YAML forms, an array, list all.`,
 	return cmd
 }
 
-// weightsOf reads how many members there are, or their shares.
-func weightsOf(text string) (out []float64, err error) {
-	if n, err := strconv.Atoi(text); err == nil && n > 0 && n <= mostRanks {
+// parseShares parses --shares: a number of devices, or their weights.
+func parseShares(text string) (out []float64, err error) {
+	if n, err := strconv.Atoi(text); err == nil && n > 0 && n <= maxRanks {
 		return slices.Repeat([]float64{1}, n), nil
 	}
 	for part := range strings.SplitSeq(text, ",") {
 		w, err := strconv.ParseFloat(strings.TrimSpace(part), 64)
 		if err != nil || !(w >= 0 && w <= 1e9) || len(out) == 0 && w == 0 || !strings.Contains(text, ",") {
-			return nil, fmt.Errorf("--shares %q: want a number of members from 1 to %d, or their shares such as 50,30,20, the first above 0", text, mostRanks)
+			return nil, fmt.Errorf("--shares %q: want a number of members from 1 to %d, or their shares such as 50,30,20, the first above 0", text, maxRanks)
 		}
 		out = append(out, w)
 	}
 	return out, nil
 }
 
-// mostRanks is how many a number in --tensor or --shares makes.
-const mostRanks = 64
+// maxRanks is the largest count that --tensor and --shares accept.
+const maxRanks = 64
 
-// ranksOf reads how many ranks there are, or their shares.
-func ranksOf(text string) (out []float64, err error) {
-	if n, err := strconv.Atoi(text); err == nil && n > 0 && n <= mostRanks {
+// parseRanks parses --tensor: a number of ranks, or their weights.
+func parseRanks(text string) (out []float64, err error) {
+	if n, err := strconv.Atoi(text); err == nil && n > 0 && n <= maxRanks {
 		return slices.Repeat([]float64{1}, n), nil
 	}
 	for part := range strings.SplitSeq(text, ",") {
 		w, err := strconv.ParseFloat(strings.TrimSpace(part), 64)
-		if err != nil || !(w > 0 && w <= 1e9) || len(out) == mostRanks || !strings.Contains(text, ",") {
-			return nil, fmt.Errorf("--tensor %q: want a number of ranks from 1 to %d, or their shares such as 60,40, each above 0", text, mostRanks)
+		if err != nil || !(w > 0 && w <= 1e9) || len(out) == maxRanks || !strings.Contains(text, ",") {
+			return nil, fmt.Errorf("--tensor %q: want a number of ranks from 1 to %d, or their shares such as 60,40, each above 0", text, maxRanks)
 		}
 		out = append(out, w)
 	}
 	return out, nil
 }
 
-// layout makes the engines; end ends what they started.
+// layout creates the engines. The caller must call end to stop them.
 func (f verifyFlags) layout(ctx context.Context) (l verify.Layout, end func() error, err error) {
 	l, end = verify.Layout{Stages: f.stages, Stored: f.stored}, func() error { return nil }
 	if err := cmdutil.CheckChoice("engine", f.engine); err != nil {
@@ -133,7 +127,7 @@ func (f verifyFlags) layout(ctx context.Context) (l verify.Layout, end func() er
 		return l, end, fmt.Errorf("--stages %d: at least 1", f.stages)
 	}
 	if f.shares != "" {
-		if l.Shares, err = weightsOf(f.shares); err != nil {
+		if l.Shares, err = parseShares(f.shares); err != nil {
 			return l, end, err
 		}
 	}
@@ -144,7 +138,7 @@ func (f verifyFlags) layout(ctx context.Context) (l verify.Layout, end func() er
 		return l, end, errors.New("--kv int8 is how members that share tokens give each other K and V: add --shares 2")
 	}
 	if f.tensor != "" {
-		if l.Tensor, err = ranksOf(f.tensor); err != nil {
+		if l.Tensor, err = parseRanks(f.tensor); err != nil {
 			return l, end, err
 		}
 		if len(l.Shares) > 0 {
@@ -186,7 +180,7 @@ func (f verifyFlags) layout(ctx context.Context) (l verify.Layout, end func() er
 	return l, end, nil
 }
 
-// torch is one worker for all stages.
+// torch starts one PyTorch worker for all stages.
 func (f verifyFlags) torch(ctx context.Context) (*torch.Engine, error) {
 	e, _, err := torch.First(ctx, torch.Search{Python: f.python}, torch.Config{Threads: f.threads, Only: engine.DeviceID(f.device)})
 	return e, err
@@ -260,7 +254,7 @@ func (p *verifyJSON) end() error {
 	return err
 }
 
-// verifyYAML prints a sequence; one of one record after the other is one of all.
+// verifyYAML prints a YAML sequence, one item at a time.
 type verifyYAML struct {
 	w     io.Writer
 	begun bool
@@ -278,8 +272,8 @@ func (p *verifyYAML) end() error {
 	return output.WriteYAML(p.w, []verify.Record{})
 }
 
-// verifyTable prints a row per output; inner values that are right are summed
-// up in one row per case and dtype.
+// verifyTable prints a row for each output. Intermediate values within tolerance share one row per
+// case and dtype.
 type verifyTable struct {
 	w      *tabwriter.Writer
 	inner  verify.Record // the worst of those not printed yet
@@ -335,10 +329,7 @@ func (p *verifyTable) row(r verify.Record, name string) {
 	if r.Failure == "" {
 		size = fmt.Sprintf("%.2g", r.Error)
 	}
-	short := r.Digest
-	if len(short) > 16 {
-		short = short[:16]
-	}
+	short := r.Digest[:min(len(r.Digest), 16)]
 	_, _ = fmt.Fprintf(p.w, "%s\t%s\t%s\t%s\t%g\t%s\t%s\n", r.Case, name, r.DType, size, r.Tolerance, short, result)
 }
 
@@ -347,4 +338,11 @@ func (p *verifyTable) end() error {
 		p.flushInner()
 	}
 	return p.w.Flush()
+}
+
+// atLeastOne returns a check that a command has one or more arguments.
+func atLeastOne(name string) cobra.PositionalArgs {
+	return func(cmd *cobra.Command, args []string) error {
+		return cmdutil.Args(1, name)(cmd, args[:min(len(args), 1)])
+	}
 }

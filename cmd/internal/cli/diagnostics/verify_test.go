@@ -8,7 +8,7 @@ import (
 )
 
 func TestSharesByNumber(t *testing.T) {
-	if got, err := weightsOf("2"); err != nil || len(got) != 2 || got[0] != got[1] {
+	if got, err := parseShares("2"); err != nil || len(got) != 2 || got[0] != got[1] {
 		t.Errorf("--shares 2 gives %v, %v", got, err)
 	}
 }

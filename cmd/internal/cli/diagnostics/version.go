@@ -5,6 +5,7 @@ package diagnostics
 
 import (
 	"fmt"
+	"io"
 	"runtime"
 	"runtime/debug"
 	"strings"
@@ -64,10 +65,7 @@ func newVersion(env *cmdutil.Env) *cobra.Command {
 				return err
 			}
 		}
-		if *format != output.Table {
-			return output.Write(env.Stdout, *format, v)
-		}
-		return v.write(env)
+		return env.Print(*format, v, v.write)
 	}
 	return cmd
 }
@@ -119,7 +117,7 @@ func ucxState() string {
 	return version
 }
 
-func (v versionView) write(env *cmdutil.Env) error {
+func (v versionView) write(w io.Writer) error {
 	rows := [][]string{
 		{"version", v.Version},
 		{"go", v.Go + " " + v.Platform},
@@ -134,7 +132,7 @@ func (v versionView) write(env *cmdutil.Env) error {
 	if s := v.Server; s != nil {
 		rows = append(rows, []string{"server", fmt.Sprintf("%s at %s, protocol %s, cluster %s", s.Version, s.Address, s.Protocol, s.Cluster)})
 	}
-	return output.WriteTable(env.Stdout, nil, rows)
+	return output.WriteTable(w, nil, rows)
 }
 
 func (p protocolView) String() string {

@@ -6,6 +6,7 @@ package models
 import (
 	"encoding/json"
 	"fmt"
+	"io"
 	"maps"
 	"slices"
 	"strings"
@@ -76,10 +77,7 @@ A file that this build does not run ends with exit code 4 and the reason.`,
 		if err != nil {
 			return err
 		}
-		if *format != output.Table {
-			return output.Write(env.Stdout, *format, v)
-		}
-		return v.write(env)
+		return env.Print(*format, v, v.write)
 	}
 	return cmd
 }
@@ -145,7 +143,7 @@ func (v *inspectView) totals(t *graph.Table) {
 	}
 }
 
-func (v *inspectView) write(env *cmdutil.Env) error {
+func (v *inspectView) write(w io.Writer) error {
 	hyper := map[string]any{}
 	if err := json.Unmarshal(v.HyperParameters, &hyper); err != nil {
 		return err
@@ -169,9 +167,8 @@ func (v *inspectView) write(env *cmdutil.Env) error {
 	if v.Prefix != "" {
 		rows = append(rows, []string{"prefix", fmt.Sprintf("%s (%d tensors of other models beside it)", v.Prefix, v.Foreign)})
 	}
-	if err := output.WriteTable(env.Stdout, nil, rows); err != nil {
-		return err
-	}
+	out := &cmdutil.Printer{W: w}
+	out.Table(nil, rows)
 	parts := [][]string{}
 	for _, p := range v.Parts {
 		block := ""
@@ -184,21 +181,14 @@ func (v *inspectView) write(env *cmdutil.Env) error {
 			output.Bytes(uint64(p.ArenaBytes)), output.Bytes(uint64(p.BoundaryBytes)),
 		})
 	}
-	if _, err := fmt.Fprintln(env.Stdout); err != nil {
-		return err
+	out.Line("")
+	out.Table([]string{"BLOCK", "NAME", "PARAMETERS", "STORED", strings.ToUpper(v.DType), "LINEAR", "ATTENTION", "SCRATCH", "BOUNDARY"}, parts)
+	const limit = 20
+	for _, n := range v.Unknown[:min(len(v.Unknown), limit)] {
+		out.Line("unknown tensor, not used: %.200q", n)
 	}
-	if err := output.WriteTable(env.Stdout, []string{"BLOCK", "NAME", "PARAMETERS", "STORED", strings.ToUpper(v.DType), "LINEAR", "ATTENTION", "SCRATCH", "BOUNDARY"}, parts); err != nil {
-		return err
+	if len(v.Unknown) > limit {
+		out.Line("and %d more; -o json lists all", len(v.Unknown)-limit)
 	}
-	for i, n := range v.Unknown {
-		const most = 20
-		if i == most {
-			_, err := fmt.Fprintf(env.Stdout, "and %d more; -o json lists all\n", len(v.Unknown)-most)
-			return err
-		}
-		if _, err := fmt.Fprintf(env.Stdout, "unknown tensor, not used: %.200q\n", n); err != nil {
-			return err
-		}
-	}
-	return nil
+	return out.Err
 }

@@ -31,9 +31,8 @@ type modelView struct {
 	Difference      string            `json:"difference,omitempty"` // between the copies; empty: none that is known
 }
 
-// holding are the nodes that have a model, with the file's name where it is
-// another there.
-func (v *modelView) holding() string {
+// holderList lists the nodes that have a model, each with its file name if that differs.
+func (v *modelView) holderList() string {
 	out := slices.Clone(v.Holders)
 	for i, node := range out {
 		var other []string
@@ -72,8 +71,8 @@ func newModels(env *cmdutil.Env) *cobra.Command {
 	return cmd
 }
 
-// listModels has the nodes look through their folders first, unless it is asked again and
-// again: they do so by themselves now and then.
+// listModels returns the models. With look, the nodes rescan their folders first. Under --watch
+// their periodic scan is enough.
 func listModels(env *cmdutil.Env, cmd *cobra.Command, o *cmdutil.Client, look bool) (cmdutil.Result, error) {
 	all, err := cmdutil.Call(cmd.Context(), o, "list models", o.Control.ListModels, &pb.ListModelsRequest{Look: look})
 	if err != nil {
@@ -89,7 +88,7 @@ func listModels(env *cmdutil.Env, cmd *cobra.Command, o *cmdutil.Client, look bo
 		views = append(views, v)
 		rows = append(rows, []string{
 			v.Name, v.ID[:min(len(v.ID), cmdutil.ShortIDLength)], v.Architecture, v.Variant, output.Bytes(v.FileBytes),
-			output.Count(float64(v.Parameters), ""), v.DefaultDType, v.holding(),
+			output.Count(float64(v.Parameters), ""), v.DefaultDType, v.holderList(),
 		})
 	}
 	for _, f := range all.Unused {

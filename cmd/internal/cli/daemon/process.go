@@ -28,15 +28,14 @@ import (
 	"github.com/distorch/distorch/transport/identity"
 )
 
-// Parts of a process that say whether they are ready.
+// Components of a process. Each has a lock file and reports its own readiness.
 const (
-	partCoordinator = "coordinator"
-	partAgent       = "agent"
-	partEtcd        = "etcd" // what a coordinator of an earlier version has locked
+	componentCoordinator = "coordinator"
+	componentAgent       = "agent"
+	componentEtcd        = "etcd" // locked by coordinators of earlier versions
 )
 
-// healthFile is where a running process says in its data directory where its
-// health is told.
+// healthFile is the file in the data directory that holds the address of the health endpoint.
 const healthFile = "health.json"
 
 type healthRecord struct {
@@ -44,12 +43,12 @@ type healthRecord struct {
 	PID     int    `json:"pid"`
 }
 
-func healthFlag(flags *pflag.FlagSet) {
+func addHealthFlag(flags *pflag.FlagSet) {
 	config.Flag(flags, "health-listen", "health.listen", "address of /healthz, /readyz and /metrics, plain HTTP; empty: off")
 }
 
-// healthOf is where the process of a data directory tells its health.
-func healthOf(dir string) (healthRecord, error) {
+// readHealthRecord returns the health address and process id recorded in a data directory.
+func readHealthRecord(dir string) (healthRecord, error) {
 	var r healthRecord
 	raw, err := os.ReadFile(filepath.Join(dir, healthFile))
 	if err != nil {
@@ -58,37 +57,38 @@ func healthOf(dir string) (healthRecord, error) {
 	return r, json.Unmarshal(raw, &r)
 }
 
-// hold keeps other processes out of parts of a data directory until release.
-func hold(dir identity.Dir, parts ...string) (locks []io.Closer, err error) {
-	if err := othersState(dir.Path()); err != nil {
+// lockComponents locks components of a data directory against other processes. The caller must call
+// unlock.
+func lockComponents(dir identity.Dir, parts ...string) (locks []io.Closer, err error) {
+	if err := checkStateOwner(dir.Path()); err != nil {
 		return nil, err
 	}
 	for _, part := range parts {
 		l, err := store.Lock(filepath.Join(dir.Path(), part+".lock"))
 		if errors.Is(err, store.ErrInUse) {
-			return nil, errors.Join(&inUseError{part, dir.Path()}, release(locks))
+			return nil, errors.Join(&inUseError{part, dir.Path()}, unlock(locks))
 		}
-		if lockless(err) {
+		if locksUnsupported(err) {
 			continue
 		}
 		if errors.Is(err, fs.ErrPermission) {
 			err = fmt.Errorf("data directory %s is another user's; run this as that user, or use another --data-dir: %w", dir.Path(), err)
 		}
 		if err != nil {
-			return nil, errors.Join(err, release(locks))
+			return nil, errors.Join(err, unlock(locks))
 		}
 		locks = append(locks, l)
 	}
 	return locks, nil
 }
 
-// lockless says that a disk takes no locks: one that is read-only or full, or a
-// server's without them. An agent needs no more than its identity there.
-func lockless(err error) bool {
+// locksUnsupported reports whether err means that the disk is read-only, full or without file
+// locks. An agent can still run there, because it only reads its identity.
+func locksUnsupported(err error) bool {
 	return slices.ContainsFunc([]error{syscall.EROFS, syscall.ENOSPC, syscall.ENOLCK, errors.ErrUnsupported}, func(is error) bool { return errors.Is(err, is) })
 }
 
-func release(locks []io.Closer) error {
+func unlock(locks []io.Closer) error {
 	var errs []error
 	for _, l := range locks {
 		errs = append(errs, l.Close())
@@ -96,12 +96,12 @@ func release(locks []io.Closer) error {
 	return errors.Join(errs...)
 }
 
-// inUseError is a data directory whose coordinator or agent runs already.
+// inUseError means that a coordinator or agent already runs with a data directory.
 type inUseError struct{ part, dir string }
 
 func (e *inUseError) Error() string {
 	who := "a coordinator"
-	if e.part == partAgent {
+	if e.part == componentAgent {
 		who = "an agent"
 	}
 	how := ""
@@ -111,21 +111,22 @@ func (e *inUseError) Error() string {
 	return who + " runs with the data directory " + e.dir + "; stop it first" + how + ", or use another --data-dir"
 }
 
-// running is what a process has of its data directory while it runs: nobody else
-// may use these parts of it, and its health is told.
-type running struct {
+// process holds the resources of a running daemon: its locks on the data directory and its health
+// endpoint.
+type process struct {
 	dir    identity.Dir
 	log    *slog.Logger
 	locks  []io.Closer
 	health *health.Server // nil: off
-	// metrics are of the whole process, told on the same port.
+	// metrics cover the whole process and are served on the health port.
 	metrics *metrics.Metrics
 	stop    context.CancelFunc
 	done    chan struct{}
 }
 
-// begin opens the data directory for the parts that will run. End it.
-func begin(ctx context.Context, env *cmdutil.Env, cfg *config.Config, log *slog.Logger, parts ...string) (*running, error) {
+// openProcess locks the data directory for the given components and starts the health endpoint. The
+// caller must call close.
+func openProcess(ctx context.Context, env *cmdutil.Env, cfg *config.Config, log *slog.Logger, parts ...string) (*process, error) {
 	if err := cfg.CheckState(); err != nil {
 		return nil, cmdutil.UsageError(err)
 	}
@@ -133,12 +134,12 @@ func begin(ctx context.Context, env *cmdutil.Env, cfg *config.Config, log *slog.
 	if err != nil {
 		return nil, err
 	}
-	r := &running{dir: dir, log: log, metrics: metrics.New(env.Version), stop: func() {}, done: make(chan struct{})}
-	if r.locks, err = hold(dir, parts...); err != nil {
+	r := &process{dir: dir, log: log, metrics: metrics.New(env.Version), stop: func() {}, done: make(chan struct{})}
+	if r.locks, err = lockComponents(dir, parts...); err != nil {
 		return nil, err
 	}
 	if err := r.listen(ctx, cfg, env.Version, parts); err != nil {
-		return nil, errors.Join(err, release(r.locks))
+		return nil, errors.Join(err, unlock(r.locks))
 	}
 	if r.health == nil {
 		close(r.done)
@@ -154,9 +155,9 @@ func begin(ctx context.Context, env *cmdutil.Env, cfg *config.Config, log *slog.
 	return r, nil
 }
 
-// listen opens the health port. Where nobody has chosen one and another process
-// has it, a free one will do: the data directory has its address.
-func (r *running) listen(ctx context.Context, cfg *config.Config, version string, parts []string) error {
+// listen opens the health port. If the default port is taken, it uses a free one. It records the
+// address in the data directory.
+func (r *process) listen(ctx context.Context, cfg *config.Config, version string, parts []string) error {
 	address := cfg.Health.Listen
 	if address == "" {
 		return nil
@@ -180,8 +181,8 @@ func (r *running) listen(ctx context.Context, cfg *config.Config, version string
 	return nil
 }
 
-// started takes how to ask a part whether it is ready.
-func (r *running) started(part string) func(check func(context.Context) error) {
+// readiness returns a function that registers a component's readiness check.
+func (r *process) readiness(part string) func(check func(context.Context) error) {
 	return func(check func(context.Context) error) {
 		if r.health != nil {
 			r.health.Started(part, check)
@@ -189,7 +190,7 @@ func (r *running) started(part string) func(check func(context.Context) error) {
 	}
 }
 
-func (r *running) end() {
+func (r *process) close() {
 	r.stop()
 	<-r.done
 	if r.health != nil {
@@ -197,7 +198,7 @@ func (r *running) end() {
 			r.log.Warn("address of the health port not removed", "error", err)
 		}
 	}
-	if err := release(r.locks); err != nil {
+	if err := unlock(r.locks); err != nil {
 		r.log.Warn("data directory not released", "error", err)
 	}
 }

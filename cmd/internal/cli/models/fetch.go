@@ -17,7 +17,7 @@ import (
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 
-// fetchedView is a model that a node was to copy.
+// fetchedView is the result of copying a model to a node.
 type fetchedView struct {
 	Model string `json:"model"`
 	nodename.On
@@ -48,15 +48,11 @@ allows; the one that was not used for the longest time goes first.`,
 		if err != nil {
 			return cmdutil.FromRPC("", err)
 		}
-		views, err := fetched(env, stream)
+		views, err := receiveFetched(env, stream)
 		if err != nil {
 			return err
 		}
-		if *format != output.Table {
-			err = output.Write(env.Stdout, *format, views)
-		} else {
-			err = writeFetched(env.Stdout, args[0], views)
-		}
+		err = env.Print(*format, views, func(w io.Writer) error { return writeFetched(w, args[0], views) })
 		for _, v := range views {
 			if v.Error != "" && err == nil {
 				err = cmdutil.WithExitCode(cmdutil.ExitBroken, fmt.Errorf("%s was not copied to %s: %s", output.Clean(v.Model), output.Clean(v.Node), output.Clean(v.Error)))
@@ -67,8 +63,8 @@ allows; the one that was not used for the longest time goes first.`,
 	return cmd
 }
 
-// fetched shows how far the node is until it has all.
-func fetched(env *cmdutil.Env, stream interface {
+// receiveFetched shows the progress of a fetch and returns its results.
+func receiveFetched(env *cmdutil.Env, stream interface {
 	Recv() (*pb.FetchProgress, error)
 }) ([]fetchedView, error) {
 	progress := output.NewProgress(env.Stderr)

@@ -11,8 +11,8 @@ import (
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 
-// seenView is a card of a node, used or not.
-type seenView struct {
+// gpuView is a GPU that a node has detected, whether it is used or not.
+type gpuView struct {
 	Vendor       string   `json:"vendor"`
 	Model        string   `json:"model"`
 	UUID         string   `json:"uuid,omitempty"`
@@ -27,10 +27,10 @@ type seenView struct {
 	Blocked      bool     `json:"blocked,omitempty"`
 }
 
-func seenViews(all []*pb.SeenDevice) []seenView {
-	var out []seenView
+func newGPUViews(all []*pb.SeenDevice) []gpuView {
+	var out []gpuView
 	for _, s := range all {
-		out = append(out, seenView{
+		out = append(out, gpuView{
 			s.GetVendor(), s.GetModel(), s.GetUuid(), s.GetPciAddress(), s.GetArchitecture(), s.GetMemoryTotalBytes(), s.GetPcieGeneration(), s.GetPcieLanes(),
 			append([]string{}, s.GetSources()...), s.GetUsedAs(), s.GetReason(), s.GetBlocked(),
 		})
@@ -38,8 +38,8 @@ func seenViews(all []*pb.SeenDevice) []seenView {
 	return out
 }
 
-// writeSeen lists the cards that are there and not used, below the nodes.
-func writeSeen(w io.Writer, nodes []nodeView) error {
+// writeUnusedGPUs lists the detected GPUs that are not used, with the reason.
+func writeUnusedGPUs(w io.Writer, nodes []nodeView) error {
 	for _, n := range nodes {
 		for _, s := range n.Seen {
 			if s.UsedAs != "" {

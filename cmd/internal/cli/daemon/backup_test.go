@@ -21,7 +21,7 @@ func TestLastBackups(t *testing.T) {
 	day := time.Date(2026, 5, 1, 3, 0, 0, 0, time.UTC)
 	var made []string
 	for _, days := range []int{0, 1, 2, 3, -9} {
-		path, err := newestBackup(dir, day.AddDate(0, 0, days))
+		path, err := nextBackupPath(dir, day.AddDate(0, 0, days))
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -30,7 +30,7 @@ func TestLastBackups(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
-		if err := dropBackups(path, 3); err != nil {
+		if err := pruneBackups(path, 3); err != nil {
 			t.Fatal(err)
 		}
 		made = append(made, path)
@@ -43,7 +43,7 @@ func TestLastBackups(t *testing.T) {
 	if !slices.Equal(got, want) {
 		t.Errorf("the folder has %v, want %v", got, want)
 	}
-	if _, err := newestBackup(filepath.Join(dir, "notes.txt"), day); cmdutil.ExitCode(err) != cmdutil.ExitUsage {
+	if _, err := nextBackupPath(filepath.Join(dir, "notes.txt"), day); cmdutil.ExitCode(err) != cmdutil.ExitUsage {
 		t.Errorf("a file as folder: %v", err)
 	}
 }

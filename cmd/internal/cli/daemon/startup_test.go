@@ -27,7 +27,7 @@ import (
 )
 
 func TestAfterJoiningFitsATerminal(t *testing.T) {
-	for line := range strings.Lines(afterJoining) {
+	for line := range strings.Lines(agentNextSteps) {
 		if len(line) > 81 {
 			t.Errorf("%q is wider than a terminal", line)
 		}
@@ -38,20 +38,20 @@ func TestAfterJoiningFitsATerminal(t *testing.T) {
 // takes it.
 func TestNext(t *testing.T) {
 	for name, tc := range map[string]struct {
-		situation
+		clusterSummary
 		want []string
 	}{
-		"models": {situation{coordinator: "127.0.0.1:7801", nodes: []string{"a"}, models: []string{"flux1-dev", "b", "c", "d", "e"}, number: "192.168.1.10"}, []string{
+		"models": {clusterSummary{coordinator: "127.0.0.1:7801", nodes: []string{"a"}, models: []string{"flux1-dev", "b", "c", "d", "e"}, ip: "192.168.1.10"}, []string{
 			"Models: flux1-dev, b, c, and 2 more.", "distorch deploy flux1-dev --model flux1-dev --wait", "  --address 192.168.1.10", "token create --client comfyui",
 		}},
-		"odd name":    {situation{coordinator: "127.0.0.1:7801", models: []string{"sub/Flux 1 (dev)"}}, []string{"deploy Flux-1--dev --model 'sub/Flux 1 (dev)'"}},
-		"deployments": {situation{coordinator: "192.168.1.10:7801", models: []string{"x"}, deployments: []string{"flux"}}, []string{"Deployed: flux.", "distorch status", "distorch agent --join-file token.txt --comfyui ~/ComfyUI"}},
-		"no folder":   {situation{coordinator: "localhost:7801", nodes: []string{"a"}}, []string{"--models DIR, or --comfyui DIR", "--address IP"}},
-		"no model":    {situation{coordinator: "[::1]:7801", nodes: []string{"a"}, folders: true, comfyUI: "/opt/ui"}, []string{"put .safetensors", "distorch comfy install /opt/ui"}},
-		"no agent":    {situation{coordinator: "10.0.0.1:7801", folders: true}, []string{"token create --out token.txt"}},
+		"odd name":    {clusterSummary{coordinator: "127.0.0.1:7801", models: []string{"sub/Flux 1 (dev)"}}, []string{"deploy Flux-1--dev --model 'sub/Flux 1 (dev)'"}},
+		"deployments": {clusterSummary{coordinator: "192.168.1.10:7801", models: []string{"x"}, deployments: []string{"flux"}}, []string{"Deployed: flux.", "distorch status", "distorch agent --join-file token.txt --comfyui ~/ComfyUI"}},
+		"no folder":   {clusterSummary{coordinator: "localhost:7801", nodes: []string{"a"}}, []string{"--models DIR, or --comfyui DIR", "--address IP"}},
+		"no model":    {clusterSummary{coordinator: "[::1]:7801", nodes: []string{"a"}, folders: true, comfyUI: "/opt/ui"}, []string{"put .safetensors", "distorch comfy install /opt/ui"}},
+		"no agent":    {clusterSummary{coordinator: "10.0.0.1:7801", folders: true}, []string{"token create --out token.txt"}},
 	} {
 		tc.command = "distorch"
-		text := tc.next()
+		text := tc.nextSteps()
 		if len(tc.nodes) == 0 && strings.Contains(text, "No model yet") {
 			t.Errorf("%s: models are asked for where no agent looks for them:\n%s", name, text)
 		}
@@ -98,14 +98,14 @@ func TestPlainLog(t *testing.T) {
 func TestTold(t *testing.T) {
 	ctx, cancel := context.WithCancelCause(t.Context())
 	fault := errors.New("the disk is full")
-	if err := told(ctx, context.Canceled); err == nil {
+	if err := ignoreInterrupt(ctx, context.Canceled); err == nil {
 		t.Error("nobody told it to end")
 	}
 	cancel(cmdutil.InterruptedError{Signal: os.Interrupt})
-	if err := errors.Join(told(ctx, fmt.Errorf("measure linear: %w", ctx.Err())), told(ctx, context.Cause(ctx)), told(ctx, nil)); err != nil {
+	if err := errors.Join(ignoreInterrupt(ctx, fmt.Errorf("measure linear: %w", ctx.Err())), ignoreInterrupt(ctx, context.Cause(ctx)), ignoreInterrupt(ctx, nil)); err != nil {
 		t.Error(err)
 	}
-	if !errors.Is(told(ctx, fault), fault) {
+	if !errors.Is(ignoreInterrupt(ctx, fault), fault) {
 		t.Error("a fault is gone")
 	}
 }
@@ -124,7 +124,7 @@ func TestServiceIsStartedAgain(t *testing.T) {
 		{true, cmdutil.InterruptedError{Signal: os.Interrupt}, cmdutil.ExitInterrupted},
 		{true, nil, cmdutil.ExitOK},
 	} {
-		if got := cmdutil.ExitCode((&herald{service: tc.service}).again(tc.err)); got != tc.code {
+		if got := cmdutil.ExitCode((&startupReporter{isService: tc.service}).restartable(tc.err)); got != tc.code {
 			t.Errorf("service %v, %v: code %d, want %d", tc.service, tc.err, got, tc.code)
 		}
 	}

@@ -40,7 +40,7 @@ func newCopyViews(m *pb.ModelStatus) []copyView {
 	return out
 }
 
-// verifiedView is a model whose copies were read.
+// verifiedView is a model whose copies were hashed.
 type verifiedView struct {
 	Name       string     `json:"name"`
 	ID         string     `json:"id"`
@@ -64,7 +64,7 @@ to do. Ends with code 6 if copies differ or one could not be read.`,
 	cmdutil.AddClientFlags(cmd)
 	format := cmdutil.AddOutputFlag(cmd)
 	cmd.RunE = env.WithClient(func(cmd *cobra.Command, o *cmdutil.Client, args []string) error {
-		models, err := modelsNamed(cmd.Context(), o, strings.Join(args, ""))
+		models, err := findModels(cmd.Context(), o, strings.Join(args, ""))
 		if err != nil {
 			return err
 		}
@@ -77,15 +77,11 @@ to do. Ends with code 6 if copies differ or one could not be read.`,
 			}
 		}
 		progress.Done()
-		views, err := verified(cmd.Context(), o, models, failed)
+		views, err := verificationResults(cmd.Context(), o, models, failed)
 		if err != nil {
 			return err
 		}
-		if *format != output.Table {
-			err = output.Write(env.Stdout, *format, views)
-		} else {
-			err = writeVerified(env.Stdout, views)
-		}
+		err = env.Print(*format, views, func(w io.Writer) error { return writeVerified(w, views) })
 		if err != nil {
 			return err
 		}
@@ -103,10 +99,9 @@ to do. Ends with code 6 if copies differ or one could not be read.`,
 	return cmd
 }
 
-// modelsNamed are the held models and LoRAs of a name or id, or all for none.
-// Files of one name may be several models: of a damaged copy that differs in what
-// its id is made of, too.
-func modelsNamed(ctx context.Context, o *cmdutil.Client, name string) ([]*pb.ModelStatus, error) {
+// findModels returns the models and LoRAs that match a name or id, or all for "". One name can
+// match several models, because a damaged copy may have another id.
+func findModels(ctx context.Context, o *cmdutil.Client, name string) ([]*pb.ModelStatus, error) {
 	answer, err := cmdutil.Call(ctx, o, "list models", o.Control.ListModels, &pb.ListModelsRequest{Look: true})
 	if err != nil {
 		return nil, err
@@ -134,8 +129,7 @@ func modelsNamed(ctx context.Context, o *cmdutil.Client, name string) ([]*pb.Mod
 	return nil, cmdutil.FromRPC("", err)
 }
 
-// hashCopies has the holders of a model read their files, and says what went
-// wrong, by node.
+// hashCopies makes every node that has a model hash its file. It returns the errors, keyed by node.
 func hashCopies(ctx context.Context, o *cmdutil.Client, m *pb.ModelStatus, progress *output.Progress) (map[string]string, error) {
 	ctx, end := context.WithCancel(ctx)
 	defer end()
@@ -168,8 +162,9 @@ func hashCopies(ctx context.Context, o *cmdutil.Client, m *pb.ModelStatus, progr
 	}
 }
 
-// verified is what the cluster knows of the copies now.
-func verified(ctx context.Context, o *cmdutil.Client, models []*pb.ModelStatus, failed map[string]map[string]string) ([]verifiedView, error) {
+// verificationResults returns the current state of the models' copies, including the errors in
+// failed.
+func verificationResults(ctx context.Context, o *cmdutil.Client, models []*pb.ModelStatus, failed map[string]map[string]string) ([]verifiedView, error) {
 	answer, err := cmdutil.Call(ctx, o, "list models", o.Control.ListModels, &pb.ListModelsRequest{})
 	if err != nil {
 		return nil, err

@@ -20,18 +20,18 @@ import (
 	"github.com/distorch/distorch/transport/identity"
 )
 
-// diagnoseHere looks at this machine, through its agent if one runs. Folders that are
-// named are looked at from here: the agent has its own.
-func diagnoseHere(env *cmdutil.Env, cmd *cobra.Command) (*doctorView, error) {
+// diagnoseLocal diagnoses this machine, through its agent if one is running. Model folders given by
+// flags are examined directly, because the agent has its own.
+func diagnoseLocal(env *cmdutil.Env, cmd *cobra.Command) (*doctorView, error) {
 	cfg, _, err := env.LoadConfig(cmd)
 	if err != nil {
 		return nil, err
 	}
-	if _, err := os.Stat(cfg.DataDir); err != nil { // a doctor makes no folder
-		look := assemble.Examination(cfg, identity.Dir{}, env.Version)
-		look.Certificate = ""
-		look.Running = listening(cmd.Context(), cfg.Agent.Listen)
-		return newDoctorView(examine.Examine(cmd.Context(), look))
+	if _, err := os.Stat(cfg.DataDir); err != nil { // doctor must not create the data directory
+		exam := assemble.Examination(cfg, identity.Dir{}, env.Version)
+		exam.Certificate = ""
+		exam.Running = isListening(cmd.Context(), cfg.Agent.Listen)
+		return newDoctorView(examine.Examine(cmd.Context(), exam))
 	}
 	dir, err := identity.OpenDir(cfg.DataDir)
 	if err != nil {
@@ -39,44 +39,44 @@ func diagnoseHere(env *cmdutil.Env, cmd *cobra.Command) (*doctorView, error) {
 	}
 	here, err := assemble.FindHere(dir)
 	if err == nil && !cmd.Flags().Changed("models") && !cmd.Flags().Changed("comfyui") {
-		if v := askHere(cmd.Context(), here, dir); v != nil {
+		if v := diagnoseLocalAgent(cmd.Context(), here, dir); v != nil {
 			return v, nil
 		}
 	}
-	look := assemble.Examination(cfg, dir, env.Version)
+	exam := assemble.Examination(cfg, dir, env.Version)
 	creds, err := dir.Load(identity.SlotNode)
 	if err == nil {
-		look.Node, look.NodeID = creds.Self().Name, creds.Self().ID
+		exam.Node, exam.NodeID = creds.Self().Name, creds.Self().ID
 	}
-	look.Running = listening(cmd.Context(), cfg.Agent.Listen)
-	v, err2 := newDoctorView(examine.Examine(cmd.Context(), look))
-	if err != nil || err2 != nil || look.Running {
+	exam.Running = isListening(cmd.Context(), cfg.Agent.Listen)
+	v, err2 := newDoctorView(examine.Examine(cmd.Context(), exam))
+	if err != nil || err2 != nil || exam.Running {
 		return v, err2
 	}
 	_, noCA := dir.CA()
-	v.Nodes[0].Findings = append(v.Nodes[0].Findings, diagnose.Asleep(noCA == nil, coordinators(cmd.Context(), creds, dir)))
-	v.judge()
+	v.Nodes[0].Findings = append(v.Nodes[0].Findings, diagnose.Asleep(noCA == nil, probeCoordinators(cmd.Context(), creds, dir)))
+	v.updateWorst()
 	return v, nil
 }
 
-// askHere is what the agent of this machine says; nil if it does not answer, or is of
-// a version that answers coordinators alone.
-func askHere(ctx context.Context, here assemble.Here, dir identity.Dir) *doctorView {
-	ctx, cancel := context.WithTimeout(ctx, doctorTime)
+// diagnoseLocalAgent returns the diagnosis of this machine's agent. It returns nil if the agent
+// does not respond or is too old for local requests.
+func diagnoseLocalAgent(ctx context.Context, here assemble.Here, dir identity.Dir) *doctorView {
+	ctx, cancel := context.WithTimeout(ctx, doctorTimeout)
 	defer cancel()
 	res, err := here.Diagnose(ctx, dir)
 	if err != nil {
 		return nil
 	}
 	d := diagnosisView{On: nodename.Of(res.GetNode(), res.GetNodeId()), Findings: []diagnose.Finding{}, Facts: res.GetFacts()}
-	cutOff := false
+	partitioned := false
 	for _, f := range res.GetFindings() {
 		found := findingFromProto(f)
-		cutOff = cutOff || found.Check == diagnose.CheckNode && found.Severity == diagnose.Broken
+		partitioned = partitioned || found.Check == diagnose.CheckNode && found.Severity == diagnose.Broken
 		d.Findings = append(d.Findings, found)
 	}
-	if creds, err := dir.Load(identity.SlotNode); err == nil && cutOff {
-		for _, p := range coordinators(ctx, creds, dir) {
+	if creds, err := dir.Load(identity.SlotNode); err == nil && partitioned {
+		for _, p := range probeCoordinators(ctx, creds, dir) {
 			d.Findings = append(d.Findings, diagnose.Coordinator(d.Node, p))
 		}
 	}
@@ -85,12 +85,12 @@ func askHere(ctx context.Context, here assemble.Here, dir identity.Dir) *doctorV
 	}
 	d.Findings = append(d.Findings, diagnose.Finding{Severity: diagnose.OK, Check: diagnose.CheckNode, Text: fmt.Sprintf("its agent runs (pid %d) at %s", here.PID, here.Addresses[len(here.Addresses)-1])})
 	v := &doctorView{Nodes: []diagnosisView{d}}
-	v.judge()
+	v.updateWorst()
 	return v
 }
 
-// coordinators says which of the cluster's coordinators answer this machine.
-func coordinators(ctx context.Context, creds *identity.Credentials, dir identity.Dir) []diagnose.Peer {
+// probeCoordinators tests which of the cluster's coordinators this machine can reach.
+func probeCoordinators(ctx context.Context, creds *identity.Credentials, dir identity.Dir) []diagnose.Peer {
 	cluster, err := dir.Cluster()
 	if err != nil {
 		return nil

@@ -22,37 +22,37 @@ import (
 	"github.com/distorch/distorch/transport/address"
 )
 
-// situation is what a cluster has, for what its owner may type next.
-type situation struct {
-	command     string // distorch, with what finds this cluster
+// clusterSummary holds the facts from which the next commands are suggested.
+type clusterSummary struct {
+	command     string // "distorch", with --data-dir if needed
 	coordinator string // address
 	nodes       []string
 	models      []string // that can be deployed
 	deployments []string
-	folders     bool   // some were named to look for models in
+	folders     bool   // model folders are configured
 	comfyUI     string // ComfyUI's folder, quoted for the shell; empty: none was named
-	number      string // of this machine, for others; empty: none is known
+	ip          string // this machine's address; empty if unknown
 }
 
-// look asks the coordinator that has just started.
-func look(ctx context.Context, cfg *config.Config, address string) (*situation, error) {
+// summarise queries the coordinator that has just started.
+func summarise(ctx context.Context, cfg *config.Config, address string) (*clusterSummary, error) {
 	conn, err := client.Connect(ctx, client.Config{DataDir: cfg.DataDir, Address: address, Timeout: cfg.Client.Timeout})
 	if err != nil {
 		return nil, err
 	}
 	o := &cmdutil.Client{Conn: conn, Timeout: cfg.Client.Timeout}
-	s := &situation{command: "distorch", coordinator: address, folders: len(cfg.Models.Dirs) > 0 || cfg.Models.ComfyUI != "", number: ownNumber()}
+	s := &clusterSummary{command: "distorch", coordinator: address, folders: len(cfg.Models.Dirs) > 0 || cfg.Models.ComfyUI != "", ip: ownIP()}
 	if cfg.Origin("data_dir").Source != "default" {
 		s.command += " --data-dir " + diagnose.Quote(runtime.GOOS, cfg.DataDir)
 	}
 	if cfg.Models.ComfyUI != "" {
 		s.comfyUI = diagnose.Quote(runtime.GOOS, cfg.Models.ComfyUI)
 	}
-	err = s.ask(ctx, o)
+	err = s.query(ctx, o)
 	return s, cmp.Or(err, conn.Close())
 }
 
-func (s *situation) ask(ctx context.Context, o *cmdutil.Client) error {
+func (s *clusterSummary) query(ctx context.Context, o *cmdutil.Client) error {
 	nodes, err := cmdutil.Call(ctx, o, "list nodes", o.Control.ListNodes, &pb.ListNodesRequest{})
 	if err != nil {
 		return err
@@ -80,8 +80,8 @@ func (s *situation) ask(ctx context.Context, o *cmdutil.Client) error {
 	return nil
 }
 
-// next are the lines to type, below what there is.
-func (s *situation) next() string {
+// nextSteps returns the text that lists the cluster's contents and the commands to type next.
+func (s *clusterSummary) nextSteps() string {
 	var b strings.Builder
 	say := func(text string) { b.WriteString(text + "\n") }
 	command := func(args, what string) {
@@ -107,7 +107,7 @@ func (s *situation) next() string {
 	command("token create --client comfyui", "")
 	if host, _, err := net.SplitHostPort(s.coordinator); err == nil && address.Local(host) {
 		say("For other machines, which do not reach it yet: stop it, and add to its command:")
-		say("  --address " + cmp.Or(s.number, "IP"))
+		say("  --address " + cmp.Or(s.ip, "IP"))
 	} else {
 		say("For another machine, and there, with that file:")
 		command("token create --out token.txt", "")
@@ -118,8 +118,8 @@ func (s *situation) next() string {
 	return b.String()
 }
 
-// ownNumber is a number of this machine in its network; empty without any.
-func ownNumber() string {
+// ownIP returns one of this machine's IP addresses, or "" if it has none.
+func ownIP() string {
 	m, err := address.This()
 	if numbers := m.Numbers(); err == nil && len(numbers) > 0 {
 		return numbers[0].String()
