@@ -41,6 +41,7 @@ import (
 	"github.com/distorch/distorch/agent/stage"
 	"github.com/distorch/distorch/agent/weights"
 	"github.com/distorch/distorch/internal/event"
+	"github.com/distorch/distorch/internal/longlock"
 	"github.com/distorch/distorch/internal/nodename"
 	"github.com/distorch/distorch/model/graph"
 	"github.com/distorch/distorch/model/tensor"
@@ -148,7 +149,7 @@ type Agent struct {
 
 	registered atomic.Bool
 
-	recordMu    sync.Mutex
+	recordMu    longlock.RWMutex
 	record      *pb.NodeRecord // of this node
 	recordDirty bool           // etcd has not accepted the latest record
 }

@@ -8,11 +8,11 @@ import (
 	"context"
 	"fmt"
 	"slices"
-	"sync"
 
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/durationpb"
 
+	"github.com/distorch/distorch/internal/longlock"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
 	"github.com/distorch/distorch/transport"
@@ -27,7 +27,7 @@ const (
 
 // links holds this node's network measurements. Links are measured one at a time, under mu.
 type links struct {
-	mu       sync.Mutex
+	mu       longlock.RWMutex
 	record   *pb.LinkRecord
 	sameHost map[string]bool // peers that are reached through shared memory
 }

@@ -12,6 +12,7 @@ import (
 	"github.com/zeebo/blake3"
 	"golang.org/x/sync/errgroup"
 
+	"github.com/distorch/distorch/internal/longlock"
 	"github.com/distorch/distorch/model/checkpoint"
 )
 
@@ -101,7 +102,7 @@ type queue struct {
 	pieces []piece
 	wait   func(context.Context) error
 
-	mu   sync.Mutex // held while a piece is read
+	mu   longlock.RWMutex // held while a piece is read
 	next int
 }
 

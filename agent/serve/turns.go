@@ -11,6 +11,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/distorch/distorch/internal/longlock"
 	"github.com/distorch/distorch/model/tensor"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
@@ -35,7 +36,7 @@ type sharer struct {
 type pair struct {
 	// turn is held by whoever computes or loads a stage: alone where the models take
 	// turns, else together.
-	turn sync.RWMutex
+	turn longlock.RWMutex
 
 	mu      sync.Mutex
 	sharers []*sharer

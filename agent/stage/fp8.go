@@ -6,10 +6,10 @@ package stage
 import (
 	"context"
 	"fmt"
-	"sync"
 
 	"github.com/distorch/distorch/agent/engine"
 	"github.com/distorch/distorch/agent/offload"
+	"github.com/distorch/distorch/internal/longlock"
 	"github.com/distorch/distorch/model/graph"
 	"github.com/distorch/distorch/model/tensor"
 )
@@ -102,7 +102,7 @@ func (l *launch) quantise(dst, src []byte) error {
 type quantising struct {
 	offload.Reader
 	launch  *launch
-	mu      *sync.Mutex
+	mu      *longlock.RWMutex
 	through engine.Buffer
 }
 

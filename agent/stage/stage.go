@@ -8,12 +8,12 @@ import (
 	"context"
 	"fmt"
 	"log/slog"
-	"sync"
 	"sync/atomic"
 
 	"github.com/distorch/distorch/agent/engine"
 	"github.com/distorch/distorch/agent/internal/stepcache"
 	"github.com/distorch/distorch/agent/offload"
+	"github.com/distorch/distorch/internal/longlock"
 	"github.com/distorch/distorch/model/arch"
 	"github.com/distorch/distorch/model/checkpoint"
 	"github.com/distorch/distorch/model/footprint"
@@ -107,7 +107,7 @@ type Stage struct {
 	claims   []offload.Claim
 
 	quantise   engine.Buffer // through which blocks on disk are quantised, one at a time
-	quantiseMu sync.Mutex
+	quantiseMu longlock.RWMutex
 
 	work     work
 	Inputs   []engine.Buffer // one per slot in flight: what arrives, in host memory
@@ -117,7 +117,7 @@ type Stage struct {
 	issued   atomic.Uint64 // the last event on the compute queue
 
 	// mu is held while a launch is issued and while blocks change their place.
-	mu      sync.Mutex
+	mu      longlock.RWMutex
 	staging staging
 	next    int              // launch of the forward in progress; 0 between forwards
 	before  offload.Traffics // of rings that were replaced
@@ -128,7 +128,7 @@ type Stage struct {
 
 	later tensor.Bytes // that the stage may take beside what it has
 
-	lending sync.Mutex // of one Lend or Restore at a time
+	lending longlock.RWMutex // of one Lend or Restore at a time
 }
 
 // staging is the ring and its memory; no ring when everything is resident.

@@ -14,12 +14,12 @@ import (
 	"context"
 	"errors"
 	"log/slog"
-	"sync"
 
 	"github.com/distorch/distorch/agent/calibration"
 	"github.com/distorch/distorch/agent/engine"
 	"github.com/distorch/distorch/agent/measure"
 	"github.com/distorch/distorch/agent/serve"
+	"github.com/distorch/distorch/internal/longlock"
 	"github.com/distorch/distorch/model/tensor"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
@@ -55,7 +55,7 @@ type Meter struct {
 	devices   []*device // in the engine's order; fixed after Calibrate
 	bus       float64   // see SharedBus
 	started   progress
-	measuring sync.Mutex // held while a device is recalibrated
+	measuring longlock.RWMutex // held while a device is recalibrated
 }
 
 // device holds the measurements of one device.

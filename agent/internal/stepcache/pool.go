@@ -6,10 +6,10 @@ package stepcache
 import (
 	"context"
 	"slices"
-	"sync"
 	"sync/atomic"
 
 	"github.com/distorch/distorch/agent/engine"
+	"github.com/distorch/distorch/internal/longlock"
 	"github.com/distorch/distorch/model/tensor"
 )
 
@@ -21,7 +21,7 @@ type Pool struct {
 	Limit int
 	// Mu guards the buffers. It is the lock that the stage holds while it issues work, so that
 	// no buffer is freed between a check and its use.
-	Mu *sync.Mutex
+	Mu *longlock.RWMutex
 	// Issued is the last event on the stage's compute queue. An eviction waits for it.
 	Issued *atomic.Uint64
 
