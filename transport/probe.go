@@ -16,6 +16,8 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
+
+	"github.com/distorch/distorch/internal/network"
 )
 
 const (
@@ -55,7 +57,7 @@ func (h *Host) Probe(ctx context.Context, addr string, peer NodeID) (ProbeResult
 // ProbeBy is Probe by one carrier: Best, GRPC or RawTCP, which a node of an older build
 // does not know (ErrNoRails).
 func (h *Host) ProbeBy(ctx context.Context, addr string, peer NodeID, by Carrier) (ProbeResult, error) {
-	ctx, cancel := context.WithCancel(ctx)
+	ctx, cancel := context.WithCancel(network.ForProbe(ctx))
 	defer cancel()
 	stop := context.AfterFunc(h.ctx, cancel)
 	defer stop()

@@ -14,13 +14,8 @@ import (
 	"time"
 )
 
-const (
-	// bufferBytes is how much a pipe holds before Write blocks.
-	bufferBytes = 1 << 20
-	// burstBytes is the size of the token bucket. Smaller messages take no time, so a goroutine
-	// may hold a mutex during an RPC: waiting for a mutex stops the virtual clock.
-	burstBytes = 512 << 10
-)
+// bufferBytes is how much a pipe holds before Write blocks.
+const bufferBytes = 1 << 20
 
 // pipe is one direction of a connection.
 type pipe struct {
@@ -28,8 +23,6 @@ type pipe struct {
 	changed        sync.Cond
 	data           bytes.Buffer
 	reader, writer end
-	bytesPerSecond float64   // 0: unlimited
-	idleAt         time.Time // when all bytes written so far have passed at that rate
 }
 
 // end is the state of a pipe's reader or writer.
@@ -38,8 +31,8 @@ type end struct {
 	deadline time.Time // zero: none
 }
 
-func newPipe(bytesPerSecond float64) *pipe {
-	p := &pipe{bytesPerSecond: bytesPerSecond}
+func newPipe() *pipe {
+	p := &pipe{}
 	p.changed.L = &p.mu
 	return p
 }
@@ -72,22 +65,11 @@ func (p *pipe) wait(e *end, ready func() bool) error {
 	}
 }
 
-// throttle takes n bytes from the token bucket and returns how long the writer must wait.
-// It requires p.mu.
-func (p *pipe) throttle(n int) time.Duration {
-	if p.bytesPerSecond == 0 {
-		return 0
-	}
-	duration := func(n int) time.Duration { return time.Duration(float64(n) / p.bytesPerSecond * 1e9) }
-	backlog := max(0, time.Until(p.idleAt)) + duration(n)
-	p.idleAt = time.Now().Add(backlog)
-	return backlog - duration(burstBytes)
-}
-
 type conn struct {
 	in, out       *pipe
 	local, remote *net.TCPAddr
 	writing       chan struct{} // held during a Write, so that writes do not interleave
+	perByte       time.Duration // virtual time that writing takes
 }
 
 func newConn(in, out *pipe, local, remote *net.TCPAddr) *conn {
@@ -112,9 +94,7 @@ func (c *conn) Write(b []byte) (written int, err error) {
 	c.writing <- struct{}{}
 	defer func() { <-c.writing }()
 	p := c.out
-	var delay time.Duration
-	p.update(func() { delay = p.throttle(len(b)) })
-	time.Sleep(delay)
+	time.Sleep(time.Duration(len(b)) * c.perByte)
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	for written < len(b) {

@@ -15,7 +15,14 @@ import (
 	"strconv"
 	"sync"
 	"syscall"
+	"time"
+
+	"github.com/distorch/distorch/internal/network"
 )
+
+// ProbeBytesPerSecond is the rate of a connection that is dialed for a bandwidth probe. All other
+// traffic takes no time: senders hold mutexes, and a wait for a mutex stops the virtual clock.
+const ProbeBytesPerSecond = 10_000_000
 
 const (
 	// firstPort is above Linux's ephemeral range. If code bypasses the seam by mistake, it
@@ -26,10 +33,6 @@ const (
 
 // Network is a set of ports. The zero value is ready to use. Use it in one synctest bubble only.
 type Network struct {
-	// BytesPerSecond limits each direction of each connection. Zero means no limit. Code that
-	// measures bandwidth needs a limit, because copying takes no virtual time.
-	BytesPerSecond float64
-
 	mu        sync.Mutex
 	listeners map[int]*listener
 	allocated int
@@ -52,7 +55,7 @@ func (n *Network) Listen(address string) (net.Listener, error) {
 	if n.listeners == nil {
 		n.listeners = map[int]*listener{}
 	}
-	l := &listener{network: n, addr: addr, pending: make(chan net.Conn, backlog)}
+	l := &listener{owner: n, addr: addr, pending: make(chan net.Conn, backlog)}
 	n.listeners[addr.Port] = l
 	return l, nil
 }
@@ -72,9 +75,13 @@ func (n *Network) Dial(ctx context.Context, address string) (net.Conn, error) {
 	if l == nil || len(l.pending) == backlog {
 		return nil, &net.OpError{Op: "dial", Net: "tcp", Addr: addr, Err: syscall.ECONNREFUSED}
 	}
-	local, up, down := &net.TCPAddr{IP: addr.IP, Port: n.freePort()}, newPipe(n.BytesPerSecond), newPipe(n.BytesPerSecond)
+	local, up, down := &net.TCPAddr{IP: addr.IP, Port: n.freePort()}, newPipe(), newPipe()
 	l.pending <- newConn(up, down, addr, local)
-	return newConn(down, up, local, addr), nil
+	c := newConn(down, up, local, addr)
+	if network.IsProbe(ctx) {
+		c.perByte = time.Second / ProbeBytesPerSecond
+	}
+	return c, nil
 }
 
 // freePort requires n.mu.
@@ -102,9 +109,9 @@ func parse(address string) (*net.TCPAddr, error) {
 }
 
 type listener struct {
-	network *Network
+	owner   *Network
 	addr    *net.TCPAddr
-	pending chan net.Conn // sent to and closed under network.mu
+	pending chan net.Conn // sent to and closed under owner.mu
 }
 
 func (l *listener) Addr() net.Addr { return l.addr }
@@ -118,12 +125,12 @@ func (l *listener) Accept() (net.Conn, error) {
 
 // Close frees the port and closes the connections that were not accepted.
 func (l *listener) Close() error {
-	l.network.mu.Lock()
-	defer l.network.mu.Unlock()
-	if l.network.listeners[l.addr.Port] != l {
+	l.owner.mu.Lock()
+	defer l.owner.mu.Unlock()
+	if l.owner.listeners[l.addr.Port] != l {
 		return net.ErrClosed
 	}
-	delete(l.network.listeners, l.addr.Port)
+	delete(l.owner.listeners, l.addr.Port)
 	close(l.pending)
 	for c := range l.pending {
 		_ = c.Close() //nolint:errcheck // it is open

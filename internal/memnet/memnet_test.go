@@ -5,6 +5,7 @@ package memnet
 
 import (
 	"bytes"
+	"context"
 	"errors"
 	"io"
 	"net"
@@ -15,16 +16,19 @@ import (
 	"time"
 
 	"golang.org/x/net/nettest"
+
+	"github.com/distorch/distorch/internal/network"
 )
 
-func connect(t *testing.T, n *Network) (client, server net.Conn) {
+func connect(ctx context.Context, t *testing.T) (client, server net.Conn) {
 	t.Helper()
+	var n Network
 	l, err := n.Listen("localhost:0")
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer l.Close()
-	if client, err = n.Dial(t.Context(), l.Addr().String()); err != nil {
+	if client, err = n.Dial(ctx, l.Addr().String()); err != nil {
 		t.Fatal(err)
 	}
 	if server, err = l.Accept(); err != nil {
@@ -35,14 +39,14 @@ func connect(t *testing.T, n *Network) (client, server net.Conn) {
 
 func TestConnConformance(t *testing.T) {
 	nettest.TestConn(t, func() (net.Conn, net.Conn, func(), error) {
-		client, server := connect(t, new(Network))
+		client, server := connect(t.Context(), t)
 		return client, server, func() { client.Close(); server.Close() }, nil
 	})
 }
 
 func TestDeadlinesUseVirtualTime(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		client, server := connect(t, new(Network))
+		client, server := connect(t.Context(), t)
 		start := time.Now()
 		if err := client.SetDeadline(start.Add(time.Hour)); err != nil {
 			t.Fatal(err)
@@ -61,14 +65,14 @@ func TestDeadlinesUseVirtualTime(t *testing.T) {
 	})
 }
 
-func TestBandwidthLimit(t *testing.T) {
+func TestProbesTakeTime(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		client, server := connect(t, &Network{BytesPerSecond: burstBytes})
+		client, server := connect(network.ForProbe(t.Context()), t)
 		defer client.Close()
 		go io.Copy(io.Discard, server)
 		start := time.Now()
 		for i := range 4 {
-			if _, err := client.Write(make([]byte, burstBytes)); err != nil || time.Since(start) != time.Duration(i)*time.Second {
+			if _, err := client.Write(make([]byte, ProbeBytesPerSecond)); err != nil || time.Since(start) != time.Duration(i+1)*time.Second {
 				t.Errorf("write %d ended after %v: %v", i, time.Since(start), err)
 			}
 		}

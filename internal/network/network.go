@@ -14,6 +14,7 @@ import (
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials"
+	"google.golang.org/grpc/tap"
 )
 
 // Network replaces the operating system's TCP stack. Addresses are host:port.
@@ -34,6 +35,15 @@ func From(ctx context.Context) Network {
 	n, _ := ctx.Value(contextKey{}).(Network)
 	return n
 }
+
+type probeKey struct{}
+
+// ForProbe marks the connections dialed with the returned context as bandwidth probes.
+// A virtual network must limit their rate, because copying takes no virtual time.
+func ForProbe(ctx context.Context) context.Context { return context.WithValue(ctx, probeKey{}, true) }
+
+// IsProbe reports whether ForProbe has marked ctx.
+func IsProbe(ctx context.Context) bool { return ctx.Value(probeKey{}) != nil }
 
 // ListenConfig is a net.ListenConfig that listens on the context's network.
 type ListenConfig net.ListenConfig
@@ -89,4 +99,12 @@ func DialOption(ctx context.Context) grpc.DialOption {
 		return grpc.WithContextDialer(n.Dial)
 	}
 	return grpc.EmptyDialOption{}
+}
+
+// ServerOption passes the context's network on to the handlers of a gRPC server.
+func ServerOption(ctx context.Context) grpc.ServerOption {
+	if n := From(ctx); n != nil {
+		return grpc.InTapHandle(func(ctx context.Context, _ *tap.Info) (context.Context, error) { return With(ctx, n), nil })
+	}
+	return grpc.EmptyServerOption{}
 }
