@@ -16,6 +16,7 @@ import (
 // TestDamage: etcd's files are damaged in ways that disks have. What the log still
 // holds is there again; the rest is said at once.
 func TestDamage(t *testing.T) {
+	t.Parallel()
 	b := newBench(t)
 	if _, err := Create(t.Context(), b.coordinator(t), SpecKey("demo"), &distorchv1.DeploymentSpec{Name: "demo"}); err != nil {
 		t.Fatal(err)

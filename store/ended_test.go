@@ -13,6 +13,7 @@ import (
 // An etcd that ends for a reason of its own was not removed: its coordinator does not
 // join again.
 func TestEndedIsNotRemoved(t *testing.T) {
+	t.Parallel()
 	b := newBench(t)
 	second := b.joined(t, "second", filepath.Join(t.TempDir(), "2"), b.etcd)
 	port := errors.New("its port is closed")

@@ -35,10 +35,14 @@ func newGateBench(t *testing.T) *bench {
 }
 
 // TestGateGuards: an etcd of one's own protects agents' keys as the embedded one does.
-func TestGateGuards(t *testing.T) { agentWritesItsOwnKeysOnly(t, newGateBench(t)) }
+func TestGateGuards(t *testing.T) {
+	t.Parallel()
+	agentWritesItsOwnKeysOnly(t, newGateBench(t))
+}
 
 // TestGate: an agent registers, watches and goes, and all keys have the prefix.
 func TestGate(t *testing.T) {
+	t.Parallel()
 	b := newGateBench(t)
 	admin := b.coordinator(t)
 	agent, id := b.agent(t, "pc1")

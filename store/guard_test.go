@@ -28,7 +28,10 @@ func leaseOf(resp *clientv3.GetResponse) clientv3.LeaseID {
 	return clientv3.LeaseID(resp.Kvs[0].Lease)
 }
 
-func TestAgentWritesItsOwnKeysOnly(t *testing.T) { agentWritesItsOwnKeysOnly(t, newBench(t)) }
+func TestAgentWritesItsOwnKeysOnly(t *testing.T) {
+	t.Parallel()
+	agentWritesItsOwnKeysOnly(t, newBench(t))
+}
 
 func agentWritesItsOwnKeysOnly(t *testing.T, b *bench) {
 	admin := b.coordinator(t)
@@ -138,6 +141,7 @@ func agentWritesItsOwnKeysOnly(t *testing.T, b *bench) {
 }
 
 func TestWhoMayConnect(t *testing.T) {
+	t.Parallel()
 	b := newBench(t)
 	admin := b.coordinator(t)
 	t.Run("operator", func(t *testing.T) {
@@ -222,6 +226,7 @@ func redemption(id string, hash [32]byte, name, key string) identity.Redemption 
 }
 
 func TestTokens(t *testing.T) {
+	t.Parallel()
 	s := newBench(t).coordinator(t)
 	ctx := t.Context()
 	hash := [32]byte{1}
@@ -299,6 +304,7 @@ func TestTokens(t *testing.T) {
 
 // The token of a coordinator that was removed does not bring it back, and another does.
 func TestRemovedCoordinator(t *testing.T) {
+	t.Parallel()
 	s := newBench(t).coordinator(t)
 	hash := [32]byte{1}
 	join := func(token string) error {
@@ -329,6 +335,7 @@ func TestRemovedCoordinator(t *testing.T) {
 // A token for several machines lets in as many, all at once, and each of them
 // again.
 func TestTokenOfSeveralUses(t *testing.T) {
+	t.Parallel()
 	s := newBench(t).coordinator(t)
 	hash := [32]byte{7}
 	const uses = 6
@@ -359,6 +366,7 @@ func TestTokenOfSeveralUses(t *testing.T) {
 }
 
 func TestTokenWorksOnce(t *testing.T) {
+	t.Parallel()
 	s := newBench(t).coordinator(t)
 	hash := [32]byte{9}
 	if err := s.CreateToken(t.Context(), "x", hash, time.Hour, 1); err != nil {
@@ -390,6 +398,7 @@ func TestTokenWorksOnce(t *testing.T) {
 
 // The whole way: a token, a join over the network, and the new machine's writes.
 func TestJoinedAgentRegisters(t *testing.T) {
+	t.Parallel()
 	b := newBench(t)
 	admin := b.coordinator(t)
 	c := b.credentials(t, identity.RoleCoordinator, "c")

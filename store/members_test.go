@@ -17,10 +17,13 @@ import (
 	etcderrors "go.etcd.io/etcd/server/v3/etcdserver/errors"
 	"golang.org/x/sync/errgroup"
 	"google.golang.org/protobuf/types/known/wrapperspb"
+
+	"github.com/distorch/distorch/internal/backoff"
 )
 
 // Two that vote are worse than one: votes come in pairs.
 func TestMayVote(t *testing.T) {
+	t.Parallel()
 	member := func(id uint64, votes bool) Member { return Member{ID: id, Name: "m", Votes: votes} }
 	lives := func(Member) bool { return true }
 	for name, c := range map[string]struct {
@@ -43,6 +46,7 @@ func TestMayVote(t *testing.T) {
 
 // Without most of the members a change waits for an answer that never comes.
 func TestChangeEnds(t *testing.T) {
+	t.Parallel()
 	unheard := func(ctx context.Context, _ uint64) ([]*membership.Member, error) {
 		<-ctx.Done()
 		return nil, etcderrors.ErrTimeoutDueToConnectionLost
@@ -59,12 +63,15 @@ func TestChangeEnds(t *testing.T) {
 	})
 }
 
+// pollInterval keeps retries from taking the CPU that the members need.
+const pollInterval = 20 * time.Millisecond
+
 // insist has the members changed once etcd has seen the others for a while, and the machine
 // has time for it.
 func insist(ctx context.Context, change func() error) error {
 	for {
 		err := change()
-		if !errors.Is(err, ErrMemberAway) && !errors.Is(err, ErrUnavailable) || ctx.Err() != nil {
+		if !errors.Is(err, ErrMemberAway) && !errors.Is(err, ErrUnavailable) || !backoff.Sleep(ctx, pollInterval) {
 			return err
 		}
 	}
@@ -114,14 +121,16 @@ func (b *bench) vote(t *testing.T, all ...*Embedded) {
 		}
 		if has {
 			left = left[1:]
-		} else if len(left) > 1 {
-			left = append(left[1:], left[0])
+			continue
 		}
+		left = append(left[1:], left[0])
+		backoff.Sleep(ctx, pollInterval)
 	}
 }
 
 // Three keep the state together: one may go, and come back without its data.
 func TestMembers(t *testing.T) {
+	t.Parallel()
 	b := newBench(t)
 	first := b.etcd
 	dir := t.TempDir()
@@ -165,6 +174,7 @@ func TestMembers(t *testing.T) {
 // A power cut may damage the databases of all at once: each makes its own again from its
 // log, as none has others to read from.
 func TestAllDamaged(t *testing.T) {
+	t.Parallel()
 	b := newBench(t)
 	dir := t.TempDir()
 	all := []*Embedded{b.etcd, b.joined(t, "second", filepath.Join(dir, "2"), b.etcd), b.joined(t, "third", filepath.Join(dir, "3"), b.etcd)}

@@ -15,6 +15,7 @@ import (
 
 // TestClaimForPod: the next pod on a machine is the same node, and nobody else is.
 func TestClaimForPod(t *testing.T) {
+	t.Parallel()
 	b := newBench(t)
 	s := b.coordinator(t)
 	pod := func(c *identity.Credentials, uid, machine string) *distorchv1.PodRecord {
@@ -104,6 +105,7 @@ func TestClaimForPod(t *testing.T) {
 
 // TestPodTakesNoOtherName: a machine that joined by a token keeps its name.
 func TestPodTakesNoOtherName(t *testing.T) {
+	t.Parallel()
 	b := newBench(t)
 	b.agent(t, "m1")
 	c := b.credentials(t, identity.RoleAgent, "m1")

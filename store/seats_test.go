@@ -13,6 +13,7 @@ import (
 
 // A further member's part has all that the stage has, but for what it says itself, empty or not.
 func TestSeats(t *testing.T) {
+	t.Parallel()
 	tier := []*pb.BlockTier{{Blocks: 3}}
 	p := &pb.Plan{Stages: []*pb.Stage{{
 		Node: "a", Device: "cuda:0", Blocks: 8, Head: true, Stored: true, Slots: 2, Tiers: tier, NumericsClass: "c",

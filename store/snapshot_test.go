@@ -18,6 +18,7 @@ import (
 // A restored server has what lasts of the snapshot, and neither leases nor
 // revisions or epochs that somebody has seen.
 func TestRestoreRenews(t *testing.T) {
+	t.Parallel()
 	b := newBench(t)
 	s := b.coordinator(t)
 	ctx := t.Context()
@@ -108,6 +109,7 @@ func TestRestoreRenews(t *testing.T) {
 
 // What is no snapshot leaves nothing behind.
 func TestRestoreRefusesOtherFiles(t *testing.T) {
+	t.Parallel()
 	dir := t.TempDir()
 	for name, content := range map[string]string{"empty": "", "text": "this is no database, although it is longer than a checksum"} {
 		file, to := filepath.Join(dir, name), filepath.Join(dir, "etcd")

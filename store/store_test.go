@@ -12,17 +12,24 @@ import (
 	"strings"
 	"sync"
 	"testing"
+	"testing/synctest"
 	"time"
 
+	"go.etcd.io/etcd/server/v3/storage/wal"
 	"go.uber.org/goleak"
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/wrapperspb"
 
+	"github.com/distorch/distorch/internal/memnet"
+	"github.com/distorch/distorch/internal/network"
 	distorchv1 "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/transport/identity"
 )
 
-func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
+func TestMain(m *testing.M) {
+	wal.SegmentSizeBytes = 4 << 20 // etcd preallocates two segments of 64 MB, which tests copy and read
+	goleak.VerifyTestMain(m)
+}
 
 // patience is how long a test waits for what must happen.
 const patience = 30 * time.Second
@@ -33,11 +40,27 @@ type bench struct {
 	ca   *identity.CA
 	etcd *Embedded
 	// of an etcd that is not distorch's own; nil: it is
-	gate   *Gate
-	prefix string
+	gate    *Gate
+	prefix  string
+	virtual network.Network // nil: real sockets
 }
 
+// simulate runs a test in parallel with others, in virtual time and on an in-memory network.
+// Several members cannot run there, because they dial each other on real sockets.
+func simulate(t *testing.T, test func(t *testing.T, b *bench)) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) { test(t, newBenchOn(t, new(memnet.Network))) })
+}
+
+// on returns a context that selects the bench's network.
+func (b *bench) on(ctx context.Context) context.Context { return network.With(ctx, b.virtual) }
+
 func newBench(t *testing.T) *bench {
+	t.Helper()
+	return newBenchOn(t, nil)
+}
+
+func newBenchOn(t *testing.T, virtual network.Network) *bench {
 	t.Helper()
 	dir, err := identity.OpenDir(filepath.Join(t.TempDir(), "data"))
 	if err != nil {
@@ -50,7 +73,7 @@ func newBench(t *testing.T) *bench {
 	if _, err := dir.Ensure(ca, identity.SlotEtcd, identity.Subject{Role: identity.RoleEtcd, Name: "etcd"}, time.Now()); err != nil {
 		t.Fatal(err)
 	}
-	b := &bench{dir: dir, ca: ca}
+	b := &bench{dir: dir, ca: ca, virtual: virtual}
 	b.etcd = b.start(t, true)
 	return b
 }
@@ -65,7 +88,7 @@ func (b *bench) config(volatile bool) EmbeddedConfig {
 
 func (b *bench) start(t *testing.T, volatile bool) *Embedded {
 	t.Helper()
-	e, err := StartEmbedded(t.Context(), b.config(volatile))
+	e, err := StartEmbedded(b.on(t.Context()), b.config(volatile))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -91,7 +114,7 @@ func (b *bench) dial(ctx context.Context, c *identity.Credentials) (*Store, erro
 	if b.gate != nil && c.Self().Role != identity.RoleCoordinator {
 		endpoints, prefix = []string{"https://" + b.gate.Address()}, ""
 	}
-	return Open(ctx, Config{
+	return Open(b.on(ctx), Config{
 		Endpoints: endpoints, Prefix: prefix,
 		TLS: c.ClientTLS(identity.ALPNControl, identity.Expect{Roles: []identity.Role{identity.RoleEtcd}}),
 	})
@@ -158,6 +181,7 @@ func until[T proto.Message](t *testing.T, s *Store, p Prefix[T], done func(map[s
 }
 
 func TestRecords(t *testing.T) {
+	t.Parallel()
 	s := newBench(t).coordinator(t)
 	ctx := t.Context()
 	key := SpecKey("demo")
@@ -214,8 +238,9 @@ func TestRecords(t *testing.T) {
 	}
 }
 
-func TestWatchHasNoGap(t *testing.T) {
-	b := newBench(t)
+func TestWatchHasNoGap(t *testing.T) { simulate(t, testWatchHasNoGap) }
+
+func testWatchHasNoGap(t *testing.T, b *bench) {
 	s := b.coordinator(t)
 	const writers, records, watchers = 4, 40, 6
 	ctx, cancel := context.WithTimeout(t.Context(), patience)
@@ -276,6 +301,7 @@ func TestWatchHasNoGap(t *testing.T) {
 var errDone = errors.New("done")
 
 func TestWatchSurvivesCompaction(t *testing.T) {
+	t.Parallel()
 	s := newBench(t).coordinator(t)
 	ctx := t.Context()
 	var revision int64
@@ -306,6 +332,7 @@ func TestWatchSurvivesCompaction(t *testing.T) {
 }
 
 func TestWatchState(t *testing.T) {
+	t.Parallel()
 	s := newBench(t).coordinator(t)
 	ctx := t.Context()
 	writes := func() error {
@@ -346,8 +373,9 @@ func TestWatchState(t *testing.T) {
 	}
 }
 
-func TestLeaseComesBack(t *testing.T) {
-	b := newBench(t)
+func TestLeaseComesBack(t *testing.T) { simulate(t, testLeaseComesBack) }
+
+func testLeaseComesBack(t *testing.T, b *bench) {
 	admin := b.coordinator(t)
 	agent, id := b.agent(t, "pc1")
 	registered := make(chan bool, 8)
@@ -411,6 +439,7 @@ func TestLeaseComesBack(t *testing.T) {
 // TestLeaseCatchesUp: a record that etcd did not take or delete in time follows while
 // the same lease lives.
 func TestLeaseCatchesUp(t *testing.T) {
+	t.Parallel()
 	b := newBench(t)
 	admin := b.coordinator(t)
 	agent, id := b.agent(t, "pc1")
@@ -486,8 +515,9 @@ func TestLeaseCatchesUp(t *testing.T) {
 	}
 }
 
-func TestLeaseEndsWithItsProcess(t *testing.T) {
-	b := newBench(t)
+func TestLeaseEndsWithItsProcess(t *testing.T) { simulate(t, testLeaseEndsWithItsProcess) }
+
+func testLeaseEndsWithItsProcess(t *testing.T, b *bench) {
 	admin := b.coordinator(t)
 	c := b.credentials(t, identity.RoleAgent, "pc1")
 	if err := admin.ClaimName(t.Context(), "pc1", c.Self().KeyHash); err != nil {
@@ -516,8 +546,9 @@ func TestLeaseEndsWithItsProcess(t *testing.T) {
 	<-done
 }
 
-func TestFencing(t *testing.T) {
-	b := newBench(t)
+func TestFencing(t *testing.T) { simulate(t, testFencing) }
+
+func testFencing(t *testing.T, b *bench) {
 	s := b.coordinator(t)
 	ctx := t.Context()
 	if _, err := s.Leader(ctx); !errors.Is(err, ErrNotFound) {
@@ -610,8 +641,10 @@ func TestFencing(t *testing.T) {
 	}
 }
 
-func TestCampaignEndsWithItsContext(t *testing.T) {
-	s := newBench(t).coordinator(t)
+func TestCampaignEndsWithItsContext(t *testing.T) { simulate(t, testCampaignEndsWithItsContext) }
+
+func testCampaignEndsWithItsContext(t *testing.T, b *bench) {
+	s := b.coordinator(t)
 	l, err := s.Campaign(t.Context(), "first", 0)
 	if err != nil {
 		t.Fatal(err)
@@ -636,6 +669,7 @@ func TestCampaignEndsWithItsContext(t *testing.T) {
 }
 
 func TestRestartForgetsNothing(t *testing.T) {
+	t.Parallel()
 	b := newBench(t)
 	if err := b.etcd.Close(); err != nil {
 		t.Fatal(err)
@@ -673,6 +707,7 @@ func TestRestartForgetsNothing(t *testing.T) {
 }
 
 func TestStartEmbeddedRefuses(t *testing.T) {
+	t.Parallel()
 	b := newBench(t)
 	t.Run("port taken", func(t *testing.T) {
 		var lc net.ListenConfig
@@ -711,6 +746,7 @@ func TestStartEmbeddedRefuses(t *testing.T) {
 // TestEtcdMakesRoom: old revisions alone never fill etcd. What is wanted may, which
 // is said, and deleting some of it helps.
 func TestEtcdMakesRoom(t *testing.T) {
+	t.Parallel()
 	b := newBench(t)
 	if err := b.etcd.Close(); err != nil {
 		t.Fatal(err)
@@ -767,20 +803,21 @@ func TestEtcdMakesRoom(t *testing.T) {
 	}
 }
 
-func TestOpenSaysWhoDoesNotAnswer(t *testing.T) {
-	b := newBench(t)
+func TestOpenSaysWhoDoesNotAnswer(t *testing.T) { simulate(t, testOpenSaysWhoDoesNotAnswer) }
+
+func testOpenSaysWhoDoesNotAnswer(t *testing.T, b *bench) {
 	c := b.credentials(t, identity.RoleCoordinator, "c")
 	if err := b.etcd.Close(); err != nil {
 		t.Fatal(err)
 	}
-	_, err := Open(t.Context(), Config{
+	_, err := Open(b.on(t.Context()), Config{
 		Endpoints: b.etcd.Endpoints(), Timeout: 200 * time.Millisecond,
 		TLS: c.ClientTLS(identity.ALPNControl, identity.Expect{}),
 	})
 	if !errors.Is(err, ErrUnavailable) || !strings.Contains(err.Error(), b.etcd.Address()) {
 		t.Errorf("got %v", err)
 	}
-	if _, err := Open(t.Context(), Config{Endpoints: []string{"http://127.0.0.1:1"}, TLS: c.ClientTLS("h2", identity.Expect{})}); err == nil {
+	if _, err := Open(b.on(t.Context()), Config{Endpoints: []string{"http://127.0.0.1:1"}, TLS: c.ClientTLS("h2", identity.Expect{})}); err == nil {
 		t.Error("plain http was accepted")
 	}
 }

@@ -14,12 +14,13 @@ import (
 
 // TestSuccession: a process leads at once after one that crashed, and never in the
 // place of one that lives. The leases live far longer than the test waits.
-func TestSuccession(t *testing.T) {
-	b := newBench(t)
+func TestSuccession(t *testing.T) { simulate(t, testSuccession) }
+
+func testSuccession(t *testing.T, b *bench) {
 	c := b.credentials(t, identity.RoleCoordinator, "c")
 	file := filepath.Join(t.TempDir(), "leading")
 	open := func() *Store {
-		s, err := Open(t.Context(), Config{
+		s, err := Open(b.on(t.Context()), Config{
 			Endpoints: b.etcd.Endpoints(), LeaseFile: file,
 			TLS: c.ClientTLS(identity.ALPNControl, identity.Expect{Roles: []identity.Role{identity.RoleEtcd}}),
 		})

@@ -15,8 +15,9 @@ import (
 
 // TestTwins: two processes have one identity. The second takes the record, the first
 // is told, leaves it alone, and has it back when the second ends.
-func TestTwins(t *testing.T) {
-	b := newBench(t)
+func TestTwins(t *testing.T) { simulate(t, testTwins) }
+
+func testTwins(t *testing.T, b *bench) {
 	admin := b.coordinator(t)
 	c := b.credentials(t, identity.RoleAgent, "pc1")
 	id := c.Self().ID
