@@ -142,7 +142,7 @@ func (h *home) until(ctx context.Context, what string, is func(string) bool, arg
 			if m.run == nil {
 				continue
 			}
-			if err := m.run.Ended(); err != nil {
+			if err := m.run.Exit(); err != nil {
 				return fmt.Errorf("%s: %w", what, err)
 			}
 		}
@@ -240,7 +240,7 @@ func (h *home) idle(ctx context.Context, r *report) error {
 func (h *home) close() error {
 	var errs []error
 	for _, m := range h.machines {
-		if m.run != nil && m.run.Ended() == nil {
+		if m.run != nil && m.run.Exit() == nil {
 			errs = append(errs, m.run.Kill())
 		}
 		errs = append(errs, os.RemoveAll(m.home))

@@ -266,7 +266,7 @@ func (c *Cluster) Command(ctx context.Context, args ...string) ([]byte, error) {
 	cmd := c.Prepare(ctx, args...)
 	var out, complaints bytes.Buffer
 	cmd.Stdout, cmd.Stderr = &out, &complaints
-	err := on(c.host(c.cfg.Client), cmd)
+	err := startOn(c.host(c.cfg.Client), cmd)
 	if err == nil {
 		err = cmd.Wait()
 	}

@@ -526,7 +526,7 @@ func (w *world) judge(t trial, r *record, other string) {
 		r.wrong("nothing that a user sees names %s", other)
 	}
 	for _, a := range w.setup.names() {
-		if err := w.c.Process(a).Ended(); err != nil {
+		if err := w.c.Process(a).Exit(); err != nil {
 			r.wrong("%v", err)
 		}
 	}

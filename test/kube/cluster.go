@@ -25,6 +25,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/distorch/distorch/internal/child"
 	"github.com/distorch/distorch/internal/netns"
 )
 
@@ -47,7 +48,7 @@ type cluster struct {
 	address    string
 	token      string
 	kubeconfig string
-	procs      []*process
+	procs      []*child.Process
 	workers    []*kubelet
 	imported   string // distorch's image, by the name that the nodes have it under
 }
@@ -208,8 +209,16 @@ func (c *cluster) run(ctx context.Context, name string, args ...string) error {
 	return err
 }
 
-func (c *cluster) launch(host *netns.Host, dir, name string, cmd *exec.Cmd) (*process, error) {
-	p, err := launch(host, dir, name, cmd)
+const stopWithin = 10 * time.Second
+
+// launch starts cmd on host, or on loopback if host is nil. Its output goes to NAME.log in dir.
+func (c *cluster) launch(host *netns.Host, dir, name string, cmd *exec.Cmd) (*child.Process, error) {
+	var start func(*exec.Cmd) error
+	if host != nil {
+		start = host.Start
+	}
+	cmd.Dir = dir
+	p, err := child.Start(name, cmd, filepath.Join(dir, name+".log"), start)
 	if err == nil {
 		c.procs = append(c.procs, p)
 	}
@@ -252,7 +261,7 @@ func (c *cluster) until(ctx context.Context, what string, is func(context.Contex
 			return nil
 		}
 		for _, p := range c.procs {
-			if err := p.ended(); err != nil {
+			if err := p.Exit(); err != nil {
 				return err
 			}
 		}
@@ -285,7 +294,7 @@ func (c *cluster) commands() error {
 	}
 	enter := ""
 	if c.host != nil {
-		enter = fmt.Sprintf("nsenter --net=/proc/%d/ns/net ", c.procs[0].cmd.Process.Pid)
+		enter = fmt.Sprintf("nsenter --net=/proc/%d/ns/net ", c.procs[0].PID())
 	}
 	for _, name := range []string{"kubectl", "helm"} {
 		script := fmt.Sprintf("#!/bin/sh\nexec %senv KUBECONFIG='%s' '%s' \"$@\"\n", enter, c.kubeconfig, c.programs.path(name))
@@ -316,7 +325,7 @@ func (c *cluster) call(ctx context.Context, stdin, name string, args ...string) 
 func (c *cluster) close() error {
 	err := c.endPods()
 	for _, p := range slices.Backward(c.procs) {
-		p.stop()
+		_ = p.Stop(stopWithin) // a component that has to be killed is no failure
 	}
 	if c.network != nil {
 		err = errors.Join(err, c.network.Close())

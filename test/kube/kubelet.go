@@ -15,6 +15,7 @@ import (
 	"strings"
 	"syscall"
 
+	"github.com/distorch/distorch/internal/child"
 	"github.com/distorch/distorch/internal/netns"
 )
 
@@ -30,7 +31,7 @@ type kubelet struct {
 	dir  string
 	pid  int // of containerd, whose mounts the others see
 
-	agent *process // that starts containers; nil: somebody else's node
+	agent *child.Process // that starts containers; nil: somebody else's node
 }
 
 // pods are the addresses of node i's pods.
@@ -170,7 +171,7 @@ func (k *kubelet) start(ctx context.Context, images ...string) error {
 func (c *cluster) endPods() error {
 	for _, k := range c.workers {
 		if k.agent != nil {
-			k.agent.stop()
+			_ = k.agent.Stop(stopWithin) // killing it does as well
 		}
 	}
 	ctx, cancel := context.WithTimeout(context.Background(), readyWithin)

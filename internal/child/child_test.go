@@ -97,3 +97,29 @@ func TestAwaitEndsWithItsContext(t *testing.T) {
 		t.Error("no error")
 	}
 }
+
+func TestExitReportsStatusAndLog(t *testing.T) {
+	p, _ := start(t, "fails")
+	if p.Succeeded() {
+		t.Error("status 3 counts as success")
+	}
+	if err := p.Exit(); err == nil || !strings.Contains(err.Error(), "exit status 3\none\ntwo\nthree") {
+		t.Errorf("error: %v", err)
+	}
+	if err := p.Kill(); err == nil {
+		t.Error("killing a process that has exited did not fail")
+	}
+}
+
+func TestKillWaits(t *testing.T) {
+	p, ready := start(t, "stubborn")
+	if _, err := p.AwaitFile(t.Context(), ready); err != nil {
+		t.Fatal(err)
+	}
+	if err := p.Exit(); err != nil {
+		t.Errorf("while it runs: %v", err)
+	}
+	if err := p.Kill(); err != nil || !p.Ended() {
+		t.Errorf("error %v, ended %v", err, p.Ended())
+	}
+}

@@ -12,5 +12,5 @@ import (
 
 func detach(*exec.Cmd) {}
 
-// terminate kills: this system has no signal that asks.
+// terminate kills: this system has no signal for a graceful shutdown.
 func terminate(p *os.Process) error { return p.Kill() }
