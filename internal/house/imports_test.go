@@ -15,10 +15,9 @@ import (
 // lies below itself.
 var arrows = map[string][]string{
 	".":                           {}, // what the command carries of the root's files
-	"cmd":                         {".", "agent", "chaos/wallclock", "coordinator", "internal", "model", "placement", "proto", "store", "transport", "verify"},
+	"cmd":                         {".", "agent", "coordinator", "internal", "model", "placement", "proto", "store", "transport", "verify"},
 	"bench":                       {"agent", "coordinator", "internal", "model", "placement", "proto", "store", "transport"},
 	"test/chaos":                  {"bench", "internal", "model"},
-	"chaos":                       {},
 	"test":                        {"internal"},
 	"verify":                      {"agent", "model"},
 	"coordinator":                 {"internal/event/wire", "internal/planner", "model", "placement", "proto", "store", "transport"},

@@ -21,11 +21,11 @@ import (
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	"github.com/distorch/distorch/agent/engine/native/isa"
-	"github.com/distorch/distorch/cmd/internal/child"
 	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
 	"github.com/distorch/distorch/cmd/internal/client"
 	"github.com/distorch/distorch/cmd/internal/output"
 	"github.com/distorch/distorch/cmd/internal/picture"
+	"github.com/distorch/distorch/internal/child"
 	"github.com/distorch/distorch/internal/netns"
 	"github.com/distorch/distorch/model/demo"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
