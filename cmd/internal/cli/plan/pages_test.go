@@ -4,9 +4,11 @@
 package plan_test
 
 import (
+	"html"
 	"io/fs"
 	"os"
 	"path/filepath"
+	"regexp"
 	"slices"
 	"strings"
 	"testing"
@@ -21,7 +23,28 @@ type typed struct {
 	shown      string
 }
 
-// shownCommands are those in the fenced blocks of the pages.
+// svgLine matches one line of text in the image of a terminal.
+var svgLine = regexp.MustCompile(`<text[^>]*>([^<]*)</text>`)
+
+// terminalImage returns the command and the output that an SVG image of a terminal shows.
+func terminalImage(t *testing.T, file string) typed {
+	t.Helper()
+	svg, err := os.ReadFile(file)
+	if err != nil {
+		t.Fatal(err)
+	}
+	var text strings.Builder
+	for _, m := range svgLine.FindAllStringSubmatch(string(svg), -1) {
+		text.WriteString(html.UnescapeString(m[1]) + "\n")
+	}
+	command, output, _ := strings.Cut(text.String(), "\n")
+	if !strings.HasPrefix(command, "$ distorch ") || output == "" {
+		t.Fatalf("%s does not show a command and its output", file)
+	}
+	return typed{page: file, line: strings.TrimPrefix(command, "$ "), shown: output}
+}
+
+// shownCommands returns the commands in the pages' fenced blocks and in README's image.
 func shownCommands(t *testing.T) []typed {
 	t.Helper()
 	var pages []string
@@ -37,7 +60,7 @@ func shownCommands(t *testing.T) []typed {
 	if err != nil {
 		t.Fatal(err)
 	}
-	var all []typed
+	all := []typed{terminalImage(t, "docs/img/plan.svg")}
 	for _, page := range append(pages, "README.md", "comfyui/README.md", "demo/README.md") {
 		text, err := os.ReadFile(page)
 		if err != nil {
