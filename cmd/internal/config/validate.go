@@ -186,7 +186,7 @@ func (a *Agent) LabelMap() (map[string]string, error) {
 // checkUnit rejects a tiny amount, which was probably meant as gigabytes.
 func checkUnit(b Bytes) error {
 	if b > 0 && b < 10_000 {
-		return fmt.Errorf("%d bytes are nothing to work with; write the unit, such as %dGB", uint64(b), uint64(b))
+		return fmt.Errorf("%d bytes is too little; add a unit, such as %dGB", uint64(b), uint64(b))
 	}
 	return nil
 }

@@ -165,7 +165,7 @@ func (r Request) Valid() error {
 	case r.Frames < 0 || r.Frames > 1<<16:
 		return fmt.Errorf("invalid video length of %d frames", r.Frames)
 	case r.Frames > 1 && !r.Model.Video():
-		return fmt.Errorf("%s makes pictures, not %d frames: leave --frames out", r.Model.Variant, r.Frames)
+		return fmt.Errorf("%s makes images, not %d frames: remove --frames", r.Model.Variant, r.Frames)
 	case !r.Model.acceptsSides(r.Shape()):
 		return fmt.Errorf("%s needs a width and height that are multiples of %d pixels, not %dx%d", r.Model.Variant, r.Model.side(), r.Width, r.Height)
 	case math.IsNaN(r.CFG) || math.IsInf(r.CFG, 0):

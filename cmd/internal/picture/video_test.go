@@ -54,7 +54,7 @@ func TestVideo(t *testing.T) {
 	}
 	r = request(t)
 	r.Frames = 9
-	if _, err := Sample(t.Context(), e, r); err == nil || !strings.Contains(err.Error(), "makes pictures, not 9 frames") {
+	if _, err := Sample(t.Context(), e, r); err == nil || !strings.Contains(err.Error(), "makes images, not 9 frames") {
 		t.Errorf("9 frames of a model of pictures: %v", err)
 	}
 }

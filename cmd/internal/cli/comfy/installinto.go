@@ -71,7 +71,7 @@ func installInto(dir string) (string, error) {
 		if inner, ok := errors.AsType[*fs.PathError](err); ok { // it names the temporary file
 			err = inner.Err
 		}
-		return "", fmt.Errorf("write %s: %w; name a folder with room that this user may write", path, err)
+		return "", fmt.Errorf("write %s: %w; name a writable folder with enough disk space", path, err)
 	}
 	return path, nil
 }

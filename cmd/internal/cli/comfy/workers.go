@@ -87,7 +87,7 @@ distorch comfy add http://192.168.1.21:8188 --no-check`,
 		if *format != output.Table {
 			return output.Write(env.Stdout, *format, v)
 		}
-		what := "not asked"
+		what := "not checked"
 		if v.Version != "" {
 			what = "ComfyUI " + v.Version
 		}

@@ -207,7 +207,7 @@ func (r *applier) reportWaiting(name string, err error) {
 		return
 	}
 	r.said[name] = err.Error()
-	fmt.Fprintf(r.env.Stderr, "distorch: %s: not yet: %s\n", cmp.Or(name, "coordinator"), output.Clean(err.Error()))
+	fmt.Fprintf(r.env.Stderr, "distorch: %s: waiting: %s\n", cmp.Or(name, "coordinator"), output.Clean(err.Error()))
 }
 
 func (r *applier) await() error {

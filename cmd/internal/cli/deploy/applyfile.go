@@ -49,7 +49,7 @@ func readDeployments(env *cmdutil.Env, path string) ([]*pb.DeploymentSpec, error
 		return nil, err
 	}
 	if len(raw) > maxApplyFile {
-		return nil, cmdutil.UsageError(fmt.Errorf("%s has more than %d bytes: it is no file of deployments", path, maxApplyFile))
+		return nil, cmdutil.UsageError(fmt.Errorf("%s has more than %d bytes: too large for a file of deployments", path, maxApplyFile))
 	}
 	text, err := plaintext.DecodeCode(raw)
 	if err != nil {
@@ -60,7 +60,7 @@ func readDeployments(env *cmdutil.Env, path string) ([]*pb.DeploymentSpec, error
 		if unseen := plaintext.Explain(text, err); unseen != nil {
 			return nil, cmdutil.UsageError(fmt.Errorf("%s: %w", path, unseen))
 		}
-		return nil, cmdutil.UsageError(fmt.Errorf("%s: %w; wanted is deployments: {NAME: {model: MODEL}}", path, err))
+		return nil, cmdutil.UsageError(fmt.Errorf("%s: %w; the format is deployments: {NAME: {model: MODEL}}", path, err))
 	}
 	var specs []*pb.DeploymentSpec
 	var wrong []error
@@ -124,5 +124,5 @@ func flagValue(v any) (string, error) {
 	case int, int64, uint64, bool:
 		return fmt.Sprint(v), nil
 	}
-	return "", errors.New("wanted is a text or a number")
+	return "", errors.New("want a string or a number")
 }

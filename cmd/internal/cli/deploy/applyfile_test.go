@@ -65,7 +65,7 @@ func TestApplyExplainsPastedText(t *testing.T) {
 		"deployments:\n  d:\n    model:\u00a0m\n":          "line 3: the line has a no-break space",
 		"```yaml\ndeployments:\n  d:\n    model: m\n```\n": "line 1: the line with ``` is Markdown's",
 		"deployments:\n  d:\n    model: m\n```\n":          "line 4: the line with ``` is Markdown's",
-		"deployment:\n  d:\n    model: m\n":                "wanted is deployments:",
+		"deployment:\n  d:\n    model: m\n":                "the format is deployments:",
 	} {
 		_, err := readDeployments(&cmdutil.Env{Stdin: strings.NewReader(text)}, "-")
 		if cmdutil.ExitCode(err) != cmdutil.ExitUsage || !strings.Contains(err.Error(), want) {

@@ -143,12 +143,12 @@ distorch deploy flux --again`,
 			if *format != output.Table {
 				return output.Write(env.Stdout, *format, newSpecView(spec))
 			}
-			_, err = fmt.Fprintf(env.Stdout, "deployment %s, generation %d; `distorch status %s` shows how far it is\n", spec.Name, spec.Generation, spec.Name)
+			_, err = fmt.Fprintf(env.Stdout, "deployment %s, generation %d; `distorch status %s` shows its progress\n", spec.Name, spec.Generation, spec.Name)
 			return err
 		}
 		d, err := WaitReady(cmd.Context(), o, spec, output.NewProgress(env.Stderr))
 		if cmdutil.IsInterrupt(err) {
-			fmt.Fprintf(env.Stderr, "distorch: deployment %s stays, and goes on loading: `distorch status %s` shows it, `distorch undeploy %s` ends it\n", spec.Name, spec.Name, spec.Name)
+			fmt.Fprintf(env.Stderr, "distorch: deployment %s continues to load: `distorch status %s` shows it, `distorch undeploy %s` removes it\n", spec.Name, spec.Name, spec.Name)
 		}
 		if err != nil {
 			return err
@@ -172,7 +172,7 @@ func (f *deployFlags) requestedSpec(cmd *cobra.Command, name string, again bool)
 		return f.spec(name)
 	}
 	if others := slices.DeleteFunc(deployspec.ChangedFlags(cmd, new(deployFlags).add), func(flag string) bool { return flag == "--rebalance" }); len(others) > 0 {
-		return nil, cmdutil.UsageError(fmt.Errorf("--again places %s as it was asked for: leave %s out, or leave --again out and give all", name, strings.Join(others, " and ")))
+		return nil, cmdutil.UsageError(fmt.Errorf("--again keeps the settings of %s: remove %s, or remove --again and give all settings", name, strings.Join(others, " and ")))
 	}
 	if err := cmdutil.CheckChoice("rebalance", f.rebalance); f.rebalance != "" && err != nil {
 		return nil, cmdutil.UsageError(err)

@@ -287,7 +287,7 @@ func writeDeployments(w io.Writer, views []deploymentView) error {
 			if len(without) > 1 {
 				parts = "their parts"
 			}
-			p.Line("%s lies on %s; %s copied %s from there", v.Spec.ModelName, strings.Join(v.Holders, ", "), strings.Join(without, ", "), parts)
+			p.Line("%s is stored on %s; %s copied %s from there", v.Spec.ModelName, strings.Join(v.Holders, ", "), strings.Join(without, ", "), parts)
 		}
 		for _, q := range v.Quarantines {
 			p.Line("%s", q.Text())
@@ -299,7 +299,7 @@ func writeDeployments(w io.Writer, views []deploymentView) error {
 			p.Line("%s", v.Faster.Text)
 		}
 		if p.Err == nil && v.Plan != nil {
-			if p.Line("as it was placed:"); p.Err == nil {
+			if p.Line("current plan:"); p.Err == nil {
 				p.Err = v.Plan.Write(w)
 			}
 		}

@@ -35,10 +35,10 @@ func (f *Flags) checkPlacementFlags() error {
 		}
 	}
 	if f.allocation != "" && f.virtualVRAM != "" {
-		return cmdutil.UsageError(errors.New("--allocation and --virtual-vram are both given; a string can say both: #cuda:0;8gb;cpu"))
+		return cmdutil.UsageError(errors.New("--allocation and --virtual-vram are both given; use one of them, or combine them in the string: #cuda:0;8gb;cpu"))
 	}
 	if len(f.pins) > 0 && (f.allocation != "" || f.virtualVRAM != "") {
-		return cmdutil.UsageError(errors.New("--pin puts blocks on nodes, --allocation and --virtual-vram on devices of one: use one of them"))
+		return cmdutil.UsageError(errors.New("--pin cannot be combined with --allocation or --virtual-vram: use one of them"))
 	}
 	if f.storage != "" {
 		if err := output.OneOf(f.storage, cmdutil.Choices("storage")); err != nil {

@@ -52,7 +52,7 @@ func ChangedFlags(cmd *cobra.Command, add func(*cobra.Command)) (names []string)
 // ParseDType parses the value of --dtype.
 func ParseDType(name string) (tensor.DType, error) {
 	if err := output.OneOf(strings.ToLower(name), cmdutil.Choices("dtype")); err != nil {
-		return 0, fmt.Errorf("dtype %w; this build computes in no other", err)
+		return 0, fmt.Errorf("dtype %w; this build supports no other", err)
 	}
 	return tensor.ParseDType(strings.ToUpper(name))
 }

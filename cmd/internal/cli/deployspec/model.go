@@ -101,7 +101,7 @@ func resolveModel(cmd *cobra.Command, o *cmdutil.Client, ref string) (string, er
 	case 1:
 		return found[0], nil
 	}
-	return "", cmdutil.UsageError(fmt.Errorf("model %s: the ids of %d checkpoints begin so; give more of it", ref, len(found)))
+	return "", cmdutil.UsageError(fmt.Errorf("model %s: the ids of %d checkpoints start with these digits; give more digits", ref, len(found)))
 }
 
 // warnMissingPath warns if a path exists neither here nor on a node. The model is then
@@ -121,7 +121,7 @@ func warnMissingPath(cmd *cobra.Command, o *cmdutil.Client, ref string) error {
 			}
 		}
 	}
-	fmt.Fprintf(cmd.ErrOrStderr(), "no file %s here or on a node: %s is looked for by its name\n", output.Clean(ref), output.Clean(naming.Base(ref)))
+	fmt.Fprintf(cmd.ErrOrStderr(), "no file %s here or on a node: looking for a model named %s\n", output.Clean(ref), output.Clean(naming.Base(ref)))
 	return nil
 }
 

@@ -31,7 +31,7 @@ func NoteDefaults(w io.Writer, asked, taken map[string]int64) {
 		if _, said := asked[word]; said || word == "text_tokens" || word == "batch" {
 			continue
 		}
-		fmt.Fprintf(w, "distorch: %s=%d is taken, as the workload does not say it; for another, --workload %dx%d,%[1]s=N\n", word, taken[word], taken["width"], taken["height"])
+		fmt.Fprintf(w, "distorch: using the default %s=%d; to change it, give --workload %dx%d,%[1]s=N\n", word, taken[word], taken["width"], taken["height"])
 	}
 }
 

@@ -212,7 +212,7 @@ func (f *allocationFlags) input() (devices []allocation.Device, blocks allocatio
 	}
 	switch {
 	case (f.blocks == "") == (f.model == ""):
-		return nil, blocks, "", cmdutil.UsageError(errors.New("one of --blocks and --model is wanted: the model's blocks, such as 40x0.5GB, or its file"))
+		return nil, blocks, "", cmdutil.UsageError(errors.New("give either --blocks or --model: the model's blocks, such as 40x0.5GB, or its file"))
 	case f.model != "":
 		blocks, err = storedBlocks(f.model)
 		return devices, blocks, mode, err

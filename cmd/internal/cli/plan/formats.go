@@ -148,7 +148,7 @@ func (f *planFlags) planFormatOf(cmd *cobra.Command, spec *pb.DeploymentSpec, m 
 // shortfall is why a model does not fit, in a few words.
 func shortfall(err error) string {
 	if e, ok := errors.AsType[*placement.InfeasibleError](err); ok && e.ShortNode != "" && e.Short > 0 {
-		return fmt.Sprintf("%s more on %s would do", output.Bytes(uint64(e.Short)), e.ShortNode)
+		return fmt.Sprintf("needs %s more on %s", output.Bytes(uint64(e.Short)), e.ShortNode)
 	}
 	return err.Error()
 }
@@ -168,7 +168,7 @@ func writeFormats(env *cmdutil.Env, views []formatView) error {
 	}
 	p.Table([]string{"MODEL", "PUBLISHED AS", "WEIGHTS", "PER STEP", "ON"}, rows)
 	if fits != "" {
-		p.Line("a step is with guidance where the model is used with it; `distorch plan --model %s` shows one in full", fits)
+		p.Line("step times include CFG for models that use it; `distorch plan --model %s` shows one in full", fits)
 	}
 	return p.Err
 }

@@ -34,7 +34,7 @@ func completeModels(cmd *cobra.Command, first planner.Model, spec *pb.Deployment
 	}
 	params := asHeader(first).params
 	if params == nil || params.Traits().Experts == nil {
-		return nil, cmdutil.UsageError(fmt.Errorf("model %s is not one of a pair: leave --with out", spec.GetModel()))
+		return nil, cmdutil.UsageError(fmt.Errorf("model %s is not one of a pair: remove --with", spec.GetModel()))
 	}
 	experts, models := params.Traits().Experts, []planner.Model{first, first}
 	var err error
@@ -95,7 +95,7 @@ func addLoRAs(m planner.Model, loras []*pb.LoRA) (planner.Model, error) {
 
 func readLoRAHeader(path string) (id string, file *lora.File, err error) {
 	if info, err := os.Stat(path); err != nil || !info.Mode().IsRegular() {
-		return "", nil, cmdutil.UsageError(errors.New("no such file here; give its path, as only a current coordinator finds LoRAs by name, for models that its nodes hold"))
+		return "", nil, cmdutil.UsageError(errors.New("no such file here; give its path (a name works only with a current coordinator, for a model that its nodes hold)"))
 	}
 	f, err := deployspec.OpenCheckpoint(path)
 	if err != nil {

@@ -96,7 +96,7 @@ func liveModel(cmd *cobra.Command, o *cmdutil.Client, ref string) (*headerModel,
 		r := m.GetRecord()
 		if len(found) == 1 && found[0].ID == r.GetId() || len(found) == 0 && deployspec.IDPrefix.MatchString(ref) && strings.HasPrefix(r.GetId(), ref) {
 			if id != "" {
-				return nil, cmdutil.UsageError(fmt.Errorf("model %s: the ids of several checkpoints begin so; give more of it", ref))
+				return nil, cmdutil.UsageError(fmt.Errorf("model %s: the ids of several checkpoints start with these digits; give more digits", ref))
 			}
 			id = r.GetId()
 		}
@@ -113,7 +113,7 @@ func liveModel(cmd *cobra.Command, o *cmdutil.Client, ref string) (*headerModel,
 			return recordModel(m.GetRecord())
 		}
 	}
-	return nil, cmdutil.NotFoundError(fmt.Errorf("model %s is gone meanwhile", ref))
+	return nil, cmdutil.NotFoundError(fmt.Errorf("model %s was removed meanwhile", ref))
 }
 
 // recordModel is a checkpoint as its node registered it.

@@ -149,7 +149,7 @@ func planDeployment(env *cmdutil.Env, cmd *cobra.Command, name string, f *planFl
 		others = append(others, "--cluster")
 	}
 	if len(others) > 0 {
-		return cmdutil.UsageError(fmt.Errorf("plan %s is for the deployment as it was asked for: leave %s out, or give --model instead of the name", name, strings.Join(others, " and ")))
+		return cmdutil.UsageError(fmt.Errorf("plan %s uses the deployment's own settings: remove %s, or give --model instead of the name", name, strings.Join(others, " and ")))
 	}
 	o, err := env.Connect(cmd)
 	if err != nil {

@@ -157,17 +157,17 @@ func (v *Plan) Write(w io.Writer) error {
 		if len(shared) > 0 {
 			how := ""
 			if s.Sums {
-				how = ", who add parts of sums"
+				how = ", with partial sums"
 			}
-			p.Line("stage %d: its weights are shared by %s%s", i, strings.Join(shared, ", "), how)
+			p.Line("stage %d: tensor parallelism across %s%s", i, strings.Join(shared, ", "), how)
 		}
 		if len(s.Tiers) > 0 {
-			p.Line("stage %d: %s; ring %d, %s of RAM; copies %s per forward, of which %s are waited for", i, describeOffload(s), s.Ring,
+			p.Line("stage %d: %s; %d prefetch buffers, %s of RAM; transfers take %s per model call and delay it by %s", i, describeOffload(s), s.Ring,
 				output.Bytes(s.HostPeakBytes), output.Seconds(s.Stream), output.Seconds(s.Stall))
 		}
 		for _, m := range s.Members[min(1, len(s.Members)):] {
 			if len(m.Tiers) > 0 {
-				p.Line("stage %d on %s/%s: %s; ring %d; copies %s per forward", i, m.Node, m.Device, describeOffload(view.Stage{Tiers: m.Tiers}), m.Ring, output.Seconds(m.Stream))
+				p.Line("stage %d on %s/%s: %s; %d prefetch buffers; transfers take %s per model call", i, m.Node, m.Device, describeOffload(view.Stage{Tiers: m.Tiers}), m.Ring, output.Seconds(m.Stream))
 			}
 		}
 	}
@@ -175,7 +175,7 @@ func (v *Plan) Write(w io.Writer) error {
 		p.Line("%s", v.Shared)
 	}
 	f := v.Forecast
-	p.Line("forecast %s %s: compute %s, expansion %s, hops %s, waiting %s; %s with cond and uncond; loading %s", output.Seconds(f.Step), v.per(),
+	p.Line("forecast %s %s: compute %s, dequantising %s, transfers %s, waiting %s; %s with CFG; loading %s", output.Seconds(f.Step), v.per(),
 		output.Seconds(f.Compute), output.Seconds(f.Expand), output.Seconds(f.Hop), output.Seconds(f.Waiting), output.Seconds(f.Pair), output.Seconds(f.Load))
 	if v.Certificate.Optimal {
 		p.Line("proven optimal for the cost model")
@@ -200,9 +200,9 @@ func (v *Plan) Write(w io.Writer) error {
 func (v *Plan) WriteExtras(p *cmdutil.Printer) {
 	switch {
 	case v.Pair != "" && v.Forecast.Switch > 0:
-		p.Line("shares devices with the other model of its pair, one at a time: %s until it can compute after that one", output.Seconds(v.Forecast.Switch))
+		p.Line("takes turns on its GPUs with the other model of its pair: switching takes %s", output.Seconds(v.Forecast.Switch))
 	case v.Pair != "":
-		p.Line("has memory of its own beside the other model of its pair: nothing moves between them")
+		p.Line("stays loaded beside the other model of its pair: switching moves no weights")
 	}
 	WriteLoRAs(p, v.LoRAs)
 }
@@ -219,7 +219,7 @@ func describeOffload(s view.Stage) string {
 // describeSequenceParallel says what each member of a stage does, and which weights it has.
 func describeSequenceParallel(number int, s *view.Stage) string {
 	var shared []string
-	weights := "each has all of its weights"
+	weights := "each holds all weights of the stage"
 	for _, m := range s.Members {
 		part := fmt.Sprintf("%s/%s %.0f %%", m.Node, m.Device, 100*m.Share)
 		if s.Exchange == string(placement.ExchangeHeads) {
@@ -227,11 +227,11 @@ func describeSequenceParallel(number int, s *view.Stage) string {
 		}
 		shared = append(shared, fmt.Sprintf("%s (%s)", part, output.Seconds(m.Compute)))
 		if len(m.Without) > 0 {
-			weights = fmt.Sprintf("the first has all of its weights, the others none for %s", strings.Join(m.Without, ", "))
+			weights = fmt.Sprintf("only the first holds the weights for %s", strings.Join(m.Without, ", "))
 		}
 	}
 	if s.KV != "" {
-		weights += "; K and V pass between them in 8 bits"
+		weights += "; they exchange attention keys and values in 8 bits"
 	}
 	return fmt.Sprintf("stage %d: its %s are shared by %s; %s", number, s.Split, strings.Join(shared, ", "), weights)
 }
@@ -242,11 +242,11 @@ func (v *Plan) per() string {
 	switch {
 	case err != nil:
 	case o.Kind == placement.ObjectivePair:
-		return "per step of two forwards"
+		return "per step with CFG"
 	case o.Kind == placement.ObjectiveThroughput:
-		return "from one forward of a queue to the next"
+		return "per model call in a queue"
 	case o.Kind == placement.ObjectiveBatch:
-		return fmt.Sprintf("per step of %d pictures", o.Size)
+		return fmt.Sprintf("per step of %d images", o.Size)
 	}
 	return "per step"
 }

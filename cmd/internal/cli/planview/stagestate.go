@@ -166,15 +166,15 @@ func WriteStages(p *cmdutil.Printer, stages []StageState) {
 	}
 	if len(rows) > 0 {
 		p.Table([]string{"STAGE", "NODE", "DEVICE", "FORWARDS", "FORWARD, FORECAST", "STALL, FORECAST", "PEAK, COUNTED", "RAM, COUNTED"}, rows)
-		p.Table([]string{"STAGE", "TIER", "WHERE", "BLOCKS", "AT REST", "STREAMED", "HITS", "STALL"}, tiers)
+		p.Table([]string{"STAGE", "TIER", "WHERE", "BLOCKS", "STORED", "STREAMED", "HITS", "STALL"}, tiers)
 	}
 	WriteMembers(p, members)
 	for _, s := range stages {
 		if s.Class != s.planned {
-			p.Line("stage %d: the last forward had the numerics %s, for not all who share the stage took part; the plan's are %s", s.Stage, s.Class, s.planned)
+			p.Line("stage %d: the last model call had the numerics %s, because some devices of the stage did not take part; the plan has %s", s.Stage, s.Class, s.planned)
 		}
 		if s.Idle {
-			p.Line("stage %d: the other model of the pair has %s/%s at this moment", s.Stage, s.Node, s.Device)
+			p.Line("stage %d: the other model of the pair is using %s/%s", s.Stage, s.Node, s.Device)
 		}
 		if s.LentBytes > 0 {
 			p.Line("stage %d: %s of %s/%s are lent to other programs; `distorch lend %s --device %s --restore` takes them back", s.Stage, output.Bytes(s.LentBytes), s.Node, s.Device, s.Node, s.Device)

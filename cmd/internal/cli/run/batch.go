@@ -38,11 +38,11 @@ func (f *runFlags) checkCount() error {
 	case f.count == 1:
 		return nil
 	case f.repeat > 1:
-		return errors.New("--count makes different pictures, --repeat the same one again; use one of them")
+		return errors.New("--count makes different images and --repeat makes the same one; use only one of them")
 	case f.checkEvery > 0:
-		return errors.New("--check-every checks one picture; leave --count out")
+		return errors.New("--check-every checks a single image; remove --count")
 	case f.saveSteps != "":
-		return errors.New("--save-steps keeps the steps of one picture; leave --count out")
+		return errors.New("--save-steps saves the steps of a single image; remove --count")
 	}
 	return nil
 }
@@ -125,7 +125,7 @@ func runBatch(ctx context.Context, o *cmdutil.Client, all []batchItem, most int,
 		p.request.Stepped = func(_, _ int, took time.Duration) { watch.stepped(int(done.Add(1)), steps, took) }
 		group.Go(func() (err error) {
 			if p.result, err = picture.Sample(ctx, o.Endpoint, p.request); err != nil {
-				return fmt.Errorf("picture %d of %d (seed %d): %w", i+1, len(all), p.request.Seed, cmdutil.FromRPC("", err))
+				return fmt.Errorf("image %d of %d (seed %d): %w", i+1, len(all), p.request.Seed, cmdutil.FromRPC("", err))
 			}
 			p.unkept = p.files.commit(ctx, &p.flags, p.request, p.result) // a reason to end no other picture
 			p.damaged, p.result.Latent = !isFinite(p.result.Latent), nil
@@ -194,7 +194,7 @@ func writeBatch(w io.Writer, d *pb.DeploymentStatus, all []batchItem, took time.
 		}
 	}
 	each := took / time.Duration(len(all))
-	p.Line("%d pictures in %s, one every %s%s", len(all), output.Duration(took), output.Duration(each), queueForecast(d, all[0].request))
+	p.Line("%d images in %s, one every %s%s", len(all), output.Duration(took), output.Duration(each), queueForecast(d, all[0].request))
 	p.Table([]string{"SEED", "STEP", "FILE", "DIGEST"}, rows)
 	WriteAgents(p, newAgentViews(&first))
 	if second.Forwards > 0 {

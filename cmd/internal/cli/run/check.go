@@ -27,7 +27,7 @@ import (
 
 // errNotIdentical reports that a plan's output is not bit-identical although its
 // numerics class guarantees that.
-var errNotIdentical = errors.New("the bits differ, which must never be")
+var errNotIdentical = errors.New("the results differ although they must be identical")
 
 // checkView is the result of --check-every.
 type checkView struct {
@@ -63,7 +63,7 @@ func deployReference(ctx context.Context, o *cmdutil.Client, d *pb.DeploymentSta
 		return nil, err
 	}
 	where := plan.Stages[0]
-	progress.Line("check: loading %s on %s/%s alone as well", output.Clean(plan.GetModelName()), output.Clean(where.GetNodeName()), output.Clean(where.GetDevice()))
+	progress.Line("check: loading %s on %s/%s as a single-device reference", output.Clean(plan.GetModelName()), output.Clean(where.GetNodeName()), output.Clean(where.GetDevice()))
 	if spec, _, err = deploy.Submit(ctx, o, &pb.DeployRequest{Spec: spec}); err != nil {
 		return nil, fmt.Errorf("check: %w", err)
 	}
@@ -130,7 +130,7 @@ func placeReference(ctx context.Context, o *cmdutil.Client, d *pb.DeploymentStat
 			continue
 		}
 		if a, b := p.GetContent(), d.GetPlan().GetContent(); a != "" && b != "" && a != b {
-			reasons = append(reasons, fmt.Sprintf("%s: its copy of %s holds something else (`distorch models verify`)", n.GetRecord().GetName(), d.GetPlan().GetModelName()))
+			reasons = append(reasons, fmt.Sprintf("%s: its copy of %s has different content (`distorch models verify`)", n.GetRecord().GetName(), d.GetPlan().GetModelName()))
 			continue
 		}
 		candidate := place{spec: spec, plan: p}
@@ -143,7 +143,7 @@ func placeReference(ctx context.Context, o *cmdutil.Client, d *pb.DeploymentStat
 		places = append(places, candidate)
 	}
 	if len(places) == 0 {
-		return nil, nil, cmdutil.InfeasibleError(fmt.Errorf("--check-every: no device can compute %s alone: %s; leave --check-every out, or make room", d.GetSpec().GetModelName(), strings.Join(reasons, "; ")))
+		return nil, nil, cmdutil.InfeasibleError(fmt.Errorf("--check-every: no device can compute %s alone: %s; remove --check-every, or free some memory", d.GetSpec().GetModelName(), strings.Join(reasons, "; ")))
 	}
 	best := slices.MinFunc(places, func(a, b place) int {
 		return cmp.Or(cmp.Compare(a.another, b.another), cmp.Compare(a.takes, b.takes),
@@ -211,14 +211,14 @@ func (v *checkView) write(p *cmdutil.Printer) {
 func (v *checkView) line() string {
 	where := fmt.Sprintf("%s/%s (%s)", v.Node, v.Device, v.Class)
 	if len(v.Steps) == 0 {
-		return fmt.Sprintf("check: no step; the picture has fewer than the %d of --check-every", v.Every)
+		return fmt.Sprintf("check: no step was checked; the image has fewer than the %d steps of --check-every", v.Every)
 	}
-	promise := "as its class promises"
+	promise := "as its numerics class guarantees"
 	if !v.Promised {
-		promise = "though the classes differ and promise nothing"
+		promise = "although the numerics classes differ"
 	}
 	if v.EqualBits {
-		return fmt.Sprintf("check: %d steps have equal bits on %s alone, %s", len(v.Steps), where, promise)
+		return fmt.Sprintf("check: %d steps are identical on %s alone, %s", len(v.Steps), where, promise)
 	}
 	worst, differing := v.Steps[0], 0
 	for _, s := range v.Steps {
@@ -229,9 +229,9 @@ func (v *checkView) line() string {
 			worst = s
 		}
 	}
-	promise = "which its class rules out"
+	promise = "which its numerics class rules out"
 	if !v.Promised {
-		promise = "as may be, for the plan is not all of that class"
+		promise = "which is allowed because the plan has other numerics classes"
 	}
 	return fmt.Sprintf("check: %d of %d steps differ from %s alone, %s; at worst step %d: max error %s, relative L2 %s", differing, len(v.Steps), where, promise, worst.Step, cmdutil.FormatDeviation(worst.MaxError), cmdutil.FormatDeviation(worst.Relative))
 }
@@ -243,9 +243,9 @@ func (v *checkView) mismatchError(deployment, suspect string) error {
 		return nil
 	}
 	if suspect != "" {
-		suspect = "suspect the file first: " + suspect + "; if the copies are alike, "
+		suspect = "suspect the file first: " + suspect + "; if the copies are identical, "
 	}
-	return fmt.Errorf("deployment %s: %w: all of it is of class %s, and so is %s/%s; %s`distorch verify` on golden cases finds the operation", deployment, errNotIdentical, v.Class, v.Node, v.Device, suspect)
+	return fmt.Errorf("deployment %s: %w: the whole plan has the numerics class %s, as does %s/%s; %s`distorch verify` on golden cases finds the operation", deployment, errNotIdentical, v.Class, v.Node, v.Device, suspect)
 }
 
 // describeSuspectFiles says which copies of a plan's model, and that of the node that checked

@@ -43,7 +43,7 @@ func (c *comfyFlags) add(cmd *cobra.Command) {
 func (c *comfyFlags) check(prompt string) error {
 	switch {
 	case c.address == "" && (c.negative != "" || len(c.clips) > 0 || c.vae != ""):
-		return errors.New("--negative, --clip and --vae say what a ComfyUI is to do; name it with --comfy")
+		return errors.New("--negative, --clip and --vae need a ComfyUI; give its address with --comfy")
 	case c.address != "" && prompt == "":
 		return errors.New("--comfy encodes a --prompt; give one")
 	}
@@ -58,7 +58,7 @@ const (
 	nodeNegative = "negative"
 	nodeLatent   = "latent"
 	nodeVAE      = "vae"
-	nodePicture  = "picture"
+	nodePicture  = "image"
 	nodeVideo    = "video"
 	nodeSave     = "save"
 )
@@ -115,7 +115,7 @@ func (c *comfyFlags) encode(ctx context.Context, m picture.Model, prompt string,
 func (c *comfyFlags) loader(ctx context.Context, at *comfyui.Client, m picture.Model) (comfyui.Node, error) {
 	var none comfyui.Node
 	if m.Companions.Type == "" {
-		return none, cmdutil.InfeasibleError(fmt.Errorf("--comfy: how the text of %s is encoded is not known here; save it in ComfyUI with Save Conditioning (distorch) and give the file with --conditioning", m.Variant))
+		return none, cmdutil.InfeasibleError(fmt.Errorf("--comfy: distorch does not know the text encoders of %s; save the prompt in ComfyUI with Save Conditioning (distorch) and give the file with --conditioning", m.Variant))
 	}
 	want := m.Companions.Encoders
 	class := []string{"CLIPLoader", "DualCLIPLoader", "TripleCLIPLoader"}[len(want)-1]
@@ -237,7 +237,7 @@ func comfyError(err error) error {
 func asJPEG(content []byte) ([]byte, error) {
 	img, err := png.Decode(bytes.NewReader(content))
 	if err != nil {
-		return nil, fmt.Errorf("the picture from ComfyUI: %w", err)
+		return nil, fmt.Errorf("decode the image from ComfyUI: %w", err)
 	}
 	return encodeJPEG(img)
 }

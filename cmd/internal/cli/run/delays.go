@@ -103,7 +103,7 @@ func (l *delayMonitor) stepped(step, steps int, took time.Duration) {
 func (l *delayMonitor) repeated(_ int, why error) {
 	text := cmdutil.FromRPC("", why).Error()
 	if strings.HasPrefix(text, cmdutil.BrokenConnection) {
-		text = "no coordinator answers; it is sent again to the first that does"
+		text = "no coordinator answers; the step is retried as soon as one does"
 	}
 	if _, reason, ok := strings.Cut(text, " is not ready: "); ok { // as a status has it
 		text = reason

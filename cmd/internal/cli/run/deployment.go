@@ -76,7 +76,7 @@ func (f *runFlags) findOrDeploy(cmd *cobra.Command, o *cmdutil.Client, name stri
 	fmt.Fprintf(cmd.ErrOrStderr(), "distorch: there is no deployment %s, so the model of that name is deployed as %s; `distorch undeploy %[2]s` frees its memory\n", name, spec.Name)
 	d, err = deploy.WaitUsable(cmd.Context(), o, spec, output.NewProgress(cmd.ErrOrStderr()))
 	if cmdutil.IsInterrupt(err) {
-		return nil, fmt.Errorf("%w; deployment %s stays, and goes on loading", err, spec.Name)
+		return nil, fmt.Errorf("%w; deployment %s continues to load", err, spec.Name)
 	}
 	return d, err
 }

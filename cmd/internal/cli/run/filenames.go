@@ -21,7 +21,7 @@ import (
 
 // Kinds of files that a run writes.
 const (
-	kindImage  = "picture"
+	kindImage  = "image"
 	kindLatent = "latent"
 )
 
@@ -63,11 +63,11 @@ func checkFileKind(flag, path, kind string) error {
 	}
 	switch is := kindOf(path); {
 	case kind == kindImage && slices.Contains(unsupportedExtensions(), end):
-		return cmdutil.UsageError(fmt.Errorf("%s %s: pictures are written as PNG or JPEG; call it %s.png", flag, path, strings.TrimSuffix(path, filepath.Ext(path))))
+		return cmdutil.UsageError(fmt.Errorf("%s %s: images are written as PNG or JPEG; name it %s.png", flag, path, strings.TrimSuffix(path, filepath.Ext(path))))
 	case kind == kindLatent && says == kindImage:
-		return cmdutil.UsageError(fmt.Errorf("%s %s: what is written there is a latent, no picture; call it %s.latent", flag, path, strings.TrimSuffix(path, filepath.Ext(path))))
+		return cmdutil.UsageError(fmt.Errorf("%s %s: this flag writes a latent, not an image; name it %s.latent", flag, path, strings.TrimSuffix(path, filepath.Ext(path))))
 	case is != "" && is != kind:
-		return cmdutil.UsageError(fmt.Errorf("%s %s: a %s of that name is there, and a %s would take its place; choose another name", flag, path, is, kind))
+		return cmdutil.UsageError(fmt.Errorf("%s %s: the existing %s file would be replaced by the %s; choose another name", flag, path, is, kind))
 	}
 	return nil
 }
@@ -77,7 +77,7 @@ func checkFileKind(flag, path, kind string) error {
 func (f *runFlags) chooseFile(r picture.Request, person bool) (chosen string, err error) {
 	video := r.Model.Companions.Rate > 0 && f.comfy.address != ""
 	if ends := strings.EqualFold(filepath.Ext(f.out), ".mp4"); video && f.out != "" && !ends {
-		return "", cmdutil.UsageError(fmt.Errorf("--out %s: %s makes videos; call it %s.mp4", f.out, r.Model.Variant, strings.TrimSuffix(f.out, filepath.Ext(f.out))))
+		return "", cmdutil.UsageError(fmt.Errorf("--out %s: %s makes videos; name it %s.mp4", f.out, r.Model.Variant, strings.TrimSuffix(f.out, filepath.Ext(f.out))))
 	}
 	picture := f.out
 	if video {
@@ -137,7 +137,7 @@ func reportResult(w io.Writer, chosen string, r *picture.Result) {
 
 // warnNotFinite says what to do about a latent that has values which are no numbers.
 func warnNotFinite(w io.Writer) {
-	fmt.Fprintln(w, "distorch: the latent has values that are no numbers, so the checkpoint or a LoRA is damaged: run with every LoRA at 0 to see which, and download that file again")
+	fmt.Fprintln(w, "distorch: the latent has NaN or infinite values, so the checkpoint or a LoRA is damaged: run with every LoRA at strength 0 to find out which, and download that file again")
 }
 
 // unusedName returns a file name that neither exists nor is reserved by another run.

@@ -159,7 +159,7 @@ func (f *runFlags) stepFiles(ctx context.Context, r picture.Request) (func(step 
 		return nil, fmt.Errorf("--save-steps: %w", err)
 	}
 	if len(there) > 0 {
-		return nil, cmdutil.UsageError(fmt.Errorf("--save-steps %s: the folder is not empty; name one that is, or that does not exist", f.saveSteps))
+		return nil, cmdutil.UsageError(fmt.Errorf("--save-steps %s: the folder is not empty; name an empty or new folder", f.saveSteps))
 	}
 	return func(step int, latent []float32) error {
 		raw, err := encodeLatent(r, latent, map[string]string{"step": fmt.Sprint(step)})

@@ -31,14 +31,14 @@ func runStrengths(cmd *cobra.Command, o *cmdutil.Client, spec *pb.DeploymentSpec
 			return nil, err
 		}
 		if len(s) == 0 {
-			return nil, cmdutil.UsageError(fmt.Errorf("--lora %s: the strength is missing or no number; it is NAME:STRENGTH, such as style:0.8, or NAME:FIRST:LAST", text))
+			return nil, cmdutil.UsageError(fmt.Errorf("--lora %s: the strength is missing or not a number; write NAME:STRENGTH, such as style:0.8, or NAME:FIRST:LAST", text))
 		}
 		l, err := deployedLoRA(cmd, o, spec, ref)
 		if err != nil {
 			return nil, err
 		}
 		if slices.ContainsFunc(out, func(other picture.LoRA) bool { return other.ID == l.GetId() }) {
-			return nil, cmdutil.UsageError(fmt.Errorf("--lora %s: %s has a strength already; one for each LoRA", text, l.GetName()))
+			return nil, cmdutil.UsageError(fmt.Errorf("--lora %s: %s already has a strength; give one for each LoRA", text, l.GetName()))
 		}
 		out = append(out, picture.LoRA{Name: l.GetName(), ID: l.GetId(), First: s[0], Last: s[len(s)-1]})
 	}
@@ -64,7 +64,7 @@ func deployedLoRA(cmd *cobra.Command, o *cmdutil.Client, spec *pb.DeploymentSpec
 			return l, nil
 		}
 	}
-	return nil, cmdutil.UsageError(fmt.Errorf("deployment %s has no LoRA %s%s; this adds it: %s", spec.GetName(), ref, listLoRAs(spec.GetLoras()), deployCommand(spec, ref)))
+	return nil, cmdutil.UsageError(fmt.Errorf("deployment %s has no LoRA %s%s; to add it, run: %s", spec.GetName(), ref, listLoRAs(spec.GetLoras()), deployCommand(spec, ref)))
 }
 
 // listLoRAs lists what a deployment has, in brackets.

@@ -36,10 +36,10 @@ func TestRunStrengths(t *testing.T) {
 		want  string
 	}{
 		"two":               {[]string{"style:0.5", "detail:1:0"}, ""},
-		"one LoRA twice":    {[]string{"style:1", "style.safetensors:2"}, "style.safetensors has a strength already"},
-		"no strength":       {[]string{"style"}, "the strength is missing or no number"},
-		"no number":         {[]string{"style:much"}, "the strength is missing or no number"},
-		"one that it lacks": {[]string{"stile:1"}, "deployment flux has no LoRA stile (it has style.safetensors, detail.safetensors); this adds it: distorch deploy"},
+		"one LoRA twice":    {[]string{"style:1", "style.safetensors:2"}, "style.safetensors already has a strength"},
+		"no strength":       {[]string{"style"}, "the strength is missing or not a number"},
+		"no number":         {[]string{"style:much"}, "the strength is missing or not a number"},
+		"one that it lacks": {[]string{"stile:1"}, "deployment flux has no LoRA stile (it has style.safetensors, detail.safetensors); to add it, run: distorch deploy"},
 	} {
 		got, err := runStrengths(nil, nil, spec, tc.flags)
 		switch {
@@ -65,7 +65,7 @@ func TestPlacedFor(t *testing.T) {
 	r.References = []picture.Latent{latent(16, 8), latent(4, 4)}
 	r.Text.Mask = []float32{0}
 	err := checkWorkload(spec, r)
-	want := "deployment flux is placed for 128x128,batch=1,ref=128x64,tokens=16; for this request deploy it again with --workload 128x128,mask=1,batch=1,ref=128x128,ref=32x32,tokens=16"
+	want := "deployment flux has reserved memory for 128x128,batch=1,ref=128x64,tokens=16; for this request, deploy it again with --workload 128x128,mask=1,batch=1,ref=128x128,ref=32x32,tokens=16"
 	if err == nil || cmdutil.ExitCode(err) != cmdutil.ExitUsage || err.Error() != want {
 		t.Errorf("got  %v\nwant %s", err, want)
 	}

@@ -79,9 +79,9 @@ func (v *afterView) write(p *cmdutil.Printer) {
 	if v == nil {
 		return
 	}
-	moved := "nothing had to move"
+	moved := "no weights had to move"
 	if v.Switch > 0 {
-		moved = fmt.Sprintf("it had the devices after %s, forecast %s", output.Seconds(v.Switch), output.Seconds(v.SwitchForecast))
+		moved = fmt.Sprintf("switching models took %s, forecast %s", output.Seconds(v.Switch), output.Seconds(v.SwitchForecast))
 	}
 	p.Line("from step %d on %s (deployment %s): %s", v.Step, v.Model, v.Deployment, moved)
 	WriteAgents(p, v.Agents)
@@ -165,7 +165,7 @@ func earlier(part *picture.Part) string {
 	var nodes []string
 	for _, name := range slices.Sorted(maps.Keys(part.Computed)) {
 		if !slices.ContainsFunc(part.Stages, func(s *pb.StageStats) bool { return s.NodeName == name }) {
-			nodes = append(nodes, fmt.Sprintf("%s (%d of %d forwards)", name, part.Computed[name], part.Forwards))
+			nodes = append(nodes, fmt.Sprintf("%s (%d of %d model calls)", name, part.Computed[name], part.Forwards))
 		}
 	}
 	if len(nodes) == 0 {
@@ -195,7 +195,7 @@ func (v *Report) write(w io.Writer) error {
 // WriteTimes prints the measured and the predicted time per step.
 func (v *Report) WriteTimes(p *cmdutil.Printer) {
 	p.Line("measured %s per step (median of %d), forecast %s: ratio %.2f", output.Seconds(v.Median), len(v.Steps), output.Seconds(v.Forecast), v.Ratio)
-	p.Line("per forward: compute %s, hops %s, waiting %s", output.Seconds(v.Time.Compute), output.Seconds(v.Time.Hops), output.Seconds(v.Time.Waiting))
+	p.Line("per model call: compute %s, transfers %s, waiting %s", output.Seconds(v.Time.Compute), output.Seconds(v.Time.Hops), output.Seconds(v.Time.Waiting))
 }
 
 // WriteAgents prints a table of the work that each agent did.
@@ -247,7 +247,7 @@ func (v *Report) writeLearned(p *cmdutil.Printer) {
 		if s.Learned.Event != "" {
 			p.Line("%s", output.Clean(s.Learned.Event))
 		}
-		p.Line("learned: %s takes %.2f times what its calibration says (%d forwards); later plans are forecast by that", output.Clean(s.Node), s.Learned.Ratio, s.Learned.Samples)
+		p.Line("learned: %s takes %.2f times as long as its calibration predicts (%d model calls); later forecasts use this factor", output.Clean(s.Node), s.Learned.Ratio, s.Learned.Samples)
 	}
 }
 

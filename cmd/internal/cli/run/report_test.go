@@ -22,7 +22,7 @@ func TestRunThatMoved(t *testing.T) {
 	if v := newAgentViews(part); len(v) != 1 || v[0].Compute != 1 {
 		t.Errorf("agents %+v", v)
 	}
-	if text := earlier(part); text != "before the deployment moved: b (15 of 20 forwards)" {
+	if text := earlier(part); text != "before the deployment moved: b (15 of 20 model calls)" {
 		t.Errorf("said %q", text)
 	}
 	part.Stages = append(part.Stages, &pb.StageStats{NodeName: "b"})

@@ -161,7 +161,7 @@ const maxWeight = 1000.0
 func (f *runFlags) check() error {
 	switch {
 	case f.prompt == "" && f.conditioning == "":
-		return errors.New("--prompt (for the demo model, for others with --comfy) or --conditioning is missing")
+		return errors.New("the prompt is missing: give --prompt (with --comfy, except for the demo model) or --conditioning")
 	case f.prompt != "" && f.conditioning != "":
 		return errors.New("--prompt and --conditioning are both given; use one")
 	case f.steps < 1 || f.steps > 10_000:
@@ -169,7 +169,7 @@ func (f *runFlags) check() error {
 	case f.checkEvery < 0:
 		return fmt.Errorf("--check-every %d: want 1 for every step, or more; 0 for none", f.checkEvery)
 	case f.checkEvery > f.steps:
-		return fmt.Errorf("--check-every %d: of %d steps (--steps) none would be checked", f.checkEvery, f.steps)
+		return fmt.Errorf("--check-every %d: with --steps %d, no step would be checked", f.checkEvery, f.steps)
 	case f.repeat < 1:
 		return fmt.Errorf("--repeat %d: want 1 or more", f.repeat)
 	case !(f.cfg >= 0 && f.cfg <= maxWeight):
@@ -255,7 +255,7 @@ func sample(env *cmdutil.Env, cmd *cobra.Command, o *cmdutil.Client, deployment 
 			return cmdutil.FromRPC("", err)
 		}
 		if last != nil && last.Digest != result.Digest {
-			return fmt.Errorf("deployment %s: the same request gave two pictures: digest %s, then %s", deployment, last.Digest, result.Digest)
+			return fmt.Errorf("deployment %s: the same request gave two different images: digest %s, then %s", deployment, last.Digest, result.Digest)
 		}
 		last, request.State = result, nil
 		v := NewReport(request, result, names)
@@ -354,11 +354,11 @@ func (f *runFlags) build(cmd *cobra.Command, o *cmdutil.Client, d *pb.Deployment
 	}
 	cell := model.Latent.Pixels
 	if h, w := picture.Sides(r.Shape()); w*cell != int64(r.Width) || h*cell != int64(r.Height) {
-		fmt.Fprintf(cmd.ErrOrStderr(), "distorch: %dx%d pixels become %dx%d: a latent has whole cells of %dx%[5]d\n", r.Width, r.Height, w*cell, h*cell, cell)
+		fmt.Fprintf(cmd.ErrOrStderr(), "distorch: %dx%d pixels become %dx%d: the size must be a multiple of %[5]d\n", r.Width, r.Height, w*cell, h*cell, cell)
 	}
 	if n := int(model.Latent.Frames); model.Video() && r.Frames > 1 && (r.Frames-1)%n != 0 {
 		whole := (r.Frames-1)/n*n + 1
-		fmt.Fprintf(cmd.ErrOrStderr(), "distorch: %d frames become %d: a latent has whole cells of %d frames behind the first\n", r.Frames, whole, n)
+		fmt.Fprintf(cmd.ErrOrStderr(), "distorch: %d frames become %d: the number must be a multiple of %d, plus 1\n", r.Frames, whole, n)
 	}
 	if err := f.readPrompt(cmd.Context(), &r); err != nil {
 		return none, err
@@ -383,7 +383,7 @@ func (f *runFlags) second(d *pb.DeploymentStatus, model picture.Model, strengths
 	case !s.Ready:
 		return nil, fmt.Errorf("deployment %s is not ready: %s", s.GetSpec().GetName(), s.Message)
 	case f.checkEvery > 0:
-		return nil, cmdutil.UsageError(fmt.Errorf("--check-every: deployment %s has two models, and one is checked at a time: deploy it by itself", name))
+		return nil, cmdutil.UsageError(fmt.Errorf("--check-every: deployment %s has two models, but only one can be checked; deploy that model by itself", name))
 	}
 	return &picture.Second{Deployment: s.GetSpec().GetName(), Boundary: model.Experts.Boundary, LoRAs: filterLoRAs(strengths, s.GetSpec())}, nil
 }
@@ -399,7 +399,7 @@ func withPairLoRAs(d *pb.DeploymentStatus) *pb.DeploymentSpec {
 	return spec
 }
 
-// requestFor are the strengths of the LoRAs that a deployment has.
+// filterLoRAs returns the strengths of those LoRAs that a deployment has.
 func filterLoRAs(all []picture.LoRA, spec *pb.DeploymentSpec) []picture.LoRA {
 	return slices.DeleteFunc(slices.Clone(all), func(l picture.LoRA) bool {
 		return !slices.ContainsFunc(spec.GetLoras(), func(x *pb.LoRA) bool { return x.Id == l.ID })
@@ -416,7 +416,7 @@ func checkWorkload(spec *pb.DeploymentSpec, r picture.Request) error {
 	}
 	needed := maps.Clone(placed)
 	maps.Copy(needed, more)
-	return cmdutil.UsageError(fmt.Errorf("deployment %s is placed for %s; for this request deploy it again with --workload %s", spec.GetName(), deployspec.FormatWorkload(placed), deployspec.FormatWorkload(needed)))
+	return cmdutil.UsageError(fmt.Errorf("deployment %s has reserved memory for %s; for this request, deploy it again with --workload %s", spec.GetName(), deployspec.FormatWorkload(placed), deployspec.FormatWorkload(needed)))
 }
 
 // readImageInputs reads the files of latents.
@@ -431,16 +431,16 @@ func (f *runFlags) readImageInputs(r *picture.Request) error {
 	}
 	most := r.Model.References.Most
 	if len(f.references) > 0 && most == 0 {
-		return cmdutil.UsageError(fmt.Errorf("--reference: %s takes none; leave it out", r.Model.Variant))
+		return cmdutil.UsageError(fmt.Errorf("--reference: %s takes no references; remove the flag", r.Model.Variant))
 	}
 	if len(f.references) > most {
-		return cmdutil.UsageError(fmt.Errorf("%d times --reference: at most %d are taken", len(f.references), most))
+		return cmdutil.UsageError(fmt.Errorf("--reference is given %d times, but the model takes at most %d", len(f.references), most))
 	}
 	switch {
 	case len(f.inputs) == 0 && r.Model.Beside.Channels > 0:
-		return cmdutil.UsageError(fmt.Errorf("%s takes an image beside the noise; give --input FILE", r.Model.Variant))
+		return cmdutil.UsageError(fmt.Errorf("%s needs an input image; give --input FILE", r.Model.Variant))
 	case len(f.inputs) > 0 && r.Model.Beside.Channels == 0 && len(r.Model.Given) == 0:
-		return cmdutil.UsageError(fmt.Errorf("--input: %s takes nothing beside text, references and noise; leave it out", r.Model.Variant))
+		return cmdutil.UsageError(fmt.Errorf("--input: %s takes no input files; remove the flag", r.Model.Variant))
 	}
 	var err error
 	if r.Given, err = r.Model.ReadGiven(f.inputs, r.Width, r.Height, r.Frames); len(f.inputs) == 0 {
@@ -451,7 +451,7 @@ func (f *runFlags) readImageInputs(r *picture.Request) error {
 
 func (f *runFlags) readPrompt(ctx context.Context, r *picture.Request) (err error) {
 	if f.out != "" && !r.Model.Demo && f.comfy.address == "" {
-		return cmdutil.UsageError(fmt.Errorf("--out: distorch has no VAE for %s; have a ComfyUI decode it with --comfy, or use --save-latent", r.Model.Name))
+		return cmdutil.UsageError(fmt.Errorf("--out: distorch has no VAE for %s; decode with a ComfyUI by adding --comfy URL, or use --save-latent", r.Model.Name))
 	}
 	from := f.conditioning
 	switch {
@@ -464,7 +464,7 @@ func (f *runFlags) readPrompt(ctx context.Context, r *picture.Request) (err erro
 		from = f.encoded
 	case f.prompt != "":
 		if !r.Model.Demo {
-			return cmdutil.UsageError(fmt.Errorf("--prompt: distorch has no text encoder for %s; have a ComfyUI encode it with --comfy, or give what one gave with --conditioning FILE.safetensors", r.Model.Name))
+			return cmdutil.UsageError(fmt.Errorf("--prompt: distorch has no text encoder for %s; encode with a ComfyUI by adding --comfy URL, or give an encoded prompt with --conditioning FILE.safetensors", r.Model.Name))
 		}
 		positive, negative, err := picture.Prompt(f.prompt)
 		r.Text, r.Negative = positive, &negative
@@ -509,5 +509,5 @@ func findModel(cmd *cobra.Command, o *cmdutil.Client, d *pb.DeploymentStatus) (p
 			return model, cmdutil.InfeasibleError(err)
 		}
 	}
-	return picture.Model{}, cmdutil.NotFoundError(fmt.Errorf("deployment %s: its model %s is not known to the cluster any more", spec.GetName(), spec.GetModelName()))
+	return picture.Model{}, cmdutil.NotFoundError(fmt.Errorf("deployment %s: its model %s is no longer on any node", spec.GetName(), spec.GetModelName()))
 }
