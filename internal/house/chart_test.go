@@ -165,7 +165,7 @@ func TestChartWatches(t *testing.T) {
 		t.Error("charts/distorch/files/alerts.yaml is not the distorch.rules.yml of docs/guides/monitoring.md; make them the same")
 	}
 	var source strings.Builder
-	for _, file := range []string{"events", "levels", "metrics"} {
+	for _, file := range []string{"events", "gauges", "metrics"} {
 		source.WriteString(contents(t, "cmd/internal/metrics/"+file+".go"))
 	}
 	for _, name := range metric.FindAllString(alerts+contents(t, "charts/distorch/files/dashboard.json"), -1) {
