@@ -11,6 +11,7 @@ import (
 	"maps"
 	"slices"
 	"strings"
+	"sync"
 	"time"
 
 	"github.com/distorch/distorch/coordinator/reconcile"
@@ -70,6 +71,33 @@ type attendee struct {
 	record *pb.NodeRecord // the last one
 	gone   time.Time      // zero: it is there
 	began  time.Time      // to measure its machine, as seen here: its own clock may be wrong; zero: it does not
+}
+
+// tracker remembers when nodes left and when they began to start. It is safe for concurrent use,
+// and its zero value is ready.
+type tracker struct {
+	// Local is the id of the node whose agent starts in this process, or empty.
+	Local string
+
+	mu   sync.Mutex
+	seen attendance
+}
+
+// Observe takes in a new state. It must see every state, including those that the leader skips.
+func (t *tracker) Observe(st *store.State, now time.Time) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if t.seen == nil {
+		t.seen = attendance{}
+	}
+	t.seen.follow(st, now)
+}
+
+// Changes returns the records of departed nodes that st lacks, by node id. A nil record is to be deleted.
+func (t *tracker) Changes(st *store.State) map[string]*pb.LeftRecord {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	return t.seen.changes(st)
 }
 
 // follow takes a newer state in.
@@ -133,10 +161,7 @@ func (a attendance) changes(st *store.State) map[string]*pb.LeftRecord {
 
 // attend writes down who left and who came back, for people.
 func (c *Coordinator) attend(ctx context.Context, st *store.State) error {
-	c.mu.Lock()
-	changes := c.seen.changes(st)
-	c.mu.Unlock()
-	for id, left := range changes {
+	for id, left := range c.presence.Changes(st) {
 		var err error
 		if left == nil {
 			err = store.Delete(ctx, c.cfg.Store, store.LeftKey(id), 0)

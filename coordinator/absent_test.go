@@ -95,11 +95,11 @@ func TestAttendance(t *testing.T) {
 // A node that starts again is waited for, whatever its clock says, and not for ever.
 func TestComing(t *testing.T) {
 	st, ids := attended(t, "b")
-	co, now := &Coordinator{seen: attendance{}}, time.Unix(100_000, 0)
+	co, now := &tracker{}, time.Unix(100_000, 0)
 	st.Nodes[ids["b"]] = store.Entry[*pb.NodeRecord]{Value: &pb.NodeRecord{Name: "b", Incarnation: "b1"}}
-	co.seen.follow(st, now)
+	co.Observe(st, now)
 	delete(st.Nodes, ids["b"])
-	co.seen.follow(st, now)
+	co.Observe(st, now)
 	if got := co.coming(st, now.Add(time.Second)); len(got) != 1 || got[0].Sure {
 		t.Errorf("just gone: %+v", got)
 	}
@@ -108,10 +108,10 @@ func TestComing(t *testing.T) {
 	}
 	for _, clock := range []int64{1, 1 << 40} { // far behind, far ahead
 		delete(st.Links, ids["b"])
-		co.seen.follow(st, now)
+		co.Observe(st, now)
 		now = now.Add(time.Hour)
 		st.Links[ids["b"]] = store.Entry[*pb.LinkRecord]{Value: &pb.LinkRecord{MeasuringUnix: clock}}
-		co.seen.follow(st, now)
+		co.Observe(st, now)
 		if got := co.coming(st, now.Add(time.Second)); len(got) != 1 || !got[0].Sure || got[0].Seconds != (measuring-time.Second).Seconds() {
 			t.Errorf("it has started, its clock says %d: %+v", clock, got)
 		}
@@ -124,8 +124,8 @@ func TestComing(t *testing.T) {
 // A coordinator that begins knows that the agent of its own process comes.
 func TestComingBeside(t *testing.T) {
 	st, ids := attended(t, "a", "b")
-	co, now := &Coordinator{seen: attendance{}, cfg: Config{Beside: ids["a"]}}, time.Unix(100_000, 0)
-	co.seen.follow(st, now)
+	co, now := &tracker{Local: ids["a"]}, time.Unix(100_000, 0)
+	co.Observe(st, now)
 	if got := co.coming(st, now.Add(time.Second)); len(got) != 1 || got[0].Node != ids["a"] || !got[0].Sure || !got[0].Own {
 		t.Errorf("just begun: %+v", got)
 	}
@@ -133,9 +133,9 @@ func TestComingBeside(t *testing.T) {
 		t.Errorf("it does not get ready: %+v", got)
 	}
 	st.Nodes[ids["a"]] = store.Entry[*pb.NodeRecord]{Value: &pb.NodeRecord{Name: "a", Incarnation: "a1"}}
-	co.seen.follow(st, now)
+	co.Observe(st, now)
 	delete(st.Nodes, ids["a"])
-	co.seen.follow(st, now)
+	co.Observe(st, now)
 	if got := co.coming(st, now.Add(time.Second)); len(got) != 1 || got[0].Sure {
 		t.Errorf("it was there, and is gone: %+v", got)
 	}

@@ -71,7 +71,7 @@ func (c *Coordinator) Acquire(ctx context.Context, req AcquireRequest) (string, 
 	if a.st, err = c.read(ctx); err != nil {
 		return "", err
 	}
-	if err := c.compare(a.st).checkNamedCopies(a.want.Model, req.File); err != nil {
+	if err := c.files.compare(a.st).checkNamedCopies(a.want.Model, req.File); err != nil {
 		return "", err
 	}
 	shared := a.findShared()
@@ -194,7 +194,7 @@ func (c *Coordinator) needsReload(a *acquisition, shared *pb.DeploymentSpec) (bo
 	if err != nil {
 		return false, toStatus(&InvalidError{err})
 	}
-	files := c.compare(a.st).originals
+	files := c.files.compare(a.st).originals
 	now := files.version(a.models()...)
 	if len(began.Models) > 0 {
 		began.Models = now.Models // the client names the models by id, and may use one of a pair alone

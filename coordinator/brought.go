@@ -17,19 +17,6 @@ import (
 	"github.com/distorch/distorch/store"
 )
 
-// State is the newest state that was followed, and a channel that is closed when
-// there is a newer one.
-func (c *Coordinator) State(ctx context.Context) (*store.State, <-chan struct{}, error) {
-	select {
-	case <-c.loaded:
-	case <-ctx.Done():
-		return nil, nil, toStatus(context.Cause(ctx))
-	}
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	return c.state, c.newer, nil
-}
-
 // Readiness says whether a deployment's plan is the one of its spec and every
 // stage of it is loaded, or what is missing; NOT_FOUND for a deployment that
 // there is none of.

@@ -12,7 +12,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/distorch/distorch/coordinator/internal/holds"
+	"github.com/distorch/distorch/coordinator/endpoint"
 	"github.com/distorch/distorch/coordinator/reconcile"
 	"github.com/distorch/distorch/coordinator/view"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
@@ -35,28 +35,28 @@ func namesOf(st *store.State, entry string) []string {
 }
 
 // cacheEntries returns the names of all cache entries, sorted.
-func (c *Coordinator) cacheEntries(st *store.State) []string {
+func (cl *claims) cacheEntries(st *store.State) []string {
 	return slices.DeleteFunc(slices.Sorted(maps.Keys(st.Specs)), func(name string) bool {
 		spec := st.Specs[name].Value
-		return spec.GetFirst() != "" || !c.isCached(spec)
+		return spec.GetFirst() != "" || !cl.isCached(spec)
 	})
 }
 
 // isCached reports whether a deployment belongs to the model cache. Nothing does while another
 // coordinator is too old to claim the entries that its clients use.
-func (c *Coordinator) isCached(spec *pb.DeploymentSpec) bool {
-	isOld := func(r *pb.CoordinatorRecord) bool { return !r.GetModelCache() && r.GetId() != c.claims.id }
-	return spec.GetClient() != "" && (c.cfg.Coordinators == nil || !slices.ContainsFunc(c.cfg.Coordinators(), isOld))
+func (cl *claims) isCached(spec *pb.DeploymentSpec) bool {
+	isOld := func(r *pb.CoordinatorRecord) bool { return !r.GetModelCache() && r.GetId() != cl.Self }
+	return spec.GetClient() != "" && (cl.Coordinators == nil || !slices.ContainsFunc(cl.Coordinators(), isOld))
 }
 
 // cacheUse returns how clients use a deployment, or nil if it is not a cache entry.
-func (c *Coordinator) cacheUse(st *store.State, spec *pb.DeploymentSpec) *reconcile.CacheUse {
-	if !c.isCached(spec) {
+func (cl *claims) cacheUse(st *store.State, spec *pb.DeploymentSpec) *reconcile.CacheUse {
+	if !cl.isCached(spec) {
 		return nil
 	}
 	entry := entryName(spec)
-	use := &reconcile.CacheUse{LastUsed: c.lastUsed(st, entry)}
-	use.Clients, use.ClaimedAt = c.claims.of(st, entry)
+	use := &reconcile.CacheUse{LastUsed: cl.lastUsed(st, entry)}
+	use.Clients, use.ClaimedAt = cl.of(st, entry)
 	if r := st.Frees[entry].Value; r != nil && r.GetDeploymentId() == st.Specs[entry].Value.GetId() {
 		use.Free, use.Unload = true, r.GetUnload()
 	}
@@ -65,10 +65,10 @@ func (c *Coordinator) cacheUse(st *store.State, spec *pb.DeploymentSpec) *reconc
 
 // lastUsed returns the revision of an entry's last use. For a use before this coordinator
 // started, the last change of the entry's plan stands in.
-func (c *Coordinator) lastUsed(st *store.State, entry string) int64 {
-	c.claims.mu.Lock()
-	defer c.claims.mu.Unlock()
-	if revision := c.claims.lastUsed[entry]; revision != 0 {
+func (cl *claims) lastUsed(st *store.State, entry string) int64 {
+	cl.mu.Lock()
+	defer cl.mu.Unlock()
+	if revision := cl.usedAt[entry]; revision != 0 {
 		return revision
 	}
 	if p := st.Plans[entry]; len(p.Value.GetStages()) > 0 {
@@ -92,17 +92,17 @@ func locationOf(st *store.State, entry string) string {
 }
 
 // describeCache adds to a status where a cache entry is, and why a deployment is evicted or waits.
-func (c *Coordinator) describeCache(st *store.State, d *pb.DeploymentStatus) {
+func (cl *claims) describeCache(st *store.State, d *pb.DeploymentStatus) {
 	eviction := d.Plan.GetEviction()
 	if eviction.GetWaiting() {
 		d.Message = "it waits for its turn: " + eviction.GetReason()
 	} else if eviction != nil {
 		d.Message = "the leader has not placed it yet"
 	}
-	if !c.isCached(d.Spec) {
+	if !cl.isCached(d.Spec) {
 		return
 	}
-	_, since := c.claims.of(st, entryName(d.Spec))
+	_, since := cl.of(st, entryName(d.Spec))
 	d.Cache = &pb.CacheStatus{Location: locationOf(st, entryName(d.Spec)), Waiting: eviction.GetWaiting(), InUse: since != 0}
 	switch {
 	case view.CacheState(d) != view.Evicted:
@@ -115,15 +115,14 @@ func (c *Coordinator) describeCache(st *store.State, d *pb.DeploymentStatus) {
 
 // describeQueue shows a loaded entry as waiting to a client whose next run has to let another
 // deployment go first.
-func (c *Coordinator) describeQueue(ctx context.Context, st *store.State, d *pb.DeploymentStatus) {
+func (cl *claims) describeQueue(st *store.State, d *pb.DeploymentStatus, client string) {
 	ahead := waiterFor(st, entryName(d.Spec))
 	if d.Cache == nil || ahead == "" {
 		return
 	}
-	client, _ := Client(ctx)
-	c.claims.mu.Lock()
-	defer c.claims.mu.Unlock()
-	if _, queued := c.claims.holds.OfClient(entryName(d.Spec), client); queued {
+	cl.mu.Lock()
+	defer cl.mu.Unlock()
+	if _, queued := cl.holds.OfClient(entryName(d.Spec), client); queued {
 		d.Ready, d.Cache.Waiting, d.Message = false, true, "it waits for its turn: "+queuedBehind(ahead)
 	}
 }
@@ -140,48 +139,6 @@ type FreeResult struct {
 	Deferred []string // in use: they are evicted when their runs have ended
 }
 
-// Free evicts all cache entries and leaves operators' deployments alone. It returns when the
-// agents have released the GPU memory of the idle entries, or after 30 s.
-func (c *Coordinator) Free(ctx context.Context, req FreeRequest) (FreeResult, error) {
-	if !req.UnloadModels && !req.FreeMemory {
-		return FreeResult{}, nil
-	}
-	if client, ok := Client(ctx); ok {
-		c.claims.update(func(t *holds.Table) { t.End(holds.Key{Client: client}) })
-	}
-	st, err := c.cfg.Store.ReadState(ctx)
-	if err != nil {
-		return FreeResult{}, toStatus(err)
-	}
-	entries := slices.DeleteFunc(c.cacheEntries(st), func(entry string) bool { return isFreed(st, entry, req.FreeMemory) })
-	written := int64(0)
-	for _, entry := range entries {
-		r := &pb.FreeRecord{DeploymentId: st.Specs[entry].Value.GetId(), Unload: req.FreeMemory || st.Frees[entry].Value.GetUnload()}
-		if written, err = store.Put(ctx, c.cfg.Store, store.FreeKey(entry), r); err != nil {
-			return FreeResult{}, toStatus(fmt.Errorf("free deployment %s: %w", entry, err))
-		}
-	}
-	timeout := time.NewTimer(freeTimeout)
-	defer timeout.Stop()
-	for {
-		st, newer, err := c.State(ctx)
-		if err != nil {
-			return FreeResult{}, err
-		}
-		result, pending := c.freeProgress(st, entries, req.FreeMemory)
-		if !pending && st.Revision >= written {
-			return result, nil
-		}
-		select {
-		case <-newer:
-		case <-timeout.C:
-			return result, nil
-		case <-ctx.Done():
-			return FreeResult{}, toStatus(context.Cause(ctx))
-		}
-	}
-}
-
 // isFreed reports whether an entry is off the GPUs and, with unload, out of RAM.
 func isFreed(st *store.State, entry string, unload bool) bool {
 	location := locationOf(st, entry)
@@ -190,17 +147,17 @@ func isFreed(st *store.State, entry string, unload bool) bool {
 
 // freeProgress sorts entries into freed and deferred ones. pending reports that an idle entry
 // still holds memory. It is listed as deferred until then.
-func (c *Coordinator) freeProgress(st *store.State, entries []string, unload bool) (result FreeResult, pending bool) {
-	c.claims.mu.Lock()
-	held := c.claims.holds.Claims()
-	c.claims.mu.Unlock()
+func (cl *claims) freeProgress(st *store.State, entries []string, unload bool) (result freeResult, pending bool) {
+	cl.mu.Lock()
+	held := cl.holds.Claims()
+	cl.mu.Unlock()
 	for _, entry := range entries {
 		reported, used := false, held[entry] != nil
 		for of := range st.Observed {
 			reported = reported || slices.Contains(namesOf(st, entry), of.Of)
 		}
 		for of := range st.Claims { // the own record lags behind the holds
-			used = used || of.Of == entry && of.Node != c.claims.id
+			used = used || of.Of == entry && of.Node != cl.Self
 		}
 		if isFreed(st, entry, unload) && !reported {
 			result.Freed = append(result.Freed, entry)
@@ -214,26 +171,26 @@ func (c *Coordinator) freeProgress(st *store.State, entries []string, unload boo
 
 // tidyCache deletes the free requests that are fulfilled, and the least recently used unloaded
 // entries beyond maxUnloaded.
-func (c *Coordinator) tidyCache(ctx context.Context, l *store.Leadership, st *store.State) error {
+func (cl *claims) tidyCache(ctx context.Context, l *store.Leadership, st *store.State) error {
 	var errs []error
 	for entry, e := range st.Frees {
 		if e.Value.GetDeploymentId() != st.Specs[entry].Value.GetId() || isFreed(st, entry, e.Value.GetUnload()) {
 			errs = append(errs, store.FencedDelete(ctx, l, store.FreeKey(entry), store.Unchanged(store.FreeKey(entry), e.Revision)))
 		}
 	}
-	unloaded := slices.DeleteFunc(c.cacheEntries(st), func(entry string) bool {
-		_, since := c.claims.of(st, entry)
+	unloaded := slices.DeleteFunc(cl.cacheEntries(st), func(entry string) bool {
+		_, since := cl.of(st, entry)
 		return since != 0 || locationOf(st, entry) != view.Unloaded
 	})
-	slices.SortStableFunc(unloaded, func(a, b string) int { return cmp.Compare(c.lastUsed(st, a), c.lastUsed(st, b)) })
+	slices.SortStableFunc(unloaded, func(a, b string) int { return cmp.Compare(cl.lastUsed(st, a), cl.lastUsed(st, b)) })
 	for _, entry := range unloaded[:max(0, len(unloaded)-maxUnloaded)] {
 		var writes []store.Write[*pb.DeploymentSpec]
 		for _, name := range namesOf(st, entry) {
 			writes = append(writes, store.Write[*pb.DeploymentSpec]{Key: store.SpecKey(name), Revision: st.Specs[name].Revision})
 		}
-		_, err := store.UpdateAll(ctx, c.cfg.Store, writes...)
+		_, err := store.UpdateAll(ctx, cl.Store, writes...)
 		if errs = append(errs, err); err == nil {
-			c.log.Info("least recently used cache entry removed", "deployment", entry, "limit", maxUnloaded)
+			cl.Log.Info("least recently used cache entry removed", "deployment", entry, "limit", maxUnloaded)
 		}
 	}
 	return errors.Join(errs...)
@@ -260,4 +217,74 @@ func evictionFromProto(name string, e *pb.Eviction) *reconcile.Eviction {
 		out.InRAM = &p
 	}
 	return out
+}
+
+// Free evicts all cache entries and leaves operators' deployments alone. It returns when the
+// agents have released the GPU memory of the idle entries, or after 30 s.
+func (c *Coordinator) Free(ctx context.Context, req FreeRequest) (FreeResult, error) {
+	if !req.UnloadModels && !req.FreeMemory {
+		return FreeResult{}, nil
+	}
+	if client, ok := Client(ctx); ok {
+		c.cache.EndRun(client, "")
+	}
+	result, err := c.cache.Free(ctx, req.FreeMemory)
+	return FreeResult(result), toStatus(err)
+}
+
+// Hold keeps a cache entry from being evicted during a request of a run, and has it loaded if it
+// was evicted. The run keeps the entry after release, until EndRun or a timeout. A run that has
+// not begun first waits while another deployment waits for the entry's memory, so that clients
+// take turns. The client is that of OnBehalf. For other deployments Hold does nothing.
+func (c *Coordinator) Hold(ctx context.Context, deployment, run string, begun bool) (release func(), err error) {
+	release, err = c.cache.Hold(ctx, clientOf(ctx), deployment, run, begun)
+	if _, waited := errors.AsType[*endpoint.WaitedError](err); !waited {
+		err = toStatus(err)
+	}
+	return release, err
+}
+
+// EndRun releases the cache entries that a client's run holds.
+func (c *Coordinator) EndRun(client, run string) { c.cache.EndRun(client, run) }
+
+// freeResult names the entries that Free concerned, sorted.
+type freeResult struct {
+	Freed    []string
+	Deferred []string // in use, and evicted when their runs have ended
+}
+
+// Free evicts all entries from the GPUs and, with unload, from RAM. It returns when the agents have
+// released the memory of the idle entries, or after freeTimeout.
+func (cl *claims) Free(ctx context.Context, unload bool) (freeResult, error) {
+	st, err := cl.Store.ReadState(ctx)
+	if err != nil {
+		return freeResult{}, err
+	}
+	entries := slices.DeleteFunc(cl.cacheEntries(st), func(entry string) bool { return isFreed(st, entry, unload) })
+	written := int64(0)
+	for _, entry := range entries {
+		r := &pb.FreeRecord{DeploymentId: st.Specs[entry].Value.GetId(), Unload: unload || st.Frees[entry].Value.GetUnload()}
+		if written, err = store.Put(ctx, cl.Store, store.FreeKey(entry), r); err != nil {
+			return freeResult{}, fmt.Errorf("free deployment %s: %w", entry, err)
+		}
+	}
+	timeout := time.NewTimer(freeTimeout)
+	defer timeout.Stop()
+	for {
+		st, newer, err := cl.State.Wait(ctx)
+		if err != nil {
+			return freeResult{}, err
+		}
+		result, pending := cl.freeProgress(st, entries, unload)
+		if !pending && st.Revision >= written {
+			return result, nil
+		}
+		select {
+		case <-newer:
+		case <-timeout.C:
+			return result, nil
+		case <-ctx.Done():
+			return freeResult{}, context.Cause(ctx)
+		}
+	}
 }

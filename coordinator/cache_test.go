@@ -78,7 +78,7 @@ func TestStoredEntriesAreNotLoadedAtBoot(t *testing.T) {
 	put(c, store.PlanKey("loaded"), loaded)
 	put(c, store.PlanKey("refused"), refused)
 	co := c.new("one:1")
-	put(c, store.ClaimKey("loaded", co.claims.id), &pb.ClaimRecord{Clients: []string{"comfy"}, Process: "before the boot"})
+	put(c, store.ClaimKey("loaded", co.cache.Self), &pb.ClaimRecord{Clients: []string{"comfy"}, Process: "before the boot"})
 	c.start(co)
 	c.until("both are unloaded", func(st *store.State) bool {
 		return st.Plans["loaded"].Value.GetEviction() != nil && st.Plans["refused"].Value.GetEviction() != nil
@@ -97,7 +97,7 @@ func TestStoredEntriesAreNotLoadedAtBoot(t *testing.T) {
 		t.Fatal(err)
 	}
 	placed := c.until("it loads on its next use", isAt("refused", view.OnGPU))
-	for changed := co.Changed(); co.latest().Revision < placed.Revision; changed = co.Changed() {
+	for changed := co.Changed(); co.state.Latest().Revision < placed.Revision; changed = co.Changed() {
 		<-changed
 	}
 	if levels := co.Levels().Deployments; len(levels) != 1 || levels[0].Name != "refused" {
@@ -152,7 +152,7 @@ func TestEvictionLosesToANewClaim(t *testing.T) {
 func TestOldCoordinatorTurnsTheCacheOff(t *testing.T) {
 	c := newCacheCluster(t, "x")
 	co := c.new("one:1")
-	co.cfg.Coordinators = func() []*pb.CoordinatorRecord { return []*pb.CoordinatorRecord{{Id: "old"}} }
+	co.cache.Coordinators = func() []*pb.CoordinatorRecord { return []*pb.CoordinatorRecord{{Id: "old"}} }
 	c.start(co)
 	c.until("x is placed without a claim", isAt("x", view.OnGPU))
 	if res, err := co.Free(t.Context(), FreeRequest{FreeMemory: true}); err != nil || len(res.Freed)+len(res.Deferred) > 0 {

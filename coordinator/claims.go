@@ -8,11 +8,14 @@ import (
 	"context"
 	"crypto/rand"
 	"fmt"
+	"log/slog"
 	"maps"
 	"slices"
 	"strings"
 	"sync"
 	"time"
+
+	"golang.org/x/sync/errgroup"
 
 	"github.com/distorch/distorch/coordinator/endpoint"
 	"github.com/distorch/distorch/coordinator/internal/holds"
@@ -30,25 +33,35 @@ const (
 	expireEvery = 250 * time.Millisecond
 )
 
+// cacheConfig configures a Cache.
+type cacheConfig struct {
+	Store *store.Store
+	State *follower
+	Log   *slog.Logger
+	Self  string // the coordinator's id
+	// Coordinators returns the records of all coordinators. Nil means that this one is alone.
+	Coordinators func() []*pb.CoordinatorRecord
+}
+
 // claims turns the holds of this coordinator's clients into claim records in the store.
 type claims struct {
+	cacheConfig
 	lease   *store.Lease
-	id      string        // of this coordinator
 	process string        // prefix of ClaimRecord.Process
 	wake    chan struct{} // holds one token when the holds have changed
 
-	mu       sync.Mutex
-	holds    holds.Table
-	records  map[string]*pb.ClaimRecord // by entry: stored, or about to be
-	serial   uint64                     // makes each claim differ from earlier ones on its entry
-	lastUsed map[string]int64           // by entry: the newest revision at which any coordinator claimed it
+	mu      sync.Mutex
+	holds   holds.Table
+	records map[string]*pb.ClaimRecord // by entry: stored, or about to be
+	serial  uint64                     // makes each claim differ from earlier ones on its entry
+	usedAt  map[string]int64           // by entry: the newest revision at which any coordinator claimed it
 }
 
-func newClaims(s *store.Store, coordinator string) (*claims, error) {
-	lease, err := s.NewLease(store.LeaseConfig{TTL: claimTTL})
+func newClaims(cfg cacheConfig) (*claims, error) {
+	lease, err := cfg.Store.NewLease(store.LeaseConfig{TTL: claimTTL})
 	return &claims{
-		lease: lease, id: coordinator, process: rand.Text(), wake: make(chan struct{}, 1),
-		records: map[string]*pb.ClaimRecord{}, lastUsed: map[string]int64{},
+		cacheConfig: cfg, lease: lease, process: rand.Text(), wake: make(chan struct{}, 1),
+		records: map[string]*pb.ClaimRecord{}, usedAt: map[string]int64{},
 	}, err
 }
 
@@ -67,9 +80,9 @@ func (cl *claims) update(change func(*holds.Table)) {
 func (cl *claims) follow(st *store.State) {
 	cl.mu.Lock()
 	defer cl.mu.Unlock()
-	maps.DeleteFunc(cl.lastUsed, func(name string, _ int64) bool { return st.Specs[name].Value == nil })
+	maps.DeleteFunc(cl.usedAt, func(name string, _ int64) bool { return st.Specs[name].Value == nil })
 	for of := range st.Claims {
-		cl.lastUsed[of.Of] = st.Revision
+		cl.usedAt[of.Of] = st.Revision
 	}
 }
 
@@ -77,7 +90,7 @@ func (cl *claims) follow(st *store.State) {
 // is 0 if the entry is idle. Claims that this coordinator made before a restart do not count.
 func (cl *claims) of(st *store.State, entry string) (clients []string, since int64) {
 	for of, e := range st.Claims {
-		if of.Of != entry || of.Node == cl.id && !strings.HasPrefix(e.Value.GetProcess(), cl.process) {
+		if of.Of != entry || of.Node == cl.Self && !strings.HasPrefix(e.Value.GetProcess(), cl.process) {
 			continue
 		}
 		clients, since = append(clients, e.Value.GetClients()...), min(cmp.Or(since, e.Created), e.Created)
@@ -91,7 +104,7 @@ func (cl *claims) isStored(st *store.State, entry string) bool {
 	cl.mu.Lock()
 	defer cl.mu.Unlock()
 	own := cl.records[entry]
-	return own != nil && st.Claims[store.NodeOf{Of: entry, Node: cl.id}].Value.GetProcess() == own.GetProcess()
+	return own != nil && st.Claims[store.NodeOf{Of: entry, Node: cl.Self}].Value.GetProcess() == own.GetProcess()
 }
 
 // changes expires holds and returns the records to write, by entry. A nil record is to be deleted.
@@ -132,11 +145,18 @@ func phaseOf(st *store.State, entry string) holds.Phase {
 	return phase
 }
 
+// Run keeps the lease of the claims alive and writes their records, until ctx ends.
+func (cl *claims) Run(ctx context.Context) error {
+	g, ctx := errgroup.WithContext(ctx)
+	g.Go(func() error { return cl.lease.Run(ctx) })
+	g.Go(func() error { return cl.keepClaims(ctx) })
+	return g.Wait()
+}
+
 // keepClaims writes the claim records until ctx ends.
-func (c *Coordinator) keepClaims(ctx context.Context) error {
-	cl := c.claims
+func (cl *claims) keepClaims(ctx context.Context) error {
 	for {
-		st, newer, err := c.State(ctx)
+		st, newer, err := cl.State.Wait(ctx)
 		if err != nil {
 			return nil //nolint:nilerr // ctx has ended
 		}
@@ -144,12 +164,12 @@ func (c *Coordinator) keepClaims(ctx context.Context) error {
 		for entry, record := range changes {
 			write, cancel := context.WithTimeout(ctx, claimTimeout)
 			if record == nil {
-				err = store.DeleteLeased(write, cl.lease, store.ClaimKey(entry, cl.id))
+				err = store.DeleteLeased(write, cl.lease, store.ClaimKey(entry, cl.Self))
 			} else {
-				err = store.PutLeased(write, cl.lease, store.ClaimKey(entry, cl.id), record)
+				err = store.PutLeased(write, cl.lease, store.ClaimKey(entry, cl.Self), record)
 			}
 			if cancel(); err != nil {
-				c.log.Debug("claim is written when the store answers again", "deployment", entry, "error", err)
+				cl.Log.Debug("claim is written when the store answers again", "deployment", entry, "error", err)
 			}
 		}
 		var tick <-chan time.Time
@@ -166,29 +186,25 @@ func (c *Coordinator) keepClaims(ctx context.Context) error {
 	}
 }
 
-// Hold keeps a cache entry from being evicted during a request of a run, and has it loaded if it
-// was evicted. The run keeps the entry after release, until EndRun or a timeout. A run that has
-// not begun first waits while another deployment waits for the entry's memory, so that clients
-// take turns. The client is that of OnBehalf. For other deployments Hold does nothing.
-func (c *Coordinator) Hold(ctx context.Context, deployment, run string, begun bool) (release func(), err error) {
-	st, newer, err := c.State(ctx)
+// Hold keeps a cache entry loaded during a request of a client's run. See Coordinator.Hold.
+func (cl *claims) Hold(ctx context.Context, client, deployment, run string, begun bool) (release func(), err error) {
+	st, newer, err := cl.State.Wait(ctx)
 	if err != nil {
 		return nil, err
 	}
 	spec := st.Specs[deployment].Value
 	if spec == nil { // it may have been written a moment ago
-		e, _ := store.Get(ctx, c.cfg.Store, store.SpecKey(deployment)) // the request itself reports an unknown name
+		e, _ := store.Get(ctx, cl.Store, store.SpecKey(deployment)) // the request itself reports an unknown name
 		spec = e.Value
 	}
 	if spec.GetClient() == "" {
 		return func() {}, nil
 	}
-	client, _ := Client(ctx)
 	key := holds.Key{Entry: entryName(spec), Client: client, Run: run}
-	release = func() { c.claims.update(func(t *holds.Table) { t.Finish(key, time.Now()) }) }
+	release = func() { cl.update(func(t *holds.Table) { t.Finish(key, time.Now()) }) }
 	for counted := false; ; counted = true {
 		ahead, first := waiterFor(st, key.Entry), false
-		c.claims.update(func(t *holds.Table) {
+		cl.update(func(t *holds.Table) {
 			if !counted {
 				t.Begin(key)
 			}
@@ -197,14 +213,14 @@ func (c *Coordinator) Hold(ctx context.Context, deployment, run string, begun bo
 			}
 		})
 		if first {
-			c.awaitClaim(ctx, key.Entry)
+			cl.awaitClaim(ctx, key.Entry)
 		}
 		if ahead == "" {
 			return release, nil
 		}
 		select {
 		case <-newer:
-			st, newer, err = c.State(ctx)
+			st, newer, err = cl.State.Wait(ctx)
 		case <-ctx.Done():
 			err = ctx.Err()
 		}
@@ -216,20 +232,19 @@ func (c *Coordinator) Hold(ctx context.Context, deployment, run string, begun bo
 }
 
 // EndRun releases the cache entries that a client's run holds.
-func (c *Coordinator) EndRun(client, run string) {
-	c.claims.update(func(t *holds.Table) { t.End(holds.Key{Client: client, Run: run}) })
+func (cl *claims) EndRun(client, run string) {
+	cl.update(func(t *holds.Table) { t.End(holds.Key{Client: client, Run: run}) })
 }
 
 // reserve has a cache entry loaded, and keeps it for the client's next run. It does not wait
 // for the client's turn. It reports whether the entry may have been evicted until now.
-func (c *Coordinator) reserve(ctx context.Context, st *store.State, spec *pb.DeploymentSpec) (first bool) {
+func (cl *claims) reserve(ctx context.Context, client string, st *store.State, spec *pb.DeploymentSpec) (first bool) {
 	if spec.GetClient() == "" {
 		return false
 	}
-	client, _ := Client(ctx)
 	key := holds.Key{Entry: entryName(spec), Client: client}
 	contended := waiterFor(st, key.Entry) != ""
-	c.claims.update(func(t *holds.Table) {
+	cl.update(func(t *holds.Table) {
 		if claims, _ := t.OfClient(key.Entry, client); contended && claims {
 			return // a renewal would let polling starve the other deployment
 		}
@@ -239,27 +254,15 @@ func (c *Coordinator) reserve(ctx context.Context, st *store.State, spec *pb.Dep
 		t.Finish(key, time.Now())
 	})
 	if first {
-		c.awaitClaim(ctx, key.Entry)
+		cl.awaitClaim(ctx, key.Entry)
 	}
 	return first
 }
 
 // awaitClaim returns when the newest state has this coordinator's claim on an entry. That state
 // shows every eviction that preceded the claim, and no eviction can follow it.
-func (c *Coordinator) awaitClaim(ctx context.Context, entry string) {
-	ctx, cancel := context.WithTimeout(ctx, claimTimeout)
-	defer cancel()
-	for {
-		st, newer, err := c.State(ctx)
-		if err != nil || c.claims.isStored(st, entry) {
-			return
-		}
-		select {
-		case <-newer:
-		case <-ctx.Done():
-			return
-		}
-	}
+func (cl *claims) awaitClaim(ctx context.Context, entry string) {
+	cl.State.Await(ctx, claimTimeout, func(st *store.State) bool { return st != nil && cl.isStored(st, entry) })
 }
 
 // waiterFor returns a deployment that waits for the runs on an entry to end, or "".

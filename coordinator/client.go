@@ -180,3 +180,9 @@ func (c *Coordinator) RevokeToken(ctx context.Context, req *pb.RevokeTokenReques
 	}
 	return nil, toStatus(&UnknownError{Kind: kindToken, Name: name, Nearest: nearest(name, names)})
 }
+
+// clientOf returns the client that a call is made for, or "" for an operator's call.
+func clientOf(ctx context.Context) string {
+	name, _ := Client(ctx)
+	return name
+}

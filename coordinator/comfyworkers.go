@@ -175,12 +175,12 @@ type ModelFile struct {
 
 // ModelFiles are all models, as last followed: by name, those that run first.
 func (c *Coordinator) ModelFiles() []ModelFile {
-	st := c.latest()
+	st := c.state.Latest()
 	if st == nil {
 		return nil
 	}
 	var out []ModelFile
-	originals := c.compare(st).originals
+	originals := c.files.compare(st).originals
 	for id, e := range st.Models {
 		if e.Value.GetArchitecture() == lora.Architecture || originals.successor(id, e.Value.GetName()) != "" {
 			continue

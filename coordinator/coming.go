@@ -25,11 +25,11 @@ const (
 )
 
 // coming are the nodes that are not registered and may be soon.
-func (c *Coordinator) coming(st *store.State, now time.Time) (out []reconcile.Coming) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	for id, seen := range c.seen {
-		own := id == c.cfg.Beside && seen.record.GetIncarnation() == "" // it never was there since this process began
+func (t *tracker) coming(st *store.State, now time.Time) (out []reconcile.Coming) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	for id, seen := range t.seen {
+		own := id == t.Local && seen.record.GetIncarnation() == "" // it never was there since this process began
 		if seen.gone.IsZero() || seen.record.GetIncarnation() == "" && !own {
 			continue
 		}

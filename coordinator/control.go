@@ -64,9 +64,9 @@ func (c *Coordinator) read(ctx context.Context) (*store.State, error) {
 		return nil, toStatus(err)
 	}
 	st, err := c.cfg.Store.ReadState(ctx)
-	if _, lost := errors.AsType[*store.LostError](err); lost && c.latest() != nil {
+	if _, lost := errors.AsType[*store.LostError](err); lost && c.state.Latest() != nil {
 		_ = grpc.SetHeader(ctx, metadata.Pairs(NoteHeader, err.Error())) //nolint:errcheck // HTTPS has none
-		return c.latest(), nil
+		return c.state.Latest(), nil
 	}
 	return st, toStatus(err)
 }
@@ -139,7 +139,7 @@ func (c *Coordinator) ListNodes(ctx context.Context, req *pb.ListNodesRequest) (
 		})
 	}
 	if req.GetSigns() {
-		c.signs(ctx, out.Nodes)
+		c.monitor.signs(ctx, out.Nodes, c.cfg.Stats != nil)
 	}
 	slices.SortFunc(out.Nodes, func(a, b *pb.NodeStatus) int {
 		return cmp.Or(cmp.Compare(a.Record.Name, b.Record.Name), cmp.Compare(a.Record.Id, b.Record.Id))
@@ -159,13 +159,11 @@ func (c *Coordinator) MeasureLink(ctx context.Context, req *pb.MeasureLinkReques
 			return nil, toStatus(err)
 		}
 	}
-	switch {
-	case ends[0].Id == ends[1].Id:
+	if ends[0].Id == ends[1].Id {
 		return nil, toStatus(invalid("the link of node %s to itself says nothing", ends[0].Name))
-	case c.cfg.Link == nil:
-		return nil, toStatus(invalid("this coordinator cannot ask agents"))
 	}
-	return c.cfg.Link(ctx, ends[0].Address, ends[0].Id, ends[1].Id)
+	link, err := c.agents.MeasureLink(ctx, ends[0].Address, ends[0].Id, ends[1].Id)
+	return link, agentError(err)
 }
 
 // named is the record of a node by its name or id.
@@ -195,14 +193,11 @@ func (c *Coordinator) Lend(ctx context.Context, req *pb.LendRequest) (*pb.LendRe
 	if err != nil {
 		return nil, toStatus(err)
 	}
-	if c.cfg.Lend == nil {
-		return nil, toStatus(invalid("this coordinator cannot ask agents"))
-	}
-	out, err := c.cfg.Lend(ctx, n.Address, n.Id, req)
+	out, err := c.agents.Lend(ctx, n.Address, n.Id, req)
 	if out != nil {
 		out.NodeId = n.Id
 	}
-	return out, err
+	return out, agentError(err)
 }
 
 // Diagnose asks a node what is wrong with it.
@@ -223,14 +218,11 @@ func (c *Coordinator) Diagnose(ctx context.Context, req *pb.DiagnoseRequest) (*p
 		}
 		ask.Reach = peer.Id
 	}
-	if c.cfg.Diagnose == nil {
-		return nil, toStatus(invalid("this coordinator cannot ask agents"))
-	}
-	out, err := c.cfg.Diagnose(ctx, n.Address, n.Id, ask)
+	out, err := c.agents.Diagnose(ctx, n.Address, n.Id, ask)
 	if out != nil {
 		out.NodeId = n.Id
 	}
-	return out, err
+	return out, agentError(err)
 }
 
 func nodeName(st *store.State, id string) string {
@@ -325,7 +317,7 @@ func (c *Coordinator) ListModels(ctx context.Context, req *pb.ListModelsRequest)
 			return nil, err
 		}
 	}
-	compared, names := c.compare(st), modelNames(st)
+	compared, names := c.files.compare(st), modelNames(st)
 	made := map[string]*reconcile.Model{}
 	all := c.graphs.models(st.Models)
 	for i := range all {

@@ -326,7 +326,7 @@ func FuzzDeploymentSpec(f *testing.F) {
 		if proto.Unmarshal(raw, &s) != nil {
 			return
 		}
-		co := &Coordinator{detector: newDetector(), cfg: Config{ProtocolMin: 1, ProtocolMax: 1}}
+		co := newCoordinator(Config{ProtocolMin: 1, ProtocolMax: 1})
 		_, p, err := co.propose(st, &s)
 		if err != nil {
 			return

@@ -8,12 +8,14 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"slices"
 	"sync"
 	"time"
 
 	"golang.org/x/sync/errgroup"
 
 	"github.com/distorch/distorch/coordinator/endpoint"
+	"github.com/distorch/distorch/coordinator/internal/health"
 	"github.com/distorch/distorch/coordinator/reconcile"
 	"github.com/distorch/distorch/internal/event"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
@@ -90,23 +92,18 @@ type Coordinator struct {
 	pb.UnimplementedControlServer
 	cfg    Config
 	log    *slog.Logger
-	id     string // its address when it started, by which it knows its own quarantine records
-	graphs graphs
-	claims *claims
+	agents agentClient
 
-	absences *absences
-	detector *detector
+	state    *follower
+	changed  chan struct{} // holds one token when the state is newer than the one that the leader saw
+	graphs   graphs
+	files    comparer
+	presence tracker
+	monitor  *failureMonitor
+	cache    *claims
+
 	drains   unfinishedDrains // owned by the goroutine of reign
-
-	explains sync.Mutex // held while a plan is explained
-
-	mu       sync.Mutex
-	state    *store.State // nil until the first read
-	seen     attendance   // of every state, also of those that the leader passes over
-	compared *comparison  // of the last state that was asked about
-	loaded   chan struct{}
-	newer    chan struct{} // closed when state is not the newest any more
-	changed  chan struct{} // holds one token when state is newer than what the leader saw
+	explains sync.Mutex       // held while a plan is explained
 }
 
 var (
@@ -130,14 +127,30 @@ func New(cfg Config) (*Coordinator, error) {
 	if cfg.Log == nil {
 		cfg.Log = slog.New(slog.DiscardHandler)
 	}
-	claims, err := newClaims(cfg.Store, cfg.Credentials.Self().ID)
+	c := newCoordinator(cfg)
+	c.monitor.Address, c.monitor.Self = c.address(), cfg.Credentials.Self().ID
+	var err error
+	c.cache, err = newClaims(cacheConfig{Store: cfg.Store, State: c.state, Self: c.monitor.Self, Coordinators: cfg.Coordinators, Log: cfg.Log})
 	if err != nil {
 		return nil, fmt.Errorf("coordinator: %w", err)
 	}
-	return &Coordinator{
-		cfg: cfg, log: cfg.Log, id: cfg.Addresses()[0], absences: newAbsences(), detector: newDetector(), seen: attendance{},
-		loaded: make(chan struct{}), newer: make(chan struct{}), changed: make(chan struct{}, 1), claims: claims,
-	}, nil
+	return c, nil
+}
+
+// newCoordinator connects the subsystems that need neither credentials nor a lease.
+func newCoordinator(cfg Config) *Coordinator {
+	c := &Coordinator{cfg: cfg, log: cfg.Log, state: newFollower(), changed: make(chan struct{}, 1)}
+	c.agents, c.presence.Local = callbacks{&c.cfg}, cfg.Beside
+	c.monitor = newMonitor(monitorConfig{
+		Store: cfg.Store, State: c.state, Agents: c.agents, Events: cfg.Events, Log: cfg.Log, Now: time.Now,
+		Ask: cfg.Ask, Gossip: cfg.Gossip, Coordinators: cfg.Coordinators, RefusesConnections: cfg.Deserted,
+	})
+	return c
+}
+
+// allCoordinators reports whether every coordinator has a capability.
+func (c *Coordinator) allCoordinators(has func(*pb.CoordinatorRecord) bool) bool {
+	return c.cfg.Coordinators == nil || !slices.ContainsFunc(c.cfg.Coordinators(), func(r *pb.CoordinatorRecord) bool { return !has(r) })
 }
 
 // address is where others reach this coordinator, and what they know it by.
@@ -153,39 +166,23 @@ func (c *Coordinator) Run(ctx context.Context) error {
 		return nil
 	})
 	g.Go(func() error { return c.lead(gctx) })
-	g.Go(func() error { return c.claims.lease.Run(gctx) })
-	g.Go(func() error { return c.keepClaims(gctx) })
-	g.Go(func() error { return c.runDetector(gctx) })
+	g.Go(func() error { return c.cache.Run(gctx) })
+	g.Go(func() error { return c.monitor.runDetector(gctx) })
 	return g.Wait()
 }
 
-// take makes a state the one that everything is answered from.
+// take passes a new state to the subsystems and wakes the leader.
 func (c *Coordinator) take(st *store.State) error {
-	c.claims.follow(st)
-	c.mu.Lock()
-	first := c.state == nil
-	c.state = st
-	c.detector.step(healthCluster(st))
-	c.seen.follow(st, time.Now())
-	close(c.newer)
-	c.newer = make(chan struct{})
-	c.mu.Unlock()
-	if first {
-		close(c.loaded)
-	}
+	c.state.Set(st, c.cache.follow, c.monitor.Observe, func(st *store.State) { c.presence.Observe(st, time.Now()) })
 	c.poke()
 	return nil
 }
 
 // Loaded is closed when the cluster's state has been read.
-func (c *Coordinator) Loaded() <-chan struct{} { return c.loaded }
+func (c *Coordinator) Loaded() <-chan struct{} { return c.state.Loaded() }
 
-// Changed is closed when any record of the cluster has changed.
-func (c *Coordinator) Changed() <-chan struct{} {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	return c.newer
-}
+// Changed returns a channel that is closed when any record of the cluster has changed.
+func (c *Coordinator) Changed() <-chan struct{} { return c.state.Changed() }
 
 // poke makes the leader look at the state again.
 func (c *Coordinator) poke() {
@@ -195,13 +192,22 @@ func (c *Coordinator) poke() {
 	}
 }
 
-// latest is the newest state that was followed, nil before the first.
-func (c *Coordinator) latest() *store.State {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	return c.state
-}
-
 func (c *Coordinator) protocol() reconcile.Versions {
 	return reconcile.Versions{Min: c.cfg.ProtocolMin, Max: c.cfg.ProtocolMax}
 }
+
+// State returns the newest state and a channel that is closed when there is a newer one.
+func (c *Coordinator) State(ctx context.Context) (*store.State, <-chan struct{}, error) {
+	st, newer, err := c.state.Wait(ctx)
+	return st, newer, toStatus(err)
+}
+
+// Blame reports a node or link that stopped forwards. Plans exclude it for a while. Blame
+// returns at once.
+func (c *Coordinator) Blame(b endpoint.Blame) {
+	c.monitor.Report(health.Report{Node: b.Node, Peer: b.Peer, Incarnation: b.Incarnation, Reason: b.Why, Silent: b.Silent, Alone: b.Alone})
+}
+
+// Suspect reports that a node did not answer a caller, which may be the caller's fault. The node
+// is probed. Suspect returns at once.
+func (c *Coordinator) Suspect(node string) { c.Blame(endpoint.Blame{Node: node}) }

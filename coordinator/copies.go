@@ -12,6 +12,7 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
@@ -32,12 +33,12 @@ type comparison struct {
 	common    map[string]string // content that counts, by file; of those that differ
 }
 
+// comparer caches the index of the last state. It is safe for concurrent use, and its zero value is ready.
+type comparer struct{ last atomic.Pointer[comparison] }
+
 // compare looks at the files of a state. The last one is kept.
-func (c *Coordinator) compare(st *store.State) *comparison {
-	c.mu.Lock()
-	last := c.compared
-	c.mu.Unlock()
-	if last != nil && last.st == st {
+func (c *comparer) compare(st *store.State) *comparison {
+	if last := c.last.Load(); last != nil && last.st == st {
 		return last
 	}
 	out := &comparison{st: st, holders: map[string][]string{}, originals: indexOriginals(st)}
@@ -56,9 +57,7 @@ func (c *Coordinator) compare(st *store.State) *comparison {
 	if differ {
 		out.common = common(st)
 	}
-	c.mu.Lock()
-	c.compared = out
-	c.mu.Unlock()
+	c.last.Store(out)
 	return out
 }
 
@@ -258,7 +257,7 @@ func (c *Coordinator) Hash(req *pb.HashRequest, stream grpc.ServerStreamingServe
 		}
 	}
 	if c.cfg.Hash == nil {
-		return toStatus(invalid("this coordinator cannot ask agents"))
+		return toStatus(&InvalidError{errUnconfigured})
 	}
 	var mu sync.Mutex // of the stream
 	send := func(p *pb.HashProgress) error {
@@ -273,7 +272,7 @@ func (c *Coordinator) Hash(req *pb.HashRequest, stream grpc.ServerStreamingServe
 			continue
 		}
 		wg.Go(func() {
-			err := c.cfg.Hash(ctx, n.GetAddress(), n.GetId(), &pb.HashRequest{Model: id}, send)
+			err := c.agents.Hash(ctx, n.GetAddress(), n.GetId(), &pb.HashRequest{Model: id}, send)
 			if status.Code(err) == codes.Unimplemented {
 				err = errors.New("its distorch is of an older version, which cannot read files whole; update it")
 			}

@@ -56,7 +56,7 @@ func TestPlanCopies(t *testing.T) {
 		"one of each": {map[string]string{"a": "x", "b": "y"}, planOver("a"), []string{"on b (/b/flux) differs", "which is right cannot be told"}, false},
 	} {
 		t.Run(name, func(t *testing.T) {
-			text, unsure := (&Coordinator{}).compare(heldBy(c.contents)).plan(c.plan)
+			text, unsure := (&comparer{}).compare(heldBy(c.contents)).plan(c.plan)
 			if unsure != c.unsure || (text == "") != (len(c.says) == 0) {
 				t.Errorf("%q, unsure %v", text, unsure)
 			}

@@ -80,7 +80,7 @@ func drained(st *store.State, node string) bool {
 // may have it, until plans do without the node.
 func (c *Coordinator) driven(ctx context.Context, st *store.State, node string) (names []string) {
 	n := st.Nodes[node].Value
-	if n == nil || c.cfg.Stats == nil {
+	if n == nil {
 		return nil
 	}
 	ctx, cancel := context.WithTimeout(ctx, statsTimeout) // for all of them
@@ -90,7 +90,7 @@ func (c *Coordinator) driven(ctx context.Context, st *store.State, node string) 
 		if p.GetRelieves() == 0 || slices.ContainsFunc(store.Seats(p), func(s store.Seat) bool { return s.GetNode() == node }) {
 			continue
 		}
-		res, err := c.cfg.Stats(ctx, n.GetAddress(), node, &pb.StageStatsRequest{DeploymentId: p.GetDeploymentId()})
+		res, err := c.agents.Stats(ctx, n.GetAddress(), node, &pb.StageStatsRequest{DeploymentId: p.GetDeploymentId()})
 		silent := false
 		switch status.Code(err) {
 		case codes.Unavailable, codes.DeadlineExceeded:
@@ -159,7 +159,7 @@ func leaving(st *store.State, deployment string) bool {
 func (m *mover) vacate(ctx context.Context, st *store.State) {
 	var snapshot *reconcile.Snapshot
 	for _, name := range slices.Sorted(maps.Keys(st.Plans)) {
-		if st.Nexts[name].Value != nil || !leaving(st, name) || !m.statusOf(st, name).Ready {
+		if st.Nexts[name].Value != nil || !leaving(st, name) || !m.Status(st, name).Ready {
 			continue
 		}
 		w := m.watch(ctx, st, name, false)
@@ -169,7 +169,7 @@ func (m *mover) vacate(ctx context.Context, st *store.State) {
 		}
 		w.tried, w.again = now, time.Now().Add(lookEvery)
 		if snapshot == nil {
-			s := m.snapshot(st)
+			s := m.Snapshot(st)
 			snapshot = &s
 		}
 		b := reconcile.Faster(*snapshot, name)
@@ -177,7 +177,7 @@ func (m *mover) vacate(ctx context.Context, st *store.State) {
 			continue
 		}
 		model := store.Unchanged(store.ModelKey(b.Plan.Model), st.Models[b.Plan.Model].Revision)
-		_, err := store.WriteNext(ctx, m.leadership, before(st, name), planToProto(&b.Plan), model)
+		_, err := store.WriteNext(ctx, m.Leadership, before(st, name), planToProto(&b.Plan), model)
 		m.told(name, err)
 		if err == nil {
 			snapshot.Nexts = append(snapshot.Nexts, b.Plan) // the next one finds its memory taken

@@ -21,7 +21,7 @@ func TestDrivenSilently(t *testing.T) {
 	stats := func(context.Context, string, string, *pb.StageStatsRequest) (*pb.StageStatsResponse, error) {
 		return nil, wrong
 	}
-	c := &Coordinator{cfg: Config{Stats: stats}, detector: newDetector()}
+	c := newCoordinator(Config{Stats: stats})
 	st := &store.State{
 		Nodes:  map[string]store.Entry[*pb.NodeRecord]{"n-a": {Value: &pb.NodeRecord{Id: "n-a", Incarnation: "a1"}}},
 		Plans:  map[string]store.Entry[*pb.Plan]{"demo": {Value: &pb.Plan{Relieves: 1, Stages: []*pb.Stage{{Node: "n-b"}}}}},

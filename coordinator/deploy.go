@@ -66,7 +66,7 @@ func (c *Coordinator) answer(st *store.State, p, other *reconcile.Proposal) (out
 	if other != nil && out.Plan.Forecast != nil {
 		out.Plan.Forecast.SwitchSeconds = reconcile.Switch(&p.Plan, &other.Plan)
 	}
-	if said, unsure := c.compare(st).plan(out.Plan); unsure {
+	if said, unsure := c.files.compare(st).plan(out.Plan); unsure {
 		out.Plan = withCopies(out.Plan, unsure)
 		out.Explanation += said + "\n"
 	}
@@ -136,7 +136,7 @@ func (c *Coordinator) Deploy(ctx context.Context, req *pb.DeployRequest) (*pb.De
 // releases do not set StatusRequest.load, and would otherwise wait for it forever.
 func (c *Coordinator) loadForOperator(ctx context.Context, st *store.State, spec *pb.DeploymentSpec) {
 	if _, isClient := Client(ctx); !isClient {
-		c.reserve(ctx, st, spec)
+		c.cache.reserve(ctx, "", st, spec)
 	}
 }
 

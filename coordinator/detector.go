@@ -5,62 +5,90 @@ package coordinator
 
 import (
 	"context"
+	"log/slog"
 	"sync"
 	"time"
 
-	"github.com/distorch/distorch/coordinator/endpoint"
 	"github.com/distorch/distorch/coordinator/internal/health"
+	"github.com/distorch/distorch/internal/event"
+	pb "github.com/distorch/distorch/proto/distorch/v1"
+	"github.com/distorch/distorch/store"
+	"github.com/distorch/distorch/transport/gossip/opinion"
 )
 
-// detector serialises access to the failure detector and gives it the time.
-type detector struct {
-	reports chan health.Report
+// monitorConfig configures a Monitor. The functions from Ask on may be nil.
+type monitorConfig struct {
+	Store  *store.Store
+	State  *follower
+	Agents agentClient
+	Events event.Sink
+	Log    *slog.Logger
+	Now    func() time.Time // the clock of the failure detector
 
-	mu   sync.Mutex
-	core *health.Detector
+	Self    string // the coordinator's id
+	Address string // its address at the start, which marks its own quarantine records
+
+	// Ask sends an indirect probe: other members report whether they reach a node.
+	Ask func(ctx context.Context, node, by string) []opinion.Word
+	// Gossip returns a member's state in the gossip layer: alive, failed, left or unknown.
+	Gossip func(node string) string
+	// Coordinators returns the records of all coordinators.
+	Coordinators func() []*pb.CoordinatorRecord
+	// RefusesConnections reports whether a machine answers that no process listens at an address.
+	RefusesConnections func(ctx context.Context, address string) bool
 }
 
-func newDetector() *detector {
-	return &detector{reports: make(chan health.Report, 256), core: health.New()}
+// failureMonitor runs the failure detector and performs its actions. It is safe for concurrent use.
+type failureMonitor struct {
+	monitorConfig
+	// Reports queues the reported failures for Run.
+	Reports chan health.Report
+
+	mu      sync.Mutex
+	core    *health.Detector
+	expired map[string]string // by node id: the incarnation whose registration was ended early
 }
 
-func (d *detector) step(e health.Event) []health.Action {
-	d.mu.Lock()
-	defer d.mu.Unlock()
-	return d.core.Step(time.Now(), e)
+// newMonitor returns a monitor that knows no node yet.
+func newMonitor(cfg monitorConfig) *failureMonitor {
+	return &failureMonitor{monitorConfig: cfg, Reports: make(chan health.Report, 256), core: health.New(), expired: map[string]string{}}
+}
+
+// Observe passes a new state to the failure detector.
+func (m *failureMonitor) Observe(st *store.State) { m.step(healthCluster(st)) }
+
+// Report queues a reported failure and returns at once.
+func (m *failureMonitor) Report(r health.Report) {
+	select {
+	case m.Reports <- r:
+	default: // the queue is full, and a lasting fault is reported again
+	}
+}
+
+func (m *failureMonitor) step(e health.Event) []health.Action {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	return m.core.Step(m.Now(), e)
 }
 
 // flapping returns the nodes that are on hold after repeated outages, with the rest of each hold.
-func (d *detector) flapping() map[string]time.Duration {
-	d.mu.Lock()
-	defer d.mu.Unlock()
-	return d.core.Flapping(time.Now())
+func (m *failureMonitor) flapping() map[string]time.Duration {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	return m.core.Flapping(m.Now())
 }
 
 // detectedFlapping returns the ids of the nodes that are on hold.
-func (c *Coordinator) detectedFlapping() map[string]bool {
+func (m *failureMonitor) detectedFlapping() map[string]bool {
 	out := map[string]bool{}
-	for id := range c.detector.flapping() {
+	for id := range m.flapping() {
 		out[id] = true
 	}
 	return out
 }
 
-// Blame reports a node or link that stopped forwards. Plans exclude it for a while. Blame
-// returns at once.
-func (c *Coordinator) Blame(b endpoint.Blame) {
-	select {
-	case c.detector.reports <- health.Report{Node: b.Node, Peer: b.Peer, Incarnation: b.Incarnation, Reason: b.Why, Silent: b.Silent, Alone: b.Alone}:
-	default: // the queue is full; a lasting fault is reported again
-	}
-}
-
-// Suspect reports that a node did not answer a caller, which may be the caller's fault. The node
-// is probed. Suspect returns at once.
-func (c *Coordinator) Suspect(node string) { c.Blame(endpoint.Blame{Node: node}) }
-
 // runDetector feeds reports and ticks to the failure detector until ctx ends.
-func (c *Coordinator) runDetector(ctx context.Context) error {
+func (m *failureMonitor) runDetector(ctx context.Context) error {
 	var group sync.WaitGroup
 	defer group.Wait()
 	tick := time.NewTicker(health.TickInterval)
@@ -70,34 +98,34 @@ func (c *Coordinator) runDetector(ctx context.Context) error {
 		select {
 		case <-ctx.Done():
 			return nil
-		case e = <-c.detector.reports:
+		case e = <-m.Reports:
 		case <-tick.C:
 			e = health.Tick{}
 		}
-		for _, a := range c.detector.step(e) {
-			group.Go(func() { c.perform(ctx, a) })
+		for _, a := range m.step(e) {
+			group.Go(func() { m.perform(ctx, a) })
 		}
 	}
 }
 
 // detect feeds an event to the failure detector and performs all actions that follow from it.
-func (c *Coordinator) detect(ctx context.Context, e health.Event) {
-	for _, a := range c.detector.step(e) {
-		c.perform(ctx, a)
+func (m *failureMonitor) detect(ctx context.Context, e health.Event) {
+	for _, a := range m.step(e) {
+		m.perform(ctx, a)
 	}
 }
 
-func (c *Coordinator) perform(ctx context.Context, a health.Action) {
+func (m *failureMonitor) perform(ctx context.Context, a health.Action) {
 	switch a := a.(type) {
 	case health.Probe:
-		if result := c.probe(ctx, a); ctx.Err() == nil {
-			c.detect(ctx, result)
+		if result := m.probe(ctx, a); ctx.Err() == nil {
+			m.detect(ctx, result)
 		}
 	case health.Quarantine:
-		if c.writeQuarantine(ctx, c.latest(), a.Record, nil) == nil && a.Kind == health.Unreachable {
-			c.callNode(ctx, a.Node)
+		if m.writeQuarantine(ctx, m.State.Latest(), a.Record, nil) == nil && a.Kind == health.Unreachable {
+			m.callNode(ctx, a.Node)
 		}
 	case health.Lift:
-		c.liftQuarantine(ctx, a.Record)
+		m.liftQuarantine(ctx, a.Record)
 	}
 }

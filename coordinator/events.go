@@ -8,6 +8,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"log/slog"
 	"slices"
 	"sync"
 	"time"
@@ -20,6 +21,7 @@ import (
 	"github.com/distorch/distorch/internal/event"
 	"github.com/distorch/distorch/internal/event/wire"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
+	"github.com/distorch/distorch/store"
 	"github.com/distorch/distorch/transport/identity"
 )
 
@@ -29,16 +31,33 @@ const (
 	eventsLook    = 5 * time.Second // for other coordinators
 )
 
-// Teller is another process that is asked for its events.
+// Teller identifies another process that is asked for its events.
 type Teller struct {
+	Address string
+	Node    string // an agent's id; empty for a coordinator
+}
+
+// source is a process of the cluster that has events.
+type source struct {
 	Address     string
-	Node        string // an agent's id; empty: a coordinator
+	Node        string // an agent's id; empty for a coordinator
 	name        string
 	incarnation string
 }
 
+// collector merges the events of all processes.
+type collector struct {
+	Store *store.Store
+	State *follower
+	Log   *slog.Logger
+	// Address returns this coordinator's address.
+	Address func() string
+	// Read streams the events of one process, which may be this one.
+	Read func(ctx context.Context, from source, req *pb.EventsRequest, each func(*pb.EventsResponse) error) error
+}
+
 // process is a teller wherever it is reached.
-func (t Teller) process() Teller {
+func (t source) process() source {
 	if t.Node != "" {
 		t.Address = ""
 	}
@@ -60,7 +79,8 @@ func (c *Coordinator) Events(req *pb.EventsRequest, stream grpc.ServerStreamingS
 	if err := operatorAlone(ctx); err != nil {
 		return toStatus(err)
 	}
-	return toStatus(c.tellAll(ctx, req, stream.Send))
+	all := collector{Store: c.cfg.Store, State: c.state, Log: c.log, Address: c.address, Read: c.tell}
+	return toStatus(all.tellAll(ctx, req, stream.Send))
 }
 
 func (c *Coordinator) tellOwn(ctx context.Context, req *pb.EventsRequest, send func(*pb.EventsResponse) error) error {
@@ -73,20 +93,20 @@ func (c *Coordinator) tellOwn(ctx context.Context, req *pb.EventsRequest, send f
 
 // told is what a process said, or why it did not.
 type told struct {
-	by     Teller
+	by     source
 	answer *pb.EventsResponse
 	err    error
 }
 
 // listening is one caller's request, put to all processes.
 type listening struct {
-	coordinator *Coordinator
-	req         *pb.EventsRequest
-	others      []string // other coordinators
-	answers     chan told
-	group       sync.WaitGroup
-	ends        map[Teller]context.CancelFunc
-	heard       map[Teller]heard // by process: a node that was away does not tell all again
+	collector *collector
+	req       *pb.EventsRequest
+	others    []string // other coordinators
+	answers   chan told
+	group     sync.WaitGroup
+	ends      map[source]context.CancelFunc
+	heard     map[source]heard // by process: a node that was away does not tell all again
 }
 
 // heard is how far a process has told.
@@ -114,12 +134,12 @@ func (l *listening) take(t told) {
 }
 
 // tellAll asks everybody who is there, and with follow those who come.
-func (c *Coordinator) tellAll(ctx context.Context, req *pb.EventsRequest, send func(*pb.EventsResponse) error) error {
+func (c *collector) tellAll(ctx context.Context, req *pb.EventsRequest, send func(*pb.EventsResponse) error) error {
 	ctx, end := context.WithCancel(ctx)
-	l := &listening{coordinator: c, req: req, answers: make(chan told), ends: map[Teller]context.CancelFunc{}, heard: map[Teller]heard{}}
+	l := &listening{collector: c, req: req, answers: make(chan told), ends: map[source]context.CancelFunc{}, heard: map[source]heard{}}
 	defer l.group.Wait()
 	defer end()
-	changed, look := c.Changed(), time.NewTicker(eventsLook)
+	changed, look := c.State.Changed(), time.NewTicker(eventsLook)
 	defer look.Stop()
 	l.look(ctx)
 	before, err := l.before(ctx)
@@ -139,7 +159,7 @@ func (c *Coordinator) tellAll(ctx context.Context, req *pb.EventsRequest, send f
 				}
 			}
 		case <-changed:
-			changed = c.Changed()
+			changed = c.State.Changed()
 			l.ask(ctx)
 		case <-look.C:
 			l.look(ctx)
@@ -153,7 +173,7 @@ func (c *Coordinator) tellAll(ctx context.Context, req *pb.EventsRequest, send f
 func (l *listening) before(ctx context.Context) (*pb.EventsResponse, error) {
 	out, limit := &pb.EventsResponse{}, time.NewTimer(eventsTimeout)
 	defer limit.Stop()
-	missing := map[Teller]bool{}
+	missing := map[source]bool{}
 	for t := range l.ends {
 		missing[t] = true
 	}
@@ -194,20 +214,20 @@ func silence(err error) string {
 
 // look finds the other coordinators, and asks all.
 func (l *listening) look(ctx context.Context) {
-	c := l.coordinator
-	found, err := c.cfg.Store.Candidates(ctx)
+	c := l.collector
+	found, err := c.Store.Candidates(ctx)
 	if err != nil {
-		c.log.Debug("other coordinators are not known", "error", err)
+		c.Log.Debug("other coordinators are not known", "error", err)
 	} else {
-		l.others = slices.DeleteFunc(found, func(address string) bool { return address == c.address() })
+		l.others = slices.DeleteFunc(found, func(address string) bool { return address == c.Address() })
 	}
 	l.ask(ctx)
 }
 
 // ask begins to listen to processes that are new, and ends it with those that are gone.
 func (l *listening) ask(ctx context.Context) {
-	there := map[Teller]bool{}
-	for _, t := range l.coordinator.tellers(l.others) {
+	there := map[source]bool{}
+	for _, t := range l.collector.tellers(l.others) {
 		there[t] = true
 		if l.ends[t] == nil {
 			tctx, end := context.WithCancel(ctx)
@@ -226,7 +246,7 @@ func (l *listening) ask(ctx context.Context) {
 
 // listen hands on what one process tells after what was heard, and asks it again where it
 // broke off.
-func (l *listening) listen(ctx context.Context, t Teller, from heard) {
+func (l *listening) listen(ctx context.Context, t source, from heard) {
 	say := func(s told) error {
 		select {
 		case l.answers <- s:
@@ -237,7 +257,7 @@ func (l *listening) listen(ctx context.Context, t Teller, from heard) {
 	}
 	for {
 		req := &pb.EventsRequest{Follow: l.req.GetFollow(), All: l.req.GetAll(), After: from.after, Incarnation: from.incarnation, Alone: true}
-		err := l.coordinator.tell(ctx, t, req, func(r *pb.EventsResponse) error {
+		err := l.collector.Read(ctx, t, req, func(r *pb.EventsResponse) error {
 			from = from.with(r)
 			return say(told{t, r, nil})
 		})
@@ -251,26 +271,26 @@ func (l *listening) listen(ctx context.Context, t Teller, from heard) {
 }
 
 // tell asks one process, this one included.
-func (c *Coordinator) tell(ctx context.Context, t Teller, req *pb.EventsRequest, each func(*pb.EventsResponse) error) error {
+func (c *Coordinator) tell(ctx context.Context, t source, req *pb.EventsRequest, each func(*pb.EventsResponse) error) error {
 	if t.Address == c.address() && t.Node == "" {
 		return c.tellOwn(ctx, req, each)
 	}
 	if c.cfg.Tell == nil {
 		return errors.New("this coordinator cannot ask it")
 	}
-	return c.cfg.Tell(ctx, t, req, each)
+	return c.cfg.Tell(ctx, Teller{Address: t.Address, Node: t.Node}, req, each)
 }
 
 // tellers are all processes of the cluster.
-func (c *Coordinator) tellers(others []string) []Teller {
-	own := c.address()
-	out := []Teller{{Address: own, name: "coordinator " + own}}
+func (c *collector) tellers(others []string) []source {
+	own := c.Address()
+	out := []source{{Address: own, name: "coordinator " + own}}
 	for _, address := range others {
-		out = append(out, Teller{Address: address, name: "coordinator " + address})
+		out = append(out, source{Address: address, name: "coordinator " + address})
 	}
-	if st := c.latest(); st != nil {
+	if st := c.State.Latest(); st != nil {
 		for id, n := range st.Nodes {
-			out = append(out, Teller{Address: n.Value.GetAddress(), Node: id, name: "node " + n.Value.GetName(), incarnation: n.Value.GetIncarnation()})
+			out = append(out, source{Address: n.Value.GetAddress(), Node: id, name: "node " + n.Value.GetName(), incarnation: n.Value.GetIncarnation()})
 		}
 	}
 	return out

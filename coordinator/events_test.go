@@ -8,6 +8,7 @@ import (
 	"testing"
 
 	"github.com/distorch/distorch/internal/event"
+	"github.com/distorch/distorch/internal/event/wire"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
 )
@@ -17,24 +18,26 @@ import (
 func TestFollowGoesOn(t *testing.T) {
 	ctx, end := context.WithCancel(t.Context())
 	asked := make(chan uint64)
-	c := &Coordinator{id: "co", cfg: Config{Addresses: func() []string { return []string{"co"} }, Journal: &event.Journal{}, Tell: func(ctx context.Context, _ Teller, req *pb.EventsRequest, each func(*pb.EventsResponse) error) error {
+	c := &collector{State: newFollower(), Address: func() string { return "co" }, Read: func(ctx context.Context, from source, req *pb.EventsRequest, each func(*pb.EventsResponse) error) error {
+		if from.Node == "" {
+			return wire.Tell(ctx, &event.Journal{}, "coordinator co", req, each)
+		}
 		asked <- req.GetAfter()
 		if err := each(&pb.EventsResponse{Events: []*pb.EventRecord{{Sequence: req.GetAfter() + 7}}}); err != nil {
 			return err
 		}
 		<-ctx.Done()
 		return context.Cause(ctx)
-	}}}
-	l := &listening{coordinator: c, req: &pb.EventsRequest{Follow: true}, answers: make(chan told), ends: map[Teller]context.CancelFunc{}, heard: map[Teller]heard{}}
+	}}
+	l := &listening{collector: c, req: &pb.EventsRequest{Follow: true}, answers: make(chan told), ends: map[source]context.CancelFunc{}, heard: map[source]heard{}}
 	defer l.group.Wait()
 	defer end()
 	for _, tc := range []struct {
 		address, incarnation string
 		after                uint64
 	}{{"a:1", "1", 0}, {"a:2", "1", 7}, {"a:2", "2", 0}} {
-		r := nodeRecord("a", 1)
-		r.Address, r.Incarnation = tc.address, tc.incarnation
-		c.state = &store.State{Nodes: map[string]store.Entry[*pb.NodeRecord]{r.Id: {Value: r}}}
+		r := &pb.NodeRecord{Id: "n-a", Name: "a", Address: tc.address, Incarnation: tc.incarnation}
+		c.State.Set(&store.State{Nodes: map[string]store.Entry[*pb.NodeRecord]{r.Id: {Value: r}}})
 		l.ask(ctx)
 		for told := false; !told; {
 			select {
@@ -47,7 +50,7 @@ func TestFollowGoesOn(t *testing.T) {
 				told = s.by.Node != "" && s.err == nil // not the end of the one before
 			}
 		}
-		c.state = &store.State{}
+		c.State.Set(&store.State{})
 		l.ask(ctx)
 	}
 }

@@ -36,7 +36,7 @@ func failureKey(node, deploymentID, donor, file string) (health.Key, health.Kind
 
 // quarantineFailures quarantines the nodes at fault for the failures that agents report for a plan.
 // It returns whether it wrote a record.
-func (c *Coordinator) quarantineFailures(ctx context.Context, st *store.State, p *pb.Plan) (wrote bool, err error) {
+func (m *failureMonitor) quarantineFailures(ctx context.Context, st *store.State, p *pb.Plan) (wrote bool, err error) {
 	for _, s := range store.Seats(p) {
 		o := observationOf(st, p, s)
 		if o.GetState() != pb.Observed_FAILED || o.GetUnlike() { // the node's record rules out a repetition of the latter
@@ -54,9 +54,9 @@ func (c *Coordinator) quarantineFailures(ctx context.Context, st *store.State, p
 		failure := health.Failure{
 			Key: key, Kind: kind, Incarnation: n.Value.GetIncarnation(), Attempt: fmt.Sprint(p.GetDeploymentId(), "/", p.GetEpoch()), Reason: o.GetMessage(),
 		}
-		for _, a := range c.detector.step(failure) {
+		for _, a := range m.step(failure) {
 			if q, ok := a.(health.Quarantine); ok {
-				failed := c.writeQuarantine(ctx, st, q.Record, extra)
+				failed := m.writeQuarantine(ctx, st, q.Record, extra)
 				wrote, err = wrote || failed == nil, errors.Join(err, failed)
 			}
 		}
@@ -69,7 +69,7 @@ func (c *Coordinator) quarantineFailures(ctx context.Context, st *store.State, p
 func (c *Coordinator) snapshotForSettling(ctx context.Context, st *store.State) (s reconcile.Snapshot, ok bool) {
 	wrote, recorded := false, true
 	for _, p := range st.Plans {
-		w, err := c.quarantineFailures(ctx, st, p.Value)
+		w, err := c.monitor.quarantineFailures(ctx, st, p.Value)
 		wrote, recorded = wrote || w, recorded && err == nil
 	}
 	if wrote {

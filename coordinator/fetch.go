@@ -29,19 +29,19 @@ func (c *Coordinator) Fetch(req *pb.FetchRequest, stream grpc.ServerStreamingSer
 	if err != nil {
 		return toStatus(err)
 	}
-	if c.cfg.Fetch == nil {
-		return toStatus(invalid("this coordinator cannot ask agents"))
-	}
 	models, err := toFetch(st, n, req.GetModel())
 	if err != nil {
 		return toStatus(err)
 	}
 	names := modelNames(st)
 	for _, id := range models {
-		err := c.cfg.Fetch(ctx, n.GetAddress(), n.GetId(), &pb.FetchRequest{Model: id}, func(p *pb.FetchProgress) error {
+		err := c.agents.Fetch(ctx, n.GetAddress(), n.GetId(), &pb.FetchRequest{Model: id}, func(p *pb.FetchProgress) error {
 			p.Model, p.NodeId = names[id], n.GetId()
 			return stream.Send(p)
 		})
+		if errors.Is(err, errUnconfigured) {
+			return agentError(err)
+		}
 		if status.Code(err) == codes.Unimplemented {
 			err = errors.New("its distorch is of an older version, which copies no models; update it")
 		}

@@ -83,7 +83,7 @@ func (m *mover) returnToFormer(ctx context.Context, st *store.State) {
 			err := m.applyReturn(ctx, st, name, r)
 			if err == nil {
 				moved = true
-				st, err = m.cfg.Store.ReadState(ctx)
+				st, err = m.Store.ReadState(ctx)
 			}
 			if err != nil {
 				r.inputs = returnInputs{}
@@ -104,8 +104,8 @@ func (m *mover) decideReturn(st *store.State, name string) *pendingReturn {
 		r = &pendingReturn{}
 		m.returns[name] = r
 	}
-	if now := returnInputsOf(st, len(m.detector.flapping())); now != r.inputs {
-		r.inputs, r.Return = now, reconcile.PlanReturn(m.snapshot(st), name)
+	if now := returnInputsOf(st, len(m.Monitor.flapping())); now != r.inputs {
+		r.inputs, r.Return = now, reconcile.PlanReturn(m.Snapshot(st), name)
 	}
 	return r
 }
@@ -121,10 +121,10 @@ func (m *mover) isDue(ctx context.Context, st *store.State, name string, r *pend
 func (m *mover) applyReturn(ctx context.Context, st *store.State, name string, r *pendingReturn) error {
 	r.idle = false
 	if r.Forget {
-		return store.ForgetFormer(ctx, m.leadership, before(st, name))
+		return store.ForgetFormer(ctx, m.Leadership, before(st, name))
 	}
 	for _, e := range r.Effects {
-		if err := m.apply(ctx, m.leadership, st, e); err != nil {
+		if err := m.Apply(ctx, m.Leadership, st, e); err != nil {
 			return err
 		}
 	}
@@ -133,17 +133,17 @@ func (m *mover) applyReturn(ctx context.Context, st *store.State, name string, r
 
 // inUse reports whether a run is open on a deployment or on the other model of its pair. The agents
 // know of runs that other coordinators drive.
-func (c *Coordinator) inUse(ctx context.Context, st *store.State, name string) bool {
+func (m *mover) inUse(ctx context.Context, st *store.State, name string) bool {
 	spec := st.Specs[name].Value
 	for _, name := range []string{name, cmp.Or(spec.GetSecond(), spec.GetFirst())} {
 		p := st.Plans[name].Value
 		if p == nil {
 			continue
 		}
-		if c.cfg.InUse != nil && c.cfg.InUse(name, idleAfter) {
+		if m.InUse != nil && m.InUse(name, idleAfter) {
 			return true
 		}
-		if slices.ContainsFunc(c.stats(ctx, p), func(s *pb.StageStats) bool { return s.GetOpenRuns() > 0 }) {
+		if slices.ContainsFunc(m.Stats(ctx, p), func(s *pb.StageStats) bool { return s.GetOpenRuns() > 0 }) {
 			return true
 		}
 	}
@@ -152,7 +152,7 @@ func (c *Coordinator) inUse(ctx context.Context, st *store.State, name string) b
 
 // describeFormer returns a deployment's former plan for its status, or nil. With explain it finds
 // the obstacle to the return, which may take a search for a plan.
-func (c *Coordinator) describeFormer(st *store.State, name string, explain bool) *pb.FasterPlan {
+func describeFormer(snapshot snapshotFunc, st *store.State, name string, explain bool) *pb.FasterPlan {
 	p := formerPlan(st, name)
 	if p == nil {
 		return nil
@@ -164,7 +164,7 @@ func (c *Coordinator) describeFormer(st *store.State, name string, explain bool)
 	if !explain {
 		return fasterPlan(p, text+" when that is possible and no image is in progress")
 	}
-	switch r := reconcile.PlanReturn(c.snapshot(st), name); {
+	switch r := reconcile.PlanReturn(snapshot(st), name); {
 	case r.Forget:
 		return nil
 	case len(r.Effects) > 0 && !r.Exact:
@@ -180,8 +180,8 @@ func (c *Coordinator) describeFormer(st *store.State, name string, explain bool)
 }
 
 // flappingQuarantines returns the registered nodes that are on hold after repeated outages.
-func (c *Coordinator) flappingQuarantines(st *store.State, now time.Time) (out []*pb.Quarantine) {
-	for id, left := range c.detector.flapping() {
+func flappingQuarantines(st *store.State, flapping map[string]time.Duration, now time.Time) (out []*pb.Quarantine) {
+	for id, left := range flapping {
 		if n := st.Nodes[id].Value; n != nil {
 			out = append(out, &pb.Quarantine{
 				Node: id, NodeName: n.GetName(), Kind: "flapping", Reason: fmt.Sprintf("node %s had several outages in a row", n.GetName()),

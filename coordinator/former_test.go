@@ -69,7 +69,7 @@ func TestReturnWaitsForIdle(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer l.Resign(t.Context())
-	m := &mover{Coordinator: leader, leadership: l, returns: map[string]*pendingReturn{}}
+	m := leader.mover(l)
 	check := func() *pb.Plan {
 		m.returnToFormer(t.Context(), c.until("the state", planned("demo", 1)))
 		return c.until("the state", planned("demo", 1)).Plans["demo"].Value
@@ -94,15 +94,17 @@ func TestReturnAndHold(t *testing.T) {
 	c.until("the return", placedOnNode("b"))
 
 	// The detector is fed directly, with times of its own, so that the test depends on no clock.
-	st := co.latest()
-	held := &Coordinator{detector: newDetector()}
+	st := co.state.Latest()
+	held := newCoordinator(Config{})
 	for i, incarnation := range []string{"1", "2", "3", "4"} {
 		cluster := healthCluster(st)
 		cluster.Nodes["n-b"] = incarnation
-		held.detector.core.Step(time.Now().Add(time.Hour+time.Duration(i)*2*time.Second), cluster)
+		held.monitor.Now = func() time.Time { return time.Now().Add(time.Hour + time.Duration(i)*2*time.Second) }
+		held.monitor.detect(t.Context(), cluster)
 	}
+	held.monitor.Now = time.Now
 	d := held.statusOf(st, "demo")
-	if len(d.Quarantines) != 1 || d.Quarantines[0].Kind != "flapping" || !strings.HasPrefix(d.Quarantines[0].Reason, "node b ") || !held.detectedFlapping()["n-b"] {
+	if len(d.Quarantines) != 1 || d.Quarantines[0].Kind != "flapping" || !strings.HasPrefix(d.Quarantines[0].Reason, "node b ") || !held.monitor.detectedFlapping()["n-b"] {
 		t.Errorf("status has the quarantines %v", d.Quarantines)
 	}
 }

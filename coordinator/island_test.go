@@ -28,8 +28,8 @@ func TestIslandsInRecords(t *testing.T) {
 		c := &Coordinator{cfg: Config{Coordinators: func() []*pb.CoordinatorRecord {
 			return []*pb.CoordinatorRecord{{Pipelines: true, Islands: true}, {Pipelines: true, Islands: knows}}
 		}}}
-		if c.islands() != knows {
-			t.Errorf("the other one knows islands: %v; all do: %v", knows, c.islands())
+		if c.allCoordinators((*pb.CoordinatorRecord).GetIslands) != knows {
+			t.Errorf("the other one knows islands: %v; all do: %v", knows, c.allCoordinators((*pb.CoordinatorRecord).GetIslands))
 		}
 	}
 }

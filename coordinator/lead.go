@@ -50,15 +50,23 @@ func (c *Coordinator) lead(ctx context.Context) error {
 		c.cfg.Events.Emit(event.Leading{Coordinator: c.address(), Leads: true})
 		better, stop := context.WithCancel(ctx)
 		var moves sync.WaitGroup
-		moves.Go(func() { c.rebalance(better, l) })
+		moves.Go(func() { c.mover(l).rebalance(better) })
 		moves.Go(func() { c.kubernetes(better) })
-		moves.Go(func() { c.watchLoaders(better) })
+		moves.Go(func() { c.monitor.watchLoaders(better) })
 		c.reign(ctx, l)
 		stop()
 		moves.Wait()
 		l.Resign(ctx)
 		c.cfg.Events.Emit(event.Leading{Coordinator: c.address()})
 	}
+}
+
+// mover returns the rebalancer for one term of leadership.
+func (c *Coordinator) mover(l *store.Leadership) *mover {
+	return newMover(moverConfig{
+		Leadership: l, Store: c.cfg.Store, State: c.state, Monitor: c.monitor, Events: c.cfg.Events, Log: c.log,
+		Snapshot: c.snapshot, Status: c.statusOf, Stats: c.stats, Apply: c.apply, InUse: c.cfg.InUse,
+	})
 }
 
 // reign settles every new state until the leadership or ctx ends.
@@ -77,11 +85,11 @@ func (c *Coordinator) reign(ctx context.Context, l *store.Leadership) {
 		case <-c.changed:
 		}
 		retry = nil
-		st := c.latest()
+		st := c.state.Latest()
 		if st == nil {
 			continue
 		}
-		hoping := len(c.coming(st, time.Now())) > 0 // before it is settled: that may outlast the hope
+		hoping := len(c.presence.coming(st, time.Now())) > 0 // before it is settled: that may outlast the hope
 		err := c.settle(ctx, l, st)
 		switch {
 		case err == nil:
@@ -144,7 +152,7 @@ func (c *Coordinator) settle(ctx context.Context, l *store.Leadership, st *store
 		_ = group.Wait() // errs has them all
 		effects = effects[n:]
 	}
-	return errors.Join(append(errs, c.tidyCache(ctx, l, st))...)
+	return errors.Join(append(errs, c.cache.tidyCache(ctx, l, st))...)
 }
 
 func (c *Coordinator) apply(ctx context.Context, l *store.Leadership, st *store.State, e reconcile.Effect) error {

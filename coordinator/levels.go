@@ -30,7 +30,7 @@ type DeploymentLevel struct {
 
 // Has says whether there is a deployment of that name.
 func (c *Coordinator) Has(name string) bool {
-	st := c.latest()
+	st := c.state.Latest()
 	if st == nil {
 		return false
 	}
@@ -40,7 +40,7 @@ func (c *Coordinator) Has(name string) bool {
 
 // Levels are of the newest state that this coordinator has followed.
 func (c *Coordinator) Levels() Levels {
-	st := c.latest()
+	st := c.state.Latest()
 	if st == nil {
 		return Levels{}
 	}
@@ -55,7 +55,7 @@ func (c *Coordinator) Levels() Levels {
 	for _, name := range slices.Sorted(maps.Keys(st.Specs)) {
 		plan := st.Plans[name].Value
 		d := &pb.DeploymentStatus{Spec: st.Specs[name].Value, Plan: plan}
-		if c.describeCache(st, d); view.CacheState(d) != "" {
+		if c.cache.describeCache(st, d); view.CacheState(d) != "" {
 			continue // an alert on deployments that are not ready must not fire for it
 		}
 		ready, _, _ := readiness(st, d)

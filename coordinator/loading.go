@@ -12,6 +12,7 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
+	"github.com/distorch/distorch/coordinator/internal/health"
 	"github.com/distorch/distorch/internal/backoff"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
@@ -27,24 +28,24 @@ const (
 
 // watchLoaders calls the nodes that plans wait for, until ctx ends. No endpoint has a session
 // with them yet, and gossip takes 5 to 15 s to find one gone.
-func (c *Coordinator) watchLoaders(ctx context.Context) {
+func (m *failureMonitor) watchLoaders(ctx context.Context) {
 	var since map[string]time.Time // the first call without an answer, by incarnation
 	for backoff.Sleep(ctx, callLoaders) {
-		st, began := c.latest(), time.Now()
+		st, began := m.State.Latest(), time.Now()
 		nodes := loaders(st)
 		silent := make([]bool, len(nodes))
 		var calls errgroup.Group
 		calls.SetLimit(concurrentProbes)
 		for i, n := range nodes {
 			calls.Go(func() error {
-				silent[i] = c.probeNode(ctx, n) != nil
+				silent[i] = m.probeNode(ctx, n) != nil
 				return nil
 			})
 		}
 		_ = calls.Wait() // none fails
 		before := since
 		since = map[string]time.Time{}
-		if len(nodes) > 0 && !slices.Contains(silent, false) && !c.othersAnswer(ctx, st, nodes[0]) {
+		if len(nodes) > 0 && !slices.Contains(silent, false) && !m.othersAnswer(ctx, st, nodes[0]) {
 			continue // this coordinator is cut off, and connections take a moment to come back
 		}
 		for i, n := range nodes {
@@ -53,7 +54,7 @@ func (c *Coordinator) watchLoaders(ctx context.Context) {
 			}
 			first := cmp.Or(before[n.GetIncarnation()], began)
 			if since[n.GetIncarnation()] = first; time.Since(first) >= loaderSilence {
-				c.Suspect(n.GetId())
+				m.Report(health.Report{Node: n.GetId()})
 			}
 		}
 	}

@@ -53,19 +53,20 @@ func TestCutOffWhileNodesLoad(t *testing.T) {
 	}
 	st := c.until("a plan", planned("demo", 1))
 	synctest.Test(t, func(t *testing.T) {
-		watcher, l := &Coordinator{state: st, detector: newDetector()}, newLine().cut("n-a").cut("n-b")
+		watcher, l := newCoordinator(Config{}), newLine().cut("n-a").cut("n-b")
+		watcher.state.Set(st)
 		l.serve(watcher)
-		go watcher.watchLoaders(t.Context())
+		go watcher.monitor.watchLoaders(t.Context())
 		<-time.After(2 * loaderSilence)
 		for _, n := range []string{"n-a", "n-b"} {
 			if n != loaders(st)[0].Id {
 				l.down.Delete(n)
 			}
 		}
-		if <-time.After(loaderSilence - callLoaders); len(watcher.detector.reports) > 0 {
+		if <-time.After(loaderSilence - callLoaders); len(watcher.monitor.Reports) > 0 {
 			t.Error("a node is suspected for the coordinator's absence")
 		}
-		if <-time.After(3 * callLoaders); len(watcher.detector.reports) == 0 {
+		if <-time.After(3 * callLoaders); len(watcher.monitor.Reports) == 0 {
 			t.Error("a node that stays silent is not suspected")
 		}
 	})

@@ -5,17 +5,11 @@ package coordinator
 
 import (
 	"fmt"
-	"slices"
 	"strings"
 
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
 )
-
-// islands says whether every coordinator runs plans whose members share weights.
-func (c *Coordinator) islands() bool {
-	return c.cfg.Coordinators == nil || !slices.ContainsFunc(c.cfg.Coordinators(), func(r *pb.CoordinatorRecord) bool { return !r.GetIslands() })
-}
 
 // goneMember says whether a stage has to do without a further member: its process is not
 // there any more, or not reached. The others have all weights, unless they share these.

@@ -223,9 +223,6 @@ const (
 // being written. Nodes that do not answer in time, or cannot yet be asked so, say
 // nothing.
 func (c *Coordinator) look(ctx context.Context, st *store.State, names []string) []*pb.UnusedFile {
-	if c.cfg.Look == nil {
-		return nil
-	}
 	ctx, cancel := context.WithTimeout(ctx, lookTime)
 	defer cancel()
 	var mu sync.Mutex
@@ -236,7 +233,7 @@ func (c *Coordinator) look(ctx context.Context, st *store.State, names []string)
 		group.Go(func() {
 			turn <- struct{}{}
 			defer func() { <-turn }()
-			res, err := c.cfg.Look(ctx, e.Value.GetAddress(), id, &pb.LookRequest{Names: names})
+			res, err := c.agents.Scan(ctx, e.Value.GetAddress(), id, &pb.LookRequest{Names: names})
 			if err != nil {
 				c.log.Debug("node did not look through its folders", "node", e.Value.GetName(), "error", err)
 				return

@@ -4,8 +4,6 @@
 package coordinator
 
 import (
-	"slices"
-
 	"github.com/distorch/distorch/model/families"
 	"github.com/distorch/distorch/placement"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
@@ -30,9 +28,4 @@ func objectiveOf(r *pb.ModelRecord, spec *pb.DeploymentSpec) string {
 		return string(placement.ObjectivePair)
 	}
 	return placement.Objective{}.Word()
-}
-
-// pipelines says whether every coordinator runs plans with several.
-func (c *Coordinator) pipelines() bool {
-	return c.cfg.Coordinators == nil || !slices.ContainsFunc(c.cfg.Coordinators(), func(r *pb.CoordinatorRecord) bool { return !r.GetPipelines() })
 }

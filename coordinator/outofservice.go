@@ -26,7 +26,7 @@ func (c *Coordinator) kubernetes(ctx context.Context) {
 	}
 	for told := false; backoff.Sleep(ctx, serviceEvery); {
 		names, err := c.cfg.OutOfService(ctx)
-		if st := c.latest(); err == nil && st != nil {
+		if st := c.state.Latest(); err == nil && st != nil {
 			err = c.cordonAs(ctx, st, names)
 		}
 		if err != nil && ctx.Err() == nil && !told {

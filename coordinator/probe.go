@@ -29,20 +29,20 @@ const (
 )
 
 // probe runs a probe that the failure detector asked for.
-func (c *Coordinator) probe(ctx context.Context, p health.Probe) health.Result {
-	st := c.latest()
+func (m *failureMonitor) probe(ctx context.Context, p health.Probe) health.Result {
+	st := m.State.Latest()
 	n, peer := st.Nodes[p.Node].Value, st.Nodes[p.Peer].Value
 	conclusive, err := false, error(nil)
 	switch {
-	case n == nil, p.Recovery != nil && !c.mayLift(quarantineEntry(st, *p.Recovery).Value):
+	case n == nil, p.Recovery != nil && !m.mayLift(quarantineEntry(st, *p.Recovery).Value):
 	case p.Kind == health.ProbeNode:
-		conclusive, err = true, c.probeNode(ctx, n)
+		conclusive, err = true, m.probeNode(ctx, n)
 	case p.Kind == health.ProbeOthers:
-		conclusive = c.othersAnswer(ctx, st, n)
+		conclusive = m.othersAnswer(ctx, st, n)
 	case p.Kind == health.ProbeIndirect:
-		conclusive = c.confirmedByPeers(ctx, st, n)
-	case peer != nil && c.cfg.Link != nil:
-		conclusive, err = c.probeLink(ctx, n, peer, p.Kind == health.ProbeReportedLink)
+		conclusive = m.confirmedByPeers(ctx, st, n)
+	case peer != nil:
+		conclusive, err = m.probeLink(ctx, n, peer, p.Kind == health.ProbeReportedLink)
 	}
 	switch {
 	case !conclusive:
@@ -54,18 +54,15 @@ func (c *Coordinator) probe(ctx context.Context, p health.Probe) health.Result {
 }
 
 // probeNode returns nil if a node's agent answers a call, even with an error.
-func (c *Coordinator) probeNode(ctx context.Context, n *pb.NodeRecord) error {
-	if c.cfg.Stats == nil {
-		return nil
-	}
+func (m *failureMonitor) probeNode(ctx context.Context, n *pb.NodeRecord) error {
 	ctx, cancel := context.WithTimeout(ctx, nodeProbeTimeout)
 	defer cancel()
-	_, err := c.cfg.Stats(ctx, n.GetAddress(), n.GetId(), &pb.StageStatsRequest{})
+	_, err := m.Agents.Stats(ctx, n.GetAddress(), n.GetId(), &pb.StageStatsRequest{})
 	switch status.Code(err) {
 	case codes.Unavailable, codes.DeadlineExceeded, codes.Canceled:
 		return err
 	}
-	if ctx.Err() != nil {
+	if ctx.Err() != nil && !errors.Is(err, errUnconfigured) {
 		return fmt.Errorf("it gave no answer within %v", nodeProbeTimeout)
 	}
 	return nil
@@ -74,36 +71,39 @@ func (c *Coordinator) probeNode(ctx context.Context, n *pb.NodeRecord) error {
 // probeLink tests whether one node reaches another. A failure is conclusive only if both nodes
 // answer this coordinator. With askFirst, two denials by the sender replace the measurement: a
 // busy node may be too slow once.
-func (c *Coordinator) probeLink(ctx context.Context, from, to *pb.NodeRecord, askFirst bool) (conclusive bool, err error) {
+func (m *failureMonitor) probeLink(ctx context.Context, from, to *pb.NodeRecord, askFirst bool) (conclusive bool, err error) {
 	if askFirst {
-		if conclusive, err = c.askReachability(ctx, from, to); err != nil {
-			conclusive, err = c.askReachability(ctx, from, to)
+		if conclusive, err = m.askReachability(ctx, from, to); err != nil {
+			conclusive, err = m.askReachability(ctx, from, to)
 		}
 	}
 	if err == nil {
-		conclusive, err = c.measureLink(ctx, from, to)
+		conclusive, err = m.measureLink(ctx, from, to)
 	}
-	return conclusive && (err == nil || c.probeNode(ctx, to) == nil && c.probeNode(ctx, from) == nil), err
+	return conclusive && (err == nil || m.probeNode(ctx, to) == nil && m.probeNode(ctx, from) == nil), err
 }
 
 // measureLink has a node measure its link to another.
-func (c *Coordinator) measureLink(ctx context.Context, from, to *pb.NodeRecord) (conclusive bool, _ error) {
+func (m *failureMonitor) measureLink(ctx context.Context, from, to *pb.NodeRecord) (conclusive bool, _ error) {
 	call, cancel := context.WithTimeout(ctx, linkProbeTimeout)
 	defer cancel()
-	_, err := c.cfg.Link(call, from.GetAddress(), from.GetId(), to.GetId())
+	_, err := m.Agents.MeasureLink(call, from.GetAddress(), from.GetId(), to.GetId())
+	if errors.Is(err, errUnconfigured) {
+		return false, nil
+	}
 	switch status.Code(err) {
 	case codes.OK, codes.Unavailable, codes.DeadlineExceeded:
 		return true, err
 	}
-	return c.askReachability(ctx, from, to) // a node with forwards to compute refuses to measure
+	return m.askReachability(ctx, from, to) // a node with forwards to compute refuses to measure
 }
 
 // askReachability asks a node whether it reaches another. The node has a second to answer.
-func (c *Coordinator) askReachability(ctx context.Context, from, to *pb.NodeRecord) (conclusive bool, _ error) {
-	if c.cfg.Ask == nil {
+func (m *failureMonitor) askReachability(ctx context.Context, from, to *pb.NodeRecord) (conclusive bool, _ error) {
+	if m.Ask == nil {
 		return false, nil
 	}
-	for _, w := range c.cfg.Ask(ctx, to.GetId(), from.GetId()) {
+	for _, w := range m.Ask(ctx, to.GetId(), from.GetId()) {
 		switch {
 		case w.Of != from.GetId() || w.Silent:
 		case w.Reaches:
@@ -116,14 +116,14 @@ func (c *Coordinator) askReachability(ctx context.Context, from, to *pb.NodeReco
 }
 
 // othersAnswer reports whether a node other than n answers, or there is none.
-func (c *Coordinator) othersAnswer(ctx context.Context, st *store.State, n *pb.NodeRecord) bool {
+func (m *failureMonitor) othersAnswer(ctx context.Context, st *store.State, n *pb.NodeRecord) bool {
 	asked := 0
 	answers := make(chan bool, maxOtherProbes)
 	for id, e := range st.Nodes {
 		if id == n.GetId() || nodeQuarantine(st, id, e.Value.GetIncarnation()) != nil {
 			continue
 		}
-		go func() { answers <- c.probeNode(ctx, e.Value) == nil }()
+		go func() { answers <- m.probeNode(ctx, e.Value) == nil }()
 		if asked++; asked == maxOtherProbes {
 			break
 		}
@@ -137,12 +137,12 @@ func (c *Coordinator) othersAnswer(ctx context.Context, st *store.State, n *pb.N
 
 // confirmedByPeers reports whether peers rule out that this coordinator is partitioned. A node
 // that only the peers reach is excluded too, because forwards come from this coordinator.
-func (c *Coordinator) confirmedByPeers(ctx context.Context, st *store.State, n *pb.NodeRecord) bool {
-	if c.cfg.Ask == nil {
-		return c.othersAnswer(ctx, st, n)
+func (m *failureMonitor) confirmedByPeers(ctx context.Context, st *store.State, n *pb.NodeRecord) bool {
+	if m.Ask == nil {
+		return m.othersAnswer(ctx, st, n)
 	}
-	self := c.cfg.Credentials.Self().ID
-	words := append(c.cfg.Ask(ctx, n.GetId(), self), opinion.Word{Of: self})
+	self := m.Self
+	words := append(m.Ask(ctx, n.GetId(), self), opinion.Word{Of: self})
 	v := opinion.Judge(opinion.Case{By: self, Words: words})
 	return v == opinion.Gone || v == opinion.Apart
 }

@@ -27,14 +27,14 @@ func TestWhoReachesWhom(t *testing.T) {
 	state := make(chan error, 8)
 	co.cfg.Link = func(context.Context, string, string, string) (*pb.PeerLink, error) { return nil, <-state }
 	words := []opinion.Word{{Of: "n-b", Reaches: true}, {Of: "n-a", Silent: true}}
-	co.cfg.Ask = func(context.Context, string, string) []opinion.Word { return words }
+	co.monitor.Ask = func(context.Context, string, string) []opinion.Word { return words }
 	c.start(co)
 	<-co.Loaded()
-	st := co.latest()
+	st := co.state.Latest()
 	busy := status.Error(codes.FailedPrecondition, "node a runs something")
 	reaches := func(err error) (bool, error) {
 		state <- err
-		return co.measureLink(t.Context(), st.Nodes["n-a"].Value, st.Nodes["n-b"].Value)
+		return co.monitor.measureLink(t.Context(), st.Nodes["n-a"].Value, st.Nodes["n-b"].Value)
 	}
 	if tried, _ := reaches(busy); tried {
 		t.Error("a busy node that does not answer is taken for cut off")
@@ -49,17 +49,17 @@ func TestWhoReachesWhom(t *testing.T) {
 
 	// Whom a node itself could not reach is blamed on its word, without a measurement that hangs.
 	reported := health.Probe{Kind: health.ProbeReportedLink, Node: "n-a", Peer: "n-b"}
-	if got := co.probe(t.Context(), reported); got.Outcome != health.Failed {
+	if got := co.monitor.probe(t.Context(), reported); got.Outcome != health.Failed {
 		t.Errorf("a node that does not reach its neighbour: %+v", got)
 	}
 	late := make(chan bool, 2)
 	late <- false
 	late <- true // a busy node's second answer
-	co.cfg.Ask = func(context.Context, string, string) []opinion.Word {
+	co.monitor.Ask = func(context.Context, string, string) []opinion.Word {
 		return []opinion.Word{{Of: "n-a", Reaches: <-late}}
 	}
 	state <- nil
-	if got := co.probe(t.Context(), reported); got.Outcome != health.Passed {
+	if got := co.monitor.probe(t.Context(), reported); got.Outcome != health.Passed {
 		t.Errorf("a node that answers late: %+v", got)
 	}
 
@@ -77,7 +77,7 @@ func TestBlamedOnce(t *testing.T) {
 	for _, incarnation := range []string{"a1", "a1", "", ""} {
 		all.Go(func() {
 			for range 3 {
-				co.detect(t.Context(), health.Report{Node: "n-a", Incarnation: incarnation, Silent: true})
+				co.monitor.detect(t.Context(), health.Report{Node: "n-a", Incarnation: incarnation, Silent: true})
 			}
 		})
 	}

@@ -23,8 +23,6 @@ import (
 	"github.com/distorch/distorch/store"
 )
 
-// This file is the only one that reads or writes quarantine records (BlameRecord in the store).
-
 // followTimeout bounds the wait for a written record to appear in the followed state.
 const followTimeout = 5 * time.Second
 
@@ -157,9 +155,9 @@ func quarantineReason(st *store.State, kind health.Kind, r *pb.BlameRecord) stri
 
 // addQuarantines adds the quarantines to a deployment's status. The message of a deployment that
 // has no plan gets the time of the next try.
-func (c *Coordinator) addQuarantines(st *store.State, d *pb.DeploymentStatus) {
+func addQuarantines(st *store.State, d *pb.DeploymentStatus, flapping map[string]time.Duration) {
 	now := time.Now()
-	d.Quarantines = append(quarantinesOf(st, d.Spec, now), c.flappingQuarantines(st, now)...)
+	d.Quarantines = append(quarantinesOf(st, d.Spec, now), flappingQuarantines(st, flapping, now)...)
 	slices.SortFunc(d.Quarantines, func(a, b *pb.Quarantine) int {
 		return cmp.Or(cmp.Compare(a.NodeName, b.NodeName), cmp.Compare(a.Reason, b.Reason))
 	})
@@ -180,54 +178,54 @@ func parted(st *store.State, p *pb.Plan) *reconcile.Blame {
 
 // writeQuarantine stores a record, with the fields that extra has, and reports the outcome to the
 // detector. It returns after the record has appeared in the followed state.
-func (c *Coordinator) writeQuarantine(ctx context.Context, st *store.State, q health.Record, extra *pb.BlameRecord) (err error) {
-	defer func() { c.detector.step(health.Written{Key: q.Key, OK: err == nil}) }()
+func (m *failureMonitor) writeQuarantine(ctx context.Context, st *store.State, q health.Record, extra *pb.BlameRecord) (err error) {
+	defer func() { m.step(health.Written{Key: q.Key, OK: err == nil}) }()
 	n := st.Nodes[q.Node].Value
 	r := &pb.BlameRecord{
 		Node: q.Node, Incarnation: q.Incarnation, Peer: q.Subject, PeerIncarnation: q.PeerIncarnation, Donor: q.Kind == health.Donor,
 		Why: short(strings.TrimPrefix(q.Reason, "cannot be reached at "+n.GetAddress()+": "), maxMessage),
-		By:  c.id, SinceUnix: time.Now().Unix(), Duration: durationpb.New(q.Duration), NodeRevision: extra.GetNodeRevision(), File: extra.GetFile(),
+		By:  m.Address, SinceUnix: time.Now().Unix(), Duration: durationpb.New(q.Duration), NodeRevision: extra.GetNodeRevision(), File: extra.GetFile(),
 	}
 	if q.Probation > 0 {
 		r.Probation = durationpb.New(q.Probation)
 	}
-	if err := store.PutFor(ctx, c.cfg.Store, store.BlameKey(q.Node, q.Subject), r, q.Duration); err != nil {
+	if err := store.PutFor(ctx, m.Store, store.BlameKey(q.Node, q.Subject), r, q.Duration); err != nil {
 		if ctx.Err() == nil {
-			c.log.Warn("cannot record quarantine", "node", n.GetName(), "kind", q.Kind, "error", err)
+			m.Log.Warn("cannot record quarantine", "node", n.GetName(), "kind", q.Kind, "error", err)
 		}
 		return err
 	}
 	if q.Kind == health.Unreachable || q.Kind == health.Link {
-		c.cfg.Events.Emit(reachability(event.NodeUnreachable, n, st.Nodes[q.Subject].Value, r.Why))
+		m.Events.Emit(reachability(event.NodeUnreachable, n, st.Nodes[q.Subject].Value, r.Why))
 	} else {
-		c.log.Info("node quarantined", "node", n.GetName(), "kind", q.Kind, "subject", q.Subject, "seconds", q.Duration.Seconds(), "reason", r.Why)
+		m.Log.Info("node quarantined", "node", n.GetName(), "kind", q.Kind, "subject", q.Subject, "seconds", q.Duration.Seconds(), "reason", r.Why)
 	}
-	c.await(ctx, followTimeout, func(st *store.State) bool { return st == nil || proto.Equal(quarantineEntry(st, q.Key).Value, r) })
+	m.State.Await(ctx, followTimeout, func(st *store.State) bool { return st == nil || proto.Equal(quarantineEntry(st, q.Key).Value, r) })
 	return nil
 }
 
 // liftQuarantine removes a record before it expires.
-func (c *Coordinator) liftQuarantine(ctx context.Context, q health.Record) {
-	st := c.latest()
+func (m *failureMonitor) liftQuarantine(ctx context.Context, q health.Record) {
+	st := m.State.Latest()
 	n := st.Nodes[q.Node].Value
-	if err := store.Expire(ctx, c.cfg.Store, store.BlameKey(q.Node, q.Subject), q.Revision); err != nil {
-		c.log.Debug("cannot lift quarantine", "node", n.GetName(), "error", err)
+	if err := store.Expire(ctx, m.Store, store.BlameKey(q.Node, q.Subject), q.Revision); err != nil {
+		m.Log.Debug("cannot lift quarantine", "node", n.GetName(), "error", err)
 		return
 	}
 	if q.Kind == health.Unreachable || q.Kind == health.Link {
-		c.cfg.Events.Emit(reachability(event.NodeReachable, n, st.Nodes[q.Subject].Value, ""))
+		m.Events.Emit(reachability(event.NodeReachable, n, st.Nodes[q.Subject].Value, ""))
 	}
 }
 
 // mayLift reports whether this coordinator may lift a quarantine: its own, or that of a coordinator
 // that is gone. A live coordinator may not reach a node that this one reaches.
-func (c *Coordinator) mayLift(r *pb.BlameRecord) bool {
-	if r.GetBy() == c.id || c.cfg.Coordinators == nil || c.cfg.Gossip == nil {
+func (m *failureMonitor) mayLift(r *pb.BlameRecord) bool {
+	if r.GetBy() == m.Address || m.Coordinators == nil || m.Gossip == nil {
 		return true
 	}
-	self := c.cfg.Credentials.Self().ID
-	return !slices.ContainsFunc(c.cfg.Coordinators(), func(o *pb.CoordinatorRecord) bool {
-		return o.GetId() != self && slices.Contains(o.GetAddresses(), r.GetBy()) && !slices.Contains([]string{"failed", "left"}, c.cfg.Gossip(o.GetId()))
+	self := m.Self
+	return !slices.ContainsFunc(m.Coordinators(), func(o *pb.CoordinatorRecord) bool {
+		return o.GetId() != self && slices.Contains(o.GetAddresses(), r.GetBy()) && !slices.Contains([]string{"failed", "left"}, m.Gossip(o.GetId()))
 	})
 }
 
@@ -240,15 +238,10 @@ func reachability(change event.NodeChange, n, peer *pb.NodeRecord, why string) e
 	return e
 }
 
-// await waits until the followed state meets a condition, or until the timeout.
-func (c *Coordinator) await(ctx context.Context, timeout time.Duration, has func(*store.State) bool) {
-	ctx, cancel := context.WithTimeout(ctx, timeout)
-	defer cancel()
-	for changed := c.Changed(); !has(c.latest()); changed = c.Changed() {
-		select {
-		case <-changed:
-		case <-ctx.Done():
-			return
-		}
+// quarantineRevisions returns the number of records and the revision of the newest.
+func quarantineRevisions(st *store.State) (count int, newest int64) {
+	for _, e := range st.Blames {
+		newest = max(newest, e.Revision)
 	}
+	return len(st.Blames), newest
 }

@@ -105,7 +105,7 @@ func TestBlameEndsWithItsCause(t *testing.T) {
 			}
 			c.join("m1", map[string]float64{"a": 4e9})
 			l.fails(t, f.cut)
-			if !blamed("n-a", f.peer, true)(co.latest()) {
+			if !blamed("n-a", f.peer, true)(co.state.Latest()) {
 				t.Fatal("the blame has ended before its cause")
 			}
 			l.down.Clear()
@@ -122,8 +122,8 @@ func TestProbation(t *testing.T) {
 	l.serve(co)
 	c.start(co)
 	<-co.Loaded()
-	co.detect(t.Context(), health.Report{Node: "n-b", Incarnation: "b1", Reason: "holds a forward and does not compute"})
-	co.detect(t.Context(), health.Report{Node: "n-a", Incarnation: "a1", Silent: true})
+	co.monitor.detect(t.Context(), health.Report{Node: "n-b", Incarnation: "b1", Reason: "holds a forward and does not compute"})
+	co.monitor.detect(t.Context(), health.Report{Node: "n-a", Incarnation: "a1", Silent: true})
 	c.until("the blame", blamed("n-a", "", true))
 	l.down.Clear()
 	if st := c.until("the blame's end", blamed("n-a", "", false)); !blamed("n-b", "", true)(st) {
@@ -135,16 +135,16 @@ func TestProbation(t *testing.T) {
 // that lives.
 func TestWhoEndsABlame(t *testing.T) {
 	co := newCluster(t).new("one:1")
-	co.cfg.Coordinators = func() []*pb.CoordinatorRecord {
+	co.monitor.Coordinators = func() []*pb.CoordinatorRecord {
 		return []*pb.CoordinatorRecord{
 			{Id: co.cfg.Credentials.Self().ID, Addresses: []string{"one:1", "one:2"}},
 			{Id: "two", Addresses: []string{"two:1"}},
 			{Id: "three", Addresses: []string{"three:1"}},
 		}
 	}
-	co.cfg.Gossip = func(id string) string { return map[bool]string{true: "failed", false: "unknown"}[id == "three"] }
+	co.monitor.Gossip = func(id string) string { return map[bool]string{true: "failed", false: "unknown"}[id == "three"] }
 	for by, want := range map[string]bool{"one:1": true, "one:2": true, "two:1": false, "three:1": true, "removed:1": true} {
-		if got := co.mayLift(&pb.BlameRecord{By: by}); got != want {
+		if got := co.monitor.mayLift(&pb.BlameRecord{By: by}); got != want {
 			t.Errorf("a blame by %s: %v, want %v", by, got, want)
 		}
 	}

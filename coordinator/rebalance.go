@@ -7,6 +7,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"log/slog"
 	"maps"
 	"slices"
 	"strings"
@@ -34,13 +35,35 @@ const (
 	restFor = 10 * time.Minute
 )
 
+// snapshotFunc converts a state for package reconcile.
+type snapshotFunc func(*store.State) reconcile.Snapshot
+
+// moverConfig configures a Mover for one term of leadership.
+type moverConfig struct {
+	Leadership *store.Leadership
+	Store      *store.Store
+	State      *follower
+	Monitor    *failureMonitor
+	Events     event.Sink
+	Log        *slog.Logger
+
+	Snapshot snapshotFunc
+	// Status returns the status of a deployment that has a spec.
+	Status func(st *store.State, name string) *pb.DeploymentStatus
+	// Stats asks the agents for the statistics of a plan's stages.
+	Stats func(context.Context, *pb.Plan) []*pb.StageStats
+	// Apply writes one effect of package reconcile.
+	Apply func(context.Context, *store.Leadership, *store.State, reconcile.Effect) error
+	// InUse reports whether a client of this coordinator is in the middle of a run. It may be nil.
+	InUse func(deployment string, timeout time.Duration) bool
+}
+
 // mover looks for faster plans while its coordinator leads.
 type mover struct {
-	*Coordinator
-	leadership *store.Leadership
-	seen       map[string]*watched       // by deployment
-	returns    map[string]*pendingReturn // by deployment
-	next       string                    // deployment to look at first
+	moverConfig
+	seen    map[string]*watched       // by deployment
+	returns map[string]*pendingReturn // by deployment
+	next    string                    // deployment to look at first
 }
 
 // watched is what is known of a deployment's use.
@@ -58,13 +81,17 @@ type watched struct {
 	backoff time.Duration // the wait after the last next plan that was given up; 0 after a move
 }
 
+// newMover returns a mover that has observed no deployment yet.
+func newMover(cfg moverConfig) *mover {
+	return &mover{moverConfig: cfg, seen: map[string]*watched{}, returns: map[string]*pendingReturn{}}
+}
+
 // rebalance has faster plans take the places of those that work, until ctx ends.
-func (c *Coordinator) rebalance(ctx context.Context, l *store.Leadership) {
-	m := &mover{Coordinator: c, leadership: l, seen: map[string]*watched{}, returns: map[string]*pendingReturn{}}
+func (m *mover) rebalance(ctx context.Context) {
 	elected := time.Now()
 	last := elected
 	for backoff.Sleep(ctx, besideEvery) {
-		st := c.latest()
+		st := m.State.Latest()
 		if st == nil {
 			continue
 		}
@@ -85,7 +112,7 @@ func (c *Coordinator) rebalance(ctx context.Context, l *store.Leadership) {
 // told logs what kept a plan from being changed; somebody else who was first did not.
 func (m *mover) told(name string, err error) {
 	if err != nil && !errors.Is(err, store.ErrConflict) && !errors.Is(err, store.ErrNotLeader) && !errors.Is(err, context.Canceled) {
-		m.log.Warn("faster plan not written", "deployment", name, "error", err)
+		m.Log.Warn("faster plan not written", "deployment", name, "error", err)
 	}
 }
 
@@ -122,16 +149,16 @@ func (m *mover) pursue(ctx context.Context, st *store.State, name string) error 
 		w.backoff = backoff.Next(w.backoff)
 		w.rest = time.Now().Add(w.backoff)
 		w.again = w.rest
-		m.log.Info("faster plan given up", "deployment", name, "reason", why)
-		if _, err := m.quarantineFailures(ctx, st, p); err != nil {
+		m.Log.Info("faster plan given up", "deployment", name, "reason", why)
+		if _, err := m.Monitor.quarantineFailures(ctx, st, p); err != nil {
 			return err
 		}
-		return store.GiveUp(ctx, m.leadership, name, before(st, name))
+		return store.GiveUp(ctx, m.Leadership, name, before(st, name))
 	}
 	if !loaded || !leaves && spec.GetRebalance() != reconcile.RebalanceLive && !m.idle(ctx, st, name) {
 		return nil
 	}
-	written, err := store.Promote(ctx, m.leadership, before(st, name))
+	written, err := store.Promote(ctx, m.Leadership, before(st, name))
 	if err != nil {
 		return err
 	}
@@ -146,7 +173,7 @@ func (m *mover) moved(p *pb.Plan, left bool) {
 	if left {
 		e.Cause = event.CauseDrained
 	}
-	m.cfg.Events.Emit(e)
+	m.Events.Emit(e)
 }
 
 // watch is what is known of a deployment's use; fresh asks its agents.
@@ -164,7 +191,7 @@ func (m *mover) watch(ctx context.Context, st *store.State, name string, fresh b
 	}
 	if fresh {
 		steps := uint64(0)
-		for _, s := range m.stats(ctx, p) {
+		for _, s := range m.Stats(ctx, p) {
 			steps = max(steps, s.GetForwards())
 		}
 		if steps != w.steps {
@@ -195,7 +222,7 @@ func (m *mover) look(ctx context.Context, st *store.State) {
 			return
 		}
 		w := m.watch(ctx, st, name, false)
-		if st.Nexts[name].Value != nil || w.cluster == cluster && w.alone == nil || time.Now().Before(w.rest) || st.Specs[name].Value.GetRebalance() == reconcile.RebalanceNever || !whole(m.statusOf(st, name)) {
+		if st.Nexts[name].Value != nil || w.cluster == cluster && w.alone == nil || time.Now().Before(w.rest) || st.Specs[name].Value.GetRebalance() == reconcile.RebalanceNever || !whole(m.Status(st, name)) {
 			continue
 		}
 		looks++
@@ -203,7 +230,7 @@ func (m *mover) look(ctx context.Context, st *store.State) {
 			continue // that costs little; to find it again does not
 		}
 		if snapshot == nil {
-			s := m.snapshot(st)
+			s := m.Snapshot(st)
 			snapshot = &s
 		}
 		b := reconcile.Faster(*snapshot, name)
@@ -251,10 +278,9 @@ func shapeOf(st *store.State) (s shape) {
 	for _, e := range st.Cordons {
 		s.newest = max(s.newest, e.Revision)
 	}
-	for _, e := range st.Blames {
-		s.newest = max(s.newest, e.Revision)
-	}
-	s.records = len(st.Nodes) + len(st.Plans) + len(st.Blames) + len(st.Cordons)
+	quarantines, newest := quarantineRevisions(st)
+	s.newest = max(s.newest, newest)
+	s.records = len(st.Nodes) + len(st.Plans) + quarantines + len(st.Cordons)
 	return s
 }
 
@@ -277,13 +303,13 @@ func joint(s *pb.DeploymentSpec) bool {
 func (m *mover) take(ctx context.Context, st *store.State, name string, b *reconcile.Better) error {
 	model := store.Unchanged(store.ModelKey(b.Plan.Model), st.Models[b.Plan.Model].Revision)
 	if b.Beside {
-		written, err := store.WriteNext(ctx, m.leadership, before(st, name), planToProto(&b.Plan), model)
+		written, err := store.WriteNext(ctx, m.Leadership, before(st, name), planToProto(&b.Plan), model)
 		if err == nil {
-			m.log.Info("faster plan is being loaded", "deployment", name, "epoch", written.Value.Epoch, "reason", b.Plan.Cause)
+			m.Log.Info("faster plan is being loaded", "deployment", name, "epoch", written.Value.Epoch, "reason", b.Plan.Cause)
 		}
 		return err
 	}
-	written, err := store.Replace(ctx, m.leadership, before(st, name), planToProto(&b.Plan), model)
+	written, err := store.Replace(ctx, m.Leadership, before(st, name), planToProto(&b.Plan), model)
 	if err != nil {
 		return err
 	}
@@ -295,18 +321,18 @@ func (m *mover) take(ctx context.Context, st *store.State, name string, b *recon
 }
 
 // faster is a better plan than the one that runs, and what becomes of it; nil without one.
-func (c *Coordinator) faster(st *store.State, d *pb.DeploymentStatus) *pb.FasterPlan {
+func faster(snapshot snapshotFunc, st *store.State, d *pb.DeploymentStatus) *pb.FasterPlan {
 	name, what := d.Spec.GetName(), "a faster plan"
 	if leaving(st, name) {
 		what = "another plan" // however fast
 	}
 	if p := st.Nexts[name].Value; p != nil {
-		return fasterPlan(p, fmt.Sprintf("%s takes over soon: %s, on %s (%s)", what, p.GetCause(), strings.Join(nodesOf(p), ", "), c.besideLoaded(st, p)))
+		return fasterPlan(p, fmt.Sprintf("%s takes over soon: %s, on %s (%s)", what, p.GetCause(), strings.Join(nodesOf(p), ", "), besideLoaded(st, p)))
 	}
 	if !whole(d) {
 		return nil
 	}
-	b := reconcile.Faster(c.snapshot(st), name)
+	b := reconcile.Faster(snapshot(st), name)
 	if b == nil {
 		return nil
 	}
@@ -337,7 +363,7 @@ func fasterPlan(p *pb.Plan, text string) *pb.FasterPlan {
 }
 
 // besideLoaded says how far a next plan is.
-func (c *Coordinator) besideLoaded(st *store.State, p *pb.Plan) string {
+func besideLoaded(st *store.State, p *pb.Plan) string {
 	ready := 0
 	var loaded, total uint64
 	for _, s := range store.Seats(p) {

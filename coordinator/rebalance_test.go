@@ -76,7 +76,7 @@ func TestRebalance(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer l.Resign(t.Context())
-	m := &mover{Coordinator: leader, leadership: l, seen: map[string]*watched{}}
+	m := leader.mover(l)
 	now := func() *store.State {
 		t.Helper()
 		st, err := leader.cfg.Store.ReadState(t.Context())
@@ -87,8 +87,8 @@ func TestRebalance(t *testing.T) {
 	}
 	begin := func(epoch uint64) *pb.Plan {
 		t.Helper()
-		m.seen = map[string]*watched{} // as if it had rested
-		for range 2 {                  // rates may waver: once is not enough
+		clear(m.seen) // as if it had rested
+		for range 2 { // rates may waver: once is not enough
 			if now().Nexts["demo"].Value != nil {
 				t.Fatal("it did not look twice")
 			}
@@ -115,7 +115,7 @@ func TestRebalance(t *testing.T) {
 	if st := pursue(); st.Plans["demo"].Value.Epoch != 1 || st.Nexts["demo"].Value != nil {
 		t.Error("a plan that cannot be loaded is not given up")
 	}
-	m.seen = map[string]*watched{}
+	clear(m.seen)
 	for range 3 {
 		if m.look(t.Context(), now()); now().Nexts["demo"].Value != nil {
 			t.Fatal("a node that could not load a plan gets the next one, too")
@@ -168,7 +168,7 @@ func TestRebalance(t *testing.T) {
 			w.again = time.Time{} // as if it had rested
 			forgive("n-a")
 		}
-		if f := leader.faster(now(), leader.statusOf(now(), "demo")); f == nil || f.Text != "another plan is there: node b is drained, on a; it is taken as soon as it is loaded" {
+		if f := faster(leader.snapshot, now(), leader.statusOf(now(), "demo")); f == nil || f.Text != "another plan is there: node b is drained, on a; it is taken as soon as it is loaded" {
 			t.Errorf("status says %v", f)
 		}
 		m.vacate(t.Context(), now())
@@ -233,7 +233,7 @@ func TestNotWorthIt(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer l.Resign(t.Context())
-	m := &mover{Coordinator: leader, leadership: l, seen: map[string]*watched{}}
+	m := leader.mover(l)
 	look := func() *pb.Plan {
 		t.Helper()
 		st, err := leader.cfg.Store.ReadState(t.Context())
@@ -267,7 +267,7 @@ func TestIdle(t *testing.T) {
 		stats := func(context.Context, string, string, *pb.StageStatsRequest) (*pb.StageStatsResponse, error) {
 			return &pb.StageStatsResponse{Stages: []*pb.StageStats{{Node: "n-a", Forwards: 3}, {Node: "n-a", Blocks: 2, Forwards: 9}}}, nil
 		}
-		m := &mover{Coordinator: &Coordinator{cfg: Config{Stats: stats}}, seen: map[string]*watched{}}
+		m := newCoordinator(Config{Stats: stats}).mover(nil)
 		plan := &pb.Plan{Epoch: 1, Stages: []*pb.Stage{{Node: "n-a"}}, Forecast: &pb.Forecast{StepSeconds: 60}}
 		st := &store.State{Plans: map[string]store.Entry[*pb.Plan]{"demo": {Value: plan}}}
 		if m.idle(t.Context(), st, "demo") {

@@ -6,6 +6,7 @@ package coordinator
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"maps"
 	"slices"
@@ -167,7 +168,7 @@ func (c *Coordinator) CheckModel(ctx context.Context, name, since string) (Model
 	if err != nil {
 		return ModelCheck{}, err
 	}
-	files := c.compare(st)
+	files := c.files.compare(st)
 	if why, _ := describe(all.Unused, name); why != "" && len(files.originals.byModel[id]) == 0 {
 		// The name still resolves to the file that is being overwritten.
 		return ModelCheck{}, status.Errorf(codes.FailedPrecondition, "model %s cannot be used: %s", name, why)
@@ -209,10 +210,7 @@ func (c *comparison) checkNamedCopies(id, name string) error {
 // hashChangedFiles has nodes hash those originals of the models that may differ from a cached copy,
 // from another file with the same id or from loaded weights. Without the hashes a plan could mix the old file and the new one.
 func (c *Coordinator) hashChangedFiles(ctx context.Context, st *store.State, models ...string) {
-	if c.cfg.Hash == nil {
-		return
-	}
-	files := c.compare(st)
+	files := c.files.compare(st)
 	var wg sync.WaitGroup
 	defer wg.Wait()
 	for _, id := range models {
@@ -229,8 +227,8 @@ func (c *Coordinator) hashChangedFiles(ctx context.Context, st *store.State, mod
 				continue
 			}
 			wg.Go(func() {
-				err := c.cfg.Hash(ctx, n.GetAddress(), n.GetId(), &pb.HashRequest{Model: id}, func(*pb.HashProgress) error { return nil })
-				if err != nil && ctx.Err() == nil {
+				err := c.agents.Hash(ctx, n.GetAddress(), n.GetId(), &pb.HashRequest{Model: id}, func(*pb.HashProgress) error { return nil })
+				if err != nil && ctx.Err() == nil && !errors.Is(err, errUnconfigured) {
 					c.log.Warn("cannot hash a changed model file", "node", n.GetName(), "path", h.GetPath(), "error", err)
 				}
 			})

@@ -19,7 +19,7 @@ const (
 
 // signs adds to each node what says that it lives: its lease, a call of this
 // coordinator's, and the other members' opinion.
-func (c *Coordinator) signs(ctx context.Context, nodes []*pb.NodeStatus) {
+func (m *failureMonitor) signs(ctx context.Context, nodes []*pb.NodeStatus, probed bool) {
 	var wg sync.WaitGroup
 	defer wg.Wait()
 	turns := make(chan struct{}, concurrentProbes)
@@ -29,17 +29,17 @@ func (c *Coordinator) signs(ctx context.Context, nodes []*pb.NodeStatus) {
 			defer func() { <-turns }()
 			id := n.Record.GetId()
 			s := &pb.NodeSigns{}
-			if c.probeNode(ctx, n.Record) != nil {
+			if m.probeNode(ctx, n.Record) != nil {
 				s.Heartbeat = heartSilent
-			} else if c.cfg.Stats != nil {
+			} else if probed {
 				s.Heartbeat = heartAnswers
 			}
-			granted, left, err := store.LeaseOf(ctx, c.cfg.Store, store.NodeKey(id))
+			granted, left, err := store.LeaseOf(ctx, m.Store, store.NodeKey(id))
 			if err == nil {
 				s.LeaseSeconds, s.LeaseLeftSeconds = granted.Seconds(), left.Seconds()
 			}
-			if c.cfg.Gossip != nil {
-				s.Gossip = c.cfg.Gossip(id)
+			if m.Gossip != nil {
+				s.Gossip = m.Gossip(id)
 			}
 			n.Signs = s
 		})

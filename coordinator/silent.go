@@ -5,7 +5,6 @@ package coordinator
 
 import (
 	"context"
-	"sync"
 	"time"
 
 	"github.com/distorch/distorch/internal/backoff"
@@ -17,24 +16,14 @@ const (
 	callPause = 500 * time.Millisecond
 )
 
-// absences are the nodes that were given up. A record lives as long as its lease, which
-// is many seconds. Where a machine says that nobody listens any more, the agent is gone,
-// and its records with it.
-type absences struct {
-	mu      sync.Mutex
-	expired map[string]string // incarnation by id
-}
-
-func newAbsences() *absences { return &absences{expired: map[string]string{}} }
-
 // callNode ends the registration of a node whose port is closed. One that lives, behind
 // a firewall that refuses, registers again, and is then left alone.
-func (c *Coordinator) callNode(ctx context.Context, node string) {
-	if c.cfg.Deserted == nil {
+func (m *failureMonitor) callNode(ctx context.Context, node string) {
+	if m.RefusesConnections == nil {
 		return
 	}
 	for i := range calls {
-		st := c.latest()
+		st := m.State.Latest()
 		if st == nil {
 			return
 		}
@@ -42,10 +31,10 @@ func (c *Coordinator) callNode(ctx context.Context, node string) {
 		if !ok {
 			return // it said goodbye
 		}
-		c.absences.mu.Lock()
-		before := c.absences.expired[node]
-		c.absences.mu.Unlock()
-		if before == e.Value.GetIncarnation() || !c.cfg.Deserted(ctx, e.Value.GetAddress()) || ctx.Err() != nil {
+		m.mu.Lock()
+		before := m.expired[node]
+		m.mu.Unlock()
+		if before == e.Value.GetIncarnation() || !m.RefusesConnections(ctx, e.Value.GetAddress()) || ctx.Err() != nil {
 			return
 		}
 		if i < calls-1 {
@@ -54,13 +43,13 @@ func (c *Coordinator) callNode(ctx context.Context, node string) {
 			}
 			continue
 		}
-		if err := store.Expire(ctx, c.cfg.Store, store.NodeKey(node), e.Revision); err != nil {
-			c.log.Warn("a node that is gone stays registered until its lease ends", "node", e.Value.GetName(), "error", err)
+		if err := store.Expire(ctx, m.Store, store.NodeKey(node), e.Revision); err != nil {
+			m.Log.Warn("a node that is gone stays registered until its lease ends", "node", e.Value.GetName(), "error", err)
 			return
 		}
-		c.absences.mu.Lock()
-		c.absences.expired[node] = e.Value.GetIncarnation()
-		c.absences.mu.Unlock()
-		c.log.Info("node is gone", "node", e.Value.GetName(), "address", e.Value.GetAddress())
+		m.mu.Lock()
+		m.expired[node] = e.Value.GetIncarnation()
+		m.mu.Unlock()
+		m.Log.Info("node is gone", "node", e.Value.GetName(), "address", e.Value.GetAddress())
 	}
 }

@@ -57,7 +57,7 @@ func TestAbsentNode(t *testing.T) {
 	var closed atomic.Bool
 	called := make(chan string, 64)
 	co := c.new("one:1")
-	co.cfg.Deserted = func(_ context.Context, address string) bool {
+	co.monitor.RefusesConnections = func(_ context.Context, address string) bool {
 		called <- address
 		return closed.Load()
 	}
@@ -144,7 +144,7 @@ func TestBlameOfNextPeer(t *testing.T) {
 	c := newCluster(t)
 	c.join("m1", map[string]float64{"a": 4e9, "b": 4e9})
 	co, told := c.new("one:1"), make(chan event.NodeChanged, 2)
-	co.cfg.Events = func(e event.Event) {
+	co.monitor.Events = func(e event.Event) {
 		if n, ok := e.(event.NodeChanged); ok && n.Change == event.NodeUnreachable {
 			told <- n
 		}
@@ -155,10 +155,10 @@ func TestBlameOfNextPeer(t *testing.T) {
 		b := nodeRecord("b", 4e9)
 		b.Incarnation = incarnation
 		put(c, store.NodeKey("n-b"), b)
-		for newer := co.Changed(); co.latest().Nodes["n-b"].Value.GetIncarnation() != incarnation; newer = co.Changed() {
+		for newer := co.Changed(); co.state.Latest().Nodes["n-b"].Value.GetIncarnation() != incarnation; newer = co.Changed() {
 			<-newer
 		}
-		co.detect(t.Context(), health.Report{Node: "n-a", Incarnation: "a1", Peer: "n-b", Reason: "no route"})
+		co.monitor.detect(t.Context(), health.Report{Node: "n-a", Incarnation: "a1", Peer: "n-b", Reason: "no route"})
 		c.until("the way to "+incarnation, func(st *store.State) bool {
 			return st.Blames[store.NodeOf{Of: "n-a", Node: "n-b"}].Value.GetPeerIncarnation() == incarnation
 		})

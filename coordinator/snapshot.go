@@ -82,7 +82,10 @@ func modelFromProto(id string, r *pb.ModelRecord) reconcile.Model {
 
 // snapshot converts the records that decisions are made from.
 func (c *Coordinator) snapshot(st *store.State) reconcile.Snapshot {
-	s := reconcile.Snapshot{Protocol: c.protocol(), Models: c.graphs.models(st.Models), Pipelines: c.pipelines(), Islands: c.islands()}
+	s := reconcile.Snapshot{
+		Protocol: c.protocol(), Models: c.graphs.models(st.Models), Blames: quarantinesForPlanning(st),
+		Pipelines: c.allCoordinators((*pb.CoordinatorRecord).GetPipelines), Islands: c.allCoordinators((*pb.CoordinatorRecord).GetIslands),
+	}
 	names, digests := modelNames(st), map[string]string{}
 	for i := range s.Models {
 		m := &s.Models[i]
@@ -97,7 +100,7 @@ func (c *Coordinator) snapshot(st *store.State) reconcile.Snapshot {
 	s.Holders = holdersFromProto(st)
 	for name, e := range st.Specs {
 		spec := specFromProto(name, e.Value)
-		spec.Cache = c.cacheUse(st, e.Value)
+		spec.Cache = c.cache.cacheUse(st, e.Value)
 		s.Specs = append(s.Specs, spec)
 	}
 	for name, e := range st.Plans {
@@ -109,8 +112,7 @@ func (c *Coordinator) snapshot(st *store.State) reconcile.Snapshot {
 	for name, e := range st.Nexts {
 		s.Nexts = append(s.Nexts, planFromProto(name, e.Value))
 	}
-	s.Blames = quarantinesForPlanning(st)
-	s.Coming, s.Flapping = c.coming(st, time.Now()), c.detectedFlapping()
+	s.Coming, s.Flapping = c.presence.coming(st, time.Now()), c.monitor.detectedFlapping()
 	for _, n := range absent(st) {
 		s.Absent = append(s.Absent, reconcile.Barred{Node: n.GetId(), Name: n.GetName()})
 	}

@@ -32,7 +32,7 @@ func (c *Coordinator) Status(ctx context.Context, req *pb.StatusRequest) (*pb.St
 		if _, ok := st.Specs[name]; !ok {
 			return nil, toStatus(unknownDeployment(st, name))
 		}
-		if req.GetLoad() && c.reserve(ctx, st, st.Specs[name].Value) {
+		if req.GetLoad() && c.cache.reserve(ctx, clientOf(ctx), st, st.Specs[name].Value) {
 			return c.Status(ctx, &pb.StatusRequest{Name: name}) // it may have been evicted since st
 		}
 		names = []string{name}
@@ -40,7 +40,7 @@ func (c *Coordinator) Status(ctx context.Context, req *pb.StatusRequest) (*pb.St
 	out := &pb.StatusResponse{}
 	for _, name := range names {
 		d := c.statusOf(st, name)
-		c.describeQueue(ctx, st, d)
+		c.cache.describeQueue(st, d, clientOf(ctx))
 		if req.GetName() != "" {
 			c.inFull(ctx, st, d)
 		}
@@ -58,16 +58,16 @@ func (c *Coordinator) inFull(ctx context.Context, st *store.State, d *pb.Deploym
 	if d.Ready {
 		d.Stages = withGone(st, d.Plan, c.stats(ctx, d.Plan))
 	}
-	d.Former = c.describeFormer(st, d.Spec.GetName(), true)
+	d.Former = describeFormer(c.snapshot, st, d.Spec.GetName(), true)
 	if _, overHTTPS := Client(ctx); !overHTTPS { // clients are not shown the result, and the search would delay their runs
-		d.Faster = c.faster(st, d)
+		d.Faster = faster(c.snapshot, st, d)
 	}
 	second := d.Spec.GetSecond()
 	if _, ok := st.Specs[second]; !ok {
 		return
 	}
 	d.Second = c.statusOf(st, second)
-	d.Second.Former = c.describeFormer(st, second, true)
+	d.Second.Former = describeFormer(c.snapshot, st, second, true)
 	if d.Second.Ready {
 		d.Second.Stages = withGone(st, d.Second.Plan, c.stats(ctx, d.Second.Plan))
 	}
@@ -79,9 +79,6 @@ const statsTimeout = 2 * time.Second
 // stats asks the agents of a plan what its stages did; those that do not answer
 // in time are left out.
 func (c *Coordinator) stats(ctx context.Context, p *pb.Plan) []*pb.StageStats {
-	if c.cfg.Stats == nil {
-		return nil
-	}
 	ctx, cancel := context.WithTimeout(ctx, statsTimeout)
 	defer cancel()
 	asked := map[string]bool{}
@@ -94,7 +91,10 @@ func (c *Coordinator) stats(ctx context.Context, p *pb.Plan) []*pb.StageStats {
 		}
 		asked[s.GetNode()] = true
 		wg.Go(func() {
-			res, err := c.cfg.Stats(ctx, s.GetAddress(), s.GetNode(), &pb.StageStatsRequest{DeploymentId: p.GetDeploymentId()})
+			res, err := c.agents.Stats(ctx, s.GetAddress(), s.GetNode(), &pb.StageStatsRequest{DeploymentId: p.GetDeploymentId()})
+			if errors.Is(err, errUnconfigured) {
+				return
+			}
 			if err != nil {
 				c.log.Info("no statistics of stages", "node_id", s.GetNode(), "error", err)
 				c.Suspect(s.GetNode())
@@ -137,7 +137,7 @@ func (c *Coordinator) statusOf(st *store.State, name string) *pb.DeploymentStatu
 		}
 	}
 	slices.SortFunc(d.Observed, func(a, b *pb.Observed) int { return cmp.Compare(a.GetNode(), b.GetNode()) })
-	compared := c.compare(st)
+	compared := c.files.compare(st)
 	for _, n := range compared.holders[d.Spec.GetModel()] {
 		d.Holders = append(d.Holders, nodeName(st, n))
 	}
@@ -145,9 +145,9 @@ func (c *Coordinator) statusOf(st *store.State, name string) *pb.DeploymentStatu
 	if d.Ready, d.Message, d.Loading = readiness(st, d); d.Ready && c.otherGraph(st, name) {
 		d.Ready, d.Message = false, "the graph of "+d.Plan.GetModelName()+" was corrected; the leader has not placed it again yet"
 	}
-	c.addQuarantines(st, d)
-	d.Former = c.describeFormer(st, name, false)
-	c.describeCache(st, d)
+	addQuarantines(st, d, c.monitor.flapping())
+	d.Former = describeFormer(c.snapshot, st, name, false)
+	c.cache.describeCache(st, d)
 	compared.originals.addReplacements(st, d)
 	d.Plan = switching(st, d)
 	if len(d.Plan.GetStages()) > 0 {
@@ -248,12 +248,10 @@ func bytesText(n uint64) string { return placement.Bytes(n & (1<<63 - 1)).String
 
 // Deployment implements endpoint.Plans.
 func (c *Coordinator) Deployment(ctx context.Context, name string) (endpoint.Deployment, error) {
-	select {
-	case <-c.loaded:
-	case <-ctx.Done():
-		return endpoint.Deployment{}, toStatus(context.Cause(ctx))
+	st, _, err := c.State(ctx)
+	if err != nil {
+		return endpoint.Deployment{}, err
 	}
-	st := c.latest()
 	d, err := c.deployment(st, name)
 	if err == nil && d.Ready {
 		return d, nil
