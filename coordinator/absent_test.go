@@ -15,6 +15,7 @@ import (
 	"google.golang.org/protobuf/testing/protocmp"
 	"google.golang.org/protobuf/types/known/wrapperspb"
 
+	"github.com/distorch/distorch/coordinator/internal/records"
 	"github.com/distorch/distorch/coordinator/reconcile"
 	"github.com/distorch/distorch/internal/event"
 	"github.com/distorch/distorch/model/tensor"
@@ -45,102 +46,6 @@ func here(st *store.State, id, name string) {
 	st.Nodes[id] = store.Entry[*pb.NodeRecord]{Value: &pb.NodeRecord{Id: id, Name: name, Address: name + ":7800"}}
 }
 
-// A node that goes is written down once, with the time at which it was seen to be gone,
-// and forgotten when it is back or its name is taken away.
-func TestAttendance(t *testing.T) {
-	st, ids := attended(t, "a", "b", "c")
-	seen, now := attendance{}, time.Unix(1000, 0)
-	for name, id := range ids {
-		here(st, id, name)
-	}
-	seen.follow(st, now)
-	if got := seen.changes(st); len(got) != 0 {
-		t.Errorf("all are there, and yet %v", got)
-	}
-	delete(st.Nodes, ids["b"])
-	seen.follow(st, now)
-	seen.follow(st, now.Add(time.Hour)) // before anybody leads
-	want := map[string]*pb.LeftRecord{ids["b"]: {Name: "b", Address: "b:7800", SinceUnix: 1000}}
-	if diff := cmp.Diff(want, seen.changes(st), protocmp.Transform()); diff != "" {
-		t.Error(diff)
-	}
-	st.Left[ids["b"]] = store.Entry[*pb.LeftRecord]{Value: want[ids["b"]]}
-	if got := seen.changes(st); len(got) != 0 {
-		t.Errorf("written again: %v", got)
-	}
-	here(st, ids["b"], "b")
-	seen.follow(st, now)
-	if got := seen.changes(st); len(got) != 1 || got[ids["b"]] != nil {
-		t.Errorf("b is back: %v", got)
-	}
-	delete(st.Nodes, ids["b"])
-	delete(st.Left, ids["b"])
-	again := attendance{} // another coordinator, which never saw b
-	again.follow(st, now)
-	if diff := cmp.Diff(map[string]*pb.LeftRecord{ids["b"]: {Name: "b", SinceUnix: 1000}}, again.changes(st), protocmp.Transform()); diff != "" {
-		t.Error(diff)
-	}
-	st.Links[ids["b"]] = store.Entry[*pb.LinkRecord]{Value: &pb.LinkRecord{MeasuringUnix: 1}}
-	if got := again.changes(st); len(got) != 0 {
-		t.Errorf("b is about to come: %v", got)
-	}
-	st.Left[ids["b"]] = store.Entry[*pb.LeftRecord]{Value: want[ids["b"]]}
-	delete(st.Names, "b")
-	seen.follow(st, now)
-	if got := seen.changes(st); len(got) != 1 || got[ids["b"]] != nil || len(seen) != 2 {
-		t.Errorf("b was removed: %v", got)
-	}
-}
-
-// A node that starts again is waited for, whatever its clock says, and not for ever.
-func TestComing(t *testing.T) {
-	st, ids := attended(t, "b")
-	co, now := &tracker{}, time.Unix(100_000, 0)
-	st.Nodes[ids["b"]] = store.Entry[*pb.NodeRecord]{Value: &pb.NodeRecord{Name: "b", Incarnation: "b1"}}
-	co.Observe(st, now)
-	delete(st.Nodes, ids["b"])
-	co.Observe(st, now)
-	if got := co.coming(st, now.Add(time.Second)); len(got) != 1 || got[0].Sure {
-		t.Errorf("just gone: %+v", got)
-	}
-	if got := co.coming(st, now.Add(hopedFor)); len(got) != 0 {
-		t.Errorf("gone for long: %+v", got)
-	}
-	for _, clock := range []int64{1, 1 << 40} { // far behind, far ahead
-		delete(st.Links, ids["b"])
-		co.Observe(st, now)
-		now = now.Add(time.Hour)
-		st.Links[ids["b"]] = store.Entry[*pb.LinkRecord]{Value: &pb.LinkRecord{MeasuringUnix: clock}}
-		co.Observe(st, now)
-		if got := co.coming(st, now.Add(time.Second)); len(got) != 1 || !got[0].Sure || got[0].Seconds != (measuring-time.Second).Seconds() {
-			t.Errorf("it has started, its clock says %d: %+v", clock, got)
-		}
-		if got := co.coming(st, now.Add(2*measuring)); len(got) != 0 {
-			t.Errorf("it does not get ready: %+v", got)
-		}
-	}
-}
-
-// A coordinator that begins knows that the agent of its own process comes.
-func TestComingBeside(t *testing.T) {
-	st, ids := attended(t, "a", "b")
-	co, now := &tracker{Local: ids["a"]}, time.Unix(100_000, 0)
-	co.Observe(st, now)
-	if got := co.coming(st, now.Add(time.Second)); len(got) != 1 || got[0].Node != ids["a"] || !got[0].Sure || !got[0].Own {
-		t.Errorf("just begun: %+v", got)
-	}
-	if got := co.coming(st, now.Add(measuring)); len(got) != 0 {
-		t.Errorf("it does not get ready: %+v", got)
-	}
-	st.Nodes[ids["a"]] = store.Entry[*pb.NodeRecord]{Value: &pb.NodeRecord{Name: "a", Incarnation: "a1"}}
-	co.Observe(st, now)
-	delete(st.Nodes, ids["a"])
-	co.Observe(st, now)
-	if got := co.coming(st, now.Add(time.Second)); len(got) != 1 || got[0].Sure {
-		t.Errorf("it was there, and is gone: %+v", got)
-	}
-}
-
 // Those who ask for a node that is away, or for room while one is about to come, are
 // told.
 func TestAbsent(t *testing.T) {
@@ -151,29 +56,29 @@ func TestAbsent(t *testing.T) {
 	want := []*pb.AbsentNode{
 		{Name: "b", Id: ids["b"], Address: "b:7800", SinceUnix: 1000}, {Name: "c", Id: ids["c"], SinceUnix: 2000, Measuring: true}, {Name: "d", Id: ids["d"]},
 	}
-	if diff := cmp.Diff(want, absent(st), protocmp.Transform()); diff != "" {
+	if diff := cmp.Diff(want, records.Absent(st), protocmp.Transform()); diff != "" {
 		t.Error(diff)
 	}
 	for name, text := range map[string]string{"a": "", "b": `no node "b" here: it is missing for `, "c": "measures the machine", "d": "it is missing; start", "e": `no node "e" here`} {
-		if _, err := named(st, name); text == "" && err != nil || text != "" && !strings.Contains(fmt.Sprint(err), text) {
+		if _, err := findNode(st, name); text == "" && err != nil || text != "" && !strings.Contains(fmt.Sprint(err), text) {
 			t.Errorf("%s: %v", name, err)
 		}
 	}
 	room := &reconcile.Proposal{Err: errors.New("does not fit")}
-	if err := soon(st, room, nil); err != nil || !strings.Contains(room.Plan.Infeasible, "does not fit; c is still measuring") {
+	if err := mentionAbsent(st, room, nil); err != nil || !strings.Contains(room.Plan.Infeasible, "does not fit; c is still measuring") {
 		t.Errorf("%v, %q", err, room.Plan.Infeasible)
 	}
 	for _, unknown := range []*UnknownError{{Kind: kindModel, Name: "x", Advice: "no node has one"}, {Kind: kindModel, Name: "x", Known: []string{"y"}}} {
-		if err := soon(st, nil, unknown); !strings.Contains(fmt.Sprint(err), "c is still measuring") {
+		if err := mentionAbsent(st, nil, unknown); !strings.Contains(fmt.Sprint(err), "c is still measuring") {
 			t.Error(err)
 		}
 	}
 	delete(st.Links, ids["c"])
 	unknown := &UnknownError{Kind: kindModel, Name: "x", Advice: "no node has one"}
-	if err := soon(st, nil, unknown); !strings.Contains(fmt.Sprint(err), "; missing: b, c, d (`distorch nodes`)") {
+	if err := mentionAbsent(st, nil, unknown); !strings.Contains(fmt.Sprint(err), "; missing: b, c, d (`distorch nodes`)") {
 		t.Error(err)
 	}
-	if err := errors.New("x"); !errors.Is(soon(st, nil, err), err) {
+	if err := errors.New("x"); !errors.Is(mentionAbsent(st, nil, err), err) {
 		t.Error("an error that has nothing to do with it has changed")
 	}
 }

@@ -17,6 +17,8 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/distorch/distorch/coordinator/internal/fileversion"
+	"github.com/distorch/distorch/coordinator/internal/modelfiles"
+	"github.com/distorch/distorch/coordinator/internal/records"
 	"github.com/distorch/distorch/coordinator/internal/sizing"
 	"github.com/distorch/distorch/coordinator/reconcile"
 	"github.com/distorch/distorch/model/families"
@@ -71,7 +73,7 @@ func (c *Coordinator) Acquire(ctx context.Context, req AcquireRequest) (string, 
 	if a.st, err = c.read(ctx); err != nil {
 		return "", err
 	}
-	if err := c.files.compare(a.st).checkNamedCopies(a.want.Model, req.File); err != nil {
+	if err := c.files.Index(a.st).CheckNamedCopies(a.want.Model, req.File); err != nil {
 		return "", err
 	}
 	shared := a.findShared()
@@ -92,11 +94,11 @@ func (c *Coordinator) resolveAcquisition(st *store.State, req AcquireRequest) (*
 	if err := identity.ValidName(req.Spec.Name); err != nil {
 		return nil, invalid("deployment: %w", err)
 	}
-	want := byOperator(st, req.Spec)
+	want := operatorSpec(st, req.Spec)
 	if err := checkSpec(want); err != nil {
 		return nil, err
 	}
-	id, err := resolve(st, kindModel, want.Model)
+	id, err := resolveModel(st, kindModel, want.Model)
 	if err != nil {
 		return nil, err
 	}
@@ -105,7 +107,7 @@ func (c *Coordinator) resolveAcquisition(st *store.State, req AcquireRequest) (*
 		return nil, err
 	}
 	if want.With != "" {
-		if want.With, err = withOf(st, want); err != nil {
+		if want.With, err = resolveSecondModel(st, want); err != nil {
 			return nil, err
 		}
 	}
@@ -113,10 +115,10 @@ func (c *Coordinator) resolveAcquisition(st *store.State, req AcquireRequest) (*
 	a := &acquisition{AcquireRequest: req, st: st, want: want}
 	a.model = sizing.Model{DType: cmp.Or(want.Dtype, record.GetDefaultDtype()), ByCost: true}
 	for node := range st.Nodes {
-		a.model.ByCost = a.model.ByCost && admitsByCost(st, node)
+		a.model.ByCost = a.model.ByCost && records.AdmitsByCost(st, node)
 	}
 	if a.model.Graph, err = c.deployedGraph(st, nil, id); err != nil || a.model.Graph == nil {
-		return nil, invalid("model %s cannot be used; `distorch models` gives the reason", modelNames(st)[id])
+		return nil, invalid("model %s cannot be used; `distorch models` gives the reason", modelfiles.Names(st)[id])
 	}
 	var covered sizing.Words
 	for _, request := range append([]sizing.Words{want.Workload.Dims}, req.Also...) {
@@ -141,13 +143,6 @@ func workloadFor(r *pb.ModelRecord, request sizing.Words) sizing.Words {
 		return families.Workload(p, words)
 	}
 	return words
-}
-
-// admitsByCost reports whether a node takes any request that fits a workload's memory. One that
-// has left is no obstacle: its stages are placed elsewhere.
-func admitsByCost(st *store.State, node string) bool {
-	n := st.Nodes[node].Value
-	return n == nil || n.GetAdmitsByCost()
 }
 
 // models returns the id of the model, and of the second one of a pair.
@@ -194,16 +189,16 @@ func (c *Coordinator) needsReload(a *acquisition, shared *pb.DeploymentSpec) (bo
 	if err != nil {
 		return false, toStatus(&InvalidError{err})
 	}
-	files := c.files.compare(a.st).originals
-	now := files.version(a.models()...)
+	files := c.files.Index(a.st).Originals
+	now := files.Version(a.models()...)
 	if len(began.Models) > 0 {
 		began.Models = now.Models // the client names the models by id, and may use one of a pair alone
 	}
 	if began.Differs(now) {
-		return false, status.Errorf(codes.FailedPrecondition, "the file %s was replaced while this prompt ran; queue the prompt again", modelNames(a.st)[a.want.Model])
+		return false, status.Errorf(codes.FailedPrecondition, "the file %s was replaced while this prompt ran; queue the prompt again", modelfiles.Names(a.st)[a.want.Model])
 	}
 	return slices.ContainsFunc(nonEmpty(shared.GetName(), shared.GetSecond()), func(name string) bool {
-		return a.st.Specs[name].Value != nil && files.hasStaleWeights(c.statusOf(a.st, name))
+		return a.st.Specs[name].Value != nil && files.HasStaleWeights(c.statusOf(a.st, name))
 	}), nil
 }
 
@@ -266,16 +261,16 @@ type sized struct {
 }
 
 func (c *Coordinator) proposeWorkload(ctx context.Context, st *store.State, spec *pb.DeploymentSpec, w *pb.Workload) (out sized, err error) {
-	asked := byOperator(st, spec)
+	asked := operatorSpec(st, spec)
 	asked.Workload = w
 	if second := st.Specs[spec.GetSecond()].Value; second != nil {
 		asked.Loras = append(assignLoRAs(asked.Loras, "@high"), assignLoRAs(second.GetLoras(), "@low")...)
 	}
 	var p, q *reconcile.Proposal
-	if out.spec, p, err = c.seek(ctx, st, asked); err != nil {
+	if out.spec, p, err = c.proposeWithScan(ctx, st, asked); err != nil {
 		return sized{}, toStatus(err)
 	}
-	if out.second, q, err = c.second(ctx, asked, out.spec, p); err != nil {
+	if out.second, q, err = c.proposeSecond(ctx, asked, out.spec, p); err != nil {
 		return sized{}, toStatus(err)
 	}
 	if out.proposals = []*reconcile.Proposal{p}; q != nil {

@@ -12,14 +12,14 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/distorch/distorch/coordinator/internal/modelfiles"
 	"github.com/distorch/distorch/model/lora"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
 )
 
-// Readiness says whether a deployment's plan is the one of its spec and every
-// stage of it is loaded, or what is missing; NOT_FOUND for a deployment that
-// there is none of.
+// Readiness reports whether a deployment's plan matches its spec and is loaded. The message says
+// what is missing. The error is NOT_FOUND for an unknown deployment.
 func (c *Coordinator) Readiness(st *store.State, deployment string) (ready bool, message string, err error) {
 	if _, ok := st.Specs[deployment]; !ok {
 		return false, "", toStatus(unknownDeployment(st, deployment))
@@ -28,12 +28,10 @@ func (c *Coordinator) Readiness(st *store.State, deployment string) (ready bool,
 	return d.GetReady(), d.GetMessage(), nil
 }
 
-// Bring makes the LoRAs that clients brought to a deployment exactly these, by
-// the digests of their files, whose records must be there; those of an operator
-// stay. The spec must have the revision that the choice was made from, else the
-// error is ABORTED. A model that does not take the LoRAs, or a cluster that has
-// no room for them, is an error that says so, and nothing has changed. It gives
-// the revision at which the spec has them.
+// Bring sets the client LoRAs of a deployment to exactly those with the given file digests, whose
+// records must exist. The operator's LoRAs stay. It returns the spec's new revision. The error is
+// ABORTED unless the spec has the given revision. If the model rejects the LoRAs or they do not
+// fit, nothing changes.
 func (c *Coordinator) Bring(ctx context.Context, deployment string, digests []string, revision int64) (int64, error) {
 	st, err := c.cfg.Store.ReadState(ctx)
 	if err != nil {
@@ -46,7 +44,7 @@ func (c *Coordinator) Bring(ctx context.Context, deployment string, digests []st
 	case e.Revision != revision:
 		return 0, toStatus(fmt.Errorf("LoRAs of deployment %s: %w", deployment, store.ErrConflict))
 	}
-	spec, p, err := c.propose(st, withBrought(e.Value, digests))
+	spec, p, err := c.propose(st, withClientLoRAs(e.Value, digests))
 	switch {
 	case err != nil:
 		return 0, toStatus(err)
@@ -63,9 +61,9 @@ func (c *Coordinator) Bring(ctx context.Context, deployment string, digests []st
 	return at, nil
 }
 
-// withBrought returns a copy of a spec with exactly these LoRAs of clients. They are sorted,
+// withClientLoRAs returns a copy of a spec with exactly these LoRAs of clients. They are sorted,
 // because their order is the order of a sum: the output must not depend on what was evicted.
-func withBrought(spec *pb.DeploymentSpec, digests []string) *pb.DeploymentSpec {
+func withClientLoRAs(spec *pb.DeploymentSpec, digests []string) *pb.DeploymentSpec {
 	out := proto.CloneOf(spec)
 	out.Loras = slices.DeleteFunc(out.Loras, (*pb.LoRA).GetBrought)
 	for _, d := range slices.Sorted(slices.Values(digests)) {
@@ -85,7 +83,7 @@ func (c *Coordinator) ForecastLoRAs(ctx context.Context, deployment string, dige
 	if !ok {
 		return 0, toStatus(unknownDeployment(st, deployment))
 	}
-	_, p, err := c.propose(st, withBrought(e.Value, digests))
+	_, p, err := c.propose(st, withClientLoRAs(e.Value, digests))
 	switch {
 	case err != nil:
 		return 0, toStatus(err)
@@ -113,10 +111,9 @@ func (c *Coordinator) Forget(ctx context.Context, id string, revision int64) err
 	return toStatus(err)
 }
 
-// byOperator is a spec as an operator sends it: none of its LoRAs are a client's.
-// Those that were, in a spec that was read and is sent again, come back with
-// their clients' forwards.
-func byOperator(st *store.State, in *pb.DeploymentSpec) *pb.DeploymentSpec {
+// operatorSpec returns a copy of a spec without clients' LoRAs. Those of a spec that was read and
+// sent back return with their clients' next forwards.
+func operatorSpec(st *store.State, in *pb.DeploymentSpec) *pb.DeploymentSpec {
 	if in == nil {
 		return nil
 	}
@@ -125,17 +122,7 @@ func byOperator(st *store.State, in *pb.DeploymentSpec) *pb.DeploymentSpec {
 	before := st.Specs[in.GetName()].Value.GetLoras()
 	out.Loras = slices.DeleteFunc(out.Loras, func(l *pb.LoRA) bool {
 		l.Brought = false
-		return slices.ContainsFunc(before, func(b *pb.LoRA) bool { return b.GetBrought() && b.GetId() == l.GetId() }) && !held(st, l.GetId())
+		return slices.ContainsFunc(before, func(b *pb.LoRA) bool { return b.GetBrought() && b.GetId() == l.GetId() }) && !modelfiles.IsHeld(st, l.GetId())
 	})
 	return out
-}
-
-// held says whether a node has a file in its folders.
-func held(st *store.State, id string) bool {
-	for of := range st.Holders {
-		if of.Of == id {
-			return true
-		}
-	}
-	return false
 }

@@ -9,6 +9,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/distorch/distorch/coordinator/internal/modelcache"
 	"github.com/distorch/distorch/coordinator/view"
 	"github.com/distorch/distorch/model/tensor"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
@@ -42,7 +43,9 @@ func (c *cluster) hold(co *Coordinator, client, entry string) (endRun func()) {
 }
 
 func isAt(entry, location string) func(*store.State) bool {
-	return func(st *store.State) bool { return st.Plans[entry].Value != nil && locationOf(st, entry) == location }
+	return func(st *store.State) bool {
+		return st.Plans[entry].Value != nil && modelcache.LocationOf(st, entry) == location
+	}
 }
 
 func TestClaimsOfAllCoordinatorsCount(t *testing.T) {
@@ -61,7 +64,7 @@ func TestClaimsOfAllCoordinatorsCount(t *testing.T) {
 		t.Errorf("x has moved to epoch %d", st.Plans["x"].Value.GetEpoch())
 	}
 	stop()
-	if st := c.until("y is placed", isAt("y", view.OnGPU)); locationOf(st, "x") != view.Unloaded {
+	if st := c.until("y is placed", isAt("y", view.OnGPU)); modelcache.LocationOf(st, "x") != view.Unloaded {
 		t.Error("x is still loaded")
 	}
 }
@@ -127,7 +130,7 @@ func TestOperatorsDeployLoadsAnEntry(t *testing.T) {
 func TestEvictionLosesToANewClaim(t *testing.T) {
 	c := newCacheCluster(t, "x", "y")
 	co := c.new("one:1")
-	l, err := co.cfg.Store.Campaign(t.Context(), "one:1", claimTTL)
+	l, err := co.cfg.Store.Campaign(t.Context(), "one:1", modelcache.ClaimTTL)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -135,17 +138,17 @@ func TestEvictionLosesToANewClaim(t *testing.T) {
 	read := func() *store.State { return c.until("the state", func(*store.State) bool { return true }) }
 	claim := &pb.ClaimRecord{Clients: []string{"den"}}
 	put(c, store.ClaimKey("x", "other"), claim)
-	if err := errors.Join(co.settle(t.Context(), l, read()), store.Delete(t.Context(), c.store, store.ClaimKey("x", "other"), 0)); err != nil {
+	if err := errors.Join(co.reconcile(t.Context(), l, read()), store.Delete(t.Context(), c.store, store.ClaimKey("x", "other"), 0)); err != nil {
 		t.Fatal(err)
 	}
 	put(c, store.ClaimKey("y", "other"), claim)
 	decided := read() // x is idle, so it is evicted for y
 	put(c, store.ClaimKey("x", "other"), claim)
-	if err := co.settle(t.Context(), l, decided); !errors.Is(err, store.ErrConflict) {
+	if err := co.reconcile(t.Context(), l, decided); !errors.Is(err, store.ErrConflict) {
 		t.Errorf("the eviction of an entry that was claimed meanwhile: %v", err)
 	}
-	if st := read(); locationOf(st, "x") != view.OnGPU || locationOf(st, "y") != view.Unloaded {
-		t.Errorf("x is in location %s, y in %s", locationOf(st, "x"), locationOf(st, "y"))
+	if st := read(); modelcache.LocationOf(st, "x") != view.OnGPU || modelcache.LocationOf(st, "y") != view.Unloaded {
+		t.Errorf("x is in location %s, y in %s", modelcache.LocationOf(st, "x"), modelcache.LocationOf(st, "y"))
 	}
 }
 
@@ -162,12 +165,12 @@ func TestOldCoordinatorTurnsTheCacheOff(t *testing.T) {
 
 func TestOldestUnloadedEntriesAreRemoved(t *testing.T) {
 	var names []string
-	for i := range maxUnloaded + 2 {
+	for i := range modelcache.MaxUnloaded + 2 {
 		names = append(names, fmt.Sprint("e", i))
 	}
 	c := newCacheCluster(t, names...)
 	c.run("one:1")
-	st := c.until("two are removed", func(st *store.State) bool { return len(st.Specs) == maxUnloaded })
+	st := c.until("two are removed", func(st *store.State) bool { return len(st.Specs) == modelcache.MaxUnloaded })
 	if st.Specs["e0"].Value != nil || st.Specs["e1"].Value != nil {
 		t.Error("the oldest entries are still stored")
 	}

@@ -136,7 +136,7 @@ func parseScopes(asked []string) ([]string, error) {
 
 // ListTokens lists the clients of the HTTPS endpoint by name, without secrets.
 func (c *Coordinator) ListTokens(ctx context.Context, _ *pb.ListTokensRequest) (*pb.ListTokensResponse, error) {
-	if err := operatorAlone(ctx); err != nil {
+	if err := requireOperator(ctx); err != nil {
 		return nil, toStatus(err)
 	}
 	all, err := store.List(ctx, c.cfg.Store, store.Clients())
@@ -154,7 +154,7 @@ func (c *Coordinator) ListTokens(ctx context.Context, _ *pb.ListTokensRequest) (
 
 // RevokeToken ends a client's token at once.
 func (c *Coordinator) RevokeToken(ctx context.Context, req *pb.RevokeTokenRequest) (*pb.RevokeTokenResponse, error) {
-	if err := operatorAlone(ctx); err != nil {
+	if err := requireOperator(ctx); err != nil {
 		return nil, toStatus(err)
 	}
 	name := req.GetClient()

@@ -18,10 +18,9 @@ import (
 // renewClient is how long before its end a client's token is replaced.
 const renewClient = 30 * 24 * time.Hour
 
-// ComfyConnection is the line by which the coordinator's own ComfyUI workers reach the
-// cluster, all as one client: a model that two of them use is deployed once. It is the one
-// that was kept, with the addresses of today, or a new one where the cluster does not
-// know that any more.
+// ComfyConnection returns the connection string with which the coordinator's own ComfyUI workers
+// reach the cluster. They act as one client, so that they share deployments. It reuses the secret
+// of kept while that is valid, with the current addresses.
 func (c *Coordinator) ComfyConnection(ctx context.Context, client, kept string) (string, error) {
 	all, err := store.List(ctx, c.cfg.Store, store.Clients())
 	if err != nil {

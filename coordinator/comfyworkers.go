@@ -13,7 +13,6 @@ import (
 	"slices"
 	"time"
 
-	"github.com/distorch/distorch/model/lora"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
 	"github.com/distorch/distorch/transport/identity"
@@ -45,7 +44,7 @@ var errNoComfy = &InvalidError{errors.New("this coordinator cannot speak to Comf
 
 // AddComfyWorker registers a ComfyUI, after a look whether there is one.
 func (c *Coordinator) AddComfyWorker(ctx context.Context, req *pb.AddComfyWorkerRequest) (*pb.AddComfyWorkerResponse, error) {
-	if err := operator(ctx); err != nil {
+	if err := requireOperatorOrClient(ctx); err != nil {
 		return nil, toStatus(err)
 	}
 	if c.cfg.Comfy == nil {
@@ -106,7 +105,7 @@ func nameOfURL(address string) string {
 
 // ListComfyWorkers lists the registered workers by name.
 func (c *Coordinator) ListComfyWorkers(ctx context.Context, _ *pb.ListComfyWorkersRequest) (*pb.ListComfyWorkersResponse, error) {
-	if err := operator(ctx); err != nil {
+	if err := requireOperatorOrClient(ctx); err != nil {
 		return nil, toStatus(err)
 	}
 	all, err := store.List(ctx, c.cfg.Store, store.ComfyWorkers())
@@ -137,7 +136,7 @@ func (c *Coordinator) ListComfyWorkers(ctx context.Context, _ *pb.ListComfyWorke
 
 // RemoveComfyWorker takes a worker off the list. What it runs is queued again.
 func (c *Coordinator) RemoveComfyWorker(ctx context.Context, req *pb.RemoveComfyWorkerRequest) (*pb.RemoveComfyWorkerResponse, error) {
-	if err := operator(ctx); err != nil {
+	if err := requireOperatorOrClient(ctx); err != nil {
 		return nil, toStatus(err)
 	}
 	all, err := store.List(ctx, c.cfg.Store, store.ComfyWorkers())
@@ -162,45 +161,4 @@ func (c *Coordinator) RemoveComfyWorker(ctx context.Context, req *pb.RemoveComfy
 	}
 	c.log.Info("comfyui worker removed", "name", name)
 	return &pb.RemoveComfyWorkerResponse{}, nil
-}
-
-// ModelFile is a model of the cluster by its file's name, and the deployment that
-// runs it, if an operator made one: those of clients are theirs to place anew.
-type ModelFile struct {
-	File, Deployment string
-	ID               string
-	Paths            []string // of the file, on the nodes that have it
-	Bytes            int64
-}
-
-// ModelFiles are all models, as last followed: by name, those that run first.
-func (c *Coordinator) ModelFiles() []ModelFile {
-	st := c.state.Latest()
-	if st == nil {
-		return nil
-	}
-	var out []ModelFile
-	originals := c.files.compare(st).originals
-	for id, e := range st.Models {
-		if e.Value.GetArchitecture() == lora.Architecture || originals.successor(id, e.Value.GetName()) != "" {
-			continue
-		}
-		m := ModelFile{File: e.Value.GetName(), ID: id, Bytes: int64(e.Value.GetFileBytes())}
-		for of, holder := range st.Holders {
-			if of.Of == id && holder.Value.GetPath() != "" {
-				m.Paths = append(m.Paths, paths(st, holder.Value)...)
-			}
-		}
-		slices.Sort(m.Paths)
-		for name, spec := range st.Specs {
-			if _, planned := st.Plans[name]; planned && spec.Value.GetModel() == id && spec.Value.GetClient() == "" && (m.Deployment == "" || name < m.Deployment) {
-				m.Deployment = name
-			}
-		}
-		out = append(out, m)
-	}
-	slices.SortFunc(out, func(a, b ModelFile) int {
-		return cmp.Or(cmp.Compare(a.File, b.File), -cmp.Compare(a.Deployment, b.Deployment))
-	})
-	return out
 }

@@ -115,7 +115,7 @@ func TestModelFiles(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if err := co.take(st); err != nil {
+	if err := co.observe(st); err != nil {
 		t.Fatal(err)
 	}
 	want := []ModelFile{

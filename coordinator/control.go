@@ -8,19 +8,16 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"maps"
 	"slices"
 	"time"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/metadata"
-	"google.golang.org/protobuf/proto"
 
-	"github.com/distorch/distorch/coordinator/reconcile"
+	"github.com/distorch/distorch/coordinator/internal/modelfiles"
+	"github.com/distorch/distorch/coordinator/internal/records"
 	"github.com/distorch/distorch/internal/event"
 	"github.com/distorch/distorch/internal/nodename"
-	"github.com/distorch/distorch/model/lora"
-	"github.com/distorch/distorch/model/naming"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
 	"github.com/distorch/distorch/transport/identity"
@@ -29,17 +26,17 @@ import (
 // maxTokenTTL is what the store keeps a token for.
 const maxTokenTTL = 30 * 24 * time.Hour
 
-// operator refuses everyone but an operator, and the endpoint for a client that
-// it has admitted.
-func operator(ctx context.Context) error {
+// requireOperatorOrClient refuses every caller except an operator and a client that the HTTPS
+// endpoint has admitted.
+func requireOperatorOrClient(ctx context.Context) error {
 	if _, ok := Client(ctx); ok {
 		return nil
 	}
-	return operatorAlone(ctx)
+	return requireOperator(ctx)
 }
 
-// operatorAlone refuses clients too.
-func operatorAlone(ctx context.Context) error {
+// requireOperator refuses every caller except an operator.
+func requireOperator(ctx context.Context) error {
 	if name, ok := Client(ctx); ok {
 		return fmt.Errorf("client %s: %w: this call takes an operator's certificate", name, errForbidden)
 	}
@@ -56,11 +53,10 @@ func operatorAlone(ctx context.Context) error {
 // NoteHeader is the header of an answer that says something besides.
 const NoteHeader = "distorch-note"
 
-// read authorises the caller and reads the state, newer than any write that
-// was answered before. While most of the coordinators are away it is the last that was
-// known, and the answer says so.
+// read authorises the caller and returns the state by a linearizable read. Without a quorum it
+// returns the last known state and adds a note to the response.
 func (c *Coordinator) read(ctx context.Context) (*store.State, error) {
-	if err := operator(ctx); err != nil {
+	if err := requireOperatorOrClient(ctx); err != nil {
 		return nil, toStatus(err)
 	}
 	st, err := c.cfg.Store.ReadState(ctx)
@@ -73,7 +69,7 @@ func (c *Coordinator) read(ctx context.Context) (*store.State, error) {
 
 // Version says what runs here.
 func (c *Coordinator) Version(ctx context.Context, _ *pb.VersionRequest) (*pb.VersionResponse, error) {
-	if err := operator(ctx); err != nil {
+	if err := requireOperatorOrClient(ctx); err != nil {
 		return nil, toStatus(err)
 	}
 	return &pb.VersionResponse{
@@ -84,7 +80,7 @@ func (c *Coordinator) Version(ctx context.Context, _ *pb.VersionRequest) (*pb.Ve
 // CreateToken makes a join token, for 24 h unless the request says otherwise,
 // or the token of a client of the HTTPS endpoint, for a year.
 func (c *Coordinator) CreateToken(ctx context.Context, req *pb.CreateTokenRequest) (*pb.CreateTokenResponse, error) {
-	if err := operatorAlone(ctx); err != nil {
+	if err := requireOperator(ctx); err != nil {
 		return nil, toStatus(err)
 	}
 	if req.GetClient() != "" {
@@ -127,19 +123,19 @@ func (c *Coordinator) ListNodes(ctx context.Context, req *pb.ListNodesRequest) (
 	if err != nil {
 		return nil, err
 	}
-	models, names := map[string][]string{}, modelNames(st)
+	models, names := map[string][]string{}, modelfiles.Names(st)
 	for of := range st.Holders {
 		models[of.Node] = append(models[of.Node], cmp.Or(names[of.Of], of.Of))
 	}
-	out := &pb.ListNodesResponse{Absent: absent(st)}
+	out := &pb.ListNodesResponse{Absent: records.Absent(st)}
 	for id, e := range st.Nodes {
 		slices.Sort(models[id])
 		out.Nodes = append(out.Nodes, &pb.NodeStatus{
-			Record: e.Value, Link: st.Links[id].Value, Models: models[id], Cordoned: st.Cordons[id].Value != nil, Draining: drained(st, id),
+			Record: e.Value, Link: st.Links[id].Value, Models: models[id], Cordoned: st.Cordons[id].Value != nil, Draining: records.IsDraining(st, id),
 		})
 	}
 	if req.GetSigns() {
-		c.monitor.signs(ctx, out.Nodes, c.cfg.Stats != nil)
+		c.monitor.AddHealth(ctx, out.Nodes, c.cfg.Stats != nil)
 	}
 	slices.SortFunc(out.Nodes, func(a, b *pb.NodeStatus) int {
 		return cmp.Or(cmp.Compare(a.Record.Name, b.Record.Name), cmp.Compare(a.Record.Id, b.Record.Id))
@@ -155,7 +151,7 @@ func (c *Coordinator) MeasureLink(ctx context.Context, req *pb.MeasureLinkReques
 	}
 	var ends [2]*pb.NodeRecord
 	for i, name := range []string{req.GetNode(), req.GetPeer()} {
-		if ends[i], err = named(st, name); err != nil {
+		if ends[i], err = findNode(st, name); err != nil {
 			return nil, toStatus(err)
 		}
 	}
@@ -166,8 +162,8 @@ func (c *Coordinator) MeasureLink(ctx context.Context, req *pb.MeasureLinkReques
 	return link, agentError(err)
 }
 
-// named is the record of a node by its name or id.
-func named(st *store.State, name string) (*pb.NodeRecord, error) {
+// findNode returns the record of a registered node by name or id.
+func findNode(st *store.State, name string) (*pb.NodeRecord, error) {
 	var found *pb.NodeRecord
 	for id, e := range st.Nodes {
 		if id == name || e.Value.GetName() == name {
@@ -175,10 +171,10 @@ func named(st *store.State, name string) (*pb.NodeRecord, error) {
 		}
 	}
 	if found == nil {
-		if err := away(st, name); err != nil {
+		if err := absentError(st, name); err != nil {
 			return nil, err
 		}
-		return nil, &UnknownError{Kind: kindNode, Name: name, Nearest: nearest(name, nodeNames(st)), Advice: "its agent does not run or does not reach the coordinator, or never joined; look there with `distorch doctor`"}
+		return nil, &UnknownError{Kind: kindNode, Name: name, Nearest: nearest(name, records.NodeNames(st)), Advice: "its agent does not run or does not reach the coordinator, or never joined; look there with `distorch doctor`"}
 	}
 	return found, nil
 }
@@ -189,7 +185,7 @@ func (c *Coordinator) Lend(ctx context.Context, req *pb.LendRequest) (*pb.LendRe
 	if err != nil {
 		return nil, err
 	}
-	n, err := named(st, req.GetNode())
+	n, err := findNode(st, req.GetNode())
 	if err != nil {
 		return nil, toStatus(err)
 	}
@@ -206,13 +202,13 @@ func (c *Coordinator) Diagnose(ctx context.Context, req *pb.DiagnoseRequest) (*p
 	if err != nil {
 		return nil, err
 	}
-	n, err := named(st, req.GetNode())
+	n, err := findNode(st, req.GetNode())
 	if err != nil {
 		return nil, toStatus(err)
 	}
 	ask := &pb.DiagnoseRequest{Node: n.Id}
 	if req.GetReach() != "" {
-		peer, err := named(st, req.GetReach())
+		peer, err := findNode(st, req.GetReach())
 		if err != nil {
 			return nil, toStatus(err)
 		}
@@ -225,26 +221,10 @@ func (c *Coordinator) Diagnose(ctx context.Context, req *pb.DiagnoseRequest) (*p
 	return out, agentError(err)
 }
 
-func nodeName(st *store.State, id string) string {
-	if n := st.Nodes[id].Value.GetName(); n != "" {
-		return n
-	}
-	return id
-}
-
 // nodeID is the node of a name, whether it is there or not; empty where none has it.
 func nodeID(st *store.State, name string) string {
-	id, _, _ := member(st, name) //nolint:errcheck // then it is empty
+	id, _, _ := findMember(st, name) //nolint:errcheck // then it is empty
 	return id
-}
-
-func nodeNames(st *store.State) []string {
-	var out []string
-	for id := range st.Nodes {
-		out = append(out, nodeName(st, id))
-	}
-	slices.Sort(out)
-	return out
 }
 
 // RemoveNode takes a node's name and records away; its certificate is of no
@@ -253,9 +233,9 @@ func (c *Coordinator) RemoveNode(ctx context.Context, req *pb.RemoveNodeRequest)
 	name := req.GetName()
 	p, err := identity.PeerFromContext(ctx)
 	if itself := err == nil && p.Role == identity.RoleAgent && p.Name == name; itself {
-		return c.leave(ctx, p)
+		return c.removeSelf(ctx, p)
 	}
-	if err := operatorAlone(ctx); err != nil {
+	if err := requireOperator(ctx); err != nil {
 		return nil, toStatus(err)
 	}
 	st, err := c.read(ctx)
@@ -267,7 +247,7 @@ func (c *Coordinator) RemoveNode(ctx context.Context, req *pb.RemoveNodeRequest)
 	}
 	err = c.cfg.Store.RemoveNode(ctx, name)
 	if status := toStatus(err); isNotFound(status) {
-		return nil, toStatus(&UnknownError{Kind: kindNode, Name: name, Nearest: nearest(name, nodeNames(st))})
+		return nil, toStatus(&UnknownError{Kind: kindNode, Name: name, Nearest: nearest(name, records.NodeNames(st))})
 	} else if err != nil {
 		return nil, status
 	}
@@ -275,91 +255,11 @@ func (c *Coordinator) RemoveNode(ctx context.Context, req *pb.RemoveNodeRequest)
 	return &pb.RemoveNodeResponse{}, nil
 }
 
-// leave takes an agent's own name away, unless it belongs to another key by now.
-func (c *Coordinator) leave(ctx context.Context, p identity.Peer) (*pb.RemoveNodeResponse, error) {
+// removeSelf removes an agent's own node, unless its name belongs to another key by now.
+func (c *Coordinator) removeSelf(ctx context.Context, p identity.Peer) (*pb.RemoveNodeResponse, error) {
 	if err := c.cfg.Store.RemoveNodeOf(ctx, p.Name, p.KeyHash); err != nil && !isNotFound(toStatus(err)) {
 		return nil, toStatus(err)
 	}
 	c.cfg.Events.Emit(event.NodeChanged{On: nodename.Of(p.Name, p.ID), Change: event.NodeRemoved, Why: "as its own machine asked"})
 	return &pb.RemoveNodeResponse{}, nil
-}
-
-// overwritten says whether a model was in a file that holds another one now, as in
-// the middle of a copy, and no deployment wants it.
-func overwritten(st *store.State, c *comparison, id string) bool {
-	if len(c.holders[id]) > 0 {
-		return false
-	}
-	for _, e := range st.Specs {
-		if e.Value.GetModel() == id || slices.ContainsFunc(e.Value.GetLoras(), func(l *pb.LoRA) bool { return l.GetId() == id }) {
-			return false
-		}
-	}
-	name := st.Models[id].Value.GetName()
-	for other, e := range st.Models {
-		if e.Value.GetName() == name && len(c.holders[other]) > 0 {
-			return true
-		}
-	}
-	return false
-}
-
-// ListModels lists the known checkpoints by name, without graph and weights.
-func (c *Coordinator) ListModels(ctx context.Context, req *pb.ListModelsRequest) (*pb.ListModelsResponse, error) {
-	st, err := c.read(ctx)
-	if err != nil {
-		return nil, err
-	}
-	out := &pb.ListModelsResponse{}
-	if req.GetLook() {
-		out.Unused = c.look(ctx, st, []string{req.GetLookFor()})
-		if st, err = c.read(ctx); err != nil {
-			return nil, err
-		}
-	}
-	compared, names := c.files.compare(st), modelNames(st)
-	made := map[string]*reconcile.Model{}
-	all := c.graphs.models(st.Models)
-	for i := range all {
-		made[all[i].ID] = &all[i]
-	}
-	for _, id := range slices.Sorted(maps.Keys(st.Models)) {
-		r, ok := proto.Clone(st.Models[id].Value).(*pb.ModelRecord)
-		if !ok || id != req.GetGraphOf() && overwritten(st, compared, id) {
-			continue
-		}
-		if id != req.GetGraphOf() {
-			r.Graph, r.Weights, r.PackedWeights, r.PackedPatches = nil, nil, nil, nil
-		}
-		r.Name = names[id]
-		m := &pb.ModelStatus{Record: r, Copies: compared.copies(id)}
-		m.Difference = difference(r.GetName(), m.Copies)
-		for _, copy := range m.Copies {
-			if !slices.Contains(m.Holders, copy.Node) {
-				m.Holders = append(m.Holders, copy.Node)
-			}
-		}
-		switch is := made[id]; {
-		case is.Graph != nil:
-			m.Blocks = uint32(is.Graph.Blocks())
-		case r.GetArchitecture() != lora.Architecture || is.LoRA == nil:
-			m.Problem = is.Problem
-		}
-		out.Models = append(out.Models, m)
-	}
-	slices.SortStableFunc(out.Models, compareModels)
-	return out, nil
-}
-
-// compareModels orders models by name, with the built-in demo last. Clients take the first
-// model as their default, which must be one of the user's own.
-func compareModels(a, b *pb.ModelStatus) int {
-	rank := func(m *pb.ModelStatus) int {
-		if m.Record.Name == naming.BuiltInDemo {
-			return 1
-		}
-		return 0
-	}
-	heldFirst := cmp.Compare(min(len(b.Holders), 1), min(len(a.Holders), 1)) // a replaced file follows its successor
-	return cmp.Or(cmp.Compare(rank(a), rank(b)), cmp.Compare(a.Record.Name, b.Record.Name), heldFirst)
 }

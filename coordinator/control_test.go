@@ -18,6 +18,7 @@ import (
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/durationpb"
 
+	"github.com/distorch/distorch/coordinator/internal/convert"
 	"github.com/distorch/distorch/coordinator/reconcile"
 	"github.com/distorch/distorch/model/lora"
 	"github.com/distorch/distorch/model/tensor"
@@ -222,7 +223,7 @@ func TestPlanRoundTrip(t *testing.T) {
 	n := 0
 	fill(reflect.ValueOf(&p).Elem(), &n)
 	p.Barred[0].Lifted = false // derived from the quarantine records for each snapshot
-	if diff := cmp.Diff(p, planFromProto(p.Deployment, planToProto(&p))); diff != "" {
+	if diff := cmp.Diff(p, convert.PlanFromProto(p.Deployment, convert.PlanToProto(&p))); diff != "" {
 		t.Error(diff)
 	}
 }
@@ -339,18 +340,4 @@ func FuzzDeploymentSpec(f *testing.F) {
 			t.Errorf("%d blocks, %v", blocks, p.Err)
 		}
 	})
-}
-
-// TestTierWords: each kind of tier has a word in the record.
-func TestTierWords(t *testing.T) {
-	for word := range pb.BlockTier_Kind_name {
-		kind := pb.BlockTier_Kind(word)
-		if kind == pb.BlockTier_KIND_UNSPECIFIED {
-			continue
-		}
-		in := []*pb.BlockTier{{Kind: kind, Blocks: 1}}
-		if out := tiersToProto(tiersFromProto(in)); out[0].Kind != kind {
-			t.Errorf("%s came back as %s", kind, out[0].Kind)
-		}
-	}
 }

@@ -15,7 +15,14 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/distorch/distorch/coordinator/endpoint"
+	"github.com/distorch/distorch/coordinator/internal/agents"
+	"github.com/distorch/distorch/coordinator/internal/convert"
 	"github.com/distorch/distorch/coordinator/internal/health"
+	"github.com/distorch/distorch/coordinator/internal/modelcache"
+	"github.com/distorch/distorch/coordinator/internal/modelfiles"
+	"github.com/distorch/distorch/coordinator/internal/monitor"
+	"github.com/distorch/distorch/coordinator/internal/presence"
+	"github.com/distorch/distorch/coordinator/internal/records"
 	"github.com/distorch/distorch/coordinator/reconcile"
 	"github.com/distorch/distorch/internal/event"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
@@ -92,18 +99,18 @@ type Coordinator struct {
 	pb.UnimplementedControlServer
 	cfg    Config
 	log    *slog.Logger
-	agents agentClient
+	agents agents.Client
 
-	state    *follower
+	state    *records.Follower
 	changed  chan struct{} // holds one token when the state is newer than the one that the leader saw
-	graphs   graphs
-	files    comparer
-	presence tracker
-	monitor  *failureMonitor
-	cache    *claims
+	graphs   convert.ModelCache
+	files    modelfiles.Indexer
+	presence presence.Tracker
+	monitor  *monitor.Monitor
+	cache    *modelcache.Cache
 
-	drains   unfinishedDrains // owned by the goroutine of reign
-	explains sync.Mutex       // held while a plan is explained
+	drains     unfinishedDrains // owned by the goroutine of reign
+	explaining sync.Mutex       // held while a plan is explained
 }
 
 var (
@@ -130,7 +137,7 @@ func New(cfg Config) (*Coordinator, error) {
 	c := newCoordinator(cfg)
 	c.monitor.Address, c.monitor.Self = c.address(), cfg.Credentials.Self().ID
 	var err error
-	c.cache, err = newClaims(cacheConfig{Store: cfg.Store, State: c.state, Self: c.monitor.Self, Coordinators: cfg.Coordinators, Log: cfg.Log})
+	c.cache, err = modelcache.New(modelcache.Config{Store: cfg.Store, State: c.state, Self: c.monitor.Self, Coordinators: cfg.Coordinators, Log: cfg.Log})
 	if err != nil {
 		return nil, fmt.Errorf("coordinator: %w", err)
 	}
@@ -139,9 +146,9 @@ func New(cfg Config) (*Coordinator, error) {
 
 // newCoordinator connects the subsystems that need neither credentials nor a lease.
 func newCoordinator(cfg Config) *Coordinator {
-	c := &Coordinator{cfg: cfg, log: cfg.Log, state: newFollower(), changed: make(chan struct{}, 1)}
+	c := &Coordinator{cfg: cfg, log: cfg.Log, state: records.NewFollower(), changed: make(chan struct{}, 1)}
 	c.agents, c.presence.Local = callbacks{&c.cfg}, cfg.Beside
-	c.monitor = newMonitor(monitorConfig{
+	c.monitor = monitor.New(monitor.Config{
 		Store: cfg.Store, State: c.state, Agents: c.agents, Events: cfg.Events, Log: cfg.Log, Now: time.Now,
 		Ask: cfg.Ask, Gossip: cfg.Gossip, Coordinators: cfg.Coordinators, RefusesConnections: cfg.Deserted,
 	})
@@ -153,28 +160,29 @@ func (c *Coordinator) allCoordinators(has func(*pb.CoordinatorRecord) bool) bool
 	return c.cfg.Coordinators == nil || !slices.ContainsFunc(c.cfg.Coordinators(), func(r *pb.CoordinatorRecord) bool { return !has(r) })
 }
 
-// address is where others reach this coordinator, and what they know it by.
+// address returns the address at which other machines reach this coordinator and by which they know
+// it.
 func (c *Coordinator) address() string { return c.cfg.Addresses()[0] }
 
 // Run follows the records and leads when it is this one's turn, until ctx ends.
 func (c *Coordinator) Run(ctx context.Context) error {
 	g, gctx := errgroup.WithContext(ctx)
 	g.Go(func() error {
-		if err := c.cfg.Store.WatchState(gctx, c.take); err != nil {
+		if err := c.cfg.Store.WatchState(gctx, c.observe); err != nil {
 			return fmt.Errorf("follow the cluster's state: %w", err)
 		}
 		return nil
 	})
-	g.Go(func() error { return c.lead(gctx) })
+	g.Go(func() error { return c.campaign(gctx) })
 	g.Go(func() error { return c.cache.Run(gctx) })
-	g.Go(func() error { return c.monitor.runDetector(gctx) })
+	g.Go(func() error { return c.monitor.Run(gctx) })
 	return g.Wait()
 }
 
-// take passes a new state to the subsystems and wakes the leader.
-func (c *Coordinator) take(st *store.State) error {
-	c.state.Set(st, c.cache.follow, c.monitor.Observe, func(st *store.State) { c.presence.Observe(st, time.Now()) })
-	c.poke()
+// observe passes a new state to the subsystems and wakes the leader.
+func (c *Coordinator) observe(st *store.State) error {
+	c.state.Set(st, c.cache.Observe, c.monitor.Observe, func(st *store.State) { c.presence.Observe(st, time.Now()) })
+	c.wakeLeader()
 	return nil
 }
 
@@ -184,8 +192,8 @@ func (c *Coordinator) Loaded() <-chan struct{} { return c.state.Loaded() }
 // Changed returns a channel that is closed when any record of the cluster has changed.
 func (c *Coordinator) Changed() <-chan struct{} { return c.state.Changed() }
 
-// poke makes the leader look at the state again.
-func (c *Coordinator) poke() {
+// wakeLeader makes the leader reconcile the newest state.
+func (c *Coordinator) wakeLeader() {
 	select {
 	case c.changed <- struct{}{}:
 	default:

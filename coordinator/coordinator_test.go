@@ -12,6 +12,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/distorch/distorch/coordinator/internal/health"
+	"github.com/distorch/distorch/coordinator/internal/quarantine"
 	"github.com/distorch/distorch/internal/backoff"
 	"github.com/distorch/distorch/model/graph"
 	"github.com/distorch/distorch/model/tensor"
@@ -160,14 +161,14 @@ func TestLostTransaction(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if err := co.settle(t.Context(), l, old); !errors.Is(err, store.ErrConflict) {
+	if err := co.reconcile(t.Context(), l, old); !errors.Is(err, store.ErrConflict) {
 		t.Errorf("an old state: %v", err)
 	}
 	now, err := c.store.ReadState(t.Context())
 	if err != nil || len(now.Plans) != 0 {
 		t.Fatalf("plans %v, %v", now.Plans, err)
 	}
-	if err := co.settle(t.Context(), l, now); err != nil {
+	if err := co.reconcile(t.Context(), l, now); err != nil {
 		t.Fatal(err)
 	}
 	l.Resign(t.Context())
@@ -177,7 +178,7 @@ func TestLostTransaction(t *testing.T) {
 	if now, err = c.store.ReadState(t.Context()); err != nil || now.Plans["demo"].Value.GetGeneration() != 2 {
 		t.Fatalf("plans %v, %v", now.Plans, err)
 	}
-	if err := co.settle(t.Context(), l, now); !errors.Is(err, store.ErrNotLeader) {
+	if err := co.reconcile(t.Context(), l, now); !errors.Is(err, store.ErrNotLeader) {
 		t.Errorf("a leader that resigned: %v", err)
 	}
 	// One that runs refreshes and tries again by itself.
@@ -282,12 +283,12 @@ func TestFailedNode(t *testing.T) {
 	if len(d.Quarantines) != 1 || d.Quarantines[0].Kind != "load" || !strings.HasSuffix(d.Quarantines[0].Reason, "failed: input/output error") || !strings.Contains(d.Message, "; next try in ") {
 		t.Errorf("status says %q, with the quarantines %v", d.Message, d.Quarantines)
 	}
-	if err := store.Expire(t.Context(), c.store, store.BlameKey(key.Node, key.Subject), quarantineEntry(st, key).Revision); err != nil {
+	if err := store.Expire(t.Context(), c.store, store.BlameKey(key.Node, key.Subject), quarantine.Entry(st, key).Revision); err != nil {
 		t.Fatal(err)
 	}
 	c.loads(c.until("the retry", planned("demo", 4)).Plans["demo"].Value, pb.Observed_FAILED, "input/output error")
 	st = c.until("another refusal", planned("demo", 5))
-	if got := quarantineEntry(st, key).Value.GetDuration().AsDuration(); got != 2*backoff.First {
+	if got := quarantine.Entry(st, key).Value.GetDuration().AsDuration(); got != 2*backoff.First {
 		t.Errorf("the second quarantine lasts %v", got)
 	}
 	q = st.Plans["demo"].Value

@@ -12,6 +12,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"github.com/distorch/distorch/coordinator/internal/quarantine"
 	"github.com/distorch/distorch/coordinator/reconcile"
 	"github.com/distorch/distorch/internal/event"
 	"github.com/distorch/distorch/internal/nodename"
@@ -20,10 +21,9 @@ import (
 	"github.com/distorch/distorch/transport/identity"
 )
 
-// Cordon keeps new stages off a node, moves those away that it has, or lets them on it
-// again, and tells which deployments it still has.
+// Cordon cordons, drains or uncordons a node, and returns the deployments that are still on it.
 func (c *Coordinator) Cordon(ctx context.Context, req *pb.CordonRequest) (*pb.CordonResponse, error) {
-	if err := operatorAlone(ctx); err != nil {
+	if err := requireOperator(ctx); err != nil {
 		return nil, toStatus(err)
 	}
 	st, err := c.read(ctx)
@@ -33,7 +33,7 @@ func (c *Coordinator) Cordon(ctx context.Context, req *pb.CordonRequest) (*pb.Co
 	if req.GetLift() && req.GetDrain() {
 		return nil, toStatus(invalid("a node is drained, or its cordon is lifted: not both"))
 	}
-	id, name, err := member(st, req.GetNode())
+	id, name, err := findMember(st, req.GetNode())
 	if err != nil {
 		return nil, toStatus(err)
 	}
@@ -42,11 +42,11 @@ func (c *Coordinator) Cordon(ctx context.Context, req *pb.CordonRequest) (*pb.Co
 			return nil, toStatus(err)
 		}
 	}
-	return &pb.CordonResponse{Node: name, NodeId: id, Staying: c.left(ctx, st, id)}, nil
+	return &pb.CordonResponse{Node: name, NodeId: id, Staying: c.remainingDeployments(ctx, st, id)}, nil
 }
 
-// left are the deployments that a node still has, and why.
-func (c *Coordinator) left(ctx context.Context, st *store.State, node string) (out []*pb.Staying) {
+// remainingDeployments returns the deployments that are still on a node, with the reasons.
+func (c *Coordinator) remainingDeployments(ctx context.Context, st *store.State, node string) (out []*pb.Staying) {
 	for _, s := range reconcile.Left(c.snapshot(st), node) {
 		stay := &pb.Staying{Deployment: s.Deployment}
 		if s.Err != nil {
@@ -54,31 +54,25 @@ func (c *Coordinator) left(ctx context.Context, st *store.State, node string) (o
 		}
 		out = append(out, stay)
 	}
-	for _, name := range c.driven(ctx, st, node) {
+	for _, name := range c.supersededInUse(ctx, st, node) {
 		out = append(out, &pb.Staying{Deployment: name})
 	}
 	return out
 }
 
-// Staying tells a node that is being stopped, by its id, which deployments it still has, and why.
+// Staying returns the deployments that are still on a stopping node, with the reasons.
 func (c *Coordinator) Staying(ctx context.Context, node string) ([]*pb.Staying, error) {
 	st, err := c.cfg.Store.ReadState(ctx)
 	if err != nil {
 		return nil, toStatus(err)
 	}
-	return c.left(ctx, st, node), nil
+	return c.remainingDeployments(ctx, st, node), nil
 }
 
-// drained says whether what runs on a node is to leave it: an operator wants that, or the
-// node was told to end.
-func drained(st *store.State, node string) bool {
-	return st.Cordons[node].Value.GetDrain() || st.Nodes[node].Value.GetStopping()
-}
-
-// driven are the deployments whose next plans have taken over, and that some endpoint
-// still uses on a node: a step that is under way ends where it began. One that does not answer
-// may have it, until plans do without the node.
-func (c *Coordinator) driven(ctx context.Context, st *store.State, node string) (names []string) {
+// supersededInUse returns the deployments whose previous plan an endpoint still uses on a node,
+// because a step ends where it began. An unresponsive node counts as in use until it is
+// quarantined.
+func (c *Coordinator) supersededInUse(ctx context.Context, st *store.State, node string) (names []string) {
 	n := st.Nodes[node].Value
 	if n == nil {
 		return nil
@@ -95,7 +89,7 @@ func (c *Coordinator) driven(ctx context.Context, st *store.State, node string) 
 		switch status.Code(err) {
 		case codes.Unavailable, codes.DeadlineExceeded:
 			c.Suspect(node)
-			silent = nodeQuarantine(st, node, n.GetIncarnation()) == nil
+			silent = quarantine.OfNode(st, node, n.GetIncarnation()) == nil
 		}
 		if silent || len(res.GetStages()) > 0 {
 			names = append(names, name)
@@ -133,54 +127,13 @@ func (c *Coordinator) cordon(ctx context.Context, st *store.State, id, name stri
 	return c.cfg.Store.ReadState(ctx)
 }
 
-// member finds a node of the cluster by its name or id, whether or not it is there.
-func member(st *store.State, name string) (id, known string, err error) {
+// findMember finds a node by name or id, whether or not it is registered.
+func findMember(st *store.State, name string) (id, known string, err error) {
 	for n, e := range st.Names {
 		if id, err := identity.NodeIDOf(e.Value.GetValue()); err == nil && (n == name || id == name) {
 			return id, n, nil
 		}
 	}
-	n, err := named(st, name)
+	n, err := findNode(st, name)
 	return n.GetId(), n.GetName(), err
-}
-
-// leaving says whether a deployment has a part on a node that is drained.
-func leaving(st *store.State, deployment string) bool {
-	for _, s := range store.Seats(st.Plans[deployment].Value) {
-		if drained(st, s.GetNode()) || slices.ContainsFunc(s.GetTiers(), func(t *pb.BlockTier) bool { return drained(st, t.GetNode()) }) {
-			return true
-		}
-	}
-	return false
-}
-
-// vacate has plans loaded for deployments that are to leave a drained node, beside those
-// that serve, which they take the places of between two steps.
-func (m *mover) vacate(ctx context.Context, st *store.State) {
-	var snapshot *reconcile.Snapshot
-	for _, name := range slices.Sorted(maps.Keys(st.Plans)) {
-		if st.Nexts[name].Value != nil || !leaving(st, name) || !m.Status(st, name).Ready {
-			continue
-		}
-		w := m.watch(ctx, st, name, false)
-		now := shapeOf(st)
-		if now == w.tried && time.Now().Before(w.again) {
-			continue // what fits nowhere is not tried all the time
-		}
-		w.tried, w.again = now, time.Now().Add(lookEvery)
-		if snapshot == nil {
-			s := m.Snapshot(st)
-			snapshot = &s
-		}
-		b := reconcile.Faster(*snapshot, name)
-		if b == nil || b.Leaves == "" || !b.Beside {
-			continue
-		}
-		model := store.Unchanged(store.ModelKey(b.Plan.Model), st.Models[b.Plan.Model].Revision)
-		_, err := store.WriteNext(ctx, m.Leadership, before(st, name), planToProto(&b.Plan), model)
-		m.told(name, err)
-		if err == nil {
-			snapshot.Nexts = append(snapshot.Nexts, b.Plan) // the next one finds its memory taken
-		}
-	}
 }

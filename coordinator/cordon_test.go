@@ -29,7 +29,7 @@ func TestDrivenSilently(t *testing.T) {
 	}
 	driven := func(what string, want ...string) {
 		t.Helper()
-		if got := c.driven(t.Context(), st, "n-a"); !slices.Equal(got, want) {
+		if got := c.supersededInUse(t.Context(), st, "n-a"); !slices.Equal(got, want) {
 			t.Errorf("%s: %v, want %v", what, got, want)
 		}
 	}

@@ -23,14 +23,14 @@ import (
 	"github.com/distorch/distorch/transport/identity"
 )
 
-// Members is the etcd inside a coordinator as one of several.
+// Members is the membership of the embedded etcd.
 type Members interface {
 	Members() []store.Member
 	Admit(ctx context.Context, name, url string) ([]store.Member, error)
 	Remove(ctx context.Context, id uint64) error
 }
 
-// Council has other coordinators taken in and removed. It implements
+// Council manages coordinator membership: it admits, lists and removes coordinators. It implements
 // distorchv1.CoordinatorsServer.
 type Council struct {
 	pb.UnimplementedCoordinatorsServer
@@ -70,8 +70,8 @@ func (c *Council) Admit(ctx context.Context, req *pb.AdmitRequest) (*pb.AdmitRes
 	return out, nil
 }
 
-// inOrder are records in the order in which their coordinators joined.
-func inOrder(all []store.Entry[*pb.CoordinatorRecord]) []*pb.CoordinatorRecord {
+// inJoinOrder returns the records in the order in which their coordinators joined.
+func inJoinOrder(all []store.Entry[*pb.CoordinatorRecord]) []*pb.CoordinatorRecord {
 	slices.SortFunc(all, func(a, b store.Entry[*pb.CoordinatorRecord]) int { return cmp.Compare(a.Created, b.Created) })
 	var out []*pb.CoordinatorRecord
 	for _, e := range all {
@@ -98,13 +98,13 @@ func Follow(ctx context.Context, s *store.Store, changed func([]*pb.CoordinatorR
 		for _, e := range known {
 			all = append(all, e)
 		}
-		return changed(inOrder(all))
+		return changed(inJoinOrder(all))
 	})
 }
 
 // ListCoordinators implements distorchv1.CoordinatorsServer.
 func (c *Council) ListCoordinators(ctx context.Context, _ *pb.ListCoordinatorsRequest) (*pb.ListCoordinatorsResponse, error) {
-	if err := operatorAlone(ctx); err != nil {
+	if err := requireOperator(ctx); err != nil {
 		return nil, toStatus(err)
 	}
 	leader, err := c.Store.Leader(ctx)
@@ -129,13 +129,13 @@ func (c *Council) ListCoordinators(ctx context.Context, _ *pb.ListCoordinatorsRe
 		}
 	}
 	asking.Wait()
-	out.MayFail = spare(out.Coordinators)
+	out.MayFail = failureTolerance(out.Coordinators)
 	return out, nil
 }
 
-// spare is how many of those that answer may be lost while the rest can still write.
-// Where the state is elsewhere, one coordinator is enough.
-func spare(all []*pb.CoordinatorStatus) uint32 {
+// failureTolerance returns how many responsive coordinators may fail without losing the quorum.
+// With an external etcd, one coordinator is enough.
+func failureTolerance(all []*pb.CoordinatorStatus) uint32 {
 	voting, answering, elsewhere := 0, 0, 0
 	for _, s := range all {
 		switch {
@@ -156,14 +156,14 @@ func spare(all []*pb.CoordinatorStatus) uint32 {
 
 // RemoveCoordinator implements distorchv1.CoordinatorsServer.
 func (c *Council) RemoveCoordinator(ctx context.Context, req *pb.RemoveCoordinatorRequest) (*pb.RemoveCoordinatorResponse, error) {
-	if err := operatorAlone(ctx); err != nil {
+	if err := requireOperator(ctx); err != nil {
 		return nil, toStatus(err)
 	}
 	snap, err := store.List(ctx, c.Store, store.Coordinators())
 	if err != nil {
 		return nil, toStatus(err)
 	}
-	r, err := pick(inOrder(snap.Entries), req.GetName())
+	r, err := findCoordinator(inJoinOrder(snap.Entries), req.GetName())
 	switch {
 	case err != nil:
 		return nil, toStatus(err)
@@ -171,57 +171,57 @@ func (c *Council) RemoveCoordinator(ctx context.Context, req *pb.RemoveCoordinat
 		return nil, toStatus(invalid("%s is the coordinator that was asked; ask another one, with --coordinator", req.GetName()))
 	}
 	// First, so that it does not come back with the token that it came with before.
-	if err := insist(ctx, func(ctx context.Context) error {
+	if err := retryWrite(ctx, func(ctx context.Context) error {
 		_, err := store.Put(ctx, c.Store, store.RemovedKey(r.Id), &pb.RemovedRecord{Name: r.Name, SinceUnix: time.Now().Unix()})
 		return err
 	}); err != nil {
 		return nil, toStatus(err)
 	}
-	if err := c.unseat(ctx, r); err != nil {
-		return nil, toStatus(errors.Join(err, c.keep(ctx, r)))
+	if err := c.removeEtcdMember(ctx, r); err != nil {
+		return nil, toStatus(errors.Join(err, c.undoRemoval(ctx, r)))
 	}
-	if err := c.forget(ctx, r, 0); err != nil {
+	if err := c.deleteRecord(ctx, r, 0); err != nil {
 		return nil, toStatus(err)
 	}
 	c.Log.Info("coordinator removed", "name", r.Name, "id", r.Id)
 	return &pb.RemoveCoordinatorResponse{}, nil
 }
 
-// unseat ends the vote of a coordinator that is marked as removed.
-func (c *Council) unseat(ctx context.Context, r *pb.CoordinatorRecord) error {
+// removeEtcdMember removes the etcd member of a coordinator that is marked as removed.
+func (c *Council) removeEtcdMember(ctx context.Context, r *pb.CoordinatorRecord) error {
 	if c.Etcd == nil || r.Member == 0 {
 		return nil
 	}
 	return c.Etcd.Remove(ctx, r.Member)
 }
 
-// forget deletes its record of a revision, 0: any, also when the caller has gone: one that
-// asks for itself has ended with its etcd.
-func (c *Council) forget(ctx context.Context, r *pb.CoordinatorRecord, revision int64) error {
-	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), keepTime)
+// deleteRecord deletes a coordinator's record at a revision, or at any if that is 0. It continues
+// after ctx ends, because a coordinator that removes itself stops with its etcd.
+func (c *Council) deleteRecord(ctx context.Context, r *pb.CoordinatorRecord, revision int64) error {
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), cleanupTimeout)
 	defer cancel()
-	return insist(ctx, func(ctx context.Context) error {
+	return retryWrite(ctx, func(ctx context.Context) error {
 		return store.Delete(ctx, c.Store, store.CoordinatorKey(r.Id), revision)
 	})
 }
 
-// finishEvery is how often a coordinator looks for others that are half removed.
-const finishEvery = 5 * time.Second
+// finishRemovalsInterval is how often a coordinator looks for interrupted removals.
+const finishRemovalsInterval = 5 * time.Second
 
-// Run ends removals that another coordinator began and did not live to end, until ctx ends:
-// those of a cluster that shrinks to one may all end at the same time.
+// Run finishes the removals that another coordinator began before it stopped, until ctx ends. When
+// a cluster shrinks to one coordinator, all others may stop at the same time.
 func (c *Council) Run(ctx context.Context) error {
 	for {
-		if err := c.finish(ctx); err != nil && ctx.Err() == nil {
+		if err := c.finishRemovals(ctx); err != nil && ctx.Err() == nil {
 			c.Log.Debug("a coordinator stays half removed", "error", err)
 		}
-		if !backoff.Sleep(ctx, finishEvery) {
+		if !backoff.Sleep(ctx, finishRemovalsInterval) {
 			return nil
 		}
 	}
 }
 
-func (c *Council) finish(ctx context.Context) error {
+func (c *Council) finishRemovals(ctx context.Context) error {
 	if len(c.All()) < 2 {
 		return nil
 	}
@@ -239,10 +239,10 @@ func (c *Council) finish(ctx context.Context) error {
 			}
 			return err
 		}
-		if err := c.unseat(ctx, e.Value); err != nil {
+		if err := c.removeEtcdMember(ctx, e.Value); err != nil {
 			return err
 		}
-		if err := c.forget(ctx, e.Value, e.Revision); err != nil {
+		if err := c.deleteRecord(ctx, e.Value, e.Revision); err != nil {
 			return err
 		}
 		c.Log.Info("coordinator removed, as another one had begun to", "name", e.Value.Name, "id", e.Value.Id)
@@ -250,27 +250,27 @@ func (c *Council) finish(ctx context.Context) error {
 	return nil
 }
 
-// keepTime is how long it may take to write down what has become of a coordinator's etcd.
-const keepTime = 10 * time.Second
+// cleanupTimeout bounds the writes that complete or undo a removal.
+const cleanupTimeout = 10 * time.Second
 
-// keep takes back that a coordinator was removed, also when the caller has gone.
-func (c *Council) keep(ctx context.Context, r *pb.CoordinatorRecord) error {
-	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), keepTime)
+// undoRemoval deletes the mark that a coordinator was removed. It continues after ctx ends.
+func (c *Council) undoRemoval(ctx context.Context, r *pb.CoordinatorRecord) error {
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), cleanupTimeout)
 	defer cancel()
-	err := insist(ctx, func(ctx context.Context) error { return store.Delete(ctx, c.Store, store.RemovedKey(r.Id), 0) })
+	err := retryWrite(ctx, func(ctx context.Context) error { return store.Delete(ctx, c.Store, store.RemovedKey(r.Id), 0) })
 	if err != nil {
 		return fmt.Errorf("coordinator %s stays half removed; remove it again when the others are back: %w", r.Name, err)
 	}
 	return nil
 }
 
-// onceTime is how long one try of a write may take: it is lost with the etcd that led.
-const onceTime = 1500 * time.Millisecond
+// writeAttemptTimeout bounds one attempt of a write, which is lost if the etcd leader fails.
+const writeAttemptTimeout = 1500 * time.Millisecond
 
-// insist repeats a write that may be made twice until etcd has it.
-func insist(ctx context.Context, write func(context.Context) error) error {
+// retryWrite retries an idempotent write while etcd is unavailable and has a quorum.
+func retryWrite(ctx context.Context, write func(context.Context) error) error {
 	for {
-		once, cancel := context.WithTimeout(ctx, onceTime)
+		once, cancel := context.WithTimeout(ctx, writeAttemptTimeout)
 		err := write(once)
 		cancel()
 		_, lost := errors.AsType[*store.LostError](err)
@@ -283,8 +283,8 @@ func insist(ctx context.Context, write func(context.Context) error) error {
 // ShortID is how many digits of a coordinator's id name it.
 const ShortID = 8
 
-// pick finds a coordinator by its machine's name, its id or an address.
-func pick(all []*pb.CoordinatorRecord, name string) (*pb.CoordinatorRecord, error) {
+// findCoordinator finds a coordinator by its machine's name, its id or an address.
+func findCoordinator(all []*pb.CoordinatorRecord, name string) (*pb.CoordinatorRecord, error) {
 	var found []*pb.CoordinatorRecord
 	var names, at []string
 	for _, r := range all {

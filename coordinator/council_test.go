@@ -80,11 +80,11 @@ func TestHalfRemoved(t *testing.T) {
 	away := store.ErrMemberAway
 	council := &Council{Store: c.store, Self: "n-a", Log: slog.New(slog.DiscardHandler), Etcd: removing(func() error { return away }),
 		All: func() []*pb.CoordinatorRecord { return make([]*pb.CoordinatorRecord, len(all())) }}
-	if err := council.finish(t.Context()); !errors.Is(err, away) || len(all()) != 3 {
+	if err := council.finishRemovals(t.Context()); !errors.Is(err, away) || len(all()) != 3 {
 		t.Errorf("%v, with an etcd that keeps it: %v", err, all())
 	}
 	away = nil
-	if err := council.finish(t.Context()); err != nil || !slices.Equal(all(), []string{"n-a", "n-c"}) {
+	if err := council.finishRemovals(t.Context()); err != nil || !slices.Equal(all(), []string{"n-a", "n-c"}) {
 		t.Errorf("%v, left are %v", err, all())
 	}
 }
@@ -93,12 +93,12 @@ func TestHalfRemoved(t *testing.T) {
 func TestPick(t *testing.T) {
 	all := []*pb.CoordinatorRecord{{Id: "0123456789", Name: "box", Addresses: []string{"a:1"}}, {Id: "abcdefabcd", Name: "box", Addresses: []string{"b:1"}}}
 	for _, name := range []string{"abcdefab", "abcdefabcd", "b:1"} {
-		if r, err := pick(all, name); err != nil || r != all[1] {
+		if r, err := findCoordinator(all, name); err != nil || r != all[1] {
 			t.Errorf("%s is %v, %v", name, r, err)
 		}
 	}
 	for _, name := range []string{"box", "abc"} {
-		if r, err := pick(all, name); err == nil {
+		if r, err := findCoordinator(all, name); err == nil {
 			t.Errorf("%s is %v", name, r)
 		}
 	}

@@ -14,6 +14,9 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/distorch/distorch/coordinator/internal/convert"
+	"github.com/distorch/distorch/coordinator/internal/modelfiles"
+	"github.com/distorch/distorch/coordinator/internal/records"
 	"github.com/distorch/distorch/coordinator/reconcile"
 	"github.com/distorch/distorch/model/families"
 	"github.com/distorch/distorch/placement"
@@ -37,37 +40,37 @@ func (c *Coordinator) Plan(ctx context.Context, req *pb.PlanRequest) (*pb.PlanRe
 	if err != nil {
 		return nil, err
 	}
-	asked := byOperator(st, req.GetSpec())
-	spec, p, err := c.seek(ctx, st, asked)
+	asked := operatorSpec(st, req.GetSpec())
+	spec, p, err := c.proposeWithScan(ctx, st, asked)
 	if err != nil {
 		return nil, toStatus(err)
 	}
 	if p, err = c.askPlanner(ctx, req, p, true); err != nil {
 		return nil, toStatus(err)
 	}
-	_, q, err := c.second(ctx, asked, spec, p)
+	_, q, err := c.proposeSecond(ctx, asked, spec, p)
 	if err == nil && q != nil {
 		q, err = c.askPlanner(ctx, req, q, false)
 	}
 	if err != nil {
 		return nil, toStatus(err)
 	}
-	out, err := c.answer(st, p, q)
+	out, err := c.planResponse(st, p, q)
 	if q != nil && err == nil {
-		out.Second, err = c.answer(st, q, p)
+		out.Second, err = c.planResponse(st, q, p)
 	}
 	return out, toStatus(err)
 }
 
-// answer is a proposal for who asked for it; other is that of the other model of a
-// pair, or nil.
-func (c *Coordinator) answer(st *store.State, p, other *reconcile.Proposal) (out *pb.PlanResponse, err error) {
-	out = &pb.PlanResponse{Plan: planToProto(&p.Plan), Explanation: p.Explanation, Explained: true}
+// planResponse converts a proposal for the caller. The argument other is the proposal of the other
+// model of a pair, or nil.
+func (c *Coordinator) planResponse(st *store.State, p, other *reconcile.Proposal) (out *pb.PlanResponse, err error) {
+	out = &pb.PlanResponse{Plan: convert.PlanToProto(&p.Plan), Explanation: p.Explanation, Explained: true}
 	if other != nil && out.Plan.Forecast != nil {
 		out.Plan.Forecast.SwitchSeconds = reconcile.Switch(&p.Plan, &other.Plan)
 	}
-	if said, unsure := c.files.compare(st).plan(out.Plan); unsure {
-		out.Plan = withCopies(out.Plan, unsure)
+	if said, unsure := c.files.Index(st).CheckPlan(out.Plan); unsure {
+		out.Plan = modelfiles.WithCaveat(out.Plan, unsure)
 		out.Explanation += said + "\n"
 	}
 	if p.Err != nil {
@@ -89,14 +92,14 @@ func (c *Coordinator) Deploy(ctx context.Context, req *pb.DeployRequest) (*pb.De
 	}
 	before := st.Specs[name]
 	if first := before.Value.GetFirst(); first != "" {
-		return nil, toStatus(partOf(name, first))
+		return nil, toStatus(secondModelError(name, first))
 	}
-	asked := byOperator(st, req.GetSpec())
-	spec, p, err := c.seek(ctx, st, asked)
+	asked := operatorSpec(st, req.GetSpec())
+	spec, p, err := c.proposeWithScan(ctx, st, asked)
 	if err != nil {
 		return nil, toStatus(err)
 	}
-	second, _, err := c.second(ctx, asked, spec, p)
+	second, _, err := c.proposeSecond(ctx, asked, spec, p)
 	if err != nil {
 		return nil, toStatus(err)
 	}
@@ -116,7 +119,7 @@ func (c *Coordinator) Deploy(ctx context.Context, req *pb.DeployRequest) (*pb.De
 			return nil, toStatus(err)
 		}
 	}
-	writes, err := together(st, spec, second)
+	writes, err := pairWrites(st, spec, second)
 	if err != nil {
 		return nil, toStatus(err)
 	}
@@ -136,7 +139,7 @@ func (c *Coordinator) Deploy(ctx context.Context, req *pb.DeployRequest) (*pb.De
 // releases do not set StatusRequest.load, and would otherwise wait for it forever.
 func (c *Coordinator) loadForOperator(ctx context.Context, st *store.State, spec *pb.DeploymentSpec) {
 	if _, isClient := Client(ctx); !isClient {
-		c.cache.reserve(ctx, "", st, spec)
+		c.cache.Reserve(ctx, "", st, spec)
 	}
 }
 
@@ -155,7 +158,7 @@ func (c *Coordinator) Undeploy(ctx context.Context, req *pb.UndeployRequest) (*p
 		return nil, toStatus(err)
 	}
 	if first := e.Value.GetFirst(); first != "" && st.Specs[first].Value != nil {
-		return nil, toStatus(partOf(name, first))
+		return nil, toStatus(secondModelError(name, first))
 	}
 	writes := []store.Write[*pb.DeploymentSpec]{{Key: store.SpecKey(name), Revision: e.Revision}}
 	if second := e.Value.GetSecond(); st.Specs[second].Value.GetFirst() == name {
@@ -168,8 +171,8 @@ func (c *Coordinator) Undeploy(ctx context.Context, req *pb.UndeployRequest) (*p
 	return &pb.UndeployResponse{}, nil
 }
 
-// mayChange refuses a client what it did not make. A client whose token may do all
-// changes what other clients made, too; nobody but an operator what an operator did.
+// mayChange rejects a client's change to a deployment that it did not create. A token with all
+// scopes may also change those of other clients. Only operators change an operator's deployment.
 func (c *Coordinator) mayChange(ctx context.Context, spec *pb.DeploymentSpec) error {
 	client, ok := Client(ctx)
 	switch {
@@ -190,8 +193,8 @@ func (c *Coordinator) mayChange(ctx context.Context, spec *pb.DeploymentSpec) er
 	return nil
 }
 
-// sameSpec says whether a spec, as asked for and as completed, wants what the
-// stored one does. What was left open stays as it was chosen.
+// sameSpec reports whether a completed spec asks for the same as the stored one. Settings that the
+// request left open keep their stored values.
 func sameSpec(before, asked, spec *pb.DeploymentSpec) bool {
 	if before == nil {
 		return false
@@ -226,7 +229,7 @@ func sameSpec(before, asked, spec *pb.DeploymentSpec) bool {
 
 // propose checks a spec, completes it and places it. The error is for specs
 // that no cluster could meet; lack of room is in the proposal.
-func (c *Coordinator) propose(st *store.State, in *pb.DeploymentSpec, beside ...beside) (*pb.DeploymentSpec, *reconcile.Proposal, error) {
+func (c *Coordinator) propose(st *store.State, in *pb.DeploymentSpec, beside ...plannedNeighbour) (*pb.DeploymentSpec, *reconcile.Proposal, error) {
 	spec, ok := proto.Clone(in).(*pb.DeploymentSpec)
 	if !ok || in == nil {
 		return nil, nil, invalid("the request has no deployment")
@@ -235,16 +238,16 @@ func (c *Coordinator) propose(st *store.State, in *pb.DeploymentSpec, beside ...
 		return nil, nil, err
 	}
 	before := st.Specs[spec.GetName()].Value
-	id, err := resolve(st, kindModel, cmp.Or(spec.GetModel(), spec.GetModelName()), before.GetModel())
+	id, err := resolveModel(st, kindModel, cmp.Or(spec.GetModel(), spec.GetModelName()), before.GetModel())
 	if err != nil {
 		return nil, nil, err
 	}
 	if err := completeLoRAs(st, spec); err != nil {
 		return nil, nil, err
 	}
-	spec.Model, spec.ModelName = id, modelNames(st)[id]
+	spec.Model, spec.ModelName = id, modelfiles.Names(st)[id]
 	spec.Objective = objectiveOf(st.Models[id].Value, spec)
-	complete(st.Models[id].Value, spec.GetWorkload())
+	completeWorkload(st.Models[id].Value, spec.GetWorkload())
 	if err := completePair(st, spec); err != nil {
 		return nil, nil, err
 	}
@@ -254,15 +257,15 @@ func (c *Coordinator) propose(st *store.State, in *pb.DeploymentSpec, beside ...
 		}
 	}
 	for _, node := range spec.Excludes {
-		if err := knownNode(st, node); err != nil && away(st, node) == nil { // one that is away stays out when it comes
+		if err := knownNode(st, node); err != nil && absentError(st, node) == nil { // one that is away stays out when it comes
 			return nil, nil, fmt.Errorf("exclude: %w", err)
 		}
 	}
 	s := c.snapshot(st)
 	for _, b := range beside {
-		b.in(&s)
+		b.addTo(&s)
 	}
-	p := reconcile.Propose(s, specFromProto(spec.GetName(), spec))
+	p := reconcile.Propose(s, convert.SpecFromProto(spec.GetName(), spec))
 	if p.Err != nil && !reconcile.Infeasible(p.Err) {
 		return nil, nil, &InvalidError{p.Err}
 	}
@@ -273,8 +276,8 @@ func (c *Coordinator) propose(st *store.State, in *pb.DeploymentSpec, beside ...
 	return spec, &p, nil
 }
 
-// complete gives a workload the words that it leaves to the model's family.
-func complete(r *pb.ModelRecord, w *pb.Workload) {
+// completeWorkload fills in the dimensions that a workload leaves to the model's family.
+func completeWorkload(r *pb.ModelRecord, w *pb.Workload) {
 	p, err := families.Params(r.GetArchitecture(), r.GetHyperParameters())
 	if err != nil || w == nil {
 		return // a newer build's record: the workload says all of it, or is refused
@@ -309,7 +312,7 @@ func checkSpec(s *pb.DeploymentSpec) error {
 	return nil
 }
 
-// checkModes checks what a deployment says of where blocks rest.
+// checkModes validates the settings of a spec that control parallelism and offloading.
 func checkModes(s *pb.DeploymentSpec) error {
 	switch s.GetRebalance() {
 	case "", reconcile.RebalanceNever, reconcile.RebalanceIdle, reconcile.RebalanceLive:
@@ -374,11 +377,11 @@ func knownNode(st *store.State, ref string) error {
 	if _, ok := st.Nodes[ref]; ok {
 		return nil
 	}
-	names := nodeNames(st)
+	names := records.NodeNames(st)
 	if slices.Contains(names, ref) {
 		return nil
 	}
-	if err := away(st, ref); err != nil {
+	if err := absentError(st, ref); err != nil {
 		return err
 	}
 	return &UnknownError{Kind: kindNode, Name: ref, Nearest: nearest(ref, names), Advice: "no agent of that name has joined; see `distorch nodes`"}

@@ -40,8 +40,8 @@ func (d *Directory) Addresses(ctx context.Context, _ *pb.AddressesRequest) (*pb.
 	return &pb.AddressesResponse{Coordinators: c.Coordinators, Etcd: c.Etcd}, nil
 }
 
-// node is the calling agent.
-func node(ctx context.Context) (identity.Peer, error) {
+// callingAgent returns the caller, which must be an agent.
+func callingAgent(ctx context.Context) (identity.Peer, error) {
 	p, err := identity.PeerFromContext(ctx)
 	if err != nil {
 		return p, status.Error(codes.Unauthenticated, err.Error())
@@ -54,7 +54,7 @@ func node(ctx context.Context) (identity.Peer, error) {
 
 // Staying implements distorchv1.DirectoryServer.
 func (d *Directory) Staying(ctx context.Context, _ *pb.StayingRequest) (*pb.StayingResponse, error) {
-	p, err := node(ctx)
+	p, err := callingAgent(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -64,7 +64,7 @@ func (d *Directory) Staying(ctx context.Context, _ *pb.StayingRequest) (*pb.Stay
 
 // Labels implements distorchv1.DirectoryServer.
 func (d *Directory) Labels(ctx context.Context, _ *pb.LabelsRequest) (*pb.LabelsResponse, error) {
-	p, err := node(ctx)
+	p, err := callingAgent(ctx)
 	if err != nil || d.Machine == nil {
 		return &pb.LabelsResponse{}, err
 	}
@@ -77,7 +77,7 @@ func (d *Directory) Labels(ctx context.Context, _ *pb.LabelsRequest) (*pb.Labels
 
 // Measured implements distorchv1.DirectoryServer.
 func (d *Directory) Measured(ctx context.Context, req *pb.MeasuredRequest) (*pb.MeasuredResponse, error) {
-	p, err := node(ctx)
+	p, err := callingAgent(ctx)
 	if err != nil || d.Keep == nil {
 		return &pb.MeasuredResponse{}, err
 	}

@@ -6,6 +6,7 @@ package coordinator
 import (
 	"slices"
 
+	"github.com/distorch/distorch/coordinator/internal/readiness"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
 )
@@ -34,7 +35,7 @@ func (d unfinishedDrains) next(st *store.State) unfinishedDrains {
 				nodes = append(nodes, t.GetNode())
 			}
 		}
-		if ready, _, _ := readiness(st, &pb.DeploymentStatus{Spec: st.Specs[name].Value, Plan: plan}); !ready {
+		if ready, _, _ := readiness.Check(st, &pb.DeploymentStatus{Spec: st.Specs[name].Value, Plan: plan}); !ready {
 			nodes = append(nodes, d[id]...)
 		}
 		nodes = slices.DeleteFunc(nodes, func(node string) bool {

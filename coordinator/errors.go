@@ -13,6 +13,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"github.com/distorch/distorch/coordinator/internal/records"
 	"github.com/distorch/distorch/internal/edits"
 	"github.com/distorch/distorch/store"
 	"github.com/distorch/distorch/transport/identity"
@@ -48,7 +49,7 @@ func (e *UnknownError) Error() string {
 	return fmt.Sprintf("no %s %.80q here", e.Kind, e.Name)
 }
 
-// maxKnown is how many names an error tells.
+// maxKnown is how many names an error lists.
 const maxKnown = 5
 
 // list is the command that lists the names of a kind.
@@ -112,11 +113,11 @@ func toStatus(err error) error {
 	case errors.Is(err, context.DeadlineExceeded):
 		code = codes.DeadlineExceeded
 	}
-	return status.Error(code, short(err.Error(), maxAnswer))
+	return status.Error(code, records.Truncate(err.Error(), maxErrorBytes))
 }
 
-// maxAnswer is what an answer's trailer carries whatever a name was made of.
-const maxAnswer = 4 << 10
+// maxErrorBytes bounds an error message, which travels in a gRPC trailer.
+const maxErrorBytes = 4 << 10
 
 // nearest is the known name that takes the fewest changes, if they are at most
 // half of its length; a file's extension may be left out. Names of equal distance go by their order.

@@ -4,42 +4,46 @@
 package coordinator
 
 import (
+	"context"
 	"errors"
-	"fmt"
 	"maps"
 	"slices"
+	"sync"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"github.com/distorch/distorch/coordinator/internal/agents"
+	"github.com/distorch/distorch/coordinator/internal/modelfiles"
+	"github.com/distorch/distorch/coordinator/internal/records"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
 	"github.com/distorch/distorch/transport"
 )
 
-// Fetch has a node copy models from others, one after another, and tells how far it is.
+// Fetch has a node copy models from other nodes, one after another, and streams the progress.
 func (c *Coordinator) Fetch(req *pb.FetchRequest, stream grpc.ServerStreamingServer[pb.FetchProgress]) error {
 	ctx := stream.Context()
 	st, err := c.read(ctx)
 	if err != nil {
 		return err
 	}
-	n, err := named(st, req.GetNode())
+	n, err := findNode(st, req.GetNode())
 	if err != nil {
 		return toStatus(err)
 	}
-	models, err := toFetch(st, n, req.GetModel())
+	models, err := modelsToFetch(st, n, req.GetModel())
 	if err != nil {
 		return toStatus(err)
 	}
-	names := modelNames(st)
+	names := modelfiles.Names(st)
 	for _, id := range models {
 		err := c.agents.Fetch(ctx, n.GetAddress(), n.GetId(), &pb.FetchRequest{Model: id}, func(p *pb.FetchProgress) error {
 			p.Model, p.NodeId = names[id], n.GetId()
 			return stream.Send(p)
 		})
-		if errors.Is(err, errUnconfigured) {
+		if errors.Is(err, agents.ErrUnconfigured) {
 			return agentError(err)
 		}
 		if status.Code(err) == codes.Unimplemented {
@@ -49,7 +53,7 @@ func (c *Coordinator) Fetch(req *pb.FetchRequest, stream grpc.ServerStreamingSer
 			return status.FromContextError(ctx.Err()).Err()
 		}
 		if err != nil {
-			err = stream.Send(&pb.FetchProgress{Model: names[id], Node: n.GetName(), NodeId: n.GetId(), Error: short(transport.Reason(err), maxMessage)})
+			err = stream.Send(&pb.FetchProgress{Model: names[id], Node: n.GetName(), NodeId: n.GetId(), Error: records.Truncate(transport.Reason(err), records.MaxMessage)})
 		}
 		if err != nil {
 			return err
@@ -58,12 +62,12 @@ func (c *Coordinator) Fetch(req *pb.FetchRequest, stream grpc.ServerStreamingSer
 	return nil
 }
 
-// toFetch are the models and LoRAs that a node is to copy: the one that is named, or all
-// of deployments that it has no file of.
-func toFetch(st *store.State, n *pb.NodeRecord, ref string) ([]string, error) {
+// modelsToFetch returns the models and LoRAs that a node should copy: the named one, or all
+// deployed ones that it lacks.
+func modelsToFetch(st *store.State, n *pb.NodeRecord, ref string) ([]string, error) {
 	if ref != "" {
-		id, err := resolve(st, kindModel, ref)
-		if lora, loraErr := resolve(st, kindLoRA, ref); err != nil && loraErr == nil {
+		id, err := resolveModel(st, kindModel, ref)
+		if lora, loraErr := resolveModel(st, kindLoRA, ref); err != nil && loraErr == nil {
 			return []string{lora}, nil
 		}
 		return []string{id}, err
@@ -85,24 +89,44 @@ func toFetch(st *store.State, n *pb.NodeRecord, ref string) ([]string, error) {
 	return slices.Sorted(maps.Keys(wanted)), nil
 }
 
-// copying says how far a node is with weights of others: "copied 6.1 of 11.9 GB from
-// desktop, 52 s left".
-func copying(c *pb.WeightsCopy) string {
-	unit, name := 1e9, "GB"
-	if c.GetTotalBytes() < 1e9 {
-		unit, name = 1e6, "MB"
+// Hash has every node that holds a model hash its whole file, and streams the progress.
+func (c *Coordinator) Hash(req *pb.HashRequest, stream grpc.ServerStreamingServer[pb.HashProgress]) error {
+	ctx := stream.Context()
+	st, err := c.read(ctx)
+	if err != nil {
+		return err
 	}
-	text := fmt.Sprintf("copied %.1f of %.1f %s", float64(c.GetCopiedBytes())/unit, float64(c.GetTotalBytes())/unit, name)
-	if len(c.GetFrom()) > 0 {
-		text += " from " + some(c.GetFrom())
-	} else {
-		text += "; no node that has the file answers now"
+	id := req.GetModel()
+	if _, ok := st.Models[id]; !ok {
+		if id, err = resolveModel(st, kindModel, req.GetModel()); err != nil {
+			return toStatus(err)
+		}
 	}
-	if left := c.GetLeft().AsDuration(); left > 0 && len(c.GetFrom()) > 0 && c.GetCopiedBytes() < c.GetTotalBytes() {
-		text += fmt.Sprintf(", %.0f s left", max(1, left.Seconds()))
+	if c.cfg.Hash == nil {
+		return toStatus(&InvalidError{agents.ErrUnconfigured})
 	}
-	if len(c.GetWrong()) > 0 {
-		text += "; " + some(c.GetWrong()) + " gave other bytes and is left out"
+	var mu sync.Mutex // of the stream
+	send := func(p *pb.HashProgress) error {
+		mu.Lock()
+		defer mu.Unlock()
+		return stream.Send(p)
 	}
-	return text
+	var wg sync.WaitGroup
+	for of := range st.Holders {
+		n := st.Nodes[of.Node].Value
+		if of.Of != id || n == nil {
+			continue
+		}
+		wg.Go(func() {
+			err := c.agents.Hash(ctx, n.GetAddress(), n.GetId(), &pb.HashRequest{Model: id}, send)
+			if status.Code(err) == codes.Unimplemented {
+				err = errors.New("its distorch is of an older version, which cannot read files whole; update it")
+			}
+			if err != nil && ctx.Err() == nil {
+				_ = send(&pb.HashProgress{Model: id, Node: n.GetName(), Path: st.Holders[of].Value.GetPath(), Error: records.Truncate(err.Error(), records.MaxMessage)}) // the stream's end says so too
+			}
+		})
+	}
+	wg.Wait()
+	return toStatus(context.Cause(ctx))
 }

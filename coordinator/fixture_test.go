@@ -31,8 +31,8 @@ import (
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
-// patience is how long a test waits for what must happen.
-const patience = 30 * time.Second
+// waitTimeout is how long a test waits for what must happen.
+const waitTimeout = 30 * time.Second
 
 var (
 	dev  = flux.Model{Channels: 16, Hidden: 3072, Heads: 24, MLP: 12288, Context: 4096, Vector: 768, Double: 19, Single: 38, Axes: []int64{16, 56, 56}, Guidance: true}
@@ -213,7 +213,7 @@ func (c *cluster) join(model string, memory map[string]float64) {
 // until waits for a state.
 func (c *cluster) until(what string, is func(*store.State) bool) *store.State {
 	c.Helper()
-	ctx, cancel := context.WithTimeout(c.Context(), patience)
+	ctx, cancel := context.WithTimeout(c.Context(), waitTimeout)
 	defer cancel()
 	var got *store.State
 	stop := context.Canceled

@@ -10,6 +10,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/distorch/distorch/coordinator/internal/quarantine"
+	"github.com/distorch/distorch/coordinator/internal/records"
 	"github.com/distorch/distorch/model/tensor"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
@@ -42,7 +44,9 @@ func (c *cluster) remove(node string) {
 }
 
 func placedOnNode(name string) func(*store.State) bool {
-	return func(st *store.State) bool { return slices.Equal(nodesOf(st.Plans["demo"].Value), []string{name}) }
+	return func(st *store.State) bool {
+		return slices.Equal(records.PlanNodes(st.Plans["demo"].Value), []string{name})
+	}
 }
 
 // The former plan survives the coordinator, and the return waits for the end of a run.
@@ -71,7 +75,7 @@ func TestReturnWaitsForIdle(t *testing.T) {
 	defer l.Resign(t.Context())
 	m := leader.mover(l)
 	check := func() *pb.Plan {
-		m.returnToFormer(t.Context(), c.until("the state", planned("demo", 1)))
+		m.ReturnToFormer(t.Context(), c.until("the state", planned("demo", 1)))
 		return c.until("the state", planned("demo", 1)).Plans["demo"].Value
 	}
 	for i, use := range []struct {
@@ -83,7 +87,7 @@ func TestReturnWaitsForIdle(t *testing.T) {
 		}
 	}
 	if p := check(); p.GetEpoch() != 3 || p.Stages[0].Incarnation != "b2" || p.Former != nil {
-		t.Errorf("idle at two checks, it has epoch %d on %v", p.GetEpoch(), nodesOf(p))
+		t.Errorf("idle at two checks, it has epoch %d on %v", p.GetEpoch(), records.PlanNodes(p))
 	}
 }
 
@@ -97,24 +101,14 @@ func TestReturnAndHold(t *testing.T) {
 	st := co.state.Latest()
 	held := newCoordinator(Config{})
 	for i, incarnation := range []string{"1", "2", "3", "4"} {
-		cluster := healthCluster(st)
+		cluster := quarantine.Cluster(st)
 		cluster.Nodes["n-b"] = incarnation
 		held.monitor.Now = func() time.Time { return time.Now().Add(time.Hour + time.Duration(i)*2*time.Second) }
-		held.monitor.detect(t.Context(), cluster)
+		held.monitor.Detect(t.Context(), cluster)
 	}
 	held.monitor.Now = time.Now
 	d := held.statusOf(st, "demo")
-	if len(d.Quarantines) != 1 || d.Quarantines[0].Kind != "flapping" || !strings.HasPrefix(d.Quarantines[0].Reason, "node b ") || !held.monitor.detectedFlapping()["n-b"] {
+	if len(d.Quarantines) != 1 || d.Quarantines[0].Kind != "flapping" || !strings.HasPrefix(d.Quarantines[0].Reason, "node b ") || !held.monitor.FlappingSet()["n-b"] {
 		t.Errorf("status has the quarantines %v", d.Quarantines)
-	}
-}
-
-// A decision that evicts an idle cache entry must not outlive a new claim on that entry.
-func TestReturnIsDecidedAgainForAnotherClaim(t *testing.T) {
-	claimed := func(entry string, revision int64) returnInputs {
-		return returnInputsOf(&store.State{Claims: map[store.NodeOf]store.Entry[*pb.ClaimRecord]{{Of: entry, Node: "one"}: {Revision: revision}}}, 0)
-	}
-	if claimed("x", 5) == claimed("y", 7) {
-		t.Error("the decision is kept although another entry is in use now")
 	}
 }

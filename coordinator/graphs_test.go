@@ -9,6 +9,7 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/distorch/distorch/coordinator/internal/convert"
 	"github.com/distorch/distorch/model/arch"
 	"github.com/distorch/distorch/model/graph/wire"
 	"github.com/distorch/distorch/model/tensor"
@@ -64,7 +65,7 @@ func TestCorrected(t *testing.T) {
 	} {
 		r := proto.CloneOf(former)
 		c.change(r)
-		m := modelFromProto("m", r)
+		m := convert.ModelFromProto("m", r)
 		if (m.Corrected != nil) != c.want || !strings.Contains(m.Note, c.note) || (m.Note == "") != (c.note == "") {
 			t.Errorf("%s: corrected %v, note %q", name, m.Corrected != nil, m.Note)
 		}

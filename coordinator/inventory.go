@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 
+	"github.com/distorch/distorch/coordinator/internal/convert"
 	"github.com/distorch/distorch/coordinator/reconcile"
 	"github.com/distorch/distorch/placement"
 	clusterfile "github.com/distorch/distorch/placement/cluster"
@@ -14,9 +15,8 @@ import (
 	"github.com/distorch/distorch/store"
 )
 
-// Inventory is what a plan can rest on, of the nodes that ListNodes answers:
-// the same as a cluster file, and converted as for a deployment's plan. What deployments
-// beside it use of the devices is taken off.
+// Inventory converts the result of ListNodes into a cluster file, in the same way as for a
+// deployment's plan. It subtracts the memory that the deployments beside use.
 func Inventory(nodes []*pb.NodeStatus, beside ...*pb.DeploymentStatus) clusterfile.Cluster {
 	var c clusterfile.Cluster
 	known, plans := map[string]bool{}, plansOf(beside)
@@ -25,8 +25,8 @@ func Inventory(nodes []*pb.NodeStatus, beside ...*pb.DeploymentStatus) clusterfi
 	}
 	for _, n := range nodes {
 		id := n.GetRecord().GetId()
-		r := nodeFromProto(id, store.Entry[*pb.NodeRecord]{Value: n.GetRecord()}, n.GetLink())
-		one, used := writable(r.Inventory()), reconcile.Taken(id, plans...)
+		r := convert.NodeFromProto(id, store.Entry[*pb.NodeRecord]{Value: n.GetRecord()}, n.GetLink())
+		one, used := representable(r.Inventory()), reconcile.Taken(id, plans...)
 		if one.RAM > 0 {
 			one.RAM -= min(one.RAM, placement.Bytes(r.TakenOfRAM(plans...)))
 			one.Lend = min(one.Lend, one.RAM)
@@ -51,12 +51,13 @@ func Inventory(nodes []*pb.NodeStatus, beside ...*pb.DeploymentStatus) clusterfi
 	return c
 }
 
-// WithRanks adds to the inventory of nodes who may share weights, as for a deployment that
-// excludes these and, with asked, is split by them. A cluster file cannot say that.
+// WithRanks marks the nodes of an inventory that may form tensor-parallel groups, which a cluster
+// file cannot express. The arguments excludes and asked are those of the deployment: its excluded
+// nodes, and whether it asks for tensor parallelism.
 func WithRanks(c *clusterfile.Cluster, nodes []*pb.NodeStatus, excludes []string, asked bool) {
 	var able []*reconcile.Node
 	for i, n := range nodes {
-		r := nodeFromProto(n.GetRecord().GetId(), store.Entry[*pb.NodeRecord]{Value: n.GetRecord()}, n.GetLink())
+		r := convert.NodeFromProto(n.GetRecord().GetId(), store.Entry[*pb.NodeRecord]{Value: n.GetRecord()}, n.GetLink())
 		if one := &c.Nodes[i]; r.Ranks && one.Rejected.Kind == "" {
 			one.Ranks, able = placement.RanksAny, append(able, &r)
 		}
@@ -64,9 +65,9 @@ func WithRanks(c *clusterfile.Cluster, nodes []*pb.NodeStatus, excludes []string
 	c.Groups = reconcile.Islands(able, excludes, asked)
 }
 
-// writable is a node as a cluster file can have it: one with a figure that none can is
-// there without devices, and says why. Others do not suffer from it.
-func writable(n placement.Node) placement.Node {
+// representable returns a node as a cluster file can hold it. A node with an invalid measurement is
+// listed without devices and with the reason, so that it does not affect the others.
+func representable(n placement.Node) placement.Node {
 	_, err := clusterfile.Marshal(clusterfile.Cluster{Nodes: []placement.Node{n}})
 	if err == nil {
 		return n

@@ -7,6 +7,8 @@ import (
 	"fmt"
 	"testing"
 
+	"github.com/distorch/distorch/coordinator/internal/convert"
+	"github.com/distorch/distorch/coordinator/internal/readiness"
 	"github.com/distorch/distorch/placement"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
@@ -15,7 +17,7 @@ import (
 // Records say who is of an island, and who is too old for one.
 func TestIslandsInRecords(t *testing.T) {
 	node := func(r *pb.NodeRecord) (string, bool) {
-		n := nodeFromProto("n", store.Entry[*pb.NodeRecord]{Value: r}, nil)
+		n := convert.NodeFromProto("n", store.Entry[*pb.NodeRecord]{Value: r}, nil)
 		return n.Island, n.Islands
 	}
 	if name, knows := node(&pb.NodeRecord{Islands: true, Labels: map[string]string{"island": "left"}}); name != "left" || !knows {
@@ -38,7 +40,7 @@ func TestIslandsInRecords(t *testing.T) {
 func TestNoRankIsDoneWithout(t *testing.T) {
 	for split, want := range map[string]string{"tokens": "node b lost; the others compute its tokens too", store.SplitWeights: ""} {
 		p := &pb.Plan{Stages: []*pb.Stage{{Split: split, Members: []*pb.Member{{}, {Node: "n-b", NodeName: "b", Incarnation: "1"}}}}}
-		if got := fewer(&store.State{}, p); got != want {
+		if got := readiness.LostMembers(&store.State{}, p); got != want {
 			t.Errorf("%s: %q", split, got)
 		}
 	}
@@ -49,7 +51,7 @@ func TestIslandsOfInventory(t *testing.T) {
 	var nodes []*pb.NodeStatus
 	for _, n := range [][2]string{{"a", "left"}, {"b", "left"}, {"c", ""}, {"d", ""}, {"e", ""}, {"old", ""}, {"unmeasured", ""}} {
 		s := &pb.NodeStatus{Link: &pb.LinkRecord{NicBytesPerSecond: 1e9}, Record: &pb.NodeRecord{
-			Id: n[0], Name: n[0], Ranks: true, Islands: n[0] != "old", Labels: map[string]string{islandLabel: n[1]},
+			Id: n[0], Name: n[0], Ranks: true, Islands: n[0] != "old", Labels: map[string]string{convert.IslandLabel: n[1]},
 			Devices: []*pb.Device{{Name: "cpu", MemoryAllocatableBytes: 8e9, NumericsClasses: []string{"native/1/bf16"}, Rates: []*pb.Rates{{
 				Dtype: "bf16", Elements: 1 << 20, LinearFlopsPerSecond: 1e11, AttentionFlopsPerSecond: 1e11, ExpandBytesPerSecond: 5e9, ElementwiseBytesPerSecond: 2e10,
 			}}}},

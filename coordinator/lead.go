@@ -11,11 +11,14 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
+	"github.com/distorch/distorch/coordinator/internal/convert"
+	"github.com/distorch/distorch/coordinator/internal/modelcache"
+	"github.com/distorch/distorch/coordinator/internal/presence"
+	"github.com/distorch/distorch/coordinator/internal/rebalance"
+	"github.com/distorch/distorch/coordinator/internal/records"
 	"github.com/distorch/distorch/coordinator/reconcile"
-	"github.com/distorch/distorch/coordinator/view"
 	"github.com/distorch/distorch/internal/backoff"
 	"github.com/distorch/distorch/internal/event"
-	"github.com/distorch/distorch/placement"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
 )
@@ -25,8 +28,8 @@ const (
 	maxRetry   = 5 * time.Second
 )
 
-// lead stands for election again and again until ctx ends.
-func (c *Coordinator) lead(ctx context.Context) error {
+// campaign takes part in the leader election until ctx ends, and leads whenever it wins.
+func (c *Coordinator) campaign(ctx context.Context) error {
 	delay := backoff.Retry{First: firstRetry, Max: maxRetry}
 	for {
 		l, err := c.cfg.Store.Campaign(ctx, c.address(), c.cfg.LeaseTTL)
@@ -50,10 +53,10 @@ func (c *Coordinator) lead(ctx context.Context) error {
 		c.cfg.Events.Emit(event.Leading{Coordinator: c.address(), Leads: true})
 		better, stop := context.WithCancel(ctx)
 		var moves sync.WaitGroup
-		moves.Go(func() { c.mover(l).rebalance(better) })
-		moves.Go(func() { c.kubernetes(better) })
-		moves.Go(func() { c.monitor.watchLoaders(better) })
-		c.reign(ctx, l)
+		moves.Go(func() { c.mover(l).Run(better) })
+		moves.Go(func() { c.followKubernetesCordons(better) })
+		moves.Go(func() { c.monitor.WatchLoaders(better) })
+		c.lead(ctx, l)
 		stop()
 		moves.Wait()
 		l.Resign(ctx)
@@ -62,16 +65,16 @@ func (c *Coordinator) lead(ctx context.Context) error {
 }
 
 // mover returns the rebalancer for one term of leadership.
-func (c *Coordinator) mover(l *store.Leadership) *mover {
-	return newMover(moverConfig{
+func (c *Coordinator) mover(l *store.Leadership) *rebalance.Mover {
+	return rebalance.New(rebalance.Config{
 		Leadership: l, Store: c.cfg.Store, State: c.state, Monitor: c.monitor, Events: c.cfg.Events, Log: c.log,
-		Snapshot: c.snapshot, Status: c.statusOf, Stats: c.stats, Apply: c.apply, InUse: c.cfg.InUse,
+		Snapshot: c.snapshot, Status: c.statusOf, Stats: c.stageStats, Apply: c.apply, InUse: c.cfg.InUse,
 	})
 }
 
-// reign settles every new state until the leadership or ctx ends.
-func (c *Coordinator) reign(ctx context.Context, l *store.Leadership) {
-	c.poke()
+// lead reconciles every new state until the leadership or ctx ends.
+func (c *Coordinator) lead(ctx context.Context, l *store.Leadership) {
+	c.wakeLeader()
 	c.drains = nil // another leader may have finished them
 	var retry <-chan time.Time
 	delay := backoff.Retry{First: firstRetry, Max: maxRetry}
@@ -89,8 +92,8 @@ func (c *Coordinator) reign(ctx context.Context, l *store.Leadership) {
 		if st == nil {
 			continue
 		}
-		hoping := len(c.presence.coming(st, time.Now())) > 0 // before it is settled: that may outlast the hope
-		err := c.settle(ctx, l, st)
+		hoping := len(c.presence.Pending(st, time.Now())) > 0 // before it is settled: that may outlast the hope
+		err := c.reconcile(ctx, l, st)
 		switch {
 		case err == nil:
 			delay.Reset()
@@ -104,10 +107,10 @@ func (c *Coordinator) reign(ctx context.Context, l *store.Leadership) {
 			retry = time.After(delay.Next())
 		}
 		if retry == nil && hoping {
-			retry = time.After(comingEvery) // it may not come
+			retry = time.After(presence.RecheckInterval) // it may not come
 		}
 		// Notes for people, after the plans that pictures wait for.
-		if err := c.attend(ctx, st); err != nil && ctx.Err() == nil {
+		if err := c.recordDepartures(ctx, st); err != nil && ctx.Err() == nil {
 			c.log.Warn("not written down which nodes are away", "error", err)
 			if retry == nil {
 				retry = time.After(delay.Next())
@@ -116,14 +119,14 @@ func (c *Coordinator) reign(ctx context.Context, l *store.Leadership) {
 	}
 }
 
-// writers is how many plans are written at a time: etcd takes those that come together in one go.
-const writers = 16
+// maxConcurrentWrites bounds how many plans are written at a time. etcd batches concurrent writes.
+const maxConcurrentWrites = 16
 
-// settle makes the writes that a state lacks: first all that give room, see reconcile.Effect.
-// Those of other deployments are made even if one is lost.
-func (c *Coordinator) settle(ctx context.Context, l *store.Leadership, st *store.State) error {
+// reconcile writes the plans that a state lacks. Effects that free memory go first (see
+// reconcile.Effect). A failed write does not stop those of other deployments.
+func (c *Coordinator) reconcile(ctx context.Context, l *store.Leadership, st *store.State) error {
 	c.drains = c.drains.next(st)
-	snapshot, ok := c.snapshotForSettling(ctx, st)
+	snapshot, ok := c.snapshotForReconcile(ctx, st)
 	if !ok {
 		return nil
 	}
@@ -138,7 +141,7 @@ func (c *Coordinator) settle(ctx context.Context, l *store.Leadership, st *store
 			n++
 		}
 		var group errgroup.Group
-		group.SetLimit(writers)
+		group.SetLimit(maxConcurrentWrites)
 		for _, e := range effects[:n] {
 			group.Go(func() error {
 				err := c.apply(ctx, l, st, e)
@@ -152,12 +155,12 @@ func (c *Coordinator) settle(ctx context.Context, l *store.Leadership, st *store
 		_ = group.Wait() // errs has them all
 		effects = effects[n:]
 	}
-	return errors.Join(append(errs, c.cache.tidyCache(ctx, l, st))...)
+	return errors.Join(append(errs, c.cache.Prune(ctx, l, st))...)
 }
 
 func (c *Coordinator) apply(ctx context.Context, l *store.Leadership, st *store.State, e reconcile.Effect) error {
 	if e.Model != "" {
-		return c.correct(ctx, l, st.Models[e.Model], e.Graph, e.Why)
+		return c.writeCorrectedGraph(ctx, l, st.Models[e.Model], e.Graph, e.Why)
 	}
 	if e.Plan == nil {
 		if err := store.DeletePlan(ctx, l, st.Plans[e.Deployment]); err != nil {
@@ -169,9 +172,9 @@ func (c *Coordinator) apply(ctx context.Context, l *store.Leadership, st *store.
 	model := store.Unchanged(store.ModelKey(e.Plan.Model), st.Models[e.Plan.Model].Revision) // whose graph the plan names
 	conditions := []store.Condition{model}
 	if eviction := e.Plan.Eviction; eviction != nil && !eviction.Waiting {
-		conditions = append(conditions, store.NotClaimedSince(entryName(st.Specs[e.Deployment].Value), st.Revision))
+		conditions = append(conditions, store.NotClaimedSince(modelcache.EntryName(st.Specs[e.Deployment].Value), st.Revision))
 	}
-	written, err := store.Replace(ctx, l, before(st, e.Deployment), planToProto(e.Plan), conditions...)
+	written, err := store.Replace(ctx, l, records.Before(st, e.Deployment), convert.PlanToProto(e.Plan), conditions...)
 	if err != nil {
 		return err
 	}
@@ -180,27 +183,7 @@ func (c *Coordinator) apply(ctx context.Context, l *store.Leadership, st *store.
 }
 
 func planChanged(p *pb.Plan, e reconcile.Effect) event.PlanChanged {
-	out := placedOn(p)
+	out := convert.PlanEvent(p)
 	out.Cause, out.Why, out.NoRoom = e.Cause, e.Why, p.GetInfeasible()
-	return out
-}
-
-// placedOn is where a plan has its stages.
-func placedOn(p *pb.Plan) event.PlanChanged {
-	out := event.PlanChanged{Deployment: p.GetDeployment(), Epoch: p.GetEpoch(), Nodes: nodesOf(p), PlacedOn: view.Nodes(p)}
-	for _, s := range p.GetStages() {
-		out.Pipelines = max(out.Pipelines, int(s.Pipeline)+1)
-		switch {
-		case len(s.Members) > 1 && !s.Sums:
-			out.Split = s.Split
-		case s.Sums:
-			out.Split = string(placement.SplitSums)
-		case len(s.Ranks) > 1:
-			out.Split = string(placement.SplitTensor)
-		}
-	}
-	if out.Pipelines == 1 {
-		out.Pipelines = 0
-	}
 	return out
 }

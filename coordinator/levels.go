@@ -8,19 +8,21 @@ import (
 	"maps"
 	"slices"
 
+	"github.com/distorch/distorch/coordinator/internal/readiness"
+	"github.com/distorch/distorch/coordinator/internal/records"
 	"github.com/distorch/distorch/coordinator/view"
 	"github.com/distorch/distorch/placement"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 
-// Levels are how a cluster is at a moment, for metrics.
+// Levels are the cluster's gauges, for metrics.
 type Levels struct {
 	Ready, Measuring, Missing int               // nodes
 	Names                     map[string]string // of all nodes that have one, by id
 	Deployments               []DeploymentLevel // by name
 }
 
-// DeploymentLevel is how a deployment is.
+// DeploymentLevel holds the gauges of one deployment.
 type DeploymentLevel struct {
 	Name     string
 	Ready    bool
@@ -38,14 +40,14 @@ func (c *Coordinator) Has(name string) bool {
 	return ok
 }
 
-// Levels are of the newest state that this coordinator has followed.
+// Levels returns the gauges of the newest state.
 func (c *Coordinator) Levels() Levels {
 	st := c.state.Latest()
 	if st == nil {
 		return Levels{}
 	}
-	l := Levels{Ready: len(st.Nodes), Names: members(st)}
-	for _, n := range absent(st) {
+	l := Levels{Ready: len(st.Nodes), Names: records.NodeNamesByID(st)}
+	for _, n := range records.Absent(st) {
 		if n.Measuring {
 			l.Measuring++
 		} else {
@@ -55,17 +57,17 @@ func (c *Coordinator) Levels() Levels {
 	for _, name := range slices.Sorted(maps.Keys(st.Specs)) {
 		plan := st.Plans[name].Value
 		d := &pb.DeploymentStatus{Spec: st.Specs[name].Value, Plan: plan}
-		if c.cache.describeCache(st, d); view.CacheState(d) != "" {
+		if c.cache.Describe(st, d); view.CacheState(d) != "" {
 			continue // an alert on deployments that are not ready must not fire for it
 		}
-		ready, _, _ := readiness(st, d)
+		ready, _, _ := readiness.Check(st, d)
 		l.Deployments = append(l.Deployments, DeploymentLevel{name, ready, plan.GetForecast().GetStepSeconds(), forwardSeconds(plan)})
 	}
 	return l
 }
 
-// forwardSeconds is what a forward of a plan takes. The plan tells it of the fastest pipeline, and of a queue how often one
-// is done: by several pipelines that is so many times as often.
+// forwardSeconds returns the forecast time of one forward. A throughput plan forecasts the interval
+// between finished forwards, which is multiplied by the number of pipelines.
 func forwardSeconds(p *pb.Plan) float64 {
 	f, pipelines := p.GetForecast(), uint32(1)
 	for _, s := range p.GetStages() {

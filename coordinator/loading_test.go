@@ -9,6 +9,8 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/distorch/distorch/coordinator/internal/monitor"
+	"github.com/distorch/distorch/coordinator/internal/records"
 	"github.com/distorch/distorch/model/tensor"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
@@ -29,17 +31,17 @@ func TestNodeLostWhileItLoads(t *testing.T) {
 	}
 	st := c.until("a plan", planned("demo", 1))
 	first := st.Plans["demo"].Value
-	if got := loaders(st); len(got) != len(store.Seats(first)) {
-		t.Errorf("%d nodes are called, the plan has %v", len(got), nodesOf(first))
+	if got := monitor.Loaders(st); len(got) != len(store.Seats(first)) {
+		t.Errorf("%d nodes are called, the plan has %v", len(got), records.PlanNodes(first))
 	}
 	lost := first.Stages[0]
 	l.cut(lost.Node)
 	next := c.until("the next plan", planned("demo", 2)).Plans["demo"].Value
-	if len(next.Stages) == 0 || slices.Contains(nodesOf(next), lost.NodeName) {
-		t.Errorf("node %s is lost, and the plan has %v", lost.NodeName, nodesOf(next))
+	if len(next.Stages) == 0 || slices.Contains(records.PlanNodes(next), lost.NodeName) {
+		t.Errorf("node %s is lost, and the plan has %v", lost.NodeName, records.PlanNodes(next))
 	}
 	c.loads(next, pb.Observed_READY, "")
-	c.until("nobody to call", func(st *store.State) bool { return len(loaders(st)) == 0 })
+	c.until("nobody to call", func(st *store.State) bool { return len(monitor.Loaders(st)) == 0 })
 }
 
 // TestCutOffWhileNodesLoad: the time in which a coordinator heard nobody counts against nobody.
@@ -56,17 +58,17 @@ func TestCutOffWhileNodesLoad(t *testing.T) {
 		watcher, l := newCoordinator(Config{}), newLine().cut("n-a").cut("n-b")
 		watcher.state.Set(st)
 		l.serve(watcher)
-		go watcher.monitor.watchLoaders(t.Context())
-		<-time.After(2 * loaderSilence)
+		go watcher.monitor.WatchLoaders(t.Context())
+		<-time.After(2 * monitor.LoaderTimeout)
 		for _, n := range []string{"n-a", "n-b"} {
-			if n != loaders(st)[0].Id {
+			if n != monitor.Loaders(st)[0].Id {
 				l.down.Delete(n)
 			}
 		}
-		if <-time.After(loaderSilence - callLoaders); len(watcher.monitor.Reports) > 0 {
+		if <-time.After(monitor.LoaderTimeout - monitor.LoaderProbeInterval); len(watcher.monitor.Reports) > 0 {
 			t.Error("a node is suspected for the coordinator's absence")
 		}
-		if <-time.After(3 * callLoaders); len(watcher.monitor.Reports) == 0 {
+		if <-time.After(3 * monitor.LoaderProbeInterval); len(watcher.monitor.Reports) == 0 {
 			t.Error("a node that stays silent is not suspected")
 		}
 	})

@@ -7,44 +7,15 @@ import (
 	"cmp"
 	"fmt"
 
+	"github.com/distorch/distorch/coordinator/internal/convert"
+	"github.com/distorch/distorch/coordinator/internal/modelfiles"
 	"github.com/distorch/distorch/coordinator/reconcile"
 	"github.com/distorch/distorch/model/arch"
 	"github.com/distorch/distorch/model/graph"
-	"github.com/distorch/distorch/model/graph/wire"
 	"github.com/distorch/distorch/model/lora"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
 )
-
-// loraFromProto reads the tensors of a LoRA's record.
-func loraFromProto(m reconcile.Model, r *pb.ModelRecord) reconcile.Model {
-	m.Problem = "it is a LoRA, which goes on top of a model (deploy --lora)"
-	f, err := wire.LoRAFile(r)
-	if err != nil {
-		m.Problem = err.Error()
-		return m
-	}
-	m.LoRA = f
-	return m
-}
-
-func lorasFromProto(in []*pb.LoRA) (out []reconcile.LoRA) {
-	for _, l := range in {
-		out = append(out, reconcile.LoRA{
-			ID: l.GetId(), Name: l.GetName(), Mode: lora.Mode(cmp.Or(l.GetMode(), string(lora.Add))), Strength: l.GetStrength(), Layers: int(l.GetLayers()), Notes: l.GetNotes(),
-			Params: l.GetHyperParameters(), Brought: l.GetBrought(), Content: l.GetContent(),
-		})
-	}
-	return out
-}
-
-func lorasToProto(in []reconcile.LoRA) (out []*pb.LoRA) {
-	for i := range in {
-		l := &in[i]
-		out = append(out, &pb.LoRA{Id: l.ID, Name: l.Name, Mode: string(l.Mode), Strength: l.Strength, Layers: uint32(l.Layers), Notes: l.Notes, HyperParameters: l.Params, Brought: l.Brought, Content: l.Content})
-	}
-	return out
-}
 
 // completeLoRAs checks the LoRAs of a spec and finds their files. A name keeps the
 // suffix that assigns it to a model of a pair, for forModel.
@@ -53,14 +24,14 @@ func completeLoRAs(st *store.State, spec *pb.DeploymentSpec) error {
 		return invalid("%d LoRAs: at most %d", n, lora.MaxUses)
 	}
 	seen := map[string]bool{}
-	names := modelNames(st)
+	names := modelfiles.Names(st)
 	var has []string
 	for _, l := range st.Specs[spec.GetName()].Value.GetLoras() {
 		has = append(has, l.GetId())
 	}
 	for _, l := range spec.GetLoras() {
 		name, expert := arch.CutExpert(l.GetName())
-		id, err := resolve(st, kindLoRA, cmp.Or(l.GetId(), name), has...)
+		id, err := resolveModel(st, kindLoRA, cmp.Or(l.GetId(), name), has...)
 		if err != nil {
 			return err
 		}
@@ -86,7 +57,7 @@ func completeLoRAs(st *store.State, spec *pb.DeploymentSpec) error {
 
 // deployedGraph is the graph that a deployment's stages run.
 func (c *Coordinator) deployedGraph(st *store.State, p *pb.Plan, model string) (*graph.Model, error) {
-	all := c.graphs.models(st.Models)
+	all := c.graphs.Models(st.Models)
 	find := func(id string) *reconcile.Model {
 		for i := range all {
 			if all[i].ID == id {
@@ -102,7 +73,7 @@ func (c *Coordinator) deployedGraph(st *store.State, p *pb.Plan, model string) (
 		}
 		return m.Graph, nil
 	}
-	with, _, _, err := reconcile.WithLoRAs(m, find, lorasFromProto(p.GetLoras()), p.GetDtype())
+	with, _, _, err := reconcile.WithLoRAs(m, find, convert.LoRAsFromProto(p.GetLoras()), p.GetDtype())
 	if err != nil {
 		return nil, fmt.Errorf("deployment %s: %w", p.GetDeployment(), err)
 	}

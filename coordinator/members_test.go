@@ -8,6 +8,8 @@ import (
 
 	"github.com/google/go-cmp/cmp"
 
+	"github.com/distorch/distorch/coordinator/internal/convert"
+	"github.com/distorch/distorch/coordinator/internal/readiness"
 	"github.com/distorch/distorch/internal/nodename"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
@@ -31,7 +33,7 @@ func TestGoneMembersHaveAProblem(t *testing.T) {
 	}
 	st.Blames = map[store.NodeOf]store.Entry[*pb.BlameRecord]{{Of: ids["d"], Node: store.PeerPart("")}: {Value: &pb.BlameRecord{Incarnation: "1", Why: "it is frozen"}}}
 	var got []string
-	for _, m := range withGone(st, sharedPlan(ids, "a", "b", "c", "d"), []*pb.StageStats{{Members: []*pb.MemberStats{{}, {}, {}, {}}}})[0].Members {
+	for _, m := range readiness.AddMemberProblems(st, sharedPlan(ids, "a", "b", "c", "d"), []*pb.StageStats{{Members: []*pb.MemberStats{{}, {}, {}, {}}}})[0].Members {
 		got = append(got, m.Problem)
 	}
 	if diff := cmp.Diff([]string{"", "", "the node left the cluster; start its agent again", "it is frozen"}, got); diff != "" {
@@ -40,7 +42,7 @@ func TestGoneMembersHaveAProblem(t *testing.T) {
 }
 
 func TestPlanChangedNamesMembers(t *testing.T) {
-	e := placedOn(sharedPlan(map[string]string{"a": "n-a", "b": "n-b"}, "a", "b"))
+	e := convert.PlanEvent(sharedPlan(map[string]string{"a": "n-a", "b": "n-b"}, "a", "b"))
 	if diff := cmp.Diff([]nodename.On{nodename.Of("a", "n-a"), nodename.Of("b", "n-b")}, e.PlacedOn); diff != "" || len(e.Nodes) != 2 {
 		t.Errorf("%v: %s", e.Nodes, diff)
 	}
@@ -54,7 +56,7 @@ func TestRecoveryWithNothingToRead(t *testing.T) {
 	}
 	p := sharedPlan(ids, "a", "b")
 	p.Cause = "node c lost"
-	if got, want := recovery(st, p), "node c lost, the next plan starts on a, b"; got != want {
+	if got, want := readiness.Recovery(st, p), "node c lost, the next plan starts on a, b"; got != want {
 		t.Errorf("%q, want %q", got, want)
 	}
 }

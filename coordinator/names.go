@@ -13,6 +13,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/distorch/distorch/coordinator/internal/modelfiles"
 	"github.com/distorch/distorch/coordinator/reconcile"
 	"github.com/distorch/distorch/model/arch"
 	"github.com/distorch/distorch/model/graph/wire"
@@ -24,49 +25,14 @@ import (
 
 const kindModel, kindLoRA, kindToken, kindNode = "model", "LoRA", "client's token", "node"
 
-// files are the models of the cluster with their files.
-func files(st *store.State) []naming.Model {
-	held, originals := map[string][]string{}, indexOriginals(st)
-	for of, e := range st.Holders {
-		if !originals.isRenamed(e.Value) {
-			held[of.Of] = append(held[of.Of], paths(st, e.Value)...)
-		}
-	}
-	out := make([]naming.Model, 0, len(st.Models))
-	for id, e := range st.Models {
-		out = append(out, naming.Model{ID: id, Name: e.Value.GetName(), Paths: held[id]})
-	}
-	return out
-}
-
-// paths are a node's files of a model; one of a node of the version before.
-func paths(st *store.State, h *pb.HolderRecord) []string {
-	if len(h.GetPaths()) > 0 {
-		return h.GetPaths()
-	}
-	return []string{cmp.Or(h.GetPath(), st.Models[h.GetModel()].Value.GetName())}
-}
-
-// modelNames are the models' names by id, as people see them.
-func modelNames(st *store.State) map[string]string {
-	names := naming.Names(files(st))
-	for id, name := range names {
-		if name == "" {
-			names[id] = id
-		}
-	}
-	return names
-}
-
-// resolve finds a model or LoRA by its id or by any node's name for its file,
-// with or without folders and ending. Of several that a name fits, it is the one
-// that the deployment has already.
-func resolve(st *store.State, kind, ref string, has ...string) (string, error) {
+// resolveModel finds a model or LoRA by its id or by any node's name for its file, with or without
+// folders and extension. Among several matches it prefers one that the deployment already has.
+func resolveModel(st *store.State, kind, ref string, has ...string) (string, error) {
 	if ref == "" {
 		return "", invalid("the deployment names no %s", kind)
 	}
-	all := files(st)
-	is := func(m naming.Model) bool { return isKind(st.Models[m.ID].Value, kind) == nil }
+	all := modelfiles.List(st)
+	is := func(m naming.Model) bool { return checkKind(st.Models[m.ID].Value, kind) == nil }
 	found := naming.Find(slices.DeleteFunc(slices.Clone(all), func(m naming.Model) bool { return m.ID != ref && !is(m) }), ref)
 	if len(found) > 1 {
 		if i := slices.IndexFunc(found, func(m naming.Model) bool { return slices.Contains(has, m.ID) }); i >= 0 {
@@ -75,17 +41,17 @@ func resolve(st *store.State, kind, ref string, has ...string) (string, error) {
 	}
 	switch len(found) {
 	case 1:
-		return found[0].ID, isKind(st.Models[found[0].ID].Value, kind)
+		return found[0].ID, checkKind(st.Models[found[0].ID].Value, kind)
 	case 0:
 		if other := naming.Find(all, ref); len(other) > 0 { // of that name and the other kind
-			return "", isKind(st.Models[other[0].ID].Value, kind)
+			return "", checkKind(st.Models[other[0].ID].Value, kind)
 		}
 		return "", unknownModel(all, is, kind, ref)
 	}
-	return "", several(all, found, kind, ref)
+	return "", ambiguousName(all, found, kind, ref)
 }
 
-// unknownModel says what there is instead.
+// unknownModel returns the error for an unknown name, with the names that exist.
 func unknownModel(all []naming.Model, is func(naming.Model) bool, kind, ref string) *UnknownError {
 	names := naming.Names(all)
 	var known, held, also []string // also: further names of files that are held
@@ -126,21 +92,21 @@ func FindModel(all []*pb.ModelStatus, unused []*pb.UnusedFile, ref string) (stri
 	switch len(found) {
 	case 0:
 		e := unknownModel(known, is, kindModel, ref)
-		e.Unused, e.Unsupported = describe(unused, ref)
+		e.Unused, e.Unsupported = describeUnused(unused, ref)
 		return "", toStatus(e)
 	case 1:
 		return found[0].ID, nil
 	}
-	return "", toStatus(several(known, found, kindModel, ref))
+	return "", toStatus(ambiguousName(known, found, kindModel, ref))
 }
 
-// several says how to tell files apart that a name fits.
-func several(all, found []naming.Model, kind, ref string) error {
+// ambiguousName returns the error for a name that matches several files.
+func ambiguousName(all, found []naming.Model, kind, ref string) error {
 	return invalid("%s %q is the name of %d different files: %s", kind, ref, len(found), naming.OneOf(all, found))
 }
 
-// isKind refuses a LoRA where a model is asked for, and the other way round.
-func isKind(r *pb.ModelRecord, kind string) error {
+// checkKind rejects a LoRA where a model is expected, and the reverse.
+func checkKind(r *pb.ModelRecord, kind string) error {
 	switch is := r.GetArchitecture() == lora.Architecture; {
 	case is && kind != kindLoRA:
 		return invalid("%s is a LoRA, which goes on top of a model: name that with --model, and this with --lora", r.GetName())
@@ -150,11 +116,10 @@ func isKind(r *pb.ModelRecord, kind string) error {
 	return nil
 }
 
-// seek is propose. For a model or LoRA that no node is known to have, and where
-// nothing fits, the nodes look through their folders first: a file may have come a
-// moment ago, or be there and of no use.
-func (c *Coordinator) seek(ctx context.Context, st *store.State, in *pb.DeploymentSpec, beside ...beside) (spec *pb.DeploymentSpec, p *reconcile.Proposal, err error) {
-	defer func() { err = soon(st, p, err) }()
+// proposeWithScan is propose, except that the nodes scan their folders first if a file is unknown
+// or nothing fits. The file may have arrived a moment ago, or may be unusable.
+func (c *Coordinator) proposeWithScan(ctx context.Context, st *store.State, in *pb.DeploymentSpec, beside ...plannedNeighbour) (spec *pb.DeploymentSpec, p *reconcile.Proposal, err error) {
+	defer func() { err = mentionAbsent(st, p, err) }()
 	spec, p, err = c.propose(st, in, beside...)
 	unknown, ok := errors.AsType[*UnknownError](err)
 	missing := errors.Is(err, errNoSecondFile) || ok && (unknown.Kind == kindModel || unknown.Kind == kindLoRA)
@@ -169,7 +134,7 @@ func (c *Coordinator) seek(ctx context.Context, st *store.State, in *pb.Deployme
 	if in.GetWith() != "" {
 		names = append(names, in.GetWith())
 	}
-	unused := c.look(ctx, st, names)
+	unused := c.scanFolders(ctx, st, names)
 	now, err := c.cfg.Store.ReadState(ctx)
 	if err != nil {
 		return nil, nil, err
@@ -177,10 +142,10 @@ func (c *Coordinator) seek(ctx context.Context, st *store.State, in *pb.Deployme
 	st = now
 	spec, p, err = c.propose(st, in, beside...)
 	if unknown, ok := errors.AsType[*UnknownError](err); ok {
-		unknown.Unused, unknown.Unsupported = describe(unused, unknown.Name)
+		unknown.Unused, unknown.Unsupported = describeUnused(unused, unknown.Name)
 	}
-	if err == nil && p.Err != nil && !held(st, spec.GetModel()) {
-		if why, _ := describe(unused, names[0]); why != "" { // it was of use before
+	if err == nil && p.Err != nil && !modelfiles.IsHeld(st, spec.GetModel()) {
+		if why, _ := describeUnused(unused, names[0]); why != "" { // it was of use before
 			p.Err = fmt.Errorf("%w; %s", p.Err, why)
 			p.Plan.Infeasible = p.Err.Error()
 		}
@@ -188,9 +153,9 @@ func (c *Coordinator) seek(ctx context.Context, st *store.State, in *pb.Deployme
 	return spec, p, err
 }
 
-// describe says of the files that a name fits best why they are not used, and whether
-// all of them are sound and of models that do not run.
-func describe(unused []*pb.UnusedFile, name string) (text string, unsupported bool) {
+// describeUnused explains why the files that best match a name are not used. With unsupported, all
+// of them are intact files of unsupported models.
+func describeUnused(unused []*pb.UnusedFile, name string) (text string, unsupported bool) {
 	best := 0
 	for _, f := range unused {
 		best = max(best, naming.Match(f.GetPath(), name))
@@ -214,21 +179,20 @@ func describe(unused []*pb.UnusedFile, name string) (text string, unsupported bo
 const maxDescribed = 4
 
 const (
-	lookTime = 5 * time.Second
-	looks    = 16 // nodes at one time
+	scanTimeout        = 5 * time.Second
+	maxConcurrentScans = 16 // nodes at one time
 )
 
-// look has the nodes look through their folders and register what they find. It
-// returns their files of the names that they do not use, and those that are still
-// being written. Nodes that do not answer in time, or cannot yet be asked so, say
-// nothing.
-func (c *Coordinator) look(ctx context.Context, st *store.State, names []string) []*pb.UnusedFile {
-	ctx, cancel := context.WithTimeout(ctx, lookTime)
+// scanFolders has the nodes scan their folders and register new files. It returns the files of the
+// given names that are unusable or still being written. Nodes that do not answer in time are left
+// out.
+func (c *Coordinator) scanFolders(ctx context.Context, st *store.State, names []string) []*pb.UnusedFile {
+	ctx, cancel := context.WithTimeout(ctx, scanTimeout)
 	defer cancel()
 	var mu sync.Mutex
 	var out []*pb.UnusedFile
 	var group sync.WaitGroup
-	turn := make(chan struct{}, looks)
+	turn := make(chan struct{}, maxConcurrentScans)
 	for id, e := range st.Nodes {
 		group.Go(func() {
 			turn <- struct{}{}

@@ -79,15 +79,15 @@ func TestNames(t *testing.T) {
 	if want := "demo.safetensors ink/style.safetensors krea/" + file + " oil/style.safetensors wan/" + file + " "; listed != want {
 		t.Errorf("models are %s, want %s", listed, want)
 	}
-	if _, err := resolve(mustRead(c), kindLoRA, "style"); err == nil || !strings.Contains(err.Error(), "ink/style.safetensors, oil/style.safetensors") {
+	if _, err := resolveModel(mustRead(c), kindLoRA, "style"); err == nil || !strings.Contains(err.Error(), "ink/style.safetensors, oil/style.safetensors") {
 		t.Errorf("a LoRA's name in two folders: %v", err)
 	}
 	for ref, want := range map[string]string{"ink/style": "l1", `loras\oil\style.safetensors`: "l2"} {
-		if id, err := resolve(mustRead(c), kindLoRA, ref); err != nil || id != want {
+		if id, err := resolveModel(mustRead(c), kindLoRA, ref); err != nil || id != want {
 			t.Errorf("%s: %s, %v", ref, id, err)
 		}
 	}
-	if id, err := resolve(mustRead(c), kindLoRA, "style", "l2"); err != nil || id != "l2" {
+	if id, err := resolveModel(mustRead(c), kindLoRA, "style", "l2"); err != nil || id != "l2" {
 		t.Errorf("a LoRA that the deployment has: %s, %v", id, err)
 	}
 }

@@ -9,8 +9,8 @@ import (
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 
-// objectiveOf is what a deployment is to make fast: what it asks for, or a step of its model
-// as people use it, which is two forwards where guidance compares the text with another.
+// objectiveOf returns a deployment's objective. The default is the latency of one step, which is
+// two forwards for a model with classifier-free guidance.
 func objectiveOf(r *pb.ModelRecord, spec *pb.DeploymentSpec) string {
 	o, err := placement.ParseObjective(spec.GetObjective())
 	if err == nil && o != (placement.Objective{}) {

@@ -15,19 +15,19 @@ import (
 	"github.com/distorch/distorch/store"
 )
 
-// serviceEvery is how often it is asked which machines are out of service.
-const serviceEvery = 3 * time.Second
+// kubernetesPollInterval is how often Kubernetes is asked for cordoned machines.
+const kubernetesPollInterval = 3 * time.Second
 
-// kubernetes drains the nodes whose machines Kubernetes gives no pods any more, as `kubectl
-// drain` has it, until it does again. An operator's own cordons stay as they are.
-func (c *Coordinator) kubernetes(ctx context.Context) {
+// followKubernetesCordons drains the nodes whose machines are cordoned in Kubernetes, and lifts
+// that when they are uncordoned. An operator's own cordons stay.
+func (c *Coordinator) followKubernetesCordons(ctx context.Context) {
 	if c.cfg.OutOfService == nil {
 		return
 	}
-	for told := false; backoff.Sleep(ctx, serviceEvery); {
+	for told := false; backoff.Sleep(ctx, kubernetesPollInterval); {
 		names, err := c.cfg.OutOfService(ctx)
 		if st := c.state.Latest(); err == nil && st != nil {
-			err = c.cordonAs(ctx, st, names)
+			err = c.syncCordons(ctx, st, names)
 		}
 		if err != nil && ctx.Err() == nil && !told {
 			c.log.Warn("not known which machines Kubernetes drains; `distorch drain` moves what runs there", "error", err)
@@ -36,8 +36,8 @@ func (c *Coordinator) kubernetes(ctx context.Context) {
 	}
 }
 
-// cordonAs writes the cordons that a state lacks, or has too many.
-func (c *Coordinator) cordonAs(ctx context.Context, st *store.State, out []string) error {
+// syncCordons writes or deletes cordons so that they match the names of the unschedulable nodes.
+func (c *Coordinator) syncCordons(ctx context.Context, st *store.State, out []string) error {
 	for id, e := range st.Nodes {
 		name, cordon := e.Value.GetName(), st.Cordons[id]
 		change, why := event.NodeDrained, "Kubernetes gives its machine no pods"

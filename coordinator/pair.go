@@ -16,6 +16,8 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/distorch/distorch/coordinator/internal/convert"
+	"github.com/distorch/distorch/coordinator/internal/modelfiles"
 	"github.com/distorch/distorch/coordinator/reconcile"
 	"github.com/distorch/distorch/model/arch"
 	"github.com/distorch/distorch/model/families"
@@ -35,12 +37,12 @@ func completePair(st *store.State, spec *pb.DeploymentSpec) error {
 		spec.Second = ""
 		return nil
 	}
-	id, err := withOf(st, spec)
+	id, err := resolveSecondModel(st, spec)
 	if err != nil {
 		return err
 	}
 	spec.With = id
-	experts, err := expertsOf(st, spec.GetModel(), id)
+	experts, err := checkPair(st, spec.GetModel(), id)
 	if err != nil {
 		return err
 	}
@@ -64,20 +66,20 @@ func completePair(st *store.State, spec *pb.DeploymentSpec) error {
 // errNoSecondFile may pass when the nodes have scanned their folders again.
 var errNoSecondFile = errors.New("no node has a file")
 
-// withOf finds the second model that a spec asks for: by its name, or by that of the
-// first one's file where the spec says no more than which one it is.
-func withOf(st *store.State, spec *pb.DeploymentSpec) (string, error) {
+// resolveSecondModel finds the second model of a pair: by its name or, if the spec gives only its
+// role, by the file name of the first model.
+func resolveSecondModel(st *store.State, spec *pb.DeploymentSpec) (string, error) {
 	record := func(id string) *pb.ModelRecord { return st.Models[id].Value }
-	e := experts(record(spec.GetModel()))
+	e := expertsOfRecord(record(spec.GetModel()))
 	if e == nil {
-		return "", alone(st, spec.GetModel())
+		return "", notAPair(st, spec.GetModel())
 	}
 	if !strings.EqualFold(spec.GetWith(), e.Words[1]) {
-		return resolve(st, kindModel, spec.GetWith(), st.Specs[spec.GetName()].Value.GetWith())
+		return resolveModel(st, kindModel, spec.GetWith(), st.Specs[spec.GetName()].Value.GetWith())
 	}
-	first, second := byName(files(st), record, spec.GetModel())
+	first, second := pairByFileName(modelfiles.List(st), record, spec.GetModel())
 	if first != spec.GetModel() {
-		return "", invalid("%w beside %s whose name differs in that word alone: name it with --with", errNoSecondFile, modelNames(st)[spec.GetModel()])
+		return "", invalid("%w beside %s whose name differs in that word alone: name it with --with", errNoSecondFile, modelfiles.Names(st)[spec.GetModel()])
 	}
 	return second, nil
 }
@@ -89,11 +91,11 @@ func Pair(all []*pb.ModelStatus, id string) (first, second string) {
 	for _, m := range all {
 		records[m.GetRecord().GetId()] = m.GetRecord()
 	}
-	return byName(wire.Named(all), func(id string) *pb.ModelRecord { return records[id] }, id)
+	return pairByFileName(wire.Named(all), func(id string) *pb.ModelRecord { return records[id] }, id)
 }
 
-func byName(all []naming.Model, record func(id string) *pb.ModelRecord, id string) (first, second string) {
-	e := experts(record(id))
+func pairByFileName(all []naming.Model, record func(id string) *pb.ModelRecord, id string) (first, second string) {
+	e := expertsOfRecord(record(id))
 	if e == nil {
 		return "", ""
 	}
@@ -119,8 +121,9 @@ func byName(all []naming.Model, record func(id string) *pb.ModelRecord, id strin
 	return "", ""
 }
 
-// experts is what a model is one of; nil for one that makes pictures alone.
-func experts(r *pb.ModelRecord) *arch.Experts {
+// expertsOfRecord returns the roles of the pair that a model belongs to, or nil for a model that
+// works alone.
+func expertsOfRecord(r *pb.ModelRecord) *arch.Experts {
 	p, err := families.Params(r.GetArchitecture(), r.GetHyperParameters())
 	if err != nil {
 		return nil
@@ -128,19 +131,19 @@ func experts(r *pb.ModelRecord) *arch.Experts {
 	return p.Traits().Experts
 }
 
-// alone refuses a second model beside one that is none of a pair.
-func alone(st *store.State, model string) error {
-	return invalid("model %s (%s) makes pictures alone: leave --with out", modelNames(st)[model], st.Models[model].Value.GetVariant())
+// notAPair returns the error for a second model beside one that works alone.
+func notAPair(st *store.State, model string) error {
+	return invalid("model %s (%s) makes pictures alone: leave --with out", modelfiles.Names(st)[model], st.Models[model].Value.GetVariant())
 }
 
-// expertsOf is what makes a pair of two models, or why they are none.
-func expertsOf(st *store.State, first, second string) (*arch.Experts, error) {
-	names := modelNames(st)
+// checkPair returns the roles of a pair of two models, or the reason why they form none.
+func checkPair(st *store.State, first, second string) (*arch.Experts, error) {
+	names := modelfiles.Names(st)
 	a, b := st.Models[first].Value, st.Models[second].Value
-	experts := experts(a)
+	experts := expertsOfRecord(a)
 	switch {
 	case experts == nil:
-		return nil, alone(st, first)
+		return nil, notAPair(st, first)
 	case first == second:
 		return nil, invalid("--model and --with are both %s; name the file for %s noise levels and that for %s ones", names[first], experts.Words[0], experts.Words[1])
 	case a.GetArchitecture() != b.GetArchitecture():
@@ -155,7 +158,7 @@ func expertsOf(st *store.State, first, second string) (*arch.Experts, error) {
 	if len(differ) > 0 {
 		return nil, invalid("%s and %s are no pair: they have %s", names[first], names[second], strings.Join(differ, ", "))
 	}
-	high, low := which(st, experts, first), which(st, experts, second)
+	high, low := roleByFileName(st, experts, first), roleByFileName(st, experts, second)
 	switch {
 	case high == 1 && low != 1, low == 0 && high != 0:
 		return nil, invalid("%s comes first and %s second, but by their names it is the other way round: use --model %[2]s --with %[1]s", names[first], names[second])
@@ -165,10 +168,10 @@ func expertsOf(st *store.State, first, second string) (*arch.Experts, error) {
 	return experts, nil
 }
 
-// which says by the names of a model's files which one of a pair it is; -1: they do not
-// show it.
-func which(st *store.State, e *arch.Experts, id string) int {
-	for _, m := range files(st) {
+// roleByFileName returns the index of a model in its pair according to its file names, or -1 if
+// they do not show it.
+func roleByFileName(st *store.State, e *arch.Experts, id string) int {
+	for _, m := range modelfiles.List(st) {
 		for _, path := range append([]string{m.Name}, m.Paths...) {
 			if i := e.Which(path); m.ID == id && i >= 0 {
 				return i
@@ -220,21 +223,21 @@ func hasSameLoRAs(stored, spec *pb.DeploymentSpec) bool {
 	})
 }
 
-// beside is a deployment that another one is placed next to, as if it were written.
-type beside struct {
+// plannedNeighbour is a deployment that counts as written while another one is planned.
+type plannedNeighbour struct {
 	spec *pb.DeploymentSpec
 	plan reconcile.Plan
 }
 
-func (b beside) in(s *reconcile.Snapshot) {
+func (b plannedNeighbour) addTo(s *reconcile.Snapshot) {
 	name := b.spec.GetName()
-	s.Specs = append(slices.DeleteFunc(s.Specs, func(x reconcile.Spec) bool { return x.Name == name }), specFromProto(name, b.spec))
+	s.Specs = append(slices.DeleteFunc(s.Specs, func(x reconcile.Spec) bool { return x.Name == name }), convert.SpecFromProto(name, b.spec))
 	s.Plans = append(slices.DeleteFunc(s.Plans, func(x reconcile.Plan) bool { return x.Deployment == name }), b.plan)
 }
 
-// second places the second model of a pair beside the first one; nil where there is
-// none. What was asked for has the LoRAs of both.
-func (c *Coordinator) second(ctx context.Context, asked, first *pb.DeploymentSpec, p *reconcile.Proposal) (*pb.DeploymentSpec, *reconcile.Proposal, error) {
+// proposeSecond plans the second model of a pair beside the first. It returns nil if there is none.
+// The spec asked has the LoRAs of both models.
+func (c *Coordinator) proposeSecond(ctx context.Context, asked, first *pb.DeploymentSpec, p *reconcile.Proposal) (*pb.DeploymentSpec, *reconcile.Proposal, error) {
 	if first.GetSecond() == "" {
 		return nil, nil, nil
 	}
@@ -244,7 +247,7 @@ func (c *Coordinator) second(ctx context.Context, asked, first *pb.DeploymentSpe
 	if err != nil {
 		return nil, nil, err
 	}
-	experts, err := expertsOf(st, first.GetModel(), first.GetWith())
+	experts, err := checkPair(st, first.GetModel(), first.GetWith())
 	if err != nil {
 		return nil, nil, err
 	}
@@ -257,12 +260,12 @@ func (c *Coordinator) second(ctx context.Context, asked, first *pb.DeploymentSpe
 	in.Name, in.Model, in.ModelName, in.With, in.Second = first.GetSecond(), first.GetWith(), "", "", ""
 	in.First = cmp.Or(first.GetName(), "plan") // of a plan that is only asked for
 	in.Loras = forModel(both.Loras, experts, 1)
-	return c.seek(ctx, st, in, beside{first, p.Plan})
+	return c.proposeWithScan(ctx, st, in, plannedNeighbour{first, p.Plan})
 }
 
-// together are the writes of a spec and of its pair's other one, which get ids and
-// generations. A second one that is not asked for any more goes.
-func together(st *store.State, spec, second *pb.DeploymentSpec) (out []store.Write[*pb.DeploymentSpec], err error) {
+// pairWrites returns the writes of a spec and of its second model, with new ids and generations. A
+// second model that is no longer requested is deleted.
+func pairWrites(st *store.State, spec, second *pb.DeploymentSpec) (out []store.Write[*pb.DeploymentSpec], err error) {
 	before := st.Specs[spec.GetName()].Value.GetSecond()
 	for _, s := range []*pb.DeploymentSpec{spec, second} {
 		if s == nil {
@@ -282,20 +285,20 @@ func together(st *store.State, spec, second *pb.DeploymentSpec) (out []store.Wri
 	return out, nil
 }
 
-// switching is a deployment's plan with what it takes to change to its model from the
-// other one of a pair, whose plan may be the newer one.
-func switching(st *store.State, d *pb.DeploymentStatus) *pb.Plan {
+// withSwitchTime returns a deployment's plan with the time to switch to its model from the other
+// model of its pair.
+func withSwitchTime(st *store.State, d *pb.DeploymentStatus) *pb.Plan {
 	other := st.Plans[cmp.Or(d.Spec.GetSecond(), d.Spec.GetFirst())].Value
 	if d.Plan.GetForecast() == nil || other == nil {
 		return d.Plan
 	}
-	a, b := planFromProto(d.Plan.GetDeployment(), d.Plan), planFromProto(other.GetDeployment(), other)
+	a, b := convert.PlanFromProto(d.Plan.GetDeployment(), d.Plan), convert.PlanFromProto(other.GetDeployment(), other)
 	out := proto.CloneOf(d.Plan)
 	out.Forecast.SwitchSeconds = reconcile.Switch(&a, &b)
 	return out
 }
 
-// partOf refuses to change one model of a pair alone.
-func partOf(name, first string) error {
+// secondModelError returns the error for a change to only one model of a pair.
+func secondModelError(name, first string) error {
 	return invalid("deployment %s is the second model of %s: change or remove that one", name, first)
 }

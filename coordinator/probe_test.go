@@ -34,7 +34,7 @@ func TestWhoReachesWhom(t *testing.T) {
 	busy := status.Error(codes.FailedPrecondition, "node a runs something")
 	reaches := func(err error) (bool, error) {
 		state <- err
-		return co.monitor.measureLink(t.Context(), st.Nodes["n-a"].Value, st.Nodes["n-b"].Value)
+		return co.monitor.MeasureLink(t.Context(), st.Nodes["n-a"].Value, st.Nodes["n-b"].Value)
 	}
 	if tried, _ := reaches(busy); tried {
 		t.Error("a busy node that does not answer is taken for cut off")
@@ -49,7 +49,7 @@ func TestWhoReachesWhom(t *testing.T) {
 
 	// Whom a node itself could not reach is blamed on its word, without a measurement that hangs.
 	reported := health.Probe{Kind: health.ProbeReportedLink, Node: "n-a", Peer: "n-b"}
-	if got := co.monitor.probe(t.Context(), reported); got.Outcome != health.Failed {
+	if got := co.monitor.Probe(t.Context(), reported); got.Outcome != health.Failed {
 		t.Errorf("a node that does not reach its neighbour: %+v", got)
 	}
 	late := make(chan bool, 2)
@@ -59,7 +59,7 @@ func TestWhoReachesWhom(t *testing.T) {
 		return []opinion.Word{{Of: "n-a", Reaches: <-late}}
 	}
 	state <- nil
-	if got := co.monitor.probe(t.Context(), reported); got.Outcome != health.Passed {
+	if got := co.monitor.Probe(t.Context(), reported); got.Outcome != health.Passed {
 		t.Errorf("a node that answers late: %+v", got)
 	}
 
@@ -77,7 +77,7 @@ func TestBlamedOnce(t *testing.T) {
 	for _, incarnation := range []string{"a1", "a1", "", ""} {
 		all.Go(func() {
 			for range 3 {
-				co.monitor.detect(t.Context(), health.Report{Node: "n-a", Incarnation: incarnation, Silent: true})
+				co.monitor.Detect(t.Context(), health.Report{Node: "n-a", Incarnation: incarnation, Silent: true})
 			}
 		})
 	}

@@ -56,7 +56,7 @@ func (l *line) serve(co *Coordinator) {
 // fails waits for a call that does.
 func (l *line) fails(t *testing.T, what string) {
 	t.Helper()
-	for late := time.After(patience); ; {
+	for late := time.After(waitTimeout); ; {
 		select {
 		case got := <-l.failed:
 			if got == what {
@@ -122,8 +122,8 @@ func TestProbation(t *testing.T) {
 	l.serve(co)
 	c.start(co)
 	<-co.Loaded()
-	co.monitor.detect(t.Context(), health.Report{Node: "n-b", Incarnation: "b1", Reason: "holds a forward and does not compute"})
-	co.monitor.detect(t.Context(), health.Report{Node: "n-a", Incarnation: "a1", Silent: true})
+	co.monitor.Detect(t.Context(), health.Report{Node: "n-b", Incarnation: "b1", Reason: "holds a forward and does not compute"})
+	co.monitor.Detect(t.Context(), health.Report{Node: "n-a", Incarnation: "a1", Silent: true})
 	c.until("the blame", blamed("n-a", "", true))
 	l.down.Clear()
 	if st := c.until("the blame's end", blamed("n-a", "", false)); !blamed("n-b", "", true)(st) {
@@ -144,7 +144,7 @@ func TestWhoEndsABlame(t *testing.T) {
 	}
 	co.monitor.Gossip = func(id string) string { return map[bool]string{true: "failed", false: "unknown"}[id == "three"] }
 	for by, want := range map[string]bool{"one:1": true, "one:2": true, "two:1": false, "three:1": true, "removed:1": true} {
-		if got := co.monitor.mayLift(&pb.BlameRecord{By: by}); got != want {
+		if got := co.monitor.MayLift(&pb.BlameRecord{By: by}); got != want {
 			t.Errorf("a blame by %s: %v, want %v", by, got, want)
 		}
 	}

@@ -22,8 +22,8 @@ import (
 func (c *Coordinator) askPlanner(ctx context.Context, req *pb.PlanRequest, p *reconcile.Proposal, first bool) (*reconcile.Proposal, error) {
 	o := req.GetOptions()
 	if req.GetExplain() || len(o.GetChanges()) > 0 {
-		c.explains.Lock()
-		defer c.explains.Unlock()
+		c.explaining.Lock()
+		defer c.explaining.Unlock()
 		if ctx.Err() != nil {
 			return nil, context.Cause(ctx)
 		}

@@ -8,9 +8,10 @@ import (
 	"errors"
 	"strings"
 	"testing"
-	"testing/synctest"
 	"time"
 
+	"github.com/distorch/distorch/coordinator/internal/readiness"
+	"github.com/distorch/distorch/coordinator/internal/rebalance"
 	"github.com/distorch/distorch/coordinator/reconcile"
 	"github.com/distorch/distorch/model/tensor"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
@@ -87,12 +88,12 @@ func TestRebalance(t *testing.T) {
 	}
 	begin := func(epoch uint64) *pb.Plan {
 		t.Helper()
-		clear(m.seen) // as if it had rested
-		for range 2 { // rates may waver: once is not enough
+		clear(m.Usage) // as if it had rested
+		for range 2 {  // rates may waver: once is not enough
 			if now().Nexts["demo"].Value != nil {
 				t.Fatal("it did not look twice")
 			}
-			m.look(t.Context(), now())
+			m.Search(t.Context(), now())
 		}
 		next := now().Nexts["demo"].Value
 		if next.GetEpoch() != epoch || !next.Beside || stageNames(next)[0] != "b" {
@@ -102,7 +103,7 @@ func TestRebalance(t *testing.T) {
 	}
 	pursue := func() *store.State {
 		t.Helper()
-		if err := m.pursue(t.Context(), now(), "demo"); err != nil {
+		if err := m.Advance(t.Context(), now(), "demo"); err != nil {
 			t.Fatal(err)
 		}
 		return now()
@@ -115,9 +116,9 @@ func TestRebalance(t *testing.T) {
 	if st := pursue(); st.Plans["demo"].Value.Epoch != 1 || st.Nexts["demo"].Value != nil {
 		t.Error("a plan that cannot be loaded is not given up")
 	}
-	clear(m.seen)
+	clear(m.Usage)
 	for range 3 {
-		if m.look(t.Context(), now()); now().Nexts["demo"].Value != nil {
+		if m.Search(t.Context(), now()); now().Nexts["demo"].Value != nil {
 			t.Fatal("a node that could not load a plan gets the next one, too")
 		}
 	}
@@ -133,7 +134,7 @@ func TestRebalance(t *testing.T) {
 	put(c, store.NextKey("demo"), next)
 	loads(next, pb.Observed_READY)
 	put(c, store.BlameKey("n-a", "n-b"), &pb.BlameRecord{Node: "n-a", Incarnation: "a1", Peer: "n-b", PeerIncarnation: "b1", Why: "no route"})
-	if got, want := unheard(now(), next), "node a does not reach node b: no route; "; !strings.HasPrefix(got, want) {
+	if got, want := readiness.Outage(now(), next), "node a does not reach node b: no route; "; !strings.HasPrefix(got, want) {
 		t.Errorf("status of a plan on both says %q", got)
 	}
 	if st := pursue(); st.Plans["demo"].Value.Epoch != 1 || st.Nexts["demo"].Value != nil {
@@ -164,45 +165,29 @@ func TestRebalance(t *testing.T) {
 	put(c, store.CordonKey("n-b"), &pb.CordonRecord{Name: "b", Drain: true})
 	rest := time.Duration(0)
 	for range 4 {
-		if w := m.seen["demo"]; rest > 0 {
-			w.again = time.Time{} // as if it had rested
+		if w := m.Usage["demo"]; rest > 0 {
+			w.RetryAt = time.Time{} // as if it had rested
 			forgive("n-a")
 		}
-		if f := faster(leader.snapshot, now(), leader.statusOf(now(), "demo")); f == nil || f.Text != "another plan is there: node b is drained, on a; it is taken as soon as it is loaded" {
+		if f := rebalance.DescribeFaster(leader.snapshot, now(), leader.statusOf(now(), "demo")); f == nil || f.Text != "another plan is there: node b is drained, on a; it is taken as soon as it is loaded" {
 			t.Errorf("status says %v", f)
 		}
-		m.vacate(t.Context(), now())
+		m.Evacuate(t.Context(), now())
 		next := now().Nexts["demo"].Value
 		if next == nil || stageNames(next)[0] != "a" {
 			t.Fatalf("it does not leave: %v", next)
 		}
 		loads(next, pb.Observed_FAILED)
 		pursue()
-		w := m.seen["demo"]
-		longer := w.backoff
+		w := m.Usage["demo"]
+		longer := w.Backoff
 		if longer <= rest {
 			t.Errorf("it rests for %v after %v", longer, rest)
 		}
 		rest = longer
 	}
-	if m.vacate(t.Context(), now()); now().Nexts["demo"].Value != nil {
+	if m.Evacuate(t.Context(), now()); now().Nexts["demo"].Value != nil {
 		t.Error("what failed is loaded again at once")
-	}
-}
-
-// A deployment that has moved rests, unless somebody deploys it again.
-func TestRestEnds(t *testing.T) {
-	m := &mover{seen: map[string]*watched{}}
-	state := func(generation uint64) *store.State {
-		return &store.State{Specs: map[string]store.Entry[*pb.DeploymentSpec]{"demo": {Value: &pb.DeploymentSpec{Generation: generation}}}}
-	}
-	moved := time.Now().Add(restFor)
-	m.watch(t.Context(), state(1), "demo", false).rest = moved
-	if w := m.watch(t.Context(), state(1), "demo", false); w.rest != moved {
-		t.Error("it does not rest")
-	}
-	if w := m.watch(t.Context(), state(2), "demo", false); !w.rest.IsZero() {
-		t.Error("it rests though it was deployed again")
 	}
 }
 
@@ -240,7 +225,7 @@ func TestNotWorthIt(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		m.look(t.Context(), st)
+		m.Search(t.Context(), st)
 		next, err := store.Get(t.Context(), c.store, store.NextKey("demo"))
 		if err != nil && !errors.Is(err, store.ErrNotFound) {
 			t.Fatal(err)
@@ -252,8 +237,8 @@ func TestNotWorthIt(t *testing.T) {
 			t.Fatalf("it does not pay: %v", next)
 		}
 	}
-	if w := m.seen["demo"]; w.alone == nil || w.better != 2 {
-		t.Errorf("found %d times", w.better)
+	if w := m.Usage["demo"]; w.Declined == nil || w.Confirmations != 2 {
+		t.Errorf("found %d times", w.Confirmations)
 	}
 	steps = 1e9
 	if next := look(); stageNames(next)[0] != "b" {
@@ -261,47 +246,12 @@ func TestNotWorthIt(t *testing.T) {
 	}
 }
 
-// A deployment whose steps take long is not idle in the middle of one.
-func TestIdle(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		stats := func(context.Context, string, string, *pb.StageStatsRequest) (*pb.StageStatsResponse, error) {
-			return &pb.StageStatsResponse{Stages: []*pb.StageStats{{Node: "n-a", Forwards: 3}, {Node: "n-a", Blocks: 2, Forwards: 9}}}, nil
-		}
-		m := newCoordinator(Config{Stats: stats}).mover(nil)
-		plan := &pb.Plan{Epoch: 1, Stages: []*pb.Stage{{Node: "n-a"}}, Forecast: &pb.Forecast{StepSeconds: 60}}
-		st := &store.State{Plans: map[string]store.Entry[*pb.Plan]{"demo": {Value: plan}}}
-		if m.idle(t.Context(), st, "demo") {
-			t.Error("idle at once")
-		}
-		if got := m.seen["demo"].steps; got != 3 {
-			t.Errorf("%d steps, those of another plan's stage among them", got)
-		}
-		<-time.After(idleAfter + time.Minute) // of the bubble
-		if m.idle(t.Context(), st, "demo") {
-			t.Error("idle in the middle of a step")
-		}
-		<-time.After(time.Minute)
-		if !m.idle(t.Context(), st, "demo") {
-			t.Error("never idle")
-		}
-	})
-}
-
-// What was found before a cordon was lifted, or a link was measured, is looked for again.
-func TestShape(t *testing.T) {
-	st := &store.State{
-		Nodes:   map[string]store.Entry[*pb.NodeRecord]{"n-a": {Revision: 7}},
-		Links:   map[string]store.Entry[*pb.LinkRecord]{"n-a": {Revision: 6}},
-		Cordons: map[string]store.Entry[*pb.CordonRecord]{"n-a": {Revision: 5}},
-	}
-	before := shapeOf(st)
-	delete(st.Cordons, "n-a")
-	if shapeOf(st) == before {
-		t.Error("a lifted cordon changes nothing")
-	}
-	before = shapeOf(st)
-	st.Links["n-a"] = store.Entry[*pb.LinkRecord]{Revision: 8}
-	if shapeOf(st) == before {
-		t.Error("another speed of a link changes nothing")
+// A node may report stages of the previous plan, whose steps must not count.
+func TestStatsOfAnotherPlanAreLeftOut(t *testing.T) {
+	co := newCoordinator(Config{Stats: func(context.Context, string, string, *pb.StageStatsRequest) (*pb.StageStatsResponse, error) {
+		return &pb.StageStatsResponse{Stages: []*pb.StageStats{{Node: "n-a", Forwards: 3}, {Node: "n-a", Blocks: 2, Forwards: 9}}}, nil
+	}})
+	if got := co.stageStats(t.Context(), &pb.Plan{Stages: []*pb.Stage{{Node: "n-a"}}}); len(got) != 1 || got[0].Forwards != 3 {
+		t.Errorf("got the statistics %v", got)
 	}
 }

@@ -26,7 +26,7 @@ type Removals struct {
 
 // ReportRemovals implements distorchv1.RemovalsServer.
 func (r *Removals) ReportRemovals(ctx context.Context, req *pb.ReportRemovalsRequest) (*pb.ReportRemovalsResponse, error) {
-	if _, err := node(ctx); err != nil {
+	if _, err := callingAgent(ctx); err != nil {
 		return nil, err
 	}
 	if n := len(req.GetRemovals()); n > maxReportedRemovals {

@@ -16,6 +16,7 @@ import (
 
 	"github.com/distorch/distorch/coordinator/endpoint"
 	"github.com/distorch/distorch/coordinator/internal/health"
+	"github.com/distorch/distorch/coordinator/internal/readiness"
 	"github.com/distorch/distorch/internal/backoff"
 	"github.com/distorch/distorch/internal/event"
 	"github.com/distorch/distorch/internal/nodename"
@@ -126,7 +127,7 @@ func TestBlame(t *testing.T) {
 	if _, here := st.Nodes[first.Node]; !here || len(st.Blames) != 1 {
 		t.Errorf("the record is there: %v, blames: %v", here, st.Blames)
 	}
-	if got, want := unheard(st, before), "node "+first.NodeName+" at "+first.Address+": connection refused; "; !strings.HasPrefix(got, want) || unheard(st, p) != "" {
+	if got, want := readiness.Outage(st, before), "node "+first.NodeName+" at "+first.Address+": connection refused; "; !strings.HasPrefix(got, want) || readiness.Outage(st, p) != "" {
 		t.Errorf("where nothing else fits, status says %q", got)
 	}
 	answer, err := co.Status(c.as(identity.RoleOperator), &pb.StatusRequest{Name: "demo"})
@@ -158,7 +159,7 @@ func TestBlameOfNextPeer(t *testing.T) {
 		for newer := co.Changed(); co.state.Latest().Nodes["n-b"].Value.GetIncarnation() != incarnation; newer = co.Changed() {
 			<-newer
 		}
-		co.monitor.detect(t.Context(), health.Report{Node: "n-a", Incarnation: "a1", Peer: "n-b", Reason: "no route"})
+		co.monitor.Detect(t.Context(), health.Report{Node: "n-a", Incarnation: "a1", Peer: "n-b", Reason: "no route"})
 		c.until("the way to "+incarnation, func(st *store.State) bool {
 			return st.Blames[store.NodeOf{Of: "n-a", Node: "n-b"}].Value.GetPeerIncarnation() == incarnation
 		})

@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package coordinator
+package records
 
 import (
 	"context"
@@ -11,8 +11,8 @@ import (
 	"github.com/distorch/distorch/store"
 )
 
-// follower holds the newest state that was read from the store. It is safe for concurrent use.
-type follower struct {
+// Follower holds the newest state that was read from the store. It is safe for concurrent use.
+type Follower struct {
 	loaded chan struct{}
 
 	mu    sync.Mutex
@@ -20,13 +20,13 @@ type follower struct {
 	newer chan struct{} // closed when state is replaced
 }
 
-// newFollower returns a follower without a state.
-func newFollower() *follower {
-	return &follower{loaded: make(chan struct{}), newer: make(chan struct{})}
+// NewFollower returns a follower without a state.
+func NewFollower() *Follower {
+	return &Follower{loaded: make(chan struct{}), newer: make(chan struct{})}
 }
 
 // Set replaces the state. It calls the observers before any reader can see the new state.
-func (f *follower) Set(st *store.State, observers ...func(*store.State)) {
+func (f *Follower) Set(st *store.State, observers ...func(*store.State)) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	for _, observe := range observers {
@@ -40,17 +40,17 @@ func (f *follower) Set(st *store.State, observers ...func(*store.State)) {
 }
 
 // Loaded returns a channel that is closed by the first Set.
-func (f *follower) Loaded() <-chan struct{} { return f.loaded }
+func (f *Follower) Loaded() <-chan struct{} { return f.loaded }
 
 // Changed returns a channel that is closed by the next Set.
-func (f *follower) Changed() <-chan struct{} {
+func (f *Follower) Changed() <-chan struct{} {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	return f.newer
 }
 
 // Latest returns the newest state, or nil before the first Set.
-func (f *follower) Latest() *store.State {
+func (f *Follower) Latest() *store.State {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	return f.state
@@ -58,7 +58,7 @@ func (f *follower) Latest() *store.State {
 
 // Wait returns the newest state and a channel that is closed when it is replaced. It waits for the
 // first state, and fails only if ctx ends.
-func (f *follower) Wait(ctx context.Context) (*store.State, <-chan struct{}, error) {
+func (f *Follower) Wait(ctx context.Context) (*store.State, <-chan struct{}, error) {
 	select {
 	case <-f.loaded:
 	case <-ctx.Done():
@@ -70,7 +70,7 @@ func (f *follower) Wait(ctx context.Context) (*store.State, <-chan struct{}, err
 }
 
 // Await waits until the newest state, which may be nil, meets a condition, or until the timeout.
-func (f *follower) Await(ctx context.Context, timeout time.Duration, has func(*store.State) bool) {
+func (f *Follower) Await(ctx context.Context, timeout time.Duration, has func(*store.State) bool) {
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	for changed := f.Changed(); !has(f.Latest()); changed = f.Changed() {

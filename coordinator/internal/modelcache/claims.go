@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package coordinator
+package modelcache
 
 import (
 	"cmp"
@@ -19,33 +19,36 @@ import (
 
 	"github.com/distorch/distorch/coordinator/endpoint"
 	"github.com/distorch/distorch/coordinator/internal/holds"
+	"github.com/distorch/distorch/coordinator/internal/readiness"
+	"github.com/distorch/distorch/coordinator/internal/records"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
 )
 
 const (
-	// claimTTL is how long the claims of a crashed coordinator last.
-	claimTTL = 15 * time.Second
+	// ClaimTTL is how long the claims of a crashed coordinator last.
+	ClaimTTL = 15 * time.Second
 	// claimTimeout bounds the wait for a claim to be stored. Without a quorum nothing is evicted,
 	// and runs go on without claims.
 	claimTimeout = 2 * time.Second
-	// expireEvery is the interval at which holds are checked for timeouts.
-	expireEvery = 250 * time.Millisecond
+	// expireInterval is the interval at which holds are checked for timeouts.
+	expireInterval = 250 * time.Millisecond
 )
 
-// cacheConfig configures a Cache.
-type cacheConfig struct {
+// Config configures a Cache.
+type Config struct {
 	Store *store.Store
-	State *follower
+	State *records.Follower
 	Log   *slog.Logger
 	Self  string // the coordinator's id
 	// Coordinators returns the records of all coordinators. Nil means that this one is alone.
 	Coordinators func() []*pb.CoordinatorRecord
 }
 
-// claims turns the holds of this coordinator's clients into claim records in the store.
-type claims struct {
-	cacheConfig
+// Cache tracks which entries this coordinator's clients hold, and stores the holds as claim
+// records, so that the leader evicts no entry that is in use. It is safe for concurrent use.
+type Cache struct {
+	Config
 	lease   *store.Lease
 	process string        // prefix of ClaimRecord.Process
 	wake    chan struct{} // holds one token when the holds have changed
@@ -57,16 +60,17 @@ type claims struct {
 	usedAt  map[string]int64           // by entry: the newest revision at which any coordinator claimed it
 }
 
-func newClaims(cfg cacheConfig) (*claims, error) {
-	lease, err := cfg.Store.NewLease(store.LeaseConfig{TTL: claimTTL})
-	return &claims{
-		cacheConfig: cfg, lease: lease, process: rand.Text(), wake: make(chan struct{}, 1),
+// New returns a cache without holds.
+func New(cfg Config) (*Cache, error) {
+	lease, err := cfg.Store.NewLease(store.LeaseConfig{TTL: ClaimTTL})
+	return &Cache{
+		Config: cfg, lease: lease, process: rand.Text(), wake: make(chan struct{}, 1),
 		records: map[string]*pb.ClaimRecord{}, usedAt: map[string]int64{},
 	}, err
 }
 
 // update changes the holds under the lock, and has the records written.
-func (cl *claims) update(change func(*holds.Table)) {
+func (cl *Cache) update(change func(*holds.Table)) {
 	cl.mu.Lock()
 	change(&cl.holds)
 	cl.mu.Unlock()
@@ -76,8 +80,8 @@ func (cl *claims) update(change func(*holds.Table)) {
 	}
 }
 
-// follow records which entries a new state shows in use.
-func (cl *claims) follow(st *store.State) {
+// Observe records which entries a new state shows in use.
+func (cl *Cache) Observe(st *store.State) {
 	cl.mu.Lock()
 	defer cl.mu.Unlock()
 	maps.DeleteFunc(cl.usedAt, func(name string, _ int64) bool { return st.Specs[name].Value == nil })
@@ -86,9 +90,9 @@ func (cl *claims) follow(st *store.State) {
 	}
 }
 
-// of returns the clients that claim an entry, sorted, and the revision of the oldest claim, which
+// claimants returns the clients that claim an entry, sorted, and the revision of the oldest claim, which
 // is 0 if the entry is idle. Claims that this coordinator made before a restart do not count.
-func (cl *claims) of(st *store.State, entry string) (clients []string, since int64) {
+func (cl *Cache) claimants(st *store.State, entry string) (clients []string, since int64) {
 	for of, e := range st.Claims {
 		if of.Of != entry || of.Node == cl.Self && !strings.HasPrefix(e.Value.GetProcess(), cl.process) {
 			continue
@@ -100,7 +104,7 @@ func (cl *claims) of(st *store.State, entry string) (clients []string, since int
 }
 
 // isStored reports whether a state has this coordinator's current claim on an entry.
-func (cl *claims) isStored(st *store.State, entry string) bool {
+func (cl *Cache) isStored(st *store.State, entry string) bool {
 	cl.mu.Lock()
 	defer cl.mu.Unlock()
 	own := cl.records[entry]
@@ -108,7 +112,7 @@ func (cl *claims) isStored(st *store.State, entry string) bool {
 }
 
 // changes expires holds and returns the records to write, by entry. A nil record is to be deleted.
-func (cl *claims) changes(st *store.State, now time.Time) (out map[string]*pb.ClaimRecord, empty bool) {
+func (cl *Cache) changes(st *store.State, now time.Time) (out map[string]*pb.ClaimRecord, empty bool) {
 	cl.mu.Lock()
 	defer cl.mu.Unlock()
 	cl.holds.Expire(now, func(entry string) holds.Phase { return phaseOf(st, entry) })
@@ -138,7 +142,7 @@ func phaseOf(st *store.State, entry string) holds.Phase {
 		if d.Plan.GetEviction().GetWaiting() {
 			return holds.Waiting
 		}
-		if ready, _, _ := readiness(st, d); !ready && d.Plan.GetInfeasible() == "" {
+		if ready, _, _ := readiness.Check(st, d); !ready && d.Plan.GetInfeasible() == "" {
 			phase = holds.Loading
 		}
 	}
@@ -146,15 +150,15 @@ func phaseOf(st *store.State, entry string) holds.Phase {
 }
 
 // Run keeps the lease of the claims alive and writes their records, until ctx ends.
-func (cl *claims) Run(ctx context.Context) error {
+func (cl *Cache) Run(ctx context.Context) error {
 	g, ctx := errgroup.WithContext(ctx)
 	g.Go(func() error { return cl.lease.Run(ctx) })
-	g.Go(func() error { return cl.keepClaims(ctx) })
+	g.Go(func() error { return cl.writeClaims(ctx) })
 	return g.Wait()
 }
 
-// keepClaims writes the claim records until ctx ends.
-func (cl *claims) keepClaims(ctx context.Context) error {
+// writeClaims writes the claim records until ctx ends.
+func (cl *Cache) writeClaims(ctx context.Context) error {
 	for {
 		st, newer, err := cl.State.Wait(ctx)
 		if err != nil {
@@ -174,7 +178,7 @@ func (cl *claims) keepClaims(ctx context.Context) error {
 		}
 		var tick <-chan time.Time
 		if !empty {
-			tick = time.After(expireEvery)
+			tick = time.After(expireInterval)
 		}
 		select {
 		case <-cl.wake:
@@ -187,7 +191,7 @@ func (cl *claims) keepClaims(ctx context.Context) error {
 }
 
 // Hold keeps a cache entry loaded during a request of a client's run. See Coordinator.Hold.
-func (cl *claims) Hold(ctx context.Context, client, deployment, run string, begun bool) (release func(), err error) {
+func (cl *Cache) Hold(ctx context.Context, client, deployment, run string, begun bool) (release func(), err error) {
 	st, newer, err := cl.State.Wait(ctx)
 	if err != nil {
 		return nil, err
@@ -200,7 +204,7 @@ func (cl *claims) Hold(ctx context.Context, client, deployment, run string, begu
 	if spec.GetClient() == "" {
 		return func() {}, nil
 	}
-	key := holds.Key{Entry: entryName(spec), Client: client, Run: run}
+	key := holds.Key{Entry: EntryName(spec), Client: client, Run: run}
 	release = func() { cl.update(func(t *holds.Table) { t.Finish(key, time.Now()) }) }
 	for counted := false; ; counted = true {
 		ahead, first := waiterFor(st, key.Entry), false
@@ -232,17 +236,17 @@ func (cl *claims) Hold(ctx context.Context, client, deployment, run string, begu
 }
 
 // EndRun releases the cache entries that a client's run holds.
-func (cl *claims) EndRun(client, run string) {
+func (cl *Cache) EndRun(client, run string) {
 	cl.update(func(t *holds.Table) { t.End(holds.Key{Client: client, Run: run}) })
 }
 
-// reserve has a cache entry loaded, and keeps it for the client's next run. It does not wait
+// Reserve has a cache entry loaded, and keeps it for the client's next run. It does not wait
 // for the client's turn. It reports whether the entry may have been evicted until now.
-func (cl *claims) reserve(ctx context.Context, client string, st *store.State, spec *pb.DeploymentSpec) (first bool) {
+func (cl *Cache) Reserve(ctx context.Context, client string, st *store.State, spec *pb.DeploymentSpec) (first bool) {
 	if spec.GetClient() == "" {
 		return false
 	}
-	key := holds.Key{Entry: entryName(spec), Client: client}
+	key := holds.Key{Entry: EntryName(spec), Client: client}
 	contended := waiterFor(st, key.Entry) != ""
 	cl.update(func(t *holds.Table) {
 		if claims, _ := t.OfClient(key.Entry, client); contended && claims {
@@ -261,7 +265,7 @@ func (cl *claims) reserve(ctx context.Context, client string, st *store.State, s
 
 // awaitClaim returns when the newest state has this coordinator's claim on an entry. That state
 // shows every eviction that preceded the claim, and no eviction can follow it.
-func (cl *claims) awaitClaim(ctx context.Context, entry string) {
+func (cl *Cache) awaitClaim(ctx context.Context, entry string) {
 	cl.State.Await(ctx, claimTimeout, func(st *store.State) bool { return st != nil && cl.isStored(st, entry) })
 }
 

@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package coordinator
+package modelfiles
 
 import (
 	"strings"
@@ -56,7 +56,7 @@ func TestPlanCopies(t *testing.T) {
 		"one of each": {map[string]string{"a": "x", "b": "y"}, planOver("a"), []string{"on b (/b/flux) differs", "which is right cannot be told"}, false},
 	} {
 		t.Run(name, func(t *testing.T) {
-			text, unsure := (&comparer{}).compare(heldBy(c.contents)).plan(c.plan)
+			text, unsure := (&Indexer{}).Index(heldBy(c.contents)).CheckPlan(c.plan)
 			if unsure != c.unsure || (text == "") != (len(c.says) == 0) {
 				t.Errorf("%q, unsure %v", text, unsure)
 			}
@@ -65,7 +65,7 @@ func TestPlanCopies(t *testing.T) {
 					t.Errorf("%q does not have %q", text, part)
 				}
 			}
-			if got := withCopies(c.plan, unsure).Numerics; strings.HasSuffix(got, "not known yet") != c.unsure || !strings.HasPrefix(got, c.plan.Numerics) {
+			if got := WithCaveat(c.plan, unsure).Numerics; strings.HasSuffix(got, "not known yet") != c.unsure || !strings.HasPrefix(got, c.plan.Numerics) {
 				t.Errorf("numerics: %s", got)
 			}
 		})

@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package coordinator
+package monitor
 
 import (
 	"context"
@@ -12,17 +12,17 @@ import (
 )
 
 const (
-	calls     = 3 // of a node that may be gone
-	callPause = 500 * time.Millisecond
+	closedPortProbes   = 3 // of a node that may be gone
+	closedPortInterval = 500 * time.Millisecond
 )
 
-// callNode ends the registration of a node whose port is closed. One that lives, behind
-// a firewall that refuses, registers again, and is then left alone.
-func (m *failureMonitor) callNode(ctx context.Context, node string) {
+// expireIfPortClosed ends the registration of a node whose port refuses connections, without
+// waiting for its lease. A live node behind a firewall registers again and is then left alone.
+func (m *Monitor) expireIfPortClosed(ctx context.Context, node string) {
 	if m.RefusesConnections == nil {
 		return
 	}
-	for i := range calls {
+	for i := range closedPortProbes {
 		st := m.State.Latest()
 		if st == nil {
 			return
@@ -37,8 +37,8 @@ func (m *failureMonitor) callNode(ctx context.Context, node string) {
 		if before == e.Value.GetIncarnation() || !m.RefusesConnections(ctx, e.Value.GetAddress()) || ctx.Err() != nil {
 			return
 		}
-		if i < calls-1 {
-			if !backoff.Sleep(ctx, callPause) {
+		if i < closedPortProbes-1 {
+			if !backoff.Sleep(ctx, closedPortInterval) {
 				return
 			}
 			continue

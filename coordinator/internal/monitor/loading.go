@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package coordinator
+package monitor
 
 import (
 	"cmp"
@@ -13,26 +13,29 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/distorch/distorch/coordinator/internal/health"
+	"github.com/distorch/distorch/coordinator/internal/quarantine"
+	"github.com/distorch/distorch/coordinator/internal/readiness"
+	"github.com/distorch/distorch/coordinator/internal/records"
 	"github.com/distorch/distorch/internal/backoff"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
 )
 
 const (
-	// callLoaders is between two calls of a node that a plan waits for.
-	callLoaders = 500 * time.Millisecond
-	// loaderSilence makes it a suspect. It is longer than that of a stage that computes: loading
-	// may have a machine swap.
-	loaderSilence = 3 * time.Second
+	// LoaderProbeInterval is how often a node that a plan waits for is probed.
+	LoaderProbeInterval = 500 * time.Millisecond
+	// LoaderTimeout is how long such a node may be unresponsive. It is longer than the timeout of a
+	// computing stage, because loading may make a machine swap.
+	LoaderTimeout = 3 * time.Second
 )
 
-// watchLoaders calls the nodes that plans wait for, until ctx ends. No endpoint has a session
-// with them yet, and gossip takes 5 to 15 s to find one gone.
-func (m *failureMonitor) watchLoaders(ctx context.Context) {
+// WatchLoaders probes the nodes that plans wait for, until ctx ends. No endpoint has a session with
+// them yet, and gossip takes 5 to 15 s to detect a failure.
+func (m *Monitor) WatchLoaders(ctx context.Context) {
 	var since map[string]time.Time // the first call without an answer, by incarnation
-	for backoff.Sleep(ctx, callLoaders) {
+	for backoff.Sleep(ctx, LoaderProbeInterval) {
 		st, began := m.State.Latest(), time.Now()
-		nodes := loaders(st)
+		nodes := Loaders(st)
 		silent := make([]bool, len(nodes))
 		var calls errgroup.Group
 		calls.SetLimit(concurrentProbes)
@@ -53,16 +56,16 @@ func (m *failureMonitor) watchLoaders(ctx context.Context) {
 				continue
 			}
 			first := cmp.Or(before[n.GetIncarnation()], began)
-			if since[n.GetIncarnation()] = first; time.Since(first) >= loaderSilence {
+			if since[n.GetIncarnation()] = first; time.Since(first) >= LoaderTimeout {
 				m.Report(health.Report{Node: n.GetId()})
 			}
 		}
 	}
 }
 
-// loaders returns the nodes that have not yet loaded their part of a plan or next plan, and are not
+// Loaders returns the nodes that have not yet loaded their part of a plan or next plan, and are not
 // quarantined.
-func loaders(st *store.State) (out []*pb.NodeRecord) {
+func Loaders(st *store.State) (out []*pb.NodeRecord) {
 	if st == nil {
 		return nil
 	}
@@ -70,8 +73,8 @@ func loaders(st *store.State) (out []*pb.NodeRecord) {
 	for _, p := range slices.AppendSeq(slices.Collect(maps.Values(st.Plans)), maps.Values(st.Nexts)) {
 		for _, s := range store.Seats(p.Value) {
 			n := st.Nodes[s.GetNode()].Value
-			loaded := observationOf(st, p.Value, s).GetState() == pb.Observed_READY || stageState(st, p.Value, s.Stage) == ""
-			if loaded || seen[s.GetNode()] || n.GetIncarnation() != s.GetIncarnation() || nodeQuarantine(st, s.GetNode(), s.GetIncarnation()) != nil {
+			loaded := records.Observation(st, p.Value, s).GetState() == pb.Observed_READY || readiness.StageProblem(st, p.Value, s.Stage) == ""
+			if loaded || seen[s.GetNode()] || n.GetIncarnation() != s.GetIncarnation() || quarantine.OfNode(st, s.GetNode(), s.GetIncarnation()) != nil {
 				continue
 			}
 			seen[s.GetNode()] = true

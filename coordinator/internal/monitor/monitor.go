@@ -1,7 +1,11 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package coordinator
+// Package monitor performs failure detection for the coordinator. It feeds reports and ticks to the
+// state machine of package health, probes nodes and links, and writes and lifts quarantine records.
+//
+// The coordinator and package rebalance import it.
+package monitor
 
 import (
 	"context"
@@ -9,18 +13,21 @@ import (
 	"sync"
 	"time"
 
+	"github.com/distorch/distorch/coordinator/internal/agents"
 	"github.com/distorch/distorch/coordinator/internal/health"
+	"github.com/distorch/distorch/coordinator/internal/quarantine"
+	"github.com/distorch/distorch/coordinator/internal/records"
 	"github.com/distorch/distorch/internal/event"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
 	"github.com/distorch/distorch/transport/gossip/opinion"
 )
 
-// monitorConfig configures a Monitor. The functions from Ask on may be nil.
-type monitorConfig struct {
+// Config configures a Monitor. The functions from Ask on may be nil.
+type Config struct {
 	Store  *store.Store
-	State  *follower
-	Agents agentClient
+	State  *records.Follower
+	Agents agents.Client
 	Events event.Sink
 	Log    *slog.Logger
 	Now    func() time.Time // the clock of the failure detector
@@ -38,9 +45,9 @@ type monitorConfig struct {
 	RefusesConnections func(ctx context.Context, address string) bool
 }
 
-// failureMonitor runs the failure detector and performs its actions. It is safe for concurrent use.
-type failureMonitor struct {
-	monitorConfig
+// Monitor runs the failure detector and performs its actions. It is safe for concurrent use.
+type Monitor struct {
+	Config
 	// Reports queues the reported failures for Run.
 	Reports chan health.Report
 
@@ -49,46 +56,46 @@ type failureMonitor struct {
 	expired map[string]string // by node id: the incarnation whose registration was ended early
 }
 
-// newMonitor returns a monitor that knows no node yet.
-func newMonitor(cfg monitorConfig) *failureMonitor {
-	return &failureMonitor{monitorConfig: cfg, Reports: make(chan health.Report, 256), core: health.New(), expired: map[string]string{}}
+// New returns a monitor that knows no node yet.
+func New(cfg Config) *Monitor {
+	return &Monitor{Config: cfg, Reports: make(chan health.Report, 256), core: health.New(), expired: map[string]string{}}
 }
 
 // Observe passes a new state to the failure detector.
-func (m *failureMonitor) Observe(st *store.State) { m.step(healthCluster(st)) }
+func (m *Monitor) Observe(st *store.State) { m.step(quarantine.Cluster(st)) }
 
 // Report queues a reported failure and returns at once.
-func (m *failureMonitor) Report(r health.Report) {
+func (m *Monitor) Report(r health.Report) {
 	select {
 	case m.Reports <- r:
 	default: // the queue is full, and a lasting fault is reported again
 	}
 }
 
-func (m *failureMonitor) step(e health.Event) []health.Action {
+func (m *Monitor) step(e health.Event) []health.Action {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	return m.core.Step(m.Now(), e)
 }
 
-// flapping returns the nodes that are on hold after repeated outages, with the rest of each hold.
-func (m *failureMonitor) flapping() map[string]time.Duration {
+// Flapping returns the nodes that are on hold after repeated outages, with the rest of each hold.
+func (m *Monitor) Flapping() map[string]time.Duration {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	return m.core.Flapping(m.Now())
 }
 
-// detectedFlapping returns the ids of the nodes that are on hold.
-func (m *failureMonitor) detectedFlapping() map[string]bool {
+// FlappingSet returns the ids of the nodes that are on hold.
+func (m *Monitor) FlappingSet() map[string]bool {
 	out := map[string]bool{}
-	for id := range m.flapping() {
+	for id := range m.Flapping() {
 		out[id] = true
 	}
 	return out
 }
 
-// runDetector feeds reports and ticks to the failure detector until ctx ends.
-func (m *failureMonitor) runDetector(ctx context.Context) error {
+// Run feeds reports and ticks to the failure detector until ctx ends.
+func (m *Monitor) Run(ctx context.Context) error {
 	var group sync.WaitGroup
 	defer group.Wait()
 	tick := time.NewTicker(health.TickInterval)
@@ -108,22 +115,22 @@ func (m *failureMonitor) runDetector(ctx context.Context) error {
 	}
 }
 
-// detect feeds an event to the failure detector and performs all actions that follow from it.
-func (m *failureMonitor) detect(ctx context.Context, e health.Event) {
+// Detect feeds an event to the failure detector and performs all actions that follow from it.
+func (m *Monitor) Detect(ctx context.Context, e health.Event) {
 	for _, a := range m.step(e) {
 		m.perform(ctx, a)
 	}
 }
 
-func (m *failureMonitor) perform(ctx context.Context, a health.Action) {
+func (m *Monitor) perform(ctx context.Context, a health.Action) {
 	switch a := a.(type) {
 	case health.Probe:
-		if result := m.probe(ctx, a); ctx.Err() == nil {
-			m.detect(ctx, result)
+		if result := m.Probe(ctx, a); ctx.Err() == nil {
+			m.Detect(ctx, result)
 		}
 	case health.Quarantine:
 		if m.writeQuarantine(ctx, m.State.Latest(), a.Record, nil) == nil && a.Kind == health.Unreachable {
-			m.callNode(ctx, a.Node)
+			m.expireIfPortClosed(ctx, a.Node)
 		}
 	case health.Lift:
 		m.liftQuarantine(ctx, a.Record)

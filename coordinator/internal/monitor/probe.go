@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package coordinator
+package monitor
 
 import (
 	"context"
@@ -12,7 +12,9 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"github.com/distorch/distorch/coordinator/internal/agents"
 	"github.com/distorch/distorch/coordinator/internal/health"
+	"github.com/distorch/distorch/coordinator/internal/quarantine"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
 	"github.com/distorch/distorch/transport"
@@ -28,13 +30,13 @@ const (
 	maxOtherProbes = 3
 )
 
-// probe runs a probe that the failure detector asked for.
-func (m *failureMonitor) probe(ctx context.Context, p health.Probe) health.Result {
+// Probe runs a probe that the failure detector asked for.
+func (m *Monitor) Probe(ctx context.Context, p health.Probe) health.Result {
 	st := m.State.Latest()
 	n, peer := st.Nodes[p.Node].Value, st.Nodes[p.Peer].Value
 	conclusive, err := false, error(nil)
 	switch {
-	case n == nil, p.Recovery != nil && !m.mayLift(quarantineEntry(st, *p.Recovery).Value):
+	case n == nil, p.Recovery != nil && !m.MayLift(quarantine.Entry(st, *p.Recovery).Value):
 	case p.Kind == health.ProbeNode:
 		conclusive, err = true, m.probeNode(ctx, n)
 	case p.Kind == health.ProbeOthers:
@@ -54,7 +56,7 @@ func (m *failureMonitor) probe(ctx context.Context, p health.Probe) health.Resul
 }
 
 // probeNode returns nil if a node's agent answers a call, even with an error.
-func (m *failureMonitor) probeNode(ctx context.Context, n *pb.NodeRecord) error {
+func (m *Monitor) probeNode(ctx context.Context, n *pb.NodeRecord) error {
 	ctx, cancel := context.WithTimeout(ctx, nodeProbeTimeout)
 	defer cancel()
 	_, err := m.Agents.Stats(ctx, n.GetAddress(), n.GetId(), &pb.StageStatsRequest{})
@@ -62,7 +64,7 @@ func (m *failureMonitor) probeNode(ctx context.Context, n *pb.NodeRecord) error 
 	case codes.Unavailable, codes.DeadlineExceeded, codes.Canceled:
 		return err
 	}
-	if ctx.Err() != nil && !errors.Is(err, errUnconfigured) {
+	if ctx.Err() != nil && !errors.Is(err, agents.ErrUnconfigured) {
 		return fmt.Errorf("it gave no answer within %v", nodeProbeTimeout)
 	}
 	return nil
@@ -71,24 +73,24 @@ func (m *failureMonitor) probeNode(ctx context.Context, n *pb.NodeRecord) error 
 // probeLink tests whether one node reaches another. A failure is conclusive only if both nodes
 // answer this coordinator. With askFirst, two denials by the sender replace the measurement: a
 // busy node may be too slow once.
-func (m *failureMonitor) probeLink(ctx context.Context, from, to *pb.NodeRecord, askFirst bool) (conclusive bool, err error) {
+func (m *Monitor) probeLink(ctx context.Context, from, to *pb.NodeRecord, askFirst bool) (conclusive bool, err error) {
 	if askFirst {
 		if conclusive, err = m.askReachability(ctx, from, to); err != nil {
 			conclusive, err = m.askReachability(ctx, from, to)
 		}
 	}
 	if err == nil {
-		conclusive, err = m.measureLink(ctx, from, to)
+		conclusive, err = m.MeasureLink(ctx, from, to)
 	}
 	return conclusive && (err == nil || m.probeNode(ctx, to) == nil && m.probeNode(ctx, from) == nil), err
 }
 
-// measureLink has a node measure its link to another.
-func (m *failureMonitor) measureLink(ctx context.Context, from, to *pb.NodeRecord) (conclusive bool, _ error) {
+// MeasureLink has a node measure its link to another.
+func (m *Monitor) MeasureLink(ctx context.Context, from, to *pb.NodeRecord) (conclusive bool, _ error) {
 	call, cancel := context.WithTimeout(ctx, linkProbeTimeout)
 	defer cancel()
 	_, err := m.Agents.MeasureLink(call, from.GetAddress(), from.GetId(), to.GetId())
-	if errors.Is(err, errUnconfigured) {
+	if errors.Is(err, agents.ErrUnconfigured) {
 		return false, nil
 	}
 	switch status.Code(err) {
@@ -99,7 +101,7 @@ func (m *failureMonitor) measureLink(ctx context.Context, from, to *pb.NodeRecor
 }
 
 // askReachability asks a node whether it reaches another. The node has a second to answer.
-func (m *failureMonitor) askReachability(ctx context.Context, from, to *pb.NodeRecord) (conclusive bool, _ error) {
+func (m *Monitor) askReachability(ctx context.Context, from, to *pb.NodeRecord) (conclusive bool, _ error) {
 	if m.Ask == nil {
 		return false, nil
 	}
@@ -116,11 +118,11 @@ func (m *failureMonitor) askReachability(ctx context.Context, from, to *pb.NodeR
 }
 
 // othersAnswer reports whether a node other than n answers, or there is none.
-func (m *failureMonitor) othersAnswer(ctx context.Context, st *store.State, n *pb.NodeRecord) bool {
+func (m *Monitor) othersAnswer(ctx context.Context, st *store.State, n *pb.NodeRecord) bool {
 	asked := 0
 	answers := make(chan bool, maxOtherProbes)
 	for id, e := range st.Nodes {
-		if id == n.GetId() || nodeQuarantine(st, id, e.Value.GetIncarnation()) != nil {
+		if id == n.GetId() || quarantine.OfNode(st, id, e.Value.GetIncarnation()) != nil {
 			continue
 		}
 		go func() { answers <- m.probeNode(ctx, e.Value) == nil }()
@@ -137,7 +139,7 @@ func (m *failureMonitor) othersAnswer(ctx context.Context, st *store.State, n *p
 
 // confirmedByPeers reports whether peers rule out that this coordinator is partitioned. A node
 // that only the peers reach is excluded too, because forwards come from this coordinator.
-func (m *failureMonitor) confirmedByPeers(ctx context.Context, st *store.State, n *pb.NodeRecord) bool {
+func (m *Monitor) confirmedByPeers(ctx context.Context, st *store.State, n *pb.NodeRecord) bool {
 	if m.Ask == nil {
 		return m.othersAnswer(ctx, st, n)
 	}

@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package coordinator
+package monitor
 
 import (
 	"context"
@@ -13,13 +13,13 @@ import (
 
 // What a heartbeat comes to.
 const (
-	heartAnswers = "answers"
-	heartSilent  = "silent"
+	heartbeatAnswers = "answers"
+	heartbeatSilent  = "silent"
 )
 
-// signs adds to each node what says that it lives: its lease, a call of this
-// coordinator's, and the other members' opinion.
-func (m *failureMonitor) signs(ctx context.Context, nodes []*pb.NodeStatus, probed bool) {
+// AddHealth adds the health status to each node: its lease, the result of a probe, and its state in
+// the gossip layer. Without probed, the agents cannot be called and the heartbeat stays empty.
+func (m *Monitor) AddHealth(ctx context.Context, nodes []*pb.NodeStatus, probed bool) {
 	var wg sync.WaitGroup
 	defer wg.Wait()
 	turns := make(chan struct{}, concurrentProbes)
@@ -30,9 +30,9 @@ func (m *failureMonitor) signs(ctx context.Context, nodes []*pb.NodeStatus, prob
 			id := n.Record.GetId()
 			s := &pb.NodeSigns{}
 			if m.probeNode(ctx, n.Record) != nil {
-				s.Heartbeat = heartSilent
+				s.Heartbeat = heartbeatSilent
 			} else if probed {
-				s.Heartbeat = heartAnswers
+				s.Heartbeat = heartbeatAnswers
 			}
 			granted, left, err := store.LeaseOf(ctx, m.Store, store.NodeKey(id))
 			if err == nil {

@@ -1,12 +1,13 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package coordinator
+package eventstream
 
 import (
 	"context"
 	"testing"
 
+	"github.com/distorch/distorch/coordinator/internal/records"
 	"github.com/distorch/distorch/internal/event"
 	"github.com/distorch/distorch/internal/event/wire"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
@@ -18,7 +19,7 @@ import (
 func TestFollowGoesOn(t *testing.T) {
 	ctx, end := context.WithCancel(t.Context())
 	asked := make(chan uint64)
-	c := &collector{State: newFollower(), Address: func() string { return "co" }, Read: func(ctx context.Context, from source, req *pb.EventsRequest, each func(*pb.EventsResponse) error) error {
+	c := &Collector{State: records.NewFollower(), Address: func() string { return "co" }, Read: func(ctx context.Context, from Source, req *pb.EventsRequest, each func(*pb.EventsResponse) error) error {
 		if from.Node == "" {
 			return wire.Tell(ctx, &event.Journal{}, "coordinator co", req, each)
 		}
@@ -29,7 +30,7 @@ func TestFollowGoesOn(t *testing.T) {
 		<-ctx.Done()
 		return context.Cause(ctx)
 	}}
-	l := &listening{collector: c, req: &pb.EventsRequest{Follow: true}, answers: make(chan told), ends: map[source]context.CancelFunc{}, heard: map[source]heard{}}
+	l := &subscription{collector: c, req: &pb.EventsRequest{Follow: true}, answers: make(chan answer), ends: map[Source]context.CancelFunc{}, cursors: map[Source]cursor{}}
 	defer l.group.Wait()
 	defer end()
 	for _, tc := range []struct {
@@ -38,7 +39,7 @@ func TestFollowGoesOn(t *testing.T) {
 	}{{"a:1", "1", 0}, {"a:2", "1", 7}, {"a:2", "2", 0}} {
 		r := &pb.NodeRecord{Id: "n-a", Name: "a", Address: tc.address, Incarnation: tc.incarnation}
 		c.State.Set(&store.State{Nodes: map[string]store.Entry[*pb.NodeRecord]{r.Id: {Value: r}}})
-		l.ask(ctx)
+		l.updateReaders(ctx)
 		for told := false; !told; {
 			select {
 			case after := <-asked:
@@ -46,23 +47,23 @@ func TestFollowGoesOn(t *testing.T) {
 					t.Errorf("%+v: asked after %d", tc, after)
 				}
 			case s := <-l.answers:
-				l.take(s)
+				l.advance(s)
 				told = s.by.Node != "" && s.err == nil // not the end of the one before
 			}
 		}
 		c.State.Set(&store.State{})
-		l.ask(ctx)
+		l.updateReaders(ctx)
 	}
 }
 
 // What one process told says nothing of the next at the same place, however much that
 // has told already.
 func TestHeardOfAnotherProcess(t *testing.T) {
-	h := heard{}.with(&pb.EventsResponse{Incarnation: "1", Events: []*pb.EventRecord{{Sequence: 7}}})
-	if h = h.with(&pb.EventsResponse{Incarnation: "1"}); h != (heard{"1", 7}) {
+	h := cursor{}.with(&pb.EventsResponse{Incarnation: "1", Events: []*pb.EventRecord{{Sequence: 7}}})
+	if h = h.with(&pb.EventsResponse{Incarnation: "1"}); h != (cursor{"1", 7}) {
 		t.Errorf("after an answer without events %+v", h)
 	}
-	if h = h.with(&pb.EventsResponse{Incarnation: "2", Events: []*pb.EventRecord{{Sequence: 3}}}); h != (heard{"2", 3}) {
+	if h = h.with(&pb.EventsResponse{Incarnation: "2", Events: []*pb.EventRecord{{Sequence: 3}}}); h != (cursor{"2", 3}) {
 		t.Errorf("after a restart %+v", h)
 	}
 }

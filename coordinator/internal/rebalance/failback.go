@@ -1,17 +1,18 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package coordinator
+package rebalance
 
 import (
 	"cmp"
 	"context"
-	"fmt"
 	"maps"
 	"slices"
 	"strings"
 	"time"
 
+	"github.com/distorch/distorch/coordinator/internal/readiness"
+	"github.com/distorch/distorch/coordinator/internal/records"
 	"github.com/distorch/distorch/coordinator/reconcile"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
@@ -28,7 +29,7 @@ func formerPlan(st *store.State, name string) *pb.Plan {
 	if spec.GetRebalance() == reconcile.RebalanceNever || p.GetDeploymentId() != spec.GetId() {
 		return nil
 	}
-	lacksMember := slices.ContainsFunc(store.Seats(p), func(s store.Seat) bool { return goneMember(st, s) })
+	lacksMember := slices.ContainsFunc(store.Seats(p), func(s store.Seat) bool { return readiness.IsLostMember(st, s) })
 	if p.GetFormer() == nil && lacksMember {
 		return p
 	}
@@ -51,23 +52,23 @@ type pendingReturn struct {
 
 // returnInputs changes whenever a decision about a return may change.
 type returnInputs struct {
-	cluster                 shape
+	cluster                 fingerprint
 	nexts, claims, flapping int
 	newestClaim             int64 // revision; one claim may replace another between two checks
 }
 
 // returnInputsOf returns the inputs of a state in which the given number of nodes is flapping.
 func returnInputsOf(st *store.State, flapping int) returnInputs {
-	in := returnInputs{cluster: shapeOf(st), nexts: len(st.Nexts), claims: len(st.Claims), flapping: flapping}
+	in := returnInputs{cluster: fingerprintOf(st), nexts: len(st.Nexts), claims: len(st.Claims), flapping: flapping}
 	for _, e := range st.Claims {
 		in.newestClaim = max(in.newestClaim, e.Revision)
 	}
 	return in
 }
 
-// returnToFormer moves idle deployments back to their former plans. It replaces a plan in place,
+// ReturnToFormer moves idle deployments back to their former plans. It replaces a plan in place,
 // so it needs no spare memory.
-func (m *mover) returnToFormer(ctx context.Context, st *store.State) {
+func (m *Mover) ReturnToFormer(ctx context.Context, st *store.State) {
 	maps.DeleteFunc(m.returns, func(name string, _ *pendingReturn) bool { return !mayReturn(st, name) })
 	// Exact returns go first, because they may free the memory that another exact return needs.
 	for _, exact := range []bool{true, false} {
@@ -87,7 +88,7 @@ func (m *mover) returnToFormer(ctx context.Context, st *store.State) {
 			}
 			if err != nil {
 				r.inputs = returnInputs{}
-				m.told(name, err)
+				m.logFailure(name, err)
 				return
 			}
 		}
@@ -98,13 +99,13 @@ func (m *mover) returnToFormer(ctx context.Context, st *store.State) {
 }
 
 // decideReturn returns the decision for a deployment. It plans again only if the cluster has changed.
-func (m *mover) decideReturn(st *store.State, name string) *pendingReturn {
+func (m *Mover) decideReturn(st *store.State, name string) *pendingReturn {
 	r := m.returns[name]
 	if r == nil {
 		r = &pendingReturn{}
 		m.returns[name] = r
 	}
-	if now := returnInputsOf(st, len(m.Monitor.flapping())); now != r.inputs {
+	if now := returnInputsOf(st, len(m.Monitor.Flapping())); now != r.inputs {
 		r.inputs, r.Return = now, reconcile.PlanReturn(m.Snapshot(st), name)
 	}
 	return r
@@ -112,16 +113,16 @@ func (m *mover) decideReturn(st *store.State, name string) *pendingReturn {
 
 // isDue reports whether a deployment can return and was idle at two checks in a row. One check is
 // not enough, because an image may consist of several runs that follow each other at once.
-func (m *mover) isDue(ctx context.Context, st *store.State, name string, r *pendingReturn) bool {
+func (m *Mover) isDue(ctx context.Context, st *store.State, name string, r *pendingReturn) bool {
 	wasIdle := r.idle
 	r.idle = len(r.Effects) > 0 && !m.inUse(ctx, st, name)
 	return wasIdle && r.idle
 }
 
-func (m *mover) applyReturn(ctx context.Context, st *store.State, name string, r *pendingReturn) error {
+func (m *Mover) applyReturn(ctx context.Context, st *store.State, name string, r *pendingReturn) error {
 	r.idle = false
 	if r.Forget {
-		return store.ForgetFormer(ctx, m.Leadership, before(st, name))
+		return store.ForgetFormer(ctx, m.Leadership, records.Before(st, name))
 	}
 	for _, e := range r.Effects {
 		if err := m.Apply(ctx, m.Leadership, st, e); err != nil {
@@ -133,7 +134,7 @@ func (m *mover) applyReturn(ctx context.Context, st *store.State, name string, r
 
 // inUse reports whether a run is open on a deployment or on the other model of its pair. The agents
 // know of runs that other coordinators drive.
-func (m *mover) inUse(ctx context.Context, st *store.State, name string) bool {
+func (m *Mover) inUse(ctx context.Context, st *store.State, name string) bool {
 	spec := st.Specs[name].Value
 	for _, name := range []string{name, cmp.Or(spec.GetSecond(), spec.GetFirst())} {
 		p := st.Plans[name].Value
@@ -150,16 +151,16 @@ func (m *mover) inUse(ctx context.Context, st *store.State, name string) bool {
 	return false
 }
 
-// describeFormer returns a deployment's former plan for its status, or nil. With explain it finds
+// DescribeFormer returns a deployment's former plan for its status, or nil. With explain it finds
 // the obstacle to the return, which may take a search for a plan.
-func describeFormer(snapshot snapshotFunc, st *store.State, name string, explain bool) *pb.FasterPlan {
+func DescribeFormer(snapshot SnapshotFunc, st *store.State, name string, explain bool) *pb.FasterPlan {
 	p := formerPlan(st, name)
 	if p == nil {
 		return nil
 	}
-	text := "it returns to its former plan on " + strings.Join(nodesOf(p), ", ")
+	text := "it returns to its former plan on " + strings.Join(records.PlanNodes(p), ", ")
 	if p.GetGeneration() != st.Specs[name].Value.GetGeneration() {
-		text = "it is placed again for the nodes " + strings.Join(nodesOf(p), ", ")
+		text = "it is placed again for the nodes " + strings.Join(records.PlanNodes(p), ", ")
 	}
 	if !explain {
 		return fasterPlan(p, text+" when that is possible and no image is in progress")
@@ -177,17 +178,4 @@ func describeFormer(snapshot snapshotFunc, st *store.State, name string, explain
 		text += " when that is possible"
 	}
 	return fasterPlan(p, text)
-}
-
-// flappingQuarantines returns the registered nodes that are on hold after repeated outages.
-func flappingQuarantines(st *store.State, flapping map[string]time.Duration, now time.Time) (out []*pb.Quarantine) {
-	for id, left := range flapping {
-		if n := st.Nodes[id].Value; n != nil {
-			out = append(out, &pb.Quarantine{
-				Node: id, NodeName: n.GetName(), Kind: "flapping", Reason: fmt.Sprintf("node %s had several outages in a row", n.GetName()),
-				RetrySeconds: left.Round(time.Second).Seconds(), RetryUnix: now.Add(left).Unix(),
-			})
-		}
-	}
-	return out
 }

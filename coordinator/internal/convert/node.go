@@ -1,0 +1,100 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package convert
+
+import (
+	"cmp"
+
+	"github.com/distorch/distorch/coordinator/internal/records"
+	"github.com/distorch/distorch/coordinator/reconcile"
+	pb "github.com/distorch/distorch/proto/distorch/v1"
+	"github.com/distorch/distorch/store"
+)
+
+// NodeFromProto converts a node's record and its link record, which may be nil.
+func NodeFromProto(id string, e store.Entry[*pb.NodeRecord], l *pb.LinkRecord) reconcile.Node {
+	r := e.Value
+	n := reconcile.Node{
+		ID: id, Name: r.GetName(), Incarnation: r.GetIncarnation(), Address: r.GetAddress(), Revision: e.Revision,
+		Protocol: reconcile.Versions{Min: r.GetProtocolMin(), Max: r.GetProtocolMax()}, OpSet: r.GetOpSet(),
+		Load: r.GetLoadBytesPerSecond(), Link: linkFromProto(l),
+		HostMemory: r.GetHostMemoryBytes(), Donate: r.GetDonateBytes(), Disk: r.GetDiskBytesPerSecond(), HostBus: r.GetHostBusBytesPerSecond(),
+		Decode: r.GetDecodeBytesPerSecond(), Turns: r.GetTurns(), EvictsToRAM: r.GetEvictsToRam(), Copies: r.GetCopies(), Beside: r.GetBeside(), Members: r.GetMembers(), Sharing: r.GetSharing(), Pipelines: r.GetPipelines(), Ranks: r.GetRanks(), KV8: r.GetKv8(),
+	}
+	for _, p := range l.GetPeers() {
+		n.Peers = append(n.Peers, reconcile.PeerLink{Node: p.GetNode(), BytesPerSecond: p.GetBytesPerSecond(), Latency: p.GetRoundTrip().AsDuration().Seconds() / 2})
+	}
+	n.Rack, n.Island, n.Islands = rackOf(r.GetLabels()), r.GetLabels()[IslandLabel], r.GetIslands()
+	for _, d := range r.GetLost() {
+		n.Lost = append(n.Lost, reconcile.Lost{Name: d.GetName(), Reason: records.Truncate(d.GetReason(), records.MaxMessage)})
+	}
+	for _, d := range r.GetDevices() {
+		device := reconcile.Device{
+			Name: d.GetName(), Allocatable: d.GetMemoryAllocatableBytes(), Overhead: d.GetOverheadBytes(), Classes: d.GetNumericsClasses(),
+			Calibration: d.GetCalibration(), Copy: d.GetMemoryBytesPerSecond(),
+			Kind: d.GetKind(), Unified: d.GetUnified(), Apart: d.GetApart(), Simulated: d.GetSimulated(), Model: d.GetModel(), Overlaps: d.GetOverlaps(),
+			HostToDevice: d.GetHostToDeviceBytesPerSecond(), DeviceToHost: d.GetDeviceToHostBytesPerSecond(),
+		}
+		device.Members = d.GetMemberClasses()
+		for _, u := range d.GetUnlikeRows() {
+			device.Unlike = append(device.Unlike, reconcile.Unlike{Model: u.GetModel(), Class: u.GetNumericsClass(), Reason: records.Truncate(u.GetReason(), records.MaxMessage), Exchange: u.GetExchange(), Untried: u.GetUntried()})
+		}
+		for _, p := range d.GetPeers() {
+			if r := p.GetBytesPerSecond(); device.Peer == 0 || r < device.Peer {
+				device.Peer = r
+			}
+		}
+		for _, x := range d.GetRates() {
+			u := x.GetUncertainty()
+			device.Rates = append(device.Rates, reconcile.Rates{
+				DType: x.GetDtype(), Elements: float64(x.GetElements()), Tokens: float64(x.GetTokens()),
+				Uncertainty: reconcile.Uncertainty{Linear: u.GetLinear(), Attention: u.GetAttention(), Expand: u.GetExpand(), Elementwise: u.GetElementwise()},
+				Linear:      x.GetLinearFlopsPerSecond(), Int8: x.GetInt8LinearFlopsPerSecond(), Attention: x.GetAttentionFlopsPerSecond(),
+				Expand: x.GetExpandBytesPerSecond(), Elementwise: x.GetElementwiseBytesPerSecond(),
+			})
+		}
+		for _, x := range d.GetFeedback() {
+			device.Feedback = append(device.Feedback, reconcile.Feedback{DType: x.GetDtype(), Elements: float64(x.GetElements()), Ratio: x.GetRatio()})
+		}
+		n.Devices = append(n.Devices, device)
+	}
+	return n
+}
+
+// Labels that say where a machine stands, the narrowest place first.
+const (
+	rackLabel     = "topology.kubernetes.io/rack"
+	shortRack     = "rack"
+	zoneLabel     = "topology.kubernetes.io/zone"
+	shortZone     = "zone"
+	placeDivision = "/"
+)
+
+// IslandLabel groups the nodes that may form a multi-node tensor-parallel group by default.
+const IslandLabel = "island"
+
+// rackOf returns a machine's rack, prefixed by its zone because two zones may have racks of one
+// name. Without a rack it returns the zone.
+func rackOf(labels map[string]string) string {
+	zone := cmp.Or(labels[zoneLabel], labels[shortZone])
+	if rack := cmp.Or(labels[rackLabel], labels[shortRack]); rack != "" {
+		return zone + placeDivision + rack
+	}
+	return zone
+}
+
+// linkFromProto returns a node's network link. Its rate is that of the interface, or else the best
+// one measured to a peer.
+func linkFromProto(l *pb.LinkRecord) *reconcile.Link {
+	if l == nil {
+		return nil
+	}
+	out := reconcile.Link{BytesPerSecond: l.GetNicBytesPerSecond(), Latency: l.GetLatency().AsDuration().Seconds()}
+	if out.BytesPerSecond == 0 {
+		for _, p := range l.GetPeers() {
+			out.BytesPerSecond = max(out.BytesPerSecond, p.GetBytesPerSecond())
+		}
+	}
+	return &out
+}

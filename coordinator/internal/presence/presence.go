@@ -1,0 +1,142 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+// Package presence tracks the nodes that have left the cluster and the pending nodes that are about
+// to register, so that the leader can wait briefly instead of placing a deployment twice.
+//
+// The coordinator imports it. It has no clock and does no I/O.
+package presence
+
+import (
+	"maps"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/distorch/distorch/coordinator/internal/records"
+	"github.com/distorch/distorch/coordinator/reconcile"
+	pb "github.com/distorch/distorch/proto/distorch/v1"
+	"github.com/distorch/distorch/store"
+)
+
+// history holds what a coordinator has seen of the nodes that have joined, by id.
+type history map[string]sighting
+
+type sighting struct {
+	record      *pb.NodeRecord // the last one
+	gone        time.Time      // zero: it is there
+	calibrating time.Time      // to measure its machine, as seen here: its own clock may be wrong; zero: it does not
+}
+
+// Tracker remembers when nodes left and when they began to start. It is safe for concurrent use,
+// and its zero value is ready.
+type Tracker struct {
+	// Local is the id of the node whose agent starts in this process, or empty.
+	Local string
+
+	mu   sync.Mutex
+	seen history
+}
+
+// Observe takes in a new state. It must see every state, including those that the leader skips.
+func (t *Tracker) Observe(st *store.State, now time.Time) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if t.seen == nil {
+		t.seen = history{}
+	}
+	t.seen.observe(st, now)
+}
+
+// Changes returns the records of departed nodes that st lacks, by node id. A nil record is to be deleted.
+func (t *Tracker) Changes(st *store.State) map[string]*pb.LeftRecord {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	return t.seen.changes(st)
+}
+
+// observe takes in a newer state.
+func (a history) observe(st *store.State, now time.Time) {
+	for id, e := range st.Nodes {
+		a[id] = sighting{record: e.Value}
+	}
+	named := records.NodeNamesByID(st)
+	for id, name := range named {
+		_, here := st.Nodes[id]
+		if here {
+			continue
+		}
+		seen, known := a[id]
+		if !known { // it came and went between two states, or before the first
+			seen.record = &pb.NodeRecord{Name: name}
+		}
+		if seen.gone.IsZero() {
+			seen.gone = now
+		}
+		switch measures := st.Links[id].Value.GetMeasuringUnix() != 0; {
+		case !measures:
+			seen.calibrating = time.Time{}
+		case seen.calibrating.IsZero():
+			seen.calibrating = now
+		}
+		a[id] = seen
+	}
+	maps.DeleteFunc(a, func(id string, _ sighting) bool { return named[id] == "" })
+}
+
+// changes implements Tracker.Changes.
+func (a history) changes(st *store.State) map[string]*pb.LeftRecord {
+	out, named := map[string]*pb.LeftRecord{}, records.NodeNamesByID(st)
+	for id := range st.Left {
+		if _, here := st.Nodes[id]; here || named[id] == "" {
+			out[id] = nil
+		}
+	}
+	for id, seen := range a {
+		_, here := st.Nodes[id]
+		coming := st.Links[id].Value.GetMeasuringUnix() != 0
+		if !here && !coming && named[id] != "" && !seen.gone.IsZero() && st.Left[id].Value == nil {
+			out[id] = &pb.LeftRecord{Name: seen.record.GetName(), Address: seen.record.GetAddress(), SinceUnix: seen.gone.Unix()}
+		}
+	}
+	return out
+}
+
+const (
+	// restartGrace is how long a node that left is expected back. A restart takes little longer.
+	restartGrace = 3 * time.Second
+	// A started agent registers after it has measured its links, which takes registerTime, or after
+	// a full calibration, which takes CalibrationTime. After twice that time it is no longer
+	// expected.
+	registerTime    = 2 * time.Second
+	CalibrationTime = 30 * time.Second
+	// RecheckInterval is how often the leader checks whether a pending node is overdue.
+	RecheckInterval = time.Second
+)
+
+// Pending returns the nodes that are not registered and may be soon.
+func (t *Tracker) Pending(st *store.State, now time.Time) (out []reconcile.Coming) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	for id, seen := range t.seen {
+		own := id == t.Local && seen.record.GetIncarnation() == "" // it never was there since this process began
+		if seen.gone.IsZero() || seen.record.GetIncarnation() == "" && !own {
+			continue
+		}
+		takes := CalibrationTime
+		if st.Links[id].Value.GetNicBytesPerSecond() > 0 {
+			takes = registerTime // it has measured before
+		}
+		switch away, measures := now.Sub(seen.gone), !seen.calibrating.IsZero(); {
+		case measures && now.Sub(seen.calibrating) < 2*takes:
+			out = append(out, reconcile.Coming{Node: id, Sure: true, Own: own, Seconds: max(takes-now.Sub(seen.calibrating), time.Second).Seconds()})
+		case own && !measures && away < CalibrationTime:
+			out = append(out, reconcile.Coming{Node: id, Sure: true, Own: own, Seconds: max(takes-away, time.Second).Seconds()})
+		case !own && !measures && away < restartGrace:
+			out = append(out, reconcile.Coming{Node: id, Seconds: (restartGrace - away).Seconds()})
+		}
+	}
+	slices.SortFunc(out, func(a, b reconcile.Coming) int { return strings.Compare(a.Node, b.Node) })
+	return out
+}

@@ -1,0 +1,177 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+// Package readiness decides whether a deployment is ready, and describes what its stages wait for.
+//
+// The coordinator and its subsystems import it. It does no I/O.
+package readiness
+
+import (
+	"cmp"
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/distorch/distorch/coordinator/internal/quarantine"
+	"github.com/distorch/distorch/coordinator/internal/records"
+	pb "github.com/distorch/distorch/proto/distorch/v1"
+	"github.com/distorch/distorch/store"
+)
+
+// Recovery describes the progress of a deployment that was placed again, such as "node b lost,
+// loading 1.2 GB on c, about 9 s".
+func Recovery(st *store.State, p *pb.Plan) string {
+	parts := []string{p.GetCause()}
+	left, seen := 0.0, map[string]bool{}
+	var starting []string // nodes that have nothing to read
+	for _, s := range store.Seats(p) {
+		what := StageProblem(st, p, s.Stage)
+		o := st.Observed[store.NodeOf{Of: p.GetDeployment(), Node: s.GetNode()}].Value
+		current := o.GetEpoch() == p.GetEpoch() && o.GetDeploymentId() == p.GetDeploymentId() && o.GetIncarnation() == s.GetIncarnation()
+		loads := !current || o.GetState() == pb.Observed_LOADING
+		_, here := st.Nodes[s.GetNode()]
+		switch {
+		case what == "" || seen[s.GetNode()]:
+			continue
+		case !here || !loads || st.Nodes[s.GetNode()].Value.GetIncarnation() != s.GetIncarnation():
+			parts = append(parts, fmt.Sprintf("stage %d on %s: %s", s.Index, s.GetNodeName(), what))
+			continue
+		}
+		seen[s.GetNode()] = true
+		if current && o.GetCopy().GetTotalBytes() > 0 {
+			parts = append(parts, s.GetNodeName()+" "+copyProgress(o.GetCopy()))
+			continue
+		}
+		bytes, rest := uint64(0), 1.0
+		for _, other := range store.Seats(p) {
+			if other.GetNode() == s.GetNode() {
+				bytes += other.GetForecast().GetLoadBytes()
+			}
+		}
+		if current && o.GetTotalBytes() > 0 {
+			rest -= min(1, float64(o.GetLoadedBytes())/float64(o.GetTotalBytes()))
+		}
+		if bytes = uint64(rest * float64(bytes)); bytes == 0 {
+			starting = append(starting, s.GetNodeName())
+			continue
+		}
+		parts = append(parts, "loading "+records.FormatBytes(bytes)+" on "+s.GetNodeName())
+		left = max(left, rest*p.GetForecast().GetLoadSeconds())
+	}
+	if len(parts) == 1 {
+		parts = append(parts, "the next plan starts on "+records.ListSome(starting))
+	}
+	if left >= 1 {
+		parts = append(parts, fmt.Sprintf("about %.0f s", left))
+	}
+	return strings.Join(parts, ", ")
+}
+
+// copyProgress describes a node's download of weights, such as "copied 6.1 of 11.9 GB from desktop,
+// 52 s left".
+func copyProgress(c *pb.WeightsCopy) string {
+	unit, name := 1e9, "GB"
+	if c.GetTotalBytes() < 1e9 {
+		unit, name = 1e6, "MB"
+	}
+	text := fmt.Sprintf("copied %.1f of %.1f %s", float64(c.GetCopiedBytes())/unit, float64(c.GetTotalBytes())/unit, name)
+	if len(c.GetFrom()) > 0 {
+		text += " from " + records.ListSome(c.GetFrom())
+	} else {
+		text += "; no node that has the file answers now"
+	}
+	if left := c.GetLeft().AsDuration(); left > 0 && len(c.GetFrom()) > 0 && c.GetCopiedBytes() < c.GetTotalBytes() {
+		text += fmt.Sprintf(", %.0f s left", max(1, left.Seconds()))
+	}
+	if len(c.GetWrong()) > 0 {
+		text += "; " + records.ListSome(c.GetWrong()) + " gave other bytes and is left out"
+	}
+	return text
+}
+
+// Check reports whether all stages of at least one pipeline are loaded by the processes that the
+// plan names. The message describes the state, and loading lists the pipelines that are not ready
+// yet.
+func Check(st *store.State, d *pb.DeploymentStatus) (ready bool, message string, loading []uint32) {
+	p := d.Plan
+	switch {
+	case p == nil:
+		return false, "the leader has not placed it yet", nil
+	case p.GetDeploymentId() != d.Spec.GetId() || p.GetGeneration() != d.Spec.GetGeneration():
+		return false, fmt.Sprintf("the leader has not placed generation %d yet", d.Spec.GetGeneration()), nil
+	case len(p.GetStages()) == 0:
+		return false, p.GetInfeasible(), nil
+	}
+	var missing []string
+	pipelines := 0
+	for _, s := range store.Seats(p) {
+		if s.Member == 0 && (s.Index == 0 || s.GetPipeline() != p.Stages[s.Index-1].GetPipeline()) {
+			pipelines++
+		}
+		what := StageProblem(st, p, s.Stage)
+		if what == "" || IsLostMember(st, s) {
+			continue
+		}
+		missing = append(missing, fmt.Sprintf("stage %d on %s: %s", s.Index, s.GetNodeName(), what))
+		if !slices.Contains(loading, s.GetPipeline()) {
+			loading = append(loading, s.GetPipeline())
+		}
+	}
+	why := strings.Join(missing, "; ")
+	if p.GetCause() != "" && len(missing) > 0 {
+		why = Recovery(st, p)
+	}
+	switch {
+	case len(missing) == 0:
+		return true, cmp.Or(Outage(st, p), LostMembers(st, p), "ready"), nil
+	case len(loading) < pipelines:
+		return true, fmt.Sprintf("ready by %d of %d pipelines; %s", pipelines-len(loading), pipelines, why), loading
+	}
+	return false, why, nil
+}
+
+// Outage describes a quarantined node or link that a plan still uses because nothing else fits. It
+// returns "" if there is none.
+func Outage(st *store.State, p *pb.Plan) string {
+	const until = "; pictures go on when that is over, or when another node has room"
+	for _, s := range store.Seats(p) {
+		if b := quarantine.OfNode(st, s.GetNode(), s.GetIncarnation()); s.Needed() && b != nil {
+			return fmt.Sprintf("node %s at %s: %s", s.GetNodeName(), s.GetAddress(), b.GetWhy()) + until
+		}
+	}
+	if b := quarantine.OfPlanLink(st, p); b != nil {
+		return fmt.Sprintf("node %s does not reach node %s: %s", records.NodeName(st, b.Node), records.NodeName(st, b.Peer), b.Why) + until
+	}
+	return ""
+}
+
+// StageProblem returns why a stage cannot run, or "" if it is ready.
+func StageProblem(st *store.State, p *pb.Plan, s *pb.Stage) string {
+	n, ok := st.Nodes[s.GetNode()]
+	switch {
+	case !ok:
+		return "the node left the cluster; start its agent again"
+	case n.Value.GetIncarnation() != s.GetIncarnation():
+		return "the node restarted"
+	}
+	o := st.Observed[store.NodeOf{Of: p.GetDeployment(), Node: s.GetNode()}].Value
+	// A plan that was loaded beside another has just taken its place.
+	if beside := st.Observed[store.NodeOf{Of: store.Observing(p.GetDeployment(), true), Node: s.GetNode()}].Value; p.GetRelieves() != 0 && beside.GetEpoch() == p.GetEpoch() {
+		o = beside
+	}
+	if o.GetDeploymentId() != p.GetDeploymentId() || o.GetEpoch() != p.GetEpoch() || o.GetIncarnation() != s.GetIncarnation() {
+		return "it has not begun to load"
+	}
+	switch o.GetState() {
+	case pb.Observed_READY:
+		return ""
+	case pb.Observed_LOADING:
+		if o.GetCopy() != nil {
+			return copyProgress(o.GetCopy())
+		}
+		return fmt.Sprintf("loading, %s of %s", records.FormatBytes(o.GetLoadedBytes()), records.FormatBytes(o.GetTotalBytes()))
+	case pb.Observed_FAILED:
+		return "failed: " + records.Truncate(o.GetMessage(), records.MaxMessage)
+	}
+	return "it freed its memory"
+}

@@ -1,0 +1,85 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package rebalance
+
+import (
+	"context"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	pb "github.com/distorch/distorch/proto/distorch/v1"
+	"github.com/distorch/distorch/store"
+)
+
+// A decision that evicts an idle cache entry must not outlive a new claim on that entry.
+func TestReturnIsDecidedAgainForAnotherClaim(t *testing.T) {
+	claimed := func(entry string, revision int64) returnInputs {
+		return returnInputsOf(&store.State{Claims: map[store.NodeOf]store.Entry[*pb.ClaimRecord]{{Of: entry, Node: "one"}: {Revision: revision}}}, 0)
+	}
+	if claimed("x", 5) == claimed("y", 7) {
+		t.Error("the decision is kept although another entry is in use now")
+	}
+}
+
+// A deployment that has moved rests, unless somebody deploys it again.
+func TestRestEnds(t *testing.T) {
+	m := &Mover{Usage: map[string]*Usage{}}
+	state := func(generation uint64) *store.State {
+		return &store.State{Specs: map[string]store.Entry[*pb.DeploymentSpec]{"demo": {Value: &pb.DeploymentSpec{Generation: generation}}}}
+	}
+	moved := time.Now().Add(cooldown)
+	m.usageOf(t.Context(), state(1), "demo", false).notBefore = moved
+	if w := m.usageOf(t.Context(), state(1), "demo", false); w.notBefore != moved {
+		t.Error("it does not rest")
+	}
+	if w := m.usageOf(t.Context(), state(2), "demo", false); !w.notBefore.IsZero() {
+		t.Error("it rests though it was deployed again")
+	}
+}
+
+// A deployment whose steps take long is not idle in the middle of one.
+func TestIdle(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		stats := func(context.Context, *pb.Plan) []*pb.StageStats {
+			return []*pb.StageStats{{Node: "n-a", Forwards: 3}}
+		}
+		m := New(Config{Stats: stats})
+		plan := &pb.Plan{Epoch: 1, Stages: []*pb.Stage{{Node: "n-a"}}, Forecast: &pb.Forecast{StepSeconds: 60}}
+		st := &store.State{Plans: map[string]store.Entry[*pb.Plan]{"demo": {Value: plan}}}
+		if m.isIdle(t.Context(), st, "demo") {
+			t.Error("idle at once")
+		}
+		if got := m.Usage["demo"].steps; got != 3 {
+			t.Errorf("%d steps, want 3", got)
+		}
+		<-time.After(idleAfter + time.Minute) // of the bubble
+		if m.isIdle(t.Context(), st, "demo") {
+			t.Error("idle in the middle of a step")
+		}
+		<-time.After(time.Minute)
+		if !m.isIdle(t.Context(), st, "demo") {
+			t.Error("never idle")
+		}
+	})
+}
+
+// What was found before a cordon was lifted, or a link was measured, is looked for again.
+func TestShape(t *testing.T) {
+	st := &store.State{
+		Nodes:   map[string]store.Entry[*pb.NodeRecord]{"n-a": {Revision: 7}},
+		Links:   map[string]store.Entry[*pb.LinkRecord]{"n-a": {Revision: 6}},
+		Cordons: map[string]store.Entry[*pb.CordonRecord]{"n-a": {Revision: 5}},
+	}
+	before := fingerprintOf(st)
+	delete(st.Cordons, "n-a")
+	if fingerprintOf(st) == before {
+		t.Error("a lifted cordon changes nothing")
+	}
+	before = fingerprintOf(st)
+	st.Links["n-a"] = store.Entry[*pb.LinkRecord]{Revision: 8}
+	if fingerprintOf(st) == before {
+		t.Error("another speed of a link changes nothing")
+	}
+}

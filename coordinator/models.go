@@ -1,0 +1,196 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package coordinator
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"maps"
+	"slices"
+	"sync"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/distorch/distorch/coordinator/internal/agents"
+	"github.com/distorch/distorch/coordinator/internal/fileversion"
+	"github.com/distorch/distorch/coordinator/internal/modelfiles"
+	"github.com/distorch/distorch/coordinator/reconcile"
+	"github.com/distorch/distorch/model/lora"
+	"github.com/distorch/distorch/model/naming"
+	pb "github.com/distorch/distorch/proto/distorch/v1"
+	"github.com/distorch/distorch/store"
+)
+
+// ModelFile is a model of the cluster, with the name of its file and the operator's deployment that
+// runs it, if there is one. Deployments of clients are not listed.
+type ModelFile struct {
+	File, Deployment string
+	ID               string
+	Paths            []string // of the file, on the nodes that have it
+	Bytes            int64
+}
+
+// ModelFiles returns all models of the newest state, sorted by file name, with deployed ones first.
+func (c *Coordinator) ModelFiles() []ModelFile {
+	st := c.state.Latest()
+	if st == nil {
+		return nil
+	}
+	var out []ModelFile
+	originals := c.files.Index(st).Originals
+	for id, e := range st.Models {
+		if e.Value.GetArchitecture() == lora.Architecture || originals.Successor(id, e.Value.GetName()) != "" {
+			continue
+		}
+		m := ModelFile{File: e.Value.GetName(), ID: id, Bytes: int64(e.Value.GetFileBytes())}
+		for of, holder := range st.Holders {
+			if of.Of == id && holder.Value.GetPath() != "" {
+				m.Paths = append(m.Paths, modelfiles.Paths(st, holder.Value)...)
+			}
+		}
+		slices.Sort(m.Paths)
+		for name, spec := range st.Specs {
+			if _, planned := st.Plans[name]; planned && spec.Value.GetModel() == id && spec.Value.GetClient() == "" && (m.Deployment == "" || name < m.Deployment) {
+				m.Deployment = name
+			}
+		}
+		out = append(out, m)
+	}
+	slices.SortFunc(out, func(a, b ModelFile) int {
+		return cmp.Or(cmp.Compare(a.File, b.File), -cmp.Compare(a.Deployment, b.Deployment))
+	})
+	return out
+}
+
+// ListModels lists the known checkpoints by name, without graph and weights.
+func (c *Coordinator) ListModels(ctx context.Context, req *pb.ListModelsRequest) (*pb.ListModelsResponse, error) {
+	st, err := c.read(ctx)
+	if err != nil {
+		return nil, err
+	}
+	out := &pb.ListModelsResponse{}
+	if req.GetLook() {
+		out.Unused = c.scanFolders(ctx, st, []string{req.GetLookFor()})
+		if st, err = c.read(ctx); err != nil {
+			return nil, err
+		}
+	}
+	compared, names := c.files.Index(st), modelfiles.Names(st)
+	made := map[string]*reconcile.Model{}
+	all := c.graphs.Models(st.Models)
+	for i := range all {
+		made[all[i].ID] = &all[i]
+	}
+	for _, id := range slices.Sorted(maps.Keys(st.Models)) {
+		r, ok := proto.Clone(st.Models[id].Value).(*pb.ModelRecord)
+		if !ok || id != req.GetGraphOf() && modelfiles.IsOverwritten(st, compared, id) {
+			continue
+		}
+		if id != req.GetGraphOf() {
+			r.Graph, r.Weights, r.PackedWeights, r.PackedPatches = nil, nil, nil, nil
+		}
+		r.Name = names[id]
+		m := &pb.ModelStatus{Record: r, Copies: compared.Copies(id)}
+		m.Difference = modelfiles.Difference(r.GetName(), m.Copies)
+		for _, copy := range m.Copies {
+			if !slices.Contains(m.Holders, copy.Node) {
+				m.Holders = append(m.Holders, copy.Node)
+			}
+		}
+		switch is := made[id]; {
+		case is.Graph != nil:
+			m.Blocks = uint32(is.Graph.Blocks())
+		case r.GetArchitecture() != lora.Architecture || is.LoRA == nil:
+			m.Problem = is.Problem
+		}
+		out.Models = append(out.Models, m)
+	}
+	slices.SortStableFunc(out.Models, compareModels)
+	return out, nil
+}
+
+// compareModels orders models by name, with the built-in demo last. Clients take the first
+// model as their default, which must be one of the user's own.
+func compareModels(a, b *pb.ModelStatus) int {
+	rank := func(m *pb.ModelStatus) int {
+		if m.Record.Name == naming.BuiltInDemo {
+			return 1
+		}
+		return 0
+	}
+	heldFirst := cmp.Compare(min(len(b.Holders), 1), min(len(a.Holders), 1)) // a replaced file follows its successor
+	return cmp.Or(cmp.Compare(rank(a), rank(b)), cmp.Compare(a.Record.Name, b.Record.Name), heldFirst)
+}
+
+// ModelCheck is the result of CheckModel.
+type ModelCheck struct {
+	ID      string // of the model that the name means now
+	Version string // of its files, and of those of the other model of a pair
+	Changed bool   // the weights differ from those of the version that was given
+	Warning string // names copies of the file that differ; empty: there are none
+}
+
+// CheckModel has the nodes scan their folders, and returns which weights a name means now. since
+// is the version of an earlier result, or empty. Errors are gRPC's.
+func (c *Coordinator) CheckModel(ctx context.Context, name, since string) (ModelCheck, error) {
+	before, err := fileversion.Parse(since)
+	if err != nil {
+		return ModelCheck{}, toStatus(&InvalidError{err})
+	}
+	all, err := c.ListModels(ctx, &pb.ListModelsRequest{Look: true, LookFor: name})
+	if err != nil {
+		return ModelCheck{}, err
+	}
+	id, err := FindModel(all.Models, all.Unused, name)
+	if err != nil {
+		return ModelCheck{}, err
+	}
+	st, err := c.read(ctx)
+	if err != nil {
+		return ModelCheck{}, err
+	}
+	files := c.files.Index(st)
+	if why, _ := describeUnused(all.Unused, name); why != "" && len(files.Originals.ByModel[id]) == 0 {
+		// The name still resolves to the file that is being overwritten.
+		return ModelCheck{}, status.Errorf(codes.FailedPrecondition, "model %s cannot be used: %s", name, why)
+	}
+	models := []string{id}
+	if first, second := Pair(all.Models, id); first != "" {
+		models = []string{first, second}
+	}
+	now := files.Originals.Version(models...)
+	return ModelCheck{ID: id, Version: now.String(), Changed: before.Differs(now), Warning: modelfiles.Difference(name, files.Copies(id))}, nil
+}
+
+// hashChangedFiles has nodes hash those originals of the models that may differ from a cached copy,
+// from another file with the same id or from loaded weights. Without the hashes a plan could mix the old file and the new one.
+func (c *Coordinator) hashChangedFiles(ctx context.Context, st *store.State, models ...string) {
+	files := c.files.Index(st)
+	var wg sync.WaitGroup
+	defer wg.Wait()
+	for _, id := range models {
+		isStale := func(name string) bool {
+			return st.Specs[name].Value.GetModel() == id && files.Originals.HasStaleWeights(c.statusOf(st, name))
+		}
+		hasCachedCopy := len(files.Holders[id]) > len(files.Originals.ByModel[id])
+		for _, h := range files.Originals.ByModel[id] {
+			n := st.Nodes[h.GetNode()].Value
+			if n == nil || h.GetVerified() || h.GetProblem() != "" {
+				continue
+			}
+			if !hasCachedCopy && len(h.GetPaths()) < 2 && !slices.ContainsFunc(slices.Collect(maps.Keys(st.Specs)), isStale) {
+				continue
+			}
+			wg.Go(func() {
+				err := c.agents.Hash(ctx, n.GetAddress(), n.GetId(), &pb.HashRequest{Model: id}, func(*pb.HashProgress) error { return nil })
+				if err != nil && ctx.Err() == nil && !errors.Is(err, agents.ErrUnconfigured) {
+					c.log.Warn("cannot hash a changed model file", "node", n.GetName(), "path", h.GetPath(), "error", err)
+				}
+			})
+		}
+	}
+}
