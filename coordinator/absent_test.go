@@ -49,6 +49,7 @@ func here(st *store.State, id, name string) {
 // Those who ask for a node that is away, or for room while one is about to come, are
 // told.
 func TestAbsent(t *testing.T) {
+	t.Parallel()
 	st, ids := attended(t, "a", "b", "c", "d")
 	here(st, ids["a"], "a")
 	st.Left[ids["b"]] = store.Entry[*pb.LeftRecord]{Value: &pb.LeftRecord{Name: "b", Address: "b:7800", SinceUnix: 1000}}
@@ -86,6 +87,7 @@ func TestAbsent(t *testing.T) {
 // A node that has joined and is not registered may be starting: it is told of as that, can be
 // excluded, and has its id when it is removed.
 func TestNodeThatIsAway(t *testing.T) {
+	t.Parallel()
 	c := newCluster(t)
 	put(c, store.ModelKey("m1"), modelRecord("m1", "tiny.safetensors", tiny, tensor.F32))
 	c.join("m1", map[string]float64{"a": 1e9})
@@ -115,6 +117,7 @@ func TestNodeThatIsAway(t *testing.T) {
 }
 
 func TestStoppedNodeIsNoWarning(t *testing.T) {
+	t.Parallel()
 	for gossip, want := range map[string]slog.Level{"left": slog.LevelInfo, "alive": slog.LevelInfo, "failed": slog.LevelWarn} {
 		co := &Coordinator{cfg: Config{Gossip: func(string) string { return gossip }}}
 		if got := co.nodeLeft("n-b", &pb.LeftRecord{Name: "b"}).Level(); got != want {

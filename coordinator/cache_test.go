@@ -49,6 +49,7 @@ func isAt(entry, location string) func(*store.State) bool {
 }
 
 func TestClaimsOfAllCoordinatorsCount(t *testing.T) {
+	t.Parallel()
 	c := newCacheCluster(t, "x", "y")
 	leader, _ := c.run("one:1")
 	endRun := c.hold(leader, "den", "x")
@@ -71,6 +72,7 @@ func TestClaimsOfAllCoordinatorsCount(t *testing.T) {
 
 // Earlier releases stored plans for clients' deployments, and placed them again at boot.
 func TestStoredEntriesAreNotLoadedAtBoot(t *testing.T) {
+	t.Parallel()
 	c := newCacheCluster(t, "loaded", "refused", "unplaced")
 	plan := func(name string) *pb.Plan {
 		return &pb.Plan{Deployment: name, DeploymentId: "id-" + name, Generation: 1, Epoch: 4, Model: "m"}
@@ -110,6 +112,7 @@ func TestStoredEntriesAreNotLoadedAtBoot(t *testing.T) {
 
 // Programs of earlier releases deploy and then poll Status without its field load.
 func TestOperatorsDeployLoadsAnEntry(t *testing.T) {
+	t.Parallel()
 	for _, ifChanged := range []bool{false, true} {
 		t.Run(fmt.Sprint("ifChanged=", ifChanged), func(t *testing.T) {
 			c := newCacheCluster(t)
@@ -128,6 +131,7 @@ func TestOperatorsDeployLoadsAnEntry(t *testing.T) {
 }
 
 func TestEvictionLosesToANewClaim(t *testing.T) {
+	t.Parallel()
 	c := newCacheCluster(t, "x", "y")
 	co := c.new("one:1")
 	l, err := co.cfg.Store.Campaign(t.Context(), "one:1", modelcache.ClaimTTL)
@@ -153,6 +157,7 @@ func TestEvictionLosesToANewClaim(t *testing.T) {
 }
 
 func TestOldCoordinatorTurnsTheCacheOff(t *testing.T) {
+	t.Parallel()
 	c := newCacheCluster(t, "x")
 	co := c.new("one:1")
 	co.cache.Coordinators = func() []*pb.CoordinatorRecord { return []*pb.CoordinatorRecord{{Id: "old"}} }
@@ -164,6 +169,7 @@ func TestOldCoordinatorTurnsTheCacheOff(t *testing.T) {
 }
 
 func TestOldestUnloadedEntriesAreRemoved(t *testing.T) {
+	t.Parallel()
 	var names []string
 	for i := range modelcache.MaxUnloaded + 2 {
 		names = append(names, fmt.Sprint("e", i))

@@ -19,6 +19,7 @@ import (
 )
 
 func TestClientTokens(t *testing.T) {
+	t.Parallel()
 	c := newCluster(t)
 	co, op := c.new("one:1"), c.as(identity.RoleOperator)
 	for name, tc := range map[string]struct {

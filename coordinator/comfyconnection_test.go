@@ -14,6 +14,7 @@ import (
 // TestComfyConnection: a kept line goes on to work, and one that the cluster does not
 // know is replaced.
 func TestComfyConnection(t *testing.T) {
+	t.Parallel()
 	c := newCluster(t)
 	co := c.new("one:1")
 	secret := func(line string) string {

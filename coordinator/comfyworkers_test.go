@@ -43,6 +43,7 @@ func (fakeComfy) States() (map[string]*pb.ComfyWorker, string) {
 }
 
 func TestComfyWorkers(t *testing.T) {
+	t.Parallel()
 	c := newCluster(t)
 	co, op := c.new("one:1"), c.as(identity.RoleOperator)
 	if _, err := co.AddComfyWorker(op, &pb.AddComfyWorkerRequest{Url: "http://den:8188"}); status.Code(err) != codes.InvalidArgument {
@@ -95,6 +96,7 @@ func TestComfyWorkers(t *testing.T) {
 }
 
 func TestModelFiles(t *testing.T) {
+	t.Parallel()
 	c := newCluster(t)
 	put(c, store.ModelKey("m1"), modelRecord("m1", "flux.safetensors", tiny, tensor.F32))
 	put(c, store.ModelKey("m2"), modelRecord("m2", "other.safetensors", tiny, tensor.F32))

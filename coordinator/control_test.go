@@ -29,6 +29,7 @@ import (
 )
 
 func TestRefusals(t *testing.T) {
+	t.Parallel()
 	c := newCluster(t)
 	put(c, store.ModelKey("m1"), modelRecord("m1", "tiny.safetensors", tiny, tensor.F32))
 	put(c, store.ModelKey("m2"), modelRecord("m2", "twice.safetensors", tiny, tensor.F32))
@@ -80,6 +81,7 @@ func TestRefusals(t *testing.T) {
 
 // TestOperatorsOnly: every call takes an operator's certificate.
 func TestOperatorsOnly(t *testing.T) {
+	t.Parallel()
 	c := newCluster(t)
 	co := c.new("one:1")
 	for name, call := range map[string]func(context.Context) error{
@@ -127,6 +129,7 @@ func TestOperatorsOnly(t *testing.T) {
 }
 
 func TestTokens(t *testing.T) {
+	t.Parallel()
 	c := newCluster(t)
 	co, op := c.new("one:1"), c.as(identity.RoleOperator)
 	got, err := co.CreateToken(op, &pb.CreateTokenRequest{})
@@ -149,6 +152,7 @@ func TestTokens(t *testing.T) {
 }
 
 func TestLists(t *testing.T) {
+	t.Parallel()
 	c := newCluster(t)
 	put(c, store.ModelKey("m1"), modelRecord("m1", "tiny.safetensors", tiny, tensor.F32))
 	c.join("m1", map[string]float64{"b": 1e9, "a": 1e9})
@@ -193,6 +197,7 @@ func TestLists(t *testing.T) {
 
 // TestAgentLeaves: an agent gives its own name back, and not that of another key.
 func TestAgentLeaves(t *testing.T) {
+	t.Parallel()
 	c := newCluster(t)
 	co, holder := c.new("one:1"), c.as(identity.RoleAgent)
 	p, err := identity.PeerFromContext(holder)
@@ -219,6 +224,7 @@ func TestAgentLeaves(t *testing.T) {
 
 // TestPlanRoundTrip: every field of a plan survives the record.
 func TestPlanRoundTrip(t *testing.T) {
+	t.Parallel()
 	var p reconcile.Plan
 	n := 0
 	fill(reflect.ValueOf(&p).Elem(), &n)
@@ -263,6 +269,7 @@ func fill(v reflect.Value, n *int) {
 }
 
 func TestStatusCodes(t *testing.T) {
+	t.Parallel()
 	for _, tc := range []struct {
 		err  error
 		want codes.Code
@@ -285,6 +292,7 @@ func TestStatusCodes(t *testing.T) {
 }
 
 func TestNearest(t *testing.T) {
+	t.Parallel()
 	known := []string{"demo", "flux1-dev.safetensors", "flux1-schnell.safetensors"}
 	for name, want := range map[string]string{
 		"dmeo": "demo", "Demo": "demo", "flux1-dev.safetensor": "flux1-dev.safetensors", "schnell": "flux1-schnell.safetensors",

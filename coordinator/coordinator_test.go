@@ -27,6 +27,7 @@ func planned(name string, epoch uint64) func(*store.State) bool {
 }
 
 func TestDeployUndeployRedeploy(t *testing.T) {
+	t.Parallel()
 	c := newCluster(t)
 	put(c, store.ModelKey("m1"), modelRecord("m1", "tiny.safetensors", tiny, tensor.F32))
 	c.join("m1", map[string]float64{"a": 1e9, "b": 1e9})
@@ -108,6 +109,7 @@ func TestDeployUndeployRedeploy(t *testing.T) {
 }
 
 func TestOneLeaderAtATime(t *testing.T) {
+	t.Parallel()
 	c := newCluster(t)
 	put(c, store.ModelKey("m1"), modelRecord("m1", "tiny.safetensors", tiny, tensor.F32))
 	c.join("m1", map[string]float64{"a": 1e9})
@@ -143,6 +145,7 @@ func TestOneLeaderAtATime(t *testing.T) {
 // TestLostTransaction: what was decided from an old state is not written, and
 // a leader that lost its lease writes nothing.
 func TestLostTransaction(t *testing.T) {
+	t.Parallel()
 	c := newCluster(t)
 	put(c, store.ModelKey("m1"), modelRecord("m1", "tiny.safetensors", tiny, tensor.F32))
 	c.join("m1", map[string]float64{"a": 1e9})
@@ -188,6 +191,7 @@ func TestLostTransaction(t *testing.T) {
 
 // TestRestartForgetsNothing: a new process finds the plan and leaves it alone.
 func TestRestartForgetsNothing(t *testing.T) {
+	t.Parallel()
 	c := newCluster(t)
 	put(c, store.ModelKey("m1"), modelRecord("m1", "tiny.safetensors", tiny, tensor.F32))
 	c.join("m1", map[string]float64{"a": 1e9})
@@ -214,6 +218,7 @@ func TestRestartForgetsNothing(t *testing.T) {
 }
 
 func TestInfeasible(t *testing.T) {
+	t.Parallel()
 	c := newCluster(t)
 	put(c, store.ModelKey("m1"), modelRecord("m1", "flux1-dev.safetensors", dev, tensor.BF16))
 	c.join("m1", map[string]float64{"a": 11.8e9, "b": 7.8e9})
@@ -260,6 +265,7 @@ func TestInfeasible(t *testing.T) {
 // TestFailedNode: a node that could not load is excluded until its quarantine ends or its record
 // changes. Status names the reason and the next try.
 func TestFailedNode(t *testing.T) {
+	t.Parallel()
 	c := newCluster(t)
 	put(c, store.ModelKey("m1"), modelRecord("m1", "tiny.safetensors", tiny, tensor.F32))
 	c.join("m1", map[string]float64{"a": 1e9, "b": 1e9})

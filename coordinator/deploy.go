@@ -395,3 +395,24 @@ func unknownDeployment(st *store.State, name string) error {
 	slices.Sort(names)
 	return &UnknownError{Kind: "deployment", Name: name, Nearest: nearest(name, names), Advice: "deploy one with `distorch deploy`"}
 }
+
+// objectiveOf returns a deployment's objective. The default is the latency of one step, which is
+// two forwards for a model with classifier-free guidance.
+func objectiveOf(r *pb.ModelRecord, spec *pb.DeploymentSpec) string {
+	o, err := placement.ParseObjective(spec.GetObjective())
+	if err == nil && o != (placement.Objective{}) {
+		return o.Word()
+	}
+	p, err := families.Params(r.GetArchitecture(), r.GetHyperParameters())
+	if err != nil {
+		return placement.Objective{}.Word() // a newer build's record
+	}
+	names := []string{r.GetName()}
+	for _, l := range spec.GetLoras() {
+		names = append(names, l.GetName())
+	}
+	if families.Branches(p, names...) > 1 {
+		return string(placement.ObjectivePair)
+	}
+	return placement.Objective{}.Word()
+}

@@ -49,6 +49,7 @@ func digestOf(t *testing.T, r *pb.ModelRecord) string {
 }
 
 func TestCorrected(t *testing.T) {
+	t.Parallel()
 	former, right := formerRecord(t, "m"), modelRecord("m", "m", tiny, tensor.F32)
 	for name, c := range map[string]struct {
 		change func(*pb.ModelRecord)
@@ -75,6 +76,7 @@ func TestCorrected(t *testing.T) {
 // A record of a former build gets this build's graph, what runs is placed again,
 // and whoever leads next with the same build writes nothing.
 func TestCorrectedGraphIsWrittenOnce(t *testing.T) {
+	t.Parallel()
 	c := newCluster(t)
 	former := formerRecord(t, "m")
 	right := digestOf(t, modelRecord("m", "m", tiny, tensor.F32))
@@ -118,6 +120,7 @@ func TestCorrectedGraphIsWrittenOnce(t *testing.T) {
 
 // A stage is not ready while its graph is not the one that the record has.
 func TestOtherGraphIsNotReady(t *testing.T) {
+	t.Parallel()
 	c := newCluster(t)
 	r := modelRecord("m", "m", tiny, tensor.F32)
 	put(c, store.ModelKey("m"), r)

@@ -81,3 +81,17 @@ func representable(n placement.Node) placement.Node {
 		Rejected: placement.Reason{Kind: placement.ReasonRates, Detail: fmt.Sprintf("what it says of itself cannot be used: %s", why)},
 	}
 }
+
+// Taken returns the bytes that deployments use of each device of a node. Memory that the models of
+// a pair use in turn counts once.
+func Taken(node string, all []*pb.DeploymentStatus) map[string]uint64 {
+	return reconcile.Taken(node, plansOf(all)...)
+}
+
+func plansOf(all []*pb.DeploymentStatus) (plans []*reconcile.Plan) {
+	for _, d := range all {
+		p := convert.PlanFromProto(d.GetPlan().GetDeployment(), d.GetPlan())
+		plans = append(plans, &p)
+	}
+	return plans
+}

@@ -23,6 +23,7 @@ import (
 
 // TestNames: files that have other names on other nodes, and files of one name.
 func TestNames(t *testing.T) {
+	t.Parallel()
 	c := newCluster(t)
 	const file = "diffusion_pytorch_model.safetensors"
 	put(c, store.ModelKey("m1"), modelRecord("m1", file, tiny, tensor.F32))
@@ -94,6 +95,7 @@ func TestNames(t *testing.T) {
 
 // TestFindModel is what clients of the HTTPS endpoint are told, who name a model with a word.
 func TestFindModel(t *testing.T) {
+	t.Parallel()
 	m := func(id, architecture, path string) *pb.ModelStatus {
 		return &pb.ModelStatus{
 			Record: &pb.ModelRecord{Id: id, Name: naming.Base(path), Architecture: architecture},
@@ -142,6 +144,7 @@ func mustRead(c *cluster) *store.State {
 // TestNodesLookBeforeANameIsUnknown: what came a moment ago is found, and what is
 // there and not used says why.
 func TestNodesLookBeforeANameIsUnknown(t *testing.T) {
+	t.Parallel()
 	c := newCluster(t)
 	put(c, store.ModelKey("m1"), modelRecord("m1", "tiny.safetensors", tiny, tensor.F32))
 	c.join("m1", map[string]float64{"a": 1e9, "b": 1e9})
@@ -203,6 +206,7 @@ func TestNodesLookBeforeANameIsUnknown(t *testing.T) {
 // What a deployment was told about faster plans stays when a client that says nothing of them
 // asks for the same one again.
 func TestSameSpecKeepsRebalance(t *testing.T) {
+	t.Parallel()
 	before := spec("demo", "m1", func(s *pb.DeploymentSpec) { s.Rebalance = reconcile.RebalanceLive })
 	for mode, same := range map[string]bool{"": true, reconcile.RebalanceLive: true, reconcile.RebalanceNever: false} {
 		asked := spec("demo", "m1", func(s *pb.DeploymentSpec) { s.Rebalance = mode })

@@ -43,6 +43,7 @@ func videoSpec(name, model, with string) *pb.DeploymentSpec {
 }
 
 func TestPair(t *testing.T) {
+	t.Parallel()
 	c := newCluster(t)
 	c.video("h", "wan2.2_t2v_high_noise_14B.safetensors", video)
 	c.video("l", "Wan2.2-T2V-A14B-LowNoise-Q8_0.gguf", video)
@@ -120,6 +121,7 @@ func TestPair(t *testing.T) {
 
 // LoRAs whose names say which model they are for go to that one, all others to both.
 func TestLoRAsOfAPair(t *testing.T) {
+	t.Parallel()
 	all := []*pb.LoRA{
 		{Name: "lightx2v_high_noise.safetensors"}, {Name: "lightx2v_low_noise.safetensors"}, {Name: "style.safetensors"},
 		{Name: "Wan22_LOW_Lightning.safetensors"}, {Name: "Wan22_HIGH_Lightning.safetensors"}, {Name: "low_poly.safetensors"},
@@ -140,6 +142,7 @@ func TestLoRAsOfAPair(t *testing.T) {
 
 // Memory that models of a pair have by turns is taken once.
 func TestTakenByTurns(t *testing.T) {
+	t.Parallel()
 	d := func(name, pair string, byTurns bool, peak, idle uint64, tiers ...*pb.BlockTier) *pb.DeploymentStatus {
 		return &pb.DeploymentStatus{Plan: &pb.Plan{Deployment: name, Pair: pair, ByTurns: byTurns, Stages: []*pb.Stage{{
 			Node: "n", Device: "cuda:0", Tiers: tiers, Forecast: &pb.StageForecast{PeakBytes: peak, IdleBytes: idle},

@@ -56,6 +56,7 @@ func describeLoRAs(both ...[]*pb.LoRA) string {
 }
 
 func TestLoRAsAreAssignedToTheModelsOfAPair(t *testing.T) {
+	t.Parallel()
 	c := newCluster(t)
 	c.join("id-mix_i2vHigh", map[string]float64{"a": 1e9})
 	c.putPairFiles()
@@ -81,6 +82,7 @@ func TestLoRAsAreAssignedToTheModelsOfAPair(t *testing.T) {
 // The assignment stays when a client's LoRAs or workload change, and a change of the second
 // model's LoRAs alone is a change of the deployment.
 func TestAssignedLoRAsOfAStoredPair(t *testing.T) {
+	t.Parallel()
 	c := newCluster(t)
 	c.join("id-mix_i2vHigh", map[string]float64{"a": 1e9})
 	c.putPairFiles()
@@ -113,6 +115,7 @@ func TestAssignedLoRAsOfAStoredPair(t *testing.T) {
 
 // The first request after the files were copied makes the nodes scan their folders.
 func TestPairThatWasJustCopied(t *testing.T) {
+	t.Parallel()
 	for _, firstIsKnown := range []bool{false, true} {
 		c := newCluster(t)
 		c.join("id-mix_i2vHigh", map[string]float64{"a": 1e9})

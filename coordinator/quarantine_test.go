@@ -77,6 +77,7 @@ func blamed(node, peer string, is bool) func(*store.State) bool {
 // TestBlameEndsWithItsCause: also where the process that wrote it is gone, or the node was away
 // for longer than its lease.
 func TestBlameEndsWithItsCause(t *testing.T) {
+	t.Parallel()
 	for name, f := range map[string]struct {
 		peer, cut string
 		away      bool
@@ -116,6 +117,7 @@ func TestBlameEndsWithItsCause(t *testing.T) {
 
 // TestProbation: calls end the blame of who did not answer, not of who answered and did not compute.
 func TestProbation(t *testing.T) {
+	t.Parallel()
 	c := newCluster(t)
 	c.join("m1", map[string]float64{"a": 4e9, "b": 4e9})
 	co, l := c.new("one:1"), newLine().cut("n-a")
@@ -134,6 +136,7 @@ func TestProbation(t *testing.T) {
 // TestWhoEndsABlame: not another coordinator than the one that does not reach the node, while
 // that lives.
 func TestWhoEndsABlame(t *testing.T) {
+	t.Parallel()
 	co := newCluster(t).new("one:1")
 	co.monitor.Coordinators = func() []*pb.CoordinatorRecord {
 		return []*pb.CoordinatorRecord{

@@ -39,6 +39,7 @@ func (c *cluster) rated(name string, faster float64, change ...func(*pb.NodeReco
 // TestRebalance: a plan that is faster since a node joined is loaded beside the one that serves
 // and takes its place when it is loaded; one that fails to load is given up.
 func TestRebalance(t *testing.T) {
+	t.Parallel()
 	c := newCluster(t)
 	put(c, store.ModelKey("m1"), modelRecord("m1", "tiny.safetensors", tiny, tensor.F32))
 	c.rated("a", 1)
@@ -194,6 +195,7 @@ func TestRebalance(t *testing.T) {
 // TestNotWorthIt: a faster plan that does not pay is not computed at every look, and is taken
 // when it pays.
 func TestNotWorthIt(t *testing.T) {
+	t.Parallel()
 	c := newCluster(t)
 	put(c, store.ModelKey("m1"), modelRecord("m1", "tiny.safetensors", tiny, tensor.F32))
 	c.rated("a", 1)
@@ -248,6 +250,7 @@ func TestNotWorthIt(t *testing.T) {
 
 // A node may report stages of the previous plan, whose steps must not count.
 func TestStatsOfAnotherPlanAreLeftOut(t *testing.T) {
+	t.Parallel()
 	co := newCoordinator(Config{Stats: func(context.Context, string, string, *pb.StageStatsRequest) (*pb.StageStatsResponse, error) {
 		return &pb.StageStatsResponse{Stages: []*pb.StageStats{{Node: "n-a", Forwards: 3}, {Node: "n-a", Blocks: 2, Forwards: 9}}}, nil
 	}})

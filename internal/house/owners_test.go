@@ -14,10 +14,10 @@ import (
 
 // selectors calls visit for every x.name in the Go files that are neither tests nor generated.
 // The qualifier is "" unless x is a plain identifier.
-func selectors(t *testing.T, within func(file string) bool, visit func(file string, line int, qualifier, name string)) {
+func selectors(t *testing.T, include func(file string) bool, visit func(file string, line int, qualifier, name string)) {
 	t.Helper()
 	sources(t, func(file string, _ fs.FileInfo) {
-		if path.Ext(file) != ".go" || strings.HasSuffix(file, "_test.go") || strings.HasSuffix(file, ".pb.go") || strings.Contains(file, "testdata/") || !within(file) {
+		if path.Ext(file) != ".go" || strings.HasSuffix(file, "_test.go") || strings.HasSuffix(file, ".pb.go") || strings.Contains(file, "testdata/") || !include(file) {
 			return
 		}
 		set, f := parse(t, file)
@@ -47,4 +47,22 @@ func TestWiringOnly(t *testing.T) {
 	if !seen {
 		t.Error("no file of assemble was checked")
 	}
+}
+
+// TestOwners checks that a decision is made in one place: only the planner calls the solver, and
+// only the failure detector's packages touch quarantine records.
+func TestOwners(t *testing.T) {
+	owners := map[string][]string{
+		"placement.Place": {"placement", "bench", "internal/planner"},
+		"store.BlameKey":  {"coordinator/internal/monitor"},
+		// Package reconcile has a field of this name, for the records that quarantine has converted.
+		".Blames": {"store", "coordinator/internal/quarantine", "coordinator/reconcile"},
+	}
+	selectors(t, func(string) bool { return true }, func(file string, line int, qualifier, name string) {
+		for _, use := range []string{qualifier + "." + name, "." + name} {
+			if folders := owners[use]; folders != nil && !slices.ContainsFunc(folders, func(folder string) bool { return within(file, folder) }) {
+				t.Errorf("%s:%d uses %s, which belongs to %s", file, line, use, strings.Join(folders, ", "))
+			}
+		}
+	})
 }

@@ -106,6 +106,7 @@ func (g *ModelCache) Models(records map[string]store.Entry[*pb.ModelRecord]) []r
 	return out
 }
 
+// ModelFromProto converts a model record. The result has a Problem if the model cannot be used.
 func ModelFromProto(id string, r *pb.ModelRecord) reconcile.Model {
 	m := reconcile.Model{
 		ID: id, Name: r.GetName(), DefaultDType: r.GetDefaultDtype(), Stored: map[string]tensor.DType{},

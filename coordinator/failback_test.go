@@ -51,6 +51,7 @@ func placedOnNode(name string) func(*store.State) bool {
 
 // The former plan survives the coordinator, and the return waits for the end of a run.
 func TestReturnWaitsForIdle(t *testing.T) {
+	t.Parallel()
 	c, co, stop, start := displaced(t)
 	answer, err := co.Status(c.as(identity.RoleOperator), &pb.StatusRequest{Name: "demo"})
 	if err != nil {
@@ -93,6 +94,7 @@ func TestReturnWaitsForIdle(t *testing.T) {
 
 // The leader returns by itself, and status shows a node that is on hold.
 func TestReturnAndHold(t *testing.T) {
+	t.Parallel()
 	c, co, _, start := displaced(t)
 	start("b2")
 	c.until("the return", placedOnNode("b"))

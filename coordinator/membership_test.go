@@ -32,6 +32,7 @@ func (r removing) Remove(context.Context, uint64) error { return r() }
 // A coordinator counts as removed before its etcd lets it go: it may start again at that
 // moment, with the token that it came with. Where etcd keeps it, it stays.
 func TestRemovedBeforeItEnds(t *testing.T) {
+	t.Parallel()
 	c := newCluster(t)
 	marked := func() bool {
 		_, err := store.Get(t.Context(), c.store, store.RemovedKey("n-b"))
@@ -59,6 +60,7 @@ func TestRemovedBeforeItEnds(t *testing.T) {
 // A coordinator that removes another one may end before it has: others end that. Who is not
 // marked as removed stays.
 func TestHalfRemoved(t *testing.T) {
+	t.Parallel()
 	c := newCluster(t)
 	for _, id := range []string{"n-a", "n-b", "n-c"} {
 		put(c, store.CoordinatorKey(id), &pb.CoordinatorRecord{Id: id, Member: 2})
@@ -91,6 +93,7 @@ func TestHalfRemoved(t *testing.T) {
 
 // TestPick: what tells coordinators of one name apart names one.
 func TestPick(t *testing.T) {
+	t.Parallel()
 	all := []*pb.CoordinatorRecord{{Id: "0123456789", Name: "box", Addresses: []string{"a:1"}}, {Id: "abcdefabcd", Name: "box", Addresses: []string{"b:1"}}}
 	for _, name := range []string{"abcdefab", "abcdefabcd", "b:1"} {
 		if r, err := findCoordinator(all, name); err != nil || r != all[1] {

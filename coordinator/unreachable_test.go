@@ -30,6 +30,7 @@ import (
 // its lease ends. One that was only silent stays; one that lives behind a closed port
 // registers again and is left alone.
 func TestAbsentNode(t *testing.T) {
+	t.Parallel()
 	c := newCluster(t)
 	put(c, store.ModelKey("m1"), modelRecord("m1", "tiny.safetensors", tiny, tensor.F32))
 	c.join("m1", map[string]float64{"a": 1e9})
@@ -106,6 +107,7 @@ func TestAbsentNode(t *testing.T) {
 // TestBlame: a deployment leaves a node that cannot be reached though its record is there,
 // and comes back for the next process alone. Two that do not reach each other are no neighbours.
 func TestBlame(t *testing.T) {
+	t.Parallel()
 	c := newCluster(t)
 	put(c, store.ModelKey("m1"), modelRecord("m1", "tiny.safetensors", tiny, tensor.F32))
 	c.join("m1", map[string]float64{"a": 4e9, "b": 4e9})
@@ -142,6 +144,7 @@ func TestBlame(t *testing.T) {
 // TestBlameOfNextPeer: what is known of the way to a process is not known of the next one. The
 // event is of the node that is not reached, by all its names.
 func TestBlameOfNextPeer(t *testing.T) {
+	t.Parallel()
 	c := newCluster(t)
 	c.join("m1", map[string]float64{"a": 4e9, "b": 4e9})
 	co, told := c.new("one:1"), make(chan event.NodeChanged, 2)
@@ -172,6 +175,7 @@ func TestBlameOfNextPeer(t *testing.T) {
 // TestNotGiven: a node that no other gives a model's files has no part in plans that need
 // them for a while, and longer the next time.
 func TestNotGiven(t *testing.T) {
+	t.Parallel()
 	c := newCluster(t)
 	put(c, store.ModelKey("m1"), modelRecord("m1", "tiny.safetensors", tiny, tensor.F32))
 	c.join("m1", map[string]float64{"a": 4e9})
