@@ -396,7 +396,7 @@ func (w *world) place(in *inputs, p *placement.Problem, form int) (*placement.Pl
 // without says whether the problem can be placed when a node dies.
 func without(problem placement.Problem, node placement.NodeID) (bool, float64) {
 	problem.Nodes = slices.DeleteFunc(slices.Clone(problem.Nodes), func(n placement.Node) bool { return n.ID == node })
-	p, err := placement.Place(problem, placement.Options{SkipLosses: true})
+	p, err := planner.Place(&problem, planner.Manual{}, placement.Options{SkipLosses: true})
 	if err != nil {
 		return false, 0
 	}
