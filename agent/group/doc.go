@@ -1,18 +1,18 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// Package group computes a stage on several members that share its tokens: each has
-// the weights and computes its own rows of every block, and gets from the others the
-// keys and values of theirs. The output has the bits of one machine.
+// Package group implements sequence parallelism. The members of a group each hold all weights of a
+// stage and compute their own tokens of every block. For attention they either all-gather the keys
+// and values, or use a Ulysses-style all-to-all that gives each member some heads for all tokens.
+// The output is bit-identical to a single device's, unless int8 keys and values are enabled.
 //
-// Imported by the agent, which gives members a way to each other, and by verify,
-// which runs them in one process (Local). It stands on agent/stage, which loads and
-// brings weights, and on model/graph/shares, which says what a member runs. It must not
-// import the transport: it opens no socket and knows no other node.
+// agent/members connects the members over the network, and verify runs them in one process with
+// Local. This package uses agent/stage for the weights and model/graph/shares for the partitioned
+// graph. It must not import the transport.
 //
-// A member has a window: host memory that is laid out alike on all members of the same
-// model, workload and configuration. Rows are sent from a place in it to the same place
-// of another's. Nobody is asked whether there is room: a member that gives rows of the
-// next block has those of this one from everybody, so nobody is two blocks ahead, and
-// the leader, member 0, ends a forward when it has all rows of the last block.
+// Each member has a window: host memory with the same layout on all members. Rows are written from
+// an offset in one window to the same offset in another. There is no flow control. A member sends
+// rows of a block only after it has received the previous block's rows from all others, so no
+// member is two blocks ahead. The leader, member 0, ends a forward when it has all rows of the
+// last block.
 package group

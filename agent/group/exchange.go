@@ -14,8 +14,8 @@ const Leader = 0
 
 // Message is rows on their way to other members.
 type Message struct {
-	// Item numbers what they are rows of within the forward. What is needed first has
-	// the lower number: it is to be sent first, whenever it was given.
+	// Item numbers the tensor within the forward. Lower numbers are needed first and must be sent
+	// first.
 	Item uint64
 	shares.Stretch
 }

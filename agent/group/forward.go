@@ -18,16 +18,16 @@ import (
 	"github.com/distorch/distorch/model/tensor"
 )
 
-// Result says what a member did in a forward.
+// Result describes a member's part of a forward.
 type Result struct {
 	Compute time.Duration // all of it
 	Waited  time.Duration // for rows of others, while it had nothing to compute
 	Blocks  uint64
 
-	work, spared float64 // that was done, and that was not for what is kept
+	work, spared float64 // the work done, and the work that the step cache saved
 }
 
-// Share is the part of its work that the member did: the rest was kept from an earlier step.
+// Share returns the fraction of its work that the member did. The step cache saved the rest.
 func (r Result) Share() float64 {
 	if r.spared == 0 {
 		return 1
@@ -38,21 +38,21 @@ func (r Result) Share() float64 {
 // forward is one item of a batch.
 type forward struct {
 	*Run
-	f       *Forward
-	own     shares.Span
-	chunks  []shares.Span
-	named   stepcache.Bindings // constants, travelling values and what the head reads
-	made    engine.Buffer      // by the head: the first state
-	kept    *cacheEntry        // nil: nothing is
-	porter  *carrier           // nil: the device computes in host memory
-	last    stage.Issued
-	watch   sync.WaitGroup             // of what idle began
-	keys    []stage.Issued             // by chunk: keys of the next block
-	ended   []stage.Issued             // by chunk: the last block; nil where it ended in one piece
-	rounded map[uint64][]chan struct{} // by item: own rows on their way to 8 bits, where a carrier brings them there
-	before  int                        // blocks of the items before this one
-	item    int
-	res     *Result
+	f         *Forward
+	own       shares.Span
+	chunks    []shares.Span
+	named     stepcache.Bindings // constants, pass-through values and the head's inputs
+	made      engine.Buffer      // by the head: the first state
+	cached    *cacheEntry        // nil without the step cache
+	copier    *hostCopier        // nil if the device computes in host memory
+	last      stage.Issued
+	watch     sync.WaitGroup             // goroutines started by watchIdle
+	keys      []stage.Issued             // by chunk: keys of the next block
+	ended     []stage.Issued             // by chunk: the last block; nil where it ended in one piece
+	quantised map[uint64][]chan struct{} // by item: closed when the copier has quantised own rows
+	before    int                        // blocks of the items before this one
+	item      int
+	res       *Result
 }
 
 // Do computes this member's share of a forward. The leader has the output in its stage's
@@ -76,7 +76,7 @@ func (r *Run) Do(ctx context.Context, f Forward) (res Result, err error) {
 	if own.Len() == 0 {
 		return res, nil
 	}
-	ctx, porter := r.member.carry(ctx)
+	ctx, porter := r.member.startCopier(ctx)
 	defer func() {
 		if ended := porter.end(ctx); ended != nil { // which is why the others failed
 			err = ended
@@ -87,7 +87,7 @@ func (r *Run) Do(ctx context.Context, f Forward) (res Result, err error) {
 		if err := st.Begin(); err != nil {
 			return res, err
 		}
-		x := &forward{Run: r, f: &f, own: own, chunks: r.member.chunksOf(own, f.Chunks), before: i * len(r.blocks), item: i, res: &res, kept: k, porter: porter, rounded: map[uint64][]chan struct{}{}}
+		x := &forward{Run: r, f: &f, own: own, chunks: r.member.chunksOf(own, f.Chunks), before: i * len(r.blocks), item: i, res: &res, cached: k, copier: porter, quantised: map[uint64][]chan struct{}{}}
 		err := x.do(ctx)
 		x.watch.Wait()
 		if err != nil {
@@ -98,16 +98,17 @@ func (r *Run) Do(ctx context.Context, f Forward) (res Result, err error) {
 	return res, nil
 }
 
-// chunksOf parts own rows. Weights that come for each use come once.
+// chunksOf splits the member's rows into chunks. With offloaded weights it returns one chunk, so
+// that they are transferred once.
 func (m *Member) chunksOf(own shares.Span, asked int) []shares.Span {
 	if m.stage.Streams() {
 		return []shares.Span{own}
 	}
-	return parted(own, cmp.Or(asked, m.cfg.Chunks))
+	return splitChunks(own, cmp.Or(asked, m.cfg.Chunks))
 }
 
-// parted are a member's tokens in so many chunks, or one each.
-func parted(own shares.Span, chunks int) (out []shares.Span) {
+// splitChunks splits tokens into at most the given number of chunks.
+func splitChunks(own shares.Span, chunks int) (out []shares.Span) {
 	n := min(int64(chunks), own.Len())
 	for i := range n {
 		out = append(out, shares.Span{First: own.First + own.Len()*i/n, End: own.First + own.Len()*(i+1)/n})
@@ -117,8 +118,8 @@ func parted(own shares.Span, chunks int) (out []shares.Span) {
 
 func (x *forward) do(ctx context.Context) error {
 	if x.item > 0 && x.f.Rank != Leader { // one that has waited for nobody may be blocks ahead
-		idle := x.idle(ctx)
-		if err := x.f.Exchange.Await(ctx, x.number(0, 0)-1, int64(graph.Align)); err != nil {
+		idle := x.watchIdle(ctx)
+		if err := x.f.Exchange.Await(ctx, x.itemNumber(0, 0)-1, int64(graph.Align)); err != nil {
 			return err
 		}
 		x.res.Waited += idle()
@@ -152,7 +153,7 @@ func (x *forward) step(ctx context.Context, i int, at shares.Step, group int, ow
 	if err != nil {
 		return err
 	}
-	return x.once(ctx, launch, p, i, at, b.first, b.next)
+	return x.issueCached(ctx, launch, p, i, at, b.first, b.next)
 }
 
 // issue puts a piece on the queue that reads and makes these buffers of state.
@@ -169,7 +170,7 @@ func (x *forward) issue(ctx context.Context, launch int, p *program, i, from, to
 		prog = p.Program
 		x.res.work += p.work
 		for _, a := range p.arguments {
-			b, err := x.where(a, i, from, to)
+			b, err := x.bind(a, i, from, to)
 			if err != nil {
 				return err
 			}
@@ -183,8 +184,8 @@ func (x *forward) issue(ctx context.Context, launch int, p *program, i, from, to
 	return err
 }
 
-// where is the memory of an argument in block i.
-func (x *forward) where(a shares.Argument, i, from, to int) (engine.Binding, error) {
+// bind returns the memory of an argument in block i.
+func (x *forward) bind(a shares.Argument, i, from, to int) (engine.Binding, error) {
 	m, turn := &x.member.memory, (x.before+i+2)%2
 	b := engine.Binding{Name: a.Name, Offset: a.At}
 	switch a.Area {
@@ -225,7 +226,8 @@ func (x *forward) where(a shares.Argument, i, from, to int) (engine.Binding, err
 	return b, nil
 }
 
-// enter begins block i for chunk j: its run's entry, and what others need.
+// enter starts block i for chunk j. It runs the entry segment and computes the values that other
+// members need.
 func (x *forward) enter(ctx context.Context, i, j int) error {
 	b := &x.blocks[i]
 	if b.entered {
@@ -274,7 +276,7 @@ func (x *forward) block(ctx context.Context, i int) error {
 			return err
 		}
 		for j, part := range parts {
-			if err := x.share(ctx, i, e, part, made[j]); err != nil {
+			if err := x.scatter(ctx, i, e, part, made[j]); err != nil {
 				return err
 			}
 		}

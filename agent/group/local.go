@@ -8,7 +8,7 @@ import (
 	"sync"
 )
 
-// Local is one forward of members that live in one process.
+// Local is an in-process Exchange for one forward.
 type Local struct {
 	mu      sync.Mutex
 	members []*Member

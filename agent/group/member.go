@@ -21,47 +21,47 @@ import (
 // Config of a Member. All members of a group have the same Stage.Program, blocks, Groups
 // and Chunks.
 type Config struct {
-	// Stage is what the group computes, as one device would. Launches and the
-	// checkpoint's Source are made from it.
+	// Stage describes the stage as one device would run it. Load derives Launches and the checkpoint's
+	// Source from it.
 	Stage stage.Config
-	// Groups of heads are sent and attended one after another, so that attention begins
-	// before all keys are there; 0: 4. Models have as many as their heads allow.
+	// Groups is the number of head groups that are exchanged and attended in turn, so that attention
+	// overlaps the transfer. Zero means 4. A model with few heads may use fewer.
 	Groups int
-	// Heads has each group attended for all tokens by one member, which gives the results
-	// back. That is less to send where members are unlike or more than two.
+	// Heads selects the Ulysses-style all-to-all instead of the all-gather: one member attends each
+	// head group for all tokens and returns the results. It transfers less with more than two members
+	// or with heterogeneous members.
 	Heads bool
-	// Without are streams of tokens, by the names of the first blocks' state, of which this
-	// member never gets any: it has no weights that only those take.
+	// Without names the token streams of which this member never gets tokens. It omits the weights
+	// that only those streams use.
 	Without []string
-	// First are those of which the first member has all tokens: all others are without them.
+	// First names the streams that belong entirely to the leader.
 	First []string
-	// Alike are members' shares, by weight, with which rows must have the bits of one device;
-	// nil: they need not. Load returns a *rowtest.UnlikeError where they have others.
+	// Alike holds the members' relative shares for which the output must be bit-identical, or nil if
+	// it need not be. Load returns a *rowtest.UnlikeError if the batch-invariance check fails.
 	Alike []float64
-	// Attends are the parts of the attention that members are to do, where heads are shared
-	// out. Groups of heads that are too small to have the bits of one device are joined
-	// while these parts can still be dealt.
+	// Attends holds each member's fraction of the attention in the all-to-all. Head groups that are
+	// too small for bit-identical output are merged as long as these fractions remain possible.
 	Attends []float64
-	// Narrow has K and V pass in 8 bits: half as much to send, with other values than one
-	// device has, and the same ones whatever the shares.
+	// Narrow transfers keys and values as int8, which halves the traffic. The output then differs from
+	// a single device's, but does not depend on the partition.
 	Narrow bool
-	// Chunks of a member's rows end a block one after another, so that keys of the next
-	// one are on their way while it ends; 0: 1.
+	// Chunks splits a member's rows at the end of a block, so that sending the next block's keys
+	// overlaps computing. Zero means 1.
 	Chunks int
 }
 
-// Member computes its share of a stage. Forwards of one member must not overlap.
+// Member is one device's shard of a sequence-parallel stage. Its forwards must not overlap.
 type Member struct {
-	cfg     Config
-	stage   *stage.Stage
-	session engine.Session
-	cut     *shares.Cut
-	whole   *shares.Sized // at the workload's dimensions
-	full    *shares.Sized // the same of a member that is without nothing
-	launch  map[launchKey]int
-	steady  graph.Steady // what travels and stays the same over the steps, by name
-	memory  memory
-	rows    *rowtest.Test // nil: the engine promises what it would find out
+	cfg        Config
+	stage      *stage.Stage
+	session    engine.Session
+	cut        *shares.Cut
+	whole      *shares.Sized // at the workload's dimensions
+	full       *shares.Sized // like whole, but with all token streams
+	launch     map[launchKey]int
+	steady     graph.Steady // the step-invariant pass-through values, by name
+	memory     memory
+	invariance *rowtest.Test // nil if the engine guarantees batch invariance
 }
 
 // launchKey names a launch: a step of a block, its entry, the head or the tail.
@@ -77,7 +77,8 @@ const (
 	tail  = "tail"
 )
 
-// memory is what passes between pieces. Blocks take turns at what there are several of.
+// memory holds the buffers that pass values between pieces. Consecutive blocks rotate through the
+// arrays.
 type memory struct {
 	state  [3]engine.Buffer
 	early  [2]engine.Buffer
@@ -86,13 +87,13 @@ type memory struct {
 	batch  engine.Buffer // what the head makes of several items; nil where there is one
 	window engine.Buffer // where attention reads it
 	host   engine.Buffer // where it is sent from and arrives; the same on a device that computes in RAM
-	narrow tensor.Bytes  // where K and V in 8 bits begin in host, of two blocks, if there are such
+	int8At tensor.Bytes  // offset in host of two blocks' int8 keys and values
 	block  tensor.Bytes  // of the window, for one block; there are two, and behind them the last state
 	all    []engine.Buffer
 }
 
-// Load reads the member's weights. The error is a *shares.Uncut for a model that cannot
-// be cut by tokens. On an error nothing stays allocated.
+// Load reads the member's weights. It returns a *shares.Uncut for a model that does not support
+// sequence parallelism. After an error nothing stays allocated.
 func Load(ctx context.Context, cfg Config) (_ *Member, err error) {
 	if cfg.Groups == 0 {
 		cfg.Groups = 4
@@ -100,12 +101,12 @@ func Load(ctx context.Context, cfg Config) (_ *Member, err error) {
 	cfg.Chunks = max(cfg.Chunks, 1)
 	m := &Member{cfg: cfg, session: cfg.Stage.Session, launch: map[launchKey]int{}}
 	if !m.session.Device().AnyRows {
-		m.rows = rowtest.New(m.session)
+		m.invariance = rowtest.New(m.session)
 	}
-	if err = m.part(); err != nil {
+	if err = m.partition(); err != nil {
 		return nil, err
 	}
-	if err = m.fewer(ctx); err != nil { // while the device is empty
+	if err = m.mergeHeadGroups(ctx); err != nil { // while the device is empty
 		return nil, err
 	}
 	if m.steady, err = cfg.Stage.Program.Steady(false, 0); err != nil {
@@ -119,7 +120,7 @@ func Load(ctx context.Context, cfg Config) (_ *Member, err error) {
 		return nil, err
 	}
 	c.Checkpoint.Source = rowsOf(c.Checkpoint)
-	c.Beside = m.beside()
+	c.Beside = m.extraNeed()
 	if m.stage, err = stage.Load(ctx, c); err != nil {
 		return nil, err
 	}
@@ -130,8 +131,8 @@ func Load(ctx context.Context, cfg Config) (_ *Member, err error) {
 	return m, nil
 }
 
-// part cuts the stage's blocks.
-func (m *Member) part() (err error) {
+// partition splits the stage's blocks into pieces between the exchanges.
+func (m *Member) partition() (err error) {
 	cut, p := shares.New, m.cfg.Stage.Program
 	if m.cfg.Heads {
 		cut = shares.NewByHeads
@@ -152,7 +153,7 @@ func (m *Member) part() (err error) {
 	return err
 }
 
-// launches are what a member runs that has all rows.
+// launches returns the launches of a member that has all tokens.
 func (m *Member) launches() ([]graph.Launch, error) {
 	var out []graph.Launch
 	add := func(k launchKey, l graph.Launch) {
@@ -249,8 +250,8 @@ func rowsOf(c stage.Checkpoint) func(string) arch.Source {
 	}
 }
 
-// allocate takes what passes between pieces, for all rows: a member may get those of
-// another that is lost.
+// allocate allocates the buffers between pieces. They fit all tokens, because a member may take
+// over the tokens of a failed member.
 func (m *Member) allocate() (err error) {
 	var errs []error
 	take := func(n tensor.Bytes, from func(tensor.Bytes) (engine.Buffer, error)) engine.Buffer {
@@ -279,8 +280,8 @@ func (m *Member) allocate() (err error) {
 		m.memory.batch = take(all.Bytes, device)
 	}
 	m.memory.block = m.whole.Sizes[shares.Window]
-	m.memory.narrow = (takes.Window + graph.Align - 1) / graph.Align * graph.Align
-	if host := takes.Window + m.eight(); m.session.Device().Unified {
+	m.memory.int8At = (takes.Window + graph.Align - 1) / graph.Align * graph.Align
+	if host := takes.Window + m.int8Bytes(); m.session.Device().Unified {
 		m.memory.window = take(host, m.session.HostBuffer) // members on this host read it where it lies
 		m.memory.host = m.memory.window
 	} else {
@@ -290,52 +291,51 @@ func (m *Member) allocate() (err error) {
 	return errors.Join(errs...)
 }
 
-// Need is what the member takes of its device and of RAM beside that, as it was counted.
+// Need returns the member's predicted device memory and additional RAM.
 func (m *Member) Need() (device, host tensor.Bytes) {
 	n := m.stage.Need()
 	return n.Device + m.stage.Kept() + m.Memory(), n.Host + m.HostMemory()
 }
 
-// beside is what the member is going to take beside its stage.
-func (m *Member) beside() (out offload.Need) {
+// extraNeed returns the memory that the member will allocate in addition to its stage.
+func (m *Member) extraNeed() (out offload.Need) {
 	takes := m.whole.Memory()
 	if out.Device = takes.Sum(); m.session.Device().Unified {
-		out.Device += m.eight()
+		out.Device += m.int8Bytes()
 	} else {
-		out.Host = takes.Window + m.eight()
+		out.Host = takes.Window + m.int8Bytes()
 	}
 	return out
 }
 
-// Memory is what the member takes beside its stage.
+// Memory returns the member's device memory in addition to its stage.
 func (m *Member) Memory() tensor.Bytes {
 	if m.memory.host == m.memory.window {
-		return m.whole.Memory().Sum() + m.eight()
+		return m.whole.Memory().Sum() + m.int8Bytes()
 	}
 	return m.whole.Memory().Sum()
 }
 
-// eight is what K and V take of RAM in 8 bits.
-func (m *Member) eight() tensor.Bytes {
+// int8Bytes returns the RAM for int8 keys and values.
+func (m *Member) int8Bytes() tensor.Bytes {
 	if m.cfg.Narrow {
 		return m.whole.Memory().Eight
 	}
 	return 0
 }
 
-// HostMemory is what of RAM it takes beside a device with memory of its own.
+// HostMemory returns the RAM that the member uses in addition to a GPU's own memory.
 func (m *Member) HostMemory() tensor.Bytes {
 	if m.memory.host == m.memory.window {
 		return 0
 	}
-	return m.whole.Memory().Window + m.eight()
+	return m.whole.Memory().Window + m.int8Bytes()
 }
 
 // Session is the member's device.
 func (m *Member) Session() engine.Session { return m.session }
 
-// Window is what others write rows to, and where this member's are sent from. It stays
-// until Close.
+// Window returns the buffer that rows are sent from and written to. It is valid until Close.
 func (m *Member) Window() []byte { return m.memory.host.Host() }
 
 // Stage has the member's weights, and its input and output regions.

@@ -22,13 +22,13 @@ type Run struct {
 	program        *graph.Program // with all items of the batch
 	items          int
 	sized          *shares.Sized       // for one of them
-	others         shares.Span         // tokens that others than the first member can have
+	others         shares.Span         // the tokens that followers may have
 	constants      stepcache.Constants // for one item
 	batchConstants stepcache.Constants // for all items, where the head needs them
 	programs       map[programKey]*program
 	blocks         []block
 	output         tensor.Bytes
-	alike          map[string]error // by shares
+	invariant      map[string]error // results of Alike, by partition
 
 	cache       stepcache.Cache[[]tensor.Bytes]
 	cacheLayout []tensor.Bytes // see cacheEntry
@@ -66,7 +66,7 @@ func (m *Member) NewRun(ctx context.Context, dims graph.Dims) (_ *Run, err error
 	if err != nil {
 		return nil, err
 	}
-	r := &Run{member: m, program: p, items: 1, programs: map[programKey]*program{}, alike: map[string]error{}}
+	r := &Run{member: m, program: p, items: 1, programs: map[programKey]*program{}, invariant: map[string]error{}}
 	r.constants, r.batchConstants = stepcache.Constants{}, stepcache.Constants{}
 	if r.sized, err = m.cut.At(p); err != nil {
 		return nil, err
@@ -111,21 +111,20 @@ func (m *Member) NewRun(ctx context.Context, dims graph.Dims) (_ *Run, err error
 	return r, nil
 }
 
-// Tokens is how many there are to share out: those of all streams, in the order in which
-// the model joins them.
+// Tokens returns the number of tokens to partition, over all streams in the model's order.
 func (r *Run) Tokens() int64 { return r.sized.Tokens }
 
-// Without are the tokens that a member can have at most that is without some streams.
+// Without returns the tokens that a member without the given streams can have.
 func (r *Run) Without(streams []string) (shares.Span, error) { return r.sized.Without(streams...) }
 
 // Program is the specialisation, with all items of the batch.
 func (r *Run) Program() *graph.Program { return r.program }
 
-// OutputBytes is the length of what leaves the stage.
+// OutputBytes returns the size of the stage's output.
 func (r *Run) OutputBytes() tensor.Bytes { return r.output }
 
-// most is how many programs a run has at one time: shares may change with every step.
-const most = 4096
+// maxPrograms limits a run's compiled programs, because the partition may change in every step.
+const maxPrograms = 4096
 
 // piece compiles a piece, once for the same rows.
 func (r *Run) piece(ctx context.Context, k programKey, launch int, do func() (*shares.Piece, error)) (*program, error) {
@@ -136,7 +135,7 @@ func (r *Run) piece(ctx context.Context, k programKey, launch int, do func() (*s
 	if err != nil {
 		return nil, err
 	}
-	if len(r.programs) >= most {
+	if len(r.programs) >= maxPrograms {
 		clear(r.programs)
 	}
 	if made == nil {
@@ -167,12 +166,10 @@ type Forward struct {
 	Conditioning engine.Buffer
 	// Digest tells conditionings apart; zero: their bytes do.
 	Digest [32]byte
-	// Shares are the tokens of each member, in any order; a member may have none, but for
-	// the leader.
+	// Shares is the token partition, in any order. Every member except the leader may have no tokens.
 	Shares []shares.Span
 	Rank   int // of this member in Shares
-	// Heads are how much of the attention each member does, by weight, where heads are
-	// shared out.
+	// Heads holds each member's relative share of the attention in the all-to-all.
 	Heads []float64
 	// Chunks of this member's rows, in place of those of its configuration; 0: as there.
 	Chunks int
@@ -182,7 +179,7 @@ type Forward struct {
 	Stop func() bool
 }
 
-// Split shares n tokens out by weights, such as members' rates.
+// Split partitions n tokens in proportion to weights, such as the members' speeds.
 func Split(n int64, weights ...float64) []shares.Span {
 	sum, before := 0.0, 0.0
 	for _, w := range weights {
@@ -202,7 +199,7 @@ func Split(n int64, weights ...float64) []shares.Span {
 	return out
 }
 
-// check refuses shares that are none.
+// check rejects an invalid partition.
 func (f *Forward) check(tokens int64, heads bool) error {
 	at := int64(0)
 	for _, s := range slices.SortedFunc(slices.Values(f.Shares), func(a, b shares.Span) int { return cmp.Or(cmp.Compare(a.First, b.First), cmp.Compare(a.End, b.End)) }) {

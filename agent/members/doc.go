@@ -1,18 +1,18 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// Package members has several devices share a stage: each computes some tokens of
-// every block, by package group, and gives the others what their attention needs.
+// Package members is the process group of a stage that spans several devices or nodes. It connects
+// the members, coordinates their runs and forwards, and carries their all-gather and all-to-all
+// traffic. Each member computes a shard: agent/group for sequence parallelism, or agent/ranks for
+// multi-node tensor parallelism.
 //
-// The first member leads. It is the stage to the endpoint and to other stages; it
-// meets the others by a stream each, tells them runs and forwards, and shares the
-// tokens out by how fast each one is. A member that is lost costs the step alone: the
-// others, who have all weights, do it again at once.
+// Member 0 is the leader and represents the stage to the endpoint and to other stages. It keeps
+// one stream to each follower. With sequence parallelism it partitions the tokens by the members'
+// measured speeds. If a follower fails, the others repeat the step at once, because they hold all
+// weights, and the follower is quarantined with exponential backoff. With tensor parallelism every
+// member is required, so the forward fails and names the node.
 //
-// Members of an island share the weights instead, by package ranks, over the same sessions.
-// None of them can be done without: a forward that lacks one fails, and names its node.
-//
-// Imported by the agent. It must not import the store, placement or the coordinator.
-// A Server owns what arrives for its stages; a Group owns the sessions with its
-// members, and one forward is under way at a time.
+// The agent imports this package. It must not import the store, placement or the coordinator. A
+// Server owns the receive buffers, and a Group owns the sessions with its followers. A group runs
+// one forward at a time.
 package members

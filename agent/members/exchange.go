@@ -17,7 +17,7 @@ import (
 	"github.com/distorch/distorch/transport"
 )
 
-// UnreachedError says which member a member did not reach.
+// UnreachedError reports that a member could not reach another.
 type UnreachedError struct {
 	Node   string // id
 	Err    error
@@ -37,12 +37,12 @@ func (e *UnreachedError) reason() string {
 	return line
 }
 
-// errLeaving is why a member's writes fail that says nothing of those it writes to.
+// errLeaving is a failed write that is the sender's fault, not the receiver's.
 var errLeaving = errors.New("its agent is stopping")
 
-// box is the memory of a member that others write their rows to. Its key is made anew
-// after each attempt that was given up, so that what comes late of it places nothing.
-type box struct {
+// inbox is the memory that other members write their rows to. It gets a new key after each
+// cancelled attempt, so that late writes are rejected.
+type inbox struct {
 	host   *transport.Host
 	queue  *transport.Queue
 	memory []byte
@@ -51,17 +51,17 @@ type box struct {
 
 	mu      sync.Mutex
 	region  *transport.Region
-	room    *room  // the same memory, to members of this process
-	attempt uint64 // that is computed; earlier ones are over
+	local   *localBuffer // the same memory, to members of this process
+	attempt uint64       // that is computed; earlier ones are over
 	got     map[arrival]uint64
 	changed chan struct{}
 }
 
-// arrival is what rows have come of: an item of an attempt.
+// arrival identifies an item of an attempt.
 type arrival struct{ attempt, item uint64 }
 
 // open lets the others write, by a new key.
-func (b *box) open() (transport.RemoteKey, error) {
+func (b *inbox) open() (transport.RemoteKey, error) {
 	b.close()
 	r, err := b.host.Register(b.memory, transport.OnQueue(b.queue), transport.WithTag(b), transport.AtEpoch(b.imm.Epoch), transport.WithAccept(b.accept))
 	if err != nil {
@@ -69,15 +69,15 @@ func (b *box) open() (transport.RemoteKey, error) {
 	}
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	b.region, b.room, b.got, b.changed = r, &room{memory: b.memory}, map[arrival]uint64{}, make(chan struct{})
+	b.region, b.local, b.got, b.changed = r, &localBuffer{memory: b.memory}, map[arrival]uint64{}, make(chan struct{})
 	return r.Key(), nil
 }
 
-// close ends the others' right to the memory: when it returns nothing more is placed.
-func (b *box) close() {
+// close revokes the key. No write lands after it returns.
+func (b *inbox) close() {
 	b.mu.Lock()
-	r, inside := b.region, b.room
-	b.region, b.room = nil, nil
+	r, inside := b.region, b.local
+	b.region, b.local = nil, nil
 	b.mu.Unlock()
 	if r != nil {
 		r.Deregister()
@@ -86,7 +86,7 @@ func (b *box) close() {
 }
 
 // accept is asked before the first byte of rows is placed.
-func (b *box) accept(peer transport.Peer, _ transport.RegionInfo, imm transport.Immediate, _ uint64) error {
+func (b *inbox) accept(peer transport.Peer, _ transport.RegionInfo, imm transport.Immediate, _ uint64) error {
 	if inc, ok := b.from[peer.Node]; !ok || inc != imm.SenderIncarnation || imm.DeploymentID != b.imm.DeploymentID || imm.Stage != b.imm.Stage {
 		return fmt.Errorf("%w: node %s does not share this stage", transport.ErrRefused, peer.Node)
 	}
@@ -99,11 +99,11 @@ func (b *box) accept(peer transport.Peer, _ transport.RegionInfo, imm transport.
 }
 
 // arrived counts rows that are whole.
-func (b *box) arrived(c transport.Completion) {
+func (b *inbox) arrived(c transport.Completion) {
 	b.count(c.Region, arrival{c.Imm.Sequence, uint64(c.Imm.Branch)<<32 | uint64(c.Imm.Step)}, c.Length)
 }
 
-func (b *box) count(region *transport.Region, a arrival, bytes uint64) {
+func (b *inbox) count(region *transport.Region, a arrival, bytes uint64) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	if region != b.region || a.attempt < b.attempt {
@@ -114,8 +114,8 @@ func (b *box) count(region *transport.Region, a arrival, bytes uint64) {
 	b.changed = make(chan struct{})
 }
 
-// begin forgets what came for earlier attempts.
-func (b *box) begin(attempt uint64) {
+// begin discards the counts of earlier attempts.
+func (b *inbox) begin(attempt uint64) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	b.attempt = attempt
@@ -127,7 +127,7 @@ func (b *box) begin(attempt uint64) {
 }
 
 // await waits until so many bytes of an item are here.
-func (b *box) await(ctx context.Context, a arrival, bytes uint64) error {
+func (b *inbox) await(ctx context.Context, a arrival, bytes uint64) error {
 	for {
 		b.mu.Lock()
 		got, changed := b.got[a], b.changed
@@ -149,27 +149,27 @@ type target struct {
 	addr   string
 	node   transport.NodeID
 	key    transport.RemoteKey
-	inside *box // of one in this process; nil: it is elsewhere
+	local  *inbox // its inbox if it is in this process; otherwise nil
 }
 
-// exchange is a member's end of one attempt: what it gives the others and gets of them.
+// exchange sends and receives one member's rows during one attempt.
 type exchange struct {
-	box    *box
+	box    *inbox
 	imm    transport.Immediate
 	ctx    context.Context
 	fail   context.CancelCauseFunc
 	queues []*queue
 	wg     sync.WaitGroup
-	// patience is how long this member waits for the others, in all; 0: as long as it takes.
-	patience time.Duration
-	waited   time.Duration
+	// timeout limits the total time spent waiting for other members. Zero means no limit.
+	timeout time.Duration
+	waited  time.Duration
 }
 
 // writers is how many writes to one member are under way at a time: the wire need not
 // wait for an answer.
 const writers = 2
 
-func (b *box) exchange(ctx context.Context, fail context.CancelCauseFunc, sender [16]byte, attempt uint64, others []target) *exchange {
+func (b *inbox) exchange(ctx context.Context, fail context.CancelCauseFunc, sender [16]byte, attempt uint64, others []target) *exchange {
 	x := &exchange{box: b, imm: b.imm, ctx: ctx, fail: fail}
 	x.imm.Sequence, x.imm.SenderIncarnation = attempt, sender
 	b.begin(attempt)
@@ -196,9 +196,9 @@ func (x *exchange) Send(to int, m group.Message) {
 func (x *exchange) Await(ctx context.Context, item uint64, n int64) error {
 	began := time.Now()
 	defer func() { x.waited += time.Since(began) }()
-	if x.patience > 0 {
+	if x.timeout > 0 {
 		var end context.CancelFunc
-		ctx, end = context.WithTimeoutCause(ctx, x.patience-x.waited, errSlowLink)
+		ctx, end = context.WithTimeoutCause(ctx, x.timeout-x.waited, errSlowLink)
 		defer end()
 	}
 	return x.box.await(ctx, arrival{x.imm.Sequence, item}, uint64(n))
@@ -222,8 +222,8 @@ func (x *exchange) write(q *queue) {
 		imm.Step, imm.Branch = uint32(m.Item), uint32(m.Item>>32)
 		rows := x.box.memory[m.At : m.At+m.Bytes]
 		var err error
-		if q.inside != nil {
-			err = q.inside.take(q.key, m, rows, imm.Sequence)
+		if q.local != nil {
+			err = q.local.writeLocal(q.key, m, rows, imm.Sequence)
 		} else {
 			err = x.box.host.WriteImm(x.ctx, q.addr, q.node, q.key, uint64(m.At), [][]byte{rows}, imm)
 		}
@@ -237,7 +237,7 @@ func (x *exchange) write(q *queue) {
 	}
 }
 
-// queue has what a member is to get; what it needs first leaves first.
+// queue holds the messages for one member, which are sent in the order of need.
 type queue struct {
 	target
 	wake chan struct{} // holds a token for each writer that may look

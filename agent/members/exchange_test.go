@@ -13,8 +13,8 @@ import (
 // A member that leads waits for the others so long in all, not for each item.
 func TestPatience(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		b := &box{got: map[arrival]uint64{{0, 1}: 10}, changed: make(chan struct{})}
-		x := &exchange{box: b, patience: 3 * time.Second}
+		b := &inbox{got: map[arrival]uint64{{0, 1}: 10}, changed: make(chan struct{})}
+		x := &exchange{box: b, timeout: 3 * time.Second}
 		began := time.Now()
 		time.AfterFunc(2*time.Second, func() {
 			b.mu.Lock()

@@ -18,17 +18,17 @@ import (
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 
-// LeadRanks is Lead for the first rank of an island.
+// LeadRanks is Lead for the first rank of a multi-node tensor-parallel group.
 func (s *Server) LeadRanks(plan *pb.Plan, index int, r *ranks.Group) (*Group, error) {
 	return s.lead(&Group{plan: plan, shard: weightShard{r}, tensorParallel: true}, index)
 }
 
-// SitRank is Sit for a further one.
+// SitRank is Sit for the other ranks.
 func (s *Server) SitRank(plan *pb.Plan, index, member int, r *ranks.Group) (*Seat, error) {
 	return s.sit(plan, index, member, weightShard{r})
 }
 
-// rankRun is a run of all ranks of an island.
+// rankRun is a run of a weightShard.
 type rankRun struct {
 	*ranks.Run
 	shared *groupRun // the leader's state; nil on a follower
@@ -55,21 +55,21 @@ func (e absentError) Error() string {
 // Culprit is the id of its node.
 func (e absentError) Culprit() string { return e.node }
 
-// partedError says that a rank could not write to another one.
-type partedError struct {
+// partitionError reports that one rank could not reach another.
+type partitionError struct {
 	from, to *pb.Member
 	error
 }
 
 // Culprit is the id of the node that was not reached.
-func (e *partedError) Culprit() string { return e.to.Node }
+func (e *partitionError) Culprit() string { return e.to.Node }
 
-// Witness is that of the one that tried.
-func (e *partedError) Witness() string { return e.from.Node }
+// Witness returns the id of the node that tried to reach it.
+func (e *partitionError) Witness() string { return e.from.Node }
 
-// parted is why an attempt ends in which a member did not reach a node. Ranks cannot do without
-// each other, so who places them has to hear of both.
-func (g *Group) parted(member int, node string, why error) error {
+// linkError returns the error for a member that could not reach a node. For tensor parallelism it
+// names both nodes, because the coordinator must place the ranks again.
+func (g *Group) linkError(member int, node string, why error) error {
 	all := g.members()
 	at := slices.IndexFunc(all, func(m *pb.Member) bool { return m.Node == node })
 	if !g.tensorParallel || at < 0 || all[member].Node == node {
@@ -78,14 +78,14 @@ func (g *Group) parted(member int, node string, why error) error {
 	if at > 0 { // of the way to the first one the member says what to do
 		why = fmt.Errorf("node %s does not reach it at %s: %w; look at the network between them", all[member].NodeName, all[at].Address, why)
 	}
-	return &partedError{all[member], all[at], why}
+	return &partitionError{all[member], all[at], why}
 }
 
 // Do runs one forward by all ranks.
 func (r *rankRun) Do(ctx context.Context, f stage.Forward) (stage.Result, error) {
 	g := r.shared.group
 	var res stage.Result
-	err := g.muster(ctx, r.shared.id, f.Stop)
+	err := g.barrier(ctx, r.shared.id, f.Stop)
 	if err == nil {
 		res, err = r.try(ctx, f)
 	}
@@ -94,7 +94,7 @@ func (r *rankRun) Do(ctx context.Context, f stage.Forward) (stage.Result, error)
 	l, lost := errors.AsType[*lostError](err)
 	var why error
 	if lost {
-		why = g.peers[l.member-1].gone(0)
+		why = g.peers[l.member-1].checkAlive(0)
 	}
 	if g.missed = why != nil; g.missed {
 		return res, absentError{l.Node, l.Name, why}
@@ -102,15 +102,16 @@ func (r *rankRun) Do(ctx context.Context, f stage.Forward) (stage.Result, error)
 	return res, err
 }
 
-// muster waits until every rank has begun a run, however long one takes that is alive. One that
-// was missed before is waited for a while: the forward is asked for again at once.
-func (g *Group) muster(ctx context.Context, run string, stop func() bool) error {
-	beat, look := time.NewTicker(heartbeat), time.NewTicker(stopEvery)
+// barrier waits until every rank has started the run, for as long as the ranks are alive. If the
+// last forward missed a rank, it waits up to joinTimeout for that rank, because the forward is
+// retried at once.
+func (g *Group) barrier(ctx context.Context, run string, stop func() bool) error {
+	beat, look := time.NewTicker(heartbeat), time.NewTicker(stopPollInterval)
 	defer beat.Stop()
 	defer look.Stop()
 	for began, beats := time.Now(), 0; ; {
 		g.mu.Lock()
-		all, err := g.roll(run, beats, g.missed && time.Since(began) < patience)
+		all, err := g.allReady(run, beats, g.missed && time.Since(began) < joinTimeout)
 		changed := g.changed
 		g.mu.Unlock()
 		if all || err != nil {
@@ -131,13 +132,14 @@ func (g *Group) muster(ctx context.Context, run string, stop func() bool) error 
 	}
 }
 
-// roll says whether all ranks are here, or which one will not be. It needs mu.
-func (g *Group) roll(run string, beats int, patient bool) (all bool, _ error) {
+// allReady reports whether all ranks are ready, or returns an error for one that will not be. The
+// caller holds mu.
+func (g *Group) allReady(run string, beats int, patient bool) (all bool, _ error) {
 	all = true
 	for _, p := range g.peers {
-		here, why := p.here(run)
+		here, why := p.isReady(run)
 		if !here && why == nil && p.tried {
-			why = p.gone(beats)
+			why = p.checkAlive(beats)
 		}
 		if why != nil && (p.why == nil || !patient) {
 			return false, &lostError{p.member, p.at.Node, p.at.NodeName, why}
@@ -157,7 +159,7 @@ func (r *rankRun) try(parent context.Context, f stage.Forward) (stage.Result, er
 	msg, others := t.begin(all)
 	msg.Cut = r.Cut()
 	var res group.Result
-	err := t.carry(ctx, all, msg, others, func(x *exchange) (err error) {
+	err := t.execute(ctx, all, msg, others, func(x *exchange) (err error) {
 		res, err = r.compute(ctx, x, group.Forward{Slot: f.Slot, Conditioning: f.Conditioning, Digest: f.Digest, Stop: f.Stop})
 		return err
 	})
@@ -166,17 +168,17 @@ func (r *rankRun) try(parent context.Context, f stage.Forward) (stage.Result, er
 	}
 	g.change(func() {
 		g.last = t
-		t.did(0, took{res.Compute - res.Waited, res.Waited})
+		t.recordTiming(0, timing{res.Compute - res.Waited, res.Waited})
 	})
 	return stage.Result{Blocks: res.Blocks, Compute: res.Compute, Share: 1}, nil // as in forecasts, gathers are a part of it
 }
 
-// mostWritten is the size of one write of columns: what is larger keeps several writers busy.
-const mostWritten = 32 * tensor.MiB
+// maxWriteBytes splits large transfers, so that several writers work in parallel.
+const maxWriteBytes = 32 * tensor.MiB
 
 // Give implements ranks.Exchange.
 func (x *exchange) Give(to int, gather uint64, at, n tensor.Bytes) {
-	for end := at + n; at < end; at += mostWritten {
-		x.Send(to, group.Message{Item: gather, Stretch: shares.Stretch{At: at, Bytes: min(mostWritten, end-at)}})
+	for end := at + n; at < end; at += maxWriteBytes {
+		x.Send(to, group.Message{Item: gather, Stretch: shares.Stretch{At: at, Bytes: min(maxWriteBytes, end-at)}})
 	}
 }

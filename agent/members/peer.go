@@ -18,53 +18,53 @@ import (
 
 const (
 	heartbeat = 250 * time.Millisecond
-	// silent is how many of the leader's heartbeats a member may say nothing in an attempt:
-	// 2 s, as for an endpoint and its stages.
-	silent = 8
-	// meetAgain is between tries to meet a member that is not there.
-	meetAgain = 500 * time.Millisecond
+	// maxMissedHeartbeats is how many heartbeats a follower may miss during an attempt. That is 2 s,
+	// as between an endpoint and its stages.
+	maxMissedHeartbeats = 8
+	// reconnectInterval is the pause between attempts to connect to a follower.
+	reconnectInterval = 500 * time.Millisecond
 	// maxQueued is how many commands wait for a member that does not read.
 	maxQueued = 256
 )
 
-// peer is a further member, to the one that leads. Group.mu guards what changes.
+// peer is the leader's view of a follower. Group.mu guards the mutable fields.
 type peer struct {
 	group  *Group
 	member int
 	at     *pb.Member
 	node   transport.NodeID
 
-	tried  bool // it was met or could not be
-	out    chan *pb.MeetCommand
-	end    context.CancelCauseFunc // of its session
-	why    error                   // it is not here; nil: it is
-	inputs transport.RemoteKey
-	key    transport.RemoteKey // of its rows
-	given  uint64              // the last attempt that was given up, with a part of its
-	after  uint64              // the one that key was made after
-	quiet  int                 // heartbeats without a word
-	late   bool                // a forward has waited for it in vain
-	runs   map[string]error    // that it has begun; an error: it cannot
-	knows  map[known]bool      // conditionings that it has
+	tried         bool // a connection attempt has completed
+	out           chan *pb.MeetCommand
+	end           context.CancelCauseFunc // of its session
+	why           error                   // why it is not connected; nil if it is
+	inputs        transport.RemoteKey
+	key           transport.RemoteKey      // of its rows
+	cancelled     uint64                   // its last cancelled attempt
+	after         uint64                   // the one that key was made after
+	missedBeats   int                      // heartbeats since its last message
+	late          bool                     // a forward has waited for it in vain
+	runs          map[string]error         // that it has begun; an error: it cannot
+	conditionings map[conditioningKey]bool // already sent
 }
 
-// known is a conditioning of a run: others may have the same one in other dimensions, and
-// so at another length.
-type known struct {
+// conditioningKey identifies a conditioning within a run. Another run may have the same digest
+// with other dimensions.
+type conditioningKey struct {
 	run    string
 	digest [32]byte
 }
 
-// took is how long a member computed and waited in its last forward.
-type took struct{ compute, waiting time.Duration }
+// timing is how long a member computed and waited in its last forward.
+type timing struct{ compute, waiting time.Duration }
 
-var errNotMet = errors.New("it was not met yet")
+var errNotConnected = errors.New("it was not met yet")
 
-// hold meets the member until ctx ends, again after each break.
-func (p *peer) hold(ctx context.Context) {
+// keepConnected connects to the follower and reconnects after each failure, until ctx ends.
+func (p *peer) keepConnected(ctx context.Context) {
 	said := "" // of why it is not there
 	for {
-		err, met := p.meet(ctx), false
+		err, met := p.runSession(ctx), false
 		p.group.change(func() {
 			if ctx.Err() == nil { // else the next one may have begun
 				met = p.tried && p.why == nil
@@ -75,7 +75,7 @@ func (p *peer) hold(ctx context.Context) {
 			said = err.Error()
 			p.group.server.log.Info("member not there", "deployment", p.group.plan.Deployment, "node", p.at.NodeName, "error", err)
 		}
-		if !backoff.Sleep(ctx, meetAgain) {
+		if !backoff.Sleep(ctx, reconnectInterval) {
 			return
 		}
 	}
@@ -84,19 +84,19 @@ func (p *peer) hold(ctx context.Context) {
 // ended notes that the member has no session. It needs Group.mu.
 func (p *peer) ended(why error) {
 	p.tried, p.why, p.out, p.end = true, why, nil, nil
-	p.group.pardon(p.member)
+	p.group.withdrawReports(p.member)
 }
 
-// meet is one session; it ends with the reason.
-func (p *peer) meet(parent context.Context) error {
+// runSession runs one session and returns why it ended.
+func (p *peer) runSession(parent context.Context) error {
 	g := p.group
 	ctx, end := context.WithCancelCause(parent)
 	defer end(nil)
-	late := time.AfterFunc(silent*heartbeat, func() { end(errors.New("it did not answer")) })
+	late := time.AfterFunc(maxMissedHeartbeats*heartbeat, func() { end(errors.New("it did not answer")) })
 	defer late.Stop()
-	var stream command
+	var stream leaderStream
 	if p.at.Node == g.server.cfg.Hello.Node {
-		here := g.server.inside(ctx)
+		here := g.server.connectLocal(ctx)
 		defer func() { end(nil); <-here.ended }()
 		stream = here
 	} else {
@@ -131,8 +131,8 @@ func (p *peer) meet(parent context.Context) error {
 		if p.tried && p.why != nil {
 			g.reconnected(p.member)
 		}
-		p.tried, p.why, p.out, p.end, p.inputs, p.quiet = true, nil, out, end, inputs, 0
-		p.key, p.given, p.after, p.runs, p.knows = transport.RemoteKey{}, 0, 0, map[string]error{}, map[known]bool{}
+		p.tried, p.why, p.out, p.end, p.inputs, p.missedBeats = true, nil, out, end, inputs, 0
+		p.key, p.cancelled, p.after, p.runs, p.conditionings = transport.RemoteKey{}, 0, 0, map[string]error{}, map[conditioningKey]bool{}
 		for id, r := range g.runs {
 			p.send(beginRun(id, r))
 		}
@@ -150,7 +150,7 @@ func (p *peer) meet(parent context.Context) error {
 		}
 		g.change(func() {
 			if ctx.Err() == nil {
-				p.heard(e)
+				p.handleEvent(e)
 			}
 		})
 	}
@@ -164,7 +164,7 @@ func cause(ctx context.Context, err error) error {
 	return errors.New(transport.Reason(err))
 }
 
-func (p *peer) write(ctx context.Context, stream command, out <-chan *pb.MeetCommand) {
+func (p *peer) write(ctx context.Context, stream leaderStream, out <-chan *pb.MeetCommand) {
 	beat := time.NewTicker(heartbeat)
 	defer beat.Stop()
 	for {
@@ -194,9 +194,9 @@ func (p *peer) send(c *pb.MeetCommand) {
 	}
 }
 
-// heard takes what the member says. It needs Group.mu.
-func (p *peer) heard(ev *pb.MeetEvent) {
-	p.quiet = 0
+// handleEvent processes an event from the follower. The caller holds Group.mu.
+func (p *peer) handleEvent(ev *pb.MeetEvent) {
+	p.missedBeats = 0
 	switch e := ev.Event.(type) {
 	case *pb.MeetEvent_RunReady:
 		p.runs[e.RunReady.Run] = nil
@@ -213,26 +213,26 @@ func (p *peer) heard(ev *pb.MeetEvent) {
 	case *pb.MeetEvent_Done:
 		for _, t := range []*attempt{p.group.now, p.group.last} {
 			if t != nil && t.attempt == e.Done.Attempt {
-				t.did(p.member, took{e.Done.Compute.AsDuration(), e.Done.Waiting.AsDuration()})
+				t.recordTiming(p.member, timing{e.Done.Compute.AsDuration(), e.Done.Waiting.AsDuration()})
 			}
 		}
 	case *pb.MeetEvent_Fault:
-		clear(p.knows) // it may lack one
+		clear(p.conditionings) // it may lack one
 		if t := p.group.now; t != nil && t.attempt == e.Fault.Attempt {
-			t.blame(p.member, e.Fault.Culprit, errors.New(e.Fault.Message))
+			t.handleFault(p.member, e.Fault.Culprit, errors.New(e.Fault.Message))
 		}
 	}
 }
 
-// gone counts heartbeats for which a member is waited for, and says why that is in vain; nil
-// where it is not. It needs Group.mu.
-func (p *peer) gone(beats int) error {
-	if p.quiet += beats; p.why != nil || p.quiet <= silent {
+// checkAlive adds missed heartbeats and returns an error if the follower is disconnected or
+// unresponsive. The caller holds Group.mu.
+func (p *peer) checkAlive(beats int) error {
+	if p.missedBeats += beats; p.why != nil || p.missedBeats <= maxMissedHeartbeats {
 		return p.why
 	}
-	why := fmt.Errorf("it has been silent for %v; it is frozen or its link is cut", silent*heartbeat)
+	why := fmt.Errorf("it has been silent for %v; it is frozen or its link is cut", maxMissedHeartbeats*heartbeat)
 	p.end(why)
-	p.group.pardon(p.member)
+	p.group.withdrawReports(p.member)
 	return why
 }
 
@@ -240,15 +240,15 @@ func beginRun(id string, r *groupRun) *pb.MeetCommand {
 	return &pb.MeetCommand{Command: &pb.MeetCommand_BeginRun{BeginRun: &pb.BeginStageRun{Run: id, Dims: r.dims}}}
 }
 
-// here says whether the member may have a part in the next forward of a run, and why not; an
-// empty reason is that it may soon. It needs Group.mu.
-func (p *peer) here(run string) (ok bool, why error) {
+// isReady reports whether the follower can take part in the next forward of a run. False with a
+// nil error means that it may be ready soon. The caller holds Group.mu.
+func (p *peer) isReady(run string) (ok bool, why error) {
 	switch begun, told := p.runs[run]; {
 	case !p.tried:
 		return false, nil
 	case p.why != nil:
 		return false, p.why
-	case !told || p.key.Bytes == 0 || p.after < p.given:
+	case !told || p.key.Bytes == 0 || p.after < p.cancelled:
 		return false, nil
 	case begun != nil:
 		return false, fmt.Errorf("it cannot compute the run: %w", begun)

@@ -27,16 +27,16 @@ type Config struct {
 	Transport *transport.Host
 	Hello     *pb.Hello // this agent
 	NodeName  string
-	// Failed is told of a forward that its device failed; may be nil.
+	// Failed is called when a device fails during a forward. It may be nil.
 	Failed func(device string, err error)
-	// Open says that a run is open, until it is released; may be nil.
+	// Open marks a run as open until release is called. It may be nil.
 	Open func() (release func())
-	// Work says that a device computes, until it is told what that did; may be nil.
+	// Work marks a device as computing until end is called. It may be nil.
 	Work func(on engine.Session) (end func(*serve.Part))
 	Log  *slog.Logger
 }
 
-// Server answers the members that lead stages with a part of this agent.
+// Server hosts this agent's members of all process groups.
 type Server struct {
 	cfg         Config
 	log         *slog.Logger
@@ -44,12 +44,12 @@ type Server struct {
 	queue       *transport.Queue
 	runs        atomic.Int64 // open, of all seats
 
-	mu    sync.Mutex
-	seats map[key]*Seat
-	boxes map[key]*box // of members in this process
+	mu      sync.Mutex
+	seats   map[key]*Seat
+	inboxes map[key]*inbox // of members in this process
 }
 
-// key names a member's seat.
+// key identifies a member of a stage.
 type key struct {
 	deployment    string // id
 	epoch         uint64
@@ -71,17 +71,17 @@ func New(cfg Config) (*Server, error) {
 	if cfg.Work == nil {
 		cfg.Work = func(engine.Session) func(*serve.Part) { return func(*serve.Part) {} }
 	}
-	return &Server{cfg: cfg, log: cfg.Log, incarnation: inc, queue: cfg.Transport.NewQueue(), seats: map[key]*Seat{}, boxes: map[key]*box{}}, nil
+	return &Server{cfg: cfg, log: cfg.Log, incarnation: inc, queue: cfg.Transport.NewQueue(), seats: map[key]*Seat{}, inboxes: map[key]*inbox{}}, nil
 }
 
-// Empty says whether this agent has no part in a stage that another one leads.
+// Empty reports whether this agent has no followers.
 func (s *Server) Empty() bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return len(s.seats) == 0
 }
 
-// Running says whether such a part has an open run.
+// Running reports whether a follower has an open run.
 func (s *Server) Running() bool { return s.runs.Load() > 0 }
 
 // Run counts the rows that arrive until ctx ends.
@@ -92,7 +92,7 @@ func (s *Server) Run(ctx context.Context) error {
 			if !ok {
 				return nil
 			}
-			if b, ok := c.Region.Info().Tag.(*box); ok {
+			if b, ok := c.Region.Info().Tag.(*inbox); ok {
 				b.arrived(c)
 			}
 		case <-ctx.Done():
@@ -101,13 +101,13 @@ func (s *Server) Run(ctx context.Context) error {
 	}
 }
 
-// box is the memory of this agent's member of a stage.
-func (s *Server) box(plan *pb.Plan, index int, memory []byte) (*box, error) {
+// newInbox creates the receive buffer of this agent's member of a stage.
+func (s *Server) newInbox(plan *pb.Plan, index int, memory []byte) (*inbox, error) {
 	id, err := transport.ParseID(plan.DeploymentId)
 	if err != nil {
 		return nil, fmt.Errorf("plan of %s: deployment id: %w", plan.Deployment, err)
 	}
-	b := &box{
+	b := &inbox{
 		host: s.cfg.Transport, queue: s.queue, memory: memory, from: map[transport.NodeID][16]byte{},
 		imm: transport.Immediate{DeploymentID: id, Epoch: plan.Epoch, Stage: uint32(index)},
 	}
@@ -119,23 +119,24 @@ func (s *Server) box(plan *pb.Plan, index int, memory []byte) (*box, error) {
 	return b, nil
 }
 
-// Seat is a loaded member that another one of its stage leads.
+// Seat is a follower: a loaded member that another member leads.
 type Seat struct {
 	server *Server
 	key    key
 	plan   *pb.Plan
 	leader *pb.Member
 	shard
-	box    *box
-	forget func() // the box
+	inbox      *inbox
+	unregister func() // removes the inbox from the server
 
 	mu      sync.Mutex
-	in      *room // what the leader's input is copied to from this process; nil: no session
+	in      *localBuffer // receives the input from a leader in this process; nil without a session
 	session *session
 	closed  bool
 }
 
-// Sit has a loaded member follow the first one of a plan's stage. The seat owns it.
+// Sit makes a loaded sequence-parallel member a follower in a plan's stage. The Seat owns the
+// member.
 func (s *Server) Sit(plan *pb.Plan, index, member int, m *group.Member) (*Seat, error) {
 	return s.sit(plan, index, member, tokenShard{m})
 }
@@ -143,11 +144,11 @@ func (s *Server) Sit(plan *pb.Plan, index, member int, m *group.Member) (*Seat, 
 func (s *Server) sit(plan *pb.Plan, index, member int, m shard) (*Seat, error) {
 	t := &Seat{server: s, key: key{plan.DeploymentId, plan.Epoch, uint32(index), uint32(member)}, plan: plan, leader: plan.Stages[index].Members[0], shard: m}
 	var err error
-	if t.box, err = s.box(plan, index, m.Window()); err != nil {
+	if t.inbox, err = s.newInbox(plan, index, m.Window()); err != nil {
 		m.Close()
 		return nil, err
 	}
-	t.forget = s.keep(t.key, t.box)
+	t.unregister = s.registerInbox(t.key, t.inbox)
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.seats[t.key] = t
@@ -180,19 +181,20 @@ func (t *Seat) Close() {
 		old.end(errClosing)
 		<-old.over
 	}
-	t.forget()
-	t.box.close()
+	t.unregister()
+	t.inbox.close()
 	t.shard.Close()
 }
 
-// seatOf is a member's in this process; nil where it is in another one.
-func (s *Server) seatOf(k key) *Seat {
+// localFollower returns a follower in this process, or nil.
+func (s *Server) localFollower(k key) *Seat {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.seats[k]
 }
 
-// Need is what members that others lead take of a session's device, and all of them of RAM.
+// Need returns the followers' predicted memory on a session's device, and the RAM of all
+// followers.
 func (s *Server) Need(session engine.Session) (device, host tensor.Bytes) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -209,11 +211,11 @@ func (s *Server) Need(session engine.Session) (device, host tensor.Bytes) {
 }
 
 // inputs are where the leader's go from this process.
-func (t *Seat) inputs() *room {
+func (t *Seat) inputs() *localBuffer {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if t.in == nil {
-		return &room{}
+		return &localBuffer{}
 	}
 	return t.in
 }
@@ -223,7 +225,7 @@ func (s *Server) Serve(stream pb.StageService_MeetServer, node string) error {
 	return s.answer(stream, node)
 }
 
-func (s *Server) answer(stream answer, node string) error {
+func (s *Server) answer(stream followerStream, node string) error {
 	first, err := stream.Recv()
 	if err != nil {
 		return err
@@ -236,10 +238,10 @@ func (s *Server) answer(stream answer, node string) error {
 	if err != nil {
 		return err
 	}
-	return t.attend(stream)
+	return t.serveSession(stream)
 }
 
-// find is the seat that a request names, or why there is none.
+// find returns the follower that a request names, or why there is none.
 func (s *Server) find(req *pb.MeetRequest, node string) (*Seat, error) {
 	h, own := req.GetHello(), s.cfg.Hello
 	switch {

@@ -32,43 +32,43 @@ const (
 	maxChunks       = 64 // of one member's rows
 )
 
-// session is a member's with the one that leads: one goroutine reads commands, one does
-// them in their order, so that a forward can be cancelled meanwhile.
+// session is a follower's session with the leader. One goroutine reads commands and another
+// executes them in order, so that a running forward can be cancelled.
 type session struct {
-	seat *Seat
-	ctx  context.Context
-	end  context.CancelCauseFunc
-	over chan struct{} // closed when another may begin
-	work chan *pb.MeetCommand
-	say  chan *pb.MeetEvent
+	seat   *Seat
+	ctx    context.Context
+	end    context.CancelCauseFunc
+	over   chan struct{} // closed when another may begin
+	work   chan *pb.MeetCommand
+	events chan *pb.MeetEvent
 
-	runs    map[string]*seatRun // the working goroutine's
-	release func()              // of the node, which is not idle while there are runs
+	runs    map[string]*followerRun // the working goroutine's
+	release func()                  // of the node, which is not idle while there are runs
 
-	mu     sync.Mutex
-	given  uint64 // attempts up to this one are given up
-	giveUp context.CancelCauseFunc
+	mu        sync.Mutex
+	cancelled uint64 // attempts up to this number are cancelled
+	cancel    context.CancelCauseFunc
 }
 
-// seatRun is a run of this member.
-type seatRun struct {
+// followerRun is a follower's state of a run.
+type followerRun struct {
 	shardRun
 	conditioning map[[32]byte]engine.Buffer
-	refused      error // why one is not there
+	refused      error // why the last conditioning was not stored
 }
 
 var (
-	errReplaced = errors.New("the first member began another session")
-	errGivenUp  = errors.New("the attempt was given up")
+	errReplaced  = errors.New("the first member began another session")
+	errCancelled = errors.New("the attempt was given up")
 )
 
-// attend serves a session until its stream or the seat ends.
-func (t *Seat) attend(stream answer) error {
+// serveSession serves a session until its stream ends or the member is closed.
+func (t *Seat) serveSession(stream followerStream) error {
 	ctx, end := context.WithCancelCause(stream.Context())
 	defer end(nil)
 	s := &session{
 		seat: t, ctx: ctx, end: end, over: make(chan struct{}),
-		work: make(chan *pb.MeetCommand, maxQueued), say: make(chan *pb.MeetEvent, maxQueued), runs: map[string]*seatRun{},
+		work: make(chan *pb.MeetCommand, maxQueued), events: make(chan *pb.MeetEvent, maxQueued), runs: map[string]*followerRun{},
 	}
 	if err := t.enter(s); err != nil {
 		return err
@@ -78,7 +78,7 @@ func (t *Seat) attend(stream answer) error {
 		t.leave(s)
 		return status.Error(codes.Internal, err.Error())
 	}
-	in := &room{memory: t.Stage().Inputs[0].Host()}
+	in := &localBuffer{memory: t.Stage().Inputs[0].Host()}
 	t.mu.Lock()
 	t.in = in
 	t.mu.Unlock()
@@ -90,18 +90,18 @@ func (t *Seat) attend(stream answer) error {
 		in.close()
 		t.leave(s)
 	}()
-	s.tell(&pb.MeetEvent{Event: &pb.MeetEvent_Met{Met: &pb.MeetResponse{Hello: t.server.cfg.Hello, Inputs: region.Key().Proto()}}})
+	s.sendEvent(&pb.MeetEvent{Event: &pb.MeetEvent_Met{Met: &pb.MeetResponse{Hello: t.server.cfg.Hello, Inputs: region.Key().Proto()}}})
 	if err := s.open(0); err != nil {
 		return status.Error(codes.Internal, err.Error())
 	}
-	wg.Go(s.do)
+	wg.Go(s.execute)
 	go s.read(stream) // gRPC ends Recv when this returns
 	beat := time.NewTicker(heartbeat)
 	defer beat.Stop()
 	for {
 		var e *pb.MeetEvent
 		select {
-		case e = <-s.say:
+		case e = <-s.events:
 		case <-beat.C:
 			e = &pb.MeetEvent{Event: &pb.MeetEvent_Heartbeat{Heartbeat: durationpb.New(heartbeat)}}
 		case <-ctx.Done():
@@ -141,26 +141,26 @@ func (t *Seat) leave(s *session) {
 	close(s.over)
 }
 
-// tell queues an event; a first member that does not read loses the session.
-func (s *session) tell(e *pb.MeetEvent) {
+// sendEvent queues an event. If the leader does not read its events, the session ends.
+func (s *session) sendEvent(e *pb.MeetEvent) {
 	select {
-	case s.say <- e:
+	case s.events <- e:
 	default:
 		s.end(errors.New("the first member does not read what it is told"))
 	}
 }
 
-// open lets the others write their rows, by a key that no attempt up to this one knew.
+// open registers the inbox under a new key, which attempts up to after do not know.
 func (s *session) open(after uint64) error {
-	key, err := s.seat.box.open()
+	key, err := s.seat.inbox.open()
 	if err == nil {
-		s.tell(&pb.MeetEvent{Event: &pb.MeetEvent_Opened{Opened: &pb.MemberOpened{Key: key.Proto(), After: after}}})
+		s.sendEvent(&pb.MeetEvent{Event: &pb.MeetEvent_Opened{Opened: &pb.MemberOpened{Key: key.Proto(), After: after}}})
 	}
 	return err
 }
 
 // read queues commands, and cancels at once.
-func (s *session) read(stream answer) {
+func (s *session) read(stream followerStream) {
 	for {
 		c, err := stream.Recv()
 		if err != nil {
@@ -172,9 +172,9 @@ func (s *session) read(stream answer) {
 			continue // a long forward must not keep what comes behind them
 		case *pb.MeetCommand_Cancel:
 			s.mu.Lock()
-			s.given = max(s.given, x.Cancel)
-			if s.giveUp != nil {
-				s.giveUp(errGivenUp)
+			s.cancelled = max(s.cancelled, x.Cancel)
+			if s.cancel != nil {
+				s.cancel(errCancelled)
 			}
 			s.mu.Unlock()
 		}
@@ -186,11 +186,11 @@ func (s *session) read(stream answer) {
 	}
 }
 
-// do does commands until the session ends.
-func (s *session) do() {
+// execute runs commands until the session ends.
+func (s *session) execute() {
 	defer func() {
 		for id := range s.runs {
-			s.forget(id)
+			s.closeRun(id)
 		}
 	}()
 	for {
@@ -210,10 +210,10 @@ func (s *session) command(c *pb.MeetCommand) {
 		if err := s.begin(c.BeginRun); err != nil {
 			ready.Error = err.Error()
 		}
-		s.tell(&pb.MeetEvent{Event: &pb.MeetEvent_RunReady{RunReady: ready}})
+		s.sendEvent(&pb.MeetEvent{Event: &pb.MeetEvent_RunReady{RunReady: ready}})
 	case *pb.MeetCommand_Conditioning:
 		if r := s.runs[c.Conditioning.Run]; r != nil { // else it has ended, or could not begin
-			r.refused = s.keep(r, c.Conditioning)
+			r.refused = s.storeConditioning(r, c.Conditioning)
 		}
 	case *pb.MeetCommand_Forward:
 		s.forward(c.Forward)
@@ -222,7 +222,7 @@ func (s *session) command(c *pb.MeetCommand) {
 			s.end(err)
 		}
 	case *pb.MeetCommand_EndRun:
-		s.forget(c.EndRun)
+		s.closeRun(c.EndRun)
 	default:
 		s.end(errors.New("the first member sent a command that this agent does not know; update the agent"))
 	}
@@ -236,16 +236,16 @@ func (s *session) begin(req *pb.BeginStageRun) error {
 	if err != nil {
 		return err
 	}
-	s.forget(req.Run)
+	s.closeRun(req.Run)
 	if open := s.seat.server.cfg.Open; open != nil && s.release == nil {
 		s.release = open()
 	}
-	s.runs[req.Run] = &seatRun{shardRun: run, conditioning: map[[32]byte]engine.Buffer{}}
+	s.runs[req.Run] = &followerRun{shardRun: run, conditioning: map[[32]byte]engine.Buffer{}}
 	s.seat.server.runs.Add(1)
 	return nil
 }
 
-func (s *session) forget(run string) {
+func (s *session) closeRun(run string) {
 	r := s.runs[run]
 	if r == nil {
 		return
@@ -262,8 +262,8 @@ func (s *session) forget(run string) {
 	}
 }
 
-// keep stores a conditioning, which forwards of its run may name.
-func (s *session) keep(r *seatRun, c *pb.MemberConditioning) error {
+// storeConditioning stores a conditioning for the run's forwards.
+func (s *session) storeConditioning(r *followerRun, c *pb.MemberConditioning) error {
 	digest, err := hex.DecodeString(c.Digest)
 	switch {
 	case err != nil || len(digest) != graph.DigestBytes:
@@ -291,19 +291,19 @@ func (s *session) forward(m *pb.MemberForward) {
 	ctx, giveUp := context.WithCancelCause(s.ctx)
 	defer giveUp(nil)
 	s.mu.Lock()
-	if s.giveUp = giveUp; m.Attempt <= s.given {
-		giveUp(errGivenUp)
+	if s.cancel = giveUp; m.Attempt <= s.cancelled {
+		giveUp(errCancelled)
 	}
 	s.mu.Unlock()
-	res, err := s.part(ctx, giveUp, m)
+	res, err := s.computePart(ctx, giveUp, m)
 	if err == nil {
-		s.tell(&pb.MeetEvent{Event: &pb.MeetEvent_Done{Done: &pb.MemberDone{Attempt: m.Attempt, Compute: durationpb.New(res.Compute - res.Waited), Waiting: durationpb.New(res.Waited)}}})
+		s.sendEvent(&pb.MeetEvent{Event: &pb.MeetEvent_Done{Done: &pb.MemberDone{Attempt: m.Attempt, Compute: durationpb.New(res.Compute - res.Waited), Waiting: durationpb.New(res.Waited)}}})
 		return
 	}
 	if why := context.Cause(ctx); why != nil {
 		err = why
 	}
-	if errors.Is(err, errGivenUp) {
+	if errors.Is(err, errCancelled) {
 		return
 	}
 	if errors.Is(err, errLeaving) {
@@ -323,10 +323,10 @@ func (s *session) forward(m *pb.MemberForward) {
 		defer failed(s.seat.plan.Stages[s.seat.key.stage].Members[s.seat.key.member].Device, err)
 	}
 	s.seat.server.log.Warn("part of a forward failed", "deployment", s.seat.plan.Deployment, "error", err)
-	s.tell(&pb.MeetEvent{Event: &pb.MeetEvent_Fault{Fault: f}})
+	s.sendEvent(&pb.MeetEvent{Event: &pb.MeetEvent_Fault{Fault: f}})
 }
 
-func (s *session) part(ctx context.Context, fail context.CancelCauseFunc, m *pb.MemberForward) (res group.Result, err error) {
+func (s *session) computePart(ctx context.Context, fail context.CancelCauseFunc, m *pb.MemberForward) (res group.Result, err error) {
 	t := s.seat
 	r := s.runs[m.Run]
 	if r == nil {
@@ -368,13 +368,13 @@ func (s *session) part(ctx context.Context, fail context.CancelCauseFunc, m *pb.
 		if x := members[p.Member]; x != nil {
 			at := t.key
 			at.member = p.Member
-			others = append(others, target{int(p.Member), x.Address, transport.NodeID(x.Node), key, t.server.boxOf(at)})
+			others = append(others, target{int(p.Member), x.Address, transport.NodeID(x.Node), key, t.server.localInbox(at)})
 		}
 	}
 	var done *serve.Part
 	end := t.server.cfg.Work(t.Session())
 	defer func() { end(done) }()
-	x := t.box.exchange(ctx, fail, t.server.incarnation, m.Attempt, others)
+	x := t.inbox.exchange(ctx, fail, t.server.incarnation, m.Attempt, others)
 	if res, err = r.compute(ctx, x, f); err != nil {
 		fail(err)
 	}

@@ -39,8 +39,8 @@ func TestCancelBehindHeartbeats(t *testing.T) {
 	stream.left = append(stream.left, &pb.MeetCommand{Command: &pb.MeetCommand_Cancel{Cancel: 7}})
 	s := &session{ctx: ctx, end: end, work: make(chan *pb.MeetCommand, 1)} // nobody takes them: it computes
 	s.read(stream)
-	if s.given != 7 {
-		t.Errorf("attempt 7 goes on; given up is %d", s.given)
+	if s.cancelled != 7 {
+		t.Errorf("attempt 7 goes on; given up is %d", s.cancelled)
 	}
 }
 
@@ -49,11 +49,11 @@ func TestCancelBehindHeartbeats(t *testing.T) {
 func TestConditioningThatIsNotKept(t *testing.T) {
 	ctx, end := context.WithCancelCause(t.Context())
 	defer end(nil)
-	r := &seatRun{conditioning: map[[32]byte]engine.Buffer{}}
+	r := &followerRun{conditioning: map[[32]byte]engine.Buffer{}}
 	for i := range maxConditioning {
 		r.conditioning[[32]byte{byte(i)}] = nil
 	}
-	s := &session{ctx: ctx, end: end, runs: map[string]*seatRun{"1": r}}
+	s := &session{ctx: ctx, end: end, runs: map[string]*followerRun{"1": r}}
 	for _, run := range []string{"1", "ended"} {
 		s.command(&pb.MeetCommand{Command: &pb.MeetCommand_Conditioning{Conditioning: &pb.MemberConditioning{Run: run, Digest: strings.Repeat("ab", 32)}}})
 	}

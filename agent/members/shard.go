@@ -100,7 +100,7 @@ func (r *tokenRun) compute(ctx context.Context, x *exchange, f group.Forward) (g
 }
 
 func (r *tokenRun) workDone(s *pb.Stage, f group.Forward) (float64, bool) {
-	d := deal{work: r.work, parts: f.Shares, heads: f.Heads}
+	d := partition{work: r.work, parts: f.Shares, heads: f.Heads}
 	return d.ofPlanned(s, f.Rank), true
 }
 

@@ -12,7 +12,7 @@ import (
 
 var _ serve.Shared = (*Group)(nil)
 
-// Members says what each member did in the last forward.
+// Members returns each member's statistics of the last forward.
 func (g *Group) Members() []*pb.MemberStats {
 	g.mu.Lock()
 	defer g.mu.Unlock()
@@ -25,9 +25,9 @@ func (g *Group) Members() []*pb.MemberStats {
 			s.Share = float64(g.last.parts[i].Len()) / float64(max(1, g.last.run.Tokens()))
 		}
 		if s.Share > 0 {
-			s.ComputeSeconds, s.WaitingSeconds = g.lately[i].compute.Seconds(), g.lately[i].waiting.Seconds()
+			s.ComputeSeconds, s.WaitingSeconds = g.timings[i].compute.Seconds(), g.timings[i].waiting.Seconds()
 		}
-		if a := g.apart[i]; a != nil && time.Now().Before(a.until) {
+		if a := g.quarantined[i]; a != nil && time.Now().Before(a.until) {
 			s.Problem = a.why.Error()
 		} else if why := g.absent(i); why != nil {
 			s.Problem = why.Error()
@@ -40,14 +40,14 @@ func (g *Group) Members() []*pb.MemberStats {
 // absent is why a further member has no part in forwards; nil where it has one, or may have soon.
 // It needs mu.
 func (g *Group) absent(member int) error {
-	if member == 0 || g.hold == nil {
+	if member == 0 || g.stopSessions == nil {
 		return nil
 	}
 	run := ""
 	if g.last != nil {
 		run = g.last.run.id
 	}
-	if _, why := g.peers[member-1].here(run); why != nil {
+	if _, why := g.peers[member-1].isReady(run); why != nil {
 		return why
 	}
 	return g.alone

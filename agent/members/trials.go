@@ -5,61 +5,61 @@ package members
 
 import "math"
 
-// weights are what a deal is made by, at any size.
+// weights are the members' relative shares, independent of the number of tokens.
 type weights struct {
 	here   []bool
 	tokens []float64 // by member
 	heads  []float64 // parts of the attention; nil: each attends its own tokens
 }
 
-// trials says when other shares are worth trying, where rows may have other bits in them. It is
-// pure.
+// trials decides when to try another partition on devices that need the batch-invariance check. It
+// is pure.
 type trials struct {
-	taken   weights // that passed last; none: the plan's stand
+	taken   weights // the last shares that passed; empty means the plan's
 	off     int     // forwards in a row for which other shares were worthwhile
 	lost    float64 // seconds that these would have saved
-	dearest float64 // seconds of the longest trial
+	longest float64 // seconds of the longest trial
 	refused int     // trials in a row
 }
 
 const (
-	// lasting is for how many forwards in a row other shares must be worthwhile: one that was
-	// disturbed, or made programs, is forgotten sooner. It doubles with each trial that fails.
-	lasting, mostDoubled = 6, 8
-	// repays is how many times as much as a trial takes must have been lost before the next one.
-	repays = 4
-	// notches are the steps of a member's share, in an equal one: few shares recur, and their
-	// trials are known.
-	notches = 16
+	// minImbalanced is the number of consecutive forwards in which other shares must look faster,
+	// which filters out noise. It doubles after each failed trial, at most maxDoublings times.
+	minImbalanced, maxDoublings = 6, 8
+	// minPayback is how many times a trial's duration must have been lost before the next trial.
+	minPayback = 4
+	// shareSteps is the number of steps in an equal share. Coarse shares recur, so their check results
+	// are cached.
+	shareSteps = 16
 )
 
-// due takes how many seconds a forward is to take by the shares that stand and by others, and says
-// whether these are to be tried.
+// due takes a forward's predicted seconds with the current and with other shares, and reports
+// whether to try the others.
 func (t *trials) due(now, then float64) bool {
-	if !(now > then*(1+worthwhile)) {
+	if !(now > then*(1+minGain)) {
 		t.off, t.lost = 0, 0
 		return false
 	}
 	t.off++
 	t.lost += now - then
-	return t.off >= lasting<<t.refused && t.lost >= repays*t.dearest
+	return t.off >= minImbalanced<<t.refused && t.lost >= minPayback*t.longest
 }
 
 // ended takes how a trial went.
 func (t *trials) ended(w weights, seconds float64, passed bool) {
-	t.off, t.lost, t.dearest = 0, 0, max(t.dearest, seconds)
-	if t.refused = min(t.refused+1, mostDoubled); passed {
+	t.off, t.lost, t.longest = 0, 0, max(t.longest, seconds)
+	if t.refused = min(t.refused+1, maxDoublings); passed {
 		t.taken, t.refused = w, 0
 	}
 }
 
-// coarse are the shares by speed of the members that are here, in notches; each has one at least.
-func (p *pace) coarse(w work, here []bool) weights {
+// coarse returns the available members' shares by speed, in whole steps and at least one each.
+func (p *balancer) coarse(w work, here []bool) weights {
 	heads, tokens := p.even(w, here)
 	out, steps := weights{here: here, tokens: make([]float64, len(here)), heads: heads}, 0.0
 	for _, is := range here {
 		if is {
-			steps += notches
+			steps += shareSteps
 		}
 	}
 	for i, is := range here {

@@ -21,7 +21,7 @@ func TestTrialsAreRare(t *testing.T) {
 		return -1
 	}
 	for range 100 { // disturbed now and then
-		for range lasting - 1 {
+		for range minImbalanced - 1 {
 			if x.due(2, 1) {
 				t.Fatal("a trial for what does not last")
 			}
@@ -35,11 +35,11 @@ func TestTrialsAreRare(t *testing.T) {
 		passed bool
 	}{
 		{1.02, -1, 0, true},
-		{2, lasting, 0, false},
-		{2, 2 * lasting, 0, false},
-		{2, 4 * lasting, 0, true},
-		{2, lasting, 10, true},
-		{1.5, 10 * repays * 2, 0, true},
+		{2, minImbalanced, 0, false},
+		{2, 2 * minImbalanced, 0, false},
+		{2, 4 * minImbalanced, 0, true},
+		{2, minImbalanced, 10, true},
+		{1.5, 10 * minPayback * 2, 0, true},
 	} {
 		if got := waits(c.now, 1); got != c.waits {
 			t.Errorf("trial %d after %d forwards, want %d", i, got, c.waits)
@@ -55,11 +55,11 @@ func TestCoarseShares(t *testing.T) {
 		{[]float64{3.1, 9, 1}, []float64{24, 0, 8}},
 		{[]float64{1000, 9, 1}, []float64{32, 0, 1}},
 	} {
-		if got := newPace(c.speeds, nil).coarse(work{tokens: 1000}, []bool{true, false, true}); !slices.Equal(got.tokens, c.want) {
+		if got := newBalancer(c.speeds, nil).coarse(work{tokens: 1000}, []bool{true, false, true}); !slices.Equal(got.tokens, c.want) {
 			t.Errorf("speeds %v: %v, want %v", c.speeds, got.tokens, c.want)
 		}
 	}
-	got := newPace([]float64{3, 1}, []float64{0.5, 0.5}).coarse(work{tokens: 1000, attention: 0.2}, []bool{true, true})
+	got := newBalancer([]float64{3, 1}, []float64{0.5, 0.5}).coarse(work{tokens: 1000, attention: 0.2}, []bool{true, true})
 	if !slices.Equal(got.heads, []float64{0.5, 0.5}) || !slices.Equal(got.tokens, []float64{26, 6}) {
 		t.Errorf("by heads: %+v", got)
 	}

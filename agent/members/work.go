@@ -9,14 +9,15 @@ import (
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 
-// ExchangeHeads is the exchange of a stage whose members each attend some heads for all tokens.
+// ExchangeHeads selects the Ulysses-style all-to-all, in which each member attends some heads for
+// all tokens.
 const ExchangeHeads = "heads"
 
-// workOf is what a run's forwards are to members of a stage.
+// workOf describes the work of a run's forwards.
 func workOf(s *pb.Stage, r *group.Run) (w work, err error) {
 	w.tokens = r.Tokens()
 	if s.Exchange == ExchangeHeads {
-		w.attention = attention(r.Program())
+		w.attention = attentionFraction(r.Program())
 	}
 	for _, m := range s.Members {
 		if len(m.Without) == 0 {
@@ -33,18 +34,18 @@ func workOf(s *pb.Stage, r *group.Run) (w work, err error) {
 	return w, nil
 }
 
-// ofPlanned is how much a member does, as a part of what the plan has for it.
-func (d *deal) ofPlanned(s *pb.Stage, member int) float64 {
+// ofPlanned returns a member's work as a fraction of its planned work.
+func (d *partition) ofPlanned(s *pb.Stage, member int) float64 {
 	m := s.Members[member]
 	planned := float64(d.tokens) * (m.Share*(1-d.attention) + m.Heads*d.attention)
 	if planned == 0 {
 		return 0
 	}
-	return d.does(member) / planned
+	return d.load(member) / planned
 }
 
-// attention is the part of a program's computing that it is.
-func attention(p *graph.Program) float64 {
+// attentionFraction returns attention's fraction of a program's FLOPs.
+func attentionFraction(p *graph.Program) float64 {
 	all, part := 0.0, 0.0
 	for _, r := range p.Runs {
 		a := float64(r.Count) * float64(r.Block.Cost.AttentionFLOPs)

@@ -1,19 +1,19 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// Package ranks computes a stage on several devices, its ranks, that share
-// the weights of each block: each has some rows of every weight, and gets from the
-// others what it needs whole. On native engines the output has the bits of one device.
+// Package ranks implements tensor parallelism. Each rank, a device, holds a slice of every weight
+// of a stage's blocks. After each step of a block the ranks all-gather their columns, or exchange
+// partial sums if Config.Sums is set. With the all-gather, the native engine's output is
+// bit-identical to a single device's.
 //
-// Imported by the agent, agent/members and verify. It stands on agent/stage, which loads and brings
-// each rank's weights, and on model/graph/columns, which says what a rank runs. It must
-// not import the wire or the transport: what passes between ranks of one node is copied
-// from one session of an engine to another, and those of an Island have an Exchange.
+// The agent, agent/members and verify import this package. It uses agent/stage for each rank's
+// weights and model/graph/columns for the partitioned graph. It must not import the wire types or
+// the transport. Ranks on one node copy between engine sessions. Ranks of a multi-node group, an
+// Island, use an Exchange.
 //
-// A Group owns a stage.Stage for each rank. Head and entries run on every rank, the tail
-// and what leaves the stage on the first alone. Behind each step of a block all ranks
-// have ended it before anything is copied. Copies may go on while a rank that has its own
-// begins the next step, and have ended before the one after that: so long is memory that
-// others read not used again. Steps that make what stays the same over a run come first;
-// their results are kept on each device.
+// A Group owns one stage.Stage for each rank. The head and entry segments run on every rank, and
+// the tail on the first rank only. All ranks finish a step before its results are copied. The
+// copies may overlap the next step and finish before the one after that, and their source memory
+// is not reused until then. Step-invariant steps run first, and their results stay in each
+// device's step cache.
 package ranks

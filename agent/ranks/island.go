@@ -17,15 +17,16 @@ import (
 	"github.com/distorch/distorch/model/tensor"
 )
 
-// Each rank of an island is a Group of its own. Behind a step it copies what it made to its
-// window, has that written to the same place of the others', and copies theirs from there.
+// Each rank of an island is a separate Group. The all-gather after a step copies the rank's columns
+// to its window, writes them to the same offset in the other ranks' windows, and copies the other
+// ranks' columns back to the device.
 //
-// Nobody asks whether a window is free. A rank that writes gather n+2 has n+1 of all others,
-// who made that after they had read n: so gathers take the two halves by turns. The last gather
-// goes to the first rank alone, so that when this has it, nobody reads anything any more, and the
-// next forward may begin.
+// There is no flow control. A rank that sends all-gather n+2 has received n+1 from all others, and
+// they computed that after reading n. So the all-gathers alternate between two halves of the window.
+// The last one goes only to the first rank. Once it has arrived, no rank reads its window any more,
+// and the next forward may start.
 
-// Island are ranks on several nodes.
+// Island describes a multi-node tensor-parallel group.
 type Island struct {
 	Shares []float64 // of all ranks, by weight
 	Rank   int       // this one
@@ -59,8 +60,8 @@ func (g *Group) shares() ([]float64, error) {
 	return island.Shares, nil
 }
 
-// open takes the window, where there is an island.
-func (g *Group) open(s *columns.Sized) error {
+// allocateWindow allocates the window of an island's rank.
+func (g *Group) allocateWindow(s *columns.Sized) error {
 	if g.cfg.Island == nil {
 		return nil
 	}
@@ -72,7 +73,7 @@ func (g *Group) open(s *columns.Sized) error {
 	return nil
 }
 
-// windowNeed is whose memory a window is.
+// windowNeed charges a window to the device or to RAM.
 func windowNeed(s engine.Session, n tensor.Bytes) offload.Need {
 	if s.Device().Unified {
 		return offload.Need{Device: n}
@@ -80,8 +81,8 @@ func windowNeed(s engine.Session, n tensor.Bytes) offload.Need {
 	return offload.Need{Host: n}
 }
 
-// windowed is what the window takes.
-func (g *Group) windowed() offload.Need {
+// windowMemory returns the memory that the window uses.
+func (g *Group) windowMemory() offload.Need {
 	if g.window == nil {
 		return offload.Need{}
 	}
@@ -91,18 +92,17 @@ func (g *Group) windowed() offload.Need {
 // Session is the device of the first rank that is here.
 func (g *Group) Session() engine.Session { return g.cfg.Ranks[0].Session }
 
-// Window is what the other ranks of an island write to, and where this one's columns are sent
-// from. It stays until Close.
+// Window returns the buffer that columns are sent from and written to. It is valid until Close.
 func (g *Group) Window() []byte { return g.window.Host()[:2*g.half] }
 
-// Need is what a rank of an island takes of its device and of RAM beside that, as it was counted.
+// Need returns the predicted device memory and additional RAM of an island's rank.
 func (g *Group) Need() (device, host tensor.Bytes) {
 	n := g.Stage().Need()
 	return n.Device + g.Memory(), n.Host + g.HostMemory()
 }
 
-// Cut names what passes between ranks in a forward, and when. Ranks that disagree would wait
-// for each other for ever, or take columns for others.
+// Cut returns a hash of the partition and the order of the all-gathers. Ranks with different
+// hashes would deadlock or mix up columns.
 func (r *Run) Cut() uint64 {
 	b := binary.LittleEndian.AppendUint64(nil, uint64(r.group.half))
 	for i := range r.parts {
@@ -117,16 +117,16 @@ func (r *Run) Cut() uint64 {
 	return sum.Sum64()
 }
 
-// relay is a rank's way to the others in one forward.
+// relay connects a rank to the other nodes during one forward.
 type relay struct {
 	Exchange
 	gathers uint64 // that are done
 	last    int    // the part behind which the last one is
 }
 
-// With runs a rank's part of a forward, which all others of its island run with the same input.
-// The first one has the output. Nothing is kept over the steps of a run: a rank may have to give
-// that up at any time, and the others would not know.
+// With runs one rank's part of a forward. All ranks of the island must run it with the same input,
+// and the first gets the output. It does not use the step cache, because the other ranks would not
+// learn of an eviction.
 func (r *Run) With(ctx context.Context, f stage.Forward, others Exchange) (stage.Result, error) {
 	x := &forward{Run: r, f: f, relay: &relay{Exchange: others}}
 	for i := range r.parts {
@@ -137,13 +137,13 @@ func (r *Run) With(ctx context.Context, f stage.Forward, others Exchange) (stage
 	return x.do(ctx)
 }
 
-// spent says whether nobody needs what this rank would make in a part.
-func (x *forward) spent(part int) bool {
+// isUnneeded reports whether no rank needs this rank's results of a part.
+func (x *forward) isUnneeded(part int) bool {
 	return x.relay != nil && x.group.first > 0 && part > x.relay.last
 }
 
-// trade gives the other ranks what this one made in a part, and takes what they made.
-func (x *forward) trade(ctx context.Context, part int) error {
+// allGather sends this rank's columns of a part to the other nodes and receives theirs.
+func (x *forward) allGather(ctx context.Context, part int) error {
 	g, k, gather := x.group, x.ranks[0], x.parts[part].Gather
 	n, last := x.relay.gathers, part == x.relay.last
 	x.relay.gathers++

@@ -33,18 +33,20 @@ type Config struct {
 	// the checkpoint's Source of each rank are made from it; Previous is not taken over.
 	Stage stage.Config
 	Ranks []Rank
-	// Sums lets ranks add parts of sums, which is less to copy and gives other bits.
+	// Sums lets ranks exchange partial sums. That transfers fewer bytes, but the output is no longer
+	// bit-identical.
 	Sums bool
-	// Island are all ranks, where Ranks is but one of them; nil: there are no others.
+	// Island describes a multi-node group, of which Ranks holds the one local rank. It is nil if all
+	// ranks are local.
 	Island *Island
 }
 
-// Group is a loaded range of blocks whose weights several devices share.
+// Group is a loaded tensor-parallel stage.
 type Group struct {
 	cfg    Config
 	cut    *columns.Cut
 	stages []*stage.Stage // by rank
-	// between is what passes between the steps of a block, by rank.
+	// between holds the values that pass between the steps of a block, by rank.
 	between []engine.Buffer
 	bytes   tensor.Bytes // of each of them
 	// Of a rank of an island: its number there, and the memory through which columns pass.
@@ -126,7 +128,7 @@ func Load(ctx context.Context, cfg Config) (_ *Group, err error) {
 		}
 		g.between = append(g.between, b)
 	}
-	if err := g.open(sized); err != nil {
+	if err := g.allocateWindow(sized); err != nil {
 		return nil, err
 	}
 	return g, nil
@@ -182,7 +184,7 @@ func (g *Group) Uses(session engine.Session) bool {
 	return slices.ContainsFunc(g.cfg.Ranks, func(r Rank) bool { return r.Session == session })
 }
 
-// Error is what went wrong on one of the devices.
+// Error is an error on one rank's device.
 type Error struct {
 	Device engine.DeviceID
 	Err    error
@@ -203,15 +205,15 @@ func (g *Group) fault(rank int, err error) error {
 // Stage has the first rank's weights, and the regions of the whole.
 func (g *Group) Stage() *stage.Stage { return g.stages[0] }
 
-// Memory is what each rank takes beside its stage.
-func (g *Group) Memory() tensor.Bytes { return g.bytes + g.windowed().Device }
+// Memory returns each rank's device memory in addition to its stage.
+func (g *Group) Memory() tensor.Bytes { return g.bytes + g.windowMemory().Device }
 
-// HostMemory is what they were counted to take of the node's RAM, beside the first one's stage.
+// HostMemory returns the group's predicted RAM in addition to the first rank's stage.
 func (g *Group) HostMemory() (n tensor.Bytes) {
 	for _, st := range g.stages[1:] {
 		n += st.Need().Host
 	}
-	return n + g.windowed().Host
+	return n + g.windowMemory().Host
 }
 
 // Close gives all memory back. No forward may be begun any more.

@@ -27,12 +27,12 @@ type Run struct {
 	output      graph.Layout
 	programs    [][]engine.Program    // by part and rank; nil: it does nothing
 	constants   []stepcache.Constants // by rank
-	steady      graph.Steady          // of what arrives
-	keeps       tensor.Bytes          // of what stays the same over the steps of a run
-	share       float64               // of the work that is left when that is there
+	steady      graph.Steady          // the step-invariant inputs
+	cacheBytes  tensor.Bytes          // size of a step-cache entry on each rank
+	share       float64               // fraction of the work that remains with a filled entry
 	cache       stepcache.Cache[[]tensor.Bytes]
 	cacheLayout []tensor.Bytes // see cacheEntry
-	short       bool           // a rank had no memory to keep more in
+	cacheFull   bool           // a rank had no memory for another entry
 }
 
 // NewRun specialises the stage for a request that fits its workload.
@@ -95,10 +95,10 @@ func (g *Group) NewRun(ctx context.Context, dims graph.Dims) (_ *Run, err error)
 // Program is the specialisation.
 func (r *Run) Program() *graph.Program { return r.program }
 
-// InputBytes is the length of what arrives.
+// InputBytes returns the size of the stage's input.
 func (r *Run) InputBytes() tensor.Bytes { return r.input.Bytes }
 
-// OutputBytes is the length of what leaves.
+// OutputBytes returns the size of the stage's output.
 func (r *Run) OutputBytes() tensor.Bytes { return r.output.Bytes }
 
 // Close gives the run's memory back. No forward of it may be in progress.
@@ -113,17 +113,17 @@ func (r *Run) Close() {
 // forward is one execution.
 type forward struct {
 	*Run
-	f     stage.Forward
-	kept  *cacheEntry // nil: nothing is
-	ranks []*rank
-	gives engine.Buffer // the first rank's, that has what leaves the stage
-	// copies of what ranks gave each other that may go on while the next part runs: those
-	// behind the last part, and behind the one before it.
+	f      stage.Forward
+	cached *cacheEntry // nil without the step cache
+	ranks  []*rank
+	result engine.Buffer // the first rank's buffer for the stage's output
+	// copies holds the all-gather copies that may still be running: those after the last part, and
+	// those after the part before it.
 	copies [2][]stage.Issued
 	relay  *relay // nil: all ranks are here
 }
 
-// rank is where a rank's values lie.
+// rank holds a rank's buffers during a forward.
 type rank struct {
 	*stage.Stage
 	session engine.Session
@@ -142,7 +142,7 @@ func (r *Run) Do(ctx context.Context, f stage.Forward) (stage.Result, error) {
 	if r.group.cfg.Island != nil {
 		return stage.Result{}, errors.New("a rank of an island computes no forward without the others")
 	}
-	return (&forward{Run: r, f: f, kept: r.cacheFor(&f)}).do(ctx)
+	return (&forward{Run: r, f: f, cached: r.cacheFor(&f)}).do(ctx)
 }
 
 func (x *forward) do(ctx context.Context) (res stage.Result, err error) {
@@ -164,14 +164,14 @@ func (x *forward) do(ctx context.Context) (res stage.Result, err error) {
 		if ctx.Err() != nil {
 			return context.Cause(ctx)
 		}
-		if x.spent(i) {
-			return x.pass(ctx, i)
+		if x.isUnneeded(i) {
+			return x.skipPart(ctx, i)
 		}
-		return x.part(ctx, i)
+		return x.runPart(ctx, i)
 	}
 	for i := 0; i < len(r.parts); i++ {
 		if r.parts[i].Still {
-			if i, err = x.still(ctx, i, part); err != nil {
+			if i, err = x.runInvariant(ctx, i, part); err != nil {
 				return res, err
 			}
 		}
@@ -185,17 +185,17 @@ func (x *forward) do(ctx context.Context) (res stage.Result, err error) {
 	if err := x.end(ctx); err != nil {
 		return res, err
 	}
-	if k := x.kept; k != nil && k.Filled && !k.Broken {
+	if k := x.cached; k != nil && k.Filled && !k.Broken {
 		res.Share = r.share
 	}
-	x.kept.MarkFilled()
+	x.cached.MarkFilled()
 	return res, nil
 }
 
-// begin gives every rank what the forward is made of.
+// begin gives every rank the forward's inputs.
 func (x *forward) begin() error {
 	leader, head := x.group.stages[0], x.group.cfg.Stage.Head
-	x.gives = leader.Outputs[x.f.Slot]
+	x.result = leader.Outputs[x.f.Slot]
 	conditioning := graph.Layout{}
 	if head {
 		conditioning = graph.ConditioningLayout(x.program)
@@ -214,7 +214,7 @@ func (x *forward) begin() error {
 			}
 			k.last, input, given = stage.Copied(e), near, cond
 			if i == 0 {
-				x.gives = out
+				x.result = out
 			}
 		}
 		k.named.Bind(x.input, input)
@@ -232,9 +232,9 @@ func (x *forward) drain() {
 	}
 }
 
-// settle waits for the copies behind the part before the last one: others may have read of
-// a rank's memory what it is about to write anew.
-func (x *forward) settle(ctx context.Context) error {
+// awaitCopies waits for the copies of the second-last part, because they read memory that a rank
+// is about to overwrite.
+func (x *forward) awaitCopies(ctx context.Context) error {
 	for i, e := range x.copies[1] {
 		if err := x.ranks[i].Wait(ctx, e); err != nil {
 			return x.group.fault(i, err)
@@ -244,10 +244,10 @@ func (x *forward) settle(ctx context.Context) error {
 	return nil
 }
 
-// part has every rank do one, and gives each what it needs of the others.
-func (x *forward) part(ctx context.Context, i int) error {
+// runPart runs a part on every rank and all-gathers the results.
+func (x *forward) runPart(ctx context.Context, i int) error {
 	p := &x.parts[i]
-	if err := x.settle(ctx); err != nil {
+	if err := x.awaitCopies(ctx); err != nil {
 		return err
 	}
 	for _, k := range x.ranks {
@@ -274,7 +274,7 @@ func (x *forward) part(ctx context.Context, i int) error {
 		return nil
 	}
 	if x.relay != nil {
-		return x.trade(ctx, i)
+		return x.allGather(ctx, i)
 	}
 	if err := x.wait(ctx); err != nil {
 		return err
@@ -292,8 +292,8 @@ func (x *forward) part(ctx context.Context, i int) error {
 	return nil
 }
 
-// pass passes over a part whose results are there.
-func (x *forward) pass(ctx context.Context, i int) error {
+// skipPart skips a part whose results are not needed or already cached.
+func (x *forward) skipPart(ctx context.Context, i int) error {
 	for _, k := range x.ranks {
 		if x.programs[i][k.number] == nil {
 			continue
@@ -326,16 +326,16 @@ func (x *forward) wait(ctx context.Context) error {
 	return nil
 }
 
-// next is where a part's state goes: to the output if it is the last one, otherwise to the
-// two state buffers by turns, and what travels to its own.
+// next assigns buffers to a part's state. The last part writes to the output. Other parts
+// alternate between two buffers, and pass-through values have their own.
 func (x *forward) next(p *columns.Part, k *rank) []engine.Binding {
 	out, at, travels := make([]engine.Binding, len(p.State)), tensor.Bytes(0), tensor.Bytes(0)
 	for i, v := range p.State {
 		b := engine.Binding{Name: v.Name, Buffer: k.state[k.turn], Offset: at}
 		switch {
-		case x.leaves(p):
+		case x.isLast(p):
 			if k.number == 0 {
-				b.Buffer, b.Offset = x.gives, x.output.Values[i].Place.Offset
+				b.Buffer, b.Offset = x.result, x.output.Values[i].Place.Offset
 			}
 		case p.Run < 0 && i >= len(x.program.Runs[0].State):
 			b.Buffer, b.Offset = k.travel, travels
@@ -349,8 +349,8 @@ func (x *forward) next(p *columns.Part, k *rank) []engine.Binding {
 	return out
 }
 
-// leaves says whether a part is of what the stage does last, whose state leaves it.
-func (x *forward) leaves(p *columns.Part) bool {
+// isLast reports whether a part belongs to the stage's last launch.
+func (x *forward) isLast(p *columns.Part) bool {
 	last := &x.parts[len(x.parts)-1]
 	return p.Block == last.Block && p.Launch.Segment == last.Launch.Segment
 }
@@ -400,7 +400,8 @@ func (x *forward) bind(p *columns.Part, k *rank, next []engine.Binding) (bound [
 	return bound, nil
 }
 
-// end puts what travels behind the state that leaves, and all of it where it is sent from.
+// end appends the pass-through values to the outgoing state and copies the result to the output
+// slot.
 func (x *forward) end(ctx context.Context) error {
 	if x.group.first > 0 {
 		return x.wait(ctx)
@@ -413,13 +414,13 @@ func (x *forward) end(ctx context.Context) error {
 			travel[v.Name] = true
 		}
 		for _, v := range x.output.Values {
-			if from := k.named[v.Name]; travel[v.Name] && from.Buffer != x.gives {
-				e = k.session.Copy(x.gives, v.Place.Offset, from.Buffer, from.Offset, v.Bytes, e)
+			if from := k.named[v.Name]; travel[v.Name] && from.Buffer != x.result {
+				e = k.session.Copy(x.result, v.Place.Offset, from.Buffer, from.Offset, v.Bytes, e)
 			}
 		}
 	}
-	if out := k.Outputs[x.f.Slot]; out != x.gives {
-		e = k.session.Copy(out, 0, x.gives, 0, x.output.Bytes, e)
+	if out := k.Outputs[x.f.Slot]; out != x.result {
+		e = k.session.Copy(out, 0, x.result, 0, x.output.Bytes, e)
 	}
 	k.last = stage.Copied(e)
 	return x.wait(ctx)

@@ -1,14 +1,13 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// Package rowtest says whether a device gives the rows of a product the same bits however
-// many it computes at a time. Libraries choose kernels by the number of rows, and those
-// may add in another order.
+// Package rowtest checks batch invariance: whether a device computes bit-identical rows of a
+// matrix product regardless of how many rows it computes at once. GPU libraries choose kernels by
+// the number of rows, and kernels may sum in different orders.
 //
-// Imported by agent/group, for devices whose engine does not promise it. It runs the
-// products of a model's blocks alone, with made-up numbers, through the engine's contract:
-// for all tokens as one device does, and for those of each member. It must not import the
-// stage runtime or the wire.
+// agent/group runs the check on devices whose engine does not guarantee it. The check computes a
+// model's products with synthetic data, once for all tokens and once for each member's tokens.
+// This package must not import the stage runtime or the wire types.
 package rowtest
 
 import (
@@ -23,7 +22,7 @@ import (
 	"github.com/distorch/distorch/model/tensor"
 )
 
-// UnlikeError says which rows a device computes in another way when it has fewer of them.
+// UnlikeError reports a product whose rows change when fewer of them are computed.
 type UnlikeError struct {
 	Device     engine.DeviceID
 	What       string // "linear single_blocks.{i}.linear1.weight"
@@ -39,7 +38,8 @@ func (e *UnlikeError) Error() string {
 	return fmt.Sprintf("%s gives %s other bits for %d of %d rows%s than for all", e.Device, e.What, e.Rows, e.Of, heads)
 }
 
-// Test is that of one device. What was found is kept. Its methods must not overlap.
+// Test is the batch-invariance check for one device. It caches its results. Its methods must not
+// be called concurrently.
 type Test struct {
 	session engine.Session
 	found   map[string]error // by pair
@@ -48,7 +48,7 @@ type Test struct {
 // New tests on a session's device.
 func New(s engine.Session) *Test { return &Test{session: s, found: map[string]error{}} }
 
-// Members are who shares the tokens of a stage, for Check.
+// Members describes the token partition of a stage, for Check.
 type Members struct {
 	Sized *shares.Sized
 	Runs  []int // of blocks that the stage has
@@ -57,8 +57,8 @@ type Members struct {
 	Parts []shares.Span
 }
 
-// Check returns an *[UnlikeError] where the rows of a member would have other bits than on
-// one device that computes all of them, or what kept it from finding out.
+// Check returns an *[UnlikeError] if a member's rows would differ from a single device's. Any
+// other error means that the check could not run.
 func (t *Test) Check(ctx context.Context, m Members) error {
 	pairs, err := m.pairs()
 	if err != nil {
@@ -221,8 +221,8 @@ func match(all []product, part product) (pair, bool) {
 	return pair{}, false
 }
 
-// what names a product for people.
-func (p product) what() string {
+// describe names a product in messages.
+func (p product) describe() string {
 	if p.name == "" {
 		return "attention"
 	}

@@ -18,7 +18,7 @@ import (
 	"github.com/distorch/distorch/model/tensor"
 )
 
-// RoomError is that there was no memory to find out.
+// RoomError reports that there was not enough memory for the check.
 type RoomError struct {
 	Device engine.DeviceID
 	Err    error
@@ -39,9 +39,9 @@ type bench struct {
 	dtype   tensor.DType
 }
 
-// sampled is how many rows are compared at the most: of those at both ends, where kernels
-// have their tails, and between.
-const sampled = 384
+// maxSampledRows limits the rows that are compared. They come from both ends, where kernels handle
+// remainders, and from the middle.
+const maxSampledRows = 384
 
 // try computes a pair.
 func (t *Test) try(ctx context.Context, p pair) (err error) {
@@ -91,7 +91,7 @@ func (t *Test) try(ctx context.Context, p pair) (err error) {
 	for i := range rows {
 		at := tensor.Bytes(i) * row
 		if !bytes.Equal(seen.Host()[at:at+row], seen.Host()[half+at:half+at+row]) {
-			e := &UnlikeError{Device: t.session.Device().ID, What: p.whole.what(), Rows: p.part.rows, Of: p.whole.rows}
+			e := &UnlikeError{Device: t.session.Device().ID, What: p.whole.describe(), Rows: p.part.rows, Of: p.whole.rows}
 			if p.whole.name == "" {
 				e.Heads, e.All = p.part.out, p.whole.out
 			}
@@ -106,12 +106,12 @@ const numbers = 1 << 22
 
 // sample are the rows of n that are compared.
 func sample(n int64) (out []int64) {
-	for i := range min(n, sampled) {
-		switch third := int64(sampled / 3); {
-		case n <= sampled || i < third:
+	for i := range min(n, maxSampledRows) {
+		switch third := int64(maxSampledRows / 3); {
+		case n <= maxSampledRows || i < third:
 			out = append(out, i)
 		case i >= 2*third:
-			out = append(out, n-sampled+i)
+			out = append(out, n-maxSampledRows+i)
 		default:
 			out = append(out, third+(i-third)*(n-2*third)/third)
 		}

@@ -33,7 +33,7 @@ const (
 	nextTimeout     = 2 * time.Second // to attach to the next stage
 )
 
-// driver is the session of one endpoint with one stage.
+// driver is a drive session: the stream through which one coordinator runs forwards on one stage.
 type driver struct {
 	hosted *Hosted
 	stream pb.StageService_DriveServer
@@ -163,7 +163,7 @@ func (h *Hosted) end(d *driver, id [16]byte) {
 func (d *driver) findNext(req *pb.AttachRequest) error {
 	h := d.hosted
 	keys, next := req.Outputs, int(h.key.stage)+1
-	if st := beside(h.plan, int(h.key.stage), 1); st != nil {
+	if st := adjacentStage(h.plan, int(h.key.stage), 1); st != nil {
 		d.addr, d.node = st.Address, transport.NodeID(st.Node)
 		conn, err := h.server.cfg.Transport.Dial(st.Address, d.node)
 		if err != nil {
@@ -196,9 +196,8 @@ func (d *driver) findNext(req *pb.AttachRequest) error {
 	return nil
 }
 
-// send never fails by itself: the reader finds a broken stream. To a coordinator that is
-// frozen it takes until the session ends; what is stuck then ends with the stream, when
-// the handler returns.
+// send queues an event. It reports no error, because the reader detects a broken stream. If the
+// coordinator is frozen, it blocks until the session ends.
 func (d *driver) send(e *pb.StageEvent) {
 	sent := make(chan struct{})
 	go func() {
@@ -378,7 +377,7 @@ func (h *Hosted) conditioningBuffer(l graph.Layout, tensors []*pb.Tensor) (engin
 }
 
 func (d *driver) cancel(id *pb.ForwardID) {
-	d.hosted.tell(stagecore.Cancel{Slot: int(id.GetSlot()), Sequence: id.GetSequence()})
+	d.hosted.lockAndStep(stagecore.Cancel{Slot: int(id.GetSlot()), Sequence: id.GetSequence()})
 }
 
 func (d *driver) endRun(runID string) {
@@ -389,8 +388,8 @@ func (d *driver) endRun(runID string) {
 	d.send(&pb.StageEvent{Event: &pb.StageEvent_Stats{Stats: h.stats(runID)}})
 }
 
-// sendOn writes a forward's output to the next stage or the endpoint.
-func (d *driver) sendOn(j *job, out []byte, res stage.Result, waited time.Duration) {
+// sendOutput writes a forward's output to the next stage or the endpoint.
+func (d *driver) sendOutput(j *job, out []byte, res stage.Result, waited time.Duration) {
 	// The report travels beside the output: the endpoint needs both, and the
 	// output's arrival is what says that the stage's work was taken.
 	d.send(&pb.StageEvent{Event: &pb.StageEvent_Done{Done: &pb.StageDone{

@@ -9,15 +9,14 @@ import (
 	"google.golang.org/grpc/status"
 )
 
-// Former is a session whose place another one takes.
+// Former is a session that a new one replaces.
 type Former struct {
 	End  func()
 	Over <-chan struct{} // closed when another may begin
 }
 
-// Enter makes a session the only one of its place. Take tries that, under the place's lock:
-// it has the session that must end before, neither when the place is taken, or why it cannot
-// be.
+// Enter makes a session the only one of its stage or member. take tries that under the owner's
+// lock. It returns the session that must end first, or nil on success, or an error.
 func Enter(ctx context.Context, take func() (*Former, error)) error {
 	for {
 		old, err := take()

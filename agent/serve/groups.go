@@ -10,15 +10,15 @@ import (
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 
-// Sharing is a stage that this node shares with other devices, and leads.
+// Sharing describes a process group that this node leads.
 type Sharing struct {
 	Deployment string
 	Stage      int
 	Members    []*pb.MemberStats // of the last forward
 }
 
-// Groups are the shared stages that have had a forward, in order. Of two plans of a deployment, while one takes the place
-// of the other, it is the newer one.
+// Groups returns the process groups that have run a forward, in order. While a deployment changes
+// plans, it returns the newer plan's group.
 func (s *Server) Groups() []Sharing {
 	s.mu.Lock()
 	hosted := slices.SortedFunc(slices.Values(s.led()), func(a, b *Hosted) int {

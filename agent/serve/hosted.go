@@ -18,21 +18,21 @@ import (
 	"github.com/distorch/distorch/transport"
 )
 
-// Hosted is a loaded stage that may be driven.
+// Hosted is a loaded stage that coordinators can run forwards on.
 type Hosted struct {
-	server   *Server
-	key      key
-	depID    [16]byte
-	plan     *pb.Plan
-	stage    *stage.Stage
-	released *stage.Stage // the same, until it is given up
-	shared   Shared       // that it is a part of; nil: it is one device's
-	session  engine.Session
-	previous string   // node of the stage before; "" for the first
-	prevInc  [16]byte // and its incarnation
-	slots    []*slot
-	pair     *pair // with another model; nil without
-	sharer   *sharer
+	server    *Server
+	key       key
+	depID     [16]byte
+	plan      *pb.Plan
+	stage     *stage.Stage
+	released  *stage.Stage // the same, until it is given up
+	shared    Shared       // nil if the stage runs on one device
+	session   engine.Session
+	previous  string   // node of the stage before; "" for the first
+	prevInc   [16]byte // and its incarnation
+	slots     []*slot
+	pair      *pair // with another model; nil without
+	pairStage *pairStage
 
 	jobs chan *job // for the device; the core gives it one at a time
 
@@ -40,8 +40,8 @@ type Hosted struct {
 	core   *stagecore.Core // decides on all that follows
 	runs   map[uint64]*run // by number, until their memory is free
 	begun  uint64          // runs, which are numbered
-	over   []*run          // whose memory nobody uses any more
-	news   news
+	over   []*run          // finished runs whose memory can be freed
+	news   feedbackEvent
 	driver *driver
 	closed bool
 	wg     sync.WaitGroup
@@ -87,7 +87,7 @@ func (s *Server) host(plan *pb.Plan, index int, st *stage.Stage, shared Shared, 
 		plan: plan, stage: st, released: st, shared: shared, session: session,
 		jobs: make(chan *job, 1), core: stagecore.New(len(st.Inputs), 1), runs: map[uint64]*run{},
 	}
-	if before := beside(plan, index, -1); before != nil {
+	if before := adjacentStage(plan, index, -1); before != nil {
 		h.previous = before.Node
 		if h.prevInc, err = transport.ParseID(before.Incarnation); err != nil {
 			return nil, fmt.Errorf("plan of %s: incarnation of stage %d: %w", plan.Deployment, index-1, err)
@@ -105,8 +105,8 @@ func (s *Server) host(plan *pb.Plan, index int, st *stage.Stage, shared Shared, 
 		h.pair = nil // each model of a pair is alone on its devices
 	}
 	if h.pair != nil {
-		h.sharer = &sharer{turner: st, deployment: plan.DeploymentId, first: plan.Deployment != plan.Pair, byTurns: plan.ByTurns}
-		h.pair.join(h.sharer)
+		h.pairStage = &pairStage{switchable: st, deployment: plan.DeploymentId, first: plan.Deployment != plan.Pair, byTurns: plan.ByTurns}
+		h.pair.join(h.pairStage)
 	}
 	s.mu.Lock()
 	s.hosted[h.key] = h
@@ -158,8 +158,8 @@ func (h *Hosted) Close() {
 	}
 }
 
-// Release is Close without freeing the stage, which becomes the caller's; nil
-// the second time, and for a part of a shared one, which is freed.
+// Release is Close without freeing the stage, which the caller then owns. It returns nil on a
+// second call, and for a parallel stage, which it frees.
 func (h *Hosted) Release() *stage.Stage {
 	h.server.mu.Lock()
 	delete(h.server.hosted, h.key)
@@ -178,7 +178,7 @@ func (h *Hosted) Release() *stage.Stage {
 	}
 	h.wg.Wait()
 	if h.pair != nil {
-		h.pair.leave(h.sharer)
+		h.pair.leave(h.pairStage)
 	}
 	h.deregister()
 	h.mu.Lock()
@@ -255,7 +255,8 @@ func (h *Hosted) arrived(s *slot, imm transport.Immediate) {
 	}
 }
 
-// step feeds the core and does what it says; refused is for a frame. It needs h.mu.
+// step passes an event to the core and performs its actions. refused applies to a frame. The
+// caller holds h.mu.
 func (h *Hosted) step(event any) (refused bool) {
 	for _, a := range h.core.Step(event) {
 		switch a := a.(type) {
@@ -277,8 +278,8 @@ func (h *Hosted) step(event any) (refused bool) {
 	return refused
 }
 
-// tell is step for who has not locked h.mu.
-func (h *Hosted) tell(event any) {
+// lockAndStep locks h.mu and calls step.
+func (h *Hosted) lockAndStep(event any) {
 	h.mu.Lock()
 	defer h.unlock()
 	h.step(event)
@@ -298,19 +299,19 @@ func (h *Hosted) unlock() {
 func (h *Hosted) work() {
 	for j := range h.jobs {
 		if !h.forward(j) {
-			h.left(j)
+			h.finishJob(j)
 		}
-		h.tell(stagecore.Computed{})
+		h.lockAndStep(stagecore.Computed{})
 	}
 }
 
-// left says that a job is neither computed nor sent any more.
-func (h *Hosted) left(j *job) {
+// finishJob records that a job is no longer computed or sent.
+func (h *Hosted) finishJob(j *job) {
 	j.drop()
-	h.tell(stagecore.Left{Slot: j.Slot})
+	h.lockAndStep(stagecore.Left{Slot: j.Slot})
 }
 
-// stale says that nobody wants the job.
+// stale reports whether the job was cancelled.
 func (j *job) stale() bool { return j.ctx.Err() != nil }
 
 // forward computes one job and hands it with its output to a sender, or says
@@ -364,8 +365,8 @@ func (h *Hosted) forward(j *job) (handed bool) {
 	}
 	out := h.stage.Outputs[j.Slot].Host()[:j.run.run.OutputBytes()]
 	h.wg.Go(func() {
-		defer h.left(j)
-		d.sendOn(j, out, res, waited)
+		defer h.finishJob(j)
+		d.sendOutput(j, out, res, waited)
 	})
 	return true
 }

@@ -17,29 +17,30 @@ import (
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	"github.com/distorch/distorch/agent/engine"
+	"github.com/distorch/distorch/internal/longlock"
 	"github.com/distorch/distorch/model/tensor"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 
-// Lending is how the server reaches what it lends of.
+// Lending gives the server access to the devices whose memory it can lend.
 type Lending struct {
 	// Device gives the session of a device, or an error that says which there are.
 	Device func(name string) (engine.Session, error)
 	// Bus is bytes/s from RAM to the device; 0: not measured.
 	Bus func(name string) float64
-	// GiveUp has stages free what they only keep, until resume is called; may be nil.
+	// GiveUp evicts and disables the step caches until resume is called. It may be nil.
 	GiveUp func() (resume func())
-	// Changed is told how much is lent of a device, when that changes; may be nil.
+	// Changed is called when the amount lent of a device changes. It may be nil.
 	Changed func(device string, lent tensor.Bytes)
 }
 
 const (
-	// restoreAgain is between tries to take back what others still use.
-	restoreAgain = 2 * time.Second
-	maxLendFor   = 30 * 24 * time.Hour
+	// restoreRetryInterval is the pause between attempts to reclaim memory that is still in use.
+	restoreRetryInterval = 2 * time.Second
+	maxLendFor           = 30 * 24 * time.Hour
 )
 
-// tenant is a stage whose blocks can leave its device.
+// tenant is a stage whose blocks can be offloaded.
 type tenant interface {
 	Lend(ctx context.Context, n tensor.Bytes) (freed tensor.Bytes, err error)
 	Restore(ctx context.Context) error
@@ -59,14 +60,14 @@ type lent struct {
 	release    func()
 }
 
-// lender keeps what is lent of each device. Calls come one after another.
+// lender tracks the memory lent of each device. It handles one call at a time.
 type lender struct {
 	cfg    Lending
 	node   string
 	stages func(device string) []lent // held until released
 	failed func(device string, err error)
 
-	calls sync.Mutex
+	calls longlock.RWMutex
 
 	mu   sync.Mutex
 	lent map[string]*loan
@@ -120,7 +121,7 @@ func (l *lender) handle(ctx context.Context, req *pb.LendRequest) (*pb.LendRespo
 	if l.cfg.GiveUp != nil {
 		defer l.cfg.GiveUp()()
 	}
-	defer l.tell(req.Device, l.bytes(req.Device))
+	defer l.notify(req.Device, l.bytes(req.Device))
 	tenants := l.stages(req.Device)
 	defer func() {
 		for _, t := range tenants {
@@ -156,15 +157,15 @@ func (l *lender) handle(ctx context.Context, req *pb.LendRequest) (*pb.LendRespo
 	return res, nil
 }
 
-// tell says that another amount is lent of a device than before.
-func (l *lender) tell(device string, before tensor.Bytes) {
+// notify calls Changed if the amount lent differs from before.
+func (l *lender) notify(device string, before tensor.Bytes) {
 	if now := l.bytes(device); now != before && l.cfg.Changed != nil {
 		l.cfg.Changed(device, now)
 	}
 }
 
-// forecast is how long a forward takes on a stage: what streams hides behind
-// what computes, or the other way round.
+// forecast returns a forward's predicted seconds. Transfers overlap computation, so the longer of
+// the two counts.
 func (l *lender) forecast(device string, t lent) float64 {
 	n := t.Streamed()
 	if n == 0 {
@@ -294,7 +295,7 @@ func (l *lender) postpone(device string, was time.Time) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if x := l.lent[device]; x != nil && x.until.Equal(was) {
-		x.until = time.Now().Add(restoreAgain)
+		x.until = time.Now().Add(restoreRetryInterval)
 	}
 }
 
@@ -313,8 +314,7 @@ func (s *Server) Lend(ctx context.Context, req *pb.LendRequest) (*pb.LendRespons
 	return s.lender.handle(ctx, req)
 }
 
-// Lent is what of a device is left to other programs now: stages that are
-// loaded keep it free.
+// Lent returns the device memory that is currently lent. Loads leave it free.
 func (s *Server) Lent(device string) tensor.Bytes { return s.lender.bytes(device) }
 
 // tenants are the stages on a device, which do not end before they are released.

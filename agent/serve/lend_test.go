@@ -238,7 +238,7 @@ func TestLentMemoryIsTakenBackInTime(t *testing.T) {
 			t.Errorf("%d blocks are away, %v lent", n, l.bytes("sim:0"))
 		}
 		all[0].fails(nil)
-		if n := after(2 * restoreAgain); n != 0 || l.bytes("sim:0") != 0 {
+		if n := after(2 * restoreRetryInterval); n != 0 || l.bytes("sim:0") != 0 {
 			t.Errorf("not taken back: %d blocks are away, %v lent", n, l.bytes("sim:0"))
 		}
 		cancel()

@@ -1,14 +1,15 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// Package serve answers for the stages that an agent has loaded: attaching,
-// the drive session of an endpoint, frames that arrive, the queue in front of
-// the device, and what is sent on.
+// Package serve serves an agent's loaded stages over the network. It accepts a coordinator's drive
+// session, receives activations from the previous stage, queues forwards for the device, and sends
+// the outputs on. It also lends device memory to other programs and switches a device between the
+// two models of a pair.
 //
-// Imported by the agent. It must not import the store, placement or the
-// coordinator. Ownership: a Hosted stage owns its regions, its queue and its
-// drive session; a drive session owns its runs and their conditioning. The
-// reader of a connection never waits for the device: frames are only queued.
+// The agent imports this package. It must not import the store, placement or the coordinator. A
+// Hosted stage owns its memory regions, its queue and its drive session. A drive session owns its
+// runs and their conditioning. A connection's reader only queues frames and never waits for the
+// device.
 package serve
 
 import (
@@ -37,10 +38,9 @@ type Config struct {
 	PeerFrom func(ctx context.Context) (node, role string, err error)
 	Facts    Facts
 	Log      *slog.Logger
-	// Taught is called after each forward that may be held against the forecast;
-	// Feedback says at a run's end what was learned of a device's forwards; Failed
-	// is told of a forward that its device failed. They may be nil and must not
-	// block.
+	// Taught is called after each forward that can calibrate its device. Feedback returns a device's
+	// correction factor at the end of a run. Failed is called when a device fails. All three may be
+	// nil and must not block.
 	Taught   func(Forward)
 	Feedback func(device, dtype string, elements uint64) *pb.Feedback
 	Failed   func(device string, err error)
@@ -54,14 +54,14 @@ type Config struct {
 	Lending Lending
 }
 
-// Members answers for a session with a node that leads a stage which this one shares.
+// Members serves the sessions that leaders of process groups open with this node.
 type Members interface {
 	// Need is what those parts take of a session's device, and all of them of RAM.
 	Need(session engine.Session) (device, host tensor.Bytes)
 	Serve(stream pb.StageService_MeetServer, node string) error
 }
 
-// Donor answers for a session with a node that keeps blocks in this one's RAM.
+// Donor serves the sessions of nodes that offload blocks to this node's RAM.
 type Donor interface {
 	Serve(stream pb.StageService_DonateServer, node string) error
 }
@@ -244,8 +244,8 @@ func (s *Server) Uses(session engine.Session) bool {
 	return false
 }
 
-// needs is what all stages on a session's device were counted to take of it, and
-// all stages of the node of RAM, with what they kept beside that.
+// needs returns the predicted memory of all stages on a session's device, and of all stages in
+// RAM, including their step caches.
 func (s *Server) needs(session engine.Session) (device, host tensor.Bytes) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -254,7 +254,7 @@ func (s *Server) needs(session engine.Session) (device, host tensor.Bytes) {
 		n := h.stage.Need()
 		if n.Device += h.stage.Kept(); h.shared != nil {
 			n.Device += h.shared.Memory()
-			n.Host += h.others()
+			n.Host += h.groupHostMemory()
 		}
 		if h.pair != nil && h.pair.byTurns() {
 			if turns[h.pair] == nil {

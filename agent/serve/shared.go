@@ -13,7 +13,7 @@ import (
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 
-// Shared is a stage that several devices compute together, to the one that leads them.
+// Shared is the leader's view of a sequence-parallel or tensor-parallel stage.
 type Shared interface {
 	// Stage has this device's part, and the regions of the whole.
 	Stage() *stage.Stage
@@ -33,7 +33,7 @@ type Run interface {
 	Close()
 }
 
-// HostShared is Host for a stage that this agent leads others of.
+// HostShared is Host for a parallel stage that this agent leads.
 func (s *Server) HostShared(plan *pb.Plan, index int, g Shared, session engine.Session) (*Hosted, error) {
 	return s.host(plan, index, g.Stage(), g, session)
 }
@@ -56,8 +56,8 @@ func (h *Hosted) uses(session engine.Session) bool {
 	return h.session == session || ok && several.Uses(session)
 }
 
-// others is what the stage's other devices of this node take of its RAM.
-func (h *Hosted) others() tensor.Bytes {
+// groupHostMemory returns the RAM that the stage's other local devices use.
+func (h *Hosted) groupHostMemory() tensor.Bytes {
 	if several, ok := h.shared.(interface{ HostMemory() tensor.Bytes }); ok {
 		return several.HostMemory()
 	}

@@ -55,8 +55,8 @@ func (h *Hosted) stats(runID string) *pb.StageStats {
 	return s
 }
 
-// news is an event of feedback, with the number of the last run that had begun by then.
-type news struct {
+// feedbackEvent is a feedback event and the number of the last run that had started.
+type feedbackEvent struct {
 	event string
 	run   uint64
 }
@@ -72,7 +72,7 @@ func (h *Hosted) feedback(device string) *pb.Feedback {
 	f := h.server.cfg.Feedback(device, h.plan.Dtype, elements(h.stage.Program()))
 	switch {
 	case f.GetEvent() != "":
-		h.news = news{f.Event, h.begun}
+		h.news = feedbackEvent{f.Event, h.begun}
 	case f != nil && h.news.run == h.begun:
 		f.Event = h.news.event
 	}

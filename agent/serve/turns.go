@@ -16,31 +16,30 @@ import (
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 
-// turner is a stage that can leave its device to another one.
-type turner interface {
+// switchable is a stage that can release its device to another.
+type switchable interface {
 	Yield(ctx context.Context) error
 	// Resume says how long it took; nothing where the stage had the device.
 	Resume(ctx context.Context, free tensor.Bytes) (time.Duration, error)
 }
 
-// sharer is a stage of one model of a pair.
-type sharer struct {
-	turner
+// pairStage is a stage of one model of a pair.
+type pairStage struct {
+	switchable
 	deployment string // id
-	first      bool   // of the model that a picture begins with
+	first      bool   // of the model that an image starts with
 	byTurns    bool   // it was placed in memory that the other model has too
 }
 
-// pair is the stages that a pair of models has on one device. Where there is no
-// room for both, one model has the device at a time.
+// pair holds the stages of a model pair on one device. If both models do not fit, they take turns.
 type pair struct {
-	// turn is held by whoever computes or loads a stage: alone where the models take
-	// turns, else together.
+	// turn is held while a stage computes or loads: exclusively if the models take turns, and
+	// otherwise shared.
 	turn longlock.RWMutex
 
-	mu      sync.Mutex
-	sharers []*sharer
-	runs    int // open on any of them
+	mu     sync.Mutex
+	stages []*pairStage
+	runs   int // open on any of them
 }
 
 // pairOf is the pair of a plan on a device; nil for a plan of one model.
@@ -57,15 +56,14 @@ func (s *Server) pairOf(p *pb.Plan, device string) *pair {
 	return s.pairs[key]
 }
 
-// Turn is for loading a stage of a plan: the other model of a pair leaves the device
-// if it has to, and does not take it back before the end. Then the one that pictures
-// begin with has it.
+// Turn acquires a device for loading a stage. If necessary, the other model of a pair releases the
+// device until end is called. The pair's first model then gets the device back.
 func (s *Server) Turn(ctx context.Context, p *pb.Plan, device string) (end func(), err error) {
 	x := s.pairOf(p, device)
 	if x == nil {
 		return func() {}, nil
 	}
-	own := &sharer{deployment: p.DeploymentId, byTurns: p.ByTurns}
+	own := &pairStage{deployment: p.DeploymentId, byTurns: p.ByTurns}
 	release, alone := x.hold(func() bool { return p.ByTurns || x.byTurns(own) })
 	if alone {
 		if err := x.yield(ctx, p.DeploymentId); err != nil {
@@ -75,7 +73,7 @@ func (s *Server) Turn(ctx context.Context, p *pb.Plan, device string) (end func(
 	}
 	return func() {
 		release()
-		x.home(ctx, s.Lent(device))
+		x.restoreFirst(ctx, s.Lent(device))
 	}, nil
 }
 
@@ -97,18 +95,18 @@ func (p *pair) hold(byTurns func() bool) (release func(), alone bool) {
 }
 
 // byTurns says whether the device has no room for both models, with what is loaded.
-func (p *pair) byTurns(loading ...*sharer) bool {
+func (p *pair) byTurns(loading ...*pairStage) bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	all := slices.Concat(p.sharers, loading)
-	return slices.ContainsFunc(all, func(x *sharer) bool { return x.byTurns }) &&
-		slices.ContainsFunc(all, func(x *sharer) bool { return x.deployment != all[0].deployment })
+	all := slices.Concat(p.stages, loading)
+	return slices.ContainsFunc(all, func(x *pairStage) bool { return x.byTurns }) &&
+		slices.ContainsFunc(all, func(x *pairStage) bool { return x.deployment != all[0].deployment })
 }
 
 // yield has the stages of other deployments leave the device. The turn is held.
 func (p *pair) yield(ctx context.Context, deployment string) error {
 	p.mu.Lock()
-	all := slices.Clone(p.sharers)
+	all := slices.Clone(p.stages)
 	p.mu.Unlock()
 	for _, x := range all {
 		if x.deployment == deployment {
@@ -126,7 +124,7 @@ var errGone = errors.New("the stage is being freed")
 
 // take gives a stage the device until end is called, and says how long its weights
 // took to come back.
-func (p *pair) take(ctx context.Context, x *sharer, free tensor.Bytes) (end func(), took time.Duration, err error) {
+func (p *pair) take(ctx context.Context, x *pairStage, free tensor.Bytes) (end func(), took time.Duration, err error) {
 	end, alone := p.hold(func() bool { return p.byTurns() })
 	switch {
 	case !p.has(x):
@@ -144,41 +142,41 @@ func (p *pair) take(ctx context.Context, x *sharer, free tensor.Bytes) (end func
 	return end, took, nil
 }
 
-// home has the model that pictures begin with take the device, where nobody is
-// making one. It is done ahead: an error of it shows when the stage is used.
-func (p *pair) home(ctx context.Context, free tensor.Bytes) {
+// restoreFirst gives the device to the pair's first model if no run is open. It is only a
+// prefetch, so an error surfaces when the stage is used.
+func (p *pair) restoreFirst(ctx context.Context, free tensor.Bytes) {
 	p.mu.Lock()
-	i := slices.IndexFunc(p.sharers, func(x *sharer) bool { return x.first })
+	i := slices.IndexFunc(p.stages, func(x *pairStage) bool { return x.first })
 	if p.runs > 0 || i < 0 {
 		p.mu.Unlock()
 		return
 	}
-	x := p.sharers[i]
+	x := p.stages[i]
 	p.mu.Unlock()
 	if end, _, err := p.take(ctx, x, free); err == nil {
 		end()
 	}
 }
 
-func (p *pair) has(x *sharer) bool {
+func (p *pair) has(x *pairStage) bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	return slices.Contains(p.sharers, x)
+	return slices.Contains(p.stages, x)
 }
 
-func (p *pair) join(x *sharer) {
+func (p *pair) join(x *pairStage) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	p.sharers = append(p.sharers, x)
+	p.stages = append(p.stages, x)
 }
 
 // leave ends what the others ask of a stage.
-func (p *pair) leave(x *sharer) {
+func (p *pair) leave(x *pairStage) {
 	p.turn.Lock()
 	defer p.turn.Unlock()
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	p.sharers = slices.DeleteFunc(p.sharers, func(y *sharer) bool { return y == x })
+	p.stages = slices.DeleteFunc(p.stages, func(y *pairStage) bool { return y == x })
 }
 
 // count adds runs that are open, and says whether there are none.
@@ -196,7 +194,7 @@ func (h *Hosted) take(ctx context.Context) (end func(), err error) {
 	}
 	working := h.server.usage.work(h.session)
 	defer working()
-	end, took, err := h.pair.take(ctx, h.sharer, h.lent())
+	end, took, err := h.pair.take(ctx, h.pairStage, h.lent())
 	if took > 0 {
 		h.switched.Store(int64(took))
 		h.server.log.Info("device taken over from the other model", "deployment", h.plan.Deployment, "stage", h.key.stage, "seconds", took.Seconds())
@@ -221,7 +219,7 @@ func (h *Hosted) begin(ctx context.Context) {
 // ended counts a run that is over.
 func (h *Hosted) ended() {
 	if h.pair != nil && h.pair.count(-1) {
-		h.wg.Go(func() { h.pair.home(context.Background(), h.lent()) })
+		h.wg.Go(func() { h.pair.restoreFirst(context.Background(), h.lent()) })
 	}
 }
 

@@ -58,11 +58,11 @@ func (l *lodger) Resume(context.Context, tensor.Bytes) (time.Duration, error) {
 }
 
 // couple are both models of a pair on one device, the first of which has it.
-func couple(byTurns bool) (p *pair, high, low *sharer, at *place) {
+func couple(byTurns bool) (p *pair, high, low *pairStage, at *place) {
 	at = &place{has: "high"}
-	high = &sharer{turner: &lodger{place: at, name: "high"}, deployment: "h", first: true}
-	low = &sharer{turner: &lodger{place: at, name: "low"}, deployment: "l", byTurns: byTurns}
-	return &pair{sharers: []*sharer{high, low}}, high, low, at
+	high = &pairStage{switchable: &lodger{place: at, name: "high"}, deployment: "h", first: true}
+	low = &pairStage{switchable: &lodger{place: at, name: "low"}, deployment: "l", byTurns: byTurns}
+	return &pair{stages: []*pairStage{high, low}}, high, low, at
 }
 
 // Forwards of both models, however many, never have the device at one time.
@@ -70,7 +70,7 @@ func TestOneModelAtATime(t *testing.T) {
 	p, high, low, at := couple(true)
 	var wg sync.WaitGroup
 	for i := range 40 {
-		x := []*sharer{high, low}[i%2]
+		x := []*pairStage{high, low}[i%2]
 		wg.Go(func() {
 			end, _, err := p.take(t.Context(), x, 0)
 			if err != nil {
@@ -78,7 +78,7 @@ func TestOneModelAtATime(t *testing.T) {
 				return
 			}
 			defer end()
-			if name := x.turner.(*lodger).name; at.has != name {
+			if name := x.switchable.(*lodger).name; at.has != name {
 				t.Errorf("%s computes where %s is", name, at.has)
 			}
 		})
@@ -89,7 +89,7 @@ func TestOneModelAtATime(t *testing.T) {
 // With room for both nobody waits for the other and nothing moves.
 func TestRoomForBoth(t *testing.T) {
 	p, high, low, at := couple(false)
-	low.turner = &lodger{place: &place{has: "low"}, name: "low"}
+	low.switchable = &lodger{place: &place{has: "low"}, name: "low"}
 	a, _, errA := p.take(t.Context(), high, 0)
 	b, _, errB := p.take(t.Context(), low, 0)
 	if errA != nil || errB != nil || len(at.moves) > 0 {
@@ -108,12 +108,12 @@ func TestFirstModelComesBack(t *testing.T) {
 		t.Fatalf("took %v: %v", took, err)
 	}
 	end()
-	p.home(t.Context(), 0)
+	p.restoreFirst(t.Context(), 0)
 	if at.has != "low" {
 		t.Error("the device was taken from an open run")
 	}
 	if p.count(-1) {
-		p.home(t.Context(), 0)
+		p.restoreFirst(t.Context(), 0)
 	}
 	if want := []string{"-high", "+low", "-low", "+high"}; !slices.Equal(at.moves, want) {
 		t.Errorf("moved %v, want %v", at.moves, want)
@@ -122,11 +122,11 @@ func TestFirstModelComesBack(t *testing.T) {
 
 func TestTurnsThatFail(t *testing.T) {
 	p, high, low, _ := couple(true)
-	high.turner.(*lodger).fail = errors.New("the driver is gone")
+	high.switchable.(*lodger).fail = errors.New("the driver is gone")
 	if _, _, err := p.take(t.Context(), low, 0); err == nil || !strings.Contains(err.Error(), "the driver is gone") {
 		t.Errorf("error %v", err)
 	}
-	high.turner.(*lodger).fail = nil
+	high.switchable.(*lodger).fail = nil
 	end, _, err := p.take(t.Context(), low, 0)
 	if err != nil {
 		t.Fatalf("the failure left the turn taken: %v", err)
@@ -147,7 +147,7 @@ func TestLoadingTakesATurn(t *testing.T) {
 	}
 	end()
 	p, high, low, at := couple(true)
-	p.sharers = []*sharer{high}
+	p.stages = []*pairStage{high}
 	s.pairs[[2]string{"wan", "gpu"}] = p
 	end, err = s.Turn(t.Context(), &pb.Plan{Pair: "wan", DeploymentId: "l", ByTurns: true}, "gpu")
 	if err != nil || at.has != "" {
@@ -196,8 +196,8 @@ func TestFaultOfATurn(t *testing.T) {
 	var heard []string
 	hear := func(s string) { heard = append(heard, s) }
 	p, high, low, _ := couple(true)
-	high.turner.(*lodger).fail = errors.New("the driver is gone")
-	h.pair, h.sharer, h.key.stage, h.previous = p, low, 1, "a"
+	high.switchable.(*lodger).fail = errors.New("the driver is gone")
+	h.pair, h.pairStage, h.key.stage, h.previous = p, low, 1, "a"
 	h.plan = &pb.Plan{Stages: []*pb.Stage{{}, {}}}
 	h.server = &Server{log: slog.New(slog.DiscardHandler), lender: newLender(Lending{}, "", nil, nil)}
 	h.server.cfg.Hello, h.server.cfg.Failed = &pb.Hello{}, func(_ string, err error) { hear("agent: " + err.Error()) }

@@ -13,8 +13,8 @@ import (
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 
-// Forward is one that had its device for itself and was as large as the plan's
-// workload: its time may be held against the forecast.
+// Forward is a forward that can calibrate its device: it had the device to itself and had the size
+// of the plan's workload.
 type Forward struct {
 	Plan     *pb.Plan
 	Stage    int
@@ -23,8 +23,7 @@ type Forward struct {
 	Compute  time.Duration // without anything kept from earlier steps, and for the planned share
 }
 
-// usage says who needs the devices: a count of runs and loads that are open, and
-// which computations overlap.
+// usage counts open runs and loads, and detects overlapping computations.
 type usage struct {
 	mu      sync.Mutex
 	open    int
@@ -111,16 +110,15 @@ func (u *usage) work(on engine.Session) (end func() (alone bool)) {
 	}
 }
 
-// Idle says whether no run is open and nothing is loaded, and gives a channel
-// that is closed when that may have changed.
+// Idle reports whether no run is open and no stage is loading. The channel is closed when that may
+// have changed.
 func (s *Server) Idle() (bool, <-chan struct{}) { return s.usage.idle() }
 
-// Working says whether something is computed or loaded right now, and gives a
-// channel that is closed when nothing is any more.
+// Working reports whether a stage is computing or loading. The channel is closed when all such
+// work has ended.
 func (s *Server) Working() (bool, <-chan struct{}) { return s.usage.busy() }
 
-// Occupy counts as an open run, and as a computation, until it is released:
-// for what uses the device beside the stages.
+// Occupy counts as an open run and a computation on all devices until release is called.
 func (s *Server) Occupy() (release func()) {
 	leave, end := s.Open(), s.usage.work(nil)
 	return func() {
@@ -150,7 +148,7 @@ func (s *Server) Open() (release func()) {
 	return s.usage.leave
 }
 
-// Part is what a device did of a forward.
+// Part describes one device's part of a forward.
 type Part struct {
 	Plan          *pb.Plan
 	Stage, Member int
@@ -159,8 +157,7 @@ type Part struct {
 	Share         float64        // of the work that was forecast for it
 }
 
-// Work counts as a computation on a device: for members that another one leads. What it returns
-// ends it, with what was done or nil.
+// Work counts a follower's computation on a device. end takes the result, or nil after a failure.
 func (s *Server) Work(on engine.Session) (end func(*Part)) {
 	ended := s.usage.work(on)
 	return func(p *Part) {
@@ -170,8 +167,7 @@ func (s *Server) Work(on engine.Session) (end func(*Part)) {
 	}
 }
 
-// report hands on what a forward took that had its device for itself, if that says something
-// of the device.
+// report passes a forward's duration to Config.Taught if it is a valid measurement of the device.
 func (s *Server) report(p *Part) {
 	st := p.Plan.Stages[p.Stage]
 	if len(st.Ranks) > 0 {

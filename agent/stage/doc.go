@@ -1,16 +1,18 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// Package stage is the stage runtime: one for all engines. It loads the
-// weights of a stage's blocks into the device's account, runs forwards through
-// them one at a time, and hands activations on.
+// Package stage runs one pipeline stage, a range of a model's blocks, on one device with any
+// engine. It loads the weights, runs forwards one at a time, and prefetches offloaded blocks
+// through agent/offload. It also moves weights between the device and RAM when a plan changes, a
+// model is evicted or memory is lent.
 //
-// Imported by the agent, by the verify command and by benches. It must not
-// import an engine's implementation, placement, the store or the coordinator;
-// only the files that serve RPCs know the wire.
+// The sequence-parallel executor (agent/group) and the tensor-parallel executor (agent/ranks) use
+// a Stage for their weights and issue their own launches through it.
 //
-// Ownership: a Stage owns every buffer that it took from its session and frees
-// all of them in Close. A Run is a specialisation of the stage for one
-// request's dimensions. Forward calls of one stage must not overlap: the
-// device has one compute queue, and the caller (the stage's queue) orders it.
+// The agent, the verify command and the benchmarks import this package. It must not import an
+// engine's implementation, placement, the store or the coordinator.
+//
+// A Stage owns every buffer that it allocates from its session, and Close frees them. A Run
+// specialises the stage for one request's dimensions. The caller must not overlap the forwards of
+// one stage, because the device has one compute queue.
 package stage

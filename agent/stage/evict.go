@@ -16,27 +16,27 @@ import (
 // CopyToRAM copies the resident weights to RAM, as far as RAM is free, so that a later
 // EvictToRAM transfers nothing. Forwards go on meanwhile.
 func (st *Stage) CopyToRAM(ctx context.Context) error {
-	st.lending.Lock()
-	defer st.lending.Unlock()
-	defer st.countAside()
-	return st.copyAside(ctx)
+	st.moveMu.Lock()
+	defer st.moveMu.Unlock()
+	defer st.countRAMCopies()
+	return st.makeRAMCopies(ctx)
 }
 
 // EvictToRAM is Yield for the model cache: the weights go to RAM whatever the configuration
 // says. It fails with engine.ErrNoMemory if RAM cannot hold them and the stage cannot read its
 // file again. No forward may be in progress.
 func (st *Stage) EvictToRAM(ctx context.Context) error {
-	st.lending.Lock()
-	defer st.lending.Unlock()
+	st.moveMu.Lock()
+	defer st.moveMu.Unlock()
 	if st.idle {
 		return nil
 	}
 	defer st.cfg.Keeper.GiveUp()()
 	st.drain(&st.issued)
-	if err := st.copyAside(ctx); err != nil {
+	if err := st.makeRAMCopies(ctx); err != nil {
 		return err
 	}
-	lacksCopy := func(l launch) bool { return l.rest.Kind == offload.Device && l.resident != nil && l.aside == nil }
+	lacksCopy := func(l launch) bool { return l.rest.Kind == offload.Device && l.resident != nil && l.ramCopy == nil }
 	if !st.cfg.Turns && slices.ContainsFunc(st.launches, lacksCopy) {
 		return fmt.Errorf("copy the weights of device %s to RAM: %w", st.session.Device().ID, engine.ErrNoMemory)
 	}

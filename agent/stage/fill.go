@@ -13,10 +13,10 @@ import (
 	"github.com/distorch/distorch/model/tensor"
 )
 
-// inPlace says whether the file's bytes are read where they will rest.
+// inPlace reports whether the file's bytes can be read directly into their final buffer.
 func (st *Stage) inPlace(l *launch) bool {
-	x := st.taken(l, l.rest)
-	return st.takes().InPlace(&x)
+	x := st.launchFootprint(l, l.rest)
+	return st.footprint().InPlace(&x)
 }
 
 // filler loads launches one after another.
@@ -25,12 +25,12 @@ type filler struct {
 	raw, second engine.Buffer
 	donors      map[engine.DeviceID]engine.Session
 	expansion   tensor.Bytes      // device memory that Pack may take
-	claims      []kept            // by launch
+	claims      []remoteSlot      // by launch
 	previous    map[place]*launch // of the previous stage; resident is nil once taken over or evicted
 }
 
-// kept is a launch's place in another node's RAM.
-type kept struct {
+// remoteSlot is a launch's place in another node's RAM.
+type remoteSlot struct {
 	claim offload.Claim
 	index int
 }
@@ -39,9 +39,9 @@ type kept struct {
 // load without a previous stage allocates too, and evicts blocks of the previous stage
 // when they are in the way. So it succeeds whenever such a load would.
 func (st *Stage) fill(ctx context.Context) (err error) {
-	rests := st.rests()
+	rests := st.placements()
 	f := &filler{
-		Stage: st, donors: map[engine.DeviceID]engine.Session{}, claims: make([]kept, len(st.launches)), previous: st.earlier(), expansion: st.expansion(),
+		Stage: st, donors: map[engine.DeviceID]engine.Session{}, claims: make([]remoteSlot, len(st.launches)), previous: st.previousLaunches(), expansion: st.expansion(),
 	}
 	for _, t := range st.cfg.Tiers {
 		if t.Kind == offload.Donor {
@@ -51,18 +51,18 @@ func (st *Stage) fill(ctx context.Context) (err error) {
 	if err := f.moveUnchanged(ctx); err != nil {
 		return err
 	}
-	buffers, err := st.takes().Of(st.takenBy(rests))
+	buffers, err := st.footprint().Of(st.launchFootprints(rests))
 	if err != nil {
 		return err
 	}
 	f.makeRoomFor(offload.Need{Device: buffers.Staging, Host: buffers.Bounce + buffers.Reading})
-	if err := st.takeStaging(rests); err != nil {
+	if err := st.allocateStaging(rests); err != nil {
 		return fmt.Errorf("allocate staging buffers: %w", err)
 	}
-	if err := f.takeReading(rests); err != nil {
+	if err := f.allocateReadBuffers(rests); err != nil {
 		return err
 	}
-	defer f.freeReading()
+	defer f.freeReadBuffers()
 	if err := f.claim(ctx); err != nil {
 		return err
 	}
@@ -70,14 +70,14 @@ func (st *Stage) fill(ctx context.Context) (err error) {
 	for i := range st.launches {
 		total += st.launches[i].file.bytes
 	}
-	f.announce()
+	f.prefetch()
 	for i := range st.launches {
 		l := &st.launches[i]
 		if len(l.weights) == 0 {
 			continue
 		}
 		if l.resident == nil {
-			if err := f.one(ctx, i, l); err != nil {
+			if err := f.loadLaunch(ctx, i, l); err != nil {
 				return fmt.Errorf("load %s: %w", l.name(), err)
 			}
 		}
@@ -88,8 +88,8 @@ func (st *Stage) fill(ctx context.Context) (err error) {
 	return nil
 }
 
-// announce tells the checkpoint what is going to be read.
-func (f *filler) announce() {
+// prefetch tells the checkpoint which weights will be read.
+func (f *filler) prefetch() {
 	if f.cfg.Checkpoint.Ahead == nil {
 		return
 	}
@@ -105,9 +105,9 @@ func (f *filler) announce() {
 	f.cfg.Checkpoint.Ahead(names)
 }
 
-// takeReading takes host memory to read one launch at a time.
-func (f *filler) takeReading(rests []offload.Rest) (err error) {
-	raw, second := f.takes().Reading(f.takenBy(rests))
+// allocateReadBuffers allocates host memory for reading one launch at a time.
+func (f *filler) allocateReadBuffers(rests []offload.Rest) (err error) {
+	raw, second := f.footprint().Reading(f.launchFootprints(rests))
 	if raw > 0 {
 		if f.raw, err = f.session.HostBuffer(raw); err != nil {
 			return fmt.Errorf("memory to read one block: %w", err)
@@ -115,14 +115,14 @@ func (f *filler) takeReading(rests []offload.Rest) (err error) {
 	}
 	if second > 0 {
 		if f.second, err = f.session.HostBuffer(second); err != nil {
-			f.freeReading()
+			f.freeReadBuffers()
 			return fmt.Errorf("memory to read one block: %w", err)
 		}
 	}
 	return nil
 }
 
-func (f *filler) freeReading() {
+func (f *filler) freeReadBuffers() {
 	for _, b := range []engine.Buffer{f.raw, f.second} {
 		if b != nil {
 			b.Free()
@@ -130,7 +130,7 @@ func (f *filler) freeReading() {
 	}
 }
 
-func (st *Stage) rests() []offload.Rest {
+func (st *Stage) placements() []offload.Rest {
 	out := make([]offload.Rest, len(st.launches))
 	for i := range out {
 		out[i] = st.launches[i].rest
@@ -138,7 +138,7 @@ func (st *Stage) rests() []offload.Rest {
 	return out
 }
 
-// claim makes room in the RAM of other nodes.
+// claim reserves RAM on donor nodes.
 func (f *filler) claim(ctx context.Context) error {
 	_, tiers, err := f.planned()
 	if err != nil {
@@ -150,7 +150,7 @@ func (f *filler) claim(ctx context.Context) error {
 		var of []int
 		for i := range f.launches {
 			if l := &f.launches[i]; tiers[i] == t && l.rest.Kind == offload.Remote {
-				sizes, of = append(sizes, f.atRest(l, l.rest)), append(of, i)
+				sizes, of = append(sizes, f.storedBytes(l, l.rest)), append(of, i)
 			}
 		}
 		if len(sizes) == 0 {
@@ -162,14 +162,14 @@ func (f *filler) claim(ctx context.Context) error {
 		}
 		f.Stage.claims = append(f.Stage.claims, c)
 		for n, i := range of {
-			f.claims[i] = kept{c, n}
+			f.claims[i] = remoteSlot{c, n}
 		}
 	}
 	return nil
 }
 
-// one brings a launch's weights where they rest.
-func (f *filler) one(ctx context.Context, i int, l *launch) (err error) {
+// loadLaunch loads a launch's weights into their tier.
+func (f *filler) loadLaunch(ctx context.Context, i int, l *launch) (err error) {
 	if l.rest.Kind == offload.Disk {
 		return f.onDisk(l)
 	}
@@ -198,9 +198,8 @@ func (f *filler) one(ctx context.Context, i int, l *launch) (err error) {
 	return f.put(ctx, i, l, raw)
 }
 
-// put moves stored bytes from host memory where they rest, packed unless they
-// rest stored. The host's buffers are used again, so copies have to end whatever
-// ctx says.
+// put moves weights from host memory to their tier, and packs them unless Config.Stored is set. It
+// waits for the copies even if ctx ends, because the host buffers are reused.
 func (f *filler) put(ctx context.Context, i int, l *launch, raw engine.Buffer) error {
 	s, wait := f.session, func(e engine.Event) error { return f.session.Wait(context.WithoutCancel(ctx), e) }
 	p := f.programs[l.Segment]
@@ -236,7 +235,7 @@ func (f *filler) store(ctx context.Context, i int, l *launch, from []byte) error
 // allocateAt allocates the buffer for l's weights in its tier. It returns nil for another
 // node's RAM.
 func (f *filler) allocateAt(l *launch) (engine.Buffer, error) {
-	n := f.atRest(l, l.rest)
+	n := f.storedBytes(l, l.rest)
 	switch l.rest.Kind {
 	case offload.Device:
 		return f.session.Buffer(n)

@@ -17,7 +17,7 @@ import (
 // storageFP8 is Config.Storage for matrices in F8_E4M3 by choice.
 const storageFP8 = "fp8"
 
-// quantised says whether the launch rests in other bytes than the file's.
+// quantised reports whether the launch's weights are quantised while they are loaded.
 func (l *launch) quantised() bool { return l.fromFile != nil }
 
 // chooseStorage gives a block's matrices the dtype that was chosen: those of
@@ -58,7 +58,7 @@ func (st *Stage) chooseStorage(l *launch) error {
 // pieceElements are quantised at a time: whole blocks, through 64 KiB.
 const pieceElements = 16 << 10
 
-// quantise writes the launch's bytes as they rest, from those of the file.
+// quantise converts the launch's weights from the file's dtype to the chosen one.
 func (l *launch) quantise(dst, src []byte) error {
 	values := make([]float32, pieceElements)
 	for i := range l.weights {
@@ -97,8 +97,7 @@ func (l *launch) quantise(dst, src []byte) error {
 	return nil
 }
 
-// quantising reads a launch from its file and gives it as it would rest in
-// memory; one at a time.
+// quantising reads a launch from its file and quantises it. Only one read runs at a time.
 type quantising struct {
 	offload.Reader
 	launch  *launch
@@ -106,7 +105,7 @@ type quantising struct {
 	through engine.Buffer
 }
 
-// Bytes is the length as it rests.
+// Bytes returns the quantised size.
 func (q *quantising) Bytes() tensor.Bytes { return q.launch.stored }
 
 // Read fills dst[:Bytes()].

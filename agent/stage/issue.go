@@ -18,8 +18,8 @@ type Issued struct{ pending }
 // Event is when it has passed.
 func (i Issued) Event() engine.Event { return i.event }
 
-// Begin makes the stage ready for a forward by Issue, whose weights then come in the
-// order of Config.Launches.
+// Begin prepares a forward that uses Issue. Its launches must be issued in the order of
+// Config.Launches.
 func (st *Stage) Begin() error {
 	if !st.rewind() {
 		return errIdle
@@ -27,8 +27,8 @@ func (st *Stage) Begin() error {
 	return nil
 }
 
-// Issue puts launch i of Config.Launches on the compute queue behind a former event: as
-// program p, which takes the same weights, or with nil only to pass over them.
+// Issue queues launch i of Config.Launches after an event, as program p, which must take the same
+// weights. A nil program skips the launch and its prefetched weights.
 func (st *Stage) Issue(ctx context.Context, i int, p engine.Program, bindings []engine.Binding, before engine.Event) (Issued, error) {
 	st.mu.Lock()
 	defer st.mu.Unlock()
@@ -58,7 +58,7 @@ func (st *Stage) Wait(ctx context.Context, i Issued) error { return st.waitFor(c
 // Drain waits until nothing that was issued runs any more.
 func (st *Stage) Drain() { st.drain(&st.issued) }
 
-// Streams says whether weights come to the device for each use, in order.
+// Streams reports whether any weights are transferred to the device for each use.
 func (st *Stage) Streams() bool {
 	st.mu.Lock()
 	defer st.mu.Unlock()
@@ -76,26 +76,26 @@ func (st *Stage) Compile(ctx context.Context, i int, s *graph.Segment) (engine.P
 	if err != nil {
 		return nil, err
 	}
-	if p.Scratch() > st.work.room {
-		return nil, fmt.Errorf("segment %s needs %v of scratch at these dimensions, the stage has %v", s.Name, p.Scratch(), st.work.room)
+	if p.Scratch() > st.work.scratchBytes {
+		return nil, fmt.Errorf("segment %s needs %v of scratch at these dimensions, the stage has %v", s.Name, p.Scratch(), st.work.scratchBytes)
 	}
 	return p, nil
 }
 
-// Copied is a copy on the compute queue as a launch.
+// Copied wraps the event of a copy on the compute queue as an Issued.
 func Copied(e engine.Event) Issued { return Issued{pending{event: e}} }
 
-// Near are the device's own copies of what a forward is given and gives; nil on a device
-// that computes in host memory.
+// Near returns a GPU's own copies of a forward's input, conditioning and output. They are nil on a
+// device that computes in host memory.
 func (st *Stage) Near() (input, conditioning, output engine.Buffer) {
-	if n := st.work.near; n != nil {
+	if n := st.work.deviceIO; n != nil {
 		return n.input, n.conditioning, n.output
 	}
 	return nil, nil, nil
 }
 
-// Between are the device's buffers for the state between launches, by turns, and for what
-// travels. They change when the device changes hands.
+// Between returns the two alternating state buffers and the buffer for pass-through values. They
+// change after Yield and Resume.
 func (st *Stage) Between() (state [2]engine.Buffer, travel engine.Buffer) {
 	return st.work.state, st.work.travel
 }

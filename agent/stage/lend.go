@@ -19,13 +19,12 @@ import (
 // its device.
 var ErrNothingToLend = errors.New("no block can leave the device")
 
-// Lend moves blocks that rest on the device to the node's RAM, the last first,
-// until at least n bytes of the device's account are free that were not. A
-// forward in progress goes on with the same bits. It gives what was freed, which
-// is less than n when no more blocks can move; calls add up until Restore.
+// Lend offloads resident blocks to RAM, the last block first, until it has freed n bytes of the
+// device. A forward in progress continues with bit-identical output. It returns the bytes freed,
+// which are fewer than n if no more blocks can move. Calls accumulate until Restore.
 func (st *Stage) Lend(ctx context.Context, n tensor.Bytes) (freed tensor.Bytes, err error) {
-	st.lending.Lock()
-	defer st.lending.Unlock()
+	st.moveMu.Lock()
+	defer st.moveMu.Unlock()
 	if st.session.Device().InRAM() {
 		return 0, fmt.Errorf("device %s computes in the node's RAM: %w", st.session.Device().ID, ErrNothingToLend)
 	}
@@ -33,20 +32,20 @@ func (st *Stage) Lend(ctx context.Context, n tensor.Bytes) (freed tensor.Bytes, 
 		return 0, fmt.Errorf("device %s: %w: another stage has it", st.session.Device().ID, ErrNothingToLend)
 	}
 	defer st.cfg.Keeper.GiveUp()()
-	was := st.rests()
-	chosen, now, freed := st.choose(was, n)
+	was := st.placements()
+	chosen, now, freed := st.chooseToOffload(was, n)
 	if freed <= 0 {
 		return 0, fmt.Errorf("device %s: %w: bringing blocks back for each use would take as much", st.session.Device().ID, ErrNothingToLend)
 	}
 	// Copying out leaves the blocks where they are: forwards go on meanwhile.
-	missing := slices.DeleteFunc(slices.Clone(chosen), func(i int) bool { return st.launches[i].aside != nil })
-	copies, err := st.copies(ctx, missing, st.session.HostBuffer)
+	missing := slices.DeleteFunc(slices.Clone(chosen), func(i int) bool { return st.launches[i].ramCopy != nil })
+	copies, err := st.copyWeights(ctx, missing, st.session.HostBuffer)
 	if err != nil {
 		return 0, err
 	}
 	err = st.pause(func() error {
 		st.swap(missing, now, copies)
-		st.useAside(chosen, now)
+		st.useRAMCopies(chosen, now)
 		return nil
 	})
 	if err != nil {
@@ -56,32 +55,32 @@ func (st *Stage) Lend(ctx context.Context, n tensor.Bytes) (freed tensor.Bytes, 
 	return freed, nil
 }
 
-// Lendable is what Lend can free at most now.
+// Lendable returns the most memory that Lend can free now.
 func (st *Stage) Lendable() tensor.Bytes {
-	st.lending.Lock()
-	defer st.lending.Unlock()
+	st.moveMu.Lock()
+	defer st.moveMu.Unlock()
 	if st.session.Device().InRAM() || st.idle {
 		return 0
 	}
-	_, _, freed := st.choose(st.rests(), math.MaxInt64)
+	_, _, freed := st.chooseToOffload(st.placements(), math.MaxInt64)
 	return max(freed, 0)
 }
 
-// Streamed is what comes to the device in each forward.
+// Streamed returns the bytes that are transferred to the device in each forward.
 func (st *Stage) Streamed() (n tensor.Bytes) {
-	st.lending.Lock()
-	defer st.lending.Unlock()
-	rests := st.rests()
+	st.moveMu.Lock()
+	defer st.moveMu.Unlock()
+	rests := st.placements()
 	for i := range st.launches {
 		if l := &st.launches[i]; rests[i].Kind != offload.Device {
-			n += st.atRest(l, rests[i])
+			n += st.storedBytes(l, rests[i])
 		}
 	}
 	return n
 }
 
-// choose finds the blocks whose leaving frees n bytes, or as many as can be.
-func (st *Stage) choose(was []offload.Rest, n tensor.Bytes) (chosen []int, now []offload.Rest, freed tensor.Bytes) {
+// chooseToOffload selects blocks whose offloading frees n bytes, or as many bytes as possible.
+func (st *Stage) chooseToOffload(was []offload.Rest, n tensor.Bytes) (chosen []int, now []offload.Rest, freed tensor.Bytes) {
 	now = append(now, was...)
 	before := st.onDevice(was)
 	for i := len(now) - 1; i >= 0 && before-st.onDevice(now) < n; i-- {
@@ -93,20 +92,20 @@ func (st *Stage) choose(was []offload.Rest, n tensor.Bytes) (chosen []int, now [
 	return chosen, now, before - st.onDevice(now)
 }
 
-// onDevice is what weights and ring take of the device.
+// onDevice returns the device memory of the resident weights and the prefetch ring.
 func (st *Stage) onDevice(rests []offload.Rest) tensor.Bytes {
-	s := st.takes().Staging(st.takenBy(rests))
+	s := st.footprint().Staging(st.launchFootprints(rests))
 	n := tensor.Bytes(s.Depth)*s.Slot + s.Raw
 	for i := range st.launches {
 		if rests[i].Kind == offload.Device {
-			n += st.atRest(&st.launches[i], rests[i])
+			n += st.storedBytes(&st.launches[i], rests[i])
 		}
 	}
 	return n
 }
 
-// copies copies launches' weights elsewhere; on an error nothing stays allocated.
-func (st *Stage) copies(ctx context.Context, chosen []int, take func(tensor.Bytes) (engine.Buffer, error)) (out []engine.Buffer, err error) {
+// copyWeights copies launches' weights into new buffers. After an error nothing stays allocated.
+func (st *Stage) copyWeights(ctx context.Context, chosen []int, take func(tensor.Bytes) (engine.Buffer, error)) (out []engine.Buffer, err error) {
 	last := engine.Event(0)
 	defer func() {
 		// What was put on the queue ends whatever ctx says: its buffers are freed.
@@ -125,7 +124,7 @@ func (st *Stage) copies(ctx context.Context, chosen []int, take func(tensor.Byte
 			return out, context.Cause(ctx)
 		}
 		l := &st.launches[i]
-		n := st.atRest(l, l.rest)
+		n := st.storedBytes(l, l.rest)
 		b, err := take(n)
 		if err != nil {
 			return out, fmt.Errorf("memory for %s: %w", l.name(), err)
@@ -136,21 +135,21 @@ func (st *Stage) copies(ctx context.Context, chosen []int, take func(tensor.Byte
 	return out, nil
 }
 
-// pause does something between two launches of a forward, without a ring, and
-// opens one for how blocks rest then.
+// pause calls do between two launches of a forward, with the prefetch ring closed. It then opens a
+// ring for the new tiers.
 func (st *Stage) pause(do func() error) error {
 	st.mu.Lock()
 	defer st.mu.Unlock()
 	st.drain(&st.issued)
 	st.closeRing()
 	err := do()
-	if ringErr := st.takeStaging(st.rests()); ringErr != nil {
+	if ringErr := st.allocateStaging(st.placements()); ringErr != nil {
 		return errors.Join(err, fmt.Errorf("%w: %w", errNoRing, ringErr))
 	}
 	return errors.Join(err, st.openRing(st.next))
 }
 
-// swap makes launches rest in their copies and frees where they were.
+// swap replaces the launches' buffers with their copies and frees the originals.
 func (st *Stage) swap(chosen []int, now []offload.Rest, copies []engine.Buffer) {
 	for k, i := range chosen {
 		l := &st.launches[i]
@@ -159,22 +158,22 @@ func (st *Stage) swap(chosen []int, now []offload.Rest, copies []engine.Buffer) 
 	}
 }
 
-// useAside makes launches rest in the copies that turns have left in RAM.
-func (st *Stage) useAside(chosen []int, now []offload.Rest) {
+// useRAMCopies offloads those launches that already have a copy in RAM.
+func (st *Stage) useRAMCopies(chosen []int, now []offload.Rest) {
 	for _, i := range chosen {
-		if l := &st.launches[i]; l.aside != nil {
+		if l := &st.launches[i]; l.ramCopy != nil {
 			l.resident.Free()
-			l.resident, l.rest, l.aside = l.aside, now[i], nil
+			l.resident, l.rest, l.ramCopy = l.ramCopy, now[i], nil
 		}
 	}
-	st.countAside()
+	st.countRAMCopies()
 }
 
-// Restore brings back what Lend moved. When the device has no memory for all of
-// it, the error says so and nothing has changed.
+// Restore makes the blocks that Lend offloaded resident again. If the device lacks memory for all
+// of them, it returns an error and changes nothing.
 func (st *Stage) Restore(ctx context.Context) error {
-	st.lending.Lock()
-	defer st.lending.Unlock()
+	st.moveMu.Lock()
+	defer st.moveMu.Unlock()
 	if len(st.lent) == 0 {
 		return nil
 	}
@@ -183,20 +182,20 @@ func (st *Stage) Restore(ctx context.Context) error {
 		defer st.mu.Unlock()
 		for _, i := range st.lent {
 			l := &st.launches[i]
-			l.rest, l.resident, l.aside = offload.Rest{Kind: offload.Device}, nil, l.resident
+			l.rest, l.resident, l.ramCopy = offload.Rest{Kind: offload.Device}, nil, l.resident
 		}
 		st.lent = nil
-		st.countAside()
+		st.countRAMCopies()
 		return nil
 	}
 	defer st.cfg.Keeper.GiveUp()()
-	now := st.rests()
+	now := st.placements()
 	for _, i := range st.lent {
 		now[i] = offload.Rest{Kind: offload.Device}
 	}
 	// The ring's memory is needed for the blocks.
 	err := st.pause(func() error {
-		copies, err := st.copies(ctx, st.lent, st.session.Buffer)
+		copies, err := st.copyWeights(ctx, st.lent, st.session.Buffer)
 		if err == nil {
 			st.swap(st.lent, now, copies)
 		}

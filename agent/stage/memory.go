@@ -15,7 +15,7 @@ import (
 
 // allocate takes everything that forwards need at the workload's dimensions.
 func (st *Stage) allocate() error {
-	s := st.takes()
+	s := st.footprint()
 	in, err := s.Input(s.Program)
 	if err != nil {
 		return err
@@ -35,20 +35,20 @@ func (st *Stage) allocate() error {
 		}
 		st.Inputs, st.Outputs = append(st.Inputs, a), append(st.Outputs, b)
 	}
-	f, err := s.Of(st.takenBy(st.rests()))
+	f, err := s.Of(st.launchFootprints(st.placements()))
 	if err != nil {
 		return err
 	}
-	st.later = f.Later()
+	st.pendingBytes = f.Later()
 	for _, p := range st.programs { // runs ask for it while the device changes hands
-		st.work.room = max(st.work.room, p.Scratch())
+		st.work.scratchBytes = max(st.work.scratchBytes, p.Scratch())
 	}
 	return st.allocateWork()
 }
 
-// allocateWork takes what forwards compute in.
+// allocateWork allocates the workspace.
 func (st *Stage) allocateWork() (err error) {
-	w, s := &st.work, st.takes()
+	w, s := &st.work, st.footprint()
 	take := func(n tensor.Bytes) (b engine.Buffer) {
 		if err != nil {
 			return nil
@@ -60,7 +60,7 @@ func (st *Stage) allocateWork() (err error) {
 		return b
 	}
 	w.bytes = 0
-	w.scratch = take(w.room)
+	w.scratch = take(w.scratchBytes)
 	for i := range w.state {
 		w.state[i] = take(footprint.State(s.Program))
 	}
@@ -73,14 +73,14 @@ func (st *Stage) allocateWork() (err error) {
 	if err := errors.Join(inErr, outErr); err != nil {
 		return err
 	}
-	w.near = &near{input: take(in.Bytes), output: take(out.Bytes)}
+	w.deviceIO = &ioBuffers{input: take(in.Bytes), output: take(out.Bytes)}
 	if st.cfg.Head {
-		w.near.conditioning = take(graph.ConditioningLayout(st.cfg.Program).Bytes)
+		w.deviceIO.conditioning = take(graph.ConditioningLayout(st.cfg.Program).Bytes)
 	}
 	return err
 }
 
-// freeWork gives it back; how large it was is known still.
+// freeWork frees the workspace. Its size remains recorded.
 func (st *Stage) freeWork() {
 	for _, b := range st.work.all {
 		b.Free()
@@ -88,14 +88,13 @@ func (st *Stage) freeWork() {
 	st.work.all = nil
 }
 
-// expander is a program that says what its session takes of the device to pack
-// weights.
+// expander is a program that reports the device memory needed to dequantise and pack its weights.
 type expander interface {
 	Expansion(weights []engine.Weight) tensor.Bytes
 }
 
-// takes is the stage as memory is counted for it.
-func (st *Stage) takes() *footprint.Stage {
+// footprint describes the stage for memory accounting.
+func (st *Stage) footprint() *footprint.Stage {
 	c := &st.cfg
 	return &footprint.Stage{
 		Program: c.Program, First: c.FirstBlock, Blocks: c.Blocks, Head: c.Head, Tail: c.Tail,
@@ -103,8 +102,8 @@ func (st *Stage) takes() *footprint.Stage {
 	}
 }
 
-// taken is what a launch takes, when it rests so.
-func (st *Stage) taken(l *launch, r offload.Rest) footprint.Launch {
+// launchFootprint returns a launch's memory needs in the given tier.
+func (st *Stage) launchFootprint(l *launch, r offload.Rest) footprint.Launch {
 	p := st.programs[l.Segment]
 	out := footprint.Launch{
 		Segment: l.Segment, Rest: r.Kind, File: l.file.bytes, Stored: l.stored, Packed: l.packed, Quantised: l.quantised(), Scratch: p.Scratch(),
@@ -115,32 +114,32 @@ func (st *Stage) taken(l *launch, r offload.Rest) footprint.Launch {
 	return out
 }
 
-func (st *Stage) takenBy(rests []offload.Rest) []footprint.Launch {
+func (st *Stage) launchFootprints(rests []offload.Rest) []footprint.Launch {
 	out := make([]footprint.Launch, len(rests))
 	for i := range out {
-		out[i] = st.taken(&st.launches[i], rests[i])
+		out[i] = st.launchFootprint(&st.launches[i], rests[i])
 	}
 	return out
 }
 
-// streamed says whether a launch's weights come to the device for each use.
-func (st *Stage) streamed(l *launch) bool {
-	x := st.taken(l, l.rest)
-	return st.takes().Streamed(&x)
+// isStreamed reports whether a launch's weights are transferred to the device for each use.
+func (st *Stage) isStreamed(l *launch) bool {
+	x := st.launchFootprint(l, l.rest)
+	return st.footprint().Streamed(&x)
 }
 
-// atRest is what a launch's weights take where they rest.
-func (st *Stage) atRest(l *launch, r offload.Rest) tensor.Bytes {
-	x := st.taken(l, r)
-	return st.takes().AtRest(&x)
+// storedBytes returns the size of a launch's weights in the given tier.
+func (st *Stage) storedBytes(l *launch, r offload.Rest) tensor.Bytes {
+	x := st.launchFootprint(l, r)
+	return st.footprint().AtRest(&x)
 }
 
-// needs is what the stage will allocate of each memory when its launches rest
-// so: the larger of loading and running, one run at the workload's dimensions
-// with a conditioning for each forward in flight included.
+// needs returns the most that the stage will allocate in each memory with the given tiers, while
+// it loads or runs. It includes one run at the workload's dimensions, and a conditioning for each
+// forward in flight.
 func (st *Stage) needs(rests []offload.Rest) offload.Need {
 	n := offload.Need{Donors: map[engine.DeviceID]tensor.Bytes{}}
-	s, launches := st.takes(), st.takenBy(rests)
+	s, launches := st.footprint(), st.launchFootprints(rests)
 	for i, r := range rests {
 		if r.Kind == offload.Donor {
 			n.Donors[r.Donor] += s.AtRest(&launches[i])
@@ -154,5 +153,5 @@ func (st *Stage) needs(rests []offload.Rest) offload.Need {
 	return n
 }
 
-// Need is what the stage was predicted to allocate at most.
+// Need returns the stage's predicted peak memory.
 func (st *Stage) Need() offload.Need { return st.need }

@@ -64,7 +64,7 @@ func (st *Stage) needWhere(old *Stage, l *launch, need offload.Need) (part offlo
 // expansion returns the device memory that the engine needs to pack the stage's weights.
 func (st *Stage) expansion() (n tensor.Bytes) {
 	for i := range st.launches {
-		n = max(n, st.taken(&st.launches[i], offload.Rest{}).Expansion)
+		n = max(n, st.launchFootprint(&st.launches[i], offload.Rest{}).Expansion)
 	}
 	return n
 }
@@ -85,7 +85,7 @@ func (f *filler) freeWhileFilling() offload.Room {
 
 // needAt returns the memory that l's weights need in their tier.
 func (f *filler) needAt(l *launch) (need offload.Need) {
-	switch n := f.atRest(l, l.rest); l.rest.Kind {
+	switch n := f.storedBytes(l, l.rest); l.rest.Kind {
 	case offload.Device:
 		need.Device = n
 	case offload.RAM:

@@ -32,7 +32,7 @@ type Run struct {
 	constants stepcache.Constants
 	cache     stepcache.Cache[cacheLayout]
 	issued    atomic.Uint64 // the last event on the queue
-	keepable  *keepable     // nil before the first forward that may keep something
+	splits    *splitPlan    // nil until the first forward that may use the step cache
 }
 
 // NewRun specialises the stage for a request that fits its workload. The
@@ -62,8 +62,8 @@ func (st *Stage) NewRun(ctx context.Context, dims graph.Dims) (_ *Run, err error
 			}
 		}
 		c := compiled[l.Segment]
-		if c.Scratch() > st.work.room {
-			return nil, fmt.Errorf("segment %s needs %v of scratch at these dimensions, the stage has %v", l.Segment.Name, c.Scratch(), st.work.room)
+		if c.Scratch() > st.work.scratchBytes {
+			return nil, fmt.Errorf("segment %s needs %v of scratch at these dimensions, the stage has %v", l.Segment.Name, c.Scratch(), st.work.scratchBytes)
 		}
 		r.programs = append(r.programs, c)
 		for _, id := range l.Segment.Constants {
@@ -72,10 +72,10 @@ func (st *Stage) NewRun(ctx context.Context, dims graph.Dims) (_ *Run, err error
 			}
 		}
 	}
-	if r.input, err = st.takes().Input(p); err != nil {
+	if r.input, err = st.footprint().Input(p); err != nil {
 		return nil, err
 	}
-	if r.output, err = st.takes().Output(p); err != nil {
+	if r.output, err = st.footprint().Output(p); err != nil {
 		return nil, err
 	}
 	return r, nil
@@ -106,8 +106,8 @@ func (st *Stage) Upload(from []byte) (engine.Buffer, error) {
 	return b, nil
 }
 
-// Close gives the run's memory back. A segment that a cancelled forward left
-// running is waited for: after Close nothing reads the forward's conditioning.
+// Close frees the run's memory. It waits for segments that a cancelled forward left running, so
+// that nothing reads the conditioning afterwards.
 func (r *Run) Close() {
 	r.stage.drain(&r.issued)
 	r.cache.Free()
@@ -117,13 +117,13 @@ func (r *Run) Close() {
 // Program is the specialisation.
 func (r *Run) Program() *graph.Program { return r.program }
 
-// InputBytes and OutputBytes are the lengths of what arrives and leaves.
+// InputBytes returns the size of the stage's input.
 func (r *Run) InputBytes() tensor.Bytes { return r.input.Bytes }
 
-// OutputBytes is the length of what leaves.
+// OutputBytes returns the size of the stage's output.
 func (r *Run) OutputBytes() tensor.Bytes { return r.output.Bytes }
 
-// Output is how what leaves is laid out.
+// Output returns the layout of the stage's output.
 func (r *Run) Output() graph.Layout { return r.output }
 
 // Forward is one execution of the stage.
@@ -132,9 +132,9 @@ type Forward struct {
 	// Conditioning is the first stage's in host memory, laid out as
 	// graph.ConditioningLayout. It is read until Do returns without an error, or until the next Do or Close.
 	Conditioning engine.Buffer
-	// Digest tells conditionings apart; zero: their bytes do.
+	// Digest identifies the conditioning. If it is zero, the conditioning's bytes are hashed.
 	Digest [32]byte
-	// Anew makes what stays the same over the steps, and keeps nothing of it.
+	// Anew bypasses the step cache.
 	Anew bool
 	// Stop is asked before each segment; true ends the forward with ErrStopped.
 	Stop func() bool
@@ -147,13 +147,13 @@ type Forward struct {
 // with its Place's strides; nil where the host cannot see it.
 type Value func(id graph.ValueID) []byte
 
-// Result says what a forward did.
+// Result describes a completed forward.
 type Result struct {
 	Blocks  uint64 // executed
 	Compute time.Duration
-	Share   float64 // of the work that was forecast: less what was kept, or by the tokens that it had
-	Lost    []Lost  // of a stage that several nodes share: who was left out on the way
-	Without []int   // the members of such a stage that had no part
+	Share   float64 // fraction of the forecast work done, given the step cache and the token partition
+	Lost    []Lost  // members that failed during the forward
+	Without []int   // members that had no tokens
 }
 
 // Lost is a node that was to compute a part, and did not.
@@ -162,9 +162,9 @@ type Lost struct {
 	Why  string
 }
 
-// ahead is how many segments are on the compute queue beside the one that is
-// waited for: the device need not wait for the host between two.
-const ahead = 2
+// queueDepth is the number of segments queued behind the running one, so that the device never
+// waits for the host.
+const queueDepth = 2
 
 // pending is a segment on the compute queue.
 type pending struct {
@@ -182,14 +182,14 @@ func (r *Run) Do(ctx context.Context, f Forward) (res Result, err error) {
 		return res, errIdle
 	}
 	began := time.Now()
-	if res, err = r.forward(ctx, f, r.cacheFor(ctx, f)); errors.Is(err, errGivenUp) {
+	if res, err = r.forward(ctx, f, r.cacheFor(ctx, f)); errors.Is(err, errCacheEvicted) {
 		res, err = r.forward(ctx, f, nil)
 	}
 	res.Compute = time.Since(began)
 	return res, err
 }
 
-// forward runs the launches, of which k has what is kept.
+// forward runs all launches with step-cache entry k, which may be nil.
 func (r *Run) forward(ctx context.Context, f Forward, k *cacheEntry) (res Result, err error) {
 	st := r.stage
 	defer func() {
@@ -204,7 +204,7 @@ func (r *Run) forward(ctx context.Context, f Forward, k *cacheEntry) (res Result
 		}
 		st.rewind()
 	}()
-	last := r.bringIn(f)
+	last := r.copyInputs(f)
 	env := r.bindInputs(f)
 	var queue []pending
 	for i := range r.launches {
@@ -220,7 +220,7 @@ func (r *Run) forward(ctx context.Context, f Forward, k *cacheEntry) (res Result
 		}
 		last = p.event
 		queue = append(queue, p)
-		for len(queue) > ahead || f.Tap != nil && len(queue) > 0 {
+		for len(queue) > queueDepth || f.Tap != nil && len(queue) > 0 {
 			if err := st.waitFor(ctx, queue[0]); err != nil {
 				return res, err
 			}
@@ -243,11 +243,11 @@ func (r *Run) forward(ctx context.Context, f Forward, k *cacheEntry) (res Result
 	if res.Share = 1; k != nil && k.Filled {
 		res.Share = k.Layout.share
 	}
-	return res, r.passOn(ctx, f, env, last)
+	return res, r.writeOutput(ctx, f, env, last)
 }
 
-// waitFor waits for a segment. What went wrong with bringing its weights names
-// the block and where it rests.
+// waitFor waits for a segment. If prefetching its weights failed, the error names the block and
+// its tier.
 func (st *Stage) waitFor(ctx context.Context, p pending) error {
 	session := st.session
 	err := session.Wait(ctx, p.event)
@@ -263,7 +263,7 @@ func (st *Stage) waitFor(ctx context.Context, p pending) error {
 // bindInputs returns the places of a forward's input, conditioning, constants and output.
 func (r *Run) bindInputs(f Forward) stepcache.Bindings {
 	input, conditioning, output := r.stage.Inputs[f.Slot], f.Conditioning, r.stage.Outputs[f.Slot]
-	if n := r.stage.work.near; n != nil {
+	if n := r.stage.work.deviceIO; n != nil {
 		input, conditioning, output = n.input, n.conditioning, n.output
 	}
 	env := stepcache.Bindings{outputKey: {Buffer: output}}
@@ -277,17 +277,17 @@ func (r *Run) bindInputs(f Forward) stepcache.Bindings {
 	return env
 }
 
-// bringIn copies what a forward reads to a device of its own memory.
-func (r *Run) bringIn(f Forward) (e engine.Event) {
+// copyInputs copies a forward's inputs to a device with its own memory.
+func (r *Run) copyInputs(f Forward) (e engine.Event) {
 	st := r.stage
-	if st.work.near == nil {
+	if st.work.deviceIO == nil {
 		return 0
 	}
-	e = st.session.Copy(st.work.near.input, 0, st.Inputs[f.Slot], 0, r.input.Bytes)
-	r.note(e)
+	e = st.session.Copy(st.work.deviceIO.input, 0, st.Inputs[f.Slot], 0, r.input.Bytes)
+	r.recordEvent(e)
 	if st.cfg.Head && f.Conditioning != nil {
-		e = st.session.Copy(st.work.near.conditioning, 0, f.Conditioning, 0, graph.ConditioningLayout(r.program).Bytes, e)
-		r.note(e)
+		e = st.session.Copy(st.work.deviceIO.conditioning, 0, f.Conditioning, 0, graph.ConditioningLayout(r.program).Bytes, e)
+		r.recordEvent(e)
 	}
 	return e
 }
@@ -350,7 +350,7 @@ func (st *Stage) download(ctx context.Context, from engine.Buffer, at, n tensor.
 	return slices.Clone(host.Host()), nil
 }
 
-// issue starts launch i, records where its outputs lie and says what it bound.
+// issue queues launch i, records where its outputs are, and returns its bindings.
 func (r *Run) issue(ctx context.Context, i int, env stepcache.Bindings, k *cacheEntry, before engine.Event) (p pending, bindings []engine.Binding, err error) {
 	seg := r.launches[i].Segment
 	for _, ids := range [][]graph.ValueID{seg.Inputs, seg.Constants} {
@@ -394,20 +394,20 @@ func (r *Run) launch(ctx context.Context, i int, bindings []engine.Binding, k *c
 		after = append(after, staged.Ready)
 	}
 	if kept {
-		p.event = r.runParted(k, i, weights, bindings, after)
+		p.event = r.runSplit(k, i, weights, bindings, after)
 	} else {
 		p.event = st.session.Run(r.programs[i], weights, 0, st.work.scratch, bindings, after...)
 	}
 	if staged != nil {
 		st.staging.ring.Used(p.event, before)
 	}
-	r.note(p.event)
+	r.recordEvent(p.event)
 	st.next = i + 1
 	return p, nil
 }
 
-// note remembers the last event that was issued.
-func (r *Run) note(e engine.Event) {
+// recordEvent remembers the last event that was issued.
+func (r *Run) recordEvent(e engine.Event) {
 	if e == 0 {
 		return // nothing was
 	}
@@ -415,8 +415,8 @@ func (r *Run) note(e engine.Event) {
 	r.stage.issued.Store(uint64(e))
 }
 
-// outputs places what launch i makes: state in the two state buffers by turns,
-// travelling values in theirs, and what leaves the stage in the slot's output.
+// outputs assigns buffers to the outputs of launch i. State alternates between two buffers,
+// pass-through values have their own, and the last launch writes to the slot's output.
 func (r *Run) outputs(i int, env stepcache.Bindings) []engine.Binding {
 	l := r.launches[i]
 	var out []engine.Binding
@@ -442,9 +442,9 @@ func (r *Run) outputs(i int, env stepcache.Bindings) []engine.Binding {
 	return out
 }
 
-// passOn copies the travelling values behind the state that leaves, and all of
-// it to the host.
-func (r *Run) passOn(ctx context.Context, f Forward, env stepcache.Bindings, after engine.Event) error {
+// writeOutput appends the pass-through values to the outgoing state and copies the result to the
+// host.
+func (r *Run) writeOutput(ctx context.Context, f Forward, env stepcache.Bindings, after engine.Event) error {
 	st, out := r.stage, env[outputKey].Buffer
 	travel := map[string]bool{}
 	if !st.cfg.Tail {
@@ -458,11 +458,11 @@ func (r *Run) passOn(ctx context.Context, f Forward, env stepcache.Bindings, aft
 			continue
 		}
 		after = st.session.Copy(out, v.Place.Offset, from.Buffer, from.Offset, v.Bytes, after)
-		r.note(after)
+		r.recordEvent(after)
 	}
-	if st.work.near != nil {
+	if st.work.deviceIO != nil {
 		after = st.session.Copy(st.Outputs[f.Slot], 0, out, 0, r.output.Bytes, after)
-		r.note(after)
+		r.recordEvent(after)
 	}
 	return st.session.Wait(ctx, after)
 }

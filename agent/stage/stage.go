@@ -24,17 +24,17 @@ import (
 // Checkpoint is the file that a stage loads from.
 type Checkpoint struct {
 	File checkpoint.File
-	// Source says where a weight of the graph comes from; nil: from the tensor of
-	// its name.
+	// Source maps a weight of the graph to tensors of the file. Nil selects the tensor with the same
+	// name.
 	Source func(weight string) arch.Source
-	// Stamp is what the files on disk were when they were opened, for blocks that
-	// are read from them later; nil: what File's are when they are loaded.
+	// Stamp is the version of the files when they were opened. It guards blocks that are read later.
+	// Nil selects the version at load time.
 	Stamp checkpoint.Stamp
-	// Ahead is told which weights of the graph will be read, in order, before the
-	// first is; may be nil.
+	// Ahead prefetches. It receives the weights that will be read, in order, before the first read. It
+	// may be nil.
 	Ahead func(weights []string)
-	// Made says of a weight that it is not the file's own but made of others, as
-	// LoRAs do, so that one of the same name elsewhere may differ; nil: none is.
+	// Made reports whether a weight is derived, for example by a LoRA, so that it may differ from
+	// another checkpoint's weight with the same name. Nil means that none is.
 	Made func(weight string) bool
 }
 
@@ -47,20 +47,19 @@ type Config struct {
 	FirstBlock int
 	Blocks     int
 	Head, Tail bool
-	// Launches are what the stage runs by Issue in place of the program's own segments,
-	// at the workload's dimensions; nil: those.
+	// Launches replace the program's own segments, for callers that use Issue. They are at the
+	// workload's dimensions. Nil selects the program's segments.
 	Launches    []graph.Launch
-	Stored      bool // weights rest as in the file and are expanded per block
-	Slots       int  // staging slots for that; at least 1 is used
+	Stored      bool // keep weights in the file's format and dequantise them for each use
+	Slots       int  // staging slots for dequantising; at least 1 is used
 	InFlight    int  // input and output regions
-	Keeps       int  // conditionings that things are kept of over the steps; 0: by InFlight
-	ReadWorkers int  // preads at a time; 0: 2
+	Keeps       int  // step-cache entries; 0 derives the number from InFlight
+	ReadWorkers int  // concurrent file reads; 0 means 2
 
-	// Tiers say where blocks rest; those not named, head and tail rest on the
+	// Tiers assign blocks to offload tiers. Other blocks, the head and the tail are resident on the
 	// session's device.
 	Tiers []offload.Tier
-	// Ring is how many blocks are on the device ahead of their use when some rest
-	// elsewhere; 0: 2.
+	// Ring is the prefetch depth for offloaded blocks. Zero means 2.
 	Ring int
 	// Storage "fp8" keeps the matrices of blocks as F8_E4M3 with a scale for each
 	// 64 values, "" as the file has them. It changes values: the numerics class of
@@ -74,24 +73,24 @@ type Config struct {
 	Turns, Aside bool
 	// Reserve is left free of the device's account.
 	Reserve tensor.Bytes
-	// Beside is what its owner takes as soon as the stage is loaded: blocks leave it free.
+	// Beside is memory that the owner allocates right after the load. The blocks leave it free.
 	Beside offload.Need
 
-	// Keeper knows what stages keep beside this one; nil: there are none.
+	// Keeper coordinates the step caches of the node's stages. Nil means that there are no other
+	// stages.
 	Keeper *Keeper
-	// Lent is what of the device is left to others at the time; nil: nothing.
+	// Lent returns the device memory that is currently lent to other programs. It may be nil.
 	Lent func() tensor.Bytes
 
-	// Previous is a stage of the same model, whose weights this one takes over where
-	// both have them, instead of reading them; no forward of it may be begun any
-	// more. Load closes it, whatever comes of it.
+	// Previous is a stage of the same model whose weights this stage takes over instead of reading
+	// them. No forward of it may start any more. Load always closes it.
 	Previous *Stage
 	// Outgoing are the node's other replaced stages, which wait for their own successors.
 	// No forward of them may begin any more. Load evicts their blocks as far as it needs
 	// the memory, and does not close them.
 	Outgoing []*Stage
 
-	// Progress is told the bytes loaded so far; may be nil.
+	// Progress reports the bytes loaded so far. It may be nil.
 	Progress func(done, total tensor.Bytes)
 	Log      *slog.Logger // may be nil
 }
@@ -109,29 +108,29 @@ type Stage struct {
 	quantise   engine.Buffer // through which blocks on disk are quantised, one at a time
 	quantiseMu longlock.RWMutex
 
-	work     work
+	work     workspace
 	Inputs   []engine.Buffer // one per slot in flight: what arrives, in host memory
 	Outputs  []engine.Buffer // one per slot in flight: what leaves, in host memory
 	all      []engine.Buffer
 	programs map[*graph.Segment]engine.Program
 	issued   atomic.Uint64 // the last event on the compute queue
 
-	// mu is held while a launch is issued and while blocks change their place.
-	mu      longlock.RWMutex
-	staging staging
-	next    int              // launch of the forward in progress; 0 between forwards
-	before  offload.Traffics // of rings that were replaced
-	lent    []int            // launches that Lend moved, in that order
-	idle    bool             // Yield left the device
-	aside   atomic.Int64     // bytes of copies in RAM for that
-	cache   stepcache.Pool
+	// mu is held while a launch is issued and while blocks change tiers.
+	mu           longlock.RWMutex
+	staging      staging
+	next         int              // launch of the forward in progress; 0 between forwards
+	pastTraffic  offload.Traffics // of rings that were replaced
+	lent         []int            // launches that Lend moved, in that order
+	idle         bool             // Yield left the device
+	ramCopyBytes atomic.Int64     // of all launch.ramCopy buffers
+	cache        stepcache.Pool
 
-	later tensor.Bytes // that the stage may take beside what it has
+	pendingBytes tensor.Bytes // that the stage may still allocate
 
-	lending longlock.RWMutex // of one Lend or Restore at a time
+	moveMu longlock.RWMutex // serialises operations that move weights between device and RAM
 }
 
-// staging is the ring and its memory; no ring when everything is resident.
+// staging holds the prefetch ring and its buffers. It is empty if all blocks are resident.
 type staging struct {
 	ring    *offload.Ring
 	slots   []engine.Buffer
@@ -139,21 +138,20 @@ type staging struct {
 	bounces []engine.Buffer
 }
 
-// work is what forwards compute in, on the device.
-type work struct {
+// workspace holds the device buffers that forwards compute in.
+type workspace struct {
 	scratch engine.Buffer
 	state   [2]engine.Buffer
 	travel  engine.Buffer
-	// near are the device's own copies of a forward's input, conditioning and
-	// output; nil on a device that computes in host memory.
-	near  *near
-	all   []engine.Buffer
-	bytes tensor.Bytes // of them
-	room  tensor.Bytes // of scratch
+	// deviceIO is nil on a device that computes in host memory.
+	deviceIO     *ioBuffers
+	all          []engine.Buffer
+	bytes        tensor.Bytes // total size of the buffers
+	scratchBytes tensor.Bytes // size of scratch
 }
 
-// near is what a forward reads and writes on a device of its own memory.
-type near struct{ input, conditioning, output engine.Buffer }
+// ioBuffers are a GPU's own copies of a forward's input, conditioning and output.
+type ioBuffers struct{ input, conditioning, output engine.Buffer }
 
 // launch is one execution of a segment with its weights.
 type launch struct {
@@ -162,19 +160,19 @@ type launch struct {
 	weights []engine.Weight // as stored in memory
 	stored  tensor.Bytes    // of them
 	packed  tensor.Bytes
-	// fromFile are the weights as in the file, where they rest otherwise; else nil.
+	// fromFile describes the weights in the file if they are quantised in memory. Otherwise it is nil.
 	fromFile []engine.Weight
 	rest     offload.Rest
-	// Where it rests, by rest.Kind: a buffer of the device, a donor or the host, or
-	// a reader.
+	// resident holds the weights on the device, on a donor or in RAM, as rest.Kind says. For the other
+	// tiers, reader is set instead.
 	resident engine.Buffer
 	reader   offload.Reader
-	aside    engine.Buffer // a copy in RAM of what rests on the device, for when that is another stage's; may be nil
+	ramCopy  engine.Buffer // of resident weights, for when another stage has the device; may be nil
 }
 
-// Load reads the stage's bytes, and nothing else, from the checkpoint. On an
-// error nothing stays allocated. What does not fit where it should rest goes to
-// the next slower tier, or is refused with the numbers, as cfg.Fit says.
+// Load reads the stage's weights from the checkpoint. Blocks that do not fit in their planned tier
+// move to the next slower tier or fail the load, as cfg.Fit says. After an error nothing stays
+// allocated.
 func Load(ctx context.Context, cfg Config) (_ *Stage, err error) {
 	cfg.Slots, cfg.InFlight = max(cfg.Slots, 1), max(cfg.InFlight, 1)
 	cfg.Keeps = cmp.Or(cfg.Keeps, footprint.Keeps(cfg.InFlight))
@@ -230,7 +228,7 @@ func Load(ctx context.Context, cfg Config) (_ *Stage, err error) {
 	if err := st.findWeights(); err != nil {
 		return nil, err
 	}
-	if err := st.settle(); err != nil {
+	if err := st.assignTiers(); err != nil {
 		return nil, err
 	}
 	if err := st.fill(ctx); err != nil {
@@ -262,7 +260,7 @@ func (st *Stage) compile(ctx context.Context, s *graph.Segment) error {
 	return nil
 }
 
-// HostBuffer takes host memory for a forward's conditioning, which the caller frees.
+// HostBuffer allocates host memory for a forward's conditioning. The caller frees it.
 func (st *Stage) HostBuffer(n tensor.Bytes) (engine.Buffer, error) {
 	return st.cfg.Keeper.Try(st.session.HostBuffer, n)
 }
@@ -277,8 +275,8 @@ func (st *Stage) hostBuffer(n tensor.Bytes) (engine.Buffer, error) {
 	return b, nil
 }
 
-// Close gives all memory back. No forward may be begun any more; a segment that
-// a cancelled one left running is waited for.
+// Close frees all memory. No forward may start afterwards. It waits for segments that a cancelled
+// forward left running.
 func (st *Stage) Close() {
 	st.cfg.Keeper.remove(st)
 	st.cache.Clear()
@@ -290,8 +288,8 @@ func (st *Stage) Close() {
 	}
 }
 
-// drain waits until the queue is past an event: what runs still reads and
-// writes the stage's memory.
+// drain waits until the queue has passed an event, so that no queued work still uses the stage's
+// memory.
 func (st *Stage) drain(issued *atomic.Uint64) {
 	_ = st.session.Wait(context.Background(), engine.Event(issued.Load())) // its error was the forward's
 }

@@ -26,14 +26,14 @@ func (st *Stage) strip() {
 	st.mu.Lock()
 	defer st.mu.Unlock()
 	for i := range st.launches {
-		if l := &st.launches[i]; l.resident == nil && l.aside != nil {
-			l.rest, l.resident, l.aside = offload.Rest{Kind: offload.RAM}, l.aside, nil
+		if l := &st.launches[i]; l.resident == nil && l.ramCopy != nil {
+			l.rest, l.resident, l.ramCopy = offload.Rest{Kind: offload.RAM}, l.ramCopy, nil
 		}
 	}
 	st.release()
 }
 
-// release gives back all but the weights that rest in buffers. The lock is held.
+// release frees everything except the weight buffers. The caller holds mu.
 func (st *Stage) release() {
 	st.drain(&st.issued)
 	st.closeRing()
@@ -47,7 +47,7 @@ func (st *Stage) release() {
 		b.Free()
 	}
 	st.freeWork()
-	st.dropAside()
+	st.freeRAMCopies()
 	for _, c := range st.claims {
 		c.Close()
 	}
@@ -65,8 +65,8 @@ type place struct {
 
 func (l *launch) place() place { return place{l.Segment.Name, l.Run, l.Index} }
 
-// earlier is what the configuration's previous stage has, by launch.
-func (st *Stage) earlier() map[place]*launch {
+// previousLaunches returns the previous stage's launches whose weights can be taken over.
+func (st *Stage) previousLaunches() map[place]*launch {
 	prev := st.cfg.Previous
 	if prev == nil || prev.session != st.session || prev.cfg.Stored != st.cfg.Stored || prev.cfg.Storage != st.cfg.Storage || prev.cfg.Int8 != st.cfg.Int8 {
 		return nil
@@ -85,7 +85,7 @@ func (st *Stage) dropUnusable() {
 	if st.cfg.Previous == nil {
 		return
 	}
-	earlier, usable := st.earlier(), map[*launch]bool{}
+	earlier, usable := st.previousLaunches(), map[*launch]bool{}
 	for i := range st.launches {
 		usable[earlier[st.launches[i].place()]] = true
 	}
@@ -146,7 +146,7 @@ func (f *filler) compare(l, old *launch) (unchanged, usable bool) {
 	}
 	defer l.clearKept()
 	moves, kept := f.common(l, old)
-	unchanged = kept == len(l.weights) && kept == len(old.weights) && f.atRest(l, l.rest) == old.resident.Bytes() && still(moves)
+	unchanged = kept == len(l.weights) && kept == len(old.weights) && f.storedBytes(l, l.rest) == old.resident.Bytes() && isInPlace(moves)
 	return unchanged, len(moves) > 0
 }
 
@@ -195,8 +195,8 @@ func (f *filler) takeOver(ctx context.Context, l *launch) (bool, error) {
 	return true, f.merge(ctx, l, old, moves)
 }
 
-// still says whether nothing changes its place.
-func still(moves []move) bool {
+// isInPlace reports whether all moves keep their offsets.
+func isInPlace(moves []move) bool {
 	for _, m := range moves {
 		if m.from != m.to {
 			return false
@@ -210,8 +210,8 @@ func (f *filler) common(l, old *launch) (moves []move, kept int) {
 	if l.quantised() != old.quantised() || l.Segment.Compute != old.Segment.Compute {
 		return nil, 0
 	}
-	at, ok := f.lies(l)
-	was, ok2 := f.cfg.Previous.lies(old)
+	at, ok := f.weightOffsets(l)
+	was, ok2 := f.cfg.Previous.weightOffsets(old)
 	if !ok || !ok2 {
 		return nil, 0
 	}
@@ -234,12 +234,11 @@ func (f *filler) common(l, old *launch) (moves []move, kept int) {
 		kept++
 		moves = append(moves, move{from, to, n})
 	}
-	return joined(moves), kept
+	return coalesce(moves), kept
 }
 
-// joined moves neighbours together: what is between two of them is less than one
-// alignment, and thus no weight.
-func joined(all []move) (out []move) {
+// coalesce merges adjacent moves. A gap smaller than the alignment holds no weight.
+func coalesce(all []move) (out []move) {
 	slices.SortFunc(all, func(a, b move) int { return cmp.Compare(a.from, b.from) })
 	for _, m := range all {
 		if k := len(out) - 1; k >= 0 && m.to-out[k].to == m.from-out[k].from && m.from-out[k].from-out[k].n < graph.Align {
@@ -260,8 +259,8 @@ func (f *filler) same(l, old *launch, i, k int) bool {
 	return !f.cfg.Checkpoint.made(w.Name) && !f.cfg.Previous.cfg.Checkpoint.made(w.Name)
 }
 
-// lies says where a launch's weights lie at rest.
-func (st *Stage) lies(l *launch) (func(i int) (offset, n tensor.Bytes), bool) {
+// weightOffsets returns a function that locates each weight of a launch in its buffer.
+func (st *Stage) weightOffsets(l *launch) (func(i int) (offset, n tensor.Bytes), bool) {
 	if st.cfg.Stored {
 		return func(i int) (tensor.Bytes, tensor.Bytes) {
 			n, _ := l.weights[i].Shape.Bytes(l.weights[i].DType) // findWeights has counted it
@@ -275,7 +274,7 @@ func (st *Stage) lies(l *launch) (func(i int) (offset, n tensor.Bytes), bool) {
 	return p.Placed, true
 }
 
-// merge brings the common bytes and reads what the previous launch has not.
+// merge copies the common weights from the previous launch and reads the others from the file.
 func (f *filler) merge(ctx context.Context, l, old *launch, moves []move) error {
 	s := f.session
 	to := l.resident
@@ -286,7 +285,7 @@ func (f *filler) merge(ctx context.Context, l, old *launch, moves []move) error 
 	for _, m := range moves {
 		last = s.Fetch(to, m.to, old.resident, m.from, m.n, last)
 	}
-	src, err := f.others(ctx, l)
+	src, err := f.readMissing(ctx, l)
 	if err != nil {
 		_ = s.Wait(context.WithoutCancel(ctx), last) // the buffers are freed
 		return err
@@ -312,9 +311,9 @@ func (f *filler) merge(ctx context.Context, l, old *launch, moves []move) error 
 	return context.Cause(ctx)
 }
 
-// others reads the weights that are not kept, and gives the buffer in which they
-// lie as Offset says; nil for none.
-func (f *filler) others(ctx context.Context, l *launch) (engine.Buffer, error) {
+// readMissing reads the weights that were not taken over, and returns the buffer that holds them
+// at their offsets. It returns nil if none is missing.
+func (f *filler) readMissing(ctx context.Context, l *launch) (engine.Buffer, error) {
 	var spans []checkpoint.Span
 	for i := range l.weights {
 		if !l.weights[i].Kept {

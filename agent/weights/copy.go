@@ -26,11 +26,11 @@ import (
 )
 
 const (
-	// aheadPieces of a few megabytes are in memory before they are read, usedPieces
-	// behind that: two reads may share one.
+	// aheadPieces limits the prefetched pieces in memory, of a few megabytes each. usedPieces limits
+	// the pieces that stay after a read, because two reads may share one.
 	aheadPieces, usedPieces = 8, 4
-	// patience is how long a read waits while no node gives the file.
-	patience = 15 * time.Second
+	// noPeerTimeout is how long a read waits while no node serves the file.
+	noPeerTimeout = 15 * time.Second
 )
 
 // Transport is what a Copy needs of transport.Host.
@@ -39,13 +39,13 @@ type Transport interface {
 	Read(ctx context.Context, addr string, peer transport.NodeID, src transport.RemoteKey, off uint64, dst []byte, imm transport.Immediate) error
 }
 
-// Peer is a node that has a file of what is wanted.
+// Peer is a node that has the wanted files.
 type Peer struct {
 	ID            transport.NodeID
 	Name, Address string
 }
 
-// Want says what is to be read.
+// Want identifies the checkpoint to read.
 type Want struct {
 	Model, Name string // its id; its name for people
 	Sums        string // of its files
@@ -57,13 +57,13 @@ type Want struct {
 // Config of a Copy. Log may be nil.
 type Config struct {
 	Transport Transport
-	Shelf     *Shelf      // where what was brought is kept; nil: nowhere
+	Shelf     *Shelf      // the file cache; may be nil
 	Node      nodename.On // this one
 	Events    event.Sink
 	Log       *slog.Logger
 }
 
-// Copy is a checkpoint in other nodes' files.
+// Copy is a checkpoint that is read from other nodes.
 type Copy struct {
 	cfg    Config
 	want   Want
@@ -73,38 +73,38 @@ type Copy struct {
 	wg     sync.WaitGroup
 	born   time.Time
 
-	mu     sync.Mutex
-	change *sync.Cond
-	names  []string // of the files; nil: no node has said yet
-	sums   *content.Sums
-	work   work
-	held   map[int]*held
-	shelf  *shelved // nil: nothing is kept
-	used   []int    // of held: those that were read, the oldest first
-	spare  [][]byte // memory for pieces
-	open   int      // files, and Open itself
-	err    error    // why nothing is read any more
-	unkept error    // why not all is kept on disk
+	mu        sync.Mutex
+	change    *sync.Cond
+	names     []string // of the files; nil: no node has said yet
+	sums      *content.Sums
+	scheduler scheduler
+	buffers   map[int]*pieceBuffer
+	cached    *cacheEntry // nil without a file cache
+	used      []int       // buffers that were read, oldest first
+	spare     [][]byte    // memory for pieces
+	open      int         // files, and Open itself
+	err       error       // why nothing is read any more
+	cacheErr  error       // why not all pieces are cached on disk
 
-	lost    chan struct{} // holds a token when a node was left out
-	nodes   map[transport.NodeID]*neighbour
-	met     int                       // nodes so far
-	vain    map[transport.NodeID]vain // nodes that gave nothing
-	wrong   []string                  // names of nodes that gave other bytes
-	without time.Time                 // since when no node gives the files; zero: one does
-	why     error                     // of the last node that does not
+	lost        chan struct{} // holds a token when a node was left out
+	nodes       map[transport.NodeID]*peerState
+	met         int                               // nodes so far
+	failures    map[transport.NodeID]failureCount // of nodes that answered but sent nothing
+	wrong       []string                          // names of nodes that sent corrupt data
+	noPeerSince time.Time                         // zero while a node serves the files
+	why         error                             // the last peer's error
 
 	copied, total int64
 	first         time.Time // when the first piece was asked for
 }
 
-// held is a piece in memory.
-type held struct {
+// pieceBuffer is a piece in memory.
+type pieceBuffer struct {
 	data  []byte
 	users int
 }
 
-// NobodyError says that no node gives the files of a model or LoRA.
+// NobodyError reports that no node serves the files of a model or LoRA.
 type NobodyError struct {
 	Model string // its id
 	Why   error  // may be nil
@@ -120,37 +120,36 @@ func (e *NobodyError) Error() string {
 
 func (e *NobodyError) Unwrap() error { return e.Why }
 
-// Open begins to read from other nodes. It waits until one has told what the files
-// are, unless that is kept with pieces of them. Until Keep is called, all reads end with
-// ctx. The File's path is the name that its first file has there; the Copy ends when the
-// File and all that were opened from it are closed.
+// Open starts reading from other nodes. It waits for the file list from a node, unless the list is
+// cached. Until Keep is called, reads end with ctx. The File's path is the name of its first file.
+// The Copy ends when the File and all files reopened from it are closed.
 func Open(ctx context.Context, cfg Config, want Want) (*Copy, checkpoint.File, error) {
 	if cfg.Log == nil {
 		cfg.Log = slog.New(slog.DiscardHandler)
 	}
 	now := time.Now()
 	c := &Copy{
-		cfg: cfg, want: want, born: now, without: now, open: 1,
-		held: map[int]*held{}, lost: make(chan struct{}, 1), vain: map[transport.NodeID]vain{}, nodes: map[transport.NodeID]*neighbour{}, work: work{room: aheadPieces, ram: map[int][]bool{}},
+		cfg: cfg, want: want, born: now, noPeerSince: now, open: 1,
+		buffers: map[int]*pieceBuffer{}, lost: make(chan struct{}, 1), failures: map[transport.NodeID]failureCount{}, nodes: map[transport.NodeID]*peerState{}, scheduler: scheduler{window: aheadPieces, ram: map[int][]bool{}},
 	}
 	c.change = sync.NewCond(&c.mu)
 	if cfg.Shelf != nil && cfg.Shelf.Limit != 0 {
-		if names, sums, known := cfg.Shelf.told(want.Sums); names != nil {
-			c.begin(names, sums, known)
+		if names, sums, known := cfg.Shelf.readFileList(want.Sums); names != nil {
+			c.setFiles(names, sums, known)
 		}
-		if c.shelf == nil { // what is kept is just being closed: it may be open when a node has told
-			c.names, c.unkept = nil, nil
+		if c.cached == nil { // what is kept is just being closed: it may be open when a node has told
+			c.names, c.cacheErr = nil, nil
 		}
 	}
 	c.ctx, c.cancel = context.WithCancel(context.WithoutCancel(ctx))
 	c.detach = context.AfterFunc(ctx, func() { c.end(context.Cause(ctx)) })
-	c.wg.Go(c.seek)
+	c.wg.Go(c.searchPeers)
 	defer c.close()
 	c.mu.Lock()
-	for c.names == nil && c.stuck() == nil {
+	for c.names == nil && c.readError() == nil {
 		c.change.Wait()
 	}
-	names, err := c.names, c.stuck()
+	names, err := c.names, c.readError()
 	c.mu.Unlock()
 	if names == nil {
 		return nil, nil, fmt.Errorf("%s: %w", want.Name, err)
@@ -159,15 +158,15 @@ func Open(ctx context.Context, cfg Config, want Want) (*Copy, checkpoint.File, e
 	return c, f, err
 }
 
-// Keep has reads go on when the context ends that Open was given.
+// Keep detaches reads from the context that was passed to Open.
 func (c *Copy) Keep() { c.detach() }
 
-// stuck says why a read cannot go on; nil while it may. It needs the mutex.
-func (c *Copy) stuck() error {
+// readError returns why a read cannot continue, or nil. The caller holds mu.
+func (c *Copy) readError() error {
 	switch {
 	case c.err != nil:
 		return c.err
-	case c.without.IsZero() || time.Since(c.without) < patience:
+	case c.noPeerSince.IsZero() || time.Since(c.noPeerSince) < noPeerTimeout:
 		return nil
 	case len(c.wrong) > 0:
 		return &NobodyError{c.want.Model, fmt.Errorf("%s gave other bytes than their records name", strings.Join(c.wrong, ", "))}
@@ -208,8 +207,8 @@ func (c *Copy) close() {
 		c.end(errors.New("it was closed"))
 		c.cancel()
 		c.wg.Wait()
-		if c.shelf != nil {
-			if err := c.shelf.close(); err != nil {
+		if c.cached != nil {
+			if err := c.cached.close(); err != nil {
 				c.cfg.Log.Warn("copied weights are not kept", "model", c.want.Name, "error", err)
 			}
 		}
@@ -232,7 +231,7 @@ func (p *part) Close() error {
 	return nil
 }
 
-// ReadAt brings what is not there.
+// ReadAt reads from the file and downloads missing pieces.
 func (p *part) ReadAt(dst []byte, offset int64) (int, error) {
 	n := 0
 	for n < len(dst) {
@@ -253,47 +252,47 @@ func (c *Copy) read(dst []byte, part int, offset int64) (int, error) {
 	i := c.sums.Find(part, offset)
 	p := &c.sums.Pieces[i]
 	dst = dst[:min(int64(len(dst)), p.Offset+p.Size-offset)]
-	var h *held
+	var h *pieceBuffer
 	for h == nil {
-		if c.shelf != nil && c.shelf.read(dst, i, offset) {
+		if c.cached != nil && c.cached.read(dst, i, offset) {
 			return len(dst), nil
 		}
 		var err error
-		if h, err = c.hold(i); err != nil {
+		if h, err = c.awaitPiece(i); err != nil {
 			return 0, fmt.Errorf("%s: %w", c.want.Name, err)
 		}
 	}
 	n := copy(dst, h.data[offset-p.Offset:])
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if h.users--; h.users == 0 && c.held[i] != h {
+	if h.users--; h.users == 0 && c.buffers[i] != h {
 		c.spare = append(c.spare, h.data)
 	}
 	return n, nil
 }
 
-// hold waits for a piece, and keeps it in memory until it is let go; nil for one that
-// came to the disk.
-func (c *Copy) hold(i int) (*held, error) {
+// awaitPiece waits for a piece and pins it in memory. It returns nil if the piece is in the file
+// cache.
+func (c *Copy) awaitPiece(i int) (*pieceBuffer, error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if c.held[i] == nil && (c.shelf == nil || !c.shelf.has(i)) {
-		c.work.gone(i)
+	if c.buffers[i] == nil && (c.cached == nil || !c.cached.has(i)) {
+		c.scheduler.gone(i)
 	}
-	for c.held[i] == nil {
-		if c.shelf != nil && c.shelf.has(i) {
+	for c.buffers[i] == nil {
+		if c.cached != nil && c.cached.has(i) {
 			return nil, nil
 		}
-		if err := c.stuck(); err != nil {
+		if err := c.readError(); err != nil {
 			return nil, err
 		}
-		c.work.ask(i)
+		c.scheduler.ask(i)
 		c.change.Broadcast()
 		c.change.Wait()
 	}
-	h := c.held[i]
+	h := c.buffers[i]
 	h.users++
-	c.work.tighten(i)
+	c.scheduler.claim(i)
 	c.used = append(slices.DeleteFunc(c.used, func(x int) bool { return x == i }), i)
 	for len(c.used) > usedPieces {
 		c.drop(c.used[0])
@@ -305,15 +304,14 @@ func (c *Copy) hold(i int) (*held, error) {
 
 // drop frees a piece's memory. It needs the mutex.
 func (c *Copy) drop(i int) {
-	if h := c.held[i]; h.users == 0 {
+	if h := c.buffers[i]; h.users == 0 {
 		c.spare = append(c.spare, h.data)
 	}
-	delete(c.held, i)
-	c.work.gone(i)
+	delete(c.buffers, i)
+	c.scheduler.gone(i)
 }
 
-// Ahead says which tensors will be read, in order, so that they are brought before.
-// What stands beside them in a quantised file comes along.
+// Ahead prefetches the given tensors in order, including their quantisation data.
 func (c *Copy) Ahead(raw []checkpoint.Tensor) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -332,32 +330,32 @@ func (c *Copy) Ahead(raw []checkpoint.Tensor) {
 	})
 }
 
-// plan has pieces come that are not there yet. It needs the mutex.
+// plan schedules missing pieces for prefetching. The caller holds mu.
 func (c *Copy) plan(pieces iter.Seq[int]) {
 	planned := map[int]bool{}
-	for _, i := range c.work.ahead {
+	for _, i := range c.scheduler.ahead {
 		planned[i] = true
 	}
 	for i := range pieces {
-		if planned[i] || c.work.tasks[i].there {
+		if planned[i] || c.scheduler.tasks[i].there {
 			continue
 		}
 		planned[i] = true
-		c.work.ahead = append(c.work.ahead, i)
+		c.scheduler.ahead = append(c.scheduler.ahead, i)
 		c.total += c.sums.Pieces[i].Size
 	}
 	c.change.Broadcast()
 }
 
-// Fetch brings all of the files to the disk and waits until they are there. They are a
-// checkpoint of this node once the File is closed.
+// Fetch downloads all files into the file cache and waits for them. They become a local checkpoint
+// when the File is closed.
 func (c *Copy) Fetch() error {
 	for i := range c.sums.Pieces {
-		if c.shelf == nil || !c.shelf.has(i) || c.shelf.read(nil, i, c.sums.Pieces[i].Offset) {
+		if c.cached == nil || !c.cached.has(i) || c.cached.read(nil, i, c.sums.Pieces[i].Offset) {
 			continue
 		}
 		c.mu.Lock()
-		c.work.gone(i) // what an earlier process wrote is not what it should be
+		c.scheduler.gone(i) // what an earlier process wrote is not what it should be
 		c.mu.Unlock()
 	}
 	c.mu.Lock()
@@ -370,10 +368,10 @@ func (c *Copy) Fetch() error {
 		}
 	})
 	for {
-		missing := slices.ContainsFunc(c.work.tasks, func(t task) bool { return !t.there })
-		switch err := c.stuck(); {
-		case c.shelf == nil || c.unkept != nil:
-			return fmt.Errorf("%s cannot be kept here: %w", c.want.Name, c.unkept)
+		missing := slices.ContainsFunc(c.scheduler.tasks, func(t task) bool { return !t.there })
+		switch err := c.readError(); {
+		case c.cached == nil || c.cacheErr != nil:
+			return fmt.Errorf("%s cannot be kept here: %w", c.want.Name, c.cacheErr)
 		case !missing:
 			return nil
 		case err != nil:
@@ -383,7 +381,7 @@ func (c *Copy) Fetch() error {
 	}
 }
 
-// Progress is how far a Copy is with what Ahead named.
+// Progress is the state of the prefetch that Ahead started.
 type Progress struct {
 	Copied, Total int64
 	From          []string      // names of the nodes that give it now
@@ -391,13 +389,13 @@ type Progress struct {
 	Wrong         []string      // names of nodes that gave other bytes
 }
 
-// Progress of what is brought.
+// Progress returns the state of the prefetch.
 func (c *Copy) Progress() Progress {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	p := Progress{Copied: c.copied, Total: max(c.total, c.copied), Wrong: slices.Clone(c.wrong)}
 	for _, n := range c.nodes {
-		if n.gives {
+		if n.serving {
 			p.From = append(p.From, n.Name)
 		}
 	}

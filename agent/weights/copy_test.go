@@ -281,16 +281,16 @@ func TestVain(t *testing.T) {
 		defer cancel()
 		c := &Copy{
 			cfg: Config{Transport: none, Log: slog.New(slog.DiscardHandler)}, ctx: ctx, cancel: cancel,
-			vain: map[transport.NodeID]vain{"a": {tries, time.Now()}}, nodes: map[transport.NodeID]*neighbour{},
+			failures: map[transport.NodeID]failureCount{"a": {maxFailures, time.Now()}}, nodes: map[transport.NodeID]*peerState{},
 		}
 		c.change = sync.NewCond(&c.mu)
 		for want := range int32(2) {
-			c.meet([]Peer{{ID: "a"}}, nil)
+			c.addPeers([]Peer{{ID: "a"}}, nil)
 			c.wg.Wait()
 			if got := none.dials.Load(); got != want {
 				t.Errorf("it was asked %d times, want %d", got, want)
 			}
-			<-time.After(vainRest)
+			<-time.After(failureBackoff)
 		}
 	})
 }

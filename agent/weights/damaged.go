@@ -11,7 +11,7 @@ import (
 	"path/filepath"
 )
 
-// DamagedError is a copy on this node's disk that does not hold any more what came.
+// DamagedError reports a cached copy that no longer matches the downloaded bytes.
 type DamagedError struct {
 	Path  string
 	Model string // that it was of
@@ -21,16 +21,15 @@ func (e *DamagedError) Error() string {
 	return fmt.Sprintf("%s is damaged: it does not hold what was copied from other nodes any more; what differs is copied anew", e.Path)
 }
 
-// Check compares a file of this node with what came, if it is a copy: the model that it
-// is of now, and the sums of its files; "" is not compared. One that differs is a
-// *DamagedError, and no checkpoint any more: whoever opens the copy next compares its
-// pieces, and brings those that differ.
+// Check compares a cached file's current model id and checksums with those at download time. An
+// empty argument is not compared. On a mismatch it returns a *DamagedError and withdraws the
+// checkpoint. The next Open verifies its pieces and downloads those that differ.
 func (s *Shelf) Check(path, model, sums string) error {
-	if !s.keeps(filepath.Dir(path)) {
+	if !s.isCopyDir(filepath.Dir(path)) {
 		return nil
 	}
 	dir := s.folder(filepath.Base(filepath.Dir(path)))
-	n, ok := noteOf(dir)
+	n, ok := readManifest(dir)
 	if !ok || (model == "" || model == n.Model) && (sums == "" || s.folder(sums) == dir) {
 		return nil
 	}
@@ -41,51 +40,51 @@ func (s *Shelf) Check(path, model, sums string) error {
 	return damaged
 }
 
-// withdraw takes their names from a copy's files.
+// withdraw renames a copy's files so that they no longer look like a checkpoint.
 func (s *Shelf) withdraw(dir, model string) error {
-	names, sums, known := s.told(filepath.Base(dir))
+	names, sums, known := s.readFileList(filepath.Base(dir))
 	s.mu.Lock()
 	x := s.open[dir]
 	switch {
 	case x != nil:
 		s.mu.Unlock() // who writes a piece has the copy's mutex and waits for this one
-		return x.unname()
+		return x.unpublish()
 	case names == nil:
 		defer s.mu.Unlock()
 		return os.RemoveAll(dir) // nothing says what its pieces are
 	}
 	defer s.mu.Unlock()
-	x = s.shelved(dir, model, names, sums, known)
+	x = s.newEntry(dir, model, names, sums, known)
 	for i := range x.there {
 		x.there[i] = true
 	}
-	return x.unname()
+	return x.unpublish()
 }
 
-// unname is name taken back. Each piece is compared again when it is read.
-func (x *shelved) unname() error {
+// unpublish reverses publish. Each piece is verified again when it is read.
+func (x *cacheEntry) unpublish() error {
 	x.disk.Lock()
 	defer x.disk.Unlock()
 	for i := range x.names { // the first one makes it a checkpoint
-		if err := os.Rename(x.named(i), x.unnamed(i)); err != nil && !errors.Is(err, fs.ErrNotExist) {
+		if err := os.Rename(x.finalPath(i), x.partialPath(i)); err != nil && !errors.Is(err, fs.ErrNotExist) {
 			return err
 		}
 	}
 	x.whole = nil
 	x.mu.Lock()
-	clear(x.sure)
+	clear(x.verified)
 	x.mu.Unlock()
-	return x.note()
+	return x.writeManifest()
 }
 
-// keeps says whether a folder is a copy's.
-func (s *Shelf) keeps(dir string) bool {
+// isCopyDir reports whether a folder belongs to this cache.
+func (s *Shelf) isCopyDir(dir string) bool {
 	own, err := filepath.Abs(s.Dir)
 	return err == nil && filepath.Dir(dir) == own
 }
 
 // Holds reports whether a file is a copy in this cache. A nil Shelf holds nothing.
-func (s *Shelf) Holds(path string) bool { return s != nil && s.keeps(filepath.Dir(path)) }
+func (s *Shelf) Holds(path string) bool { return s != nil && s.isCopyDir(filepath.Dir(path)) }
 
 // Remove deletes the copy that a file belongs to. It does nothing for a file outside the cache.
 func (s *Shelf) Remove(path string) error {
@@ -96,7 +95,7 @@ func (s *Shelf) Remove(path string) error {
 	s.mu.Lock()
 	if x := s.open[dir]; x != nil {
 		s.mu.Unlock() // a writer holds the copy's mutex and waits for this one
-		return x.unname()
+		return x.unpublish()
 	}
 	defer s.mu.Unlock()
 	return os.RemoveAll(dir)

@@ -20,18 +20,18 @@ import (
 	"github.com/distorch/distorch/transport"
 )
 
-// Giver lets other nodes read this one's files.
+// Giver serves this node's files to other nodes.
 type Giver struct {
 	Transport *transport.Host
 	Hello     *pb.Hello
 	// Find is a file of a model by its sums; false where there is none.
 	Find func(model, sums string) (path string, known *content.Content, ok bool)
-	// Doubt says that what came from such a file was not by its sums.
+	// Doubt is called when a peer reports that a file did not match its checksums.
 	Doubt func(model, sums string)
 }
 
-// Serve answers a node, which the caller has authenticated as an agent, and gives it
-// the files until the call ends.
+// Serve lets a node read the files until the call ends. The caller has authenticated it as an
+// agent.
 func (g *Giver) Serve(req *pb.ShareRequest, stream grpc.ServerStreamingServer[pb.ShareResponse], peer string) error {
 	if req.GetWrong() {
 		g.Doubt(req.GetModel(), req.GetSums())

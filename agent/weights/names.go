@@ -13,15 +13,15 @@ import (
 	"github.com/distorch/distorch/model/checkpoint"
 )
 
-// longest is how many bytes of a name are kept, with room for its part and ending.
-const longest = 200
+// maxNameBytes limits a file name's stem, leaving space for its part number and extension.
+const maxNameBytes = 200
 
-// devices are names that Windows takes for machines' ports, whatever follows a dot.
-var devices = regexp.MustCompile(`(?i)^(con|prn|aux|nul|conin\$|conout\$|com[0-9¹²³]|lpt[0-9¹²³]) *(\.|$)`)
+// reservedNames matches the device names that Windows reserves, with any extension.
+var reservedNames = regexp.MustCompile(`(?i)^(con|prn|aux|nul|conin\$|conout\$|com[0-9¹²³]|lpt[0-9¹²³]) *(\.|$)`)
 
-// called are the names under which a checkpoint's files are kept here, by those that another
-// node tells: every system takes them, and they lie in the folder that is meant.
-func called(told []string) ([]string, error) {
+// safeNames converts file names from another node into names that are valid on every system and
+// stay inside their folder.
+func safeNames(told []string) ([]string, error) {
 	if len(told) == 0 || !checkpoint.Named(told[0]) || !slices.Equal(checkpoint.Parts(told[0]), told) {
 		return nil, fmt.Errorf("its files %.200q are no checkpoint", told)
 	}
@@ -32,10 +32,10 @@ func called(told []string) ([]string, error) {
 		}
 		return r
 	}, stem), ". ")
-	if len(plain) > longest {
-		plain = strings.ToValidUTF8(plain[:longest], "")
+	if len(plain) > maxNameBytes {
+		plain = strings.ToValidUTF8(plain[:maxNameBytes], "")
 	}
-	if plain == "" || devices.MatchString(plain) {
+	if plain == "" || reservedNames.MatchString(plain) {
 		plain = "_" + plain
 	}
 	out := make([]string, len(told))

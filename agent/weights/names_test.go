@@ -34,12 +34,12 @@ func TestCalled(t *testing.T) {
 		if strings.Contains(told, "-of-") {
 			names = strings.Fields(told)
 		}
-		got, err := called(names)
+		got, err := safeNames(names)
 		if (err != nil) != (want == "") || err == nil && strings.Join(got, " ") != want {
 			t.Errorf("%.60q is kept as %q, %v; want %q", told, got, err, want)
 		}
 	}
-	if _, err := called(nil); err == nil {
+	if _, err := safeNames(nil); err == nil {
 		t.Error("no files are a checkpoint")
 	}
 }

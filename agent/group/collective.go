@@ -14,11 +14,12 @@ import (
 	"github.com/distorch/distorch/model/tensor"
 )
 
-// number is that of an item of block i, in the order of need.
-func (x *forward) number(i, item int) uint64 { return uint64(x.before+i+x.item)<<16 | uint64(item) }
+// itemNumber returns the Message.Item of an item of block i. Numbers rise in the order of use.
+func (x *forward) itemNumber(i, item int) uint64 { return uint64(x.before+i+x.item)<<16 | uint64(item) }
 
-// share sends rows of what keys made for the exchange of block i.
-func (x *forward) share(ctx context.Context, i, exchange int, part shares.Span, made stage.Issued) error {
+// scatter sends this member's rows for an exchange of block i: to all members in the all-gather,
+// or to the owner of each head group in the all-to-all.
+func (x *forward) scatter(ctx context.Context, i, exchange int, part shares.Span, made stage.Issued) error {
 	if len(x.f.Shares) < 2 && !x.member.cfg.Narrow {
 		return nil
 	}
@@ -42,18 +43,18 @@ func (x *forward) share(ctx context.Context, i, exchange int, part shares.Span, 
 				}
 			}
 		}
-		if rows := items[n].Of(part); x.narrows(&items[n]) {
-			x.shareNarrow(made, i, n, &items[n], rows, to)
+		if rows := items[n].Of(part); x.isInt8(&items[n]) {
+			x.sendInt8(made, i, n, &items[n], rows, to)
 		} else {
-			x.send(made, x.number(i, n), x.turn(i), rows, to)
+			x.send(made, x.itemNumber(i, n), x.windowOffset(i), rows, to)
 		}
 	}
 	return nil
 }
 
-// ready waits for what is to be sent, where it is sent from where it is made.
+// ready waits until rows are computed, unless the copier does that.
 func (x *forward) ready(ctx context.Context, made stage.Issued) error {
-	if x.porter != nil {
+	if x.copier != nil {
 		return nil
 	}
 	return x.member.stage.Wait(ctx, made)
@@ -64,13 +65,13 @@ func (x *forward) send(made stage.Issued, item uint64, at tensor.Bytes, parts []
 	for _, s := range parts {
 		s.At += at
 		send := func() { to(func(member int) { x.f.Exchange.Send(member, Message{Item: item, Stretch: s}) }) }
-		if x.porter == nil {
+		if x.copier == nil {
 			send()
 			continue
 		}
 		wanted := false
 		if to(func(int) { wanted = true }); wanted {
-			x.porter.give(s, made.Event(), send)
+			x.copier.copyOut(s, made.Event(), send)
 		}
 	}
 }
@@ -78,13 +79,13 @@ func (x *forward) send(made stage.Issued, item uint64, at tensor.Bytes, parts []
 // await waits for the rows of others in stretches of the window.
 func (x *forward) await(ctx context.Context, item uint64, at tensor.Bytes, of func(member int) []shares.Stretch) error {
 	others, err := x.receive(ctx, item, of)
-	if err == nil && len(others) > 0 && x.porter != nil {
-		x.last = x.porter.take(others, at, x.last)
+	if err == nil && len(others) > 0 && x.copier != nil {
+		x.last = x.copier.copyIn(others, at, x.last)
 	}
 	return err
 }
 
-// receive waits until they are in host memory, and says which there are.
+// receive waits until other members' rows are in host memory, and returns their ranges.
 func (x *forward) receive(ctx context.Context, item uint64, of func(member int) []shares.Stretch) (others []shares.Stretch, err error) {
 	missing := tensor.Bytes(0)
 	for k := range x.f.Shares {
@@ -98,7 +99,7 @@ func (x *forward) receive(ctx context.Context, item uint64, of func(member int) 
 	if missing == 0 {
 		return nil, nil
 	}
-	idle := x.idle(ctx)
+	idle := x.watchIdle(ctx)
 	if err := x.f.Exchange.Await(ctx, item, int64(missing)); err != nil {
 		return nil, err
 	}
@@ -106,8 +107,8 @@ func (x *forward) receive(ctx context.Context, item uint64, of func(member int) 
 	return others, nil
 }
 
-// idle begins to watch the device: what it returns says how long it has had nothing to do.
-func (x *forward) idle(ctx context.Context) func() time.Duration {
+// watchIdle returns a function that reports how long the device has been idle.
+func (x *forward) watchIdle(ctx context.Context) func() time.Duration {
 	var since atomic.Pointer[time.Time]
 	last := x.last.Event()
 	x.watch.Go(func() {
@@ -138,7 +139,7 @@ func (x *forward) attend(ctx context.Context, i, exchange int) error {
 		if x.member.cfg.Heads && x.owner(b, g) != x.f.Rank {
 			continue
 		}
-		if err := x.arrive(ctx, i, exchange, g, false); err != nil {
+		if err := x.awaitGroup(ctx, i, exchange, g, false); err != nil {
 			return err
 		}
 		if err := x.step(ctx, i, at, g, own); err != nil {
@@ -146,7 +147,7 @@ func (x *forward) attend(ctx context.Context, i, exchange int) error {
 		}
 		done, mine = append(done, x.last), append(mine, g)
 		if n := len(done) - 2; n >= 0 && x.member.cfg.Heads {
-			if err := x.giveBack(ctx, i, exchange, mine[n], done[n]); err != nil {
+			if err := x.returnResults(ctx, i, exchange, mine[n], done[n]); err != nil {
 				return err
 			}
 		}
@@ -155,13 +156,13 @@ func (x *forward) attend(ctx context.Context, i, exchange int) error {
 		return nil
 	}
 	if n := len(done) - 1; n >= 0 {
-		if err := x.giveBack(ctx, i, exchange, mine[n], done[n]); err != nil {
+		if err := x.returnResults(ctx, i, exchange, mine[n], done[n]); err != nil {
 			return err
 		}
 	}
 	for g := range b.groups {
 		if x.owner(b, g) != x.f.Rank {
-			if err := x.arrive(ctx, i, exchange, g, true); err != nil {
+			if err := x.awaitGroup(ctx, i, exchange, g, true); err != nil {
 				return err
 			}
 		}
@@ -169,7 +170,8 @@ func (x *forward) attend(ctx context.Context, i, exchange int) error {
 	return nil
 }
 
-// owner attends a group of heads for all tokens. Who has no tokens is idle.
+// owner returns the member that attends a head group in the all-to-all. Members without tokens own
+// none.
 func (x *forward) owner(b *block, group int) int {
 	weights := slices.Clone(x.f.Heads)
 	sum := 0.0
@@ -189,9 +191,9 @@ func (x *forward) owner(b *block, group int) int {
 	return Leader
 }
 
-// arrive waits for what others give to the attention of a group, or with results for what
-// who attended it gives back.
-func (x *forward) arrive(ctx context.Context, i, exchange, group int, results bool) error {
+// awaitGroup waits for the attention inputs of a head group or, if results is true, for its
+// owner's results.
+func (x *forward) awaitGroup(ctx context.Context, i, exchange, group int, results bool) error {
 	b := &x.blocks[i]
 	items := x.sized.Items(b.run)
 	for n := range items {
@@ -199,8 +201,8 @@ func (x *forward) arrive(ctx context.Context, i, exchange, group int, results bo
 		if it.Needed != exchange || it.Group != group || it.Result != results || !x.member.cfg.Heads && !it.Concerns(x.own) {
 			continue
 		}
-		if x.narrows(it) {
-			if err := x.arriveNarrow(ctx, i, n, it); err != nil {
+		if x.isInt8(it) {
+			if err := x.receiveInt8(ctx, i, n, it); err != nil {
 				return err
 			}
 			continue
@@ -214,21 +216,21 @@ func (x *forward) arrive(ctx context.Context, i, exchange, group int, results bo
 				return it.Of(x.own)
 			}
 		}
-		if err := x.await(ctx, x.number(i, n), x.turn(i), from); err != nil {
+		if err := x.await(ctx, x.itemNumber(i, n), x.windowOffset(i), from); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-// turn is where the window begins for block i.
-func (x *forward) turn(i int) tensor.Bytes {
+// windowOffset returns the offset of the window for block i.
+func (x *forward) windowOffset(i int) tensor.Bytes {
 	return tensor.Bytes((x.before+i)%2) * x.member.memory.block
 }
 
-// giveBack sends every other member the results of its tokens, for a group of heads that
-// this one attended.
-func (x *forward) giveBack(ctx context.Context, i, exchange, group int, made stage.Issued) error {
+// returnResults completes the all-to-all. It sends each member the attention results of its
+// tokens, for a head group that this member owns.
+func (x *forward) returnResults(ctx context.Context, i, exchange, group int, made stage.Issued) error {
 	if err := x.ready(ctx, made); err != nil {
 		return err
 	}
@@ -242,7 +244,7 @@ func (x *forward) giveBack(ctx context.Context, i, exchange, group int, made sta
 			if k == x.f.Rank {
 				continue
 			}
-			x.send(made, x.number(i, n), x.turn(i), it.Of(s), func(do func(int)) { do(k) })
+			x.send(made, x.itemNumber(i, n), x.windowOffset(i), it.Of(s), func(do func(int)) { do(k) })
 		}
 	}
 	return nil

@@ -39,7 +39,7 @@ func groupOn(t *testing.T, nodes ...string) *Group {
 	st := &pb.Stage{}
 	g := &Group{
 		server: &Server{cfg: Config{Transport: host, Hello: &pb.Hello{Node: nodes[0]}}, log: slog.New(slog.DiscardHandler)},
-		plan:   &pb.Plan{Stages: []*pb.Stage{st}}, apart: map[int]*apart{}, changed: make(chan struct{}),
+		plan:   &pb.Plan{Stages: []*pb.Stage{st}}, quarantined: map[int]*quarantine{}, changed: make(chan struct{}),
 	}
 	for i, node := range nodes {
 		st.Members = append(st.Members, &pb.Member{Node: node})
@@ -52,7 +52,7 @@ func groupOn(t *testing.T, nodes ...string) *Group {
 
 func expectApart(t *testing.T, g *Group, want ...int) {
 	t.Helper()
-	if got := slices.Sorted(maps.Keys(g.apart)); !slices.Equal(got, want) {
+	if got := slices.Sorted(maps.Keys(g.quarantined)); !slices.Equal(got, want) {
 		t.Errorf("done without %v, want %v", got, want)
 	}
 }
@@ -80,7 +80,7 @@ func TestBlameBetweenNodesWithSeveralMembers(t *testing.T) {
 			if c.by == 0 {
 				err = a.unreached(&UnreachedError{Node: c.culprit, Err: why})
 			} else {
-				a.blame(c.by, c.culprit, why)
+				a.handleFault(c.by, c.culprit, why)
 			}
 			if l, ok := errors.AsType[*lostError](err); !ok || l.member != c.without[0] || !errors.Is(l, why) {
 				t.Errorf("lost by %v", err)
@@ -99,15 +99,15 @@ func TestWhoIsLostTakesNobodyWithIt(t *testing.T) {
 		apart []int
 	}{
 		"the first member does not reach it": {func(a *attempt) { _ = a.unreached(&UnreachedError{Node: "b", Err: why}) }, []int{1}},
-		"it does not reach the first member": {func(a *attempt) { a.blame(1, "a", why) }, []int{1}},
-		"it is silent":                       {func(a *attempt) { _ = a.group.peers[0].gone(silent + 1) }, nil},
+		"it does not reach the first member": {func(a *attempt) { a.handleFault(1, "a", why) }, []int{1}},
+		"it is silent":                       {func(a *attempt) { _ = a.group.peers[0].checkAlive(maxMissedHeartbeats + 1) }, nil},
 		"its session ends":                   {func(a *attempt) { a.group.peers[0].ended(why) }, nil},
 		"another one's does":                 {func(a *attempt) { a.group.peers[2].ended(why) }, []int{2}},
 	} {
 		t.Run(name, func(t *testing.T) {
 			a := &attempt{group: groupOn(t, "a", "b", "c", "d"), fail: func(error) {}}
 			a.group.peers[0].end = func(error) {}
-			a.blame(1, "c", why)
+			a.handleFault(1, "c", why)
 			expectApart(t, a.group, 2)
 			c.lose(a)
 			expectApart(t, a.group, c.apart...)
@@ -118,10 +118,10 @@ func TestWhoIsLostTakesNobodyWithIt(t *testing.T) {
 // What a member did itself is not forgotten when another one's word against it is.
 func TestPardonKeepsOwnFaults(t *testing.T) {
 	g, own := groupOn(t, "a", "b", "c"), errors.New("it broke")
-	g.without(2, own)
-	(&attempt{group: g, fail: func(error) {}}).blame(1, "c", errors.New("no route"))
+	g.quarantineFailed(2, own)
+	(&attempt{group: g, fail: func(error) {}}).handleFault(1, "c", errors.New("no route"))
 	g.peers[0].ended(errors.New("killed"))
-	if a := g.apart[2]; a == nil || !errors.Is(a.why, own) || a.length != backoff.First {
+	if a := g.quarantined[2]; a == nil || !errors.Is(a.why, own) || a.length != backoff.First {
 		t.Errorf("it is apart as %+v", a)
 	}
 }
@@ -130,7 +130,7 @@ func TestPardonKeepsOwnFaults(t *testing.T) {
 func TestWhoStopsBlamesNobody(t *testing.T) {
 	ctx, fail := context.WithCancelCause(t.Context())
 	defer fail(nil)
-	b := &box{host: groupOn(t, "a").server.cfg.Transport, memory: make([]byte, 8)}
+	b := &inbox{host: groupOn(t, "a").server.cfg.Transport, memory: make([]byte, 8)}
 	x := b.exchange(ctx, fail, [16]byte{}, 1, []target{{member: 2, node: "c", key: transport.RemoteKey{Bytes: 8}}})
 	x.Send(2, group.Message{Stretch: shares.Stretch{Bytes: 8}})
 	x.flush()
@@ -144,8 +144,8 @@ func TestWhoStopsBlamesNobody(t *testing.T) {
 func TestPatienceEndsWithOneFallingSilent(t *testing.T) {
 	others := []target{{member: 1}, {member: 2}}
 	g := groupOn(t, "a", "b", "c")
-	g.peers[0].quiet, g.peers[1].quiet = 1, silent-1
-	if l, ok := errors.AsType[*lostError]((&attempt{group: g}).tooSlow(others)); !ok || l.member != 2 || !errors.Is(l, errSilent) {
+	g.peers[0].missedBeats, g.peers[1].missedBeats = 1, maxMissedHeartbeats-1
+	if l, ok := errors.AsType[*lostError]((&attempt{group: g}).tooSlow(others)); !ok || l.member != 2 || !errors.Is(l, errUnresponsive) {
 		t.Errorf("lost by %v", l)
 	}
 	expectApart(t, g, 2)
@@ -162,13 +162,13 @@ func TestPatienceEndsWithOneFallingSilent(t *testing.T) {
 func TestLossesThatAreTold(t *testing.T) {
 	g := groupOn(t, "a", "b", "c", "d", "b", "e")
 	has := shares.Span{End: 1}
-	g.last = &attempt{deal: deal{parts: []shares.Span{has, has, has, {}, has, has}}}
+	g.last = &attempt{partition: partition{parts: []shares.Span{has, has, has, {}, has, has}}}
 	g.peers[0].ended(errors.New("killed"))
 	g.peers[2].ended(errors.New("long gone"))
 	g.peers[3].ended(errors.New("killed"))
 	g.peers[4].ended(cause(t.Context(), status.Error(codes.Aborted, errClosing.Error())))
-	lost := slices.Concat([]*lostError{g.lost(2, errors.New("not reached"))}, g.left(), g.left())
-	d := deal{parts: []shares.Span{has, {}, has, {}, {}, {}}}
+	lost := slices.Concat([]*lostError{g.lost(2, errors.New("not reached"))}, g.disconnected(), g.disconnected())
+	d := partition{parts: []shares.Span{has, {}, has, {}, {}, {}}}
 	if got, want := d.missing(lost), []stage.Lost{{Node: "b", Why: "killed"}}; !slices.Equal(got, want) {
 		t.Errorf("told %v, want %v", got, want)
 	}

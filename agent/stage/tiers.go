@@ -11,8 +11,8 @@ import (
 	"github.com/distorch/distorch/model/tensor"
 )
 
-// planned is where each launch rests by the configuration, and the tier that
-// says so; head, tail and entries are no blocks.
+// planned returns each launch's configured placement and tier. The head, the tail and entry
+// segments have no tier.
 func (st *Stage) planned() ([]offload.Rest, []*offload.Tier, error) {
 	rests, tiers := make([]offload.Rest, len(st.launches)), make([]*offload.Tier, len(st.launches))
 	own := st.session.Device()
@@ -46,8 +46,8 @@ func (st *Stage) planned() ([]offload.Rest, []*offload.Tier, error) {
 	return rests, tiers, nil
 }
 
-// settle finds where the launches can rest with what is free now.
-func (st *Stage) settle() error {
+// assignTiers decides where each launch's weights go, given the memory that is free now.
+func (st *Stage) assignTiers() error {
 	rests, _, err := st.planned()
 	if err != nil {
 		return err
@@ -71,8 +71,7 @@ func (st *Stage) settle() error {
 	return nil
 }
 
-// Moved lists the blocks, counted over all runs, that rest elsewhere than the
-// configuration says, since memory was short.
+// Moved lists the blocks that are in a slower tier than configured because memory was short.
 func (st *Stage) Moved() []offload.Move { return st.moved }
 
 // movable are the launches that are blocks.
@@ -96,7 +95,7 @@ func (st *Stage) byAccount(n offload.Need) offload.Need {
 func (st *Stage) room() offload.Room {
 	// The stage's need counts expansion memory, which the session may hold already.
 	held := offload.Need{Device: min(st.heldExpansion(), st.expansion()), Donors: map[engine.DeviceID]tensor.Bytes{}}
-	for _, l := range st.earlier() {
+	for _, l := range st.previousLaunches() {
 		switch n := l.resident.Bytes(); {
 		case l.rest.Kind == offload.Donor:
 			held.Donors[l.rest.Donor] += n

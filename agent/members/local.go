@@ -17,14 +17,14 @@ import (
 // Members of one node, with a device each, are in one process: they meet without a
 // connection, and copy rows from memory to memory.
 
-// command is the leading member's end of a session.
-type command interface {
+// leaderStream is the leader's end of a session.
+type leaderStream interface {
 	Send(*pb.MeetCommand) error
 	Recv() (*pb.MeetEvent, error)
 }
 
-// answer is the other end.
-type answer interface {
+// followerStream is the follower's end of a session.
+type followerStream interface {
 	Context() context.Context
 	Send(*pb.MeetEvent) error
 	Recv() (*pb.MeetCommand, error)
@@ -39,13 +39,13 @@ type pipe struct {
 	err   error
 }
 
-// inside begins a session with another member of this process. It has ended when ended is
-// closed, after ctx.
-func (s *Server) inside(ctx context.Context) *pipe {
+// connectLocal starts a session with a follower in this process. After ctx ends, wait for ended to
+// be closed.
+func (s *Server) connectLocal(ctx context.Context) *pipe {
 	p := &pipe{ctx: ctx, down: make(chan *pb.MeetCommand), up: make(chan *pb.MeetEvent), ended: make(chan struct{})}
 	go func() {
 		defer close(p.ended)
-		if p.err = s.answer(inner{p}, s.cfg.Hello.Node); p.err == nil {
+		if p.err = s.answer(pipeEnd{p}, s.cfg.Hello.Node); p.err == nil {
 			p.err = io.EOF
 		}
 	}()
@@ -74,12 +74,12 @@ func (p *pipe) Recv() (*pb.MeetEvent, error) {
 	}
 }
 
-// inner is the other end of a pipe.
-type inner struct{ *pipe }
+// pipeEnd is the follower's end of a pipe.
+type pipeEnd struct{ *pipe }
 
-func (p inner) Context() context.Context { return p.ctx }
+func (p pipeEnd) Context() context.Context { return p.ctx }
 
-func (p inner) Send(e *pb.MeetEvent) error {
+func (p pipeEnd) Send(e *pb.MeetEvent) error {
 	select {
 	case p.up <- e:
 		return nil
@@ -88,7 +88,7 @@ func (p inner) Send(e *pb.MeetEvent) error {
 	}
 }
 
-func (p inner) Recv() (*pb.MeetCommand, error) {
+func (p pipeEnd) Recv() (*pb.MeetCommand, error) {
 	select {
 	case c := <-p.down:
 		return c, nil
@@ -97,29 +97,29 @@ func (p inner) Recv() (*pb.MeetCommand, error) {
 	}
 }
 
-// room is memory that others of this process copy to. Once it is closed nothing is.
-type room struct {
+// localBuffer is memory that other members in this process copy to, until it is closed.
+type localBuffer struct {
 	mu     sync.RWMutex
 	memory []byte
 }
 
 // put copies to a place in it; false where it is closed.
-func (r *room) put(at uint64, from []byte) bool {
+func (r *localBuffer) put(at uint64, from []byte) bool {
 	r.mu.RLock()
 	defer r.mu.RUnlock()
 	return r.memory != nil && copy(r.memory[at:], from) == len(from)
 }
 
-func (r *room) close() {
+func (r *localBuffer) close() {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.memory = nil
 }
 
-// take is what a write of another member of this process does.
-func (b *box) take(key transport.RemoteKey, m group.Message, rows []byte, attempt uint64) error {
+// writeLocal delivers a write from another member in this process.
+func (b *inbox) writeLocal(key transport.RemoteKey, m group.Message, rows []byte, attempt uint64) error {
 	b.mu.Lock()
-	region, room := b.region, b.room
+	region, room := b.region, b.local
 	b.mu.Unlock()
 	if region == nil || region.Key() != key || !room.put(uint64(m.At), rows) {
 		return fmt.Errorf("%w: attempt %d is over", transport.ErrUnexpectedFrame, attempt)
@@ -128,21 +128,21 @@ func (b *box) take(key transport.RemoteKey, m group.Message, rows []byte, attemp
 	return nil
 }
 
-// boxOf is that of another member in this process; nil where it is in another one.
-func (s *Server) boxOf(k key) *box {
+// localInbox returns the inbox of a member in this process, or nil.
+func (s *Server) localInbox(k key) *inbox {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return s.boxes[k]
+	return s.inboxes[k]
 }
 
-// keep has a member's box found by others of this process, until it is forgotten.
-func (s *Server) keep(k key, b *box) (forget func()) {
+// registerInbox makes an inbox visible to other members in this process until forget is called.
+func (s *Server) registerInbox(k key, b *inbox) (forget func()) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.boxes[k] = b
+	s.inboxes[k] = b
 	return func() {
 		s.mu.Lock()
 		defer s.mu.Unlock()
-		delete(s.boxes, k)
+		delete(s.inboxes, k)
 	}
 }

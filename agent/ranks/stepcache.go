@@ -27,8 +27,8 @@ func (r *Run) planCache() {
 				still += work
 			}
 		}
-		if r.cacheLayout[i] = r.keeps; r.makesKept(i) {
-			r.keeps += footprint.Aligned(r.parts[i].Kept)
+		if r.cacheLayout[i] = r.cacheBytes; r.endsInvariant(i) {
+			r.cacheBytes += footprint.Aligned(r.parts[i].Kept)
 		}
 	}
 	r.share = 1 - still/all
@@ -37,43 +37,43 @@ func (r *Run) planCache() {
 // cacheFor returns the step-cache entry for a forward, and allocates one on a miss. It returns
 // nil if the forward runs without the cache.
 func (r *Run) cacheFor(f *stage.Forward) *cacheEntry {
-	if f.Anew || r.keeps == 0 {
+	if f.Anew || r.cacheBytes == 0 {
 		return nil
 	}
 	key := stepcache.Key{Digest: r.group.stages[0].Digest(r.program, r.input, r.steady, f)}
-	if k := r.cache.Find(key); k != nil || r.short {
+	if k := r.cache.Find(key); k != nil || r.cacheFull {
 		return k
 	}
 	buffers := make([]*stepcache.Buffer, len(r.group.stages))
 	for i, st := range r.group.stages {
-		if buffers[i] = st.Keep(r.keeps); buffers[i] == nil {
-			r.short = true // the other ranks evict theirs when they need the memory
+		if buffers[i] = st.Keep(r.cacheBytes); buffers[i] == nil {
+			r.cacheFull = true // the other ranks evict theirs when they need the memory
 			return nil
 		}
 	}
 	return r.cache.Add(key, r.cacheLayout, buffers...)
 }
 
-// makesKept says whether behind part i all is there that its block keeps.
-func (r *Run) makesKept(i int) bool {
+// endsInvariant reports whether part i is the last step-invariant part of its block.
+func (r *Run) endsInvariant(i int) bool {
 	return r.parts[i].Still && !r.parts[i+1].Still
 }
 
-// still does the parts from i on that make what stays the same, or brings what is kept of
-// it, and says which part is next.
-func (x *forward) still(ctx context.Context, i int, part func(int) error) (next int, err error) {
+// runInvariant runs the step-invariant parts from i on, or reads their results from the step
+// cache. It returns the next part.
+func (x *forward) runInvariant(ctx context.Context, i int, part func(int) error) (next int, err error) {
 	last := i
-	for !x.makesKept(last) {
+	for !x.endsInvariant(last) {
 		last++
 	}
 	for range x.copies { // what is brought may lie where others read
-		if err := x.settle(ctx); err != nil {
+		if err := x.awaitCopies(ctx); err != nil {
 			return i, err
 		}
 	}
-	if k := x.kept; k != nil && k.Filled && x.move(last, false) {
+	if k := x.cached; k != nil && k.Filled && x.copyCached(last, false) {
 		for ; i <= last; i++ {
-			if err := x.pass(ctx, i); err != nil {
+			if err := x.skipPart(ctx, i); err != nil {
 				return i, err
 			}
 		}
@@ -84,16 +84,16 @@ func (x *forward) still(ctx context.Context, i int, part func(int) error) (next 
 			return i, err
 		}
 	}
-	if x.kept != nil && (x.kept.Filled || !x.move(last, true)) {
-		x.kept.Broken = true
+	if x.cached != nil && (x.cached.Filled || !x.copyCached(last, true)) {
+		x.cached.Broken = true
 	}
 	return i, nil
 }
 
-// move copies what part i has completed to where it is kept, or with in false from there.
-func (x *forward) move(i int, in bool) bool {
+// copyCached copies the results of part i into the step cache, or out of it if in is false.
+func (x *forward) copyCached(i int, in bool) bool {
 	for _, k := range x.ranks {
-		e, ok := x.kept.Buffers[k.number].Copy(in, x.kept.Layout[i], x.group.between[k.number], 0, x.parts[i].Kept, k.last.Event())
+		e, ok := x.cached.Buffers[k.number].Copy(in, x.cached.Layout[i], x.group.between[k.number], 0, x.parts[i].Kept, k.last.Event())
 		if !ok {
 			return false
 		}

@@ -14,27 +14,26 @@ import (
 	"github.com/distorch/distorch/internal/wholefile"
 )
 
-// toldName is the file beside a copy's pieces that says what they are pieces of, so that those
-// that are there are read without another node.
-const toldName = "files.json"
+// fileListName is the file that describes a copy's files, so that cached pieces can be read
+// without another node.
+const fileListName = "files.json"
 
-// told is what nodes say of a model's files.
-type told struct {
+// fileList describes a model's files as other nodes report them.
+type fileList struct {
 	Names   []string        `json:"names"` // that they have here
 	Sizes   []uint64        `json:"sizes"`
 	Digests []byte          `json:"digests"`
 	Blocks  []content.Block `json:"blocks,omitempty"` // of their content; empty: not known
 }
 
-// told is what is known of the files with these sums, of which the first digits do; nil
-// where nothing is.
-func (s *Shelf) told(id string) (names []string, sums *content.Sums, known *content.Content) {
-	b, err := os.ReadFile(filepath.Join(s.folder(id), toldName))
-	var x told
+// readFileList returns the cached file list for a checksum id or its prefix, or nil.
+func (s *Shelf) readFileList(id string) (names []string, sums *content.Sums, known *content.Content) {
+	b, err := os.ReadFile(filepath.Join(s.folder(id), fileListName))
+	var x fileList
 	if err != nil || json.Unmarshal(b, &x) != nil {
 		return nil, nil, nil
 	}
-	names, err = called(x.Names)
+	names, err = safeNames(x.Names)
 	if err != nil {
 		return nil, nil, nil
 	}
@@ -47,15 +46,15 @@ func (s *Shelf) told(id string) (names []string, sums *content.Sums, known *cont
 	return names, sums, known
 }
 
-// tell writes what is known of the files, unless it is there.
-func (x *shelved) tell() error {
-	if names, _, _ := x.shelf.told(x.sums.ID()); names != nil {
+// writeFileList saves the file list unless it exists.
+func (x *cacheEntry) writeFileList() error {
+	if names, _, _ := x.cache.readFileList(x.sums.ID()); names != nil {
 		return nil
 	}
-	t := told{Names: x.names}
+	t := fileList{Names: x.names}
 	t.Sizes, t.Digests = x.sums.Encode()
 	if x.known != nil {
 		t.Blocks = x.known.Blocks
 	}
-	return wholefile.Write(filepath.Join(x.dir, toldName), wholefile.Private, func(w io.Writer) error { return json.NewEncoder(w).Encode(t) })
+	return wholefile.Write(filepath.Join(x.dir, fileListName), wholefile.Private, func(w io.Writer) error { return json.NewEncoder(w).Encode(t) })
 }

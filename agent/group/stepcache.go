@@ -51,12 +51,13 @@ func (r *Run) cacheFor(f *Forward, own shares.Span) *cacheEntry {
 	return r.cache.Add(key, r.cacheLayout, st.Keep(size))
 }
 
-// once issues a step of block i, or brings what is kept of it.
-func (x *forward) once(ctx context.Context, launch int, p *program, i int, at shares.Step, from, to int) error {
-	if at.Kind != shares.Still || x.kept == nil {
+// issueCached issues a step of block i. For a step-invariant step it reads or fills the step
+// cache.
+func (x *forward) issueCached(ctx context.Context, launch int, p *program, i int, at shares.Step, from, to int) error {
+	if at.Kind != shares.Still || x.cached == nil {
 		return x.issue(ctx, launch, p, i, from, to)
 	}
-	run, k := -1, x.kept
+	run, k := -1, x.cached
 	if i != headBlock {
 		run = x.blocks[i].run
 	}

@@ -24,72 +24,73 @@ import (
 )
 
 const (
-	// patience is how long a forward waits for members that are still to be met. Who does not
-	// come in that time is not waited for again until it has come.
-	patience = 3 * time.Second
-	// sessionsRest is how long members are kept in touch with after the last run: another
-	// one often follows.
-	sessionsRest = 10 * time.Second
-	// stopEvery is how often it is asked whether a forward is still wanted.
-	stopEvery = 20 * time.Millisecond
+	// joinTimeout is how long a forward waits for followers that are still connecting. A follower that
+	// misses it is not waited for again until it has connected.
+	joinTimeout = 3 * time.Second
+	// sessionIdleTimeout is how long sessions stay open after the last run, because another run often
+	// follows.
+	sessionIdleTimeout = 10 * time.Second
+	// stopPollInterval is how often a forward checks whether it was cancelled.
+	stopPollInterval = 20 * time.Millisecond
 )
 
-// Group is a stage that several members share, to the one that leads them.
+// Group is the leader's side of a process group.
 type Group struct {
 	server *Server
 	plan   *pb.Plan
-	imm    transport.Immediate // what names the stage
+	imm    transport.Immediate // identifies the stage in transfers
 	shard
-	box *box
-	wg  sync.WaitGroup
+	inbox *inbox
+	wg    sync.WaitGroup
 
 	tensorParallel bool   // each member has unique weights, so none can be left out
-	anyRows        bool   // shares change no bits, and need no trial
-	trials         trials // the forward's that is under way
+	batchInvariant bool   // any partition gives bit-identical output
+	trials         trials // used only by the running forward
 
-	mu      sync.Mutex
-	changed chan struct{} // closed at each change of what follows
-	peers   []*peer       // without this member
-	runs    map[string]*groupRun
-	begun   uint64 // runs
-	attempt uint64
-	key     transport.RemoteKey
-	pace    *pace
-	ending  ending
-	now     *attempt // that is under way
-	last    *attempt // that ended well
-	hold    context.CancelFunc
-	rest    *time.Timer
-	forget  func()         // this member's box; nil: nobody knows it
-	lately  []took         // by member
-	apart   map[int]*apart // members that are done without for a while
-	alone   error          // why the first member did the last forward without the others; nil: it did not, or they were not there
-	missed  bool           // the last forward failed for lack of a rank
-	closed  bool
+	mu           sync.Mutex
+	changed      chan struct{} // closed at each change of the fields below
+	peers        []*peer       // the followers
+	runs         map[string]*groupRun
+	begun        uint64 // runs
+	attempt      uint64
+	key          transport.RemoteKey
+	balancer     *balancer
+	chunking     chunkTuner
+	now          *attempt // that is under way
+	last         *attempt // that ended well
+	stopSessions context.CancelFunc
+	idleTimer    *time.Timer
+	unregister   func()              // removes the inbox from the server; may be nil
+	timings      []timing            // of the last forward, by member
+	quarantined  map[int]*quarantine // by member
+	alone        error               // why the last forward did not use the available followers, or nil
+	missed       bool                // the last forward failed for lack of a rank
+	closed       bool
 }
 
-// Lead has a loaded member lead the others of a plan's stage. The group owns it.
+// Lead makes a loaded sequence-parallel member the leader of a plan's stage. The group owns the
+// member.
 func (s *Server) Lead(plan *pb.Plan, index int, m *group.Member) (*Group, error) {
-	return s.lead(&Group{plan: plan, shard: tokenShard{m}, anyRows: anyRows(m, plan.Stages[index])}, index)
+	return s.lead(&Group{plan: plan, shard: tokenShard{m}, batchInvariant: isBatchInvariant(m, plan.Stages[index])}, index)
 }
 
 // lead completes a group that has its plan and its shard. On an error it frees the shard.
 func (s *Server) lead(g *Group, index int) (_ *Group, err error) {
-	g.server, g.changed, g.runs, g.apart = s, make(chan struct{}), map[string]*groupRun{}, map[int]*apart{}
+	g.server, g.changed, g.runs, g.quarantined = s, make(chan struct{}), map[string]*groupRun{}, map[int]*quarantine{}
 	defer func() {
 		if err != nil {
 			g.free()
 		}
 	}()
 	st := g.plan.Stages[index]
-	if g.box, err = s.box(g.plan, index, g.Window()); err != nil {
+	if g.inbox, err = s.newInbox(g.plan, index, g.Window()); err != nil {
 		return nil, err
 	}
-	g.imm = g.box.imm
-	if g.key, err = g.box.open(); err != nil {
+	g.imm = g.inbox.imm
+	if g.key, err = g.inbox.open(); err != nil {
 		return nil, err
 	}
-	g.forget = s.keep(g.seat(0), g.box)
+	g.unregister = s.registerInbox(g.memberKey(0), g.inbox)
 	var planned, heads []float64
 	for i, m := range st.Members {
 		planned = append(planned, m.Share)
@@ -97,15 +98,15 @@ func (s *Server) lead(g *Group, index int) (_ *Group, err error) {
 			heads = append(heads, m.Heads)
 		}
 		if i > 0 {
-			g.peers = append(g.peers, &peer{group: g, member: i, at: m, node: transport.NodeID(m.Node), why: errNotMet})
+			g.peers = append(g.peers, &peer{group: g, member: i, at: m, node: transport.NodeID(m.Node), why: errNotConnected})
 		}
 	}
-	g.ending.whole = !g.anyRows
-	g.pace, g.lately = newPace(planned, heads), make([]took, len(planned))
+	g.chunking.whole = !g.batchInvariant
+	g.balancer, g.timings = newBalancer(planned, heads), make([]timing, len(planned))
 	return g, nil
 }
 
-// change changes what the group knows, and wakes who waits for it.
+// change calls f with the lock held and wakes all waiters.
 func (g *Group) change(f func()) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
@@ -118,78 +119,78 @@ func (g *Group) change(f func()) {
 func (g *Group) Close() {
 	g.mu.Lock()
 	g.closed = true
-	g.part()
-	if g.rest != nil {
-		g.rest.Stop()
+	g.disconnect()
+	if g.idleTimer != nil {
+		g.idleTimer.Stop()
 	}
 	g.mu.Unlock()
 	g.wg.Wait()
 	g.free()
 }
 
-// seat names a member's.
-func (g *Group) seat(member int) key {
+// memberKey returns the key that identifies a member.
+func (g *Group) memberKey(member int) key {
 	return key{g.plan.DeploymentId, g.plan.Epoch, g.imm.Stage, uint32(member)}
 }
 
 func (g *Group) free() {
-	if g.forget != nil {
-		g.forget()
+	if g.unregister != nil {
+		g.unregister()
 	}
-	if g.box != nil {
-		g.box.close()
+	if g.inbox != nil {
+		g.inbox.close()
 	}
 	g.shard.Close()
 }
 
-// meet begins the sessions with the others. It needs mu.
-func (g *Group) meet() {
-	if g.rest != nil {
-		g.rest.Stop()
+// connect starts the sessions with the followers. The caller holds mu.
+func (g *Group) connect() {
+	if g.idleTimer != nil {
+		g.idleTimer.Stop()
 	}
-	if g.hold != nil || g.closed {
+	if g.stopSessions != nil || g.closed {
 		return
 	}
 	ctx, cancel := context.WithCancel(context.Background())
-	g.hold = cancel
+	g.stopSessions = cancel
 	for _, p := range g.peers {
-		p.tried, p.why = false, errNotMet
-		g.wg.Go(func() { p.hold(ctx) })
+		p.tried, p.why = false, errNotConnected
+		g.wg.Go(func() { p.keepConnected(ctx) })
 	}
 }
 
-// part ends them. It needs mu.
-func (g *Group) part() {
-	if g.hold == nil {
+// disconnect ends the sessions. The caller holds mu.
+func (g *Group) disconnect() {
+	if g.stopSessions == nil {
 		return
 	}
-	g.hold()
-	g.hold = nil
+	g.stopSessions()
+	g.stopSessions = nil
 	for _, p := range g.peers {
-		p.why, p.out, p.end = errNotMet, nil, nil
+		p.why, p.out, p.end = errNotConnected, nil, nil
 	}
 }
 
 // groupRun is a run of all members.
 type groupRun struct {
 	*group.Run
-	group      *Group
-	id         string
-	dims       graph.Dims
-	program    *graph.Program
-	in, out    tensor.Bytes // of what arrives and leaves
-	work       work
-	headGroups int
-	told       bool // why the first member is alone
+	group       *Group
+	id          string
+	dims        graph.Dims
+	program     *graph.Program
+	in, out     tensor.Bytes // sizes of the stage's input and output
+	work        work
+	headGroups  int
+	loggedAlone bool // the reason for computing alone was logged
 }
 
 // Program is the specialisation.
 func (r *groupRun) Program() *graph.Program { return r.program }
 
-// InputBytes is the length of what arrives.
+// InputBytes returns the size of the stage's input.
 func (r *groupRun) InputBytes() tensor.Bytes { return r.in }
 
-// OutputBytes is the length of what leaves.
+// OutputBytes returns the size of the stage's output.
 func (r *groupRun) OutputBytes() tensor.Bytes { return r.out }
 
 // Begin starts a run with these dimensions on all members.
@@ -220,7 +221,7 @@ func (g *Group) announce(out *groupRun) {
 		g.begun++
 		out.id = strconv.FormatUint(g.begun, 10)
 		g.runs[out.id] = out
-		g.meet()
+		g.connect()
 		for _, p := range g.peers {
 			p.send(beginRun(out.id, out))
 		}
@@ -241,31 +242,31 @@ func (r *groupRun) end() {
 		for _, p := range g.peers {
 			p.send(&pb.MeetCommand{Command: &pb.MeetCommand_EndRun{EndRun: r.id}})
 			delete(p.runs, r.id)
-			maps.DeleteFunc(p.knows, func(k known, _ bool) bool { return k.run == r.id })
+			maps.DeleteFunc(p.conditionings, func(k conditioningKey, _ bool) bool { return k.run == r.id })
 		}
 		if len(g.runs) == 0 && !g.closed {
-			g.rest = time.AfterFunc(sessionsRest, func() {
+			g.idleTimer = time.AfterFunc(sessionIdleTimeout, func() {
 				g.mu.Lock()
 				defer g.mu.Unlock()
 				if len(g.runs) == 0 {
-					g.part()
+					g.disconnect()
 				}
 			})
 		}
 	})
 }
 
-// Do runs one forward by all members that are here. One that is lost on the way costs
-// what was computed of it: the others begin again.
+// Do runs one forward on all available members. If a member fails, the others start the forward
+// again without it.
 func (r *groupRun) Do(ctx context.Context, f stage.Forward) (stage.Result, error) {
 	var lost []*lostError
 	for {
-		here, err := r.group.gather(ctx, r, f.Stop)
+		here, err := r.group.awaitMembers(ctx, r, f.Stop)
 		if err != nil {
 			return stage.Result{}, err
 		}
-		lost = append(lost, r.group.left()...)
-		dealt, err := r.share(ctx, here)
+		lost = append(lost, r.group.disconnected()...)
+		dealt, err := r.choosePartition(ctx, here)
 		if err != nil {
 			return stage.Result{}, err
 		}
@@ -280,8 +281,8 @@ func (r *groupRun) Do(ctx context.Context, f stage.Forward) (stage.Result, error
 	}
 }
 
-// without are the members that have no part.
-func (d *deal) without() (out []int) {
+// idleMembers returns the members that have no tokens.
+func (d *partition) idleMembers() (out []int) {
 	for i, p := range d.parts {
 		if p.Len() == 0 {
 			out = append(out, i)
@@ -290,20 +291,20 @@ func (d *deal) without() (out []int) {
 	return out
 }
 
-// gather says which members have a part in the next forward. It waits a moment for those
-// that are on their way.
-func (g *Group) gather(ctx context.Context, r *groupRun, stop func() bool) ([]bool, error) {
-	late := time.NewTimer(patience)
+// awaitMembers returns which members take part in the next forward. It waits up to joinTimeout for
+// followers that are connecting.
+func (g *Group) awaitMembers(ctx context.Context, r *groupRun, stop func() bool) ([]bool, error) {
+	late := time.NewTimer(joinTimeout)
 	defer late.Stop()
-	look := time.NewTicker(stopEvery)
+	look := time.NewTicker(stopPollInterval)
 	defer look.Stop()
 	for waits := true; ; {
 		g.mu.Lock()
 		here, coming := make([]bool, len(g.peers)+1), false
 		here[0] = true
 		for _, p := range g.peers {
-			ok, why := p.here(r.id)
-			if a := g.apart[p.member]; a != nil && time.Now().Before(a.until) {
+			ok, why := p.isReady(r.id)
+			if a := g.quarantined[p.member]; a != nil && time.Now().Before(a.until) {
 				continue
 			}
 			soon := !ok && why == nil
@@ -329,39 +330,38 @@ func (g *Group) gather(ctx context.Context, r *groupRun, stop func() bool) ([]bo
 	}
 }
 
-// attempt is one go of all members at a forward.
+// attempt is one try of the group at a forward.
 type attempt struct {
 	group   *Group
 	attempt uint64
 	run     *groupRun
 	forward stage.Forward
-	deal
+	partition
 	fail context.CancelCauseFunc
 }
 
-// did notes how long a member took for its part. It needs Group.mu.
-func (t *attempt) did(member int, x took) {
-	t.group.lately[member] = x
+// recordTiming records how long a member took. The caller holds Group.mu.
+func (t *attempt) recordTiming(member int, x timing) {
+	t.group.timings[member] = x
 	if !t.group.tensorParallel {
-		t.group.pace.learn(member, &t.deal, x.compute.Seconds())
+		t.group.balancer.learn(member, &t.partition, x.compute.Seconds())
 	}
 }
 
 func (g *Group) members() []*pb.Member { return g.plan.Stages[g.imm.Stage].Members }
 
-// try has members compute a forward. An attempt that fails is over everywhere when it
-// returns: nothing of it comes later.
-func (g *Group) try(parent context.Context, r *groupRun, f stage.Forward, d deal) (stage.Result, error) {
+// try runs one attempt. When a failed attempt returns, no data of it can arrive any more.
+func (g *Group) try(parent context.Context, r *groupRun, f stage.Forward, d partition) (stage.Result, error) {
 	ctx, fail := context.WithCancelCause(parent)
 	defer fail(nil)
-	t := &attempt{group: g, run: r, forward: f, deal: d, fail: fail}
-	here := d.takes()
+	t := &attempt{group: g, run: r, forward: f, partition: d, fail: fail}
+	here := d.participants()
 	var patience time.Duration
 	msg, others := t.begin(here)
 	chunks := 1
 	g.change(func() {
-		chunks = g.ending.chunks(r.Tokens())
-		patience = time.Duration(g.pace.patience(r.dims) * float64(time.Second))
+		chunks = g.chunking.chunks(r.Tokens())
+		patience = time.Duration(g.balancer.timeout(r.dims) * float64(time.Second))
 	})
 	msg.Groups, msg.Chunks = uint32(r.headGroups), uint32(chunks)
 	for i, x := range t.parts {
@@ -371,8 +371,8 @@ func (g *Group) try(parent context.Context, r *groupRun, f stage.Forward, d deal
 		msg.Parts[i].Heads = part
 	}
 	var res group.Result
-	err := t.carry(ctx, here, msg, others, func(x *exchange) (err error) {
-		x.patience = patience
+	err := t.execute(ctx, here, msg, others, func(x *exchange) (err error) {
+		x.timeout = patience
 		res, err = r.Run.Do(ctx, group.Forward{Slot: f.Slot, Conditioning: f.Conditioning, Digest: f.Digest, Shares: t.parts, Heads: t.heads, Exchange: x, Stop: f.Stop, Chunks: chunks})
 		return err
 	})
@@ -380,10 +380,10 @@ func (g *Group) try(parent context.Context, r *groupRun, f stage.Forward, d deal
 		return stage.Result{}, err
 	}
 	t.learn(res, chunks, others)
-	return stage.Result{Blocks: res.Blocks, Compute: res.Compute - res.Waited, Share: res.Share() * d.ofPlanned(g.plan.Stages[g.imm.Stage], 0), Without: t.without()}, nil
+	return stage.Result{Blocks: res.Blocks, Compute: res.Compute - res.Waited, Share: res.Share() * d.ofPlanned(g.plan.Stages[g.imm.Stage], 0), Without: t.idleMembers()}, nil
 }
 
-// begin numbers an attempt, and says where those that have a part in it write to each other.
+// begin numbers the attempt and builds the message with the participants' memory keys.
 func (t *attempt) begin(here []bool) (msg *pb.MemberForward, others []target) {
 	g := t.group
 	g.change(func() {
@@ -393,7 +393,7 @@ func (t *attempt) begin(here []bool) (msg *pb.MemberForward, others []target) {
 		for _, p := range g.peers {
 			m := &pb.MemberPart{Member: uint32(p.member)}
 			if here[p.member] {
-				others = append(others, target{p.member, p.at.Address, p.node, p.key, g.server.boxOf(g.seat(p.member))})
+				others = append(others, target{p.member, p.at.Address, p.node, p.key, g.server.localInbox(g.memberKey(p.member))})
 				m.Key = p.key.Proto()
 			}
 			msg.Parts = append(msg.Parts, m)
@@ -405,25 +405,26 @@ func (t *attempt) begin(here []bool) (msg *pb.MemberForward, others []target) {
 	return msg, others
 }
 
-// carry tells the others of an attempt, and watches them while this member does its part.
-func (t *attempt) carry(ctx context.Context, here []bool, msg *pb.MemberForward, others []target, do func(*exchange) error) error {
+// execute sends the attempt to the followers and monitors them while do computes the leader's
+// part.
+func (t *attempt) execute(ctx context.Context, here []bool, msg *pb.MemberForward, others []target, do func(*exchange) error) error {
 	g, fail := t.group, t.fail
 	var wg sync.WaitGroup
 	for _, p := range g.peers {
 		if here[p.member] {
 			wg.Go(func() {
-				if err := p.give(ctx, t, msg); errors.Is(err, errLeaving) {
+				if err := p.sendForward(ctx, t, msg); errors.Is(err, errLeaving) {
 					fail(err)
 				} else if err != nil && ctx.Err() == nil {
-					g.change(func() { g.without(p.member, err) }) // it may be met again, and not be written to
-					t.lose(p.member, g.parted(0, p.at.Node, err))
+					g.change(func() { g.quarantineFailed(p.member, err) }) // it may be met again, and not be written to
+					t.lose(p.member, g.linkError(0, p.at.Node, err))
 				}
 			})
 		}
 	}
 	watched := make(chan struct{})
 	wg.Go(func() { t.watch(ctx, here, watched) })
-	x := g.box.exchange(ctx, fail, g.server.incarnation, t.attempt, others)
+	x := g.inbox.exchange(ctx, fail, g.server.incarnation, t.attempt, others)
 	err := do(x)
 	if c := context.Cause(ctx); c != nil && err != nil {
 		err = c
@@ -441,39 +442,39 @@ func (t *attempt) carry(ctx context.Context, here []bool, msg *pb.MemberForward,
 	wg.Wait()
 	g.change(func() { g.now = nil })
 	if err != nil {
-		return errors.Join(err, g.giveUp(t, here))
+		return errors.Join(err, g.abort(t, here))
 	}
 	return nil
 }
 
-// learn takes how a good forward went.
+// learn updates the speeds and quarantines after a successful forward.
 func (t *attempt) learn(res group.Result, chunks int, others []target) {
 	g, r := t.group, t.run
 	g.change(func() {
 		g.last = t
-		t.did(0, took{res.Compute - res.Waited, res.Waited})
-		g.pace.led(r.dims, &t.deal, (res.Compute - res.Waited).Seconds())
-		g.ending.learn(r.Tokens(), chunks, res.Compute.Seconds(), res.Waited.Seconds())
-		slow := len(others) > 0 && g.pace.slower(r.Tokens(), res.Compute.Seconds())
+		t.recordTiming(0, timing{res.Compute - res.Waited, res.Waited})
+		g.balancer.recordLeader(r.dims, &t.partition, (res.Compute - res.Waited).Seconds())
+		g.chunking.learn(r.Tokens(), chunks, res.Compute.Seconds(), res.Waited.Seconds())
+		slow := len(others) > 0 && g.balancer.isSlowerThanAlone(r.Tokens(), res.Compute.Seconds())
 		for _, o := range others {
 			if slow {
-				g.without(o.member, errSlowLink)
+				g.quarantineFailed(o.member, errSlowLink)
 			} else {
-				g.with(o.member)
+				g.recordSuccess(o.member)
 			}
 		}
 	})
 }
 
-// giveUp ends an attempt at all members that had a part in it. What they write of it from now
-// on places nothing.
-func (g *Group) giveUp(t *attempt, here []bool) (err error) {
-	key, err := g.box.open()
+// abort cancels an attempt on all participants. It replaces the inbox's key, so that late writes
+// are rejected.
+func (g *Group) abort(t *attempt, here []bool) (err error) {
+	key, err := g.inbox.open()
 	g.change(func() {
 		g.key = key
 		for _, p := range g.peers {
 			if here[p.member] {
-				p.given = t.attempt
+				p.cancelled = t.attempt
 				p.send(&pb.MeetCommand{Command: &pb.MeetCommand_Cancel{Cancel: t.attempt}})
 			}
 		}
@@ -481,10 +482,10 @@ func (g *Group) giveUp(t *attempt, here []bool) (err error) {
 	return err
 }
 
-// watch ends an attempt that lost a member, or that nobody wants any more.
+// watch fails the attempt when a member is lost or the forward is cancelled.
 func (t *attempt) watch(ctx context.Context, here []bool, done <-chan struct{}) {
 	g := t.group
-	beat, stop := time.NewTicker(heartbeat), time.NewTicker(stopEvery)
+	beat, stop := time.NewTicker(heartbeat), time.NewTicker(stopPollInterval)
 	defer beat.Stop()
 	defer stop.Stop()
 	g.mu.Lock()
@@ -513,7 +514,7 @@ func (t *attempt) watch(ctx context.Context, here []bool, done <-chan struct{}) 
 			if !here[p.member] {
 				continue
 			}
-			if why := p.gone(beats); why != nil {
+			if why := p.checkAlive(beats); why != nil {
 				t.lose(p.member, why)
 			}
 		}
@@ -521,13 +522,13 @@ func (t *attempt) watch(ctx context.Context, here []bool, done <-chan struct{}) 
 	}
 }
 
-// give tells a member of its part of an attempt, when it has what it computes from.
-func (p *peer) give(ctx context.Context, t *attempt, msg *pb.MemberForward) error {
+// sendForward sends a follower the conditioning, the input and then its part of an attempt.
+func (p *peer) sendForward(ctx context.Context, t *attempt, msg *pb.MemberForward) error {
 	g, f := p.group, &t.forward
 	g.mu.Lock()
 	inputs := p.inputs
-	if k := (known{t.run.id, f.Digest}); f.Conditioning != nil && !p.knows[k] {
-		p.knows[k] = true
+	if k := (conditioningKey{t.run.id, f.Digest}); f.Conditioning != nil && !p.conditionings[k] {
+		p.conditionings[k] = true
 		p.send(&pb.MeetCommand{Command: &pb.MeetCommand_Conditioning{Conditioning: &pb.MemberConditioning{
 			Run: t.run.id, Digest: msg.Conditioning, Data: bytes.Clone(f.Conditioning.Host()), // it is sent later
 		}}})
@@ -536,7 +537,7 @@ func (p *peer) give(ctx context.Context, t *attempt, msg *pb.MemberForward) erro
 	imm := g.imm
 	imm.Sequence, imm.SenderIncarnation = t.attempt, g.server.incarnation
 	in := g.Stage().Inputs[f.Slot].Host()[:t.run.InputBytes()]
-	if t := g.server.seatOf(g.seat(p.member)); t != nil {
+	if t := g.server.localFollower(g.memberKey(p.member)); t != nil {
 		if !t.inputs().put(0, in) {
 			return errClosing
 		}

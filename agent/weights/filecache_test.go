@@ -28,23 +28,23 @@ func sumsOf(data []byte) *content.Sums {
 	return s
 }
 
-func shelve(t *testing.T, s *Shelf, model string, data []byte, pieces ...int) *shelved {
+func shelve(t *testing.T, s *Shelf, model string, data []byte, pieces ...int) *cacheEntry {
 	t.Helper()
-	x, err := s.copy(model, []string{model + ".safetensors"}, sumsOf(data), nil)
+	x, err := s.openEntry(model, []string{model + ".safetensors"}, sumsOf(data), nil)
 	if err != nil {
 		t.Fatal(err)
 	}
 	for _, i := range pieces {
 		p := x.sums.Pieces[i]
 		if !x.write(i, data[p.Offset:p.Offset+p.Size]) {
-			t.Fatalf("piece %d of %s is not kept: %v", i, model, x.trouble())
+			t.Fatalf("piece %d of %s is not kept: %v", i, model, x.writeError())
 		}
 	}
 	x.wg.Wait() // the first piece is flushed beside the test, which reaches into the copy
 	return x
 }
 
-func end(t *testing.T, x *shelved) {
+func end(t *testing.T, x *cacheEntry) {
 	t.Helper()
 	if err := x.close(); err != nil {
 		t.Fatal(err)
@@ -98,7 +98,7 @@ func TestShelfUnreadable(t *testing.T) {
 	if !x.read(got, 0, 5) || x.read(got, 1, 1<<20) || x.has(1) {
 		t.Error("a piece is there that cannot be read")
 	}
-	if x.write(1, data[1<<20:]) || x.trouble() == nil {
+	if x.write(1, data[1<<20:]) || x.writeError() == nil {
 		t.Error("the disk gets the piece again")
 	}
 	end(t, x)
@@ -159,7 +159,7 @@ func TestShelfFailed(t *testing.T) {
 
 // TestShelfWaits: who reads a copy does not wait for what the disk is given meanwhile.
 func TestShelfWaits(t *testing.T) {
-	var x *shelved
+	var x *cacheEntry
 	told := false
 	s := &Shelf{Dir: t.TempDir(), Limit: 1 << 30, Whole: func(checkpoint.Stamp, *content.Content) error {
 		if told = x.mu.TryLock(); told {
@@ -221,7 +221,7 @@ func TestShelfDamaged(t *testing.T) {
 			t.Error("what is sound is not there, or what is not is")
 		}
 		if !x.write(1, data[1<<20:]) {
-			t.Fatal(x.trouble())
+			t.Fatal(x.writeError())
 		}
 		end(t, x)
 		if got, err := os.ReadFile(path); err != nil || !bytes.Equal(got, data) {
@@ -263,7 +263,7 @@ func TestShelfRoom(t *testing.T) {
 	}
 	end(t, x)
 	s.Limit = 1 << 20
-	if x, err := s.copy("e", []string{"e.safetensors"}, sumsOf(data("e")), nil); err != nil || x.write(0, data("e")[:1<<20]) || x.trouble() == nil {
+	if x, err := s.openEntry("e", []string{"e.safetensors"}, sumsOf(data("e")), nil); err != nil || x.write(0, data("e")[:1<<20]) || x.writeError() == nil {
 		t.Errorf("a piece is kept beyond the limit, %v", err)
 	}
 }

@@ -16,34 +16,34 @@ import (
 // good forwards.
 func TestApartForLongerAndForLess(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		g := &Group{apart: map[int]*apart{}}
+		g := &Group{quarantined: map[int]*quarantine{}}
 		lose := func(want time.Duration) {
 			t.Helper()
-			g.without(1, errors.New("it broke"))
-			if got := time.Until(g.apart[1].until); got != want {
+			g.quarantineFailed(1, errors.New("it broke"))
+			if got := time.Until(g.quarantined[1].until); got != want {
 				t.Errorf("done without for %v, want %v", got, want)
 			}
 		}
 		forwards := func(n int) {
 			for range n {
-				g.with(1)
-				g.with(2) // which was never lost
+				g.recordSuccess(1)
+				g.recordSuccess(2) // which was never lost
 			}
 		}
 		lose(backoff.First)
 		lose(2 * backoff.First)
 		lose(4 * backoff.First)
-		forwards(goodAgain)
+		forwards(successesToHalve)
 		lose(4 * backoff.First)
-		forwards(goodAgain - 1)
+		forwards(successesToHalve - 1)
 		lose(8 * backoff.First)
-		forwards(4 * goodAgain)
-		if len(g.apart) > 0 {
-			t.Errorf("%v of it is kept after %d good forwards", g.apart[1].length, 4*goodAgain)
+		forwards(4 * successesToHalve)
+		if len(g.quarantined) > 0 {
+			t.Errorf("%v of it is kept after %d good forwards", g.quarantined[1].length, 4*successesToHalve)
 		}
 		lose(backoff.First)
 		for range 9 {
-			g.without(1, errSlowLink)
+			g.quarantineFailed(1, errSlowLink)
 		}
 		lose(backoff.Max)
 	})
@@ -52,12 +52,12 @@ func TestApartForLongerAndForLess(t *testing.T) {
 // A member that is reached again after an outage is used after its probation. One on a slow link is not.
 func TestReconnectedMemberIsUsedSoon(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		g := &Group{apart: map[int]*apart{}}
-		g.without(1, errSilent)
-		g.without(2, errSlowLink)
+		g := &Group{quarantined: map[int]*quarantine{}}
+		g.quarantineFailed(1, errUnresponsive)
+		g.quarantineFailed(2, errSlowLink)
 		for member, want := range map[int]time.Duration{1: 500 * time.Millisecond, 2: backoff.First} {
-			if g.reconnected(member); time.Until(g.apart[member].until) != want {
-				t.Errorf("member %d is excluded for %v, want %v", member, time.Until(g.apart[member].until), want)
+			if g.reconnected(member); time.Until(g.quarantined[member].until) != want {
+				t.Errorf("member %d is excluded for %v, want %v", member, time.Until(g.quarantined[member].until), want)
 			}
 		}
 	})

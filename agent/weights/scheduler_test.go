@@ -16,7 +16,7 @@ import (
 func TestWork(t *testing.T) {
 	for seed := range uint64(300) {
 		r := rand.New(rand.NewPCG(seed, 1))
-		w := work{tasks: make([]task, 1+r.IntN(40)), room: r.IntN(4)}
+		w := scheduler{tasks: make([]task, 1+r.IntN(40)), window: r.IntN(4)}
 		for i := range w.tasks {
 			if r.IntN(5) > 0 {
 				w.ahead = append(w.ahead, i)
@@ -46,8 +46,8 @@ func TestWork(t *testing.T) {
 						under = append(under, on{p, n})
 					}
 				}
-				if w.room > 0 && w.loose > w.room {
-					t.Fatalf("seed %d: %d pieces ahead, there is room for %d", seed, w.loose, w.room)
+				if w.window > 0 && w.unclaimed > w.window {
+					t.Fatalf("seed %d: %d pieces ahead, there is room for %d", seed, w.unclaimed, w.window)
 				}
 				if len(under) == 0 || r.IntN(2) == 0 {
 					continue
@@ -58,10 +58,10 @@ func TestWork(t *testing.T) {
 				if r.IntN(4) == 0 {
 					w.failed(u.piece, u.node)
 				} else {
-					w.brought(u.piece, u.node)
+					w.received(u.piece, u.node)
 				}
 			}
-			w.tighten(i)
+			w.claim(i)
 			if r.IntN(3) == 0 {
 				w.gone(i)
 			}
@@ -72,26 +72,26 @@ func TestWork(t *testing.T) {
 // TestLate: a piece that somebody waits for is asked of another node when one takes too
 // long, and only then.
 func TestLate(t *testing.T) {
-	w := work{tasks: make([]task, 2)}
+	w := scheduler{tasks: make([]task, 2)}
 	w.ask(1)
 	if i, ok := w.take(0, 0); !ok || i != 1 {
 		t.Fatalf("took %d, %v", i, ok)
 	}
-	if i, ok := w.take(1, late); ok {
+	if i, ok := w.take(1, hedgeDelay); ok {
 		t.Errorf("piece %d is asked for twice at once", i)
 	}
-	if i, ok := w.take(1, late+1); !ok || i != 1 {
+	if i, ok := w.take(1, hedgeDelay+1); !ok || i != 1 {
 		t.Errorf("nobody else brings the late piece: %d, %v", i, ok)
 	}
-	if !w.brought(1, 1) || w.brought(1, 0) {
+	if !w.received(1, 1) || w.received(1, 0) {
 		t.Error("it comes first once")
 	}
 	w.gone(1)
-	if w.brought(1, 0) {
+	if w.received(1, 0) {
 		t.Error("a piece that was read and is gone is there again, and nobody lets it go")
 	}
 	w.ask(1)
-	if !w.brought(1, 0) {
+	if !w.received(1, 0) {
 		t.Error("a piece that somebody waits for is not taken")
 	}
 }
@@ -99,7 +99,7 @@ func TestLate(t *testing.T) {
 // TestRAMFirst: nodes give what they have in their RAM before what they would read from
 // a disk.
 func TestRAMFirst(t *testing.T) {
-	w := work{tasks: make([]task, 6), ahead: []int{0, 1, 2, 3, 4, 5}, ram: map[int][]bool{
+	w := scheduler{tasks: make([]task, 6), ahead: []int{0, 1, 2, 3, 4, 5}, ram: map[int][]bool{
 		0: {false, false, false, true, true, false}, 1: {true, false, true, false, false, false},
 	}}
 	var got [2][]int
@@ -107,7 +107,7 @@ func TestRAMFirst(t *testing.T) {
 		for node := range got {
 			if i, ok := w.take(node, 0); ok {
 				got[node] = append(got[node], i)
-				w.brought(i, node)
+				w.received(i, node)
 			}
 		}
 	}

@@ -7,7 +7,7 @@ import "testing"
 
 // Members that wait for each other end their blocks in chunks, for as long as that helps.
 func TestEnding(t *testing.T) {
-	var e ending
+	var e chunkTuner
 	forwards := func(n int, seconds func(chunks int) float64, waited float64) (last int) {
 		for range n {
 			last = e.chunks(1000)
@@ -25,7 +25,7 @@ func TestEnding(t *testing.T) {
 	if got := e.chunks(500); got != 1 {
 		t.Errorf("%d chunks of another request", got)
 	}
-	e = ending{}
+	e = chunkTuner{}
 	tries := 0
 	for range 200 {
 		if forwards(1, same, 0.5) == manyChunks {

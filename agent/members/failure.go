@@ -12,7 +12,7 @@ import (
 	"github.com/distorch/distorch/agent/stage"
 )
 
-// lostError says which member an attempt was lost with.
+// lostError names the member whose failure ended an attempt.
 type lostError struct {
 	member     int
 	Node, Name string
@@ -28,8 +28,8 @@ func (g *Group) lost(member int, why error) *lostError {
 	return &lostError{member, m.Node, m.NodeName, why}
 }
 
-// on are the further members on a node, which are reached by one address.
-func (g *Group) on(node string) (out []int) {
+// followersOn returns the followers on a node.
+func (g *Group) followersOn(node string) (out []int) {
 	for _, p := range g.peers {
 		if p.at.Node == node {
 			out = append(out, p.member)
@@ -41,32 +41,32 @@ func (g *Group) on(node string) (out []int) {
 // lose ends the attempt for lack of a member.
 func (t *attempt) lose(member int, why error) { t.fail(t.group.lost(member, why)) }
 
-// blame ends the attempt for what a member says. It is done without that one for a while or,
-// where it did not reach another node, without that, unless the first member is there. It
-// needs Group.mu.
-func (t *attempt) blame(member int, culprit string, why error) {
+// handleFault fails the attempt after a follower reported an error. If the follower could not
+// reach a third node, that node's members are quarantined. Otherwise the follower is. The caller
+// holds Group.mu.
+func (t *attempt) handleFault(member int, culprit string, why error) {
 	g := t.group
-	others := slices.DeleteFunc(g.on(culprit), func(m int) bool { return m == member })
+	others := slices.DeleteFunc(g.followersOn(culprit), func(m int) bool { return m == member })
 	if len(others) == 0 || culprit == g.members()[0].Node {
-		g.without(member, why)
-		t.lose(member, g.parted(member, culprit, why))
+		g.quarantineFailed(member, why)
+		t.lose(member, g.linkError(member, culprit, why))
 		return
 	}
 	for _, m := range others {
-		g.setApart(m, member, why)
+		g.quarantine(m, member, why)
 	}
-	t.lose(others[0], g.parted(member, culprit, why))
+	t.lose(others[0], g.linkError(member, culprit, why))
 }
 
-// tooSlow is the loss of members whose rows take longer than this one would take to compute
-// them. Where some are falling silent the others only wait for these; else it is all.
+// tooSlow quarantines members whose rows take longer to arrive than the leader would need to
+// compute them. It picks the unresponsive members if there are any, and otherwise all.
 func (t *attempt) tooSlow(others []target) error {
 	g := t.group
 	var slow []int
-	why := errSilent
+	why := errUnresponsive
 	g.change(func() {
 		for _, o := range others {
-			if g.peers[o.member-1].quiet > silent/2 {
+			if g.peers[o.member-1].missedBeats > maxMissedHeartbeats/2 {
 				slow = append(slow, o.member)
 			}
 		}
@@ -77,35 +77,35 @@ func (t *attempt) tooSlow(others []target) error {
 			}
 		}
 		for _, m := range slow {
-			g.without(m, why)
+			g.quarantineFailed(m, why)
 		}
 	})
 	return g.lost(slow[0], why)
 }
 
-var errSilent = errors.New("it has fallen silent; it is frozen or its link is cut")
+var errUnresponsive = errors.New("it has fallen silent; it is frozen or its link is cut")
 
-// unreached is the loss of the members on a node that this one does not reach.
+// unreached quarantines the members on a node that the leader cannot reach.
 func (t *attempt) unreached(u *UnreachedError) error {
-	lost := t.group.on(u.Node)
+	lost := t.group.followersOn(u.Node)
 	if len(lost) == 0 {
 		return u
 	}
 	t.group.change(func() {
 		for _, m := range lost {
-			t.group.without(m, u.Err)
+			t.group.quarantineFailed(m, u.Err)
 		}
 	})
 	why := u.Err
 	if t.group.tensorParallel {
-		why = t.group.parted(0, u.Node, errors.New(u.reason()))
+		why = t.group.linkError(0, u.Node, errors.New(u.reason()))
 	}
 	return t.group.lost(lost[0], why)
 }
 
-// left are the members whose sessions have ended since they had a part in the last forward, but
-// for those that were freed on purpose.
-func (g *Group) left() (out []*lostError) {
+// disconnected returns the members of the last forward whose sessions have ended since, except
+// those that were freed on purpose.
+func (g *Group) disconnected() (out []*lostError) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	for _, p := range g.peers {
@@ -116,9 +116,9 @@ func (g *Group) left() (out []*lostError) {
 	return out
 }
 
-// missing are the losses of a forward to tell of: each node once, and no member that had its
-// part in the end.
-func (d *deal) missing(lost []*lostError) (out []stage.Lost) {
+// missing returns the failures to report: one for each node, and none for members that took part
+// in the end.
+func (d *partition) missing(lost []*lostError) (out []stage.Lost) {
 	for _, l := range lost {
 		if d.parts[l.member].Len() == 0 && !slices.ContainsFunc(out, func(o stage.Lost) bool { return o.Node == l.Node }) {
 			out = append(out, stage.Lost{Node: l.Node, Why: l.Err.Error()})

@@ -12,21 +12,21 @@ import (
 
 	"github.com/distorch/distorch/agent/engine"
 	"github.com/distorch/distorch/agent/internal/stepcache"
+	"github.com/distorch/distorch/internal/longlock"
 	"github.com/distorch/distorch/model/graph"
 	"github.com/distorch/distorch/model/tensor"
 )
 
-// Keeper knows the stages of a node that keep what stays the same over the steps of
-// their runs. That is in memory which nobody else needs: whoever is short of it has
-// the stages give it up.
+// Keeper coordinates the step caches of a node's stages. The caches use only spare memory, so any
+// allocation that runs short evicts them.
 type Keeper struct {
-	mu     sync.Mutex
+	mu     longlock.RWMutex
 	stages map[*Stage]bool
 	paused int
 }
 
-// GiveUp frees what all stages keep. They keep nothing until resume is called. The
-// caller holds no lock of a stage.
+// GiveUp evicts the step caches of all stages and disables them until resume is called. The caller
+// must not hold a stage's lock.
 func (k *Keeper) GiveUp() (resume func()) {
 	k.mu.Lock()
 	defer k.mu.Unlock()
@@ -41,7 +41,7 @@ func (k *Keeper) GiveUp() (resume func()) {
 	})
 }
 
-// Try takes memory, once more with what stages keep given up where there is none.
+// Try calls take. If memory is short, it evicts the step caches and tries once more.
 func (k *Keeper) Try(take func(tensor.Bytes) (engine.Buffer, error), n tensor.Bytes) (b engine.Buffer, err error) {
 	if b, err = take(n); errors.Is(err, engine.ErrNoMemory) {
 		defer k.GiveUp()()
@@ -65,9 +65,9 @@ func (k *Keeper) remove(st *Stage) {
 	delete(k.stages, st)
 }
 
-// keep does something that takes memory for a stage to keep things in, unless stages may
-// not. later is what those that share the memory may still take for what they need.
-func (k *Keeper) keep(of *Stage, take func(later tensor.Bytes)) {
+// withSpareMemory calls take to allocate step-cache memory, unless caching is disabled. later is
+// the memory that stages on the same device may still allocate.
+func (k *Keeper) withSpareMemory(of *Stage, take func(later tensor.Bytes)) {
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	if k.paused > 0 {
@@ -86,14 +86,14 @@ func (k *Keeper) pending(of *Stage) tensor.Bytes {
 func (k *Keeper) pendingLocked(of *Stage) (n tensor.Bytes) {
 	for st := range k.stages {
 		if st.session == of.session || of.session.Device().InRAM() {
-			n += st.later
+			n += st.pendingBytes
 		}
 	}
 	return n
 }
 
-// Digest tells apart what kept values are made of: what of the input stays the same over
-// the steps of a run, and the conditioning.
+// Digest returns the step-cache key of a forward: a hash of the step-invariant inputs and the
+// conditioning.
 func (st *Stage) Digest(p *graph.Program, input graph.Layout, steady graph.Steady, f *Forward) (out [32]byte) {
 	h := blake3.New()
 	host := st.Inputs[f.Slot].Host()
@@ -113,13 +113,11 @@ func (st *Stage) Digest(p *graph.Program, input graph.Layout, steady graph.Stead
 	return out
 }
 
-// Kept is the most that the stage kept at one time of what stays the same over the
-// steps, beside its Need. It waits for nothing.
+// Kept returns the peak size of the step cache, which is not part of Need. It does not block.
 func (st *Stage) Kept() tensor.Bytes { return st.cache.Peak() }
 
-// unneeded is what is free of the device beside what stages may still take and what
-// is lent.
-func (st *Stage) unneeded(later tensor.Bytes) tensor.Bytes {
+// spareBytes returns the free device memory minus reserved or lent memory, and minus later.
+func (st *Stage) spareBytes(later tensor.Bytes) tensor.Bytes {
 	left := tensor.Bytes(math.MaxInt64)
 	if used, _, limit := st.session.Account(); limit > 0 {
 		left = limit - used
@@ -140,8 +138,8 @@ type Kept = stepcache.Buffer
 // memory is free and needed by no stage.
 func (st *Stage) Keep(n tensor.Bytes) (k *Kept) {
 	st.cache.Trim()
-	st.cfg.Keeper.keep(st, func(later tensor.Bytes) {
-		if n <= st.unneeded(later) {
+	st.cfg.Keeper.withSpareMemory(st, func(later tensor.Bytes) {
+		if n <= st.spareBytes(later) {
 			k = st.cache.Allocate(n)
 		}
 	})

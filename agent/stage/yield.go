@@ -17,13 +17,12 @@ import (
 // errIdle is the error of a forward on a stage whose device another one has.
 var errIdle = errors.New("the stage has left its device to another one")
 
-// Yield leaves the device to another stage: weights, scratch, state and what is kept
-// over the steps give their memory back. What forwards arrive in and leave from stays, and so do open runs.
-// Weights go to the node's RAM where the configuration says so and there is room,
-// and are read from the file again otherwise. No forward may be in progress.
+// Yield releases the device to another stage. It frees the weights, the workspace and the step
+// cache. Input and output regions and open runs remain. Weights go to RAM if Config.Aside is set
+// and they fit, and are otherwise read from the file again. No forward may be in progress.
 func (st *Stage) Yield(ctx context.Context) (err error) {
-	st.lending.Lock()
-	defer st.lending.Unlock()
+	st.moveMu.Lock()
+	defer st.moveMu.Unlock()
 	if st.idle { // nothing is given up for that: it is asked before each forward
 		return nil
 	}
@@ -33,7 +32,7 @@ func (st *Stage) Yield(ctx context.Context) (err error) {
 	defer st.cfg.Keeper.GiveUp()()
 	st.drain(&st.issued)
 	if st.cfg.Aside {
-		if err := st.copyAside(ctx); err != nil { // it takes long, and mu is for those who only ask
+		if err := st.makeRAMCopies(ctx); err != nil { // it takes long, and mu is for those who only ask
 			return err
 		}
 	}
@@ -41,7 +40,7 @@ func (st *Stage) Yield(ctx context.Context) (err error) {
 	return nil
 }
 
-// vacate frees the device's memory and makes the stage idle. lending is held.
+// vacate frees the device's memory and makes the stage idle. The caller holds moveMu.
 func (st *Stage) vacate() {
 	st.mu.Lock()
 	defer st.mu.Unlock()
@@ -53,23 +52,22 @@ func (st *Stage) vacate() {
 		}
 	}
 	st.freeWork()
-	st.countAside()
+	st.countRAMCopies()
 	st.idle = true
 }
 
-// Aside is what copies of weights take of RAM, for when another stage has the device.
-// It waits for nothing.
-func (st *Stage) Aside() tensor.Bytes { return tensor.Bytes(st.aside.Load()) }
+// Aside returns the RAM that copies of resident weights use. It does not block.
+func (st *Stage) Aside() tensor.Bytes { return tensor.Bytes(st.ramCopyBytes.Load()) }
 
-// countAside sums them up. lending is held.
-func (st *Stage) countAside() {
+// countRAMCopies updates ramCopyBytes. The caller holds moveMu.
+func (st *Stage) countRAMCopies() {
 	n := tensor.Bytes(0)
 	for i := range st.launches {
-		if b := st.launches[i].aside; b != nil {
+		if b := st.launches[i].ramCopy; b != nil {
 			n += b.Bytes()
 		}
 	}
-	st.aside.Store(int64(n))
+	st.ramCopyBytes.Store(int64(n))
 }
 
 // Idle says whether another stage has the device.
@@ -79,18 +77,19 @@ func (st *Stage) Idle() bool {
 	return st.idle
 }
 
-// copyAside copies weights to RAM, once: they never change. lending is held.
-func (st *Stage) copyAside(ctx context.Context) error {
+// makeRAMCopies copies the resident weights to RAM. Weights never change, so each is copied once.
+// The caller holds moveMu.
+func (st *Stage) makeRAMCopies(ctx context.Context) error {
 	if st.session.Device().InRAM() {
 		return nil
 	}
 	var last engine.Event
 	for i := range st.launches {
 		l := &st.launches[i]
-		if l.rest.Kind != offload.Device || l.resident == nil || l.aside != nil {
+		if l.rest.Kind != offload.Device || l.resident == nil || l.ramCopy != nil {
 			continue
 		}
-		n := st.atRest(l, l.rest)
+		n := st.storedBytes(l, l.rest)
 		b, err := st.session.HostBuffer(n)
 		if errors.Is(err, engine.ErrNoMemory) {
 			break // the file has the others
@@ -98,32 +97,31 @@ func (st *Stage) copyAside(ctx context.Context) error {
 		if err != nil {
 			return errors.Join(err, st.session.Wait(context.WithoutCancel(ctx), last))
 		}
-		l.aside = b
+		l.ramCopy = b
 		last = st.session.Fetch(b, 0, l.resident, 0, n, last)
 	}
 	if err := st.session.Wait(context.WithoutCancel(ctx), last); err != nil {
-		st.dropAside()
+		st.freeRAMCopies()
 		return fmt.Errorf("keep weights in RAM: %w", err)
 	}
 	return nil
 }
 
-func (st *Stage) dropAside() {
+func (st *Stage) freeRAMCopies() {
 	for i := range st.launches {
-		if l := &st.launches[i]; l.aside != nil {
-			l.aside.Free()
-			l.aside = nil
+		if l := &st.launches[i]; l.ramCopy != nil {
+			l.ramCopy.Free()
+			l.ramCopy = nil
 		}
 	}
 }
 
-// Resume takes the device back that Yield left, with the same bits, and says how
-// long that took; nothing where the stage has it. Of the device, free bytes stay
-// free: blocks that find no room then come from RAM for each use, as after Lend. On
-// an error the stage is idle still.
+// Resume undoes Yield and returns how long that took, or zero if the stage already has the device.
+// It leaves free bytes of the device unused and offloads the blocks that then do not fit, as Lend
+// does. After an error the stage is still idle.
 func (st *Stage) Resume(ctx context.Context, free tensor.Bytes) (took time.Duration, err error) {
-	st.lending.Lock()
-	defer st.lending.Unlock()
+	st.moveMu.Lock()
+	defer st.moveMu.Unlock()
 	if !st.idle {
 		return 0, nil
 	}
@@ -154,15 +152,15 @@ func (st *Stage) Resume(ctx context.Context, free tensor.Bytes) (took time.Durat
 	if err := st.allocateWork(); err != nil {
 		return 0, err
 	}
-	if err := st.begin(); err != nil {
+	if err := st.activate(); err != nil {
 		return 0, err
 	}
-	st.countAside()
+	st.countRAMCopies()
 	return time.Since(began), nil
 }
 
-// begin has forwards begin again. On an error the stage is idle still.
-func (st *Stage) begin() error {
+// activate lets forwards run again. After an error the stage is still idle.
+func (st *Stage) activate() error {
 	st.mu.Lock()
 	defer st.mu.Unlock()
 	if err := st.openRing(0); err != nil {
@@ -172,38 +170,38 @@ func (st *Stage) begin() error {
 	return nil
 }
 
-// makeRoom has as many blocks rest in RAM as leave so much of the device free.
+// makeRoom offloads blocks to RAM until free bytes of the device would remain unused.
 func (st *Stage) makeRoom(free tensor.Bytes) {
 	used, _, limit := st.session.Account()
 	if limit == 0 {
 		return
 	}
-	was := st.rests()
+	was := st.placements()
 	over := st.onDevice(was) + st.work.bytes - (limit - used - free)
 	if over <= 0 {
 		return
 	}
-	chosen, now, _ := st.choose(was, over)
+	chosen, now, _ := st.chooseToOffload(was, over)
 	st.mu.Lock()
 	defer st.mu.Unlock()
 	for _, i := range chosen {
 		l := &st.launches[i]
-		l.rest, l.resident, l.aside = now[i], l.aside, nil
+		l.rest, l.resident, l.ramCopy = now[i], l.ramCopy, nil
 	}
 	st.lent = append(st.lent, chosen...)
 }
 
-// refill brings weights that rest on the device back to it.
+// refill transfers the resident weights back to the device.
 func (st *Stage) refill(ctx context.Context) error {
-	rests := st.rests()
+	rests := st.placements()
 	st.mu.Lock()
-	err := st.takeStaging(rests)
+	err := st.allocateStaging(rests)
 	st.mu.Unlock()
 	if err != nil {
 		return err
 	}
-	f := &filler{Stage: st, claims: make([]kept, len(st.launches))}
-	defer f.freeReading()
+	f := &filler{Stage: st, claims: make([]remoteSlot, len(st.launches))}
+	defer f.freeReadBuffers()
 	read := false
 	var last engine.Event
 	wait := func() error { return st.session.Wait(context.WithoutCancel(ctx), last) }
@@ -215,25 +213,25 @@ func (st *Stage) refill(ctx context.Context) error {
 		if ctx.Err() != nil {
 			return errors.Join(context.Cause(ctx), wait())
 		}
-		if l.aside == nil {
+		if l.ramCopy == nil {
 			if !read { // RAM may be too full for the read buffers if it holds all weights
-				if err := f.takeReading(rests); err != nil {
+				if err := f.allocateReadBuffers(rests); err != nil {
 					return errors.Join(err, wait())
 				}
 			}
 			read = true
-			if err := f.one(ctx, i, l); err != nil {
+			if err := f.loadLaunch(ctx, i, l); err != nil {
 				return errors.Join(fmt.Errorf("load %s: %w", l.name(), err), wait())
 			}
 			continue
 		}
-		n := st.atRest(l, l.rest)
+		n := st.storedBytes(l, l.rest)
 		b, err := st.session.Buffer(n)
 		if err != nil {
 			return errors.Join(fmt.Errorf("memory for %s: %w", l.name(), err), wait())
 		}
 		l.resident = b
-		last = st.session.Fetch(b, 0, l.aside, 0, n, last)
+		last = st.session.Fetch(b, 0, l.ramCopy, 0, n, last)
 	}
 	if err := wait(); err != nil || !read {
 		return err

@@ -15,7 +15,7 @@ import (
 	"github.com/distorch/distorch/model/tensor"
 )
 
-// begin makes the first state: by the head, or of what arrived.
+// begin creates the first state, from the head or from the stage's input.
 func (x *forward) begin(ctx context.Context) error {
 	m, p := x.member, x.sized.Program
 	x.named = stepcache.Bindings{}
@@ -27,7 +27,7 @@ func (x *forward) begin(ctx context.Context) error {
 	state := m.memory.state[x.blocks[0].given]
 	switch {
 	case !m.cfg.Stage.Head:
-		return x.arrived(m.stage.Inputs[x.f.Slot], state)
+		return x.unpackItem(m.stage.Inputs[x.f.Slot], state)
 	case x.items == 1:
 		return x.head(ctx, p, state)
 	case x.item == 0:
@@ -54,7 +54,7 @@ func (x *forward) begin(ctx context.Context) error {
 			}
 		}
 	}
-	return x.arrived(m.memory.batch, state)
+	return x.unpackItem(m.memory.batch, state)
 }
 
 // headBlock stands for the head where a block's number is asked for.
@@ -86,7 +86,7 @@ func (x *forward) head(ctx context.Context, p *graph.Program, state engine.Buffe
 		if err != nil {
 			return err
 		}
-		if err := x.once(ctx, launch, prog, headBlock, at, 0, 0); err != nil {
+		if err := x.issueCached(ctx, launch, prog, headBlock, at, 0, 0); err != nil {
 			return err
 		}
 	}
@@ -102,9 +102,9 @@ func (x *forward) whole(ctx context.Context, name string, launch int, s *graph.S
 	return p.Program, nil
 }
 
-// arrived copies this item of a batch from where it lies as between two stages to where
-// blocks read it.
-func (x *forward) arrived(from, state engine.Buffer) error {
+// unpackItem copies this batch item from the layout between stages to the buffers that blocks
+// read.
+func (x *forward) unpackItem(from, state engine.Buffer) error {
 	first := x.member.cfg.Stage.FirstBlock
 	all, err := graph.BoundaryLayout(x.program, first)
 	if err != nil {
@@ -187,7 +187,7 @@ func (x *forward) end(ctx context.Context) error {
 	m, b := x.member, &x.blocks[len(x.blocks)-1]
 	at := 2 * m.memory.block
 	left := func(of shares.Span) []shares.Stretch { return x.sized.Left(b.run, of) }
-	item := x.number(len(x.blocks), 0)
+	item := x.itemNumber(len(x.blocks), 0)
 	if x.f.Rank != Leader {
 		parts, ended := x.chunks, x.ended
 		if ended == nil {
@@ -212,7 +212,7 @@ func (x *forward) end(ctx context.Context) error {
 	}
 	for k, s := range x.f.Shares { // the next item may begin
 		if k != Leader && s.Len() > 0 {
-			x.f.Exchange.Send(k, Message{Item: x.number(len(x.blocks)+1, 0) - 1, Stretch: shares.Stretch{At: m.memory.block - graph.Align, Bytes: graph.Align}})
+			x.f.Exchange.Send(k, Message{Item: x.itemNumber(len(x.blocks)+1, 0) - 1, Stretch: shares.Stretch{At: m.memory.block - graph.Align, Bytes: graph.Align}})
 		}
 	}
 	return nil

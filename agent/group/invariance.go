@@ -15,28 +15,28 @@ import (
 	"github.com/distorch/distorch/model/graph/shares"
 )
 
-// Alike returns nil where the rows of members with these shares have the bits that one
-// device gives them: its engine promises that, or it was tried on this member's device, which
-// is as good as that of any other of the same numerics class. The error is a
-// *rowtest.UnlikeError where they have others. No forward may be in progress.
+// Alike is the batch-invariance check. It returns nil if members with this partition give
+// bit-identical output to a single device. Unless the engine guarantees that, it tests this
+// member's device, which stands for all devices of the same numerics class. A failed check returns
+// a *rowtest.UnlikeError. No forward may be in progress.
 func (r *Run) Alike(ctx context.Context, parts []shares.Span) error {
 	key := fmt.Sprint(parts)
-	err, known := r.alike[key]
+	err, known := r.invariant[key]
 	if !known {
-		err = r.member.alike(ctx, r.sized, parts)
+		err = r.member.checkInvariance(ctx, r.sized, parts)
 		if _, unlike := errors.AsType[*rowtest.UnlikeError](err); unlike || err == nil { // else it may be found out later
-			r.alike[key] = err
+			r.invariant[key] = err
 		}
 	}
 	return err
 }
 
-// AnyRows says whether the engine promises that a row has the same bits in any share.
-func (m *Member) AnyRows() bool { return m.rows == nil }
+// AnyRows reports whether the engine guarantees batch invariance.
+func (m *Member) AnyRows() bool { return m.invariance == nil }
 
-// fewer takes fewer groups of heads where attention to one of so many has other bits than one
-// device gives it: kernels part the keys where there are too few heads and rows to be busy with.
-func (m *Member) fewer(ctx context.Context) error {
+// mergeHeadGroups reduces the number of head groups until attention is bit-identical. Kernels
+// split the keys when they have too few heads and rows, which changes the order of summation.
+func (m *Member) mergeHeadGroups(ctx context.Context) error {
 	if m.cfg.Alike == nil {
 		return nil
 	}
@@ -45,20 +45,20 @@ func (m *Member) fewer(ctx context.Context) error {
 		if err != nil {
 			return err
 		}
-		err = m.alike(ctx, m.full, m.split(m.full, others, m.cfg.Alike)) // all shares: members need equal groups
-		less := m.joined()
+		err = m.checkInvariance(ctx, m.full, m.split(m.full, others, m.cfg.Alike)) // all shares: members need equal groups
+		less := m.fewerGroups()
 		if e, ok := errors.AsType[*rowtest.UnlikeError](err); !ok || e.All == 0 || less == 0 {
 			return err
 		}
 		m.cfg.Groups = less
-		if err := m.part(); err != nil {
+		if err := m.partition(); err != nil {
 			return err
 		}
 	}
 }
 
-// joined is the next smaller number of groups of heads; 0: there is none.
-func (m *Member) joined() int {
+// fewerGroups returns the next smaller valid number of head groups, or 0.
+func (m *Member) fewerGroups() int {
 	if !m.cfg.Heads {
 		return m.cfg.Groups / 2
 	}
@@ -73,17 +73,17 @@ func (m *Member) joined() int {
 	return 0
 }
 
-// Groups of heads are sent and attended one after another; all members need as many.
+// Groups returns the number of head groups. It must be equal on all members.
 func (m *Member) Groups() int { return m.cfg.Groups }
 
-func (m *Member) alike(ctx context.Context, at *shares.Sized, parts []shares.Span) error {
-	if m.rows == nil {
+func (m *Member) checkInvariance(ctx context.Context, at *shares.Sized, parts []shares.Span) error {
+	if m.invariance == nil {
 		return nil
 	}
 	c := &m.cfg.Stage
 	of := rowtest.Members{Sized: at, Head: c.Head, Heads: m.cfg.Heads}
 	for _, own := range parts {
-		of.Parts = append(append(of.Parts, own), parted(own, m.cfg.Chunks)...)
+		of.Parts = append(append(of.Parts, own), splitChunks(own, m.cfg.Chunks)...)
 	}
 	for run := range at.Program.Runs {
 		first, last := c.FirstBlock, c.FirstBlock+c.Blocks-1
@@ -95,16 +95,17 @@ func (m *Member) alike(ctx context.Context, at *shares.Sized, parts []shares.Spa
 		}
 		of.Runs = append(of.Runs, run)
 	}
-	return m.rows.Check(ctx, of)
+	return m.invariance.Check(ctx, of)
 }
 
-// Split shares the run's tokens out by weights.
+// Split partitions the run's tokens in proportion to weights.
 func (r *Run) Split(weights ...float64) []shares.Span {
 	return r.member.split(r.sized, r.others, weights)
 }
 
-// lay shares tokens out by weights. most are those that others than the first member can have.
-func lay(tokens int64, most shares.Span, weights []float64) []shares.Span {
+// layOutTokens partitions tokens in proportion to weights. most is the span that followers may
+// have.
+func layOutTokens(tokens int64, most shares.Span, weights []float64) []shares.Span {
 	out := Split(tokens, weights...)
 	first := max(tokens-most.Len(), out[Leader].Len(), 1) // it ends the forward
 	if most.Len() == tokens && first == out[Leader].Len() || len(out) == 1 {
@@ -130,21 +131,20 @@ func lay(tokens int64, most shares.Span, weights []float64) []shares.Span {
 // Kernels work on tiles of rows, and treat few rows at an end in another way. Members' ends
 // are where one device has them, too, or leave none so small.
 const (
-	tile     = 64
-	leastEnd = 4
-	ends     = 32
+	tile        = 64
+	minTailRows = 4
+	tailModulus = 32
 )
 
-// split has members' tokens end where their rows are most likely to have the bits of one
-// device.
+// split partitions tokens and moves the boundaries to where bit-identical output is most likely.
 func (m *Member) split(at *shares.Sized, most shares.Span, weights []float64) []shares.Span {
-	out := lay(at.Tokens, most, weights)
-	if m.rows == nil {
+	out := layOutTokens(at.Tokens, most, weights)
+	if m.invariance == nil {
 		return out
 	}
 	smooth := func(own shares.Span) bool {
 		for _, n := range append(at.Rows(own), own.Len()) {
-			if end := n % ends; n > 0 && (n < leastEnd || end > 0 && end < leastEnd) {
+			if end := n % tailModulus; n > 0 && (n < minTailRows || end > 0 && end < minTailRows) {
 				return false
 			}
 		}
@@ -166,7 +166,7 @@ func (m *Member) split(at *shares.Sized, most shares.Span, weights []float64) []
 			high = min(high, most.End)
 		}
 		best, far := own.End, at.Tokens
-		for _, end := range near(own.End, low, high) {
+		for _, end := range candidates(own.End, low, high) {
 			away := max(end-own.End, own.End-end)
 			if end%tile != 0 {
 				away += tile
@@ -185,8 +185,8 @@ func (m *Member) split(at *shares.Sized, most shares.Span, weights []float64) []
 	return out
 }
 
-// near are the numbers up to a tile from n, within bounds.
-func near(n, low, high int64) (out []int64) {
+// candidates returns the numbers between low and high that are within one tile of n.
+func candidates(n, low, high int64) (out []int64) {
 	for k := max(low, n-tile); k <= min(high, n+tile); k++ {
 		out = append(out, k)
 	}

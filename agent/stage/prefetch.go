@@ -12,13 +12,12 @@ import (
 	"github.com/distorch/distorch/model/tensor"
 )
 
-// errNoRing is the error of a stage that had no memory for its ring when blocks
-// had changed their place.
+// errNoRing reports that there was no memory for the prefetch ring after blocks had moved.
 var errNoRing = errors.New("no memory to bring blocks to the device; deploy again")
 
-// takeStaging takes the ring's memory for launches that rest so.
-func (st *Stage) takeStaging(rests []offload.Rest) (err error) {
-	n, s := st.takes().Staging(st.takenBy(rests)), &st.staging
+// allocateStaging allocates the prefetch ring's buffers for the given tiers.
+func (st *Stage) allocateStaging(rests []offload.Rest) (err error) {
+	n, s := st.footprint().Staging(st.launchFootprints(rests)), &st.staging
 	defer func() {
 		if err != nil {
 			s.free()
@@ -53,13 +52,12 @@ func (s *staging) free() {
 	*s = staging{}
 }
 
-// openRing begins to bring blocks to the device, the first one that is used by
-// launch next or a later one before the others.
+// openRing starts prefetching offloaded blocks, beginning at launch next.
 func (st *Stage) openRing(next int) (err error) {
 	s := &st.staging
 	cfg := offload.Config{Session: st.session, Slots: s.slots, Raw: s.raw, Bounces: s.bounces}
 	for i := range st.launches {
-		if l := &st.launches[i]; st.streamed(l) {
+		if l := &st.launches[i]; st.isStreamed(l) {
 			if i < next {
 				cfg.First++
 			}
@@ -74,10 +72,10 @@ func (st *Stage) openRing(next int) (err error) {
 	return err
 }
 
-// block is a launch as the ring brings it.
+// block describes a launch for the prefetch ring.
 func (st *Stage) block(l *launch) offload.Block {
 	b := offload.Block{
-		Name: l.name(), Kind: l.rest.Kind, Bytes: st.atRest(l, l.rest), Reader: l.reader,
+		Name: l.name(), Kind: l.rest.Kind, Bytes: st.storedBytes(l, l.rest), Reader: l.reader,
 	}
 	switch l.rest.Kind {
 	case offload.Donor:
@@ -96,20 +94,21 @@ func (st *Stage) block(l *launch) offload.Block {
 	return b
 }
 
-// closeRing ends the copies and gives their memory back. The Runs that used it
-// must have passed.
+// closeRing stops prefetching and frees the ring's buffers. All work that used them must have
+// finished.
 func (st *Stage) closeRing() {
 	if r := st.staging.ring; r != nil {
 		r.Close()
-		st.before.Add(r.Traffic())
+		st.pastTraffic.Add(r.Traffic())
 	}
 	st.staging.free()
 }
 
-// weightsOf is where launch i finds its weights, and when.
+// weightsOf returns the buffer with the weights of launch i and, if they are prefetched, the state
+// of the transfer.
 func (st *Stage) weightsOf(ctx context.Context, i int) (engine.Buffer, *offload.Staged, error) {
 	l := &st.launches[i]
-	if !st.streamed(l) {
+	if !st.isStreamed(l) {
 		return l.resident, nil, nil
 	}
 	if st.staging.ring == nil {
@@ -122,8 +121,8 @@ func (st *Stage) weightsOf(ctx context.Context, i int) (engine.Buffer, *offload.
 	return s.Buffer, &s, nil
 }
 
-// rewind makes the ring begin with the first block: a forward begins, or ended
-// early. It is false where another stage has the device.
+// rewind restarts prefetching at the first block. It returns false if another stage has the
+// device.
 func (st *Stage) rewind() bool {
 	st.mu.Lock()
 	defer st.mu.Unlock()
@@ -137,24 +136,24 @@ func (st *Stage) rewind() bool {
 	return true
 }
 
-// Traffic is what came to the device from each tier since Load.
+// Traffic returns the bytes transferred to the device from each tier since Load.
 func (st *Stage) Traffic() offload.Traffics {
 	st.mu.Lock()
 	defer st.mu.Unlock()
-	t := st.before
+	t := st.pastTraffic
 	if r := st.staging.ring; r != nil {
 		t.Add(r.Traffic())
 	}
 	return t
 }
 
-// Resting is how many blocks rest in each tier and what they take there.
+// Resting is the number and the size of the blocks in one tier.
 type Resting struct {
 	Blocks int
 	Bytes  tensor.Bytes
 }
 
-// Resting says where the stage's weights rest now, head and tail included.
+// Resting returns the stage's current usage of each tier, including the head and the tail.
 func (st *Stage) Resting() map[offload.Kind]Resting {
 	st.mu.Lock()
 	defer st.mu.Unlock()
@@ -170,7 +169,7 @@ func (st *Stage) Resting() map[offload.Kind]Resting {
 			counted = l.Block
 			r.Blocks++
 		}
-		r.Bytes += st.atRest(l, l.rest)
+		r.Bytes += st.storedBytes(l, l.rest)
 		out[l.rest.Kind] = r
 	}
 	return out

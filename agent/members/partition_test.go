@@ -57,7 +57,7 @@ func newPair(t *testing.T, e engine.Engine, s *pb.Stage) *pair {
 	}
 	p.Group = &Group{
 		server: &Server{log: slog.New(slog.DiscardHandler)}, plan: &pb.Plan{Stages: []*pb.Stage{s}},
-		anyRows: anyRows(p.members[0], s), pace: newPace([]float64{0.5, 0.5}, nil),
+		batchInvariant: isBatchInvariant(p.members[0], s), balancer: newBalancer([]float64{0.5, 0.5}, nil),
 	}
 	return p
 }
@@ -89,24 +89,24 @@ func (p *pair) run(member int, side int64) *groupRun {
 
 // deals are the different ones of so many forwards, in which the second member takes slower times as long
 // for a token as the first, which takes an hour: no trial is dear beside that.
-func (p *pair) deals(r *groupRun, forwards int, slower float64) (out []deal) {
+func (p *pair) deals(r *groupRun, forwards int, slower float64) (out []partition) {
 	p.t.Helper()
 	for range forwards {
-		d, err := r.share(p.t.Context(), []bool{true, true})
+		d, err := r.choosePartition(p.t.Context(), []bool{true, true})
 		if err != nil {
 			p.t.Fatal(err)
 		}
 		if len(out) == 0 || !slices.Equal(d.parts, out[len(out)-1].parts) {
 			out = append(out, d)
 		}
-		p.pace.learn(0, &d, 3600*d.does(0))
-		p.pace.learn(1, &d, 3600*d.does(1)*slower)
+		p.balancer.learn(0, &d, 3600*d.load(0))
+		p.balancer.learn(1, &d, 3600*d.load(1)*slower)
 	}
 	return out
 }
 
 // output is that of a forward by a deal.
-func (p *pair) output(side int64, d deal) []byte {
+func (p *pair) output(side int64, d partition) []byte {
 	p.t.Helper()
 	local := group.NewLocal(p.members...)
 	var all errgroup.Group
@@ -144,7 +144,7 @@ func TestSharesFollowTimesOnPyTorch(t *testing.T) {
 	e := torchtest.Engine(t, torch.Config{Threads: 1, Python: torchtest.UnlikePython(t)})
 	p := newPair(t, e, &pb.Stage{Alike: true, Members: halves("torch", "torch")})
 	r := p.run(0, 256)
-	all := p.deals(r, 3*lasting, 3)
+	all := p.deals(r, 3*minImbalanced, 3)
 	if len(all) != 2 || all[1].parts[1].Len() > r.Tokens()/3 {
 		t.Fatalf("with a member of a third of the speed: %v", all)
 	}
@@ -156,7 +156,7 @@ func TestSharesFollowTimesOnPyTorch(t *testing.T) {
 		t.Errorf("the next picture begins with %v, not with %v", next.parts, taken.parts)
 	}
 
-	all = p.deals(r, 3*lasting, 30)
+	all = p.deals(r, 3*minImbalanced, 30)
 	if len(all) != 1 || !slices.Equal(all[0].parts, taken.parts) || p.trials.refused == 0 || p.alone != nil {
 		t.Errorf("where fewer rows have other bits: %v after %d refusals, alone for %v", all, p.trials.refused, p.alone)
 	}
@@ -199,7 +199,7 @@ func TestSharesOfTheirOwnClassStay(t *testing.T) {
 		"PyTorch":            {unpromising{own}, halves("torch", "torch"), true},
 	} {
 		p := newPair(t, c.engine, &pb.Stage{Members: c.members})
-		if all := p.deals(p.run(0, 256), 3*lasting, 3); (len(all) == 1) != c.stay {
+		if all := p.deals(p.run(0, 256), 3*minImbalanced, 3); (len(all) == 1) != c.stay {
 			t.Errorf("%s: %v", name, all)
 		}
 	}

@@ -12,7 +12,7 @@ import (
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 
-func lengths(d deal) (out []int64) {
+func lengths(d partition) (out []int64) {
 	for _, p := range d.parts {
 		out = append(out, p.Len())
 	}
@@ -20,8 +20,8 @@ func lengths(d deal) (out []int64) {
 }
 
 // learnt has a member take so long for tokens of its own.
-func (p *pace) learnt(member int, tokens int64, seconds float64) {
-	d := deal{parts: make([]shares.Span, len(p.speed))}
+func (p *balancer) learnt(member int, tokens int64, seconds float64) {
+	d := partition{parts: make([]shares.Span, len(p.speed))}
 	d.parts[member].End = tokens
 	p.learn(member, &d, seconds)
 }
@@ -29,7 +29,7 @@ func (p *pace) learnt(member int, tokens int64, seconds float64) {
 // Tokens follow how long members took for theirs, and stay where little would be won.
 func TestShares(t *testing.T) {
 	all := []bool{true, true, true}
-	p := newPace([]float64{0.5, 0.25, 0.25}, nil)
+	p := newBalancer([]float64{0.5, 0.25, 0.25}, nil)
 	if got := lengths(p.split(work{tokens: 1000}, all)); !slices.Equal(got, []int64{500, 250, 250}) {
 		t.Fatalf("by the plan %v", got)
 	}
@@ -58,7 +58,7 @@ func TestShares(t *testing.T) {
 // What is small in one forward adds up over many: members that differ a little end together,
 // and shares stay for as long as nothing changes.
 func TestSharesOfNearlyAlikeMembers(t *testing.T) {
-	p, here := newPace([]float64{0.5, 0.5}, nil), []bool{true, true}
+	p, here := newBalancer([]float64{0.5, 0.5}, nil), []bool{true, true}
 	deals, last := 0, []int64(nil)
 	for range 40 {
 		d := p.split(work{tokens: 10000}, here)
@@ -78,7 +78,7 @@ func TestSharesOfNearlyAlikeMembers(t *testing.T) {
 
 // The first member has a token at least: it ends the forward.
 func TestFirstMemberHasTokens(t *testing.T) {
-	p := newPace([]float64{0.0001, 0.9999}, nil)
+	p := newBalancer([]float64{0.0001, 0.9999}, nil)
 	if got := lengths(p.split(work{tokens: 10}, []bool{true, true})); !slices.Equal(got, []int64{1, 9}) {
 		t.Errorf("got %v", got)
 	}
@@ -86,13 +86,13 @@ func TestFirstMemberHasTokens(t *testing.T) {
 
 // Where the way between members is slow, the first one alone is faster.
 func TestAloneWhereLinksAreSlow(t *testing.T) {
-	p := newPace([]float64{0.5, 0.5}, nil)
+	p := newBalancer([]float64{0.5, 0.5}, nil)
 	p.learnt(0, 500, 1)
 	for _, c := range []struct {
 		seconds float64
 		alone   bool
 	}{{1.1, false}, {2.2, false}, {3, false}, {3, false}, {3, true}, {1.1, false}, {3, false}} {
-		if got := p.slower(1000, c.seconds); got != c.alone {
+		if got := p.isSlowerThanAlone(1000, c.seconds); got != c.alone {
 			t.Errorf("a forward of %v s where the first member takes 2 s: alone %v", c.seconds, got)
 		}
 	}
@@ -102,16 +102,16 @@ func TestAloneWhereLinksAreSlow(t *testing.T) {
 // takes longer.
 func TestPatienceIsForWhatWasDone(t *testing.T) {
 	small, large := graph.Dims{"width": 512}, graph.Dims{"width": 2048}
-	p := newPace([]float64{0.5, 0.5}, nil)
-	if got := p.patience(small); got != 0 {
+	p := newBalancer([]float64{0.5, 0.5}, nil)
+	if got := p.timeout(small); got != 0 {
 		t.Errorf("at first %v s", got)
 	}
 	d := p.split(work{tokens: 1000}, []bool{true, true})
-	p.led(small, &d, 5)
-	if got := p.patience(small); got != 10+tooLong {
+	p.recordLeader(small, &d, 5)
+	if got := p.timeout(small); got != 10+slowSeconds {
 		t.Errorf("%v s where it takes 10 s alone", got)
 	}
-	if got := p.patience(large); got != 0 {
+	if got := p.timeout(large); got != 0 {
 		t.Errorf("%v s for a larger picture", got)
 	}
 }
@@ -129,7 +129,7 @@ func TestOwnTokens(t *testing.T) {
 		{300, true, []shares.Span{{First: 700, End: 1000}, {First: 0, End: 350}, {First: 350, End: 700}}},
 		{1000, true, []shares.Span{{First: 0, End: 1000}, {}, {}}},
 	} {
-		p := newPace([]float64{0.1, 0.45, 0.45}, nil)
+		p := newBalancer([]float64{0.1, 0.45, 0.45}, nil)
 		if got := p.split(work{tokens: 1000, own: c.own, behind: c.behind}, []bool{true, true, true}).parts; !slices.Equal(got, c.want) {
 			t.Errorf("%d of its own, behind %v: %v, want %v", c.own, c.behind, got, c.want)
 		}
@@ -139,15 +139,15 @@ func TestOwnTokens(t *testing.T) {
 // Who attends more heads has fewer tokens; measured times settle where all end together.
 func TestHeads(t *testing.T) {
 	w, here := work{tokens: 1000, attention: 0.4}, []bool{true, true}
-	p := newPace([]float64{0.7, 0.3}, []float64{1, 0})
+	p := newBalancer([]float64{0.7, 0.3}, []float64{1, 0})
 	d := p.split(w, here)
 	if got := lengths(d); !slices.Equal(got, []int64{500, 500}) || !slices.Equal(d.heads, []float64{1, 0}) {
 		t.Fatalf("by the plan %v, heads %v", got, d.heads)
 	}
-	takes := func(d deal, slow float64) [2]float64 { // attention is faster here than the work counts it
+	takes := func(d partition, slow float64) [2]float64 { // attention is faster here than the work counts it
 		return [2]float64{float64(d.parts[0].Len()) + 500*d.heads[0], slow * (float64(d.parts[1].Len()) + 500*d.heads[1])}
 	}
-	settles := func(slow float64) deal {
+	settles := func(slow float64) partition {
 		t.Helper()
 		for range 40 {
 			for i, seconds := range takes(d, slow) {
@@ -174,7 +174,7 @@ func TestHeads(t *testing.T) {
 // What a member does is told as a part of what the plan has for it, whose forecast is for that.
 func TestPartOfWhatWasPlanned(t *testing.T) {
 	s := &pb.Stage{Members: []*pb.Member{{Share: 0.5, Heads: 0.25}, {Share: 0.5, Heads: 0.75}}}
-	d := deal{work: work{tokens: 100}, parts: []shares.Span{{End: 75}, {First: 75, End: 100}}}
+	d := partition{work: work{tokens: 100}, parts: []shares.Span{{End: 75}, {First: 75, End: 100}}}
 	if a, b := d.ofPlanned(s, 0), d.ofPlanned(s, 1); a != 1.5 || b != 0.5 {
 		t.Errorf("by rows: %v and %v", a, b)
 	}

@@ -21,58 +21,59 @@ type cacheEntry = stepcache.Entry[cacheLayout]
 
 // cacheLayout says which launches use a cache entry, and where their values lie.
 type cacheLayout struct {
-	parted []*parted      // by launch; nil for a launch that runs whole
-	at     []tensor.Bytes // by launch: the offset of its values
-	share  float64        // of the stage's work that remains once the entry is filled
+	split []*splitLaunch // by launch; nil for a launch that runs whole
+	at    []tensor.Bytes // by launch: the offset of its values
+	share float64        // of the stage's work that remains once the entry is filled
 }
 
-// errGivenUp ends a forward that finds what it began with given up. What launches hand on
-// is not whole then.
-var errGivenUp = errors.New("what is kept was given up")
+// errCacheEvicted ends a forward whose cache entry was evicted after earlier launches relied on
+// it.
+var errCacheEvicted = errors.New("what is kept was given up")
 
-// parted is a launch in two, compiled.
-type parted struct {
+// splitLaunch is a launch compiled in two parts: a step-invariant part that runs once, and the
+// rest.
+type splitLaunch struct {
 	*graph.Parted
 	once, each engine.Program // each is nil where there is nothing left to do
 }
 
-// keepable is what of a run can be kept.
-type keepable struct {
-	steady   graph.Steady // where the stage begins
+// splitPlan says which launches of a run have a step-invariant part.
+type splitPlan struct {
+	steady   graph.Steady // step-invariant inputs of the stage
 	parts    *graph.Parts
-	whole    []bool    // by launch: the engine does not run it in parts, or not in the stage's memory
-	all      []*parted // by launch, with memory for everything
+	whole    []bool         // by launch: the engine does not run it in parts, or not in the stage's memory
+	all      []*splitLaunch // by launch, assuming enough cache memory
 	any      bool
-	compiled map[*graph.Parted]*parted // nil: whole
+	compiled map[*graph.Parted]*splitLaunch // nil: whole
 }
 
-// part parts the launches of a run and compiles the parts.
-func (r *Run) part(ctx context.Context) {
+// planSplits splits the run's launches and compiles the parts.
+func (r *Run) planSplits(ctx context.Context) {
 	names, err := r.program.Steady(r.stage.cfg.Head, r.stage.cfg.FirstBlock)
 	if err != nil {
 		return // there is such a stage
 	}
-	k := &keepable{steady: names, parts: names.Parts(r.launches, r.stage.cfg.Tail), whole: make([]bool, len(r.launches)), compiled: map[*graph.Parted]*parted{}}
-	k.all = r.compileParted(ctx, k, func(int) bool { return true })
-	k.any = slices.ContainsFunc(k.all, func(p *parted) bool { return p != nil })
+	k := &splitPlan{steady: names, parts: names.Parts(r.launches, r.stage.cfg.Tail), whole: make([]bool, len(r.launches)), compiled: map[*graph.Parted]*splitLaunch{}}
+	k.all = r.compileSplits(ctx, k, func(int) bool { return true })
+	k.any = slices.ContainsFunc(k.all, func(p *splitLaunch) bool { return p != nil })
 	if ctx.Err() == nil {
-		r.keepable = k
+		r.splits = k
 	}
 }
 
-// compileParted parts the launches that may be. Where a part is not run, all is parted anew
-// with that launch whole.
-func (r *Run) compileParted(ctx context.Context, k *keepable, may func(int) bool) []*parted {
+// compileSplits splits the launches that may allows. If a part cannot run, it starts again with
+// that launch whole.
+func (r *Run) compileSplits(ctx context.Context, k *splitPlan, may func(int) bool) []*splitLaunch {
 	for {
-		out, again := make([]*parted, len(r.launches)), false
+		out, again := make([]*splitLaunch, len(r.launches)), false
 		for i, p := range k.parts.Of(func(i int) bool { return !k.whole[i] && may(i) }) {
 			if p == nil {
 				continue
 			}
 			c, known := k.compiled[p]
 			if !known {
-				if c = r.compileParts(ctx, p, r.programs[i]); c == nil && ctx.Err() != nil {
-					return make([]*parted, len(r.launches)) // which says nothing of the parts
+				if c = r.compileSplit(ctx, p, r.programs[i]); c == nil && ctx.Err() != nil {
+					return make([]*splitLaunch, len(r.launches)) // which says nothing of the parts
 				}
 				k.compiled[p] = c
 			}
@@ -86,9 +87,9 @@ func (r *Run) compileParted(ctx context.Context, k *keepable, may func(int) bool
 	}
 }
 
-// compileParts is nil for what stays whole.
-func (r *Run) compileParts(ctx context.Context, p *graph.Parted, whole engine.Program) *parted {
-	out := &parted{Parted: p}
+// compileSplit compiles both parts of a launch. It returns nil if the launch must run whole.
+func (r *Run) compileSplit(ctx context.Context, p *graph.Parted, whole engine.Program) *splitLaunch {
+	out := &splitLaunch{Parted: p}
 	for _, half := range []struct {
 		of *graph.Segment
 		to *engine.Program
@@ -97,7 +98,7 @@ func (r *Run) compileParts(ctx context.Context, p *graph.Parted, whole engine.Pr
 			continue
 		}
 		c, err := r.stage.session.Compile(ctx, half.of)
-		if err != nil || c.Scratch() > r.stage.work.room || c.PackedBytes() != whole.PackedBytes() {
+		if err != nil || c.Scratch() > r.stage.work.scratchBytes || c.PackedBytes() != whole.PackedBytes() {
 			return nil
 		}
 		*half.to = c
@@ -112,17 +113,17 @@ func (r *Run) cacheFor(ctx context.Context, f Forward) (k *cacheEntry) {
 	if f.Anew || f.Tap != nil {
 		return nil
 	}
-	if r.keepable == nil {
-		r.part(ctx)
+	if r.splits == nil {
+		r.planSplits(ctx)
 	}
-	if r.keepable == nil || !r.keepable.any {
+	if r.splits == nil || !r.splits.any {
 		return nil
 	}
-	key := stepcache.Key{Digest: st.Digest(r.program, r.input, r.keepable.steady, &f)}
+	key := stepcache.Key{Digest: st.Digest(r.program, r.input, r.splits.steady, &f)}
 	if k = r.cache.Find(key); k != nil {
 		return k
 	}
-	st.cfg.Keeper.keep(st, func(later tensor.Bytes) { k = r.addEntry(ctx, key, later) })
+	st.cfg.Keeper.withSpareMemory(st, func(later tensor.Bytes) { k = r.addEntry(ctx, key, later) })
 	return k
 }
 
@@ -131,9 +132,9 @@ func (r *Run) cacheFor(ctx context.Context, f Forward) (k *cacheEntry) {
 func (r *Run) addEntry(ctx context.Context, key stepcache.Key, later tensor.Bytes) *cacheEntry {
 	st := r.stage
 	st.cache.Trim()
-	l := cacheLayout{parted: r.choose(ctx, st.unneeded(later)), at: make([]tensor.Bytes, len(r.launches))}
+	l := cacheLayout{split: r.chooseSplits(ctx, st.spareBytes(later)), at: make([]tensor.Bytes, len(r.launches))}
 	all, work, saved := tensor.Bytes(0), 0., 0.
-	for i, p := range l.parted {
+	for i, p := range l.split {
 		work += r.launches[i].Segment.Work()
 		if l.at[i] = all; p != nil {
 			all += p.Bytes()
@@ -147,10 +148,10 @@ func (r *Run) addEntry(ctx context.Context, key stepcache.Key, later tensor.Byte
 	return r.cache.Add(key, l, st.cache.Allocate(all))
 }
 
-// choose parts the launches that there is room for. What one keeps may depend on whether
-// the next one does.
-func (r *Run) choose(ctx context.Context, free tensor.Bytes) []*parted {
-	fits := func(all []*parted) bool {
+// chooseSplits selects the launches whose cached values fit in free bytes, greedily by work saved
+// per byte. The values of one launch may depend on whether the next is split.
+func (r *Run) chooseSplits(ctx context.Context, free tensor.Bytes) []*splitLaunch {
+	fits := func(all []*splitLaunch) bool {
 		n := tensor.Bytes(0)
 		for _, p := range all {
 			if p != nil {
@@ -159,7 +160,7 @@ func (r *Run) choose(ctx context.Context, free tensor.Bytes) []*parted {
 		}
 		return n <= free
 	}
-	best := r.keepable.all
+	best := r.splits.all
 	if fits(best) {
 		return best
 	}
@@ -170,11 +171,11 @@ func (r *Run) choose(ctx context.Context, free tensor.Bytes) []*parted {
 		}
 	}
 	slices.SortStableFunc(order, func(a, b int) int { return cmp.Compare(best[b].Worth(), best[a].Worth()) })
-	best = make([]*parted, len(r.launches))
+	best = make([]*splitLaunch, len(r.launches))
 	chosen := make([]bool, len(r.launches))
 	for _, i := range order {
 		chosen[i] = true
-		if with := r.compileParted(ctx, r.keepable, func(i int) bool { return chosen[i] }); fits(with) {
+		if with := r.compileSplits(ctx, r.splits, func(i int) bool { return chosen[i] }); fits(with) {
 			best = with
 		} else {
 			chosen[i] = false
@@ -191,19 +192,19 @@ func usesCache(k *cacheEntry, i int) (bool, error) {
 	case k == nil:
 		return false, nil
 	case k.Buffers[0].Memory() != nil:
-		return k.Layout.parted[i] != nil, nil
+		return k.Layout.split[i] != nil, nil
 	case i == 0:
 		k.Filled = false
 	case k.Filled:
-		return false, errGivenUp
+		return false, errCacheEvicted
 	}
 	return false, nil
 }
 
-// runParted runs launch i by its parts, the first only where its values are not there
-// yet. bindings are those of the whole. The stage's mu is held.
-func (r *Run) runParted(k *cacheEntry, i int, weights engine.Buffer, bindings []engine.Binding, after []engine.Event) (last engine.Event) {
-	s, p, cached := r.stage.session, k.Layout.parted[i], k.Buffers[0].Memory()
+// runSplit runs launch i in parts, and skips the step-invariant part if the entry is filled.
+// bindings are those of the whole launch. The caller holds the stage's mu.
+func (r *Run) runSplit(k *cacheEntry, i int, weights engine.Buffer, bindings []engine.Binding, after []engine.Event) (last engine.Event) {
+	s, p, cached := r.stage.session, k.Layout.split[i], k.Buffers[0].Memory()
 	var all []engine.Binding // kept values first: what else has their name is where they leave to
 	at := k.Layout.at[i]
 	for _, id := range p.Kept {
