@@ -1,17 +1,16 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// Package comfy is ComfyUI's own HTTP and WebSocket API on the coordinator, so
-// that existing ComfyUI clients work against the cluster unchanged. It validates
-// prompts, queues them by number, gives each to a worker, and relays what the
-// worker says. It runs no node of its own.
+// Package comfy serves ComfyUI's own HTTP and WebSocket API on the coordinator, so that existing
+// ComfyUI clients work with the cluster unchanged. It validates prompts, queues them by number,
+// dispatches each to a worker, and relays the worker's messages. It executes no ComfyUI node
+// itself.
 //
-// The commands import it, and coordinator/comfy/pool, which implements Backend.
-// It must not import the coordinator's other packages.
+// The commands import it, as does coordinator/comfy/pool, which implements Backend. It must not
+// import the coordinator's other packages.
 //
-// One mutex guards queue, running prompts and history together, so that a prompt
-// is always in exactly one of them. A socket's frames are queued under the lock
-// of the hub and written by that socket's own goroutine: nothing waits for a
-// client. Queue and history live in memory, as ComfyUI's do; uploaded files,
-// settings and user data live in a folder.
+// One mutex guards the queue, the running prompts and the history, so that a prompt is always in
+// exactly one of them. A socket's frames are queued under the hub's lock and written by the
+// socket's own goroutine, so a slow client blocks nothing. The queue and the history are in memory,
+// as in ComfyUI. Uploaded files, settings and user data are in a folder.
 package comfy

@@ -40,22 +40,22 @@ type Forward struct {
 	Relayed      bool   // by another coordinator, which does not reach the one that runs it
 	Moves        bool   // its client asks the next coordinator where one is unavailable
 
-	begun *begun // of a run without a name, which keeps to one plan
+	begun *runParameters // of a run without a name, which keeps to one plan
 }
 
-// once says that the first error ends the forward.
-func (f *Forward) once() bool { return f.begun != nil && f.begun.hold }
+// failsFast reports whether the first error ends the forward.
+func (f *Forward) failsFast() bool { return f.begun != nil && f.begun.hold }
 
 // again says whether this coordinator goes on with a forward that it has handed on. One that
 // was relayed goes back: who relays it has others to ask, which may reach the driver.
 func (f *Forward) again(err error) bool { return errors.Is(err, ErrDriverGone) && !f.Relayed }
 
-// passed says that it came from another coordinator.
-func (f *Forward) passed() bool { return f.HandedOn || f.Relayed }
+// isFromPeer reports whether the forward came from another coordinator.
+func (f *Forward) isFromPeer() bool { return f.HandedOn || f.Relayed }
 
 // fits says whether a plan is one that the forward may fly on.
 func (f *Forward) fits(p *pb.Plan) error {
-	if f.once() && p.Epoch != f.begun.deployment.Plan.Epoch {
+	if f.failsFast() && p.Epoch != f.begun.deployment.Plan.Epoch {
 		return fmt.Errorf("deployment %s was placed again since the run began; begin it anew", f.Deployment)
 	}
 	return nil
@@ -88,7 +88,7 @@ const maxForwardTime = 30 * time.Minute
 // ends, or repeating it is of no use.
 func (s *Server) Ask(ctx context.Context, f *Forward) (*Answer, error) {
 	began := time.Now()
-	answered, err := s.asked(f.Deployment)
+	answered, err := s.countPending(f.Deployment)
 	if err != nil {
 		return nil, err
 	}
@@ -117,8 +117,8 @@ func (s *Server) Ask(ctx context.Context, f *Forward) (*Answer, error) {
 	return answer, nil
 }
 
-// asked counts a forward that has no answer yet, unless the server takes none any more.
-func (s *Server) asked(deployment string) (answered func(), err error) {
+// countPending counts an unanswered forward, unless the server accepts no more.
+func (s *Server) countPending(deployment string) (answered func(), err error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.left != nil {
@@ -191,7 +191,7 @@ func (s *Server) ask(ctx context.Context, f *Forward) (*Answer, error) {
 		return nil, err
 	}
 	defer release()
-	key := runcore.Forward{Run: f.key(), Step: f.Step, Branch: f.Branch, Inputs: f.sum(s.seed), Exact: f.SameNumerics}
+	key := runcore.Forward{Run: f.key(), Step: f.Step, Branch: f.Branch, Inputs: f.digest(s.seed), Exact: f.SameNumerics}
 	for {
 		d, err := s.target(ctx, f)
 		if err != nil {
@@ -201,8 +201,8 @@ func (s *Server) ask(ctx context.Context, f *Forward) (*Answer, error) {
 		if err != nil {
 			return nil, err
 		}
-		if by := s.elsewhere.who(f.Deployment, time.Now()); by != "" && !f.once() && !f.HandedOn {
-			if out, err := s.handOn(ctx, by, f, tensors); !f.again(err) {
+		if by := s.elsewhere.lookup(f.Deployment, time.Now()); by != "" && !f.failsFast() && !f.HandedOn {
+			if out, err := s.relay(ctx, by, f, tensors); !f.again(err) {
 				return out, err
 			}
 			continue
@@ -213,12 +213,12 @@ func (s *Server) ask(ctx context.Context, f *Forward) (*Answer, error) {
 		}
 		c := &call{forward: f, key: key, inputs: in, conditioning: tensors, asked: time.Now(), done: make(chan outcome, 1)}
 		if !o.do(func() {
-			if !f.once() {
-				o.see(d, nil)
+			if !f.failsFast() {
+				o.observe(d, nil)
 			}
 			o.ask(c)
 		}) {
-			if f.once() {
+			if f.failsFast() {
 				return nil, errMoved
 			}
 			continue
@@ -226,10 +226,10 @@ func (s *Server) ask(ctx context.Context, f *Forward) (*Answer, error) {
 		out, err := o.wait(ctx, c)
 		var driven *DrivenError
 		switch {
-		case errors.Is(err, errMoved) && !f.once():
+		case errors.Is(err, errMoved) && !f.failsFast():
 			continue
 		case errors.As(err, &driven):
-			if out, err = s.handOn(ctx, driven.Coordinator, f, tensors); f.again(err) {
+			if out, err = s.relay(ctx, driven.Coordinator, f, tensors); f.again(err) {
 				continue
 			}
 		}
@@ -239,7 +239,7 @@ func (s *Server) ask(ctx context.Context, f *Forward) (*Answer, error) {
 
 // target is the deployment that a forward is for.
 func (s *Server) target(ctx context.Context, f *Forward) (Deployment, error) {
-	if f.once() {
+	if f.failsFast() {
 		return f.begun.deployment, nil
 	}
 	return s.Await(ctx, f.Deployment, s.Begun(f.Client, f.Deployment, f.Run))
@@ -247,8 +247,8 @@ func (s *Server) target(ctx context.Context, f *Forward) (Deployment, error) {
 
 // inputs are what the first stage of a plan takes. The error says what no stage could, or what
 // LoRA the plan lacks.
-func (s *Server) inputs(d Deployment, f *Forward) (made, error) {
-	m := made{epoch: d.Plan.Epoch}
+func (s *Server) inputs(d Deployment, f *Forward) (encodedInputs, error) {
+	m := encodedInputs{epoch: d.Plan.Epoch}
 	if id := Lacks(d.Plan, f.LoRAs); id != "" { // as the core would say
 		return m, &runcore.LacksError{Epoch: d.Plan.Epoch, Need: loraNeed(id)}
 	}
@@ -288,8 +288,8 @@ func (o *owner) wait(ctx context.Context, c *call) (*Answer, error) {
 	}
 }
 
-// sum tells a forward's inputs from others.
-func (f *Forward) sum(seed maphash.Seed) string {
+// digest identifies a forward's inputs.
+func (f *Forward) digest(seed maphash.Seed) string {
 	var h maphash.Hash
 	h.SetSeed(seed)
 	for _, t := range f.Tensors {

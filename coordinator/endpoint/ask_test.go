@@ -344,7 +344,7 @@ func TestConditioningsAreBounded(t *testing.T) {
 	c := newConditionings(100)
 	var all []string
 	for i := range int64(4) {
-		all = append(all, c.keep([]*pb.Tensor{floats("t", 5+i)}))
+		all = append(all, c.put([]*pb.Tensor{floats("t", 5+i)}))
 		if _, err := c.find(all[0]); err != nil {
 			t.Fatal(err)
 		}

@@ -15,7 +15,7 @@ type modelCache interface {
 // holdCached keeps a run's deployment from being evicted during a request. The coordinator that
 // passed a forward on holds the deployment itself.
 func (s *Server) holdCached(ctx context.Context, f *Forward, begun bool) (release func(), err error) {
-	if c, ok := s.cfg.Plans.(modelCache); ok && !f.passed() {
+	if c, ok := s.cfg.Plans.(modelCache); ok && !f.isFromPeer() {
 		return c.Hold(ctx, f.Deployment, f.Run, begun)
 	}
 	return func() {}, nil
@@ -31,7 +31,7 @@ func (s *Server) awaitCached(ctx context.Context, name string) (Deployment, erro
 	for {
 		changed := c.Changed()
 		d, err := s.Deployment(ctx, name)
-		if err != nil || !d.Cached || d.Ready || d.never() {
+		if err != nil || !d.Cached || d.Ready || d.fitsNowhere() {
 			return d, err
 		}
 		select {
@@ -44,7 +44,7 @@ func (s *Server) awaitCached(ctx context.Context, name string) (Deployment, erro
 
 // releaseCached ends a run's hold on its deployment.
 func (s *Server) releaseCached(f *Forward) {
-	if c, ok := s.cfg.Plans.(modelCache); ok && !f.passed() {
+	if c, ok := s.cfg.Plans.(modelCache); ok && !f.isFromPeer() {
 		c.EndRun(f.Client, f.Run)
 	}
 }

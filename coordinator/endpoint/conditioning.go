@@ -15,8 +15,8 @@ import (
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 
-// conditionings are what stays the same over the steps of a branch, by digest. They
-// outlive the stages that had them. What was used longest ago makes way.
+// conditionings is an LRU cache of the step-invariant inputs of branches, by digest. Entries
+// outlive the stages that used them.
 type conditionings struct {
 	mu    sync.Mutex
 	most  int64
@@ -35,8 +35,8 @@ func newConditionings(most int64) *conditionings {
 	return &conditionings{most: most, all: map[string]*conditioning{}}
 }
 
-// keep takes tensors, which nobody may change any more.
-func (c *conditionings) keep(tensors []*pb.Tensor) (digest string) {
+// put stores tensors, which must not be modified afterwards.
+func (c *conditionings) put(tensors []*pb.Tensor) (digest string) {
 	digest = Digest(tensors)
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -51,13 +51,13 @@ func (c *conditionings) keep(tensors []*pb.Tensor) (digest string) {
 	}
 	c.all[digest] = k
 	for c.bytes += k.bytes; c.bytes > c.most && len(c.all) > 1; {
-		c.drop(k)
+		c.evict(k)
 	}
 	return digest
 }
 
-// drop needs c.mu; it spares the newest.
-func (c *conditionings) drop(newest *conditioning) {
+// evict needs c.mu. It never evicts the newest entry.
+func (c *conditionings) evict(newest *conditioning) {
 	oldest := ""
 	for d, k := range c.all {
 		if k != newest && (oldest == "" || k.used < c.all[oldest].used) {
@@ -83,7 +83,7 @@ func (c *conditionings) find(digest string) ([]*pb.Tensor, error) {
 
 // Keep takes the tensors that stay the same over the steps of a branch, which nobody
 // may change any more, and answers with the digest that forwards name them by.
-func (s *Server) Keep(tensors []*pb.Tensor) (digest string) { return s.conditions.keep(tensors) }
+func (s *Server) Keep(tensors []*pb.Tensor) (digest string) { return s.conditions.put(tensors) }
 
 // Kept says whether a conditioning is here; one that is used last is dropped last.
 func (s *Server) Kept(digest string) bool {

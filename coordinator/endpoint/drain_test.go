@@ -13,7 +13,7 @@ import (
 func TestDrain(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := &Server{open: map[string]int{}}
-		answered, err := s.asked("d")
+		answered, err := s.countPending("d")
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -23,7 +23,7 @@ func TestDrain(t *testing.T) {
 			drained = true
 		}()
 		synctest.Wait()
-		if _, err := s.asked("d"); !errors.Is(err, errStopped) {
+		if _, err := s.countPending("d"); !errors.Is(err, errStopped) {
 			t.Errorf("another forward: %v", err)
 		}
 		if drained {

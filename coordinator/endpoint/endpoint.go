@@ -1,15 +1,15 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// Package endpoint takes the forwards of deployments from clients that sample, drives
-// them through the stages of whatever plan runs, and answers with the outputs.
+// Package endpoint runs forwards (single evaluations of a model). It accepts them from sampling
+// clients, drives them through the stages of the current plan, retries them after a failover, and
+// returns the outputs.
 //
-// Imported by the coordinator. It must not import the agent; it speaks to agents only
-// through proto and transport. Ownership: each deployment has an owner, one goroutine
-// that feeds package runcore and does what that decides. The sessions with stages, the
-// slots and what the stages hold are the owner's alone; others hand it functions. Runs
-// belong to the Server and survive plans. Errors are Go types; codes are made of them
-// where a protocol begins (rpc.go, package web).
+// The coordinator imports it. It must not import the agent, and reaches agents only through proto
+// and transport. Each deployment has an owner: one goroutine that feeds events to package runcore
+// and performs its actions. Only the owner touches the sessions with stages, the slots and the
+// stages' state. Other goroutines send it functions. Runs belong to the Server and outlive plans.
+// Errors are Go types, which rpc.go and package web map to status codes.
 package endpoint
 
 import (
@@ -42,8 +42,8 @@ type Deployment struct {
 	Cached   bool                // it is a cache entry, which loads on demand
 }
 
-// never says that no node has room for the deployment, as things are.
-func (d Deployment) never() bool {
+// fitsNowhere reports whether no node currently has enough memory for the deployment.
+func (d Deployment) fitsNowhere() bool {
 	return len(d.Plan.GetStages()) == 0 && d.Plan.GetInfeasible() != ""
 }
 
@@ -96,15 +96,15 @@ type Server struct {
 
 	incarnation [16]byte
 	conditions  *conditionings
-	elsewhere   elsewhere
+	elsewhere   driverCache
 	sizes       *sizes
 	seed        maphash.Seed // of the names of inputs
 
 	mu     sync.Mutex
 	owners map[string]*owner // by the deployment's name
-	seen   map[string]sighting
+	seen   map[string]cachedDeployment
 	runs   map[string]*run
-	begun  map[string]*begun
+	begun  map[string]*runParameters
 	open   map[string]int  // forwards without an answer, by deployment
 	left   chan struct{}   // closed when there are none and no more come; nil: they may
 	ctx    context.Context // of Run; owners end with it
@@ -115,8 +115,8 @@ type Server struct {
 // maxRuns is how many runs an endpoint keeps open unless its Config says otherwise.
 const maxRuns = 64
 
-// ticksOfSilence are those after which a frozen node is blamed: two sessions with it
-// have failed by then.
+// ticksOfSilence is the number of ticks after which an unresponsive node is reported for
+// quarantine. Two sessions with it have failed by then.
 const ticksOfSilence = 40
 
 // New checks the configuration.
@@ -160,8 +160,8 @@ func newServer(cfg Config) (*Server, error) {
 	ctx, stop := context.WithCancelCause(context.Background())
 	return &Server{
 		cfg: cfg, incarnation: self, log: cfg.Log, tick: cfg.Silence / ticksOfSilence, ctx: ctx, stop: stop,
-		conditions: newConditionings(cfg.ConditioningBytes), owners: map[string]*owner{}, seen: map[string]sighting{},
-		sizes: newSizes(), seed: maphash.MakeSeed(), runs: map[string]*run{}, begun: map[string]*begun{}, open: map[string]int{},
+		conditions: newConditionings(cfg.ConditioningBytes), owners: map[string]*owner{}, seen: map[string]cachedDeployment{},
+		sizes: newSizes(), seed: maphash.MakeSeed(), runs: map[string]*run{}, begun: map[string]*runParameters{}, open: map[string]int{},
 	}, nil
 }
 
@@ -190,8 +190,8 @@ func (s *Server) end() {
 	s.group.Wait()
 }
 
-// sighting is what was known of a deployment until the cluster changed.
-type sighting struct {
+// cachedDeployment is a deployment's state, valid until the cluster changes.
+type cachedDeployment struct {
 	deployment Deployment
 	changed    <-chan struct{}
 }
@@ -218,7 +218,7 @@ func (s *Server) Deployment(ctx context.Context, name string) (Deployment, error
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if delete(s.seen, name); err == nil && d.Ready {
-		s.seen[name] = sighting{d, changed}
+		s.seen[name] = cachedDeployment{d, changed}
 	}
 	return d, err
 }
@@ -235,7 +235,7 @@ func (s *Server) Await(ctx context.Context, name string, begun bool) (Deployment
 		switch {
 		case err != nil:
 			return d, err
-		case d.never() && (!begun || d.Replaced):
+		case d.fitsNowhere() && (!begun || d.Replaced):
 			return d, &NotReadyError{name, d.Message}
 		case d.Graph != nil && len(d.Plan.GetStages()) > 0:
 			return d, nil

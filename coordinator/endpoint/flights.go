@@ -18,7 +18,7 @@ import (
 // ask takes a forward from a caller.
 func (o *owner) ask(c *call) {
 	f := c.forward
-	if h := o.holds[c.key.Run]; f.once() {
+	if h := o.holds[c.key.Run]; f.failsFast() {
 		switch {
 		case h == nil:
 			c.done <- outcome{err: errEnded}
@@ -39,7 +39,7 @@ func (o *owner) ask(c *call) {
 	ask.Epoch = o.epoch()
 	o.step(ask)
 	if o.changed == nil {
-		o.look()
+		o.refresh()
 	}
 }
 
@@ -127,7 +127,7 @@ func (o *owner) launch(p *placed) {
 		case fault != nil:
 			f.sent = true // it ends
 			o.failed(f, fault)
-			o.again(p.sessions[fault.Stage].link, f, fault.Reason)
+			o.retry(p.sessions[fault.Stage].link, f, fault.Reason)
 		case ready:
 			f.sent = true
 			o.send(p, f)
@@ -160,20 +160,20 @@ func (o *owner) send(p *placed, f *flight) {
 	o.server.group.Go(func() {
 		err := o.server.wire.write(f.ctx, s.stage, slot, inputs, imm)
 		if err != nil && f.ctx.Err() == nil {
-			o.do(func() { o.unsent(s, f, err) })
+			o.do(func() { o.handleWriteError(s, f, err) })
 		}
 	})
 }
 
-// unsent takes the failure of a write.
-func (o *owner) unsent(s *session, f *flight, err error) {
+// handleWriteError handles a failed write.
+func (o *owner) handleWriteError(s *session, f *flight, err error) {
 	if s.placed.flight(uint32(f.Slot), f.Sequence) != f {
 		return
 	}
 	why := "the inputs could not be sent: " + err.Error()
 	o.failed(f, s.placed.fault(0, pb.StageFault_PEER_UNREACHABLE, why))
 	if _, refused := errors.AsType[*transport.RefusedError](err); refused {
-		o.again(s.link, f, why)
+		o.retry(s.link, f, why)
 		return
 	}
 	s.excused = true

@@ -45,7 +45,7 @@ func (h *hold) tell(err error) {
 }
 
 // hold keeps a plan attached for a run; ready learns when every stage has taken it.
-func (o *owner) hold(b *begun, ready chan error) {
+func (o *owner) hold(b *runParameters, ready chan error) {
 	i := slices.IndexFunc(o.newest, func(p *placed) bool { return p.loaded })
 	if i < 0 || o.epoch() != b.deployment.Plan.Epoch {
 		ready <- fmt.Errorf("deployment %s is being placed again; begin the run when it is ready", o.name)
@@ -62,9 +62,9 @@ func (o *owner) hold(b *begun, ready chan error) {
 	o.launch(p)
 }
 
-// trouble is what happened to a plan: it ends the runs that keep to that plan, and is
+// handlePlanFailure is what happened to a plan: it ends the runs that keep to that plan, and is
 // remembered for who goes on waiting. Runs that began less than patience ago wait on.
-func (o *owner) trouble(p *placed, why error, patience time.Duration) {
+func (o *owner) handlePlanFailure(p *placed, why error, patience time.Duration) {
 	for _, key := range slices.Sorted(maps.Keys(o.holds)) {
 		if h := o.holds[key]; h.placed == p && !(h.ready != nil && time.Since(h.began) < patience) {
 			h.fail(why)

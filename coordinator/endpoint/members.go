@@ -11,13 +11,14 @@ import (
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 
-// absentees are the members of stages that a run's last answers were computed without.
+// absentees are the members of stages that took no part in a run's last answers.
 type absentees map[member]bool
 
 type member struct{ node, device string }
 
-// news adds to an answer's delay who has no part in it, and had one before or was to have one.
-func (known absentees) news(a *Answer) {
+// reportChanges adds to an answer's delay the members that took no part in it, although they did
+// before or were planned to.
+func (known absentees) reportChanges(a *Answer) {
 	first := slices.IndexFunc(a.Plan.GetStages(), func(s *pb.Stage) bool { return int(s.Pipeline) == a.Pipeline })
 	if first < 0 {
 		return

@@ -32,7 +32,7 @@ func TestLostMemberIsToldOnce(t *testing.T) {
 		if a.Delay != c.want {
 			t.Errorf("step %d: %q, want %q", step, a.Delay, c.want)
 		}
-		if (absentees{}).news(a); c.want != "" && a.Delay != c.want {
+		if (absentees{}).reportChanges(a); c.want != "" && a.Delay != c.want {
 			t.Errorf("step %d, by a coordinator that has handed it on: %q", step, a.Delay)
 		}
 	}

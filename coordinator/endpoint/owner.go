@@ -60,7 +60,7 @@ type call struct {
 	forward      *Forward
 	key          runcore.Forward
 	conditioning []*pb.Tensor
-	inputs       made
+	inputs       encodedInputs
 	asked        time.Time
 	last         error  // what kept it from its answer
 	placed       string // what placement said meanwhile
@@ -68,8 +68,8 @@ type call struct {
 	done         chan outcome
 }
 
-// made are a forward's inputs as the first stage of a plan takes them.
-type made struct {
+// encodedInputs are a forward's inputs in the layout of a plan's first stage.
+type encodedInputs struct {
 	epoch   uint64
 	lengths *lengths
 	data    [][]byte
@@ -112,7 +112,7 @@ func (s *Server) owner(d Deployment) (*owner, error) {
 // ownerOf is who takes a forward. A run without a name stays where it began: the
 // deployment may have been made anew since.
 func (s *Server) ownerOf(f *Forward, d Deployment) (*owner, error) {
-	if !f.once() {
+	if !f.failsFast() {
 		return s.owner(d)
 	}
 	s.mu.Lock()
@@ -159,18 +159,19 @@ func (o *owner) run() {
 		case fn := <-o.inbox:
 			fn()
 		case <-clock.C:
-			o.settle()
+			o.drainInbox()
 			o.step(runcore.Tick{})
 		case <-changed:
-			o.look()
+			o.refresh()
 		case <-o.server.ctx.Done():
 			return
 		}
 	}
 }
 
-// settle does what came before a tick: a process that slept has heard nobody meanwhile.
-func (o *owner) settle() {
+// drainInbox handles everything that arrived before a tick, so that a pause of this process does
+// not look like a timeout.
+func (o *owner) drainInbox() {
 	for range len(o.inbox) {
 		(<-o.inbox)()
 	}
@@ -220,7 +221,7 @@ func (o *owner) close() {
 // retire has callers look for the deployment that has the name.
 func (o *owner) retire() {
 	o.retired = true
-	o.finish(func(c *call) bool { return !c.forward.once() }, errMoved)
+	o.finish(func(c *call) bool { return !c.forward.failsFast() }, errMoved)
 }
 
 // step feeds the core, also from within its actions.
@@ -249,7 +250,7 @@ func (o *owner) act(a runcore.Action) {
 		o.detach(a.Link)
 	case runcore.Ping:
 		if s := o.session(a.Link); s != nil && a.Apart {
-			o.server.group.Go(func() { s.alive(o, a.Number) })
+			o.server.group.Go(func() { s.probe(o, a.Number) })
 		} else if s != nil {
 			s.ping = a.Number // the next heartbeat answers it
 		}
@@ -262,7 +263,7 @@ func (o *owner) act(a runcore.Action) {
 	case runcore.Refuse:
 		o.refuse(a)
 	case runcore.Blame:
-		o.blame(a)
+		o.reportFailure(a)
 	}
 }
 
@@ -297,7 +298,7 @@ func (o *owner) replace(s *session) {
 	if s.up && !s.gone && !s.excused {
 		f := s.placed.fault(s.link.Stage, pb.StageFault_PEER_UNREACHABLE, s.silence())
 		o.lost(s, f)
-		o.trouble(s.placed, f, slowAttach)
+		o.handlePlanFailure(s.placed, f, slowAttach)
 	}
 	s.end()
 }
@@ -344,19 +345,19 @@ func (o *owner) ended(s *session, err error) {
 	if s.gone || o.session(s.link) != s {
 		return
 	}
-	f, down := s.why(err)
+	f, down := s.explainEnd(err)
 	freed := f.Kind == pb.StageFault_STALE_EPOCH // for another plan: the stage is well
 	if down.Peer != "" {
 		o.suspect(s, down.Peer)
 	}
-	if silent := o.silent(s.placed); silent != nil && freed {
+	if silent := o.unresponsiveStage(s.placed); silent != nil && freed {
 		f = silent // for which this stage was freed
 	}
 	s.gone = true
 	s.end()
 	id := driver(f)
 	if id != "" && o.server.cfg.Driven != nil && !o.serves(s.link.Epoch) {
-		o.finish(func(c *call) bool { return !c.forward.once() && !c.forward.HandedOn }, &DrivenError{id, f})
+		o.finish(func(c *call) bool { return !c.forward.failsFast() && !c.forward.HandedOn }, &DrivenError{id, f})
 	}
 	if s.up && !freed {
 		o.lost(s, f)
@@ -365,7 +366,7 @@ func (o *owner) ended(s *session, err error) {
 	if id != "" {
 		patience = drivenAttach
 	}
-	o.trouble(s.placed, f, patience)
+	o.handlePlanFailure(s.placed, f, patience)
 	s.up = false
 	o.step(down)
 }
@@ -380,13 +381,13 @@ func (o *owner) serves(epoch uint64) bool {
 	return false
 }
 
-// manyBeats is how long a stage says nothing that misses several of its heartbeats.
-const manyBeats = time.Second
+// heartbeatTimeout is the time in which a stage misses several heartbeats.
+const heartbeatTimeout = time.Second
 
-// silent names a stage of a plan that has said nothing for long, if there is one.
-func (o *owner) silent(p *placed) *Fault {
+// unresponsiveStage names a stage of a plan that has missed several heartbeats, if there is one.
+func (o *owner) unresponsiveStage(p *placed) *Fault {
 	for i, s := range p.sessions {
-		if s != nil && s.up && !s.gone && time.Since(s.heard) > manyBeats {
+		if s != nil && s.up && !s.gone && time.Since(s.heard) > heartbeatTimeout {
 			return p.fault(i, pb.StageFault_PEER_UNREACHABLE, s.silence())
 		}
 	}
@@ -413,8 +414,8 @@ func (o *owner) finish(which func(*call) bool, why error) {
 	}
 }
 
-// heard takes a stage's event.
-func (o *owner) heard(s *session, ev *pb.StageEvent) {
+// handleEvent handles a stage's event.
+func (o *owner) handleEvent(s *session, ev *pb.StageEvent) {
 	if o.session(s.link) != s {
 		return
 	}
@@ -446,13 +447,13 @@ func (o *owner) computed(s *session, d *pb.StageDone) {
 	for _, l := range d.Lost {
 		f.lost[l.Node] = l.Why
 	}
-	o.without(s, d)
+	o.reportAbsentMembers(s, d)
 	o.step(runcore.Done{Link: s.link, Attempt: f.Attempt, Class: s.placed.other(f.timing)})
 }
 
-// without has somebody else look into members that a stage was computed without: it goes on,
-// and the deployment may be placed better.
-func (o *owner) without(s *session, d *pb.StageDone) {
+// reportAbsentMembers reports the members that a stage was computed without. The stage continues,
+// and the deployment may get a better plan.
+func (o *owner) reportAbsentMembers(s *session, d *pb.StageDone) {
 	class := numerics.Shared(s.stage, d.Without)
 	if class == s.stage.NumericsClass {
 		class = ""
@@ -500,7 +501,7 @@ func (o *owner) fault(s *session, e *pb.StageFault) {
 	o.failed(f, why)
 	if i := slices.IndexFunc(s.stage.Members, func(m *pb.Member) bool { return m.Node == e.Witness }); i >= 0 && e.Kind == pb.StageFault_PEER_UNREACHABLE {
 		s.excused = true
-		o.parted(p, s.stage.Members[i], e)
+		o.handleRankPartition(p, s.stage.Members[i], e)
 		o.step(runcore.Unreached{Link: s.link, Attempt: f.Attempt})
 		return
 	}
@@ -514,12 +515,13 @@ func (o *owner) fault(s *session, e *pb.StageFault) {
 		o.step(runcore.Unreached{Link: s.link, Attempt: f.Attempt})
 		return
 	}
-	o.again(s.link, f, e.Message)
+	o.retry(s.link, f, e.Message)
 }
 
-// parted takes that a rank could not write to another. Once, the other may just have died, which
-// the first rank knows by the next attempt; the second time the two are blamed.
-func (o *owner) parted(p *placed, from *pb.Member, e *pb.StageFault) {
+// handleRankPartition handles a rank that could not write to another. The first time, the other may
+// just have failed, which the first rank knows by the next attempt. The second time, their link is
+// reported for quarantine.
+func (o *owner) handleRankPartition(p *placed, from *pb.Member, e *pb.StageFault) {
 	b := Blame{Node: from.Node, Peer: e.Culprit}
 	if way := [2]string{b.Node, b.Peer}; slices.Contains(p.parted, way) {
 		b.Incarnation, b.Why = from.Incarnation, e.Message
@@ -541,7 +543,7 @@ func (o *owner) suspect(s *session, peer string) {
 
 // failed tells the callers of a forward who want no second attempt.
 func (o *owner) failed(f *flight, why error) {
-	o.finish(func(c *call) bool { return c.key == f.forward && c.forward.once() }, why)
+	o.finish(func(c *call) bool { return c.key == f.forward && c.forward.failsFast() }, why)
 	for _, c := range o.calls {
 		if c.key == f.forward {
 			c.last = why
@@ -549,19 +551,19 @@ func (o *owner) failed(f *flight, why error) {
 	}
 }
 
-// pause is how long a forward rests that failed by itself: a device that was lost has
-// its stage freed by then.
-const pause = 100 * time.Millisecond
+// retryDelay is the delay before a failed forward is repeated. The stage of a lost device is freed
+// by then.
+const retryDelay = 100 * time.Millisecond
 
-// again has the core repeat a forward that failed by itself, or give it up.
-func (o *owner) again(l runcore.Link, f *flight, why string) {
-	time.AfterFunc(pause, func() {
+// retry has the core repeat a failed forward or give it up.
+func (o *owner) retry(l runcore.Link, f *flight, why string) {
+	time.AfterFunc(retryDelay, func() {
 		o.do(func() { o.step(runcore.Failed{Link: l, Attempt: f.Attempt, Why: why}) })
 	})
 }
 
-// blame passes on who is at fault.
-func (o *owner) blame(a runcore.Blame) {
+// reportFailure reports the node or link at fault to the failure detector.
+func (o *owner) reportFailure(a runcore.Blame) {
 	p := o.plans[pipeline{a.Epoch, a.Pipeline}]
 	for i, s := range p.sessions {
 		if s == nil || s.stage.Node != a.Node || a.Peer != "" || s.gone {
@@ -579,7 +581,7 @@ func (o *owner) blame(a runcore.Blame) {
 				c.last = f
 			}
 		} else {
-			o.trouble(p, p.fault(i, pb.StageFault_PEER_UNREACHABLE, "did not answer at "+s.stage.Address+"; it is frozen or its link is cut"), slowAttach)
+			o.handlePlanFailure(p, p.fault(i, pb.StageFault_PEER_UNREACHABLE, "did not answer at "+s.stage.Address+"; it is frozen or its link is cut"), slowAttach)
 		}
 	}
 	if a.Alone && o.server.cfg.CutOff != nil && o.server.cfg.CutOff() {
@@ -588,11 +590,11 @@ func (o *owner) blame(a runcore.Blame) {
 	if o.server.cfg.Blame != nil {
 		o.server.cfg.Blame(Blame{Node: a.Node, Incarnation: a.Incarnation, Peer: a.Peer, Why: a.Why, Silent: a.Silent, Alone: a.Alone})
 	}
-	o.look()
+	o.refresh()
 }
 
-// look asks what has become of the deployment.
-func (o *owner) look() {
+// refresh requests the current state of the deployment.
+func (o *owner) refresh() {
 	c, ok := o.server.cfg.Plans.(changing)
 	if !ok || o.looking {
 		return
@@ -600,24 +602,24 @@ func (o *owner) look() {
 	o.looking = true
 	o.server.group.Go(func() {
 		changed := c.Changed()
-		ctx, cancel := context.WithTimeout(o.server.ctx, lookTimeout)
+		ctx, cancel := context.WithTimeout(o.server.ctx, refreshTimeout)
 		defer cancel()
 		d, err := o.server.Deployment(ctx, o.name)
 		o.do(func() {
 			o.looking, o.changed = false, changed
-			o.see(d, err)
+			o.observe(d, err)
 		})
 	})
 }
 
-// lookTimeout bounds a look at the cluster's state.
-const lookTimeout = 5 * time.Second
+// refreshTimeout bounds one read of the cluster's state.
+const refreshTimeout = 5 * time.Second
 
-// see takes what is known of the deployment.
-func (o *owner) see(d Deployment, err error) {
+// observe takes in the current state of the deployment.
+func (o *owner) observe(d Deployment, err error) {
 	switch {
 	case status.Code(err) == codes.NotFound:
-		o.finish(func(c *call) bool { return !c.forward.once() }, err)
+		o.finish(func(c *call) bool { return !c.forward.failsFast() }, err)
 		o.retired = true
 	case err != nil: // the cluster's state cannot be read; what runs goes on
 	case d.Plan.GetDeploymentId() != o.id && d.Plan.GetDeploymentId() != "":
@@ -627,7 +629,7 @@ func (o *owner) see(d Deployment, err error) {
 		for _, c := range o.calls {
 			c.placed = d.Message
 		}
-		o.step(runcore.NoPlan{Why: d.Message, Never: d.never()})
+		o.step(runcore.NoPlan{Why: d.Message, Never: d.fitsNowhere()})
 	case d.Plan.Epoch > o.epoch():
 		all, err := newPlaced(o, d)
 		if err != nil {

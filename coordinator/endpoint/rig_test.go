@@ -255,7 +255,7 @@ func (w *stages) write(_ context.Context, st *pb.Stage, _ transport.RemoteKey, i
 	tell := func(e *pb.StageEvent) {
 		for _, s := range p.sessions { // the owner made them before it wrote
 			if s != nil {
-				p.owner.do(func() { p.owner.heard(s, e) })
+				p.owner.do(func() { p.owner.handleEvent(s, e) })
 			}
 		}
 	}
@@ -266,7 +266,7 @@ func (w *stages) write(_ context.Context, st *pb.Stage, _ transport.RemoteKey, i
 		case errors.As(err, &f):
 			f.Forward = id
 			s := p.sessions[0]
-			p.owner.do(func() { p.owner.heard(s, &pb.StageEvent{Event: &pb.StageEvent_Fault{Fault: f.StageFault}}) })
+			p.owner.do(func() { p.owner.handleEvent(s, &pb.StageEvent{Event: &pb.StageEvent_Fault{Fault: f.StageFault}}) })
 			return nil
 		case err != nil:
 			return nil

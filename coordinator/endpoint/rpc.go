@@ -100,8 +100,8 @@ func (s *Server) allow(ctx context.Context) error {
 	return s.cfg.Allow(ctx)
 }
 
-// begun is what a client of gRPC has said of its forwards once.
-type begun struct {
+// runParameters are the parameters that a gRPC client sends once for all forwards of a run.
+type runParameters struct {
 	Forward
 	id         string
 	deployment Deployment
@@ -142,7 +142,7 @@ func (s *Server) BeginRun(ctx context.Context, req *pb.BeginRunRequest) (_ *pb.B
 	if len(d.Plan.GetStages()) == 0 {
 		return nil, status.Errorf(codes.Unavailable, "deployment %s has no stages: %s", req.Deployment, d.Plan.GetInfeasible())
 	}
-	b := &begun{id: id, deployment: d, hold: req.Name == "", Forward: Forward{
+	b := &runParameters{id: id, deployment: d, hold: req.Name == "", Forward: Forward{
 		Deployment: req.Deployment, Run: req.Name, Dims: req.Dims, Strengths: []map[string]float32{req.LoraStrengths},
 		SameNumerics: req.SameNumerics, Class: req.NumericsClass, LoRAs: req.Loras, Apart: req.Apart, HandedOn: req.HandedOn, Relayed: req.Relayed,
 	}}
@@ -158,14 +158,14 @@ func (s *Server) BeginRun(ctx context.Context, req *pb.BeginRunRequest) (_ *pb.B
 	}
 	defer release()
 	s.mu.Lock()
-	if r := s.runs[b.run()]; r != nil && !b.passed() { // nobody ends those: they make way when idle
+	if r := s.runs[b.run()]; r != nil && !b.isFromPeer() { // nobody ends those: they make way when idle
 		r.handles++
 	}
 	s.begun[id] = b
 	s.mu.Unlock()
 	if b.hold {
 		if err := s.hold(ctx, b); err != nil {
-			s.unbegin(id)
+			s.forgetRun(id)
 			return nil, toStatus(err)
 		}
 	}
@@ -173,7 +173,7 @@ func (s *Server) BeginRun(ctx context.Context, req *pb.BeginRunRequest) (_ *pb.B
 }
 
 // checkBegin checks what a run begins with, and bounds what errors repeat of it.
-func (s *Server) checkBegin(b *begun) error {
+func (s *Server) checkBegin(b *runParameters) error {
 	if len(b.Dims) > maxDims {
 		return fmt.Errorf("%d dimensions: no model has more than %d", len(b.Dims), maxDims)
 	}
@@ -193,7 +193,7 @@ func (s *Server) checkBegin(b *begun) error {
 }
 
 // hold waits until every stage has taken a run without a name.
-func (s *Server) hold(ctx context.Context, b *begun) error {
+func (s *Server) hold(ctx context.Context, b *runParameters) error {
 	o, err := s.owner(b.deployment)
 	if err != nil {
 		return err
@@ -205,7 +205,7 @@ func (s *Server) hold(ctx context.Context, b *begun) error {
 	s.mu.Unlock()
 	ready := make(chan error, 1)
 	if !o.do(func() {
-		o.see(b.deployment, nil)
+		o.observe(b.deployment, nil)
 		o.hold(b, ready)
 	}) {
 		return errMoved
@@ -220,9 +220,9 @@ func (s *Server) hold(ctx context.Context, b *begun) error {
 	}
 }
 
-// unbegin forgets what was said of a run, which ends if nothing else was; nil if it was
+// forgetRun forgets what was said of a run, which ends if nothing else was; nil if it was
 // forgotten before.
-func (s *Server) unbegin(id string) (b *begun, last *pb.Plan) {
+func (s *Server) forgetRun(id string) (b *runParameters, last *pb.Plan) {
 	s.mu.Lock()
 	if b = s.begun[id]; b == nil {
 		s.mu.Unlock()
@@ -235,7 +235,7 @@ func (s *Server) unbegin(id string) (b *begun, last *pb.Plan) {
 		if r.plan != nil {
 			last = r.plan
 		}
-		if !b.passed() {
+		if !b.isFromPeer() {
 			r.handles--
 		}
 		if r.handles > 0 {
@@ -253,7 +253,7 @@ func (s *Server) unbegin(id string) (b *begun, last *pb.Plan) {
 }
 
 // known finds what a client has begun.
-func (s *Server) known(ctx context.Context, id string) (*begun, error) {
+func (s *Server) known(ctx context.Context, id string) (*runParameters, error) {
 	if err := s.allow(ctx); err != nil {
 		return nil, err
 	}
@@ -330,7 +330,7 @@ func (s *Server) EndRun(ctx context.Context, req *pb.EndRunRequest) (*pb.EndRunR
 	if err := s.allow(ctx); err != nil {
 		return nil, err
 	}
-	b, plan := s.unbegin(req.Run)
+	b, plan := s.forgetRun(req.Run)
 	if b == nil {
 		return nil, status.Errorf(codes.NotFound, "run %.40q is not open here: it ended already", req.Run)
 	}

@@ -115,7 +115,7 @@ func (s *Server) answered(f *Forward, a *Answer) string {
 		a.Attempts = max(a.Attempts, 2)
 	}
 	r.plan = a.Plan
-	r.absent.news(a)
+	r.absent.reportChanges(a)
 	return r.history.Answered(numerics.Answer{Step: f.Step, Branch: f.Branch, Plan: a.Plan, Pipeline: a.Pipeline, Stages: a.Stages})
 }
 

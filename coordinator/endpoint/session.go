@@ -134,7 +134,7 @@ func (s *session) drive(o *owner, request *pb.AttachRequest) error {
 		if err != nil {
 			return err
 		}
-		o.do(func() { o.heard(s, e) })
+		o.do(func() { o.handleEvent(s, e) })
 	}
 }
 
@@ -167,21 +167,21 @@ func (s *session) write(stream stream) {
 	}
 }
 
-// aliveTimeout is more than the core waits.
-const aliveTimeout = time.Second
+// probeTimeout is longer than the core's own timeout.
+const probeTimeout = time.Second
 
-// alive asks for a sign of life beside the stream: a stage that reaches for the next
-// one does not answer there, and a connection may hang where the node is well.
-func (s *session) alive(o *owner, number uint64) {
-	ctx, cancel := context.WithTimeout(s.ctx, aliveTimeout)
+// probe probes the stage outside the stream. A stage that is connecting to the next one does not
+// answer on the stream, and a connection may hang although the node is healthy.
+func (s *session) probe(o *owner, number uint64) {
+	ctx, cancel := context.WithTimeout(s.ctx, probeTimeout)
 	defer cancel()
 	if o.server.wire.reaches(ctx, s.stage) == nil {
 		o.do(func() { o.step(runcore.Pong{Link: s.link, Number: number}) })
 	}
 }
 
-// why says what the end of the stream means: in words, and to the core.
-func (s *session) why(err error) (*Fault, runcore.Down) {
+// explainEnd explains the end of the stream, in words and for the core.
+func (s *session) explainEnd(err error) (*Fault, runcore.Down) {
 	p, at, down := s.placed, s.link.Stage, runcore.Down{Link: s.link}
 	reason, code := reasonOf(err), status.Code(err)
 	behind, unreached := notReached(err)
@@ -213,7 +213,7 @@ func (s *session) why(err error) (*Fault, runcore.Down) {
 // silence returns why a session is given up although its stream is open. A stage whose device
 // hangs still sends heartbeats, so only a long gap in them is reported as silence.
 func (s *session) silence() string {
-	if quiet := time.Since(s.heard); quiet > manyBeats {
+	if quiet := time.Since(s.heard); quiet > heartbeatTimeout {
 		return fmt.Sprintf("has been silent for %.1f s; it is frozen or its link is cut", quiet.Seconds())
 	}
 	return cmp.Or(s.blamed, "sends heartbeats, but its session makes no progress")

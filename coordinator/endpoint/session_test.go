@@ -26,12 +26,12 @@ func TestStageThatDoesNotReachTheNext(t *testing.T) {
 		`connection error: desc = "transport: Error while dialing: dial tcp 10.0.0.2:7800: i/o timeout"`:                 "i/o timeout",
 		"context deadline exceeded": "context deadline exceeded",
 	} {
-		f, down := first.why(status.Error(codes.Unavailable, attaching+said))
+		f, down := first.explainEnd(status.Error(codes.Unavailable, attaching+said))
 		if down.Peer != "n-b" || f.Stage != 1 || !strings.HasSuffix(f.Reason, want) || !strings.Contains(f.Reason, "by node a: ") {
 			t.Errorf("%s: it is node %s's fault, stage %d: %s", said, down.Peer, f.Stage, f.Reason)
 		}
 	}
-	_, down := first.why(status.Error(codes.Unavailable, `connection error: desc = "transport: Error while dialing: dial tcp 10.0.0.1:7800: connect: connection refused"`))
+	_, down := first.explainEnd(status.Error(codes.Unavailable, `connection error: desc = "transport: Error while dialing: dial tcp 10.0.0.1:7800: connect: connection refused"`))
 	if down.Peer != "" || down.Cause != runcore.Refused {
 		t.Errorf("a stage that refuses the endpoint itself: %+v", down)
 	}
@@ -46,7 +46,7 @@ func TestStageWithHeartbeatsIsNotCalledSilent(t *testing.T) {
 		p := &placed{Deployment: Deployment{Plan: plan}, stages: plan.Stages, owner: o}
 		s := &session{placed: p, stage: plan.Stages[0], up: true, heard: time.Now()}
 		p.sessions, o.plans = []*session{s}, map[pipeline]*placed{{epoch: 1}: p}
-		o.blame(runcore.Blame{Epoch: 1, Node: "n-a", Why: why})
+		o.reportFailure(runcore.Blame{Epoch: 1, Node: "n-a", Why: why})
 		if got := s.silence(); got != why {
 			t.Errorf("with heartbeats: %q, want %q", got, why)
 		}

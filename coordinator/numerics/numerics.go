@@ -1,10 +1,10 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// Package numerics says in a sentence what a run's answers have in common with those
-// of one device, and from which step on that changed.
+// Package numerics describes in one sentence whether a run's output is bit-identical to that of a
+// single device, and at which step that changed.
 //
-// The endpoint and the commands import it; it is pure.
+// The endpoint and the commands import it. It is pure.
 package numerics
 
 import (

@@ -1,13 +1,13 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// Package patches makes deployments have the LoRAs that clients bring: it keeps
-// their files, adds them to a deployment's spec, waits until the plan that has
-// them is loaded, gives the files to agents, and drops those that nobody uses.
+// Package patches adds clients' LoRAs to deployments. It stores their files, adds them to a
+// deployment's spec, waits until the new plan is loaded, serves the files to agents, and evicts
+// unused ones.
 //
-// Imported by the commands, which give it to the endpoint of clients; it must
-// not import that or the coordinator. It decides nothing about placing: the
-// leader does, from the spec. Strengths are inputs of a run and no matter of it.
+// The commands import it and pass it to the HTTPS endpoint. It must import neither that nor the
+// coordinator. The leader decides the placement from the spec. LoRA strengths are inputs of a run
+// and do not concern this package.
 package patches
 
 import (

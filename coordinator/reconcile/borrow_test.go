@@ -39,7 +39,7 @@ func borrowers(t *testing.T, change func(*cluster)) *cluster {
 
 // lenders are the names of the nodes that keep blocks of members, sorted.
 func (p *Plan) lenders() (names []string) {
-	for _, s := range p.seats() {
+	for _, s := range p.assignments() {
 		for _, x := range s.Tiers {
 			if x.Kind == placement.TierRemote && len(s.Members) > 0 {
 				names = append(names, x.Name)
@@ -65,14 +65,14 @@ func TestMembersBorrow(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			c := borrowers(t, x.change)
-			p, w := c.plan("d"), newWorld(c.snapshot)
+			p, w := c.plan("d"), newReconciler(c.snapshot)
 			if got := strings.Join(p.lenders(), " "); got != x.want || len(p.Stages) == 0 {
 				t.Fatalf("lenders %q, want %q: %s %+v", got, x.want, p.Infeasible, p.Stages)
 			}
 			if notes := strings.Join(p.Notes, "\n"); strings.Contains(notes, "update the agent of b") != (x.want == "") {
 				t.Errorf("notes %q", notes)
 			}
-			for _, s := range p.seats() {
+			for _, s := range p.assignments() {
 				covers(t, &s)
 			}
 			for i := range w.nodes {

@@ -82,7 +82,7 @@ func (e *entry) loadedPlan(i int) *Plan { return cmp.Or(e.plans[i].evictedToRAM(
 func (e *entry) isBusy() bool { return e.use().ClaimedAt != 0 && e.isResident() }
 
 // entryOf returns the entry that a spec belongs to.
-func (w *world) entryOf(spec *Spec) *entry {
+func (w *reconciler) entryOf(spec *Spec) *entry {
 	e := &entry{}
 	for i := range w.specs {
 		if s := &w.specs[i]; s.entryKey() == spec.entryKey() {
@@ -95,7 +95,7 @@ func (w *world) entryOf(spec *Spec) *entry {
 
 // loadedEntries returns the cache entries that hold memory, except that of spec, which may be
 // nil. Claimed entries come first, then the most recently used.
-func (w *world) loadedEntries(spec *Spec) (out []*entry) {
+func (w *reconciler) loadedEntries(spec *Spec) (out []*entry) {
 	seen := map[string]bool{}
 	if spec != nil {
 		seen[spec.entryKey()] = true
@@ -116,12 +116,12 @@ func (w *world) loadedEntries(spec *Spec) (out []*entry) {
 }
 
 // withoutIdle returns a copy of the world without the cache entries that a deployment may evict.
-func (w *world) withoutIdle(spec *Spec) *world {
+func (w *reconciler) withoutIdle(spec *Spec) *reconciler {
 	return w.without(slices.DeleteFunc(w.loadedEntries(spec), (*entry).isBusy))
 }
 
 // restore undoes all changes to the entry's plans since entryOf.
-func (w *world) restore(e *entry) {
+func (w *reconciler) restore(e *entry) {
 	for i, s := range e.specs {
 		if w.next[s.Name], w.why[s.Name] = e.pending[i], e.causes[i]; e.pending[i] == nil {
 			delete(w.next, s.Name)
@@ -130,7 +130,7 @@ func (w *world) restore(e *entry) {
 }
 
 // setPlan makes p the deployment's next plan.
-func (w *world) setPlan(p Plan, why cause) {
+func (w *reconciler) setPlan(p Plan, why cause) {
 	p.Epoch = 1
 	if old := w.stored[p.Deployment]; old != nil {
 		p.Epoch = old.Epoch + 1
@@ -139,7 +139,7 @@ func (w *world) setPlan(p Plan, why cause) {
 }
 
 // evictedPlan returns a plan without stages.
-func (w *world) evictedPlan(spec *Spec, e *Eviction) Plan {
+func (w *reconciler) evictedPlan(spec *Spec, e *Eviction) Plan {
 	p := draft(spec, nil)
 	if m := w.model[spec.Model]; m != nil {
 		p.ModelName = m.Name
@@ -149,14 +149,14 @@ func (w *world) evictedPlan(spec *Spec, e *Eviction) Plan {
 }
 
 // unload evicts an entry from devices and RAM.
-func (w *world) unload(e *entry, reason string) {
+func (w *reconciler) unload(e *entry, reason string) {
 	for _, s := range e.specs {
 		w.setPlan(w.evictedPlan(s, &Eviction{Reason: reason}), cause{class: event.CauseUnloaded, text: reason})
 	}
 }
 
 // evictToRAM moves an entry from its GPUs to RAM, or leaves it there with another reason.
-func (w *world) evictToRAM(e *entry, reason string) {
+func (w *reconciler) evictToRAM(e *entry, reason string) {
 	for i, s := range e.specs {
 		kept := *e.loadedPlan(i) // effects must not point into the snapshot
 		w.setPlan(w.evictedPlan(s, &Eviction{Reason: reason, InRAM: &kept}), cause{class: event.CauseEvicted, text: reason})
@@ -164,12 +164,12 @@ func (w *world) evictToRAM(e *entry, reason string) {
 }
 
 // canEvictToRAM reports whether the agents have a resident entry loaded and can keep it in RAM.
-func (w *world) canEvictToRAM(e *entry) bool {
+func (w *reconciler) canEvictToRAM(e *entry) bool {
 	for i, p := range e.plans {
 		if p.evictedToRAM() != nil {
 			continue
 		}
-		if !p.hasStages() || e.pending[i] != nil || !w.supportsRAMCopy(p) || w.stale(e.specs[i], p) != (cause{}) {
+		if !p.hasStages() || e.pending[i] != nil || !w.supportsRAMCopy(p) || w.staleReason(e.specs[i], p) != (cause{}) {
 			return false
 		}
 	}
@@ -178,7 +178,7 @@ func (w *world) canEvictToRAM(e *entry) bool {
 
 // supportsRAMCopy reports whether each stage of a plan is on one GPU with memory of its own,
 // has no blocks on other GPUs or nodes, and has an agent that can evict it to RAM.
-func (w *world) supportsRAMCopy(p *Plan) bool {
+func (w *reconciler) supportsRAMCopy(p *Plan) bool {
 	isDonated := func(t Tier) bool { return t.Kind == placement.TierDonor || t.Kind == placement.TierRemote }
 	return !slices.ContainsFunc(p.Stages, func(s Stage) bool {
 		n := w.node[s.Node]
@@ -186,10 +186,10 @@ func (w *world) supportsRAMCopy(p *Plan) bool {
 	})
 }
 
-// settleOrder returns the specs in the order in which they get memory: idle cache entries, which
+// reconcileOrder returns the specs in the order in which they get memory: idle cache entries, which
 // only release some, then operators' and running deployments, then requests in order of arrival.
 // It starts a round of Step, and so forgets the queue of the previous round.
-func (w *world) settleOrder() []*Spec {
+func (w *reconciler) reconcileOrder() []*Spec {
 	w.awaited = map[[2]string]*Spec{}
 	rank := func(s *Spec) int64 {
 		switch {
@@ -209,35 +209,35 @@ func (w *world) settleOrder() []*Spec {
 }
 
 // isRunning reports whether a deployment, or the other model of its pair, has stages loaded.
-func (w *world) isRunning(spec *Spec, now *Plan) bool {
+func (w *reconciler) isRunning(spec *Spec, now *Plan) bool {
 	other := w.partner(spec)
-	return loaded(spec, now) != nil || other.hasStages() && w.isCurrent(other)
+	return loadedPlan(spec, now) != nil || other.hasStages() && w.isCurrent(other)
 }
 
 // isCurrent reports whether a plan belongs to the deployment that has its name now.
-func (w *world) isCurrent(p *Plan) bool {
+func (w *reconciler) isCurrent(p *Plan) bool {
 	return slices.ContainsFunc(w.specs, func(s Spec) bool { return s.ID == p.DeploymentID })
 }
 
-// settleCached handles a cache entry that needs no new placement: an idle one, or one that
+// reconcileCached handles a cache entry that needs no new placement: an idle one, or one that
 // returns from RAM. If handled is false, the deployment is placed like any other.
-func (w *world) settleCached(spec *Spec) (handled, changed bool) {
+func (w *reconciler) reconcileCached(spec *Spec) (handled, changed bool) {
 	if spec.Cache == nil {
 		return false, false
 	}
 	e := w.entryOf(spec)
 	switch {
 	case spec.Cache.ClaimedAt == 0:
-		return true, w.settleIdle(e)
+		return true, w.reconcileIdle(e)
 	case e.isInRAM():
 		return w.resume(e)
 	}
 	return false, false
 }
 
-// settleIdle evicts an idle entry if a client asked for that or its plan no longer works. An
+// reconcileIdle evicts an idle entry if a client asked for that or its plan no longer works. An
 // idle entry is never placed, so nothing is loaded at boot.
-func (w *world) settleIdle(e *entry) (changed bool) {
+func (w *reconciler) reconcileIdle(e *entry) (changed bool) {
 	const freed = "a client asked to free memory"
 	if !e.isResident() && !e.isInRAM() {
 		// A plan that was waiting or refused is outdated without a request.
@@ -270,18 +270,18 @@ func (w *world) settleIdle(e *entry) (changed bool) {
 
 // unusable returns why the stages that an entry has on devices or in RAM cannot serve its
 // next run, or the zero cause.
-func (w *world) unusable(e *entry) cause {
+func (w *reconciler) unusable(e *entry) cause {
 	for i, spec := range e.specs {
 		p := e.loadedPlan(i)
 		if !p.hasStages() {
 			return cause{class: event.CauseRoom, text: "only one model of the pair was loaded"}
 		}
-		if why := w.stale(spec, p); why != (cause{}) {
+		if why := w.staleReason(spec, p); why != (cause{}) {
 			return why
 		}
 		for _, id := range p.nodes() {
-			if n := w.node[id]; n != nil && w.leave(n) != "" {
-				return cause{class: event.CauseDrained, text: w.leave(n)}
+			if n := w.node[id]; n != nil && w.leaveReason(n) != "" {
+				return cause{class: event.CauseDrained, text: w.leaveReason(n)}
 			}
 		}
 	}
@@ -290,7 +290,7 @@ func (w *world) unusable(e *entry) cause {
 
 // resume brings a claimed entry back from RAM with the stages that it had, or has it wait for
 // them. If a new placement is better, it unloads the entry and reports it as not handled.
-func (w *world) resume(e *entry) (handled, changed bool) {
+func (w *reconciler) resume(e *entry) (handled, changed bool) {
 	first := e.specs[0]
 	if w.unusable(e) != (cause{}) || w.isOutdated(e) {
 		w.unload(e, "its plan is outdated")
@@ -309,7 +309,7 @@ func (w *world) resume(e *entry) (handled, changed bool) {
 		w.unload(e, "an operator's deployment has taken its memory")
 		return false, true
 	}
-	wait := w.makeRoom(e, false)
+	wait := w.evictForPlan(e, false)
 	if wait == nil {
 		return true, true
 	}
@@ -328,7 +328,7 @@ func (w *world) resume(e *entry) (handled, changed bool) {
 }
 
 // setResumed gives an entry the plans that it had before it was evicted to RAM.
-func (w *world) setResumed(e *entry) {
+func (w *reconciler) setResumed(e *entry) {
 	for _, evicted := range e.plans {
 		if evicted.hasStages() {
 			continue
@@ -344,7 +344,7 @@ func (w *world) setResumed(e *entry) {
 
 // isOutdated reports whether an entry in RAM should be placed again: one of its nodes is
 // cordoned, or a plan that is possible now is clearly faster, as after the return of a node.
-func (w *world) isOutdated(e *entry) bool {
+func (w *reconciler) isOutdated(e *entry) bool {
 	used, degraded, streams := map[string]bool{}, false, false
 	for i := range e.plans {
 		p := e.loadedPlan(i)
@@ -378,5 +378,5 @@ func (w *world) isOutdated(e *entry) bool {
 	}
 	// The stored forecast may rest on other rates than the new one.
 	empty := w.without(append(w.loadedEntries(spec), e))
-	return best.Plan.Forecast.Step*(1+margin) < empty.pace(&out, in, had)
+	return best.Plan.Forecast.Step*(1+margin) < empty.currentStepSeconds(&out, in, had)
 }

@@ -7,15 +7,15 @@ import "slices"
 
 // freesMemory reports whether next uses less than old of some memory that other plans can
 // use: a device or the RAM of a node whose process still holds old's stages.
-func (w *world) freesMemory(old, next *Plan) bool {
-	for _, s := range old.seats() {
+func (w *reconciler) freesMemory(old, next *Plan) bool {
+	for _, s := range old.assignments() {
 		for _, t := range s.Tiers {
 			if n := w.node[t.Node]; n != nil && w.usedBy(n, next).host < w.usedBy(n, old).host {
 				return true
 			}
 		}
 		n := w.node[s.Node]
-		if n == nil || n.Incarnation != s.Incarnation || w.blamed(n) != nil || w.leave(n) != "" {
+		if n == nil || n.Incarnation != s.Incarnation || w.nodeQuarantine(n) != nil || w.leaveReason(n) != "" {
 			continue
 		}
 		before, after := w.usedBy(n, old), w.usedBy(n, next)
@@ -37,7 +37,7 @@ func (w *world) freesMemory(old, next *Plan) bool {
 //
 // The plan keeps the list of failed nodes. So the drain is tried again only when one of them
 // may be used again.
-func (w *world) undoDrain(spec *Spec, now *Plan) *Proposal {
+func (w *reconciler) undoDrain(spec *Spec, now *Plan) *Proposal {
 	drained := w.draining[spec.ID]
 	if now == nil || len(drained) == 0 {
 		return nil
@@ -52,7 +52,7 @@ func (w *world) undoDrain(spec *Spec, now *Plan) *Proposal {
 	// that chance once: if it fails again, now is a plan on the drained nodes.
 	if len(now.Stages) > 0 && !slices.ContainsFunc(drained, now.uses) {
 		if p := w.propose(spec, nil); p.Err == nil && slices.ContainsFunc(drained, p.Plan.uses) {
-			p.Plan.Barred = w.barred(spec, now)
+			p.Plan.Barred = w.excludedNodes(spec, now)
 			return p
 		}
 	}
@@ -65,7 +65,7 @@ func (w *world) undoDrain(spec *Spec, now *Plan) *Proposal {
 // muchSlower reports whether a plan that loads beside the running one is much slower than the
 // best plan in its place. On full GPUs only slow tiers or the CPU have memory to spare, and a
 // pause for loading costs less than running there.
-func (w *world) muchSlower(beside *Plan, spec *Spec, now *Plan) bool {
+func (w *reconciler) muchSlower(beside *Plan, spec *Spec, now *Plan) bool {
 	p := w.withoutIdle(spec).propose(spec, now)
 	if p == nil || p.Err != nil {
 		return false

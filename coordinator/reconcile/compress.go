@@ -15,7 +15,7 @@ import (
 // compress has blocks of a stage rest compressed in other nodes' RAM, where their
 // link is so slow that they are there sooner, and takes what that saves off the
 // stage's forecast. It gives how much sooner a forward ends, in seconds.
-func (w *world) compress(s *Stage, dtype tensor.DType) (sooner float64) {
+func (w *reconciler) compress(s *Stage, dtype tensor.DType) (sooner float64) {
 	n := w.node[s.Node]
 	saved := 0.0
 	for i := range s.Tiers {
@@ -40,9 +40,9 @@ func (w *world) compress(s *Stage, dtype tensor.DType) (sooner float64) {
 	return sooner
 }
 
-// hasten takes what compression saves off a plan's forecast. The certificate is
-// of plans without it, so its bound goes down with the plan.
-func (p *Plan) hasten(sooner float64) {
+// applyCompressionGain subtracts the time that compression saves from a plan's forecast. The
+// certificate is for uncompressed plans, so its bound is lowered too.
+func (p *Plan) applyCompressionGain(sooner float64) {
 	f := &p.Forecast
 	f.Step -= sooner
 	f.Pair -= sooner
@@ -51,8 +51,8 @@ func (p *Plan) hasten(sooner float64) {
 	p.Certificate.LowerBound -= sooner
 }
 
-// atRest is the dtype that most bytes of a stage's blocks have.
-func atRest(s *Stage, in *inputs, compute string) tensor.DType {
+// dominantDType returns the dtype of most bytes of a stage's blocks.
+func dominantDType(s *Stage, in *inputs, compute string) tensor.DType {
 	name := compute
 	if s.Stored {
 		name = string(in.table.stored.StoredDType)

@@ -30,7 +30,7 @@ func TestCompress(t *testing.T) {
 		{"codes as good as random", 12.5e6, 125e6, 1e9, tensor.Q4_K, placement.TierRemote, 80, 78, false, 80, 0},
 		{"own RAM", 12.5e6, 125e6, 1e9, tensor.BF16, placement.TierRAM, 80, 78, false, 80, 0},
 	} {
-		w := &world{node: map[string]*Node{
+		w := &reconciler{node: map[string]*Node{
 			"a": {ID: "a", Decode: tc.decode, Link: &Link{BytesPerSecond: tc.own}}, "b": {ID: "b", Link: &Link{BytesPerSecond: tc.other}},
 		}}
 		s := &Stage{Seat: Seat{Node: "a", Tiers: []Tier{{Kind: tc.kind, Node: "b", Bytes: 1e9}}, Forecast: StageForecast{Stream: tc.stream, Stall: tc.stall}}}
@@ -41,7 +41,7 @@ func TestCompress(t *testing.T) {
 		}
 	}
 	p := &Plan{Forecast: Forecast{Step: 90, Pair: 170, Expand: 78}, Certificate: Certificate{LowerBound: 88}}
-	p.hasten(26)
+	p.applyCompressionGain(26)
 	if p.Forecast.Step != 64 || p.Forecast.Pair != 144 || p.Forecast.Expand != 52 || p.Certificate.LowerBound != 62 {
 		t.Errorf("%+v", p)
 	}

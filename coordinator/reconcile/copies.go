@@ -17,16 +17,16 @@ import (
 const ReasonCopy placement.ReasonKind = "copy"
 
 // holder is a node's file of a model or LoRA, or nil.
-func (w *world) holder(file, node string) *Holder { return w.holds[[2]string{file, node}] }
+func (w *reconciler) holder(file, node string) *Holder { return w.holds[[2]string{file, node}] }
 
 // Common is, by model and LoRA, the content that plans rest on where nodes have
 // different ones. Those whose copies are alike, as far as is known, are left out.
 func Common(s Snapshot) map[string]string {
-	w := newWorld(s)
+	w := newReconciler(s)
 	out := map[string]string{}
 	for key := range w.holds {
 		if _, done := out[key[0]]; !done {
-			if c := w.common(key[0], &Spec{}); c != "" {
+			if c := w.majorityContent(key[0], &Spec{}); c != "" {
 				out[key[0]] = c
 			}
 		}
@@ -34,11 +34,11 @@ func Common(s Snapshot) map[string]string {
 	return out
 }
 
-// common is the one content of a file that a deployment may rest on: what most
+// majorityContent is the one content of a file that a deployment may rest on: what most
 // nodes have, then what runs, then what most files hold, then the lowest. A person
 // who pins or excludes nodes chooses among what the others have. It is empty where
 // nothing is known to differ.
-func (w *world) common(file string, spec *Spec) string {
+func (w *reconciler) majorityContent(file string, spec *Spec) string {
 	nodes, files, allowed, pinned := map[string]int{}, map[string]int{}, map[string]bool{}, map[string]bool{}
 	for i := range w.nodes {
 		n := &w.nodes[i]
@@ -95,35 +95,34 @@ type file struct {
 }
 
 // files are those of a deployment, with what the plan's nodes are to have.
-func (w *world) files(spec *Spec) []file {
+func (w *reconciler) files(spec *Spec) []file {
 	name := spec.Model
 	if m := w.model[spec.Model]; m != nil {
 		name = m.Name
 	}
-	out := []file{{spec.Model, name, w.common(spec.Model, spec)}}
+	out := []file{{spec.Model, name, w.majorityContent(spec.Model, spec)}}
 	for _, l := range spec.LoRAs {
 		if !l.Brought { // what clients bring is named by its digest
-			out = append(out, file{l.ID, l.Name, w.common(l.ID, spec)})
+			out = append(out, file{l.ID, l.Name, w.majorityContent(l.ID, spec)})
 		}
 	}
 	return out
 }
 
-// otherCopy says why a node's files cannot be used beside the others'; empty if
-// they can.
-func (w *world) otherCopy(node string, files []file) string {
+// copyMismatch returns why a node's files cannot be used together with those of the others, or "".
+func (w *reconciler) copyMismatch(node string, files []file) string {
 	for _, f := range files {
 		h := w.holder(f.id, node)
 		if f.content == "" || h == nil || h.Content == "" || h.has(f.content) {
 			continue
 		}
-		return fmt.Sprintf("its copy of %s differs from that of %s; `distorch models verify` says where", f.name, w.holding(f))
+		return fmt.Sprintf("its copy of %s differs from that of %s; `distorch models verify` says where", f.name, w.holderNames(f))
 	}
 	return ""
 }
 
-// holding names some of the nodes with a file's content.
-func (w *world) holding(f file) string {
+// holderNames names some of the nodes that have a file with a given content.
+func (w *reconciler) holderNames(f file) string {
 	const most = 3
 	var names []string
 	for i := range w.nodes {
@@ -137,10 +136,10 @@ func (w *world) holding(f file) string {
 
 // staleCopy says why a plan's nodes do not read the same bytes, or not those
 // that it was made for.
-func (w *world) staleCopy(spec *Spec, p *Plan) string {
+func (w *reconciler) staleCopy(spec *Spec, p *Plan) string {
 	files := w.files(spec)
-	for _, s := range p.seats() {
-		if why := w.otherCopy(s.Node, files); why != "" {
+	for _, s := range p.assignments() {
+		if why := w.copyMismatch(s.Node, files); why != "" {
 			return "node " + s.Name + ": " + why
 		}
 		h := w.holder(spec.Model, s.Node)
@@ -148,7 +147,7 @@ func (w *world) staleCopy(spec *Spec, p *Plan) string {
 			return "node " + s.Name + " has another content of " + files[0].name + " than when it was placed"
 		}
 		for _, f := range files {
-			if h := w.holder(f.id, s.Node); h != nil && len(h.Others) > 0 && p.reads(f.id) == "" {
+			if h := w.holder(f.id, s.Node); h != nil && len(h.Others) > 0 && p.wantedContent(f.id) == "" {
 				return "node " + s.Name + " has several files of " + f.name + ", which differ, and the plan names none"
 			}
 		}
@@ -156,8 +155,8 @@ func (w *world) staleCopy(spec *Spec, p *Plan) string {
 	return ""
 }
 
-// reads is the content that a plan asks for of its model or of a LoRA.
-func (p *Plan) reads(file string) string {
+// wantedContent returns the content that a plan requires of its model or of a LoRA.
+func (p *Plan) wantedContent(file string) string {
 	for i := range p.LoRAs {
 		if p.LoRAs[i].ID == file {
 			return p.LoRAs[i].Content
@@ -168,9 +167,9 @@ func (p *Plan) reads(file string) string {
 
 // contentOf is what a plan reads: what it was made for or, if that was not known
 // then, what its nodes have now. It is empty where that is not known or not one.
-func (w *world) contentOf(p *Plan) string {
+func (w *reconciler) contentOf(p *Plan) string {
 	content := p.Content
-	for _, s := range p.seats() {
+	for _, s := range p.assignments() {
 		h := w.holder(p.Model, s.Node)
 		if p.Content != "" || h == nil || h.Content == "" {
 			continue
@@ -184,7 +183,7 @@ func (w *world) contentOf(p *Plan) string {
 }
 
 // fileOf tells a node's file of a model from what it was.
-func (w *world) fileOf(model, node string) string {
+func (w *reconciler) fileOf(model, node string) string {
 	if h := w.holder(model, node); h != nil {
 		return h.File
 	}

@@ -15,10 +15,10 @@ import (
 // ReasonCordoned is the reason of a node that an operator keeps new stages off.
 const ReasonCordoned placement.ReasonKind = "cordoned"
 
-// cordoned says why a node gets no stage of a deployment: one that is loaded there
-// already stays, unless the node is drained.
-func (n *Node) cordoned(in *inputs) placement.Reason {
-	if !n.Cordoned && !n.Drained || !n.Drained && in.stays().uses(n.ID) {
+// cordonReason returns why a node gets no stage of a deployment. A stage that is already loaded
+// stays, unless the node is drained.
+func (n *Node) cordonReason(in *inputs) placement.Reason {
+	if !n.Cordoned && !n.Drained || !n.Drained && in.pinnedPlan().uses(n.ID) {
 		return placement.Reason{}
 	}
 	why := placement.Reason{Kind: ReasonCordoned, Detail: "until `distorch uncordon " + n.Name + "`"}
@@ -34,8 +34,8 @@ func (n *Node) cordoned(in *inputs) placement.Reason {
 	return why
 }
 
-// stays is the plan whose stages a search is to leave where they are; nil: it is free.
-func (in *inputs) stays() *Plan {
+// pinnedPlan returns the plan whose stages the search must leave in place, or nil.
+func (in *inputs) pinnedPlan() *Plan {
 	if in.cut != nil {
 		return in.before
 	}
@@ -47,21 +47,21 @@ func (p *Plan) uses(node string) bool {
 	return p != nil && slices.Contains(p.nodes(), node)
 }
 
-// drained says which node a plan is to leave at once, though it works there: one that can
+// drainedNode says which node a plan is to leave at once, though it works there: one that can
 // be loaded beside it takes its place between two steps (Faster).
-func (w *world) drained(spec *Spec, p *Plan) cause {
+func (w *reconciler) drainedNode(spec *Spec, p *Plan) cause {
 	if p == nil {
 		return cause{}
 	}
 	for _, id := range p.nodes() {
 		n := w.node[id]
-		if n == nil || w.leave(n) == "" {
+		if n == nil || w.leaveReason(n) == "" {
 			continue
 		}
 		if b := w.faster(spec, p); b != nil && b.Beside {
 			return cause{}
 		}
-		return cause{class: event.CauseDrained, text: w.leave(n)}
+		return cause{class: event.CauseDrained, text: w.leaveReason(n)}
 	}
 	return cause{}
 }
@@ -74,7 +74,7 @@ type Staying struct {
 
 // Left are the deployments that a node still has, in order, and why.
 func Left(s Snapshot, node string) []Staying {
-	w := newWorld(s)
+	w := newReconciler(s)
 	var out []Staying
 	for i := range w.specs {
 		spec := &w.specs[i]

@@ -1,18 +1,18 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// Package reconcile decides what the leader does next: Step takes a snapshot
-// of the cluster's records and returns the writes that bring the plans in line
-// with what operators want and which nodes there are.
+// Package reconcile is the leader's reconciler. Step takes a snapshot of the cluster's records and
+// returns the writes that bring the plans in line with the deployments' specs and the available
+// nodes. That includes failover after a node is lost, and eviction from the model cache.
 //
-// The coordinator imports it and converts records to and from its structs. It
-// is pure: it imports placement and model alone, no wire format, store, clock,
-// network or logger. The same snapshot gives the same effects, whatever the
-// order of its records; once the effects are applied, Step returns none, but for
-// deployments of models whose graph was among them: those are settled then.
+// The coordinator imports it and converts records to and from its structs. It is pure: it imports
+// only the planner, placement and model, and has no wire format, store, clock, network or logger.
+// The same snapshot gives the same effects, whatever the order of its records. Once the effects are
+// applied, Step returns none, except that a corrected graph takes a second step to reach the
+// model's deployments.
 //
-// A running plan is kept until one of its nodes leaves, restarts or fails, its
-// model's graph is corrected, or the operator changes the deployment: a better
-// node alone moves nothing. A deployment that fits nowhere has a plan without
-// stages that says why, and is placed as soon as the nodes allow it.
+// Step keeps a running plan until one of its nodes leaves, restarts or fails, its model's graph is
+// corrected, or its spec changes. Faster proposes moves to better plans. A deployment that fits
+// nowhere has a plan without stages that gives the reason, and is placed as soon as the nodes allow
+// it.
 package reconcile

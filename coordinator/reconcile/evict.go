@@ -21,7 +21,7 @@ const sameSpeed = 0.05
 var errWaiting = errors.New("it waits for runs of other deployments to end")
 
 // without returns a copy of the world in which the entries are unloaded.
-func (w *world) without(entries []*entry) *world {
+func (w *reconciler) without(entries []*entry) *reconciler {
 	out := *w
 	out.next, out.why = maps.Clone(w.next), maps.Clone(w.why)
 	for _, e := range entries {
@@ -32,7 +32,7 @@ func (w *world) without(entries []*entry) *world {
 
 // releaseCache unloads all cache entries, except a resident other model of the spec's pair.
 // A plan that is only asked for counts their memory as free.
-func (w *world) releaseCache(spec *Spec) {
+func (w *reconciler) releaseCache(spec *Spec) {
 	for _, e := range w.loadedEntries(nil) {
 		if e.specs[0].entryKey() != spec.entryKey() || !e.isResident() {
 			w.unload(e, "")
@@ -42,15 +42,15 @@ func (w *world) releaseCache(spec *Spec) {
 
 // attempt is a proposal that was made in a copy of the world.
 type attempt struct {
-	*Proposal        // nil: the current plan refused the same inputs
-	world     *world // with the unloaded entries restored
-	yields    bool   // other deployments lose pipelines
+	*Proposal             // nil: the current plan refused the same inputs
+	world     *reconciler // with the unloaded entries restored
+	yields    bool        // other deployments lose pipelines
 }
 
 func (a attempt) fits() bool { return a.Proposal != nil && a.Err == nil }
 
 // try places a deployment as if the entries were unloaded. It changes no plan.
-func (w *world) try(spec *Spec, now *Plan, unloaded []*entry) attempt {
+func (w *reconciler) try(spec *Spec, now *Plan, unloaded []*entry) attempt {
 	trial := w.without(unloaded)
 	trial.trials = 0 // no search for the memory that would suffice
 	p := trial.propose(spec, now)
@@ -63,7 +63,7 @@ func (w *world) try(spec *Spec, now *Plan, unloaded []*entry) attempt {
 // tryToMatch is try, aiming at a plan that is as good as the best one. Placement may prefer
 // streaming on an occupied GPU to a free one if compute hides the transfers. A second search
 // therefore forbids offloading.
-func (w *world) tryToMatch(spec *Spec, now *Plan, unloaded []*entry, best attempt) attempt {
+func (w *reconciler) tryToMatch(spec *Spec, now *Plan, unloaded []*entry, best attempt) attempt {
 	a := w.try(spec, now, unloaded)
 	if !a.fits() || offloadedBytes(&a.Plan) == 0 || offloadedBytes(&best.Plan) > 0 {
 		return a
@@ -79,14 +79,14 @@ func (w *world) tryToMatch(spec *Spec, now *Plan, unloaded []*entry, best attemp
 }
 
 // lossesOf returns what the loss of each node would mean for a plan.
-func (w *world) lossesOf(spec *Spec, p *Plan) []Loss {
+func (w *reconciler) lossesOf(spec *Spec, p *Plan) []Loss {
 	out := draft(spec, p.Barred)
 	in, err := w.inputs(&out, spec, p.Barred)
-	if err != nil || len(p.seats()) > len(p.Stages) { // a cut cannot describe shared stages
+	if err != nil || len(p.assignments()) > len(p.Stages) { // a cut cannot describe shared stages
 		return p.IfLost
 	}
-	in.cut, in.stored, in.turns = in.table.cut(p.Stages), p.Stages[0].Stored, p.ByTurns
-	if _, _, err := w.settleMemory(&out, in); err != nil {
+	in.cut, in.stored, in.turns = in.table.forecastPartition(p.Stages), p.Stages[0].Stored, p.ByTurns
+	if _, _, err := w.placeWithinMemory(&out, in); err != nil {
 		return p.IfLost
 	}
 	return out.IfLost
@@ -96,12 +96,12 @@ func (w *world) lossesOf(spec *Spec, p *Plan) []Loss {
 // numerics, and is slower by the margin at most.
 func (a attempt) isAsGoodAs(best attempt, margin float64) bool {
 	return a.fits() && (!a.yields || best.yields) && a.Plan.Numerics == best.Plan.Numerics &&
-		offloadedBytes(&a.Plan) <= offloadedBytes(&best.Plan) && a.Plan.picture() <= best.Plan.picture()*(1+margin)
+		offloadedBytes(&a.Plan) <= offloadedBytes(&best.Plan) && a.Plan.imageSeconds() <= best.Plan.imageSeconds()*(1+margin)
 }
 
 // offloadedBytes returns the weights that a plan transfers to its devices in every forward.
 func offloadedBytes(p *Plan) (n uint64) {
-	for _, s := range p.seats() {
+	for _, s := range p.assignments() {
 		for _, t := range s.Tiers {
 			if t.Kind != placement.TierDevice {
 				n += t.Bytes
@@ -112,7 +112,7 @@ func offloadedBytes(p *Plan) (n uint64) {
 }
 
 // isPlaceable reports whether a deployment without stages would be placed without waiting.
-func (w *world) isPlaceable(spec *Spec) bool {
+func (w *reconciler) isPlaceable(spec *Spec) bool {
 	trial := w.without(nil)
 	trial.awaited = maps.Clone(w.awaited)
 	p := trial.proposeEvicting(spec, w.plan(spec.Name))
@@ -122,7 +122,7 @@ func (w *world) isPlaceable(spec *Spec) bool {
 // proposeEvicting is propose with the model cache. It evicts idle entries rather than accept a
 // slower plan, and has the deployment wait if the memory belongs to busy ones. It evicts nothing
 // for a deployment that waits or fits nowhere.
-func (w *world) proposeEvicting(spec *Spec, now *Plan) *Proposal {
+func (w *reconciler) proposeEvicting(spec *Spec, now *Plan) *Proposal {
 	running := w.isRunning(spec, now)
 	if first := w.partner(spec); spec.Name == spec.Pair && first.isWaiting() && !running {
 		return w.waitingProposal(spec, now, first.Eviction)
@@ -155,7 +155,7 @@ func (w *world) proposeEvicting(spec *Spec, now *Plan) *Proposal {
 	w.next, w.why = chosen.world.next, chosen.world.why
 	w.next[spec.Name] = &chosen.Plan
 	own := w.entryOf(spec)
-	if wait := w.makeRoom(own, running); wait != nil {
+	if wait := w.evictForPlan(own, running); wait != nil {
 		w.next, w.why = next, why
 		return w.waitingProposal(spec, now, wait)
 	}
@@ -163,9 +163,9 @@ func (w *world) proposeEvicting(spec *Spec, now *Plan) *Proposal {
 	return chosen.Proposal
 }
 
-func (w *world) waitingProposal(spec *Spec, now *Plan, wait *Eviction) *Proposal {
+func (w *reconciler) waitingProposal(spec *Spec, now *Plan, wait *Eviction) *Proposal {
 	p := w.evictedPlan(spec, &Eviction{Reason: wait.Reason, Waiting: true, BlockedBy: wait.BlockedBy})
-	p.Barred = w.barred(spec, now)
+	p.Barred = w.excludedNodes(spec, now)
 	w.why[spec.Name] = cause{class: event.CauseWaiting, text: wait.Reason}
 	return &Proposal{Plan: p, Err: errWaiting}
 }
@@ -173,7 +173,7 @@ func (w *world) waitingProposal(spec *Spec, now *Plan, wait *Eviction) *Proposal
 // leastEvicting returns a plan that is as good as the best one and needs the memory of the fewest
 // least recently used entries. A running deployment takes a slower plan rather than wait for
 // busy entries, and a new one takes a plan that is nearly as fast.
-func (w *world) leastEvicting(spec *Spec, now *Plan, others []*entry, best attempt) attempt {
+func (w *reconciler) leastEvicting(spec *Spec, now *Plan, others []*entry, best attempt) attempt {
 	var idle, unloaded []*entry // idle: resident, least recently used first
 	for _, e := range slices.Backward(others) {
 		if !e.isResident() {
@@ -198,11 +198,11 @@ func (w *world) leastEvicting(spec *Spec, now *Plan, others []*entry, best attem
 	return best
 }
 
-// makeRoom evicts the idle entries that the target's pending plans leave no memory for. It
+// evictForPlan evicts the idle entries that the target's pending plans leave no memory for. It
 // unloads all and restores as many as fit, most recently used first, so no eviction is needless.
 // If the target must wait, it evicts nothing and returns why. A target that is not running also
 // waits behind earlier requests for the same devices, which later ones could otherwise starve.
-func (w *world) makeRoom(target *entry, running bool) *Eviction {
+func (w *reconciler) evictForPlan(target *entry, running bool) *Eviction {
 	spec := target.specs[0]
 	others := w.loadedEntries(spec)
 	reason := label(spec) + " needed its memory"
@@ -233,13 +233,13 @@ func (w *world) makeRoom(target *entry, running bool) *Eviction {
 }
 
 // enqueue returns why the target must wait, or nil. It records the devices that it waits for.
-func (w *world) enqueue(target *entry, busy []*entry, running bool) *Eviction {
+func (w *reconciler) enqueue(target *entry, busy []*entry, running bool) *Eviction {
 	spec := target.specs[0]
 	var devices [][2]string
 	var ahead *Spec
 	for _, own := range target.specs {
 		if p := w.plan(own.Name); p.hasStages() {
-			for _, s := range p.seats() {
+			for _, s := range p.assignments() {
 				for _, d := range s.devices() {
 					devices = append(devices, [2]string{s.Node, d})
 				}
@@ -284,7 +284,7 @@ func describeClients(names []string) string {
 }
 
 // keepInRAM takes the entries off their devices. As many as fit stay in RAM, the first ones first.
-func (w *world) keepInRAM(entries []*entry, reason string) {
+func (w *reconciler) keepInRAM(entries []*entry, reason string) {
 	for _, e := range entries {
 		w.unload(e, reason)
 	}
@@ -305,7 +305,7 @@ func (w *world) keepInRAM(entries []*entry, reason string) {
 
 // addRAMCopy has a cache entry keep a copy of its weights in RAM if other entries were evicted to
 // RAM and there is memory left. Switching back to one of those then needs one transfer, not two.
-func (w *world) addRAMCopy(own *entry, spec *Spec, p *Plan) {
+func (w *reconciler) addRAMCopy(own *entry, spec *Spec, p *Plan) {
 	if spec.Cache == nil || !w.supportsRAMCopy(p) || !slices.ContainsFunc(w.loadedEntries(spec), (*entry).isInRAM) {
 		return
 	}
@@ -321,7 +321,7 @@ func (w *world) addRAMCopy(own *entry, spec *Spec, p *Plan) {
 
 // overcommits reports whether the pending plans of all deployments together exceed a device or
 // a node's RAM that both entries use.
-func (w *world) overcommits(e, target *entry) bool {
+func (w *reconciler) overcommits(e, target *entry) bool {
 	plansOf := func(specs []*Spec) (plans []*Plan) {
 		for _, s := range specs {
 			if p := w.plan(s.Name); p != nil {
@@ -349,7 +349,7 @@ func (w *world) overcommits(e, target *entry) bool {
 		}
 		for k := range n.Devices {
 			d := &n.Devices[k]
-			if a.devices[d.Name] > 0 && b.devices[d.Name] > 0 && all.devices[d.Name] > less(n.memory(d), target.specs[0].Reserve) {
+			if a.devices[d.Name] > 0 && b.devices[d.Name] > 0 && all.devices[d.Name] > saturatingSub(n.memory(d), target.specs[0].Reserve) {
 				return true
 			}
 		}
@@ -358,7 +358,7 @@ func (w *world) overcommits(e, target *entry) bool {
 }
 
 // nameHolders adds to a refusal for lack of memory which deployments hold some. p may be nil.
-func (w *world) nameHolders(spec *Spec, p *Proposal) *Proposal {
+func (w *reconciler) nameHolders(spec *Spec, p *Proposal) *Proposal {
 	if p == nil {
 		return nil
 	}

@@ -14,24 +14,24 @@ import (
 	"github.com/distorch/distorch/placement/report"
 )
 
-// tries bounds, for each weight form, how often a plan is made again because it takes
-// more memory than was counted for it.
-const tries = 8
+// maxMemoryRetries bounds, for each weight form, how often a plan is made again because it needs
+// more memory than estimated.
+const maxMemoryRetries = 8
 
-// settleMemory places a deployment and fills the plan. placement counts stages by
-// their parts; where what agents will take is more than there is, the plan is
-// made again with less.
-func (w *world) settleMemory(out *Plan, in *inputs) (*placement.Plan, placement.Problem, error) {
+// placeWithinMemory places a deployment and fills in its plan. Package placement estimates a
+// stage's memory from its parts. If the exact figure does not fit, the search is repeated with less
+// memory.
+func (w *reconciler) placeWithinMemory(out *Plan, in *inputs) (*placement.Plan, placement.Problem, error) {
 	var over *shortage
-	for range tries * len(in.forms()) {
-		best, problem, form, err := w.choose(in)
+	for range maxMemoryRetries * len(in.forms()) {
+		best, problem, form, err := w.placeWithFallback(in)
 		if err != nil {
 			return nil, problem, err
 		}
 		if err := w.fill(out, in, best, form == formStored); err != nil {
 			return nil, problem, fmt.Errorf("%s: %w", label(in.spec), err)
 		}
-		if over = w.cut(out, in, best, form); over == nil {
+		if over = w.checkMemory(out, in, best, form); over == nil {
 			out.Speedup = w.speedup(in, best)
 			return best, problem, nil
 		}
@@ -44,7 +44,7 @@ func (w *world) settleMemory(out *Plan, in *inputs) (*placement.Plan, placement.
 }
 
 // speedup compares a placement with the best single node. It returns nil for a trial.
-func (w *world) speedup(in *inputs, best *placement.Plan) *planner.Speedup {
+func (w *reconciler) speedup(in *inputs, best *placement.Plan) *planner.Speedup {
 	if in.trial {
 		return nil
 	}
@@ -60,10 +60,10 @@ func (w *world) speedup(in *inputs, best *placement.Plan) *planner.Speedup {
 // shortage is a stage that takes more memory than there is.
 type shortage struct{ stage placement.Stage }
 
-// cut compares a plan with the memory that there is, and takes what is missing
-// off the next try; nil where nothing is.
-func (w *world) cut(p *Plan, in *inputs, best *placement.Plan, form int) (short *shortage) {
-	seats, placed := p.seats(), placedSeats(best)
+// checkMemory compares a plan with the available memory and withholds the shortfall from the next
+// attempt. It returns nil if the plan fits.
+func (w *reconciler) checkMemory(p *Plan, in *inputs, best *placement.Plan, form int) (short *shortage) {
+	seats, placed := p.assignments(), placedAssignments(best)
 	for i := range seats {
 		s, of := &seats[i], placed[i]
 		n := w.node[s.Node]
@@ -74,13 +74,13 @@ func (w *world) cut(p *Plan, in *inputs, best *placement.Plan, form int) (short 
 		for k := range n.Devices {
 			d := &n.Devices[k]
 			need := w.used(n.ID, p).devices[d.Name]
-			has := less(n.memory(d), w.taken(n.ID, in).devices[d.Name], in.spec.Reserve)
+			has := saturatingSub(n.memory(d), w.taken(n.ID, in).devices[d.Name], in.spec.Reserve)
 			if need <= has || need == 0 {
 				continue
 			}
 			over := need - has
 			if slices.Contains(s.devices(), d.Name) { // what is counted for the stage has to shrink by so much
-				over += less(uint64(placed[i].Available), uint64(in.counted[i]))
+				over += saturatingSub(uint64(placed[i].Available), uint64(in.counted[i]))
 			}
 			in.cuts[form].devices[[2]string{n.ID, d.Name}] += over
 			of.Device, of.Peak, of.Available = d.Name, bytesIn(need), bytesIn(has)
@@ -88,36 +88,36 @@ func (w *world) cut(p *Plan, in *inputs, best *placement.Plan, form int) (short 
 		}
 	}
 	for _, id := range p.nodes() {
-		if s := w.cutHost(p, in, best, form, id); s != nil {
+		if s := w.checkHostMemory(p, in, best, form, id); s != nil {
 			short = s
 		}
 	}
 	return short
 }
 
-// cutHost is cut for a node's RAM.
-func (w *world) cutHost(p *Plan, in *inputs, best *placement.Plan, form int, id string) *shortage {
+// checkHostMemory is checkMemory for a node's RAM.
+func (w *reconciler) checkHostMemory(p *Plan, in *inputs, best *placement.Plan, form int, id string) *shortage {
 	n := w.node[id]
 	use := w.used(id, p)
 	taken := w.taken(id, in)
-	has := less(n.hostMemory(), taken.host)
+	has := saturatingSub(n.hostMemory(), taken.host)
 	if use.host <= has {
 		return nil
 	}
 	over := use.host - has
 	of := best.Stages[0]
-	for i, s := range p.seats() {
+	for i, s := range p.assignments() {
 		if s.Node == id {
-			of = placedSeats(best)[i]
+			of = placedAssignments(best)[i]
 		}
 	}
 	of.Node, of.Name, of.Device = placement.NodeID(id), n.Name, "RAM"
 	of.Peak, of.Available = bytesIn(use.host), bytesIn(has)
 	switch {
 	case use.lent > 0:
-		in.cuts[form].lend[id] += less(less(min(n.Donate, has), taken.lent, in.cuts[form].lend[id]), less(use.lent, over))
+		in.cuts[form].lend[id] += saturatingSub(saturatingSub(min(n.Donate, has), taken.lent, in.cuts[form].lend[id]), saturatingSub(use.lent, over))
 	case use.ram > 0:
-		in.cuts[form].ram[id] += less(less(has, uint64(in.table.host), in.cuts[form].ram[id]), less(use.ram, over))
+		in.cuts[form].ram[id] += saturatingSub(saturatingSub(has, uint64(in.table.host), in.cuts[form].ram[id]), saturatingSub(use.ram, over))
 	default:
 		in.cuts[form].devices[[2]string{id, n.inHost(p)}] += over
 	}
@@ -126,7 +126,7 @@ func (w *world) cutHost(p *Plan, in *inputs, best *placement.Plan, form int, id 
 
 // inHost is the device that computes in the node's RAM for a plan; the cpu where none does.
 func (n *Node) inHost(p *Plan) string {
-	for _, s := range p.seats() {
+	for _, s := range p.assignments() {
 		if s.Node == n.ID && n.inRAM(s.Device, 1) > 0 {
 			return s.Device
 		}
@@ -142,7 +142,7 @@ func (p *Plan) nodes() []string {
 			out = append(out, id)
 		}
 	}
-	for _, s := range p.seats() {
+	for _, s := range p.assignments() {
 		add(s.Node)
 		for _, t := range s.Tiers {
 			add(t.Node)
@@ -151,7 +151,7 @@ func (p *Plan) nodes() []string {
 	return out
 }
 
-func largestBlock(t *table) placement.Bytes {
+func largestBlock(t *costTable) placement.Bytes {
 	var most placement.Bytes
 	for _, r := range t.packed.Runs {
 		most = max(most, r.Block.Weights)
@@ -160,7 +160,7 @@ func largestBlock(t *table) placement.Bytes {
 }
 
 // fill turns a placement into the plan that agents execute.
-func (w *world) fill(out *Plan, in *inputs, best *placement.Plan, rested bool) error {
+func (w *reconciler) fill(out *Plan, in *inputs, best *placement.Plan, rested bool) error {
 	out.Stages, out.Unused, out.IfLost, out.Notes = nil, nil, nil, nil
 	in.counted = nil
 	sooner, load := 0.0, 0.0
@@ -170,14 +170,14 @@ func (w *world) fill(out *Plan, in *inputs, best *placement.Plan, rested bool) e
 			return err
 		}
 		sooner += s
-		load = max(load, w.missing(in, &out.Stages[i]))
+		load = max(load, w.remainingLoad(in, &out.Stages[i]))
 		for k := 1; k < len(out.Stages[i].Members); k++ {
-			seat := out.Stages[i].seat(k)
-			load = max(load, w.missing(in, &seat))
+			seat := out.Stages[i].memberAssignment(k)
+			load = max(load, w.remainingLoad(in, &seat))
 			out.Stages[i].Members[k].Forecast = seat.Forecast
 		}
 	}
-	load = max(load, w.giving(out, in.files[0].content))
+	load = max(load, w.uploadSeconds(out, in.files[0].content))
 	if best.LoadSeconds == 0 {
 		load = 0 // a rate is not known
 	}
@@ -198,13 +198,13 @@ func (w *world) fill(out *Plan, in *inputs, best *placement.Plan, rested bool) e
 		out.IfLost = append(out.IfLost, Loss{Node: l.Name, ID: string(l.Node), Consequence: l.String()})
 	}
 	out.Certificate = Certificate{Optimal: best.Certificate.Optimal, LowerBound: best.Certificate.LowerBound, Gap: best.Certificate.Gap}
-	out.hasten(sooner)
+	out.applyCompressionGain(sooner)
 	w.alternate(out, in)
 	out.Numerics = numerics(out)
 	w.setContents(out, in)
-	unlike := w.unshared(in)
+	unlike := w.notInvariantNote(in)
 	out.Notes = append(w.notes(out), unlike...)
-	if why := w.alone(out, in); why != "" && len(unlike) == 0 {
+	if why := w.noGroupReason(out, in); why != "" && len(unlike) == 0 {
 		out.Notes = append(out.Notes, why)
 	}
 	if why := w.single(in.spec.Objective); why != "" {
@@ -217,10 +217,10 @@ func (w *world) fill(out *Plan, in *inputs, best *placement.Plan, rested bool) e
 }
 
 // setContents records which contents of the model's and the LoRAs' files a plan reads.
-func (w *world) setContents(out *Plan, in *inputs) {
+func (w *reconciler) setContents(out *Plan, in *inputs) {
 	out.Content = in.files[0].content
-	if out.Content = w.contentOf(out); out.Content == "" && w.copied(out) {
-		out.Content = w.given(out.Model)
+	if out.Content = w.contentOf(out); out.Content == "" && w.needsDownload(out) {
+		out.Content = w.downloadedContent(out.Model)
 	}
 	for i := range out.LoRAs {
 		out.LoRAs[i].Content = ""
@@ -233,8 +233,8 @@ func (w *world) setContents(out *Plan, in *inputs) {
 }
 
 // lends says whether a node keeps blocks of a plan.
-func (w *world) lends(p *Plan, node string) bool {
-	for _, s := range p.seats() {
+func (w *reconciler) lends(p *Plan, node string) bool {
+	for _, s := range p.assignments() {
 		if slices.ContainsFunc(s.Tiers, func(t Tier) bool { return t.Node == node }) {
 			return true
 		}
@@ -243,12 +243,12 @@ func (w *world) lends(p *Plan, node string) bool {
 }
 
 // notes say what people might miss in a plan.
-func (w *world) notes(p *Plan) (notes []string) {
+func (w *reconciler) notes(p *Plan) (notes []string) {
 	if note := w.model[p.Model].Note; note != "" {
 		notes = append(notes, note)
 	}
 	notes = append(notes, w.cannotTurn(p)...)
-	notes = append(notes, w.copying(p)...)
+	notes = append(notes, w.downloadNote(p)...)
 	simulated := 0
 	for i := range p.Stages {
 		if d := w.node[p.Stages[i].Node].device(p.Stages[i].Device); d != nil && d.Simulated {
@@ -258,7 +258,7 @@ func (w *world) notes(p *Plan) (notes []string) {
 	if simulated > 0 {
 		notes = append(notes, fmt.Sprintf("%d of %d stages run on simulated devices, whose memory and speeds are made up", simulated, len(p.Stages)))
 	}
-	for _, s := range p.seats() {
+	for _, s := range p.assignments() {
 		for _, t := range s.Tiers {
 			if !t.Compressed {
 				continue
@@ -273,11 +273,11 @@ func (w *world) notes(p *Plan) (notes []string) {
 
 // fillStage adds a stage, and says how much sooner than placement thinks a
 // forward ends, in seconds.
-func (w *world) fillStage(out *Plan, in *inputs, s *placement.Stage, rested bool) (sooner float64, err error) {
+func (w *reconciler) fillStage(out *Plan, in *inputs, s *placement.Stage, rested bool) (sooner float64, err error) {
 	if len(s.Seats) > 0 {
 		return w.fillIsland(out, in, s, rested)
 	}
-	stage, sooner, err := w.fillSeat(out, in, s, rested, nil)
+	stage, sooner, err := w.fillAssignment(out, in, s, rested, nil)
 	if err != nil {
 		return 0, err
 	}
@@ -288,8 +288,8 @@ func (w *world) fillStage(out *Plan, in *inputs, s *placement.Stage, rested bool
 		}
 		seat := stage
 		if k > 0 {
-			placed := placedSeat(s, k)
-			if seat, _, err = w.fillSeat(out, in, &placed, rested, lean.Needed); err != nil {
+			placed := placedAssignment(s, k)
+			if seat, _, err = w.fillAssignment(out, in, &placed, rested, lean.Needed); err != nil {
 				return 0, err
 			}
 			s.Members[k].Peak = placed.Peak
@@ -308,8 +308,8 @@ func (w *world) fillStage(out *Plan, in *inputs, s *placement.Stage, rested bool
 	return sooner, nil
 }
 
-// fillSeat is one device's part of a stage, with all weights or those needed.
-func (w *world) fillSeat(out *Plan, in *inputs, s *placement.Stage, rested bool, needed []map[string]bool) (stage Stage, sooner float64, err error) {
+// fillAssignment returns one device's part of a stage, with all weights or only the needed ones.
+func (w *reconciler) fillAssignment(out *Plan, in *inputs, s *placement.Stage, rested bool, needed []map[string]bool) (stage Stage, sooner float64, err error) {
 	n := w.node[string(s.Node)]
 	d := n.device(s.Device)
 	stage = Stage{
@@ -332,7 +332,7 @@ func (w *world) fillSeat(out *Plan, in *inputs, s *placement.Stage, rested bool,
 		case placement.TierDonor:
 			t.Device = r.Where
 		case placement.TierRemote:
-			o := w.named(r.Where)
+			o := w.nodeByLabel(r.Where)
 			if o == nil {
 				return stage, 0, fmt.Errorf("blocks %d-%d would rest on node %s, which is gone", r.First, r.First+r.Blocks-1, r.Where)
 			}
@@ -388,15 +388,15 @@ func (w *world) fillSeat(out *Plan, in *inputs, s *placement.Stage, rested bool,
 		stage.Forecast.RAMCopyBytes = uint64(f.HostIdle(true))
 	}
 	forecast := stage.Forecast
-	sooner = w.compress(&stage, atRest(&stage, in, out.DType))
+	sooner = w.compress(&stage, dominantDType(&stage, in, out.DType))
 	if len(s.Members) > 0 { // a group takes as long as its last member, whichever that is then
 		stage.Forecast, sooner = forecast, 0
 	}
 	return stage, sooner, nil
 }
 
-// named is the node of a label: its name, or the id where it has none.
-func (w *world) named(label string) *Node {
+// nodeByLabel returns the node with a label, which is its name or, without a name, its id.
+func (w *reconciler) nodeByLabel(label string) *Node {
 	for i := range w.nodes {
 		if n := &w.nodes[i]; n.Name == label || n.Name == "" && n.ID == label {
 			return n

@@ -37,8 +37,8 @@ type StageShape struct {
 	Needed []map[string]bool
 }
 
-// rest is where a block rests.
-func (s *StageShape) rest(block int) Tier {
+// tierOf returns the tier in which a block is kept.
+func (s *StageShape) tierOf(block int) Tier {
 	for _, t := range s.Tiers {
 		if block < t.First || block >= t.First+t.Blocks {
 			continue
@@ -97,9 +97,9 @@ func footprintOf(p *graph.Program, list []graph.Launch, stored map[string]tensor
 	words, tiers := kinds(), make([]tensor.Bytes, len(s.Tiers))
 	launches := make([]footprint.Launch, len(list))
 	for i, l := range list {
-		as, rest := ways{compute: s.Compute, panels: s.Panels}, Tier{Kind: placement.TierDevice}
+		as, rest := weightFormats{compute: s.Compute, panels: s.Panels}, Tier{Kind: placement.TierDevice}
 		if l.Block >= 0 {
-			as.storage, rest = s.Storage, s.rest(l.Block)
+			as.storage, rest = s.Storage, s.tierOf(l.Block)
 		}
 		if s.Needed != nil && l.Segment != p.Tail {
 			as.needed = s.Needed[1+l.Run]
@@ -132,14 +132,14 @@ func footprintOf(p *graph.Program, list []graph.Launch, stored map[string]tensor
 // compute dtype.
 type weight struct{ file, stored, packed tensor.Bytes }
 
-// ways are how a deployment keeps weights.
-type ways struct {
+// weightFormats describes how a deployment stores its weights.
+type weightFormats struct {
 	storage, compute string
 	panels           bool            // see StageShape
 	needed           map[string]bool // weights, as the model names them; nil: all
 }
 
-func weigh(p *graph.Program, s *graph.Segment, index int, stored map[string]tensor.DType, as ways) (weight, error) {
+func weigh(p *graph.Program, s *graph.Segment, index int, stored map[string]tensor.DType, as weightFormats) (weight, error) {
 	var out weight
 	matrix := map[graph.WeightID]bool{}
 	for i := range s.Steps {

@@ -25,7 +25,7 @@ func (c cause) displaces() bool {
 }
 
 // formerOf returns the former plan for the plan that replaces now, or nil.
-func (w *world) formerOf(spec *Spec, now *Plan, displaced bool) *Plan {
+func (w *reconciler) formerOf(spec *Spec, now *Plan, displaced bool) *Plan {
 	switch {
 	case now == nil || now.DeploymentID != spec.ID || spec.Rebalance == RebalanceNever:
 		return nil
@@ -34,7 +34,7 @@ func (w *world) formerOf(spec *Spec, now *Plan, displaced bool) *Plan {
 	case !displaced || len(now.Stages) == 0:
 		return nil
 	}
-	for _, s := range now.seats() {
+	for _, s := range now.assignments() {
 		if o := w.failure(now, &s); o != nil && o.Unlike { // it would fail again
 			return nil
 		}
@@ -53,7 +53,7 @@ func (p *Plan) remember(former *Plan) {
 
 // rememberFormer sets the former plan of a deployment's new plan, and of the plans that gave up a
 // pipeline for it. Before are the decisions that preceded the new plan.
-func (w *world) rememberFormer(spec *Spec, now, next *Plan, why cause, before map[string]*Plan) {
+func (w *reconciler) rememberFormer(spec *Spec, now, next *Plan, why cause, before map[string]*Plan) {
 	if next.Eviction == nil {
 		next.remember(w.formerOf(spec, now, why.displaces()))
 		w.rememberAbsent(spec, next)
@@ -68,7 +68,7 @@ func (w *world) rememberFormer(spec *Spec, now, next *Plan, why cause, before ma
 
 // rememberAbsent lists in a cache entry's plan the nodes that it had to do without. An entry that is
 // loaded during an outage has no former plan, and is planned again when one of these nodes is back.
-func (w *world) rememberAbsent(spec *Spec, p *Plan) {
+func (w *reconciler) rememberAbsent(spec *Spec, p *Plan) {
 	if spec.Cache == nil || spec.Rebalance == RebalanceNever || len(p.Stages) == 0 {
 		return
 	}
@@ -90,7 +90,7 @@ func sameLayout(a, b *Plan) bool {
 	sameTier := func(x, y Tier) bool {
 		return x.Kind == y.Kind && x.Node == y.Node && x.Device == y.Device && x.First == y.First && x.Blocks == y.Blocks
 	}
-	return a.ByTurns == b.ByTurns && slices.EqualFunc(a.seats(), b.seats(), func(x, y Stage) bool {
+	return a.ByTurns == b.ByTurns && slices.EqualFunc(a.assignments(), b.assignments(), func(x, y Stage) bool {
 		return x.Node == y.Node && x.Device == y.Device && x.Pipeline == y.Pipeline && x.First == y.First && x.Blocks == y.Blocks &&
 			x.Stored == y.Stored && x.Split == y.Split && x.Exchange == y.Exchange && slices.EqualFunc(x.Tiers, y.Tiers, sameTier) &&
 			slices.EqualFunc(x.Members, y.Members, func(m, n Member) bool { return m.Share == n.Share }) &&
@@ -100,7 +100,7 @@ func sameLayout(a, b *Plan) bool {
 
 // replace proposes the successor of a plan that cannot stay. It prefers the former plan, then a
 // plan without flapping nodes. It returns nil as propose does.
-func (w *world) replace(spec *Spec, now *Plan, why cause) *Proposal {
+func (w *reconciler) replace(spec *Spec, now *Plan, why cause) *Proposal {
 	if former := w.formerOf(spec, now, why.displaces()); former != nil {
 		if p, _ := w.restorePlan(spec, former, now); p != nil && w.fitsBeside(spec, p) {
 			return &Proposal{Plan: *p}
@@ -117,7 +117,7 @@ func (w *world) replace(spec *Spec, now *Plan, why cause) *Proposal {
 }
 
 // flappingNodes returns the exclusions for the registered nodes that are flapping.
-func (w *world) flappingNodes() (out []Barred) {
+func (w *reconciler) flappingNodes() (out []Barred) {
 	for i := range w.nodes {
 		if n := &w.nodes[i]; w.flapping[n.ID] {
 			out = append(out, Barred{Node: n.ID, Name: n.Name, Failed: true, Message: "it had several outages in a row", Revision: n.Revision})
@@ -140,10 +140,10 @@ type Return struct {
 
 // PlanReturn decides how a deployment returns to its former plan.
 func PlanReturn(s Snapshot, deployment string) Return {
-	w := newWorld(s)
+	w := newReconciler(s)
 	i := slices.IndexFunc(w.specs, func(s Spec) bool { return s.Name == deployment })
 	now := w.stored[deployment]
-	if i < 0 || now == nil || w.stale(&w.specs[i], now) != (cause{}) {
+	if i < 0 || now == nil || w.staleReason(&w.specs[i], now) != (cause{}) {
 		return Return{}
 	}
 	spec := &w.specs[i]
@@ -177,7 +177,7 @@ func PlanReturn(s Snapshot, deployment string) Return {
 
 // outpaces reports whether a plan is clearly faster than its former plan because of a node that
 // joined later. Other differences between the two forecasts come from wavering rates.
-func (w *world) outpaces(now, former *Plan) bool {
+func (w *reconciler) outpaces(now, former *Plan) bool {
 	isNew := func(id string) bool {
 		return !former.uses(id) && !slices.ContainsFunc(former.Unused, func(u Unused) bool { return u.ID == id })
 	}
@@ -186,8 +186,8 @@ func (w *world) outpaces(now, former *Plan) bool {
 
 // planAgain returns a faster plan for a deployment whose former plan cannot be restored although
 // some of its nodes are back, or nil.
-func (w *world) planAgain(spec *Spec, former, now *Plan, why obstacle) *Plan {
-	p := draft(spec, w.barred(spec, now))
+func (w *reconciler) planAgain(spec *Spec, former, now *Plan, why obstacle) *Plan {
+	p := draft(spec, w.excludedNodes(spec, now))
 	isBack := func(id string) bool {
 		return w.node[id] != nil && w.nodeProblem(spec, w.node[id], p.Barred) == "" && !now.uses(id)
 	}
@@ -195,13 +195,13 @@ func (w *world) planAgain(spec *Spec, former, now *Plan, why obstacle) *Plan {
 		return nil
 	}
 	free := w.without(slices.DeleteFunc(w.loadedEntries(spec), (*entry).isBusy))
-	in, err := free.inputs(&p, spec, slices.Concat(w.refused(spec, p.Barred), w.flappingNodes()))
+	in, err := free.inputs(&p, spec, slices.Concat(w.withFailedLoaders(spec, p.Barred), w.flappingNodes()))
 	if err != nil {
 		return nil
 	}
-	step := free.pace(&p, in, now)
-	in.before = loaded(spec, now)
-	best, problem, err := free.around(&p, in)
+	step := free.currentStepSeconds(&p, in, now)
+	in.before = loadedPlan(spec, now)
+	best, problem, err := free.fitAroundPartitions(&p, in)
 	if _, problem, err = free.share(&p, in, best, problem, err); err != nil {
 		return nil
 	}
@@ -213,7 +213,7 @@ func (w *world) planAgain(spec *Spec, former, now *Plan, why obstacle) *Plan {
 	if !allowed || p.Forecast.Step*(1+gain) > step || sameLayout(&p, now) {
 		return nil
 	}
-	p.InputDigest, p.Cause = problem.Digest(), "nodes are back: "+shownStep(p.Forecast.Step)+" per step instead of "+shownStep(step)
+	p.InputDigest, p.Cause = problem.Digest(), "nodes are back: "+formatStep(p.Forecast.Step)+" per step instead of "+formatStep(step)
 	if !why.outdated {
 		p.remember(former)
 	}
@@ -224,7 +224,7 @@ func (w *world) planAgain(spec *Spec, former, now *Plan, why obstacle) *Plan {
 // returnEffects returns the writes that put p in the place of now: the evictions of idle cache
 // entries that hold its memory, then p. It returns nil if p is nil or does not fit even so.
 // A cache entry evicts none that was used more recently.
-func (w *world) returnEffects(spec *Spec, now, p *Plan) []Effect {
+func (w *reconciler) returnEffects(spec *Spec, now, p *Plan) []Effect {
 	if p == nil {
 		return nil
 	}
@@ -233,7 +233,7 @@ func (w *world) returnEffects(spec *Spec, now, p *Plan) []Effect {
 	trial.awaited = map[[2]string]*Spec{}
 	if !w.fitsBeside(spec, p) {
 		trial.next[spec.Name] = p
-		if trial.makeRoom(trial.entryOf(spec), true) != nil || !trial.fitsBeside(spec, p) {
+		if trial.evictForPlan(trial.entryOf(spec), true) != nil || !trial.fitsBeside(spec, p) {
 			return nil
 		}
 	}
@@ -251,7 +251,7 @@ func (w *world) returnEffects(spec *Spec, now, p *Plan) []Effect {
 
 // withFormer completes a faster plan with its former plan. It returns nil if the deployment should
 // not take the faster plan: it uses a flapping node, or the former plan is about to be restored.
-func (w *world) withFormer(spec *Spec, now *Plan, b *Better) *Better {
+func (w *reconciler) withFormer(spec *Spec, now *Plan, b *Better) *Better {
 	if b == nil {
 		return nil
 	}

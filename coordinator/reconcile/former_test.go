@@ -74,7 +74,7 @@ var planKinds = map[string]struct {
 			c.deploy(fluxSpec(Spec{}))
 			return c
 		},
-		(*Plan).borrows,
+		(*Plan).usesRemoteRAM,
 	},
 }
 
@@ -181,7 +181,7 @@ func TestReturnToFormerPlan(t *testing.T) {
 					if !sameLayout(got, &want) || got.Numerics != want.Numerics || got.Former != nil || len(got.Barred) > 0 {
 						t.Errorf("it ends on %s with %v barred, after %s", show([]Effect{{Plan: got}}), got.Barred, show([]Effect{{Plan: &want}}))
 					}
-					if lost := newWorld(c.snapshot).lostMember(got); lost != (cause{}) {
+					if lost := newReconciler(c.snapshot).lostMember(got); lost != (cause{}) {
 						t.Errorf("a member is still lost: %s", lost.text)
 					}
 				}
@@ -311,7 +311,7 @@ func TestRefusalNamesFailedDonor(t *testing.T) {
 		t.Errorf("refused with %q", c.plan("d").Infeasible)
 	}
 	c.lift("b")
-	if c.step(t); !c.plan("d").borrows() {
+	if c.step(t); !c.plan("d").usesRemoteRAM() {
 		t.Errorf("the donor is not tried again: %s", c.plan("d").Infeasible)
 	}
 }

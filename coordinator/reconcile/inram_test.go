@@ -63,7 +63,7 @@ func TestCardsInRAM(t *testing.T) {
 					t.Errorf("blocks rest in %s", x.Kind)
 				}
 			}
-			n := newWorld(cl.snapshot)
+			n := newReconciler(cl.snapshot)
 			if use := n.used("n-a", &p.Plan); use.host > c.memory || use.host < s.Forecast.PeakBytes+s.Forecast.HostPeakBytes {
 				t.Errorf("%+v of %d", use, c.memory)
 			}

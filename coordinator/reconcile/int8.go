@@ -16,7 +16,7 @@ const ClassInt8 = "+i8"
 
 // int8Part is the part of a model's products with weights that is done in
 // integers.
-func int8Part(p *graph.Program, stored map[string]tensor.DType, as ways) float64 {
+func int8Part(p *graph.Program, stored map[string]tensor.DType, as weightFormats) float64 {
 	if as.compute != ComputeInt8 {
 		return 0
 	}

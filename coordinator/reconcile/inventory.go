@@ -34,8 +34,8 @@ func (d *Device) bare(dtype string) placement.Device {
 	return c
 }
 
-// mostSpread is the largest uncertainty that a cluster file may state.
-const mostSpread = 0.9
+// maxUncertainty is the largest uncertainty that a cluster file may state.
+const maxUncertainty = 0.9
 
 // Inventory is a node with all that was measured of it, for any model: rates of
 // every dtype as curves, corrected by what forwards taught, and the memory that
@@ -85,7 +85,7 @@ func (d *Device) inventory(memory placement.Bytes) placement.Device {
 		c.Rates = append(c.Rates, placement.Rate{
 			DType: placement.DType(r.DType), Linear: r.Linear / k, Attention: r.Attention / k, Tokens: tokens,
 		})
-		c.Spread = max(c.Spread, min(max(r.Uncertainty.Linear, r.Uncertainty.Attention), mostSpread))
+		c.Spread = max(c.Spread, min(max(r.Uncertainty.Linear, r.Uncertainty.Attention), maxUncertainty))
 		if r.Elements > largest.Elements {
 			largest = r
 		}

@@ -22,7 +22,7 @@ const anyNodes = "of all other nodes"
 // islands are the nodes that may share weights with each other for a deployment: those with
 // the same label and, where it asks for that, all others as one more. Each has the figures
 // of its worst link.
-func (w *world) islands(in *inputs, nodes []placement.Node) []placement.Group {
+func (w *reconciler) islands(in *inputs, nodes []placement.Node) []placement.Group {
 	spec := in.spec
 	asked := spec.split() == placement.SplitTensor
 	if !w.islanded || in.layers || !asked && spec.split() != placement.SplitAuto || spec.manual() || len(spec.Pins) > 0 || spec.Pair != "" {
@@ -75,12 +75,12 @@ func fabricOf(name string, nodes []*Node) placement.Group {
 	return g
 }
 
-// together says which nodes share weights.
-const together = "to share them, nodes must be able to run the model, have devices of one numerics class, and the same label island or none"
+// describeGroup names the nodes of a tensor-parallel group.
+const describeGroup = "to share them, nodes must be able to run the model, have devices of one numerics class, and the same label island or none"
 
 // noIsland says what keeps nodes from sharing weights with each other, beside what placement
 // sees; empty for nothing.
-func (w *world) noIsland(in *inputs) string {
+func (w *reconciler) noIsland(in *inputs) string {
 	old := slices.IndexFunc(w.nodes, func(n Node) bool { return !n.Islands })
 	switch {
 	case len(w.nodes) < 2:
@@ -92,9 +92,9 @@ func (w *world) noIsland(in *inputs) string {
 	case old >= 0:
 		return "the agent of " + w.nodes[old].Name + " does not know how nodes share weights; update it"
 	case in.spec.numerics() == placement.NumericsOne:
-		return together + "; with numerics one only on native engines"
+		return describeGroup + "; with numerics one only on native engines"
 	}
-	return together
+	return describeGroup
 }
 
 // placedRank is the part of one of an island's ranks.
@@ -108,11 +108,11 @@ func placedRank(s *placement.Stage, rank int) placement.Stage {
 }
 
 // fillIsland adds the stage of an island, and says how much sooner a forward ends.
-func (w *world) fillIsland(out *Plan, in *inputs, s *placement.Stage, rested bool) (sooner float64, err error) {
+func (w *reconciler) fillIsland(out *Plan, in *inputs, s *placement.Stage, rested bool) (sooner float64, err error) {
 	var stage Stage
 	for k := range s.Seats {
 		placed := placedRank(s, k)
-		seat, less, err := w.fillSeat(out, in, &placed, rested, nil)
+		seat, less, err := w.fillAssignment(out, in, &placed, rested, nil)
 		if err != nil {
 			return 0, err
 		}
@@ -145,7 +145,7 @@ func (in *inputs) fillRank(stage *Stage, shape StageShape, seats []placement.Sea
 func (s *Stage) needed() []Stage {
 	out := []Stage{*s}
 	for k := 1; s.island() && k < len(s.Members); k++ {
-		out = append(out, s.seat(k))
+		out = append(out, s.memberAssignment(k))
 	}
 	return out
 }

@@ -14,18 +14,18 @@ import (
 // over, and would read all of them for others.
 const keepGain = 1
 
-// kept is the plan whose stages a deployment is to keep if they can run: the one
-// of the same deployment before its LoRAs changed. nil: none.
-func kept(spec *Spec, now *Plan) *Plan {
+// planToKeep returns the plan whose stages a deployment should keep if they can run: its plan from
+// before its LoRAs changed. It may be nil.
+func planToKeep(spec *Spec, now *Plan) *Plan {
 	if now == nil || len(now.Stages) == 0 || now.of(spec) || now.DeploymentID != spec.ID || now.Model != spec.Model || spec.manual() {
 		return nil
 	}
 	return now
 }
 
-// keep places weights in the form that they have, on the stages that they are
-// on, unless others are faster by more than keepGain.
-func (w *world) keep(in *inputs) (*placement.Plan, placement.Problem, int, error) {
+// keepLoadedStages places the weights in their current form on their current stages, unless other
+// stages are faster by more than keepGain.
+func (w *reconciler) keepLoadedStages(in *inputs) (*placement.Plan, placement.Problem, int, error) {
 	form := formPacked
 	if in.keep.Stages[0].Stored {
 		form = formStored
@@ -36,7 +36,7 @@ func (w *world) keep(in *inputs) (*placement.Plan, placement.Problem, int, error
 			return nil, problem, form, fmt.Errorf("node %s has nothing loaded any more", s.Name)
 		}
 	}
-	current := &placement.Plan{Stages: in.table.cut(in.keep.Stages)}
+	current := &placement.Plan{Stages: in.table.forecastPartition(in.keep.Stages)}
 	d, err := placement.Decide(problem, current, keepGain, placement.Options{})
 	return d.Plan, problem, form, err
 }

@@ -108,10 +108,10 @@ func notes(p *lora.Patch) (out []string) {
 	return out
 }
 
-// lacks is a LoRA of the deployment whose file a node has not.
-func (w *world) lacks(node string, spec *Spec) string {
+// missingLoRA returns a LoRA of the deployment whose file a node lacks.
+func (w *reconciler) missingLoRA(node string, spec *Spec) string {
 	for _, l := range spec.LoRAs {
-		if !l.Brought && w.holder(l.ID, node) == nil && w.copies(l.ID, w.common(l.ID, spec), w.node[node]) == 0 {
+		if !l.Brought && w.holder(l.ID, node) == nil && w.downloadRate(l.ID, w.majorityContent(l.ID, spec), w.node[node]) == 0 {
 			return l.Name
 		}
 	}

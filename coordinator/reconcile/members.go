@@ -27,9 +27,9 @@ type Member struct {
 	Busy    float64  // seconds of its computing for its share of the tokens
 }
 
-// seats are the parts of single devices in a plan: its stages and, for each further member
-// of one, a stage as if it were that one's alone.
-func (p *Plan) seats() []Stage {
+// assignments returns the device assignments of a plan: its stages, and each further member of a
+// stage as if it had the stage alone.
+func (p *Plan) assignments() []Stage {
 	if !slices.ContainsFunc(p.Stages, func(s Stage) bool { return len(s.Members) > 1 }) {
 		return p.Stages
 	}
@@ -37,21 +37,22 @@ func (p *Plan) seats() []Stage {
 	for _, s := range p.Stages {
 		out = append(out, s)
 		for k := 1; k < len(s.Members); k++ {
-			out = append(out, s.seat(k))
+			out = append(out, s.memberAssignment(k))
 		}
 	}
 	return out
 }
 
-// seat is the part of a further member.
-func (s *Stage) seat(member int) Stage {
+// memberAssignment returns the assignment of a further member.
+func (s *Stage) memberAssignment(member int) Stage {
 	t := *s
 	t.Seat = s.Members[member].Seat
 	return t
 }
 
-// placedSeats are seats as placement has them, in the order of those of the plan.
-func placedSeats(p *placement.Plan) (out []placement.Stage) {
+// placedAssignments returns the assignments as package placement has them, in the order of the
+// plan's.
+func placedAssignments(p *placement.Plan) (out []placement.Stage) {
 	for i := range p.Stages {
 		for k := range p.Stages[i].Seats {
 			out = append(out, placedRank(&p.Stages[i], k))
@@ -60,14 +61,14 @@ func placedSeats(p *placement.Plan) (out []placement.Stage) {
 			out = append(out, p.Stages[i])
 		}
 		for k := 1; k < len(p.Stages[i].Members); k++ {
-			out = append(out, placedSeat(&p.Stages[i], k))
+			out = append(out, placedAssignment(&p.Stages[i], k))
 		}
 	}
 	return out
 }
 
-// placedSeat is the part of a further member.
-func placedSeat(s *placement.Stage, member int) placement.Stage {
+// placedAssignment returns the assignment of a further member.
+func placedAssignment(s *placement.Stage, member int) placement.Stage {
 	m, t := &s.Members[member], *s
 	t.Node, t.Name, t.Device, t.Devices = m.Node, m.Name, m.Device, []string{m.Device}
 	t.Slots, t.Ring, t.Tiers, t.Rest, t.Whole = m.Slots, m.Ring, m.Tiers, m.Rest, m.Whole
@@ -78,12 +79,12 @@ func placedSeat(s *placement.Stage, member int) placement.Stage {
 
 // lostMember says which further member of a plan, or what keeps its blocks, is not there any
 // more. Its stage can go on without it: the others have all weights.
-func (w *world) lostMember(p *Plan) cause {
+func (w *reconciler) lostMember(p *Plan) cause {
 	for i := range p.Stages {
 		s := &p.Stages[i]
 		for k := 1; k < len(s.Members); k++ {
-			t := s.seat(k)
-			if c := w.staleSeat(p, &t); c != (cause{}) {
+			t := s.memberAssignment(k)
+			if c := w.staleAssignment(p, &t); c != (cause{}) {
 				return c
 			}
 		}
@@ -113,9 +114,9 @@ func (n *Node) member(dtype string) bool {
 	})
 }
 
-// alike says whether a device that is no native one computes the rows of a part of a model as
-// it computes them of the whole. It is believed to until it was tried.
-func (d *Device) alike(model, dtype string) bool {
+// isBatchInvariant reports whether a device without the native engine computes the same rows for a
+// part of the tokens as for all of them. That is assumed until it was tested.
+func (d *Device) isBatchInvariant(model, dtype string) bool {
 	class := d.class(dtype)
 	return slices.Contains(d.Members, class) && !slices.ContainsFunc(d.Unlike, func(u Unlike) bool { return u.Exchange == "" && u.Model == model && u.Class == class })
 }
@@ -126,12 +127,12 @@ func (s *Spec) numerics() placement.Numerics {
 }
 
 // shared is the numerics class of a stage with these members: that of one device, or another.
-func (w *world) shared(in *inputs, members []Member) string {
+func (w *reconciler) shared(in *inputs, members []Member) string {
 	var all []string
 	alike := true
 	for i := range members {
 		d := w.node[members[i].Node].device(members[i].Device)
-		all, alike = append(all, d.class(in.dtype)), alike && d.alike(in.spec.Model, in.dtype)
+		all, alike = append(all, d.class(in.dtype)), alike && d.isBatchInvariant(in.spec.Model, in.dtype)
 	}
 	return placement.SharedClass(all, alike)
 }
@@ -149,7 +150,7 @@ const (
 
 // plain says whether members are asked for K and V of their tokens alone, and have all weights,
 // for some know no more.
-func (w *world) plain(dtype string) bool {
+func (w *reconciler) plain(dtype string) bool {
 	return slices.ContainsFunc(w.nodes, func(n Node) bool {
 		return n.Members && (n.Sharing < sharing || n.Sharing < sharingAnywhere && slices.ContainsFunc(n.Devices, func(d Device) bool {
 			return d.class(dtype) != "" && !strings.HasPrefix(d.class(dtype), native)
@@ -160,15 +161,15 @@ func (w *world) plain(dtype string) bool {
 // mustHoldAllStreams reports whether every member needs the weights of all token streams.
 // LTX-2's sound has its own keys and values of the video. An agent below sharingForOthers
 // skips them if it has no sound tokens, and the output is then wrong.
-func (w *world) mustHoldAllStreams(m *Model) bool {
+func (w *reconciler) mustHoldAllStreams(m *Model) bool {
 	return m.Arch == (ltx2.Family{}).Name() && slices.ContainsFunc(w.nodes, func(n Node) bool {
 		return n.Members && n.Sharing < sharingForOthers
 	})
 }
 
-// headless says whether a device gives the rows of a model other bits where it attends a part of
+// isHeadSplitInexact says whether a device gives the rows of a model other bits where it attends a part of
 // the heads, so that members exchange K and V. A deployment that allows any bits does not ask.
-func (w *world) headless(in *inputs) bool {
+func (w *reconciler) isHeadSplitInexact(in *inputs) bool {
 	return in.spec.numerics() != placement.NumericsAny && slices.ContainsFunc(w.nodes, func(n Node) bool {
 		return slices.ContainsFunc(n.Devices, func(d Device) bool {
 			return slices.ContainsFunc(d.Unlike, func(u Unlike) bool {
@@ -178,24 +179,25 @@ func (w *world) headless(in *inputs) bool {
 	})
 }
 
-// crew is what members of a stage take beside what one device does, and do without.
-type crew struct {
-	takes map[string]held // by what they exchange
-	lean  shares.Lean     // what all but the first do without
+// groupCost is the memory that the members of a sequence-parallel stage need or save compared with
+// one device.
+type groupCost struct {
+	takes map[string]exchangeMemory // by what they exchange
+	lean  shares.Lean               // what all but the first do without
 }
 
-// held is memory of one member for what it exchanges: on its device and, where that has
-// memory of its own, in RAM.
-type held struct {
+// exchangeMemory is one member's memory for the exchange: on its device and, if that has its own
+// memory, in RAM.
+type exchangeMemory struct {
 	device, ram tensor.Bytes
 	eight       tensor.Bytes // more of RAM, for K and V in 8 bits
 }
 
 // exchange notes what ranks and members give each other in a run's blocks, and what each member
 // takes for it; nothing where the model cannot be cut so.
-func (t *table) exchange(stored map[string]tensor.DType, as ways) error {
+func (t *costTable) exchange(stored map[string]tensor.DType, as weightFormats) error {
 	t.gathered()
-	t.crew = crew{takes: map[string]held{}}
+	t.crew = groupCost{takes: map[string]exchangeMemory{}}
 	for _, by := range []placement.Exchange{placement.ExchangeHeads, placement.ExchangeRows} {
 		cut, most := shares.New, groupsOfHeads
 		if by == placement.ExchangeHeads {
@@ -210,7 +212,7 @@ func (t *table) exchange(stored map[string]tensor.DType, as ways) error {
 			return nil
 		}
 		m := sized.Memory()
-		t.crew.takes[string(by)] = held{m.Sum(), m.Window, m.Eight}
+		t.crew.takes[string(by)] = exchangeMemory{m.Sum(), m.Window, m.Eight}
 		if by == placement.ExchangeRows {
 			if t.crew.lean, err = c.Lean(t.program); err != nil {
 				return err
@@ -245,7 +247,7 @@ func (t *table) exchange(stored map[string]tensor.DType, as ways) error {
 }
 
 // spared is what a block of a run holds less where a member never has the lesser streams.
-func (c *crew) spared(p *graph.Program, run int, stored map[string]tensor.DType, as ways) (weight, error) {
+func (c *groupCost) spared(p *graph.Program, run int, stored map[string]tensor.DType, as weightFormats) (weight, error) {
 	if len(c.lean.Streams) == 0 {
 		return weight{}, nil
 	}
@@ -261,9 +263,9 @@ func (c *crew) spared(p *graph.Program, run int, stored map[string]tensor.DType,
 // groupsOfHeads are those that members exchange one after another who attend their own tokens.
 const groupsOfHeads = 4
 
-// unshared says which devices share no tokens of a deployment's model, for their rows would have
-// other bits.
-func (w *world) unshared(in *inputs) []string {
+// notInvariantNote names the devices that cannot join a sequence-parallel group for a deployment's
+// model, because their output would not be bit-identical.
+func (w *reconciler) notInvariantNote(in *inputs) []string {
 	spec := in.spec
 	if spec.numerics() == placement.NumericsAny || spec.split() != placement.SplitAuto && spec.split() != placement.SplitTokens {
 		return nil

@@ -40,7 +40,7 @@ func TestCardsOfANode(t *testing.T) {
 		c.step(t)
 		p := c.plan("d")
 		devices := map[string]bool{}
-		for _, s := range p.seats() {
+		for _, s := range p.assignments() {
 			devices[s.Device] = true
 			if s.Node != n.ID || s.Forecast.PeakBytes > 40e9 {
 				t.Errorf("%s: %+v", x.name, s)
@@ -236,10 +236,10 @@ func TestMembersReadTheFileOnce(t *testing.T) {
 		c.deploy(spec)
 		c.step(t)
 		p, most := c.plan("d"), uint64(0)
-		if len(p.seats()) != 2 {
-			t.Fatalf("%d members: %s", len(p.seats()), p.Infeasible)
+		if len(p.assignments()) != 2 {
+			t.Fatalf("%d members: %s", len(p.assignments()), p.Infeasible)
 		}
-		for _, s := range p.seats() {
+		for _, s := range p.assignments() {
 			most = max(most, s.Forecast.LoadBytes)
 		}
 		return most

@@ -141,17 +141,17 @@ type withheld struct {
 	ram, lend map[string]uint64
 }
 
-// cuts holds the withheld memory of each weight form. An overflow of one form says
+// withheldByForm holds the withheld memory of each weight form. An overflow of one form says
 // nothing about the other, whose plan may fit exactly.
-type cuts [formStored + 1]withheld
+type withheldByForm [formStored + 1]withheld
 
 // none reports whether no memory is withheld.
-func (c *cuts) none() bool {
+func (c *withheldByForm) none() bool {
 	return !slices.ContainsFunc(c[:], func(w withheld) bool { return len(w.devices)+len(w.ram)+len(w.lend) > 0 })
 }
 
-func newCuts() *cuts {
-	var c cuts
+func newWithheldByForm() *withheldByForm {
+	var c withheldByForm
 	for form := range c {
 		c[form] = withheld{devices: map[[2]string]uint64{}, ram: map[string]uint64{}, lend: map[string]uint64{}}
 	}
@@ -164,7 +164,7 @@ type inputs struct {
 	model  *Model
 	dtype  string
 	size   float64 // of the largest activations
-	table  *table
+	table  *costTable
 	barred []Barred
 	files  []file // with the one content of each
 	suffix string // of the numerics class, by what LoRAs do to weights
@@ -174,7 +174,7 @@ type inputs struct {
 	cut     []placement.Stage // to be forecast as it is; nil: search
 	stored  bool              // of cut: weights rest as in the file
 	best    *placement.Plan   // beside cut, of the search; may be nil
-	cuts    *cuts
+	cuts    *withheldByForm
 	limits  planner.Limits // of a question; a deployment has none
 	keep    *Plan          // whose stages to keep; nil: place freely
 	trial   bool           // whether it fits is all that counts
@@ -189,15 +189,15 @@ type inputs struct {
 	counted []placement.Bytes // for each stage by placement, of its device
 }
 
-// offer is every node as placement sees it for a deployment, those that left
+// placementNodes is every node as placement sees it for a deployment, those that left
 // included. slack is what placement counts too much on devices with memory of
 // their own.
-func (w *world) offer(in *inputs, form int, slack placement.Bytes) []placement.Node {
+func (w *reconciler) placementNodes(in *inputs, form int, slack placement.Bytes) []placement.Node {
 	out := make([]placement.Node, 0, len(w.nodes)+len(in.barred))
 	for _, b := range in.barred {
 		// One that joined again has a new id: what is pinned to its name is the new one's.
 		// One that left under several ids is one node.
-		if w.node[b.Node] == nil && w.named(b.Name) == nil && !slices.ContainsFunc(out, func(n placement.Node) bool { return b.Name != "" && n.Name == b.Name }) {
+		if w.node[b.Node] == nil && w.nodeByLabel(b.Name) == nil && !slices.ContainsFunc(out, func(n placement.Node) bool { return b.Name != "" && n.Name == b.Name }) {
 			out = append(out, placement.Node{
 				ID: placement.NodeID(b.Node), Name: b.Name,
 				Rejected: placement.Reason{Kind: placement.ReasonOffline, Detail: "it left the cluster; start its agent again"},
@@ -207,16 +207,16 @@ func (w *world) offer(in *inputs, form int, slack placement.Bytes) []placement.N
 	for i := range w.nodes {
 		n := w.convert(&w.nodes[i], in, form, slack)
 		n.Rejected = w.reject(&w.nodes[i], n, in)
-		if why := w.nodes[i].cordoned(in); why.Kind != "" {
+		if why := w.nodes[i].cordonReason(in); why.Kind != "" {
 			n.Rejected, n.Lend = why, 0
 		}
-		if name := w.lacks(w.nodes[i].ID, in.spec); name != "" && n.Rejected.Kind == "" {
+		if name := w.missingLoRA(w.nodes[i].ID, in.spec); name != "" && n.Rejected.Kind == "" {
 			n.Rejected = placement.Reason{Kind: ReasonLoRA, Detail: "it has no file " + name + " in models.dirs; copy it there"}
 		}
-		if why := w.noCopy(in, &w.nodes[i]); why.Kind != "" && n.Rejected.Kind == "" {
+		if why := w.noDownloadReason(in, &w.nodes[i]); why.Kind != "" && n.Rejected.Kind == "" {
 			n.Rejected = why
 		}
-		if why := w.otherCopy(w.nodes[i].ID, in.files); why != "" && n.Rejected.Kind == "" {
+		if why := w.copyMismatch(w.nodes[i].ID, in.files); why != "" && n.Rejected.Kind == "" {
 			n.Rejected = placement.Reason{Kind: ReasonCopy, Detail: why}
 		}
 		for _, b := range in.barred {
@@ -233,8 +233,8 @@ func (w *world) offer(in *inputs, form int, slack placement.Bytes) []placement.N
 	return out
 }
 
-// less is a size without another, not below 0.
-func less(a uint64, b ...uint64) uint64 {
+// saturatingSub subtracts a size from another, but not below 0.
+func saturatingSub(a uint64, b ...uint64) uint64 {
 	for _, x := range b {
 		a -= min(a, x)
 	}
@@ -243,9 +243,9 @@ func less(a uint64, b ...uint64) uint64 {
 
 func bytesIn(n uint64) placement.Bytes { return placement.Bytes(min(n, math.MaxInt64)) }
 
-func (w *world) convert(n *Node, in *inputs, form int, slack placement.Bytes) placement.Node {
+func (w *reconciler) convert(n *Node, in *inputs, form int, slack placement.Bytes) placement.Node {
 	out := n.bare()
-	rate, copied, has := w.reads(in, n)
+	rate, copied, has := w.readSource(in, n)
 	out.HasModel, out.Member = has, w.many && n.member(in.dtype) // a coordinator that knows no pipelines counts no members
 	out.Cards, out.Wide = w.many && n.Sharing >= sharing, in.spec.KV != "" && !n.KV8
 	out.NoLoans = n.Sharing < sharingLoans && (out.Member || n.Donate > 0)
@@ -254,9 +254,9 @@ func (w *world) convert(n *Node, in *inputs, form int, slack placement.Bytes) pl
 		out.Load = rate
 	}
 	use := w.taken(n.ID, in)
-	free := less(n.hostMemory(), use.host)
-	out.RAM = bytesIn(less(free, uint64(in.table.host), in.cuts[form].ram[n.ID]))
-	out.Lend = bytesIn(less(min(n.Donate, free), use.lent, in.cuts[form].lend[n.ID]))
+	free := saturatingSub(n.hostMemory(), use.host)
+	out.RAM = bytesIn(saturatingSub(free, uint64(in.table.host), in.cuts[form].ram[n.ID]))
+	out.Lend = bytesIn(saturatingSub(min(n.Donate, free), use.lent, in.cuts[form].lend[n.ID]))
 	if out.HostBus = n.HostBus; !copied {
 		out.Disk = n.Disk
 	}
@@ -268,16 +268,16 @@ func (w *world) convert(n *Node, in *inputs, form int, slack placement.Bytes) pl
 			continue
 		}
 		c := d.bare(in.dtype)
-		c.AnyRows = d.alike(in.spec.Model, in.dtype)
-		left := less(n.memory(d), use.devices[d.Name], in.cuts[form].devices[[2]string{n.ID, d.Name}])
+		c.AnyRows = d.isBatchInvariant(in.spec.Model, in.dtype)
+		left := saturatingSub(n.memory(d), use.devices[d.Name], in.cuts[form].devices[[2]string{n.ID, d.Name}])
 		if d.own() {
 			gpus = true
-			left = less(left, d.Overhead) + uint64(slack)
+			left = saturatingSub(left, d.Overhead) + uint64(slack)
 		} else {
 			if d.Apart { // the RAM is the host's part of its stages too
-				free = less(free, uint64(in.table.host))
+				free = saturatingSub(free, uint64(in.table.host))
 			}
-			left = min(left, less(free, in.cuts[form].devices[[2]string{n.ID, d.Name}]))
+			left = min(left, saturatingSub(free, in.cuts[form].devices[[2]string{n.ID, d.Name}]))
 		}
 		c.Allocatable = bytesIn(left)
 		if r, ok := d.rates(in.dtype, size); ok {
@@ -296,7 +296,7 @@ func (w *world) convert(n *Node, in *inputs, form int, slack placement.Bytes) pl
 }
 
 // reject says why a node cannot be used for a model whatever the plan.
-func (w *world) reject(n *Node, as placement.Node, in *inputs) placement.Reason {
+func (w *reconciler) reject(n *Node, as placement.Node, in *inputs) placement.Reason {
 	dtype, opSet := in.dtype, in.opSet()
 	if n.Protocol.Max < w.protocol.Min || n.Protocol.Min > w.protocol.Max {
 		return placement.Reason{Kind: placement.ReasonProtocol, Detail: fmt.Sprintf("it speaks protocol %s, the cluster %s; install the same distorch on both", n.Protocol, w.protocol)}
@@ -304,7 +304,7 @@ func (w *world) reject(n *Node, as placement.Node, in *inputs) placement.Reason 
 	if n.OpSet < opSet {
 		return placement.Reason{Kind: placement.ReasonOps, Detail: fmt.Sprintf("it has operation set %d, the model takes %d; install a newer distorch on it", n.OpSet, opSet)}
 	}
-	if b := w.blamed(n); b != nil {
+	if b := w.nodeQuarantine(n); b != nil {
 		return placement.Reason{Kind: ReasonUnreachable, Detail: "not reachable at " + n.Address + ": " + b.Why}
 	}
 	if slices.Contains(in.without, n.ID) {

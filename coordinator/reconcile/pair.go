@@ -16,7 +16,7 @@ const stepsPerTurn = 10
 
 // partner is the plan of the other model of a pair, as it was decided so far; nil for
 // none.
-func (w *world) partner(spec *Spec) *Plan {
+func (w *reconciler) partner(spec *Spec) *Plan {
 	if spec.Pair == "" {
 		return nil
 	}
@@ -40,27 +40,27 @@ func (p *Plan) turns(q *Plan) bool {
 
 // share places a model of a pair in memory that the other one has, and takes that
 // plan if the other one leaves too little, or so little that turns are faster.
-func (w *world) share(out *Plan, in *inputs, best *placement.Plan, problem placement.Problem, err error) (*placement.Plan, placement.Problem, error) {
+func (w *reconciler) share(out *Plan, in *inputs, best *placement.Plan, problem placement.Problem, err error) (*placement.Plan, placement.Problem, error) {
 	other := w.partner(in.spec)
 	if other == nil || len(other.Stages) == 0 || in.keep != nil || err != nil && !Infeasible(err) {
 		return best, problem, err
 	}
 	p, by := *out, *in
-	by.cuts, by.turns = newCuts(), true
-	plan, shared, turnsErr := w.around(&p, &by)
-	if turnsErr != nil || err == nil && p.picture() >= out.picture() {
+	by.cuts, by.turns = newWithheldByForm(), true
+	plan, shared, turnsErr := w.fitAroundPartitions(&p, &by)
+	if turnsErr != nil || err == nil && p.imageSeconds() >= out.imageSeconds() {
 		return best, problem, err
 	}
 	*out, *in = p, by
 	return plan, shared, nil
 }
 
-// picture is how long the model's part of a picture takes.
-func (p *Plan) picture() float64 { return stepsPerTurn*p.Forecast.Step + p.Forecast.Switch }
+// imageSeconds returns how long the model's part of an image takes.
+func (p *Plan) imageSeconds() float64 { return stepsPerTurn*p.Forecast.Step + p.Forecast.Switch }
 
 // alternate says of a plan that was filled whether its model has devices by turns, and
 // how long it takes to come back to them.
-func (w *world) alternate(p *Plan, in *inputs) {
+func (w *reconciler) alternate(p *Plan, in *inputs) {
 	p.ByTurns, p.Forecast.Switch = false, 0
 	other := w.partner(in.spec)
 	for i := range p.Stages {
@@ -86,7 +86,7 @@ func Switch(p, other *Plan) (seconds float64) {
 
 // idles says what becomes of a stage while the other model of a pair has its device.
 // Weights wait in RAM where there is room, for those of the other one too.
-func (w *world) idles(out *Plan, in *inputs, s *Stage, f *Footprint) {
+func (w *reconciler) idles(out *Plan, in *inputs, s *Stage, f *Footprint) {
 	if in.spec.Pair == "" {
 		return
 	}
@@ -100,10 +100,10 @@ func (w *world) idles(out *Plan, in *inputs, s *Stage, f *Footprint) {
 		s.Forecast.Switch += float64(f.Weights) / r.Expand
 	}
 	if d.own() {
-		room := less(n.hostMemory(), w.taken(n.ID, in).host, s.Forecast.HostPeakBytes)
+		room := saturatingSub(n.hostMemory(), w.taken(n.ID, in).host, s.Forecast.HostPeakBytes)
 		for i := range out.Stages {
 			if o := &out.Stages[i]; o.Node == s.Node {
-				room = less(room, o.Forecast.HostPeakBytes, o.Forecast.HostIdle)
+				room = saturatingSub(room, o.Forecast.HostPeakBytes, o.Forecast.HostIdle)
 			}
 		}
 		want := uint64(f.HostIdle(true))
@@ -120,7 +120,7 @@ func (w *world) idles(out *Plan, in *inputs, s *Stage, f *Footprint) {
 
 // cannotTurn names nodes of a plan of a pair whose devices both models cannot have by
 // turns.
-func (w *world) cannotTurn(p *Plan) (notes []string) {
+func (w *reconciler) cannotTurn(p *Plan) (notes []string) {
 	for _, id := range p.nodes() {
 		if n := w.node[id]; p.Pair != "" && !n.Turns && slices.ContainsFunc(p.Stages, func(s Stage) bool { return s.Node == id }) {
 			notes = append(notes, fmt.Sprintf("node %s has an older distorch, with which both models of a pair need memory of their own there; install this one to have them take turns", n.Name))

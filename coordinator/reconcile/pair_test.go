@@ -20,7 +20,7 @@ func (c *cluster) pair() {
 // room fails where the plans take more of a node than there is.
 func (c *cluster) room(t *testing.T) {
 	t.Helper()
-	w := newWorld(c.snapshot)
+	w := newReconciler(c.snapshot)
 	var plans []*Plan
 	for i := range c.snapshot.Plans {
 		plans = append(plans, &c.snapshot.Plans[i])

@@ -23,7 +23,7 @@ func (p *Plan) Pipelines() (out [][]Stage) {
 }
 
 // pipelines is how many a plan may have; 0: as many as help.
-func (w *world) pipelines(o placement.Objective) int {
+func (w *reconciler) pipelines(o placement.Objective) int {
 	old := func(n Node) bool { return !n.Pipelines }
 	if o.Kind == "" || o.Kind == placement.ObjectiveLatency || !w.many || slices.ContainsFunc(w.nodes, old) {
 		return 1
@@ -32,7 +32,7 @@ func (w *world) pipelines(o placement.Objective) int {
 }
 
 // single says who keeps a deployment to one pipeline where it may have several; empty where nobody does.
-func (w *world) single(o placement.Objective) string {
+func (w *reconciler) single(o placement.Objective) string {
 	if o.Kind == "" || o.Kind == placement.ObjectiveLatency || len(w.nodes) < 2 {
 		return ""
 	}
@@ -45,12 +45,12 @@ func (w *world) single(o placement.Objective) string {
 	return "the plan has one pipeline, as " + who + " is of a build that knows no more; update it"
 }
 
-// starts is how long it takes until the first pipeline of a plan is loaded.
-func (w *world) starts(p *Plan) (seconds float64) {
+// firstPipelineSeconds returns how long it takes to load the first pipeline of a plan.
+func (w *reconciler) firstPipelineSeconds(p *Plan) (seconds float64) {
 	for i, stages := range p.Pipelines() {
 		load := 0.0
-		for _, s := range (&Plan{Stages: stages}).seats() {
-			if rate := w.rate(p.Model, w.node[s.Node]); rate > 0 {
+		for _, s := range (&Plan{Stages: stages}).assignments() {
+			if rate := w.readRate(p.Model, w.node[s.Node]); rate > 0 {
 				load = max(load, float64(s.Forecast.LoadBytes)/rate)
 			}
 		}
@@ -62,7 +62,7 @@ func (w *world) starts(p *Plan) (seconds float64) {
 }
 
 // intact are the stages of the pipelines of a plan that have lost nothing, numbered anew.
-func (w *world) intact(p *Plan) (out []Stage) {
+func (w *reconciler) intact(p *Plan) (out []Stage) {
 	n := 0
 	for _, stages := range p.Pipelines() {
 		if slices.ContainsFunc(stages, func(s Stage) bool { return w.staleStage(p, &s) != (cause{}) }) {
@@ -80,7 +80,7 @@ func (w *world) intact(p *Plan) (out []Stage) {
 // rejoined are cuts in which pipelines that have lost nothing stay as they are, and serve on
 // while others load what takes the place of those that have: the best that the other nodes
 // can do, or nothing.
-func (w *world) rejoined(out *Plan, in *inputs) (cuts [][]placement.Stage) {
+func (w *reconciler) rejoined(out *Plan, in *inputs) (cuts [][]placement.Stage) {
 	stay := w.intact(in.before)
 	if len(stay) == 0 || len(stay) == len(in.before.Stages) || shared(stay) {
 		return nil
@@ -88,7 +88,7 @@ func (w *world) rejoined(out *Plan, in *inputs) (cuts [][]placement.Stage) {
 	if cut := w.beside(out, in, stay); cut != nil {
 		cuts = append(cuts, cut)
 	}
-	return append(cuts, in.table.cut(stay))
+	return append(cuts, in.table.forecastPartition(stay))
 }
 
 // shared says whether nodes share some of the stages, which a cut does not tell.
@@ -98,14 +98,14 @@ func shared(stages []Stage) bool {
 
 // beside is a cut of pipelines that stay and one more, the best of all other nodes; nil
 // where they hold none.
-func (w *world) beside(out *Plan, in *inputs, stay []Stage) []placement.Stage {
+func (w *reconciler) beside(out *Plan, in *inputs, stay []Stage) []placement.Stage {
 	p, t := *out, *in
-	t.cuts, t.trial, t.alone, t.layers = newCuts(), true, true, true
+	t.cuts, t.trial, t.alone, t.layers = newWithheldByForm(), true, true, true
 	t.without = slices.Clone(in.without)
 	for _, s := range stay {
 		t.without = append(t.without, s.Node)
 	}
-	if _, _, err := w.settleMemory(&p, &t); err != nil || p.Stages[0].Stored != stay[0].Stored {
+	if _, _, err := w.placeWithinMemory(&p, &t); err != nil || p.Stages[0].Stored != stay[0].Stored {
 		return nil
 	}
 	all := slices.Clone(stay)
@@ -113,28 +113,28 @@ func (w *world) beside(out *Plan, in *inputs, stay []Stage) []placement.Stage {
 		s.Pipeline = stay[len(stay)-1].Pipeline + 1
 		all = append(all, s)
 	}
-	return in.table.cut(all)
+	return in.table.forecastPartition(all)
 }
 
 // joined is the plan that runs with one more pipeline, which other nodes load while those
 // that are there serve on; nil where that is not clearly faster.
-func (w *world) joined(out *Plan, in *inputs, now *Plan, step float64) *Plan {
+func (w *reconciler) joined(out *Plan, in *inputs, now *Plan, step float64) *Plan {
 	if w.pipelines(in.spec.Objective) == 1 || shared(now.Stages) {
 		return nil
 	}
 	p, t := *out, *in
-	t.cuts, t.before, t.stored = newCuts(), loaded(in.spec, now), now.Stages[0].Stored
+	t.cuts, t.before, t.stored = newWithheldByForm(), loadedPlan(in.spec, now), now.Stages[0].Stored
 	cut := w.beside(out, &t, now.Stages)
 	if cut == nil {
 		return nil
 	}
 	var err error
-	if t.best, _, err = w.settleMemory(&p, &t); err != nil { // what could be had at all
+	if t.best, _, err = w.placeWithinMemory(&p, &t); err != nil { // what could be had at all
 		return nil
 	}
-	t.cuts, t.cut = newCuts(), cut
-	_, problem, err := w.settleMemory(&p, &t)
-	if a, _ := w.parted(&p); err != nil || a != nil || p.Forecast.Step*(1+worth) > step || w.starts(&p) > each {
+	t.cuts, t.cut = newWithheldByForm(), cut
+	_, problem, err := w.placeWithinMemory(&p, &t)
+	if a, _ := w.partitionedLink(&p); err != nil || a != nil || p.Forecast.Step*(1+worth) > step || w.firstPipelineSeconds(&p) > each {
 		return nil
 	}
 	p.InputDigest = problem.Digest()

@@ -30,7 +30,7 @@ type Proposal struct {
 
 	problem placement.Problem // that it answers
 	placed  *placement.Plan
-	world   *world
+	world   *reconciler
 	in      *inputs // nil if the spec is invalid
 
 	snapshot Snapshot // with spec, the arguments of Propose
@@ -63,7 +63,7 @@ func Propose(s Snapshot, spec Spec) Proposal { return proposeWithin(s, spec, pla
 
 // proposeWithin is Propose with limits on the size of the plan.
 func proposeWithin(s Snapshot, spec Spec, limits planner.Limits) Proposal {
-	w := newWorld(s)
+	w := newReconciler(s)
 	w.releaseCache(&spec)
 	p := w.nameHolders(&spec, w.proposeWithin(&spec, nil, limits))
 	p.snapshot, p.spec = s, spec
@@ -72,13 +72,13 @@ func proposeWithin(s Snapshot, spec Spec, limits planner.Limits) Proposal {
 
 // propose places a deployment beside all others. It is nil when the plan that
 // stands refused the same inputs.
-func (w *world) propose(spec *Spec, now *Plan) *Proposal {
+func (w *reconciler) propose(spec *Spec, now *Plan) *Proposal {
 	return w.proposeWithin(spec, now, planner.Limits{})
 }
 
 // proposeWithin is propose with limits on the size of the plan.
-func (w *world) proposeWithin(spec *Spec, now *Plan, limits planner.Limits) *Proposal {
-	barred := w.barred(spec, now)
+func (w *reconciler) proposeWithin(spec *Spec, now *Plan, limits planner.Limits) *Proposal {
+	barred := w.excludedNodes(spec, now)
 	out := &Proposal{Plan: draft(spec, barred)}
 	refuse := func(err error) *Proposal {
 		out.Err, out.Plan.Infeasible = err, err.Error()
@@ -89,32 +89,32 @@ func (w *world) proposeWithin(spec *Spec, now *Plan, limits planner.Limits) *Pro
 		return refuse(err)
 	}
 	in.limits, out.world, out.in = limits, w, in
-	if now != nil && w.stale(spec, now) == (cause{}) {
-		in.barred = w.refused(spec, barred)
+	if now != nil && w.staleReason(spec, now) == (cause{}) {
+		in.barred = w.withFailedLoaders(spec, barred)
 	}
 	problem := w.problem(in, formPacked)
 	out.Plan.InputDigest = problem.Digest()
 	if now != nil && now.of(spec) && len(now.Stages) == 0 && now.InputDigest == out.Plan.InputDigest && slices.Equal(now.Barred, barred) {
 		return nil
 	}
-	in.keep = kept(spec, now)
+	in.keep = planToKeep(spec, now)
 	in.turns = in.keep != nil && in.keep.ByTurns
-	in.before = loaded(spec, now)
-	best, problem, err := w.around(&out.Plan, in)
+	in.before = loadedPlan(spec, now)
+	best, problem, err := w.fitAroundPartitions(&out.Plan, in)
 	if err != nil && in.keep != nil {
-		in.keep, in.cuts, in.turns = nil, newCuts(), false
-		best, problem, err = w.around(&out.Plan, in)
+		in.keep, in.cuts, in.turns = nil, newWithheldByForm(), false
+		best, problem, err = w.fitAroundPartitions(&out.Plan, in)
 	}
-	best, problem, err = w.mend(&out.Plan, in, best, problem, err)
+	best, problem, err = w.repair(&out.Plan, in, best, problem, err)
 	best, problem, err = w.share(&out.Plan, in, best, problem, err)
 	if err != nil && Infeasible(err) {
-		if b, p, still := w.yielded(&out.Plan, in, err); still == nil {
+		if b, p, still := w.placeByShrinkingOthers(&out.Plan, in, err); still == nil {
 			best, problem, err = b, p, nil
 		}
 	}
 	if err != nil {
 		out.Plan.Stages, out.Plan.Forecast = nil, Forecast{} // of a try that did not fit
-		return refuse(w.noRoom(&out.Plan, in, err))
+		return refuse(w.outOfMemoryError(&out.Plan, in, err))
 	}
 	if others := w.others(spec); len(others) > 0 && spec.Name == "" {
 		out.Plan.Notes = append(out.Plan.Notes, "planned with the memory that is free beside "+strings.Join(others, ", "))
@@ -129,7 +129,7 @@ func (w *world) proposeWithin(spec *Spec, now *Plan, limits planner.Limits) *Pro
 
 // known is a problem that says which agents give K and V in 8 bits though nobody asked for that:
 // who explains a plan says what it would bring.
-func (w *world) known(p placement.Problem) placement.Problem {
+func (w *reconciler) known(p placement.Problem) placement.Problem {
 	p.Nodes = slices.Clone(p.Nodes)
 	for i := range p.Nodes {
 		n := w.node[string(p.Nodes[i].ID)]
@@ -139,7 +139,7 @@ func (w *world) known(p placement.Problem) placement.Problem {
 }
 
 // others are the names of the other deployments that are placed.
-func (w *world) others(spec *Spec) (names []string) {
+func (w *reconciler) others(spec *Spec) (names []string) {
 	for i := range w.specs {
 		name := w.specs[i].Name
 		if p := w.plan(name); p != nil && len(p.Stages) > 0 && name != spec.Name {
@@ -164,7 +164,7 @@ func draft(spec *Spec, barred []Barred) Plan {
 }
 
 // inputs are what a deployment is placed by; the draft gets what they say of the model.
-func (w *world) inputs(out *Plan, spec *Spec, barred []Barred) (*inputs, error) {
+func (w *reconciler) inputs(out *Plan, spec *Spec, barred []Barred) (*inputs, error) {
 	m := w.model[spec.Model]
 	if m == nil {
 		return nil, fmt.Errorf("%s: no model %s is known; put its file into a folder that --models names on a node", label(spec), spec.Model)
@@ -187,7 +187,7 @@ func (w *world) inputs(out *Plan, spec *Spec, barred []Barred) (*inputs, error) 
 	}
 	return &inputs{
 		spec: spec, model: m, dtype: dtype, size: activation(m.Graph, spec.Workload), table: t,
-		barred: barred, files: w.files(spec), suffix: suffix, cuts: newCuts(),
+		barred: barred, files: w.files(spec), suffix: suffix, cuts: newWithheldByForm(),
 	}, nil
 }
 
@@ -211,7 +211,7 @@ func computeDType(spec *Spec, m *Model) string {
 
 // tableOf is specialise with a cache. The search for evictions places one deployment several
 // times, and its table takes longer than a placement.
-func (w *world) tableOf(spec *Spec, m *Model, dtype string) (t *table, err error) {
+func (w *reconciler) tableOf(spec *Spec, m *Model, dtype string) (t *costTable, err error) {
 	key := fmt.Sprintf("%#v", []any{spec.Model, spec.LoRAs, spec.Workload, spec.Storage, spec.Compute, dtype})
 	if w.tables[key] == nil {
 		w.tables[key], err = specialise(spec, m, dtype)
@@ -219,7 +219,7 @@ func (w *world) tableOf(spec *Spec, m *Model, dtype string) (t *table, err error
 	return w.tables[key], err
 }
 
-func specialise(spec *Spec, m *Model, dtype string) (*table, error) {
+func specialise(spec *Spec, m *Model, dtype string) (*costTable, error) {
 	compute, err := tensor.ParseDType(strings.ToUpper(dtype))
 	if err != nil {
 		return nil, fmt.Errorf("compute dtype %q: use f32 or bf16", dtype)
@@ -232,7 +232,7 @@ func specialise(spec *Spec, m *Model, dtype string) (*table, error) {
 	if err != nil {
 		return nil, fmt.Errorf("workload: %w", err)
 	}
-	t, err := newTable(m.Name, p, m.Stored, ways{storage: spec.Storage, compute: spec.Compute}, spec.Workload.inFlight())
+	t, err := newCostTable(m.Name, p, m.Stored, weightFormats{storage: spec.Storage, compute: spec.Compute}, spec.Workload.inFlight())
 	if err != nil {
 		return nil, fmt.Errorf("model %s: %w", m.Name, err)
 	}
@@ -259,7 +259,7 @@ func constraints(spec *Spec) placement.Constraints {
 }
 
 // problem is what is to be placed, with weights resting in a form.
-func (w *world) problem(in *inputs, form int) placement.Problem {
+func (w *reconciler) problem(in *inputs, form int) placement.Problem {
 	own := w.onlyOwn(in)
 	slack := in.table.slack[form]
 	if own {
@@ -277,21 +277,21 @@ func (w *world) problem(in *inputs, form int) placement.Problem {
 	if in.layers {
 		c.Split = placement.SplitLayers
 	}
-	nodes, m := w.offer(in, form, slack), in.table.model(form, own)
+	nodes, m := w.placementNodes(in, form, slack), in.table.model(form, own)
 	if w.plain(in.dtype) || w.mustHoldAllStreams(in.model) {
 		c.Exchange, m.Lesser = placement.ExchangeRows, 0
-	} else if w.headless(in) {
+	} else if w.isHeadSplitInexact(in) {
 		c.Exchange = placement.ExchangeRows
 	}
-	return in.limits.Apply(placement.Problem{Deployment: in.spec.Name, Model: m, Nodes: nodes, Links: w.parting(nodes), Groups: append(w.racks(nodes), w.islands(in, nodes)...), Objective: o, Constraints: c})
+	return in.limits.Apply(placement.Problem{Deployment: in.spec.Name, Model: m, Nodes: nodes, Links: w.partitionLinks(nodes), Groups: append(w.racks(nodes), w.islands(in, nodes)...), Objective: o, Constraints: c})
 }
 
 // onlyOwn says whether every node that may run the model does so on devices with
 // memory of their own.
-func (w *world) onlyOwn(in *inputs) bool {
+func (w *reconciler) onlyOwn(in *inputs) bool {
 	for i := range w.nodes {
 		n := &w.nodes[i]
-		if _, _, has := w.reads(in, n); !has {
+		if _, _, has := w.readSource(in, n); !has {
 			continue
 		}
 		computes := false
@@ -308,10 +308,10 @@ func (w *world) onlyOwn(in *inputs) bool {
 	return !strings.Contains(compute, cpu) || strings.Contains(compute, ";") // by hand the cpu may compute beside GPUs
 }
 
-// choose is placed, by layers where tokens or weights are to be shared and nobody can: a
-// deployment does not stop for lack of company.
-func (w *world) choose(in *inputs) (*placement.Plan, placement.Problem, int, error) {
-	best, problem, form, err := w.placed(in)
+// placeWithFallback is placeBestForm, with a fallback to a split by layers if no nodes can form the
+// requested parallel group.
+func (w *reconciler) placeWithFallback(in *inputs) (*placement.Plan, placement.Problem, int, error) {
+	best, problem, form, err := w.placeBestForm(in)
 	if s := in.spec.split(); s != placement.SplitTokens && s != placement.SplitTensor || in.layers {
 		return best, problem, form, err
 	}
@@ -320,23 +320,23 @@ func (w *world) choose(in *inputs) (*placement.Plan, placement.Problem, int, err
 			return best, problem, form, err
 		}
 		in.layers = true
-		return w.placed(in)
+		return w.placeBestForm(in)
 	}
 	alone := problem
 	alone.Constraints.Split = placement.SplitLayers
 	for i := range best.IfLost {
 		if l := &best.IfLost[i]; !l.Continues {
-			l.Continues, l.StepSeconds = without(alone, l.Node)
+			l.Continues, l.StepSeconds = survivesLoss(alone, l.Node)
 		}
 	}
 	return best, problem, form, nil
 }
 
-// placed places packed weights and, where they are smaller, stored ones, and
+// placeBestForm places packed weights and, where they are smaller, stored ones, and
 // takes the faster plan. What a person wrote counts the bytes of the file.
-func (w *world) placed(in *inputs) (best *placement.Plan, problem placement.Problem, form int, err error) {
+func (w *reconciler) placeBestForm(in *inputs) (best *placement.Plan, problem placement.Problem, form int, err error) {
 	if in.keep != nil {
-		return w.keep(in)
+		return w.keepLoadedStages(in)
 	}
 	if in.cut != nil {
 		form = formPacked
@@ -373,7 +373,7 @@ func (in *inputs) forms() []int {
 
 // place is place, with the memory of a misfit as its device has it: a stage is
 // counted with regions that a device of its own memory leaves to RAM.
-func (w *world) place(in *inputs, p *placement.Problem, form int) (*placement.Plan, error) {
+func (w *reconciler) place(in *inputs, p *placement.Problem, form int) (*placement.Plan, error) {
 	manual := planner.Manual{Allocation: in.spec.Allocation, Compat: in.spec.Compat, VirtualVRAM: bytesIn(in.spec.VirtualVRAM)}
 	best, err := planner.Place(p, manual, placement.Options{SkipLosses: in.trial})
 	if _, ok := errors.AsType[*planner.ManualError](err); ok {
@@ -393,8 +393,8 @@ func (w *world) place(in *inputs, p *placement.Problem, form int) (*placement.Pl
 	return best, err
 }
 
-// without says whether the problem can be placed when a node dies.
-func without(problem placement.Problem, node placement.NodeID) (bool, float64) {
+// survivesLoss reports whether the problem can be placed after a node fails.
+func survivesLoss(problem placement.Problem, node placement.NodeID) (bool, float64) {
 	problem.Nodes = slices.DeleteFunc(slices.Clone(problem.Nodes), func(n placement.Node) bool { return n.ID == node })
 	p, err := planner.Place(&problem, planner.Manual{}, placement.Options{SkipLosses: true})
 	if err != nil {

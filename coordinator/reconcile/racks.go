@@ -17,7 +17,7 @@ const slower = 0.8
 // racks are the nodes that stand together, as their labels say, with the best link that was
 // measured out of each rack. Racks that others reach as well as their own nodes do, or whose
 // links nobody measured, are none.
-func (w *world) racks(nodes []placement.Node) []placement.Group {
+func (w *reconciler) racks(nodes []placement.Node) []placement.Group {
 	racks := map[string]*placement.Group{}
 	for _, n := range nodes {
 		if known := w.node[string(n.ID)]; known != nil && known.Rack != "" {

@@ -24,7 +24,7 @@ type Rank struct {
 }
 
 // ranks says which of a node's devices may share weights.
-func (w *world) ranks(n *Node) placement.Ranks {
+func (w *reconciler) ranks(n *Node) placement.Ranks {
 	if !w.many || !n.Ranks {
 		return placement.RanksNone
 	}
@@ -79,8 +79,8 @@ func cutFor(p *graph.Program, shares []float64, sums bool) *columns.Sized {
 	return sized
 }
 
-// passing is what ranks give each other in a run's block.
-func passing(s *columns.Sized, run int) (n tensor.Bytes) {
+// allGatherBytes returns the data that ranks exchange in a block of a run.
+func allGatherBytes(s *columns.Sized, run int) (n tensor.Bytes) {
 	for step := s.Stills(run); step < s.Steps(run); step++ {
 		for _, g := range s.Gather(run, step) {
 			n += g.Bytes
@@ -107,13 +107,13 @@ func repeated(s *columns.Sized, run int) placement.Bytes {
 
 // gathered notes what ranks give each other in a run's blocks, as placement counts it: by
 // what an all-reduce of so many bytes moves, which is twice that. And what they repeat.
-func (t *table) gathered() {
+func (t *costTable) gathered() {
 	cut := cutFor(t.program, []float64{1, 1}, false)
 	if cut == nil {
 		return
 	}
 	for i := range t.program.Runs {
-		gives, again := bytesOf(passing(cut, i)/2), repeated(cut, i)
+		gives, again := bytesOf(allGatherBytes(cut, i)/2), repeated(cut, i)
 		for _, m := range []*placement.Model{&t.packed, &t.stored} {
 			m.Runs[i].Block.Collective, m.Runs[i].Block.Repeated = gives, again
 		}
@@ -144,7 +144,7 @@ func (in *inputs) sums(ranks []Rank) bool {
 	}
 	less := tensor.Bytes(0)
 	for i := range p.Runs {
-		less += (passing(gathered, i) - passing(added, i)) * tensor.Bytes(p.Runs[i].Count)
+		less += (allGatherBytes(gathered, i) - allGatherBytes(added, i)) * tensor.Bytes(p.Runs[i].Count)
 	}
 	return less > 0
 }
@@ -205,9 +205,8 @@ func (in *inputs) fillRanks(stage *Stage, shape StageShape, overhead uint64) (f 
 	return f, nil
 }
 
-// alone says why nobody shares tokens or weights though that was asked for; empty where it was
-// not, or somebody does.
-func (w *world) alone(p *Plan, in *inputs) string {
+// noGroupReason returns why no parallel group was formed although the spec asks for one, or "".
+func (w *reconciler) noGroupReason(p *Plan, in *inputs) string {
 	what := map[placement.Split]string{placement.SplitTokens: "tokens", placement.SplitTensor: "weights"}[in.spec.split()]
 	if what == "" || in.trial || in.spec.manual() || slices.ContainsFunc(p.Stages, func(s Stage) bool { return len(s.Ranks)+len(s.Members) > 0 }) {
 		return ""

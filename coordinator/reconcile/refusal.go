@@ -10,7 +10,7 @@ import (
 
 // explainRefusal names the failures behind a refusal. Placement sees a failed donor as a node
 // without free memory, and does not see a failed device at all, so its own reason would be false.
-func (w *world) explainRefusal(spec *Spec, p *Proposal) {
+func (w *reconciler) explainRefusal(spec *Spec, p *Proposal) {
 	if p == nil || p.Err == nil || p.Plan.isWaiting() {
 		return
 	}

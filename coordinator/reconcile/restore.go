@@ -19,19 +19,19 @@ type obstacle struct {
 
 // restorePlan returns a copy of a former plan for the current processes of its nodes, or the
 // obstacle. It does not check the memory that other deployments use: see fitsBeside.
-func (w *world) restorePlan(spec *Spec, former, now *Plan) (*Plan, obstacle) {
+func (w *reconciler) restorePlan(spec *Spec, former, now *Plan) (*Plan, obstacle) {
 	p := *former
-	p.Barred = w.barred(spec, now)
+	p.Barred = w.excludedNodes(spec, now)
 	if text := w.rebind(spec, &p); text != "" {
 		return nil, obstacle{text: text}
 	}
 	scratch := draft(spec, nil)
-	in, err := w.inputs(&scratch, spec, w.refused(spec, p.Barred))
+	in, err := w.inputs(&scratch, spec, w.withFailedLoaders(spec, p.Barred))
 	if err != nil {
 		return nil, obstacle{text: err.Error()}
 	}
-	offers := w.offer(in, formPacked, 0)
-	for _, s := range p.seats() {
+	offers := w.placementNodes(in, formPacked, 0)
+	for _, s := range p.assignments() {
 		n := offers[slices.IndexFunc(offers, func(n placement.Node) bool { return string(n.ID) == s.Node })]
 		if n.Rejected.Kind != "" {
 			return nil, obstacle{text: "node " + s.Name + " cannot be used (" + n.Rejected.String() + ")"}
@@ -40,15 +40,15 @@ func (w *world) restorePlan(spec *Spec, former, now *Plan) (*Plan, obstacle) {
 			return nil, obstacle{text: "node " + s.Name + " has no file of " + p.ModelName}
 		}
 	}
-	if a, b := w.parted(&p); a != nil {
+	if a, b := w.partitionedLink(&p); a != nil {
 		return nil, obstacle{text: "nodes " + a.Name + " and " + b.Name + " do not reach each other"}
 	}
 	p.LoRAs = slices.Clone(p.LoRAs)
 	w.setContents(&p, in)
-	if !p.of(spec) || w.otherGraph(&p) || w.staleCopy(spec, &p) != "" || !w.supports(spec, &p) || !w.fits(spec, &p, nil) {
+	if !p.of(spec) || w.hasOutdatedGraph(&p) || w.staleCopy(spec, &p) != "" || !w.supports(spec, &p) || !w.fits(spec, &p, nil) {
 		return nil, obstacle{text: "the deployment, its files or its nodes have changed", allBack: true, outdated: true}
 	}
-	in.before = loaded(spec, now)
+	in.before = loadedPlan(spec, now)
 	w.forecastLoad(&p, in)
 	p.Unused = unusedNodes(&p, offers)
 	return &p, obstacle{}
@@ -56,11 +56,11 @@ func (w *world) restorePlan(spec *Spec, former, now *Plan) (*Plan, obstacle) {
 
 // rebind gives a plan its own copy of the stages, with the current addresses and incarnations of
 // their nodes. It returns why a node or device cannot be used, or "".
-func (w *world) rebind(spec *Spec, p *Plan) (problem string) {
+func (w *reconciler) rebind(spec *Spec, p *Plan) (problem string) {
 	bind := func(id, address, incarnation *string, name string, devices ...string) {
 		n := w.node[*id]
 		if n == nil {
-			n = w.named(name) // it may have been removed and have joined again
+			n = w.nodeByLabel(name) // it may have been removed and have joined again
 		}
 		if n == nil {
 			problem = "node " + name + " is missing"
@@ -96,7 +96,7 @@ func (w *world) rebind(spec *Spec, p *Plan) (problem string) {
 }
 
 // nodeProblem returns why a deployment cannot return to a node and some of its devices, or "".
-func (w *world) nodeProblem(spec *Spec, n *Node, barred []Barred, devices ...string) string {
+func (w *reconciler) nodeProblem(spec *Spec, n *Node, barred []Barred, devices ...string) string {
 	hasFailed := func(b Barred) bool {
 		return b.Node == n.ID && (b.Device == "" || slices.Contains(devices, b.Device))
 	}
@@ -105,7 +105,7 @@ func (w *world) nodeProblem(spec *Spec, n *Node, barred []Barred, devices ...str
 		return "is being stopped"
 	case n.Cordoned || n.Drained:
 		return "is cordoned"
-	case w.blamed(n) != nil || w.flapping[n.ID] || slices.ContainsFunc(w.refused(spec, barred), hasFailed):
+	case w.nodeQuarantine(n) != nil || w.flapping[n.ID] || slices.ContainsFunc(w.withFailedLoaders(spec, barred), hasFailed):
 		return "is excluded"
 	}
 	for _, name := range devices {
@@ -118,7 +118,7 @@ func (w *world) nodeProblem(spec *Spec, n *Node, barred []Barred, devices ...str
 
 // supports reports whether the agents still have the numerics classes and the features that a plan
 // needs. They may have restarted with another engine or version.
-func (w *world) supports(spec *Spec, p *Plan) bool {
+func (w *reconciler) supports(spec *Spec, p *Plan) bool {
 	if len(p.Pipelines()) > 1 && w.pipelines(spec.Objective) == 1 {
 		return false
 	}
@@ -144,7 +144,7 @@ func (w *world) supports(spec *Spec, p *Plan) bool {
 }
 
 // fitsBeside reports whether a deployment's plan fits beside the plans of all other deployments.
-func (w *world) fitsBeside(spec *Spec, p *Plan) bool {
+func (w *reconciler) fitsBeside(spec *Spec, p *Plan) bool {
 	var others []*Plan
 	for i := range w.specs {
 		name := w.specs[i].Name
@@ -159,7 +159,7 @@ func (w *world) fitsBeside(spec *Spec, p *Plan) bool {
 }
 
 // fits reports whether each device and RAM that p uses holds p together with the other plans.
-func (w *world) fits(spec *Spec, p *Plan, others []*Plan) bool {
+func (w *reconciler) fits(spec *Spec, p *Plan, others []*Plan) bool {
 	for _, id := range p.nodes() {
 		n := w.node[id]
 		own, all := w.used(id, p), w.used(id, append(slices.Clone(others), p)...)
@@ -168,7 +168,7 @@ func (w *world) fits(spec *Spec, p *Plan, others []*Plan) bool {
 		}
 		for k := range n.Devices {
 			d := &n.Devices[k]
-			if own.devices[d.Name] > 0 && all.devices[d.Name] > less(n.memory(d), spec.Reserve) {
+			if own.devices[d.Name] > 0 && all.devices[d.Name] > saturatingSub(n.memory(d), spec.Reserve) {
 				return false
 			}
 		}
@@ -192,17 +192,17 @@ func unusedNodes(p *Plan, offers []placement.Node) (out []Unused) {
 }
 
 // forecastLoad sets how much the nodes of a restored plan read, given the blocks that they hold.
-func (w *world) forecastLoad(p *Plan, in *inputs) {
+func (w *reconciler) forecastLoad(p *Plan, in *inputs) {
 	p.Forecast.Load = 0
 	for i := range p.Stages {
 		s := &p.Stages[i]
 		for k := range max(1, len(s.Members)) {
 			seat := *s
 			if k > 0 {
-				seat = s.seat(k)
+				seat = s.memberAssignment(k)
 			}
-			seat.Forecast.LoadBytes = uint64(seat.Forecast.Load * w.rate(p.Model, w.node[seat.Node]))
-			p.Forecast.Load = max(p.Forecast.Load, w.missing(in, &seat))
+			seat.Forecast.LoadBytes = uint64(seat.Forecast.Load * w.readRate(p.Model, w.node[seat.Node]))
+			p.Forecast.Load = max(p.Forecast.Load, w.remainingLoad(in, &seat))
 			if k > 0 {
 				s.Members[k].Forecast = seat.Forecast
 			} else {

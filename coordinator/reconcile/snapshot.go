@@ -264,8 +264,8 @@ func (w Workload) inFlight() int {
 	return w.InFlight
 }
 
-// world is a snapshot in order, with what this step has decided so far.
-type world struct {
+// reconciler is the state of one Step: the sorted snapshot and the decisions made so far.
+type reconciler struct {
 	protocol Versions
 	nodes    []Node // by id
 	specs    []Spec // by name
@@ -277,30 +277,30 @@ type world struct {
 	nexts    map[string]*Plan // loaded beside
 	next     map[string]*Plan
 	why      map[string]cause
-	blames   blames
+	blames   quarantines
 	absent   []Barred
 	flapping map[string]bool
-	draining map[string][]string // see Snapshot.Draining
-	coming   map[string]*Coming  // by node
-	loads    map[string]float64  // seconds of loading that this step gave each node
-	trials   int                 // that are left; see noRoom
-	many     bool                // see Snapshot.Pipelines
-	islanded bool                // see Snapshot.Islands
-	awaited  map[[2]string]*Spec // by node and device: the first deployment that waits for it
-	tables   map[string]*table   // see tableOf; copies of the world share it
+	draining map[string][]string   // see Snapshot.Draining
+	coming   map[string]*Coming    // by node
+	loads    map[string]float64    // seconds of loading that this step gave each node
+	trials   int                   // that are left; see outOfMemoryError
+	many     bool                  // see Snapshot.Pipelines
+	islanded bool                  // see Snapshot.Islands
+	awaited  map[[2]string]*Spec   // by node and device: the first deployment that waits for it
+	tables   map[string]*costTable // see tableOf; copies of the world share it
 }
 
-func newWorld(s Snapshot) *world {
-	w := &world{
+func newReconciler(s Snapshot) *reconciler {
+	w := &reconciler{
 		protocol: s.Protocol,
-		tables:   map[string]*table{},
+		tables:   map[string]*costTable{},
 		draining: s.Draining,
 		absent:   s.Absent,
 		flapping: s.Flapping,
 		nodes:    slices.SortedFunc(slices.Values(s.Nodes), func(a, b Node) int { return cmp.Compare(a.ID, b.ID) }),
 		specs:    slices.SortedFunc(slices.Values(s.Specs), func(a, b Spec) int { return cmp.Compare(a.Name, b.Name) }),
 		node:     map[string]*Node{}, model: map[string]*Model{}, holds: map[[2]string]*Holder{},
-		observed: map[[2]string]*Observed{}, stored: map[string]*Plan{}, nexts: map[string]*Plan{}, next: map[string]*Plan{}, why: map[string]cause{}, blames: blames{}, coming: map[string]*Coming{}, loads: map[string]float64{}, trials: trials, many: s.Pipelines, islanded: s.Islands,
+		observed: map[[2]string]*Observed{}, stored: map[string]*Plan{}, nexts: map[string]*Plan{}, next: map[string]*Plan{}, why: map[string]cause{}, blames: quarantines{}, coming: map[string]*Coming{}, loads: map[string]float64{}, trials: maxMemoryTrials, many: s.Pipelines, islanded: s.Islands,
 	}
 	for i := range w.nodes {
 		w.node[w.nodes[i].ID] = &w.nodes[i]
@@ -329,12 +329,12 @@ func newWorld(s Snapshot) *world {
 	for i := range s.Plans {
 		w.stored[s.Plans[i].Deployment] = &s.Plans[i]
 	}
-	w.deprive()
+	w.blockDownloads()
 	return w
 }
 
-// plan is a deployment's plan after what was decided so far, or nil.
-func (w *world) plan(deployment string) *Plan {
+// plan returns a deployment's plan after the decisions so far, or nil.
+func (w *reconciler) plan(deployment string) *Plan {
 	if p := w.next[deployment]; p != nil {
 		return p
 	}

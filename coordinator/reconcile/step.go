@@ -29,15 +29,15 @@ type Effect struct {
 // Step compares what operators want with the plans and returns the writes that
 // are missing: first those of models, then in order of deployment.
 func Step(s Snapshot) []Effect {
-	w := newWorld(s)
-	out := w.correct()
+	w := newReconciler(s)
+	out := w.correctGraphs()
 	// A plan made here may give room to one that had none, so go round until
 	// nothing changes. A plan with stages is not touched again: it ends.
 	for range len(w.specs) + 1 {
 		changed := false
-		for _, spec := range w.settleOrder() {
-			handled, evicted := w.settleCached(spec)
-			changed = !handled && w.settle(spec) || evicted || changed
+		for _, spec := range w.reconcileOrder() {
+			handled, evicted := w.reconcileCached(spec)
+			changed = !handled && w.reconcileDeployment(spec) || evicted || changed
 		}
 		if !changed {
 			break
@@ -56,7 +56,7 @@ func Step(s Snapshot) []Effect {
 		}
 	}
 	for i := range out {
-		out[i].Turn = w.rank(out[i])
+		out[i].Turn = w.orderEffects(out[i])
 	}
 	slices.SortFunc(out, func(a, b Effect) int {
 		return cmp.Or(cmp.Compare(a.Turn, b.Turn), cmp.Compare(a.Deployment, b.Deployment), cmp.Compare(a.Model, b.Model))
@@ -64,9 +64,9 @@ func Step(s Snapshot) []Effect {
 	return out
 }
 
-// rank orders effects so that a node never sees a plan before the one that frees its memory:
+// orderEffects orders effects so that a node never sees a plan before the one that frees its memory:
 // removals, moves that free memory (one by one, as they were planned), other moves, first plans.
-func (w *world) rank(e Effect) int {
+func (w *reconciler) orderEffects(e Effect) int {
 	old := w.stored[e.Deployment]
 	switch {
 	case e.Model != "", e.Cause == event.CauseUnloaded: // evictions to RAM need the RAM of unloaded entries
@@ -81,16 +81,16 @@ func (w *world) rank(e Effect) int {
 	return 2 + len(w.specs)
 }
 
-// settle gives a deployment another plan if it needs one.
-func (w *world) settle(spec *Spec) bool {
+// reconcileDeployment gives a deployment a new plan if it needs one.
+func (w *reconciler) reconcileDeployment(spec *Spec) bool {
 	if m := w.model[spec.Model]; m != nil && m.Corrected != nil {
 		return false // agents would read the graph that its record still has
 	}
 	now := w.plan(spec.Name)
-	why := w.stale(spec, now)
+	why := w.staleReason(spec, now)
 	drain := why == (cause{})
 	if drain {
-		why = w.drained(spec, now)
+		why = w.drainedNode(spec, now)
 	}
 	if why == (cause{}) {
 		return false
@@ -107,7 +107,7 @@ func (w *world) settle(spec *Spec) bool {
 	if p == nil || now != nil && now.of(spec) && sameRefusal(now, &p.Plan) {
 		return false
 	}
-	if w.waits(now, &p.Plan) {
+	if w.shouldWaitForNodes(now, &p.Plan) {
 		w.next, w.why = next, reasons // nobody makes room for it yet
 		return false
 	}
@@ -148,8 +148,8 @@ func (c cause) short() string {
 	return c.text
 }
 
-// stale says why a deployment needs another plan.
-func (w *world) stale(spec *Spec, p *Plan) cause {
+// staleReason returns why a deployment needs a new plan.
+func (w *reconciler) staleReason(spec *Spec, p *Plan) cause {
 	switch {
 	case p == nil:
 		return cause{class: event.CauseFirst, text: "first plan"}
@@ -157,7 +157,7 @@ func (w *world) stale(spec *Spec, p *Plan) cause {
 		return cause{class: event.CauseChanged, text: "the deployment changed"}
 	case len(p.Stages) == 0:
 		return cause{class: event.CauseRoom, text: "it had no room"}
-	case w.otherGraph(p):
+	case w.hasOutdatedGraph(p):
 		return cause{class: event.CauseGraph, text: "the graph of " + p.ModelName + " was corrected"}
 	}
 	for i := range p.Stages {
@@ -165,17 +165,17 @@ func (w *world) stale(spec *Spec, p *Plan) cause {
 			return c
 		}
 	}
-	for _, s := range p.seats() { // a member that is lost is done without, one that never could is not
+	for _, s := range p.assignments() { // a member that is lost is done without, one that never could is not
 		if o := w.failure(p, &s); o != nil {
 			return cause{class: event.CauseFailed, text: "node " + s.Name + " failed: " + o.Message}
 		}
 	}
-	if p.borrows() { // no plan can be loaded beside it, so none takes its place later
+	if p.usesRemoteRAM() { // no plan can be loaded beside it, so none takes its place later
 		if c := w.lostMember(p); c != (cause{}) {
 			return c
 		}
 	}
-	if a, b := w.parted(p); a != nil {
+	if a, b := w.partitionedLink(p); a != nil {
 		return cause{class: event.CauseUnreachable, text: "nodes " + a.Name + " and " + b.Name + " do not reach each other"}
 	}
 	if why := w.staleCopy(spec, p); why != "" {
@@ -185,17 +185,17 @@ func (w *world) stale(spec *Spec, p *Plan) cause {
 }
 
 // staleStage says why a stage cannot be where the plan has it.
-func (w *world) staleStage(p *Plan, s *Stage) cause {
+func (w *reconciler) staleStage(p *Plan, s *Stage) cause {
 	for _, seat := range s.needed() {
-		if c := w.staleSeat(p, &seat); c != (cause{}) {
+		if c := w.staleAssignment(p, &seat); c != (cause{}) {
 			return c
 		}
 	}
 	return cause{}
 }
 
-// staleSeat is staleStage for one device's part.
-func (w *world) staleSeat(p *Plan, s *Stage) cause {
+// staleAssignment is staleStage for one device assignment.
+func (w *reconciler) staleAssignment(p *Plan, s *Stage) cause {
 	n := w.node[s.Node]
 	switch {
 	case n == nil:
@@ -204,8 +204,8 @@ func (w *world) staleSeat(p *Plan, s *Stage) cause {
 		return cause{class: event.CauseRestarted, text: "node " + s.Name + " restarted"}
 	case n.Address != s.Address:
 		return cause{class: event.CauseMoved, text: "node " + s.Name + " has another address"}
-	case w.blamed(n) != nil:
-		return cause{event.CauseUnreachable, "node " + s.Name + " cannot be reached at " + n.Address + ": " + w.blamed(n).Why, s.Name}
+	case w.nodeQuarantine(n) != nil:
+		return cause{event.CauseUnreachable, "node " + s.Name + " cannot be reached at " + n.Address + ": " + w.nodeQuarantine(n).Why, s.Name}
 	}
 	for _, name := range s.devices() {
 		if n.device(name) == nil {
@@ -232,7 +232,7 @@ func (n *Node) why(device string) string {
 }
 
 // staleTier says why a stage's blocks cannot rest where the plan has them.
-func (w *world) staleTier(n *Node, s *Stage) cause {
+func (w *reconciler) staleTier(n *Node, s *Stage) cause {
 	for _, t := range s.Tiers {
 		o := w.node[t.Node]
 		if t.Kind == placement.TierDonor && n.device(t.Device) == nil {
@@ -249,15 +249,15 @@ func (w *world) staleTier(n *Node, s *Stage) cause {
 			return cause{class: event.CauseRestarted, text: keeper + "restarted"}
 		case o.Address != t.Address:
 			return cause{class: event.CauseMoved, text: keeper + "has another address"}
-		case w.blamed(o) != nil:
-			return cause{event.CauseUnreachable, keeper + "cannot be reached: " + w.blamed(o).Why, t.Name}
+		case w.nodeQuarantine(o) != nil:
+			return cause{event.CauseUnreachable, keeper + "cannot be reached: " + w.nodeQuarantine(o).Why, t.Name}
 		}
 	}
 	return cause{}
 }
 
 // failure is what a stage's node says if it could not do what the plan asks.
-func (w *world) failure(p *Plan, s *Stage) *Observed {
+func (w *reconciler) failure(p *Plan, s *Stage) *Observed {
 	o := w.observed[[2]string{p.Deployment, s.Node}]
 	if o == nil || !o.Failed || o.DeploymentID != p.DeploymentID || o.Epoch != p.Epoch || o.Incarnation != s.Incarnation {
 		return nil
@@ -265,9 +265,9 @@ func (w *world) failure(p *Plan, s *Stage) *Observed {
 	return o
 }
 
-// barred carries over which nodes were given up, and adds those that the plan
-// has lost now.
-func (w *world) barred(spec *Spec, p *Plan) []Barred {
+// excludedNodes carries over the nodes that a deployment excludes, and adds those that its plan has
+// just lost.
+func (w *reconciler) excludedNodes(spec *Spec, p *Plan) []Barred {
 	if p == nil || !p.of(spec) {
 		return nil
 	}
@@ -282,13 +282,13 @@ func (w *world) barred(spec *Spec, p *Plan) []Barred {
 		switch {
 		case n == nil:
 			add(Barred{Node: b.Node, Name: b.Name})
-		case b.File != "" && b.File != w.fileOf(spec.Model, b.Node), w.otherGraph(p):
+		case b.File != "" && b.File != w.fileOf(spec.Model, b.Node), w.hasOutdatedGraph(p):
 			// What failed was another file, or another graph.
 		case b.Failed && !b.Lifted && n.Revision == b.Revision:
 			add(b)
 		}
 	}
-	seats := p.seats()
+	seats := p.assignments()
 	for i := range seats {
 		s := &seats[i]
 		for _, t := range s.Tiers {
@@ -300,7 +300,7 @@ func (w *world) barred(spec *Spec, p *Plan) []Barred {
 		switch {
 		case n == nil:
 			add(Barred{Node: s.Node, Name: s.Name})
-		case o == nil, o.Lifted, o.Ungiven != "", o.Unlike, o.File != "" && o.File != w.fileOf(spec.Model, s.Node), w.otherGraph(p):
+		case o == nil, o.Lifted, o.Ungiven != "", o.Unlike, o.File != "" && o.File != w.fileOf(spec.Model, s.Node), w.hasOutdatedGraph(p):
 		case o.Donor != "":
 			if d := w.node[o.Donor]; d != nil {
 				add(Barred{Node: d.ID, Name: d.Name, Failed: true, Message: o.Message, Revision: d.Revision, Donor: true})

@@ -75,7 +75,7 @@ func TestTiers(t *testing.T) {
 			if p.Err != nil {
 				t.Fatal(p.Err)
 			}
-			w := newWorld(cl.snapshot)
+			w := newReconciler(cl.snapshot)
 			found := false
 			for i := range p.Plan.Stages {
 				s := &p.Plan.Stages[i]

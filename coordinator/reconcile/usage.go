@@ -23,7 +23,7 @@ type usage struct {
 // taken is what the plans of others use of a node. Of a pair, the other model's counts
 // as idle where this one is to have devices by turns with it; where it is not yet,
 // there is room for it to be idle.
-func (w *world) taken(node string, in *inputs) usage {
+func (w *reconciler) taken(node string, in *inputs) usage {
 	n, other := w.node[node], w.partner(in.spec)
 	var plans []*Plan
 	for i := range w.specs {
@@ -59,7 +59,7 @@ func (w *world) taken(node string, in *inputs) usage {
 }
 
 // used is what plans use of a node.
-func (w *world) used(node string, plans ...*Plan) usage {
+func (w *reconciler) used(node string, plans ...*Plan) usage {
 	u := usage{devices: map[string]uint64{}}
 	n := w.node[node]
 	for i, p := range plans {
@@ -76,13 +76,13 @@ func (w *world) used(node string, plans ...*Plan) usage {
 
 // Taken is what plans use of a node's devices together, by name.
 func Taken(node string, plans ...*Plan) map[string]uint64 {
-	w := world{node: map[string]*Node{node: {ID: node}}}
+	w := reconciler{node: map[string]*Node{node: {ID: node}}}
 	return w.used(node, plans...).devices
 }
 
 // TakenOfRAM is what plans use of the node's RAM together.
 func (n *Node) TakenOfRAM(plans ...*Plan) uint64 {
-	w := world{node: map[string]*Node{n.ID: n}}
+	w := reconciler{node: map[string]*Node{n.ID: n}}
 	return w.used(n.ID, plans...).host
 }
 
@@ -92,7 +92,7 @@ func (p *Plan) touches(node string) bool {
 }
 
 // usedBy is what a plan uses of a node.
-func (w *world) usedBy(n *Node, p *Plan) usage {
+func (w *reconciler) usedBy(n *Node, p *Plan) usage {
 	u := usage{devices: map[string]uint64{}, idle: map[string]uint64{}}
 	if evicted := p.evictedToRAM(); evicted != nil {
 		for i := range evicted.Stages {
@@ -101,7 +101,7 @@ func (w *world) usedBy(n *Node, p *Plan) usage {
 			}
 		}
 	}
-	for _, s := range p.seats() {
+	for _, s := range p.assignments() {
 		if s.Node == n.ID {
 			u.devices[s.Device] += s.Forecast.PeakBytes
 			for _, r := range s.Ranks[min(1, len(s.Ranks)):] {
@@ -153,7 +153,7 @@ func (u *usage) add(o usage) {
 func (u usage) whileIdle(n *Node) usage {
 	out := usage{devices: u.idle, host: u.host + u.aside, lent: u.lent, ram: u.ram}
 	for d, bytes := range u.devices {
-		out.host = less(out.host, n.inRAM(d, bytes)) + n.inRAM(d, u.idle[d])
+		out.host = saturatingSub(out.host, n.inRAM(d, bytes)) + n.inRAM(d, u.idle[d])
 	}
 	return out
 }
@@ -167,9 +167,9 @@ func (u *usage) overlap(n *Node, o usage) {
 			continue
 		}
 		both := max(mine+o.idle[d], theirs+u.idle[d])
-		saved := less(mine+theirs, both)
-		u.devices[d] = less(mine, saved)
-		u.host = less(u.host, n.inRAM(d, saved))
+		saved := saturatingSub(mine+theirs, both)
+		u.devices[d] = saturatingSub(mine, saved)
+		u.host = saturatingSub(u.host, n.inRAM(d, saved))
 	}
 	u.host += u.aside + o.aside
 }
@@ -180,7 +180,7 @@ func (n *Node) hostMemory() uint64 {
 		return n.HostMemory
 	}
 	if d := n.device(cpu); d != nil {
-		return less(d.Allocatable, d.Overhead)
+		return saturatingSub(d.Allocatable, d.Overhead)
 	}
 	return 0
 }
@@ -191,5 +191,5 @@ func (n *Node) memory(d *Device) uint64 {
 	if d.own() {
 		return d.Allocatable
 	}
-	return min(less(d.Allocatable, d.Overhead), n.hostMemory())
+	return min(saturatingSub(d.Allocatable, d.Overhead), n.hostMemory())
 }

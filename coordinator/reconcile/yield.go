@@ -10,10 +10,10 @@ import (
 	"github.com/distorch/distorch/placement"
 )
 
-// yielded places a deployment that has no room, where others have several pipelines: one is
+// placeByShrinkingOthers places a deployment that has no room, where others have several pipelines: one is
 // enough for them. They go from one to the next, and each is left with as few as it takes. The
 // error is the one that was, where that does not help.
-func (w *world) yielded(out *Plan, in *inputs, err error) (*placement.Plan, placement.Problem, error) {
+func (w *reconciler) placeByShrinkingOthers(out *Plan, in *inputs, err error) (*placement.Plan, placement.Problem, error) {
 	next, why := maps.Clone(w.next), maps.Clone(w.why)
 	for keep := 0; ; keep++ {
 		tried, notes := false, []string(nil)
@@ -28,8 +28,8 @@ func (w *world) yielded(out *Plan, in *inputs, err error) (*placement.Plan, plac
 			}
 			tried, notes = true, append(notes, label(spec)+" gives up pipelines for it, and goes on by one")
 			p, t := *out, *in
-			t.cuts = newCuts()
-			if best, problem, wrong := w.around(&p, &t); wrong == nil {
+			t.cuts = newWithheldByForm()
+			if best, problem, wrong := w.fitAroundPartitions(&p, &t); wrong == nil {
 				p.Notes = append(p.Notes, notes...)
 				*out, *in = p, t
 				return best, problem, nil
@@ -43,11 +43,11 @@ func (w *world) yielded(out *Plan, in *inputs, err error) (*placement.Plan, plac
 }
 
 // reduce leaves a deployment one of its pipelines, as it is.
-func (w *world) reduce(spec *Spec, now *Plan, stay []Stage, others *Spec) bool {
+func (w *reconciler) reduce(spec *Spec, now *Plan, stay []Stage, others *Spec) bool {
 	if shared(stay) {
 		return false
 	}
-	p := draft(spec, w.barred(spec, now))
+	p := draft(spec, w.excludedNodes(spec, now))
 	in, err := w.inputs(&p, spec, p.Barred)
 	if err != nil {
 		return false
@@ -55,8 +55,8 @@ func (w *world) reduce(spec *Spec, now *Plan, stay []Stage, others *Spec) bool {
 	for i := range stay {
 		stay[i].Pipeline = 0
 	}
-	in.before, in.cut, in.stored, in.turns = loaded(spec, now), in.table.cut(stay), stay[0].Stored, now.ByTurns
-	_, problem, err := w.settleMemory(&p, in)
+	in.before, in.cut, in.stored, in.turns = loadedPlan(spec, now), in.table.forecastPartition(stay), stay[0].Stored, now.ByTurns
+	_, problem, err := w.placeWithinMemory(&p, in)
 	if err != nil {
 		return false
 	}

@@ -1,10 +1,10 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// Package view has what answers in JSON say of a plan that runs: one form for commands and
-// HTTPS, with the words that `distorch plan` has too (placement/report).
+// Package view converts a running plan to the JSON form that the commands and the HTTPS endpoint
+// share. It uses the same field names as `distorch plan` (package placement/report).
 //
-// The command line and coordinator/web import it. It only converts.
+// The command line and coordinator/web import it. It does no I/O.
 package view
 
 import (

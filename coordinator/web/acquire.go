@@ -51,7 +51,7 @@ func (s *Server) checkModel(w http.ResponseWriter, r *http.Request, _ Client) er
 	if err != nil {
 		return err
 	}
-	answer(w, http.StatusOK, map[string]any{"id": found.ID, "version": found.Version, "changed": found.Changed, "warning": found.Warning})
+	writeJSON(w, http.StatusOK, map[string]any{"id": found.ID, "version": found.Version, "changed": found.Changed, "warning": found.Warning})
 	return nil
 }
 
@@ -104,7 +104,7 @@ func (s *Server) acquire(w http.ResponseWriter, r *http.Request, c Client) error
 	if err != nil {
 		return err
 	}
-	answer(w, http.StatusOK, v)
+	writeJSON(w, http.StatusOK, v)
 	return nil
 }
 

@@ -62,7 +62,7 @@ func (s *Server) ask(ctx context.Context, client, deployment string, f *forwardR
 	}
 }
 
-// isFinal says that waiting mends nothing.
+// isFinal reports whether waiting cannot fix an error.
 func isFinal(err error) bool {
 	_, not := errors.AsType[*endpoint.NotReadyError](err)
 	return not
@@ -108,7 +108,7 @@ func (s *Server) translate(ctx context.Context, d endpoint.Deployment, f *forwar
 	if err != nil {
 		return nil, err
 	}
-	digest, err := s.keep(f, rules)
+	digest, err := s.putConditioning(f, rules)
 	if err != nil {
 		return nil, err
 	}
@@ -127,8 +127,8 @@ func withWorkload(err error, words map[string]int64) error {
 	return err
 }
 
-// keep gives the endpoint the forward's conditioning, unless it has it.
-func (s *Server) keep(f *forwardRequest, rules inputRules) (digest string, err error) {
+// putConditioning gives the endpoint the forward's conditioning, unless it has it.
+func (s *Server) putConditioning(f *forwardRequest, rules inputRules) (digest string, err error) {
 	name := f.blob + " " + f.digest + " " + rules.cacheKey()
 	s.mu.Lock()
 	digest = s.kept[name]
@@ -191,6 +191,6 @@ func (s *Server) endRun(w http.ResponseWriter, r *http.Request, c Client) error 
 	if !s.cfg.Forwards.End(c.Name, run) {
 		return fail(CodeNotFound, "no run %.80q of client %s is open; it ended, or was idle for long", run, c.Name)
 	}
-	answer(w, http.StatusOK, map[string]string{"ended": run})
+	writeJSON(w, http.StatusOK, map[string]string{"ended": run})
 	return nil
 }

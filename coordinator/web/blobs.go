@@ -123,7 +123,7 @@ func (s *Server) putBlob(w http.ResponseWriter, r *http.Request, _ Client) error
 		return err
 	}
 	code := http.StatusOK
-	body := s.arriving(w, r, n)
+	body := s.pacedBody(w, r, n)
 	if _, _, there := s.blobs.Use(digest); there {
 		if _, err := io.Copy(io.Discard, body); err != nil { // so that the connection can be used again
 			return err
@@ -134,7 +134,7 @@ func (s *Server) putBlob(w http.ResponseWriter, r *http.Request, _ Client) error
 		}
 		code = http.StatusCreated
 	}
-	answer(w, code, map[string]any{"sha256": digest, "bytes": n})
+	writeJSON(w, code, map[string]any{"sha256": digest, "bytes": n})
 	return nil
 }
 

@@ -59,14 +59,14 @@ func (b *budget) take(client string, n int64) (release func(), err error) {
 	}, nil
 }
 
-// steady writes with a deadline that moves on while the client reads.
-type steady struct {
+// deadlineWriter writes with a deadline that moves on while the client reads.
+type deadlineWriter struct {
 	http.ResponseWriter
 	control *http.ResponseController
 	stall   time.Duration
 }
 
-func (w *steady) Write(p []byte) (n int, err error) {
+func (w *deadlineWriter) Write(p []byte) (n int, err error) {
 	for {
 		_ = w.control.SetWriteDeadline(time.Now().Add(w.stall)) // all our connections have deadlines
 		m, err := w.ResponseWriter.Write(p[:min(len(p), chunkBytes)])
@@ -79,7 +79,7 @@ func (w *steady) Write(p []byte) (n int, err error) {
 }
 
 // Unwrap is for http.ResponseController.
-func (w *steady) Unwrap() http.ResponseWriter { return w.ResponseWriter }
+func (w *deadlineWriter) Unwrap() http.ResponseWriter { return w.ResponseWriter }
 
 // length is a request's length, which must be known and in bounds.
 func length(r *http.Request, what string, most int64) (int64, error) {
@@ -95,9 +95,9 @@ func length(r *http.Request, what string, most int64) (int64, error) {
 	}
 }
 
-// arriving is a request's body that must keep coming: something in every Stall,
+// pacedBody is a request's body that must keep coming: something in every Stall,
 // and BytesPerSecond on average.
-type arriving struct {
+type pacedBody struct {
 	body    io.Reader
 	control *http.ResponseController
 	stall   time.Duration
@@ -106,8 +106,8 @@ type arriving struct {
 	want    int64
 }
 
-func (s *Server) arriving(w http.ResponseWriter, r *http.Request, n int64) *arriving {
-	return &arriving{
+func (s *Server) pacedBody(w http.ResponseWriter, r *http.Request, n int64) *pacedBody {
+	return &pacedBody{
 		body: r.Body, control: http.NewResponseController(w), stall: s.limits.Stall, want: n,
 		last: time.Now().Add(s.limits.Stall + time.Duration(n/s.limits.BytesPerSecond)*time.Second),
 	}
@@ -115,7 +115,7 @@ func (s *Server) arriving(w http.ResponseWriter, r *http.Request, n int64) *arri
 
 // Read ends with io.EOF after exactly the announced bytes, and with an *Error
 // before them.
-func (a *arriving) Read(p []byte) (int, error) {
+func (a *pacedBody) Read(p []byte) (int, error) {
 	if a.got == a.want {
 		return 0, io.EOF
 	}
@@ -141,7 +141,7 @@ func (a *arriving) Read(p []byte) (int, error) {
 // read is a whole body in memory.
 func (s *Server) read(w http.ResponseWriter, r *http.Request, n int64) ([]byte, error) {
 	body := make([]byte, n)
-	_, err := io.ReadFull(s.arriving(w, r, n), body)
+	_, err := io.ReadFull(s.pacedBody(w, r, n), body)
 	return body, err
 }
 

@@ -58,6 +58,6 @@ func (s *Server) free(w http.ResponseWriter, r *http.Request, c Client) error {
 		return err
 	}
 	s.log.Info("a client freed memory", "client", c.Name, "freed", res.Freed, "deferred", res.Deferred)
-	answer(w, http.StatusOK, map[string][]string{"freed": append([]string{}, res.Freed...), "deferred": append([]string{}, res.Deferred...)})
+	writeJSON(w, http.StatusOK, map[string][]string{"freed": append([]string{}, res.Freed...), "deferred": append([]string{}, res.Deferred...)})
 	return nil
 }

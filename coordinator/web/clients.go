@@ -102,9 +102,9 @@ func (d *Directory) Client(secretHash [sha256.Size]byte) (Client, bool) {
 
 const maxAuthorization = 256
 
-// admit is the client of a request, if its token has the scope; no scope means
+// authenticate is the client of a request, if its token has the scope; no scope means
 // any.
-func (s *Server) admit(r *http.Request, scope coordinator.Scope) (Client, error) {
+func (s *Server) authenticate(r *http.Request, scope coordinator.Scope) (Client, error) {
 	header := r.Header.Get("Authorization")
 	kind, secret, _ := strings.Cut(header, " ")
 	if !strings.EqualFold(kind, "bearer") || secret == "" || len(header) > maxAuthorization {

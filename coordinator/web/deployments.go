@@ -223,7 +223,7 @@ func (s *Server) deployments(w http.ResponseWriter, r *http.Request, _ Client) e
 	for _, d := range all.Deployments {
 		views = append(views, newDeploymentView(d))
 	}
-	answer(w, http.StatusOK, map[string]any{"deployments": views})
+	writeJSON(w, http.StatusOK, map[string]any{"deployments": views})
 	return nil
 }
 
@@ -262,7 +262,7 @@ func (s *Server) deployment(w http.ResponseWriter, r *http.Request, _ Client) er
 				return r.Context().Err()
 			}
 		}
-		answer(w, http.StatusOK, v)
+		writeJSON(w, http.StatusOK, v)
 		return nil
 	}
 }
@@ -309,7 +309,7 @@ func (s *Server) plan(w http.ResponseWriter, r *http.Request, _ Client) error {
 	if len(v.Report) == 0 {
 		v.Report = json.RawMessage("null")
 	}
-	answer(w, http.StatusOK, v)
+	writeJSON(w, http.StatusOK, v)
 	return nil
 }
 
@@ -339,7 +339,7 @@ func (s *Server) deploy(w http.ResponseWriter, r *http.Request, _ Client) error 
 	if err != nil {
 		return err
 	}
-	answer(w, http.StatusOK, v)
+	writeJSON(w, http.StatusOK, v)
 	return nil
 }
 
@@ -348,7 +348,7 @@ func (s *Server) undeploy(w http.ResponseWriter, r *http.Request, _ Client) erro
 	if _, err := s.cfg.Control.Undeploy(r.Context(), &pb.UndeployRequest{Name: name}); err != nil {
 		return err
 	}
-	answer(w, http.StatusOK, map[string]string{"removed": name})
+	writeJSON(w, http.StatusOK, map[string]string{"removed": name})
 	return nil
 }
 
@@ -400,7 +400,7 @@ func (s *Server) lend(w http.ResponseWriter, r *http.Request, c Client) error {
 		moved += st.GetMovedBytes()
 	}
 	took, left := res.GetTook().AsDuration().Seconds(), res.GetLeft().AsDuration().Seconds()
-	answer(w, http.StatusOK, lentView{
+	writeJSON(w, http.StatusOK, lentView{
 		nodename.Of(res.GetNode(), res.GetNodeId()), res.GetDevice(), res.GetLentBytes(), res.GetFreeBytes(), moved, took, left, took, left,
 	})
 	return nil

@@ -136,7 +136,7 @@ func codeOf(err error) Code {
 // maxMessage bounds what an error repeats of a request.
 const maxMessage = 4 << 10
 
-func (s *Server) refuse(w http.ResponseWriter, r *http.Request, err error) {
+func (s *Server) writeError(w http.ResponseWriter, r *http.Request, err error) {
 	e := asError(err)
 	if e.Code == CodeInternal {
 		s.log.Error("request failed", "method", r.Method, "path", r.URL.Path, "error", err)
@@ -145,11 +145,11 @@ func (s *Server) refuse(w http.ResponseWriter, r *http.Request, err error) {
 	if len(message) > maxMessage {
 		message = message[:maxMessage] + "…"
 	}
-	answer(w, e.Code.Status(), map[string]any{"error": Error{e.Code, message, e.Details}})
+	writeJSON(w, e.Code.Status(), map[string]any{"error": Error{e.Code, message, e.Details}})
 }
 
-// answer writes JSON. A client that is gone is nobody to tell.
-func answer(w http.ResponseWriter, code int, v any) {
+// writeJSON writes a JSON response. An error is ignored, because it means that the client has gone.
+func writeJSON(w http.ResponseWriter, code int, v any) {
 	body, err := json.Marshal(v)
 	if err != nil {
 		code, body = http.StatusInternalServerError, []byte(`{"error":{"code":"internal","message":"the answer cannot be written as JSON"}}`)

@@ -24,10 +24,10 @@ type flight struct {
 	cancel     context.CancelCauseFunc
 }
 
-// takeOff counts a forward and makes it known for cancellation, until land. The same request
+// registerForward counts a forward and makes it known for cancellation, until land. The same request
 // again takes the place of the former: its client has given up a connection that is still
 // open here.
-func (s *Server) takeOff(ctx context.Context, client, deployment string, body []byte, f *forwardRequest) (_ context.Context, land func(), err error) {
+func (s *Server) registerForward(ctx context.Context, client, deployment string, body []byte, f *forwardRequest) (_ context.Context, land func(), err error) {
 	key := flightKey{client, f.id}
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -84,6 +84,6 @@ func (s *Server) cancel(w http.ResponseWriter, r *http.Request, c Client) error 
 		return fail(CodeNotFound, "no forward %.80q of client %s is under way; it was answered, or has not begun", id, c.Name)
 	}
 	f.cancel(errCanceled)
-	answer(w, http.StatusOK, map[string]string{"canceled": id})
+	writeJSON(w, http.StatusOK, map[string]string{"canceled": id})
 	return nil
 }

@@ -367,7 +367,7 @@ func (f *forwardRequest) words(rules inputRules, blob map[string]tensor.Shape) (
 	}
 	for _, d := range g.Dims {
 		if _, told := words[d.Request]; d.Derived == nil && d.Min > 0 && !told {
-			return nil, fail(CodeBadRequest, "the forward does not tell %s; send %s with it, or name the blob that has it as conditioning", d.Request, tellers(g, d.Name))
+			return nil, fail(CodeBadRequest, "the forward does not tell %s; send %s with it, or name the blob that has it as conditioning", d.Request, dimensionSources(g, d.Name))
 		}
 	}
 	return words, rules.addMethod(words, f.referenceMethod)
@@ -390,8 +390,8 @@ func namedInputs(g *graph.Model, shapes map[string]tensor.Shape) error {
 	return nil
 }
 
-// tellers names the inputs whose shape tells a dimension.
-func tellers(g *graph.Model, dim string) string {
+// dimensionSources names the inputs whose shape tells a dimension.
+func dimensionSources(g *graph.Model, dim string) string {
 	var out []string
 	for _, in := range g.Inputs {
 		if slices.ContainsFunc(in.Shape, func(e graph.Expr) bool { return e.Kind == graph.ExprDim && e.Name == dim }) {
@@ -424,7 +424,7 @@ func (s *Server) forward(w http.ResponseWriter, r *http.Request, c Client) error
 	if err != nil {
 		return err
 	}
-	ctx, land, err := s.takeOff(r.Context(), c.Name, r.PathValue("name"), body, f)
+	ctx, land, err := s.registerForward(r.Context(), c.Name, r.PathValue("name"), body, f)
 	if err != nil {
 		return err
 	}

@@ -19,7 +19,7 @@ func FuzzForward(f *testing.F) {
 	wide := tiny
 	wide.Concat = 4
 	g := wide.Build(arch.Options{})
-	limits := Limits{}.filled()
+	limits := Limits{}.withDefaults()
 	f.Fuzz(func(t *testing.T, body []byte) {
 		r, err := parseForward(body, limits)
 		if err != nil {

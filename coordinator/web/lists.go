@@ -70,7 +70,7 @@ func (s *Server) nodes(w http.ResponseWriter, r *http.Request, _ Client) error {
 		}
 		views = append(views, v)
 	}
-	answer(w, http.StatusOK, map[string]any{"nodes": views})
+	writeJSON(w, http.StatusOK, map[string]any{"nodes": views})
 	return nil
 }
 
@@ -103,7 +103,7 @@ func (s *Server) models(w http.ResponseWriter, r *http.Request, _ Client) error 
 	for _, m := range all.Models {
 		views = append(views, newModelView(m))
 	}
-	answer(w, http.StatusOK, map[string]any{"models": views})
+	writeJSON(w, http.StatusOK, map[string]any{"models": views})
 	return nil
 }
 
@@ -220,7 +220,7 @@ func (s *Server) model(w http.ResponseWriter, r *http.Request, _ Client) error {
 	if first, second := coordinator.Pair(all.Models, id); first != "" {
 		v.Pair = &pairView{first, second}
 	}
-	answer(w, http.StatusOK, v)
+	writeJSON(w, http.StatusOK, v)
 	return nil
 }
 

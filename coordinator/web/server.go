@@ -72,7 +72,7 @@ type Limits struct {
 	MaxDeadline time.Duration `json:"-"`
 }
 
-func (l Limits) filled() Limits {
+func (l Limits) withDefaults() Limits {
 	fill := func(v *int64, d int64) {
 		if *v == 0 {
 			*v = d
@@ -150,7 +150,7 @@ func New(cfg Config) (*Server, error) {
 		cfg.Log = slog.New(slog.DiscardHandler)
 	}
 	s := &Server{
-		cfg: cfg, limits: cfg.Limits.filled(), log: cfg.Log, mux: http.NewServeMux(), cache: cacheOf(cfg.Control),
+		cfg: cfg, limits: cfg.Limits.withDefaults(), log: cfg.Log, mux: http.NewServeMux(), cache: cacheOf(cfg.Control),
 		shapes: map[string]map[string]tensor.Shape{}, kept: map[string]string{}, traits: map[string]arch.Traits{}, flying: map[flightKey]*flight{}, perName: map[string]int{},
 	}
 	var err error
@@ -163,7 +163,7 @@ func New(cfg Config) (*Server, error) {
 		s.mux.HandleFunc(r.method+" "+r.pattern, s.handler(r))
 	}
 	s.mux.HandleFunc("/", func(w http.ResponseWriter, r *http.Request) {
-		s.refuse(w, r, noRoute(r))
+		s.writeError(w, r, noRoute(r))
 	})
 	return s, nil
 }
@@ -209,12 +209,12 @@ func (s *Server) routes() []route {
 
 func (s *Server) handler(rt route) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) {
-		w = &steady{ResponseWriter: w, control: http.NewResponseController(w), stall: s.limits.Stall}
+		w = &deadlineWriter{ResponseWriter: w, control: http.NewResponseController(w), stall: s.limits.Stall}
 		w.Header().Set("Cache-Control", "no-store")
 		var c Client
 		var err error
 		if !rt.open {
-			c, err = s.admit(r, rt.scope)
+			c, err = s.authenticate(r, rt.scope)
 		}
 		switch {
 		case err != nil:
@@ -230,13 +230,13 @@ func (s *Server) handler(rt route) http.HandlerFunc {
 			err = rt.serve(w, r, c)
 		}
 		if err != nil && stopping(r.Context()) {
-			err = orderly(err)
+			err = shutdownError(err)
 		}
 		if err != nil {
 			if r.ContentLength != 0 { // what is left of the body is not read
 				w.Header().Set("Connection", "close")
 			}
-			s.refuse(w, r, err)
+			s.writeError(w, r, err)
 		}
 	}
 }
@@ -290,9 +290,9 @@ func stopping(request context.Context) bool {
 	return ok && run.Err() != nil
 }
 
-// orderly is the error of a request that ends because the coordinator does: what
+// shutdownError is the error of a request that ends because the coordinator does: what
 // clients ask again for, as when the coordinator is gone.
-func orderly(err error) error {
+func shutdownError(err error) error {
 	switch asError(err).Code {
 	case CodeCanceled, CodeInternal, CodeDeadline, CodeConflict, CodeTimeout:
 		return fail(CodeUnavailable, "the coordinator is being stopped; ask again when it is back, or ask another one")
@@ -320,7 +320,7 @@ func (c *connections) state(conn net.Conn, state http.ConnState) {
 		c.all++
 		c.perHost[host]++
 		if c.all > c.most || c.perHost[host] > max(c.most/4, 1) {
-			cut(conn)
+			abortConnection(conn)
 		}
 	case http.StateClosed, http.StateHijacked:
 		c.all--
@@ -330,9 +330,9 @@ func (c *connections) state(conn net.Conn, state http.ConnState) {
 	}
 }
 
-// cut closes a connection without a word: TLS's own may wait for a peer that
+// abortConnection closes a connection without a word: TLS's own may wait for a peer that
 // does not read.
-func cut(conn net.Conn) {
+func abortConnection(conn net.Conn) {
 	if t, ok := conn.(*tls.Conn); ok {
 		conn = t.NetConn()
 	}
@@ -340,7 +340,7 @@ func cut(conn net.Conn) {
 }
 
 func (s *Server) healthz(w http.ResponseWriter, _ *http.Request, _ Client) error {
-	answer(w, http.StatusOK, map[string]string{"status": "ok"})
+	writeJSON(w, http.StatusOK, map[string]string{"status": "ok"})
 	return nil
 }
 
@@ -349,7 +349,7 @@ func (s *Server) about(w http.ResponseWriter, r *http.Request, c Client) error {
 	if err != nil {
 		return err
 	}
-	answer(w, http.StatusOK, map[string]any{
+	writeJSON(w, http.StatusOK, map[string]any{
 		"version": v.Version, "protocol": Protocol, "cluster": v.Cluster,
 		"client": map[string]any{"name": c.Name, "scopes": append([]coordinator.Scope{}, c.Scopes...), "expires": c.Expires.UTC().Format(time.RFC3339)},
 		"limits": struct {

@@ -1,14 +1,14 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// Package fleet has as many ComfyUI workers run as the queue of the coordinator's
-// ComfyUI API needs, down to none, and tells the pool where they are.
+// Package fleet is the autoscaler for ComfyUI workers. It runs as many as the prompt queue needs,
+// down to none, and reports their addresses to the pool.
 //
-// The commands import it, with an adapter for whatever runs the workers. It must not
-// import the coordinator's other packages but coordinator/comfy/pool.
+// The commands import it, with an adapter for the system that runs the workers. Of the
+// coordinator's packages it may import only coordinator/comfy/pool.
 //
-// One goroutine looks and decides; what it decides is pure (plan.go). Who follows the
-// workers gets the list of its last look.
+// One goroutine polls and decides. The decision is a pure function (plan.go). Followers receive the
+// workers of the last poll.
 package fleet
 
 import (

@@ -39,11 +39,11 @@ func (w *worker) browse(ctx context.Context) {
 	for len(next) > 0 && len(seen) < maxBrowsed && ctx.Err() == nil {
 		path := next[0]
 		next = next[1:]
-		text := w.seen(ctx, path)
+		text := w.fetchAndCache(ctx, path)
 		if path == "/" && bytes.Equal(text, before) {
 			continue // so are its files
 		}
-		for _, found := range leadsTo(path, text) {
+		for _, found := range linkedPaths(path, text) {
 			if !seen[found] {
 				seen[found] = true
 				next = append(next, found)
@@ -52,8 +52,8 @@ func (w *worker) browse(ctx context.Context) {
 	}
 }
 
-// seen is the answer to a GET, which is kept; nil where there is none.
-func (w *worker) seen(ctx context.Context, path string) []byte {
+// fetchAndCache is the answer to a GET, which is kept; nil where there is none.
+func (w *worker) fetchAndCache(ctx context.Context, path string) []byte {
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
 	resp, err := w.api.request(ctx, http.MethodGet, path, nil, "", nil)
@@ -82,8 +82,8 @@ func body(resp *http.Response) []byte {
 	return text
 }
 
-// leadsTo are the paths that an answer names: folders of models, and files of a page.
-func leadsTo(path string, text []byte) (out []string) {
+// linkedPaths are the paths that an answer names: folders of models, and files of a page.
+func linkedPaths(path string, text []byte) (out []string) {
 	switch path {
 	case "/models", "/experiment/models":
 		var folders []json.RawMessage

@@ -71,9 +71,9 @@ type offered struct {
 	name string
 }
 
-// apart names each model by its file, with as many folders in front as it takes to
+// uniqueNames names each model by its file, with as many folders in front as it takes to
 // tell it from other models and from files that are taken.
-func apart(models []Model, taken func(m Model, name string) bool) (out []offered) {
+func uniqueNames(models []Model, taken func(m Model, name string) bool) (out []offered) {
 	names := map[string]int{}
 	for _, m := range models {
 		names[m.File]++
@@ -126,17 +126,17 @@ func (w *worker) other(m Model, f modelFile) bool { return w.has[f] && !m.isFile
 // cluster is the models as they are offered. The lock is held.
 func (p *Pool) cluster() []offered {
 	if p.offers == nil {
-		p.offers = apart(p.models, func(m Model, name string) bool {
+		p.offers = uniqueNames(p.models, func(m Model, name string) bool {
 			return slices.ContainsFunc(p.known(), func(w *worker) bool { return w.other(m, modelFile{"unet_name", slashed(name)}) })
 		})
 	}
 	return p.offers
 }
 
-// meant is the cluster's model that a loader's value means on a worker: what the
+// resolveModel is the cluster's model that a loader's value means on a worker: what the
 // cluster offers under that name, or one whose file the worker has under that very
 // path. The lock is held.
-func (p *Pool) meant(w *worker, l loader, value string) (offered, bool) {
+func (p *Pool) resolveModel(w *worker, l loader, value string) (offered, bool) {
 	f := modelFile{l.input, slashed(value)}
 	all := p.cluster()
 	if i := slices.IndexFunc(all, func(m offered) bool { return slashed(m.name) == f.name }); i >= 0 && !w.other(all[i].Model, f) {

@@ -1,16 +1,14 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// Package pool runs whole prompts on registered ComfyUI workers: it is the
-// coordinator's comfy.Backend. It follows the workers' registrations, keeps one
-// socket to each under a client id of its own, and speaks ComfyUI's HTTP and
-// WebSocket API to them as any client would.
+// Package pool runs whole prompts on registered ComfyUI workers. It implements comfy.Backend. It
+// follows the workers' registrations, keeps one WebSocket to each under its own client id, and
+// calls their API like any other client. It also proxies and caches their files.
 //
-// The commands import it. It must not import the coordinator's other packages but
-// coordinator/comfy, whose interface it implements.
+// The commands import it. Of the coordinator's packages it may import only coordinator/comfy.
 //
-// One goroutine per worker connects, polls and connects again; another reads the
-// socket and hands its frames to the lease that holds the worker. A lease's own
-// Run does the rest in the caller's goroutine. The mutex of Pool guards what is
-// known of all workers; no call to a worker is made under it.
+// One goroutine per worker connects, polls and reconnects. Another reads the socket and passes its
+// frames to the lease that holds the worker. A lease's Run does the rest in the caller's goroutine.
+// The mutex of Pool guards the state of all workers, and no call to a worker is made while it is
+// held.
 package pool

@@ -104,7 +104,7 @@ func (r *run) copyOf(ctx context.Context, theirs, ours file) error {
 		if resp.StatusCode != http.StatusOK {
 			return &statusError{"/view", resp.StatusCode, nil}
 		}
-		err = r.pool.shelf.put(ours, &stirring{resp.Body, stalled, r.pool.cfg.Silence})
+		err = r.pool.shelf.put(ours, &progressReader{resp.Body, stalled, r.pool.cfg.Silence})
 	}
 	if cause := context.Cause(ctx); err != nil && cause != nil {
 		err = cause
@@ -135,14 +135,14 @@ func (r *run) transfer(ctx context.Context) (tctx context.Context, stalled *time
 	}
 }
 
-// stirring puts a timer off as long as bytes come.
-type stirring struct {
+// progressReader puts a timer off as long as bytes come.
+type progressReader struct {
 	r     io.Reader
 	timer *time.Timer
 	by    time.Duration
 }
 
-func (s *stirring) Read(b []byte) (int, error) {
+func (s *progressReader) Read(b []byte) (int, error) {
 	n, err := s.r.Read(b)
 	if n > 0 {
 		s.timer.Reset(s.by)
@@ -176,9 +176,9 @@ func (p *Pool) forget(w *worker, theirs, ours file) {
 	delete(p.origins, ours)
 }
 
-// bring gives the worker the files of the coordinator that the prompt names, and
+// uploadInputs gives the worker the files of the coordinator that the prompt names, and
 // has the prompt name them as the worker does.
-func (r *run) bring(ctx context.Context, g graph) (graph, error) {
+func (r *run) uploadInputs(ctx context.Context, g graph) (graph, error) {
 	out := g.copied()
 	for _, id := range g.ids {
 		n := out.nodes[id]
@@ -191,7 +191,7 @@ func (r *run) bring(ctx context.Context, g graph) (graph, error) {
 			if valid(f) != nil || !r.pool.shelf.has(f) {
 				continue
 			}
-			theirs, err := r.give(ctx, f)
+			theirs, err := r.upload(ctx, f)
 			if errors.Is(err, fs.ErrNotExist) {
 				continue // dropped meanwhile: the worker says what is missing
 			}
@@ -207,8 +207,8 @@ func (r *run) bring(ctx context.Context, g graph) (graph, error) {
 	return out, nil
 }
 
-// give uploads a file unless the worker has had it on this connection.
-func (r *run) give(ctx context.Context, f file) (file, error) {
+// upload uploads a file unless the worker has had it on this connection.
+func (r *run) upload(ctx context.Context, f file) (file, error) {
 	p, w := r.pool, r.worker
 	sum, err := p.shelf.sum(f)
 	if err != nil {
@@ -235,7 +235,7 @@ func (r *run) give(ctx context.Context, f file) (file, error) {
 	defer content.Close()
 	tctx, stalled, end := r.transfer(ctx)
 	defer end()
-	theirs, err = r.api.upload(tctx, "/upload/image", f, false, nil, &stirring{content, stalled, p.cfg.Silence})
+	theirs, err = r.api.upload(tctx, "/upload/image", f, false, nil, &progressReader{content, stalled, p.cfg.Silence})
 	if err != nil {
 		return f, cmp.Or(context.Cause(tctx), err)
 	}

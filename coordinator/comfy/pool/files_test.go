@@ -101,7 +101,7 @@ func TestUpload(t *testing.T) {
 
 // TestUploadsOfOneName: uploads that come at once do not take each other's name.
 func TestUploadsOfOneName(t *testing.T) {
-	s, err := openShelf(t.TempDir(), 1<<20)
+	s, err := openFileStore(t.TempDir(), 1<<20)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -150,7 +150,7 @@ func TestBadNames(t *testing.T) {
 
 func TestShelfIsBounded(t *testing.T) {
 	dir := t.TempDir()
-	s, err := openShelf(dir, 10)
+	s, err := openFileStore(dir, 10)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -192,7 +192,7 @@ func TestShelfIsBounded(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	if s, err = openShelf(dir, 100); err != nil {
+	if s, err = openFileStore(dir, 100); err != nil {
 		t.Fatal(err)
 	}
 	if d := cmp.Diff([]string{"a", "a_00041_.png", "c", "d"}, left()); d != "" {
@@ -209,7 +209,7 @@ func TestShelfIsBounded(t *testing.T) {
 // TestClaimedNamesDiffer: whatever workers call their files, two have never one name.
 func TestClaimedNamesDiffer(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
-		s := &shelf{cache: &filecache.Cache{}, taken: map[file]bool{}, counters: map[string]int{}}
+		s := &fileStore{cache: &filecache.Cache{}, taken: map[file]bool{}, counters: map[string]int{}}
 		seen := map[file]bool{}
 		for _, name := range rapid.SliceOfN(rapid.SampledFrom([]string{"a_00001_.png", "a_00002_.png", "a_00003_.png", "b.png", "b (1).png", "c", "a_00001.mp4", "a_99999_.png"}), 1, 60).Draw(t, "names") {
 			f, err := s.claim(file{Type: kindOutput, Name: name})

@@ -29,13 +29,13 @@ const refusalMark = "use a local MODEL"
 // firstForward begins the node pack's errors of what a deployment is placed by.
 var firstForward = regexp.MustCompile(`distorch, deployment \S+, step 1: `)
 
-// homeless says whether the node pack's error is that a model has no room on the cluster.
-func homeless(said string) bool {
+// isOutOfMemory says whether the node pack's error is that a model has no room on the cluster.
+func isOutOfMemory(said string) bool {
 	return firstForward.MatchString(said) && (strings.Contains(said, " fits nowhere: ") || strings.Contains(said, " is infeasible: "))
 }
 
-// take passes one frame on if it is of this prompt.
-func (r *run) take(ctx context.Context, f frame) error {
+// relayFrame passes one frame on if it is of this prompt.
+func (r *run) relayFrame(ctx context.Context, f frame) error {
 	if f.binary {
 		if body, ok := r.binary(f.body); ok {
 			r.sink.Binary(body)
@@ -71,7 +71,7 @@ func (r *run) message(ctx context.Context, m comfy.Message) error {
 		if r.alias.said && firstForward.MatchString(said) {
 			return errUnplaced
 		}
-		if !r.alias.ours || !strings.Contains(said, refusalMark) && !homeless(said) {
+		if !r.alias.ours || !strings.Contains(said, refusalMark) && !isOutOfMemory(said) {
 			break
 		}
 		if r.alias.own {
@@ -80,7 +80,7 @@ func (r *run) message(ctx context.Context, m comfy.Message) error {
 		data = data.with("exception_message", quote(strings.ReplaceAll(said, refusalMark, "copy the model's file to a ComfyUI worker, which then runs it itself")))
 	case "executing":
 		if node == "" { // the end; a ComfyUI before 2024 has no other
-			return r.look(ctx)
+			return r.pollPrompt(ctx)
 		}
 	case "execution_cached":
 		raw, _ := data.at("nodes")

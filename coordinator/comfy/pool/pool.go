@@ -85,8 +85,8 @@ type Pool struct {
 	cfg    Config
 	log    *slog.Logger
 	http   *http.Client
-	shelf  *shelf
-	memory *memory // nil without Config.Memory
+	shelf  *fileStore
+	memory *workerCache // nil without Config.Memory
 
 	mu      sync.Mutex
 	workers map[string]*worker // by name
@@ -138,7 +138,7 @@ func New(cfg Config) (*Pool, error) {
 	if cfg.Transport == nil {
 		cfg.Transport = newTransport()
 	}
-	s, err := openShelf(cfg.Dir, cfg.Storage)
+	s, err := openFileStore(cfg.Dir, cfg.Storage)
 	if err != nil {
 		return nil, err
 	}
@@ -147,10 +147,10 @@ func New(cfg Config) (*Pool, error) {
 		workers: map[string]*worker{}, changed: make(chan struct{}), stale: make(chan struct{}), origins: map[file]origin{},
 	}
 	if cfg.Memory != "" {
-		if p.memory, err = openMemory(cfg.Memory); err != nil {
+		if p.memory, err = openWorkerCache(cfg.Memory); err != nil {
 			return nil, err
 		}
-		if err := p.recall(); err != nil { // a worker says it again
+		if err := p.restoreCachedWorker(); err != nil { // a worker says it again
 			p.log.Warn("what comfyui workers had is not known", "error", err)
 		}
 	}

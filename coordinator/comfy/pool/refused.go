@@ -102,11 +102,11 @@ func (v *view) slots(id string) (out []int) {
 // cluster, or "": one that gets the MODEL, or that changes what those get beside it.
 func (v *view) refused(id string) string { return v.below(id, 0) }
 
-// deepest is how long a chain of links may be; longer ones have no output that is run.
-const deepest = 10_000
+// maxLinkDepth is how long a chain of links may be; longer ones have no output that is run.
+const maxLinkDepth = 10_000
 
 func (v *view) below(id string, depth int) string {
-	if class, ok := v.meets[id]; ok || depth > deepest {
+	if class, ok := v.meets[id]; ok || depth > maxLinkDepth {
 		return class
 	}
 	v.meets[id] = "" // of a cycle
@@ -123,7 +123,7 @@ func (v *view) below(id string, depth int) string {
 }
 
 func (v *view) above(id string, depth int) string {
-	if class, ok := v.fed[id]; ok || depth > deepest {
+	if class, ok := v.fed[id]; ok || depth > maxLinkDepth {
 		return class
 	}
 	v.fed[id] = "" // of a cycle

@@ -76,7 +76,7 @@ func (p *Pool) placed(v *view, id string) (out place) {
 			break
 		}
 	}
-	model, ok := p.meant(w, l, value)
+	model, ok := p.resolveModel(w, l, value)
 	if !ok || v.how == none {
 		return out
 	}

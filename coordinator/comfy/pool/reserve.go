@@ -20,7 +20,7 @@ const maxMissing = 20
 // missing is what a worker lacks for a prompt. The lock is held.
 func (p *Pool) missing(w *worker, d *demand) (out []string) {
 	for _, c := range d.Classes {
-		if _, ok := w.classes[c]; ok || p.standsIn(w, d, c) {
+		if _, ok := w.classes[c]; ok || p.replacesClass(w, d, c) {
 			continue
 		}
 		if _, ok := w.replacement(c); !ok {
@@ -42,9 +42,9 @@ func (p *Pool) missing(w *worker, d *demand) (out []string) {
 	return out
 }
 
-// standsIn reports whether our loader, or the class that they are made of, takes the
+// replacesClass reports whether our loader, or the class that they are made of, takes the
 // place of all nodes of a class. The lock is held.
-func (p *Pool) standsIn(w *worker, d *demand, class string) bool {
+func (p *Pool) replacesClass(w *worker, d *demand, class string) bool {
 	if _, ok := loaderOf(class); !ok {
 		return false
 	}
@@ -199,9 +199,9 @@ func (l *lease) Release() {
 
 func (l *lease) wake() { token(l.woken) }
 
-// hand puts a frame behind those that wait for the run, when there is room: a run
+// enqueueFrame puts a frame behind those that wait for the run, when there is room: a run
 // that copies a file takes none meanwhile. Only ctx makes it fail.
-func (l *lease) hand(ctx context.Context, f frame) error {
+func (l *lease) enqueueFrame(ctx context.Context, f frame) error {
 	n := int64(len(f.body))
 	for l.waiting.Load() > 0 && l.waiting.Load()+n > maxFrame {
 		select {
@@ -222,8 +222,8 @@ func (l *lease) hand(ctx context.Context, f frame) error {
 	return nil
 }
 
-// took makes room for another frame.
-func (l *lease) took(f frame) {
+// releaseFrame makes room for another frame.
+func (l *lease) releaseFrame(f frame) {
 	l.waiting.Add(-int64(len(f.body)))
 	token(l.taken)
 }

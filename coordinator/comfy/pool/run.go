@@ -140,7 +140,7 @@ func (l *lease) name(id string) {
 // own, so that nothing of an earlier one is taken for it.
 func (r *run) submit(ctx context.Context, g graph) error {
 	for try := range 2 {
-		ready, err := r.bring(ctx, g)
+		ready, err := r.uploadInputs(ctx, g)
 		if err != nil {
 			return refusal(err)
 		}
@@ -155,7 +155,7 @@ func (r *run) submit(ctx context.Context, g graph) error {
 		}
 		if refused.status != http.StatusBadRequest || try > 0 || !r.forgetFiles() {
 			r.name("") // it was not queued
-			r.worker.again()
+			r.worker.refetchClassesSoon()
 			return refusal(err)
 		}
 	}
@@ -233,9 +233,9 @@ func (r *run) follow(ctx context.Context) error {
 		var err error
 		select {
 		case f := <-r.frames:
-			r.took(f)
+			r.releaseFrame(f)
 			r.quiet, r.absent = 0, 0
-			err = r.take(ctx, f)
+			err = r.relayFrame(ctx, f)
 		case <-r.stopping:
 			err = r.interrupt(ctx)
 		case <-r.woken:
@@ -250,7 +250,7 @@ func (r *run) follow(ctx context.Context) error {
 				grace = nil
 				if session != r.session {
 					r.session = session
-					err = r.look(ctx)
+					err = r.pollPrompt(ctx)
 				}
 			}
 		case <-grace:
@@ -258,7 +258,7 @@ func (r *run) follow(ctx context.Context) error {
 		case <-poll.C:
 			if r.quiet++; r.quiet >= quietPolls || r.absent > 0 {
 				r.quiet = 0
-				err = r.look(ctx)
+				err = r.pollPrompt(ctx)
 			}
 		case <-ctx.Done():
 			err = context.Cause(ctx)
@@ -281,12 +281,12 @@ func (r *run) interrupt(ctx context.Context) error {
 	if r.started || ctx.Err() != nil {
 		return nil // its last frame comes
 	}
-	return r.lookFor(ctx, func() error { return comfy.ErrInterrupted })
+	return r.findPrompt(ctx, func() error { return comfy.ErrInterrupted })
 }
 
-// look asks the worker for the prompt, whose frames may have been missed.
-func (r *run) look(ctx context.Context) error {
-	return r.lookFor(ctx, func() error {
+// pollPrompt asks the worker for the prompt, whose frames may have been missed.
+func (r *run) pollPrompt(ctx context.Context) error {
+	return r.findPrompt(ctx, func() error {
 		if r.absent++; r.absent >= absences {
 			return errors.New("it does not know the prompt any more")
 		}
@@ -294,7 +294,7 @@ func (r *run) look(ctx context.Context) error {
 	})
 }
 
-func (r *run) lookFor(ctx context.Context, absent func() error) error {
+func (r *run) findPrompt(ctx context.Context, absent func() error) error {
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
 	q, err := r.api.queue(ctx)
@@ -312,8 +312,8 @@ func (r *run) lookFor(ctx context.Context, absent func() error) error {
 	for { // what came before the end
 		select {
 		case f := <-r.frames:
-			r.took(f)
-			if err := r.take(ctx, f); err != nil {
+			r.releaseFrame(f)
+			if err := r.relayFrame(ctx, f); err != nil {
 				return err
 			}
 			continue

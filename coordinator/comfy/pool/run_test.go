@@ -37,13 +37,13 @@ func TestFramesThatNobodyTakes(t *testing.T) {
 		}
 		go func() {
 			for range 5 {
-				if l.hand(t.Context(), half) == nil {
+				if l.enqueueFrame(t.Context(), half) == nil {
 					handed.Add(1)
 				}
 			}
 		}()
 		want(2, "nobody takes any")
-		l.took(<-l.frames)
+		l.releaseFrame(<-l.frames)
 		want(3, "one was taken")
 		close(l.done)
 		want(5, "released")

@@ -74,7 +74,7 @@ func (w *worker) run(ctx context.Context) error {
 	delay := backoff.Retry{First: firstDelay, Max: maxDelay}
 	for {
 		began := time.Now()
-		err := w.converse(ctx)
+		err := w.runConnection(ctx)
 		w.down(err, ctx.Err() != nil)
 		if ctx.Err() != nil {
 			return nil
@@ -130,13 +130,13 @@ func (w *worker) up() []string {
 	return orphans
 }
 
-// converse is one connection, from its begin to its end.
-func (w *worker) converse(ctx context.Context) error {
-	if err := w.examine(ctx); err != nil {
+// runConnection is one connection, from its begin to its end.
+func (w *worker) runConnection(ctx context.Context) error {
+	if err := w.fetchStatus(ctx); err != nil {
 		return err
 	}
-	w.introduce(ctx)
-	if err := w.learn(ctx); err != nil {
+	w.connectPack(ctx)
+	if err := w.fetchClasses(ctx); err != nil {
 		return err
 	}
 	flags, err := w.api.features(ctx)
@@ -186,7 +186,7 @@ func (w *worker) listen(ctx context.Context, s *socket) error {
 		if l == nil {
 			continue
 		}
-		if err := l.hand(ctx, f); err != nil {
+		if err := l.enqueueFrame(ctx, f); err != nil {
 			return err
 		}
 	}
@@ -226,9 +226,9 @@ func (w *worker) poll(ctx context.Context) error {
 		case <-ctx.Done():
 			return nil
 		}
-		err := w.examine(ctx)
+		err := w.fetchStatus(ctx)
 		if err == nil && (again || time.Since(learned) >= w.pool.cfg.Refresh) {
-			err = w.learn(ctx)
+			err = w.fetchClasses(ctx)
 			learned = time.Now()
 		}
 		if err == nil {
@@ -241,8 +241,8 @@ func (w *worker) poll(ctx context.Context) error {
 	}
 }
 
-// examine asks for stats and queue.
-func (w *worker) examine(ctx context.Context) error {
+// fetchStatus asks for stats and queue.
+func (w *worker) fetchStatus(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
 	raw, err := w.api.stats(ctx)
@@ -268,9 +268,9 @@ func (w *worker) examine(ctx context.Context) error {
 	return nil
 }
 
-// introduce connects the node pack of a scaled worker to the cluster. One that cannot be
+// connectPack connects the node pack of a scaled worker to the cluster. One that cannot be
 // still runs what needs no cluster.
-func (w *worker) introduce(ctx context.Context) {
+func (w *worker) connectPack(ctx context.Context) {
 	if !w.registration.Scaled || w.pool.cfg.Connection == nil {
 		return
 	}
@@ -285,8 +285,8 @@ func (w *worker) introduce(ctx context.Context) {
 	}
 }
 
-// learn asks for the node classes.
-func (w *worker) learn(ctx context.Context) error {
+// fetchClasses asks for the node classes.
+func (w *worker) fetchClasses(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, infoTimeout)
 	defer cancel()
 	raw, err := w.api.objectInfo(ctx)
@@ -317,12 +317,12 @@ func (w *worker) learn(ctx context.Context) error {
 		p.notify()
 	}
 	p.mu.Unlock()
-	p.retain(w, raw)
+	p.cacheWorker(w, raw)
 	return nil
 }
 
-// again asks for the node classes soon: the worker refused what they allow.
-func (w *worker) again() {
+// refetchClassesSoon asks for the node classes soon: the worker refused what they allow.
+func (w *worker) refetchClassesSoon() {
 	select {
 	case w.refresh <- struct{}{}:
 	default:

@@ -27,24 +27,24 @@ const (
 	maxPageBytes = 64 << 20
 )
 
-// memory is what workers that come and go with the queue have said, for the time in
+// workerCache is what workers that come and go with the queue have said, for the time in
 // which none of them is there. It outlives the process.
-type memory struct {
+type workerCache struct {
 	dir   string
-	pages *shelf // their answers to GETs
+	pages *fileStore // their answers to GETs
 }
 
-// openMemory finds what an earlier process kept.
-func openMemory(dir string) (*memory, error) {
-	pages, err := openShelf(filepath.Join(dir, "pages"), maxPages)
+// openWorkerCache finds what an earlier process kept.
+func openWorkerCache(dir string) (*workerCache, error) {
+	pages, err := openFileStore(filepath.Join(dir, "pages"), maxPages)
 	if err != nil {
 		return nil, err
 	}
-	return &memory{dir: dir, pages: pages}, nil
+	return &workerCache{dir: dir, pages: pages}, nil
 }
 
-// knowledge is what a file says of a worker before its answer to /object_info.
-type knowledge struct {
+// cachedWorker is what a file says of a worker before its answer to /object_info.
+type cachedWorker struct {
 	Stats   comfy.SystemStats              `json:"stats"`
 	Renamed map[string][]comfy.Replacement `json:"renamed,omitempty"`
 	Sizes   []modelSize                    `json:"sizes,omitempty"`
@@ -56,10 +56,10 @@ type modelSize struct {
 	Bytes int64  `json:"bytes"`
 }
 
-func (m *memory) file() string { return filepath.Join(m.dir, "nodes") }
+func (m *workerCache) file() string { return filepath.Join(m.dir, "nodes") }
 
 // save keeps what a worker said.
-func (m *memory) save(k knowledge, objectInfo []byte) error {
+func (m *workerCache) save(k cachedWorker, objectInfo []byte) error {
 	head, err := json.Marshal(k)
 	if err != nil {
 		return err
@@ -71,7 +71,7 @@ func (m *memory) save(k knowledge, objectInfo []byte) error {
 }
 
 // load is nil without an error where nothing was kept.
-func (m *memory) load() (k knowledge, objectInfo []byte, err error) {
+func (m *workerCache) load() (k cachedWorker, objectInfo []byte, err error) {
 	raw, err := os.ReadFile(m.file())
 	if errors.Is(err, fs.ErrNotExist) {
 		return k, nil, nil
@@ -86,8 +86,8 @@ func (m *memory) load() (k knowledge, objectInfo []byte, err error) {
 	return k, objectInfo, nil
 }
 
-// recall has the worker that stands for the scaled ones be what was kept of them.
-func (p *Pool) recall() error {
+// restoreCachedWorker has the worker that stands for the scaled ones be what was kept of them.
+func (p *Pool) restoreCachedWorker() error {
 	k, raw, err := p.memory.load()
 	if err != nil || raw == nil {
 		return err
@@ -107,15 +107,15 @@ func (p *Pool) recall() error {
 	return nil
 }
 
-// retain keeps what a scaled worker has, if that is news.
-func (p *Pool) retain(w *worker, objectInfo []byte) {
+// cacheWorker keeps what a scaled worker has, if that is news.
+func (p *Pool) cacheWorker(w *worker, objectInfo []byte) {
 	p.mu.Lock()
 	old := p.absent
 	if p.memory == nil || !w.registration.Scaled || old != nil && old.digest == w.digest && old.stats.System.ComfyUIVersion == w.stats.System.ComfyUIVersion {
 		p.mu.Unlock()
 		return
 	}
-	k := knowledge{Stats: w.stats, Renamed: w.renamed}
+	k := cachedWorker{Stats: w.stats, Renamed: w.renamed}
 	for f, n := range w.sizes {
 		k.Sizes = append(k.Sizes, modelSize{f.input, f.name, n})
 	}
@@ -164,7 +164,7 @@ func pageFile(path string, q url.Values) file {
 }
 
 // keep is the response, which it remembers as that of a path.
-func (m *memory) keep(path string, q url.Values, resp *http.Response) (*http.Response, error) {
+func (m *workerCache) keep(path string, q url.Values, resp *http.Response) (*http.Response, error) {
 	if m == nil || resp.StatusCode != http.StatusOK || resp.ContentLength > maxPageBytes {
 		return resp, nil
 	}
@@ -202,7 +202,7 @@ func (m *memory) keep(path string, q url.Values, resp *http.Response) (*http.Res
 }
 
 // page is the last answer to a GET, or nil.
-func (m *memory) page(path string, q url.Values) *http.Response {
+func (m *workerCache) page(path string, q url.Values) *http.Response {
 	if m == nil {
 		return nil
 	}

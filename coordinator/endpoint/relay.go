@@ -35,9 +35,9 @@ func IsDriverGone(err error) bool {
 	return s.Code() == codes.Unavailable && strings.Contains(s.Message(), ErrDriverGone.Error())
 }
 
-// elsewhere knows which deployments other coordinators drive, so that their stages are
-// not asked before each forward.
-type elsewhere struct {
+// driverCache remembers which deployments other coordinators drive, so that their stages need not
+// be asked before each forward.
+type driverCache struct {
 	mu sync.Mutex
 	by map[string]drive // by the deployment's name
 }
@@ -47,8 +47,8 @@ type drive struct {
 	until       time.Time
 }
 
-// who is the coordinator that drives a deployment, or empty.
-func (e *elsewhere) who(deployment string, now time.Time) string {
+// lookup returns the coordinator that drives a deployment, or "".
+func (e *driverCache) lookup(deployment string, now time.Time) string {
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	if d := e.by[deployment]; now.Before(d.until) {
@@ -58,7 +58,7 @@ func (e *elsewhere) who(deployment string, now time.Time) string {
 	return ""
 }
 
-func (e *elsewhere) note(deployment, coordinator string, until time.Time) {
+func (e *driverCache) record(deployment, coordinator string, until time.Time) {
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	if e.by == nil {
@@ -67,15 +67,15 @@ func (e *elsewhere) note(deployment, coordinator string, until time.Time) {
 	e.by[deployment] = drive{coordinator, until}
 }
 
-// handOn has the coordinator that drives the stages run a forward. When that is lost, the
-// error is an ErrDriverGone, and the stages are free in a moment.
-func (s *Server) handOn(ctx context.Context, coordinator string, f *Forward, conditioning []*pb.Tensor) (*Answer, error) {
+// relay has the coordinator that drives the stages run a forward. If that coordinator has failed,
+// the error is an ErrDriverGone, and the stages become free shortly.
+func (s *Server) relay(ctx context.Context, coordinator string, f *Forward, conditioning []*pb.Tensor) (*Answer, error) {
 	out, err := s.cfg.Driven(ctx, coordinator, f, conditioning)
 	if !errors.Is(err, ErrDriverGone) {
-		s.elsewhere.note(f.Deployment, coordinator, time.Now().Add(drivenFor))
+		s.elsewhere.record(f.Deployment, coordinator, time.Now().Add(drivenFor))
 		return out, err
 	}
-	s.elsewhere.note(f.Deployment, "", time.Time{})
+	s.elsewhere.record(f.Deployment, "", time.Time{})
 	if f.Relayed {
 		return nil, err
 	}

@@ -39,10 +39,12 @@ func (b *Better) Same(now *Plan) bool { return b.Plan.Numerics == now.Numerics }
 
 // Keeps says whether pictures stay what was asked for: the same to the bit, or again with K and V
 // in 8 bits, which a plan on fewer nodes had no use for.
-func (b *Better) Keeps(now *Plan) bool { return b.Same(now) || b.Plan.narrow() && !now.narrow() }
+func (b *Better) Keeps(now *Plan) bool {
+	return b.Same(now) || b.Plan.usesInt8KV() && !now.usesInt8KV()
+}
 
-// narrow says whether nodes give each other K and V in 8 bits.
-func (p *Plan) narrow() bool {
+// usesInt8KV reports whether nodes exchange K and V as int8.
+func (p *Plan) usesInt8KV() bool {
 	return slices.ContainsFunc(p.Stages, func(s Stage) bool { return s.KV != "" })
 }
 
@@ -61,7 +63,7 @@ func (b *Better) Pays(steps uint64) bool {
 
 // Faster looks for a better plan of a deployment that runs; nil without any.
 func Faster(s Snapshot, deployment string) *Better {
-	w := newWorld(s)
+	w := newReconciler(s)
 	i := slices.IndexFunc(w.specs, func(s Spec) bool { return s.Name == deployment })
 	now := w.stored[deployment]
 	if i < 0 || now == nil || len(now.Stages) == 0 {
@@ -70,91 +72,92 @@ func Faster(s Snapshot, deployment string) *Better {
 	return w.withFormer(&w.specs[i], now, w.faster(&w.specs[i], now))
 }
 
-func (w *world) faster(spec *Spec, now *Plan) *Better {
-	if spec.manual() || len(spec.Pins) > 0 || spec.Pair != "" || w.stale(spec, now) != (cause{}) || now.borrows() {
+func (w *reconciler) faster(spec *Spec, now *Plan) *Better {
+	if spec.manual() || len(spec.Pins) > 0 || spec.Pair != "" || w.staleReason(spec, now) != (cause{}) || now.usesRemoteRAM() {
 		return nil
 	}
-	out := draft(spec, w.barred(spec, now))
+	out := draft(spec, w.excludedNodes(spec, now))
 	in, err := w.inputs(&out, spec, out.Barred)
 	if err != nil {
 		return nil
 	}
-	b := &Better{Step: w.pace(&out, in, now)}
-	in.barred = w.refused(spec, out.Barred)
+	b := &Better{Step: w.currentStepSeconds(&out, in, now)}
+	in.barred = w.withFailedLoaders(spec, out.Barred)
 	for _, id := range now.nodes() {
 		if n := w.node[id]; n != nil && b.Leaves == "" {
-			b.Leaves = w.leave(n)
+			b.Leaves = w.leaveReason(n)
 		}
 	}
 	if b.Leaves == "" {
 		if p := w.joined(&out, in, now, b.Step); p != nil {
-			p.Cause = fmt.Sprintf("%s per step instead of %s", shownStep(p.Forecast.Step), shownStep(b.Step))
+			p.Cause = fmt.Sprintf("%s per step instead of %s", formatStep(p.Forecast.Step), formatStep(b.Step))
 			b.Plan, b.Grows = *p, true
 			return b
 		}
 	}
 	for _, beside := range []bool{true, false} {
 		p, t := out, *in
-		t.cuts, t.beside = newCuts(), beside
-		t.before = loaded(spec, now)
+		t.cuts, t.beside = newWithheldByForm(), beside
+		t.before = loadedPlan(spec, now)
 		if beside {
 			t.before = nil // it is in use
 		}
-		_, problem, err := w.around(&p, &t)
-		if err != nil || p.borrows() || b.Leaves == "" && p.Forecast.Step*(1+worth) > b.Step {
+		_, problem, err := w.fitAroundPartitions(&p, &t)
+		if err != nil || p.usesRemoteRAM() || b.Leaves == "" && p.Forecast.Step*(1+worth) > b.Step {
 			continue
 		}
 		if beside && b.Leaves != "" && w.muchSlower(&p, spec, now) {
 			continue
 		}
 		p.InputDigest = problem.Digest()
-		p.Cause = fmt.Sprintf("%s per step instead of %s", shownStep(p.Forecast.Step), shownStep(b.Step))
+		p.Cause = fmt.Sprintf("%s per step instead of %s", formatStep(p.Forecast.Step), formatStep(b.Step))
 		if b.Leaves != "" {
 			p.Cause = b.Leaves
 		}
-		b.Plan, b.Beside = p, beside && w.besides(&p)
+		b.Plan, b.Beside = p, beside && w.canLoadBeside(&p)
 		return b
 	}
 	return nil
 }
 
-// shownStep is a time per step for people.
-func shownStep(seconds float64) string {
+// formatStep formats the time of a step for people.
+func formatStep(seconds float64) string {
 	if seconds < 1 {
 		return fmt.Sprintf("%.0f ms", 1000*seconds)
 	}
 	return fmt.Sprintf("%.3g s", seconds)
 }
 
-// pace is how long the plan that runs takes per step by what is known of its nodes by now.
-func (w *world) pace(out *Plan, in *inputs, now *Plan) float64 {
-	if len(now.seats()) > len(now.Stages) && w.lostMember(now) == (cause{}) {
+// currentStepSeconds returns the forecast step time of the running plan, by the current
+// measurements of its nodes.
+func (w *reconciler) currentStepSeconds(out *Plan, in *inputs, now *Plan) float64 {
+	if len(now.assignments()) > len(now.Stages) && w.lostMember(now) == (cause{}) {
 		return now.Forecast.Step
 	}
 	p, t := *out, *in
-	t.cuts, t.cut, t.stored, t.trial = newCuts(), in.table.cut(now.Stages), now.Stages[0].Stored, true
+	t.cuts, t.cut, t.stored, t.trial = newWithheldByForm(), in.table.forecastPartition(now.Stages), now.Stages[0].Stored, true
 	t.before = now // what runs on a cordoned node stays there
-	if _, _, err := w.settleMemory(&p, &t); err != nil {
+	if _, _, err := w.placeWithinMemory(&p, &t); err != nil {
 		return now.Forecast.Step
 	}
 	return p.Forecast.Step
 }
 
-// borrows says whether blocks of a plan rest in other nodes' RAM, which is lent to one plan of
-// a deployment at a time.
-func (p *Plan) borrows() bool {
-	return slices.ContainsFunc(p.seats(), func(s Stage) bool {
+// usesRemoteRAM reports whether a plan offloads blocks to other nodes' RAM, which is lent to one
+// plan of a deployment at a time.
+func (p *Plan) usesRemoteRAM() bool {
+	return slices.ContainsFunc(p.assignments(), func(s Stage) bool {
 		return slices.ContainsFunc(s.Tiers, func(t Tier) bool { return t.Kind == placement.TierRemote })
 	})
 }
 
-// besides says whether all nodes of a plan can load it beside another.
-func (w *world) besides(p *Plan) bool {
-	return !slices.ContainsFunc(p.seats(), func(s Stage) bool { return !w.node[s.Node].Beside })
+// canLoadBeside reports whether all nodes of a plan can load it beside another plan.
+func (w *reconciler) canLoadBeside(p *Plan) bool {
+	return !slices.ContainsFunc(p.assignments(), func(s Stage) bool { return !w.node[s.Node].Beside })
 }
 
-// leave says why running plans should leave a node that works; empty: they may stay.
-func (w *world) leave(n *Node) string {
+// leaveReason returns why running plans should leave a working node, or "" if they may stay.
+func (w *reconciler) leaveReason(n *Node) string {
 	switch {
 	case n.Stopping:
 		return "node " + n.Name + " is being stopped"

@@ -24,40 +24,42 @@ type Blame struct {
 	Why                   string
 }
 
-// blames are found by the node and the peer, or "".
-type blames map[[2]string]*Blame
+// quarantines indexes quarantine records by node and peer. The peer is "" for the node itself.
+type quarantines map[[2]string]*Blame
 
-// blamed is what a node's own process is blamed for, or nil. The next one is not.
-func (w *world) blamed(n *Node) *Blame { return w.blamedFor(n, "") }
+// nodeQuarantine returns the quarantine of a node's current process, or nil. It does not apply
+// after a restart.
+func (w *reconciler) nodeQuarantine(n *Node) *Blame { return w.subjectQuarantine(n, "") }
 
-// blamedFor is blamed, for what is in the place of the peer.
-func (w *world) blamedFor(n *Node, what string) *Blame {
+// subjectQuarantine is nodeQuarantine for a subject, which the record stores in the place of the
+// peer.
+func (w *reconciler) subjectQuarantine(n *Node, what string) *Blame {
 	if b := w.blames[[2]string{n.ID, what}]; b != nil && b.Incarnation == n.Incarnation {
 		return b
 	}
 	return nil
 }
 
-// refused adds to the nodes that a deployment does without those that could not load a next
-// plan of it. They are left out only while the plan that it has works.
-func (w *world) refused(spec *Spec, barred []Barred) []Barred {
+// withFailedLoaders adds to a deployment's excluded nodes those that failed to load its next plan.
+// They are excluded only while the current plan works.
+func (w *reconciler) withFailedLoaders(spec *Spec, barred []Barred) []Barred {
 	out := slices.Clone(barred)
 	for i := range w.nodes {
 		known := slices.ContainsFunc(barred, func(b Barred) bool { return b.Node == w.nodes[i].ID }) // perhaps for one device only
-		if b := w.blamedFor(&w.nodes[i], spec.ID); b != nil && !known {
+		if b := w.subjectQuarantine(&w.nodes[i], spec.ID); b != nil && !known {
 			out = append(out, Barred{Node: b.Node, Name: w.nodes[i].Name, Failed: true, Message: b.Why})
 		}
 	}
 	return out
 }
 
-// end is a node's process as one of two that work next to each other.
-type end struct{ node, incarnation string }
+// linkEnd is a node's process at one end of a link.
+type linkEnd struct{ node, incarnation string }
 
-// between is the blame of either of two for not reaching the other, or nil: frames go one
-// way, and what asks for them the other.
-func (all blames) between(a, b end) *Blame {
-	for _, way := range [][2]end{{a, b}, {b, a}} {
+// between returns the quarantine of the link between two processes in either direction, or nil.
+// Frames travel one way, and the requests for them the other.
+func (all quarantines) between(a, b linkEnd) *Blame {
+	for _, way := range [][2]linkEnd{{a, b}, {b, a}} {
 		x := all[[2]string{way[0].node, way[1].node}]
 		if x != nil && x.Incarnation == way[0].incarnation && (x.PeerIncarnation == "" || x.PeerIncarnation == way[1].incarnation) {
 			return x
@@ -69,23 +71,23 @@ func (all blames) between(a, b end) *Blame {
 // neighbours are the nodes of a plan that need each other: stages next to each other, ranks of
 // an island, and a stage or member and a node that keeps its blocks. Members that share tokens do
 // without one that they do not reach.
-func (p *Plan) neighbours() (out [][2]end) {
+func (p *Plan) neighbours() (out [][2]linkEnd) {
 	for i := range p.Stages {
 		s := &p.Stages[i]
-		own := end{s.Node, s.Incarnation}
+		own := linkEnd{s.Node, s.Incarnation}
 		if i > 0 && p.Stages[i-1].Pipeline == s.Pipeline {
-			out = append(out, [2]end{{p.Stages[i-1].Node, p.Stages[i-1].Incarnation}, own})
+			out = append(out, [2]linkEnd{{p.Stages[i-1].Node, p.Stages[i-1].Incarnation}, own})
 		}
 		for k := 1; s.island() && k < len(s.Members); k++ {
 			for _, m := range s.Members[:k] {
-				out = append(out, [2]end{{m.Node, m.Incarnation}, {s.Members[k].Node, s.Members[k].Incarnation}})
+				out = append(out, [2]linkEnd{{m.Node, m.Incarnation}, {s.Members[k].Node, s.Members[k].Incarnation}})
 			}
 		}
 	}
-	for _, s := range p.seats() {
+	for _, s := range p.assignments() {
 		for _, t := range s.Tiers {
 			if t.Kind == placement.TierRemote {
-				out = append(out, [2]end{{s.Node, s.Incarnation}, {t.Node, t.Incarnation}})
+				out = append(out, [2]linkEnd{{s.Node, s.Incarnation}, {t.Node, t.Incarnation}})
 			}
 		}
 	}
@@ -94,7 +96,7 @@ func (p *Plan) neighbours() (out [][2]end) {
 
 // Parted is the blame of two neighbours of a plan for not reaching each other, or nil.
 func Parted(all []Blame, p *Plan) *Blame {
-	known := blames{}
+	known := quarantines{}
 	for i := range all {
 		known[[2]string{all[i].Node, all[i].Peer}] = &all[i]
 	}
@@ -106,18 +108,18 @@ func Parted(all []Blame, p *Plan) *Blame {
 	return nil
 }
 
-// apart says whether two nodes do not reach each other.
-func (w *world) apart(a, b *Node) bool {
-	return a != nil && b != nil && w.blames.between(end{a.ID, a.Incarnation}, end{b.ID, b.Incarnation}) != nil
+// arePartitioned reports whether two nodes cannot reach each other.
+func (w *reconciler) arePartitioned(a, b *Node) bool {
+	return a != nil && b != nil && w.blames.between(linkEnd{a.ID, a.Incarnation}, linkEnd{b.ID, b.Incarnation}) != nil
 }
 
-// parted are two neighbours of a plan that do not reach each other; nil without any.
-func (w *world) parted(p *Plan) (a, b *Node) {
+// partitionedLink returns the quarantine of a link that a plan needs, or nil.
+func (w *reconciler) partitionedLink(p *Plan) (a, b *Node) {
 	if len(w.blames) == 0 {
 		return nil, nil
 	}
 	for _, two := range p.neighbours() {
-		if a, b := w.node[two[0].node], w.node[two[1].node]; w.apart(a, b) {
+		if a, b := w.node[two[0].node], w.node[two[1].node]; w.arePartitioned(a, b) {
 			return a, b
 		}
 	}
@@ -132,23 +134,23 @@ func (e *PartedError) Error() string {
 	return fmt.Sprintf("%s: it fits only on nodes %s and %s together, which do not reach each other; look at the network between them, or add a node", e.Label, e.From, e.To)
 }
 
-// mostParted bounds how many nodes are left out, one after another, to find a plan without
-// neighbours that do not reach each other.
-const mostParted = 3
+// maxPartitionRetries bounds how many nodes are excluded, one after another, to find a plan that
+// needs no quarantined link.
+const maxPartitionRetries = 3
 
-// around is fit for a cluster where some nodes do not reach each other: the search keeps such
-// pairs apart where it can, and does without one of the two where it cannot.
-func (w *world) around(out *Plan, in *inputs) (*placement.Plan, placement.Problem, error) {
-	best, problem, err := w.find(out, in)
+// fitAroundPartitions is fit for a cluster with quarantined links. The search avoids such a link
+// where it can, and otherwise excludes one of its nodes.
+func (w *reconciler) fitAroundPartitions(out *Plan, in *inputs) (*placement.Plan, placement.Problem, error) {
+	best, problem, err := w.fitWithDownloads(out, in)
 	if len(w.blames) == 0 || err != nil {
 		return best, problem, err
 	}
-	a, b := w.parted(out)
+	a, b := w.partitionedLink(out)
 	if a == nil {
 		return best, problem, nil
 	}
 	refused := &PartedError{Label: label(in.spec), From: a.Name, To: b.Name}
-	if len(in.without) == mostParted {
+	if len(in.without) == maxPartitionRetries {
 		return nil, problem, refused
 	}
 	type found struct {
@@ -160,8 +162,8 @@ func (w *world) around(out *Plan, in *inputs) (*placement.Plan, placement.Proble
 	var chosen *found
 	for _, n := range []*Node{a, b} {
 		f := found{plan: *out, in: *in}
-		f.in.cuts, f.in.without = newCuts(), append(slices.Clone(in.without), n.ID)
-		if f.best, f.problem, err = w.around(&f.plan, &f.in); err == nil && (chosen == nil || f.plan.Forecast.Step < chosen.plan.Forecast.Step) {
+		f.in.cuts, f.in.without = newWithheldByForm(), append(slices.Clone(in.without), n.ID)
+		if f.best, f.problem, err = w.fitAroundPartitions(&f.plan, &f.in); err == nil && (chosen == nil || f.plan.Forecast.Step < chosen.plan.Forecast.Step) {
 			chosen = &f
 		}
 	}
@@ -172,15 +174,16 @@ func (w *world) around(out *Plan, in *inputs) (*placement.Plan, placement.Proble
 	return chosen.best, chosen.problem, nil
 }
 
-// parting are links that no plan wants, between nodes that do not reach each other.
-func (w *world) parting(nodes []placement.Node) (out []placement.PeerLink) {
+// partitionLinks returns prohibitively slow links for the pairs of nodes that cannot reach each
+// other.
+func (w *reconciler) partitionLinks(nodes []placement.Node) (out []placement.PeerLink) {
 	if len(w.blames) == 0 {
 		return nil
 	}
 	for i := range nodes {
 		for k := range nodes {
 			a, b := w.node[string(nodes[i].ID)], w.node[string(nodes[k].ID)]
-			if i != k && nodes[i].Rejected.Kind == "" && nodes[k].Rejected.Kind == "" && w.apart(a, b) {
+			if i != k && nodes[i].Rejected.Kind == "" && nodes[k].Rejected.Kind == "" && w.arePartitioned(a, b) {
 				out = append(out, placement.PeerLink{From: nodes[i].ID, To: nodes[k].ID, BytesPerSecond: 1, Latency: 60})
 			}
 		}

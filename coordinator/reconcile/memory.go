@@ -10,47 +10,47 @@ import (
 	"github.com/distorch/distorch/placement"
 )
 
-// trials bounds how many placements one Step spends on finding out how much more
-// memory would do, over all deployments.
-const trials = 24
+// maxMemoryTrials bounds how many placements one Step spends, over all deployments, on finding out
+// how much more memory would suffice.
+const maxMemoryTrials = 24
 
-// fit is settleMemory. What brings blocks to a device takes memory that placement
+// fit is placeWithinMemory. What brings blocks to a device takes memory that placement
 // does not count all of; where plans with such blocks come to nothing, one without
 // any is tried.
-func (w *world) fit(out *Plan, in *inputs) (*placement.Plan, placement.Problem, error) {
-	best, problem, err := w.settleMemory(out, in)
+func (w *reconciler) fit(out *Plan, in *inputs) (*placement.Plan, placement.Problem, error) {
+	best, problem, err := w.placeWithinMemory(out, in)
 	if err == nil || in.cuts.none() || in.spec.manual() || in.keep != nil || in.spec.Fit == string(placement.FitStrict) {
 		return best, problem, err
 	}
 	all := *in
-	all.cuts, all.resident = newCuts(), true
-	if best, problem, without := w.settleMemory(out, &all); without == nil {
+	all.cuts, all.resident = newWithheldByForm(), true
+	if best, problem, without := w.placeWithinMemory(out, &all); without == nil {
 		return best, problem, nil
 	}
 	return best, problem, err
 }
 
-// noRoom is the error of a deployment that cannot be placed, by the memory that
+// outOfMemoryError is the error of a deployment that cannot be placed, by the memory that
 // there is: the last try may have done without some. The memory that it says would
 // do was tried.
-func (w *world) noRoom(out *Plan, in *inputs, err error) error {
+func (w *reconciler) outOfMemoryError(out *Plan, in *inputs, err error) error {
 	if _, ok := errors.AsType[*placement.InfeasibleError](err); !ok || in.spec.manual() || len(in.spec.Pins) > 0 {
 		return err
 	}
-	in.cuts = newCuts()
+	in.cuts = newWithheldByForm()
 	form := formPacked
 	if in.table.smaller || in.table.storage != "" {
 		form = formStored
 	}
 	e := placement.Refusal(w.problem(in, form))
-	e.Short = w.enough(out, in, e)
+	e.Short = w.sufficientMemory(out, in, e)
 	return e
 }
 
-// enough is memory that makes the deployment fit when the node that the refusal
-// names has so much more of it; 0 where none was found.
-func (w *world) enough(out *Plan, in *inputs, e *placement.InfeasibleError) placement.Bytes {
-	n := w.named(e.ShortNode)
+// sufficientMemory returns how much more memory on the node that the refusal names makes the
+// deployment fit, or 0 if no amount was found.
+func (w *reconciler) sufficientMemory(out *Plan, in *inputs, e *placement.InfeasibleError) placement.Bytes {
+	n := w.nodeByLabel(e.ShortNode)
 	if n == nil {
 		return 0
 	}
@@ -61,21 +61,21 @@ func (w *world) enough(out *Plan, in *inputs, e *placement.InfeasibleError) plac
 		w.trials--
 		defer n.enlarge(uint64(more))()
 		p, t := *out, *in
-		t.cuts, t.keep, t.trial = newCuts(), nil, true
+		t.cuts, t.keep, t.trial = newWithheldByForm(), nil, true
 		_, _, err := w.fit(&p, &t)
 		return err == nil
 	}
-	low, high := placement.Bytes(0), shown(max(e.Short, e.Needs/64))
+	low, high := placement.Bytes(0), roundUpForDisplay(max(e.Short, e.Needs/64))
 	if try(high) {
 		return high // the least by placement's own count
 	}
 	for ok := false; !ok; ok = try(high) {
-		if low, high = high, shown(high*2); high > 4*e.Needs || w.trials == 0 {
+		if low, high = high, roundUpForDisplay(high*2); high > 4*e.Needs || w.trials == 0 {
 			return 0
 		}
 	}
 	for high-low > high/8 {
-		middle := shown(low + (high-low)/2)
+		middle := roundUpForDisplay(low + (high-low)/2)
 		if middle >= high {
 			break
 		}
@@ -88,8 +88,8 @@ func (w *world) enough(out *Plan, in *inputs, e *placement.InfeasibleError) plac
 	return high
 }
 
-// shown is a size rounded up to what people are told of it.
-func shown(n placement.Bytes) placement.Bytes {
+// roundUpForDisplay rounds a size up to the precision in which it is shown.
+func roundUpForDisplay(n placement.Bytes) placement.Bytes {
 	digit := placement.Bytes(1)
 	for _, unit := range []placement.Bytes{1e3, 1e6, 1e9} {
 		if n >= unit {

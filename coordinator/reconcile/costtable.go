@@ -16,9 +16,9 @@ import (
 	"github.com/distorch/distorch/placement"
 )
 
-// table is a model at a workload, as placement sees it, with its weights
-// packed for the engine or as they are in the file.
-type table struct {
+// costTable is a model at a workload as package placement sees it, with its weights packed for the
+// engine or as stored in the file.
+type costTable struct {
 	program *graph.Program
 	packed  placement.Model
 	stored  placement.Model
@@ -29,7 +29,7 @@ type table struct {
 	// device with memory of its own leaves to RAM: by form.
 	slack [2]placement.Bytes
 	host  placement.Bytes // RAM beside such a device, without tiers, at most
-	crew  crew            // of a stage with several members
+	crew  groupCost       // of a stage with several members
 	// What a stage keeps at most of a device that another one has by turns: where it
 	// computes in RAM, and where not.
 	idle, idleOwn placement.Bytes
@@ -40,7 +40,7 @@ type table struct {
 
 // model is the table of a form; own, where only devices with memory of their own
 // compute.
-func (t *table) model(form int, own bool) placement.Model {
+func (t *costTable) model(form int, own bool) placement.Model {
 	switch {
 	case own:
 		return t.own[form]
@@ -59,32 +59,32 @@ const (
 // Tables are the block tables of a specialised model as placement sees it: with its weights packed for the engine, and
 // as they are in the file, expanded for every block. Stored are the file's dtypes by weight.
 func Tables(name string, p *graph.Program, stored map[string]tensor.DType, inFlight int) (packed, file placement.Model, err error) {
-	t, err := newTable(name, p, stored, ways{}, inFlight)
+	t, err := newCostTable(name, p, stored, weightFormats{}, inFlight)
 	if err != nil {
 		return packed, file, err
 	}
 	return t.packed, t.stored, nil
 }
 
-// newTable converts a program. placement multiplies nothing by the forwards in
+// newCostTable converts a program. placement multiplies nothing by the forwards in
 // flight here: their regions are part of each piece's scratch.
-func newTable(name string, p *graph.Program, stored map[string]tensor.DType, as ways, inFlight int) (*table, error) {
-	common, edge, head, err := common(p, inFlight)
+func newCostTable(name string, p *graph.Program, stored map[string]tensor.DType, as weightFormats, inFlight int) (*costTable, error) {
+	common, edge, head, err := stageOverhead(p, inFlight)
 	if err != nil {
 		return nil, err
 	}
 	dtype := placement.DType(strings.ToLower(p.Compute.String()))
 	step, _ := graph.StepLayout(p)
 	base := placement.Model{
-		Name: name, ComputeDType: dtype, StoredDType: mostly(p, stored),
+		Name: name, ComputeDType: dtype, StoredDType: dominantStoredDType(p, stored),
 		Vec: bytesOf(footprint.Sum(p.Travel)), Input: bytesOf(step.Bytes), Output: bytesOf(graph.OutputLayout(p).Bytes),
 	}
-	t := &table{program: p, packed: base, stored: base, storage: as.storage, int8: int8Part(p, stored, as), slack: [2]placement.Bytes{math.MaxInt64, math.MaxInt64}}
+	t := &costTable{program: p, packed: base, stored: base, storage: as.storage, int8: int8Part(p, stored, as), slack: [2]placement.Bytes{math.MaxInt64, math.MaxInt64}}
 	var near []placement.Bytes // scratch of head, tail and blocks on a device of its own memory
 	var own [2]placement.Bytes // of the largest piece, on a device of its own memory
 	n := tensor.Bytes(inFlight)
 	reading := tensor.Bytes(0)
-	piece := func(segments []*graph.Segment, count int, extra tensor.Bytes, as ways) (packed, file placement.Cost, err error) {
+	piece := func(segments []*graph.Segment, count int, extra tensor.Bytes, as weightFormats) (packed, file placement.Cost, err error) {
 		w, cost, arena, err := pieceOf(p, segments, count, stored, as)
 		if err != nil {
 			return packed, file, err
@@ -105,7 +105,7 @@ func newTable(name string, p *graph.Program, stored map[string]tensor.DType, as 
 		file.Weights, file.Staging, file.Expansion = bytesOf(w.stored), bytesOf(w.packed), bytesOf(w.packed)
 		return packed, file, nil
 	}
-	outside := ways{compute: as.compute} // head and tail rest as in the file
+	outside := weightFormats{compute: as.compute} // head and tail rest as in the file
 	if t.packed.Head, t.stored.Head, err = piece([]*graph.Segment{p.Head}, 1, head, outside); err != nil {
 		return nil, err
 	}
@@ -146,12 +146,13 @@ func newTable(name string, p *graph.Program, stored map[string]tensor.DType, as 
 		base.StoredDType = placement.DType(as.storage)
 		t.packed.StoredDType, t.stored.StoredDType = base.StoredDType, base.StoredDType
 	}
-	t.own = [2]placement.Model{scratched(t.packed, near), scratched(t.stored, near)}
+	t.own = [2]placement.Model{withScratch(t.packed, near), withScratch(t.stored, near)}
 	return t, nil
 }
 
-// scratched is a model with other scratch of head, tail and each run's blocks.
-func scratched(m placement.Model, scratch []placement.Bytes) placement.Model {
+// withScratch returns a model with other scratch sizes for its head, its tail and the blocks of
+// each run.
+func withScratch(m placement.Model, scratch []placement.Bytes) placement.Model {
 	m.Head.Scratch, m.Tail.Scratch = scratch[0], scratch[1]
 	m.Runs = slices.Clone(m.Runs)
 	for i := range m.Runs {
@@ -162,9 +163,9 @@ func scratched(m placement.Model, scratch []placement.Bytes) placement.Model {
 
 func bytesOf(n tensor.Bytes) placement.Bytes { return placement.Bytes(n) }
 
-// common is what every stage takes beside weights and arena, by the largest
+// stageOverhead is what every stage takes beside weights and arena, by the largest
 // region on either side, that region, and what the head adds.
-func common(p *graph.Program, inFlight int) (every, edge, head tensor.Bytes, err error) {
+func stageOverhead(p *graph.Program, inFlight int) (every, edge, head tensor.Bytes, err error) {
 	edge = graph.OutputLayout(p).Bytes
 	if l, _ := graph.StepLayout(p); l.Bytes > edge {
 		edge = l.Bytes
@@ -193,7 +194,7 @@ func common(p *graph.Program, inFlight int) (every, edge, head tensor.Bytes, err
 
 // pieceOf is the largest weights and the mean work of count executions of the
 // first segment, of which the first one runs the others too.
-func pieceOf(p *graph.Program, segments []*graph.Segment, count int, stored map[string]tensor.DType, as ways) (w weight, c graph.Cost, arena tensor.Bytes, err error) {
+func pieceOf(p *graph.Program, segments []*graph.Segment, count int, stored map[string]tensor.DType, as weightFormats) (w weight, c graph.Cost, arena tensor.Bytes, err error) {
 	for i := range count {
 		one, err := weigh(p, segments[0], i, stored, as)
 		if err != nil {
@@ -203,7 +204,7 @@ func pieceOf(p *graph.Program, segments []*graph.Segment, count int, stored map[
 	}
 	c, arena = segments[0].Cost, segments[0].Arena
 	for _, s := range segments[1:] {
-		extra, err := weigh(p, s, 0, stored, ways{compute: as.compute})
+		extra, err := weigh(p, s, 0, stored, weightFormats{compute: as.compute})
 		if err != nil {
 			return w, c, 0, err
 		}
@@ -219,8 +220,9 @@ func pieceOf(p *graph.Program, segments []*graph.Segment, count int, stored map[
 	return w, c, arena, nil
 }
 
-// mostly is the dtype that most weights are stored in, as placement names it.
-func mostly(p *graph.Program, stored map[string]tensor.DType) placement.DType {
+// dominantStoredDType returns the dtype in which most weights are stored, by its name in package
+// placement.
+func dominantStoredDType(p *graph.Program, stored map[string]tensor.DType) placement.DType {
 	bytes := map[tensor.DType]tensor.Bytes{}
 	for _, r := range p.Runs {
 		for _, w := range r.Block.Weights {

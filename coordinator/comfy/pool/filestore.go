@@ -67,8 +67,8 @@ func valid(f file) error {
 // partial ends the name of a file that is being written.
 const partial = ".distorch-part"
 
-// shelf stores files under ComfyUI's own names in a file cache, and assigns unique names to new files.
-type shelf struct {
+// fileStore stores files under ComfyUI's own names in a file cache, and assigns unique names to new files.
+type fileStore struct {
 	cache *filecache.Cache
 	limit int64 // in bytes
 
@@ -77,8 +77,8 @@ type shelf struct {
 	counters map[string]int // last number assigned, by kind, folder and prefix
 }
 
-// openShelf opens the files of an earlier process, except the temporary ones, which it removes.
-func openShelf(dir string, limit int64) (*shelf, error) {
+// openFileStore opens the files of an earlier process, except the temporary ones, which it removes.
+func openFileStore(dir string, limit int64) (*fileStore, error) {
 	if err := os.RemoveAll(filepath.Join(dir, kindTemp)); err != nil {
 		return nil, fmt.Errorf("clear temporary files: %w", err)
 	}
@@ -87,7 +87,7 @@ func openShelf(dir string, limit int64) (*shelf, error) {
 			return nil, fmt.Errorf("create the folder for ComfyUI's files: %w", err)
 		}
 	}
-	s := &shelf{limit: limit, taken: map[file]bool{}, counters: map[string]int{}}
+	s := &fileStore{limit: limit, taken: map[file]bool{}, counters: map[string]int{}}
 	var err error
 	s.cache, err = filecache.Open(filecache.Config{Dir: dir, Limit: limit, Temp: "*" + partial, Owns: func(name string) bool {
 		kind, rest, _ := strings.Cut(name, "/")
@@ -139,7 +139,7 @@ func numbered(name string) (before string, n int, after string, ok bool) {
 func counter(f file, before string) string { return f.Type + "/" + f.Subfolder + "/" + before }
 
 // count makes later names have higher numbers.
-func (s *shelf) count(f file) {
+func (s *fileStore) count(f file) {
 	if before, n, _, ok := numbered(f.Name); ok {
 		key := counter(f, before)
 		if len(s.counters) >= maxCounters {
@@ -151,7 +151,7 @@ func (s *shelf) count(f file) {
 
 // claim gives a file a name that no other has: its own if that is free, else
 // ComfyUI's next number, or a number in parentheses.
-func (s *shelf) claim(f file) (file, error) {
+func (s *fileStore) claim(f file) (file, error) {
 	if err := valid(f); err != nil {
 		return file{}, err
 	}
@@ -177,7 +177,7 @@ func (s *shelf) claim(f file) (file, error) {
 }
 
 // release gives a claimed name back that no file came for.
-func (s *shelf) release(f file) {
+func (s *fileStore) release(f file) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	delete(s.taken, f)
@@ -186,7 +186,7 @@ func (s *shelf) release(f file) {
 var errTooLarge = errors.New("larger than all files of ComfyUI may be together")
 
 // put stores a file under a name that was claimed or is to be overwritten.
-func (s *shelf) put(f file, content io.Reader) error {
+func (s *fileStore) put(f file, content io.Reader) error {
 	if err := valid(f); err != nil {
 		return err
 	}
@@ -212,10 +212,10 @@ func (s *shelf) put(f file, content io.Reader) error {
 }
 
 // has reports whether a file is stored. An invalid name is never stored, whatever it resolves to.
-func (s *shelf) has(f file) bool { return valid(f) == nil && s.cache.Has(nameOf(f)) }
+func (s *fileStore) has(f file) bool { return valid(f) == nil && s.cache.Has(nameOf(f)) }
 
 // open opens a file and marks it as used. It returns fs.ErrNotExist if the file is not stored.
-func (s *shelf) open(f file) (*os.File, error) {
+func (s *fileStore) open(f file) (*os.File, error) {
 	if err := valid(f); err != nil {
 		return nil, err
 	}
@@ -224,11 +224,11 @@ func (s *shelf) open(f file) (*os.File, error) {
 }
 
 // sum returns the SHA-256 of a file with a valid name, in hexadecimal.
-func (s *shelf) sum(f file) (string, error) { return s.cache.Digest(nameOf(f)) }
+func (s *fileStore) sum(f file) (string, error) { return s.cache.Digest(nameOf(f)) }
 
 // keep takes an upload: a file of the same name and content is used again, one of
 // other content gets a number, unless it is to be written over.
-func (s *shelf) keep(f file, overwrite bool, content io.ReadSeeker) (file, error) {
+func (s *fileStore) keep(f file, overwrite bool, content io.ReadSeeker) (file, error) {
 	if err := valid(f); err != nil {
 		return file{}, err
 	}
@@ -257,7 +257,7 @@ func (s *shelf) keep(f file, overwrite bool, content io.ReadSeeker) (file, error
 }
 
 // take claims a name that nobody has; it says whether it did.
-func (s *shelf) take(f file) bool {
+func (s *fileStore) take(f file) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.taken[f] || s.has(f) {

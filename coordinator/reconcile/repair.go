@@ -25,21 +25,20 @@ const (
 	each = 0.2
 )
 
-// loaded is the plan of which nodes may have stages loaded that the next one can take
-// over; nil: none.
-func loaded(spec *Spec, now *Plan) *Plan {
+// loadedPlan returns the plan whose loaded stages the next plan may take over, or nil.
+func loadedPlan(spec *Spec, now *Plan) *Plan {
 	if now == nil || len(now.Stages) == 0 || now.DeploymentID != spec.ID || now.Model != spec.Model {
 		return nil
 	}
 	return now
 }
 
-// has is how many of a stage's blocks its node has loaded on that device already.
-func (w *world) has(before *Plan, s *Stage) (blocks int) {
+// loadedBlocks returns how many of a stage's blocks its node has already loaded on that device.
+func (w *reconciler) loadedBlocks(before *Plan, s *Stage) (blocks int) {
 	if before == nil {
 		return 0
 	}
-	seats := before.seats()
+	seats := before.assignments()
 	for i := range seats {
 		o := &seats[i]
 		if o.Node == s.Node && o.Incarnation == s.Incarnation && o.Device == s.Device && o.Stored == s.Stored && o.Storage == s.Storage && o.Compute == s.Compute && len(o.Members) == len(s.Members) && !o.island() && slices.Equal(o.devices(), s.devices()) && w.failure(before, o) == nil {
@@ -49,17 +48,18 @@ func (w *world) has(before *Plan, s *Stage) (blocks int) {
 	return blocks
 }
 
-// missing takes off what a stage reads what its node has loaded, and says how long the rest takes.
-func (w *world) missing(in *inputs, s *Stage) (seconds float64) {
-	part := 1 - float64(w.has(in.before, s))/float64(max(s.Blocks, 1))
+// remainingLoad subtracts the loaded blocks from what a stage reads, and returns how long the rest
+// takes.
+func (w *reconciler) remainingLoad(in *inputs, s *Stage) (seconds float64) {
+	part := 1 - float64(w.loadedBlocks(in.before, s))/float64(max(s.Blocks, 1))
 	s.Forecast.LoadBytes = uint64(part * float64(s.Forecast.LoadBytes))
 	return part * s.Forecast.Load
 }
 
-// reading is how long all nodes of a plan read together.
-func (w *world) reading(p *Plan) (seconds float64) {
-	for _, s := range p.seats() {
-		if rate := w.rate(p.Model, w.node[s.Node]); rate > 0 {
+// loadSeconds returns how long all nodes of a plan take to load it together.
+func (w *reconciler) loadSeconds(p *Plan) (seconds float64) {
+	for _, s := range p.assignments() {
+		if rate := w.readRate(p.Model, w.node[s.Node]); rate > 0 {
 			seconds += float64(s.Forecast.LoadBytes) / rate
 		}
 	}
@@ -67,25 +67,25 @@ func (w *world) reading(p *Plan) (seconds float64) {
 }
 
 // queue counts what a new plan gives its nodes to load.
-func (w *world) queue(p *Plan) {
-	for _, s := range p.seats() {
+func (w *reconciler) queue(p *Plan) {
+	for _, s := range p.assignments() {
 		if s.Forecast.LoadBytes > 0 {
-			w.loads[s.Node] += each + float64(s.Forecast.LoadBytes)/max(w.rate(p.Model, w.node[s.Node]), 1)
+			w.loads[s.Node] += each + float64(s.Forecast.LoadBytes)/max(w.readRate(p.Model, w.node[s.Node]), 1)
 		}
 	}
 }
 
 // queued is how long nodes of a plan load others before it.
-func (w *world) queued(p *Plan) (seconds float64) {
-	for _, s := range p.seats() {
+func (w *reconciler) queued(p *Plan) (seconds float64) {
+	for _, s := range p.assignments() {
 		seconds = max(seconds, w.loads[s.Node])
 	}
 	return seconds
 }
 
-// mend compares the best plan with those that leave what is loaded where it is and give the
+// repair compares the best plan with those that leave what is loaded where it is and give the
 // blocks of lost nodes to others: the steps that people wait for count, and those soon after.
-func (w *world) mend(out *Plan, in *inputs, best *placement.Plan, problem placement.Problem, err error) (*placement.Plan, placement.Problem, error) {
+func (w *reconciler) repair(out *Plan, in *inputs, best *placement.Plan, problem placement.Problem, err error) (*placement.Plan, placement.Problem, error) {
 	if in.before == nil || !in.before.of(in.spec) || in.keep != nil || in.turns || in.spec.manual() || len(in.spec.Pins) > 0 || err != nil && !Infeasible(err) {
 		return best, problem, err
 	}
@@ -93,16 +93,16 @@ func (w *world) mend(out *Plan, in *inputs, best *placement.Plan, problem placem
 	score := func(p *Plan) float64 {
 		load := p.Forecast.Load
 		if serves { // somebody goes on, if the plan lets him
-			if load = w.starts(p); load > each {
+			if load = w.firstPipelineSeconds(p); load > each {
 				return math.Inf(1)
 			}
 		}
-		return w.queued(p) + load + soonSteps*p.Forecast.Step + moved*w.reading(p)
+		return w.queued(p) + load + soonSteps*p.Forecast.Step + moved*w.loadSeconds(p)
 	}
 	try := func(cut []placement.Stage, trial bool) (p Plan, t inputs, _ *placement.Plan, _ placement.Problem, _ error) {
 		p, t = *out, *in
-		t.cuts, t.cut, t.stored, t.trial, t.best = newCuts(), cut, in.before.Stages[0].Stored, trial, best
-		plan, problem, err := w.settleMemory(&p, &t)
+		t.cuts, t.cut, t.stored, t.trial, t.best = newWithheldByForm(), cut, in.before.Stages[0].Stored, trial, best
+		plan, problem, err := w.placeWithinMemory(&p, &t)
 		return p, t, plan, problem, err
 	}
 	if err == nil && w.queued(out) == 0 && !slices.ContainsFunc(in.before.Stages, func(s Stage) bool { return w.staleStage(in.before, &s) == (cause{}) }) {
@@ -115,11 +115,11 @@ func (w *world) mend(out *Plan, in *inputs, best *placement.Plan, problem placem
 	}
 	cuts := w.rejoined(out, in)
 	if len(in.before.Pipelines()) == 1 {
-		cuts = w.mended(in)
+		cuts = w.repairCandidates(in)
 	}
 	for _, cut := range cuts {
 		p, _, _, _, wrong := try(cut, true)
-		if a, _ := w.parted(&p); wrong != nil || a != nil {
+		if a, _ := w.partitionedLink(&p); wrong != nil || a != nil {
 			continue
 		}
 		if s := score(&p); chosen == nil && err != nil || s < least {
@@ -137,9 +137,9 @@ func (w *world) mend(out *Plan, in *inputs, best *placement.Plan, problem placem
 	return plan, mended, nil
 }
 
-// mended are cuts in which the stages that are still loaded stay, and the one gap between
-// them goes to a node that had none, to a neighbour, or to both.
-func (w *world) mended(in *inputs) (cuts [][]placement.Stage) {
+// repairCandidates returns partitions in which the loaded stages stay, and the gap between them
+// goes to an unused node, to a neighbour, or to both.
+func (w *reconciler) repairCandidates(in *inputs) (cuts [][]placement.Stage) {
 	stages := in.before.Stages
 	gone := func(s *Stage) bool { return w.staleStage(in.before, s) != (cause{}) }
 	first := slices.IndexFunc(stages, func(s Stage) bool { return gone(&s) })
@@ -162,9 +162,9 @@ func (w *world) mended(in *inputs) (cuts [][]placement.Stage) {
 		if slices.ContainsFunc(all, func(s Stage) bool { return s.Blocks < 1 }) {
 			return
 		}
-		cuts = append(cuts, in.table.cut(all))
+		cuts = append(cuts, in.table.forecastPartition(all))
 	}
-	others := w.spare(in, stages)
+	others := w.spareDevices(in, stages)
 	if len(left)+len(right) == 0 { // nothing is loaded any more: only who has the least to load may be better
 		slices.SortStableFunc(others, func(a, b Stage) int { return cmp.Compare(w.loads[a.Node], w.loads[b.Node]) })
 		others = others[:min(len(others), 1)]
@@ -193,21 +193,21 @@ func (w *world) mended(in *inputs) (cuts [][]placement.Stage) {
 	return cuts
 }
 
-// spare are the largest devices of nodes that a plan does not use, one of each.
-func (w *world) spare(in *inputs, used []Stage) (out []Stage) {
+// spareDevices returns the largest device of each node that a plan does not use.
+func (w *reconciler) spareDevices(in *inputs, used []Stage) (out []Stage) {
 	room := map[string]uint64{}
 	for i := range w.nodes {
 		n := &w.nodes[i]
-		if _, _, readable := w.reads(in, n); !readable || w.blamed(n) != nil || slices.ContainsFunc(used, func(s Stage) bool { return s.Node == n.ID && s.Incarnation == n.Incarnation }) {
+		if _, _, readable := w.readSource(in, n); !readable || w.nodeQuarantine(n) != nil || slices.ContainsFunc(used, func(s Stage) bool { return s.Node == n.ID && s.Incarnation == n.Incarnation }) {
 			continue
 		}
 		use := w.taken(n.ID, in)
 		best := ""
 		for k := range n.Devices {
 			d := &n.Devices[k]
-			free := less(n.memory(d), use.devices[d.Name])
+			free := saturatingSub(n.memory(d), use.devices[d.Name])
 			if !d.own() {
-				free = min(free, less(n.hostMemory(), use.host))
+				free = min(free, saturatingSub(n.hostMemory(), use.host))
 			}
 			if free > room[n.ID] || best == "" {
 				best, room[n.ID] = d.Name, free
@@ -224,8 +224,8 @@ func (w *world) spare(in *inputs, used []Stage) (out []Stage) {
 	return out[:min(len(out), spares)]
 }
 
-// cut is stages as placement forecasts them.
-func (t *table) cut(stages []Stage) []placement.Stage {
+// forecastPartition returns stages with the forecast of package placement.
+func (t *costTable) forecastPartition(stages []Stage) []placement.Stage {
 	out := make([]placement.Stage, 0, len(stages))
 	for i := range stages {
 		s := &stages[i]

@@ -13,14 +13,14 @@ type Coming struct {
 	Own     bool    // its agent is in the coordinator's process, which has just started
 }
 
-// hope is the part of a plan's loading that may be spent on waiting for a node that nobody
-// has heard of again.
-const hope = 0.1
+// waitFraction is the fraction of a plan's loading time that may be spent waiting for a node that
+// has not reappeared yet.
+const waitFraction = 0.1
 
-// waits says whether a deployment is sooner back with the plan that it has than with the next
+// shouldWaitForNodes says whether a deployment is sooner back with the plan that it has than with the next
 // one: all that it lacks are nodes that come again, and others would read for longer. Where
 // nothing else fits, nodes that are there and do not answer, or not each other, keep it, too.
-func (w *world) waits(now, next *Plan) bool {
+func (w *reconciler) shouldWaitForNodes(now, next *Plan) bool {
 	if now == nil || now.DeploymentID != next.DeploymentID || now.Generation != next.Generation {
 		return false
 	}
@@ -30,7 +30,7 @@ func (w *world) waits(now, next *Plan) bool {
 	if len(now.Stages) == 0 {
 		return false
 	}
-	a, _ := w.parted(now)
+	a, _ := w.partitionedLink(now)
 	if a != nil && len(next.Stages) > 0 {
 		return false
 	}
@@ -41,7 +41,7 @@ func (w *world) waits(now, next *Plan) bool {
 	}
 	for i := range seats {
 		s := &seats[i]
-		why := w.staleSeat(now, s)
+		why := w.staleAssignment(now, s)
 		if why == (cause{}) {
 			continue
 		}
@@ -53,7 +53,7 @@ func (w *world) waits(now, next *Plan) bool {
 			return false
 		}
 		c := w.coming[s.Node]
-		if c == nil || w.node[s.Node] != nil || !c.Sure && len(next.Stages) > 0 && c.Seconds > hope*next.Forecast.Load {
+		if c == nil || w.node[s.Node] != nil || !c.Sure && len(next.Stages) > 0 && c.Seconds > waitFraction*next.Forecast.Load {
 			return false
 		}
 		lacks = true
@@ -62,7 +62,7 @@ func (w *world) waits(now, next *Plan) bool {
 	return lacks && (len(next.Stages) == 0 || wait < next.Forecast.Load)
 }
 
-func (w *world) isOwnAgentStarting() bool {
+func (w *reconciler) isOwnAgentStarting() bool {
 	for _, c := range w.coming {
 		if c.Own && w.node[c.Node] == nil {
 			return true

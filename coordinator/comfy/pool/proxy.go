@@ -64,7 +64,7 @@ func (p *Pool) View(ctx context.Context, v comfy.View) (*http.Response, error) {
 			}
 			out := answer(http.StatusOK, contentType(f.Name), nil)
 			out.Header.Set("Content-Disposition", fmt.Sprintf("filename=%q", f.Name))
-			return part(out, r, info.Size(), v.Range), nil
+			return serveRange(out, r, info.Size(), v.Range), nil
 		}
 		if !errors.Is(err, fs.ErrNotExist) {
 			return nil, err
@@ -101,8 +101,8 @@ func (p *Pool) View(ctx context.Context, v comfy.View) (*http.Response, error) {
 	return answer(http.StatusNotFound, "", nil), nil
 }
 
-// part gives a response a file as body, or the one range of it that was asked for.
-func part(out *http.Response, f *os.File, size int64, asked string) *http.Response {
+// serveRange gives a response a file as body, or the one range of it that was asked for.
+func serveRange(out *http.Response, f *os.File, size int64, asked string) *http.Response {
 	out.Body, out.ContentLength = f, size
 	out.Header.Set("Accept-Ranges", "bytes")
 	from, to, ok := strings.Cut(strings.TrimPrefix(asked, "bytes="), "-")
@@ -251,16 +251,16 @@ func (p *Pool) Get(ctx context.Context, path string, q url.Values) (*http.Respon
 		}
 		return nil, &comfy.NoWorkerError{}
 	}
-	resp, err := p.ask(ctx, workers, path, q)
+	resp, err := p.proxyTo(ctx, workers, path, q)
 	if err != nil {
 		return nil, err
 	}
 	return p.memory.keep(path, q, resp)
 }
 
-func (p *Pool) ask(ctx context.Context, workers []*worker, path string, q url.Values) (*http.Response, error) {
+func (p *Pool) proxyTo(ctx context.Context, workers []*worker, path string, q url.Values) (*http.Response, error) {
 	if !lists(path) {
-		return p.first(ctx, workers, path, q)
+		return p.firstSuccess(ctx, workers, path, q)
 	}
 	answers := make([][]json.RawMessage, len(workers))
 	g, gctx := errgroup.WithContext(ctx)
@@ -293,7 +293,7 @@ func (p *Pool) ask(ctx context.Context, workers []*worker, path string, q url.Va
 		}
 	}
 	if all == nil { // no lists after all
-		return p.first(ctx, workers, path, q)
+		return p.firstSuccess(ctx, workers, path, q)
 	}
 	raw, err := json.Marshal(all)
 	if err != nil {
@@ -306,8 +306,8 @@ func lists(path string) bool {
 	return path == "/embeddings" || path == "/models" || strings.HasPrefix(path, "/models/") || path == "/extensions"
 }
 
-// first is the first good answer, or the last bad one.
-func (p *Pool) first(ctx context.Context, workers []*worker, path string, q url.Values) (*http.Response, error) {
+// firstSuccess is the first good answer, or the last bad one.
+func (p *Pool) firstSuccess(ctx context.Context, workers []*worker, path string, q url.Values) (*http.Response, error) {
 	var last *http.Response
 	var failed error
 	for _, w := range workers {
