@@ -52,6 +52,7 @@ func (p *Plan) lenders() (names []string) {
 
 // Members borrow within what nodes have and give, and only where agents at both ends know it.
 func TestMembersBorrow(t *testing.T) {
+	t.Parallel()
 	for name, x := range map[string]struct {
 		change func(*cluster)
 		want   string
@@ -87,6 +88,7 @@ func TestMembersBorrow(t *testing.T) {
 
 // A plan is made again when a further member's blocks are out of reach, or that member is.
 func TestMembersLoseTheirDonor(t *testing.T) {
+	t.Parallel()
 	for name, x := range map[string]struct {
 		change       func(*cluster)
 		why, lenders string

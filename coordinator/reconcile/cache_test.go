@@ -120,6 +120,7 @@ func (c *cluster) locations() string {
 }
 
 func TestModelCache(t *testing.T) {
+	t.Parallel()
 	one := func(gpu, ram uint64) func(*cluster) { return func(c *cluster) { c.cacheNode("n", ram, gpu) } }
 	two := func(c *cluster) {
 		c.cacheNode("n", holdsTwo, holdsOne)
@@ -175,6 +176,7 @@ func TestModelCache(t *testing.T) {
 }
 
 func TestSwitchingBackResumesTheSameStages(t *testing.T) {
+	t.Parallel()
 	c := newCluster()
 	c.cacheNode("n", holdsTwo, holdsOne)
 	c.play(t, "a")
@@ -191,6 +193,7 @@ func TestSwitchingBackResumesTheSameStages(t *testing.T) {
 }
 
 func TestPairSurvivesASnapshotBetweenItsTwoWrites(t *testing.T) {
+	t.Parallel()
 	c := newCluster()
 	c.cacheNode("n", holdsThree, holdsTwo)
 	c.play(t, "pair")
@@ -209,6 +212,7 @@ func TestPairSurvivesASnapshotBetweenItsTwoWrites(t *testing.T) {
 }
 
 func TestLossForecastCountsOnEvictions(t *testing.T) {
+	t.Parallel()
 	c := newCluster()
 	c.cacheNode("n", holdsNone, holdsOne)
 	c.cacheNode("o", holdsNone, holdsOne)
@@ -220,6 +224,7 @@ func TestLossForecastCountsOnEvictions(t *testing.T) {
 }
 
 func TestEntryInRAMIsPlacedAgainWhenANodeHasReturned(t *testing.T) {
+	t.Parallel()
 	c := newCluster()
 	slow := c.cacheNode("slow", holdsThree, holdsOne)
 	slow.Devices[0].Rates[1].Linear /= 4
@@ -231,6 +236,7 @@ func TestEntryInRAMIsPlacedAgainWhenANodeHasReturned(t *testing.T) {
 }
 
 func TestModelLargerThanAllMemoryEvictsNothing(t *testing.T) {
+	t.Parallel()
 	c := newCluster()
 	c.cacheNode("n", 4e9, 12e9)
 	for _, name := range []string{"idle", "op"} {
@@ -254,6 +260,7 @@ func TestModelLargerThanAllMemoryEvictsNothing(t *testing.T) {
 }
 
 func TestProposeCountsCacheEntriesAsFree(t *testing.T) {
+	t.Parallel()
 	c := newCluster()
 	c.cacheNode("n", holdsTwo, holdsOne)
 	want := Propose(c.snapshot, fluxSpec(Spec{})).Plan
@@ -266,6 +273,7 @@ func TestProposeCountsCacheEntriesAsFree(t *testing.T) {
 // Random runs on random machines never overcommit memory or evict a model in use, and every
 // request is served when the runs before it have ended.
 func TestModelCacheProperties(t *testing.T) {
+	t.Parallel()
 	for seed := range uint64(8) {
 		t.Run(fmt.Sprint("seed ", seed), func(t *testing.T) {
 			r, c := rand.New(rand.NewPCG(seed, 0)), newCluster()

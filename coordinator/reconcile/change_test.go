@@ -53,6 +53,7 @@ func (c *cluster) wantNodes(t *testing.T, want ...string) {
 }
 
 func TestFailedDrainReturnsToTheDrainedNode(t *testing.T) {
+	t.Parallel()
 	t.Run("the new plan does not load", func(t *testing.T) {
 		c := drainingCluster(t)
 		c.failLoad("a")
@@ -82,6 +83,7 @@ func TestFailedDrainReturnsToTheDrainedNode(t *testing.T) {
 
 // The CPU has room beside the running plan, but the full GPU is much faster.
 func TestDrainPrefersTheGPUToLoadingBeside(t *testing.T) {
+	t.Parallel()
 	c := newCluster()
 	for name, memory := range map[string]uint64{"a": 14e9, "b": 12e9} {
 		n := c.gpuNode(name, memory, 64e9)
@@ -100,6 +102,7 @@ func TestDrainPrefersTheGPUToLoadingBeside(t *testing.T) {
 
 // A plan that frees memory is written before the plans that may use it.
 func TestPlansThatFreeMemoryComeFirst(t *testing.T) {
+	t.Parallel()
 	c := newCluster()
 	c.node("a", 64e9)
 	c.node("b", 64e9)
@@ -126,6 +129,7 @@ func TestPlansThatFreeMemoryComeFirst(t *testing.T) {
 
 // If a plan says that it continues without a node, the loss of that node gives a plan.
 func TestPromisedPlanExistsAfterALoss(t *testing.T) {
+	t.Parallel()
 	promises := 0
 	for seed := range uint64(30) {
 		r := rand.New(rand.NewPCG(seed, 0))

@@ -14,6 +14,7 @@ import (
 // Blocks in another node's RAM come compressed where their link is slower than
 // decoding, and the forecast says so.
 func TestCompress(t *testing.T) {
+	t.Parallel()
 	for _, tc := range []struct {
 		name                 string
 		own, other, decode   float64

@@ -11,6 +11,7 @@ import (
 
 // What a drained node still has is on its way, or there is no room for it.
 func TestLeft(t *testing.T) {
+	t.Parallel()
 	c := newCluster()
 	c.node("a", 26e9)
 	c.deploy(Spec{Name: "big", Model: "id-flux-bf16", Workload: Workload{Dims: words(512)}})

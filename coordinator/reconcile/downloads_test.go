@@ -13,6 +13,7 @@ import (
 // TestOneFile: copying counts as load time by the slower link, which several may share; the
 // only file is lost with its node, whatever memory others have.
 func TestOneFile(t *testing.T) {
+	t.Parallel()
 	c := newCluster()
 	c.node("a", 30e9)
 	b := c.node("b", 30e9)

@@ -8,6 +8,7 @@ import "testing"
 // TestFaster: a plan that works gives way to one that is clearly faster, which is loaded beside
 // it where there is room for both.
 func TestFaster(t *testing.T) {
+	t.Parallel()
 	c := newCluster()
 	c.node("a", 26e9).Beside = true
 	c.deploy(Spec{Name: "flux", Model: "id-flux-bf16", Workload: Workload{Dims: map[string]int64{"width": 512, "height": 512, "text_tokens": 512, "batch": 1}}})

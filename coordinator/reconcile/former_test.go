@@ -164,6 +164,7 @@ var outages = map[string]func(t *testing.T, c *cluster){
 }
 
 func TestReturnToFormerPlan(t *testing.T) {
+	t.Parallel()
 	for kind, k := range planKinds {
 		placed := k.build()
 		placed.step(t)
@@ -201,6 +202,7 @@ func degraded(t *testing.T, spec Spec) (c *cluster, start func()) {
 }
 
 func TestReturnObstacles(t *testing.T) {
+	t.Parallel()
 	for want, change := range map[string]func(*cluster){
 		"node b is missing":  func(c *cluster) { c.drop("b") },
 		"node b is cordoned": func(c *cluster) { c.find("b").Cordoned = true },
@@ -222,6 +224,7 @@ func TestReturnObstacles(t *testing.T) {
 }
 
 func TestFormerPlanIsForgotten(t *testing.T) {
+	t.Parallel()
 	c, start := degraded(t, Spec{Rebalance: RebalanceNever})
 	if start(); c.goBack(t) > 0 || c.plan("d").Former != nil {
 		t.Error("it returns although it has --rebalance never")
@@ -236,6 +239,7 @@ func TestFormerPlanIsForgotten(t *testing.T) {
 
 // A former plan that no longer applies is replaced by the best plan for the nodes that are back.
 func TestOutdatedFormerPlan(t *testing.T) {
+	t.Parallel()
 	for name, change := range map[string]func(*cluster){
 		"a client changed its LoRAs": func(c *cluster) { c.snapshot.Specs[0].Generation++ },
 		"b has less memory":          func(c *cluster) { c.find("b").Devices[1].Allocatable = 11e9 },
@@ -262,6 +266,7 @@ func TestOutdatedFormerPlan(t *testing.T) {
 
 // With one of two lost nodes back, the deployment uses that node and still remembers its plan.
 func TestPartialReturn(t *testing.T) {
+	t.Parallel()
 	c := gpuPCs(10e9, "a", "b", "c")
 	c.deploy(fluxSpec(Spec{}))
 	c.step(t)
@@ -278,6 +283,7 @@ func TestPartialReturn(t *testing.T) {
 
 // A flapping node is avoided even if it restarts before the leader misses it, unless nothing else fits.
 func TestFlappingNodeIsAvoided(t *testing.T) {
+	t.Parallel()
 	for fit, used := range map[string]bool{"": false, string(placement.FitStrict): true} {
 		c := gpuPCs(14e9, "a", "b")
 		c.deploy(fluxSpec(Spec{Fit: fit}))
@@ -300,6 +306,7 @@ func TestFlappingNodeIsAvoided(t *testing.T) {
 }
 
 func TestRefusalNamesFailedDonor(t *testing.T) {
+	t.Parallel()
 	c := newCluster()
 	c.node("a", 16e9)
 	c.node("b", 32e9).Donate = 20e9

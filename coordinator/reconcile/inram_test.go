@@ -23,6 +23,7 @@ func (c *cluster) mac(memory uint64, disk float64) *Node {
 // The memory of a card in the machine's RAM is counted once: what it does not hold
 // comes from the disk, and without one is refused.
 func TestCardsInRAM(t *testing.T) {
+	t.Parallel()
 	for _, c := range []struct {
 		name   string
 		memory uint64

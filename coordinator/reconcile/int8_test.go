@@ -34,6 +34,7 @@ func int8Model() Model {
 // half of the memory, at the rate that nodes measured, in a class of its own, and
 // on nodes that can.
 func TestComputeInt8(t *testing.T) {
+	t.Parallel()
 	c := newCluster()
 	c.snapshot.Models = append(c.snapshot.Models, int8Model())
 	for i := range c.node("a", 64e9).Devices[0].Rates {

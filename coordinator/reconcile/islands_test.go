@@ -36,6 +36,7 @@ func sharers(p *Plan) string {
 }
 
 func TestWhichNodesShareWeights(t *testing.T) {
+	t.Parallel()
 	cards := func(c *cluster) {
 		for i := range c.snapshot.Nodes {
 			c.snapshot.Nodes[i].gpu("cuda:0", 20e9)
@@ -87,6 +88,7 @@ func TestWhichNodesShareWeights(t *testing.T) {
 
 // An island takes nothing away: where its links are slow, its nodes share tokens as others do.
 func TestIslandThatSharesTokens(t *testing.T) {
+	t.Parallel()
 	var steps []float64
 	for _, label := range []string{"", "x"} {
 		cl := archipelago(64e9, 1e8, label, "a", "b")
@@ -106,6 +108,7 @@ func TestIslandThatSharesTokens(t *testing.T) {
 
 // Each node is counted its own part, by its speed, and one without room is left out.
 func TestMemoryOfIsland(t *testing.T) {
+	t.Parallel()
 	cl := archipelago(20e9, 25e9, "", "a", "b", "c")
 	cl.find("a").Devices[0].Allocatable = 1e9
 	for i := range cl.find("c").Devices[0].Rates {
@@ -129,6 +132,7 @@ func TestMemoryOfIsland(t *testing.T) {
 
 // What cards of an island do not hold comes to each from the RAM of its own node.
 func TestIslandStreams(t *testing.T) {
+	t.Parallel()
 	cl := archipelago(16e9, 25e9, "", "a", "b")
 	for i := range cl.snapshot.Nodes {
 		cl.snapshot.Nodes[i].gpu("cuda:0", 8e9)
@@ -146,6 +150,7 @@ func TestIslandStreams(t *testing.T) {
 
 // No rank is done without, whichever way it is lost.
 func TestLostRankOfIsland(t *testing.T) {
+	t.Parallel()
 	for says, lose := range map[string]func(*cluster){
 		"node b lost":             func(c *cluster) { c.drop("b") },
 		"node b restarted":        func(c *cluster) { c.find("b").Incarnation = "b2" },
@@ -172,6 +177,7 @@ func TestLostRankOfIsland(t *testing.T) {
 
 // A node with room that can share weights with nobody is not said to lack memory.
 func TestNodeOutsideOfIsland(t *testing.T) {
+	t.Parallel()
 	cl := archipelago(64e9, 25e9, "", "a", "b", "c")
 	cl.find("c").Islands = false
 	p := Propose(cl.snapshot, fluxSpec(Spec{Split: "tensor"}))

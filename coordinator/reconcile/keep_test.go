@@ -29,6 +29,7 @@ func cutOf(p *Plan) string {
 // A change of LoRAs keeps the stages that are loaded; another deploy, a node
 // that restarted and a plan of half the speed do not.
 func TestLoRAsKeepStages(t *testing.T) {
+	t.Parallel()
 	for name, change := range map[string]struct {
 		do   func(c *cluster)
 		want string

@@ -17,6 +17,7 @@ import (
 // What LoRAs take is counted: pairs beside the weights in mode add; in mode
 // merge weights of fp8 that rest in the compute dtype.
 func TestLoRAsAreCounted(t *testing.T) {
+	t.Parallel()
 	params := flux.Model{
 		Channels: 16, Hidden: 256, Heads: 2, MLP: 1024, Context: 64, Vector: 64,
 		Double: 2, Single: 2, Axes: []int64{16, 56, 56}, Guidance: true,

@@ -26,6 +26,7 @@ func crowd(deployments, nodes int, memory uint64) *cluster {
 // TestLostNodeIsShared: what ran on one node that is lost goes to several that are alike, since each
 // loads one deployment after another.
 func TestLostNodeIsShared(t *testing.T) {
+	t.Parallel()
 	c := crowd(30, 5, 2e9)
 	on := map[string]int{}
 	for _, e := range c.step(t) {

@@ -16,6 +16,7 @@ import (
 // TestCardsOfANode: two cards of a node share the tokens of a step, or have a forward each; of an
 // agent that knows neither, one computes.
 func TestCardsOfANode(t *testing.T) {
+	t.Parallel()
 	for _, x := range []struct {
 		name                     string
 		sharing                  uint32
@@ -56,6 +57,7 @@ func TestCardsOfANode(t *testing.T) {
 // tokens where the deployment allows any bits, and nowhere else; the plan says why. Where only
 // parts of the heads have other bits, they exchange K and V.
 func TestUnlikeRows(t *testing.T) {
+	t.Parallel()
 	for _, x := range []struct {
 		numerics string
 		unlike   Unlike
@@ -99,6 +101,7 @@ func TestUnlikeRows(t *testing.T) {
 // TestNarrowKV: K and V pass in 8 bits between nodes that know it, where the deployment says so;
 // any other plan says why they do not.
 func TestNarrowKV(t *testing.T) {
+	t.Parallel()
 	for _, x := range []struct {
 		name, kv, split string
 		old             bool
@@ -137,6 +140,7 @@ func TestNarrowKV(t *testing.T) {
 
 // TestNarrowIsOffered: who asks for the reasons of a plan hears of 8 bits where all agents know them.
 func TestNarrowIsOffered(t *testing.T) {
+	t.Parallel()
 	for _, known := range []bool{true, false} {
 		c := newCluster()
 		for _, name := range []string{"a", "b"} {
@@ -157,6 +161,7 @@ func TestNarrowIsOffered(t *testing.T) {
 
 // TestNobodySharesTokens: a deployment that asks for company runs without, and its plan says why and what to do.
 func TestNobodySharesTokens(t *testing.T) {
+	t.Parallel()
 	for name, x := range map[string]struct {
 		change func(c *cluster, a, b *Node)
 		spec   Spec
@@ -196,6 +201,7 @@ func TestNobodySharesTokens(t *testing.T) {
 
 // TestMemberWithoutRoom: a card that has less free than it said takes no part, and the others go on.
 func TestMemberWithoutRoom(t *testing.T) {
+	t.Parallel()
 	c := newCluster()
 	for _, node := range []string{"a", "b"} {
 		n := c.node(node, 60e9)
@@ -225,6 +231,7 @@ func TestMemberWithoutRoom(t *testing.T) {
 
 // What a member reads does not depend on how fast another one does.
 func TestMembersReadTheFileOnce(t *testing.T) {
+	t.Parallel()
 	reads := func(slow float64) uint64 {
 		c := newCluster()
 		for i, name := range []string{"a", "b"} {
@@ -251,6 +258,7 @@ func TestMembersReadTheFileOnce(t *testing.T) {
 
 // Agents of earlier releases compute LTX-2 incorrectly if they omit a stream of tokens.
 func TestOldMembersHoldAllStreamsOfLTX2(t *testing.T) {
+	t.Parallel()
 	for _, x := range []struct {
 		arch    string
 		sharing uint32

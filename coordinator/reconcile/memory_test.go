@@ -17,6 +17,7 @@ import (
 // offer, also where blocks may come from disk, for which agents take more than
 // placement counts.
 func TestWhatWouldDo(t *testing.T) {
+	t.Parallel()
 	f := flux.Model{Channels: 16, Hidden: 512, Heads: 4, MLP: 2048, Context: 512, Vector: 768, Double: 4, Single: 8, Axes: []int64{16, 56, 56}, Guidance: true}
 	m := testModel("w", f, tensor.BF16)
 	const overhead = 96e6
@@ -60,6 +61,7 @@ func TestWhatWouldDo(t *testing.T) {
 // Where the fastest plan by placement's count takes too much in the end, blocks that
 // all rest on the nodes' devices are placed there.
 func TestFastDiskIsNoObstacle(t *testing.T) {
+	t.Parallel()
 	f := flux.Model{Channels: 16, Hidden: 512, Heads: 4, MLP: 2048, Context: 512, Vector: 768, Double: 4, Single: 8, Axes: []int64{16, 56, 56}, Guidance: true}
 	for _, disk := range []float64{0, 4e9} {
 		c := newCluster()
@@ -78,6 +80,7 @@ func TestFastDiskIsNoObstacle(t *testing.T) {
 // A file in bf16 can be held in either weight form, a file in f32 only packed. So the
 // first is never slower, even where a plan of its stored form overflows a GPU.
 func TestOverflowOfOneFormKeepsTheOther(t *testing.T) {
+	t.Parallel()
 	shape := flux.Model{Channels: 16, Hidden: 256, Heads: 2, MLP: 1024, Context: 64, Vector: 64, Double: 2, Single: 4, Axes: []int64{16, 56, 56}, Guidance: true}
 	step := func(stored tensor.DType, large, small uint64, slowdown float64) float64 {
 		c := newCluster()

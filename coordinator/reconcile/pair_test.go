@@ -40,6 +40,7 @@ func (c *cluster) room(t *testing.T) {
 }
 
 func TestPairs(t *testing.T) {
+	t.Parallel()
 	turning := func(n *Node) *Node { n.Turns = true; return n }
 	for name, c := range map[string]struct {
 		set     func(c *cluster)
@@ -92,6 +93,7 @@ func TestPairs(t *testing.T) {
 
 // An older agent has no turns: the second model is placed elsewhere, or refused.
 func TestPairsOnOlderNodes(t *testing.T) {
+	t.Parallel()
 	cl := newCluster()
 	cl.node("a", 32e9)
 	cl.pair()
@@ -111,6 +113,7 @@ func TestPairsOnOlderNodes(t *testing.T) {
 // A node that dies takes one model along; the other one's makes room, and another
 // deployment does not get what they have by turns.
 func TestPairsLoseANode(t *testing.T) {
+	t.Parallel()
 	cl := newCluster()
 	cl.node("a", 32e9).Turns = true
 	cl.node("b", 32e9).Turns = true
@@ -140,6 +143,7 @@ func TestPairsLoseANode(t *testing.T) {
 // Nodes that do not reach each other are no neighbours by turns either: a plan on them would be
 // replaced again and again. What is loaded there stays.
 func TestPairsApart(t *testing.T) {
+	t.Parallel()
 	cl := newCluster()
 	cl.node("a", 16e9).Turns = true
 	cl.node("b", 16e9).Turns = true

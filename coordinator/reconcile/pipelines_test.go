@@ -12,6 +12,7 @@ import (
 // TestPipelineJoins: a machine that comes takes a branch of a step, or a part of a queue, while
 // what runs stays as it is, though no machine has room for two plans.
 func TestPipelineJoins(t *testing.T) {
+	t.Parallel()
 	for _, tc := range []struct {
 		name   string
 		kind   placement.ObjectiveKind
@@ -48,6 +49,7 @@ func TestPipelineJoins(t *testing.T) {
 // TestPipelinesByTurns: both models of a pair have both machines, one after the other, with a
 // branch on each.
 func TestPipelinesByTurns(t *testing.T) {
+	t.Parallel()
 	c := newCluster()
 	for _, name := range []string{"a", "b"} {
 		n := c.node(name, 96e9)
@@ -70,6 +72,7 @@ func TestPipelinesByTurns(t *testing.T) {
 
 // TestOnePipelineByHand: who says where blocks lie says how many copies there are.
 func TestOnePipelineByHand(t *testing.T) {
+	t.Parallel()
 	for name, change := range map[string]func(*Spec){
 		"pins":         func(s *Spec) { s.Pins = []Pin{{Node: "a", Blocks: 57}} },
 		"allocation":   func(s *Spec) { s.Allocation = "a/cuda:0,18gb;a/cpu,*" },
@@ -92,6 +95,7 @@ func TestOnePipelineByHand(t *testing.T) {
 // TestBranchesBeforeTokens: two machines that could share the tokens of both forwards of a step
 // take one each, which needs no fast link.
 func TestBranchesBeforeTokens(t *testing.T) {
+	t.Parallel()
 	c := newCluster()
 	for _, name := range []string{"a", "b"} {
 		c.node(name, 60e9).Members = true

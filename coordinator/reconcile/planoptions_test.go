@@ -30,6 +30,7 @@ func askPlanner(t *testing.T, c *cluster, spec Spec, opt planner.Options, stored
 // TestIdleOptionsChangeNothing: on a live cluster, an option that does not bind changes no figure, and the figures are
 // those of the plan that a deployment gets.
 func TestIdleOptionsChangeNothing(t *testing.T) {
+	t.Parallel()
 	c := newCluster()
 	c.node("a", 16e9)
 	c.node("b", 12e9)
@@ -58,6 +59,7 @@ func TestIdleOptionsChangeNothing(t *testing.T) {
 // TestFiguresAgreeAcrossForms: two nodes hold the dequantised weights, and one alone needs them as stored. Every figure
 // for one node is that of the plan that a deployment on it gets.
 func TestFiguresAgreeAcrossForms(t *testing.T) {
+	t.Parallel()
 	c := newCluster()
 	for _, name := range []string{"a", "b"} {
 		c.node(name, 16e9).Disk = 50e6 // the dequantised weights also run on one node, slowly
@@ -86,6 +88,7 @@ func TestFiguresAgreeAcrossForms(t *testing.T) {
 }
 
 func TestBindingOptions(t *testing.T) {
+	t.Parallel()
 	c := newCluster()
 	c.node("a", 16e9)
 	c.node("b", 12e9)
@@ -102,6 +105,7 @@ func TestBindingOptions(t *testing.T) {
 
 // TestChangesCountLoRAsAndInt8: a change is planned with the deployment's LoRAs and compute mode.
 func TestChangesCountLoRAsAndInt8(t *testing.T) {
+	t.Parallel()
 	const layer = "double_blocks.1.img_mlp.0"
 	file, err := lora.Parse([]lora.Tensor{
 		{Name: layer + ".lora_A.weight", DType: tensor.BF16, Shape: tensor.Shape{256, 3072}},

@@ -11,6 +11,7 @@ import (
 // A model that takes two nodes is cut over two of one rack where the way to the other rack is
 // slow, and stages are where the links are fast whatever the order of the nodes.
 func TestRacks(t *testing.T) {
+	t.Parallel()
 	place := func(uplink float64) (racks []string) {
 		c := newCluster()
 		for _, name := range []string{"a", "b", "c", "d"} {

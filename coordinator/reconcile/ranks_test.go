@@ -32,6 +32,7 @@ func cards(c *cluster, memory uint64, faster float64) *Node {
 
 // Two cards hold together what neither holds, and are faster than one that streams.
 func TestRanksShareWeights(t *testing.T) {
+	t.Parallel()
 	for name, c := range map[string]struct {
 		faster, least, most float64 // of the faster one's share
 	}{
@@ -69,6 +70,7 @@ func TestRanksShareWeights(t *testing.T) {
 
 // What two cards do not hold together either comes to each from RAM, its part of it.
 func TestRanksStream(t *testing.T) {
+	t.Parallel()
 	const memory = 10e9
 	cl := newCluster()
 	cards(cl, memory, 1)
@@ -100,6 +102,7 @@ func TestRanksStream(t *testing.T) {
 // A plan has ranks only where all can do it, nobody asked for another cut, and the bits stay;
 // PyTorch has to be asked.
 func TestWhoMayShareWeights(t *testing.T) {
+	t.Parallel()
 	torch := func(_ *cluster, n *Node) {
 		for i := range n.Devices[1:] {
 			n.Devices[i+1].Classes = []string{"torch/2/x/bf16", "torch/2/x/f32"}
@@ -149,6 +152,7 @@ func TestWhoMayShareWeights(t *testing.T) {
 
 // A plan that has lost one of its ranks is made again.
 func TestLostRank(t *testing.T) {
+	t.Parallel()
 	cl := newCluster()
 	n := cards(cl, 20e9, 1)
 	cl.deploy(Spec{Name: "d", Model: "id-flux-bf16", Workload: Workload{Dims: words(512)}, Split: string(placement.SplitTensor)})

@@ -9,6 +9,7 @@ import (
 )
 
 func TestRatesFollowTheSize(t *testing.T) {
+	t.Parallel()
 	d := Device{Rates: []Rates{
 		{DType: "bf16", Elements: 1 << 20, Linear: 400, Attention: 100, Expand: 10, Elementwise: 10},
 		{DType: "bf16", Elements: 1 << 16, Linear: 100, Attention: 100, Expand: 20, Elementwise: 10},
@@ -38,6 +39,7 @@ func TestRatesFollowTheSize(t *testing.T) {
 }
 
 func TestCorrection(t *testing.T) {
+	t.Parallel()
 	d := Device{Feedback: []Feedback{
 		{DType: "bf16", Elements: 1 << 20, Ratio: 1.3}, {DType: "bf16", Elements: 1 << 16, Ratio: 2}, {DType: "bf16", Elements: 1 << 10, Ratio: 1e9},
 		{DType: "f32", Elements: 1 << 20, Ratio: 0.8}, {DType: "bf16", Ratio: 3},
@@ -57,6 +59,7 @@ func TestCorrection(t *testing.T) {
 }
 
 func TestUncertaintyIsTheLarger(t *testing.T) {
+	t.Parallel()
 	d := Device{Rates: []Rates{
 		{DType: "f32", Elements: 4, Tokens: 2, Linear: 1, Uncertainty: Uncertainty{Linear: 0.1, Expand: 0.2}},
 		{DType: "f32", Elements: 64, Tokens: 8, Linear: 1, Uncertainty: Uncertainty{Linear: 0.3, Attention: 0.4}},
@@ -70,6 +73,7 @@ func TestUncertaintyIsTheLarger(t *testing.T) {
 // What a node learned scales its forecast and nothing else, and the plan says
 // by how much.
 func TestPlansAreCorrected(t *testing.T) {
+	t.Parallel()
 	c := newCluster()
 	c.node("a", 64e9)
 	spec := Spec{Name: "d", ID: "1", Model: "id-flux-bf16", Workload: Workload{Dims: map[string]int64{"width": 1024, "height": 1024, "text_tokens": 512, "batch": 1}}}

@@ -11,6 +11,7 @@ import (
 )
 
 func TestWhoKeepsToOnePipelineIsNamed(t *testing.T) {
+	t.Parallel()
 	for says, change := range map[string]func(*cluster, *Node){
 		"":                    func(*cluster, *Node) {},
 		"as the agent of b ":  func(_ *cluster, b *Node) { b.Pipelines = false },

@@ -12,6 +12,7 @@ import (
 )
 
 func TestSpeedupOverTheBestSingleNode(t *testing.T) {
+	t.Parallel()
 	propose := func(memory uint64, objective placement.ObjectiveKind, nodes ...string) Plan {
 		t.Helper()
 		c := newCluster()

@@ -32,6 +32,7 @@ import (
 //	deploy NAME model=M [objective=O] [dtype=T] [size=N] [pins=(a:0:20,b:20:37)] [exclude=(a,b)], undeploy NAME
 //	step: prints the effects and applies them; again: must be nothing (checked after each step)
 func TestDecisions(t *testing.T) {
+	t.Parallel()
 	datadriven.Walk(t, "testdata/decisions", func(t *testing.T, path string) {
 		c := newCluster()
 		datadriven.RunTest(t, path, func(t *testing.T, d *datadriven.TestData) string {
@@ -282,6 +283,7 @@ func number(t *testing.T, text string) float64 {
 // settle it, its plans never hold more than a node offers, and the order of
 // records changes nothing.
 func TestSettles(t *testing.T) {
+	t.Parallel()
 	base := newCluster()
 	rapid.Check(t, func(t *rapid.T) {
 		c := &cluster{snapshot: Snapshot{Pipelines: true, Protocol: base.snapshot.Protocol, Models: slices.Clone(base.snapshot.Models)}}
@@ -409,6 +411,7 @@ func (c *cluster) check(t fataler) {
 // TestTableCoversFootprint: what placement counts for a stage is never less
 // than the stage takes, and not much more.
 func TestTableCoversFootprint(t *testing.T) {
+	t.Parallel()
 	c := newCluster()
 	for _, m := range c.snapshot.Models {
 		spec := Spec{Name: "d", Model: m.ID, Workload: Workload{Dims: words(512)}}
@@ -456,6 +459,7 @@ func TestTableCoversFootprint(t *testing.T) {
 // TestStageFootprintRefuses: a stage that cannot be and a weight that is not
 // there.
 func TestStageFootprintRefuses(t *testing.T) {
+	t.Parallel()
 	m := newCluster().snapshot.Models[2]
 	spec := Spec{Workload: Workload{Dims: words(64)}}
 	tab, err := specialise(&spec, &m, "f32")

@@ -43,6 +43,7 @@ func covers(t *testing.T, s *Stage) {
 // TestTiers: what a GPU does not hold rests in its node's RAM, on another GPU,
 // in another node's RAM, or on disk, within what each of them has.
 func TestTiers(t *testing.T) {
+	t.Parallel()
 	for name, c := range map[string]struct {
 		spec  Spec
 		set   func(c *cluster)
@@ -108,6 +109,7 @@ func TestTiers(t *testing.T) {
 
 // TestStrictRefuses: with numbers, and what would help.
 func TestStrictRefuses(t *testing.T) {
+	t.Parallel()
 	for name, c := range map[string]struct {
 		spec Spec
 		says []string
@@ -136,6 +138,7 @@ func TestStrictRefuses(t *testing.T) {
 
 // TestStorageByChoice: blocks rest in fp8, and the class says so.
 func TestStorageByChoice(t *testing.T) {
+	t.Parallel()
 	cl := newCluster()
 	cl.node("a", 64e9).gpu("cuda:0", 16e9)
 	p := Propose(cl.snapshot, fluxSpec(Spec{Storage: StorageFP8}))
@@ -156,6 +159,7 @@ func TestStorageByChoice(t *testing.T) {
 // again without it; one that reported itself is left alone until its record
 // changes, and its node is not.
 func TestDonorsAndDevicesThatLeave(t *testing.T) {
+	t.Parallel()
 	c := newCluster()
 	a := c.node("a", 3e9)
 	a.gpu("cuda:0", 12e9)
@@ -217,6 +221,7 @@ func TestDonorsAndDevicesThatLeave(t *testing.T) {
 // TestFootprintOfTiers: what rests elsewhere is not on the device, and bytes are
 // neither lost nor counted twice.
 func TestFootprintOfTiers(t *testing.T) {
+	t.Parallel()
 	c := newCluster()
 	m := c.snapshot.Models[2] // tiny, f32
 	spec := Spec{Workload: Workload{Dims: words(64)}}

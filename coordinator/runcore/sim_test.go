@@ -10,7 +10,6 @@ import (
 	"math/rand/v2"
 	"slices"
 	"testing"
-	"time"
 )
 
 var (
@@ -23,13 +22,19 @@ var (
 // and holds what the endpoint does against a simple idea of them. To see one
 // conversation: -first SEED -seeds 1 -loud.
 func TestSimulation(t *testing.T) {
-	began, calls := time.Now(), 0
-	w := &world{}
-	for seed := *first; seed < *first+*seeds; seed++ {
-		w.converse(t, seed)
-		calls += len(w.calls)
+	t.Parallel()
+	shards := min(*seeds, 8)
+	for shard := range shards {
+		t.Run(fmt.Sprint(shard), func(t *testing.T) {
+			t.Parallel()
+			w, calls := &world{}, 0
+			for seed := *first + shard; seed < *first+*seeds; seed += shards {
+				w.converse(t, seed)
+				calls += len(w.calls)
+			}
+			t.Logf("%d calls", calls)
+		})
 	}
-	t.Logf("%d conversations with %d calls, %.0f a minute", *seeds, calls, float64(*seeds)/time.Since(began).Minutes())
 }
 
 // Nothing breaks after healed, nobody asks after quiet, and whatever was asked has
