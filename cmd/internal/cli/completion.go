@@ -23,26 +23,31 @@ import (
 // completionTimeout is how long a shell waits for names of the cluster.
 const completionTimeout = time.Second
 
-const completionHelp = `Prints a script that lets a shell complete commands, flags, their values, and the
-names of deployments, nodes and models, for which it asks the coordinator (and
-offers none where that does not answer within a second).
+const completionHelp = `Prints a shell script that completes commands, flags and their values. It also
+completes the names of deployments, nodes and models if the coordinator responds
+within a second. Install it with the line for your shell:
 
-  bash        distorch completion bash > ~/.local/share/bash-completion/completions/distorch
-  zsh         distorch completion zsh > "${fpath[1]}/_distorch"
-  fish        distorch completion fish > ~/.config/fish/completions/distorch.fish
-  powershell  distorch completion powershell >> $PROFILE
+  distorch completion bash > ~/.local/share/bash-completion/completions/distorch
+  distorch completion zsh > "${fpath[1]}/_distorch"
+  distorch completion fish > ~/.config/fish/completions/distorch.fish
+  distorch completion powershell >> $PROFILE
 
-Open a new shell afterwards. bash needs the package bash-completion, zsh the line
+Then open a new shell. Bash needs the bash-completion package. Zsh needs the line
 "autoload -U compinit; compinit" in ~/.zshrc.`
 
-// shells are those that a script can be made for.
+// shells returns the supported shells.
 func shells() []string { return []string{"bash", "zsh", "fish", "powershell"} }
 
 func newCompletion(env *cmdutil.Env) *cobra.Command {
 	return &cobra.Command{
-		Use:       "completion SHELL",
-		Short:     "Print a script that lets a shell complete commands and names",
-		Long:      completionHelp,
+		Use:   "completion SHELL",
+		Short: "Print a shell completion script",
+		Long:  completionHelp,
+		Example: `# Save the script for bash.
+distorch completion bash > distorch.bash
+
+# Print the script for zsh.
+distorch completion zsh`,
 		Args:      cmdutil.Args(1, "SHELL"),
 		ValidArgs: shells(),
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -62,10 +67,10 @@ func newCompletion(env *cmdutil.Env) *cobra.Command {
 	}
 }
 
-// source gives names to complete with; none if the cluster does not answer.
+// source returns names to complete, or nil if the coordinator does not respond.
 type source func(ctx context.Context, o *cmdutil.Client) []string
 
-// complete tells a command and those below it what their arguments and flags take.
+// complete registers the completion of arguments and flags for cmd and its subcommands.
 func complete(env *cmdutil.Env, cmd *cobra.Command) error {
 	for _, sub := range cmd.Commands() {
 		if err := complete(env, sub); err != nil {
@@ -82,39 +87,39 @@ func complete(env *cmdutil.Env, cmd *cobra.Command) error {
 	return err
 }
 
-// completeArguments goes by the words of a command's usage.
+// completeArguments chooses the completion from the command's name and usage line.
 func completeArguments(env *cmdutil.Env, cmd *cobra.Command) {
 	_, word, _ := strings.Cut(cmd.Use, " ")
 	switch {
 	case len(cmd.ValidArgs) > 0:
 	case cmd.Name() == "remove" && cmd.Parent().Name() == "coordinators":
-		cmd.ValidArgsFunction = onlyFirst(asked(env, coordinatorsOf))
+		cmd.ValidArgsFunction = onlyFirst(fromCoordinator(env, coordinatorsOf))
 	case cmd.Name() == "remove", cmd.Name() == "doctor", cmd.Name() == "lend", cmd.Name() == "cordon", cmd.Name() == "uncordon", cmd.Name() == "drain":
-		cmd.ValidArgsFunction = onlyFirst(asked(env, nodesOf))
+		cmd.ValidArgsFunction = onlyFirst(fromCoordinator(env, nodesOf))
 	case cmd.Name() == "events":
-		cmd.ValidArgsFunction = onlyFirst(asked(env, func(ctx context.Context, o *cmdutil.Client) []string {
+		cmd.ValidArgsFunction = onlyFirst(fromCoordinator(env, func(ctx context.Context, o *cmdutil.Client) []string {
 			return append(deploymentsOf(ctx, o), nodesOf(ctx, o)...)
 		}))
 	case cmd.Name() == "revoke":
-		cmd.ValidArgsFunction = onlyFirst(asked(env, tokensOf))
+		cmd.ValidArgsFunction = onlyFirst(fromCoordinator(env, tokensOf))
 	case cmd.Name() == "inspect":
 		cmd.ValidArgsFunction = onlyFirst(cobra.FixedCompletions([]string{"safetensors", "sft", "gguf"}, cobra.ShellCompDirectiveFilterFileExt))
 	case cmd.Name() == "verify":
 		cmd.ValidArgsFunction = cobra.FixedCompletions(nil, cobra.ShellCompDirectiveFilterDirs)
 	case strings.Contains(word, "NAME") || strings.Contains(word, "DEPLOYMENT"):
-		cmd.ValidArgsFunction = onlyFirst(asked(env, deploymentsOf))
+		cmd.ValidArgsFunction = onlyFirst(fromCoordinator(env, deploymentsOf))
 	case word == "" || strings.HasPrefix(word, "-"): // others may take files
 		cmd.ValidArgsFunction = cobra.NoFileCompletions
 	}
 }
 
-// flagCompletion is how a flag's value is completed; nil: by files.
+// flagCompletion returns the completion of a flag's value. Nil means file names.
 func flagCompletion(env *cmdutil.Env, f *pflag.Flag) cobra.CompletionFunc {
 	switch f.Name {
 	case "exclude":
-		return listed(asked(env, nodesOf))
+		return listed(fromCoordinator(env, nodesOf))
 	case "pin":
-		return listed(asked(env, func(ctx context.Context, o *cmdutil.Client) []string {
+		return listed(fromCoordinator(env, func(ctx context.Context, o *cmdutil.Client) []string {
 			var out []string
 			for _, n := range nodesOf(ctx, o) {
 				out = append(out, n+"=")
@@ -122,7 +127,7 @@ func flagCompletion(env *cmdutil.Env, f *pflag.Flag) cobra.CompletionFunc {
 			return out
 		}))
 	case "model":
-		return withFiles(publishedWith(asked(env, modelsOf)))
+		return withFiles(publishedWith(fromCoordinator(env, modelsOf)))
 	case "data-dir", "keep", "models", "comfyui":
 		return cobra.FixedCompletions(nil, cobra.ShellCompDirectiveFilterDirs)
 	case "address":
@@ -145,7 +150,7 @@ func flagCompletion(env *cmdutil.Env, f *pflag.Flag) cobra.CompletionFunc {
 	return nil
 }
 
-// ownAddresses completes with those of this machine, and their interfaces.
+// ownAddresses completes this machine's IP addresses and interface names.
 func ownAddresses(*cobra.Command, []string, string) (out []string, _ cobra.ShellCompDirective) {
 	m, err := address.This()
 	if err != nil {
@@ -160,7 +165,7 @@ func ownAddresses(*cobra.Command, []string, string) (out []string, _ cobra.Shell
 	return out, cobra.ShellCompDirectiveNoFileComp
 }
 
-// publishedWith completes with the names of published models too, and with a cluster file with them alone.
+// publishedWith adds the names of published models. With --cluster it offers only those.
 func publishedWith(asked cobra.CompletionFunc) cobra.CompletionFunc {
 	return func(cmd *cobra.Command, args []string, word string) ([]string, cobra.ShellCompDirective) {
 		f := cmd.Flags().Lookup("cluster")
@@ -175,13 +180,13 @@ func publishedWith(asked cobra.CompletionFunc) cobra.CompletionFunc {
 	}
 }
 
-// asked completes with what a coordinator answers.
-func asked(env *cmdutil.Env, names source) cobra.CompletionFunc {
+// fromCoordinator completes names that it requests from the coordinator.
+func fromCoordinator(env *cmdutil.Env, names source) cobra.CompletionFunc {
 	return func(cmd *cobra.Command, _ []string, _ string) ([]string, cobra.ShellCompDirective) {
 		ctx, cancel := context.WithTimeout(cmd.Context(), completionTimeout)
 		defer cancel()
 		cmd.SetContext(ctx)
-		// A log would stand between the words.
+		// Log lines would be mixed into the completions.
 		silent := &cmdutil.Env{Stdin: env.Stdin, Stdout: io.Discard, Stderr: io.Discard, ConfigFile: env.ConfigFile}
 		o, err := silent.Connect(cmd)
 		if err != nil {
@@ -190,7 +195,7 @@ func asked(env *cmdutil.Env, names source) cobra.CompletionFunc {
 		defer o.Disconnect()
 		var out []string
 		for _, n := range names(ctx, o) {
-			out = append(out, output.Clean(n)) // a name may come from a file's
+			out = append(out, output.Clean(n)) // a file name may contain control characters
 		}
 		return out, cobra.ShellCompDirectiveNoFileComp
 	}
@@ -247,8 +252,8 @@ func withFiles(f cobra.CompletionFunc) cobra.CompletionFunc {
 	}
 }
 
-// listed completes the last of several values with commas between them. After
-// a word that ends with = more is to be typed.
+// listed completes the last item of a comma-separated list. It adds no space after an item
+// that ends with "=".
 func listed(f cobra.CompletionFunc) cobra.CompletionFunc {
 	return func(cmd *cobra.Command, args []string, word string) ([]string, cobra.ShellCompDirective) {
 		before := word[:strings.LastIndexByte(word, ',')+1]

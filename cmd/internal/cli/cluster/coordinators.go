@@ -46,9 +46,16 @@ func newCoordinators(env *cmdutil.Env) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "coordinators",
 		Short: "List the cluster's coordinators",
-		Long: `Lists the coordinators: any of them serves everybody, one leads. Each has all that the
-cluster knows. It can be changed as long as most of those live that vote: three bear
-the loss of one. "distorch token create --for-coordinator" makes the token for another.`,
+		Long: `Lists the coordinators with their address, state and vote, and says how many may fail.
+Each has a full copy of the cluster's state, and one is the leader. The state can
+change only while a majority (quorum) of the voting coordinators is running, so three
+tolerate the failure of one. "distorch token create --for-coordinator" creates the
+token for another one.`,
+		Example: `# List the coordinators.
+distorch coordinators
+
+# Print them for a script.
+distorch coordinators -o json`,
 		Args: cmdutil.Args(0),
 	}
 	cmdutil.AddClientFlags(cmd)
@@ -129,10 +136,15 @@ func quorumSummary(v coordinatorsView) string {
 func newCoordinatorsRemove(env *cmdutil.Env) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "remove NAME",
-		Short: "Take a coordinator out for good",
-		Long: `Takes a coordinator out that is gone for good, so that another can take its place;
-one that runs ends. NAME may be its address or id. A machine that was a coordinator has the
-cluster's keys: wipe its data directory.`,
+		Short: "Remove a coordinator permanently",
+		Long: `Removes a coordinator, so that another can take its place. NAME is its machine's name,
+its address or its id. If it is still running, it exits. Its data directory holds the
+cluster's keys, so wipe it.`,
+		Example: `# Remove a coordinator whose machine is gone.
+distorch coordinators remove attic
+
+# Name it by its address instead.
+distorch coordinators remove 192.168.1.11:7801`,
 		Args: cmdutil.Args(1, "NAME"),
 	}
 	cmdutil.AddClientFlags(cmd)

@@ -54,8 +54,16 @@ func newCordonView(r *pb.CordonResponse, cordoned bool) cordonView {
 func newCordon(env *cmdutil.Env) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "cordon NODE",
-		Short: "Keep new stages off a node; what runs there stays",
-		Args:  cmdutil.Args(1, "NODE"),
+		Short: "Stop placing new work on a node",
+		Long: `Marks NODE as cordoned, so that no new work is placed on it. Its current deployments
+keep running, and "distorch drain" moves them. The mark survives restarts of the node,
+until "distorch uncordon".`,
+		Example: `# Keep new deployments off a PC.
+distorch cordon den
+
+# List the deployments that still run there as JSON.
+distorch cordon den -o json`,
+		Args: cmdutil.Args(1, "NODE"),
 	}
 	return withCordonRequest(env, cmd, &pb.CordonRequest{}, func(v cordonView) string {
 		text := fmt.Sprintf("node %s is cordoned: it gets no new stages until `distorch uncordon %s`", v.Node, v.Node)
@@ -69,8 +77,16 @@ func newCordon(env *cmdutil.Env) *cobra.Command {
 func newUncordon(env *cmdutil.Env) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "uncordon NODE",
-		Short: "Let stages on a node again that was cordoned or drained",
-		Args:  cmdutil.Args(1, "NODE"),
+		Short: "Use a cordoned or drained node again",
+		Long: `Lets work be placed on NODE again after "distorch cordon" or "distorch drain".
+Deployments that a drain moved away return to it, unless they were deployed with
+--rebalance never.`,
+		Example: `# Use a PC again.
+distorch uncordon den
+
+# Print the result for a script.
+distorch uncordon den -o json`,
+		Args: cmdutil.Args(1, "NODE"),
 	}
 	return withCordonRequest(env, cmd, &pb.CordonRequest{Lift: true}, func(v cordonView) string { return fmt.Sprintf("node %s gets stages again", v.Node) })
 }
@@ -114,14 +130,23 @@ func listRunning(names []string) string {
 func newDrain(env *cmdutil.Env) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "drain NODE",
-		Short: "Move what runs on a node to others, before it is switched off",
-		Long: `Keeps new stages off NODE, moves the deployments away that it has a part in, and
-waits until they run elsewhere. Pictures go on meanwhile.
+		Short: "Move all work off a node before switching it off",
+		Long: `Cordons NODE, moves its deployments to other nodes, and waits until they run there. If
+the other nodes have spare memory, running images continue during the move. On full
+GPUs they pause while the new plan loads.
 
-A deployment that fits nowhere else, or whose new plan fails to load, keeps running
-on NODE. The command then prints the reason and exits with code 4. The deployment
-moves by itself as soon as it can.
-"distorch uncordon NODE" ends all that.`,
+A deployment that fits nowhere else, or whose new plan fails to load, keeps running on
+NODE. The command then prints the reason and exits with code 4. That deployment moves
+by itself as soon as it can.
+
+The drain survives restarts of the node, until "distorch uncordon NODE". For agents
+that joined as Kubernetes pods, "kubectl drain" and "kubectl cordon" drain the node
+too.`,
+		Example: `# Empty a PC before you switch it off.
+distorch drain den
+
+# Use it again afterwards.
+distorch uncordon den`,
 		Args: cmdutil.Args(1, "NODE"),
 	}
 	cmdutil.AddClientFlags(cmd)

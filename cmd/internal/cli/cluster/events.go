@@ -89,18 +89,23 @@ func newEvents(env *cmdutil.Env) *cobra.Command {
 	c := &eventsCommand{Env: env, seen: map[string]time.Time{}}
 	cmd := &cobra.Command{
 		Use:   "events [NAME]",
-		Short: "Tell what happened in the cluster, and what happens",
-		Long: `Tells what happened on all nodes and coordinators: deployments that were placed
-again and why, stages that were lost, weights that were loaded, prompts that were
-queued and finished. With a NAME, what concerns this deployment, node, model or
-prompt alone. Each process remembers its newest events until it ends.`,
+		Short: "Show recent events in the cluster",
+		Long: `Shows events from all nodes and coordinators: plan changes and their reasons,
+failures, loaded weights, and queued or finished prompts. NAME limits them to one
+deployment, node, model or prompt. Each process keeps its latest events in memory
+until it exits. With -o json each event is one line, and with -o yaml one document.`,
+		Example: `# Show the latest events of one deployment.
+distorch events flux
+
+# Watch new events until Ctrl-C.
+distorch events --follow`,
 		Args: cmdutil.Args(0, "NAME"),
 	}
 	cmdutil.AddClientFlags(cmd)
 	format := cmdutil.AddOutputFlag(cmd)
-	cmd.Flags().BoolVarP(&c.follow, "follow", "f", false, "go on with what happens, until Ctrl-C")
-	cmd.Flags().BoolVar(&c.all, "all", false, "also what comes with every step: forwards and runs")
-	cmd.Flags().IntVar(&c.last, "last", defaultEventCount, "how many to show of those before")
+	cmd.Flags().BoolVarP(&c.follow, "follow", "f", false, "keep printing new events until Ctrl-C")
+	cmd.Flags().BoolVar(&c.all, "all", false, "include the events of every step and run")
+	cmd.Flags().IntVar(&c.last, "last", defaultEventCount, "`number` of past events to show")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		c.format, c.name = *format, strings.Join(args, "")
 		if c.last < 0 {

@@ -25,7 +25,15 @@ const (
 )
 
 func newKubernetes(env *cmdutil.Env) *cobra.Command {
-	root := cmdutil.Group(&cobra.Command{Use: "kubernetes", Short: "What the Helm chart has done in its jobs"})
+	root := cmdutil.Group(&cobra.Command{
+		Use:   "kubernetes",
+		Short: "Commands for the Helm chart's jobs",
+		Example: `# Create the certificate authority.
+distorch kubernetes ca --secret distorch-ca --config-map distorch-ca
+
+# Wait for cert-manager to create it.
+distorch kubernetes ca --wait --secret my-ca --config-map distorch-ca`,
+	})
 	root.AddCommand(newKubernetesCA(env))
 	return root
 }
@@ -33,17 +41,22 @@ func newKubernetes(env *cmdutil.Env) *cobra.Command {
 func newKubernetesCA(env *cmdutil.Env) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "ca",
-		Short: "Make the cluster's CA in a secret, once, and tell pods of it",
-		Long: `Makes the CA of a distorch cluster in a secret, unless the secret is there, and puts
-its certificate, which is no secret, into a ConfigMap for the pods that join. With --wait
-it makes none: cert-manager does, or you do. It runs in a pod of Kubernetes whose service
-account may do so.`,
+		Short: "Create the cluster's certificate authority in a Secret",
+		Long: `Creates the cluster's certificate authority (CA) in a Kubernetes Secret, unless the
+Secret exists. It then copies the public certificate to a ConfigMap, where joining
+pods read it. Run it in a pod whose service account may write both. The Helm chart
+does this in a job.`,
+		Example: `# Create the certificate authority.
+distorch kubernetes ca --secret distorch-ca --config-map distorch-ca
+
+# Wait for cert-manager to create it.
+distorch kubernetes ca --wait --secret my-ca --config-map distorch-ca`,
 		Args: cmdutil.Args(0),
 	}
-	secret := cmd.Flags().String("secret", "", "name of the secret, with ca.crt and ca.key, or tls.crt and tls.key")
-	configMap := cmd.Flags().String("config-map", "", "name of the ConfigMap that gets ca.crt")
-	namespace := cmd.Flags().String("namespace", "", "of both (default: this pod's)")
-	wait := cmd.Flags().Bool("wait", false, "wait for the secret instead of making it")
+	secret := cmd.Flags().String("secret", "", "`name` of the Secret, which holds ca.crt and ca.key, or tls.crt and tls.key")
+	configMap := cmd.Flags().String("config-map", "", "`name` of the ConfigMap that receives ca.crt")
+	namespace := cmd.Flags().String("namespace", "", "`namespace` of the Secret and the ConfigMap (default: this pod's)")
+	wait := cmd.Flags().Bool("wait", false, "wait for the Secret instead of creating it")
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
 		if *secret == "" || *configMap == "" {
 			return cmdutil.UsageError(errors.New("name the secret with --secret and the ConfigMap with --config-map"))

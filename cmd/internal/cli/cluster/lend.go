@@ -42,23 +42,28 @@ type lendStageView struct {
 func newLend(env *cmdutil.Env) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "lend NODE",
-		Short: "Leave memory of a device to other programs for a while, such as a ComfyUI",
-		Long: `Moves blocks off a device of NODE until --bytes of it are free, within a second,
-and keeps them free. What runs goes on, with the same bits and more slowly: the
-answer says what moved and the new forecast. --restore brings the blocks back, as
-does the end of --for.
+		Short: "Free GPU memory for another program, such as ComfyUI",
+		Long: `Offloads weights from a device of NODE until --bytes are free, and keeps that memory
+free. This takes about a second. Deployments keep running more slowly, with identical
+results. The command prints how much was moved and the new forecast. The weights
+return with --restore, or when the time of --for ends.
 
---bytes is what is to be free in all: asking again for as much, or for less,
-moves nothing.`,
+The size is a total, so repeating the command with the same or a smaller size moves
+nothing. It does restart the time of --for.`,
+		Example: `# Free 6 GB for ten minutes.
+distorch lend den --device cuda:0 --bytes 6GB --for 10m
+
+# Take the memory back now.
+distorch lend den --device cuda:0 --restore`,
 		Args: cmdutil.Args(1, "NODE"),
 	}
 	cmdutil.AddClientFlags(cmd)
 	format := cmdutil.AddOutputFlag(cmd)
-	device := cmd.Flags().String("device", "", "device of the node, such as cuda:0")
-	lasting := cmd.Flags().Duration("for", 0, "take it back after this long (default: with --restore)")
-	restore := cmd.Flags().Bool("restore", false, "take back what is lent")
+	device := cmd.Flags().String("device", "", "`device` of the node, such as cuda:0")
+	lasting := cmd.Flags().Duration("for", 0, "take the memory back after this time (default: only with --restore)")
+	restore := cmd.Flags().Bool("restore", false, "take the memory back now")
 	var bytes config.Bytes
-	cmd.Flags().Var(&bytes, "bytes", "memory to be free, such as 6GB")
+	cmd.Flags().Var(&bytes, "bytes", "total memory to keep free, such as 6GB")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		req := &pb.LendRequest{Node: args[0], Device: *device, Bytes: uint64(bytes), Restore: *restore}
 		switch {

@@ -237,13 +237,31 @@ func (v nodeView) row() []string {
 func newNodes(env *cmdutil.Env) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "nodes",
-		Short: "List the nodes: devices, memory, measured speed, checkpoints",
+		Short: "List the machines with their devices, memory and speed",
+		Long: `Lists the nodes with their devices, memory, measured speed and first few model files.
+GPUs that were detected but are not used appear below the table, with the reason. A
+node is ready, measuring (starting up), missing, cordoned or draining.
+
+With --watch, three more columns show the failure detectors:
+
+  LEASE       how long the node stays registered without renewing; for
+              example "7 of 20 s" if a renewal is late
+  HEARTBEAT   whether it answers the coordinator or is silent
+  GOSSIP      how the other nodes see it: alive, failed, left or unknown
+
+If a node is silent but alive, the network between it and the coordinator is blocked.
+"distorch doctor --cluster" looks for the cause.`,
+		Example: `# List the nodes.
+distorch nodes
+
+# Save them as a cluster file for "distorch plan --cluster".
+distorch nodes -o cluster > my-cluster.yaml`,
 	}
 	cmdutil.Group(cmd)
 	cmdutil.AddClientFlags(cmd)
 	format, watch := nodesFormat(output.Table), cmdutil.AddWatchFlags(cmd)
-	all := cmd.Flags().Bool("all", false, "with -o json and -o yaml: also nodes that are not there, as the table has them")
-	cmd.Flags().VarP(&format, "output", "o", "how to print the result; cluster is a file for plan --cluster")
+	all := cmd.Flags().Bool("all", false, "include missing and measuring nodes in JSON and YAML, as the table does")
+	cmd.Flags().VarP(&format, "output", "o", "output format; cluster writes a file for 'plan --cluster'")
 	unknown := cmd.RunE
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		if len(args) > 0 {
@@ -354,8 +372,15 @@ func listNodes(cmd *cobra.Command, o *cmdutil.Client, withAbsent, liveness bool)
 func newNodesRemove(env *cmdutil.Env) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "remove NAME",
-		Short: "Take a node's name and records away; it must join again",
-		Args:  cmdutil.Args(1, "NAME"),
+		Short: "Remove a node from the cluster",
+		Long: `Deletes a node's name and records. All other machines refuse its connections from then
+on. To come back, it must join again with a new token.`,
+		Example: `# Remove a PC that is gone.
+distorch nodes remove attic
+
+# Print the result for a script.
+distorch nodes remove attic -o json`,
+		Args: cmdutil.Args(1, "NAME"),
 	}
 	cmdutil.AddClientFlags(cmd)
 	format := cmdutil.AddOutputFlag(cmd)

@@ -16,6 +16,7 @@ import (
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
+	"github.com/distorch/distorch/cmd/internal/cli/help"
 	"github.com/distorch/distorch/cmd/internal/output"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
@@ -42,7 +43,15 @@ type tokenView struct {
 }
 
 func newToken(env *cmdutil.Env) *cobra.Command {
-	root := cmdutil.Group(&cobra.Command{Use: "token", Short: "Make tokens that let machines join and programs call the HTTPS endpoint"})
+	root := cmdutil.Group(&cobra.Command{
+		Use:   "token",
+		Short: "Create tokens for joining machines and for ComfyUI",
+		Example: `# Create a token for another PC.
+distorch token create --out token.txt
+
+# Create a connection line for ComfyUI's node pack.
+distorch token create --client comfyui`,
+	})
 	root.AddCommand(newTokenCreate(env), newTokenList(env), newTokenRevoke(env))
 	return root
 }
@@ -50,31 +59,37 @@ func newToken(env *cmdutil.Env) *cobra.Command {
 func newTokenCreate(env *cmdutil.Env) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "create",
-		Short: "Make a token that lets machines join, or a program call the HTTPS endpoint",
-		Long: `Makes a token that lets one machine join, once, with "distorch agent --join-file";
-with --uses N so many machines, such as those of one image or the pods of one set.
-It holds a secret: give it to those machines alone. With --out it is written to a
-file that only you can read, and not shown.
+		Short: "Create a token for a new machine or a client",
+		Long: `Creates a token with which one machine can join through "distorch agent --join-file".
+It is valid for 24 hours by default, and for 30 days at most. The token is a secret.
+The command warns if other machines cannot reach the addresses in it.
 
-With --for-coordinator it makes the machine another coordinator, with "distorch
-coordinator --join-file". That one holds the cluster's keys afterwards, as the first
-does: give it to machines that you trust as much.
+With --for-coordinator, the machine joins as another coordinator through "distorch
+coordinator --join-file". It then holds the cluster's keys, so give this token only to
+machines that you fully trust.
 
-With --client NAME it makes a connection line instead: addresses, the cluster's
-CA and a secret, for a program that calls the HTTPS endpoint, such as ComfyUI's
-node pack. It works until it expires or "distorch token revoke NAME" ends it.`,
+With --client, the command creates a connection line for a program that calls the
+HTTPS API, such as ComfyUI's node pack. The line holds the addresses, the cluster's CA
+and a secret. It is valid for one year by default and ten years at most, or until
+"distorch token revoke".`,
+		Example: `# Create a token for another PC.
+distorch token create --out token.txt
+
+# Create a connection line for ComfyUI's node pack.
+distorch token create --client comfyui`,
 		Args: cmdutil.Args(0),
 	}
 	cmdutil.AddClientFlags(cmd)
 	format := cmdutil.AddOutputFlag(cmd)
 	ttl := defaultTokenTTL
-	cmd.Flags().Var((*days)(&ttl), "ttl", "how long it may wait to be used, such as 12h or 30d; how long a client's works (365d unless given)")
-	client := cmd.Flags().String("client", "", "name of the client of the HTTPS endpoint that it is for")
-	scopes := cmd.Flags().StringSlice("scopes", nil, "what the client may do: run, deploy, lend; all of it unless given")
-	uses := cmd.Flags().Int("uses", 1, "how many machines may join with it")
-	other := cmd.Flags().Bool("for-coordinator", false, "it is for another coordinator, not for a node")
-	out := cmd.Flags().String("out", "", "file to write it to, not one that is there already; - for standard output")
-	force := cmd.Flags().Bool("force", false, "write over the file of --out")
+	cmd.Flags().Var((*days)(&ttl), "ttl", "how long the token is valid, such as 12h or 30d; with --client the default is 365d")
+	client := cmd.Flags().String("client", "", "create a connection line for the client with this `name`")
+	scopes := cmd.Flags().StringSlice("scopes", nil, "the client's `permissions`: run, deploy, lend (default: all)")
+	uses := cmd.Flags().Int("uses", 1, "`number` of machines that may join with the token, at most 1000")
+	other := cmd.Flags().Bool("for-coordinator", false, "create a token for another coordinator instead of a node")
+	out := cmd.Flags().String("out", "", "write the token to this new `file`, readable only by you; - is standard output")
+	force := cmd.Flags().Bool("force", false, "overwrite the file of --out")
+	help.Advanced(cmd.Flags(), "scopes", "for-coordinator", "force")
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
 		request := &pb.CreateTokenRequest{Client: *client, Scopes: *scopes, Coordinator: *other}
 		if *out == "-" {
@@ -187,8 +202,15 @@ type clientView struct {
 func newTokenList(env *cmdutil.Env) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "list",
-		Short: "List the tokens of the HTTPS endpoint's clients",
-		Args:  cmdutil.Args(0),
+		Short: "List the client tokens",
+		Long: `Lists the clients of the HTTPS API with their scopes, creation date and expiry date.
+Secrets and join tokens are not listed.`,
+		Example: `# List the clients.
+distorch token list
+
+# Print them for a script.
+distorch token list -o json`,
+		Args: cmdutil.Args(0),
 	}
 	cmdutil.AddClientFlags(cmd)
 	format := cmdutil.AddOutputFlag(cmd)
@@ -221,8 +243,14 @@ func newTokenList(env *cmdutil.Env) *cobra.Command {
 func newTokenRevoke(env *cmdutil.Env) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "revoke NAME",
-		Short: "End the token of a client of the HTTPS endpoint, at once",
-		Args:  cmdutil.Args(1, "NAME"),
+		Short: "Revoke a client's token",
+		Long:  `Revokes the token of a client of the HTTPS API, with immediate effect.`,
+		Example: `# Revoke a token.
+distorch token revoke comfy
+
+# Then create a new one under the same name.
+distorch token create --client comfy`,
+		Args: cmdutil.Args(1, "NAME"),
 	}
 	cmdutil.AddClientFlags(cmd)
 	cmd.RunE = env.WithClient(func(cmd *cobra.Command, o *cmdutil.Client, args []string) error {

@@ -16,6 +16,7 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/metadata"
 
+	"github.com/distorch/distorch/cmd/internal/cli/help"
 	"github.com/distorch/distorch/cmd/internal/client"
 	"github.com/distorch/distorch/cmd/internal/config"
 	"github.com/distorch/distorch/cmd/internal/kubernetes"
@@ -28,8 +29,9 @@ import (
 
 // AddClientFlags adds the flags of a command that calls a coordinator.
 func AddClientFlags(cmd *cobra.Command) {
-	config.Flag(cmd.Flags(), "coordinator", "client.coordinator", "address of a coordinator; without it, those that the data directory knows")
-	config.Flag(cmd.Flags(), "timeout", "client.timeout", "limit of one call that does not compute")
+	config.Flag(cmd.Flags(), "coordinator", "client.coordinator", "`address` of a coordinator; without this flag, the addresses saved in the data directory are tried first")
+	config.Flag(cmd.Flags(), "timeout", "client.timeout", "time limit for each request to the coordinator, except for those that compute")
+	help.Advanced(cmd.Flags(), "coordinator", "timeout")
 }
 
 // ReconnectDelay is the time between two attempts to reach a coordinator.
@@ -41,7 +43,7 @@ const OutputFlagName = "output"
 // AddOutputFlag adds -o and returns its value.
 func AddOutputFlag(cmd *cobra.Command) *output.Format {
 	format := output.Table
-	cmd.Flags().VarP(&format, "output", "o", "how to print the result")
+	cmd.Flags().VarP(&format, "output", "o", "output format")
 	return &format
 }
 

@@ -28,13 +28,13 @@ const (
 
 // ExitHelp lists the exit codes for the root command's help.
 const ExitHelp = `Exit codes:
-  0    done
-  1    failed
-  2    the command line, the configuration or the request is wrong
-  3    there is no such node, model or deployment
-  4    it cannot be done here: it does not fit, or is not supported
-  5    a coordinator or node cannot be reached
-  6    doctor or models verify found something broken
+  0    success
+  1    failure
+  2    invalid command line, configuration or request
+  3    node, model or deployment not found
+  4    the model does not fit, or the request is not supported
+  5    a coordinator or node is unreachable
+  6    doctor, models verify or models fetch found a problem
   130  interrupted`
 
 // ExitError is an error with an exit code.

@@ -21,7 +21,7 @@ import (
 // AddModelFlags adds --models, with the given usage text, and --comfyui.
 func AddModelFlags(flags *pflag.FlagSet, what string) {
 	config.Flag(flags, "models", "models.dirs", what)
-	config.Flag(flags, "comfyui", "models.comfyui", "folder of a ComfyUI: its models, those of its extra_model_paths.yaml, and its Python are used")
+	config.Flag(flags, "comfyui", "models.comfyui", "ComfyUI's `folder`; distorch uses its models, those in its extra_model_paths.yaml, and its Python")
 }
 
 // Texts about --comfyui in suggested commands.

@@ -14,6 +14,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/distorch/distorch/cmd/internal/cli/help"
 	"github.com/distorch/distorch/cmd/internal/output"
 )
 
@@ -63,8 +64,9 @@ type WatchFlags struct {
 // AddWatchFlags adds --watch and --interval.
 func AddWatchFlags(cmd *cobra.Command) *WatchFlags {
 	w := &WatchFlags{}
-	cmd.Flags().BoolVarP(&w.Enabled, "watch", "w", false, "show it again whenever it changes, until Ctrl-C")
-	cmd.Flags().DurationVar(&w.Interval, "interval", defaultWatchInterval, "with --watch: how often to look")
+	cmd.Flags().BoolVarP(&w.Enabled, "watch", "w", false, "print the result again whenever it changes, until Ctrl-C; keeps retrying if the coordinator is unreachable")
+	cmd.Flags().DurationVar(&w.Interval, "interval", defaultWatchInterval, "time between two checks of --watch")
+	help.Advanced(cmd.Flags(), "interval")
 	return w
 }
 

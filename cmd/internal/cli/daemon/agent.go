@@ -20,6 +20,7 @@ import (
 	"github.com/distorch/distorch/agent/examine"
 	"github.com/distorch/distorch/cmd/internal/assemble"
 	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
+	"github.com/distorch/distorch/cmd/internal/cli/help"
 	"github.com/distorch/distorch/cmd/internal/config"
 	"github.com/distorch/distorch/cmd/internal/kubernetes"
 	"github.com/distorch/distorch/internal/plaintext"
@@ -30,14 +31,15 @@ import (
 
 // addAgentFlags adds the flags that `agent` and `up` share.
 func addAgentFlags(flags *pflag.FlagSet) {
-	config.Flag(flags, "name", "agent.name", "name of this node (default: the host's name)")
-	config.Flag(flags, "memory", "agent.memory", "RAM for the agent (96 MB) and its stages, such as 6GB (default: nine tenths of what is free)")
-	config.Flag(flags, "reserve", "agent.reserve", "part of that memory to keep free")
-	config.Flag(flags, "donate", "agent.donate", "part of that memory that blocks of other nodes' stages may take, or none (default: what its own stages leave)")
-	config.Flag(flags, "threads", "agent.threads", "threads that compute (default: cores divided by the agents on this host)")
-	config.Flag(flags, "device", "agent.devices", "what may be used of a device, such as 'cuda:1 off' or 'cuda:0 memory=8GB reserve=1GB'; 'sim:0 memory=2GiB h2d=4GB/s' simulates one")
-	config.Flag(flags, "cpu-isa", "agent.cpu_isa", "instruction set: auto, avx512bf16, avx512, avx2 or generic")
-	cmdutil.AddModelFlags(flags, "folders with checkpoints")
+	config.Flag(flags, "name", "agent.name", "`name` of this node (default: the host name)")
+	config.Flag(flags, "memory", "agent.memory", "RAM that the agent may use, such as 6GB, of which it needs 96 MB itself (default: 90 % of the free RAM)")
+	config.Flag(flags, "reserve", "agent.reserve", "part of --memory to keep free")
+	config.Flag(flags, "donate", "agent.donate", "`size` of the part of --memory that may hold other nodes' offloaded weights, or none (default: all that this node does not use)")
+	config.Flag(flags, "threads", "agent.threads", "`number` of compute threads (default: the cores divided by the agents on this machine)")
+	config.Flag(flags, "device", "agent.devices", "`limits` for one device, such as 'cuda:1 off' or 'cuda:0 memory=8GB reserve=1GB'; 'sim:0 memory=2GiB h2d=4GB/s' simulates a GPU; repeat the flag for each device")
+	config.Flag(flags, "cpu-isa", "agent.cpu_isa", "CPU instruction `set`: auto, avx512bf16, avx512, avx2 or generic")
+	cmdutil.AddModelFlags(flags, "`folders` with model files; subfolders and links are searched too")
+	help.Advanced(flags, "reserve", "donate", "threads", "cpu-isa")
 }
 
 // agentCommand is `distorch agent`.
@@ -50,25 +52,36 @@ func newAgent(env *cmdutil.Env) *cobra.Command {
 	c := &agentCommand{Env: env}
 	cmd := &cobra.Command{
 		Use:   "agent",
-		Short: "Run this machine as a node of a cluster",
-		Long: `Runs this machine as a node: it joins by a token the first time, reports its
-device and its checkpoints, and loads and runs the stages that plans give it.
+		Short: "Join this machine to a cluster and run it as a node",
+		Long: `Runs this machine as a node of a cluster. The agent reports the machine's devices and
+model files, and runs the parts of models that the coordinator assigns to it.
 
-A token comes from "distorch token create" on the coordinator. It works once;
-afterwards the identity in --data-dir is enough.`,
+The first start needs a join token from "distorch token create" on the coordinator's
+machine. Later starts use the identity in the data directory, and wait for the
+coordinator if it is not running yet. If the coordinator's address changed while this
+machine was off, start the agent with a new token.
+
+Ctrl-C stops the agent at once. SIGTERM first moves its deployments to other nodes,
+for at most 25 s (the stop_within setting). The exit code is 0 in both cases.`,
+		Example: `# Join a cluster, using the models and the PyTorch of a local ComfyUI.
+distorch agent --join-file token.txt --comfyui ~/ComfyUI
+
+# Start again after joining, with at most 12 GB of RAM.
+distorch agent --models /data/models --memory 12GB`,
 		Args: cmdutil.Args(0),
 		RunE: func(cmd *cobra.Command, _ []string) error { return c.run(cmd) },
 	}
 	flags := cmd.Flags()
 	addAgentFlags(flags)
-	config.Flag(flags, "address", "address", "address, name or network interface at which other nodes reach this one (default: the one with which it reaches the coordinator)")
-	config.Flag(flags, "listen", "agent.listen", "address of this node's one port, where --address does not do")
-	config.Flag(flags, "advertise", "agent.advertise", "host:port at which other nodes reach this one, if it is another than its own, as behind NAT")
-	config.Flag(flags, "join-file", "agent.join_file", "file with a join token; - reads standard input")
-	config.Flag(flags, "join-kubernetes", "kubernetes.join", "join by the service account of the pod that this is, at client.coordinator")
-	flags.StringVar(&c.join, "join", "", "one-time join token itself (a file is safer: others on this machine see flags)")
+	config.Flag(flags, "address", "address", "IP `address`, host name or network interface at which other nodes reach this one (default: the address from which it reaches the coordinator)")
+	config.Flag(flags, "listen", "agent.listen", "`ip:port` that the agent listens on, if --address is not enough")
+	config.Flag(flags, "advertise", "agent.advertise", "`host:port` at which other nodes reach this one, if it differs from the listen address, as behind NAT")
+	config.Flag(flags, "join-file", "agent.join_file", "`file` with a join token; - reads standard input")
+	config.Flag(flags, "join-kubernetes", "kubernetes.join", "in a Kubernetes pod: join the coordinator at client.coordinator with the pod's service account instead of a token")
+	flags.StringVar(&c.join, "join", "", "the join `token` itself; prefer --join-file, because other users of this machine can see flags")
 	addHealthFlag(flags)
-	flags.StringVar(&c.readyFile, "ready-file", "", "write {\"address\",\"data_dir\"} to this file once registered")
+	flags.StringVar(&c.readyFile, "ready-file", "", "write the address and the data directory as JSON to this `file` once the node is registered")
+	help.Advanced(flags, "listen", "advertise", "join-kubernetes", "join", "health-listen", "ready-file")
 	return cmd
 }
 

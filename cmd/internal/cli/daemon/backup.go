@@ -73,19 +73,24 @@ func (v *backupView) describeAccess(a backup.Access) string {
 func newBackup(env *cmdutil.Env) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "backup FILE",
-		Short: "Save this machine's identity, on a coordinator with the whole cluster's state",
-		Long: `Writes one file with what this machine is in its cluster: its identities and, where
-the coordinator runs, the certificate authority and etcd's snapshot (deployments,
-nodes' names, clients). Nothing has to be stopped. "distorch restore" reads it.
+		Short: "Save this machine's identity and the cluster's state to a file",
+		Long: `Saves this machine's identity to FILE, or to standard output if FILE is "-". On a
+coordinator's machine the backup also holds the certificate authority and a snapshot
+of the embedded etcd, with the deployments, node names and clients. The cluster can
+keep running. "distorch restore" reads the file.
 
-Whoever has a coordinator's file is the cluster: keep it where only you can read
-it. Checkpoints, measurements and pictures are not in it. FILE may be - for
-standard output. With --last it is a folder for the last backups, named by their time.`,
+A coordinator's backup gives full control of the cluster, so keep it private. It does
+not contain model files, LoRAs, calibrations or images.`,
+		Example: `# Back up to one file.
+distorch backup cluster.distorch
+
+# Add a backup to a folder, and keep the newest 14.
+distorch backup --last 14 /mnt/backups`,
 		Args: cmdutil.Args(1, "FILE"),
 	}
 	format := cmdutil.AddOutputFlag(cmd)
-	force := cmd.Flags().Bool("force", false, "write over FILE")
-	last := cmd.Flags().Int("last", 0, "FILE is a folder that keeps so many backups; older ones are removed")
+	force := cmd.Flags().Bool("force", false, "overwrite FILE if it exists")
+	last := cmd.Flags().Int("last", 0, "treat FILE as a folder, name the backup by its time, and keep only this `number` of backups")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		cfg, log, err := env.LoadConfig(cmd)
 		if err != nil {
@@ -186,20 +191,27 @@ func openJoinedDir(cfg *config.Config) (identity.Dir, error) {
 func newRestore(env *cmdutil.Env) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "restore FILE",
-		Short: "Make this machine what it was when `distorch backup` wrote FILE",
-		Long: `Puts the identities and the state of a backup into the data directory. Nothing of
-distorch may run with it, and no coordinator of that cluster anywhere: two of them
-would each lead half of the nodes. What the directory held is kept in a folder in it.
+		Short: "Restore this machine's identity and state from a backup",
+		Long: `Restores a backup into the data directory, on the same machine or a new one. FILE may
+be "-" for standard input. The previous contents are kept in a subfolder whose name
+starts with before-restore. The command refuses while distorch uses the data
+directory, or while any coordinator of that cluster responds, because two coordinators
+would split the cluster.
 
-Nodes come back by themselves if they find the coordinator at its old address.
-Join tokens made before are void, and machines that joined after the backup join
-again. Machines stay removed and clients stay revoked if the data directory still
-knows of it; nodes bring back the removals that they know. The command lists the
-machines and clients that have access afterwards. FILE may be - for standard input.`,
+Nodes reconnect by themselves if the coordinator has its old address. Earlier join
+tokens become invalid, and machines that joined after the backup must join again.
+Removed machines and revoked clients stay locked out if the data directory still has a
+record of that. Nodes also report the removals that they know. The command lists the
+machines and clients that have access afterwards.`,
+		Example: `# Restore a backup.
+distorch restore cluster.distorch
+
+# Replace the state of a different cluster on this machine.
+distorch restore --force cluster.distorch`,
 		Args: cmdutil.Args(1, "FILE"),
 	}
 	format := cmdutil.AddOutputFlag(cmd)
-	force := cmd.Flags().Bool("force", false, "even if the directory belongs to another cluster")
+	force := cmd.Flags().Bool("force", false, "restore even if the data directory belongs to another cluster")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		cfg, log, err := env.LoadConfig(cmd)
 		if err != nil {

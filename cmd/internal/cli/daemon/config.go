@@ -27,7 +27,15 @@ type settingView struct {
 }
 
 func newConfig(env *cmdutil.Env) *cobra.Command {
-	root := cmdutil.Group(&cobra.Command{Use: "config", Short: "Show the configuration"})
+	root := cmdutil.Group(&cobra.Command{
+		Use:   "config",
+		Short: "Show the configuration",
+		Example: `# List all settings.
+distorch config show
+
+# Show where each value comes from.
+distorch config show --origin`,
+	})
 	root.AddCommand(newConfigShow(env))
 	return root
 }
@@ -35,16 +43,22 @@ func newConfig(env *cmdutil.Env) *cobra.Command {
 func newConfigShow(env *cmdutil.Env) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "show",
-		Short: "Show the value of every key, and where it comes from",
-		Long: `Shows what flags, environment, the file of --config and defaults come to. As YAML
-or JSON it is a file that --config takes; with --origin it is a list with the
-source of each value. Files that keys name are not opened.`,
+		Short: "Show the value of every setting",
+		Long: `Shows the configuration that results from flags, environment variables, the --config
+file and defaults. The YAML and JSON output is a valid --config file. With --origin it
+is instead a list that gives the source of each value. Files that the settings name,
+such as tokens and keys, are not opened.`,
+		Example: `# Show where each value comes from.
+distorch config show --origin
+
+# Create a configuration file from flags.
+distorch config show --memory 12GB -o yaml > agent.yaml`,
 		Args: cmdutil.Args(0),
 	}
 	cmdutil.AddClientFlags(cmd)
 	addAgentFlags(cmd.Flags())
 	format := cmdutil.AddOutputFlag(cmd)
-	origin := cmd.Flags().Bool("origin", false, "say where each value comes from")
+	origin := cmd.Flags().Bool("origin", false, "show the source of each value: default, file, environment or flag")
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
 		cfg, _, err := env.LoadConfig(cmd)
 		if err != nil {

@@ -16,6 +16,7 @@ import (
 
 	"github.com/distorch/distorch/cmd/internal/backup"
 	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
+	"github.com/distorch/distorch/cmd/internal/cli/help"
 	"github.com/distorch/distorch/cmd/internal/client"
 	"github.com/distorch/distorch/cmd/internal/config"
 	"github.com/distorch/distorch/cmd/internal/output"
@@ -42,19 +43,25 @@ type leaveView struct {
 func newLeave(env *cmdutil.Env) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "leave",
-		Short: "Take this machine out of its cluster, so that it can join another",
-		Long: `Gives the node's name back and removes this machine's identity; its agent must not
-run any more. Measurements stay, and checkpoints are never touched. Afterwards
-"distorch agent" with a token joins any cluster, and "distorch up" makes one.
+		Short: "Take this machine out of its cluster",
+		Long: `Removes this machine from its cluster and deletes its identity. Stop its agent or
+coordinator first. Calibrations and your model files are kept. Afterwards "distorch
+agent" can join any cluster with a token, and "distorch up" creates a new one.
 
-One of several coordinators is taken out of their number. On the machine of the only
-one the cluster itself ends with that, for all its nodes: it takes --end-cluster.
-"distorch backup FILE" first keeps a way back.`,
+If this machine is one of several coordinators, the others continue without it. If it
+is the only coordinator, leaving destroys the cluster for all nodes, so --end-cluster
+is required. Run "distorch backup FILE" first if you may want the cluster back.`,
+		Example: `# Leave the cluster.
+distorch leave
+
+# On the only coordinator: destroy the cluster.
+distorch leave --end-cluster`,
 		Args: cmdutil.Args(0),
 	}
-	config.Flag(cmd.Flags(), "timeout", "client.timeout", "limit of one call that does not compute")
+	config.Flag(cmd.Flags(), "timeout", "client.timeout", "time limit for each request to the coordinator")
+	help.Advanced(cmd.Flags(), "timeout")
 	format := cmdutil.AddOutputFlag(cmd)
-	end := cmd.Flags().Bool("end-cluster", false, "on the coordinator's machine: remove the cluster's authority and state for good")
+	end := cmd.Flags().Bool("end-cluster", false, "on a coordinator's machine: permanently delete the cluster's certificate authority and state")
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
 		cfg, _, err := env.LoadConfig(cmd)
 		if err != nil {

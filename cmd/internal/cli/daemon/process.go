@@ -44,7 +44,7 @@ type healthRecord struct {
 }
 
 func addHealthFlag(flags *pflag.FlagSet) {
-	config.Flag(flags, "health-listen", "health.listen", "address of /healthz, /readyz and /metrics, plain HTTP; empty: off")
+	config.Flag(flags, "health-listen", "health.listen", "`ip:port` for /healthz, /readyz and /metrics over plain HTTP; empty turns them off; a free port is used if the default is taken")
 }
 
 // readHealthRecord returns the health address and process id recorded in a data directory.

@@ -29,7 +29,15 @@ import (
 func newService(env *cmdutil.Env) *cobra.Command {
 	root := cmdutil.Group(&cobra.Command{
 		Use:   "service",
-		Short: "Have this machine start distorch when it boots",
+		Short: "Start distorch at boot as a system service",
+		Long: `Manages the system service that starts distorch at boot and restarts it if it exits.
+It uses systemd on Linux, launchd on macOS and the service manager on Windows. The
+macOS and Windows services have not been tested on real machines.`,
+		Example: `# Start the cluster at boot.
+sudo distorch service install up --comfyui ~/ComfyUI
+
+# Check that the service is running.
+distorch service status`,
 	})
 	root.AddCommand(newServiceInstall(env), newServiceStatus(env), newServiceUninstall(env))
 	return root
@@ -38,8 +46,15 @@ func newService(env *cmdutil.Env) *cobra.Command {
 func newServiceUninstall(env *cmdutil.Env) *cobra.Command {
 	return &cobra.Command{
 		Use:   "uninstall",
-		Short: "Stop the service and remove it; settings and state are kept",
-		Args:  cmdutil.Args(0),
+		Short: "Stop and remove the service, keeping its settings and state",
+		Long: `Stops the service and removes it. Its configuration file and data directory are kept.
+It needs administrator rights. The exit code is 3 if the service is not installed.`,
+		Example: `# Remove the service.
+sudo distorch service uninstall
+
+# Afterwards, take this machine out of its cluster too.
+distorch leave`,
+		Args: cmdutil.Args(0),
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			if err := requireAdmin(); err != nil {
 				return err
@@ -75,10 +90,16 @@ type serviceView struct {
 func newServiceStatus(env *cmdutil.Env) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "status",
-		Short: "Say whether the service runs and whether its parts are ready",
-		Long: `Says whether the service is installed, runs, starts when the machine boots, and
-whether its coordinator and its agent are ready. Ends with code 3 if it is not
-installed, and with 5 if it does not run or is not ready.`,
+		Short: "Show whether the service is running and ready",
+		Long: `Shows whether the service is installed, running and enabled at boot, and whether its
+coordinator and agent are ready. It also prints the command that shows the log. The
+exit code is 3 if the service is not installed, and 5 if it is not running or not
+ready.`,
+		Example: `# Check the service.
+distorch service status
+
+# Print the status for a script.
+distorch service status -o json`,
 		Args: cmdutil.Args(0),
 	}
 	format := cmdutil.AddOutputFlag(cmd)

@@ -40,26 +40,49 @@ const (
 	tokenFile = "join-token"
 )
 
+const installHelp = `Installs a service that runs "distorch %s" with these flags.
+"distorch service install --help" describes where its settings and state are kept.`
+
+const installExample = `# Install and start the service.
+sudo distorch service install %s --address 192.168.1.10
+
+# Only print the files that would be written.
+distorch service install %[1]s --print`
+
 func newServiceInstall(env *cmdutil.Env) *cobra.Command {
 	root := cmdutil.Group(&cobra.Command{
 		Use:   "install",
-		Short: "Start up, agent or coordinator with the machine, with the flags that follow",
-		Long: `Takes the command that the service is to run, with its flags:
+		Short: "Install a service that runs up, agent or coordinator",
+		Long: `Installs and starts a service that runs the given command with the given flags. It
+waits up to 2 minutes for the service to be ready, or shows why it is not. It needs
+administrator rights. If sudo cannot find distorch, run the command without sudo and
+it prints the full line.
 
-  sudo distorch service install up --models ~/models
-  sudo distorch service install agent --join-file token.txt --models ~/models
+The flags are saved in a configuration file, which you can edit. Installing again
+changes only the settings that you pass. The service runs as the user who called sudo,
+so that it can read that user's models and use their PyTorch. If you ran distorch by
+hand before, its state moves to the service's data directory. All other commands find
+it there, and need no sudo.
 
-The flags become a file of settings, which can be edited and which a later
-installation changes only where it says something else. The service runs as you, or
-as --user. Its state is kept where the system has it for services; a cluster that
-you ran by hand before goes on there. All commands find it.`,
+  Linux     /etc/distorch/distorch.yaml, state in /var/lib/distorch
+  macOS     /Library/Application Support/distorch
+  Windows   C:\ProgramData\distorch
+
+The service retries until its address and its model folders are available. If systemd
+is not running, as during an image build, the service starts at the next boot.`,
+		Example: `# On the first machine.
+sudo distorch service install up --models ~/models
+
+# On another machine.
+sudo distorch service install agent --join-file token.txt`,
 	})
 	for _, run := range []*cobra.Command{newUp(env), newCoordinator(env), newAgent(env)} {
 		i := &installer{Env: env, command: run.Name()}
-		run.Short = "Install a service that runs `distorch " + i.command + "`"
-		run.Long = ""
-		run.Flags().StringVar(&i.user, "user", "", "who it runs as; who called sudo unless given")
-		run.Flags().BoolVar(&i.dryRun, "print", false, "show what would be written, and change nothing")
+		run.Short = "Start 'distorch " + i.command + "' at boot"
+		run.Long = fmt.Sprintf(installHelp, i.command)
+		run.Example = fmt.Sprintf(installExample, i.command)
+		run.Flags().StringVar(&i.user, "user", "", "`user` that the service runs as, except on Windows (default: the user who called sudo)")
+		run.Flags().BoolVar(&i.dryRun, "print", false, "print the files that would be written, and change nothing")
 		run.RunE = func(cmd *cobra.Command, _ []string) error { return i.run(cmd) }
 		root.AddCommand(run)
 	}

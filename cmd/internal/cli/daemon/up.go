@@ -19,6 +19,7 @@ import (
 	"github.com/distorch/distorch/cmd/internal/advertise"
 	"github.com/distorch/distorch/cmd/internal/assemble"
 	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
+	"github.com/distorch/distorch/cmd/internal/cli/help"
 	"github.com/distorch/distorch/cmd/internal/config"
 	"github.com/distorch/distorch/cmd/internal/ha"
 	"github.com/distorch/distorch/cmd/internal/kubernetes"
@@ -38,40 +39,57 @@ type upCommand struct {
 
 // addFlags adds the flags that `up` and `coordinator` share.
 func (c *upCommand) addFlags(flags *pflag.FlagSet) {
-	config.Flag(flags, "address", "address", "address, name or network interface at which other machines reach this one, for all of its ports (default: this machine alone)")
-	config.Flag(flags, "listen", "coordinator.listen", "address of the coordinator's one port")
-	config.Flag(flags, "advertise", "coordinator.advertise", "host:port at which others reach it (default: the listening address)")
-	config.Flag(flags, "etcd", "coordinator.etcd.endpoints", "URLs of an etcd cluster to use instead of the embedded one")
-	config.Flag(flags, "etcd-listen", "coordinator.etcd.client_listen", "address of the embedded etcd")
-	config.Flag(flags, "etcd-peer-listen", "coordinator.etcd.peer_listen", "address of the embedded etcd for those of other coordinators, closed as long as there are none")
-	config.Flag(flags, "etcd-advertise", "coordinator.etcd.advertise", "host:port at which others reach the embedded etcd (default: the coordinator's hosts)")
-	config.Flag(flags, "comfy-listen", "comfy.listen", "address of ComfyUI's own API, such as 127.0.0.1:8188 (default: off)")
+	config.Flag(flags, "address", "address", "IP `address`, host name or network interface at which other machines reach this one (default: only this machine can connect)")
+	config.Flag(flags, "listen", "coordinator.listen", "`ip:port` that the coordinator listens on")
+	config.Flag(flags, "advertise", "coordinator.advertise", "`host:port` at which other machines reach the coordinator (default: the listen address)")
+	config.Flag(flags, "etcd", "coordinator.etcd.endpoints", "`urls` of an external etcd cluster to use instead of the embedded one")
+	config.Flag(flags, "etcd-listen", "coordinator.etcd.client_listen", "`ip:port` at which agents reach etcd")
+	config.Flag(flags, "etcd-peer-listen", "coordinator.etcd.peer_listen", "`ip:port` for etcd replication between coordinators; closed while there is only one")
+	config.Flag(flags, "etcd-advertise", "coordinator.etcd.advertise", "`host:port` at which other machines reach etcd (default: the coordinator's hosts)")
+	config.Flag(flags, "comfy-listen", "comfy.listen", "`ip:port` on which to serve ComfyUI's API, such as 127.0.0.1:8188 (default: off)")
 	addHealthFlag(flags)
-	config.Flag(flags, "no-mdns", "coordinator.no_mdns", "do not tell the local network where the coordinator is, which --address does for ComfyUI")
-	flags.StringVar(&c.readyFile, "ready-file", "", "write {\"address\",\"data_dir\"} to this file once everything answers")
-	config.Flag(flags, "join-file", "coordinator.join_file", "file with a token of `distorch token create --for-coordinator`, to be another coordinator of that cluster; - reads standard input")
-	config.Flag(flags, "join-kubernetes", "kubernetes.join", "in a pod: join the others of kubernetes.coordinators by the pod's service account")
-	flags.StringVar(&c.join, "join", "", "that token itself (a file is safer: others on this machine see flags)")
+	config.Flag(flags, "no-mdns", "coordinator.no_mdns", "do not announce the coordinator by mDNS; with --address it is announced so that ComfyUI finds it")
+	flags.StringVar(&c.readyFile, "ready-file", "", "write the address and the data directory as JSON to this `file` once the process is ready")
+	config.Flag(flags, "join-file", "coordinator.join_file", "`file` with a token from 'distorch token create --for-coordinator', to join that cluster as another coordinator; - reads standard input")
+	config.Flag(flags, "join-kubernetes", "kubernetes.join", "in a Kubernetes pod: join the coordinators in kubernetes.coordinators with the pod's service account")
+	flags.StringVar(&c.join, "join", "", "the coordinator `token` itself; prefer --join-file, because other users of this machine can see flags")
+	help.Advanced(flags, "listen", "advertise", "etcd", "etcd-listen", "etcd-peer-listen", "etcd-advertise", "health-listen", "no-mdns", "ready-file", "join-kubernetes", "join")
 }
 
 func newUp(env *cmdutil.Env) *cobra.Command {
 	c := &upCommand{Env: env, withAgent: true}
 	cmd := &cobra.Command{
 		Use:   "up",
-		Short: "Run a coordinator, an etcd and an agent on this machine",
-		Long: `Runs everything on this machine: a coordinator with its own certificate
-authority, an etcd inside, and an agent. For other machines to join, say where
-they reach this one: --address 192.168.1.10, a name, or a network interface such
-as eth0. Then "distorch token create" makes the token that "distorch agent" joins
-with on another machine.`,
+		Short: "Start a cluster on this machine: a coordinator and a node",
+		Long: `Runs a coordinator and an agent in one process. The coordinator has its own
+certificate authority, and keeps the cluster's state in an embedded etcd. The first
+start measures this machine's speed. Then the command prints what to type next.
+
+By default only this machine can connect. For other machines to join, pass --address
+and open TCP ports 7800 to 7802. Then run "distorch token create" here and "distorch
+agent" there. With an IP address, the ports listen on that address only. With a host
+name or an interface such as eth0, they listen on all interfaces, and the cluster
+follows address changes. Behind NAT, in WSL2 or in a container, give the outside
+address and forward the same port numbers.
+
+On a terminal only warnings and errors are logged, unless --log-level or --log-format
+is given. Ctrl-C stops the process at once. SIGTERM first finishes the model calls in
+progress, for at most 25 s (the stop_within setting). The exit code is 0 in both
+cases.`,
+		Example: `# Run on this machine only.
+distorch up --models ~/models
+
+# Let other PCs join, and use the models of your ComfyUI.
+distorch up --address 192.168.1.10 --comfyui ~/ComfyUI`,
 		Args: cmdutil.Args(0),
 		RunE: func(cmd *cobra.Command, _ []string) error { return c.run(cmd) },
 	}
 	c.addFlags(cmd.Flags())
 	addAgentFlags(cmd.Flags())
-	config.Flag(cmd.Flags(), "agent-listen", "agent.listen", "address of the agent's one port")
-	config.Flag(cmd.Flags(), "agent-advertise", "agent.advertise", "host:port at which other nodes reach the agent (default: where others reach the coordinator)")
-	cmd.Flags().BoolVar(&c.noAgent, "no-agent", false, "run no agent on this machine")
+	config.Flag(cmd.Flags(), "agent-listen", "agent.listen", "`ip:port` that the agent listens on")
+	config.Flag(cmd.Flags(), "agent-advertise", "agent.advertise", "`host:port` at which other nodes reach the agent (default: the coordinator's first host)")
+	cmd.Flags().BoolVar(&c.noAgent, "no-agent", false, "run only the coordinator")
+	help.Advanced(cmd.Flags(), "agent-listen", "agent-advertise", "no-agent", "join-file")
 	return cmd
 }
 
@@ -79,16 +97,22 @@ func newCoordinator(env *cmdutil.Env) *cobra.Command {
 	c := &upCommand{Env: env}
 	cmd := &cobra.Command{
 		Use:   "coordinator",
-		Short: "Run a coordinator alone, with an etcd inside or beside it",
-		Long: `Runs a coordinator with an etcd inside and no agent: the first one of a cluster or,
-with a token of "distorch token create --for-coordinator", another one of a cluster that
-there is:
+		Short: "Run a coordinator without a node on this machine",
+		Long: `Runs a coordinator without an agent. Without a token, the first start creates a new
+cluster. With a token from "distorch token create --for-coordinator", it joins an
+existing cluster as another coordinator. The token is needed only once.
 
-  distorch coordinator --join-file token.txt --address 192.168.1.11
+Every coordinator serves all clients, and one of them is the leader. Three
+coordinators on separate machines tolerate the failure of one. With two, the second
+has a copy of the state but no vote, so only the first is essential. "distorch
+coordinators" lists them.
 
-Any of them serves everybody. With three, each on a machine of its own, one may be
-lost and nothing is: the others go on. The token is needed once; afterwards the
-identity in --data-dir is enough. "distorch coordinators" shows them.`,
+Addresses, logging and signals work as for "distorch up".`,
+		Example: `# Create a cluster whose first machine does not compute.
+distorch coordinator --address 192.168.1.10
+
+# Join an existing cluster as another coordinator.
+distorch coordinator --join-file token.txt --address 192.168.1.11`,
 		Args: cmdutil.Args(0),
 		RunE: func(cmd *cobra.Command, _ []string) error { return c.run(cmd) },
 	}

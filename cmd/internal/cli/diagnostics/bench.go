@@ -21,7 +21,15 @@ import (
 )
 
 func newBench(env *cmdutil.Env) *cobra.Command {
-	root := cmdutil.Group(&cobra.Command{Use: "bench", Short: "Measure parts of distorch on these machines"})
+	root := cmdutil.Group(&cobra.Command{
+		Use:   "bench",
+		Short: "Run benchmarks",
+		Example: `# Measure transfers within this machine.
+distorch bench transport
+
+# Measure the link to a node.
+distorch bench transport attic`,
+	})
 	root.AddCommand(newBenchTransport(env))
 	return root
 }
@@ -29,19 +37,24 @@ func newBench(env *cmdutil.Env) *cobra.Command {
 func newBenchTransport(env *cmdutil.Env) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "transport [NODE]",
-		Short: "Measure how fast nodes move activations and weights, beside raw TCP",
-		Long: `Measures each way in which nodes move activations and weights, one after the
-other in every round, and prints medians: the rate, its ratio to raw TCP of the
-same round, how long the cores compute per GB at both ends, and how long 1 MiB
-takes until its answer is there. Nodes choose the best way that both know:
-shared memory on one host, else encrypted connections.
+		Short: "Measure transfer speed between nodes, compared with raw TCP",
+		Long: `Measures each transport that nodes use for activations and weights. It prints the
+median rate and latency, and their ratios to raw TCP in the same round. Nodes choose
+the best transport that both support: shared memory on one machine, otherwise
+encrypted connections. The results are valid only while the machines are idle.
 
-Without NODE two nodes are started on this machine's loopback for the time of the
-measurement. With NODE it measures the way from here to that node of the cluster,
-and the latency of 64 bytes. It is true only if nothing else computes meanwhile.`,
+Without NODE, it starts two temporary nodes on this machine and needs no cluster. The
+latency is then that of 1 MiB, and it also prints the CPU time per GB at both ends.
+With NODE, it measures the link from this machine to that node, and the latency is
+that of 64 bytes.`,
+		Example: `# Measure transfers within this machine.
+distorch bench transport
+
+# Measure the link to a node.
+distorch bench transport attic`,
 		Args: cmdutil.Args(0, "a node"),
 	}
-	rounds := cmd.Flags().Int("rounds", 9, "how many times each is measured")
+	rounds := cmd.Flags().Int("rounds", 9, "`number` of measurements of each transport, at most 1000")
 	cmdutil.AddClientFlags(cmd)
 	format := cmdutil.AddOutputFlag(cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {

@@ -25,6 +25,7 @@ import (
 	"github.com/distorch/distorch/agent/measure"
 	"github.com/distorch/distorch/cmd/internal/assemble"
 	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
+	"github.com/distorch/distorch/cmd/internal/cli/help"
 	"github.com/distorch/distorch/cmd/internal/config"
 	"github.com/distorch/distorch/cmd/internal/output"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
@@ -43,32 +44,37 @@ type calibrateFlags struct{ quick, force, cluster, refresh bool }
 func newCalibrate(env *cmdutil.Env) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "calibrate",
-		Short: "Measure this machine and keep that for its agents",
-		Long: `Measures this machine with small programs on the engine that agents use: matrix
-products, attention, everything between them, and the expansion of fp8 weights,
-for each compute dtype at five sizes of activations; then RAM and the disk. Each
-rate is the median of several repetitions with half the distance from the 10th
-to the 90th percentile. It needs no cluster, takes about a minute or two, and is
-true only if nothing else computes meanwhile.
+		Short: "Measure this machine's speed for more accurate forecasts",
+		Long: `Benchmarks this machine's CPU: matrix products, attention, element-wise operations and
+fp8 dequantisation, for each compute type at five sizes. It then measures the RAM and
+the disk. Each rate is a median, and its ± is half the range from the 10th to the 90th
+percentile. This takes a minute or two and needs no cluster. The results are valid
+only while the machine is idle.
 
-The result is kept in --data-dir for this very hardware, build, instruction set
-and number of threads. An agent that starts with the same loads it and measures
-nothing; one that finds none measures two sizes itself. What is kept is printed
-and not measured again without --force.
+The result is saved in the data directory for this hardware, build, instruction set
+and thread count. An agent with the same settings loads it. Otherwise the agent runs a
+quick calibration when it starts. A saved result is printed without measuring again,
+unless --force is given.
 
-With --cluster nothing is measured here: the links between the running nodes are
-shown, with --refresh after each node has measured its own again, one by one.`,
+With --cluster, it shows the links between all pairs of nodes instead. With --refresh
+it measures them again first. Busy nodes refuse that, and the exit code is then 1.`,
+		Example: `# Calibrate this machine, including the disk that holds the models.
+distorch calibrate --models ~/models
+
+# Show the speed of the links between the nodes.
+distorch calibrate --cluster`,
 		Args: cmdutil.Args(0),
 	}
 	var f calibrateFlags
 	flags := cmd.Flags()
-	cmdutil.AddModelFlags(flags, "folders with checkpoints, whose disk is measured (default: the disk of --data-dir)")
-	config.Flag(flags, "threads", "agent.threads", "threads that compute (default: one per core)")
-	config.Flag(flags, "cpu-isa", "agent.cpu_isa", "instruction set: auto, avx512bf16, avx512, avx2 or generic")
-	flags.BoolVar(&f.quick, "quick", false, "two sizes only, without RAM and disk: what an agent does at its start")
-	flags.BoolVar(&f.force, "force", false, "measure even if this machine's calibration is kept")
-	flags.BoolVar(&f.cluster, "cluster", false, "show the links between the nodes of the cluster instead")
-	flags.BoolVar(&f.refresh, "refresh", false, "with --cluster: measure every link again first, two seconds each; refused while a node runs something")
+	cmdutil.AddModelFlags(flags, "`folders` with model files; the disk of the largest file is measured (default: the disk of the data directory)")
+	config.Flag(flags, "threads", "agent.threads", "`number` of compute threads (default: one per core)")
+	config.Flag(flags, "cpu-isa", "agent.cpu_isa", "CPU instruction `set`: auto, avx512bf16, avx512, avx2 or generic")
+	flags.BoolVar(&f.quick, "quick", false, "measure only two sizes and skip the RAM and the disk, as a starting agent does")
+	flags.BoolVar(&f.force, "force", false, "measure even if a calibration is saved")
+	flags.BoolVar(&f.cluster, "cluster", false, "show the links between the nodes instead")
+	flags.BoolVar(&f.refresh, "refresh", false, "with --cluster: measure every link again, which takes about 2 s each")
+	help.Advanced(flags, "threads", "cpu-isa")
 	cmdutil.AddClientFlags(cmd)
 	format := cmdutil.AddOutputFlag(cmd)
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {

@@ -32,26 +32,29 @@ type compareFlags struct {
 func newCompare(env *cmdutil.Env) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "compare A B",
-		Short: "Say how far apart two latents, files of tensors or pictures are",
-		Long: `Compares two safetensors files (latents of --save-latent or ComfyUI's SaveLatent,
-or any other tensors), two pictures (PNG or JPEG), or two folders of such files,
-as run --save-steps writes them. B is what A is held against: the relative L2 is
-the norm of A-B over that of B.
+		Short: "Measure the difference between two images, latents or tensor files",
+		Long: `Compares two safetensors files, two images (PNG or JPEG), or two folders of such files
+as "distorch run --save-steps" writes them. It prints the largest error, relative L2,
+PSNR and SSIM, and whether the data is bit-identical. B is the reference: the relative
+L2 is the norm of A-B divided by the norm of B. It needs no cluster.
 
-Tensors are paired by name, files of folders likewise. Of two latents the tensor
-latent is compared (the model's space) where both have it, and latent_tensor
-otherwise. Different dtypes are said and their values compared; different shapes
-are an error.
+Tensors and files are paired by name. For two latents, it compares the tensor "latent"
+if both have it, and otherwise "latent_tensor". Different data types are reported and
+compared by value.
 
-With --tolerance the exit code is 1 when a relative L2 is larger than it, when a
-value is NaN or infinite on one side alone, or when a tensor or file is missing
-on one side; --tolerance 0 asks for equal bits. Files that cannot be compared end
-with 2.`,
+With --tolerance, the exit code is 1 if a relative L2 exceeds it, if a value is NaN or
+infinite on only one side, or if a tensor or file is missing on one side. The exit
+code is 2 if the files cannot be compared, for example because their shapes differ.`,
+		Example: `# Compare two images.
+distorch compare new.png old.png
+
+# Fail unless two latents are bit-identical.
+distorch compare a.latent b.latent --tolerance 0`,
 		Args: cmdutil.Args(2, "A", "B"),
 	}
 	var f compareFlags
-	tolerance := cmd.Flags().Float64("tolerance", 0, "exit with 1 when a relative L2 is larger; 0: when a bit differs")
-	cmd.Flags().StringArrayVar(&f.tensors, "tensor", nil, "compare the tensor of that name; may be given again")
+	tolerance := cmd.Flags().Float64("tolerance", 0, "exit with code 1 if a relative L2 exceeds this `limit`; 0 requires bit-identical data")
+	cmd.Flags().StringArrayVar(&f.tensors, "tensor", nil, "compare only the tensor with this `name`; repeat the flag for several")
 	format := cmdutil.AddOutputFlag(cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		if cmd.Flags().Changed("tolerance") {

@@ -21,6 +21,7 @@ import (
 
 	"github.com/distorch/distorch/agent/diagnose"
 	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
+	"github.com/distorch/distorch/cmd/internal/cli/help"
 	"github.com/distorch/distorch/cmd/internal/output"
 	"github.com/distorch/distorch/internal/nodename"
 	"github.com/distorch/distorch/internal/plaintext"
@@ -52,24 +53,28 @@ const (
 func newDoctor(env *cmdutil.Env) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "doctor [NODE]",
-		Short: "Say why a device is not used and what else is wrong, with what mends it",
-		Long: `Looks at this machine, or at NODE through its agent: cards that are there and not
-used, PyTorch, memory, checkpoints, disk, clock, and with a cluster whether nodes
-reach each other and fit together. Each finding that can be mended comes with the
-command that does. Nothing is changed.
+		Short: "Find problems, such as an unused GPU, and show how to fix them",
+		Long: `Checks a machine's GPUs, PyTorch, memory, model files, disk and clock. Where a problem
+has a known fix, it prints the command. It changes nothing.
 
-Without NODE neither a cluster nor an agent is needed; the agent of this machine is
-asked if one runs. With NODE, or --cluster for all nodes, a coordinator is asked, and
-each node dials the others.
+Without NODE it checks this machine, through its agent if one is running, and needs no
+cluster. With NODE or --cluster it asks the agents through the coordinator. It then
+also checks that the nodes reach each other, and that their clocks and versions agree.
 
-Ends with code 6 if something is broken, and with 0 if there are warnings at most.`,
+The exit code is 6 if something is broken, and 0 if there are only warnings.`,
+		Example: `# Check this machine.
+distorch doctor
+
+# Check all nodes and the network between them.
+distorch doctor --cluster`,
 		Args: cmdutil.Args(0, "NODE"),
 	}
 	cmdutil.AddClientFlags(cmd)
-	cmdutil.AddModelFlags(cmd.Flags(), "folders with checkpoints (of this machine)")
+	cmdutil.AddModelFlags(cmd.Flags(), "`folders` with model files on this machine, to check instead of the agent's")
 	format := cmdutil.AddOutputFlag(cmd)
-	all := cmd.Flags().Bool("cluster", false, "all nodes of the cluster")
-	facts := cmd.Flags().String("facts", "", "diagnose what -o json wrote to this file, on any machine")
+	all := cmd.Flags().Bool("cluster", false, "check all nodes and the links between them")
+	facts := cmd.Flags().String("facts", "", "diagnose a `file` that 'distorch doctor -o json' wrote on any machine")
+	help.Advanced(cmd.Flags(), "facts")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		var v *doctorView
 		var err error

@@ -22,7 +22,12 @@ import (
 func newForecast(env *cmdutil.Env) *cobra.Command {
 	cmd := cmdutil.Group(&cobra.Command{
 		Use:   "forecast",
-		Short: "Hold the forecast's rules against measurements",
+		Short: "Check the forecast model against measurements",
+		Example: `# Check the forecast against a table of measurements.
+distorch forecast validate offload.csv
+
+# Also plot the table.
+distorch forecast validate offload.csv --svg plots`,
 	})
 	cmd.AddCommand(newForecastValidate(env))
 	return cmd
@@ -31,9 +36,9 @@ func newForecast(env *cmdutil.Env) *cobra.Command {
 func newForecastValidate(env *cmdutil.Env) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "validate TABLE.csv...",
-		Short: "Forecast measured offloading from its two smallest offloads, and say how far off that is",
-		Long: `Reads tables of seconds per iteration against gigabytes of weights kept off the
-compute device, a column for each kind of link:
+		Short: "Check the offloading forecast against measured times",
+		Long: `Reads CSV tables of seconds per iteration against gigabytes of offloaded weights, with
+a column for each kind of link. It needs no cluster.
 
   # RTX 3090, 1024x1024. Two forward passes per iteration.
   offload_gb,pcie3x8,nvlink
@@ -41,17 +46,24 @@ compute device, a column for each kind of link:
   1.2,4.71,4.37
   4.8,6.07,
 
-One offload is 0; cells may be empty but for that row's; each link has three values
-at least. What spreadsheets make of such a file is read, too. Each
-column is fitted on its two smallest offloads and the rest is predicted, with what
-its name says of the link (pcie4x16) and how sure that is. Beside it stand each row
-from all smaller offloads, "no slowdown", the first table's seconds per GB on later
-tables' columns of the same name, and the time of a step whose copies run under
-compute.`,
+One row must have an offload of 0 and no empty cells. Each link needs at least three
+values. Files exported from a spreadsheet work too. For an invalid table, the exit
+code is 2 and the error gives the line and column.
+
+The command fits each column to its two smallest offloads, predicts the other rows
+with an interval, and prints the mean and worst error. A column name such as pcie4x16
+is used as a hint about the link. Three other rules are shown for comparison: a fit to
+all smaller offloads, no slowdown, and the first table's seconds per GB. It also
+estimates the step time if transfers overlapped computation.`,
+		Example: `# Check the forecast against a table of measurements.
+distorch forecast validate offload.csv
+
+# Also plot the table.
+distorch forecast validate offload.csv --svg plots`,
 		Args: atLeastOne("TABLE.csv"),
 	}
 	format := cmdutil.AddOutputFlag(cmd)
-	dir := cmd.Flags().String("svg", "", "folder for a plot of each table, TABLE.svg")
+	dir := cmd.Flags().String("svg", "", "write a plot of each table to TABLE.svg in this `folder`")
 	cmd.RunE = func(_ *cobra.Command, args []string) error {
 		var tables []*forecast.Table
 		for _, path := range args {

@@ -21,6 +21,7 @@ import (
 	"github.com/distorch/distorch/agent/engine/native/isa"
 	"github.com/distorch/distorch/agent/engine/torch"
 	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
+	"github.com/distorch/distorch/cmd/internal/cli/help"
 	"github.com/distorch/distorch/cmd/internal/output"
 	"github.com/distorch/distorch/verify"
 )
@@ -48,33 +49,42 @@ func newVerify() *cobra.Command {
 	var f verifyFlags
 	cmd := &cobra.Command{
 		Use:   "verify DIR...",
-		Short: "Run golden cases on this machine's engine and compare the outputs",
-		Long: `Runs golden case folders (a model, inputs and the outputs that upstream code
-gave for them) on this machine, and prints one record per output: how far it is
-off, what is allowed, the first inner value that is off, and the BLAKE3 digest of
-the output's bytes, which is the same on every machine of a numerics class.
+		Short: "Check this machine's results against reference outputs",
+		Long: `Runs golden test cases on this machine, without a cluster. A case is a folder with a
+model, its inputs, and the outputs of the reference implementation. DIR is a case or a
+folder of cases.
 
-A DIR is a case folder or a folder of them. The exit status is 1 when an output is
-beyond its tolerance or a case cannot be run. The table sums up inner values that
-are within their tolerance; the JSON and YAML forms, an array, list all.`,
+For each output it prints the error, the tolerance, the first intermediate value that
+deviates, and a BLAKE3 digest. The digest is the same on all machines of a numerics
+class, which is a set of devices and kernels with bit-identical results. The table
+summarises the intermediate values that are within tolerance. JSON and YAML list them
+all.
+
+The exit code is 1 if an output exceeds its tolerance or a case cannot be run.`,
+		Example: `# In the source tree: check the FLUX.1 cases.
+distorch verify model/arch/testdata/golden/flux/dev
+
+# Check that splitting the model in three changes no digest.
+distorch verify model/arch/testdata/golden/flux/dev --stages 3`,
 		Args: atLeastOne("the folder of a case"),
 		RunE: func(cmd *cobra.Command, args []string) error { return runVerify(cmd, args, f) },
 	}
 	flags := cmd.Flags()
-	flags.StringVar(&f.engine, "engine", "native", "engine to run on: "+strings.Join(cmdutil.Choices("engine"), " or "))
-	flags.IntVar(&f.stages, "stages", 1, "cut the model in so many stages, at most one per block")
-	flags.StringVar(&f.isa, "isa", "auto", "instruction sets, the stages take them by turns: "+strings.Join(cmdutil.Choices("isa"), ", "))
-	flags.IntVar(&f.threads, "threads", 0, "worker threads per stage; 0: one per core")
-	flags.StringVar(&f.python, "python", "", "with --engine torch: the Python whose PyTorch is used (default: a ComfyUI's or the one on PATH)")
-	flags.StringVar(&f.device, "device", "", "with --engine torch: the device, such as cuda:0 or cpu (default: the first GPU, else the CPU)")
-	flags.BoolVar(&f.stored, "stored", false, "keep weights as in the file and expand them for every block")
-	flags.StringVar(&f.shares, "shares", "", "share the tokens of each stage out to so many members, or to members of these weights, such as 50,30,20")
-	flags.StringVar(&f.kv, "kv", "", "int8: with --shares, members give each other K and V in 8 bits, which changes values")
-	flags.StringVar(&f.tensor, "tensor", "", "share the weights of each stage out to so many ranks, or to ranks of these weights, such as 60,40")
-	flags.BoolVar(&f.sums, "sums", false, "with --tensor: ranks add parts of sums, which is less to copy and gives other bits")
-	flags.StringVar(&f.compute, "compute", "", "int8: multiply int8 layers as integers, and compare with what ComfyUI computes so (default: expand them)")
+	flags.StringVar(&f.engine, "engine", "native", "`engine` to run on: "+strings.Join(cmdutil.Choices("engine"), " or "))
+	flags.IntVar(&f.stages, "stages", 1, "split the model into this `number` of stages, at most one per block")
+	flags.StringVar(&f.isa, "isa", "auto", "CPU instruction `sets`, assigned to the stages in turn: "+strings.Join(cmdutil.Choices("isa"), ", "))
+	flags.IntVar(&f.threads, "threads", 0, "`number` of threads per stage (default: one per core)")
+	flags.StringVar(&f.python, "python", "", "with --engine torch: `path` of the Python to use (default: ComfyUI's, or the one on PATH)")
+	flags.StringVar(&f.device, "device", "", "with --engine torch: `device` such as cuda:0 or cpu (default: the first GPU, or else the CPU)")
+	flags.BoolVar(&f.stored, "stored", false, "keep the weights in the file's format and dequantise them for every block")
+	flags.StringVar(&f.shares, "shares", "", "use sequence parallelism over a number of devices, or with `shares` such as 50,30,20")
+	flags.StringVar(&f.kv, "kv", "", "with --shares: exchange K and V in this `format` (int8), which changes the results")
+	flags.StringVar(&f.tensor, "tensor", "", "use tensor parallelism over a number of devices, or with `shares` such as 60,40")
+	flags.BoolVar(&f.sums, "sums", false, "with --tensor: exchange partial sums, which transfers fewer bytes but changes the results")
+	flags.StringVar(&f.compute, "compute", "", "multiply int8 layers in this `format` (int8), and compare with ComfyUI's int8 results (default: dequantise them)")
+	help.Advanced(flags, "isa", "threads", "stored", "kv", "sums", "compute")
 	f.output = output.Table
-	flags.VarP(&f.output, "output", "o", "how to print the records")
+	flags.VarP(&f.output, "output", "o", "output format")
 	return cmd
 }
 

@@ -51,12 +51,20 @@ type serverView struct {
 func newVersion(env *cmdutil.Env) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "version",
-		Short: "Print this build's version, its engines and what this CPU runs",
-		Args:  cmdutil.Args(0),
+		Short: "Print the version and the features of this build",
+		Long: `Prints the version, the CPU's instruction sets, the protocol version, and whether this
+build includes NVIDIA's NVML and RDMA through UCX. A release has a version such as
+0.2.0. Other builds add a plus sign and the commit.`,
+		Example: `# Print the version.
+distorch version
+
+# Also print the coordinator's version.
+distorch version --server`,
+		Args: cmdutil.Args(0),
 	}
 	cmdutil.AddClientFlags(cmd)
 	format := cmdutil.AddOutputFlag(cmd)
-	server := cmd.Flags().Bool("server", false, "ask the coordinator for its version too")
+	server := cmd.Flags().Bool("server", false, "also print the coordinator's version")
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
 		v := thisVersion(env.Version)
 		if *server {

@@ -31,14 +31,19 @@ type fetchedView struct {
 func newModelsFetch(env *cmdutil.Env) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "fetch NODE [MODEL]",
-		Short: "Copy a model to a node from the nodes that have it",
-		Long: `Copies the file of MODEL to NODE, from all nodes that have it at once, and compares
-every piece with what their records say of it. Without MODEL, everything that is
-deployed and that NODE has no file of.
+		Short: "Copy a model to a node from the other nodes",
+		Long: `Copies the file of MODEL to NODE from all nodes that have it, and verifies the
+checksum of every piece. Without MODEL, it copies every deployed file that NODE lacks.
+The exit code is 6 if a file could not be copied.
 
-A node copies by itself what it needs for its part of a deployment; this brings all
-of it, ahead of time. Copies lie in the node's data directory, as many as models.cache
-allows; the one that was not used for the longest time goes first.`,
+A node fetches the weights that it needs by itself. This command copies the whole file
+in advance. Copies are cached in the node's data directory up to the models.cache
+setting, and the least recently used one is evicted first.`,
+		Example: `# Copy one model to a PC.
+distorch models fetch attic demo.safetensors
+
+# Copy everything that is deployed.
+distorch models fetch attic`,
 		Args: cmdutil.Args(1, "NODE", "MODEL"),
 	}
 	cmdutil.AddClientFlags(cmd)

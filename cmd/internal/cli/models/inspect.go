@@ -59,15 +59,22 @@ type partView struct {
 func newModelsInspect(env *cmdutil.Env) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "inspect FILE",
-		Short: "Say what a checkpoint is, and what each of its blocks weighs and costs",
-		Long: `Reads the header of a safetensors or GGUF file on this machine and says which
-architecture it is, with its hyper-parameters and its block table at a workload.
-A file that this build does not run ends with exit code 4 and the reason.`,
+		Short: "Show a model file's architecture, and the size and cost of its blocks",
+		Long: `Reads the header of a safetensors or GGUF file on this machine. It needs no cluster.
+It prints the architecture and the hyper-parameters. For each block it prints the
+parameters, bytes, FLOPs and scratch memory, and the bytes that a split after the
+block would transfer (BOUNDARY). For an unsupported model, the exit code is 4 and the
+error names the nearest architecture.`,
+		Example: `# Inspect a file.
+distorch models inspect demo.safetensors
+
+# Show the costs for another image size.
+distorch models inspect demo.safetensors --workload 512x512`,
 		Args: cmdutil.Args(1, "FILE"),
 	}
 	format := cmdutil.AddOutputFlag(cmd)
 	load := cmd.Flags().String("workload", "1024x1024", deployspec.WorkloadHelp)
-	dtype := cmd.Flags().String("dtype", "", "compute dtype, f32 or bf16 (default: the model's own)")
+	dtype := cmd.Flags().String("dtype", "", "compute `type`: f32 or bf16 (default: the model's own)")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		words, _, err := deployspec.ParseWorkload(*load)
 		if err != nil {

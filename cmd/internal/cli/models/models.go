@@ -53,7 +53,16 @@ func (v *modelView) holderList() string {
 func newModels(env *cmdutil.Env) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "models",
-		Short: "List the checkpoints that the nodes hold",
+		Short: "List the model files on the nodes",
+		Long: `Lists the models and LoRAs that the nodes have, with their ids. The nodes rescan their
+folders first. Files that are still being written are listed on standard error. If a
+node has a model under another file name, that name follows the node's. Copies that
+differ from the others are reported below the table.`,
+		Example: `# List the models.
+distorch models
+
+# Show the path of every copy.
+distorch models -o json`,
 	}
 	cmdutil.Group(cmd)
 	cmdutil.AddClientFlags(cmd)

@@ -52,13 +52,18 @@ type verifiedView struct {
 func newModelsVerify(env *cmdutil.Env) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "verify [MODEL]",
-		Short: "Have the nodes read their copies of a model whole, and compare them",
-		Long: `Has every node that holds MODEL, or any model or LoRA, read its file whole now,
-whatever it knows of it, and compares what the files hold. The copy that is not
-like the others is named, with the blocks where it differs.
+		Short: "Check that all copies of a model are identical",
+		Long: `Makes every node that has MODEL hash its whole file now, and compares the hashes.
+Without MODEL, it checks all models and LoRAs. It names each copy that differs, and
+the blocks in which it differs. The exit code is 6 if copies differ or one cannot be
+read.
 
-Nodes do the same by themselves, once for each file, while they have nothing else
-to do. Ends with code 6 if copies differ or one could not be read.`,
+Nodes also hash each file once by themselves while they are idle.`,
+		Example: `# Check one model.
+distorch models verify demo.safetensors
+
+# Check all files.
+distorch models verify`,
 		Args: cmdutil.Args(0, "MODEL"),
 	}
 	cmdutil.AddClientFlags(cmd)
