@@ -75,8 +75,8 @@ Everything that it starts it stops again.`,
 	return cmd
 }
 
-// ownModel is a new folder in dir with the demo checkpoint that this program carries.
-func ownModel(dir string) (string, error) {
+// writeDemoModel writes the embedded demo model to a new folder in dir and returns that folder.
+func writeDemoModel(dir string) (string, error) {
 	models := filepath.Join(dir, "models")
 	if err := os.MkdirAll(models, 0o700); err != nil {
 		return "", err
@@ -108,13 +108,13 @@ func quickstart(ctx context.Context, env *cmdutil.Env, f quickstartFlags) (err e
 	broken := make(chan os.Signal, 1)
 	signal.Notify(broken, syscall.SIGPIPE)
 	defer signal.Stop(broken)
-	s, err := newShow(env, f)
+	s, err := newLocalCluster(env, f)
 	if err != nil {
 		return err
 	}
 	defer func() {
 		if err != nil {
-			s.explain()
+			s.printCrashLogs()
 		}
 		if stopErr := s.stop(f.keep == ""); err == nil {
 			err = stopErr
@@ -123,14 +123,14 @@ func quickstart(ctx context.Context, env *cmdutil.Env, f quickstartFlags) (err e
 	if err := s.startCoordinator(ctx); err != nil {
 		return err
 	}
-	shared, err := s.perform(ctx, performers(f.agents))
+	shared, err := s.sampleOn(ctx, pipelineAgents(f.agents))
 	if err != nil {
 		return err
 	}
-	if err := commitPictures(files, shared); err != nil {
+	if err := commitImages(files, shared); err != nil {
 		return err
 	}
-	alone, err := s.perform(ctx, []performer{soloist(f.agents)})
+	alone, err := s.sampleOn(ctx, []agentSpec{singleAgent(f.agents)})
 	if err != nil {
 		return err
 	}
@@ -154,8 +154,8 @@ func digestOf(results []*picture.Result) string {
 	return picture.Digest(latents...)
 }
 
-// commitPictures writes the first picture, and the others as a sheet.
-func commitPictures(files []*cmdutil.OutFile, results []*picture.Result) error {
+// commitImages writes the first image, and the others as a sheet.
+func commitImages(files []*cmdutil.OutFile, results []*picture.Result) error {
 	first, err := run.EncodeImage(results[0], files[0].Path)
 	if err != nil {
 		return err
@@ -167,9 +167,8 @@ func commitPictures(files []*cmdutil.OutFile, results []*picture.Result) error {
 	return errors.Join(files[0].Commit(first), files[1].Commit(sheet))
 }
 
-// perform starts the agents one after another, deploys the demo over them,
-// makes one picture and then the sheet's, and stops them again.
-func (s *show) perform(ctx context.Context, agents []performer) (results []*picture.Result, err error) {
+// sampleOn starts the agents, deploys the demo model on them, samples all images, and stops them.
+func (s *localCluster) sampleOn(ctx context.Context, agents []agentSpec) (results []*picture.Result, err error) {
 	for _, g := range agents {
 		if err := s.startAgent(ctx, g); err != nil {
 			return nil, err
@@ -179,17 +178,17 @@ func (s *show) perform(ctx context.Context, agents []performer) (results []*pict
 	if err := s.deploy(ctx, name, agents); err != nil {
 		return nil, err
 	}
-	results, err = s.pictures(ctx, name)
+	results, err = s.sampleImages(ctx, name)
 	if err != nil {
 		return nil, cmdutil.FromRPC("", err)
 	}
-	if _, err := cmdutil.Call(ctx, s.operator, "", s.operator.Control.Undeploy, &pb.UndeployRequest{Name: name}); err != nil {
+	if _, err := cmdutil.Call(ctx, s.client, "", s.client.Control.Undeploy, &pb.UndeployRequest{Name: name}); err != nil {
 		return nil, err
 	}
 	return results, s.stopAgents()
 }
 
-func (s *show) deploy(ctx context.Context, name string, agents []performer) error {
+func (s *localCluster) deploy(ctx context.Context, name string, agents []agentSpec) error {
 	load, err := deployspec.Workload(demoWorkload)
 	if err != nil {
 		return err
@@ -200,15 +199,15 @@ func (s *show) deploy(ctx context.Context, name string, agents []performer) erro
 		spec.Pins = append(spec.Pins, &pb.Pin{Node: g.name, FirstBlock: uint32(at), Blocks: uint32(g.blocks)})
 		at += g.blocks
 	}
-	if spec, _, err = deploy.Submit(ctx, s.operator, &pb.DeployRequest{Spec: spec}); err != nil {
+	if spec, _, err = deploy.Submit(ctx, s.client, &pb.DeployRequest{Spec: spec}); err != nil {
 		return err
 	}
-	_, err = deploy.WaitReady(ctx, s.operator, spec, s.progress)
+	_, err = deploy.WaitReady(ctx, s.client, spec, s.progress)
 	return err
 }
 
-// pictures makes the quickstart's pictures: the first, then the sheet's nine.
-func (s *show) pictures(ctx context.Context, deployment string) ([]*picture.Result, error) {
+// sampleImages samples the first image and then the nine of the sheet.
+func (s *localCluster) sampleImages(ctx context.Context, deployment string) ([]*picture.Result, error) {
 	prompts := append([]string{demoPrompt}, demo.SheetPrompts()...)
 	var results []*picture.Result
 	var request picture.Request
@@ -232,7 +231,7 @@ func (s *show) pictures(ctx context.Context, deployment string) ([]*picture.Resu
 		request.Stepped = func(step, _ int, took time.Duration) {
 			s.progress.Step(label, int64(before+step), int64(all), output.Duration(took)+"/it")
 		}
-		r, err := picture.Sample(ctx, s.operator.Endpoint, request)
+		r, err := picture.Sample(ctx, s.client.Endpoint, request)
 		if i == 0 || i == len(prompts)-1 {
 			s.progress.Done()
 		}
@@ -247,9 +246,8 @@ func (s *show) pictures(ctx context.Context, deployment string) ([]*picture.Resu
 	return results, s.report(request, results)
 }
 
-// report prints the times of all pictures together and what the agents counted
-// up to the last.
-func (s *show) report(request picture.Request, results []*picture.Result) error {
+// report prints the step times of all images and the agents' statistics.
+func (s *localCluster) report(request picture.Request, results []*picture.Result) error {
 	last := *results[len(results)-1]
 	for _, r := range results[:len(results)-1] {
 		last.Steps = append(last.Steps, r.Steps...)
@@ -261,7 +259,7 @@ func (s *show) report(request picture.Request, results []*picture.Result) error 
 	return p.Err
 }
 
-// readyFile is what `up` and `agent` write when they serve.
+// readyFile is the content of the --ready-file of `up` and `agent`.
 type readyFile struct {
 	Address string `json:"address"`
 	DataDir string `json:"data_dir"`

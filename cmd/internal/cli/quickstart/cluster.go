@@ -40,8 +40,8 @@ const (
 	clusterHost  = 0 // of the network: the coordinator's
 )
 
-// performer is an agent of the quickstart.
-type performer struct {
+// agentSpec describes an agent that the quickstart starts.
+type agentSpec struct {
 	name    string
 	host    int // of the network
 	isa     isa.ISA
@@ -49,10 +49,9 @@ type performer struct {
 	blocks  int
 }
 
-// performers are n agents with as many instruction sets as this CPU has, and
-// one and two threads in turn. Three cut the demo inside both of its runs of
-// blocks: 0, 1-3, 4-5 of two double and four single ones.
-func performers(n int) []performer {
+// pipelineAgents returns n agents that differ in instruction set and thread count. Three agents get
+// blocks 0, 1-3 and 4-5, which splits both the double and the single blocks of the demo model.
+func pipelineAgents(n int) []agentSpec {
 	sets := instructionSets()
 	counts := []int{1, 3, 2}
 	if n != len(counts) {
@@ -61,22 +60,22 @@ func performers(n int) []performer {
 			counts[b*n/demoBlocks]++
 		}
 	}
-	agents := make([]performer, n)
+	agents := make([]agentSpec, n)
 	for i := range agents {
-		agents[i] = performer{
+		agents[i] = agentSpec{
 			name: string(rune('a' + i)), host: clusterHost + 1 + i, isa: sets[i%len(sets)], threads: 1 + i%2, blocks: counts[i],
 		}
 	}
 	return agents
 }
 
-// soloist is the agent that makes all pictures alone, after n others.
-func soloist(n int) performer {
-	return performer{name: string(rune('a' + n)), host: clusterHost + 1 + n, isa: instructionSets()[0], threads: 2, blocks: demoBlocks}
+// singleAgent returns the agent that runs the whole model, after n other agents.
+func singleAgent(n int) agentSpec {
+	return agentSpec{name: string(rune('a' + n)), host: clusterHost + 1 + n, isa: instructionSets()[0], threads: 2, blocks: demoBlocks}
 }
 
-// instructionSets are this CPU's, best first. Pure Go is left out where there
-// is another: it is slow.
+// instructionSets returns this CPU's instruction sets, fastest first. It includes the slow generic
+// one only if there is no other.
 func instructionSets() []isa.ISA {
 	var sets []isa.ISA
 	for _, i := range isa.Supported() {
@@ -90,9 +89,8 @@ func instructionSets() []isa.ISA {
 	return sets
 }
 
-// show is a running quickstart: the processes, the network they are in, and the
-// connection to their coordinator.
-type show struct {
+// localCluster is the quickstart's running cluster: its processes, their network, and a client.
+type localCluster struct {
 	env      *cmdutil.Env
 	exe      string
 	dir      string // of state, logs and tokens
@@ -102,13 +100,13 @@ type show struct {
 
 	coordinator *child.Process
 	agents      []*child.Process
-	operator    *cmdutil.Client
+	client      *cmdutil.Client
 	modelID     string
 	model       picture.Model
 }
 
-func newShow(env *cmdutil.Env, f quickstartFlags) (*show, error) {
-	s := &show{env: env, models: f.models, progress: output.NewProgress(env.Stderr)}
+func newLocalCluster(env *cmdutil.Env, f quickstartFlags) (*localCluster, error) {
+	s := &localCluster{env: env, models: f.models, progress: output.NewProgress(env.Stderr)}
 	var err error
 	if s.exe, err = os.Executable(); err != nil {
 		return nil, fmt.Errorf("find this program's own file: %w", err)
@@ -127,7 +125,7 @@ func newShow(env *cmdutil.Env, f quickstartFlags) (*show, error) {
 		return nil, err
 	}
 	if s.models == "" {
-		if s.models, err = ownModel(s.dir); err != nil {
+		if s.models, err = writeDemoModel(s.dir); err != nil {
 			return nil, errors.Join(err, s.stop(f.keep == ""))
 		}
 	}
@@ -139,17 +137,17 @@ func newShow(env *cmdutil.Env, f quickstartFlags) (*show, error) {
 	return s, nil
 }
 
-// address is where a process on a host of the network listens: any free port.
-func (s *show) address(host int) string {
+// address returns a listen address with a free port on a host of the network.
+func (s *localCluster) address(host int) string {
 	if s.network == nil {
 		return "127.0.0.1:0"
 	}
 	return net.JoinHostPort(s.network.Hosts()[host].Addr().String(), "0")
 }
 
-// start starts this program again with settings from the environment, which
-// are of no concern to what the caller has set for itself.
-func (s *show) start(ctx context.Context, name string, host int, settings map[string]string, args ...string) (*child.Process, readyFile, error) {
+// start runs this program as a child process and waits until it is ready. The child gets only the
+// given settings, and none of the caller's DISTORCH_ variables.
+func (s *localCluster) start(ctx context.Context, name string, host int, settings map[string]string, args ...string) (*child.Process, readyFile, error) {
 	ready := filepath.Join(s.dir, name+".ready")
 	// The process ends by Stop and not with ctx, which would kill it.
 	cmd := exec.Command(s.exe, append(args, "--ready-file", ready)...) //nolint:noctx
@@ -180,7 +178,7 @@ func (s *show) start(ctx context.Context, name string, host int, settings map[st
 	return p, at, err
 }
 
-func (s *show) startCoordinator(ctx context.Context) error {
+func (s *localCluster) startCoordinator(ctx context.Context) error {
 	listen := s.address(clusterHost)
 	p, at, err := s.start(ctx, "coordinator", clusterHost, map[string]string{
 		"COORDINATOR_LISTEN": listen, "COORDINATOR_ETCD_CLIENT_LISTEN": listen,
@@ -197,13 +195,13 @@ func (s *show) startCoordinator(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	s.operator = &cmdutil.Client{Conn: conn, Log: slog.New(slog.DiscardHandler), Timeout: callTimeout}
+	s.client = &cmdutil.Client{Conn: conn, Log: slog.New(slog.DiscardHandler), Timeout: callTimeout}
 	s.progress.Line("coordinator at %s, process %d", at.Address, p.PID())
 	return nil
 }
 
-func (s *show) startAgent(ctx context.Context, g performer) error {
-	answer, err := cmdutil.Call(ctx, s.operator, "create token", s.operator.Control.CreateToken, &pb.CreateTokenRequest{Ttl: durationpb.New(startTimeout)})
+func (s *localCluster) startAgent(ctx context.Context, g agentSpec) error {
+	answer, err := cmdutil.Call(ctx, s.client, "create token", s.client.Control.CreateToken, &pb.CreateTokenRequest{Ttl: durationpb.New(startTimeout)})
 	if err != nil {
 		return err
 	}
@@ -225,9 +223,9 @@ func (s *show) startAgent(ctx context.Context, g performer) error {
 	return s.findDemo(ctx)
 }
 
-// findDemo learns the demo's id from the agents, which have it.
-func (s *show) findDemo(ctx context.Context) error {
-	answer, err := cmdutil.Call(ctx, s.operator, "list models", s.operator.Control.ListModels, &pb.ListModelsRequest{})
+// findDemo looks up the demo model that the agents have registered.
+func (s *localCluster) findDemo(ctx context.Context) error {
+	answer, err := cmdutil.Call(ctx, s.client, "list models", s.client.Control.ListModels, &pb.ListModelsRequest{})
 	if err != nil {
 		return err
 	}
@@ -241,8 +239,8 @@ func (s *show) findDemo(ctx context.Context) error {
 	return cmdutil.NotFoundError(fmt.Errorf("the agents found no %s in %s", demoFile, s.models))
 }
 
-// explain shows the end of the log of every process that ended by itself.
-func (s *show) explain() {
+// printCrashLogs prints the end of the log of every process that exited unexpectedly.
+func (s *localCluster) printCrashLogs() {
 	s.progress.Done()
 	for _, p := range append([]*child.Process{s.coordinator}, s.agents...) {
 		if p == nil || !p.Ended() {
@@ -256,7 +254,7 @@ func (s *show) explain() {
 }
 
 // stopAgents asks all agents to end, then waits for them.
-func (s *show) stopAgents() error {
+func (s *localCluster) stopAgents() error {
 	for _, p := range s.agents {
 		p.Ask()
 	}
@@ -269,10 +267,10 @@ func (s *show) stopAgents() error {
 }
 
 // stop ends all that was started, agents first. It may be called at any point.
-func (s *show) stop(remove bool) error {
+func (s *localCluster) stop(remove bool) error {
 	errs := []error{s.stopAgents()}
-	if s.operator != nil {
-		s.operator.Disconnect()
+	if s.client != nil {
+		s.client.Disconnect()
 	}
 	if s.coordinator != nil {
 		errs = append(errs, s.coordinator.Stop(stopGrace))
