@@ -19,6 +19,7 @@ import (
 	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
 	"github.com/distorch/distorch/cmd/internal/cli/deploy"
 	"github.com/distorch/distorch/cmd/internal/cli/deployspec"
+	"github.com/distorch/distorch/cmd/internal/cli/help"
 	"github.com/distorch/distorch/cmd/internal/cli/planview"
 	"github.com/distorch/distorch/cmd/internal/cli/run"
 	"github.com/distorch/distorch/cmd/internal/output"
@@ -51,21 +52,29 @@ type quickstartFlags struct {
 func newQuickstart(env *cmdutil.Env) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "quickstart",
-		Short: "Make pictures on three agents of this machine, then on one, and compare the bits",
-		Long: `Starts a coordinator and three agents as processes of their own, each agent with
-another instruction set and another number of threads, cuts the demo model over
-them, samples "large red circle on blue" (out.png) and eight more prompts
-(sheet.png), and then does the same on one fresh agent: the digests are equal.
-Everything that it starts it stops again.`,
+		Short: "Try distorch on this machine, without a GPU or a model file",
+		Long: `Starts a temporary cluster on this machine and splits a small built-in model across
+three agents. The agents are separate processes with different instruction sets and
+thread counts. They generate "large red circle on blue" (out.png) and a sheet of nine
+images (sheet.png).
+
+It then generates the same images on a single agent and checks that they are
+bit-identical. At the end it stops every process that it started.`,
+		Example: `# Run the demo. The images are written to the folder "out".
+distorch quickstart
+
+# Use two agents, and keep the logs and the demo model.
+distorch quickstart --agents 2 --keep demo`,
 		Args: cmdutil.Args(0),
 	}
 	var f quickstartFlags
 	flags := cmd.Flags()
-	flags.BoolVar(&f.netns, "netns", false, "each process in a network namespace of its own (Linux, as root)")
-	flags.StringVar(&f.keep, "keep", "", "folder for state, logs and the model, which stay there (default: a temporary one)")
-	flags.IntVar(&f.agents, "agents", 3, fmt.Sprintf("agents that share the model, 1 to %d", demoBlocks))
-	flags.StringVar(&f.models, "models", "", "folder with another "+demoFile+" (default: the one in this program)")
-	flags.StringVar(&f.out, "out", "out", "folder for the pictures")
+	flags.BoolVar(&f.netns, "netns", false, "run each process in its own network namespace (Linux, as root)")
+	flags.StringVar(&f.keep, "keep", "", "keep the state, the logs and models/demo.safetensors in this `folder` (default: a temporary one)")
+	flags.IntVar(&f.agents, "agents", 3, fmt.Sprintf("`number` of agents that share the model, 1 to %d", demoBlocks))
+	flags.StringVar(&f.models, "models", "", "`folder` with another "+demoFile+" (default: the built-in one)")
+	flags.StringVar(&f.out, "out", "out", "`folder` for the images")
+	help.Advanced(flags, "netns", "models")
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
 		if f.agents < 1 || f.agents > demoBlocks {
 			return cmdutil.UsageError(fmt.Errorf("--agents %d: want 1 to %d, as the demo model has %d blocks", f.agents, demoBlocks, demoBlocks))
