@@ -119,18 +119,18 @@ func quorumSummary(v coordinatorsView) string {
 	}
 	switch {
 	case 2*lost >= votes && lost > 0:
-		return "nothing can be changed until one that is missing is back. If they are gone for good, stop this one;\n" +
-			"`distorch backup FILE` and `distorch restore FILE` there make it a cluster of its own"
+		return "no quorum: nothing can be changed until a missing coordinator is back. If they are gone permanently, stop this one,\n" +
+			"then run `distorch backup FILE` and `distorch restore FILE` on its machine to make it the only coordinator"
 	case v.MayFail == 1:
-		return "one of them may be lost: the others go on"
+		return "the cluster tolerates the loss of one coordinator"
 	case v.MayFail > 1:
-		return fmt.Sprintf("%d of them may be lost: the others go on", v.MayFail)
+		return fmt.Sprintf("the cluster tolerates the loss of %d coordinators", v.MayFail)
 	case missing > 0:
-		return "none may be lost any more: start what is missing, or remove it with `distorch coordinators remove` and join another"
+		return "another loss would break the quorum: start the missing coordinator, or remove it with `distorch coordinators remove` and join another"
 	case votes < 2:
-		return "if the one that votes is lost, nothing can be changed until it is back; three coordinators bear the loss of one"
+		return "if the voting coordinator is lost, nothing can be changed until it is back; three coordinators tolerate the loss of one"
 	}
-	return "if one of them is lost, nothing can be changed until it is back; join a third, and one may be lost"
+	return "if either coordinator is lost, nothing can be changed until it is back; add a third to tolerate the loss of one"
 }
 
 func newCoordinatorsRemove(env *cmdutil.Env) *cobra.Command {

@@ -66,9 +66,9 @@ distorch cordon den -o json`,
 		Args: cmdutil.Args(1, "NODE"),
 	}
 	return withCordonRequest(env, cmd, &pb.CordonRequest{}, func(v cordonView) string {
-		text := fmt.Sprintf("node %s is cordoned: it gets no new stages until `distorch uncordon %s`", v.Node, v.Node)
+		text := fmt.Sprintf("node %s is cordoned: it gets no new work until `distorch uncordon %s`", v.Node, v.Node)
 		if len(v.Staying) > 0 {
-			text += fmt.Sprintf("; %s on there, which `distorch drain %s` moves", listRunning(v.deployments()), v.Node)
+			text += fmt.Sprintf("; %s there; use `distorch drain %s` to empty the node", listRunning(v.deployments()), v.Node)
 		}
 		return text
 	})
@@ -88,7 +88,7 @@ distorch uncordon den
 distorch uncordon den -o json`,
 		Args: cmdutil.Args(1, "NODE"),
 	}
-	return withCordonRequest(env, cmd, &pb.CordonRequest{Lift: true}, func(v cordonView) string { return fmt.Sprintf("node %s gets stages again", v.Node) })
+	return withCordonRequest(env, cmd, &pb.CordonRequest{Lift: true}, func(v cordonView) string { return fmt.Sprintf("node %s accepts work again", v.Node) })
 }
 
 // withCordonRequest makes cmd send req and print the result as say formats it.
@@ -122,9 +122,9 @@ func (v cordonView) deployments() []string {
 // listRunning returns "d is running" or "d and e are running".
 func listRunning(names []string) string {
 	if len(names) == 1 {
-		return names[0] + " runs"
+		return names[0] + " is running"
 	}
-	return strings.Join(names[:len(names)-1], ", ") + " and " + names[len(names)-1] + " run"
+	return strings.Join(names[:len(names)-1], ", ") + " and " + names[len(names)-1] + " are running"
 }
 
 func newDrain(env *cmdutil.Env) *cobra.Command {
@@ -155,7 +155,7 @@ distorch uncordon den`,
 		d := &drainer{Env: env, o: o, node: args[0], quiet: *format != output.Table}
 		v, err := d.run(cmd.Context())
 		if cmdutil.IsInterrupt(err) {
-			fmt.Fprintf(env.Stderr, "distorch: node %s goes on being drained; `distorch uncordon %s` ends that\n", args[0], args[0])
+			fmt.Fprintf(env.Stderr, "distorch: node %s is still being drained; `distorch uncordon %s` cancels the drain\n", args[0], args[0])
 		}
 		if err != nil {
 			return err
@@ -163,7 +163,7 @@ distorch uncordon den`,
 		if *format != output.Table {
 			err = output.Write(env.Stdout, *format, v)
 		} else if len(v.Staying) == 0 {
-			_, err = fmt.Fprintf(env.Stdout, "node %s is drained: nothing runs there, and it gets no stages until `distorch uncordon %s`\n", v.Node, v.Node)
+			_, err = fmt.Fprintf(env.Stdout, "node %s is drained: nothing runs there, and it gets no work until `distorch uncordon %s`\n", v.Node, v.Node)
 		}
 		if err != nil || len(v.Staying) == 0 {
 			return err
@@ -235,7 +235,7 @@ func (d *drainer) updateMoved(ctx context.Context, v cordonView) error {
 		gone = gone || len(res.Deployments) == 1 && view.CacheState(res.Deployments[0]) == view.Evicted
 		if !gone && len(res.Deployments) == 1 {
 			if why := res.Deployments[0].GetPlan().GetInfeasible(); why != "" {
-				return cmdutil.InfeasibleError(fmt.Errorf("%s left node %s and has no room elsewhere: %s", name, d.node, why))
+				return cmdutil.InfeasibleError(fmt.Errorf("%s left node %s but fits nowhere else: %s", name, d.node, why))
 			}
 		}
 		if !gone && (len(res.Deployments) != 1 || !res.Deployments[0].GetReady()) {

@@ -154,7 +154,7 @@ func (c *eventsCommand) stream(cmd *cobra.Command) error {
 			return nil
 		}
 		if status.Code(err) == codes.Unimplemented {
-			return cmdutil.InfeasibleError(fmt.Errorf("coordinator %s is of an older version, which tells no events; update it", o.Address))
+			return cmdutil.InfeasibleError(fmt.Errorf("coordinator %s runs an older version without events; update it", o.Address))
 		}
 		if errors.Is(err, io.EOF) {
 			return cmdutil.UnreachableError(fmt.Errorf("coordinator %s ended the connection", o.Address))
@@ -164,7 +164,7 @@ func (c *eventsCommand) stream(cmd *cobra.Command) error {
 		}
 		if c.warned {
 			c.warned = false
-			fmt.Fprintf(c.Stderr, "distorch: coordinator %s answers\n", o.Address)
+			fmt.Fprintf(c.Stderr, "distorch: connected to coordinator %s\n", o.Address)
 		}
 		if err := c.show(answer, first); err != nil {
 			c.ended = true // another coordinator would not help a full disk
@@ -201,14 +201,14 @@ func (c *eventsCommand) show(answer *pb.EventsResponse, first bool) error {
 		return nil
 	}
 	for _, who := range answer.GetSilent() {
-		fmt.Fprintf(c.Stderr, "distorch: no events of %s\n", output.Clean(who))
+		fmt.Fprintf(c.Stderr, "distorch: cannot get events from %s\n", output.Clean(who))
 	}
 	if len(views) == 0 && !c.follow && c.last > 0 {
 		of := ""
 		if c.name != "" {
 			of = " of " + output.Clean(c.name)
 		}
-		fmt.Fprintf(c.Stderr, "distorch: no events%s yet; --all has those of every step\n", of)
+		fmt.Fprintf(c.Stderr, "distorch: no events%s yet; --all includes the events of every step\n", of)
 	}
 	return nil
 }

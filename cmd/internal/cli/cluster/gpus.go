@@ -51,7 +51,7 @@ func writeUnusedGPUs(w io.Writer, nodes []nodeView) error {
 			}
 			text := fmt.Sprintf("%s: %s %s%s: seen, not used: %s", n.Name, s.Model, s.PCI, memory, s.Reason)
 			if s.Blocked {
-				text += fmt.Sprintf(" (`distorch doctor %s` says what mends it)", n.Name)
+				text += fmt.Sprintf(" (`distorch doctor %s` shows the fix)", n.Name)
 			}
 			if _, err := fmt.Fprintln(w, output.Clean(text)); err != nil {
 				return err

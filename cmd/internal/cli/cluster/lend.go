@@ -68,7 +68,7 @@ distorch lend den --device cuda:0 --restore`,
 		req := &pb.LendRequest{Node: args[0], Device: *device, Bytes: uint64(bytes), Restore: *restore}
 		switch {
 		case *device == "":
-			return cmdutil.UsageError(errors.New("--device is missing: a device of the node, such as cuda:0 (`distorch nodes` lists them)"))
+			return cmdutil.UsageError(errors.New("--device is missing: name a device of the node, such as cuda:0 (`distorch nodes` lists them)"))
 		case *restore && (bytes > 0 || *lasting > 0):
 			return cmdutil.UsageError(errors.New("give --restore alone, or --bytes with or without --for"))
 		case !*restore && bytes == 0:

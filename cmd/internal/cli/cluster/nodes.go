@@ -313,9 +313,9 @@ func writeCluster(env *cmdutil.Env, cmd *cobra.Command, watch *cmdutil.WatchFlag
 		return err
 	}
 	if len(all.Nodes) == 0 {
-		err := errors.New("no node is ready, of which a cluster file could be written; `distorch nodes` shows which are missing")
+		err := errors.New("cannot write a cluster file, because no node is ready; `distorch nodes` shows which are missing")
 		if slices.ContainsFunc(all.Absent, (*pb.AbsentNode).GetMeasuring) {
-			err = errors.New("no node is ready yet: the first is measuring its machine; ask again in some seconds")
+			err = errors.New("no node is ready yet: the first one is still measuring its machine; try again in a few seconds")
 		}
 		return cmdutil.NotFoundError(err)
 	}
@@ -358,7 +358,7 @@ func listNodes(cmd *cobra.Command, o *cmdutil.Client, withAbsent, liveness bool)
 	slices.SortStableFunc(rows, func(a, b []string) int { return cmp.Compare(a[0], b[0]) })
 	return cmdutil.Result{Value: views, Table: func(w io.Writer) error {
 		if len(rows) == 0 {
-			_, err := fmt.Fprintln(w, "no node yet: `distorch token create` makes the token with which `distorch agent` joins on another machine")
+			_, err := fmt.Fprintln(w, "no node yet: run `distorch token create` here, then `distorch agent` with that token on another machine")
 			return err
 		}
 		header, rows := output.Narrow(w, header, rows, optional...)

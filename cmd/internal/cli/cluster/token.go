@@ -96,10 +96,10 @@ distorch token create --client comfyui`,
 			*out = ""
 		}
 		if *out != "" && !*force && cmdutil.FileExists(*out) {
-			return cmdutil.UsageError(fmt.Errorf("--out %s: there is a file of that name; name another, or write over it with --force", *out))
+			return cmdutil.UsageError(fmt.Errorf("--out %s already exists; choose another name, or overwrite it with --force", *out))
 		}
 		if *client == "" && len(*scopes) > 0 {
-			return cmdutil.UsageError(errors.New("--scopes says what a client may do; name it with --client"))
+			return cmdutil.UsageError(errors.New("--scopes applies to client tokens; add --client NAME"))
 		}
 		if err := setUses(request, *uses, cmd.Flags().Changed("uses")); err != nil {
 			return cmdutil.UsageError(err)
@@ -138,10 +138,10 @@ distorch token create --client comfyui`,
 		case *format != output.Table:
 			return output.Write(env.Stdout, *format, v)
 		case file != nil && *other && answer.Caution == "":
-			_, err := fmt.Fprintf(env.Stderr, "distorch: copy %s to the other machine, and there: distorch coordinator --join-file %s --address ITS-ADDRESS\n", *out, filepath.Base(*out))
+			_, err := fmt.Fprintf(env.Stderr, "distorch: copy %s to the other machine and run there: distorch coordinator --join-file %s --address ITS-ADDRESS\n", *out, filepath.Base(*out))
 			return err
 		case file != nil && *client == "" && answer.Caution == "":
-			_, err := fmt.Fprintf(env.Stderr, "distorch: copy %s to the other machine, and there: %s\n%s\n", *out, cmdutil.AgentJoinCommand(filepath.Base(*out)), cmdutil.ComfyUIHint)
+			_, err := fmt.Fprintf(env.Stderr, "distorch: copy %s to the other machine and run there: %s\n%s\n", *out, cmdutil.AgentJoinCommand(filepath.Base(*out)), cmdutil.ComfyUIHint)
 			return err
 		case file != nil:
 			return nil
@@ -257,7 +257,7 @@ distorch token create --client comfy`,
 		if _, err := cmdutil.Call(cmd.Context(), o, "revoke token", o.Control.RevokeToken, &pb.RevokeTokenRequest{Client: args[0]}); err != nil {
 			return err
 		}
-		_, err := fmt.Fprintf(env.Stdout, "the token of client %s works no longer\n", args[0])
+		_, err := fmt.Fprintf(env.Stdout, "revoked the token of client %s\n", args[0])
 		return err
 	})
 	return cmd

@@ -153,7 +153,7 @@ func callOnce[Q, A any](ctx context.Context, o *Client, what string, call func(c
 	}
 	if err != nil {
 		if errors.Is(ctx.Err(), context.DeadlineExceeded) {
-			err = UnreachableError(fmt.Errorf("coordinator %s did not answer in %s; --timeout allows more", o.Address, o.Timeout))
+			err = UnreachableError(fmt.Errorf("coordinator %s did not answer in %s; raise --timeout to wait longer", o.Address, o.Timeout))
 		}
 		return answer, FromRPC(what, err)
 	}

@@ -74,7 +74,7 @@ func AddWatchFlags(cmd *cobra.Command) *WatchFlags {
 func Show(env *Env, cmd *cobra.Command, w *WatchFlags, format output.Format, ask func(*cobra.Command, *Client) (Result, error)) error {
 	switch {
 	case !w.Enabled && cmd.Flags().Changed("interval"):
-		return UsageError(errors.New("--interval is of use with --watch only"))
+		return UsageError(errors.New("--interval needs --watch"))
 	case w.Interval < MinWatchInterval:
 		return UsageError(fmt.Errorf("--interval %s: want %s or more", w.Interval, MinWatchInterval))
 	}

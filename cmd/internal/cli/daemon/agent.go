@@ -129,7 +129,7 @@ func (c *agentCommand) serve(cmd *cobra.Command, cfg *config.Config, log *slog.L
 	err = agent.Run(cmd.Context())
 	if errors.Is(err, store.ErrDenied) && token != "" { // the node was removed: rejoin with the token
 		if again := assemble.JoinAgain(cmd.Context(), dir, token); again != nil {
-			err = fmt.Errorf("%w; the token does not bring it back: %w", err, again)
+			err = fmt.Errorf("%w; rejoining with the token failed: %w", err, again)
 		} else {
 			err = agent.Run(cmd.Context())
 		}
@@ -163,7 +163,7 @@ func emptyTokenError(flags *pflag.FlagSet, file, command string) error {
 	case file == "":
 		return nil
 	}
-	return cmdutil.UsageError(fmt.Errorf("join token: %s is empty; put the line there that `%s` prints", given, create))
+	return cmdutil.UsageError(fmt.Errorf("join token: %s is empty; use the token that `%s` prints", given, create))
 }
 
 // explainJoinError adds a suggested fix to err if the coordinator could not be reached.
@@ -218,6 +218,6 @@ func writeReadyFile(log *slog.Logger, file, address, dataDir string) {
 		err = wholefile.Bytes(file, wholefile.Private, append(b, '\n'))
 	}
 	if err != nil {
-		log.Error("ready file not written", "path", file, "error", err)
+		log.Error("cannot write ready file", "path", file, "error", err)
 	}
 }

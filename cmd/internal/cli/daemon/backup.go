@@ -98,10 +98,10 @@ distorch backup --last 14 /mnt/backups`,
 		}
 		file := args[0]
 		if *last < 0 || *last > 0 && file == "-" {
-			return cmdutil.UsageError(errors.New("--last is the number of backups that a folder keeps, 1 or more; name the folder"))
+			return cmdutil.UsageError(errors.New("--last needs a folder and the number of backups to keep, 1 or more"))
 		}
 		if *last == 0 && file != "-" && !*force && cmdutil.FileExists(file) {
-			return cmdutil.UsageError(fmt.Errorf("%s: there is a file of that name; name another, or write over it with --force", file))
+			return cmdutil.UsageError(fmt.Errorf("%s already exists; choose another name, or overwrite it with --force", file))
 		}
 		dir, err := openJoinedDir(cfg)
 		if err != nil {
@@ -130,12 +130,12 @@ distorch backup --last 14 /mnt/backups`,
 		v := backupView{File: file, Cluster: about.Cluster, Node: about.Node, Name: about.Node, NodeID: about.NodeID, Coordinator: about.Coordinator, State: about.State}
 		switch {
 		case !about.Coordinator:
-			v.Notes = append(v.Notes, "this machine is a node: the cluster's state is saved where its coordinator runs")
+			v.Notes = append(v.Notes, "this machine is only a node; to save the cluster's state, run the backup on the coordinator's machine")
 		case !about.State:
-			v.Notes = append(v.Notes, "the state is in an etcd of your own: save that with `etcdctl snapshot save`")
+			v.Notes = append(v.Notes, "the state is in an external etcd; save it with `etcdctl snapshot save`")
 		}
 		if about.Coordinator {
-			v.Notes = append(v.Notes, "whoever has this file is the cluster; keep it where only you can read it")
+			v.Notes = append(v.Notes, "this file gives full control of the cluster; keep it where only you can read it")
 		}
 		return writeBackup(env, *format, v, fmt.Sprintf("%s: cluster %s, %s\n", file, about.Cluster, describeBackup(about)))
 	}
@@ -171,7 +171,7 @@ func writeBackup(env *cmdutil.Env, format output.Format, v backupView, text stri
 // openJoinedDir opens the configured data directory, which must belong to a cluster.
 func openJoinedDir(cfg *config.Config) (identity.Dir, error) {
 	if !cmdutil.FileExists(cfg.DataDir) {
-		return identity.Dir{}, cmdutil.NotFoundError(fmt.Errorf("there is no data directory %s; name the one of `distorch up` or `distorch agent` with --data-dir", cfg.DataDir))
+		return identity.Dir{}, cmdutil.NotFoundError(fmt.Errorf("there is no data directory %s; pass the --data-dir that `distorch up` or `distorch agent` uses", cfg.DataDir))
 	}
 	dir, err := identity.OpenDir(cfg.DataDir)
 	if err == nil {
@@ -181,7 +181,7 @@ func openJoinedDir(cfg *config.Config) (identity.Dir, error) {
 		return dir, err
 	}
 	if _, err := dir.Cluster(); errors.Is(err, identity.ErrNotJoined) {
-		return dir, cmdutil.NotFoundError(fmt.Errorf("%s belongs to no cluster; name the data directory of `distorch up` or `distorch agent` with --data-dir", dir.Path()))
+		return dir, cmdutil.NotFoundError(fmt.Errorf("%s belongs to no cluster; pass the --data-dir that `distorch up` or `distorch agent` uses", dir.Path()))
 	} else if err != nil {
 		return dir, err
 	}
@@ -247,7 +247,7 @@ distorch restore --force cluster.distorch`,
 		}
 		kept, err := staged.Adopt(dir, time.Now())
 		if err != nil {
-			return fmt.Errorf("restore %s: %w; what was there is in %s", args[0], err, kept)
+			return fmt.Errorf("restore %s: %w; the previous state is in %s", args[0], err, kept)
 		}
 		v := backupView{Cluster: staged.Cluster, Node: staged.Node, Name: staged.Node, NodeID: staged.NodeID, Coordinator: staged.Coordinator, State: staged.State, Kept: kept}
 		text := fmt.Sprintf("%s: cluster %s of %s, %s\n", dir.Path(), staged.Cluster, staged.Made.Format(time.RFC3339), describeBackup(staged.About))
@@ -256,7 +256,7 @@ distorch restore --force cluster.distorch`,
 			text += fmt.Sprintf("%d deployments, %d clients\n", staged.Deployments, staged.Clients) + v.describeAccess(staged.Access)
 		}
 		if kept != "" {
-			v.Notes = append(v.Notes, "what was there before is in "+kept)
+			v.Notes = append(v.Notes, "the previous state is in "+kept)
 		}
 		return writeBackup(env, *format, v, text)
 	}
@@ -267,7 +267,7 @@ distorch restore --force cluster.distorch`,
 // replace another cluster's state.
 func checkRestorable(ctx context.Context, s *backup.Staged, dir identity.Dir, cfg *config.Config, force bool) error {
 	if old, err := dir.Cluster(); err == nil && old.ID != s.Cluster && !force {
-		return cmdutil.UsageError(fmt.Errorf("%s belongs to cluster %s, the backup to %s; use another --data-dir, or --force, which keeps the old one in a folder there", dir.Path(), old.ID, s.Cluster))
+		return cmdutil.UsageError(fmt.Errorf("%s belongs to cluster %s, the backup to %s; use another --data-dir, or --force, which moves the old state to a subfolder", dir.Path(), old.ID, s.Cluster))
 	}
 	if !s.Coordinator {
 		return nil
@@ -276,7 +276,7 @@ func checkRestorable(ctx context.Context, s *backup.Staged, dir identity.Dir, cf
 	if err != nil {
 		return nil // no coordinator is running
 	}
-	return errors.Join(cmdutil.InfeasibleError(fmt.Errorf("the cluster runs: its coordinator answers at %s; stop that first", conn.Address)), conn.Close())
+	return errors.Join(cmdutil.InfeasibleError(fmt.Errorf("the cluster is still running: its coordinator responds at %s; stop it first", conn.Address)), conn.Close())
 }
 
 // backupNameFormat names the files of `backup --last`. They sort by time.
@@ -285,7 +285,7 @@ const backupNameFormat = "backup-%s.distorch"
 // nextBackupPath creates the folder of `backup --last` and returns the path for a backup made now.
 func nextBackupPath(dir string, now time.Time) (string, error) {
 	if info, err := os.Stat(dir); err == nil && !info.IsDir() {
-		return "", cmdutil.UsageError(fmt.Errorf("%s is a file, and --last wants a folder for several", dir))
+		return "", cmdutil.UsageError(fmt.Errorf("%s is a file, but --last needs a folder", dir))
 	}
 	if err := os.MkdirAll(dir, 0o700); err != nil {
 		return "", err

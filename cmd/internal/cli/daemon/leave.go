@@ -88,17 +88,17 @@ distorch leave --end-cluster`,
 		switch {
 		case err == nil && !*end && cmdutil.FileExists(filepath.Join(dir.Path(), backup.OthersFile)):
 			if err := removeOwnCoordinator(cmd.Context(), cfg, dir); err != nil {
-				return fmt.Errorf("the other coordinators of cluster %s were not told that this one leaves, which `distorch leave --end-cluster` does all the same: %w", ca.Cluster(), err)
+				return fmt.Errorf("cannot remove this coordinator from cluster %s: %w; `distorch leave --end-cluster` leaves without notifying the others", ca.Cluster(), err)
 			}
 			v.Told = true
 		case err == nil && !*end:
-			return cmdutil.UsageError(fmt.Errorf("this machine is the coordinator of cluster %s, which ends for all its nodes if it leaves; `distorch backup FILE` keeps a way back, `distorch leave --end-cluster` does it", cluster.ID))
+			return cmdutil.UsageError(fmt.Errorf("this machine is the only coordinator of cluster %s, so leaving destroys the cluster for all nodes; save it with `distorch backup FILE`, then run `distorch leave --end-cluster`", cluster.ID))
 		case err == nil:
 			v.Ended = true
 		case !errors.Is(err, identity.ErrNotJoined):
 			return err
 		case *end:
-			return cmdutil.UsageError(errors.New("--end-cluster: this machine is no coordinator; leave that out, and it leaves alone"))
+			return cmdutil.UsageError(errors.New("--end-cluster: this machine is not a coordinator; run `distorch leave` without the flag"))
 		case v.Node != "":
 			v.deregister(cmd.Context(), cfg)
 		}
@@ -146,7 +146,7 @@ func (v *leaveView) deregister(ctx context.Context, cfg *config.Config) {
 		return errors.Join(cmdutil.FromRPC("", err), conn.Close())
 	}()
 	if v.Told = err == nil; !v.Told {
-		v.Note = fmt.Sprintf("the coordinator was not told (%s); run `distorch nodes remove %s` there", cmdutil.OneLine(err), v.Node)
+		v.Note = fmt.Sprintf("cannot notify the coordinator (%s); run `distorch nodes remove %s` on its machine", cmdutil.OneLine(err), v.Node)
 	}
 }
 

@@ -91,30 +91,30 @@ func (s *clusterSummary) nextSteps() string {
 	switch {
 	case len(s.deployments) > 0:
 		say("Deployed: " + cmdutil.JoinFew(s.deployments) + ". In another terminal:")
-		command("status", "what runs, and where")
+		command("status", "list the deployments")
 	case len(s.models) > 0:
 		say("Models: " + cmdutil.JoinFew(s.models) + ". In another terminal:")
-		command("nodes", "the machines, and what they have")
+		command("nodes", "list the machines")
 		command(fmt.Sprintf("deploy %s --model %s --wait", deployspec.DeploymentName(s.models[0]), diagnose.Quote(runtime.GOOS, s.models[0])), "")
 	case s.folders && len(s.nodes) > 0:
-		say("No model yet: put .safetensors or .gguf files into the folder that you named.")
+		say("No model yet: put .safetensors or .gguf files into your model folder.")
 	case len(s.nodes) > 0:
-		say("No model yet: stop it, and add the folder of your models to its command:")
+		say("No model yet: restart this command with the folder of your models:")
 		say("  --models DIR, or --comfyui DIR")
 	}
-	say("For ComfyUI: install the node pack, restart ComfyUI, and paste the token there:")
+	say("To use ComfyUI, install the node pack, restart ComfyUI and paste in a token:")
 	say("  distorch comfy install " + cmp.Or(s.comfyUI, cmdutil.ComfyUIExample))
 	command("token create --client comfyui", "")
 	if host, _, err := net.SplitHostPort(s.coordinator); err == nil && address.Local(host) {
-		say("For other machines, which do not reach it yet: stop it, and add to its command:")
+		say("Other machines cannot connect yet. To allow that, restart this command with:")
 		say("  --address " + cmp.Or(s.ip, "IP"))
 	} else {
-		say("For another machine, and there, with that file:")
+		say("To add a machine, create a token here, copy the file and start an agent there:")
 		command("token create --out token.txt", "")
 		say("  " + cmdutil.AgentJoinCommand("token.txt"))
 		say("  " + cmdutil.ComfyUIHint)
 	}
-	say("Ctrl-C ends it. `distorch service install up`, with the same flags, has the\nmachine start it.")
+	say("Press Ctrl-C to stop. To start distorch at boot, run\n`distorch service install up` with the same flags.")
 	return b.String()
 }
 

@@ -72,7 +72,7 @@ func lockComponents(dir identity.Dir, parts ...string) (locks []io.Closer, err e
 			continue
 		}
 		if errors.Is(err, fs.ErrPermission) {
-			err = fmt.Errorf("data directory %s is another user's; run this as that user, or use another --data-dir: %w", dir.Path(), err)
+			err = fmt.Errorf("data directory %s belongs to another user; run this as that user, or use another --data-dir: %w", dir.Path(), err)
 		}
 		if err != nil {
 			return nil, errors.Join(err, unlock(locks))
@@ -108,7 +108,7 @@ func (e *inUseError) Error() string {
 	if e.dir == config.ServicePlaces().State {
 		how = " (" + service.Stop + ")"
 	}
-	return who + " runs with the data directory " + e.dir + "; stop it first" + how + ", or use another --data-dir"
+	return who + " is already running with the data directory " + e.dir + "; stop it first" + how + ", or use another --data-dir"
 }
 
 // process holds the resources of a running daemon: its locks on the data directory and its health
@@ -149,7 +149,7 @@ func openProcess(ctx context.Context, env *cmdutil.Env, cfg *config.Config, log 
 	go func() {
 		defer close(r.done)
 		if err := r.health.Run(ctx, log); err != nil {
-			log.Error("health is not told any more", "error", err)
+			log.Error("health endpoint stopped", "error", err)
 		}
 	}()
 	return r, nil
@@ -176,7 +176,7 @@ func (r *process) listen(ctx context.Context, cfg *config.Config, version string
 		err = wholefile.Bytes(filepath.Join(r.dir.Path(), healthFile), wholefile.Private, append(b, '\n'))
 	}
 	if err != nil {
-		r.log.Warn("address of the health port not written", "address", s.Address(), "error", err)
+		r.log.Warn("cannot record health address", "address", s.Address(), "error", err)
 	}
 	return nil
 }
@@ -195,10 +195,10 @@ func (r *process) close() {
 	<-r.done
 	if r.health != nil {
 		if err := os.Remove(filepath.Join(r.dir.Path(), healthFile)); err != nil && !errors.Is(err, fs.ErrNotExist) {
-			r.log.Warn("address of the health port not removed", "error", err)
+			r.log.Warn("cannot remove health address file", "error", err)
 		}
 	}
 	if err := unlock(r.locks); err != nil {
-		r.log.Warn("data directory not released", "error", err)
+		r.log.Warn("cannot unlock data directory", "error", err)
 	}
 }

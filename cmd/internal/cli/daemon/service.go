@@ -65,7 +65,7 @@ distorch leave`,
 				return err
 			}
 			at := config.ServicePlaces()
-			_, err := fmt.Fprintf(env.Stdout, "service removed; kept: its settings %s and its state %s\n", at.Settings, at.State)
+			_, err := fmt.Fprintf(env.Stdout, "service removed; its settings (%s) and its state (%s) are kept\n", at.Settings, at.State)
 			return err
 		},
 	}
@@ -113,9 +113,9 @@ distorch service status -o json`,
 		case err != nil:
 			return err
 		case !v.Installed:
-			return cmdutil.NotFoundError(errors.New("the service is not installed; `distorch service install up` or `distorch service install agent` does it"))
+			return cmdutil.NotFoundError(errors.New("the service is not installed; run `distorch service install up` or `distorch service install agent`"))
 		case !v.Running:
-			return cmdutil.UnreachableError(errors.New("the service does not run; its log says why: " + service.Logs))
+			return cmdutil.UnreachableError(errors.New("the service is not running; see its log: " + service.Logs))
 		case !v.Ready:
 			return cmdutil.UnreachableError(errors.New("the service is not ready yet"))
 		}
@@ -141,7 +141,7 @@ func serviceStatus(ctx context.Context) (serviceView, error) {
 		return v, nil
 	}
 	if cfg.Health.Listen == "" { // readiness is unknown without the health port
-		v.Ready, v.Parts = true, map[string]string{"process": "runs; its health port is off (health.listen)"}
+		v.Ready, v.Parts = true, map[string]string{"process": "running; its health port is off (health.listen)"}
 		return v, nil
 	}
 	var status health.Status

@@ -135,7 +135,7 @@ func (i *installer) run(cmd *cobra.Command) error {
 		return err
 	}
 	if _, err := advertise.ForCoordinator(cmd.Context(), i.cfg); err != nil { // the service would wait for it
-		return cmdutil.UsageError(fmt.Errorf("the service is installed, and tries again until this is mended: %w", err))
+		return cmdutil.UsageError(fmt.Errorf("the service is installed and keeps retrying until this is fixed: %w", err))
 	}
 	return i.waitReady(cmd.Context())
 }
@@ -207,7 +207,7 @@ func (i *installer) spec(flags *pflag.FlagSet) (service.Spec, error) {
 		return service.Spec{}, err
 	}
 	if !i.dryRun && strings.HasPrefix(program, filepath.Clean(os.TempDir())+string(filepath.Separator)) {
-		return service.Spec{}, cmdutil.UsageError(fmt.Errorf("%s is lost when the machine restarts; copy it to where programs are, such as /usr/local/bin, and run it there", program))
+		return service.Spec{}, cmdutil.UsageError(fmt.Errorf("%s is in a temporary folder that a reboot may clear; copy it to a folder such as /usr/local/bin and run it from there", program))
 	}
 	s := service.Spec{
 		Program: program, Args: []string{i.command, "--config", i.places.Settings}, User: i.account.Username,
@@ -242,7 +242,7 @@ func (i *installer) settings() ([]byte, error) {
 		given = append(given, s)
 	}
 	var b bytes.Buffer
-	fmt.Fprintf(&b, "# Settings of distorch's service. `distorch config show` lists what there is. After a\n# change: %s\n", service.Restart)
+	fmt.Fprintf(&b, "# Settings of distorch's service. `distorch config show` lists all settings. After a\n# change, run: %s\n", service.Restart)
 	err := output.Write(&b, output.YAML, nestSettings(given, ""))
 	return b.Bytes(), err
 }
@@ -344,7 +344,7 @@ func copyTree(from, to string) error {
 		case e.IsDir():
 			return os.Mkdir(target, 0o700)
 		case !e.Type().IsRegular():
-			return fmt.Errorf("%s is no regular file", path)
+			return fmt.Errorf("%s is not a regular file", path)
 		}
 		in, err := os.Open(path)
 		if err != nil {
@@ -369,14 +369,14 @@ func (i *installer) waitReady(ctx context.Context) error {
 	defer cancel()
 	tick := time.NewTicker(servicePollInterval)
 	defer tick.Stop()
-	fmt.Fprintln(i.Stderr, "distorch: service installed; it starts, and measures this machine the first time")
+	fmt.Fprintln(i.Stderr, "distorch: service installed; waiting for it to start (the first start measures this machine)")
 	for {
 		v, err := serviceStatus(ctx)
 		switch {
 		case err != nil && ctx.Err() == nil:
 			return err
 		case v.Ready:
-			_, err := fmt.Fprintf(i.Stdout, "service ready; it starts with this machine. `distorch service status` says how it is, %s what it logs\n", service.Logs)
+			_, err := fmt.Fprintf(i.Stdout, "service ready; it starts at boot. Status: `distorch service status`. Log: %s\n", service.Logs)
 			return err
 		}
 		if v.failed {
@@ -402,7 +402,7 @@ func (i *installer) startError(ctx context.Context, v serviceView) error {
 		}
 	}
 	if v.failed {
-		return fmt.Errorf("the service is installed and does not start: %s; mend it and install it again, or run %s", strings.Join(why, ", "), service.Restart)
+		return fmt.Errorf("the service is installed but does not start: %s; fix that, then install it again or run %s", strings.Join(why, ", "), service.Restart)
 	}
-	return cmdutil.UnreachableError(fmt.Errorf("the service is installed and was not ready in %v: %s; it goes on trying, and %s has its log", serviceReadyTimeout, strings.Join(why, ", "), service.Logs))
+	return cmdutil.UnreachableError(fmt.Errorf("the service is installed but was not ready in %v: %s; it keeps trying; see its log: %s", serviceReadyTimeout, strings.Join(why, ", "), service.Logs))
 }

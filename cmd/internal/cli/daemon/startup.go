@@ -43,16 +43,16 @@ func (r *startupReporter) suggestNextSteps(ctx context.Context, cfg *config.Conf
 	r.pending.Go(func() {
 		s, err := summarise(ctx, cfg, address)
 		if err != nil {
-			r.log.Debug("not known what may be typed next", "error", err)
+			r.log.Debug("cannot suggest next steps", "error", err)
 			return
 		}
 		r.progress.Line("%s", s.nextSteps())
 	})
 }
 
-const agentNextSteps = "`distorch nodes` on the first machine shows it. Ctrl-C ends it; the same\n" +
-	"command starts it again, and needs no token then. `distorch service install\n" +
-	"agent`, with the same flags, has the machine start it."
+const agentNextSteps = "`distorch nodes` on the first machine lists this node. Press Ctrl-C to stop.\n" +
+	"The same command starts it again, and no longer needs the token. To start it\n" +
+	"at boot, run `distorch service install agent` with the same flags."
 
 // agentReady reports that an agent has started.
 func (r *startupReporter) agentReady(dir identity.Dir, address string) {
@@ -103,7 +103,7 @@ func (r *startupReporter) reportIfSlow(what string) (done func()) {
 // calibrationProgress shows the progress of a device's calibration.
 func (r *startupReporter) calibrationProgress(device string, done, programs int) {
 	if done == 0 {
-		r.progress.Line("distorch: measuring %s, about %d s; this machine's rates are kept for the next start", device, int((time.Duration(programs) * benchmarkTime).Seconds()))
+		r.progress.Line("distorch: measuring %s, about %d s; the result is saved for the next start", device, int((time.Duration(programs) * benchmarkTime).Seconds()))
 	}
 	if r.progress.Terminal() {
 		r.progress.Step("measuring "+device, int64(done), int64(programs), "")

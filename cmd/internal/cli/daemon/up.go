@@ -173,7 +173,7 @@ func (c *upCommand) serve(cmd *cobra.Command, cfg *config.Config) error {
 	err = c.runComponents(cmd.Context(), cfg, proc, hosts)
 	if errors.Is(err, store.ErrRemoved) && token != "" { // the coordinator was removed: rejoin with the token
 		if again := ha.Join(cmd.Context(), dir, token, true); again != nil {
-			err = fmt.Errorf("%w; the token does not bring it back: %w", err, again)
+			err = fmt.Errorf("%w; rejoining with the token failed: %w", err, again)
 		} else {
 			err = c.runComponents(cmd.Context(), cfg, proc, hosts)
 		}

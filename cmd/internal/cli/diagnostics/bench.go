@@ -102,7 +102,7 @@ func benchTo(env *cmdutil.Env, cmd *cobra.Command, name string, rounds int, step
 		}
 	}
 	if to.GetAddress() == "" {
-		return nil, cmdutil.NotFoundError(fmt.Errorf("no node %q runs%s; `distorch nodes` lists them", name, output.DidYouMean(name, names)))
+		return nil, cmdutil.NotFoundError(fmt.Errorf("no running node is named %q%s; `distorch nodes` lists them", name, output.DidYouMean(name, names)))
 	}
 	cfg, _, err := env.LoadConfig(cmd)
 	if err != nil {

@@ -82,7 +82,7 @@ distorch calibrate --cluster`,
 		case f.refresh && !f.cluster:
 			return cmdutil.UsageError(errors.New("--refresh is for --cluster; --force measures this machine again"))
 		case f.cluster && (f.quick || f.force):
-			return cmdutil.UsageError(errors.New("--quick and --force are for this machine, --cluster measures nothing here"))
+			return cmdutil.UsageError(errors.New("--quick and --force measure this machine and cannot be combined with --cluster"))
 		case f.cluster:
 			return calibrateLinks(env, cmd, f.refresh, *format)
 		}
@@ -117,7 +117,7 @@ func calibrate(env *cmdutil.Env, cmd *cobra.Command, f calibrateFlags) (*calibra
 	if !f.force {
 		c, err := dir.Load(id)
 		if err != nil {
-			log.Warn("kept calibration not used, measuring again", "error", err)
+			log.Warn("cannot load saved calibration, measuring again", "error", err)
 		}
 		if c != nil && (f.quick || c.Extent == calibration.Full) {
 			return &calibrationView{dir.Path(id), c.ID(), true, c}, nil
@@ -253,13 +253,13 @@ func (v *calibrationView) write(w io.Writer) error {
 		p.Line("disk: %s, %s, in %s", formatRate(v.Disk.Bytes, "B"), how, v.Disk.Folder)
 	}
 	if worst := v.maxUncertainty(); worst > noiseThreshold {
-		p.Line("repetitions differ by up to ±%.0f %%: something else computes on this machine; `distorch calibrate --force` measures again", 100*worst)
+		p.Line("repetitions differ by up to ±%.0f %%: another program is using this machine; `distorch calibrate --force` measures again", 100*worst)
 	}
 	if v.Cached {
-		p.Line("measured %s, kept in %s", v.Measured.Local().Format(time.DateTime), v.Path)
+		p.Line("measured %s, saved in %s", v.Measured.Local().Format(time.DateTime), v.Path)
 		return p.Err
 	}
-	p.Line("calibration %s kept in %s", v.ID, v.Path)
+	p.Line("calibration %s saved in %s", v.ID, v.Path)
 	return p.Err
 }
 

@@ -93,7 +93,7 @@ func compareSides(ctx context.Context, a, b string, f compareFlags) (*compareVie
 	}
 	switch folders {
 	case 1:
-		return nil, fmt.Errorf("of %s and %s one is a folder and one a file; give two of a kind", a, b)
+		return nil, fmt.Errorf("cannot compare %s with %s: give two files or two folders", a, b)
 	case 0:
 		if err := v.addFiles(ctx, "", a, b, f); err != nil {
 			return nil, err
@@ -221,7 +221,7 @@ func (v *compareView) toleranceError() error {
 		return nil
 	}
 	if n := len(v.OnlyA) + len(v.OnlyB); n > 0 {
-		return fmt.Errorf("%w %g: %d tensors or files are on one side alone", errBeyondTolerance, *v.Tolerance, n)
+		return fmt.Errorf("%w %g: %d tensors or files are on only one side", errBeyondTolerance, *v.Tolerance, n)
 	}
 	worst, far := v.Tensors[0], 0
 	for _, t := range v.Tensors {
@@ -235,7 +235,7 @@ func (v *compareView) toleranceError() error {
 	what := fmt.Sprintf("a relative L2 of %s", cmdutil.FormatDeviation(worst.Relative))
 	switch {
 	case worst.Unlike > 0:
-		what = fmt.Sprintf("%d values that are NaN or infinite on one side alone", worst.Unlike)
+		what = fmt.Sprintf("%d values that are NaN or infinite on only one side", worst.Unlike)
 	case *v.Tolerance == 0:
 		what = fmt.Sprintf("%d of %d values differ, relative L2 %s", worst.Differing, worst.Values, cmdutil.FormatDeviation(worst.Relative))
 	}

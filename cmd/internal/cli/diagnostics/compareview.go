@@ -154,7 +154,7 @@ func (v *compareView) writeNonFinite(p *cmdutil.Printer) {
 		if t.Result.A == (compare.Odd{}) && t.Result.B == (compare.Odd{}) {
 			continue
 		}
-		p.Line("%s: not finite: %s in A, %s in B, %d of them on one side alone; the errors are those of the other values", t.label(), formatNonFinite(t.Result.A), formatNonFinite(t.Result.B), t.Unlike)
+		p.Line("%s: not finite: %s in A, %s in B, %d of them on only one side; the errors cover the other values", t.label(), formatNonFinite(t.Result.A), formatNonFinite(t.Result.B), t.Unlike)
 	}
 }
 
@@ -187,7 +187,7 @@ func (v *compareView) verdict() string {
 	case v.EqualBits:
 		return "equal bits"
 	case differing == 0 && len(v.OnlyA)+len(v.OnlyB) > 0:
-		return "equal where both sides have something"
+		return "the tensors that both sides have are equal"
 	case differing == 0:
 		return "equal values, of different dtypes"
 	case v.FirstDifferingStep != nil:

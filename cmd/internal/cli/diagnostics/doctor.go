@@ -200,7 +200,7 @@ func diagnoseNodes(env *cmdutil.Env, cmd *cobra.Command, name string) (*doctorVi
 	if len(about) == 0 && name != "" { // the coordinator knows the nearest name
 		_, err := cmdutil.Call(cmd.Context(), o, "", o.Control.Diagnose, &pb.DiagnoseRequest{Node: name})
 		if err == nil {
-			err = cmdutil.NotFoundError(fmt.Errorf("node %q came a moment ago; ask again", name))
+			err = cmdutil.NotFoundError(fmt.Errorf("node %q has just joined; try again", name))
 		}
 		return nil, err
 	}
@@ -320,7 +320,7 @@ func writeDiagnosis(env *cmdutil.Env, v *doctorView, format output.Format) error
 		return err
 	}
 	if n := v.count(diagnose.Broken); n > 0 {
-		return cmdutil.WithExitCode(cmdutil.ExitBroken, fmt.Errorf("%s broken; each is above, with what mends it", things(n)))
+		return cmdutil.WithExitCode(cmdutil.ExitBroken, fmt.Errorf("%s broken; see the fixes above", things(n)))
 	}
 	return nil
 }
@@ -360,7 +360,7 @@ func (v *doctorView) write(w io.Writer) error {
 	}
 	broken, warnings := v.count(diagnose.Broken), v.count(diagnose.Warning)
 	if broken+warnings == 0 {
-		p.Line("all is well")
+		p.Line("no problems found")
 	} else {
 		p.Line("%d broken, %d to look at", broken, warnings)
 	}
@@ -380,7 +380,7 @@ func writeFindings(p *cmdutil.Printer, all []diagnose.Finding) {
 			lead = strings.Repeat(" ", len(lead))
 		}
 		if f.Mend != "" {
-			p.Line("  %-8s %-8s mend: %s", "", "", output.Clean(f.Mend))
+			p.Line("  %-8s %-8s fix: %s", "", "", output.Clean(f.Mend))
 		}
 	}
 }

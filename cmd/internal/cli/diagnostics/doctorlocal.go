@@ -83,7 +83,7 @@ func diagnoseLocalAgent(ctx context.Context, here assemble.Here, dir identity.Di
 	if !json.Valid(d.Facts) {
 		d.Facts = nil
 	}
-	d.Findings = append(d.Findings, diagnose.Finding{Severity: diagnose.OK, Check: diagnose.CheckNode, Text: fmt.Sprintf("its agent runs (pid %d) at %s", here.PID, here.Addresses[len(here.Addresses)-1])})
+	d.Findings = append(d.Findings, diagnose.Finding{Severity: diagnose.OK, Check: diagnose.CheckNode, Text: fmt.Sprintf("its agent is running (pid %d) at %s", here.PID, here.Addresses[len(here.Addresses)-1])})
 	v := &doctorView{Nodes: []diagnosisView{d}}
 	v.updateWorst()
 	return v

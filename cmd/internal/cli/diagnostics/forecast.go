@@ -158,7 +158,7 @@ func writeForecasts(env *cmdutil.Env, r *forecast.Report) error {
 	}
 	p.Table([]string{"RULE", "ROWS", "MEAN ERROR", "WORST"}, forecastRules(r))
 	p.Line("")
-	p.Line("copies under compute would save %s of the measured time of these rows in the mean, %s at best",
+	p.Line("overlapping transfers with computation would save %s of the measured time on average, %s at best",
 		chart.Percent(r.Overlap.MeanSaving), chart.Percent(r.Overlap.BestSaving))
 	return p.Err
 }

@@ -96,7 +96,7 @@ func parseShares(text string) (out []float64, err error) {
 	for part := range strings.SplitSeq(text, ",") {
 		w, err := strconv.ParseFloat(strings.TrimSpace(part), 64)
 		if err != nil || !(w >= 0 && w <= 1e9) || len(out) == 0 && w == 0 || !strings.Contains(text, ",") {
-			return nil, fmt.Errorf("--shares %q: want a number of members from 1 to %d, or their shares such as 50,30,20, the first above 0", text, maxRanks)
+			return nil, fmt.Errorf("--shares %q: want a number of devices from 1 to %d, or their shares such as 50,30,20, the first above 0", text, maxRanks)
 		}
 		out = append(out, w)
 	}
@@ -145,14 +145,14 @@ func (f verifyFlags) layout(ctx context.Context) (l verify.Layout, end func() er
 		return l, end, fmt.Errorf("--kv %q: want int8", f.kv)
 	}
 	if l.Narrow && len(l.Shares) < 2 {
-		return l, end, errors.New("--kv int8 is how members that share tokens give each other K and V: add --shares 2")
+		return l, end, errors.New("--kv int8 needs sequence parallelism: add --shares 2")
 	}
 	if f.tensor != "" {
 		if l.Tensor, err = parseRanks(f.tensor); err != nil {
 			return l, end, err
 		}
 		if len(l.Shares) > 0 {
-			return l, end, errors.New("--shares shares tokens out, --tensor weights: use one of them")
+			return l, end, errors.New("--shares (sequence parallelism) and --tensor (tensor parallelism) cannot be combined: use one of them")
 		}
 	}
 	if l.Sums = f.sums; f.sums && f.tensor == "" {
@@ -225,7 +225,7 @@ func runVerify(cmd *cobra.Command, dirs []string, f verifyFlags) (err error) {
 		return err
 	}
 	if failed > 0 {
-		return fmt.Errorf("%w: %d of %d outputs are off or could not be computed", errVerify, failed, count)
+		return fmt.Errorf("%w: %d of %d outputs exceed their tolerance or could not be computed", errVerify, failed, count)
 	}
 	return nil
 }

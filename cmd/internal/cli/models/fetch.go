@@ -98,7 +98,7 @@ func receiveFetched(env *cmdutil.Env, stream interface {
 func writeFetched(w io.Writer, node string, views []fetchedView) error {
 	p := &cmdutil.Printer{W: w}
 	if len(views) == 0 {
-		p.Line("%s has files of all that is deployed", node)
+		p.Line("%s already has all deployed files", node)
 	}
 	for _, v := range views {
 		switch {
@@ -109,7 +109,7 @@ func writeFetched(w io.Writer, node string, views []fetchedView) error {
 			p.Line("%s copied to %s, %s from %s: %s", v.Model, v.Node, output.Bytes(v.Copied), strings.Join(v.From, ", "), v.Path)
 		}
 		if len(v.Wrong) > 0 {
-			p.Line("%s gave other bytes than its record names and was left out; `distorch models verify %s` says more", strings.Join(v.Wrong, ", "), v.Model)
+			p.Line("%s sent data with a wrong checksum and was skipped; run `distorch models verify %s`", strings.Join(v.Wrong, ", "), v.Model)
 		}
 	}
 	return p.Err

@@ -172,7 +172,7 @@ func (v *inspectView) write(w io.Writer) error {
 		{"at " + deployspec.FormatWorkload(v.Workload), fmt.Sprintf("%s in %s, %s per forward", output.Bytes(uint64(v.PackedBytes)), v.DType, output.Count(float64(v.FLOPs), "FLOP"))},
 	}
 	if v.Prefix != "" {
-		rows = append(rows, []string{"prefix", fmt.Sprintf("%s (%d tensors of other models beside it)", v.Prefix, v.Foreign)})
+		rows = append(rows, []string{"prefix", fmt.Sprintf("%s (the file also has %d tensors of other models)", v.Prefix, v.Foreign)})
 	}
 	out := &cmdutil.Printer{W: w}
 	out.Table(nil, rows)

@@ -97,7 +97,7 @@ distorch models verify`,
 			}
 		}
 		if odd > 0 {
-			return cmdutil.WithExitCode(cmdutil.ExitBroken, fmt.Errorf("of %s the copies are not alike or could not be read; see above", cmdutil.Pluralize(odd, "file")))
+			return cmdutil.WithExitCode(cmdutil.ExitBroken, fmt.Errorf("the copies of %s differ or could not be read; see above", cmdutil.Pluralize(odd, "file")))
 		}
 		return nil
 	})
@@ -129,7 +129,7 @@ func findModels(ctx context.Context, o *cmdutil.Client, name string) ([]*pb.Mode
 		_, err = stream.Recv()
 	}
 	if err == nil || errors.Is(err, io.EOF) {
-		return nil, cmdutil.NotFoundError(fmt.Errorf("no node holds %q now", name))
+		return nil, cmdutil.NotFoundError(fmt.Errorf("no running node has %q", name))
 	}
 	return nil, cmdutil.FromRPC("", err)
 }

@@ -168,7 +168,7 @@ func (s *localCluster) start(ctx context.Context, name string, host int, setting
 	if err != nil {
 		return nil, readyFile{}, err
 	}
-	ctx, cancel := context.WithTimeoutCause(ctx, startTimeout, fmt.Errorf("no sign of it in %s", startTimeout))
+	ctx, cancel := context.WithTimeoutCause(ctx, startTimeout, fmt.Errorf("not ready after %s", startTimeout))
 	defer cancel()
 	var at readyFile
 	raw, err := p.AwaitFile(ctx, ready)
@@ -246,7 +246,7 @@ func (s *localCluster) printCrashLogs() {
 		if p == nil || !p.Ended() {
 			continue
 		}
-		s.progress.Line("%s ended by itself; the end of its log:", p.Name)
+		s.progress.Line("%s exited unexpectedly; the end of its log:", p.Name)
 		for _, line := range p.Tail(tailLines) {
 			s.progress.Line("  %s: %s", p.Name, output.Clean(line))
 		}

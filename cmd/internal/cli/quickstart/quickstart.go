@@ -149,7 +149,7 @@ func quickstart(ctx context.Context, env *cmdutil.Env, f quickstartFlags) (err e
 	p.Line("digest agents=%d %s", f.agents, digestOf(shared))
 	p.Line("digest agents=1 %s", digestOf(alone))
 	if p.Err == nil && digestOf(shared) != digestOf(alone) {
-		return fmt.Errorf("the pictures of %d agents and of one differ, which must never be: digest %s and %s; `distorch verify` on golden cases finds the operation",
+		return fmt.Errorf("the images from %d agents and from one agent differ (digests %s and %s); this is a bug, and `distorch verify` can locate it",
 			f.agents, digestOf(shared), digestOf(alone))
 	}
 	return p.Err
@@ -250,7 +250,7 @@ func (s *localCluster) sampleImages(ctx context.Context, deployment string) ([]*
 		results = append(results, r)
 	}
 	if results[0].Digest != results[1].Digest {
-		return nil, fmt.Errorf("the same request gave two pictures: digest %s, then %s", results[0].Digest, results[1].Digest)
+		return nil, fmt.Errorf("the same request gave two different images: digest %s, then %s", results[0].Digest, results[1].Digest)
 	}
 	return results, s.report(request, results)
 }
