@@ -1,42 +1,37 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// Package transport moves bytes straight between buffers of two processes, in
-// RDMA's words: a process registers a memory region and hands out a remote key;
-// a peer that holds the key WRITEs a range of the region, one-sided; the WRITE
-// carries an immediate that appears on a completion queue of the target once
-// every byte has been placed, and checked as the carrier does. A region
-// registered with Readable can be READ in the same way, without its process
-// taking notice.
+// Package transport moves bulk data directly between the buffers of two processes, with an API modelled on
+// RDMA. A process registers a memory region and hands out a remote key. A peer with the key performs a
+// one-sided WRITE to a range of the region. The WRITE carries an immediate value, which appears on the target's
+// completion queue once every byte has been placed and checked. A peer can also READ a region that was
+// registered with Readable, without involving its owner.
 //
-// One state machine (link.go) sends, resumes and ends all transfers to a target, or from
-// it. Below it a carrier moves the frames, the best that both ends know:
+// One state machine (link.go) sends, resumes and completes all transfers to or from a target. Below it, the
+// fastest carrier that both ends support moves the frames:
 //
-//   - memory (shown.go, shelf.go): between processes of one host, rails say where payloads
-//     lie. What lies in Memory is copied once, by who gets it, anything else twice;
-//   - rails (rail.go): several connections, by which every core encrypts and decrypts;
-//   - rails whose payloads go by RDMA (fabric.go), in builds with the tag ucx;
-//   - gRPC (grpcstream.go): raw messages of the service distorch.v1.Bulk, on a connection
-//     of its own, through proxies and to nodes of older builds. Its codec copies nothing on
-//     a writer's side and once on the other; a read copies once on each.
+//   - Shared memory between processes on one host. A payload in [Memory] is copied once (shmtransfer.go), and
+//     any other twice (shmbuffer.go).
+//   - Rails (rail.go): several parallel connections, so that every core can encrypt and decrypt.
+//   - Rails whose payloads travel by RDMA through bounce buffers (fabric.go), in builds with the tag ucx.
+//   - gRPC (grpcstream.go): raw messages of the service distorch.v1.Bulk on a dedicated connection. It works
+//     through proxies and with older builds. A write is copied only on the receiver, and a read once on each
+//     side.
 //
-// Deregister never waits for a peer that has stopped reading. Control RPCs share the other
-// connections of the pool (Host.Dial).
+// Deregister never waits for a peer that has stopped reading. Control RPCs share the other connections of the
+// pool (Host.Dial).
 //
-// Importers: the stage runtime, the agent, the coordinator's endpoint and the
-// commands that start them. It must not import identity, gossip, stores,
-// engines or the generated protobuf package: TLS and the peer's identity come
+// The stage runtime, the agent, the coordinator's endpoint and the commands import it. It must not import
+// identity, gossip, stores, engines or the generated protobuf package: TLS and the peer's identity are passed
 // in as functions.
 //
-// Ordering and ownership:
-//   - Writes of one Host to one (address, node) are placed in the order in
-//     which WriteImm took them; each completes exactly once, also when the
-//     connection breaks in the middle and the transfer resumes.
-//   - A source buffer belongs to the transport until WriteImm returns, and a
-//     destination until Read does. A region belongs to the peers until
-//     Deregister returns.
-//   - The reader of a connection never waits for the application: Accept must
-//     not block, and completion queues do not apply back-pressure. A queue is
-//     bounded by its writers: each peer has at most one unconsumed write per
-//     slot region, because the next one needs the slot's answer first.
+// # Ordering and ownership
+//
+//   - Writes from one Host to one (address, node) are placed in the order of their WriteImm calls. Each
+//     completes exactly once, even if the connection breaks and the transfer resumes.
+//   - The transport owns a source buffer until WriteImm returns, and a destination until Read returns. Peers
+//     own a region until Deregister returns.
+//   - The reader of a connection never waits for the application. Accept must not block, and completion queues
+//     apply no back-pressure. A queue is still bounded: each peer has at most one unconsumed write per slot
+//     region, because its next write needs the slot's answer.
 package transport

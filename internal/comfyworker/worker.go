@@ -1,11 +1,10 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// Package comfyworker is a ComfyUI without Python, for tests and benchmarks: it
-// answers the routes that a client of ComfyUI uses and says on its sockets what a
-// real one was recorded to say, while its nodes compute nothing.
+// Package comfyworker is a fake ComfyUI server for tests and benchmarks. It serves the HTTP routes that ComfyUI
+// clients use and sends the WebSocket messages recorded from a real server. Its nodes compute nothing.
 //
-// Tests and bench import it. It imports nothing of distorch.
+// Tests and benchmarks import it.
 package comfyworker
 
 import (

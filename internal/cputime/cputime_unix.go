@@ -3,7 +3,7 @@
 
 //go:build unix
 
-// Package cputime says for how long this process has computed. Benchmarks import it.
+// Package cputime reports the CPU time that this process has used. Benchmarks import it.
 package cputime
 
 import (

@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// Package cputime says for how long this process has computed. Benchmarks import it.
+// Package cputime reports the CPU time that this process has used. Benchmarks import it.
 package cputime
 
 import (

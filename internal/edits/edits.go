@@ -1,10 +1,9 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// Package edits measures how far one word is from another, for errors that
-// name what was probably meant.
+// Package edits computes the edit distance between words, for "did you mean" suggestions in errors.
 //
-// Any package may import it; it imports nothing of distorch.
+// Any package may import it. It imports only the standard library.
 package edits
 
 import "strings"

@@ -1,13 +1,11 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// Package event has what happens in a cluster as typed events, and the sink that
-// they go to.
+// Package event defines the cluster's typed events and the Sink that receives them.
 //
-// Any package may import it; it imports nothing of ours. A package takes a Sink in
-// its Config and emits where the thing happens. Log, metrics and `distorch events`
-// read them, so a fact that they share is told once. What an event is called in JSON
-// is released: fields are added, never renamed.
+// Any package may import it. A component takes a Sink in its Config and emits each event where it happens. The
+// log, the metrics and `distorch events` all read the same events. Their JSON form is released: fields may be
+// added, but never renamed.
 package event
 
 import "log/slog"

@@ -1,10 +1,10 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// Package home expands ~ in paths that no shell has read: of configuration
-// files, environment variables, lists in flags, and the shells of Windows.
+// Package home expands ~ in paths that no shell has expanded: paths from configuration files, environment
+// variables, list flags and the Windows shells.
 //
-// Anyone may import it; it imports nothing of distorch.
+// Any package may import it. It imports only the standard library.
 package home
 
 import (

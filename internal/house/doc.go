@@ -1,9 +1,8 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// Package house holds the tests of the rules that the whole repository keeps:
-// who may import whom, that packages are documented, files licensed, and
-// dependencies explained.
+// Package house holds the architecture tests: the rules for the whole repository. They check the allowed
+// imports, the exported API, package comments, licence headers, dependencies and the manual.
 //
-// Nobody imports it, and it imports nothing of distorch: it reads the tree.
+// No package imports it, and it imports nothing of distorch. Its tests read the source tree.
 package house

@@ -1,17 +1,14 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// Package netns builds small networks of Linux network namespaces: hosts with
-// an address each, joined by a bridge in a namespace of its own, with an
-// optional rate limit per link and links that can be pulled.
+// Package netns builds small test networks from Linux network namespaces. Each host has an address and is
+// connected to a bridge in a separate namespace. A link can be rate-limited or disconnected.
 //
-// Tests, benches and the demo import it; the components of distorch must not.
-// It imports nothing of distorch.
+// Tests, benchmarks and the demo import it. The components of distorch must not.
 //
-// Namespaces have no name in the file system: they live as long as this
-// process or one of the processes started in them, so nothing stays behind
-// even after a kill. Close frees the network's own references; it does not
-// end processes, which belong to whoever started them.
+// The namespaces have no name in the file system. They live as long as this process or a process started in
+// them, so even a kill leaves nothing behind. Close releases the network's own references. It does not end
+// processes, which belong to their callers.
 package netns
 
 import (

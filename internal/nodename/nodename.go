@@ -1,10 +1,10 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// Package nodename has how answers in JSON name a node: the same in commands, over HTTPS
-// and in events, so that a program finds a node of one in the other.
+// Package nodename defines how JSON output identifies a node. Commands, the HTTP API and events use the same
+// fields, so that a program can match nodes between them.
 //
-// Any package may import it; it imports nothing of ours.
+// Any package may import it. It imports nothing of distorch.
 package nodename
 
 // On is embedded in whatever an answer says of one node. Further nodes of the same object

@@ -1,11 +1,11 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// Package plaintext decodes the text files that people write: tables, cluster
-// files, settings, tokens. Editors and shells save them with byte-order marks, in
-// UTF-16, with the line ends of any system.
+// Package plaintext reads and formats text for people. It decodes hand-written files such as tables, cluster
+// files, settings and tokens, which editors and shells may save with a byte-order mark, in UTF-16, or with any
+// line ending. It also formats names, counts and lists for messages.
 //
-// Any package may import it; it imports nothing of distorch and does no I/O.
+// Any package may import it. It imports nothing of distorch and does no I/O.
 package plaintext
 
 import (

@@ -1,10 +1,10 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// Package wholefile replaces files whole: no reader sees half a file, and a crash or a
-// full disk leaves the old one.
+// Package wholefile writes files atomically. A reader never sees a partial file, and a crash or a full disk
+// leaves the old file in place.
 //
-// Anyone may import it; it imports nothing of distorch.
+// Any package may import it. It imports only the standard library.
 package wholefile
 
 import (

@@ -1,14 +1,10 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// Package arch is what families of models have in common: the questions that
-// each answers (Family, Params), and how a checkpoint is recognised by the names
-// and shapes of its tensors, whatever the family.
+// Package arch defines the interfaces that every model family implements ([Family], [Params]), and detects a
+// checkpoint's architecture from the names and shapes of its tensors.
 //
-// The folders of families below it import it, and model/families, which lists
-// them; others take its types from there on. It imports model/graph and
-// model/tensor, and must not import a family, a file format, the wire or an
-// engine: a reader hands it names, shapes, dtypes and metadata. All functions are
-// pure; everything here comes from a file that someone else made, so it is
-// checked before it is used and no size is trusted.
+// The family packages below it import it, and so does model/families, which lists them. It must not import a
+// family, a file format, protobuf or an engine: the caller passes in names, shapes, dtypes and metadata. All
+// functions are pure. Their input comes from untrusted files, so every size is checked before use.
 package arch

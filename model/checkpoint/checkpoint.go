@@ -1,13 +1,11 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// Package checkpoint is one view of a model's weights on disk, whatever the
-// file's format (safetensors, GGUF) and however many files it was split over:
-// names, dtypes, shapes and byte ranges.
+// Package checkpoint gives one view of a model's weights on disk: names, dtypes, shapes and byte ranges. It
+// hides the file format (safetensors or GGUF) and the sharding over several files.
 //
-// Imported by whoever reads weights: the catalog, stages, verify and the
-// commands. It reads headers and the ranges it is asked for, never a whole
-// file, and maps nothing; it must not import graphs, architectures or engines.
+// The catalog, the stages, verify and the commands import it. It reads only headers and requested ranges, and
+// never memory-maps a file. It must not import graphs, architectures or engines.
 package checkpoint
 
 import (

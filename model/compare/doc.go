@@ -1,11 +1,9 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// Package compare says how far apart two tensors or pictures are: largest
-// error, relative L2, PSNR, SSIM, how many values differ, and whether the bits
-// are equal.
+// Package compare measures the difference between two tensors or images: maximum error, relative L2 error,
+// PSNR, SSIM, the number of differing values, and whether they are bit-identical.
 //
-// The commands import it; it imports model/safetensors and model/tensor and
-// must not open files: its user gives it their bytes. Values are compared as
-// float64, whatever they are stored as, and read in pieces of bounded size.
+// The commands import it. It must not open files: the caller provides the bytes. Values are compared as
+// float64, whatever their stored type, and are read in chunks of bounded size.
 package compare

@@ -1,10 +1,8 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// Package demo is what surrounds the demo checkpoint: the words of a prompt
-// become its conditioning, its latents become a picture. The rules are in
-// demo/README.md at the root of the repository.
+// Package demo is the text encoder and image decoder of the demo checkpoint. It turns the words of a prompt
+// into conditioning, and latents into an image. demo/README.md at the root of the repository has the rules.
 //
-// Commands import it; it imports model/safetensors and the standard library's
-// image packages. A Vocabulary does not change after it is read.
+// The commands import it. A Vocabulary is immutable after it has been read.
 package demo

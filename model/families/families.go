@@ -1,12 +1,11 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// Package families lists the families of models that this build runs, and
-// answers for all of them.
+// Package families is the registry of the model families that this build supports. To add a family, add one
+// line to the function known.
 //
-// Whoever opens or describes a model imports it: the commands, the coordinator,
-// the agent, verify. It imports the families' folders and must not import a file
-// format, the wire or an engine. A family is added by one line in known.
+// The commands, the coordinator, the agent and verify import it to recognise or describe a model. It imports
+// the family packages, and must not import a file format, protobuf or an engine.
 package families
 
 import (

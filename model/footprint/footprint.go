@@ -1,12 +1,11 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// Package footprint says what a stage takes of memory: one sum, by which the
-// coordinator places and the agent takes.
+// Package footprint computes the memory footprint of a stage. The coordinator plans and the agent allocates by
+// this one formula.
 //
-// Imported by coordinator/reconcile, which knows weights by the file's header, and
-// by agent/stage, which knows them as its engine packs them. It is pure and imports
-// model/graph and model/tensor alone.
+// coordinator/reconcile imports it with weight sizes from the checkpoint's header, and agent/stage with the
+// sizes that its engine packs. It is pure and imports only model/graph and model/tensor.
 package footprint
 
 import (

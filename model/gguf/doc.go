@@ -12,6 +12,6 @@
 // ggml's four dimensions, and comfy.gguf.orig_shape.NAME is the shape of a
 // tensor that was stored in another one (city96's ComfyUI-GGUF).
 //
-// model/checkpoint imports this package; it imports model/tensor and no other
-// part of distorch. A File is safe for concurrent reads.
+// model/checkpoint imports this package; it knows no architecture
+// or engine. A File is safe for concurrent reads.
 package gguf

@@ -1,19 +1,14 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// Package graph is the intermediate representation in which an architecture is
-// written once, as data: a small typed program over tensors with named
-// dimensions, named weights and no code.
+// Package graph is the intermediate representation in which each architecture is written once, as data: a small
+// typed program over tensors with named dimensions and named weights.
 //
-// Imported by model/arch (which writes graphs), placement, the coordinator and
-// the agent with its engines (which cost, place and run them). It imports only
-// model/tensor, model/numeric and the standard library, and knows no wire
-// format: model/graph/wire converts.
+// model/arch imports it to build graphs. The planner, the coordinator and the agent's engines import it to
+// price, place and run them. It does no I/O and knows no wire format: model/graph/wire converts.
 //
-// A Model is head, runs of identical blocks, tail. Validate says whether one
-// that came from outside is sound; Specialise turns it, for given dimensions
-// and a compute dtype, into Segments with concrete shapes, FLOPs and an
-// assignment of every value to memory. Everything here is pure: same input,
-// same bytes; nothing is changed after it was made, and all of it may be used
-// by many goroutines at once.
+// A [Model] consists of a head, runs of identical blocks, and a tail. [Validate] checks a model from an
+// untrusted source. [Specialise] turns it, for given dimensions and a compute dtype, into segments with
+// concrete shapes, FLOP counts and a memory location for every value. All functions are pure and all results
+// are immutable, so they are safe for concurrent use.
 package graph

@@ -1,11 +1,11 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// Package naming says which checkpoint a name means: its file's name on any
-// node, with or without ending and folders.
+// Package naming resolves a model name to a checkpoint. A name is the file's name on any node, with or without
+// its extension and folders.
 //
-// Imported by the agent, the coordinator and the commands; pure. It must not
-// import the store, proto or anything that reads files.
+// The agent, the coordinator and the commands import it. It is pure, and must not import the store, proto or
+// anything that reads files.
 package naming
 
 import (

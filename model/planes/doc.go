@@ -1,17 +1,13 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// Package planes compresses weights without loss: the bytes of equal place in
-// each word form a plane, and planes whose values are uneven are entropy coded.
-// Of bf16 the exponents are such a plane, of f32 likewise; signs and mantissas
-// are as good as random and stay as they are.
+// Package planes implements lossless byte-plane compression of weights. The bytes at the same position in each
+// word form a plane, and planes with a skewed distribution are entropy coded. In bf16 and f32 that is the
+// exponent plane. Signs and mantissas are nearly random and are stored as they are.
 //
-// Bytes are coded in chunks of ChunkBytes that know nothing of each other, so
-// that they can be decoded at the same time and while others are still on their
-// way. It pays on slow links alone; Pays says when.
+// Data is coded in independent chunks of [ChunkBytes], so chunks can be decoded in parallel and while others
+// are still in transit. Compression helps only on slow links, and [Pays] decides when.
 //
-// Imported by whatever keeps blocks far away (agent/donor), by those who plan it
-// and by benches. It imports model/tensor, and is the only importer of
-// klauspost/compress. Nothing here reads a clock or allocates by a length that
-// the input gives.
+// agent/donor, the planner and benchmarks import it. It is the only importer of klauspost/compress. It reads no
+// clock and never allocates by a length from its input.
 package planes

@@ -1,17 +1,14 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// Package quantised reads how the weights of a checkpoint are quantised and
-// shows each as a tensor of its own dtype: codes that lie beside their scales
-// in the file become blocks of model/tensor, a few rows at a time, when they are
-// read.
+// Package quantised reads quantised checkpoints and presents each weight as one tensor of a block dtype. In the
+// file, codes and scales are separate tensors. They are converted to the blocks of model/tensor on reading, a
+// few rows at a time.
 //
-// Layouts are ComfyUI's (comfy/quant_ops.py, comfy/ops.py) and those of the
-// files before; what each weight is follows from what the file says of it, never
-// from the file as a whole. Formats of other programs are known by name.
+// It supports ComfyUI's layouts (comfy/quant_ops.py, comfy/ops.py) and their predecessors. The format is
+// detected for each weight, never for the file as a whole. Formats of other programs are recognised so that
+// errors can name them.
 //
-// Imported by model/checkpoint, which has the files, and for Form by who looks
-// at a tensor; it must not import a file format, and its reader does all I/O. All
-// that it reads was written by someone else: lengths are checked before they are
-// used.
+// model/checkpoint imports it, and other packages import it for [Form]. It must not import a file format: the
+// caller's reader does all I/O. The input is untrusted, so lengths are checked before use.
 package quantised

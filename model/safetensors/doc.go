@@ -9,6 +9,6 @@
 // caller's memory. It never maps a file: one that is truncated under a mapping
 // kills the process. Every number of the header is checked before anything is
 // allocated by it. model/arch, the agent's stage runtime and the commands
-// import this package; it imports model/tensor and no other part of distorch.
-// A File is safe for concurrent reads; a Writer belongs to one goroutine.
+// import this package; it knows no architecture
+// or engine. A File is safe for concurrent reads; a Writer belongs to one goroutine.
 package safetensors

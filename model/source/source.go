@@ -1,11 +1,10 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// Package source is what the readers of checkpoint formats share: bytes read by
-// position, and the identity of a file of tensors.
+// Package source provides what the checkpoint readers share: random access to a file's bytes, and a quick
+// content hash that identifies a file of tensors.
 //
-// Imported by the packages of formats. It knows no format and must not import
-// one.
+// The file format packages import it. It must not import any of them.
 package source
 
 import (

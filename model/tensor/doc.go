@@ -1,11 +1,9 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// Package tensor names what a tensor is made of: element types, shapes, byte
-// counts, and the exact conversions from stored little-endian bytes to float32
-// and bfloat16.
+// Package tensor defines dtypes, shapes and byte counts, and the exact conversions (dequantisation) from stored
+// little-endian bytes to float32 and bfloat16.
 //
-// It is a leaf: every package that speaks of tensors may import it, it imports
-// only the standard library, and it does no I/O. All functions are pure and
-// may be called concurrently; destinations belong to the caller.
+// Any package may import it. It imports no other model package and does no I/O. All functions are pure and safe
+// for concurrent use. Destinations belong to the caller.
 package tensor

@@ -1,16 +1,16 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// Package allocation reads the allocation strings of ComfyUI-MultiGPU's DisTorch ("cuda:0,2.5gb;cpu,*#cuda:0") and says
-// which blocks of a model they put on which device.
+// Package allocation parses the allocation strings of ComfyUI-MultiGPU's DisTorch, such as
+// "cuda:0,2.5gb;cpu,*#cuda:0", and computes which blocks they assign to which device.
 //
-// [Parse] reads a string in one of two modes, [Assign] applies it to devices and blocks, [Generate] writes one that fits.
-// [Default] does what that project's README promises: the user's order of devices, free memory, contiguous ranges, first
-// bytes first. [Distorch2] does what its code does (ComfyUI-MultiGPU 2.6.3), surprises included, and reports them as
-// warnings. docs/allocation.md has the grammar of both and their differences.
+// [Parse] reads a string in one of two modes, [Assign] applies it to devices and blocks, and [Generate] writes
+// a string that fits. [Default] follows that project's README: the user's order of devices, free memory, and
+// contiguous ranges from the first byte on. [Distorch2] follows its code (ComfyUI-MultiGPU 2.6.3) and reports
+// surprising results as warnings. docs/allocation.md has both grammars and their differences.
 //
-// The command line imports it, and the planner may; it imports nothing of placement and must not import os, net, context,
-// sync, a logger or a clock. The same input gives the same bytes.
+// The command line and the planner import it. It does not import placement. It is pure: it must not import os,
+// net, context, sync, a logger or a clock.
 package allocation
 
 import (

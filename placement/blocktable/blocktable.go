@@ -1,13 +1,11 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// Package blocktable knows the block tables of published models by name, so
-// that a model can be planned before its checkpoint is there.
+// Package blocktable provides the block tables of published models by name, so that a model can be planned
+// without its checkpoint. A block table lists the weights, work and activation sizes of each block, and is
+// derived from the family's graph.
 //
-// The command line imports it. It is pure like placement: it must not import
-// os, net, context, sync, a logger or a clock.
-//
-// All of it comes of the graph that the model's family writes.
+// The command line imports it. It is pure: it must not import os, net, context, sync, a logger or a clock.
 package blocktable
 
 import (

@@ -1,11 +1,11 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// Package byhand turns what a person wants of a model's memory into an assignment for placement: an allocation string of
-// ComfyUI-MultiGPU's grammar, or an amount of virtual VRAM.
+// Package byhand converts a manual allocation into a constraint for the solver. The input is an allocation
+// string in ComfyUI-MultiGPU's grammar, or an amount of virtual VRAM.
 //
-// Imported by the planner and by the plan command. It must not import the wire, the store, a clock or a logger: the same
-// input gives the same bytes.
+// The planner and the plan command import it. It is pure: it must not import os, net, context, sync, a logger
+// or a clock.
 package byhand
 
 import (

@@ -1,16 +1,15 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// Package catalogue knows the published figures of common devices and makes
-// planning rates of them.
+// Package catalogue holds the published specifications of common GPUs and CPUs, and derives planning rates from
+// them.
 //
-// The cluster file's reader and the command line import it. It is pure like
-// placement: it must not import os, net, context, sync, a logger or a clock.
-//
-// A published peak is what the arithmetic units could do; nothing reaches it.
-// Planning rates are the peak times a fraction that is stated with its reason
-// for each [Tier] of devices. What rests on them carries
+// No real workload reaches a published peak. A planning rate is therefore the peak times a fraction, which is
+// given with its reason for each [Tier] of devices. Forecasts based on these rates carry
 // [placement.SourcePublished] and [Spread].
+//
+// The cluster file reader and the command line import it. It is pure: it must not import os, net, context,
+// sync, a logger or a clock.
 package catalogue
 
 import (

@@ -1,16 +1,13 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// Package cluster reads and writes cluster files: the nodes, links and groups
-// that a plan is made for, as YAML that people write by hand or that
-// `distorch nodes -o cluster` writes from a running cluster.
+// Package cluster reads and writes cluster files: YAML descriptions of the nodes, links and groups to plan for.
+// Users write them by hand, or export a running cluster with `distorch nodes -o cluster`.
 //
-// The command line imports it. It is pure like placement: it must not import os,
-// net, context, sync, a logger or a clock.
+// One table of fields (fields.go) defines the format. The reader, the JSON schema and the reference page are
+// all derived from it, so they cannot differ.
 //
-// One table of fields (fields.go) says what a file may hold. The reader follows
-// it, and the JSON schema and the reference in docs are made of it, so that the
-// three cannot differ.
+// The command line imports it. It is pure: it must not import os, net, context, sync, a logger or a clock.
 package cluster
 
 import (

@@ -1,11 +1,10 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// Package gantt shows one step of a plan over time: which device computes when, when weights are copied to it, and when
-// activations travel.
+// Package gantt draws one step of a plan as a Gantt chart: when each device computes, when weights are
+// prefetched to it, and when activations are transferred. The same plan always gives the same drawing.
 //
-// Commands import it. It is pure: it must not import os, net, context, sync, a logger or a clock. The same plan gives
-// the same drawing.
+// The commands import it. It is pure: it must not import os, net, context, sync, a logger or a clock.
 package gantt
 
 import (

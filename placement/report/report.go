@@ -1,12 +1,14 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// Package report turns a problem and its plan into what people and programs read: the plan with its numerics, runner-up
-// plans, the plans of other rules, what would help most, and the reason for every node that is not used. Its JSON form
-// is docs/schema/plan.schema.json.
+// Package report builds the report that `distorch plan` prints: the plan and its numerics, runner-up plans,
+// baselines, the most useful upgrades, and the reason why each unused node is unused.
+// docs/schema/plan.schema.json describes its JSON form.
 //
-// The command line and the coordinator import it. It is pure: it must not import os, net, context, sync, a logger or a
-// clock. It searches by [placement.Place]; how often is bounded by the number of nodes, whatever the time.
+// It calls [placement.Place] repeatedly. The number of calls is bounded by the number of nodes, not by time.
+//
+// The command line and the coordinator import it. It is pure: it must not import os, net, context, sync, a
+// logger or a clock.
 package report
 
 import (

@@ -1,13 +1,16 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// Package rivals places a model by the rules of other programs and prices the result in distorch's own cost model.
+// Package rivals computes baselines: it partitions a model by the rules of other programs and prices the result
+// with distorch's cost model.
 //
-// placement/report and bench import it. It is pure: it must not import os, net, context, sync, a logger or a clock.
+// The rules decide how many blocks each host runs, and in which order. The solver then chooses the best
+// configuration inside each host. Nothing is offloaded, because these programs keep all weights in the memory
+// that they count. The results therefore favour the baselines. They are simulated, and compare partitions
+// rather than programs.
 //
-// The rules decide how many blocks each host runs and in which order. What a host does inside is left to the solver,
-// which takes its best way; nothing is streamed, as these programs hold all weights in the memory that they count. The
-// figures are therefore kind to the rules, and simulated: they compare cuts, not programs.
+// placement/report and the benchmarks import it. It is pure: it must not import os, net, context, sync, a
+// logger or a clock.
 package rivals
 
 import (

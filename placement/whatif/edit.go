@@ -1,11 +1,11 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// Package whatif changes a problem by short texts and compares the plans: "add b/cuda:0=rtx4090", "link a-b=10gbps",
-// "stored=f8_e4m3".
+// Package whatif applies hypothetical changes to a problem and compares the resulting plans. A change is a
+// short text such as "add b/cuda:0=rtx4090", "link a-b=10gbps" or "stored=f8_e4m3".
 //
-// The command line imports it. It is pure: it must not import os, net, context, sync, a logger or a clock. Devices by
-// name and tables at other workloads come through functions of the caller's.
+// The command line imports it. It is pure: it must not import os, net, context, sync, a logger or a clock. The
+// caller provides functions that look up devices by name and block tables for other workloads.
 //
 // # Grammar
 //

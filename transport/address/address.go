@@ -1,12 +1,11 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// Package address finds out where other machines reach this one: from a number,
-// a name or a network interface that a person gives, or from the way that leads
-// to another machine.
+// Package address determines the address that this machine advertises to others. It uses an IP address, host
+// name or network interface that the user gives, or the route to another machine.
 //
-// The commands, the agent and transport/node import it. It imports nothing of
-// distorch, sends nothing itself and asks only the system's resolver.
+// The commands, the agent and transport/node import it. It sends nothing itself and queries only the system's
+// resolver.
 package address
 
 import (

@@ -1,15 +1,13 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// Package gossip keeps the list of processes that are alive, as a second
-// opinion beside heartbeats and leases: SWIM (hashicorp/memberlist, which no
-// other package imports) over the cluster's own mutually authenticated
-// streams, so that gossip has identities and opens no UDP port.
+// Package gossip tracks which processes are alive with the SWIM protocol, as a second failure detector beside
+// heartbeats and leases. It runs over the cluster's mutually authenticated streams, so members have verified
+// identities and no UDP port is opened. It is the only importer of hashicorp/memberlist.
 //
-// Importers: the agent, the coordinator and the commands that start them. It
-// must not import stores, the transport or engines; the listener and the dial
-// function come in by Config.
+// The agent, the coordinator and the commands import it. It must not import stores, the transport or engines:
+// Config provides the listener and the dial function.
 //
-// Gossip never heals a partition by itself: Run joins the seeds again, from a
-// list that the caller reads from the store, whenever one of them is missing.
+// SWIM does not heal a network partition by itself. Run therefore rejoins the seeds, which the caller reads
+// from the store, whenever one of them is missing.
 package gossip

@@ -1,10 +1,10 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// Package linkbench measures what carries bytes between two nodes, each carrier
-// beside raw TCP of the same round.
+// Package linkbench measures the throughput of each transport between two nodes, beside raw TCP in the same
+// round.
 //
-// The command `distorch bench transport` and the benches import it.
+// The command `distorch bench transport` and the benchmarks import it.
 package linkbench
 
 import (

@@ -1,14 +1,14 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// Package node is a process's one TCP port: mutual TLS, split by protocol into
-// gRPC (with bulk transfers), gossip and, on a coordinator, joining and HTTPS.
+// Package node serves a process's single TCP port with mutual TLS. It multiplexes the port by protocol into
+// gRPC (including bulk transfers), gossip and, on a coordinator, joining and HTTPS.
 //
-// The agent and the coordinator's commands import it. It must not import
-// either of them, the store or the generated protobuf packages.
+// The commands that start an agent or a coordinator import it. It must not import the agent, the coordinator,
+// the store or the generated protobuf packages.
 //
-// Ownership: Run owns the listener, the gRPC server, the transport host, the
-// gossip member and the join server, and joins all of them before it returns.
+// Run owns the listener, the gRPC server, the transport host, the gossip member and the join server, and waits
+// for all of them before it returns.
 package node
 
 import (

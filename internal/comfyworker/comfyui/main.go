@@ -1,8 +1,8 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// Command comfyui is the scripted ComfyUI as a program of its own, with ComfyUI's options
-// as far as tests need them: it takes the place of ComfyUI in a container.
+// Command comfyui runs the fake ComfyUI of package comfyworker as a program. It accepts the ComfyUI options
+// that tests need, and replaces ComfyUI in a container.
 package main
 
 import (

@@ -1,9 +1,9 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// Package wire tells a process's events to others.
+// Package wire streams a process's events to other processes over gRPC.
 //
-// Coordinator and agent import it, which both serve them.
+// The coordinator and the agent import it, because both serve their events.
 package wire
 
 import (

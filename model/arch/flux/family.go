@@ -1,12 +1,11 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// Package flux is FLUX.1, in every variant that has its shapes (dev, schnell,
-// Kontext, Krea, Fill, Canny and Depth), and Chroma, which has its blocks.
+// Package flux defines the FLUX.1 architecture in all variants with its shapes (dev, schnell, Kontext, Krea,
+// Fill, Canny and Depth), and Chroma, which uses its blocks.
 //
-// model/families lists both, and tests and benchmarks import it for models of their
-// own; everyone else must ask model/families. It imports model/arch and what that
-// may import.
+// model/families imports it. Tests and benchmarks also import it to build their own models. Other packages
+// reach the family through model/families.
 package flux
 
 import "github.com/distorch/distorch/model/arch"

@@ -1,10 +1,9 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// Package flux2 is FLUX.2: dev and klein.
+// Package flux2 defines the FLUX.2 architecture: dev and klein.
 //
-// model/families lists it; everyone else must ask that package. It imports
-// model/arch and what that may import.
+// model/families imports it. Other packages reach the family through that registry.
 package flux2
 
 import (

@@ -1,10 +1,9 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// Package flux3 is FLUX.3 klein.
+// Package flux3 defines the FLUX.3 klein architecture.
 //
-// model/families lists it; everyone else must ask that package. It imports
-// model/arch and what that may import.
+// model/families imports it. Other packages reach the family through that registry.
 package flux3
 
 import (

@@ -1,11 +1,10 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// Package hunyuan is HunyuanVideo: videos of text, of a picture in either of its two
-// ways, and beside a reference.
+// Package hunyuan defines the HunyuanVideo architecture: text-to-video, both variants of image-to-video, and
+// video from a reference.
 //
-// model/families lists it; everyone else must ask that package. It imports
-// model/arch and what that may import.
+// model/families imports it. Other packages reach the family through that registry.
 package hunyuan
 
 import (

@@ -1,11 +1,9 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// Package layers writes graphs: the parts that families of models share, such
-// as linears, norms, embeddings, modulation and attention.
+// Package layers provides the graph builder and the layers that model families share, such as linears, norms,
+// embeddings, modulation and attention.
 //
-// The folders of families import it. It imports model/graph and model/tensor,
-// and must not know any family: what differs between two of them is an argument.
-// Names of values and weights are the caller's, since inner values are compared
-// and LoRAs matched by them.
+// The family packages import it. It must not depend on any family: differences between families are arguments.
+// The caller chooses the names of values and weights, because verification and LoRA matching rely on them.
 package layers

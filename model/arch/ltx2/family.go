@@ -1,10 +1,9 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// Package ltx2 is LTX-2, 2.3 and 2.5: videos with their sound.
+// Package ltx2 defines the architecture of LTX-2, 2.3 and 2.5, which generate video with audio.
 //
-// model/families lists it; everyone else must ask that package. It imports
-// model/arch and what that may import.
+// model/families imports it. Other packages reach the family through that registry.
 package ltx2
 
 import (

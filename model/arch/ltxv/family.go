@@ -1,10 +1,9 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// Package ltxv is LTX-Video: videos of text, of pictures and of other videos.
+// Package ltxv defines the LTX-Video architecture: text-to-video, image-to-video and video-to-video.
 //
-// model/families lists it; everyone else must ask that package. It imports
-// model/arch and what that may import.
+// model/families imports it. Other packages reach the family through that registry.
 package ltxv
 
 import (

@@ -1,10 +1,9 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// Package mochi is Mochi 1: videos of text.
+// Package mochi defines the Mochi 1 text-to-video architecture.
 //
-// model/families lists it; everyone else must ask that package. It imports
-// model/arch and what that may import.
+// model/families imports it. Other packages reach the family through that registry.
 package mochi
 
 import (

@@ -1,11 +1,9 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// Package nextdit is two families of one architecture, NextDiT: Lumina 2 and
-// Z-Image.
+// Package nextdit defines the NextDiT architecture and its two families, Lumina 2 and Z-Image.
 //
-// model/families lists them; everyone else must ask that package. It imports
-// model/arch and what that may import.
+// model/families imports it. Other packages reach the family through that registry.
 package nextdit
 
 import (

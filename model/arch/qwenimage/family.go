@@ -1,10 +1,9 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// Package qwenimage is Qwen-Image and Qwen-Image-Edit.
+// Package qwenimage defines the architecture of Qwen-Image and Qwen-Image-Edit.
 //
-// model/families lists it; everyone else must ask that package. It imports
-// model/arch and what that may import.
+// model/families imports it. Other packages reach the family through that registry.
 package qwenimage
 
 import (

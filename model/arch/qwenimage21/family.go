@@ -1,10 +1,9 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// Package qwenimage21 is Qwen-Image 2.1, which makes pictures and changes given ones.
+// Package qwenimage21 defines the Qwen-Image 2.1 architecture, which generates and edits images.
 //
-// model/families lists it; everyone else must ask that package. It imports
-// model/arch and what that may import.
+// model/families imports it. Other packages reach the family through that registry.
 package qwenimage21
 
 import (

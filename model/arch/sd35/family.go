@@ -1,10 +1,9 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// Package sd35 is Stable Diffusion 3.5: large and medium.
+// Package sd35 defines the Stable Diffusion 3.5 architecture: large and medium.
 //
-// model/families lists it; everyone else must ask that package. It imports
-// model/arch and what that may import.
+// model/families imports it. Other packages reach the family through that registry.
 package sd35
 
 import (

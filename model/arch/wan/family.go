@@ -1,11 +1,10 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// Package wan is WAN 2.1 and 2.2: videos of text, of a picture, of a first and a last
-// one.
+// Package wan defines the architecture of WAN 2.1 and 2.2: text-to-video, image-to-video, and video from a
+// first and a last frame.
 //
-// model/families lists it; everyone else must ask that package. It imports
-// model/arch and what that may import.
+// model/families imports it. Other packages reach the family through that registry.
 package wan
 
 import (

@@ -1,11 +1,11 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// Package foreigntest has the headers of files whose models no build runs, as people
-// have them: names, shapes and dtypes of all tensors.
+// Package foreigntest provides the headers of real checkpoints whose architectures distorch does not support:
+// the names, shapes and dtypes of all their tensors.
 //
-// Tests import it. A line of headers/NAME.txt is a name, its shape and dtype;
-// {0-3,7} in a name stands for each of these numbers.
+// Tests import it. Each line of headers/NAME.txt has a name, a shape and a dtype. In a name, {0-3,7} expands to
+// each of these numbers.
 package foreigntest
 
 import (

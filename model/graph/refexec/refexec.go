@@ -1,14 +1,11 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// Package refexec runs segments with plain loops in float64: slow, short and
-// clear. It is the meaning of the operations and the proof that a segment's
-// places do not overwrite what is still needed: every value lives where its
-// Place says, in an arena that is filled with NaN at first.
+// Package refexec is the reference interpreter for graphs. It runs segments with plain float64 loops, and so
+// defines the meaning of each operation. It also checks the memory plan: every value is stored at its Place in
+// an arena that starts filled with NaN, so overwriting a live value shows in the result.
 //
-// Imported by tests only. It imports model/graph, model/tensor and
-// model/numeric. It belongs to no numerics class: engines are compared with it
-// within a tolerance.
+// Only tests import it. It belongs to no numerics class: engines are compared with it within a tolerance.
 package refexec
 
 import (

@@ -1,25 +1,26 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// Package shares cuts the blocks of a model by tokens: each member of a group
-// computes its own rows of every block, and attention alone needs the rows of the
-// others. A row's results are the same wherever it is computed, so the output has
-// the bits of one machine.
+// Package shares transforms a model's blocks for sequence parallelism. Each member of a group computes its own
+// tokens (rows) of every block. Only attention needs the other members' rows, which come by an all-gather of K
+// and V or by a Ulysses-style all-to-all. A row's result does not depend on where it is computed, so the output
+// is bit-identical to that of one device.
 //
-// Imported by agent/group, which runs what this package makes. It is pure: a program
-// and shares in, segments and places out; it must not import anything but model/graph
-// and model/tensor.
+// agent/group imports it to run the result. It is pure: it turns a program and shares into segments and memory
+// locations. It must import only model/graph and model/tensor.
 //
-// New follows a program from its first state: which values have a row for each
-// token, and in which order the tokens stand where streams are joined. Nothing of
-// that is declared by a family. All others, such as modulation, are whole: every
-// member computes them. A block's nodes are dealt out to pieces, in the order in
-// which a member runs them: Once (what is whole and needed first), Keys (what
-// others need), Aside (what else is whole), Rest (what waits for nobody), Heads
-// (attention over the rows of all) and again from Keys on where a block attends
-// more than once in a row. Each piece is made for a stretch of rows as an ordinary
-// segment.
+// [New] traces a program from its first state to find which values have one row per token, and the order of the
+// tokens where streams are joined. A model family declares none of this. All other values, such as modulation,
+// are replicated: every member computes them. A block's nodes are then divided into pieces, which a member runs
+// in this order:
 //
-// Values that pass between pieces lie at the place that they would have if one
-// member computed all rows, so that shares may change between two forwards.
+//   - Once: replicated values that are needed first.
+//   - Keys: the values that other members need.
+//   - Aside: the other replicated values.
+//   - Rest: work that does not wait for other members.
+//   - Heads: attention over the rows of all members.
+//
+// If a block attends more than once, the order repeats from Keys. Each piece becomes an ordinary segment for a
+// range of rows. Values that pass between pieces are stored where they would be if one member computed all
+// rows, so the shares may change between forwards.
 package shares

@@ -1,13 +1,11 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// Package wire converts graphs to and from their protobuf form and its
-// canonical JSON.
+// Package wire converts graphs to and from their protobuf form and its canonical JSON.
 //
-// Imported by the edges that send or store models: the coordinator, the agent,
-// cmd. It is the only package under model that imports proto. What it makes
-// from received bytes is bounded and validated: a *graph.Model that it returns
-// is sound.
+// The coordinator, the agent and the commands import it to send or store models. It is the only package under
+// model that imports proto. Received bytes are bounded and validated, so every *graph.Model that it returns is
+// valid.
 package wire
 
 import (

@@ -1,11 +1,11 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// Package opinion decides whether a node that somebody cannot reach has gone, from
-// what other members of the cluster say of it.
+// Package opinion evaluates indirect probes. From the answers of other cluster members, it decides whether an
+// unreachable node is down.
 //
-// The coordinator imports it before it leaves a node out, gossip to answer in its
-// words. It is pure: no network, clock or state.
+// The coordinator imports it to decide on a quarantine, and gossip imports it for the types of its answers. It
+// is pure: it has no network, clock or state.
 package opinion
 
 // Word is what one member says when it is asked whether it reaches a node.
