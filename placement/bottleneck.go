@@ -8,17 +8,18 @@ import (
 	"slices"
 )
 
-// found is a pipeline of the search: its sum s, its busiest stage or link x, and the parts.
-type found struct {
+// solution is a pipeline that the search found: its total time s, its bottleneck x (the busiest stage or link),
+// and its parts.
+type solution struct {
 	s, x    float64
 	choices []choice
 }
 
-// value is what an objective of s + weight*x makes of it.
-func (f found) value(weight float64) float64 { return f.s + weight*f.x }
+// value returns the objective s + weight*x.
+func (f solution) value(weight float64) float64 { return f.s + weight*f.x }
 
-// busiestOf is the largest stage or link of a pipeline that was found within a limit.
-func (q *search) busiestOf(choices []choice, limit float64) float64 {
+// bottleneckOf returns the time of the busiest stage or link of a pipeline that was found within a limit.
+func (q *search) bottleneckOf(choices []choice, limit float64) float64 {
 	x := 0.0
 	for i, c := range choices {
 		o := c.host.pick(q.shape, c, limit)
@@ -30,7 +31,7 @@ func (q *search) busiestOf(choices []choice, limit float64) float64 {
 	return x
 }
 
-// pick is the option that a class's cost stands for.
+// pick returns the option that has the class's cost.
 func (c *class) pick(s shape, ch choice, limit float64) option {
 	for _, o := range c.table.parts.at(ch.role, ch.x*s.width()+ch.y) {
 		if o.x <= limit {
@@ -40,13 +41,13 @@ func (c *class) pick(s shape, ch choice, limit float64) option {
 	panic("placement: a part has no option within its limit")
 }
 
-// cheapest is the pipeline with the least sum, and of these one with the least busiest stage that its limit shows.
-func (q *search) cheapest(limit, bound float64) (found, bool) {
-	s, choices := q.below(limit, bound)
+// cheapest returns the pipeline with the smallest total time. Ties go to the smallest bottleneck.
+func (q *search) cheapest(limit, bound float64) (solution, bool) {
+	s, choices := q.cheapestBelow(limit, bound)
 	if choices == nil {
-		return found{}, false
+		return solution{}, false
 	}
-	return found{s, q.busiestOf(choices, limit), choices}, true
+	return solution{s, q.bottleneckOf(choices, limit), choices}, true
 }
 
 const (
@@ -54,25 +55,26 @@ const (
 	strict = 1 - 1e-12
 )
 
-// stretch is a range of values that x may have: low < x < high. No pipeline in it has less than s.
-type stretch struct {
+// interval is a range of bottleneck times, low < x < high. s is a lower bound on the total time of any pipeline
+// in it.
+type interval struct {
 	low, high float64
 	s         float64
 	searched  bool // s is that of the cheapest pipeline with x < high, not just a bound
 }
 
-func (g stretch) bound(weight float64) float64 { return g.s + weight*g.low }
+func (g interval) bound(weight float64) float64 { return g.s + weight*g.low }
 
-// best minimises s + weight*x exactly: a branch and bound over the busiest stage, the most promising stretch first. A
-// stretch is bounded by the relaxation for its upper end, then by a search there, then divided. least is a lower bound
-// of x over all pipelines. It finds nothing where nothing is below the ceiling.
-func (q *search) best(weight, least, ceiling float64) (found, bool) {
+// branchAndBound minimises s + weight*x exactly, by best-first branch and bound over the bottleneck x. An
+// interval is bounded by the relaxation at its upper end, then by a search there, and is then split. least is a
+// lower bound of x over all pipelines. It finds nothing if no pipeline is below the ceiling.
+func (q *search) branchAndBound(weight, least, ceiling float64) (solution, bool) {
 	best, ok := q.cheapest(math.Inf(1), ceiling)
 	if !ok || weight == 0 {
 		return best, ok
 	}
 	below := best.value(weight) < ceiling
-	work := []stretch{{min(least, best.x) * strict, best.x, best.s, true}}
+	work := []interval{{min(least, best.x) * strict, best.x, best.s, true}}
 	for len(work) > 0 {
 		at := 0
 		for i, g := range work {
@@ -94,7 +96,7 @@ func (q *search) best(weight, least, ceiling float64) (found, bool) {
 			if f.value(weight) < best.value(weight) {
 				best, below = f, f.value(weight) < ceiling
 			}
-			work = append(work, stretch{g.low, f.x, f.s, true})
+			work = append(work, interval{g.low, f.x, f.s, true})
 			continue
 		}
 		high := g.high * strict
@@ -103,29 +105,29 @@ func (q *search) best(weight, least, ceiling float64) (found, bool) {
 		}
 		width := weight * (high - g.low)
 		if spare := g.s + weight*g.high - enough; width < 0.003*enough && spare < width/4 {
-			work = append(work, stretch{g.low, high, g.s, false})
+			work = append(work, interval{g.low, high, g.s, false})
 			continue
 		}
 		middle := (g.low + g.high) / 2
-		work = append(work, stretch{middle, g.high, g.s, true})
-		if s := q.lower(middle); s < math.Inf(1) {
-			work = append(work, stretch{g.low, middle, max(s, g.s), false})
+		work = append(work, interval{middle, g.high, g.s, true})
+		if s := q.lowerBound(middle); s < math.Inf(1) {
+			work = append(work, interval{g.low, middle, max(s, g.s), false})
 		}
 	}
 	return best, below
 }
 
-// soonest minimises x exactly, and then s: a bisection over all values that x may have, first by what fits and from there
-// on by searches.
-func (q *search) soonest(least float64) (found, bool) {
+// minimiseBottleneck minimises x exactly, and then s. It is a binary search over all possible values of x,
+// first with a feasibility test and then with full searches.
+func (q *search) minimiseBottleneck(least float64) (solution, bool) {
 	values := q.thresholds(least)
 	low, _ := slices.BinarySearchFunc(values, true, func(x float64, _ bool) int {
-		if q.possible(x) {
+		if q.mayFit(x) {
 			return 1
 		}
 		return -1
 	})
-	var best found
+	var best solution
 	ok := false
 	at := func(i int) bool {
 		f, fits := q.cheapest(values[i], math.Inf(1))
@@ -138,7 +140,7 @@ func (q *search) soonest(least float64) (found, bool) {
 	for step := 1; high < len(values) && !at(high); step *= 2 {
 		low = high + 1
 		if high == len(values)-1 {
-			return found{}, false
+			return solution{}, false
 		}
 		high = min(high+step, len(values)-1)
 	}
@@ -152,7 +154,7 @@ func (q *search) soonest(least float64) (found, bool) {
 	return best, ok
 }
 
-// thresholds are the values of all stages and links, sorted, from least on.
+// thresholds returns the times of all stages and links from least upwards, sorted.
 func (q *search) thresholds(least float64) []float64 {
 	var out []float64
 	for _, c := range q.classes {
@@ -171,17 +173,17 @@ func (q *search) thresholds(least float64) []float64 {
 	return slices.Compact(out)
 }
 
-// possible reports whether a pipeline may stay within a limit; a no is certain.
-func (q *search) possible(limit float64) bool {
+// mayFit reports whether a pipeline may stay within a limit. A false result is certain.
+func (q *search) mayFit(limit float64) bool {
 	q.limit(limit, true)
 	for _, c := range q.classes {
 		if c.cost[first|last][q.shape.cells()-1] < math.Inf(1) {
 			return true
 		}
 	}
-	f := newFill(q.shape, 0)
+	f := newFeasibility(q.shape, 0)
 	if q.layers > 1 {
-		f = newFill(q.shape, q.most)
+		f = newFeasibility(q.shape, q.most)
 	}
 	for _, u := range q.units {
 		before := f
@@ -217,11 +219,11 @@ func (c *class) capacity() capacity {
 	return out
 }
 
-// fluid is a lower bound on x for one pipeline and, as its rate is the sum of its hosts', on the time per request of any
-// number of replicas: every host works all the time on what it does best, blocks may be divided. Work is weighed so that
-// the whole model is 1.
-func (q *search) fluid() float64 {
-	w1, w2 := q.weigh()
+// fractionalBound returns a lower bound on x for one pipeline, and on the time per request of any number of
+// replicas. It is the fractional relaxation: blocks may be divided, and every host always works on the blocks
+// that suit it best. Work is weighted so that the whole model is 1.
+func (q *search) fractionalBound() float64 {
+	w1, w2 := q.workWeights()
 	per := make(map[*class]float64, len(q.classes))
 	w := q.shape.width()
 	for _, c := range q.classes {
@@ -250,8 +252,8 @@ func (q *search) fluid() float64 {
 	return 1 / rate
 }
 
-// weigh gives a block of each region its share of the work: that of the fastest host's times.
-func (q *search) weigh() (one, two float64) {
+// workWeights returns the share of the work of one block of each region, by the times of the fastest host.
+func (q *search) workWeights() (one, two float64) {
 	w := q.shape.width()
 	t1, t2 := math.Inf(1), math.Inf(1)
 	for _, c := range q.classes {

@@ -11,28 +11,28 @@ import (
 	"github.com/distorch/distorch/model/numeric"
 )
 
-// maxDistinct is up to how many unlike hosts every host has a table of its own.
+// maxDistinct is up to how many heterogeneous hosts every host has a table of its own.
 const maxDistinct = 64
 
-// distinct is how many unlike hosts there are.
-func (f *field) distinct() int {
+// distinctHosts returns the number of hosts with different specifications.
+func (f *searchSpace) distinctHosts() int {
 	seen := map[string]bool{}
-	for _, i := range f.usable() {
+	for _, i := range f.usableNodes() {
 		l := f.nodes[i].Link
 		seen[fmt.Sprintf("%s@%v %v", f.keys[i], l.BytesPerSecond, l.Latency)] = true
 	}
 	return len(seen)
 }
 
-// bucketed is pipeline for many unlike hosts. Their figures are rounded down by up to 5 % to find a plan, which is priced
-// with the true ones, and up to find a bound.
-func (f *field) bucketed(m mode) ([]part, float64, error) {
+// bucketed finds a pipeline for many heterogeneous hosts. Their specifications are rounded down by up to 5 % to
+// find a plan, which is then priced exactly, and rounded up to find a lower bound.
+func (f *searchSpace) bucketed(m mode) ([]stagePart, float64, error) {
 	up, down := f.rounded(true), f.rounded(false)
-	_, bound, err := up.local(m)
+	_, bound, err := up.localPipeline(m)
 	if err != nil {
 		return nil, 0, err
 	}
-	near, _, err := down.local(m)
+	near, _, err := down.localPipeline(m)
 	if err != nil || near == nil {
 		return nil, bound, err
 	}
@@ -78,8 +78,8 @@ func toBucket(v float64, up bool) float64 {
 	return high
 }
 
-// rounded is the field with every figure better, or worse, by up to a bucket.
-func (f *field) rounded(better bool) *field {
+// rounded returns the search space with every specification rounded up or down to its bucket.
+func (f *searchSpace) rounded(better bool) *searchSpace {
 	p := f.problem
 	p.Nodes = nil
 	nodes := slices.Clone(f.nodes)
@@ -101,12 +101,12 @@ func (f *field) rounded(better bool) *field {
 		}
 	}
 	p.Constraints.Reserve = 0
-	g := settled(p, nodes, f.model)
+	g := newPricedSearchSpace(p, nodes, f.model)
 	for i := range nodes {
-		if f.gone[i] || (f.barred[i].Kind != "" && f.barred[i].Kind != ReasonMemory) {
-			g.gone[i] = true
+		if f.lostNodes[i] || (f.barred[i].Kind != "" && f.barred[i].Kind != ReasonMemory) {
+			g.lostNodes[i] = true
 		}
 	}
-	g.only, g.apart = f.only, f.apart
+	g.onlyClass, g.noRemoteMemory = f.onlyClass, f.noRemoteMemory
 	return g
 }

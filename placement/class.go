@@ -9,7 +9,7 @@ import (
 	"slices"
 )
 
-// class is what equal hosts have in common: the frontier of their parts, and their link.
+// class is an equivalence class of hosts: they share one table of options and have equal links.
 type class struct {
 	table *table
 	link  Link    // to the endpoint
@@ -24,13 +24,14 @@ type class struct {
 	mixed []float64 // see [relaxation]
 }
 
-// host is a place that runs one contiguous part of a pipeline: a node, or a whole island.
+// host runs one contiguous part of a pipeline. It is a node, a whole island, or a sequence-parallel group.
 type host struct {
 	*class
 	nodes []int // indices into the sorted nodes
 }
 
-// unit is a host, or the nodes of an island beside the whole of it; either some nodes are used or the whole.
+// unit is one host, or the nodes of an island together with the island as a whole. A plan uses either some of
+// the nodes or the whole.
 type unit struct {
 	members []*host
 	whole   *host // nil for a lone node

@@ -8,7 +8,8 @@ import (
 	"strings"
 )
 
-// Shared reports whether a numerics class has other bits than one device, for how several share the work.
+// Shared reports whether a numerics class differs from that of one device because several devices divide the
+// work.
 func Shared(class string) bool { return SharedRows(class) || SharedColumns(class) || NarrowKV(class) }
 
 // Numerics says what of the plan's arithmetic depends on where blocks run: "equals one device (native/1/bf16)" when all

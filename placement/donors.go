@@ -9,34 +9,36 @@ import (
 	"slices"
 )
 
-// lends reports whether any node keeps weights for others.
-func (f *field) lends() bool {
-	if f.apart || f.problem.Constraints.Fit == FitStrict {
+// anyNodeLends reports whether any node lends its RAM to others.
+func (f *searchSpace) anyNodeLends() bool {
+	if f.noRemoteMemory || f.problem.Constraints.Fit == FitStrict {
 		return false
 	}
 	for i := range f.nodes {
-		if f.lender(i) && f.nodes[i].Lend > 0 {
+		if f.canLend(i) && f.nodes[i].Lend > 0 {
 			return true
 		}
 	}
 	return false
 }
 
-// lender reports whether node i may keep weights for others: it needs neither the file nor a device that computes.
-func (f *field) lender(i int) bool {
+// canLend reports whether node i may hold weights for others. That needs neither the checkpoint nor a compute
+// device.
+func (f *searchSpace) canLend(i int) bool {
 	k := f.barred[i].Kind
-	return !f.gone[i] && (k == "" || k == ReasonNoFile || k == ReasonNoDevice || k == ReasonDType || k == ReasonMemory)
+	return !f.lostNodes[i] && (k == "" || k == ReasonNoFile || k == ReasonNoDevice || k == ReasonDType || k == ReasonMemory)
 }
 
-// remotely adds other nodes' memory. With every node given all of it at its own NIC's rate, one search bounds what it can
-// bring. Its plan is then charged: the lenders' memory is dealt out to the stages that want it, and their NICs shared.
-func (f *field) remotely(m mode, list []part, bound float64) ([]part, float64, error) {
+// searchWithRemoteMemory adds the RAM of other nodes. One search, in which every node has all of that RAM at
+// its own link rate, gives the lower bound. The plan is then repriced with the lenders' memory and bandwidth
+// divided among its stages.
+func (f *searchSpace) searchWithRemoteMemory(m mode, list []stagePart, bound float64) ([]stagePart, float64, error) {
 	g := *f
 	g.remote = map[NodeID][]remoteOffer{}
 	for i := range f.nodes {
 		var lent Bytes
 		for j := range f.nodes {
-			if i != j && f.lender(j) {
+			if i != j && f.canLend(j) {
 				lent += f.nodes[j].Lend
 			}
 		}
@@ -44,13 +46,13 @@ func (f *field) remotely(m mode, list []part, bound float64) ([]part, float64, e
 			g.remote[f.nodes[i].ID] = []remoteOffer{{where: "other nodes", capacity: lent, rate: f.nodes[i].Link.BytesPerSecond}}
 		}
 	}
-	g.rebar()
-	wishful, lower, err := g.local(m)
-	if err != nil || wishful == nil || lower >= bound*(1-1e-9) && list != nil {
+	g.readmitSmallNodes()
+	relaxed, lower, err := g.localPipeline(m)
+	if err != nil || relaxed == nil || lower >= bound*(1-1e-9) && list != nil {
 		return list, min(bound, lower), err
 	}
 	lower = min(bound, lower)
-	value := func(l []part) float64 {
+	value := func(l []stagePart) float64 {
 		if l == nil {
 			return math.Inf(1)
 		}
@@ -60,10 +62,10 @@ func (f *field) remotely(m mode, list []part, bound float64) ([]part, float64, e
 		}
 		return m.of(p.s, p.x)
 	}
-	if charged := f.charged(&g, wishful, m); value(charged) < value(list) {
+	if charged := f.chargeLenders(&g, relaxed, m); value(charged) < value(list) {
 		list = charged
 	}
-	apart, _, err := f.paired().local(m)
+	apart, _, err := f.withDedicatedLenders().localPipeline(m)
 	if err != nil {
 		return nil, 0, err
 	}
@@ -73,12 +75,12 @@ func (f *field) remotely(m mode, list []part, bound float64) ([]part, float64, e
 	return list, lower, nil
 }
 
-// paired is the field in which every lender serves one node alone: the lenders of the fastest links the nodes of the
-// fastest devices.
-func (f *field) paired() *field {
+// withDedicatedLenders returns the search space in which each lender serves one node. The fastest links go to
+// the fastest devices.
+func (f *searchSpace) withDedicatedLenders() *searchSpace {
 	var lenders []int
 	for i := range f.nodes {
-		if f.lender(i) && f.nodes[i].Lend > 0 {
+		if f.canLend(i) && f.nodes[i].Lend > 0 {
 			lenders = append(lenders, i)
 		}
 	}
@@ -95,7 +97,7 @@ func (f *field) paired() *field {
 	}
 	var borrowers []int
 	for i := range f.nodes {
-		if k := f.barred[i].Kind; !f.gone[i] && (k == "" || k == ReasonMemory) {
+		if k := f.barred[i].Kind; !f.lostNodes[i] && (k == "" || k == ReasonMemory) {
 			borrowers = append(borrowers, i)
 		}
 	}
@@ -111,20 +113,20 @@ func (f *field) paired() *field {
 		g.remote[f.nodes[i].ID] = []remoteOffer{{where: n.Label(), capacity: n.Lend, rate: n.Link.BytesPerSecond, lend: n.Lend}}
 		lenders = slices.Delete(lenders, k, k+1)
 	}
-	g.rebar()
+	g.readmitSmallNodes()
 	return &g
 }
 
-// rebar lifts the bar from nodes that hold blocks with the help of others.
-func (f *field) rebar() {
+// readmitSmallNodes admits the excluded nodes that can hold blocks with remote memory.
+func (f *searchSpace) readmitSmallNodes() {
 	f.barred = slices.Clone(f.barred)
 	for i := range f.barred {
 		if f.barred[i].Kind == ReasonMemory {
 			f.barred[i] = Reason{}
 		}
 	}
-	f.small = false
-	f.settle()
+	f.smallExcluded = false
+	f.priceNodes()
 }
 
 // loan is what a stage takes from other nodes.
@@ -135,13 +137,13 @@ type loan struct {
 	parts []Bytes
 }
 
-// charged deals out the lenders' memory to the stages of a plan that wants it and prices the same cut with what each gets;
-// nil where it does not suffice.
-func (f *field) charged(g *field, list []part, m mode) []part {
+// chargeLenders divides the lenders' memory among the stages of a plan and reprices the same partition. It
+// returns nil if the memory is not enough.
+func (f *searchSpace) chargeLenders(g *searchSpace, list []stagePart, m mode) []stagePart {
 	left := make([]Bytes, len(f.nodes))
 	var lenders []int
 	for i := range f.nodes {
-		if f.lender(i) && f.nodes[i].Lend > 0 {
+		if f.canLend(i) && f.nodes[i].Lend > 0 {
 			left[i] = f.nodes[i].Lend
 			lenders = append(lenders, i)
 		}
@@ -184,7 +186,7 @@ func (f *field) charged(g *field, list []part, m mode) []part {
 }
 
 // withLoans prices a cut with each node's loan at the rate that is left of its lenders' NICs.
-func (f *field) withLoans(g *field, list []part, loans []loan, users []int, m mode) []part {
+func (f *searchSpace) withLoans(g *searchSpace, list []stagePart, loans []loan, users []int, m mode) []stagePart {
 	h := *f
 	h.barred = g.barred
 	h.remote = map[NodeID][]remoteOffer{}

@@ -9,7 +9,7 @@ import (
 	"slices"
 )
 
-// seconds are the two engines of a stage: arithmetic, and expansion of stored weights.
+// seconds is the time that a stage spends on arithmetic and on dequantising stored weights.
 type seconds struct{ compute, expansion float64 }
 
 func (s seconds) times(n int) seconds {
@@ -20,25 +20,25 @@ func (s seconds) plus(o seconds) seconds {
 	return seconds{s.compute + o.compute, s.expansion + o.expansion}
 }
 
-// piece sizes of a model on one device of a group.
+// share is the cost of one piece of a model on one device of a group.
 type share struct {
 	weights, staging, scratch Bytes
 	seconds
 }
 
-// source is a tier that weights are streamed from, as one device of a stage sees it.
+// source is an offload tier from which one device of a stage streams weights.
 type source struct {
 	kind     TierKind
 	where    string
 	capacity Bytes
 	rate     float64
-	room     Bytes   // for whole blocks, where that is more than the capacity that is counted: all that a lender has
-	users    int     // of a member's lender: the members that read from it
-	outlet   carrier // of such a lender that is a member of the same group
+	room     Bytes      // for whole blocks, where that is more than the capacity that is counted: all that a lender has
+	users    int        // of a member's lender: the members that read from it
+	outlet   sharedLink // of such a lender that is a member of the same group
 }
 
-// engine is a device or a tensor-parallel group, priced for a model: everything that a stage's time and memory follow
-// from.
+// engine is a device, a tensor-parallel group or a sequence-parallel group, priced for a model. A stage's time
+// and memory follow from it.
 type engine struct {
 	node      int      // index into the sorted nodes; the first one's on an island
 	nodes     []int    // of an island; nil otherwise
@@ -55,16 +55,16 @@ type engine struct {
 	tail      share
 	sources   []source   // fastest first
 	others    [][]source // of an island's other nodes, which stream at the same time
-	inlet     carrier    // of a member that borrows
+	inlet     sharedLink // of a member that borrows
 	strict    bool       // may not stream
 	class     string
 	peer      float64 // of the device, for hops inside its node
 	spread    float64 // relative uncertainty of compute
 	published bool
-	hand      *hand     // a person's assignment, or nil
-	team      *team     // nodes that share its blocks by tokens, or nil
-	shares    []float64 // of the weights, by device, where they are not equal by rule
-	seats     []Seat    // of an island that agents run, by device
+	manual    *manualAllocation // a person's assignment, or nil
+	seqGroup  *seqGroup         // nodes that share its blocks by tokens, or nil
+	shares    []float64         // of the weights, by device, where they are not equal by rule
+	seats     []Seat            // of an island that agents run, by device
 }
 
 // ceilDiv is n/g in whole bytes, rounded up.
@@ -85,11 +85,11 @@ func partSeconds(c Cost, d *Device, rate Rate) seconds {
 	return s
 }
 
-// fabric is what a group's collectives run over.
+// fabric is the interconnect over which a group's collectives run.
 type fabric struct{ rate, latency float64 }
 
-// collective is the time of one block's all-reduces over g devices in a ring.
-func (f fabric) collective(size Bytes, g int) float64 {
+// allReduceSeconds returns the time of one block's ring all-reduces over g devices.
+func (f fabric) allReduceSeconds(size Bytes, g int) float64 {
 	steps := 2 * float64(g-1)
 	return steps/float64(g)*float64(size)/f.rate + steps*f.latency
 }
@@ -106,22 +106,22 @@ func newEngine(m Model, d *Device, g int, f fabric, available Bytes, c Constrain
 	}
 	e.head, e.tail = whole(m.Head), whole(m.Tail)
 	for i, r := range m.Runs {
-		e.runs[i+2-len(m.Runs)] = shared(whole(r.Block), r.Block, d, g, f)
+		e.runs[i+2-len(m.Runs)] = blockShare(whole(r.Block), r.Block, d, g, f)
 	}
 	if m.fold != nil {
 		e.fold = m.fold
 		for _, b := range m.fold.kinds {
-			e.kinds = append(e.kinds, shared(whole(b), b, d, g, f))
+			e.kinds = append(e.kinds, blockShare(whole(b), b, d, g, f))
 		}
 	}
 	return e
 }
 
-// shared is a block's share on each of g devices like d.
-func shared(s share, c Cost, d *Device, g int, f fabric) share {
+// blockShare returns the cost of a block on each of g devices like d.
+func blockShare(s share, c Cost, d *Device, g int, f fabric) share {
 	if g > 1 {
 		s.weights, s.staging = ceilDiv(s.weights, g), ceilDiv(s.staging, g)
-		s.compute = s.compute/float64(g) + float64(c.Repeated)/d.Memory*(1-1/float64(g)) + f.collective(c.Collective, g)
+		s.compute = s.compute/float64(g) + float64(c.Repeated)/d.Memory*(1-1/float64(g)) + f.allReduceSeconds(c.Collective, g)
 		s.expansion /= float64(g)
 	}
 	return s
@@ -143,8 +143,8 @@ func (c stageCost) total() float64 { return c.compute + c.expansion + c.stall }
 // price is the time and memory of a stage of x blocks in region 1 and y in region 2. The second result is false when it
 // does not fit; the cost then says what it would need all resident with one slot.
 func (e *engine) price(x, y int, r role) (stageCost, bool) {
-	if e.team != nil {
-		return e.team.price(func(s *engine) (stageCost, bool) { return s.price(x, y, r) })
+	if e.seqGroup != nil {
+		return e.seqGroup.price(func(s *engine) (stageCost, bool) { return s.price(x, y, r) })
 	}
 	if e.fold != nil {
 		return e.priceFolded(e.fold.stages[r][x*e.fold.width+y], r)
@@ -172,8 +172,8 @@ func (e *engine) price(x, y int, r role) (stageCost, bool) {
 	if slot > 0 {
 		c.slots = 1
 	}
-	if e.hand != nil {
-		return e.priceHand(c)
+	if e.manual != nil {
+		return e.priceManual(c)
 	}
 	if peak > e.available {
 		return e.streamed(c, x, y)
@@ -196,7 +196,7 @@ func (e *engine) streamed(c stageCost, x, y int) (stageCost, bool) {
 		if ok && c.total()+e.streamSeconds(c.peak-e.available) >= best.total() {
 			break
 		}
-		k1, k2, fits := e.fewest(c.peak-e.available, ring, x, y)
+		k1, k2, fits := e.minStreamed(c.peak-e.available, ring, x, y)
 		if !fits {
 			continue
 		}
@@ -210,7 +210,7 @@ func (e *engine) streamed(c stageCost, x, y int) (stageCost, bool) {
 		t.weights -= bytes
 		t.peak += e.ringBytes(ring, k1, k2) - bytes
 		if t.stall = stream; ring == 2 {
-			t.stall = max(0, max(stream, e.carried(bytes, x+y))-(c.compute+c.expansion))
+			t.stall = max(0, max(stream, e.sharedLinkSeconds(bytes, x+y))-(c.compute+c.expansion))
 		}
 		if !ok || t.total() < best.total() {
 			best, ok = t, true
@@ -230,9 +230,9 @@ func (e *engine) ringBytes(ring, k1, k2 int) Bytes {
 	return Bytes(ring) * slot
 }
 
-// fewest is the choice of streamed blocks with the fewest bytes (then the fewest of region 1) that frees over bytes and
-// room for the ring.
-func (e *engine) fewest(over Bytes, ring, x, y int) (k1, k2 int, ok bool) {
+// minStreamed chooses the blocks to stream that free the excess bytes and make room for the ring buffer. It
+// minimises their bytes, then the number from region 1.
+func (e *engine) minStreamed(over Bytes, ring, x, y int) (k1, k2 int, ok bool) {
 	w1, w2 := e.runs[0].weights, e.runs[1].weights
 	best := Bytes(math.MaxInt64)
 	for i := 0; i <= x; i++ {
@@ -292,10 +292,11 @@ func copySeconds(sources []source, bytes Bytes) float64 {
 	return math.Inf(1)
 }
 
-// tiers lists where a stage's blocks rest; a block that rests in two counts where most of it is.
+// tiers returns where a stage's blocks are stored. A block that spans two tiers counts in the one that holds
+// most of it.
 func (e *engine) tiers(c stageCost, x, y int) []Tier {
-	if e.hand != nil {
-		return append([]Tier{{Kind: TierDevice, Where: e.devices[0], Blocks: x + y - c.streamed[0] - c.streamed[1], Bytes: c.weights}}, e.hand.tiers...)
+	if e.manual != nil {
+		return append([]Tier{{Kind: TierDevice, Where: e.devices[0], Blocks: x + y - c.streamed[0] - c.streamed[1], Bytes: c.weights}}, e.manual.tiers...)
 	}
 	resident := x + y - c.streamed[0] - c.streamed[1]
 	out := []Tier{{Kind: TierDevice, Where: e.devices[0], Blocks: resident, Bytes: c.weights}}
@@ -325,7 +326,7 @@ func sortSources(s []source) []source {
 	return s
 }
 
-// hopCost is a node's a in seconds for a boundary of this size.
+// hopCost returns a node's hop time, in seconds, for a boundary of this size.
 func hopCost(b Bytes, l Link) float64 { return float64(b)/l.BytesPerSecond + l.Latency }
 
 // endpointHops are the hops between the endpoint and the pipeline's ends.

@@ -64,12 +64,12 @@ func (p *Plan) Summary() string {
 	b.WriteString(p.StageTable())
 	fmt.Fprintf(&b, "step: compute %s, expansion and streaming %s, hops %s, waiting %s\n", duration(p.Parts.Compute), duration(p.Parts.Streaming), duration(p.Parts.Hops), duration(p.Parts.Waiting))
 	if len(p.Pipelines) > 1 {
-		for i, alike := range p.alike() {
+		for i, alike := range p.equivalentPipelines() {
 			if len(alike) > 0 {
 				fmt.Fprintf(&b, "pipeline %s: %s\n", PipelineName(i), p.Pipelines[i].describe())
 			}
 			if len(alike) > 1 {
-				fmt.Fprintf(&b, "  and %s like it: %s\n", plaintext.Count(len(alike)-1, "pipeline"), p.named(alike[1:]))
+				fmt.Fprintf(&b, "  and %s like it: %s\n", plaintext.Count(len(alike)-1, "pipeline"), p.describePipelines(alike[1:]))
 			}
 		}
 	} else if p.Pair.StepSeconds > 0 && (p.Objective == "" || p.Objective == string(ObjectiveLatency)) {
@@ -139,7 +139,7 @@ func (p *Plan) StageTable() string {
 // StageRows are its cells.
 func (p *Plan) StageRows() (header []string, rows [][]string) {
 	header = []string{"STAGE", "NODE", "DEVICES", "BLOCKS", "WEIGHTS", "PEAK", "OF", "COMPUTE", "STREAMING", "HOP"}
-	alike := p.alike()
+	alike := p.equivalentPipelines()
 	for i, s := range p.Stages {
 		name := fmt.Sprint(i)
 		if len(p.Pipelines) > 1 {
@@ -167,9 +167,9 @@ func (p *Plan) StageRows() (header []string, rows [][]string) {
 // manyPipelines is from how many on those that differ only in their nodes are shown once.
 const manyPipelines = 5
 
-// alike lists for each pipeline itself and the later ones that are like it but for their nodes; nothing for those that
-// are like an earlier one.
-func (p *Plan) alike() [][]int {
+// equivalentPipelines returns, for each pipeline, itself and the later ones that differ only in their nodes. It
+// returns nothing for a pipeline that equals an earlier one.
+func (p *Plan) equivalentPipelines() [][]int {
 	out := make([][]int, len(p.Pipelines))
 	first := map[string]int{}
 	for i, r := range p.Pipelines {
@@ -197,8 +197,8 @@ func (p *Plan) shapeOf(r Pipeline) string {
 	return b.String()
 }
 
-// named is "H on lab-08, I on lab-09 and lab-10, 3 more".
-func (p *Plan) named(pipelines []int) string {
+// describePipelines returns a text such as "H on lab-08, I on lab-09 and lab-10, 3 more".
+func (p *Plan) describePipelines(pipelines []int) string {
 	return strings.Join(plaintext.First(pipelines, maxNamed, func(i int) string {
 		var nodes []string
 		r := p.Pipelines[i]
@@ -364,7 +364,7 @@ func (p *Plan) single() string {
 	switch {
 	case !s.Fits:
 		return fmt.Sprintf("none can hold the model (%s of weights)", p.Weights)
-	case p.oneHost(s.Node) && p.besides() && s.StepSeconds > p.StepSeconds*(1+1e-9):
+	case p.oneHost(s.Node) && p.usesDevicesInParallel() && s.StepSeconds > p.StepSeconds*(1+1e-9):
 		return fmt.Sprintf("this plan; in one pipeline, without sharing tokens, %s, %.2f times as long", perStep(s.StepSeconds), s.StepSeconds/p.StepSeconds)
 	case p.oneHost(s.Node) && s.StepSeconds >= p.StepSeconds*(1-1e-9) && p.Narrowed:
 		return "this plan; no split that is allowed is faster"

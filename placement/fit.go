@@ -33,17 +33,18 @@ const (
 	fillFlags = 8
 )
 
-// fill answers whether blocks can be spread over hosts of these capacities, and with how few nodes. The order of hosts
-// does not matter; for every number of run-1 blocks the most run-2 blocks are kept. A no is certain. A yes takes for
-// granted that what holds many blocks also holds fewer, which a pipeline inside a node need not.
-type fill struct {
+// feasibility decides by dynamic programming whether blocks fit on hosts of given capacities, and with how few
+// nodes. For every number of blocks of run 1 it keeps the maximum number of blocks of run 2. A negative answer
+// is certain. A positive answer assumes that a host that holds many blocks also holds fewer, which a pipeline
+// inside a node may not.
+type feasibility struct {
 	shape shape
 	limit int // nodes counted; 0 counts none
 	reach [][fillFlags][]int
 }
 
-func newFill(s shape, limit int) *fill {
-	f := &fill{shape: s, limit: limit, reach: make([][fillFlags][]int, limit+1)}
+func newFeasibility(s shape, limit int) *feasibility {
+	f := &feasibility{shape: s, limit: limit, reach: make([][fillFlags][]int, limit+1)}
 	for k := range f.reach {
 		for g := range f.reach[k] {
 			f.reach[k][g] = make([]int, s.n1+1)
@@ -56,8 +57,8 @@ func newFill(s shape, limit int) *fill {
 	return f
 }
 
-func (f *fill) clone() *fill {
-	g := &fill{shape: f.shape, limit: f.limit, reach: slices.Clone(f.reach)}
+func (f *feasibility) clone() *feasibility {
+	g := &feasibility{shape: f.shape, limit: f.limit, reach: slices.Clone(f.reach)}
 	for k := range g.reach {
 		for i := range g.reach[k] {
 			g.reach[k][i] = slices.Clone(g.reach[k][i])
@@ -67,7 +68,7 @@ func (f *fill) clone() *fill {
 }
 
 // add offers one more host of so many nodes.
-func (f *fill) add(c capacity, nodes int) {
+func (f *feasibility) add(c capacity, nodes int) {
 	old := f.clone()
 	for k := range old.reach {
 		to := k + nodes
@@ -86,7 +87,7 @@ func (f *fill) add(c capacity, nodes int) {
 	}
 }
 
-func (f *fill) extend(k, flags, x, y int, c capacity) {
+func (f *feasibility) extend(k, flags, x, y int, c capacity) {
 	n1, n2 := f.shape.n1, f.shape.n2
 	put := func(r role, more, x, y int) {
 		cell := &f.reach[k][flags|int(r)|more][x]
@@ -126,13 +127,13 @@ func (f *fill) extend(k, flags, x, y int, c capacity) {
 }
 
 // done reports whether all blocks found a place with at most k nodes.
-func (f *fill) done(k int) bool {
+func (f *feasibility) done(k int) bool {
 	ends := int(first | last)
 	return f.reach[k][ends][f.shape.n1] >= f.shape.n2 || f.reach[k][ends|straddled][f.shape.n1] >= f.shape.n2
 }
 
 // merge keeps the better of both.
-func (f *fill) merge(o *fill) {
+func (f *feasibility) merge(o *feasibility) {
 	for k := range f.reach {
 		for g := range f.reach[k] {
 			for x, y := range o.reach[k][g] {
@@ -143,16 +144,17 @@ func (f *fill) merge(o *fill) {
 }
 
 // fits reports whether the model fits these hosts, on at most so many when maxNodes is not 0.
-func (f *field) fits(hosts []capacity, maxNodes int) bool {
-	return f.fewest(hosts, maxNodes, maxNodes > 0 && maxNodes < len(hosts)) > 0
+func (f *searchSpace) fits(hosts []capacity, maxNodes int) bool {
+	return f.minHosts(hosts, maxNodes, maxNodes > 0 && maxNodes < len(hosts)) > 0
 }
 
-// fewest is the least number of hosts that hold the model, 0 when none does. When nothing is counted a fit gives 1.
-func (f *field) fewest(hosts []capacity, limit int, count bool) int {
+// minHosts returns the smallest number of hosts that hold the model, or 0 if it does not fit. When hosts are
+// not counted, a fit returns 1.
+func (f *searchSpace) minHosts(hosts []capacity, limit int, count bool) int {
 	if !count {
 		limit = 0
 	}
-	l := newFill(shapeOf(f.model), limit)
+	l := newFeasibility(shapeOf(f.model), limit)
 	for _, c := range hosts {
 		l.add(c, 1)
 	}
@@ -167,32 +169,32 @@ func (f *field) fewest(hosts []capacity, limit int, count bool) int {
 // shortCandidates bounds how many nodes are tried for "this much more would do".
 const shortCandidates = 4
 
-// short is the least extra memory on one of the largest nodes that makes the model fit, to 1/256, and that node; -1 and
-// the need of a lone device when there are no nodes.
-func (f *field) short(nodes []int) (Bytes, int) {
+// shortfall returns the smallest extra memory on one of the largest nodes that makes the model fit, to within
+// 1/256, and that node. Without nodes it returns the need of a single device and -1.
+func (f *searchSpace) shortfall(nodes []int) (Bytes, int) {
 	if len(nodes) == 0 {
-		return f.model.lone(f.problem.Constraints.inFlight()), -1
+		return f.model.residentBytes(f.problem.Constraints.inFlight()), -1
 	}
 	best, at := Bytes(math.MaxInt64), -1
 	for _, c := range f.numerics(nodes) {
-		if b, i := f.within(c).shortIn(nodes); i >= 0 && b < best {
+		if b, i := f.withinClass(c).shortfallInClass(nodes); i >= 0 && b < best {
 			best, at = b, i
 		}
 	}
 	if at < 0 {
-		best = f.model.lone(f.problem.Constraints.inFlight())
+		best = f.model.residentBytes(f.problem.Constraints.inFlight())
 	}
 	return best, at
 }
 
 // numerics are the classes of engines, of which all stages must have one; one empty class where they need not.
-func (f *field) numerics(nodes []int) []string {
+func (f *searchSpace) numerics(nodes []int) []string {
 	if f.problem.Constraints.Numerics != NumericsOne {
 		return []string{""}
 	}
 	var out []string
 	for _, i := range nodes {
-		for _, w := range f.ways(i, f.model.widest()) {
+		for _, w := range f.nodeConfigs(i, f.model.maxBoundary()) {
 			for _, e := range w.engines {
 				out = append(out, e.class)
 			}
@@ -202,22 +204,24 @@ func (f *field) numerics(nodes []int) []string {
 	return slices.Compact(out)
 }
 
-// holds reports whether the nodes have room for the model, all in one class where that is asked.
-func (f *field) holds(nodes []int) bool {
+// holdsModel reports whether the nodes have enough memory for the model, in one numerics class if that is
+// required.
+func (f *searchSpace) holdsModel(nodes []int) bool {
 	return slices.ContainsFunc(f.numerics(nodes), func(c string) bool {
-		g := f.within(c)
+		g := f.withinClass(c)
 		return g.fits(g.capacities(nodes), f.problem.Constraints.MaxNodes)
 	})
 }
 
-// grows reports whether more memory on the device would count.
-func (f *field) grows(d *Device) bool {
-	return f.only == "" || d.NumericsClass(f.model.ComputeDType, 1) == f.only
+// gainsFromMemory reports whether more memory on the device would help.
+func (f *searchSpace) gainsFromMemory(d *Device) bool {
+	return f.onlyClass == "" || d.NumericsClass(f.model.ComputeDType, 1) == f.onlyClass
 }
 
-// shortIn is short with engines of one class; -1 where no such memory helps.
-func (f *field) shortIn(nodes []int) (Bytes, int) {
-	whole := f.model.lone(f.problem.Constraints.inFlight())
+// shortfallInClass is like shortfall for the engines of one numerics class. The node is -1 if more memory does
+// not help.
+func (f *searchSpace) shortfallInClass(nodes []int) (Bytes, int) {
+	whole := f.model.residentBytes(f.problem.Constraints.inFlight())
 	hosts := f.capacities(nodes)
 	order := make([]int, len(nodes))
 	for i := range order {
@@ -227,13 +231,13 @@ func (f *field) shortIn(nodes []int) (Bytes, int) {
 	order = order[:min(len(order), shortCandidates)]
 	best, at := Bytes(math.MaxInt64), -1
 	for _, i := range order {
-		roomiest, ok := f.roomiest(nodes[i])
+		roomiest, ok := f.maxDeviceMemory(nodes[i])
 		if !ok {
 			continue
 		}
 		try := func(extra Bytes) bool {
 			more := slices.Clone(hosts)
-			more[i] = f.enlarged(nodes[i], extra).capacity(shapeOf(f.model))
+			more[i] = f.withExtraMemory(nodes[i], extra).capacity(shapeOf(f.model))
 			return f.fits(more, f.problem.Constraints.MaxNodes)
 		}
 		low, high := Bytes(0), max(0, whole-roomiest)
@@ -259,8 +263,8 @@ func (f *field) shortIn(nodes []int) (Bytes, int) {
 	return best, at
 }
 
-// lone is what one device needs for everything, resident.
-func (m Model) lone(inFlight int) Bytes {
+// residentBytes returns the memory that one device needs to keep the whole model resident.
+func (m Model) residentBytes(inFlight int) Bytes {
 	slot, scratch := max(m.Head.Staging, m.Tail.Staging), max(m.Head.Scratch, m.Tail.Scratch)
 	for _, r := range m.Runs {
 		slot, scratch = max(slot, r.Block.Staging), max(scratch, r.Block.Scratch)
@@ -268,27 +272,27 @@ func (m Model) lone(inFlight int) Bytes {
 	return m.Weights() + slot + scratch*Bytes(inFlight)
 }
 
-func (f *field) capacities(nodes []int) []capacity {
+func (f *searchSpace) capacities(nodes []int) []capacity {
 	out := make([]capacity, len(nodes))
 	for k, i := range nodes {
-		out[k] = f.table(i, f.model.widest()).capacity(shapeOf(f.model))
+		out[k] = f.table(i, f.model.maxBoundary()).capacity(shapeOf(f.model))
 	}
 	return out
 }
 
-// roomiest is the memory of the node's device with the most; false where none counts.
-func (f *field) roomiest(i int) (most Bytes, ok bool) {
+// maxDeviceMemory returns the memory of the node's largest device, or false if it has no usable device.
+func (f *searchSpace) maxDeviceMemory(i int) (most Bytes, ok bool) {
 	most = math.MinInt64
 	for _, d := range f.nodes[i].computing(f.model) {
-		if f.grows(d) {
+		if f.gainsFromMemory(d) {
 			most, ok = max(most, d.available(f.problem.Constraints)), true
 		}
 	}
 	return most, ok
 }
 
-// enlarged is what node i could do with more memory on the device that has the most.
-func (f *field) enlarged(i int, extra Bytes) *table {
+// withExtraMemory returns the capacity of node i with more memory on its largest device.
+func (f *searchSpace) withExtraMemory(i int, extra Bytes) *table {
 	g := *f
 	g.nodes = slices.Clone(f.nodes)
 	n := &g.nodes[i]
@@ -296,7 +300,7 @@ func (f *field) enlarged(i int, extra Bytes) *table {
 	at := -1
 	for k := range n.Devices {
 		d := &n.Devices[k]
-		if _, ok := d.rate(f.model.ComputeDType, f.model.Tokens); !ok || !f.grows(d) {
+		if _, ok := d.rate(f.model.ComputeDType, f.model.Tokens); !ok || !f.gainsFromMemory(d) {
 			continue
 		}
 		c := f.problem.Constraints
@@ -308,5 +312,5 @@ func (f *field) enlarged(i int, extra Bytes) *table {
 	if at >= 0 {
 		n.Devices[at].Allocatable += extra
 	}
-	return newTable(shapeOf(g.model), g.ways(i, g.model.widest()))
+	return newTable(shapeOf(g.model), g.nodeConfigs(i, g.model.maxBoundary()))
 }

@@ -9,13 +9,13 @@ import (
 	"strings"
 )
 
-// A model of three runs or more is searched as one of one or two regions, whose blocks differ. What a stage of so many
-// blocks takes then follows from where they lie: it counts as the dearest of all that it could be, which gives a plan that
-// fits, or as the cheapest, which gives a bound. The plan is priced with the true blocks.
+// A model with three or more runs is folded into one or two regions whose blocks differ. The cost of a stage
+// then depends on where its blocks lie. Using the most expensive possibility gives a plan that fits, and using
+// the cheapest gives a lower bound. The plan is finally priced with the real blocks.
 
 const maxRuns = 64
 
-// fold is how a model's regions stand for its true runs.
+// fold maps the runs of a model with three or more runs onto the two regions of the search.
 type fold struct {
 	dearest bool
 	runs    []Run
@@ -35,22 +35,22 @@ func (m Model) folded(dearest bool) Model {
 	}
 	out := m
 	f := &fold{dearest: dearest, runs: m.Runs}
-	f.tell()
+	f.classifyBlocks()
 	out.fold = f
-	if at := m.seam(); at > 0 {
+	if at := m.regionBorder(); at > 0 {
 		out.Runs = []Run{foldRuns(m.Runs[:at], dearest), foldRuns(m.Runs[at:], dearest)}
 	} else {
 		out.Runs = []Run{foldRuns(m.Runs, dearest)}
 	}
-	f.lay(shapeOf(out))
+	f.listMixes(shapeOf(out))
 	return out
 }
 
 // maxKinds bounds what the memory of a stage is searched over.
 const maxKinds = 4
 
-// tell finds the blocks that differ. Where there are too many kinds, those that are nearest count as one.
-func (f *fold) tell() {
+// classifyBlocks finds the distinct kinds of blocks. If there are too many, it merges the most similar ones.
+func (f *fold) classifyBlocks() {
 	var of []int // by run
 	for _, r := range f.runs {
 		k := slices.Index(f.kinds, r.Block)
@@ -63,7 +63,7 @@ func (f *fold) tell() {
 		a, b, least := 0, 1, math.Inf(1)
 		for i := range f.kinds {
 			for j := range i {
-				if d := unlike(f.kinds[j], f.kinds[i]); d < least {
+				if d := blockDistance(f.kinds[j], f.kinds[i]); d < least {
 					a, b, least = j, i, d
 				}
 			}
@@ -83,15 +83,16 @@ func (f *fold) tell() {
 	}
 }
 
-// unlike is how far two kinds of blocks are apart.
-func unlike(a, b Cost) float64 {
+// blockDistance returns how much two kinds of blocks differ.
+func blockDistance(a, b Cost) float64 {
 	apart := func(x, y float64) float64 { return math.Abs(x-y) / max(x, y, 1) }
 	return apart(float64(a.Weights), float64(b.Weights)) + apart(a.Linear+a.Attention, b.Linear+b.Attention) + apart(float64(a.Scratch), float64(b.Scratch))
 }
 
-// lay lists for every number of blocks of the regions what a stage of them may be made of: the first begins with the
-// model, the last ends with it, and one that reaches into both regions lies around their border.
-func (f *fold) lay(s shape) {
+// listMixes lists the mixes of blocks that a stage may consist of, for every number of blocks of each region.
+// The first stage begins with the model, the last ends with it, and a stage in both regions contains their
+// border.
+func (f *fold) listMixes(s shape) {
 	n := len(f.of)
 	f.width = s.width()
 	before := make([][]int, n+1) // blocks of each kind in front of a block
@@ -154,9 +155,10 @@ func (f *fold) within(at, count int) []int {
 	return out
 }
 
-// seam is the run with which the second region begins: so that blocks of one region differ least in work, then in
-// weights. It is 0, one region, where two would not differ by much less: blocks of several kinds take turns then.
-func (m Model) seam() int {
+// regionBorder returns the run with which the second region begins. It is chosen so that the blocks of a region
+// differ least in work, then in weights. It is 0, for one region, if two would not be much more uniform, as
+// when kinds of blocks alternate.
+func (m Model) regionBorder() int {
 	work := func(c Cost) float64 { return c.Linear + c.Attention }
 	weights := func(c Cost) float64 { return float64(c.Weights) }
 	waste := func(runs []Run, of func(Cost) float64) float64 {
@@ -252,20 +254,21 @@ func (m Model) spread(at, count int) []int {
 	return out
 }
 
-// cheap is the field that bounds a folded one. It is priced once for all that are narrowed from one field.
-func (f *field) cheap() *field {
-	if f.below.field == nil {
+// lowerBounds returns the search space that gives lower bounds for a folded model. It is priced once and shared
+// by all search spaces derived from this one.
+func (f *searchSpace) lowerBounds() *searchSpace {
+	if f.lowerBoundSpace.space == nil {
 		m := f.model
 		m.Runs, m.fold = m.fold.runs, nil
-		f.below.field = settled(f.problem, f.nodes, m.folded(false))
+		f.lowerBoundSpace.space = newPricedSearchSpace(f.problem, f.nodes, m.folded(false))
 	}
-	g := *f.below.field
-	g.gone, g.only, g.apart = f.gone, f.only, f.apart
+	g := *f.lowerBoundSpace.space
+	g.lostNodes, g.onlyClass, g.noRemoteMemory = f.lostNodes, f.onlyClass, f.noRemoteMemory
 	return &g
 }
 
-// below is the field that bounds others, once it was needed.
-type below struct{ field *field }
+// lazySpace holds the search space for lower bounds, once it has been needed.
+type lazySpace struct{ space *searchSpace }
 
 // priceFolded is [engine.price] for a stage that may be made of several mixes of blocks.
 func (e *engine) priceFolded(all mix, r role) (stageCost, bool) {
@@ -285,8 +288,8 @@ func (e *engine) priceFolded(all mix, r role) (stageCost, bool) {
 
 // priceMix is [engine.price] for so many blocks of each kind.
 func (e *engine) priceMix(count []int, r role) (stageCost, bool) {
-	if e.team != nil {
-		return e.team.price(func(s *engine) (stageCost, bool) { return s.priceMix(count, r) })
+	if e.seqGroup != nil {
+		return e.seqGroup.price(func(s *engine) (stageCost, bool) { return s.priceMix(count, r) })
 	}
 	var s seconds
 	var weights, slot, scratch Bytes
@@ -309,8 +312,8 @@ func (e *engine) priceMix(count []int, r role) (stageCost, bool) {
 	if slot > 0 {
 		c.slots = 1
 	}
-	if e.hand != nil {
-		return e.priceHand(c)
+	if e.manual != nil {
+		return e.priceManual(c)
 	}
 	if c.peak > e.available {
 		return e.streamedMix(c, count)
@@ -330,7 +333,7 @@ func (e *engine) streamedMix(c stageCost, count []int) (stageCost, bool) {
 		blocks += n
 	}
 	for ring := 2; ring >= 1; ring-- {
-		k := e.fewestMix(c.peak-e.available, ring, count)
+		k := e.minStreamedMix(c.peak-e.available, ring, count)
 		if k == nil {
 			continue
 		}
@@ -346,7 +349,7 @@ func (e *engine) streamedMix(c stageCost, count []int) (stageCost, bool) {
 		t.weights -= bytes
 		t.peak += Bytes(ring)*slot - bytes
 		if t.stall = t.stream; ring == 2 {
-			t.stall = max(0, max(t.stream, e.carried(bytes, blocks))-(c.compute+c.expansion))
+			t.stall = max(0, max(t.stream, e.sharedLinkSeconds(bytes, blocks))-(c.compute+c.expansion))
 		}
 		if !ok || t.total() < best.total() {
 			best, ok = t, true
@@ -365,8 +368,8 @@ func (e *engine) bytes(count []int) (all, largest Bytes) {
 	return all, largest
 }
 
-// fewestMix is [engine.fewest] for any number of kinds.
-func (e *engine) fewestMix(over Bytes, ring int, count []int) []int {
+// minStreamedMix is [engine.minStreamed] for any number of kinds.
+func (e *engine) minStreamedMix(over Bytes, ring int, count []int) []int {
 	best := Bytes(math.MaxInt64)
 	var found []int
 	k := make([]int, len(count))

@@ -31,7 +31,7 @@ type priced struct {
 func (l Link) spread() float64 { return l.Source.spread() }
 
 // link is the time of a hop from one node to another for a size, as the cost model counts it, and its uncertainty.
-func (f *field) link(p, q int, size Bytes) (seconds, spread float64) {
+func (f *searchSpace) link(p, q int, size Bytes) (seconds, spread float64) {
 	if l := f.pairs[[2]NodeID{f.nodes[p].ID, f.nodes[q].ID}]; l != nil {
 		return float64(size)/l.BytesPerSecond + l.Latency, spreadMeasured
 	}
@@ -53,12 +53,12 @@ func (f *field) link(p, q int, size Bytes) (seconds, spread float64) {
 }
 
 // hop is the time between two stages.
-func (f *field) hop(a, b *engine, size Bytes) (seconds, spread float64) {
+func (f *searchSpace) hop(a, b *engine, size Bytes) (seconds, spread float64) {
 	if a.node == b.node && len(a.nodes) == 0 && len(b.nodes) == 0 {
 		return float64(size)/min(a.peer, b.peer) + f.nodes[a.node].PeerLatency, max(a.spread, b.spread)
 	}
-	for _, p := range a.doors() {
-		for _, q := range b.doors() {
+	for _, p := range a.gatewayNodes() {
+		for _, q := range b.gatewayNodes() {
 			if t, u := f.link(p, q, size); t > seconds {
 				seconds, spread = t, u
 			}
@@ -74,17 +74,18 @@ func (e *engine) members() []int {
 	return []int{e.node}
 }
 
-// doors are the nodes that speak with the endpoint and other stages: of a group that shares tokens its leader alone.
-func (e *engine) doors() []int {
-	if e.team != nil {
+// gatewayNodes returns the nodes that communicate with the endpoint and with other stages. In a
+// sequence-parallel group, only the leader does.
+func (e *engine) gatewayNodes() []int {
+	if e.seqGroup != nil {
 		return e.nodes[:1]
 	}
 	return e.members()
 }
 
 // edge is the hop between the endpoint and an engine.
-func (f *field) edge(e *engine, size Bytes) (seconds, spread float64) {
-	for _, i := range e.doors() {
+func (f *searchSpace) edge(e *engine, size Bytes) (seconds, spread float64) {
+	for _, i := range e.gatewayNodes() {
 		if t := hopCost(size, f.nodes[i].Link); t >= seconds {
 			seconds, spread = t, f.nodes[i].Link.spread()
 		}
@@ -92,16 +93,16 @@ func (f *field) edge(e *engine, size Bytes) (seconds, spread float64) {
 	return seconds, spread
 }
 
-func (f *field) label(e *engine) string {
+func (f *searchSpace) label(e *engine) string {
 	name := f.nodes[e.node].Label()
-	if len(e.nodes) > 0 && e.team == nil {
+	if len(e.nodes) > 0 && e.seqGroup == nil {
 		return fmt.Sprintf("island of %s and %d more", name, len(e.nodes)-1)
 	}
 	return name
 }
 
 // price is what a pipeline takes on the true links; the stage is the first that does not fit, or nil.
-func (f *field) price(list []part) (*priced, *Stage) {
+func (f *searchSpace) price(list []stagePart) (*priced, *Stage) {
 	out := &priced{known: true, nodes: nodesOf(list)}
 	busiest := func(t, spread float64, where string, what Parts) {
 		if t > out.x {
@@ -136,7 +137,7 @@ func (f *field) price(list []part) (*priced, *Stage) {
 			s.Hop = t
 			add(Parts{Hops: t}, u)
 		} else {
-			t, u := f.hop(p.engine, list[i+1].engine, f.model.behind(at-1))
+			t, u := f.hop(p.engine, list[i+1].engine, f.model.boundaryAfter(at-1))
 			s.Hop = t
 			add(Parts{Hops: t}, u)
 			from, to := f.label(p.engine), f.label(list[i+1].engine)
@@ -146,7 +147,7 @@ func (f *field) price(list []part) (*priced, *Stage) {
 			busiest(t, u, fmt.Sprintf("link %s to %s", from, to), Parts{Hops: t})
 		}
 		where := "stage on " + s.Name
-		if f.shares(list, i) {
+		if f.sharesNode(list, i) {
 			where += "/" + s.Device
 		}
 		busiest(cost.total(), p.engine.spread, where, Parts{Compute: cost.compute, Streaming: cost.expansion + cost.stall})
@@ -168,15 +169,15 @@ func (f *field) price(list []part) (*priced, *Stage) {
 }
 
 // cost is what a part takes whose first block is known.
-func (f *field) cost(p part, at int, r role) (stageCost, bool) {
+func (f *searchSpace) cost(p stagePart, at int, r role) (stageCost, bool) {
 	if fold := f.model.fold; fold != nil {
 		return p.engine.priceMix(fold.within(at, p.x+p.y), r)
 	}
 	return p.engine.price(p.x, p.y, r)
 }
 
-// shares reports whether another stage runs on the same node.
-func (f *field) shares(list []part, i int) bool {
+// sharesNode reports whether another stage runs on the same node.
+func (f *searchSpace) sharesNode(list []stagePart, i int) bool {
 	for j, p := range list {
 		if j != i && p.engine.node == list[i].engine.node {
 			return true
@@ -185,7 +186,7 @@ func (f *field) shares(list []part, i int) bool {
 	return false
 }
 
-func (f *field) stage(p part, cost stageCost, at int, r role) Stage {
+func (f *searchSpace) stage(p stagePart, cost stageCost, at int, r role) Stage {
 	e := p.engine
 	n := &f.nodes[e.node]
 	s := Stage{
@@ -195,9 +196,9 @@ func (f *field) stage(p part, cost stageCost, at int, r role) Stage {
 		Compute: cost.compute, Expansion: cost.expansion, Stream: cost.stream, Stall: cost.stall,
 		Spread: e.spread, Published: e.published, Shares: e.shares, Seats: e.seats,
 	}
-	s.Rest, s.Whole = e.rest(cost, at, p.x, p.y)
-	if e.team != nil {
-		e.team.describe(f, &s, p, r)
+	s.Rest, s.Whole = e.offloadRanges(cost, at, p.x, p.y)
+	if e.seqGroup != nil {
+		e.seqGroup.describe(f, &s, p, r)
 	} else {
 		for _, i := range e.nodes {
 			s.Island = append(s.Island, f.nodes[i].ID)
@@ -231,7 +232,7 @@ func roleAt(i, n int) role {
 }
 
 // compose makes a plan of pipelines that were priced, with the value that the objective gives them.
-func (f *field) compose(pipes []*priced, v worth) *Plan {
+func (f *searchSpace) compose(pipes []*priced, v objectiveValue) *Plan {
 	plan := &Plan{
 		Label: f.problem.label(), Objective: f.problem.Objective.String(), Weights: f.problem.Model.Weights(),
 		StepSeconds: v.seconds, Parts: v.parts, Band: v.band,

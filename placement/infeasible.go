@@ -86,8 +86,8 @@ func joinOr(items []string) string {
 	return strings.Join(items[:len(items)-1], ", ") + " or " + items[len(items)-1]
 }
 
-// beside is what a device that computes works with, beside the weights.
-func (f *field) beside() Bytes {
+// workingMemory returns the memory that a compute device needs in addition to the weights.
+func (f *searchSpace) workingMemory() Bytes {
 	var scratch, slot Bytes
 	for _, r := range f.model.Runs {
 		scratch, slot = max(scratch, r.Block.Scratch), max(slot, r.Block.Staging)
@@ -97,14 +97,14 @@ func (f *field) beside() Bytes {
 
 // offer is what node i can hold of weights: the memory of the devices that compute together, or of one and of the tiers
 // behind it.
-func (f *field) offer(i int) Bytes {
-	m, c, need := f.model, f.problem.Constraints, f.beside()
+func (f *searchSpace) offer(i int) Bytes {
+	m, c, need := f.model, f.problem.Constraints, f.workingMemory()
 	var together, one Bytes
 	for _, d := range f.nodes[i].computing(m) {
 		room := max(0, d.available(c)-need)
 		tiers := room
 		if c.Fit != FitStrict && room > 0 {
-			for _, s := range f.alone(i, d).sources {
+			for _, s := range f.singleDevice(i, d).sources {
 				if s.kind != TierDisk {
 					tiers += s.capacity
 				}
@@ -119,18 +119,18 @@ func (f *field) offer(i int) Bytes {
 }
 
 // resident is what the device of node i with the most memory has for weights, without the tiers behind it.
-func (f *field) resident(i int) (most Bytes) {
+func (f *searchSpace) resident(i int) (most Bytes) {
 	for _, d := range f.nodes[i].computing(f.model) {
-		most = max(most, d.available(f.problem.Constraints)-f.beside())
+		most = max(most, d.available(f.problem.Constraints)-f.workingMemory())
 	}
 	return most
 }
 
-// present lists the nodes that hold blocks or could with more memory.
-func (f *field) present() []int {
+// candidateNodes returns the nodes that can hold blocks, or could with more memory.
+func (f *searchSpace) candidateNodes() []int {
 	var out []int
 	for i := range f.nodes {
-		if !f.gone[i] && (f.barred[i].Kind == "" || f.barred[i].Kind == ReasonMemory) {
+		if !f.lostNodes[i] && (f.barred[i].Kind == "" || f.barred[i].Kind == ReasonMemory) {
 			out = append(out, i)
 		}
 	}
@@ -139,27 +139,27 @@ func (f *field) present() []int {
 
 // Refusal is what Place says of a problem of which no cut fits, for those who
 // found that what it placed takes more memory than there is.
-func Refusal(p Problem) *InfeasibleError { return newSolver(p).field.infeasible() }
+func Refusal(p Problem) *InfeasibleError { return newSolver(p).space.infeasible() }
 
-func (f *field) infeasible() *InfeasibleError {
+func (f *searchSpace) infeasible() *InfeasibleError {
 	p := f.problem
-	nodes := f.present()
-	e := f.shortage(nodes)
+	nodes := f.candidateNodes()
+	e := f.fillOffers(nodes)
 	if len(nodes) == 0 {
 		e.Why = "no node can be used"
 	}
 	hosts := f.capacities(nodes)
-	if p.Constraints.companions() && f.fitsWhen(layered) {
+	if p.Constraints.requiresGroups() && f.fitsWhen(layered) {
 		why, advice := unshared(p)
 		e.Why, e.Advice = "nobody can share it: "+why, append(advice, "let the planner choose (split auto)")
 		e.Short, e.ShortNode = 0, ""
 		return e
 	}
-	if p.Constraints.companions() { // what one node lacks to hold it alone would not do
+	if p.Constraints.requiresGroups() { // what one node lacks to hold it alone would not do
 		e.Short, e.ShortNode = 0, ""
 	}
 	if limit := p.Constraints.MaxNodes; limit > 0 && f.fits(hosts, 0) {
-		least := f.fewest(hosts, len(hosts), true)
+		least := f.minHosts(hosts, len(hosts), true)
 		e.Why = fmt.Sprintf("it takes %d nodes and max nodes is %d", least, limit)
 		e.Advice = append(e.Advice, fmt.Sprintf("allow %d nodes", least))
 	} else if p.Constraints.Numerics == NumericsOne && f.fits(hosts, limit) {
@@ -168,14 +168,14 @@ func (f *field) infeasible() *InfeasibleError {
 	} else if e.Why == "" && e.Total >= e.Needs {
 		e.Why = fmt.Sprintf("no cut into whole blocks of up to %s fits", f.largestBlock())
 	} else if e.Why == "" && e.Total == 0 {
-		e.Why = fmt.Sprintf("a device works with %s at this size, beside the weights", f.beside())
+		e.Why = fmt.Sprintf("a device works with %s at this size, beside the weights", f.workingMemory())
 		e.Advice = append(e.Advice, "make a smaller picture or fewer frames")
 	}
 	f.advise(e, hosts)
 	return e
 }
 
-func (f *field) largestBlock() Bytes {
+func (f *searchSpace) largestBlock() Bytes {
 	var w Bytes
 	for _, r := range f.problem.Model.Runs {
 		w = max(w, r.Block.Weights)
@@ -183,8 +183,8 @@ func (f *field) largestBlock() Bytes {
 	return w
 }
 
-// shortage fills in who offers what.
-func (f *field) shortage(nodes []int) *InfeasibleError {
+// fillOffers records how much memory each node offers.
+func (f *searchSpace) fillOffers(nodes []int) *InfeasibleError {
 	p := f.problem
 	e := &InfeasibleError{Label: p.label(), Needs: p.Model.Weights()}
 	for _, i := range nodes {
@@ -199,21 +199,21 @@ func (f *field) shortage(nodes []int) *InfeasibleError {
 		}
 	}
 	var at int
-	if e.Short, at = f.short(nodes); at >= 0 {
+	if e.Short, at = f.shortfall(nodes); at >= 0 {
 		e.ShortNode = f.nodes[at].Label()
 	}
 	return e
 }
 
 // advise lists single changes that were checked to make the model fit, and more memory, which always can.
-func (f *field) advise(e *InfeasibleError, hosts []capacity) {
+func (f *searchSpace) advise(e *InfeasibleError, hosts []capacity) {
 	p := f.problem
 	s, limit := shapeOf(f.model), p.Constraints.MaxNodes
 	for i, r := range f.barred {
-		if (r.Kind != ReasonNoFile && r.Kind != ReasonExcluded) || f.gone[i] || len(e.Advice) > 3 || len(f.nodes[i].computing(f.model)) == 0 {
+		if (r.Kind != ReasonNoFile && r.Kind != ReasonExcluded) || f.lostNodes[i] || len(e.Advice) > 3 || len(f.nodes[i].computing(f.model)) == 0 {
 			continue
 		}
-		if !f.fits(append(slices.Clone(hosts), newTable(s, f.ways(i, f.model.widest())).capacity(s)), limit) {
+		if !f.fits(append(slices.Clone(hosts), newTable(s, f.nodeConfigs(i, f.model.maxBoundary())).capacity(s)), limit) {
 			continue
 		}
 		if r.Kind == ReasonNoFile {
@@ -240,12 +240,12 @@ func (f *field) advise(e *InfeasibleError, hosts []capacity) {
 }
 
 // fitsWhen reports whether the nodes that are left would hold the model after a change.
-func (f *field) fitsWhen(change func(*Problem)) bool {
+func (f *searchSpace) fitsWhen(change func(*Problem)) bool {
 	p := f.problem
 	change(&p)
-	g := settled(p, f.nodes, p.Model.folded(true))
-	g.gone = f.gone
-	return g.holds(g.present())
+	g := newPricedSearchSpace(p, f.nodes, p.Model.folded(true))
+	g.lostNodes = f.lostNodes
+	return g.holdsModel(g.candidateNodes())
 }
 
 // layered is a problem in which nobody has to share blocks.
@@ -288,26 +288,26 @@ func (e *MisfitError) Error() string {
 }
 
 // explainShort says why the remaining nodes cannot take over.
-func (f *field) explainShort(l *Loss) {
+func (f *searchSpace) explainShort(l *Loss) {
 	p := f.problem
-	nodes := f.present()
+	nodes := f.candidateNodes()
 	limit := p.Constraints.MaxNodes
 	switch {
 	case len(nodes) == 0:
 		l.Why = "no other node can be used"
-	case p.Constraints.companions() && f.fitsWhen(layered):
+	case p.Constraints.requiresGroups() && f.fitsWhen(layered):
 		l.Why = "the others cannot share it"
 	case limit > 0 && f.fits(f.capacities(nodes), 0):
 		l.Why = fmt.Sprintf("the others fit it only on more than %d nodes", limit)
 	case p.Constraints.Numerics == NumericsOne && f.fits(f.capacities(nodes), limit):
 		l.Why = "the others have no numerics class with room for all blocks"
 	default:
-		l.Short, _ = f.short(nodes)
+		l.Short, _ = f.shortfall(nodes)
 	}
 }
 
 // offering names a node, and its device where it is a lone GPU.
-func (f *field) offering(i int) string {
+func (f *searchSpace) offering(i int) string {
 	if d := f.nodes[i].computing(f.model); len(d) == 1 && d[0].Kind == KindGPU {
 		return f.nodes[i].Label() + "/" + d[0].ID
 	}

@@ -8,7 +8,7 @@ import (
 	"slices"
 )
 
-// Seat is a device of a node that has a part of the weights of an island's stage.
+// Seat is a device assignment: one device's share of the weights of a multi-node tensor-parallel stage.
 type Seat struct {
 	Node   NodeID
 	Name   string // the node's label
@@ -21,14 +21,15 @@ func (s Seat) String() string { return s.Name + "/" + s.Device }
 // mostRanks bounds the devices of an island that agents have share one stage: each writes to all others.
 const mostRanks = 16
 
-// agents says whether all these nodes share weights as agents do.
-func (f *field) agents(members []int) bool {
+// usesAgentRanks reports whether all these nodes run tensor parallelism as agents do, with shares by speed.
+func (f *searchSpace) usesAgentRanks(members []int) bool {
 	return !slices.ContainsFunc(members, func(i int) bool { return f.nodes[i].Ranks != RanksAny })
 }
 
-// rankedIsland is island as agents do it: of the devices of each class, processors too, the fastest ones and those with
-// the most memory, each with as much as it is fast.
-func (f *field) rankedIsland(group Group, members []int) (out []way) {
+// agentIslandConfigs returns an island's tensor-parallel groups as agents run them. For each numerics class,
+// including CPUs, it takes the fastest devices and those with the most memory. Each gets a share in proportion
+// to its speed.
+func (f *searchSpace) agentIslandConfigs(group Group, members []int) (out []nodeConfig) {
 	c := f.problem.Constraints
 	classes, owner := map[string][]*Device{}, map[*Device]int{}
 	var names []string
@@ -50,8 +51,8 @@ func (f *field) rankedIsland(group Group, members []int) (out []way) {
 			var before []string
 			for _, devices := range [][]*Device{fast[:g], roomy[:g]} {
 				e := f.islandRanks(group, devices, owner, speed)
-				if len(e.nodes) > 1 && !slices.Equal(e.devices, before) && c.ranksIn(e.class) && (f.only == "" || e.class == f.only) {
-					out = append(out, way{engines: []*engine{e}})
+				if len(e.nodes) > 1 && !slices.Equal(e.devices, before) && c.allowsClass(e.class) && (f.onlyClass == "" || e.class == f.onlyClass) {
+					out = append(out, nodeConfig{engines: []*engine{e}})
 				}
 				before = e.devices
 			}
@@ -62,7 +63,7 @@ func (f *field) rankedIsland(group Group, members []int) (out []way) {
 
 // islandRanks are devices of several nodes that share weights. Columns pass through the RAM of both ends, and what a device
 // does not hold comes from that of its node.
-func (f *field) islandRanks(group Group, devices []*Device, owner map[*Device]int, speed map[*Device]float64) *engine {
+func (f *searchSpace) islandRanks(group Group, devices []*Device, owner map[*Device]int, speed map[*Device]float64) *engine {
 	members := slices.Clone(devices)
 	slices.SortFunc(members, func(a, b *Device) int { return cmp.Or(cmp.Compare(owner[a], owner[b]), compareIDs(a.ID, b.ID)) })
 	given, fastest, copying := map[int]int{}, members[0], 0.0
@@ -88,7 +89,7 @@ func (f *field) islandRanks(group Group, devices []*Device, owner map[*Device]in
 		seat := Seat{f.nodes[i].ID, f.nodes[i].Label(), d.ID}
 		e.seats, e.devices = append(e.seats, seat), append(e.devices, seat.String())
 		var ram []source
-		for _, s := range f.shared(i, d, given[i]) {
+		for _, s := range f.sharedTiers(i, d, given[i]) {
 			if s.kind == TierRAM {
 				s.capacity, s.rate = Bytes(float64(s.capacity)/max(more, 1)), s.rate/more
 				ram = append(ram, s)

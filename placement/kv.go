@@ -16,7 +16,8 @@ const KVInt8 = "int8"
 // ClassKV8 ends the numerics class of members that give each other K and V so. Its bits depend on no share.
 const ClassKV8 = "+kv8"
 
-// NarrowKV reports whether a numerics class is that of members that give each other K and V in 8 bits.
+// NarrowKV reports whether a numerics class is that of a sequence-parallel group that exchanges K and V in
+// int8.
 func NarrowKV(class string) bool { return strings.Contains(class, ClassKV8) }
 
 // How many bytes of K and V a member rounds, or widens, in a second; measured on a PC. Beside a GPU four threads do it.
@@ -25,36 +26,39 @@ const (
 	narrowingBeside = 1e10
 )
 
-// narrowed is the part of its bytes that K and V take in 8 bits, with the scales.
-func narrowed(compute DType) float64 {
+// int8KVFraction returns the fraction of their bytes that K and V take when quantised to int8, including the
+// scales.
+func int8KVFraction(compute DType) float64 {
 	if compute == "f32" {
 		return 0.26
 	}
 	return 0.51
 }
 
-// eased is the least that the exchange of a block can carry: in 8 bits where the plan may have that.
-func (f *field) eased(of traffic) traffic {
+// minTraffic returns the smallest possible exchange of a block: with int8 K and V if the plan allows that.
+func (f *searchSpace) minTraffic(of traffic) traffic {
 	if f.problem.Constraints.KV != "" {
-		of.kv *= narrowed(f.model.ComputeDType)
+		of.kv *= int8KVFraction(f.model.ComputeDType)
 	}
 	return of
 }
 
-// passes decides whether a group's K and V are in 8 bits: where that is wanted, and some go from one machine to another.
-func (t *team) passes(f *field) {
+// chooseKVFormat decides whether a group exchanges K and V in int8. It does if that is requested and some of
+// them cross the network.
+func (t *seqGroup) chooseKVFormat(f *searchSpace) {
 	c := f.problem.Constraints
-	if c.KV == "" || c.SameRows || c.Numerics == NumericsOne || f.housed(t.nodes[0], t.nodes) == len(t.nodes) ||
+	if c.KV == "" || c.SameRows || c.Numerics == NumericsOne || f.countOnMachine(t.nodes[0], t.nodes) == len(t.nodes) ||
 		slices.ContainsFunc(t.nodes, func(i int) bool { return f.nodes[i].Wide }) {
 		return
 	}
-	t.narrow = narrowed(f.model.ComputeDType)
+	t.kvFraction = int8KVFraction(f.model.ComputeDType)
 	t.class += ClassKV8
 }
 
-// passed is what a group exchanges of a block. Rounding holds the exchange up, and takes time of processors that compute.
-func (t *team) passed(of traffic) traffic {
-	if t.narrow == 0 {
+// blockTraffic returns what a group exchanges for one block. Quantisation delays the exchange, and takes
+// compute time on CPUs.
+func (t *seqGroup) blockTraffic(of traffic) traffic {
+	if t.kvFraction == 0 {
 		return of
 	}
 	seconds := of.kv / narrowingBeside
@@ -63,7 +67,7 @@ func (t *team) passed(of traffic) traffic {
 		of.work = seconds
 	}
 	of.rounding = seconds / leastGroups // one group of heads is rounded while another is on its way
-	of.kv *= t.narrow
+	of.kv *= t.kvFraction
 	return of
 }
 

@@ -8,67 +8,67 @@ import (
 	"slices"
 )
 
-// pipeline finds one pipeline for a mode, and a lower bound on any other's value. The list is nil when nothing fits.
-//
-// Where the links are a star and all cuts carry the same, one search is exact. Otherwise the search runs on a star that
-// flatters every link, which gives the bound, and on several that do not, whose plans are priced on the true links.
-func (f *field) pipeline(m mode) ([]part, float64, error) {
+// pipeline finds one pipeline for a mode, and a lower bound on the value of any other. The list is nil if
+// nothing fits. If the network is a star and all split points carry the same bytes, one search is exact.
+// Otherwise a search on an optimistic star gives the bound, and searches on several other stars give plans that
+// are priced on the real links.
+func (f *searchSpace) pipeline(m mode) ([]stagePart, float64, error) {
 	c := f.problem.Constraints
-	if !c.shares() || (m.busiest && c.Split == SplitAuto) { // a queue has more of replicas
-		return f.layered(m)
+	if !c.allowsSeqParallel() || (m.busiest && c.Split == SplitAuto) { // a queue has more of replicas
+		return f.layerPipeline(m)
 	}
-	list, bound, err := f.grouped(m)
+	list, bound, err := f.seqParallelPipeline(m)
 	if err != nil {
 		return nil, 0, err
 	}
-	return f.borrowing(m, list, bound)
+	return f.improveWithRemoteQuotas(m, list, bound)
 }
 
-// layered is pipeline without groups that share tokens.
-func (f *field) layered(m mode) ([]part, float64, error) {
-	list, bound, err := f.nested(m)
+// layerPipeline is like pipeline, but without sequence-parallel groups.
+func (f *searchSpace) layerPipeline(m mode) ([]stagePart, float64, error) {
+	list, bound, err := f.regionPipeline(m)
 	if err != nil || f.model.fold == nil {
 		return list, bound, err
 	}
-	if _, bound, err = f.cheap().nested(m); err != nil {
+	if _, bound, err = f.lowerBounds().regionPipeline(m); err != nil {
 		return nil, 0, err
 	}
-	return f.improve(list, m, bound), bound, nil
+	return f.localSearch(list, m, bound), bound, nil
 }
 
-// nested is pipeline for the runs as the search sees them.
-func (f *field) nested(m mode) ([]part, float64, error) {
-	if f.distinct() > maxDistinct {
+// regionPipeline is like pipeline, for the regions as the search sees them.
+func (f *searchSpace) regionPipeline(m mode) ([]stagePart, float64, error) {
+	if f.distinctHosts() > maxDistinct {
 		return f.bucketed(m)
 	}
-	list, bound, err := f.local(m)
-	if err != nil || !f.lends() {
+	list, bound, err := f.localPipeline(m)
+	if err != nil || !f.anyNodeLends() {
 		return list, bound, err
 	}
-	return f.remotely(m, list, bound)
+	return f.searchWithRemoteMemory(m, list, bound)
 }
 
-// local is pipeline without other nodes' memory.
-func (f *field) local(m mode) ([]part, float64, error) {
-	star := view{f.model.widest(), func(i int) float64 { return hopCost(f.model.widest(), f.nodes[i].Link) }, false}
+// localPipeline is like pipeline, but without the RAM of other nodes.
+func (f *searchSpace) localPipeline(m mode) ([]stagePart, float64, error) {
+	star := linkModel{f.model.maxBoundary(), func(i int) float64 { return hopCost(f.model.maxBoundary(), f.nodes[i].Link) }, false}
 	if f.isStar() {
-		fd, ok, err := f.searched(star, m)
+		fd, ok, err := f.exactSearch(star, m)
 		if err != nil || !ok {
 			return nil, math.Inf(1), err // or no better than another mode's
 		}
-		return f.realise(fd, star.boundary), m.of(fd.s, fd.x), nil
+		return f.stagesOf(fd, star.boundary), m.of(fd.s, fd.x), nil
 	}
 	low, _ := f.model.boundaryRange()
-	best := view{low, func(i int) float64 { return f.nearest(i, low) }, true}
-	fd, ok, err := f.searched(best, m)
+	best := linkModel{low, func(i int) float64 { return f.minHop(i, low) }, true}
+	fd, ok, err := f.exactSearch(best, m)
 	if err != nil || !ok {
 		return nil, math.Inf(1), err
 	}
 	bound := m.of(fd.s, fd.x)
-	var list []part
+	var list []stagePart
 	value := math.Inf(1)
-	take := func(fd found, boundary Bytes) {
-		l := f.realise(fd, boundary)
+	take := func(fd solution, boundary Bytes) {
+		l := f.stagesOf(fd, boundary)
 		p, misfit := f.price(l)
 		if misfit != nil {
 			return
@@ -78,14 +78,14 @@ func (f *field) local(m mode) ([]part, float64, error) {
 		}
 	}
 	take(fd, low)
-	if l := f.unsplit(m); l != nil {
+	if l := f.bestSingleNode(m); l != nil {
 		if p, misfit := f.price(l); misfit == nil && m.of(p.s, p.x) < value {
 			list, value = l, m.of(p.s, p.x)
 		}
 	}
-	views := []view{star, {f.model.widest(), func(i int) float64 { return f.typical(i, f.model.widest(), nil) }, false}}
+	views := []linkModel{star, {f.model.maxBoundary(), func(i int) float64 { return f.medianHop(i, f.model.maxBoundary(), nil) }, false}}
 	for round := 0; round < len(views) && value > bound*(1+1e-9); round++ {
-		fd, ok, err := f.searched(views[round], m)
+		fd, ok, err := f.exactSearch(views[round], m)
 		if err != nil {
 			return nil, 0, err
 		}
@@ -95,26 +95,27 @@ func (f *field) local(m mode) ([]part, float64, error) {
 		take(fd, views[round].boundary)
 		if round == 1 {
 			used := nodesOf(list)
-			views = append(views, view{f.model.widest(), func(i int) float64 { return f.typical(i, f.model.widest(), used) }, false})
+			views = append(views, linkModel{f.model.maxBoundary(), func(i int) float64 { return f.medianHop(i, f.model.maxBoundary(), used) }, false})
 		}
 	}
 	if value > bound*(1+1e-9) && f.model.fold == nil { // which is improved against its own bound
-		list = f.improve(list, m, bound)
+		list = f.localSearch(list, m, bound)
 	}
 	return list, bound, nil
 }
 
-// unsplit is the best of one node alone, which no link can make slower than it looks; nil where none holds the model.
-func (f *field) unsplit(m mode) []part {
-	var out []part
+// bestSingleNode returns the best pipeline on one node, which no link can slow down, or nil if no node holds
+// the model.
+func (f *searchSpace) bestSingleNode(m mode) []stagePart {
+	var out []stagePart
 	best := math.Inf(1)
 	s := shapeOf(f.model)
-	for _, i := range f.usable() {
-		for _, o := range f.table(i, f.model.widest()).parts.at(first|last, s.cells()-1) {
+	for _, i := range f.usableNodes() {
+		for _, o := range f.table(i, f.model.maxBoundary()).parts.at(first|last, s.cells()-1) {
 			if v := m.of(o.s+endpointHops(f.model, f.nodes[i].Link, first|last), o.x); v < best {
 				best, out = v, nil
-				for _, st := range f.ways(i, f.model.widest())[o.way].stages(first|last, s.n1, s.n2, o.x) {
-					out = append(out, part{st.engine, st.x, st.y})
+				for _, st := range f.nodeConfigs(i, f.model.maxBoundary())[o.config].stages(first|last, s.n1, s.n2, o.x) {
+					out = append(out, stagePart{st.engine, st.x, st.y})
 				}
 			}
 		}
@@ -122,8 +123,9 @@ func (f *field) unsplit(m mode) []part {
 	return out
 }
 
-// searched is the exact search in a view, first without the limit on nodes and with it where that is too many.
-func (f *field) searched(v view, m mode) (found, bool, error) {
+// exactSearch runs the exact search with a link model. It applies the limit on nodes only if the first result
+// uses too many.
+func (f *searchSpace) exactSearch(v linkModel, m mode) (solution, bool, error) {
 	fd, ok, err := f.searchedWith(v, m, 0)
 	limit := f.problem.Constraints.MaxNodes
 	if err != nil || !ok || limit == 0 || countNodes(fd) <= limit {
@@ -133,21 +135,21 @@ func (f *field) searched(v view, m mode) (found, bool, error) {
 	return f.searchedWith(v, m, limit)
 }
 
-func (f *field) searchedWith(v view, m mode, most int) (found, bool, error) {
+func (f *searchSpace) searchedWith(v linkModel, m mode, most int) (solution, bool, error) {
 	q, err := newSearch(shapeOf(f.model), f.auto, f.units(v), most)
 	if err != nil {
-		return found{}, false, err
+		return solution{}, false, err
 	}
-	least := q.fluid()
+	least := q.fractionalBound()
 	if m.busiest {
-		fd, ok := q.soonest(least)
+		fd, ok := q.minimiseBottleneck(least)
 		return fd, ok, nil
 	}
-	fd, ok := q.best(m.weight, least, m.ceiling())
+	fd, ok := q.branchAndBound(m.weight, least, m.ceiling())
 	return fd, ok, nil
 }
 
-func countNodes(fd found) int {
+func countNodes(fd solution) int {
 	n := 0
 	for _, c := range fd.choices {
 		n += len(c.host.nodes)
@@ -156,7 +158,7 @@ func countNodes(fd found) int {
 }
 
 // isStar reports whether every cut carries the same and every hop is the slower of its ends.
-func (f *field) isStar() bool {
+func (f *searchSpace) isStar() bool {
 	low, high := f.model.boundaryRange()
 	if low != high {
 		return false
@@ -166,7 +168,7 @@ func (f *field) isStar() bool {
 			return false
 		}
 	}
-	for _, list := range f.members() {
+	for _, list := range f.islandMembers() {
 		for _, i := range list {
 			if f.nodes[i].Link != f.nodes[list[0]].Link {
 				return false
@@ -176,10 +178,10 @@ func (f *field) isStar() bool {
 	return len(f.racks) == 0
 }
 
-// nearest is the cheapest of a node's hops to and from the others.
-func (f *field) nearest(i int, size Bytes) float64 {
+// minHop returns the cheapest of a node's hops to and from the others.
+func (f *searchSpace) minHop(i int, size Bytes) float64 {
 	best := math.Inf(1)
-	for _, j := range f.usable() {
+	for _, j := range f.usableNodes() {
 		if i == j {
 			continue
 		}
@@ -193,10 +195,10 @@ func (f *field) nearest(i int, size Bytes) float64 {
 	return best
 }
 
-// typical is the median of a node's hops to the others, or to those used.
-func (f *field) typical(i int, size Bytes, used []int) float64 {
+// medianHop returns the median of a node's hops to the other nodes, or to those in use.
+func (f *searchSpace) medianHop(i int, size Bytes, used []int) float64 {
 	if used == nil {
-		used = f.usable()
+		used = f.usableNodes()
 	}
 	var all []float64
 	for _, j := range used {
@@ -208,13 +210,13 @@ func (f *field) typical(i int, size Bytes, used []int) float64 {
 		all = append(all, (a+b)/2)
 	}
 	if len(all) == 0 {
-		return f.nearest(i, size)
+		return f.minHop(i, size)
 	}
 	slices.Sort(all)
 	return all[(len(all)-1)/2]
 }
 
-func nodesOf(list []part) []int {
+func nodesOf(list []stagePart) []int {
 	var out []int
 	for _, p := range list {
 		for _, i := range p.engine.members() {
@@ -233,7 +235,7 @@ type segment struct {
 	engine *engine
 }
 
-func (f *field) segments(list []part) []segment {
+func (f *searchSpace) segments(list []stagePart) []segment {
 	var out []segment
 	for _, p := range list {
 		if n := len(out); n > 0 && out[n-1].engine == nil && out[n-1].node == p.engine.node && len(p.engine.nodes) == 0 {

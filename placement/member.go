@@ -13,7 +13,8 @@ import (
 	"github.com/distorch/distorch/internal/plaintext"
 )
 
-// Split says how machines share a model.
+// Split selects the parallelism: pipeline (layers), sequence (tokens) or tensor. It decides how machines divide
+// a model.
 type Split string
 
 // The splits. With none named in [Constraints], a plan is cut by layers alone.
@@ -25,7 +26,8 @@ const (
 	SplitAuto   Split = "auto"   // whatever is faster
 )
 
-// Exchange is what the members of a group that shares tokens give each other in every block.
+// Exchange is the collective that a sequence-parallel group runs in every block: an all-gather of K and V, or a
+// Ulysses-style all-to-all by heads.
 type Exchange string
 
 // The exchanges. Both leave the results as they are on one device.
@@ -34,7 +36,7 @@ const (
 	ExchangeHeads Exchange = "heads" // Q, K and V by heads: each attends some heads of all tokens
 )
 
-// Member is one device of a group that shares a stage's blocks. It has the weights of all of them.
+// Member is one device of a sequence-parallel group. It holds the weights of all of the stage's blocks.
 type Member struct {
 	Node      NodeID    `json:"node"`
 	Name      string    `json:"name"` // the node's label
@@ -58,21 +60,25 @@ type Member struct {
 	Spared    Bytes     `json:"spared_bytes,omitempty"` // weights of the stage that only tokens take that it never has
 }
 
-// Wire is the link that a group's exchange leans on most.
+// Wire is the bottleneck link of a sequence-parallel group's exchange.
 type Wire struct {
 	Node  NodeID  `json:"node,omitempty"`
 	Needs float64 `json:"needs_bytes_per_second"` // with which the exchange hides behind compute
 	Has   float64 `json:"has_bytes_per_second"`
 }
 
-// shares reports whether nodes may share blocks.
-func (c Constraints) shares() bool { return c.Split == SplitTokens || c.Split == SplitAuto }
+// allowsSeqParallel reports whether nodes may form sequence-parallel groups.
+func (c Constraints) allowsSeqParallel() bool { return c.Split == SplitTokens || c.Split == SplitAuto }
 
-// companions reports whether devices have to share blocks.
-func (c Constraints) companions() bool { return c.Split == SplitTokens || c.tensor() }
+// requiresGroups reports whether devices must form sequence-parallel or tensor-parallel groups.
+func (c Constraints) requiresGroups() bool {
+	return c.Split == SplitTokens || c.requiresTensorParallel()
+}
 
-// tensor reports whether devices have to share the weights of blocks.
-func (c Constraints) tensor() bool { return c.Split == SplitTensor || c.Split == SplitSums }
+// requiresTensorParallel reports whether devices must form tensor-parallel groups.
+func (c Constraints) requiresTensorParallel() bool {
+	return c.Split == SplitTensor || c.Split == SplitSums
+}
 
 // Cut has the model cut in one way. By layers and tokens each device has whole blocks.
 func (c *Constraints) Cut(s Split) {
@@ -87,12 +93,12 @@ func (c *Constraints) Cut(s Split) {
 }
 
 // describe fills in who shares a stage's blocks.
-func (t *team) describe(f *field, s *Stage, p part, r role) {
+func (t *seqGroup) describe(f *searchSpace, s *Stage, p stagePart, r role) {
 	s.Split, s.Exchange = SplitTokens, t.exchange
-	if t.narrow > 0 {
+	if t.kvFraction > 0 {
 		s.KV = KVInt8
 	}
-	runs := f.model.truly()
+	runs := f.model.realRuns()
 	each := func(do func(run Run, blocks float64)) {
 		for k, blocks := range s.Runs {
 			do(runs[k], float64(blocks))
@@ -102,36 +108,36 @@ func (t *team) describe(f *field, s *Stage, p part, r role) {
 	each(func(run Run, blocks float64) {
 		most := 0.0
 		for i, d := range t.devices {
-			most = max(most, t.busy(i, loadOf(run.Block, d, t.rates[i]), t.passed(trafficOf(run.Block))))
+			most = max(most, t.busy(i, loadOf(run.Block, d, t.rates[i]), t.blockTraffic(trafficOf(run.Block))))
 		}
 		alone += blocks * most
 	})
 	tight := 0.0
-	for i, e := range t.seats {
-		cost, _ := f.cost(part{e, p.x, p.y}, s.First, r)
+	for i, e := range t.members {
+		cost, _ := f.cost(stagePart{e, p.x, p.y}, s.First, r)
 		n := &f.nodes[t.nodes[i]]
 		m := Member{
 			Node: n.machine(), Name: n.Label(), Device: e.devices[0], Share: t.shares[i], Class: e.class,
 			Slots: cost.slots, Ring: cost.ring, Tiers: e.tiers(cost, p.x, p.y), Weights: cost.weights, Peak: cost.peak, Available: e.available,
 			Expansion: cost.expansion, Stream: cost.stream,
 		}
-		m.Rest, m.Whole = e.rest(cost, s.First, p.x, p.y)
+		m.Rest, m.Whole = e.offloadRanges(cost, s.First, p.x, p.y)
 		if t.heads != nil {
 			m.Heads = t.heads[i]
 		}
-		var all, back passage
+		var all, back exchangeLoad
 		each(func(run Run, blocks float64) {
-			of, l := t.passed(trafficOf(run.Block)), loadOf(run.Block, t.devices[i], t.rates[i])
+			of, l := t.blockTraffic(trafficOf(run.Block)), loadOf(run.Block, t.devices[i], t.rates[i])
 			m.Compute += blocks * t.busy(i, l, of)
-			add := func(to *passage, in, out, open line) {
+			add := func(to *exchangeLoad, in, out, open line) {
 				to.bytes += blocks * max(in.at(m.Share), out.at(m.Share))
 				to.open += blocks * (open.at(m.Share) + t.ports[i].latency)
 			}
 			in, out := t.carries(i, of)
-			add(&all, in, out, t.opens(i, l, t.chunks))
+			add(&all, in, out, t.exposedSeconds(i, l, t.chunks))
 			if t.exchange == ExchangeHeads {
 				in, out = of.results(t.part(i))
-				add(&back, in, out, t.opensBack(i, l))
+				add(&back, in, out, t.exposedReturnSeconds(i, l))
 			}
 		})
 		m.Exchanged = all.bytes / t.ports[i].rate
@@ -141,7 +147,7 @@ func (t *team) describe(f *field, s *Stage, p part, r role) {
 		if n.Load > 0 {
 			m.Load = float64(cost.weights+cost.bytes) / n.Load
 		}
-		if needs := max(all.needs(alone), back.needs(alone)); needs/t.ports[i].rate > tight {
+		if needs := max(all.requiredRate(alone), back.requiredRate(alone)); needs/t.ports[i].rate > tight {
 			tight = needs / t.ports[i].rate
 			s.Wire = Wire{Node: n.machine(), Needs: needs, Has: t.ports[i].rate}
 		}
@@ -149,11 +155,13 @@ func (t *team) describe(f *field, s *Stage, p part, r role) {
 	}
 }
 
-// passage is bytes that a member exchanges in a forward, and the seconds of it that they cannot hide behind.
-type passage struct{ bytes, open float64 }
+// exchangeLoad is the bytes that a member exchanges in a forward, and the seconds of the forward that cannot
+// overlap with them.
+type exchangeLoad struct{ bytes, open float64 }
 
-// needs is the rate at which they hold up no forward of so many seconds; 0 where there is none.
-func (p passage) needs(seconds float64) float64 {
+// requiredRate returns the link rate at which the exchange does not delay a forward of so many seconds, or 0 if
+// there is no such rate.
+func (p exchangeLoad) requiredRate(seconds float64) float64 {
 	if seconds <= p.open {
 		return 0
 	}
@@ -161,8 +169,8 @@ func (p passage) needs(seconds float64) float64 {
 }
 
 // busy is what member i takes for its share of a block, without waiting.
-func (t *team) busy(i int, l load, of traffic) float64 {
-	return max(t.computes(i, l).at(t.shares[i])+of.work, l.read)
+func (t *seqGroup) busy(i int, l load, of traffic) float64 {
+	return max(t.computeSeconds(i, l).at(t.shares[i])+of.work, l.read)
 }
 
 // Attends is the part of the attention that a member does, where heads are exchanged.
@@ -249,7 +257,7 @@ func (s *Stage) over() string {
 	return fmt.Sprintf("%s of %s", plaintext.Count(len(s.Members), "device"), plaintext.Count(n, "node"))
 }
 
-// NeedsText is "needs 2.5 Gbit/s, has 9.4": what the exchange of a group that shares tokens asks of the link that it leans
+// NeedsText is "needs 2.5 Gbit/s, has 9.4": what the exchange of a sequence-parallel group asks of the link that it leans
 // on most. It is empty where nothing is exchanged over a link with a limit.
 func (p *Plan) NeedsText() string {
 	for _, s := range p.Stages {

@@ -202,8 +202,8 @@ func (m Model) boundaryRange() (low, high Bytes) {
 	return low, high
 }
 
-// behind is what a cut behind a global block index carries.
-func (m Model) behind(block int) Bytes {
+// boundaryAfter returns the bytes that pass a split point after a global block index.
+func (m Model) boundaryAfter(block int) Bytes {
 	runs := m.Runs
 	if m.fold != nil {
 		runs = m.fold.runs

@@ -44,7 +44,8 @@ func (o Objective) validate() error {
 	return nil
 }
 
-// mode is a single pipeline's cost s + weight*x, or x alone.
+// mode is the objective of a single pipeline: s + weight*x, or x alone, where s is its total time and x its
+// bottleneck.
 type mode struct {
 	weight  float64
 	busiest bool    // x alone
@@ -68,8 +69,8 @@ func (m mode) of(s, x float64) float64 {
 	return s + m.weight*x
 }
 
-// worth is what an objective makes of priced pipelines.
-type worth struct {
+// objectiveValue is the value of priced pipelines under an objective.
+type objectiveValue struct {
 	seconds       float64
 	parts         Parts
 	band          Band
@@ -77,9 +78,9 @@ type worth struct {
 	shares, micro []int
 }
 
-// worth1 is the value of one pipeline in a mode.
-func worth1(p *priced, m mode) worth {
-	v := worth{seconds: m.of(p.s, p.x), shares: []int{0}, micro: []int{m.micro}}
+// pipelineValue returns the value of one pipeline in a mode.
+func pipelineValue(p *priced, m mode) objectiveValue {
+	v := objectiveValue{seconds: m.of(p.s, p.x), shares: []int{0}, micro: []int{m.micro}}
 	if m.busiest {
 		v.parts, v.band = p.bottleneck, Band{p.xLow, p.xHi}
 	} else {
@@ -91,9 +92,9 @@ func worth1(p *priced, m mode) worth {
 	return v
 }
 
-// worthMany is the value of several pipelines over disjoint nodes.
-func worthMany(o Objective, pipes []*priced) worth {
-	v := worth{shares: make([]int, len(pipes)), micro: make([]int, len(pipes)), steps: make([]float64, len(pipes))}
+// pipelinesValue returns the value of several pipelines over disjoint nodes.
+func pipelinesValue(o Objective, pipes []*priced) objectiveValue {
+	v := objectiveValue{shares: make([]int, len(pipes)), micro: make([]int, len(pipes)), steps: make([]float64, len(pipes))}
 	switch o.kind() {
 	case ObjectiveThroughput:
 		rate, low, high := 0.0, 0.0, 0.0
@@ -110,7 +111,7 @@ func worthMany(o Objective, pipes []*priced) worth {
 		v.seconds, v.band = 1/rate, Band{1 / high, 1 / low}
 		v.parts = pipes[slowest].bottleneck.scaled(v.seconds / pipes[slowest].x)
 	case ObjectiveBatch:
-		return worthShares(pipes, shares(o.size(), pipes))
+		return batchValue(pipes, divideBatch(o.size(), pipes))
 	default:
 		at := 0
 		for i, p := range pipes {
@@ -124,9 +125,9 @@ func worthMany(o Objective, pipes []*priced) worth {
 	return v
 }
 
-// worthShares is the value of pipelines that share a batch in this way.
-func worthShares(pipes []*priced, shares []int) worth {
-	v := worth{shares: shares, micro: make([]int, len(pipes)), steps: make([]float64, len(pipes))}
+// batchValue returns the value of pipelines that divide a batch in this way.
+func batchValue(pipes []*priced, shares []int) objectiveValue {
+	v := objectiveValue{shares: shares, micro: make([]int, len(pipes)), steps: make([]float64, len(pipes))}
 	at := 0
 	for i, p := range pipes {
 		v.micro[i] = 1
@@ -152,9 +153,9 @@ func (p Parts) scaled(k float64) Parts {
 	return Parts{p.Compute * k, p.Streaming * k, p.Hops * k, p.Waiting * k}
 }
 
-// shares deals a batch out so that the last pipeline ends as soon as possible: one request after the other to the one
-// that would end it first.
-func shares(size int, pipes []*priced) []int {
+// divideBatch divides a batch by greedy list scheduling: each request goes to the pipeline that would finish it
+// first.
+func divideBatch(size int, pipes []*priced) []int {
 	out := make([]int, len(pipes))
 	for range size {
 		at, best := 0, math.Inf(1)

@@ -8,13 +8,15 @@ import (
 	"slices"
 )
 
-// option is one undominated way to run a part: s seconds in all, x on the busiest of its stages and inner links.
+// option is a Pareto-optimal way to run a part: s seconds in total, and x seconds on its busiest stage or inner
+// link.
 type option struct {
-	s, x float64
-	way  int32
+	s, x   float64
+	config int32
 }
 
-// frontier holds the options of every part and role, sorted by s; x falls. It is filled cell by cell in order.
+// frontier holds the Pareto frontier of every part and role, sorted by rising s and falling x. It is filled
+// cell by cell, in order.
 type frontier struct {
 	stages int            // that every part has, and so the fewest blocks
 	from   [roles][]int32 // cells+1 offsets into list
@@ -67,8 +69,8 @@ func insert(list []option, start int, o option) []option {
 	return append(list[:at+1], list[end:]...)
 }
 
-// solo is the frontier of one engine: one option where the part fits.
-func (e *engine) solo(s shape) *frontier {
+// soloFrontier is the frontier of one engine: one option where the part fits.
+func (e *engine) soloFrontier(s shape) *frontier {
 	f := &frontier{stages: 1}
 	for r := range role(roles) {
 		from, list := make([]int32, 1, s.cells()+1), make([]option, 0, s.cells())
@@ -171,18 +173,18 @@ func (c *chain) balanced(r role, x, y int) (option, bool) {
 	return best, best.s <= c.bound(r, x, y)*(1+1e-12)
 }
 
-// table is what a place may do with every part: the undominated options of all its ways.
+// table holds a host's Pareto-optimal options for every part, over all its configurations.
 type table struct {
-	ways  []way
-	parts *frontier
+	configs []nodeConfig
+	parts   *frontier
 }
 
-// newTable prices every way. Sequences of equal engines share their halves.
-func newTable(s shape, ways []way) *table {
-	t := &table{ways: ways}
+// newTable prices every configuration. Sequences of equal engines share their halves.
+func newTable(s shape, configs []nodeConfig) *table {
+	t := &table{configs: configs}
 	b := &builder{shape: s, solo: map[*engine]*frontier{}}
-	fronts := make([]*frontier, len(ways))
-	for i, w := range ways {
+	fronts := make([]*frontier, len(configs))
+	for i, w := range configs {
 		fronts[i] = b.sequence(w)
 	}
 	if len(fronts) == 1 {
@@ -194,7 +196,7 @@ func newTable(s shape, ways []way) *table {
 		start := len(out)
 		for i, f := range fronts {
 			for _, o := range f.at(r, x*w+y) {
-				o.way = int32(i)
+				o.config = int32(i)
 				out = insert(out, start, o)
 			}
 		}
@@ -206,11 +208,11 @@ func newTable(s shape, ways []way) *table {
 type builder struct {
 	shape shape
 	solo  map[*engine]*frontier
-	alike []alike
+	alike []powerCache
 }
 
-// alike remembers the frontiers of 1, 2, 4, ... equal engines.
-type alike struct {
+// powerCache caches the frontiers of 1, 2, 4, ... equal engines.
+type powerCache struct {
 	engine *engine
 	link   float64
 	powers []*frontier
@@ -222,19 +224,19 @@ func (b *builder) one(e *engine) *frontier {
 			return f
 		}
 	}
-	f := e.solo(b.shape)
+	f := e.soloFrontier(b.shape)
 	b.solo[e] = f
 	return f
 }
 
 // equals reports whether two engines price every part alike.
 func (e *engine) equals(o *engine) bool {
-	return e.team == o.team && e.degree == o.degree && e.available == o.available && e.overlap == o.overlap && e.slots == o.slots &&
+	return e.seqGroup == o.seqGroup && e.degree == o.degree && e.available == o.available && e.overlap == o.overlap && e.slots == o.slots &&
 		e.inFlight == o.inFlight && e.runs == o.runs && slices.Equal(e.kinds, o.kinds) && e.head == o.head && e.tail == o.tail && e.strict == o.strict &&
 		slices.Equal(e.sources, o.sources) && e.inlet == o.inlet && len(e.others)+len(o.others) == 0
 }
 
-func (b *builder) sequence(w way) *frontier {
+func (b *builder) sequence(w nodeConfig) *frontier {
 	if len(w.engines) == 1 {
 		return b.one(w.engines[0])
 	}
@@ -260,10 +262,10 @@ func (b *builder) sequence(w way) *frontier {
 
 // power is the frontier of n equal engines in a row, by doubling.
 func (b *builder) power(e *engine, link float64, n int) *frontier {
-	at := slices.IndexFunc(b.alike, func(a alike) bool { return a.engine.equals(e) && a.link == link })
+	at := slices.IndexFunc(b.alike, func(a powerCache) bool { return a.engine.equals(e) && a.link == link })
 	if at < 0 {
 		at = len(b.alike)
-		b.alike = append(b.alike, alike{e, link, []*frontier{b.one(e)}})
+		b.alike = append(b.alike, powerCache{e, link, []*frontier{b.one(e)}})
 	}
 	a := &b.alike[at]
 	var whole *frontier
@@ -308,7 +310,7 @@ func (e *engine) bound(link float64, n int) func(r role, x, y int) float64 {
 	}
 }
 
-// chosen is one stage of a way that was taken for a part.
+// chosen is one stage of the configuration that was chosen for a part.
 type chosen struct {
 	engine *engine
 	x, y   int
@@ -316,8 +318,9 @@ type chosen struct {
 	cost   stageCost
 }
 
-// stages finds the cut inside a way that gives a part's option: the least s with no stage or link over x.
-func (w *way) stages(r role, x, y int, busiest float64) []chosen {
+// stages finds the partition inside a configuration that gives a part's option: the smallest s with no stage or
+// link over x.
+func (w *nodeConfig) stages(r role, x, y int, busiest float64) []chosen {
 	n := x + y
 	limit := busiest * (1 + 1e-12)
 	k := len(w.engines)
@@ -363,7 +366,7 @@ func (w *way) stages(r role, x, y int, busiest float64) []chosen {
 		}
 	}
 	if math.IsInf(best[k][n], 1) {
-		panic("placement: a way's option has no cut")
+		panic("placement: a configuration's option has no partition")
 	}
 	out := make([]chosen, k)
 	for i, b := k-1, n; i >= 0; i-- {

@@ -10,24 +10,24 @@ import (
 	"strings"
 )
 
-// pinned prices the cut that the pins force, on each node in the way that suits the objective best.
+// pinned prices the cut that the pins force, on each node in the configuration that suits the objective best.
 func (s *solver) pinned() (*Plan, error) {
 	cuts, err := s.problem.resolvePins(s.nodes)
 	if err != nil {
 		return nil, err
 	}
 	for i, c := range cuts {
-		if r := s.field.barred[c.node]; r.Kind != "" && r.Kind != ReasonMemory {
+		if r := s.space.barred[c.node]; r.Kind != "" && r.Kind != ReasonMemory {
 			return nil, &PinError{Pins: []string{s.problem.Constraints.Pins[i].String()}, Problem: "the node cannot be used: " + r.String(), Barred: r.Kind}
 		}
 	}
-	return s.forced(func(f *field, m mode) ([]part, *Stage) { return f.cutParts(cuts, m) })
+	return s.forced(func(f *searchSpace, m mode) ([]stagePart, *Stage) { return f.cutParts(cuts, m) })
 }
 
 // forced is the best of a given pipeline over the objective's modes.
-func (s *solver) forced(lay func(*field, mode) ([]part, *Stage)) (*Plan, error) {
+func (s *solver) forced(lay func(*searchSpace, mode) ([]stagePart, *Stage)) (*Plan, error) {
 	var best *candidate
-	var from *field
+	var from *searchSpace
 	var misfit *Stage
 	for _, m := range s.modes() {
 		f := s.batches[max(m.micro, 1)]
@@ -35,7 +35,7 @@ func (s *solver) forced(lay func(*field, mode) ([]part, *Stage)) (*Plan, error) 
 		if bad == nil {
 			var p *priced
 			if p, bad = f.price(list); bad == nil {
-				if c := (&candidate{pipes: []*priced{p}, worth: worth1(p, m)}); c.better(best) {
+				if c := (&candidate{pipes: []*priced{p}, worth: pipelineValue(p, m)}); c.better(best) {
 					best, from = c, f
 				}
 			}
@@ -57,9 +57,9 @@ func (s *solver) forced(lay func(*field, mode) ([]part, *Stage)) (*Plan, error) 
 	return plan, nil
 }
 
-// cutParts lays given blocks on given nodes. For every limit on the busiest stage each node takes the way with the least
+// cutParts lays given blocks on given nodes. For every limit on the busiest stage each node takes the configuration with the least
 // seconds; the best limit counts. The stage is the first that does not fit.
-func (f *field) cutParts(cuts []cut, m mode) ([]part, *Stage) {
+func (f *searchSpace) cutParts(cuts []cut, m mode) ([]stagePart, *Stage) {
 	s := shapeOf(f.model)
 	at := 0
 	limits := []float64{math.Inf(1)}
@@ -68,7 +68,7 @@ func (f *field) cutParts(cuts []cut, m mode) ([]part, *Stage) {
 		r := roleAt(i, len(cuts))
 		roles = append(roles, r)
 		x, y := s.region(c.blocks)
-		options := f.table(c.node, f.model.widest()).parts.at(r, x*s.width()+y)
+		options := f.table(c.node, f.model.maxBoundary()).parts.at(r, x*s.width()+y)
 		if len(options) == 0 {
 			return nil, f.misfit(c, r, at)
 		}
@@ -78,20 +78,20 @@ func (f *field) cutParts(cuts []cut, m mode) ([]part, *Stage) {
 		at += x + y
 	}
 	slices.Sort(limits)
-	var best []part
+	var best []stagePart
 	value := math.Inf(1)
 	for _, limit := range slices.Compact(limits) {
-		var list []part
+		var list []stagePart
 		for i, c := range cuts {
 			x, y := s.region(c.blocks)
-			options := f.table(c.node, f.model.widest()).parts.at(roles[i], x*s.width()+y)
+			options := f.table(c.node, f.model.maxBoundary()).parts.at(roles[i], x*s.width()+y)
 			k := slices.IndexFunc(options, func(o option) bool { return o.x <= limit })
 			if k < 0 {
 				list = nil
 				break
 			}
-			for _, st := range f.ways(c.node, f.model.widest())[options[k].way].stages(roles[i], x, y, options[k].x) {
-				list = append(list, part{st.engine, st.x, st.y})
+			for _, st := range f.nodeConfigs(c.node, f.model.maxBoundary())[options[k].config].stages(roles[i], x, y, options[k].x) {
+				list = append(list, stagePart{st.engine, st.x, st.y})
 			}
 		}
 		if list == nil {
@@ -113,14 +113,14 @@ func (s shape) region(blocks [2]int) (x, y int) {
 }
 
 // misfit is what a cut would need on its node's roomiest device.
-func (f *field) misfit(c cut, r role, at int) *Stage {
+func (f *searchSpace) misfit(c cut, r role, at int) *Stage {
 	x, y := shapeOf(f.model).region(c.blocks)
 	var worst *Stage
-	for _, w := range f.ways(c.node, f.model.widest()) {
+	for _, w := range f.nodeConfigs(c.node, f.model.maxBoundary()) {
 		if len(w.engines) > 1 {
 			continue
 		}
-		p := part{w.engines[0], x, y}
+		p := stagePart{w.engines[0], x, y}
 		cost, _ := p.engine.price(x, y, r)
 		st := f.stage(p, cost, at, r)
 		if worst == nil || st.Peak-st.Available < worst.Peak-worst.Available {
@@ -137,23 +137,23 @@ func (s *solver) allocated() (*Plan, error) {
 	if err != nil {
 		return nil, err
 	}
-	if r := s.field.barred[i]; r.Kind != "" && r.Kind != ReasonMemory {
+	if r := s.space.barred[i]; r.Kind != "" && r.Kind != ReasonMemory {
 		return nil, &PinError{Pins: []string{a.Node}, Problem: "the node cannot be used: " + r.String(), Barred: r.Kind}
 	}
 	if err := a.check(s.nodes[i], s.problem.Model); err != nil {
 		return nil, err
 	}
-	if err := s.field.lenders(a); err != nil {
+	if err := s.space.lenders(a); err != nil {
 		return nil, err
 	}
-	if h := s.field.handmade(i, a).hand; h.fault != "" {
+	if h := s.space.manualEngine(i, a).manual; h.fault != "" {
 		return nil, &ConstraintError{fmt.Sprintf("allocation: nothing can be copied from %s to %s of node %s (no rate is known); say another device, or give its host_to_device or peer rate", h.fault, a.Compute, s.nodes[i].Label())}
 	} else if h.full != "" {
 		return nil, &ConstraintError{fmt.Sprintf("allocation: %s of node %s would hold %s and has %s; give it fewer blocks", h.full, s.nodes[i].Label(), h.need, h.has)}
 	}
-	plan, err := s.forced(func(f *field, _ mode) ([]part, *Stage) {
+	plan, err := s.forced(func(f *searchSpace, _ mode) ([]stagePart, *Stage) {
 		shape := shapeOf(f.model)
-		return []part{{f.handmade(i, a), shape.n1, shape.n2}}, nil
+		return []stagePart{{f.manualEngine(i, a), shape.n1, shape.n2}}, nil
 	})
 	if err != nil {
 		return nil, err
@@ -194,7 +194,7 @@ func (a *Allocation) check(n Node, m Model) error {
 func (s Span) lender() (node string, ok bool) { return strings.CutSuffix(s.Device, "/cpu") }
 
 // lenders checks the other nodes that an assignment keeps blocks on.
-func (f *field) lenders(a *Allocation) error {
+func (f *searchSpace) lenders(a *Allocation) error {
 	for _, s := range a.Spans {
 		name, ok := s.lender()
 		if !ok {
@@ -206,7 +206,7 @@ func (f *field) lenders(a *Allocation) error {
 		}
 		n := &f.nodes[i]
 		switch {
-		case !f.lender(i):
+		case !f.canLend(i):
 			return &PinError{Pins: []string{s.Device}, Problem: "the node cannot be used: " + f.barred[i].String(), Barred: f.barred[i].Kind}
 		case n.Lend == 0:
 			return &ConstraintError{fmt.Sprintf("allocation: node %s gives no memory to others; start its agent with a larger --donate, or say another device", n.Label())}
@@ -215,8 +215,8 @@ func (f *field) lenders(a *Allocation) error {
 	return nil
 }
 
-// borrowed is another node's memory as a source of weights for a device.
-func (f *field) borrowed(n *Node, d *Device, name string) (source, bool) {
+// remoteSource returns another node's RAM as an offload tier of a device.
+func (f *searchSpace) remoteSource(n *Node, d *Device, name string) (source, bool) {
 	i, ok := find(f.nodes, name)
 	if !ok || f.nodes[i].ID == n.ID {
 		return source{}, false
@@ -229,8 +229,8 @@ func (f *field) borrowed(n *Node, d *Device, name string) (source, bool) {
 	return source{kind: TierRemote, where: o.Label(), capacity: o.Lend, rate: rate}, rate > 0
 }
 
-// handmade is the compute device with the user's assignment instead of the model's choice.
-func (f *field) handmade(i int, a *Allocation) *engine {
+// manualEngine returns the compute device with the user's allocation instead of the solver's.
+func (f *searchSpace) manualEngine(i int, a *Allocation) *engine {
 	n := &f.nodes[i]
 	var d *Device
 	for k := range n.Devices {
@@ -238,8 +238,8 @@ func (f *field) handmade(i int, a *Allocation) *engine {
 			d = &n.Devices[k]
 		}
 	}
-	e := f.alone(i, d)
-	h, used := &hand{}, map[string]Bytes{}
+	e := f.singleDevice(i, d)
+	h, used := &manualAllocation{}, map[string]Bytes{}
 	for _, s := range a.Spans {
 		blocks := f.model.split(s.First, s.Blocks)
 		x, y := shapeOf(f.model).region(blocks)
@@ -256,7 +256,7 @@ func (f *field) handmade(i int, a *Allocation) *engine {
 		var src source
 		name, ok := s.lender()
 		if ok {
-			src, ok = f.borrowed(n, d, name)
+			src, ok = f.remoteSource(n, d, name)
 		} else if at := slices.IndexFunc(e.sources, func(q source) bool { return q.where == s.Device }); at >= 0 {
 			src, ok = e.sources[at], true
 		}
@@ -272,12 +272,12 @@ func (f *field) handmade(i int, a *Allocation) *engine {
 		h.rest = joined(h.rest, Resting{First: s.First, Blocks: s.Blocks, Kind: src.kind, Where: src.where})
 		h.tiers = append(h.tiers, Tier{Kind: src.kind, Where: src.where, Blocks: s.Blocks, Bytes: bytes, Seconds: seconds})
 	}
-	e.hand = h
+	e.manual = h
 	return e
 }
 
-// hand is an assignment that a person wrote.
-type hand struct {
+// manualAllocation is an assignment of blocks to devices that the user wrote.
+type manualAllocation struct {
 	streamed  [2]int
 	bytes     Bytes // of these blocks
 	largest   Bytes // of one of them
@@ -289,9 +289,9 @@ type hand struct {
 	need, has Bytes
 }
 
-// priceHand is [engine.price] for a written assignment.
-func (e *engine) priceHand(c stageCost) (stageCost, bool) {
-	h := e.hand
+// priceManual is [engine.price] for a manual allocation.
+func (e *engine) priceManual(c stageCost) (stageCost, bool) {
+	h := e.manual
 	best, ok := c, false
 	for ring := 2; ring >= 1; ring-- {
 		t := c

@@ -36,47 +36,47 @@ func Place(p Problem, opt Options) (*Plan, error) {
 	return plan, err
 }
 
-// solver is a problem with one field per block table.
+// solver is a problem with one search space for each block table.
 type solver struct {
-	problem Problem
-	nodes   []Node
-	field   *field         // of the model: micro-batches of one
-	batches map[int]*field // by micro-batch
-	limited bool           // the limit on nodes changed the plan
-	cards   *solver        // with nodes taken apart into their devices; nil: there are none such
+	problem   Problem
+	nodes     []Node
+	space     *searchSpace         // of the model: micro-batches of one
+	batches   map[int]*searchSpace // by micro-batch
+	limited   bool                 // the limit on nodes changed the plan
+	perDevice *solver              // with nodes taken apart into their devices; nil: there are none such
 }
 
 func newSolver(p Problem) *solver {
 	s := newWhole(p)
-	if apart, ok := p.apart(s.nodes, s.field.barred); ok {
-		s.cards = newWhole(apart)
+	if apart, ok := p.perDevice(s.nodes, s.space.barred); ok {
+		s.perDevice = newWhole(apart)
 	}
 	return s
 }
 
 func newWhole(p Problem) *solver {
 	nodes := sortedNodes(p.Nodes)
-	s := &solver{problem: p, nodes: nodes, batches: map[int]*field{}}
-	s.field = settled(p, nodes, p.Model.folded(true))
-	s.batches[1] = s.field
+	s := &solver{problem: p, nodes: nodes, batches: map[int]*searchSpace{}}
+	s.space = newPricedSearchSpace(p, nodes, p.Model.folded(true))
+	s.batches[1] = s.space
 	if p.Objective.kind() == ObjectiveBatch {
 		for _, b := range p.Batches {
 			if b.Size > 1 && p.Objective.size()%b.Size == 0 {
-				s.batches[b.Size] = newField(p, nodes, b.Model.folded(true))
+				s.batches[b.Size] = newSearchSpace(p, nodes, b.Model.folded(true))
 			}
 		}
 	}
 	return s
 }
 
-// without is the solver after the loss of one node.
-func (s *solver) without(node int) *solver {
-	out := s.narrowed(func(f *field) *field { return f.without(node) })
-	if s.cards != nil {
-		lost := s.cards.of(s.nodes[node].ID)
-		out.cards = s.cards.narrowed(func(f *field) *field {
+// withoutNode returns the solver after the loss of one node.
+func (s *solver) withoutNode(node int) *solver {
+	out := s.narrowed(func(f *searchSpace) *searchSpace { return f.withoutNode(node) })
+	if s.perDevice != nil {
+		lost := s.perDevice.nodesOfMachine(s.nodes[node].ID)
+		out.perDevice = s.perDevice.narrowed(func(f *searchSpace) *searchSpace {
 			for _, i := range lost {
-				f = f.without(i)
+				f = f.withoutNode(i)
 			}
 			return f
 		})
@@ -84,19 +84,19 @@ func (s *solver) without(node int) *solver {
 	return out
 }
 
-func (s *solver) narrowed(change func(*field) *field) *solver {
-	out := &solver{problem: s.problem, nodes: s.nodes, batches: map[int]*field{}}
+func (s *solver) narrowed(change func(*searchSpace) *searchSpace) *solver {
+	out := &solver{problem: s.problem, nodes: s.nodes, batches: map[int]*searchSpace{}}
 	for size, f := range s.batches {
 		out.batches[size] = change(f)
 	}
-	out.field = out.batches[1]
+	out.space = out.batches[1]
 	return out
 }
 
-// candidate is a plan with what it is worth and a lower bound on any other of its kind.
+// candidate is a plan with its objective value and a lower bound on all plans of its kind.
 type candidate struct {
 	pipes []*priced
-	worth worth
+	worth objectiveValue
 	bound float64
 }
 
@@ -131,22 +131,23 @@ func (s *solver) solve() (*Plan, error) {
 		return nil, err
 	}
 	if best == nil {
-		return nil, s.field.infeasible()
+		return nil, s.space.infeasible()
 	}
-	plan := s.field.compose(best.pipes, best.worth)
+	plan := s.space.compose(best.pipes, best.worth)
 	plan.Certificate = certify(plan.StepSeconds, best.bound)
 	return plan, nil
 }
 
-// whole is the best plan of all kinds; nil when nothing fits. With one numerics class it is the best of any class.
-func (s *solver) whole() (*candidate, error) {
+// bestOfAllKinds returns the best plan of any kind, or nil if nothing fits. If one numerics class is required,
+// it tries each class.
+func (s *solver) bestOfAllKinds() (*candidate, error) {
 	if s.problem.Constraints.Numerics != NumericsOne {
 		return s.overall()
 	}
 	var best *candidate
 	bound := math.Inf(1)
 	for _, c := range s.classes() {
-		of := s.narrowed(func(f *field) *field { return f.within(c) })
+		of := s.narrowed(func(f *searchSpace) *searchSpace { return f.withinClass(c) })
 		found, err := of.overall()
 		s.limited = s.limited || of.limited
 		if err != nil {
@@ -166,31 +167,32 @@ func (s *solver) whole() (*candidate, error) {
 	return best, nil
 }
 
-// within is the field whose engines are all of one numerics class. A node without any may still be part of an island.
-func (f *field) within(numerics string) *field {
+// withinClass returns the search space whose engines all have one numerics class. A node without such an engine
+// may still be part of an island.
+func (f *searchSpace) withinClass(numerics string) *searchSpace {
 	g := *f
-	g.only = numerics
+	g.onlyClass = numerics
 	return &g
 }
 
 // classes are the numerics classes that engines of the usable nodes have, sorted.
 func (s *solver) classes() []string {
 	var out []string
-	for _, i := range s.field.usable() {
-		for _, w := range s.field.table(i, s.field.model.widest()).ways {
+	for _, i := range s.space.usableNodes() {
+		for _, w := range s.space.table(i, s.space.model.maxBoundary()).configs {
 			for _, e := range w.engines {
 				out = append(out, e.class)
 			}
 		}
 	}
-	for g, list := range s.field.members() {
-		for _, w := range s.field.island(s.problem.Groups[g], list) {
+	for g, list := range s.space.islandMembers() {
+		for _, w := range s.space.islandConfigs(s.problem.Groups[g], list) {
 			out = append(out, w.engines[0].class)
 		}
 	}
-	if s.problem.Constraints.shares() {
+	if s.problem.Constraints.allowsSeqParallel() {
 		for _, f := range s.batches {
-			for _, t := range f.crew().teams {
+			for _, t := range f.findGroups().groups {
 				out = append(out, t.class)
 			}
 		}
@@ -201,10 +203,10 @@ func (s *solver) classes() []string {
 
 // overall is the best of one pipeline and, where they are allowed and can help, several.
 func (s *solver) overall() (*candidate, error) {
-	if s.parted() {
-		return s.partedFirst()
+	if s.prefersMultiPipeline() {
+		return s.multiPipelineFirst()
 	}
-	one, err := s.single(0)
+	one, err := s.bestSinglePipeline(0)
 	if err != nil {
 		return nil, err
 	}
@@ -212,7 +214,7 @@ func (s *solver) overall() (*candidate, error) {
 	if one == nil || limit == 1 || s.problem.Objective.kind() == ObjectiveLatency {
 		return one, nil
 	}
-	many, bound, err := s.several()
+	many, bound, err := s.bestMultiPipeline()
 	if err != nil {
 		return nil, err
 	}
@@ -224,25 +226,26 @@ func (s *solver) overall() (*candidate, error) {
 	return best, nil
 }
 
-// parted reports whether there are so many nodes that several pipelines are likely to be better than one.
-func (s *solver) parted() bool {
-	return s.problem.Constraints.MaxPipelines != 1 && s.problem.Objective.kind() != ObjectiveLatency && len(s.field.usable()) > fewNodes
+// prefersMultiPipeline reports whether there are so many nodes that several pipelines are likely to beat one.
+func (s *solver) prefersMultiPipeline() bool {
+	return s.problem.Constraints.MaxPipelines != 1 && s.problem.Objective.kind() != ObjectiveLatency && len(s.space.usableNodes()) > fewNodes
 }
 
-// partedFirst is overall where several pipelines are found first: one then has to be better to be looked for.
-func (s *solver) partedFirst() (*candidate, error) {
-	many, bound, err := s.several()
+// multiPipelineFirst is like overall, but searches several pipelines first and uses their value to prune the
+// search for one.
+func (s *solver) multiPipelineFirst() (*candidate, error) {
+	many, bound, err := s.bestMultiPipeline()
 	if err != nil {
 		return nil, err
 	}
 	beat := 0.0
 	if many != nil {
-		if beat = many.worth.seconds; s.problem.Objective.kind() == ObjectiveThroughput && slices.Min(s.field.swiftest()) >= beat {
+		if beat = many.worth.seconds; s.problem.Objective.kind() == ObjectiveThroughput && slices.Min(s.space.minBlockSeconds()) >= beat {
 			many.bound = min(bound, beat) // no stage of one pipeline is done so soon
 			return many, nil
 		}
 	}
-	one, err := s.single(beat)
+	one, err := s.bestSinglePipeline(beat)
 	if err != nil || many == nil && one == nil {
 		return nil, err
 	}
@@ -276,8 +279,9 @@ func (s *solver) modes() []mode {
 	}
 }
 
-// single is the best plan of one pipeline, which may be left out where it does not take less than beat, if that is over 0.
-func (s *solver) single(beat float64) (*candidate, error) {
+// bestSinglePipeline returns the best plan with one pipeline. If beat is positive, a plan that is not faster
+// than beat may be omitted.
+func (s *solver) bestSinglePipeline(beat float64) (*candidate, error) {
 	var best *candidate
 	bound := math.Inf(1)
 	for _, m := range s.modes() {
@@ -286,7 +290,7 @@ func (s *solver) single(beat float64) (*candidate, error) {
 			beat = best.worth.seconds
 		}
 		if beat > 0 {
-			if m.beat = beat; !s.problem.Constraints.shares() && f.floor() >= m.ceiling() {
+			if m.beat = beat; !s.problem.Constraints.allowsSeqParallel() && f.minTotalSeconds() >= m.ceiling() {
 				continue
 			}
 		}
@@ -300,7 +304,7 @@ func (s *solver) single(beat float64) (*candidate, error) {
 		}
 		p := f.mustPrice(list)
 		bound = min(bound, lower)
-		if c := (&candidate{pipes: []*priced{p}, worth: worth1(p, m)}); c.better(best) {
+		if c := (&candidate{pipes: []*priced{p}, worth: pipelineValue(p, m)}); c.better(best) {
 			best = c
 		}
 	}
@@ -310,11 +314,12 @@ func (s *solver) single(beat float64) (*candidate, error) {
 	return best, nil
 }
 
-// floor is what no pipeline's sum goes below: every block on the engine that is fastest with it. It takes no table.
-func (f *field) floor() float64 {
+// minTotalSeconds returns a lower bound on any pipeline's total time: every block runs on its fastest engine.
+// It needs no table.
+func (f *searchSpace) minTotalSeconds() float64 {
 	var least [2]float64
 	least[0], least[1] = math.Inf(1), math.Inf(1)
-	take := func(ways []way) {
+	take := func(ways []nodeConfig) {
 		for _, w := range ways {
 			for _, e := range w.engines {
 				least[0], least[1] = min(least[0], e.runs[0].compute), min(least[1], e.runs[1].compute)
@@ -322,18 +327,18 @@ func (f *field) floor() float64 {
 		}
 	}
 	for i := range f.nodes {
-		if (f.barred[i].Kind == "" || f.barred[i].Kind == ReasonMemory) && !f.gone[i] {
-			take(f.ways(i, 0))
+		if (f.barred[i].Kind == "" || f.barred[i].Kind == ReasonMemory) && !f.lostNodes[i] {
+			take(f.nodeConfigs(i, 0))
 		}
 	}
 	islands := map[int][]int{}
 	for i := range f.nodes {
-		if g, ok := f.islands[i]; ok && !f.gone[i] {
+		if g, ok := f.islands[i]; ok && !f.lostNodes[i] {
 			islands[g] = append(islands[g], i)
 		}
 	}
 	for g, list := range islands {
-		take(f.island(f.problem.Groups[g], list))
+		take(f.islandConfigs(f.problem.Groups[g], list))
 	}
 	if f.model.fold != nil {
 		return 0
@@ -346,7 +351,7 @@ func (f *field) floor() float64 {
 	return t * (1 - proof)
 }
 
-func (f *field) mustPrice(list []part) *priced {
+func (f *searchSpace) mustPrice(list []stagePart) *priced {
 	p, misfit := f.price(list)
 	if misfit != nil {
 		panic("placement: the search chose a stage that does not fit: " + misfit.Name)
@@ -369,13 +374,13 @@ func (s *solver) complete(plan *Plan) {
 		plan.Notes = append(plan.Notes, "this plan shares weights over the machines of an island: give each of their agents the label island=NAME (agent.labels), so that a deployment may do the same")
 	}
 	plan.InputDigest = s.problem.Digest()
-	plan.Single = s.alone()
+	plan.Single = s.bestOnOneNode()
 	plan.Unused = s.unused(plan)
 	plan.Narrowed = s.problem.narrowed()
 }
 
-// alone is the best plan on one node, whatever the pins say.
-func (s *solver) alone() Single {
+// bestOnOneNode returns the best plan on one node, ignoring pins.
+func (s *solver) bestOnOneNode() Single {
 	best := Single{}
 	classes := []string{""}
 	if s.problem.Constraints.Numerics == NumericsOne {
@@ -383,32 +388,33 @@ func (s *solver) alone() Single {
 	}
 	for _, m := range s.modes() {
 		for _, c := range classes {
-			s.aloneIn(m, c, &best)
+			s.improveOnOneNode(m, c, &best)
 		}
 	}
-	if p := s.problem; !best.Fits && p.Constraints.tensor() { // one host has nobody to share weights with
+	if p := s.problem; !best.Fits && p.Constraints.requiresTensorParallel() { // one host has nobody to share weights with
 		layered(&p)
-		return newWhole(p).alone()
+		return newWhole(p).bestOnOneNode()
 	}
 	return best
 }
 
-// aloneIn improves the best of one node with engines of one numerics class, or any where it is empty.
-func (s *solver) aloneIn(m mode, numerics string, best *Single) {
-	f := s.batches[max(m.micro, 1)].within(numerics)
-	if best.Fits && !m.busiest && f.floor() >= best.StepSeconds { // the floor is one of sums
+// improveOnOneNode improves the best one-node plan with engines of one numerics class, or of any class if it is
+// empty.
+func (s *solver) improveOnOneNode(m mode, numerics string, best *Single) {
+	f := s.batches[max(m.micro, 1)].withinClass(numerics)
+	if best.Fits && !m.busiest && f.minTotalSeconds() >= best.StepSeconds { // the floor is one of sums
 		return
 	}
 	shape := shapeOf(f.model)
-	for _, i := range f.usable() {
-		t := f.table(i, f.model.widest())
+	for _, i := range f.usableNodes() {
+		t := f.table(i, f.model.maxBoundary())
 		for _, o := range t.parts.at(first|last, shape.cells()-1) {
 			v := m.of(o.s+endpointHops(f.model, f.nodes[i].Link, first|last), o.x)
 			if best.Fits && v >= best.StepSeconds {
 				continue
 			}
 			*best = Single{Fits: true, Node: f.nodes[i].ID, Name: f.nodes[i].Label(), StepSeconds: v}
-			for _, st := range t.ways[o.way].stages(first|last, shape.n1, shape.n2, o.x) {
+			for _, st := range t.configs[o.config].stages(first|last, shape.n1, shape.n2, o.x) {
 				best.Peak = max(best.Peak, st.cost.peak)
 			}
 		}
@@ -423,9 +429,9 @@ func (s *solver) unused(plan *Plan) []Unused {
 		if slices.Contains(used, n.ID) {
 			continue
 		}
-		r := s.field.barred[i]
+		r := s.space.barred[i]
 		switch {
-		case r.Kind == ReasonMemory && s.problem.Constraints.tensor() && s.field.single(i):
+		case r.Kind == ReasonMemory && s.problem.Constraints.requiresTensorParallel() && s.space.lacksTensorGroup(i):
 			r = Reason{ReasonSplit, "it has nobody to share weights with"}
 		case r.Kind != "":
 		case plan.Forced:
@@ -446,7 +452,7 @@ func (s *solver) unused(plan *Plan) []Unused {
 }
 
 func (s *solver) hasClass(i int, plan *Plan) bool {
-	for _, w := range s.field.table(i, s.field.model.widest()).ways {
+	for _, w := range s.space.table(i, s.space.model.maxBoundary()).configs {
 		if w.engines[0].class == plan.Stages[0].Class {
 			return true
 		}
@@ -487,7 +493,7 @@ func (s *solver) losses(plan *Plan) ([]Loss, error) {
 	known := map[string]Loss{}
 	for _, id := range plan.nodes() {
 		at := indexOf(s.nodes, id)
-		key := s.field.likeness(at)
+		key := s.space.equivalenceKey(at)
 		if l, ok := known[key]; ok && !plan.Forced { // what is lost with one is lost with its like
 			l.Node, l.Name = id, s.nodes[at].Label()
 			out = append(out, l)
@@ -502,7 +508,7 @@ func (s *solver) losses(plan *Plan) ([]Loss, error) {
 			out = append(out, l)
 			continue
 		}
-		g := s.without(at)
+		g := s.withoutNode(at)
 		rest, err := g.best()
 		if err != nil {
 			return nil, err
@@ -510,7 +516,7 @@ func (s *solver) losses(plan *Plan) ([]Loss, error) {
 		if rest != nil {
 			l.Continues, l.StepSeconds = true, rest.worth.seconds
 		} else {
-			g.field.explainShort(&l)
+			g.space.explainShort(&l)
 		}
 		known[key] = l
 		out = append(out, l)
@@ -518,8 +524,8 @@ func (s *solver) losses(plan *Plan) ([]Loss, error) {
 	return out, nil
 }
 
-// likeness is equal for nodes that the search cannot tell apart but by their ids.
-func (f *field) likeness(i int) string {
+// equivalenceKey is equal for nodes that differ only in their ids, as far as the search can tell.
+func (f *searchSpace) equivalenceKey(i int) string {
 	if len(f.pairs) > 0 {
 		return string(f.nodes[i].ID)
 	}

@@ -44,7 +44,7 @@ type Pipeline struct {
 	StepSeconds float64 `json:"step_seconds"` // of its part of the objective
 }
 
-// Band is a forecast's range: what its sources' uncertainties allow, all taken the same way.
+// Band is the uncertainty range of a forecast, with all input errors taken in the same direction.
 type Band struct {
 	Low  float64 `json:"low_seconds"`
 	High float64 `json:"high_seconds"`
@@ -59,7 +59,7 @@ type PartBands struct {
 	Load      Band `json:"load"`
 }
 
-// TierKind is where blocks rest.
+// TierKind is a kind of memory in which blocks are stored: the compute device or an offload tier.
 type TierKind string
 
 // The tiers. Everything but the compute device is streamed in every forward.
@@ -71,7 +71,7 @@ const (
 	TierDisk   TierKind = "disk"
 )
 
-// Tier is how much of a stage's weights rests in one place.
+// Tier is the amount of a stage's weights in one memory tier.
 type Tier struct {
 	Kind    TierKind `json:"tier"`
 	Where   string   `json:"where"`   // device id, node name for remote
@@ -154,7 +154,7 @@ type Certificate struct {
 	Gap        float64 `json:"gap"` // (step - bound) / step
 }
 
-// Single is the best plan on one node.
+// Single is the best plan on one node, the baseline for the speedup.
 type Single struct {
 	Fits        bool    `json:"fits"`
 	Node        NodeID  `json:"node,omitempty"`

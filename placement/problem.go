@@ -49,7 +49,7 @@ type Objective struct {
 // Numerics says whether blocks may have unlike numerics classes.
 type Numerics string
 
-// NumericsAny lets classes differ, and members of a group, too, that give the rows they share other bits than one device
+// NumericsAny lets classes differ, and members of a group, too, that give the rows they share output that differs from one device's
 // would. NumericsStable has only groups without such members, and ranks with other bits where the split asks. NumericsOne keeps all blocks in one class, so that the plan
 // equals one device.
 const (
@@ -83,7 +83,7 @@ type Constraints struct {
 	Split        Split    // layers when empty
 	Exchange     Exchange // of tokens; either when empty
 	KV           string   // int8: members of unlike machines give each other K and V in 8 bits; as they are when empty
-	SameRows     bool     // no members or ranks that give what they share other bits than one device
+	SameRows     bool     // no members or ranks that give what they share output that differs from one device's
 	Allocation   *Allocation
 }
 
@@ -134,7 +134,7 @@ func (c Constraints) validate() error {
 	if f := c.Fit; f != "" && f != FitFallback && f != FitStrict {
 		return &ConstraintError{fmt.Sprintf("fit %q: want fallback or strict", f)}
 	}
-	if s := c.Split; s != "" && s != SplitLayers && s != SplitTokens && !c.tensor() && s != SplitAuto {
+	if s := c.Split; s != "" && s != SplitLayers && s != SplitTokens && !c.requiresTensorParallel() && s != SplitAuto {
 		return &ConstraintError{fmt.Sprintf("split %q: want auto, layers, tokens, tensor or sums", s)}
 	}
 	if x := c.Exchange; x != "" && x != ExchangeRows && x != ExchangeHeads {

@@ -8,10 +8,10 @@ import (
 	"slices"
 )
 
-// relaxation bounds what a search can still find. It keeps the number of blocks and every hop exact and forgets which
-// run a block is of: a host that takes k blocks takes the cheapest mixture, where a block of region 1 is worth price (a
-// Lagrangian multiplier, chosen so that the mixtures add up to the model as well as they can). Ends cost at least what
-// they add on the host where they add least.
+// relaxation is the Lagrangian relaxation that prunes the search. It keeps the number of blocks and every hop
+// exact, but forgets to which run a block belongs. A host that takes k blocks takes the cheapest mixture, in
+// which a block of region 1 earns price, the Lagrange multiplier. Head and tail cost at least their minimum
+// over all hosts.
 type relaxation struct {
 	price       float64
 	first, last float64
@@ -32,7 +32,7 @@ func (q *search) relax(price float64) *relaxation {
 	r.ahead = unreached(tables, n+1)
 	r.ahead[tables-1][0] = 0
 	for i := range slices.Backward(q.steps) {
-		q.look(r, i)
+		q.fillSuffixBounds(r, i)
 	}
 	root := math.Inf(1)
 	for i, st := range q.steps {
@@ -45,8 +45,8 @@ func (q *search) relax(price float64) *relaxation {
 	return r
 }
 
-// look fills in what the hosts from turn i on can do.
-func (q *search) look(r *relaxation, i int) {
+// fillSuffixBounds computes lower bounds for the hosts from turn i on.
+func (q *search) fillSuffixBounds(r *relaxation, i int) {
 	st := q.steps[i]
 	after := r.ahead[i+1]
 	out := r.ahead[i]
@@ -101,8 +101,8 @@ func unreached(rows, columns int) [][]float64 {
 	return out
 }
 
-// tally fills in what the hosts before each table can do, at the price for which parts were mixed last.
-func (q *search) tally(r *relaxation) {
+// fillPrefixBounds computes lower bounds for the hosts before each table, at the multiplier that was used last.
+func (q *search) fillPrefixBounds(r *relaxation) {
 	r.behind = unreached(len(q.steps)+1, q.shape.n1+q.shape.n2+1)
 	r.behind[0][0] = 0
 	for _, st := range q.steps {
@@ -180,9 +180,9 @@ func (q *search) ends() (head, tail float64) {
 	return max(head, 0), max(tail, 0)
 }
 
-// tuned is the relaxation at the price with the best value that a few steps find; the value is concave in it. What was
-// found for a limit is kept.
-func (q *search) tuned() *relaxation {
+// tunedRelaxation returns the relaxation at the best multiplier that a few steps find. The bound is concave in
+// the multiplier. Results are cached by limit.
+func (q *search) tunedRelaxation() *relaxation {
 	if price, ok := q.prices[q.busiest]; ok {
 		q.price = price
 		return q.relax(price)

@@ -9,8 +9,8 @@ import (
 	"slices"
 )
 
-// search finds the cheapest pipeline over units that are sorted by their hosts' hops. One search serves many limits on
-// the busiest stage and many bounds on the sum.
+// search finds the cheapest pipeline by dynamic programming over units sorted by their hop times. One search
+// serves many limits on the bottleneck and many bounds on the total time.
 type search struct {
 	shape   shape
 	auto    *automaton
@@ -132,20 +132,20 @@ func (q *search) limit(busiest float64, whole bool) {
 	}
 }
 
-// lower is a lower bound on the sum of any pipeline within a limit.
-func (q *search) lower(busiest float64) float64 {
+// lowerBound is a lower bound on the sum of any pipeline within a limit.
+func (q *search) lowerBound(busiest float64) float64 {
 	q.limit(busiest, false)
-	return q.tuned().value
+	return q.tunedRelaxation().value
 }
 
-// below finds the cheapest pipeline with a sum under bound within the limit; nil when there is none.
-func (q *search) below(busiest, bound float64) (float64, []choice) {
-	if q.lower(busiest) > bound {
+// cheapestBelow finds the cheapest pipeline with a sum under bound within the limit; nil when there is none.
+func (q *search) cheapestBelow(busiest, bound float64) (float64, []choice) {
+	if q.lowerBound(busiest) > bound {
 		return math.Inf(1), nil
 	}
 	q.limit(busiest, true)
 	q.relaxed = q.relax(q.price)
-	q.tally(q.relaxed)
+	q.fillPrefixBounds(q.relaxed)
 	lower := q.relaxed.value
 	if lower > bound {
 		return math.Inf(1), nil
@@ -181,10 +181,10 @@ func (q *search) pass(bound float64) (float64, []choice) {
 	}
 	q.live[0] = append(q.live[0][:0], state{0, 0})
 	for i, st := range q.steps {
-		q.sift(i)
+		q.pruneParts(i)
 		q.open(i + 1)
-		q.remain(i+1, st.stay())
-		q.lay(i, st)
+		q.skipHost(i+1, st.stay())
+		q.addHost(i, st)
 	}
 	best, layer := math.Inf(1), 0
 	for _, s := range q.live[len(q.steps)] {
@@ -195,7 +195,7 @@ func (q *search) pass(bound float64) (float64, []choice) {
 	if best > q.bound || math.IsInf(best, 1) {
 		return math.Inf(1), nil
 	}
-	return best, q.trace(layer)
+	return best, q.backtrack(layer)
 }
 
 // split is the layer, set and cell of a state.
@@ -218,9 +218,9 @@ type offer struct {
 	x, y      int32
 }
 
-// sift lists for a turn's host and every role the parts with which a pipeline may still end at most at the bound: with
-// the best that the hosts before and after it can do for the rest.
-func (q *search) sift(i int) {
+// pruneParts lists, for a turn's host and every role, the parts with which a pipeline can still meet the bound,
+// given the lower bounds of the hosts before and after it.
+func (q *search) pruneParts(i int) {
 	st, r, n := q.steps[i], q.relaxed, q.shape.n1+q.shape.n2
 	before, after := r.behind[st.from], r.ahead[i+1]
 	others := slices.Grow(q.others[:0], n+1)[:n+1] // by blocks of this host: the rest's least, its own hop included
@@ -276,8 +276,8 @@ func (q *search) open(i int) {
 	}
 }
 
-// remain lists the states that leave a host out and may still end at most at the bound.
-func (q *search) remain(i, stay int) {
+// skipHost lists the states that omit a host and can still meet the bound.
+func (q *search) skipHost(i, stay int) {
 	w, r := q.shape.width(), q.relaxed
 	live := q.live[i][:0]
 	q.turn++
@@ -292,8 +292,8 @@ func (q *search) remain(i, stay int) {
 	q.live[i] = live
 }
 
-// lay extends the live states of a turn's table by its host.
-func (q *search) lay(i int, turn layerStep) {
+// addHost extends the live states of a turn's table by its host.
+func (q *search) addHost(i int, turn layerStep) {
 	h, w := turn.host, q.shape.width()
 	n1, n2 := q.shape.n1, q.shape.n2
 	ahead, price := q.relaxed.ahead[i+1], q.relaxed.price
@@ -363,8 +363,8 @@ type laid struct {
 	step step
 }
 
-// trace walks the tables back from the finished pipeline. A host that need not be used is not.
-func (q *search) trace(layer int) []choice {
+// backtrack follows the tables back from the finished pipeline. It omits every host that is not needed.
+func (q *search) backtrack(layer int) []choice {
 	var order []laid
 	set, cell, at := 1, q.shape.cells()-1, len(q.steps)
 	for at > 0 {

@@ -10,8 +10,8 @@ import (
 	"strings"
 )
 
-// Unshared says why nobody shares blocks where a problem's split asks for that, and what would change it: "GPUs and CPUs
-// share no tokens". It is for problems of which a cut by layers fits.
+// Unshared explains why no sequence-parallel or tensor-parallel group forms although the problem's split asks
+// for one, and what would change that. It applies to problems that fit when split by layers.
 func Unshared(p Problem) string {
 	why, advice := unshared(p)
 	return strings.Join(append([]string{why}, advice...), "; ")
@@ -19,17 +19,17 @@ func Unshared(p Problem) string {
 
 func unshared(p Problem) (why string, advice []string) {
 	c := p.Constraints
-	f, teams := crewOf(p)
-	if c.tensor() {
-		if c.SameRows && slices.ContainsFunc(f.present(), f.ranksDiffer) {
+	f, teams := groupCandidatesOf(p)
+	if c.requiresTensorParallel() {
+		if c.SameRows && slices.ContainsFunc(f.candidateNodes(), f.ranksDiffer) {
 			return "these devices give other bits than one of them when they share weights", []string{"allow that (numerics stable)"}
 		}
-		return f.unpaired(f.present()), nil
+		return f.whyNoTensorParallel(f.candidateNodes()), nil
 	}
 	var able, members []string
 	kinds := map[DeviceKind]bool{}
-	for _, i := range f.usable() {
-		d, _ := f.sharer(i, leastTeam)
+	for _, i := range f.usableNodes() {
+		d, _ := f.memberDevice(i, leastTeam)
 		if d == nil {
 			continue
 		}
@@ -55,14 +55,14 @@ func unshared(p Problem) (why string, advice []string) {
 		advice = []string{"make a smaller picture or fewer frames"}
 		if c.Fit == FitStrict {
 			advice = []string{"let weights be streamed (fit fallback)"}
-		} else if at := slices.IndexFunc(f.nodes, func(n Node) bool { return n.NoLoans }); at >= 0 && f.lends() {
+		} else if at := slices.IndexFunc(f.nodes, func(n Node) bool { return n.NoLoans }); at >= 0 && f.anyNodeLends() {
 			advice = append(advice, "or update the agent of "+f.nodes[at].Label()+", so that they can keep blocks in other nodes' RAM")
 		}
-		return fmt.Sprintf("each node that shares tokens holds all weights and works with K and V of all tokens, %s, and there is no room for that", f.gathered()), advice
+		return fmt.Sprintf("each node that shares tokens holds all weights and works with K and V of all tokens, %s, and there is no room for that", f.gatheredKVBytes()), advice
 	}
 	free := p
 	free.Constraints.Numerics, free.Constraints.SameRows = NumericsAny, false
-	if _, teams = crewOf(free); len(teams) > 0 {
+	if _, teams = groupCandidatesOf(free); len(teams) > 0 {
 		return "these devices give the rows that they share other bits than one of them gives", []string{"allow that (numerics any)"}
 	}
 	if len(kinds) > 1 {
@@ -83,25 +83,26 @@ func (p Problem) narrowed() bool {
 	return devices > 1 && (c.MaxDegree > 0 || c.MaxNodes > 0 || unsure && (c.SameRows || c.Numerics == NumericsStable))
 }
 
-// crewOf are the groups of a problem, whether or not they have room, in the field that has them.
-func crewOf(p Problem) (*field, []*team) {
+// groupCandidatesOf returns the candidate groups of a problem, whether or not the model fits them, and their
+// search space.
+func groupCandidatesOf(p Problem) (*searchSpace, []*seqGroup) {
 	s := newSolver(p)
-	if s.cards != nil {
-		s = s.cards
+	if s.perDevice != nil {
+		s = s.perDevice
 	}
-	return s.field, s.field.crew().teams
+	return s.space, s.space.findGroups().groups
 }
 
-// gathered is what a member holds of K and V of all tokens.
-func (f *field) gathered() (most Bytes) {
-	for _, r := range f.model.truly() {
+// gatheredKVBytes returns the bytes of K and V of all tokens that a member holds after the all-gather.
+func (f *searchSpace) gatheredKVBytes() (most Bytes) {
+	for _, r := range f.model.realRuns() {
 		most = max(most, keptBlocks*r.Block.KeyValue)
 	}
 	return most
 }
 
 // ranksDiffer reports whether node i has devices that could share weights, with other bits than one of them gives.
-func (f *field) ranksDiffer(i int) bool {
+func (f *searchSpace) ranksDiffer(i int) bool {
 	n := &f.nodes[i]
 	unsure := slices.DeleteFunc(n.computing(f.model), func(d *Device) bool {
 		return d.Kind != KindGPU || !(d.Peer > 0) || !SharedColumns(d.NumericsClass(f.model.ComputeDType, 2))
@@ -109,16 +110,17 @@ func (f *field) ranksDiffer(i int) bool {
 	return n.Ranks != RanksNone && len(unsure) > 1
 }
 
-// single reports whether node i has no devices that share weights, with each other or on an island.
-func (f *field) single(i int) bool {
+// lacksTensorGroup reports whether node i has no devices that can form a tensor-parallel group, with each other
+// or on an island.
+func (f *searchSpace) lacksTensorGroup(i int) bool {
 	_, island := f.islands[i]
-	return !island && len(f.ways(i, f.model.widest())) == 0
+	return !island && len(f.nodeConfigs(i, f.model.maxBoundary())) == 0
 }
 
-// unpaired says why no devices share the weights of every block, which others hold.
-func (f *field) unpaired(nodes []int) string {
-	for g, list := range f.members() {
-		if len(f.island(f.problem.Groups[g], list)) > 0 {
+// whyNoTensorParallel explains why no tensor-parallel group can run the model.
+func (f *searchSpace) whyNoTensorParallel(nodes []int) string {
+	for g, list := range f.islandMembers() {
+		if len(f.islandConfigs(f.problem.Groups[g], list)) > 0 {
 			return "no devices that could share weights hold all of them together"
 		}
 	}
@@ -134,7 +136,7 @@ func (f *field) unpaired(nodes []int) string {
 		case paired < 2:
 		case n.Ranks == RanksNone:
 			old = cmp.Or(old, n.Label())
-		case len(f.ways(i, f.model.widest())) == 0: // devices that are too unlike
+		case len(f.nodeConfigs(i, f.model.maxBoundary())) == 0: // devices that are too unlike
 		case f.problem.Constraints.Fit == FitStrict:
 			return "no devices of one node hold all weights together"
 		default:

@@ -79,12 +79,12 @@ type step struct {
 type automaton struct {
 	sets  []set
 	steps [kinds][]step
-	out   [][]step // by the set they start from
-	lacks []lack   // by set
+	out   [][]step       // by the set they start from
+	lacks []missingParts // by set
 }
 
-// lack is what a set has and what it still needs to be a whole pipeline.
-type lack struct {
+// missingParts is what a set of pieces has, and what it still needs to become a whole pipeline.
+type missingParts struct {
 	pieces      int
 	first, last bool // no piece has this end of the pipeline yet
 }
@@ -112,9 +112,9 @@ func newAutomaton(twoRuns bool) *automaton {
 			a.out[s.from] = append(a.out[s.from], s)
 		}
 	}
-	a.lacks = make([]lack, len(a.sets))
+	a.lacks = make([]missingParts, len(a.sets))
 	for i, s := range a.sets {
-		l := lack{first: true, last: true}
+		l := missingParts{first: true, last: true}
 		for k, p := range pieces() {
 			if s&(1<<k) != 0 {
 				l.pieces++

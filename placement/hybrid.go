@@ -11,10 +11,11 @@ import (
 	"slices"
 )
 
-// This file bounds plans with groups that share tokens, and finds those of several stages.
+// This file computes lower bounds for plans with sequence-parallel groups, and finds hybrid plans that combine
+// such groups with pipeline parallelism.
 
-// floor is what no plan goes below, whatever groups and nodes it is made of.
-type floor struct {
+// lowerBound holds lower bounds that apply to every plan, whichever groups and nodes it uses.
+type lowerBound struct {
 	model  Model
 	alone  []float64 // seconds of a block of each run on what is fastest with it, without groups
 	blocks []float64 // the same with them
@@ -23,31 +24,31 @@ type floor struct {
 	busy   float64   // on the busiest stage
 }
 
-// split is what no plan over two hosts or more goes below whose blocks take so long.
-func (l *floor) split(of mode, blocks []float64) float64 {
+// multiHost returns the lower bound for plans over two or more hosts whose blocks take this long.
+func (l *lowerBound) multiHost(of mode, blocks []float64) float64 {
 	t := l.ends + l.hop
-	for r, run := range l.model.truly() {
+	for r, run := range l.model.realRuns() {
 		t += float64(run.Count) * blocks[r]
 	}
 	return of.of(t, l.busy) * (1 - proof)
 }
 
-// floorOf bounds plans of these groups and, unless they are forced, of single nodes.
-func (f *field) floorOf(c crew, forced bool) *floor {
-	runs := f.model.truly()
-	l := &floor{model: f.model, alone: slices.Repeat([]float64{math.Inf(1)}, len(runs)), hop: math.Inf(1)}
+// lowerBoundOf bounds the plans of these groups and, unless groups are required, of single nodes.
+func (f *searchSpace) lowerBoundOf(c groupCandidates, forced bool) *lowerBound {
+	runs := f.model.realRuns()
+	l := &lowerBound{model: f.model, alone: slices.Repeat([]float64{math.Inf(1)}, len(runs)), hop: math.Inf(1)}
 	if !forced {
-		l.alone = f.swiftest()
+		l.alone = f.minBlockSeconds()
 	}
 	l.blocks = slices.Clone(l.alone)
-	for _, t := range c.teams {
+	for _, t := range c.groups {
 		for r := range runs {
 			l.blocks[r] = min(l.blocks[r], t.blocks[r])
 		}
 	}
 	head, tail, in, out := math.Inf(1), math.Inf(1), math.Inf(1), math.Inf(1)
 	low, _ := f.model.boundaryRange()
-	usable := f.usable()
+	usable := f.usableNodes()
 	for _, i := range usable {
 		link := f.nodes[i].Link
 		in, out, l.hop = min(in, hopCost(f.model.Input, link)), min(out, hopCost(f.model.Output, link)), min(l.hop, hopCost(low, link))
@@ -59,22 +60,22 @@ func (f *field) floorOf(c crew, forced bool) *floor {
 	if len(f.pairs) > 0 { // a measured link may be faster than both ends
 		l.hop = 0
 	}
-	if !c.whole {
+	if !c.exhaustive {
 		l.hop = 0 // groups that were not looked at need none
-		for r, t := range f.dream(c) {
+		for r, t := range f.idealGroupSeconds(c) {
 			l.blocks[r] = min(l.blocks[r], t)
 		}
 	}
-	l.ends, l.busy = head+tail+in+out, 1/f.speeds(usable).together(runs, l.blocks)
+	l.ends, l.busy = head+tail+in+out, 1/f.speeds(usable).combinedRate(runs, l.blocks)
 	return l
 }
 
-// dream are the seconds of a block of each run in the best group that there could be: of devices that are each as fast as
-// any of them, on the best link of all.
-func (f *field) dream(c crew) []float64 {
-	runs := f.model.truly()
+// idealGroupSeconds returns the seconds of a block of each run in an ideal group: every device is as fast as
+// the fastest, and every link as good as the best.
+func (f *searchSpace) idealGroupSeconds(c groupCandidates) []float64 {
+	runs := f.model.realRuns()
 	out := slices.Repeat([]float64{math.Inf(1)}, len(runs))
-	for n := leastTeam; n <= mostTeam; n++ {
+	for n := leastTeam; n <= maxGroupSize; n++ {
 		best := port{0, math.Inf(1)}
 		loads := slices.Repeat([]load{{math.Inf(1), math.Inf(1), math.Inf(1)}}, len(runs)) // compute without attention here
 		ends := 1.0
@@ -84,11 +85,11 @@ func (f *field) dream(c crew) []float64 {
 			if i.Host != "" {
 				best.latency = min(best.latency, i.PeerLatency)
 			}
-			d, rate := f.sharer(kind[0], n)
+			d, rate := f.memberDevice(kind[0], n)
 			if d == nil {
 				continue
 			}
-			ends = max(ends, endsIn(d.NumericsClass(f.model.ComputeDType, 1)))
+			ends = max(ends, tailChunks(d.NumericsClass(f.model.ComputeDType, 1)))
 			for r, run := range runs {
 				at := loadOf(run.Block, d, rate)
 				loads[r] = load{min(loads[r].compute, at.compute-at.attention), min(loads[r].attention, at.attention), min(loads[r].read, at.read)}
@@ -97,42 +98,42 @@ func (f *field) dream(c crew) []float64 {
 		for r, run := range runs {
 			l := loads[r]
 			l.compute += l.attention
-			out[r] = min(out[r], f.alikes(n, l, f.eased(trafficOf(run.Block)), best, ends))
+			out[r] = min(out[r], f.identicalGroupSeconds(n, l, f.minTraffic(trafficOf(run.Block)), best, ends))
 		}
 	}
 	return out
 }
 
-// alikes is what a block takes n devices alike, with the best exchange.
-func (f *field) alikes(n int, l load, of traffic, p port, chunks float64) float64 {
+// identicalGroupSeconds returns the time of a block on n identical devices with the best exchange.
+func (f *searchSpace) identicalGroupSeconds(n int, l load, of traffic, p port, chunks float64) float64 {
 	loads := slices.Repeat([]load{l}, n)
-	time := func(t *team) float64 {
+	time := func(t *seqGroup) float64 {
 		t.nodes, t.ports = make([]int, n), slices.Repeat([]port{p}, n)
 		lines := make([][]line, n)
 		for i := range lines {
 			lines[i] = t.lines(nil, i, l, of, chunks)
 		}
 		most := 0.0
-		for i, share := range evenly(lines) {
+		for i, share := range balanceShares(lines) {
 			most = max(most, longest(lines[i], share))
 		}
 		return most
 	}
-	best := time(&team{exchange: ExchangeRows})
+	best := time(&seqGroup{exchange: ExchangeRows})
 	if f.model.Heads < n {
 		return best
 	}
 	for count := range f.model.Heads + 1 {
-		best = min(best, time(&team{exchange: ExchangeHeads, heads: dealHeads(f.model.Heads, 0, count, loads)}))
+		best = min(best, time(&seqGroup{exchange: ExchangeHeads, heads: assignHeads(f.model.Heads, 0, count, loads)}))
 	}
 	return best
 }
 
 // speeds are the blocks a second of each run that nodes do: alone, with all of their devices, and as one of 2, 3, ... in a group.
-type speeds [mostTeam][][]float64 // by run, then node
+type speeds [maxGroupSize][][]float64 // by run, then node
 
-func (f *field) speeds(nodes []int) *speeds {
-	runs := f.model.truly()
+func (f *searchSpace) speeds(nodes []int) *speeds {
+	runs := f.model.realRuns()
 	s := &speeds{}
 	for n := range s {
 		s[n] = make([][]float64, len(runs))
@@ -154,9 +155,9 @@ func (f *field) speeds(nodes []int) *speeds {
 	return s
 }
 
-// together is how often a second all nodes could run the whole model, each what it does best, with a block of each run
-// weighed by what it takes.
-func (s *speeds) together(runs []Run, blocks []float64) float64 {
+// combinedRate returns how many times a second all nodes together could run the whole model, if each ran the
+// blocks that suit it best.
+func (s *speeds) combinedRate(runs []Run, blocks []float64) float64 {
 	total, rate := 0.0, 0.0
 	for r, run := range runs {
 		total += float64(run.Count) * blocks[r]
@@ -187,15 +188,15 @@ func (e *engine) blocks(m Model) []float64 {
 	return out
 }
 
-// swiftest are the seconds of a block of each run on what is fastest with it in one node or on an island.
-func (f *field) swiftest() []float64 {
+// minBlockSeconds returns the seconds of a block of each run on the fastest node or island.
+func (f *searchSpace) minBlockSeconds() []float64 {
 	g := f
 	if f.model.fold != nil {
-		g = f.cheap()
+		g = f.lowerBounds()
 	}
-	out := slices.Repeat([]float64{math.Inf(1)}, len(g.model.truly()))
-	take := func(ways []way) {
-		for _, w := range ways {
+	out := slices.Repeat([]float64{math.Inf(1)}, len(g.model.realRuns()))
+	take := func(configs []nodeConfig) {
+		for _, w := range configs {
 			for _, e := range w.engines {
 				for r, t := range e.blocks(g.model) {
 					out[r] = min(out[r], t)
@@ -203,20 +204,20 @@ func (f *field) swiftest() []float64 {
 			}
 		}
 	}
-	for _, i := range g.usable() {
-		take(g.table(i, g.model.widest()).ways)
+	for _, i := range g.usableNodes() {
+		take(g.table(i, g.model.maxBoundary()).configs)
 	}
-	for at, list := range g.members() {
-		take(g.island(g.problem.Groups[at], list))
+	for at, list := range g.islandMembers() {
+		take(g.islandConfigs(g.problem.Groups[at], list))
 	}
 	return out
 }
 
-// selection is a choice of disjoint groups.
+// selection is a choice of disjoint sequence-parallel groups.
 type selection struct {
-	teams   [][]int // the kinds of each one's nodes
-	blocks  []float64
-	promise float64 // seconds; see [field.promising]
+	groups   [][]int // the kinds of each one's nodes
+	blocks   []float64
+	estimate float64 // seconds; see [searchSpace.rankSelections]
 }
 
 // searches bounds how many selections are searched: all of a few nodes, otherwise the fewer the more there is to search.
@@ -231,16 +232,17 @@ func searches(nodes int, s shape) int {
 	}
 }
 
-// mixed looks for better plans of several stages, of which groups run one or more, and returns what none goes below.
-func (f *field) mixed(c crew, b *better, l *floor) (float64, error) {
+// searchHybrid looks for better pipelines in which one or more stages are sequence-parallel groups. It returns
+// a lower bound on all of them.
+func (f *searchSpace) searchHybrid(c groupCandidates, b *incumbent, l *lowerBound) (float64, error) {
 	all, whole := f.selections(c, l)
 	bound := math.Inf(1)
-	if !c.whole || !whole {
-		bound = l.split(b.mode, l.blocks)
+	if !c.exhaustive || !whole {
+		bound = l.multiHost(b.mode, l.blocks)
 	}
-	left := searches(len(f.usable()), shapeOf(f.model))
-	for _, s := range f.promising(c, all, left, func(s selection) bool { return l.split(b.mode, s.blocks) < b.value }) {
-		lower := l.split(b.mode, s.blocks)
+	left := searches(len(f.usableNodes()), shapeOf(f.model))
+	for _, s := range f.rankSelections(c, all, left, func(s selection) bool { return l.multiHost(b.mode, s.blocks) < b.value }) {
+		lower := l.multiHost(b.mode, s.blocks)
 		if lower >= b.value {
 			continue // than what was found meanwhile
 		}
@@ -249,8 +251,8 @@ func (f *field) mixed(c crew, b *better, l *floor) (float64, error) {
 			continue
 		}
 		left--
-		g := f.with(c, s)
-		list, found, err := g.local(b.beaten())
+		g := f.withGroups(c, s)
+		list, found, err := g.localPipeline(b.tightenedMode())
 		if err != nil {
 			return 0, err
 		}
@@ -267,12 +269,12 @@ func (f *field) mixed(c crew, b *better, l *floor) (float64, error) {
 const maxSelections = 4000
 
 // selections lists the choices of groups, that with the fastest blocks first, and whether these are all.
-func (f *field) selections(c crew, l *floor) (out []selection, whole bool) {
+func (f *searchSpace) selections(c groupCandidates, l *lowerBound) (out []selection, whole bool) {
 	var choose func(from int, teams [][]int, taken []int, blocks []float64)
-	few := len(f.usable()) <= fewKinds
+	few := len(f.usableNodes()) <= fewKinds
 	choose = func(from int, teams [][]int, taken []int, blocks []float64) {
-		for k := from; k < len(c.teams) && len(out) < maxSelections; k++ {
-			t := c.teams[k]
+		for k := from; k < len(c.groups) && len(out) < maxSelections; k++ {
+			t := c.groups[k]
 			nodes := c.nodes(t.of, taken)
 			if nodes == nil {
 				continue
@@ -282,7 +284,7 @@ func (f *field) selections(c crew, l *floor) (out []selection, whole bool) {
 				fastest[r] = min(fastest[r], t.blocks[r])
 			}
 			with := append(slices.Clone(teams), t.of)
-			out = append(out, selection{teams: with, blocks: fastest})
+			out = append(out, selection{groups: with, blocks: fastest})
 			now := slices.Concat(taken, nodes)
 			if few {
 				choose(k, with, now, fastest)
@@ -291,40 +293,42 @@ func (f *field) selections(c crew, l *floor) (out []selection, whole bool) {
 			for nodes = c.nodes(t.of, now); nodes != nil; nodes = c.nodes(t.of, now) { // as many like it as there are
 				with, now = append(with, t.of), append(now, nodes...)
 			}
-			out = append(out, selection{teams: with, blocks: fastest})
+			out = append(out, selection{groups: with, blocks: fastest})
 		}
 	}
 	choose(0, nil, nil, l.alone)
 	slices.SortStableFunc(out, func(a, b selection) int {
-		return cmp.Compare(l.split(mode{}, a.blocks), l.split(mode{}, b.blocks))
+		return cmp.Compare(l.multiHost(mode{}, a.blocks), l.multiHost(mode{}, b.blocks))
 	})
 	return out, few && len(out) < maxSelections
 }
 
-// standing is [field.quickest] for a group that stands in the place of its nodes in many selections: its table is made once.
-func (f *field) standing(nodes []int) *team {
-	key := fmt.Sprint(f.only, f.apart, nodes)
-	t, ok := f.known[key]
+// cachedGroup is [searchSpace.fastestGroup] with a cache, because many selections contain the same group and its table is
+// expensive.
+func (f *searchSpace) cachedGroup(nodes []int) *seqGroup {
+	key := fmt.Sprint(f.onlyClass, f.noRemoteMemory, nodes)
+	t, ok := f.seqGroupCache[key]
 	if !ok {
-		t = f.quickest(nodes)
-		f.known[key] = t
+		t = f.fastestGroup(nodes)
+		f.seqGroupCache[key] = t
 	}
 	return t
 }
 
-// with is the field in which these groups stand in the place of their nodes, alone where groups are forced.
-func (f *field) with(c crew, s selection) *field {
+// withGroups returns the search space in which these groups replace their nodes. If groups are required, it has
+// no other hosts.
+func (f *searchSpace) withGroups(c groupCandidates, s selection) *searchSpace {
 	var taken []int
 	g := f.withoutRemote()
-	for _, of := range s.teams {
+	for _, of := range s.groups {
 		nodes := c.nodes(of, taken)
 		taken = append(taken, nodes...)
-		g.hosts = append(slices.Clone(g.hosts), f.standing(nodes))
+		g.seqGroups = append(slices.Clone(g.seqGroups), f.cachedGroup(nodes))
 	}
 	forced := f.problem.Constraints.Split == SplitTokens
-	g.gone = map[int]bool{}
+	g.lostNodes = map[int]bool{}
 	for i := range f.nodes {
-		g.gone[i] = f.gone[i] || forced || slices.Contains(taken, i)
+		g.lostNodes[i] = f.lostNodes[i] || forced || slices.Contains(taken, i)
 	}
 	for _, i := range taken { // an island is whole or not at all
 		if at, ok := f.islands[i]; ok {

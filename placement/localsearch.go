@@ -10,22 +10,22 @@ import (
 	"slices"
 )
 
-// Outside the exact class a plan is improved on the true links and the true blocks: for a given order of nodes the best
-// cut, leaving out any of them, is found exactly; orders are tried.
+// Where the dynamic program is not exact, a local search improves the plan on the real links and blocks. It
+// tries orders of nodes, and finds the optimal partition for each order, which may leave nodes out.
 
-// lane finds the best cut for orders of hosts: nodes by their index, and behind them the problem's groups, as islands that
-// are used as a whole.
-type lane struct {
-	f      *field
-	mode   mode
-	blocks int
-	limit  float64              // on stages and links
-	priced map[int][][]option   // per host: by role and the blocks from and to
-	chains map[chained][]option // of ways with several engines
-	tables map[int]*table       // per host
-	ways   map[int][]way        // per host, with its own devices
-	rounds int                  // cuts that may still be made
-	swift  []float64            // see [field.swiftest]
+// orderSearch finds the best partition for given orders of hosts. A host is a node's index or, after the nodes,
+// an island that is used as a whole.
+type orderSearch struct {
+	f       *searchSpace
+	mode    mode
+	blocks  int
+	limit   float64              // on stages and links
+	priced  map[int][][]option   // per host: by role and the blocks from and to
+	chains  map[chained][]option // of configs with several engines
+	tables  map[int]*table       // per host
+	configs map[int][]nodeConfig // per host, with its own devices
+	rounds  int                  // cuts that may still be made
+	swift   []float64            // see [searchSpace.minBlockSeconds]
 }
 
 // laneRounds bounds the work of one improvement.
@@ -34,45 +34,45 @@ const laneRounds = 400
 // longOrder is the square of how many hosts make an order long.
 const longOrder = 30
 
-func (f *field) lane(m mode) *lane {
-	return &lane{
-		f: f, mode: m, blocks: f.model.Blocks(), priced: map[int][][]option{}, chains: map[chained][]option{}, tables: map[int]*table{}, ways: map[int][]way{}, rounds: laneRounds,
+func (f *searchSpace) newOrderSearch(m mode) *orderSearch {
+	return &orderSearch{
+		f: f, mode: m, blocks: f.model.Blocks(), priced: map[int][][]option{}, chains: map[chained][]option{}, tables: map[int]*table{}, configs: map[int][]nodeConfig{}, rounds: laneRounds,
 	}
 }
 
 // members are a host's nodes.
-func (l *lane) members(host int) []int {
+func (l *orderSearch) members(host int) []int {
 	if g := host - len(l.f.nodes); g >= 0 {
-		return l.f.members()[g]
+		return l.f.islandMembers()[g]
 	}
 	return []int{host}
 }
 
 // table is what a host may do.
-func (l *lane) table(host int) *table {
+func (l *orderSearch) table(host int) *table {
 	if l.tables[host] == nil {
 		if g := host - len(l.f.nodes); g >= 0 {
-			l.tables[host] = newTable(shapeOf(l.f.model), l.f.island(l.f.problem.Groups[g], l.members(host)))
+			l.tables[host] = newTable(shapeOf(l.f.model), l.f.islandConfigs(l.f.problem.Groups[g], l.members(host)))
 		} else {
-			l.tables[host] = l.f.table(host, l.f.model.widest())
+			l.tables[host] = l.f.table(host, l.f.model.maxBoundary())
 		}
 	}
 	return l.tables[host]
 }
 
-// waysOf are a host's own; its table may be that of a node like it.
-func (l *lane) waysOf(host int) []way {
+// configsOf returns a host's own configurations. Its table may belong to an equivalent node.
+func (l *orderSearch) configsOf(host int) []nodeConfig {
 	if host >= len(l.f.nodes) {
-		return l.table(host).ways
+		return l.table(host).configs
 	}
-	if l.ways[host] == nil {
-		l.ways[host] = l.f.ways(host, l.f.model.widest())
+	if l.configs[host] == nil {
+		l.configs[host] = l.f.nodeConfigs(host, l.f.model.maxBoundary())
 	}
-	return l.ways[host]
+	return l.configs[host]
 }
 
 // link is the time between two hosts.
-func (l *lane) link(from, to int, size Bytes) float64 {
+func (l *orderSearch) link(from, to int, size Bytes) float64 {
 	if max(from, to) < len(l.f.nodes) {
 		t, _ := l.f.link(from, to, size)
 		return t
@@ -88,7 +88,7 @@ func (l *lane) link(from, to int, size Bytes) float64 {
 }
 
 // edge is the time between the endpoint and a host.
-func (l *lane) edge(host int, size Bytes) float64 {
+func (l *orderSearch) edge(host int, size Bytes) float64 {
 	t := 0.0
 	for _, i := range l.members(host) {
 		t = max(t, hopCost(size, l.f.nodes[i].Link))
@@ -97,7 +97,7 @@ func (l *lane) edge(host int, size Bytes) float64 {
 }
 
 // options is what a host may do with blocks from up to to, sorted by s.
-func (l *lane) options(host, from, to int, r role) []option {
+func (l *orderSearch) options(host, from, to int, r role) []option {
 	f := l.f
 	if f.model.fold == nil {
 		s := shapeOf(f.model)
@@ -115,9 +115,9 @@ func (l *lane) options(host, from, to int, r role) []option {
 		return priced[at]
 	}
 	out := []option{}
-	for i, w := range l.table(host).ways {
+	for i, w := range l.table(host).configs {
 		for _, o := range l.chain(chained{host, i, len(w.engines), from, to, r}) {
-			o.way = int32(i)
+			o.config = int32(i)
 			out = insert(out, 0, o)
 		}
 	}
@@ -125,25 +125,25 @@ func (l *lane) options(host, from, to int, r role) []option {
 	return out
 }
 
-// chained are the first engines of a way of a host with blocks from up to to.
+// chained are the first engines of a config of a host with blocks from up to to.
 type chained struct {
-	host, way, engines int
-	from, to           int
-	role               role
+	host, config, engines int
+	from, to              int
+	role                  role
 }
 
 // before are all of them but the last, which begins with block at.
 func (c chained) before(at int) chained {
-	return chained{c.host, c.way, c.engines - 1, c.from, at, c.role & first}
+	return chained{c.host, c.config, c.engines - 1, c.from, at, c.role & first}
 }
 
-// chain is what they may do; the option's way is where the last of them begins.
-func (l *lane) chain(c chained) []option {
+// chain is what they may do; the option's config is where the last of them begins.
+func (l *orderSearch) chain(c chained) []option {
 	if out, ok := l.chains[c]; ok {
 		return out
 	}
 	var out []option
-	w := &l.table(c.host).ways[c.way]
+	w := &l.table(c.host).configs[c.config]
 	k := c.engines - 1
 	r := role(0)
 	if c.engines == len(w.engines) {
@@ -151,7 +151,7 @@ func (l *lane) chain(c chained) []option {
 	}
 	if k == 0 {
 		if cost, ok := w.engines[0].priceMix(l.f.model.fold.within(c.from, c.to-c.from), r|c.role&first); ok {
-			out = append(out, option{s: cost.total(), x: cost.total(), way: int32(c.from)})
+			out = append(out, option{s: cost.total(), x: cost.total(), config: int32(c.from)})
 		}
 		l.chains[c] = out
 		return out
@@ -161,9 +161,9 @@ func (l *lane) chain(c chained) []option {
 		if !ok {
 			continue
 		}
-		hop, _ := l.f.hop(w.engines[k-1], w.engines[k], l.f.model.behind(at-1))
+		hop, _ := l.f.hop(w.engines[k-1], w.engines[k], l.f.model.boundaryAfter(at-1))
 		for _, o := range l.chain(c.before(at)) {
-			out = insert(out, 0, option{s: o.s + hop + cost.total(), x: max(o.x, hop, cost.total()), way: int32(at)})
+			out = insert(out, 0, option{s: o.s + hop + cost.total(), x: max(o.x, hop, cost.total()), config: int32(at)})
 		}
 	}
 	l.chains[c] = out
@@ -174,7 +174,7 @@ func (l *lane) chain(c chained) []option {
 type stop struct{ at, block int }
 
 // cut is the pipeline with the least sum over nodes in this order, within the limit; nil when there is none.
-func (l *lane) cut(order []int) []part {
+func (l *orderSearch) cut(order []int) []stagePart {
 	l.rounds--
 	f, n := l.f, l.blocks
 	if f.model.fold != nil { // a long order takes as much as several short ones
@@ -182,10 +182,10 @@ func (l *lane) cut(order []int) []part {
 	}
 	best := make([][]float64, len(order))
 	from := make([][]stop, len(order))
-	way := make([][]option, len(order))
+	config := make([][]option, len(order))
 	end, value := -1, math.Inf(1)
 	for k, i := range order {
-		best[k], from[k], way[k] = make([]float64, n+1), make([]stop, n+1), make([]option, n+1)
+		best[k], from[k], config[k] = make([]float64, n+1), make([]stop, n+1), make([]option, n+1)
 		for to := range best[k] {
 			best[k][to] = math.Inf(1)
 		}
@@ -205,7 +205,7 @@ func (l *lane) cut(order []int) []part {
 				}
 				o := all[at]
 				if t := before + o.s; t < best[k][to] {
-					best[k][to], from[k][to], way[k][to] = t, p, o
+					best[k][to], from[k][to], config[k][to] = t, p, o
 				}
 			}
 		})
@@ -216,29 +216,29 @@ func (l *lane) cut(order []int) []part {
 	if end < 0 {
 		return nil
 	}
-	return l.trace(order, from, way, end)
+	return l.trace(order, from, config, end)
 }
 
 // extend offers node k every point from which it may go on.
-func (l *lane) extend(order []int, best [][]float64, k int, offer func(p stop, before float64)) {
+func (l *orderSearch) extend(order []int, best [][]float64, k int, offer func(p stop, before float64)) {
 	offer(stop{-1, 0}, l.edge(order[k], l.f.model.Input))
 	for j := range k {
 		for at := 1; at < l.blocks; at++ {
 			if math.IsInf(best[j][at], 1) {
 				continue
 			}
-			if hop := l.link(order[j], order[k], l.f.model.behind(at-1)); hop <= l.limit {
+			if hop := l.link(order[j], order[k], l.f.model.boundaryAfter(at-1)); hop <= l.limit {
 				offer(stop{j, at}, best[j][at]+hop)
 			}
 		}
 	}
 }
 
-func (l *lane) trace(order []int, from [][]stop, way [][]option, k int) []part {
+func (l *orderSearch) trace(order []int, from [][]stop, config [][]option, k int) []stagePart {
 	to := l.blocks
-	var out [][]part
+	var out [][]stagePart
 	for k >= 0 {
-		p, o := from[k][to], way[k][to]
+		p, o := from[k][to], config[k][to]
 		out = append(out, l.laid(order[k], p.block, to, o))
 		k, to = p.at, p.block
 	}
@@ -247,7 +247,7 @@ func (l *lane) trace(order []int, from [][]stop, way [][]option, k int) []part {
 }
 
 // laid are the stages of a host with its option for blocks from up to to.
-func (l *lane) laid(host, from, to int, o option) []part {
+func (l *orderSearch) laid(host, from, to int, o option) []stagePart {
 	f := l.f
 	s := shapeOf(f.model)
 	r := role(0)
@@ -257,19 +257,19 @@ func (l *lane) laid(host, from, to int, o option) []part {
 	if to == l.blocks {
 		r |= last
 	}
-	w := &l.waysOf(host)[o.way]
-	var out []part
+	w := &l.configsOf(host)[o.config]
+	var out []stagePart
 	if f.model.fold == nil {
 		x, y := s.region(f.model.split(from, to-from))
 		for _, st := range w.stages(r, x, y, o.x) {
-			out = append(out, part{st.engine, st.x, st.y})
+			out = append(out, stagePart{st.engine, st.x, st.y})
 		}
 		return out
 	}
-	for c := (chained{host, int(o.way), len(w.engines), from, to, r}); c.engines > 0; {
-		at := int(within(l.chain(c), o.x).way)
+	for c := (chained{host, int(o.config), len(w.engines), from, to, r}); c.engines > 0; {
+		at := int(bestWithin(l.chain(c), o.x).config)
 		x, y := s.region(f.model.split(at, c.to-at))
-		out = append(out, part{w.engines[c.engines-1], x, y})
+		out = append(out, stagePart{w.engines[c.engines-1], x, y})
 		c = c.before(at)
 	}
 	slices.Reverse(out)
@@ -277,8 +277,8 @@ func (l *lane) laid(host, from, to int, o option) []part {
 }
 
 // best is the best cut for an order in the mode: that with the least sum, then those with ever smaller x.
-func (l *lane) best(order []int) ([]part, float64) {
-	var list []part
+func (l *orderSearch) best(order []int) ([]stagePart, float64) {
+	var list []stagePart
 	value := math.Inf(1)
 	l.limit = math.Inf(1)
 	least := l.mode.weight * l.busy(order)
@@ -309,35 +309,35 @@ const (
 )
 
 // busy is what the busiest stage takes at least: all devices work all the time, each as fast as the fastest.
-func (l *lane) busy(order []int) float64 {
+func (l *orderSearch) busy(order []int) float64 {
 	stages := 0
 	for _, h := range order {
 		most := 0
-		for _, w := range l.table(h).ways {
+		for _, w := range l.table(h).configs {
 			most = max(most, len(w.engines))
 		}
 		stages += most
 	}
 	if l.swift == nil {
-		l.swift = l.f.swiftest()
+		l.swift = l.f.minBlockSeconds()
 	}
 	total := 0.0
-	for r, run := range l.f.model.truly() {
+	for r, run := range l.f.model.realRuns() {
 		total += float64(run.Count) * l.swift[r]
 	}
 	return total / float64(max(stages, 1))
 }
 
-// improve looks for a better pipeline than one found on a star, which may be nil, until it meets the bound: of a few nodes
-// in every order, islands as a whole among them, otherwise on other orders of its nodes, and with one more. A pipeline over
-// an island as a whole of many nodes, or over a group that shares tokens, stays as it is.
-func (f *field) improve(list []part, m mode, bound float64) []part {
-	usable := f.usable()
-	whole := slices.ContainsFunc(list, func(p part) bool { return len(p.engine.nodes) > 0 })
-	if len(f.hosts) > 0 || whole && len(usable) > fewOrders {
+// localSearch improves a pipeline that was found on a star, which may be nil, until it meets the bound. With
+// few nodes it tries every order, including whole islands. Otherwise it tries other orders of the pipeline's
+// nodes, and one more node. A pipeline over a large island or a sequence-parallel group is not changed.
+func (f *searchSpace) localSearch(list []stagePart, m mode, bound float64) []stagePart {
+	usable := f.usableNodes()
+	whole := slices.ContainsFunc(list, func(p stagePart) bool { return len(p.engine.nodes) > 0 })
+	if len(f.seqGroups) > 0 || whole && len(usable) > fewOrders {
 		return list
 	}
-	l := f.lane(m)
+	l := f.newOrderSearch(m)
 	limit := f.problem.Constraints.MaxNodes
 	value := math.Inf(1)
 	if list != nil {
@@ -354,7 +354,7 @@ func (f *field) improve(list []part, m mode, bound float64) []part {
 		return true
 	}
 	if len(usable) <= fewOrders {
-		for _, hosts := range l.lineups(usable, limit) {
+		for _, hosts := range l.hostChoices(usable, limit) {
 			for order := range permutations(hosts) {
 				if value <= bound*(1+proof) {
 					return list
@@ -371,17 +371,17 @@ func (f *field) improve(list []part, m mode, bound float64) []part {
 		return list
 	}
 	for moved := true; moved && l.rounds > 0 && value > bound*(1+proof); {
-		moved = f.step(nodesOf(list), usable, l, try)
+		moved = f.localSearchStep(nodesOf(list), usable, l, try)
 	}
 	return list
 }
 
-// lineups are the largest choices of hosts that these nodes make: alone, or islands of them as a whole.
-func (l *lane) lineups(nodes []int, limit int) [][]int {
+// hostChoices returns the maximal choices of hosts from these nodes: single nodes, or whole islands.
+func (l *orderSearch) hostChoices(nodes []int, limit int) [][]int {
 	out := [][]int{nodes}
-	islands := l.f.members()
+	islands := l.f.islandMembers()
 	for _, g := range slices.Sorted(maps.Keys(islands)) {
-		if len(l.f.island(l.f.problem.Groups[g], islands[g])) == 0 {
+		if len(l.f.islandConfigs(l.f.problem.Groups[g], islands[g])) == 0 {
 			continue
 		}
 		for _, hosts := range out {
@@ -413,8 +413,9 @@ func (l *lane) lineups(nodes []int, limit int) [][]int {
 // fewOrders is up to how many nodes every order is tried.
 const fewOrders = 5
 
-// step tries to swap two of the nodes in use, to move one, and to add one that is not; it ends at the first gain.
-func (f *field) step(used, usable []int, l *lane, try func([]int) bool) bool {
+// localSearchStep tries to swap two nodes in use, to move one, and to add an unused one. It stops at the first
+// improvement.
+func (f *searchSpace) localSearchStep(used, usable []int, l *orderSearch, try func([]int) bool) bool {
 	if try(used) {
 		return true
 	}
@@ -435,7 +436,7 @@ func (f *field) step(used, usable []int, l *lane, try func([]int) bool) bool {
 	}
 	others := slices.DeleteFunc(slices.Clone(usable), func(i int) bool { return slices.Contains(used, i) })
 	slices.SortStableFunc(others, func(a, b int) int {
-		return cmp.Compare(f.typical(a, f.model.widest(), used), f.typical(b, f.model.widest(), used))
+		return cmp.Compare(f.medianHop(a, f.model.maxBoundary(), used), f.medianHop(b, f.model.maxBoundary(), used))
 	})
 	for _, o := range others[:min(len(others), 8)] {
 		for at := 0; at <= len(used) && l.rounds > 0; at++ {
@@ -448,11 +449,11 @@ func (f *field) step(used, usable []int, l *lane, try func([]int) bool) bool {
 }
 
 // orders are some of all nodes: by memory, by link, and back.
-func (f *field) orders(usable []int) [][]int {
+func (f *searchSpace) orders(usable []int) [][]int {
 	byMemory, byLink := slices.Clone(usable), slices.Clone(usable)
 	slices.SortStableFunc(byMemory, func(a, b int) int { return cmp.Compare(f.offer(b), f.offer(a)) })
 	slices.SortStableFunc(byLink, func(a, b int) int {
-		return cmp.Compare(f.nearest(a, f.model.widest()), f.nearest(b, f.model.widest()))
+		return cmp.Compare(f.minHop(a, f.model.maxBoundary()), f.minHop(b, f.model.maxBoundary()))
 	})
 	var out [][]int
 	for _, o := range [][]int{byMemory, byLink} {

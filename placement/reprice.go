@@ -31,7 +31,7 @@ func (p Problem) Digest() string {
 	d.add(string(p.Objective.kind()), c.numerics(), c.fit())
 	d.ints(int64(p.Objective.size()), int64(c.MaxNodes), int64(c.slots()), int64(c.inFlight()), int64(len(c.Pins)))
 	d.ints(int64(c.MaxPipelines), int64(c.Reserve), int64(c.MaxDegree))
-	if c.shares() || c.tensor() {
+	if c.allowsSeqParallel() || c.requiresTensorParallel() {
 		d.add("split", string(c.Split), string(c.Exchange))
 	}
 	if c.SameRows {
@@ -209,10 +209,10 @@ func Reprice(p Problem, stages []Stage) (*Plan, error) {
 	if len(pipes) > 1 {
 		return s.repriceMany(pipes)
 	}
-	if err := s.problem.checkCut(s.nodes, s.field, stages); err != nil {
+	if err := s.problem.checkCut(s.nodes, s.space, stages); err != nil {
 		return nil, err
 	}
-	plan, err := s.forced(func(f *field, _ mode) ([]part, *Stage) { return f.partsOf(stages), nil })
+	plan, err := s.forced(func(f *searchSpace, _ mode) ([]stagePart, *Stage) { return f.partsOf(stages), nil })
 	if err != nil {
 		return nil, err
 	}
@@ -226,45 +226,45 @@ func (s *solver) repriceMany(pipes map[int][]Stage) (*Plan, error) {
 	var list []*priced
 	for i := range len(pipes) {
 		stages := pipes[i]
-		if err := s.problem.checkCut(s.nodes, s.field, stages); err != nil {
+		if err := s.problem.checkCut(s.nodes, s.space, stages); err != nil {
 			return nil, err
 		}
-		p, misfit := s.field.price(s.field.partsOf(stages))
+		p, misfit := s.space.price(s.space.partsOf(stages))
 		if misfit != nil {
 			return nil, &MisfitError{Label: s.problem.label(), Stage: *misfit}
 		}
 		list = append(list, p)
 	}
-	plan := s.field.compose(list, worthMany(s.problem.Objective, list))
+	plan := s.space.compose(list, pipelinesValue(s.problem.Objective, list))
 	plan.InputDigest = s.problem.Digest()
 	return plan, nil
 }
 
 // partsOf finds the engines that stages name; their devices were checked.
-func (f *field) partsOf(stages []Stage) []part {
-	var out []part
+func (f *searchSpace) partsOf(stages []Stage) []stagePart {
+	var out []stagePart
 	for i := 0; i < len(stages); {
 		n := i + 1
 		for n < len(stages) && stages[n].Node == stages[i].Node && len(stages[i].Island) == 0 {
 			n++
 		}
-		w := f.wayOf(stages[i:n])
+		w := f.configOf(stages[i:n])
 		for k, e := range w.engines {
 			st := stages[i+k]
 			x, y := shapeOf(f.model).region(f.model.split(st.First, st.Blocks))
-			out = append(out, part{e, x, y})
+			out = append(out, stagePart{e, x, y})
 		}
 		i = n
 	}
 	return out
 }
 
-// wayOf is the way of a node that consecutive stages name by their devices, or nil. A stage that names none takes the
-// node's one device.
-func (f *field) wayOf(stages []Stage) *way {
+// configOf returns the node configuration that consecutive stages name by their devices, or nil. A stage that
+// names no device takes the node's only one.
+func (f *searchSpace) configOf(stages []Stage) *nodeConfig {
 	if len(stages[0].Island) > 0 {
-		for g, list := range f.members() {
-			for _, w := range f.island(f.problem.Groups[g], list) {
+		for g, list := range f.islandMembers() {
+			for _, w := range f.islandConfigs(f.problem.Groups[g], list) {
 				if slices.Equal(w.engines[0].devices, stages[0].Devices) {
 					return &w
 				}
@@ -273,7 +273,7 @@ func (f *field) wayOf(stages []Stage) *way {
 		return nil
 	}
 	i := indexOf(f.nodes, stages[0].Node)
-	for _, w := range f.ways(i, f.model.widest()) {
+	for _, w := range f.nodeConfigs(i, f.model.maxBoundary()) {
 		if len(w.engines) != len(stages) {
 			continue
 		}
@@ -293,7 +293,7 @@ func (f *field) wayOf(stages []Stage) *way {
 }
 
 // checkCut says why stages are no plan for a problem.
-func (p Problem) checkCut(nodes []Node, f *field, stages []Stage) error {
+func (p Problem) checkCut(nodes []Node, f *searchSpace, stages []Stage) error {
 	m, limit := p.Model, p.Constraints.MaxNodes
 	seen := map[NodeID]bool{}
 	at := 0
@@ -317,7 +317,7 @@ func (p Problem) checkCut(nodes []Node, f *field, stages []Stage) error {
 			for n < len(stages) && stages[n].Node == s.Node && len(s.Island) == 0 {
 				n++
 			}
-			if f.wayOf(stages[k:n]) == nil {
+			if f.configOf(stages[k:n]) == nil {
 				return &CutError{fmt.Sprintf("node %q cannot run it: a device is gone or may not work with the others", s.Node)}
 			}
 		}

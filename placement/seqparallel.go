@@ -10,7 +10,8 @@ import (
 	"strings"
 )
 
-// This file prices a group of nodes that share every block by tokens: docs/cost-model.md, "Token parallel".
+// This file is the cost model of sequence parallelism, in which a group of nodes divides the tokens of every
+// block: docs/cost-model.md, "Token parallel".
 
 // What of a member's computing its exchange cannot hide behind: that of K and V and what comes after attention, of one of
 // the chunks in which a block ends, and the attention of one of the groups of heads that are sent one after another.
@@ -19,9 +20,9 @@ const (
 	openAttention = 0.25
 )
 
-// endsIn is in how many chunks members of a numerics class end a block where they would wait for each other. Rows of
-// engines but the native one may have other bits in them.
-func endsIn(class string) float64 {
+// tailChunks returns into how many chunks members of a numerics class split the end of a block, to overlap it
+// with the exchange. Only the native engine stays bit-identical with several chunks.
+func tailChunks(class string) float64 {
 	if strings.HasPrefix(class, exact) {
 		return 4
 	}
@@ -31,21 +32,21 @@ func endsIn(class string) float64 {
 // keptBlocks is of how many blocks a member holds what is exchanged, for all tokens.
 const keptBlocks = 2
 
-// holds is what a member keeps of a block for the others and by them: K and V of all tokens or, where heads are shared
-// out, Q and what comes of it as well.
-func (t *team) holds(c Cost) Bytes {
+// exchangeBytes returns a member's buffers for one block: K and V of all tokens or, with the Ulysses-style
+// all-to-all, also Q and the attention output.
+func (t *seqGroup) exchangeBytes(c Cost) Bytes {
 	held := c.KeyValue
 	if t.exchange == ExchangeHeads {
 		held += 2 * c.Query
 	}
-	if t.narrow > 0 && t.devices[0].Kind == KindCPU { // else that is in the host's memory
+	if t.kvFraction > 0 && t.devices[0].Kind == KindCPU { // else that is in the host's memory
 		held += held / 8 * 5
 	}
 	return keptBlocks * held
 }
 
 // spares reports whether the first member has all tokens whose weights the others can do without.
-func (t *team) spares(m Model) bool { return m.Lesser > 0 && t.shares[0] >= m.Lesser }
+func (t *seqGroup) spares(m Model) bool { return m.Lesser > 0 && t.shares[0] >= m.Lesser }
 
 // line is a time that grows or falls with a member's share of the tokens.
 type line struct{ base, slope float64 }
@@ -55,21 +56,21 @@ func (l line) at(share float64) float64 { return l.base + l.slope*share }
 // load is what a block takes of one member: seconds for all tokens, and for nothing but reading its weights.
 type load struct{ compute, attention, read float64 }
 
-// traffic are the bytes of a block's Q, and of its K and V, for all tokens; and the seconds by which rounding them holds
-// them up, and that it takes of members' computing.
+// traffic is the bytes of a block's Q, and of its K and V, for all tokens. It also has the seconds by which
+// int8 quantisation delays them, and the compute time that it costs.
 type traffic struct{ q, kv, rounding, work float64 }
 
-// port is a member's way to the others.
+// port is a member's link to the other members.
 type port struct{ rate, latency float64 }
 
-// carried are the bytes that a block brings a member and takes from it: of K and V of its tokens to all others.
-func (of traffic) rows(n int) (in, out line) {
+// allGatherBytes returns the bytes that a member receives and sends in the all-gather of one block's K and V.
+func (of traffic) allGatherBytes(n int) (in, out line) {
 	return line{of.kv, -of.kv}, line{0, float64(n-1) * of.kv}
 }
 
-// heads are the same for a member that attends a part of the heads for all tokens: it gets these heads' Q, K and V, and
-// gives their results.
-func (of traffic) heads(part float64) (in, out line) {
+// allToAllBytes returns the same for the Ulysses-style all-to-all: a member receives Q, K and V of its heads
+// for all tokens, and sends back their results.
+func (of traffic) allToAllBytes(part float64) (in, out line) {
 	own, others := part*(of.q+of.kv), (1-part)*(of.q+of.kv)
 	return line{own, (1-part)*of.q - own}, line{part * of.q, others - part*of.q}
 }
@@ -108,12 +109,12 @@ func spanOf(lines []line, t float64) span {
 	return s
 }
 
-// mostTurns bounds the search of [evenly], which needs a few.
+// mostTurns bounds the search of [balanceShares], which needs a few.
 const mostTurns = 100
 
-// evenly finds the shares with which the last member is done soonest: from a time that is too short, as far as what lacks
-// there says at least.
-func evenly(members [][]line) []float64 {
+// balanceShares finds the token shares that minimise the time of the slowest member. It starts from a time that
+// is too short and raises it by the least that the deficit requires.
+func balanceShares(members [][]line) []float64 {
 	t := 0.0
 	for _, lines := range members {
 		for _, l := range lines {
@@ -122,7 +123,7 @@ func evenly(members [][]line) []float64 {
 			}
 		}
 	}
-	spans := append(make([]span, 0, mostTeam), make([]span, len(members))...)
+	spans := append(make([]span, 0, maxGroupSize), make([]span, len(members))...)
 	for range mostTurns {
 		next, all := t, span{}
 		for i, lines := range members {
@@ -158,9 +159,9 @@ func evenly(members [][]line) []float64 {
 	return shares
 }
 
-// dealHeads gives so many heads to one member, and each of the others to that of the others that would be done with its
-// own soonest.
-func dealHeads(heads, to, count int, loads []load) []int {
+// assignHeads gives so many heads to one member, and each remaining head to the other member that would finish
+// first.
+func assignHeads(heads, to, count int, loads []load) []int {
 	out := make([]int, len(loads))
 	out[to] = count
 	for range heads - count {
@@ -175,40 +176,41 @@ func dealHeads(heads, to, count int, loads []load) []int {
 	return out
 }
 
-// team is a group of nodes that share every block by tokens, with one device each. The first leads: it runs head and tail
-// and speaks with the endpoint and with other stages.
-type team struct {
-	nodes    []int
-	of       []int // the kinds of the nodes
-	devices  []*Device
-	rates    []Rate // at the tokens of an even share
-	ports    []port
-	shares   []float64
-	heads    []int // that each attends, where heads are exchanged
-	exchange Exchange
-	class    string    // of numerics
-	chunks   float64   // in which blocks end
-	narrow   float64   // of its bytes that K and V pass in; 0: as they are
-	count    float64   // of the model's blocks
-	blocks   []float64 // seconds of a block of each of the model's runs
-	seconds  float64   // of all blocks
-	waits    bool      // one of them waits in the mean block, for rows or for its weights
-	table    *table
-	adds     []float64 // see [field.adds]
-	seats    []*engine // each member's device, as if blocks took it as long as they take the group
-	unlike   []*engine // those of them that price differently, the leader's first
+// seqGroup is a sequence-parallel group: its nodes, with one device each, divide the tokens of every block. The
+// first node is the leader. It runs head and tail and communicates with the endpoint and other stages.
+type seqGroup struct {
+	nodes           []int
+	of              []int // the kinds of the nodes
+	devices         []*Device
+	rates           []Rate // at the tokens of an even share
+	ports           []port
+	shares          []float64
+	heads           []int // that each attends, where heads are exchanged
+	exchange        Exchange
+	class           string    // of numerics
+	chunks          float64   // in which blocks end
+	kvFraction      float64   // of its bytes that K and V pass in; 0: as they are
+	count           float64   // of the model's blocks
+	blocks          []float64 // seconds of a block of each of the model's runs
+	seconds         float64   // of all blocks
+	waits           bool      // one of them waits in the mean block, for rows or for its weights
+	table           *table
+	marginalCosts   []float64 // see [searchSpace.marginalCosts]
+	members         []*engine // each member's device, as if blocks took it as long as they take the group
+	distinctMembers []*engine // those of them that price differently, the leader's first
 }
 
-// computes is what a member takes for its share, without waiting.
-func (t *team) computes(i int, l load) line {
+// computeSeconds returns a member's time for its share, without waiting.
+func (t *seqGroup) computeSeconds(i int, l load) line {
 	if t.exchange == ExchangeHeads {
 		return line{t.part(i) * l.attention, l.compute - l.attention}
 	}
 	return line{0, l.compute}
 }
 
-// opens is the part of it that its exchange cannot hide behind, where blocks end in so many chunks.
-func (t *team) opens(i int, l load, chunks float64) line {
+// exposedSeconds returns the part of that time that cannot overlap with the exchange, if blocks end in so many
+// chunks.
+func (t *seqGroup) exposedSeconds(i int, l load, chunks float64) line {
 	linear := openLinear / chunks * (l.compute - l.attention)
 	if t.exchange == ExchangeHeads {
 		return line{t.part(i) * openAttention * l.attention, linear}
@@ -216,13 +218,14 @@ func (t *team) opens(i int, l load, chunks float64) line {
 	return line{0, linear + openAttention*l.attention}
 }
 
-// opensBack is the same for the results of heads, which are needed at once: nothing but attention hides them.
-func (t *team) opensBack(i int, l load) line {
+// exposedReturnSeconds returns the same for the results of heads. They are needed at once, so only attention
+// overlaps with them.
+func (t *seqGroup) exposedReturnSeconds(i int, l load) line {
 	return line{t.part(i) * openAttention * l.attention, l.compute - l.attention}
 }
 
 // part is member i's part of the heads.
-func (t *team) part(i int) float64 {
+func (t *seqGroup) part(i int) float64 {
 	all := 0
 	for _, h := range t.heads {
 		all += h
@@ -231,20 +234,20 @@ func (t *team) part(i int) float64 {
 }
 
 // carries are the bytes that a block brings member i and takes from it.
-func (t *team) carries(i int, of traffic) (in, out line) {
+func (t *seqGroup) carries(i int, of traffic) (in, out line) {
 	if t.exchange == ExchangeHeads {
-		return of.heads(t.part(i))
+		return of.allToAllBytes(t.part(i))
 	}
-	return of.rows(len(t.nodes))
+	return of.allGatherBytes(len(t.nodes))
 }
 
-// mostLines is how many [team.lines] a member has.
+// mostLines is how many [seqGroup.lines] a member has.
 const mostLines = 6
 
 // lines appends the times of member i with a block: computing, reading its weights, and what its exchange leaves open.
-func (t *team) lines(lines []line, i int, l load, of traffic, chunks float64) []line {
-	own, p := t.opens(i, l, chunks), t.ports[i]
-	computes := t.computes(i, l)
+func (t *seqGroup) lines(lines []line, i int, l load, of traffic, chunks float64) []line {
+	own, p := t.exposedSeconds(i, l, chunks), t.ports[i]
+	computes := t.computeSeconds(i, l)
 	computes.base += of.work
 	lines = append(lines, computes, line{l.read, 0})
 	behind := func(own, bytes line, held float64) line {
@@ -254,16 +257,16 @@ func (t *team) lines(lines []line, i int, l load, of traffic, chunks float64) []
 	lines = append(lines, behind(own, in, of.rounding), behind(own, out, of.rounding))
 	if t.exchange == ExchangeHeads {
 		in, out = of.results(t.part(i))
-		own = t.opensBack(i, l)
+		own = t.exposedReturnSeconds(i, l)
 		lines = append(lines, behind(own, in, 0), behind(own, out, 0))
 	}
 	return lines
 }
 
 // block is the time of the last member with its share of a block: the mean of the first one and of all others.
-func (t *team) block(c Cost) float64 {
+func (t *seqGroup) block(c Cost) float64 {
 	var room [mostLines]line
-	first, other, of := 0.0, 0.0, t.passed(trafficOf(c))
+	first, other, of := 0.0, 0.0, t.blockTraffic(trafficOf(c))
 	for i, share := range t.shares {
 		l := loadOf(c, t.devices[i], t.rates[i])
 		first = max(first, longest(t.lines(room[:0], i, l, of, 1), share)) // no block ends in chunks before it
@@ -273,12 +276,12 @@ func (t *team) block(c Cost) float64 {
 }
 
 // price is [engine.price] of a group: the longest that any of its members takes, and the leader's memory.
-func (t *team) price(of func(*engine) (stageCost, bool)) (stageCost, bool) {
-	out, ok := of(t.unlike[0])
+func (t *seqGroup) price(of func(*engine) (stageCost, bool)) (stageCost, bool) {
+	out, ok := of(t.distinctMembers[0])
 	if !ok {
 		return out, false
 	}
-	for _, e := range t.unlike[1:] {
+	for _, e := range t.distinctMembers[1:] {
 		c, ok := of(e)
 		if !ok {
 			return c, false
@@ -290,13 +293,13 @@ func (t *team) price(of func(*engine) (stageCost, bool)) (stageCost, bool) {
 	return out, true
 }
 
-// teamOf is the group of these nodes with an exchange; nil where there is none.
-func (f *field) teamOf(nodes []int, by Exchange) *team {
+// newSeqGroup returns the group of these nodes with the given exchange, or nil if they cannot form one.
+func (f *searchSpace) newSeqGroup(nodes []int, by Exchange) *seqGroup {
 	n, m := len(nodes), f.model
-	t := &team{exchange: by, nodes: f.led(nodes)}
+	t := &seqGroup{exchange: by, nodes: f.chooseLeader(nodes)}
 	var loads []load
 	for _, i := range t.nodes {
-		d, rate := f.sharer(i, n)
+		d, rate := f.memberDevice(i, n)
 		p := f.port(i, t.nodes)
 		if d == nil || !(p.rate > 0) || len(t.devices) > 0 && d.Kind != t.devices[0].Kind {
 			return nil
@@ -304,18 +307,18 @@ func (f *field) teamOf(nodes []int, by Exchange) *team {
 		t.devices, t.rates, t.ports = append(t.devices, d), append(t.rates, rate), append(t.ports, p)
 		loads = append(loads, f.mean(d, rate))
 	}
-	if t.class = sharedClass(t.devices, m.ComputeDType); f.only != "" && f.only != t.class {
+	if t.class = sharedClass(t.devices, m.ComputeDType); f.onlyClass != "" && f.onlyClass != t.class {
 		return nil
 	}
 	if c := f.problem.Constraints; (c.SameRows || c.Numerics == NumericsStable) && SharedRows(t.class) {
 		return nil
 	}
-	t.passes(f)
-	t.count, t.chunks = float64(m.Blocks()), endsIn(t.class)
+	t.chooseKVFormat(f)
+	t.count, t.chunks = float64(m.Blocks()), tailChunks(t.class)
 	whole := m.meanTraffic()
-	of := t.passed(whole)
+	of := t.blockTraffic(whole)
 	if by != ExchangeHeads {
-		t.divide(loads, of)
+		t.partitionTokens(loads, of)
 		t.time(m)
 		return t
 	}
@@ -328,14 +331,14 @@ func (f *field) teamOf(nodes []int, by Exchange) *team {
 			swift = i
 		}
 	}
-	var best *team
+	var best *seqGroup
 	for count := range m.Heads + 1 {
-		t.heads = dealHeads(m.Heads, swift, count, loads)
+		t.heads = assignHeads(m.Heads, swift, count, loads)
 		bar := math.Inf(1) // seconds that it has to stay below
 		if best != nil && best.worthy() {
 			bar = best.seconds
 		}
-		if t.attending(m, loads) >= bar || t.divide(loads, of)*t.count >= bar {
+		if t.attending(m, loads) >= bar || t.partitionTokens(loads, of)*t.count >= bar {
 			continue
 		}
 		if t.time(m); t.beats(best) {
@@ -349,10 +352,10 @@ func (f *field) teamOf(nodes []int, by Exchange) *team {
 // leastShare is what a member must take off the others to be worth all of the weights.
 const leastShare = 0.1
 
-func (t *team) worthy() bool { return slices.Min(t.shares) >= leastShare }
+func (t *seqGroup) worthy() bool { return slices.Min(t.shares) >= leastShare }
 
 // beats prefers groups whose members are all worth their weights, then the faster one.
-func (t *team) beats(o *team) bool {
+func (t *seqGroup) beats(o *seqGroup) bool {
 	if o == nil || t.worthy() != o.worthy() {
 		return o == nil || t.worthy()
 	}
@@ -360,7 +363,7 @@ func (t *team) beats(o *team) bool {
 }
 
 // attending is what the busiest member takes for its heads of all blocks alone.
-func (t *team) attending(m Model, loads []load) float64 {
+func (t *seqGroup) attending(m Model, loads []load) float64 {
 	most := 0.0
 	for i, l := range loads {
 		most = max(most, t.part(i)*l.attention)
@@ -368,15 +371,16 @@ func (t *team) attending(m Model, loads []load) float64 {
 	return most * float64(m.Blocks())
 }
 
-// divide shares out the tokens. It returns the seconds of the mean block, which the mean of all blocks' is not below.
-func (t *team) divide(loads []load, of traffic) (last float64) {
-	lines, all := make([][]line, 0, mostTeam), make([]line, 0, mostTeam*mostLines)
+// partitionTokens divides the tokens among the members. It returns the seconds of the mean block, which is a
+// lower bound on the mean over all blocks.
+func (t *seqGroup) partitionTokens(loads []load, of traffic) (last float64) {
+	lines, all := make([][]line, 0, maxGroupSize), make([]line, 0, maxGroupSize*mostLines)
 	for i, l := range loads {
 		from := len(all)
 		all = t.lines(all, i, l, of, t.chunks)
 		lines = append(lines, all[from:])
 	}
-	t.shares, t.waits = evenly(lines), false
+	t.shares, t.waits = balanceShares(lines), false
 	for i := range lines {
 		last = max(last, longest(lines[i], t.shares[i]))
 	}
@@ -387,21 +391,21 @@ func (t *team) divide(loads []load, of traffic) (last float64) {
 }
 
 // time prices the model's blocks at the group's shares.
-func (t *team) time(m Model) {
+func (t *seqGroup) time(m Model) {
 	t.blocks, t.seconds = nil, 0
-	for _, r := range m.truly() {
+	for _, r := range m.realRuns() {
 		seconds := t.block(r.Block)
 		t.blocks = append(t.blocks, seconds)
 		t.seconds += seconds * float64(r.Count)
 	}
 }
 
-// led puts the node first with which head, tail and the endpoint's hops take least.
-func (f *field) led(nodes []int) []int {
+// chooseLeader moves to the front the node on which head, tail and the endpoint's hops take the least time.
+func (f *searchSpace) chooseLeader(nodes []int) []int {
 	nodes = slices.Sorted(slices.Values(nodes))
 	least, lead := math.Inf(1), 0
 	for k, i := range nodes {
-		d, _ := f.sharer(i, len(nodes))
+		d, _ := f.memberDevice(i, len(nodes))
 		if d == nil {
 			continue
 		}
@@ -415,16 +419,16 @@ func (f *field) led(nodes []int) []int {
 	return append([]int{first}, slices.Delete(nodes, lead, lead+1)...)
 }
 
-// engine is the group as the search sees it.
-func (f *field) teamed(t *team) *engine {
+// groupEngine returns the group as the search sees it.
+func (f *searchSpace) groupEngine(t *seqGroup) *engine {
 	m := f.model
-	t.seats, t.unlike = nil, nil
+	t.members, t.distinctMembers = nil, nil
 	for k, i := range t.nodes {
-		e := f.alone(i, t.devices[k])
-		f.borrow(e, t, k)
+		e := f.singleDevice(i, t.devices[k])
+		f.addRemoteTiers(e, t, k)
 		share := func(s *share, c Cost) {
 			s.compute = t.block(c)
-			s.scratch += t.holds(c)
+			s.scratch += t.exchangeBytes(c)
 			if k > 0 && t.spares(m) {
 				s.weights -= c.Spare
 			}
@@ -438,17 +442,17 @@ func (f *field) teamed(t *team) *engine {
 			}
 		}
 		if k > 0 { // which wait for the leader's
-			e.head.seconds, e.tail.seconds = t.seats[0].head.seconds, t.seats[0].tail.seconds
+			e.head.seconds, e.tail.seconds = t.members[0].head.seconds, t.members[0].tail.seconds
 		}
-		t.seats = append(t.seats, e)
-		if !slices.ContainsFunc(t.unlike, e.equals) {
-			t.unlike = append(t.unlike, e)
+		t.members = append(t.members, e)
+		if !slices.ContainsFunc(t.distinctMembers, e.equals) {
+			t.distinctMembers = append(t.distinctMembers, e)
 		}
 	}
-	out := *t.seats[0]
-	out.team, out.nodes = t, t.nodes
+	out := *t.members[0]
+	out.seqGroup, out.nodes = t, t.nodes
 	out.class = t.class
-	for _, e := range t.seats {
+	for _, e := range t.members {
 		out.spread, out.published = max(out.spread, e.spread), out.published || e.published
 	}
 	return &out
@@ -475,14 +479,15 @@ func SharedClass(members []string, alike bool) string {
 	return fmt.Sprintf("%s%s%d", strings.Join(all, "+"), sharedSuffix, len(members))
 }
 
-// SharedRows reports whether a numerics class is that of members that give the rows they share other bits than one device.
+// SharedRows reports whether a numerics class is that of a sequence-parallel group whose output is not
+// bit-identical to one device's.
 func SharedRows(class string) bool { return strings.Contains(class, sharedSuffix) }
 
 // sharedSuffix marks the class of rows that may depend on how many are computed at once.
 const sharedSuffix = "/tokens"
 
-// truly are the model's own runs.
-func (m Model) truly() []Run {
+// realRuns returns the model's own runs, before folding.
+func (m Model) realRuns() []Run {
 	if m.fold != nil {
 		return m.fold.runs
 	}
@@ -491,19 +496,19 @@ func (m Model) truly() []Run {
 
 // divisible reports whether the model's tokens can be shared out.
 func (m Model) divisible() bool {
-	return !slices.ContainsFunc(m.truly(), func(r Run) bool { return r.Block.KeyValue <= 0 })
+	return !slices.ContainsFunc(m.realRuns(), func(r Run) bool { return r.Block.KeyValue <= 0 })
 }
 
 // port is the way of one node to others: the slowest of its links, each in both directions.
-func (f *field) port(i int, others []int) port {
+func (f *searchSpace) port(i int, others []int) port {
 	n := &f.nodes[i]
-	here := f.housed(i, others)
+	here := f.countOnMachine(i, others)
 	if here == len(others) {
 		return port{n.Bus, n.PeerLatency}
 	}
 	sharers := here
-	if f.apart { // other pipelines have the machine's other devices
-		sharers = f.housed(i, f.all())
+	if f.noRemoteMemory { // other pipelines have the machine's other devices
+		sharers = f.countOnMachine(i, f.allNodes())
 	}
 	out := port{n.Link.BytesPerSecond / float64(sharers), 0} // its NIC is the others' too
 	if here > 1 {
@@ -535,8 +540,9 @@ func (f *field) port(i int, others []int) port {
 	return out
 }
 
-// sharer is a node's device for sharing tokens, with its rates at the tokens of one of n members.
-func (f *field) sharer(i, n int) (*Device, Rate) {
+// memberDevice returns a node's device for sequence parallelism, with its rates at the token count of one of n
+// members.
+func (f *searchSpace) memberDevice(i, n int) (*Device, Rate) {
 	var best *Device
 	var rate Rate
 	least := math.Inf(1)
@@ -559,10 +565,10 @@ func loadOf(c Cost, d *Device, r Rate) load {
 }
 
 // mean is what the mean of all blocks takes of a device.
-func (f *field) mean(d *Device, r Rate) load {
+func (f *searchSpace) mean(d *Device, r Rate) load {
 	var out load
 	n := 0.0
-	for _, run := range f.model.truly() {
+	for _, run := range f.model.realRuns() {
 		l, k := loadOf(run.Block, d, r), float64(run.Count)
 		out.compute, out.attention, out.read, n = out.compute+k*l.compute, out.attention+k*l.attention, out.read+k*l.read, n+k
 	}
@@ -575,7 +581,7 @@ func trafficOf(c Cost) traffic { return traffic{q: float64(c.Query), kv: float64
 func (m Model) meanTraffic() traffic {
 	var out traffic
 	n := 0.0
-	for _, r := range m.truly() {
+	for _, r := range m.realRuns() {
 		k := float64(r.Count)
 		out.q, out.kv, n = out.q+k*float64(r.Block.Query), out.kv+k*float64(r.Block.KeyValue), n+k
 	}

@@ -5,19 +5,19 @@ package placement
 
 import "slices"
 
-// A node is one place of the search, whatever devices it has: they make one stage or several, one after another. For
-// devices that share tokens with each other, or are pipelines side by side, the search runs again with such nodes taken
-// apart: each device is a node of its own, with its part of what the host has.
+// The search treats a node as one host, whose devices form one stage or several consecutive stages. Devices of
+// one node can also form a sequence-parallel group or run separate pipelines. To find those plans, the search
+// runs again with each device as a node of its own that has a share of the machine's resources.
 
 // mostCards bounds how many places that may make, and mostQueued of pipelines for a queue: there, every one is searched.
 const mostCards, mostQueued = 1024, 128
 
-// apart is the problem with nodes taken apart into their devices; false where there is nothing to gain. barred are the
-// reasons against its nodes, which are sorted.
-func (p Problem) apart(nodes []Node, barred []Reason) (Problem, bool) {
+// perDevice returns the problem with every device as a node of its own, or false if that cannot help. barred
+// has the exclusion reason of each of its sorted nodes.
+func (p Problem) perDevice(nodes []Node, barred []Reason) (Problem, bool) {
 	c := p.Constraints
 	several := p.Objective.kind() != ObjectiveLatency && c.MaxPipelines != 1
-	if !(c.shares() || several) || c.tensor() || c.Allocation != nil || len(c.Pins) > 0 {
+	if !(c.allowsSeqParallel() || several) || c.requiresTensorParallel() || c.Allocation != nil || len(c.Pins) > 0 {
 		return p, false
 	}
 	out, taken, places := p, false, map[NodeID][]NodeID{}
@@ -34,7 +34,7 @@ func (p Problem) apart(nodes []Node, barred []Reason) (Problem, bool) {
 		}
 		taken = true
 		for _, d := range devices {
-			one := n.card(d, len(devices))
+			one := n.deviceAsNode(d, len(devices))
 			out.Nodes, places[n.ID] = append(out.Nodes, one), append(places[n.ID], one.ID)
 		}
 	}
@@ -64,8 +64,8 @@ func (p Problem) apart(nodes []Node, barred []Reason) (Problem, bool) {
 	return out, true
 }
 
-// card is one of g devices of a node as a node of its own.
-func (n Node) card(d *Device, g int) Node {
+// deviceAsNode returns one of a node's g devices as a node of its own.
+func (n Node) deviceAsNode(d *Device, g int) Node {
 	out := n
 	out.ID, out.Name, out.Host = n.ID+"/"+NodeID(d.ID), n.Label(), n.ID
 	out.Devices = []Device{*d}
@@ -80,7 +80,7 @@ func (n Node) card(d *Device, g int) Node {
 	return out
 }
 
-// machine is the node that a place belongs to.
+// machine returns the real node to which a per-device node belongs.
 func (n *Node) machine() NodeID {
 	if n.Host != "" {
 		return n.Host
@@ -88,8 +88,8 @@ func (n *Node) machine() NodeID {
 	return n.ID
 }
 
-// all are all places.
-func (f *field) all() []int {
+// allNodes returns the indices of all nodes.
+func (f *searchSpace) allNodes() []int {
 	out := make([]int, len(f.nodes))
 	for i := range out {
 		out[i] = i
@@ -97,8 +97,8 @@ func (f *field) all() []int {
 	return out
 }
 
-// housed are how many of these places are of the same machine as place i, itself included.
-func (f *field) housed(i int, places []int) (n int) {
+// countOnMachine returns how many of these nodes are on the same machine as node i, including i.
+func (f *searchSpace) countOnMachine(i int, places []int) (n int) {
 	for _, k := range places {
 		if f.nodes[k].machine() == f.nodes[i].machine() {
 			n++
@@ -107,8 +107,8 @@ func (f *field) housed(i int, places []int) (n int) {
 	return n
 }
 
-// of are the places of a machine.
-func (s *solver) of(machine NodeID) (places []int) {
+// nodesOfMachine returns the per-device nodes of a machine.
+func (s *solver) nodesOfMachine(machine NodeID) (places []int) {
 	for i := range s.nodes {
 		if s.nodes[i].machine() == machine {
 			places = append(places, i)
@@ -117,13 +117,13 @@ func (s *solver) of(machine NodeID) (places []int) {
 	return places
 }
 
-// best is the best plan with nodes as they are, or taken apart; nil when nothing fits.
+// best returns the best plan over whole nodes or per-device nodes, or nil if nothing fits.
 func (s *solver) best() (*candidate, error) {
-	best, err := s.whole()
-	if err != nil || s.cards == nil {
+	best, err := s.bestOfAllKinds()
+	if err != nil || s.perDevice == nil {
 		return best, err
 	}
-	other, err := s.cards.whole()
+	other, err := s.perDevice.bestOfAllKinds()
 	if err != nil || other == nil {
 		return best, err
 	}
@@ -138,8 +138,9 @@ func (s *solver) best() (*candidate, error) {
 	return best, nil
 }
 
-// besides reports whether devices of one node work side by side: on the same blocks, or on pipelines of their own.
-func (p *Plan) besides() bool {
+// usesDevicesInParallel reports whether devices of one node work concurrently, on the same blocks or in
+// separate pipelines.
+func (p *Plan) usesDevicesInParallel() bool {
 	return len(p.Pipelines) > 1 || slices.ContainsFunc(p.Stages, func(s Stage) bool { return len(s.Members) > 0 })
 }
 

@@ -5,25 +5,25 @@ package placement
 
 import "slices"
 
-// Resting is a range of a stage's blocks that rest elsewhere than on the device that computes.
+// Resting is a range of a stage's blocks that are offloaded from the compute device.
 type Resting struct {
 	First, Blocks int // global block index
 	Kind          TierKind
 	Where         string // as in [Tier]
 }
 
-// Spread deals out where neighbouring blocks rest: resident on the device, and counts[i] in tier i. The result is each
-// block's tier, -1 for the device. What streams lies as evenly among what is resident as whole blocks allow, so that the
-// computing of one hides the copying of the other, and the tiers lie evenly among what streams: of the first j blocks,
-// the share of each of the two has less than one block more or fewer than it should.
+// Spread interleaves resident and offloaded blocks: resident blocks stay on the device, and counts[i] go to
+// tier i. It returns each block's tier, or -1 for the device. Offloaded blocks are spread as evenly as
+// possible, so that prefetching overlaps with computing, and the tiers are spread evenly among them. In any
+// prefix, each count is less than one block away from its exact share.
 func Spread(resident int, counts []int) []int {
 	streamed := 0
 	for _, c := range counts {
 		streamed += c
 	}
-	among := deal(append([]int{}, counts...))
+	among := interleave(append([]int{}, counts...))
 	out := make([]int, 0, resident+streamed)
-	for _, kind := range deal([]int{resident, streamed}) {
+	for _, kind := range interleave([]int{resident, streamed}) {
 		if kind == 0 {
 			out = append(out, -1)
 			continue
@@ -34,8 +34,8 @@ func Spread(resident int, counts []int) []int {
 	return out
 }
 
-// deal gives each step to the count that is furthest behind its share, the first one on a tie.
-func deal(counts []int) []int {
+// interleave gives each step to the count that is furthest behind its share. Ties go to the first.
+func interleave(counts []int) []int {
 	n := 0
 	for _, c := range counts {
 		n += c
@@ -55,14 +55,14 @@ func deal(counts []int) []int {
 	return out
 }
 
-// rest turns what a stage streams into ranges of whole blocks, the fastest tiers filled first, from block at on; false
-// where whole blocks do not fit into tiers that hold as many bytes.
-func (e *engine) rest(c stageCost, at, x, y int) ([]Resting, bool) {
-	if e.hand != nil {
-		return e.hand.rest, true
+// offloadRanges turns the bytes that a stage streams into ranges of whole blocks, starting at block at and
+// filling the fastest tiers first. It returns false if whole blocks do not fit into the tiers.
+func (e *engine) offloadRanges(c stageCost, at, x, y int) ([]Resting, bool) {
+	if e.manual != nil {
+		return e.manual.rest, true
 	}
 	if c.mix != nil {
-		return e.restMix(c.mix, at, x+y)
+		return e.offloadRangesMix(c.mix, at, x+y)
 	}
 	left := c.streamed
 	counts := [2][]int{make([]int, len(e.sources)), make([]int, len(e.sources))}
@@ -93,8 +93,8 @@ func (e *engine) rest(c stageCost, at, x, y int) ([]Resting, bool) {
 	return out, true
 }
 
-// restMix is [engine.rest] for blocks of several kinds: each kind's lie as evenly among its own.
-func (e *engine) restMix(streamed []int, at, blocks int) ([]Resting, bool) {
+// offloadRangesMix is [engine.offloadRanges] for blocks of several kinds. Each kind is spread evenly.
+func (e *engine) offloadRangesMix(streamed []int, at, blocks int) ([]Resting, bool) {
 	left, counts := slices.Clone(streamed), make([][]int, len(streamed))
 	for _, s := range e.sources {
 		room := max(s.capacity, s.room)

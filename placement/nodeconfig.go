@@ -11,19 +11,20 @@ import (
 	"strings"
 )
 
-// way is one way in which a place runs its part of the pipeline: a sequence of engines, one stage each.
-type way struct {
+// nodeConfig is one configuration in which a host runs its part of the pipeline: a sequence of engines, one for
+// each stage.
+type nodeConfig struct {
 	engines []*engine
 	links   []float64 // between neighbours, for the boundary that the tables are made with
 }
 
-// kindred are devices that are equal in every figure but their memory.
-type kindred struct {
+// identicalDevices is a set of devices that differ only in their memory size.
+type identicalDevices struct {
 	devices []*Device // in the order of their ids
 }
 
-// figures is everything of a device that a price depends on, but its memory.
-func (d *Device) figures() string {
+// specKey returns a cache key of all specifications that a price depends on, except the memory size.
+func (d *Device) specKey() string {
 	b := make([]byte, 0, 128)
 	b = append(b, d.Kind...)
 	b = append(b, '|')
@@ -44,25 +45,25 @@ func (d *Device) figures() string {
 	return string(b)
 }
 
-// kinds groups devices, in the order of each kind's first.
-func kindsOf(devices []*Device) []kindred {
-	var out []kindred
+// groupIdentical groups identical devices, in the order of each group's first device.
+func groupIdentical(devices []*Device) []identicalDevices {
+	var out []identicalDevices
 	index := map[string]int{}
 	for _, d := range devices {
-		f := d.figures()
+		f := d.specKey()
 		i, ok := index[f]
 		if !ok {
 			i = len(out)
 			index[f] = i
-			out = append(out, kindred{})
+			out = append(out, identicalDevices{})
 		}
 		out[i].devices = append(out[i].devices, d)
 	}
 	return out
 }
 
-// most are the g devices with the most available memory, those of smaller id first.
-func (k kindred) most(g int, c Constraints) []*Device {
+// largest returns the g devices with the most available memory. Ties go to the smaller id.
+func (k identicalDevices) largest(g int, c Constraints) []*Device {
 	out := slices.Clone(k.devices)
 	slices.SortStableFunc(out, func(a, b *Device) int { return int(sign(b.available(c) - a.available(c))) })
 	return out[:g]
@@ -79,7 +80,7 @@ func sign(b Bytes) Bytes {
 	}
 }
 
-// degrees are the sizes of groups out of n equal devices: 2, 4, 8, ... and n.
+// degrees returns the tensor-parallel degrees to try with n identical devices: 2, 4, 8, ... and n.
 func degrees(n int) []int {
 	var out []int
 	for g := 2; g <= n; g *= 2 {
@@ -91,7 +92,7 @@ func degrees(n int) []int {
 	return out
 }
 
-func least(devices []*Device, c Constraints) Bytes {
+func minAvailable(devices []*Device, c Constraints) Bytes {
 	b := Bytes(math.MaxInt64)
 	for _, d := range devices {
 		b = min(b, d.available(c))
@@ -99,46 +100,49 @@ func least(devices []*Device, c Constraints) Bytes {
 	return b
 }
 
-// ways lists what node i may do with a part of the model; hop is the boundary of hops inside it.
-func (f *field) ways(i int, boundary Bytes) []way {
+// nodeConfigs returns the configurations in which node i can run a part of the model. boundary is the number of
+// bytes that pass between two stages inside the node.
+func (f *searchSpace) nodeConfigs(i int, boundary Bytes) []nodeConfig {
 	n, m, c := &f.nodes[i], f.model, f.problem.Constraints
 	devices := n.computing(m)
-	var out []way
+	var out []nodeConfig
 	seen := map[string]bool{}
 	for _, d := range devices {
-		if key := fmt.Sprint(int64(d.available(c)), d.figures()); !seen[key] {
+		if key := fmt.Sprint(int64(d.available(c)), d.specKey()); !seen[key] {
 			seen[key] = true
-			out = append(out, way{engines: []*engine{f.alone(i, d)}})
+			out = append(out, nodeConfig{engines: []*engine{f.singleDevice(i, d)}})
 		}
 	}
 	if n.Ranks == RanksAny {
-		out = append(out, f.ranked(i, devices)...)
+		out = append(out, f.agentTensorGroups(i, devices)...)
 	}
-	for _, k := range kindsOf(devices) {
+	for _, k := range groupIdentical(devices) {
 		for _, g := range degrees(len(k.devices)) {
-			if e := f.group(i, k, g); e != nil {
-				out = append(out, way{engines: []*engine{e}})
+			if e := f.tensorGroup(i, k, g); e != nil {
+				out = append(out, nodeConfig{engines: []*engine{e}})
 			}
 		}
 	}
-	out = slices.DeleteFunc(out, func(w way) bool { return !c.ranksIn(w.engines[0].class) })
+	out = slices.DeleteFunc(out, func(w nodeConfig) bool { return !c.allowsClass(w.engines[0].class) })
 	paired := slices.DeleteFunc(slices.Clone(devices), func(d *Device) bool { return !(d.Peer > 0) })
 	if len(paired) > 1 {
-		out = append(out, f.pipes(i, paired, boundary)...)
+		out = append(out, f.localPipelines(i, paired, boundary)...)
 	}
-	if c.tensor() {
-		out = slices.DeleteFunc(out, func(w way) bool { return slices.ContainsFunc(w.engines, func(e *engine) bool { return e.degree < 2 }) })
+	if c.requiresTensorParallel() {
+		out = slices.DeleteFunc(out, func(w nodeConfig) bool {
+			return slices.ContainsFunc(w.engines, func(e *engine) bool { return e.degree < 2 })
+		})
 	}
-	if only := f.only; only != "" {
-		out = slices.DeleteFunc(out, func(w way) bool {
+	if only := f.onlyClass; only != "" {
+		out = slices.DeleteFunc(out, func(w nodeConfig) bool {
 			return slices.ContainsFunc(w.engines, func(e *engine) bool { return e.class != only })
 		})
 	}
 	return out
 }
 
-// alone is one device with all of its node's tiers behind it.
-func (f *field) alone(i int, d *Device) *engine {
+// singleDevice returns the engine of one device that may offload to all tiers of its node.
+func (f *searchSpace) singleDevice(i int, d *Device) *engine {
 	n, c := &f.nodes[i], f.problem.Constraints
 	e := newEngine(f.model, d, 1, fabric{}, d.available(c), c)
 	e.node, e.devices = i, []string{d.ID}
@@ -149,12 +153,13 @@ func (f *field) alone(i int, d *Device) *engine {
 			}
 		}
 	}
-	e.sources = sortSources(append(e.sources, f.shared(i, d, 1)...))
+	e.sources = sortSources(append(e.sources, f.sharedTiers(i, d, 1)...))
 	return e
 }
 
-// shared are the sources that all devices of a node draw on: host memory, other nodes' and the disk, for one of g.
-func (f *field) shared(i int, d *Device, g int) []source {
+// sharedTiers returns the offload tiers that g devices of a node share, as one of them sees them: host RAM, the
+// RAM of other nodes, and the disk.
+func (f *searchSpace) sharedTiers(i int, d *Device, g int) []source {
 	n := &f.nodes[i]
 	var out []source
 	if d.Kind == KindGPU {
@@ -190,47 +195,47 @@ func (n *Node) gpus() []*Device {
 	return out
 }
 
-// group is a tensor-parallel group of g devices of one node, nil where there can be none.
-func (f *field) group(i int, k kindred, g int) *engine {
+// tensorGroup returns a tensor-parallel group of g identical devices of one node, or nil if there can be none.
+func (f *searchSpace) tensorGroup(i int, k identicalDevices, g int) *engine {
 	n, c := &f.nodes[i], f.problem.Constraints
-	if n.Ranks != RanksAlike || !f.divides(g) || !(k.devices[0].Peer > 0) || k.devices[0].Kind != KindGPU {
+	if n.Ranks != RanksAlike || !f.allowsDegree(g) || !(k.devices[0].Peer > 0) || k.devices[0].Kind != KindGPU {
 		return nil
 	}
-	members := k.most(g, c)
+	members := k.largest(g, c)
 	d := members[0]
-	e := newEngine(f.model, d, g, fabric{d.Peer, n.PeerLatency}, least(members, c), c)
+	e := newEngine(f.model, d, g, fabric{d.Peer, n.PeerLatency}, minAvailable(members, c), c)
 	e.node = i
 	for _, m := range members {
 		e.devices = append(e.devices, m.ID)
 	}
 	slices.SortFunc(e.devices, compareIDs)
-	e.sources = sortSources(f.shared(i, d, g))
+	e.sources = sortSources(f.sharedTiers(i, d, g))
 	return e
 }
 
-// divides reports whether g devices may share the model's blocks.
-func (f *field) divides(g int) bool {
+// allowsDegree reports whether g devices can split the model's attention heads within the constraints.
+func (f *searchSpace) allowsDegree(g int) bool {
 	c := f.problem.Constraints
 	return f.model.Heads > 0 && f.model.Heads%g == 0 && (c.MaxDegree == 0 || g <= c.MaxDegree)
 }
 
-// member is a device of a pipeline of g inside node i.
-func (f *field) member(i int, d *Device, available Bytes, g int) *engine {
+// pipelineDevice returns the engine of one device in a pipeline of g devices inside node i.
+func (f *searchSpace) pipelineDevice(i int, d *Device, available Bytes, g int) *engine {
 	c := f.problem.Constraints
 	e := newEngine(f.model, d, 1, fabric{}, available, c)
 	e.node, e.devices = i, []string{d.ID}
-	e.sources = sortSources(f.shared(i, d, g))
+	e.sources = sortSources(f.sharedTiers(i, d, g))
 	return e
 }
 
 const fewDevices = 3 // up to so many, every ordered choice is a pipeline inside the node
 
-// pipes lists the pipelines inside node i over devices that can reach each other.
-func (f *field) pipes(i int, devices []*Device, boundary Bytes) []way {
+// localPipelines returns the pipelines inside node i over devices that can reach each other.
+func (f *searchSpace) localPipelines(i int, devices []*Device, boundary Bytes) []nodeConfig {
 	n, c := &f.nodes[i], f.problem.Constraints
-	var out []way
+	var out []nodeConfig
 	add := func(seq []*Device, engines []*engine) {
-		w := way{engines: engines}
+		w := nodeConfig{engines: engines}
 		for k := 1; k < len(seq); k++ {
 			w.links = append(w.links, float64(boundary)/min(seq[k-1].Peer, seq[k].Peer)+n.PeerLatency)
 		}
@@ -238,10 +243,10 @@ func (f *field) pipes(i int, devices []*Device, boundary Bytes) []way {
 	}
 	if len(devices) <= fewDevices {
 		seen := map[string]bool{}
-		for _, seq := range sequences(devices) {
+		for _, seq := range deviceOrders(devices) {
 			var key strings.Builder
 			for _, d := range seq {
-				fmt.Fprint(&key, int64(d.available(c)), d.figures(), ";")
+				fmt.Fprint(&key, int64(d.available(c)), d.specKey(), ";")
 			}
 			if seen[key.String()] {
 				continue
@@ -250,9 +255,9 @@ func (f *field) pipes(i int, devices []*Device, boundary Bytes) []way {
 			shared := map[string]*engine{}
 			engines := make([]*engine, len(seq))
 			for k, d := range seq {
-				same := fmt.Sprint(int64(d.available(c)), d.figures())
+				same := fmt.Sprint(int64(d.available(c)), d.specKey())
 				if shared[same] == nil {
-					shared[same] = f.member(i, d, d.available(c), len(seq))
+					shared[same] = f.pipelineDevice(i, d, d.available(c), len(seq))
 				}
 				e := *shared[same]
 				e.devices = []string{d.ID}
@@ -262,10 +267,10 @@ func (f *field) pipes(i int, devices []*Device, boundary Bytes) []way {
 		}
 		return out
 	}
-	kinds := kindsOf(devices)
-	chain := func(k kindred, g, of int) []*engine {
-		members := k.most(g, c)
-		e := f.member(i, members[0], least(k.devices, c), of)
+	kinds := groupIdentical(devices)
+	chain := func(k identicalDevices, g, of int) []*engine {
+		members := k.largest(g, c)
+		e := f.pipelineDevice(i, members[0], minAvailable(k.devices, c), of)
 		engines := make([]*engine, g)
 		for j, d := range members {
 			one := *e
@@ -276,12 +281,12 @@ func (f *field) pipes(i int, devices []*Device, boundary Bytes) []way {
 	}
 	for a, k := range kinds {
 		for _, g := range degrees(len(k.devices)) {
-			add(k.most(g, c), chain(k, g, g))
+			add(k.largest(g, c), chain(k, g, g))
 		}
 		for b, o := range kinds {
 			if a != b {
 				of := len(k.devices) + len(o.devices)
-				seq := append(k.most(len(k.devices), c), o.most(len(o.devices), c)...)
+				seq := append(k.largest(len(k.devices), c), o.largest(len(o.devices), c)...)
 				add(seq, append(chain(k, len(k.devices), of), chain(o, len(o.devices), of)...))
 			}
 		}
@@ -289,8 +294,8 @@ func (f *field) pipes(i int, devices []*Device, boundary Bytes) []way {
 	return out
 }
 
-// sequences are the ordered choices of two or more devices.
-func sequences(devices []*Device) [][]*Device {
+// deviceOrders returns every ordered choice of two or more devices.
+func deviceOrders(devices []*Device) [][]*Device {
 	var out [][]*Device
 	var extend func(chosen []*Device)
 	extend = func(chosen []*Device) {
@@ -307,11 +312,11 @@ func sequences(devices []*Device) [][]*Device {
 	return out
 }
 
-// island lists the tensor-parallel groups over nodes of an island: for every kind of GPU that several of them have, all of
-// that kind.
-func (f *field) island(g Group, members []int) []way {
-	if f.agents(members) {
-		return f.rankedIsland(g, members)
+// islandConfigs returns the tensor-parallel groups over the nodes of an island. For each GPU model that several
+// nodes have, the group contains all GPUs of that model.
+func (f *searchSpace) islandConfigs(g Group, members []int) []nodeConfig {
+	if f.usesAgentRanks(members) {
+		return f.agentIslandConfigs(g, members)
 	}
 	var devices []*Device
 	owner := map[*Device]int{}
@@ -323,16 +328,16 @@ func (f *field) island(g Group, members []int) []way {
 			}
 		}
 	}
-	var out []way
-	for _, k := range kindsOf(devices) {
-		if e := f.islandGroup(g, k, owner); e != nil && (f.only == "" || e.class == f.only) {
-			out = append(out, way{engines: []*engine{e}})
+	var out []nodeConfig
+	for _, k := range groupIdentical(devices) {
+		if e := f.islandGroup(g, k, owner); e != nil && (f.onlyClass == "" || e.class == f.onlyClass) {
+			out = append(out, nodeConfig{engines: []*engine{e}})
 		}
 	}
 	return out
 }
 
-func (f *field) islandGroup(g Group, k kindred, owner map[*Device]int) *engine {
+func (f *searchSpace) islandGroup(g Group, k identicalDevices, owner map[*Device]int) *engine {
 	given := map[int]int{}
 	var nodes []int
 	var names []string
@@ -348,17 +353,17 @@ func (f *field) islandGroup(g Group, k kindred, owner map[*Device]int) *engine {
 	if len(k.devices) > len(nodes) {
 		rate = min(rate, d.Peer)
 	}
-	if len(nodes) < 2 || !f.divides(len(k.devices)) || !(rate > 0) {
+	if len(nodes) < 2 || !f.allowsDegree(len(k.devices)) || !(rate > 0) {
 		return nil
 	}
 	c := f.problem.Constraints
-	e := newEngine(f.model, d, len(k.devices), fabric{rate, g.Latency}, least(k.devices, c), c)
-	if !c.ranksIn(e.class) {
+	e := newEngine(f.model, d, len(k.devices), fabric{rate, g.Latency}, minAvailable(k.devices, c), c)
+	if !c.allowsClass(e.class) {
 		return nil
 	}
 	e.node, e.nodes, e.devices = nodes[0], nodes, names
 	for _, i := range nodes {
-		own := slices.DeleteFunc(f.shared(i, d, given[i]), func(s source) bool { return s.kind == TierRemote })
+		own := slices.DeleteFunc(f.sharedTiers(i, d, given[i]), func(s source) bool { return s.kind == TierRemote })
 		e.others = append(e.others, sortSources(own))
 	}
 	e.sources, e.others = e.others[0], e.others[1:]

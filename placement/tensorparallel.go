@@ -9,7 +9,7 @@ import (
 	"strings"
 )
 
-// Ranks says which devices of a node may share the weights of a stage's blocks.
+// Ranks selects which devices of a node may form a tensor-parallel group.
 type Ranks string
 
 // The ranks. Planning ahead, devices that are equal in every figure but their memory do; agents have others share them too,
@@ -30,19 +30,22 @@ const gathers = 4
 // exact begins the classes whose results do not depend on how many devices compute them.
 const exact = "native/"
 
-// rankSuffix and their number end the class of ranks that give other bits than one device.
+// rankSuffix and their number end the class of ranks that give output that differs from one device's.
 const rankSuffix = "/tp"
 
-// SharedColumns reports whether a numerics class is that of ranks that give other bits than one device.
+// SharedColumns reports whether a numerics class is that of a tensor-parallel group whose output is not
+// bit-identical to one device's.
 func SharedColumns(class string) bool { return strings.Contains(class, rankSuffix) }
 
-// ranksIn reports whether devices may compute in a class: one that has other bits for being shared has to be asked for.
-func (c Constraints) ranksIn(class string) bool {
-	return !SharedColumns(class) || !c.SameRows && (c.Numerics != NumericsStable || c.tensor())
+// allowsClass reports whether devices may compute in a numerics class. A tensor-parallel class that is not
+// bit-identical to one device must be requested.
+func (c Constraints) allowsClass(class string) bool {
+	return !SharedColumns(class) || !c.SameRows && (c.Numerics != NumericsStable || c.requiresTensorParallel())
 }
 
-// ranked are the groups of unlike devices of node i that may share weights: the fastest ones of each class.
-func (f *field) ranked(i int, devices []*Device) (out []way) {
+// agentTensorGroups returns the tensor-parallel groups of heterogeneous devices of node i: the fastest devices
+// of each numerics class.
+func (f *searchSpace) agentTensorGroups(i int, devices []*Device) (out []nodeConfig) {
 	n, c := &f.nodes[i], f.problem.Constraints
 	classes := map[string][]*Device{}
 	var names []string
@@ -61,7 +64,7 @@ func (f *field) ranked(i int, devices []*Device) (out []way) {
 		speed := f.fastestFirst(all)
 		for _, g := range degrees(len(all)) {
 			if c.MaxDegree == 0 || g <= c.MaxDegree {
-				out = append(out, way{engines: []*engine{f.rankGroup(i, n, all[:g], speed)}})
+				out = append(out, nodeConfig{engines: []*engine{f.rankGroup(i, n, all[:g], speed)}})
 			}
 		}
 	}
@@ -69,7 +72,7 @@ func (f *field) ranked(i int, devices []*Device) (out []way) {
 }
 
 // fastestFirst sorts devices, and says how many blocks a second each does.
-func (f *field) fastestFirst(devices []*Device) map[*Device]float64 {
+func (f *searchSpace) fastestFirst(devices []*Device) map[*Device]float64 {
 	speed := map[*Device]float64{}
 	for _, d := range devices {
 		e := newEngine(f.model, d, 1, fabric{}, 0, f.problem.Constraints)
@@ -79,8 +82,9 @@ func (f *field) fastestFirst(devices []*Device) map[*Device]float64 {
 	return speed
 }
 
-// rankGroup are devices of node i that share weights. What they do not hold comes from the node's RAM, to each its part.
-func (f *field) rankGroup(i int, n *Node, devices []*Device, speed map[*Device]float64) *engine {
+// rankGroup returns a tensor-parallel group of devices of node i. Each device streams its offloaded weights
+// from the node's RAM.
+func (f *searchSpace) rankGroup(i int, n *Node, devices []*Device, speed map[*Device]float64) *engine {
 	g := len(devices)
 	members := slices.Clone(devices)
 	slices.SortFunc(members, func(a, b *Device) int { return compareIDs(a.ID, b.ID) })
@@ -90,7 +94,7 @@ func (f *field) rankGroup(i int, n *Node, devices []*Device, speed map[*Device]f
 	}
 	e, copied := f.bySpeed(members, devices[0], speed, link), 0.0
 	for k, d := range members {
-		for _, s := range f.shared(i, d, g) {
+		for _, s := range f.sharedTiers(i, d, g) {
 			if rate := s.rate / (e.shares[k] * float64(g)); s.kind == TierRAM && (k == 0 || rate < copied) {
 				copied = rate
 			}
@@ -102,8 +106,8 @@ func (f *field) rankGroup(i int, n *Node, devices []*Device, speed map[*Device]f
 	return e
 }
 
-// bySpeed prices devices of one class that share weights by their speeds.
-func (f *field) bySpeed(members []*Device, fastest *Device, speed map[*Device]float64, link fabric) *engine {
+// bySpeed prices a tensor-parallel group whose shares are proportional to the devices' speeds.
+func (f *searchSpace) bySpeed(members []*Device, fastest *Device, speed map[*Device]float64, link fabric) *engine {
 	c, g := f.problem.Constraints, len(members)
 	sum, slowest := 0.0, fastest
 	for _, d := range members {
@@ -134,7 +138,7 @@ func (f *field) bySpeed(members []*Device, fastest *Device, speed map[*Device]fl
 	if !even { // each is done when the others are
 		faster := sum / float64(g) / speed[slowest]
 		hasten := func(s *share, collective Bytes) {
-			gather := link.collective(collective, g)
+			gather := link.allReduceSeconds(collective, g)
 			s.compute = (s.compute-gather)/faster + gather
 			s.expansion /= faster
 		}

@@ -10,9 +10,9 @@ import (
 	"slices"
 )
 
-// Several pipelines over disjoint nodes: replicas for a queue or a batch, or one pipeline for each branch of a pair. Up to
-// a few nodes every way to share them out is tried. Beyond, some that suggest themselves are, and a bound says what others
-// could reach.
+// This file searches for several pipelines over disjoint nodes: replicas for a queue or a batch (data
+// parallelism), or one pipeline for each branch of a guidance pair (CFG parallelism). With few nodes it tries
+// every partition. With more, it uses heuristics and reports a lower bound.
 
 // fewNodes is up to how many nodes every partition is tried, and fewSolves how many searches that may take.
 const (
@@ -20,10 +20,11 @@ const (
 	fewSolves = 400
 )
 
-// several is the best plan of two or more pipelines, nil when none was found, and a lower bound on any such plan.
-func (s *solver) several() (*candidate, float64, error) {
-	s = s.narrowed(func(f *field) *field { return f.withoutRemote() })
-	nodes := s.field.usable()
+// bestMultiPipeline returns the best plan with two or more pipelines, or nil if it found none, and a lower
+// bound on any such plan.
+func (s *solver) bestMultiPipeline() (*candidate, float64, error) {
+	s = s.narrowed(func(f *searchSpace) *searchSpace { return f.withoutRemote() })
+	nodes := s.space.usableNodes()
 	if len(nodes) < 2 {
 		return nil, math.Inf(1), nil
 	}
@@ -34,18 +35,19 @@ func (s *solver) several() (*candidate, float64, error) {
 	if len(nodes) <= fewNodes && shares<<len(nodes) <= fewSolves {
 		return s.everyPartition(nodes, shares)
 	}
-	bound, err := s.severalBound()
+	bound, err := s.multiPipelineBound()
 	if err != nil {
 		return nil, 0, err
 	}
-	best, err := s.somePartitions(nodes)
+	best, err := s.heuristicPartitions(nodes)
 	return best, bound, err
 }
 
-// withoutRemote is the field without other nodes' memory, which pipelines that run at once would have to share.
-func (f *field) withoutRemote() *field {
+// withoutRemote returns the search space without the RAM of other nodes, which concurrent pipelines would have
+// to share.
+func (f *searchSpace) withoutRemote() *searchSpace {
 	g := *f
-	g.apart = true
+	g.noRemoteMemory = true
 	return &g
 }
 
@@ -68,7 +70,7 @@ type outcome struct {
 }
 
 func (s *solver) run(nodes []int, m mode) (outcome, error) {
-	f := s.field.among(nodes)
+	f := s.space.restrictedTo(nodes)
 	list, bound, err := f.pipeline(m)
 	if err != nil || list == nil {
 		return outcome{value: math.Inf(1), bound: math.Inf(1)}, err
@@ -77,7 +79,7 @@ func (s *solver) run(nodes []int, m mode) (outcome, error) {
 	return outcome{p, m.of(p.s, p.x), bound}, nil
 }
 
-// everyPartition tries all ways to share out the nodes, some of them to nobody.
+// everyPartition tries every partition of the nodes, including those that leave nodes unused.
 func (s *solver) everyPartition(nodes []int, shares int) (*candidate, float64, error) {
 	sets := 1 << len(nodes)
 	table := make([][]outcome, sets)
@@ -143,7 +145,7 @@ func (s *solver) valueSets(table [][]outcome, chosen []int, shares int) (*candid
 		if o.kind() == ObjectiveThroughput {
 			lower = 1 / rate
 		}
-		return &candidate{pipes: pipes, worth: worthMany(o, pipes)}, lower
+		return &candidate{pipes: pipes, worth: pipelinesValue(o, pipes)}, lower
 	}
 	if len(chosen) > shares {
 		return nil, math.Inf(1)
@@ -176,25 +178,25 @@ func (s *solver) valueSets(table [][]outcome, chosen []int, shares int) (*candid
 	for i, set := range chosen {
 		pipes = append(pipes, table[set][dealt[i]-1].pipe)
 	}
-	return &candidate{pipes: pipes, worth: worthShares(pipes, dealt)}, lower
+	return &candidate{pipes: pipes, worth: batchValue(pipes, dealt)}, lower
 }
 
-// severalBound is what no plan of several pipelines goes below: each is as slow as the best alone, and all together do
-// not work faster than every node does on its own.
-func (s *solver) severalBound() (float64, error) {
-	f := s.field
+// multiPipelineBound returns a lower bound on plans with several pipelines. No pipeline is faster than the best
+// single one, and together they are no faster than the sum of all nodes.
+func (s *solver) multiPipelineBound() (float64, error) {
+	f := s.space
 	low, _ := f.model.boundaryRange()
-	q, err := newSearch(shapeOf(f.model), f.auto, f.units(view{low, func(i int) float64 { return 0 }, true}), 0)
+	q, err := newSearch(shapeOf(f.model), f.auto, f.units(linkModel{low, func(i int) float64 { return 0 }, true}), 0)
 	if err != nil {
 		return 0, err
 	}
-	all := q.fluid()
+	all := q.fractionalBound()
 	switch o := s.problem.Objective; o.kind() {
 	case ObjectiveThroughput:
 		return all, nil
 	case ObjectiveBatch:
-		if s.problem.Constraints.shares() {
-			all = min(all, f.floorOf(f.crew(), false).busy)
+		if s.problem.Constraints.allowsSeqParallel() {
+			all = min(all, f.lowerBoundOf(f.findGroups(), false).busy)
 		}
 		_, alone, err := f.pipeline(mode{})
 		return max(alone, float64(o.size())*all), err
@@ -204,8 +206,8 @@ func (s *solver) severalBound() (float64, error) {
 	}
 }
 
-// somePartitions tries partitions that suggest themselves.
-func (s *solver) somePartitions(nodes []int) (*candidate, error) {
+// heuristicPartitions tries a few partitions chosen by heuristics.
+func (s *solver) heuristicPartitions(nodes []int) (*candidate, error) {
 	if s.problem.Objective.kind() == ObjectivePair {
 		return s.twoBranches(nodes)
 	}
@@ -215,11 +217,11 @@ func (s *solver) somePartitions(nodes []int) (*candidate, error) {
 		if len(pipes) < 2 {
 			return
 		}
-		if c := (&candidate{pipes: pipes, worth: worthMany(s.problem.Objective, pipes)}); c.better(best) {
+		if c := (&candidate{pipes: pipes, worth: pipelinesValue(s.problem.Objective, pipes)}); c.better(best) {
 			best = c
 		}
 	}
-	alone, rest, err := s.lone(nodes)
+	alone, rest, err := s.selfSufficientNodes(nodes)
 	if err != nil {
 		return nil, err
 	}
@@ -235,7 +237,7 @@ func (s *solver) somePartitions(nodes []int) (*candidate, error) {
 	if whole.pipe != nil {
 		take(append(slices.Clone(alone), whole.pipe))
 	}
-	if best != nil && s.problem.Objective.kind() == ObjectiveThroughput && slices.Min(s.field.swiftest())/peels >= best.worth.seconds {
+	if best != nil && s.problem.Objective.kind() == ObjectiveThroughput && slices.Min(s.space.minBlockSeconds())/peels >= best.worth.seconds {
 		return best, nil // no stage is done so soon that so few pipelines would be better
 	}
 	// The best of all nodes, and then the same of those that it leaves.
@@ -266,10 +268,11 @@ const peels = 4
 // mostPeels bounds them for a batch.
 const mostPeels = 8
 
-// lone are the nodes that hold the whole model, each a pipeline of its own, and the others.
-func (s *solver) lone(nodes []int) (pipes []*priced, rest []int, err error) {
+// selfSufficientNodes returns the nodes that hold the whole model, each as its own pipeline, and the other
+// nodes.
+func (s *solver) selfSufficientNodes(nodes []int) (pipes []*priced, rest []int, err error) {
 	for _, i := range nodes {
-		if s.problem.Constraints.Split == SplitTokens || len(s.field.table(i, s.field.model.widest()).parts.at(first|last, shapeOf(s.field.model).cells()-1)) == 0 {
+		if s.problem.Constraints.Split == SplitTokens || len(s.space.table(i, s.space.model.maxBoundary()).parts.at(first|last, shapeOf(s.space.model).cells()-1)) == 0 {
 			rest = append(rest, i)
 			continue
 		}
@@ -284,10 +287,10 @@ func (s *solver) lone(nodes []int) (pipes []*priced, rest []int, err error) {
 
 // pools joins nodes, those of the fastest links first, until each pool holds the model.
 func (s *solver) pools(nodes []int) ([]*priced, error) {
-	f := s.field
+	f := s.space
 	order := slices.Clone(nodes)
 	slices.SortStableFunc(order, func(a, b int) int {
-		return cmp.Compare(hopCost(f.model.widest(), f.nodes[a].Link), hopCost(f.model.widest(), f.nodes[b].Link))
+		return cmp.Compare(hopCost(f.model.maxBoundary(), f.nodes[a].Link), hopCost(f.model.maxBoundary(), f.nodes[b].Link))
 	})
 	var out []*priced
 	var pool []int
@@ -341,7 +344,7 @@ func (s *solver) twoBranches(nodes []int) (*candidate, error) {
 		if len(pipes) < 2 {
 			return
 		}
-		if c := (&candidate{pipes: pipes, worth: worthMany(s.problem.Objective, pipes)}); c.better(best) {
+		if c := (&candidate{pipes: pipes, worth: pipelinesValue(s.problem.Objective, pipes)}); c.better(best) {
 			best = c
 		}
 	}
@@ -373,7 +376,7 @@ func (s *solver) twoBranches(nodes []int) (*candidate, error) {
 	var halves [2][]int
 	order := slices.Clone(nodes)
 	slices.SortStableFunc(order, func(i, j int) int {
-		return cmp.Compare(hopCost(s.field.model.widest(), s.nodes[i].Link), hopCost(s.field.model.widest(), s.nodes[j].Link))
+		return cmp.Compare(hopCost(s.space.model.maxBoundary(), s.nodes[i].Link), hopCost(s.space.model.maxBoundary(), s.nodes[j].Link))
 	})
 	for k, i := range order {
 		halves[k%2] = append(halves[k%2], i)
