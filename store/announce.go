@@ -23,7 +23,7 @@ func CreateModels(ctx context.Context, s *Store, records []*distorchv1.ModelReco
 		if err != nil {
 			return err
 		}
-		if len(batch) == mostTogether || size+len(raw) > maxValueBytes {
+		if len(batch) == maxBatch || size+len(raw) > maxValueBytes {
 			if err := s.createMissing(ctx, batch); err != nil {
 				return err
 			}
@@ -75,11 +75,11 @@ func PutHolders(ctx context.Context, l *Lease, holders []*distorchv1.HolderRecor
 		l.mu.Unlock()
 		keys = append(keys, key.name)
 	}
-	for some := range slices.Chunk(keys, mostTogether) {
-		for _, key := range l.together(ctx, some) {
+	for some := range slices.Chunk(keys, maxBatch) {
+		for _, key := range l.writeBatch(ctx, some) {
 			if err := l.put(ctx, key); err != nil {
 				for _, key := range keys {
-					l.fell(key)
+					l.markPending(key)
 				}
 				return err
 			}

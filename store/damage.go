@@ -36,15 +36,15 @@ func (e *DamagedError) Unwrap() error { return e.Err }
 // boltPatience is for a file that another process has open.
 const boltPatience = 5 * time.Second
 
-// mend has the database made again from the log, if that is whole since the first
-// entry: after some ten thousand writes the log begins later, with a snapshot.
-func mend(dir string) bool {
+// rebuildDatabase has etcd rebuild the database from its write-ahead log, if the log is complete. After some
+// ten thousand writes the log starts at a snapshot instead.
+func rebuildDatabase(dir string) bool {
 	snapshots, err := filepath.Glob(filepath.Join(dir, "member", "snap", "*.snap"))
 	if err != nil || len(snapshots) > 0 {
 		return false
 	}
 	logs := filepath.Join(dir, "member", "wal")
-	if !begins(filepath.Join(logs, firstLog)) {
+	if !hasLogHeader(filepath.Join(logs, firstLog)) {
 		return false
 	}
 	if _, err := wal.Verify(nil, logs, &walpb.Snapshot{}); err != nil {
@@ -54,16 +54,15 @@ func mend(dir string) bool {
 	return os.Rename(db, db+".damaged") == nil
 }
 
-// setAside keeps damaged data beside the directory.
-func setAside(dir string) error {
+// moveDamagedData renames a damaged data directory, so that it is kept but not used.
+func moveDamagedData(dir string) error {
 	return os.Rename(dir, dir+".damaged-"+time.Now().UTC().Format("20060102-150405"))
 }
 
 const firstLog = "0000000000000000-0000000000000000.wal"
 
-// examine reads all that an etcd would read later, in the middle of something, where
-// damage ends the process or leaves it waiting.
-func examine(dir string) error {
+// checkIntegrity reads all files that etcd would read later, when damage would end or block the process.
+func checkIntegrity(dir string) error {
 	logs, logsErr := filepath.Glob(filepath.Join(dir, "member", "wal", "*.wal"))
 	path := filepath.Join(dir, "member", "snap", "db")
 	for _, file := range append(slices.Clone(logs), path) { // after a start under sudo nothing is damaged
@@ -75,7 +74,7 @@ func examine(dir string) error {
 			_ = f.Close() //nolint:errcheck // nothing was written
 		}
 	}
-	if len(logs) == 1 && !begins(logs[0]) { // etcd would cut it off there, and panic
+	if len(logs) == 1 && !hasLogHeader(logs[0]) { // etcd would cut it off there, and panic
 		return &DamagedError{dir, fmt.Errorf("%s: it does not begin as a log does", logs[0])}
 	}
 	if info, err := os.Stat(path); errors.Is(err, fs.ErrNotExist) || err == nil && info.Size() == 0 {
@@ -91,9 +90,9 @@ func examine(dir string) error {
 	return nil
 }
 
-// begins says whether a file has the first record of a log: eight bytes of its length,
-// then its type, a checksum.
-func begins(path string) bool {
+// hasLogHeader reports whether a file starts with the first record of a write-ahead log: eight bytes of length,
+// then the type, which is a checksum.
+func hasLogHeader(path string) bool {
 	f, err := os.Open(path)
 	if err != nil {
 		return false
@@ -131,9 +130,9 @@ func readThrough(path string) (applied uint64, err error) {
 	return applied, err
 }
 
-// damaged says whether an error with which etcd does not start is about its files.
-// It may only be a message of etcd's logger.
-func damaged(err error) bool {
+// isDamageError reports whether etcd failed to start because of its files. The error may be only a message of
+// etcd's logger.
+func isDamageError(err error) bool {
 	text := err.Error()
 	for _, of := range []string{"walpb: ", "wal: ", "snap: ", "failed to open database", "recover v3 backend from snapshot", "failed to open WAL", "failed to read WAL", "failed to find database snapshot file"} {
 		if strings.Contains(text, of) {

@@ -50,7 +50,7 @@ func (s *Store) Campaign(ctx context.Context, id string, ttl time.Duration) (*Le
 		}
 		return nil, fmt.Errorf("campaign: %w", err)
 	}
-	s.succeed(session.Ctx(), session.Lease())
+	s.takeOverLeadership(session.Ctx(), session.Lease())
 	l := &Leadership{store: s, session: session, key: fmt.Sprintf("%s/%x", electionName, session.Lease())}
 	if err := l.campaign(session.Ctx(), id); err != nil {
 		l.Resign(ctx)
@@ -81,15 +81,15 @@ func (l *Leadership) campaign(ctx context.Context, id string) error {
 		if err != nil || before == nil {
 			return err
 		}
-		if err := l.store.outlive(ctx, before, from); err != nil {
+		if err := l.store.waitForPredecessor(ctx, before, from); err != nil {
 			return err
 		}
 	}
 }
 
-// outlive returns when the one before is out of the queue. If its process is found
-// gone, its lease is ended: it would stand in the way for as long as that.
-func (s *Store) outlive(ctx context.Context, before *mvccpb.KeyValue, from int64) error {
+// waitForPredecessor returns when the previous candidate has left the election queue. If its process is found
+// dead, its lease is revoked instead of being left to expire.
+func (s *Store) waitForPredecessor(ctx context.Context, before *mvccpb.KeyValue, from int64) error {
 	watching, stop := context.WithCancel(ctx)
 	var found sync.WaitGroup
 	defer found.Wait()
@@ -100,15 +100,15 @@ func (s *Store) outlive(ctx context.Context, before *mvccpb.KeyValue, from int64
 				return
 			}
 			s.logger.Info("the coordinator before this one is gone", "coordinator", e.Value.GetValue())
-			s.depose(watching, clientv3.LeaseID(before.Lease))
+			s.revokeWithRetry(watching, clientv3.LeaseID(before.Lease))
 		})
 	}
 	return s.waitDeleted(ctx, string(before.Key), from)
 }
 
-// depose ends a lease as soon as etcd takes it, which may itself have lost its leader
-// with the same process.
-func (s *Store) depose(ctx context.Context, lease clientv3.LeaseID) {
+// revokeWithRetry revokes a lease as soon as etcd accepts that. etcd may have lost its own leader with the same
+// process.
+func (s *Store) revokeWithRetry(ctx context.Context, lease clientv3.LeaseID) {
 	for ctx.Err() == nil {
 		cctx, cancel := context.WithTimeout(ctx, deposeTimeout)
 		_, err := s.client.Revoke(cctx, lease)

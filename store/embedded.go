@@ -80,18 +80,18 @@ type EmbeddedConfig struct {
 
 // Embedded is an etcd server that runs.
 type Embedded struct {
-	cfg       EmbeddedConfig
-	etcd      *embed.Etcd
-	lock      io.Closer
-	peers     net.Listener // nil as long as there are no other members
-	door      *door
-	clients   *grpc.Server // nil where etcd serves its clients itself
-	changing  sync.Mutex   // of members
-	joining   uint64       // the member that was last seen not to have started
-	since     time.Time    // when that was first
-	address   string
-	advertise []string
-	fatal     chan error
+	cfg          EmbeddedConfig
+	etcd         *embed.Etcd
+	lock         io.Closer
+	peers        net.Listener // nil as long as there are no other members
+	peerListener *peerListener
+	clients      *grpc.Server // nil where etcd serves its clients itself
+	changing     sync.Mutex   // of members
+	joining      uint64       // the member that was last seen not to have started
+	since        time.Time    // when that was first
+	address      string
+	advertise    []string
+	fatal        chan error
 
 	closeOnce sync.Once
 	closeErr  error
@@ -115,12 +115,12 @@ func StartEmbedded(ctx context.Context, cfg EmbeddedConfig) (*Embedded, error) {
 	if err != nil {
 		return nil, err
 	}
-	if err := examine(cfg.Dir); err != nil {
+	if err := checkIntegrity(cfg.Dir); err != nil {
 		_, lost := errors.AsType[*DamagedError](err)
 		switch {
-		case lost && mend(cfg.Dir): // first: where most are damaged at once, none has others to read from
+		case lost && rebuildDatabase(cfg.Dir): // first: where most are damaged at once, none has others to read from
 			cfg.Logger.Warn("the state is made again from its log", "error", err)
-		case lost && cfg.Join != nil && setAside(cfg.Dir) == nil:
+		case lost && cfg.Join != nil && moveDamagedData(cfg.Dir) == nil:
 			cfg.Logger.Warn("the state is read again from the other coordinators", "error", err)
 		default:
 			return nil, errors.Join(err, lock.Close())
@@ -131,17 +131,17 @@ func StartEmbedded(ctx context.Context, cfg EmbeddedConfig) (*Embedded, error) {
 	if cfg.QuotaBytes == 0 {
 		cfg.QuotaBytes = defaultQuota
 	}
-	keeper := &upkeep{quota: cfg.QuotaBytes}
+	keeper := &compactor{quota: cfg.QuotaBytes}
 	ecfg := etcdConfig(cfg, e.onFatal, newGuard(cfg.Cluster, &running), keeper.unary(running.Load))
 
 	if network.From(ctx) != nil {
 		ecfg.ListenClientUrls = nil // see serveClients
 	}
 
-	joins := cfg.Join != nil && !begun(cfg.Dir)
+	joins := cfg.Join != nil && !hasMemberLog(cfg.Dir)
 	if joins {
 		if err := e.join(ctx, ecfg); err != nil {
-			e.shut()
+			e.closePeerPort()
 			return nil, errors.Join(fmt.Errorf("join the other coordinators' etcd: %w", err), lock.Close())
 		}
 	}
@@ -151,24 +151,24 @@ func StartEmbedded(ctx context.Context, cfg EmbeddedConfig) (*Embedded, error) {
 		}
 	}
 	err = e.launch(ctx, ecfg)
-	for late := time.Now().Add(startTimeout); joins && behind(err) && time.Now().Before(late) && backoff.Sleep(ctx, behindPause); {
+	for late := time.Now().Add(startTimeout); joins && isMembershipLag(err) && time.Now().Before(late) && backoff.Sleep(ctx, membershipLagDelay); {
 		err = e.launch(ctx, ecfg)
 	}
 	if err != nil {
-		e.shut()
+		e.closePeerPort()
 		return nil, errors.Join(startError(cfg, err), lock.Close())
 	}
 	running.Store(e.etcd)
 	if len(e.Members()) > 1 || e.peers != nil {
-		if err := e.open(); err != nil {
+		if err := e.openPeerPort(); err != nil {
 			return nil, errors.Join(err, e.Close())
 		}
 	}
-	if err := e.ready(ctx); err != nil {
+	if err := e.waitReady(ctx); err != nil {
 		return nil, errors.Join(startError(cfg, err), e.Close())
 	}
-	if len(e.etcd.Server.Alarms()) > 0 || !keeper.spacious(e.etcd) {
-		if err := keeper.clean(ctx, e.etcd); err != nil {
+	if len(e.etcd.Server.Alarms()) > 0 || !keeper.hasSpace(e.etcd) {
+		if err := keeper.compact(ctx, e.etcd); err != nil {
 			cfg.Logger.Warn("etcd has little room", "error", err)
 		}
 	}
@@ -203,12 +203,12 @@ func (e *Embedded) serveClients(ctx context.Context, cfg *embed.Config) error {
 	return nil
 }
 
-// behindPause is between attempts to join while other members learn of this one.
-const behindPause = 100 * time.Millisecond
+// membershipLagDelay is between attempts to join while other members learn of this one.
+const membershipLagDelay = 100 * time.Millisecond
 
-// behind says that the member whom etcd asked, as it joined, does not know of this one yet, for
-// it may itself have joined a moment ago, or that none has said its version yet.
-func behind(err error) bool {
+// isMembershipLag reports whether joining failed only temporarily: the member that etcd asked does not know
+// this one yet, or no member has reported its version yet.
+func isMembershipLag(err error) bool {
 	return err != nil && (strings.Contains(err.Error(), "member count is unequal") || strings.Contains(err.Error(), "incompatible with current running cluster"))
 }
 
@@ -272,7 +272,7 @@ func etcdConfig(cfg EmbeddedConfig, onFatal func(string), g *guard, more ...grpc
 	for _, a := range cfg.Advertise {
 		c.AdvertiseClientUrls = append(c.AdvertiseClientUrls, url.URL{Scheme: "https", Host: a})
 	}
-	// One member talks to nobody; the port for several is opened and served by door.
+	// One member talks to nobody; the port for several is opened and served by peerListener.
 	c.ListenPeerUrls = []url.URL{}
 	if u, err := url.Parse(unusedPeerURL); err == nil {
 		c.AdvertisePeerUrls = []url.URL{*u}
@@ -367,7 +367,7 @@ func startError(cfg EmbeddedConfig, err error) error {
 	if errors.As(err, &op) && op.Op == "listen" {
 		return addressError(cfg.Address, err)
 	}
-	if damaged(err) {
+	if isDamageError(err) {
 		return &DamagedError{cfg.Dir, err}
 	}
 	return fmt.Errorf("start etcd in %s: %w", cfg.Dir, diskError(err))
@@ -413,7 +413,7 @@ func (e *Embedded) close(patience time.Duration) error {
 				e.clients.Stop()
 			}
 			e.etcd.Close()
-			e.shut()
+			e.closePeerPort()
 		}()
 		timer := time.NewTimer(patience)
 		defer timer.Stop()

@@ -17,7 +17,7 @@ func TestEndedIsNotRemoved(t *testing.T) {
 	b := newBench(t)
 	second := b.joined(t, "second", filepath.Join(t.TempDir(), "2"), b.etcd)
 	port := errors.New("its port is closed")
-	if err := second.because(port); !errors.Is(err, port) {
+	if err := second.stopCause(port); !errors.Is(err, port) {
 		t.Errorf("of a port: %v", err)
 	}
 	second.onFatal("write the log: no space left on device")

@@ -30,8 +30,8 @@ type GateConfig struct {
 	Cluster string
 }
 
-// Gate is where agents reach an etcd that is not distorch's own: it judges each request as
-// the embedded server does, and hands on what is allowed.
+// Gate is the authorising proxy through which agents reach an external etcd. It checks each request as the
+// embedded server does, and forwards those that are allowed.
 type Gate struct {
 	server *grpc.Server
 	ln     net.Listener

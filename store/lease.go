@@ -28,7 +28,7 @@ const (
 	revokeTimeout   = 2 * time.Second
 	minLeaseTTL     = time.Second
 	leaseRetryFirst = 200 * time.Millisecond
-	leaseRetryMost  = 5 * time.Second
+	leaseRetryMax   = 5 * time.Second
 )
 
 // LeaseConfig configures a Lease. Callbacks run on Run's goroutine.
@@ -54,14 +54,14 @@ type Lease struct {
 	// writing is held over each write, so that a slow one cannot undo a newer.
 	writing chan struct{}
 
-	mu      sync.Mutex
-	want    map[string]string // key → value
-	id      clientv3.LeaseID  // 0: none at the moment
-	changed chan struct{}     // closed and replaced when id changes
-	self    int64             // revision at which Self was written last; 0: never
-	taken   bool              // Self is another process's
-	behind  map[string]bool   // keys that etcd may not have as they are wanted
-	late    chan struct{}     // holds one token when behind has grown
+	mu           sync.Mutex
+	want         map[string]string // key → value
+	id           clientv3.LeaseID  // 0: none at the moment
+	changed      chan struct{}     // closed and replaced when id changes
+	self         int64             // revision at which Self was written last; 0: never
+	taken        bool              // Self is another process's
+	pending      map[string]bool   // keys that etcd may not have as they are wanted
+	pendingAdded chan struct{}     // holds one token when behind has grown
 }
 
 // NewLease returns a set of records; Run keeps it.
@@ -75,7 +75,7 @@ func (s *Store) NewLease(cfg LeaseConfig) (*Lease, error) {
 	return &Lease{
 		store: s, cfg: cfg, writing: make(chan struct{}, 1),
 		want: map[string]string{}, changed: make(chan struct{}),
-		behind: map[string]bool{}, late: make(chan struct{}, 1),
+		pending: map[string]bool{}, pendingAdded: make(chan struct{}, 1),
 	}, nil
 }
 
@@ -90,7 +90,7 @@ func PutLeased[T proto.Message](ctx context.Context, l *Lease, key Key[T], value
 	l.want[key.name] = raw
 	l.mu.Unlock()
 	if err = l.put(ctx, key.name); err != nil {
-		l.fell(key.name)
+		l.markPending(key.name)
 	}
 	return err
 }
@@ -105,7 +105,7 @@ func SetLeased[T proto.Message](l *Lease, key Key[T], value T) error {
 	l.mu.Lock()
 	l.want[key.name] = raw
 	l.mu.Unlock()
-	l.fell(key.name)
+	l.markPending(key.name)
 	return nil
 }
 
@@ -118,9 +118,9 @@ func DeleteLeased[T proto.Message](ctx context.Context, l *Lease, key Key[T]) er
 	l.mu.Lock()
 	delete(l.want, key.name)
 	l.mu.Unlock()
-	err := l.settle(ctx, key.name)
+	err := l.syncRecord(ctx, key.name)
 	if err != nil {
-		l.fell(key.name)
+		l.markPending(key.name)
 	}
 	return err
 }
@@ -187,7 +187,7 @@ func (l *Lease) tryPut(ctx context.Context, key string) (<-chan struct{}, error)
 // Run registers and keeps the records until ctx ends, then takes them back (if
 // etcd cannot be reached then, they go when the lease ends). A record that this machine may not write ends it with ErrDenied.
 func (l *Lease) Run(ctx context.Context) error {
-	retry := backoff.Retry{First: leaseRetryFirst, Max: leaseRetryMost}
+	retry := backoff.Retry{First: leaseRetryFirst, Max: leaseRetryMax}
 	for again := false; ; {
 		registered, err := l.hold(ctx, again)
 		if ctx.Err() != nil {
@@ -225,12 +225,12 @@ func (l *Lease) hold(ctx context.Context, again bool) (registered bool, _ error)
 	if err := l.putAll(session.Ctx()); err != nil {
 		return false, err
 	}
-	behind.Go(func() { l.catchUp(session.Ctx()) })
+	behind.Go(func() { l.flushPending(session.Ctx()) })
 	if l.cfg.OnRegister != nil {
 		l.cfg.OnRegister(again)
 	}
 	if l.cfg.Self.name != "" {
-		if err := l.attend(session.Ctx()); err != nil {
+		if err := l.watchForDuplicate(session.Ctx()); err != nil {
 			return true, err
 		}
 	}

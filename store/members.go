@@ -43,8 +43,8 @@ const (
 	sayWaiting = 30 * time.Second
 )
 
-// Member is one of the embedded servers that keep the state together. A majority of
-// those that vote must live for anything to be written.
+// Member is one of the embedded etcd servers that replicate the state. Writes need a quorum: a majority of the
+// voting members.
 type Member struct {
 	ID    uint64
 	Name  string   // empty until it has started once
@@ -65,8 +65,8 @@ var errNoMajority = fmt.Errorf("%w: most of the coordinators have not agreed in 
 // joinTime is how long a member may take from being taken in to its start.
 const joinTime = 20 * time.Second
 
-// door is the port for other members. It is closed as long as there are none.
-type door struct {
+// peerListener serves the port for other etcd members. It is closed while there are none.
+type peerListener struct {
 	server *http.Server
 	done   chan struct{}
 }
@@ -90,8 +90,8 @@ func (e *Embedded) Member() Member {
 	return Member{ID: id, Name: e.cfg.Name}
 }
 
-// begun says whether a directory holds a member's log.
-func begun(dir string) bool {
+// hasMemberLog reports whether a directory holds a member's write-ahead log.
+func hasMemberLog(dir string) bool {
 	logs, err := filepath.Glob(filepath.Join(dir, "member", "wal", "*.wal"))
 	return err == nil && len(logs) > 0
 }
@@ -103,7 +103,7 @@ func peerTLS(client transport.TLSInfo) transport.TLSInfo {
 	return client
 }
 
-// listenPeers opens the port for other members; open serves it.
+// listenPeers opens the port for other members; openPeerPort serves it.
 func (e *Embedded) listenPeers() error {
 	if e.peers != nil {
 		return nil
@@ -125,18 +125,18 @@ func (e *Embedded) peerURL() string {
 	return "https://" + at
 }
 
-// open lets other members in.
-func (e *Embedded) open() error {
-	if e.door != nil {
+// openPeerPort starts accepting other members.
+func (e *Embedded) openPeerPort() error {
+	if e.peerListener != nil {
 		return nil
 	}
 	if err := e.listenPeers(); err != nil {
 		return err
 	}
-	d := &door{done: make(chan struct{}), server: &http.Server{
+	d := &peerListener{done: make(chan struct{}), server: &http.Server{
 		Handler: etcdhttp.NewPeerHandler(e.etcd.GetLogger(), e.etcd.Server), ReadTimeout: peerReadTimeout, ErrorLog: slog.NewLogLogger(slog.DiscardHandler, slog.LevelDebug),
 	}}
-	e.door = d
+	e.peerListener = d
 	go func() {
 		defer close(d.done)
 		_ = d.server.Serve(e.peers) //nolint:errcheck // it ends when it is closed
@@ -144,12 +144,12 @@ func (e *Embedded) open() error {
 	return nil
 }
 
-// shut closes the port for other members.
-func (e *Embedded) shut() {
+// closePeerPort closes the port for other members.
+func (e *Embedded) closePeerPort() {
 	switch {
-	case e.door != nil:
-		_ = e.door.server.Close() //nolint:errcheck // nobody is left to tell
-		<-e.door.done
+	case e.peerListener != nil:
+		_ = e.peerListener.server.Close() //nolint:errcheck // nobody is left to tell
+		<-e.peerListener.done
 	case e.peers != nil:
 		_ = e.peers.Close() //nolint:errcheck // nobody has used it
 	}
@@ -160,7 +160,7 @@ func (e *Embedded) shut() {
 func (e *Embedded) Reach(ctx context.Context) error {
 	e.changing.Lock()
 	defer e.changing.Unlock()
-	if e.door == nil {
+	if e.peerListener == nil {
 		return nil // there are none
 	}
 	return e.reach(ctx)
@@ -184,7 +184,7 @@ func (e *Embedded) Admit(ctx context.Context, name, at string) ([]Member, error)
 	}
 	e.changing.Lock()
 	defer e.changing.Unlock()
-	if err := e.open(); err != nil {
+	if err := e.openPeerPort(); err != nil {
 		return nil, err
 	}
 	if err := e.reach(ctx); err != nil {
@@ -270,7 +270,7 @@ func (e *Embedded) Vote(ctx context.Context) (bool, error) {
 	if self.Votes {
 		return true, nil
 	}
-	if !mayVote(all, self.ID, func(m Member) bool { return e.answers(ctx, m) }) {
+	if !mayVote(all, self.ID, func(m Member) bool { return e.isReachable(ctx, m) }) {
 		return false, nil
 	}
 	err := change(ctx, e.etcd.Server.PromoteMember, self.ID)
@@ -294,8 +294,8 @@ func mayVote(all []Member, self uint64, answers func(Member) bool) bool {
 	return votes%2 == 0 || other
 }
 
-// answers says whether a member's port is open, to members.
-func (e *Embedded) answers(ctx context.Context, m Member) bool {
+// isReachable reports whether a member's peer port accepts connections.
+func (e *Embedded) isReachable(ctx context.Context, m Member) bool {
 	info := peerTLS(clientTLS(e.cfg))
 	cfg, err := info.ClientConfig()
 	if err != nil {
@@ -341,9 +341,9 @@ func (e *Embedded) join(ctx context.Context, c *embed.Config) error {
 	return nil
 }
 
-// ready waits until this member can take requests. One of several waits for most of
-// the others, however long that takes, and says so.
-func (e *Embedded) ready(ctx context.Context) error {
+// waitReady waits until this member can serve requests. With several members it waits for a quorum, without a
+// timeout, and logs that it is waiting.
+func (e *Embedded) waitReady(ctx context.Context) error {
 	several := len(e.Members()) > 1 || e.cfg.Join != nil
 	timeout := time.NewTimer(startTimeout)
 	defer timeout.Stop()
@@ -356,7 +356,7 @@ func (e *Embedded) ready(ctx context.Context) error {
 		case <-e.etcd.Server.ReadyNotify():
 			return nil
 		case err := <-e.etcd.Err():
-			return e.because(err)
+			return e.stopCause(err)
 		case err := <-e.fatal:
 			return err
 		case <-e.etcd.Server.StopNotify():
@@ -372,13 +372,13 @@ func (e *Embedded) ready(ctx context.Context) error {
 		case <-say.C:
 		}
 		if several {
-			e.cfg.Logger.Warn("waiting for most of the coordinators", "away", e.away(ctx))
+			e.cfg.Logger.Warn("waiting for most of the coordinators", "away", e.unreachableMembers(ctx))
 		}
 	}
 }
 
-// away are the addresses of members that do not answer.
-func (e *Embedded) away(ctx context.Context) []string {
+// unreachableMembers returns the addresses of the members that do not answer.
+func (e *Embedded) unreachableMembers(ctx context.Context) []string {
 	var out []string
 	for _, m := range e.Away(ctx) {
 		for _, p := range m.Peers {
@@ -391,14 +391,14 @@ func (e *Embedded) away(ctx context.Context) []string {
 // Away are the other members that do not answer.
 func (e *Embedded) Away(ctx context.Context) []Member {
 	self := e.Member().ID
-	return slices.DeleteFunc(e.Members(), func(m Member) bool { return m.ID == self || e.answers(ctx, m) })
+	return slices.DeleteFunc(e.Members(), func(m Member) bool { return m.ID == self || e.isReachable(ctx, m) })
 }
 
 // Led says whether the members have a leader: without one nothing can be written.
 func (e *Embedded) Led() bool { return e.etcd.Server.Leader() != 0 }
 
-// LostError says that most of the coordinators are away, so that nothing can be written.
-// It is an ErrUnavailable.
+// LostError reports that the coordinators have lost their quorum, so that nothing can be written. It matches
+// ErrUnavailable.
 type LostError struct{ Away []string }
 
 func (e *LostError) Error() string {
@@ -418,8 +418,8 @@ var ErrRemoved = errors.New("this coordinator was removed from its cluster; `dis
 // Done is closed when the server has ended, by Close or by itself.
 func (e *Embedded) Done() <-chan struct{} { return e.etcd.Server.StopNotify() }
 
-// because is why etcd does not serve any more: an error of its ports, unless it has ended.
-func (e *Embedded) because(err error) error {
+// stopCause returns why etcd stopped serving: an error of its listeners, unless it was stopped.
+func (e *Embedded) stopCause(err error) error {
 	select {
 	case <-e.etcd.Server.StoppingNotify():
 		return e.Ended()

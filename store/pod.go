@@ -92,7 +92,7 @@ func (s *Store) claimForPod(ctx context.Context, name string, pod *distorchv1.Po
 	if last.Value.GetKeyHash() != before || last.Value.GetAccount() != pod.GetAccount() || last.Value.GetMachine() != pod.GetMachine() {
 		return &identity.NameTakenError{Name: name, KeyHash: before}
 	}
-	return s.succeedPod(ctx, name, before, id, same, conditions, writes)
+	return s.replacePod(ctx, name, before, id, same, conditions, writes)
 }
 
 // shutOut is an ErrShutOut if a pod has lost a node's name otherwise than to the next pod,
@@ -125,8 +125,8 @@ func (s *Store) shutOut(ctx context.Context, uid string) error {
 	return nil
 }
 
-// succeedPod has a node with a new key take the place of the one that had its name.
-func (s *Store) succeedPod(ctx context.Context, name, before, id string, same bool, conditions []clientv3.Cmp, writes []clientv3.Op) error {
+// replacePod lets a node with a new key replace the node that had its name.
+func (s *Store) replacePod(ctx context.Context, name, before, id string, same bool, conditions []clientv3.Cmp, writes []clientv3.Op) error {
 	old, err := identity.NodeIDOf(before)
 	if err != nil {
 		return fmt.Errorf("claim name %s: %w", name, err)
@@ -153,7 +153,7 @@ func (s *Store) succeedPod(ctx context.Context, name, before, id string, same bo
 		}
 		writes = append(writes, clientv3.OpPut(CordonKey(id).name, raw))
 	}
-	out, err := s.outcast(ctx, name, old, 0, true)
+	out, err := s.revokeCertificate(ctx, name, old, 0, true)
 	if err != nil {
 		return err
 	}
@@ -163,9 +163,9 @@ func (s *Store) succeedPod(ctx context.Context, name, before, id string, same bo
 	return s.forgetNode(ctx, "claim name "+name, old)
 }
 
-// outcast writes that nobody takes a node's certificate any more. A pod's lasts for a
-// month, and so does the record: pods are many. joined is the revision of the node's name.
-func (s *Store) outcast(ctx context.Context, name, id string, joined int64, pod bool) (clientv3.Op, error) {
+// revokeCertificate adds a node's certificate to the revocation list. A pod's certificate lasts a month, and so
+// does its record, because pods are many. joined is the revision of the node's name.
+func (s *Store) revokeCertificate(ctx context.Context, name, id string, joined int64, pod bool) (clientv3.Op, error) {
 	key, record := RemovedKey(id).name, &distorchv1.RemovedRecord{Name: name, SinceUnix: s.now().Unix()}
 	if !pod {
 		record.JoinedRevision, record.Proof = joined, s.removalProof(id, joined)

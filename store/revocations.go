@@ -22,8 +22,7 @@ import (
 	distorchv1 "github.com/distorch/distorch/proto/distorch/v1"
 )
 
-// Revocations is what a state that a restore replaces knows about withdrawn access. The zero
-// value knows nothing.
+// Revocations is the revocation list of a state that a restore replaces. The zero value is empty.
 type Revocations struct {
 	revision int64                                       // the state's last; 0: it was not read
 	removed  map[string]Entry[*distorchv1.RemovedRecord] // by id

@@ -9,8 +9,8 @@ import (
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 
-// Seat is the part of one device in a plan: a stage's own or, of a stage that several
-// share, that of a further member, as if the stage were that one's alone.
+// Seat is a device assignment: one device's part of a plan. For a sequence-parallel or tensor-parallel stage,
+// each further member has a Seat that looks like a stage of its own.
 type Seat struct {
 	*pb.Stage
 	Index  int // of the stage
@@ -24,7 +24,7 @@ const SplitWeights = "tensor"
 // Needed says whether a stage cannot be computed without a seat.
 func (s Seat) Needed() bool { return s.Member == 0 || s.GetSplit() == SplitWeights }
 
-// Seats are those of a plan, stage by stage.
+// Seats returns the device assignments of a plan, stage by stage.
 func Seats(p *pb.Plan) []Seat {
 	var out []Seat
 	for i, s := range p.GetStages() {

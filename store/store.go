@@ -75,15 +75,15 @@ type Config struct {
 
 // Store is a client of etcd. It is safe for concurrent use.
 type Store struct {
-	client  *clientv3.Client
-	logger  *slog.Logger
-	timeout time.Duration
-	now     func() time.Time
-	issuer  string // distinguishes this process's clock from others'
-	estate  estate
-	gone    func(ctx context.Context, id string) bool
-	lost    func() error
-	stands  atomic.Pointer[Leadership] // or stood last, for an election
+	client     *clientv3.Client
+	logger     *slog.Logger
+	timeout    time.Duration
+	now        func() time.Time
+	issuer     string // distinguishes this process's clock from others'
+	leaderLock leaderLockFile
+	gone       func(ctx context.Context, id string) bool
+	lost       func() error
+	stands     atomic.Pointer[Leadership] // or stood last, for an election
 
 	removalKey []byte
 
@@ -112,7 +112,7 @@ func Open(ctx context.Context, cfg Config) (*Store, error) {
 	if err := checkPrefix(cfg.Prefix); err != nil {
 		return nil, err
 	}
-	estate, err := openEstate(cfg.LeaseFile)
+	leaderLock, err := openLeaderLockFile(cfg.LeaseFile)
 	if err != nil {
 		return nil, err
 	}
@@ -127,12 +127,12 @@ func Open(ctx context.Context, cfg Config) (*Store, error) {
 		DialOptions:          append(dialOptions(ctx, cfg.TLS), prefix(cfg.Prefix).options()...),
 	})
 	if err != nil {
-		return nil, errors.Join(fmt.Errorf("connect to etcd at %s: %w", strings.Join(cfg.Endpoints, ", "), err), estate.close())
+		return nil, errors.Join(fmt.Errorf("connect to etcd at %s: %w", strings.Join(cfg.Endpoints, ", "), err), leaderLock.close())
 	}
-	s := &Store{client: client, logger: cfg.Logger, timeout: cfg.Timeout, now: time.Now, issuer: newIssuer(), estate: estate, gone: cfg.Gone, lost: cfg.Lost, removalKey: cfg.RemovalKey}
+	s := &Store{client: client, logger: cfg.Logger, timeout: cfg.Timeout, now: time.Now, issuer: newIssuer(), leaderLock: leaderLock, gone: cfg.Gone, lost: cfg.Lost, removalKey: cfg.RemovalKey}
 	if err := s.ping(ctx); err != nil {
 		if errors.Is(err, ErrUnavailable) && ctx.Err() == nil {
-			if why := reach(ctx, cfg); why != nil {
+			if why := diagnoseConnection(ctx, cfg); why != nil {
 				err = fmt.Errorf("%w (%w)", err, why)
 			}
 		}
@@ -141,9 +141,8 @@ func Open(ctx context.Context, cfg Config) (*Store, error) {
 	return s, nil
 }
 
-// reach says what is in the way of a connection, which etcd's client keeps to
-// itself; nil if nothing is.
-func reach(ctx context.Context, cfg Config) error {
+// diagnoseConnection returns why etcd cannot be reached, which etcd's client does not report, or nil if it can.
+func diagnoseConnection(ctx context.Context, cfg Config) error {
 	ctx, cancel := context.WithTimeout(ctx, reachTimeout)
 	defer cancel()
 	var errs []error
@@ -205,7 +204,7 @@ func (s *Store) Close() error {
 	if errors.Is(err, context.Canceled) {
 		err = nil
 	}
-	if err = errors.Join(err, s.estate.close()); err != nil {
+	if err = errors.Join(err, s.leaderLock.close()); err != nil {
 		return fmt.Errorf("close the connection to etcd: %w", err)
 	}
 	return nil

@@ -263,7 +263,7 @@ func (s *Store) RemoveNodeOf(ctx context.Context, name, keyHash string) error {
 	if err != nil {
 		return err
 	}
-	removed, err := s.outcast(ctx, name, id, e.Revision, pod.Value.GetKeyHash() == e.Value.GetValue())
+	removed, err := s.revokeCertificate(ctx, name, id, e.Revision, pod.Value.GetKeyHash() == e.Value.GetValue())
 	if err != nil {
 		return err
 	}

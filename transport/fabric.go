@@ -41,19 +41,19 @@ type fabricWay interface {
 const (
 	// leastByFabric is worth more than what a frame with its payload takes.
 	leastByFabric = 16 << 10
-	// maxDocks is how many rails of one peer may write here by the fabric at a time.
-	maxDocks = 16
-	// dockIdle is how long a dock is kept that no rail uses. What its peer has sent before
+	// maxBounceBuffers is how many rails of one peer may write here by the fabric at a time.
+	maxBounceBuffers = 16
+	// bounceIdleTimeout is how long a bounce buffer is kept that no rail uses. What its peer has sent before
 	// is not under way any more by then.
-	dockIdle = 5 * time.Minute
-	// slotShift: the number of a frame whose payload lies on a dock has the slot above it.
+	bounceIdleTimeout = 5 * time.Minute
+	// slotShift: the number of a frame whose payload lies in a bounce buffer has the slot above it.
 	slotShift = 60
 )
 
 // port is a Host's end of the fabric; nil where there is none.
 //
 // Nobody writes into a region by the fabric: a device asks neither for an epoch nor for a
-// policy, and a write may be late. The sender writes to a dock that its peer has for it,
+// policy, and a write may be late. The sender writes to a bounce buffer that its peer has for it,
 // and then sends the head over the rail. So the other end checks the head as ever, before
 // it copies the payload to where that belongs.
 type port struct {
@@ -61,23 +61,24 @@ type port struct {
 	log    *slog.Logger
 	limit  time.Duration // of a write
 
-	unfit  lapses
-	mu     sync.Mutex
-	closed bool
-	docks  map[NodeID]*docks // each is for one peer, or, without a name, for what is sent
-	sweep  *time.Timer       // nil: none is idle
-	inUse  sync.WaitGroup    // crossings
+	unfit       peerBackoffs
+	mu          sync.Mutex
+	closed      bool
+	bouncePools map[NodeID]*bouncePool // each is for one peer, or, without a name, for what is sent
+	sweep       *time.Timer            // nil: none is idle
+	inUse       sync.WaitGroup         // crossings
 }
 
-// dock is memory that a peer fills, or, on the sender's side, what it is filled from.
-type dock struct {
+// bounceBuffer is an RDMA bounce buffer: registered memory that a peer writes to or, on the sender, the memory
+// that it writes from.
+type bounceBuffer struct {
 	data, key []byte
 	left      time.Time // when it was used last
 }
 
-type docks struct {
+type bouncePool struct {
 	used int
-	idle []dock // the one that was used last at the end
+	idle []bounceBuffer // the one that was used last at the end
 }
 
 func newPort(cfg *Config, log *slog.Logger) *port {
@@ -95,7 +96,7 @@ func newPort(cfg *Config, log *slog.Logger) *port {
 		log.Warn("payloads do without RDMA: there are too many devices for a greeting; name some in UCX_NET_DEVICES", "bytes", n, "error", f.Close())
 		return nil
 	}
-	return &port{fabric: f, log: log, limit: cfg.SilentFor / 2, docks: map[NodeID]*docks{}}
+	return &port{fabric: f, log: log, limit: cfg.SilentFor / 2, bouncePools: map[NodeID]*bouncePool{}}
 }
 
 func (p *port) close() error {
@@ -114,7 +115,7 @@ func (p *port) close() error {
 
 // greeting is what a peer must know to write to this port: the version, a zero, the address.
 func (p *port) greeting(peer NodeID) []byte {
-	if p == nil || p.unfit.left(peer) > 0 {
+	if p == nil || p.unfit.remaining(peer) > 0 {
 		return nil
 	}
 	return slices.Concat([]byte(p.fabric.Version()), []byte{0}, p.fabric.Address())
@@ -123,30 +124,30 @@ func (p *port) greeting(peer NodeID) []byte {
 // ByRDMA is whether payloads for a node may go by RDMA, as far as this end knows.
 func (h *Host) ByRDMA(peer NodeID) bool { return h.port.greeting(peer) != nil }
 
-// lapse is how long rails to a peer do without the fabric.
-func (p *port) lapse(peer NodeID) time.Duration {
+// backoffRemaining returns how long rails to a peer still avoid RDMA.
+func (p *port) backoffRemaining(peer NodeID) time.Duration {
 	if p == nil {
 		return 0
 	}
-	return p.unfit.left(peer)
+	return p.unfit.remaining(peer)
 }
 
 // fail keeps rails to a peer off the fabric for a while.
 func (p *port) fail(r *rail, peer NodeID, err error) {
-	pause := p.unfit.note(peer)
+	pause := p.unfit.recordFailure(peer)
 	r.renewAfter(pause)
 	p.log.Warn("payloads for a node do without RDMA", "node_id", string(peer), "for", pause, "error", err)
 }
 
-var errManyDocks = errors.New("a node has too many connections to write by all of them")
+var errTooManyBounceBuffers = errors.New("a node has too many connections to write by all of them")
 
-func (p *port) dock(peer NodeID) (dock, error) {
+func (p *port) acquireBounce(peer NodeID) (bounceBuffer, error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	d := p.docks[peer]
+	d := p.bouncePools[peer]
 	if d == nil {
-		d = &docks{}
-		p.docks[peer] = d
+		d = &bouncePool{}
+		p.bouncePools[peer] = d
 	}
 	if n := len(d.idle); n > 0 {
 		d.used++
@@ -154,32 +155,32 @@ func (p *port) dock(peer NodeID) (dock, error) {
 		d.idle = d.idle[:n-1]
 		return last, nil
 	}
-	if peer != "" && d.used >= maxDocks {
-		return dock{}, errManyDocks
+	if peer != "" && d.used >= maxBounceBuffers {
+		return bounceBuffer{}, errTooManyBounceBuffers
 	}
-	data, key, err := p.fabric.Map(shelfBytes)
+	data, key, err := p.fabric.Map(shmBufferBytes)
 	if err == nil {
 		d.used++
 	}
-	return dock{data: data, key: key}, err
+	return bounceBuffer{data: data, key: key}, err
 }
 
-func (p *port) giveBack(peer NodeID, d dock) {
+func (p *port) giveBack(peer NodeID, d bounceBuffer) {
 	if d.data == nil {
 		return
 	}
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	d.left = time.Now()
-	of := p.docks[peer]
+	of := p.bouncePools[peer]
 	of.used--
 	of.idle = append(of.idle, d)
 	if p.sweep == nil && !p.closed {
-		p.sweep = time.AfterFunc(dockIdle, p.expire)
+		p.sweep = time.AfterFunc(bounceIdleTimeout, p.expire)
 	}
 }
 
-// expire gives the memory of docks back that nobody has used for dockIdle.
+// expire gives the memory of bounce buffers back that nobody has used for bounceIdleTimeout.
 func (p *port) expire() {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -187,40 +188,40 @@ func (p *port) expire() {
 		return
 	}
 	p.sweep = nil
-	for peer, d := range p.docks {
-		for len(d.idle) > 0 && time.Since(d.idle[0].left) >= dockIdle {
+	for peer, d := range p.bouncePools {
+		for len(d.idle) > 0 && time.Since(d.idle[0].left) >= bounceIdleTimeout {
 			p.fabric.Unmap(d.idle[0].data)
 			d.idle = d.idle[1:]
 		}
 		switch {
 		case len(d.idle) > 0 && p.sweep == nil:
-			p.sweep = time.AfterFunc(dockIdle, p.expire)
+			p.sweep = time.AfterFunc(bounceIdleTimeout, p.expire)
 		case len(d.idle) == 0 && d.used == 0:
-			delete(p.docks, peer)
+			delete(p.bouncePools, peer)
 		}
 	}
 }
 
-// crossing is what a rail has of the fabric; nil where its ends share none. Payloads go one
-// way on a rail, so one of its ends opens a dock and the other one fills it.
-type crossing struct {
+// rdmaPath is a rail's RDMA state, or nil if its ends share no fabric. Payloads flow in one direction on a
+// rail, so one end opens a bounce buffer and the other writes to it.
+type rdmaPath struct {
 	port    *port
 	peer    NodeID
 	address []byte // of the other end
 
-	in dock // where payloads come
+	in bounceBuffer // where payloads come
 
-	to   atomic.Pointer[[]byte] // the key of the other end's dock; nil: there is none yet, or it cannot be reached
+	to   atomic.Pointer[[]byte] // the key of the other end's bounce buffer; nil: there is none yet, or it cannot be reached
 	told bool                   // the other end has said so
 	free chan uint64            // its slots
 	gone chan struct{}
 	once sync.Once
-	out  dock      // what payloads are sent from
-	way  fabricWay // nil before the first
+	out  bounceBuffer // what payloads are sent from
+	way  fabricWay    // nil before the first
 }
 
-// cross says what a rail has of the fabric after both greetings.
-func (p *port) cross(peer NodeID, ours, their []byte) *crossing {
+// newRDMAPath returns a rail's RDMA state after both greetings.
+func (p *port) newRDMAPath(peer NodeID, ours, their []byte) *rdmaPath {
 	version, _, _ := bytes.Cut(ours, []byte{0})
 	theirs, address, ok := bytes.Cut(their, []byte{0})
 	if p == nil || len(ours) == 0 || !ok {
@@ -236,18 +237,18 @@ func (p *port) cross(peer NodeID, ours, their []byte) *crossing {
 		return nil
 	}
 	p.inUse.Add(1)
-	return &crossing{port: p, peer: peer, address: address, free: make(chan uint64, shelfSlots), gone: make(chan struct{})}
+	return &rdmaPath{port: p, peer: peer, address: address, free: make(chan uint64, shmSlots), gone: make(chan struct{})}
 }
 
 // end lets a sender go that waits for the other end.
-func (c *crossing) end() {
+func (c *rdmaPath) end() {
 	if c != nil {
 		c.once.Do(func() { close(c.gone) })
 	}
 }
 
 // remove is for when nobody uses the rail any more.
-func (c *crossing) remove() {
+func (c *rdmaPath) remove() {
 	if c == nil {
 		return
 	}
@@ -259,17 +260,17 @@ func (c *crossing) remove() {
 	c.port.inUse.Done()
 }
 
-// ready is whether the other end has a dock.
-func (c *crossing) ready() bool { return c != nil && c.to.Load() != nil }
+// ready is whether the other end has a bounce buffer.
+func (c *rdmaPath) ready() bool { return c != nil && c.to.Load() != nil }
 
-// openDock tells the other end where to put payloads, if any come on a session of this kind.
-func (r *rail) openDock(session uint64, server bool) {
+// openBounceBuffer tells the peer where to write payloads, if this kind of session receives any.
+func (r *rail) openBounceBuffer(session uint64, server bool) {
 	c := r.crossing
 	if c == nil || session == helloRaw || (session == helloReads) == server {
 		return
 	}
 	var err error
-	if c.in, err = c.port.dock(c.peer); errors.Is(err, errManyDocks) {
+	if c.in, err = c.port.acquireBounce(c.peer); errors.Is(err, errTooManyBounceBuffers) {
 		return
 	} else if err != nil {
 		c.port.fail(r, c.peer, err)
@@ -278,18 +279,18 @@ func (r *rail) openDock(session uint64, server bool) {
 	b := r.chunks.Get(frameBytes)
 	defer r.chunks.Put(b)
 	// An error would come again at once.
-	_ = r.write((*b)[:0], &frame{header: header{kind: kindDock, payload: uint32(len(c.in.key))}, pieces: [][]byte{c.in.key}})
+	_ = r.write((*b)[:0], &frame{header: header{kind: kindBounceKey, payload: uint32(len(c.in.key))}, pieces: [][]byte{c.in.key}})
 }
 
-// hears takes a frame that is about docks.
-func (c *crossing) hears(a *arrival) (bool, error) {
+// handleFrame handles a frame about bounce buffers.
+func (c *rdmaPath) handleFrame(a *arrival) (bool, error) {
 	switch {
 	case c == nil:
 		return false, nil
 	case a.header.kind == kindTaken:
-		c.release(a.header.transfer % shelfSlots)
+		c.release(a.header.transfer % shmSlots)
 		return true, nil
-	case a.header.kind != kindDock || c.told || a.header.payload > maxGreeting:
+	case a.header.kind != kindBounceKey || c.told || a.header.payload > maxGreeting:
 		return false, nil
 	}
 	c.told = true
@@ -298,7 +299,7 @@ func (c *crossing) hears(a *arrival) (bool, error) {
 	if err := a.payload.land(&a.header, key); err != nil {
 		return false, err
 	}
-	for slot := range uint64(shelfSlots) {
+	for slot := range uint64(shmSlots) {
 		c.release(slot)
 	}
 	c.to.Store(&key)
@@ -306,16 +307,16 @@ func (c *crossing) hears(a *arrival) (bool, error) {
 }
 
 // release frees a slot. The other end may say so of one that is free.
-func (c *crossing) release(slot uint64) {
+func (c *rdmaPath) release(slot uint64) {
 	select {
 	case c.free <- slot:
 	default:
 	}
 }
 
-// sendAcross puts the payload on the other end's dock and sends the head alone. Where the
-// fabric fails, the payload follows the head, as all do from then on.
-func (r *rail) sendAcross(b []byte, f *frame) error {
+// sendViaRDMA writes the payload to the peer's bounce buffer and sends only the header. If RDMA fails, this and
+// all later payloads follow their headers on the rail.
+func (r *rail) sendViaRDMA(b []byte, f *frame) error {
 	c := r.crossing
 	var slot uint64
 	select {
@@ -325,7 +326,7 @@ func (r *rail) sendAcross(b []byte, f *frame) error {
 	}
 	if c.out.data == nil {
 		var err error
-		if c.out, err = c.port.dock(""); err != nil {
+		if c.out, err = c.port.acquireBounce(""); err != nil {
 			c.port.fail(r, c.peer, err)
 			c.to.Store(nil)
 			return r.sendDirect(b, f)
@@ -355,7 +356,7 @@ func (r *rail) sendAcross(b []byte, f *frame) error {
 	}
 	r.sending.Lock()
 	defer r.sending.Unlock()
-	b, err = r.out.seal(b, f.head(wayShelf|slot<<slotShift))
+	b, err = r.out.seal(b, f.head(wayShm|slot<<slotShift))
 	if err == nil {
 		_, err = r.conn.Write(b)
 	}
@@ -367,8 +368,8 @@ func (r *rail) sendAcross(b []byte, f *frame) error {
 
 var errSlowFabric = errors.New("a write takes too long")
 
-// put writes data to the other end's dock, and makes its checksum meanwhile.
-func (c *crossing) put(data []byte, at int) (sum uint64, err error) {
+// put writes data to the other end's bounce buffer, and makes its checksum meanwhile.
+func (c *rdmaPath) put(data []byte, at int) (sum uint64, err error) {
 	if c.way == nil {
 		if c.way, err = c.port.fabric.Connect(c.address, *c.to.Load()); err != nil {
 			return 0, err
@@ -388,18 +389,18 @@ func (c *crossing) put(data []byte, at int) (sum uint64, err error) {
 	}
 }
 
-// docked is a payload that the other end has put on this one's dock.
-type docked struct {
+// bouncePayload is a payload that the peer has written to this end's bounce buffer.
+type bouncePayload struct {
 	rail *rail
 	slot uint64
 }
 
 // arrived splits the number of a frame.
 func (r *rail) arrived(number uint64) (payload, uint64) {
-	return &docked{r, number >> slotShift}, number & (1<<slotShift - 1)
+	return &bouncePayload{r, number >> slotShift}, number & (1<<slotShift - 1)
 }
 
-func (d *docked) land(h *header, dst []byte) error {
+func (d *bouncePayload) land(h *header, dst []byte) error {
 	in := d.rail.crossing.in.data
 	if in == nil || len(dst) > railChunkBytes {
 		return ErrUnexpectedFrame
@@ -411,9 +412,9 @@ func (d *docked) land(h *header, dst []byte) error {
 	return nil
 }
 
-func (*docked) interrupt() {} // it is here
+func (*bouncePayload) interrupt() {} // it is here
 
 // free tells the sender. Where that fails, the rail has ended.
-func (d *docked) free() {
+func (d *bouncePayload) free() {
 	_ = d.rail.send(&frame{header: header{kind: kindTaken, transfer: d.slot}})
 }

@@ -118,7 +118,7 @@ func crossed(t *testing.T) (f *fixture, opened *[]*nearFabric) {
 }
 
 // until repeats a transfer until something is so: payloads take the rails as long as the key
-// of the other end's dock is on its way.
+// of the other end's bounce buffer is on its way.
 func until(t *testing.T, what string, is func() bool, transfer func()) {
 	t.Helper()
 	for range 20 {
@@ -204,7 +204,7 @@ func TestFabricThatFails(t *testing.T) {
 	}
 }
 
-// A frame that is longer than a slot of a dock takes the rail: a probe has frames of one
+// A frame that is longer than a slot of a bounce buffer takes the rail: a probe has frames of one
 // length for all rails, of which some may do without the fabric.
 func TestFrameLongerThanASlot(t *testing.T) {
 	f, opened := crossed(t)
@@ -215,7 +215,7 @@ func TestFrameLongerThanASlot(t *testing.T) {
 	}
 	defer r.end()
 	payload := pattern(ChunkBytes, 1)
-	for i, n := range []int{64, ChunkBytes, ChunkBytes, ChunkBytes, ChunkBytes} { // the dock's key comes before the first answer
+	for i, n := range []int{64, ChunkBytes, ChunkBytes, ChunkBytes, ChunkBytes} { // the bounce buffer's key comes before the first answer
 		if err := r.send(&frame{header: header{kind: kindProbe, payload: uint32(n)}, pieces: [][]byte{payload[:n]}}); err != nil {
 			t.Fatal(err)
 		}
@@ -269,7 +269,7 @@ func TestGreetingWithPort(t *testing.T) {
 	}
 }
 
-// Docks are as many as rails need at a time, and go when nobody has used them for long: a
+// Bounce buffers are as many as rails need at a time, and go when nobody has used them for long: a
 // peer that comes again and again leaves nothing.
 func TestDocksGoBack(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
@@ -286,39 +286,39 @@ func TestDocksGoBack(t *testing.T) {
 			}
 			return n
 		}
-		var used []dock
-		for range maxDocks {
-			d, err := p.dock("a")
+		var used []bounceBuffer
+		for range maxBounceBuffers {
+			d, err := p.acquireBounce("a")
 			if err != nil {
 				t.Fatal(err)
 			}
 			used = append(used, d)
 		}
-		if _, err := p.dock("a"); !errors.Is(err, errManyDocks) {
+		if _, err := p.acquireBounce("a"); !errors.Is(err, errTooManyBounceBuffers) {
 			t.Errorf("one more: %v", err)
 		}
-		if _, err := p.dock("b"); err != nil {
+		if _, err := p.acquireBounce("b"); err != nil {
 			t.Errorf("for another peer: %v", err)
 		}
 		for _, d := range used {
 			p.giveBack("a", d)
 		}
-		<-time.After(dockIdle / 2)
+		<-time.After(bounceIdleTimeout / 2)
 		synctest.Wait()
-		again, err := p.dock("a")
-		if err != nil || kept() != maxDocks+1 {
+		again, err := p.acquireBounce("a")
+		if err != nil || kept() != maxBounceBuffers+1 {
 			t.Errorf("%d docks, %v", kept(), err)
 		}
-		<-time.After(2 * dockIdle)
+		<-time.After(2 * bounceIdleTimeout)
 		synctest.Wait()
 		if kept() != 2 {
 			t.Errorf("%d docks are kept, 2 are in use", kept())
 		}
 		p.giveBack("a", again)
-		<-time.After(2 * dockIdle)
+		<-time.After(2 * bounceIdleTimeout)
 		synctest.Wait()
-		if kept() != 1 || len(p.docks) != 1 {
-			t.Errorf("%d docks of %d peers are kept, 1 is in use", kept(), len(p.docks))
+		if kept() != 1 || len(p.bouncePools) != 1 {
+			t.Errorf("%d docks of %d peers are kept, 1 is in use", kept(), len(p.bouncePools))
 		}
 		if err := p.close(); err != nil {
 			t.Error(err)
@@ -326,13 +326,13 @@ func TestDocksGoBack(t *testing.T) {
 	})
 }
 
-// What a peer says to have put on a dock is no longer than a slot: the rest would be what is
+// What a peer says to have put in a bounce buffer is no longer than a slot: the rest would be what is
 // there already, and the checksum would tell the peer of it.
 func TestPayloadLongerThanASlot(t *testing.T) {
-	r := &rail{crossing: &crossing{in: dock{data: make([]byte, shelfBytes)}}}
+	r := &rail{crossing: &rdmaPath{in: bounceBuffer{data: make([]byte, shmBufferBytes)}}}
 	dst := pattern(railChunkBytes+1, 1)
 	h := header{sum: xxh3.Hash(append(make([]byte, railChunkBytes), dst[railChunkBytes]))}
-	if err := (&docked{r, shelfSlots - 1}).land(&h, dst); !errors.Is(err, ErrUnexpectedFrame) {
+	if err := (&bouncePayload{r, shmSlots - 1}).land(&h, dst); !errors.Is(err, ErrUnexpectedFrame) {
 		t.Errorf("got %v", err)
 	}
 }

@@ -43,10 +43,10 @@ const (
 	// On rails alone.
 	kindReply    // the payload is a reply
 	kindGreeting // the payload is a greeting
-	kindTaken    // a slot of a shelf is free again; transfer: which
-	kindReturned // payloads that were shown may change again; position: how many, since the beginning. A kindReply says it, too
+	kindTaken    // a slot of a shared-memory buffer is free again; transfer: which
+	kindReturned // payloads that were passed by reference may change again; position: how many, since the beginning. A kindReply says it, too
 
-	kindDock frameKind = 64 // the payload is the key of memory that payloads go to by RDMA
+	kindBounceKey frameKind = 64 // the payload is the key of memory that payloads go to by RDMA
 )
 
 const (
@@ -218,7 +218,7 @@ func (h *header) check(frame int) error {
 			return fmt.Errorf("payload of %d bytes on a frame of kind %d: %w", h.payload, h.kind, ErrMalformed)
 		}
 		return nil
-	case kindProbe, kindReply, kindGreeting, kindDock:
+	case kindProbe, kindReply, kindGreeting, kindBounceKey:
 		return nil
 	case kindChunk:
 	default:

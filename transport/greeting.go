@@ -18,7 +18,7 @@ import (
 type greeting struct {
 	features uint32
 	place    [16]byte // the same for processes that can share memory; zero: with nobody
-	neighbour
+	shmPeer
 	port []byte
 }
 
@@ -91,23 +91,23 @@ func (h *Host) greeting(peer NodeID) greeting {
 		g.features |= featureClear | featureUnsummed
 		g.port = h.port.greeting(peer)
 	}
-	if l := h.lends(); l != nil && h.far.left(peer) == 0 {
-		g.place, g.neighbour = h.place, l.to(peer)
+	if l := h.lends(); l != nil && h.far.remaining(peer) == 0 {
+		g.place, g.shmPeer = h.place, l.to(peer)
 		g.features |= featureShows
 	}
 	return g
 }
 
-// lends starts giving shelves to processes of this host; nil where that is impossible.
-func (h *Host) lends() *lender {
+// lends starts giving shared-memory buffers to processes of this host; nil where that is impossible.
+func (h *Host) lends() *shmServer {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	if h.lender != nil || h.closed || h.cfg.Apart || h.place == [16]byte{} || h.far.left("") > 0 {
+	if h.lender != nil || h.closed || h.cfg.Apart || h.place == [16]byte{} || h.far.remaining("") > 0 {
 		return h.lender
 	}
-	l, err := newLender()
+	l, err := newShmServer()
 	if err != nil {
-		h.log.Warn("processes of this host use the network among themselves", "for", h.far.note(""), "error", err)
+		h.log.Warn("processes of this host use the network among themselves", "for", h.far.recordFailure(""), "error", err)
 		return nil
 	}
 	h.lender = l
@@ -123,27 +123,27 @@ func (h *Host) agree(r *rail, peer NodeID, ours, their greeting) {
 	l := h.lends()
 	if l == nil || ours.place != their.place || ours.place == [16]byte{} {
 		if r.clear {
-			r.crossing = h.port.cross(peer, ours.port, their.port)
+			r.crossing = h.port.newRDMAPath(peer, ours.port, their.port)
 		}
-		wait := h.far.left(peer)
+		wait := h.far.remaining(peer)
 		if their.place == h.place && their.place != [16]byte{} {
-			wait = max(wait, h.far.left(""))
+			wait = max(wait, h.far.remaining(""))
 		}
-		r.lapse = max(wait, h.port.lapse(peer))
+		r.renewDelay = max(wait, h.port.backoffRemaining(peer))
 		return
 	}
-	r.theirs = theirs{from: &their.neighbour, fail: func() { h.far.note(peer) }}
-	// Whether or not this end has a shelf: the other one counts on it.
+	r.peerMemory = peerMemory{from: &their.shmPeer, fail: func() { h.far.recordFailure(peer) }}
+	// Whether or not this end has a shared-memory buffer: the other one counts on it.
 	r.sees = both&featureShows != 0
-	s, err := l.shelf(peer)
+	s, err := l.newBuffer(peer)
 	if err != nil {
 		h.log.Warn("payloads for a process of this host take the network", "node_id", string(peer), "error", err)
-		r.lapse = h.far.note(peer)
+		r.renewDelay = h.far.recordFailure(peer)
 		return
 	}
-	r.shelf = s
+	r.shm = s
 	if r.sees {
 		r.memory = h.cfg.Memory
-		r.show = func(a *area) uint32 { return l.show(a, peer) }
+		r.shareArea = func(a *area) uint32 { return l.shareArea(a, peer) }
 	}
 }

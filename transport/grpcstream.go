@@ -30,7 +30,7 @@ func (grpcStream) end() {}
 
 func (grpcStream) most(uint64) uint64 { return ChunkBytes }
 
-func (grpcStream) room(uint64) uint64 { return 0 }
+func (grpcStream) refBytes(uint64) uint64 { return 0 }
 
 func (s grpcStream) send(f *frame) error {
 	if f.lend != nil {

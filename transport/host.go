@@ -89,8 +89,8 @@ type Host struct {
 	givers     map[linkKey]*giver // of sessions of rails
 	railsOf    map[NodeID]int     // that nodes have opened to this one
 	place      [16]byte           // the same for processes that can share memory
-	lender     *lender            // nil before the first rail
-	far        lapses             // peers on this host that share none; without a name: this process
+	lender     *shmServer         // nil before the first rail
+	far        peerBackoffs       // peers on this host that share none; without a name: this process
 
 	port *port // nil: none
 }

@@ -129,7 +129,7 @@ func (l *link) submit(ctx context.Context, t *transfer) error {
 		l.busy = time.Now()
 	}
 	l.pending = append(l.pending, t)
-	l.watchOver()
+	l.armSilenceTimer()
 	l.work.Signal()
 	return nil
 }
@@ -179,7 +179,7 @@ func (l *link) cancel(t *transfer, cause error) {
 func (l *link) release(t *transfer) {
 	l.mu.Lock()
 	holds, patience := slices.Clone(t.holds), sourceGrace
-	if t.err == nil { // the peer is there, and says soon that it has done with what was shown
+	if t.err == nil { // the peer is there, and says soon that it has done with what was passed by reference
 		patience = l.host.cfg.SilentFor
 	}
 	l.mu.Unlock()
@@ -321,7 +321,7 @@ func (l *link) attach(cancel context.CancelCauseFunc, railed bool) {
 		t.holds = append(t.holds, &hold{})
 	}
 	l.busy = time.Now()
-	l.watchOver()
+	l.armSilenceTimer()
 }
 
 // send sends on one stream until ctx ends.
@@ -375,7 +375,7 @@ func (l *link) take(st stream) *frame {
 		case l.reads:
 			return t.request()
 		default:
-			if n := st.room(l.host.cfg.Memory.ahead(t)); n > 0 {
+			if n := st.refBytes(l.host.cfg.Memory.ahead(t)); n > 0 {
 				return t.next(n)
 			}
 			return t.next(l.share(t, st.most(t.total)))

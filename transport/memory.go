@@ -28,7 +28,7 @@ type area struct {
 
 	mu    sync.Mutex
 	gone  []func() // told before the file is closed
-	times []uint8  // that each huge page's bytes were shown, up to 2
+	times []uint8  // that each huge page's bytes were passed by reference, up to 2
 }
 
 func (a *area) at() uintptr { return uintptr(unsafe.Pointer(unsafe.SliceData(a.data))) }

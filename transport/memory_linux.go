@@ -58,7 +58,7 @@ func mapHuge(fd, size, prot int) (data []byte, unmap func(), err error) {
 	return data, unmap, nil
 }
 
-// gather puts what is shown a second time on huge pages, which copies a third faster.
+// gather puts what is passed by reference a second time on huge pages, which copies a third faster.
 // Most kernels give a file none by themselves.
 func (a *area) gather(at uint64, n int) {
 	a.mu.Lock()

@@ -5,7 +5,7 @@
 
 package transport
 
-func newArea(int) (*area, error) { return nil, errNoShelves }
+func newArea(int) (*area, error) { return nil, errNoSharedMemory }
 
 func (*area) end() {}
 

@@ -41,8 +41,8 @@ const (
 const (
 	waySealed uint64 = iota << 62
 	wayDirect        // from where it lies to where it belongs: not encrypted, or in pieces
-	wayShelf         // in shared memory; the checksum is the shelf's id and the place on it
-	wayShown         // it stays where it lies; a spot follows
+	wayShm           // in shared memory; the checksum is the shared-memory buffer's id and the place on it
+	wayShmRef        // it stays where it lies; a shmRef follows
 	wayBits   = 3 << 62
 )
 
@@ -53,16 +53,16 @@ type rail struct {
 	alive  func() // told when bytes went or came; may be nil
 	order  *order // of what comes
 
-	clear  bool   // payloads need not be encrypted
-	pieced bool   // those that are may come in pieces
-	summed bool   // those that are not have checksums: an older build is there
-	shelf  *shelf // where payloads go; may be nil
-	theirs theirs // where they come from
-	showing
-	crossing *crossing // both by RDMA; may be nil
+	clear      bool       // payloads need not be encrypted
+	pieced     bool       // those that are may come in pieces
+	summed     bool       // those that are not have checksums: an older build is there
+	shm        *shmBuffer // where payloads go; may be nil
+	peerMemory peerMemory // where they come from
+	shmRefs
+	crossing *rdmaPath // both by RDMA; may be nil
 
-	lapse   time.Duration // after which another rail may do better
-	renewal atomic.Pointer[time.Timer]
+	renewDelay time.Duration // after which another rail may do better
+	renewal    atomic.Pointer[time.Timer]
 
 	sending sync.Mutex
 	slow    atomic.Bool // the last long payload took a while
@@ -86,10 +86,10 @@ func (r *rail) Close() error {
 	if t := r.renewal.Load(); t != nil {
 		t.Stop()
 	}
-	if r.shelf != nil {
-		r.shelf.end()
+	if r.shm != nil {
+		r.shm.end()
 	}
-	r.showing.end()
+	r.shmRefs.end()
 	r.crossing.end()
 	return r.conn.Close()
 }
@@ -99,11 +99,11 @@ func (r *rail) interrupt() { _ = r.Close() }
 
 func (r *rail) end() {
 	r.interrupt()
-	if r.shelf != nil {
-		r.shelf.remove()
+	if r.shm != nil {
+		r.shm.remove()
 	}
-	r.theirs.giveBack()
-	r.theirs.giveAreas()
+	r.peerMemory.unmapBuffer()
+	r.peerMemory.unmapAreas()
 	r.crossing.remove()
 }
 
@@ -114,7 +114,7 @@ func (r *rail) heard() {
 }
 
 func (r *rail) most(total uint64) uint64 {
-	if r.shelf == nil && r.crossing == nil && (r.clear || r.pieced && total >= longTransfer) {
+	if r.shm == nil && r.crossing == nil && (r.clear || r.pieced && total >= longTransfer) {
 		return ChunkBytes
 	}
 	return railChunkBytes
@@ -124,16 +124,16 @@ func (r *rail) send(f *frame) error {
 	defer f.release()
 	b := r.chunks.Get(frameBytes)
 	defer r.chunks.Put(b)
-	if a, at, release := r.lasting(f); a != nil {
-		return r.tell((*b)[:0], f, a, at, release)
+	if a, at, release := r.referenceTo(f); a != nil {
+		return r.sendRef((*b)[:0], f, a, at, release)
 	}
 	switch {
 	case f.reply != nil || f.header.payload == 0:
 		return r.write((*b)[:0], f)
-	case r.shelf != nil && f.header.payload <= railChunkBytes:
-		return r.putOnShelf((*b)[:0], f)
+	case r.shm != nil && f.header.payload <= railChunkBytes:
+		return r.sendViaShm((*b)[:0], f)
 	case r.crossing.ready() && f.header.payload >= leastByFabric && f.header.payload <= railChunkBytes:
-		return r.sendAcross((*b)[:0], f)
+		return r.sendViaRDMA((*b)[:0], f)
 	case r.clear || r.pieced && f.header.payload > pieceBytes && !r.slow.Load():
 		return r.sendDirect((*b)[:0], f)
 	}
@@ -237,23 +237,23 @@ func (r *rail) writeClear(b []byte, f *frame) error {
 	return nil
 }
 
-// putOnShelf copies the payload to the shelf and sends the head alone.
-func (r *rail) putOnShelf(b []byte, f *frame) error {
-	at, err := r.shelf.slot()
+// sendViaShm copies the payload to the shared-memory buffer and sends only the header.
+func (r *rail) sendViaShm(b []byte, f *frame) error {
+	at, err := r.shm.acquireSlot()
 	if err != nil {
 		return err
 	}
 	if f.lend == nil {
-		r.shelf.fill(at, f.pieces...)
-	} else if !f.borrow(nil, func(p []byte) { r.shelf.fill(at, p) }) {
-		r.shelf.taken(at) // never waits, whatever the other end has said of the slot
+		r.shm.fill(at, f.pieces...)
+	} else if !f.borrow(nil, func(p []byte) { r.shm.fill(at, p) }) {
+		r.shm.releaseSlot(at) // never waits, whatever the other end has said of the slot
 		return r.write(b, f)
 	}
 	f.release()
-	f.header.sum = uint64(r.shelf.id)<<32 | uint64(at)
+	f.header.sum = uint64(r.shm.id)<<32 | uint64(at)
 	r.sending.Lock()
 	defer r.sending.Unlock()
-	if b, err = r.out.seal(b, f.head(wayShelf)); err == nil {
+	if b, err = r.out.seal(b, f.head(wayShm)); err == nil {
 		_, err = r.conn.Write(b)
 	}
 	return err
@@ -265,7 +265,7 @@ func (r *rail) receive() (*arrival, error) {
 		if err != nil {
 			return nil, err
 		}
-		if ours, err := r.crossing.hears(a); ours || err != nil {
+		if ours, err := r.crossing.handleFrame(a); ours || err != nil {
 			if err != nil {
 				return nil, err
 			}
@@ -273,8 +273,8 @@ func (r *rail) receive() (*arrival, error) {
 		}
 		switch {
 		case a.header.kind == kindTaken:
-			if r.shelf != nil {
-				r.shelf.taken(uint32(a.header.transfer))
+			if r.shm != nil {
+				r.shm.releaseSlot(uint32(a.header.transfer))
 			}
 			continue
 		case a.header.kind == kindReturned:
@@ -316,26 +316,26 @@ func (r *rail) read() (a *arrival, number uint64, err error) {
 	way := number & wayBits
 	number &^= wayBits
 	most := uint32(ChunkBytes)
-	if way == wayShown {
-		most = shownBytes
+	if way == wayShmRef {
+		most = maxShmRefBytes
 	}
 	if a.header, err = parseHeaderOf(raw, headerBytes+n, most); err != nil {
 		return nil, 0, err // nothing behind it can be found
 	}
 	if k := a.header.kind; k == kindReply || k == kindReturned {
-		r.returned(a.header.position)
+		r.acknowledge(a.header.position)
 	}
 	switch {
-	case way == wayShelf && a.header.kind != kindReply && r.theirs.near():
-		a.payload = &onShelf{rail: r, id: uint32(a.header.sum >> 32), at: uint32(a.header.sum)}
-	case way == wayShelf && a.header.kind != kindReply && r.crossing != nil:
+	case way == wayShm && a.header.kind != kindReply && r.peerMemory.isSameHost():
+		a.payload = &shmPayload{rail: r, id: uint32(a.header.sum >> 32), at: uint32(a.header.sum)}
+	case way == wayShm && a.header.kind != kindReply && r.crossing != nil:
 		a.payload, number = r.arrived(number)
 	case way == wayDirect && a.header.kind != kindReply && r.clear:
 		a.payload = &inClear{rail: r, left: n}
 	case way == wayDirect && a.header.kind != kindReply && r.pieced:
 		a.payload = &inPieces{rail: r, left: n}
-	case way == wayShown && a.header.kind != kindReply && r.sees:
-		a.payload, err = r.view()
+	case way == wayShmRef && a.header.kind != kindReply && r.sees:
+		a.payload, err = r.readRef()
 		return a, number, err
 	case way != waySealed:
 		return nil, 0, fmt.Errorf("payload that goes another way than agreed: %w", ErrUnexpectedFrame)

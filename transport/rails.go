@@ -19,7 +19,7 @@ import (
 // openingLimit is how long a connection may take from its handshake to its hello.
 const openingLimit = 5 * time.Second
 
-// maxRails bounds what one node can make this side keep: each has a socket, a shelf and two
+// maxRails bounds what one node can make this side keep: each has a socket, a shared-memory buffer and two
 // goroutines. A node has a dozen, and for a moment those before its network changed.
 const maxRails = 256
 

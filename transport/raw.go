@@ -28,7 +28,7 @@ const (
 // carrier is what a rail does with payloads.
 func (r *rail) carrier() Carrier {
 	switch {
-	case r.shelf != nil:
+	case r.shm != nil:
 		return Shared
 	case r.crossing.ready():
 		return RDMA

@@ -277,12 +277,12 @@ func (r *Region) complete(p Peer, h *header) error {
 	return nil
 }
 
-// shown is how many of n bytes the next frame on st shows.
-func (r *Region) shown(st stream, n uint64) uint64 {
+// refBytes returns how many of n bytes the next frame on st passes by reference.
+func (r *Region) refBytes(st stream, n uint64) uint64 {
 	if r.area == nil {
 		return 0
 	}
-	return st.room(n)
+	return st.refBytes(n)
 }
 
 // keep lets the bytes from at on stay as they are registered until release is called: a

@@ -124,7 +124,7 @@ func (g *giver) next(st stream) *frame {
 	} else {
 		at, left := q.header.position, q.header.total-q.header.position
 		n := min(left, st.most(q.header.total))
-		if shown := q.region.shown(st, left); shown > 0 {
+		if shown := q.region.refBytes(st, left); shown > 0 {
 			n = shown
 		}
 		f.header = header{

@@ -40,9 +40,9 @@ func (l *link) dial(ctx context.Context, addr string) (net.Conn, error) {
 	return heardConn{c, l}, nil
 }
 
-// patience is how long a peer may be silent while something is expected of it; 0 where
-// gRPC's keepalive watches.
-func (l *link) patience() time.Duration {
+// silenceTimeout returns how long a peer may be unresponsive while an answer is expected. It is 0 if gRPC's
+// keepalive watches the connection.
+func (l *link) silenceTimeout() time.Duration {
 	switch {
 	case l.reads:
 		return l.host.cfg.SilentFor
@@ -52,10 +52,10 @@ func (l *link) patience() time.Duration {
 	return 0
 }
 
-// watchOver arms the timer that breaks the session of a peer that is silent, while
-// something is expected of it. It needs the mutex.
-func (l *link) watchOver() {
-	limit := l.patience()
+// armSilenceTimer starts the timer that closes the session of an unresponsive peer while an answer is expected.
+// It requires the mutex.
+func (l *link) armSilenceTimer() {
+	limit := l.silenceTimeout()
 	if l.watch != nil || limit == 0 || l.breakStream == nil || len(l.pending) == 0 {
 		return
 	}
@@ -73,7 +73,7 @@ func (l *link) listen() {
 	if l.busy.After(last) {
 		last = l.busy
 	}
-	limit := l.patience()
+	limit := l.silenceTimeout()
 	left := limit - time.Since(last)
 	if left <= 0 {
 		l.breakStream(fmt.Errorf("%w: nothing came for %v", errStalled, limit))

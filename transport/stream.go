@@ -17,9 +17,9 @@ import (
 type stream interface {
 	// most is how many bytes a frame of a transfer of total bytes should carry.
 	most(total uint64) uint64
-	// room is how many of the next n bytes, which lie in one buffer of Memory, a frame
+	// refBytes is how many of the next n bytes, which lie in one buffer of Memory, a frame
 	// should carry; 0: they are like any others.
-	room(n uint64) uint64
+	refBytes(n uint64) uint64
 	send(f *frame) error
 	// receive gives the next frame. Where a session has several streams, it gives
 	// the frames of all in the order in which they were taken for sending: the next

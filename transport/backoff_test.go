@@ -13,30 +13,30 @@ import (
 // begins anew after a time that was well.
 func TestLapses(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		var l lapses
-		if l.left("a") != 0 {
+		var l peerBackoffs
+		if l.remaining("a") != 0 {
 			t.Error("nothing has failed")
 		}
 		for _, step := range []struct{ after, want time.Duration }{
-			{0, firstLapse},
-			{firstLapse / 2, firstLapse / 2}, // another rail
-			{firstLapse / 2, 2 * firstLapse},
-			{2 * firstLapse, 4 * firstLapse},
-			{time.Hour, firstLapse},
+			{0, firstPeerBackoff},
+			{firstPeerBackoff / 2, firstPeerBackoff / 2}, // another rail
+			{firstPeerBackoff / 2, 2 * firstPeerBackoff},
+			{2 * firstPeerBackoff, 4 * firstPeerBackoff},
+			{time.Hour, firstPeerBackoff},
 		} {
 			<-time.After(step.after)
-			if got := l.note("a"); got != step.want || l.left("a") != step.want {
+			if got := l.recordFailure("a"); got != step.want || l.remaining("a") != step.want {
 				t.Errorf("%v after the one before: %v, want %v", step.after, got, step.want)
 			}
 		}
 		for range 20 {
-			<-time.After(l.left("a"))
-			l.note("a")
+			<-time.After(l.remaining("a"))
+			l.recordFailure("a")
 		}
-		if got := l.left("a"); got != longestLapse {
+		if got := l.remaining("a"); got != maxPeerBackoff {
 			t.Errorf("in the end %v", got)
 		}
-		if l.left("b") != 0 {
+		if l.remaining("b") != 0 {
 			t.Error("another peer pays for it")
 		}
 	})

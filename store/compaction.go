@@ -16,10 +16,9 @@ import (
 	"google.golang.org/grpc"
 )
 
-// upkeep gives an embedded server its room back. etcd counts the size of its file,
-// old revisions and free pages too, and once that has reached the quota it refuses
-// every write until somebody compacts, defragments and disarms it.
-type upkeep struct {
+// compactor frees space in an embedded server. etcd counts old revisions and free pages towards its quota. At
+// the quota it refuses all writes until it has been compacted and defragmented, and its alarm cleared.
+type compactor struct {
 	quota int64
 
 	mu   sync.Mutex
@@ -27,18 +26,18 @@ type upkeep struct {
 	full bool  // after it
 }
 
-// spacious says whether less than three quarters of the quota are used.
-func (u *upkeep) spacious(e *embed.Etcd) bool { return e.Server.Backend().Size() < u.quota/4*3 }
+// hasSpace reports whether less than three quarters of the quota are used.
+func (u *compactor) hasSpace(e *embed.Etcd) bool { return e.Server.Backend().Size() < u.quota/4*3 }
 
-// clean forgets old revisions, makes the file as small as what is in it, and takes
-// the alarm back. Watches that are behind read everything anew.
-func (u *upkeep) clean(ctx context.Context, e *embed.Etcd) error {
+// compact discards old revisions, defragments the file and clears the alarm. Watches that lag behind read
+// everything again.
+func (u *compactor) compact(ctx context.Context, e *embed.Etcd) error {
 	u.mu.Lock()
 	defer u.mu.Unlock()
 	switch {
 	case u.full && e.Server.KV().Rev() == u.at:
 		return nil // nothing was deleted since
-	case len(e.Server.Alarms()) == 0 && u.spacious(e):
+	case len(e.Server.Alarms()) == 0 && u.hasSpace(e):
 		return nil // somebody else did
 	}
 	_, err := e.Server.Compact(ctx, &pb.CompactionRequest{Revision: e.Server.KV().Rev(), Physical: true})
@@ -56,19 +55,19 @@ func (u *upkeep) clean(ctx context.Context, e *embed.Etcd) error {
 			return fmt.Errorf("take back etcd's alarm: %w", err)
 		}
 	}
-	u.at, u.full = e.Server.KV().Rev(), !u.spacious(e)
+	u.at, u.full = e.Server.KV().Rev(), !u.hasSpace(e)
 	return nil
 }
 
 // unary tries a request that found no room a second time, after a cleaning.
-func (u *upkeep) unary(running func() *embed.Etcd) grpc.UnaryServerInterceptor {
+func (u *compactor) unary(running func() *embed.Etcd) grpc.UnaryServerInterceptor {
 	return func(ctx context.Context, req any, _ *grpc.UnaryServerInfo, next grpc.UnaryHandler) (any, error) {
 		out, err := next(ctx, req)
 		e := running()
 		if e == nil || !errors.Is(err, rpctypes.ErrGRPCNoSpace) {
 			return out, err
 		}
-		if cleaning := u.clean(context.WithoutCancel(ctx), e); cleaning != nil {
+		if cleaning := u.compact(context.WithoutCancel(ctx), e); cleaning != nil {
 			return nil, err
 		}
 		return next(ctx, req)

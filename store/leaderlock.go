@@ -16,31 +16,31 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 )
 
-// estate is the file in which a process notes the lease that it leads under. The
-// lock on it goes with the process: who gets it knows that the one before is dead,
-// and ends that one's lease instead of waiting for it.
-type estate struct{ file *fileutil.LockedFile }
+// leaderLockFile is the locked file in which a process records the lease of its leadership. The lock ends with
+// the process. The next process to get it therefore knows that the previous leader is dead, and revokes its
+// lease instead of waiting for it to expire.
+type leaderLockFile struct{ file *fileutil.LockedFile }
 
-// openEstate returns one without a file where another process has the lock.
-func openEstate(path string) (estate, error) {
+// openLeaderLockFile returns a value without a file if another process holds the lock.
+func openLeaderLockFile(path string) (leaderLockFile, error) {
 	if path == "" {
-		return estate{}, nil
+		return leaderLockFile{}, nil
 	}
 	f, err := fileutil.TryLockFile(path, os.O_RDWR|os.O_CREATE, 0o600)
 	if errors.Is(err, fileutil.ErrLocked) {
-		return estate{}, nil
+		return leaderLockFile{}, nil
 	}
 	if err != nil {
-		return estate{}, fmt.Errorf("note of the leadership's lease: %w", err)
+		return leaderLockFile{}, fmt.Errorf("note of the leadership's lease: %w", err)
 	}
-	return estate{f}, nil
+	return leaderLockFile{f}, nil
 }
 
 // leaseDigits is the length of a lease's id in hex, the file's whole content.
 const leaseDigits = 16
 
-// last is the lease that was noted last; 0 for none, or for a note that was cut off.
-func (e estate) last() clientv3.LeaseID {
+// lastLease returns the lease that was recorded last, or 0 if there is none or the record is incomplete.
+func (e leaderLockFile) lastLease() clientv3.LeaseID {
 	if e.file == nil {
 		return 0
 	}
@@ -53,8 +53,8 @@ func (e estate) last() clientv3.LeaseID {
 	return clientv3.LeaseID(id)
 }
 
-// note is on the disk when it returns: power may go at any time.
-func (e estate) note(id clientv3.LeaseID) error {
+// recordLease records a lease and syncs the file, so that the record survives a power cut.
+func (e leaderLockFile) recordLease(id clientv3.LeaseID) error {
 	if e.file == nil {
 		return nil
 	}
@@ -62,17 +62,16 @@ func (e estate) note(id clientv3.LeaseID) error {
 	return errors.Join(err, e.file.Sync())
 }
 
-func (e estate) close() error {
+func (e leaderLockFile) close() error {
 	if e.file == nil {
 		return nil
 	}
 	return e.file.Close()
 }
 
-// succeed ends the leadership of the process before this one, and notes the lease
-// that this one is to lead under.
-func (s *Store) succeed(ctx context.Context, lease clientv3.LeaseID) {
-	if last := s.estate.last(); last != 0 {
+// takeOverLeadership revokes the leadership of the previous process and records the lease of this one.
+func (s *Store) takeOverLeadership(ctx context.Context, lease clientv3.LeaseID) {
+	if last := s.leaderLock.lastLease(); last != 0 {
 		cctx, cancel := s.call(ctx)
 		defer cancel()
 		switch _, err := s.client.Revoke(cctx, last); {
@@ -82,7 +81,7 @@ func (s *Store) succeed(ctx context.Context, lease clientv3.LeaseID) {
 			s.logger.Warn("the leadership of the process before this one ends with its lease", "error", explain(err))
 		}
 	}
-	if err := s.estate.note(lease); err != nil {
+	if err := s.leaderLock.recordLease(lease); err != nil {
 		s.logger.Warn("a restart after a crash will wait for this leadership's lease", "error", err)
 	}
 }

@@ -23,7 +23,7 @@ import (
 )
 
 const (
-	// lendingLimit is how long giving a shelf may take.
+	// lendingLimit is how long giving a shared-memory buffer may take.
 	lendingLimit = 2 * time.Second
 	// maxBorrowers is how many may ask for one at a time.
 	maxBorrowers = 64
@@ -44,15 +44,15 @@ func place() (id [16]byte) {
 	return [16]byte(sum[:])
 }
 
-// lender gives each of a Host's shelves to the peer that it is for.
-type lender struct {
+// shmServer passes each shared-memory buffer of a Host to the peer that it is meant for.
+type shmServer struct {
 	socket   [16]byte
 	secret   [32]byte // the peers' tokens come from it
 	listener *net.UnixListener
 
 	mu      sync.Mutex
 	lastID  uint32
-	shelves map[uint32]lent // and areas that are shown
+	shelves map[uint32]lent // and areas that are passed by reference
 	shown   map[view]uint32
 }
 
@@ -67,19 +67,19 @@ type lent struct {
 	fd    int
 }
 
-// to is what a peer must know to get its shelves.
-func (l *lender) to(peer NodeID) neighbour {
+// to is what a peer must know to get its shared-memory buffers.
+func (l *shmServer) to(peer NodeID) shmPeer {
 	mac := hmac.New(sha256.New, l.secret[:])
 	mac.Write([]byte(peer))
-	return neighbour{socket: l.socket, token: [16]byte(mac.Sum(nil))}
+	return shmPeer{socket: l.socket, token: [16]byte(mac.Sum(nil))}
 }
 
 func abstract(socket [16]byte) *net.UnixAddr {
 	return &net.UnixAddr{Net: "unix", Name: "@distorch-" + hex.EncodeToString(socket[:])}
 }
 
-func newLender() (*lender, error) {
-	l := &lender{shelves: map[uint32]lent{}, shown: map[view]uint32{}}
+func newShmServer() (*shmServer, error) {
+	l := &shmServer{shelves: map[uint32]lent{}, shown: map[view]uint32{}}
 	if _, err := rand.Read(l.socket[:]); err != nil {
 		return nil, err
 	}
@@ -91,13 +91,13 @@ func newLender() (*lender, error) {
 	return l, err
 }
 
-// borrower is a process that asks for a shelf.
-type borrower struct {
+// shmClient is a process that asks for a shared-memory buffer.
+type shmClient struct {
 	conn   *net.UnixConn
 	served chan struct{} // closed at the end
 }
 
-func (b *borrower) end() {
+func (b *shmClient) end() {
 	_ = b.conn.Close() // or it was closed before
 	<-b.served
 }
@@ -105,10 +105,10 @@ func (b *borrower) end() {
 // run answers until ctx ends. Every process of the machine can call, and ours say at once
 // what they want: where too many call, the oldest makes room, so nobody waits for one that
 // is silent.
-func (l *lender) run(ctx context.Context) {
+func (l *shmServer) run(ctx context.Context) {
 	stop := context.AfterFunc(ctx, func() { _ = l.listener.Close() })
 	defer stop()
-	var borrowers []*borrower // oldest first
+	var borrowers []*shmClient // oldest first
 	defer func() {
 		for _, b := range borrowers {
 			b.end()
@@ -123,7 +123,7 @@ func (l *lender) run(ctx context.Context) {
 			borrowers[0].end()
 			borrowers = borrowers[1:]
 		}
-		b := &borrower{conn: c, served: make(chan struct{})}
+		b := &shmClient{conn: c, served: make(chan struct{})}
 		borrowers = append(borrowers, b)
 		go func() {
 			defer close(b.served)
@@ -133,7 +133,7 @@ func (l *lender) run(ctx context.Context) {
 	}
 }
 
-func (l *lender) lend(c *net.UnixConn) error {
+func (l *shmServer) lend(c *net.UnixConn) error {
 	if err := c.SetDeadline(time.Now().Add(lendingLimit)); err != nil {
 		return err
 	}
@@ -154,24 +154,24 @@ func (l *lender) lend(c *net.UnixConn) error {
 	return err
 }
 
-// shelf makes one for a peer. From then on only this mapping can write to it, by the
-// kernel's seals.
-func (l *lender) shelf(peer NodeID) (*shelf, error) {
+// newBuffer creates a shared-memory buffer for a peer. The kernel's file seals leave this process's mapping as
+// the only writable one.
+func (l *shmServer) newBuffer(peer NodeID) (*shmBuffer, error) {
 	fd, err := unix.MemfdCreate("distorch-shelf", unix.MFD_CLOEXEC|unix.MFD_ALLOW_SEALING)
 	if err != nil {
 		return nil, fmt.Errorf("make shared memory: %w", err)
 	}
-	if err := unix.Ftruncate(fd, shelfFile); err != nil {
-		return nil, errors.Join(fmt.Errorf("make shared memory of %d bytes: %w", shelfFile, err), unix.Close(fd))
+	if err := unix.Ftruncate(fd, shmFileBytes); err != nil {
+		return nil, errors.Join(fmt.Errorf("make shared memory of %d bytes: %w", shmFileBytes, err), unix.Close(fd))
 	}
-	data, err := unix.Mmap(fd, 0, shelfFile, unix.PROT_READ|unix.PROT_WRITE, unix.MAP_SHARED)
+	data, err := unix.Mmap(fd, 0, shmFileBytes, unix.PROT_READ|unix.PROT_WRITE, unix.MAP_SHARED)
 	if err == nil {
 		_, err = unix.FcntlInt(uintptr(fd), unix.F_ADD_SEALS, unix.F_SEAL_GROW|unix.F_SEAL_SHRINK|unix.F_SEAL_FUTURE_WRITE|unix.F_SEAL_SEAL)
 	}
 	if err != nil {
 		return nil, errors.Join(fmt.Errorf("map shared memory: %w", err), unix.Close(fd))
 	}
-	s := newShelf(data)
+	s := newShmBuffer(data)
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.lastID++
@@ -187,8 +187,8 @@ func (l *lender) shelf(peer NodeID) (*shelf, error) {
 	return s, nil
 }
 
-// show lets a peer borrow an area, until that is gone.
-func (l *lender) show(a *area, peer NodeID) uint32 {
+// shareArea lets a peer map an area until the area is freed.
+func (l *shmServer) shareArea(a *area, peer NodeID) uint32 {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	v := view{a, peer}
@@ -218,8 +218,8 @@ func memoryBytes() int64 {
 	return int64((all.Totalram + all.Totalswap) * uint64(all.Unit))
 }
 
-// borrow maps a neighbour's shelf, or an area, of at least so many bytes.
-func (n neighbour) borrow(id uint32, least int64) (data []byte, give func(), err error) {
+// mapFile maps a peer's shared-memory buffer or area, which must have at least so many bytes.
+func (n shmPeer) mapFile(id uint32, least int64) (data []byte, give func(), err error) {
 	c, err := net.DialUnix("unix", nil, abstract(n.socket))
 	if err != nil {
 		return nil, nil, fmt.Errorf("ask for shared memory: %w", err)

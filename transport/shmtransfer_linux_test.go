@@ -18,7 +18,7 @@ func nearby(t *testing.T) *fixture {
 	return &fixture{t: t, ca: newTestCA(t), rails: true, near: true, memory: new(Memory)}
 }
 
-// What was shown may change once WriteImm has returned, whatever the peer does with it:
+// What was passed by reference may change once WriteImm has returned, whatever the peer does with it:
 // it completes nothing of it.
 func TestShownThenWithdrawn(t *testing.T) {
 	f := nearby(t)
@@ -108,14 +108,14 @@ func TestAreaIsItsOwners(t *testing.T) {
 	if _, err := unix.Mmap(a.fd, 0, 4096, unix.PROT_READ|unix.PROT_WRITE, unix.MAP_SHARED); err == nil {
 		t.Error("who has the file can change the memory")
 	}
-	id := l.show(a, "b")
-	if l.show(a, "b") != id || l.show(a, "c") == id {
+	id := l.shareArea(a, "b")
+	if l.shareArea(a, "b") != id || l.shareArea(a, "c") == id {
 		t.Error("ids are not for one peer each")
 	}
-	if _, _, err := l.to("c").borrow(id, 0); err == nil {
+	if _, _, err := l.to("c").mapFile(id, 0); err == nil {
 		t.Error("another peer has it")
 	}
-	seen, give, err := l.to("b").borrow(id, 0)
+	seen, give, err := l.to("b").mapFile(id, 0)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -130,12 +130,12 @@ func TestAreaIsItsOwners(t *testing.T) {
 	if other, _ := m.of(buf[:1]); other != nil || len(m.areas) != 0 {
 		t.Error("the memory is remembered")
 	}
-	if _, _, err := l.to("b").borrow(id, 0); err == nil {
+	if _, _, err := l.to("b").mapFile(id, 0); err == nil {
 		t.Error("what is free can be had")
 	}
 }
 
-// What is longer than a chunk may be is shown as a part of a transfer alone.
+// What is longer than a chunk may be is passed by reference as a part of a transfer alone.
 func TestShownProbeThatIsTooLong(t *testing.T) {
 	f := nearby(t)
 	a, b, addr := f.pair(nil, nil)

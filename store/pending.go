@@ -14,40 +14,40 @@ import (
 	"github.com/distorch/distorch/internal/backoff"
 )
 
-// mostTogether bounds the records of one write; etcd takes 128.
-const mostTogether = 64
+// maxBatch is the maximum number of records in one transaction. etcd allows 128.
+const maxBatch = 64
 
-// fell notes that etcd may not have a record as it is wanted: nobody waits for it, or
-// etcd was away when the record was written or deleted, and may be back before the lease
-// has ended, so that no new one brings everything again.
-func (l *Lease) fell(key string) {
+// markPending queues a record that etcd may not have in its wanted state. Either no caller waits for the write,
+// or etcd was unreachable but may return before the lease expires, in which case no new lease rewrites the
+// record.
+func (l *Lease) markPending(key string) {
 	l.mu.Lock()
-	l.behind[key] = true
+	l.pending[key] = true
 	l.mu.Unlock()
 	select {
-	case l.late <- struct{}{}:
+	case l.pendingAdded <- struct{}{}:
 	default:
 	}
 }
 
-// catchUp settles such records, again and again until etcd takes them or ctx ends.
-func (l *Lease) catchUp(ctx context.Context) {
-	delay := backoff.Retry{First: leaseRetryFirst, Max: leaseRetryMost}
+// flushPending writes the pending records, with exponential backoff, until ctx ends.
+func (l *Lease) flushPending(ctx context.Context) {
+	delay := backoff.Retry{First: leaseRetryFirst, Max: leaseRetryMax}
 	for {
 		select {
-		case <-l.late:
+		case <-l.pendingAdded:
 		case <-ctx.Done():
 			return
 		}
 		l.mu.Lock()
-		keys := slices.Sorted(maps.Keys(l.behind))
-		clear(l.behind)
+		keys := slices.Sorted(maps.Keys(l.pending))
+		clear(l.pending)
 		l.mu.Unlock()
 		settled := true
-		for some := range slices.Chunk(keys, mostTogether) {
-			for _, key := range l.together(ctx, some) {
-				if err := l.settle(ctx, key); err != nil && !errors.Is(err, ErrDenied) {
-					l.fell(key)
+		for some := range slices.Chunk(keys, maxBatch) {
+			for _, key := range l.writeBatch(ctx, some) {
+				if err := l.syncRecord(ctx, key); err != nil && !errors.Is(err, ErrDenied) {
+					l.markPending(key)
 					settled = false
 				}
 			}
@@ -62,9 +62,9 @@ func (l *Lease) catchUp(ctx context.Context) {
 	}
 }
 
-// together writes records as they are wanted now in one go, and returns those that are
-// left to be settled one by one.
-func (l *Lease) together(ctx context.Context, keys []string) (left []string) {
+// writeBatch writes the wanted values of records in one transaction. It returns the keys that must be written
+// one by one.
+func (l *Lease) writeBatch(ctx context.Context, keys []string) (left []string) {
 	ctx, cancel := l.store.call(ctx)
 	defer cancel()
 	if len(keys) == 1 || l.enter(ctx, keys[0]) != nil {
@@ -91,8 +91,8 @@ func (l *Lease) together(ctx context.Context, keys []string) (left []string) {
 	return left
 }
 
-// settle writes a record as it is wanted now, or deletes it if it is not.
-func (l *Lease) settle(ctx context.Context, key string) error {
+// syncRecord writes a record's wanted value, or deletes the record if it is no longer wanted.
+func (l *Lease) syncRecord(ctx context.Context, key string) error {
 	ctx, cancel := l.store.call(ctx)
 	defer cancel()
 	if wait, err := l.tryPut(ctx, key); err != nil || wait != nil {

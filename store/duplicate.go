@@ -14,23 +14,23 @@ import (
 	distorchv1 "github.com/distorch/distorch/proto/distorch/v1"
 )
 
-// attend watches over the record Self until ctx ends.
-func (l *Lease) attend(ctx context.Context) error {
+// watchForDuplicate watches the record Self until ctx ends, to detect another process with the same identity.
+func (l *Lease) watchForDuplicate(ctx context.Context) error {
 	key := l.cfg.Self.name
 	return l.store.follow(ctx, key, func(b batch) error {
 		i := slices.IndexFunc(b.put, func(kv *mvccpb.KeyValue) bool { return string(kv.Key) == key })
 		if i >= 0 {
-			return l.judge(ctx, b.put[i])
+			return l.checkSelf(ctx, b.put[i])
 		}
 		if !b.reset && !slices.Contains(b.deleted, key) {
 			return nil
 		}
-		return l.judge(ctx, nil)
+		return l.checkSelf(ctx, nil)
 	})
 }
 
-// judge compares Self, as etcd has it at the moment, with what this process wrote.
-func (l *Lease) judge(ctx context.Context, kv *mvccpb.KeyValue) error {
+// checkSelf compares the record Self in etcd with what this process wrote.
+func (l *Lease) checkSelf(ctx context.Context, kv *mvccpb.KeyValue) error {
 	if err := l.enter(ctx, l.cfg.Self.name); err != nil { // a write may be on its way
 		return err
 	}

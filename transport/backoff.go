@@ -11,24 +11,24 @@ import (
 )
 
 const (
-	firstLapse   = 10 * time.Second
-	longestLapse = 10 * time.Minute
+	firstPeerBackoff = 10 * time.Second
+	maxPeerBackoff   = 10 * time.Minute
 )
 
-// lapses are peers with which a better way for payloads has failed. Rails do without it for
-// a while, which doubles when it fails again at once. The zero value is ready.
-type lapses struct {
+// peerBackoffs tracks the peers with which a faster transport (shared memory or RDMA) has failed. Rails avoid
+// it with exponential backoff. The zero value is ready to use.
+type peerBackoffs struct {
 	mu sync.Mutex
-	of map[NodeID]lapse
+	of map[NodeID]peerBackoff
 }
 
-type lapse struct {
+type peerBackoff struct {
 	pause time.Duration
 	until time.Time
 }
 
-// note says that it has failed, and for how long rails do without.
-func (l *lapses) note(peer NodeID) time.Duration {
+// recordFailure records a failure and returns how long rails avoid the faster transport.
+func (l *peerBackoffs) recordFailure(peer NodeID) time.Duration {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	now, last := time.Now(), l.of[peer]
@@ -36,20 +36,20 @@ func (l *lapses) note(peer NodeID) time.Duration {
 	case now.Before(last.until): // with another rail of the same session
 		return last.until.Sub(now)
 	case now.Before(last.until.Add(last.pause)):
-		last.pause = backoff.Double(last.pause, firstLapse, longestLapse)
+		last.pause = backoff.Double(last.pause, firstPeerBackoff, maxPeerBackoff)
 	default:
-		last.pause = firstLapse
+		last.pause = firstPeerBackoff
 	}
 	last.until = now.Add(last.pause)
 	if l.of == nil {
-		l.of = map[NodeID]lapse{}
+		l.of = map[NodeID]peerBackoff{}
 	}
 	l.of[peer] = last
 	return last.pause
 }
 
-// left is how long rails to a peer still do without; 0: they try.
-func (l *lapses) left(peer NodeID) time.Duration {
+// remaining returns how long rails to a peer still avoid the faster transport, or 0 if they try it.
+func (l *peerBackoffs) remaining(peer NodeID) time.Duration {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return max(0, time.Until(l.of[peer].until))
@@ -58,9 +58,9 @@ func (l *lapses) left(peer NodeID) time.Duration {
 // begin is called when both ends have agreed on a session. Probes are over before anything
 // is tried again.
 func (r *rail) begin(session uint64, server bool) {
-	r.openDock(session, server)
+	r.openBounceBuffer(session, server)
 	if session <= helloReads {
-		r.renewAfter(r.lapse)
+		r.renewAfter(r.renewDelay)
 	}
 }
 

@@ -15,9 +15,9 @@ import (
 )
 
 // lending is a lender that runs until the test ends.
-func lending(t *testing.T) *lender {
+func lending(t *testing.T) *shmServer {
 	t.Helper()
-	l, err := newLender()
+	l, err := newShmServer()
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -29,7 +29,7 @@ func lending(t *testing.T) *lender {
 
 func TestShelfThatIsTooShort(t *testing.T) {
 	l := lending(t)
-	s, err := l.shelf("b")
+	s, err := l.newBuffer("b")
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -39,7 +39,7 @@ func TestShelfThatIsTooShort(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer unix.Close(short)
-	if err := unix.Ftruncate(short, shelfBytes-1); err != nil {
+	if err := unix.Ftruncate(short, shmBufferBytes-1); err != nil {
 		t.Fatal(err)
 	}
 	if _, err := unix.FcntlInt(uintptr(short), unix.F_ADD_SEALS, unix.F_SEAL_SHRINK); err != nil {
@@ -48,12 +48,12 @@ func TestShelfThatIsTooShort(t *testing.T) {
 	l.mu.Lock()
 	l.shelves[s.id+1] = lent{token: l.to("b").token, fd: short}
 	l.mu.Unlock()
-	if _, give, err := l.to("b").borrow(s.id, shelfBytes); err != nil {
+	if _, give, err := l.to("b").mapFile(s.id, shmBufferBytes); err != nil {
 		t.Error(err)
 	} else {
 		give()
 	}
-	if _, _, err := l.to("b").borrow(s.id+1, shelfBytes); !errors.Is(err, ErrRefused) {
+	if _, _, err := l.to("b").mapFile(s.id+1, shmBufferBytes); !errors.Is(err, ErrRefused) {
 		t.Errorf("got %v", err)
 	}
 }
@@ -61,13 +61,13 @@ func TestShelfThatIsTooShort(t *testing.T) {
 func TestShelfIsForOnePeer(t *testing.T) {
 	l := lending(t)
 	for _, owner := range []NodeID{"b", "c"} {
-		s, err := l.shelf(owner)
+		s, err := l.newBuffer(owner)
 		if err != nil {
 			t.Fatal(err)
 		}
 		defer s.remove()
 		for _, peer := range []NodeID{"b", "c"} {
-			_, give, err := l.to(peer).borrow(s.id, shelfBytes)
+			_, give, err := l.to(peer).mapFile(s.id, shmBufferBytes)
 			if (err == nil) != (peer == owner) {
 				t.Errorf("shelf of %s for %s: %v", owner, peer, err)
 			}
@@ -81,7 +81,7 @@ func TestShelfIsForOnePeer(t *testing.T) {
 // Whoever calls and says nothing keeps no peer waiting, however many they are.
 func TestSilentBorrowers(t *testing.T) {
 	l := lending(t)
-	s, err := l.shelf("b")
+	s, err := l.newBuffer("b")
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -93,7 +93,7 @@ func TestSilentBorrowers(t *testing.T) {
 		}
 		defer c.Close()
 	}
-	_, give, err := l.to("b").borrow(s.id, shelfBytes)
+	_, give, err := l.to("b").mapFile(s.id, shmBufferBytes)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -110,8 +110,8 @@ func TestSlotThatIsFreeTwice(t *testing.T) {
 	}
 	defer r.end()
 	err = r.send(&frame{header: header{kind: kindChunk, payload: 10, total: 10}, lend: func(interrupter, func([]byte)) error {
-		for at := uint32(0); at < shelfBytes; at += railChunkBytes {
-			r.shelf.taken(at)
+		for at := uint32(0); at < shmBufferBytes; at += railChunkBytes {
+			r.shm.releaseSlot(at)
 		}
 		return ErrAborted
 	}})
@@ -174,7 +174,7 @@ func TestSharedMemoryAgain(t *testing.T) {
 	a, b, addr := (&fixture{t: t, ca: newTestCA(t), rails: true, near: true}).pair(nil, nil)
 	r, _ := register(t, b, 10)
 	until := time.Now().Add(time.Second)
-	b.far.of = map[NodeID]lapse{"a": {until: until}}
+	b.far.of = map[NodeID]peerBackoff{"a": {until: until}}
 	shelves := func() int {
 		if err := a.WriteImm(t.Context(), addr, "b", r.Key(), 0, [][]byte{{1}}, Immediate{}); err != nil {
 			t.Fatal(err)
@@ -209,7 +209,7 @@ func TestSharedMemoryThatIsTooLong(t *testing.T) {
 		t.Fatal(err)
 	}
 	l.shelves[1] = lent{token: l.to("b").token, fd: long}
-	if _, _, err := l.to("b").borrow(1, 0); !errors.Is(err, ErrRefused) {
+	if _, _, err := l.to("b").mapFile(1, 0); !errors.Is(err, ErrRefused) {
 		t.Errorf("got %v", err)
 	}
 }
