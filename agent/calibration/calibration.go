@@ -1,12 +1,12 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// Package calibration keeps what was measured of a machine, so that an agent
-// that starts again need not measure: one file for each hardware identity, and
-// one beside it for what forwards have taught since.
+// Package calibration caches a machine's measured speeds on disk, so that a restarted agent need
+// not measure again. Each hardware identity has one file of rates and one of learned correction
+// factors.
 //
-// Imported by the agent and by the calibrate command. It must not import the
-// wire or placement. Files are replaced as a whole; whoever writes last wins.
+// The agent and the calibrate command import this package. It must not import the wire types or
+// placement. Files are replaced atomically, and the last writer wins.
 package calibration
 
 import (

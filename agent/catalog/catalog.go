@@ -1,11 +1,11 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// Package catalog finds the checkpoints of this node and describes them for
-// the cluster: identity, architecture, graph and weights.
+// Package catalog is a node's checkpoint index. It scans the model folders and describes each file
+// for the cluster: its identity, architecture, graph and weights.
 //
-// Imported by the agent. It reads headers and samples, never whole files; it
-// must not import the store, the transport or an engine.
+// The agent imports this package. It reads headers and samples, never whole files. It must not
+// import the store, the transport or an engine.
 package catalog
 
 import (

@@ -1,13 +1,13 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// Package content says whether two checkpoints hold the same bytes, and where
-// not: a BLAKE3 for each block of the model and one for all of them.
+// Package content hashes checkpoints, to detect whether two copies are identical and in which
+// blocks they differ. It computes a BLAKE3 digest for each block of the model and one for the
+// whole.
 //
-// Imported by the agent, which hashes its files in the background, and by what
-// shows differences. What is hashed and how digests are combined is pure
-// (content.go, sums.go); Hash reads, Dir keeps. It must not import the store, the
-// transport or an engine.
+// The agent hashes its files in the background with Hash and caches the results in a Dir. The
+// choice and combination of digests is pure. This package must not import the store, the transport
+// or an engine.
 package content
 
 import (

@@ -1,18 +1,15 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// Package device finds what this machine has to compute and keep weights with:
-// the CPU and its RAM, within the limits of the control group, and the cards of
-// NVIDIA, AMD and Intel.
+// Package device detects a machine's hardware: the CPU, the RAM within the limits of the control
+// group, and NVIDIA, AMD and Intel GPUs.
 //
-// A card is found on the PCI bus whether or not a driver holds it. What the bus
-// does not tell of NVIDIA's cards comes from NVML, or from nvidia-smi where this
-// build has no NVML (it takes cgo, on Linux) or the library does not answer.
-// Answers are joined by PCI address, cards known elsewhere by UUID, never by an
-// index: CUDA, NVML and the bus count differently.
+// GPUs are found on the PCI bus, even without a driver. Details of NVIDIA GPUs come from NVML,
+// which needs cgo and Linux, or else from nvidia-smi. Results are joined by PCI address or UUID,
+// never by index, because CUDA, NVML and the bus number GPUs differently.
 //
-// Imported by the agent. It is the place, and the only one, for GPU libraries;
-// it imports nothing of distorch but model/tensor.
+// The agent imports this package. It is the only package that may use GPU vendor libraries. Of
+// distorch it imports only model/tensor.
 package device
 
 import (

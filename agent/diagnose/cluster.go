@@ -37,7 +37,7 @@ type Missing struct {
 	Measuring bool   // its agent has started, and measures the machine first
 }
 
-// Away says which nodes are not there.
+// Away reports the nodes that are missing.
 func Away(all []Missing) []Finding {
 	var out []Finding
 	for _, m := range all {
@@ -51,14 +51,14 @@ func Away(all []Missing) []Finding {
 	return out
 }
 
-// CutOff is an agent that runs and does not reach the cluster's state.
+// CutOff reports a running agent that is partitioned from the cluster's state store.
 func CutOff(err error) Finding {
 	return Finding{Severity: Broken, Check: CheckNode, Text: "its agent runs and does not reach the coordinator: " + err.Error(),
 		Mend: "start the coordinator on its machine again; if it runs, look there: distorch doctor"}
 }
 
-// Asleep is a machine of a cluster whose agent does not run, with what dialling the
-// coordinators came to. First says that it is the one where the coordinator runs.
+// Asleep reports a cluster machine whose agent is not running, with the results of dialling the
+// coordinators. first is true on the coordinator's machine.
 func Asleep(first bool, coordinators []Peer) Finding {
 	f := Finding{Severity: Warning, Check: CheckNode, Text: "its agent does not run", Mend: "distorch agent, as before; it needs no token"}
 	if first {

@@ -1,14 +1,11 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// Package diagnose says what is wrong with a node, why a card of it is not
-// used, and the command that mends it.
+// Package diagnose holds the checks of `distorch doctor`. It reports a node's problems, such as
+// why a GPU is unused, with the command that fixes each.
 //
-// It decides only: what is known of a machine comes in as Facts (package
-// examine collects them) and goes out as Findings; the same facts give the same
-// findings in the same order. Imported by the agent, package examine and the
-// commands. Of distorch it imports agent/device and model/tensor, for their
-// types.
+// The package is pure. agent/examine collects the Facts, and the same Facts always give the same
+// Findings in the same order. The agent, agent/examine and the commands import it.
 package diagnose
 
 import (
@@ -21,7 +18,7 @@ import (
 	"github.com/distorch/distorch/model/tensor"
 )
 
-// Facts are what is known of one machine. What is not known is zero.
+// Facts describes one machine. Unknown values are zero.
 type Facts struct {
 	nodename.On                   // its name in the cluster, or the host's
 	Time        time.Time         `json:"time"`
@@ -194,17 +191,17 @@ type Finding struct {
 	Check    string   `json:"check"`
 	Subject  string   `json:"subject,omitempty"` // the card, folder or node that it is about
 	Text     string   `json:"text"`
-	Mend     string   `json:"mend,omitempty"`   // the command or the change that mends it
+	Mend     string   `json:"mend,omitempty"`   // the fix: a command or a configuration change
 	Unused   bool     `json:"unused,omitempty"` // because of it the card is not used
 }
 
-// Check finds what is wrong with one machine.
+// Check runs all checks on one machine.
 func Check(f Facts) []Finding {
 	var out []Finding
 	for _, g := range f.Cards.GPUs {
-		out = append(out, card(f, g)...)
+		out = append(out, checkGPU(f, g)...)
 	}
-	out = append(out, cards(f)...)
+	out = append(out, checkGPUs(f)...)
 	out = append(out, torch(f)...)
 	out = append(out, memory(f)...)
 	out = append(out, models(f)...)
@@ -226,10 +223,9 @@ func Worst(findings []Finding) Severity {
 	return worst
 }
 
-// Unused is what keeps a card from being used; false where nothing is in the
-// way.
+// Unused returns the finding that prevents a GPU's use, or false if there is none.
 func Unused(f Facts, g device.GPU) (Finding, bool) {
-	for _, finding := range card(f, g) {
+	for _, finding := range checkGPU(f, g) {
 		if finding.Unused {
 			return finding, true
 		}

@@ -16,8 +16,8 @@ const (
 	wsl     = "wsl"
 )
 
-// System is whose commands mend this machine: windows, darwin, wsl, the container
-// that it is, or the ID of a Linux such as ubuntu.
+// System returns the system whose commands the fixes use: windows, darwin, wsl, the kind of
+// container, or a Linux ID such as ubuntu.
 func (f Facts) System() string {
 	goos, _, _ := strings.Cut(f.Platform, "/")
 	switch {

@@ -94,7 +94,7 @@ func torchStop(f Facts, g device.GPU) *Finding {
 		return nil
 	}
 	if t.Problem != "" {
-		return &Finding{Severity: Broken, Text: torchText(t), Mend: torchMend(f, t, g)}
+		return &Finding{Severity: Broken, Text: torchText(t), Mend: torchFix(f, t, g)}
 	}
 	if g.Architecture != "" && len(t.Archs) > 0 && sameVendor(t, g) && !Covers(t.Archs, g.Architecture) {
 		return &Finding{Severity: Broken, Text: fmt.Sprintf("PyTorch %s+%s has no code for %s (it has %s)", t.Version, t.Runtime, g.Architecture, strings.Join(t.Archs, " ")), Mend: install(f, t.Python, g)}
@@ -221,7 +221,7 @@ func torchText(t *Torch) string {
 	return "PyTorch cannot be asked: " + t.Error
 }
 
-func torchMend(f Facts, t *Torch, g device.GPU) string {
+func torchFix(f Facts, t *Torch, g device.GPU) string {
 	switch t.Problem {
 	case TorchAbsent:
 		return install(f, t.Python, g) + ", or agent.torch.python: that of a ComfyUI"

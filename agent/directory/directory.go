@@ -1,12 +1,10 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// Package directory keeps what a node knows of where its coordinators and etcd
-// are, as their machines' addresses change.
+// Package directory tracks the addresses of a node's coordinators and etcd members as they change.
 //
-// The commands that put an agent together import it. A coordinator is believed
-// by its certificate, wherever it answers. It must not import the store or the
-// coordinator.
+// The commands that assemble an agent import this package. It trusts a coordinator by its
+// certificate, at any address. It must not import the store or the coordinator.
 package directory
 
 import (

@@ -1,10 +1,9 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// Package disk says how much of a disk the files take that a node brings.
+// Package disk computes how much disk space downloaded model files may use.
 //
-// Imported by agent/weights (copies from other nodes) and agent/fetch (models by URL). It
-// imports nothing of distorch, and asks no disk.
+// agent/weights and agent/fetch import this package. It is pure and imports nothing of distorch.
 package disk
 
 // kept is the part of a disk's free bytes that stays free: the node's own files, and what

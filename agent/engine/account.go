@@ -14,12 +14,11 @@ import (
 // ErrNoMemory is in the chain of an error about an account's limit.
 var ErrNoMemory = errors.New("device memory")
 
-// Account counts what was handed out of a memory. Sessions that share a memory
-// share its Account.
+// Account tracks the allocations from one memory. Sessions that share a memory share its Account.
 type Account struct {
-	limit tensor.Bytes // 0: none
-	mend  string       // what to do when it is full
-	whole *Account     // of which it is a part; nil: of none
+	limit  tensor.Bytes // 0: none
+	advice string       // how to fix running out of memory
+	whole  *Account     // of which it is a part; nil: of none
 
 	mu         sync.Mutex
 	used, peak tensor.Bytes
@@ -29,13 +28,13 @@ type Account struct {
 // NewAccount is an empty account of limit bytes, 0 for no limit. mend is the
 // end of the error about it: "raise agent.memory or place fewer blocks here".
 func NewAccount(limit tensor.Bytes, mend string) *Account {
-	return &Account{limit: limit, mend: mend}
+	return &Account{limit: limit, advice: mend}
 }
 
 // Part is an account of limit bytes, 0 for no limit of its own, whose bytes count in
 // a too.
 func (a *Account) Part(limit tensor.Bytes, mend string) *Account {
-	return &Account{limit: limit, mend: mend, whole: a}
+	return &Account{limit: limit, advice: mend, whole: a}
 }
 
 // Take counts n bytes as used, or says with ErrNoMemory that they are not there.
@@ -46,7 +45,7 @@ func (a *Account) Take(n tensor.Bytes) error {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	if a.limit > 0 && n > a.limit-a.used {
-		return fmt.Errorf("%w: %v asked, %v of %v in use; %s", ErrNoMemory, n, a.used, a.limit, a.mend)
+		return fmt.Errorf("%w: %v asked, %v of %v in use; %s", ErrNoMemory, n, a.used, a.limit, a.advice)
 	}
 	if a.whole != nil {
 		if err := a.whole.Take(n); err != nil {

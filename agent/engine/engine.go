@@ -1,14 +1,13 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// Package engine is the contract between the stage runtime and whatever
-// computes: one device, one compute queue, one copy queue, accounted memory,
-// and programs made from graphs.
+// Package engine defines the interface between the stage runtime and a compute backend. A session
+// has one device, a compute queue, a copy queue and accounted memory, and it runs programs
+// compiled from graphs.
 //
-// Imported by the stage runtime (its user) and by the engines below it. An
-// engine never calls back, opens a socket or knows an architecture; nothing
-// here imports the wire, the store or placement. Buffers are owned by the
-// Session that made them and are freed once by Free or Close.
+// The stage runtime and the engines in the subfolders import this package. An engine never calls
+// back, opens a socket or knows a model architecture. Nothing here imports the wire types, the
+// store or placement. A Session owns its buffers, and each is freed once, by Free or Close.
 package engine
 
 import (
@@ -42,8 +41,8 @@ type Device struct {
 	// Shared says that the device's memory is a part of the host's RAM, though the
 	// host does not see its buffers: what its account counts, the host's does too.
 	Shared bool
-	// AnyRows says that a row of a result has the same bits however many are computed at a
-	// time. Other engines choose kernels by that number.
+	// AnyRows guarantees batch invariance: a row of a result is bit-identical however many rows are
+	// computed at once. Other engines choose kernels by the number of rows.
 	AnyRows   bool
 	Simulated bool                      // made of host memory and rates from the configuration
 	DTypes    []tensor.DType            // compute dtypes

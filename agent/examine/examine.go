@@ -1,13 +1,11 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// Package examine collects the facts of this machine that package diagnose
-// judges: cards, PyTorch, memory, folders, disk, clock, and whether the other
-// nodes answer.
+// Package examine collects the facts about this machine that agent/diagnose checks: GPUs, PyTorch,
+// memory, model folders, disk space, the clock, and whether other nodes are reachable.
 //
-// Imported by the agent and the commands; of distorch it imports
-// agent/catalog, agent/device, agent/diagnose, model/naming and model/tensor. It changes
-// nothing, and everything that it asks is bounded in time.
+// The agent and the commands import this package. It changes nothing, and every probe has a
+// timeout.
 package examine
 
 import (

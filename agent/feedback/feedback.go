@@ -1,12 +1,11 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// Package feedback learns from each forward how far a device is from its
-// calibration: a pure state machine, one state for each compute dtype and size
-// of activations of a device.
+// Package feedback computes correction factors: how far a device's real speed is from its
+// calibration. It is a pure state machine, with one state for each dtype and activation size.
 //
-// Imported by the agent, which feeds it and acts on its events. It imports
-// nothing of distorch, and holds no clock: time is an argument.
+// agent/internal/rates passes it each forward's duration and acts on its events. It imports
+// nothing of distorch and takes time as an argument.
 package feedback
 
 import (

@@ -1,12 +1,12 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// Package measure finds a device's rates by running small programs on it, so
-// that a forecast rests on this machine and not on a data sheet.
+// Package measure benchmarks a device, its memory and the disk with small programs, so that
+// forecasts use measured speeds instead of specifications.
 //
-// Imported by the agent, by the calibrate command and by benches. It uses the
-// engine's contract alone, so every engine is measured alike; it must not
-// import the wire or placement.
+// The agent, the calibrate command and the benchmarks import this package. It uses only the engine
+// interface, so all engines are measured in the same way. It must not import the wire types or
+// placement.
 package measure
 
 import (

@@ -10,7 +10,7 @@ import (
 	"github.com/distorch/distorch/model/tensor"
 )
 
-// Block is one whose weights come to the device for each use.
+// Block is an offloaded block, whose weights are transferred to the device for each use.
 type Block struct {
 	Name  string // "double_blocks 3"
 	Kind  Kind

@@ -24,7 +24,7 @@ func (r *Ring) advance() {
 // beginRead reads the next block that has a Reader, if host memory is free for
 // it: ahead of the slots by as many blocks as there are bounces.
 func (r *Ring) beginRead() bool {
-	if r.reading >= r.tail+r.depth+uint64(r.all) {
+	if r.reading >= r.tail+r.depth+uint64(r.bounceCount) {
 		return false
 	}
 	b := r.block(r.reading)
@@ -98,7 +98,7 @@ func (r *Ring) issueCopy() bool {
 	return true
 }
 
-// stage brings a block's bytes into a slot.
+// stage queues the transfer of a block into a slot.
 func (r *Ring) stage(b *Block, s *slot, from engine.Buffer) engine.Event {
 	switch {
 	case b.Program == nil:

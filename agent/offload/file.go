@@ -20,8 +20,8 @@ type File struct {
 	stamp   checkpoint.Stamp
 }
 
-// NewFile reads with so many preads at a time, for as long as the files on disk
-// are as the stamp has them; one without files never changes.
+// NewFile returns a reader that uses the given number of concurrent reads. Reads fail once the
+// files no longer match the stamp. An empty stamp always matches.
 func NewFile(f checkpoint.File, stamp checkpoint.Stamp, spans []checkpoint.Span, bytes tensor.Bytes, workers int) *File {
 	return &File{file: f, spans: spans, bytes: bytes, workers: workers, stamp: stamp}
 }
@@ -29,8 +29,8 @@ func NewFile(f checkpoint.File, stamp checkpoint.Stamp, spans []checkpoint.Span,
 // Bytes is the length of the block.
 func (f *File) Bytes() tensor.Bytes { return f.bytes }
 
-// Read fills dst[:Bytes()]; bytes between the spans stay as they are. What was
-// read of a file that changed before or meanwhile is a *checkpoint.ChangedError.
+// Read fills dst[:Bytes()] and leaves the gaps between spans unchanged. It returns a
+// *checkpoint.ChangedError if the file changed before or during the read.
 func (f *File) Read(ctx context.Context, dst []byte) error {
 	err := checkpoint.ReadArena(ctx, f.file, dst[:f.bytes], f.spans, f.workers)
 	if changed := f.stamp.Check(); changed != nil {

@@ -13,7 +13,7 @@ import (
 	"github.com/distorch/distorch/model/tensor"
 )
 
-// Fit says what is done with blocks that do not fit where they should rest.
+// Fit selects how to handle blocks that do not fit in their planned tier.
 type Fit int
 
 // Fallback moves them to the next slower tier, Strict refuses them.
@@ -33,7 +33,7 @@ func ParseFit(s string) (Fit, error) {
 	return 0, fmt.Errorf("fit %q: want fallback or strict", s)
 }
 
-// Rest is where one block rests.
+// Rest is the placement of one block: its tier and, for a donor, the device or node.
 type Rest struct {
 	Kind  Kind
 	Donor engine.DeviceID // of a Donor
@@ -50,14 +50,13 @@ func (r Rest) String() string {
 	return r.Kind.String()
 }
 
-// Need is what blocks take of each memory: all that a stage will ever allocate.
+// Need is the most that a stage will allocate in each memory.
 type Need struct {
 	Device, Host tensor.Bytes
 	Donors       map[engine.DeviceID]tensor.Bytes
 }
 
-// Room is what there is of each memory. A memory that is not limited has room
-// below 0.
+// Room is the free memory of each kind. A negative value means unlimited.
 type Room Need
 
 // within says whether a memory suffices.
@@ -69,18 +68,17 @@ func (r Room) Fits(n Need) bool {
 	return short == ""
 }
 
-// Move is a block that rests elsewhere than it was planned.
+// Move is a block that is in a different tier than planned.
 type Move struct {
 	Block    int
 	From, To Rest
 }
 
-// Settle finds where blocks can rest. movable says which may be moved, need what
-// all take when they rest so; host says whether the device has memory of its
-// own, so that RAM is another place. Blocks that leave the device alone are
-// spread evenly over the others, so that their copies have compute to hide
-// behind all along. With Strict, and when even the slowest tiers do not help,
-// the error has the numbers.
+// Settle assigns blocks to tiers so that they fit in room. movable marks the blocks that may move,
+// and need returns the memory of an assignment. host is true if the device has its own memory, so
+// that RAM is a separate tier. Offloaded blocks are spread evenly between resident ones, so that
+// their transfers overlap computation. If the blocks do not fit, with Strict or even in the
+// slowest tiers, the error gives the sizes.
 func Settle(rests []Rest, movable []bool, room Room, fit Fit, host bool, need func([]Rest) Need) ([]Rest, []Move, error) {
 	short, _, _ := shortage(need(rests), room)
 	if short == "device" && fit == Fallback && host {
@@ -98,7 +96,7 @@ func Settle(rests []Rest, movable []bool, room Room, fit Fit, host bool, need fu
 		}
 		i := -1
 		if fit == Fallback {
-			i = last(settled, movable, holds)
+			i = lastMovable(settled, movable, holds)
 		}
 		if i < 0 {
 			return nil, nil, fmt.Errorf("%w: %s%s", engine.ErrNoMemory, of, advice(fit, short))
@@ -106,7 +104,7 @@ func Settle(rests []Rest, movable []bool, room Room, fit Fit, host bool, need fu
 		if _, known := moved[i]; !known {
 			moved[i] = settled[i]
 		}
-		settled[i] = slower(settled[i], host)
+		settled[i] = nextSlowerTier(settled[i], host)
 	}
 }
 
@@ -133,8 +131,8 @@ func spread(rests []Rest, movable []bool, room Room, need func([]Rest) Need) (se
 	return nil, nil, false
 }
 
-// shortage is the first memory that does not suffice, with the numbers, and
-// which blocks rest in it.
+// shortage returns the first memory that is too small, a description with the sizes, and a
+// predicate for the blocks in it.
 func shortage(n Need, room Room) (name, numbers string, holds func(Rest) bool) {
 	if !within(n.Device, room.Device) {
 		return "device", fmt.Sprintf("the stage takes %v of the device, %v are free", n.Device, room.Device),
@@ -163,8 +161,8 @@ func advice(fit Fit, memory string) string {
 	return ", with no block left that could rest in a slower tier; place fewer blocks on this node or lower the workload"
 }
 
-// last is the last movable block that rests there; -1 for none.
-func last(rests []Rest, movable []bool, there func(Rest) bool) int {
+// lastMovable returns the last movable block that there selects, or -1.
+func lastMovable(rests []Rest, movable []bool, there func(Rest) bool) int {
 	for i, r := range slices.Backward(rests) {
 		if movable[i] && there(r) {
 			return i
@@ -173,8 +171,8 @@ func last(rests []Rest, movable []bool, there func(Rest) bool) int {
 	return -1
 }
 
-// slower is the next tier of this node; another node's RAM is the plan's to give.
-func slower(r Rest, host bool) Rest {
+// nextSlowerTier returns this node's next slower tier. Only a plan can assign another node's RAM.
+func nextSlowerTier(r Rest, host bool) Rest {
 	if host && r.Kind < RAM {
 		return Rest{Kind: RAM}
 	}

@@ -9,10 +9,10 @@ import (
 	"github.com/distorch/distorch/model/tensor"
 )
 
-// Traffic is what came from one tier so far.
+// Traffic counts the transfers from one tier.
 type Traffic struct {
-	Streamed tensor.Bytes  // brought to the device
-	Uses     uint64        // of blocks that rest there
+	Streamed tensor.Bytes  // transferred to the device
+	Uses     uint64        // of blocks in this tier
 	Hits     uint64        // uses that found the block in its slot
 	Stall    time.Duration // that compute waited for blocks
 }

@@ -31,7 +31,7 @@ type Config struct {
 	First int
 }
 
-// Ring brings blocks to the device, ahead of their use by its number of slots.
+// Ring prefetches offloaded blocks to the device. Its number of slots is the prefetch depth.
 type Ring struct {
 	session engine.Session
 	device  engine.DeviceID
@@ -39,11 +39,11 @@ type Ring struct {
 	raw     engine.Buffer
 	depth   uint64 // slots
 
-	mu      sync.Mutex
-	cond    *sync.Cond
-	slots   []slot
-	bounces []engine.Buffer // those that are free
-	all     int             // bounces
+	mu          sync.Mutex
+	cond        *sync.Cond
+	slots       []slot
+	bounces     []engine.Buffer // those that are free
+	bounceCount int             // total number of bounce buffers
 
 	// Uses are numbered. head is the next to be copied, tail the next to be used,
 	// reading the next to be read; the first use since base is of block first.
@@ -75,8 +75,8 @@ type item struct {
 	event  engine.Event
 	err    error
 	passed time.Time // when the copy had ended; zero before
-	unused bool      // nobody waits for it any more
-	early  bool      // it is read since before the forward that needs it
+	unused bool      // no forward waits for it any more
+	early  bool      // its read began before the forward that needs it
 }
 
 // use is a use whose waiting is measured: compute was idle from when before had
@@ -86,7 +86,7 @@ type use struct {
 	before engine.Event
 }
 
-// Open begins to fill the slots.
+// Open starts prefetching.
 func Open(cfg Config) (*Ring, error) {
 	if len(cfg.Blocks) == 0 || len(cfg.Slots) == 0 {
 		return nil, fmt.Errorf("a ring of %d slots for %d blocks: both must be 1 or more", len(cfg.Slots), len(cfg.Blocks))
@@ -98,7 +98,7 @@ func Open(cfg Config) (*Ring, error) {
 	}
 	r := &Ring{
 		session: cfg.Session, device: cfg.Session.Device().ID, blocks: cfg.Blocks, raw: cfg.Raw, depth: uint64(len(cfg.Slots)),
-		bounces: append([]engine.Buffer(nil), cfg.Bounces...), all: len(cfg.Bounces), first: cfg.First, items: map[uint64]*item{},
+		bounces: append([]engine.Buffer(nil), cfg.Bounces...), bounceCount: len(cfg.Bounces), first: cfg.First, items: map[uint64]*item{},
 	}
 	r.cond = sync.NewCond(&r.mu)
 	for _, b := range cfg.Slots {
@@ -120,8 +120,8 @@ type Staged struct {
 	Ready  engine.Event
 }
 
-// Next gives the block that is to be used next, once its copy is on the queue.
-// Its error names the block, where it rests and the device.
+// Next returns the next block once its transfer is queued. An error names the block, its tier and
+// the device.
 func (r *Ring) Next(ctx context.Context) (Staged, error) {
 	stop := context.AfterFunc(ctx, func() {
 		r.mu.Lock()
@@ -147,8 +147,8 @@ func (r *Ring) Next(ctx context.Context) (Staged, error) {
 	}
 }
 
-// Used says which Run uses the block that Next gave, and after which event it
-// could begin: the slot is free when the Run has passed.
+// Used records the Run that uses the block from Next, and the event after which it could start.
+// The slot is free when the Run has finished.
 func (r *Ring) Used(run, before engine.Event) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -161,9 +161,8 @@ func (r *Ring) Used(run, before engine.Event) {
 	r.cond.Broadcast()
 }
 
-// Rewind makes the first block the next one, as before every forward: one that
-// ended early leaves others in the slots. What is on its way is dropped, and
-// what could not be read is tried again.
+// Rewind makes the first block the next one. Call it before every forward, because a cancelled
+// forward leaves other blocks in the slots. It drops their transfers and retries failed reads.
 func (r *Ring) Rewind() {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -206,7 +205,7 @@ func (r *Ring) drop() {
 	}
 }
 
-// Traffic is what came from each tier so far.
+// Traffic returns the transfer counters of each tier.
 func (r *Ring) Traffic() Traffics {
 	r.mu.Lock()
 	defer r.mu.Unlock()

@@ -27,8 +27,8 @@ const (
 // Kinds lists them, the fastest first.
 func Kinds() []Kind { return []Kind{Device, Donor, RAM, Remote, Disk} }
 
-// Tier says where a range of a stage's blocks rests. Blocks count over all runs
-// of the model.
+// Tier assigns a range of a stage's blocks to one kind of memory. Blocks are numbered across all
+// runs of the model.
 type Tier struct {
 	FirstBlock, Blocks int
 	Kind               Kind
@@ -40,11 +40,11 @@ type Tier struct {
 type Place interface {
 	// Name is the node's.
 	Name() string
-	// Claim makes room for blocks of these sizes.
+	// Claim reserves memory for blocks of these sizes.
 	Claim(ctx context.Context, sizes []tensor.Bytes) (Claim, error)
 }
 
-// Claim is room for blocks in another node's RAM.
+// Claim is memory reserved for blocks in another node's RAM.
 type Claim interface {
 	// Store keeps the bytes of block i of those that were claimed.
 	Store(ctx context.Context, i int, src []byte) error
@@ -53,8 +53,7 @@ type Claim interface {
 	Close()
 }
 
-// Reader gives one block's bytes that do not rest in a buffer of the engine: on
-// disk or on another node. Reads of different Readers may overlap.
+// Reader reads a block from disk or from another node. Reads of different Readers may overlap.
 type Reader interface {
 	Bytes() tensor.Bytes
 	Read(ctx context.Context, dst []byte) error // fills dst[:Bytes()]; every error names the node or file

@@ -1,12 +1,11 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// Package patches gets the LoRA files that clients brought from coordinators and
-// keeps those used last.
+// Package patches downloads LoRA files that clients uploaded to a coordinator, and keeps them in a
+// least-recently-used cache.
 //
-// Imported by the agent. What comes is believed in nothing: a file is there when
-// its bytes have the digest that the plan names. It must not import the store or
-// the coordinator.
+// The agent uses this package. A download is accepted only if it has the digest that the plan
+// names. It must not import the store or the coordinator.
 package patches
 
 import (

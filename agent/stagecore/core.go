@@ -1,16 +1,16 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// Package stagecore decides what a stage does with the forwards that reach it: which
-// frames it lets in, which forward it computes next, which ones nobody wants any more
-// and when the memory of a run is free. Step takes an event and returns actions.
+// Package stagecore schedules the forwards that reach a stage. It decides which frames to accept,
+// which forward to compute next, which forwards to cancel, and when a run's memory can be freed.
+// Step takes an event and returns actions.
 //
-// Package serve imports it and feeds it under one lock. It is pure: it imports the
-// standard library alone and has no clock, lock, goroutine, network or logger.
+// agent/serve imports this package and calls it under one lock. It is pure: it has no clock, lock,
+// goroutine, network or logger.
 //
-// A stage has slots. One slot holds one forward from its first frame until its output
-// has been sent, so that what a peer does not take holds up that slot alone. The device
-// computes one forward at a time: the oldest run first, then by step and branch.
+// A slot holds one forward from its first frame until its output has been sent, so a slow peer
+// blocks only that slot. The device computes one forward at a time: the oldest run first, then by
+// step and branch.
 package stagecore
 
 import (

@@ -1,10 +1,10 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// Package enginetest holds an engine against the contract of its sessions and
-// against the meaning of the operations (model/graph/refexec).
+// Package enginetest is the conformance test suite for engines. It checks the session contract,
+// and compares every operation with the reference implementation in model/graph/refexec.
 //
-// Imported by tests of engines alone. It imports the contract, not an engine.
+// Only the tests of engines import this package. It imports no engine.
 package enginetest
 
 import (

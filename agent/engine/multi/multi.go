@@ -1,11 +1,10 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// Package multi makes one engine of several: the CPU's, PyTorch's, the
-// simulated devices'. Each device belongs to the engine that names it.
+// Package multi combines several engines into one, such as the native engine, PyTorch and
+// simulated devices. Each device belongs to the engine that lists it.
 //
-// Imported by the commands and by tests. It must not import an engine's
-// implementation.
+// The commands and tests import this package. It must not import an engine's implementation.
 package multi
 
 import (

@@ -1,14 +1,13 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// Package native is the engine that computes on the CPU in Go and assembly:
-// numerics class native/1, the same bits on every instruction set and for any
-// number of threads (docs/numerics.md).
+// Package native is the CPU engine, written in Go and assembly. Its numerics class is native/1:
+// the output is bit-identical for every instruction set and any number of threads
+// (docs/numerics.md).
 //
-// Imported by the agent, by the verify command and by benches. It must not
-// import the wire, the store, the transport or placement. A Session owns its
-// worker goroutines, its compute queue and all memory it hands out; Close
-// joins and frees them.
+// The agent, the verify command and the benchmarks import this package. It must not import the
+// wire types, the store, the transport or placement. A Session owns its worker goroutines, its
+// compute queue and all its memory. Close joins and frees them.
 package native
 
 import (

@@ -1,15 +1,13 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// Package sim is the engine of simulated devices: what a machine without a GPU
-// has to show how one with GPUs behaves. A device is an arena with a capacity,
-// which the host cannot see, real copies at a configured rate on a queue of
-// their own, and the native engine's kernels; so running out of memory,
-// streaming and overlap are real, and the bits are native's.
+// Package sim is an engine of simulated GPUs, for testing GPU behaviour on a machine without one.
+// A device has limited memory that the host cannot access, a copy queue with a configured
+// bandwidth, and the native engine's kernels. Out-of-memory errors, offloading and overlap are
+// therefore real, and the output is bit-identical to the native engine's.
 //
-// Imported by the agent, by benches and by tests. Like every engine it must not
-// import the wire, the store, the transport or placement. A Session owns its
-// queues and all memory it hands out.
+// The agent, the benchmarks and tests import this package. It must not import the wire types, the
+// store, the transport or placement. A Session owns its queues and all its memory.
 package sim
 
 import (

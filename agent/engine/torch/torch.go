@@ -1,15 +1,13 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// Package torch is the engine that computes with PyTorch in a worker process:
-// CUDA, ROCm, XPU, MPS and the CPU by the same code (docs/torch.md).
+// Package torch is the GPU engine. It runs PyTorch in a Python worker process, with the same code
+// for CUDA, ROCm, XPU, MPS and the CPU (docs/torch.md).
 //
-// Imported by the agent's assembly, by the verify and doctor commands and by
-// benches. It must not import the wire, the store, the transport or placement.
-// An Engine owns one worker process for all devices of the node, which it
-// starts when it is first needed; sessions of a worker that died are lost for
-// good, and Open starts a new worker. Close ends the process and joins all
-// goroutines.
+// The commands and the benchmarks import this package. It must not import the wire types, the
+// store, the transport or placement. An Engine owns one worker for all devices of the node and
+// starts it on first use. If the worker dies, its sessions are lost, and Open starts a new worker.
+// Close ends the process and joins all goroutines.
 package torch
 
 import (

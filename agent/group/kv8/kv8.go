@@ -1,11 +1,10 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// Package kv8 rounds K and V to 8 bits and widens them again: of each head of a row a scale,
-// a bf16, and a code for each element. docs/numerics.md has the rule.
+// Package kv8 quantises attention keys and values to int8 and back, for sequence parallelism. Each
+// head of a row has one bf16 scale and one code per element. docs/numerics.md has the rule.
 //
-// Imported by agent/group, whose members send each other what comes of it. It knows no
-// window and no member, and must not import agent/group. The bits are those of pure Go on every
+// agent/group imports this package, which must not import it. The result is bit-identical on every
 // CPU.
 package kv8
 

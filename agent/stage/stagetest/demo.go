@@ -1,8 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// Package stagetest gives tests of what runs stages a model to run: the demo's. Test
-// files alone import it.
+// Package stagetest provides the demo model as a stage configuration. Only tests import it.
 package stagetest
 
 import (

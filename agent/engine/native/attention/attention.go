@@ -3,8 +3,8 @@
 
 // Package attention computes softmax(scale·Q·Kᵀ + mask)·V in the arithmetic of the
 // numerics class native/1, without ever holding a matrix of all scores, and
-// with the same bits on every instruction set, for any number of threads and
-// any cut of the query rows.
+// with bit-identical output on every instruction set, for any number of threads and
+// any partition of the query rows.
 //
 // Keys are taken in tiles of KeyTile, in order; per query row and tile:
 //   - a score is one chain over the head's elements, by the rule of package

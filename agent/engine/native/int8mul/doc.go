@@ -2,8 +2,8 @@
 // SPDX-License-Identifier: Apache-2.0
 
 // Package int8mul multiplies activations by weights of int8 codes as integers:
-// the rule of the numerics classes with +i8, with the same bits on every
-// instruction set, for any number of threads and any cut of rows or columns.
+// the rule of the numerics classes with +i8, with bit-identical output on every
+// instruction set, for any number of threads and any partition of rows or columns.
 //
 // The rule, per row x of float32 (bf16 is widened):
 //   - r is x, for rotated weights in each group of G values times the Hadamard

@@ -2,8 +2,8 @@
 // SPDX-License-Identifier: Apache-2.0
 
 // Package matmul multiplies activations by packed weights in the arithmetic
-// of the numerics class native/1, with the same bits on every instruction
-// set, for any number of threads and any cut of rows, columns or k.
+// of the numerics class native/1, with bit-identical output on every instruction
+// set, for any number of threads and any partition of rows, columns or k.
 //
 // The rule, per output:
 //   - f32: one chain of f32 fused multiply-adds over k ascending, from +0;

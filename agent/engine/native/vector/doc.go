@@ -3,9 +3,9 @@
 
 // Package vector holds the elementwise and reduction kernels of the native
 // engine: activations, norms, modulation, gates, rotary embedding, the softmax
-// step of attention, and the expansion of stored weights.
+// step of attention, and dequantising stored weights.
 //
-// Every kernel gives the same bits in pure Go, AVX2 and AVX-512; this is a part
+// Every kernel is bit-identical in pure Go, AVX2 and AVX-512; this is a part
 // of the numerics class native/1:
 //
 //   - values are stored as f32 ([]float32) or bf16 ([]uint16) and computed in

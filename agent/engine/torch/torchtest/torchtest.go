@@ -1,10 +1,10 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// Package torchtest gives tests a torch engine, or lists them as skipped where
-// no PyTorch was installed for tests.
+// Package torchtest provides a PyTorch engine to tests, or skips them if PyTorch is not installed
+// for testing.
 //
-// Imported by tests alone. It imports the torch engine.
+// Only tests import this package.
 package torchtest
 
 import (

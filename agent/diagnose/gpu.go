@@ -14,9 +14,9 @@ import (
 	"github.com/distorch/distorch/model/tensor"
 )
 
-// card finds what is in the way of one card. What keeps it from being used
-// comes first, and alone: what would be found behind it cannot be known.
-func card(f Facts, g device.GPU) []Finding {
+// checkGPU checks one GPU. If a problem prevents its use, that is the only finding, because later
+// checks would be meaningless.
+func checkGPU(f Facts, g device.GPU) []Finding {
 	stop := map[string]func(Facts, device.GPU) *Finding{device.NVIDIA: nvidiaStop, device.AMD: amdStop, device.Intel: intelStop}[g.Vendor]
 	for _, look := range []func(Facts, device.GPU) *Finding{stop, modeStop, hiddenStop, torchStop, engineStop} {
 		if look == nil {
@@ -28,7 +28,7 @@ func card(f Facts, g device.GPU) []Finding {
 		}
 	}
 	var out []Finding
-	for _, look := range []func(Facts, device.GPU) *Finding{instances, exclusive, taken, narrow} {
+	for _, look := range []func(Facts, device.GPU) *Finding{instances, exclusive, memoryInUse, reducedLanes} {
 		if found := look(f, g); found != nil {
 			found.Check, found.Subject = CheckCard, subject(g)
 			out = append(out, *found)
@@ -66,7 +66,7 @@ func describe(g device.GPU) string {
 	return strings.Join(append(parts, "seen by "+strings.Join(g.Sources, ", ")), "; ")
 }
 
-// nvidiaStop is what keeps NVIDIA's driver from a card.
+// nvidiaStop returns why NVIDIA's driver cannot use a GPU, or nil.
 func nvidiaStop(f Facts, g device.GPU) *Finding {
 	d := f.Cards.NVIDIA
 	switch {
@@ -76,7 +76,7 @@ func nvidiaStop(f Facts, g device.GPU) *Finding {
 	case g.Driver == "nouveau" || g.Driver == "nova_core" || g.Driver == "nova-core":
 		return &Finding{Severity: Broken, Text: "held by the driver " + g.Driver + ", which does not compute", Mend: installNVIDIA(f)}
 	case g.Driver != "" && g.Driver != "nvidia":
-		return given(g)
+		return passedThrough(g)
 	case g.Driver == "" && d.Kernel != "":
 		return &Finding{Severity: Broken, Text: fmt.Sprintf("NVIDIA's driver %s is loaded and does not take it: it may be too old or too new for the card", d.Kernel), Mend: "sudo dmesg | grep -i nvrm, which says why; " + installNVIDIA(f)}
 	case g.Driver == "" && (d.SMI != "" || d.Library != ""):
@@ -90,11 +90,11 @@ func nvidiaStop(f Facts, g device.GPU) *Finding {
 	if found := nvidiaNodes(f, g); found != nil {
 		return found
 	}
-	return nvidiaSilent(f, g)
+	return nvidiaUnresponsive(f, g)
 }
 
-// given is a card that a driver for virtual machines holds.
-func given(g device.GPU) *Finding {
+// passedThrough reports a GPU that is passed through to a virtual machine.
+func passedThrough(g device.GPU) *Finding {
 	return &Finding{Severity: Warning, Text: "held by the driver " + g.Driver + ", which gives it to a virtual machine", Mend: "run an agent in that machine, or take the card back from it and bind the vendor's driver"}
 }
 
@@ -130,9 +130,9 @@ func nvidiaNodes(f Facts, g device.GPU) *Finding {
 			return &Finding{Severity: Broken, Text: "this user may not open " + path, Mend: "sudo usermod -aG video,render $USER, then log in again"}
 		case state != device.NodeMissing:
 		case path == own && f.Container != "":
-			return &Finding{Severity: Warning, Text: "this container was not given it: " + path + " is not there", Mend: giveAll(f)}
+			return &Finding{Severity: Warning, Text: "this container was not given it: " + path + " is not there", Mend: containerGPUFix(f)}
 		case f.Container != "":
-			return &Finding{Severity: Broken, Text: "this container runs without NVIDIA's runtime: the card is there and " + path + " is not", Mend: giveAll(f)}
+			return &Finding{Severity: Broken, Text: "this container runs without NVIDIA's runtime: the card is there and " + path + " is not", Mend: containerGPUFix(f)}
 		default:
 			return &Finding{Severity: Broken, Text: "the driver is loaded and " + path + " is not there", Mend: "sudo nvidia-modprobe -u -c=0"}
 		}
@@ -140,8 +140,8 @@ func nvidiaNodes(f Facts, g device.GPU) *Finding {
 	return nil
 }
 
-// giveAll is how a container gets cards.
-func giveAll(f Facts) string {
+// containerGPUFix returns the command that gives a container access to the GPUs.
+func containerGPUFix(f Facts) string {
 	switch f.Container {
 	case "kubernetes":
 		return "in the pod: runtimeClassName: nvidia, and resources.limits: nvidia.com/gpu: 1 (the cluster needs NVIDIA's device plugin)"
@@ -153,9 +153,9 @@ func giveAll(f Facts) string {
 	return "docker run --gpus all … (needs nvidia-container-toolkit on the host)"
 }
 
-// nvidiaSilent is a driver that is there and does not answer, or not for this
-// card.
-func nvidiaSilent(f Facts, g device.GPU) *Finding {
+// nvidiaUnresponsive reports a driver that is installed but does not respond, or does not list
+// this GPU.
+func nvidiaUnresponsive(f Facts, g device.GPU) *Finding {
 	d := f.Cards.NVIDIA
 	answered := slices.ContainsFunc(f.Cards.Sources, func(s device.Source) bool {
 		return (s.Name == device.SourceNVML || s.Name == device.SourceSMI) && s.Error == ""
@@ -166,7 +166,7 @@ func nvidiaSilent(f Facts, g device.GPU) *Finding {
 	case d.Fault != device.FaultNone && (f.System() == windows || f.System() == wsl):
 		return &Finding{Severity: Broken, Text: "NVIDIA's driver does not answer: " + cmp.Or(d.Detail, string(d.Fault)), Mend: "install the driver of https://www.nvidia.com/drivers in Windows, then restart it"}
 	case answered && f.Container != "":
-		return &Finding{Severity: Warning, Text: "this container was not given it", Mend: giveAll(f)}
+		return &Finding{Severity: Warning, Text: "this container was not given it", Mend: containerGPUFix(f)}
 	case answered:
 		return &Finding{Severity: Broken, Text: "on the PCI bus, and the driver does not list it: it may have fallen off the bus", Mend: "sudo dmesg | grep -iE 'nvrm|xid', which says why; then switch the machine off and on"}
 	case d.Library == "" && f.Container != "" && f.Platform != "":
@@ -185,7 +185,7 @@ func nvidiaSilent(f Facts, g device.GPU) *Finding {
 	return nil
 }
 
-// amdStop is what keeps AMD's driver from a card.
+// amdStop returns why AMD's driver cannot use a GPU, or nil.
 func amdStop(f Facts, g device.GPU) *Finding {
 	switch {
 	case g.Integrated:
@@ -195,12 +195,12 @@ func amdStop(f Facts, g device.GPU) *Finding {
 	case g.Driver == "radeon":
 		return &Finding{Severity: Broken, Text: "held by the driver radeon, which does not compute: the card is too old for ROCm"}
 	case g.Driver != "amdgpu":
-		return given(g)
+		return passedThrough(g)
 	}
 	return renderStop(f, g, "/dev/kfd", "docker run --device /dev/kfd --device /dev/dri …", "resources.limits: amd.com/gpu: 1 (the cluster needs AMD's device plugin)")
 }
 
-// intelStop is what keeps Intel's driver from a card.
+// intelStop returns why Intel's driver cannot use a GPU, or nil.
 func intelStop(f Facts, g device.GPU) *Finding {
 	switch g.Driver {
 	case "":
@@ -208,7 +208,7 @@ func intelStop(f Facts, g device.GPU) *Finding {
 	case "xe", "i915":
 		return renderStop(f, g, g.Render, "docker run --device /dev/dri …", "resources.limits: gpu.intel.com/xe: 1 (the cluster needs Intel's device plugin)")
 	}
-	return given(g)
+	return passedThrough(g)
 }
 
 // renderStop looks at the files by which programs compute on cards of AMD and
@@ -229,7 +229,7 @@ func renderStop(f Facts, g device.GPU, first, docker, pod string) *Finding {
 	return nil
 }
 
-// modeStop is a mode of the card in which nobody computes on it.
+// modeStop reports a GPU mode that prevents computing.
 func modeStop(f Facts, g device.GPU) *Finding {
 	switch {
 	case g.ComputeMode == device.ModeProhibited:
@@ -288,9 +288,9 @@ func others(g device.GPU) []device.Process {
 	return slices.DeleteFunc(slices.Clone(g.Processes), func(p device.Process) bool { return p.Own })
 }
 
-// taken is memory of the card that others hold. Less than a sixteenth, and less
-// than a desktop takes, is no news.
-func taken(f Facts, g device.GPU) *Finding {
+// memoryInUse reports GPU memory that other processes use. It ignores less than a sixteenth of the
+// memory, and less than 1 GB.
+func memoryInUse(f Facts, g device.GPU) *Finding {
 	used := g.MemoryTotal - g.MemoryFree
 	for _, p := range g.Processes {
 		if p.Own {
@@ -309,8 +309,8 @@ func taken(f Facts, g device.GPU) *Finding {
 	return found
 }
 
-// narrow is a link with fewer lanes than card and slot have.
-func narrow(_ Facts, g device.GPU) *Finding {
+// reducedLanes reports a PCIe link with fewer lanes than the GPU and its slot support.
+func reducedLanes(_ Facts, g device.GPU) *Finding {
 	l := g.PCIe
 	if l.Width == 0 || l.MaxWidth == 0 || l.Width >= l.MaxWidth {
 		return nil
@@ -322,8 +322,8 @@ func narrow(_ Facts, g device.GPU) *Finding {
 	return found
 }
 
-// cards looks at the machine's cards together.
-func cards(f Facts) []Finding {
+// checkGPUs checks the machine's GPUs together.
+func checkGPUs(f Facts) []Finding {
 	if len(f.Cards.GPUs) == 0 && f.Torch.sees() {
 		return nil // which is said with PyTorch
 	}
