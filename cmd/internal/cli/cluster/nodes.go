@@ -116,7 +116,7 @@ type batchVarianceView struct {
 	Reason string `json:"reason"`
 
 	Exchange string `json:"exchange,omitempty"` // heads: members exchange K and V instead; empty: it shares none
-	Untried  bool   `json:"untried,omitempty"`  // memory was short to compare rows; it is tried again when there is room
+	Untried  bool   `json:"untried,omitempty"`  // the check is retried when enough memory is free
 }
 
 // pathView is the measured bandwidth from another device of the node.
@@ -158,7 +158,7 @@ func newDeviceView(d *pb.Device) deviceView {
 type learnedRateView struct {
 	DType    string  `json:"dtype"`
 	Elements uint64  `json:"elements"`
-	Ratio    float64 `json:"ratio"` // measured over what the rates say
+	Ratio    float64 `json:"ratio"` // measured time divided by predicted time
 	Samples  uint64  `json:"forwards"`
 }
 

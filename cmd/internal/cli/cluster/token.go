@@ -6,6 +6,7 @@ package cluster
 import (
 	"errors"
 	"fmt"
+	"io"
 	"math"
 	"path/filepath"
 	"strconv"
@@ -36,9 +37,9 @@ type tokenView struct {
 	Client string   `json:"client,omitempty"`
 	Scopes []string `json:"scopes,omitempty"`
 	Uses   uint32   `json:"uses,omitempty"` // machines that may join with it
-	// Coordinator says that it makes coordinators, not nodes.
+	// Coordinator is true if machines join as coordinators.
 	Coordinator bool `json:"coordinator,omitempty"`
-	// Caution says what keeps other machines from using it.
+	// Caution explains why other machines cannot use the token.
 	Caution string `json:"caution,omitempty"`
 }
 
@@ -114,7 +115,7 @@ distorch token create --client comfyui`,
 		}
 		defer o.Disconnect()
 		var file *cmdutil.OutFile
-		if *out != "" { // before a token is made that nobody gets
+		if *out != "" { // fail before creating a token that cannot be saved
 			if file, err = cmdutil.ReserveFile(cmd.Context(), *out, maxTokenBytes, 0o600); err != nil {
 				return err
 			}
@@ -134,22 +135,24 @@ distorch token create --client comfyui`,
 			}
 			v.Token, v.File = "", *out
 		}
-		switch {
-		case *format != output.Table:
-			return output.Write(env.Stdout, *format, v)
-		case file != nil && *other && answer.Caution == "":
-			_, err := fmt.Fprintf(env.Stderr, "distorch: copy %s to the other machine and run there: distorch coordinator --join-file %s --address ITS-ADDRESS\n", *out, filepath.Base(*out))
-			return err
-		case file != nil && *client == "" && answer.Caution == "":
-			_, err := fmt.Fprintf(env.Stderr, "distorch: copy %s to the other machine and run there: %s\n%s\n", *out, cmdutil.AgentJoinCommand(filepath.Base(*out)), cmdutil.ComfyUIHint)
-			return err
-		case file != nil:
-			return nil
-		}
-		_, err = fmt.Fprintln(env.Stdout, answer.Token)
-		return err
+		return env.Print(*format, v, func(w io.Writer) error { return v.write(w, env.Stderr) })
 	}
 	return cmd
+}
+
+// write prints the token. For a token in a file, it prints the next step to stderr instead.
+func (v tokenView) write(stdout, stderr io.Writer) (err error) {
+	const hint = "distorch: copy %s to the other machine and run there: %s\n"
+	switch name := filepath.Base(v.File); {
+	case v.File == "":
+		_, err = fmt.Fprintln(stdout, v.Token)
+	case v.Caution != "" || v.Client != "":
+	case v.Coordinator:
+		_, err = fmt.Fprintf(stderr, hint, v.File, "distorch coordinator --join-file "+name+" --address ITS-ADDRESS")
+	default:
+		_, err = fmt.Fprintf(stderr, hint, v.File, cmdutil.AgentJoinCommand(name)+"\n"+cmdutil.ComfyUIHint)
+	}
+	return err
 }
 
 // setUses validates --uses and stores it in the request.
@@ -170,7 +173,7 @@ func setUses(request *pb.CreateTokenRequest, uses int, given bool) error {
 // days is a duration that may be written in days.
 type days time.Duration
 
-// Set reads 30d, 1.5d or what time.ParseDuration reads.
+// Set parses 30d, 1.5d or any value of time.ParseDuration.
 func (d *days) Set(s string) error {
 	if number, ok := strings.CutSuffix(strings.TrimSpace(s), "d"); ok {
 		n, err := strconv.ParseFloat(number, 64)

@@ -43,7 +43,7 @@ func ReserveFile(ctx context.Context, path string, size int, mode os.FileMode) (
 		return nil, fail(err)
 	}
 	o := &OutFile{Path: path, temp: f}
-	// Written, not truncated to: a sparse file takes no room.
+	// Write zeros, because a sparse file reserves no disk space.
 	zeros := make([]byte, min(size, 1<<20))
 	for left := size; left > 0 && err == nil; left -= len(zeros) {
 		if ctx.Err() != nil {

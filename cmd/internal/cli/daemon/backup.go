@@ -40,7 +40,7 @@ type backupView struct {
 	Deployments *int        `json:"deployments,omitempty"` // of a restore
 	Clients     *int        `json:"clients,omitempty"`
 	Access      *accessView `json:"access,omitempty"` // after a restore
-	Kept        string      `json:"kept,omitempty"`   // folder with what was there before
+	Kept        string      `json:"kept,omitempty"`   // folder with the previous state
 	Notes       []string    `json:"notes,omitempty"`
 }
 

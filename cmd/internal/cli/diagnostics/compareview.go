@@ -22,8 +22,8 @@ type compareView struct {
 	Tensors   []comparedView `json:"tensors"`
 	OnlyA     []string       `json:"only_a"`
 	OnlyB     []string       `json:"only_b"`
-	// FirstDiffering is the first of several that has a value that differs; the
-	// step is there where its name says one.
+	// FirstDiffering names the first tensor that differs, if there are several.
+	// FirstDifferingStep is set if that name contains a step number.
 	FirstDiffering     string   `json:"first_differing,omitempty"`
 	FirstDifferingStep *int     `json:"first_differing_step,omitempty"`
 	Notes              []string `json:"notes"`
@@ -127,7 +127,7 @@ func (t comparedView) row() []string {
 	return []string{t.Tensor, shape, dtype, fmt.Sprint(t.Values), fmt.Sprint(t.Differing), t.maxError(), cmdutil.FormatDeviation(t.Relative), psnr, ssim, bits}
 }
 
-// maxError says where it is, in a tensor that has more than one value.
+// maxError formats the largest error, with its index unless the tensor is a scalar.
 func (t comparedView) maxError() string {
 	if len(t.MaxAt) == 0 || t.Values == 1 {
 		return cmdutil.FormatDeviation(t.MaxError)

@@ -29,7 +29,7 @@ type versionView struct {
 	Engines  []string     `json:"engines"`
 	CGO      bool         `json:"cgo"`
 	NVML     string       `json:"nvml"`
-	UCX      string       `json:"ucx"`     // its version, with what keeps it from RDMA devices
+	UCX      string       `json:"ucx"`     // its version, and the reason if RDMA is unusable
 	ISA      []string     `json:"cpu_isa"` // that this CPU runs, slowest first
 	OpSet    uint32       `json:"op_set"`
 	Protocol protocolView `json:"protocol"`

@@ -53,7 +53,7 @@ type partView struct {
 	LinearFLOPs   int64  `json:"linear_flops"`
 	AttentionFLOP int64  `json:"attention_flops"`
 	ArenaBytes    int64  `json:"arena_bytes"`
-	BoundaryBytes int64  `json:"boundary_bytes"` // what a cut behind it carries
+	BoundaryBytes int64  `json:"boundary_bytes"` // transferred by a split after this part
 }
 
 func newModelsInspect(env *cmdutil.Env) *cobra.Command {

@@ -28,7 +28,7 @@ type copyView struct {
 	Content     string   `json:"content,omitempty"`      // BLAKE3 of all of it; empty: not read yet
 	HashedBytes uint64   `json:"hashed_bytes,omitempty"` // while it is read
 	Problem     string   `json:"problem,omitempty"`
-	Odd         bool     `json:"odd"` // it is not what plans use
+	Odd         bool     `json:"odd"` // differs from the copy that plans use
 	Differs     []string `json:"differs,omitempty"`
 }
 
@@ -75,7 +75,7 @@ distorch models verify`,
 		}
 		progress := output.NewProgress(env.Stderr)
 		defer progress.Done()
-		failed := map[string]map[string]string{} // what went wrong, by model and node
+		failed := map[string]map[string]string{} // errors by model and node
 		for _, m := range models {
 			if failed[m.Record.Id], err = hashCopies(cmd.Context(), o, m, progress); err != nil {
 				return err
