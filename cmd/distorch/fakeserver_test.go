@@ -46,6 +46,7 @@ const (
 type fakeServer struct {
 	pb.UnimplementedControlServer
 	pb.UnimplementedEndpointServer
+	pb.UnimplementedCoordinatorsServer
 
 	address, dataDir string
 	forwarding       chan struct{} // a forward of "slow" has begun
@@ -99,6 +100,7 @@ func startFake(ctx context.Context, dir string) (_ *fakeServer, done <-chan stru
 	server := grpc.NewServer(append(transport.ServerOptions(), grpc.Creds(identity.AcceptedCredentials()))...)
 	pb.RegisterControlServer(server, f)
 	pb.RegisterEndpointServer(server, f)
+	pb.RegisterCoordinatorsServer(server, f)
 	var wg sync.WaitGroup
 	wg.Go(func() { _ = mux.Run(ctx) })
 	wg.Go(func() { _ = server.Serve(control) })

@@ -52,7 +52,7 @@ func shownCommands(t *testing.T) []typed {
 		if path == filepath.Join("docs", "hardware") { // see TestHardwarePages
 			return fs.SkipDir
 		}
-		if filepath.Ext(path) == ".md" {
+		if filepath.Ext(path) == ".md" && path != filepath.Join("docs", "reference", "cli.md") { // see TestExamples
 			pages = append(pages, path)
 		}
 		return err

@@ -61,7 +61,7 @@ missing and which change would make it fit.`,
 distorch plan --model qwen-image-edit --cluster home.yaml --steps 8
 
 # See what another PC would add to the live cluster.
-distorch plan --model wan2.2-14b --what-if 'add node new: rtx5070ti,ram=32GB'`,
+distorch plan --model flux1-dev --what-if 'add node new: rtx5070ti,ram=32GB'`,
 		Args: cmdutil.Args(0, "NAME"),
 	}
 	var f deployspec.Flags
