@@ -144,9 +144,9 @@ func WriteStages(p *cmdutil.Printer, stages []StageState) {
 	for _, s := range stages {
 		of := func(real, forecast float64) string {
 			if s.Forwards == 0 {
-				return "- of " + output.Seconds(forecast)
+				return "- (" + output.Seconds(forecast) + ")"
 			}
-			return output.Seconds(real) + " of " + output.Seconds(forecast)
+			return output.Seconds(real) + " (" + output.Seconds(forecast) + ")"
 		}
 		rows = append(rows, []string{
 			fmt.Sprint(s.Stage), s.Node, s.Device, fmt.Sprint(s.Forwards), of(s.Forward, s.ForwardForecast), of(s.Stall, s.StallForecast),
@@ -165,7 +165,7 @@ func WriteStages(p *cmdutil.Printer, stages []StageState) {
 		}
 	}
 	if len(rows) > 0 {
-		p.Table([]string{"STAGE", "NODE", "DEVICE", "FORWARDS", "FORWARD, FORECAST", "STALL, FORECAST", "PEAK, COUNTED", "RAM, COUNTED"}, rows)
+		p.Table([]string{"STAGE", "NODE", "DEVICE", "FORWARDS", "FORWARD (FORECAST)", "STALL (FORECAST)", "PEAK OF EXPECTED", "RAM OF EXPECTED"}, rows)
 		p.Table([]string{"STAGE", "TIER", "WHERE", "BLOCKS", "STORED", "STREAMED", "HITS", "STALL"}, tiers)
 	}
 	WriteMembers(p, members)
