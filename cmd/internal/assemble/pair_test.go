@@ -13,7 +13,7 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/distorch/distorch/cmd/internal/config"
-	film "github.com/distorch/distorch/cmd/internal/picture"
+	film "github.com/distorch/distorch/cmd/internal/sampler"
 	"github.com/distorch/distorch/model/arch"
 	"github.com/distorch/distorch/model/arch/wan"
 	"github.com/distorch/distorch/model/safetensors"

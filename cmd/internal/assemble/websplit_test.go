@@ -14,7 +14,7 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/distorch/distorch/agent/engine/torch/torchtest"
-	sampled "github.com/distorch/distorch/cmd/internal/picture"
+	sampled "github.com/distorch/distorch/cmd/internal/sampler"
 	"github.com/distorch/distorch/model/arch/flux"
 	"github.com/distorch/distorch/model/compare"
 	"github.com/distorch/distorch/model/safetensors"

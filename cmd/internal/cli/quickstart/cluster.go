@@ -24,7 +24,7 @@ import (
 	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
 	"github.com/distorch/distorch/cmd/internal/client"
 	"github.com/distorch/distorch/cmd/internal/output"
-	"github.com/distorch/distorch/cmd/internal/picture"
+	"github.com/distorch/distorch/cmd/internal/sampler"
 	"github.com/distorch/distorch/internal/child"
 	"github.com/distorch/distorch/internal/netns"
 	"github.com/distorch/distorch/model/demo"
@@ -102,7 +102,7 @@ type localCluster struct {
 	agents      []*child.Process
 	client      *cmdutil.Client
 	modelID     string
-	model       picture.Model
+	model       sampler.Model
 }
 
 func newLocalCluster(env *cmdutil.Env, f quickstartFlags) (*localCluster, error) {
@@ -232,7 +232,7 @@ func (s *localCluster) findDemo(ctx context.Context) error {
 	for _, m := range answer.Models {
 		if r := m.GetRecord(); r.GetName() == demoFile {
 			s.modelID = r.Id
-			s.model, err = picture.NewModel(r)
+			s.model, err = sampler.NewModel(r)
 			return err
 		}
 	}
@@ -284,7 +284,7 @@ func (s *localCluster) stop(remove bool) error {
 	return errors.Join(errs...)
 }
 
-func encodeSheet(results []*picture.Result) ([]byte, error) {
+func encodeSheet(results []*sampler.Result) ([]byte, error) {
 	var pictures []*image.NRGBA
 	for _, r := range results {
 		img, err := demo.Decode(r.Latent, int(r.Shape[2]), int(r.Shape[3]))

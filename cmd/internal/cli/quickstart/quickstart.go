@@ -23,7 +23,7 @@ import (
 	"github.com/distorch/distorch/cmd/internal/cli/planview"
 	"github.com/distorch/distorch/cmd/internal/cli/run"
 	"github.com/distorch/distorch/cmd/internal/output"
-	"github.com/distorch/distorch/cmd/internal/picture"
+	"github.com/distorch/distorch/cmd/internal/sampler"
 	"github.com/distorch/distorch/model/demo"
 	"github.com/distorch/distorch/model/sampling"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
@@ -155,16 +155,16 @@ func quickstart(ctx context.Context, env *cmdutil.Env, f quickstartFlags) (err e
 	return p.Err
 }
 
-func digestOf(results []*picture.Result) string {
+func digestOf(results []*sampler.Result) string {
 	latents := make([][]float32, len(results))
 	for i, r := range results {
 		latents[i] = r.Latent
 	}
-	return picture.Digest(latents...)
+	return sampler.Digest(latents...)
 }
 
 // commitImages writes the first image, and the others as a sheet.
-func commitImages(files []*cmdutil.OutFile, results []*picture.Result) error {
+func commitImages(files []*cmdutil.OutFile, results []*sampler.Result) error {
 	first, err := run.EncodeImage(results[0], files[0].Path)
 	if err != nil {
 		return err
@@ -177,7 +177,7 @@ func commitImages(files []*cmdutil.OutFile, results []*picture.Result) error {
 }
 
 // sampleOn starts the agents, deploys the demo model on them, samples all images, and stops them.
-func (s *localCluster) sampleOn(ctx context.Context, agents []agentSpec) (results []*picture.Result, err error) {
+func (s *localCluster) sampleOn(ctx context.Context, agents []agentSpec) (results []*sampler.Result, err error) {
 	for _, g := range agents {
 		if err := s.startAgent(ctx, g); err != nil {
 			return nil, err
@@ -216,16 +216,16 @@ func (s *localCluster) deploy(ctx context.Context, name string, agents []agentSp
 }
 
 // sampleImages samples the first image and then the nine of the sheet.
-func (s *localCluster) sampleImages(ctx context.Context, deployment string) ([]*picture.Result, error) {
+func (s *localCluster) sampleImages(ctx context.Context, deployment string) ([]*sampler.Result, error) {
 	prompts := append([]string{demoPrompt}, demo.SheetPrompts()...)
-	var results []*picture.Result
-	var request picture.Request
+	var results []*sampler.Result
+	var request sampler.Request
 	for i, prompt := range prompts {
-		positive, negative, err := picture.Prompt(prompt)
+		positive, negative, err := sampler.Prompt(prompt)
 		if err != nil {
 			return nil, err
 		}
-		request = picture.Request{
+		request = sampler.Request{
 			Deployment: deployment, Model: s.model, Width: demoSide, Height: demoSide, Steps: demoSteps, Seed: uint64(max(i-1, 0)),
 			CFG: 1, Guidance: 3.5, Scheduler: sampling.Simple, Shift: s.model.Shift, Text: positive, Negative: &negative,
 		}
@@ -240,7 +240,7 @@ func (s *localCluster) sampleImages(ctx context.Context, deployment string) ([]*
 		request.Stepped = func(step, _ int, took time.Duration) {
 			s.progress.Step(label, int64(before+step), int64(all), output.Duration(took)+"/it")
 		}
-		r, err := picture.Sample(ctx, s.client.Endpoint, request)
+		r, err := sampler.Sample(ctx, s.client.Endpoint, request)
 		if i == 0 || i == len(prompts)-1 {
 			s.progress.Done()
 		}
@@ -256,7 +256,7 @@ func (s *localCluster) sampleImages(ctx context.Context, deployment string) ([]*
 }
 
 // report prints the step times of all images and the agents' statistics.
-func (s *localCluster) report(request picture.Request, results []*picture.Result) error {
+func (s *localCluster) report(request sampler.Request, results []*sampler.Result) error {
 	last := *results[len(results)-1]
 	for _, r := range results[:len(results)-1] {
 		last.Steps = append(last.Steps, r.Steps...)

@@ -22,7 +22,7 @@ import (
 	"github.com/distorch/distorch/cmd/internal/cli/deploy"
 	"github.com/distorch/distorch/cmd/internal/cli/planview"
 	"github.com/distorch/distorch/cmd/internal/output"
-	"github.com/distorch/distorch/cmd/internal/picture"
+	"github.com/distorch/distorch/cmd/internal/sampler"
 	"github.com/distorch/distorch/placement"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
@@ -50,15 +50,15 @@ func (f *runFlags) checkCount() error {
 // batchItem is one image of --count.
 type batchItem struct {
 	flags   runFlags // with its own files
-	request picture.Request
+	request sampler.Request
 	files   runFiles
-	result  *picture.Result // without the latent, which its files have
+	result  *sampler.Result // without the latent, which its files have
 	damaged bool            // the latent has values that are no numbers
 	unkept  error           // why its files were not written
 }
 
 // sampleBatch makes several pictures, as many at once as keep all pipelines of the deployment busy.
-func sampleBatch(env *cmdutil.Env, cmd *cobra.Command, o *cmdutil.Client, d *pb.DeploymentStatus, request picture.Request, f *runFlags, format output.Format) error {
+func sampleBatch(env *cmdutil.Env, cmd *cobra.Command, o *cmdutil.Client, d *pb.DeploymentStatus, request sampler.Request, f *runFlags, format output.Format) error {
 	names, err := cmdutil.FetchNodeNames(cmd, o)
 	if err != nil {
 		return err
@@ -124,7 +124,7 @@ func runBatch(ctx context.Context, o *cmdutil.Client, all []batchItem, most int,
 		p.request.Repeated, p.request.Changed = watch.repeated, watch.changed
 		p.request.Stepped = func(_, _ int, took time.Duration) { watch.stepped(int(done.Add(1)), steps, took) }
 		group.Go(func() (err error) {
-			if p.result, err = picture.Sample(ctx, o.Endpoint, p.request); err != nil {
+			if p.result, err = sampler.Sample(ctx, o.Endpoint, p.request); err != nil {
 				return fmt.Errorf("image %d of %d (seed %d): %w", i+1, len(all), p.request.Seed, cmdutil.FromRPC("", err))
 			}
 			p.unkept = p.files.commit(ctx, &p.flags, p.request, p.result) // a reason to end no other picture
@@ -141,7 +141,7 @@ func runBatch(ctx context.Context, o *cmdutil.Client, all []batchItem, most int,
 
 // concurrency is how many pictures keep all pipelines busy: a forward for each of their stages, as far as there are slots,
 // and one that waits where there are several.
-func concurrency(d *pb.DeploymentStatus, r picture.Request) int {
+func concurrency(d *pb.DeploymentStatus, r sampler.Request) int {
 	stages := map[uint32]int{}
 	for _, s := range d.GetPlan().GetStages() {
 		stages[s.Pipeline]++
@@ -178,7 +178,7 @@ func (p *batchItem) written() (out []string) {
 // writeBatch shows what came out, and what all nodes did for it.
 func writeBatch(w io.Writer, d *pb.DeploymentStatus, all []batchItem, took time.Duration) error {
 	p, rows := &cmdutil.Printer{W: w}, [][]string{}
-	var first, second picture.Part // of a pair's models
+	var first, second sampler.Part // of a pair's models
 	var numerics []string
 	for i := range all {
 		r := all[i].result
@@ -208,7 +208,7 @@ func writeBatch(w io.Writer, d *pb.DeploymentStatus, all []batchItem, took time.
 }
 
 // queueForecast is how often a picture of a queue is done by the plan, where that was made for one.
-func queueForecast(d *pb.DeploymentStatus, r picture.Request) string {
+func queueForecast(d *pb.DeploymentStatus, r sampler.Request) string {
 	if d.GetPlan().GetObjective() != string(placement.ObjectiveThroughput) || r.Second != nil {
 		return ""
 	}

@@ -18,7 +18,7 @@ import (
 	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
 	"github.com/distorch/distorch/cmd/internal/cli/deploy"
 	"github.com/distorch/distorch/cmd/internal/output"
-	"github.com/distorch/distorch/cmd/internal/picture"
+	"github.com/distorch/distorch/cmd/internal/sampler"
 	"github.com/distorch/distorch/internal/nodename"
 	"github.com/distorch/distorch/model/compare"
 	"github.com/distorch/distorch/placement"
@@ -57,7 +57,7 @@ type referenceDeployment struct {
 // deployReference deploys the model again on a single device, for this request's size.
 // It prefers a device of the same numerics class, then a node outside the deployment, then the
 // fastest. The caller must call end. If no device fits, the error has each node's reason.
-func deployReference(ctx context.Context, o *cmdutil.Client, d *pb.DeploymentStatus, r picture.Request, progress *output.Progress) (_ *referenceDeployment, err error) {
+func deployReference(ctx context.Context, o *cmdutil.Client, d *pb.DeploymentStatus, r sampler.Request, progress *output.Progress) (_ *referenceDeployment, err error) {
 	spec, plan, err := placeReference(ctx, o, d, r)
 	if err != nil {
 		return nil, err
@@ -88,7 +88,7 @@ func deployReference(ctx context.Context, o *cmdutil.Client, d *pb.DeploymentSta
 }
 
 // placeReference asks for a plan on each node and takes the best.
-func placeReference(ctx context.Context, o *cmdutil.Client, d *pb.DeploymentStatus, r picture.Request) (*pb.DeploymentSpec, *pb.Plan, error) {
+func placeReference(ctx context.Context, o *cmdutil.Client, d *pb.DeploymentStatus, r sampler.Request) (*pb.DeploymentSpec, *pb.Plan, error) {
 	nodes, err := cmdutil.Call(ctx, o, "", o.Control.ListNodes, &pb.ListNodesRequest{})
 	if err != nil {
 		return nil, nil, err
@@ -101,7 +101,7 @@ func placeReference(ctx context.Context, o *cmdutil.Client, d *pb.DeploymentStat
 		}
 		takes[st.Node] = true
 	}
-	class := picture.SingleClass(d.GetPlan())
+	class := sampler.SingleClass(d.GetPlan())
 	type place struct {
 		spec    *pb.DeploymentSpec
 		plan    *pb.Plan
@@ -177,10 +177,10 @@ func checkName(deployment string) string {
 	return fmt.Sprintf("check-%s-%s", deployment[:min(len(deployment), maxCheckName)], strings.ToLower(rand.Text()[:8]))
 }
 
-func newCheckView(every int, one *referenceDeployment, result *picture.Result) *checkView {
+func newCheckView(every int, one *referenceDeployment, result *sampler.Result) *checkView {
 	where := one.plan.Stages[0]
 	v := &checkView{Every: every, On: nodename.Of(where.GetNodeName(), where.GetNode()), Device: where.GetDevice(), Class: where.GetNumericsClass(), EqualBits: true, Steps: []checkedStepView{}}
-	v.Promised = v.Class != "" && picture.SingleClass(result.Plan) == v.Class
+	v.Promised = v.Class != "" && sampler.SingleClass(result.Plan) == v.Class
 	for _, c := range result.Checks {
 		v.EqualBits = v.EqualBits && c.EqualBits
 		v.Steps = append(v.Steps, checkedStepView{c.Step, cmdutil.Seconds(c.Took), c.Result})

@@ -20,7 +20,7 @@ import (
 
 	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
 	"github.com/distorch/distorch/cmd/internal/comfyui"
-	"github.com/distorch/distorch/cmd/internal/picture"
+	"github.com/distorch/distorch/cmd/internal/sampler"
 	"github.com/distorch/distorch/model/demo"
 )
 
@@ -65,7 +65,7 @@ const (
 
 // encode has the ComfyUI make the conditioning file of a text, and gives the file's
 // name here; it is to be removed.
-func (c *comfyFlags) encode(ctx context.Context, m picture.Model, prompt string, negative bool) (string, error) {
+func (c *comfyFlags) encode(ctx context.Context, m sampler.Model, prompt string, negative bool) (string, error) {
 	at, err := comfyui.New(c.address)
 	if err != nil {
 		return "", cmdutil.UsageError(err)
@@ -112,7 +112,7 @@ func (c *comfyFlags) encode(ctx context.Context, m picture.Model, prompt string,
 }
 
 // loader is the node that loads the model's text encoders.
-func (c *comfyFlags) loader(ctx context.Context, at *comfyui.Client, m picture.Model) (comfyui.Node, error) {
+func (c *comfyFlags) loader(ctx context.Context, at *comfyui.Client, m sampler.Model) (comfyui.Node, error) {
 	var none comfyui.Node
 	if m.Companions.Type == "" {
 		return none, cmdutil.InfeasibleError(fmt.Errorf("--comfy: distorch does not know the text encoders of %s; save the prompt in ComfyUI with Save Conditioning (distorch) and give the file with --conditioning", m.Variant))
@@ -150,7 +150,7 @@ func (c *comfyFlags) loader(ctx context.Context, at *comfyui.Client, m picture.M
 }
 
 // checkDecoder checks, before any step is made, that the ComfyUI has what decode needs.
-func (c *comfyFlags) checkDecoder(ctx context.Context, m picture.Model) error {
+func (c *comfyFlags) checkDecoder(ctx context.Context, m sampler.Model) error {
 	if m.Demo {
 		return nil
 	}
@@ -163,7 +163,7 @@ func (c *comfyFlags) checkDecoder(ctx context.Context, m picture.Model) error {
 }
 
 // vaeFile is the model's VAE as that ComfyUI calls it.
-func (c *comfyFlags) vaeFile(ctx context.Context, at *comfyui.Client, m picture.Model) (string, error) {
+func (c *comfyFlags) vaeFile(ctx context.Context, at *comfyui.Client, m sampler.Model) (string, error) {
 	there, err := at.Choices(ctx, "VAELoader", "vae_name")
 	if err != nil {
 		return "", comfyError(err)
@@ -182,7 +182,7 @@ func (c *comfyFlags) vaeFile(ctx context.Context, at *comfyui.Client, m picture.
 }
 
 // checkDecodable finds out before the first step whether the ComfyUI can decode the result.
-func (f *runFlags) checkDecodable(ctx context.Context, r picture.Request) error {
+func (f *runFlags) checkDecodable(ctx context.Context, r sampler.Request) error {
 	if f.out == "" || f.comfy.address == "" {
 		return nil
 	}
@@ -190,7 +190,7 @@ func (f *runFlags) checkDecodable(ctx context.Context, r picture.Request) error 
 }
 
 // decode has the ComfyUI make a picture or video of a file of a latent.
-func (c *comfyFlags) decode(ctx context.Context, m picture.Model, latent []byte) ([]byte, error) {
+func (c *comfyFlags) decode(ctx context.Context, m sampler.Model, latent []byte) ([]byte, error) {
 	at, err := comfyui.New(c.address)
 	if err != nil {
 		return nil, cmdutil.UsageError(err)
@@ -244,7 +244,7 @@ func asJPEG(content []byte) ([]byte, error) {
 
 // writeDecoded writes what the ComfyUI makes of the latent. Where it makes nothing, the latent
 // is kept.
-func (f *runFlags) writeDecoded(ctx context.Context, r picture.Request, to *cmdutil.OutFile, latent []byte) error {
+func (f *runFlags) writeDecoded(ctx context.Context, r sampler.Request, to *cmdutil.OutFile, latent []byte) error {
 	content, err := f.comfy.decode(ctx, r.Model, latent)
 	if err == nil && isJPEGName(to.Path) {
 		content, err = asJPEG(content)

@@ -11,7 +11,7 @@ import (
 	"testing"
 
 	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
-	"github.com/distorch/distorch/cmd/internal/picture"
+	"github.com/distorch/distorch/cmd/internal/sampler"
 	"github.com/distorch/distorch/model/arch"
 )
 
@@ -31,7 +31,7 @@ func TestComfyDecodes(t *testing.T) {
 		{"nope.safetensors", "ae", "--vae nope.safetensors: that ComfyUI has no such file in models/vae; it has ae.safetensors, mine.safetensors"},
 	} {
 		flags := comfyFlags{address: comfy.URL, vae: c.given}
-		err := flags.checkDecoder(t.Context(), picture.Model{Traits: arch.Traits{Companions: arch.Companions{VAE: c.usual}}})
+		err := flags.checkDecoder(t.Context(), sampler.Model{Traits: arch.Traits{Companions: arch.Companions{VAE: c.usual}}})
 		if c.want == "" && err != nil || c.want != "" && (cmdutil.ExitCode(err) != cmdutil.ExitNotFound || !strings.Contains(err.Error(), c.want)) {
 			t.Errorf("%+v: %v", c, err)
 		}

@@ -15,7 +15,7 @@ import (
 
 	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
 	"github.com/distorch/distorch/cmd/internal/output"
-	"github.com/distorch/distorch/cmd/internal/picture"
+	"github.com/distorch/distorch/cmd/internal/sampler"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 
@@ -167,7 +167,7 @@ func (l *delayMonitor) printOnce(n notice) {
 }
 
 // watch asks about a step that takes long, until ctx ends.
-func (l *delayMonitor) watch(ctx context.Context, o *cmdutil.Client, r picture.Request) {
+func (l *delayMonitor) watch(ctx context.Context, o *cmdutil.Client, r sampler.Request) {
 	tick := time.NewTicker(statusInterval)
 	defer tick.Stop()
 	for {
@@ -196,14 +196,14 @@ func (l *delayMonitor) watch(ctx context.Context, o *cmdutil.Client, r picture.R
 }
 
 // monitorDelays reports the delays of a request until end is called.
-func monitorDelays(ctx context.Context, o *cmdutil.Client, r *picture.Request, progress *output.Progress) (end func()) {
+func monitorDelays(ctx context.Context, o *cmdutil.Client, r *sampler.Request, progress *output.Progress) (end func()) {
 	l := newDelayMonitor(progress, r.Steps)
 	r.Stepped, r.Repeated, r.Changed = l.stepped, l.repeated, l.changed
 	return l.start(ctx, o, *r)
 }
 
 // start watches until end is called.
-func (l *delayMonitor) start(ctx context.Context, o *cmdutil.Client, r picture.Request) (end func()) {
+func (l *delayMonitor) start(ctx context.Context, o *cmdutil.Client, r sampler.Request) (end func()) {
 	ctx, cancel := context.WithCancel(ctx)
 	var wg sync.WaitGroup
 	wg.Go(func() { l.watch(ctx, o, r) })

@@ -16,7 +16,7 @@ import (
 	"github.com/distorch/distorch/cmd/internal/cli/deploy"
 	"github.com/distorch/distorch/cmd/internal/cli/deployspec"
 	"github.com/distorch/distorch/cmd/internal/output"
-	"github.com/distorch/distorch/cmd/internal/picture"
+	"github.com/distorch/distorch/cmd/internal/sampler"
 	"github.com/distorch/distorch/placement"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
@@ -129,7 +129,7 @@ func (f *runFlags) sizeForRequest(cmd *cobra.Command, o *cmdutil.Client, spec *p
 
 // missingDimensions returns the request's dimensions for references, masks and other
 // inputs that exceed the given workload.
-func missingDimensions(r picture.Request, placed map[string]int64) map[string]int64 {
+func missingDimensions(r sampler.Request, placed map[string]int64) map[string]int64 {
 	more := map[string]int64{}
 	for word, n := range r.Dims() {
 		if image := word == "attention_mask" || word == "text_padding" || word == "connected_tokens" || strings.HasPrefix(word, "ref") && !r.Model.Choice(word) || r.Gives(word); image && n > placed[word] {

@@ -15,7 +15,7 @@ import (
 	"strings"
 
 	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
-	"github.com/distorch/distorch/cmd/internal/picture"
+	"github.com/distorch/distorch/cmd/internal/sampler"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 
@@ -74,7 +74,7 @@ func checkFileKind(flag, path, kind string) error {
 
 // chooseFile chooses a file for the result where no flag names one; chosen is its name. A
 // program, which reads JSON, gets the files that it asks for.
-func (f *runFlags) chooseFile(r picture.Request, person bool) (chosen string, err error) {
+func (f *runFlags) chooseFile(r sampler.Request, person bool) (chosen string, err error) {
 	video := r.Model.Companions.Rate > 0 && f.comfy.address != ""
 	if ends := strings.EqualFold(filepath.Ext(f.out), ".mp4"); video && f.out != "" && !ends {
 		return "", cmdutil.UsageError(fmt.Errorf("--out %s: %s makes videos; name it %s.mp4", f.out, r.Model.Variant, strings.TrimSuffix(f.out, filepath.Ext(f.out))))
@@ -103,17 +103,17 @@ func (f *runFlags) chooseFile(r picture.Request, person bool) (chosen string, er
 // admit asks the coordinator about a request that exceeds the deployment's workload in some
 // dimension, so that a refused request reserves no disk space. Only the coordinator knows whether
 // such a request fits.
-func admit(ctx context.Context, o *cmdutil.Client, spec *pb.DeploymentSpec, r picture.Request) error {
+func admit(ctx context.Context, o *cmdutil.Client, spec *pb.DeploymentSpec, r sampler.Request) error {
 	placed := spec.GetWorkload().GetDims()
 	if int64(r.Width) <= placed["width"] && int64(r.Height) <= placed["height"] && int64(r.Frames) <= max(1, placed["frames"]) {
 		return nil
 	}
-	return cmdutil.FromRPC("", picture.Admit(ctx, o.Endpoint, r))
+	return cmdutil.FromRPC("", sampler.Admit(ctx, o.Endpoint, r))
 }
 
 // prepare reserves disk space for a run's files before the first step. chosen is the default
 // file name, if no flag names a file.
-func (f *runFlags) prepare(ctx context.Context, w io.Writer, r picture.Request, person bool) (files runFiles, chosen string, err error) {
+func (f *runFlags) prepare(ctx context.Context, w io.Writer, r sampler.Request, person bool) (files runFiles, chosen string, err error) {
 	if chosen, err = f.chooseFile(r, person); err != nil {
 		return files, "", err
 	}
@@ -126,7 +126,7 @@ func (f *runFlags) prepare(ctx context.Context, w io.Writer, r picture.Request, 
 }
 
 // reportResult says where the result is, if nobody named a file, and what is wrong with it.
-func reportResult(w io.Writer, chosen string, r *picture.Result) {
+func reportResult(w io.Writer, chosen string, r *sampler.Result) {
 	if chosen != "" {
 		fmt.Fprintf(w, "distorch: the result is in %s; --out and --save-latent choose another file\n", chosen)
 	}

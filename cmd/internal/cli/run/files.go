@@ -16,7 +16,7 @@ import (
 	"strings"
 
 	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
-	"github.com/distorch/distorch/cmd/internal/picture"
+	"github.com/distorch/distorch/cmd/internal/sampler"
 	"github.com/distorch/distorch/model/demo"
 	"github.com/distorch/distorch/model/safetensors"
 	"github.com/distorch/distorch/model/tensor"
@@ -29,7 +29,7 @@ type runFiles struct{ picture, latent *cmdutil.OutFile }
 const headerBytes = 64 << 10
 
 // reserve allocates disk space for the files before the first step.
-func (f *runFlags) reserve(ctx context.Context, r picture.Request) (files runFiles, err error) {
+func (f *runFlags) reserve(ctx context.Context, r sampler.Request) (files runFiles, err error) {
 	shape, elements := r.Shape(), int64(0)
 	for _, s := range r.Shapes() {
 		n, err := s.Elements()
@@ -61,7 +61,7 @@ func (f *runFiles) abort() {
 	f.latent.Abort()
 }
 
-func (f *runFiles) commit(ctx context.Context, flags *runFlags, r picture.Request, result *picture.Result) error {
+func (f *runFiles) commit(ctx context.Context, flags *runFlags, r sampler.Request, result *sampler.Result) error {
 	facts := map[string]string{"digest": result.Digest, "numerics": result.Numerics}
 	if f.latent != nil {
 		raw, err := encodeLatent(r, result.Latent, facts)
@@ -101,7 +101,7 @@ func encodeJPEG(img image.Image) ([]byte, error) {
 }
 
 // EncodeImage encodes a result in the format of the file name's extension.
-func EncodeImage(r *picture.Result, name string) ([]byte, error) {
+func EncodeImage(r *sampler.Result, name string) ([]byte, error) {
 	img, err := demo.Decode(r.Latent, int(r.Shape[2]), int(r.Shape[3]))
 	if err != nil {
 		return nil, err
@@ -117,7 +117,7 @@ func EncodeImage(r *picture.Result, name string) ([]byte, error) {
 
 // encodeLatent is the file of a latent of the model's space, with its facts
 // beside those of the request.
-func encodeLatent(r picture.Request, latent []float32, facts map[string]string) ([]byte, error) {
+func encodeLatent(r sampler.Request, latent []float32, facts map[string]string) ([]byte, error) {
 	parts, err := r.Parts(latent)
 	if err != nil {
 		return nil, err
@@ -147,7 +147,7 @@ func encodeLatent(r picture.Request, latent []float32, facts map[string]string) 
 // stepFiles makes the folder of --save-steps and answers with what writes the
 // latent after a step to it, nil without the flag. The folder must not hold
 // anything yet: files of another run would be taken for this one's.
-func (f *runFlags) stepFiles(ctx context.Context, r picture.Request) (func(step int, latent []float32) error, error) {
+func (f *runFlags) stepFiles(ctx context.Context, r sampler.Request) (func(step int, latent []float32) error, error) {
 	if f.saveSteps == "" {
 		return nil, nil
 	}

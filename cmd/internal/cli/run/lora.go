@@ -15,7 +15,7 @@ import (
 	"github.com/distorch/distorch/cmd/internal/cli/deploy"
 	"github.com/distorch/distorch/cmd/internal/cli/deployspec"
 	"github.com/distorch/distorch/cmd/internal/output"
-	"github.com/distorch/distorch/cmd/internal/picture"
+	"github.com/distorch/distorch/cmd/internal/sampler"
 	"github.com/distorch/distorch/internal/home"
 	"github.com/distorch/distorch/model/lora"
 	"github.com/distorch/distorch/model/naming"
@@ -24,7 +24,7 @@ import (
 
 // runStrengths reads the flags of run and finds the deployment's LoRAs that they
 // mean.
-func runStrengths(cmd *cobra.Command, o *cmdutil.Client, spec *pb.DeploymentSpec, texts []string) (out []picture.LoRA, err error) {
+func runStrengths(cmd *cobra.Command, o *cmdutil.Client, spec *pb.DeploymentSpec, texts []string) (out []sampler.LoRA, err error) {
 	for _, text := range texts {
 		ref, s, err := deployspec.CutStrengths(text)
 		if err != nil {
@@ -37,10 +37,10 @@ func runStrengths(cmd *cobra.Command, o *cmdutil.Client, spec *pb.DeploymentSpec
 		if err != nil {
 			return nil, err
 		}
-		if slices.ContainsFunc(out, func(other picture.LoRA) bool { return other.ID == l.GetId() }) {
+		if slices.ContainsFunc(out, func(other sampler.LoRA) bool { return other.ID == l.GetId() }) {
 			return nil, cmdutil.UsageError(fmt.Errorf("--lora %s: %s already has a strength; give one for each LoRA", text, l.GetName()))
 		}
-		out = append(out, picture.LoRA{Name: l.GetName(), ID: l.GetId(), First: s[0], Last: s[len(s)-1]})
+		out = append(out, sampler.LoRA{Name: l.GetName(), ID: l.GetId(), First: s[0], Last: s[len(s)-1]})
 	}
 	return out, nil
 }

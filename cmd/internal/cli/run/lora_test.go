@@ -8,7 +8,7 @@ import (
 	"testing"
 
 	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
-	"github.com/distorch/distorch/cmd/internal/picture"
+	"github.com/distorch/distorch/cmd/internal/sampler"
 	"github.com/distorch/distorch/model/arch/flux"
 	"github.com/distorch/distorch/model/tensor"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
@@ -54,15 +54,15 @@ func TestRunStrengths(t *testing.T) {
 // What has no room is said in the words of a workload that has.
 func TestPlacedFor(t *testing.T) {
 	spec := &pb.DeploymentSpec{Name: "flux", Workload: &pb.Workload{Dims: map[string]int64{"width": 128, "height": 128, "text_tokens": 16, "batch": 1, "ref0_width": 128, "ref0_height": 64}}}
-	latent := func(height, width int64) picture.Latent {
-		return picture.Latent{Shape: tensor.Shape{1, 16, height, width}}
+	latent := func(height, width int64) sampler.Latent {
+		return sampler.Latent{Shape: tensor.Shape{1, 16, height, width}}
 	}
-	model := picture.ModelOf(flux.Model{Channels: 16, Hidden: 64, Heads: 2, MLP: 256, Context: 64, Vector: 64, Double: 1, Single: 1, Axes: []int64{8, 12, 12}, Guidance: true})
-	r := picture.Request{Model: model, Width: 128, Height: 128, RefMethod: "uxo", References: []picture.Latent{latent(8, 16)}, Text: picture.Text{Inputs: []picture.Input{{Name: "context", Shape: tensor.Shape{1, 16, 4}}}}}
+	model := sampler.ModelOf(flux.Model{Channels: 16, Hidden: 64, Heads: 2, MLP: 256, Context: 64, Vector: 64, Double: 1, Single: 1, Axes: []int64{8, 12, 12}, Guidance: true})
+	r := sampler.Request{Model: model, Width: 128, Height: 128, RefMethod: "uxo", References: []sampler.Latent{latent(8, 16)}, Text: sampler.Text{Inputs: []sampler.Input{{Name: "context", Shape: tensor.Shape{1, 16, 4}}}}}
 	if err := checkWorkload(spec, r); err != nil {
 		t.Error(err)
 	}
-	r.References = []picture.Latent{latent(16, 8), latent(4, 4)}
+	r.References = []sampler.Latent{latent(16, 8), latent(4, 4)}
 	r.Text.Mask = []float32{0}
 	err := checkWorkload(spec, r)
 	want := "deployment flux has reserved memory for 128x128,batch=1,ref=128x64,tokens=16; for this request, deploy it again with --workload 128x128,mask=1,batch=1,ref=128x128,ref=32x32,tokens=16"

@@ -15,7 +15,7 @@ import (
 	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
 	"github.com/distorch/distorch/cmd/internal/cli/planview"
 	"github.com/distorch/distorch/cmd/internal/output"
-	"github.com/distorch/distorch/cmd/internal/picture"
+	"github.com/distorch/distorch/cmd/internal/sampler"
 	"github.com/distorch/distorch/internal/nodename"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
@@ -61,7 +61,7 @@ type afterView struct {
 	Agents         []agentView `json:"agents"`
 }
 
-func newAfterView(r picture.Request, a *picture.After) *afterView {
+func newAfterView(r sampler.Request, a *sampler.After) *afterView {
 	if a == nil {
 		return nil
 	}
@@ -124,7 +124,7 @@ type learnedView struct {
 }
 
 // NewReport summarises a finished run. Names holds the node names, keyed by node id.
-func NewReport(r picture.Request, result *picture.Result, names map[string]string) *Report {
+func NewReport(r sampler.Request, result *sampler.Result, names map[string]string) *Report {
 	v := &Report{
 		Deployment: r.Deployment, Model: r.Model.Name, Width: r.Width, Height: r.Height, Frames: r.Frames, Seed: r.Seed, Scheduler: string(r.Scheduler),
 		CFG: r.CFG, Guidance: r.Guidance, Plan: planview.New(result.Plan, names), Forecast: r.Forecast(result.Plan),
@@ -147,7 +147,7 @@ func NewReport(r picture.Request, result *picture.Result, names map[string]strin
 }
 
 // newAgentViews are the stages of one model.
-func newAgentViews(part *picture.Part) []agentView {
+func newAgentViews(part *sampler.Part) []agentView {
 	out := []agentView{}
 	for _, s := range part.Stages {
 		n := time.Duration(max(part.Computed[s.NodeName], 1))
@@ -161,7 +161,7 @@ func newAgentViews(part *picture.Part) []agentView {
 }
 
 // earlier names the nodes that computed before the deployment was placed elsewhere.
-func earlier(part *picture.Part) string {
+func earlier(part *sampler.Part) string {
 	var nodes []string
 	for _, name := range slices.Sorted(maps.Keys(part.Computed)) {
 		if !slices.ContainsFunc(part.Stages, func(s *pb.StageStats) bool { return s.NodeName == name }) {

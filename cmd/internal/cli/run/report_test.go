@@ -8,16 +8,16 @@ import (
 	"testing"
 	"time"
 
-	"github.com/distorch/distorch/cmd/internal/picture"
+	"github.com/distorch/distorch/cmd/internal/sampler"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 
 // TestRunThatMoved: each node's time is that of its own forwards, and who computed before
 // the deployment moved is named.
 func TestRunThatMoved(t *testing.T) {
-	part := &picture.Part{
+	part := &sampler.Part{
 		Plan: &pb.Plan{}, Forwards: 20, Computed: map[string]int{"b": 15, "c": 5}, Stages: []*pb.StageStats{{NodeName: "c"}},
-		PerNode: map[string]picture.Time{"b": {Compute: 30 * time.Second}, "c": {Compute: 5 * time.Second}},
+		PerNode: map[string]sampler.Time{"b": {Compute: 30 * time.Second}, "c": {Compute: 5 * time.Second}},
 	}
 	if v := newAgentViews(part); len(v) != 1 || v[0].Compute != 1 {
 		t.Errorf("agents %+v", v)

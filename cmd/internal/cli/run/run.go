@@ -21,7 +21,7 @@ import (
 	"github.com/distorch/distorch/cmd/internal/cli/help"
 	"github.com/distorch/distorch/cmd/internal/cli/planview"
 	"github.com/distorch/distorch/cmd/internal/output"
-	"github.com/distorch/distorch/cmd/internal/picture"
+	"github.com/distorch/distorch/cmd/internal/sampler"
 	"github.com/distorch/distorch/model/families"
 	"github.com/distorch/distorch/model/sampling"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
@@ -176,8 +176,8 @@ func (f *runFlags) check() error {
 		return fmt.Errorf("--cfg %g: want 0 to %g", f.cfg, maxWeight)
 	case !(f.guidance >= 0 && f.guidance <= maxWeight):
 		return fmt.Errorf("--guidance %g: want 0 to %g", f.guidance, maxWeight)
-	case !(math.Abs(f.shift) <= picture.MaxShift):
-		return fmt.Errorf("--shift %g: want -%d to %[2]d", f.shift, picture.MaxShift)
+	case !(math.Abs(f.shift) <= sampler.MaxShift):
+		return fmt.Errorf("--shift %g: want -%d to %[2]d", f.shift, sampler.MaxShift)
 	case f.width < 0 || f.height < 0 || f.width > 1<<16 || f.height > 1<<16:
 		return fmt.Errorf("--width %d --height %d: want 1 to %d pixels, or 0", f.width, f.height, 1<<16)
 	}
@@ -234,7 +234,7 @@ func sample(env *cmdutil.Env, cmd *cobra.Command, o *cmdutil.Client, deployment 
 			return err
 		}
 		defer func() { err = errors.Join(err, one.end()) }()
-		request.Check = &picture.Checking{Every: f.checkEvery, Deployment: one.spec.Name}
+		request.Check = &sampler.Checking{Every: f.checkEvery, Deployment: one.spec.Name}
 	}
 	var printing error
 	planned := format != output.Table
@@ -244,11 +244,11 @@ func sample(env *cmdutil.Env, cmd *cobra.Command, o *cmdutil.Client, deployment 
 		}
 	}
 	views := []*Report{}
-	var last *picture.Result
+	var last *sampler.Result
 	var broken error
 	for range f.repeat {
 		end := monitorDelays(cmd.Context(), o, &request, progress)
-		result, err := picture.Sample(cmd.Context(), o.Endpoint, request)
+		result, err := sampler.Sample(cmd.Context(), o.Endpoint, request)
 		end()
 		progress.Done()
 		if err := errors.Join(err, printing); err != nil {
@@ -285,7 +285,7 @@ func sample(env *cmdutil.Env, cmd *cobra.Command, o *cmdutil.Client, deployment 
 }
 
 // admittedRequest returns the request after checking that the deployment takes its size.
-func (f *runFlags) admittedRequest(cmd *cobra.Command, o *cmdutil.Client, deployment string) (picture.Request, *pb.DeploymentStatus, error) {
+func (f *runFlags) admittedRequest(cmd *cobra.Command, o *cmdutil.Client, deployment string) (sampler.Request, *pb.DeploymentStatus, error) {
 	request, status, err := f.request(cmd, o, deployment)
 	if err != nil {
 		return request, nil, err
@@ -294,8 +294,8 @@ func (f *runFlags) admittedRequest(cmd *cobra.Command, o *cmdutil.Client, deploy
 }
 
 // request finds the deployment and its model and reads the text.
-func (f *runFlags) request(cmd *cobra.Command, o *cmdutil.Client, deployment string) (picture.Request, *pb.DeploymentStatus, error) {
-	var none picture.Request
+func (f *runFlags) request(cmd *cobra.Command, o *cmdutil.Client, deployment string) (sampler.Request, *pb.DeploymentStatus, error) {
+	var none sampler.Request
 	d, err := f.findOrDeploy(cmd, o, deployment)
 	if err != nil {
 		return none, nil, err
@@ -305,20 +305,20 @@ func (f *runFlags) request(cmd *cobra.Command, o *cmdutil.Client, deployment str
 }
 
 // requestFor returns the validated request for a deployment.
-func (f *runFlags) requestFor(cmd *cobra.Command, o *cmdutil.Client, d *pb.DeploymentStatus) (picture.Request, error) {
+func (f *runFlags) requestFor(cmd *cobra.Command, o *cmdutil.Client, d *pb.DeploymentStatus) (sampler.Request, error) {
 	r, err := f.build(cmd, o, d)
 	if err == nil {
 		err = checkWorkload(d.GetSpec(), r)
 	}
 	if err != nil {
-		return picture.Request{}, err
+		return sampler.Request{}, err
 	}
 	return r, cmdutil.UsageError(r.Valid())
 }
 
 // build converts the flags to a request.
-func (f *runFlags) build(cmd *cobra.Command, o *cmdutil.Client, d *pb.DeploymentStatus) (picture.Request, error) {
-	var none picture.Request
+func (f *runFlags) build(cmd *cobra.Command, o *cmdutil.Client, d *pb.DeploymentStatus) (sampler.Request, error) {
+	var none sampler.Request
 	spec := d.GetSpec()
 	model, err := findModel(cmd, o, d)
 	if err != nil {
@@ -332,7 +332,7 @@ func (f *runFlags) build(cmd *cobra.Command, o *cmdutil.Client, d *pb.Deployment
 	if err != nil {
 		return none, err
 	}
-	r := picture.Request{
+	r := sampler.Request{
 		LoRAs: filterLoRAs(strengths, spec), Second: second,
 		Deployment: spec.GetName(), Model: model, Width: f.width, Height: f.height, Seed: f.seed, Steps: f.steps,
 		SameNumerics: f.failover == failoverSame, CFG: f.cfg, Guidance: f.guidance, Scheduler: sampling.Scheduler(f.scheduler), Shift: f.shift,
@@ -353,7 +353,7 @@ func (f *runFlags) build(cmd *cobra.Command, o *cmdutil.Client, d *pb.Deployment
 		r.Guidance = 0
 	}
 	cell := model.Latent.Pixels
-	if h, w := picture.Sides(r.Shape()); w*cell != int64(r.Width) || h*cell != int64(r.Height) {
+	if h, w := sampler.Sides(r.Shape()); w*cell != int64(r.Width) || h*cell != int64(r.Height) {
 		fmt.Fprintf(cmd.ErrOrStderr(), "distorch: %dx%d pixels become %dx%d: the size must be a multiple of %[5]d\n", r.Width, r.Height, w*cell, h*cell, cell)
 	}
 	if n := int(model.Latent.Frames); model.Video() && r.Frames > 1 && (r.Frames-1)%n != 0 {
@@ -373,7 +373,7 @@ func (f *runFlags) build(cmd *cobra.Command, o *cmdutil.Client, d *pb.Deployment
 }
 
 // second returns the settings for the second model of a pair, or nil if there is none.
-func (f *runFlags) second(d *pb.DeploymentStatus, model picture.Model, strengths []picture.LoRA) (*picture.Second, error) {
+func (f *runFlags) second(d *pb.DeploymentStatus, model sampler.Model, strengths []sampler.LoRA) (*sampler.Second, error) {
 	s, name := d.GetSecond(), d.GetSpec().GetName()
 	switch {
 	case s == nil:
@@ -385,7 +385,7 @@ func (f *runFlags) second(d *pb.DeploymentStatus, model picture.Model, strengths
 	case f.checkEvery > 0:
 		return nil, cmdutil.UsageError(fmt.Errorf("--check-every: deployment %s has two models, but only one can be checked; deploy that model by itself", name))
 	}
-	return &picture.Second{Deployment: s.GetSpec().GetName(), Boundary: model.Experts.Boundary, LoRAs: filterLoRAs(strengths, s.GetSpec())}, nil
+	return &sampler.Second{Deployment: s.GetSpec().GetName(), Boundary: model.Experts.Boundary, LoRAs: filterLoRAs(strengths, s.GetSpec())}, nil
 }
 
 // withPairLoRAs is a deployment's spec with the LoRAs of both models of a pair.
@@ -400,15 +400,15 @@ func withPairLoRAs(d *pb.DeploymentStatus) *pb.DeploymentSpec {
 }
 
 // filterLoRAs returns the strengths of those LoRAs that a deployment has.
-func filterLoRAs(all []picture.LoRA, spec *pb.DeploymentSpec) []picture.LoRA {
-	return slices.DeleteFunc(slices.Clone(all), func(l picture.LoRA) bool {
+func filterLoRAs(all []sampler.LoRA, spec *pb.DeploymentSpec) []sampler.LoRA {
+	return slices.DeleteFunc(slices.Clone(all), func(l sampler.LoRA) bool {
 		return !slices.ContainsFunc(spec.GetLoras(), func(x *pb.LoRA) bool { return x.Id == l.ID })
 	})
 }
 
 // checkWorkload rejects references and masks for which the deployment has reserved no
 // memory. The error names the workload that is needed.
-func checkWorkload(spec *pb.DeploymentSpec, r picture.Request) error {
+func checkWorkload(spec *pb.DeploymentSpec, r sampler.Request) error {
 	placed := spec.GetWorkload().GetDims()
 	more := missingDimensions(r, placed)
 	if len(more) == 0 || r.Model.Fits(placed, r.Dims()) {
@@ -420,7 +420,7 @@ func checkWorkload(spec *pb.DeploymentSpec, r picture.Request) error {
 }
 
 // readImageInputs reads the files of latents.
-func (f *runFlags) readImageInputs(r *picture.Request) error {
+func (f *runFlags) readImageInputs(r *sampler.Request) error {
 	r.RefMethod = f.refMethod
 	for _, path := range f.references {
 		l, err := r.Model.ReadLatent(path)
@@ -449,7 +449,7 @@ func (f *runFlags) readImageInputs(r *picture.Request) error {
 	return err
 }
 
-func (f *runFlags) readPrompt(ctx context.Context, r *picture.Request) (err error) {
+func (f *runFlags) readPrompt(ctx context.Context, r *sampler.Request) (err error) {
 	if f.out != "" && !r.Model.Demo && f.comfy.address == "" {
 		return cmdutil.UsageError(fmt.Errorf("--out: distorch has no VAE for %s; decode with a ComfyUI by adding --comfy URL, or use --save-latent", r.Model.Name))
 	}
@@ -466,7 +466,7 @@ func (f *runFlags) readPrompt(ctx context.Context, r *picture.Request) (err erro
 		if !r.Model.Demo {
 			return cmdutil.UsageError(fmt.Errorf("--prompt: distorch has no text encoder for %s; encode with a ComfyUI by adding --comfy URL, or give an encoded prompt with --conditioning FILE.safetensors", r.Model.Name))
 		}
-		positive, negative, err := picture.Prompt(f.prompt)
+		positive, negative, err := sampler.Prompt(f.prompt)
 		r.Text, r.Negative = positive, &negative
 		return cmdutil.UsageError(err)
 	}
@@ -474,7 +474,7 @@ func (f *runFlags) readPrompt(ctx context.Context, r *picture.Request) (err erro
 	if err != nil {
 		return err
 	}
-	for _, text := range []*picture.Text{&positive, negative} {
+	for _, text := range []*sampler.Text{&positive, negative} {
 		if text == nil {
 			continue
 		}
@@ -489,11 +489,11 @@ func (f *runFlags) readPrompt(ctx context.Context, r *picture.Request) (err erro
 	return nil
 }
 
-func findModel(cmd *cobra.Command, o *cmdutil.Client, d *pb.DeploymentStatus) (picture.Model, error) {
+func findModel(cmd *cobra.Command, o *cmdutil.Client, d *pb.DeploymentStatus) (sampler.Model, error) {
 	spec := d.GetSpec()
 	answer, err := cmdutil.Call(cmd.Context(), o, "list models", o.Control.ListModels, &pb.ListModelsRequest{})
 	if err != nil {
-		return picture.Model{}, err
+		return sampler.Model{}, err
 	}
 	for _, m := range answer.Models {
 		if m.GetRecord().GetId() == spec.GetModel() {
@@ -505,9 +505,9 @@ func findModel(cmd *cobra.Command, o *cmdutil.Client, d *pb.DeploymentStatus) (p
 					maps.Copy(m.Record.HyperParameters, l.GetHyperParameters())
 				}
 			}
-			model, err := picture.NewModel(m.Record)
+			model, err := sampler.NewModel(m.Record)
 			return model, cmdutil.InfeasibleError(err)
 		}
 	}
-	return picture.Model{}, cmdutil.NotFoundError(fmt.Errorf("deployment %s: its model %s is no longer on any node", spec.GetName(), spec.GetModelName()))
+	return sampler.Model{}, cmdutil.NotFoundError(fmt.Errorf("deployment %s: its model %s is no longer on any node", spec.GetName(), spec.GetModelName()))
 }

@@ -10,7 +10,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
-	"github.com/distorch/distorch/cmd/internal/picture"
+	"github.com/distorch/distorch/cmd/internal/sampler"
 	"github.com/distorch/distorch/model/families"
 )
 
@@ -35,7 +35,7 @@ func TestMissingInput(t *testing.T) {
 		if p.Name != "wan2.1-vace-1.3b" && p.Name != "wan2.2-i2v-14b" {
 			continue
 		}
-		r := picture.Request{Model: picture.ModelOf(p.Params), Width: 64, Height: 64, Frames: 5}
+		r := sampler.Request{Model: sampler.ModelOf(p.Params), Width: 64, Height: 64, Frames: 5}
 		if err := (&runFlags{}).readImageInputs(&r); cmdutil.ExitCode(err) != cmdutil.ExitUsage || !strings.Contains(err.Error(), "give --input FILE") {
 			t.Errorf("%s: %v, code %d", p.Name, err, cmdutil.ExitCode(err))
 		}

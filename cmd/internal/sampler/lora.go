@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package picture
+package sampler
 
 // LoRA is the strength of one of the deployment's LoRAs: First in the first
 // step, Last in the last one, evenly between.
