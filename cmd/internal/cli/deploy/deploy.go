@@ -61,11 +61,7 @@ func (f *deployFlags) spec(name string) (*pb.DeploymentSpec, error) {
 	return spec, nil
 }
 
-func newDeploy(env *cmdutil.Env) *cobra.Command {
-	cmd := &cobra.Command{
-		Use:   "deploy NAME [--model MODEL | --again]",
-		Short: "Load a model on the cluster and keep it loaded",
-		Long: `Creates a deployment: a model that stays loaded under a name. The coordinator
+const deployHelp = `Creates a deployment: a model that stays loaded under a name. The coordinator
 decides how to split it, and the nodes load it. Deploying an existing name changes
 that deployment. If the model does not fit, nothing changes and the exit code is 4.
 
@@ -97,7 +93,13 @@ Except with never, a deployment returns to its former plan when a lost or draine
 node is back.
 
 With --allocation or --virtual-vram you place the blocks by hand. Such a plan is
-refused if it does not fit, and the error suggests a string that does.`,
+refused if it does not fit, and the error suggests a string that does.`
+
+func newDeploy(env *cmdutil.Env) *cobra.Command {
+	cmd := &cobra.Command{
+		Use:   "deploy NAME [--model MODEL | --again]",
+		Short: "Load a model on the cluster and keep it loaded",
+		Long:  deployHelp,
 		Example: `# Load FLUX.1 under the name flux, and wait until it is ready.
 distorch deploy flux --model flux1-dev --wait
 

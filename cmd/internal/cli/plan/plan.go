@@ -25,11 +25,7 @@ import (
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 
-func newPlan(env *cmdutil.Env) *cobra.Command {
-	cmd := &cobra.Command{
-		Use:   "plan [NAME | --model MODEL]",
-		Short: "Forecast how fast a model would run, and on which GPUs",
-		Long: `Forecasts how a model would be split across your machines and how fast it would run.
+const planHelp = `Forecasts how a model would be split across your machines and how fast it would run.
 It changes nothing. The output begins with a verdict: whether more machines speed up
 one image or a queue, and how long a step and an image take. The best plan of each
 kind and the chosen plan follow.
@@ -56,7 +52,13 @@ A --what-if change is one or more of these edits, separated by ";":
                                   max-pipelines, max-degree
 
 If the model does not fit, the exit code is 4. The error says how much memory is
-missing and which change would make it fit.`,
+missing and which change would make it fit.`
+
+func newPlan(env *cmdutil.Env) *cobra.Command {
+	cmd := &cobra.Command{
+		Use:   "plan [NAME | --model MODEL]",
+		Short: "Forecast how fast a model would run, and on which GPUs",
+		Long:  planHelp,
 		Example: `# Forecast a published model on the machines in a cluster file.
 distorch plan --model qwen-image-edit --cluster home.yaml --steps 8
 

@@ -47,11 +47,7 @@ type runFlags struct {
 	encoded              string // file of the text that --comfy encoded
 }
 
-func newRun(env *cmdutil.Env) *cobra.Command {
-	cmd := &cobra.Command{
-		Use:   "run DEPLOYMENT",
-		Short: "Generate an image or video",
-		Long: `Generates an image or video with a deployment. If no deployment has that name but a
+const runHelp = `Generates an image or video with a deployment. If no deployment has that name but a
 model does, the model is deployed first and stays loaded. The sampler is Euler, and
 a seed gives the same noise as in ComfyUI. The command prints the plan and its
 forecast first. At the end it prints the measured time, the work of each node, and
@@ -91,7 +87,13 @@ The files are in safetensors format, with these tensors:
 
 With --check-every, the whole model is also loaded on one device until the run ends.
 The exit code is 1 if results differ that must be identical, and 4 if the model fits
-on no single device.`,
+on no single device.`
+
+func newRun(env *cmdutil.Env) *cobra.Command {
+	cmd := &cobra.Command{
+		Use:   "run DEPLOYMENT",
+		Short: "Generate an image or video",
+		Long:  runHelp,
 		Example: `# Try the demo model, which needs no ComfyUI.
 distorch run demo --prompt "large red circle on blue" --out circle.png
 
