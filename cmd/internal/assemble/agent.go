@@ -45,7 +45,7 @@ import (
 	"github.com/distorch/distorch/transport/identity"
 )
 
-// Agent is an agent to run.
+// Agent runs an agent.
 type Agent struct {
 	Config  *config.Config
 	Dir     identity.Dir
@@ -58,30 +58,31 @@ type Agent struct {
 	Measure func(ctx context.Context, s engine.Session, d tensor.DType) ([]measure.Rates, error)
 	// Demo is the content of the built-in demo checkpoint; empty: the agent offers none.
 	Demo string
-	// LookEvery is how often folders and addresses are looked at; 0: as the parts do.
+	// LookEvery is the poll interval for folders and addresses. Zero means the default of each
+	// part.
 	LookEvery time.Duration
-	// During is told of what may take long, until done is called; nil: nobody is.
+	// During is called at the start of a slow step, and done at its end. It may be nil.
 	During func(what string) (done func())
-	// Measuring is told how far measuring a device is, at a start that needs it.
+	// Measuring receives the progress of a device's calibration.
 	Measuring func(device string, done, programs int)
 	// Ready is called once with the address, when the agent is registered.
 	Ready func(address string)
-	// Started is given what tells whether the agent is registered now; may be nil.
+	// Started receives the readiness check. It may be nil.
 	Started func(check func(context.Context) error)
-	// Drain is closed when the agent is to end without haste: what runs on the node moves to
-	// others first. May be nil.
+	// Drain is closed for a graceful stop: the node's stages first move to other nodes. It may be
+	// nil.
 	Drain <-chan struct{}
-	// Metrics are of the process; may be nil.
+	// Metrics are the process's metrics. They may be nil.
 	Metrics *metrics.Metrics
 }
 
-// Calibrations is where a data directory keeps what was measured.
+// Calibrations returns the folder of a data directory that holds the calibration.
 func Calibrations(dataDir string) calibration.Dir {
 	return calibration.Dir(filepath.Join(dataDir, "calibration"))
 }
 
-// Run joins nothing: the data directory must hold the node's identity. It
-// blocks until ctx ends, or it was drained.
+// Run blocks until ctx ends or the agent is drained. The data directory must already hold the
+// node's identity.
 func (a Agent) Run(ctx context.Context) error {
 	var running atomic.Pointer[agent.Agent]
 	finish := func(ctx context.Context) {
@@ -89,7 +90,7 @@ func (a Agent) Run(ctx context.Context) error {
 			ag.Drain(ctx)
 		}
 	}
-	return draining(ctx, a.Drain, a.Config.StopWithin, finish, func(ctx context.Context) error { return a.run(ctx, &running) })
+	return runUntilDrained(ctx, a.Drain, a.Config.StopWithin, finish, func(ctx context.Context) error { return a.run(ctx, &running) })
 }
 
 func (a Agent) run(ctx context.Context, running *atomic.Pointer[agent.Agent]) error {
@@ -121,7 +122,7 @@ func (a Agent) run(ctx context.Context, running *atomic.Pointer[agent.Agent]) er
 		return fmt.Errorf("open the cluster's state: %w", err)
 	}
 	if a.Started != nil {
-		a.Started(a.registered(st, creds.Self().ID))
+		a.Started(a.readinessCheck(st, creds.Self().ID))
 	}
 	revoked := revocation.List{Store: st, Dir: a.Dir, Credentials: creds, Log: a.Log, Report: a.removalReporter(creds)}
 	pod := kubernetes.Agent{Config: a.Config, Dir: a.Dir, Credentials: creds, Calibrations: Calibrations(a.Config.DataDir), Log: a.Log}
@@ -144,10 +145,10 @@ func (a Agent) run(ctx context.Context, running *atomic.Pointer[agent.Agent]) er
 		}
 		cfg.Credentials, cfg.GossipKey, cfg.Store = creds, key, st
 		pod.Prepare(ctx, cluster.Coordinators, cfg.Labels)
-		sink, journal, logged := events(a.Metrics, a.Log)
+		sink, journal, logged := newEventJournal(a.Metrics, a.Log)
 		defer logged()
 		cfg.Events, cfg.Journal = sink, journal
-		if cfg.Brought, err = a.brought(creds); err != nil {
+		if cfg.Brought, err = a.clientLoRAs(creds); err != nil {
 			return err
 		}
 		cfg.Examine = Examination(a.Config, a.Dir, a.Version)
@@ -162,7 +163,7 @@ func (a Agent) run(ctx context.Context, running *atomic.Pointer[agent.Agent]) er
 		if c, ok := cfg.Engine.(io.Closer); ok && a.Engine == nil {
 			end = c.Close
 		}
-		addresses := a.directory(creds, st)
+		addresses := a.addressKeeper(creds, st)
 		cfg.Follower = addresses
 		done := a.during("looking through the folders of models")
 		ag, err := agent.New(ctx, cfg)
@@ -170,12 +171,12 @@ func (a Agent) run(ctx context.Context, running *atomic.Pointer[agent.Agent]) er
 		if err != nil {
 			return errors.Join(err, end())
 		}
-		defer a.here(ag)()
+		defer a.writeAgentFile(ag)()
 		if a.Metrics != nil {
 			defer a.Metrics.Agent(ag)()
 		}
 		running.Store(ag)
-		return errors.Join(runWith(ctx, ag, addresses.Run, revoked.Run, pod.Run, func(ctx context.Context) error { return a.fetch(ctx, ag) }), end())
+		return errors.Join(runWith(ctx, ag, addresses.Run, revoked.Run, pod.Run, func(ctx context.Context) error { return a.fetchModels(ctx, ag) }), end())
 	}
 	return errors.Join(run(), st.Close())
 }
@@ -198,9 +199,9 @@ func (a Agent) during(what string) (done func()) {
 	return a.During(what)
 }
 
-// registered tells whether the node's record is there. One that an earlier process
-// left does not count.
-func (a *Agent) registered(st *store.Store, id string) func(context.Context) error {
+// readinessCheck returns a check that this process has registered the node. A record left by an
+// earlier process does not count.
+func (a *Agent) readinessCheck(st *store.Store, id string) func(context.Context) error {
 	var once atomic.Bool
 	ready := a.Ready
 	a.Ready = func(address string) {
@@ -221,15 +222,14 @@ func (a *Agent) registered(st *store.Store, id string) func(context.Context) err
 	}
 }
 
-// directory keeps the cluster's addresses for the next start, and for the store in
-// this one.
-func (a Agent) directory(creds *identity.Credentials, st *store.Store) *directory.Keeper {
+// addressKeeper keeps the cluster's addresses up to date, for the store and for the next start.
+func (a Agent) addressKeeper(creds *identity.Credentials, st *store.Store) *directory.Keeper {
 	_, err := a.Dir.CA()
 	return directory.New(directory.Config{Credentials: creds, Dir: a.Dir, Beside: err == nil, Changed: st.Use, Every: a.LookEvery, Log: a.Log})
 }
 
-// fetch brings the models that the configuration lists.
-func (a Agent) fetch(ctx context.Context, ag *agent.Agent) error {
+// fetchModels downloads the models that the configuration lists.
+func (a Agent) fetchModels(ctx context.Context, ag *agent.Agent) error {
 	if a.Config.Models.List == "" {
 		return nil
 	}
@@ -246,15 +246,14 @@ func runWith(ctx context.Context, ag *agent.Agent, beside ...func(context.Contex
 	return g.Wait()
 }
 
-// broughtLimit is how much of the data directory's disk LoRA files of clients
-// take; a FLUX.1 LoRA of rank 16 has 0.1 to 0.2 GB.
-const broughtLimit = 8 << 30
+// clientLoRALimit bounds the disk space for clients' LoRA files. A FLUX.1 LoRA of rank 16 takes 0.1
+// to 0.2 GB.
+const clientLoRALimit = 8 << 30
 
-// brought gets clients' LoRA files from the coordinators that the data directory
-// names.
-func (a Agent) brought(creds *identity.Credentials) (*patches.Cache, error) {
+// clientLoRAs returns the cache that downloads clients' LoRA files from the coordinators.
+func (a Agent) clientLoRAs(creds *identity.Credentials) (*patches.Cache, error) {
 	return patches.New(patches.Config{
-		Dir: filepath.Join(a.Config.DataDir, "patches", "fetched"), Limit: broughtLimit, Log: a.Log,
+		Dir: filepath.Join(a.Config.DataDir, "patches", "fetched"), Limit: clientLoRALimit, Log: a.Log,
 		Credentials: creds.ClientCredentials(identity.Expect{Roles: []identity.Role{identity.RoleCoordinator}}),
 		Coordinators: func() ([]string, error) {
 			c, err := a.Dir.Cluster()
@@ -263,7 +262,7 @@ func (a Agent) brought(creds *identity.Credentials) (*patches.Cache, error) {
 	})
 }
 
-// Folders are where the configuration has checkpoints.
+// Folders returns the checkpoint folders of the configuration.
 func Folders(cfg *config.Config) catalog.Folders {
 	f := catalog.Folders{Dirs: cfg.Models.Dirs, ComfyUI: cfg.Models.ComfyUI, Copies: filepath.Join(cfg.DataDir, "weights")}
 	f.BuiltIn = filepath.Join(cfg.DataDir, "built-in")
@@ -273,13 +272,13 @@ func Folders(cfg *config.Config) catalog.Folders {
 	return f
 }
 
-// Check looks for what would keep an agent from running on this machine and can
-// be told without its cluster: folders, memory and instruction set.
+// Check validates the parts of an agent's configuration that need no cluster: folders, memory and
+// instruction set.
 func Check(cfg *config.Config) error {
 	if err := Folders(cfg).Check(); err != nil {
 		return err
 	}
-	if _, err := memory(tensor.Bytes(cfg.Agent.Memory), tensor.Bytes(cfg.Agent.Reserve)); err != nil {
+	if _, err := stageMemory(tensor.Bytes(cfg.Agent.Memory), tensor.Bytes(cfg.Agent.Reserve)); err != nil {
 		return err
 	}
 	if _, err := isa.Parse(cfg.Agent.CPUISA); err != nil {
@@ -312,7 +311,7 @@ func (a Agent) configure(ctx context.Context, st *store.Store, id string) (agent
 			return a.Reach.Follow(ctx, a.LookEvery, func() bool { return moved(a.Reach.Hosts()[0]) })
 		}
 	}
-	if cfg.Memory, err = memory(tensor.Bytes(c.Memory), cfg.Reserve); err != nil {
+	if cfg.Memory, err = stageMemory(tensor.Bytes(c.Memory), cfg.Reserve); err != nil {
 		return cfg, err
 	}
 	give, err := c.Donation(config.Bytes(cfg.Memory))
@@ -320,7 +319,7 @@ func (a Agent) configure(ctx context.Context, st *store.Store, id string) (agent
 		return cfg, err
 	}
 	cfg.Donate = min(tensor.Bytes(give), cfg.Memory)
-	if cfg.Devices, err = limits(c.Devices); err != nil {
+	if cfg.Devices, err = deviceLimits(c.Devices); err != nil {
 		return cfg, err
 	}
 	if cfg.Engine = a.Engine; cfg.Engine != nil {
@@ -336,9 +335,9 @@ func (a Agent) configure(ctx context.Context, st *store.Store, id string) (agent
 	return cfg, err
 }
 
-// memory is what stages may take: what is asked for, or nine tenths of what
-// the host has free, without the reserve.
-func memory(asked, reserve tensor.Bytes) (tensor.Bytes, error) {
+// stageMemory returns the RAM that stages may use: the configured amount, or else 90 % of the free
+// RAM, minus the reserve.
+func stageMemory(asked, reserve tensor.Bytes) (tensor.Bytes, error) {
 	ram, err := device.RAM()
 	if asked == 0 {
 		if err != nil {

@@ -24,13 +24,13 @@ import (
 	"github.com/distorch/distorch/store"
 )
 
-// comfyAPI is ComfyUI's own API and the workers behind it. Without an address to
-// listen on it registers workers and does nothing else.
+// comfyAPI is ComfyUI's own API and the workers behind it. Without a listen address it only
+// registers workers.
 type comfyAPI struct {
 	server   *comfy.Server
 	pool     *pool.Pool
 	fleet    *fleet.Fleet // nil: no workers are scaled
-	line     comfyLine
+	line     comfyConnection
 	listener net.Listener
 
 	mu      sync.Mutex
@@ -40,7 +40,7 @@ type comfyAPI struct {
 // comfy opens the port that the configuration names, if it names one.
 func (c Coordinator) comfy(ctx context.Context, st *store.Store, sink event.Sink) (_ *comfyAPI, err error) {
 	a, cfg := &comfyAPI{}, c.Config.Comfy
-	if cfg.Listen == "" || !serves(cfg.Host) {
+	if cfg.Listen == "" || !isComfyHost(cfg.Host) {
 		return a, nil
 	}
 	allow, err := cfg.Networks()
@@ -57,7 +57,7 @@ func (c Coordinator) comfy(ctx context.Context, st *store.Store, sink event.Sink
 		if a.fleet, err = c.fleet(a); err != nil {
 			return nil, err
 		}
-		a.line = comfyLine{client: cfg.Scale.StatefulSet, file: filepath.Join(dir, "connection")}
+		a.line = comfyConnection{client: cfg.Scale.StatefulSet, file: filepath.Join(dir, "connection")}
 		workers.Workers = pool.Together(workers.Workers, a.fleet.Follow)
 		workers.Memory, workers.Connection = filepath.Join(dir, "known"), a.connection
 	}
@@ -97,15 +97,15 @@ func (a *comfyAPI) close() {
 	}
 }
 
-// serve says whose models loaders can run.
-func (a *comfyAPI) serve(co *coordinator.Coordinator) {
+// setCoordinator sets the coordinator whose models loaders can run.
+func (a *comfyAPI) setCoordinator(co *coordinator.Coordinator) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	a.cluster = co
 }
 
-// levels says how busy the API is; nil where it is off.
-func (a *comfyAPI) levels() func() metrics.Comfy {
+// gauges returns the API's gauges, or nil if the API is off.
+func (a *comfyAPI) gauges() func() metrics.Comfy {
 	if a.server == nil {
 		return nil
 	}

@@ -16,13 +16,13 @@ import (
 	"github.com/distorch/distorch/internal/wholefile"
 )
 
-// serves says whether this is the machine that comfy.host names.
-func serves(host string) bool {
+// isComfyHost reports whether this is the machine that comfy.host names.
+func isComfyHost(host string) bool {
 	name, err := os.Hostname()
 	return host == "" || err == nil && host == name
 }
 
-// fleet has Kubernetes run as many workers as the queue of a needs.
+// fleet returns the autoscaler that has Kubernetes run as many workers as the queue needs.
 func (c Coordinator) fleet(a *comfyAPI) (*fleet.Fleet, error) {
 	k, s := c.Config.Kubernetes, c.Config.Comfy.Scale
 	api, err := kubernetes.Connect(k)
@@ -39,7 +39,7 @@ func (c Coordinator) fleet(a *comfyAPI) (*fleet.Fleet, error) {
 	})
 }
 
-// demand is what scaled workers are there for.
+// demand returns the load that determines the number of workers.
 func (a *comfyAPI) demand() fleet.Demand {
 	pending, running := a.server.Waiting()
 	d := fleet.Demand{Prompts: pending + running, Asked: a.server.Asked() || !a.pool.Knows()}
@@ -51,13 +51,13 @@ func (a *comfyAPI) demand() fleet.Demand {
 	return d
 }
 
-// comfyLine is the connection line of scaled workers, kept over a restart.
-type comfyLine struct {
+// comfyConnection is the connection string of autoscaled workers, which is kept across restarts.
+type comfyConnection struct {
 	client, file string
 	mu           sync.Mutex
 }
 
-// connection is what pool.Config's asks for.
+// connection implements pool.Config.Connection.
 func (a *comfyAPI) connection(ctx context.Context) (string, error) {
 	a.mu.Lock()
 	co := a.cluster

@@ -38,28 +38,26 @@ import (
 	"github.com/distorch/distorch/transport/node"
 )
 
-// Coordinator is a coordinator to run, with etcd inside unless the
-// configuration names another.
+// Coordinator runs a coordinator, with an embedded etcd unless the configuration names an external
+// one.
 type Coordinator struct {
 	Config  *config.Config
 	Dir     identity.Dir
 	Version string
 	Log     *slog.Logger
 	Reach   *advertise.Tracker // may be nil
-	// Ready is called once with the address, when everything answers.
+	// Ready is called once with the address, when all parts are serving.
 	Ready func(ctx context.Context, address string)
-	// Started is given what tells whether the cluster's state can be read now, when
-	// everything answers; may be nil.
+	// Started receives the readiness check. It may be nil.
 	Started func(check func(context.Context) error)
-	// Brought is given what makes deployments have LoRAs of clients, when the
-	// coordinator runs; for tests.
+	// Brought receives the service for clients' LoRAs once the coordinator runs. It is for tests.
 	Brought func(*patches.Patches)
-	// Drain is closed when the coordinator is to end without haste: it takes no forward any
-	// more, and ends when those in flight are answered. May be nil.
+	// Drain is closed for a graceful stop: the coordinator accepts no more forwards and ends when
+	// those in flight are answered. It may be nil.
 	Drain <-chan struct{}
-	// Metrics are of the process; may be nil.
+	// Metrics are the process's metrics. They may be nil.
 	Metrics *metrics.Metrics
-	// Agent says that this machine's agent starts in this process when everything answers.
+	// Agent reports that this machine's agent starts in this process, after the coordinator.
 	Agent bool
 	// Volatile trades etcd's durability for speed; for tests.
 	Volatile bool
@@ -67,15 +65,15 @@ type Coordinator struct {
 	pod string // the name of its pod in Kubernetes; empty: the machine's. For tests.
 }
 
-// names of the identities that `up` makes.
+// The names of the identities that `distorch up` creates.
 const (
 	coordinatorName = "coordinator"
 	operatorName    = "operator"
 	etcdName        = "etcd"
 )
 
-// identities makes the cluster's CA and this machine's certificates, or finds
-// those that are there.
+// identities loads the cluster's CA and this machine's certificates, and creates those that are
+// missing.
 func (c Coordinator) identities(now time.Time) (*identity.CA, *identity.Credentials, error) {
 	if folder := c.Config.Coordinator.CADir; folder != "" {
 		if err := c.Dir.UseAuthority(folder, now); err != nil {
@@ -100,18 +98,18 @@ func (c Coordinator) identities(now time.Time) (*identity.CA, *identity.Credenti
 	return ca, creds, err
 }
 
-// webHosts are what clients of the HTTPS endpoint may call this machine.
+// webHosts returns the host names that clients of the HTTPS endpoint may use for this machine.
 func (c Coordinator) webHosts() []string {
 	hosts := hostport.Union(hostport.Hosts([]string{c.Config.Coordinator.Listen}), c.hosts())
 	return hostport.Union([]string{identity.WebHost, "localhost", "127.0.0.1", "::1"}, slices.DeleteFunc(hosts, hostport.IsUnspecified))
 }
 
-// hosts are what others call this machine.
+// hosts returns the hosts at which other machines reach this one.
 func (c Coordinator) hosts() []string {
 	return hostport.Union(hostport.Hosts(c.Config.Coordinator.Advertise), c.Reach.Hosts())
 }
 
-// Run blocks until ctx ends, or it was drained; parts end in the reverse order of
+// Run blocks until ctx ends or the coordinator is drained. The parts stop in the reverse order of
 // their start.
 func (c Coordinator) Run(ctx context.Context) error {
 	var running atomic.Pointer[shutdown]
@@ -120,15 +118,16 @@ func (c Coordinator) Run(ctx context.Context) error {
 			c.finish(ctx, e)
 		}
 	}
-	err := draining(ctx, c.Drain, c.Config.StopWithin, finish, func(ctx context.Context) error { return c.run(ctx, &running) })
+	err := runUntilDrained(ctx, c.Drain, c.Config.StopWithin, finish, func(ctx context.Context) error { return c.run(ctx, &running) })
 	if e := running.Load(); e != nil && e.resigned.Load() && errors.Is(err, store.ErrRemoved) {
 		return nil
 	}
 	return err
 }
 
-// beside is the agent of the same process, if it was in the cluster before.
-func (c Coordinator) beside() string {
+// localAgentID returns the id of the agent in this process, or "" if there is none or it has not
+// joined yet.
+func (c Coordinator) localAgentID() string {
 	own, err := c.Dir.Load(identity.SlotNode)
 	if !c.Agent || err != nil {
 		return ""
@@ -141,15 +140,15 @@ func (c Coordinator) run(ctx context.Context, running *atomic.Pointer[shutdown])
 	if err != nil {
 		return machine.ExplainFullDisk(c.Dir, err)
 	}
-	k, err := ha.NewMembership(c.Dir, creds, c.Log)
+	members, err := ha.NewMembership(c.Dir, creds, c.Log)
 	if err != nil {
 		return err
 	}
 	c.started(waitingForState)
-	etcd, st, stop, err := c.state(ctx, ca, k)
+	etcd, st, stop, err := c.state(ctx, ca, members)
 	defer func() { err = errors.Join(err, stop()) }()
 	if err != nil && ctx.Err() != nil {
-		return nil // told to end while it waited
+		return nil // stopped while it waited
 	}
 	if err != nil {
 		return err
@@ -158,12 +157,12 @@ func (c Coordinator) run(ctx context.Context, running *atomic.Pointer[shutdown])
 	if err := revoked.Load(); err != nil {
 		return err
 	}
-	var co *coordinator.Coordinator // is there before the node runs
+	var co *coordinator.Coordinator // set before the node runs
 	api, accounts, err := kubernetes.Admission(c.Config.Kubernetes, st, c.Log)
 	if err != nil {
 		return err
 	}
-	n, err := c.node(ctx, ca, creds, st, etcd, k, accounts, func(e gossip.Event) {
+	n, err := c.openNode(ctx, ca, creds, st, etcd, members, accounts, func(e gossip.Event) {
 		if e.Kind == gossip.Failed {
 			co.Suspect(e.Member.Meta.ID)
 		}
@@ -172,16 +171,16 @@ func (c Coordinator) run(ctx context.Context, running *atomic.Pointer[shutdown])
 		return err
 	}
 	defer func() { err = errors.Join(err, n.Close()) }()
-	k.SetProber(&ha.Prober{Self: n.ID(), Address: n.Address, Ask: n.Gossip().Ask, Members: n.Gossip().Members})
-	cluster := func() identity.Cluster { return k.Addresses(c.own(ca, n, etcd, k)) }
+	members.SetProber(&ha.Prober{Self: n.ID(), Address: n.Address, Ask: n.Gossip().Ask, Members: n.Gossip().Members})
+	cluster := func() identity.Cluster { return members.Addresses(c.ownAddresses(ca, n, etcd, members)) }
 	publisher := &ha.Publisher{
-		Members: k, Node: n, Store: st, Hosts: c.Reach, Etcd: etcd, LeaseTTL: c.Config.Coordinator.LeaseTTL, Cluster: cluster,
-		Save: func() error { return c.keep(cluster(), n, etcd, k) },
+		Members: members, Node: n, Store: st, Hosts: c.Reach, Etcd: etcd, LeaseTTL: c.Config.Coordinator.LeaseTTL, Cluster: cluster,
+		Save: func() error { return c.saveAddresses(cluster(), n, etcd, members) },
 	}
 	if err := publisher.Save(); err != nil {
 		return machine.ExplainFullDisk(c.Dir, err)
 	}
-	sink, journal, end := events(c.Metrics, c.Log)
+	sink, journal, end := newEventJournal(c.Metrics, c.Log)
 	defer end()
 	ui, err := c.comfy(ctx, st, sink)
 	if err != nil {
@@ -189,27 +188,27 @@ func (c Coordinator) run(ctx context.Context, running *atomic.Pointer[shutdown])
 	}
 	defer ui.close()
 	cfg := coordinator.Config{
-		Events: sink, Journal: journal, Tell: askEvents(n, creds),
+		Events: sink, Journal: journal, Tell: eventReader(n, creds),
 		Comfy: ui, Store: st, Credentials: creds, Version: c.Version, Log: c.Log,
-		Addresses:    func() []string { return few(hostport.Union(c.addresses(n), cluster().Coordinators)) },
-		Coordinators: k.Records,
+		Addresses:    func() []string { return tokenAddresses(hostport.Union(c.addresses(n), cluster().Coordinators)) },
+		Coordinators: members.Records,
 		Caution:      func(joining bool) string { return advertise.TokenWarning(cluster(), joining) },
 		LeaseTTL:     min(c.Config.Coordinator.LeaseTTL, ha.LeaderLease), OutOfService: kubernetes.UnschedulableNodes(api, st),
 		Deserted: ha.RefusesConnections, Ask: n.Gossip().Ask, Gossip: n.Gossip().State, ProtocolMin: node.ProtocolMin, ProtocolMax: node.ProtocolMax,
-		Beside: c.beside(),
+		Beside: c.localAgentID(),
 	}
 	var ep *endpoint.Server
 	cfg.InUse = func(deployment string, timeout time.Duration) bool { return ep.InUse(deployment, timeout) }
-	askAgents(n, &cfg)
+	setAgentCallbacks(n, &cfg)
 	co, err = coordinator.New(cfg)
 	if err != nil {
 		return err
 	}
-	relay := ha.NewRelay(k)
+	relay := ha.NewRelay(members)
 	defer relay.Close()
 	ep, err = endpoint.New(endpoint.Config{
-		Driven: relay.Forward, CutOff: k.IsPartitioned,
-		Plans: co, Blame: co.Blame, Events: sink, Transport: n.Host(), Address: n.Address, Log: c.Log, Silence: c.Config.Transport.SilenceLimit, Allow: mayRun,
+		Driven: relay.Forward, CutOff: members.IsPartitioned,
+		Plans: co, Blame: co.Blame, Events: sink, Transport: n.Host(), Address: n.Address, Log: c.Log, Silence: c.Config.Transport.SilenceLimit, Allow: authorizeRun,
 		Hello: &pb.Hello{
 			Node: n.ID(), Incarnation: n.Incarnation(), OpSet: graph.OpSet,
 			ProtocolMin: node.ProtocolMin, ProtocolMax: node.ProtocolMax,
@@ -218,20 +217,20 @@ func (c Coordinator) run(ctx context.Context, running *atomic.Pointer[shutdown])
 	if err != nil {
 		return err
 	}
-	running.Store(&shutdown{endpoint: ep, api: api, members: k})
+	running.Store(&shutdown{endpoint: ep, api: api, members: members})
 	clients := web.NewDirectory()
-	brought, ws, err := c.https(co, ep, clients, cfg.Addresses)
+	brought, ws, err := c.newWebServer(co, ep, clients, cfg.Addresses)
 	if err != nil {
 		return machine.ExplainFullDisk(c.Dir, err)
 	}
-	ui.serve(co)
-	defer c.registerMetrics(co, n, ep, ui, !c.external())()
+	ui.setCoordinator(co)
+	defer c.registerMetrics(co, n, ep, ui, !c.hasExternalEtcd())()
 	p := parts{
-		co: co, revoked: revoked, node: n, store: st, members: k, clients: clients, ui: ui, endpoint: ep, brought: brought, web: ws,
-		own:       func() identity.Cluster { return c.own(ca, n, etcd, k) },
-		publisher: publisher, api: api, service: k.Service(st),
+		co: co, revoked: revoked, node: n, store: st, members: members, clients: clients, ui: ui, endpoint: ep, loras: brought, web: ws,
+		own:       func() identity.Cluster { return c.ownAddresses(ca, n, etcd, members) },
+		publisher: publisher, api: api, service: members.Service(st),
 	}
-	p.answer()
+	p.registerServices()
 	return c.serve(ctx, p)
 }
 
@@ -241,15 +240,15 @@ func (c Coordinator) registerMetrics(co *coordinator.Coordinator, n *node.Node, 
 	if c.Metrics == nil {
 		return func() {}
 	}
-	unregister = c.Metrics.Coordinator(co, n.Host(), ep.Open, ui.levels())
+	unregister = c.Metrics.Coordinator(co, n.Host(), ep.Open, ui.gauges())
 	if embedsEtcd {
 		c.Metrics.Etcd()
 	}
 	return unregister
 }
 
-// https is what clients reach, and what they bring.
-func (c Coordinator) https(co *coordinator.Coordinator, ep *endpoint.Server, clients *web.Directory, all func() []string) (*patches.Patches, *web.Server, error) {
+// newWebServer creates the HTTPS endpoint and the service for clients' LoRAs.
+func (c Coordinator) newWebServer(co *coordinator.Coordinator, ep *endpoint.Server, clients *web.Directory, all func() []string) (*patches.Patches, *web.Server, error) {
 	brought, err := patches.New(patches.Config{Deployments: co, Dir: filepath.Join(c.Dir.Path(), "patches", "kept"), InUse: ep.LoRAsInUse, Log: c.Log})
 	if err != nil {
 		return nil, nil, err
@@ -260,7 +259,7 @@ func (c Coordinator) https(co *coordinator.Coordinator, ep *endpoint.Server, cli
 	return brought, ws, err
 }
 
-// parts are what runs in a coordinator.
+// parts are the running parts of a coordinator.
 type parts struct {
 	co        *coordinator.Coordinator
 	revoked   *revocation.List
@@ -270,19 +269,19 @@ type parts struct {
 	clients   *web.Directory
 	ui        *comfyAPI
 	endpoint  *endpoint.Server
-	brought   *patches.Patches
+	loras     *patches.Patches
 	web       *web.Server
 	publisher *ha.Publisher
-	own       func() identity.Cluster // where this coordinator is reached
+	own       func() identity.Cluster // this coordinator's addresses
 	api       *kubernetes.API         // nil outside Kubernetes
 	service   *coordinator.Council
 }
 
-// answer has the node's port answer calls for them; cluster is where all coordinators are.
-func (p parts) answer() {
+// registerServices registers the gRPC services on the node's port.
+func (p parts) registerServices() {
 	to := p.node.Server()
 	pb.RegisterControlServer(to, p.co)
-	pb.RegisterPatchesServer(to, p.brought)
+	pb.RegisterPatchesServer(to, p.loras)
 	pb.RegisterDirectoryServer(to, &coordinator.Directory{
 		Cluster: p.publisher.ForCaller, Left: p.co.Staying,
 		Machine: kubernetes.MachineLabels(p.api, p.store), Keep: kubernetes.CalibrationStore(p.store),
@@ -298,7 +297,7 @@ func (c Coordinator) started(check func(context.Context) error) {
 	}
 }
 
-// serve runs them until ctx ends or one fails.
+// serve runs the parts until ctx ends or one of them fails.
 func (c Coordinator) serve(ctx context.Context, p parts) error {
 	g, gctx := errgroup.WithContext(ctx)
 	g.Go(func() error { return p.co.Run(gctx) })
@@ -312,19 +311,19 @@ func (c Coordinator) serve(ctx context.Context, p parts) error {
 	})
 	g.Go(func() error { return p.clients.Run(gctx, p.store) })
 	g.Go(func() error {
-		// Who asks earlier waits: a client would be unknown, a deployment gone.
-		if !closed(gctx, p.co.Loaded(), p.clients.Loaded()) {
+		// Callers must wait until now, or a client would seem unknown and a deployment missing.
+		if !awaitAll(gctx, p.co.Loaded(), p.clients.Loaded()) {
 			return nil
 		}
 		g.Go(func() error { return p.node.Run(gctx) })
 		g.Go(func() error { return p.ui.run(gctx) })
 		g.Go(func() error { return p.endpoint.Run(gctx) })
-		g.Go(func() error { return p.brought.Run(gctx) })
+		g.Go(func() error { return p.loras.Run(gctx) })
 		if c.Brought != nil {
-			c.Brought(p.brought)
+			c.Brought(p.loras)
 		}
 		g.Go(func() error { return p.web.Run(gctx, p.node.Web()) })
-		if !c.external() {
+		if !c.hasExternalEtcd() {
 			g.Go(func() error {
 				return backup.Periodic{Dir: c.Dir, Store: p.store, Version: c.Version, Log: c.Log}.Run(gctx)
 			})
@@ -337,7 +336,7 @@ func (c Coordinator) serve(ctx context.Context, p parts) error {
 			if p.endpoint.Draining() {
 				return errStopping
 			}
-			return led(ctx, p.store)
+			return checkLeader(ctx, p.store)
 		})
 		if c.Ready != nil {
 			g.Go(func() error { c.Ready(gctx, p.node.Address()); return nil })
@@ -347,8 +346,8 @@ func (c Coordinator) serve(ctx context.Context, p parts) error {
 	return g.Wait()
 }
 
-// closed waits for all of them; false when ctx ends before.
-func closed(ctx context.Context, all ...<-chan struct{}) bool {
+// awaitAll waits until all channels are closed. It returns false if ctx ends first.
+func awaitAll(ctx context.Context, all ...<-chan struct{}) bool {
 	for _, c := range all {
 		select {
 		case <-c:
@@ -359,8 +358,8 @@ func closed(ctx context.Context, all ...<-chan struct{}) bool {
 	return true
 }
 
-// led says whether the cluster's state can be read and somebody leads.
-func led(ctx context.Context, st *store.Store) error {
+// checkLeader returns an error unless the cluster's state can be read and has a leader.
+func checkLeader(ctx context.Context, st *store.Store) error {
 	_, err := st.Leader(ctx)
 	if errors.Is(err, store.ErrNotFound) {
 		return errors.New("no coordinator leads yet")
@@ -368,8 +367,8 @@ func led(ctx context.Context, st *store.Store) error {
 	return err
 }
 
-// mayRun admits to the endpoint those who make pictures.
-func mayRun(ctx context.Context) error {
+// authorizeRun admits clients, operators and relaying coordinators to the endpoint.
+func authorizeRun(ctx context.Context) error {
 	if _, ok := coordinator.Client(ctx); ok {
 		return nil
 	}
@@ -377,22 +376,21 @@ func mayRun(ctx context.Context) error {
 	if err != nil {
 		return status.Error(codes.Unauthenticated, err.Error())
 	}
-	if p.Role != identity.RoleOperator && p.Role != identity.RoleClient && p.Role != identity.RoleCoordinator { // the last hands forwards on
+	if p.Role != identity.RoleOperator && p.Role != identity.RoleClient && p.Role != identity.RoleCoordinator { // a coordinator relays forwards
 		return status.Errorf(codes.PermissionDenied, "%s may not run a deployment; use an operator's or a client's identity", p)
 	}
 	return nil
 }
 
-// addresses are where others reach this coordinator.
+// addresses returns the addresses at which other machines reach this coordinator.
 func (c Coordinator) addresses(n *node.Node) []string {
 	return c.Reach.Addresses(c.Config.Coordinator.Advertise, n.Address())
 }
 
-// own is where others reach this coordinator and the etcd inside, which listens at etcd,
-// or the one that there is instead.
-func (c Coordinator) own(ca *identity.CA, n *node.Node, etcd string, k *ha.Membership) identity.Cluster {
+// ownAddresses returns the addresses of this coordinator and of its etcd, which listens at etcd.
+func (c Coordinator) ownAddresses(ca *identity.CA, n *node.Node, etcd string, members *ha.Membership) identity.Cluster {
 	var urls []string
-	if c.external() || k.IsVoter() {
+	if c.hasExternalEtcd() || members.IsVoter() {
 		urls = hostport.URLs(c.Reach.Addresses(c.Config.Coordinator.Etcd.Advertise, etcd))
 	}
 	return identity.Cluster{ID: ca.Cluster(), Etcd: urls, Coordinators: c.addresses(n)}
@@ -401,19 +399,21 @@ func (c Coordinator) own(ca *identity.CA, n *node.Node, etcd string, k *ha.Membe
 // maxTokenAddresses is how many addresses fit into a token.
 const maxTokenAddresses = 8
 
-// few are as many addresses as fit into a token.
-func few(addresses []string) []string { return addresses[:min(len(addresses), maxTokenAddresses)] }
-
-// keep writes down for this machine's own agent and commands what others are
-// told, and first what is near: not every network leads back to its own machine.
-func (c Coordinator) keep(cluster identity.Cluster, n *node.Node, etcd string, k *ha.Membership) error {
-	cluster.Etcd = hostport.Union(c.etcdHere(etcd, k), cluster.Etcd)
-	cluster.Coordinators = hostport.Union([]string{hostport.Loopback(n.Listening())}, cluster.Coordinators)
-	return errors.Join(c.Dir.SaveCluster(cluster), ha.SavePeers(c.Dir, k.Peers(cluster.ID)))
+// tokenAddresses returns as many addresses as fit into a token.
+func tokenAddresses(addresses []string) []string {
+	return addresses[:min(len(addresses), maxTokenAddresses)]
 }
 
-// node opens the port, which also answers joins.
-func (c Coordinator) node(ctx context.Context, ca *identity.CA, creds *identity.Credentials, st *store.Store, etcd string, k *ha.Membership, accounts identity.Accounts, events func(gossip.Event)) (*node.Node, error) {
+// saveAddresses saves the cluster's addresses for this machine's agent and commands. Loopback comes
+// first, because not every network routes back to its own machine.
+func (c Coordinator) saveAddresses(cluster identity.Cluster, n *node.Node, etcd string, members *ha.Membership) error {
+	cluster.Etcd = hostport.Union(c.localEtcd(etcd, members), cluster.Etcd)
+	cluster.Coordinators = hostport.Union([]string{hostport.Loopback(n.Listening())}, cluster.Coordinators)
+	return errors.Join(c.Dir.SaveCluster(cluster), ha.SavePeers(c.Dir, members.Peers(cluster.ID)))
+}
+
+// openNode opens the coordinator's port, which also serves joins.
+func (c Coordinator) openNode(ctx context.Context, ca *identity.CA, creds *identity.Credentials, st *store.Store, etcd string, members *ha.Membership, accounts identity.Accounts, events func(gossip.Event)) (*node.Node, error) {
 	key, err := c.Dir.GossipKey()
 	if err != nil {
 		return nil, err
@@ -421,7 +421,7 @@ func (c Coordinator) node(ctx context.Context, ca *identity.CA, creds *identity.
 	var n *node.Node
 	join, err := identity.NewJoinServer(identity.JoinConfig{
 		CA: ca, Tokens: st, Accounts: accounts, GossipKey: key, Logger: c.Log,
-		Cluster: func() identity.Cluster { return k.Addresses(c.own(ca, n, etcd, k)) },
+		Cluster: func() identity.Cluster { return members.Addresses(c.ownAddresses(ca, n, etcd, members)) },
 	})
 	if err != nil {
 		return nil, err
@@ -433,13 +433,13 @@ func (c Coordinator) node(ctx context.Context, ca *identity.CA, creds *identity.
 	n, err = node.New(ctx, node.Config{
 		Credentials: creds, Listen: listen, Advertise: c.Reach.Primary(given, listen), GossipKey: key, Join: join, Web: true,
 		Events:           events,
-		Seeds:            func(ctx context.Context) ([]gossip.Seed, error) { return seeds(ctx, st) },
+		Seeds:            func(ctx context.Context) ([]gossip.Seed, error) { return gossipSeeds(ctx, st) },
 		HandshakeTimeout: c.Config.Transport.HandshakeTimeout, RedialFor: c.Config.Transport.RedialFor, Clear: c.Config.Transport.ClearPayloads, Log: c.Log,
 	})
 	return n, err
 }
 
-func seeds(ctx context.Context, st *store.Store) ([]gossip.Seed, error) {
+func gossipSeeds(ctx context.Context, st *store.Store) ([]gossip.Seed, error) {
 	snap, err := store.List(ctx, st, store.Nodes())
 	if err != nil {
 		return nil, err

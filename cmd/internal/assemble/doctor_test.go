@@ -89,7 +89,7 @@ func TestDiagnose(t *testing.T) {
 
 // TestNoPyTorch: a Python without PyTorch is named, and what is wrong with it.
 func TestNoPyTorch(t *testing.T) {
-	got := lookForTorch(t.Context(), torch.Search{Python: "/nonexistent/python"})
+	got := findTorch(t.Context(), torch.Search{Python: "/nonexistent/python"})
 	if got.Problem != diagnose.TorchFailed && got.Problem != diagnose.TorchAbsent || got.Python != "/nonexistent/python" || got.Error == "" {
 		t.Errorf("%+v", got)
 	}

@@ -34,9 +34,8 @@ type engineFactory struct {
 	shown   *transport.Memory // of host buffers; may be nil
 }
 
-// engines are those that the configuration names, side by side, and the name of
-// what computes on GPUs or, without, on the CPU. auto is native on the CPU and
-// PyTorch on the GPUs that there are.
+// engines returns the configured engines as one, and the name of the engine for GPUs or, without
+// GPUs, for the CPU. The setting auto means native on the CPU and PyTorch on all GPUs.
 func (m engineFactory) engines(ctx context.Context) (_ engine.Engine, name string, err error) {
 	c := &m.config.Agent
 	cpu, err := m.native()
@@ -52,7 +51,7 @@ func (m engineFactory) engines(ctx context.Context) (_ engine.Engine, name strin
 		}
 		all, name = []engine.Engine{t}, "torch"
 	case c.Engine != "native":
-		if t := m.cards(ctx); t != nil {
+		if t := m.gpuEngine(ctx); t != nil {
 			all, name = append(all, t), "torch"
 		}
 	}
@@ -66,9 +65,9 @@ func (m engineFactory) engines(ctx context.Context) (_ engine.Engine, name strin
 	return multi.New(all...), name, nil
 }
 
-// cards is PyTorch if it sees a GPU. It is asked where that is worth its seconds:
-// there are cards, some may be hidden, or a Python or a ComfyUI is named.
-func (m engineFactory) cards(ctx context.Context) engine.Engine {
+// gpuEngine returns PyTorch if it finds a GPU. Starting it takes seconds, so that is tried only if
+// GPUs exist or may be hidden, or if a Python or a ComfyUI is configured.
+func (m engineFactory) gpuEngine(ctx context.Context) engine.Engine {
 	found, named := device.Discover(ctx, device.Options{}), m.config.Agent.Torch.Python != "" || m.config.Agent.Torch.ComfyUI != ""
 	if len(found.GPUs) == 0 && found.Unlisted == "" && !named {
 		return nil
@@ -95,7 +94,7 @@ func (m engineFactory) cards(ctx context.Context) engine.Engine {
 	return nil
 }
 
-// TorchSearch is where the configuration lets look for a Python.
+// TorchSearch returns the places in which to look for a Python.
 func TorchSearch(cfg *config.Config) torch.Search {
 	return torch.Search{Python: cfg.Agent.Torch.Python, ComfyUI: cfg.Agent.Torch.ComfyUI, Models: cfg.Models.Dirs}
 }
@@ -128,7 +127,7 @@ func (m engineFactory) native() (engine.Engine, error) {
 	return native.New(native.Config{ISA: set, Threads: m.threads, Memory: memory, Account: m.host, Host: m.shown.Alloc})
 }
 
-// simulated are the devices that are made up; nil without.
+// simulated returns the engine of the simulated devices, or nil if there are none.
 func (m engineFactory) simulated() (engine.Engine, error) {
 	c := &m.config.Agent
 	set, err := isa.Parse(c.CPUISA)
@@ -154,8 +153,8 @@ func (m engineFactory) simulated() (engine.Engine, error) {
 	return gpus, nil
 }
 
-// limits are what the configuration says of devices.
-func limits(devices []config.Device) (map[engine.DeviceID]agent.Limit, error) {
+// deviceLimits returns the configured limits of the devices.
+func deviceLimits(devices []config.Device) (map[engine.DeviceID]agent.Limit, error) {
 	out := map[engine.DeviceID]agent.Limit{}
 	for i := range devices {
 		d := &devices[i]

@@ -21,31 +21,30 @@ import (
 	"github.com/distorch/distorch/transport/identity"
 )
 
-// state opens the cluster's state, in the etcd inside unless there is another; stop is for
-// what has started, after an error too.
-func (c Coordinator) state(ctx context.Context, ca *identity.CA, k *ha.Membership) (etcd string, st *store.Store, stop func() error, err error) {
-	if c.external() {
-		return c.elsewhere(ctx, ca, k)
+// state opens the cluster's state. The caller must call stop, even after an error.
+func (c Coordinator) state(ctx context.Context, ca *identity.CA, members *ha.Membership) (etcd string, st *store.Store, stop func() error, err error) {
+	if c.hasExternalEtcd() {
+		return c.openExternalState(ctx, ca, members)
 	}
-	etcd, stopEtcd, err := c.etcd(ctx, ca, k)
+	etcd, stopEtcd, err := c.etcd(ctx, ca, members)
 	if err != nil {
 		return "", nil, func() error { return nil }, err
 	}
-	urls := c.etcdHere(etcd, k)
+	urls := c.localEtcd(etcd, members)
 	if len(urls) == 0 { // the one inside only learns from theirs
-		urls = k.SavedEtcd()
+		urls = members.SavedEtcd()
 	}
-	st, err = c.openStore(ctx, k, urls)
+	st, err = c.openStore(ctx, members, urls)
 	if err != nil {
 		return "", nil, stopEtcd, fmt.Errorf("open the cluster's state: %w", err)
 	}
 	return etcd, st, func() error { return errors.Join(st.Close(), stopEtcd()) }, nil
 }
 
-// etcd starts the embedded server, and says where it listens.
-func (c Coordinator) etcd(ctx context.Context, ca *identity.CA, k *ha.Membership) (listening string, stop func() error, err error) {
+// etcd starts the embedded etcd and returns its listen address.
+func (c Coordinator) etcd(ctx context.Context, ca *identity.CA, members *ha.Membership) (listening string, stop func() error, err error) {
 	e := c.Config.Coordinator.Etcd
-	em, err := k.StartEtcd(ctx, store.EmbeddedConfig{
+	em, err := members.StartEtcd(ctx, store.EmbeddedConfig{
 		PeerAddress: e.PeerListen,
 		PeerAdvertise: func(listening string) string {
 			return c.Reach.Addresses(hostport.WithPort(e.Advertise, listening), listening)[0]
@@ -60,8 +59,8 @@ func (c Coordinator) etcd(ctx context.Context, ca *identity.CA, k *ha.Membership
 	return em.Address(), em.Close, nil
 }
 
-func (c Coordinator) openStore(ctx context.Context, k *ha.Membership, urls []string) (*store.Store, error) {
-	tls := k.Credentials().ClientTLS(identity.ALPNControl, identity.Expect{Roles: []identity.Role{identity.RoleEtcd}})
+func (c Coordinator) openStore(ctx context.Context, members *ha.Membership, urls []string) (*store.Store, error) {
+	tls := members.Credentials().ClientTLS(identity.ALPNControl, identity.Expect{Roles: []identity.Role{identity.RoleEtcd}})
 	e := c.Config.Coordinator.Etcd
 	ca, err := c.Dir.CA()
 	if err != nil {
@@ -71,40 +70,40 @@ func (c Coordinator) openStore(ctx context.Context, k *ha.Membership, urls []str
 	if err != nil {
 		return nil, err
 	}
-	if c.external() && e.CAFile != "" {
+	if c.hasExternalEtcd() && e.CAFile != "" {
 		if tls, err = externalTLS(e); err != nil {
 			return nil, err
 		}
 	}
 	return ha.AwaitStore(ctx, c.Log, func(ctx context.Context) (*store.Store, error) {
 		return store.Open(ctx, store.Config{
-			Endpoints: urls, Prefix: e.Prefix, TLS: tls, Logger: c.Log, LeaseFile: filepath.Join(c.Dir.Path(), "leading"), Gone: k.AwaitLeaderFailure, Lost: k.QuorumError,
+			Endpoints: urls, Prefix: e.Prefix, TLS: tls, Logger: c.Log, LeaseFile: filepath.Join(c.Dir.Path(), "leading"), Gone: members.AwaitLeaderFailure, Lost: members.QuorumError,
 			RemovalKey: removalKey,
 		})
 	})
 }
 
-// etcdHere is where agents and commands of this machine reach etcd; nothing as long as the
-// one inside only learns from others.
-func (c Coordinator) etcdHere(listening string, k *ha.Membership) []string {
-	if c.external() || k.IsVoter() {
+// localEtcd returns the URL at which this machine reaches etcd. It returns nil while the embedded
+// etcd is a learner.
+func (c Coordinator) localEtcd(listening string, members *ha.Membership) []string {
+	if c.hasExternalEtcd() || members.IsVoter() {
 		return hostport.URLs([]string{hostport.Loopback(listening)})
 	}
 	return nil
 }
 
-// external says whether the state is in an etcd that is not the one inside.
-func (c Coordinator) external() bool { return len(c.Config.Coordinator.Etcd.Endpoints) > 0 }
+// hasExternalEtcd reports whether the state is in an external etcd.
+func (c Coordinator) hasExternalEtcd() bool { return len(c.Config.Coordinator.Etcd.Endpoints) > 0 }
 
-// elsewhere opens a state that is in an etcd of the user's. Agents reach it through this
-// coordinator, at the port that the one inside would have.
-func (c Coordinator) elsewhere(ctx context.Context, ca *identity.CA, k *ha.Membership) (gate string, st *store.Store, stop func() error, err error) {
+// openExternalState opens the state in an external etcd. Agents reach it through a proxy in this
+// coordinator, on the port of the embedded etcd.
+func (c Coordinator) openExternalState(ctx context.Context, ca *identity.CA, members *ha.Membership) (gate string, st *store.Store, stop func() error, err error) {
 	none := func() error { return nil }
 	var urls []string
 	for _, e := range c.Config.Coordinator.Etcd.Endpoints {
 		urls = append(urls, "https://"+strings.TrimPrefix(e, "https://"))
 	}
-	st, err = c.openStore(ctx, k, urls)
+	st, err = c.openStore(ctx, members, urls)
 	if err != nil {
 		return "", nil, none, fmt.Errorf("open the cluster's state: %w", err)
 	}
@@ -128,8 +127,8 @@ func (c Coordinator) elsewhere(ctx context.Context, ca *identity.CA, k *ha.Membe
 	return g.Address(), st, func() error { return errors.Join(g.Close(), st.Close()) }, nil
 }
 
-// externalTLS is for an etcd that is not distorch's own: its CA and the
-// certificate that it knows us by.
+// externalTLS returns the TLS configuration for an external etcd: its CA and the client
+// certificate.
 func externalTLS(e config.Etcd) (*tls.Config, error) {
 	pem, err := os.ReadFile(e.CAFile)
 	if err != nil {

@@ -21,9 +21,9 @@ import (
 	"github.com/distorch/distorch/transport/node"
 )
 
-// events are where a part of the process says what happens, and where others read it;
-// the log reads it until end is called.
-func events(m *metrics.Metrics, log *slog.Logger) (sink event.Sink, j *event.Journal, end func()) {
+// newEventJournal returns a sink for events and the journal that it fills. The journal is logged
+// until end is called.
+func newEventJournal(m *metrics.Metrics, log *slog.Logger) (sink event.Sink, j *event.Journal, end func()) {
 	j = &event.Journal{}
 	sink = j.Emit
 	if m != nil {
@@ -32,11 +32,11 @@ func events(m *metrics.Metrics, log *slog.Logger) (sink event.Sink, j *event.Jou
 	return sink, j, j.Log(log)
 }
 
-// askEvents has a coordinator ask other processes for their events.
-func askEvents(n *node.Node, creds *identity.Credentials) func(context.Context, coordinator.Teller, *pb.EventsRequest, func(*pb.EventsResponse) error) error {
+// eventReader returns the function with which a coordinator reads the events of other processes.
+func eventReader(n *node.Node, creds *identity.Credentials) func(context.Context, coordinator.Teller, *pb.EventsRequest, func(*pb.EventsResponse) error) error {
 	return func(ctx context.Context, t coordinator.Teller, req *pb.EventsRequest, each func(*pb.EventsResponse) error) error {
 		if t.Node != "" {
-			return relay(ctx, n, t.Address, t.Node, each, func(ctx context.Context, s pb.NodeServiceClient) (grpc.ServerStreamingClient[pb.EventsResponse], error) {
+			return streamFromAgent(ctx, n, t.Address, t.Node, each, func(ctx context.Context, s pb.NodeServiceClient) (grpc.ServerStreamingClient[pb.EventsResponse], error) {
 				return s.Events(ctx, req)
 			})
 		}
@@ -46,14 +46,14 @@ func askEvents(n *node.Node, creds *identity.Credentials) func(context.Context, 
 			return err
 		}
 		defer conn.Close() //nolint:errcheck // nothing is in flight
-		return received(ctx, each, func(ctx context.Context) (grpc.ServerStreamingClient[pb.EventsResponse], error) {
+		return receiveAll(ctx, each, func(ctx context.Context) (grpc.ServerStreamingClient[pb.EventsResponse], error) {
 			return pb.NewControlClient(conn).Events(ctx, req)
 		})
 	}
 }
 
-// received hands on what a call streams.
-func received[A any](ctx context.Context, each func(*A) error, call func(context.Context) (grpc.ServerStreamingClient[A], error)) error {
+// receiveAll passes every message of a stream to each.
+func receiveAll[A any](ctx context.Context, each func(*A) error, call func(context.Context) (grpc.ServerStreamingClient[A], error)) error {
 	ctx, end := context.WithCancel(ctx)
 	defer end() // of the call, when each fails
 	stream, err := call(ctx)

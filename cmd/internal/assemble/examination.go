@@ -16,7 +16,7 @@ import (
 	"github.com/distorch/distorch/transport/identity"
 )
 
-// Examination is what there is to look at on this machine, as it is configured.
+// Examination returns the configuration for diagnosing this machine.
 func Examination(cfg *config.Config, dir identity.Dir, version string) examine.Config {
 	return examine.Config{
 		Node: cfg.Agent.Name, Version: version, Engine: cfg.Agent.Engine, Models: Folders(cfg), DataDir: cfg.DataDir,
@@ -24,14 +24,14 @@ func Examination(cfg *config.Config, dir identity.Dir, version string) examine.C
 		Named: cfg.Agent.Torch.Python != "" || cfg.Agent.Torch.ComfyUI != "",
 		UCX:   transport.UCX, Clear: cfg.Transport.ClearPayloads,
 		Torch: func(ctx context.Context) diagnose.Torch {
-			return lookForTorch(ctx, TorchSearch(cfg))
+			return findTorch(ctx, TorchSearch(cfg))
 		},
 	}
 }
 
-// lookForTorch is the first Python whose PyTorch can serve, or what is wrong
-// with the one that would be taken.
-func lookForTorch(ctx context.Context, s torch.Search) diagnose.Torch {
+// findTorch describes the first Python with a working PyTorch or, without one, the problem of the
+// first candidate.
+func findTorch(ctx context.Context, s torch.Search) diagnose.Torch {
 	first := diagnose.Torch{Problem: diagnose.TorchAbsent}
 	for i, c := range torch.Find(s) {
 		info, err := torch.Probe(ctx, c.Python)
@@ -39,7 +39,7 @@ func lookForTorch(ctx context.Context, s torch.Search) diagnose.Torch {
 			return torchFacts(info)
 		}
 		if i == 0 {
-			first = diagnose.Torch{Python: c.Python, Problem: problem(err), Error: err.Error()}
+			first = diagnose.Torch{Python: c.Python, Problem: torchProblem(err), Error: err.Error()}
 		}
 		if ctx.Err() != nil {
 			break
@@ -48,7 +48,7 @@ func lookForTorch(ctx context.Context, s torch.Search) diagnose.Torch {
 	return first
 }
 
-func problem(err error) diagnose.Problem {
+func torchProblem(err error) diagnose.Problem {
 	switch {
 	case errors.Is(err, torch.ErrAbsent):
 		return diagnose.TorchAbsent

@@ -125,7 +125,7 @@ func asWritten(t *testing.T, cfg *config.Config) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	changeModel(t, cfg, c.etcdHere(etcd, k), func(r *pb.ModelRecord) { delete(r.HyperParameters, newer) })
+	changeModel(t, cfg, c.localEtcd(etcd, k), func(r *pb.ModelRecord) { delete(r.HyperParameters, newer) })
 	if err := stop(); err != nil {
 		t.Fatal(err)
 	}

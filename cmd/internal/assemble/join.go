@@ -12,32 +12,19 @@ import (
 	"github.com/distorch/distorch/agent/directory"
 	"github.com/distorch/distorch/cmd/internal/advertise"
 	"github.com/distorch/distorch/cmd/internal/config"
-	"github.com/distorch/distorch/cmd/internal/ha"
 	"github.com/distorch/distorch/cmd/internal/hostport"
-	"github.com/distorch/distorch/cmd/internal/kubernetes"
 	"github.com/distorch/distorch/cmd/internal/machine"
 	"github.com/distorch/distorch/store"
 	"github.com/distorch/distorch/transport/identity"
 )
 
-// Reach holds the hosts at which other machines reach this one.
-type Reach = advertise.Tracker
-
 // Settle chooses the listen addresses of a machine that runs a coordinator.
-func Settle(ctx context.Context, cfg *config.Config) (*Reach, error) {
+func Settle(ctx context.Context, cfg *config.Config) (*advertise.Tracker, error) {
 	return advertise.ForCoordinator(ctx, cfg)
 }
 
-// The ways in which a coordinator or a pod joins a cluster.
-var (
-	JoinCoordinators = ha.Join
-	JoinByAccount    = kubernetes.JoinByAccount
-	JoinPeers        = kubernetes.JoinPeers
-	JoinPeersAgain   = kubernetes.JoinPeersAgain
-)
-
-// JoinCluster gives this machine a node's identity by a token, unless it has
-// one of the same cluster already.
+// JoinCluster gets this machine a node's identity with a token, unless it already has one in the
+// same cluster.
 func JoinCluster(ctx context.Context, dir identity.Dir, token, name string) error {
 	if name == "" {
 		var err error
@@ -50,14 +37,14 @@ func JoinCluster(ctx context.Context, dir identity.Dir, token, name string) erro
 		return err
 	}
 	if creds, err := dir.Load(identity.SlotNode); err == nil && creds.Self().Cluster == t.Cluster && creds.Self().Name == name {
-		return renew(ctx, dir, creds, t.Addresses) // joined before; the token may be used up
+		return updateAddresses(ctx, dir, creds, t.Addresses) // joined before; the token may be used up
 	}
 	_, err = identity.Join(ctx, dir, identity.SlotNode, t, name)
 	return machine.ExplainFullDisk(dir, err)
 }
 
-// JoinAgain takes the name back of a node that was removed, or that the coordinator
-// does not know since its state was restored, by a new token.
+// JoinAgain uses a new token to reclaim the name of a node that was removed, or that the
+// coordinator has forgotten after a restore.
 func JoinAgain(ctx context.Context, dir identity.Dir, token string) error {
 	t, err := identity.ParseToken(token)
 	if err != nil {
@@ -71,8 +58,8 @@ func JoinAgain(ctx context.Context, dir identity.Dir, token string) error {
 	return machine.ExplainFullDisk(dir, err)
 }
 
-// renew takes from a token of the same cluster where it is reached now.
-func renew(ctx context.Context, dir identity.Dir, creds *identity.Credentials, addresses []string) error {
+// updateAddresses updates the cluster's saved addresses from those of a token.
+func updateAddresses(ctx context.Context, dir identity.Dir, creds *identity.Credentials, addresses []string) error {
 	known, err := dir.Cluster()
 	if err != nil {
 		return err

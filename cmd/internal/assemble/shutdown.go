@@ -45,17 +45,17 @@ func (c Coordinator) finish(ctx context.Context, e *shutdown) {
 	c.Log.Info("left the other coordinators: Kubernetes is to run fewer")
 }
 
-// errStopping is why a part is not ready that was told to end.
+// errStopping is the readiness error of a part that was told to stop.
 var errStopping = errors.New("it is being stopped")
 
-// waitingForState is why a part is not ready that has just begun.
+// waitingForState is the readiness check of a part that has just started.
 func waitingForState(context.Context) error {
 	return errors.New("waiting for the cluster's state: no etcd answers yet")
 }
 
-// draining runs a part of a process until ctx ends, or drain is closed and finish has
-// returned, which has so long at most.
-func draining(ctx context.Context, drain <-chan struct{}, within time.Duration, finish func(context.Context), run func(context.Context) error) error {
+// runUntilDrained runs a part until ctx ends, or until drain is closed and finish has returned. The
+// function finish gets at most the time within.
+func runUntilDrained(ctx context.Context, drain <-chan struct{}, within time.Duration, finish func(context.Context), run func(context.Context) error) error {
 	staying, left := context.WithCancel(ctx)
 	var waiting sync.WaitGroup
 	defer waiting.Wait()

@@ -25,24 +25,24 @@ import (
 	"github.com/distorch/distorch/transport/identity"
 )
 
-// hereFile says in a data directory where its agent answers, while one runs.
-const hereFile = "agent.json"
+// agentFile is the file in a data directory that holds the addresses of its running agent.
+const agentFile = "agent.json"
 
-// Here is an agent that runs with a data directory.
+// Here describes the agent that runs with a data directory.
 type Here struct {
 	PID       int      `json:"pid"`
 	Addresses []string `json:"addresses"` // the nearest first
 }
 
-// here writes down where the agent answers until forget is called. An agent that
-// cannot, as on a full disk, runs without.
-func (a Agent) here(ag *agent.Agent) (forget func()) {
+// writeAgentFile records the agent's addresses until forget is called. If that fails, as on a full
+// disk, the agent still runs.
+func (a Agent) writeAgentFile(ag *agent.Agent) (forget func()) {
 	h := Here{PID: os.Getpid(), Addresses: []string{ag.Address()}}
 	near := hostport.Loopback(a.Config.Agent.Listen)
 	if _, port, err := net.SplitHostPort(near); err == nil && port != "0" && near != ag.Address() {
 		h.Addresses = slices.Insert(h.Addresses, 0, near)
 	}
-	file := filepath.Join(a.Dir.Path(), hereFile)
+	file := filepath.Join(a.Dir.Path(), agentFile)
 	text, err := json.Marshal(h)
 	if err == nil {
 		err = wholefile.Bytes(file, wholefile.Private, append(text, '\n'))
@@ -57,17 +57,17 @@ func (a Agent) here(ag *agent.Agent) (forget func()) {
 	}
 }
 
-// FindHere is the agent that runs with a data directory, or fs.ErrNotExist.
+// FindHere returns the agent that runs with a data directory, or fs.ErrNotExist.
 func FindHere(dir identity.Dir) (Here, error) {
 	var h Here
-	text, err := os.ReadFile(filepath.Join(dir.Path(), hereFile))
+	text, err := os.ReadFile(filepath.Join(dir.Path(), agentFile))
 	if err == nil {
 		err = json.Unmarshal(text, &h)
 	}
 	return h, err
 }
 
-// Diagnose asks the agent of this machine what is wrong, as itself.
+// Diagnose asks this machine's agent for its diagnosis, with the agent's own credentials.
 func (h Here) Diagnose(ctx context.Context, dir identity.Dir) (*pb.DiagnoseResponse, error) {
 	creds, err := dir.Load(identity.SlotNode)
 	if err != nil {
