@@ -26,15 +26,15 @@ func absentError(st *store.State, name string) error {
 		switch {
 		case n.Name != name && n.Id != name:
 		case n.Measuring:
-			return &UnknownError{Kind: kindNode, Name: name, Advice: "its agent has started and measures the machine; ask again in some seconds"}
+			return &UnknownError{Kind: kindNode, Name: name, Advice: "its agent has started and is still calibrating the machine; try again in a few seconds"}
 		case n.SinceUnix == 0:
-			return &UnknownError{Kind: kindNode, Name: name, Advice: "it is missing; start its agent there again, or ask again in some seconds if that has just started"}
+			return &UnknownError{Kind: kindNode, Name: name, Advice: "it is missing; start its agent again, or try again in a few seconds if the agent has just started"}
 		default:
 			gone, starting := time.Since(time.Unix(n.SinceUnix, 0)).Round(time.Second), ""
 			if gone < presence.CalibrationTime { // an agent opens its devices before it says that it comes
-				starting = ", or ask again in some seconds if that has just started"
+				starting = ", or try again in a few seconds if the agent has just started"
 			}
-			return &UnknownError{Kind: kindNode, Name: name, Advice: fmt.Sprintf("it is missing for %v; start its agent there again%s", max(gone, 0), starting)}
+			return &UnknownError{Kind: kindNode, Name: name, Advice: fmt.Sprintf("it is missing for %v; start its agent again%s", max(gone, 0), starting)}
 		}
 	}
 	return nil
@@ -79,9 +79,9 @@ func describeAbsent(st *store.State) string {
 	}
 	switch {
 	case len(measuring) == 1:
-		return measuring[0] + " is still measuring its machine: ask again in some seconds"
+		return measuring[0] + " is still measuring its machine: try again in a few seconds"
 	case len(measuring) > 1:
-		return strings.Join(measuring, ", ") + " are still measuring their machines: ask again in some seconds"
+		return strings.Join(measuring, ", ") + " are still measuring their machines: try again in a few seconds"
 	case len(missing) > maxKnown:
 		return fmt.Sprintf("%d nodes are missing (`distorch nodes`)", len(missing))
 	case len(missing) > 0:
@@ -98,7 +98,7 @@ func mentionAbsent(st *store.State, p *reconcile.Proposal, err error) error {
 	switch {
 	case why == "", missing && unknown.Kind == kindNode:
 	case missing && unknown.Nearest == "" && len(unknown.Known) == 0 && unknown.Unused == "":
-		unknown.Advice = "no node that is there has one; " + why
+		unknown.Advice = "no registered node has one; " + why
 	case missing:
 		return fmt.Errorf("%w; %s", err, why)
 	case err == nil && p.Err != nil:

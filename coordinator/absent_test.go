@@ -60,7 +60,7 @@ func TestAbsent(t *testing.T) {
 	if diff := cmp.Diff(want, records.Absent(st), protocmp.Transform()); diff != "" {
 		t.Error(diff)
 	}
-	for name, text := range map[string]string{"a": "", "b": `no node "b" here: it is missing for `, "c": "measures the machine", "d": "it is missing; start", "e": `no node "e" here`} {
+	for name, text := range map[string]string{"a": "", "b": `no node "b" here: it is missing for `, "c": "still calibrating the machine", "d": "it is missing; start", "e": `no node "e" here`} {
 		if _, err := findNode(st, name); text == "" && err != nil || text != "" && !strings.Contains(fmt.Sprint(err), text) {
 			t.Errorf("%s: %v", name, err)
 		}
@@ -101,7 +101,7 @@ func TestNodeThatIsAway(t *testing.T) {
 		t.Fatal(err)
 	}
 	put(c, store.LeftKey(creds.Self().ID), &pb.LeftRecord{Name: "t", SinceUnix: time.Now().Unix()})
-	if _, err := co.Diagnose(op, &pb.DiagnoseRequest{Node: "t"}); !strings.Contains(fmt.Sprint(err), "ask again in some seconds") {
+	if _, err := co.Diagnose(op, &pb.DiagnoseRequest{Node: "t"}); !strings.Contains(fmt.Sprint(err), "try again in a few seconds") {
 		t.Errorf("diagnose: %v", err)
 	}
 	if _, err := co.Deploy(op, &pb.DeployRequest{Spec: spec("demo", "m1", func(s *pb.DeploymentSpec) { s.Excludes = []string{"t"} })}); err != nil {

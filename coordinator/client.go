@@ -58,13 +58,13 @@ func (c *Coordinator) createClient(ctx context.Context, req *pb.CreateTokenReque
 		return nil, invalid("client: %w", err)
 	}
 	if req.GetUses() != 0 {
-		return nil, invalid("a client's token is not for a number of uses: it works until it expires or is revoked")
+		return nil, invalid("a client token has no limit on its uses: it works until it expires or is revoked")
 	}
 	if req.GetTtl() != nil {
 		ttl = req.GetTtl().AsDuration()
 	}
 	if ttl < time.Second || ttl > maxClientTTL {
-		return nil, invalid("lifetime %v of a client's token: use 1s to %v", ttl, maxClientTTL)
+		return nil, invalid("client token lifetime %v: use 1s to %v", ttl, maxClientTTL)
 	}
 	scopes, err := parseScopes(req.GetScopes())
 	if err != nil {
@@ -87,7 +87,7 @@ func (c *Coordinator) createClient(ctx context.Context, req *pb.CreateTokenReque
 		}
 	}
 	if len(all.Entries) >= maxClients {
-		return nil, invalid("there are %d clients' tokens; revoke some with `distorch token revoke`", len(all.Entries))
+		return nil, invalid("the limit of %d client tokens is reached; revoke some with `distorch token revoke`", len(all.Entries))
 	}
 	connection, err := c.cfg.Credentials.NewConnection(c.cfg.Addresses())
 	if err != nil {
@@ -104,7 +104,7 @@ func (c *Coordinator) createClient(ctx context.Context, req *pb.CreateTokenReque
 	if err != nil {
 		return nil, err
 	}
-	c.log.Info("client's token created", "client", name, "scopes", scopes, "ttl", ttl)
+	c.log.Info("client token created", "client", name, "scopes", scopes, "ttl", ttl)
 	return &pb.CreateTokenResponse{Token: text, Caution: c.cfg.Caution(false)}, nil
 }
 
@@ -175,7 +175,7 @@ func (c *Coordinator) RevokeToken(ctx context.Context, req *pb.RevokeTokenReques
 		if err != nil && !errors.Is(err, store.ErrNotFound) {
 			return nil, toStatus(err)
 		}
-		c.log.Info("client's token revoked", "client", name)
+		c.log.Info("client token revoked", "client", name)
 		return &pb.RevokeTokenResponse{}, nil
 	}
 	return nil, toStatus(&UnknownError{Kind: kindToken, Name: name, Nearest: nearest(name, names)})

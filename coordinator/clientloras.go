@@ -57,7 +57,7 @@ func (c *Coordinator) Bring(ctx context.Context, deployment string, digests []st
 	if err != nil {
 		return 0, toStatus(fmt.Errorf("LoRAs of deployment %s: %w", deployment, err))
 	}
-	c.log.Info("clients' LoRAs changed", "deployment", deployment, "generation", spec.Generation, "loras", len(digests))
+	c.log.Info("client LoRAs changed", "deployment", deployment, "generation", spec.Generation, "loras", len(digests))
 	return at, nil
 }
 

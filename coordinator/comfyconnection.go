@@ -24,7 +24,7 @@ const renewClient = 30 * 24 * time.Hour
 func (c *Coordinator) ComfyConnection(ctx context.Context, client, kept string) (string, error) {
 	all, err := store.List(ctx, c.cfg.Store, store.Clients())
 	if err != nil {
-		return "", fmt.Errorf("connection of comfyui workers: %w", err)
+		return "", fmt.Errorf("create the connection string for ComfyUI workers: %w", err)
 	}
 	for _, e := range all.Entries {
 		if e.Value.GetName() != client {
@@ -35,18 +35,18 @@ func (c *Coordinator) ComfyConnection(ctx context.Context, client, kept string) 
 		if err == nil && bytes.Equal(hash[:], e.Value.GetSecretHash()) && time.Until(time.Unix(e.Value.GetExpiresUnix(), 0)) > renewClient {
 			line, err := c.cfg.Credentials.NewConnection(c.cfg.Addresses())
 			if err != nil {
-				return "", fmt.Errorf("connection of comfyui workers: %w", err)
+				return "", fmt.Errorf("create the connection string for ComfyUI workers: %w", err)
 			}
 			line.Secret = old.Secret
 			return line.Text()
 		}
 		if err := store.Delete(ctx, c.cfg.Store, store.ClientKey(client), e.Revision); err != nil && !errors.Is(err, store.ErrNotFound) {
-			return "", fmt.Errorf("connection of comfyui workers: %w", err)
+			return "", fmt.Errorf("create the connection string for ComfyUI workers: %w", err)
 		}
 	}
 	made, err := c.createClient(ctx, &pb.CreateTokenRequest{Client: client})
 	if err != nil {
-		return "", fmt.Errorf("connection of comfyui workers: %w", err)
+		return "", fmt.Errorf("create the connection string for ComfyUI workers: %w", err)
 	}
 	return made.GetToken(), nil
 }

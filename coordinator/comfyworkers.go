@@ -40,7 +40,7 @@ const (
 	probeTimeout    = 5 * time.Second
 )
 
-var errNoComfy = &InvalidError{errors.New("this coordinator cannot speak to ComfyUI workers")}
+var errNoComfy = &InvalidError{errors.New("this coordinator has no support for ComfyUI workers")}
 
 // AddComfyWorker registers a ComfyUI, after a look whether there is one.
 func (c *Coordinator) AddComfyWorker(ctx context.Context, req *pb.AddComfyWorkerRequest) (*pb.AddComfyWorkerResponse, error) {
@@ -65,13 +65,13 @@ func (c *Coordinator) AddComfyWorker(ctx context.Context, req *pb.AddComfyWorker
 	for _, e := range all.Entries {
 		switch {
 		case e.Value.GetName() == name:
-			return nil, toStatus(invalid("there is a ComfyUI worker %s already, at %s; give another name with --name, or take it off with `distorch comfy remove %s`", name, e.Value.GetUrl(), name))
+			return nil, toStatus(invalid("ComfyUI worker %s already exists, at %s; choose another name with --name, or remove it with `distorch comfy remove %s`", name, e.Value.GetUrl(), name))
 		case e.Value.GetUrl() == address:
-			return nil, toStatus(invalid("%s is worker %s already", address, e.Value.GetName()))
+			return nil, toStatus(invalid("%s is already registered as worker %s", address, e.Value.GetName()))
 		}
 	}
 	if len(all.Entries) >= maxComfyWorkers {
-		return nil, toStatus(invalid("there are %d ComfyUI workers; no more are taken", len(all.Entries)))
+		return nil, toStatus(invalid("the limit of %d ComfyUI workers is reached; remove one with `distorch comfy remove`", len(all.Entries)))
 	}
 	w := &pb.ComfyWorker{Record: &pb.ComfyWorkerRecord{Name: name, Url: address, AddedUnix: time.Now().Unix()}}
 	if !req.GetUnchecked() {
@@ -82,7 +82,7 @@ func (c *Coordinator) AddComfyWorker(ctx context.Context, req *pb.AddComfyWorker
 		}
 		cancel()
 		if err != nil {
-			return nil, toStatus(invalid("no ComfyUI answers at %s, as seen from the coordinator: %w; start it with --listen on an address that the coordinator reaches, or add it all the same with --no-check", address, err))
+			return nil, toStatus(invalid("no ComfyUI answers at %s, as seen from the coordinator: %w; start it with --listen on an address that the coordinator can reach, or add it anyway with --no-check", address, err))
 		}
 		w.Live, w.Version = true, version
 	}
@@ -150,7 +150,7 @@ func (c *Coordinator) RemoveComfyWorker(ctx context.Context, req *pb.RemoveComfy
 	name := req.GetName()
 	if c.cfg.Comfy != nil && !slices.Contains(names, name) {
 		if known, _ := c.cfg.Comfy.States(); known[name].GetScaled() {
-			return nil, toStatus(invalid("ComfyUI worker %s is a pod that comes and goes with the queue; comfy.scale.max says how many there may be", name))
+			return nil, toStatus(invalid("ComfyUI worker %s is an autoscaled pod and cannot be removed; comfy.scale.max limits the number of such workers", name))
 		}
 	}
 	if !slices.Contains(names, name) {

@@ -60,8 +60,8 @@ func TestComfyWorkers(t *testing.T) {
 		{"", "http://loft:8188", false, codes.InvalidArgument, "no ComfyUI answers at http://loft:8188"},
 		{"a/b", "http://den:8188", false, codes.InvalidArgument, "--name"},
 		{"den", "http://den:8188", false, codes.OK, "den"},
-		{"den", "http://loft:8188", true, codes.InvalidArgument, "there is a ComfyUI worker den already"},
-		{"other", "http://den:8188", true, codes.InvalidArgument, "is worker den already"},
+		{"den", "http://loft:8188", true, codes.InvalidArgument, "ComfyUI worker den already exists"},
+		{"other", "http://den:8188", true, codes.InvalidArgument, "is already registered as worker den"},
 		{"", "http://[::1]:8188/x/", true, codes.OK, "1-8188-x"},
 	} {
 		answer, err := co.AddComfyWorker(op, &pb.AddComfyWorkerRequest{Name: step.name, Url: step.url, Unchecked: step.unchecked})

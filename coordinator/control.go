@@ -38,14 +38,14 @@ func requireOperatorOrClient(ctx context.Context) error {
 // requireOperator refuses every caller except an operator.
 func requireOperator(ctx context.Context) error {
 	if name, ok := Client(ctx); ok {
-		return fmt.Errorf("client %s: %w: this call takes an operator's certificate", name, errForbidden)
+		return fmt.Errorf("client %s: %w: this call requires an operator's certificate", name, errForbidden)
 	}
 	p, err := identity.PeerFromContext(ctx)
 	if err != nil {
 		return err
 	}
 	if p.Role != identity.RoleOperator {
-		return fmt.Errorf("%s: %w: this call takes an operator's certificate", p, errForbidden)
+		return fmt.Errorf("%s: %w: this call requires an operator's certificate", p, errForbidden)
 	}
 	return nil
 }
@@ -156,7 +156,7 @@ func (c *Coordinator) MeasureLink(ctx context.Context, req *pb.MeasureLinkReques
 		}
 	}
 	if ends[0].Id == ends[1].Id {
-		return nil, toStatus(invalid("the link of node %s to itself says nothing", ends[0].Name))
+		return nil, toStatus(invalid("cannot measure the link of node %s to itself; name two different nodes", ends[0].Name))
 	}
 	link, err := c.agents.MeasureLink(ctx, ends[0].Address, ends[0].Id, ends[1].Id)
 	return link, agentError(err)
@@ -174,7 +174,7 @@ func findNode(st *store.State, name string) (*pb.NodeRecord, error) {
 		if err := absentError(st, name); err != nil {
 			return nil, err
 		}
-		return nil, &UnknownError{Kind: kindNode, Name: name, Nearest: nearest(name, records.NodeNames(st)), Advice: "its agent does not run or does not reach the coordinator, or never joined; look there with `distorch doctor`"}
+		return nil, &UnknownError{Kind: kindNode, Name: name, Nearest: nearest(name, records.NodeNames(st)), Advice: "its agent is not running, cannot reach the coordinator, or never joined; run `distorch doctor` on that machine"}
 	}
 	return found, nil
 }
@@ -260,6 +260,6 @@ func (c *Coordinator) removeSelf(ctx context.Context, p identity.Peer) (*pb.Remo
 	if err := c.cfg.Store.RemoveNodeOf(ctx, p.Name, p.KeyHash); err != nil && !isNotFound(toStatus(err)) {
 		return nil, toStatus(err)
 	}
-	c.cfg.Events.Emit(event.NodeChanged{On: nodename.Of(p.Name, p.ID), Change: event.NodeRemoved, Why: "as its own machine asked"})
+	c.cfg.Events.Emit(event.NodeChanged{On: nodename.Of(p.Name, p.ID), Change: event.NodeRemoved, Why: "at its own request"})
 	return &pb.RemoveNodeResponse{}, nil
 }

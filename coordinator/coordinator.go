@@ -126,7 +126,7 @@ func New(cfg Config) (*Coordinator, error) {
 	case cfg.Addresses == nil:
 		return nil, errors.New("coordinator: addresses are needed, for join tokens")
 	case cfg.ProtocolMin == 0 || cfg.ProtocolMax < cfg.ProtocolMin:
-		return nil, fmt.Errorf("coordinator: protocol %d to %d is no range", cfg.ProtocolMin, cfg.ProtocolMax)
+		return nil, fmt.Errorf("coordinator: protocol versions %d to %d are not a valid range", cfg.ProtocolMin, cfg.ProtocolMax)
 	}
 	if cfg.Caution == nil {
 		cfg.Caution = func(bool) string { return "" }

@@ -32,7 +32,7 @@ func (c *Coordinator) Cordon(ctx context.Context, req *pb.CordonRequest) (*pb.Co
 		return nil, err
 	}
 	if req.GetLift() && req.GetDrain() {
-		return nil, toStatus(invalid("a node is drained, or its cordon is lifted: not both"))
+		return nil, toStatus(invalid("cannot drain and uncordon a node at the same time"))
 	}
 	id, name, err := findMember(st, req.GetNode())
 	if err != nil {
@@ -106,7 +106,7 @@ func (c *Coordinator) cordon(ctx context.Context, st *store.State, id, name stri
 	var err error
 	switch {
 	case req.GetLift() && now.GetKubernetes():
-		return nil, invalid("Kubernetes gives the machine of node %s no pods; `kubectl uncordon` with the machine's name ends that, here too", name)
+		return nil, invalid("the machine of node %s is cordoned in Kubernetes; run `kubectl uncordon` with the machine's name, which also uncordons the node", name)
 	case req.GetLift() && now == nil, !req.GetLift() && now != nil && (now.Drain || !req.GetDrain()):
 		return st, nil
 	case req.GetLift():

@@ -125,7 +125,7 @@ func (c *Coordinator) Deploy(ctx context.Context, req *pb.DeployRequest) (*pb.De
 	}
 	_, err = store.UpdateAll(ctx, c.cfg.Store, writes...)
 	if errors.Is(err, store.ErrConflict) {
-		err = fmt.Errorf("deployment %s: someone else changed it at the same time; look at it and try again: %w", name, err)
+		err = fmt.Errorf("deployment %s: someone else changed it at the same time; check it and try again: %w", name, err)
 	}
 	if err != nil {
 		return nil, toStatus(err)
@@ -187,7 +187,7 @@ func (c *Coordinator) mayChange(ctx context.Context, spec *pb.DeploymentSpec) er
 	}
 	for _, scope := range Scopes() {
 		if !slices.Contains(record.Value.GetScopes(), string(scope)) {
-			return fmt.Errorf("client %s: %w: deployment %s was made by client %s, and this token may change its own alone; use another name, or a token with all scopes", client, errForbidden, spec.GetName(), spec.GetClient())
+			return fmt.Errorf("client %s: %w: deployment %s was made by client %s, and this token may change only its own deployments; use another name, or a token with all scopes", client, errForbidden, spec.GetName(), spec.GetClient())
 		}
 	}
 	return nil
@@ -322,21 +322,21 @@ func checkModes(s *pb.DeploymentSpec) error {
 	switch s.GetSplit() {
 	case "", string(placement.SplitLayers), string(placement.SplitTokens), string(placement.SplitTensor), string(placement.SplitSums):
 	default:
-		return invalid("split %q: use layers, tokens, tensor or sums, or nothing for what is faster", s.GetSplit())
+		return invalid("split %q: use layers, tokens, tensor or sums, or omit it to get the fastest", s.GetSplit())
 	}
 	switch s.GetNumerics() {
 	case "", string(placement.NumericsAny), string(placement.NumericsOne):
 	default:
-		return invalid("numerics %q: use any or one, or nothing for plans with the same bits each time", s.GetNumerics())
+		return invalid("numerics %q: use any or one, or omit it for plans whose output is identical in every run", s.GetNumerics())
 	}
 	if s.GetSplit() == string(placement.SplitSums) && s.GetNumerics() == string(placement.NumericsOne) {
-		return invalid("split sums gives other bits than one device has, which numerics one rules out: use split tensor, or leave numerics out")
+		return invalid("split sums changes the output compared with one device, which numerics one rules out: use split tensor, or omit numerics")
 	}
 	switch kv := s.GetKv(); {
 	case kv != "" && kv != placement.KVInt8:
-		return invalid("kv %q: use int8, or nothing to have K and V pass as they are", kv)
+		return invalid("kv %q: use int8, or omit it to transfer K and V unquantised", kv)
 	case kv != "" && s.GetNumerics() == string(placement.NumericsOne):
-		return invalid("kv int8 gives other values than one device has, which numerics one rules out: leave one of them out")
+		return invalid("kv int8 changes the output compared with one device, which numerics one rules out: omit one of them")
 	}
 	switch s.GetFit() {
 	case "", string(placement.FitFallback), string(placement.FitStrict):
@@ -346,29 +346,29 @@ func checkModes(s *pb.DeploymentSpec) error {
 	switch s.GetStorage() {
 	case "", reconcile.StorageFP8:
 	default:
-		return invalid("storage %q: use fp8, or nothing to keep blocks as in the file", s.GetStorage())
+		return invalid("storage %q: use fp8, or omit it to keep the weights in the file's format", s.GetStorage())
 	}
 	switch s.GetCompute() {
 	case "", reconcile.ComputeInt8:
 	default:
-		return invalid("compute %q: use int8, or nothing to expand layers of int8 codes", s.GetCompute())
+		return invalid("compute %q: use int8, or omit it to dequantise int8 layers", s.GetCompute())
 	}
 	switch s.GetCompat() {
 	case "":
 	case string(allocation.Distorch2):
 		if s.GetAllocation() == "" {
-			return invalid("compat distorch2 is for an allocation string, and there is none")
+			return invalid("compat distorch2 requires an allocation string; give one, or omit compat")
 		}
 	default:
-		return invalid("compat %q: use distorch2, or nothing for distorch's own rules", s.GetCompat())
+		return invalid("compat %q: use distorch2, or omit it for distorch's own rules", s.GetCompat())
 	}
 	switch {
 	case len(s.GetAllocation()) > allocation.MaxLength:
 		return invalid("an allocation string of %d bytes: at most %d", len(s.GetAllocation()), allocation.MaxLength)
 	case s.GetAllocation() != "" && s.GetVirtualVramBytes() > 0:
-		return invalid("an allocation string and virtual VRAM are both given; a string can say both: #cuda:0;8gb;cpu")
+		return invalid("an allocation string and virtual VRAM are both given; put both into the string, such as #cuda:0;8gb;cpu")
 	case len(s.GetPins()) > 0 && (s.GetAllocation() != "" || s.GetVirtualVramBytes() > 0):
-		return invalid("pins put blocks on nodes, an allocation on devices of one: use one of them")
+		return invalid("pins cannot be combined with an allocation or virtual VRAM: use one of them")
 	}
 	return nil
 }

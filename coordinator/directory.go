@@ -34,7 +34,7 @@ func (d *Directory) Addresses(ctx context.Context, _ *pb.AddressesRequest) (*pb.
 		return nil, status.Error(codes.Unauthenticated, err.Error())
 	}
 	if p.Role != identity.RoleAgent && p.Role != identity.RoleOperator {
-		return nil, status.Errorf(codes.PermissionDenied, "%s is told no addresses: agents and operators are", p)
+		return nil, status.Errorf(codes.PermissionDenied, "%s may not read the cluster's addresses: only agents and operators may", p)
 	}
 	c := d.Cluster(ctx)
 	return &pb.AddressesResponse{Coordinators: c.Coordinators, Etcd: c.Etcd}, nil
@@ -47,7 +47,7 @@ func callingAgent(ctx context.Context) (identity.Peer, error) {
 		return p, status.Error(codes.Unauthenticated, err.Error())
 	}
 	if p.Role != identity.RoleAgent {
-		return p, status.Errorf(codes.PermissionDenied, "%s is no node: a node asks about itself", p)
+		return p, status.Errorf(codes.PermissionDenied, "%s is not a node: only a node may make this call, about itself", p)
 	}
 	return p, nil
 }

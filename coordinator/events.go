@@ -54,7 +54,7 @@ func (c *Coordinator) readEvents(ctx context.Context, t eventstream.Source, req 
 		return c.streamOwnEvents(ctx, req, each)
 	}
 	if c.cfg.Tell == nil {
-		return errors.New("this coordinator cannot ask it")
+		return errors.New("this coordinator cannot read events from other processes")
 	}
 	return c.cfg.Tell(ctx, Teller{Address: t.Address, Node: t.Node}, req, each)
 }

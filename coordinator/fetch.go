@@ -47,7 +47,7 @@ func (c *Coordinator) Fetch(req *pb.FetchRequest, stream grpc.ServerStreamingSer
 			return agentError(err)
 		}
 		if status.Code(err) == codes.Unimplemented {
-			err = errors.New("its distorch is of an older version, which copies no models; update it")
+			err = errors.New("the node runs an older version of distorch, which cannot copy models; upgrade it")
 		}
 		if ctx.Err() != nil {
 			return status.FromContextError(ctx.Err()).Err()
@@ -80,7 +80,7 @@ func modelsToFetch(st *store.State, n *pb.NodeRecord, ref string) ([]string, err
 		}
 	}
 	if len(wanted) == 0 {
-		return nil, invalid("nothing is deployed; name the model that node %s is to copy", n.GetName())
+		return nil, invalid("nothing is deployed; name the model that node %s should copy", n.GetName())
 	}
 	maps.DeleteFunc(wanted, func(id string, use bool) bool {
 		_, has := st.Holders[store.NodeOf{Of: id, Node: n.GetId()}]
@@ -120,7 +120,7 @@ func (c *Coordinator) Hash(req *pb.HashRequest, stream grpc.ServerStreamingServe
 		wg.Go(func() {
 			err := c.agents.Hash(ctx, n.GetAddress(), n.GetId(), &pb.HashRequest{Model: id}, send)
 			if status.Code(err) == codes.Unimplemented {
-				err = errors.New("its distorch is of an older version, which cannot read files whole; update it")
+				err = errors.New("the node runs an older version of distorch, which cannot hash whole files; upgrade it")
 			}
 			if err != nil && ctx.Err() == nil {
 				_ = send(&pb.HashProgress{Model: id, Node: n.GetName(), Path: st.Holders[of].Value.GetPath(), Error: records.Truncate(err.Error(), records.MaxMessage)}) // the stream's end says so too

@@ -30,7 +30,7 @@ func (c *Coordinator) followKubernetesCordons(ctx context.Context) {
 			err = c.syncCordons(ctx, st, names)
 		}
 		if err != nil && ctx.Err() == nil && !told {
-			c.log.Warn("not known which machines Kubernetes drains; `distorch drain` moves what runs there", "error", err)
+			c.log.Warn("cannot list the machines that Kubernetes has cordoned; use `distorch drain` to move deployments off such a machine", "error", err)
 		}
 		told = err != nil
 	}
@@ -40,13 +40,13 @@ func (c *Coordinator) followKubernetesCordons(ctx context.Context) {
 func (c *Coordinator) syncCordons(ctx context.Context, st *store.State, out []string) error {
 	for id, e := range st.Nodes {
 		name, cordon := e.Value.GetName(), st.Cordons[id]
-		change, why := event.NodeDrained, "Kubernetes gives its machine no pods"
+		change, why := event.NodeDrained, "its machine is cordoned in Kubernetes"
 		var err error
 		switch gone := slices.Contains(out, name); {
 		case gone && cordon.Value == nil:
 			_, err = store.Put(ctx, c.cfg.Store, store.CordonKey(id), &pb.CordonRecord{Name: name, Drain: true, SinceUnix: time.Now().Unix(), Kubernetes: true})
 		case !gone && cordon.Value.GetKubernetes():
-			change, why = event.NodeUncordoned, "Kubernetes gives its machine pods again"
+			change, why = event.NodeUncordoned, "its machine was uncordoned in Kubernetes"
 			err = store.Delete(ctx, c.cfg.Store, store.CordonKey(id), cordon.Revision)
 		default:
 			continue

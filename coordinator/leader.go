@@ -103,7 +103,7 @@ func (c *Coordinator) lead(ctx context.Context, l *store.Leadership) {
 			// Whoever was first changed the state: it comes by itself.
 			c.log.Debug("plan overtaken", "error", err)
 		default:
-			c.log.Warn("plans not written", "error", err)
+			c.log.Warn("cannot write plans", "error", err)
 			retry = time.After(delay.Next())
 		}
 		if retry == nil && hoping {
@@ -111,7 +111,7 @@ func (c *Coordinator) lead(ctx context.Context, l *store.Leadership) {
 		}
 		// Notes for people, after the plans that pictures wait for.
 		if err := c.recordDepartures(ctx, st); err != nil && ctx.Err() == nil {
-			c.log.Warn("not written down which nodes are away", "error", err)
+			c.log.Warn("cannot record departed nodes", "error", err)
 			if retry == nil {
 				retry = time.After(delay.Next())
 			}

@@ -51,9 +51,9 @@ func (c *Council) Admit(ctx context.Context, req *pb.AdmitRequest) (*pb.AdmitRes
 	case err != nil:
 		return nil, status.Error(codes.Unauthenticated, err.Error())
 	case p.Role != identity.RoleCoordinator || p.ID != req.GetName():
-		return nil, status.Errorf(codes.PermissionDenied, "%s may not have %.80q taken in: a coordinator asks for itself", p, req.GetName())
+		return nil, status.Errorf(codes.PermissionDenied, "%s may not request the admission of %.80q: a coordinator may request only its own", p, req.GetName())
 	case c.Etcd == nil:
-		return nil, status.Error(codes.FailedPrecondition, "the cluster's state is in an etcd of its own: start this coordinator with the same --etcd as the others")
+		return nil, status.Error(codes.FailedPrecondition, "the cluster uses an external etcd: start this coordinator with the same --etcd as the others")
 	}
 	all, err := c.Etcd.Admit(ctx, req.GetName(), req.GetUrl())
 	if errors.Is(err, store.ErrMemberAway) || errors.Is(err, store.ErrUnavailable) {
@@ -62,7 +62,7 @@ func (c *Council) Admit(ctx context.Context, req *pb.AdmitRequest) (*pb.AdmitRes
 	if err != nil {
 		return nil, status.Error(codes.InvalidArgument, err.Error())
 	}
-	c.Log.Info("another coordinator's etcd is taken in", "id", req.GetName(), "url", req.GetUrl())
+	c.Log.Info("etcd member of another coordinator admitted", "id", req.GetName(), "url", req.GetUrl())
 	out := &pb.AdmitResponse{}
 	for _, m := range all {
 		out.Members = append(out.Members, &pb.EtcdMember{Id: m.ID, Name: m.Name, Peers: m.Peers, Votes: m.Votes})
@@ -168,7 +168,7 @@ func (c *Council) RemoveCoordinator(ctx context.Context, req *pb.RemoveCoordinat
 	case err != nil:
 		return nil, toStatus(err)
 	case r.Id == c.Self:
-		return nil, toStatus(invalid("%s is the coordinator that was asked; ask another one, with --coordinator", req.GetName()))
+		return nil, toStatus(invalid("coordinator %s cannot remove itself; send the request to another one with --coordinator", req.GetName()))
 	}
 	// First, so that it does not come back with the token that it came with before.
 	if err := retryWrite(ctx, func(ctx context.Context) error {
@@ -213,7 +213,7 @@ const finishRemovalsInterval = 5 * time.Second
 func (c *Council) Run(ctx context.Context) error {
 	for {
 		if err := c.finishRemovals(ctx); err != nil && ctx.Err() == nil {
-			c.Log.Debug("a coordinator stays half removed", "error", err)
+			c.Log.Debug("cannot finish the removal of a coordinator", "error", err)
 		}
 		if !backoff.Sleep(ctx, finishRemovalsInterval) {
 			return nil
@@ -245,7 +245,7 @@ func (c *Council) finishRemovals(ctx context.Context) error {
 		if err := c.deleteRecord(ctx, e.Value, e.Revision); err != nil {
 			return err
 		}
-		c.Log.Info("coordinator removed, as another one had begun to", "name", e.Value.Name, "id", e.Value.Id)
+		c.Log.Info("interrupted removal of a coordinator finished", "name", e.Value.Name, "id", e.Value.Id)
 	}
 	return nil
 }
@@ -259,7 +259,7 @@ func (c *Council) undoRemoval(ctx context.Context, r *pb.CoordinatorRecord) erro
 	defer cancel()
 	err := retryWrite(ctx, func(ctx context.Context) error { return store.Delete(ctx, c.Store, store.RemovedKey(r.Id), 0) })
 	if err != nil {
-		return fmt.Errorf("coordinator %s stays half removed; remove it again when the others are back: %w", r.Name, err)
+		return fmt.Errorf("the removal of coordinator %s is incomplete; remove it again when the other coordinators are back: %w", r.Name, err)
 	}
 	return nil
 }

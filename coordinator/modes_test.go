@@ -12,8 +12,8 @@ import (
 
 func TestOneDevicesBitsRuleOut(t *testing.T) {
 	for says, spec := range map[string]*pb.DeploymentSpec{
-		"split sums gives other bits": {Split: "sums"},
-		"kv int8 gives other values":  {Kv: "int8"},
+		"split sums changes the output": {Split: "sums"},
+		"kv int8 changes the output":  {Kv: "int8"},
 	} {
 		if err := checkModes(spec); err != nil {
 			t.Errorf("%v: %v", spec, err)

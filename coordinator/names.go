@@ -72,7 +72,7 @@ func unknownModel(all []naming.Model, is func(naming.Model) bool, kind, ref stri
 	name := naming.Base(ref)
 	return &UnknownError{
 		Kind: kind, Name: ref, Nearest: cmp.Or(nearest(name, held), nearest(name, also), nearest(name, known)), Known: held,
-		Advice: "no node has one; put the file into a folder that --models names on a node",
+		Advice: "no node has one; put the file into a folder that a node lists in --models",
 	}
 }
 
@@ -109,7 +109,7 @@ func ambiguousName(all, found []naming.Model, kind, ref string) error {
 func checkKind(r *pb.ModelRecord, kind string) error {
 	switch is := r.GetArchitecture() == lora.Architecture; {
 	case is && kind != kindLoRA:
-		return invalid("%s is a LoRA, which goes on top of a model: name that with --model, and this with --lora", r.GetName())
+		return invalid("%s is a LoRA, not a model: pass the model with --model and this file with --lora", r.GetName())
 	case !is && kind == kindLoRA:
 		return invalid("%s is a model (%s), not a LoRA", r.GetName(), r.GetArchitecture())
 	}
@@ -199,7 +199,7 @@ func (c *Coordinator) scanFolders(ctx context.Context, st *store.State, names []
 			defer func() { <-turn }()
 			res, err := c.agents.Scan(ctx, e.Value.GetAddress(), id, &pb.LookRequest{Names: names})
 			if err != nil {
-				c.log.Debug("node did not look through its folders", "node", e.Value.GetName(), "error", err)
+				c.log.Debug("cannot scan the model folders of a node", "node", e.Value.GetName(), "error", err)
 				return
 			}
 			mu.Lock()

@@ -49,7 +49,7 @@ func completePair(st *store.State, spec *pb.DeploymentSpec) error {
 	stored := spec.GetSecond() != "" // its LoRAs are this model's already
 	spec.Second = spec.GetName() + "." + experts.Words[1]
 	if old := st.Specs[spec.Second].Value; spec.GetName() != "" && old != nil && old.GetFirst() != spec.GetName() {
-		return invalid("the second model of %s would be deployment %s, which there is already; use another name", spec.GetName(), spec.Second)
+		return invalid("the second model of %s would be deployment %s, which already exists; use another name", spec.GetName(), spec.Second)
 	}
 	if stored {
 		return nil
@@ -79,7 +79,7 @@ func resolveSecondModel(st *store.State, spec *pb.DeploymentSpec) (string, error
 	}
 	first, second := pairByFileName(modelfiles.List(st), record, spec.GetModel())
 	if first != spec.GetModel() {
-		return "", invalid("%w beside %s whose name differs in that word alone: name it with --with", errNoSecondFile, modelfiles.Names(st)[spec.GetModel()])
+		return "", invalid("%w beside %s whose name differs only in that word: name the second model with --with", errNoSecondFile, modelfiles.Names(st)[spec.GetModel()])
 	}
 	return second, nil
 }
@@ -133,7 +133,7 @@ func expertsOfRecord(r *pb.ModelRecord) *arch.Experts {
 
 // notAPair returns the error for a second model beside one that works alone.
 func notAPair(st *store.State, model string) error {
-	return invalid("model %s (%s) makes pictures alone: leave --with out", modelfiles.Names(st)[model], st.Models[model].Value.GetVariant())
+	return invalid("model %s (%s) is not part of a pair: leave --with out", modelfiles.Names(st)[model], st.Models[model].Value.GetVariant())
 }
 
 // checkPair returns the roles of a pair of two models, or the reason why they form none.
@@ -147,7 +147,7 @@ func checkPair(st *store.State, first, second string) (*arch.Experts, error) {
 	case first == second:
 		return nil, invalid("--model and --with are both %s; name the file for %s noise levels and that for %s ones", names[first], experts.Words[0], experts.Words[1])
 	case a.GetArchitecture() != b.GetArchitecture():
-		return nil, invalid("%s is %s and %s is %s: a pair is of one family", names[first], a.GetArchitecture(), names[second], b.GetArchitecture())
+		return nil, invalid("%s is %s and %s is %s: both models of a pair must be of one family", names[first], a.GetArchitecture(), names[second], b.GetArchitecture())
 	}
 	var differ []string
 	for _, name := range slices.Sorted(maps.Keys(a.GetHyperParameters())) {
@@ -156,7 +156,7 @@ func checkPair(st *store.State, first, second string) (*arch.Experts, error) {
 		}
 	}
 	if len(differ) > 0 {
-		return nil, invalid("%s and %s are no pair: they have %s", names[first], names[second], strings.Join(differ, ", "))
+		return nil, invalid("%s and %s are not a pair: they have %s", names[first], names[second], strings.Join(differ, ", "))
 	}
 	high, low := roleByFileName(st, experts, first), roleByFileName(st, experts, second)
 	switch {
@@ -273,7 +273,7 @@ func pairWrites(st *store.State, spec, second *pb.DeploymentSpec) (out []store.W
 		}
 		var id [16]byte
 		if _, err := rand.Read(id[:]); err != nil {
-			return nil, fmt.Errorf("draw a deployment id: %w", err)
+			return nil, fmt.Errorf("generate a deployment id: %w", err)
 		}
 		old := st.Specs[s.GetName()]
 		s.Generation, s.Id, s.Client = old.Value.GetGeneration()+1, hex.EncodeToString(id[:]), spec.GetClient()
@@ -300,5 +300,5 @@ func withSwitchTime(st *store.State, d *pb.DeploymentStatus) *pb.Plan {
 
 // secondModelError returns the error for a change to only one model of a pair.
 func secondModelError(name, first string) error {
-	return invalid("deployment %s is the second model of %s: change or remove that one", name, first)
+	return invalid("deployment %s is the second model of %s: change or remove that deployment instead", name, first)
 }

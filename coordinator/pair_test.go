@@ -68,7 +68,7 @@ func TestPair(t *testing.T) {
 	refused("one file", deploy(videoSpec("wan", "h", "h")), "the file for high noise levels and that for low ones")
 	refused("widths", deploy(videoSpec("wan", "h", "w")), "hidden 96 and 192")
 	refused("families", deploy(videoSpec("wan", "h", "f")), "is wan and flux.safetensors is flux")
-	refused("a model of pictures", deploy(videoSpec("flux", "f", "low")), "makes pictures alone: leave --with out")
+	refused("a model of pictures", deploy(videoSpec("flux", "f", "low")), "is not part of a pair: leave --with out")
 	planned, err := co.Plan(op, &pb.PlanRequest{Spec: videoSpec("", "h", "l")})
 	if err != nil || len(planned.GetSecond().GetPlan().GetStages()) == 0 {
 		t.Fatalf("%v, %v", planned, err)
@@ -76,7 +76,7 @@ func TestPair(t *testing.T) {
 	if err := deploy(videoSpec("wan.low", "h", "")); err != nil {
 		t.Fatal(err)
 	}
-	refused("a name that is taken", deploy(videoSpec("wan", "h", "l")), "deployment wan.low, which there is already")
+	refused("a name that is taken", deploy(videoSpec("wan", "h", "l")), "deployment wan.low, which already exists")
 	if _, err := co.Undeploy(op, &pb.UndeployRequest{Name: "wan.low"}); err != nil {
 		t.Fatal(err)
 	}

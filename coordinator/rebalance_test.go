@@ -65,7 +65,7 @@ func TestRebalance(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if f := answer.Deployments[0].Faster; f == nil || !strings.Contains(f.Text, "on b; it is taken when") || f.Nodes[0] != "b" {
+	if f := answer.Deployments[0].Faster; f == nil || !strings.Contains(f.Text, "on b; the deployment switches when") || f.Nodes[0] != "b" {
 		t.Errorf("status says %v", f)
 	}
 
@@ -170,7 +170,7 @@ func TestRebalance(t *testing.T) {
 			w.RetryAt = time.Time{} // as if it had rested
 			forgive("n-a")
 		}
-		if f := rebalance.DescribeFaster(leader.snapshot, now(), leader.statusOf(now(), "demo")); f == nil || f.Text != "another plan is there: node b is drained, on a; it is taken as soon as it is loaded" {
+		if f := rebalance.DescribeFaster(leader.snapshot, now(), leader.statusOf(now(), "demo")); f == nil || f.Text != "another plan is available: node b is drained, on a; the deployment switches to it as soon as it is loaded" {
 			t.Errorf("status says %v", f)
 		}
 		m.Evacuate(t.Context(), now())

@@ -30,7 +30,7 @@ func (r *Removals) ReportRemovals(ctx context.Context, req *pb.ReportRemovalsReq
 		return nil, err
 	}
 	if n := len(req.GetRemovals()); n > maxReportedRemovals {
-		return nil, status.Errorf(codes.InvalidArgument, "%d removals in one report; at most %d are taken", n, maxReportedRemovals)
+		return nil, status.Errorf(codes.InvalidArgument, "%d removals in one report; the limit is %d", n, maxReportedRemovals)
 	}
 	removed, err := r.Repeat(ctx, req.GetRemovals())
 	return &pb.ReportRemovalsResponse{Removed: removed}, toStatus(err)

@@ -99,7 +99,7 @@ func (c *Coordinator) stageStats(ctx context.Context, p *pb.Plan) []*pb.StageSta
 				return
 			}
 			if err != nil {
-				c.log.Info("no statistics of stages", "node_id", s.GetNode(), "error", err)
+				c.log.Info("cannot read stage statistics", "node_id", s.GetNode(), "error", err)
 				c.Suspect(s.GetNode())
 				return
 			}

@@ -181,7 +181,7 @@ var (
 	// ErrWorkerLost is Run's when the worker went before it was done.
 	ErrWorkerLost = errors.New("worker lost")
 	// ErrBadFile is a file name that leads out of its folder.
-	ErrBadFile = errors.New("file name leads out of its folder")
+	ErrBadFile = errors.New("file name points outside its folder")
 )
 
 // NoWorkerError says that no worker that lives can run a prompt.
@@ -191,7 +191,7 @@ type NoWorkerError struct {
 
 func (e *NoWorkerError) Error() string {
 	if len(e.Classes) == 0 {
-		return "no ComfyUI worker is there; add one with `distorch comfy add URL`"
+		return "no ComfyUI worker is available; add one with `distorch comfy add URL`"
 	}
 	return "no ComfyUI worker has " + strings.Join(e.Classes, ", ") + "; add one that does with `distorch comfy add URL`"
 }

@@ -19,7 +19,7 @@ func (s *Server) enqueue(e *entry) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.queue.pending >= s.cfg.MaxPending || s.queue.bytes+e.size > s.cfg.MaxQueueBytes {
-		return fmt.Errorf("%d prompts of %d MiB wait; send this one again when some are done", s.queue.pending, s.queue.bytes>>20)
+		return fmt.Errorf("%d prompts of %d MiB are queued; send this one again when some are done", s.queue.pending, s.queue.bytes>>20)
 	}
 	s.queue.add(e, groupKey(e.prompt))
 	s.tellQueue()

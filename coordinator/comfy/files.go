@@ -48,7 +48,7 @@ func (s *Server) view(w http.ResponseWriter, r *http.Request) {
 	}
 	resp, err := s.cfg.Backend.View(r.Context(), View{File: ref, Query: q, Range: r.Header.Get("Range")})
 	if err != nil {
-		s.log.Debug("file not shown", "file", ref.Name, "err", err)
+		s.log.Debug("cannot serve file", "file", ref.Name, "err", err)
 		empty(w, http.StatusNotFound)
 		return
 	}
@@ -179,7 +179,7 @@ func (s *Server) readForm(r *http.Request) (*form, error) {
 			continue
 		}
 		if f.file != nil {
-			return f, errors.New("two pictures in one upload")
+			return f, errors.New("two images in one upload")
 		}
 		f.name = file
 		if f.file, err = os.CreateTemp(filepath.Join(s.cfg.Dir, "tmp"), "upload-*"); err != nil {

@@ -127,16 +127,16 @@ func (s *Server) listJobs(w http.ResponseWriter, r *http.Request) {
 	offset, errOffset := strconv.Atoi(cmp.Or(q.Get("offset"), "0"))
 	switch {
 	case by != "created_at" && by != "execution_duration":
-		jobProblem(w, http.StatusBadRequest, "sort_by is created_at or execution_duration")
+		jobProblem(w, http.StatusBadRequest, "sort_by must be created_at or execution_duration")
 		return
 	case order != "asc" && order != "desc":
-		jobProblem(w, http.StatusBadRequest, "sort_order is asc or desc")
+		jobProblem(w, http.StatusBadRequest, "sort_order must be asc or desc")
 		return
 	case errLimit != nil || limit <= 0:
-		jobProblem(w, http.StatusBadRequest, "limit is an integer above 0")
+		jobProblem(w, http.StatusBadRequest, "limit must be an integer above 0")
 		return
 	case errOffset != nil:
-		jobProblem(w, http.StatusBadRequest, "offset is an integer")
+		jobProblem(w, http.StatusBadRequest, "offset must be an integer")
 		return
 	}
 	offset = max(offset, 0)

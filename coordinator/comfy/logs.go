@@ -78,7 +78,7 @@ func (s *Server) subscribeLogs(w http.ResponseWriter, r *http.Request) {
 	client, isText := asText(firstOf(o, "clientId"))
 	enabled := firstOf(o, "enabled")
 	if !isText || enabled == nil {
-		s.trouble(w, r, fmt.Errorf("clientId and enabled are wanted"))
+		s.trouble(w, r, fmt.Errorf("clientId and enabled are required"))
 		return
 	}
 	s.hub.subscribeLogs(client, enabled.Kind() == 't')

@@ -341,7 +341,7 @@ func TestConnectionIsNotKept(t *testing.T) {
 	if err != nil || string(stored) != `{"Comfy.Theme":"dark","Comfy.Other":1}` {
 		t.Errorf("stored %s, %v", stored, err)
 	}
-	if _, _, log := asked(t, "GET", base+"/internal/logs/raw", "", nil); strings.Contains(log, "SECRET") || !strings.Contains(log, "distorch.connection was not kept") {
+	if _, _, log := asked(t, "GET", base+"/internal/logs/raw", "", nil); strings.Contains(log, "SECRET") || !strings.Contains(log, "distorch.connection was not saved") {
 		t.Errorf("log %s", log)
 	}
 }

@@ -46,7 +46,7 @@ func (s *Server) passOn(without func(http.ResponseWriter)) http.HandlerFunc {
 		}
 		resp, err := s.cfg.Backend.Get(r.Context(), at, query(r))
 		if err != nil {
-			s.log.Debug("request not passed on", "path", at, "err", err)
+			s.log.Debug("cannot proxy the request to a worker", "path", at, "err", err)
 			without(w)
 			return
 		}

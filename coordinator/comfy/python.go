@@ -47,7 +47,7 @@ func parse(v jsontext.Value) (any, error) {
 	case '"':
 		s, ok := asText(v)
 		if !ok {
-			return nil, raise("ValueError", "a text that is no UTF-8")
+			return nil, raise("ValueError", "a string that is not valid UTF-8")
 		}
 		return s, nil
 	case '0':
@@ -93,7 +93,7 @@ func parseNumber(s string) (any, error) {
 	}
 	i, ok := new(big.Int).SetString(s, 10)
 	if !ok {
-		return nil, raise("ValueError", "%q is no number", s)
+		return nil, raise("ValueError", "%q is not a number", s)
 	}
 	return i, nil
 }

@@ -208,7 +208,7 @@ func (s *Server) free(w http.ResponseWriter, r *http.Request) {
 		return
 	}
 	if err := s.cfg.Backend.Free(r.Context(), []byte(o.value())); err != nil {
-		s.log.Warn("workers were not freed", "err", err)
+		s.log.Warn("cannot free the workers' memory", "err", err)
 		s.note("free: %v", err)
 	}
 	empty(w, http.StatusOK)

@@ -16,7 +16,7 @@ const settingsFile = "comfy.settings.json"
 // of the ComfyUI that it runs in, and this port knows no password: it is not kept.
 const connectionSetting = "distorch.connection"
 
-const connectionElsewhere = connectionSetting + " was not kept: this page belongs to the coordinator, and the node pack reads the setting of the ComfyUI worker that it runs in. " +
+const connectionElsewhere = connectionSetting + " was not saved: this page belongs to the coordinator, and the node pack reads the setting of the ComfyUI worker that it runs in. " +
 	"Open that worker's own page (`distorch comfy list` has its address) and set it there, or write the line into distorch.txt in its user directory."
 
 // forgetConnection removes a secret that an earlier release kept.

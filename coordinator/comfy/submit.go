@@ -29,13 +29,13 @@ func (s *Server) submit(w http.ResponseWriter, r *http.Request) {
 	case refused != nil:
 		if s.cfg.Resting != nil && s.cfg.Resting() {
 			s.asked.Store(true)
-			refused.details = strings.TrimPrefix(refused.details+"; a ComfyUI worker starts, which may have more than the last one: send the prompt again when it is there", "; ")
+			refused.details = strings.TrimPrefix(refused.details+"; a ComfyUI worker is starting and may have more nodes or models than the last one: send the prompt again when it is ready", "; ")
 		}
 		answer(w, http.StatusBadRequest, refused.body())
 		return
 	}
 	if err := s.enqueue(e); err != nil {
-		refused := &refusal{kind: "queue_full", message: "The queue has no room", details: err.Error()}
+		refused := &refusal{kind: "queue_full", message: "The queue is full", details: err.Error()}
 		answer(w, http.StatusTooManyRequests, refused.body())
 		return
 	}
@@ -57,8 +57,8 @@ func (s *Server) read(body []byte, source string) (*entry, []byte, *refusal, err
 	speaks := s.release()
 	if !sub.canonical && speaks >= withCanonicalIDs {
 		return nil, nil, &refusal{
-			kind: "invalid_prompt_id", message: "prompt_id is no UUID as ComfyUI writes one",
-			details: "write it in lower case with hyphens, or leave it out: the server then makes one",
+			kind: "invalid_prompt_id", message: "prompt_id is not a UUID in ComfyUI's format",
+			details: "write it in lower case with hyphens, or omit it so that the server generates one",
 		}, nil
 	}
 	if refused := s.unknown(); refused != nil {
@@ -112,7 +112,7 @@ func (s *Server) unknown() *refusal {
 	if s.cfg.Resting == nil || !errors.As(s.cfg.Backend.Check(&Prompt{}), &none) {
 		return nil
 	}
-	return &refusal{kind: "no_worker_yet", message: "No ComfyUI worker was there yet", details: "from the first one on prompts wait for a worker"}
+	return &refusal{kind: "no_worker_yet", message: "No ComfyUI worker has connected yet", details: "once the first one has, prompts wait for a worker"}
 }
 
 // numberOf is the prompt's place in the queue: its own number, or the next one,

@@ -208,7 +208,7 @@ func (s *Server) writeUserData(w http.ResponseWriter, r *http.Request) {
 		return
 	}
 	if err := s.writeFile(at, b); err != nil {
-		s.log.Warn("user data was not written", "file", at, "err", err)
+		s.log.Warn("cannot write user data", "file", at, "err", err)
 		plain(w, http.StatusBadRequest, "cannot write "+at+": "+err.Error())
 		return
 	}
@@ -225,7 +225,7 @@ func (s *Server) writeFile(at string, b []byte) error {
 		return err
 	}
 	if size+int64(len(b)) > maxUserData {
-		return fmt.Errorf("user data has %d bytes, at most %d are kept; delete some", size, maxUserData)
+		return fmt.Errorf("user data has %d bytes; the limit is %d, so delete some", size, maxUserData)
 	}
 	if err := s.root.MkdirAll(path.Dir(at), 0o700); err != nil {
 		return err

@@ -157,7 +157,7 @@ func (v *validation) read(m member) (*node, *refusal, error) {
 	}
 	switch value.(type) {
 	case []any, *pyDict:
-		return nil, nil, fmt.Errorf("class_type of node %s is %s, not a text", m.name, kindName(kind))
+		return nil, nil, fmt.Errorf("class_type of node %s is %s, not a string", m.name, kindName(kind))
 	}
 	name, _ := value.(string)
 	c, err := v.class(name)

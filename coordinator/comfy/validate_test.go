@@ -103,7 +103,7 @@ func TestValidation(t *testing.T) {
 		{"a node that is a number", `{"1":5}`, "500 node 1 is a number, not an object"},
 		{"a node that is a list", `{"1":[]}`, "400 invalid_prompt: Cannot execute because a node is missing the class_type property. [Node ID '#1']"},
 		{"a class that is a number", `{"1":{"class_type":5}}`, "400 invalid_prompt: Cannot execute because node 5 does not exist. [Node ID '#1': no ComfyUI worker has 5; add one that does with `distorch comfy add URL`]"},
-		{"a class that is a list", `{"1":{"class_type":[]}}`, "500 class_type of node 1 is a list, not a text"},
+		{"a class that is a list", `{"1":{"class_type":[]}}`, "500 class_type of node 1 is a list, not a string"},
 		{"a class that cannot be read", `{"1":{"class_type":"Broken"}}`, "400 invalid_prompt: Cannot execute because node Broken does not exist. [Node ID '#1': its worker describes it in a way that cannot be read: object_info of Broken: input: a number where an object is expected]"},
 		{"no output node", `{"1":{"class_type":"Source","inputs":{}}}`, "400 prompt_no_outputs: Prompt has no outputs []"},
 		{"an output without inputs", `{"1":{"class_type":"Sink"}}`, bad + "[Exception when validating node: 'inputs']\n1 exception_during_validation: 'inputs'"},

@@ -56,7 +56,7 @@ func (f *Forward) isFromPeer() bool { return f.HandedOn || f.Relayed }
 // fits says whether a plan is one that the forward may fly on.
 func (f *Forward) fits(p *pb.Plan) error {
 	if f.failsFast() && p.Epoch != f.begun.deployment.Plan.Epoch {
-		return fmt.Errorf("deployment %s was placed again since the run began; begin it anew", f.Deployment)
+		return fmt.Errorf("deployment %s was placed again after the run began; start the run again", f.Deployment)
 	}
 	return nil
 }

@@ -40,7 +40,7 @@ func (e *InputError) Error() string { return e.Err.Error() }
 func (e *InputError) Unwrap() error { return e.Err }
 
 func (e *MissingError) Error() string {
-	return fmt.Sprintf("conditioning %.16s is not here; send it again", e.Digest)
+	return fmt.Sprintf("conditioning %.16s is not cached here; send it again", e.Digest)
 }
 
 func (e *NotReadyError) Error() string {
@@ -82,7 +82,7 @@ var (
 	// errCutOff sends clients on.
 	errCutOff = errors.New("this coordinator reaches neither nodes nor other coordinators; ask another one")
 	// errMoved has a forward look for the deployment of its name again.
-	errMoved = errors.New("the deployment was made anew since the run began; begin the run again")
+	errMoved = errors.New("the deployment was recreated after the run began; start the run again")
 	// errEnded ends the forwards of a run that its client ended.
 	errEnded = errors.New("the run was ended")
 )

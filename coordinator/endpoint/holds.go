@@ -48,7 +48,7 @@ func (h *hold) tell(err error) {
 func (o *owner) hold(b *runParameters, ready chan error) {
 	i := slices.IndexFunc(o.newest, func(p *placed) bool { return p.loaded })
 	if i < 0 || o.epoch() != b.deployment.Plan.Epoch {
-		ready <- fmt.Errorf("deployment %s is being placed again; begin the run when it is ready", o.name)
+		ready <- fmt.Errorf("deployment %s is being placed again; start the run when it is ready", o.name)
 		return
 	}
 	p := o.newest[i]

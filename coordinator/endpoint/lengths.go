@@ -82,7 +82,7 @@ func newLengths(d Deployment, words map[string]int64) (*lengths, error) {
 	l := &lengths{conditioning: graph.ConditioningLayout(p), outputShape: p.Output.Shape, outputBytes: uint64(p.Output.Bytes), rows: p.RowNumbers()}
 	l.step, l.digest = graph.StepLayout(p)
 	if p.Output.DType != tensor.F32 {
-		return nil, fmt.Errorf("graph %s: output is %v, clients take F32", d.Graph.Arch, p.Output.DType)
+		return nil, fmt.Errorf("graph %s: output is %v, but clients require F32", d.Graph.Arch, p.Output.DType)
 	}
 	l.output = uint64(graph.OutputLayout(p).Bytes)
 	return l, nil
@@ -164,7 +164,7 @@ func (l *lengths) inputs(f *Forward, p *pb.Plan) ([][]byte, error) {
 	}
 	digest, err := hex.DecodeString(f.Conditioning)
 	if err != nil || len(digest) != graph.DigestBytes {
-		return nil, fmt.Errorf("conditioning %.80q is not the answer of PutConditioning", f.Conditioning)
+		return nil, fmt.Errorf("conditioning %.80q is not a digest that PutConditioning returned", f.Conditioning)
 	}
 	var out [][]byte
 	at := tensor.Bytes(0)

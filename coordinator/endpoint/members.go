@@ -35,7 +35,7 @@ func (known absentees) reportChanges(a *Answer) {
 			if strings.Contains(a.Delay, who+" ") { // by the coordinator that drives the stages
 				continue
 			}
-			text := who + " takes no part; the others compute its tokens too (`distorch status " + a.Plan.Deployment + "` says why)"
+			text := who + " is not taking part; the others compute its tokens too (`distorch status " + a.Plan.Deployment + "` says why)"
 			if why, ok := a.lost[m.Node]; ok {
 				text = fmt.Sprintf("%s lost; the others compute its tokens too (%s)", who, why)
 			}

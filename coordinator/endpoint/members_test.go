@@ -13,7 +13,7 @@ import (
 func TestLostMemberIsToldOnce(t *testing.T) {
 	s, w := newStages(t)
 	w.now.Plan.Stages[0].Members = []*pb.Member{{Node: "n-a", NodeName: "a", Share: 0.5}, {Node: "n-c", NodeName: "c", Share: 0.5}}
-	const absent = "node c takes no part; the others compute its tokens too (`distorch status d` says why)"
+	const absent = "node c is not taking part; the others compute its tokens too (`distorch status d` says why)"
 	for step, c := range []struct {
 		run     string
 		without []uint32

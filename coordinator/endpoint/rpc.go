@@ -292,7 +292,7 @@ func (s *Server) Forward(ctx context.Context, req *pb.ForwardRequest) (*pb.Forwa
 	limit := maxForwardTime
 	switch d := req.Deadline.AsDuration(); {
 	case d < 0:
-		return nil, status.Errorf(codes.InvalidArgument, "deadline of %s: a deadline is the time that is left; leave it out for %s", d, limit)
+		return nil, status.Errorf(codes.InvalidArgument, "deadline of %s: give the remaining time, or omit it for %s", d, limit)
 	case d > 0:
 		limit = min(limit, d)
 	}

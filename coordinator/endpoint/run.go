@@ -62,7 +62,7 @@ func (s *Server) use(f *Forward) (release func(), err error) {
 	r.used = time.Now()
 	s.mu.Unlock()
 	if old != nil {
-		s.forget(old, "other runs needed its place")
+		s.forget(old, "it was evicted for other runs")
 	}
 	return func() {
 		s.mu.Lock()

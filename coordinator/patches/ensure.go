@@ -165,7 +165,7 @@ func (c *change) withdraw(ctx context.Context, spec store.Entry[*pb.DeploymentSp
 	}
 	err := status.Errorf(codes.InvalidArgument, "with LoRA %v deployment %s does not run: %s", c.added, c.deployment, why)
 	if _, undo := c.cfg.Deployments.Bring(ctx, c.deployment, c.was, spec.Revision); undo != nil {
-		c.log.Warn("clients' LoRAs not taken back", "deployment", c.deployment, "error", undo)
+		c.log.Warn("cannot remove client LoRAs that do not fit", "deployment", c.deployment, "error", undo)
 	}
 	return err
 }
@@ -217,7 +217,7 @@ func (c *change) choose(spec *pb.DeploymentSpec, missing []string) ([]string, er
 		}
 	}
 	if asked > room {
-		return nil, status.Errorf(codes.InvalidArgument, "%d LoRAs beside the %d that deployment %s has of its own: at most %d", asked, own, c.deployment, lora.MaxUses)
+		return nil, status.Errorf(codes.InvalidArgument, "%d LoRAs in addition to the %d that deployment %s was deployed with: at most %d", asked, own, c.deployment, lora.MaxUses)
 	}
 	next := slices.DeleteFunc(slices.Clone(now), func(d string) bool {
 		return !slices.Contains(c.digests, d) && c.idle(c.deployment, d) > idleAfter

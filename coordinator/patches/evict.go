@@ -58,7 +58,7 @@ func (c *change) evict(ctx context.Context, next []string) ([]string, error) {
 	}
 	if math.IsInf(best, 1) {
 		if alone, err := planner.ForecastLoRAs(ctx, c.deployment, c.digests); err == nil && !math.IsInf(alone, 1) {
-			return nil, status.Errorf(codes.ResourceExhausted, "deployment %s has no memory for these LoRAs beside those of another run; ask again when that run has ended", c.deployment)
+			return nil, status.Errorf(codes.ResourceExhausted, "deployment %s has no memory for these LoRAs beside those of another run; try again when that run has ended", c.deployment)
 		}
 		return without(idle), nil // Bring gives the numbers
 	}
@@ -97,7 +97,7 @@ func (p *Patches) Trim(ctx context.Context, deployment string, digests []string)
 		}
 	}
 	if err != nil { // the run still works on the plan that is loaded
-		p.log.Debug("idle LoRAs not evicted", "deployment", deployment, "error", err)
+		p.log.Debug("cannot evict idle LoRAs", "deployment", deployment, "error", err)
 	}
 	return nil
 }

@@ -28,7 +28,7 @@ func (p *Patches) Fetch(req *pb.FetchPatchesRequest, stream grpc.ServerStreaming
 	case err != nil:
 		return status.Error(codes.Unauthenticated, err.Error())
 	case peer.Role != identity.RoleAgent:
-		return status.Errorf(codes.PermissionDenied, "%s may not fetch files of clients: agents do", peer)
+		return status.Errorf(codes.PermissionDenied, "%s may not fetch clients' files: only agents may", peer)
 	}
 	st, _, err := p.cfg.Deployments.State(ctx)
 	if err != nil {
@@ -40,7 +40,7 @@ func (p *Patches) Fetch(req *pb.FetchPatchesRequest, stream grpc.ServerStreaming
 	path, release, err := p.files.Use(req.GetDigest())
 	switch {
 	case errors.Is(err, digestdir.ErrMissing):
-		return status.Errorf(codes.NotFound, "LoRA %.80s is not kept here", req.GetDigest())
+		return status.Errorf(codes.NotFound, "LoRA %.80s is not stored on this coordinator", req.GetDigest())
 	case errors.Is(err, digestdir.ErrMismatch):
 		return status.Errorf(codes.DataLoss, "LoRA %.80s: %v", req.GetDigest(), err)
 	case err != nil:

@@ -114,7 +114,7 @@ func (p *Patches) Run(ctx context.Context) error {
 		case <-tick.C:
 		}
 		if err := p.sweep(ctx); err != nil && ctx.Err() == nil {
-			p.log.Warn("clients' LoRAs not tidied", "error", err)
+			p.log.Warn("cannot remove unused client LoRAs", "error", err)
 		}
 	}
 }

@@ -10,7 +10,7 @@ import (
 
 // Errors with which a call is refused; the edge makes codes of them.
 var (
-	ErrBusy  = fmt.Errorf("%d forwards are under way, the limit of a deployment; send this one again when one has ended", maxForwards)
+	ErrBusy  = fmt.Errorf("%d forwards are in progress, the limit of a deployment; send this one again when one has ended", maxForwards)
 	ErrEnded = errors.New("the run was ended")
 )
 
@@ -18,7 +18,7 @@ var (
 type DeadlineError struct{ Waits string }
 
 func (e *DeadlineError) Error() string {
-	return "the forward's deadline is over; it waited for " + e.Waits
+	return "the forward's deadline has passed; it waited for " + e.Waits
 }
 
 // RejoinedError is of a run that may not change, and began without a node that shares a stage and
@@ -26,7 +26,7 @@ func (e *DeadlineError) Error() string {
 type RejoinedError struct{ Began, Now string }
 
 func (e *RejoinedError) Error() string {
-	return fmt.Sprintf("the picture may not change, and began with numerics %s while a node was away; with that node they are %s: begin it again", e.Began, e.Now)
+	return fmt.Sprintf("the image must stay identical, but it began with numerics %s while a node was absent; with that node they are %s: start it again", e.Began, e.Now)
 }
 
 // LacksError says that the newest plan cannot take the forward: it needs a LoRA

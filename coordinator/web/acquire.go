@@ -78,7 +78,7 @@ func (s *Server) acquire(w http.ResponseWriter, r *http.Request, c Client) error
 		return err
 	}
 	if len(b.Run) > maxRunID || len(b.Also) > maxAlso {
-		return fail(CodeBadRequest, "run has %d characters and also has %d requests; use at most %d and %d", len(b.Run), len(b.Also), maxRunID, maxAlso)
+		return fail(CodeBadRequest, "run has %d characters and field also has %d requests; the limits are %d and %d", len(b.Run), len(b.Also), maxRunID, maxAlso)
 	}
 	spec, err := b.Spec.proto(b.Name)
 	if err != nil {

@@ -189,7 +189,7 @@ func (s *Server) endRun(w http.ResponseWriter, r *http.Request, c Client) error 
 	run := r.PathValue("run")
 	s.cache.EndRun(c.Name, run)
 	if !s.cfg.Forwards.End(c.Name, run) {
-		return fail(CodeNotFound, "no run %.80q of client %s is open; it ended, or was idle for long", run, c.Name)
+		return fail(CodeNotFound, "no run %.80q of client %s is open; it ended or timed out", run, c.Name)
 	}
 	writeJSON(w, http.StatusOK, map[string]string{"ended": run})
 	return nil

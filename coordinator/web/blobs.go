@@ -60,7 +60,7 @@ func (b *Blobs) Path(digest string) (string, error) {
 
 func missing(digests ...string) *Error {
 	slices.Sort(digests)
-	return &Error{CodeMissingBlobs, "the store has not, or has dropped, blob " + strings.Join(digests, ", ") + "; send it with PUT /v1/blobs/SHA256 and repeat the request", map[string]any{"missing": digests}}
+	return &Error{CodeMissingBlobs, "the blob store does not have, or has evicted, blob " + strings.Join(digests, ", ") + "; send it with PUT /v1/blobs/SHA256 and repeat the request", map[string]any{"missing": digests}}
 }
 
 // Put stores n bytes of body under their digest, after checking the digest and the safetensors header.
@@ -73,7 +73,7 @@ func (b *Blobs) Put(digest string, n int64, body io.Reader) error {
 		case bytes != n:
 			return fail(CodeBadRequest, "the body ends after %d of its %d bytes", bytes, n)
 		case got != digest:
-			return fail(CodeBadRequest, "the body's SHA-256 is %s, not %s as its address says; it was damaged on the way, or the address is of another file", got, digest)
+			return fail(CodeBadRequest, "the body's SHA-256 is %s, but the URL says %s; the body was damaged in transit, or the URL is that of another file", got, digest)
 		}
 		return isSafetensors(f.Name())
 	})
@@ -94,7 +94,7 @@ func isSafetensors(path string) error {
 	f, err := safetensors.Open(path)
 	if err != nil {
 		if format, ok := errors.AsType[*safetensors.FormatError](err); ok {
-			return fail(CodeBadRequest, "the blob is no safetensors: %v", format)
+			return fail(CodeBadRequest, "the blob is not a valid safetensors file: %v", format)
 		}
 		return storeError(err)
 	}
@@ -102,13 +102,13 @@ func isSafetensors(path string) error {
 }
 
 func storeError(err error) error {
-	return &Error{CodeUnavailable, "the coordinator cannot keep the blob: " + err.Error(), nil}
+	return &Error{CodeUnavailable, "the coordinator cannot store the blob: " + err.Error(), nil}
 }
 
 func blobName(r *http.Request) (string, error) {
 	digest := r.PathValue("sha256")
 	if !isDigest(digest) {
-		return "", fail(CodeBadRequest, "blob %.80q: its name is its SHA-256, 64 digits of lower-case hexadecimal", digest)
+		return "", fail(CodeBadRequest, "blob %.80q: the name must be its SHA-256, as 64 lower-case hexadecimal digits", digest)
 	}
 	return digest, nil
 }
@@ -153,5 +153,5 @@ func (s *Server) headBlob(w http.ResponseWriter, r *http.Request, _ Client) erro
 }
 
 func missingBlob(digest string) error {
-	return fail(CodeNotFound, "the store has not, or has dropped, blob %s; send it with PUT /v1/blobs/SHA256", digest)
+	return fail(CodeNotFound, "the blob store does not have, or has evicted, blob %s; send it with PUT /v1/blobs/SHA256", digest)
 }

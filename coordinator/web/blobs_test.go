@@ -103,10 +103,10 @@ func TestBadBlobs(t *testing.T) {
 		body   []byte
 		text   string
 	}{
-		"another hash":        {strings.Repeat("0", 64), len(raw), raw, "the body's SHA-256 is " + digest + ", not 0000"},
+		"another hash":        {strings.Repeat("0", 64), len(raw), raw, "the body's SHA-256 is " + digest + ", but the URL says 0000"},
 		"fewer bytes":         {digest, len(raw), truncated, "the body ends after"},
-		"a zip file":          {digestOf(zip), len(zip), zip, "the blob is no safetensors"},
-		"truncated, as named": {digestOf(truncated), len(truncated), truncated, "the blob is no safetensors"},
+		"a zip file":          {digestOf(zip), len(zip), zip, "the blob is not a valid safetensors file"},
+		"truncated, as named": {digestOf(truncated), len(truncated), truncated, "the blob is not a valid safetensors file"},
 	} {
 		err := b.Put(c.digest, int64(c.n), bytes.NewReader(c.body))
 		if e := asError(err); err == nil || e.Code != CodeBadRequest || !strings.Contains(e.Message, c.text) {

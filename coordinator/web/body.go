@@ -42,7 +42,7 @@ func (b *budget) take(client string, n int64) (release func(), err error) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	if b.all+n > b.most || b.client[client]+n > b.most/2 {
-		return nil, fail(CodeBusy, "requests of %d bytes are in memory, %d of them of client %s; this one of %d bytes is too many, send it again when some have been answered", b.all, b.client[client], client, n)
+		return nil, fail(CodeBusy, "requests of %d bytes are in memory, %d of them from client %s; this one of %d bytes exceeds the limit, so send it again when some have been answered", b.all, b.client[client], client, n)
 	}
 	b.all += n
 	b.client[client] += n
@@ -85,11 +85,11 @@ func (w *deadlineWriter) Unwrap() http.ResponseWriter { return w.ResponseWriter 
 func length(r *http.Request, what string, most int64) (int64, error) {
 	switch n := r.ContentLength; {
 	case n < 0:
-		return 0, fail(CodeBadRequest, "the request does not say how long its body is; send Content-Length, not chunks")
+		return 0, fail(CodeBadRequest, "the request has no Content-Length; send one instead of chunked encoding")
 	case n == 0:
 		return 0, fail(CodeBadRequest, "the request has no body; send %s", what)
 	case n > most:
-		return 0, &Error{CodeTooLarge, fmt.Sprintf("%s of %d bytes: at most %d are taken (limits of GET /v1)", what, n, most), map[string]any{"bytes": n, "limit": most}}
+		return 0, &Error{CodeTooLarge, fmt.Sprintf("%s of %d bytes: the limit is %d (see the limits in GET /v1)", what, n, most), map[string]any{"bytes": n, "limit": most}}
 	default:
 		return n, nil
 	}
@@ -131,7 +131,7 @@ func (a *pacedBody) Read(p []byte) (int, error) {
 		_ = a.control.SetReadDeadline(time.Time{}) // the server watches for a client that leaves
 		return n, nil
 	case errors.Is(err, os.ErrDeadlineExceeded):
-		return n, fail(CodeTimeout, "%d of the body's %d bytes came in time; send it again", a.got, a.want)
+		return n, fail(CodeTimeout, "only %d of the body's %d bytes arrived in time; send it again", a.got, a.want)
 	case err != nil:
 		return n, fail(CodeBadRequest, "the body ends after %d of its %d bytes", a.got, a.want)
 	}
@@ -159,12 +159,12 @@ func (s *Server) readJSON(w http.ResponseWriter, r *http.Request, what string, i
 	d.DisallowUnknownFields()
 	if err := d.Decode(into); err != nil {
 		if wrong := (*json.UnmarshalTypeError)(nil); errors.As(err, &wrong) {
-			return fail(CodeBadRequest, "%s: %s (%.80s) is of another type or out of range; GET /v1/openapi.yaml has its form", what, cmp.Or(wrong.Field, "the body"), wrong.Value)
+			return fail(CodeBadRequest, "%s: %s (%.80s) has the wrong type or is out of range; see GET /v1/openapi.yaml", what, cmp.Or(wrong.Field, "the body"), wrong.Value)
 		}
-		return fail(CodeBadRequest, "%s is not what the route takes: %v", what, err)
+		return fail(CodeBadRequest, "%s is not valid for this route: %v", what, err)
 	}
 	if _, err := d.Token(); !errors.Is(err, io.EOF) {
-		return fail(CodeBadRequest, "%s: there is more behind the JSON value", what)
+		return fail(CodeBadRequest, "%s: unexpected data after the JSON value", what)
 	}
 	return nil
 }
@@ -186,16 +186,16 @@ type bodyTensor struct {
 func parseTensors(what string, body []byte) (*tensorBody, error) {
 	if len(body) >= 8 {
 		if n := binary.LittleEndian.Uint64(body); n > maxBodyHeader && n <= uint64(len(body)) {
-			return nil, fail(CodeTooLarge, "%s: its header has %d bytes, at most %d are taken", what, n, maxBodyHeader)
+			return nil, fail(CodeTooLarge, "%s: its header has %d bytes; the limit is %d", what, n, maxBodyHeader)
 		}
 	}
 	f, err := safetensors.Parse(bytes.NewReader(body))
 	if err != nil {
-		return nil, fail(CodeBadRequest, "%s is no safetensors: %v", what, err)
+		return nil, fail(CodeBadRequest, "%s is not a valid safetensors file: %v", what, err)
 	}
 	all := f.Tensors()
 	if len(all) > maxBodyTensors {
-		return nil, fail(CodeTooLarge, "%s has %d tensors, at most %d are taken", what, len(all), maxBodyTensors)
+		return nil, fail(CodeTooLarge, "%s has %d tensors; the limit is %d", what, len(all), maxBodyTensors)
 	}
 	out := &tensorBody{metadata: f.Metadata()}
 	for _, t := range all {

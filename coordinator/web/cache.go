@@ -49,7 +49,7 @@ type freeBody struct {
 func (s *Server) free(w http.ResponseWriter, r *http.Request, c Client) error {
 	b := freeBody{UnloadModels: r.ContentLength == 0}
 	if r.ContentLength != 0 {
-		if err := s.readJSON(w, r, "what is to be freed", &b); err != nil {
+		if err := s.readJSON(w, r, "the free request", &b); err != nil {
 			return err
 		}
 	}

@@ -108,7 +108,7 @@ func (s *Server) authenticate(r *http.Request, scope coordinator.Scope) (Client,
 	header := r.Header.Get("Authorization")
 	kind, secret, _ := strings.Cut(header, " ")
 	if !strings.EqualFold(kind, "bearer") || secret == "" || len(header) > maxAuthorization {
-		return Client{}, fail(CodeUnauthenticated, "the request has no token; send the header Authorization: Bearer SECRET, with the secret of a connection line of `distorch token create --client NAME`")
+		return Client{}, fail(CodeUnauthenticated, "the request has no token; send the header Authorization: Bearer SECRET, with the secret from the connection line that `distorch token create --client NAME` prints")
 	}
 	c, ok := s.cfg.Clients.Client(identity.SecretHash(strings.TrimSpace(secret)))
 	switch {
@@ -117,7 +117,7 @@ func (s *Server) authenticate(r *http.Request, scope coordinator.Scope) (Client,
 	case time.Now().After(c.Expires):
 		return Client{}, fail(CodeUnauthenticated, "the token of client %s expired on %s; get another with `distorch token create --client %s`", c.Name, c.Expires.UTC().Format(time.DateOnly), c.Name)
 	case scope != "" && !slices.Contains(c.Scopes, scope):
-		return Client{}, fail(CodeForbidden, "the token of client %s has no scope %s (it has %s); get one that has, with `distorch token create --client NAME --scopes %s`", c.Name, scope, scopeList(c.Scopes), scopeList(append(slices.Clone(c.Scopes), scope)))
+		return Client{}, fail(CodeForbidden, "the token of client %s has no scope %s (it has %s); create one with `distorch token create --client NAME --scopes %s`", c.Name, scope, scopeList(c.Scopes), scopeList(append(slices.Clone(c.Scopes), scope)))
 	}
 	return c, nil
 }

@@ -38,7 +38,7 @@ func (s *Server) readBlob(digest string) (*tensorBody, error) {
 		return nil, missing(digest)
 	}
 	if size > s.limits.ForwardBytes {
-		return nil, &Error{CodeTooLarge, fmt.Sprintf("conditioning %s has %d bytes, at most %d are taken", digest, size, s.limits.ForwardBytes), map[string]any{"bytes": size, "limit": s.limits.ForwardBytes}}
+		return nil, &Error{CodeTooLarge, fmt.Sprintf("conditioning %s has %d bytes; the limit is %d", digest, size, s.limits.ForwardBytes), map[string]any{"bytes": size, "limit": s.limits.ForwardBytes}}
 	}
 	raw, err := os.ReadFile(path)
 	if errors.Is(err, os.ErrNotExist) {

@@ -380,7 +380,7 @@ const maxLend = 7 * 24 * time.Hour
 
 func (s *Server) lend(w http.ResponseWriter, r *http.Request, c Client) error {
 	var b lendBody
-	if err := s.readJSON(w, r, "what is to be lent", &b); err != nil {
+	if err := s.readJSON(w, r, "the lend request", &b); err != nil {
 		return err
 	}
 	if !(b.Seconds >= 0 && b.Seconds <= maxLend.Seconds()) {

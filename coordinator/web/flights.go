@@ -33,14 +33,14 @@ func (s *Server) registerForward(ctx context.Context, client, deployment string,
 	defer s.mu.Unlock()
 	if former := s.flying[key]; former != nil {
 		if former.deployment != deployment || !bytes.Equal(former.body, body) {
-			return nil, nil, fail(CodeConflict, "forward %s has not been answered yet; give every forward an id of its own", f.id)
+			return nil, nil, fail(CodeConflict, "forward %s has not been answered yet; give every forward a unique id", f.id)
 		}
-		former.cancel(fail(CodeCanceled, "forward %s was sent again, and is answered there", f.id))
+		former.cancel(fail(CodeCanceled, "forward %s was sent again, and the newer request gets the answer", f.id))
 	}
 	if s.forwards >= s.limits.Forwards || s.perName[client] >= max(s.limits.Forwards/2, 1) {
-		return nil, nil, fail(CodeBusy, "%d forwards are under way, %d of client %s; send this one again when some have been answered", s.forwards, s.perName[client], client)
+		return nil, nil, fail(CodeBusy, "%d forwards are in progress, %d of them from client %s; send this one again when some have been answered", s.forwards, s.perName[client], client)
 	}
-	ctx, late := context.WithTimeoutCause(ctx, f.deadline, fmt.Errorf("%w: the forward of step %d was not done in %s", context.DeadlineExceeded, f.step, f.deadline))
+	ctx, late := context.WithTimeoutCause(ctx, f.deadline, fmt.Errorf("%w: the forward of step %d did not finish in %s", context.DeadlineExceeded, f.step, f.deadline))
 	ctx, cancel := context.WithCancelCause(ctx)
 	own := &flight{deployment, body, cancel}
 	if f.id != "" {
@@ -68,7 +68,7 @@ func (f *forwardRequest) overdue(cause, last error) error {
 	if !errors.Is(cause, context.DeadlineExceeded) {
 		return cause
 	}
-	e := fail(CodeDeadline, "the forward of step %d was not done in %s; give it more with deadline_ms", f.step, f.deadline.Round(time.Millisecond))
+	e := fail(CodeDeadline, "the forward of step %d did not finish in %s; raise deadline_ms", f.step, f.deadline.Round(time.Millisecond))
 	if waited, ok := errors.AsType[*endpoint.WaitedError](last); ok && waited.For != "" {
 		e.Message += "; it waited for " + waited.For
 	}
@@ -81,7 +81,7 @@ func (s *Server) cancel(w http.ResponseWriter, r *http.Request, c Client) error 
 	f := s.flying[flightKey{c.Name, id}]
 	s.mu.Unlock()
 	if f == nil {
-		return fail(CodeNotFound, "no forward %.80q of client %s is under way; it was answered, or has not begun", id, c.Name)
+		return fail(CodeNotFound, "no forward %.80q of client %s is in progress; it was answered, or has not begun", id, c.Name)
 	}
 	f.cancel(errCanceled)
 	writeJSON(w, http.StatusOK, map[string]string{"canceled": id})

@@ -78,13 +78,13 @@ func parseForward(body []byte, l Limits) (*forwardRequest, error) {
 		switch name {
 		case "x":
 			if len(t.shape) < 3 || t.shape[0] != 1 {
-				return nil, fail(CodeBadRequest, "tensor x is %v; send one picture in a forward, [1,channels,height,width] or [1,channels,frames,height,width], and the pictures of a batch in forwards of their own", t.shape)
+				return nil, fail(CodeBadRequest, "tensor x is %v; send one image per forward, as [1,channels,height,width] or [1,channels,frames,height,width], and split a batch into separate forwards", t.shape)
 			}
 			f.xType = t.dtype
 			f.step32 = append(f.step32, p)
 		case "timestep":
 			if t.dtype != tensor.F32 {
-				return nil, fail(CodeBadRequest, "tensor timestep is %v %v; send it as F32 [1], or [1,T] for the frames of a latent that have one each", t.dtype, t.shape)
+				return nil, fail(CodeBadRequest, "tensor timestep is %v %v; send it as F32 [1], or as [1,T] with one value per latent frame", t.dtype, t.shape)
 			}
 			f.step32 = append(f.step32, p)
 		default:
@@ -120,7 +120,7 @@ func (f *forwardRequest) metadata(m map[string]string, l Limits) error {
 	for _, key := range slices.Sorted(maps.Keys(m)) {
 		value := m[key]
 		if len(value) > maxMetaValue {
-			return fail(CodeTooLarge, "metadata %.40q has %d bytes, at most %d are taken", key, len(value), maxMetaValue)
+			return fail(CodeTooLarge, "metadata %.40q has %d bytes; the limit is %d", key, len(value), maxMetaValue)
 		}
 		var err error
 		switch key {
@@ -149,20 +149,20 @@ func (f *forwardRequest) metadata(m map[string]string, l Limits) error {
 			}
 		case "failover_numerics":
 			if f.same = value == "same"; !f.same && value != "any" && value != "" {
-				err = fail(CodeBadRequest, "metadata failover_numerics %.40q: give any, or same for answers in the numerics that the run began with", value)
+				err = fail(CodeBadRequest, "metadata failover_numerics %.40q: use any, or same to keep the numerics that the run began with", value)
 			}
 		case "class":
 			f.class = value
 		case "format": // what PyTorch's own writer adds
 		default:
-			err = fail(CodeBadRequest, "metadata %.40q is not known; there are run, id, step, branch, conditioning, loras, dims, reference_method, deadline_ms, failover_numerics and class", key)
+			err = fail(CodeBadRequest, "metadata %.40q is not known; the keys are run, id, step, branch, conditioning, loras, dims, reference_method, deadline_ms, failover_numerics and class", key)
 		}
 		if err != nil {
 			return err
 		}
 	}
 	if f.run == "" {
-		return fail(CodeBadRequest, "metadata run is missing; give each picture a name of its own, of up to %d characters", maxRunID)
+		return fail(CodeBadRequest, "metadata run is missing; give each image a unique name of up to %d characters", maxRunID)
 	}
 	return nil
 }
@@ -194,7 +194,7 @@ func parseLoRAs(text string) ([]loraUse, error) {
 		return nil, fail(CodeBadRequest, `metadata loras: give JSON such as [{"digest":SHA256,"strength":0.8}]`)
 	}
 	if len(uses) > maxLoRAs {
-		return nil, fail(CodeTooLarge, "%d LoRAs, at most %d are taken", len(uses), maxLoRAs)
+		return nil, fail(CodeTooLarge, "%d LoRAs; the limit is %d", len(uses), maxLoRAs)
 	}
 	for _, u := range uses {
 		if !isDigest(u.Digest) {
@@ -335,7 +335,7 @@ func (f *forwardRequest) shapes(blob map[string]tensor.Shape) (map[string]tensor
 	}
 	for name, t := range f.conditioning {
 		if _, twice := blob[name]; twice {
-			return nil, fail(CodeBadRequest, "tensor %s comes with the forward and is in the conditioning's blob too", inputName(name))
+			return nil, fail(CodeBadRequest, "tensor %s is both in the forward and in the conditioning's blob; send it only once", inputName(name))
 		}
 		out[name] = t.Shape
 	}
@@ -367,7 +367,7 @@ func (f *forwardRequest) words(rules inputRules, blob map[string]tensor.Shape) (
 	}
 	for _, d := range g.Dims {
 		if _, told := words[d.Request]; d.Derived == nil && d.Min > 0 && !told {
-			return nil, fail(CodeBadRequest, "the forward does not tell %s; send %s with it, or name the blob that has it as conditioning", d.Request, dimensionSources(g, d.Name))
+			return nil, fail(CodeBadRequest, "the forward does not determine %s; send %s with it, or name the blob that has it as conditioning", d.Request, dimensionSources(g, d.Name))
 		}
 	}
 	return words, rules.addMethod(words, f.referenceMethod)

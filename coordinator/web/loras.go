@@ -55,7 +55,7 @@ func (s *Server) ensure(ctx context.Context, deployment string, uses []loraUse, 
 	case len(uses) == 0:
 		return nil
 	case s.cfg.LoRAs == nil:
-		return fail(CodeBadRequest, "this coordinator takes no LoRAs from clients; put the file into a node's models.dirs and deploy with it")
+		return fail(CodeBadRequest, "this coordinator accepts no LoRAs from clients; put the file into a node's models.dirs and deploy with it")
 	}
 	var gone []string
 	for _, d := range digests(uses) {

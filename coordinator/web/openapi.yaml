@@ -4,12 +4,12 @@ info:
   version: "1"
   summary: One model across mixed machines, over HTTPS.
   description: |
-    HTTP/1.1 over TLS on the coordinator's port. The server's certificate is of the
+    HTTP/1.1 over TLS on the coordinator's port. The server's certificate is signed by the
     cluster's CA, which the connection line of `distorch token create --client NAME`
-    carries beside the addresses and the secret; its name is `coordinator.distorch`.
+    contains, together with the addresses and the secret; its name is `coordinator.distorch`.
     Bodies are JSON or safetensors and have a Content-Length. Errors are JSON of the
-    schema Error, whose code has one status each. A request that the server cannot
-    answer for reasons of its own gets 500 with code `internal`.
+    schema Error, and each code has one HTTP status. A request that the server cannot
+    answer because of an internal error gets 500 with code `internal`.
   license:
     name: Apache-2.0
     identifier: Apache-2.0
@@ -33,7 +33,7 @@ paths:
       summary: The cluster, the token's client, and the limits.
       responses:
         "200":
-          description: What answers here.
+          description: The cluster, the client and the limits.
           content: {application/json: {schema: {$ref: "#/components/schemas/About"}}}
         "401": {$ref: "#/components/responses/Unauthenticated"}
   /v1/openapi.yaml:
@@ -59,7 +59,7 @@ paths:
     parameters:
       - {$ref: "#/components/parameters/Name"}
     delete:
-      summary: An operator's; `distorch nodes remove NAME` where the coordinator runs.
+      summary: For operators only. Run `distorch nodes remove NAME` on the coordinator's machine.
       responses:
         "401": {$ref: "#/components/responses/Unauthenticated"}
         "403": {$ref: "#/components/responses/Forbidden"}
@@ -79,10 +79,10 @@ paths:
       - name: model
         in: path
         required: true
-        description: Its id, its name, or its file's name without the ending.
+        description: Its id, its name, or its file's name without the extension.
         schema: {type: string}
     get:
-      summary: Everything that a program needs to stand for a model. Scope run.
+      summary: Everything that a client needs to use the model in place of a local one. Scope run.
       responses:
         "200":
           description: The model.
@@ -93,7 +93,7 @@ paths:
         "404": {$ref: "#/components/responses/NotFound"}
   /v1/models/{model}/check:
     post:
-      summary: Have the nodes look at a model's files, and say which weights its name means now. Scope run.
+      summary: Rescan a model's files on the nodes and return the weights that its name refers to now. Scope run.
       parameters:
         - {name: model, in: path, required: true, description: Its id or name., schema: {type: string}}
       requestBody:
@@ -104,7 +104,7 @@ paths:
               type: object
               additionalProperties: false
               properties:
-                version: {type: string, description: of an earlier answer}
+                version: {type: string, description: the version from an earlier response}
       responses:
         "200":
           description: The model. While its file is being written, the answer is 409.
@@ -128,9 +128,9 @@ paths:
         "413": {$ref: "#/components/responses/TooLarge"}
   /v1/plan:
     post:
-      summary: What a deployment would look like; changes nothing. Scope run.
+      summary: Plan a deployment without changing anything. Scope run.
       parameters:
-        - {name: deployment, in: query, description: "One that there is and whose place it would take, with its memory.", schema: {type: string}}
+        - {name: deployment, in: query, description: "An existing deployment that the plan would replace. Its memory counts as free.", schema: {type: string}}
       requestBody: {$ref: "#/components/requestBodies/Spec"}
       responses:
         "200":
@@ -154,7 +154,7 @@ paths:
         "401": {$ref: "#/components/responses/Unauthenticated"}
         "403": {$ref: "#/components/responses/Forbidden"}
     post:
-      summary: Find or make a deployment that takes a run's request. Clients with the same model and settings share one. Scope deploy.
+      summary: Find or create a deployment that can serve a run's request. Clients with the same model and settings share one. Scope deploy.
       requestBody:
         required: true
         content:
@@ -164,19 +164,19 @@ paths:
               required: [name, spec]
               additionalProperties: false
               properties:
-                name: {type: string, description: of the deployment if there is none to share}
-                run: {type: string, maxLength: 64, description: the run that is about to begin or to go on; the deployment does not change under it}
-                version: {type: string, description: "of the model's check; if its file was replaced since, the answer is 409"}
+                name: {type: string, description: the name of the new deployment if none can be shared}
+                run: {type: string, maxLength: 64, description: the run that is about to begin or continue; the deployment does not change during it}
+                version: {type: string, description: "the version from the model's check; if its file was replaced since, the answer is 409"}
                 file: {type: string, description: "the name by which the user chose the model; if plans would use another file with the same id, the answer is 409"}
                 spec: {$ref: "#/components/schemas/Spec"}
                 also:
                   type: array
                   maxItems: 256
-                  description: further workloads that it has to take
+                  description: further workloads that the deployment must serve
                   items: {type: object, additionalProperties: {type: integer}}
       responses:
         "200":
-          description: The deployment, which may not be ready yet. While it would have to change under another run, the answer is 429.
+          description: The deployment, which may not be ready yet. While it would have to change during another run, the answer is 429.
           content: {application/json: {schema: {$ref: "#/components/schemas/Deployment"}}}
         "400": {$ref: "#/components/responses/BadRequest"}
         "401": {$ref: "#/components/responses/Unauthenticated"}
@@ -194,7 +194,7 @@ paths:
       parameters:
         - name: wait
           in: query
-          description: How long at most, such as 30s; up to 60s. An evicted deployment is loaded, and reserved for the next run.
+          description: The longest time to wait, such as 30s; up to 60s. An evicted deployment is loaded, and reserved for the next run.
           schema: {type: string}
       responses:
         "200":
@@ -205,7 +205,7 @@ paths:
         "403": {$ref: "#/components/responses/Forbidden"}
         "404": {$ref: "#/components/responses/NotFound"}
     put:
-      summary: Make or change a deployment. The same spec again changes nothing. Scope deploy; one that an operator made is an operator's.
+      summary: Create or change a deployment. The call is idempotent. Scope deploy. Only operators may change an operator's deployment.
       requestBody: {$ref: "#/components/requestBodies/Spec"}
       responses:
         "200":
@@ -219,7 +219,7 @@ paths:
         "409": {$ref: "#/components/responses/Conflict"}
         "413": {$ref: "#/components/responses/TooLarge"}
     delete:
-      summary: Remove a deployment. Scope deploy; one that an operator made is an operator's.
+      summary: Remove a deployment. Scope deploy. Only operators may remove an operator's deployment.
       responses:
         "200":
           description: It is removed; the nodes free its memory.
@@ -236,16 +236,16 @@ paths:
         required: true
         schema: {$ref: "#/components/schemas/Digest"}
     put:
-      summary: Keep a safetensors file (conditioning, or a LoRA) under its SHA-256 until others need the room. Scope run.
+      summary: Cache a safetensors file (conditioning or a LoRA) under its SHA-256 until it is evicted. Scope run.
       requestBody:
         required: true
         content: {application/octet-stream: {}}
       responses:
         "200":
-          description: It was here already.
+          description: The blob was already stored.
           content: {application/json: {schema: {$ref: "#/components/schemas/Blob"}}}
         "201":
-          description: It is kept.
+          description: The blob is stored.
           content: {application/json: {schema: {$ref: "#/components/schemas/Blob"}}}
         "400": {$ref: "#/components/responses/BadRequest"}
         "401": {$ref: "#/components/responses/Unauthenticated"}
@@ -255,13 +255,13 @@ paths:
         "429": {$ref: "#/components/responses/Busy"}
         "503": {$ref: "#/components/responses/Unavailable"}
     head:
-      summary: Whether a blob is kept. Scope run.
+      summary: Whether a blob is stored. Scope run.
       responses:
-        "200": {description: It is; Content-Length says how long it is.}
-        "400": {description: The name is no SHA-256.}
-        "401": {description: The request has no token that works.}
-        "403": {description: The token has no scope run.}
-        "404": {description: "It is not, or was dropped."}
+        "200": {description: The blob is stored. Content-Length is its size.}
+        "400": {description: The name is not a SHA-256.}
+        "401": {description: The request has no valid token.}
+        "403": {description: The token lacks the scope run.}
+        "404": {description: "The blob was never stored, or was evicted."}
   /v1/deployments/{name}/forward:
     parameters:
       - {$ref: "#/components/parameters/Name"}
@@ -273,10 +273,10 @@ paths:
         sampled with it, timestep (F32), [1] or one for each frame or token where the
         model takes that, and what the model takes besides (`inputs` and `step_inputs`
         of GET /v1/models/{model}) and the conditioning's blob has not, in F32, BF16 or
-        F16. `__metadata__`, all strings: run (the client's own name of the picture), id
+        F16. `__metadata__`, all strings: run (the client's own name for the image), id
         (of this forward, for its cancellation), step, branch (0 cond, 1 uncond),
         conditioning (SHA-256 of a blob), loras (JSON of the schema LoRAUses), dims (JSON
-        of whole numbers that no shape tells, such as ref_method), reference_method (one of
+        of whole numbers that no tensor shape determines, such as ref_method), reference_method (one of
         ComfyUI's names, in place of ref_method), deadline_ms,
         failover_numerics (any; same: only answers in the numerics that the run began
         with, for which it waits), class (as an earlier answer of the run said it). Equal
@@ -334,7 +334,7 @@ paths:
         required: true
         schema: {type: string}
     delete:
-      summary: End a run of this client early. Runs that are idle end by themselves. Scope run.
+      summary: End a run of this client early. Idle runs time out. Scope run.
       responses:
         "200":
           description: It has ended.
@@ -383,7 +383,7 @@ paths:
         content: {application/json: {schema: {$ref: "#/components/schemas/Lend"}}}
       responses:
         "200":
-          description: What is lent now.
+          description: The memory that is lent now.
           content: {application/json: {schema: {$ref: "#/components/schemas/Lent"}}}
         "400": {$ref: "#/components/responses/BadRequest"}
         "401": {$ref: "#/components/responses/Unauthenticated"}
@@ -393,12 +393,12 @@ paths:
         "413": {$ref: "#/components/responses/TooLarge"}
   /v1/tokens:
     get:
-      summary: An operator's; `distorch token list` where the coordinator runs.
+      summary: For operators only. Run `distorch token list` on the coordinator's machine.
       responses:
         "401": {$ref: "#/components/responses/Unauthenticated"}
         "403": {$ref: "#/components/responses/Forbidden"}
     post:
-      summary: An operator's; `distorch token create --client NAME` where the coordinator runs.
+      summary: For operators only. Run `distorch token create --client NAME` on the coordinator's machine.
       responses:
         "401": {$ref: "#/components/responses/Unauthenticated"}
         "403": {$ref: "#/components/responses/Forbidden"}
@@ -406,7 +406,7 @@ paths:
     parameters:
       - {$ref: "#/components/parameters/Name"}
     delete:
-      summary: An operator's; `distorch token revoke NAME` where the coordinator runs.
+      summary: For operators only. Run `distorch token revoke NAME` on the coordinator's machine.
       responses:
         "401": {$ref: "#/components/responses/Unauthenticated"}
         "403": {$ref: "#/components/responses/Forbidden"}
@@ -427,17 +427,17 @@ components:
       required: true
       content: {application/json: {schema: {$ref: "#/components/schemas/Spec"}}}
   responses:
-    BadRequest: {description: The request can never be met as it is., content: {application/json: {schema: {$ref: "#/components/schemas/Error"}}}}
-    Unauthenticated: {description: The request has no token that works., content: {application/json: {schema: {$ref: "#/components/schemas/Error"}}}}
-    Forbidden: {description: "The token lacks the scope, or the call is an operator's.", content: {application/json: {schema: {$ref: "#/components/schemas/Error"}}}}
-    NotFound: {description: There is no such thing here., content: {application/json: {schema: {$ref: "#/components/schemas/Error"}}}}
-    Timeout: {description: The body did not come in time., content: {application/json: {schema: {$ref: "#/components/schemas/Error"}}}}
-    Conflict: {description: "It cannot be as things are; with code missing_blobs, details.missing lists the blobs to send.", content: {application/json: {schema: {$ref: "#/components/schemas/Error"}}}}
-    TooLarge: {description: It is over a limit of GET /v1., content: {application/json: {schema: {$ref: "#/components/schemas/Error"}}}}
-    Busy: {description: Too much is under way; send it again., content: {application/json: {schema: {$ref: "#/components/schemas/Error"}}}}
+    BadRequest: {description: The request is invalid., content: {application/json: {schema: {$ref: "#/components/schemas/Error"}}}}
+    Unauthenticated: {description: The request has no valid token., content: {application/json: {schema: {$ref: "#/components/schemas/Error"}}}}
+    Forbidden: {description: "The token lacks the scope, or the call is only for operators.", content: {application/json: {schema: {$ref: "#/components/schemas/Error"}}}}
+    NotFound: {description: The object does not exist., content: {application/json: {schema: {$ref: "#/components/schemas/Error"}}}}
+    Timeout: {description: The body did not arrive in time., content: {application/json: {schema: {$ref: "#/components/schemas/Error"}}}}
+    Conflict: {description: "The request conflicts with the current state. With code missing_blobs, details.missing lists the blobs to send.", content: {application/json: {schema: {$ref: "#/components/schemas/Error"}}}}
+    TooLarge: {description: The request exceeds a limit that GET /v1 lists., content: {application/json: {schema: {$ref: "#/components/schemas/Error"}}}}
+    Busy: {description: Too many requests are in progress. Retry later., content: {application/json: {schema: {$ref: "#/components/schemas/Error"}}}}
     Canceled: {description: The client canceled it., content: {application/json: {schema: {$ref: "#/components/schemas/Error"}}}}
-    Unavailable: {description: A node or the deployment is not there., content: {application/json: {schema: {$ref: "#/components/schemas/Error"}}}}
-    Deadline: {description: It was not done within the forward's deadline., content: {application/json: {schema: {$ref: "#/components/schemas/Error"}}}}
+    Unavailable: {description: A node or the deployment is unavailable., content: {application/json: {schema: {$ref: "#/components/schemas/Error"}}}}
+    Deadline: {description: The forward did not finish within its deadline., content: {application/json: {schema: {$ref: "#/components/schemas/Error"}}}}
   schemas:
     Digest: {type: string, pattern: "^[0-9a-f]{64}$"}
     Scope: {enum: [run, deploy, lend]}
@@ -475,13 +475,13 @@ components:
           required: [forward_bytes, blob_bytes, store_bytes, memory_bytes, forwards, runs, connections]
           additionalProperties: false
           properties:
-            forward_bytes: {type: integer, description: of a forward's body}
-            blob_bytes: {type: integer, description: of one blob}
-            store_bytes: {type: integer, description: of all blobs; the least recently used are dropped}
-            memory_bytes: {type: integer, description: of all bodies at one time}
-            forwards: {type: integer, description: at one time; a client's is half of it}
-            runs: {type: integer, description: open at one time; the one that was idle longest makes place}
-            connections: {type: integer, description: at one time; from one address a quarter of it}
+            forward_bytes: {type: integer, description: maximum size of a forward's body}
+            blob_bytes: {type: integer, description: maximum size of one blob}
+            store_bytes: {type: integer, description: maximum size of all blobs; the least recently used are evicted}
+            memory_bytes: {type: integer, description: maximum size of all request bodies in memory}
+            forwards: {type: integer, description: maximum concurrent forwards; one client may use half}
+            runs: {type: integer, description: maximum open runs; the least recently used idle run is evicted}
+            connections: {type: integer, description: maximum concurrent connections; one address may use a quarter}
     Node:
       type: object
       required: [name, id, node_name, node_id, address, state, devices, models]
@@ -505,21 +505,21 @@ components:
               kind: {type: string}
               model: {type: string}
               memory: {type: integer, description: bytes that distorch may use}
-              free: {type: integer, description: of these what no plan counts on}
+              free: {type: integer, description: bytes of that memory that no plan uses}
               class: {type: array, items: {type: string}, description: numerics classes}
-              lost: {type: string, description: why it is not used any more}
+              lost: {type: string, description: why the device is no longer used}
     Model:
       type: object
       required: [id, name, architecture, variant, bytes, blocks, dtype, problem, holders]
       properties:
         id: {type: string}
-        name: {type: string, description: "the file's, with folders where files of one name differ"}
+        name: {type: string, description: "the file name, with folders if different files have the same name"}
         architecture: {type: string}
         variant: {type: string}
         bytes: {type: integer}
         blocks: {type: integer}
-        dtype: {type: string, description: that it computes in unless a deployment says otherwise}
-        problem: {type: string, description: why no deployment can have it; empty if one can}
+        dtype: {type: string, description: the default compute dtype}
+        problem: {type: string, description: why the model cannot be deployed; empty if it can}
         holders: {type: array, items: {type: string}}
     FullModel:
       allOf: [{$ref: "#/components/schemas/Model"}]
@@ -534,19 +534,19 @@ components:
           required: [channels, scale, shift, pixels]
           additionalProperties: false
           properties: {channels: {type: integer}, scale: {type: number}, shift: {type: number}, pixels: {type: integer, description: "of a cell, in each direction"}, frames: {type: integer, description: "of a cell, where x is [1,C,T,H,W]; the first frame is a cell alone"}, means: {type: array, items: {type: number}}, deviations: {type: array, items: {type: number}}}
-        reference_methods: {type: array, items: {type: string}, description: "how reference latents may be placed: dims say ref_method, the place in this list"}
+        reference_methods: {type: array, items: {type: string}, description: "how reference latents may be placed: ref_method in dims is an index into this list"}
         references_asked: {type: boolean, description: "whether ComfyUI's own model makes no use of reference latents unless a method is named"}
         other_reference_method: {type: string, description: "the method that is used for a name that is not in reference_methods; empty if such names are refused"}
         unsupported_reference_methods: {type: array, items: {type: string}, description: "methods that ComfyUI implements for this model and the cluster refuses"}
         any_pooled: {type: boolean, description: "whether y may be wider than the model takes it, and is sent as zeros if the text encoder returns none"}
         connected_text_width: {type: integer, description: "the width of text that has passed the family's text connectors, or 0 if it has none; such text goes into connected_context if the model has that input, and into context otherwise"}
         unread: {type: array, items: {type: string}, description: "inputs that ComfyUI gives such a model, which makes no use of them"}
-        prepares: {type: array, items: {type: string}, description: "methods of ComfyUI's class of the model that make its text ready: the cluster does that, so a client's hand the text on"}
-        unpadded: {type: boolean, description: "whether the text comes without the rows that ComfyUI's attention_mask tells to be padding"}
-        unet_config: {type: object, additionalProperties: {type: integer}, description: "what ComfyUI's detection may take for granted of the family, as this model has it"}
+        prepares: {type: array, items: {type: string}, description: "methods of ComfyUI's class of the model that preprocess its text; the cluster runs them, so a client passes the text through unchanged"}
+        unpadded: {type: boolean, description: "whether the text comes without the rows that ComfyUI's attention_mask marks as padding"}
+        unet_config: {type: object, additionalProperties: {type: integer}, description: "this model's values for the settings that ComfyUI's detection assumes for the family"}
         pair:
           type: object
-          description: "two models of which one is used at a time, found by the names of their files: ids"
+          description: "the ids of two models that are used in turn, matched by their file names"
           required: [first, second]
           additionalProperties: false
           properties: {first: {type: string, description: for the higher noise levels}, second: {type: string}}
@@ -557,7 +557,7 @@ components:
             required: [name, dims, words, units, dtype]
             additionalProperties: false
             properties: {name: {type: string}, dims: {type: array, items: {type: string}}, words: {type: array, items: {type: string}, description: "of a workload, that each dimension tells; empty for none"}, units: {type: array, items: {type: integer}, description: "a word is its dimension times this"}, dtype: {const: F32}}
-        step_inputs: {type: array, items: {type: string}, description: "what a client sends with every forward beside x and timestep, where it has it, by the names of ComfyUI's conditions and transformer_options; a name stands for those too that have it before a dot"}
+        step_inputs: {type: array, items: {type: string}, description: "the inputs that a client sends with every forward in addition to x and timestep, if it has them, by their names in ComfyUI's conditions and transformer_options; a name also covers the names that continue it after a dot"}
         tensors:
           type: array
           items:
@@ -573,25 +573,25 @@ components:
         model: {type: string, description: id or name}
         workload:
           type: object
-          description: "The largest request: words of the model's dimensions (width, height, text_tokens, batch, ref0_width, attention_mask, ...) and in_flight."
+          description: "The largest request: the model's dimensions (width, height, text_tokens, batch, ref0_width, attention_mask, ...) and in_flight."
           additionalProperties: {type: integer}
         dtype: {enum: ["", f32, bf16]}
-        virtual_vram: {type: integer, minimum: 0, description: bytes of the blocks that rest off the compute devices}
+        virtual_vram: {type: integer, minimum: 0, description: bytes of blocks to offload from the compute devices}
         allocation: {type: string}
         compat: {enum: ["", distorch2]}
         fit: {enum: ["", fallback, strict]}
         storage: {enum: ["", fp8]}
         compute: {enum: ["", int8]}
-        rebalance: {enum: ["", never, idle, live], description: "when a faster plan takes the place of one that works: idle, while nobody uses it; live, also between two steps; empty: idle, if pictures keep their bits"}
-        numerics: {enum: ["", any, one], description: "which bits a picture may have: any, nodes may share tokens, too, that give them other bits than one device; one, all blocks have one numerics class; empty: a plan gives the same bits each time"}
-        split: {enum: ["", layers, tokens, tensor, sums], description: "what may be cut: layers, so that each device has blocks of its own; tokens, so that nodes share each block; tensor, so that devices, of one node or of several, share the weights of each block; sums, so that they may also add parts of sums, which changes the bits; empty: what is faster with the same bits"}
-        kv: {enum: ["", int8], description: "int8: nodes that share tokens give each other K and V in 8 bits, which is half as much to send and changes values; empty: as they are"}
-        objective: {type: string, pattern: "^(|latency|pair|throughput|batch=[0-9]+)$", description: "what is to be fast: one forward, the two of a step with guidance, a queue, or N pictures at once; empty: a step of the model as it is commonly used"}
+        rebalance: {enum: ["", never, idle, live], description: "When a faster plan replaces a working one. idle: while the deployment is unused. live: also between two steps. Empty: like idle, but only if images stay identical."}
+        numerics: {enum: ["", any, one], description: "Which numerical differences are allowed. any: also sequence parallelism whose output differs from a single device's. one: all blocks have one numerics class. Empty: a plan gives identical output in every run."}
+        split: {enum: ["", layers, tokens, tensor, sums], description: "How the model is split. layers: pipeline parallelism, in which each device has its own blocks. tokens: sequence parallelism. tensor: tensor parallelism, on one node or several. sums: tensor parallelism with partial sums, which changes the output slightly. Empty: the fastest split with identical output."}
+        kv: {enum: ["", int8], description: "int8: sequence-parallel nodes exchange K and V in 8 bits, which halves the traffic and changes the output. Empty: unquantised."}
+        objective: {type: string, pattern: "^(|latency|pair|throughput|batch=[0-9]+)$", description: "What to optimise: one forward (latency), the two forwards of a step with guidance (pair), a queue (throughput), or N images at once (batch=N). Empty: one step of the model as it is commonly used."}
         reserve: {type: integer, minimum: 0, description: bytes kept free on every device}
         excludes: {type: array, items: {type: string}}
         loras:
           type: array
-          description: files of the nodes; those that a client brings go with its forwards
+          description: LoRA files on the nodes; a client's own LoRAs are named in its forwards
           items:
             type: object
             additionalProperties: false
@@ -603,15 +603,15 @@ components:
       required: [step_seconds, pair_seconds, compute_seconds, expand_seconds, hop_seconds, waiting_seconds, load_seconds, forward_seconds, step_s, pair_s, compute_s, expand_s, hop_s, waiting_s, load_s]
       additionalProperties: false
       properties:
-        step_seconds: {type: number, description: what the deployment's objective makes small}
+        step_seconds: {type: number, description: the time that the deployment's objective minimises}
         pair_seconds: {type: number, description: "cond and uncond, both in flight"}
         compute_seconds: {type: number}
-        expand_seconds: {type: number, description: "of stored weights, not hidden behind compute"}
+        expand_seconds: {type: number, description: "time to dequantise weights that compute does not hide"}
         hop_seconds: {type: number}
         waiting_seconds: {type: number}
         load_seconds: {type: number}
-        switch_seconds: {type: number, description: until it can compute when the other model of a pair did}
-        forward_seconds: {type: number, description: of one forward alone}
+        switch_seconds: {type: number, description: time to switch from the other model of a pair}
+        forward_seconds: {type: number, description: time of a single forward}
         step_s: {type: number}
         pair_s: {type: number}
         compute_s: {type: number}
@@ -632,7 +632,7 @@ components:
         numerics: {type: string}
         report: {type: [object, "null"], description: of docs/schema/plan.schema.json}
     Seat:
-      description: What every answer says of a device that runs a stage, or shares one.
+      description: A device that runs a stage, alone or in a group.
       type: object
       required: [node, node_name, node_id, device, numerics_class, slots, ring, compute_seconds, expand_seconds, stream_seconds, load_seconds, peak_bytes, address]
       properties:
@@ -641,10 +641,10 @@ components:
         node_id: {type: string}
         device: {type: string}
         numerics_class: {type: string}
-        slots: {type: integer, description: staging buffers for expansion}
-        ring: {type: integer, description: staging buffers for blocks that rest elsewhere}
+        slots: {type: integer, description: staging buffers for dequantisation}
+        ring: {type: integer, description: staging buffers for offloaded blocks}
         compute_seconds: {type: number, description: per forward}
-        expand_seconds: {type: number, description: "of stored weights, not hidden behind compute"}
+        expand_seconds: {type: number, description: "time to dequantise weights that compute does not hide"}
         stream_seconds: {type: number, description: "copies of weights per forward, hidden or not"}
         load_seconds: {type: number, description: 0 where a rate is not known}
         peak_bytes: {type: integer}
@@ -670,7 +670,7 @@ components:
       properties:
         share: {type: number, description: "of the tokens, as planned; of the weights where split is tensor"}
         heads_share: {type: number, description: "part of the attention, where exchange is heads"}
-        without: {type: array, description: streams of tokens that it has no weights for, items: {type: string}}
+        without: {type: array, description: token streams for which the member has no weights, items: {type: string}}
         tiers: {type: array, description: of its own blocks, items: {$ref: "#/components/schemas/Tier"}}
     Stage:
       allOf: [{$ref: "#/components/schemas/Seat"}]
@@ -678,21 +678,21 @@ components:
       required: [class, pipeline, first_block, blocks, head, tail, stored, stall_seconds, hop_seconds, host_peak_bytes, tiers]
       unevaluatedProperties: false
       properties:
-        class: {type: string, description: older than numerics_class}
-        pipeline: {type: integer, description: "of the plan's, from 0: each has the whole model"}
+        class: {type: string, description: older name of numerics_class}
+        pipeline: {type: integer, description: "index of the pipeline, from 0; each pipeline has the whole model"}
         first_block: {type: integer}
         blocks: {type: integer}
         head: {type: boolean}
         tail: {type: boolean}
-        stored: {type: boolean, description: weights rest as the file has them}
+        stored: {type: boolean, description: weights stay in the file's format in memory}
         stall_seconds: {type: number, description: the part of stream_seconds that compute does not hide}
         hop_seconds: {type: number, description: to the next stage or the endpoint}
-        host_peak_bytes: {type: integer, description: "of RAM, beside a device with memory of its own"}
-        kept_bytes: {type: integer, description: "of the device, over the steps of runs, where nobody else needs them"}
+        host_peak_bytes: {type: integer, description: "peak RAM, for a device with its own memory"}
+        kept_bytes: {type: integer, description: "device memory for the step cache, used only while it is otherwise free"}
         storage: {type: string}
-        split: {type: string, description: what members share}
-        exchange: {type: string, description: what members give each other}
-        kv: {type: string, description: "int8: they give each other K and V in 8 bits"}
+        split: {type: string, description: how the members split the stage}
+        exchange: {type: string, description: which tensors the members exchange}
+        kv: {type: string, description: "int8: the members exchange K and V in 8 bits"}
         members: {type: array, description: "devices that share each of its blocks, the stage's own first", items: {$ref: "#/components/schemas/Member"}}
         ranks:
           type: array
@@ -705,10 +705,10 @@ components:
               device: {type: string}
               share: {type: number, description: of the weights}
               peak_bytes: {type: integer}
-        sums: {type: boolean, description: ranks add parts of sums}
+        sums: {type: boolean, description: the ranks add partial sums}
         tiers:
           type: array
-          description: where blocks rest that do not rest on its device
+          description: the locations of the offloaded blocks
           items: {$ref: "#/components/schemas/Tier"}
     Deployment:
       type: object
@@ -717,9 +717,9 @@ components:
       properties:
         name: {type: string}
         state: {enum: [placing, loading, ready, failed, infeasible, evicted, waiting]}
-        location: {enum: [gpu, ram, unloaded], description: of a deployment that a client made}
+        location: {enum: [gpu, ram, unloaded], description: the memory that holds a client's deployment}
         message: {type: string}
-        client: {type: string, description: that made it; empty, an operator}
+        client: {type: string, description: "the client that created it; empty for an operator"}
         epoch: {type: integer}
         generation: {type: integer}
         spec: {$ref: "#/components/schemas/Spec"}
@@ -728,7 +728,7 @@ components:
         replaced: {type: boolean, description: one of its files was replaced after it was deployed}
         plan:
           type: array
-          description: in the words of `distorch status -o json`
+          description: with the field names of `distorch status -o json`
           items:
             allOf: [{$ref: "#/components/schemas/Stage"}]
             type: object
@@ -757,7 +757,7 @@ components:
         loaded_bytes: {type: integer}
         total_bytes: {type: integer}
         second: {type: string, description: "of a pair: the deployment of its second model, which comes and goes with this one"}
-        first: {type: string, description: "of that one: this one"}
+        first: {type: string, description: "of a pair's second deployment: the first one"}
         quarantines:
           type: array
           description: nodes that are excluded from its plans for a limited time; absent if there are none
@@ -799,8 +799,8 @@ components:
       additionalProperties: false
       properties:
         total_seconds: {type: number, description: from the request's header to the answer's}
-        forward_seconds: {type: number, description: "of it, the cluster's own: inputs to the first stage, output from the last"}
-        queued_seconds: {type: number, description: "of that, until a slot was free"}
+        forward_seconds: {type: number, description: "the part spent in the cluster, from the first stage's input to the last stage's output"}
+        queued_seconds: {type: number, description: "the part of forward_seconds spent waiting for a slot"}
         total_s: {type: number}
         forward_s: {type: number}
         queue_s: {type: number}
@@ -826,8 +826,8 @@ components:
       properties:
         node: {type: string}
         device: {type: string}
-        bytes: {type: integer, minimum: 0, description: that are to be free in all}
-        seconds: {type: number, minimum: 0, description: after which they are taken back; 0 with restore alone}
+        bytes: {type: integer, minimum: 0, description: total bytes to leave free}
+        seconds: {type: number, minimum: 0, description: time after which the memory is taken back; 0 means only on restore}
         restore: {type: boolean}
     Lent:
       type: object
@@ -843,5 +843,5 @@ components:
         moved_bytes: {type: integer}
         took_seconds: {type: number}
         left_seconds: {type: number, description: until it is taken back; 0 when it is restored}
-        took_s: {type: number, description: older than took_seconds}
-        left_s: {type: number, description: older than left_seconds}
+        took_s: {type: number, description: older name of took_seconds}
+        left_s: {type: number, description: older name of left_seconds}

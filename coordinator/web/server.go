@@ -219,7 +219,7 @@ func (s *Server) handler(rt route) http.HandlerFunc {
 		switch {
 		case err != nil:
 		case rt.operator != "":
-			err = fail(CodeForbidden, "%s %s is an operator's call; run `%s` where the coordinator runs", rt.method, rt.pattern, rt.operator)
+			err = fail(CodeForbidden, "%s %s is only for operators; run `%s` on the coordinator's machine", rt.method, rt.pattern, rt.operator)
 		default:
 			if c.Name != "" && s.cfg.Coordinators != nil {
 				w.Header().Set("Distorch-Coordinators", strings.Join(s.cfg.Coordinators(), ", "))
@@ -295,7 +295,7 @@ func stopping(request context.Context) bool {
 func shutdownError(err error) error {
 	switch asError(err).Code {
 	case CodeCanceled, CodeInternal, CodeDeadline, CodeConflict, CodeTimeout:
-		return fail(CodeUnavailable, "the coordinator is being stopped; ask again when it is back, or ask another one")
+		return fail(CodeUnavailable, "the coordinator is being stopped; retry when it is back, or use another coordinator")
 	}
 	return err
 }

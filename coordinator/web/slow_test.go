@@ -33,7 +33,7 @@ func TestSlowClients(t *testing.T) {
 
 	stalled := r.begin("POST", forwardPath, len(whole), whole[:50])
 	until(t, "memory for its body", func() bool { return !r.idle() })
-	if a := r.answer(stalled, "POST", forwardPath); a.status != http.StatusRequestTimeout || a.failure(t).Message != fmt.Sprintf("50 of the body's %d bytes came in time; send it again", len(whole)) {
+	if a := r.answer(stalled, "POST", forwardPath); a.status != http.StatusRequestTimeout || a.failure(t).Message != fmt.Sprintf("only 50 of the body's %d bytes arrived in time; send it again", len(whole)) {
 		t.Errorf("stalled: %d %s", a.status, a.body)
 	}
 	until(t, "its memory to be free", r.idle)

@@ -191,9 +191,9 @@ func TestEveryDocumentedAnswer(t *testing.T) {
 func TestWrongTypes(t *testing.T) {
 	r := newRig(t)
 	for body, want := range map[string]string{
-		`{"node":"a","device":"cpu","bytes":-1}`: "what is to be lent: bytes (number -1) is of another type or out of range; GET /v1/openapi.yaml has its form",
-		`{"node":{"a":1}}`:                       "what is to be lent: node (object) is of another type",
-		`[]`:                                     "what is to be lent: the body (array) is of another type",
+		`{"node":"a","device":"cpu","bytes":-1}`: "the lend request: bytes (number -1) has the wrong type or is out of range; see GET /v1/openapi.yaml",
+		`{"node":{"a":1}}`:                       "the lend request: node (object) has the wrong type",
+		`[]`:                                     "the lend request: the body (array) has the wrong type",
 	} {
 		if e := r.do("all", "POST", "/v1/lend", []byte(body)).failure(t); e.Code != CodeBadRequest || !strings.HasPrefix(e.Message, want) {
 			t.Errorf("%s: %s %q, want %q", body, e.Code, e.Message, want)
@@ -258,7 +258,7 @@ func (r *rig) forwardAnswers(body func(map[string]string) []byte) {
 		return status.FromContextError(ctx.Err()).Err()
 	}
 	late := r.do("all", "POST", forwardPath, body(map[string]string{"run": "r", "deadline_ms": "30"}))
-	if e := late.failure(r.T); late.status != 504 || e.Code != CodeDeadline || !strings.Contains(e.Message, "was not done in 30ms") {
+	if e := late.failure(r.T); late.status != 504 || e.Code != CodeDeadline || !strings.Contains(e.Message, "did not finish in 30ms") {
 		r.Errorf("deadline: %d %v", late.status, e)
 	}
 	done := make(chan reply, 1)
@@ -305,14 +305,14 @@ func TestBadForwards(t *testing.T) {
 		text string
 	}{
 		"empty":               {[]byte{}, CodeBadRequest, "the request has no body; send a safetensors body"},
-		"foreign":             {[]byte("PK\x03\x04 a zip file, not safetensors"), CodeBadRequest, "the body is no safetensors"},
-		"truncated":           {whole[:len(whole)-4], CodeBadRequest, "the body is no safetensors"},
-		"a header's length":   {append([]byte{255, 255, 255, 255, 255, 255, 255, 0}, whole[8:]...), CodeBadRequest, "the body is no safetensors"},
-		"a large header":      {append([]byte{0, 0, 32, 0, 0, 0, 0, 0}, make([]byte, 3<<20)...), CodeTooLarge, "its header has 2097152 bytes, at most 1048576 are taken"},
-		"no run":              {pack(t, nil, usualInputs()...), CodeBadRequest, "metadata run is missing; give each picture a name of its own, of up to 64 characters"},
+		"foreign":             {[]byte("PK\x03\x04 a zip file, not safetensors"), CodeBadRequest, "the body is not a valid safetensors file"},
+		"truncated":           {whole[:len(whole)-4], CodeBadRequest, "the body is not a valid safetensors file"},
+		"a header's length":   {append([]byte{255, 255, 255, 255, 255, 255, 255, 0}, whole[8:]...), CodeBadRequest, "the body is not a valid safetensors file"},
+		"a large header":      {append([]byte{0, 0, 32, 0, 0, 0, 0, 0}, make([]byte, 3<<20)...), CodeTooLarge, "its header has 2097152 bytes; the limit is 1048576"},
+		"no run":              {pack(t, nil, usualInputs()...), CodeBadRequest, "metadata run is missing; give each image a unique name of up to 64 characters"},
 		"a long run":          {pack(t, map[string]string{"run": strings.Repeat("r", 65)}, usualInputs()...), CodeBadRequest, "use 1 to 64 printable ASCII characters"},
 		"a run with a slash":  {pack(t, map[string]string{"run": "a/b"}, usualInputs()...), CodeBadRequest, "without spaces and slashes"},
-		"a misspelt key":      {pack(t, with("stpe", "1"), usualInputs()...), CodeBadRequest, `metadata "stpe" is not known; there are run, id, step`},
+		"a misspelt key":      {pack(t, with("stpe", "1"), usualInputs()...), CodeBadRequest, `metadata "stpe" is not known; the keys are run, id, step`},
 		"a step":              {pack(t, with("step", "-1"), usualInputs()...), CodeBadRequest, `metadata step "-1": give a whole number of at most 1048576`},
 		"a large step":        {pack(t, with("step", "99999999"), usualInputs()...), CodeBadRequest, "metadata step"},
 		"a branch":            {pack(t, with("branch", "1e3"), usualInputs()...), CodeBadRequest, "metadata branch"},
@@ -322,15 +322,15 @@ func TestBadForwards(t *testing.T) {
 		"loras":               {pack(t, with("loras", `{"digest":1}`), usualInputs()...), CodeBadRequest, "metadata loras: give JSON"},
 		"a lora's digest":     {pack(t, with("loras", `[{"digest":"x","strength":1}]`), usualInputs()...), CodeBadRequest, "metadata loras: digest"},
 		"a lora's strength":   {pack(t, with("loras", `[{"digest":"`+strings.Repeat("a", 64)+`","strength":1e300}]`), usualInputs()...), CodeBadRequest, "strength"},
-		"many loras":          {pack(t, with("loras", "["+strings.Repeat(`{},`, 40)+"{}]"), usualInputs()...), CodeTooLarge, "41 LoRAs, at most 32 are taken"},
-		"no loras here":       {pack(t, with("loras", `[{"digest":"`+strings.Repeat("a", 64)+`","strength":1}]`), usualInputs()...), CodeBadRequest, "this coordinator takes no LoRAs from clients"},
+		"many loras":          {pack(t, with("loras", "["+strings.Repeat(`{},`, 40)+"{}]"), usualInputs()...), CodeTooLarge, "41 LoRAs; the limit is 32"},
+		"no loras here":       {pack(t, with("loras", `[{"digest":"`+strings.Repeat("a", 64)+`","strength":1}]`), usualInputs()...), CodeBadRequest, "this coordinator accepts no LoRAs from clients"},
 		"dims":                {pack(t, with("dims", `{"width":"64"}`), usualInputs()...), CodeBadRequest, "metadata dims"},
 		"dims that differ":    {pack(t, with("dims", `{"width":32}`), usualInputs()...), CodeBadRequest, "dims say width 32, the tensors say 64"},
 		"an unknown dim":      {pack(t, with("dims", `{"frames":3}`), usualInputs()...), CodeBadRequest, "frames"},
 		"no x":                {pack(t, good, without("x")...), CodeBadRequest, "the body needs the tensors x and timestep"},
 		"no timestep":         {pack(t, good, without("timestep")...), CodeBadRequest, "the body needs the tensors x and timestep"},
-		"no context":          {pack(t, good, without("context")...), CodeBadRequest, "the forward does not tell text_tokens; send the tensor context with it, or name the blob"},
-		"a batch":             {pack(t, good, change("x", input{"x", f32, tensor.Shape{2, 4, 16, 8}})...), CodeBadRequest, "send one picture in a forward"},
+		"no context":          {pack(t, good, without("context")...), CodeBadRequest, "the forward does not determine text_tokens; send the tensor context with it, or name the blob"},
+		"a batch":             {pack(t, good, change("x", input{"x", f32, tensor.Shape{2, 4, 16, 8}})...), CodeBadRequest, "send one image per forward"},
 		"x of integers":       {pack(t, good, change("x", input{"x", tensor.I64, tensor.Shape{1, 4, 16, 8}})...), CodeBadRequest, `tensor "x" is I64; send F32, BF16 or F16`},
 		"x in F8":             {pack(t, good, change("x", input{"x", tensor.U8, tensor.Shape{1, 4, 16, 8}})...), CodeBadRequest, "send F32, BF16 or F16"},
 		"x without rows":      {pack(t, good, change("x", input{"x", f32, tensor.Shape{1, 4, 0, 8}})...), CodeBadRequest, "height"},
@@ -338,7 +338,7 @@ func TestBadForwards(t *testing.T) {
 		"an unknown tensor":   {pack(t, good, append(usualInputs(), input{"clip_fea", f32, tensor.Shape{1, 2, 3}})...), CodeBadRequest, `tensor "clip_fea" is not an input of this model; it takes x, timestep, context, y, guidance, ref_latents.0`},
 		"a rank":              {pack(t, good, change("y", input{"y", f32, tensor.Shape{6}})...), CodeBadRequest, `tensor "y" has 1 dimensions, want 2`},
 		"batches that differ": {pack(t, good, change("y", input{"y", f32, tensor.Shape{2, 6}})...), CodeBadRequest, "batch"},
-		"many tensors":        {pack(t, good, crowd()...), CodeTooLarge, "tensors, at most 64 are taken"},
+		"many tensors":        {pack(t, good, crowd()...), CodeTooLarge, "tensors; the limit is 64"},
 	} {
 		a := r.do("all", "POST", forwardPath, c.body)
 		if e := a.failure(t); e.Code != c.code || a.status != c.code.Status() || !strings.Contains(e.Message, c.text) {
@@ -347,7 +347,7 @@ func TestBadForwards(t *testing.T) {
 	}
 	chunked := r.request(t.Context(), "all", "POST", forwardPath, whole)
 	chunked.ContentLength = -1
-	if a := r.send(chunked); a.failure(t).Message != "the request does not say how long its body is; send Content-Length, not chunks" {
+	if a := r.send(chunked); a.failure(t).Message != "the request has no Content-Length; send one instead of chunked encoding" {
 		t.Errorf("chunks: %s", a.body)
 	}
 	if a := r.forward(good); a.status != 200 { // and the server is well

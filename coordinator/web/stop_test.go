@@ -36,7 +36,7 @@ func TestStoppedInOrder(t *testing.T) {
 	defer http.DefaultClient.CloseIdleConnections()
 	r := &rig{T: t, cluster: c, server: s, address: ln.Addr().String(), api: readAPI(t)}
 	a := r.forward(map[string]string{"run": "r"})
-	if e := a.failure(t); a.status != http.StatusServiceUnavailable || e.Code != CodeUnavailable || e.Message != "the coordinator is being stopped; ask again when it is back, or ask another one" {
+	if e := a.failure(t); a.status != http.StatusServiceUnavailable || e.Code != CodeUnavailable || e.Message != "the coordinator is being stopped; retry when it is back, or use another coordinator" {
 		t.Errorf("%d %+v", a.status, e)
 	}
 	if err := <-done; err != nil {

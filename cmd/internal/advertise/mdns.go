@@ -48,7 +48,7 @@ func (c Announcer) Run(ctx context.Context, cluster string, addresses func() []s
 			}
 		}()
 		if err := c.respond(unchanged, cluster, now); err != nil {
-			c.Log.Info("not announced to the local network", "addresses", now, "reason", err)
+			c.Log.Info("cannot announce the coordinator by mDNS", "addresses", now, "reason", err)
 		}
 		<-unchanged.Done()
 	}
@@ -78,7 +78,7 @@ func firstIP(ctx context.Context, addresses []string) (netip.AddrPort, error) {
 			return at, nil
 		}
 	}
-	errs := []error{errors.New("no address is a number")}
+	errs := []error{errors.New("no address resolves to an IP address")}
 	for _, a := range addresses {
 		host, port, err := net.SplitHostPort(a)
 		if err != nil {

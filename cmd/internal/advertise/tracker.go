@@ -184,9 +184,9 @@ func TokenWarning(c identity.Cluster, joining bool) string {
 	if unreachable == "" {
 		return ""
 	}
-	fix := "connect this machine to their network first"
+	fix := "first connect this machine to their network"
 	if m, err := address.This(); err == nil && len(m.Numbers()) > 0 {
 		fix = fmt.Sprintf("start `distorch up` with --address %s", m.Numbers()[0])
 	}
-	return fmt.Sprintf("this token works on this machine alone: others cannot reach %s; for them, %s", unreachable, fix)
+	return fmt.Sprintf("this token works only on this machine: others cannot reach %s; to let them, %s", unreachable, fix)
 }

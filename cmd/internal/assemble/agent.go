@@ -165,7 +165,7 @@ func (a Agent) run(ctx context.Context, running *atomic.Pointer[agent.Agent]) er
 		}
 		addresses := a.addressKeeper(creds, st)
 		cfg.Follower = addresses
-		done := a.during("looking through the folders of models")
+		done := a.during("scanning the model folders")
 		ag, err := agent.New(ctx, cfg)
 		done()
 		if err != nil {
@@ -330,7 +330,7 @@ func (a Agent) configure(ctx context.Context, st *store.Store, id string) (agent
 	if threads == 0 {
 		threads = machine.Agent{ID: id, Host: labels[machine.HostLabel], Explicit: named}.Threads(ctx, st, a.Log)
 	}
-	defer a.during("looking for cards and starting PyTorch, which takes a while from a cold disk")()
+	defer a.during("looking for GPUs and starting PyTorch, which takes a while on a cold disk")()
 	cfg.Engine, cfg.EngineName, err = engineFactory{a.Config, cfg.Host, threads, a.Log, cfg.Shown}.engines(ctx)
 	return cfg, err
 }
@@ -346,7 +346,7 @@ func stageMemory(asked, reserve tensor.Bytes) (tensor.Bytes, error) {
 		asked = ram.Available / 10 * 9
 	}
 	if err == nil && asked > ram.Total {
-		return 0, fmt.Errorf("agent.memory is %v, this machine has %v; lower it", asked, ram.Total)
+		return 0, fmt.Errorf("agent.memory is %v, but this machine has %v; lower it", asked, ram.Total)
 	}
 	if reserve >= asked {
 		return 0, fmt.Errorf("agent.reserve is %v of agent.memory %v: nothing is left for weights", reserve, asked)

@@ -48,11 +48,11 @@ func (a Agent) writeAgentFile(ag *agent.Agent) (forget func()) {
 		err = wholefile.Bytes(file, wholefile.Private, append(text, '\n'))
 	}
 	if err != nil {
-		a.Log.Warn("doctor will not find this agent", "error", err)
+		a.Log.Warn("cannot record the agent's address; `distorch doctor` will not find this agent", "error", err)
 	}
 	return func() {
 		if err := os.Remove(file); err != nil && !errors.Is(err, fs.ErrNotExist) {
-			a.Log.Debug("file left behind", "path", file, "error", err)
+			a.Log.Debug("cannot remove file", "path", file, "error", err)
 		}
 	}
 }

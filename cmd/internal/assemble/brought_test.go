@@ -226,10 +226,10 @@ func (c *bringing) refused(t *testing.T, sound string) {
 	norm := c.write(t, []map[string]any{{"key": "double_blocks.0.img_attn.norm.key_norm.scale", "type": "diff", "tensors": []string{"0.diff"}}},
 		[]safetensors.Data{safetensors.FromFloat32s("0.diff", tensor.Shape{32}, make([]float32, 32))})
 	file := filepath.Join(t.TempDir(), "file")
-	if err := os.WriteFile(file, []byte("no safetensors"), 0o600); err != nil {
+	if err := os.WriteFile(file, []byte("not a valid safetensors file"), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	noise := sha256.Sum256([]byte("no safetensors"))
+	noise := sha256.Sum256([]byte("not a valid safetensors file"))
 	c.blobs[hex.EncodeToString(noise[:])] = file
 	for want, digest := range map[string]string{
 		"not those of the digest": lie,

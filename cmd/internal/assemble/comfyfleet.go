@@ -63,7 +63,7 @@ func (a *comfyAPI) connection(ctx context.Context) (string, error) {
 	co := a.cluster
 	a.mu.Unlock()
 	if co == nil {
-		return "", errors.New("the coordinator is not there yet")
+		return "", errors.New("the coordinator is still starting")
 	}
 	a.line.mu.Lock()
 	defer a.line.mu.Unlock()

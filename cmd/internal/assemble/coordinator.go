@@ -362,7 +362,7 @@ func awaitAll(ctx context.Context, all ...<-chan struct{}) bool {
 func checkLeader(ctx context.Context, st *store.Store) error {
 	_, err := st.Leader(ctx)
 	if errors.Is(err, store.ErrNotFound) {
-		return errors.New("no coordinator leads yet")
+		return errors.New("no coordinator is the leader yet")
 	}
 	return err
 }

@@ -81,12 +81,12 @@ func (m engineFactory) gpuEngine(ctx context.Context) engine.Engine {
 	case sees:
 		return t
 	case err == nil:
-		err = errors.New("PyTorch sees none that it can use; distorch doctor says more")
+		err = errors.New("PyTorch finds no usable GPU; run `distorch doctor` for details")
 	}
 	if len(found.GPUs) > 0 {
 		m.log.Warn("the GPUs of this machine are not used", "error", err)
 	} else {
-		m.log.Info("no GPU is used", "asked_because", cmp.Or(found.Unlisted, "a Python or a ComfyUI is named"), "error", err)
+		m.log.Info("no GPU is used", "asked_because", cmp.Or(found.Unlisted, "a Python or a ComfyUI is configured"), "error", err)
 	}
 	if t != nil {
 		_ = t.Close() // nothing was done with it

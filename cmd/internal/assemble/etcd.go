@@ -109,7 +109,7 @@ func (c Coordinator) openExternalState(ctx context.Context, ca *identity.CA, mem
 	}
 	if err := st.Own(ctx, ca.Cluster()); err != nil {
 		if theirs, ok := errors.AsType[*store.OwnedError](err); ok {
-			const out = "cluster %.80s has its state there already, and this is cluster %s: choose another coordinator.etcd.prefix (etcd.prefix in the Helm chart). If that one is gone for good, this removes what it left: etcdctl del --prefix %s/distorch/"
+			const out = "cluster %.80s already stores its state there, and this is cluster %s: choose another coordinator.etcd.prefix (etcd.prefix in the Helm chart). If the other cluster no longer exists, delete its keys: etcdctl del --prefix %s/distorch/"
 			err = fmt.Errorf(out, theirs.Cluster, ca.Cluster(), c.Config.Coordinator.Etcd.Prefix)
 		}
 		return "", nil, st.Close, fmt.Errorf("etcd at %s: %w", strings.Join(urls, ", "), err)

@@ -58,7 +58,7 @@ func TestMeasureLink(t *testing.T) {
 		code                   codes.Code
 	}{
 		{"a node that runs", "a", "b", "node a runs or loads something", codes.FailedPrecondition},
-		{"itself", "b", "b", "says nothing", codes.InvalidArgument},
+		{"itself", "b", "b", "to itself", codes.InvalidArgument},
 		{"a name that nobody has", "b", "c", `no node "c" here`, codes.NotFound},
 	} {
 		_, err := control.MeasureLink(t.Context(), &pb.MeasureLinkRequest{Node: c.node, Peer: c.peer})

@@ -182,7 +182,7 @@ func TestPods(t *testing.T) {
 
 	for token, want := range map[string]string{
 		"other pod u9 m9": "service account apps/other may not join as agent",
-		"forged":          "Kubernetes does not take this pod's service account",
+		"forged":          "Kubernetes rejects this pod's service account",
 	} {
 		cfg := podConfig(t, co, token)
 		err := kubernetes.JoinByAccount(t.Context(), cfg, openDir(t, cfg.DataDir), identity.SlotNode, identity.RoleAgent, "", slog.New(slog.DiscardHandler))

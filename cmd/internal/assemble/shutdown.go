@@ -28,7 +28,7 @@ type shutdown struct {
 func (c Coordinator) finish(ctx context.Context, e *shutdown) {
 	away, err := kubernetes.IsScaledDown(ctx, e.api, c.pod)
 	if err != nil {
-		c.Log.Warn("not known how many coordinators there are to be; the others wait for this one", "error", err)
+		c.Log.Warn("cannot read the number of coordinator replicas; this coordinator stays a member, and the others wait for it", "error", err)
 	}
 	if !away {
 		e.endpoint.Drain(ctx)
@@ -39,10 +39,10 @@ func (c Coordinator) finish(ctx context.Context, e *shutdown) {
 	cancel()
 	e.resigned.Store(true)
 	if err := e.members.Leave(ctx, c.Dir); err != nil {
-		c.Log.Error("this coordinator is one too many, and the others still count on it: run `distorch coordinators remove` there", "error", err)
+		c.Log.Error("cannot leave the cluster after a scale-down, so the quorum still counts this coordinator; run `distorch coordinators remove` on another one", "error", err)
 		return
 	}
-	c.Log.Info("left the other coordinators: Kubernetes is to run fewer")
+	c.Log.Info("left the cluster because Kubernetes scaled the coordinators down")
 }
 
 // errStopping is the readiness error of a part that was told to stop.

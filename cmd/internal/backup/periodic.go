@@ -43,7 +43,7 @@ type Periodic struct {
 func (p Periodic) Run(ctx context.Context) error {
 	for delay := firstBackup; backoff.Sleep(ctx, delay); delay = backupInterval {
 		if err := p.save(ctx); err != nil && ctx.Err() == nil {
-			p.Log.Warn("the cluster's state was not copied", "error", machine.ExplainFullDisk(p.Dir, err))
+			p.Log.Warn("cannot make the automatic backup of the cluster's state", "error", machine.ExplainFullDisk(p.Dir, err))
 		}
 	}
 	return nil
@@ -68,7 +68,7 @@ func (p Periodic) save(ctx context.Context) error {
 		for _, f := range left {
 			if info, err := os.Stat(f); err == nil && time.Since(info.ModTime()) > backupInterval { // no backup is still writing it
 				err = os.Remove(f)
-				p.Log.Debug("left over from a copy", "path", f, "error", err)
+				p.Log.Debug("removing the remains of an interrupted backup", "path", f, "error", err)
 			}
 		}
 	}
@@ -117,14 +117,14 @@ func ExplainDamage(dir identity.Dir, err error) error {
 	if !ok {
 		return err
 	}
-	const lost = "deployments, nodes' names and clients' tokens are in it"
+	const lost = "it holds the deployments, node names and client tokens"
 	if all := listPeriodic(filepath.Join(dir.Path(), periodicDir)); len(all) > 0 {
 		newest := all[len(all)-1]
 		when := "an earlier time"
 		if info, err := os.Stat(newest); err == nil {
 			when = info.ModTime().Format(time.DateTime)
 		}
-		return fmt.Errorf("%w; %s. What it was at %s comes back with: distorch restore --data-dir %s %s", err, lost, when, dir.Path(), newest)
+		return fmt.Errorf("%w; %s. Restore the automatic backup from %s with: distorch restore --data-dir %s %s", err, lost, when, dir.Path(), newest)
 	}
-	return fmt.Errorf("%w; %s. `distorch restore` brings a backup back. Without one, move %s away: the cluster begins with an empty state, and its machines join again with new tokens", err, lost, damage.Dir)
+	return fmt.Errorf("%w; %s. Restore a backup with `distorch restore`. Without one, move %s away: the cluster then starts with an empty state, and its machines must join again with new tokens", err, lost, damage.Dir)
 }

@@ -85,7 +85,7 @@ func loadPeers(dir identity.Dir, cluster string) (identity.Cluster, error) {
 		err = json.Unmarshal(raw, &c)
 	}
 	if err != nil {
-		return c, fmt.Errorf("read where the other coordinators are: %s: %w", filepath.Join(dir.Path(), backup.OthersFile), err)
+		return c, fmt.Errorf("read the addresses of the other coordinators: %s: %w", filepath.Join(dir.Path(), backup.OthersFile), err)
 	}
 	if c.ID != cluster { // left by a failed join
 		return identity.Cluster{}, nil
@@ -137,14 +137,14 @@ func (m *Membership) requestAdmission(ctx context.Context, name, url string) ([]
 			case codes.OK:
 				return all, nil
 			case codes.Unimplemented:
-				return nil, fmt.Errorf("coordinator %s is of a version that stays alone; install this one there first", a)
+				return nil, fmt.Errorf("coordinator %s runs a version that does not support several coordinators; upgrade it first", a)
 			case codes.FailedPrecondition, codes.InvalidArgument, codes.PermissionDenied:
 				return nil, errors.New(status.Convert(err).Message())
 			}
 			errs = append(errs, fmt.Errorf("coordinator %s: %s", a, status.Convert(err).Message()))
 		}
 		if now := time.Now(); ctx.Err() == nil && now.Sub(began) > probeTimeout*5 && now.Sub(warned) >= WarnInterval {
-			m.log.Warn("waiting to be taken in by another coordinator", "for", now.Sub(began).Round(time.Second), "error", errors.Join(errs...))
+			m.log.Warn("waiting for another coordinator to admit this one", "for", now.Sub(began).Round(time.Second), "error", errors.Join(errs...))
 			warned = now
 		}
 		if !backoff.Sleep(ctx, RetryInterval) {

@@ -199,12 +199,12 @@ func (m *Membership) Run(ctx context.Context, st *store.Store, record func() *pb
 		if written == nil || !m.isDuplicated(written) {
 			mismatches = 0
 		} else if mismatches++; mismatches == duplicateTicks {
-			m.log.Warn("another coordinator has this one's identity, as a copy of its data directory does; have it leave there with `distorch leave --end-cluster`, and join with a token of its own", "address", written.Addresses[0])
+			m.log.Warn("another coordinator has the same identity, probably from a copy of this data directory; run `distorch leave --end-cluster` on the copy, and join it with its own token", "address", written.Addresses[0])
 		}
 		if learner {
 			promoted, err := m.etcd.Vote(ctx)
 			if err != nil && ctx.Err() == nil {
-				m.log.Debug("no vote yet", "error", err)
+				m.log.Debug("etcd member is not a voter yet", "error", err)
 			}
 			if promoted {
 				st.Use(m.etcd.Endpoints())
@@ -222,7 +222,7 @@ func (m *Membership) Run(ctx context.Context, st *store.Store, record func() *pb
 			case errors.Is(err, store.ErrRemoved):
 				return err
 			case ctx.Err() == nil:
-				m.log.Warn("this coordinator's addresses are not told to the others", "error", err)
+				m.log.Warn("cannot publish this coordinator's addresses", "error", err)
 			}
 		}
 		m.checkQuorum(ctx, time.Now())

@@ -52,7 +52,7 @@ func (p *Publisher) Run(ctx context.Context) error {
 	wg.Go(func() { p.publishChanges(ctx, moved) })
 	return p.Hosts.Follow(ctx, 0, func() bool {
 		p.Node.Move(p.Hosts.Hosts()[0])
-		p.Members.log.Info("this machine has another address", "address", p.Node.Address())
+		p.Members.log.Info("this machine's address has changed", "address", p.Node.Address())
 		select {
 		case moved <- struct{}{}:
 		default:
@@ -76,7 +76,7 @@ func (p *Publisher) publishChanges(ctx context.Context, moved <-chan struct{}) {
 			continue
 		}
 		if err := p.Save(); err != nil {
-			p.Members.log.Warn("addresses not kept", "error", err)
+			p.Members.log.Warn("cannot save the coordinators' addresses", "error", err)
 		}
 		round, stop := context.WithCancel(ctx)
 		rounds.Go(func() { p.publishWithRetry(round) })

@@ -108,5 +108,5 @@ func (d *routes) send(ctx context.Context, id string, others []string, isReachab
 		}
 	}
 	d.record(id, began, false) // the next attempt is direct
-	return nil, fmt.Errorf("coordinator %s drives the deployment, and neither this one nor another reaches it: %w", id, endpoint.ErrDriverGone)
+	return nil, fmt.Errorf("coordinator %s drives the deployment and is unreachable, directly and through the other coordinators: %w", id, endpoint.ErrDriverGone)
 }

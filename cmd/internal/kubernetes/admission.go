@@ -48,13 +48,13 @@ func Admission(k config.Kubernetes, st *store.Store, log *slog.Logger) (*API, id
 func (a *accounts) Admit(ctx context.Context, app identity.Application) (string, error) {
 	pod, err := a.api.Review(ctx, app.Token)
 	if wrong, ok := errors.AsType[*TokenError](err); ok {
-		return "", &identity.JoinError{Message: "Kubernetes does not take this pod's service account: " + wrong.Reason}
+		return "", &identity.JoinError{Message: "Kubernetes rejects this pod's service account: " + wrong.Reason}
 	}
 	if err != nil {
-		return "", fmt.Errorf("ask Kubernetes who a pod is: %w", err)
+		return "", fmt.Errorf("verify a pod's token with Kubernetes: %w", err)
 	}
 	if !slices.Contains(a.allowed[string(app.Role)], pod.Account) {
-		return "", &identity.JoinError{Message: fmt.Sprintf("service account %s may not join as %s; kubernetes.accounts of the coordinator names those that may", pod.Account, app.Role)}
+		return "", &identity.JoinError{Message: fmt.Sprintf("service account %s may not join as %s; add it to the coordinator's kubernetes.accounts", pod.Account, app.Role)}
 	}
 	switch app.Role {
 	case identity.RoleAgent:
@@ -69,14 +69,14 @@ func (a *accounts) Admit(ctx context.Context, app identity.Application) (string,
 // underscore and a suffix. No other machine can have such a name.
 func (a *accounts) admitAgent(ctx context.Context, app identity.Application, pod Pod) (string, error) {
 	if pod.Node == "" {
-		return "", &identity.JoinError{Message: "the pod's token does not say on which node it runs; Kubernetes 1.30 and newer put that in"}
+		return "", &identity.JoinError{Message: "the pod's token does not name its node; this requires Kubernetes 1.30 or newer"}
 	}
 	name := app.Name
 	if name == "" {
 		name = pod.Node
 	}
 	if name != pod.Node && !strings.HasPrefix(name, pod.Node+"_") {
-		return "", &identity.JoinError{Message: fmt.Sprintf("a pod on node %s may be called %s, or %s_ and more, not %.300q; leave --name out", pod.Node, pod.Node, pod.Node, name)}
+		return "", &identity.JoinError{Message: fmt.Sprintf("a pod on node %s may be called %s, or %s_ followed by a suffix, but not %.300q; omit --name", pod.Node, pod.Node, pod.Node, name)}
 	}
 	if err := identity.ValidName(name); err != nil {
 		return "", &identity.JoinError{Message: err.Error()}
@@ -84,7 +84,7 @@ func (a *accounts) admitAgent(ctx context.Context, app identity.Application, pod
 	err := a.store.ClaimForPod(ctx, name, &pb.PodRecord{KeyHash: app.KeyHash, Account: pod.Account, Pod: pod.Name, PodUid: pod.UID, Machine: pod.Node})
 	switch {
 	case errors.Is(err, store.ErrHeld):
-		return "", &identity.JoinError{Later: true, Message: fmt.Sprintf("node %s still has another pod; two on one machine need names of their own, such as --name %s_2", name, pod.Node)}
+		return "", &identity.JoinError{Later: true, Message: fmt.Sprintf("node %s still has another pod; two pods on one machine need different names, such as --name %s_2", name, pod.Node)}
 	case errors.Is(err, store.ErrShutOut):
 		return "", &identity.JoinError{Message: err.Error()}
 	}
@@ -98,7 +98,7 @@ func (a *accounts) admitCoordinator(ctx context.Context, app identity.Applicatio
 		return "", err
 	}
 	if err := a.marker.set(ctx); err != nil {
-		return "", fmt.Errorf("note that there are several coordinators: %w", err)
+		return "", fmt.Errorf("record in the ConfigMap that there are several coordinators: %w", err)
 	}
 	all, err := store.List(ctx, a.store, store.Coordinators())
 	if err != nil {
@@ -114,7 +114,7 @@ func (a *accounts) admitCoordinator(ctx context.Context, app identity.Applicatio
 		if err := store.Delete(ctx, a.store, store.CoordinatorKey(e.Value.GetId()), 0); err != nil {
 			return "", err
 		}
-		a.log.Info("coordinator replaced: its pod has a new claim", "name", pod.Name, "id", e.Value.GetId())
+		a.log.Info("coordinator replaced: its pod has a new volume claim", "name", pod.Name, "id", e.Value.GetId())
 	}
 	return certificateName(pod.Name), nil
 }

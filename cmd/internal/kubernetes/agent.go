@@ -45,11 +45,11 @@ func (a Agent) Prepare(ctx context.Context, coordinators []string, labels map[st
 		err = a.Calibrations.Take(kept)
 	}
 	if err != nil && ctx.Err() == nil {
-		a.Log.Warn("not known what pods before this one measured here; it measures again", "error", err)
+		a.Log.Warn("cannot restore the calibration of earlier pods; calibrating again", "error", err)
 	}
 	found, err := directory.Labels(ctx, a.Credentials, coordinators)
 	if err != nil && ctx.Err() == nil {
-		a.Log.Warn("not known how Kubernetes labels this machine; plans do without its rack and zone", "error", err)
+		a.Log.Warn("cannot read this machine's Kubernetes labels; plans ignore its rack and zone", "error", err)
 	}
 	for k, v := range found {
 		if _, given := labels[k]; !given {
@@ -88,7 +88,7 @@ func (a Agent) uploadCalibration(ctx context.Context) {
 			}
 		}
 		if err != nil && ctx.Err() == nil {
-			a.Log.Debug("what this pod measured is not kept yet", "error", err)
+			a.Log.Debug("cannot upload this pod's calibration", "error", err)
 		}
 		wait := uploadInterval
 		if len(now) == 0 {

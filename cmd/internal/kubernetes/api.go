@@ -50,13 +50,13 @@ type API struct {
 }
 
 // ErrNotFound is for an object that is not there.
-var ErrNotFound = errors.New("there is none")
+var ErrNotFound = errors.New("not found")
 
 // ErrExists is for an object that is there already, or was changed meanwhile.
-var ErrExists = errors.New("there is one already")
+var ErrExists = errors.New("already exists")
 
 // ErrForbidden is for what the service account may not do.
-var ErrForbidden = errors.New("the service account may not")
+var ErrForbidden = errors.New("forbidden for the service account")
 
 // New reads the CA; the token is read at each call, as Kubernetes changes it.
 func New(cfg Config) (*API, error) {
@@ -64,7 +64,7 @@ func New(cfg Config) (*API, error) {
 	if server == "" {
 		host, port := os.Getenv("KUBERNETES_SERVICE_HOST"), os.Getenv("KUBERNETES_SERVICE_PORT")
 		if host == "" {
-			return nil, errors.New("this is no pod of Kubernetes, which would say where its API server is (KUBERNETES_SERVICE_HOST); name it with kubernetes.api")
+			return nil, errors.New("KUBERNETES_SERVICE_HOST is not set, so this is not a Kubernetes pod; set the API server with kubernetes.api")
 		}
 		server = "https://" + net.JoinHostPort(host, cmp.Or(port, "443"))
 	}

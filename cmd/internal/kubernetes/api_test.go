@@ -55,8 +55,8 @@ func TestReview(t *testing.T) {
 		"another audience": {`{"authenticated":true,"audiences":["kubernetes"],` + user + `}`, Pod{}, "its token is not valid, or not for the audience distorch"},
 		"no audience":      {`{"authenticated":true,` + user + `}`, Pod{}, "its token is not valid, or not for the audience distorch"},
 		"expired":          {`{"error":"token has expired"}`, Pod{}, "its token is not valid, or not for the audience distorch (token has expired)"},
-		"a person":         {`{"authenticated":true,"audiences":["distorch"],"user":{"username":"ann"}}`, Pod{}, "ann is no service account"},
-		"no pod":           {`{"authenticated":true,"audiences":["distorch"],"user":{"username":"system:serviceaccount:apps:agent"}}`, Pod{}, "its token belongs to no pod; use a projected one"},
+		"a person":         {`{"authenticated":true,"audiences":["distorch"],"user":{"username":"ann"}}`, Pod{}, "ann is not a service account"},
+		"no pod":           {`{"authenticated":true,"audiences":["distorch"],"user":{"username":"system:serviceaccount:apps:agent"}}`, Pod{}, "its token is not bound to a pod; use a projected token"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			a := newAPI(t, func(w http.ResponseWriter, r *http.Request) {

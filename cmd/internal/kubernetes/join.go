@@ -33,7 +33,7 @@ func JoinByAccount(ctx context.Context, cfg *config.Config, dir identity.Dir, sl
 	return retryJoin(ctx, log, "join by this pod's service account", func() error {
 		_, err := joinByAccount(ctx, cfg, dir, slot, role, name)
 		if creds, known := dir.Load(slot); err != nil && known == nil && time.Now().Before(creds.NotAfter()) && identity.Unsure(err) {
-			log.Info("no coordinator renews this pod's certificate yet", "error", err)
+			log.Info("cannot renew this pod's certificate yet; using the current one", "error", err)
 			return nil
 		}
 		return machine.ExplainFullDisk(dir, err)
@@ -108,7 +108,7 @@ func renewCertificate(ctx context.Context, creds *identity.Credentials, log *slo
 			err = creds.Renew(later)
 		}
 		if err != nil && ctx.Err() == nil {
-			log.Warn("this pod's certificate is not renewed yet", "ends", creds.NotAfter().Format(time.DateTime), "error", err)
+			log.Warn("cannot renew this pod's certificate; retrying later", "ends", creds.NotAfter().Format(time.DateTime), "error", err)
 		}
 	}
 }

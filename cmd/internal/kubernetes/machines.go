@@ -30,7 +30,7 @@ func CollectNodes(ctx context.Context, api *API, st *store.Store, log *slog.Logg
 	for backoff.Sleep(ctx, machineCheckInterval) {
 		err := RemoveDeletedMachines(ctx, api.HasNode, st, log)
 		if err != nil && ctx.Err() == nil && !warned {
-			log.Warn("nodes that Kubernetes has no more stay in the list until `distorch nodes remove`", "error", err)
+			log.Warn("cannot check for deleted machines; their nodes stay listed until `distorch nodes remove`", "error", err)
 		}
 		warned = err != nil
 	}
@@ -62,7 +62,7 @@ func RemoveDeletedMachines(ctx context.Context, exists func(ctx context.Context,
 		if err := st.RemovePodNode(ctx, e); err != nil {
 			return err
 		}
-		log.Info("node removed: Kubernetes has its machine no more", "node", e.Part(1))
+		log.Info("node removed: its machine was deleted from Kubernetes", "node", e.Part(1))
 	}
 	return nil
 }

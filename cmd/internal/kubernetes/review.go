@@ -64,7 +64,7 @@ func (a *API) Review(ctx context.Context, token string) (Pod, error) {
 	}
 	account, ok := strings.CutPrefix(s.User.Username, "system:serviceaccount:")
 	if !ok {
-		return Pod{}, &TokenError{fmt.Sprintf("%.100s is no service account", s.User.Username)}
+		return Pod{}, &TokenError{fmt.Sprintf("%.100s is not a service account", s.User.Username)}
 	}
 	extra := func(key string) string {
 		if v := s.User.Extra["authentication.kubernetes.io/"+key]; len(v) == 1 {
@@ -74,7 +74,7 @@ func (a *API) Review(ctx context.Context, token string) (Pod, error) {
 	}
 	p := Pod{Account: strings.Replace(account, ":", "/", 1), Name: extra("pod-name"), UID: extra("pod-uid"), Node: extra("node-name")}
 	if p.UID == "" {
-		return Pod{}, &TokenError{"its token belongs to no pod; use a projected one"}
+		return Pod{}, &TokenError{"its token is not bound to a pod; use a projected token"}
 	}
 	return p, nil
 }

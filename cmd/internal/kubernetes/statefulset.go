@@ -68,7 +68,7 @@ func JoinPeers(ctx context.Context, cfg *config.Config, dir identity.Dir, log *s
 		return nil
 	}
 	if !slices.ContainsFunc(k.Coordinators, own) {
-		return fmt.Errorf("kubernetes.coordinators names %v, and none of them is this one's coordinator.advertise %v", k.Coordinators, cfg.Coordinator.Advertise)
+		return fmt.Errorf("kubernetes.coordinators lists %v, but none of them is this coordinator's coordinator.advertise %v", k.Coordinators, cfg.Coordinator.Advertise)
 	}
 	if _, err := dir.Cluster(); !errors.Is(err, identity.ErrNotJoined) {
 		return err // already joined, or about to start the cluster
@@ -142,7 +142,7 @@ func JoinPeersAgain(ctx context.Context, cfg *config.Config, dir identity.Dir, s
 	if len(others) == 0 {
 		return false, why
 	}
-	log.Info("joining the other coordinators again, which had removed this one")
+	log.Info("rejoining the other coordinators after a removal")
 	if err := joinPeers(ctx, cfg, dir, others, false, haMarker{}, log); err != nil {
 		return false, errors.Join(why, err)
 	}

@@ -54,7 +54,7 @@ func HostName() string {
 func NodeName() (string, error) {
 	host, err := os.Hostname()
 	if err != nil {
-		return "", fmt.Errorf("name of this machine: %w; say it with --name", err)
+		return "", fmt.Errorf("read this machine's host name: %w; set a name with --name", err)
 	}
 	return nodeNameOf(host), nil
 }

@@ -32,11 +32,11 @@ func (a Agent) Threads(ctx context.Context, st *store.Store, log *slog.Logger) i
 	defer cancel()
 	snap, err := store.List(ctx, st, store.Nodes())
 	if err != nil {
-		log.Warn("other agents on this host are not known", "error", err)
+		log.Warn("cannot list the other agents on this host", "error", err)
 	}
 	own, err := net.InterfaceAddrs()
 	if err != nil {
-		log.Debug("this machine's addresses are not known", "error", err)
+		log.Debug("cannot list this machine's addresses", "error", err)
 	}
 	others := 0
 	for _, e := range snap.Entries {

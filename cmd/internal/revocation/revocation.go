@@ -74,7 +74,7 @@ func (l *List) Run(ctx context.Context) error {
 			}
 			delay = oldCoordinatorRetry
 		}
-		l.Log.Debug("the list of removed members is read again later", "error", err)
+		l.Log.Debug("cannot read the revocation list; retrying later", "error", err)
 		if !backoff.Sleep(ctx, delay) {
 			return nil
 		}

@@ -107,7 +107,7 @@ func (f *Fleet) report(ctx context.Context, err error) {
 	case text == "":
 		f.log.Info("comfyui workers can be scaled again")
 	default:
-		f.log.Warn("scale comfyui workers", "error", text)
+		f.log.Warn("cannot scale comfyui workers", "error", text)
 	}
 	f.problem = text
 }
@@ -144,7 +144,7 @@ func (f *Fleet) look(ctx context.Context) error {
 func (f *Fleet) adjust(ctx context.Context) error {
 	is, err := f.cfg.Runner.Scale(ctx)
 	if err != nil {
-		return fmt.Errorf("read how many comfyui workers there are to be: %w", err)
+		return fmt.Errorf("read the desired number of comfyui workers: %w", err)
 	}
 	d := f.cfg.Demand()
 	want := f.plan.step(time.Now(), d, is)
@@ -152,7 +152,7 @@ func (f *Fleet) adjust(ctx context.Context) error {
 		return nil
 	}
 	if err := f.cfg.Runner.SetScale(ctx, want); err != nil {
-		return fmt.Errorf("have %d comfyui workers in place of %d: %w", want, is, err)
+		return fmt.Errorf("scale to %d comfyui workers from %d: %w", want, is, err)
 	}
 	f.log.Info("comfyui workers scaled", "from", is, "to", want, "prompts", d.Prompts)
 	return nil

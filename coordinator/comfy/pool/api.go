@@ -50,7 +50,7 @@ func ParseURL(text string) (string, error) {
 	case u.Hostname() == "":
 		return wrong("names no host")
 	case u.User != nil:
-		return wrong("holds a password, which every operator could list")
+		return wrong("contains a password, which every operator could read")
 	case u.RawQuery != "" || u.Fragment != "" || u.ForceQuery:
 		return wrong("has a query or a fragment")
 	}
@@ -162,7 +162,7 @@ func (a api) connect(ctx context.Context, line string) error {
 	case http.StatusOK:
 		return nil
 	case http.StatusNotFound, http.StatusMethodNotAllowed:
-		return errors.New("it has no distorch node pack; `distorch comfy install DIR` puts one into its custom_nodes")
+		return errors.New("it has no distorch node pack; `distorch comfy install DIR` installs one into its custom_nodes")
 	}
 	text, _ := io.ReadAll(io.LimitReader(resp.Body, maxErrorBytes)) //nolint:errcheck // what there is of it is shown
 	return &statusError{"/distorch/connection", resp.StatusCode, text}

@@ -48,7 +48,7 @@ func parseClasses(raw []byte) (map[string]class, error) {
 		return nil, fmt.Errorf("object_info: %w", err)
 	}
 	if len(all) > maxClasses {
-		return nil, fmt.Errorf("object_info has %d node classes; at most %d are taken", len(all), maxClasses)
+		return nil, fmt.Errorf("object_info has %d node classes; the limit is %d", len(all), maxClasses)
 	}
 	out := make(map[string]class, len(all))
 	for _, m := range all {

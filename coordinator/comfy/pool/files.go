@@ -85,7 +85,7 @@ func (r *run) fetch(ctx context.Context, theirs file, cached bool) (file, error)
 	err = r.copyOf(ctx, theirs, ours)
 	var refused *statusError
 	if errors.As(err, &refused) || errors.Is(err, errTooLarge) || errors.Is(err, comfy.ErrInterrupted) {
-		w.log.Warn("output of comfyui worker is not copied", "file", nameOf(theirs), "error", err)
+		w.log.Warn("cannot copy the output of a comfyui worker", "file", nameOf(theirs), "error", err)
 		return ours, nil
 	}
 	if err != nil {
@@ -116,7 +116,7 @@ func (r *run) copyOf(ctx context.Context, theirs, ours file) error {
 // stalled fires, and soon after an interrupt, which waits for it.
 func (r *run) transfer(ctx context.Context) (tctx context.Context, stalled *time.Timer, end func()) {
 	tctx, cancel := context.WithCancelCause(ctx)
-	stalled = time.AfterFunc(r.pool.cfg.Silence, func() { cancel(fmt.Errorf("no bytes moved in %v", r.pool.cfg.Silence)) })
+	stalled = time.AfterFunc(r.pool.cfg.Silence, func() { cancel(fmt.Errorf("no bytes transferred in %v", r.pool.cfg.Silence)) })
 	var watch sync.WaitGroup
 	watch.Go(func() {
 		select {
@@ -196,7 +196,7 @@ func (r *run) uploadInputs(ctx context.Context, g graph) (graph, error) {
 				continue // dropped meanwhile: the worker says what is missing
 			}
 			if err != nil {
-				return g, fmt.Errorf("give the worker %s: %w", nameOf(f), err)
+				return g, fmt.Errorf("upload to the worker %s: %w", nameOf(f), err)
 			}
 			if theirs != f {
 				n.inputs[i].value = quote(annotation(theirs, value))

@@ -183,7 +183,7 @@ func (s *fileStore) release(f file) {
 	delete(s.taken, f)
 }
 
-var errTooLarge = errors.New("larger than all files of ComfyUI may be together")
+var errTooLarge = errors.New("larger than the storage limit for all ComfyUI files")
 
 // put stores a file under a name that was claimed or is to be overwritten.
 func (s *fileStore) put(f file, content io.Reader) error {

@@ -151,7 +151,7 @@ func New(cfg Config) (*Pool, error) {
 			return nil, err
 		}
 		if err := p.restoreCachedWorker(); err != nil { // a worker says it again
-			p.log.Warn("what comfyui workers had is not known", "error", err)
+			p.log.Warn("cannot read the cached node classes of comfyui workers", "error", err)
 		}
 	}
 	return p, nil

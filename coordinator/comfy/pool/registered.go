@@ -72,7 +72,7 @@ func Probe(ctx context.Context, url string) (version string, err error) {
 		return "", fmt.Errorf("/system_stats: %w", err)
 	}
 	if stats.System.ComfyUIVersion == "" && stats.System.PythonVersion == "" {
-		return "", errors.New("/system_stats: that is no ComfyUI's answer")
+		return "", errors.New("/system_stats: the response is not from ComfyUI")
 	}
 	return stats.System.ComfyUIVersion, nil
 }

@@ -40,7 +40,7 @@ type run struct {
 
 var (
 	// errRefused ends a run that the cluster cannot do, with a model that the worker has.
-	errRefused = errors.New("a node refuses the cluster's model, or it has no room there; the worker loads its own")
+	errRefused = errors.New("a node rejects the cluster's model, or the model does not fit there; the worker loads its own copy")
 	// errUnplaced ends one whose loader says of the placement what the cluster cannot do.
 	errUnplaced = errors.New("the cluster cannot place the model as the client's loader says; it is placed automatically")
 )
@@ -63,7 +63,7 @@ func (l *lease) Run(ctx context.Context, sink comfy.Sink) error {
 			continue
 		}
 		if err != nil {
-			r.worker.log.Info("a prompt begins again", "prompt_id", r.prompt.ID, "reason", err)
+			r.worker.log.Info("retrying a prompt", "prompt_id", r.prompt.ID, "reason", err)
 			r.cached, r.started, r.again = map[string]bool{}, false, true
 		}
 		err = r.attempt(ctx, g, how)

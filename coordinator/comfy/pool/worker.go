@@ -158,7 +158,7 @@ func (w *worker) runConnection(ctx context.Context) error {
 	g.Go(func() error {
 		for _, id := range w.up() {
 			if err := w.within(gctx, func(ctx context.Context) error { return w.api.withdraw(ctx, id) }); err != nil {
-				w.log.Warn("withdraw prompt that was given up", "prompt_id", id, "error", err)
+				w.log.Warn("cannot withdraw an abandoned prompt", "prompt_id", id, "error", err)
 			}
 		}
 		return w.poll(gctx)
@@ -281,7 +281,7 @@ func (w *worker) connectPack(ctx context.Context) {
 		err = w.api.connect(ctx, line)
 	}
 	if err != nil && ctx.Err() == nil {
-		w.log.Warn("connect the node pack of a comfyui worker to the cluster", "error", err)
+		w.log.Warn("cannot connect the node pack of a comfyui worker to the cluster", "error", err)
 	}
 }
 

@@ -125,7 +125,7 @@ func (p *Pool) cacheWorker(w *worker, objectInfo []byte) {
 	}
 	p.mu.Unlock()
 	if err := p.memory.save(k, objectInfo); err != nil {
-		p.log.Warn("keep the node classes of comfyui workers", "error", err)
+		p.log.Warn("cannot cache the node classes of comfyui workers", "error", err)
 	}
 }
 

@@ -171,7 +171,7 @@ func (l *subscription) history(ctx context.Context) (*pb.EventsResponse, error) 
 func describeFailure(err error) string {
 	switch s := status.Convert(err); s.Code() {
 	case codes.Unimplemented:
-		return "its version is older and tells none"
+		return "it runs an older version, which reports no events"
 	case codes.Unavailable:
 		return "it cannot be reached"
 	default:
@@ -184,7 +184,7 @@ func (l *subscription) discover(ctx context.Context) {
 	c := l.collector
 	found, err := c.Store.Candidates(ctx)
 	if err != nil {
-		c.Log.Debug("other coordinators are not known", "error", err)
+		c.Log.Debug("cannot list the other coordinators", "error", err)
 	} else {
 		l.others = slices.DeleteFunc(found, func(address string) bool { return address == c.Address() })
 	}

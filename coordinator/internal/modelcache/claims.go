@@ -173,7 +173,7 @@ func (cl *Cache) writeClaims(ctx context.Context) error {
 				err = store.PutLeased(write, cl.lease, store.ClaimKey(entry, cl.Self), record)
 			}
 			if cancel(); err != nil {
-				cl.Log.Debug("claim is written when the store answers again", "deployment", entry, "error", err)
+				cl.Log.Debug("cannot write the claim; retrying when etcd answers", "deployment", entry, "error", err)
 			}
 		}
 		var tick <-chan time.Time

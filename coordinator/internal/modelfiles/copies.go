@@ -139,7 +139,7 @@ func Difference(name string, all []*pb.ModelCopy) string {
 	}
 	mend := "copy it there again"
 	if len(odd) >= len(like) {
-		mend = "which is right cannot be told, so fetch the file anew"
+		mend = "it is not known which copy is correct, so download the file again"
 	}
 	return fmt.Sprintf("the copy of %s on %s differs%s from that on %s; %s", name, records.ListSome(odd), in, records.ListSome(like), mend)
 }
@@ -175,7 +175,7 @@ func (c *Index) CheckPlan(p *pb.Plan) (text string, unsure bool) {
 		}
 		if len(unread) > 0 {
 			unsure = true
-			say = append(say, fmt.Sprintf("the copies of %s are not compared yet, %s is missing; `distorch models verify %s` does it now", f.name, records.ListSome(unread), f.name))
+			say = append(say, fmt.Sprintf("the copies of %s are not compared yet because the hash is missing on %s; `distorch models verify %s` compares them now", f.name, records.ListSome(unread), f.name))
 		}
 	}
 	return strings.Join(say, "; "), unsure

@@ -53,7 +53,7 @@ func TestPlanCopies(t *testing.T) {
 			map[string]string{"a": "x", "b": "x", "c": "y"}, planOver("a", "b"),
 			[]string{"on c (/c/flux) differs in blocks.1 from that on a (/a/flux), b (/b/flux); copy it there again"}, false,
 		},
-		"one of each": {map[string]string{"a": "x", "b": "y"}, planOver("a"), []string{"on b (/b/flux) differs", "which is right cannot be told"}, false},
+		"one of each": {map[string]string{"a": "x", "b": "y"}, planOver("a"), []string{"on b (/b/flux) differs", "it is not known which copy is correct"}, false},
 	} {
 		t.Run(name, func(t *testing.T) {
 			text, unsure := (&Indexer{}).Index(heldBy(c.contents)).CheckPlan(c.plan)

@@ -44,12 +44,12 @@ func (m *Monitor) expireIfPortClosed(ctx context.Context, node string) {
 			continue
 		}
 		if err := store.Expire(ctx, m.Store, store.NodeKey(node), e.Revision); err != nil {
-			m.Log.Warn("a node that is gone stays registered until its lease ends", "node", e.Value.GetName(), "error", err)
+			m.Log.Warn("cannot end the registration of a failed node; it stays registered until its lease expires", "node", e.Value.GetName(), "error", err)
 			return
 		}
 		m.mu.Lock()
 		m.expired[node] = e.Value.GetIncarnation()
 		m.mu.Unlock()
-		m.Log.Info("node is gone", "node", e.Value.GetName(), "address", e.Value.GetAddress())
+		m.Log.Info("node has failed: its port refuses connections", "node", e.Value.GetName(), "address", e.Value.GetAddress())
 	}
 }

@@ -84,7 +84,7 @@ func copyProgress(c *pb.WeightsCopy) string {
 		text += fmt.Sprintf(", %.0f s left", max(1, left.Seconds()))
 	}
 	if len(c.GetWrong()) > 0 {
-		text += "; " + records.ListSome(c.GetWrong()) + " gave other bytes and is left out"
+		text += "; " + records.ListSome(c.GetWrong()) + " sent corrupt data and is excluded"
 	}
 	return text
 }
@@ -133,7 +133,7 @@ func Check(st *store.State, d *pb.DeploymentStatus) (ready bool, message string,
 // Outage describes a quarantined node or link that a plan still uses because nothing else fits. It
 // returns "" if there is none.
 func Outage(st *store.State, p *pb.Plan) string {
-	const until = "; pictures go on when that is over, or when another node has room"
+	const until = "; runs resume when this is fixed, or when another node has enough free memory"
 	for _, s := range store.Seats(p) {
 		if b := quarantine.OfNode(st, s.GetNode(), s.GetIncarnation()); s.Needed() && b != nil {
 			return fmt.Sprintf("node %s at %s: %s", s.GetNodeName(), s.GetAddress(), b.GetWhy()) + until

@@ -120,7 +120,7 @@ func (m *Mover) Run(ctx context.Context) {
 // logFailure logs why a plan was not changed, unless a concurrent write came first.
 func (m *Mover) logFailure(name string, err error) {
 	if err != nil && !errors.Is(err, store.ErrConflict) && !errors.Is(err, store.ErrNotLeader) && !errors.Is(err, context.Canceled) {
-		m.Log.Warn("faster plan not written", "deployment", name, "error", err)
+		m.Log.Warn("cannot write the faster plan", "deployment", name, "error", err)
 	}
 }
 
@@ -153,7 +153,7 @@ func (m *Mover) Advance(ctx context.Context, st *store.State, name string) error
 		w.Backoff = backoff.Next(w.Backoff)
 		w.notBefore = time.Now().Add(w.Backoff)
 		w.RetryAt = w.notBefore
-		m.Log.Info("faster plan given up", "deployment", name, "reason", why)
+		m.Log.Info("faster plan abandoned", "deployment", name, "reason", why)
 		if _, err := m.Monitor.QuarantineFailures(ctx, st, p); err != nil {
 			return err
 		}
@@ -343,23 +343,23 @@ func DescribeFaster(snapshot SnapshotFunc, st *store.State, d *pb.DeploymentStat
 		return nil
 	}
 	now, p := convert.PlanFromProto(name, d.Plan), convert.PlanToProto(&b.Plan)
-	text := fmt.Sprintf("%s is there: %s, on %s; ", what, p.GetCause(), strings.Join(records.PlanNodes(p), ", "))
-	take := "`distorch deploy " + name + " --again` takes it"
+	text := fmt.Sprintf("%s is available: %s, on %s; ", what, p.GetCause(), strings.Join(records.PlanNodes(p), ", "))
+	take := "`distorch deploy " + name + " --again` switches to it"
 	switch mode := d.Spec.GetRebalance(); {
 	case b.Leaves != "":
-		text += "it is taken as soon as it is loaded"
+		text += "the deployment switches to it as soon as it is loaded"
 	case mode == reconcile.RebalanceNever:
 		text += take
 	case mode == "" && !b.Keeps(&now):
-		text += "it is left alone, for its pictures have other bits; " + take + ", and with `--rebalance idle` also such plans that come later"
+		text += "the deployment does not switch, because the images would not be identical; " + take + ", and `--rebalance idle` allows such switches in future"
 	case b.Grows:
-		text += "it is taken when that saves more than the loading, and what runs serves on meanwhile"
+		text += "the deployment switches when the time saved exceeds the loading time, and keeps serving meanwhile"
 	case mode == "" && b.Joins(&now) && !asksForSequenceParallelism(d.Spec):
-		text += "it is left alone, for each of these nodes would hold all of the model; " + take
+		text += "the deployment does not switch, because each of these nodes would hold the whole model; " + take
 	case mode == reconcile.RebalanceLive && !b.Beside:
-		text += "there is no room to load it beside this one; " + take
+		text += "there is not enough free memory to load it beside the current plan; " + take
 	default:
-		text += fmt.Sprintf("it is taken when that saves more than the %.0f s of loading, at the earliest 10 min after the last move", max(1, b.Plan.Forecast.Load))
+		text += fmt.Sprintf("the deployment switches when the time saved exceeds the %.0f s of loading, and at least 10 min after the last move", max(1, b.Plan.Forecast.Load))
 	}
 	return fasterPlan(p, text)
 }
