@@ -59,10 +59,10 @@ func (p *Plan) Summary() string {
 	var b strings.Builder
 	fmt.Fprintf(&b, "%s: %s on %s, %s\n", p.Label, perStep(p.StepSeconds), p.Extent(), p.certificate())
 	if p.Band.High > p.Band.Low && p.Band.Low > 0 {
-		fmt.Fprintf(&b, "between %s and %s, by the uncertainty of its sources\n", perStep(p.Band.Low), perStep(p.Band.High))
+		fmt.Fprintf(&b, "between %s and %s, given the uncertainty of the hardware figures\n", perStep(p.Band.Low), perStep(p.Band.High))
 	}
 	b.WriteString(p.StageTable())
-	fmt.Fprintf(&b, "step: compute %s, expansion and streaming %s, hops %s, waiting %s\n", duration(p.Parts.Compute), duration(p.Parts.Streaming), duration(p.Parts.Hops), duration(p.Parts.Waiting))
+	fmt.Fprintf(&b, "step: compute %s, dequantising and streaming %s, transfers %s, waiting %s\n", duration(p.Parts.Compute), duration(p.Parts.Streaming), duration(p.Parts.Hops), duration(p.Parts.Waiting))
 	if len(p.Pipelines) > 1 {
 		for i, alike := range p.equivalentPipelines() {
 			if len(alike) > 0 {
@@ -73,7 +73,7 @@ func (p *Plan) Summary() string {
 			}
 		}
 	} else if p.Pair.StepSeconds > 0 && (p.Objective == "" || p.Objective == string(ObjectiveLatency)) {
-		fmt.Fprintf(&b, "two forwards in flight: %s, held up by %s (%s)\n", perStep(p.Pair.StepSeconds), p.Pair.Where, duration(p.Pair.Bottleneck))
+		fmt.Fprintf(&b, "with CFG (two overlapping model calls): %s, limited by %s (%s)\n", perStep(p.Pair.StepSeconds), p.Pair.Where, duration(p.Pair.Bottleneck))
 	}
 	if p.LoadSeconds > 0 {
 		fmt.Fprintf(&b, "load: %s (%s to %s)\n", duration(p.LoadSeconds), duration(p.Bands.Load.Low), duration(p.Bands.Load.High))
@@ -367,7 +367,7 @@ func (p *Plan) single() string {
 	case p.oneHost(s.Node) && p.usesDevicesInParallel() && s.StepSeconds > p.StepSeconds*(1+1e-9):
 		return fmt.Sprintf("this plan; in one pipeline, without sharing tokens, %s, %.2f times as long", perStep(s.StepSeconds), s.StepSeconds/p.StepSeconds)
 	case p.oneHost(s.Node) && s.StepSeconds >= p.StepSeconds*(1-1e-9) && p.Narrowed:
-		return "this plan; no split that is allowed is faster"
+		return "this plan; no allowed split is faster"
 	case p.oneHost(s.Node) && s.StepSeconds >= p.StepSeconds*(1-1e-9):
 		return "this plan; no split is faster"
 	case s.StepSeconds < p.StepSeconds:

@@ -320,9 +320,9 @@ func (p *Plan) sharedLines() []string {
 		lines = append(lines, late)
 	}
 	if spared > 0 {
-		return append(lines, fmt.Sprintf("%s holds all of the stage's weights: %s to copy and to keep; the others %s, without those of streams that %s alone has, such as text", first, weights, weights-spared, first))
+		return append(lines, fmt.Sprintf("%s holds a full copy of the stage's weights: %s to transfer and store; the others hold %s, because they skip the streams that only %s computes, such as text", first, weights, weights-spared, first))
 	}
-	return append(lines, fmt.Sprintf("each of the %d holds all of the stage's weights: %s to copy and to keep", members, weights))
+	return append(lines, fmt.Sprintf("each of the %d holds a full copy of the stage's weights: %s to transfer and store", members, weights))
 }
 
 // leastLate is the part of a stage's time from which on waiting for a link is worth a word.
@@ -347,7 +347,7 @@ func (p *Plan) late() string {
 			at := slices.IndexFunc(s.Members, func(m Member) bool { return m.Node == s.Wire.Node })
 			link = s.Members[max(0, at)].Name + "'s link"
 		}
-		return fmt.Sprintf("so of each forward they wait %s for %s", duration(waits), link)
+		return fmt.Sprintf("the link is too slow: in each model call the GPUs wait %s for %s", duration(waits), link)
 	}
 	return ""
 }

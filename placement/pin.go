@@ -179,7 +179,7 @@ func (p Problem) checkPin(i, next int) error {
 	case pin.Ranged && pin.First < next:
 		return &PinError{Pins: texts, Problem: fmt.Sprintf("block %d is given twice or out of order; the next free block is %d", pin.First, next)}
 	case pin.Ranged && pin.First > next:
-		return &PinError{Pins: texts, Problem: fmt.Sprintf("blocks %d-%d are given to nobody", next, pin.First-1)}
+		return &PinError{Pins: texts, Problem: fmt.Sprintf("blocks %d-%d are not pinned to any node", next, pin.First-1)}
 	case next+pin.Count > total:
 		return &PinError{Pins: texts, Problem: fmt.Sprintf("they reach block %d; model %s has blocks 0-%d", next+pin.Count-1, p.Model.Name, total-1)}
 	}

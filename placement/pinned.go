@@ -47,7 +47,7 @@ func (s *solver) forced(lay func(*searchSpace, mode) ([]stagePart, *Stage)) (*Pl
 	if best == nil {
 		err := &MisfitError{Label: s.problem.label(), Stage: *misfit}
 		if s.problem.Constraints.Allocation != nil {
-			err.Advice = "let more of its blocks rest elsewhere"
+			err.Advice = "offload more of its blocks"
 		}
 		return nil, err
 	}
@@ -147,7 +147,7 @@ func (s *solver) allocated() (*Plan, error) {
 		return nil, err
 	}
 	if h := s.space.manualEngine(i, a).manual; h.fault != "" {
-		return nil, &ConstraintError{fmt.Sprintf("allocation: nothing can be copied from %s to %s of node %s (no rate is known); say another device, or give its host_to_device or peer rate", h.fault, a.Compute, s.nodes[i].Label())}
+		return nil, &ConstraintError{fmt.Sprintf("allocation: nothing can be copied from %s to %s of node %s (no rate is known); name another device, or give its host_to_device or peer rate", h.fault, a.Compute, s.nodes[i].Label())}
 	} else if h.full != "" {
 		return nil, &ConstraintError{fmt.Sprintf("allocation: %s of node %s would hold %s and has %s; give it fewer blocks", h.full, s.nodes[i].Label(), h.need, h.has)}
 	}
@@ -209,7 +209,7 @@ func (f *searchSpace) lenders(a *Allocation) error {
 		case !f.canLend(i):
 			return &PinError{Pins: []string{s.Device}, Problem: "the node cannot be used: " + f.barred[i].String(), Barred: f.barred[i].Kind}
 		case n.Lend == 0:
-			return &ConstraintError{fmt.Sprintf("allocation: node %s gives no memory to others; start its agent with a larger --donate, or say another device", n.Label())}
+			return &ConstraintError{fmt.Sprintf("allocation: node %s lends no memory; start its agent with a larger --donate, or name another device", n.Label())}
 		}
 	}
 	return nil

@@ -138,7 +138,7 @@ type Parts struct {
 // Total is the sum of the parts.
 func (p Parts) Total() float64 { return p.Compute + p.Streaming + p.Hops + p.Waiting }
 
-// Pair is the forecast for two forwards in flight: the second leaves X after the first, X being the busiest stage or
+// Pair is the forecast for with CFG (two overlapping model calls): the second leaves X after the first, X being the busiest stage or
 // link.
 type Pair struct {
 	StepSeconds float64 `json:"step_seconds"` // S + X

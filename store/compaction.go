@@ -52,7 +52,7 @@ func (u *compactor) compact(ctx context.Context, e *embed.Etcd) error {
 			continue
 		}
 		if _, err := e.Server.Alarm(ctx, &pb.AlarmRequest{Action: pb.AlarmRequest_DEACTIVATE, MemberID: a.MemberID, Alarm: a.Alarm}); err != nil {
-			return fmt.Errorf("take back etcd's alarm: %w", err)
+			return fmt.Errorf("clear etcd's alarm: %w", err)
 		}
 	}
 	u.at, u.full = e.Server.KV().Rev(), !u.hasSpace(e)

@@ -75,7 +75,7 @@ func checkIntegrity(dir string) error {
 		}
 	}
 	if len(logs) == 1 && !hasLogHeader(logs[0]) { // etcd would cut it off there, and panic
-		return &DamagedError{dir, fmt.Errorf("%s: it does not begin as a log does", logs[0])}
+		return &DamagedError{dir, fmt.Errorf("%s: it has no valid write-ahead log header", logs[0])}
 	}
 	if info, err := os.Stat(path); errors.Is(err, fs.ErrNotExist) || err == nil && info.Size() == 0 {
 		return nil // etcd makes it from its log
@@ -109,7 +109,7 @@ func readThrough(path string) (applied uint64, err error) {
 	defer debug.SetPanicOnFault(debug.SetPanicOnFault(true)) // of a file that was cut off
 	defer func() {
 		if p := recover(); p != nil {
-			err = fmt.Errorf("a page of it is no page: %v", p)
+			err = fmt.Errorf("a database page is corrupt: %v", p)
 		}
 	}()
 	db, err := bbolt.Open(path, 0o600, &bbolt.Options{ReadOnly: true, Timeout: boltPatience})

@@ -99,7 +99,7 @@ func (s *Store) waitForPredecessor(ctx context.Context, before *mvccpb.KeyValue,
 			if !s.gone(watching, e.Value.GetValue()) {
 				return
 			}
-			s.logger.Info("the coordinator before this one is gone", "coordinator", e.Value.GetValue())
+			s.logger.Info("previous leader is gone", "coordinator", e.Value.GetValue())
 			s.revokeWithRetry(watching, clientv3.LeaseID(before.Lease))
 		})
 	}

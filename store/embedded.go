@@ -119,9 +119,9 @@ func StartEmbedded(ctx context.Context, cfg EmbeddedConfig) (*Embedded, error) {
 		_, lost := errors.AsType[*DamagedError](err)
 		switch {
 		case lost && rebuildDatabase(cfg.Dir): // first: where most are damaged at once, none has others to read from
-			cfg.Logger.Warn("the state is made again from its log", "error", err)
+			cfg.Logger.Warn("rebuilding the cluster state from its write-ahead log", "error", err)
 		case lost && cfg.Join != nil && moveDamagedData(cfg.Dir) == nil:
-			cfg.Logger.Warn("the state is read again from the other coordinators", "error", err)
+			cfg.Logger.Warn("restoring the cluster state from the other coordinators", "error", err)
 		default:
 			return nil, errors.Join(err, lock.Close())
 		}
@@ -169,7 +169,7 @@ func StartEmbedded(ctx context.Context, cfg EmbeddedConfig) (*Embedded, error) {
 	}
 	if len(e.etcd.Server.Alarms()) > 0 || !keeper.hasSpace(e.etcd) {
 		if err := keeper.compact(ctx, e.etcd); err != nil {
-			cfg.Logger.Warn("etcd has little room", "error", err)
+			cfg.Logger.Warn("etcd is close to its storage quota", "error", err)
 		}
 	}
 	if err := e.serveClients(ctx, ecfg); err != nil {

@@ -51,7 +51,7 @@ func (s *Store) OpenGate(ctx context.Context, cfg GateConfig) (*Gate, error) {
 	gate := &Gate{ln: ln, server: grpc.NewServer(
 		grpc.Creds(credentials.NewTLS(cfg.TLS)),
 		grpc.UnaryInterceptor(g.unary), grpc.StreamInterceptor(g.stream),
-		grpc.UnknownServiceHandler(func(any, grpc.ServerStream) error { return denied("coordinators alone use the rest of etcd") }),
+		grpc.UnknownServiceHandler(func(any, grpc.ServerStream) error { return denied("only coordinators may use this etcd method") }),
 		grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{MinTime: keepAliveTime / 2, PermitWithoutStream: true}),
 	)}
 	conn := s.client.ActiveConnection()
@@ -111,7 +111,7 @@ func (h *holders) follow(ctx context.Context) {
 			return nil
 		})
 		if err != nil && ctx.Err() == nil {
-			h.store.logger.Warn("who has which node's name is asked for each time", "error", err)
+			h.store.logger.Warn("cannot watch node names, reading them for each request", "error", err)
 			h.mu.Lock()
 			clear(h.held)
 			h.mu.Unlock()

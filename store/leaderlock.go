@@ -31,7 +31,7 @@ func openLeaderLockFile(path string) (leaderLockFile, error) {
 		return leaderLockFile{}, nil
 	}
 	if err != nil {
-		return leaderLockFile{}, fmt.Errorf("note of the leadership's lease: %w", err)
+		return leaderLockFile{}, fmt.Errorf("open the leader lock file: %w", err)
 	}
 	return leaderLockFile{f}, nil
 }
@@ -76,12 +76,12 @@ func (s *Store) takeOverLeadership(ctx context.Context, lease clientv3.LeaseID) 
 		defer cancel()
 		switch _, err := s.client.Revoke(cctx, last); {
 		case err == nil:
-			s.logger.Info("took over from the process before this one")
+			s.logger.Info("took over leadership from the previous process")
 		case !errors.Is(err, rpctypes.ErrLeaseNotFound):
-			s.logger.Warn("the leadership of the process before this one ends with its lease", "error", explain(err))
+			s.logger.Warn("cannot revoke the previous leader's lease, waiting for it to expire", "error", explain(err))
 		}
 	}
 	if err := s.leaderLock.recordLease(lease); err != nil {
-		s.logger.Warn("a restart after a crash will wait for this leadership's lease", "error", err)
+		s.logger.Warn("cannot write the leader lock file, so a restart after a crash will wait for the lease", "error", err)
 	}
 }

@@ -60,7 +60,7 @@ var ErrMemberAway = errors.New("one of the coordinators does not answer; start i
 var errJoining = fmt.Errorf("another coordinator is just joining: %w", ErrMemberAway)
 
 // errNoMajority is an ErrUnavailable: a change of the members that most of them did not take.
-var errNoMajority = fmt.Errorf("%w: most of the coordinators have not agreed in %v; `distorch coordinators` shows who is away: start them, and try again", ErrUnavailable, changeTime)
+var errNoMajority = fmt.Errorf("%w: no quorum of coordinators agreed within %v; `distorch coordinators` shows the unreachable ones: start them and try again", ErrUnavailable, changeTime)
 
 // joinTime is how long a member may take from being taken in to its start.
 const joinTime = 20 * time.Second
@@ -111,7 +111,7 @@ func (e *Embedded) listenPeers() error {
 	info := peerTLS(clientTLS(e.cfg))
 	ln, err := transport.NewListenerWithOpts(e.cfg.PeerAddress, "https", transport.WithTLSInfo(&info), transport.WithTimeout(rafthttp.ConnReadTimeout, rafthttp.ConnWriteTimeout))
 	if err != nil {
-		return fmt.Errorf("other coordinators' etcd cannot be listened for on %s: %w; choose another port with --etcd-peer-listen (coordinator.etcd.peer_listen)", e.cfg.PeerAddress, err)
+		return fmt.Errorf("cannot listen for the other coordinators' etcd on %s: %w; choose another port with --etcd-peer-listen (coordinator.etcd.peer_listen)", e.cfg.PeerAddress, err)
 	}
 	e.peers = ln
 	return nil
@@ -172,7 +172,7 @@ func (e *Embedded) reach(ctx context.Context) error {
 		return nil
 	}
 	moved := membership.Member{ID: types.ID(self.ID), RaftAttributes: membership.RaftAttributes{PeerURLs: []string{at}, IsLearner: !self.Votes}}
-	return explainMembers("tell the other members where this one is", change(ctx, e.etcd.Server.UpdateMember, moved))
+	return explainMembers("update this member's address", change(ctx, e.etcd.Server.UpdateMember, moved))
 }
 
 // Admit takes a member in that is reached at a URL, without a vote at first, and returns
@@ -201,13 +201,13 @@ func (e *Embedded) Admit(ctx context.Context, name, at string) ([]Member, error)
 			return nil, errJoining
 		case here || m.Name == name || m.Name == "":
 			if err := change(ctx, e.etcd.Server.RemoveMember, m.ID); err != nil {
-				return nil, explainMembers("remove what the member was before", err)
+				return nil, explainMembers("remove the member's previous registration", err)
 			}
 		}
 	}
 	now := time.Now()
 	if err := change(ctx, e.etcd.Server.AddMember, *membership.NewMemberAsLearner("", u, "", &now)); err != nil {
-		return nil, explainMembers("take a member in", err)
+		return nil, explainMembers("add a member", err)
 	}
 	return e.Members(), nil
 }
@@ -277,7 +277,7 @@ func (e *Embedded) Vote(ctx context.Context) (bool, error) {
 	if errors.Is(err, etcderrors.ErrLearnerNotReady) {
 		return false, nil // it still reads what there is
 	}
-	return err == nil, explainMembers("give this member a vote", err)
+	return err == nil, explainMembers("promote this member to a voter", err)
 }
 
 // mayVote decides from all members whether one that has no vote should have one.
@@ -372,7 +372,7 @@ func (e *Embedded) waitReady(ctx context.Context) error {
 		case <-say.C:
 		}
 		if several {
-			e.cfg.Logger.Warn("waiting for most of the coordinators", "away", e.unreachableMembers(ctx))
+			e.cfg.Logger.Warn("waiting for a quorum of coordinators", "away", e.unreachableMembers(ctx))
 		}
 	}
 }
@@ -406,14 +406,14 @@ func (e *LostError) Error() string {
 	if len(e.Away) > 0 {
 		who = " (" + strings.Join(e.Away, ", ") + ")"
 	}
-	return "most of the coordinators are away" + who + ": what is deployed goes on, and nothing can be changed until one of them is back"
+	return "no quorum: most coordinators are unreachable" + who + ": deployments keep running, but nothing can be changed until one of them is back"
 }
 
 // Is makes it an ErrUnavailable.
 func (e *LostError) Is(target error) bool { return target == ErrUnavailable }
 
 // ErrRemoved is why a member ended that the others have removed.
-var ErrRemoved = errors.New("this coordinator was removed from its cluster; `distorch coordinator --join` takes it back, with a token of `distorch token create --for-coordinator`")
+var ErrRemoved = errors.New("this coordinator was removed from its cluster; to add it back, run `distorch coordinator --join` with a token from `distorch token create --for-coordinator`")
 
 // Done is closed when the server has ended, by Close or by itself.
 func (e *Embedded) Done() <-chan struct{} { return e.etcd.Server.StopNotify() }
@@ -440,5 +440,5 @@ func (e *Embedded) Ended() error {
 	if len(e.Members()) > 1 || e.etcd.Server.IsIDRemoved(uint64(e.etcd.Server.MemberID())) {
 		return ErrRemoved
 	}
-	return errors.New("etcd has ended by itself; its log has the reason")
+	return errors.New("etcd stopped unexpectedly; its log has the reason")
 }

@@ -13,7 +13,7 @@ import (
 // OwnedError says that a state is another cluster's.
 type OwnedError struct{ Cluster string }
 
-func (e *OwnedError) Error() string { return "it is that of cluster " + e.Cluster }
+func (e *OwnedError) Error() string { return "it belongs to cluster " + e.Cluster }
 
 // Own claims the state for a cluster, by its id: in an etcd that others use, two with one
 // prefix would write over each other's. It returns an OwnedError to the second.

@@ -19,7 +19,7 @@ import (
 // Errors of a pod that wants a node's name.
 var (
 	// ErrHeld is temporary: the pod before it still runs, or its lease has not ended.
-	ErrHeld = errors.New("the pod before it is still there")
+	ErrHeld = errors.New("the previous pod still exists")
 	// ErrShutOut is for the very pod that an operator removed.
 	ErrShutOut = errors.New("this pod was removed from the cluster with `distorch nodes remove`; delete the pod, and the next one joins")
 )

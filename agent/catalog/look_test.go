@@ -132,7 +132,7 @@ func TestLookSeesWhatChanged(t *testing.T) {
 	if err := os.Chtimes(b, long, long); err != nil {
 		t.Fatal(err)
 	}
-	if l = look("a.gguf"); l.Skipped[0].Growing || !strings.Contains(l.Skipped[0].Reason(), "do it again") {
+	if l = look("a.gguf"); l.Skipped[0].Growing || !strings.Contains(l.Skipped[0].Reason(), "repeat it") {
 		t.Errorf("a download that ended long ago is %+v", l.Skipped)
 	}
 	put(t, b, raw)

@@ -115,7 +115,7 @@ func (n Node) links() (out []string) {
 	return out
 }
 
-// visit puts a node behind all that it needs.
+// visit puts a node after all that it needs.
 func (w *Worker) visit(it *item, id string, done map[string]bool) {
 	if done[id] {
 		return

@@ -30,7 +30,7 @@ func (e *Refusal) Error() string {
 	again := ""
 	switch e.Reason {
 	case "tensor-missing", "tensor-shape", "block-gap":
-		again = "; if the file was downloaded, converted or merged, do that again"
+		again = "; download, convert or merge the file again"
 	}
 	return fmt.Sprintf("%v: %s%s", e.kind, e.Message, again)
 }

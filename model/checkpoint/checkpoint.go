@@ -120,7 +120,7 @@ func openPart(open Opener, path string, i, n int) (part, error) {
 		return part{}, err
 	}
 	if no, count := f.Split(); (no != i || count != n) && (count > 1 || n > 1) {
-		err := fmt.Errorf("open %s: its header says part %d of %d, its name part %d of %d; give it back the name that it was made with", path, no+1, count, i+1, n)
+		err := fmt.Errorf("open %s: its header says part %d of %d, its name part %d of %d; restore the file's original name", path, no+1, count, i+1, n)
 		return part{}, errors.Join(err, f.Close())
 	}
 	return ofGGUF(f), nil
@@ -195,7 +195,7 @@ func (c *file) add(p part) error {
 	c.parts = append(c.parts, p)
 	for _, t := range p.tensors {
 		if first, twice := c.byName[t.Name]; twice {
-			return fmt.Errorf("open %s: tensor %.200q is in %s as well; the parts are not of one checkpoint", p.Path(), t.Name, filepath.Base(c.parts[c.tensors[first].Part].Path()))
+			return fmt.Errorf("open %s: tensor %.200q is in %s as well; the parts belong to different checkpoints", p.Path(), t.Name, filepath.Base(c.parts[c.tensors[first].Part].Path()))
 		}
 		t.Part = i
 		c.byName[t.Name] = len(c.tensors)

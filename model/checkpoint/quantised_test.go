@@ -146,7 +146,7 @@ func TestRefusesWeightsByName(t *testing.T) {
 		{true, "weight_correction", []safetensors.Data{weight(tensor.I8, 4, 64), row, floats("a.weight_correction", nil, 1), describe(`{"format":"int8_tensorwise"}`)}},
 		{true, `scale "a.weight_scale" is F32 [2,2]`, []safetensors.Data{weight(tensor.F8E4M3, 4, 64), floats("a.weight_scale", tensor.Shape{2, 2}, 1, 1, 1, 1), describe(`{"format":"float8_e4m3fn"}`)}},
 		{true, "groups of 100", []safetensors.Data{weight(tensor.I8, 4, 64), row, describe(`{"format":"int8_tensorwise","convrot":true,"convrot_groupsize":100}`)}},
-		{true, "groups of 256, and a power of 4 that divides its 64 columns", []safetensors.Data{weight(tensor.I8, 4, 64), row, describe(`{"format":"int8_tensorwise","convrot":true}`)}},
+		{true, "groups of 256, but only a power of 4 that divides its 64 columns", []safetensors.Data{weight(tensor.I8, 4, 64), row, describe(`{"format":"int8_tensorwise","convrot":true}`)}},
 		{true, "groups of -4", []safetensors.Data{weight(tensor.I8, 4, 64), row, describe(`{"format":"int8_tensorwise","convrot":true,"convrot_groupsize":-4}`)}},
 		{true, "no comfy_quant says how", []safetensors.Data{weight(tensor.I8, 4, 64), row}},
 		{true, "NF4 of bitsandbytes", []safetensors.Data{weight(tensor.U8, 4, 64), text("a.weight.quant_state.bitsandbytes__nf4", "{}"), floats("a.weight.absmax", nil, 1)}},
@@ -166,7 +166,7 @@ func TestRefusesWeightsByName(t *testing.T) {
 		{false, "no a.weight_scale_2", []safetensors.Data{weight(tensor.U8, 4, 64), row, describe(`{"format":"nvfp4"}`)}},
 		{false, "does not fit its weight", []safetensors.Data{weight(tensor.F8E4M3, 4, 64), codes("a.weight_scale", tensor.U8, 4, 2), describe(`{"format":"mxfp8"}`)}},
 		{false, "one for 16 of 128 columns in each of 4 rows", []safetensors.Data{weight(tensor.I8, 4, 64), floats("a.weight_s_channel", nil, 1), floats("a.weight_s_rel", tensor.Shape{4}, 1, 1, 1, 1), describe(`{"format":"asym_w4a8_int8","convrot_groupsize":64}`)}},
-		{false, "is NaN where a number must be", []safetensors.Data{weight(tensor.F8E4M3, 4, 64), floats("a.weight_scale", nil, float32(math.NaN())), describe(`{"format":"float8_e4m3fn"}`)}},
+		{false, "is NaN and not a valid number", []safetensors.Data{weight(tensor.F8E4M3, 4, 64), floats("a.weight_scale", nil, float32(math.NaN())), describe(`{"format":"float8_e4m3fn"}`)}},
 		{false, "has two scales", []safetensors.Data{weight(tensor.F8E4M3, 4, 64), whole, floats("a.scale_weight", nil, 1)}},
 	} {
 		f, err := written(t, nil, c.data...)
@@ -381,7 +381,7 @@ func FuzzQuantised(f *testing.F) {
 			if x.Size > 64*most {
 				t.Fatalf("%s: %v of %d bytes", x.Name, x.Shape, x.Size)
 			}
-			if err := c.ReadAt(make([]byte, x.Size), x, 0); err != nil && !strings.Contains(err.Error(), "where a number must be") {
+			if err := c.ReadAt(make([]byte, x.Size), x, 0); err != nil && !strings.Contains(err.Error(), "and not a valid number") {
 				t.Fatalf("%s is shown and cannot be read: %v", x.Name, err)
 			}
 		}

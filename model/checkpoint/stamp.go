@@ -59,11 +59,11 @@ func (s Stamp) Equal(t Stamp) bool { return slices.Equal(s, t) }
 // was opened.
 type ChangedError struct {
 	Path string
-	What string // "it was taken away"
+	What string // "it was removed"
 }
 
 func (e *ChangedError) Error() string {
-	return fmt.Sprintf("%s was changed while it was in use: %s; it is read anew once it is left alone", e.Path, e.What)
+	return fmt.Sprintf("%s was changed while it was in use: %s; it is read again when it stops changing", e.Path, e.What)
 }
 
 // Check looks again: a *ChangedError says what has happened to the files. Their
@@ -72,7 +72,7 @@ func (s Stamp) Check() error {
 	for _, was := range s {
 		info, err := os.Stat(was.Path)
 		if errors.Is(err, fs.ErrNotExist) {
-			return &ChangedError{was.Path, "it was taken away"}
+			return &ChangedError{was.Path, "it was removed"}
 		}
 		if err != nil {
 			return err
@@ -80,7 +80,7 @@ func (s Stamp) Check() error {
 		inode, _ := identity(info)
 		switch {
 		case inode != was.Inode:
-			return &ChangedError{was.Path, "another file has taken its place"}
+			return &ChangedError{was.Path, "it was replaced by another file"}
 		case info.Size() != was.Bytes:
 			return &ChangedError{was.Path, fmt.Sprintf("it had %d bytes and has %d", was.Bytes, info.Size())}
 		case info.ModTime().UnixNano() != was.Modified:

@@ -9,9 +9,9 @@ import "github.com/distorch/distorch/model/arch"
 // order (after ComfyUI's model_detection.py).
 func foreign() []arch.Foreign {
 	return []arch.Foreign{
-		{Name: "a LoRA, which goes on top of a model and is none (deploy --lora)", Markers: []string{"lora_"}, Alone: true},
-		{Name: "a LoRA, which goes on top of a model and is none (deploy --lora)", Markers: []string{".lora_A.weight"}, Alone: true},
-		{Name: "a LoRA, which goes on top of a model and is none (deploy --lora)", Markers: []string{".lora_down.weight"}, Alone: true},
+		{Name: "a LoRA, not a model (add it to a model with deploy --lora)", Markers: []string{"lora_"}, Alone: true},
+		{Name: "a LoRA, not a model (add it to a model with deploy --lora)", Markers: []string{".lora_A.weight"}, Alone: true},
+		{Name: "a LoRA, not a model (add it to a model with deploy --lora)", Markers: []string{".lora_down.weight"}, Alone: true},
 		{Name: "WAN's VACE module alone, without the model that it steers; use a whole VACE model, such as wan2.1_vace_14B", Markers: []string{"vace_blocks.", "vace_patch_embedding."}, Alone: true},
 		{Name: "HiDream", Markers: []string{"caption_projection.0.linear.weight"}},
 		{Name: "MiniMax H3", Markers: []string{"video_patch_proj.weight", "audio_patch_proj.weight"}},

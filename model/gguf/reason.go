@@ -73,9 +73,9 @@ func (e *FormatError) Error() string {
 	case e.unsupported():
 		return "not a GGUF file that this build reads: " + s
 	case e.Reason == HeaderTruncated, e.Reason == OffsetOutside:
-		s += "; if it was copied or downloaded, that may have ended early: do it again"
+		s += "; the copy or download may be incomplete: repeat it"
 	case e.Reason == TypeRemoved:
-		s += "; take a file of the same model with a type of today, such as Q8_0"
+		s += "; use a file of the same model with a current type, such as Q8_0"
 	}
 	return "not a valid GGUF file: " + s
 }

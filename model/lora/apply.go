@@ -239,7 +239,7 @@ func (r *rewriter) widened() (*graph.Model, error) {
 	for i := range r.out.Uses {
 		for name, s := range r.out.Uses[i].Patch.Wider {
 			if old, ok := wider[name]; ok && !old.Equal(s) {
-				return nil, fmt.Errorf("LoRAs make %s %v and %v; one deployment takes one of them", name, old, s)
+				return nil, fmt.Errorf("LoRAs make %s %v and %v; use only one of them in a deployment", name, old, s)
 			}
 			wider[name] = s
 		}

@@ -208,7 +208,7 @@ func TestNotApplied(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if err := lora.Match(m.base.Graph, m.Params, f).Err(); err == nil || !strings.Contains(err.Error(), "text encoder") || !strings.Contains(err.Error(), "take a LoRA that was trained for it") {
+	if err := lora.Match(m.base.Graph, m.Params, f).Err(); err == nil || !strings.Contains(err.Error(), "text encoder") || !strings.Contains(err.Error(), "use a LoRA that was trained for it") {
 		t.Errorf("a file without a layer of the model: %v", err)
 	}
 }

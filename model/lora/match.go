@@ -93,14 +93,14 @@ func (p *Patch) Err() error {
 			}
 			texts = append(texts, n.String())
 		}
-		return fmt.Errorf("%w: %s; pairs (up, down, alpha), LoHa, LoKr, DoRA and plain differences are read: merge this file into the checkpoint, or extract a LoRA of pairs from the merged one", ErrUnsupported, strings.Join(texts, "; "))
+		return fmt.Errorf("%w: %s; supported are standard LoRA (up, down, alpha), LoHa, LoKr, DoRA and plain differences: merge this file into the checkpoint, or extract a standard LoRA from the merged one", ErrUnsupported, strings.Join(texts, "; "))
 	}
 	if p.Layers == 0 {
 		why := "it has no layer"
 		if len(p.Unused) > 0 {
 			why = p.Unused[0].String()
 		}
-		return fmt.Errorf("none of its layers fits this model (%s); take a LoRA that was trained for it", why)
+		return fmt.Errorf("none of its layers fits this model (%s); use a LoRA that was trained for it", why)
 	}
 	return nil
 }

@@ -213,7 +213,7 @@ func Parse(tensors []Tensor) (*File, error) {
 		}
 	}
 	if !found {
-		return nil, fmt.Errorf("no tensor is named as one of a LoRA")
+		return nil, fmt.Errorf("no tensor has a LoRA key name")
 	}
 	slices.SortFunc(f.Changes, func(a, b Change) int { return cmp.Compare(a.Layer, b.Layer) })
 	f.Style = f.style()

@@ -19,7 +19,7 @@ import (
 func values(f checkpoint.File, name string, first, n, width int64) ([]float32, error) {
 	t, ok := f.Lookup(name)
 	if !ok {
-		return nil, fmt.Errorf("%s: tensor %s is missing; the file is not the one that was placed", f.Path(), plaintext.Quote(name))
+		return nil, fmt.Errorf("%s: tensor %s is missing; the file has changed since it was deployed", f.Path(), plaintext.Quote(name))
 	}
 	return rowsOf(f, t, first, n, width)
 }
@@ -31,7 +31,7 @@ func rowsOf(f checkpoint.File, t checkpoint.Tensor, first, n, width int64) ([]fl
 		return nil, fmt.Errorf("%s: tensor %s: %w", f.Path(), plaintext.Quote(t.Name), err)
 	}
 	if (first+n)*int64(row) > int64(t.Size) {
-		return nil, fmt.Errorf("%s: tensor %s is %v, rows %d to %d of %d elements are wanted; the file is not the one that was placed", f.Path(), plaintext.Quote(t.Name), t.Shape, first, first+n, width)
+		return nil, fmt.Errorf("%s: tensor %s is %v, rows %d to %d of %d elements are wanted; the file has changed since it was deployed", f.Path(), plaintext.Quote(t.Name), t.Shape, first, first+n, width)
 	}
 	raw := make([]byte, n*int64(row))
 	if err := f.ReadAt(raw, t, first*int64(row)); err != nil {
@@ -55,7 +55,7 @@ func number(d tensor.DType) bool {
 func readNumber(f checkpoint.File, name string) (float64, error) {
 	t, ok := f.Lookup(name)
 	if !ok || !number(t.DType) || t.Size != tensor.Bytes(t.DType.Size()) {
-		return 0, fmt.Errorf("%s: tensor %s is no longer one number; the file is not the one that was placed", f.Path(), plaintext.Quote(name))
+		return 0, fmt.Errorf("%s: tensor %s is no longer one number; the file has changed since it was deployed", f.Path(), plaintext.Quote(name))
 	}
 	raw := make([]byte, 8)
 	if err := f.ReadAt(raw[:t.Size], t, 0); err != nil {

@@ -54,7 +54,7 @@ func (d description) read(name string, v any) *Refusal {
 		return nil
 	}
 	if err := json.Unmarshal(raw, v); err != nil {
-		return broken("%s: %s is %.60s, which it cannot be", d.from, name, raw)
+		return broken("%s: %s is %.60s, which is not a valid value", d.from, name, raw)
 	}
 	return nil
 }

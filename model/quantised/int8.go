@@ -45,7 +45,7 @@ func (r *reader) int8(w *Weight, l *layer, d description, p packing) (*Refusal, 
 		}
 		m.scale = v
 	case !perRow(s, stored):
-		return foreign("scale %s is %v %v, for an int8 weight of %v: one for the whole tensor or for each row is read", plaintext.Quote(s.Name), s.DType, s.Shape, stored), nil
+		return foreign("scale %s is %v %v, for an int8 weight of %v: only one scale per tensor or per row is supported", plaintext.Quote(s.Name), s.DType, s.Shape, stored), nil
 	default:
 		m.scales = s
 	}
@@ -97,7 +97,7 @@ func rotation(m *byRow, l *layer, d description, always bool) *Refusal {
 		return nil
 	}
 	if group < 4 || group > tensor.MaxRotation || group&(group-1) != 0 || group&0x5555555555555555 == 0 || m.k%group != 0 {
-		return foreign("layer %s is rotated in groups of %d, and a power of 4 that divides its %d columns is read", plaintext.Quote(l.name), group, m.k)
+		return foreign("layer %s is rotated in groups of %d, but only a power of 4 that divides its %d columns is supported", plaintext.Quote(l.name), group, m.k)
 	}
 	m.group = int(group)
 	for _, to := range []tensor.DType{tensor.I8H16, tensor.I8H64, tensor.I8H256} {

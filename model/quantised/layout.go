@@ -236,7 +236,7 @@ func (r *reader) scaled(w *Weight, l *layer, format string) (*Refusal, error) {
 // scaledRows is fp8 with a scale for each row: each of its blocks has it.
 func (r *reader) scaledRows(w *Weight, s Tensor) *Refusal {
 	if !perRow(s, w.Shape) || w.DType != tensor.F8E4M3 || w.Shape[1]%f8Block != 0 {
-		return foreign("scale %s is %v %v, for a weight of %v %v: one for the whole tensor or for each row of F8_E4M3 is read", plaintext.Quote(s.Name), s.DType, s.Shape, w.DType, w.Shape)
+		return foreign("scale %s is %v %v, for a weight of %v %v: only one scale per tensor, or per row of F8_E4M3, is supported", plaintext.Quote(s.Name), s.DType, s.Shape, w.DType, w.Shape)
 	}
 	w.DType = tensor.F8E4M3B64
 	w.made = (&byRow{to: w.DType, k: w.Shape[1], scales: s}).joint(input{w.Name, 1, w.Shape[1]})
@@ -255,7 +255,7 @@ func float(d tensor.DType) bool { return d == tensor.F32 || d == tensor.BF16 || 
 // one reads a scale for a whole tensor.
 func (r *reader) one(s Tensor) (float32, *Refusal, error) {
 	if n, err := s.Shape.Elements(); err != nil || n != 1 || !float(s.DType) {
-		return 0, foreign("scale %s is %v %v, and one number is read", plaintext.Quote(s.Name), s.DType, s.Shape), nil
+		return 0, foreign("scale %s is %v %v, but must be a single number", plaintext.Quote(s.Name), s.DType, s.Shape), nil
 	}
 	raw, v := make([]byte, s.DType.Size()), make([]float32, 1)
 	if err := r.read(raw, s.Name, 0); err != nil {
@@ -273,7 +273,7 @@ func (r *reader) one(s Tensor) (float32, *Refusal, error) {
 func finite(x float32) bool { return !math.IsNaN(float64(x)) && !math.IsInf(float64(x), 0) }
 
 func notFinite(name string, x float32) error {
-	return fmt.Errorf("scale %s is %g where a number must be: the file is damaged, download it again", plaintext.Quote(name), x)
+	return fmt.Errorf("scale %s is %g and not a valid number: the file is damaged, download it again", plaintext.Quote(name), x)
 }
 
 func missing(l *layer, kind string) *Refusal {

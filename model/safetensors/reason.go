@@ -84,13 +84,13 @@ func (e *FormatError) Error() string {
 		s += ": " + e.Detail
 	}
 	if e.newer {
-		return "not a safetensors file that this build reads: " + s + ", which may be newer than this build; take a file of the same model in BF16, F16 or fp8, or a newer distorch"
+		return "not a safetensors file that this build reads: " + s + ", which may be newer than this build; use a file of the same model in BF16, F16 or fp8, or a newer distorch"
 	}
 	switch e.Reason {
 	case HeaderTruncated, OffsetsOutside:
-		s += "; if it was copied or downloaded, that may have ended early: do it again"
+		s += "; the copy or download may be incomplete: repeat it"
 	case HeaderTooLong:
-		s += "; so it begins as no safetensors file does: download the model again"
+		s += "; the file does not begin like a safetensors file: download the model again"
 	}
 	return "not a valid safetensors file: " + s
 }

@@ -46,7 +46,7 @@ func Mistake(src Source) error {
 		}
 	}
 	if len(bytes.Trim(begin, "\x00")) == 0 && len(begin) == beginning {
-		return &MistakenError{"a file that begins with zeros, as a download does that has reserved its space", "let it finish, or download it again", false}
+		return &MistakenError{"a file that begins with zeros, like an unfinished download", "let it finish, or download it again", false}
 	}
 	return mistakenText(begin)
 }
@@ -61,7 +61,7 @@ type kind struct {
 
 func kinds() []kind {
 	const (
-		convert  = "it can run code when it is read, so it is not; take the safetensors file of the same model, or convert it in ComfyUI or with the package safetensors"
+		convert  = "distorch does not load it, because loading it can run code; use the safetensors file of the same model, or convert it in ComfyUI or with the safetensors package"
 		download = "download the model itself"
 	)
 	return []kind{
@@ -69,10 +69,10 @@ func kinds() []kind {
 		{[]string{"PK\x03\x04"}, "data.pkl", "a PyTorch file (.pt, .pth, .ckpt, .bin)", convert, true},
 		{[]string{"PK\x03\x04", "PK\x05\x06", "7z\xbc\xaf\x27\x1c", "Rar!", "\x1f\x8b", "\xfd7zXZ\x00", "\x28\xb5\x2f\xfd", "BZh"}, "", "a compressed archive", "unpack it and use the model inside", false},
 		{[]string{"\x80\x02", "\x80\x03", "\x80\x04", "\x80\x05"}, "", "a Python pickle, as older PyTorch files are (.pt, .pth, .ckpt, .bin)", convert, true},
-		{[]string{"lmgg", "tjgg", "fmgg"}, "", "a GGML file of the time before GGUF", "take the GGUF file of the same model", true},
-		{[]string{"GGUF"}, "", "a GGUF file, where a safetensors file is wanted", "give it the ending .gguf if it is a model", true},
-		{[]string{"\x89PNG", "\xff\xd8\xff", "GIF8", "RIFF"}, "", "a picture, sound or film", download, false},
-		{[]string{"\x89HDF", "\x93NUMPY"}, "", "a file of HDF5 or NumPy", "take the safetensors file of the same model", true},
+		{[]string{"lmgg", "tjgg", "fmgg"}, "", "a file in the older GGML format", "use the GGUF file of the same model", true},
+		{[]string{"GGUF"}, "", "a GGUF file, where a safetensors file is wanted", "give it the extension .gguf if it is a model", true},
+		{[]string{"\x89PNG", "\xff\xd8\xff", "GIF8", "RIFF"}, "", "an image, audio or video file", download, false},
+		{[]string{"\x89HDF", "\x93NUMPY"}, "", "a file of HDF5 or NumPy", "use the safetensors file of the same model", true},
 	}
 }
 
@@ -89,7 +89,7 @@ func mistakenText(begin []byte) error {
 		return nil
 	}
 	text = strings.Join(strings.Fields(text), " ")
-	const refused = "if it was downloaded, that was refused or needed a login; accept the model's licence, sign in and download it again"
+	const refused = "the download was probably refused or needed a login; accept the model's licence, sign in and download it again"
 	if low := strings.ToLower(text); strings.HasPrefix(low, "<!doctype") || strings.HasPrefix(low, "<html") || strings.HasPrefix(low, "<?xml") || strings.HasPrefix(low, "<head") {
 		return &MistakenError{"a web page", refused, false}
 	}

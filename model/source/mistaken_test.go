@@ -27,7 +27,7 @@ func TestMistake(t *testing.T) {
 		{"torch", "PK\x03\x04\x00\x00\x08\x08\x00\x00\x00\x00\x00\x00archive/data.pkl", "a PyTorch file", true},
 		{"zip", "PK\x03\x04\x00\x00\x08\x08model/flux.safetensors", "a compressed archive", false},
 		{"pickle", "\x80\x02\x8a\x0al\xfc\x9cF\xf9 j\xa8P\x19.", "a Python pickle", true},
-		{"zeros", strings.Repeat("\x00", 600), "reserved its space", false},
+		{"zeros", strings.Repeat("\x00", 600), "unfinished download", false},
 		{"empty", "", "", false},
 		{"binary", "\x01\x02\x03\x04\x05\x06\x07\xff\xfe", "", false},
 	} {

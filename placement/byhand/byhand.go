@@ -65,7 +65,7 @@ func assignment(l allocation.Layout, p *placement.Problem) (*placement.Allocatio
 		where := s.Device.Local()
 		if n := s.Device.Node(); n != l.Compute.Node() {
 			if where != cpu {
-				return nil, fmt.Errorf("blocks %d-%d would rest on %s and be computed on %s: of another node only the memory of its cpu keeps blocks; say %s/cpu, or leave the string out and let the model be placed over both nodes",
+				return nil, fmt.Errorf("blocks %d-%d would be stored on %s and computed on %s: another node can store blocks only in its RAM; write %s/cpu, or leave the string out and let the model be placed over both nodes",
 					s.First, s.First+s.Blocks-1, s.Device, l.Compute, n)
 			}
 			where = n + "/" + cpu
@@ -76,7 +76,7 @@ func assignment(l allocation.Layout, p *placement.Problem) (*placement.Allocatio
 }
 
 // ErrNoGPU is the error of virtual VRAM in a cluster without a device to take blocks off.
-var ErrNoGPU = errors.New("virtual VRAM takes blocks off a GPU, and no usable node has one; leave it out, or say with an allocation string which device computes")
+var ErrNoGPU = errors.New("virtual VRAM takes blocks off a GPU, and no usable node has one; leave it out, or name the compute device in an allocation string")
 
 // Virtual lists the assignments that keep all but so many bytes of the model's blocks on a GPU and the rest in its node's
 // RAM: one for each GPU that computes in the model's dtype and could hold them, in the order of the nodes. The error says why there is none.
@@ -130,7 +130,7 @@ func namedNodes(text string, nodes []placement.Node) ([]placement.Node, error) {
 		if len(names) == 0 {
 			return nil, placement.ErrNoNodes
 		}
-		return nil, fmt.Errorf("allocation %.80q names no node that is here; say on which of the cluster's nodes (%s), such as %s/cuda:0", text, strings.Join(names, ", "), names[0])
+		return nil, fmt.Errorf("allocation %.80q names no node of this cluster; name one of the cluster's nodes (%s), such as %s/cuda:0", text, strings.Join(names, ", "), names[0])
 	}
 	return out, nil
 }

@@ -152,7 +152,7 @@ func (b *builder) nodes(m *mapping) {
 		return
 	}
 	if len(b.out.Nodes)+len(all) > maxNodes {
-		b.bad(name.at, "over %d nodes; placement handles no more", maxNodes)
+		b.bad(name.at, "over %d nodes; the planner supports no more", maxNodes)
 		return
 	}
 	for _, one := range all {
@@ -412,7 +412,7 @@ func (b *builder) link(m *mapping, seen map[[2]placement.NodeID]int) {
 	for _, one := range all {
 		way := [2]placement.NodeID{one.From, one.To}
 		if line, twice := seen[way]; twice {
-			b.bad(m.at, "the link from %q to %q is given twice, first in line %d; take one away", one.From, one.To, line)
+			b.bad(m.at, "the link from %q to %q is given twice, first in line %d; remove one", one.From, one.To, line)
 			continue
 		}
 		seen[way] = m.at.line

@@ -234,7 +234,7 @@ func (r *reader) object(n *yaml.Node, t *table) *mapping {
 			continue
 		}
 		if first, twice := m.keys[f.key]; twice {
-			r.bad(where, "%s is given twice, first in line %d; take one away", f.key, first.line)
+			r.bad(where, "%s is given twice, first in line %d; remove one", f.key, first.line)
 			continue
 		}
 		m.keys[f.key] = where
@@ -258,7 +258,7 @@ func (r *reader) unknown(at spot, key string, t *table) string {
 		return near
 	}
 	if key == "<<" {
-		r.bad(at, "merge keys are not read; write the keys out, or use count and ranges (lab-{01..16})")
+		r.bad(at, "YAML merge keys are not supported; write the keys out, or use count and ranges (lab-{01..16})")
 		return ""
 	}
 	r.bad(at, "unknown key %.60q; a %s has %s", key, t.name, strings.Join(t.keys(), ", "))
@@ -276,7 +276,7 @@ func (r *reader) complete(m *mapping, t *table) {
 		_, a := m.keys[pair[0]]
 		second, b := m.keys[pair[1]]
 		if a && b {
-			r.bad(second, "%s and %s exclude each other; take one away", pair[0], pair[1])
+			r.bad(second, "%s and %s exclude each other; remove one", pair[0], pair[1])
 		}
 	}
 	some := len(t.either) == 0
@@ -362,7 +362,7 @@ func (r *reader) form(f *field) string {
 	case word:
 		return "it must be one of " + strings.Join(f.words, ", ")
 	}
-	return "it must be a text"
+	return "it must be a string"
 }
 
 func (r *reader) scalar(v *value, n *yaml.Node, f *field) bool {
@@ -435,7 +435,7 @@ func (r *reader) figure(v *value, n *yaml.Node, f *field) bool {
 func (r *reader) plain(n *yaml.Node, at spot, f *field) bool {
 	tag := n.ShortTag()
 	if n.Kind != yaml.ScalarNode || tag != "!!str" && tag != "!!int" {
-		r.bad(at, "%s is %s; it must be a text", f.key, is(n))
+		r.bad(at, "%s is %s; it must be a string", f.key, is(n))
 		return false
 	}
 	if problem := unshowable(n.Value); problem != "" {
@@ -497,7 +497,7 @@ func (r *reader) curves(n *yaml.Node, at spot, f *field) *value {
 			continue
 		}
 		if first, twice := seen[key.Value]; twice {
-			r.bad(where, "%s is given twice, first in line %d; take one away", key.Value, first.line)
+			r.bad(where, "%s is given twice, first in line %d; remove one", key.Value, first.line)
 			continue
 		}
 		seen[key.Value] = where
@@ -506,7 +506,7 @@ func (r *reader) curves(n *yaml.Node, at spot, f *field) *value {
 		if list.Kind == yaml.SequenceNode {
 			nodes = list.Content[:min(len(list.Content), maxPoints)]
 			if len(list.Content) > maxPoints || len(nodes) == 0 {
-				r.bad(where, "%s has %d points; 1 to %d", key.Value, len(list.Content), maxPoints)
+				r.bad(where, "%s has %d points; give 1 to %d", key.Value, len(list.Content), maxPoints)
 			}
 		}
 		for _, p := range nodes {

@@ -283,7 +283,7 @@ func (q *Queue) String() string {
 	case q.Pipelines > 1:
 		return fmt.Sprintf("%d replicas give an output every %s, this plan every %s: %.2f times as many (--objective throughput)", q.Pipelines, placement.Seconds(q.Seconds), placement.Seconds(q.PlanSeconds), q.PlanSeconds/q.Seconds)
 	default:
-		return fmt.Sprintf("another cut gives an output every %s, this plan every %s: %.2f times as many (--objective throughput)", placement.Seconds(q.Seconds), placement.Seconds(q.PlanSeconds), q.PlanSeconds/q.Seconds)
+		return fmt.Sprintf("another split gives an output every %s, this plan every %s: %.2f times as many (--objective throughput)", placement.Seconds(q.Seconds), placement.Seconds(q.PlanSeconds), q.PlanSeconds/q.Seconds)
 	}
 }
 
@@ -304,7 +304,7 @@ func (r *Report) Explain() string {
 		}
 	}
 	section("other plans", len(r.Alternatives), func(i int) string { return r.Alternatives[i].String() })
-	section("other rules, in this cost model", len(r.Rivals), func(i int) string { return r.Rivals[i].Title + ": " + r.Rivals[i].String() })
+	section("baselines, in the same cost model", len(r.Rivals), func(i int) string { return r.Rivals[i].Title + ": " + r.Rivals[i].String() })
 	section("what would help most", len(r.Sensitivity), func(i int) string { return r.Sensitivity[i].String() })
 	return b.String()
 }

@@ -65,7 +65,7 @@ func TestSharedTokens(t *testing.T) {
 	for gbit, wants := range map[float64][]string{
 		40: {
 			"model wan: 40.0 s/it on 2 nodes, optimal", "  0      a     cpu      head 0-39 tail, 67 % of tokens  ", "         b     cpu      33 % of tokens  ",
-			"tokens over 2 nodes: 40.0 s/it, one host 60.0; needs 4.0 Gbit/s, has 38\n", "each of the 2 holds all of the stage's weights: 24.0 GB to copy and to keep\n",
+			"tokens over 2 nodes: 40.0 s/it, one host 60.0; needs 4.0 Gbit/s, has 38\n", "each of the 2 holds a full copy of the stage's weights: 24.0 GB to transfer and store\n",
 			"  on one host: 60.0 s/it, 1.50 times as long (a 0-39)\n",
 		},
 		0.1: {"model wan: 60", "one host: this plan; no split is faster\n", "  sharing tokens: ", "Gbit/s, has 0.094)\n", "  10 Gbit/s on every network: 40.1 s/it"},

@@ -20,7 +20,7 @@ import (
 // catalogued returns a device by name. A GPU has the reserve that a cluster file would give it.
 func (e *editor) catalogued(w word) (placement.Device, error) {
 	if e.opt.Device == nil {
-		return placement.Device{}, e.bad(w, "", "no device by name: there is no catalogue here")
+		return placement.Device{}, e.bad(w, "", "cannot look up a device by name, because no catalogue is available")
 	}
 	if w.s == "" {
 		return placement.Device{}, e.bad(w, "", "a device of the catalogue, such as rtx4090")
@@ -279,7 +279,7 @@ func (e *editor) dtype(key string, w word) error {
 // table makes the model anew.
 func (e *editor) table(w word, t Tables) error {
 	if e.opt.Table == nil {
-		return e.bad(w, "", "no other table: the model's shapes are not known here")
+		return e.bad(w, "", "cannot change this, because the model's shapes are not known here")
 	}
 	m, batches, err := e.opt.Table(t)
 	if err != nil {
@@ -292,7 +292,7 @@ func (e *editor) table(w word, t Tables) error {
 func (e *editor) rate(w word) (float64, error) {
 	v, _, err := cluster.ParseRate(w.s)
 	if err == nil && v < 1 {
-		err = errors.New("0 is no rate")
+		err = errors.New("the rate must not be 0")
 	}
 	if err != nil {
 		return 0, e.bad(w, "", "a rate such as 10gbps or 1.2GB/s: %v", err)

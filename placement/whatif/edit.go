@@ -159,9 +159,9 @@ func (e *editor) edit(w word) error {
 	case slices.Contains(verbs(), verb.s) && spaced:
 		return e.do(verb.s, rest)
 	case slices.Contains(verbs(), verb.s):
-		return e.bad(rest, "", "a node behind %q", verb.s)
+		return e.bad(rest, "", "a node after %q", verb.s)
 	case slices.Contains(keys(), w.s):
-		return e.bad(rest, "", "\"=\" and a value behind %q", w.s)
+		return e.bad(rest, "", "\"=\" and a value after %q", w.s)
 	}
 	first := verb
 	if assigned && len(key.s) < len(verb.s) || !spaced {
@@ -263,7 +263,7 @@ func (e *editor) node(w word) (int, error) {
 func (e *editor) device(w word) (node, device int, err error) {
 	name, id, ok := w.cut("/")
 	if !ok {
-		return 0, 0, e.bad(id, "", "\"/\" and a device behind the node")
+		return 0, 0, e.bad(id, "", "\"/\" and a device after the node")
 	}
 	if node, err = e.node(name); err != nil {
 		return 0, 0, err

@@ -104,7 +104,7 @@ func TestErrors(t *testing.T) {
 		"":                            `character 1: want an edit such as "nic a=10gbps"`,
 		"lnk a-b=1gbps":               `character 1: want one of add, disk, exclude, link, memory, nic, ram, remove, or a setting dtype, fit, kv, max-degree, max-nodes, max-pipelines, numerics, objective, reserve, split, stored, workload, did you mean "link"?`,
 		"max-node=1":                  `did you mean "max-nodes"?`,
-		"nic":                         `character 4: want a node behind "nic"`,
+		"nic":                         `character 4: want a node after "nic"`,
 		"nic  living-rom=1gbps":       `character 6: want a node of the cluster (a, living-room), did you mean "living-room"?`,
 		"nic a=1 furlong":             `character 7: want a rate such as 10gbps or 1.2GB/s`,
 		"nic a=NaNgbps":               `character 7: want a rate`,

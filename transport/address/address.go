@@ -139,7 +139,7 @@ type NotHereError struct {
 }
 
 func (e *NotHereError) Error() string {
-	is := "is no address, name or network interface of this machine"
+	is := "is not an address, host name or network interface of this machine"
 	if e.Is != "" {
 		is = "is " + e.Is + ", which is not this machine"
 	}
@@ -171,7 +171,7 @@ func (m Machine) Find(ctx context.Context, text string) (Place, error) {
 			return Place{Listen: "127.0.0.1"}, nil
 		}
 		if len(numbers) == 0 {
-			return Place{}, fmt.Errorf("network interface %s has no address that others reach; this machine has %s", text, m)
+			return Place{}, fmt.Errorf("network interface %s has no address that other machines can reach; this machine has %s", text, m)
 		}
 		return m.place(every(numbers), numbers), nil
 	}
@@ -181,7 +181,7 @@ func (m Machine) Find(ctx context.Context, text string) (Place, error) {
 func (m Machine) number(n netip.Addr) (Place, error) {
 	switch {
 	case n.IsUnspecified():
-		return Place{}, fmt.Errorf("%s is every address of this machine; name the one at which others reach it: it has %s", n, m)
+		return Place{}, fmt.Errorf("%s stands for all addresses of this machine; give the one that other machines can reach: it has %s", n, m)
 	case !m.has(n):
 		return Place{}, &NotHereError{Asked: n.String(), Machine: m}
 	case n.IsLoopback():
@@ -218,7 +218,7 @@ func (m Machine) named(ctx context.Context, name string) (Place, error) {
 		return Place{}, &NotHereError{Asked: name, Machine: m}
 	}
 	if len(here) == 0 {
-		return Place{}, fmt.Errorf("%s: this machine has no address that others reach", name)
+		return Place{}, fmt.Errorf("%s: this machine has no address that other machines can reach", name)
 	}
 	p := m.place(every(here), here)
 	p.Hosts = append(slices.DeleteFunc(p.Hosts, func(h string) bool { return strings.EqualFold(h, name) }), name)
@@ -269,7 +269,7 @@ func Local(host string) bool {
 // the first of some host:port that there is a way to. Nothing is sent:
 // connecting a datagram socket asks the system's table of routes only.
 func Toward(ctx context.Context, remote ...string) (Place, error) {
-	errs := []error{errors.New("no way to another machine is known")}
+	errs := []error{errors.New("no route to another machine is known")}
 	for _, r := range remote {
 		var d net.Dialer
 		c, err := d.DialContext(ctx, "udp", r)

@@ -76,19 +76,19 @@ func TestFind(t *testing.T) {
 // What is not this machine's is refused with what it has.
 func TestFindRefuses(t *testing.T) {
 	for text, want := range map[string]string{
-		"192.168.1.99": "192.168.1.99 is no address, name or network interface of this machine; it has 192.168.1.10 (eth0), 192.168.1.30 (wlan0)",
+		"192.168.1.99": "192.168.1.99 is not an address, host name or network interface of this machine; it has 192.168.1.10 (eth0), 192.168.1.30 (wlan0)",
 		"bert.lan":     "bert.lan is 192.168.1.11, which is not this machine",
-		"eth7":         "eth7 is no address, name or network interface",
-		"tun0":         "network interface tun0 has no address that others reach",
-		"0.0.0.0":      "0.0.0.0 is every address of this machine; name the one",
-		"::":           ":: is every address",
+		"eth7":         "eth7 is not an address, host name or network interface",
+		"tun0":         "network interface tun0 has no address that other machines can reach",
+		"0.0.0.0":      "0.0.0.0 stands for all addresses of this machine; give the one",
+		"::":           ":: stands for all addresses",
 	} {
 		if p, err := anna().Find(t.Context(), text); err == nil || !strings.Contains(err.Error(), want) {
 			t.Errorf("%s: %v, %v; want an error with %q", text, p, err, want)
 		}
 	}
 	alone := Machine{Name: "anna", Lookup: anna().Lookup, Interfaces: anna().Interfaces[:1]}
-	if _, err := alone.Find(t.Context(), "anna"); err == nil || !strings.Contains(err.Error(), "no address that others reach") {
+	if _, err := alone.Find(t.Context(), "anna"); err == nil || !strings.Contains(err.Error(), "no address that other machines can reach") {
 		t.Errorf("a machine without a network: %v", err)
 	}
 }

@@ -62,7 +62,7 @@ func JoinAccount(ctx context.Context, dir Dir, slot Slot, role Role, a Account, 
 // than the cluster's own machines have.
 func (s *JoinServer) admitAccount(ctx context.Context, request *joinRequest) (joinAnswer, error) {
 	if s.cfg.Accounts == nil {
-		return joinAnswer{}, &JoinError{Message: "it takes no service accounts; name them in kubernetes.accounts there"}
+		return joinAnswer{}, &JoinError{Message: "the coordinator accepts no service accounts; list them in its kubernetes.accounts setting"}
 	}
 	csr, err := request.key()
 	if err != nil {
@@ -70,7 +70,7 @@ func (s *JoinServer) admitAccount(ctx context.Context, request *joinRequest) (jo
 	}
 	role := cmp.Or(request.Role, RoleAgent)
 	if role != RoleAgent && role != RoleCoordinator && role != RoleOperator {
-		return joinAnswer{}, &JoinError{Message: fmt.Sprintf("nobody joins as %.40q", role)}
+		return joinAnswer{}, &JoinError{Message: fmt.Sprintf("cannot join with the role %.40q", role)}
 	}
 	name, err := s.cfg.Accounts.Admit(ctx, Application{
 		Token: request.Account, Role: role, Name: request.Name, NodeID: idOf(csr.RawSubjectPublicKeyInfo), KeyHash: keyHashOf(csr.RawSubjectPublicKeyInfo),

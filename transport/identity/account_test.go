@@ -114,10 +114,10 @@ func TestUseAuthority(t *testing.T) {
 		files map[string][]byte
 		want  string
 	}{
-		"another cluster's": {foreign, "bring back the CA that this cluster began with"},
+		"another cluster's": {foreign, "restore the cluster's original CA"},
 		"empty":             {nil, "has no CA: it needs ca.crt and ca.key"},
 		"no certificate":    {map[string][]byte{caKeyFile: own[caKeyFile]}, "has ca.key and no ca.crt"},
-		"two halves":        {map[string][]byte{caKeyFile: own[caKeyFile], caCertFile: foreign[caCertFile]}, "do not belong together"},
+		"two halves":        {map[string][]byte{caKeyFile: own[caKeyFile], caCertFile: foreign[caCertFile]}, "does not match the certificate"},
 	} {
 		if err := a.UseAuthority(folder(tc.files), epoch); err == nil || !strings.Contains(err.Error(), tc.want) {
 			t.Errorf("%s: got %v, want %q", name, err, tc.want)

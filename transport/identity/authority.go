@@ -45,7 +45,7 @@ func (d Dir) UseAuthority(folder string, now time.Time) error {
 		return fmt.Errorf("the cluster's CA: %s %w", folder, err)
 	}
 	if now.After(ca.cert.NotAfter) {
-		return fmt.Errorf("the CA in %s ended on %s; renew it with the same key", folder, ca.cert.NotAfter.Format(time.DateOnly))
+		return fmt.Errorf("the CA in %s expired on %s; renew it with the same key", folder, ca.cert.NotAfter.Format(time.DateOnly))
 	}
 	known, err := d.Cluster()
 	if err != nil && !errors.Is(err, ErrNotJoined) {
@@ -58,7 +58,7 @@ func (d Dir) UseAuthority(folder string, now time.Time) error {
 			return err
 		}
 		if spkiHash(old) != spkiHash(ca.cert) {
-			return fmt.Errorf("%s has another CA (cluster %s) than %s (cluster %s): bring back the CA that this cluster began with, or use another --data-dir", folder, ca.cluster, d.path, known.ID)
+			return fmt.Errorf("%s has a different CA (cluster %s) from %s (cluster %s): restore the cluster's original CA, or use another --data-dir", folder, ca.cluster, d.path, known.ID)
 		}
 		if old.Equal(ca.cert) {
 			return nil
@@ -123,7 +123,7 @@ func readAuthority(read func(name string, secret bool) ([]byte, error)) (*CA, []
 		}
 		ca := &CA{cluster: clusterOf(cert), cert: cert, key: key}
 		if err := ca.check(); err != nil {
-			return nil, nil, fmt.Errorf("has a %s and %s of no use: %w", names[0], names[1], err)
+			return nil, nil, fmt.Errorf("has an unusable %s and %s: %w", names[0], names[1], err)
 		}
 		text, err = encodeKey(key)
 		return ca, text, err
@@ -145,9 +145,9 @@ func (ca *CA) check() error {
 	public, ok := ca.key.Public().(interface{ Equal(x crypto.PublicKey) bool })
 	switch {
 	case !ok || !public.Equal(ca.cert.PublicKey):
-		return errors.New("they do not belong together")
+		return errors.New("the key does not match the certificate")
 	case !ca.cert.IsCA:
-		return errors.New("the certificate is not a CA's, and signs no others; make one with isCA: true")
+		return errors.New("the certificate is not a CA certificate; create one with isCA: true")
 	case ca.cert.KeyUsage != 0 && ca.cert.KeyUsage&x509.KeyUsageCertSign == 0:
 		return errors.New("the certificate may not sign others (its key usage lacks cert sign)")
 	}

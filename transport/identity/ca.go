@@ -180,7 +180,7 @@ type Credentials struct {
 func newCredentials(key crypto.Signer, cert, ca *x509.Certificate) (*Credentials, error) {
 	public, ok := key.Public().(interface{ Equal(crypto.PublicKey) bool })
 	if !ok || !public.Equal(cert.PublicKey) {
-		return nil, errors.New("private key and certificate do not belong together")
+		return nil, errors.New("the private key does not match the certificate")
 	}
 	if err := cert.CheckSignatureFrom(ca); err != nil {
 		return nil, fmt.Errorf("certificate %q is not signed by the CA %q: %w", cert.Subject.CommonName, ca.Subject.CommonName, err)
@@ -202,7 +202,7 @@ func newCredentials(key crypto.Signer, cert, ca *x509.Certificate) (*Credentials
 // Renew has new connections show a later certificate of the same key and CA.
 func (c *Credentials) Renew(later *Credentials) error {
 	if later.peer != c.peer || spkiHash(later.ca) != spkiHash(c.ca) {
-		return fmt.Errorf("certificate of %s cannot take the place of that of %s", later.peer, c.peer)
+		return fmt.Errorf("the certificate of %s cannot replace that of %s", later.peer, c.peer)
 	}
 	c.cert.Store(later.cert.Load())
 	return nil
@@ -263,7 +263,7 @@ func acceptableKey(public crypto.PublicKey) error {
 func newSerial() (*big.Int, error) {
 	serial, err := rand.Int(rand.Reader, new(big.Int).Lsh(big.NewInt(1), 127))
 	if err != nil {
-		return nil, fmt.Errorf("draw a serial number: %w", err)
+		return nil, fmt.Errorf("generate a serial number: %w", err)
 	}
 	return serial, nil
 }
@@ -271,7 +271,7 @@ func newSerial() (*big.Int, error) {
 func newClusterID() (string, error) {
 	var raw [10]byte
 	if _, err := rand.Read(raw[:]); err != nil {
-		return "", fmt.Errorf("draw a cluster id: %w", err)
+		return "", fmt.Errorf("generate a cluster id: %w", err)
 	}
 	return strings.ToLower(base32.StdEncoding.EncodeToString(raw[:])), nil
 }

@@ -46,7 +46,7 @@ type Connection struct {
 func (c *Credentials) NewConnection(addresses []string) (Connection, error) {
 	var secret [clientSecretBytes]byte
 	if _, err := rand.Read(secret[:]); err != nil {
-		return Connection{}, fmt.Errorf("draw a client's secret: %w", err)
+		return Connection{}, fmt.Errorf("generate a client secret: %w", err)
 	}
 	n := Connection{Addresses: addresses, CA: c.ca, Secret: base64.RawURLEncoding.EncodeToString(secret[:])}
 	return n, n.validate()
@@ -121,10 +121,10 @@ func (n Connection) validate() error {
 		}
 	}
 	if n.CA == nil || !n.CA.IsCA {
-		return errors.New("its CA certificate is none")
+		return errors.New("its CA certificate is invalid")
 	}
 	if n.Secret == "" || len(n.Secret) > maxSecretLen || strings.Trim(n.Secret, "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_") != "" {
-		return errors.New("its secret is none")
+		return errors.New("its secret is invalid")
 	}
 	return nil
 }

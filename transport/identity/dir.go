@@ -49,7 +49,7 @@ const (
 )
 
 // ErrNotJoined is returned for a data directory that belongs to no cluster yet.
-var ErrNotJoined = errors.New("no identity here yet; join a cluster with a token, or make one with `distorch up`")
+var ErrNotJoined = errors.New("this machine has not joined a cluster; join one with a token, or create one with `distorch up`")
 
 // Cluster is what a member knows about its cluster besides the certificates.
 type Cluster struct {
@@ -176,7 +176,7 @@ func (d Dir) Load(s Slot) (*Credentials, error) {
 type noAuthorityError struct{ dir string }
 
 func (e *noAuthorityError) Error() string {
-	return fmt.Sprintf("%s has no %s: this machine is a node of a cluster whose coordinator is another; `distorch agent` runs it, and another --data-dir takes a cluster of its own", e.dir, caKeyFile)
+	return fmt.Sprintf("%s has no %s: this machine has joined another machine's cluster; run it with `distorch agent`, or use another --data-dir to create a new cluster", e.dir, caKeyFile)
 }
 
 func (e *noAuthorityError) Is(target error) bool { return target == ErrNotJoined }
@@ -213,7 +213,7 @@ func (d Dir) InitCluster(now time.Time) (*CA, error) {
 	if err == nil {
 		ca, err := d.CA()
 		if errors.Is(err, ErrNotJoined) {
-			return nil, fmt.Errorf("this machine is a node of cluster %s, whose coordinator is another one; to make a cluster of its own run `distorch leave` first, or use another --data-dir than %s", c.ID, d.path)
+			return nil, fmt.Errorf("this machine is a node of cluster %s, whose coordinator is another machine; to create a new cluster, run `distorch leave` first, or use another --data-dir than %s", c.ID, d.path)
 		}
 		return ca, err
 	}
@@ -231,7 +231,7 @@ func (d Dir) InitCluster(now time.Time) (*CA, error) {
 	}
 	gossip := make([]byte, gossipBytes)
 	if _, err := rand.Read(gossip); err != nil {
-		return nil, fmt.Errorf("draw a gossip key: %w", err)
+		return nil, fmt.Errorf("generate a gossip key: %w", err)
 	}
 	if err := d.write(caKeyFile, key); err != nil {
 		return nil, err

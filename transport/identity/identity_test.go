@@ -153,7 +153,7 @@ func TestDirRefuses(t *testing.T) {
 		if err := os.Rename(d.KeyFile(SlotOperator), d.KeyFile(SlotNode)); err != nil {
 			t.Fatal(err)
 		}
-		if _, err := d.Load(SlotNode); err == nil || !strings.Contains(err.Error(), "do not belong together") {
+		if _, err := d.Load(SlotNode); err == nil || !strings.Contains(err.Error(), "does not match the certificate") {
 			t.Errorf("got %v", err)
 		}
 	})

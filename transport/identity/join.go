@@ -203,7 +203,7 @@ func adopt(dir Dir, slot Slot, role Role, answer joinAnswer, ca *x509.Certificat
 		return nil, errors.New("the coordinator's answer is incomplete; it may be of another version")
 	}
 	if c.peer.Role != role {
-		return nil, fmt.Errorf("the coordinator there took this machine in as %s, not as %s: install this version there first, then use a new token", c.peer.Role, role)
+		return nil, fmt.Errorf("the coordinator admitted this machine as %s, not as %s: upgrade that coordinator to this version, then use a new token", c.peer.Role, role)
 	}
 	if role == RoleCoordinator {
 		if _, err := decodeKey(answer.CAKey); err != nil {
@@ -238,7 +238,7 @@ func exchange(ctx context.Context, address string, token Token, request joinRequ
 	stop := context.AfterFunc(ctx, func() { _ = raw.SetDeadline(time.Unix(1, 0)) })
 	defer stop()
 	if raw.ConnectionState().NegotiatedProtocol != ALPNJoin {
-		return joinAnswer{}, nil, errors.New("the server does not take joins; use a coordinator's address")
+		return joinAnswer{}, nil, errors.New("the server does not accept join requests; use a coordinator's address")
 	}
 	var answer joinAnswer
 	if err := writeFrame(raw, request, maxRequestBytes); err != nil {
@@ -255,11 +255,11 @@ func exchange(ctx context.Context, address string, token Token, request joinRequ
 func verifyPinned(state tls.ConnectionState, token Token) (*x509.Certificate, error) {
 	certs := state.PeerCertificates
 	if len(certs) < 2 {
-		return nil, fmt.Errorf("%w: the server shows no CA", ErrTokenOtherCluster)
+		return nil, fmt.Errorf("%w: the server sent no CA certificate", ErrTokenOtherCluster)
 	}
 	ca := certs[len(certs)-1]
 	if spkiHash(ca) != token.CAHash {
-		return nil, fmt.Errorf("%w: the coordinator that answers here has the CA key %s, the token's has %s%s; if that one has another address now, make a new token there",
+		return nil, fmt.Errorf("%w: the coordinator that answers here has the CA key %s, the token's has %s%s; if the token's coordinator has a new address, create a new token there",
 			ErrTokenOtherCluster, KeyHash(ca), fingerLabel, hex.EncodeToString(token.CAHash[:]))
 	}
 	roots := x509.NewCertPool()

@@ -449,7 +449,7 @@ func TestAdoptOtherRole(t *testing.T) {
 		t.Fatal(err)
 	}
 	answer := joinAnswer{Certificate: cert.Raw, Cluster: &Cluster{ID: ca.Cluster()}, GossipKey: make([]byte, gossipBytes)}
-	if _, err := adopt(dir, SlotCoordinator, RoleCoordinator, answer, ca.Certificate(), ca.Cluster()); err == nil || !strings.Contains(err.Error(), "took this machine in as agent") {
+	if _, err := adopt(dir, SlotCoordinator, RoleCoordinator, answer, ca.Certificate(), ca.Cluster()); err == nil || !strings.Contains(err.Error(), "admitted this machine as agent") {
 		t.Errorf("got %v", err)
 	}
 	if _, err := dir.Cluster(); !errors.Is(err, ErrNotJoined) {

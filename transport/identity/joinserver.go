@@ -166,7 +166,7 @@ func (s *JoinServer) admit(ctx context.Context, request *joinRequest) (joinAnswe
 	// spent on a request that cannot be signed.
 	role := cmp.Or(request.Role, RoleAgent)
 	if role != RoleAgent && role != RoleCoordinator {
-		return joinAnswer{}, &JoinError{Message: fmt.Sprintf("nobody joins as %.40q", role)}
+		return joinAnswer{}, &JoinError{Message: fmt.Sprintf("cannot join with the role %.40q", role)}
 	}
 	cert, err := s.cfg.CA.Sign(csr.PublicKey, Subject{Role: role, Name: request.Name}, s.cfg.Now())
 	if err != nil {
@@ -228,6 +228,6 @@ func refusal(err error) joinAnswer {
 	case errors.As(err, &refused):
 		return joinAnswer{Error: codeRefused, Message: refused.Message}
 	default:
-		return joinAnswer{Error: codeInternal, Message: "it could not check the token; see its log"}
+		return joinAnswer{Error: codeInternal, Message: "the token could not be checked; see the coordinator's log"}
 	}
 }

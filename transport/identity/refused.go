@@ -21,7 +21,7 @@ import (
 const refusedFile = "removed.json"
 
 // ErrRemoved is in the error of every connection to or from a member that was removed.
-var ErrRemoved = errors.New("it was removed from the cluster; to have it back, join it again with a token")
+var ErrRemoved = errors.New("it was removed from the cluster; to add it back, join it again with a new token")
 
 // refusals are the members that were removed, and the connections of all: certificates
 // last for years, so that whoever holds one is kept out by name.

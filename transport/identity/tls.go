@@ -164,7 +164,7 @@ func explain(err error) error {
 	case errors.As(err, &unknown):
 		return fmt.Errorf("its certificate is from another cluster's CA: %w", err)
 	case errors.As(err, &invalid) && invalid.Reason == x509.Expired:
-		return fmt.Errorf("certificate outside its time; check this machine's clock: %w", err)
+		return fmt.Errorf("certificate is expired or not yet valid; check this machine's clock: %w", err)
 	}
 	return err
 }

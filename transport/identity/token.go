@@ -36,12 +36,12 @@ const (
 // What can be wrong with a join token.
 var (
 	ErrTokenMalformed    = errors.New("join token is malformed; copy the whole line that `distorch token create` printed")
-	ErrTokenUnknown      = errors.New("join token is unknown here; make a new one with `distorch token create`")
+	ErrTokenUnknown      = errors.New("join token is unknown to this coordinator; make a new one with `distorch token create`")
 	ErrTokenExpired      = errors.New("join token has expired; make a new one with `distorch token create`")
 	ErrTokenUsed         = errors.New("join token was already used; make a new one with `distorch token create`")
 	ErrTokenOtherCluster = errors.New("join token is for another cluster")
 	// What a token is for is kept where it was made.
-	ErrTokenForNode        = errors.New("join token is for a node, and a coordinator holds the cluster's keys; `distorch token create --for-coordinator` makes one for that")
+	ErrTokenForNode        = errors.New("join token is for a node and cannot add a coordinator; make a coordinator token with `distorch token create --for-coordinator`")
 	ErrTokenForCoordinator = errors.New("join token is for a coordinator; use it with `distorch coordinator --join`, or make one for a node with `distorch token create`")
 )
 
@@ -73,10 +73,10 @@ func (c *Credentials) NewToken(addresses []string) (Token, error) {
 	t := Token{Addresses: addresses, Cluster: c.peer.Cluster, CAHash: c.CAHash()}
 	var id [tokenIDBytes]byte
 	if _, err := rand.Read(id[:]); err != nil {
-		return Token{}, fmt.Errorf("draw a token id: %w", err)
+		return Token{}, fmt.Errorf("generate a token id: %w", err)
 	}
 	if _, err := rand.Read(t.Secret[:]); err != nil {
-		return Token{}, fmt.Errorf("draw a token secret: %w", err)
+		return Token{}, fmt.Errorf("generate a token secret: %w", err)
 	}
 	t.ID = hex.EncodeToString(id[:])
 	if err := t.validate(); err != nil {
@@ -131,7 +131,7 @@ func ParseToken(text string) (Token, error) {
 	_, after, ok := strings.Cut(text, tokenPrefix)
 	switch {
 	case !ok && strings.Contains(text, connectionPrefix):
-		return Token{}, fmt.Errorf("%w: this is a client's connection line, for ComfyUI; a machine joins with one that was made without --client", ErrTokenMalformed)
+		return Token{}, fmt.Errorf("%w: this is a client's connection line, for ComfyUI; to join a machine, create a token without --client", ErrTokenMalformed)
 	case !ok:
 		return Token{}, fmt.Errorf("%w: it does not begin with %q", ErrTokenMalformed, tokenPrefix)
 	}

@@ -73,7 +73,7 @@ func TestSettle(t *testing.T) {
 // An address of another machine is found before anything starts, however it is given.
 func TestSettleRefuses(t *testing.T) {
 	for _, line := range []string{"--address 203.0.113.1", "--listen 203.0.113.1:7801"} {
-		if _, _, err := settled(t, line); err == nil || !strings.Contains(err.Error(), "203.0.113.1 is no address, name or network interface of this machine; it has ") {
+		if _, _, err := settled(t, line); err == nil || !strings.Contains(err.Error(), "203.0.113.1 is not an address, host name or network interface of this machine; it has ") {
 			t.Errorf("up %s: %v", line, err)
 		}
 	}
