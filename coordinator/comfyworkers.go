@@ -18,7 +18,7 @@ import (
 	"github.com/distorch/distorch/transport/identity"
 )
 
-// ComfyWorkers is what a coordinator needs of those who speak to ComfyUI.
+// ComfyWorkers is the coordinator's interface to ComfyUI workers.
 type ComfyWorkers interface {
 	// Parse checks the URL of a ComfyUI and returns it in the form that is stored.
 	Parse(url string) (string, error)

@@ -23,7 +23,7 @@ import (
 	"github.com/distorch/distorch/transport/identity"
 )
 
-// maxTokenTTL is what the store keeps a token for.
+// maxTokenTTL is the longest lifetime of a join token.
 const maxTokenTTL = 30 * 24 * time.Hour
 
 // requireOperatorOrClient refuses every caller except an operator and a client that the HTTPS
@@ -50,7 +50,7 @@ func requireOperator(ctx context.Context) error {
 	return nil
 }
 
-// NoteHeader is the header of an answer that says something besides.
+// NoteHeader is the gRPC header that carries a warning together with a successful response.
 const NoteHeader = "distorch-note"
 
 // read authorises the caller and returns the state by a linearizable read. Without a quorum it
@@ -67,7 +67,7 @@ func (c *Coordinator) read(ctx context.Context) (*store.State, error) {
 	return st, toStatus(err)
 }
 
-// Version says what runs here.
+// Version returns the coordinator's version and protocol range.
 func (c *Coordinator) Version(ctx context.Context, _ *pb.VersionRequest) (*pb.VersionResponse, error) {
 	if err := requireOperatorOrClient(ctx); err != nil {
 		return nil, toStatus(err)
@@ -117,7 +117,7 @@ func (c *Coordinator) CreateToken(ctx context.Context, req *pb.CreateTokenReques
 	return &pb.CreateTokenResponse{Token: text, Caution: c.cfg.Caution(true)}, nil
 }
 
-// ListNodes lists the registered nodes by name, and those that should be and are not.
+// ListNodes lists the registered nodes, sorted by name, and the absent ones.
 func (c *Coordinator) ListNodes(ctx context.Context, req *pb.ListNodesRequest) (*pb.ListNodesResponse, error) {
 	st, err := c.read(ctx)
 	if err != nil {
@@ -196,7 +196,7 @@ func (c *Coordinator) Lend(ctx context.Context, req *pb.LendRequest) (*pb.LendRe
 	return out, agentError(err)
 }
 
-// Diagnose asks a node what is wrong with it.
+// Diagnose returns a node's diagnosis of its machine.
 func (c *Coordinator) Diagnose(ctx context.Context, req *pb.DiagnoseRequest) (*pb.DiagnoseResponse, error) {
 	st, err := c.read(ctx)
 	if err != nil {
@@ -221,7 +221,7 @@ func (c *Coordinator) Diagnose(ctx context.Context, req *pb.DiagnoseRequest) (*p
 	return out, agentError(err)
 }
 
-// nodeID is the node of a name, whether it is there or not; empty where none has it.
+// nodeID returns the id of the node with a name, registered or not, or "".
 func nodeID(st *store.State, name string) string {
 	id, _, _ := findMember(st, name) //nolint:errcheck // then it is empty
 	return id

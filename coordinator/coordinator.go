@@ -31,66 +31,60 @@ import (
 	"github.com/distorch/distorch/transport/identity"
 )
 
-// Config of a Coordinator. Log may be nil.
+// Config configures a Coordinator. Log may be nil. A nil callback from Link to Fetch means that the
+// coordinator cannot make that call to agents.
 type Config struct {
 	Store       *store.Store
 	Credentials *identity.Credentials
 	Addresses   func() []string // host:port where others reach this one, one at least: for tokens
-	// Caution says what keeps other machines from joining, or from calling the HTTPS
-	// endpoint; nil: nothing does.
+	// Caution returns a warning if other machines cannot join, or cannot call the HTTPS endpoint.
+	// It may be nil.
 	Caution     func(joining bool) string
 	Version     string
 	ProtocolMin uint32
 	ProtocolMax uint32
 	LeaseTTL    time.Duration // of the leadership; 0: store's default
 	Log         *slog.Logger
-	// Link asks the agent at an address to measure its link to another node, by
-	// their ids; nil where agents cannot be asked.
+	// Link has the agent at an address measure its link to another node. Nodes are given by id.
 	Link func(ctx context.Context, address, node, peer string) (*pb.PeerLink, error)
-	// Stats asks the agent at an address what its stages of a deployment did; nil
-	// asks nobody.
+	// Stats returns the statistics of an agent's stages. It also serves as the probe of a node.
 	Stats func(ctx context.Context, address, node string, req *pb.StageStatsRequest) (*pb.StageStatsResponse, error)
 	// InUse reports whether a client of this process's endpoint is in the middle of a run on a
 	// deployment. A run counts as abandoned after timeout without a request. Nil: none is.
 	InUse func(deployment string, timeout time.Duration) bool
-	// Diagnose asks the agent at an address, by the node's id, what is wrong with
-	// it; nil where agents cannot be asked.
+	// Diagnose returns an agent's diagnosis of its machine.
 	Diagnose func(ctx context.Context, address, node string, req *pb.DiagnoseRequest) (*pb.DiagnoseResponse, error)
-	// Look asks the agent at an address to look through its folders; nil where
-	// agents cannot be asked.
+	// Look has an agent scan its model folders.
 	Look func(ctx context.Context, address, node string, req *pb.LookRequest) (*pb.LookResponse, error)
-	// Lend asks the agent at an address to leave memory of a device to others; nil
-	// where agents cannot be asked.
+	// Lend has an agent leave memory of a device to other programs.
 	Lend func(ctx context.Context, address, node string, req *pb.LendRequest) (*pb.LendResponse, error)
-	// Hash has the agent at an address read its file of a model whole, and hands on
-	// how far it is; nil where agents cannot be asked.
+	// Hash has an agent hash its whole file of a model, and reports the progress.
 	Hash func(ctx context.Context, address, node string, req *pb.HashRequest, progress func(*pb.HashProgress) error) error
-	// Fetch has the agent at an address copy a model from other nodes, and hands on how
-	// far it is; nil where agents cannot be asked.
+	// Fetch has an agent copy a model from other nodes, and reports the progress.
 	Fetch func(ctx context.Context, address, node string, req *pb.FetchRequest, progress func(*pb.FetchProgress) error) error
-	// Deserted says whether a machine answers at an address that nobody listens there;
-	// nil where nobody is called.
+	// Deserted reports whether the machine at an address refuses connections, which shows that its
+	// agent has ended. It may be nil.
 	Deserted func(ctx context.Context, address string) bool
-	// OutOfService names the nodes whose machines Kubernetes gives no pods; nil: there is no
-	// Kubernetes.
+	// OutOfService returns the names of the nodes whose machines are cordoned in Kubernetes. It is
+	// nil outside Kubernetes.
 	OutOfService func(ctx context.Context) ([]string, error)
-	// Events takes what happens to nodes and plans; may be nil.
+	// Events receives the events of nodes and plans. It may be nil.
 	Events event.Sink
-	// Ask has other members say within a second whether they reach a node that by, a
-	// node's or this coordinator's id, lost; nil: nobody else can say.
+	// Ask sends an indirect probe: other members report within a second whether they reach a node
+	// that the member with the id by has lost. It may be nil.
 	Ask func(ctx context.Context, node, by string) []opinion.Word
-	// Gossip says what the other members think of a node: alive, failed, left, unknown;
-	// nil: they are not asked.
+	// Gossip returns a node's state in the gossip layer: alive, failed, left or unknown. It may be
+	// nil.
 	Gossip func(node string) string
-	// Comfy looks at ComfyUI workers; nil where none can be added.
+	// Comfy probes ComfyUI workers. If it is nil, none can be added.
 	Comfy ComfyWorkers
-	// Beside is the id of the node whose agent starts in this process; empty: none does.
+	// Beside is the id of the node whose agent starts in this process, or empty.
 	Beside string
-	// Coordinators are the records of all; nil: this one is alone.
+	// Coordinators returns the records of all coordinators. Nil means that this one is alone.
 	Coordinators func() []*pb.CoordinatorRecord
-	// Journal has this process's events for those who ask; may be nil.
+	// Journal holds this process's events. It may be nil.
 	Journal *event.Journal
-	// Tell asks another process for its events; nil where none can be asked.
+	// Tell streams the events of another process. It may be nil.
 	Tell func(ctx context.Context, t Teller, req *pb.EventsRequest, each func(*pb.EventsResponse) error) error
 }
 
@@ -118,7 +112,7 @@ var (
 	_ endpoint.Plans   = (*Coordinator)(nil)
 )
 
-// New checks the configuration.
+// New validates the configuration and returns a coordinator.
 func New(cfg Config) (*Coordinator, error) {
 	switch {
 	case cfg.Store == nil, cfg.Credentials == nil:
@@ -164,7 +158,7 @@ func (c *Coordinator) allCoordinators(has func(*pb.CoordinatorRecord) bool) bool
 // it.
 func (c *Coordinator) address() string { return c.cfg.Addresses()[0] }
 
-// Run follows the records and leads when it is this one's turn, until ctx ends.
+// Run follows the cluster's records and takes part in the leader election, until ctx ends.
 func (c *Coordinator) Run(ctx context.Context) error {
 	g, gctx := errgroup.WithContext(ctx)
 	g.Go(func() error {

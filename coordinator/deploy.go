@@ -33,8 +33,8 @@ const (
 
 func isNotFound(err error) bool { return status.Code(err) == codes.NotFound }
 
-// Plan says what a deployment would look like, and changes nothing. A model
-// that fits nowhere gives a plan that says so.
+// Plan plans a deployment without changing anything. If the model fits nowhere, the plan gives the
+// reason.
 func (c *Coordinator) Plan(ctx context.Context, req *pb.PlanRequest) (*pb.PlanResponse, error) {
 	st, err := c.read(ctx)
 	if err != nil {
@@ -79,8 +79,7 @@ func (c *Coordinator) planResponse(st *store.State, p, other *reconcile.Proposal
 	return out, addReport(out, p)
 }
 
-// Deploy writes what the operator wants: a new deployment, or the next
-// generation of one. The leader places it.
+// Deploy stores a new deployment, or the next generation of one. The leader then places it.
 func (c *Coordinator) Deploy(ctx context.Context, req *pb.DeployRequest) (*pb.DeployResponse, error) {
 	st, err := c.read(ctx)
 	if err != nil {
@@ -227,8 +226,8 @@ func sameSpec(before, asked, spec *pb.DeploymentSpec) bool {
 	return proto.Equal(before, want)
 }
 
-// propose checks a spec, completes it and places it. The error is for specs
-// that no cluster could meet; lack of room is in the proposal.
+// propose validates, completes and places a spec. It returns an error only for an invalid spec. A
+// lack of memory is reported in the proposal.
 func (c *Coordinator) propose(st *store.State, in *pb.DeploymentSpec, beside ...plannedNeighbour) (*pb.DeploymentSpec, *reconcile.Proposal, error) {
 	spec, ok := proto.Clone(in).(*pb.DeploymentSpec)
 	if !ok || in == nil {

@@ -13,17 +13,17 @@ import (
 	"github.com/distorch/distorch/transport/identity"
 )
 
-// Directory tells machines of the cluster where it is reached.
+// Directory gives the cluster's machines its addresses, and agents the facts about their own nodes.
 type Directory struct {
 	pb.UnimplementedDirectoryServer
-	// Cluster is where the calling machine reaches the cluster.
+	// Cluster returns the addresses at which the calling machine reaches the cluster.
 	Cluster func(ctx context.Context) identity.Cluster
-	// Left are the deployments that a node still has, by its id.
+	// Left returns the deployments that are still on a node, by its id.
 	Left func(ctx context.Context, node string) ([]*pb.Staying, error)
-	// Machine has the labels of the machine that a node runs on, by the node's name; nil: nobody
-	// knows any.
+	// Machine returns the labels of a node's machine, by the node's name. It may be nil.
 	Machine func(ctx context.Context, name string) (map[string]string, error)
-	// Keep keeps what a node measured, by its name, or has what is kept; nil: nothing is.
+	// Keep stores a node's calibration by the node's name or, when given none, returns the stored
+	// one. It may be nil.
 	Keep func(ctx context.Context, name string, keep *pb.Measurements) (*pb.Measurements, error)
 }
 

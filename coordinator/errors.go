@@ -19,7 +19,7 @@ import (
 	"github.com/distorch/distorch/transport/identity"
 )
 
-// UnknownError is a name that the cluster does not have.
+// UnknownError reports a name that the cluster does not have.
 type UnknownError struct {
 	Kind    string // deployment, model, node, LoRA, token
 	Name    string
@@ -27,7 +27,7 @@ type UnknownError struct {
 	Advice  string   // when nothing is known
 	Known   []string // names that there are, where they help; sorted
 	Unused  string   // files of that name that are there, and why they are not used
-	// Unsupported says that these are sound and of models that do not run.
+	// Unsupported reports that the unused files are intact but hold unsupported models.
 	Unsupported bool
 }
 

@@ -30,7 +30,7 @@ type DeploymentLevel struct {
 	Forward  float64 // seconds of a forward, as a mean over the plan's pipelines
 }
 
-// Has says whether there is a deployment of that name.
+// Has reports whether a deployment with a name exists.
 func (c *Coordinator) Has(name string) bool {
 	st := c.state.Latest()
 	if st == nil {

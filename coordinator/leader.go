@@ -51,11 +51,11 @@ func (c *Coordinator) campaign(ctx context.Context) error {
 		}
 		delay.Reset()
 		c.cfg.Events.Emit(event.Leading{Coordinator: c.address(), Leads: true})
-		better, stop := context.WithCancel(ctx)
+		term, stop := context.WithCancel(ctx)
 		var moves sync.WaitGroup
-		moves.Go(func() { c.mover(l).Run(better) })
-		moves.Go(func() { c.followKubernetesCordons(better) })
-		moves.Go(func() { c.monitor.WatchLoaders(better) })
+		moves.Go(func() { c.mover(l).Run(term) })
+		moves.Go(func() { c.followKubernetesCordons(term) })
+		moves.Go(func() { c.monitor.WatchLoaders(term) })
 		c.lead(ctx, l)
 		stop()
 		moves.Wait()
@@ -92,7 +92,7 @@ func (c *Coordinator) lead(ctx context.Context, l *store.Leadership) {
 		if st == nil {
 			continue
 		}
-		hoping := len(c.presence.Pending(st, time.Now())) > 0 // before it is settled: that may outlast the hope
+		pending := len(c.presence.Pending(st, time.Now())) > 0 // checked first, because reconciling may outlast the wait
 		err := c.reconcile(ctx, l, st)
 		switch {
 		case err == nil:
@@ -100,16 +100,16 @@ func (c *Coordinator) lead(ctx context.Context, l *store.Leadership) {
 		case ctx.Err() != nil, errors.Is(err, store.ErrNotLeader):
 			return
 		case errors.Is(err, store.ErrConflict):
-			// Whoever was first changed the state: it comes by itself.
+			// A concurrent write changed the state, which triggers the next round.
 			c.log.Debug("plan overtaken", "error", err)
 		default:
 			c.log.Warn("cannot write plans", "error", err)
 			retry = time.After(delay.Next())
 		}
-		if retry == nil && hoping {
-			retry = time.After(presence.RecheckInterval) // it may not come
+		if retry == nil && pending {
+			retry = time.After(presence.RecheckInterval) // a pending node may never register
 		}
-		// Notes for people, after the plans that pictures wait for.
+		// These records only inform people, so they come after the plans that runs wait for.
 		if err := c.recordDepartures(ctx, st); err != nil && ctx.Err() == nil {
 			c.log.Warn("cannot record departed nodes", "error", err)
 			if retry == nil {

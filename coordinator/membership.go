@@ -39,7 +39,7 @@ type Council struct {
 	Self  string  // id
 	// All are the coordinators as they were known last.
 	All func() []*pb.CoordinatorRecord
-	// Answers says whether the coordinator with an id can be reached at an address.
+	// Answers reports whether the coordinator with an id is reachable at an address.
 	Answers func(ctx context.Context, address, id string) bool
 	Log     *slog.Logger
 }
@@ -80,8 +80,8 @@ func inJoinOrder(all []store.Entry[*pb.CoordinatorRecord]) []*pb.CoordinatorReco
 	return out
 }
 
-// Follow calls changed with all coordinators, in the order in which they joined, now
-// and whenever one comes, goes or moves, until ctx ends.
+// Follow calls changed with all coordinators in the order in which they joined: at once, and
+// whenever one joins, leaves or moves. It returns when ctx ends.
 func Follow(ctx context.Context, s *store.Store, changed func([]*pb.CoordinatorRecord) error) error {
 	known := map[string]store.Entry[*pb.CoordinatorRecord]{}
 	return store.Watch(ctx, s, store.Coordinators(), func(c store.Change[*pb.CoordinatorRecord]) error {

@@ -76,9 +76,9 @@ func unknownModel(all []naming.Model, is func(naming.Model) bool, kind, ref stri
 	}
 }
 
-// FindModel finds a model, as a coordinator lists them, by its id or any node's name
-// for its file; a LoRA where no model has the name. Unused are files that nodes say
-// why they do not use. Its errors are gRPC's.
+// FindModel finds a model in the result of ListModels, by its id or by any node's name for its
+// file. It falls back on a LoRA of that name. The list unused explains files that nodes do not use.
+// Its errors are gRPC status errors.
 func FindModel(all []*pb.ModelStatus, unused []*pb.UnusedFile, ref string) (string, error) {
 	loras := map[string]bool{}
 	for _, m := range all {
@@ -175,7 +175,7 @@ func describeUnused(unused []*pb.UnusedFile, name string) (text string, unsuppor
 	return strings.Join(out, "; "), unsupported
 }
 
-// maxDescribed bounds the files of one name that an error tells of.
+// maxDescribed bounds how many files of one name an error describes.
 const maxDescribed = 4
 
 const (

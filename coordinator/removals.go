@@ -18,7 +18,7 @@ import (
 // maxReportedRemovals bounds the work of one report.
 const maxReportedRemovals = 10_000
 
-// Removals takes back from nodes the removals that a restore has lost.
+// Removals accepts from nodes the entries of the revocation list that a restore has lost.
 type Removals struct {
 	pb.UnimplementedRemovalsServer
 	Store *store.Store

@@ -76,7 +76,7 @@ func (c *Coordinator) addDetails(ctx context.Context, st *store.State, d *pb.Dep
 	}
 }
 
-// statsTimeout bounds what a status waits for an agent.
+// statsTimeout bounds how long a status waits for an agent.
 const statsTimeout = 2 * time.Second
 
 // stageStats asks the agents of a plan for the statistics of its stages. Agents that do not answer

@@ -35,7 +35,7 @@ const (
 	maxAnswerBytes = 4 << 20
 )
 
-// Config says where the API server is.
+// Config locates the API server.
 type Config struct {
 	Server string // https://host:port; empty: as the pod's environment says
 	// Account is the folder with the token, the CA (ca.crt) and the namespace of the pod's
@@ -49,13 +49,13 @@ type API struct {
 	client          *http.Client
 }
 
-// ErrNotFound is for an object that is not there.
+// ErrNotFound reports that an object does not exist.
 var ErrNotFound = errors.New("not found")
 
-// ErrExists is for an object that is there already, or was changed meanwhile.
+// ErrExists reports that an object already exists or was changed concurrently.
 var ErrExists = errors.New("already exists")
 
-// ErrForbidden is for what the service account may not do.
+// ErrForbidden reports that the service account lacks a permission.
 var ErrForbidden = errors.New("forbidden for the service account")
 
 // New reads the CA; the token is read at each call, as Kubernetes changes it.
@@ -147,7 +147,7 @@ func (a *API) call(ctx context.Context, method, path string, in, out any) error 
 	return nil
 }
 
-// failure is the server's own account of what is wrong.
+// failure converts an error response of the server.
 func failure(method, path string, code int, raw []byte) error {
 	var status struct {
 		Message string `json:"message"`

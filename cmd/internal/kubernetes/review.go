@@ -15,7 +15,7 @@ import (
 // Audience is whom the tokens of pods that join are for.
 const Audience = "distorch"
 
-// Pod is who shows a token, as the API server says.
+// Pod is the owner of a token, according to the API server.
 type Pod struct {
 	Account string // namespace/name of its service account
 	Name    string
@@ -46,7 +46,7 @@ type tokenReview struct {
 	} `json:"status"`
 }
 
-// Review asks who shows a token. A TokenError is for one that is of no use.
+// Review returns the pod that owns a token. It returns a TokenError for an unusable token.
 func (a *API) Review(ctx context.Context, token string) (Pod, error) {
 	r := tokenReview{APIVersion: "authentication.k8s.io/v1", Kind: "TokenReview"}
 	r.Spec.Token, r.Spec.Audiences = token, []string{Audience}
@@ -79,7 +79,7 @@ func (a *API) Review(ctx context.Context, token string) (Pod, error) {
 	return p, nil
 }
 
-// HasNode says whether Kubernetes has a node of a name.
+// HasNode reports whether Kubernetes has a node with a name.
 func (a *API) HasNode(ctx context.Context, name string) (bool, error) {
 	err := a.call(ctx, http.MethodGet, "/api/v1/nodes/"+name, nil, nil)
 	if err != nil && !errors.Is(err, ErrNotFound) {

@@ -62,7 +62,7 @@ func NodeFromProto(id string, e store.Entry[*pb.NodeRecord], l *pb.LinkRecord) r
 	return n
 }
 
-// Labels that say where a machine stands, the narrowest place first.
+// The labels that give a machine's location.
 const (
 	rackLabel     = "topology.kubernetes.io/rack"
 	shortRack     = "rack"

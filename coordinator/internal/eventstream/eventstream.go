@@ -25,7 +25,7 @@ import (
 )
 
 const (
-	historyTimeout   = 2 * time.Second // for what happened before
+	historyTimeout   = 2 * time.Second // for past events
 	retryInterval    = time.Second
 	discoverInterval = 5 * time.Second // for other coordinators
 )
@@ -73,7 +73,7 @@ type subscription struct {
 	answers   chan answer
 	group     sync.WaitGroup
 	ends      map[Source]context.CancelFunc
-	cursors   map[Source]cursor // by process: a node that was away does not tell all again
+	cursors   map[Source]cursor // by process: a node that returns does not repeat its events
 }
 
 // cursor is the position in the events of one process.

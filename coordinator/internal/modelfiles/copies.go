@@ -25,7 +25,7 @@ type Index struct {
 	st        *store.State
 	Holders   map[string][]string // ids of nodes, by file
 	Originals Originals
-	common    map[string]string // content that counts, by file; of those that differ
+	common    map[string]string // by file, where copies differ: the content that plans use
 }
 
 // Indexer caches the index of the last state. It is safe for concurrent use, and its zero value is ready.

@@ -12,7 +12,7 @@ import (
 )
 
 const (
-	closedPortProbes   = 3 // of a node that may be gone
+	closedPortProbes   = 3 // refused connections that prove a failure
 	closedPortInterval = 500 * time.Millisecond
 )
 
@@ -29,7 +29,7 @@ func (m *Monitor) expireIfPortClosed(ctx context.Context, node string) {
 		}
 		e, ok := st.Nodes[node]
 		if !ok {
-			return // it said goodbye
+			return // it has deregistered
 		}
 		m.mu.Lock()
 		before := m.expired[node]

@@ -49,7 +49,7 @@ func (m *Monitor) WatchLoaders(ctx context.Context) {
 		before := since
 		since = map[string]time.Time{}
 		if len(nodes) > 0 && !slices.Contains(silent, false) && !m.othersAnswer(ctx, st, nodes[0]) {
-			continue // this coordinator is cut off, and connections take a moment to come back
+			continue // this coordinator is partitioned, and connections take a moment to come back
 		}
 		for i, n := range nodes {
 			if !silent[i] {

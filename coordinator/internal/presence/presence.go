@@ -25,8 +25,8 @@ type history map[string]sighting
 
 type sighting struct {
 	record      *pb.NodeRecord // the last one
-	gone        time.Time      // zero: it is there
-	calibrating time.Time      // to measure its machine, as seen here: its own clock may be wrong; zero: it does not
+	gone        time.Time      // zero while it is registered
+	calibrating time.Time      // when calibration began, by this coordinator's clock; zero otherwise
 }
 
 // Tracker remembers when nodes left and when they began to start. It is safe for concurrent use,
@@ -120,7 +120,7 @@ func (t *Tracker) Pending(st *store.State, now time.Time) (out []reconcile.Comin
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	for id, seen := range t.seen {
-		own := id == t.Local && seen.record.GetIncarnation() == "" // it never was there since this process began
+		own := id == t.Local && seen.record.GetIncarnation() == "" // it has not registered since this process started
 		if seen.gone.IsZero() || seen.record.GetIncarnation() == "" && !own {
 			continue
 		}

@@ -71,20 +71,20 @@ type Mover struct {
 	Config
 	Usage   map[string]*Usage         // by deployment
 	returns map[string]*pendingReturn // by deployment
-	next    string                    // deployment to look at first
+	next    string                    // the deployment to search first
 }
 
 // Usage is what a Mover knows about the use of one deployment.
 type Usage struct {
 	epoch         uint64
-	generation    uint64 // of what is wanted
+	generation    uint64 // of the spec
 	steps         uint64 // since it was loaded
 	changed       time.Time
-	cluster       fingerprint // state of the cluster in which no better plan was found, or only one to be left alone
+	cluster       fingerprint // state of the cluster in which no better plan was found, or only a declined one
 	Declined      *reconcile.Better
-	Confirmations int // how often one was found, in a row
+	Confirmations int // how often in a row a better plan was found
 	notBefore     time.Time
-	RetryAt       time.Time     // when to try anew to have it leave a drained node
+	RetryAt       time.Time     // when to retry leaving a draining node
 	tried         fingerprint   // state of the cluster in which that was tried last
 	Backoff       time.Duration // the wait after the last next plan that was given up; 0 after a move
 }
@@ -190,7 +190,7 @@ func (m *Mover) usageOf(ctx context.Context, st *store.State, name string, fresh
 	if w.epoch != p.GetEpoch() {
 		w.epoch, w.steps, w.changed, w.Confirmations, w.cluster, w.Declined, w.Backoff = p.GetEpoch(), 0, time.Now(), 0, fingerprint{}, nil, 0
 	}
-	if g := st.Specs[name].Value.GetGeneration(); w.generation != g { // who deploys it now need not wait
+	if g := st.Specs[name].Value.GetGeneration(); w.generation != g { // a new spec ends the cooldown
 		w.generation, w.notBefore = g, time.Time{}
 	}
 	if fresh {
@@ -230,7 +230,7 @@ func (m *Mover) Search(ctx context.Context, st *store.State) {
 		}
 		looks++
 		if w.cluster == cluster && !m.shouldMove(ctx, st, name, w.Declined) {
-			continue // that costs little; to find it again does not
+			continue // this check is cheap, but another search is not
 		}
 		if snapshot == nil {
 			s := m.Snapshot(st)
@@ -241,7 +241,7 @@ func (m *Mover) Search(ctx context.Context, st *store.State) {
 			w.cluster, w.Declined, w.Confirmations = cluster, nil, 0
 			continue
 		}
-		if w.Confirmations++; w.Confirmations < 2 { // rates waver
+		if w.Confirmations++; w.Confirmations < 2 { // measured rates fluctuate
 			continue
 		}
 		if !m.shouldMove(ctx, st, name, b) {
@@ -249,7 +249,7 @@ func (m *Mover) Search(ctx context.Context, st *store.State) {
 			continue
 		}
 		m.logFailure(name, m.startMove(ctx, st, name, b))
-		snapshot.Nexts = append(snapshot.Nexts, b.Plan) // at worst too careful for this look
+		snapshot.Nexts = append(snapshot.Nexts, b.Plan) // at worst, this round counts too much memory as used
 	}
 	m.next = ""
 }
@@ -402,7 +402,7 @@ func (m *Mover) Evacuate(ctx context.Context, st *store.State) {
 		w := m.usageOf(ctx, st, name, false)
 		now := fingerprintOf(st)
 		if now == w.tried && time.Now().Before(w.RetryAt) {
-			continue // what fits nowhere is not tried all the time
+			continue // do not search again at every poll if it fits nowhere
 		}
 		w.tried, w.RetryAt = now, time.Now().Add(searchInterval)
 		if snapshot == nil {
