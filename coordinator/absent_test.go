@@ -86,8 +86,9 @@ func TestAbsent(t *testing.T) {
 
 // A node that has joined and is not registered may be starting: it is told of as that, can be
 // excluded, and has its id when it is removed.
-func TestNodeThatIsAway(t *testing.T) {
-	t.Parallel()
+func TestNodeThatIsAway(t *testing.T) { simulate(t, testNodeThatIsAway) }
+
+func testNodeThatIsAway(t *testing.T) {
 	c := newCluster(t)
 	put(c, store.ModelKey("m1"), modelRecord("m1", "tiny.safetensors", tiny, tensor.F32))
 	c.join("m1", map[string]float64{"a": 1e9})

@@ -18,8 +18,9 @@ import (
 	"github.com/distorch/distorch/transport/identity"
 )
 
-func TestClientTokens(t *testing.T) {
-	t.Parallel()
+func TestClientTokens(t *testing.T) { simulate(t, testClientTokens) }
+
+func testClientTokens(t *testing.T) {
 	c := newCluster(t)
 	co, op := c.new("one:1"), c.as(identity.RoleOperator)
 	for name, tc := range map[string]struct {

@@ -13,8 +13,9 @@ import (
 
 // TestComfyConnection: a kept line goes on to work, and one that the cluster does not
 // know is replaced.
-func TestComfyConnection(t *testing.T) {
-	t.Parallel()
+func TestComfyConnection(t *testing.T) { simulate(t, testComfyConnection) }
+
+func testComfyConnection(t *testing.T) {
 	c := newCluster(t)
 	co := c.new("one:1")
 	secret := func(line string) string {

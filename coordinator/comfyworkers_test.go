@@ -42,8 +42,9 @@ func (fakeComfy) States() (map[string]*pb.ComfyWorker, string) {
 	return map[string]*pb.ComfyWorker{"den": {Record: &pb.ComfyWorkerRecord{Name: "den", Url: "http://den:8188"}, Live: true, Version: "0.3.64"}}, "127.0.0.1:8188"
 }
 
-func TestComfyWorkers(t *testing.T) {
-	t.Parallel()
+func TestComfyWorkers(t *testing.T) { simulate(t, testComfyWorkers) }
+
+func testComfyWorkers(t *testing.T) {
 	c := newCluster(t)
 	co, op := c.new("one:1"), c.as(identity.RoleOperator)
 	if _, err := co.AddComfyWorker(op, &pb.AddComfyWorkerRequest{Url: "http://den:8188"}); status.Code(err) != codes.InvalidArgument {
@@ -95,8 +96,9 @@ func TestComfyWorkers(t *testing.T) {
 	}
 }
 
-func TestModelFiles(t *testing.T) {
-	t.Parallel()
+func TestModelFiles(t *testing.T) { simulate(t, testModelFiles) }
+
+func testModelFiles(t *testing.T) {
 	c := newCluster(t)
 	put(c, store.ModelKey("m1"), modelRecord("m1", "flux.safetensors", tiny, tensor.F32))
 	put(c, store.ModelKey("m2"), modelRecord("m2", "other.safetensors", tiny, tensor.F32))

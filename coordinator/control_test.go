@@ -28,8 +28,9 @@ import (
 	"github.com/distorch/distorch/transport/identity"
 )
 
-func TestRefusals(t *testing.T) {
-	t.Parallel()
+func TestRefusals(t *testing.T) { simulate(t, testRefusals) }
+
+func testRefusals(t *testing.T) {
 	c := newCluster(t)
 	put(c, store.ModelKey("m1"), modelRecord("m1", "tiny.safetensors", tiny, tensor.F32))
 	put(c, store.ModelKey("m2"), modelRecord("m2", "twice.safetensors", tiny, tensor.F32))
@@ -80,8 +81,9 @@ func TestRefusals(t *testing.T) {
 }
 
 // TestOperatorsOnly: every call takes an operator's certificate.
-func TestOperatorsOnly(t *testing.T) {
-	t.Parallel()
+func TestOperatorsOnly(t *testing.T) { simulate(t, testOperatorsOnly) }
+
+func testOperatorsOnly(t *testing.T) {
 	c := newCluster(t)
 	co := c.new("one:1")
 	for name, call := range map[string]func(context.Context) error{
@@ -128,8 +130,9 @@ func TestOperatorsOnly(t *testing.T) {
 	}
 }
 
-func TestTokens(t *testing.T) {
-	t.Parallel()
+func TestTokens(t *testing.T) { simulate(t, testTokens) }
+
+func testTokens(t *testing.T) {
 	c := newCluster(t)
 	co, op := c.new("one:1"), c.as(identity.RoleOperator)
 	got, err := co.CreateToken(op, &pb.CreateTokenRequest{})
@@ -151,8 +154,9 @@ func TestTokens(t *testing.T) {
 	}
 }
 
-func TestLists(t *testing.T) {
-	t.Parallel()
+func TestLists(t *testing.T) { simulate(t, testLists) }
+
+func testLists(t *testing.T) {
 	c := newCluster(t)
 	put(c, store.ModelKey("m1"), modelRecord("m1", "tiny.safetensors", tiny, tensor.F32))
 	c.join("m1", map[string]float64{"b": 1e9, "a": 1e9})
@@ -196,8 +200,9 @@ func TestLists(t *testing.T) {
 }
 
 // TestAgentLeaves: an agent gives its own name back, and not that of another key.
-func TestAgentLeaves(t *testing.T) {
-	t.Parallel()
+func TestAgentLeaves(t *testing.T) { simulate(t, testAgentLeaves) }
+
+func testAgentLeaves(t *testing.T) {
 	c := newCluster(t)
 	co, holder := c.new("one:1"), c.as(identity.RoleAgent)
 	p, err := identity.PeerFromContext(holder)

@@ -26,8 +26,9 @@ func planned(name string, epoch uint64) func(*store.State) bool {
 	return func(st *store.State) bool { return st.Plans[name].Value.GetEpoch() >= epoch }
 }
 
-func TestDeployUndeployRedeploy(t *testing.T) {
-	t.Parallel()
+func TestDeployUndeployRedeploy(t *testing.T) { simulate(t, testDeployUndeployRedeploy) }
+
+func testDeployUndeployRedeploy(t *testing.T) {
 	c := newCluster(t)
 	put(c, store.ModelKey("m1"), modelRecord("m1", "tiny.safetensors", tiny, tensor.F32))
 	c.join("m1", map[string]float64{"a": 1e9, "b": 1e9})
@@ -108,8 +109,9 @@ func TestDeployUndeployRedeploy(t *testing.T) {
 	c.until("another first plan", planned("demo", 1))
 }
 
-func TestOneLeaderAtATime(t *testing.T) {
-	t.Parallel()
+func TestOneLeaderAtATime(t *testing.T) { simulate(t, testOneLeaderAtATime) }
+
+func testOneLeaderAtATime(t *testing.T) {
 	c := newCluster(t)
 	put(c, store.ModelKey("m1"), modelRecord("m1", "tiny.safetensors", tiny, tensor.F32))
 	c.join("m1", map[string]float64{"a": 1e9})
@@ -144,8 +146,9 @@ func TestOneLeaderAtATime(t *testing.T) {
 
 // TestLostTransaction: what was decided from an old state is not written, and
 // a leader that lost its lease writes nothing.
-func TestLostTransaction(t *testing.T) {
-	t.Parallel()
+func TestLostTransaction(t *testing.T) { simulate(t, testLostTransaction) }
+
+func testLostTransaction(t *testing.T) {
 	c := newCluster(t)
 	put(c, store.ModelKey("m1"), modelRecord("m1", "tiny.safetensors", tiny, tensor.F32))
 	c.join("m1", map[string]float64{"a": 1e9})
@@ -190,8 +193,9 @@ func TestLostTransaction(t *testing.T) {
 }
 
 // TestRestartForgetsNothing: a new process finds the plan and leaves it alone.
-func TestRestartForgetsNothing(t *testing.T) {
-	t.Parallel()
+func TestRestartForgetsNothing(t *testing.T) { simulate(t, testRestartForgetsNothing) }
+
+func testRestartForgetsNothing(t *testing.T) {
 	c := newCluster(t)
 	put(c, store.ModelKey("m1"), modelRecord("m1", "tiny.safetensors", tiny, tensor.F32))
 	c.join("m1", map[string]float64{"a": 1e9})
@@ -217,8 +221,9 @@ func TestRestartForgetsNothing(t *testing.T) {
 	}
 }
 
-func TestInfeasible(t *testing.T) {
-	t.Parallel()
+func TestInfeasible(t *testing.T) { simulate(t, testInfeasible) }
+
+func testInfeasible(t *testing.T) {
 	c := newCluster(t)
 	put(c, store.ModelKey("m1"), modelRecord("m1", "flux1-dev.safetensors", dev, tensor.BF16))
 	c.join("m1", map[string]float64{"a": 11.8e9, "b": 7.8e9})
@@ -264,8 +269,9 @@ func TestInfeasible(t *testing.T) {
 
 // TestFailedNode: a node that could not load is excluded until its quarantine ends or its record
 // changes. Status names the reason and the next try.
-func TestFailedNode(t *testing.T) {
-	t.Parallel()
+func TestFailedNode(t *testing.T) { simulate(t, testFailedNode) }
+
+func testFailedNode(t *testing.T) {
 	c := newCluster(t)
 	put(c, store.ModelKey("m1"), modelRecord("m1", "tiny.safetensors", tiny, tensor.F32))
 	c.join("m1", map[string]float64{"a": 1e9, "b": 1e9})

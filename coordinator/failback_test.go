@@ -50,8 +50,9 @@ func placedOnNode(name string) func(*store.State) bool {
 }
 
 // The former plan survives the coordinator, and the return waits for the end of a run.
-func TestReturnWaitsForIdle(t *testing.T) {
-	t.Parallel()
+func TestReturnWaitsForIdle(t *testing.T) { simulate(t, testReturnWaitsForIdle) }
+
+func testReturnWaitsForIdle(t *testing.T) {
 	c, co, stop, start := displaced(t)
 	answer, err := co.Status(c.as(identity.RoleOperator), &pb.StatusRequest{Name: "demo"})
 	if err != nil {
@@ -93,8 +94,9 @@ func TestReturnWaitsForIdle(t *testing.T) {
 }
 
 // The leader returns by itself, and status shows a node that is on hold.
-func TestReturnAndHold(t *testing.T) {
-	t.Parallel()
+func TestReturnAndHold(t *testing.T) { simulate(t, testReturnAndHold) }
+
+func testReturnAndHold(t *testing.T) {
 	c, co, _, start := displaced(t)
 	start("b2")
 	c.until("the return", placedOnNode("b"))

@@ -11,6 +11,7 @@ import (
 	"path/filepath"
 	"slices"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"go.uber.org/goleak"
@@ -19,6 +20,8 @@ import (
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/durationpb"
 
+	"github.com/distorch/distorch/internal/memnet"
+	"github.com/distorch/distorch/internal/network"
 	"github.com/distorch/distorch/model/arch"
 	"github.com/distorch/distorch/model/arch/flux"
 	"github.com/distorch/distorch/model/graph"
@@ -82,6 +85,13 @@ type cluster struct {
 	open  func() *store.Store
 }
 
+// simulate runs a test in virtual time, in parallel with others.
+func simulate(t *testing.T, test func(*testing.T)) {
+	t.Parallel()
+	synctest.Test(t, test)
+}
+
+// newCluster starts an etcd on an in-memory network.
 func newCluster(t *testing.T) *cluster {
 	t.Helper()
 	dir, err := identity.OpenDir(filepath.Join(t.TempDir(), "data"))
@@ -95,8 +105,9 @@ func newCluster(t *testing.T) *cluster {
 	if _, err := dir.Ensure(ca, identity.SlotEtcd, identity.Subject{Role: identity.RoleEtcd, Name: "etcd"}, time.Now()); err != nil {
 		t.Fatal(err)
 	}
-	e, err := store.StartEmbedded(t.Context(), store.EmbeddedConfig{
-		Dir: filepath.Join(dir.Path(), "etcd"), Address: "127.0.0.1:0", Cluster: ca.Cluster(), Volatile: true,
+	ctx := network.With(t.Context(), new(memnet.Network))
+	e, err := store.StartEmbedded(ctx, store.EmbeddedConfig{
+		Dir: filepath.Join(dir.Path(), "etcd"), Address: "127.0.0.1:0", PeerAddress: "127.0.0.1:0", Cluster: ca.Cluster(), Volatile: true,
 		CertFile: dir.CertFile(identity.SlotEtcd), KeyFile: dir.KeyFile(identity.SlotEtcd), CAFile: dir.CAFile(),
 	})
 	if err != nil {
@@ -110,7 +121,7 @@ func newCluster(t *testing.T) *cluster {
 	c := &cluster{T: t, ca: ca}
 	c.open = func() *store.Store {
 		t.Helper()
-		s, err := store.Open(t.Context(), store.Config{
+		s, err := store.Open(ctx, store.Config{
 			Endpoints: e.Endpoints(),
 			TLS:       c.credentials().ClientTLS(identity.ALPNControl, identity.Expect{Roles: []identity.Role{identity.RoleEtcd}}),
 		})

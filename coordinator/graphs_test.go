@@ -75,8 +75,9 @@ func TestCorrected(t *testing.T) {
 
 // A record of a former build gets this build's graph, what runs is placed again,
 // and whoever leads next with the same build writes nothing.
-func TestCorrectedGraphIsWrittenOnce(t *testing.T) {
-	t.Parallel()
+func TestCorrectedGraphIsWrittenOnce(t *testing.T) { simulate(t, testCorrectedGraphIsWrittenOnce) }
+
+func testCorrectedGraphIsWrittenOnce(t *testing.T) {
 	c := newCluster(t)
 	former := formerRecord(t, "m")
 	right := digestOf(t, modelRecord("m", "m", tiny, tensor.F32))
@@ -119,8 +120,9 @@ func TestCorrectedGraphIsWrittenOnce(t *testing.T) {
 }
 
 // A stage is not ready while its graph is not the one that the record has.
-func TestOtherGraphIsNotReady(t *testing.T) {
-	t.Parallel()
+func TestOtherGraphIsNotReady(t *testing.T) { simulate(t, testOtherGraphIsNotReady) }
+
+func testOtherGraphIsNotReady(t *testing.T) {
 	c := newCluster(t)
 	r := modelRecord("m", "m", tiny, tensor.F32)
 	put(c, store.ModelKey("m"), r)

@@ -19,8 +19,9 @@ import (
 
 // TestNodeLostWhileItLoads: the deployment is placed without it, though no forward is there to
 // miss it, and its lease lives.
-func TestNodeLostWhileItLoads(t *testing.T) {
-	t.Parallel()
+func TestNodeLostWhileItLoads(t *testing.T) { simulate(t, testNodeLostWhileItLoads) }
+
+func testNodeLostWhileItLoads(t *testing.T) {
 	c := newCluster(t)
 	put(c, store.ModelKey("m1"), modelRecord("m1", "tiny.safetensors", tiny, tensor.F32))
 	c.join("m1", map[string]float64{"a": 4e9, "b": 4e9, "c": 4e9})

@@ -31,8 +31,9 @@ func (r removing) Remove(context.Context, uint64) error { return r() }
 
 // A coordinator counts as removed before its etcd lets it go: it may start again at that
 // moment, with the token that it came with. Where etcd keeps it, it stays.
-func TestRemovedBeforeItEnds(t *testing.T) {
-	t.Parallel()
+func TestRemovedBeforeItEnds(t *testing.T) { simulate(t, testRemovedBeforeItEnds) }
+
+func testRemovedBeforeItEnds(t *testing.T) {
 	c := newCluster(t)
 	marked := func() bool {
 		_, err := store.Get(t.Context(), c.store, store.RemovedKey("n-b"))
@@ -59,8 +60,9 @@ func TestRemovedBeforeItEnds(t *testing.T) {
 
 // A coordinator that removes another one may end before it has: others end that. Who is not
 // marked as removed stays.
-func TestHalfRemoved(t *testing.T) {
-	t.Parallel()
+func TestHalfRemoved(t *testing.T) { simulate(t, testHalfRemoved) }
+
+func testHalfRemoved(t *testing.T) {
 	c := newCluster(t)
 	for _, id := range []string{"n-a", "n-b", "n-c"} {
 		put(c, store.CoordinatorKey(id), &pb.CoordinatorRecord{Id: id, Member: 2})

@@ -22,8 +22,9 @@ import (
 )
 
 // TestNames: files that have other names on other nodes, and files of one name.
-func TestNames(t *testing.T) {
-	t.Parallel()
+func TestNames(t *testing.T) { simulate(t, testNames) }
+
+func testNames(t *testing.T) {
 	c := newCluster(t)
 	const file = "diffusion_pytorch_model.safetensors"
 	put(c, store.ModelKey("m1"), modelRecord("m1", file, tiny, tensor.F32))
@@ -143,8 +144,9 @@ func mustRead(c *cluster) *store.State {
 
 // TestNodesLookBeforeANameIsUnknown: what came a moment ago is found, and what is
 // there and not used says why.
-func TestNodesLookBeforeANameIsUnknown(t *testing.T) {
-	t.Parallel()
+func TestNodesLookBeforeANameIsUnknown(t *testing.T) { simulate(t, testNodesLookBeforeANameIsUnknown) }
+
+func testNodesLookBeforeANameIsUnknown(t *testing.T) {
 	c := newCluster(t)
 	put(c, store.ModelKey("m1"), modelRecord("m1", "tiny.safetensors", tiny, tensor.F32))
 	c.join("m1", map[string]float64{"a": 1e9, "b": 1e9})

@@ -13,8 +13,9 @@ import (
 )
 
 // TestOwner: a deployment belongs to the set that it was made with, whoever changes it.
-func TestOwner(t *testing.T) {
-	t.Parallel()
+func TestOwner(t *testing.T) { simulate(t, testOwner) }
+
+func testOwner(t *testing.T) {
 	c := newCluster(t)
 	put(c, store.ModelKey("m"), modelRecord("m", "demo.safetensors", tiny, tensor.F32))
 	c.join("m", map[string]float64{"a": 1e9})

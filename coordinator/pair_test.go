@@ -42,8 +42,9 @@ func videoSpec(name, model, with string) *pb.DeploymentSpec {
 	}}
 }
 
-func TestPair(t *testing.T) {
-	t.Parallel()
+func TestPair(t *testing.T) { simulate(t, testPair) }
+
+func testPair(t *testing.T) {
 	c := newCluster(t)
 	c.video("h", "wan2.2_t2v_high_noise_14B.safetensors", video)
 	c.video("l", "Wan2.2-T2V-A14B-LowNoise-Q8_0.gguf", video)

@@ -56,7 +56,10 @@ func describeLoRAs(both ...[]*pb.LoRA) string {
 }
 
 func TestLoRAsAreAssignedToTheModelsOfAPair(t *testing.T) {
-	t.Parallel()
+	simulate(t, testLoRAsAreAssignedToTheModelsOfAPair)
+}
+
+func testLoRAsAreAssignedToTheModelsOfAPair(t *testing.T) {
 	c := newCluster(t)
 	c.join("id-mix_i2vHigh", map[string]float64{"a": 1e9})
 	c.putPairFiles()
@@ -81,8 +84,9 @@ func TestLoRAsAreAssignedToTheModelsOfAPair(t *testing.T) {
 
 // The assignment stays when a client's LoRAs or workload change, and a change of the second
 // model's LoRAs alone is a change of the deployment.
-func TestAssignedLoRAsOfAStoredPair(t *testing.T) {
-	t.Parallel()
+func TestAssignedLoRAsOfAStoredPair(t *testing.T) { simulate(t, testAssignedLoRAsOfAStoredPair) }
+
+func testAssignedLoRAsOfAStoredPair(t *testing.T) {
 	c := newCluster(t)
 	c.join("id-mix_i2vHigh", map[string]float64{"a": 1e9})
 	c.putPairFiles()
@@ -114,8 +118,9 @@ func TestAssignedLoRAsOfAStoredPair(t *testing.T) {
 }
 
 // The first request after the files were copied makes the nodes scan their folders.
-func TestPairThatWasJustCopied(t *testing.T) {
-	t.Parallel()
+func TestPairThatWasJustCopied(t *testing.T) { simulate(t, testPairThatWasJustCopied) }
+
+func testPairThatWasJustCopied(t *testing.T) {
 	for _, firstIsKnown := range []bool{false, true} {
 		c := newCluster(t)
 		c.join("id-mix_i2vHigh", map[string]float64{"a": 1e9})

@@ -19,8 +19,9 @@ import (
 )
 
 // TestPlanOptions asks about a pair of models with each option of distorch plan.
-func TestPlanOptions(t *testing.T) {
-	t.Parallel()
+func TestPlanOptions(t *testing.T) { simulate(t, testPlanOptions) }
+
+func testPlanOptions(t *testing.T) {
 	c := newCluster(t)
 	c.video("h", "wan2.2_t2v_high_noise_14B.safetensors", video)
 	c.video("l", "wan2.2_t2v_low_noise_14B.safetensors", video)

@@ -20,8 +20,9 @@ import (
 
 // TestWhoReachesWhom: a node says whether a way is free that has nothing else to do, or that
 // others ask; one that is busy is not taken for cut off.
-func TestWhoReachesWhom(t *testing.T) {
-	t.Parallel()
+func TestWhoReachesWhom(t *testing.T) { simulate(t, testWhoReachesWhom) }
+
+func testWhoReachesWhom(t *testing.T) {
 	c := newCluster(t)
 	c.join("m1", map[string]float64{"a": 4e9, "b": 4e9})
 	co := c.new("one:1")
@@ -67,8 +68,9 @@ func TestWhoReachesWhom(t *testing.T) {
 }
 
 // TestBlamedOnce: however many find a node gone at once, it is out for the first length.
-func TestBlamedOnce(t *testing.T) {
-	t.Parallel()
+func TestBlamedOnce(t *testing.T) { simulate(t, testBlamedOnce) }
+
+func testBlamedOnce(t *testing.T) {
 	c := newCluster(t)
 	c.join("m1", map[string]float64{"a": 4e9, "b": 4e9})
 	co := c.new("one:1")

@@ -88,36 +88,38 @@ func TestBlameEndsWithItsCause(t *testing.T) {
 		"way, which was away": {peer: "n-b", cut: "n-a n-b", away: true},
 	} {
 		t.Run(name, func(t *testing.T) {
-			t.Parallel()
-			c := newCluster(t)
-			c.join("m1", map[string]float64{"b": 4e9, "c": 4e9})
-			for _, r := range []*pb.BlameRecord{{Node: "n-a", Incarnation: "a1", Peer: f.peer}, {Node: "n-c", Incarnation: "c1"}} {
-				r.By, r.Probation = "one:1", durationpb.New(time.Millisecond)
-				if err := store.PutFor(t.Context(), c.store, store.BlameKey(r.Node, r.Peer), r, backoff.Max); err != nil {
-					t.Fatal(err)
+			simulate(t, func(t *testing.T) {
+				c := newCluster(t)
+				c.join("m1", map[string]float64{"b": 4e9, "c": 4e9})
+				for _, r := range []*pb.BlameRecord{{Node: "n-a", Incarnation: "a1", Peer: f.peer}, {Node: "n-c", Incarnation: "c1"}} {
+					r.By, r.Probation = "one:1", durationpb.New(time.Millisecond)
+					if err := store.PutFor(t.Context(), c.store, store.BlameKey(r.Node, r.Peer), r, backoff.Max); err != nil {
+						t.Fatal(err)
+					}
 				}
-			}
-			co, l := c.new("one:1"), newLine().cut(f.cut).cut("n-c")
-			l.serve(co)
-			c.start(co)
-			if f.away { // for as long as another node is called twice
-				l.fails(t, "n-c")
-				l.fails(t, "n-c")
-			}
-			c.join("m1", map[string]float64{"a": 4e9})
-			l.fails(t, f.cut)
-			if !blamed("n-a", f.peer, true)(co.state.Latest()) {
-				t.Fatal("the blame has ended before its cause")
-			}
-			l.down.Clear()
-			c.until("the blame's end", blamed("n-a", f.peer, false))
+				co, l := c.new("one:1"), newLine().cut(f.cut).cut("n-c")
+				l.serve(co)
+				c.start(co)
+				if f.away { // for as long as another node is called twice
+					l.fails(t, "n-c")
+					l.fails(t, "n-c")
+				}
+				c.join("m1", map[string]float64{"a": 4e9})
+				l.fails(t, f.cut)
+				if !blamed("n-a", f.peer, true)(co.state.Latest()) {
+					t.Fatal("the blame has ended before its cause")
+				}
+				l.down.Clear()
+				c.until("the blame's end", blamed("n-a", f.peer, false))
+			})
 		})
 	}
 }
 
 // TestProbation: calls end the blame of who did not answer, not of who answered and did not compute.
-func TestProbation(t *testing.T) {
-	t.Parallel()
+func TestProbation(t *testing.T) { simulate(t, testProbation) }
+
+func testProbation(t *testing.T) {
 	c := newCluster(t)
 	c.join("m1", map[string]float64{"a": 4e9, "b": 4e9})
 	co, l := c.new("one:1"), newLine().cut("n-a")
@@ -135,8 +137,9 @@ func TestProbation(t *testing.T) {
 
 // TestWhoEndsABlame: not another coordinator than the one that does not reach the node, while
 // that lives.
-func TestWhoEndsABlame(t *testing.T) {
-	t.Parallel()
+func TestWhoEndsABlame(t *testing.T) { simulate(t, testWhoEndsABlame) }
+
+func testWhoEndsABlame(t *testing.T) {
 	co := newCluster(t).new("one:1")
 	co.monitor.Coordinators = func() []*pb.CoordinatorRecord {
 		return []*pb.CoordinatorRecord{

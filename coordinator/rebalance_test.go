@@ -38,8 +38,9 @@ func (c *cluster) rated(name string, faster float64, change ...func(*pb.NodeReco
 
 // TestRebalance: a plan that is faster since a node joined is loaded beside the one that serves
 // and takes its place when it is loaded; one that fails to load is given up.
-func TestRebalance(t *testing.T) {
-	t.Parallel()
+func TestRebalance(t *testing.T) { simulate(t, testRebalance) }
+
+func testRebalance(t *testing.T) {
 	c := newCluster(t)
 	put(c, store.ModelKey("m1"), modelRecord("m1", "tiny.safetensors", tiny, tensor.F32))
 	c.rated("a", 1)
@@ -194,8 +195,9 @@ func TestRebalance(t *testing.T) {
 
 // TestNotWorthIt: a faster plan that does not pay is not computed at every look, and is taken
 // when it pays.
-func TestNotWorthIt(t *testing.T) {
-	t.Parallel()
+func TestNotWorthIt(t *testing.T) { simulate(t, testNotWorthIt) }
+
+func testNotWorthIt(t *testing.T) {
 	c := newCluster(t)
 	put(c, store.ModelKey("m1"), modelRecord("m1", "tiny.safetensors", tiny, tensor.F32))
 	c.rated("a", 1)

@@ -29,8 +29,9 @@ import (
 // TestAbsentNode: what ran on a node that is gone is placed on another long before
 // its lease ends. One that was only silent stays; one that lives behind a closed port
 // registers again and is left alone.
-func TestAbsentNode(t *testing.T) {
-	t.Parallel()
+func TestAbsentNode(t *testing.T) { simulate(t, testAbsentNode) }
+
+func testAbsentNode(t *testing.T) {
 	c := newCluster(t)
 	put(c, store.ModelKey("m1"), modelRecord("m1", "tiny.safetensors", tiny, tensor.F32))
 	c.join("m1", map[string]float64{"a": 1e9})
@@ -106,8 +107,9 @@ func TestAbsentNode(t *testing.T) {
 
 // TestBlame: a deployment leaves a node that cannot be reached though its record is there,
 // and comes back for the next process alone. Two that do not reach each other are no neighbours.
-func TestBlame(t *testing.T) {
-	t.Parallel()
+func TestBlame(t *testing.T) { simulate(t, testBlame) }
+
+func testBlame(t *testing.T) {
 	c := newCluster(t)
 	put(c, store.ModelKey("m1"), modelRecord("m1", "tiny.safetensors", tiny, tensor.F32))
 	c.join("m1", map[string]float64{"a": 4e9, "b": 4e9})
@@ -143,8 +145,9 @@ func TestBlame(t *testing.T) {
 
 // TestBlameOfNextPeer: what is known of the way to a process is not known of the next one. The
 // event is of the node that is not reached, by all its names.
-func TestBlameOfNextPeer(t *testing.T) {
-	t.Parallel()
+func TestBlameOfNextPeer(t *testing.T) { simulate(t, testBlameOfNextPeer) }
+
+func testBlameOfNextPeer(t *testing.T) {
 	c := newCluster(t)
 	c.join("m1", map[string]float64{"a": 4e9, "b": 4e9})
 	co, told := c.new("one:1"), make(chan event.NodeChanged, 2)
@@ -174,8 +177,9 @@ func TestBlameOfNextPeer(t *testing.T) {
 
 // TestNotGiven: a node that no other gives a model's files has no part in plans that need
 // them for a while, and longer the next time.
-func TestNotGiven(t *testing.T) {
-	t.Parallel()
+func TestNotGiven(t *testing.T) { simulate(t, testNotGiven) }
+
+func testNotGiven(t *testing.T) {
 	c := newCluster(t)
 	put(c, store.ModelKey("m1"), modelRecord("m1", "tiny.safetensors", tiny, tensor.F32))
 	c.join("m1", map[string]float64{"a": 4e9})

@@ -6,6 +6,7 @@ package reconcile
 import (
 	"fmt"
 	"math/rand/v2"
+	"reflect"
 	"slices"
 	"strconv"
 	"strings"
@@ -320,8 +321,8 @@ func TestSettles(t *testing.T) {
 				}
 			}
 			shuffled := shuffle(c.snapshot)
-			if diff := cmp.Diff(Step(c.snapshot), Step(shuffled)); diff != "" {
-				t.Fatalf("order matters: %s", diff)
+			if a, b := Step(c.snapshot), Step(shuffled); !reflect.DeepEqual(a, b) { // much faster than cmp
+				t.Fatalf("order matters: %s", cmp.Diff(a, b))
 			}
 			before := map[string]uint64{}
 			for _, p := range c.snapshot.Plans {
