@@ -18,6 +18,7 @@ import (
 	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
 	"github.com/distorch/distorch/cmd/internal/cli/deployspec"
 	"github.com/distorch/distorch/cmd/internal/output"
+	"github.com/distorch/distorch/internal/backoff"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 
@@ -104,10 +105,8 @@ func (r *applier) run(ctx context.Context, within time.Duration) error {
 		if err == nil || !isTransient(err) || time.Until(end) < applyRetryDelay {
 			return err
 		}
-		select {
-		case <-ctx.Done():
+		if !backoff.Sleep(ctx, applyRetryDelay) {
 			return context.Cause(ctx)
-		case <-time.After(applyRetryDelay):
 		}
 	}
 }
