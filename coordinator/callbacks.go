@@ -15,38 +15,23 @@ import (
 type callbacks struct{ cfg *Config }
 
 func (c callbacks) MeasureLink(ctx context.Context, address, node, peer string) (*pb.PeerLink, error) {
-	if c.cfg.Link == nil {
-		return nil, agents.ErrUnconfigured
-	}
-	return c.cfg.Link(ctx, address, node, peer)
+	return callIfSet(ctx, c.cfg.Link, address, node, peer)
 }
 
 func (c callbacks) Stats(ctx context.Context, address, node string, req *pb.StageStatsRequest) (*pb.StageStatsResponse, error) {
-	if c.cfg.Stats == nil {
-		return nil, agents.ErrUnconfigured
-	}
-	return c.cfg.Stats(ctx, address, node, req)
+	return callIfSet(ctx, c.cfg.Stats, address, node, req)
 }
 
 func (c callbacks) Diagnose(ctx context.Context, address, node string, req *pb.DiagnoseRequest) (*pb.DiagnoseResponse, error) {
-	if c.cfg.Diagnose == nil {
-		return nil, agents.ErrUnconfigured
-	}
-	return c.cfg.Diagnose(ctx, address, node, req)
+	return callIfSet(ctx, c.cfg.Diagnose, address, node, req)
 }
 
 func (c callbacks) Scan(ctx context.Context, address, node string, req *pb.LookRequest) (*pb.LookResponse, error) {
-	if c.cfg.Look == nil {
-		return nil, agents.ErrUnconfigured
-	}
-	return c.cfg.Look(ctx, address, node, req)
+	return callIfSet(ctx, c.cfg.Look, address, node, req)
 }
 
 func (c callbacks) Lend(ctx context.Context, address, node string, req *pb.LendRequest) (*pb.LendResponse, error) {
-	if c.cfg.Lend == nil {
-		return nil, agents.ErrUnconfigured
-	}
-	return c.cfg.Lend(ctx, address, node, req)
+	return callIfSet(ctx, c.cfg.Lend, address, node, req)
 }
 
 func (c callbacks) Hash(ctx context.Context, address, node string, req *pb.HashRequest, progress func(*pb.HashProgress) error) error {
@@ -69,4 +54,11 @@ func agentError(err error) error {
 		return toStatus(&InvalidError{err})
 	}
 	return err
+}
+
+func callIfSet[Q, A any](ctx context.Context, call func(context.Context, string, string, Q) (*A, error), address, node string, req Q) (*A, error) {
+	if call == nil {
+		return nil, agents.ErrUnconfigured
+	}
+	return call(ctx, address, node, req)
 }

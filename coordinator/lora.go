@@ -5,7 +5,13 @@ package coordinator
 
 import (
 	"cmp"
+	"context"
+	"errors"
 	"fmt"
+	"math"
+	"slices"
+
+	"google.golang.org/protobuf/proto"
 
 	"github.com/distorch/distorch/coordinator/internal/convert"
 	"github.com/distorch/distorch/coordinator/internal/modelfiles"
@@ -78,4 +84,113 @@ func (c *Coordinator) deployedGraph(st *store.State, p *pb.Plan, model string) (
 		return nil, fmt.Errorf("deployment %s: %w", p.GetDeployment(), err)
 	}
 	return with.Graph, nil
+}
+
+// Readiness reports whether a deployment's plan matches its spec and is loaded. The message says
+// what is missing. The error is NOT_FOUND for an unknown deployment.
+func (c *Coordinator) Readiness(st *store.State, deployment string) (ready bool, message string, err error) {
+	if _, ok := st.Specs[deployment]; !ok {
+		return false, "", toStatus(unknownDeployment(st, deployment))
+	}
+	d := c.statusOf(st, deployment)
+	return d.GetReady(), d.GetMessage(), nil
+}
+
+// Bring sets the client LoRAs of a deployment to exactly those with the given file digests, whose
+// records must exist. The operator's LoRAs stay. It returns the spec's new revision. The error is
+// ABORTED unless the spec has the given revision. If the model rejects the LoRAs or they do not
+// fit, nothing changes.
+func (c *Coordinator) Bring(ctx context.Context, deployment string, digests []string, revision int64) (int64, error) {
+	st, err := c.cfg.Store.ReadState(ctx)
+	if err != nil {
+		return 0, toStatus(err)
+	}
+	e, ok := st.Specs[deployment]
+	switch {
+	case !ok:
+		return 0, toStatus(unknownDeployment(st, deployment))
+	case e.Revision != revision:
+		return 0, toStatus(fmt.Errorf("LoRAs of deployment %s: %w", deployment, store.ErrConflict))
+	}
+	spec, p, err := c.propose(st, withClientLoRAs(e.Value, digests))
+	switch {
+	case err != nil:
+		return 0, toStatus(err)
+	case p.Err != nil:
+		return 0, toStatus(invalid("with these LoRAs: %w", p.Err))
+	}
+	// The same id: agents keep what they have loaded of the deployment.
+	spec.Generation++
+	at, err := store.Update(ctx, c.cfg.Store, store.SpecKey(deployment), spec, e.Revision)
+	if err != nil {
+		return 0, toStatus(fmt.Errorf("LoRAs of deployment %s: %w", deployment, err))
+	}
+	c.log.Info("client LoRAs changed", "deployment", deployment, "generation", spec.Generation, "loras", len(digests))
+	return at, nil
+}
+
+// withClientLoRAs returns a copy of a spec with exactly these LoRAs of clients. They are sorted,
+// because their order is the order of a sum: the output must not depend on what was evicted.
+func withClientLoRAs(spec *pb.DeploymentSpec, digests []string) *pb.DeploymentSpec {
+	out := proto.CloneOf(spec)
+	out.Loras = slices.DeleteFunc(out.Loras, (*pb.LoRA).GetBrought)
+	for _, d := range slices.Sorted(slices.Values(digests)) {
+		out.Loras = append(out.Loras, &pb.LoRA{Id: d, Mode: string(lora.Add), Brought: true})
+	}
+	return out
+}
+
+// ForecastLoRAs returns the seconds of a forward if a deployment had exactly these LoRAs of
+// clients, or +Inf if it would not fit. It changes nothing.
+func (c *Coordinator) ForecastLoRAs(ctx context.Context, deployment string, digests []string) (float64, error) {
+	st, err := c.cfg.Store.ReadState(ctx)
+	if err != nil {
+		return 0, toStatus(err)
+	}
+	e, ok := st.Specs[deployment]
+	if !ok {
+		return 0, toStatus(unknownDeployment(st, deployment))
+	}
+	_, p, err := c.propose(st, withClientLoRAs(e.Value, digests))
+	switch {
+	case err != nil:
+		return 0, toStatus(err)
+	case p.Err != nil:
+		return math.Inf(1), nil
+	}
+	return p.Plan.Forecast.Step, nil
+}
+
+// Announce writes the record of a client's LoRA where there is none.
+func (c *Coordinator) Announce(ctx context.Context, r *pb.ModelRecord) error {
+	_, err := store.Create(ctx, c.cfg.Store, store.ModelKey(r.GetId()), r)
+	if errors.Is(err, store.ErrExists) {
+		return nil
+	}
+	return toStatus(err)
+}
+
+// Forget removes the record of a client's LoRA, if it is still of the revision.
+func (c *Coordinator) Forget(ctx context.Context, id string, revision int64) error {
+	err := store.Delete(ctx, c.cfg.Store, store.ModelKey(id), revision)
+	if errors.Is(err, store.ErrConflict) {
+		return nil
+	}
+	return toStatus(err)
+}
+
+// operatorSpec returns a copy of a spec without clients' LoRAs. Those of a spec that was read and
+// sent back return with their clients' next forwards.
+func operatorSpec(st *store.State, in *pb.DeploymentSpec) *pb.DeploymentSpec {
+	if in == nil {
+		return nil
+	}
+	out := proto.CloneOf(in)
+	out.First, out.Second = "", ""
+	before := st.Specs[in.GetName()].Value.GetLoras()
+	out.Loras = slices.DeleteFunc(out.Loras, func(l *pb.LoRA) bool {
+		l.Brought = false
+		return slices.ContainsFunc(before, func(b *pb.LoRA) bool { return b.GetBrought() && b.GetId() == l.GetId() }) && !modelfiles.IsHeld(st, l.GetId())
+	})
+	return out
 }

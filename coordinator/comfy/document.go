@@ -6,6 +6,7 @@ package comfy
 import (
 	"bytes"
 	"fmt"
+	"slices"
 	"strconv"
 
 	"github.com/go-json-experiment/json/jsontext"
@@ -106,23 +107,14 @@ func (o *object) set(name string, value jsontext.Value) {
 
 // without is o less some of its names; o itself when it has none of them.
 func (o *object) without(names ...string) *object {
-	has := false
-	for _, name := range names {
-		_, found := o.at(name)
-		has = has || found
-	}
-	if !has {
+	if !slices.ContainsFunc(names, func(name string) bool { _, found := o.at(name); return found }) {
 		return o
 	}
 	out := &object{}
-next:
 	for _, m := range o.members {
-		for _, name := range names {
-			if m.name == name {
-				continue next
-			}
+		if !slices.Contains(names, m.name) {
+			out.set(m.name, m.value)
 		}
-		out.set(m.name, m.value)
 	}
 	return out
 }
@@ -197,10 +189,7 @@ func array(values ...jsontext.Value) jsontext.Value {
 func text(s string) jsontext.Value { return appendText(nil, s) }
 
 func appendText(b []byte, s string) []byte {
-	out, err := jsontext.AppendQuote(b, s)
-	if err != nil { // no UTF-8: out has the replacement character, which is what is wanted
-		return out
-	}
+	out, _ := jsontext.AppendQuote(b, s) //nolint:errcheck // invalid UTF-8 becomes the replacement character, as wanted
 	return out
 }
 

@@ -11,18 +11,23 @@ import (
 // annotated splits a name like "x.png [output]"; without the note it is of the given
 // type. The name may hold a subfolder.
 func annotated(name, kind string) (FileRef, error) {
-	for _, k := range []string{"output", "input", "temp"} {
-		if note := "[" + k + "]"; strings.HasSuffix(name, note) {
-			name, kind = strings.TrimRight(strings.TrimSuffix(name, note), " "), k
-			break
-		}
-	}
+	name, kind = cutAnnotation(name, kind)
 	name = strings.ReplaceAll(name, `\`, "/")
 	ref := FileRef{Name: path.Base(name), Type: kind}
 	if dir := path.Dir(name); dir != "." {
 		ref.Subfolder = dir
 	}
 	return ref, ref.Check()
+}
+
+// cutAnnotation removes a suffix such as " [output]" and returns its type, or kind without one.
+func cutAnnotation(name, kind string) (string, string) {
+	for _, k := range []string{"output", "input", "temp"} {
+		if rest, ok := strings.CutSuffix(name, "["+k+"]"); ok {
+			return strings.TrimRight(rest, " "), k
+		}
+	}
+	return name, kind
 }
 
 // Check says whether f stays inside the folder of its type: nil or ErrBadFile.

@@ -26,13 +26,7 @@ func (s *Server) view(w http.ResponseWriter, r *http.Request) {
 		empty(w, http.StatusNotFound)
 		return
 	}
-	kind := cmp.Or(q.Get("type"), "output")
-	for _, k := range []string{"output", "input", "temp"} {
-		if note := "[" + k + "]"; strings.HasSuffix(name, note) {
-			name, kind = strings.TrimRight(strings.TrimSuffix(name, note), " "), k
-			break
-		}
-	}
+	name, kind := cutAnnotation(name, cmp.Or(q.Get("type"), "output"))
 	if name == "" || name[0] == '/' || strings.Contains(name, "..") || kind != "output" && kind != "input" && kind != "temp" {
 		empty(w, http.StatusBadRequest)
 		return

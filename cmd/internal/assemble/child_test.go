@@ -17,6 +17,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/distorch/distorch/cmd/internal/advertise"
 	"github.com/distorch/distorch/cmd/internal/config"
 	"github.com/distorch/distorch/transport/identity"
 )
@@ -107,7 +108,7 @@ func (s childSpec) start(ctx context.Context) error {
 	log := slog.New(slog.DiscardHandler)
 	cfg := s.config()
 	if s.Agent == "" {
-		reach, err := Settle(ctx, cfg)
+		reach, err := advertise.ForCoordinator(ctx, cfg)
 		if err != nil {
 			return err
 		}

@@ -10,18 +10,11 @@ import (
 	"time"
 
 	"github.com/distorch/distorch/agent/directory"
-	"github.com/distorch/distorch/cmd/internal/advertise"
-	"github.com/distorch/distorch/cmd/internal/config"
 	"github.com/distorch/distorch/cmd/internal/hostport"
 	"github.com/distorch/distorch/cmd/internal/machine"
 	"github.com/distorch/distorch/store"
 	"github.com/distorch/distorch/transport/identity"
 )
-
-// Settle chooses the listen addresses of a machine that runs a coordinator.
-func Settle(ctx context.Context, cfg *config.Config) (*advertise.Tracker, error) {
-	return advertise.ForCoordinator(ctx, cfg)
-}
 
 // JoinCluster gets this machine a node's identity with a token, unless it already has one in the
 // same cluster.

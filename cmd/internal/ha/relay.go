@@ -70,17 +70,21 @@ func (r *Relay) client(ctx context.Context, id string) (pb.EndpointClient, error
 	if c := r.conns[id]; c != nil { // another forward has connected meanwhile
 		return pb.NewEndpointClient(c), nil
 	}
+	c, err := r.dial(ctx, id)
+	if err != nil {
+		return nil, err
+	}
+	r.conns[id] = c
+	return pb.NewEndpointClient(c), nil
+}
+
+// dial returns a new connection to the coordinator with an id.
+func (r *Relay) dial(ctx context.Context, id string) (*grpc.ClientConn, error) {
 	for _, one := range r.members.Records() {
-		if one.Id != id {
-			continue
+		if one.Id == id {
+			return dialCoordinator(ctx, r.members.creds, one.Addresses[0], id, grpc.WithDefaultCallOptions(
+				grpc.MaxCallRecvMsgSize(transport.MaxMessageBytes), grpc.MaxCallSendMsgSize(transport.MaxMessageBytes)))
 		}
-		c, err := dialCoordinator(ctx, r.members.creds, one.Addresses[0], id, grpc.WithDefaultCallOptions(
-			grpc.MaxCallRecvMsgSize(transport.MaxMessageBytes), grpc.MaxCallSendMsgSize(transport.MaxMessageBytes)))
-		if err != nil {
-			return nil, err
-		}
-		r.conns[id] = c
-		return pb.NewEndpointClient(c), nil
 	}
 	return nil, fmt.Errorf("coordinator %s, which drives the deployment, is not known: %w", id, endpoint.ErrDriverGone)
 }
@@ -223,18 +227,12 @@ func withHeartbeat(ctx context.Context, isReachable func(context.Context) bool, 
 func (r *Relay) isReachable(ctx context.Context, id string) bool {
 	ctx, cancel := context.WithTimeout(ctx, heartbeatTimeout)
 	defer cancel()
-	for _, one := range r.members.Records() {
-		if one.Id != id {
-			continue
-		}
-		conn, err := dialCoordinator(ctx, r.members.creds, one.Addresses[0], id)
-		if err != nil {
-			return false
-		}
-		defer conn.Close() //nolint:errcheck // nothing is in flight
-		return transport.Connects(ctx, conn)
+	conn, err := r.dial(ctx, id)
+	if err != nil {
+		return false
 	}
-	return false
+	defer conn.Close() //nolint:errcheck // nothing is in flight
+	return transport.Connects(ctx, conn)
 }
 
 // classify joins endpoint.ErrDriverGone to err if the other coordinator has failed, so that this
@@ -251,4 +249,101 @@ func (r *Relay) classify(ctx context.Context, id string, err error) error {
 		return err
 	}
 	return errors.Join(endpoint.ErrDriverGone, err)
+}
+
+const (
+	// rerouteAfter is how long a driver must be unreachable before an indirect route is tried.
+	// Stages need a moment to notice that their driver has failed.
+	rerouteAfter = time.Second
+	// directProbeInterval is how often the direct route is probed while an indirect one is in use.
+	directProbeInterval = 5 * time.Second
+	// routeTTL is how long an unused route is remembered.
+	routeTTL = time.Minute
+)
+
+// routes holds indirect routes to unreachable coordinators that still drive stages. Two
+// coordinators may be partitioned from each other while a third reaches both.
+type routes struct {
+	mu       sync.Mutex
+	indirect map[string]*route // by the coordinator's id
+}
+
+type route struct {
+	since, used, probed time.Time
+	via                 string // the last intermediary that worked; empty before the first
+}
+
+// lookup returns a copy of the indirect route to a coordinator, or nil to call it directly.
+func (d *routes) lookup(id string, now time.Time) *route {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	w := d.indirect[id]
+	if w == nil || now.Sub(w.used) > routeTTL {
+		delete(d.indirect, id)
+		return nil
+	}
+	if w.used = now; now.Sub(w.since) < rerouteAfter {
+		return nil
+	}
+	clone := *w
+	return &clone
+}
+
+// record notes the result of a direct call. With gone, the coordinator did not answer.
+func (d *routes) record(id string, began time.Time, gone bool) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	switch {
+	case !gone:
+		delete(d.indirect, id)
+	case d.indirect == nil:
+		d.indirect = map[string]*route{id: {since: began, used: time.Now()}}
+	case d.indirect[id] == nil:
+		d.indirect[id] = &route{since: began, used: time.Now()}
+	}
+}
+
+// change modifies a route if it still exists.
+func (d *routes) change(id string, do func(*route)) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	if w := d.indirect[id]; w != nil {
+		do(w)
+	}
+}
+
+// send sends a forward to the driver with an id: directly or, if that keeps failing, through one of
+// the others. It returns endpoint.ErrDriverGone if no route works.
+func (d *routes) send(ctx context.Context, id string, others []string, isReachable func(context.Context, string) bool, send func(context.Context, string) (*endpoint.Answer, error)) (*endpoint.Answer, error) {
+	began := time.Now()
+	current := d.lookup(id, began)
+	if current == nil {
+		out, err := send(ctx, id)
+		d.record(id, began, errors.Is(err, endpoint.ErrDriverGone))
+		return out, err
+	}
+	if began.Sub(current.probed) >= directProbeInterval {
+		d.change(id, func(w *route) { w.probed = began })
+		call, end := context.WithCancel(ctx)
+		var probing sync.WaitGroup
+		defer probing.Wait()
+		defer end()
+		probing.Go(func() {
+			if isReachable(call, id) {
+				d.record(id, began, false)
+			}
+		})
+	}
+	if at := slices.Index(others, current.via); at > 0 {
+		others = slices.Concat([]string{current.via}, others[:at], others[at+1:])
+	}
+	for _, via := range others {
+		out, err := send(ctx, via)
+		if !errors.Is(err, endpoint.ErrDriverGone) {
+			d.change(id, func(w *route) { w.via = via })
+			return out, err
+		}
+	}
+	d.record(id, began, false) // the next attempt is direct
+	return nil, fmt.Errorf("coordinator %s drives the deployment and is unreachable, directly and through the other coordinators: %w", id, endpoint.ErrDriverGone)
 }

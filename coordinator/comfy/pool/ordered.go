@@ -8,6 +8,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"slices"
 )
 
 // object is a JSON object whose members keep their order and their exact text:
@@ -63,11 +64,7 @@ func (o object) MarshalJSON() ([]byte, error) {
 		if i > 0 {
 			b.WriteByte(',')
 		}
-		name, err := json.Marshal(m.name)
-		if err != nil {
-			return nil, err
-		}
-		b.Write(name)
+		b.Write(quote(m.name))
 		b.WriteByte(':')
 		if len(m.value) == 0 {
 			b.WriteString("null")
@@ -113,17 +110,12 @@ func (o object) text(name string) string {
 
 // with is a copy in which a member has another value.
 func (o object) with(name string, value json.RawMessage) object {
-	out := make(object, 0, len(o)+1)
-	found := false
-	for _, m := range o {
-		if m.name == name {
-			m.value, found = value, true
-		}
-		out = append(out, m)
+	i := slices.IndexFunc(o, func(m member) bool { return m.name == name })
+	if i < 0 {
+		return slices.Concat(o, object{{name, value}})
 	}
-	if !found {
-		out = append(out, member{name, value})
-	}
+	out := slices.Clone(o)
+	out[i].value = value
 	return out
 }
 

@@ -79,11 +79,9 @@ func (p *Pool) View(ctx context.Context, v comfy.View) (*http.Response, error) {
 	others := p.alive()
 	p.mu.Unlock()
 	if maker != nil {
-		resp, err := maker.api.viewRange(ctx, made.file, v)
-		if err == nil && resp.StatusCode < http.StatusBadRequest {
+		if resp := maker.tryView(ctx, made.file, v); resp != nil {
 			return resp, nil
 		}
-		drop(resp)
 	}
 	if !plain && p.shelf.has(f) {
 		return p.converted(ctx, v, others)
@@ -92,11 +90,9 @@ func (p *Pool) View(ctx context.Context, v comfy.View) (*http.Response, error) {
 		return answer(http.StatusNotFound, "", nil), nil
 	}
 	for _, w := range others {
-		resp, err := w.api.viewRange(ctx, f, v)
-		if err == nil && resp.StatusCode < http.StatusBadRequest {
+		if resp := w.tryView(ctx, f, v); resp != nil {
 			return resp, nil
 		}
-		drop(resp)
 	}
 	return answer(http.StatusNotFound, "", nil), nil
 }
@@ -159,11 +155,9 @@ func (p *Pool) converted(ctx context.Context, v comfy.View, workers []*worker) (
 		if err != nil {
 			continue
 		}
-		resp, err := w.api.viewRange(ctx, theirs, v)
-		if err == nil && resp.StatusCode < http.StatusBadRequest {
+		if resp := w.tryView(ctx, theirs, v); resp != nil {
 			return resp, nil
 		}
-		drop(resp)
 	}
 	if len(workers) == 0 {
 		return nil, &comfy.NoWorkerError{}
@@ -380,4 +374,14 @@ func (p *Pool) Stats() comfy.SystemStats {
 		}
 	}
 	return out
+}
+
+// tryView returns a worker's response for one of its files, or nil if the request fails.
+func (w *worker) tryView(ctx context.Context, f file, v comfy.View) *http.Response {
+	resp, err := w.api.viewRange(ctx, f, v)
+	if err != nil || resp.StatusCode >= http.StatusBadRequest {
+		drop(resp)
+		return nil
+	}
+	return resp
 }

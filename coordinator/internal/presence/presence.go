@@ -20,9 +20,6 @@ import (
 	"github.com/distorch/distorch/store"
 )
 
-// history holds what a coordinator has seen of the nodes that have joined, by id.
-type history map[string]sighting
-
 type sighting struct {
 	record      *pb.NodeRecord // the last one
 	gone        time.Time      // zero while it is registered
@@ -36,7 +33,7 @@ type Tracker struct {
 	Local string
 
 	mu   sync.Mutex
-	seen history
+	seen map[string]sighting // by node id, for all nodes that have joined
 }
 
 // Observe takes in a new state. It must see every state, including those that the leader skips.
@@ -44,22 +41,10 @@ func (t *Tracker) Observe(st *store.State, now time.Time) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if t.seen == nil {
-		t.seen = history{}
+		t.seen = map[string]sighting{}
 	}
-	t.seen.observe(st, now)
-}
-
-// Changes returns the records of departed nodes that st lacks, by node id. A nil record is to be deleted.
-func (t *Tracker) Changes(st *store.State) map[string]*pb.LeftRecord {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	return t.seen.changes(st)
-}
-
-// observe takes in a newer state.
-func (a history) observe(st *store.State, now time.Time) {
 	for id, e := range st.Nodes {
-		a[id] = sighting{record: e.Value}
+		t.seen[id] = sighting{record: e.Value}
 	}
 	named := records.NodeNamesByID(st)
 	for id, name := range named {
@@ -67,7 +52,7 @@ func (a history) observe(st *store.State, now time.Time) {
 		if here {
 			continue
 		}
-		seen, known := a[id]
+		seen, known := t.seen[id]
 		if !known { // it came and went between two states, or before the first
 			seen.record = &pb.NodeRecord{Name: name}
 		}
@@ -80,20 +65,23 @@ func (a history) observe(st *store.State, now time.Time) {
 		case seen.calibrating.IsZero():
 			seen.calibrating = now
 		}
-		a[id] = seen
+		t.seen[id] = seen
 	}
-	maps.DeleteFunc(a, func(id string, _ sighting) bool { return named[id] == "" })
+	maps.DeleteFunc(t.seen, func(id string, _ sighting) bool { return named[id] == "" })
 }
 
-// changes implements Tracker.Changes.
-func (a history) changes(st *store.State) map[string]*pb.LeftRecord {
+// Changes returns the records of departed nodes that st lacks, by node id. A nil record is to be
+// deleted.
+func (t *Tracker) Changes(st *store.State) map[string]*pb.LeftRecord {
+	t.mu.Lock()
+	defer t.mu.Unlock()
 	out, named := map[string]*pb.LeftRecord{}, records.NodeNamesByID(st)
 	for id := range st.Left {
 		if _, here := st.Nodes[id]; here || named[id] == "" {
 			out[id] = nil
 		}
 	}
-	for id, seen := range a {
+	for id, seen := range t.seen {
 		_, here := st.Nodes[id]
 		coming := st.Links[id].Value.GetMeasuringUnix() != 0
 		if !here && !coming && named[id] != "" && !seen.gone.IsZero() && st.Left[id].Value == nil {
@@ -109,7 +97,8 @@ const (
 	// A started agent registers after it has measured its links, which takes registerTime, or after
 	// a full calibration, which takes CalibrationTime. After twice that time it is no longer
 	// expected.
-	registerTime    = 2 * time.Second
+	registerTime = 2 * time.Second
+	// CalibrationTime is how long a full calibration is expected to take.
 	CalibrationTime = 30 * time.Second
 	// RecheckInterval is how often the leader checks whether a pending node is overdue.
 	RecheckInterval = time.Second

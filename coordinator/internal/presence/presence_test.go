@@ -21,45 +21,45 @@ import (
 // and forgotten when it is back or its name is taken away.
 func TestAttendance(t *testing.T) {
 	st, ids := joined(t, "a", "b", "c")
-	seen, now := history{}, time.Unix(1000, 0)
+	seen, now := &Tracker{}, time.Unix(1000, 0)
 	for name, id := range ids {
 		register(st, id, name)
 	}
-	seen.observe(st, now)
-	if got := seen.changes(st); len(got) != 0 {
+	seen.Observe(st, now)
+	if got := seen.Changes(st); len(got) != 0 {
 		t.Errorf("all are there, and yet %v", got)
 	}
 	delete(st.Nodes, ids["b"])
-	seen.observe(st, now)
-	seen.observe(st, now.Add(time.Hour)) // before anybody leads
+	seen.Observe(st, now)
+	seen.Observe(st, now.Add(time.Hour)) // before anybody leads
 	want := map[string]*pb.LeftRecord{ids["b"]: {Name: "b", Address: "b:7800", SinceUnix: 1000}}
-	if diff := cmp.Diff(want, seen.changes(st), protocmp.Transform()); diff != "" {
+	if diff := cmp.Diff(want, seen.Changes(st), protocmp.Transform()); diff != "" {
 		t.Error(diff)
 	}
 	st.Left[ids["b"]] = store.Entry[*pb.LeftRecord]{Value: want[ids["b"]]}
-	if got := seen.changes(st); len(got) != 0 {
+	if got := seen.Changes(st); len(got) != 0 {
 		t.Errorf("written again: %v", got)
 	}
 	register(st, ids["b"], "b")
-	seen.observe(st, now)
-	if got := seen.changes(st); len(got) != 1 || got[ids["b"]] != nil {
+	seen.Observe(st, now)
+	if got := seen.Changes(st); len(got) != 1 || got[ids["b"]] != nil {
 		t.Errorf("b is back: %v", got)
 	}
 	delete(st.Nodes, ids["b"])
 	delete(st.Left, ids["b"])
-	again := history{} // another coordinator, which never saw b
-	again.observe(st, now)
-	if diff := cmp.Diff(map[string]*pb.LeftRecord{ids["b"]: {Name: "b", SinceUnix: 1000}}, again.changes(st), protocmp.Transform()); diff != "" {
+	again := &Tracker{} // another coordinator, which never saw b
+	again.Observe(st, now)
+	if diff := cmp.Diff(map[string]*pb.LeftRecord{ids["b"]: {Name: "b", SinceUnix: 1000}}, again.Changes(st), protocmp.Transform()); diff != "" {
 		t.Error(diff)
 	}
 	st.Links[ids["b"]] = store.Entry[*pb.LinkRecord]{Value: &pb.LinkRecord{MeasuringUnix: 1}}
-	if got := again.changes(st); len(got) != 0 {
+	if got := again.Changes(st); len(got) != 0 {
 		t.Errorf("b is about to come: %v", got)
 	}
 	st.Left[ids["b"]] = store.Entry[*pb.LeftRecord]{Value: want[ids["b"]]}
 	delete(st.Names, "b")
-	seen.observe(st, now)
-	if got := seen.changes(st); len(got) != 1 || got[ids["b"]] != nil || len(seen) != 2 {
+	seen.Observe(st, now)
+	if got := seen.Changes(st); len(got) != 1 || got[ids["b"]] != nil || len(seen.seen) != 2 {
 		t.Errorf("b was removed: %v", got)
 	}
 }

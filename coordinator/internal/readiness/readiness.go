@@ -26,9 +26,8 @@ func Recovery(st *store.State, p *pb.Plan) string {
 	var starting []string // nodes that have nothing to read
 	for _, s := range store.Seats(p) {
 		what := StageProblem(st, p, s.Stage)
-		o := st.Observed[store.NodeOf{Of: p.GetDeployment(), Node: s.GetNode()}].Value
-		current := o.GetEpoch() == p.GetEpoch() && o.GetDeploymentId() == p.GetDeploymentId() && o.GetIncarnation() == s.GetIncarnation()
-		loads := !current || o.GetState() == pb.Observed_LOADING
+		o := records.Observation(st, p, s)
+		loads := o == nil || o.GetState() == pb.Observed_LOADING
 		_, here := st.Nodes[s.GetNode()]
 		switch {
 		case what == "" || seen[s.GetNode()]:
@@ -38,7 +37,7 @@ func Recovery(st *store.State, p *pb.Plan) string {
 			continue
 		}
 		seen[s.GetNode()] = true
-		if current && o.GetCopy().GetTotalBytes() > 0 {
+		if o.GetCopy().GetTotalBytes() > 0 {
 			parts = append(parts, s.GetNodeName()+" "+copyProgress(o.GetCopy()))
 			continue
 		}
@@ -48,7 +47,7 @@ func Recovery(st *store.State, p *pb.Plan) string {
 				bytes += other.GetForecast().GetLoadBytes()
 			}
 		}
-		if current && o.GetTotalBytes() > 0 {
+		if o.GetTotalBytes() > 0 {
 			rest -= min(1, float64(o.GetLoadedBytes())/float64(o.GetTotalBytes()))
 		}
 		if bytes = uint64(rest * float64(bytes)); bytes == 0 {
@@ -174,4 +173,48 @@ func StageProblem(st *store.State, p *pb.Plan, s *pb.Stage) string {
 		return "failed: " + records.Truncate(o.GetMessage(), records.MaxMessage)
 	}
 	return "it freed its memory"
+}
+
+// IsLostMember reports whether a sequence-parallel stage runs without one of its members, because
+// that member's process has ended or is unreachable. The other members have all weights.
+func IsLostMember(st *store.State, s store.Seat) bool {
+	if s.Needed() {
+		return false
+	}
+	return st.Nodes[s.GetNode()].Value.GetIncarnation() != s.GetIncarnation() || quarantine.OfNode(st, s.GetNode(), s.GetIncarnation()) != nil
+}
+
+// LostMembers describes the members that a deployment's stages run without. It returns "" if there
+// are none.
+func LostMembers(st *store.State, p *pb.Plan) string {
+	var lost []string
+	for _, s := range store.Seats(p) {
+		if IsLostMember(st, s) {
+			lost = append(lost, s.GetNodeName())
+		}
+	}
+	if len(lost) == 0 {
+		return ""
+	}
+	return fmt.Sprintf("node %s lost; the others compute its tokens too", strings.Join(lost, ", "))
+}
+
+// AddMemberProblems adds the reason for each lost member to the statistics of a plan's stages. The
+// group leader knows the reason only until shortly after a run.
+func AddMemberProblems(st *store.State, p *pb.Plan, stats []*pb.StageStats) []*pb.StageStats {
+	for _, s := range store.Seats(p) {
+		if !IsLostMember(st, s) {
+			continue
+		}
+		why := quarantine.OfNode(st, s.GetNode(), s.GetIncarnation()).GetWhy()
+		if st.Nodes[s.GetNode()].Value.GetIncarnation() != s.GetIncarnation() {
+			why = StageProblem(st, p, s.Stage)
+		}
+		for _, x := range stats {
+			if int(x.GetStage()) == s.Index && s.Member < len(x.GetMembers()) {
+				x.Members[s.Member].Problem = why
+			}
+		}
+	}
+	return stats
 }

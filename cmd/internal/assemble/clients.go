@@ -21,6 +21,48 @@ import (
 	"github.com/distorch/distorch/transport/node"
 )
 
+// setAgentCallbacks has the coordinator call agents over the node's connections.
+func setAgentCallbacks(n *node.Node, c *coordinator.Config) {
+	measureLink := unaryCall(n, pb.NewStageServiceClient, pb.StageServiceClient.MeasureLink)
+	c.Link = func(ctx context.Context, address, id, peer string) (*pb.PeerLink, error) {
+		return measureLink(ctx, address, id, &pb.MeasureLinkRequest{Node: id, Peer: peer})
+	}
+	c.Stats = unaryCall(n, pb.NewStageServiceClient, pb.StageServiceClient.Stats)
+	c.Lend = unaryCall(n, pb.NewStageServiceClient, pb.StageServiceClient.Lend)
+	c.Diagnose = unaryCall(n, pb.NewNodeServiceClient, pb.NodeServiceClient.Diagnose)
+	c.Look = unaryCall(n, pb.NewNodeServiceClient, pb.NodeServiceClient.Look)
+	c.Hash = streamingCall(n, pb.NodeServiceClient.Hash)
+	c.Fetch = streamingCall(n, pb.NodeServiceClient.Fetch)
+}
+
+// unaryCall returns a function that calls a method of the agent with an address and id.
+func unaryCall[C, Q, A any](
+	n *node.Node, client func(grpc.ClientConnInterface) C, method func(C, context.Context, *Q, ...grpc.CallOption) (*A, error),
+) func(ctx context.Context, address, id string, req *Q) (*A, error) {
+	return func(ctx context.Context, address, id string, req *Q) (*A, error) {
+		conn, err := n.Host().Dial(address, transport.NodeID(id))
+		if err != nil {
+			return nil, err
+		}
+		return method(client(conn), ctx, req)
+	}
+}
+
+// streamingCall is unaryCall for a method whose responses are streamed to each.
+func streamingCall[Q, A any](
+	n *node.Node, method func(pb.NodeServiceClient, context.Context, *Q, ...grpc.CallOption) (grpc.ServerStreamingClient[A], error),
+) func(ctx context.Context, address, id string, req *Q, each func(*A) error) error {
+	return func(ctx context.Context, address, id string, req *Q, each func(*A) error) error {
+		conn, err := n.Host().Dial(address, transport.NodeID(id))
+		if err != nil {
+			return err
+		}
+		return receiveAll(ctx, each, func(ctx context.Context) (grpc.ServerStreamingClient[A], error) {
+			return method(pb.NewNodeServiceClient(conn), ctx, req)
+		})
+	}
+}
+
 // newEventJournal returns a sink for events and the journal that it fills. The journal is logged
 // until end is called.
 func newEventJournal(m *metrics.Metrics, log *slog.Logger) (sink event.Sink, j *event.Journal, end func()) {
@@ -36,9 +78,7 @@ func newEventJournal(m *metrics.Metrics, log *slog.Logger) (sink event.Sink, j *
 func eventReader(n *node.Node, creds *identity.Credentials) func(context.Context, coordinator.Teller, *pb.EventsRequest, func(*pb.EventsResponse) error) error {
 	return func(ctx context.Context, t coordinator.Teller, req *pb.EventsRequest, each func(*pb.EventsResponse) error) error {
 		if t.Node != "" {
-			return streamFromAgent(ctx, n, t.Address, t.Node, each, func(ctx context.Context, s pb.NodeServiceClient) (grpc.ServerStreamingClient[pb.EventsResponse], error) {
-				return s.Events(ctx, req)
-			})
+			return streamingCall(n, pb.NodeServiceClient.Events)(ctx, t.Address, t.Node, req, each)
 		}
 		conn, err := network.NewClient(ctx, t.Address, creds.ClientCredentials(identity.Expect{Roles: []identity.Role{identity.RoleCoordinator}}),
 			grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(transport.MaxMessageBytes))) // the whole journal arrives in one message
