@@ -8,7 +8,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"io"
 	"slices"
 	"time"
 
@@ -137,12 +136,12 @@ func (r *applier) try() error {
 	if err := r.remove(o, all.Deployments); err != nil { // first, because new deployments may need the memory
 		return err
 	}
-	var failed []error
+	failed := map[bool][]error{} // by whether the error is transient
 	for _, spec := range slices.Clone(r.pending) {
 		made, err := r.deploy(o, spec)
 		if err != nil {
 			r.reportWaiting(spec.Name, err)
-			failed = append(failed, cmdutil.WithExitCode(cmdutil.ExitCode(err), fmt.Errorf("deployment %s: %w", spec.Name, err)))
+			failed[isTransient(err)] = append(failed[isTransient(err)], cmdutil.WithExitCode(cmdutil.ExitCode(err), fmt.Errorf("deployment %s: %w", spec.Name, err)))
 			continue
 		}
 		r.pending = slices.DeleteFunc(r.pending, func(s *pb.DeploymentSpec) bool { return s == spec })
@@ -150,15 +149,7 @@ func (r *applier) try() error {
 		r.views = append(r.views, appliedView{made.Name, changeOf(before[made.Name], made), made.Generation})
 	}
 	// Permanent errors come first, because the first error sets the exit code.
-	slices.SortStableFunc(failed, func(a, b error) int { return cmp.Compare(passes(a), passes(b)) })
-	return errors.Join(failed...)
-}
-
-func passes(err error) int {
-	if isTransient(err) {
-		return 1
-	}
-	return 0
+	return errors.Join(append(failed[false], failed[true]...)...)
 }
 
 func changeOf(before, after *pb.DeploymentSpec) string {
@@ -193,9 +184,6 @@ func (r *applier) deploy(o *cmdutil.Client, want *pb.DeploymentSpec) (*pb.Deploy
 	if err := deployspec.ResolveModels(r.cmd, o, spec); err != nil {
 		return nil, err
 	}
-	if err := deployspec.ResolveLoRAs(r.cmd, o, spec.Loras); err != nil {
-		return nil, err
-	}
 	made, _, err := Submit(r.cmd.Context(), o, &pb.DeployRequest{Spec: spec, IfChanged: true})
 	return made, err
 }
@@ -228,15 +216,11 @@ func (r *applier) write(format output.Format) error {
 	if format != output.Table {
 		return output.Write(r.env.Stdout, format, append([]appliedView{}, r.views...))
 	}
-	return writeApplied(r.env.Stdout, r.views, len(r.names))
-}
-
-func writeApplied(w io.Writer, views []appliedView, asked int) error {
-	p := &cmdutil.Printer{W: w}
-	if asked == 0 && len(views) == 0 {
+	p := &cmdutil.Printer{W: r.env.Stdout}
+	if len(r.names) == 0 && len(r.views) == 0 {
 		p.Line("the file has no deployments")
 	}
-	for _, v := range views {
+	for _, v := range r.views {
 		if v.Generation > 0 {
 			p.Line("deployment %s %s, generation %d", v.Name, v.Change, v.Generation)
 		} else {

@@ -130,7 +130,7 @@ distorch deploy flux --again`,
 		if *again {
 			spec, err = deployspec.Existing(cmd.Context(), o, spec)
 		} else {
-			err = errors.Join(deployspec.ResolveModels(cmd, o, spec), deployspec.ResolveLoRAs(cmd, o, spec.Loras))
+			err = deployspec.ResolveModels(cmd, o, spec)
 		}
 		if err != nil {
 			return err

@@ -26,13 +26,13 @@ func (f *Flags) parseVirtualVRAM() (allocation.Bytes, error) {
 
 // checkPlacementFlags validates the flags that control offloading and parallelism.
 func (f *Flags) checkPlacementFlags() error {
-	if f.compat != "" {
-		if err := cmdutil.CheckChoice("compat", f.compat); err != nil {
+	for _, flag := range [][2]string{{"compat", f.compat}, {"split", f.split}, {"kv", f.kv}, {"compute", f.compute}, {"fit", f.fit}} {
+		if err := cmdutil.CheckChoice(flag[0], flag[1]); flag[1] != "" && err != nil {
 			return cmdutil.UsageError(err)
 		}
-		if f.allocation == "" {
-			return cmdutil.UsageError(errors.New("--compat is for --allocation STRING"))
-		}
+	}
+	if f.compat != "" && f.allocation == "" {
+		return cmdutil.UsageError(errors.New("--compat is for --allocation STRING"))
 	}
 	if f.allocation != "" && f.virtualVRAM != "" {
 		return cmdutil.UsageError(errors.New("--allocation and --virtual-vram are both given; use one of them, or combine them in the string: #cuda:0;8gb;cpu"))
@@ -40,23 +40,8 @@ func (f *Flags) checkPlacementFlags() error {
 	if len(f.pins) > 0 && (f.allocation != "" || f.virtualVRAM != "") {
 		return cmdutil.UsageError(errors.New("--pin cannot be combined with --allocation or --virtual-vram: use one of them"))
 	}
-	if f.storage != "" {
-		if err := output.OneOf(f.storage, cmdutil.Choices("storage")); err != nil {
-			return cmdutil.UsageError(fmt.Errorf("--storage %w", err))
-		}
-	}
-	if err := cmdutil.CheckChoice("split", f.split); f.split != "" && err != nil {
-		return cmdutil.UsageError(err)
-	}
-	if f.kv != "" {
-		if err := cmdutil.CheckChoice("kv", f.kv); err != nil {
-			return cmdutil.UsageError(err)
-		}
-	}
-	if f.compute != "" {
-		if err := cmdutil.CheckChoice("compute", f.compute); err != nil {
-			return cmdutil.UsageError(err)
-		}
+	if err := output.OneOf(f.storage, cmdutil.Choices("storage")); f.storage != "" && err != nil {
+		return cmdutil.UsageError(fmt.Errorf("--storage %w", err))
 	}
 	return nil
 }

@@ -120,9 +120,6 @@ func (f *Flags) Spec(name string) (*pb.DeploymentSpec, error) {
 	if err := f.checkPlacementFlags(); err != nil {
 		return nil, err
 	}
-	if err := cmdutil.CheckChoice("fit", f.fit); f.fit != "" && err != nil {
-		return nil, cmdutil.UsageError(err)
-	}
 	off, err := f.parseVirtualVRAM()
 	if err != nil {
 		return nil, err

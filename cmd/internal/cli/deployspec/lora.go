@@ -67,9 +67,9 @@ func parseLoRAs(texts []string, mode string) (out []*pb.LoRA, err error) {
 	return out, nil
 }
 
-// ResolveLoRAs replaces local files and id prefixes by full ids. The coordinator resolves other
+// resolveLoRAs replaces local files and id prefixes by full ids. The coordinator resolves other
 // references.
-func ResolveLoRAs(cmd *cobra.Command, o *cmdutil.Client, all []*pb.LoRA) error {
+func resolveLoRAs(cmd *cobra.Command, o *cmdutil.Client, all []*pb.LoRA) error {
 	for _, l := range all {
 		ref, expert := arch.CutExpert(l.Name)
 		id, err := LoRAID(cmd, o, ref)

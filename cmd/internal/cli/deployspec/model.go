@@ -141,11 +141,11 @@ func checkHeld(cmd *cobra.Command, o *cmdutil.Client, path, id string) error {
 	return cmdutil.NotFoundError(fmt.Errorf("no node holds %s (id %s); copy it into a folder that --models names on a node", path, id[:cmdutil.ShortIDLength]))
 }
 
-// ResolveModels replaces the model references of a spec by ids, for both models of a pair.
+// ResolveModels replaces the references of a spec by ids: the model, the second model of a pair, and
+// the LoRAs.
 func ResolveModels(cmd *cobra.Command, o *cmdutil.Client, spec *pb.DeploymentSpec) (err error) {
-	if spec.Model, err = resolveModel(cmd, o, spec.Model); err != nil || spec.With == "" {
-		return err
+	if spec.Model, err = resolveModel(cmd, o, spec.Model); err == nil && spec.With != "" {
+		spec.With, err = resolveModel(cmd, o, spec.With)
 	}
-	spec.With, err = resolveModel(cmd, o, spec.With)
-	return err
+	return errors.Join(err, resolveLoRAs(cmd, o, spec.Loras))
 }

@@ -131,9 +131,6 @@ func livePlan(env *cmdutil.Env, cmd *cobra.Command, f *planFlags, asked *pb.Depl
 	if err := deployspec.ResolveModels(cmd, o, spec); err != nil {
 		return err
 	}
-	if err := deployspec.ResolveLoRAs(cmd, o, spec.Loras); err != nil {
-		return err
-	}
 	answer, err := f.ask(cmd, o, spec)
 	if err != nil {
 		return err

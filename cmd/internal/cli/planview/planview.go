@@ -47,35 +47,6 @@ type Plan struct {
 	Graph       string           `json:"graph,omitempty"`   // digest of the model's graph; empty: a coordinator of an older build placed it
 }
 
-// tierTotal is the part of a stage's weights in one memory tier.
-type tierTotal struct {
-	name   string
-	blocks uint32
-	bytes  uint64
-	ranges []string
-}
-
-// tierTotals sums a stage's ranges up by tier, in their order.
-func tierTotals(s view.Stage) []tierTotal {
-	var out []tierTotal
-	for _, t := range s.Tiers {
-		i := slices.IndexFunc(out, func(r tierTotal) bool { return r.name == t.Name() })
-		if i < 0 {
-			i = len(out)
-			out = append(out, tierTotal{name: t.Name()})
-		}
-		r := &out[i]
-		r.blocks += t.Blocks
-		r.bytes += t.Bytes
-		span := fmt.Sprint(t.FirstBlock)
-		if t.Blocks > 1 {
-			span = fmt.Sprintf("%d-%d", t.FirstBlock, t.FirstBlock+t.Blocks-1)
-		}
-		r.ranges = append(r.ranges, span)
-	}
-	return out
-}
-
 type reasonView struct {
 	nodename.On
 	Reason string `json:"reason"`
@@ -209,9 +180,21 @@ func (v *Plan) WriteExtras(p *cmdutil.Printer) {
 
 // describeOffload lists where a stage's offloaded blocks are stored.
 func describeOffload(s view.Stage) string {
-	var parts []string
-	for _, r := range tierTotals(s) {
-		parts = append(parts, fmt.Sprintf("blocks %s (%s) in %s", strings.Join(r.ranges, ","), output.Bytes(r.bytes), r.name))
+	var names, parts []string
+	ranges, bytes := map[string][]string{}, map[string]uint64{} // by tier
+	for _, t := range s.Tiers {
+		if !slices.Contains(names, t.Name()) {
+			names = append(names, t.Name())
+		}
+		span := fmt.Sprint(t.FirstBlock)
+		if t.Blocks > 1 {
+			span = fmt.Sprintf("%d-%d", t.FirstBlock, t.FirstBlock+t.Blocks-1)
+		}
+		ranges[t.Name()] = append(ranges[t.Name()], span)
+		bytes[t.Name()] += t.Bytes
+	}
+	for _, name := range names {
+		parts = append(parts, fmt.Sprintf("blocks %s (%s) in %s", strings.Join(ranges[name], ","), output.Bytes(bytes[name]), name))
 	}
 	return strings.Join(parts, ", ")
 }

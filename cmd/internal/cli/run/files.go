@@ -62,25 +62,19 @@ func (f *runFiles) abort() {
 }
 
 func (f *runFiles) commit(ctx context.Context, flags *runFlags, r sampler.Request, result *sampler.Result) error {
-	facts := map[string]string{"digest": result.Digest, "numerics": result.Numerics}
-	if f.latent != nil {
-		raw, err := encodeLatent(r, result.Latent, facts)
-		if err == nil {
-			err = f.latent.Commit(raw)
-		}
-		if err != nil {
-			return err
-		}
+	var latent []byte
+	var err error
+	if f.latent != nil || flags.comfy.address != "" {
+		latent, err = encodeLatent(r, result.Latent, map[string]string{"digest": result.Digest, "numerics": result.Numerics})
+	}
+	if err == nil && f.latent != nil {
+		err = f.latent.Commit(latent)
 	}
 	switch {
-	case f.picture == nil:
-		return nil
+	case err != nil || f.picture == nil:
+		return err
 	case flags.comfy.address != "":
-		raw, err := encodeLatent(r, result.Latent, facts)
-		if err != nil {
-			return err
-		}
-		return flags.writeDecoded(ctx, r, f.picture, raw)
+		return flags.writeDecoded(ctx, r, f.picture, latent)
 	}
 	raw, err := EncodeImage(result, f.picture.Path)
 	if err != nil {

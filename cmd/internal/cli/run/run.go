@@ -4,6 +4,7 @@
 package run
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -286,36 +287,18 @@ func sample(env *cmdutil.Env, cmd *cobra.Command, o *cmdutil.Client, deployment 
 	return broken
 }
 
-// admittedRequest returns the request after checking that the deployment takes its size.
-func (f *runFlags) admittedRequest(cmd *cobra.Command, o *cmdutil.Client, deployment string) (sampler.Request, *pb.DeploymentStatus, error) {
-	request, status, err := f.request(cmd, o, deployment)
-	if err != nil {
-		return request, nil, err
+// admittedRequest finds the deployment and returns a valid request whose size the deployment accepts.
+func (f *runFlags) admittedRequest(cmd *cobra.Command, o *cmdutil.Client, deployment string) (r sampler.Request, d *pb.DeploymentStatus, err error) {
+	if d, err = f.findOrDeploy(cmd, o, deployment); err != nil {
+		return r, nil, err
 	}
-	return request, status, admit(cmd.Context(), o, status.GetSpec(), request)
-}
-
-// request finds the deployment and its model and reads the text.
-func (f *runFlags) request(cmd *cobra.Command, o *cmdutil.Client, deployment string) (sampler.Request, *pb.DeploymentStatus, error) {
-	var none sampler.Request
-	d, err := f.findOrDeploy(cmd, o, deployment)
-	if err != nil {
-		return none, nil, err
+	if r, err = f.build(cmd, o, d); err != nil {
+		return r, nil, err
 	}
-	r, err := f.requestFor(cmd, o, d)
-	return r, d, err
-}
-
-// requestFor returns the validated request for a deployment.
-func (f *runFlags) requestFor(cmd *cobra.Command, o *cmdutil.Client, d *pb.DeploymentStatus) (sampler.Request, error) {
-	r, err := f.build(cmd, o, d)
-	if err == nil {
-		err = checkWorkload(d.GetSpec(), r)
+	if err := cmp.Or(checkWorkload(d.GetSpec(), r), cmdutil.UsageError(r.Valid())); err != nil {
+		return r, nil, err
 	}
-	if err != nil {
-		return sampler.Request{}, err
-	}
-	return r, cmdutil.UsageError(r.Valid())
+	return r, d, admit(cmd.Context(), o, d.GetSpec(), r)
 }
 
 // build converts the flags to a request.
@@ -336,18 +319,11 @@ func (f *runFlags) build(cmd *cobra.Command, o *cmdutil.Client, d *pb.Deployment
 	}
 	r := sampler.Request{
 		LoRAs: filterLoRAs(strengths, spec), Second: second,
-		Deployment: spec.GetName(), Model: model, Width: f.width, Height: f.height, Seed: f.seed, Steps: f.steps,
+		Deployment: spec.GetName(), Model: model, Seed: f.seed, Steps: f.steps,
 		SameNumerics: f.failover == failoverSame, CFG: f.cfg, Guidance: f.guidance, Scheduler: sampling.Scheduler(f.scheduler), Shift: f.shift,
 	}
-	if r.Width == 0 {
-		r.Width = int(spec.GetWorkload().GetDims()["width"])
-	}
-	if r.Height == 0 {
-		r.Height = int(spec.GetWorkload().GetDims()["height"])
-	}
-	if r.Frames = f.frames; r.Frames == 0 {
-		r.Frames = int(spec.GetWorkload().GetDims()["frames"])
-	}
+	dims := spec.GetWorkload().GetDims()
+	r.Width, r.Height, r.Frames = cmp.Or(f.width, int(dims["width"])), cmp.Or(f.height, int(dims["height"])), cmp.Or(f.frames, int(dims["frames"]))
 	if !cmd.Flags().Changed("shift") {
 		r.Shift = model.Shift
 	}
