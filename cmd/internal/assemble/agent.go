@@ -116,7 +116,7 @@ func (a Agent) run(ctx context.Context, running *atomic.Pointer[agent.Agent]) er
 		})
 	})
 	if err != nil && ctx.Err() != nil {
-		return nil // told to end while it waited
+		return nil // stopped while it waited
 	}
 	if err != nil {
 		return fmt.Errorf("open the cluster's state: %w", err)
@@ -124,61 +124,63 @@ func (a Agent) run(ctx context.Context, running *atomic.Pointer[agent.Agent]) er
 	if a.Started != nil {
 		a.Started(a.readinessCheck(st, creds.Self().ID))
 	}
+	return errors.Join(a.serve(ctx, st, creds, key, running), st.Close())
+}
+
+// serve builds the agent on an open store and runs it until ctx ends.
+func (a Agent) serve(ctx context.Context, st *store.Store, creds *identity.Credentials, key []byte, running *atomic.Pointer[agent.Agent]) error {
 	revoked := revocation.List{Store: st, Dir: a.Dir, Credentials: creds, Log: a.Log, Report: a.removalReporter(creds)}
 	pod := kubernetes.Agent{Config: a.Config, Dir: a.Dir, Credentials: creds, Calibrations: Calibrations(a.Config.DataDir), Log: a.Log}
-	run := func() error {
-		if err := revoked.Load(); err != nil {
-			return err
-		}
-		cluster, err := a.Dir.Cluster() // whose addresses may be others by now
-		if err != nil {
-			return err
-		}
-		if a.Reach == nil {
-			if a.Reach, err = advertise.ForAgent(ctx, a.Config, cluster.Coordinators); err != nil {
-				return err
-			}
-		}
-		cfg, err := a.configure(ctx, st, creds.Self().ID)
-		if err != nil {
-			return err
-		}
-		cfg.Credentials, cfg.GossipKey, cfg.Store = creds, key, st
-		pod.Prepare(ctx, cluster.Coordinators, cfg.Labels)
-		sink, journal, logged := newEventJournal(a.Metrics, a.Log)
-		defer logged()
-		cfg.Events, cfg.Journal = sink, journal
-		if cfg.Brought, err = a.clientLoRAs(creds); err != nil {
-			return err
-		}
-		cfg.Examine = Examination(a.Config, a.Dir, a.Version)
-		cfg.Staying = func(ctx context.Context) ([]*pb.Staying, error) {
-			cluster, err := a.Dir.Cluster()
-			if err != nil {
-				return nil, err
-			}
-			return directory.Staying(ctx, creds, cluster.Coordinators)
-		}
-		end := func() error { return nil }
-		if c, ok := cfg.Engine.(io.Closer); ok && a.Engine == nil {
-			end = c.Close
-		}
-		addresses := a.addressKeeper(creds, st)
-		cfg.Follower = addresses
-		done := a.during("scanning the model folders")
-		ag, err := agent.New(ctx, cfg)
-		done()
-		if err != nil {
-			return errors.Join(err, end())
-		}
-		defer a.writeAgentFile(ag)()
-		if a.Metrics != nil {
-			defer a.Metrics.Agent(ag)()
-		}
-		running.Store(ag)
-		return errors.Join(runWith(ctx, ag, addresses.Run, revoked.Run, pod.Run, func(ctx context.Context) error { return a.fetchModels(ctx, ag) }), end())
+	if err := revoked.Load(); err != nil {
+		return err
 	}
-	return errors.Join(run(), st.Close())
+	cluster, err := a.Dir.Cluster() // read again, because the addresses may have changed
+	if err != nil {
+		return err
+	}
+	if a.Reach == nil {
+		if a.Reach, err = advertise.ForAgent(ctx, a.Config, cluster.Coordinators); err != nil {
+			return err
+		}
+	}
+	cfg, err := a.configure(ctx, st, creds.Self().ID)
+	if err != nil {
+		return err
+	}
+	cfg.Credentials, cfg.GossipKey, cfg.Store = creds, key, st
+	pod.Prepare(ctx, cluster.Coordinators, cfg.Labels)
+	sink, journal, logged := newEventJournal(a.Metrics, a.Log)
+	defer logged()
+	cfg.Events, cfg.Journal = sink, journal
+	if cfg.Brought, err = a.clientLoRAs(creds); err != nil {
+		return err
+	}
+	cfg.Examine = Examination(a.Config, a.Dir, a.Version)
+	cfg.Staying = func(ctx context.Context) ([]*pb.Staying, error) {
+		cluster, err := a.Dir.Cluster()
+		if err != nil {
+			return nil, err
+		}
+		return directory.Staying(ctx, creds, cluster.Coordinators)
+	}
+	end := func() error { return nil }
+	if c, ok := cfg.Engine.(io.Closer); ok && a.Engine == nil {
+		end = c.Close
+	}
+	addresses := a.addressKeeper(creds, st)
+	cfg.Follower = addresses
+	done := a.during("scanning the model folders")
+	ag, err := agent.New(ctx, cfg)
+	done()
+	if err != nil {
+		return errors.Join(err, end())
+	}
+	defer a.writeAgentFile(ag)()
+	if a.Metrics != nil {
+		defer a.Metrics.Agent(ag)()
+	}
+	running.Store(ag)
+	return errors.Join(runWith(ctx, ag, addresses.Run, revoked.Run, pod.Run, func(ctx context.Context) error { return a.fetchModels(ctx, ag) }), end())
 }
 
 // removalReporter returns revocation.List.Report for an agent.

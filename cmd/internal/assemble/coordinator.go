@@ -153,6 +153,12 @@ func (c Coordinator) run(ctx context.Context, running *atomic.Pointer[shutdown])
 	if err != nil {
 		return err
 	}
+	return c.wire(ctx, ca, members, st, etcd, running)
+}
+
+// wire builds the parts on an open store, whose etcd listens at etcd, and runs them until ctx ends.
+func (c Coordinator) wire(ctx context.Context, ca *identity.CA, members *ha.Membership, st *store.Store, etcd string, running *atomic.Pointer[shutdown]) (err error) {
+	creds := members.Credentials()
 	revoked := &revocation.List{Store: st, Dir: c.Dir, Credentials: creds, Log: c.Log, Report: (&coordinator.Removals{Store: st}).Repeat}
 	if err := revoked.Load(); err != nil {
 		return err
@@ -219,14 +225,14 @@ func (c Coordinator) run(ctx context.Context, running *atomic.Pointer[shutdown])
 	}
 	running.Store(&shutdown{endpoint: ep, api: api, members: members})
 	clients := web.NewDirectory()
-	brought, ws, err := c.newWebServer(co, ep, clients, cfg.Addresses)
+	loras, ws, err := c.newWebServer(co, ep, clients, cfg.Addresses)
 	if err != nil {
 		return machine.ExplainFullDisk(c.Dir, err)
 	}
 	ui.setCoordinator(co)
 	defer c.registerMetrics(co, n, ep, ui, !c.hasExternalEtcd())()
 	p := parts{
-		co: co, revoked: revoked, node: n, store: st, members: members, clients: clients, ui: ui, endpoint: ep, loras: brought, web: ws,
+		co: co, revoked: revoked, node: n, store: st, members: members, clients: clients, ui: ui, endpoint: ep, loras: loras, web: ws,
 		own:       func() identity.Cluster { return c.ownAddresses(ca, n, etcd, members) },
 		publisher: publisher, api: api, service: members.Service(st),
 	}
