@@ -22,7 +22,7 @@ type (
 	MissingError struct{ Digest string }
 	// NotReadyError is of a deployment that does not run.
 	NotReadyError struct{ Deployment, Why string }
-	// WaitedError is the end of a caller's patience, and what it waited for.
+	// WaitedError reports that a caller's context ended, and what the caller was waiting for.
 	WaitedError struct {
 		Err error
 		For string

@@ -62,11 +62,11 @@ func (o *owner) hold(b *runParameters, ready chan error) {
 	o.launch(p)
 }
 
-// handlePlanFailure is what happened to a plan: it ends the runs that keep to that plan, and is
-// remembered for who goes on waiting. Runs that began less than patience ago wait on.
-func (o *owner) handlePlanFailure(p *placed, why error, patience time.Duration) {
+// handlePlanFailure ends the runs that are tied to a failed plan, and remembers the error for the
+// callers that keep waiting. Runs that began less than grace ago keep waiting.
+func (o *owner) handlePlanFailure(p *placed, why error, grace time.Duration) {
 	for _, key := range slices.Sorted(maps.Keys(o.holds)) {
-		if h := o.holds[key]; h.placed == p && !(h.ready != nil && time.Since(h.began) < patience) {
+		if h := o.holds[key]; h.placed == p && !(h.ready != nil && time.Since(h.began) < grace) {
 			h.fail(why)
 		}
 	}

@@ -362,11 +362,11 @@ func (o *owner) ended(s *session, err error) {
 	if s.up && !freed {
 		o.lost(s, f)
 	}
-	patience := time.Duration(0)
+	grace := time.Duration(0)
 	if id != "" {
-		patience = drivenAttach
+		grace = drivenAttach
 	}
-	o.handlePlanFailure(s.placed, f, patience)
+	o.handlePlanFailure(s.placed, f, grace)
 	s.up = false
 	o.step(down)
 }

@@ -132,7 +132,7 @@ func (p *placed) event() runcore.Plan {
 	for _, l := range p.Plan.Loras {
 		n.Room[loraNeed(l.GetId())] = 1
 	}
-	n.Patience = int((leastPatience + time.Duration(patienceOver*slowest*float64(time.Second))) / p.owner.server.tick)
+	n.Patience = int((minStallTimeout + time.Duration(stallTimeoutFactor*slowest*float64(time.Second))) / p.owner.server.tick)
 	return n
 }
 
@@ -149,10 +149,10 @@ func (p *placed) other(flown []*pb.StageTiming) string {
 }
 
 const (
-	// leastPatience and patienceOver times the slowest stage's forecast are how long
+	// minStallTimeout and stallTimeoutFactor times the slowest stage's forecast are how long
 	// nothing may get on before a stage counts as hanging though its node answers.
-	leastPatience = 30 * time.Second
-	patienceOver  = 8
+	minStallTimeout    = 30 * time.Second
+	stallTimeoutFactor = 8
 )
 
 func loraNeed(id string) string { return "LoRA " + id }

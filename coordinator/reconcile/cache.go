@@ -59,8 +59,8 @@ func (s *Spec) entryKey() string { return cmp.Or(s.Pair, s.Name) }
 type entry struct {
 	specs   []*Spec // the first model of a pair comes first
 	plans   []*Plan // by spec; nil: none
-	pending []*Plan // by spec, from world.next
-	causes  []cause // by spec, from world.why
+	pending []*Plan // by spec, from reconciler.next
+	causes  []cause // by spec, from reconciler.why
 }
 
 func (e *entry) name() string   { return e.specs[0].Name }
@@ -115,7 +115,7 @@ func (w *reconciler) loadedEntries(spec *Spec) (out []*entry) {
 	return out
 }
 
-// withoutIdle returns a copy of the world without the cache entries that a deployment may evict.
+// withoutIdle returns a copy of the reconciler without the cache entries that a deployment may evict.
 func (w *reconciler) withoutIdle(spec *Spec) *reconciler {
 	return w.without(slices.DeleteFunc(w.loadedEntries(spec), (*entry).isBusy))
 }

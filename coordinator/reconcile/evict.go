@@ -20,7 +20,7 @@ const sameSpeed = 0.05
 // errWaiting is the error of a proposal that fits when runs of other deployments have ended.
 var errWaiting = errors.New("it waits for runs of other deployments to end")
 
-// without returns a copy of the world in which the entries are unloaded.
+// without returns a copy of the reconciler in which the entries are unloaded.
 func (w *reconciler) without(entries []*entry) *reconciler {
 	out := *w
 	out.next, out.why = maps.Clone(w.next), maps.Clone(w.why)
@@ -40,10 +40,10 @@ func (w *reconciler) releaseCache(spec *Spec) {
 	}
 }
 
-// attempt is a proposal that was made in a copy of the world.
+// attempt is a proposal that was made in a copy of the reconciler.
 type attempt struct {
 	*Proposal             // nil: the current plan refused the same inputs
-	world     *reconciler // with the unloaded entries restored
+	state     *reconciler // with the unloaded entries restored
 	yields    bool        // other deployments lose pipelines
 }
 
@@ -152,7 +152,7 @@ func (w *reconciler) proposeEvicting(spec *Spec, now *Plan) *Proposal {
 		chosen.Plan.IfLost = w.without(others).lossesOf(spec, &chosen.Plan)
 	}
 	next, why := w.next, w.why
-	w.next, w.why = chosen.world.next, chosen.world.why
+	w.next, w.why = chosen.state.next, chosen.state.why
 	w.next[spec.Name] = &chosen.Plan
 	own := w.entryOf(spec)
 	if wait := w.evictForPlan(own, running); wait != nil {

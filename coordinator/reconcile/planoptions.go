@@ -125,10 +125,10 @@ func (p *Proposal) forms() (problems []placement.Problem, tensorGroups []placeme
 	in, spec := *p.in, *p.in.spec
 	in.spec, spec.Objective = &spec, placement.Objective{Kind: placement.ObjectiveThroughput}
 	for _, form := range in.forms() {
-		problem := p.world.known(p.world.problem(&in, form))
+		problem := p.state.known(p.state.problem(&in, form))
 		problem.Objective, problem.Constraints.Allocation = p.spec.Objective, p.problem.Constraints.Allocation
 		problems = append(problems, problem)
 	}
 	spec.Split, spec.Pins, in.layers = string(placement.SplitTensor), nil, false
-	return problems, p.world.problem(&in, formPacked).Groups
+	return problems, p.state.problem(&in, formPacked).Groups
 }

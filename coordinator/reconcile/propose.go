@@ -30,7 +30,7 @@ type Proposal struct {
 
 	problem placement.Problem // that it answers
 	placed  *placement.Plan
-	world   *reconciler
+	state   *reconciler
 	in      *inputs // nil if the spec is invalid
 
 	snapshot Snapshot // with spec, the arguments of Propose
@@ -88,7 +88,7 @@ func (w *reconciler) proposeWithin(spec *Spec, now *Plan, limits planner.Limits)
 	if err != nil {
 		return refuse(err)
 	}
-	in.limits, out.world, out.in = limits, w, in
+	in.limits, out.state, out.in = limits, w, in
 	if now != nil && w.staleReason(spec, now) == (cause{}) {
 		in.barred = w.withFailedLoaders(spec, barred)
 	}

@@ -129,12 +129,12 @@ func (w *reconciler) repair(out *Plan, in *inputs, best *placement.Plan, problem
 	if chosen == nil {
 		return best, problem, err
 	}
-	p, t, plan, mended, wrong := try(chosen, false)
+	p, t, plan, repaired, wrong := try(chosen, false)
 	if wrong != nil {
 		return best, problem, err
 	}
 	*out, *in = p, t
-	return plan, mended, nil
+	return plan, repaired, nil
 }
 
 // repairCandidates returns partitions in which the loaded stages stay, and the gap between them

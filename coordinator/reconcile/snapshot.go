@@ -287,7 +287,7 @@ type reconciler struct {
 	many     bool                  // see Snapshot.Pipelines
 	islanded bool                  // see Snapshot.Islands
 	awaited  map[[2]string]*Spec   // by node and device: the first deployment that waits for it
-	tables   map[string]*costTable // see tableOf; copies of the world share it
+	tables   map[string]*costTable // see tableOf; copies of the reconciler share it
 }
 
 func newReconciler(s Snapshot) *reconciler {

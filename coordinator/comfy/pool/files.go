@@ -65,7 +65,7 @@ func (r *run) collect(ctx context.Context, output json.RawMessage, cached bool) 
 
 // fetch copies one file of the worker. A node that was cached names the file of an
 // earlier run, which has its name already. One that the worker does not hand out,
-// that is larger than the shelf or slower than an interrupt, keeps its name and is relayed when asked for.
+// that is larger than the file store or slower than an interrupt, keeps its name and is relayed when asked for.
 func (r *run) fetch(ctx context.Context, theirs file, cached bool) (file, error) {
 	p, w := r.pool, r.worker
 	if valid(theirs) != nil || theirs.Type == kindInput {
@@ -74,10 +74,10 @@ func (r *run) fetch(ctx context.Context, theirs file, cached bool) (file, error)
 	p.mu.Lock()
 	ours, known := w.names[theirs]
 	p.mu.Unlock()
-	if known && cached && (p.shelf.has(ours) || p.origin(ours) == origin{w.registration.Name, theirs}) {
+	if known && cached && (p.store.has(ours) || p.origin(ours) == origin{w.registration.Name, theirs}) {
 		return ours, nil
 	}
-	ours, err := p.shelf.claim(theirs)
+	ours, err := p.store.claim(theirs)
 	if err != nil {
 		return theirs, nil //nolint:nilerr // its name was valid, so the new one is too long
 	}
@@ -89,7 +89,7 @@ func (r *run) fetch(ctx context.Context, theirs file, cached bool) (file, error)
 		return ours, nil
 	}
 	if err != nil {
-		p.shelf.release(ours)
+		p.store.release(ours)
 		p.forget(w, theirs, ours)
 	}
 	return ours, err
@@ -104,7 +104,7 @@ func (r *run) copyOf(ctx context.Context, theirs, ours file) error {
 		if resp.StatusCode != http.StatusOK {
 			return &statusError{"/view", resp.StatusCode, nil}
 		}
-		err = r.pool.shelf.put(ours, &progressReader{resp.Body, stalled, r.pool.cfg.Silence})
+		err = r.pool.store.put(ours, &progressReader{resp.Body, stalled, r.pool.cfg.Silence})
 	}
 	if cause := context.Cause(ctx); err != nil && cause != nil {
 		err = cause
@@ -188,7 +188,7 @@ func (r *run) uploadInputs(ctx context.Context, g graph) (graph, error) {
 				continue
 			}
 			f := annotated(value)
-			if valid(f) != nil || !r.pool.shelf.has(f) {
+			if valid(f) != nil || !r.pool.store.has(f) {
 				continue
 			}
 			theirs, err := r.upload(ctx, f)
@@ -210,7 +210,7 @@ func (r *run) uploadInputs(ctx context.Context, g graph) (graph, error) {
 // upload uploads a file unless the worker has had it on this connection.
 func (r *run) upload(ctx context.Context, f file) (file, error) {
 	p, w := r.pool, r.worker
-	sum, err := p.shelf.sum(f)
+	sum, err := p.store.sum(f)
 	if err != nil {
 		return f, err
 	}
@@ -228,7 +228,7 @@ func (r *run) upload(ctx context.Context, f file) (file, error) {
 	if done {
 		return theirs, nil
 	}
-	content, err := p.shelf.open(f)
+	content, err := p.store.open(f)
 	if err != nil {
 		return f, err
 	}

@@ -143,7 +143,7 @@ func (s *fileStore) count(f file) {
 	if before, n, _, ok := numbered(f.Name); ok {
 		key := counter(f, before)
 		if len(s.counters) >= maxCounters {
-			clear(s.counters) // free names are still looked for on the shelf
+			clear(s.counters) // free names are still looked for in the store
 		}
 		s.counters[key] = max(s.counters[key], n)
 	}

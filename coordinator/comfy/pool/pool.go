@@ -85,7 +85,7 @@ type Pool struct {
 	cfg    Config
 	log    *slog.Logger
 	http   *http.Client
-	shelf  *fileStore
+	store  *fileStore
 	memory *workerCache // nil without Config.Memory
 
 	mu      sync.Mutex
@@ -143,7 +143,7 @@ func New(cfg Config) (*Pool, error) {
 		return nil, err
 	}
 	p := &Pool{
-		cfg: cfg, log: cfg.Log, http: newClient(cfg.Transport), shelf: s,
+		cfg: cfg, log: cfg.Log, http: newClient(cfg.Transport), store: s,
 		workers: map[string]*worker{}, changed: make(chan struct{}), stale: make(chan struct{}), origins: map[file]origin{},
 	}
 	if cfg.Memory != "" {

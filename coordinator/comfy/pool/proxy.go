@@ -24,7 +24,7 @@ import (
 
 // HasFile implements comfy.Backend.
 func (p *Pool) HasFile(f comfy.FileRef) bool {
-	if p.shelf.has(f) {
+	if p.store.has(f) {
 		return true
 	}
 	p.mu.Lock()
@@ -56,7 +56,7 @@ func (p *Pool) View(ctx context.Context, v comfy.View) (*http.Response, error) {
 	plain := v.Query.Get("preview") == "" && v.Query.Get("channel") == "" ||
 		p.memory != nil && len(p.living()) == 0 // a picture in full is better than none
 	if plain {
-		r, err := p.shelf.open(f)
+		r, err := p.store.open(f)
 		if err == nil {
 			info, err := r.Stat()
 			if err != nil {
@@ -83,7 +83,7 @@ func (p *Pool) View(ctx context.Context, v comfy.View) (*http.Response, error) {
 			return resp, nil
 		}
 	}
-	if !plain && p.shelf.has(f) {
+	if !plain && p.store.has(f) {
 		return p.converted(ctx, v, others)
 	}
 	if known { // another worker's file of that name is another one
@@ -145,7 +145,7 @@ func drop(resp *http.Response) {
 // converted has some worker make the preview of a file that is kept here.
 func (p *Pool) converted(ctx context.Context, v comfy.View, workers []*worker) (*http.Response, error) {
 	for _, w := range workers {
-		content, err := p.shelf.open(v.File)
+		content, err := p.store.open(v.File)
 		if err != nil {
 			return answer(http.StatusNotFound, "", nil), nil //nolint:nilerr // dropped meanwhile
 		}
@@ -172,9 +172,9 @@ func (p *Pool) Upload(ctx context.Context, u *comfy.Upload) (comfy.FileRef, erro
 		return comfy.FileRef{}, err
 	}
 	if u.Original == nil {
-		return p.shelf.keep(u.FileRef, u.Overwrite, u.Content)
+		return p.store.keep(u.FileRef, u.Overwrite, u.Content)
 	}
-	original, err := p.shelf.open(*u.Original)
+	original, err := p.store.open(*u.Original)
 	if errors.Is(err, fs.ErrNotExist) {
 		return u.FileRef, nil // as ComfyUI answers: nothing is stored
 	}
@@ -224,13 +224,13 @@ func (p *Pool) masked(ctx context.Context, w *worker, u *comfy.Upload, original 
 	}
 	ours := u.FileRef
 	if !u.Overwrite {
-		if ours, err = p.shelf.claim(ours); err != nil {
+		if ours, err = p.store.claim(ours); err != nil {
 			return file{}, err
 		}
 	}
-	err = p.shelf.put(ours, resp.Body)
+	err = p.store.put(ours, resp.Body)
 	if err != nil {
-		p.shelf.release(ours)
+		p.store.release(ours)
 	}
 	return ours, err
 }

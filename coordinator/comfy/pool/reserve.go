@@ -68,7 +68,7 @@ func (p *Pool) takes(w *worker, d *demand, c comfy.Choice) (why string, ok bool)
 	}
 	in := class.inputs[c.Input]
 	if in.brings || c.File {
-		return "", w.listed[c.Value] || p.shelf.has(annotated(c.Value)) || !p.listsElsewhere(w, c.Value)
+		return "", w.listed[c.Value] || p.store.has(annotated(c.Value)) || !p.listsElsewhere(w, c.Value)
 	}
 	if _, listed := in.spelt(c.Value); listed || in.options == nil {
 		return "", true

@@ -21,13 +21,13 @@ import (
 )
 
 const (
-	firstDelay  = 200 * time.Millisecond
-	maxDelay    = 15 * time.Second
-	callTimeout = 10 * time.Second
-	infoTimeout = 60 * time.Second // packs with many models list their folders first
-	patience    = 3                // polls in a row that may fail while the socket lives
-	maxOrphans  = 1000
-	maxNames    = 100_000
+	firstDelay      = 200 * time.Millisecond
+	maxDelay        = 15 * time.Second
+	callTimeout     = 10 * time.Second
+	infoTimeout     = 60 * time.Second // packs with many models list their folders first
+	maxPollFailures = 3                // polls in a row that may fail while the socket lives
+	maxOrphans      = 1000
+	maxNames        = 100_000
 )
 
 // worker is one registered ComfyUI. What is below api is guarded by the pool's
@@ -235,7 +235,7 @@ func (w *worker) poll(ctx context.Context) error {
 			failed = 0
 			continue
 		}
-		if failed++; failed >= patience && ctx.Err() == nil {
+		if failed++; failed >= maxPollFailures && ctx.Err() == nil {
 			return err
 		}
 	}

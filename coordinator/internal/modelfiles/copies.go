@@ -137,11 +137,11 @@ func Difference(name string, all []*pb.ModelCopy) string {
 	if len(blocks) > 0 {
 		in = " in " + records.ListSome(blocks)
 	}
-	mend := "copy it there again"
+	fix := "copy it there again"
 	if len(odd) >= len(like) {
-		mend = "it is not known which copy is correct, so download the file again"
+		fix = "it is not known which copy is correct, so download the file again"
 	}
-	return fmt.Sprintf("the copy of %s on %s differs%s from that on %s; %s", name, records.ListSome(odd), in, records.ListSome(like), mend)
+	return fmt.Sprintf("the copy of %s on %s differs%s from that on %s; %s", name, records.ListSome(odd), in, records.ListSome(like), fix)
 }
 
 // CheckPlan describes the files of a plan that are known to differ, or that several nodes read and
