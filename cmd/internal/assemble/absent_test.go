@@ -24,17 +24,19 @@ import (
 
 // TestAbsentNodes: a node is shown while it measures its machine, when it is there and
 // when it has gone; its own machine can ask its agent all the while that it runs.
-func TestAbsentNodes(t *testing.T) {
+func TestAbsentNodes(t *testing.T) { simulate(t, testAbsentNodes) }
+
+func testAbsentNodes(t *testing.T) {
 	co := startCoordinator(t, testConfig(t.TempDir()))
 	conn := operator(t, co)
 	control := pb.NewControlClient(conn)
 	cfg := testConfig(t.TempDir())
 	cfg.Agent.Name = "a"
 	dir, tok := openDir(t, cfg.DataDir), token(t, conn)
-	if err := JoinCluster(t.Context(), dir, tok, "a"); err != nil {
+	if err := JoinCluster(testContext(t), dir, tok, "a"); err != nil {
 		t.Fatal(err)
 	}
-	ctx, stop := context.WithCancel(t.Context())
+	ctx, stop := context.WithCancel(testContext(t))
 	measuring, proceed := make(chan struct{}), make(chan struct{})
 	ended, registered := make(chan error, 1), make(chan struct{})
 	first := true
@@ -76,7 +78,7 @@ func TestAbsentNodes(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	res, err := here.Diagnose(t.Context(), dir)
+	res, err := here.Diagnose(testContext(t), dir)
 	if err != nil || res.Node != "a" || len(res.Findings) == 0 {
 		t.Errorf("the agent of this machine says %v, %v", res, err)
 	}

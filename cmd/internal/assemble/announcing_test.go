@@ -32,7 +32,9 @@ func listedModels(t *testing.T, conn *grpc.ClientConn) (names []string) {
 	return names
 }
 
-func TestBuiltInDemoIsOfferedOnRequest(t *testing.T) {
+func TestBuiltInDemoIsOfferedOnRequest(t *testing.T) { simulate(t, testBuiltInDemoIsOfferedOnRequest) }
+
+func testBuiltInDemoIsOfferedOnRequest(t *testing.T) {
 	demo, err := os.ReadFile(demoFile)
 	if err != nil {
 		t.Fatal(err)
@@ -48,7 +50,7 @@ func TestBuiltInDemoIsOfferedOnRequest(t *testing.T) {
 		t.Fatal(err)
 	}
 	dir := openDir(t, cfg.DataDir)
-	if err := JoinCluster(t.Context(), dir, token(t, conn), "den"); err != nil {
+	if err := JoinCluster(testContext(t), dir, token(t, conn), "den"); err != nil {
 		t.Fatal(err)
 	}
 	start(t, "agent", func(ctx context.Context, ready func(string)) error {
@@ -74,6 +76,10 @@ func TestBuiltInDemoIsOfferedOnRequest(t *testing.T) {
 }
 
 func TestNodeWithManyLoRAsRegistersFirst(t *testing.T) {
+	simulate(t, testNodeWithManyLoRAsRegistersFirst)
+}
+
+func testNodeWithManyLoRAsRegistersFirst(t *testing.T) {
 	const count = 100
 	loras := t.TempDir()
 	for i := range count {
@@ -83,7 +89,7 @@ func TestNodeWithManyLoRAsRegistersFirst(t *testing.T) {
 	cfg := testConfig(t.TempDir())
 	cfg.Models.Dirs, cfg.Agent.Name = append(cfg.Models.Dirs, loras), "den"
 	dir := openDir(t, cfg.DataDir)
-	if err := JoinCluster(t.Context(), dir, token(t, conn), "den"); err != nil {
+	if err := JoinCluster(testContext(t), dir, token(t, conn), "den"); err != nil {
 		t.Fatal(err)
 	}
 	// heldAtStart starts the agent and returns the files that it has announced when it is ready.

@@ -7,7 +7,6 @@ import (
 	"bytes"
 	"context"
 	"log/slog"
-	"net"
 	"os"
 	"path/filepath"
 	"strings"
@@ -27,10 +26,10 @@ func runAgent(t *testing.T, token, name string, cfg *config.Config) error {
 	t.Helper()
 	dir := openDir(t, cfg.DataDir)
 	cfg.Agent.Name = name
-	if err := JoinCluster(t.Context(), dir, token, name); err != nil {
+	if err := JoinCluster(testContext(t), dir, token, name); err != nil {
 		return err
 	}
-	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+	ctx, cancel := context.WithTimeout(testContext(t), time.Minute)
 	defer cancel()
 	return Agent{
 		Config: cfg, Dir: dir, Version: "test", Log: slog.New(slog.DiscardHandler), Measure: rates,
@@ -48,27 +47,17 @@ func wants(t *testing.T, err error, words ...string) {
 	}
 }
 
-// taken is a port that another program has.
-func taken(t *testing.T) string {
-	t.Helper()
-	ln, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
-	t.Cleanup(func() { _ = ln.Close() })
-	return ln.Addr().String()
-}
-
 func runCoordinator(t *testing.T, cfg *config.Config) error {
 	t.Helper()
 	return Coordinator{
 		Config: cfg, Dir: openDir(t, cfg.DataDir), Version: "test", Log: slog.New(slog.DiscardHandler), Volatile: true,
 		Ready: func(context.Context, string) { t.Error("the coordinator is ready") },
-	}.Run(t.Context())
+	}.Run(testContext(t))
 }
 
 func TestPortsThatAreTaken(t *testing.T) {
-	port := taken(t)
+	t.Parallel()
+	port := listen(t).Addr().String()
 	t.Run("coordinator", func(t *testing.T) {
 		cfg := testConfig(t.TempDir())
 		cfg.Coordinator.Listen = port
@@ -84,7 +73,9 @@ func TestPortsThatAreTaken(t *testing.T) {
 	})
 }
 
-func TestAgentsThatCannotStart(t *testing.T) {
+func TestAgentsThatCannotStart(t *testing.T) { simulate(t, testAgentsThatCannotStart) }
+
+func testAgentsThatCannotStart(t *testing.T) {
 	co := startCoordinator(t, testConfig(t.TempDir()))
 	conn := operator(t, co)
 	for _, c := range []struct {
@@ -92,19 +83,19 @@ func TestAgentsThatCannotStart(t *testing.T) {
 		change func(*config.Config)
 		want   []string
 	}{
-		{"port", func(c *config.Config) { c.Agent.Listen = taken(t) }, []string{"address already in use", "choose another with --listen"}},
+		{"port", func(c *config.Config) { c.Agent.Listen = listen(t).Addr().String() }, []string{"address already in use", "choose another with --listen"}},
 		{"models", func(c *config.Config) { c.Models.Dirs = []string{filepath.Join(c.DataDir, "nowhere")} }, []string{"nowhere", "does not exist", "models.dirs"}},
 		{"memory", func(c *config.Config) { c.Agent.Memory = 1 << 60 }, []string{"agent.memory", "lower it"}},
 		{"reserve", func(c *config.Config) { c.Agent.Reserve = c.Agent.Memory }, []string{"agent.reserve", "nothing is left"}},
 		{"unspecified address", func(c *config.Config) { c.Agent.Listen = "0.0.0.0:0" }, []string{"--advertise"}},
 	} {
-		t.Run(c.name, func(t *testing.T) {
+		phase(t, c.name, func(t *testing.T) {
 			cfg := testConfig(t.TempDir())
 			c.change(cfg)
 			wants(t, runAgent(t, token(t, conn), "agent-"+strings.Split(c.name, " ")[0], cfg), c.want...)
 		})
 	}
-	t.Run("expired token", func(t *testing.T) {
+	phase(t, "expired token", func(t *testing.T) {
 		res, err := pb.NewControlClient(conn).CreateToken(t.Context(), &pb.CreateTokenRequest{Ttl: durationpb.New(time.Second)})
 		if err != nil {
 			t.Fatal(err)
@@ -118,7 +109,9 @@ func TestAgentsThatCannotStart(t *testing.T) {
 	}
 }
 
-func TestAgentWithTooLittleMemory(t *testing.T) {
+func TestAgentWithTooLittleMemory(t *testing.T) { simulate(t, testAgentWithTooLittleMemory) }
+
+func testAgentWithTooLittleMemory(t *testing.T) {
 	co := startCoordinator(t, testConfig(t.TempDir()))
 	conn := operator(t, co)
 	cfg := testConfig(t.TempDir())
@@ -137,7 +130,9 @@ func TestAgentWithTooLittleMemory(t *testing.T) {
 }
 
 // The file is not what the agent found when it looked.
-func TestFilesThatChange(t *testing.T) {
+func TestFilesThatChange(t *testing.T) { simulate(t, testFilesThatChange) }
+
+func testFilesThatChange(t *testing.T) {
 	co := startCoordinator(t, testConfig(t.TempDir()))
 	conn := operator(t, co)
 	good, err := os.ReadFile(demoFile)

@@ -133,7 +133,9 @@ func (c *bringing) status() *pb.DeploymentStatus {
 
 // A client's LoRA by its digest gives the bits that the same LoRA gives as an
 // operator's file, on nodes without that file too.
-func TestLoRAsOfClients(t *testing.T) {
+func TestLoRAsOfClients(t *testing.T) { simulate(t, testLoRAsOfClients) }
+
+func testLoRAsOfClients(t *testing.T) {
 	dir := demoLoRA(t)
 	writeLoRA(t, filepath.Join(dir, "detail.safetensors"), 8, "single_blocks.2.linear2", "double_blocks.1.txt_mlp.0")
 	c := &bringing{T: t, blobs: blobs{}, cfg: testConfig(t.TempDir()), agents: map[string]*process{}}
@@ -191,8 +193,8 @@ func TestLoRAsOfClients(t *testing.T) {
 		t.Error("two by digest give other bits than two files")
 	}
 
-	t.Run("what is refused changes nothing", func(t *testing.T) { c.refused(t, style) })
-	t.Run("restarts", func(t *testing.T) {
+	phase(t, "what is refused changes nothing", func(t *testing.T) { c.refused(t, style) })
+	phase(t, "restarts", func(t *testing.T) {
 		epoch := c.status().Plan.Epoch
 		c.co.stop()
 		c.agents["b"].stop()
@@ -272,7 +274,9 @@ func (c *bringing) refused(t *testing.T, sound string) {
 
 // An agent believes no coordinator: bytes of another digest fail the load, by
 // name.
-func TestLoRAThatChangedOnItsWay(t *testing.T) {
+func TestLoRAThatChangedOnItsWay(t *testing.T) { simulate(t, testLoRAThatChangedOnItsWay) }
+
+func testLoRAThatChangedOnItsWay(t *testing.T) {
 	c := &bringing{T: t, blobs: blobs{}, cfg: testConfig(t.TempDir()), agents: map[string]*process{}}
 	c.start()
 	cfg := testConfig(t.TempDir())
@@ -305,7 +309,9 @@ func TestLoRAThatChangedOnItsWay(t *testing.T) {
 // Over HTTPS: a forward names an upload and a strength. Another strength needs
 // no new plan; a run goes on while another client's LoRA makes one; an upload
 // that is not there is asked for.
-func TestLoRAsOverHTTPS(t *testing.T) {
+func TestLoRAsOverHTTPS(t *testing.T) { simulate(t, testLoRAsOverHTTPS) }
+
+func testLoRAsOverHTTPS(t *testing.T) {
 	dir := demoLoRA(t)
 	writeLoRA(t, filepath.Join(dir, "detail.safetensors"), 8, "single_blocks.2.linear2", "double_blocks.1.txt_mlp.0")
 	c := &bringing{T: t, blobs: blobs{}, cfg: testConfig(t.TempDir()), agents: map[string]*process{}}
@@ -382,7 +388,9 @@ func TestLoRAsOverHTTPS(t *testing.T) {
 
 // A LoRA that a node cannot load is taken back, by name, and the deployment runs
 // again without it.
-func TestLoRAThatCannotBeLoaded(t *testing.T) {
+func TestLoRAThatCannotBeLoaded(t *testing.T) { simulate(t, testLoRAThatCannotBeLoaded) }
+
+func testLoRAThatCannotBeLoaded(t *testing.T) {
 	c := &bringing{T: t, blobs: blobs{}, cfg: testConfig(t.TempDir()), agents: map[string]*process{}}
 	c.start()
 	cfg := testConfig(t.TempDir())

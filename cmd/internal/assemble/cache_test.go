@@ -44,7 +44,7 @@ func newCacheRig(t *testing.T, change ...func(*config.Config)) *cacheRig {
 	for _, f := range change {
 		f(r.config)
 	}
-	if err := JoinCluster(t.Context(), openDir(t, r.config.DataDir), token(t, r.conn), "pc"); err != nil {
+	if err := JoinCluster(testContext(t), openDir(t, r.config.DataDir), token(t, r.conn), "pc"); err != nil {
 		t.Fatal(err)
 	}
 	r.startAgent()
@@ -112,7 +112,9 @@ func (r *cacheRig) expect(c *webClient, want string) {
 	})
 }
 
-func TestCacheSwitchesModels(t *testing.T) {
+func TestCacheSwitchesModels(t *testing.T) { simulate(t, testCacheSwitchesModels) }
+
+func testCacheSwitchesModels(t *testing.T) {
 	dir, path, _ := ownCopy(t)
 	r := newCacheRig(t, func(c *config.Config) { c.Models.Dirs = []string{dir} })
 	c := newWebClient(t, r.conn, "comfy")
@@ -178,7 +180,9 @@ func scrambleUnnoticed(t *testing.T, path string) (restore func()) {
 	return func() { write(raw[len(raw)/2:]) }
 }
 
-func TestCacheClientsTakeTurns(t *testing.T) {
+func TestCacheClientsTakeTurns(t *testing.T) { simulate(t, testCacheClientsTakeTurns) }
+
+func testCacheClientsTakeTurns(t *testing.T) {
 	r := newCacheRig(t)
 	den, attic := newWebClient(t, r.conn, "den"), newWebClient(t, r.conn, "attic")
 	r.load(den, "a")
@@ -221,6 +225,10 @@ func TestCacheClientsTakeTurns(t *testing.T) {
 }
 
 func TestCacheEvictionRacesWithRequests(t *testing.T) {
+	simulate(t, testCacheEvictionRacesWithRequests)
+}
+
+func testCacheEvictionRacesWithRequests(t *testing.T) {
 	r := newCacheRig(t)
 	c, other := newWebClient(t, r.conn, "comfy"), newWebClient(t, r.conn, "other")
 	r.load(c, "a")
@@ -240,7 +248,9 @@ func TestCacheEvictionRacesWithRequests(t *testing.T) {
 	}
 }
 
-func TestCacheRefusesWhatFitsNowhere(t *testing.T) {
+func TestCacheRefusesWhatFitsNowhere(t *testing.T) { simulate(t, testCacheRefusesWhatFitsNowhere) }
+
+func testCacheRefusesWhatFitsNowhere(t *testing.T) {
 	r := newCacheRig(t)
 	c := newWebClient(t, r.conn, "comfy")
 	r.load(c, "a")
@@ -269,7 +279,9 @@ func TestCacheRefusesWhatFitsNowhere(t *testing.T) {
 	}
 }
 
-func TestCacheEvictsAPairAsOne(t *testing.T) {
+func TestCacheEvictsAPairAsOne(t *testing.T) { simulate(t, testCacheEvictsAPairAsOne) }
+
+func testCacheEvictsAPairAsOne(t *testing.T) {
 	dir := t.TempDir()
 	videoFile(t, filepath.Join(dir, "wan_high_noise.safetensors"), 100)
 	videoFile(t, filepath.Join(dir, "wan_low_noise.safetensors"), 900)

@@ -11,7 +11,6 @@ import (
 	"log/slog"
 	"net"
 	"net/http"
-	"os"
 	"path/filepath"
 	"strings"
 	"testing"
@@ -24,6 +23,8 @@ import (
 	"github.com/distorch/distorch/agent/engine/torch/torchtest"
 	"github.com/distorch/distorch/agent/measure"
 	"github.com/distorch/distorch/cmd/internal/config"
+	"github.com/distorch/distorch/internal/backoff"
+	"github.com/distorch/distorch/internal/network"
 	"github.com/distorch/distorch/model/tensor"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/transport/identity"
@@ -40,7 +41,7 @@ type process struct {
 
 func start(t testing.TB, what string, run func(ctx context.Context, ready func(string)) error) *process {
 	t.Helper()
-	ctx, cancel := context.WithCancel(context.Background())
+	ctx, cancel := context.WithCancel(onNetwork(context.Background(), t))
 	p := &process{t: t, cancel: cancel, done: make(chan error, 1)}
 	ready := make(chan string, 1)
 	go func() { p.done <- run(ctx, func(a string) { ready <- a }) }()
@@ -77,9 +78,6 @@ func testConfig(dir string) *config.Config {
 	c.Agent.Memory = 2e9
 	c.Models.Dirs = []string{filepath.Dir(demoFile)}
 	c.Agent.Engine = "native"
-	if torchtest.Chosen() {
-		c.Agent.Engine, c.Agent.Torch.Python = "torch", os.Getenv(torchtest.Variable)
-	}
 	return &c
 }
 
@@ -121,6 +119,9 @@ func startAgentWith(t testing.TB, name, token string, cfg *config.Config) *proce
 	own := *cfg // as startCoordinator's
 	cfg = &own
 	cfg.Agent.Name = name
+	if onPyTorch(t) {
+		cfg.Agent.Engine, cfg.Agent.Torch.Python = "torch", torchtest.Python(t)
+	}
 	dir := openDir(t, cfg.DataDir)
 	p := start(t, "agent "+name, func(ctx context.Context, ready func(string)) error {
 		if token != "" {
@@ -146,8 +147,7 @@ func operator(t testing.TB, co *process) *grpc.ClientConn {
 	if err != nil {
 		t.Fatal(err)
 	}
-	conn, err := grpc.NewClient(co.address, grpc.WithTransportCredentials(
-		creds.ClientCredentials(identity.Expect{Roles: []identity.Role{identity.RoleCoordinator}})))
+	conn, err := network.NewClient(testContext(t), co.address, creds.ClientCredentials(identity.Expect{Roles: []identity.Role{identity.RoleCoordinator}}))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -180,8 +180,7 @@ func deploy(t testing.TB, conn *grpc.ClientConn, pins ...*pb.Pin) {
 func await(t testing.TB, conn *grpc.ClientConn, what string, ok func(*pb.DeploymentStatus) bool) *pb.DeploymentStatus {
 	t.Helper()
 	deadline := time.Now().Add(60 * time.Second)
-	tick := time.NewTicker(20 * time.Millisecond)
-	defer tick.Stop()
+	poll := backoff.Retry{First: 10 * time.Millisecond, Max: 200 * time.Millisecond}
 	var last *pb.DeploymentStatus
 	for time.Now().Before(deadline) {
 		res, err := pb.NewControlClient(conn).Status(t.Context(), &pb.StatusRequest{Name: "demo"})
@@ -190,7 +189,7 @@ func await(t testing.TB, conn *grpc.ClientConn, what string, ok func(*pb.Deploym
 				return last
 			}
 		}
-		<-tick.C
+		poll.Wait(t.Context())
 	}
 	t.Fatalf("waited a minute for %s; the deployment is %v", what, last)
 	return nil
@@ -219,8 +218,9 @@ func picture(t testing.TB, conn *grpc.ClientConn) ([]byte, []*pb.StageStats, err
 	return res.Out.GetData(), end.GetStages(), err
 }
 
-func TestCluster(t *testing.T) {
-	whole := t // what a subtest starts outlives it
+func TestCluster(t *testing.T) { simulate(t, testCluster) }
+
+func testCluster(t *testing.T) {
 	coCfg := testConfig(t.TempDir())
 	co := startCoordinator(t, coCfg)
 	// A restart has to come back at the same addresses.
@@ -250,7 +250,7 @@ func TestCluster(t *testing.T) {
 		}
 	}
 
-	t.Run("every port refuses a stranger", func(t *testing.T) {
+	phase(t, "every port refuses a stranger", func(t *testing.T) {
 		cluster, err := co.dir.Cluster()
 		if err != nil {
 			t.Fatal(err)
@@ -261,9 +261,9 @@ func TestCluster(t *testing.T) {
 		}
 		for _, port := range ports {
 			for _, alpn := range [][]string{nil, {identity.ALPNWeb}, {identity.ALPNControl}, {identity.ALPNBulk}, {identity.ALPNGossip}, {identity.ALPNControl, identity.ALPNJoin}} {
-				err := stranger(port, alpn)
+				err := stranger(dialer(t, port), alpn)
 				if port == co.address && (alpn == nil || alpn[0] == identity.ALPNWeb) {
-					err = wantsToken(dialer(port)) // the endpoint, which knows clients by their tokens
+					err = wantsToken(dialer(t, port)) // the endpoint, which knows clients by their tokens
 				}
 				if err == nil {
 					t.Errorf("%s served %v to a client without a certificate", port, alpn)
@@ -272,12 +272,12 @@ func TestCluster(t *testing.T) {
 		}
 	})
 
-	t.Run("a lost agent is placed again when it returns", func(t *testing.T) {
+	phase(t, "a lost agent is placed again when it returns", func(t *testing.T) {
 		agents["b"].stop()
 		await(t, conn, "the plan to lose b", func(s *pb.DeploymentStatus) bool {
 			return !s.Ready && (s.Plan.GetInfeasible() != "" || s.Plan.GetEpoch() > status.Plan.Epoch)
 		})
-		agents["b"] = startAgent(whole, "b", "", dirs["b"])
+		agents["b"] = startAgent(t, "b", "", dirs["b"])
 		again := await(t, conn, "b to come back", ready)
 		if again.Plan.Epoch <= status.Plan.Epoch {
 			t.Errorf("epoch %d after %d", again.Plan.Epoch, status.Plan.Epoch)
@@ -291,7 +291,7 @@ func TestCluster(t *testing.T) {
 		}
 	})
 
-	t.Run("a coordinator restart forgets nothing", func(t *testing.T) {
+	phase(t, "a coordinator restart forgets nothing", func(t *testing.T) {
 		before := await(t, conn, "ready", ready)
 		cluster, err := co.dir.Cluster()
 		if err != nil {
@@ -299,8 +299,8 @@ func TestCluster(t *testing.T) {
 		}
 		coCfg.Coordinator.Etcd.ClientListen = strings.TrimPrefix(cluster.Etcd[0], "https://")
 		co.stop()
-		co = startCoordinator(whole, coCfg)
-		conn = operator(whole, co)
+		co = startCoordinator(t, coCfg)
+		conn = operator(t, co)
 		after := await(t, conn, "ready after the restart", ready)
 		if after.Plan.Epoch != before.Plan.Epoch {
 			t.Errorf("epoch %d became %d by a restart", before.Plan.Epoch, after.Plan.Epoch)
@@ -314,7 +314,7 @@ func TestCluster(t *testing.T) {
 		}
 	})
 
-	t.Run("another cut gives the same bits", func(t *testing.T) {
+	phase(t, "another cut gives the same bits", func(t *testing.T) {
 		deploy(t, conn, &pb.Pin{Node: "c", Blocks: 6})
 		s := await(t, conn, "one stage", func(s *pb.DeploymentStatus) bool { return s.Ready && len(s.Plan.Stages) == 1 })
 		if s.Plan.Stages[0].NodeName != "c" {
@@ -329,7 +329,7 @@ func TestCluster(t *testing.T) {
 		}
 	})
 
-	t.Run("undeploy frees", func(t *testing.T) {
+	phase(t, "undeploy frees", func(t *testing.T) {
 		if _, err := pb.NewControlClient(conn).Undeploy(t.Context(), &pb.UndeployRequest{Name: "demo"}); err != nil {
 			t.Fatal(err)
 		}
@@ -339,12 +339,8 @@ func TestCluster(t *testing.T) {
 	})
 }
 
-// stranger dials without a certificate and asks for something; nil means that
-// it was served.
-func stranger(addr string, alpn []string) error { return strangerVia(dialer(addr), alpn) }
-
-func dialer(addr string) func() (net.Conn, error) {
-	return func() (net.Conn, error) { return net.DialTimeout("tcp", addr, 5*time.Second) }
+func dialer(t *testing.T, addr string) func() (net.Conn, error) {
+	return func() (net.Conn, error) { return network.Dialer{}.DialContext(testContext(t), "tcp", addr) }
 }
 
 // wantsToken asks the HTTPS endpoint for its lists without a token; nil means
@@ -369,7 +365,8 @@ func wantsToken(dial func() (net.Conn, error)) error {
 	return nil
 }
 
-func strangerVia(dial func() (net.Conn, error), alpn []string) error {
+// stranger dials without a certificate and sends a request. Nil means that it was served.
+func stranger(dial func() (net.Conn, error), alpn []string) error {
 	raw, err := dial()
 	if err != nil {
 		return err
@@ -387,11 +384,13 @@ func strangerVia(dial func() (net.Conn, error), alpn []string) error {
 	return err
 }
 
-func TestTokensThatAreRefused(t *testing.T) {
+func TestTokensThatAreRefused(t *testing.T) { simulate(t, testTokensThatAreRefused) }
+
+func testTokensThatAreRefused(t *testing.T) {
 	co := startCoordinator(t, testConfig(t.TempDir()))
 	conn := operator(t, co)
 	used := token(t, conn)
-	if err := JoinCluster(t.Context(), openDir(t, t.TempDir()), used, "first"); err != nil {
+	if err := JoinCluster(testContext(t), openDir(t, t.TempDir()), used, "first"); err != nil {
 		t.Fatal(err)
 	}
 	other := startCoordinator(t, testConfig(t.TempDir()))
@@ -410,7 +409,7 @@ func TestTokensThatAreRefused(t *testing.T) {
 		"for another cluster": {foreign, "second", "cluster"},
 		"name that is taken":  {token(t, conn), "first", "node name first is already used"},
 	} {
-		err := JoinCluster(t.Context(), openDir(t, t.TempDir()), c.token, c.node)
+		err := JoinCluster(testContext(t), openDir(t, t.TempDir()), c.token, c.node)
 		if err == nil || !strings.Contains(fmt.Sprint(err), c.want) {
 			t.Errorf("%s: got %v, want an error with %q", name, err, c.want)
 		}

@@ -82,7 +82,9 @@ func verify(t *testing.T, conn *grpc.ClientConn) *pb.ModelStatus {
 // TestCopies: a copy with a hole in the middle of a tensor is never used beside
 // sound ones, and is named with the block where it differs; once it is mended,
 // also in the middle of everything, the bits are those of the sound copies.
-func TestCopies(t *testing.T) {
+func TestCopies(t *testing.T) { simulate(t, testCopies) }
+
+func testCopies(t *testing.T) {
 	co := startCoordinator(t, testConfig(t.TempDir()))
 	conn := operator(t, co)
 	paths := map[string]string{}
@@ -157,7 +159,9 @@ func TestCopies(t *testing.T) {
 
 // TestFileChangesUnderStage: a stage that reads blocks from disk fails when the
 // file changes, and is placed again with what lies there then.
-func TestFileChangesUnderStage(t *testing.T) {
+func TestFileChangesUnderStage(t *testing.T) { simulate(t, testFileChangesUnderStage) }
+
+func testFileChangesUnderStage(t *testing.T) {
 	co := startCoordinator(t, testConfig(t.TempDir()))
 	conn := operator(t, co)
 	dir, path, raw := ownCopy(t)
@@ -199,7 +203,9 @@ func TestFileChangesUnderStage(t *testing.T) {
 }
 
 // TestContentIsKept: a restart reads no file again.
-func TestContentIsKept(t *testing.T) {
+func TestContentIsKept(t *testing.T) { simulate(t, testContentIsKept) }
+
+func testContentIsKept(t *testing.T) {
 	co := startCoordinator(t, testConfig(t.TempDir()))
 	conn := operator(t, co)
 	dir, _, _ := ownCopy(t)
@@ -234,7 +240,9 @@ func TestContentIsKept(t *testing.T) {
 
 // TestFileComesLater: a file that comes while the agent runs is read in the
 // background, without anybody asking.
-func TestFileComesLater(t *testing.T) {
+func TestFileComesLater(t *testing.T) { simulate(t, testFileComesLater) }
+
+func testFileComesLater(t *testing.T) {
 	co := startCoordinator(t, testConfig(t.TempDir()))
 	conn := operator(t, co)
 	cfg := testConfig(t.TempDir())
@@ -264,7 +272,9 @@ func TestFileComesLater(t *testing.T) {
 
 // TestNodeHasSeveralCopies: a node that has a sound file beside one with a hole
 // computes with the sound one, whichever comes first in its folders.
-func TestNodeHasSeveralCopies(t *testing.T) {
+func TestNodeHasSeveralCopies(t *testing.T) { simulate(t, testNodeHasSeveralCopies) }
+
+func testNodeHasSeveralCopies(t *testing.T) {
 	co := startCoordinator(t, testConfig(t.TempDir()))
 	conn := operator(t, co)
 	for _, name := range []string{"a", "b"} {

@@ -83,7 +83,9 @@ func named(t *testing.T, conn *grpc.ClientConn, name string) func() ([]byte, err
 }
 
 // One that was removed does not take its seat again when it starts.
-func TestRemovedKeepsOut(t *testing.T) {
+func TestRemovedKeepsOut(t *testing.T) { simulate(t, testRemovedKeepsOut) }
+
+func testRemovedKeepsOut(t *testing.T) {
 	cfg := testConfig(t.TempDir())
 	c := Coordinator{Config: cfg, Dir: openDir(t, cfg.DataDir), Version: "test", Log: slog.New(slog.DiscardHandler), Volatile: true}
 	ca, creds, err := c.identities(time.Now())
@@ -94,7 +96,7 @@ func TestRemovedKeepsOut(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	_, st, stop, err := c.state(t.Context(), ca, k)
+	_, st, stop, err := c.state(testContext(t), ca, k)
 	t.Cleanup(func() {
 		if err := stop(); err != nil {
 			t.Error(err)
@@ -117,6 +119,7 @@ func TestRemovedKeepsOut(t *testing.T) {
 
 // Any of three coordinators serves, and the loss of one is none.
 func TestThreeCoordinators(t *testing.T) {
+	t.Parallel()
 	first := startCoordinator(t, testConfig(t.TempDir()))
 	conn := operator(t, first)
 	nodeToken := token(t, conn)

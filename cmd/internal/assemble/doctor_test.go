@@ -8,18 +8,20 @@ import (
 	"strings"
 	"testing"
 
-	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
 	"github.com/distorch/distorch/agent/diagnose"
 	"github.com/distorch/distorch/agent/engine/torch"
+	"github.com/distorch/distorch/internal/network"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/transport/identity"
 )
 
 // TestDiagnose asks nodes what is wrong with them, through the coordinator.
-func TestDiagnose(t *testing.T) {
+func TestDiagnose(t *testing.T) { simulate(t, testDiagnose) }
+
+func testDiagnose(t *testing.T) {
 	co := startCoordinator(t, testConfig(t.TempDir()))
 	conn := operator(t, co)
 	control := pb.NewControlClient(conn)
@@ -77,7 +79,7 @@ func TestDiagnose(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	agent, err := grpc.NewClient(nodes.Nodes[0].Record.Address, grpc.WithTransportCredentials(creds.ClientCredentials(identity.Expect{})))
+	agent, err := network.NewClient(testContext(t), nodes.Nodes[0].Record.Address, creds.ClientCredentials(identity.Expect{}))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -89,6 +91,7 @@ func TestDiagnose(t *testing.T) {
 
 // TestNoPyTorch: a Python without PyTorch is named, and what is wrong with it.
 func TestNoPyTorch(t *testing.T) {
+	t.Parallel()
 	got := findTorch(t.Context(), torch.Search{Python: "/nonexistent/python"})
 	if got.Problem != diagnose.TorchFailed && got.Problem != diagnose.TorchAbsent || got.Python != "/nonexistent/python" || got.Error == "" {
 		t.Errorf("%+v", got)

@@ -19,7 +19,9 @@ import (
 
 // A deployment whose blocks were in a node that died says so, and goes on when
 // the node is back.
-func TestDonorThatDies(t *testing.T) {
+func TestDonorThatDies(t *testing.T) { simulate(t, testDonorThatDies) }
+
+func testDonorThatDies(t *testing.T) {
 	co := startCoordinator(t, testConfig(t.TempDir()))
 	conn := operator(t, co)
 	gpu := testConfig(t.TempDir())
@@ -55,7 +57,9 @@ func TestDonorThatDies(t *testing.T) {
 
 // Memory of a device is lent while pictures are made, and comes back; nothing of
 // the pictures changes.
-func TestLend(t *testing.T) {
+func TestLend(t *testing.T) { simulate(t, testLend) }
+
+func testLend(t *testing.T) {
 	co := startCoordinator(t, testConfig(t.TempDir()))
 	conn := operator(t, co)
 	gpu := testConfig(t.TempDir())

@@ -15,7 +15,9 @@ import (
 
 // TestDrained: an agent that is told to end has what runs there move first. A picture goes on
 // meanwhile, with the same bits; a node on which nothing runs ends at once.
-func TestDrained(t *testing.T) {
+func TestDrained(t *testing.T) { simulate(t, testDrained) }
+
+func testDrained(t *testing.T) {
 	co := startCoordinator(t, testConfig(t.TempDir()))
 	conn := operator(t, co)
 	drain := map[string]chan struct{}{}
@@ -77,7 +79,7 @@ func TestDrained(t *testing.T) {
 		}
 		t.Fatalf("agent %s did not end in a minute", name)
 	}
-	ended(from, forward)
+	ended(from, func() { forward(); time.Sleep(250 * time.Millisecond) })
 	forward()
 	other := await(t, conn, "the other node to serve", ready).Plan.Stages[0].NodeName
 	if other == from {
@@ -87,5 +89,5 @@ func TestDrained(t *testing.T) {
 		t.Error(err)
 	}
 	close(drain[other]) // nothing else has room, and no picture is made
-	ended(other, func() { <-time.After(time.Millisecond) })
+	ended(other, func() { time.Sleep(50 * time.Millisecond) })
 }

@@ -12,18 +12,20 @@ import (
 	"testing"
 	"time"
 
-	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
 	"github.com/distorch/distorch/cmd/internal/metrics"
+	"github.com/distorch/distorch/internal/network"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
 	"github.com/distorch/distorch/transport/identity"
 )
 
 // TestNodeComesBack: a node whose lease ended while it lived says that it is there again.
-func TestNodeComesBack(t *testing.T) {
+func TestNodeComesBack(t *testing.T) { simulate(t, testNodeComesBack) }
+
+func testNodeComesBack(t *testing.T) {
 	cfg := testConfig(t.TempDir())
 	co := startCoordinator(t, cfg)
 	conn := operator(t, co)
@@ -64,7 +66,9 @@ func TestNodeComesBack(t *testing.T) {
 
 // A coordinator tells what happened in all processes of the cluster, and goes on with
 // those that come later. The same is counted.
-func TestEvents(t *testing.T) {
+func TestEvents(t *testing.T) { simulate(t, testEvents) }
+
+func testEvents(t *testing.T) {
 	counted := metrics.New("test")
 	co := startCoordinator(t, testConfig(t.TempDir()), func(c *Coordinator) { c.Metrics = counted })
 	conn := operator(t, co)
@@ -131,8 +135,7 @@ func TestEvents(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	node, err := grpc.NewClient(co.address, grpc.WithTransportCredentials(
-		creds.ClientCredentials(identity.Expect{Roles: []identity.Role{identity.RoleCoordinator}})))
+	node, err := network.NewClient(testContext(t), co.address, creds.ClientCredentials(identity.Expect{Roles: []identity.Role{identity.RoleCoordinator}}))
 	if err != nil {
 		t.Fatal(err)
 	}

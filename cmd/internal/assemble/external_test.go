@@ -16,7 +16,9 @@ import (
 
 // TestExternalEtcd: with an etcd of the user's, with a CA of its own, an agent has no
 // certificate for it and works all the same.
-func TestExternalEtcd(t *testing.T) {
+func TestExternalEtcd(t *testing.T) { simulate(t, testExternalEtcd) }
+
+func testExternalEtcd(t *testing.T) {
 	dir := openDir(t, filepath.Join(t.TempDir(), "etcd"))
 	ca, err := dir.InitCluster(time.Now())
 	if err != nil {
@@ -27,7 +29,7 @@ func TestExternalEtcd(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	etcd, err := store.StartEmbedded(t.Context(), store.EmbeddedConfig{
+	etcd, err := store.StartEmbedded(testContext(t), store.EmbeddedConfig{
 		Dir: filepath.Join(dir.Path(), "etcd"), Address: "127.0.0.1:0", Cluster: ca.Cluster(), Volatile: true,
 		CertFile: dir.CertFile(identity.SlotEtcd), KeyFile: dir.KeyFile(identity.SlotEtcd), CAFile: dir.CAFile(),
 	})
@@ -49,7 +51,7 @@ func TestExternalEtcd(t *testing.T) {
 	// Another cluster there would write over this one's state.
 	other := testConfig(t.TempDir())
 	other.Coordinator.Etcd = cfg.Coordinator.Etcd
-	err = Coordinator{Config: other, Dir: openDir(t, other.DataDir), Version: "test", Log: slog.New(slog.DiscardHandler)}.Run(t.Context())
+	err = Coordinator{Config: other, Dir: openDir(t, other.DataDir), Version: "test", Log: slog.New(slog.DiscardHandler)}.Run(testContext(t))
 	if err == nil || !strings.Contains(err.Error(), "coordinator.etcd.prefix") {
 		t.Errorf("a second cluster under one prefix: %v", err)
 	}

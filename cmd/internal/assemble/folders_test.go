@@ -5,6 +5,7 @@ package assemble
 
 import (
 	"context"
+	"errors"
 	"log/slog"
 	"os"
 	"path/filepath"
@@ -21,7 +22,9 @@ import (
 
 // TestFilesComeAndGo: nothing is started again when files are copied in, moved
 // away and back, or change.
-func TestFilesComeAndGo(t *testing.T) {
+func TestFilesComeAndGo(t *testing.T) { simulate(t, testFilesComeAndGo) }
+
+func testFilesComeAndGo(t *testing.T) {
 	raw, err := os.ReadFile(demoFile)
 	if err != nil {
 		t.Fatal(err)
@@ -29,7 +32,7 @@ func TestFilesComeAndGo(t *testing.T) {
 	dir := t.TempDir()
 	write := func(name string, b []byte) string {
 		path := filepath.Join(dir, name)
-		if err := os.WriteFile(path, b, 0o600); err != nil {
+		if err := errors.Join(os.WriteFile(path, b, 0o600), os.Chtimes(path, time.Time{}, time.Now())); err != nil { // by the virtual clock
 			t.Fatal(err)
 		}
 		return path
@@ -40,7 +43,7 @@ func TestFilesComeAndGo(t *testing.T) {
 	cfg := testConfig(t.TempDir())
 	cfg.Models.Dirs, cfg.Agent.Name = []string{dir}, "den"
 	joined := openDir(t, cfg.DataDir)
-	if err := JoinCluster(t.Context(), joined, token(t, conn), "den"); err != nil {
+	if err := JoinCluster(testContext(t), joined, token(t, conn), "den"); err != nil {
 		t.Fatal(err)
 	}
 	every := time.Hour // only when asked

@@ -16,7 +16,9 @@ import (
 
 // A model that lies on a node and does not run is refused by its name, not as one that
 // is not there.
-func TestForeignModels(t *testing.T) {
+func TestForeignModels(t *testing.T) { simulate(t, testForeignModels) }
+
+func testForeignModels(t *testing.T) {
 	models := t.TempDir()
 	if err := foreigntest.Write(models); err != nil {
 		t.Fatal(err)

@@ -11,7 +11,9 @@ import (
 )
 
 // After an uncordon, a deployment on full GPUs finishes its run and then returns to its former plan.
-func TestReturnAfterRunOnFullGPUs(t *testing.T) {
+func TestReturnAfterRunOnFullGPUs(t *testing.T) { simulate(t, testReturnAfterRunOnFullGPUs) }
+
+func testReturnAfterRunOnFullGPUs(t *testing.T) {
 	c := startFullGPUs(t)
 	c.cordon(t, &pb.CordonRequest{Node: "b", Drain: true})
 	away := c.awaitPlan(t, 1, 1)

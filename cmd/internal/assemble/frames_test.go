@@ -202,7 +202,9 @@ func (h *hand) forwards(t testing.TB) uint64 {
 	return h.event(t).GetStats().GetForwards()
 }
 
-func TestFramesThatAreRefused(t *testing.T) {
+func TestFramesThatAreRefused(t *testing.T) { simulate(t, testFramesThatAreRefused) }
+
+func testFramesThatAreRefused(t *testing.T) {
 	r := newRig(t, "bf16", []int{6}, nil)
 	h := r.drive(t, r.node, 0)
 	if err := h.write(t, r.node, h.slots[0], h.inputs, h.frame(r.node, 5)); err != nil {
@@ -260,7 +262,9 @@ func TestFramesThatAreRefused(t *testing.T) {
 	}
 }
 
-func TestLaterStageRefusesStrangers(t *testing.T) {
+func TestLaterStageRefusesStrangers(t *testing.T) { simulate(t, testLaterStageRefusesStrangers) }
+
+func testLaterStageRefusesStrangers(t *testing.T) {
 	r := newRig(t, "bf16", []int{3, 3}, nil)
 	first := r.agents[0].node
 	res, err := r.stageService(t, first, 1).Attach(t.Context(), r.attachRequest(first, 1))
@@ -285,7 +289,9 @@ func TestLaterStageRefusesStrangers(t *testing.T) {
 	}
 }
 
-func TestAttachmentsThatAreRefused(t *testing.T) {
+func TestAttachmentsThatAreRefused(t *testing.T) { simulate(t, testAttachmentsThatAreRefused) }
+
+func testAttachmentsThatAreRefused(t *testing.T) {
 	r := newRig(t, "bf16", []int{3, 3}, nil)
 	first, agent := r.agents[0].node, r.member(identity.RoleAgent, "other")
 	for _, c := range []struct {
@@ -335,7 +341,9 @@ func TestAttachmentsThatAreRefused(t *testing.T) {
 	}
 }
 
-func TestSecondCoordinatorIsRefused(t *testing.T) {
+func TestSecondCoordinatorIsRefused(t *testing.T) { simulate(t, testSecondCoordinatorIsRefused) }
+
+func testSecondCoordinatorIsRefused(t *testing.T) {
 	r := newRig(t, "bf16", []int{6}, nil)
 	run, _, _ := r.begin(t)
 	_, second := r.newEndpoint(r.ctx)

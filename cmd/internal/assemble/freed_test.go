@@ -15,7 +15,9 @@ import (
 )
 
 // A picture whose stages are freed under it ends with what to do.
-func TestStagesThatAreFreedUnderARun(t *testing.T) {
+func TestStagesThatAreFreedUnderARun(t *testing.T) { simulate(t, testStagesThatAreFreedUnderARun) }
+
+func testStagesThatAreFreedUnderARun(t *testing.T) {
 	co := startCoordinator(t, testConfig(t.TempDir()))
 	conn := operator(t, co)
 	startAgent(t, "a", token(t, conn), t.TempDir())

@@ -133,13 +133,16 @@ func (c *fullGPUs) cordon(t *testing.T, req *pb.CordonRequest) []*pb.Staying {
 }
 
 func TestFailoverOntoFullGPU(t *testing.T) {
+	t.Parallel()
 	for name, lost := range map[string]string{"onto the small GPU": "b", "onto the large GPU": "a"} {
 		t.Run(name, func(t *testing.T) {
-			c := startFullGPUs(t)
-			c.nodes[lost].stop()
-			if tiers := tiersOf(c.awaitPlan(t, 1, 1)); !strings.Contains(tiers, "ram") {
-				t.Errorf("the plan is %s, want blocks in RAM", tiers)
-			}
+			simulate(t, func(t *testing.T) {
+				c := startFullGPUs(t)
+				c.nodes[lost].stop()
+				if tiers := tiersOf(c.awaitPlan(t, 1, 1)); !strings.Contains(tiers, "ram") {
+					t.Errorf("the plan is %s, want blocks in RAM", tiers)
+				}
+			})
 		})
 	}
 }
@@ -184,7 +187,9 @@ func (c *fullGPUs) awaitLayouts(t *testing.T, what string, accept func(layouts s
 }
 
 // Every kind of plan leaves a drained node and returns to it without a failed load.
-func TestDrainAndReturnWithFullGPUs(t *testing.T) {
+func TestDrainAndReturnWithFullGPUs(t *testing.T) { simulate(t, testDrainAndReturnWithFullGPUs) }
+
+func testDrainAndReturnWithFullGPUs(t *testing.T) {
 	models := t.TempDir()
 	videoFile(t, filepath.Join(models, "wan_high_noise.safetensors"), 100)
 	videoFile(t, filepath.Join(models, "wan_low_noise.safetensors"), 900)
@@ -212,7 +217,7 @@ func TestDrainAndReturnWithFullGPUs(t *testing.T) {
 		{"sequence parallelism", demo("tokens"), image},
 		{"a pair by turns", pair, func(t *testing.T) string { return filmed(t, c.conn, "wan", "wan.low").Digest }},
 	} {
-		t.Run(kind.name, func(t *testing.T) {
+		phase(t, kind.name, func(t *testing.T) {
 			if _, err := control.Deploy(t.Context(), &pb.DeployRequest{Spec: kind.spec}); err != nil {
 				t.Fatal(err)
 			}
@@ -241,6 +246,10 @@ func TestDrainAndReturnWithFullGPUs(t *testing.T) {
 }
 
 func TestFailedDrainLeavesDeploymentRunning(t *testing.T) {
+	simulate(t, testFailedDrainLeavesDeploymentRunning)
+}
+
+func testFailedDrainLeavesDeploymentRunning(t *testing.T) {
 	c := startFullGPUs(t)
 	c.fail["a"].Store(true)
 	c.cordon(t, &pb.CordonRequest{Node: "b", Drain: true})

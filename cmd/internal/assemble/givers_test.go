@@ -21,7 +21,9 @@ import (
 
 // TestWithoutFile: stages on nodes without the model's file read it from the one that
 // has it, and give the same bits, although a disk with models was taken out of one.
-func TestWithoutFile(t *testing.T) {
+func TestWithoutFile(t *testing.T) { simulate(t, testWithoutFile) }
+
+func testWithoutFile(t *testing.T) {
 	co := startCoordinator(t, testConfig(t.TempDir()))
 	conn := operator(t, co)
 	dir, _, _ := ownCopy(t)
@@ -76,7 +78,9 @@ func fetchTo(t *testing.T, conn *grpc.ClientConn, node string) string {
 
 // TestFetch: a node copies a file whole, registers it, and gives it to others; one whose
 // file went bad since it was read is found, left out and read again.
-func TestFetch(t *testing.T) {
+func TestFetch(t *testing.T) { simulate(t, testFetch) }
+
+func testFetch(t *testing.T) {
 	co := startCoordinator(t, testConfig(t.TempDir()))
 	conn := operator(t, co)
 	paths := map[string]string{}
@@ -118,7 +122,9 @@ func TestFetch(t *testing.T) {
 
 // TestDamagedCopy: a copy of another node's file that goes bad is copied anew. It is no new
 // version of the model, also where the file's id is another one.
-func TestDamagedCopy(t *testing.T) {
+func TestDamagedCopy(t *testing.T) { simulate(t, testDamagedCopy) }
+
+func testDamagedCopy(t *testing.T) {
 	co := startCoordinator(t, testConfig(t.TempDir()))
 	conn := operator(t, co)
 	var sound []byte

@@ -33,7 +33,7 @@ func openState(t testing.TB, cfg *config.Config, urls []string) *store.Store {
 	if err != nil {
 		t.Fatal(err)
 	}
-	st, err := c.openStore(t.Context(), k, urls)
+	st, err := c.openStore(testContext(t), k, urls)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -66,6 +66,10 @@ func changeModel(t *testing.T, cfg *config.Config, urls []string, change func(*p
 // upgrade of its coordinator, the bits of a fresh folder; the agent that runs on
 // loads its stage anew.
 func TestCorrectedGraphReachesTheCluster(t *testing.T) {
+	simulate(t, testCorrectedGraphReachesTheCluster)
+}
+
+func testCorrectedGraphReachesTheCluster(t *testing.T) {
 	cfg := testConfig(t.TempDir())
 	co := startCoordinator(t, cfg)
 	conn := operator(t, co)
@@ -121,7 +125,7 @@ func asWritten(t *testing.T, cfg *config.Config) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	etcd, stop, err := c.etcd(t.Context(), ca, k)
+	etcd, stop, err := c.etcd(testContext(t), ca, k)
 	if err != nil {
 		t.Fatal(err)
 	}

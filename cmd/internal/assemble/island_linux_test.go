@@ -7,7 +7,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"net"
 	"os/exec"
 	"slices"
 	"strings"
@@ -36,8 +35,9 @@ func onIsland(t *testing.T, conn *grpc.ClientConn, nodes int, sums bool) *pb.Dep
 }
 
 // Two agents that share the weights give the picture of one, each with a part of its memory.
-func TestWeightsOverTwoAgents(t *testing.T) {
-	onNative(t)
+func TestWeightsOverTwoAgents(t *testing.T) { simulate(t, testWeightsOverTwoAgents) }
+
+func testWeightsOverTwoAgents(t *testing.T) {
 	co := startCoordinator(t, testConfig(t.TempDir()))
 	conn := operator(t, co)
 	for _, name := range []string{"a", "b"} {
@@ -85,6 +85,7 @@ func TestWeightsOverTwoAgents(t *testing.T) {
 
 // On PyTorch the class names the ranks, and the picture is close to that of one agent.
 func TestWeightsOverTwoAgentsOnPyTorch(t *testing.T) {
+	t.Parallel()
 	python := torchtest.Python(t)
 	co := startCoordinator(t, testConfig(t.TempDir()))
 	conn := operator(t, co)
@@ -114,7 +115,7 @@ func TestWeightsOverTwoAgentsOnPyTorch(t *testing.T) {
 
 // A rank that freezes, and one that is killed, cost a new placement each, and not the picture.
 func TestLostRankOfIsland(t *testing.T) {
-	onNative(t)
+	t.Parallel()
 	co := startCoordinator(t, testConfig(t.TempDir()))
 	conn := operator(t, co)
 	agents := map[string]*child{}
@@ -223,8 +224,9 @@ func islandRig(t *testing.T, agents int, shares [][]float64, wrap func(int, engi
 }
 
 // Two machines with two cards each are four ranks, of unequal shares.
-func TestRanksOfTwoNodes(t *testing.T) {
-	onNative(t)
+func TestRanksOfTwoNodes(t *testing.T) { simulate(t, testRanksOfTwoNodes) }
+
+func testRanksOfTwoNodes(t *testing.T) {
 	want, _, err := newRig(t, "bf16", []int{6}, nil).forward(t.Context())
 	if err != nil {
 		t.Fatal(err)
@@ -239,8 +241,9 @@ func TestRanksOfTwoNodes(t *testing.T) {
 }
 
 // Ranks that do not cut alike, as those of two builds might, compute nothing.
-func TestRanksThatDisagree(t *testing.T) {
-	onNative(t)
+func TestRanksThatDisagree(t *testing.T) { simulate(t, testRanksThatDisagree) }
+
+func testRanksThatDisagree(t *testing.T) {
 	_, _, err := islandRig(t, 2, [][]float64{{0.5, 0.5}, {0.75, 0.25}}, nil).forward(t.Context())
 	if err == nil || !strings.Contains(err.Error(), "node n1: it cuts the weights in another way than node n0; install the same distorch on both") {
 		t.Error(err)
@@ -248,8 +251,9 @@ func TestRanksThatDisagree(t *testing.T) {
 }
 
 // A rank that is lost in the middle of a forward holds nobody up, and is named.
-func TestRankLostInTheMiddle(t *testing.T) {
-	onNative(t)
+func TestRankLostInTheMiddle(t *testing.T) { simulate(t, testRankLostInTheMiddle) }
+
+func testRankLostInTheMiddle(t *testing.T) {
 	g, shares := newGate(), []float64{0.5, 0.25, 0.25}
 	r := islandRig(t, 3, [][]float64{shares, shares, shares}, g.wrap(2))
 	defer close(g.open)
@@ -266,8 +270,9 @@ func TestRankLostInTheMiddle(t *testing.T) {
 }
 
 // What ranks still write of a forward that was given up changes nothing of the next one.
-func TestRanksAfterCancel(t *testing.T) {
-	onNative(t)
+func TestRanksAfterCancel(t *testing.T) { simulate(t, testRanksAfterCancel) }
+
+func testRanksAfterCancel(t *testing.T) {
 	want, _, err := newRig(t, "bf16", []int{6}, nil).forward(t.Context())
 	if err != nil {
 		t.Fatal(err)
@@ -295,7 +300,7 @@ func TestRanksAfterCancel(t *testing.T) {
 // A rank that another one cannot write to is named with it, so that the two are kept apart; who
 // asks is told what to do.
 func TestRanksThatDoNotReachEachOther(t *testing.T) {
-	onNative(t)
+	t.Parallel()
 	for name, c := range map[string]struct {
 		shares []float64
 		to     int
@@ -305,29 +310,24 @@ func TestRanksThatDoNotReachEachOther(t *testing.T) {
 		"two further ones":   {[]float64{0.5, 0.25, 0.25}, 2, "node n2: node n1 does not reach it at "},
 	} {
 		t.Run(name, func(t *testing.T) {
-			l, err := net.Listen("tcp", "127.0.0.1:0")
-			if err != nil {
-				t.Fatal(err)
-			}
-			closed := l.Addr().String()
-			if err := l.Close(); err != nil {
-				t.Fatal(err)
-			}
-			r := islandRig(t, len(c.shares), slices.Repeat([][]float64{c.shares}, len(c.shares)), nil, func(rank int, s *pb.Stage) {
-				if rank == 1 {
-					s.Members[c.to].Address = closed
+			simulate(t, func(t *testing.T) {
+				closed := closedPort(t)
+				r := islandRig(t, len(c.shares), slices.Repeat([][]float64{c.shares}, len(c.shares)), nil, func(rank int, s *pb.Stage) {
+					if rank == 1 {
+						s.Members[c.to].Address = closed
+					}
+				})
+				blamed := make(chan endpoint.Blame, 8)
+				r.blame = func(b endpoint.Blame) { blamed <- b }
+				r.node, r.server = r.newEndpoint(r.ctx)
+				if _, _, err := r.forward(t.Context()); err == nil || !strings.Contains(strings.ReplaceAll(err.Error(), closed, "CLOSED"), c.says) || strings.Contains(err.Error(), "\n") {
+					t.Fatal(err)
+				}
+				m := r.plan.Stages[0].Members
+				if b := <-blamed; b.Node != m[1].Node || b.Peer != m[c.to].Node {
+					t.Errorf("suspected %+v", b)
 				}
 			})
-			blamed := make(chan endpoint.Blame, 8)
-			r.blame = func(b endpoint.Blame) { blamed <- b }
-			r.node, r.server = r.newEndpoint(r.ctx)
-			if _, _, err := r.forward(t.Context()); err == nil || !strings.Contains(strings.ReplaceAll(err.Error(), closed, "CLOSED"), c.says) || strings.Contains(err.Error(), "\n") {
-				t.Fatal(err)
-			}
-			m := r.plan.Stages[0].Members
-			if b := <-blamed; b.Node != m[1].Node || b.Peer != m[c.to].Node {
-				t.Errorf("suspected %+v", b)
-			}
 		})
 	}
 }

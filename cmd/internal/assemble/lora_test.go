@@ -123,7 +123,9 @@ func apart(t *testing.T, a, b []byte) float64 {
 // A LoRA of a deployment: its strength changes between runs and steps without a
 // reload, a cut does not show, merging gives about the same, and a node without
 // the file reads it from others.
-func TestLoRAOfADeployment(t *testing.T) {
+func TestLoRAOfADeployment(t *testing.T) { simulate(t, testLoRAOfADeployment) }
+
+func testLoRAOfADeployment(t *testing.T) {
 	dir := demoLoRA(t)
 	co := startCoordinator(t, testConfig(t.TempDir()))
 	conn := operator(t, co)

@@ -52,7 +52,9 @@ func (s *fragileSession) Wait(ctx context.Context, e engine.Event) error {
 // TestDeviceIsLost pulls a GPU out under a stage: the agent stays up and says so,
 // the deployment is placed on what is left, and goes back when nothing else is
 // there.
-func TestDeviceIsLost(t *testing.T) {
+func TestDeviceIsLost(t *testing.T) { simulate(t, testDeviceIsLost) }
+
+func testDeviceIsLost(t *testing.T) {
 	co := startCoordinator(t, testConfig(t.TempDir()))
 	conn := operator(t, co)
 	cfg := testConfig(t.TempDir())

@@ -19,7 +19,9 @@ import (
 )
 
 // What measuring takes is not in the account of the stages, nor does it stay.
-func TestMeasuringIsNotInTheAccount(t *testing.T) {
+func TestMeasuringIsNotInTheAccount(t *testing.T) { simulate(t, testMeasuringIsNotInTheAccount) }
+
+func testMeasuringIsNotInTheAccount(t *testing.T) {
 	const much = 300 << 20
 	co := startCoordinator(t, testConfig(t.TempDir()))
 	conn := operator(t, co)
@@ -60,7 +62,9 @@ func TestMeasuringIsNotInTheAccount(t *testing.T) {
 }
 
 // A device too full to be measured is left out; the node serves with the others.
-func TestDeviceThatCannotBeMeasured(t *testing.T) {
+func TestDeviceThatCannotBeMeasured(t *testing.T) { simulate(t, testDeviceThatCannotBeMeasured) }
+
+func testDeviceThatCannotBeMeasured(t *testing.T) {
 	co := startCoordinator(t, testConfig(t.TempDir()))
 	conn := operator(t, co)
 	cfg := testConfig(t.TempDir())

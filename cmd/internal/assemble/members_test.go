@@ -16,7 +16,9 @@ import (
 
 // TestMembers: what runs on a drained node moves to the other; one that is removed is
 // refused by every peer, also by one that has just started.
-func TestMembers(t *testing.T) {
+func TestMembers(t *testing.T) { simulate(t, testMembers) }
+
+func testMembers(t *testing.T) {
 	co := startCoordinator(t, testConfig(t.TempDir()))
 	conn := operator(t, co)
 	control := pb.NewControlClient(conn)
@@ -60,7 +62,7 @@ func TestMembers(t *testing.T) {
 	}
 	// taken says whether somebody's port takes b.
 	taken := func(address, protocol string) bool {
-		c, err := creds.Dial(t.Context(), address, protocol, identity.Expect{})
+		c, err := creds.Dial(testContext(t), address, protocol, identity.Expect{})
 		if err != nil {
 			return false
 		}

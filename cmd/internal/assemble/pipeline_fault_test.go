@@ -48,7 +48,9 @@ func (h *hookedSession) Run(p engine.Program, w engine.Buffer, at tensor.Bytes, 
 	return e
 }
 
-func TestOneFlippedBitShows(t *testing.T) {
+func TestOneFlippedBitShows(t *testing.T) { simulate(t, testOneFlippedBitShows) }
+
+func testOneFlippedBitShows(t *testing.T) {
 	good, _, err := newRig(t, "bf16", []int{1, 2, 3}, nil).forward(t.Context())
 	if err != nil {
 		t.Fatal(err)
@@ -122,6 +124,10 @@ func (r *rig) begin(t testing.TB) (run, digest string, step []*pb.Tensor) {
 }
 
 func TestCancelReleasesTheCallerAndTheSlotIsUsedAgain(t *testing.T) {
+	simulate(t, testCancelReleasesTheCallerAndTheSlotIsUsedAgain)
+}
+
+func testCancelReleasesTheCallerAndTheSlotIsUsedAgain(t *testing.T) {
 	g := newGate()
 	r := newRig(t, "bf16", []int{1, 2, 3}, g.wrap(1))
 	run, digest, step := r.begin(t)
@@ -158,7 +164,9 @@ func TestCancelReleasesTheCallerAndTheSlotIsUsedAgain(t *testing.T) {
 	}
 }
 
-func TestLostAgentIsNamed(t *testing.T) {
+func TestLostAgentIsNamed(t *testing.T) { simulate(t, testLostAgentIsNamed) }
+
+func testLostAgentIsNamed(t *testing.T) {
 	g := newGate()
 	r := newRig(t, "bf16", []int{1, 2, 3}, g.wrap(2))
 	run, digest, step := r.begin(t)
@@ -180,7 +188,9 @@ func TestLostAgentIsNamed(t *testing.T) {
 	close(g.open)
 }
 
-func TestTwoForwardsInFlight(t *testing.T) {
+func TestTwoForwardsInFlight(t *testing.T) { simulate(t, testTwoForwardsInFlight) }
+
+func testTwoForwardsInFlight(t *testing.T) {
 	r := newRig(t, "bf16", []int{3, 3}, nil)
 	run, digest, step := r.begin(t)
 	want, err := r.server.Forward(t.Context(), &pb.ForwardRequest{Run: run, Conditioning: digest, Tensors: step})
@@ -203,7 +213,9 @@ func TestTwoForwardsInFlight(t *testing.T) {
 	}
 }
 
-func TestRequestsThatAreRefused(t *testing.T) {
+func TestRequestsThatAreRefused(t *testing.T) { simulate(t, testRequestsThatAreRefused) }
+
+func testRequestsThatAreRefused(t *testing.T) {
 	r := newRig(t, "bf16", []int{6}, nil)
 	large := map[string]int64{"width": 256, "height": 128, "text_tokens": 5, "batch": 1}
 	_, err := r.server.BeginRun(t.Context(), &pb.BeginRunRequest{Deployment: "demo", Dims: large})

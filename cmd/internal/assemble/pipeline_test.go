@@ -19,7 +19,6 @@ import (
 	"github.com/distorch/distorch/agent/engine"
 	"github.com/distorch/distorch/agent/engine/native"
 	"github.com/distorch/distorch/agent/engine/native/isa"
-	"github.com/distorch/distorch/agent/engine/torch/torchtest"
 	"github.com/distorch/distorch/agent/members"
 	"github.com/distorch/distorch/agent/serve"
 	"github.com/distorch/distorch/agent/stage"
@@ -83,7 +82,7 @@ func (r *rig) newNode(ctx context.Context, role identity.Role, name string) *nod
 // emptyRig has the demo and no stages of it.
 func emptyRig(t testing.TB, dtype string) (*rig, context.Context) {
 	t.Helper()
-	ctx, cancel := context.WithCancel(context.Background())
+	ctx, cancel := context.WithCancel(onNetwork(context.Background(), t))
 	group, gctx := errgroup.WithContext(ctx)
 	ca, err := identity.NewCA(time.Now())
 	if err != nil {
@@ -119,7 +118,7 @@ func newRig(t testing.TB, dtype string, counts []int, wrap func(int, engine.Engi
 		var err error
 		var e engine.Engine
 		set := sets[len(sets)-1-i%(len(sets)-1)]
-		if torchtest.Chosen() {
+		if onPyTorch(t) {
 			e = suite.Engine(t, 0)
 		} else if e, err = native.New(native.Config{ISA: set, Threads: 1 + i%2}); err != nil {
 			t.Fatal(err)
@@ -324,27 +323,30 @@ func (r *rig) forward(ctx context.Context) ([]byte, []*pb.StageStats, error) {
 }
 
 func TestThreeAgentsGiveTheBitsOfOne(t *testing.T) {
+	t.Parallel()
 	for _, dtype := range []string{"bf16", "f32"} {
 		t.Run(dtype, func(t *testing.T) {
-			one, stats, err := newRig(t, dtype, []int{6}, nil).forward(t.Context())
-			if err != nil {
-				t.Fatal(err)
-			}
-			if len(stats) != 1 || stats[0].BlocksRun != 6 {
-				t.Errorf("one agent counted %v", stats)
-			}
-			three, stats, err := newRig(t, dtype, []int{1, 2, 3}, nil).forward(t.Context())
-			if err != nil {
-				t.Fatal(err)
-			}
-			for i, want := range []uint64{1, 2, 3} {
-				if stats[i].BlocksRun != want {
-					t.Errorf("agent %d counted %d blocks, want %d", i, stats[i].BlocksRun, want)
+			simulate(t, func(t *testing.T) {
+				one, stats, err := newRig(t, dtype, []int{6}, nil).forward(t.Context())
+				if err != nil {
+					t.Fatal(err)
 				}
-			}
-			if string(one) != string(three) {
-				t.Error("the outputs of one and three agents differ")
-			}
+				if len(stats) != 1 || stats[0].BlocksRun != 6 {
+					t.Errorf("one agent counted %v", stats)
+				}
+				three, stats, err := newRig(t, dtype, []int{1, 2, 3}, nil).forward(t.Context())
+				if err != nil {
+					t.Fatal(err)
+				}
+				for i, want := range []uint64{1, 2, 3} {
+					if stats[i].BlocksRun != want {
+						t.Errorf("agent %d counted %d blocks, want %d", i, stats[i].BlocksRun, want)
+					}
+				}
+				if string(one) != string(three) {
+					t.Error("the outputs of one and three agents differ")
+				}
+			})
 		})
 	}
 }

@@ -15,7 +15,9 @@ import (
 
 // TestPipelines: the two forwards of a step run on a machine each, with the bits of one. When
 // a machine is lost the other one goes on with both.
-func TestPipelines(t *testing.T) {
+func TestPipelines(t *testing.T) { simulate(t, testPipelines) }
+
+func testPipelines(t *testing.T) {
 	co := startCoordinator(t, testConfig(t.TempDir()))
 	conn := operator(t, co)
 	nodes := map[string]*process{}

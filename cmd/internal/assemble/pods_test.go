@@ -35,7 +35,7 @@ func playedAPI(t *testing.T, c *config.Config) {
 	t.Helper()
 	account := t.TempDir()
 	var noted atomic.Bool // that there are several coordinators
-	s := httptest.NewTLSServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+	s := &httptest.Server{Listener: listen(t), Config: &http.Server{Handler: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if r.URL.Path == "/api/v1/namespaces/apps/configmaps/ca" {
 			noted.Store(noted.Load() || r.Method == http.MethodPatch)
 			data := map[string]string{}
@@ -74,7 +74,8 @@ func playedAPI(t *testing.T, c *config.Config) {
 			}}
 		}
 		_ = json.NewEncoder(w).Encode(map[string]any{"status": answer}) //nolint:errcheck // the coordinator says what is missing
-	}))
+	})}}
+	s.StartTLS()
 	t.Cleanup(s.Close)
 	write(t, filepath.Join(account, "token"), "own")
 	write(t, filepath.Join(account, "namespace"), "apps")
@@ -124,7 +125,9 @@ func startPodWith(t *testing.T, co *process, token string, m measuring) *process
 }
 
 // TestPodsMeasureOnce: the next pod on a machine knows what the one before measured there.
-func TestPodsMeasureOnce(t *testing.T) {
+func TestPodsMeasureOnce(t *testing.T) { simulate(t, testPodsMeasureOnce) }
+
+func testPodsMeasureOnce(t *testing.T) {
 	c := testConfig(t.TempDir())
 	playedAPI(t, c)
 	co := startCoordinator(t, c)
@@ -145,7 +148,9 @@ func TestPodsMeasureOnce(t *testing.T) {
 
 // TestPods: a pod joins by its service account, and the next one on its machine, with
 // another key and address, is the same node: what is pinned there runs there again.
-func TestPods(t *testing.T) {
+func TestPods(t *testing.T) { simulate(t, testPods) }
+
+func testPods(t *testing.T) {
 	c := testConfig(t.TempDir())
 	playedAPI(t, c)
 	co := startCoordinator(t, c)
@@ -185,13 +190,13 @@ func TestPods(t *testing.T) {
 		"forged":          "Kubernetes rejects this pod's service account",
 	} {
 		cfg := podConfig(t, co, token)
-		err := kubernetes.JoinByAccount(t.Context(), cfg, openDir(t, cfg.DataDir), identity.SlotNode, identity.RoleAgent, "", slog.New(slog.DiscardHandler))
+		err := kubernetes.JoinByAccount(testContext(t), cfg, openDir(t, cfg.DataDir), identity.SlotNode, identity.RoleAgent, "", slog.New(slog.DiscardHandler))
 		if err == nil || !strings.Contains(err.Error(), want) {
 			t.Errorf("%s: got %v, want %q", token, err, want)
 		}
 	}
 	cfg := podConfig(t, co, "agent agent-9 u9 m9")
-	err = kubernetes.JoinByAccount(t.Context(), cfg, openDir(t, cfg.DataDir), identity.SlotNode, identity.RoleAgent, "m1.example.com", slog.New(slog.DiscardHandler))
+	err = kubernetes.JoinByAccount(testContext(t), cfg, openDir(t, cfg.DataDir), identity.SlotNode, identity.RoleAgent, "m1.example.com", slog.New(slog.DiscardHandler))
 	if err == nil || !strings.Contains(err.Error(), "a pod on node m9 may be called m9") {
 		t.Errorf("a pod took another machine's name: %v", err)
 	}
@@ -224,7 +229,7 @@ func storeOf(t *testing.T, co *process) *store.Store {
 	if err != nil {
 		t.Fatal(err)
 	}
-	st, err := store.Open(t.Context(), store.Config{
+	st, err := store.Open(testContext(t), store.Config{
 		Endpoints: cluster.Etcd, TLS: creds.ClientTLS(identity.ALPNControl, identity.Expect{Roles: []identity.Role{identity.RoleEtcd}}),
 	})
 	if err != nil {
@@ -237,6 +242,7 @@ func storeOf(t *testing.T, co *process) *store.Store {
 // TestPeers: pods of a StatefulSet become coordinators of one cluster, and one whose data
 // are gone begins no other.
 func TestPeers(t *testing.T) {
+	t.Parallel()
 	c := testConfig(t.TempDir())
 	playedAPI(t, c)
 	log := slog.New(slog.DiscardHandler)
@@ -280,6 +286,7 @@ func TestPeers(t *testing.T) {
 // TestScaledAway: of two coordinators that Kubernetes ends, the one that is to run no more
 // leaves the other, which does not wait for it.
 func TestScaledAway(t *testing.T) {
+	t.Parallel()
 	first := startCoordinator(t, testConfig(t.TempDir()))
 	conn := operator(t, first)
 	cfg, drain := coordinatorConfig(t, conn), make(chan struct{})
@@ -306,7 +313,9 @@ func TestScaledAway(t *testing.T) {
 
 // TestKubectlDrain: what runs on a machine that Kubernetes drains moves, and the node gets
 // stages again when the machine gets pods.
-func TestKubectlDrain(t *testing.T) {
+func TestKubectlDrain(t *testing.T) { simulate(t, testKubectlDrain) }
+
+func testKubectlDrain(t *testing.T) {
 	c := testConfig(t.TempDir())
 	playedAPI(t, c)
 	co := startCoordinator(t, c)

@@ -19,7 +19,9 @@ import (
 
 // Two devices of a node that share the weights give the picture of one. When the second one is
 // pulled out, its failure is told and the deployment goes on without it.
-func TestDevicesShareWeights(t *testing.T) {
+func TestDevicesShareWeights(t *testing.T) { simulate(t, testDevicesShareWeights) }
+
+func testDevicesShareWeights(t *testing.T) {
 	co := startCoordinator(t, testConfig(t.TempDir()))
 	conn := operator(t, co)
 	cfg := testConfig(t.TempDir())
@@ -76,6 +78,7 @@ func TestDevicesShareWeights(t *testing.T) {
 
 // Two cards of PyTorch share the weights in a class of their own, in which a picture can be made again.
 func TestCardsOfPyTorchShareWeights(t *testing.T) {
+	t.Parallel()
 	conn, _ := startMachine(t, 2e9, torchtest.Arc, torchtest.Arc2)
 	for _, split := range []string{"tensor", "sums"} {
 		deploySplit(t, conn, split)

@@ -15,7 +15,9 @@ import (
 
 // A node that knows addresses where nobody is any more learns the right ones from
 // another token of its cluster; one of another cluster changes nothing.
-func TestTokenTellsNewAddresses(t *testing.T) {
+func TestTokenTellsNewAddresses(t *testing.T) { simulate(t, testTokenTellsNewAddresses) }
+
+func testTokenTellsNewAddresses(t *testing.T) {
 	co := startCoordinator(t, testConfig(t.TempDir()))
 	conn := operator(t, co)
 	cfg := testConfig(t.TempDir())
@@ -30,7 +32,7 @@ func TestTokenTellsNewAddresses(t *testing.T) {
 		t.Fatal(err)
 	}
 	other := startCoordinator(t, testConfig(t.TempDir()))
-	if err := JoinCluster(t.Context(), dir, token(t, operator(t, other)), "bert"); err == nil || !strings.Contains(err.Error(), "another cluster") {
+	if err := JoinCluster(testContext(t), dir, token(t, operator(t, other)), "bert"); err == nil || !strings.Contains(err.Error(), "another cluster") {
 		t.Errorf("a token of another cluster: %v", err)
 	}
 	if now, err := dir.Cluster(); err != nil || !cmp.Equal(now, gone) {
@@ -43,7 +45,9 @@ func TestTokenTellsNewAddresses(t *testing.T) {
 }
 
 // Others than the cluster's machines are not told where it is.
-func TestDirectoryIsForMembers(t *testing.T) {
+func TestDirectoryIsForMembers(t *testing.T) { simulate(t, testDirectoryIsForMembers) }
+
+func testDirectoryIsForMembers(t *testing.T) {
 	co := startCoordinator(t, testConfig(t.TempDir()))
 	told, err := pb.NewDirectoryClient(operator(t, co)).Addresses(t.Context(), &pb.AddressesRequest{})
 	if err != nil || !cmp.Equal(told.Coordinators, []string{co.address}) {

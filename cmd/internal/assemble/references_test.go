@@ -61,7 +61,9 @@ func attentionMask(tokens int) *pb.Tensor {
 
 // References and a mask are a request's own: a deployment placed for them gives
 // others the same bits as one that is not, and several agents those of one.
-func TestReferencesAndMasks(t *testing.T) {
+func TestReferencesAndMasks(t *testing.T) { simulate(t, testReferencesAndMasks) }
+
+func testReferencesAndMasks(t *testing.T) {
 	workload := map[string]int64{"ref0_width": 96, "ref0_height": 64, "ref1_width": 48, "ref1_height": 72, "attention_mask": 1}
 	plain, _, err := newRig(t, "bf16", []int{6}, nil).forward(t.Context())
 	if err != nil {

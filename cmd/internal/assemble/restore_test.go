@@ -20,8 +20,10 @@ import (
 
 // TestNodesBringBackRemovals restores a backup on a new machine, where only a node knows of a
 // later removal.
-func TestNodesBringBackRemovals(t *testing.T) {
-	ctx, quiet := t.Context(), slog.New(slog.DiscardHandler)
+func TestNodesBringBackRemovals(t *testing.T) { simulate(t, testNodesBringBackRemovals) }
+
+func testNodesBringBackRemovals(t *testing.T) {
+	ctx, quiet := testContext(t), slog.New(slog.DiscardHandler)
 	must := func(err error) {
 		t.Helper()
 		if err != nil {

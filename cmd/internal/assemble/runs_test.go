@@ -29,7 +29,9 @@ func answer(t *testing.T, from chan error) error {
 	}
 }
 
-func TestDeadline(t *testing.T) {
+func TestDeadline(t *testing.T) { simulate(t, testDeadline) }
+
+func testDeadline(t *testing.T) {
 	g := newGate()
 	r := newRig(t, "bf16", []int{3, 3}, g.wrap(1))
 	run, digest, step := r.begin(t)
@@ -53,7 +55,9 @@ func TestDeadline(t *testing.T) {
 	}
 }
 
-func TestClientThatVanishesDrains(t *testing.T) {
+func TestClientThatVanishesDrains(t *testing.T) { simulate(t, testClientThatVanishesDrains) }
+
+func testClientThatVanishesDrains(t *testing.T) {
 	g := newGate()
 	r := newRig(t, "bf16", []int{6}, g.wrap(0))
 	run, digest, step := r.begin(t)
@@ -82,7 +86,9 @@ func TestClientThatVanishesDrains(t *testing.T) {
 	}
 }
 
-func TestEndOfRunEndsItsForwards(t *testing.T) {
+func TestEndOfRunEndsItsForwards(t *testing.T) { simulate(t, testEndOfRunEndsItsForwards) }
+
+func testEndOfRunEndsItsForwards(t *testing.T) {
 	g := newGate()
 	r := newRig(t, "bf16", []int{3, 3}, g.wrap(0))
 	run, digest, step := r.begin(t)
@@ -108,7 +114,9 @@ func TestEndOfRunEndsItsForwards(t *testing.T) {
 	}
 }
 
-func TestRunsThatBeginTogether(t *testing.T) {
+func TestRunsThatBeginTogether(t *testing.T) { simulate(t, testRunsThatBeginTogether) }
+
+func testRunsThatBeginTogether(t *testing.T) {
 	r := newRig(t, "bf16", []int{2, 4}, nil)
 	want, _, err := r.forward(t.Context())
 	if err != nil {
@@ -130,6 +138,10 @@ func TestRunsThatBeginTogether(t *testing.T) {
 }
 
 func TestInterleavedRunsEqualSeparateOnes(t *testing.T) {
+	simulate(t, testInterleavedRunsEqualSeparateOnes)
+}
+
+func testInterleavedRunsEqualSeparateOnes(t *testing.T) {
 	r := newRig(t, "bf16", []int{2, 4}, nil)
 	prompts := []string{"large red circle on blue", "small blue circle on orange"}
 	forward := func(run, digest string, step []*pb.Tensor, i int) (string, error) {
@@ -185,7 +197,9 @@ func TestInterleavedRunsEqualSeparateOnes(t *testing.T) {
 }
 
 // A pipeline that failed makes room for the next at once, with its run open.
-func TestRunAfterAFailure(t *testing.T) {
+func TestRunAfterAFailure(t *testing.T) { simulate(t, testRunAfterAFailure) }
+
+func testRunAfterAFailure(t *testing.T) {
 	r := newRig(t, "bf16", []int{3, 3}, nil)
 	run, digest, step := r.begin(t)
 	held := r.plan.Stages[1]

@@ -57,8 +57,9 @@ func byBoth(t *testing.T, conn *grpc.ClientConn, want []byte) {
 }
 
 // Members whose cards do not hold the model stream the rest, from RAM and from disk.
-func TestMembersStream(t *testing.T) {
-	onNative(t)
+func TestMembersStream(t *testing.T) { simulate(t, testMembersStream) }
+
+func testMembersStream(t *testing.T) {
 	conn := operator(t, startCoordinator(t, testConfig(t.TempDir())))
 	const memory = 112e6 // for the blocks that a further member streams, too little for those of the first
 	startAgentWith(t, "a", token(t, conn), smallCard(t, memory))
@@ -73,8 +74,9 @@ func TestMembersStream(t *testing.T) {
 
 // Members without RAM or a file keep blocks on other nodes, and on the one that is left when the
 // further member's is lost.
-func TestMembersBorrow(t *testing.T) {
-	onNative(t)
+func TestMembersBorrow(t *testing.T) { simulate(t, testMembersBorrow) }
+
+func testMembersBorrow(t *testing.T) {
 	conn := operator(t, startCoordinator(t, testConfig(t.TempDir())))
 	donors := map[string]*process{}
 	for _, name := range []string{"c", "d"} {

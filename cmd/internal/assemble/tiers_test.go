@@ -52,6 +52,7 @@ func tiersOf(p *pb.Plan) string {
 // memory: its blocks rest in every kind of tier, and the picture is the one that
 // a device with room for all gives.
 func TestTiersOfACluster(t *testing.T) {
+	t.Parallel() // in real time: computing takes no virtual time
 	co := startCoordinator(t, testConfig(t.TempDir()))
 	conn := operator(t, co)
 	gpu := testConfig(t.TempDir())
@@ -156,6 +157,7 @@ func near(t *testing.T, what string, forecast, real uint64) {
 // TestTiersByThemselves: without a word about memory, blocks that a small device
 // cannot hold rest in RAM, and on disk where there is no RAM; strict refuses them.
 func TestTiersByThemselves(t *testing.T) {
+	t.Parallel()
 	for _, c := range []struct {
 		name   string
 		memory config.Bytes
@@ -165,41 +167,43 @@ func TestTiersByThemselves(t *testing.T) {
 		{"disk", 112e6, "disk"},
 	} {
 		t.Run(c.name, func(t *testing.T) {
-			co := startCoordinator(t, testConfig(t.TempDir()))
-			conn := operator(t, co)
-			gpu := testConfig(t.TempDir())
-			gpu.Agent.Memory = c.memory
-			gpu.Agent.Devices = []config.Device{{Name: "sim:0", Memory: 14e6, H2D: 4e8}}
-			startAgentWith(t, "gpu", token(t, conn), gpu)
-			if _, err := deployAs(t, conn, &pb.DeploymentSpec{}); err != nil {
-				t.Fatal(err)
-			}
-			s := await(t, conn, "ready", ready)
-			if !strings.Contains(tiersOf(s.Plan), c.want) {
-				t.Errorf("tiers are %s, want %s", tiersOf(s.Plan), c.want)
-			}
-			_, stats, err := picture(t, conn)
-			if err != nil {
-				t.Fatal(err)
-			}
-			near(t, "device peak", s.Plan.Stages[0].Forecast.PeakBytes, stats[0].AccountPeakBytes)
-			near(t, "host peak", s.Plan.Stages[0].Forecast.HostPeakBytes, stats[0].HostPeakBytes)
-			for _, x := range []struct {
-				spec *pb.DeploymentSpec
-				says []string
-			}{
-				{&pb.DeploymentSpec{Fit: "strict"}, []string{"needs 18.4 MB", "gpu/sim:0: ", "let weights be streamed", "6.2 MB more"}},
-				{&pb.DeploymentSpec{Allocation: "sim:0,*#sim:0"}, []string{"sim:0 would hold 17.56 MiB (6 blocks)", "short", "nearest string that fits: sim:0,*;cpu,*#sim:0"}},
-				{&pb.DeploymentSpec{VirtualVramBytes: 1e6}, []string{"sim:0 would hold", "short", "nearest string"}},
-				{&pb.DeploymentSpec{Allocation: "sim:1,*"}, []string{"sim:1"}},
-			} {
-				_, err := deployAs(t, conn, x.spec)
-				for _, text := range x.says {
-					if err == nil || !strings.Contains(err.Error(), text) {
-						t.Errorf("%v: %v, want %q", x.spec, err, text)
+			simulate(t, func(t *testing.T) {
+				co := startCoordinator(t, testConfig(t.TempDir()))
+				conn := operator(t, co)
+				gpu := testConfig(t.TempDir())
+				gpu.Agent.Memory = c.memory
+				gpu.Agent.Devices = []config.Device{{Name: "sim:0", Memory: 14e6, H2D: 4e8}}
+				startAgentWith(t, "gpu", token(t, conn), gpu)
+				if _, err := deployAs(t, conn, &pb.DeploymentSpec{}); err != nil {
+					t.Fatal(err)
+				}
+				s := await(t, conn, "ready", ready)
+				if !strings.Contains(tiersOf(s.Plan), c.want) {
+					t.Errorf("tiers are %s, want %s", tiersOf(s.Plan), c.want)
+				}
+				_, stats, err := picture(t, conn)
+				if err != nil {
+					t.Fatal(err)
+				}
+				near(t, "device peak", s.Plan.Stages[0].Forecast.PeakBytes, stats[0].AccountPeakBytes)
+				near(t, "host peak", s.Plan.Stages[0].Forecast.HostPeakBytes, stats[0].HostPeakBytes)
+				for _, x := range []struct {
+					spec *pb.DeploymentSpec
+					says []string
+				}{
+					{&pb.DeploymentSpec{Fit: "strict"}, []string{"needs 18.4 MB", "gpu/sim:0: ", "let weights be streamed", "6.2 MB more"}},
+					{&pb.DeploymentSpec{Allocation: "sim:0,*#sim:0"}, []string{"sim:0 would hold 17.56 MiB (6 blocks)", "short", "nearest string that fits: sim:0,*;cpu,*#sim:0"}},
+					{&pb.DeploymentSpec{VirtualVramBytes: 1e6}, []string{"sim:0 would hold", "short", "nearest string"}},
+					{&pb.DeploymentSpec{Allocation: "sim:1,*"}, []string{"sim:1"}},
+				} {
+					_, err := deployAs(t, conn, x.spec)
+					for _, text := range x.says {
+						if err == nil || !strings.Contains(err.Error(), text) {
+							t.Errorf("%v: %v, want %q", x.spec, err, text)
+						}
 					}
 				}
-			}
+			})
 		})
 	}
 }

@@ -6,7 +6,6 @@ package assemble
 import (
 	"errors"
 	"fmt"
-	"net"
 	"os/exec"
 	"strings"
 	"syscall"
@@ -38,7 +37,9 @@ func deploySplit(t testing.TB, conn *grpc.ClientConn, split string) {
 }
 
 // Two agents that share the tokens give the picture of one.
-func TestTokensOverTwoAgents(t *testing.T) {
+func TestTokensOverTwoAgents(t *testing.T) { simulate(t, testTokensOverTwoAgents) }
+
+func testTokensOverTwoAgents(t *testing.T) {
 	co := startCoordinator(t, testConfig(t.TempDir()))
 	conn := operator(t, co)
 	for _, name := range []string{"a", "b"} {
@@ -80,7 +81,7 @@ func TestTokensOverTwoAgents(t *testing.T) {
 // With K and V in 8 bits agents give a picture of their own class: the same one however many
 // they are, also when one is lost.
 func TestNarrowOverTwoAgents(t *testing.T) {
-	onNative(t)
+	t.Parallel()
 	co := startCoordinator(t, testConfig(t.TempDir()))
 	conn := operator(t, co)
 	agents := map[string]*child{}
@@ -122,7 +123,8 @@ func TestNarrowOverTwoAgents(t *testing.T) {
 
 // A device whose rows have other bits when others compute the rest is no member, unless the
 // deployment allows that: the class has another name then, and the bits are those of the plan.
-func TestTokensWithUnlikeRows(t *testing.T) {
+func TestTokensWithUnlikeRowsOnPyTorch(t *testing.T) {
+	t.Parallel()
 	co := startCoordinator(t, testConfig(t.TempDir()))
 	conn, python := operator(t, co), torchtest.UnlikePython(t)
 	for _, name := range []string{"a", "b"} {
@@ -179,6 +181,7 @@ func TestTokensWithUnlikeRows(t *testing.T) {
 
 // A member that freezes or is killed costs the step alone: the other one does it again.
 func TestLostMember(t *testing.T) {
+	t.Parallel()
 	co := startCoordinator(t, testConfig(t.TempDir()))
 	conn := operator(t, co)
 	agents := map[string]*child{}
@@ -240,6 +243,7 @@ func TestLostMember(t *testing.T) {
 // Who leads has weights that the others lack: when it is lost, those left load them, and the
 // picture goes on.
 func TestLostLeader(t *testing.T) {
+	t.Parallel()
 	co := startCoordinator(t, testConfig(t.TempDir()))
 	conn := operator(t, co)
 	agents := map[string]*child{}
@@ -351,21 +355,23 @@ func sharedRig(t testing.TB, exchange string, agents int, shares []float64, wrap
 
 // A member that is lost in the middle of a forward leaves a gap between the others' tokens,
 // which they close: the bits stay, and late rows change nothing.
-func TestMemberLostInTheMiddle(t *testing.T) {
-	onNative(t)
+func TestMemberLostInTheMiddle(t *testing.T) { simulate(t, testMemberLostInTheMiddle) }
+
+func testMemberLostInTheMiddle(t *testing.T) {
 	want, _, err := newRig(t, "bf16", []int{6}, nil).forward(t.Context())
 	if err != nil {
 		t.Fatal(err)
 	}
 	for _, exchange := range []string{"rows", members.ExchangeHeads} {
-		t.Run(exchange, func(t *testing.T) { loseMember(t, exchange, want) })
+		phase(t, exchange, func(t *testing.T) { loseMember(t, exchange, want) })
 	}
 }
 
 // Two machines with two cards each are four members: some meet in one process, others over the
 // network, and they exchange beside each other.
-func TestCardsOfTwoNodes(t *testing.T) {
-	onNative(t)
+func TestCardsOfTwoNodes(t *testing.T) { simulate(t, testCardsOfTwoNodes) }
+
+func testCardsOfTwoNodes(t *testing.T) {
 	want, _, err := newRig(t, "bf16", []int{6}, nil).forward(t.Context())
 	if err != nil {
 		t.Fatal(err)
@@ -386,17 +392,11 @@ func TestCardsOfTwoNodes(t *testing.T) {
 
 // A member that does not reach the first one, which does reach it, takes no part, and who looks
 // reads what to do.
-func TestPortsOpenOneWay(t *testing.T) {
-	onNative(t)
+func TestPortsOpenOneWay(t *testing.T) { simulate(t, testPortsOpenOneWay) }
+
+func testPortsOpenOneWay(t *testing.T) {
 	r := sharedRig(t, "rows", 2, []float64{0.5, 0.5}, nil)
-	l, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
-	closed := l.Addr().String()
-	if err := l.Close(); err != nil {
-		t.Fatal(err)
-	}
+	closed := closedPort(t)
 	r.plan.Stages[0].Members[0].Address = closed // as the other member has it
 	want, _, err := newRig(t, "bf16", []int{6}, nil).forward(t.Context())
 	if err != nil {
@@ -440,7 +440,9 @@ func loseMember(t *testing.T, exchange string, want []byte) {
 }
 
 // LoRAs change the rows, or the columns, of every member as they change those of one.
-func TestLoRAOfMembers(t *testing.T) {
+func TestLoRAOfMembers(t *testing.T) { simulate(t, testLoRAOfMembers) }
+
+func testLoRAOfMembers(t *testing.T) {
 	dir := demoLoRA(t)
 	co := startCoordinator(t, testConfig(t.TempDir()))
 	conn := operator(t, co)

@@ -12,8 +12,9 @@ import (
 
 // Two cards of one machine share the tokens of a step, or compute a forward each: the picture
 // stays that of one.
-func TestTwoCards(t *testing.T) {
-	onNative(t)
+func TestTwoCards(t *testing.T) { simulate(t, testTwoCards) }
+
+func testTwoCards(t *testing.T) {
 	co := startCoordinator(t, testConfig(t.TempDir()))
 	conn := operator(t, co)
 	cfg := testConfig(t.TempDir())

@@ -68,8 +68,9 @@ func (s unevenSession) Device() engine.Device { return unevenDevice(s.Session.De
 
 // A member that is lost changes the bits where they depend on who shares a stage: the answer, the
 // event and the client's sentence say so, and who wants the bits that the run began with waits.
-func TestLostMemberChangesTheClass(t *testing.T) {
-	onNative(t)
+func TestLostMemberChangesTheClass(t *testing.T) { simulate(t, testLostMemberChangesTheClass) }
+
+func testLostMemberChangesTheClass(t *testing.T) {
 	cuts := make([]atomic.Pointer[context.CancelFunc], 3)
 	wrap := func(i int, e engine.Engine) engine.Engine { return uneven{e, &cuts[i]} }
 	one, _, err := newRig(t, "bf16", []int{6}, wrap).forward(t.Context())

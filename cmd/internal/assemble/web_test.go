@@ -14,6 +14,7 @@ import (
 	"fmt"
 	"io"
 	"math"
+	"net"
 	"net/http"
 	"slices"
 	"testing"
@@ -23,6 +24,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"github.com/distorch/distorch/internal/network"
 	"github.com/distorch/distorch/model/safetensors"
 	"github.com/distorch/distorch/model/tensor"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
@@ -49,6 +51,9 @@ func newWebClient(t testing.TB, conn *grpc.ClientConn, name string, scopes ...st
 	pool := x509.NewCertPool()
 	pool.AddCert(c.CA)
 	transport := &http.Transport{TLSClientConfig: &tls.Config{RootCAs: pool, ServerName: identity.WebHost}, MaxIdleConnsPerHost: 64}
+	transport.DialContext = func(ctx context.Context, protocol, address string) (net.Conn, error) {
+		return network.Dialer{}.DialContext(onNetwork(ctx, t), protocol, address)
+	}
 	t.Cleanup(transport.CloseIdleConnections)
 	w := &webClient{t, c, &http.Client{Transport: transport, Timeout: time.Minute}}
 	w.await()
@@ -167,7 +172,9 @@ func demoSpec() map[string]any {
 
 // TestWeb is a client's way from its connection line to a picture, against the
 // same forward over gRPC.
-func TestWeb(t *testing.T) {
+func TestWeb(t *testing.T) { simulate(t, testWeb) }
+
+func testWeb(t *testing.T) {
 	co := startCoordinator(t, testConfig(t.TempDir()))
 	conn := operator(t, co)
 	startAgent(t, "a", token(t, conn), t.TempDir())
@@ -255,7 +262,9 @@ func distance(a, b []float32) float64 {
 
 // TestWebLostAgent: a run goes on when the node under it is lost in its middle,
 // with the same bits.
-func TestWebLostAgent(t *testing.T) {
+func TestWebLostAgent(t *testing.T) { simulate(t, testWebLostAgent) }
+
+func testWebLostAgent(t *testing.T) {
 	co := startCoordinator(t, testConfig(t.TempDir()))
 	conn := operator(t, co)
 	agents := map[string]*process{}
@@ -289,7 +298,9 @@ func TestWebLostAgent(t *testing.T) {
 
 // TestWebOwners: a client changes what it made, and with all scopes what other clients
 // made, who keep it.
-func TestWebOwners(t *testing.T) {
+func TestWebOwners(t *testing.T) { simulate(t, testWebOwners) }
+
+func testWebOwners(t *testing.T) {
 	co := startCoordinator(t, testConfig(t.TempDir()))
 	conn := operator(t, co)
 	startAgent(t, "a", token(t, conn), t.TempDir())
@@ -319,7 +330,9 @@ func TestWebOwners(t *testing.T) {
 }
 
 // TestWebScopes: what a client may not do, and a token that is revoked.
-func TestWebScopes(t *testing.T) {
+func TestWebScopes(t *testing.T) { simulate(t, testWebScopes) }
+
+func testWebScopes(t *testing.T) {
 	co := startCoordinator(t, testConfig(t.TempDir()))
 	conn := operator(t, co)
 	startAgent(t, "a", token(t, conn), t.TempDir())
@@ -381,6 +394,7 @@ func TestWebScopes(t *testing.T) {
 // TestWebCancel: a forward that its client cancels, by a call or by closing its
 // connection, ends at once, on the stages too, and the run goes on.
 func TestWebCancel(t *testing.T) {
+	t.Parallel() // in real time: computing takes no virtual time
 	co := startCoordinator(t, testConfig(t.TempDir()))
 	conn := operator(t, co)
 	startAgent(t, "a", token(t, conn), t.TempDir())

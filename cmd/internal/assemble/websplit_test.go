@@ -13,7 +13,6 @@ import (
 
 	"google.golang.org/grpc"
 
-	"github.com/distorch/distorch/agent/engine/torch/torchtest"
 	sampled "github.com/distorch/distorch/cmd/internal/sampler"
 	"github.com/distorch/distorch/model/arch/flux"
 	"github.com/distorch/distorch/model/compare"
@@ -27,12 +26,14 @@ import (
 // however the model is cut, with however many threads each agent has, and
 // whichever way the conditioning came; and a run that is checked on one device
 // finds equal bits.
-func TestSplitsSeenByClients(t *testing.T) {
+func TestSplitsSeenByClients(t *testing.T) { simulate(t, testSplitsSeenByClients) }
+
+func testSplitsSeenByClients(t *testing.T) {
 	co := startCoordinator(t, testConfig(t.TempDir()))
 	conn := operator(t, co)
 	for name, threads := range map[string]int{"a": 1, "b": 2, "c": 1} {
 		cfg := testConfig(t.TempDir())
-		if !torchtest.Chosen() { // whose class has the threads in its name
+		if !onPyTorch(t) { // whose class has the threads in its name
 			cfg.Agent.Threads = threads
 		}
 		startAgentWith(t, name, token(t, conn), cfg)
@@ -63,9 +64,9 @@ func TestSplitsSeenByClients(t *testing.T) {
 			t.Fatalf("deployment %s: %v", name, v)
 		}
 	}
-	t.Run("forwards", func(t *testing.T) { (&webClient{t, c.connection, c.http}).splits() })
-	t.Run("checked run", func(t *testing.T) { checkedRun(t, conn) })
-	t.Run("as in ComfyUI", func(t *testing.T) { asInComfyUI(t, conn) })
+	phase(t, "forwards", func(t *testing.T) { (&webClient{t, c.connection, c.http}).splits() })
+	phase(t, "checked run", func(t *testing.T) { checkedRun(t, conn) })
+	phase(t, "as in ComfyUI", func(t *testing.T) { asInComfyUI(t, conn) })
 }
 
 // splits compares the answers of all deployments.
