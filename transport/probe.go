@@ -8,6 +8,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"net"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -97,7 +98,9 @@ func (h *Host) openProbe(ctx context.Context, to target, by Carrier) (streams []
 			return streams, func() {}, err
 		}
 	}
-	conn, err := h.newConn(to, h.dialContext)
+	conn, err := h.newConn(to, func(ctx context.Context, addr string) (net.Conn, error) {
+		return h.dialContext(network.ForProbe(ctx), addr) // gRPC dials with a context of its own
+	})
 	if err != nil {
 		return nil, func() {}, err
 	}
