@@ -333,7 +333,7 @@ func testKubectlDrain(t *testing.T) {
 		t.Errorf("it was uncordoned here: %v", err)
 	}
 	write(t, filepath.Join(c.Kubernetes.AccountDir, "drained"), "")
-	for end := time.Now().Add(time.Minute); ; <-time.After(50 * time.Millisecond) {
+	for end := time.Now().Add(time.Minute); ; <-time.After(500 * time.Millisecond) {
 		all, err := control.ListNodes(t.Context(), &pb.ListNodesRequest{})
 		if err == nil && !slices.ContainsFunc(all.Nodes, func(n *pb.NodeStatus) bool { return n.Draining }) {
 			return
