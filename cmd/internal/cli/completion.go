@@ -67,7 +67,7 @@ distorch completion zsh`,
 	}
 }
 
-// source returns names to complete, or nil if the coordinator does not respond.
+// source returns names to complete. It ignores errors, because a shell cannot show them.
 type source func(ctx context.Context, o *cmdutil.Client) []string
 
 // complete registers the completion of arguments and flags for cmd and its subcommands.
@@ -120,11 +120,7 @@ func flagCompletion(env *cmdutil.Env, f *pflag.Flag) cobra.CompletionFunc {
 		return listed(fromCoordinator(env, nodesOf))
 	case "pin":
 		return listed(fromCoordinator(env, func(ctx context.Context, o *cmdutil.Client) []string {
-			var out []string
-			for _, n := range nodesOf(ctx, o) {
-				out = append(out, n+"=")
-			}
-			return out
+			return cmdutil.Map(nodesOf(ctx, o), func(name string) string { return name + "=" })
 		}))
 	case "model":
 		return withFiles(publishedWith(fromCoordinator(env, modelsOf)))
@@ -193,45 +189,9 @@ func fromCoordinator(env *cmdutil.Env, names source) cobra.CompletionFunc {
 			return nil, cobra.ShellCompDirectiveNoFileComp
 		}
 		defer o.Disconnect()
-		var out []string
-		for _, n := range names(ctx, o) {
-			out = append(out, output.Clean(n)) // a file name may contain control characters
-		}
-		return out, cobra.ShellCompDirectiveNoFileComp
+		// A file name may contain control characters.
+		return cmdutil.Map(names(ctx, o), output.Clean), cobra.ShellCompDirectiveNoFileComp
 	}
-}
-
-func nodesOf(ctx context.Context, o *cmdutil.Client) (names []string) {
-	all, err := o.Control.ListNodes(ctx, &pb.ListNodesRequest{})
-	if err != nil {
-		return nil
-	}
-	for _, n := range all.Nodes {
-		names = append(names, n.GetRecord().GetName())
-	}
-	return names
-}
-
-func modelsOf(ctx context.Context, o *cmdutil.Client) (names []string) {
-	all, err := o.Control.ListModels(ctx, &pb.ListModelsRequest{})
-	if err != nil {
-		return nil
-	}
-	for _, m := range all.Models {
-		names = append(names, m.GetRecord().GetName())
-	}
-	return names
-}
-
-func deploymentsOf(ctx context.Context, o *cmdutil.Client) (names []string) {
-	all, err := o.Control.Status(ctx, &pb.StatusRequest{})
-	if err != nil {
-		return nil
-	}
-	for _, d := range all.Deployments {
-		names = append(names, d.GetSpec().GetName())
-	}
-	return names
 }
 
 // onlyFirst completes one argument.
@@ -269,28 +229,27 @@ func listed(f cobra.CompletionFunc) cobra.CompletionFunc {
 	}
 }
 
-// coordinatorsOf are the names of coordinators.
-func coordinatorsOf(ctx context.Context, o *cmdutil.Client) []string {
-	all, err := o.Coordinators.ListCoordinators(ctx, &pb.ListCoordinatorsRequest{})
-	if err != nil {
-		return nil
-	}
-	var names []string
-	for _, s := range all.Coordinators {
-		names = append(names, s.GetRecord().GetName())
-	}
-	return names
+func nodesOf(ctx context.Context, o *cmdutil.Client) []string {
+	all, _ := o.Control.ListNodes(ctx, &pb.ListNodesRequest{})
+	return cmdutil.Map(all.GetNodes(), func(s *pb.NodeStatus) string { return s.GetRecord().GetName() })
 }
 
-// tokensOf are the names of clients with a token.
+func modelsOf(ctx context.Context, o *cmdutil.Client) []string {
+	all, _ := o.Control.ListModels(ctx, &pb.ListModelsRequest{})
+	return cmdutil.Map(all.GetModels(), func(s *pb.ModelStatus) string { return s.GetRecord().GetName() })
+}
+
+func deploymentsOf(ctx context.Context, o *cmdutil.Client) []string {
+	all, _ := o.Control.Status(ctx, &pb.StatusRequest{})
+	return cmdutil.Map(all.GetDeployments(), func(s *pb.DeploymentStatus) string { return s.GetSpec().GetName() })
+}
+
+func coordinatorsOf(ctx context.Context, o *cmdutil.Client) []string {
+	all, _ := o.Coordinators.ListCoordinators(ctx, &pb.ListCoordinatorsRequest{})
+	return cmdutil.Map(all.GetCoordinators(), func(s *pb.CoordinatorStatus) string { return s.GetRecord().GetName() })
+}
+
 func tokensOf(ctx context.Context, o *cmdutil.Client) []string {
-	all, err := o.Control.ListTokens(ctx, &pb.ListTokensRequest{})
-	if err != nil {
-		return nil
-	}
-	var names []string
-	for _, c := range all.Clients {
-		names = append(names, c.Name)
-	}
-	return names
+	all, _ := o.Control.ListTokens(ctx, &pb.ListTokensRequest{})
+	return cmdutil.Map(all.GetClients(), func(s *pb.ClientRecord) string { return s.GetName() })
 }

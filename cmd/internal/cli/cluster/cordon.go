@@ -44,11 +44,8 @@ func newMovedView(deployment string, p *pb.Plan) movedView {
 }
 
 func newCordonView(r *pb.CordonResponse, cordoned bool) cordonView {
-	v := cordonView{On: nodename.Of(r.GetNode(), r.GetNodeId()), Cordoned: cordoned, Staying: []stayingView{}}
-	for _, s := range r.GetStaying() {
-		v.Staying = append(v.Staying, stayingView{s.GetDeployment(), s.GetReason()})
-	}
-	return v
+	staying := cmdutil.Map(r.GetStaying(), func(s *pb.Staying) stayingView { return stayingView{s.GetDeployment(), s.GetReason()} })
+	return cordonView{On: nodename.Of(r.GetNode(), r.GetNodeId()), Cordoned: cordoned, Staying: staying}
 }
 
 func newCordon(env *cmdutil.Env) *cobra.Command {
@@ -102,21 +99,13 @@ func withCordonRequest(env *cmdutil.Env, cmd *cobra.Command, req *pb.CordonReque
 			return err
 		}
 		v := newCordonView(res, !req.GetLift())
-		if *format != output.Table {
-			return output.Write(env.Stdout, *format, v)
-		}
-		_, err = fmt.Fprintln(env.Stdout, output.Clean(say(v)))
-		return err
+		return env.PrintLine(*format, v, say(v))
 	})
 	return cmd
 }
 
 func (v cordonView) deployments() []string {
-	var out []string
-	for _, s := range v.Staying {
-		out = append(out, s.Deployment)
-	}
-	return out
+	return cmdutil.Map(v.Staying, func(s stayingView) string { return s.Deployment })
 }
 
 // listRunning returns "d is running" or "d and e are running".
@@ -168,10 +157,7 @@ distorch uncordon den`,
 		if err != nil || len(v.Staying) == 0 {
 			return err
 		}
-		why := make([]string, len(v.Staying))
-		for i, s := range v.Staying {
-			why[i] = s.Reason
-		}
+		why := cmdutil.Map(v.Staying, func(s stayingView) string { return s.Reason })
 		return cmdutil.InfeasibleError(fmt.Errorf("node %s still runs %s: %s", v.Node, strings.Join(v.deployments(), ", "), strings.Join(why, "; ")))
 	})
 	return cmd

@@ -123,9 +123,8 @@ func writeLend(env *cmdutil.Env, v lendView, restored bool) error {
 	if restored {
 		what = "nothing is lent"
 	}
-	if _, err := fmt.Fprintf(env.Stdout, "%s: %s%s; %s moved in %s, %s free\n", where, what, until, output.Bytes(moved), output.Seconds(v.Took), output.Bytes(v.Free)); err != nil {
-		return err
-	}
+	p := &cmdutil.Printer{W: env.Stdout}
+	p.Line("%s: %s%s; %s moved in %s, %s free", where, what, until, output.Bytes(moved), output.Seconds(v.Took), output.Bytes(v.Free))
 	var rows [][]string
 	for _, s := range v.Stages {
 		forecast := "not known: the device's copy rate was not measured"
@@ -134,8 +133,8 @@ func writeLend(env *cmdutil.Env, v lendView, restored bool) error {
 		}
 		rows = append(rows, []string{s.Deployment, fmt.Sprint(s.Stage), output.Bytes(s.Moved), output.Bytes(s.Streamed), forecast})
 	}
-	if len(rows) == 0 {
-		return nil
+	if len(rows) > 0 {
+		p.Table([]string{"DEPLOYMENT", "STAGE", "MOVED", "STREAMED", "FORECAST OF A FORWARD"}, rows)
 	}
-	return output.WriteTable(env.Stdout, []string{"DEPLOYMENT", "STAGE", "MOVED", "STREAMED", "FORECAST OF A FORWARD"}, rows)
+	return p.Err
 }

@@ -182,15 +182,12 @@ func newNodeView(n *pb.NodeStatus, names map[string]string) nodeView {
 		Name: r.GetName(), NodeName: r.GetName(), NodeID: r.GetId(), State: nodeReady, ID: r.GetId(), Address: r.GetAddress(), Version: r.GetVersion(), Platform: r.GetPlatform(),
 		Engine: r.GetEngine(), PID: r.GetPid(), Incarnation: r.GetIncarnation(), Labels: r.GetLabels(), LoadRate: r.GetLoadBytesPerSecond(),
 		NIC: n.GetLink().GetNicBytesPerSecond(), Latency: n.GetLink().GetLatency().AsDuration().Seconds(),
-		Devices: []deviceView{}, Seen: newGPUViews(r.GetSeenDevices()), Models: append([]string{}, n.Models...),
+		Devices: cmdutil.Map(r.GetDevices(), newDeviceView), Seen: cmdutil.Map(r.GetSeenDevices(), newGPUView), Models: append([]string{}, n.Models...),
 		HostMemory: r.GetHostMemoryBytes(), Donate: r.GetDonateBytes(), HostBus: r.GetHostBusBytesPerSecond(),
 		Cordoned: n.GetCordoned(), Draining: n.GetDraining(), Signs: newLivenessView(n.GetSigns()),
 	}
 	for _, d := range r.GetLost() {
 		v.Lost = append(v.Lost, lostView{d.Name, d.Reason})
-	}
-	for _, d := range r.GetDevices() {
-		v.Devices = append(v.Devices, newDeviceView(d))
 	}
 	for _, p := range n.GetLink().GetPeers() {
 		v.Peers = append(v.Peers, peerView{nodename.On{Node: p.Node, NodeName: cmp.Or(names[p.Node], p.Node), NodeID: p.Node}, p.BytesPerSecond, p.RoundTrip.AsDuration().Seconds()})
@@ -259,9 +256,10 @@ distorch nodes -o cluster > my-cluster.yaml`,
 	}
 	cmdutil.Group(cmd)
 	cmdutil.AddClientFlags(cmd)
-	format, watch := nodesFormat(output.Table), cmdutil.AddWatchFlags(cmd)
+	var format output.Format
+	watch := cmdutil.AddWatchFlags(cmd)
 	all := cmd.Flags().Bool("all", false, "include missing and measuring nodes in JSON and YAML, as the table does")
-	cmd.Flags().VarP(&format, "output", "o", "output format; cluster writes a file for 'plan --cluster'")
+	cmdutil.AddOutputFlagWith(cmd, &format, clusterFile, "output format; cluster writes a file for 'plan --cluster'")
 	unknown := cmd.RunE
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		if len(args) > 0 {
@@ -270,7 +268,7 @@ distorch nodes -o cluster > my-cluster.yaml`,
 		if format == clusterFile {
 			return writeCluster(env, cmd, watch)
 		}
-		return cmdutil.Show(env, cmd, watch, output.Format(format), func(cmd *cobra.Command, o *cmdutil.Client) (cmdutil.Result, error) {
+		return cmdutil.Show(env, cmd, watch, format, func(cmd *cobra.Command, o *cmdutil.Client) (cmdutil.Result, error) {
 			return listNodes(cmd, o, *all, watch.Enabled)
 		})
 	}
@@ -279,24 +277,7 @@ distorch nodes -o cluster > my-cluster.yaml`,
 }
 
 // clusterFile is the output format of `nodes` that `plan --cluster` reads.
-const clusterFile nodesFormat = "cluster"
-
-// nodesFormat is an output.Format, or clusterFile.
-type nodesFormat output.Format
-
-func (f *nodesFormat) Set(s string) error {
-	if err := output.OneOf(s, cmdutil.Choices("nodes "+cmdutil.OutputFlagName)); err != nil {
-		return err
-	}
-	*f = nodesFormat(s)
-	return nil
-}
-
-func (f *nodesFormat) String() string { return string(*f) }
-
-func (f *nodesFormat) Type() string {
-	return strings.Join(cmdutil.Choices("nodes "+cmdutil.OutputFlagName), "|")
-}
+const clusterFile output.Format = "cluster"
 
 // writeCluster prints the live nodes as a cluster file.
 func writeCluster(env *cmdutil.Env, cmd *cobra.Command, watch *cmdutil.WatchFlags) error {
@@ -388,11 +369,7 @@ distorch nodes remove attic -o json`,
 		if _, err := cmdutil.Call(cmd.Context(), o, "", o.Control.RemoveNode, &pb.RemoveNodeRequest{Name: args[0]}); err != nil {
 			return err
 		}
-		if *format != output.Table {
-			return output.Write(env.Stdout, *format, cmdutil.Removed{Removed: args[0]})
-		}
-		_, err := fmt.Fprintf(env.Stdout, "node %s removed\n", output.Clean(args[0]))
-		return err
+		return env.PrintLine(*format, cmdutil.Removed{Removed: args[0]}, "node "+args[0]+" removed")
 	})
 	return cmd
 }
@@ -440,4 +417,50 @@ func newAbsentView(n *pb.AbsentNode) nodeView {
 // absentRow returns the table row of an absent node.
 func absentRow(n *pb.AbsentNode, now time.Time) []string {
 	return []string{n.GetName(), n.GetAddress(), absentState(n) + cmdutil.Since(n.GetSinceUnix(), now), "", "", "", "", "", ""}
+}
+
+// gpuView is a GPU that a node has detected, whether it is used or not.
+type gpuView struct {
+	Vendor       string   `json:"vendor"`
+	Model        string   `json:"model"`
+	UUID         string   `json:"uuid,omitempty"`
+	PCI          string   `json:"pci_address,omitempty"`
+	Architecture string   `json:"architecture,omitempty"`
+	Memory       uint64   `json:"memory_total_bytes"`
+	Generation   uint32   `json:"pcie_generation,omitempty"`
+	Lanes        uint32   `json:"pcie_lanes,omitempty"`
+	Sources      []string `json:"sources"`
+	UsedAs       string   `json:"used_as,omitempty"`
+	Reason       string   `json:"reason,omitempty"` // why it is not used
+	Blocked      bool     `json:"blocked,omitempty"`
+}
+
+func newGPUView(s *pb.SeenDevice) gpuView {
+	return gpuView{
+		s.GetVendor(), s.GetModel(), s.GetUuid(), s.GetPciAddress(), s.GetArchitecture(), s.GetMemoryTotalBytes(), s.GetPcieGeneration(), s.GetPcieLanes(),
+		append([]string{}, s.GetSources()...), s.GetUsedAs(), s.GetReason(), s.GetBlocked(),
+	}
+}
+
+// writeUnusedGPUs lists the detected GPUs that are not used, with the reason.
+func writeUnusedGPUs(w io.Writer, nodes []nodeView) error {
+	for _, n := range nodes {
+		for _, s := range n.Seen {
+			if s.UsedAs != "" {
+				continue
+			}
+			memory := ""
+			if s.Memory > 0 {
+				memory = ", " + output.Bytes(s.Memory)
+			}
+			text := fmt.Sprintf("%s: %s %s%s: seen, not used: %s", n.Name, s.Model, s.PCI, memory, s.Reason)
+			if s.Blocked {
+				text += fmt.Sprintf(" (`distorch doctor %s` shows the fix)", n.Name)
+			}
+			if _, err := fmt.Fprintln(w, output.Clean(text)); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
 }

@@ -5,6 +5,7 @@ package cmdutil
 
 import (
 	"fmt"
+	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 	"strings"
 
@@ -41,10 +42,6 @@ func Choices(flag string) []string {
 	switch flag {
 	case OutputFlagName:
 		return output.Formats()
-	case "nodes " + OutputFlagName:
-		return append(output.Formats(), "cluster")
-	case "plan " + OutputFlagName:
-		return append(output.Formats(), "svg")
 	case "numerics":
 		return []string{string(placement.NumericsAny), string(placement.NumericsStable), string(placement.NumericsOne)}
 	case "failover-numerics":
@@ -70,7 +67,7 @@ func Choices(flag string) []string {
 	case "engine":
 		return []string{"native", "torch"}
 	case "isa", "cpu-isa":
-		return append([]string{"auto"}, isaNames()...)
+		return append([]string{"auto"}, Map(isa.All(), isa.ISA.String)...)
 	case "log-level":
 		return []string{"debug", "info", "warn", "error"}
 	case "log-format":
@@ -80,11 +77,7 @@ func Choices(flag string) []string {
 	case "stored":
 		return blocktable.StoredNames()
 	case "scheduler":
-		var names []string
-		for _, s := range sampling.Schedulers() {
-			names = append(names, string(s))
-		}
-		return names
+		return Map(sampling.Schedulers(), func(s sampling.Scheduler) string { return string(s) })
 	}
 	return nil
 }
@@ -97,10 +90,21 @@ func CheckChoice(flag, value string) error {
 	return nil
 }
 
-func isaNames() []string {
-	var names []string
-	for _, i := range isa.All() {
-		names = append(names, i.String())
-	}
-	return names
+// AddOutputFlagWith adds -o for a command that has one more format than table, JSON and YAML.
+func AddOutputFlagWith(cmd *cobra.Command, format *output.Format, extra output.Format, usage string) {
+	*format = output.Table
+	cmd.Flags().VarP(formatValue{format, append(output.Formats(), string(extra))}, OutputFlagName, "o", usage)
 }
+
+// formatValue is a pflag.Value that accepts the given names.
+type formatValue struct {
+	*output.Format
+	names []string
+}
+
+func (v formatValue) Set(s string) error {
+	*v.Format = output.Format(s)
+	return output.OneOf(s, v.names)
+}
+
+func (v formatValue) Type() string { return strings.Join(v.names, "|") }

@@ -98,3 +98,20 @@ type Removed struct {
 func (env *Env) Print(format output.Format, value any, table func(io.Writer) error) error {
 	return Result{Value: value, Table: table}.Write(env.Stdout, format)
 }
+
+// PrintLine is like Print for a result whose table format is one line of text.
+func (env *Env) PrintLine(format output.Format, value any, line string) error {
+	return env.Print(format, value, func(w io.Writer) error {
+		_, err := fmt.Fprintln(w, output.Clean(line))
+		return err
+	})
+}
+
+// Map returns convert of each item. The result is never nil, so it is [] in JSON.
+func Map[A, B any](items []A, convert func(A) B) []B {
+	out := make([]B, len(items))
+	for i, item := range items {
+		out[i] = convert(item)
+	}
+	return out
+}

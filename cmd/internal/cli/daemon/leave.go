@@ -24,12 +24,6 @@ import (
 	"github.com/distorch/distorch/transport/identity"
 )
 
-// clusterState returns the entries of a data directory that belong to its cluster, apart from
-// identities. Calibrations and checkpoint hashes belong to the machine.
-func clusterState() []string {
-	return []string{"etcd", backup.OthersFile, "blobs", "patches", "copies"}
-}
-
 type leaveView struct {
 	Cluster string `json:"cluster"`
 	Node    string `json:"node,omitempty"`
@@ -105,10 +99,10 @@ distorch leave --end-cluster`,
 		if err := clearClusterState(dir); err != nil {
 			return err
 		}
-		if *format != output.Table {
-			return output.Write(env.Stdout, *format, v)
+		if v.Note != "" && *format == output.Table {
+			fmt.Fprintf(env.Stderr, "distorch: %s\n", v.Note)
 		}
-		return v.write(env)
+		return env.PrintLine(*format, v, v.summary())
 	}
 	return cmd
 }
@@ -150,19 +144,14 @@ func (v *leaveView) deregister(ctx context.Context, cfg *config.Config) {
 	}
 }
 
-func (v *leaveView) write(env *cmdutil.Env) error {
-	what := "left cluster " + v.Cluster
-	if v.Node != "" {
-		what = "node " + output.Clean(v.Node) + " " + what
+func (v *leaveView) summary() string {
+	switch {
+	case v.Ended:
+		return "cluster " + v.Cluster + " ended"
+	case v.Node != "":
+		return "node " + v.Node + " left cluster " + v.Cluster
 	}
-	if v.Ended {
-		what = "cluster " + v.Cluster + " ended"
-	}
-	if v.Note != "" {
-		fmt.Fprintf(env.Stderr, "distorch: %s\n", v.Note)
-	}
-	_, err := fmt.Fprintln(env.Stdout, what)
-	return err
+	return "left cluster " + v.Cluster
 }
 
 // clearClusterState removes the identities and the cluster's state from a data directory.
@@ -176,7 +165,8 @@ func clearClusterState(dir identity.Dir) error {
 	if err := dir.Forget(); err != nil {
 		return err
 	}
-	for _, name := range clusterState() {
+	// Calibrations and checkpoint hashes belong to the machine, so they are kept.
+	for _, name := range []string{"etcd", backup.OthersFile, "blobs", "patches", "copies"} {
 		if err := os.RemoveAll(filepath.Join(dir.Path(), name)); err != nil {
 			return err
 		}

@@ -89,11 +89,7 @@ func locksUnsupported(err error) bool {
 }
 
 func unlock(locks []io.Closer) error {
-	var errs []error
-	for _, l := range locks {
-		errs = append(errs, l.Close())
-	}
-	return errors.Join(errs...)
+	return errors.Join(cmdutil.Map(locks, io.Closer.Close)...)
 }
 
 // inUseError means that a coordinator or agent already runs with a data directory.

@@ -22,7 +22,6 @@ import (
 	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
 	"github.com/distorch/distorch/cmd/internal/config"
 	"github.com/distorch/distorch/cmd/internal/health"
-	"github.com/distorch/distorch/cmd/internal/output"
 	"github.com/distorch/distorch/cmd/internal/service"
 )
 
@@ -129,7 +128,7 @@ func serviceStatus(ctx context.Context) (serviceView, error) {
 	if err != nil || !s.Installed {
 		return serviceView{}, err
 	}
-	cfg, err := serviceSettings()
+	cfg, err := config.Load(nil, config.ServicePlaces().Settings)
 	if err != nil {
 		return serviceView{}, err
 	}
@@ -152,11 +151,6 @@ func serviceStatus(ctx context.Context) (serviceView, error) {
 	}
 	v.Ready, v.Parts, v.Version = status.Ready(), status.Parts, status.Version
 	return v, nil
-}
-
-// serviceSettings loads the service's configuration file.
-func serviceSettings() (*config.Config, error) {
-	return config.Load(nil, config.ServicePlaces().Settings)
 }
 
 // localHealth returns the health address and status of the process that uses cfg's data directory.
@@ -203,25 +197,19 @@ func (v serviceView) write(w io.Writer) error {
 	if !v.Installed {
 		return nil
 	}
-	yes := func(b bool) string {
-		if b {
-			return "yes"
-		}
-		return "no"
-	}
-	rows := [][]string{{"service", v.Detail}, {"starts at boot", yes(v.Boot)}}
+	yes := map[bool]string{true: "yes", false: "no"}
+	rows := [][]string{{"service", v.Detail}, {"starts at boot", yes[v.Boot]}}
 	for _, part := range []string{componentCoordinator, componentAgent, "process"} {
 		if state := v.Parts[part]; state != "" {
 			rows = append(rows, []string{part, state})
 		}
 	}
 	rows = append(rows, []string{"settings", v.Settings}, []string{"state", v.State}, []string{"log", v.Logs})
+	p := &cmdutil.Printer{W: w}
 	for _, r := range rows {
-		if _, err := fmt.Fprintf(w, "%-15s %s\n", r[0], output.Clean(r[1])); err != nil {
-			return err
-		}
+		p.Line("%-15s %s", r[0], r[1])
 	}
-	return nil
+	return p.Err
 }
 
 // requireAdmin returns an error unless the user may manage this machine's services.
@@ -237,9 +225,5 @@ func elevated(args []string) string {
 	if elevate == "" {
 		return "open PowerShell with \"Run as administrator\" and type it there"
 	}
-	words := []string{elevate}
-	for _, a := range args {
-		words = append(words, diagnose.Quote(runtime.GOOS, a))
-	}
-	return strings.Join(words, " ")
+	return elevate + " " + strings.Join(cmdutil.Map(args, func(a string) string { return diagnose.Quote(runtime.GOOS, a) }), " ")
 }

@@ -157,10 +157,7 @@ func (i *installer) resolve(cmd *cobra.Command) (err error) {
 	if i.account, err = serviceUser(i.user); err != nil {
 		return cmdutil.UsageError(err)
 	}
-	join := ""
-	if f := cmd.Flags().Lookup("join"); f != nil {
-		join = f.Value.String()
-	}
+	join := cmd.Flag("join").Value.String()
 	key, file := i.joinFile()
 	if join != "" && i.cfg.Origin(key).Source == "file" {
 		*file = "" // left by an earlier installation

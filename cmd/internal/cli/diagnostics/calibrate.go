@@ -231,11 +231,7 @@ func diskResult(folder string, d measure.Disk, err error) (calibration.Disk, err
 func (v *calibrationView) write(w io.Writer) error {
 	p := &cmdutil.Printer{W: w}
 	id := v.Identity
-	cpu := id.CPU
-	if cpu == "" {
-		cpu = id.Platform
-	}
-	p.Line("%s: %d cores, %s; %s with %d threads of %s", cpu, id.Cores, output.Bytes(id.MemoryBytes), id.Device, id.Threads, id.ISA)
+	p.Line("%s: %d cores, %s; %s with %d threads of %s", cmp.Or(id.CPU, id.Platform), id.Cores, output.Bytes(id.MemoryBytes), id.Device, id.Threads, id.ISA)
 	var rows [][]string
 	for _, r := range v.Rates {
 		rows = append(rows, []string{

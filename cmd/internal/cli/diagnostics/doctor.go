@@ -20,12 +20,15 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/distorch/distorch/agent/diagnose"
+	"github.com/distorch/distorch/agent/examine"
+	"github.com/distorch/distorch/cmd/internal/assemble"
 	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
 	"github.com/distorch/distorch/cmd/internal/cli/help"
 	"github.com/distorch/distorch/cmd/internal/output"
 	"github.com/distorch/distorch/internal/nodename"
 	"github.com/distorch/distorch/internal/plaintext"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
+	"github.com/distorch/distorch/transport/identity"
 )
 
 // doctorView holds the findings for one or more nodes and for the links between them.
@@ -120,11 +123,11 @@ func newDoctorView(facts ...diagnose.Facts) (*doctorView, error) {
 	return v, nil
 }
 
-func (v *doctorView) updateWorst() {
-	v.Worst = diagnose.Worst(v.Cluster)
-	for _, n := range v.Nodes {
-		v.Worst = diagnose.Worst([]diagnose.Finding{{Severity: v.Worst}, {Severity: diagnose.Worst(n.Findings)}})
-	}
+func (v *doctorView) updateWorst() { v.Worst = diagnose.Worst(v.findings()) }
+
+// findings returns the findings of the cluster and of all nodes.
+func (v *doctorView) findings() []diagnose.Finding {
+	return slices.Concat(v.Cluster, slices.Concat(cmdutil.Map(v.Nodes, func(n diagnosisView) []diagnose.Finding { return n.Findings })...))
 }
 
 // diagnoseFile diagnoses facts that were collected on another machine.
@@ -280,7 +283,7 @@ func diagnoseNode(ctx context.Context, o *cmdutil.Client, r *pb.NodeRecord, abou
 	if err != nil {
 		m.Error = cmdutil.FromRPC("", err).Error()
 		if full {
-			return m, &diagnosisView{On: nodename.Of(m.Name, r.GetId()), Findings: []diagnose.Finding{}}
+			return m, newDiagnosisView(nodename.Of(m.Name, r.GetId()), nil)
 		}
 		return m, nil
 	}
@@ -294,14 +297,16 @@ func diagnoseNode(ctx context.Context, o *cmdutil.Client, r *pb.NodeRecord, abou
 	if !full {
 		return m, nil
 	}
-	v := &diagnosisView{On: nodename.Of(m.Name, r.GetId()), Findings: []diagnose.Finding{}, Facts: res.GetFacts()}
-	for _, f := range res.GetFindings() {
-		v.Findings = append(v.Findings, findingFromProto(f))
+	return m, newDiagnosisView(nodename.Of(m.Name, r.GetId()), res)
+}
+
+// newDiagnosisView converts an agent's response, which may be nil.
+func newDiagnosisView(node nodename.On, res *pb.DiagnoseResponse) *diagnosisView {
+	v := &diagnosisView{On: node, Findings: cmdutil.Map(res.GetFindings(), findingFromProto)}
+	if json.Valid(res.GetFacts()) {
+		v.Facts = res.GetFacts()
 	}
-	if !json.Valid(v.Facts) {
-		v.Facts = nil
-	}
-	return m, v
+	return v
 }
 
 func findingFromProto(f *pb.Finding) diagnose.Finding {
@@ -334,16 +339,10 @@ func things(n int) string {
 
 // count returns the number of findings with severity s.
 func (v *doctorView) count(s diagnose.Severity) (n int) {
-	count := func(all []diagnose.Finding) {
-		for _, f := range all {
-			if f.Severity == s {
-				n++
-			}
+	for _, f := range v.findings() {
+		if f.Severity == s {
+			n++
 		}
-	}
-	count(v.Cluster)
-	for _, d := range v.Nodes {
-		count(d.Findings)
 	}
 	return n
 }
@@ -383,4 +382,85 @@ func writeFindings(p *cmdutil.Printer, all []diagnose.Finding) {
 			p.Line("  %-8s %-8s fix: %s", "", "", output.Clean(f.Mend))
 		}
 	}
+}
+
+// diagnoseLocal diagnoses this machine, through its agent if one is running. Model folders given by
+// flags are examined directly, because the agent has its own.
+func diagnoseLocal(env *cmdutil.Env, cmd *cobra.Command) (*doctorView, error) {
+	cfg, _, err := env.LoadConfig(cmd)
+	if err != nil {
+		return nil, err
+	}
+	if _, err := os.Stat(cfg.DataDir); err != nil { // doctor must not create the data directory
+		exam := assemble.Examination(cfg, identity.Dir{}, env.Version)
+		exam.Certificate = ""
+		exam.Running = isListening(cmd.Context(), cfg.Agent.Listen)
+		return newDoctorView(examine.Examine(cmd.Context(), exam))
+	}
+	dir, err := identity.OpenDir(cfg.DataDir)
+	if err != nil {
+		return nil, err
+	}
+	here, err := assemble.FindHere(dir)
+	if err == nil && !cmd.Flags().Changed("models") && !cmd.Flags().Changed("comfyui") {
+		if v := diagnoseLocalAgent(cmd.Context(), here, dir); v != nil {
+			return v, nil
+		}
+	}
+	exam := assemble.Examination(cfg, dir, env.Version)
+	creds, err := dir.Load(identity.SlotNode)
+	if err == nil {
+		exam.Node, exam.NodeID = creds.Self().Name, creds.Self().ID
+	}
+	exam.Running = isListening(cmd.Context(), cfg.Agent.Listen)
+	v, err2 := newDoctorView(examine.Examine(cmd.Context(), exam))
+	if err != nil || err2 != nil || exam.Running {
+		return v, err2
+	}
+	_, noCA := dir.CA()
+	v.Nodes[0].Findings = append(v.Nodes[0].Findings, diagnose.Asleep(noCA == nil, probeCoordinators(cmd.Context(), creds, dir)))
+	v.updateWorst()
+	return v, nil
+}
+
+// diagnoseLocalAgent returns the diagnosis of this machine's agent. It returns nil if the agent
+// does not respond or is too old for local requests.
+func diagnoseLocalAgent(ctx context.Context, here assemble.Here, dir identity.Dir) *doctorView {
+	ctx, cancel := context.WithTimeout(ctx, doctorTimeout)
+	defer cancel()
+	res, err := here.Diagnose(ctx, dir)
+	if err != nil {
+		return nil
+	}
+	d := newDiagnosisView(nodename.Of(res.GetNode(), res.GetNodeId()), res)
+	partitioned := slices.ContainsFunc(d.Findings, func(f diagnose.Finding) bool { return f.Check == diagnose.CheckNode && f.Severity == diagnose.Broken })
+	if creds, err := dir.Load(identity.SlotNode); err == nil && partitioned {
+		for _, p := range probeCoordinators(ctx, creds, dir) {
+			d.Findings = append(d.Findings, diagnose.Coordinator(d.Node, p))
+		}
+	}
+	d.Findings = append(d.Findings, diagnose.Finding{Severity: diagnose.OK, Check: diagnose.CheckNode, Text: fmt.Sprintf("its agent is running (pid %d) at %s", here.PID, here.Addresses[len(here.Addresses)-1])})
+	v := &doctorView{Nodes: []diagnosisView{*d}}
+	v.updateWorst()
+	return v
+}
+
+// probeCoordinators tests which of the cluster's coordinators this machine can reach.
+func probeCoordinators(ctx context.Context, creds *identity.Credentials, dir identity.Dir) []diagnose.Peer {
+	cluster, err := dir.Cluster()
+	if err != nil {
+		return nil
+	}
+	peers := cmdutil.Map(cluster.Coordinators, func(address string) diagnose.Peer {
+		return diagnose.Peer{Name: "the coordinator's machine", Address: address}
+	})
+	ctx, cancel := context.WithTimeout(ctx, 10*time.Second)
+	defer cancel()
+	return examine.Dial(ctx, examine.Config{Peers: peers, Dial: func(ctx context.Context, p diagnose.Peer) error {
+		conn, err := creds.Dial(ctx, p.Address, identity.ALPNControl, identity.Expect{Roles: []identity.Role{identity.RoleCoordinator}})
+		if err != nil {
+			return err
+		}
+		return conn.Close()
+	}})
 }

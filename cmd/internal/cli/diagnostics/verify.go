@@ -88,37 +88,23 @@ distorch verify model/arch/testdata/golden/flux/dev --stages 3`,
 	return cmd
 }
 
-// parseShares parses --shares: a number of devices, or their weights.
-func parseShares(text string) (out []float64, err error) {
-	if n, err := strconv.Atoi(text); err == nil && n > 0 && n <= maxRanks {
-		return slices.Repeat([]float64{1}, n), nil
-	}
-	for part := range strings.SplitSeq(text, ",") {
-		w, err := strconv.ParseFloat(strings.TrimSpace(part), 64)
-		if err != nil || !(w >= 0 && w <= 1e9) || len(out) == 0 && w == 0 || !strings.Contains(text, ",") {
-			return nil, fmt.Errorf("--shares %q: want a number of devices from 1 to %d, or their shares such as 50,30,20, the first above 0", text, maxRanks)
-		}
-		out = append(out, w)
-	}
-	return out, nil
-}
-
 // maxRanks is the largest count that --tensor and --shares accept.
 const maxRanks = 64
 
-// parseRanks parses --tensor: a number of ranks, or their weights.
-func parseRanks(text string) (out []float64, err error) {
+// parseWeights parses a number of equal devices, or a list of their weights. It returns nil if
+// text is neither.
+func parseWeights(text string) (out []float64) {
 	if n, err := strconv.Atoi(text); err == nil && n > 0 && n <= maxRanks {
-		return slices.Repeat([]float64{1}, n), nil
+		return slices.Repeat([]float64{1}, n)
 	}
 	for part := range strings.SplitSeq(text, ",") {
 		w, err := strconv.ParseFloat(strings.TrimSpace(part), 64)
-		if err != nil || !(w > 0 && w <= 1e9) || len(out) == maxRanks || !strings.Contains(text, ",") {
-			return nil, fmt.Errorf("--tensor %q: want a number of ranks from 1 to %d, or their shares such as 60,40, each above 0", text, maxRanks)
+		if err != nil || !(w >= 0 && w <= 1e9) || !strings.Contains(text, ",") {
+			return nil
 		}
 		out = append(out, w)
 	}
-	return out, nil
+	return out
 }
 
 // layout creates the engines. The caller must call end to stop them.
@@ -137,8 +123,8 @@ func (f verifyFlags) layout(ctx context.Context) (l verify.Layout, end func() er
 		return l, end, fmt.Errorf("--stages %d: at least 1", f.stages)
 	}
 	if f.shares != "" {
-		if l.Shares, err = parseShares(f.shares); err != nil {
-			return l, end, err
+		if l.Shares = parseWeights(f.shares); l.Shares == nil || l.Shares[0] == 0 {
+			return l, end, fmt.Errorf("--shares %q: want a number of devices from 1 to %d, or their shares such as 50,30,20, the first above 0", f.shares, maxRanks)
 		}
 	}
 	if l.Narrow = f.kv != ""; l.Narrow && f.kv != "int8" {
@@ -148,8 +134,8 @@ func (f verifyFlags) layout(ctx context.Context) (l verify.Layout, end func() er
 		return l, end, errors.New("--kv int8 needs sequence parallelism: add --shares 2")
 	}
 	if f.tensor != "" {
-		if l.Tensor, err = parseRanks(f.tensor); err != nil {
-			return l, end, err
+		if l.Tensor = parseWeights(f.tensor); l.Tensor == nil || len(l.Tensor) > maxRanks || slices.Contains(l.Tensor, 0) {
+			return l, end, fmt.Errorf("--tensor %q: want a number of ranks from 1 to %d, or their shares such as 60,40, each above 0", f.tensor, maxRanks)
 		}
 		if len(l.Shares) > 0 {
 			return l, end, errors.New("--shares (sequence parallelism) and --tensor (tensor parallelism) cannot be combined: use one of them")
@@ -162,7 +148,8 @@ func (f verifyFlags) layout(ctx context.Context) (l verify.Layout, end func() er
 		return l, end, fmt.Errorf("--threads %d: 0 for one per core, or more", f.threads)
 	}
 	if f.engine == "torch" {
-		e, err := f.torch(ctx)
+		// One PyTorch worker serves all stages.
+		e, _, err := torch.First(ctx, torch.Search{Python: f.python}, torch.Config{Threads: f.threads, Only: engine.DeviceID(f.device)})
 		if err != nil {
 			return l, end, err
 		}
@@ -188,12 +175,6 @@ func (f verifyFlags) layout(ctx context.Context) (l verify.Layout, end func() er
 		l.Engines = append(l.Engines, engine.Engine(e))
 	}
 	return l, end, nil
-}
-
-// torch starts one PyTorch worker for all stages.
-func (f verifyFlags) torch(ctx context.Context) (*torch.Engine, error) {
-	e, _, err := torch.First(ctx, torch.Search{Python: f.python}, torch.Config{Threads: f.threads, Only: engine.DeviceID(f.device)})
-	return e, err
 }
 
 func runVerify(cmd *cobra.Command, dirs []string, f verifyFlags) (err error) {

@@ -8,7 +8,7 @@ import (
 )
 
 func TestSharesByNumber(t *testing.T) {
-	if got, err := parseShares("2"); err != nil || len(got) != 2 || got[0] != got[1] {
-		t.Errorf("--shares 2 gives %v, %v", got, err)
+	if got := parseWeights("2"); len(got) != 2 || got[0] != got[1] {
+		t.Errorf("--shares 2 gives %v", got)
 	}
 }

@@ -101,9 +101,7 @@ func thisVersion(version string) versionView {
 			v.CGO = v.CGO || s.Key == "CGO_ENABLED" && s.Value == "1"
 		}
 	}
-	for _, i := range isa.Supported() {
-		v.ISA = append(v.ISA, i.String())
-	}
+	v.ISA = cmdutil.Map(isa.Supported(), isa.ISA.String)
 	return v
 }
 

@@ -69,9 +69,7 @@ distorch models fetch attic`,
 }
 
 // receiveFetched shows the progress of a fetch and returns its results.
-func receiveFetched(env *cmdutil.Env, stream interface {
-	Recv() (*pb.FetchProgress, error)
-}) ([]fetchedView, error) {
+func receiveFetched(env *cmdutil.Env, stream pb.Control_FetchClient) ([]fetchedView, error) {
 	progress := output.NewProgress(env.Stderr)
 	defer progress.Done()
 	const mb = 1_000_000

@@ -33,11 +33,9 @@ type copyView struct {
 }
 
 func newCopyViews(m *pb.ModelStatus) []copyView {
-	out := []copyView{}
-	for _, c := range m.GetCopies() {
-		out = append(out, copyView{nodename.Of(c.Node, c.NodeId), c.Path, c.Paths, c.Content, c.HashedBytes, c.Problem, c.Odd, c.Differs})
-	}
-	return out
+	return cmdutil.Map(m.GetCopies(), func(c *pb.ModelCopy) copyView {
+		return copyView{nodename.Of(c.Node, c.NodeId), c.Path, c.Paths, c.Content, c.HashedBytes, c.Problem, c.Odd, c.Differs}
+	})
 }
 
 // verifiedView is a model whose copies were hashed.

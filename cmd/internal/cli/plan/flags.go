@@ -22,24 +22,8 @@ import (
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 
-// planFormat is an output.Format, or svg.
-type planFormat output.Format
-
-const svgFormat planFormat = "svg"
-
-func (f *planFormat) Set(s string) error {
-	if err := output.OneOf(s, cmdutil.Choices("plan "+cmdutil.OutputFlagName)); err != nil {
-		return err
-	}
-	*f = planFormat(s)
-	return nil
-}
-
-func (f *planFormat) String() string { return string(*f) }
-
-func (f *planFormat) Type() string {
-	return strings.Join(cmdutil.Choices("plan "+cmdutil.OutputFlagName), "|")
-}
+// svgFormat is the output format that draws one step as a chart.
+const svgFormat output.Format = "svg"
 
 // planFlags are the flags that plan has and deploy does not.
 type planFlags struct {
@@ -48,7 +32,7 @@ type planFlags struct {
 	explain                              bool
 	steps                                int
 	limits                               planner.Limits
-	format                               planFormat
+	format                               output.Format
 }
 
 func (f *planFlags) add(cmd *cobra.Command) {
@@ -63,12 +47,11 @@ func (f *planFlags) add(cmd *cobra.Command) {
 	flags.IntVar(&f.limits.MaxDegree, "max-degree", 0, "maximum number of devices for tensor parallelism; 1 forbids it (default: no limit)")
 	flags.BoolVar(&f.explain, "explain", false, "also show why nodes are unused, the runner-up plans, what other programs would do, what happens when a node is lost, and what would help most")
 	flags.StringArrayVar(&f.changes, "what-if", nil, "compare the plan with this `change`, such as 'nic den=10gbps'; repeatable")
-	f.format = planFormat(output.Table)
-	flags.VarP(&f.format, "output", "o", "output format; svg is a timeline of one step")
+	cmdutil.AddOutputFlagWith(cmd, &f.format, svgFormat, "output format; svg is a timeline of one step")
 	help.Advanced(flags, "objective", "numerics", "max-nodes", "max-pipelines", "max-degree")
 }
 
-func (f *planFlags) isTable() bool { return f.format == planFormat(output.Table) }
+func (f *planFlags) isTable() bool { return f.format == output.Table }
 
 // needsOptions reports whether the flags ask for something that a coordinator of the previous release ignores.
 func (f *planFlags) needsOptions(cmd *cobra.Command) bool {

@@ -71,7 +71,7 @@ func planFormats(env *cmdutil.Env, cmd *cobra.Command, spec *pb.DeploymentSpec, 
 		}
 	}
 	if !f.isTable() {
-		return true, output.Write(env.Stdout, output.Format(f.format), views)
+		return true, output.Write(env.Stdout, f.format, views)
 	}
 	return true, writeFormats(env, views)
 }

@@ -223,7 +223,7 @@ func writeAnswer(env *cmdutil.Env, f *planFlags, answer *pb.PlanResponse, names 
 		if f.isTable() {
 			return v.Write(env.Stdout)
 		}
-		return output.Write(env.Stdout, output.Format(f.format), v)
+		return output.Write(env.Stdout, f.format, v)
 	}
 	r, err := planner.ParseReport(answer.Report)
 	if err != nil {

@@ -25,7 +25,7 @@ func writeReport(env *cmdutil.Env, f *planFlags, r *planner.Report, reasons bool
 		_, err := env.Stdout.Write(r.Chart)
 		return err
 	case !f.isTable():
-		return output.Write(env.Stdout, output.Format(f.format), r)
+		return output.Write(env.Stdout, f.format, r)
 	}
 	p := &cmdutil.Printer{W: env.Stdout}
 	if r.Verdict != nil {

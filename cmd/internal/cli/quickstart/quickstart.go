@@ -156,11 +156,7 @@ func quickstart(ctx context.Context, env *cmdutil.Env, f quickstartFlags) (err e
 }
 
 func digestOf(results []*sampler.Result) string {
-	latents := make([][]float32, len(results))
-	for i, r := range results {
-		latents[i] = r.Latent
-	}
-	return sampler.Digest(latents...)
+	return sampler.Digest(cmdutil.Map(results, func(r *sampler.Result) []float32 { return r.Latent })...)
 }
 
 // commitImages writes the first image, and the others as a sheet.
