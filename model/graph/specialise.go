@@ -79,7 +79,7 @@ func specialise(m *Model, free Dims, compute tensor.DType, bound *Program, keep 
 		}
 		s, err := segment(g.name, apart, dims, compute)
 		if err == nil && !keep {
-			s.leaveUnread()
+			s.leaveUnread(false)
 		}
 		switch {
 		case err != nil:
@@ -223,16 +223,16 @@ func segment(name string, g *Graph, dims Dims, compute tensor.DType) (*Segment, 
 	return s, nil
 }
 
-// leaveUnread leaves out the steps that no output is made of: taps alone show what they
-// make.
-func (s *Segment) leaveUnread() {
+// leaveUnread marks the steps on which no output depends (dead code elimination). Only taps show their results.
+// With skipEmpty, it also marks the steps whose only results in use are empty.
+func (s *Segment) leaveUnread(skipEmpty bool) {
 	read := make([]bool, len(s.Values))
 	for _, id := range s.Outputs {
 		read[id] = true
 	}
 	for i := range slices.Backward(s.Steps) {
 		st := &s.Steps[i]
-		st.Left = !slices.ContainsFunc(st.Out, func(id ValueID) bool { return read[id] })
+		st.Left = !slices.ContainsFunc(st.Out, func(id ValueID) bool { return read[id] && (!skipEmpty || s.Values[id].Bytes > 0) })
 		for _, id := range st.In {
 			read[id] = read[id] || !st.Left
 		}

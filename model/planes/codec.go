@@ -41,7 +41,7 @@ func (c *Codec) Encode(dst []byte, ends []uint32, src []byte) ([]byte, []uint32,
 	lengths := make([]int, n)
 	// Chunks are coded apart from each other, then moved together.
 	c.each(n, func(i int) {
-		e := c.encoder()
+		e := takeIdle(c, &c.encoders)
 		at := i * stride
 		lengths[i] = len(e.Append(dst[at:at:at+stride], src[i*ChunkBytes:min((i+1)*ChunkBytes, len(src))]))
 		c.mu.Lock()
@@ -59,7 +59,7 @@ func (c *Codec) Encode(dst []byte, ends []uint32, src []byte) ([]byte, []uint32,
 
 // DecodeInPlace is Decoder.DecodeInPlace, on the caller's thread.
 func (c *Codec) DecodeInPlace(buf []byte, ends []uint32) error {
-	d := c.decoder()
+	d := takeIdle(c, &c.decoders)
 	defer func() {
 		c.mu.Lock()
 		defer c.mu.Unlock()
@@ -85,24 +85,14 @@ func (c *Codec) each(n int, f func(i int)) {
 	wg.Wait()
 }
 
-func (c *Codec) encoder() *Encoder {
+// takeIdle removes an encoder or decoder from one of the codec's free lists, or returns a new one.
+func takeIdle[T any](c *Codec, idle *[]*T) *T {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if k := len(c.encoders); k > 0 {
-		e := c.encoders[k-1]
-		c.encoders = c.encoders[:k-1]
-		return e
+	if k := len(*idle); k > 0 {
+		last := (*idle)[k-1]
+		*idle = (*idle)[:k-1]
+		return last
 	}
-	return &Encoder{}
-}
-
-func (c *Codec) decoder() *Decoder {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	if k := len(c.decoders); k > 0 {
-		d := c.decoders[k-1]
-		c.decoders = c.decoders[:k-1]
-		return d
-	}
-	return &Decoder{}
+	return new(T)
 }

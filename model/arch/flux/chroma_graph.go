@@ -85,7 +85,7 @@ func (f ChromaModel) parts() chroma {
 // Build writes the model as a graph.
 func (f ChromaModel) Build(arch.Options) *graph.Model {
 	c := f.parts()
-	m := &graph.Model{
+	return layers.Finish(&graph.Model{
 		Arch:      chromaName,
 		Dims:      dims(c.references()),
 		Inputs:    append(append([]graph.Value{c.x, c.timestep, c.context, c.guidance}, c.refs...), c.given),
@@ -98,9 +98,7 @@ func (f ChromaModel) Build(arch.Options) *graph.Model {
 			{Name: "single_blocks", Count: f.Single, Entry: c.join(), Block: c.singleBlock(), State: []graph.Value{c.joint, c.single}},
 		},
 		Tail: c.tail(),
-	}
-	m.OpSet = m.LeastOpSet()
-	return m
+	})
 }
 
 func (c chroma) head() graph.Graph {

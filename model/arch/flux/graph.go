@@ -129,7 +129,7 @@ func (f Model) Build(o arch.Options) *graph.Model {
 		inputs = append(inputs, p.concat)
 	}
 	inputs = append(append(inputs, p.refs...), p.given)
-	m := &graph.Model{
+	return layers.Finish(&graph.Model{
 		Arch:      f.Arch(),
 		Dims:      dims(f.references()),
 		Inputs:    inputs,
@@ -142,9 +142,7 @@ func (f Model) Build(o arch.Options) *graph.Model {
 			{Name: "single_blocks", Count: f.Single, Entry: p.join(), Block: p.singleBlock(), State: []graph.Value{p.joint}},
 		},
 		Tail: p.tail(),
-	}
-	m.OpSet = m.LeastOpSet()
-	return m
+	})
 }
 
 // head makes img, txt and vec. The timestep stays float32 until after its

@@ -21,10 +21,8 @@ func (f Model) references() int {
 // tokens; S_x counts the image's tokens, S_img those of the references too.
 func dims(refs int) []graph.Dim {
 	two := graph.Int(patch)
-	derived := func(name string, e graph.Expr) graph.Dim { return graph.Dim{Name: name, Derived: &e} }
 	dims := []graph.Dim{
-		{Name: "B", Min: 1, Max: 16, Request: "batch", Unit: 1},
-		{Name: "S_txt", Min: 1, Max: 8192, Request: "text_tokens", Unit: 1},
+		layers.Batch(), layers.TextTokens(),
 		{Name: "h", Min: patch, Max: 1024, Request: "height", Unit: pixels},
 		{Name: "w", Min: patch, Max: 1024, Request: "width", Unit: pixels},
 		{Name: "mask", Max: 1, Request: "attention_mask", Unit: 1},
@@ -38,11 +36,11 @@ func dims(refs int) []graph.Dim {
 	}
 	dims = append(append(dims, layers.RefSizes(refs, patch, pixels)...), layers.RefOffsets(refs)...)
 	return append(dims,
-		derived("H2", graph.CeilDiv(graph.D("h"), two)),
-		derived("W2", graph.CeilDiv(graph.D("w"), two)),
-		derived("S_x", graph.Product(graph.D("H2"), graph.D("W2"))),
-		derived("S_img", graph.Sum(tokens...)),
-		derived("S", graph.Sum(graph.D("S_txt"), graph.D("S_img"))),
+		layers.Derived("H2", graph.CeilDiv(graph.D("h"), two)),
+		layers.Derived("W2", graph.CeilDiv(graph.D("w"), two)),
+		layers.Derived("S_x", graph.Product(graph.D("H2"), graph.D("W2"))),
+		layers.Derived("S_img", graph.Sum(tokens...)),
+		layers.Derived("S", graph.Sum(graph.D("S_txt"), graph.D("S_img"))),
 	)
 }
 

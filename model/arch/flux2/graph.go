@@ -68,17 +68,11 @@ func (f Model) shared() parts {
 	rope := func(name string, r graph.Recipe) graph.Constant {
 		return graph.Constant{Name: name, Recipe: r, Theta: theta, Axes: f.Axes, Shape: layers.Shape(tokens, graph.Int(f.headSize()/2)), Positions: positions}
 	}
-	given := func(name string, s ...graph.Expr) graph.Value {
-		return graph.Value{Name: name, Shape: s, Kind: graph.F32}
-	}
-	inner := func(name string, s ...graph.Expr) graph.Value {
-		return graph.Value{Name: name, Shape: s, Kind: graph.Compute}
-	}
-	p.x, p.timestep = given("x", b, graph.Int(f.Channels), graph.D("h"), graph.D("w")), given("timestep", b)
-	p.context, p.guidance = given("context", b, graph.D("S_txt"), graph.Int(f.Context)), given("guidance", b)
-	p.img, p.txt, p.joint = inner("img", b, graph.D("S_img"), d), inner("txt", b, graph.D("S_txt"), d), inner("joint", b, tokens, d)
-	p.modImg, p.modTxt = inner("mod_img", b, graph.Int(6*f.Hidden)), inner("mod_txt", b, graph.Int(6*f.Hidden))
-	p.modSingle, p.vec = inner("mod_single", b, graph.Int(3*f.Hidden)), inner("vec", b, d)
+	p.x, p.timestep = layers.Given("x", b, graph.Int(f.Channels), graph.D("h"), graph.D("w")), layers.Given("timestep", b)
+	p.context, p.guidance = layers.Given("context", b, graph.D("S_txt"), graph.Int(f.Context)), layers.Given("guidance", b)
+	p.img, p.txt, p.joint = layers.Inner("img", b, graph.D("S_img"), d), layers.Inner("txt", b, graph.D("S_txt"), d), layers.Inner("joint", b, tokens, d)
+	p.modImg, p.modTxt = layers.Inner("mod_img", b, graph.Int(6*f.Hidden)), layers.Inner("mod_txt", b, graph.Int(6*f.Hidden))
+	p.modSingle, p.vec = layers.Inner("mod_single", b, graph.Int(3*f.Hidden)), layers.Inner("vec", b, d)
 	p.cos, p.sin, p.freqs = rope("rope.cos", graph.RopeCos), rope("rope.sin", graph.RopeSin), layers.Frequencies()
 	return p
 }
@@ -111,10 +105,8 @@ func refPositions(k int) graph.Positions {
 }
 
 func dims() []graph.Dim {
-	derived := func(name string, e graph.Expr) graph.Dim { return graph.Dim{Name: name, Derived: &e} }
 	out := []graph.Dim{
-		{Name: "B", Min: 1, Max: 16, Request: "batch", Unit: 1},
-		{Name: "S_txt", Min: 1, Max: 8192, Request: "text_tokens", Unit: 1},
+		layers.Batch(), layers.TextTokens(),
 		{Name: "h", Min: 1, Max: 512, Request: "height", Unit: pixels},
 		{Name: "w", Min: 1, Max: 512, Request: "width", Unit: pixels},
 		{Name: "ref_method", Max: int64(len(methods()) - 1), Request: "ref_method", Unit: 1, Choice: true},
@@ -122,7 +114,7 @@ func dims() []graph.Dim {
 	of, tokens := layers.RefCells(refs, pixels)
 	out, tokens = append(out, of...), append([]graph.Expr{graph.Product(graph.D("h"), graph.D("w"))}, tokens...)
 	out = append(out, layers.RefOffsets(refs)...)
-	return append(out, derived("S_img", graph.Sum(tokens...)), derived("S", graph.Sum(graph.D("S_txt"), graph.D("S_img"))))
+	return append(out, layers.Derived("S_img", graph.Sum(tokens...)), layers.Derived("S", graph.Sum(graph.D("S_txt"), graph.D("S_img"))))
 }
 
 // Build writes the model as a graph.
@@ -133,7 +125,7 @@ func (f Model) Build(o arch.Options) *graph.Model {
 	if guidance {
 		inputs = append(inputs, p.guidance)
 	}
-	m := &graph.Model{
+	return layers.Finish(&graph.Model{
 		Arch:      name,
 		Dims:      dims(),
 		Inputs:    append(inputs, p.refs...),
@@ -146,9 +138,7 @@ func (f Model) Build(o arch.Options) *graph.Model {
 			{Name: "single_blocks", Count: f.Single, Entry: p.join(), Block: p.singleBlock(), State: []graph.Value{p.joint}},
 		},
 		Tail: p.tail(),
-	}
-	m.OpSet = m.LeastOpSet()
-	return m
+	})
 }
 
 func begin() *layers.Builder { return &layers.Builder{Unbiased: true} }

@@ -67,16 +67,10 @@ type parts struct {
 
 func (f Model) shared() parts {
 	b, d := graph.D("B"), graph.Int(f.Hidden)
-	given := func(name string, s ...graph.Expr) graph.Value {
-		return graph.Value{Name: name, Shape: s, Kind: graph.F32}
-	}
-	inner := func(name string, s ...graph.Expr) graph.Value {
-		return graph.Value{Name: name, Shape: s, Kind: graph.Compute}
-	}
 	p := parts{
-		Model: f, x: given("x", b, graph.Int(f.Channels), graph.D("h"), graph.D("w")), timestep: given("timestep", b),
-		target: given(targetName, graph.Int(1)), context: given("context", b, graph.D("S_txt"), graph.Int(f.Context)),
-		stream: inner("stream", b, graph.D("S"), d), time: inner("time", b, d), freqs: layers.Frequencies(),
+		Model: f, x: layers.Given("x", b, graph.Int(f.Channels), graph.D("h"), graph.D("w")), timestep: layers.Given("timestep", b),
+		target: layers.Given(targetName, graph.Int(1)), context: layers.Given("context", b, graph.D("S_txt"), graph.Int(f.Context)),
+		stream: layers.Inner("stream", b, graph.D("S"), d), time: layers.Inner("time", b, d), freqs: layers.Frequencies(),
 	}
 	p.target.PerStep = true
 	for _, k := range []kind{
@@ -84,8 +78,8 @@ func (f Model) shared() parts {
 		{name: "image_cond", blocks: "content_mode_blocks.image_cond", tokens: graph.D("S_ref")},
 		{name: "txt", blocks: "txt_mode_blocks", tokens: graph.D("S_txt")},
 	} {
-		k.state = inner(k.name, b, k.tokens, d)
-		k.early, k.joint = inner(k.name+".early", b, graph.Int(3*f.Hidden)), inner(k.name+".joint", b, graph.Int(3*f.Hidden))
+		k.state = layers.Inner(k.name, b, k.tokens, d)
+		k.early, k.joint = layers.Inner(k.name+".early", b, graph.Int(3*f.Hidden)), layers.Inner(k.name+".joint", b, graph.Int(3*f.Hidden))
 		p.kinds = append(p.kinds, k)
 	}
 	// A cell lies half a step from the next; references are told apart by their index.
@@ -96,7 +90,7 @@ func (f Model) shared() parts {
 	positions := []graph.Positions{picture(graph.D("h"), graph.D("w"), 0)}
 	for k := range refs {
 		h, w := layers.RefDim(k, "h"), layers.RefDim(k, "w")
-		p.refs = append(p.refs, given(fmt.Sprintf("ref.%d", k), b, graph.Int(f.Channels), h, w))
+		p.refs = append(p.refs, layers.Given(fmt.Sprintf("ref.%d", k), b, graph.Int(f.Channels), h, w))
 		positions = append(positions, picture(h, w, int64(k)+1))
 	}
 	positions = append(positions, graph.Positions{Grid: layers.Shape(graph.D("S_txt")), Axes: []int{-1, -1, -1, 0}})
@@ -112,17 +106,15 @@ func (f Model) shared() parts {
 }
 
 func dims() []graph.Dim {
-	derived := func(name string, e graph.Expr) graph.Dim { return graph.Dim{Name: name, Derived: &e} }
 	of, tokens := layers.RefCells(refs, pixels)
 	return slices.Concat([]graph.Dim{
-		{Name: "B", Min: 1, Max: 16, Request: "batch", Unit: 1},
-		{Name: "S_txt", Min: 1, Max: 8192, Request: "text_tokens", Unit: 1},
+		layers.Batch(), layers.TextTokens(),
 		{Name: "h", Min: 1, Max: 512, Request: "height", Unit: pixels},
 		{Name: "w", Min: 1, Max: 512, Request: "width", Unit: pixels},
 	}, of, []graph.Dim{
-		derived("S_x", graph.Product(graph.D("h"), graph.D("w"))),
-		derived("S_ref", graph.Sum(tokens...)),
-		derived("S", graph.Sum(graph.D("S_x"), graph.D("S_ref"), graph.D("S_txt"))),
+		layers.Derived("S_x", graph.Product(graph.D("h"), graph.D("w"))),
+		layers.Derived("S_ref", graph.Sum(tokens...)),
+		layers.Derived("S", graph.Sum(graph.D("S_x"), graph.D("S_ref"), graph.D("S_txt"))),
 	})
 }
 
@@ -150,8 +142,7 @@ func (f Model) Build(arch.Options) *graph.Model {
 		m.Runs[0].State = append(m.Runs[0].State, k.state)
 		m.Travel = append(m.Travel, k.early, k.joint)
 	}
-	m.OpSet = m.LeastOpSet()
-	return m
+	return layers.Finish(m)
 }
 
 func begin() *layers.Builder { return &layers.Builder{Unbiased: true} }

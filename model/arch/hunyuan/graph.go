@@ -87,12 +87,6 @@ func cells(tokens graph.Expr) graph.Expr { return graph.Product(graph.Int(patch)
 func (f Model) shared() parts {
 	b, d, t, s := graph.D("B"), graph.Int(f.Hidden), graph.D("T"), graph.D("S")
 	h, w := cells(graph.D("H2")), cells(graph.D("W2"))
-	given := func(name string, s ...graph.Expr) graph.Value {
-		return graph.Value{Name: name, Shape: s, Kind: graph.F32}
-	}
-	inner := func(name string, s ...graph.Expr) graph.Value {
-		return graph.Value{Name: name, Shape: s, Kind: graph.Compute}
-	}
 	rope := func(name string, r graph.Recipe) graph.Constant {
 		return graph.Constant{
 			Name: name, Recipe: r, Theta: theta, Axes: f.Axes, RoundPositions: true,
@@ -100,11 +94,11 @@ func (f Model) shared() parts {
 		}
 	}
 	return parts{
-		Model: f, x: given("x", b, graph.Int(f.Channels), t, h, w), timestep: given("timestep", b), first: given("guiding_frame_index", guided()),
-		context: given("context", b, graph.D("S_txt"), graph.Int(f.Context)), padding: given("context_padding", b, graph.D("S_pad"), graph.Int(f.Context)),
-		y: given("y", b, graph.Int(f.Vector)), guidance: given("guidance", b), concat: given("concat", b, graph.Int(f.Concat), t, h, w),
-		ref: given("ref.0", b, graph.Int(f.Channels), graph.Int(1), cells(layers.RefDim(0, "H2")), cells(layers.RefDim(0, "W2"))),
-		img: inner("img", b, graph.D("S_img"), d), txt: inner("txt", b, graph.D("S_txt"), d), joint: inner("joint", b, s, d), vec: inner("vec", times(), d),
+		Model: f, x: layers.Given("x", b, graph.Int(f.Channels), t, h, w), timestep: layers.Given("timestep", b), first: layers.Given("guiding_frame_index", guided()),
+		context: layers.Given("context", b, graph.D("S_txt"), graph.Int(f.Context)), padding: layers.Given("context_padding", b, graph.D("S_pad"), graph.Int(f.Context)),
+		y: layers.Given("y", b, graph.Int(f.Vector)), guidance: layers.Given("guidance", b), concat: layers.Given("concat", b, graph.Int(f.Concat), t, h, w),
+		ref: layers.Given("ref.0", b, graph.Int(f.Channels), graph.Int(1), cells(layers.RefDim(0, "H2")), cells(layers.RefDim(0, "W2"))),
+		img: layers.Inner("img", b, graph.D("S_img"), d), txt: layers.Inner("txt", b, graph.D("S_txt"), d), joint: layers.Inner("joint", b, s, d), vec: layers.Inner("vec", times(), d),
 		cos: rope("rope.cos", graph.RopeCos), sin: rope("rope.sin", graph.RopeSin), freqs: layers.Frequencies(),
 		firstRows: graph.Constant{
 			Name: "first.rows", Recipe: graph.Numbers, Shape: layers.Shape(b),
@@ -134,18 +128,16 @@ func (f Model) positions() []graph.Positions {
 // those of a frame, S_x the video's, S_img the reference's too, of which S_rest are
 // behind the first S_frame.
 func (f Model) dims() []graph.Dim {
-	derived := func(name string, e graph.Expr) graph.Dim { return graph.Dim{Name: name, Derived: &e} }
 	const token = patch * pixels
 	out := []graph.Dim{
-		{Name: "B", Min: 1, Max: 16, Request: "batch", Unit: 1},
-		{Name: "S_txt", Min: 1, Max: 8192, Request: "text_tokens", Unit: 1},
+		layers.Batch(), layers.TextTokens(),
 		{Name: "S_pad", Max: 8192, Request: "text_padding", Unit: 1},
 		{Name: "T", Min: 1, Max: 256, Request: "frames", Unit: frames},
 		{Name: "H2", Min: 1, Max: 256, Request: "height", Unit: token},
 		{Name: "W2", Min: 1, Max: 256, Request: "width", Unit: token},
 		{Name: "guided", Max: 1, Request: "guiding_frame_index", Unit: 1},
-		derived("S_frame", graph.Product(graph.D("H2"), graph.D("W2"))),
-		derived("S_x", graph.Product(graph.D("T"), graph.D("S_frame"))),
+		layers.Derived("S_frame", graph.Product(graph.D("H2"), graph.D("W2"))),
+		layers.Derived("S_x", graph.Product(graph.D("T"), graph.D("S_frame"))),
 	}
 	rest, img := graph.Product(graph.Diff(graph.D("T"), graph.Int(1)), graph.D("S_frame")), graph.D("S_x")
 	if f.refs() > 0 {
@@ -155,7 +147,7 @@ func (f Model) dims() []graph.Dim {
 		)
 		rest, img = graph.Sum(layers.RefTokens(0), rest), graph.Sum(layers.RefTokens(0), img)
 	}
-	return append(out, derived("S_rest", rest), derived("S_img", img), derived("S", graph.Sum(graph.D("S_img"), graph.D("S_txt"))))
+	return append(out, layers.Derived("S_rest", rest), layers.Derived("S_img", img), layers.Derived("S", graph.Sum(graph.D("S_img"), graph.D("S_txt"))))
 }
 
 // Build writes the model as a graph.
@@ -186,8 +178,7 @@ func (f Model) Build(o arch.Options) *graph.Model {
 	if f.Single > 0 {
 		m.Runs = append(m.Runs, graph.Run{Name: "single_blocks", Count: f.Single, Entry: p.join(), Block: p.singleBlock(), State: []graph.Value{p.joint}})
 	}
-	m.OpSet = m.LeastOpSet()
-	return m
+	return layers.Finish(m)
 }
 
 // head makes img, txt and vec, which has a row for each of times.

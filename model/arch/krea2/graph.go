@@ -97,19 +97,13 @@ func (f Model) shared() parts {
 	rope := func(name string, r graph.Recipe) graph.Constant {
 		return graph.Constant{Name: name, Recipe: r, Theta: theta, Axes: []int64{size - 2*side, side, side}, Shape: layers.Shape(tokens, graph.Int(size/2)), Positions: positions}
 	}
-	given := func(name string, s ...graph.Expr) graph.Value {
-		return graph.Value{Name: name, Shape: s, Kind: graph.F32}
-	}
-	inner := func(name string, s ...graph.Expr) graph.Value {
-		return graph.Value{Name: name, Shape: s, Kind: graph.Compute}
-	}
 	latent := func(name string, h, w graph.Expr) graph.Value {
-		return given(name, b, graph.Int(f.Channels), graph.Int(1), h, w)
+		return layers.Given(name, b, graph.Int(f.Channels), graph.Int(1), h, w)
 	}
 	one := layers.Shape(graph.Int(1))
 	p := parts{
-		Model: f, x: latent("x", graph.D("h"), graph.D("w")), timestep: given("timestep", b), context: given("context", b, graph.D("S_txt"), graph.Int(f.Layers*f.Text)),
-		stream: inner("stream", b, tokens, graph.Int(f.Hidden)), mod: inner("mod", layers.Levels(), graph.Int(tables*f.Hidden)), time: inner("time", b, graph.Int(f.Hidden)),
+		Model: f, x: latent("x", graph.D("h"), graph.D("w")), timestep: layers.Given("timestep", b), context: layers.Given("context", b, graph.D("S_txt"), graph.Int(f.Layers*f.Text)),
+		stream: layers.Inner("stream", b, tokens, graph.Int(f.Hidden)), mod: layers.Inner("mod", layers.Levels(), graph.Int(tables*f.Hidden)), time: layers.Inner("time", b, graph.Int(f.Hidden)),
 		cos: rope("rope.cos", graph.RopeCos), sin: rope("rope.sin", graph.RopeSin), freqs: layers.Frequencies(),
 		first: graph.Constant{Name: "first", Recipe: graph.Numbers, Shape: one, Positions: []graph.Positions{{Grid: one, Axes: []int{-1}}}},
 	}
@@ -123,10 +117,8 @@ func (f Model) shared() parts {
 // dims are the dimensions. H2 and W2 are rows and columns of tokens; S_x counts the
 // picture's, S_ref those of its references, S_img both.
 func dims() []graph.Dim {
-	derived := func(name string, e graph.Expr) graph.Dim { return graph.Dim{Name: name, Derived: &e} }
 	out := []graph.Dim{
-		{Name: "B", Min: 1, Max: 16, Request: "batch", Unit: 1},
-		{Name: "S_txt", Min: 1, Max: 8192, Request: "text_tokens", Unit: 1},
+		layers.Batch(), layers.TextTokens(),
 		{Name: "h", Min: patch, Max: 1024, Request: "height", Unit: pixels},
 		{Name: "w", Min: patch, Max: 1024, Request: "width", Unit: pixels},
 		{Name: "ref_method", Max: int64(len(methods()) - 1), Request: "ref_method", Unit: 1, Choice: true},
@@ -136,20 +128,20 @@ func dims() []graph.Dim {
 		tokens = append(tokens, layers.RefTokens(k))
 	}
 	return append(append(out, layers.RefSizes(refs, patch, pixels)...),
-		derived("H2", graph.CeilDiv(graph.D("h"), graph.Int(patch))),
-		derived("W2", graph.CeilDiv(graph.D("w"), graph.Int(patch))),
-		derived("S_x", graph.Product(graph.D("H2"), graph.D("W2"))),
-		derived("S_ref", graph.Sum(tokens...)),
+		layers.Derived("H2", graph.CeilDiv(graph.D("h"), graph.Int(patch))),
+		layers.Derived("W2", graph.CeilDiv(graph.D("w"), graph.Int(patch))),
+		layers.Derived("S_x", graph.Product(graph.D("H2"), graph.D("W2"))),
+		layers.Derived("S_ref", graph.Sum(tokens...)),
 		layers.AnyRefs(),
-		derived("S_img", graph.Sum(graph.D("S_x"), graph.D("S_ref"))),
-		derived("S", graph.Sum(graph.D("S_txt"), graph.D("S_img"))),
+		layers.Derived("S_img", graph.Sum(graph.D("S_x"), graph.D("S_ref"))),
+		layers.Derived("S", graph.Sum(graph.D("S_txt"), graph.D("S_img"))),
 	)
 }
 
 // Build writes the model as a graph.
 func (f Model) Build(arch.Options) *graph.Model {
 	p := f.shared()
-	m := &graph.Model{
+	return layers.Finish(&graph.Model{
 		Arch:      name,
 		Dims:      dims(),
 		Inputs:    append([]graph.Value{p.x, p.timestep, p.context}, p.refs...),
@@ -159,9 +151,7 @@ func (f Model) Build(arch.Options) *graph.Model {
 		Head:      p.head(),
 		Runs:      []graph.Run{{Name: "blocks", Count: f.Blocks, Block: p.block(), State: []graph.Value{p.stream}}},
 		Tail:      p.tail(),
-	}
-	m.OpSet = m.LeastOpSet()
-	return m
+	})
 }
 
 // head makes the stream, the modulation of all blocks for each noise level, and the

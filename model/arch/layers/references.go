@@ -58,7 +58,6 @@ func RefCellsOf(k int) graph.Expr { return graph.Product(RefDim(k, "h"), RefDim(
 // reach<k>_h, reach<k>_w how far those before it go (ComfyUI
 // comfy/ldm/flux/model.py).
 func RefOffsets(n int) (dims []graph.Dim) {
-	derived := func(name string, e graph.Expr) graph.Dim { return graph.Dim{Name: name, Derived: &e} }
 	for k := 1; k < n; k++ {
 		name := func(format string) string { return fmt.Sprintf(format, k) }
 		before := func(format string) graph.Expr { return graph.D(fmt.Sprintf(format, k-1)) }
@@ -67,12 +66,12 @@ func RefOffsets(n int) (dims []graph.Dim) {
 			reachH = graph.Max(before("reach%d_h"), graph.Sum(before("ref%d_down"), RefDim(k-1, "h")))
 			reachW = graph.Max(before("reach%d_w"), graph.Sum(before("ref%d_right"), RefDim(k-1, "w")))
 		}
-		dims = append(dims, derived(name("reach%d_h"), reachH), derived(name("reach%d_w"), reachW))
+		dims = append(dims, Derived(name("reach%d_h"), reachH), Derived(name("reach%d_w"), reachW))
 		h, w := graph.D(name("reach%d_h")), graph.D(name("reach%d_w"))
 		high, wide := graph.Sum(RefDim(k, "h"), h), graph.Sum(RefDim(k, "w"), w)
 		dims = append(dims,
-			derived(name("ref%d_down"), graph.IfGreater(high, wide, graph.Int(0), h)),
-			derived(name("ref%d_right"), graph.IfGreater(high, wide, w, graph.Int(0))),
+			Derived(name("ref%d_down"), graph.IfGreater(high, wide, graph.Int(0), h)),
+			Derived(name("ref%d_right"), graph.IfGreater(high, wide, w, graph.Int(0))),
 		)
 	}
 	return dims

@@ -191,7 +191,6 @@ const marks = 5
 const maxBatch = 8
 
 func (f Model) dims() []graph.Dim {
-	derived := func(name string, e graph.Expr) graph.Dim { return graph.Dim{Name: name, Derived: &e} }
 	heard := graph.Sum(graph.D("R"), graph.D("Ta"))
 	steps := graph.Product(graph.Int(frames), graph.D("T")) // 25 a second, of a video of as many frames
 	text := []graph.Dim{{Name: "L", Min: 1, Max: 8192, Request: "text_tokens", Unit: 1}}
@@ -211,9 +210,9 @@ func (f Model) dims() []graph.Dim {
 		{Name: "R", Max: 4096, Request: "reference_steps", Unit: 1},
 		{Name: "G", Max: 1, Request: "guides", Unit: 1},
 		{Name: "Z", Max: 1, Request: "skipped_attention", Unit: 1},
-		derived("S", graph.Product(graph.D("T"), graph.D("h"), graph.D("w"))),
-		derived("U", graph.Max(heard, graph.Int(1))), // a video without sound has one silent step
-		derived("N", padded),
+		layers.Derived("S", graph.Product(graph.D("T"), graph.D("h"), graph.D("w"))),
+		layers.Derived("U", graph.Max(heard, graph.Int(1))), // a video without sound has one silent step
+		layers.Derived("N", padded),
 	})
 }
 
@@ -248,6 +247,5 @@ func (f Model) Build(arch.Options) *graph.Model {
 	for _, name := range arch.SortedKeys(c) {
 		m.Constants = append(m.Constants, c[name])
 	}
-	m.OpSet = m.LeastOpSet()
-	return m
+	return layers.Finish(m)
 }

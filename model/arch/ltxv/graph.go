@@ -64,12 +64,6 @@ func (f Model) shared() parts {
 	step := func(name string, s ...graph.Expr) graph.Value {
 		return graph.Value{Name: name, Shape: s, Kind: graph.F32, PerStep: true}
 	}
-	given := func(name string, s ...graph.Expr) graph.Value {
-		return graph.Value{Name: name, Shape: s, Kind: graph.F32}
-	}
-	inner := func(name string, s ...graph.Expr) graph.Value {
-		return graph.Value{Name: name, Shape: s, Kind: graph.Compute}
-	}
 	numbers := func(name string, start int64, axis int, grid ...graph.Expr) graph.Constant {
 		return graph.Constant{
 			Name: name, Recipe: graph.Numbers, Shape: layers.Shape(graph.Product(grid...)),
@@ -77,12 +71,12 @@ func (f Model) shared() parts {
 		}
 	}
 	p := parts{
-		Model: f, x: given("x", b, graph.Int(f.Channels), graph.D("T"), graph.D("h"), graph.D("w")),
+		Model: f, x: layers.Given("x", b, graph.Int(f.Channels), graph.D("T"), graph.D("h"), graph.D("w")),
 		times: step(timesName, n), rows: step(rowsName, graph.Product(b, s)), places: step(placesName, s, graph.Int(axes+1)),
-		context: given("context", b, graph.D("S_txt"), graph.Int(f.Context)), given: given("attention_mask", masked, graph.D("S_txt")),
-		stream: inner("stream", b, s, d), embedded: inner("embedded", n, d), table: inner("table", n, graph.Int(6*f.Hidden)),
-		txt: inner("txt", b, graph.D("S_txt"), d), mask: inner("mask", masked, graph.D("S_txt")),
-		at: given("at", graph.Product(b, s)), lies: given("lies", s, graph.Int(axes)),
+		context: layers.Given("context", b, graph.D("S_txt"), graph.Int(f.Context)), given: layers.Given("attention_mask", masked, graph.D("S_txt")),
+		stream: layers.Inner("stream", b, s, d), embedded: layers.Inner("embedded", n, d), table: layers.Inner("table", n, graph.Int(6*f.Hidden)),
+		txt: layers.Inner("txt", b, graph.D("S_txt"), d), mask: layers.Inner("mask", masked, graph.D("S_txt")),
+		at: layers.Given("at", graph.Product(b, s)), lies: layers.Given("lies", s, graph.Int(axes)),
 		first: numbers("first", 0, -1, graph.Int(1)), sample: numbers("sample", 0, 0, masked, s),
 		turns: graph.Constant{Name: "turns", Recipe: graph.Literal, Values: f.multiples(), Shape: layers.Shape(graph.Int(f.turned()))},
 	}
@@ -115,8 +109,7 @@ func (f Model) multiples() []float32 {
 func dims() []graph.Dim {
 	all := graph.Product(graph.D("T"), graph.D("h"), graph.D("w"))
 	return []graph.Dim{
-		{Name: "B", Min: 1, Max: 16, Request: "batch", Unit: 1},
-		{Name: "S_txt", Min: 1, Max: 8192, Request: "text_tokens", Unit: 1},
+		layers.Batch(), layers.TextTokens(),
 		{Name: "T", Min: 1, Max: 256, Request: "frames", Unit: frames},
 		{Name: "h", Min: 1, Max: 256, Request: "height", Unit: pixels},
 		{Name: "w", Min: 1, Max: 256, Request: "width", Unit: pixels},
@@ -142,8 +135,7 @@ func (f Model) Build(arch.Options) *graph.Model {
 	if f.fixed() > 0 {
 		m.Constants = append(m.Constants, p.still[:]...)
 	}
-	m.OpSet = m.LeastOpSet()
-	return m
+	return layers.Finish(m)
 }
 
 // head makes the stream, the modulation of each noise level, and the text.

@@ -71,19 +71,13 @@ func frame() graph.Expr { return graph.Product(graph.D("H2"), graph.D("W2")) }
 
 func (f Model) shared() parts {
 	b, t, high, wide := graph.D("B"), graph.D("T"), graph.D("H2"), graph.D("W2")
-	given := func(name string, s ...graph.Expr) graph.Value {
-		return graph.Value{Name: name, Shape: s, Kind: graph.F32}
-	}
-	inner := func(name string, s ...graph.Expr) graph.Value {
-		return graph.Value{Name: name, Shape: s, Kind: graph.Compute}
-	}
 	cells := func(tokens graph.Expr) graph.Expr { return graph.Product(graph.Int(patch), tokens) }
 	p := parts{
-		Model: f, x: given("x", b, graph.Int(f.Channels), t, cells(high), cells(wide)), timestep: given("timestep", b),
-		context: given("context", b, graph.D("S_txt"), graph.Int(f.Context)),
-		video:   inner("video", b, graph.D("S_img"), graph.Int(f.Hidden)), text: inner("text", b, graph.D("S_txt"), graph.Int(f.Text)),
-		vec:   inner("vec", b, graph.Int(f.Hidden)),
-		still: given("angles.still", frame(), graph.Int(f.angles())), moving: given("angles.moving", t, graph.Int(f.angles())),
+		Model: f, x: layers.Given("x", b, graph.Int(f.Channels), t, cells(high), cells(wide)), timestep: layers.Given("timestep", b),
+		context: layers.Given("context", b, graph.D("S_txt"), graph.Int(f.Context)),
+		video:   layers.Inner("video", b, graph.D("S_img"), graph.Int(f.Hidden)), text: layers.Inner("text", b, graph.D("S_txt"), graph.Int(f.Text)),
+		vec:   layers.Inner("vec", b, graph.Int(f.Hidden)),
+		still: layers.Given("angles.still", frame(), graph.Int(f.angles())), moving: layers.Given("angles.moving", t, graph.Int(f.angles())),
 		freqs:   layers.Frequencies(),
 		one:     graph.Constant{Name: "one", Recipe: graph.Literal, Values: []float32{1}, Shape: layers.Shape(graph.Int(1))},
 		numbers: map[string]graph.Constant{},
@@ -118,15 +112,13 @@ func (f Model) shared() parts {
 }
 
 func dims() []graph.Dim {
-	derived := func(name string, e graph.Expr) graph.Dim { return graph.Dim{Name: name, Derived: &e} }
 	return []graph.Dim{
-		{Name: "B", Min: 1, Max: 16, Request: "batch", Unit: 1},
-		{Name: "S_txt", Min: 1, Max: 8192, Request: "text_tokens", Unit: 1},
+		layers.Batch(), layers.TextTokens(),
 		{Name: "T", Min: 1, Max: 256, Request: "frames", Unit: frames},
 		{Name: "H2", Min: 1, Max: side, Request: "height", Unit: pixels * patch},
 		{Name: "W2", Min: 1, Max: side, Request: "width", Unit: pixels * patch},
-		derived("S_img", graph.Product(graph.D("T"), frame())),
-		derived("S", graph.Sum(graph.D("S_img"), graph.D("S_txt"))),
+		layers.Derived("S_img", graph.Product(graph.D("T"), frame())),
+		layers.Derived("S", graph.Sum(graph.D("S_img"), graph.D("S_txt"))),
 	}
 }
 
@@ -151,8 +143,7 @@ func (f Model) Build(arch.Options) *graph.Model {
 	for _, name := range arch.SortedKeys(p.numbers) {
 		m.Constants = append(m.Constants, p.numbers[name])
 	}
-	m.OpSet = m.LeastOpSet()
-	return m
+	return layers.Finish(m)
 }
 
 // head makes the streams, vec, which is silu of the embedded time and text, and the

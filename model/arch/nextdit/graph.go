@@ -80,16 +80,10 @@ func (s Sizes) shared(f form) parts {
 	if f.padded() {
 		p.cells, p.text, first = graph.D("S_x"), graph.D("S_cap"), graph.Int(1)
 	}
-	given := func(name string, s ...graph.Expr) graph.Value {
-		return graph.Value{Name: name, Shape: s, Kind: graph.F32}
-	}
-	inner := func(name string, s ...graph.Expr) graph.Value {
-		return graph.Value{Name: name, Shape: s, Kind: graph.Compute}
-	}
-	p.x, p.timestep = given("x", b, graph.Int(s.Channels), graph.D("h"), graph.D("w")), given("timestep", b)
-	p.context = given("context", b, p.words, graph.Int(s.Context))
-	p.img, p.txt, p.joint = inner("img", b, p.image, d), inner("txt", b, p.text, d), inner("joint", b, graph.D("S"), d)
-	p.time = inner("time", b, graph.Int(s.Time))
+	p.x, p.timestep = layers.Given("x", b, graph.Int(s.Channels), graph.D("h"), graph.D("w")), layers.Given("timestep", b)
+	p.context = layers.Given("context", b, p.words, graph.Int(s.Context))
+	p.img, p.txt, p.joint = layers.Inner("img", b, p.image, d), layers.Inner("txt", b, p.text, d), layers.Inner("joint", b, graph.D("S"), d)
+	p.time = layers.Inner("time", b, graph.Int(s.Time))
 
 	text := []graph.Positions{{Grid: layers.Shape(p.text), Axes: []int{0, -1, -1}, Start: layers.Shape(first, zero, zero)}}
 	image := []graph.Positions{{
@@ -122,23 +116,21 @@ func inOrder[T any](f form, text, image T) []T {
 }
 
 func (p parts) dims() []graph.Dim {
-	derived := func(name string, e graph.Expr) graph.Dim { return graph.Dim{Name: name, Derived: &e} }
 	filled := func(n graph.Expr) graph.Expr {
 		return graph.Product(graph.Int(p.multiple), graph.CeilDiv(n, graph.Int(p.multiple)))
 	}
 	out := []graph.Dim{
-		{Name: "B", Min: 1, Max: 16, Request: "batch", Unit: 1},
-		{Name: "S_txt", Min: 1, Max: 8192, Request: "text_tokens", Unit: 1},
+		layers.Batch(), layers.TextTokens(),
 		{Name: "h", Min: 2, Max: 1024, Request: "height", Unit: pixels},
 		{Name: "w", Min: 2, Max: 1024, Request: "width", Unit: pixels},
 	}
 	cells := graph.Product(graph.CeilDiv(graph.D("h"), graph.Int(patch)), graph.CeilDiv(graph.D("w"), graph.Int(patch)))
 	if p.padded() {
-		out = append(out, derived("S_x", cells), derived("S_cap", filled(p.words)), derived("S_img", filled(p.cells)))
+		out = append(out, layers.Derived("S_x", cells), layers.Derived("S_cap", filled(p.words)), layers.Derived("S_img", filled(p.cells)))
 	} else {
-		out = append(out, derived("S_img", cells))
+		out = append(out, layers.Derived("S_img", cells))
 	}
-	return append(out, derived("S", graph.Sum(p.text, p.image)))
+	return append(out, layers.Derived("S", graph.Sum(p.text, p.image)))
 }
 
 // build writes the model as a graph.
@@ -161,8 +153,7 @@ func (s Sizes) build(f form) *graph.Model {
 	if f.padded() {
 		m.Constants = append(m.Constants, p.fill)
 	}
-	m.OpSet = m.LeastOpSet()
-	return m
+	return layers.Finish(m)
 }
 
 // head makes the image's tokens, the embedded time and the text, refined.

@@ -126,19 +126,13 @@ func (f Model) shared() parts {
 	rope := func(name string, r graph.Recipe) graph.Constant {
 		return graph.Constant{Name: name, Recipe: r, Theta: theta, Axes: f.Axes, Shape: layers.Shape(tokens, graph.Int(f.headSize()/2)), Positions: f.positions()}
 	}
-	given := func(name string, s ...graph.Expr) graph.Value {
-		return graph.Value{Name: name, Shape: s, Kind: graph.F32}
-	}
-	inner := func(name string, s ...graph.Expr) graph.Value {
-		return graph.Value{Name: name, Shape: s, Kind: graph.Compute}
-	}
 	latent := func(name string, h, w graph.Expr) graph.Value {
-		return given(name, b, graph.Int(f.Channels), graph.Int(1), h, w)
+		return layers.Given(name, b, graph.Int(f.Channels), graph.Int(1), h, w)
 	}
 	n := layers.Shape(layers.Levels())
 	p := parts{
-		Model: f, x: latent("x", graph.D("h"), graph.D("w")), timestep: given("timestep", b), context: given("context", b, graph.D("S_txt"), graph.Int(f.Context)),
-		img: inner("img", b, graph.D("S_img"), d), txt: inner("txt", b, graph.D("S_txt"), d), vec: inner("vec", layers.Levels(), d),
+		Model: f, x: latent("x", graph.D("h"), graph.D("w")), timestep: layers.Given("timestep", b), context: layers.Given("context", b, graph.D("S_txt"), graph.Int(f.Context)),
+		img: layers.Inner("img", b, graph.D("S_img"), d), txt: layers.Inner("txt", b, graph.D("S_txt"), d), vec: layers.Inner("vec", layers.Levels(), d),
 		cos: rope("rope.cos", graph.RopeCos), sin: rope("rope.sin", graph.RopeSin), freqs: layers.Frequencies(),
 		one:   graph.Constant{Name: "one", Recipe: graph.Literal, Values: []float32{1}, Shape: layers.Shape(graph.Int(1))},
 		first: graph.Constant{Name: "first", Recipe: graph.Numbers, Shape: n, Positions: []graph.Positions{{Grid: n, Axes: []int{-1}}}},
@@ -153,10 +147,8 @@ func (f Model) shared() parts {
 // dims are the dimensions. H2 and W2 are rows and columns of tokens; S_x counts the
 // picture's, S_ref those of its references, S_img both; refs is 1 where there are any.
 func (f Model) dims() []graph.Dim {
-	derived := func(name string, e graph.Expr) graph.Dim { return graph.Dim{Name: name, Derived: &e} }
 	out := []graph.Dim{
-		{Name: "B", Min: 1, Max: 16, Request: "batch", Unit: 1},
-		{Name: "S_txt", Min: 1, Max: 8192, Request: "text_tokens", Unit: 1},
+		layers.Batch(), layers.TextTokens(),
 		{Name: "h", Min: patch, Max: 1024, Request: "height", Unit: pixels},
 		{Name: "w", Min: patch, Max: 1024, Request: "width", Unit: pixels},
 		{Name: "ref_method", Max: int64(len(f.methods()) - 1), Request: "ref_method", Unit: 1, Choice: true},
@@ -167,20 +159,20 @@ func (f Model) dims() []graph.Dim {
 	}
 	out = append(append(out, layers.RefSizes(refs, patch, pixels)...), layers.RefOffsets(refs)...)
 	return append(out,
-		derived("H2", graph.CeilDiv(graph.D("h"), graph.Int(patch))),
-		derived("W2", graph.CeilDiv(graph.D("w"), graph.Int(patch))),
-		derived("S_x", graph.Product(graph.D("H2"), graph.D("W2"))),
-		derived("S_ref", graph.Sum(tokens...)),
+		layers.Derived("H2", graph.CeilDiv(graph.D("h"), graph.Int(patch))),
+		layers.Derived("W2", graph.CeilDiv(graph.D("w"), graph.Int(patch))),
+		layers.Derived("S_x", graph.Product(graph.D("H2"), graph.D("W2"))),
+		layers.Derived("S_ref", graph.Sum(tokens...)),
 		layers.AnyRefs(),
-		derived("S_img", graph.Sum(graph.D("S_x"), graph.D("S_ref"))),
-		derived("S", graph.Sum(graph.D("S_txt"), graph.D("S_img"))),
+		layers.Derived("S_img", graph.Sum(graph.D("S_x"), graph.D("S_ref"))),
+		layers.Derived("S", graph.Sum(graph.D("S_txt"), graph.D("S_img"))),
 	)
 }
 
 // Build writes the model as a graph.
 func (f Model) Build(arch.Options) *graph.Model {
 	p := f.shared()
-	m := &graph.Model{
+	return layers.Finish(&graph.Model{
 		Arch:      name,
 		Dims:      f.dims(),
 		Inputs:    append([]graph.Value{p.x, p.timestep, p.context}, p.refs...),
@@ -190,9 +182,7 @@ func (f Model) Build(arch.Options) *graph.Model {
 		Head:      p.head(),
 		Runs:      []graph.Run{{Name: "transformer_blocks", Count: f.Blocks, Block: p.block(), State: []graph.Value{p.img, p.txt}}},
 		Tail:      p.tail(),
-	}
-	m.OpSet = m.LeastOpSet()
-	return m
+	})
 }
 
 // head makes img, txt and vec: silu of the noise level's embedding for each request,

@@ -170,23 +170,17 @@ func (f Model) shared() parts {
 		sin.Name, sin.Recipe = name+".sin", graph.RopeSin
 		return []graph.Constant{cos, sin}
 	}
-	given := func(name string, s ...graph.Expr) graph.Value {
-		return graph.Value{Name: name, Shape: s, Kind: graph.F32}
-	}
-	inner := func(name string, s ...graph.Expr) graph.Value {
-		return graph.Value{Name: name, Shape: s, Kind: graph.Compute}
-	}
 	p := parts{
-		Model: f, x: given("x", b, graph.Int(f.Channels), graph.D("h"), graph.D("w")), timestep: given("timestep", b),
-		context: given("context", b, graph.D("S_txt"), graph.Int(f.Context)),
-		before:  inner("before", b, graph.D("S_before"), d), img: inner("img", b, graph.D("S_x"), d),
-		mod: inner("mod", b, graph.Int(4*f.Hidden)), modBefore: inner("mod_before", b, graph.Int(4*f.Hidden)), temb: inner("temb", b, d),
+		Model: f, x: layers.Given("x", b, graph.Int(f.Channels), graph.D("h"), graph.D("w")), timestep: layers.Given("timestep", b),
+		context: layers.Given("context", b, graph.D("S_txt"), graph.Int(f.Context)),
+		before:  layers.Inner("before", b, graph.D("S_before"), d), img: layers.Inner("img", b, graph.D("S_x"), d),
+		mod: layers.Inner("mod", b, graph.Int(4*f.Hidden)), modBefore: layers.Inner("mod_before", b, graph.Int(4*f.Hidden)), temb: layers.Inner("temb", b, d),
 		rope:  [2][]graph.Constant{rope("rope.before", graph.D("S_before"), at[:len(at)-1]), rope("rope.img", graph.D("S_x"), at[len(at)-1:])},
 		mask:  graph.Constant{Name: "text.mask", Recipe: graph.Causal, Shape: layers.Shape(b, graph.D("S_txt"), graph.D("S_before")), Positions: places()},
 		freqs: layers.Frequencies(), zeros: layers.Same("zeros", 0, b, d), cleanLevel: layers.Same("clean", 0, graph.Int(1)), first: layers.Same("first", 0, b),
 	}
 	for k := range refs {
-		p.refs = append(p.refs, given(fmt.Sprintf("ref.%d", k), b, graph.Int(f.Channels), refSide(k, "h"), refSide(k, "w")))
+		p.refs = append(p.refs, layers.Given(fmt.Sprintf("ref.%d", k), b, graph.Int(f.Channels), refSide(k, "h"), refSide(k, "w")))
 	}
 	return p
 }
@@ -194,9 +188,8 @@ func (f Model) shared() parts {
 // dims are the dimensions. S_x counts the cells of the picture, S_before all that
 // stands before it, S both.
 func dims() []graph.Dim {
-	derived := func(name string, e graph.Expr) graph.Dim { return graph.Dim{Name: name, Derived: &e} }
 	out := []graph.Dim{
-		{Name: "B", Min: 1, Max: 16, Request: "batch", Unit: 1},
+		layers.Batch(),
 		{Name: "S_txt", Min: 1, Max: maxText, Request: "text_tokens", Unit: 1},
 		{Name: "h", Min: 1, Max: 512, Request: "height", Unit: pixels},
 		{Name: "w", Min: 1, Max: 512, Request: "width", Unit: pixels},
@@ -209,19 +202,19 @@ func dims() []graph.Dim {
 		most, asked := behind(k-1), graph.D(word)
 		out = append(out, side("h", "height"), side("w", "width"),
 			graph.Dim{Name: word, Max: maxText, Request: word, Unit: 1, Choice: true},
-			derived(behind(k).Name, graph.IfGreater(asked, most, most, asked)))
+			layers.Derived(behind(k).Name, graph.IfGreater(asked, most, most, asked)))
 	}
 	return append(out,
-		derived("S_x", graph.Product(graph.D("h"), graph.D("w"))),
-		derived("S_before", graph.Sum(graph.D("S_txt"), before(refs, refCells))),
-		derived("S", graph.Sum(graph.D("S_before"), graph.D("S_x"))),
+		layers.Derived("S_x", graph.Product(graph.D("h"), graph.D("w"))),
+		layers.Derived("S_before", graph.Sum(graph.D("S_txt"), before(refs, refCells))),
+		layers.Derived("S", graph.Sum(graph.D("S_before"), graph.D("S_x"))),
 	)
 }
 
 // Build writes the model as a graph.
 func (f Model) Build(arch.Options) *graph.Model {
 	p := f.shared()
-	m := &graph.Model{
+	return layers.Finish(&graph.Model{
 		Arch:      name,
 		Dims:      dims(),
 		Inputs:    append([]graph.Value{p.x, p.timestep, p.context}, p.refs...),
@@ -231,9 +224,7 @@ func (f Model) Build(arch.Options) *graph.Model {
 		Head:      p.head(),
 		Runs:      []graph.Run{{Name: "transformer_blocks", Count: f.Blocks, Block: p.block(), State: []graph.Value{p.before, p.img}}},
 		Tail:      p.tail(),
-	}
-	m.OpSet = m.LeastOpSet()
-	return m
+	})
 }
 
 func begin() *layers.Builder { return &layers.Builder{Unbiased: true} }

@@ -59,12 +59,6 @@ func (f Model) middle(n graph.Expr) graph.Expr {
 
 func (f Model) shared() parts {
 	b, d := graph.D("B"), graph.Int(f.Hidden)
-	given := func(name string, s ...graph.Expr) graph.Value {
-		return graph.Value{Name: name, Shape: s, Kind: graph.F32}
-	}
-	inner := func(name string, s ...graph.Expr) graph.Value {
-		return graph.Value{Name: name, Shape: s, Kind: graph.Compute}
-	}
 	cells := layers.Shape(graph.D("H2"), graph.D("W2"))
 	place := func(name string, axis int) graph.Constant {
 		return graph.Constant{
@@ -73,24 +67,22 @@ func (f Model) shared() parts {
 		}
 	}
 	return parts{
-		Model: f, x: given("x", b, graph.Int(f.Channels), graph.D("h"), graph.D("w")), timestep: given("timestep", b),
-		context: given("context", b, graph.D("S_txt"), graph.Int(f.Context)), y: given("y", b, graph.Int(f.Pooled)),
-		img: inner("img", b, graph.D("S_img"), d), txt: inner("txt", b, graph.D("S_txt"), d), vec: inner("vec", b, d),
+		Model: f, x: layers.Given("x", b, graph.Int(f.Channels), graph.D("h"), graph.D("w")), timestep: layers.Given("timestep", b),
+		context: layers.Given("context", b, graph.D("S_txt"), graph.Int(f.Context)), y: layers.Given("y", b, graph.Int(f.Pooled)),
+		img: layers.Inner("img", b, graph.D("S_img"), d), txt: layers.Inner("txt", b, graph.D("S_txt"), d), vec: layers.Inner("vec", b, d),
 		freqs: layers.Frequencies(), rows: place("rows", 0), columns: place("columns", 1),
 	}
 }
 
 func (f Model) dims() []graph.Dim {
-	derived := func(name string, e graph.Expr) graph.Dim { return graph.Dim{Name: name, Derived: &e} }
 	return []graph.Dim{
-		{Name: "B", Min: 1, Max: 16, Request: "batch", Unit: 1},
-		{Name: "S_txt", Min: 1, Max: 8192, Request: "text_tokens", Unit: 1},
+		layers.Batch(), layers.TextTokens(),
 		{Name: "h", Min: patch, Max: patch * f.Grid, Request: "height", Unit: pixels},
 		{Name: "w", Min: patch, Max: patch * f.Grid, Request: "width", Unit: pixels},
-		derived("H2", graph.CeilDiv(graph.D("h"), graph.Int(patch))),
-		derived("W2", graph.CeilDiv(graph.D("w"), graph.Int(patch))),
-		derived("S_img", graph.Product(graph.D("H2"), graph.D("W2"))),
-		derived("S", graph.Sum(graph.D("S_txt"), graph.D("S_img"))),
+		layers.Derived("H2", graph.CeilDiv(graph.D("h"), graph.Int(patch))),
+		layers.Derived("W2", graph.CeilDiv(graph.D("w"), graph.Int(patch))),
+		layers.Derived("S_img", graph.Product(graph.D("H2"), graph.D("W2"))),
+		layers.Derived("S", graph.Sum(graph.D("S_txt"), graph.D("S_img"))),
 	}
 }
 
@@ -118,8 +110,7 @@ func (f Model) Build(arch.Options) *graph.Model {
 			first += r.count
 		}
 	}
-	m.OpSet = m.LeastOpSet()
-	return m
+	return layers.Finish(m)
 }
 
 // head makes img, txt and vec: silu of the embedded time and pooled text, which is all

@@ -37,14 +37,12 @@ func (f Model) frames() graph.Expr {
 }
 
 func (f Model) dims() []graph.Dim {
-	derived := func(name string, e graph.Expr) graph.Dim { return graph.Dim{Name: name, Derived: &e} }
 	longest := int64(256)
 	if f.Camera > 0 {
 		longest = 128 // whose kernels are nine times the stream
 	}
 	dims := []graph.Dim{
-		{Name: "B", Min: 1, Max: 16, Request: "batch", Unit: 1},
-		{Name: "S_txt", Min: 1, Max: 8192, Request: "text_tokens", Unit: 1},
+		layers.Batch(), layers.TextTokens(),
 		{Name: "T", Min: 1, Max: longest, Request: "frames", Unit: frames},
 	}
 	const sides = 512 // cells
@@ -57,8 +55,8 @@ func (f Model) dims() []graph.Dim {
 		dims = append(dims,
 			graph.Dim{Name: "h", Min: patch, Max: sides, Request: "height", Unit: f.pixels()},
 			graph.Dim{Name: "w", Min: patch, Max: sides, Request: "width", Unit: f.pixels()},
-			derived("H2", graph.CeilDiv(graph.D("h"), graph.Int(patch))),
-			derived("W2", graph.CeilDiv(graph.D("w"), graph.Int(patch))),
+			layers.Derived("H2", graph.CeilDiv(graph.D("h"), graph.Int(patch))),
+			layers.Derived("W2", graph.CeilDiv(graph.D("w"), graph.Int(patch))),
 		)
 	}
 	all := []graph.Expr{graph.D("T")}
@@ -69,15 +67,15 @@ func (f Model) dims() []graph.Dim {
 		dims, all = append(dims, graph.Dim{Name: "E", Max: maxBehind, Request: "subjects", Unit: 1}), append(all, graph.D("E"))
 	}
 	if len(all) > 1 {
-		dims = append(dims, derived("F", graph.Sum(all...)))
+		dims = append(dims, layers.Derived("F", graph.Sum(all...)))
 	}
 	if f.Camera > 0 {
-		dims = append(dims, graph.Dim{Name: "P", Max: 1, Request: "camera_conditions", Unit: 1}, derived("H3", graph.CeilDiv(graph.D("H2"), graph.Int(kernel3))), derived("W3", graph.CeilDiv(graph.D("W2"), graph.Int(kernel3))))
+		dims = append(dims, graph.Dim{Name: "P", Max: 1, Request: "camera_conditions", Unit: 1}, layers.Derived("H3", graph.CeilDiv(graph.D("H2"), graph.Int(kernel3))), layers.Derived("W3", graph.CeilDiv(graph.D("W2"), graph.Int(kernel3))))
 	}
 	if f.Control > 0 {
 		dims = append(dims, graph.Dim{Name: "N", Min: 1, Max: maxControls, Request: "controls", Unit: 1})
 	}
-	return append(dims, derived("S", graph.Product(f.frames(), graph.D("H2"), graph.D("W2"))))
+	return append(dims, layers.Derived("S", graph.Product(f.frames(), graph.D("H2"), graph.D("W2"))))
 }
 
 // tokensOf are those of so many frames.

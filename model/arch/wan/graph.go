@@ -90,28 +90,22 @@ func (f Model) shared() parts {
 			Shape: layers.Shape(tokens, graph.Int(f.headSize()/2)), Positions: []graph.Positions{{Grid: cells, Axes: []int{0, 1, 2}}},
 		}
 	}
-	given := func(name string, s ...graph.Expr) graph.Value {
-		return graph.Value{Name: name, Shape: s, Kind: graph.F32}
-	}
-	inner := func(name string, s ...graph.Expr) graph.Value {
-		return graph.Value{Name: name, Shape: s, Kind: graph.Compute}
-	}
-	p := parts{Model: f, rows: b, each: tokens, timestep: given("timestep", b)}
+	p := parts{Model: f, rows: b, each: tokens, timestep: layers.Given("timestep", b)}
 	if f.framewise() {
-		p.rows, p.each, p.timestep = graph.Product(b, f.frames()), graph.Product(cells[1:]...), given("timestep", b, t)
+		p.rows, p.each, p.timestep = graph.Product(b, f.frames()), graph.Product(cells[1:]...), layers.Given("timestep", b, t)
 	}
-	p.x = given("x", b, graph.Int(f.Channels), t, h, w)
-	p.context = given("context", b, graph.D("S_txt"), graph.Int(f.Context))
-	p.concat = given("concat", b, graph.Int(f.Concat), t, h, w)
-	p.image = given("clip_fea", b, graph.Int(f.ImageRows), graph.Int(f.Image))
-	p.reference = given("reference_latent", graph.Product(b, graph.D("R")), graph.Int(f.Reference), h, w)
-	p.behind = given("time_dim_concat", b, graph.Int(f.Channels), graph.D("E"), h, w)
-	p.path = given("camera_conditions", graph.Product(b, graph.D("P")), graph.Int(f.Camera), t, graph.Product(h, graph.Int(f.pixels())), graph.Product(w, graph.Int(f.pixels())))
-	p.video = given("vace_context", b, graph.D("N"), graph.Int(f.Control), t, h, w)
-	p.much = given("vace_strength", graph.D("N"))
-	p.control, p.strength = inner("control", b, graph.Product(graph.D("N"), tokens), d), inner("strength", graph.D("N"))
-	p.stream, p.time, p.mod = inner("stream", b, tokens, d), inner("time", p.rows, d), inner("mod", p.rows, graph.Int(6*f.Hidden))
-	p.txt, p.img = inner("txt", b, graph.D("S_txt"), d), inner("img", b, graph.Int(f.ImageRows), d)
+	p.x = layers.Given("x", b, graph.Int(f.Channels), t, h, w)
+	p.context = layers.Given("context", b, graph.D("S_txt"), graph.Int(f.Context))
+	p.concat = layers.Given("concat", b, graph.Int(f.Concat), t, h, w)
+	p.image = layers.Given("clip_fea", b, graph.Int(f.ImageRows), graph.Int(f.Image))
+	p.reference = layers.Given("reference_latent", graph.Product(b, graph.D("R")), graph.Int(f.Reference), h, w)
+	p.behind = layers.Given("time_dim_concat", b, graph.Int(f.Channels), graph.D("E"), h, w)
+	p.path = layers.Given("camera_conditions", graph.Product(b, graph.D("P")), graph.Int(f.Camera), t, graph.Product(h, graph.Int(f.pixels())), graph.Product(w, graph.Int(f.pixels())))
+	p.video = layers.Given("vace_context", b, graph.D("N"), graph.Int(f.Control), t, h, w)
+	p.much = layers.Given("vace_strength", graph.D("N"))
+	p.control, p.strength = layers.Inner("control", b, graph.Product(graph.D("N"), tokens), d), layers.Inner("strength", graph.D("N"))
+	p.stream, p.time, p.mod = layers.Inner("stream", b, tokens, d), layers.Inner("time", p.rows, d), layers.Inner("mod", p.rows, graph.Int(6*f.Hidden))
+	p.txt, p.img = layers.Inner("txt", b, graph.D("S_txt"), d), layers.Inner("img", b, graph.Int(f.ImageRows), d)
 	p.cos, p.sin = rope("rope.cos", graph.RopeCos), rope("rope.sin", graph.RopeSin)
 	p.freqs = graph.Constant{Name: "time.freqs", Recipe: graph.Literal, Values: frequencies(), Shape: layers.Shape(graph.Int(sinusoid / 2))}
 	one := layers.Shape(graph.Int(1))
@@ -154,8 +148,7 @@ func (f Model) Build(o arch.Options) *graph.Model {
 	if f.Control > 0 {
 		m.Inputs, m.Travel = append(m.Inputs, p.video, p.much), append(m.Travel, p.strength)
 	}
-	m.OpSet = m.LeastOpSet()
-	return m
+	return layers.Finish(m)
 }
 
 // head makes the stream, the time and its modulation of all blocks, and the text and
