@@ -91,7 +91,7 @@ func (g *gpuBench) engine(ctx context.Context, limit tensor.Bytes) (*torchengine
 }
 
 // same runs a forward and holds its bits against those of the resident stage.
-func (g *gpuBench) same(ctx context.Context, h *host, what string) error {
+func (g *gpuBench) same(ctx context.Context, h *chain, what string) error {
 	clear(h.output())
 	if _, err := h.forward(ctx); err != nil {
 		return fmt.Errorf("%s: %w", what, err)
@@ -173,7 +173,7 @@ func (g *gpuBench) agrees(ctx context.Context) (err error) {
 		return err
 	}
 	defer func() { err = errors.Join(err, eager.close()) }()
-	if err := h.inputs(eager, p); err != nil {
+	if err := h.shareInputs(eager, p); err != nil {
 		return err
 	}
 	if _, err := h.forward(ctx); err != nil {
@@ -199,7 +199,7 @@ func (g *gpuBench) agrees(ctx context.Context) (err error) {
 }
 
 // eagerDevice is where PyTorch runs beside it.
-func (g *gpuBench) eagerDevice(h *host) string {
+func (g *gpuBench) eagerDevice(h *chain) string {
 	if d := h.sessions[0].Device(); g.o.small && d.Kind != "cuda" && d.Kind != "rocm" {
 		return "cpu"
 	}
@@ -207,13 +207,13 @@ func (g *gpuBench) eagerDevice(h *host) string {
 }
 
 // againstEager alternates resident steps with eager PyTorch's.
-func (g *gpuBench) againstEager(ctx context.Context, h *host) (err error) {
+func (g *gpuBench) againstEager(ctx context.Context, h *chain) (err error) {
 	eager, err := startEager(ctx, g.o, g.z, g.eagerDevice(h), tensor.BF16)
 	if err != nil {
 		return err
 	}
 	defer func() { err = errors.Join(err, eager.close()) }()
-	if err := h.inputs(eager, g.program); err != nil {
+	if err := h.shareInputs(eager, g.program); err != nil {
 		return err
 	}
 	for range 2 { // besides alternate's own warming round
@@ -243,7 +243,7 @@ func (g *gpuBench) againstEager(ctx context.Context, h *host) (err error) {
 }
 
 // memory compares what was predicted, counted and really taken.
-func (g *gpuBench) memory(ctx context.Context, h *host, what string) error {
+func (g *gpuBench) memory(ctx context.Context, h *chain, what string) error {
 	m, ok := h.sessions[0].(interface {
 		Measured(ctx context.Context) (torchengine.Memory, error)
 	})
@@ -303,7 +303,7 @@ func (g *gpuBench) streamedFigures(ctx context.Context) (err error) {
 		return err
 	}
 	h.close() // the card is full of it
-	h = &host{}
+	h = &chain{}
 	g.streamed = median(steps)
 	return g.overlap(ctx, e, streamed)
 }

@@ -113,34 +113,9 @@ func (g *gpuBench) againstAlone(ctx context.Context, name string, n tensor.Bytes
 
 // halves loads members with equal shares, and says what their trial of rows finds.
 func (g *gpuBench) halves(ctx context.Context, cfg stage.Config, sessions []engine.Session, given engine.Buffer) (_ forwarding, _ func(), err error) {
-	var members []*group.Member
-	var runs []*group.Run
-	closeAll := func() {
-		for _, r := range runs {
-			r.Close()
-		}
-		for _, m := range members {
-			m.Close()
-		}
-	}
-	defer func() {
-		if err != nil {
-			closeAll()
-		}
-	}()
-	inputs, _ := graph.StepLayout(cfg.Program)
-	for _, cfg.Session = range sessions {
-		m, err := group.Load(ctx, group.Config{Stage: cfg})
-		if err != nil {
-			return nil, nil, err
-		}
-		members = append(members, m)
-		fillInputs(m.Stage().Inputs[0].Host(), inputs)
-		r, err := m.NewRun(ctx, cfg.Program.Dims)
-		if err != nil {
-			return nil, nil, err
-		}
-		runs = append(runs, r)
+	members, runs, closeAll, err := loadMembers(ctx, cfg, sessions)
+	if err != nil {
+		return nil, nil, err
 	}
 	parts := runs[0].Split(1, 1)
 	if unlike := runs[0].Alike(ctx, parts); unlike != nil {

@@ -80,14 +80,20 @@ func openChain(ctx context.Context, f *safetensors.File, p *graph.Program, threa
 	return c, c.inputs(p)
 }
 
-// add loads a stage of its own session.
+// add appends a stage on the CPU.
 func (c *chain) add(ctx context.Context, e engine.Engine, f *safetensors.File, cfg stage.Config) error {
-	session, err := e.Open(ctx, native.CPU)
+	cfg.Checkpoint, cfg.InFlight = stage.Checkpoint{File: checkpoint.Safetensors(f)}, 1
+	return c.load(ctx, e, native.CPU, cfg)
+}
+
+// load opens a session on a device and appends a stage on it.
+func (c *chain) load(ctx context.Context, e engine.Engine, id engine.DeviceID, cfg stage.Config) error {
+	session, err := e.Open(ctx, id)
 	if err != nil {
 		return err
 	}
 	c.sessions = append(c.sessions, session)
-	cfg.Session, cfg.Checkpoint, cfg.InFlight = session, stage.Checkpoint{File: checkpoint.Safetensors(f)}, 1
+	cfg.Session = session
 	st, err := stage.Load(ctx, cfg)
 	if err != nil {
 		return err

@@ -175,10 +175,9 @@ func oneStage(ctx context.Context, cfg stage.Config, s engine.Session, condition
 // them, and several, for one alone may have been disturbed.
 const forwardsToLearn = 5
 
-func twoMembers(ctx context.Context, cfg stage.Config, sessions []engine.Session, conditioning engine.Buffer) (func(context.Context) ([]byte, error), func(), error) {
-	var members []*group.Member
-	var runs []*group.Run
-	closeAll := func() {
+// loadMembers loads one member of a sequence-parallel group on each session, with a run and random inputs.
+func loadMembers(ctx context.Context, cfg stage.Config, sessions []engine.Session) (members []*group.Member, runs []*group.Run, closeAll func(), err error) {
+	closeAll = func() {
 		for _, r := range runs {
 			r.Close()
 		}
@@ -192,16 +191,24 @@ func twoMembers(ctx context.Context, cfg stage.Config, sessions []engine.Session
 		m, err := group.Load(ctx, group.Config{Stage: cfg})
 		if err != nil {
 			closeAll()
-			return nil, nil, err
+			return nil, nil, nil, err
 		}
 		members = append(members, m)
 		fillInputs(m.Stage().Inputs[0].Host(), step)
 		run, err := m.NewRun(ctx, cfg.Program.Dims)
 		if err != nil {
 			closeAll()
-			return nil, nil, err
+			return nil, nil, nil, err
 		}
 		runs = append(runs, run)
+	}
+	return members, runs, closeAll, nil
+}
+
+func twoMembers(ctx context.Context, cfg stage.Config, sessions []engine.Session, conditioning engine.Buffer) (func(context.Context) ([]byte, error), func(), error) {
+	members, runs, closeAll, err := loadMembers(ctx, cfg, sessions)
+	if err != nil {
+		return nil, nil, err
 	}
 	// As in agents, shares follow how long members take; here they are learnt before it counts.
 	speed := []float64{1, 1}

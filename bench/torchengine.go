@@ -9,7 +9,6 @@ import (
 	"fmt"
 	"math"
 	"path/filepath"
-	"time"
 
 	"github.com/distorch/distorch/agent/engine"
 	torchengine "github.com/distorch/distorch/agent/engine/torch"
@@ -18,18 +17,9 @@ import (
 	"github.com/distorch/distorch/model/tensor"
 )
 
-// host is a whole model on the torch engine's sessions, one stage after the
-// other.
-type host struct {
-	sessions     []engine.Session
-	stages       []*stage.Stage
-	runs         []*stage.Run
-	conditioning engine.Buffer
-}
-
 // openHost loads a model cut at cuts; each changes every stage's configuration.
-func openHost(ctx context.Context, e engine.Engine, id engine.DeviceID, f *virtual, p *graph.Program, each func(*stage.Config), cuts ...int) (_ *host, err error) {
-	h := &host{}
+func openHost(ctx context.Context, e engine.Engine, id engine.DeviceID, f *virtual, p *graph.Program, each func(*stage.Config), cuts ...int) (_ *chain, err error) {
+	h := &chain{}
 	defer func() {
 		if err != nil {
 			h.close()
@@ -37,28 +27,16 @@ func openHost(ctx context.Context, e engine.Engine, id engine.DeviceID, f *virtu
 	}()
 	first := 0
 	for i, end := range append(cuts, p.Model.Blocks()) {
-		s, err := e.Open(ctx, id)
-		if err != nil {
-			return nil, err
-		}
-		h.sessions = append(h.sessions, s)
 		cfg := stage.Config{
-			Session: s, Checkpoint: stage.Checkpoint{File: f}, Program: p, FirstBlock: first, Blocks: end - first,
+			Checkpoint: stage.Checkpoint{File: f}, Program: p, FirstBlock: first, Blocks: end - first,
 			Head: i == 0, Tail: i == len(cuts), InFlight: 1, ReadWorkers: 8,
 		}
 		if each != nil {
 			each(&cfg)
 		}
-		st, err := stage.Load(ctx, cfg)
-		if err != nil {
+		if err := h.load(ctx, e, id, cfg); err != nil {
 			return nil, err
 		}
-		h.stages = append(h.stages, st)
-		run, err := st.NewRun(ctx, p.Dims)
-		if err != nil {
-			return nil, err
-		}
-		h.runs = append(h.runs, run)
 		first = end
 	}
 	layout := graph.ConditioningLayout(p)
@@ -71,42 +49,12 @@ func openHost(ctx context.Context, e engine.Engine, id engine.DeviceID, f *virtu
 	return h, nil
 }
 
-// inputs gives both layouts to an eager side.
-func (h *host) inputs(e *eager, p *graph.Program) error {
+// shareInputs gives both layouts to an eager side.
+func (h *chain) shareInputs(e *eager, p *graph.Program) error {
 	return e.give(
 		func() (graph.Layout, []byte) { return graph.ConditioningLayout(p), h.conditioning.Host() },
 		func() (graph.Layout, []byte) { l, _ := graph.StepLayout(p); return l, h.stages[0].Inputs[0].Host() },
 	)
-}
-
-func (h *host) forward(ctx context.Context) (time.Duration, error) {
-	began := time.Now()
-	for i, r := range h.runs {
-		if i > 0 {
-			copy(h.stages[i].Inputs[0].Host(), h.stages[i-1].Outputs[0].Host())
-		}
-		if _, err := r.Do(ctx, stage.Forward{Conditioning: h.conditioning}); err != nil {
-			return 0, err
-		}
-	}
-	return time.Since(began), nil
-}
-
-func (h *host) output() []byte { return h.stages[len(h.stages)-1].Outputs[0].Host() }
-
-func (h *host) close() {
-	for _, r := range h.runs {
-		r.Close()
-	}
-	for _, s := range h.stages {
-		s.Close()
-	}
-	if h.conditioning != nil {
-		h.conditioning.Free()
-	}
-	for _, s := range h.sessions {
-		_ = s.Close() // nothing is running
-	}
 }
 
 // differ is max|a-b| / max|b|.
@@ -170,7 +118,7 @@ func torchFigure(ctx context.Context, o *options, r *report, e *torchengine.Engi
 		return err
 	}
 	defer func() { err = errors.Join(err, eager.close()) }()
-	if err := h.inputs(eager, p); err != nil {
+	if err := h.shareInputs(eager, p); err != nil {
 		return err
 	}
 	times, err := alternate(ctx, o.rounds, h.forward, eager.forward)
