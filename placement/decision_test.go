@@ -42,7 +42,7 @@ func TestDecisions(t *testing.T) {
 				plan = dec.Plan
 				var spans []string
 				for _, s := range plan.Stages {
-					spans = append(spans, s.Name+"="+s.span())
+					spans = append(spans, s.Name+"="+s.Span())
 				}
 				return fmt.Sprintf("changed=%v: %s\n%s", dec.Changed, dec.Why, strings.Join(spans, ", "))
 			default:

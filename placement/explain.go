@@ -12,16 +12,11 @@ import (
 	"github.com/distorch/distorch/internal/plaintext"
 )
 
-// PerStep shows seconds per step with three digits: "1.24 s/it".
-func PerStep(s float64) string { return perStep(s) }
+// PerStep formats seconds per step with three digits: "1.24 s/it".
+func PerStep(s float64) string { return Seconds(s) + "/it" }
 
-// Seconds shows a time with three digits: "1.24 s", "38.1 ms".
-func Seconds(s float64) string { return duration(s) }
-
-// perStep shows seconds per step with three digits.
-func perStep(s float64) string { return duration(s) + "/it" }
-
-func duration(s float64) string {
+// Seconds formats a time with three digits: "1.24 s", "38.1 ms".
+func Seconds(s float64) string {
 	switch {
 	case s >= 99.95:
 		return fmt.Sprintf("%.0f s", s)
@@ -57,12 +52,12 @@ func (p *Plan) Explain() string {
 // Summary renders the plan without reasons: stages, forecast, certificate, and the best that one host can do.
 func (p *Plan) Summary() string {
 	var b strings.Builder
-	fmt.Fprintf(&b, "%s: %s on %s, %s\n", p.Label, perStep(p.StepSeconds), p.Extent(), p.certificate())
+	fmt.Fprintf(&b, "%s: %s on %s, %s\n", p.Label, PerStep(p.StepSeconds), p.Extent(), p.CertificateText())
 	if p.Band.High > p.Band.Low && p.Band.Low > 0 {
-		fmt.Fprintf(&b, "between %s and %s, given the uncertainty of the hardware figures\n", perStep(p.Band.Low), perStep(p.Band.High))
+		fmt.Fprintf(&b, "between %s and %s, given the uncertainty of the hardware figures\n", PerStep(p.Band.Low), PerStep(p.Band.High))
 	}
 	b.WriteString(p.StageTable())
-	fmt.Fprintf(&b, "step: compute %s, dequantising and streaming %s, transfers %s, waiting %s\n", duration(p.Parts.Compute), duration(p.Parts.Streaming), duration(p.Parts.Hops), duration(p.Parts.Waiting))
+	fmt.Fprintf(&b, "step: compute %s, dequantising and streaming %s, transfers %s, waiting %s\n", Seconds(p.Parts.Compute), Seconds(p.Parts.Streaming), Seconds(p.Parts.Hops), Seconds(p.Parts.Waiting))
 	if len(p.Pipelines) > 1 {
 		for i, alike := range p.equivalentPipelines() {
 			if len(alike) > 0 {
@@ -73,14 +68,14 @@ func (p *Plan) Summary() string {
 			}
 		}
 	} else if p.Pair.StepSeconds > 0 && (p.Objective == "" || p.Objective == string(ObjectiveLatency)) {
-		fmt.Fprintf(&b, "with CFG (two overlapping model calls): %s, limited by %s (%s)\n", perStep(p.Pair.StepSeconds), p.Pair.Where, duration(p.Pair.Bottleneck))
+		fmt.Fprintf(&b, "with CFG (two overlapping model calls): %s, limited by %s (%s)\n", PerStep(p.Pair.StepSeconds), p.Pair.Where, Seconds(p.Pair.Bottleneck))
 	}
 	if p.LoadSeconds > 0 {
-		fmt.Fprintf(&b, "load: %s (%s to %s)\n", duration(p.LoadSeconds), duration(p.Bands.Load.Low), duration(p.Bands.Load.High))
+		fmt.Fprintf(&b, "load: %s (%s to %s)\n", Seconds(p.LoadSeconds), Seconds(p.Bands.Load.Low), Seconds(p.Bands.Load.High))
 	}
 	shared := p.sharedLines() // which compare with one host, too
 	if len(shared) == 0 || !p.Single.Fits || len(p.Pipelines) > 1 {
-		fmt.Fprintf(&b, "one host: %s\n", p.single())
+		fmt.Fprintf(&b, "one host: %s\n", p.SingleText())
 	}
 	for _, line := range shared {
 		b.WriteString(line + "\n")
@@ -110,12 +105,12 @@ func PipelineName(i int) string {
 }
 
 func (r Pipeline) describe() string {
-	text := fmt.Sprintf("a forward takes %s, one more every %s", duration(r.Forward), duration(r.Bottleneck))
+	text := fmt.Sprintf("a forward takes %s, one more every %s", Seconds(r.Forward), Seconds(r.Bottleneck))
 	if r.Where != "" {
 		text += " (" + r.Where + ")"
 	}
 	if r.Share > 0 {
-		text += fmt.Sprintf("; %s of the batch in %s", plaintext.Count(r.Share, "request"), perStep(r.StepSeconds))
+		text += fmt.Sprintf("; %s of the batch in %s", plaintext.Count(r.Share, "request"), PerStep(r.StepSeconds))
 	}
 	return text
 }
@@ -152,13 +147,13 @@ func (p *Plan) StageRows() (header []string, rows [][]string) {
 				name = fmt.Sprintf("%s.%d", PipelineName(r), i-p.Pipelines[r].First)
 			}
 		}
-		span := s.span()
+		span := s.Span()
 		if len(s.Members) > 0 {
 			span += ", " + s.Members[0].Part()
 		}
-		rows = append(rows, []string{name, s.Name, s.devices(), span, s.weights(), s.Peak.String(), s.Available.String(), duration(s.Compute), duration(s.Expansion + s.Stall), duration(s.Hop)})
+		rows = append(rows, []string{name, s.Name, s.devices(), span, s.weights(), s.Peak.String(), s.Available.String(), Seconds(s.Compute), Seconds(s.Expansion + s.Stall), Seconds(s.Hop)})
 		for _, m := range s.Members[min(1, len(s.Members)):] {
-			rows = append(rows, []string{"", m.Name, m.Device, m.Part(), m.stage().weights(), m.Peak.String(), m.Available.String(), duration(m.Compute), duration(m.Expansion), ""})
+			rows = append(rows, []string{"", m.Name, m.Device, m.Part(), m.stage().weights(), m.Peak.String(), m.Available.String(), Seconds(m.Compute), Seconds(m.Expansion), ""})
 		}
 	}
 	return header, rows
@@ -190,9 +185,9 @@ func (p *Plan) equivalentPipelines() [][]int {
 // shapeOf is everything that is shown of a pipeline but its nodes.
 func (p *Plan) shapeOf(r Pipeline) string {
 	var b strings.Builder
-	fmt.Fprint(&b, duration(r.Forward), duration(r.Bottleneck), r.Share, perStep(r.StepSeconds))
+	fmt.Fprint(&b, Seconds(r.Forward), Seconds(r.Bottleneck), r.Share, PerStep(r.StepSeconds))
 	for _, s := range p.Stages[r.First : r.First+r.Stages] {
-		fmt.Fprint(&b, "|", s.devices(), s.span(), s.weights(), s.Peak, s.Available, duration(s.Compute), duration(s.Expansion+s.Stall), duration(s.Hop))
+		fmt.Fprint(&b, "|", s.devices(), s.Span(), s.weights(), s.Peak, s.Available, Seconds(s.Compute), Seconds(s.Expansion+s.Stall), Seconds(s.Hop))
 	}
 	return b.String()
 }
@@ -311,7 +306,8 @@ func (p *Plan) unusedLines() []string {
 // shownRuns is of how many runs a stage says what it has.
 const shownRuns = 4
 
-func (s Stage) span() string {
+// Span describes the part of the model that the stage runs: "head 0-18 (19+0)".
+func (s Stage) Span() string {
 	text := fmt.Sprintf("%d-%d", s.First, s.First+s.Blocks-1)
 	if s.Blocks == 1 {
 		text = fmt.Sprint(s.First)
@@ -332,13 +328,8 @@ func (s Stage) span() string {
 	return text
 }
 
-// Span is what of the model the stage runs: "head 0-18 (19+0)".
-func (s Stage) Span() string { return s.span() }
-
-// CertificateText says how good the plan is: "optimal for the cost model", or how far from it at most.
-func (p *Plan) CertificateText() string { return p.certificate() }
-
-func (p *Plan) certificate() string {
+// CertificateText states how good the plan is: "optimal for the cost model", or its maximum distance from that.
+func (p *Plan) CertificateText() string {
 	switch {
 	case p.ByHand:
 		return "as allocated by hand"
@@ -347,7 +338,7 @@ func (p *Plan) certificate() string {
 	case p.Certificate.Optimal:
 		return "optimal for the cost model"
 	default:
-		return fmt.Sprintf("at most %.2f%% from optimal (bound %s)", 100*p.Certificate.Gap, perStep(p.Certificate.LowerBound))
+		return fmt.Sprintf("at most %.2f%% from optimal (bound %s)", 100*p.Certificate.Gap, PerStep(p.Certificate.LowerBound))
 	}
 }
 
@@ -357,22 +348,20 @@ func (p *Plan) oneHost(id NodeID) bool {
 }
 
 // SingleText compares the plan with the best that one host can do.
-func (p *Plan) SingleText() string { return p.single() }
-
-func (p *Plan) single() string {
+func (p *Plan) SingleText() string {
 	s := p.Single
 	switch {
 	case !s.Fits:
 		return fmt.Sprintf("none can hold the model (%s of weights)", p.Weights)
 	case p.oneHost(s.Node) && p.usesDevicesInParallel() && s.StepSeconds > p.StepSeconds*(1+1e-9):
-		return fmt.Sprintf("this plan; in one pipeline, without sharing tokens, %s, %.2f times as long", perStep(s.StepSeconds), s.StepSeconds/p.StepSeconds)
+		return fmt.Sprintf("this plan; in one pipeline, without sharing tokens, %s, %.2f times as long", PerStep(s.StepSeconds), s.StepSeconds/p.StepSeconds)
 	case p.oneHost(s.Node) && s.StepSeconds >= p.StepSeconds*(1-1e-9) && p.Narrowed:
 		return "this plan; no allowed split is faster"
 	case p.oneHost(s.Node) && s.StepSeconds >= p.StepSeconds*(1-1e-9):
 		return "this plan; no split is faster"
 	case s.StepSeconds < p.StepSeconds:
-		return fmt.Sprintf("%s alone is faster: %s, %.2f times as fast", s.Name, perStep(s.StepSeconds), p.StepSeconds/s.StepSeconds)
+		return fmt.Sprintf("%s alone is faster: %s, %.2f times as fast", s.Name, PerStep(s.StepSeconds), p.StepSeconds/s.StepSeconds)
 	default:
-		return fmt.Sprintf("%s alone takes %s, %.2f times as long", s.Name, perStep(s.StepSeconds), s.StepSeconds/p.StepSeconds)
+		return fmt.Sprintf("%s alone takes %s, %.2f times as long", s.Name, PerStep(s.StepSeconds), s.StepSeconds/p.StepSeconds)
 	}
 }

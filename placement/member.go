@@ -225,10 +225,10 @@ func (p *Plan) SharedText() string {
 		if s.KV != "" {
 			over += ", K and V in 8 bits"
 		}
-		text := fmt.Sprintf("tokens over %s: %s", over, perStep(p.StepSeconds))
+		text := fmt.Sprintf("tokens over %s: %s", over, PerStep(p.StepSeconds))
 		if p.Single.Fits {
-			one := duration(p.Single.StepSeconds)
-			if _, unit, _ := strings.Cut(one, " "); strings.HasSuffix(duration(p.StepSeconds), " "+unit) { // which stands there already
+			one := Seconds(p.Single.StepSeconds)
+			if _, unit, _ := strings.Cut(one, " "); strings.HasSuffix(Seconds(p.StepSeconds), " "+unit) { // which stands there already
 				one = strings.TrimSuffix(one, " "+unit)
 			}
 			if s.machines() == 1 {
@@ -347,7 +347,7 @@ func (p *Plan) late() string {
 			at := slices.IndexFunc(s.Members, func(m Member) bool { return m.Node == s.Wire.Node })
 			link = s.Members[max(0, at)].Name + "'s link"
 		}
-		return fmt.Sprintf("the link is too slow: in each model call the GPUs wait %s for %s", duration(waits), link)
+		return fmt.Sprintf("the link is too slow: in each model call the GPUs wait %s for %s", Seconds(waits), link)
 	}
 	return ""
 }

@@ -184,7 +184,7 @@ type Loss struct {
 func (l Loss) String() string {
 	switch {
 	case l.Continues:
-		return "continues at " + perStep(l.StepSeconds)
+		return "continues at " + PerStep(l.StepSeconds)
 	case l.Why != "":
 		return "stops: " + l.Why
 	default:

@@ -402,7 +402,7 @@ func Decide(p Problem, current *Plan, gain float64, opt Options) (Decision, erro
 		return Decision{Plan: best, Changed: true, Why: "the current plan cannot run: " + err.Error()}, nil
 	}
 	if kept.StepSeconds > (1+gain)*best.StepSeconds {
-		why := fmt.Sprintf("%s instead of %s, a gain of more than %.0f%%", perStep(best.StepSeconds), perStep(kept.StepSeconds), 100*gain)
+		why := fmt.Sprintf("%s instead of %s, a gain of more than %.0f%%", PerStep(best.StepSeconds), PerStep(kept.StepSeconds), 100*gain)
 		return Decision{Plan: best, Changed: true, Why: why}, nil
 	}
 	if !kept.SameCut(current) {
@@ -411,7 +411,7 @@ func Decide(p Problem, current *Plan, gain float64, opt Options) (Decision, erro
 	if err := completeKept(p, kept, best, opt); err != nil {
 		return Decision{}, err
 	}
-	why := fmt.Sprintf("kept at %s: the best, %s, gains less than %.0f%%", perStep(kept.StepSeconds), perStep(best.StepSeconds), 100*gain)
+	why := fmt.Sprintf("kept at %s: the best, %s, gains less than %.0f%%", PerStep(kept.StepSeconds), PerStep(best.StepSeconds), 100*gain)
 	return Decision{Plan: kept, Why: why}, nil
 }
 

@@ -103,10 +103,10 @@ func hasLogHeader(path string) bool {
 	return err == nil && head[8] == 0x08 && head[9] == 0x04
 }
 
-// readThrough reads every record of a database and returns how many entries of the
-// log are in it.
-func readThrough(path string) (applied uint64, err error) {
-	defer debug.SetPanicOnFault(debug.SetPanicOnFault(true)) // of a file that was cut off
+// viewDatabase reads etcd's database file in a read-only transaction. It returns an error instead of
+// crashing if the file is corrupt.
+func viewDatabase(path string, read func(*bbolt.Tx) error) (err error) {
+	defer debug.SetPanicOnFault(debug.SetPanicOnFault(true)) // a truncated file faults in its mapping
 	defer func() {
 		if p := recover(); p != nil {
 			err = fmt.Errorf("a database page is corrupt: %v", p)
@@ -114,10 +114,16 @@ func readThrough(path string) (applied uint64, err error) {
 	}()
 	db, err := bbolt.Open(path, 0o600, &bbolt.Options{ReadOnly: true, Timeout: boltPatience})
 	if err != nil {
-		return 0, err
+		return err
 	}
 	defer func() { err = errors.Join(err, db.Close()) }()
-	err = db.View(func(tx *bbolt.Tx) error {
+	return db.View(read)
+}
+
+// readThrough reads every record of a database and returns how many entries of the
+// log are in it.
+func readThrough(path string) (applied uint64, err error) {
+	err = viewDatabase(path, func(tx *bbolt.Tx) error {
 		if meta := tx.Bucket([]byte("meta")); meta != nil {
 			if v := meta.Get([]byte("consistent_index")); len(v) == 8 {
 				applied = binary.BigEndian.Uint64(v)

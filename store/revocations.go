@@ -12,7 +12,6 @@ import (
 	"maps"
 	"math"
 	"path/filepath"
-	"runtime/debug"
 	"slices"
 
 	"go.etcd.io/bbolt"
@@ -61,19 +60,8 @@ func ReadRevocations(dir string) (Revocations, error) {
 // in 17 bytes, followed by 't' for a deletion.
 func readRecords(path string, prefixes ...string) (records map[string]*mvccpb.KeyValue, revision int64, err error) {
 	const revisionBytes = 17
-	defer debug.SetPanicOnFault(debug.SetPanicOnFault(true)) // a truncated file faults in its mapping
-	defer func() {
-		if p := recover(); p != nil {
-			err = fmt.Errorf("the database is damaged: %v", p)
-		}
-	}()
-	db, err := bbolt.Open(path, 0o600, &bbolt.Options{ReadOnly: true, Timeout: boltPatience})
-	if err != nil {
-		return nil, 0, err
-	}
-	defer func() { err = errors.Join(err, db.Close()) }()
 	records = map[string]*mvccpb.KeyValue{}
-	err = db.View(func(tx *bbolt.Tx) error {
+	err = viewDatabase(path, func(tx *bbolt.Tx) error {
 		versions := tx.Bucket([]byte("key"))
 		if versions == nil {
 			return errors.New("the database has no records")

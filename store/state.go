@@ -95,10 +95,11 @@ func (s *Store) WatchState(ctx context.Context, fn func(*State) error) error {
 		}
 		changed := b.reset
 		for _, key := range b.deleted {
-			changed = next.drop(key) || changed
+			known, _ := next.apply(key, nil) // a removal decodes nothing
+			changed = changed || known
 		}
 		for _, kv := range b.put {
-			known, err := next.put(kv)
+			known, err := next.apply(string(kv.Key), kv)
 			if err != nil {
 				return err
 			}
@@ -127,7 +128,7 @@ func (s *Store) ReadState(ctx context.Context) (*State, error) {
 	st := newState()
 	st.Revision = resp.Header.Revision
 	for _, kv := range resp.Kvs {
-		if _, err := st.put(kv); err != nil {
+		if _, err := st.apply(string(kv.Key), kv); err != nil {
 			return nil, err
 		}
 	}
@@ -138,9 +139,9 @@ func parts(key string) []string {
 	return strings.Split(strings.TrimPrefix(key, root), "/")
 }
 
-// put takes a record in; keys of other kinds are not known.
-func (st *State) put(kv *mvccpb.KeyValue) (known bool, err error) {
-	p := parts(string(kv.Key))
+// apply stores a key's record, or removes it if kv is nil. It ignores keys that are not part of a State.
+func (st *State) apply(key string, kv *mvccpb.KeyValue) (known bool, err error) {
+	p := parts(key)
 	switch {
 	case len(p) == 2 && p[0] == kindNodes:
 		err = take(st.Nodes, p[1], kv)
@@ -177,49 +178,16 @@ func (st *State) put(kv *mvccpb.KeyValue) (known bool, err error) {
 }
 
 func take[K comparable, T proto.Message](m map[K]Entry[T], key K, kv *mvccpb.KeyValue) error {
+	if kv == nil {
+		delete(m, key)
+		return nil
+	}
 	e, err := decode[T](kv)
 	if err != nil {
 		return err
 	}
 	m[key] = e
 	return nil
-}
-
-func (st *State) drop(key string) (known bool) {
-	p := parts(key)
-	switch {
-	case len(p) == 2 && p[0] == kindNodes:
-		delete(st.Nodes, p[1])
-	case len(p) == 2 && p[0] == kindLinks:
-		delete(st.Links, p[1])
-	case len(p) == 2 && p[0] == kindModels:
-		delete(st.Models, p[1])
-	case len(p) == 3 && p[0] == kindHolders:
-		delete(st.Holders, NodeOf{p[1], p[2]})
-	case len(p) == 3 && p[0] == kindDeployments && p[2] == partSpec:
-		delete(st.Specs, p[1])
-	case len(p) == 3 && p[0] == kindDeployments && p[2] == partPlan:
-		delete(st.Plans, p[1])
-	case len(p) == 3 && p[0] == kindObserved:
-		delete(st.Observed, NodeOf{p[1], p[2]})
-	case len(p) == 2 && p[0] == kindNames:
-		delete(st.Names, p[1])
-	case len(p) == 2 && p[0] == kindLeft:
-		delete(st.Left, p[1])
-	case len(p) == 2 && p[0] == kindCordons:
-		delete(st.Cordons, p[1])
-	case len(p) == 3 && p[0] == kindBlames:
-		delete(st.Blames, NodeOf{p[1], p[2]})
-	case len(p) == 3 && p[0] == kindDeployments && p[2] == partNext:
-		delete(st.Nexts, p[1])
-	case len(p) == 3 && p[0] == kindClaims:
-		delete(st.Claims, NodeOf{p[1], p[2]})
-	case len(p) == 2 && p[0] == kindFrees:
-		delete(st.Frees, p[1])
-	default:
-		return false
-	}
-	return true
 }
 
 // Lasting is the revision at which a record changed last that outlives its writer.

@@ -112,13 +112,8 @@ func ParseConnection(text string) (Connection, error) {
 }
 
 func (n Connection) validate() error {
-	if len(n.Addresses) == 0 || len(n.Addresses) > maxAddresses {
-		return fmt.Errorf("%d addresses, want 1 to %d", len(n.Addresses), maxAddresses)
-	}
-	for _, a := range n.Addresses {
-		if err := validAddress(a); err != nil {
-			return err
-		}
+	if err := validAddresses(n.Addresses); err != nil {
+		return err
 	}
 	if n.CA == nil || !n.CA.IsCA {
 		return errors.New("its CA certificate is invalid")

@@ -193,13 +193,8 @@ func fixed(enc *base64.Encoding, dst []byte, text string) error {
 }
 
 func (t Token) validate() error {
-	if len(t.Addresses) == 0 || len(t.Addresses) > maxAddresses {
-		return fmt.Errorf("%d addresses, want 1 to %d", len(t.Addresses), maxAddresses)
-	}
-	for _, a := range t.Addresses {
-		if err := validAddress(a); err != nil {
-			return err
-		}
+	if err := validAddresses(t.Addresses); err != nil {
+		return err
 	}
 	if err := validCluster(t.Cluster); err != nil {
 		return err
@@ -213,6 +208,18 @@ func (t Token) validate() error {
 func validCluster(id string) error {
 	if len(id) != clusterIDChars || strings.Trim(id, "abcdefghijklmnopqrstuvwxyz234567") != "" {
 		return fmt.Errorf("cluster id %.40q is not %d characters of base32", id, clusterIDChars)
+	}
+	return nil
+}
+
+func validAddresses(addresses []string) error {
+	if len(addresses) == 0 || len(addresses) > maxAddresses {
+		return fmt.Errorf("%d addresses, want 1 to %d", len(addresses), maxAddresses)
+	}
+	for _, a := range addresses {
+		if err := validAddress(a); err != nil {
+			return err
+		}
 	}
 	return nil
 }

@@ -31,48 +31,31 @@ func (o *Ops[T]) Scale(dst, x Rows[T], factor float32, rows, n int) {
 	}
 }
 
-// SiLU writes x · sigmoid(x), within 4 ulp in f32.
-func (o *Ops[T]) SiLU(dst, x Rows[T], rows, n int) {
+// mapRows applies a kernel with one operand to every row.
+func mapRows[T Elem](kernel func(dst, x []T), dst, x Rows[T], rows, n int) {
 	for i := range rows {
-		o.k.silu(dst.row(i, n), x.row(i, n))
+		kernel(dst.row(i, n), x.row(i, n))
 	}
 }
+
+// SiLU writes x · sigmoid(x), within 4 ulp in f32.
+func (o *Ops[T]) SiLU(dst, x Rows[T], rows, n int) { mapRows(o.k.silu, dst, x, rows, n) }
 
 // GELUTanh writes 0.5·x·(1 + tanh(√(2/π)·(x + 0.044715·x³))), within 4 ulp in
 // f32; in bf16 the true value, rounded, but within 0.01 ulp of a tie.
-func (o *Ops[T]) GELUTanh(dst, x Rows[T], rows, n int) {
-	for i := range rows {
-		o.k.gelu(dst.row(i, n), x.row(i, n))
-	}
-}
+func (o *Ops[T]) GELUTanh(dst, x Rows[T], rows, n int) { mapRows(o.k.gelu, dst, x, rows, n) }
 
 // GELU writes x·Φ(x), within 5 ulp in f32.
-func (o *Ops[T]) GELU(dst, x Rows[T], rows, n int) {
-	for i := range rows {
-		o.k.geluErf(dst.row(i, n), x.row(i, n))
-	}
-}
+func (o *Ops[T]) GELU(dst, x Rows[T], rows, n int) { mapRows(o.k.geluErf, dst, x, rows, n) }
 
 // Tanh writes tanh(x), within 4 ulp in f32.
-func (o *Ops[T]) Tanh(dst, x Rows[T], rows, n int) {
-	for i := range rows {
-		o.k.tanh(dst.row(i, n), x.row(i, n))
-	}
-}
+func (o *Ops[T]) Tanh(dst, x Rows[T], rows, n int) { mapRows(o.k.tanh, dst, x, rows, n) }
 
 // Sigmoid writes 1/(1 + exp(−x)), within 4 ulp in f32.
-func (o *Ops[T]) Sigmoid(dst, x Rows[T], rows, n int) {
-	for i := range rows {
-		o.k.sigmoid(dst.row(i, n), x.row(i, n))
-	}
-}
+func (o *Ops[T]) Sigmoid(dst, x Rows[T], rows, n int) { mapRows(o.k.sigmoid, dst, x, rows, n) }
 
 // ReLU writes x, or 0 where x is below it.
-func (o *Ops[T]) ReLU(dst, x Rows[T], rows, n int) {
-	for i := range rows {
-		o.k.relu(dst.row(i, n), x.row(i, n))
-	}
-}
+func (o *Ops[T]) ReLU(dst, x Rows[T], rows, n int) { mapRows(o.k.relu, dst, x, rows, n) }
 
 // Modulate writes fma(x, t, shift) with t = 1 + scale, rounded to T; scale and
 // shift [n] are those of every row.
