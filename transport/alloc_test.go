@@ -9,6 +9,7 @@ import (
 )
 
 func TestAlloc(t *testing.T) {
+	parallel(t)
 	for _, n := range []int{0, 1, 4095, 1 << 20, 2<<20 + 1, 5 << 20} {
 		b, free, err := Alloc(n)
 		if err != nil {

@@ -15,6 +15,7 @@ import (
 // A connection that hangs says nothing of the node, and a node that takes connections
 // but does not speak is not there.
 func TestReaches(t *testing.T) {
+	parallel(t)
 	f := &fixture{t: t, ca: newTestCA(t)}
 	mute, other := net.Pipe()
 	defer func() { _ = other.Close() }()

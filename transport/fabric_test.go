@@ -130,6 +130,7 @@ func until(t *testing.T, what string, is func() bool, transfer func()) {
 }
 
 func TestPayloadsGoByFabric(t *testing.T) {
+	parallel(t)
 	f, opened := crossed(t)
 	a, b, addr := f.pair(nil, nil)
 	byB, byA := (*opened)[0], (*opened)[1]
@@ -161,6 +162,7 @@ func TestPayloadsGoByFabric(t *testing.T) {
 
 // What is damaged on the way, or written late into a slot that is in use, is sent again.
 func TestDamageOnFabric(t *testing.T) {
+	parallel(t)
 	f, opened := crossed(t)
 	a, b, addr := f.pair(nil, nil)
 	(*opened)[1].damage.Store(2)
@@ -180,6 +182,7 @@ func TestDamageOnFabric(t *testing.T) {
 
 // A fabric that fails costs no transfer: payloads take the rails.
 func TestFabricThatFails(t *testing.T) {
+	parallel(t)
 	f, opened := crossed(t)
 	a, b, addr := f.pair(nil, nil)
 	(*opened)[1].fail.Store(true)
@@ -207,6 +210,7 @@ func TestFabricThatFails(t *testing.T) {
 // A frame that is longer than a slot of a bounce buffer takes the rail: a probe has frames of one
 // length for all rails, of which some may do without the fabric.
 func TestFrameLongerThanASlot(t *testing.T) {
+	parallel(t)
 	f, opened := crossed(t)
 	a, _, addr := f.pair(nil, nil)
 	r, err := a.openRail(t.Context(), target{addr, "b"}, newOrder(), header{kind: kindHello, offset: helloProbe}, nil)
@@ -230,6 +234,7 @@ func TestFrameLongerThanASlot(t *testing.T) {
 
 // Both ends must want it, and have the same of it.
 func TestNoFabricInCommon(t *testing.T) {
+	parallel(t)
 	for name, c := range map[string]struct {
 		editA, editB func(*Config)
 		want         Carrier
@@ -256,6 +261,7 @@ func TestNoFabricInCommon(t *testing.T) {
 }
 
 func TestGreetingWithPort(t *testing.T) {
+	parallel(t)
 	want := greeting{features: featureClear, port: []byte("1.13\x00address")}
 	text := want.encode()
 	if g, err := parseGreeting(text); err != nil || string(g.port) != string(want.port) {
@@ -272,6 +278,7 @@ func TestGreetingWithPort(t *testing.T) {
 // Bounce buffers are as many as rails need at a time, and go when nobody has used them for long: a
 // peer that comes again and again leaves nothing.
 func TestDocksGoBack(t *testing.T) {
+	parallel(t)
 	synctest.Test(t, func(t *testing.T) {
 		f := newNearFabric()
 		p := newPort(&Config{Clear: true, Secure: func(context.Context, net.Conn, NodeID) (*tls.Conn, error) { return nil, ErrNoRails },
@@ -329,6 +336,7 @@ func TestDocksGoBack(t *testing.T) {
 // What a peer says to have put in a bounce buffer is no longer than a slot: the rest would be what is
 // there already, and the checksum would tell the peer of it.
 func TestPayloadLongerThanASlot(t *testing.T) {
+	parallel(t)
 	r := &rail{crossing: &rdmaPath{in: bounceBuffer{data: make([]byte, shmBufferBytes)}}}
 	dst := pattern(railChunkBytes+1, 1)
 	h := header{sum: xxh3.Hash(append(make([]byte, railChunkBytes), dst[railChunkBytes]))}

@@ -11,3 +11,5 @@ import "testing"
 var fabrics = map[string]func(testing.TB) (fabric, error){
 	"RDMA of one process": func(testing.TB) (fabric, error) { return newNearFabric(), nil },
 }
+
+func parallel(t *testing.T) { t.Parallel() }

@@ -118,6 +118,7 @@ func everyCarrier(t *testing.T, test func(t *testing.T, f *fixture)) {
 
 // carriers are those whose payloads are on connections, where a test meets them.
 func carriers(t *testing.T, test func(t *testing.T, f *fixture)) {
+	parallel(t)
 	ca := newTestCA(t)
 	for name, f := range map[string]fixture{
 		"grpc": {}, "grpc over tls": {ca: ca}, "rails": {ca: ca, rails: true}, "clear rails": {ca: ca, rails: true, clear: true},
@@ -147,6 +148,10 @@ func virtualCarriers(t *testing.T, test func(t *testing.T, f *fixture)) {
 func inVirtualTime(t *testing.T, test func(t *testing.T, f *fixture)) {
 	synctest.Test(t, func(t *testing.T) { test(t, &fixture{t: t, virtual: new(memnet.Network)}) })
 }
+
+// keepConnections gives a sender a minute to release the buffer of a refused transfer. By default
+// it closes the connection after 50 ms, which a busy machine exceeds.
+func keepConnections(c *Config) { c.releaseTimeout = time.Minute }
 
 // dialTCP dials on the fixture's network, when a Host calls it.
 func dialTCP(ctx context.Context, addr string) (net.Conn, error) {
@@ -390,6 +395,8 @@ func (f *fixture) pattern(n int, seed uint64) []byte {
 }
 
 // pattern is n bytes that differ by position and seed.
+//
+//go:norace
 func pattern(n int, seed uint64) []byte {
 	b := make([]byte, n+8)
 	x := seed*0x9e3779b97f4a7c15 + 1

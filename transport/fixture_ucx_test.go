@@ -19,3 +19,6 @@ func openUCX(transports string) func(testing.TB) (fabric, error) {
 		return openFabric()
 	}
 }
+
+// parallel does nothing, because the fabrics above change the environment.
+func parallel(*testing.T) {}

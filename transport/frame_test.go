@@ -23,6 +23,7 @@ func sampleHeader() header {
 }
 
 func TestHeaderRoundTrip(t *testing.T) {
+	parallel(t)
 	want := sampleHeader()
 	b := make([]byte, headerBytes)
 	want.put(b)
@@ -36,6 +37,7 @@ func TestHeaderRoundTrip(t *testing.T) {
 }
 
 func TestHeaderRefusals(t *testing.T) {
+	parallel(t)
 	raw := func(at int, v byte) func([]byte) { return func(b []byte) { b[at] = v } }
 	le := binary.LittleEndian
 	u64 := func(at int, v uint64) func([]byte) { return func(b []byte) { le.PutUint64(b[at:], v) } }
@@ -85,6 +87,7 @@ func TestHeaderRefusals(t *testing.T) {
 }
 
 func TestReplyRoundTripAndRefusals(t *testing.T) {
+	parallel(t)
 	want := reply{kind: kindRefusal, code: codeLength, transfer: 5, position: 6, message: "why"}
 	b := want.encode()
 	got, err := parseReply(b)
@@ -110,6 +113,7 @@ func TestReplyRoundTripAndRefusals(t *testing.T) {
 }
 
 func TestEveryCodeHasItsSentinel(t *testing.T) {
+	parallel(t)
 	for c := codeMalformed; c <= lastCode; c++ {
 		if c == codeGap {
 			continue // to its sender an unexpected frame
@@ -178,6 +182,7 @@ func FuzzParseReply(f *testing.F) {
 
 // TestCorpusIsCommitted keeps the fuzz targets from losing their seeds.
 func TestCorpusIsCommitted(t *testing.T) {
+	parallel(t)
 	for _, target := range []string{"FuzzParseHeader", "FuzzParseHeaderFields", "FuzzParseReply"} {
 		seeds, err := filepath.Glob(filepath.Join("testdata", "fuzz", target, "*"))
 		if err != nil || len(seeds) == 0 {

@@ -16,6 +16,7 @@ import (
 )
 
 func TestDialSurvivesLostSYNs(t *testing.T) {
+	parallel(t)
 	for name, tc := range map[string]struct {
 		lost     int32 // the first attempts get no answer
 		answer   error
@@ -55,6 +56,7 @@ func TestDialSurvivesLostSYNs(t *testing.T) {
 }
 
 func TestDialClosesTheSlowerConnection(t *testing.T) {
+	parallel(t)
 	synctest.Test(t, func(t *testing.T) {
 		slow, slowPeer := net.Pipe()
 		fast, _ := net.Pipe()

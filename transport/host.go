@@ -57,6 +57,8 @@ type Config struct {
 	Logger    *slog.Logger // nil logs nothing
 
 	openFabric func() (fabric, error) // nil: RDMA, where this build knows it
+	// releaseTimeout replaces sourceGrace after a failed transfer, in tests that count connections.
+	releaseTimeout time.Duration
 }
 
 const (

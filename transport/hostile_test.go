@@ -10,6 +10,7 @@ import (
 
 // Who writes nothing again and again fills no queue without end.
 func TestCompletionsThatNobodySees(t *testing.T) {
+	parallel(t)
 	a, b, addr := (&fixture{t: t}).pair(nil, nil)
 	r, _ := register(t, b, 10, OnQueue(newQueue())) // which nobody runs
 	write := func() error { return a.WriteImm(t.Context(), addr, "b", r.Key(), 0, nil, Immediate{}) }
@@ -24,6 +25,7 @@ func TestCompletionsThatNobodySees(t *testing.T) {
 
 // A node that opens connection after connection leaves room for the others.
 func TestRailsOfOneNode(t *testing.T) {
+	parallel(t)
 	_, b, _ := (&fixture{t: t}).pair(nil, nil)
 	for range maxRails {
 		if !b.countRail("a", 1) {
@@ -44,6 +46,7 @@ func TestRailsOfOneNode(t *testing.T) {
 // Acknowledgements that bring nothing do not make up for damage: a peer that goes on with
 // both keeps a transfer no longer than maxIntegrity allows.
 func TestAcknowledgedButDamaged(t *testing.T) {
+	parallel(t)
 	a, _, _ := (&fixture{t: t}).pair(nil, nil)
 	l := &link{host: a, slots: make(chan struct{}, 1)}
 	l.slots <- struct{}{}
@@ -63,6 +66,7 @@ func TestAcknowledgedButDamaged(t *testing.T) {
 // A forward's input is written from the first byte on: else the stage would compute with what
 // the forward before has left there.
 func TestWriteBehindTheFirstByte(t *testing.T) {
+	parallel(t)
 	a, b, addr := (&fixture{t: t}).pair(nil, nil)
 	r, buf := register(t, b, 100, Whole())
 	if err := a.WriteImm(t.Context(), addr, "b", r.Key(), 10, [][]byte{{1}}, Immediate{}); !errors.Is(err, ErrOutOfRange) {

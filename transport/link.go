@@ -4,6 +4,7 @@
 package transport
 
 import (
+	"cmp"
 	"context"
 	"crypto/rand"
 	"errors"
@@ -178,7 +179,7 @@ func (l *link) cancel(t *transfer, cause error) {
 // release waits until nothing refers to t's bytes.
 func (l *link) release(t *transfer) {
 	l.mu.Lock()
-	holds, patience := slices.Clone(t.holds), sourceGrace
+	holds, patience := slices.Clone(t.holds), cmp.Or(l.host.cfg.releaseTimeout, sourceGrace)
 	if t.err == nil { // the peer is there, and says soon that it has done with what was passed by reference
 		patience = l.host.cfg.SilentFor
 	}

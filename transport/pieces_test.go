@@ -14,6 +14,7 @@ import (
 
 // However a payload lies in memory, its pieces are its bytes, and all but the last are full.
 func TestCut(t *testing.T) {
+	parallel(t)
 	all := pattern(5*pieceBytes, 1)
 	rapid.Check(t, func(t *rapid.T) {
 		var from [][]byte
@@ -40,7 +41,8 @@ func TestCut(t *testing.T) {
 
 // Pieces that nobody wants are skipped: what follows on the connection is well.
 func TestRefusedPieces(t *testing.T) {
-	a, b, addr := (&fixture{t: t, ca: newTestCA(t), rails: true}).pair(nil, nil)
+	parallel(t)
+	a, b, addr := (&fixture{t: t, ca: newTestCA(t), rails: true}).pair(keepConnections, nil)
 	const n = 9<<20 + 5
 	src := pattern(n, 1)
 	gone := RemoteKey{Region: 99, Bytes: n}
@@ -59,6 +61,7 @@ func TestRefusedPieces(t *testing.T) {
 
 // On a slow link a payload is sealed whole: who cancels has its buffer back before it is sent.
 func TestNoPiecesOnSlowLinks(t *testing.T) {
+	parallel(t)
 	a, _, addr := (&fixture{t: t, ca: newTestCA(t), rails: true}).pair(nil, nil)
 	r, err := a.openRail(t.Context(), target{addr, "b"}, newOrder(), header{kind: kindHello, offset: helloProbe}, nil)
 	if err != nil {

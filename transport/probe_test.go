@@ -75,12 +75,13 @@ func (b *bucket) take(n float64) {
 }
 
 func TestProbeSeesThroughTokenBuckets(t *testing.T) {
+	parallel(t)
 	for _, rate := range []float64{125e6, 12.5e6, 1.25e6} {
 		inVirtualTime(t, func(t *testing.T, f *fixture) {
 			f.host("b", f.listen(addrB), nil)
 			a := f.host("a", nil, func(c *Config) {
 				c.DialContext = func(ctx context.Context, addr string) (net.Conn, error) {
-					raw, err := dialTCP(ctx, addr)
+					raw, err := f.virtual.Dial(t.Context(), addr) // not as a probe, whose rate the network limits
 					if err != nil {
 						return nil, err
 					}

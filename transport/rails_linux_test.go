@@ -11,6 +11,7 @@ import (
 
 // A frame whose turn never comes keeps no goroutine once its peer is gone.
 func TestPeerGoesWhileAFrameWaitsForItsTurn(t *testing.T) {
+	parallel(t)
 	a, b, addr := (&fixture{t: t, ca: newTestCA(t), rails: true}).pair(nil, nil)
 	r, err := a.openRail(t.Context(), target{addr, "b"}, newOrder(), header{kind: kindHello, transfer: 1}, nil)
 	if err != nil {

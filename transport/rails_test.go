@@ -16,6 +16,7 @@ import (
 
 // Nodes of the last release know nothing of rails, and are not known to have any.
 func TestPeerOfTheLastRelease(t *testing.T) {
+	parallel(t)
 	ca := newTestCA(t)
 	for name, newer := range map[string]NodeID{"target": "b", "sender": "a"} {
 		t.Run("with a newer "+name, func(t *testing.T) {
@@ -41,6 +42,7 @@ func TestPeerOfTheLastRelease(t *testing.T) {
 // A connection that is damaged, or says what no sender of ours says, ends; what it was
 // about resumes on the next one, or is refused.
 func TestDamagedRailResumes(t *testing.T) {
+	parallel(t)
 	f := &fixture{t: t, ca: newTestCA(t), rails: true}
 	var large atomic.Int32 // writes; no lock, for one rail's waits until another's is through
 	a, b, addr := f.pair(func(c *Config) {
@@ -68,6 +70,7 @@ func TestDamagedRailResumes(t *testing.T) {
 
 // Whoever proves an identity and then says nothing, or nonsense, costs one connection.
 func TestRailsThatSayNonsense(t *testing.T) {
+	parallel(t)
 	f := &fixture{t: t, ca: newTestCA(t), rails: true}
 	a, b, addr := f.pair(nil, nil)
 	dial := func() *tls.Conn {
@@ -137,6 +140,7 @@ func TestRailsThatSayNonsense(t *testing.T) {
 
 // A frame whose turn never comes keeps no Host from closing.
 func TestCloseWhileAFrameWaitsForItsTurn(t *testing.T) {
+	parallel(t)
 	for name, c := range map[string]struct {
 		session uint64
 		kind    frameKind
@@ -167,6 +171,7 @@ func TestCloseWhileAFrameWaitsForItsTurn(t *testing.T) {
 
 // Nor does a peer that asks for more than is answered at a time, and takes nothing.
 func TestCloseWhileTooMuchIsAsked(t *testing.T) {
+	parallel(t)
 	a, b, addr := (&fixture{t: t, ca: newTestCA(t), rails: true}).pair(nil, nil)
 	region, _ := register(t, b, 32<<20, Readable())
 	r, err := a.openRail(t.Context(), target{addr, "b"}, newOrder(), header{kind: kindHello, transfer: 1, offset: helloReads}, nil)

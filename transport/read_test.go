@@ -177,6 +177,7 @@ func dialer(dials *atomic.Int64, edit func(n int) func(c net.Conn, p []byte) (in
 }
 
 func TestReadResumesAfterThreeCuts(t *testing.T) {
+	parallel(t)
 	for _, secure := range []bool{false, true} {
 		t.Run(fmt.Sprintf("tls=%v", secure), func(t *testing.T) {
 			inVirtualTime(t, func(t *testing.T, f *fixture) {
@@ -219,6 +220,7 @@ func TestReadResumesAfterThreeCuts(t *testing.T) {
 }
 
 func TestReadFromDamagedLink(t *testing.T) {
+	parallel(t)
 	for _, c := range []struct {
 		name  string
 		flips int64
@@ -281,6 +283,7 @@ func testReadFromNobody(t *testing.T, f *fixture) {
 
 // A peer that is frozen, or whose cable is pulled, keeps its connections.
 func TestReadFromSilentPeerEndsAfterTwoSeconds(t *testing.T) {
+	parallel(t)
 	inVirtualTime(t, func(t *testing.T, f *fixture) {
 		b := f.host("b", f.listen(addrB), nil)
 		var frozen atomic.Bool
@@ -437,6 +440,7 @@ func testCloseFailsReads(t *testing.T, f *fixture) {
 }
 
 func TestReadFromAnotherIdentityOrAnOldBuild(t *testing.T) {
+	parallel(t)
 	f := &fixture{t: t, ca: newTestCA(t)}
 	a, b, addr := f.pair(func(c *Config) { c.RedialFor = 100 * time.Millisecond }, nil)
 	r, _ := register(t, b, 10, Readable())
@@ -460,6 +464,7 @@ func TestReadFromAnotherIdentityOrAnOldBuild(t *testing.T) {
 
 // Requests that no reader of ours sends are refused, and the stream goes on.
 func TestReadRequestsOutOfOrder(t *testing.T) {
+	parallel(t)
 	f := &fixture{t: t}
 	a, b, addr := f.pair(nil, nil)
 	r, buf := register(t, b, 1000, Readable())
@@ -519,6 +524,7 @@ func (o *once) RecvMsg(m any) error {
 
 // What a peer sends instead of the bytes that were asked for is not placed.
 func TestReadOfWhatWasNotAsked(t *testing.T) {
+	parallel(t)
 	chunk := func(edit func(*header)) []byte {
 		h := header{kind: kindChunk, flags: flagFirst | flagLast, transfer: 1, region: 9, total: 4}
 		edit(&h)

@@ -12,6 +12,7 @@ import (
 )
 
 func TestReason(t *testing.T) {
+	parallel(t)
 	for said, want := range map[string]string{
 		`connection error: desc = "transport: Error while dialing: dial tcp 127.0.0.1:7800: connect: connection refused"`:                             "connection refused",
 		`connection error: desc = "transport: Error while dialing: dial tcp 10.0.0.2:7800: i/o timeout"`:                                              "dial tcp 10.0.0.2:7800: i/o timeout",

@@ -101,6 +101,7 @@ func last(h header) header {
 }
 
 func TestFramesOutOfOrder(t *testing.T) {
+	parallel(t)
 	f := &fixture{t: t}
 	a, b, addr := f.pair(nil, nil)
 	r, buf := register(t, b, 1000)
@@ -131,6 +132,7 @@ func TestFramesOutOfOrder(t *testing.T) {
 }
 
 func TestFramesThatChangeTheirMind(t *testing.T) {
+	parallel(t)
 	f := &fixture{t: t}
 	a, b, addr := f.pair(nil, nil)
 	r, _ := register(t, b, 1000)
@@ -164,6 +166,7 @@ func TestFramesThatChangeTheirMind(t *testing.T) {
 }
 
 func TestAbortAndGivenUpTransfers(t *testing.T) {
+	parallel(t)
 	f := &fixture{t: t}
 	a, b, addr := f.pair(nil, nil)
 	r, _ := register(t, b, 1000)
@@ -190,6 +193,7 @@ func TestAbortAndGivenUpTransfers(t *testing.T) {
 }
 
 func TestNewerStreamFencesTheOlder(t *testing.T) {
+	parallel(t)
 	f := &fixture{t: t}
 	a, b, addr := f.pair(nil, nil)
 	r, buf := register(t, b, 1000)
@@ -216,6 +220,7 @@ func TestNewerStreamFencesTheOlder(t *testing.T) {
 
 // A resumed transfer may come in frames of another length than before.
 func TestResumedInOtherFrames(t *testing.T) {
+	parallel(t)
 	f := &fixture{t: t}
 	a, b, addr := f.pair(nil, nil)
 	r, buf := register(t, b, 1000)
@@ -234,6 +239,7 @@ func TestResumedInOtherFrames(t *testing.T) {
 }
 
 func TestLinksOfEndedProcessesAreForgotten(t *testing.T) {
+	parallel(t)
 	f := &fixture{t: t}
 	_, b, _ := f.pair(nil, nil)
 	busy := b.attach(Peer{Node: "a"}, [16]byte{0})
@@ -249,6 +255,7 @@ func TestLinksOfEndedProcessesAreForgotten(t *testing.T) {
 }
 
 func TestUnreachableAfterOneSecond(t *testing.T) {
+	parallel(t)
 	inVirtualTime(t, func(t *testing.T, f *fixture) {
 		a := f.host("a", nil, func(c *Config) {
 			c.DialContext = func(context.Context, string) (net.Conn, error) { return nil, errors.New("no route") }
@@ -263,6 +270,7 @@ func TestUnreachableAfterOneSecond(t *testing.T) {
 }
 
 func TestIdleStreamStaysUpForADay(t *testing.T) {
+	parallel(t)
 	inVirtualTime(t, func(t *testing.T, f *fixture) {
 		b := f.host("b", f.listen(addrB), nil)
 		a := f.host("a", nil, nil)

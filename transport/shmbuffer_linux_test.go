@@ -28,6 +28,7 @@ func lending(t *testing.T) *shmServer {
 }
 
 func TestShelfThatIsTooShort(t *testing.T) {
+	parallel(t)
 	l := lending(t)
 	s, err := l.newBuffer("b")
 	if err != nil {
@@ -59,6 +60,7 @@ func TestShelfThatIsTooShort(t *testing.T) {
 }
 
 func TestShelfIsForOnePeer(t *testing.T) {
+	parallel(t)
 	l := lending(t)
 	for _, owner := range []NodeID{"b", "c"} {
 		s, err := l.newBuffer(owner)
@@ -80,6 +82,7 @@ func TestShelfIsForOnePeer(t *testing.T) {
 
 // Whoever calls and says nothing keeps no peer waiting, however many they are.
 func TestSilentBorrowers(t *testing.T) {
+	parallel(t)
 	l := lending(t)
 	s, err := l.newBuffer("b")
 	if err != nil {
@@ -102,6 +105,7 @@ func TestSilentBorrowers(t *testing.T) {
 
 // A peer may say that a slot is free while it is being filled.
 func TestSlotThatIsFreeTwice(t *testing.T) {
+	parallel(t)
 	f := &fixture{t: t, ca: newTestCA(t), rails: true, near: true}
 	a, _, addr := f.pair(nil, nil)
 	r, err := a.openRail(t.Context(), target{addr, "b"}, newOrder(), header{kind: kindHello, offset: helloProbe}, nil)
@@ -123,6 +127,7 @@ func TestSlotThatIsFreeTwice(t *testing.T) {
 // Shelves go back with what they were made for, also where that never began: here the time
 // for opening is over while the last hello is on its way.
 func TestShelvesGoBack(t *testing.T) {
+	parallel(t)
 	late := func(c *Config) {
 		c.RedialFor = time.Second
 		c.DialContext = func(ctx context.Context, addr string) (net.Conn, error) {
@@ -171,6 +176,7 @@ func TestShelvesGoBack(t *testing.T) {
 // Processes that do without shared memory since it has failed once look again, also where
 // their connections stand all the while.
 func TestSharedMemoryAgain(t *testing.T) {
+	parallel(t)
 	a, b, addr := (&fixture{t: t, ca: newTestCA(t), rails: true, near: true}).pair(nil, nil)
 	r, _ := register(t, b, 10)
 	until := time.Now().Add(time.Second)
@@ -196,6 +202,7 @@ func TestSharedMemoryAgain(t *testing.T) {
 
 // A neighbour's memory that would take every address of this process is not mapped.
 func TestSharedMemoryThatIsTooLong(t *testing.T) {
+	parallel(t)
 	l := lending(t)
 	long, err := unix.MemfdCreate("long", unix.MFD_CLOEXEC|unix.MFD_ALLOW_SEALING)
 	if err != nil {

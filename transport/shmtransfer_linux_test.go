@@ -21,6 +21,7 @@ func nearby(t *testing.T) *fixture {
 // What was passed by reference may change once WriteImm has returned, whatever the peer does with it:
 // it completes nothing of it.
 func TestShownThenWithdrawn(t *testing.T) {
+	parallel(t)
 	f := nearby(t)
 	a, b, addr := f.pair(nil, nil)
 	const n = 20 << 20
@@ -55,6 +56,7 @@ func TestShownThenWithdrawn(t *testing.T) {
 
 // Deregister waits for no peer that looks at the region.
 func TestDeregisterWhatIsShown(t *testing.T) {
+	parallel(t)
 	reached, open := make(chan struct{}), make(chan struct{})
 	var dials atomic.Int64
 	var once sync.Once
@@ -94,6 +96,7 @@ func TestDeregisterWhatIsShown(t *testing.T) {
 // A peer may look at memory, not change it; and when the owner frees it, it is free, also
 // where the peer goes on looking.
 func TestAreaIsItsOwners(t *testing.T) {
+	parallel(t)
 	l := lending(t)
 	var m Memory
 	buf, free, err := m.Alloc(3 << 20)
@@ -137,6 +140,7 @@ func TestAreaIsItsOwners(t *testing.T) {
 
 // What is longer than a chunk may be is passed by reference as a part of a transfer alone.
 func TestShownProbeThatIsTooLong(t *testing.T) {
+	parallel(t)
 	f := nearby(t)
 	a, b, addr := f.pair(nil, nil)
 	r, err := a.openRail(t.Context(), target{addr, "b"}, newOrder(), header{kind: kindHello, offset: helloProbe}, nil)

@@ -48,7 +48,7 @@ func testWrite(t *testing.T, f *fixture) {
 func TestRefusals(t *testing.T) { everyCarrier(t, testRefusals) }
 
 func testRefusals(t *testing.T, f *fixture) {
-	a, b, addr := f.pair(nil, func(c *Config) {
+	a, b, addr := f.pair(keepConnections, func(c *Config) {
 		c.Accept = func(_ Peer, r RegionInfo, imm Immediate, total uint64) error {
 			switch imm.Step {
 			case 100:
@@ -191,6 +191,7 @@ func (k *flipper) dial(ctx context.Context, addr string) (net.Conn, error) {
 const filler = 0xa7
 
 func TestFlippedByteIsResentOrReported(t *testing.T) {
+	parallel(t)
 	cases := []struct {
 		name  string
 		flips int
@@ -224,6 +225,7 @@ func TestFlippedByteIsResentOrReported(t *testing.T) {
 }
 
 func TestFlippedByteUnderTLSBreaksAndResumes(t *testing.T) {
+	parallel(t)
 	f := &fixture{t: t, ca: newTestCA(t)}
 	var writes, flips atomic.Int32
 	a, b, addr := f.pair(func(c *Config) {
@@ -278,6 +280,7 @@ func testUnreachable(t *testing.T, f *fixture) {
 }
 
 func TestOtherIdentityIsNotWrittenTo(t *testing.T) {
+	parallel(t)
 	f := &fixture{t: t, ca: newTestCA(t)}
 	a, b, addr := f.pair(func(c *Config) { c.RedialFor = 100 * time.Millisecond }, nil)
 	r, _ := register(t, b, 10)
@@ -288,6 +291,7 @@ func TestOtherIdentityIsNotWrittenTo(t *testing.T) {
 }
 
 func TestPeerWithoutIdentityIsRefused(t *testing.T) {
+	parallel(t)
 	f := &fixture{t: t}
 	a, b, addr := f.pair(nil, func(c *Config) {
 		c.PeerFrom = func(context.Context) (string, string, error) { return "", "", errors.New("no certificate") }

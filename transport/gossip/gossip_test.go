@@ -115,6 +115,7 @@ func (c *cluster) within(d time.Duration, what string, ok func() bool) {
 
 // run gives a test a bubble and a cluster of n members a, b, c, ...
 func run(t *testing.T, n int, f func(c *cluster, m []*member)) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := &cluster{t: t, net: newNetwork()}
 		var members []*member

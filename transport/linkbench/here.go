@@ -17,6 +17,7 @@ import (
 
 	"google.golang.org/grpc/credentials"
 
+	"github.com/distorch/distorch/internal/network"
 	"github.com/distorch/distorch/transport"
 	"github.com/distorch/distorch/transport/identity"
 	"github.com/distorch/distorch/transport/node"
@@ -35,7 +36,7 @@ type Link struct {
 
 func (l Link) dial(ctx context.Context, addr string) (c net.Conn, err error) {
 	err = l.Near(func() error {
-		d := net.Dialer{Control: transport.SocketControl}
+		d := network.Dialer{Control: transport.SocketControl}
 		c, err = d.DialContext(ctx, "tcp", addr)
 		return err
 	})
@@ -140,7 +141,7 @@ func (b *bench) prepare() error {
 func (b *bench) socket(ctx context.Context, secure bool) (func(context.Context, int) error, error) {
 	var ln net.Listener
 	err := b.link.Far(func() (err error) {
-		lc := net.ListenConfig{Control: transport.SocketControl}
+		lc := network.ListenConfig{Control: transport.SocketControl}
 		ln, err = lc.Listen(ctx, "tcp", net.JoinHostPort(b.link.Address, "0"))
 		return err
 	})
