@@ -78,7 +78,7 @@ func (a *Agent) openDevices(ctx context.Context) error {
 	}
 	for id := range a.cfg.Devices {
 		if !known[id] {
-			return fmt.Errorf("agent.devices names %q, which is not there; there are %s", id, strings.Join(names, ", "))
+			return fmt.Errorf("agent.devices names %q, which does not exist; the devices are %s", id, strings.Join(names, ", "))
 		}
 	}
 	var cards []device.GPU
@@ -140,7 +140,7 @@ func (a *Agent) usableMemory(d engine.Device, l Limit, cards []device.GPU) (tota
 		reserve = l.Reserve
 	}
 	if reserve >= total {
-		return 0, 0, fmt.Errorf("device %s: %v is kept free of %v; nothing is left, lower agent.devices' reserve for it or turn it off", d.ID, reserve, total)
+		return 0, 0, fmt.Errorf("device %s: the reserve of %v leaves nothing of %v; lower its reserve in agent.devices or turn it off", d.ID, reserve, total)
 	}
 	return total, reserve, nil
 }
@@ -181,7 +181,7 @@ func (a *Agent) findDevice(name string) (*localDevice, error) {
 		}
 		names = append(names, string(u.info.ID))
 	}
-	return nil, fmt.Errorf("device %q is not one of this node (%s)", name, strings.Join(names, ", "))
+	return nil, fmt.Errorf("this node has no device %q (it has %s)", name, strings.Join(names, ", "))
 }
 
 // hostDevice returns the device whose session accounts for the node's RAM.

@@ -39,7 +39,7 @@ func TestShareOfADevice(t *testing.T) {
 		{name: "with a ComfyUI", device: gpu, limit: Limit{Reserve: -1}, cards: card(20*tensor.GB, "/home/u/ComfyUI/venv/bin/python3"), total: 20 * tensor.GB, reserve: 2 * tensor.GiB},
 		{name: "another's reserve", device: gpu, limit: Limit{}, cards: card(20*tensor.GB, "Xorg"), total: 20 * tensor.GB},
 		{name: "a part", device: gpu, limit: Limit{Memory: 6 * tensor.GB, Reserve: tensor.GB}, total: 6 * tensor.GB, reserve: tensor.GB},
-		{name: "nothing left", device: gpu, limit: Limit{Memory: tensor.GB, Reserve: 2 * tensor.GB}, says: "device cuda:0: 2.0 GB is kept free of 1.0 GB"},
+		{name: "nothing left", device: gpu, limit: Limit{Memory: tensor.GB, Reserve: 2 * tensor.GB}, says: "device cuda:0: the reserve of 2.0 GB leaves nothing of 1.0 GB"},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			total, reserve, err := a.usableMemory(c.device, c.limit, c.cards)

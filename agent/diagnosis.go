@@ -123,7 +123,7 @@ func (a *Agent) detectGPUs(ctx context.Context, devices []*pb.Device) []*pb.Seen
 			s.Reason = "engine " + a.cfg.EngineName + " does not offer it"
 		}
 		out = append(out, s)
-		a.log.Info("card seen", "model", g.Model, "pci", g.PCI, "used_as", s.UsedAs, "reason", s.Reason)
+		a.log.Info("gpu detected", "model", g.Model, "pci", g.PCI, "used_as", s.UsedAs, "reason", s.Reason)
 	}
 	return out
 }

@@ -44,13 +44,13 @@ func (a *Agent) Drain(ctx context.Context) {
 		}
 		if !said {
 			said = true
-			a.cfg.Events.Emit(event.NodeChanged{On: a.eventSource(), Change: event.NodeDrained, Why: "it was told to end"})
+			a.cfg.Events.Emit(event.NodeChanged{On: a.eventSource(), Change: event.NodeDrained, Why: "its agent is shutting down"})
 		}
 		select {
 		case <-tick.C:
 		case <-ctx.Done():
 			for _, s := range staying {
-				a.log.Warn("the time to end is over; what still runs here is placed again when this process is gone", "deployment", s.GetDeployment(), "reason", s.GetReason())
+				a.log.Warn("drain timed out; the deployment is placed again after this process exits", "deployment", s.GetDeployment(), "reason", s.GetReason())
 			}
 			return
 		}

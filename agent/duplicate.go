@@ -15,13 +15,13 @@ import (
 )
 
 // duplicateIdentityFix explains how to give two machines separate identities.
-const duplicateIdentityFix = "one data directory is a copy of the other: stop one of the two and start it with an empty --data-dir, a --name of its own and a join token"
+const duplicateIdentityFix = "one data directory is a copy of the other: stop one agent and restart it with an empty --data-dir, a unique --name and a join token"
 
 const duplicateProbeTimeout = 5 * time.Second
 
 // warnIdentityTaken logs that another process has registered with this node's identity.
 func (a *Agent) warnIdentityTaken(by *pb.NodeRecord) {
-	a.log.Warn("another agent took this node's place; it is back when that one ends",
+	a.log.Warn("duplicate identity: another agent replaced this node, which rejoins when that agent stops",
 		"node", by.GetName(), "other", by.GetAddress(), "here", a.Address(), "mend", duplicateIdentityFix)
 }
 
@@ -52,6 +52,6 @@ func (a *Agent) checkDuplicateIdentity(ctx context.Context, before *pb.NodeRecor
 	if err == nil && own && known && here.IP.Equal(there.IP) && strconv.Itoa(there.Port) == port {
 		return // this very agent, at an address that it had before
 	}
-	a.log.Warn("this agent took the place of another with the same identity, which runs",
+	a.log.Warn("duplicate identity: this agent replaced another one that is still running",
 		"node", before.GetName(), "other", before.GetAddress(), "here", a.Address(), "mend", duplicateIdentityFix)
 }

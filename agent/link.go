@@ -40,7 +40,7 @@ func (l *links) measureAtStart(ctx context.Context, a *Agent) *pb.LinkRecord {
 	l.record = &pb.LinkRecord{Node: a.ID()}
 	members, err := a.otherNodes(ctx)
 	if err != nil {
-		a.log.Warn("peers are not known yet", "error", err)
+		a.log.Warn("cannot list the other nodes yet", "error", err)
 	}
 	for i, m := range members {
 		if i == maxPeers {
@@ -48,7 +48,7 @@ func (l *links) measureAtStart(ctx context.Context, a *Agent) *pb.LinkRecord {
 		}
 		p, err := a.probeLink(ctx, m.Id, m.Address, transport.Best)
 		if err != nil {
-			a.log.Warn("link not measured", "peer", m.Name, "address", m.Address, "error", err)
+			a.log.Warn("cannot measure the link to a node", "peer", m.Name, "address", m.Address, "error", err)
 			continue
 		}
 		l.put(p)
@@ -57,7 +57,7 @@ func (l *links) measureAtStart(ctx context.Context, a *Agent) *pb.LinkRecord {
 		if p, err := a.probeLink(ctx, a.ID(), a.Address(), transport.GRPC); err == nil {
 			l.setRate(p)
 		} else {
-			a.log.Warn("own link not measured", "error", err)
+			a.log.Warn("cannot measure the link to this node's own address", "error", err)
 		}
 	}
 	return proto.CloneOf(l.record)

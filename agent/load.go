@@ -112,7 +112,7 @@ func (a *Agent) loadStage(
 	}
 	reserve = max(reserve, a.serve.Lent(s.Device))
 	if c := s.Compute; c != "" && c != computeInt8 {
-		return nil, fmt.Errorf("layers are to be computed as %q, which this agent does not know; update it", c)
+		return nil, fmt.Errorf("this agent does not support the compute mode %q; update it", c)
 	}
 	end, err := a.serve.Turn(ctx, p, s.Device)
 	if err != nil {

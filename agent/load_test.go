@@ -40,7 +40,7 @@ func TestSameGraph(t *testing.T) {
 func TestFailure(t *testing.T) {
 	err := fmt.Errorf("stage 0 of a: %w", errors.Join(&weights.NobodyError{Model: "m", Why: errors.New("node b: it cannot be reached")}))
 	o := failure(err)
-	if id, ok := store.CopiedID(o.File); !ok || id != "m" || o.Message != "stage 0 of a: no node gives its weights now: node b: it cannot be reached" {
+	if id, ok := store.CopiedID(o.File); !ok || id != "m" || o.Message != "stage 0 of a: no node can send its weights now: node b: it cannot be reached" {
 		t.Errorf("it reports %v", o)
 	}
 }

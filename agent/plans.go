@@ -82,7 +82,7 @@ func (a *Agent) reportState(ctx context.Context, p *pb.Plan, o *pb.Observed) {
 		err = store.PutLeased(ctx, a.lease, key, o)
 	}
 	if err != nil && ctx.Err() == nil {
-		a.log.Warn("state not reported", "deployment", p.Deployment, "error", err)
+		a.log.Warn("cannot report a deployment's state", "deployment", p.Deployment, "error", err)
 	}
 }
 
@@ -114,6 +114,6 @@ func (a *Agent) peaks(p *pb.Plan) (devices, host uint64) {
 
 func (a *Agent) withdrawState(ctx context.Context, deployment string) {
 	if err := store.DeleteLeased(ctx, a.lease, store.ObservedKey(deployment, a.ID())); err != nil && ctx.Err() == nil {
-		a.log.Warn("state not withdrawn", "deployment", deployment, "error", err)
+		a.log.Warn("cannot withdraw a deployment's state", "deployment", deployment, "error", err)
 	}
 }

@@ -103,7 +103,7 @@ func (a *Agent) publish(ctx context.Context, change func(*pb.NodeRecord)) (done 
 	err := store.PutLeased(ctx, a.lease, store.NodeKey(a.ID()), next)
 	a.recordDirty = err != nil
 	if err != nil && ctx.Err() == nil {
-		a.log.Warn("node's record not renewed", "error", err)
+		a.log.Warn("cannot update this node's record", "error", err)
 	}
 	return err == nil
 }
@@ -131,13 +131,13 @@ func (a *Agent) announceArrival(ctx context.Context, lease *store.Lease) error {
 	if err == nil || ctx.Err() != nil || errors.Is(err, store.ErrDenied) {
 		return err
 	}
-	a.log.Warn("not told the cluster that this node comes", "error", err)
+	a.log.Warn("cannot announce that this node is starting", "error", err)
 	return nil
 }
 
 // publishAddress records this node's new address and reports whether etcd accepted it.
 func (a *Agent) publishAddress(ctx context.Context, host string) (done bool) {
 	a.node.Move(host)
-	a.log.Info("this machine has another address", "address", a.Address())
+	a.log.Info("this machine's address has changed", "address", a.Address())
 	return a.publish(ctx, func(r *pb.NodeRecord) { r.Address = a.Address() })
 }

@@ -47,7 +47,7 @@ func (a *Agent) reportNotInvariant(ctx context.Context, p *pb.Plan, s store.Seat
 	} else if e.All > 0 && s.Exchange == members.ExchangeHeads { // of fewer heads: each may attend its own tokens
 		row.Exchange = s.Exchange
 	}
-	a.log.Info("tokens of this model are not shared here with the bits of one device", "device", s.Device, "model", p.ModelName, "reason", why)
+	a.log.Info("sequence parallelism does not give identical output for this model on this device", "device", s.Device, "model", p.ModelName, "reason", why)
 	a.updateNotInvariant(ctx, u, func(all []*pb.UnlikeRows) []*pb.UnlikeRows {
 		all = slices.DeleteFunc(all, func(o *pb.UnlikeRows) bool {
 			return o.Model == row.Model && o.NumericsClass == row.NumericsClass && o.Exchange == row.Exchange
@@ -102,10 +102,10 @@ func (a *Agent) loadMember(ctx context.Context, p *pb.Plan, s store.Seat, cfg st
 		return a.loadIsland(ctx, p, s, cfg)
 	}
 	if s.Split != splitTokens {
-		return nil, fmt.Errorf("members are to share %q, which this agent does not know; update it", s.Split)
+		return nil, fmt.Errorf("this agent does not support splitting a stage by %q; update it", s.Split)
 	}
 	if s.Kv != "" && s.Kv != kvInt8 {
-		return nil, fmt.Errorf("members are to give each other K and V as %q, which this agent does not know; update it", s.Kv)
+		return nil, fmt.Errorf("this agent does not support exchanging keys and values as %q; update it", s.Kv)
 	}
 	of := group.Config{
 		Narrow: s.Kv == kvInt8,

@@ -41,7 +41,7 @@ func (a *Agent) tiers(p *pb.Plan, s store.Seat) ([]offload.Tier, error) {
 		case pb.BlockTier_REMOTE:
 			tier.Kind, tier.Place = offload.Remote, a.newRemoteTier(p, s.Index, t)
 		default:
-			return nil, fmt.Errorf("blocks %d-%d rest in tier %v, which this agent does not know; update it", t.FirstBlock, t.FirstBlock+t.Blocks-1, t.Kind)
+			return nil, fmt.Errorf("blocks %d-%d use tier %v, which this agent does not support; update it", t.FirstBlock, t.FirstBlock+t.Blocks-1, t.Kind)
 		}
 		out = append(out, tier)
 	}

@@ -29,7 +29,7 @@ func (v *verifier) refusals(dir string) {
 		case err != nil:
 			r.Failure = err.Error()
 		case why == "":
-			r.Failure = "the file was taken for a sound one"
+			r.Failure = "the invalid file was accepted"
 			if fault := faults[filepath.Base(dir)+"/"+file]; fault != "" {
 				r.Failure += "; it has this fault: " + fault
 			}

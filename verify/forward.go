@@ -239,19 +239,19 @@ func (v *verifier) pass(c *goldenCase, cp modelFile, m *graph.Model, at graph.Di
 		if want, err = floats(kept); err != nil {
 			return err
 		}
-		rec.Error, rec.Tolerance, rec.Note = relative(got, want), narrowTolerance, "K and V in 8 bits, against one device"
+		rec.Error, rec.Tolerance, rec.Note = relative(got, want), narrowTolerance, "int8 keys and values, compared with one device"
 	} else if !bytes.Equal(out, kept) && !v.layout.Sums {
-		rec.Failure = "the output depends on where inner values lie in memory"
+		rec.Failure = "the output depends on the memory layout of intermediate values"
 		switch {
 		case len(v.layout.Shares) > 0:
-			rec.Failure = "members that share the tokens give other bits than one device"
+			rec.Failure = "the sequence-parallel output differs from one device's"
 			if v.unlike != nil {
 				rec.Failure += ": " + v.unlike.Error()
 			}
 		case len(v.layout.Tensor) > 0 && !v.layout.anyRows(v.ctx): // their class is one of its own
-			rec.Failure, rec.Note = "", cmp.Or(rec.Note, fmt.Sprintf("other bits than one device, as /tp%d may have", len(v.layout.Tensor)))
+			rec.Failure, rec.Note = "", cmp.Or(rec.Note, fmt.Sprintf("differs from one device, which /tp%d allows", len(v.layout.Tensor)))
 		case len(v.layout.Tensor) > 0:
-			rec.Failure = "ranks that share the weights give other bits than one device"
+			rec.Failure = "the tensor-parallel output differs from one device's"
 		}
 	}
 	v.emit(rec)
@@ -342,7 +342,7 @@ func (t *tapCheck) missing() {
 		name = t.pass.taps + name
 		if tol, ok := t.c.tolerance(name); ok && !t.seen[name] && !t.c.ofRun(name) {
 			t.records = append(t.records, Record{
-				Case: t.c.Name, Output: name, DType: dtypeName(t.pass.compute), Tolerance: tol, Failure: "the graph shows no such inner value",
+				Case: t.c.Name, Output: name, DType: dtypeName(t.pass.compute), Tolerance: tol, Failure: "the graph has no such intermediate value",
 			})
 		}
 	}

@@ -136,7 +136,7 @@ func (l linear) weight(r *Record) error {
 		return err
 	}
 	if unequal(cut(own, t.Shape[1], shape[1]), want) != 0 {
-		return errors.New("the engine expands it to other values")
+		return errors.New("the engine dequantises it to different values")
 	}
 	return nil
 }

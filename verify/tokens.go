@@ -37,7 +37,7 @@ func (c *goldenCase) pictures() (out []tiles, err error) {
 		last := ids[(i-1)*width:]
 		t := tiles{first, int(last[1]) + 1, int(last[2]) + 1}
 		if t.h*t.w != i-first {
-			return nil, fmt.Errorf("in.%s: %d tokens from %d on are no picture of %dx%d", idsName, i-first, first, t.h, t.w)
+			return nil, fmt.Errorf("in.%s: %d tokens from %d on do not form an image of %dx%d", idsName, i-first, first, t.h, t.w)
 		}
 		out, first = append(out, t), i
 	}
@@ -47,7 +47,7 @@ func (c *goldenCase) pictures() (out []tiles, err error) {
 // of is the picture [B,C,h,w] of tokens [B,S,C].
 func (t tiles) of(tokens []float32, s tensor.Shape) ([]float32, tensor.Shape, error) {
 	if len(s) != 3 || int(s[1]) < t.first+t.h*t.w {
-		return nil, nil, fmt.Errorf("tokens %v do not have a picture of %dx%d from %d on", s, t.h, t.w, t.first)
+		return nil, nil, fmt.Errorf("tokens %v do not contain an image of %dx%d from %d on", s, t.h, t.w, t.first)
 	}
 	b, n, c, cells := int(s[0]), int(s[1]), int(s[2]), t.h*t.w
 	out := make([]float32, b*c*cells)

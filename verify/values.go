@@ -80,7 +80,7 @@ func (v *verifier) storedTensor(c *goldenCase, f checkpoint.File, s engine.Sessi
 		}
 		if unequal(own, rounded) != 0 {
 			r.Error = math.Inf(1)
-			return fmt.Errorf("the engine expands it to other values in %s", dtypeName(compute))
+			return fmt.Errorf("the engine dequantises it to different values in %s", dtypeName(compute))
 		}
 	}
 	return nil

@@ -108,7 +108,7 @@ func CheckFiles(files map[string][]byte) error {
 	size := 0
 	for name, raw := range files {
 		if size += len(raw); !ours.MatchString(name) {
-			return fmt.Errorf("%.80q is no file of a calibration", name)
+			return fmt.Errorf("%.80q is not a calibration file", name)
 		}
 	}
 	if len(files) > MostFiles || size > MostBytes {

@@ -81,7 +81,7 @@ func (d Dir) Save(c *Calibration) (string, error) {
 		return "", nil
 	}
 	if err := c.Check(); err != nil {
-		return "", fmt.Errorf("keep the calibration: %w", err)
+		return "", fmt.Errorf("save the calibration: %w", err)
 	}
 	path := d.Path(c.Identity)
 	return path, d.write(path, c)
@@ -140,7 +140,7 @@ func parseLessons(b []byte) (*learned, error) {
 		return nil, fmt.Errorf("it is damaged: %w", err)
 	}
 	if l.Version != Version || len(l.Lessons) > MaxLessons {
-		return nil, fmt.Errorf("it is of version %d and has %d lessons; this build takes version %d and %d", l.Version, len(l.Lessons), Version, MaxLessons)
+		return nil, fmt.Errorf("it is of version %d and has %d correction factors; this build supports version %d and %d", l.Version, len(l.Lessons), Version, MaxLessons)
 	}
 	for _, x := range l.Lessons {
 		if _, err := tensor.ParseDType(x.DType); err != nil {

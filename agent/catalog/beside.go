@@ -45,11 +45,11 @@ func Beside(path string) Skipped {
 	ext := filepath.Ext(path)
 	if unfinished(path) {
 		s.Growing = time.Since(info.ModTime()).Abs() < settled
-		s.Err = fmt.Errorf("a download that has not ended; it is taken once it is whole and its name does not end in %s", ext)
+		s.Err = fmt.Errorf("an unfinished download; it is used once it is complete and its name no longer ends in %s", ext)
 		return s
 	}
 	if _, s.Err = Describe(path); s.Err == nil {
-		s.Err = errors.New("it is a model, and its name does not say so; give it the ending .safetensors or .gguf")
+		s.Err = errors.New("a model with the wrong file extension; rename it to end in .safetensors or .gguf")
 	}
 	return s
 }

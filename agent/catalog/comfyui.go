@@ -100,9 +100,9 @@ func comfyRoot(dir string) (string, error) {
 		if dead := deadEnd(dir); dead != nil {
 			return "", fmt.Errorf("%s: %s is %w", comfyKey, dir, dead)
 		}
-		return "", fmt.Errorf("%s: %s does not exist; name the folder in which ComfyUI's main.py lies", comfyKey, dir)
+		return "", fmt.Errorf("%s: %s does not exist; name the folder that contains ComfyUI's main.py", comfyKey, dir)
 	}
-	return "", fmt.Errorf("%s: %s has neither a folder models nor %s; name the folder in which ComfyUI's main.py lies", comfyKey, dir, extraPaths)
+	return "", fmt.Errorf("%s: %s has neither a folder models nor %s; name the folder that contains ComfyUI's main.py", comfyKey, dir, extraPaths)
 }
 
 // readExtra reads the folders of an extra_model_paths.yaml; none where there is
@@ -159,7 +159,7 @@ func parseExtra(raw []byte, file string) ([]Folder, error) {
 	var first, rest []Folder
 	for _, s := range sections {
 		if s.value.Kind == yaml.ScalarNode && s.value.Tag != "!!null" && (s.name == "base_path" || slices.Contains(comfyKinds(), s.name)) {
-			return nil, fmt.Errorf("line %d: %s stands in no section; write a name such as comfyui: above it, and indent what is below that", s.value.Line, s.name)
+			return nil, fmt.Errorf("line %d: %s is outside any section; add a name such as comfyui: above it and indent the lines below", s.value.Line, s.name)
 		}
 		section := pairs(s.value)
 		base := ""

@@ -71,7 +71,7 @@ comfyui:
 		"a:\n  base_path: \"D:\\AI\\models\"\n": "single ones",
 		"models":                                "want sections",
 		"a:\n\tloras: x\n":                      "line 2: the line begins with a tab; indent with spaces",
-		"base_path: /a\nloras: x\n":             "line 1: base_path stands in no section",
+		"base_path: /a\nloras: x\n":             "line 1: base_path is outside any section",
 		"a:\n  loras: b\xfcro\n":                "line 2: the file is in a legacy code page",
 	} {
 		if _, err := parseExtra([]byte(text), file); err == nil || !strings.Contains(err.Error(), want) {

@@ -36,7 +36,7 @@ func (f Folders) Check() error {
 		case err != nil:
 			return explain(Folder{Path: dir}, err)
 		case !info.IsDir():
-			return fmt.Errorf("models.dirs: %s is not a folder; name the one that it is in", dir)
+			return fmt.Errorf("models.dirs: %s is not a folder; name the folder that contains it", dir)
 		}
 	}
 	_, err := f.list()

@@ -254,10 +254,10 @@ func TestBeside(t *testing.T) {
 	dir, raw := t.TempDir(), model(t)
 	want := map[string]string{
 		"old.ckpt":               "PyTorch",
-		"a.gguf.part":            "a download that has not ended",
-		"b.safetensors.TMP":      "a download that has not ended",
-		"torrent.gguf.!qB":       "a download that has not ended",
-		"renamed.gguf.txt":       "it is a model, and its name does not say so",
+		"a.gguf.part":            "an unfinished download",
+		"b.safetensors.TMP":      "an unfinished download",
+		"torrent.gguf.!qB":       "an unfinished download",
+		"renamed.gguf.txt":       "a model with the wrong file extension",
 		"c.safetensors.zip":      "archive",
 		"upscale.pth":            "PyTorch",
 		"notes.txt":              "",

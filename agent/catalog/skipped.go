@@ -53,7 +53,7 @@ func (s Skipped) Reason() string {
 		return n.Error()
 	}
 	if s.Growing {
-		return fmt.Sprintf("it is still being written (%v so far), and taken when it is whole", tensor.Bytes(s.Bytes))
+		return fmt.Sprintf("it is still being written (%v so far) and is used once it is complete", tensor.Bytes(s.Bytes))
 	}
 	r := strings.TrimPrefix(s.Err.Error(), "open ")
 	r = strings.TrimPrefix(strings.TrimPrefix(r, "checkpoint: "), s.Path+": ")

@@ -155,14 +155,14 @@ func (d Dir) Save(stamp checkpoint.Stamp, c *Content) error {
 		s := keptSums{Version: Version, ID: c.ID, Files: len(c.Sums.Sizes)}
 		s.Sizes, s.Digests = c.Sums.Encode()
 		if err := write(d.sumsPath(stamp[0].Path), s); err != nil {
-			return fmt.Errorf("keep the sums of %s: %w", stamp[0].Path, err)
+			return fmt.Errorf("cache the checksums of %s: %w", stamp[0].Path, err)
 		}
 	} else if err := os.Remove(d.sumsPath(stamp[0].Path)); err != nil && !errors.Is(err, fs.ErrNotExist) {
 		// The same tensors may lie elsewhere in the file than they did.
-		return fmt.Errorf("forget the sums that %s had: %w", stamp[0].Path, err)
+		return fmt.Errorf("remove the old checksums of %s: %w", stamp[0].Path, err)
 	}
 	if err := write(d.path(stamp[0].Path), k); err != nil {
-		return fmt.Errorf("keep the content of %s: %w", stamp[0].Path, err)
+		return fmt.Errorf("cache the hashes of %s: %w", stamp[0].Path, err)
 	}
 	return nil
 }

@@ -12,7 +12,7 @@ import (
 )
 
 func ram() (Memory, error) {
-	return Memory{}, errors.New("this system does not tell its memory: set agent.memory")
+	return Memory{}, errors.New("cannot detect the RAM on this system: set agent.memory")
 }
 
 func peakResident() tensor.Bytes { return 0 }

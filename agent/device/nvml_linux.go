@@ -31,7 +31,7 @@ func askNVML(ctx context.Context) NVMLReport {
 	case r := <-answer:
 		return r
 	case <-ctx.Done():
-		return NVMLReport{Built: true, Driver: Driver{Fault: FaultSilent, Detail: fmt.Sprintf("NVML said nothing in %s", driverTime)}}
+		return NVMLReport{Built: true, Driver: Driver{Fault: FaultSilent, Detail: fmt.Sprintf("NVML did not respond within %s", driverTime)}}
 	}
 }
 

@@ -51,7 +51,7 @@ func (d *discovery) smi(ctx context.Context) (NVMLReport, bool) {
 		_, out, err = d.smiRun(ctx, "--query-gpu="+smiFields, smiFormat)
 	}
 	if ctx.Err() != nil {
-		r.Driver.Fault, r.Driver.Detail = FaultSilent, fmt.Sprintf("nvidia-smi said nothing in %s", driverTime)
+		r.Driver.Fault, r.Driver.Detail = FaultSilent, fmt.Sprintf("nvidia-smi did not respond within %s", driverTime)
 		return r, true
 	}
 	if err != nil {

@@ -13,20 +13,20 @@ import (
 // of, but PyTorch does; "" where nothing speaks for it.
 func (d *discovery) unlisted() string {
 	if _, err := os.Stat(d.path("dev/dxg")); err == nil { // Microsoft's paravirtual driver
-		return "WSL shows the cards of Windows to PyTorch alone"
+		return "under WSL, only PyTorch can list the GPUs"
 	}
 	if strings.Contains(d.text("proc/device-tree/compatible"), "nvidia,tegra") {
 		return "a Jetson's GPU is not on the PCI bus"
 	}
 	if d.graphics {
-		return "the processor has graphics of Intel"
+		return "the processor has integrated Intel graphics"
 	}
 	switch {
 	case d.Root != "": // of another machine, whose files are all that is known
 	case runtime.GOOS == "darwin":
-		return "macOS shows its GPU to PyTorch alone"
+		return "on macOS, only PyTorch can list the GPU"
 	case runtime.GOOS == "windows":
-		return "Windows shows cards of AMD and Intel to PyTorch alone"
+		return "on Windows, only PyTorch can list AMD and Intel GPUs"
 	}
 	return ""
 }

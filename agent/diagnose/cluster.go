@@ -41,10 +41,10 @@ type Missing struct {
 func Away(all []Missing) []Finding {
 	var out []Finding
 	for _, m := range all {
-		f := Finding{Severity: Warning, Check: CheckNode, Subject: m.Name, Text: strings.TrimSpace("missing "+m.Since) + ": its agent does not run, or the machine is off or cut off from the coordinator",
+		f := Finding{Severity: Warning, Check: CheckNode, Subject: m.Name, Text: strings.TrimSpace("missing "+m.Since) + ": its agent is not running, or the machine is off or cannot reach the coordinator",
 			Mend: "start its agent there again, as before; if the machine is gone for good: distorch nodes remove " + m.Name}
 		if m.Measuring {
-			f = Finding{Severity: Note, Check: CheckNode, Subject: m.Name, Text: "its agent has started and measures the machine, which takes some seconds"}
+			f = Finding{Severity: Note, Check: CheckNode, Subject: m.Name, Text: "its agent has started and is measuring the machine, which takes a few seconds"}
 		}
 		out = append(out, f)
 	}
@@ -53,14 +53,14 @@ func Away(all []Missing) []Finding {
 
 // CutOff reports a running agent that is partitioned from the cluster's state store.
 func CutOff(err error) Finding {
-	return Finding{Severity: Broken, Check: CheckNode, Text: "its agent runs and does not reach the coordinator: " + err.Error(),
-		Mend: "start the coordinator on its machine again; if it runs, look there: distorch doctor"}
+	return Finding{Severity: Broken, Check: CheckNode, Text: "its agent is running but cannot reach the coordinator: " + err.Error(),
+		Mend: "start the coordinator on its machine again; if it is running, check that machine: distorch doctor"}
 }
 
 // Asleep reports a cluster machine whose agent is not running, with the results of dialling the
 // coordinators. first is true on the coordinator's machine.
 func Asleep(first bool, coordinators []Peer) Finding {
-	f := Finding{Severity: Warning, Check: CheckNode, Text: "its agent does not run", Mend: "distorch agent, as before; it needs no token"}
+	f := Finding{Severity: Warning, Check: CheckNode, Text: "its agent is not running", Mend: "distorch agent, as before; it needs no token"}
 	if first {
 		f.Mend = "distorch up, as before"
 		return f
@@ -87,9 +87,9 @@ func Coordinator(node string, p Peer) Finding {
 	case p.Failure == PeerRefused:
 		f.Mend = "start the coordinator there: distorch up, as before"
 	case p.Failure == PeerNoRoute:
-		f.Mend = "see that both machines are on and in one network; a firewall there may refuse, too: " + openPort(p.System, port)
+		f.Mend = "check that both machines are on and in the same network; a firewall there may also block the port: " + openPort(p.System, port)
 	case p.Failure == PeerNoName:
-		f.Mend = "have the network know the name, or give the coordinator a number: distorch up --advertise IP:PORT"
+		f.Mend = "add the name to DNS, or give the coordinator an IP address: distorch up --advertise IP:PORT"
 	case err == nil && loopback(host):
 		f.Mend = "give the coordinator an address that others reach"
 	}
@@ -171,7 +171,7 @@ func versions(members []Member) []Finding {
 	for _, m := range members {
 		if m.OpSet < newest.OpSet {
 			out = append(out, Finding{Severity: Warning, Check: CheckVersion, Subject: m.Name,
-				Text: fmt.Sprintf("it knows the operations of set %d, %s those of set %d: models that need the newer are not placed on it", m.OpSet, newest.Name, newest.OpSet), Mend: "update distorch on " + m.Name})
+				Text: fmt.Sprintf("it supports op set %d, but %s supports op set %d: models that need the newer set are not placed on it", m.OpSet, newest.Name, newest.OpSet), Mend: "update distorch on " + m.Name})
 		}
 	}
 	if len(by) == 1 {

@@ -35,7 +35,7 @@ func Copies(files []File) []Finding {
 		for _, c := range f.Copies {
 			whole = whole && c.Read
 			if c.Problem != "" {
-				out = append(out, Finding{Severity: Broken, Check: CheckCopies, Subject: c.Node, Text: fmt.Sprintf("%s cannot be read whole: %s", c.Path, c.Problem), Mend: "look at that disk, and copy the file again"})
+				out = append(out, Finding{Severity: Broken, Check: CheckCopies, Subject: c.Node, Text: fmt.Sprintf("%s cannot be read completely: %s", c.Path, c.Problem), Mend: "check that disk and copy the file again"})
 			}
 		}
 		switch {
@@ -52,10 +52,10 @@ func Copies(files []File) []Finding {
 		if n := len(unread) - most; n > 0 {
 			text += fmt.Sprintf(" and %d more", n)
 		}
-		out = append(out, Finding{Severity: Note, Check: CheckCopies, Text: "the copies of " + text + " are not compared yet: nodes read their files once, when they have nothing else to do", Mend: "to have it done now: distorch models verify"})
+		out = append(out, Finding{Severity: Note, Check: CheckCopies, Text: "the copies of " + text + " are not compared yet: nodes hash their files when they are idle", Mend: "to compare them now: distorch models verify"})
 	}
 	if alike > 0 {
-		out = append(out, Finding{Severity: OK, Check: CheckCopies, Text: "alike on all nodes that have them: " + plural(alike, "file")})
+		out = append(out, Finding{Severity: OK, Check: CheckCopies, Text: "identical on all nodes that have them: " + plural(alike, "file")})
 	}
 	return out
 }

@@ -32,9 +32,9 @@ func TestCopies(t *testing.T) {
 	}
 	want := []string{
 		"warning : the copy on b differs",
-		"broken b: /m/bad cannot be read whole",
+		"broken b: /m/bad cannot be read completely",
 		"note : the copies of bad, new0, new1 and 1 more are not compared yet",
-		"ok : alike on all nodes that have them",
+		"ok : identical on all nodes that have them",
 	}
 	if d := cmp.Diff(want, got); d != "" {
 		t.Error(d)

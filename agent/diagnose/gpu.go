@@ -42,7 +42,7 @@ func engineStop(f Facts, g device.GPU) *Finding {
 	if f.Engine != "native" {
 		return nil
 	}
-	return &Finding{Severity: Note, Text: "nothing is in its way (" + describe(g) + "), but agent.engine is native, which computes on the CPU"}
+	return &Finding{Severity: Note, Text: "usable (" + describe(g) + "), but agent.engine is native, which computes on the CPU"}
 }
 
 // describe is a usable card in one line.
@@ -71,18 +71,18 @@ func nvidiaStop(f Facts, g device.GPU) *Finding {
 	d := f.Cards.NVIDIA
 	switch {
 	case g.Excluded:
-		return &Finding{Severity: Warning, Text: "the driver is told to leave it alone (NVreg_ExcludedGpus)", Mend: "take it out of the options in /etc/modprobe.d, then: sudo reboot"}
+		return &Finding{Severity: Warning, Text: "excluded in the driver's options (NVreg_ExcludedGpus)", Mend: "remove it from the options in /etc/modprobe.d, then: sudo reboot"}
 	case !slices.Contains(g.Sources, device.SourceSysfs): // known from the driver alone: WSL, Windows
 	case g.Driver == "nouveau" || g.Driver == "nova_core" || g.Driver == "nova-core":
-		return &Finding{Severity: Broken, Text: "held by the driver " + g.Driver + ", which does not compute", Mend: installNVIDIA(f)}
+		return &Finding{Severity: Broken, Text: "held by the driver " + g.Driver + ", which does not support CUDA", Mend: installNVIDIA(f)}
 	case g.Driver != "" && g.Driver != "nvidia":
 		return passedThrough(g)
 	case g.Driver == "" && d.Kernel != "":
-		return &Finding{Severity: Broken, Text: fmt.Sprintf("NVIDIA's driver %s is loaded and does not take it: it may be too old or too new for the card", d.Kernel), Mend: "sudo dmesg | grep -i nvrm, which says why; " + installNVIDIA(f)}
+		return &Finding{Severity: Broken, Text: fmt.Sprintf("NVIDIA's driver %s is loaded but does not support it: the driver may be too old or too new for this GPU", d.Kernel), Mend: "sudo dmesg | grep -i nvrm, which says why; " + installNVIDIA(f)}
 	case g.Driver == "" && (d.SMI != "" || d.Library != ""):
-		return &Finding{Severity: Broken, Text: "the driver is installed and its kernel module is not loaded" + onHost(f), Mend: "sudo modprobe nvidia; if that finds no module, install the driver again for this kernel; if it speaks of a key, sign the module or turn Secure Boot off"}
+		return &Finding{Severity: Broken, Text: "the driver is installed but its kernel module is not loaded" + onHost(f), Mend: "sudo modprobe nvidia; if that finds no module, install the driver again for this kernel; if it mentions a key, sign the module or turn Secure Boot off"}
 	case g.Driver == "":
-		return &Finding{Severity: Broken, Text: "no driver: the card is on the PCI bus and nothing holds it" + onHost(f), Mend: installNVIDIA(f)}
+		return &Finding{Severity: Broken, Text: "no driver: the GPU is on the PCI bus but no driver is bound to it" + onHost(f), Mend: installNVIDIA(f)}
 	}
 	if d.Fault == device.FaultMismatch {
 		return &Finding{Severity: Broken, Text: fmt.Sprintf("driver and library differ: the kernel runs %s, the installed library is another one (an update without a restart)", cmp.Or(d.Kernel, "an older driver")), Mend: "sudo reboot"}
@@ -95,7 +95,7 @@ func nvidiaStop(f Facts, g device.GPU) *Finding {
 
 // passedThrough reports a GPU that is passed through to a virtual machine.
 func passedThrough(g device.GPU) *Finding {
-	return &Finding{Severity: Warning, Text: "held by the driver " + g.Driver + ", which gives it to a virtual machine", Mend: "run an agent in that machine, or take the card back from it and bind the vendor's driver"}
+	return &Finding{Severity: Warning, Text: "held by the driver " + g.Driver + ", which passes it through to a virtual machine", Mend: "run an agent in that machine, or detach the GPU from it and bind the vendor's driver"}
 }
 
 // onHost says where to act for a process in a container.
@@ -130,11 +130,11 @@ func nvidiaNodes(f Facts, g device.GPU) *Finding {
 			return &Finding{Severity: Broken, Text: "this user may not open " + path, Mend: "sudo usermod -aG video,render $USER, then log in again"}
 		case state != device.NodeMissing:
 		case path == own && f.Container != "":
-			return &Finding{Severity: Warning, Text: "this container was not given it: " + path + " is not there", Mend: containerGPUFix(f)}
+			return &Finding{Severity: Warning, Text: "this container has no access to the GPU: " + path + " is missing", Mend: containerGPUFix(f)}
 		case f.Container != "":
-			return &Finding{Severity: Broken, Text: "this container runs without NVIDIA's runtime: the card is there and " + path + " is not", Mend: containerGPUFix(f)}
+			return &Finding{Severity: Broken, Text: "this container runs without NVIDIA's runtime: the GPU is present but " + path + " is missing", Mend: containerGPUFix(f)}
 		default:
-			return &Finding{Severity: Broken, Text: "the driver is loaded and " + path + " is not there", Mend: "sudo nvidia-modprobe -u -c=0"}
+			return &Finding{Severity: Broken, Text: "the driver is loaded but " + path + " is missing", Mend: "sudo nvidia-modprobe -u -c=0"}
 		}
 	}
 	return nil
@@ -166,17 +166,17 @@ func nvidiaUnresponsive(f Facts, g device.GPU) *Finding {
 	case d.Fault != device.FaultNone && (f.System() == windows || f.System() == wsl):
 		return &Finding{Severity: Broken, Text: "NVIDIA's driver does not answer: " + cmp.Or(d.Detail, string(d.Fault)), Mend: "install the driver of https://www.nvidia.com/drivers in Windows, then restart it"}
 	case answered && f.Container != "":
-		return &Finding{Severity: Warning, Text: "this container was not given it", Mend: containerGPUFix(f)}
+		return &Finding{Severity: Warning, Text: "this container has no access to the GPU", Mend: containerGPUFix(f)}
 	case answered:
-		return &Finding{Severity: Broken, Text: "on the PCI bus, and the driver does not list it: it may have fallen off the bus", Mend: "sudo dmesg | grep -iE 'nvrm|xid', which says why; then switch the machine off and on"}
+		return &Finding{Severity: Broken, Text: "on the PCI bus, but the driver does not list it: it may have fallen off the bus", Mend: "sudo dmesg | grep -iE 'nvrm|xid', which says why; then switch the machine off and on"}
 	case d.Library == "" && f.Container != "" && f.Platform != "":
 		return &Finding{Severity: Broken, Text: "the driver's libraries are not in this container", Mend: "set NVIDIA_DRIVER_CAPABILITIES=compute,utility for it"}
 	case d.Fault == device.FaultNoLibrary && d.Library == "":
-		return &Finding{Severity: Broken, Text: "the kernel module is loaded and the driver's libraries are not found", Mend: installNVIDIA(f)}
+		return &Finding{Severity: Broken, Text: "the kernel module is loaded but the driver's libraries are missing", Mend: installNVIDIA(f)}
 	case d.Fault == device.FaultNoDriver:
 		return &Finding{Severity: Broken, Text: "NVIDIA's library does not find the kernel module", Mend: "sudo modprobe nvidia, or: sudo reboot"}
 	case d.Fault == device.FaultPermission:
-		return &Finding{Severity: Broken, Text: "this user may not ask the driver", Mend: "sudo usermod -aG video,render $USER, then log in again"}
+		return &Finding{Severity: Broken, Text: "this user has no permission to query the driver", Mend: "sudo usermod -aG video,render $USER, then log in again"}
 	case d.Fault == device.FaultSilent:
 		return &Finding{Severity: Broken, Text: "the driver hangs: " + d.Detail, Mend: "sudo dmesg | grep -iE 'nvrm|xid', which says why; then: sudo reboot"}
 	case d.Fault == device.FaultOther:
@@ -189,11 +189,11 @@ func nvidiaUnresponsive(f Facts, g device.GPU) *Finding {
 func amdStop(f Facts, g device.GPU) *Finding {
 	switch {
 	case g.Integrated:
-		return &Finding{Severity: Note, Text: "graphics in the processor, which share its RAM"}
+		return &Finding{Severity: Note, Text: "integrated graphics, which share the RAM"}
 	case g.Driver == "":
-		return &Finding{Severity: Broken, Text: "no driver: the card is on the PCI bus and nothing holds it" + onHost(f), Mend: "sudo modprobe amdgpu; if that finds no module: https://rocm.docs.amd.com, for this system"}
+		return &Finding{Severity: Broken, Text: "no driver: the GPU is on the PCI bus but no driver is bound to it" + onHost(f), Mend: "sudo modprobe amdgpu; if that finds no module: https://rocm.docs.amd.com, for this system"}
 	case g.Driver == "radeon":
-		return &Finding{Severity: Broken, Text: "held by the driver radeon, which does not compute: the card is too old for ROCm"}
+		return &Finding{Severity: Broken, Text: "held by the driver radeon: the GPU is too old for ROCm"}
 	case g.Driver != "amdgpu":
 		return passedThrough(g)
 	}
@@ -204,7 +204,7 @@ func amdStop(f Facts, g device.GPU) *Finding {
 func intelStop(f Facts, g device.GPU) *Finding {
 	switch g.Driver {
 	case "":
-		return &Finding{Severity: Broken, Text: "no driver: the card is on the PCI bus and nothing holds it" + onHost(f), Mend: "sudo modprobe xe (kernel 6.8 or newer)"}
+		return &Finding{Severity: Broken, Text: "no driver: the GPU is on the PCI bus but no driver is bound to it" + onHost(f), Mend: "sudo modprobe xe (kernel 6.8 or newer)"}
 	case "xe", "i915":
 		return renderStop(f, g, g.Render, "docker run --device /dev/dri …", "resources.limits: gpu.intel.com/xe: 1 (the cluster needs Intel's device plugin)")
 	}
@@ -219,11 +219,11 @@ func renderStop(f Facts, g device.GPU, first, docker, pod string) *Finding {
 		case state == device.NodeDenied:
 			return &Finding{Severity: Broken, Text: "this user may not open " + path, Mend: "sudo usermod -aG render,video $USER, then log in again"}
 		case state == device.NodeMissing && f.Container == "kubernetes":
-			return &Finding{Severity: Broken, Text: "this container was not given it: " + path + " is not there", Mend: "in the pod: " + pod}
+			return &Finding{Severity: Broken, Text: "this container has no access to the GPU: " + path + " is missing", Mend: "in the pod: " + pod}
 		case state == device.NodeMissing && f.Container != "":
-			return &Finding{Severity: Broken, Text: "this container was not given it: " + path + " is not there", Mend: docker}
+			return &Finding{Severity: Broken, Text: "this container has no access to the GPU: " + path + " is missing", Mend: docker}
 		case state == device.NodeMissing:
-			return &Finding{Severity: Broken, Text: "the driver " + g.Driver + " is loaded and " + path + " is not there", Mend: "sudo dmesg | grep -iE 'amdgpu|kfd|xe|i915', which says why"}
+			return &Finding{Severity: Broken, Text: "the driver " + g.Driver + " is loaded but " + path + " is missing", Mend: "sudo dmesg | grep -iE 'amdgpu|kfd|xe|i915', which says why"}
 		}
 	}
 	return nil
@@ -235,7 +235,7 @@ func modeStop(f Facts, g device.GPU) *Finding {
 	case g.ComputeMode == device.ModeProhibited:
 		return &Finding{Severity: Broken, Text: "its compute mode is prohibited", Mend: asRoot(f.System(), "nvidia-smi -i "+id(g)+" -c DEFAULT")}
 	case g.MIG.Enabled && len(g.MIG.Instances) == 0:
-		return &Finding{Severity: Broken, Text: "MIG is on and the card has no instance, so that CUDA finds no device", Mend: asRoot(f.System(), "nvidia-smi -i "+id(g)+" -mig 0")}
+		return &Finding{Severity: Broken, Text: "MIG is on but the GPU has no instance, so CUDA finds no device", Mend: asRoot(f.System(), "nvidia-smi -i "+id(g)+" -mig 0")}
 	case g.ComputeMode == device.ModeExclusiveProcess && len(others(g)) > 0:
 		return &Finding{Severity: Broken, Text: "in exclusive mode, and held by " + names(others(g)), Mend: asRoot(f.System(), "nvidia-smi -i "+id(g)+" -c DEFAULT")}
 	}
@@ -249,7 +249,7 @@ func exclusive(f Facts, g device.GPU) *Finding {
 	if g.ComputeMode != device.ModeExclusiveProcess && g.ComputeMode != device.ModeExclusiveThread {
 		return nil
 	}
-	return &Finding{Severity: Warning, Text: "in exclusive mode: one process alone may use it, so that the agent and ComfyUI cannot share it", Mend: asRoot(f.System(), "nvidia-smi -i "+id(g)+" -c DEFAULT")}
+	return &Finding{Severity: Warning, Text: "in exclusive mode: only one process may use it, so the agent and ComfyUI cannot share it", Mend: asRoot(f.System(), "nvidia-smi -i "+id(g)+" -c DEFAULT")}
 }
 
 func instances(_ Facts, g device.GPU) *Finding {
@@ -260,8 +260,8 @@ func instances(_ Facts, g device.GPU) *Finding {
 	for _, m := range g.MIG.Instances {
 		list = append(list, strings.TrimSpace(m.Model+" "+m.UUID))
 	}
-	return &Finding{Severity: Warning, Text: fmt.Sprintf("MIG cuts it into %s; CUDA gives a process one of them", strings.Join(list, ", ")),
-		Mend: "sudo nvidia-smi -i " + id(g) + " -mig 0 for the whole card, or CUDA_VISIBLE_DEVICES=" + g.MIG.Instances[0].UUID + " for one instance"}
+	return &Finding{Severity: Warning, Text: fmt.Sprintf("MIG splits it into %s; CUDA gives a process one of them", strings.Join(list, ", ")),
+		Mend: "sudo nvidia-smi -i " + id(g) + " -mig 0 for the whole GPU, or CUDA_VISIBLE_DEVICES=" + g.MIG.Instances[0].UUID + " for one instance"}
 }
 
 // names lists processes: "python3 (pid 4242, 10.7 GB)", the largest first.
@@ -300,11 +300,11 @@ func memoryInUse(f Facts, g device.GPU) *Finding {
 	if g.MemoryTotal == 0 || g.MemoryUsed == 0 || used < g.MemoryTotal/16 || used < tensor.GB {
 		return nil
 	}
-	found := &Finding{Severity: Warning, Text: fmt.Sprintf("%v of %v is taken", used, g.MemoryTotal), Mend: "end what holds it, or leave it that much: agent.reserve"}
+	found := &Finding{Severity: Warning, Text: fmt.Sprintf("%v of %v is in use", used, g.MemoryTotal), Mend: "stop the programs that use it, or reserve that memory with agent.reserve"}
 	if by := others(g); len(by) > 0 {
 		largest := slices.MaxFunc(by, func(a, b device.Process) int { return cmp.Compare(a.Memory, b.Memory) })
 		found.Text += " by " + names(by)
-		found.Mend = end(f.System(), largest.PID) + " if nobody needs it, or leave it that much: agent.reserve"
+		found.Mend = end(f.System(), largest.PID) + " if you do not need it, or reserve that memory with agent.reserve"
 	}
 	return found
 }
@@ -315,7 +315,7 @@ func reducedLanes(_ Facts, g device.GPU) *Finding {
 	if l.Width == 0 || l.MaxWidth == 0 || l.Width >= l.MaxWidth {
 		return nil
 	}
-	found := &Finding{Severity: Note, Text: fmt.Sprintf("its link has %d of %d lanes: weights that rest in RAM come at that part of the speed", l.Width, l.MaxWidth)}
+	found := &Finding{Severity: Note, Text: fmt.Sprintf("its link has %d of %d lanes: weights offloaded to RAM transfer at that fraction of the full speed", l.Width, l.MaxWidth)}
 	if l.Width*4 <= l.MaxWidth {
 		found.Severity, found.Mend = Warning, "put it in a slot with more lanes (the board's manual says which), without a riser"
 	}
@@ -328,13 +328,13 @@ func checkGPUs(f Facts) []Finding {
 		return nil // which is said with PyTorch
 	}
 	if len(f.Cards.GPUs) == 0 {
-		return []Finding{{Severity: Note, Check: CheckCards, Text: "no card of NVIDIA, AMD or Intel: the machine computes on its CPU and lends its RAM"}}
+		return []Finding{{Severity: Note, Check: CheckCards, Text: "no NVIDIA, AMD or Intel GPU: the machine computes on its CPU and can donate its RAM"}}
 	}
 	unknown := slices.ContainsFunc(f.Cards.Of(device.NVIDIA), func(g device.GPU) bool { return !g.Listed && nvidiaStop(f, g) == nil })
 	if unknown {
-		text, mend := "neither NVML nor nvidia-smi tells the cards' memory", "install nvidia-smi (with the driver's utilities)"
+		text, mend := "neither NVML nor nvidia-smi reports the GPUs' memory", "install nvidia-smi (with the driver's utilities)"
 		if !f.NVML {
-			text = "this build has no NVML and there is no nvidia-smi: the cards' memory is not known"
+			text = "this build has no NVML and there is no nvidia-smi: the GPUs' memory is unknown"
 		}
 		return []Finding{{Severity: Warning, Check: CheckCards, Text: text, Mend: mend}}
 	}

@@ -40,9 +40,9 @@ func memory(f Facts) []Finding {
 		out.Severity, out.Mend = Broken, "agent.memory: "+short(r.Available/10*9)
 	case r.Running: // what is free is beside what the agent took
 	case r.Asked > r.Available:
-		out.Severity, out.Mend = Warning, "agent.memory: "+short(r.Available/10*9)+", or end what holds the rest"
+		out.Severity, out.Mend = Warning, "agent.memory: "+short(r.Available/10*9)+", or stop the programs that use the rest"
 	case r.Available < leastRAM:
-		out.Severity, out.Mend = Warning, "end what holds the rest; `"+largest(f.System())+"` lists it"
+		out.Severity, out.Mend = Warning, "stop the programs that use the rest; `"+largest(f.System())+"` lists them"
 		if f.Container != "" {
 			out.Mend = "raise the container's memory limit"
 		}
@@ -58,7 +58,7 @@ func short(b tensor.Bytes) string {
 // models looks at the folders with checkpoints.
 func models(f Facts) []Finding {
 	if len(f.Folders) == 0 && f.RAM.Running && f.Address == "" { // of the agent, only its port is known
-		return []Finding{{Severity: Note, Check: CheckModels, Text: "no folder was named to this command; the agent that runs here may have some", Mend: "distorch doctor " + Quote(f.System(), f.Node) + ", which asks the agent"}}
+		return []Finding{{Severity: Note, Check: CheckModels, Text: "no model folder was passed to this command; the agent that runs here may have some", Mend: "distorch doctor " + Quote(f.System(), f.Node) + ", which asks the agent"}}
 	}
 	if len(f.Folders) == 0 {
 		return []Finding{{Severity: Note, Check: CheckModels, Text: "models.dirs names no folder: this node copies what it needs from nodes that have it", Mend: "distorch agent --models DIR, if it has files of its own"}}
@@ -119,9 +119,9 @@ const maxNamed = 3
 // noModels is one line for all files of another kind.
 func noModels(names []string, left int) string {
 	n := len(names) + left
-	text := fmt.Sprintf("%d files are no diffusion models that this build runs: ", n)
+	text := fmt.Sprintf("%d files are not diffusion models that this build runs: ", n)
 	if n == 1 {
-		text = "1 file is no diffusion model that this build runs: "
+		text = "1 file is not a diffusion model that this build runs: "
 	}
 	text += strings.Join(names[:min(len(names), maxNamed)], ", ")
 	if n > maxNamed {
@@ -171,7 +171,7 @@ func clock(f Facts) []Finding {
 	case !c.From.IsZero() && f.Time.Before(c.From):
 		out.Severity, out.Text, out.Mend = Broken, fmt.Sprintf("the clock says %s, before this node's certificate begins (%s)", f.Time.UTC().Format(time.RFC3339), c.From.UTC().Format(time.RFC3339)), setClock(f.System())
 	case !c.Until.IsZero() && f.Time.After(c.Until):
-		out.Severity, out.Text, out.Mend = Broken, "this node's certificate ended on "+c.Until.UTC().Format(time.DateOnly), rejoin(f)
+		out.Severity, out.Text, out.Mend = Broken, "this node's certificate expired on "+c.Until.UTC().Format(time.DateOnly), rejoin(f)
 	case !c.Until.IsZero() && f.Time.After(c.Until.Add(-lateClock)):
 		out.Severity, out.Mend = Warning, rejoin(f)
 	}
@@ -208,16 +208,16 @@ func reach(from, address string, p Peer) Finding {
 	case PeerSilent:
 		out.Text, out.Mend = p.Address+" does not answer: a firewall, an agent that hangs, or a machine that is off", "on "+p.Name+": "+openPort(p.System, port)
 	case PeerNoRoute:
-		out.Text, out.Mend = "there is no way to "+p.Address, fmt.Sprintf("on %s: distorch agent --listen IP:%s with an address of a network that both have; if its firewall refuses: %s", p.Name, port, openPort(p.System, port))
+		out.Text, out.Mend = "there is no route to "+p.Address, fmt.Sprintf("on %s: distorch agent --listen IP:%s with an address in a network that both machines share; if its firewall refuses: %s", p.Name, port, openPort(p.System, port))
 	case PeerNoName:
 		out.Text, out.Mend = "the name "+host+" is not known here", fmt.Sprintf("on %s: distorch agent --advertise IP:%s", p.Name, port)
 	case PeerIdentity:
-		out.Text, out.Mend = fmt.Sprintf("somebody else answers at %s: %s", p.Address, p.Error), "give each agent an address of its own; its clock: "+setClock(p.System)
+		out.Text, out.Mend = fmt.Sprintf("a different node or program answers at %s: %s", p.Address, p.Error), "give each agent an address of its own; its clock: "+setClock(p.System)
 	default:
 		out.Text, out.Mend = fmt.Sprintf("%s: %s", p.Address, cmp.Or(p.Error, "no answer")), "look at the log of the agent on "+p.Name
 	}
 	if own, _, err := net.SplitHostPort(address); p.Failure != "" && loopback(host) && (err != nil || !loopback(own)) {
-		out.Text += "; that address is reached on its own machine alone"
+		out.Text += "; that address is only reachable from its own machine"
 		out.Mend = fmt.Sprintf("on %s: distorch agent --listen IP:%s with its address in your network", p.Name, port)
 	}
 	return out

@@ -23,11 +23,11 @@ func rdma(f Facts) []Finding {
 	out := Finding{Severity: OK, Check: CheckRDMA, Subject: strings.Join(r.Devices, ", "), Text: "for transfers with nodes that have RDMA and transport.clear_payloads, too"}
 	switch {
 	case r.UCX == "":
-		out.Severity, out.Text = Note, "not used: this build does without UCX"
+		out.Severity, out.Text = Note, "not used: this build does not include UCX"
 		out.Mend = "CGO_ENABLED=1 go install -tags ucx github.com/distorch/distorch/cmd/distorch@main, where UCX's headers are (libucx-dev, ucx-devel)"
 	case !r.Clear:
-		out.Severity, out.Text = Note, "not used: RDMA devices do not encrypt, and this node's payloads are to be encrypted"
-		out.Mend = "transport.clear_payloads: true on the nodes of a network that nobody else can listen to"
+		out.Severity, out.Text = Note, "not used: RDMA devices do not encrypt, but this node requires encrypted payloads"
+		out.Mend = "transport.clear_payloads: true on the nodes, if their network is private"
 	case r.Error != "":
 		out.Severity, out.Text, out.Mend = Warning, "not used: "+r.Error, "UCX_LOG_LEVEL=info distorch version, which says why"
 		if f.Container != "" {

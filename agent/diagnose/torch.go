@@ -38,7 +38,7 @@ func hiddenStop(f Facts, g device.GPU) *Finding {
 		seen := visible(value, peers)
 		i := slices.IndexFunc(peers, func(o device.GPU) bool { return o.PCI == g.PCI && o.UUID == g.UUID })
 		if i >= 0 && !seen[i] {
-			return &Finding{Severity: Warning, Text: fmt.Sprintf("hidden by %s=%s, which leaves %d of %d cards", name, value, count(seen), len(peers)), Mend: unset(f.System(), name) + " where the agent is started"}
+			return &Finding{Severity: Warning, Text: fmt.Sprintf("hidden by %s=%s, which leaves %d of %d GPUs", name, value, count(seen), len(peers)), Mend: unset(f.System(), name) + " where the agent is started"}
 		}
 	}
 	return nil
@@ -122,7 +122,7 @@ func unseenStop(f Facts, g device.GPU) *Finding {
 	case at >= 0, !byUUID && len(same) >= len(listed(f, g.Vendor)), g.MIG.Enabled:
 		return nil
 	}
-	return &Finding{Severity: Broken, Text: fmt.Sprintf("PyTorch %s+%s does not see it: it lists %d of %d cards", f.Torch.Version, f.Torch.Runtime, len(same), len(listed(f, g.Vendor))),
+	return &Finding{Severity: Broken, Text: fmt.Sprintf("PyTorch %s+%s does not see it: it lists %d of %d GPUs", f.Torch.Version, f.Torch.Runtime, len(same), len(listed(f, g.Vendor))),
 		Mend: python(f.System(), f.Torch.Python) + ` -c "import torch; torch.zeros(1, device='` + name(g) + `')", which says why`}
 }
 
@@ -210,21 +210,21 @@ func install(f Facts, path string, g device.GPU) string {
 func torchText(t *Torch) string {
 	switch {
 	case t.Problem == TorchAbsent && t.Python == "":
-		return "no Python with PyTorch is found, which computes on cards"
+		return "no Python with PyTorch was found; GPUs need it"
 	case t.Problem == TorchAbsent:
-		return "no PyTorch in " + t.Python + ", which computes on cards"
+		return "no PyTorch in " + t.Python + "; GPUs need it"
 	case t.Problem == TorchTooOld:
 		return "PyTorch is too old: " + t.Error
 	case t.Problem == TorchBroken:
 		return "PyTorch does not load: " + t.Error
 	}
-	return "PyTorch cannot be asked: " + t.Error
+	return "cannot query PyTorch: " + t.Error
 }
 
 func torchFix(f Facts, t *Torch, g device.GPU) string {
 	switch t.Problem {
 	case TorchAbsent:
-		return install(f, t.Python, g) + ", or agent.torch.python: that of a ComfyUI"
+		return install(f, t.Python, g) + ", or set agent.torch.python to ComfyUI's Python"
 	case TorchBroken:
 		return install(f, t.Python, g) + " --force-reinstall"
 	case TorchTooOld:

@@ -60,7 +60,7 @@ func Ask(ctx context.Context, creds *identity.Credentials, addresses []string) (
 		told.Etcd = join(told.Etcd, a.GetEtcd())
 	}
 	if len(told.Coordinators) == 0 || len(told.Etcd) == 0 {
-		return told, errors.Join(append(errs, errors.New("no coordinator says where the cluster is reached"))...)
+		return told, errors.Join(append(errs, errors.New("no coordinator reported the cluster's addresses"))...)
 	}
 	return told, nil
 }
@@ -207,7 +207,7 @@ func (k *Keeper) Run(ctx context.Context) error {
 	for !k.cfg.Beside {
 		wait := cmp.Or(k.cfg.Every, renewEvery)
 		if err := k.renew(ctx); err != nil && ctx.Err() == nil {
-			k.cfg.Log.Debug("addresses of the cluster not renewed", "error", err)
+			k.cfg.Log.Debug("cannot refresh the cluster's addresses", "error", err)
 			wait = min(wait, retryEvery)
 		}
 		if !backoff.Sleep(ctx, wait) {
@@ -267,7 +267,7 @@ func (k *Keeper) take(ctx context.Context, told identity.Cluster) error {
 	if err := k.cfg.Dir.SaveCluster(next); err != nil {
 		return err
 	}
-	k.cfg.Log.Info("the cluster is reached at other addresses", "coordinators", next.Coordinators, "etcd", next.Etcd)
+	k.cfg.Log.Info("the cluster's addresses have changed", "coordinators", next.Coordinators, "etcd", next.Etcd)
 	k.cfg.Changed(Endpoints(ctx, next.Etcd, Resolve))
 	return nil
 }

@@ -95,10 +95,10 @@ type lease struct {
 
 var (
 	errReleased   = errors.New("it was released")
-	errReplan     = errors.New("the plan is not the deployment's any more")
-	errSilent     = errors.New("its owner was silent")
+	errReplan     = errors.New("the deployment's plan was replaced")
+	errSilent     = errors.New("its owner was unresponsive")
 	errRestarted  = errors.New("its owner was restarted")
-	errWanted     = errors.New("its owner was silent and the memory was needed")
+	errWanted     = errors.New("its owner was unresponsive and the memory was needed")
 	errStopped    = errors.New("this agent stops")
 	errTakenOver  = errors.New("a newer session has the memory")
 	errManyLeases = fmt.Errorf("%d donations are there, the limit", maxLeases)

@@ -268,7 +268,7 @@ func (c *Claim) hold(life context.Context, s *session) {
 		if life.Err() != nil {
 			return
 		}
-		c.owner.log.Warn("session with donor broken", "node_id", string(c.want.Node), "node", c.want.NodeName, "error", err)
+		c.owner.log.Warn("lost the session with a donor", "node_id", string(c.want.Node), "node", c.want.NodeName, "error", err)
 		if s, err = c.again(life, heard, err); err != nil {
 			c.mu.Lock()
 			c.err = err

@@ -33,9 +33,9 @@ func (f *fetching) room(total int64) error {
 	const gb = 1e9
 	wanted := fmt.Sprintf("%s needs %.2f GB more", f.model.Name, float64(more)/gb)
 	if total == 0 {
-		wanted = fmt.Sprintf("%s has %.2f GB so far and does not say how much is to come", f.model.Name, float64(f.note.Bytes)/gb)
+		wanted = fmt.Sprintf("%s has %.2f GB so far and its total size is unknown", f.model.Name, float64(f.note.Bytes)/gb)
 	}
-	return fmt.Errorf("%s; the disk of %s has %.2f GB left and keeps %.2f GB free: make room there, or name a folder of a larger disk as models.fetched",
+	return fmt.Errorf("%s; the disk of %s has %.2f GB left and keeps %.2f GB free: free some space, or set models.fetched to a folder on a larger disk",
 		wanted, dir, float64(free)/gb, float64(free-spare)/gb)
 }
 

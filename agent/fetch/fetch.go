@@ -75,7 +75,7 @@ func (f *fetching) run(ctx context.Context) (came bool, err error) {
 		case got == f.model.Digest:
 			return false, f.settle()
 		case sumOf(f.file) == "": // otherwise it is of an earlier list
-			return false, refused("%s is there already with %s, and the list says %s: correct the digest, or remove the file", f.file, got, f.model.Digest)
+			return false, refused("%s already exists with %s, and the list says %s: correct the digest, or remove the file", f.file, got, f.model.Digest)
 		}
 	}
 	if err := f.note.write(f.file); err != nil {
@@ -162,14 +162,14 @@ func (f *fetching) bring(ctx context.Context) (err error) {
 	}
 	f.note.Total, f.began, f.first = in.total, time.Now(), f.note.Bytes
 	if _, err := io.Copy(io.MultiWriter(part, sum, f), in); err != nil {
-		return fmt.Errorf("%s broke off after %d bytes, and goes on from there: %w", f.note.From, f.note.Bytes, err)
+		return fmt.Errorf("%s was interrupted after %d bytes and will resume: %w", f.note.From, f.note.Bytes, err)
 	}
 	if f.note.Total > 0 && f.note.Bytes < f.note.Total {
-		return fmt.Errorf("%s broke off after %d of %d bytes, and goes on from there", f.note.From, f.note.Bytes, f.note.Total)
+		return fmt.Errorf("%s was interrupted after %d of %d bytes and will resume", f.note.From, f.note.Bytes, f.note.Total)
 	}
 	got := named(sum)
 	if got != f.model.Digest && f.first > 0 {
-		return errors.Join(fmt.Errorf("%s has another %s than when it was begun: it is fetched anew", f.note.From, f.model.Name), part.Truncate(0))
+		return errors.Join(fmt.Errorf("%s has a different %s than when the download began: it starts again", f.note.From, f.model.Name), part.Truncate(0))
 	}
 	if got != f.model.Digest {
 		return errors.Join(refused("%s gives a %s with %s, and the list says %s: correct the digest or the URL", f.note.From, f.model.Name, got, f.model.Digest), part.Truncate(0))

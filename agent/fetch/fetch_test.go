@@ -49,14 +49,14 @@ func TestFetch(t *testing.T) {
 	file := filepath.Join(dir, m.Name)
 
 	_, err := Fetch(t.Context(), dir, m, nil)
-	if err == nil || !strings.Contains(err.Error(), "wants a token") || strings.Contains(err.Error(), "hidden") {
+	if err == nil || !strings.Contains(err.Error(), "access token is missing") || strings.Contains(err.Error(), "hidden") {
 		t.Errorf("without a token: %v", err)
 	}
 	if err := os.WriteFile(token, []byte("secret\n"), 0o600); err != nil {
 		t.Fatal(err)
 	}
 	m.TokenFile = token
-	if _, err = Fetch(t.Context(), dir, m, nil); err == nil || !strings.Contains(err.Error(), "/m.safetensors broke off") {
+	if _, err = Fetch(t.Context(), dir, m, nil); err == nil || !strings.Contains(err.Error(), "/m.safetensors was interrupted") {
 		t.Errorf("half of it: %v", err)
 	}
 	n, about, ok := Noted(file + noteEnding)
@@ -194,11 +194,11 @@ func TestRoom(t *testing.T) {
 		want string // of the error; empty: it comes
 		part int64  // what is there of it then
 	}{
-		{"huge.gguf", left(20e9), "huge.gguf needs 24.00 GB more; the disk of " + dir + " has 20.00 GB left and keeps 2.00 GB free: make room there", 0},
+		{"huge.gguf", left(20e9), "huge.gguf needs 24.00 GB more; the disk of " + dir + " has 20.00 GB left and keeps 2.00 GB free: free some space", 0},
 		{"first.gguf", left(size * 10 / 9), "", 0},
 		{"second.gguf", left(size * 10 / 9), "second.gguf needs 0.00 GB more", 0}, // its tenth is the first one's, too
 		{"second.gguf", left(size*10/9 + size), "", 0},
-		{"endless.gguf", left(10*size, 0), "endless.gguf has 0.00 GB so far and does not say how much is to come", 1},
+		{"endless.gguf", left(10*size, 0), "endless.gguf has 0.00 GB so far and its total size is unknown", 1},
 		{"endless.gguf", left(10 * size), "", 0},
 		{"unknown.gguf", func(string) (int64, error) { return 0, errors.ErrUnsupported }, "", 0},
 	} {
@@ -248,7 +248,7 @@ func TestRefused(t *testing.T) {
 	}
 	m.Name = "own.gguf"
 	_, err = Fetch(t.Context(), dir, m, nil)
-	if _, final := errors.AsType[*RefusedError](err); !final || !strings.Contains(err.Error(), "is there already") {
+	if _, final := errors.AsType[*RefusedError](err); !final || !strings.Contains(err.Error(), "already exists") {
 		t.Errorf("over a file of the user's: %v", err)
 	}
 }

@@ -94,7 +94,7 @@ func (m *Model) complete() error {
 		m.Name = path.Base(u.Path)
 	}
 	if strings.ContainsAny(m.Name, `/\:`) || strings.HasPrefix(m.Name, ".") || !checkpoint.Named(m.Name) {
-		return fmt.Errorf("%s: name %q is none of a checkpoint; give one that ends in .safetensors or .gguf", shown(m.URL), m.Name)
+		return fmt.Errorf("%s: name %q is not a checkpoint name; use one that ends in .safetensors or .gguf", shown(m.URL), m.Name)
 	}
 	return nil
 }

@@ -46,7 +46,7 @@ func open(ctx context.Context, m Model, from int64) (*source, error) {
 		return openFile(ctx, path, from)
 	}
 	ctx, cancel := context.WithCancelCause(ctx)
-	quiet := time.AfterFunc(silence, func() { cancel(fmt.Errorf("nothing came for %v", silence)) })
+	quiet := time.AfterFunc(silence, func() { cancel(fmt.Errorf("no data received for %v", silence)) })
 	end := func() { quiet.Stop(); cancel(nil) }
 	resp, err := ask(ctx, m, from)
 	if err != nil {
@@ -123,7 +123,7 @@ func ask(ctx context.Context, m Model, from int64) (*http.Response, error) {
 	case from > 0 && (resp.StatusCode == http.StatusRequestedRangeNotSatisfiable || resp.StatusCode == http.StatusPartialContent):
 		return ask(ctx, m, 0)
 	case resp.StatusCode == http.StatusUnauthorized || resp.StatusCode == http.StatusForbidden:
-		return nil, fmt.Errorf("%s answers %s: it wants a token, or another one", shown(m.URL), resp.Status)
+		return nil, fmt.Errorf("%s answers %s: the access token is missing or not accepted", shown(m.URL), resp.Status)
 	}
 	return nil, fmt.Errorf("%s answers %s", shown(m.URL), resp.Status)
 }

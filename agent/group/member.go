@@ -126,7 +126,7 @@ func Load(ctx context.Context, cfg Config) (_ *Member, err error) {
 	}
 	if err := m.allocate(); err != nil {
 		m.Close()
-		return nil, fmt.Errorf("memory to share blocks with others: %w", err)
+		return nil, fmt.Errorf("memory for sequence parallelism: %w", err)
 	}
 	return m, nil
 }

@@ -219,9 +219,9 @@ func (f *Forward) check(tokens int64, heads bool) error {
 	case f.Shares[Leader].Len() == 0:
 		return fmt.Errorf("the leader has no tokens of %d", tokens)
 	case heads && len(f.Heads) != len(f.Shares):
-		return fmt.Errorf("heads are dealt to %d members of %d", len(f.Heads), len(f.Shares))
+		return fmt.Errorf("heads are assigned to %d members of %d", len(f.Heads), len(f.Shares))
 	case f.Exchange == nil && f.Shares[f.Rank].Len() != tokens:
-		return fmt.Errorf("no way to the %d other members", len(f.Shares)-1)
+		return fmt.Errorf("no connection to the %d other members", len(f.Shares)-1)
 	}
 	return nil
 }

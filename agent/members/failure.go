@@ -83,7 +83,7 @@ func (t *attempt) tooSlow(others []target) error {
 	return g.lost(slow[0], why)
 }
 
-var errUnresponsive = errors.New("it has fallen silent; it is frozen or its link is cut")
+var errUnresponsive = errors.New("it is unresponsive; it is frozen or its link is down")
 
 // unreached quarantines the members on a node that the leader cannot reach.
 func (t *attempt) unreached(u *UnreachedError) error {

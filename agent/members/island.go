@@ -49,7 +49,7 @@ type absentError struct {
 }
 
 func (e absentError) Error() string {
-	return fmt.Sprintf("node %s has a part of the weights and is lost: %s; the deployment is placed again", e.name, e.why)
+	return fmt.Sprintf("node %s holds part of the weights and is lost: %s; the deployment is placed again", e.name, e.why)
 }
 
 // Culprit is the id of its node.
@@ -76,7 +76,7 @@ func (g *Group) linkError(member int, node string, why error) error {
 		return why
 	}
 	if at > 0 { // of the way to the first one the member says what to do
-		why = fmt.Errorf("node %s does not reach it at %s: %w; look at the network between them", all[member].NodeName, all[at].Address, why)
+		why = fmt.Errorf("node %s cannot reach it at %s: %w; check the network between them", all[member].NodeName, all[at].Address, why)
 	}
 	return &partitionError{all[member], all[at], why}
 }

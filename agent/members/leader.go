@@ -272,7 +272,7 @@ func (r *groupRun) Do(ctx context.Context, f stage.Forward) (stage.Result, error
 		}
 		res, err := r.group.try(ctx, r, f, dealt)
 		if l, ok := errors.AsType[*lostError](err); ok {
-			r.group.server.log.Warn("step done again without a member", "deployment", r.group.plan.Deployment, "node", l.Name, "error", l.Err)
+			r.group.server.log.Warn("repeating the step without a failed member", "deployment", r.group.plan.Deployment, "node", l.Name, "error", l.Err)
 			lost = append(lost, l)
 			continue
 		}

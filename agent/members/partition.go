@@ -75,7 +75,7 @@ func (r *groupRun) choosePartition(ctx context.Context, here []bool) (partition,
 	}
 	if _, known := errors.AsType[*rowtest.UnlikeError](err); !r.loggedAlone {
 		r.loggedAlone = true
-		g.server.log.Info("the first member computes these pictures alone", "deployment", g.plan.Deployment, "unlike_rows", known, "reason", err)
+		g.server.log.Info("the leader computes this run alone to keep the output identical", "deployment", g.plan.Deployment, "unlike_rows", known, "reason", err)
 	}
 	alone := make([]bool, len(here))
 	alone[0] = true
@@ -120,7 +120,7 @@ func (r *groupRun) tryRebalance(ctx context.Context, stands partition, here []bo
 	}
 	g.trials.ended(w, time.Since(began).Seconds(), err == nil)
 	if err != nil {
-		g.server.log.Info("shares stay as they are", "deployment", g.plan.Deployment, "reason", err)
+		g.server.log.Info("keeping the current token partition", "deployment", g.plan.Deployment, "reason", err)
 		return stands
 	}
 	return d

@@ -58,7 +58,7 @@ type conditioningKey struct {
 // timing is how long a member computed and waited in its last forward.
 type timing struct{ compute, waiting time.Duration }
 
-var errNotConnected = errors.New("it was not met yet")
+var errNotConnected = errors.New("it is not connected yet")
 
 // keepConnected connects to the follower and reconnects after each failure, until ctx ends.
 func (p *peer) keepConnected(ctx context.Context) {
@@ -73,7 +73,7 @@ func (p *peer) keepConnected(ctx context.Context) {
 		})
 		if ctx.Err() == nil && (met || err.Error() != said) {
 			said = err.Error()
-			p.group.server.log.Info("member not there", "deployment", p.group.plan.Deployment, "node", p.at.NodeName, "error", err)
+			p.group.server.log.Info("group member is not connected", "deployment", p.group.plan.Deployment, "node", p.at.NodeName, "error", err)
 		}
 		if !backoff.Sleep(ctx, reconnectInterval) {
 			return
@@ -190,7 +190,7 @@ func (p *peer) send(c *pb.MeetCommand) {
 	select {
 	case p.out <- c:
 	default:
-		p.end(errors.New("it does not read what it is told"))
+		p.end(errors.New("command queue is full: the member is not reading"))
 	}
 }
 
@@ -230,7 +230,7 @@ func (p *peer) checkAlive(beats int) error {
 	if p.missedBeats += beats; p.why != nil || p.missedBeats <= maxMissedHeartbeats {
 		return p.why
 	}
-	why := fmt.Errorf("it has been silent for %v; it is frozen or its link is cut", maxMissedHeartbeats*heartbeat)
+	why := fmt.Errorf("it has been unresponsive for %v; it is frozen or its link is down", maxMissedHeartbeats*heartbeat)
 	p.end(why)
 	p.group.withdrawReports(p.member)
 	return why

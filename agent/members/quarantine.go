@@ -24,7 +24,7 @@ type quarantine struct {
 }
 
 // errSlowLink is the reason for excluding members that slow the group down.
-var errSlowLink = errors.New("it, or the way to it, is too slow: the first member is faster alone")
+var errSlowLink = errors.New("the member or its link is too slow: the leader is faster alone")
 
 // quarantineFailed quarantines a member that failed. The caller holds mu.
 func (g *Group) quarantineFailed(member int, why error) {

@@ -58,8 +58,8 @@ type followerRun struct {
 }
 
 var (
-	errReplaced  = errors.New("the first member began another session")
-	errCancelled = errors.New("the attempt was given up")
+	errReplaced  = errors.New("the group leader began another session")
+	errCancelled = errors.New("the attempt was cancelled")
 )
 
 // serveSession serves a session until its stream ends or the member is closed.
@@ -146,7 +146,7 @@ func (s *session) sendEvent(e *pb.MeetEvent) {
 	select {
 	case s.events <- e:
 	default:
-		s.end(errors.New("the first member does not read what it is told"))
+		s.end(errors.New("event queue is full: the group leader is not reading"))
 	}
 }
 
@@ -224,7 +224,7 @@ func (s *session) command(c *pb.MeetCommand) {
 	case *pb.MeetCommand_EndRun:
 		s.closeRun(c.EndRun)
 	default:
-		s.end(errors.New("the first member sent a command that this agent does not know; update the agent"))
+		s.end(errors.New("the group leader sent a command that this agent does not know; update the agent"))
 	}
 }
 
@@ -314,7 +314,7 @@ func (s *session) forward(m *pb.MemberForward) {
 	if u, ok := errors.AsType[*UnreachedError](err); ok {
 		f.Culprit = u.Node
 		if leader := s.seat.leader; u.Node == leader.Node { // which did reach this one
-			f.Message = fmt.Sprintf("it does not reach node %s at %s, though that one reaches it: let the port in through the firewall of %[1]s, or give the agent there an --advertise address that all reach",
+			f.Message = fmt.Sprintf("it cannot reach node %s at %s, although that node reaches it: open the port in the firewall of %[1]s, or give its agent an --advertise address that all nodes can reach",
 				leader.NodeName, leader.Address)
 		} else if _, ok := s.seat.shard.(weightShard); ok { // the first one names both
 			f.Message = u.reason()

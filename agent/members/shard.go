@@ -89,7 +89,7 @@ type tokenRun struct {
 
 func (r *tokenRun) check(m *pb.MemberForward, _ string) (uint64, error) {
 	if m.Groups > 0 && int(m.Groups) != r.headGroups {
-		return 0, fmt.Errorf("the first member has attention in %d groups of heads, this one in %d; give both nodes the same PyTorch and driver", m.Groups, r.headGroups)
+		return 0, fmt.Errorf("the group leader splits attention into %d head groups, this member into %d; install the same PyTorch and driver on both nodes", m.Groups, r.headGroups)
 	}
 	return uint64(r.Tokens()), nil
 }
@@ -119,7 +119,7 @@ func (w weightShard) leadRun(ctx context.Context, shared *groupRun) (serve.Run, 
 
 func (r *rankRun) check(m *pb.MemberForward, leader string) (uint64, error) {
 	if m.Cut != r.Cut() {
-		return 0, fmt.Errorf("it cuts the weights in another way than node %s; install the same distorch on both", leader)
+		return 0, fmt.Errorf("it partitions the weights differently from node %s; install the same distorch on both", leader)
 	}
 	return 0, nil
 }

@@ -156,9 +156,9 @@ func advice(fit Fit, memory string) string {
 		return " (fit: strict); place fewer blocks there or allow fit: fallback"
 	}
 	if memory == "host" {
-		return ", with no block left that could rest on disk; raise agent.memory or place fewer blocks on this node"
+		return ", and no more blocks can be offloaded to disk; raise agent.memory or place fewer blocks on this node"
 	}
-	return ", with no block left that could rest in a slower tier; place fewer blocks on this node or lower the workload"
+	return ", and no more blocks can be offloaded; place fewer blocks on this node or lower the workload"
 }
 
 // lastMovable returns the last movable block that there selects, or -1.

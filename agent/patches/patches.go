@@ -134,7 +134,7 @@ func (c *Cache) from(ctx context.Context, address, digest string) (path string, 
 	defer conn.Close() //nolint:errcheck // nothing is in flight
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
-	idle := time.AfterFunc(stall, func() { cancel(fmt.Errorf("nothing came for %v", stall)) })
+	idle := time.AfterFunc(stall, func() { cancel(fmt.Errorf("no data received for %v", stall)) })
 	defer idle.Stop()
 	stream, err := pb.NewPatchesClient(conn).Fetch(ctx, &pb.FetchPatchesRequest{Digest: digest})
 	if err != nil {

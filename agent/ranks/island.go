@@ -67,7 +67,7 @@ func (g *Group) allocateWindow(s *columns.Sized) error {
 	}
 	b, err := g.Session().HostBuffer(s.Window())
 	if err != nil {
-		return fmt.Errorf("rank %d, memory for what nodes give each other: %w", g.first, g.fault(0, err))
+		return fmt.Errorf("rank %d, memory for the all-gather between nodes: %w", g.first, g.fault(0, err))
 	}
 	g.window, g.half = b, s.Window()/2
 	return nil

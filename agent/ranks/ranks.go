@@ -124,7 +124,7 @@ func Load(ctx context.Context, cfg Config) (_ *Group, err error) {
 		g.stages = append(g.stages, st)
 		b, err := rank.Session.Buffer(g.bytes)
 		if err != nil {
-			return nil, fmt.Errorf("rank %d, memory for what ranks give each other: %w", g.first+r, g.fault(r, err))
+			return nil, fmt.Errorf("rank %d, memory for the all-gather: %w", g.first+r, g.fault(r, err))
 		}
 		g.between = append(g.between, b)
 	}

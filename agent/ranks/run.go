@@ -140,7 +140,7 @@ type rank struct {
 // an error nothing runs any more.
 func (r *Run) Do(ctx context.Context, f stage.Forward) (stage.Result, error) {
 	if r.group.cfg.Island != nil {
-		return stage.Result{}, errors.New("a rank of an island computes no forward without the others")
+		return stage.Result{}, errors.New("a rank of a multi-node group cannot run a forward alone")
 	}
 	return (&forward{Run: r, f: f, cached: r.cacheFor(&f)}).do(ctx)
 }

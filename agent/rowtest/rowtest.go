@@ -35,7 +35,7 @@ func (e *UnlikeError) Error() string {
 	if e.Heads != e.All {
 		heads = fmt.Sprintf(" and %d of %d heads", e.Heads, e.All)
 	}
-	return fmt.Sprintf("%s gives %s other bits for %d of %d rows%s than for all", e.Device, e.What, e.Rows, e.Of, heads)
+	return fmt.Sprintf("%s is not batch-invariant: %s gives different results for %d of %d rows%s", e.Device, e.What, e.Rows, e.Of, heads)
 }
 
 // Test is the batch-invariance check for one device. It caches its results. Its methods must not

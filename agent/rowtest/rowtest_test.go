@@ -71,8 +71,8 @@ func TestCheck(t *testing.T) {
 		want  string
 	}{
 		{"as one device", "", 0, ""},
-		{"few rows of a linear", graph.OpLinear, 33, "cpu gives linear img_in other bits for 32 of 64 rows than for all"},
-		{"attention to part of the heads", graph.OpAttention, 38, "cpu gives attention other bits for 37 of 69 rows and 1 of 2 heads than for all"},
+		{"few rows of a linear", graph.OpLinear, 33, "cpu is not batch-invariant: linear img_in gives different results for 32 of 64 rows"},
+		{"attention to part of the heads", graph.OpAttention, 38, "cpu is not batch-invariant: attention gives different results for 37 of 69 rows and 1 of 2 heads"},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			h := &hasty{Session: s, op: c.op, below: c.below}

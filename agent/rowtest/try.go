@@ -25,7 +25,7 @@ type RoomError struct {
 }
 
 func (e *RoomError) Error() string {
-	return fmt.Sprintf("%s had no memory to compare rows with: %v", e.Device, e.Err)
+	return fmt.Sprintf("%s had no memory for the batch-invariance check: %v", e.Device, e.Err)
 }
 func (e *RoomError) Unwrap() error { return e.Err }
 
@@ -137,7 +137,7 @@ func (b *bench) take(from func(tensor.Bytes) (engine.Buffer, error), n tensor.By
 		return nil, &RoomError{b.session.Device().ID, err}
 	}
 	if err != nil {
-		return nil, fmt.Errorf("memory to compare rows: %w", err)
+		return nil, fmt.Errorf("memory for the batch-invariance check: %w", err)
 	}
 	b.taken = append(b.taken, x)
 	return x, nil

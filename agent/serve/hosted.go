@@ -193,7 +193,7 @@ func (h *Hosted) Release() *stage.Stage {
 }
 
 // errClosing ends the session of a stage that is being freed.
-var errClosing = errors.New("the stage is being freed, for the deployment was placed again or undeployed; when its status says ready, begin the picture again")
+var errClosing = errors.New("the stage is being freed because the deployment was placed again or undeployed; start the image again when its status is ready")
 
 func (h *Hosted) attached(own *pb.Hello) *pb.AttachResponse {
 	res := &pb.AttachResponse{Hello: own}

@@ -211,7 +211,7 @@ func (l *lender) lend(ctx context.Context, req *pb.LendRequest, session engine.S
 		}
 	}
 	if want > free+can {
-		return status.Errorf(codes.ResourceExhausted, "device %s of node %s has %v for distorch, of which it can lend %v at most: %v are free and blocks of %v can leave it; asked %v",
+		return status.Errorf(codes.ResourceExhausted, "device %s of node %s has %v for distorch, of which it can lend %v at most: %v are free and %v of blocks can be offloaded; asked %v",
 			device, l.node, limit, free+can, free, can, want)
 	}
 	// From now on no stage that is loaded takes it.
@@ -345,5 +345,5 @@ func (s *Server) tenants(device string) []lent {
 }
 
 func (s *Server) lendFailed(device string, err error) {
-	s.log.Warn("lent memory not taken back yet", "device", device, "error", fmt.Sprint(status.Convert(err).Message()))
+	s.log.Warn("cannot reclaim lent memory yet", "device", device, "error", fmt.Sprint(status.Convert(err).Message()))
 }

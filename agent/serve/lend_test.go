@@ -93,7 +93,7 @@ func lendFixture(t *testing.T) (*lender, *card, []*blocks) {
 	cfg := Lending{
 		Device: func(name string) (engine.Session, error) {
 			if name != "sim:0" {
-				return nil, fmt.Errorf("device %q is not one of this node (sim:0)", name)
+				return nil, fmt.Errorf("device %q (it has sim:0)", name)
 			}
 			return c, nil
 		},
@@ -171,12 +171,12 @@ func TestLendRefusals(t *testing.T) {
 		code  codes.Code
 		words string
 	}{
-		"unknown device": {&pb.LendRequest{Device: "cuda:7", Bytes: 1}, nil, codes.NotFound, `device "cuda:7" is not one of this node (sim:0)`},
+		"unknown device": {&pb.LendRequest{Device: "cuda:7", Bytes: 1}, nil, codes.NotFound, `device "cuda:7" (it has sim:0)`},
 		"nothing":        {ask(0), nil, codes.InvalidArgument, "say how many with --bytes, or --restore"},
 		"for ever":       {long, nil, codes.InvalidArgument, "lent for up to 720h"},
 		"more than there is": {
 			ask(11 * giga), nil, codes.ResourceExhausted,
-			"device sim:0 of node den has 10.0 GB for distorch, of which it can lend 10.0 GB at most: 4.0 GB are free and blocks of 6.0 GB can leave it; asked 11.0 GB",
+			"device sim:0 of node den has 10.0 GB for distorch, of which it can lend 10.0 GB at most: 4.0 GB are free and 6.0 GB of blocks can be offloaded; asked 11.0 GB",
 		},
 		"computes in RAM": {ask(giga), func(c *card, _ []*blocks) { c.unified = true }, codes.FailedPrecondition, "agent.memory says how much"},
 		"RAM is full": {

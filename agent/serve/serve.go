@@ -196,7 +196,7 @@ func (s *Server) MeasureLink(ctx context.Context, req *pb.MeasureLinkRequest) (*
 		return nil, status.Errorf(codes.Unimplemented, "%s does not measure links", s.cfg.Facts.NodeName)
 	}
 	if idle, _ := s.Idle(); !idle {
-		return nil, status.Errorf(codes.FailedPrecondition, "node %s runs or loads something, which measuring would disturb; ask again when that is done", s.cfg.Facts.NodeName)
+		return nil, status.Errorf(codes.FailedPrecondition, "node %s is running or loading a model, which a measurement would disturb; try again when it is idle", s.cfg.Facts.NodeName)
 	}
 	l, err := s.cfg.Link(ctx, req.GetPeer())
 	if err != nil {

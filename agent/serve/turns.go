@@ -113,7 +113,7 @@ func (p *pair) yield(ctx context.Context, deployment string) error {
 			continue
 		}
 		if err := x.Yield(ctx); err != nil {
-			return fmt.Errorf("the other model of the pair does not leave the device: %w", err)
+			return fmt.Errorf("the other model of the pair cannot release the device: %w", err)
 		}
 	}
 	return nil

@@ -208,7 +208,7 @@ func TestFaultOfATurn(t *testing.T) {
 	if h.forward(<-h.jobs) {
 		t.Fatal("it was computed")
 	}
-	const why = "the other model of the pair does not leave the device: the driver is gone"
+	const why = "the other model of the pair cannot release the device: the driver is gone"
 	if want := []string{"endpoint: " + why, "agent: " + why}; !slices.Equal(heard, want) {
 		t.Errorf("heard %q, want %q", heard, want)
 	}

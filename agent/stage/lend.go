@@ -17,7 +17,7 @@ import (
 
 // ErrNothingToLend is the error of a stage that has no block which could leave
 // its device.
-var ErrNothingToLend = errors.New("no block can leave the device")
+var ErrNothingToLend = errors.New("no block can be offloaded")
 
 // Lend offloads resident blocks to RAM, the last block first, until it has freed n bytes of the
 // device. A forward in progress continues with bit-identical output. It returns the bytes freed,
@@ -35,7 +35,7 @@ func (st *Stage) Lend(ctx context.Context, n tensor.Bytes) (freed tensor.Bytes, 
 	was := st.placements()
 	chosen, now, freed := st.chooseToOffload(was, n)
 	if freed <= 0 {
-		return 0, fmt.Errorf("device %s: %w: bringing blocks back for each use would take as much", st.session.Device().ID, ErrNothingToLend)
+		return 0, fmt.Errorf("device %s: %w: the prefetch buffers would need as much memory", st.session.Device().ID, ErrNothingToLend)
 	}
 	// Copying out leaves the blocks where they are: forwards go on meanwhile.
 	missing := slices.DeleteFunc(slices.Clone(chosen), func(i int) bool { return st.launches[i].ramCopy != nil })

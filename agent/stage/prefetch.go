@@ -13,7 +13,7 @@ import (
 )
 
 // errNoRing reports that there was no memory for the prefetch ring after blocks had moved.
-var errNoRing = errors.New("no memory to bring blocks to the device; deploy again")
+var errNoRing = errors.New("no memory to prefetch offloaded blocks; deploy again")
 
 // allocateStaging allocates the prefetch ring's buffers for the given tiers.
 func (st *Stage) allocateStaging(rests []offload.Rest) (err error) {

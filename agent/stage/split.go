@@ -28,7 +28,7 @@ type cacheLayout struct {
 
 // errCacheEvicted ends a forward whose cache entry was evicted after earlier launches relied on
 // it.
-var errCacheEvicted = errors.New("what is kept was given up")
+var errCacheEvicted = errors.New("the step cache was evicted")
 
 // splitLaunch is a launch compiled in two parts: a step-invariant part that runs once, and the
 // rest.

@@ -66,7 +66,7 @@ func (st *Stage) assignTiers() error {
 		st.launches[i].rest = settled[i]
 	}
 	if len(moved) > 0 {
-		st.cfg.Log.Warn("blocks rest in a slower tier than planned, for memory is short", "device", string(st.session.Device().ID), "moved", offload.Describe(moved))
+		st.cfg.Log.Warn("memory is short, so blocks are offloaded to a slower tier than planned", "device", string(st.session.Device().ID), "moved", offload.Describe(moved))
 	}
 	return nil
 }

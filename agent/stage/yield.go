@@ -15,7 +15,7 @@ import (
 )
 
 // errIdle is the error of a forward on a stage whose device another one has.
-var errIdle = errors.New("the stage has left its device to another one")
+var errIdle = errors.New("the stage has released its device to another stage")
 
 // Yield releases the device to another stage. It frees the weights, the workspace and the step
 // cache. Input and output regions and open runs remain. Weights go to RAM if Config.Aside is set

@@ -111,7 +111,7 @@ type NobodyError struct {
 }
 
 func (e *NobodyError) Error() string {
-	const what = "no node gives its weights now"
+	const what = "no node can send its weights now"
 	if e.Why == nil {
 		return what
 	}
@@ -169,7 +169,7 @@ func (c *Copy) readError() error {
 	case c.noPeerSince.IsZero() || time.Since(c.noPeerSince) < noPeerTimeout:
 		return nil
 	case len(c.wrong) > 0:
-		return &NobodyError{c.want.Model, fmt.Errorf("%s gave other bytes than their records name", strings.Join(c.wrong, ", "))}
+		return &NobodyError{c.want.Model, fmt.Errorf("%s sent data with the wrong checksum", strings.Join(c.wrong, ", "))}
 	}
 	return &NobodyError{c.want.Model, c.why}
 }
@@ -209,7 +209,7 @@ func (c *Copy) close() {
 		c.wg.Wait()
 		if c.cached != nil {
 			if err := c.cached.close(); err != nil {
-				c.cfg.Log.Warn("copied weights are not kept", "model", c.want.Name, "error", err)
+				c.cfg.Log.Warn("cannot cache the copied weights", "model", c.want.Name, "error", err)
 			}
 		}
 	}
@@ -371,7 +371,7 @@ func (c *Copy) Fetch() error {
 		missing := slices.ContainsFunc(c.scheduler.tasks, func(t task) bool { return !t.there })
 		switch err := c.readError(); {
 		case c.cached == nil || c.cacheErr != nil:
-			return fmt.Errorf("%s cannot be kept here: %w", c.want.Name, c.cacheErr)
+			return fmt.Errorf("%s cannot be stored on this node: %w", c.want.Name, c.cacheErr)
 		case !missing:
 			return nil
 		case err != nil:

@@ -18,7 +18,7 @@ type DamagedError struct {
 }
 
 func (e *DamagedError) Error() string {
-	return fmt.Sprintf("%s is damaged: it does not hold what was copied from other nodes any more; what differs is copied anew", e.Path)
+	return fmt.Sprintf("%s is damaged: it no longer matches the download from other nodes; the differing parts are copied again", e.Path)
 }
 
 // Check compares a cached file's current model id and checksums with those at download time. An

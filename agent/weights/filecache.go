@@ -263,7 +263,7 @@ func (x *cacheEntry) discard(i int, err error) bool {
 	defer x.mu.Unlock()
 	x.there[i], x.verified[i] = false, false
 	if err != nil && x.full == nil {
-		x.full = fmt.Errorf("what was kept cannot be read: %w", err)
+		x.full = fmt.Errorf("cannot read the cached copy: %w", err)
 	}
 	return false
 }

@@ -38,7 +38,7 @@ const (
 )
 
 // errCorrupt drops a node whose data does not match its checksums.
-var errCorrupt = errors.New("it gave other bytes than its record names")
+var errCorrupt = errors.New("it sent data with the wrong checksum")
 
 // peerState is a node that this Copy reads from.
 type peerState struct {
@@ -131,7 +131,7 @@ func (c *Copy) runPeer(n *peerState) {
 		if n.serving {
 			level = slog.LevelInfo
 		}
-		c.cfg.Log.Log(c.ctx, level, "a node gives no weights of a model now", "node", n.Name, "model", c.want.Name, "reason", err)
+		c.cfg.Log.Log(c.ctx, level, "a node cannot send a model's weights now", "node", n.Name, "model", c.want.Name, "reason", err)
 	}
 	if c.noPeerSince.IsZero() && !slices.ContainsFunc(c.servingPeers(), func(o *peerState) bool { return o != n }) {
 		c.noPeerSince = time.Now()
@@ -351,7 +351,7 @@ func (c *Copy) openCache(known *content.Content) {
 	s, err := c.cfg.Shelf.openEntry(c.want.Model, c.names, c.sums, known)
 	if err != nil {
 		c.cacheErr = err
-		c.cfg.Log.Info("copied weights go to memory alone", "model", c.want.Name, "reason", err)
+		c.cfg.Log.Info("copied weights are not cached on disk", "model", c.want.Name, "reason", err)
 		return
 	}
 	c.cached, c.scheduler.window = s, 0
@@ -384,6 +384,6 @@ func (c *Copy) arrived(i int, n *peerState, data []byte, err error) {
 	c.buffers[i] = &pieceBuffer{data: data}
 	if c.cached != nil && c.cacheErr == nil {
 		c.cacheErr, c.scheduler.window = c.cached.writeError(), aheadPieces
-		c.cfg.Log.Warn("the rest of the copied weights goes to memory alone", "model", c.want.Name, "reason", c.cacheErr)
+		c.cfg.Log.Warn("the remaining copied weights are not cached on disk", "model", c.want.Name, "reason", c.cacheErr)
 	}
 }

@@ -64,7 +64,7 @@ func (x *expansion) grow(a *engine.Account, workers int, n tensor.Bytes) error {
 		}
 		grown, err := newBuffer(a, n, allocate)
 		if err != nil {
-			return fmt.Errorf("memory to expand weights: %w", err)
+			return fmt.Errorf("memory to dequantise weights: %w", err)
 		}
 		x.perWork[i] = grown
 	}

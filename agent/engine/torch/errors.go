@@ -30,7 +30,7 @@ var ErrWorkerLost = fmt.Errorf("torch worker: %w", engine.ErrLost)
 var errClosed = errors.New("the session is closed")
 
 func absentError(python string) error {
-	return fmt.Errorf("%w in %s: run %s -m pip install torch (for NVIDIA cards of this year add --index-url with the wheels of your CUDA, see docs/torch.md), or set agent.torch.python to a Python that has it", ErrAbsent, python, python)
+	return fmt.Errorf("%w in %s: run %s -m pip install torch (for recent NVIDIA GPUs add --index-url with the wheels of your CUDA, see docs/torch.md), or set agent.torch.python to a Python that has it", ErrAbsent, python, python)
 }
 
 // startError says why a process never said hello.
@@ -40,11 +40,11 @@ func startError(python string, ended, read error, said *tail) error {
 		case exitAbsent:
 			return absentError(python)
 		case exitBroken:
-			return fmt.Errorf("%w in %s%s; install it anew: %s -m pip install --force-reinstall torch", ErrBroken, python, said.said(), python)
+			return fmt.Errorf("%w in %s%s; reinstall it: %s -m pip install --force-reinstall torch", ErrBroken, python, said.said(), python)
 		case exitTooOld: // the bootstrap knows the oldest
 			return fmt.Errorf("%w: %s has %s, 2.4 or newer is needed; run %s -m pip install --upgrade torch", ErrTooOld, python, said.last(), python)
 		}
-		return fmt.Errorf("%w: %s ended at its start: %w%s", ErrWorkerLost, python, ended, said.said())
+		return fmt.Errorf("%w: %s exited at startup: %w%s", ErrWorkerLost, python, ended, said.said())
 	}
 	return fmt.Errorf("%w: %s did not report: %w%s", ErrWorkerLost, python, read, said.said())
 }

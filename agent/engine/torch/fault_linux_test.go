@@ -213,7 +213,7 @@ func TestFaultyWorkers(t *testing.T) {
 	for name, says := range map[string]string{
 		"crashes":      "Segmentation fault",
 		"hangs":        "hangs in a copy",
-		"mute":         "said nothing",
+		"mute":         "was unresponsive",
 		"long message": "a message of 4294967295 bytes",
 		"no JSON":      `"hello"`,
 		"out of turn":  "out of turn",

@@ -188,7 +188,7 @@ func (s *session) need(n tensor.Bytes) error {
 		return nil
 	}
 	if err := s.account.Take(n - s.expand.taken); err != nil {
-		return fmt.Errorf("memory to expand weights: %w", err)
+		return fmt.Errorf("memory to dequantise weights: %w", err)
 	}
 	s.expand.taken = n
 	return nil

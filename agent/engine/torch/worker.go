@@ -371,7 +371,7 @@ func (w *worker) take(a answer) error {
 		delete(w.queries, a.Query)
 		w.mu.Unlock()
 		if ch == nil {
-			return fmt.Errorf("it answered a question %d that nobody asked", a.Query)
+			return fmt.Errorf("it answered unknown request %d", a.Query)
 		}
 		ch <- a
 		return nil
@@ -509,7 +509,7 @@ func (w *worker) watch() {
 		w.queries[q] = make(chan answer, 1)
 		w.mu.Unlock()
 		if quiet > limit {
-			w.lose(fmt.Errorf("%w: it said nothing for %v%s", ErrWorkerLost, quiet.Round(time.Millisecond), w.stderr.said()))
+			w.lose(fmt.Errorf("%w: it was unresponsive for %v%s", ErrWorkerLost, quiet.Round(time.Millisecond), w.stderr.said()))
 			return
 		}
 		for _, s := range sessions {
@@ -554,7 +554,7 @@ func (t *tail) last() string {
 // said is the last line as the end of an error.
 func (t *tail) said() string {
 	if last := t.last(); last != "" {
-		return "; its last words: " + last
+		return "; its last output: " + last
 	}
 	return ""
 }

@@ -210,7 +210,7 @@ func (f *Reconciler) converge(ctx context.Context) {
 		case given:
 			h.close()
 			f.Withdraw(ctx, name) // with its progress
-			f.Log.Info("load given up", "deployment", p.Deployment, "epoch", p.Epoch, "reason", errPlanReplaced)
+			f.Log.Info("load cancelled", "deployment", p.Deployment, "epoch", p.Epoch, "reason", errPlanReplaced)
 		case err != nil:
 			h.failed = true
 			f.loaded[name] = h
@@ -244,7 +244,7 @@ func (f *Reconciler) loadWithRetry(ctx context.Context, h *Deployment) error {
 		case errors.Is(err, store.ErrUnavailable):
 			h.close()
 			if !said {
-				f.Log.Warn("loading waits for the cluster's state", "deployment", h.Plan.Deployment, "error", err)
+				f.Log.Warn("cannot read the cluster's state; retrying the load", "deployment", h.Plan.Deployment, "error", err)
 			}
 			said = true
 			if !backoff.Sleep(ctx, storeRetryInterval) {

@@ -47,7 +47,7 @@ func (m *Manager) fetch(ctx context.Context, want Ref, tell func(*pb.WeightsCopy
 		return naming.Printable(own.Path), nil
 	}
 	if m.cfg.Cache == nil || m.cfg.Cache.Limit == 0 {
-		return "", errors.New("models.cache is 0 on this node, so that it keeps no copies")
+		return "", errors.New("models.cache is 0 on this node, so it cannot store copies; raise models.cache")
 	}
 	o, err := m.openRemote(ctx, want, err)
 	if err != nil {
@@ -75,10 +75,10 @@ func (m *Manager) fetch(ctx context.Context, want Ref, tell func(*pb.WeightsCopy
 		return "", err
 	}
 	if err := m.rescan(ctx, time.Now()); err != nil {
-		m.log.Warn("folders not looked through", "error", err)
+		m.log.Warn("cannot scan the model folders", "error", err)
 	}
 	if own, err = m.findLocal(ctx, Ref{ID: want.ID, Name: want.Name}); own == nil {
-		return "", errors.Join(fmt.Errorf("%s was copied and cannot be used", want.Name), err)
+		return "", errors.Join(fmt.Errorf("%s was copied but cannot be used", want.Name), err)
 	}
 	m.log.Info("model copied from other nodes", "model", want.Name, "path", own.Path, "bytes", last.CopiedBytes)
 	return naming.Printable(own.Path), nil

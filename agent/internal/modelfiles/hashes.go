@@ -84,7 +84,7 @@ func (c *hashIndex) update(l *catalog.Listing) {
 			s = &fileState{path: e.Path, model: e.Record.Id, stamp: stamp, mark: markOf(stamp)}
 			kept, err := c.dir.Load(stamp)
 			if err != nil {
-				c.log.Warn("what is kept of a file's content cannot be used; the file is read again", "error", err)
+				c.log.Warn("cannot use a file's cached hashes; hashing it again", "error", err)
 			}
 			s.setContent(kept)
 		}
@@ -298,7 +298,7 @@ func (c *hashIndex) hashFile(ctx context.Context, s *fileState, o content.Option
 		return nil, err
 	}
 	if err := c.dir.Save(stamp, known); err != nil {
-		c.log.Warn("what a file holds is not kept; it is read again after the next start", "error", err)
+		c.log.Warn("cannot cache a file's hashes; it is hashed again after the next start", "error", err)
 	}
 	return known, nil
 }
@@ -319,7 +319,7 @@ func (c *hashIndex) hashSmallFiles(ctx context.Context) error {
 		if _, err := c.hashFile(ctx, s, content.Options{Foreground: true}); ctx.Err() != nil {
 			return context.Cause(ctx)
 		} else if err != nil {
-			c.log.Warn("file not read", "path", s.path, "error", err)
+			c.log.Warn("cannot hash a file", "path", s.path, "error", err)
 		}
 	}
 	return nil
@@ -351,9 +351,9 @@ func (m *Manager) HashFiles(ctx context.Context) error {
 			continue
 		}
 		if err != nil {
-			m.log.Warn("file not read whole; its copies cannot be compared", "path", s.path, "error", err)
+			m.log.Warn("cannot hash a file, so its copies cannot be compared", "path", s.path, "error", err)
 		} else {
-			m.log.Log(ctx, fileLogLevel(m.folders.Listing()), "file read whole", "path", s.path, "content", known.ID, "seconds", time.Since(began).Seconds())
+			m.log.Log(ctx, fileLogLevel(m.folders.Listing()), "file hashed", "path", s.path, "content", known.ID, "seconds", time.Since(began).Seconds())
 		}
 		// Among many files, the next look announces the small, unused ones together.
 		if !hasManyFiles(m.folders.Listing()) || s.stamp.Bytes() >= catalog.LargeBytes || m.hashes.isWanted(s.model) {
@@ -404,7 +404,7 @@ func (m *Manager) announceHashes(ctx context.Context, model string) {
 		return
 	}
 	if _, err := m.announceModels(ctx, map[string][]catalog.Entry{model: files}); err != nil && ctx.Err() == nil {
-		m.log.Warn("files' contents not told; they are with the next look at the folders", "error", err)
+		m.log.Warn("cannot announce file hashes; retrying with the next scan", "error", err)
 	}
 }
 

@@ -30,7 +30,7 @@ const progressInterval = 200 * time.Millisecond
 func (m *Manager) Hash(req *pb.HashRequest, stream grpc.ServerStreamingServer[pb.HashProgress]) error {
 	ctx := stream.Context()
 	if err := m.rescan(ctx, time.Now()); err != nil {
-		m.log.Warn("folders not looked through", "error", err)
+		m.log.Warn("cannot scan the model folders", "error", err)
 	}
 	files := m.hashes.statesOf(distinctFiles(m.folders.Listing().Models()[req.GetModel()]))
 	if len(files) == 0 {

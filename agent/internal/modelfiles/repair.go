@@ -70,14 +70,14 @@ func (c *hashIndex) mayRepair(model string, now time.Time) bool {
 
 // repair frees the stages that use a damaged copy, and downloads the differing chunks again.
 func (m *Manager) repair(ctx context.Context, d *weights.DamagedError) {
-	m.log.Warn("file not used any more", "error", d)
+	m.log.Warn("stopped using a damaged file", "error", d)
 	m.InUse.MarkChanged(d.Path)
 	m.cfg.OnDamaged()
 	if err := m.rescan(ctx, time.Now()); err != nil {
-		m.log.Warn("folders not looked through", "error", err)
+		m.log.Warn("cannot scan the model folders", "error", err)
 	}
 	if !m.hashes.mayRepair(d.Model, time.Now()) {
-		m.log.Warn("a copy is damaged again soon after it was copied anew; the disk may be failing", "path", d.Path)
+		m.log.Warn("a copy is damaged again soon after its repair; the disk may be failing", "path", d.Path)
 		return
 	}
 	e, err := store.Get(ctx, m.cfg.Store, store.ModelKey(d.Model))
@@ -85,6 +85,6 @@ func (m *Manager) repair(ctx context.Context, d *weights.DamagedError) {
 		_, err = m.fetch(ctx, Ref{ID: d.Model, Name: e.Value.Name}, func(*pb.WeightsCopy) error { return nil })
 	}
 	if err != nil && ctx.Err() == nil {
-		m.log.Warn("a damaged copy is not copied anew; that is tried again when it is needed", "path", d.Path, "error", err)
+		m.log.Warn("cannot repair a damaged copy; retrying when it is needed", "path", d.Path, "error", err)
 	}
 }

@@ -99,7 +99,7 @@ func (m *Manager) WatchFolders(ctx context.Context) error {
 		now := ""
 		if err := m.rescan(ctx, time.Now()); err != nil && ctx.Err() == nil {
 			if now = err.Error(); now != failed {
-				m.log.Warn("folders not looked through", "error", err)
+				m.log.Warn("cannot scan the model folders", "error", err)
 			}
 		}
 		failed = now
@@ -247,7 +247,7 @@ func (m *Manager) firstUnchanged(files []catalog.Entry, content string) (*catalo
 	for _, e := range files {
 		it, other := m.hashes.matches(e.Path, content)
 		if other {
-			why = fmt.Errorf("%s is another copy than the plan is for; the deployment is placed again", naming.Printable(e.Path))
+			why = fmt.Errorf("%s differs from the file that the plan was made for; the deployment is placed again", naming.Printable(e.Path))
 			continue
 		}
 		if err := checkUnchanged(&e); err != nil {
@@ -272,7 +272,7 @@ func (m *Manager) Look(ctx context.Context, req *pb.LookRequest) *pb.LookRespons
 		m.log.Warn("cannot write the built-in demo checkpoint", "error", err)
 	}
 	if err := m.rescan(context.WithoutCancel(ctx), time.Now(), names...); err != nil { // what was begun is told to its end
-		m.log.Warn("folders not looked through", "error", err)
+		m.log.Warn("cannot scan the model folders", "error", err)
 	}
 	out := &pb.LookResponse{}
 	asked := func(path string) bool {
@@ -307,7 +307,7 @@ func checkUnchanged(e *catalog.Entry) error {
 		return fmt.Errorf("the checkpoint is gone: %w; put it back", err)
 	}
 	if !now.Equal(e.Stamp) {
-		return fmt.Errorf("%s was changed since it was looked at (%d bytes then, %d now); leave it alone while it is loaded", e.Path, e.Stamp.Bytes, now.Bytes)
+		return fmt.Errorf("%s was changed since the last scan (%d bytes then, %d now); do not modify it while it is loaded", e.Path, e.Stamp.Bytes, now.Bytes)
 	}
 	return nil
 }

@@ -134,7 +134,7 @@ func mostCommonSums(holders []*pb.HolderRecord, want Ref) (sums string, nodes []
 	if len(have) == 0 {
 		what := "no other node has one either; put the file into a folder that --models names"
 		if unread > 0 {
-			what = "the nodes that have one have not read it whole yet; wait, or have them do it now: distorch models verify " + want.Name
+			what = "the nodes that have one have not hashed it yet; wait, or hash it now: distorch models verify " + want.Name
 		}
 		return "", nil, fmt.Errorf("no file of %s (%.12s) in models.dirs, and %s", want.Name, want.ID, what)
 	}
@@ -224,7 +224,7 @@ func (o *Source) Progress() *pb.WeightsCopy {
 func (m *Manager) Share(req *pb.ShareRequest, stream grpc.ServerStreamingServer[pb.ShareResponse], caller string) error {
 	g := weights.Giver{Transport: m.cfg.Transport(), Hello: m.cfg.Hello(), Find: m.hashes.find, Doubt: func(model, sums string) {
 		if path := m.hashes.invalidate(model, sums); path != "" {
-			m.log.Warn("another node got other bytes of a file than its record names; it is read whole again", "path", path, "node_id", caller)
+			m.log.Warn("a peer reported a checksum mismatch; hashing the file again", "path", path, "node_id", caller)
 			m.announceHashes(context.WithoutCancel(stream.Context()), model)
 		}
 	}}
@@ -245,7 +245,7 @@ func (m *Manager) OpenLoRA(ctx context.Context, l *pb.LoRA) (f checkpoint.File, 
 		}
 	}
 	if m.cfg.Uploads == nil {
-		return nil, nil, nil, fmt.Errorf("LoRA %s is a client's, and this agent asks no coordinator for files", l.Id)
+		return nil, nil, nil, fmt.Errorf("LoRA %s was uploaded by a client, but this agent cannot download files from a coordinator", l.Id)
 	}
 	path, release, err := m.cfg.Uploads.File(ctx, l.Id)
 	if err != nil {

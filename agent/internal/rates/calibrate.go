@@ -27,7 +27,7 @@ func (m *Meter) measureCompute(ctx context.Context, u *device) error {
 	}
 	lessons, err := m.cfg.Calibrations.Lessons(c)
 	if err != nil {
-		m.log.Warn("what was learned before is not used", "device", string(u.info.ID), "error", err)
+		m.log.Warn("cannot load the saved correction factors", "device", string(u.info.ID), "error", err)
 	}
 	u.calibration = c
 	u.learner = newLearner(fmt.Sprintf("node %s, %s", m.cfg.NodeName, u.info.ID), m.log, c, lessons)
@@ -59,7 +59,7 @@ func (m *Meter) measureCopies(ctx context.Context, u *device) (err error) {
 		}
 		rate, err := measure.Peer(ctx, own, other)
 		if err = errors.Join(err, other.Close()); err != nil {
-			m.log.Info("devices do not copy to each other", "from", string(o.info.ID), "to", string(u.info.ID), "reason", err)
+			m.log.Info("peer-to-peer copies are not available", "from", string(o.info.ID), "to", string(u.info.ID), "reason", err)
 			continue
 		}
 		u.peers[o.info.ID] = rate
@@ -110,7 +110,7 @@ func (m *Meter) loadOrMeasure(ctx context.Context, u *device) (c *calibration.Ca
 		return c, false, nil
 	}
 	if c = m.cfg.Calibrations.Former(id); c != nil {
-		m.log.Info("calibration of another build taken, measuring again when the device is idle", "device", string(u.info.ID), "measured", c.Measured)
+		m.log.Info("using another build's calibration, measuring again when the device is idle", "device", string(u.info.ID), "measured", c.Measured)
 		return c, true, nil
 	}
 	rates, err := m.runBenchmark(ctx, u)
@@ -127,9 +127,9 @@ func (m *Meter) saveCalibration(c *calibration.Calibration) {
 	path, err := m.cfg.Calibrations.Save(c)
 	switch {
 	case err != nil:
-		m.log.Warn("calibration not kept", "error", err)
+		m.log.Warn("cannot save the calibration", "error", err)
 	case path != "":
-		m.log.Info("calibration kept", "path", path)
+		m.log.Info("calibration saved", "path", path)
 	}
 }
 
@@ -189,7 +189,7 @@ func (m *Meter) LoadRate(ctx context.Context, host string, files *catalog.Listin
 	}
 	d, err := measure.File(ctx, largest.Path, probeBytes)
 	if err != nil {
-		m.log.Warn("rate of loading not measured", "path", largest.Path, "error", err)
+		m.log.Warn("cannot measure the disk's read rate", "path", largest.Path, "error", err)
 	}
 	return d
 }

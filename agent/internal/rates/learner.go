@@ -105,7 +105,7 @@ func (l *learner) observe(f serve.Forward) {
 	var e *feedback.Event
 	if x.state, e = feedback.Step(x.state, forecast, f.Compute.Seconds()); e != nil {
 		x.event = l.name + ": " + e.String()
-		l.log.Warn("device is not as fast as it was measured, measuring again when it is idle", "what", x.event, "dtype", d, "elements", f.Elements)
+		l.log.Warn("device speed differs from its calibration, measuring again when it is idle", "what", x.event, "dtype", d, "elements", f.Elements)
 		l.stale = true
 	}
 	if l.stale || l.due(x) == 0 {

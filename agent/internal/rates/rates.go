@@ -99,11 +99,11 @@ func (m *Meter) Calibrate(ctx context.Context, drop func(engine.DeviceID)) error
 			usable = append(usable, u)
 		}
 		if m.devices = usable; len(usable) == 0 {
-			return errors.New("no device is left to use: the rates of none could be measured")
+			return errors.New("no device is left to use: calibration failed on all of them")
 		}
 	}
 	if err := m.measureBus(ctx); err != nil {
-		m.log.Info("what the devices share of the host's bus is not known", "reason", err)
+		m.log.Info("cannot measure the shared host bus", "reason", err)
 	}
 	if m.cfg.Host != nil {
 		m.cfg.Host.Restart() // the peak of the stages starts here

@@ -57,7 +57,7 @@ func (m *Meter) saveCorrections(u *device) {
 		return
 	}
 	if err := m.cfg.Calibrations.SaveLessons(c, lessons); err != nil {
-		m.log.Warn("what was learned is not kept", "error", err)
+		m.log.Warn("cannot save the correction factors", "error", err)
 	}
 }
 
@@ -74,7 +74,7 @@ func (m *Meter) recalibrate(ctx context.Context, u *device, needed <-chan struct
 	if err != nil && !errors.Is(err, errPreempted) && ctx.Err() == nil {
 		u.learner.skipCalibration()
 		m.cfg.OnFailure(string(u.info.ID), err)
-		m.log.Warn("device not measured again; forecasts are corrected instead", "device", string(u.info.ID), "error", err)
+		m.log.Warn("cannot recalibrate the device; using correction factors instead", "device", string(u.info.ID), "error", err)
 	}
 }
 

@@ -47,7 +47,7 @@ def clean(st):
     """A step with nothing but numbers in it."""
     out = {k: [int(n) for n in st.get(k) or []] for k in ("in", "out", "w")}
     if not st["op"].replace("_", "").isalpha():
-        raise ValueError("an operation's name is off")
+        raise ValueError("invalid operation name")
     return {**out, "int8": int(st.get("int8") or 0), "op": st["op"], "a": st.get("a") or {}, "view": bool(st.get("view")), "inplace": [bool(b) for b in st.get("inplace") or []]}
 
 
@@ -58,7 +58,7 @@ class Value:
         self.space, self.index, self.offset = (int(n) for n in j["p"])
         self.strides = [int(n) for n in j["t"]]
         if len(self.strides) != len(self.shape) or min(self.shape + self.strides + [self.offset], default=0) < 0:
-            raise ValueError("a value's shape, strides or offset are off")
+            raise ValueError("invalid shape, strides or offset of a value")
         self.elements = math.prod(self.shape)
         self.bytes = self.elements * self.dtype.itemsize
         self.extent = 0  # bytes from its first element to the end of its last

@@ -268,7 +268,7 @@ def size(dtype, elements):
         return elements
     per, width, _ = BLOCKS[dtype]
     if elements % per:
-        raise ValueError(f"{elements} elements are no whole number of {dtype} blocks")
+        raise ValueError(f"{elements} elements are not a whole number of {dtype} blocks")
     return elements // per * width
 
 

@@ -198,7 +198,7 @@ class Buffer:
 
     def part(self, at, n):
         if at < 0 or n < 0 or at + n > self.flat.numel():
-            raise ValueError(f"{n} bytes at {at} of a buffer of {self.flat.numel()}")
+            raise ValueError(f"{n} bytes at offset {at} are outside a buffer of {self.flat.numel()} bytes")
         return self.flat[at : at + n]
 
     def __del__(self):
@@ -460,7 +460,7 @@ class Worker:
         self.fill(4)
         (n,) = struct.unpack_from("<I", self.received)
         if n > MAX_MESSAGE:
-            raise ValueError(f"a message of {n} bytes")
+            raise ValueError(f"a message of {n} bytes is too large")
         self.fill(4 + n)
         msg = json.loads(bytes(self.received[4 : 4 + n]))
         del self.received[: 4 + n]
