@@ -92,18 +92,14 @@ func (a *Agent) peaks(p *pb.Plan) (devices, host uint64) {
 	seen := map[string]bool{}
 	for _, own := range loader.OwnSeats(p, a.ID(), a.node.Incarnation()) {
 		for _, name := range loader.DevicesOf(own) {
-			u, err := a.findDevice(name)
+			s, err := a.session(name)
 			if err != nil || seen[name] {
 				continue
 			}
 			seen[name] = true
-			s, err := u.open()
-			if err != nil {
-				continue
-			}
 			_, peak, _ := s.Account()
 			devices += uint64(peak)
-			if !u.info.Unified {
+			if !s.Device().Unified {
 				_, peak, _ := s.HostAccount()
 				host = max(host, uint64(peak))
 			}

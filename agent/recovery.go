@@ -149,7 +149,7 @@ func (a *Agent) publishLost(ctx context.Context) {
 			case err == nil && at < 0:
 				r.Devices = append(r.Devices, a.describeDevice(u))
 			case err != nil:
-				r.Lost = append(r.Lost, &pb.LostDevice{Name: name, Reason: u.lostReason()})
+				r.Lost = append(r.Lost, &pb.LostDevice{Name: name, Reason: errors.Unwrap(err).Error()})
 				if at >= 0 {
 					r.Devices = slices.Delete(r.Devices, at, at+1)
 				}
@@ -161,13 +161,4 @@ func (a *Agent) publishLost(ctx context.Context) {
 
 func (a *Agent) deviceIndex(device string) int {
 	return slices.IndexFunc(a.devices, func(u *localDevice) bool { return string(u.info.ID) == device })
-}
-
-func (u *localDevice) lostReason() string {
-	u.mu.Lock()
-	defer u.mu.Unlock()
-	if u.lost == nil {
-		return ""
-	}
-	return u.lost.Error()
 }

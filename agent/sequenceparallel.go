@@ -15,6 +15,7 @@ import (
 	"github.com/distorch/distorch/agent/internal/loader"
 	"github.com/distorch/distorch/agent/members"
 	"github.com/distorch/distorch/agent/rowtest"
+	"github.com/distorch/distorch/agent/serve"
 	"github.com/distorch/distorch/agent/stage"
 	"github.com/distorch/distorch/model/tensor"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
@@ -138,12 +139,12 @@ func (a *Agent) loadMember(ctx context.Context, p *pb.Plan, s store.Seat, cfg st
 	if err != nil {
 		return nil, err
 	}
-	return a.hostGroup(p, s, g)
+	return a.hostShared(p, s, g, g.Session())
 }
 
-// hostGroup serves a stage whose group this node leads. On an error it frees the stage.
-func (a *Agent) hostGroup(p *pb.Plan, s store.Seat, g *members.Group) (loader.Stage, error) {
-	h, err := a.serve.HostShared(p, s.Index, g, g.Session())
+// hostShared serves a parallel stage that this node leads. On an error it frees the stage.
+func (a *Agent) hostShared(p *pb.Plan, s store.Seat, g serve.Shared, session engine.Session) (loader.Stage, error) {
+	h, err := a.serve.HostShared(p, s.Index, g, session)
 	if err != nil {
 		g.Close()
 		return nil, err

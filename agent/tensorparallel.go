@@ -31,12 +31,7 @@ func (a *Agent) loadRanks(ctx context.Context, p *pb.Plan, s store.Seat, cfg sta
 	if err != nil {
 		return nil, err
 	}
-	h, err := a.serve.HostShared(p, s.Index, localRanks{st}, c.Ranks[0].Session)
-	if err != nil {
-		st.Close()
-		return nil, err
-	}
-	return h, nil
+	return a.hostShared(p, s, localRanks{st}, c.Ranks[0].Session)
 }
 
 // loadIsland loads one rank of a multi-node tensor-parallel stage.
@@ -56,7 +51,7 @@ func (a *Agent) loadIsland(ctx context.Context, p *pb.Plan, s store.Seat, cfg st
 	if err != nil {
 		return nil, err
 	}
-	return a.hostGroup(p, s, g)
+	return a.hostShared(p, s, g, g.Session())
 }
 
 // localRanks adapts a single-node tensor-parallel stage to serve.Shared.

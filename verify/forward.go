@@ -114,9 +114,8 @@ func (p pass) inputs(in Tensors) Tensors {
 	}
 	in = maps.Clone(in)
 	in[name] = slices.Clone(in[name])
-	round := func(x float32) float32 { return tensor.F32FromBF16(tensor.BF16FromF32(x)) }
 	for i, x := range in[name] {
-		in[name][i] = round(1000*round(x)) / 1000
+		in[name][i] = roundBF16(1000*roundBF16(x)) / 1000
 	}
 	return in
 }

@@ -87,38 +87,41 @@ func Cut(blocks, n int) []int {
 	return cut
 }
 
+// stages returns the configuration of each stage, without a session.
+func (l Layout) stages(c stage.Checkpoint, p *graph.Program) (out []stage.Config) {
+	first, cut := 0, Cut(p.Model.Blocks(), l.Stages)
+	for i, n := range cut {
+		out = append(out, stage.Config{Checkpoint: c, Program: p, FirstBlock: first, Blocks: n, Head: i == 0, Tail: i == len(cut)-1, Stored: l.Stored, Slots: 2, Int8: l.Int8})
+		first += n
+	}
+	return out
+}
+
 // NewPipeline loads the checkpoint into stages. p is at the largest dimensions
 // that will be run.
 func NewPipeline(ctx context.Context, l Layout, c stage.Checkpoint, p *graph.Program) (_ *Pipeline, err error) {
-	if len(l.Engines) == 0 {
-		return nil, errors.New("no engine to run on")
-	}
 	pl := &Pipeline{program: p}
 	defer func() {
 		if err != nil {
 			err = errors.Join(err, pl.Close())
 		}
 	}()
-	first, cut := 0, Cut(p.Model.Blocks(), l.Stages)
-	for i, n := range cut {
+	stages := l.stages(c, p)
+	for i, cfg := range stages {
 		var sessions []engine.Session
 		for k := range max(len(l.Tensor), 1) {
-			session, err := openFirst(ctx, l.Engines[(i+k)%len(l.Engines)])
+			session, err := l.open(ctx, i+k)
 			if err != nil {
 				return nil, fmt.Errorf("stage %d: %w", i, err)
 			}
 			pl.sessions = append(pl.sessions, session)
 			sessions = append(sessions, session)
 		}
-		st, err := loadPiece(ctx, l, sessions, stage.Config{
-			Checkpoint: c, Program: p, FirstBlock: first, Blocks: n,
-			Head: i == 0, Tail: i == len(cut)-1, Stored: l.Stored, Slots: 2, Int8: l.Int8,
-		})
+		st, err := loadPiece(ctx, l, sessions, cfg)
 		if err != nil {
-			return nil, fmt.Errorf("stage %d of %d: %w", i, len(cut), err)
+			return nil, fmt.Errorf("stage %d of %d: %w", i, len(stages), err)
 		}
 		pl.stages = append(pl.stages, st)
-		first += n
 	}
 	return pl, nil
 }

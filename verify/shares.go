@@ -27,41 +27,37 @@ type Groups struct {
 // NewGroups loads the checkpoint into the members of l.Shares. p is at the largest
 // dimensions that will be run.
 func NewGroups(ctx context.Context, l Layout, c stage.Checkpoint, p *graph.Program) (_ *Groups, err error) {
-	if len(l.Engines) == 0 {
-		return nil, errors.New("no engine to run on")
-	}
 	g := &Groups{layout: l}
 	defer func() {
 		if err != nil {
 			err = errors.Join(err, g.Close())
 		}
 	}()
-	first, cut := 0, Cut(p.Model.Blocks(), l.Stages)
-	for i, n := range cut {
+	for i, cfg := range l.stages(c, p) {
 		var members []*group.Member
 		for k := range l.Shares {
-			session, err := openFirst(ctx, l.Engines[(i+k)%len(l.Engines)])
+			cfg.Session, err = l.open(ctx, i+k)
 			if err != nil {
 				return nil, fmt.Errorf("member %d of stage %d: %w", k, i, err)
 			}
-			g.sessions = append(g.sessions, session)
-			m, err := group.Load(ctx, group.Config{Groups: l.Groups, Chunks: l.Chunks, Heads: l.Heads, Narrow: l.Narrow, Stage: stage.Config{
-				Session: session, Checkpoint: c, Program: p, FirstBlock: first, Blocks: n,
-				Head: i == 0, Tail: i == len(cut)-1, Stored: l.Stored, Slots: 2, Int8: l.Int8,
-			}})
+			g.sessions = append(g.sessions, cfg.Session)
+			m, err := group.Load(ctx, group.Config{Groups: l.Groups, Chunks: l.Chunks, Heads: l.Heads, Narrow: l.Narrow, Stage: cfg})
 			if err != nil {
 				return nil, fmt.Errorf("member %d of stage %d: %w", k, i, err)
 			}
 			members = append(members, m)
 		}
 		g.stages = append(g.stages, members)
-		first += n
 	}
 	return g, nil
 }
 
-// openFirst opens the first device of an engine.
-func openFirst(ctx context.Context, e engine.Engine) (engine.Session, error) {
+// open opens the first device of engine i. Engines are used in rotation.
+func (l Layout) open(ctx context.Context, i int) (engine.Session, error) {
+	if len(l.Engines) == 0 {
+		return nil, errors.New("no engine to run on")
+	}
+	e := l.Engines[i%len(l.Engines)]
 	devices, err := e.Devices(ctx)
 	if err != nil {
 		return nil, err

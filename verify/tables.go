@@ -200,18 +200,7 @@ func (e embedding) inputs(c *goldenCase, n int) ([]float32, error) {
 
 // session opens the first engine's first device.
 func (v *verifier) session() (engine.Session, error) {
-	if len(v.layout.Engines) == 0 {
-		return nil, errors.New("no engine to run on")
-	}
-	e := v.layout.Engines[0]
-	devices, err := e.Devices(v.ctx)
-	if err != nil {
-		return nil, err
-	}
-	if len(devices) == 0 {
-		return nil, errors.New("the engine has no device")
-	}
-	return e.Open(v.ctx, devices[0].ID)
+	return v.layout.open(v.ctx, 0)
 }
 
 // embed runs the engine's timestep embedding on one value.

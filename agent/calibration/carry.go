@@ -13,6 +13,7 @@ import (
 	"regexp"
 	"slices"
 
+	"github.com/distorch/distorch/agent/internal/smallfile"
 	"github.com/distorch/distorch/internal/wholefile"
 )
 
@@ -73,7 +74,7 @@ func (d Dir) Files() (map[string][]byte, error) {
 	})
 	out, room := map[string][]byte{}, MostBytes
 	for _, info := range infos[:min(len(infos), MostFiles)] {
-		raw, err := read(filepath.Join(string(d), info.Name()))
+		raw, err := smallfile.Read(filepath.Join(string(d), info.Name()), maxFile)
 		if err != nil || len(raw) > room {
 			continue
 		}

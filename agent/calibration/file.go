@@ -6,14 +6,12 @@ package calibration
 import (
 	"bytes"
 	"encoding/json"
-	"errors"
 	"fmt"
-	"io"
-	"io/fs"
 	"os"
 	"path/filepath"
 
 	"github.com/distorch/distorch/agent/feedback"
+	"github.com/distorch/distorch/agent/internal/smallfile"
 	"github.com/distorch/distorch/internal/wholefile"
 	"github.com/distorch/distorch/model/tensor"
 )
@@ -35,7 +33,7 @@ func (d Dir) Load(id Identity) (*Calibration, error) {
 	if d == "" {
 		return nil, nil
 	}
-	b, err := read(d.Path(id))
+	b, err := smallfile.Read(d.Path(id), maxFile)
 	if b == nil || err != nil {
 		return nil, err
 	}
@@ -120,7 +118,7 @@ func (d Dir) Lessons(c *Calibration) ([]Lesson, error) {
 		return nil, nil
 	}
 	path := d.learned(c.Identity)
-	b, err := read(path)
+	b, err := smallfile.Read(path, maxFile)
 	if b == nil || err != nil {
 		return nil, err
 	}
@@ -160,26 +158,6 @@ func (d Dir) SaveLessons(c *Calibration, lessons []Lesson) error {
 		return nil
 	}
 	return d.write(d.learned(c.Identity), learned{Version, c.ID(), lessons})
-}
-
-// read is nil without an error when there is no file.
-func read(path string) ([]byte, error) {
-	f, err := os.Open(path)
-	if errors.Is(err, fs.ErrNotExist) {
-		return nil, nil
-	}
-	if err != nil {
-		return nil, err
-	}
-	defer f.Close()
-	b, err := io.ReadAll(io.LimitReader(f, maxFile+1))
-	if err != nil {
-		return nil, err
-	}
-	if len(b) > maxFile {
-		return nil, fmt.Errorf("%s is larger than %d bytes", path, maxFile)
-	}
-	return append([]byte{}, b...), nil // an empty file is not none
 }
 
 // write lets no reader see half a file.

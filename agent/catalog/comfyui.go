@@ -7,8 +7,6 @@ import (
 	"cmp"
 	"errors"
 	"fmt"
-	"io"
-	"io/fs"
 	"os"
 	"path/filepath"
 	"regexp"
@@ -18,6 +16,7 @@ import (
 
 	"go.yaml.in/yaml/v4"
 
+	"github.com/distorch/distorch/agent/internal/smallfile"
 	"github.com/distorch/distorch/internal/home"
 	"github.com/distorch/distorch/internal/plaintext"
 )
@@ -108,19 +107,9 @@ func comfyRoot(dir string) (string, error) {
 // readExtra reads the folders of an extra_model_paths.yaml; none where there is
 // no such file.
 func readExtra(file string) ([]Folder, error) {
-	f, err := os.Open(file)
-	if errors.Is(err, fs.ErrNotExist) {
-		return nil, nil
-	} else if err != nil {
+	text, err := smallfile.Read(file, maxExtra)
+	if text == nil || err != nil {
 		return nil, err
-	}
-	defer f.Close() //nolint:errcheck // was only read
-	text, err := io.ReadAll(io.LimitReader(f, maxExtra+1))
-	if err != nil {
-		return nil, err
-	}
-	if len(text) > maxExtra {
-		return nil, fmt.Errorf("%s has more than %d bytes", file, maxExtra)
 	}
 	out, err := parseExtra(text, file)
 	if err != nil {

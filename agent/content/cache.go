@@ -17,6 +17,7 @@ import (
 
 	"github.com/zeebo/blake3"
 
+	"github.com/distorch/distorch/agent/internal/smallfile"
 	"github.com/distorch/distorch/internal/wholefile"
 	"github.com/distorch/distorch/model/checkpoint"
 )
@@ -81,16 +82,8 @@ func (d Dir) Load(stamp checkpoint.Stamp) (*Content, error) {
 		return nil, nil
 	}
 	path := d.path(stamp[0].Path)
-	f, err := os.Open(path)
-	if errors.Is(err, fs.ErrNotExist) {
-		return nil, nil
-	}
-	if err != nil {
-		return nil, err
-	}
-	defer f.Close()
-	b, err := io.ReadAll(io.LimitReader(f, maxFile+1))
-	if err != nil {
+	b, err := smallfile.Read(path, maxFile)
+	if b == nil || err != nil {
 		return nil, err
 	}
 	c, was, err := parse(b)
@@ -109,9 +102,6 @@ func (d Dir) Load(stamp checkpoint.Stamp) (*Content, error) {
 
 // parse reads what Save writes; the content of another version is nil.
 func parse(b []byte) (*Content, checkpoint.Stamp, error) {
-	if len(b) > maxFile {
-		return nil, nil, fmt.Errorf("it is larger than %d bytes", maxFile)
-	}
 	var version struct{ Version int }
 	if err := json.Unmarshal(b, &version); err != nil {
 		return nil, nil, fmt.Errorf("it is damaged: %w", err)

@@ -5,10 +5,10 @@ package group
 
 import (
 	"context"
-	"errors"
 	"fmt"
 
 	"github.com/distorch/distorch/agent/engine"
+	"github.com/distorch/distorch/agent/internal/buffers"
 	"github.com/distorch/distorch/agent/offload"
 	"github.com/distorch/distorch/agent/rowtest"
 	"github.com/distorch/distorch/agent/stage"
@@ -89,7 +89,7 @@ type memory struct {
 	host   engine.Buffer // where it is sent from and arrives; the same on a device that computes in RAM
 	int8At tensor.Bytes  // offset in host of two blocks' int8 keys and values
 	block  tensor.Bytes  // of the window, for one block; there are two, and behind them the last state
-	all    []engine.Buffer
+	all    buffers.Set   // owns the buffers above
 }
 
 // Load reads the member's weights. It returns a *shares.Uncut for a model that does not support
@@ -252,16 +252,9 @@ func rowsOf(c stage.Checkpoint) func(string) arch.Source {
 
 // allocate allocates the buffers between pieces. They fit all tokens, because a member may take
 // over the tokens of a failed member.
-func (m *Member) allocate() (err error) {
-	var errs []error
+func (m *Member) allocate() error {
 	take := func(n tensor.Bytes, from func(tensor.Bytes) (engine.Buffer, error)) engine.Buffer {
-		b, err := from(max(n, graph.Align))
-		if err != nil {
-			errs = append(errs, err)
-			return nil
-		}
-		m.memory.all = append(m.memory.all, b)
-		return b
+		return m.memory.all.Take(from, max(n, graph.Align))
 	}
 	takes, device := m.whole.Memory(), m.session.Buffer
 	for i := range m.memory.state {
@@ -288,7 +281,7 @@ func (m *Member) allocate() (err error) {
 		m.memory.window = take(takes.Window, device)
 		m.memory.host = take(host, m.session.HostBuffer)
 	}
-	return errors.Join(errs...)
+	return m.memory.all.Err
 }
 
 // Need returns the member's predicted device memory and additional RAM.
@@ -343,14 +336,7 @@ func (m *Member) Stage() *stage.Stage { return m.stage }
 
 // Close gives all memory back. No forward may be in progress.
 func (m *Member) Close() {
-	if m.stage != nil {
-		m.stage.Drain()
-	}
-	for _, b := range m.memory.all {
-		b.Free()
-	}
-	m.memory.all = nil
-	if m.stage != nil {
-		m.stage.Close()
-	}
+	m.stage.Drain()
+	m.memory.all.Free()
+	m.stage.Close()
 }

@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/distorch/distorch/agent/engine"
+	"github.com/distorch/distorch/agent/internal/buffers"
 	"github.com/distorch/distorch/model/tensor"
 )
 
@@ -38,19 +39,10 @@ func Copies(ctx context.Context, s engine.Session) (Bus, error) {
 		back bool
 	}{{"host to device", &b.HostToDevice, false}, {"device to host", &b.DeviceToHost, true}} {
 		rate, err := grow(ctx, func(n tensor.Bytes) (*fetch, error) {
-			host, err := s.HostBuffer(n)
-			if err != nil {
-				return nil, err
-			}
-			near, err := s.Buffer(n)
-			if err != nil {
-				host.Free()
-				return nil, err
-			}
 			if way.back {
-				return &fetch{s, host, near}, nil
+				return newFetch(s, s.HostBuffer, s.Buffer, n)
 			}
-			return &fetch{s, near, host}, nil
+			return newFetch(s, s.Buffer, s.HostBuffer, n)
 		})
 		if err != nil {
 			return b, fmt.Errorf("%s: %w", way.name, err)
@@ -64,16 +56,7 @@ func Copies(ctx context.Context, s engine.Session) (Bus, error) {
 // bytes/s.
 func Peer(ctx context.Context, to, from engine.Session) (float64, error) {
 	return grow(ctx, func(n tensor.Bytes) (*fetch, error) {
-		src, err := from.Buffer(n)
-		if err != nil {
-			return nil, err
-		}
-		dst, err := to.Buffer(n)
-		if err != nil {
-			src.Free()
-			return nil, err
-		}
-		return &fetch{to, dst, src}, nil
+		return newFetch(to, to.Buffer, from.Buffer, n)
 	})
 }
 
@@ -87,20 +70,14 @@ func Together(ctx context.Context, sessions []engine.Session) (float64, error) {
 	var copies []*fetch
 	defer func() {
 		for _, f := range copies {
-			f.free()
+			f.memory.Free()
 		}
 	}()
 	for _, s := range sessions {
-		host, err := s.HostBuffer(n)
+		f, err := newFetch(s, s.Buffer, s.HostBuffer, n)
 		if err != nil {
 			return 0, err
 		}
-		near, err := s.Buffer(n)
-		if err != nil {
-			host.Free()
-			return 0, err
-		}
-		f := &fetch{s, near, host}
 		copies = append(copies, f)
 	}
 	for _, f := range copies { // touches memory for the first time
@@ -140,11 +117,18 @@ func Together(ctx context.Context, sessions []engine.Session) (float64, error) {
 type fetch struct {
 	session  engine.Session
 	dst, src engine.Buffer
+	memory   buffers.Set
 }
 
-func (f *fetch) free() {
-	f.dst.Free()
-	f.src.Free()
+// newFetch allocates n bytes with dst and with src, for copies in session s.
+func newFetch(s engine.Session, dst, src func(tensor.Bytes) (engine.Buffer, error), n tensor.Bytes) (*fetch, error) {
+	f := &fetch{session: s}
+	f.dst, f.src = f.memory.Take(dst, n), f.memory.Take(src, n)
+	if err := f.memory.Err; err != nil {
+		f.memory.Free()
+		return nil, err
+	}
+	return f, nil
 }
 
 func (f *fetch) seconds(ctx context.Context, n tensor.Bytes) (float64, error) {
@@ -167,7 +151,7 @@ func grow(ctx context.Context, open func(tensor.Bytes) (*fetch, error)) (float64
 		}
 		var enough bool
 		rate, enough, err = f.rate(ctx, n)
-		f.free()
+		f.memory.Free()
 		if err != nil || enough || n >= copyMost {
 			return rate, err
 		}

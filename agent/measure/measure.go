@@ -16,6 +16,7 @@ import (
 	"time"
 
 	"github.com/distorch/distorch/agent/engine"
+	"github.com/distorch/distorch/agent/internal/buffers"
 	"github.com/distorch/distorch/model/graph"
 	"github.com/distorch/distorch/model/tensor"
 )
@@ -176,37 +177,21 @@ func (b *bench) run(ctx context.Context, seg *graph.Segment) (timing, error) {
 	if err != nil {
 		return timing{}, err
 	}
-	var held []engine.Buffer
-	defer func() {
-		for _, h := range held {
-			h.Free()
-		}
-	}()
-	take := func(n tensor.Bytes, d tensor.DType) (engine.Buffer, error) {
-		buf, err := b.filled(ctx, n, d)
-		if err == nil {
-			held = append(held, buf)
-		}
-		return buf, err
+	var held buffers.Set
+	defer held.Free()
+	take := func(n tensor.Bytes, d tensor.DType) engine.Buffer {
+		return held.Take(func(n tensor.Bytes) (engine.Buffer, error) { return b.filled(ctx, n, d) }, n)
 	}
-	weights, err := take(p.PackedBytes(), b.dtype)
-	if err != nil {
-		return timing{}, err
-	}
-	scratch, err := take(p.Scratch(), b.dtype)
-	if err != nil {
-		return timing{}, err
-	}
+	weights, scratch := take(p.PackedBytes(), b.dtype), take(p.Scratch(), b.dtype)
 	var bindings []engine.Binding
 	for _, ids := range [][]graph.ValueID{seg.Inputs, seg.Constants, seg.Outputs} {
 		for _, id := range ids {
 			v := &seg.Values[id]
-			buf, err := take(v.Bytes, v.DType)
-			if err != nil {
-				return timing{}, err
-			}
-			bindings = append(bindings, engine.Binding{Name: v.Name, Buffer: buf})
+			bindings = append(bindings, engine.Binding{Name: v.Name, Buffer: take(v.Bytes, v.DType)})
 		}
+	}
+	if held.Err != nil {
+		return timing{}, held.Err
 	}
 	return b.time(ctx, func() engine.Event { return b.session.Run(p, weights, 0, scratch, bindings) })
 }
@@ -274,16 +259,12 @@ func (b *bench) expand(ctx context.Context, sz size) (timing, tensor.Bytes, erro
 		weights = append(weights, engine.Weight{Name: w.Name, DType: tensor.F8E4M3, Shape: w.Shape, Offset: stored})
 		stored += (n + graph.Align - 1) / graph.Align * graph.Align
 	}
-	src, err := b.session.Buffer(stored)
-	if err != nil {
-		return timing{}, 0, err
+	var held buffers.Set
+	defer held.Free()
+	src, dst := held.Take(b.session.Buffer, stored), held.Take(b.session.Buffer, p.PackedBytes())
+	if held.Err != nil {
+		return timing{}, 0, held.Err
 	}
-	defer src.Free()
-	dst, err := b.session.Buffer(p.PackedBytes())
-	if err != nil {
-		return timing{}, 0, err
-	}
-	defer dst.Free()
 	t, err := b.time(ctx, func() engine.Event { return b.session.Pack(p, dst, 0, src, weights) })
 	return t, p.PackedBytes(), err
 }

@@ -301,12 +301,8 @@ func (l *lender) postpone(device string, was time.Time) {
 
 // Lend leaves memory of a device to other programs, or takes it back.
 func (s *Server) Lend(ctx context.Context, req *pb.LendRequest) (*pb.LendResponse, error) {
-	node, role, err := s.cfg.PeerFrom(ctx)
-	if err != nil {
-		return nil, status.Error(codes.Unauthenticated, err.Error())
-	}
-	if role != roleCoordinator {
-		return nil, status.Errorf(codes.PermissionDenied, "memory is lent for a coordinator, not for %s with the role %s", node, role)
+	if _, err := s.authorize(ctx, roleCoordinator, "request a memory loan"); err != nil {
+		return nil, err
 	}
 	if s.cfg.Lending.Device == nil {
 		return nil, status.Errorf(codes.Unimplemented, "%s lends no memory", s.cfg.Facts.NodeName)

@@ -140,6 +140,18 @@ func (s *Server) Run(ctx context.Context) error {
 	}
 }
 
+// authorize returns the id of the calling node, or a gRPC error if it lacks the role.
+func (s *Server) authorize(ctx context.Context, want, action string) (node string, err error) {
+	node, role, err := s.cfg.PeerFrom(ctx)
+	if err != nil {
+		return "", status.Error(codes.Unauthenticated, err.Error())
+	}
+	if role != want {
+		return "", status.Errorf(codes.PermissionDenied, "node %s with the role %s may not %s: that needs the role %s", node, role, action, want)
+	}
+	return node, nil
+}
+
 // find answers an attach request with the stage it names, or says why not.
 func (s *Server) find(req *pb.AttachRequest) (*Hosted, error) {
 	h := req.GetHello()
@@ -185,12 +197,8 @@ func (s *Server) Attach(ctx context.Context, req *pb.AttachRequest) (*pb.AttachR
 
 // MeasureLink measures the link to another node for a coordinator.
 func (s *Server) MeasureLink(ctx context.Context, req *pb.MeasureLinkRequest) (*pb.PeerLink, error) {
-	node, role, err := s.cfg.PeerFrom(ctx)
-	if err != nil {
-		return nil, status.Error(codes.Unauthenticated, err.Error())
-	}
-	if role != roleCoordinator {
-		return nil, status.Errorf(codes.PermissionDenied, "links are measured for a coordinator, not for %s with the role %s", node, role)
+	if _, err := s.authorize(ctx, roleCoordinator, "measure links"); err != nil {
+		return nil, err
 	}
 	if s.cfg.Link == nil {
 		return nil, status.Errorf(codes.Unimplemented, "%s does not measure links", s.cfg.Facts.NodeName)
@@ -207,12 +215,8 @@ func (s *Server) MeasureLink(ctx context.Context, req *pb.MeasureLinkRequest) (*
 
 // Stats says what the stages of a deployment did.
 func (s *Server) Stats(ctx context.Context, req *pb.StageStatsRequest) (*pb.StageStatsResponse, error) {
-	node, role, err := s.cfg.PeerFrom(ctx)
-	if err != nil {
-		return nil, status.Error(codes.Unauthenticated, err.Error())
-	}
-	if role != roleCoordinator {
-		return nil, status.Errorf(codes.PermissionDenied, "statistics are for a coordinator, not for %s with the role %s", node, role)
+	if _, err := s.authorize(ctx, roleCoordinator, "read statistics"); err != nil {
+		return nil, err
 	}
 	s.mu.Lock()
 	var found []*Hosted
@@ -311,12 +315,9 @@ func (s *Server) Running() bool {
 
 // Donate is the session of another agent's stage with this node's memory.
 func (s *Server) Donate(stream pb.StageService_DonateServer) error {
-	node, role, err := s.cfg.PeerFrom(stream.Context())
+	node, err := s.authorize(stream.Context(), roleAgent, "claim donor memory")
 	if err != nil {
-		return status.Error(codes.Unauthenticated, err.Error())
-	}
-	if role != roleAgent {
-		return status.Errorf(codes.PermissionDenied, "memory is given to agents, not to %s with the role %s", node, role)
+		return err
 	}
 	if s.cfg.Donor == nil {
 		return status.Errorf(codes.Unimplemented, "%s gives no memory", s.cfg.Facts.NodeName)
@@ -326,12 +327,9 @@ func (s *Server) Donate(stream pb.StageService_DonateServer) error {
 
 // Meet is the session of a stage's first member with another one, here.
 func (s *Server) Meet(stream pb.StageService_MeetServer) error {
-	node, role, err := s.cfg.PeerFrom(stream.Context())
+	node, err := s.authorize(stream.Context(), roleAgent, "join a process group")
 	if err != nil {
-		return status.Error(codes.Unauthenticated, err.Error())
-	}
-	if role != roleAgent {
-		return status.Errorf(codes.PermissionDenied, "members of a stage are agents, not %s with the role %s", node, role)
+		return err
 	}
 	if s.cfg.Members == nil {
 		return status.Errorf(codes.Unimplemented, "%s shares no stages", s.cfg.Facts.NodeName)
@@ -341,12 +339,9 @@ func (s *Server) Meet(stream pb.StageService_MeetServer) error {
 
 // Drive is the session of an endpoint with one stage.
 func (s *Server) Drive(stream pb.StageService_DriveServer) error {
-	node, role, err := s.cfg.PeerFrom(stream.Context())
+	node, err := s.authorize(stream.Context(), roleCoordinator, "run forwards")
 	if err != nil {
-		return status.Error(codes.Unauthenticated, err.Error())
-	}
-	if role != roleCoordinator {
-		return status.Errorf(codes.PermissionDenied, "a stage is driven by a coordinator, not by a peer with the role %s", role)
+		return err
 	}
 	first, err := stream.Recv()
 	if err != nil {

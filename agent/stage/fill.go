@@ -179,23 +179,27 @@ func (f *filler) loadLaunch(ctx context.Context, i int, l *launch) (err error) {
 	if taken, err := f.takeOver(ctx, l); taken || err != nil {
 		return err
 	}
+	raw, err := f.read(ctx, l, l.file.spans)
+	if err != nil || raw == l.resident {
+		return err
+	}
+	return f.put(ctx, i, l, raw)
+}
+
+// read reads spans of a launch from the file and quantises them if necessary. It returns the
+// buffer that holds the weights at their offsets.
+func (f *filler) read(ctx context.Context, l *launch, spans []checkpoint.Span) (engine.Buffer, error) {
 	raw := f.raw
 	if f.inPlace(l) {
 		raw = l.resident
 	}
-	if err := checkpoint.ReadArena(ctx, f.cfg.Checkpoint.File, raw.Host()[:l.file.bytes], l.file.spans, f.cfg.ReadWorkers); err != nil {
-		return err
+	if err := checkpoint.ReadArena(ctx, f.cfg.Checkpoint.File, raw.Host()[:l.file.bytes], spans, f.cfg.ReadWorkers); err != nil {
+		return nil, err
 	}
-	if l.quantised() {
-		if err := l.quantise(f.second.Host(), raw.Host()); err != nil {
-			return err
-		}
-		raw = f.second
+	if !l.quantised() {
+		return raw, nil
 	}
-	if raw == l.resident {
-		return nil
-	}
-	return f.put(ctx, i, l, raw)
+	return f.second, l.quantise(f.second.Host(), raw.Host())
 }
 
 // put moves weights from host memory to their tier, and packs them unless Config.Stored is set. It
@@ -261,7 +265,7 @@ func (st *Stage) reopen() (err error) {
 }
 
 // onDisk leaves a launch's weights in the file.
-func (f *filler) onDisk(l *launch) (err error) {
+func (f *filler) onDisk(l *launch) error {
 	st := f.Stage
 	if err := st.reopen(); err != nil {
 		return err
@@ -278,8 +282,8 @@ func (f *filler) onDisk(l *launch) (err error) {
 			}
 		}
 		f.makeRoomFor(offload.Need{Host: n})
-		if st.quantise, err = st.hostBuffer(n); err != nil {
-			return err
+		if st.quantise = st.hostMemory.Take(st.session.HostBuffer, n); st.quantise == nil {
+			return st.hostMemory.Err
 		}
 	}
 	l.reader = &quantising{Reader: l.reader, launch: l, through: st.quantise, mu: &st.quantiseMu}

@@ -25,15 +25,11 @@ func (st *Stage) allocate() error {
 		return err
 	}
 	for range st.cfg.InFlight {
-		a, err := st.hostBuffer(in.Bytes)
-		if err != nil {
-			return err
-		}
-		b, err := st.hostBuffer(out.Bytes)
-		if err != nil {
-			return err
-		}
-		st.Inputs, st.Outputs = append(st.Inputs, a), append(st.Outputs, b)
+		st.Inputs = append(st.Inputs, st.hostMemory.Take(st.session.HostBuffer, in.Bytes))
+		st.Outputs = append(st.Outputs, st.hostMemory.Take(st.session.HostBuffer, out.Bytes))
+	}
+	if err := st.hostMemory.Err; err != nil {
+		return err
 	}
 	f, err := s.Of(st.launchFootprints(st.placements()))
 	if err != nil {
@@ -47,26 +43,17 @@ func (st *Stage) allocate() error {
 }
 
 // allocateWork allocates the workspace.
-func (st *Stage) allocateWork() (err error) {
+func (st *Stage) allocateWork() error {
 	w, s := &st.work, st.footprint()
-	take := func(n tensor.Bytes) (b engine.Buffer) {
-		if err != nil {
-			return nil
-		}
-		if b, err = st.session.Buffer(n); err != nil {
-			return nil
-		}
-		w.all, w.bytes = append(w.all, b), w.bytes+n
-		return b
-	}
-	w.bytes = 0
+	take := func(n tensor.Bytes) engine.Buffer { return w.memory.Take(st.session.Buffer, n) }
+	w.memory.Bytes = 0
 	w.scratch = take(w.scratchBytes)
 	for i := range w.state {
 		w.state[i] = take(footprint.State(s.Program))
 	}
 	w.travel = take(footprint.Sum(s.Program.Travel))
 	if st.session.Device().Unified {
-		return err
+		return w.memory.Err
 	}
 	in, inErr := s.Input(s.Program)
 	out, outErr := s.Output(s.Program)
@@ -77,15 +64,7 @@ func (st *Stage) allocateWork() (err error) {
 	if st.cfg.Head {
 		w.deviceIO.conditioning = take(graph.ConditioningLayout(st.cfg.Program).Bytes)
 	}
-	return err
-}
-
-// freeWork frees the workspace. Its size remains recorded.
-func (st *Stage) freeWork() {
-	for _, b := range st.work.all {
-		b.Free()
-	}
-	st.work.all = nil
+	return w.memory.Err
 }
 
 // expander is a program that reports the device memory needed to dequantise and pack its weights.

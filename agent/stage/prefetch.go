@@ -16,39 +16,27 @@ import (
 var errNoRing = errors.New("no memory to prefetch offloaded blocks; deploy again")
 
 // allocateStaging allocates the prefetch ring's buffers for the given tiers.
-func (st *Stage) allocateStaging(rests []offload.Rest) (err error) {
+func (st *Stage) allocateStaging(rests []offload.Rest) error {
 	n, s := st.footprint().Staging(st.launchFootprints(rests)), &st.staging
-	defer func() {
-		if err != nil {
-			s.free()
-		}
-	}()
-	take := func(to *[]engine.Buffer, count int, from func(tensor.Bytes) (engine.Buffer, error), size tensor.Bytes) {
-		for range count {
-			b, takeErr := from(size)
-			if takeErr != nil {
-				err = errors.Join(err, takeErr)
-				return
-			}
-			*to = append(*to, b)
-		}
+	for range n.Depth {
+		s.slots = append(s.slots, s.memory.Take(st.session.Buffer, n.Slot))
 	}
-	take(&s.slots, n.Depth, st.session.Buffer, n.Slot)
-	take(&s.bounces, n.Bounces, st.session.HostBuffer, n.Bounce)
-	if n.Raw > 0 && err == nil {
-		s.raw, err = st.session.Buffer(n.Raw)
+	for range n.Bounces {
+		s.bounces = append(s.bounces, s.memory.Take(st.session.HostBuffer, n.Bounce))
+	}
+	if n.Raw > 0 {
+		s.raw = s.memory.Take(st.session.Buffer, n.Raw)
+	}
+	err := s.memory.Err
+	if err != nil {
+		s.free()
 	}
 	return err
 }
 
 // free gives the ring's memory back.
 func (s *staging) free() {
-	for _, b := range append(s.slots, s.bounces...) {
-		b.Free()
-	}
-	if s.raw != nil {
-		s.raw.Free()
-	}
+	s.memory.Free()
 	*s = staging{}
 }
 

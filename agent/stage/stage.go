@@ -11,6 +11,7 @@ import (
 	"sync/atomic"
 
 	"github.com/distorch/distorch/agent/engine"
+	"github.com/distorch/distorch/agent/internal/buffers"
 	"github.com/distorch/distorch/agent/internal/stepcache"
 	"github.com/distorch/distorch/agent/offload"
 	"github.com/distorch/distorch/internal/longlock"
@@ -108,12 +109,12 @@ type Stage struct {
 	quantise   engine.Buffer // through which blocks on disk are quantised, one at a time
 	quantiseMu longlock.RWMutex
 
-	work     workspace
-	Inputs   []engine.Buffer // one per slot in flight: what arrives, in host memory
-	Outputs  []engine.Buffer // one per slot in flight: what leaves, in host memory
-	all      []engine.Buffer
-	programs map[*graph.Segment]engine.Program
-	issued   atomic.Uint64 // the last event on the compute queue
+	work       workspace
+	Inputs     []engine.Buffer // one per slot in flight: what arrives, in host memory
+	Outputs    []engine.Buffer // one per slot in flight: what leaves, in host memory
+	hostMemory buffers.Set     // owns the host buffers
+	programs   map[*graph.Segment]engine.Program
+	issued     atomic.Uint64 // the last event on the compute queue
 
 	// mu is held while a launch is issued and while blocks change tiers.
 	mu           longlock.RWMutex
@@ -136,6 +137,7 @@ type staging struct {
 	slots   []engine.Buffer
 	raw     engine.Buffer
 	bounces []engine.Buffer
+	memory  buffers.Set // owns the buffers above
 }
 
 // workspace holds the device buffers that forwards compute in.
@@ -145,8 +147,7 @@ type workspace struct {
 	travel  engine.Buffer
 	// deviceIO is nil on a device that computes in host memory.
 	deviceIO     *ioBuffers
-	all          []engine.Buffer
-	bytes        tensor.Bytes // total size of the buffers
+	memory       buffers.Set  // owns the buffers above
 	scratchBytes tensor.Bytes // size of scratch
 }
 
@@ -263,16 +264,6 @@ func (st *Stage) compile(ctx context.Context, s *graph.Segment) error {
 // HostBuffer allocates host memory for a forward's conditioning. The caller frees it.
 func (st *Stage) HostBuffer(n tensor.Bytes) (engine.Buffer, error) {
 	return st.cfg.Keeper.Try(st.session.HostBuffer, n)
-}
-
-// hostBuffer takes host memory that Close gives back.
-func (st *Stage) hostBuffer(n tensor.Bytes) (engine.Buffer, error) {
-	b, err := st.session.HostBuffer(n)
-	if err != nil {
-		return nil, err
-	}
-	st.all = append(st.all, b)
-	return b, nil
 }
 
 // Close frees all memory. No forward may start afterwards. It waits for segments that a cancelled

@@ -43,10 +43,8 @@ func (st *Stage) release() {
 			l.reader = nil
 		}
 	}
-	for _, b := range st.all {
-		b.Free()
-	}
-	st.freeWork()
+	st.hostMemory.Free()
+	st.work.memory.Free()
 	st.freeRAMCopies()
 	for _, c := range st.claims {
 		c.Close()
@@ -54,7 +52,7 @@ func (st *Stage) release() {
 	if st.file != nil {
 		_ = st.file.Close() // it was only read
 	}
-	st.all, st.claims, st.file = nil, nil, nil
+	st.claims, st.file = nil, nil
 }
 
 // place names a launch within a model.
@@ -324,17 +322,7 @@ func (f *filler) readMissing(ctx context.Context, l *launch) (engine.Buffer, err
 	if len(spans) == 0 {
 		return nil, nil
 	}
-	raw := f.raw
-	if f.inPlace(l) {
-		raw = l.resident
-	}
-	if err := checkpoint.ReadArena(ctx, f.cfg.Checkpoint.File, raw.Host()[:l.file.bytes], spans, f.cfg.ReadWorkers); err != nil {
-		return nil, err
-	}
-	if !l.quantised() {
-		return raw, nil
-	}
-	return f.second, l.quantise(f.second.Host(), raw.Host())
+	return f.read(ctx, l, spans)
 }
 
 // made says whether a weight is this checkpoint's alone.

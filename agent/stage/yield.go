@@ -46,12 +46,11 @@ func (st *Stage) vacate() {
 	defer st.mu.Unlock()
 	st.closeRing()
 	for i := range st.launches {
-		if l := &st.launches[i]; l.rest.Kind == offload.Device && l.resident != nil {
-			l.resident.Free()
-			l.resident = nil
+		if l := &st.launches[i]; l.rest.Kind == offload.Device {
+			l.freeWeights()
 		}
 	}
-	st.freeWork()
+	st.work.memory.Free()
 	st.countRAMCopies()
 	st.idle = true
 }
@@ -128,20 +127,10 @@ func (st *Stage) Resume(ctx context.Context, free tensor.Bytes) (took time.Durat
 	began := time.Now()
 	defer st.cfg.Keeper.GiveUp()()
 	defer func() {
-		if err == nil {
-			return
+		if err != nil {
+			st.vacate()
+			err = fmt.Errorf("take device %s back: %w", st.session.Device().ID, err)
 		}
-		st.mu.Lock()
-		defer st.mu.Unlock()
-		st.closeRing()
-		for i := range st.launches {
-			if l := &st.launches[i]; l.rest.Kind == offload.Device && l.resident != nil {
-				l.resident.Free()
-				l.resident = nil
-			}
-		}
-		st.freeWork()
-		err = fmt.Errorf("take device %s back: %w", st.session.Device().ID, err)
 	}()
 	if free > 0 && !st.session.Device().InRAM() {
 		st.makeRoom(free)
@@ -177,7 +166,7 @@ func (st *Stage) makeRoom(free tensor.Bytes) {
 		return
 	}
 	was := st.placements()
-	over := st.onDevice(was) + st.work.bytes - (limit - used - free)
+	over := st.onDevice(was) + st.work.memory.Bytes - (limit - used - free)
 	if over <= 0 {
 		return
 	}

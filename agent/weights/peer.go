@@ -8,6 +8,7 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"maps"
 	"slices"
 	"sync"
 	"time"
@@ -133,7 +134,7 @@ func (c *Copy) runPeer(n *peerState) {
 		}
 		c.cfg.Log.Log(c.ctx, level, "a node cannot send a model's weights now", "node", n.Name, "model", c.want.Name, "reason", err)
 	}
-	if c.noPeerSince.IsZero() && !slices.ContainsFunc(c.servingPeers(), func(o *peerState) bool { return o != n }) {
+	if c.noPeerSince.IsZero() && !slices.ContainsFunc(slices.Collect(maps.Values(c.nodes)), func(o *peerState) bool { return o.serving }) {
 		c.noPeerSince = time.Now()
 	}
 	c.change.Broadcast()
@@ -154,16 +155,6 @@ func (c *Copy) emitEvent(n *peerState, err error) {
 	if n.received > 0 || e.Failed != "" {
 		c.cfg.Events.Emit(e)
 	}
-}
-
-// servingPeers returns the nodes that serve the files. The caller holds mu.
-func (c *Copy) servingPeers() (out []*peerState) {
-	for _, n := range c.nodes {
-		if n.serving {
-			out = append(out, n)
-		}
-	}
-	return out
 }
 
 // reportCorrupt asks a node to hash its file again, so that the cluster learns the file's real
