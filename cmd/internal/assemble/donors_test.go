@@ -131,7 +131,7 @@ func testLend(t *testing.T) {
 		says string
 	}{
 		"too much": {&pb.LendRequest{Node: "gpu", Device: "sim:0", Bytes: 1e12}, codes.ResourceExhausted, "asked 1.0 TB"},
-		"device":   {&pb.LendRequest{Node: "gpu", Device: "cuda:3", Bytes: 1}, codes.NotFound, `"cuda:3" is not one of this node`},
+		"device":   {&pb.LendRequest{Node: "gpu", Device: "cuda:3", Bytes: 1}, codes.NotFound, `has no device "cuda:3"`},
 		"cpu":      {&pb.LendRequest{Node: "gpu", Device: "cpu", Bytes: 1}, codes.FailedPrecondition, "agent.memory"},
 		"node":     {&pb.LendRequest{Node: "gpx", Device: "sim:0", Bytes: 1}, codes.NotFound, `no node "gpx" here`},
 	} {

@@ -40,7 +40,7 @@ func testStagesThatAreFreedUnderARun(t *testing.T) {
 	for err == nil && time.Now().Before(deadline) { // the agent learns of it while pictures are made
 		_, err = ep.Forward(t.Context(), &pb.ForwardRequest{Run: run.Run, Conditioning: put.Digest, Tensors: step})
 	}
-	for _, want := range []string{"stage 0 on node a (blocks 0-5)", "undeployed", "begin the picture again"} {
+	for _, want := range []string{"stage 0 on node a (blocks 0-5)", "undeployed", "start the image again"} {
 		if status.Code(err) != codes.Unavailable || !strings.Contains(status.Convert(err).Message(), want) {
 			t.Errorf("the run ended with %v, want %q", err, want)
 		}

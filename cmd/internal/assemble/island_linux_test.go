@@ -245,7 +245,7 @@ func TestRanksThatDisagree(t *testing.T) { simulate(t, testRanksThatDisagree) }
 
 func testRanksThatDisagree(t *testing.T) {
 	_, _, err := islandRig(t, 2, [][]float64{{0.5, 0.5}, {0.75, 0.25}}, nil).forward(t.Context())
-	if err == nil || !strings.Contains(err.Error(), "node n1: it cuts the weights in another way than node n0; install the same distorch on both") {
+	if err == nil || !strings.Contains(err.Error(), "node n1: it partitions the weights differently from node n0; install the same distorch on both") {
 		t.Error(err)
 	}
 }
@@ -306,8 +306,8 @@ func TestRanksThatDoNotReachEachOther(t *testing.T) {
 		to     int
 		says   string
 	}{
-		"ports open one way": {[]float64{0.5, 0.5}, 0, "node n1: it does not reach node n0 at CLOSED, though that one reaches it: let the port in"},
-		"two further ones":   {[]float64{0.5, 0.25, 0.25}, 2, "node n2: node n1 does not reach it at "},
+		"ports open one way": {[]float64{0.5, 0.5}, 0, "node n1: it cannot reach node n0 at CLOSED, although that node reaches it: open the port"},
+		"two further ones":   {[]float64{0.5, 0.25, 0.25}, 2, "node n2: node n1 cannot reach it at "},
 	} {
 		t.Run(name, func(t *testing.T) {
 			simulate(t, func(t *testing.T) {

@@ -58,7 +58,7 @@ func TestMeasureLink(t *testing.T) {
 		what, node, peer, want string
 		code                   codes.Code
 	}{
-		{"a node that runs", "a", "b", "node a runs or loads something", codes.FailedPrecondition},
+		{"a node that runs", "a", "b", "node a is running or loading a model", codes.FailedPrecondition},
 		{"itself", "b", "b", "to itself", codes.InvalidArgument},
 		{"a name that nobody has", "b", "c", `no node "c" here`, codes.NotFound},
 	} {

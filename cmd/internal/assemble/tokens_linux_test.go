@@ -151,7 +151,7 @@ func TestTokensWithUnlikeRowsOnPyTorch(t *testing.T) {
 			why = u.Reason
 		}
 	}
-	if !strings.Contains(why, "other bits for") {
+	if !strings.Contains(why, "gives different results for") {
 		t.Errorf("no node says why: %q", why)
 	}
 	_, err = pb.NewControlClient(conn).Deploy(t.Context(), &pb.DeployRequest{Spec: &pb.DeploymentSpec{
@@ -407,7 +407,7 @@ func testPortsOpenOneWay(t *testing.T) {
 		t.Fatalf("other bits, or %v", err)
 	}
 	m := stats[0].GetMembers()
-	if len(m) != 2 || m[0].Share != 1 || !strings.Contains(m[1].Problem, "it does not reach node n0 at "+closed+", though that one reaches it: let the port in through the firewall") {
+	if len(m) != 2 || m[0].Share != 1 || !strings.Contains(m[1].Problem, "it cannot reach node n0 at "+closed+", although that node reaches it: open the port in the firewall") {
 		t.Errorf("members say %v", m)
 	}
 }
