@@ -182,11 +182,7 @@ func (g *gpuBench) agrees(ctx context.Context) (err error) {
 	if _, err := eager.forward(ctx); err != nil {
 		return err
 	}
-	want, err := eager.output()
-	if err != nil {
-		return err
-	}
-	off, err := differ(h.output(), want)
+	off, err := eager.distance(h.output())
 	if err != nil {
 		return err
 	}
@@ -229,11 +225,7 @@ func (g *gpuBench) againstEager(ctx context.Context, h *chain) (err error) {
 		return err
 	}
 	g.resident, g.compute = bytes.Clone(h.output()), median(times[0])
-	want, err := eager.output()
-	if err != nil {
-		return err
-	}
-	off, err := differ(g.resident, want)
+	off, err := eager.distance(g.resident)
 	if err != nil {
 		return err
 	}

@@ -27,18 +27,9 @@ import (
 // tensorFigures compares two ranks, of one thread and one core each, with one stage of one
 // thread: by columns that are gathered, and by sums that are added up.
 func tensorFigures(ctx context.Context, o *options, r *report) error {
-	models, err := sharedModels()
-	if err != nil {
-		return err
-	}
 	numbers := base()
-	for _, f := range models {
-		if !o.parts.MatchString(f.name) {
-			continue
-		}
-		if err := tensorFigure(ctx, o, r, f.name, f.model, f.words, numbers); err != nil {
-			return fmt.Errorf("%s: %w", f.name, err)
-		}
+	if err := eachSharedModel(ctx, o, r, numbers, tensorFigure); err != nil {
+		return err
 	}
 	for _, f := range []struct {
 		name string

@@ -25,16 +25,21 @@ import (
 func tokenFigures(ctx context.Context, o *options, r *report) error {
 	// As in agents, who waits for rows goes on at once, though every core computes.
 	defer runtime.GOMAXPROCS(runtime.GOMAXPROCS(runtime.GOMAXPROCS(0) + 4))
+	return eachSharedModel(ctx, o, r, base(), tokenFigure)
+}
+
+// eachSharedModel measures one figure for each selected model.
+func eachSharedModel(ctx context.Context, o *options, r *report, numbers []byte,
+	figure func(context.Context, *options, *report, string, *graph.Model, map[string]int64, []byte) error) error {
 	models, err := sharedModels()
 	if err != nil {
 		return err
 	}
-	numbers := base()
 	for _, f := range models {
 		if !o.parts.MatchString(f.name) {
 			continue
 		}
-		if err := tokenFigure(ctx, o, r, f.name, f.model, f.words, numbers); err != nil {
+		if err := figure(ctx, o, r, f.name, f.model, f.words, numbers); err != nil {
 			return fmt.Errorf("%s: %w", f.name, err)
 		}
 	}

@@ -57,7 +57,16 @@ func (h *chain) shareInputs(e *eager, p *graph.Program) error {
 	)
 }
 
-// differ is max|a-b| / max|b|.
+// distance returns the largest difference between raw and PyTorch's output, relative to the largest value.
+func (e *eager) distance(raw []byte) (float64, error) {
+	want, err := e.output()
+	if err != nil {
+		return 0, err
+	}
+	return differ(raw, want)
+}
+
+// differ returns the largest difference between raw and want, relative to the largest value of want.
 func differ(raw []byte, want []float32) (float64, error) {
 	got := make([]float32, len(raw)/4)
 	if err := tensor.ToF32(got, raw, tensor.F32); err != nil {
@@ -125,11 +134,7 @@ func torchFigure(ctx context.Context, o *options, r *report, e *torchengine.Engi
 	if err != nil {
 		return err
 	}
-	want, err := eager.output()
-	if err != nil {
-		return err
-	}
-	off, err := differ(h.output(), want)
+	off, err := eager.distance(h.output())
 	if err != nil {
 		return err
 	}

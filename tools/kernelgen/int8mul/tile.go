@@ -77,103 +77,90 @@ func alignLoop() {
 	Instruction(&ir.Instruction{Opcode: "PCALIGN", Operands: []Op{Imm(64)}})
 }
 
+// tile emits the frame of a tile kernel: it clears or loads the sums acc, which have width bytes each,
+// loops over the steps, and stores the sums. step emits one step, which reads rowBytes of each row.
+func tile(name, doc string, acc []reg.VecPhysical, width int, zero func(Op), rowBytes int, step func(row func(int) Mem, b reg.Register)) {
+	TEXT(name, NOSPLIT, tileSignature)
+	Pragma("noescape")
+	Doc(name + doc)
+	steps := Load(Param("steps"), reg.RCX)
+	a := Load(Param("a"), reg.RSI)
+	lda := Load(Param("lda"), reg.R8)
+	b := Load(Param("b"), reg.RDI)
+	c := Load(Param("c"), reg.RDX)
+	resume := Load(Param("resume"), reg.R9)
+	row, advance := rowsOf(a, lda, len(acc)/vecs)
+	for _, r := range acc {
+		zero(r)
+	}
+	TESTQ(resume, resume)
+	JZ(LabelRef("loop"))
+	sums(c, acc, width, false)
+	alignLoop()
+	Label("loop")
+	step(row, b)
+	advance(rowBytes)
+	ADDQ(Imm(stepBytes), b)
+	DECQ(steps)
+	JNZ(LabelRef("loop"))
+	sums(c, acc, width, true)
+	VZEROUPPER()
+	RET()
+}
+
 // tilePairs emits a tile of rows×16 sums of AVX2, by Winograd's inner product
 // (IEEE Transactions on Computers C-17, 1968): with x and w in pairs,
 // (x0+w1)·(x1+w0) is x0·w0 + x1·w1 and two products that depend on one factor
 // alone, which the caller takes off. One VPMADDWD multiplies 32 codes so.
 func tilePairs(rows int) {
 	name := fmt.Sprintf("tilePairsAVX2x%d", rows)
-	TEXT(name, NOSPLIT, tileSignature)
-	Pragma("noescape")
-	Doc(name + fmt.Sprintf(" extends %d rows of 16 sums of a widened panel by steps of four codes.", rows))
-	steps := Load(Param("steps"), reg.RCX)
-	a := Load(Param("a"), reg.RSI)
-	lda := Load(Param("lda"), reg.R8)
-	b := Load(Param("b"), reg.RDI)
-	c := Load(Param("c"), reg.RDX)
-	resume := Load(Param("resume"), reg.R9)
-	row, advance := rowsOf(a, lda, rows)
 	acc := ymm[:rows*vecs]
 	odd, even := ymm[8:10], ymm[10:12] // of the weights
 	first, second, u, v := ymm[12], ymm[13], ymm[14], ymm[15]
-	for _, r := range acc {
-		VPXOR(r, r, r)
-	}
-	TESTQ(resume, resume)
-	JZ(LabelRef("loop"))
-	sums(c, acc, 32, false)
-	alignLoop()
-	Label("loop")
-	for j := range vecs {
-		VMOVDQU(mem(b, 64*j), odd[j])
-		VMOVDQU(mem(b, 64*j+32), even[j])
-	}
-	for i := range rows {
-		m := row(i)
-		VPBROADCASTD(m, first)
-		m.Disp += 4
-		VPBROADCASTD(m, second)
+	doc := fmt.Sprintf(" extends %d rows of 16 sums of a widened panel by steps of four codes.", rows)
+	tile(name, doc, acc, 32, func(r Op) { VPXOR(r, r, r) }, 8, func(row func(int) Mem, b reg.Register) {
 		for j := range vecs {
-			VPADDW(odd[j], first, u)
-			VPADDW(even[j], second, v)
-			VPMADDWD(u, v, u)
-			VPADDD(u, acc[i*vecs+j], acc[i*vecs+j])
+			VMOVDQU(mem(b, 64*j), odd[j])
+			VMOVDQU(mem(b, 64*j+32), even[j])
 		}
-	}
-	advance(8)
-	ADDQ(Imm(stepBytes), b)
-	DECQ(steps)
-	JNZ(LabelRef("loop"))
-	sums(c, acc, 32, true)
-	VZEROUPPER()
-	RET()
+		for i := range rows {
+			m := row(i)
+			VPBROADCASTD(m, first)
+			m.Disp += 4
+			VPBROADCASTD(m, second)
+			for j := range vecs {
+				VPADDW(odd[j], first, u)
+				VPADDW(even[j], second, v)
+				VPMADDWD(u, v, u)
+				VPADDD(u, acc[i*vecs+j], acc[i*vecs+j])
+			}
+		}
+	})
 }
 
 // tileDot emits a tile of rows×32 sums with VPDPBUSD: the left factor's codes
 // are 128 too high, which the caller takes off.
 func tileDot(rows int) {
 	name := fmt.Sprintf("tileDotVNNIx%d", rows)
-	TEXT(name, NOSPLIT, tileSignature)
-	Pragma("noescape")
-	Doc(name + fmt.Sprintf(" extends %d rows of 32 sums of a panel by steps of four codes.", rows))
-	steps := Load(Param("steps"), reg.RCX)
-	a := Load(Param("a"), reg.RSI)
-	lda := Load(Param("lda"), reg.R8)
-	b := Load(Param("b"), reg.RDI)
-	c := Load(Param("c"), reg.RDX)
-	resume := Load(Param("resume"), reg.R9)
-	row, advance := rowsOf(a, lda, rows)
 	acc := zmm[:rows*vecs]
 	right, left := zmm[rows*vecs:rows*vecs+2], zmm[rows*vecs+2:]
-	for _, r := range acc {
-		VPXORD(r, r, r)
-	}
-	TESTQ(resume, resume)
-	JZ(LabelRef("loop"))
-	sums(c, acc, 64, false)
-	alignLoop()
-	Label("loop")
-	if rows < 12 { // few rows: the weights come from memory
-		PREFETCHT0(mem(b, 2048))
-		PREFETCHT0(mem(b, 2048+64))
-	}
-	for j := range vecs {
-		VMOVDQU32(mem(b, 64*j), right[j])
-	}
-	for i := range rows {
-		l := left[i%len(left)]
-		VPBROADCASTD(row(i), l)
-		for j := range vecs {
-			VPDPBUSD(right[j], l, acc[i*vecs+j])
+	doc := fmt.Sprintf(" extends %d rows of 32 sums of a panel by steps of four codes.", rows)
+	tile(name, doc, acc, 64, func(r Op) { VPXORD(r, r, r) }, 4, func(row func(int) Mem, b reg.Register) {
+		if rows < 12 { // few rows: the weights come from memory
+			PREFETCHT0(mem(b, 2048))
+			PREFETCHT0(mem(b, 2048+64))
 		}
-	}
-	advance(4)
-	ADDQ(Imm(stepBytes), b)
-	DECQ(steps)
-	JNZ(LabelRef("loop"))
-	sums(c, acc, 64, true)
-	VZEROUPPER()
-	RET()
+		for j := range vecs {
+			VMOVDQU32(mem(b, 64*j), right[j])
+		}
+		for i := range rows {
+			l := left[i%len(left)]
+			VPBROADCASTD(row(i), l)
+			for j := range vecs {
+				VPDPBUSD(right[j], l, acc[i*vecs+j])
+			}
+		}
+	})
 }
 
 // widen emits the making of a widened half panel for tilePairs: for each step
