@@ -23,6 +23,7 @@ import (
 	"github.com/distorch/distorch/cmd/internal/config"
 	"github.com/distorch/distorch/cmd/internal/health"
 	"github.com/distorch/distorch/cmd/internal/service"
+	"github.com/distorch/distorch/internal/network"
 )
 
 func newService(env *cmdutil.Env) *cobra.Command {
@@ -184,7 +185,7 @@ func fetchHealth(ctx context.Context, address string) (health.Status, error) {
 	if err != nil {
 		return s, err
 	}
-	client := http.Client{Transport: &http.Transport{DisableKeepAlives: true}} // no proxy of the environment
+	client := http.Client{Transport: &http.Transport{DialContext: network.Dialer{}.DialContext, DisableKeepAlives: true}} // no proxy of the environment
 	resp, err := client.Do(req)
 	if err != nil {
 		return s, errStarting

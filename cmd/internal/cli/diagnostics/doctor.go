@@ -10,7 +10,6 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"net"
 	"os"
 	"slices"
 	"strings"
@@ -25,6 +24,7 @@ import (
 	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
 	"github.com/distorch/distorch/cmd/internal/cli/help"
 	"github.com/distorch/distorch/cmd/internal/output"
+	"github.com/distorch/distorch/internal/network"
 	"github.com/distorch/distorch/internal/nodename"
 	"github.com/distorch/distorch/internal/plaintext"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
@@ -103,7 +103,7 @@ distorch doctor --cluster`,
 func isListening(ctx context.Context, address string) bool {
 	ctx, cancel := context.WithTimeout(ctx, time.Second)
 	defer cancel()
-	conn, err := (&net.Dialer{}).DialContext(ctx, "tcp", address)
+	conn, err := network.Dialer{}.DialContext(ctx, "tcp", address)
 	if err != nil {
 		return false
 	}
