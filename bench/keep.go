@@ -165,15 +165,15 @@ func (k *keptPart) measure(ctx context.Context, o *options, e engine.Engine, num
 		}
 	}
 	outputs := map[bool][]byte{}
-	forward := func(anew bool) side {
+	forward := func(again bool) side {
 		return func(ctx context.Context) (time.Duration, error) {
 			f := f
-			f.Anew = anew
+			f.Anew = again
 			began := time.Now()
 			_, err := run.Do(ctx, f)
 			took := time.Since(began)
-			if outputs[anew] == nil {
-				outputs[anew] = bytes.Clone(st.Outputs[0].Host())
+			if outputs[again] == nil {
+				outputs[again] = bytes.Clone(st.Outputs[0].Host())
 			}
 			return took, err
 		}

@@ -33,8 +33,8 @@ func (e *DamagedError) Error() string {
 
 func (e *DamagedError) Unwrap() error { return e.Err }
 
-// boltPatience is for a file that another process has open.
-const boltPatience = 5 * time.Second
+// boltTimeout is for a file that another process has open.
+const boltTimeout = 5 * time.Second
 
 // rebuildDatabase has etcd rebuild the database from its write-ahead log, if the log is complete. After some
 // ten thousand writes the log starts at a snapshot instead.
@@ -112,7 +112,7 @@ func viewDatabase(path string, read func(*bbolt.Tx) error) (err error) {
 			err = fmt.Errorf("a database page is corrupt: %v", p)
 		}
 	}()
-	db, err := bbolt.Open(path, 0o600, &bbolt.Options{ReadOnly: true, Timeout: boltPatience})
+	db, err := bbolt.Open(path, 0o600, &bbolt.Options{ReadOnly: true, Timeout: boltTimeout})
 	if err != nil {
 		return err
 	}

@@ -132,7 +132,7 @@ func (l *Leadership) predecessor(ctx context.Context) (*mvccpb.KeyValue, int64, 
 	return resp.Kvs[0], resp.Header.Revision + 1, nil
 }
 
-// waitDeleted returns when the key is deleted or the watch must be made anew.
+// waitDeleted returns when the key is deleted or the watch must be made again.
 func (s *Store) waitDeleted(ctx context.Context, key string, from int64) error {
 	for events, err := range s.events(ctx, &pb.WatchCreateRequest{Key: []byte(key), StartRevision: from}) {
 		if errors.Is(err, rpctypes.ErrCompacted) {
@@ -162,7 +162,7 @@ func (s *Store) Rename(ctx context.Context, id string) error {
 	}
 	_, err = l.commit(ctx, "rename "+l.key, nil, clientv3.OpPut(l.key, name, clientv3.WithLease(l.session.Lease())))
 	if errors.Is(err, ErrNotLeader) {
-		return nil // it stands no more, or will anew
+		return nil // it stands no more, or will again
 	}
 	return err
 }

@@ -404,7 +404,7 @@ func (e *Embedded) Address() string { return e.address }
 // Close stops etcd. Close the clients first: it waits a little for them.
 func (e *Embedded) Close() error { return e.close(closeTimeout) }
 
-func (e *Embedded) close(patience time.Duration) error {
+func (e *Embedded) close(waitLimit time.Duration) error {
 	e.closeOnce.Do(func() {
 		done := make(chan struct{})
 		go func() {
@@ -415,13 +415,13 @@ func (e *Embedded) close(patience time.Duration) error {
 			e.etcd.Close()
 			e.closePeerPort()
 		}()
-		timer := time.NewTimer(patience)
+		timer := time.NewTimer(waitLimit)
 		defer timer.Stop()
 		select {
 		case <-done:
 			e.closeErr = e.lock.Close()
 		case <-timer.C:
-			e.closeErr = fmt.Errorf("etcd did not stop within %v", patience)
+			e.closeErr = fmt.Errorf("etcd did not stop within %v", waitLimit)
 		}
 	})
 	return e.closeErr

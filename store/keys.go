@@ -50,7 +50,7 @@ const (
 	kindMeasured    = "measured"
 	kindOwner       = "cluster"
 	kindCordons     = "cordons"
-	kindBlames      = "blames"
+	kindQuarantines = "blames"
 	kindClaims      = "claims"
 	kindFrees       = "frees"
 

@@ -176,7 +176,7 @@ func (e *Embedded) reach(ctx context.Context) error {
 }
 
 // Admit takes a member in that is reached at a URL, without a vote at first, and returns
-// what it starts with. One of that name or URL which was a member before begins anew.
+// what it starts with. One of that name or URL which was a member before begins again.
 func (e *Embedded) Admit(ctx context.Context, name, at string) ([]Member, error) {
 	u, err := types.NewURLs([]string{at})
 	if err != nil || u[0].Scheme != "https" {

@@ -23,7 +23,7 @@ const noPeer = "-"
 // that no other gives it the files of a model or LoRA, or that it could not load a next plan
 // of a deployment, whose id is in the peer's place then; write it with PutFor.
 func BlameKey(node, peer string) Key[*distorchv1.BlameRecord] {
-	return newKey[*distorchv1.BlameRecord](kindBlames, node, PeerPart(peer))
+	return newKey[*distorchv1.BlameRecord](kindQuarantines, node, PeerPart(peer))
 }
 
 // PeerPart is the peer's part of a blame's key.

@@ -48,7 +48,7 @@ func (s *Store) Snapshot(ctx context.Context, w io.Writer) (err error) {
 // not the other members are there. A process that was killed may lack its last writes.
 func Rescue(dir string, w io.Writer) (err error) {
 	path := filepath.Join(dir, "member", "snap", "db")
-	db, err := bbolt.Open(path, 0o600, &bbolt.Options{ReadOnly: true, Timeout: boltPatience})
+	db, err := bbolt.Open(path, 0o600, &bbolt.Options{ReadOnly: true, Timeout: boltTimeout})
 	if err != nil {
 		return fmt.Errorf("read %s: %w", path, err)
 	}
@@ -70,7 +70,7 @@ func Rescue(dir string, w io.Writer) (err error) {
 // Restore makes the data directory of an embedded server from the file that
 // Snapshot wrote. Revisions go on far behind those of the snapshot, and all
 // before is compacted, so that whoever watched the old server reads everything
-// anew. Dir must be empty or missing. Call Renew before anybody else uses the server.
+// again. Dir must be empty or missing. Call Renew before anybody else uses the server.
 func Restore(dir, file, cluster string, logger *slog.Logger) (err error) {
 	if logger == nil {
 		logger = slog.New(slog.DiscardHandler)

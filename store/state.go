@@ -163,7 +163,7 @@ func (st *State) apply(key string, kv *mvccpb.KeyValue) (known bool, err error) 
 		err = take(st.Left, p[1], kv)
 	case len(p) == 2 && p[0] == kindCordons:
 		err = take(st.Cordons, p[1], kv)
-	case len(p) == 3 && p[0] == kindBlames:
+	case len(p) == 3 && p[0] == kindQuarantines:
 		err = take(st.Blames, NodeOf{p[1], p[2]}, kv)
 	case len(p) == 3 && p[0] == kindDeployments && p[2] == partNext:
 		err = take(st.Nexts, p[1], kv)

@@ -37,7 +37,7 @@ func newIssuer() string { return rand.Text() }
 const MaxTokenUses = 1000
 
 // CreateToken stores a token's hash. How long it lasts is etcd's to say, by a
-// lease; an etcd that was stopped meanwhile counts anew, so the process that
+// lease; an etcd that was stopped meanwhile counts again, so the process that
 // issued the token judges by its own clock besides.
 func (s *Store) CreateToken(ctx context.Context, id string, secretHash [sha256.Size]byte, ttl time.Duration, uses int) error {
 	return s.createToken(ctx, secretHash, ttl, &distorchv1.TokenRecord{Id: id, Uses: uint32(max(0, uses))})

@@ -10,7 +10,7 @@ import (
 )
 
 // What has failed is tried again after a pause, which doubles while it fails at once, and
-// begins anew after a time that was well.
+// begins again after a time that was well.
 func TestLapses(t *testing.T) {
 	parallel(t)
 	synctest.Test(t, func(t *testing.T) {

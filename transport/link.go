@@ -179,12 +179,12 @@ func (l *link) cancel(t *transfer, cause error) {
 // release waits until nothing refers to t's bytes.
 func (l *link) release(t *transfer) {
 	l.mu.Lock()
-	holds, patience := slices.Clone(t.holds), cmp.Or(l.host.cfg.releaseTimeout, sourceGrace)
+	holds, waitLimit := slices.Clone(t.holds), cmp.Or(l.host.cfg.releaseTimeout, sourceGrace)
 	if t.err == nil { // the peer is there, and says soon that it has done with what was passed by reference
-		patience = l.host.cfg.SilentFor
+		waitLimit = l.host.cfg.SilentFor
 	}
 	l.mu.Unlock()
-	timer := time.NewTimer(patience)
+	timer := time.NewTimer(waitLimit)
 	defer timer.Stop()
 	for _, h := range holds {
 		if h.wait(timer.C) {

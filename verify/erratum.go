@@ -16,9 +16,9 @@ import (
 // file before.
 const halvesUnswapped = "25c54fadd4307e0e730090e925b48c8397eccf13d0d695e022ddd2453ed92c18"
 
-// mend reads a golden file that is known to be at odds with its outputs as they
+// fix reads a golden file that is known to be at odds with its outputs as they
 // take it, and says so; "" for every other file.
-func mend(m *modelFile) string {
+func fix(m *modelFile) string {
 	if id, err := m.File.QuickID(); err != nil || id != halvesUnswapped {
 		return ""
 	}

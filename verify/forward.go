@@ -58,7 +58,7 @@ func (c *goldenCase) model(guidance bool, given []string) (modelFile, *graph.Mod
 	if err != nil {
 		return cp, nil, err
 	}
-	cp.note, c.traits = mend(&cp), cp.params.Traits()
+	cp.note, c.traits = fix(&cp), cp.params.Traits()
 	options := arch.Options{OmitGuidance: !guidance}
 	if t, ok := c.io.Lookup("in.clip_fea"); ok && len(t.Shape) == 3 {
 		options.ImageRows = t.Shape[1]

@@ -20,7 +20,7 @@ type Member struct {
 	ProtocolMin uint32
 	ProtocolMax uint32
 	OpSet       uint32
-	System      string // whose commands mend it
+	System      string // whose commands fix it
 	// Asked says that the node was asked; Error why it did not answer.
 	Asked bool
 	Error string

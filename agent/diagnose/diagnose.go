@@ -127,7 +127,7 @@ type Certificate struct {
 type Peer struct {
 	Name      string        `json:"name"`
 	Address   string        `json:"address"`
-	System    string        `json:"system,omitempty"` // whose commands mend it
+	System    string        `json:"system,omitempty"` // whose commands fix it
 	Failure   Failure       `json:"failure,omitempty"`
 	Error     string        `json:"error,omitempty"`
 	RoundTrip time.Duration `json:"round_trip_nanoseconds,omitempty"` // of connecting and both certificates
@@ -153,7 +153,7 @@ type Severity string
 const (
 	Broken  Severity = "broken" // something cannot be used as it is
 	Warning Severity = "warning"
-	Note    Severity = "note" // good to know, nothing to mend
+	Note    Severity = "note" // good to know, nothing to fix
 	OK      Severity = "ok"
 )
 

@@ -332,11 +332,11 @@ func checkGPUs(f Facts) []Finding {
 	}
 	unknown := slices.ContainsFunc(f.Cards.Of(device.NVIDIA), func(g device.GPU) bool { return !g.Listed && nvidiaStop(f, g) == nil })
 	if unknown {
-		text, mend := "neither NVML nor nvidia-smi reports the GPUs' memory", "install nvidia-smi (with the driver's utilities)"
+		text, fix := "neither NVML nor nvidia-smi reports the GPUs' memory", "install nvidia-smi (with the driver's utilities)"
 		if !f.NVML {
 			text = "this build has no NVML and there is no nvidia-smi: the GPUs' memory is unknown"
 		}
-		return []Finding{{Severity: Warning, Check: CheckCards, Text: text, Mend: mend}}
+		return []Finding{{Severity: Warning, Check: CheckCards, Text: text, Mend: fix}}
 	}
 	return nil
 }

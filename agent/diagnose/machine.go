@@ -93,16 +93,16 @@ func models(f Facts) []Finding {
 
 // folder judges one folder.
 func folder(system string, d Folder) Finding {
-	key, mend := "models.dirs", makeFolder(system, d.Path)+", or correct models.dirs"
+	key, fix := "models.dirs", makeFolder(system, d.Path)+", or correct models.dirs"
 	if d.ComfyUI {
-		key, mend = "models.comfyui", "correct models.comfyui (--comfyui)"
+		key, fix = "models.comfyui", "correct models.comfyui (--comfyui)"
 	} else if strings.HasPrefix(d.Path, "~") { // a shell would make a folder of that name
-		mend = "correct models.dirs"
+		fix = "correct models.dirs"
 	}
 	one := Finding{Severity: OK, Check: CheckModels, Subject: d.Path, Text: plural(d.Checkpoints, "checkpoint")}
 	switch {
 	case d.Missing:
-		one.Severity, one.Text, one.Mend = Broken, "does not exist", mend
+		one.Severity, one.Text, one.Mend = Broken, "does not exist", fix
 	case d.Denied:
 		one.Severity, one.Text, one.Mend = Broken, "this user may not read it", letRead(system, d.Path)
 	case d.Error != "":

@@ -25,16 +25,16 @@ type Account struct {
 	paused     int // the peak stands still
 }
 
-// NewAccount is an empty account of limit bytes, 0 for no limit. mend is the
+// NewAccount is an empty account of limit bytes, 0 for no limit. fix is the
 // end of the error about it: "raise agent.memory or place fewer blocks here".
-func NewAccount(limit tensor.Bytes, mend string) *Account {
-	return &Account{limit: limit, advice: mend}
+func NewAccount(limit tensor.Bytes, fix string) *Account {
+	return &Account{limit: limit, advice: fix}
 }
 
 // Part is an account of limit bytes, 0 for no limit of its own, whose bytes count in
 // a too.
-func (a *Account) Part(limit tensor.Bytes, mend string) *Account {
-	return &Account{limit: limit, advice: mend, whole: a}
+func (a *Account) Part(limit tensor.Bytes, fix string) *Account {
+	return &Account{limit: limit, advice: fix, whole: a}
 }
 
 // Take counts n bytes as used, or says with ErrNoMemory that they are not there.

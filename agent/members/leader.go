@@ -356,12 +356,12 @@ func (g *Group) try(parent context.Context, r *groupRun, f stage.Forward, d part
 	defer fail(nil)
 	t := &attempt{group: g, run: r, forward: f, partition: d, fail: fail}
 	here := d.participants()
-	var patience time.Duration
+	var waitLimit time.Duration
 	msg, others := t.begin(here)
 	chunks := 1
 	g.change(func() {
 		chunks = g.chunking.chunks(r.Tokens())
-		patience = time.Duration(g.balancer.timeout(r.dims) * float64(time.Second))
+		waitLimit = time.Duration(g.balancer.timeout(r.dims) * float64(time.Second))
 	})
 	msg.Groups, msg.Chunks = uint32(r.headGroups), uint32(chunks)
 	for i, x := range t.parts {
@@ -372,7 +372,7 @@ func (g *Group) try(parent context.Context, r *groupRun, f stage.Forward, d part
 	}
 	var res group.Result
 	err := t.execute(ctx, here, msg, others, func(x *exchange) (err error) {
-		x.timeout = patience
+		x.timeout = waitLimit
 		res, err = r.Run.Do(ctx, group.Forward{Slot: f.Slot, Conditioning: f.Conditioning, Digest: f.Digest, Shares: t.parts, Heads: t.heads, Exchange: x, Stop: f.Stop, Chunks: chunks})
 		return err
 	})

@@ -40,9 +40,9 @@ type Config struct {
 }
 
 const (
-	// patience is how long coordinators that do not answer are tried again.
-	patience = 20 * time.Second
-	pause    = 250 * time.Millisecond
+	// waitLimit is how long coordinators that do not answer are tried again.
+	waitLimit = 20 * time.Second
+	pause     = 250 * time.Millisecond
 	// stall ends a transfer of which nothing comes.
 	stall = 20 * time.Second
 )
@@ -96,9 +96,9 @@ func (c *Cache) File(ctx context.Context, digest string) (path string, release f
 }
 
 // fetch asks one coordinator after the other; those that cannot be reached are
-// asked again for a while: one may be starting anew.
+// asked again for a while: one may be starting again.
 func (c *Cache) fetch(ctx context.Context, digest string) (string, func(), error) {
-	for until := time.Now().Add(patience); ; {
+	for until := time.Now().Add(waitLimit); ; {
 		addresses, err := c.cfg.Coordinators()
 		if err != nil {
 			return "", nil, err

@@ -19,7 +19,7 @@ import (
 
 func must(t testing.TB, s *Server, f *Forward) *Answer {
 	t.Helper()
-	ctx, cancel := context.WithTimeout(t.Context(), patience)
+	ctx, cancel := context.WithTimeout(t.Context(), waitLimit)
 	defer cancel()
 	a, err := s.Ask(ctx, f)
 	if err != nil {
@@ -76,7 +76,7 @@ func TestLostStage(t *testing.T) {
 				}
 				go func() {
 					w.kill("b")
-					w.until("b to be blamed", func() bool { return len(w.blamed) > 0 })
+					w.until("b to be blamed", func() bool { return len(w.underSuspicion) > 0 })
 					w.place(next, "node b lost, loading 1.2 GB on c")
 					w.place(next, "")
 				}()
@@ -86,7 +86,7 @@ func TestLostStage(t *testing.T) {
 			if a.Numerics != c.want || a.Plan.Epoch != 2 || a.Attempts != 2 || a.Class != "native/1/f32" {
 				t.Errorf("repeated: %s, epoch %d, %d attempts, class %s", a.Numerics, a.Plan.Epoch, a.Attempts, a.Class)
 			}
-			if b := w.blamed[0]; b.Node != "n-b" || b.Peer != "" || b.Incarnation == "" {
+			if b := w.underSuspicion[0]; b.Node != "n-b" || b.Peer != "" || b.Incarnation == "" {
 				t.Errorf("blamed %+v", b)
 			}
 			if a := must(t, s, w.forward(s, "r", 8)); a.Numerics != c.want || a.Attempts != 1 {
@@ -154,8 +154,8 @@ func TestRepeats(t *testing.T) {
 			if w.writes != c.writes {
 				t.Errorf("%d frames", w.writes)
 			}
-			if suspected := len(w.blamed) > 0 && w.blamed[0] == (Blame{Node: "n-a", Peer: "n-b"}); suspected != errors.Is(c.errs[0], unreached) {
-				t.Errorf("blamed %v", w.blamed)
+			if suspected := len(w.underSuspicion) > 0 && w.underSuspicion[0] == (Blame{Node: "n-a", Peer: "n-b"}); suspected != errors.Is(c.errs[0], unreached) {
+				t.Errorf("blamed %v", w.underSuspicion)
 			}
 		})
 	}
@@ -373,11 +373,11 @@ func TestLackingLoRA(t *testing.T) {
 func TestRanksThatDoNotReachEachOther(t *testing.T) {
 	for name, way := range map[string][2]string{"two further ones": {"n-b", "n-c"}, "to the first": {"n-b", "n-a"}, "from the first": {"n-a", "n-c"}} {
 		t.Run(name, func(t *testing.T) {
-			blamed := make(chan Blame, 1)
+			underSuspicion := make(chan Blame, 1)
 			s, w := newStages(t, func(c *Config) {
 				c.Blame = func(b Blame) {
 					if b.Incarnation != "" {
-						blamed <- b
+						underSuspicion <- b
 					}
 				}
 			})
@@ -395,7 +395,7 @@ func TestRanksThatDoNotReachEachOther(t *testing.T) {
 			}
 			must(t, s, w.forward(s, "r", 0))
 			select {
-			case got := <-blamed:
+			case got := <-underSuspicion:
 				if want := (Blame{Node: way[0], Incarnation: "of " + way[0], Peer: way[1], Why: "no route"}); got != want {
 					t.Errorf("blamed %+v, want %+v", got, want)
 				}

@@ -49,7 +49,7 @@ func TestEventsOfALoss(t *testing.T) {
 				}
 				go func() {
 					lose(w)
-					w.until("b to be blamed", func() bool { return len(w.blamed) > 0 })
+					w.until("b to be blamed", func() bool { return len(w.underSuspicion) > 0 })
 					w.mu.Lock()
 					w.open["a"](status.Error(codes.Aborted, "the stage is being freed"))
 					w.mu.Unlock()

@@ -27,7 +27,7 @@ import (
 type owner struct {
 	server *Server
 	name   string
-	id     string // of the deployment: one that is made anew has another owner
+	id     string // of the deployment: one that is made again has another owner
 	inbox  chan func()
 	over   chan struct{} // closed when nothing is taken any more
 
@@ -110,7 +110,7 @@ func (s *Server) owner(d Deployment) (*owner, error) {
 }
 
 // ownerOf is who takes a forward. A run without a name stays where it began: the
-// deployment may have been made anew since.
+// deployment may have been made again since.
 func (s *Server) ownerOf(f *Forward, d Deployment) (*owner, error) {
 	if !f.failsFast() {
 		return s.owner(d)
@@ -574,7 +574,7 @@ func (o *owner) reportFailure(a runcore.Blame) {
 			if a.Silent {
 				f.Reason = s.silence()
 			} else {
-				s.blamed = a.Why
+				s.underSuspicion = a.Why
 			}
 			o.lost(s, f)
 			for _, c := range o.calls {

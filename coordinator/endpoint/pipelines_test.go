@@ -47,7 +47,7 @@ func TestPipelinesServeAsTheyLoad(t *testing.T) {
 	w.now.Loading = nil
 	w.mu.Unlock()
 	w.place(pair(2), "")
-	for end := time.Now().Add(patience); w.branch(t, s, "probe", 0, 1).Pipeline != 1; {
+	for end := time.Now().Add(waitLimit); w.branch(t, s, "probe", 0, 1).Pipeline != 1; {
 		if time.Now().After(end) {
 			t.Fatal("the other pipeline does not serve")
 		}
@@ -60,7 +60,7 @@ func TestPipelinesServeAsTheyLoad(t *testing.T) {
 		}
 	}
 	w.kill("b")
-	w.until("the endpoint to blame b", func() bool { return len(w.blamed) > 0 })
+	w.until("the endpoint to blame b", func() bool { return len(w.underSuspicion) > 0 })
 	a := w.branch(t, s, "later", 3, 1)
 	if want := "changed at step 4 (torch/x/f32 → native/1/f32, blocks 0-3)"; a.Pipeline != 0 || !strings.HasPrefix(a.Numerics, want) {
 		t.Errorf("after b was lost: pipeline %d, %s, want %s", a.Pipeline, a.Numerics, want)

@@ -25,29 +25,29 @@ import (
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
-// patience is how long a test waits for what must happen.
-const patience = 30 * time.Second
+// waitLimit is how long a test waits for what must happen.
+const waitLimit = 30 * time.Second
 
 var tiny = flux.Model{Channels: 4, Hidden: 128, Heads: 4, MLP: 512, Context: 8, Vector: 6, Double: 3, Single: 5, Axes: []int64{8, 12, 12}, Guidance: true}
 
 // stages are agents of a plan without a network: the last one answers with what the
 // first one got.
 type stages struct {
-	t       testing.TB
-	mu      sync.Mutex
-	newer   chan struct{}
-	now     Deployment
-	err     error
-	outputs map[place]*output
-	open    map[string]context.CancelCauseFunc // sessions by node
-	dead    map[string]error                   // what nodes answer
-	frozen  map[string]bool                    // nodes that say nothing
-	begun   map[string]int                     // runs by node
-	maxRuns int                                // that a node has memory for; 0: any number
-	put     int
-	writes  int
-	blamed  []Blame
-	onDrive func() error // what a node answers; nil: what dead has
+	t              testing.TB
+	mu             sync.Mutex
+	newer          chan struct{}
+	now            Deployment
+	err            error
+	outputs        map[place]*output
+	open           map[string]context.CancelCauseFunc // sessions by node
+	dead           map[string]error                   // what nodes answer
+	frozen         map[string]bool                    // nodes that say nothing
+	begun          map[string]int                     // runs by node
+	maxRuns        int                                // that a node has memory for; 0: any number
+	put            int
+	writes         int
+	underSuspicion []Blame
+	onDrive        func() error // what a node answers; nil: what dead has
 	// onWrite, if not nil, may say what goes wrong with the n-th frame: a *pb.StageFault,
 	// or that nothing comes of it.
 	onWrite func(n int) error
@@ -89,7 +89,7 @@ func newStages(t testing.TB, change ...func(*Config)) (*Server, *stages) {
 	cfg := Config{Plans: w, Hello: &pb.Hello{Node: "me", Incarnation: strings.Repeat("cd", 16)}, Blame: func(b Blame) {
 		w.mu.Lock()
 		defer w.mu.Unlock()
-		w.blamed = append(w.blamed, b)
+		w.underSuspicion = append(w.underSuspicion, b)
 	}}
 	for _, fn := range change {
 		fn(&cfg)
@@ -310,7 +310,7 @@ func (w *stages) until(what string, ok func() bool) {
 	w.t.Helper()
 	tick := time.NewTicker(2 * time.Millisecond)
 	defer tick.Stop()
-	over := time.NewTimer(patience)
+	over := time.NewTimer(waitLimit)
 	defer over.Stop()
 	for {
 		w.mu.Lock()
@@ -322,7 +322,7 @@ func (w *stages) until(what string, ok func() bool) {
 		select {
 		case <-tick.C:
 		case <-over.C:
-			w.t.Fatalf("waited %s for %s", patience, what)
+			w.t.Fatalf("waited %s for %s", waitLimit, what)
 		}
 	}
 }

@@ -32,15 +32,15 @@ type session struct {
 	out    chan *pb.StageCommand
 
 	// the owner's
-	up      bool
-	gone    bool // its stream has ended
-	excused bool // it is replaced for what another one did
-	told    bool // that it was lost
-	heard   time.Time
-	blamed  string // the core's reason against a stage that still sends heartbeats; empty: none
-	ping    uint64 // the newest
-	slots   []transport.RemoteKey
-	replies map[string]*reply
+	up             bool
+	gone           bool // its stream has ended
+	excused        bool // it is replaced for what another one did
+	told           bool // that it was lost
+	heard          time.Time
+	underSuspicion string // the core's reason against a stage that still sends heartbeats; empty: none
+	ping           uint64 // the newest
+	slots          []transport.RemoteKey
+	replies        map[string]*reply
 }
 
 // reply is what a stage says to a command.
@@ -216,7 +216,7 @@ func (s *session) silence() string {
 	if quiet := time.Since(s.heard); quiet > heartbeatTimeout {
 		return fmt.Sprintf("has been silent for %.1f s; it is frozen or its link is cut", quiet.Seconds())
 	}
-	return cmp.Or(s.blamed, "sends heartbeats, but its session makes no progress")
+	return cmp.Or(s.underSuspicion, "sends heartbeats, but its session makes no progress")
 }
 
 // notReached says of an agent's error whether the next stage keeps it from attaching, and

@@ -68,7 +68,7 @@ type weightsPin struct {
 }
 
 // accept reports whether an answer comes from the run's weights. A branch that is at its first
-// step again begins anew, because a client may use the name of a run for its next image.
+// step again begins again, because a client may use the name of a run for its next image.
 func (p *weightsPin) accept(f *Forward, weights fileversion.Version) bool {
 	if p.begun == nil || f.Step == 0 && p.begun[f.Branch] {
 		*p = weightsPin{version: weights, begun: map[uint32]bool{}}

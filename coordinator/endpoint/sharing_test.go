@@ -20,7 +20,7 @@ func TestFullStagesEvictRuns(t *testing.T) {
 	for _, maxRuns := range []int{1, 3} {
 		s, w := newStages(t)
 		w.maxRuns = maxRuns
-		ctx, cancel := context.WithTimeout(t.Context(), patience)
+		ctx, cancel := context.WithTimeout(t.Context(), waitLimit)
 		defer cancel()
 		ask := func(run, step int) {
 			answer, err := s.Ask(ctx, w.forward(s, fmt.Sprint("run ", run), uint32(step)))

@@ -63,7 +63,7 @@ func (w *reconciler) blockDownloads() {
 	for _, p := range w.stored {
 		for _, s := range p.assignments() {
 			if o := w.failure(p, &s); o != nil && o.Ungiven != "" && !o.Lifted {
-				w.blames[[2]string{s.Node, o.Ungiven}] = &Blame{Node: s.Node, Incarnation: s.Incarnation, Peer: o.Ungiven, Why: o.Message}
+				w.quarantined[[2]string{s.Node, o.Ungiven}] = &Blame{Node: s.Node, Incarnation: s.Incarnation, Peer: o.Ungiven, Why: o.Message}
 			}
 		}
 	}

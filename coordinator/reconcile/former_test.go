@@ -142,7 +142,7 @@ var outages = map[string]func(t *testing.T, c *cluster){
 		c.find("b").Cordoned, c.find("b").Drained = false, false
 	},
 	"b is unreachable": func(t *testing.T, c *cluster) {
-		c.blame("b", nil)
+		c.reportSuspect("b", nil)
 		c.goBack(t)
 		c.snapshot.Blames = nil
 	},

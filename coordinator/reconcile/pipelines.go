@@ -61,7 +61,7 @@ func (w *reconciler) firstPipelineSeconds(p *Plan) (seconds float64) {
 	return seconds
 }
 
-// intact are the stages of the pipelines of a plan that have lost nothing, numbered anew.
+// intact are the stages of the pipelines of a plan that have lost nothing, numbered again.
 func (w *reconciler) intact(p *Plan) (out []Stage) {
 	n := 0
 	for _, stages := range p.Pipelines() {

@@ -34,7 +34,7 @@ func (w *reconciler) nodeQuarantine(n *Node) *Blame { return w.subjectQuarantine
 // subjectQuarantine is nodeQuarantine for a subject, which the record stores in the place of the
 // peer.
 func (w *reconciler) subjectQuarantine(n *Node, what string) *Blame {
-	if b := w.blames[[2]string{n.ID, what}]; b != nil && b.Incarnation == n.Incarnation {
+	if b := w.quarantined[[2]string{n.ID, what}]; b != nil && b.Incarnation == n.Incarnation {
 		return b
 	}
 	return nil
@@ -110,12 +110,12 @@ func Parted(all []Blame, p *Plan) *Blame {
 
 // arePartitioned reports whether two nodes cannot reach each other.
 func (w *reconciler) arePartitioned(a, b *Node) bool {
-	return a != nil && b != nil && w.blames.between(linkEnd{a.ID, a.Incarnation}, linkEnd{b.ID, b.Incarnation}) != nil
+	return a != nil && b != nil && w.quarantined.between(linkEnd{a.ID, a.Incarnation}, linkEnd{b.ID, b.Incarnation}) != nil
 }
 
 // partitionedLink returns the quarantine of a link that a plan needs, or nil.
 func (w *reconciler) partitionedLink(p *Plan) (a, b *Node) {
-	if len(w.blames) == 0 {
+	if len(w.quarantined) == 0 {
 		return nil, nil
 	}
 	for _, two := range p.neighbours() {
@@ -142,7 +142,7 @@ const maxPartitionRetries = 3
 // where it can, and otherwise excludes one of its nodes.
 func (w *reconciler) fitAroundPartitions(out *Plan, in *inputs) (*placement.Plan, placement.Problem, error) {
 	best, problem, err := w.fitWithDownloads(out, in)
-	if len(w.blames) == 0 || err != nil {
+	if len(w.quarantined) == 0 || err != nil {
 		return best, problem, err
 	}
 	a, b := w.partitionedLink(out)
@@ -177,7 +177,7 @@ func (w *reconciler) fitAroundPartitions(out *Plan, in *inputs) (*placement.Plan
 // partitionLinks returns prohibitively slow links for the pairs of nodes that cannot reach each
 // other.
 func (w *reconciler) partitionLinks(nodes []placement.Node) (out []placement.PeerLink) {
-	if len(w.blames) == 0 {
+	if len(w.quarantined) == 0 {
 		return nil
 	}
 	for i := range nodes {

@@ -266,28 +266,28 @@ func (w Workload) inFlight() int {
 
 // reconciler is the state of one Step: the sorted snapshot and the decisions made so far.
 type reconciler struct {
-	protocol Versions
-	nodes    []Node // by id
-	specs    []Spec // by name
-	node     map[string]*Node
-	model    map[string]*Model
-	holds    map[[2]string]*Holder   // file, node
-	observed map[[2]string]*Observed // deployment, node
-	stored   map[string]*Plan
-	nexts    map[string]*Plan // loaded beside
-	next     map[string]*Plan
-	why      map[string]cause
-	blames   quarantines
-	absent   []Barred
-	flapping map[string]bool
-	draining map[string][]string   // see Snapshot.Draining
-	coming   map[string]*Coming    // by node
-	loads    map[string]float64    // seconds of loading that this step gave each node
-	trials   int                   // that are left; see outOfMemoryError
-	many     bool                  // see Snapshot.Pipelines
-	islanded bool                  // see Snapshot.Islands
-	awaited  map[[2]string]*Spec   // by node and device: the first deployment that waits for it
-	tables   map[string]*costTable // see tableOf; copies of the reconciler share it
+	protocol    Versions
+	nodes       []Node // by id
+	specs       []Spec // by name
+	node        map[string]*Node
+	model       map[string]*Model
+	holds       map[[2]string]*Holder   // file, node
+	observed    map[[2]string]*Observed // deployment, node
+	stored      map[string]*Plan
+	nexts       map[string]*Plan // loaded beside
+	next        map[string]*Plan
+	why         map[string]cause
+	quarantined quarantines
+	absent      []Barred
+	flapping    map[string]bool
+	draining    map[string][]string   // see Snapshot.Draining
+	coming      map[string]*Coming    // by node
+	loads       map[string]float64    // seconds of loading that this step gave each node
+	trials      int                   // that are left; see outOfMemoryError
+	many        bool                  // see Snapshot.Pipelines
+	islanded    bool                  // see Snapshot.Islands
+	awaited     map[[2]string]*Spec   // by node and device: the first deployment that waits for it
+	tables      map[string]*costTable // see tableOf; copies of the reconciler share it
 }
 
 func newReconciler(s Snapshot) *reconciler {
@@ -300,7 +300,7 @@ func newReconciler(s Snapshot) *reconciler {
 		nodes:    slices.SortedFunc(slices.Values(s.Nodes), func(a, b Node) int { return cmp.Compare(a.ID, b.ID) }),
 		specs:    slices.SortedFunc(slices.Values(s.Specs), func(a, b Spec) int { return cmp.Compare(a.Name, b.Name) }),
 		node:     map[string]*Node{}, model: map[string]*Model{}, holds: map[[2]string]*Holder{},
-		observed: map[[2]string]*Observed{}, stored: map[string]*Plan{}, nexts: map[string]*Plan{}, next: map[string]*Plan{}, why: map[string]cause{}, blames: quarantines{}, coming: map[string]*Coming{}, loads: map[string]float64{}, trials: maxMemoryTrials, many: s.Pipelines, islanded: s.Islands,
+		observed: map[[2]string]*Observed{}, stored: map[string]*Plan{}, nexts: map[string]*Plan{}, next: map[string]*Plan{}, why: map[string]cause{}, quarantined: quarantines{}, coming: map[string]*Coming{}, loads: map[string]float64{}, trials: maxMemoryTrials, many: s.Pipelines, islanded: s.Islands,
 	}
 	for i := range w.nodes {
 		w.node[w.nodes[i].ID] = &w.nodes[i]
@@ -318,7 +318,7 @@ func newReconciler(s Snapshot) *reconciler {
 	}
 	for i := range s.Blames {
 		b := &s.Blames[i]
-		w.blames[[2]string{b.Node, b.Peer}] = b
+		w.quarantined[[2]string{b.Node, b.Peer}] = b
 	}
 	for i := range s.Coming {
 		w.coming[s.Coming[i].Node] = &s.Coming[i]

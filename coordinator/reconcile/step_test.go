@@ -77,7 +77,7 @@ func (c *cluster) change(t *testing.T, line string) {
 	case "correct":
 		c.correct(name)
 	case "blame":
-		c.blame(name, options)
+		c.reportSuspect(name, options)
 	case "lift":
 		c.lift(name)
 	case "cleared":
@@ -113,7 +113,7 @@ func (c *cluster) lift(name string) {
 	}
 }
 
-func (c *cluster) blame(name string, options []datadriven.CmdArg) {
+func (c *cluster) reportSuspect(name string, options []datadriven.CmdArg) {
 	b := Blame{Node: "n-" + name, Incarnation: c.find(name).Incarnation, Why: "it does not answer"}
 	for _, o := range options {
 		switch o.Key {

@@ -16,7 +16,7 @@ import (
 // TestConversations gives events, a line each, to one endpoint and prints what it
 // does; refresh them with -rewrite. Pings are not shown.
 //
-//	plan EPOCH[/PIPELINE] SLOTS CLASS STAGE... [patience=N] [takes=N] [branches=N] [room=(NAME:N,...)]: a stage is NODE[.INCARNATION], shared ones NODE+NODE
+//	plan EPOCH[/PIPELINE] SLOTS CLASS STAGE... [waitLimit=N] [takes=N] [branches=N] [room=(NAME:N,...)]: a stage is NODE[.INCARNATION], shared ones NODE+NODE
 //	noplan [never] [why=(words)], restart
 //	ask CALL TICKS CLIENT/RUN STEP[.BRANCH] INPUTS [class=C] [exact] [needs=(NAME:N,...)] [epoch=N], cancel CALL, hold CLIENT/RUN, end CLIENT/RUN, waits CALL
 //	tick N [NODE...]: of which these answer pings

@@ -133,7 +133,7 @@ func (c *Core) pong(l *link, number uint64) {
 		for _, o := range p.links {
 			if o.missed == l.Link && number > o.missedAt {
 				o.missed = Link{}
-				c.blame(o, Blame{Peer: l.Node, Why: "cannot reach node " + l.member.Name})
+				c.reportSuspect(o, Blame{Peer: l.Node, Why: "cannot reach node " + l.member.Name})
 			}
 		}
 	}
@@ -166,7 +166,7 @@ func (c *Core) lost(p *plan, l *link) {
 func (c *Core) broken(p *plan, l *link, why string) {
 	l.state, l.since = down, c.now
 	c.ground(p)
-	c.blame(l, Blame{Why: why})
+	c.reportSuspect(l, Blame{Why: why})
 }
 
 // ended takes an attach that came to nothing.
@@ -176,7 +176,7 @@ func (c *Core) ended(l *link, cause Cause, why string) {
 		c.why = "node " + l.member.Name + ": " + why
 		return
 	}
-	c.blame(l, Blame{Why: why, Silent: true, Alone: cause == Silent && c.alone(l)})
+	c.reportSuspect(l, Blame{Why: why, Silent: true, Alone: cause == Silent && c.alone(l)})
 }
 
 // sign notes that somebody is heard.
@@ -204,7 +204,7 @@ func (c *Core) miss(p *plan, l *link, peer string) {
 }
 
 // blame is for one incarnation: placement may use the next.
-func (c *Core) blame(l *link, b Blame) {
+func (c *Core) reportSuspect(l *link, b Blame) {
 	c.why = "node " + l.member.Name + " " + b.Why
 	b.Epoch, b.Pipeline, b.Node, b.Incarnation = l.Epoch, l.Pipeline, l.Node, l.member.Incarnation
 	c.do(b)

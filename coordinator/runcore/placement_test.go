@@ -7,7 +7,7 @@ import "slices"
 
 // blamed checks that something was wrong with the culprit lately, and places the
 // deployment without it.
-func (w *world) blamed(b Blame) {
+func (w *world) underSuspicion(b Blame) {
 	x := who(b.Node)
 	lately := w.now - 60
 	if w.frozen[coordinator] > lately {

@@ -13,7 +13,7 @@ type Member struct {
 // Plan says where a deployment runs: a pipeline of stages, of which a deployment may
 // have several at a time, each with a Plan of its own and the same epoch. As an event:
 // all its stages have loaded. The number of a plan only rises; a deployment that is made
-// anew has a Core of its own.
+// again has a Core of its own.
 type Plan struct {
 	Epoch    uint64
 	Pipeline int

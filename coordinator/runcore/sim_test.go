@@ -90,7 +90,7 @@ type client struct {
 	Ask
 	open  bool
 	must  bool // nothing is wrong any more: it must be answered
-	until int  // its client's own patience
+	until int  // its client's own waitLimit
 }
 
 func (w *world) converse(t *testing.T, seed int) {
@@ -226,7 +226,7 @@ func (w *world) act(a Action) {
 	case Refuse:
 		w.refused(w.end(a.Call), a.Err)
 	case Blame:
-		w.blamed(a)
+		w.underSuspicion(a)
 	case Write:
 		w.written(a)
 		w.call(who(a.Link.Node), a, 1+w.IntN(3))

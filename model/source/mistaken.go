@@ -41,7 +41,7 @@ func Mistake(src Source) error {
 	for _, k := range kinds() {
 		for _, magic := range k.begins {
 			if bytes.HasPrefix(begin, []byte(magic)) && bytes.Contains(begin, []byte(k.has)) {
-				return &MistakenError{k.what, k.mend, k.sound}
+				return &MistakenError{k.what, k.fix, k.sound}
 			}
 		}
 	}
@@ -55,7 +55,7 @@ type kind struct {
 	begins []string
 	has    string
 	what   string
-	mend   string
+	fix    string
 	sound  bool
 }
 

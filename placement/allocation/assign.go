@@ -205,7 +205,7 @@ func missing(e *Expr, d DeviceRef, devices []Usage, several []int) error {
 			names = append(names, string(u.ID))
 		}
 	}
-	p.mended = nearestWord(string(d.ID), names)
+	p.corrected = nearestWord(string(d.ID), names)
 	p.expected = "one of " + plaintext.List(names, 8)
 	return fault(e.Text, e.Mode, p)
 }

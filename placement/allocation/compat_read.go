@@ -46,8 +46,8 @@ type compatDevice struct {
 }
 
 // raises is a string at which distorch2 fails with a Python exception.
-func raises(at Span, exception, expected, mended string) *problem {
-	return &problem{at, "distorch2 fails with " + exception, expected, mended, false}
+func raises(at Span, exception, expected, corrected string) *problem {
+	return &problem{at, "distorch2 fails with " + exception, expected, corrected, false}
 }
 
 func (e *Expr) readCompat() *problem {
@@ -118,10 +118,10 @@ func compatName(s string, at Span) (compatDevice, *problem) {
 	id, p := readDevice(strings.TrimFunc(s, unicode.IsSpace))
 	switch {
 	case p != nil && p.unsupported:
-		return compatDevice{}, &problem{at, p.found, p.expected, p.mended, true}
+		return compatDevice{}, &problem{at, p.found, p.expected, p.corrected, true}
 	case p != nil:
-		mended := p.mended
-		return compatDevice{}, raises(at, fmt.Sprintf("RuntimeError: Invalid device string: '%s'", clip(s)), wantDevice, mended)
+		corrected := p.corrected
+		return compatDevice{}, raises(at, fmt.Sprintf("RuntimeError: Invalid device string: '%s'", clip(s)), wantDevice, corrected)
 	case string(id) != s && string(id) != s+":0" && string(id)+":0" != s || id.Node() != "":
 		return compatDevice{}, raises(at, fmt.Sprintf("RuntimeError: Invalid device string: '%s'", clip(s)), "a device of one machine without white space around it", id.Local())
 	}
@@ -254,7 +254,7 @@ func (c *compatExpr) readNumber(value string, at Span, left string) (float64, *p
 	if f, ok := pythonFloat(s); ok {
 		return f, nil
 	}
-	mended := "1.0"
+	corrected := "1.0"
 	if c.form == compatRatio {
 		given := 0.0
 		for item := range strings.SplitSeq(left, ";") {
@@ -264,9 +264,9 @@ func (c *compatExpr) readNumber(value string, at Span, left string) (float64, *p
 				}
 			}
 		}
-		mended = strconv.FormatFloat(max(0, 100-given), 'g', 6, 64) + "%"
+		corrected = strconv.FormatFloat(max(0, 100-given), 'g', 6, 64) + "%"
 	}
-	return 0, raises(at, fmt.Sprintf("ValueError: could not convert string to float: '%s'", clip(s)), "a number", mended)
+	return 0, raises(at, fmt.Sprintf("ValueError: could not convert string to float: '%s'", clip(s)), "a number", corrected)
 }
 
 // pythonFloat reads what Python's float() does.

@@ -96,11 +96,11 @@ func (e *SyntaxError) Picture() string {
 	return shown + "\n" + strings.Repeat(" ", at-from) + "^"
 }
 
-// problem is a fault in a piece of text, with a change that mends it.
+// problem is a fault in a piece of text, with a change that fixes it.
 type problem struct {
 	at              Span // in the text that was looked at
 	found, expected string
-	mended          string // what takes the place of the piece
+	corrected       string // what takes the place of the piece
 	unsupported     bool
 }
 
@@ -111,18 +111,18 @@ func (p *problem) shifted(by int) *problem {
 	return p
 }
 
-const maxMends = 64
+const maxFixes = 64
 
 // anyString is valid in both modes.
 const anyString = "cpu,1b"
 
-// fault makes the error of a problem: the string is mended and read again until it is valid.
+// fault makes the error of a problem: the string is corrected and read again until it is valid.
 func fault(text string, mode Mode, p *problem) *SyntaxError {
 	e := &SyntaxError{
 		Text: text, At: p.at, Column: utf8.RuneCountInString(text[:p.at.Start]) + 1, Found: p.found, Expected: p.expected, Unsupported: p.unsupported,
 	}
-	for range maxMends {
-		text = text[:p.at.Start] + p.mended + text[p.at.End:]
+	for range maxFixes {
+		text = text[:p.at.Start] + p.corrected + text[p.at.End:]
 		if _, p = read(text, mode); p == nil {
 			e.Nearest = text
 			return e

@@ -107,11 +107,11 @@ func (e *Expr) readLeft(left string) *problem {
 func readEntry(item piece) (Entry, *problem) {
 	device, value, ok := strings.Cut(item.text, ",")
 	if !ok {
-		mended := item.text + ",*"
+		corrected := item.text + ",*"
 		if _, p := readDevice(item.text); p != nil {
-			mended = ""
+			corrected = ""
 		}
-		return Entry{}, &problem{item.Span, quoted(item.text) + " has no comma", "DEVICE,AMOUNT", mended, false}
+		return Entry{}, &problem{item.Span, quoted(item.text) + " has no comma", "DEVICE,AMOUNT", corrected, false}
 	}
 	d, v := trimmed(device, item.Start), trimmed(value, item.Start+len(device)+1)
 	id, p := readDevice(d.text)
@@ -183,8 +183,8 @@ func readVirtualAmount(d piece) (*Virtual, *problem) {
 	case p != nil:
 		p.shifted(d.Start)
 		p.expected = expected
-		if p.mended == "*" {
-			p.mended = "0"
+		if p.corrected == "*" {
+			p.corrected = "0"
 		}
 		return nil, p
 	case v.Kind == Plain && v.Number < maxBytes/gib:
@@ -330,11 +330,11 @@ func badUnit(unit piece) *problem {
 	if i := strings.IndexByte(unit.text, ','); i >= 0 {
 		return &problem{Span{unit.Start + i, unit.Start + i + 1}, "a second comma", "; between entries", ";", false}
 	}
-	mended := "gb"
+	corrected := "gb"
 	if c := strings.ToLower(unit.text[:1]); strings.Contains("bkmgt", c) {
-		mended = strings.TrimSuffix(c, "b") + "b"
+		corrected = strings.TrimSuffix(c, "b") + "b"
 	}
-	return &problem{unit.Span, quoted(unit.text) + " is no unit", wantUnit, mended, false}
+	return &problem{unit.Span, quoted(unit.text) + " is no unit", wantUnit, corrected, false}
 }
 
 // numberLength is how many bytes of s are an unsigned decimal number.
@@ -435,7 +435,7 @@ func unknownDevice(local, kind, index string, at Span) *problem {
 			nearest += ":0"
 		}
 	}
-	p.mended = nearest
+	p.corrected = nearest
 	return p
 }
 

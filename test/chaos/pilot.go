@@ -33,7 +33,7 @@ type pilot struct {
 	reference    map[stepOf]string // digests of the outputs before any fault
 	typical      time.Duration     // of a forward
 	plan         []string          // nodes, when the fault came
-	patience     time.Duration     // for one forward, refusals that ask to come back included
+	waitLimit    time.Duration     // for one forward, refusals that ask to come back included
 
 	gate sync.Mutex // held while a forward begins: whoever has it knows that none does
 	mu   sync.Mutex
@@ -74,7 +74,7 @@ func encoded(metadata map[string]string, all ...safetensors.Data) ([]byte, error
 }
 
 func newPilot(ctx context.Context, web *cluster.Web, deployments []string) (*pilot, error) {
-	p := &pilot{web: web, patience: time.Minute, deployments: deployments, reference: map[stepOf]string{}}
+	p := &pilot{web: web, waitLimit: time.Minute, deployments: deployments, reference: map[stepOf]string{}}
 	m := small()
 	text, err := random("context", 1, textTokens, m.Context)
 	if err != nil {
@@ -121,7 +121,7 @@ func (p *pilot) forward(ctx context.Context, deployment, run string, step int) (
 		f.took = time.Since(f.began)
 		p.set(nil)
 	}()
-	ctx, cancel := context.WithTimeout(ctx, p.patience)
+	ctx, cancel := context.WithTimeout(ctx, p.waitLimit)
 	defer cancel()
 	x, err := random(fmt.Sprint("x", step), 1, 16, pixels/8, pixels/8)
 	x.Name = "x"
@@ -131,7 +131,7 @@ func (p *pilot) forward(ctx context.Context, deployment, run string, step int) (
 	}
 	body, err := encoded(map[string]string{
 		"run": run, "id": fmt.Sprintf("%s-%d-%d", run, step, f.began.UnixNano()), "step": strconv.Itoa(step), "conditioning": p.digest,
-		"deadline_ms": strconv.FormatInt(p.patience.Milliseconds(), 10),
+		"deadline_ms": strconv.FormatInt(p.waitLimit.Milliseconds(), 10),
 	}, x, safetensors.FromFloat32s("timestep", tensor.Shape{1}, []float32{1 - float32(step)/steps}))
 	if err != nil {
 		f.err = err
@@ -160,7 +160,7 @@ func (p *pilot) forward(ctx context.Context, deployment, run string, step int) (
 		}
 		f.refused = append(f.refused, err.Error())
 		if !backoff.Sleep(ctx, 100*time.Millisecond) {
-			f.err = fmt.Errorf("no answer in %v: %w", p.patience, err)
+			f.err = fmt.Errorf("no answer in %v: %w", p.waitLimit, err)
 			return f
 		}
 	}

@@ -131,7 +131,7 @@ func (w *world) try(ctx context.Context, t trial) (r *record, sound bool) {
 	stop := make(chan struct{})
 	var watcher, flying sync.WaitGroup
 	watcher.Go(func() { w.watch(watched, r.story) })
-	painter, putDown := context.WithCancel(ctx)
+	clientCtx, putDown := context.WithCancel(ctx)
 	defer putDown()
 	var picture *painting
 	var painted error
@@ -139,7 +139,7 @@ func (w *world) try(ctx context.Context, t trial) (r *record, sound bool) {
 		loads := (t.phase == beforeLoad || t.phase == loading) && !w.setup.switches
 		// A command that finds no coordinator says so and ends.
 		if !loads || !t.fault.coordinator {
-			picture, painted = w.paint(painter)
+			picture, painted = w.paint(clientCtx)
 		}
 		if painted == nil && !loads {
 			painted = picture.begun(ctx)
@@ -329,7 +329,7 @@ func (w *world) strike(ctx context.Context, t trial, r *record, fly func()) (oth
 	return "", errors.Join(missed, err)
 }
 
-// strikeLoading deploys anew and strikes before the stages load or while they do.
+// strikeLoading deploys again and strikes before the stages load or while they do.
 func (w *world) strikeLoading(ctx context.Context, t trial, r *record, strike func()) error {
 	if err := w.undeploy(ctx); err != nil {
 		return err

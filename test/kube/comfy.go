@@ -72,7 +72,7 @@ func comfyUI(ctx context.Context, c *cluster) error {
 	}); err != nil {
 		return err
 	}
-	if _, err := r.kubectl(ctx, "delete", "pod", "d-comfyui-0", patience); err != nil {
+	if _, err := r.kubectl(ctx, "delete", "pod", "d-comfyui-0", waitLimit); err != nil {
 		return err
 	}
 	history, err := c.call(ctx, "", "kubectl", "get", "--raw", api+"/history/"+queued.ID)

@@ -16,8 +16,8 @@ import (
 	"strings"
 )
 
-// patience is how long helm waits, on a machine that others use as well.
-const patience = "--timeout=10m"
+// waitLimit is how long helm waits, on a machine that others use as well.
+const waitLimit = "--timeout=10m"
 
 // played are the tests on nodes that kwok plays: all pods run there, whatever is in them.
 func played() []test {
@@ -63,7 +63,7 @@ func (r *release) helm(ctx context.Context, verb, values string, args ...string)
 	if err := os.WriteFile(file, []byte(values), 0o600); err != nil {
 		return err
 	}
-	args = append([]string{verb, r.name, r.c.chart, "--namespace", r.namespace, "--values", file, "--wait", patience}, args...)
+	args = append([]string{verb, r.name, r.c.chart, "--namespace", r.namespace, "--values", file, "--wait", waitLimit}, args...)
 	_, err := r.c.call(ctx, "", "helm", args...)
 	if err != nil {
 		err = errors.Join(err, r.stuck(ctx))
@@ -86,7 +86,7 @@ func (r *release) kubectl(ctx context.Context, args ...string) (string, error) {
 }
 
 func (r *release) uninstall(ctx context.Context) error {
-	_, err := r.c.call(ctx, "", "helm", "uninstall", r.name, "--namespace", r.namespace, "--wait", patience)
+	_, err := r.c.call(ctx, "", "helm", "uninstall", r.name, "--namespace", r.namespace, "--wait", waitLimit)
 	return err
 }
 
@@ -175,7 +175,7 @@ func life(ctx context.Context, c *cluster) error {
 	if err := r.agentsAre(ctx, all); err != nil {
 		return err
 	}
-	if _, err := c.call(ctx, "", "helm", "test", r.name, "--namespace", r.namespace, patience); err != nil {
+	if _, err := c.call(ctx, "", "helm", "test", r.name, "--namespace", r.namespace, waitLimit); err != nil {
 		return err
 	}
 	kept, err := r.kept(ctx)
@@ -185,7 +185,7 @@ func life(ctx context.Context, c *cluster) error {
 	if err := r.helm(ctx, "upgrade", mixed, "--set=image.tag=next"); err != nil {
 		return err
 	}
-	if _, err := c.call(ctx, "", "helm", "rollback", r.name, "1", "--namespace", r.namespace, "--wait", patience); err != nil {
+	if _, err := c.call(ctx, "", "helm", "rollback", r.name, "1", "--namespace", r.namespace, "--wait", waitLimit); err != nil {
 		return errors.Join(err, r.stuck(ctx))
 	}
 	if err := r.agentsAre(ctx, all); err != nil {
@@ -301,7 +301,7 @@ func restricted(ctx context.Context, c *cluster) error {
 		return err
 	}
 	errs := []error{r.agentsAre(ctx, c.of("intel", "ram", "cpu"))} // the others have taints
-	if _, err := c.call(ctx, "", "helm", "test", r.name, "--namespace", r.namespace, patience); err != nil {
+	if _, err := c.call(ctx, "", "helm", "test", r.name, "--namespace", r.namespace, waitLimit); err != nil {
 		errs = append(errs, err)
 	}
 	return errors.Join(append(errs, r.uninstall(ctx))...)

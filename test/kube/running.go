@@ -143,7 +143,7 @@ spec:
 	if _, err := r.c.call(ctx, pod, "kubectl", "apply", "-f", "-"); err != nil {
 		return err
 	}
-	_, err := r.kubectl(ctx, "wait", "--for=condition=Ready", "pod/client", patience)
+	_, err := r.kubectl(ctx, "wait", "--for=condition=Ready", "pod/client", waitLimit)
 	return err
 }
 
@@ -152,9 +152,9 @@ func (r *release) distorch(ctx context.Context, args ...string) (string, error) 
 	return r.kubectl(ctx, append([]string{"exec", "client", "--", "/program/distorch"}, args...)...)
 }
 
-// deployAndPaint deploys the demo model anew and gives the digest of a picture.
+// deployAndPaint deploys the demo model again and gives the digest of a picture.
 func (r *release) deployAndPaint(ctx context.Context, where ...string) (string, error) {
-	args := append([]string{"deploy", "demo", "--model=demo", "--workload=128x128,tokens=5", "--wait", patience}, where...)
+	args := append([]string{"deploy", "demo", "--model=demo", "--workload=128x128,tokens=5", "--wait", waitLimit}, where...)
 	if _, err := r.distorch(ctx, args...); err != nil {
 		return "", err
 	}
@@ -215,14 +215,14 @@ func (r *release) meanwhile(ctx context.Context, happens func() error) error {
 }
 
 func helmTest(ctx context.Context, c *cluster) error {
-	_, err := c.call(ctx, "", "helm", "test", "d", "--namespace", home, "--logs", patience)
+	_, err := c.call(ctx, "", "helm", "test", "d", "--namespace", home, "--logs", waitLimit)
 	return err
 }
 
 // restarted begins a picture when nobody answers.
 func restarted(ctx context.Context, c *cluster) error {
 	r := c.pictures()
-	if _, err := r.kubectl(ctx, "delete", "pod", r.name+"-coordinator-0", patience); err != nil {
+	if _, err := r.kubectl(ctx, "delete", "pod", r.name+"-coordinator-0", waitLimit); err != nil {
 		return err
 	}
 	_, err := r.paint(ctx)
@@ -259,7 +259,7 @@ func fewerMeanwhile(ctx context.Context, c *cluster) error {
 		if err := r.coordinators(ctx, 3); err != nil {
 			return err
 		}
-		if _, err := c.call(ctx, "", "helm", "rollback", r.name, "--namespace", r.namespace, "--wait", patience); err != nil {
+		if _, err := c.call(ctx, "", "helm", "rollback", r.name, "--namespace", r.namespace, "--wait", waitLimit); err != nil {
 			return errors.Join(err, r.stuck(ctx))
 		}
 		return r.coordinators(ctx, 1)
@@ -286,7 +286,7 @@ func drainMeanwhile(ctx context.Context, c *cluster) error {
 		return err
 	}
 	err = r.meanwhile(ctx, func() error {
-		if _, err := r.kubectl(ctx, "drain", node, "--ignore-daemonsets", "--delete-emptydir-data", "--pod-selector=app.kubernetes.io/name=distorch", patience); err != nil {
+		if _, err := r.kubectl(ctx, "drain", node, "--ignore-daemonsets", "--delete-emptydir-data", "--pod-selector=app.kubernetes.io/name=distorch", waitLimit); err != nil {
 			return err
 		}
 		_, err := r.kubectl(ctx, "delete", "pod", "--selector=app.kubernetes.io/component=agent", "--field-selector=spec.nodeName="+node)

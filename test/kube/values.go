@@ -71,7 +71,7 @@ backup: {enabled: true}
 	if err := r.client(ctx); err != nil {
 		return err
 	}
-	if _, err := r.kubectl(ctx, "wait", "--for=condition=Complete", "job", "--all", patience); err != nil {
+	if _, err := r.kubectl(ctx, "wait", "--for=condition=Complete", "job", "--all", waitLimit); err != nil {
 		return errors.Join(err, r.stuck(ctx))
 	}
 	if _, err := r.paint(ctx); err != nil {
@@ -100,6 +100,6 @@ func (r *release) remove(ctx context.Context) error {
 	if err := r.uninstall(ctx); err != nil {
 		return err
 	}
-	_, err := r.c.call(ctx, "", "kubectl", "delete", "namespace", r.namespace, patience)
+	_, err := r.c.call(ctx, "", "kubectl", "delete", "namespace", r.namespace, waitLimit)
 	return err
 }

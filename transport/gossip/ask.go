@@ -125,7 +125,7 @@ func (g *Gossip) Ask(ctx context.Context, node, by string) []opinion.Word {
 	if !g.questions.begin(func() { tried <- g.try(ctx, node) }) {
 		return nil
 	}
-	asked := g.witnesses(node, by)
+	asked := g.helpers(node, by)
 	answers, done := g.send(list, node, asked)
 	defer done()
 
@@ -153,7 +153,7 @@ func (g *Gossip) Ask(ctx context.Context, node, by string) []opinion.Word {
 }
 
 // witnesses are the members to ask about a node: others each time, where there are many.
-func (g *Gossip) witnesses(node, by string) []Member {
+func (g *Gossip) helpers(node, by string) []Member {
 	all := slices.DeleteFunc(g.Members(), func(m Member) bool { return m.Meta.ID == node || m.Meta.ID == g.cfg.Meta.ID })
 	if len(all) > 0 {
 		g.questions.mu.Lock()
@@ -192,7 +192,7 @@ func (g *Gossip) tell(list *memberlist.Memberlist, to Member, m message) {
 	}
 }
 
-// try connects to a node anew: what a connection of before says, a port that was closed
+// try connects to a node again: what a connection of before says, a port that was closed
 // since would deny.
 func (g *Gossip) try(ctx context.Context, node string) byte {
 	addr := g.where(memberlist.Address{Name: node})

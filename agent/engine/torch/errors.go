@@ -14,7 +14,7 @@ import (
 )
 
 // The errors of a Python that cannot serve. Each comes with the command that
-// mends it.
+// fixes it.
 var (
 	ErrAbsent = errors.New("no PyTorch")
 	ErrBroken = errors.New("PyTorch does not load")

@@ -155,14 +155,14 @@ func (f *fake) take(msg map[string]any) (code int, end bool) {
 }
 
 // faulty is an engine whose worker plays a role.
-func faulty(t *testing.T, name string, patience float64) *torch.Engine {
+func faulty(t *testing.T, name string, waitLimit float64) *torch.Engine {
 	t.Helper()
 	t.Setenv(role, name)
 	self, err := os.Executable()
 	if err != nil {
 		t.Fatal(err)
 	}
-	return torchtest.Engine(t, torch.Config{Python: self, Threads: 1, Patience: patience})
+	return torchtest.Engine(t, torch.Config{Python: self, Threads: 1, Patience: waitLimit})
 }
 
 func TestPythonsThatCannotServe(t *testing.T) {
@@ -221,8 +221,8 @@ func TestFaultyWorkers(t *testing.T) {
 		"device gone":  "unspecified launch failure",
 	} {
 		t.Run(name, func(t *testing.T) {
-			patience := map[string]float64{"hangs": 0.01, "mute": 0.005}[name]
-			e := faulty(t, name, patience)
+			waitLimit := map[string]float64{"hangs": 0.01, "mute": 0.005}[name]
+			e := faulty(t, name, waitLimit)
 			s, err := e.Open(t.Context(), cpu)
 			if err != nil {
 				t.Fatal(err)

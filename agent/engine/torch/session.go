@@ -94,11 +94,11 @@ func newSession(ctx context.Context, e *Engine, w *worker, d engine.Device, limi
 			return nil, fmt.Errorf("open %s: %w: %v are allowed, PyTorch's libraries keep %v; raise agent.memory", d.ID, engine.ErrNoMemory, asked, tensor.Bytes(a.Fixed))
 		}
 	}
-	const mend = "raise agent.memory or place fewer blocks here"
-	s.account = engine.NewAccount(limit, mend)
+	const fix = "raise agent.memory or place fewer blocks here"
+	s.account = engine.NewAccount(limit, fix)
 	switch {
 	case d.Shared:
-		s.account = s.host.Part(limit, mend)
+		s.account = s.host.Part(limit, fix)
 	case d.Unified && e.cfg.Host != nil:
 		s.account = e.host
 	case d.Unified:
@@ -234,7 +234,7 @@ func (s *session) done(a answer) error {
 }
 
 // stuck is an error when the worker makes no progress with the session's work.
-func (s *session) stuck(patience float64) error {
+func (s *session) stuck(waitLimit float64) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	var most time.Duration
@@ -244,7 +244,7 @@ func (s *session) stuck(patience float64) error {
 			most, what = w[0].budget, w[0].what
 		}
 	}
-	if most == 0 || time.Since(s.progress) <= time.Duration(float64(most)*patience) {
+	if most == 0 || time.Since(s.progress) <= time.Duration(float64(most)*waitLimit) {
 		return nil
 	}
 	return fmt.Errorf("%w: it hangs in %s on %s for %v%s", ErrWorkerLost, what, s.device.ID, time.Since(s.progress).Round(time.Millisecond), s.worker.stderr.said())

@@ -15,18 +15,18 @@ import (
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 
-// Existing returns the stored spec of a deployment, with the rebalance setting of anew and the current
+// Existing returns the stored spec of a deployment, with the rebalance setting of again and the current
 // ids of its files.
-func Existing(ctx context.Context, o *cmdutil.Client, anew *pb.DeploymentSpec) (*pb.DeploymentSpec, error) {
-	all, err := cmdutil.Call(ctx, o, "", o.Control.Status, &pb.StatusRequest{Name: anew.Name})
+func Existing(ctx context.Context, o *cmdutil.Client, again *pb.DeploymentSpec) (*pb.DeploymentSpec, error) {
+	all, err := cmdutil.Call(ctx, o, "", o.Control.Status, &pb.StatusRequest{Name: again.Name})
 	if err != nil {
 		return nil, err
 	}
 	if len(all.Deployments) != 1 {
-		return nil, cmdutil.NotFoundError(fmt.Errorf("no deployment %q here; `distorch deployments` lists them", anew.Name))
+		return nil, cmdutil.NotFoundError(fmt.Errorf("no deployment %q here; `distorch deployments` lists them", again.Name))
 	}
 	spec := proto.CloneOf(all.Deployments[0].GetSpec())
-	spec.Rebalance = cmp.Or(anew.Rebalance, spec.Rebalance)
+	spec.Rebalance = cmp.Or(again.Rebalance, spec.Rebalance)
 	current := func(id string) string { return cmp.Or(all.Deployments[0].GetReplacements()[id], id) }
 	spec.Model, spec.With = current(spec.Model), current(spec.With)
 	for _, l := range spec.Loras {

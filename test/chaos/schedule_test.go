@@ -36,7 +36,7 @@ func TestDealHasAll(t *testing.T) {
 }
 
 // TestJournalGoesOn: what a build has passed is not tried again, what it failed is,
-// and another build begins anew.
+// and another build begins again.
 func TestJournalGoesOn(t *testing.T) {
 	dir, binary := t.TempDir(), "/proc/self/exe"
 	j, err := openJournal(dir, binary, false)
