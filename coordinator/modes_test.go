@@ -13,7 +13,7 @@ import (
 func TestOneDevicesBitsRuleOut(t *testing.T) {
 	for says, spec := range map[string]*pb.DeploymentSpec{
 		"split sums changes the output": {Split: "sums"},
-		"kv int8 changes the output":  {Kv: "int8"},
+		"kv int8 changes the output":    {Kv: "int8"},
 	} {
 		if err := checkModes(spec); err != nil {
 			t.Errorf("%v: %v", spec, err)

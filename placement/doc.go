@@ -16,7 +16,7 @@
 //
 // # Cost model
 //
-// docs/cost-model.md has the details. A stage costs the time to compute its blocks, to dequantise their
+// docs/reference/cost-model.md has the details. A stage costs the time to compute its blocks, to dequantise their
 // weights, and to stream the offloaded weights that computing does not hide. The first stage adds the head and
 // the last adds the tail. A link between nodes p and q costs max(a_p, a_q), where a node's hop time a is
 // boundary bytes / link rate + latency. The endpoint's hops count towards the first and last node.

@@ -55,7 +55,7 @@ func withoutIdleLimits(p placement.Problem) placement.Problem {
 
 // Manual is a placement that the user wrote. The zero value leaves the placement to the search.
 type Manual struct {
-	Allocation  string          // see docs/allocation.md
+	Allocation  string          // see docs/reference/allocation.md
 	Compat      string          // the rules for reading Allocation: empty or distorch2
 	VirtualVRAM placement.Bytes // bytes of blocks to offload from the compute device
 }

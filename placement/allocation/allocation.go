@@ -7,7 +7,7 @@
 // [Parse] reads a string in one of two modes, [Assign] applies it to devices and blocks, and [Generate] writes
 // a string that fits. [Default] follows that project's README: the user's order of devices, free memory, and
 // contiguous ranges from the first byte on. [Distorch2] follows its code (ComfyUI-MultiGPU 2.6.3) and reports
-// surprising results as warnings. docs/allocation.md has both grammars and their differences.
+// surprising results as warnings. docs/reference/allocation.md has both grammars and their differences.
 //
 // The command line and the planner import it. It does not import placement. It is pure: it must not import os,
 // net, context, sync, a logger or a clock.

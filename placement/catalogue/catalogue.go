@@ -127,7 +127,7 @@ func (e *UnknownDeviceError) Error() string {
 	if e.Nearest != "" {
 		return fmt.Sprintf("the catalogue has no device %q; did you mean %s?", e.Name, e.Nearest)
 	}
-	return fmt.Sprintf("the catalogue has no device %q; `distorch devices` lists those it has, and docs/devices.md shows how to describe another", e.Name)
+	return fmt.Sprintf("the catalogue has no device %q; `distorch devices` lists those it has, and docs/reference/devices.md shows how to describe another", e.Name)
 }
 
 // fold makes spellings of one name equal: "RTX 4090", "rtx_4090", "rtx4090".

@@ -8,7 +8,7 @@ import (
 	"strings"
 )
 
-// Markdown is the catalogue's tables for docs/devices.md: the fractions, the
+// Markdown is the catalogue's tables for docs/reference/devices.md: the fractions, the
 // published figures, and what they are planned with.
 func Markdown() string {
 	var b strings.Builder

@@ -14,7 +14,7 @@ import (
 	"github.com/distorch/distorch/placement/catalogue"
 )
 
-// Defaults of a file; docs/cluster-file.md names them too.
+// Defaults of a file; docs/reference/cluster-file.md names them too.
 const (
 	defaultLatency     = 100e-6
 	defaultPeerLatency = 20e-6

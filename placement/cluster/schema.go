@@ -160,7 +160,7 @@ func (f *field) inAnyCase() []schema {
 // plainNumber is a number that was written in quotes.
 var plainNumber = regexp.MustCompile(`^[0-9]+(\.[0-9]+)?$`)
 
-// Reference is the list of all keys for docs/cluster-file.md, made of the
+// Reference is the list of all keys for docs/reference/cluster-file.md, made of the
 // reader's own tables.
 func Reference() string {
 	var b strings.Builder

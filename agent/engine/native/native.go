@@ -3,7 +3,7 @@
 
 // Package native is the CPU engine, written in Go and assembly. Its numerics class is native/1:
 // the output is bit-identical for every instruction set and any number of threads
-// (docs/numerics.md).
+// (docs/reference/numerics.md).
 //
 // The agent, the verify command and the benchmarks import this package. It must not import the
 // wire types, the store, the transport or placement. A Session owns its worker goroutines, its

@@ -30,7 +30,7 @@ var ErrWorkerLost = fmt.Errorf("torch worker: %w", engine.ErrLost)
 var errClosed = errors.New("the session is closed")
 
 func absentError(python string) error {
-	return fmt.Errorf("%w in %s: run %s -m pip install torch (for recent NVIDIA GPUs add --index-url with the wheels of your CUDA, see docs/torch.md), or set agent.torch.python to a Python that has it", ErrAbsent, python, python)
+	return fmt.Errorf("%w in %s: run %s -m pip install torch (for recent NVIDIA GPUs add --index-url with the wheels of your CUDA, see docs/guides/gpus.md), or set agent.torch.python to a Python that has it", ErrAbsent, python, python)
 }
 
 // startError says why a process never said hello.

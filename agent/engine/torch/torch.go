@@ -2,7 +2,7 @@
 // SPDX-License-Identifier: Apache-2.0
 
 // Package torch is the GPU engine. It runs PyTorch in a Python worker process, with the same code
-// for CUDA, ROCm, XPU, MPS and the CPU (docs/torch.md).
+// for CUDA, ROCm, XPU, MPS and the CPU (docs/guides/gpus.md).
 //
 // The commands and the benchmarks import this package. It must not import the wire types, the
 // store, the transport or placement. An Engine owns one worker for all devices of the node and

@@ -13,7 +13,7 @@ metadata:
   name: {{ $name }}
   labels: {{- mergeOverwrite (include "distorch.labels" . | fromYaml) $m.podMonitor.labels | toYaml | nindent 4 }}
 spec:
-  # The job is called distorch, as docs/watching.md has it.
+  # The job is called distorch, as docs/guides/monitoring.md has it.
   jobLabel: app.kubernetes.io/name
   selector:
     matchLabels: {{- include "distorch.selector" . | nindent 6 }}

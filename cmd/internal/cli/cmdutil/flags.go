@@ -5,9 +5,10 @@ package cmdutil
 
 import (
 	"fmt"
+	"strings"
+
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
-	"strings"
 
 	"github.com/distorch/distorch/agent/engine/native/isa"
 	"github.com/distorch/distorch/cmd/internal/config"

@@ -137,16 +137,16 @@ func flagEntry(f *pflag.Flag) Entry {
 // format returns the section as two columns. A description starts on the next line
 // if its name is too long for the first column.
 func (s Section) format(column, width int) string {
-	out := "\n" + s.Title + ":\n"
+	out := []string{"", s.Title + ":"}
 	for _, e := range s.Entries {
 		name, text := "  "+e.Name, indent(wrap(e.Text, width-column), column)
 		if len(name)+2 > column {
-			out += name + "\n" + text + "\n"
+			out = append(out, name, text)
 		} else {
-			out += name + text[min(len(name), len(text)):] + "\n"
+			out = append(out, name+text[min(len(name), len(text)):])
 		}
 	}
-	return out
+	return strings.Join(out, "\n") + "\n"
 }
 
 // Reflow wraps each paragraph of text to width columns, or joins it into one line if

@@ -195,7 +195,7 @@ func readCluster(file string) (cluster.Cluster, error) {
 	info, err := os.Stat(file)
 	switch {
 	case err != nil:
-		return cluster.Cluster{}, cmdutil.UsageError(fmt.Errorf("--cluster: %w; docs/cluster-file.md says how to write one, `distorch nodes -o cluster` writes one of the live cluster", err))
+		return cluster.Cluster{}, cmdutil.UsageError(fmt.Errorf("--cluster: %w; docs/reference/cluster-file.md says how to write one, `distorch nodes -o cluster` writes one of the live cluster", err))
 	case !info.Mode().IsRegular() || info.Size() > cluster.MaxFile:
 		return cluster.Cluster{}, cmdutil.UsageError(fmt.Errorf("--cluster %s: want a file of at most %s", file, output.Bytes(cluster.MaxFile)))
 	}
