@@ -5,6 +5,8 @@
 //
 // Waiting for a sync.Mutex stops the virtual clock of testing/synctest, so a simulated test
 // hangs if the holder needs time to pass. Waiting for this lock does not stop the clock.
+//
+// Any package may import it. It imports only the standard library.
 package longlock
 
 import "sync"

@@ -6,6 +6,8 @@
 // Connections are buffered and have deadlines. Every wait is durably blocking in the sense of
 // testing/synctest, so the virtual clock advances while servers wait for their clients.
 // The network is one machine: a port has one listener, whatever the host of the address.
+//
+// Only tests may import it.
 package memnet
 
 import (

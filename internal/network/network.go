@@ -5,6 +5,8 @@
 //
 // It uses the operating system's sockets and returns them unwrapped. A test can substitute
 // another network, such as internal/memnet, by passing a context made by With.
+//
+// Any package may import it. It imports nothing of this module.
 package network
 
 import (
