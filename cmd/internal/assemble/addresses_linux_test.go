@@ -75,7 +75,7 @@ func TestMachinesThatMove(t *testing.T) {
 	conn = operatorVia(t, openDir(t, dir), "10.203.1.1:7801", first)
 	deploy(t, conn)
 	await(t, conn, "a stage on the agent that found its coordinator again", ready)
-	if _, _, err := picture(t, conn); err != nil {
+	if _, _, err := runForward(t, conn); err != nil {
 		t.Fatal(err)
 	}
 }

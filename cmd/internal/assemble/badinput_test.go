@@ -37,8 +37,8 @@ func runAgent(t *testing.T, token, name string, cfg *config.Config) error {
 	}.Run(ctx)
 }
 
-// wants compares an error with what a person has to read in it.
-func wants(t *testing.T, err error, words ...string) {
+// expectError compares an error with what a person has to read in it.
+func expectError(t *testing.T, err error, words ...string) {
 	t.Helper()
 	for _, w := range words {
 		if err == nil || !strings.Contains(err.Error(), w) {
@@ -61,7 +61,7 @@ func TestPortsThatAreTaken(t *testing.T) {
 	t.Run("coordinator", func(t *testing.T) {
 		cfg := testConfig(t.TempDir())
 		cfg.Coordinator.Listen = port
-		wants(t, runCoordinator(t, cfg), port, "address already in use", "choose another with --listen")
+		expectError(t, runCoordinator(t, cfg), port, "address already in use", "choose another with --listen")
 		// Nothing is lost: with another port the same directory serves.
 		cfg.Coordinator.Listen = "127.0.0.1:0"
 		startCoordinator(t, cfg)
@@ -69,7 +69,7 @@ func TestPortsThatAreTaken(t *testing.T) {
 	t.Run("etcd", func(t *testing.T) {
 		cfg := testConfig(t.TempDir())
 		cfg.Coordinator.Etcd.ClientListen = port
-		wants(t, runCoordinator(t, cfg), port, "address already in use", "--etcd-listen")
+		expectError(t, runCoordinator(t, cfg), port, "address already in use", "--etcd-listen")
 	})
 }
 
@@ -92,7 +92,7 @@ func testAgentsThatCannotStart(t *testing.T) {
 		phase(t, c.name, func(t *testing.T) {
 			cfg := testConfig(t.TempDir())
 			c.change(cfg)
-			wants(t, runAgent(t, token(t, conn), "agent-"+strings.Split(c.name, " ")[0], cfg), c.want...)
+			expectError(t, runAgent(t, token(t, conn), "agent-"+strings.Split(c.name, " ")[0], cfg), c.want...)
 		})
 	}
 	phase(t, "expired token", func(t *testing.T) {
@@ -101,7 +101,7 @@ func testAgentsThatCannotStart(t *testing.T) {
 			t.Fatal(err)
 		}
 		<-time.After(1100 * time.Millisecond)
-		wants(t, runAgent(t, res.Token, "late", testConfig(t.TempDir())), "expired", "token")
+		expectError(t, runAgent(t, res.Token, "late", testConfig(t.TempDir())), "expired", "token")
 	})
 	nodes, err := pb.NewControlClient(conn).ListNodes(t.Context(), &pb.ListNodesRequest{})
 	if err != nil || len(nodes.Nodes) != 0 {
@@ -201,7 +201,7 @@ func testFilesThatChange(t *testing.T) {
 	startAgentWith(t, "a", "", cfg)
 	deploy(t, conn)
 	await(t, conn, "the file to be right again", ready)
-	if _, _, err := picture(t, conn); err != nil {
+	if _, _, err := runForward(t, conn); err != nil {
 		t.Error(err)
 	}
 }

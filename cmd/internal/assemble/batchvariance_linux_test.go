@@ -77,7 +77,7 @@ func testLostMemberChangesTheClass(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	r := sharedRig(t, "rows", 3, []float64{0.5, 0.3, 0.2}, wrap)
+	r := sequenceParallelRig(t, "rows", 3, []float64{0.5, 0.3, 0.2}, wrap)
 	r.plan.Numerics = "stable for this plan (" + r.plan.Stages[0].NumericsClass + ")"
 	begin := func(same bool) func(step uint32, limit time.Duration) (*pb.ForwardResponse, error) {
 		b, err := r.server.BeginRun(t.Context(), &pb.BeginRunRequest{Deployment: "demo", Dims: r.plan.Workload.Dims, Name: map[bool]string{true: "same", false: "any"}[same], SameNumerics: same})

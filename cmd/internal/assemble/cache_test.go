@@ -99,7 +99,7 @@ func (r *cacheRig) expect(c *webClient, want string) {
 			r.Logf("the deployments are %s: %q", got, messages)
 		}
 	}()
-	within(r.T, want, func() bool {
+	eventually(r.T, want, func() bool {
 		var all []string
 		messages = nil
 		for _, d := range c.json("GET", "/v1/deployments", nil)["deployments"].([]any) {
@@ -136,7 +136,7 @@ func testCacheSwitchesModels(t *testing.T) {
 		t.Error("the model gives another output after its return from RAM")
 	}
 	r.expect(c, "a:ready:gpu demo:evicted:ram")
-	if got, _, err := picture(t, r.conn); err != nil || string(got) != want {
+	if got, _, err := runForward(t, r.conn); err != nil || string(got) != want {
 		t.Errorf("a run over gRPC on an evicted model gives another output, or fails: %v", err)
 	}
 	restore()
@@ -291,7 +291,7 @@ func testCacheEvictsAPairAsOne(t *testing.T) {
 		"model": "wan_high_noise", "with": "wan_low_noise", "fit": "strict", "dtype": "f32",
 		"workload": map[string]int64{"width": 64, "height": 48, "frames": 5, "text_tokens": 6, "batch": 1},
 	})
-	want := filmed(t, r.conn, "wan", "wan.low")
+	want := generateVideo(t, r.conn, "wan", "wan.low")
 	if !want.After.Plan.ByTurns {
 		t.Fatal("the models of the pair do not take turns on the GPU")
 	}
@@ -299,7 +299,7 @@ func testCacheEvictsAPairAsOne(t *testing.T) {
 	r.load(c, "a")
 	r.image(c, "a")
 	r.expect(c, "a:ready:gpu wan:evicted:ram wan.low:evicted:ram")
-	if got := filmed(t, r.conn, "wan", "wan.low"); got.Digest != want.Digest || got.Plan.Resumes == 0 {
+	if got := generateVideo(t, r.conn, "wan", "wan.low"); got.Digest != want.Digest || got.Plan.Resumes == 0 {
 		t.Errorf("digest %s after the return of epoch %d from RAM, %s before", got.Digest, got.Plan.Resumes, want.Digest)
 	}
 	r.expect(c, "a:evicted:ram wan:ready:gpu wan.low:ready:gpu")

@@ -56,7 +56,7 @@ func testMeasuringIsNotInTheAccount(t *testing.T) {
 			t.Error("the session that measured is still open")
 		}
 	}
-	if _, stats, err := picture(t, conn); err != nil || stats[0].AccountPeakBytes >= much {
+	if _, stats, err := runForward(t, conn); err != nil || stats[0].AccountPeakBytes >= much {
 		t.Errorf("the stage's peak is %v (%v)", stats, err)
 	}
 }

@@ -398,7 +398,7 @@ func testLoRAThatCannotBeLoaded(t *testing.T) {
 	style := c.add(t, filepath.Join(demoLoRA(t), "style.safetensors"))
 	deploy(t, c.conn, &pb.Pin{Node: "a", Blocks: 6})
 	c.status()
-	want, _, err := picture(t, c.conn)
+	want, _, err := runForward(t, c.conn)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -410,7 +410,7 @@ func testLoRAThatCannotBeLoaded(t *testing.T) {
 		t.Errorf("a LoRA that a node cannot keep: %v", err)
 	}
 	s := await(t, c.conn, "the plan without it", func(s *pb.DeploymentStatus) bool { return s.Ready && len(s.Plan.Loras) == 0 })
-	if got, _, err := picture(t, c.conn); err != nil || !bytes.Equal(got, want) {
+	if got, _, err := runForward(t, c.conn); err != nil || !bytes.Equal(got, want) {
 		t.Errorf("the deployment at epoch %d afterwards: %v", s.Plan.Epoch, err)
 	}
 	if err := os.Remove(fetched); err != nil {

@@ -197,8 +197,8 @@ func await(t testing.TB, conn *grpc.ClientConn, what string, ok func(*pb.Deploym
 
 func ready(s *pb.DeploymentStatus) bool { return s.Ready }
 
-// picture runs one forward through the endpoint.
-func picture(t testing.TB, conn *grpc.ClientConn) ([]byte, []*pb.StageStats, error) {
+// runForward runs one forward through the endpoint.
+func runForward(t testing.TB, conn *grpc.ClientConn) ([]byte, []*pb.StageStats, error) {
 	t.Helper()
 	ep := pb.NewEndpointClient(conn)
 	run, err := ep.BeginRun(t.Context(), &pb.BeginRunRequest{Deployment: "demo", Dims: demoDims})
@@ -240,7 +240,7 @@ func testCluster(t *testing.T) {
 	if status.Plan.Numerics != "equals one device ("+plainClass(t)+")" {
 		t.Errorf("numerics: %q", status.Plan.Numerics)
 	}
-	three, stats, err := picture(t, conn)
+	three, stats, err := runForward(t, conn)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -261,9 +261,9 @@ func testCluster(t *testing.T) {
 		}
 		for _, port := range ports {
 			for _, alpn := range [][]string{nil, {identity.ALPNWeb}, {identity.ALPNControl}, {identity.ALPNBulk}, {identity.ALPNGossip}, {identity.ALPNControl, identity.ALPNJoin}} {
-				err := stranger(dialer(t, port), alpn)
+				err := dialWithoutCertificate(dialer(t, port), alpn)
 				if port == co.address && (alpn == nil || alpn[0] == identity.ALPNWeb) {
-					err = wantsToken(dialer(t, port)) // the endpoint, which knows clients by their tokens
+					err = requestWithoutToken(dialer(t, port)) // the endpoint, which knows clients by their tokens
 				}
 				if err == nil {
 					t.Errorf("%s served %v to a client without a certificate", port, alpn)
@@ -282,7 +282,7 @@ func testCluster(t *testing.T) {
 		if again.Plan.Epoch <= status.Plan.Epoch {
 			t.Errorf("epoch %d after %d", again.Plan.Epoch, status.Plan.Epoch)
 		}
-		out, _, err := picture(t, conn)
+		out, _, err := runForward(t, conn)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -305,7 +305,7 @@ func testCluster(t *testing.T) {
 		if after.Plan.Epoch != before.Plan.Epoch {
 			t.Errorf("epoch %d became %d by a restart", before.Plan.Epoch, after.Plan.Epoch)
 		}
-		out, _, err := picture(t, conn)
+		out, _, err := runForward(t, conn)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -320,7 +320,7 @@ func testCluster(t *testing.T) {
 		if s.Plan.Stages[0].NodeName != "c" {
 			t.Errorf("placed on %s", s.Plan.Stages[0].NodeName)
 		}
-		out, _, err := picture(t, conn)
+		out, _, err := runForward(t, conn)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -333,7 +333,7 @@ func testCluster(t *testing.T) {
 		if _, err := pb.NewControlClient(conn).Undeploy(t.Context(), &pb.UndeployRequest{Name: "demo"}); err != nil {
 			t.Fatal(err)
 		}
-		if _, _, err := picture(t, conn); err == nil {
+		if _, _, err := runForward(t, conn); err == nil {
 			t.Error("an undeployed deployment made a picture")
 		}
 	})
@@ -343,9 +343,9 @@ func dialer(t *testing.T, addr string) func() (net.Conn, error) {
 	return func() (net.Conn, error) { return network.Dialer{}.DialContext(testContext(t), "tcp", addr) }
 }
 
-// wantsToken asks the HTTPS endpoint for its lists without a token; nil means
+// requestWithoutToken asks the HTTPS endpoint for its lists without a token; nil means
 // that it was served.
-func wantsToken(dial func() (net.Conn, error)) error {
+func requestWithoutToken(dial func() (net.Conn, error)) error {
 	c := http.Client{Timeout: 5 * time.Second, Transport: &http.Transport{DialTLSContext: func(context.Context, string, string) (net.Conn, error) {
 		raw, err := dial()
 		if err != nil {
@@ -365,8 +365,8 @@ func wantsToken(dial func() (net.Conn, error)) error {
 	return nil
 }
 
-// stranger dials without a certificate and sends a request. Nil means that it was served.
-func stranger(dial func() (net.Conn, error), alpn []string) error {
+// dialWithoutCertificate dials without a certificate and sends a request. Nil means that it was served.
+func dialWithoutCertificate(dial func() (net.Conn, error), alpn []string) error {
 	raw, err := dial()
 	if err != nil {
 		return err

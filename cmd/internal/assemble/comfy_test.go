@@ -38,7 +38,7 @@ func TestComfyWorkerIsRegistered(t *testing.T) {
 		t.Errorf("added %v", added.Worker)
 	}
 	var list *pb.ListComfyWorkersResponse
-	within(t, "the worker is live", func() bool {
+	eventually(t, "the worker is live", func() bool {
 		if list, err = control.ListComfyWorkers(t.Context(), &pb.ListComfyWorkersRequest{}); err != nil {
 			t.Fatal(err)
 		}
@@ -48,7 +48,7 @@ func TestComfyWorkerIsRegistered(t *testing.T) {
 	var queued struct {
 		PromptID string `json:"prompt_id"`
 	}
-	if err := json.Unmarshal(fetched(t, "POST", base+"/prompt", comfyPrompt), &queued); err != nil || queued.PromptID == "" {
+	if err := json.Unmarshal(httpBody(t, "POST", base+"/prompt", comfyPrompt), &queued); err != nil || queued.PromptID == "" {
 		t.Fatalf("POST /prompt: %v", err)
 	}
 	var history map[string]struct {
@@ -56,8 +56,8 @@ func TestComfyWorkerIsRegistered(t *testing.T) {
 			Images []struct{ Filename, Type string }
 		}
 	}
-	within(t, "the prompt has run", func() bool {
-		if err := json.Unmarshal(fetched(t, "GET", base+"/history/"+queued.PromptID, ""), &history); err != nil {
+	eventually(t, "the prompt has run", func() bool {
+		if err := json.Unmarshal(httpBody(t, "GET", base+"/history/"+queued.PromptID, ""), &history); err != nil {
 			t.Fatal(err)
 		}
 		return len(history) == 1
@@ -67,7 +67,7 @@ func TestComfyWorkerIsRegistered(t *testing.T) {
 		t.Fatalf("history %v", history)
 	}
 	w.Kill()
-	if png := fetched(t, "GET", base+"/view?filename=here_00001_.png&type=output", ""); !bytes.HasPrefix(png, []byte("\x89PNG")) {
+	if png := httpBody(t, "GET", base+"/view?filename=here_00001_.png&type=output", ""); !bytes.HasPrefix(png, []byte("\x89PNG")) {
 		t.Errorf("picture %.20q", png)
 	}
 	if _, err := control.RemoveComfyWorker(t.Context(), &pb.RemoveComfyWorkerRequest{Name: "den"}); err != nil {
@@ -75,7 +75,7 @@ func TestComfyWorkerIsRegistered(t *testing.T) {
 	}
 }
 
-func fetched(t *testing.T, method, url, body string) []byte {
+func httpBody(t *testing.T, method, url, body string) []byte {
 	t.Helper()
 	req, err := http.NewRequestWithContext(t.Context(), method, url, bytes.NewReader([]byte(body)))
 	if err != nil {
@@ -93,7 +93,7 @@ func fetched(t *testing.T, method, url, body string) []byte {
 	return raw
 }
 
-func within(t *testing.T, what string, ok func() bool) {
+func eventually(t *testing.T, what string, ok func() bool) {
 	t.Helper()
 	tick := time.NewTicker(20 * time.Millisecond)
 	defer tick.Stop()

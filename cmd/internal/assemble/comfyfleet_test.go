@@ -122,21 +122,21 @@ func TestComfyWorkersScale(t *testing.T) {
 		t.Fatal(err)
 	}
 	base := "http://" + list.Listen
-	within(t, "the nodes are known", func() bool { return strings.Contains(string(fetched(t, "GET", base+"/object_info", "")), "SaveImage") })
+	eventually(t, "the nodes are known", func() bool { return strings.Contains(string(httpBody(t, "GET", base+"/object_info", "")), "SaveImage") })
 	s.mu.Lock()
 	if len(s.workers) > 0 && !strings.HasPrefix(s.workers[0].Connection(), "distorch1.") {
 		t.Errorf("its node pack was given %q", s.workers[0].Connection())
 	}
 	s.mu.Unlock()
-	within(t, "no worker runs", func() bool { return s.running() == 0 })
+	eventually(t, "no worker runs", func() bool { return s.running() == 0 })
 	var queued struct {
 		PromptID string `json:"prompt_id"`
 	}
-	if err := json.Unmarshal(fetched(t, "POST", base+"/prompt", comfyPrompt), &queued); err != nil {
+	if err := json.Unmarshal(httpBody(t, "POST", base+"/prompt", comfyPrompt), &queued); err != nil {
 		t.Fatal(err)
 	}
-	within(t, "the prompt has run", func() bool {
-		return strings.Contains(string(fetched(t, "GET", base+"/history/"+queued.PromptID, "")), "here_00001_.png")
+	eventually(t, "the prompt has run", func() bool {
+		return strings.Contains(string(httpBody(t, "GET", base+"/history/"+queued.PromptID, "")), "here_00001_.png")
 	})
 	s.mu.Lock()
 	defer s.mu.Unlock()

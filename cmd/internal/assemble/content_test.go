@@ -117,7 +117,7 @@ func testCopies(t *testing.T) {
 	if s.Plan.Content != m.Copies[0].Content || !strings.Contains(s.Copies, paths["c"]) {
 		t.Errorf("the plan rests on %s and its status says %q", s.Plan.Content, s.Copies)
 	}
-	want, _, err := picture(t, conn)
+	want, _, err := runForward(t, conn)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -138,7 +138,7 @@ func testCopies(t *testing.T) {
 	if len(s.Plan.Stages) != 3 || s.Copies != "" {
 		t.Errorf("%d stages, %q", len(s.Plan.Stages), s.Copies)
 	}
-	got, _, err := picture(t, conn)
+	got, _, err := runForward(t, conn)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -177,7 +177,7 @@ func testFileChangesUnderStage(t *testing.T) {
 	if !strings.Contains(tiersOf(before.Plan), "disk") || before.Plan.Content == "" {
 		t.Fatalf("tiers are %s, the content %q", tiersOf(before.Plan), before.Plan.Content)
 	}
-	if _, _, err := picture(t, conn); err != nil {
+	if _, _, err := runForward(t, conn); err != nil {
 		t.Fatal(err)
 	}
 
@@ -186,7 +186,7 @@ func testFileChangesUnderStage(t *testing.T) {
 	}
 	var err error
 	for range 3 { // blocks that were read ahead may do for the first
-		if _, _, err = picture(t, conn); err != nil {
+		if _, _, err = runForward(t, conn); err != nil {
 			break
 		}
 	}
@@ -197,7 +197,7 @@ func testFileChangesUnderStage(t *testing.T) {
 	after := await(t, conn, "the new file", func(s *pb.DeploymentStatus) bool {
 		return s.Ready && s.Plan.Epoch > before.Plan.Epoch && s.Plan.Content != before.Plan.Content
 	})
-	if _, _, err := picture(t, conn); err != nil {
+	if _, _, err := runForward(t, conn); err != nil {
 		t.Errorf("on the new file, %s: %v", after.Plan.Content, err)
 	}
 }
@@ -302,7 +302,7 @@ func testNodeHasSeveralCopies(t *testing.T) {
 		if s.Plan.Content != m.Copies[0].Content {
 			t.Errorf("%s computes with %s", name, s.Plan.Content)
 		}
-		got, _, err := picture(t, conn)
+		got, _, err := runForward(t, conn)
 		if err != nil {
 			t.Fatal(err)
 		}

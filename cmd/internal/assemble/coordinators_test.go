@@ -24,8 +24,8 @@ import (
 	"github.com/distorch/distorch/store"
 )
 
-// another starts a coordinator that joins those there are.
-func another(t *testing.T, by *grpc.ClientConn) *process {
+// startAnotherCoordinator starts a coordinator that joins those there are.
+func startAnotherCoordinator(t *testing.T, by *grpc.ClientConn) *process {
 	t.Helper()
 	return startCoordinator(t, coordinatorConfig(t, by))
 }
@@ -63,8 +63,8 @@ func awaitCoordinators(t *testing.T, conn *grpc.ClientConn, ok func(*pb.ListCoor
 	}
 }
 
-// named begins a picture that has a name, and returns what runs a forward of it.
-func named(t *testing.T, conn *grpc.ClientConn, name string) func() ([]byte, error) {
+// beginNamedRun begins a picture that has a name, and returns what runs a forward of it.
+func beginNamedRun(t *testing.T, conn *grpc.ClientConn, name string) func() ([]byte, error) {
 	t.Helper()
 	ep := pb.NewEndpointClient(conn)
 	run, err := ep.BeginRun(t.Context(), &pb.BeginRunRequest{Deployment: "demo", Dims: demoDims, Name: name})
@@ -130,15 +130,15 @@ func TestThreeCoordinators(t *testing.T) {
 	if _, err := os.Stat(filepath.Join(refused.Path(), backup.OthersFile)); !errors.Is(err, fs.ErrNotExist) {
 		t.Errorf("it knows other coordinators: %v", err)
 	}
-	second := another(t, conn)
+	second := startAnotherCoordinator(t, conn)
 	if all := awaitCoordinators(t, conn, func(r *pb.ListCoordinatorsResponse) bool { return len(r.Coordinators) == 2 }); all.Coordinators[1].Votes {
 		t.Error("the second of two votes: the loss of either would stop both")
 	}
-	third := another(t, operator(t, second))
+	third := startAnotherCoordinator(t, operator(t, second))
 	startAgent(t, "a", nodeToken, t.TempDir())
 	deploy(t, operator(t, third))
 	await(t, operator(t, second), "the deployment", ready)
-	want, _, err := picture(t, operator(t, third))
+	want, _, err := runForward(t, operator(t, third))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -147,7 +147,7 @@ func TestThreeCoordinators(t *testing.T) {
 	// A stage takes one coordinator at a time: the others hand their forwards on.
 	var clients errgroup.Group
 	for i, co := range []*process{first, second, third} {
-		step := named(t, operator(t, co), fmt.Sprint("picture ", i))
+		step := beginNamedRun(t, operator(t, co), fmt.Sprint("picture ", i))
 		clients.Go(func() error {
 			for range 3 {
 				if got, err := step(); err != nil || string(got) != string(want) {
@@ -163,14 +163,14 @@ func TestThreeCoordinators(t *testing.T) {
 
 	first.stop()
 	conn = operator(t, second)
-	if got, _, err := picture(t, conn); err != nil || string(got) != string(want) {
+	if got, _, err := runForward(t, conn); err != nil || string(got) != string(want) {
 		t.Errorf("without the first coordinator a picture is another, %v", err)
 	}
 	awaitCoordinators(t, conn, func(r *pb.ListCoordinatorsResponse) bool { return r.Coordinators[1].Leads || r.Coordinators[2].Leads })
 	if _, err := pb.NewCoordinatorsClient(conn).RemoveCoordinator(t.Context(), &pb.RemoveCoordinatorRequest{Name: all.Coordinators[0].Record.Addresses[0]}); err != nil {
 		t.Fatal(err)
 	}
-	fourth := another(t, conn)
+	fourth := startAnotherCoordinator(t, conn)
 	awaitCoordinators(t, operator(t, fourth), func(r *pb.ListCoordinatorsResponse) bool { return len(r.Coordinators) == 3 && r.MayFail == 1 })
 
 	// One that is removed while it runs ends and says so.

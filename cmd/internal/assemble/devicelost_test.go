@@ -85,13 +85,13 @@ func testDeviceIsLost(t *testing.T) {
 	if d := first.Plan.Stages[0].Device; d != "sim:0" {
 		t.Fatalf("placed on %s", d)
 	}
-	want, _, err := picture(t, conn)
+	want, _, err := runForward(t, conn)
 	if err != nil {
 		t.Fatal(err)
 	}
 
 	out.Store(true)
-	if _, _, err := picture(t, conn); err == nil || !strings.Contains(err.Error(), "the device was lost") {
+	if _, _, err := runForward(t, conn); err == nil || !strings.Contains(err.Error(), "the device was lost") {
 		t.Errorf("a picture on a lost device: %v", err)
 	}
 	again := await(t, conn, "a plan without sim:0", func(s *pb.DeploymentStatus) bool {
@@ -100,7 +100,7 @@ func testDeviceIsLost(t *testing.T) {
 	if again.Plan.Epoch <= first.Plan.Epoch {
 		t.Errorf("epoch %d after %d", again.Plan.Epoch, first.Plan.Epoch)
 	}
-	got, _, err := picture(t, conn)
+	got, _, err := runForward(t, conn)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -130,7 +130,7 @@ func testDeviceIsLost(t *testing.T) {
 	await(t, conn, "a stage on sim:0 again", func(s *pb.DeploymentStatus) bool {
 		return s.Ready && s.Plan.DeploymentId == spec.Id && s.Plan.Stages[0].Device == "sim:0"
 	})
-	got, _, err = picture(t, conn)
+	got, _, err = runForward(t, conn)
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -35,7 +35,7 @@ func testDonorThatDies(t *testing.T) {
 	}
 	remote := func(s *pb.DeploymentStatus) bool { return s.Ready && strings.Contains(tiersOf(s.Plan), "remote ram") }
 	first := await(t, conn, "the deployment", remote)
-	want, _, err := picture(t, conn)
+	want, _, err := runForward(t, conn)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -44,12 +44,12 @@ func testDonorThatDies(t *testing.T) {
 	if s.Ready || !strings.Contains(s.Message+s.Plan.GetInfeasible(), "ram") {
 		t.Errorf("without the donor: ready %v, %q, %q", s.Ready, s.Message, s.Plan.GetInfeasible())
 	}
-	if _, _, err := picture(t, conn); err == nil {
+	if _, _, err := runForward(t, conn); err == nil {
 		t.Error("a picture was made without the donor")
 	}
 	startAgentWith(t, "ram", "", ram)
 	await(t, conn, "the donor's return", remote)
-	got, _, err := picture(t, conn)
+	got, _, err := runForward(t, conn)
 	if err != nil || !bytes.Equal(got, want) {
 		t.Errorf("after the donor's return: %d bytes, the same %v, %v", len(got), bytes.Equal(got, want), err)
 	}
@@ -69,7 +69,7 @@ func testLend(t *testing.T) {
 		t.Fatal(err)
 	}
 	await(t, conn, "the deployment", ready)
-	want, stats, err := picture(t, conn)
+	want, stats, err := runForward(t, conn)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -77,7 +77,7 @@ func testLend(t *testing.T) {
 	done := make(chan error)
 	go func() { // one picture after the other
 		for {
-			out, _, err := picture(t, conn)
+			out, _, err := runForward(t, conn)
 			if err == nil && !bytes.Equal(out, want) {
 				err = status.Error(codes.DataLoss, "another picture")
 			}
@@ -121,7 +121,7 @@ func testLend(t *testing.T) {
 		t.Error(err)
 	}
 	ask(&pb.LendRequest{Bytes: free + 6e6})
-	out, stats, err := picture(t, conn)
+	out, stats, err := runForward(t, conn)
 	if err != nil || !bytes.Equal(out, want) || stats[0].LentBytes != free+6e6 {
 		t.Errorf("with memory lent: the same picture %v, %d bytes lent, %v", bytes.Equal(out, want), stats[0].LentBytes, err)
 	}

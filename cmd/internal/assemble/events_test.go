@@ -105,7 +105,7 @@ func testEvents(t *testing.T) {
 
 	// What comes: a node that was not there, and a picture.
 	startAgent(t, "b", token(t, conn), t.TempDir())
-	if _, _, err := picture(t, conn); err != nil {
+	if _, _, err := runForward(t, conn); err != nil {
 		t.Fatal(err)
 	}
 	missing := map[string]bool{"b node_changed": true, "coordinator forward_done": true, "coordinator run_ended": true}

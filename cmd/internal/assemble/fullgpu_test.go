@@ -94,7 +94,7 @@ func startFullGPUs(t *testing.T) *fullGPUs {
 		t.Fatalf("the first plan is %s, want a stage on each node", tiersOf(c.first))
 	}
 	var err error
-	if c.output, _, err = picture(t, c.conn); err != nil {
+	if c.output, _, err = runForward(t, c.conn); err != nil {
 		t.Fatal(err)
 	}
 	return c
@@ -113,7 +113,7 @@ func (c *fullGPUs) awaitPlan(t *testing.T, changes uint64, stages int) *pb.Plan 
 	if got := p.Epoch - c.first.Epoch; got != changes {
 		t.Errorf("the plan changed %d times, want %d", got, changes)
 	}
-	output, _, err := picture(t, c.conn)
+	output, _, err := runForward(t, c.conn)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -199,7 +199,7 @@ func testDrainAndReturnWithFullGPUs(t *testing.T) {
 		return &pb.DeploymentSpec{Name: "demo", Model: "demo.safetensors", Split: split, Workload: &pb.Workload{Dims: demoDims, InFlight: 2}}
 	}
 	image := func(t *testing.T) string {
-		out, _, err := picture(t, c.conn)
+		out, _, err := runForward(t, c.conn)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -215,7 +215,7 @@ func testDrainAndReturnWithFullGPUs(t *testing.T) {
 	}{
 		{"layers", demo("layers"), image},
 		{"sequence parallelism", demo("tokens"), image},
-		{"a pair by turns", pair, func(t *testing.T) string { return filmed(t, c.conn, "wan", "wan.low").Digest }},
+		{"a pair by turns", pair, func(t *testing.T) string { return generateVideo(t, c.conn, "wan", "wan.low").Digest }},
 	} {
 		phase(t, kind.name, func(t *testing.T) {
 			if _, err := control.Deploy(t.Context(), &pb.DeployRequest{Spec: kind.spec}); err != nil {

@@ -46,7 +46,7 @@ func tryMachine(t *testing.T, memory config.Bytes, card engine.DeviceID) trial {
 		t.Fatal(err)
 	}
 	s := await(t, conn, "ready", ready)
-	out, stats, err := picture(t, conn)
+	out, stats, err := runForward(t, conn)
 	if err != nil || len(stats) != 1 {
 		t.Fatalf("%d stages, %v", len(stats), err)
 	}

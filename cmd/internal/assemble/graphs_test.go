@@ -76,7 +76,7 @@ func testCorrectedGraphReachesTheCluster(t *testing.T) {
 	startAgent(t, "a", token(t, conn), t.TempDir())
 	deploy(t, conn)
 	fresh := await(t, conn, "a fresh folder", ready)
-	want, _, err := picture(t, conn)
+	want, _, err := runForward(t, conn)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -96,7 +96,7 @@ func testCorrectedGraphReachesTheCluster(t *testing.T) {
 		}
 	})
 	former := await(t, conn, "the changed graph", func(s *pb.DeploymentStatus) bool { return s.Ready && s.Plan.Graph != fresh.Plan.Graph })
-	if got, _, err := picture(t, conn); err != nil || string(got) == string(want) {
+	if got, _, err := runForward(t, conn); err != nil || string(got) == string(want) {
 		t.Fatalf("another constant in the graph gives the same bits (%v)", err)
 	}
 	co.stop()
@@ -108,7 +108,7 @@ func testCorrectedGraphReachesTheCluster(t *testing.T) {
 	if s.Plan.Graph != fresh.Plan.Graph {
 		t.Errorf("the plan is for the graph %s, a fresh folder's for %s", s.Plan.Graph, fresh.Plan.Graph)
 	}
-	if got, _, err := picture(t, conn); err != nil || string(got) != string(want) {
+	if got, _, err := runForward(t, conn); err != nil || string(got) != string(want) {
 		t.Errorf("after the upgrade the bits are not those of a fresh folder (%v)", err)
 	}
 }

@@ -45,7 +45,7 @@ func testDevicesShareWeights(t *testing.T) {
 	})
 	deploySplit(t, conn, "layers")
 	await(t, conn, "the demo on one device", ready)
-	want, _, err := picture(t, conn)
+	want, _, err := runForward(t, conn)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -53,7 +53,7 @@ func testDevicesShareWeights(t *testing.T) {
 	s := await(t, conn, "the demo on two devices", func(s *pb.DeploymentStatus) bool {
 		return s.Ready && len(s.Plan.Stages) == 1 && len(s.Plan.Stages[0].Ranks) == 2
 	})
-	got, _, err := picture(t, conn)
+	got, _, err := runForward(t, conn)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -65,13 +65,13 @@ func testDevicesShareWeights(t *testing.T) {
 	}
 
 	out.Store(true)
-	if _, _, err := picture(t, conn); err == nil || !strings.Contains(err.Error(), "sim:1: ") || !strings.Contains(err.Error(), "the device was lost") {
+	if _, _, err := runForward(t, conn); err == nil || !strings.Contains(err.Error(), "sim:1: ") || !strings.Contains(err.Error(), "the device was lost") {
 		t.Errorf("a picture with a lost device: %v", err)
 	}
 	await(t, conn, "a plan without sim:1", func(s *pb.DeploymentStatus) bool {
 		return s.Ready && len(s.Plan.Stages) == 1 && len(s.Plan.Stages[0].Ranks) == 0
 	})
-	if got, _, err = picture(t, conn); err != nil || string(got) != string(want) {
+	if got, _, err = runForward(t, conn); err != nil || string(got) != string(want) {
 		t.Errorf("what is left gives other bits, or %v", err)
 	}
 }
@@ -88,8 +88,8 @@ func TestCardsOfPyTorchShareWeights(t *testing.T) {
 		if n := s.Plan.GetNumerics(); !strings.HasPrefix(n, "stable for this plan (torch/") || !strings.HasSuffix(n, "/tp2)") {
 			t.Errorf("%s: numerics: %q", split, n)
 		}
-		first, _, err := picture(t, conn)
-		again, _, errAgain := picture(t, conn)
+		first, _, err := runForward(t, conn)
+		again, _, errAgain := runForward(t, conn)
 		if err := errors.Join(err, errAgain); err != nil || string(first) != string(again) {
 			t.Errorf("%s: the same plan gives other bits, or %v", split, err)
 		}

@@ -104,7 +104,7 @@ func withStrengths(t *testing.T, conn *grpc.ClientConn, run, step map[string]flo
 	return res.Out.Data
 }
 
-func apart(t *testing.T, a, b []byte) float64 {
+func relativeError(t *testing.T, a, b []byte) float64 {
 	t.Helper()
 	x, y := make([]float32, len(a)/4), make([]float32, len(b)/4)
 	if err := tensor.ToF32(x, a, tensor.F32); err != nil {
@@ -162,7 +162,7 @@ func testLoRAOfADeployment(t *testing.T) {
 		t.Error("a copied LoRA gives other bits")
 	}
 	none, full := withStrengths(t, conn, map[string]float32{"style.safetensors": 0}, nil), withStrengths(t, conn, map[string]float32{s.Plan.Loras[0].Id: 1}, nil)
-	if apart(t, none, half) < 1e-3 || apart(t, full, half) < 1e-3 {
+	if relativeError(t, none, half) < 1e-3 || relativeError(t, full, half) < 1e-3 {
 		t.Error("the strength changes nothing")
 	}
 	for step, want := range map[float32][]byte{0: none, 0.5: half, 1: full} {
@@ -189,7 +189,7 @@ func testLoRAOfADeployment(t *testing.T) {
 	if s.Plan.Numerics != "equals one device ("+plainClass(t)+"+lora-merge)" {
 		t.Errorf("numerics %q", s.Plan.Numerics)
 	}
-	if e := apart(t, withStrengths(t, conn, nil, nil), full); e > 2e-2 {
+	if e := relativeError(t, withStrengths(t, conn, nil, nil), full); e > 2e-2 {
 		t.Errorf("merged is %.2g off from added", e)
 	}
 	_, err = ep.BeginRun(t.Context(), &pb.BeginRunRequest{Deployment: "demo", Dims: demoDims, LoraStrengths: map[string]float32{"style.safetensors": 0.3}})

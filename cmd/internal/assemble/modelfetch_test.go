@@ -38,7 +38,7 @@ func testWithoutFile(t *testing.T) {
 	}
 	deploy(t, conn, &pb.Pin{Node: "a", Blocks: 6})
 	await(t, conn, "one stage", ready)
-	want, _, err := picture(t, conn)
+	want, _, err := runForward(t, conn)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -47,7 +47,7 @@ func testWithoutFile(t *testing.T) {
 	if len(s.Plan.Stages) != 2 || slices.ContainsFunc(s.Plan.Stages, func(s *pb.Stage) bool { return s.NodeName == "a" }) || s.Plan.Content == "" || s.Copies != "" {
 		t.Fatalf("the plan is %v, of the copies it says %q", s.Plan, s.Copies)
 	}
-	got, _, err := picture(t, conn)
+	got, _, err := runForward(t, conn)
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -49,8 +49,8 @@ func videoFile(t *testing.T, path string, seed uint64) {
 	}
 }
 
-// filmed samples a video, with the second deployment for low noise levels.
-func filmed(t *testing.T, conn *grpc.ClientConn, first, second string) *film.Result {
+// generateVideo samples a video, with the second deployment for low noise levels.
+func generateVideo(t *testing.T, conn *grpc.ClientConn, first, second string) *film.Result {
 	t.Helper()
 	text := func(seed uint64) film.Text {
 		return film.Text{Inputs: []film.Input{{Name: "context", Shape: tensor.Shape{1, 6, video.Context}, Values: sampling.Randn(seed, 6*int(video.Context))}}}
@@ -86,25 +86,25 @@ func TestPairOnOneNode(t *testing.T) {
 		startAgentWith(t, "a", token(t, conn), cfg)
 		control := pb.NewControlClient(conn)
 		for _, s := range specs {
-			within(t, "deployment "+s.Name, func() bool {
+			eventually(t, "deployment "+s.Name, func() bool {
 				_, err := control.Deploy(t.Context(), &pb.DeployRequest{Spec: s})
 				return err == nil
 			})
 		}
-		within(t, "stages", func() bool {
+		eventually(t, "stages", func() bool {
 			res, err := control.Status(t.Context(), &pb.StatusRequest{})
 			return err == nil && len(res.Deployments) == 2 && !slices.ContainsFunc(res.Deployments, func(d *pb.DeploymentStatus) bool { return !d.Ready })
 		})
 		return conn
 	}
-	want := filmed(t, cluster(2e9, spec("one", "wan_high_noise", ""), spec("two", "wan_low_noise", "")), "one", "two")
+	want := generateVideo(t, cluster(2e9, spec("one", "wan_high_noise", ""), spec("two", "wan_low_noise", "")), "one", "two")
 	if want.After == nil || want.After.Step < 2 || want.After.Stages[0].GetSwitchTime() != nil {
 		t.Fatalf("the second model: %+v", want.After)
 	}
 	peak := int64(want.Plan.Stages[0].Forecast.PeakBytes)
 	conn := cluster(96e6+peak*5/4, spec("wan", "wan_high_noise", "wan_low_noise"))
 	for range 2 {
-		got := filmed(t, conn, "wan", "wan.low")
+		got := generateVideo(t, conn, "wan", "wan.low")
 		if got.Digest != want.Digest {
 			t.Errorf("digest %s by turns, %s side by side", got.Digest, want.Digest)
 		}

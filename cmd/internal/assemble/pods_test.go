@@ -29,9 +29,9 @@ import (
 	"github.com/distorch/distorch/transport/identity"
 )
 
-// playedAPI is an API server of Kubernetes whose tokens say who shows them:
+// fakeKubernetesAPI is an API server of Kubernetes whose tokens say who shows them:
 // account pod uid machine.
-func playedAPI(t *testing.T, c *config.Config) {
+func fakeKubernetesAPI(t *testing.T, c *config.Config) {
 	t.Helper()
 	account := t.TempDir()
 	var noted atomic.Bool // that there are several coordinators
@@ -129,7 +129,7 @@ func TestPodsMeasureOnce(t *testing.T) { simulate(t, testPodsMeasureOnce) }
 
 func testPodsMeasureOnce(t *testing.T) {
 	c := testConfig(t.TempDir())
-	playedAPI(t, c)
+	fakeKubernetesAPI(t, c)
 	co := startCoordinator(t, c)
 	first := startPod(t, co, "agent agent-1 u1 m1")
 	st := storeOf(t, co)
@@ -152,7 +152,7 @@ func TestPods(t *testing.T) { simulate(t, testPods) }
 
 func testPods(t *testing.T) {
 	c := testConfig(t.TempDir())
-	playedAPI(t, c)
+	fakeKubernetesAPI(t, c)
 	co := startCoordinator(t, c)
 	conn := operator(t, co)
 	first := startPod(t, co, "agent agent-1 u1 m1.example.com")
@@ -244,7 +244,7 @@ func storeOf(t *testing.T, co *process) *store.Store {
 func TestPeers(t *testing.T) {
 	t.Parallel()
 	c := testConfig(t.TempDir())
-	playedAPI(t, c)
+	fakeKubernetesAPI(t, c)
 	log := slog.New(slog.DiscardHandler)
 	// joinPeers joins as the first or as the last pod of a StatefulSet.
 	joinPeers := func(ctx context.Context, cfg *config.Config, dir identity.Dir, others []string, first bool) error {
@@ -290,7 +290,7 @@ func TestScaledAway(t *testing.T) {
 	first := startCoordinator(t, testConfig(t.TempDir()))
 	conn := operator(t, first)
 	cfg, drain := coordinatorConfig(t, conn), make(chan struct{})
-	playedAPI(t, cfg)
+	fakeKubernetesAPI(t, cfg)
 	second := startCoordinator(t, cfg, func(c *Coordinator) { c.Drain, c.pod = drain, "co-1" })
 	awaitCoordinators(t, conn, func(r *pb.ListCoordinatorsResponse) bool { return len(r.Coordinators) == 2 })
 	close(drain)
@@ -317,7 +317,7 @@ func TestKubectlDrain(t *testing.T) { simulate(t, testKubectlDrain) }
 
 func testKubectlDrain(t *testing.T) {
 	c := testConfig(t.TempDir())
-	playedAPI(t, c)
+	fakeKubernetesAPI(t, c)
 	co := startCoordinator(t, c)
 	conn := operator(t, co)
 	startPod(t, co, "agent agent-1 u1 m1")

@@ -32,11 +32,11 @@ import (
 // forwards begins a run and returns a func that runs a forward of it.
 func forwards(t *testing.T, conn *grpc.ClientConn) func(step uint32) ([]byte, error) {
 	t.Helper()
-	return forwardsOf(t, conn, "")
+	return namedForwards(t, conn, "")
 }
 
-// forwardsOf is forwards of a run with a name, which goes on when its plan is lost.
-func forwardsOf(t *testing.T, conn *grpc.ClientConn, name string) func(step uint32) ([]byte, error) {
+// namedForwards is forwards of a run with a name, which goes on when its plan is lost.
+func namedForwards(t *testing.T, conn *grpc.ClientConn, name string) func(step uint32) ([]byte, error) {
 	t.Helper()
 	ep := pb.NewEndpointClient(conn)
 	run, err := ep.BeginRun(t.Context(), &pb.BeginRunRequest{Deployment: "demo", Dims: demoDims, Name: name})
@@ -96,7 +96,7 @@ func TestFrozenAndKilledAgents(t *testing.T) {
 		if status.Code(err) != codes.Unavailable {
 			t.Errorf("the forward ended with %v", err)
 		}
-		wants(t, err, append(words, "stage 1 on node b (blocks 2-5)")...)
+		expectError(t, err, append(words, "stage 1 on node b (blocks 2-5)")...)
 	}
 
 	b.signal(syscall.SIGSTOP)
@@ -115,7 +115,7 @@ func TestFrozenAndKilledAgents(t *testing.T) {
 		began := time.Now()
 		if _, err := forward(step); err != nil {
 			t.Logf("named after %s: %v", time.Since(began).Round(time.Millisecond), err)
-			wants(t, err, "stage 1 on node b (blocks 2-5)")
+			expectError(t, err, "stage 1 on node b (blocks 2-5)")
 			break
 		}
 	}
@@ -229,7 +229,7 @@ func TestJoinAcrossNamespaces(t *testing.T) {
 	}
 	deploy(t, conn, &pb.Pin{Node: names[0], Blocks: 2}, &pb.Pin{Node: names[1], FirstBlock: 2, Blocks: 4})
 	await(t, conn, "two stages in two namespaces", ready)
-	if _, stats, err := picture(t, conn); err != nil || len(stats) != 2 || stats[1].BlocksRun != 4 {
+	if _, stats, err := runForward(t, conn); err != nil || len(stats) != 2 || stats[1].BlocksRun != 4 {
 		t.Fatalf("the picture over two namespaces: %v, %v", stats, err)
 	}
 
@@ -247,9 +247,9 @@ func TestJoinAcrossNamespaces(t *testing.T) {
 					defer cancel()
 					return h.Dial(ctx, "tcp", port.String())
 				}
-				err := stranger(dial, alpn)
+				err := dialWithoutCertificate(dial, alpn)
 				if alpn == nil && port.String() == at(first, "7801") {
-					err = wantsToken(dial) // the endpoint, which knows clients by their tokens
+					err = requestWithoutToken(dial) // the endpoint, which knows clients by their tokens
 				}
 				if err == nil {
 					t.Errorf("%s served %v to a client without a certificate", port, alpn)

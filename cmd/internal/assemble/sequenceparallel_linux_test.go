@@ -47,7 +47,7 @@ func testTokensOverTwoAgents(t *testing.T) {
 	}
 	deploySplit(t, conn, "layers")
 	await(t, conn, "the demo on one agent", ready)
-	want, _, err := picture(t, conn)
+	want, _, err := runForward(t, conn)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -55,7 +55,7 @@ func testTokensOverTwoAgents(t *testing.T) {
 	status := await(t, conn, "the demo on two agents", func(s *pb.DeploymentStatus) bool {
 		return s.Ready && len(s.Plan.Stages) == 1 && len(s.Plan.Stages[0].Members) == 2
 	})
-	got, stats, err := picture(t, conn)
+	got, stats, err := runForward(t, conn)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -94,7 +94,7 @@ func TestNarrowOverTwoAgents(t *testing.T) {
 	shared := func(s *pb.DeploymentStatus) bool { return s.Ready && len(s.Plan.Stages[0].Members) == 2 }
 	deploySplit(t, conn, "tokens")
 	await(t, conn, "the demo on two agents", shared)
-	whole, _, err := picture(t, conn)
+	whole, _, err := runForward(t, conn)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -108,15 +108,15 @@ func TestNarrowOverTwoAgents(t *testing.T) {
 	if n := status.Plan.Numerics; n != "stable for this plan ("+status.Plan.Stages[0].NumericsClass+")" || !strings.HasSuffix(n, "+kv8)") {
 		t.Errorf("numerics: %q", n)
 	}
-	want, _, err := picture(t, conn)
+	want, _, err := runForward(t, conn)
 	if err != nil || string(want) == string(whole) {
 		t.Fatalf("8 bits change nothing, or %v", err)
 	}
-	if off := apart(t, want, whole); off > 0.1 {
+	if off := relativeError(t, want, whole); off > 0.1 {
 		t.Errorf("%.3g from one device's", off)
 	}
 	agents[status.Plan.Stages[0].Members[1].NodeName].kill()
-	if got, _, err := picture(t, conn); err != nil || string(got) != string(want) {
+	if got, _, err := runForward(t, conn); err != nil || string(got) != string(want) {
 		t.Errorf("by the first one alone: other bits, or %v", err)
 	}
 }
@@ -137,7 +137,7 @@ func TestTokensWithUnlikeRowsOnPyTorch(t *testing.T) {
 	if s := status.Plan.Stages[0]; len(s.Members) > 0 {
 		t.Errorf("members %v", s.Members)
 	}
-	want, _, err := picture(t, conn)
+	want, _, err := runForward(t, conn)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -166,8 +166,8 @@ func TestTokensWithUnlikeRowsOnPyTorch(t *testing.T) {
 	if n := status.Plan.Numerics; !strings.HasPrefix(n, "stable for this plan (torch/") || !strings.HasSuffix(n, "/tokens2)") {
 		t.Errorf("numerics: %q", n)
 	}
-	first, _, err := picture(t, conn)
-	again, _, errAgain := picture(t, conn)
+	first, _, err := runForward(t, conn)
+	again, _, errAgain := runForward(t, conn)
 	if err := errors.Join(err, errAgain); err != nil {
 		t.Fatal(err)
 	}
@@ -261,7 +261,7 @@ func TestLostLeader(t *testing.T) {
 	if len(m[0].Without) > 0 || len(m[1].Without) == 0 {
 		t.Errorf("members are without %v and %v", m[0].Without, m[1].Without)
 	}
-	forward := forwardsOf(t, conn, "fox")
+	forward := namedForwards(t, conn, "fox")
 	want, err := forward(0)
 	if err != nil {
 		t.Fatal(err)
@@ -272,10 +272,10 @@ func TestLostLeader(t *testing.T) {
 	}
 }
 
-// sharedRig has the demo's blocks on one stage that agents share, with other instruction sets;
+// sequenceParallelRig has the demo's blocks on one stage that agents share, with other instruction sets;
 // the first alone has text. exchange may be rows or heads. Members beyond the number of agents
 // are further devices of these, by turns.
-func sharedRig(t testing.TB, exchange string, agents int, shares []float64, wrap func(int, engine.Engine) engine.Engine) *rig {
+func sequenceParallelRig(t testing.TB, exchange string, agents int, shares []float64, wrap func(int, engine.Engine) engine.Engine) *rig {
 	t.Helper()
 	r, ctx := emptyRig(t, "bf16")
 	s := &pb.Stage{Blocks: 6, Head: true, Tail: true, Split: "tokens", Exchange: exchange}
@@ -377,7 +377,7 @@ func testCardsOfTwoNodes(t *testing.T) {
 		t.Fatal(err)
 	}
 	for _, exchange := range []string{"rows", members.ExchangeHeads} {
-		r := sharedRig(t, exchange, 2, []float64{0.4, 0.2, 0.2, 0.2}, nil)
+		r := sequenceParallelRig(t, exchange, 2, []float64{0.4, 0.2, 0.2, 0.2}, nil)
 		out, stats, err := r.forward(t.Context())
 		if err != nil || string(out) != string(want) {
 			t.Fatalf("%s: other bits, or %v", exchange, err)
@@ -395,7 +395,7 @@ func testCardsOfTwoNodes(t *testing.T) {
 func TestPortsOpenOneWay(t *testing.T) { simulate(t, testPortsOpenOneWay) }
 
 func testPortsOpenOneWay(t *testing.T) {
-	r := sharedRig(t, "rows", 2, []float64{0.5, 0.5}, nil)
+	r := sequenceParallelRig(t, "rows", 2, []float64{0.5, 0.5}, nil)
 	closed := closedPort(t)
 	r.plan.Stages[0].Members[0].Address = closed // as the other member has it
 	want, _, err := newRig(t, "bf16", []int{6}, nil).forward(t.Context())
@@ -414,7 +414,7 @@ func testPortsOpenOneWay(t *testing.T) {
 
 func loseMember(t *testing.T, exchange string, want []byte) {
 	g := newGate()
-	r := sharedRig(t, exchange, 3, []float64{0.5, 0.3, 0.2}, g.wrap(1))
+	r := sequenceParallelRig(t, exchange, 3, []float64{0.5, 0.3, 0.2}, g.wrap(1))
 	got := make(chan error, 1)
 	go func() {
 		out, _, err := r.forward(t.Context())
@@ -468,7 +468,7 @@ func testLoRAOfMembers(t *testing.T) {
 			return s.Ready && len(s.Plan.Stages[0].Members) == 2 && s.Plan.Stages[0].Split == split
 		})
 		if got := withStrengths(t, conn, nil, strength); string(got) != string(want) {
-			t.Errorf("%s: %.3g from one device's", split, apart(t, got, want))
+			t.Errorf("%s: %.3g from one device's", split, relativeError(t, got, want))
 		}
 	}
 }

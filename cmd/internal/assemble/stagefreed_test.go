@@ -51,7 +51,7 @@ func testStagesThatAreFreedUnderARun(t *testing.T) {
 	awaitGone(t, conn)
 	deploy(t, conn)
 	await(t, conn, "another deployment", ready)
-	if _, _, err := picture(t, conn); err != nil {
+	if _, _, err := runForward(t, conn); err != nil {
 		t.Errorf("after epoch %d: %v", epoch, err)
 	}
 }

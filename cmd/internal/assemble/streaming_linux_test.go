@@ -15,20 +15,20 @@ import (
 	"github.com/distorch/distorch/store"
 )
 
-// smallCard is a machine whose card holds a part of the demo.
-func smallCard(t *testing.T, memory config.Bytes) *config.Config {
+// smallGPU is a machine whose card holds a part of the demo.
+func smallGPU(t *testing.T, memory config.Bytes) *config.Config {
 	cfg := testConfig(t.TempDir())
 	cfg.Agent.Memory, cfg.Agent.Donate = memory, "none"
 	cfg.Agent.Devices = []config.Device{{Name: "sim:0", Memory: 14e6, H2D: 4e8}}
 	return cfg
 }
 
-// pictureOfOne is the demo's by layers, where one node has it.
-func pictureOfOne(t *testing.T, conn *grpc.ClientConn) []byte {
+// singleGPUOutput is the demo's by layers, where one node has it.
+func singleGPUOutput(t *testing.T, conn *grpc.ClientConn) []byte {
 	t.Helper()
 	deploySplit(t, conn, "layers")
 	await(t, conn, "the demo on one card", ready)
-	want, _, err := picture(t, conn)
+	want, _, err := runForward(t, conn)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -44,10 +44,10 @@ func streams(p *pb.Plan, kinds ...pb.BlockTier_Kind) bool {
 	})
 }
 
-// byBoth fails unless two members make the picture.
-func byBoth(t *testing.T, conn *grpc.ClientConn, want []byte) {
+// requireBothMembers fails unless two members make the picture.
+func requireBothMembers(t *testing.T, conn *grpc.ClientConn, want []byte) {
 	t.Helper()
-	got, stats, err := picture(t, conn)
+	got, stats, err := runForward(t, conn)
 	if err != nil || !bytes.Equal(got, want) {
 		t.Fatalf("other bits than one device's, or %v", err)
 	}
@@ -62,14 +62,14 @@ func TestMembersStream(t *testing.T) { simulate(t, testMembersStream) }
 func testMembersStream(t *testing.T) {
 	conn := operator(t, startCoordinator(t, testConfig(t.TempDir())))
 	const memory = 112e6 // for the blocks that a further member streams, too little for those of the first
-	startAgentWith(t, "a", token(t, conn), smallCard(t, memory))
-	want := pictureOfOne(t, conn)
-	startAgentWith(t, "b", token(t, conn), smallCard(t, memory))
+	startAgentWith(t, "a", token(t, conn), smallGPU(t, memory))
+	want := singleGPUOutput(t, conn)
+	startAgentWith(t, "b", token(t, conn), smallGPU(t, memory))
 	deploySplit(t, conn, "tokens")
 	await(t, conn, "members that stream", func(s *pb.DeploymentStatus) bool {
 		return s.Ready && streams(s.Plan, pb.BlockTier_DISK, pb.BlockTier_RAM)
 	})
-	byBoth(t, conn, want)
+	requireBothMembers(t, conn, want)
 }
 
 // Members without RAM or a file keep blocks on other nodes, and on the one that is left when the
@@ -88,12 +88,12 @@ func testMembersBorrow(t *testing.T) {
 		t.Fatal(err)
 	}
 	await(t, conn, "the demo on one processor", ready)
-	want, _, err := picture(t, conn)
+	want, _, err := runForward(t, conn)
 	if err != nil {
 		t.Fatal(err)
 	}
 	for _, name := range []string{"a", "b"} {
-		cfg := smallCard(t, 115.4e6) // enough for blocks on their way to a leader, too little for those of the other
+		cfg := smallGPU(t, 115.4e6) // enough for blocks on their way to a leader, too little for those of the other
 		cfg.Models.Dirs, cfg.Agent.Devices[0].Memory = nil, 9e6
 		startAgentWith(t, name, token(t, conn), cfg)
 	}
@@ -102,11 +102,11 @@ func testMembersBorrow(t *testing.T) {
 		return s.Ready && streams(s.Plan, pb.BlockTier_REMOTE, pb.BlockTier_REMOTE)
 	}
 	first := await(t, conn, "members that borrow", borrow)
-	byBoth(t, conn, want)
+	requireBothMembers(t, conn, want)
 
 	tiers := first.Plan.Stages[0].Members[1].Tiers
 	lost := tiers[slices.IndexFunc(tiers, func(x *pb.BlockTier) bool { return x.Kind == pb.BlockTier_REMOTE })].NodeName
-	forward := forwardsOf(t, conn, "picture")
+	forward := namedForwards(t, conn, "picture")
 	donors[lost].stop()
 	if got, err := forward(0); err != nil || !bytes.Equal(got, want) {
 		t.Errorf("as the donor is lost: other bits, or %v", err)
@@ -116,5 +116,5 @@ func testMembersBorrow(t *testing.T) {
 			return slices.ContainsFunc(s.Tiers, func(x *pb.BlockTier) bool { return x.NodeName == lost })
 		})
 	})
-	byBoth(t, conn, want)
+	requireBothMembers(t, conn, want)
 }

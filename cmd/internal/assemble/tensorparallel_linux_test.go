@@ -25,8 +25,8 @@ import (
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 
-// onIsland awaits the demo with its weights shared by so many nodes.
-func onIsland(t *testing.T, conn *grpc.ClientConn, nodes int, sums bool) *pb.DeploymentStatus {
+// awaitTensorParallel awaits the demo with its weights shared by so many nodes.
+func awaitTensorParallel(t *testing.T, conn *grpc.ClientConn, nodes int, sums bool) *pb.DeploymentStatus {
 	t.Helper()
 	return await(t, conn, "the demo on an island", func(s *pb.DeploymentStatus) bool {
 		all := s.GetPlan().GetStages()
@@ -45,13 +45,13 @@ func testWeightsOverTwoAgents(t *testing.T) {
 	}
 	deploySplit(t, conn, "layers")
 	await(t, conn, "the demo on one agent", ready)
-	want, alone, err := picture(t, conn)
+	want, alone, err := runForward(t, conn)
 	if err != nil {
 		t.Fatal(err)
 	}
 	deploySplit(t, conn, "tensor")
-	plan := onIsland(t, conn, 2, false).Plan
-	got, stats, err := picture(t, conn)
+	plan := awaitTensorParallel(t, conn, 2, false).Plan
+	got, stats, err := runForward(t, conn)
 	if err != nil || string(got) != string(want) {
 		t.Fatalf("two agents give other bits than one, or %v", err)
 	}
@@ -71,14 +71,14 @@ func testWeightsOverTwoAgents(t *testing.T) {
 	}
 
 	deploySplit(t, conn, "sums")
-	if n := onIsland(t, conn, 2, true).Plan.GetNumerics(); !strings.HasPrefix(n, "stable for this plan") || !strings.HasSuffix(n, "/tp2)") {
+	if n := awaitTensorParallel(t, conn, 2, true).Plan.GetNumerics(); !strings.HasPrefix(n, "stable for this plan") || !strings.HasSuffix(n, "/tp2)") {
 		t.Errorf("numerics of sums: %q", n)
 	}
-	first, _, err := picture(t, conn)
+	first, _, err := runForward(t, conn)
 	if err != nil || string(first) == string(want) {
 		t.Fatalf("sums have the bits of one agent, or %v", err)
 	}
-	if again, _, err := picture(t, conn); err != nil || string(again) != string(first) {
+	if again, _, err := runForward(t, conn); err != nil || string(again) != string(first) {
 		t.Errorf("sums have other bits each time, or %v", err)
 	}
 }
@@ -96,19 +96,19 @@ func TestWeightsOverTwoAgentsOnPyTorch(t *testing.T) {
 	}
 	deploySplit(t, conn, "layers")
 	await(t, conn, "the demo on one agent", ready)
-	want, _, err := picture(t, conn)
+	want, _, err := runForward(t, conn)
 	if err != nil {
 		t.Fatal(err)
 	}
 	deploySplit(t, conn, "tensor")
-	if n := onIsland(t, conn, 2, false).Plan.GetNumerics(); !strings.HasPrefix(n, "stable for this plan (torch/") || !strings.HasSuffix(n, "/tp2)") {
+	if n := awaitTensorParallel(t, conn, 2, false).Plan.GetNumerics(); !strings.HasPrefix(n, "stable for this plan (torch/") || !strings.HasSuffix(n, "/tp2)") {
 		t.Errorf("numerics: %q", n)
 	}
-	got, _, err := picture(t, conn)
+	got, _, err := runForward(t, conn)
 	if err != nil {
 		t.Fatal(err)
 	}
-	if d := apart(t, got, want); !(d < 2e-2) {
+	if d := relativeError(t, got, want); !(d < 2e-2) {
 		t.Errorf("it is %g off", d)
 	}
 }
@@ -131,7 +131,7 @@ func TestLostRankOfIsland(t *testing.T) {
 	}
 	deploySplit(t, conn, "tensor")
 	killed := second()
-	forward := forwardsOf(t, conn, "fox")
+	forward := namedForwards(t, conn, "fox")
 	want, err := forward(0)
 	if err != nil {
 		t.Fatal(err)
@@ -140,7 +140,7 @@ func TestLostRankOfIsland(t *testing.T) {
 	if got, err := forward(1); err != nil || string(got) != string(want) {
 		t.Fatalf("with one killed: other bits, or %v", err)
 	}
-	onIsland(t, conn, 2, false)
+	awaitTensorParallel(t, conn, 2, false)
 	frozen := second()
 	frozen.signal(syscall.SIGSTOP)
 	defer frozen.kill()
@@ -153,9 +153,9 @@ func TestLostRankOfIsland(t *testing.T) {
 	}
 }
 
-// islandRig has the demo on ranks of these shares, as each of them knows them. Those beyond the
+// tensorParallelRig has the demo on ranks of these shares, as each of them knows them. Those beyond the
 // number of agents are further devices of these, by turns. A further rank has the stage as sees leaves it.
-func islandRig(t *testing.T, agents int, shares [][]float64, wrap func(int, engine.Engine) engine.Engine, sees ...func(rank int, s *pb.Stage)) *rig {
+func tensorParallelRig(t *testing.T, agents int, shares [][]float64, wrap func(int, engine.Engine) engine.Engine, sees ...func(rank int, s *pb.Stage)) *rig {
 	t.Helper()
 	r, ctx := emptyRig(t, "bf16")
 	s := &pb.Stage{Blocks: 6, Head: true, Tail: true, Split: "tensor"}
@@ -232,7 +232,7 @@ func testRanksOfTwoNodes(t *testing.T) {
 		t.Fatal(err)
 	}
 	shares := []float64{0.2, 0.4, 0.1, 0.3}
-	r := islandRig(t, 2, [][]float64{shares, shares, shares, shares}, nil)
+	r := tensorParallelRig(t, 2, [][]float64{shares, shares, shares, shares}, nil)
 	for range 3 {
 		if out, _, err := r.forward(t.Context()); err != nil || string(out) != string(want) {
 			t.Fatalf("other bits, or %v", err)
@@ -244,7 +244,7 @@ func testRanksOfTwoNodes(t *testing.T) {
 func TestRanksThatDisagree(t *testing.T) { simulate(t, testRanksThatDisagree) }
 
 func testRanksThatDisagree(t *testing.T) {
-	_, _, err := islandRig(t, 2, [][]float64{{0.5, 0.5}, {0.75, 0.25}}, nil).forward(t.Context())
+	_, _, err := tensorParallelRig(t, 2, [][]float64{{0.5, 0.5}, {0.75, 0.25}}, nil).forward(t.Context())
 	if err == nil || !strings.Contains(err.Error(), "node n1: it partitions the weights differently from node n0; install the same distorch on both") {
 		t.Error(err)
 	}
@@ -255,7 +255,7 @@ func TestRankLostInTheMiddle(t *testing.T) { simulate(t, testRankLostInTheMiddle
 
 func testRankLostInTheMiddle(t *testing.T) {
 	g, shares := newGate(), []float64{0.5, 0.25, 0.25}
-	r := islandRig(t, 3, [][]float64{shares, shares, shares}, g.wrap(2))
+	r := tensorParallelRig(t, 3, [][]float64{shares, shares, shares}, g.wrap(2))
 	defer close(g.open)
 	got := make(chan error, 1)
 	go func() {
@@ -278,7 +278,7 @@ func testRanksAfterCancel(t *testing.T) {
 		t.Fatal(err)
 	}
 	g, shares := newGate(), []float64{0.5, 0.25, 0.25}
-	r := islandRig(t, 3, [][]float64{shares, shares, shares}, g.wrap(1))
+	r := tensorParallelRig(t, 3, [][]float64{shares, shares, shares}, g.wrap(1))
 	run, digest, step := r.begin(t)
 	ctx, cancel := context.WithCancel(t.Context())
 	got := make(chan error, 1)
@@ -312,7 +312,7 @@ func TestRanksThatDoNotReachEachOther(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			simulate(t, func(t *testing.T) {
 				closed := closedPort(t)
-				r := islandRig(t, len(c.shares), slices.Repeat([][]float64{c.shares}, len(c.shares)), nil, func(rank int, s *pb.Stage) {
+				r := tensorParallelRig(t, len(c.shares), slices.Repeat([][]float64{c.shares}, len(c.shares)), nil, func(rank int, s *pb.Stage) {
 					if rank == 1 {
 						s.Members[c.to].Address = closed
 					}

@@ -96,7 +96,7 @@ func TestTiersOfACluster(t *testing.T) {
 			if !strings.Contains(tiers, c.want) {
 				t.Errorf("tiers are %s, want %s", tiers, c.want)
 			}
-			out, stats, err := picture(t, conn)
+			out, stats, err := runForward(t, conn)
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -141,7 +141,7 @@ func donorLeaves(t *testing.T, conn *grpc.ClientConn, donor *process) {
 		t.Fatal(err)
 	}
 	await(t, conn, "ready without the donor", ready)
-	if _, _, err := picture(t, conn); err != nil {
+	if _, _, err := runForward(t, conn); err != nil {
 		t.Error(err)
 	}
 }
@@ -181,7 +181,7 @@ func TestTiersByThemselves(t *testing.T) {
 				if !strings.Contains(tiersOf(s.Plan), c.want) {
 					t.Errorf("tiers are %s, want %s", tiersOf(s.Plan), c.want)
 				}
-				_, stats, err := picture(t, conn)
+				_, stats, err := runForward(t, conn)
 				if err != nil {
 					t.Fatal(err)
 				}

@@ -22,7 +22,7 @@ func testTwoCards(t *testing.T) {
 	startAgentWith(t, "pc", token(t, conn), cfg)
 	deploySplit(t, conn, "layers")
 	await(t, conn, "the demo on one card", ready)
-	want, _, err := picture(t, conn)
+	want, _, err := runForward(t, conn)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -34,7 +34,7 @@ func testTwoCards(t *testing.T) {
 	if m[0].Node != m[1].Node || m[0].Device == m[1].Device {
 		t.Errorf("members %v", m)
 	}
-	got, stats, err := picture(t, conn)
+	got, stats, err := runForward(t, conn)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -56,7 +56,7 @@ func testTwoCards(t *testing.T) {
 	if a, b := status.Plan.Stages[0], status.Plan.Stages[1]; a.Pipeline == b.Pipeline || a.Device == b.Device {
 		t.Errorf("stages %v and %v", a, b)
 	}
-	if got, _, err := picture(t, conn); err != nil || string(got) != string(want) {
+	if got, _, err := runForward(t, conn); err != nil || string(got) != string(want) {
 		t.Errorf("by two pipelines: other bits, or %v", err)
 	}
 }

@@ -202,7 +202,7 @@ func testWeb(t *testing.T) {
 	if v := c.json("GET", "/v1/deployments/demo?wait=60s", nil); v["state"] != "ready" {
 		t.Fatalf("deployment: %v", v)
 	}
-	want, _, err := picture(t, conn)
+	want, _, err := runForward(t, conn)
 	if err != nil {
 		t.Fatal(err)
 	}
