@@ -86,7 +86,7 @@ func testAgentsThatCannotStart(t *testing.T) {
 		{"port", func(c *config.Config) { c.Agent.Listen = listen(t).Addr().String() }, []string{"address already in use", "choose another with --listen"}},
 		{"models", func(c *config.Config) { c.Models.Dirs = []string{filepath.Join(c.DataDir, "nowhere")} }, []string{"nowhere", "does not exist", "models.dirs"}},
 		{"memory", func(c *config.Config) { c.Agent.Memory = 1 << 60 }, []string{"agent.memory", "lower it"}},
-		{"reserve", func(c *config.Config) { c.Agent.Reserve = c.Agent.Memory }, []string{"agent.reserve", "leaves nothing of"}},
+		{"reserve", func(c *config.Config) { c.Agent.Reserve = c.Agent.Memory }, []string{"agent.reserve", "nothing is left"}},
 		{"unspecified address", func(c *config.Config) { c.Agent.Listen = "0.0.0.0:0" }, []string{"--advertise"}},
 	} {
 		phase(t, c.name, func(t *testing.T) {
