@@ -131,10 +131,12 @@ func (d *driver) close() {
 	d.end(io.EOF)
 	d.wg.Wait() // now nobody adds a run
 	h.mu.Lock()
+	h.wg.Add(1) // Release no longer sees d, and must not close the stage while unlock frees its runs
 	h.driver = nil
 	clear(d.runs)
 	h.step(stagecore.Leave{})
 	h.unlock()
+	h.wg.Done()
 	close(d.done)
 }
 

@@ -6,7 +6,9 @@ package serve
 import (
 	"context"
 	"io"
+	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/distorch/distorch/agent/stagecore"
@@ -42,4 +44,30 @@ func TestCloseOfFrozenSession(t *testing.T) {
 	case <-time.After(time.Minute):
 		t.Fatal("the session waits for its coordinator")
 	}
+}
+
+// slowRun is a run whose Close waits for a channel.
+type slowRun struct {
+	Run
+	proceed chan struct{}
+}
+
+func (r slowRun) Close() { <-r.proceed }
+
+// A stage is not released while a session that has ended still frees its runs.
+func TestReleaseWaitsForEndedSession(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		proceed := make(chan struct{})
+		h := &Hosted{server: &Server{}, core: stagecore.New(1, 1), jobs: make(chan *job), over: []*run{{run: slowRun{proceed: proceed}}}}
+		h.driver = &driver{hosted: h, end: func(error) {}, done: make(chan struct{})}
+		go h.driver.close()
+		synctest.Wait()
+		var released atomic.Bool
+		go func() { h.Release(); released.Store(true) }()
+		synctest.Wait()
+		if released.Load() {
+			t.Error("the stage was released while a run was being freed")
+		}
+		close(proceed)
+	})
 }
