@@ -54,7 +54,9 @@ func Stage(ctx context.Context, r io.Reader, to identity.Dir, log *slog.Logger) 
 		return nil, fmt.Errorf("read the backup: %w", err)
 	}
 	cluster, err := s.Dir.Cluster()
-	if err == nil && cluster.ID != s.Cluster {
+	if errors.Is(err, identity.ErrNotJoined) {
+		err = errors.New("it contains no identity; use a file that `distorch backup` wrote")
+	} else if err == nil && cluster.ID != s.Cluster {
 		err = fmt.Errorf("it has an identity of cluster %q, want %q", cluster.ID, s.Cluster)
 	}
 	if err != nil {
