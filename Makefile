@@ -113,8 +113,8 @@ quickstart: $(BIN)/distorch ## one picture on three agents, then on one; NETNS=1
 # Tests allocate and drop large buffers, so they run faster with less garbage collection.
 TESTSUM = GOGC=400 $(GO) run ./internal/testsum -p 4 -parallel 4 -shuffle=$(SEED) -timeout=20m
 PKG ?= ./...
-packages-except = $$($(GO) list $(PKG) | grep -vE '^$(MODULE)/($(subst $() ,|,$(strip $1)))(/|$$)')
-MODULE := github.com/distorch/distorch
+any-of = $(subst $() ,|,$(strip $1))
+packages-except = $$($(GO) list $(PKG) | grep -vE '^github.com/distorch/distorch/($(call any-of,$1))(/|$$)')
 
 # A test that needs Python has "PyTorch" in its name, or belongs to the torch engine.
 test: ## all tests that need only Go; PKG=./store for some packages, SEED=N for another order and other random inputs
@@ -126,21 +126,22 @@ test-rest: test-race test-torch test-pack test-chart test-image test-chaos ## th
 
 # These packages are single-threaded, or test their threads by comparing output bits. Under the
 # race detector they would take minutes and find nothing.
-NO_RACE := agent/engine bench coordinator/reconcile coordinator/runcore internal/house internal/planner model placement verify
+NO_RACE := agent/engine bench cmd/internal/cli/plan coordinator/reconcile coordinator/runcore internal/house internal/planner model placement verify
 
 test-race: ## the concurrent packages again, under the race detector (needs a C compiler)
 	@command -v $$($(GO) env CC) >/dev/null || { echo 'make test-race needs a C compiler: install gcc or clang' >&2; exit 2; }
 	CGO_ENABLED=1 CGO_CFLAGS="$${CGO_CFLAGS:--O2 -g -Wno-deprecated-declarations}" \
 		$(TESTSUM) -race -skip PyTorch $(TESTFLAGS) $(call packages-except,$(NO_RACE))
 
-# Tests that make test runs on the native engine, and whose subject depends on the engine.
-REPEATED_ON_TORCH := .
+# The tests of agent/stage and verify run again with PyTorch in place of the native engine. These
+# choose their engine themselves, so that a second run would be the same as the first.
+NOT_REPEATED := PyTorch PlanChange Tiers TakeOver KeepingByTurns Cycles LoRA Connected Shares Ranks
 
 test-torch: export DISTORCH_TEST_PYTHON := $(CACHE)/venv/bin/python
 test-torch: $(CACHE)/venv/.done ## the torch engine, and the tests that depend on the engine again, on PyTorch's CPU
 	$(TESTSUM) $(TESTFLAGS) ./agent/engine/torch
 	$(TESTSUM) -run PyTorch $(TESTFLAGS) $$(grep -rl --include='*_test.go' '^func Test.*PyTorch' ./agent ./cmd ./transport ./verify | sed 's|/[^/]*$$||' | grep -v engine/torch | sort -u)
-	DISTORCH_TEST_ENGINE=torch $(TESTSUM) -run '$(REPEATED_ON_TORCH)' -skip PyTorch $(TESTFLAGS) ./agent/stage ./verify ./cmd/internal/assemble
+	DISTORCH_TEST_ENGINE=torch $(TESTSUM) -skip '$(call any-of,$(NOT_REPEATED))' $(TESTFLAGS) ./agent/stage ./verify
 
 test-ucx: ## the transport by UCX, over its TCP and its shared memory; no RDMA device is needed
 	$(UCX)
