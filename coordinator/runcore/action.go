@@ -3,20 +3,20 @@
 
 package runcore
 
-// Action is what Step has the adapter do.
+// Action is an instruction that Step returns for package endpoint to perform.
 type Action interface{ action() }
 
 // Actions on links.
 type (
-	// Attach begins a session; it takes the place of the one before.
+	// Attach opens a session with a stage. It replaces the link's previous session.
 	Attach struct {
 		Link        Link
 		Incarnation string
 	}
 	// Detach ends a session.
 	Detach struct{ Link Link }
-	// Ping asks for a sign of life: on the session, or apart from it by a call of its own,
-	// where that is being attached or is silent.
+	// Ping requests a heartbeat on the session. If Apart is set, it probes the node with a separate
+	// call instead, because the session is still attaching or is unresponsive.
 	Ping struct {
 		Link   Link
 		Number uint64
@@ -26,13 +26,13 @@ type (
 
 // Actions on attempts.
 type (
-	// Write sends the inputs; each member of the first stage gets them.
+	// Write sends a forward's inputs to one member of the first stage. Each member gets a Write.
 	Write struct {
 		Link    Link
 		Attempt Attempt
 		Forward Forward
 	}
-	// Drop says that nobody wants the attempt any more.
+	// Drop cancels an attempt at one member of a stage.
 	Drop struct {
 		Link    Link
 		Attempt Attempt
@@ -41,13 +41,13 @@ type (
 
 // Actions for callers.
 type (
-	// Answer gives a call its output. Copy it before the next action, which may
-	// use the slot.
+	// Answer returns the output to a call. Copy the output before the next action, which may reuse the
+	// slot.
 	Answer struct {
 		Call    uint64
 		Attempt Attempt
-		Tries   int    // flights of the forward
-		Class   string // that the run began with: the client brings it with what it asks next
+		Tries   int    // number of attempts of the forward
+		Class   string // numerics class that the run began with; the client sends it with later forwards
 	}
 	// Refuse ends a call with an error of this package.
 	Refuse struct {
@@ -56,18 +56,18 @@ type (
 	}
 )
 
-// Blame says who is at fault: a node, or the pair of it and a peer.
+// Blame reports a suspected failure of a node, or of its connection to Peer if that is set.
 type Blame struct {
 	Epoch       uint64
 	Pipeline    int
 	Node        string
-	Incarnation string // placement may use the next one
+	Incarnation string // placement may still use the node's next incarnation
 	Peer        string
 	Why         string
-	// Silent says that the node did not answer: when it does again, nothing is wrong with it.
+	// Silent means that the node did not answer. It is healthy as soon as it answers again.
 	Silent bool
-	// Alone says that no other node answers either: the endpoint itself may be cut
-	// off, so somebody else has to agree.
+	// Alone means that no other node answered either. The endpoint itself may be partitioned, so an
+	// indirect probe must confirm the failure.
 	Alone bool
 }
 

@@ -8,44 +8,44 @@ import (
 	"slices"
 )
 
-// Core is what an endpoint knows of one deployment. Its zero value is ready.
+// Core is an endpoint's state for one deployment. Its zero value is ready to use.
 type Core struct {
-	now      int        // ticks
-	count    uint64     // numbers sessions and pings
-	plans    []*plan    // by epoch; the last is of the newest
-	seats    []*plan    // of fill
-	runs     []*run     // the one used last is the last
-	forwards []*forward // that wait or fly, oldest first
-	used     int        // the last tick at which there were any
-	heard    int        // the last tick with a sign of life from any node
-	deaf     int        // the last tick at which there had been none for long
-	signs    int        // that were some ticks apart
-	counted  int        // the last of them
-	why      string     // no plan runs; empty while there is one
-	never    bool       // nor will one, as things are
-	out      []Action
+	now          int        // current time, in ticks
+	lastID       uint64     // last number given to a session or a ping
+	plans        []*plan    // pipelines in order of epoch, newest last
+	candidates   []*plan    // pipelines that choosePipeline considers; set by startQueued
+	runs         []*run     // least recently used first
+	forwards     []*forward // queued or in flight, oldest first
+	lastUsed     int        // last tick at which the stages were needed
+	lastHeard    int        // last tick with a heartbeat from any node
+	lastIsolated int        // last tick at which all nodes had been silent for isolationTimeout
+	heartbeats   int        // number of heartbeats, counting at most one per heartbeatSpacing
+	lastCounted  int        // tick of the last counted heartbeat
+	noPlanReason string     // last known reason why no plan serves; a Plan event clears it
+	infeasible   bool       // no plan will come unless the cluster changes
+	actions      []Action
 }
 
-// plan is one that is in use.
+// plan is the state of one pipeline of a plan.
 type plan struct {
 	Plan
-	links   []*link
-	awake   bool
-	flights []*forward // by slot; nil where it is free
-	queued  int        // forwards that wait for a slot here
-	seq     []uint64   // by slot
-	given   []bool     // by slot: its last attempt was given up, and stages may still read the inputs
-	gives   string     // numerics of its last answer, if they are not the plan's: somebody who shares a stage was not there
-	planned int        // the tick from which on it may give the plan's again
+	links          []*link
+	active         bool       // its links are attached or are being attached
+	inFlight       []*forward // by slot; nil if the slot is free
+	queued         int        // number of forwards that wait for a slot here
+	seq            []uint64   // by slot: sequence number of the last attempt
+	abandoned      []bool     // by slot: the last attempt was cancelled, and stages may still read its inputs
+	degradedClass  string     // numerics class of the last answer if an absent member changed it, else empty
+	retryPlannedAt int        // tick from which a degraded pipeline is tried for its planned class again
 }
 
-// free is a slot for an attempt, if there is one; best one that no stage looks at.
-func (p *plan) free() (slot int) {
+// freeSlot returns a free slot, or -1. It prefers a slot whose last attempt was not abandoned.
+func (p *plan) freeSlot() (slot int) {
 	slot = -1
-	for i, f := range p.flights {
+	for i, f := range p.inFlight {
 		switch {
 		case f != nil:
-		case !p.given[i]:
+		case !p.abandoned[i]:
 			return i
 		case slot < 0:
 			slot = i
@@ -54,182 +54,186 @@ func (p *plan) free() (slot int) {
 	return slot
 }
 
-// rest is after how many ticks without a forward the endpoint lets go of the
-// stages: another one may want to drive them.
-const rest = 200
+// idleTimeout is the number of ticks without a forward after which the endpoint detaches from the
+// stages, so that another coordinator can drive them.
+const idleTimeout = 200
 
-// Step takes one event and says what to do, in this order. The actions are valid
-// until the next call.
+// Step applies one event and returns the actions to perform, in order. They are valid until the
+// next call.
 func (c *Core) Step(e Event) []Action {
-	clear(c.out)
-	c.out = c.out[:0]
+	clear(c.actions)
+	c.actions = c.actions[:0]
 	switch e := e.(type) {
 	case Tick:
 		c.tick()
 	case Plan:
-		c.open(e)
+		c.addPlan(e)
 	case NoPlan:
-		c.why, c.never = e.Why, e.Never
+		c.noPlanReason, c.infeasible = e.Why, e.Never
 	case Ask:
-		c.ask(e)
+		c.enqueue(e)
 	case Cancel:
 		c.refuse(nil, func(_ *forward, k call) bool { return k.id == e.Call })
 	case End:
 		c.refuse(ErrEnded, func(f *forward, _ call) bool { return f.Run == e.Run })
 		c.runs = slices.DeleteFunc(c.runs, func(r *run) bool { return r.id == e.Run })
 		if len(c.runs) == 0 {
-			c.sleep()
+			c.detachAll()
 		}
 	case Hold:
-		c.run(e.Run).held = true
+		c.touchRun(e.Run).held = true
 	default:
-		c.said(e)
+		c.handleStageEvent(e)
 	}
 	c.dispatch()
-	return c.out
+	return c.actions
 }
 
-// Idle says that ticks change nothing before the next event of another kind.
+// Idle reports whether ticks have no effect until an event of another kind arrives.
 func (c *Core) Idle() bool {
-	return len(c.forwards) == 0 && !c.awake()
+	return len(c.forwards) == 0 && !c.hasActivePlan()
 }
 
-func (c *Core) awake() bool {
-	return slices.ContainsFunc(c.plans, func(p *plan) bool { return p.awake })
+func (c *Core) hasActivePlan() bool {
+	return slices.ContainsFunc(c.plans, func(p *plan) bool { return p.active })
 }
 
-// needed says that somebody wants the stages.
-func (c *Core) needed() bool {
+// needsStages reports whether a forward or a held run needs the stages.
+func (c *Core) needsStages() bool {
 	return len(c.forwards) > 0 || slices.ContainsFunc(c.runs, func(r *run) bool { return r.held })
 }
 
-func (c *Core) do(a Action) { c.out = append(c.out, a) }
+func (c *Core) emit(a Action) { c.actions = append(c.actions, a) }
 
-func (c *Core) next() uint64 { c.count++; return c.count }
+func (c *Core) nextID() uint64 { c.lastID++; return c.lastID }
 
-// said takes what came from a stage.
-func (c *Core) said(e Event) {
+// handleStageEvent handles an event of a link or an attempt. It ignores stale events.
+func (c *Core) handleStageEvent(e Event) {
 	switch e := e.(type) {
 	case Attached:
-		if _, l := c.link(e.Link); l != nil {
-			c.attached(l, e)
+		if _, l := c.findLink(e.Link); l != nil {
+			c.handleAttached(l, e)
 		}
 	case Pong:
-		if _, l := c.link(e.Link); l != nil {
-			c.pong(l, e.Number)
+		if _, l := c.findLink(e.Link); l != nil {
+			c.handlePong(l, e.Number)
 		}
 	case Down:
-		if p, l := c.link(e.Link); l != nil {
-			c.down(p, l, e)
+		if p, l := c.findLink(e.Link); l != nil {
+			c.handleDown(p, l, e)
 		}
 	case Arrived:
-		c.arrived(e)
+		c.handleArrived(e)
 	case Done:
-		if f := c.flight(e.Link, e.Attempt); f != nil {
-			f.owes = slices.DeleteFunc(f.owes, func(l *link) bool { return l.Link == e.Link })
-			f.moved, f.class = c.now, cmp.Or(e.Class, f.class)
-			c.finish(f)
+		if f := c.forwardOnLink(e.Link, e.Attempt); f != nil {
+			f.unfinished = slices.DeleteFunc(f.unfinished, func(l *link) bool { return l.Link == e.Link })
+			f.lastProgress, f.class = c.now, cmp.Or(e.Class, f.class)
+			c.answerIfComplete(f)
 		}
-	case Unreached: // the next attach shows who is at fault
-		if f := c.flight(e.Link, e.Attempt); f != nil {
-			_, l := c.link(e.Link)
-			c.lost(f.plan, l)
+	case Unreached: // the next attach shows which node failed
+		if f := c.forwardOnLink(e.Link, e.Attempt); f != nil {
+			_, l := c.findLink(e.Link)
+			c.reconnect(f.plan, l)
 		}
 	case Failed:
-		if f := c.flight(e.Link, e.Attempt); f != nil {
-			c.failed(f, e)
+		if f := c.forwardOnLink(e.Link, e.Attempt); f != nil {
+			c.retryOrFail(f, e)
 		}
 	}
 }
 
+// tick advances the clock and checks all deadlines and timeouts.
 func (c *Core) tick() {
-	if c.now++; c.now-c.heard > deaf {
-		c.deaf = c.now
+	if c.now++; c.now-c.lastHeard > isolationTimeout {
+		c.lastIsolated = c.now
 	}
 	c.refuse(nil, func(f *forward, k call) bool {
-		if k.until > c.now {
+		if k.deadline > c.now {
 			return false
 		}
-		c.do(Refuse{k.id, &DeadlineError{c.waits(f)}})
+		c.emit(Refuse{k.id, &DeadlineError{c.waitReason(f)}})
 		return true
 	})
-	if c.needed() {
-		c.used = c.now
-	} else if c.now-c.used >= rest {
-		c.sleep()
+	if c.needsStages() {
+		c.lastUsed = c.now
+	} else if c.now-c.lastUsed >= idleTimeout {
+		c.detachAll()
 	}
 	for _, p := range c.plans {
-		if !p.awake {
+		if !p.active {
 			continue
 		}
-		c.hanging(p)
+		c.checkStalls(p)
 		for _, l := range p.links {
-			c.watch(p, l)
+			c.checkLink(p, l)
 		}
 	}
 }
 
-// open takes a plan beside the one that serves; others make way.
-func (c *Core) open(n Plan) {
-	if n.Epoch < c.newest() {
+// addPlan adds a pipeline. It removes those of other epochs, unless they serve or have forwards in
+// flight.
+func (c *Core) addPlan(n Plan) {
+	if n.Epoch < c.newestEpoch() {
 		return
 	}
-	c.why, c.never = "", false
+	c.noPlanReason, c.infeasible = "", false
 	if slices.ContainsFunc(c.plans, func(o *plan) bool { return o.Epoch == n.Epoch && o.Pipeline == n.Pipeline }) {
-		return // it runs after all
+		return // the pipeline is already known
 	}
-	p := &plan{Plan: n, flights: make([]*forward, n.Slots), seq: make([]uint64, n.Slots), given: make([]bool, n.Slots)}
+	p := &plan{Plan: n, inFlight: make([]*forward, n.Slots), seq: make([]uint64, n.Slots), abandoned: make([]bool, n.Slots)}
 	for i, s := range n.Stages {
 		for _, m := range s {
 			p.links = append(p.links, &link{Link: Link{Epoch: n.Epoch, Pipeline: n.Pipeline, Stage: i, Node: m.Node}, member: m})
 		}
 	}
 	serves := uint64(0)
-	if p := c.serving(); p != nil {
+	if p := c.servingPlan(); p != nil {
 		serves = p.Epoch
 	}
 	busy := !c.Idle()
-	c.listen()
-	c.leave(func(o *plan) bool { return o.Epoch != serves && o.Epoch != n.Epoch && !o.flying() })
+	c.resetSilence()
+	c.removePlans(func(o *plan) bool { return o.Epoch != serves && o.Epoch != n.Epoch && !o.hasInFlight() })
 	c.plans = append(c.plans, p)
 	if busy {
-		c.wake(p)
+		c.activate(p)
 	}
 }
 
-// listen comes before the first of the stages is asked: until then silence is no sign.
-func (c *Core) listen() {
-	if !c.awake() {
-		c.heard = c.now
+// resetSilence restarts the isolation timer if no plan is active, because no heartbeats were
+// expected until now. Call it before activate.
+func (c *Core) resetSilence() {
+	if !c.hasActivePlan() {
+		c.lastHeard = c.now
 	}
 }
 
-func (c *Core) wake(p *plan) {
-	p.awake = true
+// activate attaches all links of a pipeline.
+func (c *Core) activate(p *plan) {
+	p.active = true
 	for _, l := range p.links {
 		c.attach(l)
 	}
 }
 
-// newest is the epoch of the last plan; 0 without any.
-func (c *Core) newest() uint64 {
+// newestEpoch returns the epoch of the newest plan, or 0 if there is none.
+func (c *Core) newestEpoch() uint64 {
 	if len(c.plans) == 0 {
 		return 0
 	}
 	return c.plans[len(c.plans)-1].Epoch
 }
 
-// sleep lets go of the stages; the newest plan is remembered.
-func (c *Core) sleep() {
-	newest := c.newest()
-	c.leave(func(p *plan) bool { return p.Epoch != newest })
+// detachAll detaches from all stages and keeps only the newest plan.
+func (c *Core) detachAll() {
+	newest := c.newestEpoch()
+	c.removePlans(func(p *plan) bool { return p.Epoch != newest })
 	for _, p := range c.plans {
 		c.detach(p)
 	}
 }
 
-// leave forgets plans.
-func (c *Core) leave(which func(*plan) bool) {
+// removePlans detaches and removes the matching pipelines.
+func (c *Core) removePlans(which func(*plan) bool) {
 	for _, p := range c.plans {
 		if which(p) {
 			c.detach(p)
@@ -239,81 +243,82 @@ func (c *Core) leave(which func(*plan) bool) {
 }
 
 func (c *Core) detach(p *plan) {
-	if !p.awake {
+	if !p.active {
 		return
 	}
-	p.awake = false
+	p.active = false
 	for _, l := range p.links {
-		l.state = none
-		c.do(Detach{l.Link})
+		l.state = detached
+		c.emit(Detach{l.Link})
 	}
 }
 
-func (p *plan) flying() bool {
-	return slices.ContainsFunc(p.flights, func(f *forward) bool { return f != nil })
+func (p *plan) hasInFlight() bool {
+	return slices.ContainsFunc(p.inFlight, func(f *forward) bool { return f != nil })
 }
 
-// serving is the first pipeline whose links are all up, of the newest epoch that has any.
-func (c *Core) serving() (first *plan) {
+// servingPlan returns the first fully attached pipeline of the newest epoch that has one, or nil.
+func (c *Core) servingPlan() (first *plan) {
 	for _, p := range slices.Backward(c.plans) {
 		if first != nil && first.Epoch != p.Epoch {
 			break
 		}
-		if p.up() {
+		if p.isUp() {
 			first = p
 		}
 	}
 	return first
 }
 
-// dispatch writes what can fly, oldest first. A plan that is older than the one
-// that serves is left when nothing flies there.
+// dispatch runs after every event and starts the queued forwards, including requeued ones. It
+// removes pipelines older than the serving one once they have no forward in flight.
 func (c *Core) dispatch() {
-	if newest := c.newest(); c.needed() {
+	if newest := c.newestEpoch(); c.needsStages() {
 		for _, p := range c.plans {
-			if p.Epoch == newest && !p.awake {
-				c.listen()
-				c.wake(p)
+			if p.Epoch == newest && !p.active {
+				c.resetSilence()
+				c.activate(p)
 			}
 		}
 	}
-	first := c.serving()
+	first := c.servingPlan()
 	if first == nil {
-		if c.never {
-			c.refuse(&NoRoomError{c.why}, func(f *forward, _ call) bool { return f.run.class == "" })
+		if c.infeasible {
+			c.refuse(&NoRoomError{c.noPlanReason}, func(f *forward, _ call) bool { return f.run.class == "" })
 		}
 		return
 	}
-	c.leave(func(o *plan) bool { return o.Epoch < first.Epoch && !o.flying() })
-	c.fill(first.Epoch)
-	if first.Epoch == c.newest() {
-		c.lacking(first)
+	c.removePlans(func(o *plan) bool { return o.Epoch < first.Epoch && !o.hasInFlight() })
+	c.startQueued(first.Epoch)
+	if first.Epoch == c.newestEpoch() {
+		c.refuseUnsupported(first)
 	}
 }
 
-// fill writes forwards that wait to the pipelines of an epoch.
-func (c *Core) fill(epoch uint64) {
-	c.seats = c.seats[:0]
+// startQueued starts queued forwards on the pipelines of an epoch, oldest first.
+func (c *Core) startQueued(epoch uint64) {
+	c.candidates = c.candidates[:0]
 	for _, p := range c.plans {
-		if p.queued = 0; p.Epoch == epoch && (p.up() || c.comes(p)) {
-			c.seats = append(c.seats, p)
+		if p.queued = 0; p.Epoch == epoch && (p.isUp() || c.isAlmostUp(p)) {
+			c.candidates = append(c.candidates, p)
 		}
 	}
 	for _, f := range c.forwards {
 		if f.plan != nil {
 			continue
 		}
-		if p, slot := c.seat(f); p != nil {
-			c.fly(f, p, slot)
+		if p, slot := c.choosePipeline(f); p != nil {
+			c.startAttempt(f, p, slot)
 		}
 	}
 }
 
-// lacking refuses what the newest plan cannot take: no other will come by itself.
-func (c *Core) lacking(p *plan) {
+// refuseUnsupported refuses the queued forwards whose needs the newest plan does not meet. Waiting
+// would not bring another plan.
+func (c *Core) refuseUnsupported(p *plan) {
 	for i := 0; i < len(c.forwards); i++ {
 		f := c.forwards[i]
-		if need := p.lacks(f.needs); need != "" && f.plan == nil && f.epoch <= p.Epoch {
+		if need := p.unmetNeed(f.needs); need != "" && f.plan == nil && f.epoch <= p.Epoch {
 			c.refuse(&LacksError{p.Epoch, need}, func(o *forward, _ call) bool { return o == f })
 			i--
 		}

@@ -3,96 +3,95 @@
 
 package runcore
 
-// Event is what Step takes.
+// Event is an input of Step.
 type Event interface{ event() }
 
-// Events of the adapter and of placement. Plan is one of them.
+// Events from the clock and from placement. Plan is also one.
 type (
-	// Tick is 50 ms that the endpoint itself lived through: a process that was
-	// suspended has none for that time. It comes after everything that came
-	// before it.
+	// Tick means that the endpoint has run for another 50 ms (by default). A suspended process gets no
+	// ticks. A tick must be delivered after all events that arrived before it.
 	Tick struct{}
-	// NoPlan says why the deployment has no plan that runs.
+	// NoPlan reports why the deployment has no running plan.
 	NoPlan struct {
 		Why   string
-		Never bool // no node has room: runs that have not begun are refused
+		Never bool // no node has enough memory: runs that have not begun are refused
 	}
 )
 
 // Events of clients.
 type (
-	// Ask is a caller who waits for a forward.
+	// Ask requests a forward on behalf of a caller.
 	Ask struct {
-		Call    uint64 // names the caller; has exactly one end
-		Ticks   int    // until its deadline
+		Call    uint64 // identifies the call, which ends exactly once
+		Ticks   int    // time until the call's deadline
 		Forward Forward
 		Needs   Needs
-		// Class is what the client knows of its run: that of its first answer.
+		// Class is the numerics class of the run's first answer, if the client knows it.
 		Class string
-		// Epoch is the newest plan that the asker has seen. What an older one lacks
-		// is no reason to refuse.
+		// Epoch is the newest epoch that the caller has seen. The forward is not refused for something that
+		// an older plan lacks.
 		Epoch uint64
 	}
-	// Cancel ends a call without a word.
+	// Cancel ends a call without an Answer or a Refuse.
 	Cancel struct{ Call uint64 }
-	// Hold has a run keep the stages attached though it asks nothing, until its end.
+	// Hold keeps the stages attached until the run ends, even while it has no forwards.
 	Hold struct{ Run string }
-	// End ends a run, and its calls. The stages are let go with the last one.
+	// End ends a run and its calls. The stages are detached when the last run ends.
 	End struct{ Run string }
 )
 
-// Events of links. One of a session that was replaced is nothing.
+// Events of links. Events of a replaced session are ignored.
 type (
-	// Attached says that the stage takes forwards of this session.
+	// Attached reports that the stage accepts forwards on this session.
 	Attached struct {
 		Link        Link
 		Incarnation string
 	}
-	// Pong answers a ping, or is a sign of life that came later than it.
+	// Pong answers a ping. Any heartbeat received after the ping counts as its answer.
 	Pong struct {
 		Link   Link
 		Number uint64
 	}
-	// Down is the end of a session, or of the attempt at one.
+	// Down reports that a session has ended or could not be opened.
 	Down struct {
 		Link  Link
 		Cause Cause
-		Peer  string // the node that the stage did not reach, if that was why
+		Peer  string // the node that the stage could not reach, if that was the cause
 		Why   string
 	}
 )
 
-// Cause is what is known of the end of a session.
+// Cause is the reason why a session ended.
 type Cause int
 
 // Causes.
 const (
-	Silent    Cause = iota // the node was not reached, or broke off
+	Silent    Cause = iota // the node is unreachable, or the connection broke
 	Refused                // its host answers, but no process listens there
 	Restarted              // another process answers
-	Unready                // the node is well, but does not give this endpoint the stage
+	Unready                // the node is healthy, but does not let this endpoint drive the stage
 )
 
-// Events of attempts. One of an attempt that is over is nothing.
+// Events of attempts. Events of an attempt that has ended are ignored.
 type (
-	// Arrived says that a member's part of the output is in the endpoint's memory.
+	// Arrived reports that a member's part of the output is in the endpoint's memory.
 	Arrived struct {
 		Node    string
 		Attempt Attempt
 	}
-	// Done says that a member has computed its part.
+	// Done reports that a member has computed its part.
 	Done struct {
 		Link    Link
 		Attempt Attempt
-		Class   string // of the attempt's numerics, if they are not the plan's
+		Class   string // numerics class of the attempt, if it differs from the plan's
 	}
-	// Unreached says that the stage did not reach the next one, or that the
-	// endpoint did not reach the first.
+	// Unreached reports that a stage could not reach a peer, or that the endpoint could not reach the
+	// first stage.
 	Unreached struct {
 		Link    Link
 		Attempt Attempt
 	}
-	// Failed is an error of this forward alone.
+	// Failed reports an error that affects only this forward.
 	Failed struct {
 		Link    Link
 		Attempt Attempt

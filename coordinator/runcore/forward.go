@@ -10,73 +10,80 @@ import (
 )
 
 const (
-	maxFailures = 3 // of a forward that fails on one plan by itself
-	maxForwards = 256
-	branches    = 4  // of a run that are told apart
-	maxRuns     = 64 // remembered; a client brings the class of one that is forgotten
+	maxFailures     = 3 // attempts that may end with a Failed event in one epoch; the last is not retried
+	maxForwards     = 256
+	trackedBranches = 4  // branches per run whose last pipeline is remembered
+	maxRuns         = 64 // runs remembered; the client of an evicted run sends its class again
 )
 
-// run is what is known of a picture.
+// run is the state of one image or video.
 type run struct {
-	id    string
-	class string        // that it began with; empty before the first answer
-	short *plan         // on which it began without somebody; nil otherwise
-	flies string        // class of the pipeline that its newest attempt is on
-	held  bool          // it wants the stages though nothing is asked
-	at    [branches]int // pipeline that a branch flew on last, plus one
+	id            string
+	class         string               // numerics class that it began with; empty before the first answer
+	beganDegraded *plan                // pipeline on which it began while a member was absent, or nil
+	lastClass     string               // numerics class of the pipeline of its latest attempt
+	held          bool                 // it keeps the stages attached even without forwards
+	lastPipeline  [trackedBranches]int // by branch: number of the last pipeline used, plus one
 }
 
-// forward waits, or flies on a plan.
+// forward is a requested forward. It is either queued or in flight on a pipeline.
+//
+// A forward is retried by putting it back in the queue, from which dispatch starts it again. After
+// the loss of a node or a session, requeueAll does so without a limit other than the callers'
+// deadlines. After an error of the forward itself, retryOrFail does so until maxFailures is
+// reached.
 type forward struct {
 	Forward
-	run    *run
-	needs  Needs
-	epoch  uint64 // of the newest plan that an asker has seen
-	calls  []call
-	plan   *plan   // nil: it waits
-	try    Attempt // the newest
-	tries  int
-	moved  int      // the last tick at which the attempt got on
-	parts  []string // members whose part of the output is not there
-	owes   []*link  // members that have not computed theirs
-	class  string   // of the attempt's numerics, if they are not the plan's
-	failed int      // times on plans of try's epoch
-	shuns  *plan    // on which it failed last
-	hung   int
+	run          *run
+	needs        Needs
+	epoch        uint64 // newest epoch that any of its callers has seen
+	calls        []call
+	plan         *plan   // nil while it is queued
+	attempt      Attempt // the latest attempt
+	attempts     int
+	lastProgress int      // last tick at which the attempt made progress
+	missingParts []string // nodes whose part of the output has not arrived
+	unfinished   []*link  // members that have not reported Done
+	class        string   // numerics class of the attempt, if it differs from the plan's
+	failures     int      // Failed events in the epoch of the latest attempt
+	lastFailedOn *plan    // pipeline to avoid on a retry
+	stalls       int      // number of stall timeouts
 }
 
 type call struct {
-	id    uint64
-	until int
+	id       uint64
+	deadline int // in ticks
 }
 
-func (c *Core) ask(e Ask) {
+// enqueue queues a forward, or adds the call to an identical forward that is in progress.
+func (c *Core) enqueue(e Ask) {
 	k := call{e.Call, c.now + e.Ticks}
 	if i := slices.IndexFunc(c.forwards, func(f *forward) bool { return f.Forward == e.Forward }); i >= 0 {
-		f := c.forwards[i] // one forward, two answers
+		f := c.forwards[i] // compute it once and answer every call
 		f.calls, f.epoch = append(f.calls, k), max(f.epoch, e.Epoch)
 		return
 	}
 	if len(c.forwards) >= maxForwards {
-		c.do(Refuse{e.Call, ErrBusy})
+		c.emit(Refuse{e.Call, ErrBusy})
 		return
 	}
-	f := &forward{Forward: e.Forward, run: c.run(e.Forward.Run), needs: e.Needs, epoch: e.Epoch, calls: []call{k}}
-	if f.run.class == "" { // it begins here, or began at the coordinator before
+	f := &forward{Forward: e.Forward, run: c.touchRun(e.Forward.Run), needs: e.Needs, epoch: e.Epoch, calls: []call{k}}
+	if f.run.class == "" { // the run is new, or began at another coordinator
 		f.run.class = e.Class
 	}
 	c.forwards = append(c.forwards, f)
-	c.used = c.now
+	c.lastUsed = c.now
 }
 
-// run finds or begins a run; the one that was used longest ago makes way.
-func (c *Core) run(id string) *run {
+// touchRun finds or creates a run and marks it as most recently used. At maxRuns, it evicts the
+// least recently used idle run.
+func (c *Core) touchRun(id string) *run {
 	r := &run{id: id}
 	if i := slices.IndexFunc(c.runs, func(r *run) bool { return r.id == id }); i >= 0 {
 		r = c.runs[i]
 		c.runs = slices.Delete(c.runs, i, i+1)
 	} else if len(c.runs) >= maxRuns {
-		if i := slices.IndexFunc(c.runs, func(r *run) bool { return !c.uses(r) }); i >= 0 {
+		if i := slices.IndexFunc(c.runs, func(r *run) bool { return !c.isInUse(r) }); i >= 0 {
 			c.runs = slices.Delete(c.runs, i, i+1)
 		}
 	}
@@ -84,39 +91,40 @@ func (c *Core) run(id string) *run {
 	return r
 }
 
-// fly writes a forward to the first stage of a plan.
-func (c *Core) fly(f *forward, p *plan, slot int) {
-	if f.try.Epoch != p.Epoch {
-		f.failed = 0
+// startAttempt sends a forward to the first stage of a pipeline, for the first time or as a retry.
+func (c *Core) startAttempt(f *forward, p *plan, slot int) {
+	if f.attempt.Epoch != p.Epoch {
+		f.failures = 0
 	}
-	f.run.flies, f.run.at[f.Branch%branches] = p.Class, p.Pipeline+1
+	f.run.lastClass, f.run.lastPipeline[f.Branch%trackedBranches] = p.Class, p.Pipeline+1
 	p.seq[slot]++
-	p.flights[slot], p.given[slot] = f, false
-	f.plan, f.try, f.moved, f.parts, f.owes, f.class = p, Attempt{p.Epoch, p.Pipeline, slot, p.seq[slot]}, c.now, nil, slices.Clone(p.links), ""
-	f.tries++
+	p.inFlight[slot], p.abandoned[slot] = f, false
+	f.plan, f.attempt, f.lastProgress, f.missingParts, f.unfinished, f.class = p, Attempt{p.Epoch, p.Pipeline, slot, p.seq[slot]}, c.now, nil, slices.Clone(p.links), ""
+	f.attempts++
 	for _, l := range p.links {
 		if l.Stage == 0 {
-			c.do(Write{l.Link, f.try, f.Forward})
+			c.emit(Write{l.Link, f.attempt, f.Forward})
 		}
 		if l.Stage == len(p.Stages)-1 {
-			f.parts = append(f.parts, l.Node)
+			f.missingParts = append(f.missingParts, l.Node)
 		}
 	}
 }
 
-// flight finds the forward of an attempt that is still wanted, for a session that
-// is up.
-func (c *Core) flight(of Link, try Attempt) *forward {
-	if _, l := c.link(of); l == nil || l.state != up || try.Epoch != of.Epoch || try.Pipeline != of.Pipeline {
+// forwardOnLink is like forwardOf, but also returns nil unless the link is up and belongs to the
+// attempt's pipeline.
+func (c *Core) forwardOnLink(of Link, try Attempt) *forward {
+	if _, l := c.findLink(of); l == nil || l.state != up || try.Epoch != of.Epoch || try.Pipeline != of.Pipeline {
 		return nil
 	}
-	return c.flying(try)
+	return c.forwardOf(try)
 }
 
-func (c *Core) flying(try Attempt) *forward {
+// forwardOf returns the forward of an attempt, or nil if the attempt is no longer in flight.
+func (c *Core) forwardOf(try Attempt) *forward {
 	for _, p := range c.plans {
-		if p.Epoch == try.Epoch && p.Pipeline == try.Pipeline && try.Slot < len(p.flights) {
-			if f := p.flights[try.Slot]; f != nil && f.try == try {
+		if p.Epoch == try.Epoch && p.Pipeline == try.Pipeline && try.Slot < len(p.inFlight) {
+			if f := p.inFlight[try.Slot]; f != nil && f.attempt == try {
 				return f
 			}
 		}
@@ -124,91 +132,96 @@ func (c *Core) flying(try Attempt) *forward {
 	return nil
 }
 
-func (c *Core) arrived(e Arrived) {
-	if f := c.flying(e.Attempt); f != nil {
-		f.parts = slices.DeleteFunc(f.parts, func(n string) bool { return n == e.Node })
-		f.moved = c.now
-		c.finish(f)
+func (c *Core) handleArrived(e Arrived) {
+	if f := c.forwardOf(e.Attempt); f != nil {
+		f.missingParts = slices.DeleteFunc(f.missingParts, func(n string) bool { return n == e.Node })
+		f.lastProgress = c.now
+		c.answerIfComplete(f)
 	}
 }
 
-// finish answers a forward whose output is there and whose stages have said what
-// they did.
-func (c *Core) finish(f *forward) {
-	if len(f.parts) == 0 && len(f.owes) == 0 {
+// answerIfComplete answers a forward once its whole output has arrived and all members have
+// reported Done.
+func (c *Core) answerIfComplete(f *forward) {
+	if len(f.missingParts) == 0 && len(f.unfinished) == 0 {
 		c.answer(f)
 	}
 }
 
+// answer returns a forward's output to its callers. If an exact forward was computed with the wrong
+// numerics class, it is retried or refused instead.
 func (c *Core) answer(f *forward) {
 	r, p := f.run, f.plan
-	if p.gives = f.class; p.gives != "" {
-		p.planned = c.now + plannedAgain
+	if p.degradedClass = f.class; p.degradedClass != "" {
+		p.retryPlannedAt = c.now + degradedRetryDelay
 	}
 	class := cmp.Or(f.class, p.Class)
 	if r.class == "" {
 		if r.class = class; class != p.Class {
-			r.short = p
+			r.beganDegraded = p
 		}
 	}
-	if f.Exact && r.short == p && class == p.Class {
+	if f.Exact && r.beganDegraded == p && class == p.Class {
 		c.refuse(&RejoinedError{r.class, class}, func(o *forward, _ call) bool { return o == f })
 		return
 	}
-	if r.class != class && f.Exact { // by another plan than the run's first answer, or without somebody
-		c.land(f)
+	if r.class != class && f.Exact { // another plan computed it, or a member was absent
+		c.requeue(f)
 		return
 	}
 	for _, k := range f.calls {
-		c.do(Answer{Call: k.id, Attempt: f.try, Tries: f.tries, Class: r.class})
+		c.emit(Answer{Call: k.id, Attempt: f.attempt, Tries: f.attempts, Class: r.class})
 	}
-	c.forget(f)
+	c.removeForward(f)
 }
 
-// failed takes an error of a forward alone.
-func (c *Core) failed(f *forward, e Failed) {
-	if f.failed++; f.failed < maxFailures {
-		f.shuns = f.plan
-		c.land(f)
+// retryOrFail handles an error that affects only this forward. It retries the forward, preferably
+// on another pipeline, and refuses it after maxFailures failures.
+func (c *Core) retryOrFail(f *forward, e Failed) {
+	if f.failures++; f.failures < maxFailures {
+		f.lastFailedOn = f.plan
+		c.requeue(f)
 		return
 	}
-	_, l := c.link(e.Link)
+	_, l := c.findLink(e.Link)
 	c.refuse(&FailedError{e.Link.Epoch, e.Link.Stage, l.Node, l.member.Name, e.Why}, func(o *forward, _ call) bool { return o == f })
 }
 
-// ground ends what flies on a plan that has lost a stage.
-func (c *Core) ground(p *plan) {
-	for _, f := range p.flights {
+// requeueAll retries the forwards in flight on a pipeline that has lost a node or a session. A
+// forward whose output has already arrived is answered instead of repeated.
+func (c *Core) requeueAll(p *plan) {
+	for _, f := range p.inFlight {
 		switch {
 		case f == nil:
-		case len(f.parts) == 0: // the output is here
+		case len(f.missingParts) == 0: // the output has arrived
 			c.answer(f)
 		default:
-			c.land(f)
+			c.requeue(f)
 		}
 	}
 }
 
-// land ends an attempt that has no output; the forward waits again.
-func (c *Core) land(f *forward) {
+// requeue cancels a forward's attempt and frees its slot. The forward is queued again, and dispatch
+// retries it when a pipeline is available.
+func (c *Core) requeue(f *forward) {
 	for _, l := range f.plan.links {
 		if l.state == up {
-			c.do(Drop{l.Link, f.try})
+			c.emit(Drop{l.Link, f.attempt})
 		}
 	}
-	f.plan.flights[f.try.Slot], f.plan.given[f.try.Slot] = nil, true
+	f.plan.inFlight[f.attempt.Slot], f.plan.abandoned[f.attempt.Slot] = nil, true
 	f.plan = nil
 }
 
-// refuse ends calls, without a word if why is nil, and forwards that nobody waits
-// for any more.
+// refuse ends the matching calls with an error, or without an action if why is nil. It then cancels
+// the forwards that have no calls left.
 func (c *Core) refuse(why error, which func(*forward, call) bool) {
 	over := false
 	for _, f := range c.forwards {
 		f.calls = slices.DeleteFunc(f.calls, func(k call) bool {
 			ends := which(f, k)
 			if ends && why != nil {
-				c.do(Refuse{k.id, why})
+				c.emit(Refuse{k.id, why})
 			}
 			return ends
 		})
@@ -220,27 +233,27 @@ func (c *Core) refuse(why error, which func(*forward, call) bool) {
 	for _, f := range slices.Clone(c.forwards) {
 		if len(f.calls) == 0 {
 			if f.plan != nil {
-				c.land(f)
+				c.requeue(f)
 			}
-			c.forget(f)
+			c.removeForward(f)
 		}
 	}
 }
 
-func (c *Core) forget(f *forward) {
+func (c *Core) removeForward(f *forward) {
 	if f.plan != nil {
-		f.plan.flights[f.try.Slot] = nil
+		f.plan.inFlight[f.attempt.Slot] = nil
 	}
 	c.forwards = slices.DeleteFunc(c.forwards, func(o *forward) bool { return o == f })
 }
 
-// holders are the members of the first stage that has a flying forward and has not
-// passed it on.
-func (f *forward) holders() []*link {
-	from := f.owes
-	if len(from) == 0 { // computed, but not here
+// blockingLinks returns the members that a forward in flight is waiting for. They belong to the
+// earliest stage that has not finished or delivered its part.
+func (f *forward) blockingLinks() []*link {
+	from := f.unfinished
+	if len(from) == 0 { // computed, but the output has not arrived
 		for _, l := range f.plan.links {
-			if l.Stage == len(f.plan.Stages)-1 && slices.Contains(f.parts, l.Node) {
+			if l.Stage == len(f.plan.Stages)-1 && slices.Contains(f.missingParts, l.Node) {
 				from = append(from, l)
 			}
 		}
@@ -254,36 +267,35 @@ func (f *forward) holders() []*link {
 	return out
 }
 
-// Waits says what the call of a client waits for, in words; empty for one that has
-// ended.
+// Waits describes what a call is waiting for. It returns "" if the call has ended.
 func (c *Core) Waits(id uint64) string {
 	for _, f := range c.forwards {
 		if slices.ContainsFunc(f.calls, func(k call) bool { return k.id == id }) {
-			return c.waits(f)
+			return c.waitReason(f)
 		}
 	}
 	return ""
 }
 
-func (c *Core) waits(f *forward) string {
-	p := c.serving()
+func (c *Core) waitReason(f *forward) string {
+	p := c.servingPlan()
 	switch {
 	case f.plan != nil:
-		l := f.holders()[0]
+		l := f.blockingLinks()[0]
 		return fmt.Sprintf("stage %d on node %s", l.Stage, l.member.Name)
-	case p == nil && c.why != "":
-		return "a plan that runs: " + c.why
+	case p == nil && c.noPlanReason != "":
+		return "a plan that runs: " + c.noPlanReason
 	case p == nil:
 		return "the stages of the deployment"
-	case f.Exact && f.run.class != "" && !slices.ContainsFunc(c.plans, func(o *plan) bool { return o.up() && cmp.Or(o.gives, o.Class) == f.run.class }):
-		return fmt.Sprintf("a plan with numerics %s, which the run began with; the one that runs has %s", f.run.class, cmp.Or(p.gives, p.Class))
+	case f.Exact && f.run.class != "" && !slices.ContainsFunc(c.plans, func(o *plan) bool { return o.isUp() && cmp.Or(o.degradedClass, o.Class) == f.run.class }):
+		return fmt.Sprintf("a plan with numerics %s, which the run began with; the one that runs has %s", f.run.class, cmp.Or(p.degradedClass, p.Class))
 	}
-	if need := p.lacks(f.needs); need != "" {
+	if need := p.unmetNeed(f.needs); need != "" {
 		return "a plan with room for its " + need
 	}
 	return "one of the forwards before it"
 }
 
-func (c *Core) uses(r *run) bool {
+func (c *Core) isInUse(r *run) bool {
 	return r.held || slices.ContainsFunc(c.forwards, func(f *forward) bool { return f.run == r })
 }

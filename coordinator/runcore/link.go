@@ -8,52 +8,52 @@ import (
 	"slices"
 )
 
-// What links wait for, in ticks.
+// Intervals and timeouts of links, in ticks.
 const (
-	pingEvery = 5
-	silence   = 16  // without an answer to a ping: nobody is there
-	retry     = 16  // from a failed attach to the next
-	maxAttach = 120 // for a stage that is alive, but has to reach the next one first
-	apart     = 4   // so far are two signs of life that count
-	deaf      = 10  // without a sign of life from anybody: the endpoint may be cut off itself
+	pingInterval     = 5
+	pingTimeout      = 16  // for the answer to a ping or a probe
+	attachRetryDelay = 16  // from a failed attach to the next one
+	attachTimeout    = 120 // for a stage that answers probes, but must first reach the next stage
+	heartbeatSpacing = 4   // minimum time between two heartbeats that are counted
+	isolationTimeout = 10  // without a heartbeat from any node, the endpoint may be partitioned
 )
 
-const hangs = "holds a forward and does not compute"
+const stallReason = "holds a forward and does not compute"
 
 type state int
 
 const (
-	none state = iota
+	detached state = iota
 	attaching
 	up
 	down // until the next attach
 )
 
-// link is the newest session with one member of one stage.
+// link is the state of the latest session with one member of one stage.
 type link struct {
 	Link
-	member   Member
-	state    state
-	since    int    // the attach, or the failure
-	met      bool   // an attach has ended, well or not
-	asked    int    // the newest ping
-	signs    int    // of life until then, from all nodes
-	ping     uint64 // without an answer; 0: none
-	apart    uint64 // the ping beside a session that is silent; 0: it is not
-	asides   int    // when that was sent
-	answered bool   // that one
-	missed   Link   // the session of the peer that this node did not reach
-	missedAt uint64 // if the peer answers a later ping, it lives
+	member           Member
+	state            state
+	since            int    // tick at which the attach began or the link went down
+	tried            bool   // an attach has ended, successfully or not
+	pingedAt         int    // tick of the latest ping
+	heartbeatsAtPing int    // Core.heartbeats at that tick
+	ping             uint64 // number of the unanswered ping, or 0
+	probe            uint64 // number of the probe sent because the session is unresponsive, or 0
+	probedAt         int    // tick of that probe
+	probeAnswered    bool   // the node answered that probe
+	missedPeer       Link   // session of the peer that this node could not reach
+	missedAfter      uint64 // the peer is alive if it answers a ping with a higher number
 }
 
-// link finds what an event is about; nil for a session that was replaced.
-func (c *Core) link(of Link) (*plan, *link) {
+// findLink returns a link and its pipeline, or nil if the session was replaced or detached.
+func (c *Core) findLink(of Link) (*plan, *link) {
 	for _, p := range c.plans {
 		if p.Epoch != of.Epoch {
 			continue
 		}
 		for _, l := range p.links {
-			if l.Link == of && l.state != none {
+			if l.Link == of && l.state != detached {
 				return p, l
 			}
 		}
@@ -62,172 +62,178 @@ func (c *Core) link(of Link) (*plan, *link) {
 }
 
 func (c *Core) attach(l *link) {
-	l.Session, l.state, l.since, l.apart = c.next(), attaching, c.now, 0
-	c.do(Attach{l.Link, l.member.Incarnation})
-	c.pings(l)
+	l.Session, l.state, l.since, l.probe = c.nextID(), attaching, c.now, 0
+	c.emit(Attach{l.Link, l.member.Incarnation})
+	c.sendPing(l)
 }
 
-func (c *Core) pings(l *link) {
-	l.ping, l.asked, l.signs = c.next(), c.now, c.signs
-	c.do(Ping{l.Link, l.ping, l.state == attaching})
+func (c *Core) sendPing(l *link) {
+	l.ping, l.pingedAt, l.heartbeatsAtPing = c.nextID(), c.now, c.heartbeats
+	c.emit(Ping{l.Link, l.ping, l.state == attaching})
 }
 
-// doubt asks a node whose session is silent in another way. Nothing is given up before
-// that has no answer either, or the node lives and its session does not.
-func (c *Core) doubt(p *plan, l *link) {
-	switch past := c.now - l.asides; {
-	case l.apart == 0:
-		l.apart, l.asides, l.answered = c.next(), c.now, false
-		c.do(Ping{l.Link, l.apart, true})
-	case l.answered && past > pingEvery:
-		c.lost(p, l)
-	case past > silence:
+// probeUnresponsive probes a node outside its unresponsive session. If the node answers, only the
+// session is broken and is reopened. Otherwise the node is reported. In both cases the forwards in
+// flight are retried.
+func (c *Core) probeUnresponsive(p *plan, l *link) {
+	switch past := c.now - l.probedAt; {
+	case l.probe == 0:
+		l.probe, l.probedAt, l.probeAnswered = c.nextID(), c.now, false
+		c.emit(Ping{l.Link, l.probe, true})
+	case l.probeAnswered && past > pingInterval:
+		c.reconnect(p, l)
+	case past > pingTimeout:
 		l.state = down
-		c.ground(p)
-		c.ended(l, Silent, "does not answer")
+		c.requeueAll(p)
+		c.failLink(l, Silent, "does not answer")
 	}
 }
 
-// watch does what is due on a link.
-func (c *Core) watch(p *plan, l *link) {
-	silent := l.ping != 0 && c.now-l.asked > silence
+// checkLink sends the pings and applies the timeouts that are due on a link.
+func (c *Core) checkLink(p *plan, l *link) {
+	silent := l.ping != 0 && c.now-l.pingedAt > pingTimeout
 	switch past := c.now - l.since; {
-	case l.state == down && past >= retry:
+	case l.state == down && past >= attachRetryDelay:
 		c.attach(l)
 	case l.state == down:
 	case l.state == up && silent:
-		c.doubt(p, l)
+		c.probeUnresponsive(p, l)
 	case l.state == attaching && silent:
-		c.ended(l, Silent, "does not answer")
-	case l.state == attaching && past > maxAttach:
-		c.ended(l, Silent, "does not let the endpoint attach")
-	case l.ping == 0 && c.now-l.asked >= pingEvery:
-		c.pings(l)
+		c.failLink(l, Silent, "does not answer")
+	case l.state == attaching && past > attachTimeout:
+		c.failLink(l, Silent, "does not let the endpoint attach")
+	case l.ping == 0 && c.now-l.pingedAt >= pingInterval:
+		c.sendPing(l)
 	}
 }
 
-func (c *Core) attached(l *link, e Attached) {
+func (c *Core) handleAttached(l *link, e Attached) {
 	switch {
 	case l.state != attaching:
 	case e.Incarnation != l.member.Incarnation:
-		c.ended(l, Restarted, "was restarted")
+		c.failLink(l, Restarted, "was restarted")
 	default:
-		l.state, l.missed, l.met = up, Link{}, true
-		l.ping, l.asked = 0, c.now
-		c.sign()
+		l.state, l.missedPeer, l.tried = up, Link{}, true
+		l.ping, l.pingedAt = 0, c.now
+		c.recordHeartbeat()
 	}
 }
 
-func (c *Core) pong(l *link, number uint64) {
-	c.sign()
+func (c *Core) handlePong(l *link, number uint64) {
+	c.recordHeartbeat()
 	switch number {
 	case l.ping:
-		l.ping, l.apart = 0, 0
-	case l.apart:
-		l.answered = true
+		l.ping, l.probe = 0, 0
+	case l.probe:
+		l.probeAnswered = true
 	}
 	if l.state != up {
 		return
 	}
 	for _, p := range c.plans {
 		for _, o := range p.links {
-			if o.missed == l.Link && number > o.missedAt {
-				o.missed = Link{}
+			if o.missedPeer == l.Link && number > o.missedAfter {
+				o.missedPeer = Link{}
 				c.reportSuspect(o, Blame{Peer: l.Node, Why: "cannot reach node " + l.member.Name})
 			}
 		}
 	}
 }
 
-func (c *Core) down(p *plan, l *link, e Down) {
+func (c *Core) handleDown(p *plan, l *link, e Down) {
 	switch {
-	case l.state == up && e.Cause == Unready: // told to leave: asking again at once is of no use
+	case l.state == up && e.Cause == Unready: // the stage ended the session, so an immediate attach would fail
 		l.state, l.since = down, c.now
-		c.ground(p)
+		c.requeueAll(p)
 	case l.state == up:
-		c.lost(p, l)
+		c.reconnect(p, l)
 	case l.state != attaching:
 	case e.Peer != "":
-		c.miss(p, l, e.Peer)
+		c.handleUnreachablePeer(p, l, e.Peer)
 	default:
-		c.ended(l, e.Cause, e.Why)
+		c.failLink(l, e.Cause, e.Why)
 	}
 }
 
-// lost ends a link that was up; what flies on its plan waits again. Nobody is
-// blamed before the next attach has failed too.
-func (c *Core) lost(p *plan, l *link) {
+// reconnect handles the loss of a link that was up. It requeues the pipeline's forwards and
+// attaches again. The node is reported only if that attach fails too.
+func (c *Core) reconnect(p *plan, l *link) {
 	l.state = down
-	c.ground(p)
+	c.requeueAll(p)
 	c.attach(l)
 }
 
-// broken is a node whose device does not compute.
-func (c *Core) broken(p *plan, l *link, why string) {
+// reportStalled reports a node that answers pings but does not compute, and requeues the pipeline's
+// forwards.
+func (c *Core) reportStalled(p *plan, l *link, why string) {
 	l.state, l.since = down, c.now
-	c.ground(p)
+	c.requeueAll(p)
 	c.reportSuspect(l, Blame{Why: why})
 }
 
-// ended takes an attach that came to nothing.
-func (c *Core) ended(l *link, cause Cause, why string) {
-	l.state, l.since, l.met = down, c.now, true
+// failLink marks a link as down after a failed attach or probe. It reports the node unless the
+// cause is Unready.
+func (c *Core) failLink(l *link, cause Cause, why string) {
+	l.state, l.since, l.tried = down, c.now, true
 	if cause == Unready {
-		c.why = "node " + l.member.Name + ": " + why
+		c.noPlanReason = "node " + l.member.Name + ": " + why
 		return
 	}
-	c.reportSuspect(l, Blame{Why: why, Silent: true, Alone: cause == Silent && c.alone(l)})
+	c.reportSuspect(l, Blame{Why: why, Silent: true, Alone: cause == Silent && c.mayBePartitioned(l)})
 }
 
-// sign notes that somebody is heard.
-func (c *Core) sign() {
-	if c.heard = c.now; c.now-c.counted >= apart {
-		c.signs, c.counted = c.signs+1, c.now
+// recordHeartbeat records that some node has answered.
+func (c *Core) recordHeartbeat() {
+	if c.lastHeard = c.now; c.now-c.lastCounted >= heartbeatSpacing {
+		c.heartbeats, c.lastCounted = c.heartbeats+1, c.now
 	}
 }
 
-// alone says that nobody else was heard all the time that a silent node had.
-func (c *Core) alone(l *link) bool { return c.deaf > l.asked || c.signs < l.signs+2 }
+// mayBePartitioned reports whether the other nodes were also silent at some point since the link's
+// last ping, or sent fewer than two heartbeats.
+func (c *Core) mayBePartitioned(l *link) bool {
+	return c.lastIsolated > l.pingedAt || c.heartbeats < l.heartbeatsAtPing+2
+}
 
-// miss takes an attach that failed as the node did not reach a peer. If that
-// happens twice, and the peer then shows in the same session that it lives, the
-// pair is blamed.
-func (c *Core) miss(p *plan, l *link, peer string) {
-	l.state, l.since, l.met = down, c.now-retry+pingEvery, true // the proof needs the next attach
+// handleUnreachablePeer handles an attach that failed because the node could not reach a peer. If
+// this happens twice and the peer then answers a ping on the same session, handlePong reports the
+// pair.
+func (c *Core) handleUnreachablePeer(p *plan, l *link, peer string) {
+	l.state, l.since, l.tried = down, c.now-attachRetryDelay+pingInterval, true // attach again soon, to confirm
 	for _, o := range p.links {
-		if o.Node == peer && o.Stage == l.Stage+1 && o.state == up && o.Session < l.Session { // it was up all the time
-			if l.missedAt = c.count; l.missed != o.Link {
-				l.missed, l.missedAt = o.Link, math.MaxUint64 // once is no proof
+		if o.Node == peer && o.Stage == l.Stage+1 && o.state == up && o.Session < l.Session { // the peer was up during the whole attach
+			if l.missedAfter = c.lastID; l.missedPeer != o.Link {
+				l.missedPeer, l.missedAfter = o.Link, math.MaxUint64 // one failure is not enough
 			}
 		}
 	}
 }
 
-// blame is for one incarnation: placement may use the next.
+// reportSuspect emits a Blame for the current incarnation of a link's node.
 func (c *Core) reportSuspect(l *link, b Blame) {
-	c.why = "node " + l.member.Name + " " + b.Why
+	c.noPlanReason = "node " + l.member.Name + " " + b.Why
 	b.Epoch, b.Pipeline, b.Node, b.Incarnation = l.Epoch, l.Pipeline, l.Node, l.member.Incarnation
-	c.do(b)
+	c.emit(b)
 }
 
-// hanging finds a stage that holds a forward too long while its node is alive. A
-// slow one has longer each time, so that it comes to an end where nothing else can
-// be had.
-func (c *Core) hanging(p *plan) {
-	silent := slices.ContainsFunc(p.links, func(l *link) bool { return l.ping != 0 && c.now-l.asked > pingEvery })
-	for _, f := range p.flights {
+// checkStalls reports a stage that holds a forward too long although its node answers. The timeout
+// doubles with each stall of the forward, up to a factor of 64, so that a slow stage can finish if no
+// other node can take over.
+func (c *Core) checkStalls(p *plan) {
+	silent := slices.ContainsFunc(p.links, func(l *link) bool { return l.ping != 0 && c.now-l.pingedAt > pingInterval })
+	for _, f := range p.inFlight {
 		if f != nil && silent {
-			f.moved = c.now // it may have, unheard
+			f.lastProgress = c.now // an unresponsive node may have made progress
 		}
-		if f == nil || p.Patience == 0 || c.now-f.moved <= p.Patience<<min(f.hung, 6) {
+		if f == nil || p.Patience == 0 || c.now-f.lastProgress <= p.Patience<<min(f.stalls, 6) {
 			continue
 		}
-		f.hung++
-		for _, l := range f.holders() {
+		f.stalls++
+		for _, l := range f.blockingLinks() {
 			if l.state == up {
-				c.broken(p, l, hangs)
+				c.reportStalled(p, l, stallReason)
 			}
 		}
-		return // nothing flies there any more
+		return // the pipeline's forwards were requeued
 	}
 }

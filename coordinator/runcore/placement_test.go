@@ -13,7 +13,7 @@ func (w *world) underSuspicion(b Blame) {
 	if w.frozen[coordinator] > lately {
 		lately -= 125 // it reads what happened while it was frozen
 	}
-	if b.Why == "was restarted" || b.Why == hangs { // whenever it was; a forward that hung has more time each time
+	if b.Why == "was restarted" || b.Why == stallReason { // whenever it was; a forward that hung has more time each time
 		lately = 1
 	}
 	was := func(until int) bool { return until >= lately && until > 0 }

@@ -3,41 +3,40 @@
 
 package runcore
 
-// Member is one process that shares a stage.
+// Member is one of the processes that compute a stage.
 type Member struct {
-	Node        string // its id
-	Name        string // as people call it
-	Incarnation string // one life of the process
+	Node        string // node id
+	Name        string // node name, for messages
+	Incarnation string // changes whenever the process restarts
 }
 
-// Plan says where a deployment runs: a pipeline of stages, of which a deployment may
-// have several at a time, each with a Plan of its own and the same epoch. As an event:
-// all its stages have loaded. The number of a plan only rises; a deployment that is made
-// again has a Core of its own.
+// Plan describes one pipeline of stages. A deployment may have several at a time, each with its own
+// Plan and the same epoch. As an event, it reports that all its stages have loaded. Epochs only
+// increase: a deployment that is created again gets a new Core.
 type Plan struct {
 	Epoch    uint64
 	Pipeline int
-	Stages   [][]Member // who shares each stage
-	Slots    int        // forwards in flight
-	Class    string     // of its numerics: equal classes compute equal bits
-	Room     Needs      // the most that a forward may need
-	// Patience is how many ticks a stage may have a forward, the wait for those
-	// before it included. One that holds it longer hangs. 0 is no bound.
+	Stages   [][]Member // members of each stage
+	Slots    int        // maximum number of forwards in flight
+	Class    string     // numerics class: equal classes give bit-identical output
+	Room     Needs      // upper limits for a forward's needs
+	// Patience is the stall timeout in ticks: how long a stage may hold a forward, including the time
+	// in its queue. 0 disables the timeout.
 	Patience int
-	// Takes is how long a forward takes here, and Every how much later the next one is
-	// done, in any unit that all pipelines of an epoch have in common.
+	// Takes is the latency of one forward, and Every is the interval between the results of consecutive
+	// forwards. All pipelines of an epoch must use the same unit.
 	Takes, Every int
-	// Branches is how many pipelines there are, where each of them computes other bits
-	// and so has a branch of each run to itself. 0: a forward flies on any.
+	// Branches is the number of pipelines if their numerics differ. Each branch of a run is then pinned
+	// to one pipeline. 0 means that branches are not pinned.
 	Branches int
 }
 
-// Needs are what a forward asks of a plan, by name: its size in the words of the
-// model, and 1 for each LoRA that must be loaded.
+// Needs are a forward's requirements, by name: its size in the model's dimensions, and 1 for each
+// LoRA that must be loaded.
 type Needs map[string]int64
 
-// lacks is the first need that the plan has no room for; empty: it takes the forward.
-func (p *Plan) lacks(n Needs) string {
+// unmetNeed returns the alphabetically first need that the plan does not meet, or "".
+func (p *Plan) unmetNeed(n Needs) string {
 	lacks := ""
 	for what, much := range n {
 		if much > p.Room[what] && (lacks == "" || what < lacks) {
@@ -47,17 +46,17 @@ func (p *Plan) lacks(n Needs) string {
 	return lacks
 }
 
-// Link is one session of the endpoint with one member of one stage of one plan.
+// Link identifies one session of the endpoint with one member of one stage of one plan.
 type Link struct {
 	Epoch    uint64
 	Pipeline int
-	Stage    int // of the pipeline
+	Stage    int // index within the pipeline
 	Node     string
 	Session  uint64
 }
 
-// Attempt is one flight of a forward on one plan: what its frames carry. The
-// sequence of a slot only rises.
+// Attempt identifies one execution of a forward on one pipeline. The forward's frames carry it. The
+// sequence number of a slot only increases.
 type Attempt struct {
 	Epoch    uint64
 	Pipeline int
@@ -65,11 +64,11 @@ type Attempt struct {
 	Sequence uint64
 }
 
-// Forward is all that one output depends on, and which numerics it may have.
-// Equal ones have equal outputs.
+// Forward identifies everything that an output depends on, and the numerics that it may have. Equal
+// values have equal outputs.
 type Forward struct {
 	Run          string // CLIENT/NAME
 	Step, Branch uint32
 	Inputs       string // digest of inputs, conditioning, sizes and strengths
-	Exact        bool   // only with the numerics that the run began with
+	Exact        bool   // accept only the numerics class that the run began with
 }

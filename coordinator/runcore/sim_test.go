@@ -43,7 +43,7 @@ const (
 	healed = 120
 	quiet  = 240
 	over   = 500
-	end    = over + rest + 20
+	end    = over + idleTimeout + 20
 )
 
 // Who there is: five nodes, and the coordinator.

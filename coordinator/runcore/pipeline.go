@@ -1,0 +1,112 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package runcore
+
+import (
+	"cmp"
+	"slices"
+)
+
+// choosePipeline returns the pipeline that would finish a forward first, and a free slot on it. It
+// returns nil if the forward must wait for a slot, for stages to attach, or for another plan.
+func (c *Core) choosePipeline(f *forward) (best *plan, slot int) {
+	for _, p := range c.candidates {
+		if f.Exact && f.run.class != "" && f.run.beganDegraded != p && !c.mayProduce(p, f.run.class) || p.unmetNeed(f.needs) != "" || !f.matchesAffinity(p, c.candidates) {
+			continue
+		}
+		if best == nil || f.comparePipelines(p, best) < 0 {
+			best = p
+		}
+	}
+	if best == nil {
+		return nil, -1
+	}
+	if slot = best.readySlot(); slot < 0 {
+		best.queued++
+		return nil, -1
+	}
+	return best, slot
+}
+
+// degradedRetryDelay is the number of ticks after which a pipeline that answered without one of its
+// members is tried for its planned numerics class again. The member may be back by then.
+const degradedRetryDelay = 40
+
+// mayProduce reports whether a pipeline's next answer may have a numerics class.
+func (c *Core) mayProduce(p *plan, class string) bool {
+	return class == cmp.Or(p.degradedClass, p.Class) || class == p.Class && c.now >= p.retryPlannedAt
+}
+
+// readySlot returns a slot in which an attempt can start now, or -1.
+func (p *plan) readySlot() int {
+	if !p.isUp() {
+		return -1
+	}
+	return p.freeSlot()
+}
+
+// comparePipelines returns a negative number if p suits the forward better than q. It prefers, in
+// this order, a pipeline on which the forward did not last fail, an earlier finish, a free slot,
+// and the branch's last pipeline, which has its conditioning.
+func (f *forward) comparePipelines(p, q *plan) int {
+	at := f.run.lastPipeline[f.Branch%trackedBranches] - 1
+	return cmp.Or(
+		trueFirst(f.lastFailedOn == q, f.lastFailedOn == p),
+		cmp.Compare(p.finishTime(), q.finishTime()),
+		trueFirst(p.readySlot() >= 0, q.readySlot() >= 0),
+		trueFirst(at == p.Pipeline, at == q.Pipeline),
+	)
+}
+
+// trueFirst compares two booleans so that true sorts before false.
+func trueFirst(p, q bool) int {
+	switch {
+	case p == q:
+		return 0
+	case p:
+		return -1
+	}
+	return 1
+}
+
+// finishTime estimates how long one more forward would take, in the unit of Plan.Takes.
+func (p *plan) finishTime() int {
+	before := p.queued
+	for _, f := range p.inFlight {
+		if f != nil {
+			before++
+		}
+	}
+	return max(p.Takes, 1) + before*max(p.Every, 1)
+}
+
+// matchesAffinity reports whether a forward may use a pipeline. If branches are pinned, it must be
+// the branch's own. Otherwise it must have the run's numerics class. If no pipeline qualifies, any
+// may be used.
+func (f *forward) matchesAffinity(p *plan, pipelines []*plan) bool {
+	own := func(p *plan) bool {
+		if p.Branches > 0 {
+			return p.Pipeline == int(f.Branch)%p.Branches
+		}
+		return p.Class == cmp.Or(f.run.lastClass, f.run.class)
+	}
+	return own(p) || !slices.ContainsFunc(pipelines, own)
+}
+
+// attachGrace is the number of ticks for which forwards wait for a pipeline that is attaching for
+// the first time, although another one already serves.
+const attachGrace = 4
+
+// isAlmostUp reports whether each link of a pipeline is up, or began its first attach within
+// attachGrace.
+func (c *Core) isAlmostUp(p *plan) bool {
+	return p.active && !slices.ContainsFunc(p.links, func(l *link) bool {
+		return l.state != up && (l.state != attaching || l.tried || c.now-l.since > attachGrace)
+	})
+}
+
+// isUp reports whether all links of a pipeline are attached.
+func (p *plan) isUp() bool {
+	return !slices.ContainsFunc(p.links, func(l *link) bool { return l.state != up })
+}
