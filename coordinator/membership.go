@@ -35,9 +35,9 @@ type Members interface {
 type Council struct {
 	pb.UnimplementedCoordinatorsServer
 	Store *store.Store
-	Etcd  Members // nil where the state is elsewhere
+	Etcd  Members // nil with an external etcd
 	Self  string  // id
-	// All are the coordinators as they were known last.
+	// All returns the last known list of coordinators.
 	All func() []*pb.CoordinatorRecord
 	// Answers reports whether the coordinator with an id is reachable at an address.
 	Answers func(ctx context.Context, address, id string) bool
@@ -154,7 +154,12 @@ func failureTolerance(all []*pb.CoordinatorStatus) uint32 {
 	return uint32(max(0, answering-(voting/2+1)))
 }
 
-// RemoveCoordinator implements distorchv1.CoordinatorsServer.
+// RemoveCoordinator implements distorchv1.CoordinatorsServer. It marks another coordinator as
+// removed, removes its etcd member, and deletes its record.
+//
+// It has no quorum check of its own. The embedded etcd refuses a removal that would lose the quorum
+// (see store.Embedded.Remove), and the mark is then deleted again. With an external etcd,
+// coordinators are not etcd members, so removing one cannot affect the quorum.
 func (c *Council) RemoveCoordinator(ctx context.Context, req *pb.RemoveCoordinatorRequest) (*pb.RemoveCoordinatorResponse, error) {
 	if err := requireOperator(ctx); err != nil {
 		return nil, toStatus(err)
@@ -170,7 +175,7 @@ func (c *Council) RemoveCoordinator(ctx context.Context, req *pb.RemoveCoordinat
 	case r.Id == c.Self:
 		return nil, toStatus(invalid("coordinator %s cannot remove itself; send the request to another one with --coordinator", req.GetName()))
 	}
-	// First, so that it does not come back with the token that it came with before.
+	// Write the mark first, so that the coordinator cannot rejoin with its old token.
 	if err := retryWrite(ctx, func(ctx context.Context) error {
 		_, err := store.Put(ctx, c.Store, store.RemovedKey(r.Id), &pb.RemovedRecord{Name: r.Name, SinceUnix: time.Now().Unix()})
 		return err

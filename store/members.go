@@ -30,16 +30,16 @@ import (
 
 const (
 	maxLearners     = 8
-	peerReadTimeout = 5 * time.Minute // as etcd's own
+	peerReadTimeout = 5 * time.Minute // the same as etcd's default
 	peerAnswerTime  = time.Second
-	// settleTime is how long etcd may take to notice who is there and who is not, before
-	// it lets a member go.
+	// settleTime is how long Remove retries. etcd counts a member towards the quorum only after it has
+	// been connected for 5 s.
 	settleTime  = 8 * time.Second
 	settlePause = 200 * time.Millisecond
-	// changeTime is how long most of the members may take to agree on one change of who
-	// they are: one that was on its way to a leader that died is lost without an answer.
+	// changeTime bounds one membership change. A proposal that was sent to a failed leader is lost
+	// without an answer.
 	changeTime = 3 * time.Second
-	// sayWaiting is how often a member says that it waits for most of the others.
+	// sayWaiting is the interval at which a member logs that it is waiting for a quorum.
 	sayWaiting = 30 * time.Second
 )
 
@@ -48,21 +48,23 @@ const (
 type Member struct {
 	ID    uint64
 	Name  string   // empty until it has started once
-	Peers []string // URLs at which the others reach it
+	Peers []string // URLs at which the other members reach it
 	Votes bool
 }
 
-// ErrMemberAway is returned when the members cannot change because one of them does
-// not answer.
+// ErrMemberAway is returned when the membership cannot change because a member is unreachable or
+// has not started.
 var ErrMemberAway = errors.New("one of the coordinators does not answer; start it, or remove it for good with `distorch coordinators remove`")
 
-// errJoining is an ErrMemberAway: two that begin at once would each miss the other.
+// errJoining wraps ErrMemberAway. Members join one at a time, because two that start together would
+// not know of each other.
 var errJoining = fmt.Errorf("another coordinator is just joining: %w", ErrMemberAway)
 
-// errNoMajority is an ErrUnavailable: a change of the members that most of them did not take.
+// errNoMajority wraps ErrUnavailable. It reports that no quorum accepted a membership change in
+// time.
 var errNoMajority = fmt.Errorf("%w: no quorum of coordinators agreed within %v; `distorch coordinators` shows the unreachable ones: start them and try again", ErrUnavailable, changeTime)
 
-// joinTime is how long a member may take from being taken in to its start.
+// joinTime is how long an admitted member may take to start before another one may replace it.
 const joinTime = 20 * time.Second
 
 // peerListener serves the port for other etcd members. It is closed while there are none.
@@ -71,7 +73,7 @@ type peerListener struct {
 	done   chan struct{}
 }
 
-// Members are all members, as this one knows them.
+// Members returns all members that this member knows of.
 func (e *Embedded) Members() []Member {
 	var out []Member
 	for _, m := range e.etcd.Server.Cluster().Members() {
@@ -80,7 +82,7 @@ func (e *Embedded) Members() []Member {
 	return out
 }
 
-// Member is this one.
+// Member returns this member.
 func (e *Embedded) Member() Member {
 	id := uint64(e.etcd.Server.MemberID())
 	all := e.Members()
@@ -96,14 +98,14 @@ func hasMemberLog(dir string) bool {
 	return err == nil && len(logs) > 0
 }
 
-// peerTLS is how members know each other: by a certificate of etcd's, whose address
-// may have changed since.
+// peerTLS returns the TLS settings between members. They verify the fixed name identity.EtcdHost
+// instead of an address, because a member's address may change.
 func peerTLS(client transport.TLSInfo) transport.TLSInfo {
 	client.AllowedHostnames, client.ServerName = []string{identity.EtcdHost}, identity.EtcdHost
 	return client
 }
 
-// listenPeers opens the port for other members; openPeerPort serves it.
+// listenPeers opens the port for other members. openPeerPort serves it.
 func (e *Embedded) listenPeers() error {
 	if e.peers != nil {
 		return nil
@@ -139,7 +141,7 @@ func (e *Embedded) openPeerPort() error {
 	e.peerListener = d
 	go func() {
 		defer close(d.done)
-		_ = d.server.Serve(e.peers) //nolint:errcheck // it ends when it is closed
+		_ = d.server.Serve(e.peers) //nolint:errcheck // Serve returns an error when it is closed
 	}()
 	return nil
 }
@@ -148,20 +150,19 @@ func (e *Embedded) openPeerPort() error {
 func (e *Embedded) closePeerPort() {
 	switch {
 	case e.peerListener != nil:
-		_ = e.peerListener.server.Close() //nolint:errcheck // nobody is left to tell
+		_ = e.peerListener.server.Close() //nolint:errcheck // the member is shutting down
 		<-e.peerListener.done
 	case e.peers != nil:
-		_ = e.peers.Close() //nolint:errcheck // nobody has used it
+		_ = e.peers.Close() //nolint:errcheck // the listener was never used
 	}
 }
 
-// Reach tells the others at which address this member is reached, if that is another
-// than they know.
+// Reach publishes this member's peer address to the other members if it has changed.
 func (e *Embedded) Reach(ctx context.Context) error {
 	e.changing.Lock()
 	defer e.changing.Unlock()
 	if e.peerListener == nil {
-		return nil // there are none
+		return nil // there are no other members
 	}
 	return e.reach(ctx)
 }
@@ -175,8 +176,8 @@ func (e *Embedded) reach(ctx context.Context) error {
 	return explainMembers("update this member's address", change(ctx, e.etcd.Server.UpdateMember, moved))
 }
 
-// Admit takes a member in that is reached at a URL, without a vote at first, and returns
-// what it starts with. One of that name or URL which was a member before begins again.
+// Admit adds the member at a peer URL as a learner (a member without a vote), and returns the
+// member list that it needs to start. It first removes an earlier member with the same name or URL.
 func (e *Embedded) Admit(ctx context.Context, name, at string) ([]Member, error) {
 	u, err := types.NewURLs([]string{at})
 	if err != nil || u[0].Scheme != "https" {
@@ -196,7 +197,7 @@ func (e *Embedded) Admit(ctx context.Context, name, at string) ([]Member, error)
 		case m.ID == e.Member().ID && (here || m.Name == name):
 			return nil, fmt.Errorf("%s is this coordinator itself; give the other one an address of its own with --address", at)
 		case here && m.Name == "" && !m.Votes:
-			return e.Members(), nil // it has asked before, and did not start
+			return e.Members(), nil // it was already admitted, but has not started
 		case m.Name == "" && e.expected(m.ID, time.Now()):
 			return nil, errJoining
 		case here || m.Name == name || m.Name == "":
@@ -212,7 +213,8 @@ func (e *Embedded) Admit(ctx context.Context, name, at string) ([]Member, error)
 	return e.Members(), nil
 }
 
-// expected says whether a member that has not started may still do so.
+// expected reports whether an admitted member is still within joinTime, counted from the first call
+// with its id. It needs e.changing.
 func (e *Embedded) expected(id uint64, now time.Time) bool {
 	if e.joining != id {
 		e.joining, e.since = id, now
@@ -220,7 +222,15 @@ func (e *Embedded) expected(id uint64, now time.Time) bool {
 	return now.Sub(e.since) < joinTime
 }
 
-// Remove takes a member out for good. Its data is of no use afterwards.
+// Remove removes a member permanently, which makes its data unusable. Removing an unknown member
+// succeeds.
+//
+// The quorum check before a removal is etcd's own: StrictReconfigCheck, which is on by default (see
+// mayRemoveMember in etcdserver). etcd refuses to remove a voter if the remaining voters that have
+// started are not a quorum. It refuses to remove a connected voter if the remaining connected
+// voters are not a quorum. Remove reports both as ErrMemberAway, the second after retrying for
+// settleTime. A removal that passes the check but is not committed by a quorum returns
+// ErrUnavailable.
 func (e *Embedded) Remove(ctx context.Context, id uint64) error {
 	began := time.Now()
 	for {
@@ -238,18 +248,20 @@ func (e *Embedded) Remove(ctx context.Context, id uint64) error {
 	}
 }
 
-// change has the members agree on a change of who they are, or says in time that they do
-// not: etcd itself waits for an answer as long as its caller does.
+// change proposes a membership change. It returns errNoMajority after changeTime, because etcd
+// itself waits as long as the context allows.
 func change[T any](ctx context.Context, agree func(context.Context, T) ([]*membership.Member, error), to T) error {
 	once, cancel := context.WithTimeout(ctx, changeTime)
 	defer cancel()
 	_, err := agree(once, to)
 	if err != nil && once.Err() != nil && ctx.Err() == nil {
-		return errNoMajority // etcd has a name of its own for each way to get there
+		return errNoMajority // etcd reports a timeout with several different errors
 	}
 	return err
 }
 
+// explainMembers prefixes an error with the failed operation. It maps the refusals of etcd's quorum
+// check to ErrMemberAway, and timeouts and a missing leader to ErrUnavailable.
 func explainMembers(what string, err error) error {
 	switch {
 	case err == nil:
@@ -262,9 +274,9 @@ func explainMembers(what string, err error) error {
 	return fmt.Errorf("%s: %w", what, err)
 }
 
-// Vote gives this member a vote where that makes the state safer, and says whether it
-// has one. Two that vote are worse than one, as either's loss stops both: votes are
-// given in pairs. A member without one has everything all the same.
+// Vote promotes this member to a voter if that improves fault tolerance, and reports whether it is
+// a voter. Learners are promoted in pairs, because with two voters the loss of either one loses the
+// quorum. A learner still replicates all data.
 func (e *Embedded) Vote(ctx context.Context) (bool, error) {
 	self, all := e.Member(), e.Members()
 	if self.Votes {
@@ -275,12 +287,13 @@ func (e *Embedded) Vote(ctx context.Context) (bool, error) {
 	}
 	err := change(ctx, e.etcd.Server.PromoteMember, self.ID)
 	if errors.Is(err, etcderrors.ErrLearnerNotReady) {
-		return false, nil // it still reads what there is
+		return false, nil // it is still catching up with the leader
 	}
 	return err == nil, explainMembers("promote this member to a voter", err)
 }
 
-// mayVote decides from all members whether one that has no vote should have one.
+// mayVote reports whether a learner should be promoted: the number of voters is even, or another
+// learner is reachable and can be promoted next.
 func mayVote(all []Member, self uint64, answers func(Member) bool) bool {
 	votes, other := 0, false
 	for _, m := range all {
@@ -312,7 +325,7 @@ func (e *Embedded) isReachable(ctx context.Context, m Member) bool {
 	return false
 }
 
-// join has a new member begin with what the others have.
+// join requests admission to an existing cluster and configures etcd to start as its member.
 func (e *Embedded) join(ctx context.Context, c *embed.Config) error {
 	if err := e.listenPeers(); err != nil {
 		return err
@@ -388,13 +401,13 @@ func (e *Embedded) unreachableMembers(ctx context.Context) []string {
 	return out
 }
 
-// Away are the other members that do not answer.
+// Away returns the other members that are unreachable.
 func (e *Embedded) Away(ctx context.Context) []Member {
 	self := e.Member().ID
 	return slices.DeleteFunc(e.Members(), func(m Member) bool { return m.ID == self || e.isReachable(ctx, m) })
 }
 
-// Led says whether the members have a leader: without one nothing can be written.
+// Led reports whether etcd has a leader. Writes need one.
 func (e *Embedded) Led() bool { return e.etcd.Server.Leader() != 0 }
 
 // LostError reports that the coordinators have lost their quorum, so that nothing can be written. It matches
@@ -409,13 +422,13 @@ func (e *LostError) Error() string {
 	return "no quorum: most coordinators are unreachable" + who + ": deployments keep running, but nothing can be changed until one of them is back"
 }
 
-// Is makes it an ErrUnavailable.
+// Is reports whether target is ErrUnavailable.
 func (e *LostError) Is(target error) bool { return target == ErrUnavailable }
 
-// ErrRemoved is why a member ended that the others have removed.
+// ErrRemoved reports that this member stopped because it was removed from the cluster.
 var ErrRemoved = errors.New("this coordinator was removed from its cluster; to add it back, run `distorch coordinator --join` with a token from `distorch token create --for-coordinator`")
 
-// Done is closed when the server has ended, by Close or by itself.
+// Done returns a channel that is closed when the server has stopped for any reason.
 func (e *Embedded) Done() <-chan struct{} { return e.etcd.Server.StopNotify() }
 
 // stopCause returns why etcd stopped serving: an error of its listeners, unless it was stopped.
@@ -428,8 +441,8 @@ func (e *Embedded) stopCause(err error) error {
 	}
 }
 
-// Ended says why it ended by itself: one of several does when the others do not know it
-// any more, unless it says something else.
+// Ended returns why the server stopped without a call of Close. Unless etcd reported a fatal error,
+// a member of a cluster of several is assumed to have been removed.
 func (e *Embedded) Ended() error {
 	select {
 	case err := <-e.fatal:
