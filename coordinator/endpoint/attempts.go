@@ -15,10 +15,10 @@ import (
 	"github.com/distorch/distorch/transport"
 )
 
-// ask takes a forward from a caller.
-func (o *owner) ask(c *call) {
+// enqueue registers a call and passes its forward to the core.
+func (o *owner) enqueue(c *call) {
 	f := c.forward
-	if h := o.holds[c.key.Run]; f.failsFast() {
+	if h := o.pinned[c.key.Run]; f.failsFast() {
 		switch {
 		case h == nil:
 			c.done <- outcome{err: errEnded}
@@ -28,8 +28,8 @@ func (o *owner) ask(c *call) {
 			return
 		}
 	}
-	o.counted++
-	c.id = o.counted
+	o.lastCallID++
+	c.id = o.lastCallID
 	o.calls[c.id] = c
 	needs := runcore.Needs{}
 	for _, id := range f.LoRAs {
@@ -43,22 +43,22 @@ func (o *owner) ask(c *call) {
 	}
 }
 
-// leave ends a call whose caller has gone, and says what it waited for.
-func (o *owner) leave(c *call) (waited string) {
+// cancelCall cancels a call whose caller has given up, and returns what it was waiting for.
+func (o *owner) cancelCall(c *call) (waited string) {
 	if o.calls[c.id] != c {
 		return ""
 	}
 	waited = o.core.Waits(c.id)
-	if c.last != nil {
-		waited += "; last: " + c.last.Error()
+	if c.lastErr != nil {
+		waited += "; last: " + c.lastErr.Error()
 	}
 	delete(o.calls, c.id)
 	o.step(runcore.Cancel{Call: c.id})
 	return waited
 }
 
-// waiting is a call that waits for a forward.
-func (o *owner) waiting(f runcore.Forward) *call {
+// findCall returns any call that waits for a forward, or nil.
+func (o *owner) findCall(f runcore.Forward) *call {
 	for _, c := range o.calls {
 		if c.key == f {
 			return c
@@ -67,158 +67,162 @@ func (o *owner) waiting(f runcore.Forward) *call {
 	return nil
 }
 
-// write begins an attempt.
-func (o *owner) write(a runcore.Write) {
+// startAttempt prepares an attempt in its slot. sendReady sends it once the stages have its run and
+// conditioning.
+func (o *owner) startAttempt(a runcore.Write) {
 	p, slot := o.plans[pipelineOf(a.Link)], a.Attempt.Slot
-	c := o.waiting(a.Forward)
-	if c == nil { // it has ended since
+	c := o.findCall(a.Forward)
+	if c == nil { // the call has ended in the meantime
 		return
 	}
-	if c.flown {
-		o.server.cfg.Events.Emit(event.ForwardRepeated{Deployment: o.name, Run: c.forward.Run, Step: c.forward.Step, Why: c.delayed()})
+	if c.attempted {
+		o.server.cfg.Events.Emit(event.ForwardRepeated{Deployment: o.name, Run: c.forward.Run, Step: c.forward.Step, Why: c.retryReason()})
 	}
-	c.flown = true
-	p.clear(slot)
-	f := &flight{Attempt: a.Attempt, forward: a.Forward, call: c, began: time.Now(), timing: make([]*pb.StageTiming, len(p.stages)), lost: map[string]string{}}
-	err := c.forward.fits(p.Plan)
+	c.attempted = true
+	p.clearSlot(slot)
+	f := &attempt{Attempt: a.Attempt, forward: a.Forward, call: c, began: time.Now(), timing: make([]*pb.StageTiming, len(p.stages)), lost: map[string]string{}}
+	err := c.forward.checkPlan(p.Plan)
 	if err == nil && c.inputs.epoch != p.Plan.Epoch {
-		c.inputs, err = o.server.inputs(p.Deployment, c.forward)
+		c.inputs, err = o.server.encodeInputs(p.Deployment, c.forward)
 	}
 	if err == nil {
-		f.staged, err = p.stage(c.key.Run, c.forward.Dims, c.forward.Conditioning)
+		f.run, err = p.ensureRun(c.key.Run, c.forward.Dims, c.forward.Conditioning)
 	}
 	if err != nil {
-		o.finish(func(c *call) bool { return c.key == a.Forward }, err)
+		o.failCalls(func(c *call) bool { return c.key == a.Forward }, err)
 		return
 	}
-	l := c.inputs.lengths
+	l := c.inputs.layouts
 	f.shape, f.bytes = l.outputShape, l.outputBytes
 	f.conditioning = padConcat(p.Plan, l.conditioning, c.conditioning)
-	f.ctx, f.end = context.WithCancel(o.server.ctx)
-	f.staged.flying++
-	p.flights[slot] = f
+	f.ctx, f.cancel = context.WithCancel(o.server.ctx)
+	f.run.inFlight++
+	p.attempts[slot] = f
 	p.outputs[slot].expect(a.Attempt.Sequence, l.output)
-	o.launch(p)
+	o.sendReady(p)
 }
 
-// delayed is why a forward begins again.
-func (c *call) delayed() string {
+// retryReason returns why a forward is being retried.
+func (c *call) retryReason() string {
 	switch {
-	case c.placed != "":
-		return c.placed
-	case c.last != nil:
-		return c.last.Error()
+	case c.planMessage != "":
+		return c.planMessage
+	case c.lastErr != nil:
+		return c.lastErr.Error()
 	}
 	return "its plan was lost"
 }
 
-// launch sends what the stages are ready for.
-func (o *owner) launch(p *placed) {
-	for _, f := range p.flights {
-		if f == nil || f.sent || o.waiting(f.forward) == nil { // nobody wants it any more
+// sendReady sends the attempts whose run and conditioning the stages have accepted, and sends those
+// first where they are missing. It also notifies pinned runs that are waiting for the stages.
+func (o *owner) sendReady(p *pipeline) {
+	for _, f := range p.attempts {
+		if f == nil || f.sent || o.findCall(f.forward) == nil { // empty, already sent, or cancelled
 			continue
 		}
-		if first := o.starved(p); first != nil && first != f {
+		if first := o.starvedAttempt(p); first != nil && first != f {
 			continue
 		}
-		ready, fault := p.prepared(f.staged, f.call.forward.Conditioning, f.conditioning)
+		ready, fault := p.prepare(f.run, f.call.forward.Conditioning, f.conditioning)
 		switch {
 		case fault != nil && isOutOfMemory(fault) && o.evictFor(p, f):
 		case fault != nil:
-			f.sent = true // it ends
-			o.failed(f, fault)
-			o.retry(p.sessions[fault.Stage].link, f, fault.Reason)
+			f.sent = true // do not send it: the attempt has failed
+			o.recordAttemptError(f, fault)
+			o.scheduleRetry(p.sessions[fault.Stage].link, f, fault.Reason)
 		case ready:
 			f.sent = true
-			o.send(p, f)
+			o.sendInputs(p, f)
 		}
-		if f.starved && f.sent { // the attempts before it in the list have waited too
+		if f.starved && f.sent { // attempts in earlier slots were skipped for this one
 			f.starved = false
-			o.launch(p)
+			o.sendReady(p)
 		}
 	}
-	for _, h := range o.holds {
-		if h.placed != p || h.ready == nil {
+	for _, h := range o.pinned {
+		if h.pipeline != p || h.ready == nil {
 			continue
 		}
-		if ready, fault := p.prepared(h.staged, "", nil); fault != nil {
+		if ready, fault := p.prepare(h.run, "", nil); fault != nil {
 			h.fail(fault)
 		} else if ready {
-			h.tell(nil)
+			h.notify(nil)
 		}
 	}
 }
 
-// send writes the inputs to the first stage.
-func (o *owner) send(p *placed, f *flight) {
+// sendInputs writes an attempt's inputs to the first stage in the background.
+func (o *owner) sendInputs(p *pipeline, f *attempt) {
 	s := p.sessions[0]
 	imm := transport.Immediate{
 		DeploymentID: p.depID, Epoch: p.Plan.Epoch, Stage: uint32(p.first), Slot: uint32(f.Slot), Sequence: f.Sequence,
-		Run: f.staged.raw, Step: f.forward.Step, Branch: f.forward.Branch, SenderIncarnation: o.server.incarnation,
+		Run: f.run.raw, Step: f.forward.Step, Branch: f.forward.Branch, SenderIncarnation: o.server.incarnation,
 	}
-	slot, inputs := s.slots[f.Slot], f.call.inputs.data // the next plan replaces them
+	slot, inputs := s.slots[f.Slot], f.call.inputs.data // read now, because a new plan replaces the inputs
 	o.server.group.Go(func() {
 		err := o.server.wire.write(f.ctx, s.stage, slot, inputs, imm)
 		if err != nil && f.ctx.Err() == nil {
-			o.do(func() { o.handleWriteError(s, f, err) })
+			o.post(func() { o.handleWriteError(s, f, err) })
 		}
 	})
 }
 
-// handleWriteError handles a failed write.
-func (o *owner) handleWriteError(s *session, f *flight, err error) {
-	if s.placed.flight(uint32(f.Slot), f.Sequence) != f {
+// handleWriteError handles a failure of sendInputs. A refused write is retried. Any other error
+// makes the core attach to the first stage again.
+func (o *owner) handleWriteError(s *session, f *attempt, err error) {
+	if s.pipeline.findAttempt(uint32(f.Slot), f.Sequence) != f {
 		return
 	}
 	why := "the inputs could not be sent: " + err.Error()
-	o.failed(f, s.placed.fault(0, pb.StageFault_PEER_UNREACHABLE, why))
+	o.recordAttemptError(f, s.pipeline.newFault(0, pb.StageFault_PEER_UNREACHABLE, why))
 	if _, refused := errors.AsType[*transport.RefusedError](err); refused {
-		o.retry(s.link, f, why)
+		o.scheduleRetry(s.link, f, why)
 		return
 	}
 	s.excused = true
 	o.step(runcore.Unreached{Link: s.link, Attempt: f.Attempt})
 }
 
-// drop has a stage forget an attempt.
-func (o *owner) drop(a runcore.Drop) {
+// cancelAttempt stops an attempt's write and cancels the attempt at one stage.
+func (o *owner) cancelAttempt(a runcore.Drop) {
 	p := o.plans[pipelineOf(a.Link)]
-	f := p.flight(uint32(a.Attempt.Slot), a.Attempt.Sequence)
+	f := p.findAttempt(uint32(a.Attempt.Slot), a.Attempt.Sequence)
 	if f == nil {
 		return
 	}
-	f.end()
-	if s := o.session(a.Link); s != nil {
+	f.cancel()
+	if s := o.findSession(a.Link); s != nil {
 		s.send(&pb.StageCommand{Command: &pb.StageCommand_Cancel{Cancel: &pb.ForwardID{
-			Run: f.staged.id, Step: f.forward.Step, Branch: f.forward.Branch, Slot: uint32(f.Slot), Sequence: f.Sequence}}})
+			Run: f.run.id, Step: f.forward.Step, Branch: f.forward.Branch, Slot: uint32(f.Slot), Sequence: f.Sequence}}})
 	}
 }
 
-// answer gives a caller the output, which is copied: the slot may be used again.
+// answer returns the output to a caller. It copies the output, because the slot may be reused.
 func (o *owner) answer(a runcore.Answer) {
 	c := o.calls[a.Call]
-	p := o.plans[pipeline{a.Attempt.Epoch, a.Attempt.Pipeline}]
-	f := p.flight(uint32(a.Attempt.Slot), a.Attempt.Sequence)
+	p := o.plans[pipelineID{a.Attempt.Epoch, a.Attempt.Pipeline}]
+	f := p.findAttempt(uint32(a.Attempt.Slot), a.Attempt.Sequence)
 	if c == nil || f == nil {
 		return
 	}
 	delete(o.calls, a.Call)
-	why := c.placed
-	if why == "" && a.Tries > 1 && c.last != nil {
-		why = c.last.Error()
+	why := c.planMessage
+	if why == "" && a.Tries > 1 && c.lastErr != nil {
+		why = c.lastErr.Error()
 	}
 	for i, t := range f.timing {
-		if t == nil { // lost with its session, after the output had come
+		if t == nil { // the session was lost after the output had arrived
 			f.timing[i] = &pb.StageTiming{Node: p.stages[i].NodeName, NodeId: p.stages[i].Node}
 		}
 	}
 	c.done <- outcome{answer: &Answer{
-		Out: bytes.Clone(p.outputs[f.Slot].buf[:f.bytes]), Shape: f.shape, Plan: p.Plan, Pipeline: p.pipeline, Stages: f.timing,
-		Queued: f.began.Sub(c.asked), Attempts: a.Tries, Class: a.Class, Delay: why, lost: f.lost, weights: p.Weights,
+		Out: bytes.Clone(p.outputs[f.Slot].buf[:f.bytes]), Shape: f.shape, Plan: p.Plan, Pipeline: p.number, Stages: f.timing,
+		Queued: f.began.Sub(c.queuedAt), Attempts: a.Tries, Class: a.Class, Delay: why, lost: f.lost, weights: p.Weights,
 	}}
 }
 
-// refuse ends a call with the core's error. What a stage said of it says more.
+// refuse ends a call with the core's error. After repeated failures, it prefers the stage's last
+// error, which has more detail.
 func (o *owner) refuse(a runcore.Refuse) {
 	c := o.calls[a.Call]
 	if c == nil {
@@ -227,8 +231,8 @@ func (o *owner) refuse(a runcore.Refuse) {
 	delete(o.calls, a.Call)
 	err := a.Err
 	if _, ok := errors.AsType[*runcore.FailedError](err); ok {
-		if c.last != nil {
-			err = c.last
+		if c.lastErr != nil {
+			err = c.lastErr
 		}
 		err = &FinalError{err}
 	}

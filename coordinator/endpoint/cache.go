@@ -24,7 +24,7 @@ func (s *Server) holdCached(ctx context.Context, f *Forward, begun bool) (releas
 // awaitCached returns a deployment. If it is a cache entry, it first waits until the entry is
 // ready or fits nowhere.
 func (s *Server) awaitCached(ctx context.Context, name string) (Deployment, error) {
-	c, ok := s.cfg.Plans.(changing)
+	c, ok := s.cfg.Plans.(changeNotifier)
 	if !ok {
 		return s.Deployment(ctx, name)
 	}

@@ -18,11 +18,11 @@ import (
 // conditionings is an LRU cache of the step-invariant inputs of branches, by digest. Entries
 // outlive the stages that used them.
 type conditionings struct {
-	mu    sync.Mutex
-	most  int64
-	bytes int64
-	all   map[string]*conditioning
-	uses  uint64
+	mu       sync.Mutex
+	maxBytes int64
+	bytes    int64
+	all      map[string]*conditioning
+	uses     uint64
 }
 
 type conditioning struct {
@@ -32,7 +32,7 @@ type conditioning struct {
 }
 
 func newConditionings(most int64) *conditionings {
-	return &conditionings{most: most, all: map[string]*conditioning{}}
+	return &conditionings{maxBytes: most, all: map[string]*conditioning{}}
 }
 
 // put stores tensors, which must not be modified afterwards.
@@ -50,7 +50,7 @@ func (c *conditionings) put(tensors []*pb.Tensor) (digest string) {
 		k.bytes += int64(len(t.Data))
 	}
 	c.all[digest] = k
-	for c.bytes += k.bytes; c.bytes > c.most && len(c.all) > 1; {
+	for c.bytes += k.bytes; c.bytes > c.maxBytes && len(c.all) > 1; {
 		c.evict(k)
 	}
 	return digest
@@ -68,7 +68,7 @@ func (c *conditionings) evict(newest *conditioning) {
 	delete(c.all, oldest)
 }
 
-// find is what has a digest.
+// find returns the tensors with a digest and marks them as used, or returns a *MissingError.
 func (c *conditionings) find(digest string) ([]*pb.Tensor, error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -81,13 +81,13 @@ func (c *conditionings) find(digest string) ([]*pb.Tensor, error) {
 	return k.tensors, nil
 }
 
-// Keep takes the tensors that stay the same over the steps of a branch, which nobody
-// may change any more, and answers with the digest that forwards name them by.
-func (s *Server) Keep(tensors []*pb.Tensor) (digest string) { return s.conditions.put(tensors) }
+// Keep caches the step-invariant tensors of a branch and returns the digest by which forwards refer
+// to them. The tensors must not be modified afterwards.
+func (s *Server) Keep(tensors []*pb.Tensor) (digest string) { return s.conditionings.put(tensors) }
 
-// Kept says whether a conditioning is here; one that is used last is dropped last.
+// Kept reports whether a conditioning is cached, and marks it as recently used.
 func (s *Server) Kept(digest string) bool {
-	_, err := s.conditions.find(digest)
+	_, err := s.conditionings.find(digest)
 	return err == nil
 }
 

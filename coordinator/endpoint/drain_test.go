@@ -12,7 +12,7 @@ import (
 // A server that is drained takes no forward, and waits for the answers of those it has.
 func TestDrain(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		s := &Server{open: map[string]int{}}
+		s := &Server{pending: map[string]int{}}
 		answered, err := s.countPending("d")
 		if err != nil {
 			t.Fatal(err)

@@ -28,16 +28,16 @@ import (
 	"github.com/distorch/distorch/transport"
 )
 
-// Deployment is what the coordinator knows of a deployment at this moment.
+// Deployment is a snapshot of a deployment's state.
 type Deployment struct {
 	Plan    *pb.Plan
 	Graph   *graph.Model
 	Ready   bool   // every stage of a pipeline reports ready at the plan's epoch
-	Loading []int  // numbers of pipelines that are not ready yet; of one that is, others may serve
+	Loading []int  // pipelines that are not ready yet; the others may already serve
 	Message string // why it is not ready
 
 	ByCost   bool                // its nodes admit a request by the memory that it takes
-	Weights  fileversion.Version // that its nodes have loaded
+	Weights  fileversion.Version // version of the files that its nodes have loaded
 	Replaced bool                // one of its files was replaced, so waiting does not bring it back
 	Cached   bool                // it is a cache entry, which loads on demand
 }
@@ -47,17 +47,17 @@ func (d Deployment) fitsNowhere() bool {
 	return len(d.Plan.GetStages()) == 0 && d.Plan.GetInfeasible() != ""
 }
 
-// Plans answers for deployments by name.
+// Plans looks up deployments by name.
 type Plans interface {
 	Deployment(ctx context.Context, name string) (Deployment, error)
 }
 
-// changing is what Plans may say besides: when it is worth asking again.
-type changing interface {
+// changeNotifier is the optional part of Plans that signals when to look a deployment up again.
+type changeNotifier interface {
 	Changed() <-chan struct{} // closed when any record of the cluster has changed
 }
 
-// Config of a Server. Log and Events may be nil.
+// Config configures a Server. Log and Events may be nil.
 type Config struct {
 	Plans     Plans
 	Transport *transport.Host
@@ -66,23 +66,23 @@ type Config struct {
 	Log       *slog.Logger
 	Events    event.Sink
 
-	// Allow says whether the caller may use the gRPC service; nil allows all.
+	// Allow returns an error if the caller may not use the gRPC service. Nil allows all callers.
 	Allow func(ctx context.Context) error
-	// Silence after which a stage that is frozen or cut off is blamed at the latest.
+	// Silence is the longest time until a frozen or partitioned stage is reported. The default is 2 s.
 	Silence time.Duration
-	// Blame is told who kept forwards from getting on; may be nil. It must not block.
+	// Blame receives reports of failed nodes and connections. It may be nil and must not block.
 	Blame func(Blame)
-	// CutOff says that this coordinator is one of several and hears nothing of the others; nil:
-	// it is alone.
+	// CutOff reports whether this coordinator is partitioned from all other coordinators. Nil means
+	// that there are no others.
 	CutOff func() bool
-	// Driven hands a forward on to the coordinator that drives the stages, by its node
-	// id; nil: the forward waits until they are free.
+	// Driven relays a forward to the coordinator with the given node id, which drives the stages. If it
+	// is nil, the forward waits until the stages are free.
 	Driven func(ctx context.Context, coordinator string, f *Forward, conditioning []*pb.Tensor) (*Answer, error)
-	// MaxRuns bounds the runs that clients have begun at one time.
+	// MaxRuns limits the number of open runs.
 	MaxRuns int
-	// RunIdle ends a run that no call has used for so long.
+	// RunIdle is the idle timeout of a run.
 	RunIdle time.Duration
-	// ConditioningBytes bounds the conditionings that are kept.
+	// ConditioningBytes limits the size of the conditioning cache.
 	ConditioningBytes int64
 }
 
@@ -92,34 +92,34 @@ type Server struct {
 	cfg  Config
 	log  *slog.Logger
 	wire wire
-	tick time.Duration // of the owners' clocks
+	tick time.Duration // duration of one tick of the core
 
-	incarnation [16]byte
-	conditions  *conditionings
-	elsewhere   driverCache
-	sizes       *sizes
-	seed        maphash.Seed // of the names of inputs
+	incarnation   [16]byte
+	conditionings *conditionings
+	drivers       driverCache
+	layouts       *layoutCache
+	seed          maphash.Seed // for Forward.digest
 
-	mu     sync.Mutex
-	owners map[string]*owner // by the deployment's name
-	seen   map[string]cachedDeployment
-	runs   map[string]*run
-	begun  map[string]*runParameters
-	open   map[string]int  // forwards without an answer, by deployment
-	left   chan struct{}   // closed when there are none and no more come; nil: they may
-	ctx    context.Context // of Run; owners end with it
-	stop   context.CancelCauseFunc
-	group  sync.WaitGroup
+	mu          sync.Mutex
+	owners      map[string]*owner // by the deployment's name
+	deployments map[string]cachedDeployment
+	runs        map[string]*run
+	grpcRuns    map[string]*runParameters // by the id that BeginRun returned
+	pending     map[string]int            // number of unanswered forwards, by deployment
+	drained     chan struct{}             // nil until Drain; closed when no forward is pending
+	ctx         context.Context           // cancelled when Run ends, which stops the owners
+	stop        context.CancelCauseFunc
+	group       sync.WaitGroup
 }
 
-// maxRuns is how many runs an endpoint keeps open unless its Config says otherwise.
+// maxRuns is the default of Config.MaxRuns.
 const maxRuns = 64
 
 // ticksOfSilence is the number of ticks after which an unresponsive node is reported for
 // quarantine. Two sessions with it have failed by then.
 const ticksOfSilence = 40
 
-// New checks the configuration.
+// New validates the configuration and returns a Server.
 func New(cfg Config) (*Server, error) {
 	switch {
 	case cfg.Plans == nil, cfg.Transport == nil, cfg.Hello == nil:
@@ -133,10 +133,11 @@ func New(cfg Config) (*Server, error) {
 	return s, nil
 }
 
-// MaxRuns is how many runs are open at one time; the one idle longest makes place.
+// MaxRuns returns the limit on open runs. At the limit, the least recently used idle run is
+// evicted.
 func (s *Server) MaxRuns() int { return s.cfg.MaxRuns }
 
-// newServer lacks a wire.
+// newServer applies the defaults and returns a Server whose wire the caller must set.
 func newServer(cfg Config) (*Server, error) {
 	if cfg.Log == nil {
 		cfg.Log = slog.New(slog.DiscardHandler)
@@ -160,8 +161,8 @@ func newServer(cfg Config) (*Server, error) {
 	ctx, stop := context.WithCancelCause(context.Background())
 	return &Server{
 		cfg: cfg, incarnation: self, log: cfg.Log, tick: cfg.Silence / ticksOfSilence, ctx: ctx, stop: stop,
-		conditions: newConditionings(cfg.ConditioningBytes), owners: map[string]*owner{}, seen: map[string]cachedDeployment{},
-		sizes: newSizes(), seed: maphash.MakeSeed(), runs: map[string]*run{}, begun: map[string]*runParameters{}, open: map[string]int{},
+		conditionings: newConditionings(cfg.ConditioningBytes), owners: map[string]*owner{}, deployments: map[string]cachedDeployment{},
+		layouts: newLayoutCache(), seed: maphash.MakeSeed(), runs: map[string]*run{}, grpcRuns: map[string]*runParameters{}, pending: map[string]int{},
 	}, nil
 }
 
@@ -174,7 +175,7 @@ func (s *Server) Run(ctx context.Context) error {
 	for {
 		select {
 		case err := <-served:
-			s.end()
+			s.shutdown()
 			return err
 		case <-tick.C:
 			s.expire(time.Now())
@@ -182,8 +183,8 @@ func (s *Server) Run(ctx context.Context) error {
 	}
 }
 
-// end ends the owners: none begins any more.
-func (s *Server) end() {
+// shutdown stops the owners, prevents new ones, and waits for all goroutines.
+func (s *Server) shutdown() {
 	s.mu.Lock()
 	s.stop(errStopped)
 	s.mu.Unlock()
@@ -196,15 +197,15 @@ type cachedDeployment struct {
 	changed    <-chan struct{}
 }
 
-// Deployment is a deployment as it is now. One that is ready is asked about again only
-// when something in the cluster has changed.
+// Deployment returns a deployment's current state. The state of a ready deployment is cached until
+// something in the cluster changes.
 func (s *Server) Deployment(ctx context.Context, name string) (Deployment, error) {
-	c, ok := s.cfg.Plans.(changing)
+	c, ok := s.cfg.Plans.(changeNotifier)
 	if !ok {
 		return s.cfg.Plans.Deployment(ctx, name)
 	}
 	s.mu.Lock()
-	known, ok := s.seen[name]
+	known, ok := s.deployments[name]
 	s.mu.Unlock()
 	if ok {
 		select {
@@ -217,18 +218,18 @@ func (s *Server) Deployment(ctx context.Context, name string) (Deployment, error
 	d, err := s.cfg.Plans.Deployment(ctx, name)
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if delete(s.seen, name); err == nil && d.Ready {
-		s.seen[name] = cachedDeployment{d, changed}
+	if delete(s.deployments, name); err == nil && d.Ready {
+		s.deployments[name] = cachedDeployment{d, changed}
 	}
 	return d, err
 }
 
-// Await is a deployment that has a plan, which may not run yet. It waits while there is
-// none; where no node has room, only for a run that has begun.
+// Await waits until a deployment has a plan, which may not be ready yet. If the deployment fits
+// nowhere, it returns a *NotReadyError, unless the run has begun and no file was replaced.
 func (s *Server) Await(ctx context.Context, name string, begun bool) (Deployment, error) {
 	for {
 		var changed <-chan struct{}
-		if c, ok := s.cfg.Plans.(changing); ok {
+		if c, ok := s.cfg.Plans.(changeNotifier); ok {
 			changed = c.Changed()
 		}
 		d, err := s.Deployment(ctx, name)

@@ -14,25 +14,25 @@ import (
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 
-// Errors of forwards, beside *Fault and those of package runcore.
+// Errors of forwards, in addition to *Fault and the errors of package runcore.
 type (
-	// InputError says what is wrong with what the client sent.
+	// InputError reports an invalid request.
 	InputError struct{ Err error }
-	// MissingError is of a conditioning that is not kept here, or not any more.
+	// MissingError reports that a conditioning is not in the cache.
 	MissingError struct{ Digest string }
-	// NotReadyError is of a deployment that does not run.
+	// NotReadyError reports that a deployment is not running.
 	NotReadyError struct{ Deployment, Why string }
 	// WaitedError reports that a caller's context ended, and what the caller was waiting for.
 	WaitedError struct {
 		Err error
 		For string
 	}
-	// DrivenError is of stages that another coordinator drives.
+	// DrivenError reports that another coordinator drives the stages.
 	DrivenError struct {
 		Coordinator string // its node id
 		Err         error
 	}
-	// FinalError is of a forward that was repeated, and failed each time.
+	// FinalError reports that retrying the forward cannot help.
 	FinalError struct{ Err error }
 )
 
@@ -61,8 +61,7 @@ func (e *DrivenError) Unwrap() error { return e.Err }
 func (e *FinalError) Error() string { return e.Err.Error() }
 func (e *FinalError) Unwrap() error { return e.Err }
 
-// IsFinal says of an error, also of one that came over gRPC, that an endpoint has repeated
-// the forward and gave it up: asking again is of no use.
+// IsFinal reports whether an error with a gRPC status is a FinalError, which must not be retried.
 func IsFinal(err error) bool {
 	return slices.ContainsFunc(status.Convert(err).Details(), func(d any) bool {
 		_, ok := d.(*pb.StageFault)
@@ -70,8 +69,8 @@ func IsFinal(err error) bool {
 	})
 }
 
-// IsStopping says of an error, also of one that came over gRPC, that an endpoint takes
-// nothing any more because its process ends: another one, or the next, does.
+// IsStopping reports whether an error, local or received over gRPC, means that the endpoint is
+// shutting down. The request can be retried at another coordinator or after the restart.
 func IsStopping(err error) bool {
 	return errors.Is(err, errStopped) || status.Code(err) == codes.Unavailable && status.Convert(err).Message() == errStopped.Error()
 }
@@ -79,16 +78,15 @@ func IsStopping(err error) bool {
 var (
 	// errStopped ends what is in flight when the server stops.
 	errStopped = errors.New("the endpoint is stopping")
-	// errCutOff sends clients on.
+	// errCutOff makes clients fail over to another coordinator.
 	errCutOff = errors.New("this coordinator reaches neither nodes nor other coordinators; ask another one")
-	// errMoved has a forward look for the deployment of its name again.
+	// errMoved makes a forward look up its deployment again. Pinned runs fail with it.
 	errMoved = errors.New("the deployment was recreated after the run began; start the run again")
 	// errEnded ends the forwards of a run that its client ended.
 	errEnded = errors.New("the run was ended")
 )
 
-// Fault is the error of a forward that a stage or a lost stage ended. It names
-// the culprit.
+// Fault is the error of a forward that failed at a stage or lost one. It names the stage at fault.
 type Fault struct {
 	Deployment string
 	Stage      int
@@ -102,8 +100,8 @@ func (f *Fault) Error() string {
 	return fmt.Sprintf("deployment %s: stage %d on node %s (%s): %s", f.Deployment, f.Stage, f.Node, f.Blocks, f.Reason)
 }
 
-// fault is of a stage of a pipeline.
-func (p *placed) fault(stage int, kind pb.StageFault_Kind, reason string) *Fault {
+// newFault returns a Fault for a stage, given by its index in the pipeline.
+func (p *pipeline) newFault(stage int, kind pb.StageFault_Kind, reason string) *Fault {
 	s := p.stages[stage]
 	blocks := fmt.Sprintf("blocks %d-%d", s.FirstBlock, s.FirstBlock+s.Blocks-1)
 	if s.Blocks == 0 {
@@ -112,22 +110,22 @@ func (p *placed) fault(stage int, kind pb.StageFault_Kind, reason string) *Fault
 	return &Fault{Deployment: p.Plan.Deployment, Stage: p.first + stage, Node: s.NodeName, Blocks: blocks, Kind: kind, Reason: reason}
 }
 
-// FullError says that no other run may begin.
+// FullError reports that the limit on open runs is reached and none can be evicted.
 type FullError struct{ Runs int }
 
 func (e *FullError) Error() string {
 	return fmt.Sprintf("%d runs are open, the limit of this endpoint; end one or wait", e.Runs)
 }
 
-// Blame says who kept forwards from getting on: a node, or the way from it to a peer.
-// Nodes are named by their ids.
+// Blame reports a failed node, or a failed connection from it to a peer. Nodes are identified by
+// their ids.
 type Blame struct {
 	Node        string
-	Incarnation string // of the node's process: the next one is not to blame; empty: it is only suspected
-	Peer        string // that the node did not reach; empty: the node itself is at fault
-	Why         string // for people
-	// Silent says that the node did not answer: when it does again, nothing is wrong with it.
+	Incarnation string // the process that failed; empty if the node is only suspected
+	Peer        string // the node that it could not reach; empty if the node itself failed
+	Why         string // for users
+	// Silent means that the node did not answer. It is healthy as soon as it answers again.
 	Silent bool
-	// Alone says that nobody else answers the endpoint either: it may be cut off itself.
+	// Alone means that no other node answered either, so the endpoint itself may be partitioned.
 	Alone bool
 }

@@ -17,15 +17,15 @@ import (
 func isOutOfMemory(f *Fault) bool { return strings.Contains(f.Reason, "device memory: ") }
 
 // isLive reports whether a slot holds an attempt that a caller still waits for.
-func (o *owner) isLive(f *flight) bool {
+func (o *owner) isLive(f *attempt) bool {
 	return f != nil && f.ctx.Err() == nil && o.calls[f.call.id] == f.call
 }
 
-// starved returns the attempt that waits for memory on a pipeline, or nil. No other attempt is
+// starvedAttempt returns the attempt that waits for memory on a pipeline, or nil. No other attempt is
 // announced meanwhile, since it would take the memory that becomes free.
-func (o *owner) starved(p *placed) *flight {
-	if i := slices.IndexFunc(p.flights, func(f *flight) bool { return o.isLive(f) && f.starved && !f.sent }); i >= 0 {
-		return p.flights[i]
+func (o *owner) starvedAttempt(p *pipeline) *attempt {
+	if i := slices.IndexFunc(p.attempts, func(f *attempt) bool { return o.isLive(f) && f.starved && !f.sent }); i >= 0 {
+		return p.attempts[i]
 	}
 	return nil
 }
@@ -33,39 +33,39 @@ func (o *owner) starved(p *placed) *flight {
 // evictFor frees memory for an attempt that a stage could not prepare, and announces it again. It
 // evicts the least recently used idle run, or else waits for the attempts that are being computed,
 // or else evicts everything. It returns false if the attempt does not fit even then.
-func (o *owner) evictFor(p *placed, f *flight) bool {
-	hasFlight := func(st *staged, sent bool) bool {
-		return slices.ContainsFunc(p.flights, func(g *flight) bool { return o.isLive(g) && (st == nil || g.staged == st) && (g.sent || !sent) })
+func (o *owner) evictFor(p *pipeline, f *attempt) bool {
+	hasAttempt := func(st *stageRun, sent bool) bool {
+		return slices.ContainsFunc(p.attempts, func(g *attempt) bool { return o.isLive(g) && (st == nil || g.run == st) && (g.sent || !sent) })
 	}
-	var idlest *staged
-	for _, st := range p.staged {
-		if h := o.holds[st.run]; !hasFlight(st, false) && (h == nil || h.ready == nil) && (idlest == nil || st.used < idlest.used) {
+	var idlest *stageRun
+	for _, st := range p.runs {
+		if h := o.pinned[st.run]; !hasAttempt(st, false) && (h == nil || h.ready == nil) && (idlest == nil || st.used < idlest.used) {
 			idlest = st
 		}
 	}
-	f.starved, f.staged.failed = true, false
+	f.starved, f.run.failed = true, false
 	switch {
-	case idlest != nil && !hasFlight(f.staged, true):
-		p.unstage(func(_ string, st *staged) bool { return st == idlest })
-		p.restage(f.staged)
-	case hasFlight(nil, true):
-		return true // launch is called again when they end
-	case f.alone:
-		f.staged.failed = true
+	case idlest != nil && !hasAttempt(f.run, true):
+		p.removeRuns(func(_ string, st *stageRun) bool { return st == idlest })
+		p.renewRun(f.run)
+	case hasAttempt(nil, true):
+		return true // sendReady is called again when they end
+	case f.evictedAll:
+		f.run.failed = true
 		return false
 	default:
-		f.alone = true
-		for _, st := range p.staged {
-			p.restage(st)
+		f.evictedAll = true
+		for _, st := range p.runs {
+			p.renewRun(st)
 		}
 	}
-	_, fault := p.prepared(f.staged, f.call.forward.Conditioning, f.conditioning) // the stages' replies call launch
+	_, fault := p.prepare(f.run, f.call.forward.Conditioning, f.conditioning) // the stages' replies call sendReady
 	return fault == nil
 }
 
-// restage has the stages drop a run, and gives it a new id under which it is announced again.
+// renewRun has the stages drop a run, and gives it a new id under which it is announced again.
 // Late replies for the old id are then ignored.
-func (p *placed) restage(st *staged) {
+func (p *pipeline) renewRun(st *stageRun) {
 	id, raw, err := newRunID()
 	if err != nil {
 		return // it keeps its memory
@@ -74,11 +74,11 @@ func (p *placed) restage(st *staged) {
 	st.id, st.raw = id, raw
 }
 
-// launchStarved retries the attempts that wait for memory.
-func (o *owner) launchStarved() {
+// retryStarved retries the attempts that wait for memory.
+func (o *owner) retryStarved() {
 	for _, p := range o.plans {
-		if o.starved(p) != nil {
-			o.launch(p)
+		if o.starvedAttempt(p) != nil {
+			o.sendReady(p)
 		}
 	}
 }

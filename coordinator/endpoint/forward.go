@@ -19,73 +19,76 @@ import (
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 
-// Forward is one forward with all that its output depends on. It may be repeated.
+// Forward is a request for one forward, with everything that its output depends on. It is safe to
+// retry.
 type Forward struct {
-	Client       string // whose run it is
+	Client       string // the client that owns the run
 	Deployment   string
-	Run          string // the client's name of its picture
+	Run          string // the client's name for its image or video
 	Step, Branch uint32
-	Dims         map[string]int64 // in the words of a workload
-	Conditioning string           // digest of what Keep got
-	Tensors      []*pb.Tensor     // that come with every step
-	// Strengths of LoRAs of mode add, by name or id; others have the deployment's.
-	Strengths []map[string]float32 // a later one counts more
-	LoRAs     []string             // ids that the plan must have
-	// Apart leaves out the LoRAs that clients brought, but for those named.
+	Dims         map[string]int64 // workload dimensions, such as width and height
+	Conditioning string           // digest that Keep returned
+	Tensors      []*pb.Tensor     // inputs that are sent with every step
+	// Strengths override the deployment's strengths of LoRAs of mode add, by name or id. A later map
+	// overrides an earlier one.
+	Strengths []map[string]float32
+	LoRAs     []string // ids that the plan must have
+	// Apart disables the LoRAs that clients added, except those in Strengths.
 	Apart bool
-	// SameNumerics waits for a plan with those that the run began with.
+	// SameNumerics makes the forward wait for a plan with the numerics class that the run began with.
 	SameNumerics bool
-	Class        string // of the run's first answer, if the client knows it
-	HandedOn     bool   // by another coordinator: this one runs it
-	Relayed      bool   // by another coordinator, which does not reach the one that runs it
-	Moves        bool   // its client asks the next coordinator where one is unavailable
+	Class        string // numerics class of the run's first answer, if the client knows it
+	HandedOn     bool   // another coordinator sent it for this one to run
+	Relayed      bool   // another coordinator sent it because it cannot reach the driver
+	Moves        bool   // its client fails over to the next coordinator
 
-	begun *runParameters // of a run without a name, which keeps to one plan
+	pinned *runParameters // set for a run without a name, which is pinned to one plan
 }
 
 // failsFast reports whether the first error ends the forward.
-func (f *Forward) failsFast() bool { return f.begun != nil && f.begun.hold }
+func (f *Forward) failsFast() bool { return f.pinned != nil && f.pinned.isPinned }
 
-// again says whether this coordinator goes on with a forward that it has handed on. One that
-// was relayed goes back: who relays it has others to ask, which may reach the driver.
-func (f *Forward) again(err error) bool { return errors.Is(err, ErrDriverGone) && !f.Relayed }
+// shouldRetryHere reports whether this coordinator retries a forward after relaying it has failed.
+// A Relayed forward is returned to its sender instead, which can try other coordinators that may
+// reach the driver.
+func (f *Forward) shouldRetryHere(err error) bool { return errors.Is(err, ErrDriverGone) && !f.Relayed }
 
 // isFromPeer reports whether the forward came from another coordinator.
 func (f *Forward) isFromPeer() bool { return f.HandedOn || f.Relayed }
 
-// fits says whether a plan is one that the forward may fly on.
-func (f *Forward) fits(p *pb.Plan) error {
-	if f.failsFast() && p.Epoch != f.begun.deployment.Plan.Epoch {
+// checkPlan returns an error if the forward's run is pinned to another plan.
+func (f *Forward) checkPlan(p *pb.Plan) error {
+	if f.failsFast() && p.Epoch != f.pinned.deployment.Plan.Epoch {
 		return fmt.Errorf("deployment %s was placed again after the run began; start the run again", f.Deployment)
 	}
 	return nil
 }
 
-// key is the run's in the endpoint.
-func (f *Forward) key() string { return f.Client + "/" + f.Run }
+// runKey returns CLIENT/NAME, which identifies the run within its deployment.
+func (f *Forward) runKey() string { return f.Client + "/" + f.Run }
 
 // Answer is a forward's output and where it came from.
 type Answer struct {
 	Out      []byte // F32
 	Shape    []int64
 	Plan     *pb.Plan
-	Pipeline int               // of the plan, that computed it
-	Stages   []*pb.StageTiming // of that one
-	Queued   time.Duration     // until one of the plan's slots was free
+	Pipeline int               // the pipeline that computed it
+	Stages   []*pb.StageTiming // timings of that pipeline's stages
+	Queued   time.Duration     // time until the successful attempt started
 	Total    time.Duration
 	Attempts int
-	Class    string // numerics of the run's first answer: the client brings it along
-	Numerics string // the sentence about the run
-	Delay    string // why it took longer, for people; empty: it did not
+	Class    string // numerics class of the run's first answer; the client sends it back
+	Numerics string // description of the run's numerics, for users
+	Delay    string // why it took longer than usual, for users; empty if it did not
 
-	lost    map[string]string   // why members were left out on the way, by their nodes' ids
-	weights fileversion.Version // that computed it; zero where another coordinator has checked them
+	lost    map[string]string   // why members were lost during the forward, by node id
+	weights fileversion.Version // weights that computed it; zero if another coordinator checked them
 }
 
 const maxForwardTime = 30 * time.Minute
 
-// Ask runs a forward, on whatever plan the deployment has, until it has an answer, ctx
-// ends, or repeating it is of no use.
+// Ask runs a forward on the deployment's current plan. It retries until the forward has an answer,
+// ctx ends, or the error is permanent.
 func (s *Server) Ask(ctx context.Context, f *Forward) (*Answer, error) {
 	began := time.Now()
 	answered, err := s.countPending(f.Deployment)
@@ -93,9 +96,9 @@ func (s *Server) Ask(ctx context.Context, f *Forward) (*Answer, error) {
 		return nil, err
 	}
 	defer answered()
-	answer, err := s.ask(ctx, f)
+	answer, err := s.runForward(ctx, f)
 	if f.Relayed && errors.Is(err, ErrDriverGone) {
-		return nil, err // it goes on elsewhere
+		return nil, err // the sender retries it
 	}
 	if err == nil {
 		err = s.checkWeights(f, answer)
@@ -107,7 +110,7 @@ func (s *Server) Ask(ctx context.Context, f *Forward) (*Answer, error) {
 		return nil, err
 	}
 	answer.Total = time.Since(began)
-	answer.Numerics = s.answered(f, answer)
+	answer.Numerics = s.recordAnswer(f, answer)
 	done.Epoch, done.Repeats, done.QueuedSeconds = answer.Plan.Epoch, answer.Attempts-1, answer.Queued.Seconds()
 	first := slices.IndexFunc(answer.Plan.Stages, func(s *pb.Stage) bool { return int(s.Pipeline) == answer.Pipeline })
 	for i, t := range answer.Stages {
@@ -121,36 +124,36 @@ func (s *Server) Ask(ctx context.Context, f *Forward) (*Answer, error) {
 func (s *Server) countPending(deployment string) (answered func(), err error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.left != nil {
+	if s.drained != nil {
 		return nil, errStopped
 	}
-	s.open[deployment]++
+	s.pending[deployment]++
 	return func() {
 		s.mu.Lock()
 		defer s.mu.Unlock()
-		if s.open[deployment]--; s.open[deployment] == 0 {
-			delete(s.open, deployment)
+		if s.pending[deployment]--; s.pending[deployment] == 0 {
+			delete(s.pending, deployment)
 		}
-		if s.left != nil && len(s.open) == 0 {
-			close(s.left)
+		if s.drained != nil && len(s.pending) == 0 {
+			close(s.drained)
 		}
 	}, nil
 }
 
-// Draining says whether it takes no forward any more.
+// Draining reports whether Drain was called.
 func (s *Server) Draining() bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return s.left != nil
+	return s.drained != nil
 }
 
-// Drain takes no forward any more, which clients then send to another coordinator, and
-// returns when all that it has are answered, or ctx ends. Call it once.
+// Drain refuses new forwards, which clients then send to another coordinator. It returns when all
+// pending forwards are answered or ctx ends. Call it only once.
 func (s *Server) Drain(ctx context.Context) {
 	left := make(chan struct{})
 	s.mu.Lock()
-	s.left = left
-	if len(s.open) == 0 {
+	s.drained = left
+	if len(s.pending) == 0 {
 		close(left)
 	}
 	s.mu.Unlock()
@@ -160,11 +163,11 @@ func (s *Server) Drain(ctx context.Context) {
 	}
 }
 
-// Open are the forwards that wait or are computed now, by deployment.
+// Open returns the number of unanswered forwards, by deployment.
 func (s *Server) Open() map[string]int {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return maps.Clone(s.open)
+	return maps.Clone(s.pending)
 }
 
 func outcomeOf(err error) event.Outcome {
@@ -181,42 +184,45 @@ func outcomeOf(err error) event.Outcome {
 	return event.OutcomeFailed
 }
 
-func (s *Server) ask(ctx context.Context, f *Forward) (*Answer, error) {
-	tensors, err := s.conditions.find(f.Conditioning)
+// runForward passes a forward to the deployment's owner, or relays it to the coordinator that
+// drives the stages. It starts over if the deployment was created again or that coordinator is
+// gone.
+func (s *Server) runForward(ctx context.Context, f *Forward) (*Answer, error) {
+	tensors, err := s.conditionings.find(f.Conditioning)
 	if err != nil {
 		return nil, err
 	}
-	release, err := s.use(f)
+	release, err := s.acquireRun(f)
 	if err != nil {
 		return nil, err
 	}
 	defer release()
-	key := runcore.Forward{Run: f.key(), Step: f.Step, Branch: f.Branch, Inputs: f.digest(s.seed), Exact: f.SameNumerics}
+	key := runcore.Forward{Run: f.runKey(), Step: f.Step, Branch: f.Branch, Inputs: f.digest(s.seed), Exact: f.SameNumerics}
 	for {
-		d, err := s.target(ctx, f)
+		d, err := s.targetDeployment(ctx, f)
 		if err != nil {
 			return nil, err
 		}
-		in, err := s.inputs(d, f)
+		in, err := s.encodeInputs(d, f)
 		if err != nil {
 			return nil, err
 		}
-		if by := s.elsewhere.lookup(f.Deployment, time.Now()); by != "" && !f.failsFast() && !f.HandedOn {
-			if out, err := s.relay(ctx, by, f, tensors); !f.again(err) {
+		if by := s.drivers.lookup(f.Deployment, time.Now()); by != "" && !f.failsFast() && !f.HandedOn {
+			if out, err := s.relay(ctx, by, f, tensors); !f.shouldRetryHere(err) {
 				return out, err
 			}
 			continue
 		}
-		o, err := s.ownerOf(f, d)
+		o, err := s.ownerForForward(f, d)
 		if err != nil {
 			return nil, err
 		}
-		c := &call{forward: f, key: key, inputs: in, conditioning: tensors, asked: time.Now(), done: make(chan outcome, 1)}
-		if !o.do(func() {
+		c := &call{forward: f, key: key, inputs: in, conditioning: tensors, queuedAt: time.Now(), done: make(chan outcome, 1)}
+		if !o.post(func() {
 			if !f.failsFast() {
-				o.observe(d, nil)
+				o.applyDeployment(d, nil)
 			}
-			o.ask(c)
+			o.enqueue(c)
 		}) {
 			if f.failsFast() {
 				return nil, errMoved
@@ -229,7 +235,7 @@ func (s *Server) ask(ctx context.Context, f *Forward) (*Answer, error) {
 		case errors.Is(err, errMoved) && !f.failsFast():
 			continue
 		case errors.As(err, &driven):
-			if out, err = s.relay(ctx, driven.Coordinator, f, tensors); f.again(err) {
+			if out, err = s.relay(ctx, driven.Coordinator, f, tensors); f.shouldRetryHere(err) {
 				continue
 			}
 		}
@@ -237,24 +243,24 @@ func (s *Server) ask(ctx context.Context, f *Forward) (*Answer, error) {
 	}
 }
 
-// target is the deployment that a forward is for.
-func (s *Server) target(ctx context.Context, f *Forward) (Deployment, error) {
+// targetDeployment returns the deployment on which a forward runs.
+func (s *Server) targetDeployment(ctx context.Context, f *Forward) (Deployment, error) {
 	if f.failsFast() {
-		return f.begun.deployment, nil
+		return f.pinned.deployment, nil
 	}
 	return s.Await(ctx, f.Deployment, s.Begun(f.Client, f.Deployment, f.Run))
 }
 
-// inputs are what the first stage of a plan takes. The error says what no stage could, or what
-// LoRA the plan lacks.
-func (s *Server) inputs(d Deployment, f *Forward) (encodedInputs, error) {
+// encodeInputs validates a forward's inputs and lays them out for the first stage of a plan. It
+// returns an *InputError, or a *runcore.LacksError for a LoRA that the plan lacks.
+func (s *Server) encodeInputs(d Deployment, f *Forward) (encodedInputs, error) {
 	m := encodedInputs{epoch: d.Plan.Epoch}
-	if id := Lacks(d.Plan, f.LoRAs); id != "" { // as the core would say
+	if id := Lacks(d.Plan, f.LoRAs); id != "" { // the same error as the core returns
 		return m, &runcore.LacksError{Epoch: d.Plan.Epoch, Need: loraNeed(id)}
 	}
 	var err error
-	if m.lengths, err = s.sizes.of(d, f.Dims); err == nil {
-		m.data, err = m.lengths.inputs(f, d.Plan)
+	if m.layouts, err = s.layouts.get(d, f.Dims); err == nil {
+		m.data, err = m.layouts.encode(f, d.Plan)
 	}
 	if err != nil {
 		return m, &InputError{err}
@@ -262,12 +268,12 @@ func (s *Server) inputs(d Deployment, f *Forward) (encodedInputs, error) {
 	return m, nil
 }
 
-// wait is until a call has an end.
+// wait blocks until a call has a result. If ctx ends first, it cancels the call.
 func (o *owner) wait(ctx context.Context, c *call) (*Answer, error) {
 	select {
 	case out := <-c.done:
 		return out.answer, out.err
-	case <-o.over: // perhaps before it took the call
+	case <-o.closed: // the owner may have stopped before it received the call
 		select {
 		case out := <-c.done:
 			return out.answer, out.err
@@ -277,13 +283,13 @@ func (o *owner) wait(ctx context.Context, c *call) (*Answer, error) {
 	case <-ctx.Done():
 	}
 	waited := make(chan string, 1)
-	if !o.do(func() { waited <- o.leave(c) }) {
+	if !o.post(func() { waited <- o.cancelCall(c) }) {
 		return nil, context.Cause(ctx)
 	}
 	select {
 	case why := <-waited:
 		return nil, &WaitedError{context.Cause(ctx), why}
-	case <-o.over:
+	case <-o.closed:
 		return nil, context.Cause(ctx)
 	}
 }
@@ -293,8 +299,8 @@ func (f *Forward) digest(seed maphash.Seed) string {
 	var h maphash.Hash
 	h.SetSeed(seed)
 	for _, t := range f.Tensors {
-		_, _ = h.WriteString(t.Name) // a hash takes every write
+		_, _ = h.WriteString(t.Name) // writing to a hash cannot fail
 		_, _ = h.Write(t.Data)
 	}
-	return fmt.Sprintf("%016x %s %s %v", h.Sum64(), f.Conditioning, words(f.Dims), f.Strengths)
+	return fmt.Sprintf("%016x %s %s %v", h.Sum64(), f.Conditioning, formatDims(f.Dims), f.Strengths)
 }

@@ -16,54 +16,54 @@ import (
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 
-// lengths knows every tensor that a request of given dimensions may bring and
-// gets; nothing is believed that a client says about sizes.
-type lengths struct {
+// layouts describes every input and output tensor of a request with given dimensions. Sizes that a
+// client sends are checked against it.
+type layouts struct {
 	step         graph.Layout
-	digest       int64
+	digestOffset int64
 	conditioning graph.Layout
-	output       uint64 // of the region, padding included
+	output       uint64 // size of the output region in bytes, including padding
 	outputBytes  uint64
 	outputShape  []int64
-	rows         map[string]int64 // inputs that number rows: of how many
+	rows         map[string]int64 // for inputs that hold row indices: the number of rows
 }
 
-// sizes remembers lengths, which take a graph to know.
-type sizes struct {
+// layoutCache caches layouts, because computing them specialises the graph.
+type layoutCache struct {
 	mu  sync.Mutex
-	all map[string]*lengths // by plan and request
+	all map[string]*layouts // by plan and request
 }
 
-// maxSizes bounds them: each is a few layouts.
-const maxSizes = 256
+// maxCachedLayouts limits the cache, which is cleared when it is full.
+const maxCachedLayouts = 256
 
-func newSizes() *sizes { return &sizes{all: map[string]*lengths{}} }
+func newLayoutCache() *layoutCache { return &layoutCache{all: map[string]*layouts{}} }
 
-// of are the lengths of a request to a deployment.
-func (s *sizes) of(d Deployment, request map[string]int64) (*lengths, error) {
-	key := fmt.Sprintf("%s %d %s", d.Plan.DeploymentId, d.Plan.Epoch, words(request))
+// get returns the layouts of a request to a deployment.
+func (s *layoutCache) get(d Deployment, request map[string]int64) (*layouts, error) {
+	key := fmt.Sprintf("%s %d %s", d.Plan.DeploymentId, d.Plan.Epoch, formatDims(request))
 	s.mu.Lock()
 	l := s.all[key]
 	s.mu.Unlock()
 	if l != nil {
 		return l, nil
 	}
-	l, err := newLengths(d, request)
+	l, err := newLayouts(d, request)
 	if err != nil {
 		return nil, err
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if len(s.all) >= maxSizes {
+	if len(s.all) >= maxCachedLayouts {
 		clear(s.all)
 	}
 	s.all[key] = l
 	return l, nil
 }
 
-// newLengths specialises the deployment's graph to words such as width and
-// height. A request that takes more memory than the workload is refused.
-func newLengths(d Deployment, words map[string]int64) (*lengths, error) {
+// newLayouts specialises the deployment's graph to dimensions such as width and height. It refuses
+// a request that the deployment has no memory for.
+func newLayouts(d Deployment, words map[string]int64) (*layouts, error) {
 	dtype, err := tensor.ParseDType(strings.ToUpper(d.Plan.Dtype))
 	if err != nil {
 		return nil, fmt.Errorf("plan of %s: %w", d.Plan.Deployment, err)
@@ -79,8 +79,8 @@ func newLengths(d Deployment, words map[string]int64) (*lengths, error) {
 	if err != nil {
 		return nil, err
 	}
-	l := &lengths{conditioning: graph.ConditioningLayout(p), outputShape: p.Output.Shape, outputBytes: uint64(p.Output.Bytes), rows: p.RowNumbers()}
-	l.step, l.digest = graph.StepLayout(p)
+	l := &layouts{conditioning: graph.ConditioningLayout(p), outputShape: p.Output.Shape, outputBytes: uint64(p.Output.Bytes), rows: p.RowNumbers()}
+	l.step, l.digestOffset = graph.StepLayout(p)
 	if p.Output.DType != tensor.F32 {
 		return nil, fmt.Errorf("graph %s: output is %v, but clients require F32", d.Graph.Arch, p.Output.DType)
 	}
@@ -120,13 +120,12 @@ func match(l graph.Layout, tensors []*pb.Tensor) error {
 	return nil
 }
 
-func (l *lengths) checkConditioning(tensors []*pb.Tensor) error {
+func (l *layouts) checkConditioning(tensors []*pb.Tensor) error {
 	return l.check(l.conditioning, tensors)
 }
 
-// check matches tensors against a layout and holds those that number rows
-// against how many there are.
-func (l *lengths) check(layout graph.Layout, tensors []*pb.Tensor) error {
+// check matches tensors against a layout and checks that row indices are in range.
+func (l *layouts) check(layout graph.Layout, tensors []*pb.Tensor) error {
 	if err := match(layout, tensors); err != nil {
 		return err
 	}
@@ -148,9 +147,9 @@ func (l *lengths) check(layout graph.Layout, tensors []*pb.Tensor) error {
 	return nil
 }
 
-// inputs is what the first stage's region takes: the layout's tensors, padding
-// included, and the digest of the conditioning.
-func (l *lengths) inputs(f *Forward, p *pb.Plan) ([][]byte, error) {
+// encode returns the contents of the first stage's input region: the step's tensors with their
+// padding, and the digest of the conditioning.
+func (l *layouts) encode(f *Forward, p *pb.Plan) ([][]byte, error) {
 	s, err := newStrengths(p, f)
 	if err != nil {
 		return nil, err
@@ -169,15 +168,15 @@ func (l *lengths) inputs(f *Forward, p *pb.Plan) ([][]byte, error) {
 	var out [][]byte
 	at := tensor.Bytes(0)
 	for _, v := range l.step.Values {
-		if v.Bytes == 0 { // and may be missing
+		if v.Bytes == 0 { // an empty tensor may be omitted
 			continue
 		}
 		i := slices.IndexFunc(tensors, func(t *pb.Tensor) bool { return t.Name == v.Name })
 		out = append(out, padding(v.Place.Offset-at), tensors[i].Data)
 		at = v.Place.Offset + v.Bytes
 	}
-	out = append(out, padding(tensor.Bytes(l.digest)-at), digest)
-	return append(out, padding(l.step.Bytes-tensor.Bytes(l.digest)-graph.DigestBytes)), nil
+	out = append(out, padding(tensor.Bytes(l.digestOffset)-at), digest)
+	return append(out, padding(l.step.Bytes-tensor.Bytes(l.digestOffset)-graph.DigestBytes)), nil
 }
 
 func padding(n tensor.Bytes) []byte { return make([]byte, n) }

@@ -16,7 +16,7 @@ import (
 // Numbers of rows that a table does not have are refused by name before an
 // engine sees them.
 func TestRowsOutsideATable(t *testing.T) {
-	l := lengths{rows: map[string]int64{"rows": 5}, conditioning: graph.Layout{
+	l := layouts{rows: map[string]int64{"rows": 5}, conditioning: graph.Layout{
 		Values: []graph.Tensor{{Name: "rows", Shape: tensor.Shape{2}, DType: tensor.F32, Bytes: 8}}, Bytes: 8,
 	}}
 	for second, want := range map[float32]string{
@@ -36,11 +36,11 @@ func TestEmptyInputOfAStep(t *testing.T) {
 	value := func(name string, at, bytes tensor.Bytes) graph.Tensor {
 		return graph.Tensor{Name: name, Shape: tensor.Shape{int64(bytes) / 4}, DType: tensor.F32, Bytes: bytes, Place: graph.Place{Offset: at}}
 	}
-	l := lengths{digest: 8, step: graph.Layout{Values: []graph.Tensor{value("x", 0, 4), value("more", 4, 0), value("y", 4, 4)}, Bytes: 8 + graph.DigestBytes}}
+	l := layouts{digestOffset: 8, step: graph.Layout{Values: []graph.Tensor{value("x", 0, 4), value("more", 4, 0), value("y", 4, 4)}, Bytes: 8 + graph.DigestBytes}}
 	one := func(name string) *pb.Tensor {
 		return &pb.Tensor{Name: name, Dtype: "F32", Shape: []int64{1}, Data: []byte(name + "...")}
 	}
-	got, err := l.inputs(&Forward{Tensors: []*pb.Tensor{one("y"), one("x")}, Conditioning: strings.Repeat("00", graph.DigestBytes)}, nil)
+	got, err := l.encode(&Forward{Tensors: []*pb.Tensor{one("y"), one("x")}, Conditioning: strings.Repeat("00", graph.DigestBytes)}, nil)
 	if all := bytes.Join(got, nil); err != nil || string(all) != "x...y..."+strings.Repeat("\x00", graph.DigestBytes) {
 		t.Errorf("%q, %v", all, err)
 	}

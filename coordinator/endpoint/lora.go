@@ -15,7 +15,7 @@ import (
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 
-// Lacks is the first of these LoRAs, by id, that a plan does not have; empty: it has them all.
+// Lacks returns the first of these LoRA ids that a plan does not have, or "".
 func Lacks(p *pb.Plan, loras []string) string {
 	for _, id := range loras {
 		if !slices.ContainsFunc(p.GetLoras(), func(l *pb.LoRA) bool { return l.GetId() == id }) {
@@ -25,15 +25,14 @@ func Lacks(p *pb.Plan, loras []string) string {
 	return ""
 }
 
-// strengths are those of a run's LoRAs of mode add, in the order of the model's
-// input.
+// strengths holds the strengths of a run's LoRAs of mode add, in the order of the model's input.
 type strengths struct {
 	deployment string
 	all        []*pb.LoRA // of the plan
 	values     []float32
 }
 
-// newStrengths are those that the plan's LoRAs have, with a forward's over them.
+// newStrengths returns the plan's LoRA strengths with a forward's overrides applied.
 func newStrengths(p *pb.Plan, f *Forward) (strengths, error) {
 	s := strengths{deployment: p.GetDeployment(), all: p.GetLoras()}
 	for _, l := range s.all {
@@ -47,15 +46,15 @@ func newStrengths(p *pb.Plan, f *Forward) (strengths, error) {
 	}
 	for _, given := range f.Strengths {
 		var err error
-		if s, err = s.over(given); err != nil {
+		if s, err = s.withOverrides(given); err != nil {
 			return s, err
 		}
 	}
 	return s, nil
 }
 
-// over are the strengths with those given, by name or id.
-func (s strengths) over(given map[string]float32) (strengths, error) {
+// withOverrides returns a copy with the given strengths set, by name or id.
+func (s strengths) withOverrides(given map[string]float32) (strengths, error) {
 	if len(given) == 0 {
 		return s, nil
 	}
@@ -102,7 +101,7 @@ func (s strengths) set(ref string, strength float32) error {
 	return fmt.Errorf("deployment %s has no LoRA %.80q; %s", s.deployment, ref, has)
 }
 
-// tensor is the model's input, nil for a model that has none.
+// tensor returns the strengths as the model's input, or nil if there are none.
 func (s strengths) tensor() *pb.Tensor {
 	if len(s.values) == 0 {
 		return nil

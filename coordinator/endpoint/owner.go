@@ -21,61 +21,61 @@ import (
 	"github.com/distorch/distorch/transport"
 )
 
-// owner is the goroutine of one deployment. It feeds the core events one by one and
-// does its actions in their order; what blocks runs beside it and comes back as a
-// function.
+// owner is the event loop of one deployment. It feeds events to the core (package runcore) and
+// performs the resulting actions in order. Blocking work runs in other goroutines, which post their
+// results to the inbox as functions.
 type owner struct {
 	server *Server
 	name   string
-	id     string // of the deployment: one that is made again has another owner
+	id     string // deployment id; a deployment that is created again gets another owner
 	inbox  chan func()
-	over   chan struct{} // closed when nothing is taken any more
+	closed chan struct{} // closed when the inbox is no longer read
 
-	// Of the goroutine alone.
-	core    runcore.Core
-	events  []runcore.Event
-	busy    bool      // the core's actions are being done
-	newest  []*placed // the pipelines of the newest plan that runs
-	unready bool      // the core was told that the deployment does not run
-	plans   map[pipeline]*placed
-	calls   map[uint64]*call
-	counted uint64
-	holds   map[string]*hold
-	retired bool // the deployment is gone, or has another owner
-	looking bool
-	changed <-chan struct{} // closed when the deployment may have another plan
+	// Only the owner's goroutine uses the remaining fields.
+	core       runcore.Core
+	events     []runcore.Event
+	stepping   bool        // step is performing the core's actions
+	newest     []*pipeline // the pipelines of the newest plan that was ready
+	unready    bool        // the core was told that the deployment is not ready
+	plans      map[pipelineID]*pipeline
+	calls      map[uint64]*call
+	lastCallID uint64
+	pinned     map[string]*pinnedRun // by run key
+	retired    bool                  // the deployment was deleted, or has another owner
+	refreshing bool
+	changed    <-chan struct{} // closed when the deployment may have another plan
 }
 
-// pipeline names one of a plan.
-type pipeline struct {
+// pipelineID identifies one pipeline of one plan.
+type pipelineID struct {
 	epoch  uint64
 	number int
 }
 
-func pipelineOf(l runcore.Link) pipeline { return pipeline{l.Epoch, l.Pipeline} }
+func pipelineOf(l runcore.Link) pipelineID { return pipelineID{l.Epoch, l.Pipeline} }
 
-// call is a caller who waits for a forward.
+// call is a request that waits for the output of a forward.
 type call struct {
 	id           uint64
 	forward      *Forward
 	key          runcore.Forward
 	conditioning []*pb.Tensor
 	inputs       encodedInputs
-	asked        time.Time
-	last         error  // what kept it from its answer
-	placed       string // what placement said meanwhile
-	flown        bool   // an attempt has begun
+	queuedAt     time.Time
+	lastErr      error  // the latest error that delayed it
+	planMessage  string // the latest reason why the deployment was not ready
+	attempted    bool   // an attempt has started
 	done         chan outcome
 }
 
 // encodedInputs are a forward's inputs in the layout of a plan's first stage.
 type encodedInputs struct {
 	epoch   uint64
-	lengths *lengths
+	layouts *layouts
 	data    [][]byte
 }
 
-// outcome ends a call.
+// outcome is the result of a call.
 type outcome struct {
 	answer *Answer
 	err    error
@@ -83,15 +83,16 @@ type outcome struct {
 
 func (s *Server) newOwner(d Deployment) *owner {
 	o := &owner{
-		server: s, name: d.Plan.Deployment, id: d.Plan.DeploymentId, inbox: make(chan func(), 64), over: make(chan struct{}),
-		plans: map[pipeline]*placed{}, calls: map[uint64]*call{}, holds: map[string]*hold{},
+		server: s, name: d.Plan.Deployment, id: d.Plan.DeploymentId, inbox: make(chan func(), 64), closed: make(chan struct{}),
+		plans: map[pipelineID]*pipeline{}, calls: map[uint64]*call{}, pinned: map[string]*pinnedRun{},
 	}
 	s.group.Go(o.run)
 	return o
 }
 
-// owner finds or makes a deployment's.
-func (s *Server) owner(d Deployment) (*owner, error) {
+// ownerFor returns a deployment's owner, and starts one if needed. It retires the owner of an
+// earlier deployment with the same name.
+func (s *Server) ownerFor(d Deployment) (*owner, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.ctx.Err() != nil {
@@ -102,38 +103,39 @@ func (s *Server) owner(d Deployment) (*owner, error) {
 		return old, nil
 	}
 	if old != nil {
-		s.group.Go(func() { old.do(old.retire) })
+		s.group.Go(func() { old.post(old.retire) })
 	}
 	o := s.newOwner(d)
 	s.owners[o.name] = o
 	return o, nil
 }
 
-// ownerOf is who takes a forward. A run without a name stays where it began: the
-// deployment may have been made again since.
-func (s *Server) ownerOf(f *Forward, d Deployment) (*owner, error) {
+// ownerForForward returns the owner that runs a forward. A pinned run stays with its first owner,
+// even if the deployment was created again.
+func (s *Server) ownerForForward(f *Forward, d Deployment) (*owner, error) {
 	if !f.failsFast() {
-		return s.owner(d)
+		return s.ownerFor(d)
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if r := s.runs[f.run()]; r != nil && r.owner != nil {
+	if r := s.runs[f.serverKey()]; r != nil && r.owner != nil {
 		return r.owner, nil
 	}
 	return nil, errEnded
 }
 
-// do has the owner run a function; false when it takes none any more.
-func (o *owner) do(fn func()) bool {
+// post queues a function for the owner's goroutine. It returns false if the owner has stopped. The
+// owner may also stop before it runs a queued function.
+func (o *owner) post(fn func()) bool {
 	select {
-	case <-o.over:
+	case <-o.closed:
 		return false
 	default:
 	}
 	select {
 	case o.inbox <- fn:
 		return true
-	case <-o.over:
+	case <-o.closed:
 		return false
 	}
 }
@@ -143,7 +145,7 @@ func (o *owner) run() {
 	clock := time.NewTicker(o.server.tick)
 	defer clock.Stop()
 	ticks := true
-	for !o.finished() {
+	for !o.isFinished() {
 		if idle := o.core.Idle(); idle == ticks {
 			if ticks = !idle; ticks {
 				clock.Reset(o.server.tick)
@@ -152,7 +154,7 @@ func (o *owner) run() {
 			}
 		}
 		changed := o.changed
-		if o.core.Idle() || o.looking {
+		if o.core.Idle() || o.refreshing {
 			changed = nil
 		}
 		select {
@@ -177,12 +179,12 @@ func (o *owner) drainInbox() {
 	}
 }
 
-// finished says that nobody needs the owner any more.
-func (o *owner) finished() bool {
+// isFinished reports whether the owner is retired and has no calls and no working pinned runs.
+func (o *owner) isFinished() bool {
 	if !o.retired || len(o.calls) > 0 {
 		return false
 	}
-	for _, h := range o.holds {
+	for _, h := range o.pinned {
 		if h.failed == nil {
 			return false
 		}
@@ -190,14 +192,14 @@ func (o *owner) finished() bool {
 	return true
 }
 
-// close ends all that is left.
+// close fails the remaining calls and pinned runs, and ends all sessions.
 func (o *owner) close() {
-	close(o.over)
+	close(o.closed)
 	why := errMoved
 	if o.server.ctx.Err() != nil {
 		why = errStopped
 	}
-	for _, h := range o.holds {
+	for _, h := range o.pinned {
 		h.fail(why)
 	}
 	for _, c := range o.calls {
@@ -206,7 +208,7 @@ func (o *owner) close() {
 	for _, p := range o.plans {
 		for _, s := range p.sessions {
 			if s != nil {
-				s.end()
+				s.cancel()
 			}
 		}
 		p.release()
@@ -218,46 +220,48 @@ func (o *owner) close() {
 	}
 }
 
-// retire has callers look for the deployment that has the name.
+// retire ends all calls except those of pinned runs with errMoved, so that their callers look up
+// the deployment again.
 func (o *owner) retire() {
 	o.retired = true
-	o.finish(func(c *call) bool { return !c.forward.failsFast() }, errMoved)
+	o.failCalls(func(c *call) bool { return !c.forward.failsFast() }, errMoved)
 }
 
-// step feeds the core, also from within its actions.
+// step feeds an event to the core and performs the actions. If an action calls step, that event is
+// queued until the current actions are done.
 func (o *owner) step(e runcore.Event) {
 	o.events = append(o.events, e)
-	if o.busy {
+	if o.stepping {
 		return
 	}
-	o.busy = true
+	o.stepping = true
 	for len(o.events) > 0 {
 		next := o.events[0]
 		o.events = o.events[1:]
 		for _, a := range o.core.Step(next) {
-			o.act(a)
+			o.perform(a)
 		}
 	}
-	o.busy = false
-	o.launchStarved()
+	o.stepping = false
+	o.retryStarved()
 }
 
-func (o *owner) act(a runcore.Action) {
+func (o *owner) perform(a runcore.Action) {
 	switch a := a.(type) {
 	case runcore.Attach:
 		o.attach(a.Link)
 	case runcore.Detach:
 		o.detach(a.Link)
 	case runcore.Ping:
-		if s := o.session(a.Link); s != nil && a.Apart {
+		if s := o.findSession(a.Link); s != nil && a.Apart {
 			o.server.group.Go(func() { s.probe(o, a.Number) })
 		} else if s != nil {
 			s.ping = a.Number // the next heartbeat answers it
 		}
 	case runcore.Write:
-		o.write(a)
+		o.startAttempt(a)
 	case runcore.Drop:
-		o.drop(a)
+		o.cancelAttempt(a)
 	case runcore.Answer:
 		o.answer(a)
 	case runcore.Refuse:
@@ -267,8 +271,8 @@ func (o *owner) act(a runcore.Action) {
 	}
 }
 
-// session is the one that a link still means.
-func (o *owner) session(l runcore.Link) *session {
+// findSession returns a link's session, or nil if it was replaced or detached.
+func (o *owner) findSession(l runcore.Link) *session {
 	if p := o.plans[pipelineOf(l)]; p != nil && p.sessions[l.Stage] != nil && p.sessions[l.Stage].link == l {
 		return p.sessions[l.Stage]
 	}
@@ -278,39 +282,39 @@ func (o *owner) session(l runcore.Link) *session {
 func (o *owner) attach(l runcore.Link) {
 	p := o.plans[pipelineOf(l)]
 	if old := p.sessions[l.Stage]; old != nil {
-		o.replace(old)
+		o.replaceSession(old)
 	}
 	s := newSession(p, l)
 	p.sessions[l.Stage] = s
 	if p.outputs == nil {
-		if err := p.register(); err != nil {
-			o.ended(s, status.Error(codes.ResourceExhausted, err.Error()))
+		if err := p.registerOutputs(); err != nil {
+			o.handleSessionEnd(s, status.Error(codes.ResourceExhausted, err.Error()))
 			return
 		}
 	}
-	request := s.request(o) // of the owner's state, which the session's goroutine may not read
+	request := s.attachRequest(o) // built here, because the session's goroutine must not read the owner's state
 	o.server.group.Go(func() { s.run(request) })
 }
 
-// replace ends a session that is of no use any more. One whose stage said nothing for
-// too long is at fault.
-func (o *owner) replace(s *session) {
-	if s.up && !s.gone && !s.excused {
-		f := s.placed.fault(s.link.Stage, pb.StageFault_PEER_UNREACHABLE, s.silence())
-		o.lost(s, f)
-		o.handlePlanFailure(s.placed, f, slowAttach)
+// replaceSession ends a session before a new one takes its place. If it was still up and no other
+// failure explains the replacement, its stage is reported as lost.
+func (o *owner) replaceSession(s *session) {
+	if s.up && !s.closed && !s.excused {
+		f := s.pipeline.newFault(s.link.Stage, pb.StageFault_PEER_UNREACHABLE, s.timeoutReason())
+		o.emitStageLost(s, f)
+		o.handlePlanFailure(s.pipeline, f, slowAttach)
 	}
-	s.end()
+	s.cancel()
 }
 
 func (o *owner) detach(l runcore.Link) {
-	s := o.session(l)
+	s := o.findSession(l)
 	if s == nil {
 		return
 	}
-	s.end()
-	p := s.placed
-	if p.sessions[l.Stage] = nil; p.attached() {
+	s.cancel()
+	p := s.pipeline
+	if p.sessions[l.Stage] = nil; p.hasSession() {
 		return
 	}
 	p.release()
@@ -319,60 +323,60 @@ func (o *owner) detach(l runcore.Link) {
 	}
 }
 
-func (o *owner) attached(s *session, at *pb.AttachResponse) {
-	if o.session(s.link) != s {
+func (o *owner) handleAttached(s *session, at *pb.AttachResponse) {
+	if o.findSession(s.link) != s {
 		return
 	}
-	if want := len(s.placed.flights); s.link.Stage == 0 && len(at.Slots) != want {
-		o.ended(s, status.Errorf(codes.FailedPrecondition, "it offers %d slots, the plan has %d", len(at.Slots), want))
+	if want := len(s.pipeline.attempts); s.link.Stage == 0 && len(at.Slots) != want {
+		o.handleSessionEnd(s, status.Errorf(codes.FailedPrecondition, "it offers %d slots, the plan has %d", len(at.Slots), want))
 		return
 	}
 	for _, k := range at.Slots {
 		key, err := transport.KeyFromProto(k)
 		if err != nil {
-			o.ended(s, err)
+			o.handleSessionEnd(s, err)
 			return
 		}
 		s.slots = append(s.slots, key)
 	}
-	s.up, s.heard = true, time.Now()
+	s.up, s.lastHeard = true, time.Now()
 	o.step(runcore.Attached{Link: s.link, Incarnation: at.Hello.GetIncarnation()})
-	o.launch(s.placed)
+	o.sendReady(s.pipeline)
 }
 
-// ended takes the end of a session's stream.
-func (o *owner) ended(s *session, err error) {
-	if s.gone || o.session(s.link) != s {
+// handleSessionEnd handles the end of a session's stream, or a failed attach.
+func (o *owner) handleSessionEnd(s *session, err error) {
+	if s.closed || o.findSession(s.link) != s {
 		return
 	}
 	f, down := s.explainEnd(err)
-	freed := f.Kind == pb.StageFault_STALE_EPOCH // for another plan: the stage is well
+	freed := f.Kind == pb.StageFault_STALE_EPOCH // the stage is healthy, but was unloaded for another plan
 	if down.Peer != "" {
-		o.suspect(s, down.Peer)
+		o.reportUnreachablePeer(s, down.Peer)
 	}
-	if silent := o.unresponsiveStage(s.placed); silent != nil && freed {
-		f = silent // for which this stage was freed
+	if silent := o.unresponsiveStage(s.pipeline); silent != nil && freed {
+		f = silent // the likely reason for the new plan
 	}
-	s.gone = true
-	s.end()
-	id := driver(f)
-	if id != "" && o.server.cfg.Driven != nil && !o.serves(s.link.Epoch) {
-		o.finish(func(c *call) bool { return !c.forward.failsFast() && !c.forward.HandedOn }, &DrivenError{id, f})
+	s.closed = true
+	s.cancel()
+	id := parseDriver(f)
+	if id != "" && o.server.cfg.Driven != nil && !o.isServing(s.link.Epoch) {
+		o.failCalls(func(c *call) bool { return !c.forward.failsFast() && !c.forward.HandedOn }, &DrivenError{id, f})
 	}
 	if s.up && !freed {
-		o.lost(s, f)
+		o.emitStageLost(s, f)
 	}
 	grace := time.Duration(0)
 	if id != "" {
 		grace = drivenAttach
 	}
-	o.handlePlanFailure(s.placed, f, grace)
+	o.handlePlanFailure(s.pipeline, f, grace)
 	s.up = false
 	o.step(down)
 }
 
-// serves says whether all stages of a pipeline of a plan are attached.
-func (o *owner) serves(epoch uint64) bool {
+// isServing reports whether some pipeline of an epoch has all its stages attached.
+func (o *owner) isServing(epoch uint64) bool {
 	for at, p := range o.plans {
 		if at.epoch == epoch && !slices.ContainsFunc(p.sessions, func(s *session) bool { return s == nil || !s.up }) {
 			return true
@@ -384,27 +388,28 @@ func (o *owner) serves(epoch uint64) bool {
 // heartbeatTimeout is the time in which a stage misses several heartbeats.
 const heartbeatTimeout = time.Second
 
-// unresponsiveStage names a stage of a plan that has missed several heartbeats, if there is one.
-func (o *owner) unresponsiveStage(p *placed) *Fault {
+// unresponsiveStage returns a fault for the first stage of a pipeline that has missed several
+// heartbeats, or nil.
+func (o *owner) unresponsiveStage(p *pipeline) *Fault {
 	for i, s := range p.sessions {
-		if s != nil && s.up && !s.gone && time.Since(s.heard) > heartbeatTimeout {
-			return p.fault(i, pb.StageFault_PEER_UNREACHABLE, s.silence())
+		if s != nil && s.up && !s.closed && time.Since(s.lastHeard) > heartbeatTimeout {
+			return p.newFault(i, pb.StageFault_PEER_UNREACHABLE, s.timeoutReason())
 		}
 	}
 	return nil
 }
 
-// lost tells once that a stage was lost while it was driven.
-func (o *owner) lost(s *session, f *Fault) {
-	if s.told {
+// emitStageLost emits a StageLost event, at most once per session.
+func (o *owner) emitStageLost(s *session, f *Fault) {
+	if s.lossEmitted {
 		return
 	}
-	s.told = true
-	o.server.cfg.Events.Emit(event.StageLost{Deployment: o.name, Epoch: s.link.Epoch, Stage: s.placed.first + s.link.Stage, On: nodename.Of(s.stage.NodeName, s.stage.Node), Why: f.Reason})
+	s.lossEmitted = true
+	o.server.cfg.Events.Emit(event.StageLost{Deployment: o.name, Epoch: s.link.Epoch, Stage: s.pipeline.first + s.link.Stage, On: nodename.Of(s.stage.NodeName, s.stage.Node), Why: f.Reason})
 }
 
-// finish ends calls with an error of the endpoint's own.
-func (o *owner) finish(which func(*call) bool, why error) {
+// failCalls ends the matching calls with an error and cancels them in the core.
+func (o *owner) failCalls(which func(*call) bool, why error) {
 	for _, id := range slices.Sorted(maps.Keys(o.calls)) {
 		if c := o.calls[id]; which(c) {
 			delete(o.calls, id)
@@ -416,30 +421,30 @@ func (o *owner) finish(which func(*call) bool, why error) {
 
 // handleEvent handles a stage's event.
 func (o *owner) handleEvent(s *session, ev *pb.StageEvent) {
-	if o.session(s.link) != s {
+	if o.findSession(s.link) != s {
 		return
 	}
-	s.heard = time.Now()
-	p := s.placed
+	s.lastHeard = time.Now()
+	p := s.pipeline
 	switch e := ev.Event.(type) {
 	case *pb.StageEvent_Heartbeat:
 		o.step(runcore.Pong{Link: s.link, Number: s.ping})
 	case *pb.StageEvent_Done:
-		o.computed(s, e.Done)
+		o.handleDone(s, e.Done)
 	case *pb.StageEvent_Fault:
-		o.fault(s, e.Fault)
+		o.handleFault(s, e.Fault)
 	case *pb.StageEvent_RunReady:
-		s.answered("run "+e.RunReady.Run, e.RunReady.Error)
-		o.launch(p)
+		s.recordReply("run "+e.RunReady.Run, e.RunReady.Error)
+		o.sendReady(p)
 	case *pb.StageEvent_ConditioningReady:
-		s.answered("conditioning "+e.ConditioningReady.Run+" "+e.ConditioningReady.Digest, e.ConditioningReady.Error)
-		o.launch(p)
+		s.recordReply("conditioning "+e.ConditioningReady.Run+" "+e.ConditioningReady.Digest, e.ConditioningReady.Error)
+		o.sendReady(p)
 	}
 }
 
-// computed notes what a stage did for a forward.
-func (o *owner) computed(s *session, d *pb.StageDone) {
-	f := s.placed.flight(d.Forward.GetSlot(), d.Forward.GetSequence())
+// handleDone records a stage's timing for an attempt and tells the core that the stage is done.
+func (o *owner) handleDone(s *session, d *pb.StageDone) {
+	f := s.pipeline.findAttempt(d.Forward.GetSlot(), d.Forward.GetSequence())
 	if f == nil {
 		return
 	}
@@ -448,7 +453,7 @@ func (o *owner) computed(s *session, d *pb.StageDone) {
 		f.lost[l.Node] = l.Why
 	}
 	o.reportAbsentMembers(s, d)
-	o.step(runcore.Done{Link: s.link, Attempt: f.Attempt, Class: s.placed.other(f.timing)})
+	o.step(runcore.Done{Link: s.link, Attempt: f.Attempt, Class: s.pipeline.degradedClass(f.timing)})
 }
 
 // reportAbsentMembers reports the members that a stage was computed without. The stage continues,
@@ -465,88 +470,89 @@ func (o *owner) reportAbsentMembers(s *session, d *pb.StageDone) {
 				name = m.NodeName
 			}
 		}
-		o.server.cfg.Events.Emit(event.MemberLost{Deployment: o.name, Epoch: s.link.Epoch, Stage: s.placed.first + s.link.Stage, On: nodename.Of(name, l.Node), Why: l.Why, Class: class})
-		o.suspect(s, l.Node)
+		o.server.cfg.Events.Emit(event.MemberLost{Deployment: o.name, Epoch: s.link.Epoch, Stage: s.pipeline.first + s.link.Stage, On: nodename.Of(name, l.Node), Why: l.Why, Class: class})
+		o.reportUnreachablePeer(s, l.Node)
 		if o.server.cfg.Blame != nil {
 			o.server.cfg.Blame(Blame{Node: l.Node})
 		}
 	}
 }
 
-// arrived takes an output that is whole.
-func (o *owner) arrived(out *output, sequence uint64) {
-	p := out.placed
-	if f := p.flight(uint32(out.slot), sequence); f != nil {
-		p.parted = nil
+// handleOutput tells the core that an attempt's output has arrived completely.
+func (o *owner) handleOutput(out *output, sequence uint64) {
+	p := out.pipeline
+	if f := p.findAttempt(uint32(out.slot), sequence); f != nil {
+		p.unreachableRanks = nil
 		o.step(runcore.Arrived{Node: p.stages[len(p.stages)-1].Node, Attempt: f.Attempt})
 	}
 }
 
-// fault takes what a stage says of an attempt, and finds who is at fault: the peer that
-// it did not reach, or itself.
-func (o *owner) fault(s *session, e *pb.StageFault) {
-	p := s.placed
-	f := p.flight(e.Forward.GetSlot(), e.Forward.GetSequence())
+// handleFault handles a stage's error for an attempt. An unreachable peer is reported as a suspect
+// and makes the core attach again. Any other error is retried.
+func (o *owner) handleFault(s *session, e *pb.StageFault) {
+	p := s.pipeline
+	f := p.findAttempt(e.Forward.GetSlot(), e.Forward.GetSequence())
 	if f == nil {
 		return
 	}
 	at := slices.IndexFunc(p.stages, func(st *pb.Stage) bool { return st.Node == e.Culprit })
 	why := errors.New("deployment " + o.name + ": " + e.Message)
 	if at >= 0 {
-		why = p.fault(at, e.Kind, e.Message)
+		why = p.newFault(at, e.Kind, e.Message)
 	}
 	if e.Kind == pb.StageFault_CONDITIONING_MISSING {
-		f.staged.failed = true
+		f.run.failed = true
 	}
-	o.failed(f, why)
+	o.recordAttemptError(f, why)
 	if i := slices.IndexFunc(s.stage.Members, func(m *pb.Member) bool { return m.Node == e.Witness }); i >= 0 && e.Kind == pb.StageFault_PEER_UNREACHABLE {
 		s.excused = true
 		o.handleRankPartition(p, s.stage.Members[i], e)
 		o.step(runcore.Unreached{Link: s.link, Attempt: f.Attempt})
 		return
 	}
-	rank := slices.ContainsFunc(s.stage.Members, func(m *pb.Member) bool { return m.Node == e.Culprit }) // others are done without
+	rank := slices.ContainsFunc(s.stage.Members, func(m *pb.Member) bool { return m.Node == e.Culprit }) // only ranks: other members can be left out
 	if (at >= 0 || rank) && e.Kind == pb.StageFault_PEER_UNREACHABLE && e.Culprit != s.stage.Node {
 		s.excused = true
-		o.suspect(s, e.Culprit)
-		if rank && o.server.cfg.Blame != nil { // the core has no link with it
+		o.reportUnreachablePeer(s, e.Culprit)
+		if rank && o.server.cfg.Blame != nil { // the core has no link to a rank, so it cannot report it
 			o.server.cfg.Blame(Blame{Node: e.Culprit})
 		}
 		o.step(runcore.Unreached{Link: s.link, Attempt: f.Attempt})
 		return
 	}
-	o.retry(s.link, f, e.Message)
+	o.scheduleRetry(s.link, f, e.Message)
 }
 
 // handleRankPartition handles a rank that could not write to another. The first time, the other may
 // just have failed, which the first rank knows by the next attempt. The second time, their link is
 // reported for quarantine.
-func (o *owner) handleRankPartition(p *placed, from *pb.Member, e *pb.StageFault) {
+func (o *owner) handleRankPartition(p *pipeline, from *pb.Member, e *pb.StageFault) {
 	b := Blame{Node: from.Node, Peer: e.Culprit}
-	if way := [2]string{b.Node, b.Peer}; slices.Contains(p.parted, way) {
+	if way := [2]string{b.Node, b.Peer}; slices.Contains(p.unreachableRanks, way) {
 		b.Incarnation, b.Why = from.Incarnation, e.Message
 	} else {
-		p.parted = append(p.parted, way)
+		p.unreachableRanks = append(p.unreachableRanks, way)
 	}
 	if o.server.cfg.Blame != nil {
 		o.server.cfg.Blame(b)
 	}
 }
 
-// suspect has somebody else look into it that a stage did not reach a peer, while the core
-// finds out by itself.
-func (o *owner) suspect(s *session, peer string) {
+// reportUnreachablePeer asks the failure detector to investigate that a stage could not reach a
+// peer. The core checks its own links independently.
+func (o *owner) reportUnreachablePeer(s *session, peer string) {
 	if o.server.cfg.Blame != nil {
 		o.server.cfg.Blame(Blame{Node: s.stage.Node, Peer: peer})
 	}
 }
 
-// failed tells the callers of a forward who want no second attempt.
-func (o *owner) failed(f *flight, why error) {
-	o.finish(func(c *call) bool { return c.key == f.forward && c.forward.failsFast() }, why)
+// recordAttemptError fails the forward's calls that belong to a pinned run. The other calls
+// remember the error and keep waiting.
+func (o *owner) recordAttemptError(f *attempt, why error) {
+	o.failCalls(func(c *call) bool { return c.key == f.forward && c.forward.failsFast() }, why)
 	for _, c := range o.calls {
 		if c.key == f.forward {
-			c.last = why
+			c.lastErr = why
 		}
 	}
 }
@@ -555,37 +561,38 @@ func (o *owner) failed(f *flight, why error) {
 // by then.
 const retryDelay = 100 * time.Millisecond
 
-// retry has the core repeat a failed forward or give it up.
-func (o *owner) retry(l runcore.Link, f *flight, why string) {
+// scheduleRetry reports a failed attempt to the core after retryDelay. The core retries the forward
+// or gives up.
+func (o *owner) scheduleRetry(l runcore.Link, f *attempt, why string) {
 	time.AfterFunc(retryDelay, func() {
-		o.do(func() { o.step(runcore.Failed{Link: l, Attempt: f.Attempt, Why: why}) })
+		o.post(func() { o.step(runcore.Failed{Link: l, Attempt: f.Attempt, Why: why}) })
 	})
 }
 
 // reportFailure reports the node or link at fault to the failure detector.
 func (o *owner) reportFailure(a runcore.Blame) {
-	p := o.plans[pipeline{a.Epoch, a.Pipeline}]
+	p := o.plans[pipelineID{a.Epoch, a.Pipeline}]
 	for i, s := range p.sessions {
-		if s == nil || s.stage.Node != a.Node || a.Peer != "" || s.gone {
+		if s == nil || s.stage.Node != a.Node || a.Peer != "" || s.closed {
 			continue
 		}
 		if s.up {
-			f := p.fault(i, pb.StageFault_PEER_UNREACHABLE, a.Why)
+			f := p.newFault(i, pb.StageFault_PEER_UNREACHABLE, a.Why)
 			if a.Silent {
-				f.Reason = s.silence()
+				f.Reason = s.timeoutReason()
 			} else {
-				s.underSuspicion = a.Why
+				s.stallReason = a.Why
 			}
-			o.lost(s, f)
+			o.emitStageLost(s, f)
 			for _, c := range o.calls {
-				c.last = f
+				c.lastErr = f
 			}
 		} else {
-			o.handlePlanFailure(p, p.fault(i, pb.StageFault_PEER_UNREACHABLE, "did not answer at "+s.stage.Address+"; it is frozen or its link is cut"), slowAttach)
+			o.handlePlanFailure(p, p.newFault(i, pb.StageFault_PEER_UNREACHABLE, "did not answer at "+s.stage.Address+"; it is frozen or its link is cut"), slowAttach)
 		}
 	}
 	if a.Alone && o.server.cfg.CutOff != nil && o.server.cfg.CutOff() {
-		o.finish(func(c *call) bool { return c.forward.Moves }, errCutOff)
+		o.failCalls(func(c *call) bool { return c.forward.Moves }, errCutOff)
 	}
 	if o.server.cfg.Blame != nil {
 		o.server.cfg.Blame(Blame{Node: a.Node, Incarnation: a.Incarnation, Peer: a.Peer, Why: a.Why, Silent: a.Silent, Alone: a.Alone})
@@ -593,21 +600,21 @@ func (o *owner) reportFailure(a runcore.Blame) {
 	o.refresh()
 }
 
-// refresh requests the current state of the deployment.
+// refresh reads the deployment's current state in the background and passes it to applyDeployment.
 func (o *owner) refresh() {
-	c, ok := o.server.cfg.Plans.(changing)
-	if !ok || o.looking {
+	c, ok := o.server.cfg.Plans.(changeNotifier)
+	if !ok || o.refreshing {
 		return
 	}
-	o.looking = true
+	o.refreshing = true
 	o.server.group.Go(func() {
 		changed := c.Changed()
 		ctx, cancel := context.WithTimeout(o.server.ctx, refreshTimeout)
 		defer cancel()
 		d, err := o.server.Deployment(ctx, o.name)
-		o.do(func() {
-			o.looking, o.changed = false, changed
-			o.observe(d, err)
+		o.post(func() {
+			o.refreshing, o.changed = false, changed
+			o.applyDeployment(d, err)
 		})
 	})
 }
@@ -615,39 +622,40 @@ func (o *owner) refresh() {
 // refreshTimeout bounds one read of the cluster's state.
 const refreshTimeout = 5 * time.Second
 
-// observe takes in the current state of the deployment.
-func (o *owner) observe(d Deployment, err error) {
+// applyDeployment passes a deployment's current state to the core, or retires the owner if the
+// deployment was deleted or created again.
+func (o *owner) applyDeployment(d Deployment, err error) {
 	switch {
 	case status.Code(err) == codes.NotFound:
-		o.finish(func(c *call) bool { return !c.forward.failsFast() }, err)
+		o.failCalls(func(c *call) bool { return !c.forward.failsFast() }, err)
 		o.retired = true
-	case err != nil: // the cluster's state cannot be read; what runs goes on
+	case err != nil: // the cluster's state cannot be read, so keep the current plan
 	case d.Plan.GetDeploymentId() != o.id && d.Plan.GetDeploymentId() != "":
 		o.retire()
 	case !d.Ready:
 		o.unready = true
 		for _, c := range o.calls {
-			c.placed = d.Message
+			c.planMessage = d.Message
 		}
 		o.step(runcore.NoPlan{Why: d.Message, Never: d.fitsNowhere()})
 	case d.Plan.Epoch > o.epoch():
-		all, err := newPlaced(o, d)
+		all, err := newPipelines(o, d)
 		if err != nil {
 			o.step(runcore.NoPlan{Why: err.Error(), Never: true})
 			return
 		}
 		o.newest = all
 		for _, p := range all {
-			o.plans[pipeline{d.Plan.Epoch, p.pipeline}] = p
+			o.plans[pipelineID{d.Plan.Epoch, p.number}] = p
 		}
-		o.serve(d, false)
-		maps.DeleteFunc(o.plans, func(at pipeline, p *placed) bool { return at.epoch != d.Plan.Epoch && !p.attached() })
+		o.announcePipelines(d, false)
+		maps.DeleteFunc(o.plans, func(at pipelineID, p *pipeline) bool { return at.epoch != d.Plan.Epoch && !p.hasSession() })
 	case d.Plan.Epoch == o.epoch():
-		o.serve(d, o.unready) // it runs after all, or another pipeline does
+		o.announcePipelines(d, o.unready) // the plan is ready again, or another pipeline has loaded
 	}
 }
 
-// epoch is that of the newest plan that runs; 0 without any.
+// epoch returns the epoch of the newest plan that was ready, or 0.
 func (o *owner) epoch() uint64 {
 	if len(o.newest) == 0 {
 		return 0
@@ -655,15 +663,15 @@ func (o *owner) epoch() uint64 {
 	return o.newest[0].Plan.Epoch
 }
 
-// serve tells the core which pipelines of the newest plan are loaded; those that it knows
-// only where it has to hear of them again.
-func (o *owner) serve(d Deployment, again bool) {
+// announcePipelines tells the core which pipelines of the newest plan have loaded. It repeats those
+// that it has already announced only if again is set.
+func (o *owner) announcePipelines(d Deployment, again bool) {
 	o.unready = false
 	for _, p := range o.newest {
-		if slices.Contains(d.Loading, p.pipeline) || p.loaded && !again {
+		if slices.Contains(d.Loading, p.number) || p.loaded && !again {
 			continue
 		}
 		p.loaded = true
-		o.step(p.event())
+		o.step(p.planEvent())
 	}
 }

@@ -17,67 +17,67 @@ import (
 	"github.com/distorch/distorch/transport"
 )
 
-// placed is a pipeline of a plan that an owner uses, or may.
-type placed struct {
+// pipeline is the owner's state for one pipeline of a plan.
+type pipeline struct {
 	Deployment
-	owner    *owner
-	pipeline int
-	first    int         // of its stages, in the plan
-	stages   []*pb.Stage // its own; those of a link count from them
-	loaded   bool        // the core was told that it is
-	depID    [16]byte
-	last     [16]byte   // incarnation of the last stage's process
-	bytes    int        // of the largest output
-	sessions []*session // by stage; nil: none
-	outputs  []*output  // by slot; nil while nothing is attached
-	flights  []*flight  // by slot
-	staged   map[string]*staged
-	uses     uint64
-	parted   [][2]string // ranks that did not reach others since the last output, by their nodes
+	owner            *owner
+	number           int
+	first            int         // index of its first stage in the plan
+	stages           []*pb.Stage // its own stages, which Link.Stage indexes
+	loaded           bool        // it was announced to the core
+	depID            [16]byte
+	lastIncarnation  [16]byte   // incarnation of the last stage's process
+	maxOutputBytes   int        // size of the largest output
+	sessions         []*session // by stage; nil if detached
+	outputs          []*output  // by slot; nil while nothing is attached
+	attempts         []*attempt // by slot
+	runs             map[string]*stageRun
+	uses             uint64      // logical clock for stageRun.used
+	unreachableRanks [][2]string // node pairs of ranks that failed to connect since the last output
 }
 
-// flight is an attempt at a forward.
-type flight struct {
+// attempt is one execution of a forward on a pipeline.
+type attempt struct {
 	runcore.Attempt
 	forward runcore.Forward
-	call    *call // one of those that wait for it
-	staged  *staged
-	// conditioning is the call's, in the shapes that the plan takes.
+	call    *call // one of the calls that wait for it
+	run     *stageRun
+	// conditioning is the call's conditioning, padded to the shapes that the plan expects.
 	conditioning []*pb.Tensor
 	shape        []int64 // of the output
-	bytes        uint64  // of it, without padding
+	bytes        uint64  // size of the output, without padding
 	timing       []*pb.StageTiming
-	lost         map[string]string // as an Answer has it
+	lost         map[string]string // see Answer.lost
 	began        time.Time
 	sent         bool
 	starved      bool            // it waits for memory at a stage
-	alone        bool            // all runs were evicted for it
+	evictedAll   bool            // all runs were evicted for it
 	ctx          context.Context // of the write
-	end          context.CancelFunc
+	cancel       context.CancelFunc
 }
 
-// staged is the run of one size as the stages of a plan know it. It ends with their
-// sessions, and is announced again where it is missing.
-type staged struct {
-	run, id string
-	raw     [16]byte
-	dims    map[string]int64
-	digests []string // of conditionings that the first stage got
-	flying  int
-	failed  bool // a stage did not take all of it: the next attempt announces another
-	over    bool // another one has its place; it ends when nothing of it flies
-	used    uint64
+// stageRun is a run at one size, as announced to the stages of a pipeline. The stages lose it when
+// their sessions end, and prepare then announces it again.
+type stageRun struct {
+	run, id  string
+	raw      [16]byte
+	dims     map[string]int64
+	digests  []string // conditionings for the first stage
+	inFlight int      // number of attempts that use it
+	failed   bool     // a stage refused it or lost its conditioning, so the next attempt replaces it
+	replaced bool     // it ends with its last attempt
+	used     uint64
 }
 
 const (
-	// maxStaged bounds the runs at a stage, which takes 64.
-	maxStaged = 48
-	// maxConditionings bounds those of one run at a stage.
+	// maxStageRuns limits the runs announced to a stage, which accepts 64.
+	maxStageRuns = 48
+	// maxConditionings limits the conditionings of one run at a stage.
 	maxConditionings = 16
 )
 
-// newPlaced are the pipelines of a plan.
-func newPlaced(o *owner, d Deployment) (all []*placed, err error) {
+// newPipelines returns the pipelines of a plan.
+func newPipelines(o *owner, d Deployment) (all []*pipeline, err error) {
 	for at, stages := 0, d.Plan.Stages; at < len(stages); {
 		n := at + 1
 		for n < len(stages) && stages[n].Pipeline == stages[at].Pipeline {
@@ -92,8 +92,8 @@ func newPlaced(o *owner, d Deployment) (all []*placed, err error) {
 	return all, nil
 }
 
-// newPipeline is that of the stages from one to before another.
-func newPipeline(o *owner, d Deployment, first, end int) (*placed, error) {
+// newPipeline returns the pipeline that consists of the plan's stages [first, end).
+func newPipeline(o *owner, d Deployment, first, end int) (*pipeline, error) {
 	plan := d.Plan
 	depID, err := transport.ParseID(plan.DeploymentId)
 	if err != nil {
@@ -104,23 +104,23 @@ func newPipeline(o *owner, d Deployment, first, end int) (*placed, error) {
 	if err != nil {
 		return nil, fmt.Errorf("plan of %s: incarnation of its last stage: %w", plan.Deployment, err)
 	}
-	largest, err := o.server.sizes.of(d, plan.Workload.GetDims())
+	largest, err := o.server.layouts.get(d, plan.Workload.GetDims())
 	if err != nil {
 		return nil, err
 	}
-	return &placed{
-		Deployment: d, owner: o, pipeline: int(stages[0].Pipeline), first: first, stages: stages,
-		depID: depID, last: last, bytes: int(largest.output), sessions: make([]*session, len(stages)),
-		flights: make([]*flight, slotsOf(plan)), staged: map[string]*staged{},
+	return &pipeline{
+		Deployment: d, owner: o, number: int(stages[0].Pipeline), first: first, stages: stages,
+		depID: depID, lastIncarnation: last, maxOutputBytes: int(largest.output), sessions: make([]*session, len(stages)),
+		attempts: make([]*attempt, slotsOf(plan)), runs: map[string]*stageRun{},
 	}, nil
 }
 
 func slotsOf(p *pb.Plan) int { return int(max(p.GetWorkload().GetInFlight(), 1)) }
 
-// event is the plan as the core takes it.
-func (p *placed) event() runcore.Plan {
-	n := runcore.Plan{Epoch: p.Plan.Epoch, Pipeline: p.pipeline, Slots: slotsOf(p.Plan), Room: runcore.Needs{}}
-	n.Class, n.Branches = numerics.Class(p.Plan, p.pipeline, nil)
+// planEvent describes the pipeline for the core.
+func (p *pipeline) planEvent() runcore.Plan {
+	n := runcore.Plan{Epoch: p.Plan.Epoch, Pipeline: p.number, Slots: slotsOf(p.Plan), Room: runcore.Needs{}}
+	n.Class, n.Branches = numerics.Class(p.Plan, p.number, nil)
 	slowest, all := 0.0, 0.0
 	for _, s := range p.stages {
 		n.Stages = append(n.Stages, []runcore.Member{{Node: s.Node, Name: s.NodeName, Incarnation: s.Incarnation}})
@@ -136,32 +136,33 @@ func (p *placed) event() runcore.Plan {
 	return n
 }
 
-// other is the class of numerics of what these stages computed, if it is not the plan's.
-func (p *placed) other(flown []*pb.StageTiming) string {
-	if !slices.ContainsFunc(flown, func(t *pb.StageTiming) bool { return len(t.GetWithout()) > 0 }) {
+// degradedClass returns the numerics class of an attempt if absent members made it differ from the
+// plan's, and "" otherwise.
+func (p *pipeline) degradedClass(timings []*pb.StageTiming) string {
+	if !slices.ContainsFunc(timings, func(t *pb.StageTiming) bool { return len(t.GetWithout()) > 0 }) {
 		return ""
 	}
-	planned, _ := numerics.Class(p.Plan, p.pipeline, nil)
-	if class, _ := numerics.Class(p.Plan, p.pipeline, flown); class != planned {
+	planned, _ := numerics.Class(p.Plan, p.number, nil)
+	if class, _ := numerics.Class(p.Plan, p.number, timings); class != planned {
 		return class
 	}
 	return ""
 }
 
 const (
-	// minStallTimeout and stallTimeoutFactor times the slowest stage's forecast are how long
-	// nothing may get on before a stage counts as hanging though its node answers.
+	// A stage whose node still answers counts as stalled after minStallTimeout plus stallTimeoutFactor
+	// times the slowest stage's forecast without progress.
 	minStallTimeout    = 30 * time.Second
 	stallTimeoutFactor = 8
 )
 
 func loraNeed(id string) string { return "LoRA " + id }
 
-// register makes the memory of the outputs.
-func (p *placed) register() error {
-	for i := range p.flights {
-		o := &output{placed: p, slot: i}
-		if err := p.owner.server.wire.register(o, p.bytes, p.stages[len(p.stages)-1], p.Plan.Epoch); err != nil {
+// registerOutputs allocates an output buffer for each slot and registers it with the transport.
+func (p *pipeline) registerOutputs() error {
+	for i := range p.attempts {
+		o := &output{pipeline: p, slot: i}
+		if err := p.owner.server.wire.register(o, p.maxOutputBytes, p.stages[len(p.stages)-1], p.Plan.Epoch); err != nil {
 			p.release()
 			return fmt.Errorf("output memory of %s: %w", p.Plan.Deployment, err)
 		}
@@ -170,45 +171,45 @@ func (p *placed) register() error {
 	return nil
 }
 
-// release gives up all that goes with sessions.
-func (p *placed) release() {
-	for slot := range p.flights {
-		p.clear(slot)
+// release cancels all attempts, frees the output buffers and forgets the announced runs.
+func (p *pipeline) release() {
+	for slot := range p.attempts {
+		p.clearSlot(slot)
 	}
 	for _, o := range p.outputs {
 		o.free()
 	}
 	p.outputs = nil
-	clear(p.staged)
+	clear(p.runs)
 }
 
-// clear forgets what flew in a slot.
-func (p *placed) clear(slot int) {
-	f := p.flights[slot]
+// clearSlot cancels and removes the attempt in a slot.
+func (p *pipeline) clearSlot(slot int) {
+	f := p.attempts[slot]
 	if f == nil {
 		return
 	}
-	p.flights[slot] = nil
-	f.end()
-	if f.staged == nil {
+	p.attempts[slot] = nil
+	f.cancel()
+	if f.run == nil {
 		return
 	}
-	if f.staged.flying--; f.staged.flying == 0 && f.staged.over {
-		p.unstage(func(_ string, st *staged) bool { return st == f.staged })
+	if f.run.inFlight--; f.run.inFlight == 0 && f.run.replaced {
+		p.removeRuns(func(_ string, st *stageRun) bool { return st == f.run })
 	}
 }
 
-// attached says whether there is any session.
-func (p *placed) attached() bool {
+// hasSession reports whether any stage has a session.
+func (p *pipeline) hasSession() bool {
 	return slices.ContainsFunc(p.sessions, func(s *session) bool { return s != nil })
 }
 
-// accept says whether a frame is the output that a slot waits for.
-func (p *placed) accept(slot int, sequence, want uint64, imm transport.Immediate, total uint64) error {
+// checkFrame returns an error unless a frame is the output that a slot expects.
+func (p *pipeline) checkFrame(slot int, sequence, want uint64, imm transport.Immediate, total uint64) error {
 	switch {
 	case imm.Epoch != p.Plan.Epoch || imm.DeploymentID != p.depID:
 		return transport.ErrStaleEpoch
-	case imm.SenderIncarnation != p.last:
+	case imm.SenderIncarnation != p.lastIncarnation:
 		return fmt.Errorf("%w: node %s was restarted since the plan was made", transport.ErrStaleIncarnation, p.stages[len(p.stages)-1].NodeName)
 	case int(imm.Stage) != p.first+len(p.stages) || int(imm.Slot) != slot:
 		return fmt.Errorf("%w: it is for stage %d slot %d", transport.ErrUnexpectedFrame, imm.Stage, imm.Slot)
@@ -220,39 +221,41 @@ func (p *placed) accept(slot int, sequence, want uint64, imm transport.Immediate
 	return nil
 }
 
-// flight finds an attempt that is under way.
-func (p *placed) flight(slot uint32, sequence uint64) *flight {
-	if int(slot) < len(p.flights) {
-		if f := p.flights[slot]; f != nil && f.Sequence == sequence {
+// findAttempt returns the attempt in a slot if it has the sequence number, or nil.
+func (p *pipeline) findAttempt(slot uint32, sequence uint64) *attempt {
+	if int(slot) < len(p.attempts) {
+		if f := p.attempts[slot]; f != nil && f.Sequence == sequence {
 			return f
 		}
 	}
 	return nil
 }
 
-// stage finds or names the run of a size, with room for a conditioning.
-func (p *placed) stage(run string, dims map[string]int64, digest string) (*staged, error) {
+// ensureRun finds or creates the stageRun for a run and size, and adds a conditioning to it. It
+// replaces one that has failed or is full. At maxStageRuns, it evicts the least recently used idle
+// run.
+func (p *pipeline) ensureRun(run string, dims map[string]int64, digest string) (*stageRun, error) {
 	p.uses++
-	key := run + " " + words(dims)
-	st := p.staged[key]
+	key := run + " " + formatDims(dims)
+	st := p.runs[key]
 	if st != nil && (st.failed || !slices.Contains(st.digests, digest) && len(st.digests) >= maxConditionings) {
 		old := st
-		p.staged[key+" "+old.id] = old
-		if old.over = true; old.flying == 0 {
-			p.unstage(func(_ string, st *staged) bool { return st == old })
+		p.runs[key+" "+old.id] = old
+		if old.replaced = true; old.inFlight == 0 {
+			p.removeRuns(func(_ string, st *stageRun) bool { return st == old })
 		}
 		st = nil
 	}
 	if st == nil {
-		p.unstage(func(_ string, old *staged) bool {
-			return old.flying == 0 && len(p.staged) >= maxStaged && p.oldest() == old
+		p.removeRuns(func(_ string, old *stageRun) bool {
+			return old.inFlight == 0 && len(p.runs) >= maxStageRuns && p.oldestIdleRun() == old
 		})
 		id, raw, err := newRunID()
 		if err != nil {
 			return nil, err
 		}
-		st = &staged{run: run, id: id, raw: raw, dims: dims}
-		p.staged[key] = st
+		st = &stageRun{run: run, id: id, raw: raw, dims: dims}
+		p.runs[key] = st
 	}
 	if digest != "" && !slices.Contains(st.digests, digest) {
 		st.digests = append(st.digests, digest)
@@ -261,64 +264,64 @@ func (p *placed) stage(run string, dims map[string]int64, digest string) (*stage
 	return st, nil
 }
 
-// oldest is the run that was used longest ago, of those without a flight.
-func (p *placed) oldest() (old *staged) {
-	for _, st := range p.staged {
-		if st.flying == 0 && (old == nil || st.used < old.used) {
+// oldestIdleRun returns the least recently used run without an attempt, or nil.
+func (p *pipeline) oldestIdleRun() (old *stageRun) {
+	for _, st := range p.runs {
+		if st.inFlight == 0 && (old == nil || st.used < old.used) {
 			old = st
 		}
 	}
 	return old
 }
 
-// unstage has the stages forget runs.
-func (p *placed) unstage(which func(key string, st *staged) bool) {
-	for key, st := range p.staged {
+// removeRuns removes the matching runs, here and at the stages.
+func (p *pipeline) removeRuns(which func(key string, st *stageRun) bool) {
+	for key, st := range p.runs {
 		if !which(key, st) {
 			continue
 		}
-		delete(p.staged, key)
+		delete(p.runs, key)
 		p.endAtStages(st)
 	}
 }
 
 // endAtStages frees a run's constants and conditionings at the stages that have them.
-func (p *placed) endAtStages(st *staged) {
+func (p *pipeline) endAtStages(st *stageRun) {
 	for _, s := range p.sessions {
-		if s != nil && s.forget(st) {
+		if s != nil && s.forgetRun(st) {
 			s.send(&pb.StageCommand{Command: &pb.StageCommand_EndRun{EndRun: st.id}})
 		}
 	}
 }
 
-// prepared says whether every stage has a run, and the first one its conditioning; who
-// lacks them is sent them. The fault is a stage's that cannot take them.
-func (p *placed) prepared(st *staged, digest string, tensors []*pb.Tensor) (ready bool, fault *Fault) {
+// prepare sends a run to the stages that lack it, and its conditioning to the first stage. It
+// reports whether all have accepted them, or returns the fault of a stage that refused.
+func (p *pipeline) prepare(st *stageRun, digest string, tensors []*pb.Tensor) (ready bool, fault *Fault) {
 	ready = true
 	for i, s := range p.sessions {
 		if s == nil || !s.up {
 			ready = false
 			continue
 		}
-		r := s.ask("run "+st.id, func() *pb.StageCommand {
+		r := s.sendOnce("run "+st.id, func() *pb.StageCommand {
 			return &pb.StageCommand{Command: &pb.StageCommand_BeginRun{BeginRun: &pb.BeginStageRun{Run: st.id, Dims: st.dims}}}
 		})
-		if i == 0 && digest != "" && r.err == "" { // the stage takes them in their order
+		if i == 0 && digest != "" && r.err == "" { // no need to wait: the stage handles commands in order
 			ready = ready && r.done
-			r = s.ask("conditioning "+st.id+" "+digest, func() *pb.StageCommand {
+			r = s.sendOnce("conditioning "+st.id+" "+digest, func() *pb.StageCommand {
 				return &pb.StageCommand{Command: &pb.StageCommand_Conditioning{Conditioning: &pb.PutConditioningRequest{Run: st.id, Tensors: tensors, Digest: digest}}}
 			})
 		}
 		if r.err != "" {
 			st.failed = true
-			return false, p.fault(i, pb.StageFault_FRAME_REFUSED, r.err)
+			return false, p.newFault(i, pb.StageFault_FRAME_REFUSED, r.err)
 		}
 		ready = ready && r.done
 	}
 	return ready, nil
 }
 
-// newRunID names a run to the stages.
+// newRunID returns a random run id, in hex and as bytes.
 func newRunID() (string, [16]byte, error) {
 	var b [16]byte
 	if _, err := rand.Read(b[:]); err != nil {

@@ -18,18 +18,18 @@ import (
 )
 
 const (
-	// driverPause is between attempts while the stages notice that their coordinator is
-	// gone.
+	// driverPause is the delay between attempts while the stages notice that their coordinator is gone.
 	driverPause = 100 * time.Millisecond
-	// drivenFor is how long after a forward the same coordinator still has the stages.
+	// drivenFor is how long after a relayed forward the same coordinator is assumed to drive the
+	// stages.
 	drivenFor = 5 * time.Second
 )
 
-// ErrDriverGone is in an error of Config.Driven when that coordinator is lost, and in the
-// answer to a forward that was relayed in vain.
+// ErrDriverGone reports that the coordinator that drives the stages (the driver) is unreachable.
+// Errors of Config.Driven and of Relayed forwards wrap it.
 var ErrDriverGone = errors.New("the coordinator that drove the stages is gone")
 
-// IsDriverGone says of an error that came over gRPC that it is an ErrDriverGone.
+// IsDriverGone reports whether an error received over gRPC is an ErrDriverGone.
 func IsDriverGone(err error) bool {
 	s := status.Convert(err)
 	return s.Code() == codes.Unavailable && strings.Contains(s.Message(), ErrDriverGone.Error())
@@ -72,10 +72,10 @@ func (e *driverCache) record(deployment, coordinator string, until time.Time) {
 func (s *Server) relay(ctx context.Context, coordinator string, f *Forward, conditioning []*pb.Tensor) (*Answer, error) {
 	out, err := s.cfg.Driven(ctx, coordinator, f, conditioning)
 	if !errors.Is(err, ErrDriverGone) {
-		s.elsewhere.record(f.Deployment, coordinator, time.Now().Add(drivenFor))
+		s.drivers.record(f.Deployment, coordinator, time.Now().Add(drivenFor))
 		return out, err
 	}
-	s.elsewhere.record(f.Deployment, "", time.Time{})
+	s.drivers.record(f.Deployment, "", time.Time{})
 	if f.Relayed {
 		return nil, err
 	}

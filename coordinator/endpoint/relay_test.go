@@ -52,7 +52,7 @@ func TestDrivenElsewhere(t *testing.T) {
 	// What was handed on already is not handed on again.
 	f := w.forward(s, "r", 4)
 	f.HandedOn = true
-	s.elsewhere.record("d", "n-other", time.Now().Add(waitLimit))
+	s.drivers.record("d", "n-other", time.Now().Add(waitLimit))
 	if must(t, s, f); handed != 4 {
 		t.Error("it went on to the next coordinator")
 	}
@@ -77,7 +77,7 @@ func TestRelayedInVain(t *testing.T) {
 	w.dead["a"] = status.Error(codes.ResourceExhausted, "deployment d is driven by another coordinator, node n-other; send the request to that one or wait until its runs end")
 	for _, known := range []bool{false, true} { // by the stages' word, and by that of a forward before
 		if known {
-			s.elsewhere.record("d", "n-other", time.Now().Add(waitLimit))
+			s.drivers.record("d", "n-other", time.Now().Add(waitLimit))
 		}
 		f := w.forward(s, "r", 1)
 		f.Relayed = true

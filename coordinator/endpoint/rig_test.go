@@ -152,7 +152,7 @@ func (w *stages) register(o *output, bytes int, _ *pb.Stage, _ uint64) error {
 	o.buf, o.key, o.free = make([]byte, bytes), &pb.RemoteKey{Key: make([]byte, 16)}, func() {}
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	w.outputs[place{o.placed.depID, o.placed.Plan.Epoch, o.placed.first, o.slot}] = o
+	w.outputs[place{o.pipeline.depID, o.pipeline.Plan.Epoch, o.pipeline.first, o.slot}] = o
 	return nil
 }
 
@@ -249,13 +249,13 @@ func (w *stages) write(_ context.Context, st *pb.Stage, _ transport.RemoteKey, i
 	w.mu.Lock()
 	w.writes++
 	n, hook, out := w.writes, w.onWrite, w.outputs[place{imm.DeploymentID, imm.Epoch, int(imm.Stage), int(imm.Slot)}]
-	p := out.placed
+	p := out.pipeline
 	w.mu.Unlock()
 	id := &pb.ForwardID{Slot: imm.Slot, Sequence: imm.Sequence}
 	tell := func(e *pb.StageEvent) {
 		for _, s := range p.sessions { // the owner made them before it wrote
 			if s != nil {
-				p.owner.do(func() { p.owner.handleEvent(s, e) })
+				p.owner.post(func() { p.owner.handleEvent(s, e) })
 			}
 		}
 	}
@@ -266,7 +266,7 @@ func (w *stages) write(_ context.Context, st *pb.Stage, _ transport.RemoteKey, i
 		case errors.As(err, &f):
 			f.Forward = id
 			s := p.sessions[0]
-			p.owner.do(func() { p.owner.handleEvent(s, &pb.StageEvent{Event: &pb.StageEvent_Fault{Fault: f.StageFault}}) })
+			p.owner.post(func() { p.owner.handleEvent(s, &pb.StageEvent{Event: &pb.StageEvent_Fault{Fault: f.StageFault}}) })
 			return nil
 		case err != nil:
 			return nil
@@ -277,9 +277,9 @@ func (w *stages) write(_ context.Context, st *pb.Stage, _ transport.RemoteKey, i
 		w.done(done)
 	}
 	tell(&pb.StageEvent{Event: &pb.StageEvent_Done{Done: done}})
-	p.owner.do(func() { // it is the owner's until the answer
+	p.owner.post(func() { // it is the owner's until the answer
 		copy(out.buf, inputs[1])
-		p.owner.arrived(out, imm.Sequence)
+		p.owner.handleOutput(out, imm.Sequence)
 	})
 	return nil
 }

@@ -38,7 +38,7 @@ func toStatus(err error) error {
 	return &statusError{Code(err), err}
 }
 
-// Code classifies an error of this package in gRPC's words.
+// Code returns the gRPC code for an error of this package.
 func Code(err error) codes.Code {
 	if s, ok := status.FromError(err); ok {
 		return s.Code()
@@ -77,7 +77,8 @@ type statusError struct {
 func (e *statusError) Error() string { return e.err.Error() }
 func (e *statusError) Unwrap() error { return e.err }
 
-// GRPCStatus is what a remote caller gets. A detail says that asking again is of no use.
+// GRPCStatus returns the status that a remote caller receives. For a FinalError, it adds the detail
+// that IsFinal looks for.
 func (e *statusError) GRPCStatus() *status.Status {
 	s := status.New(e.code, e.err.Error())
 	if _, final := errors.AsType[*FinalError](e.err); !final {
@@ -105,12 +106,12 @@ type runParameters struct {
 	Forward
 	id         string
 	deployment Deployment
-	hold       bool // it has no name: it keeps to the plan that it began on
+	isPinned   bool // the run has no name and is pinned to the plan that it began on
 }
 
-// BeginRun takes what a run's forwards have in common. It fails when the deployment
-// does not exist, has no plan, or is smaller than the request; for a run without a name
-// also when it is not ready, or a stage does not take it.
+// BeginRun records the parameters that a run's forwards share. It fails if the deployment does not
+// exist, has no plan, or is too small for the request. For a run without a name, it also fails if
+// the deployment is not ready or a stage refuses the run.
 func (s *Server) BeginRun(ctx context.Context, req *pb.BeginRunRequest) (_ *pb.BeginRunResponse, err error) {
 	if err := s.allow(ctx); err != nil {
 		return nil, err
@@ -142,37 +143,37 @@ func (s *Server) BeginRun(ctx context.Context, req *pb.BeginRunRequest) (_ *pb.B
 	if len(d.Plan.GetStages()) == 0 {
 		return nil, status.Errorf(codes.Unavailable, "deployment %s has no stages: %s", req.Deployment, d.Plan.GetInfeasible())
 	}
-	b := &runParameters{id: id, deployment: d, hold: req.Name == "", Forward: Forward{
+	b := &runParameters{id: id, deployment: d, isPinned: req.Name == "", Forward: Forward{
 		Deployment: req.Deployment, Run: req.Name, Dims: req.Dims, Strengths: []map[string]float32{req.LoraStrengths},
 		SameNumerics: req.SameNumerics, Class: req.NumericsClass, LoRAs: req.Loras, Apart: req.Apart, HandedOn: req.HandedOn, Relayed: req.Relayed,
 	}}
-	if b.hold {
+	if b.isPinned {
 		b.Run = id
 	}
 	if err := s.checkBegin(b); err != nil {
 		return nil, toStatus(&InputError{err})
 	}
-	release, err := s.use(&b.Forward)
+	release, err := s.acquireRun(&b.Forward)
 	if err != nil {
 		return nil, toStatus(err)
 	}
 	defer release()
 	s.mu.Lock()
-	if r := s.runs[b.run()]; r != nil && !b.isFromPeer() { // nobody ends those: they make way when idle
+	if r := s.runs[b.serverKey()]; r != nil && !b.isFromPeer() { // coordinators do not end their runs, which are evicted when idle
 		r.handles++
 	}
-	s.begun[id] = b
+	s.grpcRuns[id] = b
 	s.mu.Unlock()
-	if b.hold {
-		if err := s.hold(ctx, b); err != nil {
-			s.forgetRun(id)
+	if b.isPinned {
+		if err := s.pinRun(ctx, b); err != nil {
+			s.closeHandle(id)
 			return nil, toStatus(err)
 		}
 	}
 	return &pb.BeginRunResponse{Run: id, Plan: d.Plan}, nil
 }
 
-// checkBegin checks what a run begins with, and bounds what errors repeat of it.
+// checkBegin validates a run's parameters. It limits the length of names, which errors quote.
 func (s *Server) checkBegin(b *runParameters) error {
 	if len(b.Dims) > maxDims {
 		return fmt.Errorf("%d dimensions: no model has more than %d", len(b.Dims), maxDims)
@@ -185,52 +186,52 @@ func (s *Server) checkBegin(b *runParameters) error {
 	if len(b.Run) > maxDimName {
 		return fmt.Errorf("run %.40q: a name has at most %d bytes", b.Run, maxDimName)
 	}
-	if _, err := s.sizes.of(b.deployment, b.Dims); err != nil {
+	if _, err := s.layouts.get(b.deployment, b.Dims); err != nil {
 		return err
 	}
 	_, err := newStrengths(b.deployment.Plan, &b.Forward)
 	return err
 }
 
-// hold waits until every stage has taken a run without a name.
-func (s *Server) hold(ctx context.Context, b *runParameters) error {
-	o, err := s.owner(b.deployment)
+// pinRun pins a run without a name to its plan, and waits until every stage has accepted it.
+func (s *Server) pinRun(ctx context.Context, b *runParameters) error {
+	o, err := s.ownerFor(b.deployment)
 	if err != nil {
 		return err
 	}
 	s.mu.Lock()
-	if r := s.runs[b.run()]; r != nil {
+	if r := s.runs[b.serverKey()]; r != nil {
 		r.owner = o
 	}
 	s.mu.Unlock()
 	ready := make(chan error, 1)
-	if !o.do(func() {
-		o.observe(b.deployment, nil)
-		o.hold(b, ready)
+	if !o.post(func() {
+		o.applyDeployment(b.deployment, nil)
+		o.pinRun(b, ready)
 	}) {
 		return errMoved
 	}
 	select {
 	case err := <-ready:
 		return err
-	case <-o.over:
+	case <-o.closed:
 		return errMoved
 	case <-ctx.Done():
 		return context.Cause(ctx)
 	}
 }
 
-// forgetRun forgets what was said of a run, which ends if nothing else was; nil if it was
-// forgotten before.
-func (s *Server) forgetRun(id string) (b *runParameters, last *pb.Plan) {
+// closeHandle deletes the parameters of one BeginRun, and ends the run if no other handle remains.
+// It returns them and the run's last plan, or nil if the id is unknown.
+func (s *Server) closeHandle(id string) (b *runParameters, last *pb.Plan) {
 	s.mu.Lock()
-	if b = s.begun[id]; b == nil {
+	if b = s.grpcRuns[id]; b == nil {
 		s.mu.Unlock()
 		return nil, nil
 	}
-	delete(s.begun, id)
+	delete(s.grpcRuns, id)
 	last = b.deployment.Plan
-	r := s.runs[b.run()]
+	r := s.runs[b.serverKey()]
 	if r != nil {
 		if r.plan != nil {
 			last = r.plan
@@ -241,39 +242,38 @@ func (s *Server) forgetRun(id string) (b *runParameters, last *pb.Plan) {
 		if r.handles > 0 {
 			r = nil
 		} else {
-			delete(s.runs, b.run())
+			delete(s.runs, b.serverKey())
 		}
 	}
 	s.mu.Unlock()
 	if r != nil {
-		s.forget(r, "")
+		s.endAtOwner(r, "")
 		s.releaseCached(&b.Forward)
 	}
 	return b, last
 }
 
-// known finds what a client has begun.
-func (s *Server) known(ctx context.Context, id string) (*runParameters, error) {
+// lookupRun authorises the caller and returns the parameters of a run that BeginRun opened.
+func (s *Server) lookupRun(ctx context.Context, id string) (*runParameters, error) {
 	if err := s.allow(ctx); err != nil {
 		return nil, err
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	b := s.begun[id]
+	b := s.grpcRuns[id]
 	if b == nil {
 		return nil, status.Errorf(codes.NotFound, "run %.40q is not open here: it ended, or the coordinator restarted; begin a new run", id)
 	}
 	return b, nil
 }
 
-// PutConditioning takes the tensors that stay the same over the steps of one branch,
-// and answers with their digest.
+// PutConditioning caches the step-invariant tensors of one branch and returns their digest.
 func (s *Server) PutConditioning(ctx context.Context, req *pb.PutConditioningRequest) (*pb.PutConditioningResponse, error) {
-	b, err := s.known(ctx, req.Run)
+	b, err := s.lookupRun(ctx, req.Run)
 	if err != nil {
 		return nil, err
 	}
-	l, err := s.sizes.of(b.deployment, b.Dims)
+	l, err := s.layouts.get(b.deployment, b.Dims)
 	if err == nil {
 		err = l.checkConditioning(padConcat(b.deployment.Plan, l.conditioning, req.Tensors))
 	}
@@ -285,7 +285,7 @@ func (s *Server) PutConditioning(ctx context.Context, req *pb.PutConditioningReq
 
 // Forward runs one forward of a run: x and timestep in, prediction out.
 func (s *Server) Forward(ctx context.Context, req *pb.ForwardRequest) (*pb.ForwardResponse, error) {
-	b, err := s.known(ctx, req.Run)
+	b, err := s.lookupRun(ctx, req.Run)
 	if err != nil {
 		return nil, err
 	}
@@ -302,8 +302,8 @@ func (s *Server) Forward(ctx context.Context, req *pb.ForwardRequest) (*pb.Forwa
 	f := b.Forward
 	f.Step, f.Branch, f.Conditioning, f.Tensors = req.Step, req.Branch, req.Conditioning, req.Tensors
 	f.Strengths = append(f.Strengths[:1:1], req.LoraStrengths)
-	if b.hold {
-		f.begun = b
+	if b.isPinned {
+		f.pinned = b
 	}
 	unhold, err := s.holdCached(ctx, &f, true)
 	if err != nil {
@@ -325,12 +325,12 @@ func (s *Server) Forward(ctx context.Context, req *pb.ForwardRequest) (*pb.Forwa
 	return res, nil
 }
 
-// EndRun forgets a run and answers with what its stages counted.
+// EndRun ends a run and returns the counters of its stages.
 func (s *Server) EndRun(ctx context.Context, req *pb.EndRunRequest) (*pb.EndRunResponse, error) {
 	if err := s.allow(ctx); err != nil {
 		return nil, err
 	}
-	b, plan := s.forgetRun(req.Run)
+	b, plan := s.closeHandle(req.Run)
 	if b == nil {
 		return nil, status.Errorf(codes.NotFound, "run %.40q is not open here: it ended already", req.Run)
 	}

@@ -17,40 +17,41 @@ import (
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 
-// run is what is remembered of a picture of a client: whatever plans it flew on, it is
-// the same run. Its fields are guarded by Server.mu.
+// run is the state of one image or video of a client. It outlives the plans that compute it.
+// Server.mu guards its fields.
 type run struct {
 	client, deployment, name string
 
 	history numerics.History
 	absent  absentees
 	weights weightsPin
-	loras   []string // ids of those that its forwards have named
+	loras   []string // ids of the LoRAs that its forwards have named
 	used    time.Time
 	plan    *pb.Plan // of the newest answer
-	active  int      // calls
-	handles int      // of gRPC's clients, who end the run themselves
-	owner   *owner   // that a run without a name keeps to; nil: the deployment's
+	active  int      // number of calls in progress
+	handles int      // number of BeginRun calls of clients without an EndRun
+	owner   *owner   // set for a pinned run; nil means the deployment's current owner
 }
 
-func (f *Forward) run() string { return f.Deployment + " " + f.key() }
+// serverKey returns the run's key in Server.runs.
+func (f *Forward) serverKey() string { return f.Deployment + " " + f.runKey() }
 
-// use finds or begins a forward's run and keeps it until release. The one that was idle
-// longest makes way.
-func (s *Server) use(f *Forward) (release func(), err error) {
+// acquireRun finds or creates a forward's run and protects it from eviction until release is
+// called. At MaxRuns, it evicts the least recently used idle run.
+func (s *Server) acquireRun(f *Forward) (release func(), err error) {
 	s.mu.Lock()
-	r := s.runs[f.run()]
+	r := s.runs[f.serverKey()]
 	var old *run
 	if r == nil {
 		if len(s.runs) >= s.cfg.MaxRuns {
-			if old = s.idlest(); old == nil {
+			if old = s.oldestIdleRun(); old == nil {
 				s.mu.Unlock()
 				return nil, &FullError{len(s.runs)}
 			}
 			delete(s.runs, old.key())
 		}
 		r = &run{client: f.Client, deployment: f.Deployment, name: f.Run, absent: absentees{}}
-		s.runs[f.run()] = r
+		s.runs[f.serverKey()] = r
 		s.cfg.Events.Emit(event.RunBegan{Deployment: f.Deployment, Run: f.Run})
 	}
 	for _, id := range f.LoRAs {
@@ -62,7 +63,7 @@ func (s *Server) use(f *Forward) (release func(), err error) {
 	r.used = time.Now()
 	s.mu.Unlock()
 	if old != nil {
-		s.forget(old, "it was evicted for other runs")
+		s.endAtOwner(old, "it was evicted for other runs")
 	}
 	return func() {
 		s.mu.Lock()
@@ -74,8 +75,9 @@ func (s *Server) use(f *Forward) (release func(), err error) {
 
 func (r *run) key() string { return r.deployment + " " + r.client + "/" + r.name }
 
-// idlest is the run without calls that was used longest ago.
-func (s *Server) idlest() (old *run) {
+// oldestIdleRun returns the least recently used run without calls or handles, or nil. It needs
+// s.mu.
+func (s *Server) oldestIdleRun() (old *run) {
 	for _, r := range s.runs {
 		if r.active == 0 && r.handles == 0 && (old == nil || r.used.Before(old.used)) {
 			old = r
@@ -84,30 +86,31 @@ func (s *Server) idlest() (old *run) {
 	return old
 }
 
-// forget has a deployment's owner forget a run that is in no list any more.
-func (s *Server) forget(r *run, why string) {
+// endAtOwner ends a run at its owner and emits RunEnded. The run must already be deleted from
+// s.runs.
+func (s *Server) endAtOwner(r *run, why string) {
 	s.mu.Lock()
 	o := cmp.Or(r.owner, s.owners[r.deployment])
 	s.mu.Unlock()
 	if o != nil {
 		done := make(chan struct{})
-		if o.do(func() { o.endRun(r.client + "/" + r.name); close(done) }) {
+		if o.post(func() { o.endRun(r.client + "/" + r.name); close(done) }) {
 			select {
 			case <-done:
-			case <-o.over:
+			case <-o.closed:
 			}
 		}
 	}
 	s.cfg.Events.Emit(event.RunEnded{Deployment: r.deployment, Run: r.name, Why: why})
 }
 
-// answered is the sentence about a run's numerics after an answer. The first one on
-// another plan counts as repeated, whether the old plan was tried or not; the first one
-// without a member says so.
-func (s *Server) answered(f *Forward, a *Answer) string {
+// recordAnswer adds an answer to its run's history and returns the description of the run's
+// numerics. The first answer from another plan counts as a retry, even if the old plan was not
+// tried. The first answer without a member reports that in its Delay.
+func (s *Server) recordAnswer(f *Forward, a *Answer) string {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	r := s.runs[f.run()]
+	r := s.runs[f.serverKey()]
 	if r == nil { // ended meanwhile
 		return a.Plan.GetNumerics()
 	}
@@ -119,15 +122,15 @@ func (s *Server) answered(f *Forward, a *Answer) string {
 	return r.history.Answered(numerics.Answer{Step: f.Step, Branch: f.Branch, Plan: a.Plan, Pipeline: a.Pipeline, Stages: a.Stages})
 }
 
-// Begun says whether a client's run has had an answer.
+// Begun reports whether a client's run has had an answer.
 func (s *Server) Begun(client, deployment, name string) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	r := s.runs[(&Forward{Client: client, Deployment: deployment, Run: name}).run()]
+	r := s.runs[(&Forward{Client: client, Deployment: deployment, Run: name}).serverKey()]
 	return r != nil && r.history.Begun()
 }
 
-// End ends a client's run of a name, on all deployments; false if there is none.
+// End ends a client's run with this name on all deployments. It returns false if there is none.
 func (s *Server) End(client, name string) bool {
 	s.mu.Lock()
 	var over []*run
@@ -139,12 +142,12 @@ func (s *Server) End(client, name string) bool {
 	}
 	s.mu.Unlock()
 	for _, r := range over {
-		s.forget(r, "")
+		s.endAtOwner(r, "")
 	}
 	return len(over) > 0
 }
 
-// expire ends runs that nobody has used for long.
+// expire ends the runs that have been idle for longer than RunIdle.
 func (s *Server) expire(now time.Time) {
 	s.mu.Lock()
 	var old []*run
@@ -154,20 +157,19 @@ func (s *Server) expire(now time.Time) {
 			old = append(old, r)
 		}
 	}
-	for id, b := range s.begun {
-		if r := s.runs[b.run()]; r == nil {
-			delete(s.begun, id)
+	for id, b := range s.grpcRuns {
+		if r := s.runs[b.serverKey()]; r == nil {
+			delete(s.grpcRuns, id)
 		}
 	}
 	s.mu.Unlock()
 	for _, r := range old {
 		s.log.Info("run expired", "run", r.name, "deployment", r.deployment)
-		s.forget(r, fmt.Sprintf("it was not used for %s", s.cfg.RunIdle))
+		s.endAtOwner(r, fmt.Sprintf("it was not used for %s", s.cfg.RunIdle))
 	}
 }
 
-// statistics are what the stages of a plan counted, in order; those that do not answer
-// are left out.
+// statistics returns the counters of a plan's stages, in order. It omits unreachable stages.
 func (s *Server) statistics(ctx context.Context, p *pb.Plan, run string) []*pb.StageStats {
 	all := make([]*pb.StageStats, len(p.GetStages()))
 	var wg sync.WaitGroup
@@ -188,8 +190,8 @@ func (s *Server) statistics(ctx context.Context, p *pb.Plan, run string) []*pb.S
 	return slices.DeleteFunc(all, func(s *pb.StageStats) bool { return s == nil })
 }
 
-// words are those of a request in one text.
-func words(dims map[string]int64) string {
+// formatDims formats a request's dimensions, sorted by name.
+func formatDims(dims map[string]int64) string {
 	var text []byte
 	for _, w := range slices.Sorted(maps.Keys(dims)) {
 		text = fmt.Appendf(text, "%s=%d ", w, dims[w])

@@ -21,44 +21,43 @@ import (
 	"github.com/distorch/distorch/transport"
 )
 
-// session is the endpoint's with one stage: commands down, heartbeats and events up.
-// Its goroutines move messages; all else is the owner's.
+// session is the endpoint's stream with one stage. It sends commands and receives heartbeats and
+// events. Its goroutines only move messages, and the owner holds all other state.
 type session struct {
-	link   runcore.Link
-	placed *placed
-	stage  *pb.Stage
-	ctx    context.Context
-	end    context.CancelFunc
-	out    chan *pb.StageCommand
+	link     runcore.Link
+	pipeline *pipeline
+	stage    *pb.Stage
+	ctx      context.Context
+	cancel   context.CancelFunc
+	out      chan *pb.StageCommand
 
-	// the owner's
-	up             bool
-	gone           bool // its stream has ended
-	excused        bool // it is replaced for what another one did
-	told           bool // that it was lost
-	heard          time.Time
-	underSuspicion string // the core's reason against a stage that still sends heartbeats; empty: none
-	ping           uint64 // the newest
-	slots          []transport.RemoteKey
-	replies        map[string]*reply
+	// Only the owner's goroutine uses the remaining fields.
+	up          bool
+	closed      bool // its stream has ended
+	excused     bool // it is being replaced because of another failure, so its stage is not reported
+	lossEmitted bool // emitStageLost was called
+	lastHeard   time.Time
+	stallReason string // why the core reported a stage that still sends heartbeats, or empty
+	ping        uint64 // number of the latest ping
+	slots       []transport.RemoteKey
+	replies     map[string]*reply
 }
 
-// reply is what a stage says to a command.
+// reply is a stage's response to a command.
 type reply struct {
 	done bool
 	err  string
 }
 
-// maxQueued is how many commands wait for a stage that does not read; beyond it the
-// session ends.
+// maxQueued limits the commands queued for a stage. The session ends if the queue overflows.
 const maxQueued = 1024
 
-func newSession(p *placed, l runcore.Link) *session {
+func newSession(p *pipeline, l runcore.Link) *session {
 	s := &session{
-		link: l, placed: p, stage: p.stages[l.Stage], out: make(chan *pb.StageCommand, maxQueued),
-		heard: time.Now(), replies: map[string]*reply{},
+		link: l, pipeline: p, stage: p.stages[l.Stage], out: make(chan *pb.StageCommand, maxQueued),
+		lastHeard: time.Now(), replies: map[string]*reply{},
 	}
-	s.ctx, s.end = context.WithCancel(p.owner.server.ctx)
+	s.ctx, s.cancel = context.WithCancel(p.owner.server.ctx)
 	return s
 }
 
@@ -67,12 +66,13 @@ func (s *session) send(c *pb.StageCommand) {
 	select {
 	case s.out <- c:
 	default:
-		s.end()
+		s.cancel()
 	}
 }
 
-// ask sends a command once and has what the stage has said to it.
-func (s *session) ask(key string, command func() *pb.StageCommand) *reply {
+// sendOnce sends a command unless one with the same key was sent before. It returns the reply,
+// which may not be done yet.
+func (s *session) sendOnce(key string, command func() *pb.StageCommand) *reply {
 	r := s.replies[key]
 	if r == nil {
 		r = &reply{}
@@ -82,15 +82,15 @@ func (s *session) ask(key string, command func() *pb.StageCommand) *reply {
 	return r
 }
 
-// answered takes what the stage says to a command.
-func (s *session) answered(key, err string) {
+// recordReply records the stage's response to a command.
+func (s *session) recordReply(key, err string) {
 	if r := s.replies[key]; r != nil {
 		r.done, r.err = true, err
 	}
 }
 
-// forget drops what is known of a run; it says whether the stage has it.
-func (s *session) forget(st *staged) bool {
+// forgetRun deletes the replies for a run, and reports whether the run was sent to the stage.
+func (s *session) forgetRun(st *stageRun) bool {
 	_, had := s.replies["run "+st.id]
 	delete(s.replies, "run "+st.id)
 	for _, d := range st.digests {
@@ -101,10 +101,10 @@ func (s *session) forget(st *staged) bool {
 
 // run drives the stage until the stream ends.
 func (s *session) run(request *pb.AttachRequest) {
-	o := s.placed.owner
+	o := s.pipeline.owner
 	err := s.drive(o, request)
-	s.end()
-	o.do(func() { o.ended(s, err) })
+	s.cancel()
+	o.post(func() { o.handleSessionEnd(s, err) })
 }
 
 func (s *session) drive(o *owner, request *pb.AttachRequest) error {
@@ -124,37 +124,38 @@ func (s *session) drive(o *owner, request *pb.AttachRequest) error {
 	if at == nil {
 		return errors.New("the first answer is not attached")
 	}
-	o.do(func() { o.attached(s, at) })
+	o.post(func() { o.handleAttached(s, at) })
 	var writer sync.WaitGroup
 	defer writer.Wait()
-	defer s.end()
-	writer.Go(func() { s.write(stream) })
+	defer s.cancel()
+	writer.Go(func() { s.writeCommands(stream) })
 	for {
 		e, err := stream.Recv()
 		if err != nil {
 			return err
 		}
-		o.do(func() { o.handleEvent(s, e) })
+		o.post(func() { o.handleEvent(s, e) })
 	}
 }
 
-func (s *session) request(o *owner) *pb.AttachRequest {
-	p := s.placed.Plan
+func (s *session) attachRequest(o *owner) *pb.AttachRequest {
+	p := s.pipeline.Plan
 	r := &pb.AttachRequest{
 		Hello: o.server.cfg.Hello, Deployment: p.Deployment, DeploymentId: p.DeploymentId,
-		Epoch: p.Epoch, Stage: uint32(s.placed.first + s.link.Stage), ExpectIncarnation: s.stage.Incarnation,
+		Epoch: p.Epoch, Stage: uint32(s.pipeline.first + s.link.Stage), ExpectIncarnation: s.stage.Incarnation,
 	}
-	if s.link.Stage == len(s.placed.stages)-1 {
+	if s.link.Stage == len(s.pipeline.stages)-1 {
 		r.OutputAddress = o.server.wire.address()
-		for _, out := range s.placed.outputs {
+		for _, out := range s.pipeline.outputs {
 			r.Outputs = append(r.Outputs, out.key)
 		}
 	}
 	return r
 }
 
-// write sends what is queued. A broken stream is found by its reader, which knows why.
-func (s *session) write(stream stream) {
+// writeCommands sends the queued commands. It leaves a broken stream to the reader, which receives
+// the cause.
+func (s *session) writeCommands(stream stream) {
 	for {
 		select {
 		case c := <-s.out:
@@ -176,32 +177,33 @@ func (s *session) probe(o *owner, number uint64) {
 	ctx, cancel := context.WithTimeout(s.ctx, probeTimeout)
 	defer cancel()
 	if o.server.wire.reaches(ctx, s.stage) == nil {
-		o.do(func() { o.step(runcore.Pong{Link: s.link, Number: number}) })
+		o.post(func() { o.step(runcore.Pong{Link: s.link, Number: number}) })
 	}
 }
 
-// explainEnd explains the end of the stream, in words and for the core.
+// explainEnd converts the error that ended the stream to a Fault for users and an event for the
+// core.
 func (s *session) explainEnd(err error) (*Fault, runcore.Down) {
-	p, at, down := s.placed, s.link.Stage, runcore.Down{Link: s.link}
+	p, at, down := s.pipeline, s.link.Stage, runcore.Down{Link: s.link}
 	reason, code := reasonOf(err), status.Code(err)
-	behind, unreached := notReached(err)
+	behind, unreached := parseNextStageError(err)
 	var f *Fault
 	switch next := at + 1; {
 	case s.up && code == codes.Aborted:
-		f = p.fault(at, pb.StageFault_STALE_EPOCH, fmt.Sprintf("ended the session at epoch %d: %s", p.Plan.Epoch, reason))
+		f = p.newFault(at, pb.StageFault_STALE_EPOCH, fmt.Sprintf("ended the session at epoch %d: %s", p.Plan.Epoch, reason))
 		down.Cause = runcore.Unready
 	case s.up:
-		f = p.fault(at, pb.StageFault_PEER_UNREACHABLE, "is gone: "+reason)
+		f = p.newFault(at, pb.StageFault_PEER_UNREACHABLE, "is gone: "+reason)
 	case unreached && next < len(p.stages):
-		f = p.fault(next, pb.StageFault_PEER_UNREACHABLE, "cannot be reached by node "+s.stage.NodeName+": "+behind)
+		f = p.newFault(next, pb.StageFault_PEER_UNREACHABLE, "cannot be reached by node "+s.stage.NodeName+": "+behind)
 		down.Peer = p.stages[next].Node
 	case code == codes.Unavailable:
-		f = p.fault(at, pb.StageFault_PEER_UNREACHABLE, "cannot be reached at "+s.stage.Address+": "+reason)
-		if strings.Contains(reason, "refused") { // what TCP says in gRPC's words
+		f = p.newFault(at, pb.StageFault_PEER_UNREACHABLE, "cannot be reached at "+s.stage.Address+": "+reason)
+		if strings.Contains(reason, "refused") { // gRPC reports "connection refused" only as text
 			down.Cause = runcore.Refused
 		}
 	default:
-		f = p.fault(at, pb.StageFault_FRAME_REFUSED, "refused the plan: "+reason)
+		f = p.newFault(at, pb.StageFault_FRAME_REFUSED, "refused the plan: "+reason)
 		if down.Cause = runcore.Unready; strings.Contains(reason, "was restarted since the plan") {
 			down.Cause = runcore.Restarted
 		}
@@ -210,30 +212,31 @@ func (s *session) explainEnd(err error) (*Fault, runcore.Down) {
 	return f, down
 }
 
-// silence returns why a session is given up although its stream is open. A stage whose device
+// timeoutReason returns why a session is given up although its stream is open. A stage whose device
 // hangs still sends heartbeats, so only a long gap in them is reported as silence.
-func (s *session) silence() string {
-	if quiet := time.Since(s.heard); quiet > heartbeatTimeout {
+func (s *session) timeoutReason() string {
+	if quiet := time.Since(s.lastHeard); quiet > heartbeatTimeout {
 		return fmt.Sprintf("has been silent for %.1f s; it is frozen or its link is cut", quiet.Seconds())
 	}
-	return cmp.Or(s.underSuspicion, "sends heartbeats, but its session makes no progress")
+	return cmp.Or(s.stallReason, "sends heartbeats, but its session makes no progress")
 }
 
-// notReached says of an agent's error whether the next stage keeps it from attaching, and
-// what is wrong there: a connection that is refused is not the agent's own.
-func notReached(err error) (why string, ok bool) {
+// parseNextStageError reports whether an attach failed because the agent could not reach the next
+// stage, and why. A refused connection in such an error is the next stage's, not the agent's.
+func parseNextStageError(err error) (why string, ok bool) {
 	at, ok := strings.CutPrefix(status.Convert(err).Message(), "cannot attach to the next stage on ")
 	if !ok || status.Code(err) != codes.Unavailable {
 		return "", false
 	}
-	if _, inner, found := strings.Cut(at, ": "); found { // behind its name and address
+	if _, inner, found := strings.Cut(at, ": "); found { // skip the next stage's name and address
 		at = inner
 	}
 	return transport.Reason(errors.New(at)), true
 }
 
-// driver is the coordinator that a stage says it is driven by, or empty.
-func driver(f *Fault) string {
+// parseDriver returns the id of the other coordinator that a stage's fault names as its driver, or
+// "".
+func parseDriver(f *Fault) string {
 	_, after, found := strings.Cut(f.Reason, "is driven by another coordinator, node ")
 	if !found {
 		return ""

@@ -18,8 +18,8 @@ import (
 // Who is at fault must not depend on how the connection to the next stage failed.
 func TestStageThatDoesNotReachTheNext(t *testing.T) {
 	plan := planOf(1, "native/1/f32", "a", "b")
-	p := &placed{Deployment: Deployment{Plan: plan}, stages: plan.Stages}
-	first := &session{placed: p, stage: p.Plan.Stages[0]}
+	p := &pipeline{Deployment: Deployment{Plan: plan}, stages: plan.Stages}
+	first := &session{pipeline: p, stage: p.Plan.Stages[0]}
 	const attaching = "cannot attach to the next stage on b at 10.0.0.2:7800: "
 	for said, want := range map[string]string{
 		`connection error: desc = "transport: Error while dialing: dial tcp 10.0.0.2:7800: connect: connection refused"`: "connection refused",
@@ -43,15 +43,15 @@ func TestStageWithHeartbeatsIsNotCalledSilent(t *testing.T) {
 		const why = "holds a forward and does not compute"
 		plan := planOf(1, "native/1/f32", "a")
 		o := &owner{server: &Server{}}
-		p := &placed{Deployment: Deployment{Plan: plan}, stages: plan.Stages, owner: o}
-		s := &session{placed: p, stage: plan.Stages[0], up: true, heard: time.Now()}
-		p.sessions, o.plans = []*session{s}, map[pipeline]*placed{{epoch: 1}: p}
+		p := &pipeline{Deployment: Deployment{Plan: plan}, stages: plan.Stages, owner: o}
+		s := &session{pipeline: p, stage: plan.Stages[0], up: true, lastHeard: time.Now()}
+		p.sessions, o.plans = []*session{s}, map[pipelineID]*pipeline{{epoch: 1}: p}
 		o.reportFailure(runcore.Blame{Epoch: 1, Node: "n-a", Why: why})
-		if got := s.silence(); got != why {
+		if got := s.timeoutReason(); got != why {
 			t.Errorf("with heartbeats: %q, want %q", got, why)
 		}
-		s.heard = time.Now().Add(-2 * time.Second)
-		if got := s.silence(); !strings.HasPrefix(got, "has been silent for 2.0 s") {
+		s.lastHeard = time.Now().Add(-2 * time.Second)
+		if got := s.timeoutReason(); !strings.HasPrefix(got, "has been silent for 2.0 s") {
 			t.Errorf("without heartbeats: %q", got)
 		}
 	})

@@ -54,7 +54,7 @@ func (s *Server) LoRAsInUse(deployment string) (ids []string) {
 
 // Begin opens a run before its first forward, or marks an open one as used.
 func (s *Server) Begin(r OpenRun) error {
-	release, err := s.use(&Forward{Client: r.Client, Deployment: r.Deployment, Run: r.Name})
+	release, err := s.acquireRun(&Forward{Client: r.Client, Deployment: r.Deployment, Run: r.Name})
 	if err == nil {
 		release()
 	}
@@ -81,7 +81,7 @@ func (p *weightsPin) accept(f *Forward, weights fileversion.Version) bool {
 func (s *Server) checkWeights(f *Forward, a *Answer) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if r := s.runs[f.run()]; r == nil || r.weights.accept(f, a.weights) {
+	if r := s.runs[f.serverKey()]; r == nil || r.weights.accept(f, a.weights) {
 		return nil
 	}
 	return &InputError{fmt.Errorf("the file %s was replaced during this run, and deployment %s has loaded the new one; start the run again", a.Plan.GetModelName(), f.Deployment)}
@@ -97,5 +97,5 @@ func (s *Server) InUse(deployment string, timeout time.Duration) bool {
 			return true
 		}
 	}
-	return s.open[deployment] > 0
+	return s.pending[deployment] > 0
 }

@@ -12,25 +12,25 @@ import (
 	"github.com/distorch/distorch/transport"
 )
 
-// wire reaches the agents of stages. Tests have one without a network.
+// wire is the connection to the agents. Tests replace it with one that needs no network.
 type wire interface {
 	// drive opens a session with a stage's agent, which ends with ctx.
 	drive(ctx context.Context, st *pb.Stage) (stream, error)
-	// reaches says whether a stage's agent answers on another connection.
+	// reaches returns nil if a stage's agent answers outside its session.
 	reaches(ctx context.Context, st *pb.Stage) error
-	// stats asks a stage's agent what the stages of a deployment did.
+	// stats returns the counters of a deployment's stages on an agent.
 	stats(ctx context.Context, st *pb.Stage, deploymentID string) ([]*pb.StageStats, error)
 	// write sends the inputs of a forward to a slot of the first stage.
 	write(ctx context.Context, st *pb.Stage, slot transport.RemoteKey, inputs [][]byte, imm transport.Immediate) error
-	// register makes memory for an output that the last stage may write.
+	// register allocates an output buffer that the last stage may write to.
 	register(o *output, bytes int, last *pb.Stage, epoch uint64) error
 	// address is where the last stage reaches this process.
 	address() string
-	// serve tells outputs that they are whole, until ctx ends.
+	// serve calls output.arrived for each complete output, until ctx ends.
 	serve(ctx context.Context) error
 }
 
-// stream is the session itself.
+// stream is the gRPC stream of a session.
 type stream interface {
 	Send(*pb.StageCommand) error
 	Recv() (*pb.StageEvent, error)
@@ -38,38 +38,38 @@ type stream interface {
 
 // output is the memory for the output of one slot. The last stage writes it.
 type output struct {
-	placed *placed
-	slot   int
-	buf    []byte
-	key    *pb.RemoteKey
-	free   func()
+	pipeline *pipeline
+	slot     int
+	buf      []byte
+	key      *pb.RemoteKey
+	free     func()
 
 	mu       sync.Mutex
-	sequence uint64 // of the forward whose output may come; 0: none
-	want     uint64 // its bytes
+	sequence uint64 // sequence number of the expected attempt, or 0
+	want     uint64 // expected size in bytes
 }
 
-// expect lets the output of one forward in, and no other.
+// expect sets the only attempt whose output is accepted.
 func (o *output) expect(sequence, bytes uint64) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	o.sequence, o.want = sequence, bytes
 }
 
-// accept is asked before the first byte is placed.
+// accept validates a frame before its first byte is written to the buffer.
 func (o *output) accept(imm transport.Immediate, total uint64) error {
 	o.mu.Lock()
 	defer o.mu.Unlock()
-	return o.placed.accept(o.slot, o.sequence, o.want, imm, total)
+	return o.pipeline.checkFrame(o.slot, o.sequence, o.want, imm, total)
 }
 
-// arrived tells the owner.
+// arrived notifies the owner that the output is complete.
 func (o *output) arrived(sequence uint64) {
-	w := o.placed.owner
-	w.do(func() { w.arrived(o, sequence) })
+	w := o.pipeline.owner
+	w.post(func() { w.handleOutput(o, sequence) })
 }
 
-// network is the wire over transport.
+// network implements wire with package transport.
 type network struct {
 	host  *transport.Host
 	queue *transport.Queue // of all output regions
@@ -85,7 +85,7 @@ func (n *network) serve(ctx context.Context) error {
 			if !ok && ctx.Err() == nil {
 				return errors.New("endpoint: the transport closed first")
 			}
-			if !ok { // both end with ctx, in no order
+			if !ok { // the transport also stops with ctx, and may be first
 				return nil
 			}
 			if o, ok := c.Region.Info().Tag.(*output); ok {
