@@ -18,8 +18,8 @@ type Core struct {
 	forwards     []*forward // queued or in flight, oldest first
 	lastUsed     int        // last tick at which the stages were needed
 	lastHeard    int        // last tick with a heartbeat from any node
-	lastIsolated int        // last tick at which all nodes had been silent for isolationTimeout
-	heartbeats   int        // number of heartbeats, counting at most one per heartbeatSpacing
+	isolatedAt   int        // last tick at which all nodes had been silent for isolationTimeout
+	beats        int        // number of heartbeats, counting at most one per heartbeatSpacing
 	lastCounted  int        // tick of the last counted heartbeat
 	noPlanReason string     // last known reason why no plan serves; a Plan event clears it
 	infeasible   bool       // no plan will come unless the cluster changes
@@ -145,7 +145,7 @@ func (c *Core) handleStageEvent(e Event) {
 // tick advances the clock and checks all deadlines and timeouts.
 func (c *Core) tick() {
 	if c.now++; c.now-c.lastHeard > isolationTimeout {
-		c.lastIsolated = c.now
+		c.isolatedAt = c.now
 	}
 	c.refuse(nil, func(f *forward, k call) bool {
 		if k.deadline > c.now {

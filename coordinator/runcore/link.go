@@ -32,18 +32,18 @@ const (
 // link is the state of the latest session with one member of one stage.
 type link struct {
 	Link
-	member           Member
-	state            state
-	since            int    // tick at which the attach began or the link went down
-	tried            bool   // an attach has ended, successfully or not
-	pingedAt         int    // tick of the latest ping
-	heartbeatsAtPing int    // Core.heartbeats at that tick
-	ping             uint64 // number of the unanswered ping, or 0
-	probe            uint64 // number of the probe sent because the session is unresponsive, or 0
-	probedAt         int    // tick of that probe
-	probeAnswered    bool   // the node answered that probe
-	missedPeer       Link   // session of the peer that this node could not reach
-	missedAfter      uint64 // the peer is alive if it answers a ping with a higher number
+	member        Member
+	state         state
+	since         int    // tick at which the attach began or the link went down
+	tried         bool   // an attach has ended, successfully or not
+	pingedAt      int    // tick of the latest ping
+	beatsAtPing   int    // Core.beats at that tick
+	ping          uint64 // number of the unanswered ping, or 0
+	probe         uint64 // number of the probe sent because the session is unresponsive, or 0
+	probedAt      int    // tick of that probe
+	probeAnswered bool   // the node answered that probe
+	missedPeer    Link   // session of the peer that this node could not reach
+	missedAfter   uint64 // the peer is alive if it answers a ping with a higher number
 }
 
 // findLink returns a link and its pipeline, or nil if the session was replaced or detached.
@@ -68,7 +68,7 @@ func (c *Core) attach(l *link) {
 }
 
 func (c *Core) sendPing(l *link) {
-	l.ping, l.pingedAt, l.heartbeatsAtPing = c.nextID(), c.now, c.heartbeats
+	l.ping, l.pingedAt, l.beatsAtPing = c.nextID(), c.now, c.beats
 	c.emit(Ping{l.Link, l.ping, l.state == attaching})
 }
 
@@ -179,21 +179,19 @@ func (c *Core) failLink(l *link, cause Cause, why string) {
 		c.noPlanReason = "node " + l.member.Name + ": " + why
 		return
 	}
-	c.reportSuspect(l, Blame{Why: why, Silent: true, Alone: cause == Silent && c.mayBePartitioned(l)})
+	c.reportSuspect(l, Blame{Why: why, Silent: true, Alone: cause == Silent && c.isAlone(l)})
 }
 
 // recordHeartbeat records that some node has answered.
 func (c *Core) recordHeartbeat() {
 	if c.lastHeard = c.now; c.now-c.lastCounted >= heartbeatSpacing {
-		c.heartbeats, c.lastCounted = c.heartbeats+1, c.now
+		c.beats, c.lastCounted = c.beats+1, c.now
 	}
 }
 
-// mayBePartitioned reports whether the other nodes were also silent at some point since the link's
+// isAlone reports whether the other nodes were also silent at some point since the link's
 // last ping, or sent fewer than two heartbeats.
-func (c *Core) mayBePartitioned(l *link) bool {
-	return c.lastIsolated > l.pingedAt || c.heartbeats < l.heartbeatsAtPing+2
-}
+func (c *Core) isAlone(l *link) bool { return c.isolatedAt > l.pingedAt || c.beats < l.beatsAtPing+2 }
 
 // handleUnreachablePeer handles an attach that failed because the node could not reach a peer. If
 // this happens twice and the peer then answers a ping on the same session, handlePong reports the
