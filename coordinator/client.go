@@ -64,7 +64,7 @@ func (c *Coordinator) createClient(ctx context.Context, req *pb.CreateTokenReque
 		ttl = req.GetTtl().AsDuration()
 	}
 	if ttl < time.Second || ttl > maxClientTTL {
-		return nil, invalid("client token lifetime %v: use 1s to %v", ttl, maxClientTTL)
+		return nil, invalid("client token lifetime (--ttl) is out of range: use 1s to %.0fd", maxClientTTL.Hours()/24)
 	}
 	scopes, err := parseScopes(req.GetScopes())
 	if err != nil {

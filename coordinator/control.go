@@ -92,7 +92,7 @@ func (c *Coordinator) CreateToken(ctx context.Context, req *pb.CreateTokenReques
 		ttl = req.GetTtl().AsDuration()
 	}
 	if ttl < time.Second || ttl > maxTokenTTL {
-		return nil, toStatus(invalid("token lifetime %v: use 1s to %v", ttl, maxTokenTTL))
+		return nil, toStatus(invalid("token lifetime (--ttl) is out of range: use 1s to %.0fd", maxTokenTTL.Hours()/24))
 	}
 	token, err := c.cfg.Credentials.NewToken(c.cfg.Addresses())
 	if err != nil {

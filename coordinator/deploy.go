@@ -392,7 +392,7 @@ func unknownDeployment(st *store.State, name string) error {
 		names = append(names, n)
 	}
 	slices.Sort(names)
-	return &UnknownError{Kind: "deployment", Name: name, Nearest: nearest(name, names), Advice: "deploy one with `distorch deploy`"}
+	return &UnknownError{Kind: "deployment", Name: name, Nearest: nearest(name, names), Advice: "`distorch deployments` lists the names"}
 }
 
 // objectiveOf returns a deployment's objective. The default is the latency of one step, which is

@@ -133,7 +133,7 @@ func (p *Plan) StageTable() string {
 
 // StageRows are its cells.
 func (p *Plan) StageRows() (header []string, rows [][]string) {
-	header = []string{"STAGE", "NODE", "DEVICES", "BLOCKS", "WEIGHTS", "PEAK", "OF", "COMPUTE", "STREAMING", "HOP"}
+	header = []string{"STAGE", "NODE", "DEVICES", "BLOCKS", "WEIGHTS", "PEAK", "USABLE", "COMPUTE", "STREAMING", "HOP"}
 	alike := p.equivalentPipelines()
 	for i, s := range p.Stages {
 		name := fmt.Sprint(i)
@@ -247,7 +247,7 @@ func (s Stage) devices() string {
 	}
 }
 
-// weights is where the stage's blocks rest: "resident", "14 resident, 5 in ram; ring 2".
+// weights describes where the stage's blocks are stored: "resident", "14 resident, 5 in ram; 2 staging buffers".
 func (s Stage) weights() string {
 	var parts []string
 	streamed := false
@@ -263,7 +263,7 @@ func (s Stage) weights() string {
 		text = strings.Join(parts, ", ")
 	}
 	if s.Ring > 0 && streamed {
-		text += fmt.Sprintf("; ring %d", s.Ring)
+		text += "; " + plaintext.Count(s.Ring, "staging buffer")
 	}
 	if s.Slots > 0 {
 		text += "; " + plaintext.Count(s.Slots, "slot")

@@ -190,7 +190,7 @@ func (l *lender) lend(ctx context.Context, req *pb.LendRequest, session engine.S
 	case want <= 0:
 		return status.Errorf(codes.InvalidArgument, "%d bytes of device %s are asked for; say how many with --bytes, or --restore", req.Bytes, device)
 	case d < 0 || d > maxLendFor:
-		return status.Errorf(codes.InvalidArgument, "memory is lent for up to %v, not for %v", maxLendFor, d)
+		return status.Errorf(codes.InvalidArgument, "memory is lent for up to %.0fh, not for %gh", maxLendFor.Hours(), d.Hours())
 	case session.Device().InRAM():
 		return status.Errorf(codes.FailedPrecondition, "device %s of node %s computes in the node's RAM; agent.memory says how much of that distorch uses", device, l.node)
 	}

@@ -38,7 +38,7 @@ var notRun = regexp.MustCompile(strings.Join([]string{
 }, "|"))
 
 // standIns maps the names in examples to those that the fake coordinator knows.
-var standIns = map[string]string{"den": "a", "attic": "b", "flux1-dev": "demo", "demo.safetensors": "demo"}
+var standIns = map[string]string{"den": "a", "attic": "b", "flux1-dev": "demo", "distorch_demo": "demo"}
 
 // keepsNames matches the examples whose names are of files, workers or published models.
 var keepsNames = regexp.MustCompile(`^distorch (allocation|comfy|plan|models inspect)\b`)
@@ -206,14 +206,14 @@ func writeExampleFiles(t *testing.T, home string) {
 		os.WriteFile(filepath.Join(home, "deployments.yaml"), []byte("deployments: {flux: {model: demo}}\n"), 0o600),
 	)
 	for name, source := range map[string]string{
-		"demo.safetensors": "demo/demo.safetensors",
-		"model":            "model",
-		"offload.csv":      "placement/forecast/testdata/distorch-published-flux-q8.csv",
-		"new.png":          "comfyui/icon.png",
-		"old.png":          "comfyui/icon.png",
-		"a.latent":         "comfyui/words.safetensors",
-		"b.latent":         "comfyui/words.safetensors",
-		"home.yaml":        "examples/clusters/home-two-pcs-10gbe.yaml",
+		"flux1-dev.safetensors": "demo/demo.safetensors",
+		"model":                 "model",
+		"offload.csv":           "placement/forecast/testdata/distorch-published-flux-q8.csv",
+		"new.png":               "comfyui/icon.png",
+		"old.png":               "comfyui/icon.png",
+		"a.latent":              "comfyui/words.safetensors",
+		"b.latent":              "comfyui/words.safetensors",
+		"home.yaml":             "examples/clusters/home-two-pcs-10gbe.yaml",
 	} {
 		path, absErr := filepath.Abs(filepath.Join("..", "..", source))
 		err = errors.Join(err, absErr, os.Symlink(path, filepath.Join(home, name)))

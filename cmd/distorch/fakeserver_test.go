@@ -496,7 +496,7 @@ func (f *fakeServer) Status(_ context.Context, r *pb.StatusRequest) (*pb.StatusR
 		out.Deployments = append(out.Deployments, d)
 	}
 	if r.Name != "" && len(out.Deployments) == 0 {
-		return nil, status.Errorf(codes.NotFound, "no deployment %q here: deploy one with `distorch deploy`", r.Name)
+		return nil, status.Errorf(codes.NotFound, "no deployment %q here: `distorch deployments` lists the names", r.Name)
 	}
 	return out, nil
 }

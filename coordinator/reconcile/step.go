@@ -156,7 +156,7 @@ func (w *reconciler) staleReason(spec *Spec, p *Plan) cause {
 	case !p.of(spec):
 		return cause{class: event.CauseChanged, text: "the deployment changed"}
 	case len(p.Stages) == 0:
-		return cause{class: event.CauseRoom, text: "it had no room"}
+		return cause{class: event.CauseRoom, text: "it could not be placed before"}
 	case w.hasOutdatedGraph(p):
 		return cause{class: event.CauseGraph, text: "the graph of " + p.ModelName + " was corrected"}
 	}

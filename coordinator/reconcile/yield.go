@@ -65,6 +65,6 @@ func (w *reconciler) reduce(spec *Spec, now *Plan, stay []Stage, others *Spec) b
 		p.Epoch = old.Epoch + 1
 	}
 	w.next[spec.Name] = &p
-	w.why[spec.Name] = cause{class: event.CauseRoom, text: label(others) + " needs the room of a pipeline"}
+	w.why[spec.Name] = cause{class: event.CauseRoom, text: label(others) + " needs the memory of a pipeline"}
 	return true
 }

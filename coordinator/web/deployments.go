@@ -52,7 +52,7 @@ const inFlightWord = "in_flight"
 
 func (b specBody) proto(name string) (*pb.DeploymentSpec, error) {
 	if _, only := b.Workload[inFlightWord]; len(b.Workload) == 0 || only && len(b.Workload) == 1 {
-		return nil, fail(CodeBadRequest, `the spec does not say for how large a picture: add "workload", such as {"width":1024,"height":1024}`)
+		return nil, fail(CodeBadRequest, `the spec has no image size: add "workload", such as {"width":1024,"height":1024}`)
 	}
 	w := &pb.Workload{Dims: map[string]int64{}}
 	for word, n := range b.Workload {

@@ -19,7 +19,7 @@ type Cause string
 const (
 	CauseFirst       Cause = "first"              // the deployment is new
 	CauseChanged     Cause = "deployment_changed" // by an operator or a client
-	CauseRoom        Cause = "room"               // it had none before
+	CauseRoom        Cause = "room"               // the deployment could not be placed before
 	CauseGraph       Cause = "graph_corrected"
 	CauseLeft        Cause = "node_left"
 	CauseRestarted   Cause = "node_restarted"
@@ -69,11 +69,11 @@ func (e PlanChanged) Text() string {
 	case e.Cause == CauseWaiting:
 		return e.Deployment + " waits for its turn: " + e.Why
 	case e.NoRoom != "" && e.Cause == CauseRoom:
-		return e.Deployment + " still has no room: " + e.NoRoom
+		return e.Deployment + " still cannot be placed: " + e.NoRoom
 	case e.NoRoom != "":
-		return fmt.Sprintf("%s has no room (%s): %s", e.Deployment, e.Why, e.NoRoom)
+		return fmt.Sprintf("%s cannot be placed (%s): %s", e.Deployment, e.Why, e.NoRoom)
 	}
-	how := map[string]string{"tokens": ", by shares of the tokens", "tensor": ", by shares of the weights", "sums": ", by shares of the weights"}[e.Split]
+	how := map[string]string{"tokens": ", with sequence parallelism", "tensor": ", with tensor parallelism", "sums": ", with tensor parallelism"}[e.Split]
 	if e.Pipelines > 1 {
 		how = fmt.Sprintf(" in %d pipelines%s", e.Pipelines, how)
 	}
@@ -120,9 +120,9 @@ func (MemberLost) Level() slog.Level { return slog.LevelWarn }
 func (e MemberLost) Text() string {
 	bits := ""
 	if e.Class != "" {
-		bits = ", with other bits (" + e.Class + ")"
+		bits = ", so its output may differ (numerics class " + e.Class + ")"
 	}
-	return fmt.Sprintf("%s goes on without node %s, which shared stage %d%s: %s", e.Deployment, e.Node, e.Stage, bits, e.Why)
+	return fmt.Sprintf("%s continues without node %s, which shared stage %d%s: %s", e.Deployment, e.Node, e.Stage, bits, e.Why)
 }
 
 // WeightsLoaded is that a node has the weights of its stages of a plan, or could not

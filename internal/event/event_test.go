@@ -89,8 +89,8 @@ func TestText(t *testing.T) {
 		want  string
 	}{
 		{PlanChanged{Deployment: "flux", Cause: CauseLeft, Why: "node b left the cluster", Nodes: []string{"a", "c"}}, "flux is placed on a, c: node b left the cluster"},
-		{PlanChanged{Deployment: "flux", Why: "first plan", Nodes: []string{"a", "c"}, Pipelines: 2, Split: "tokens"}, "flux is placed on a, c in 2 pipelines, by shares of the tokens: first plan"},
-		{PlanChanged{Deployment: "flux", Cause: CauseLeft, Why: "node b left the cluster", NoRoom: "needs 24 GB"}, "flux has no room (node b left the cluster): needs 24 GB"},
+		{PlanChanged{Deployment: "flux", Why: "first plan", Nodes: []string{"a", "c"}, Pipelines: 2, Split: "tokens"}, "flux is placed on a, c in 2 pipelines, with sequence parallelism: first plan"},
+		{PlanChanged{Deployment: "flux", Cause: CauseLeft, Why: "node b left the cluster", NoRoom: "needs 24 GB"}, "flux cannot be placed (node b left the cluster): needs 24 GB"},
 		{PlanChanged{Deployment: "flux", Cause: CauseRemoved, Why: "the deployment was removed"}, "flux has no plan any more: the deployment was removed"},
 		{WeightsLoaded{Deployment: "flux", On: nodename.Of("a", ""), Seconds: 52.31}, "node a loaded flux in 52.3 s"},
 		{WeightsLoaded{Deployment: "flux", On: nodename.Of("a", ""), Failed: "no such file"}, "node a could not load flux: no such file"},

@@ -49,7 +49,7 @@ func kindOf(src source.Source) (Kind, error) {
 			return kind, nil
 		}
 	}
-	for magic, name := range map[string]string{"GGUF": "a GGUF file", "PK\x03\x04": "a zip file, as PyTorch's own checkpoints are", "RIFF": "a RIFF file, as WebP pictures are", "GIF8": "a GIF picture"} {
+	for magic, name := range map[string]string{"GGUF": "a GGUF file", "PK\x03\x04": "a zip file, as PyTorch's own checkpoints are", "RIFF": "a RIFF file, as WebP images are", "GIF8": "a GIF image"} {
 		if bytes.HasPrefix(first, []byte(magic)) {
 			return "", fmt.Errorf("%s; safetensors, PNG and JPEG are taken", name)
 		}
@@ -99,9 +99,9 @@ type Matched struct {
 func Match(a, b *File, only []string) (Matched, error) {
 	switch {
 	case (a.Picture == nil) != (b.Picture == nil):
-		return Matched{}, fmt.Errorf("side A is %s and B %s; a picture is compared with a picture, tensors with tensors", a.Kind, b.Kind)
+		return Matched{}, fmt.Errorf("side A is %s and B %s; compare two images or two tensor files", a.Kind, b.Kind)
 	case a.Picture != nil && len(only) > 0:
-		return Matched{}, errors.New("a picture has no tensors to name")
+		return Matched{}, errors.New("an image has no tensors to name")
 	case a.Picture != nil:
 		return matchPictures(a, b), nil
 	}

@@ -204,16 +204,16 @@ func TestOpenRefuses(t *testing.T) {
 		"text":              {[]byte("these are words, not numbers"), "neither PNG nor JPEG, and not a valid safetensors file"},
 		"gguf":              {[]byte("GGUF\x03\x00\x00\x00"), "a GGUF file; safetensors, PNG and JPEG are taken"},
 		"webp":              {[]byte("RIFF\x00\x00\x00\x00WEBP"), "a RIFF file"},
-		"a torn PNG":        {picture[:len(picture)-20], "not a valid PNG picture"},
-		"a PNG's beginning": {picture[:8], "not a valid PNG picture"},
-		"a JPEG's":          {[]byte("\xff\xd8\xff\xe0"), "not a valid JPEG picture"},
+		"a torn PNG":        {picture[:len(picture)-20], "not a valid PNG image"},
+		"a PNG's beginning": {picture[:8], "not a valid PNG image"},
+		"a JPEG's":          {[]byte("\xff\xd8\xff\xe0"), "not a valid JPEG image"},
 		"a torn latent":     {encoded(t, one("latent_tensor", 1, 2))[:40], "file ends inside the header"},
 	} {
 		if _, err := Open(bytes.NewReader(tc.raw)); !strings.Contains(errorText(err), tc.want) {
 			t.Errorf("%s: %v, want %q", name, err, tc.want)
 		}
 	}
-	if _, err := open(bytes.NewReader(picture), 71); !strings.Contains(errorText(err), "PNG picture of 9x8 pixels; 1 to 71 pixels are taken") {
+	if _, err := open(bytes.NewReader(picture), 71); !strings.Contains(errorText(err), "PNG image of 9x8 pixels; the size must be 1 to 71 pixels") {
 		t.Errorf("over the limit: %v", err)
 	}
 	a, b := opened(t, picture), opened(t, encoded(t, one("a", 1)))

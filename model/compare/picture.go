@@ -54,14 +54,14 @@ func decode(src source.Source, kind Kind, most int64) (*Picture, error) {
 	}
 	c, err := config(io.NewSectionReader(src, 0, src.Size()))
 	if err != nil {
-		return nil, fmt.Errorf("not a valid %s picture: %w", kind, err)
+		return nil, fmt.Errorf("not a valid %s image: %w", kind, err)
 	}
 	if n := int64(c.Width) * int64(c.Height); c.Width < 1 || c.Height < 1 || n/int64(c.Height) != int64(c.Width) || n > most {
-		return nil, fmt.Errorf("%s picture of %dx%d pixels; 1 to %d pixels are taken", kind, c.Width, c.Height, most)
+		return nil, fmt.Errorf("%s image of %dx%d pixels; the size must be 1 to %d pixels", kind, c.Width, c.Height, most)
 	}
 	img, err := picture(io.NewSectionReader(src, 0, src.Size()))
 	if err != nil {
-		return nil, fmt.Errorf("not a valid %s picture: %w", kind, err)
+		return nil, fmt.Errorf("not a valid %s image: %w", kind, err)
 	}
 	return &Picture{img, formOf(img)}, nil
 }

@@ -27,8 +27,10 @@ type Alternative struct {
 	Node string `json:"node_name,omitempty"` // the node that the kind without_node leaves out
 }
 
+// String returns the line for the terminal. It names a split by its standard term, whereas What keeps its released text.
 func (a Alternative) String() string {
-	return fmt.Sprintf("%s: %s, %.2f times as long (%s)", a.What, placement.PerStep(a.StepSeconds), a.Factor, a.Cut)
+	term := map[string]string{"layers": "pipeline parallelism", "tokens": "sequence parallelism", "tensor": "tensor parallelism"}[a.Kind]
+	return fmt.Sprintf("%s: %s, %.2f times as long (%s)", cmp.Or(term, a.What), placement.PerStep(a.StepSeconds), a.Factor, a.Cut)
 }
 
 const (

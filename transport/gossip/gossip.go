@@ -166,8 +166,8 @@ func (g *Gossip) Run(ctx context.Context) error {
 	return nil
 }
 
-// leave says goodbye: first in the meta, so that others can tell it from a
-// failure, then in memberlist's way. Nobody to hear it is no error.
+// leave announces the departure: first in the metadata, so that peers can tell it from a
+// failure, then through memberlist. A timeout is normal when the peers stop at the same time.
 func (g *Gossip) leave(list *memberlist.Memberlist) {
 	if list.NumMembers() < 2 {
 		return
@@ -177,7 +177,7 @@ func (g *Gossip) leave(list *memberlist.Memberlist) {
 	g.mu.Unlock()
 	err := errors.Join(list.UpdateNode(g.cfg.LeaveTimeout), list.Leave(g.cfg.LeaveTimeout))
 	if err != nil {
-		g.log.Info("gossip goodbye not heard", "error", err)
+		g.log.Debug("leave broadcast timed out", "error", err)
 	}
 }
 

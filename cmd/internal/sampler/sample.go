@@ -460,7 +460,7 @@ func (r Request) images(t Text) (out []*pb.Tensor, err error) {
 	if !shape.Equal(want) {
 		then := ""
 		if len(want) > 2 {
-			then = ", then those of the picture and of the references"
+			then = ", then those of the image and of the references"
 		}
 		return nil, fmt.Errorf("attention_mask is %v, must be %v: %d text tokens%s", shape, want, t.Tokens(), then)
 	}

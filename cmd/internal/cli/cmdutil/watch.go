@@ -10,6 +10,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"reflect"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -28,6 +29,7 @@ const (
 type Result struct {
 	Value any
 	Table func(io.Writer) error
+	Empty string // advice that Show prints to standard error when Value is an empty list
 }
 
 // Write prints the result in the given format.
@@ -90,6 +92,9 @@ func Show(env *Env, cmd *cobra.Command, w *WatchFlags, format output.Format, ask
 	v, err := ask(cmd, o)
 	if err != nil {
 		return err
+	}
+	if v.Empty != "" && reflect.ValueOf(v.Value).Len() == 0 {
+		defer fmt.Fprintln(env.Stderr, v.Empty) // below the table's header
 	}
 	return v.Write(env.Stdout, format)
 }

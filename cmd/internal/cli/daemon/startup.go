@@ -260,6 +260,10 @@ func (s *clusterSummary) nextSteps() string {
 		say("No model yet: restart this command with the folder of your models:")
 		say("  --models DIR, or --comfyui DIR")
 	}
+	if len(s.nodes) > 0 && len(s.deployments)+len(s.models) == 0 {
+		say("To try the built-in demo model, run this in another terminal:")
+		command(`run distorch_demo --prompt "large red circle on blue"`, "")
+	}
 	say("To use ComfyUI, install the node pack, restart ComfyUI and paste in a token:")
 	say("  distorch comfy install " + cmp.Or(s.comfyUI, cmdutil.ComfyUIExample))
 	command("token create --client comfyui", "")

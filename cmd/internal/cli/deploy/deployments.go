@@ -92,8 +92,10 @@ func listDeployments(cmd *cobra.Command, o *cmdutil.Client) (cmdutil.Result, err
 		}
 		rows = append(rows, []string{r.Name, r.Model, deployspec.FormatWorkload(r.Workload), r.Objective, shownState(r.State), epoch, strings.Join(r.Nodes, ", "), forecast, r.Message})
 	}
-	return cmdutil.Result{Value: short, Table: func(w io.Writer) error {
+	return cmdutil.Result{Value: short, Empty: noDeployments, Table: func(w io.Writer) error {
 		header, rows := output.Narrow(w, []string{"NAME", "MODEL", "WORKLOAD", "OBJECTIVE", "STATE", "EPOCH", "NODES", "FORECAST", "MESSAGE"}, rows, "EPOCH", "OBJECTIVE")
 		return output.WriteMessages(w, header, rows)
 	}}, nil
 }
+
+const noDeployments = "No model is deployed. To load one, run `distorch deploy NAME --model MODEL`."

@@ -229,7 +229,7 @@ func deploymentStatus(cmd *cobra.Command, o *cmdutil.Client, name string) (cmdut
 	if name != "" {
 		return fullDeployments(views), nil
 	}
-	return cmdutil.Result{Value: views, Table: func(w io.Writer) error {
+	return cmdutil.Result{Value: views, Empty: noDeployments, Table: func(w io.Writer) error {
 		header, rows := output.Narrow(w, []string{"NAME", "MODEL", "STATE", "WORKLOAD", "DTYPE", "STAGES", "FORECAST", "EPOCH", "MESSAGE"}, rows, "EPOCH", "DTYPE")
 		return output.WriteMessages(w, header, rows)
 	}}, nil

@@ -239,7 +239,7 @@ func (v *calibrationView) write(w io.Writer) error {
 			formatRate(r.Linear, "FLOP"), formatRate(r.Attention, "FLOP"), formatRate(r.Elementwise, "B"), formatRate(r.Expand, "B"), formatRate(r.Int8, "OP"),
 		})
 	}
-	p.Table([]string{"DTYPE", "TOKENS", "ELEMENTS", "LINEAR", "ATTENTION", "ELEMENTWISE", "EXPAND", "INT8"}, rows)
+	p.Table([]string{"DTYPE", "TOKENS", "ELEMENTS", "LINEAR", "ATTENTION", "ELEMENTWISE", "DEQUANT", "INT8"}, rows)
 	if v.Extent == calibration.Full {
 		p.Line("memory: %s read and written by %d threads, %s copied by one", formatRate(v.Memory.All, "B"), id.Threads, formatRate(v.Memory.Copy, "B"))
 		how := "warm, from the system's file cache"

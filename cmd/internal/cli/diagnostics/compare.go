@@ -408,7 +408,7 @@ func (v *compareView) verdict() string {
 	}
 	switch {
 	case v.EqualBits:
-		return "equal bits"
+		return "identical"
 	case differing == 0 && len(v.OnlyA)+len(v.OnlyB) > 0:
 		return "the tensors that both sides have are equal"
 	case differing == 0:

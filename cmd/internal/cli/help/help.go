@@ -76,6 +76,9 @@ func Print(cmd *cobra.Command, _ []string) {
 	if cmd.HasAvailableSubCommands() {
 		fmt.Fprintf(w, "\nRun \"%s COMMAND --help\" for the details of a command.\n", cmd.CommandPath())
 	}
+	if hint := hintForHelp(cmd); hint != "" {
+		fmt.Fprintf(cmd.ErrOrStderr(), "\ndistorch: there is no such command: %s\n", hint)
+	}
 }
 
 var paragraphStart = regexp.MustCompile(`\n\n\S`)

@@ -6,16 +6,21 @@ package help
 import (
 	"slices"
 	"strings"
+
+	"github.com/spf13/cobra"
+
+	"github.com/distorch/distorch/cmd/internal/service"
 )
 
 // hints are for commands that people know from other programs. Words are separated by
 // commas.
 var hints = []struct{ words, text string }{
-	{"stop,down,kill,shutdown,service stop", "press Ctrl-C where distorch runs, or remove its service with `distorch service uninstall`; to unload a model, run `distorch undeploy NAME`"},
+	{"stop,down,kill,shutdown,service stop", "press Ctrl-C where distorch runs, or stop its service with `" + service.Stop + "`; to unload a model, run `distorch undeploy NAME`"},
+	{"restart,reload,service restart", "press Ctrl-C where distorch runs and start it again, or restart its service with `" + service.Restart + "`"},
 	{"unload,free,models unload", "to unload a model, run `distorch undeploy NAME`; `distorch deployments` lists the names"},
 	{"rm,remove,delete", "to unload a model, run `distorch undeploy NAME`; to remove a machine, run `distorch nodes remove NAME`"},
 	{"join,connect,add,nodes add,nodes join", "to add a machine, run `distorch token create --out token.txt` on the coordinator, then `distorch agent --join-file token.txt` on the new machine"},
-	{"logs,log,tail,service logs", "to see what happens in the cluster, run `distorch events --follow`; for the service of this machine, run `distorch service status`"},
+	{"logs,log,tail,service logs", "to see what happens in the cluster, run `distorch events --follow`; for the log of this machine's service, run `" + service.Logs + "`"},
 	{"ls,list,get", "run `distorch nodes` for the machines, `distorch models` for the model files, or `distorch deployments` for the loaded models"},
 	{"ps,top,info,show", "run `distorch status` for the loaded models, or `distorch nodes` for the machines"},
 	{"start,serve,server,init,service start", "to start a cluster on this machine, run `distorch up`; to start it at boot, run `sudo distorch service install up`"},
@@ -36,4 +41,15 @@ func Hint(command string) string {
 		}
 	}
 	return ""
+}
+
+// hintForHelp returns the hint for "distorch help WORD" or "distorch WORD --help", or "".
+// In both cases cobra shows the help of cmd, the nearest command that exists.
+func hintForHelp(cmd *cobra.Command) string {
+	path := strings.Fields(cmd.CommandPath())
+	words := slices.Concat(path[1:], cmd.Flags().Args())
+	if c, _, err := cmd.Root().Find([]string{"help"}); err == nil && c.CalledAs() == "help" {
+		words = c.Flags().Args()
+	}
+	return Hint(strings.Join(words[:min(len(words), len(path))], " "))
 }

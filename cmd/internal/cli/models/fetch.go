@@ -40,7 +40,7 @@ A node fetches the weights that it needs by itself. This command copies the whol
 in advance. Copies are cached in the node's data directory up to the models.cache
 setting, and the least recently used one is evicted first.`,
 		Example: `# Copy one model to a PC.
-distorch models fetch attic demo.safetensors
+distorch models fetch attic flux1-dev
 
 # Copy everything that is deployed.
 distorch models fetch attic`,

@@ -66,10 +66,10 @@ parameters, bytes, FLOPs and scratch memory, and the bytes that a split after th
 block would transfer (BOUNDARY). For an unsupported model, the exit code is 4 and the
 error names the nearest architecture.`,
 		Example: `# Inspect a file.
-distorch models inspect demo.safetensors
+distorch models inspect flux1-dev.safetensors
 
 # Show the costs for another image size.
-distorch models inspect demo.safetensors --workload 512x512`,
+distorch models inspect flux1-dev.safetensors --workload 512x512`,
 		Args: cmdutil.Args(1, "FILE"),
 	}
 	format := cmdutil.AddOutputFlag(cmd)

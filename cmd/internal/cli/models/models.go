@@ -105,7 +105,7 @@ func listModels(env *cmdutil.Env, cmd *cobra.Command, o *cmdutil.Client, look bo
 			fmt.Fprintf(env.Stderr, "%s has %s: %s\n", output.Clean(f.GetNode()), output.Clean(naming.Base(f.GetPath())), output.Clean(f.GetReason()))
 		}
 	}
-	return cmdutil.Result{Value: views, Table: func(w io.Writer) error {
+	return cmdutil.Result{Value: views, Empty: "No model files were found. Start a node with --models DIR or --comfyui DIR, and put them there. The built-in model distorch_demo needs no file.", Table: func(w io.Writer) error {
 		p := &cmdutil.Printer{W: w}
 		p.Table(output.Narrow(w, []string{"NAME", "ID", "ARCHITECTURE", "VARIANT", "FILE", "PARAMETERS", "DTYPE", "NODES"}, rows, "PARAMETERS", "ARCHITECTURE", "ID", "DTYPE"))
 		for _, v := range views {

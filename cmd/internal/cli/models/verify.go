@@ -58,7 +58,7 @@ read.
 
 Nodes also hash each file once by themselves while they are idle.`,
 		Example: `# Check one model.
-distorch models verify demo.safetensors
+distorch models verify flux1-dev
 
 # Check all files.
 distorch models verify`,

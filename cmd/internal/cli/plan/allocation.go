@@ -95,7 +95,7 @@ distorch allocation check 'cuda:0,2.5gb;cpu,*' \
 
 # Check it against a checkpoint.
 distorch allocation check 'cuda:0,50%;cpu,50%' \
-  --devices cpu=64GB,cuda:0=24GB --model demo.safetensors`,
+  --devices cpu=64GB,cuda:0=24GB --model flux1-dev.safetensors`,
 		Args: cmdutil.Args(1, "STRING"),
 	}
 	explain := &cobra.Command{

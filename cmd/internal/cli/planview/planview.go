@@ -112,7 +112,7 @@ func (v *Plan) Write(w io.Writer) error {
 		})
 	}
 	// the line of the forecast sums up what is left out, and the last one is about numerics
-	p.Table(output.Narrow(w, []string{"STAGE", "NODE", "DEVICE", "BLOCKS", "WEIGHTS", "PEAK", "COMPUTE", "EXPAND", "HOP", "NUMERICS"}, rows, "EXPAND", "HOP", "NUMERICS"))
+	p.Table(output.Narrow(w, []string{"STAGE", "NODE", "DEVICE", "BLOCKS", "WEIGHTS", "PEAK", "COMPUTE", "DEQUANT", "HOP", "NUMERICS"}, rows, "DEQUANT", "HOP", "NUMERICS"))
 	for i, s := range v.Stages {
 		var shared []string
 		if s.Split == string(placement.SplitTensor) {
@@ -133,12 +133,12 @@ func (v *Plan) Write(w io.Writer) error {
 			p.Line("stage %d: tensor parallelism across %s%s", i, strings.Join(shared, ", "), how)
 		}
 		if len(s.Tiers) > 0 {
-			p.Line("stage %d: %s; %d prefetch buffers, %s of RAM; transfers take %s per model call and delay it by %s", i, describeOffload(s), s.Ring,
+			p.Line("stage %d: %s; %d staging buffers, %s of RAM; transfers take %s per model call and delay it by %s", i, describeOffload(s), s.Ring,
 				output.Bytes(s.HostPeakBytes), output.Seconds(s.Stream), output.Seconds(s.Stall))
 		}
 		for _, m := range s.Members[min(1, len(s.Members)):] {
 			if len(m.Tiers) > 0 {
-				p.Line("stage %d on %s/%s: %s; %d prefetch buffers; transfers take %s per model call", i, m.Node, m.Device, describeOffload(view.Stage{Tiers: m.Tiers}), m.Ring, output.Seconds(m.Stream))
+				p.Line("stage %d on %s/%s: %s; %d staging buffers; transfers take %s per model call", i, m.Node, m.Device, describeOffload(view.Stage{Tiers: m.Tiers}), m.Ring, output.Seconds(m.Stream))
 			}
 		}
 	}

@@ -145,7 +145,7 @@ func quickstart(ctx context.Context, env *cmdutil.Env, f quickstartFlags) (err e
 	}
 	p := &cmdutil.Printer{W: env.Stdout}
 	p.Line("")
-	p.Line("pictures: %s, %s", files[0].Path, files[1].Path)
+	p.Line("images: %s, %s", files[0].Path, files[1].Path)
 	p.Line("digest agents=%d %s", f.agents, digestOf(shared))
 	p.Line("digest agents=1 %s", digestOf(alone))
 	if p.Err == nil && digestOf(shared) != digestOf(alone) {
