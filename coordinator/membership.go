@@ -173,7 +173,7 @@ func (c *Council) RemoveCoordinator(ctx context.Context, req *pb.RemoveCoordinat
 	case err != nil:
 		return nil, toStatus(err)
 	case r.Id == c.Self:
-		return nil, toStatus(invalid("coordinator %s cannot remove itself; send the request to another one with --coordinator", req.GetName()))
+		return nil, toStatus(invalid("coordinator %s cannot remove itself; send the request to another coordinator with --coordinator, or, if it is the only one, run `distorch leave --end-cluster` on its machine", req.GetName()))
 	}
 	// Write the mark first, so that the coordinator cannot rejoin with its old token.
 	if err := retryWrite(ctx, func(ctx context.Context) error {
