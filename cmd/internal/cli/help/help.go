@@ -76,7 +76,13 @@ func Print(cmd *cobra.Command, _ []string) {
 	if cmd.HasAvailableSubCommands() {
 		fmt.Fprintf(w, "\nRun \"%s COMMAND --help\" for the details of a command.\n", cmd.CommandPath())
 	}
-	if hint := hintForHelp(cmd); hint != "" {
+	// For "help WORD" and "WORD --help" with an unknown word, cmd is the nearest command that exists.
+	path := strings.Fields(cmd.CommandPath())
+	words := slices.Concat(path[1:], cmd.Flags().Args())
+	if c, _, err := cmd.Root().Find([]string{"help"}); err == nil && c.CalledAs() == "help" {
+		words = c.Flags().Args()
+	}
+	if hint := Hint(strings.Join(words[:min(len(words), len(path))], " ")); hint != "" {
 		fmt.Fprintf(cmd.ErrOrStderr(), "\ndistorch: there is no such command: %s\n", hint)
 	}
 }

@@ -7,8 +7,6 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/spf13/cobra"
-
 	"github.com/distorch/distorch/cmd/internal/service"
 )
 
@@ -41,15 +39,4 @@ func Hint(command string) string {
 		}
 	}
 	return ""
-}
-
-// hintForHelp returns the hint for "distorch help WORD" or "distorch WORD --help", or "".
-// In both cases cobra shows the help of cmd, the nearest command that exists.
-func hintForHelp(cmd *cobra.Command) string {
-	path := strings.Fields(cmd.CommandPath())
-	words := slices.Concat(path[1:], cmd.Flags().Args())
-	if c, _, err := cmd.Root().Find([]string{"help"}); err == nil && c.CalledAs() == "help" {
-		words = c.Flags().Args()
-	}
-	return Hint(strings.Join(words[:min(len(words), len(path))], " "))
 }
