@@ -122,7 +122,12 @@ test: ## all tests that need only Go; PKG=./store for some packages, SEED=N for 
 
 test-all: test test-rest ## make test, then race detector, PyTorch, node pack, chart, image and chaos
 
-test-rest: test-race test-torch test-pack test-chart test-image test-chaos ## the suites of test-all without make test
+# The Python suites use one core each, so two run at a time. The chaos suite runs alone, because it
+# aims faults at short phases.
+test-rest: ## the suites of test-all without make test
+	$(MAKE) --no-print-directory test-race
+	$(MAKE) --no-print-directory -j2 $(if $(filter output-sync,$(.FEATURES)),--output-sync) test-torch test-pack test-chart test-image
+	$(MAKE) --no-print-directory test-chaos
 
 # These packages are single-threaded, or test their threads by comparing output bits. Under the
 # race detector they would take minutes and find nothing.
