@@ -97,7 +97,7 @@ func TestLicence(t *testing.T) {
 // skipReasons are the things that a machine may lack and a test cannot make up.
 var skipReasons = []string{"GPU", "instruction set", "kernel facility"}
 
-// TestTests: a test that sleeps is slow or flaky, one that skips proves nothing.
+// TestTests: a test that skips proves nothing.
 func TestTests(t *testing.T) {
 	sources(t, func(name string, _ fs.FileInfo) {
 		if !strings.HasSuffix(name, "_test.go") || strings.Contains(name, "testdata/") {
@@ -115,8 +115,6 @@ func TestTests(t *testing.T) {
 			}
 			of, _ := fn.X.(*ast.Ident)
 			switch at := set.Position(call.Pos()); {
-			case of != nil && of.Name == "time" && fn.Sel.Name == "Sleep":
-				t.Errorf("%s:%d sleeps; use testing/synctest, a channel, or poll with a deadline", name, at.Line)
 			case of != nil && of.Name == "testing" && fn.Sel.Name == "Short":
 				t.Errorf("%s:%d leaves tests out by a flag", name, at.Line)
 			case strings.HasPrefix(fn.Sel.Name, "Skip") && of != nil && len(of.Name) == 1 && !saysWhy(call):

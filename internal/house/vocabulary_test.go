@@ -1,0 +1,106 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package house
+
+import (
+	"go/ast"
+	"io/fs"
+	"path"
+	"regexp"
+	"slices"
+	"strings"
+	"testing"
+)
+
+// retiredWords are private metaphors, each with the standard term that replaces it.
+var retiredWords = map[string]string{
+	"anew": "again", "attendance": "presence", "blame": "quarantine", "blamed": "quarantined",
+	"convict": "quarantine", "council": "coordinator membership", "deprive": "block downloads",
+	"detour": "relay", "dock": "bounce buffer", "estate": "lock file", "forgive": "retry",
+	"forgiven": "retried", "herald": "startup progress", "kindred": "identical devices",
+	"lapse": "backoff", "mend": "fix", "mended": "fixed", "muster": "barrier", "outcast": "revoked node",
+	"painter": "test client", "pardon": "lift the quarantine", "patience": "timeout",
+	"performer": "quickstart agent", "reprieve": "recovery probe", "rival": "baseline", "shelf": "cache or buffer",
+	"twin": "duplicate identity", "whereabouts": "address", "witness": "indirect probe",
+}
+
+var (
+	word     = regexp.MustCompile(`[A-Z]?[a-z]+`)
+	codeText = regexp.MustCompile("(?s)```.*?```|`[^`\n]*`|\\]\\([^)]*\\)")
+)
+
+// retiredIn returns the retired words of a name or a text. Camel case separates words.
+func retiredIn(text string) (found []string) {
+	for _, w := range word.FindAllString(text, -1) {
+		w = strings.ToLower(w)
+		for _, singular := range []string{w, strings.TrimSuffix(w, "s"), strings.TrimSuffix(w, "es")} {
+			if _, ok := retiredWords[singular]; ok {
+				found = append(found, singular)
+				break
+			}
+		}
+	}
+	return found
+}
+
+// TestVocabulary keeps retired words out of file names, unexported identifiers and pages.
+// Exported names keep their released spelling, and the glossary explains them.
+func TestVocabulary(t *testing.T) {
+	found := map[string]string{}
+	sources(t, func(name string, _ fs.FileInfo) {
+		check := func(text string) {
+			for _, w := range retiredIn(text) {
+				found[path.Dir(name)+" "+w] = name + " (say " + retiredWords[w] + ")"
+			}
+		}
+		switch {
+		case strings.Contains(name, "testdata/") || path.Base(name) == "glossary.md":
+		case path.Ext(name) == ".md":
+			check(codeText.ReplaceAllString(contents(t, name), " "))
+		case path.Ext(name) == ".go" && !strings.HasPrefix(name, "proto/"):
+			check(path.Base(name))
+			if strings.HasSuffix(name, "_test.go") {
+				return
+			}
+			_, f := parse(t, name)
+			ast.Inspect(f, func(n ast.Node) bool {
+				if id, ok := n.(*ast.Ident); ok && !id.IsExported() {
+					check(id.Name)
+				}
+				return true
+			})
+		}
+	})
+	requireOnlyExceptions(t, "vocabulary.txt", found, "use the standard term")
+}
+
+func TestRetiredWordsAreFound(t *testing.T) {
+	got := retiredIn("askWitnesses shelf_linux.go recommend Docker elapsed rivals")
+	if want := []string{"witness", "shelf", "rival"}; !slices.Equal(got, want) {
+		t.Errorf("found %q, want %q", got, want)
+	}
+}
+
+// TestStandardTermsLeadToTheirPackage checks that a search for a standard term finds the comment
+// of the package that implements it.
+func TestStandardTermsLeadToTheirPackage(t *testing.T) {
+	all := packages(t)
+	for term, dir := range map[string]string{
+		"sequence parallelism": "agent/group",
+		"tensor parallelism":   "agent/ranks",
+		"all-gather":           "agent/group",
+		"step cache":           "agent/internal/stepcache",
+		"prefetch":             "agent/offload",
+		"quarantine":           "coordinator/internal/health",
+		"quorum":               "cmd/internal/ha",
+		"backoff":              "internal/backoff",
+	} {
+		i := slices.IndexFunc(all, func(p *goPackage) bool { return p.ImportPath == dir })
+		if i < 0 {
+			t.Errorf("there is no package %s for %q", dir, term)
+		} else if comment := strings.Join(strings.Fields(packageComment(t, all[i])), " "); !strings.Contains(strings.ToLower(comment), term) {
+			t.Errorf("the package comment of %s does not say %q", dir, term)
+		}
+	}
+}
