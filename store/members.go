@@ -234,17 +234,30 @@ func (e *Embedded) expected(id uint64, now time.Time) bool {
 func (e *Embedded) Remove(ctx context.Context, id uint64) error {
 	began := time.Now()
 	for {
+		asked := time.Now()
+		e.takeLeadershipFrom(ctx, id)
 		err := change(ctx, e.etcd.Server.RemoveMember, id)
 		again := errors.Is(err, etcderrors.ErrUnhealthy) || errors.Is(err, ErrUnavailable) && e.Led()
 		switch {
 		case errors.Is(err, membership.ErrIDNotFound), errors.Is(err, membership.ErrIDRemoved):
 			return nil
-		case !again, time.Since(began) > settleTime:
+		case !again, asked.Sub(began) > settleTime: // an attempt that timed out may have been committed: ask again
 			return explainMembers("remove a member", err)
 		}
 		if !backoff.Sleep(ctx, settlePause) {
 			return explainMembers("remove a member", err)
 		}
+	}
+}
+
+// takeLeadershipFrom asks the member id to hand etcd's leadership to this member, if it leads. A
+// leader that removes itself stops at once, and the others learn of the removal only after an
+// election. If the transfer fails, the removal takes that slower way.
+func (e *Embedded) takeLeadershipFrom(ctx context.Context, id uint64) {
+	if server := e.etcd.Server; server.Lead() == id {
+		ctx, cancel := context.WithTimeout(ctx, changeTime)
+		defer cancel()
+		_ = server.MoveLeader(ctx, id, uint64(server.MemberID())) //nolint:errcheck // see above
 	}
 }
 
