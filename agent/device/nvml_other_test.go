@@ -7,11 +7,10 @@ package device
 
 import "testing"
 
-// TestNVMLMachines says in the closing lines of `make test` that NVML was left
-// out.
+// TestNVMLMachines checks a build without NVML. `make test-race` builds with cgo, and runs the test
+// of the same name against NVML's mock machines.
 func TestNVMLMachines(t *testing.T) {
 	if NVMLBuilt() || askNVML(t.Context()).Built {
 		t.Error("NVML is said to be in a build without cgo")
 	}
-	t.Skip("the library of NVIDIA's GPU driver needs a build with a C compiler on Linux")
 }

@@ -96,7 +96,7 @@ func newRun(env *cmdutil.Env) *cobra.Command {
 		Short: "Generate an image or video",
 		Long:  runHelp,
 		Example: `# Try the built-in demo model, which needs no ComfyUI.
-distorch run distorch_demo --prompt "large red circle on blue" --out circle.png
+distorch run distorch_demo --prompt "large red circle on blue" --out red.png
 
 # Generate four images. A running ComfyUI encodes and decodes them.
 distorch run flux --comfy http://127.0.0.1:8188 \
