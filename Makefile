@@ -132,11 +132,13 @@ test-rest: ## the suites of test-all without make test
 # These packages are single-threaded, or test their threads by comparing output bits. Under the
 # race detector they would take minutes and find nothing.
 NO_RACE := agent/engine bench cmd/internal/cli/plan coordinator/reconcile coordinator/runcore internal/house internal/planner model placement verify
+# The same holds for these tests of concurrent packages.
+NO_RACE_TESTS := PyTorch TestVerify TestSmallDevice TestMeasureLeavesNothing TestPlanChangeNeedsNoMore TestScripts/(plan|allocation|calibrate|compare|forecast)
 
 test-race: ## the concurrent packages again, under the race detector (needs a C compiler)
 	@command -v $$($(GO) env CC) >/dev/null || { echo 'make test-race needs a C compiler: install gcc or clang' >&2; exit 2; }
 	CGO_ENABLED=1 CGO_CFLAGS="$${CGO_CFLAGS:--O2 -g -Wno-deprecated-declarations}" \
-		$(TESTSUM) -race -skip PyTorch $(TESTFLAGS) $(call packages-except,$(NO_RACE))
+		$(TESTSUM) -race -skip '$(call any-of,$(NO_RACE_TESTS))' $(TESTFLAGS) $(call packages-except,$(NO_RACE))
 
 # The tests of agent/stage and verify run again with PyTorch in place of the native engine. These
 # choose their engine themselves, so that a second run would be the same as the first.
@@ -270,7 +272,7 @@ PYLINT := $(CACHE)/python-lint
 
 lint-python: $(PYLINT)/.done ## ruff on Python files and their tests, mypy on the source alone
 	$(PYLINT)/bin/ruff check --no-cache --config tools/lint/ruff.toml $(CHECKED_PYTHON)
-	$(if $(TYPED_PYTHON),$(PYLINT)/bin/mypy --cache-dir $(PYLINT)/mypy-cache --config-file tools/lint/mypy.ini $(TYPED_PYTHON))
+	$(if $(TYPED_PYTHON),$(PYLINT)/bin/python -m mypy --cache-dir $(PYLINT)/mypy-cache --config-file tools/lint/mypy.ini $(TYPED_PYTHON))
 
 $(PYLINT)/.done: tools/lint/requirements.txt
 	python3 -m venv $(PYLINT)
