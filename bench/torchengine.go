@@ -50,10 +50,10 @@ func openHost(ctx context.Context, e engine.Engine, id engine.DeviceID, f *virtu
 }
 
 // shareInputs gives both layouts to an eager side.
-func (h *chain) shareInputs(e *eager, p *graph.Program) error {
+func (c *chain) shareInputs(e *eager, p *graph.Program) error {
 	return e.give(
-		func() (graph.Layout, []byte) { return graph.ConditioningLayout(p), h.conditioning.Host() },
-		func() (graph.Layout, []byte) { l, _ := graph.StepLayout(p); return l, h.stages[0].Inputs[0].Host() },
+		func() (graph.Layout, []byte) { return graph.ConditioningLayout(p), c.conditioning.Host() },
+		func() (graph.Layout, []byte) { l, _ := graph.StepLayout(p); return l, c.stages[0].Inputs[0].Host() },
 	)
 }
 
