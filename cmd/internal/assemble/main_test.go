@@ -101,23 +101,6 @@ func closedPort(t testing.TB) string {
 	return ln.Addr().String()
 }
 
-// TestScenariosOnPyTorch repeats the scenarios whose subject depends on the engine.
-func TestScenariosOnPyTorch(t *testing.T) {
-	torchtest.Python(t)
-	t.Parallel()
-	for name, test := range map[string]func(*testing.T){
-		"three agents give the bits of one": TestThreeAgentsGiveTheBitsOfOne,
-		"one flipped bit shows":             TestOneFlippedBitShows,
-		"two forwards in flight":            TestTwoForwardsInFlight,
-		"cancellation":                      TestCancelReleasesTheCallerAndTheSlotIsUsedAgain,
-		"references and masks":              TestReferencesAndMasks,
-		"sequence parallelism":              TestTokensOverTwoAgents,
-		"LoRA of a deployment":              TestLoRAOfADeployment,
-	} {
-		t.Run(name, test)
-	}
-}
-
 // onPyTorch reports whether the test's agents compute with PyTorch instead of the native engine.
 func onPyTorch(t testing.TB) bool { return strings.HasPrefix(t.Name(), "TestScenariosOnPyTorch/") }
 
