@@ -121,6 +121,10 @@ class Daily(unittest.TestCase):
             model = self.studio.load(name)
             got.append(image(model))
             self.assertIs(self.studio.load(name), model, "ComfyUI would sample again although nothing changed")
+            # Node b can copy a file only after node a has hashed it, so the first plan may lack b.
+            self.pcs.tell("models", "verify", name)
+            self.pcs.tell("undeploy", self.deployment()["name"])
+            self.assertTrue(torch.equal(image(self.studio.load(name)), got[-1]))
             self.assertEqual({s["node"] for s in self.deployment()["plan"]}, {"a", "b"})
             ids.append(self.deployment()["model_id"])
             self.pcs.tell("models", "fetch", "b", name)  # b now has the whole file in its cache
