@@ -135,10 +135,11 @@ NO_RACE := agent/engine bench cmd/internal/cli/plan coordinator/reconcile coordi
 # The same holds for these tests of concurrent packages.
 NO_RACE_TESTS := PyTorch TestVerify TestSmallDevice TestMeasureLeavesNothing TestPlanChangeNeedsNoMore TestScripts/(plan|allocation|calibrate|compare|forecast)
 
+# Fewer tests run at a time here, because the detector slows those that use real time.
 test-race: ## the concurrent packages again, under the race detector (needs a C compiler)
 	@command -v $$($(GO) env CC) >/dev/null || { echo 'make test-race needs a C compiler: install gcc or clang' >&2; exit 2; }
 	CGO_ENABLED=1 CGO_CFLAGS="$${CGO_CFLAGS:--O2 -g -Wno-deprecated-declarations}" \
-		$(TESTSUM) -race -skip '$(call any-of,$(NO_RACE_TESTS))' $(TESTFLAGS) $(call packages-except,$(NO_RACE))
+		$(TESTSUM) -race -p 2 -parallel 2 -skip '$(call any-of,$(NO_RACE_TESTS))' $(TESTFLAGS) $(call packages-except,$(NO_RACE))
 
 # The tests of agent/stage and verify run again with PyTorch in place of the native engine. These
 # choose their engine themselves, so that a second run would be the same as the first.

@@ -43,7 +43,6 @@ func registered(t *testing.T, conn *grpc.ClientConn, name, address string) {
 // one, the agent while it runs, the coordinator between two runs: they find each
 // other again.
 func TestMachinesThatMove(t *testing.T) {
-	t.Parallel()
 	first, second := twoHosts(t)
 	dir := t.TempDir()
 	coordinator := childSpec{DataDir: dir, Found: true, Address: "eth0"}

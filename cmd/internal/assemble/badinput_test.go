@@ -56,7 +56,6 @@ func runCoordinator(t *testing.T, cfg *config.Config) error {
 }
 
 func TestPortsThatAreTaken(t *testing.T) {
-	t.Parallel()
 	port := listen(t).Addr().String()
 	t.Run("coordinator", func(t *testing.T) {
 		cfg := testConfig(t.TempDir())

@@ -21,7 +21,6 @@ const comfyPrompt = `{"prompt": {
 
 // TestComfyWorkerIsRegistered: from `comfy add` to the picture of a prompt.
 func TestComfyWorkerIsRegistered(t *testing.T) {
-	t.Parallel()
 	w, err := comfyworker.Start(comfyworker.Config{})
 	if err != nil {
 		t.Fatal(err)

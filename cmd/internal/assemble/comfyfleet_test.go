@@ -108,7 +108,6 @@ func account(t *testing.T, server *httptest.Server) string {
 // TestComfyWorkersScale: the first worker says what there is, then none runs until a
 // prompt comes.
 func TestComfyWorkersScale(t *testing.T) {
-	t.Parallel()
 	s := &studio{t: t}
 	server := httptest.NewTLSServer(s)
 	t.Cleanup(func() { server.Close(); s.have(0) })

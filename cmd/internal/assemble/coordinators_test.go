@@ -119,7 +119,6 @@ func testRemovedKeepsOut(t *testing.T) {
 
 // Any of three coordinators serves, and the loss of one is none.
 func TestThreeCoordinators(t *testing.T) {
-	t.Parallel()
 	first := startCoordinator(t, testConfig(t.TempDir()))
 	conn := operator(t, first)
 	nodeToken := token(t, conn)

@@ -91,7 +91,6 @@ func testDiagnose(t *testing.T) {
 
 // TestNoPyTorch: a Python without PyTorch is named, and what is wrong with it.
 func TestNoPyTorch(t *testing.T) {
-	t.Parallel()
 	got := findTorch(t.Context(), torch.Search{Python: "/nonexistent/python"})
 	if got.Problem != diagnose.TorchFailed && got.Problem != diagnose.TorchAbsent || got.Python != "/nonexistent/python" || got.Error == "" {
 		t.Errorf("%+v", got)

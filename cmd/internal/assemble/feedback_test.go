@@ -70,7 +70,6 @@ func awaitDevice(t testing.TB, conn *grpc.ClientConn, what string, ok func(*pb.D
 // finds that out by itself, measures again when it is idle, and later plans
 // are forecast by what it learned. A plan that runs stays.
 func TestFeedback(t *testing.T) {
-	t.Parallel() // in real time: computing takes no virtual time
 	co := startCoordinator(t, testConfig(t.TempDir()))
 	conn := operator(t, co)
 	var measured atomic.Int32
@@ -136,7 +135,6 @@ func TestFeedback(t *testing.T) {
 // Members that share tokens find out as well, the one that leads and the other, and the next plan
 // is forecast by it, though they are never idle for long enough to be measured again.
 func TestFeedbackOfMembers(t *testing.T) {
-	t.Parallel() // in real time: computing takes no virtual time
 	co := startCoordinator(t, testConfig(t.TempDir()))
 	conn := operator(t, co)
 	for _, name := range []string{"a", "b"} {

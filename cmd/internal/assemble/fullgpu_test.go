@@ -133,7 +133,6 @@ func (c *fullGPUs) cordon(t *testing.T, req *pb.CordonRequest) []*pb.Staying {
 }
 
 func TestFailoverOntoFullGPU(t *testing.T) {
-	t.Parallel()
 	for name, lost := range map[string]string{"onto the small GPU": "b", "onto the large GPU": "a"} {
 		t.Run(name, func(t *testing.T) {
 			simulate(t, func(t *testing.T) {

@@ -59,7 +59,6 @@ func tryMachine(t *testing.T, memory config.Bytes, card engine.DeviceID) trial {
 // A Mac's GPU has the machine's RAM, which is counted once. What does not fit comes
 // from the disk, with the same bits.
 func TestMacOnPyTorch(t *testing.T) {
-	t.Parallel()
 	const ample, overhead = 2e9, 96e6
 	large := tryMachine(t, ample, torchtest.MPS)
 	at := slices.IndexFunc(large.node.Devices, func(d *pb.Device) bool { return d.Name == string(torchtest.MPS) })
@@ -90,7 +89,6 @@ func TestMacOnPyTorch(t *testing.T) {
 
 // Two cards that share the way from RAM say so.
 func TestSharedBusOnPyTorch(t *testing.T) {
-	t.Parallel()
 	_, n := startMachine(t, 2e9, torchtest.Bus0, torchtest.Bus1)
 	alone := 0.0
 	for _, d := range n.Devices {

@@ -15,7 +15,6 @@ import (
 
 // An operator may have a link measured that was not there when a node started.
 func TestMeasureLink(t *testing.T) {
-	t.Parallel()
 	co := startCoordinator(t, testConfig(t.TempDir()))
 	conn := operator(t, co)
 	control := pb.NewControlClient(conn)

@@ -47,7 +47,8 @@ var networks sync.Map
 // Computing takes no time there, and time passes only while every goroutine waits.
 //
 // The test cannot start processes, call t.Run (use phase), or run several coordinators, because
-// etcd's members dial each other on real sockets. Such a test calls t.Parallel instead.
+// etcd's members dial each other on real sockets. Such a test runs in real time, and
+// not in parallel: simulations keep all cores busy, and the product's timeouts would expire.
 func simulate(t *testing.T, test func(t *testing.T)) {
 	t.Parallel()
 	if onPyTorch(t) { // waiting for the worker process would stop the virtual clock

@@ -69,7 +69,6 @@ func generateVideo(t *testing.T, conn *grpc.ClientConn, first, second string) *f
 // Both models of a pair make a picture on a node that holds one of them at a time, with
 // the bits of two deployments that have memory of their own.
 func TestPairOnOneNode(t *testing.T) {
-	t.Parallel() // in real time: computing takes no virtual time
 	dir := t.TempDir()
 	videoFile(t, filepath.Join(dir, "wan_high_noise.safetensors"), 100)
 	videoFile(t, filepath.Join(dir, "wan_low_noise.safetensors"), 900)

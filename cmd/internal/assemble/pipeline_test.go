@@ -323,7 +323,6 @@ func (r *rig) forward(ctx context.Context) ([]byte, []*pb.StageStats, error) {
 }
 
 func TestThreeAgentsGiveTheBitsOfOne(t *testing.T) {
-	t.Parallel()
 	for _, dtype := range []string{"bf16", "f32"} {
 		t.Run(dtype, func(t *testing.T) {
 			simulate(t, func(t *testing.T) {

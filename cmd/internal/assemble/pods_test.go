@@ -242,7 +242,6 @@ func storeOf(t *testing.T, co *process) *store.Store {
 // TestPeers: pods of a StatefulSet become coordinators of one cluster, and one whose data
 // are gone begins no other.
 func TestPeers(t *testing.T) {
-	t.Parallel()
 	c := testConfig(t.TempDir())
 	fakeKubernetesAPI(t, c)
 	log := slog.New(slog.DiscardHandler)
@@ -286,7 +285,6 @@ func TestPeers(t *testing.T) {
 // TestScaledAway: of two coordinators that Kubernetes ends, the one that is to run no more
 // leaves the other, which does not wait for it.
 func TestScaledAway(t *testing.T) {
-	t.Parallel()
 	first := startCoordinator(t, testConfig(t.TempDir()))
 	conn := operator(t, first)
 	cfg, drain := coordinatorConfig(t, conn), make(chan struct{})

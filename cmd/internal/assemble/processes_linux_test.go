@@ -74,7 +74,6 @@ func awaitStopped(t *testing.T, pid int) {
 }
 
 func TestFrozenAndKilledAgents(t *testing.T) {
-	t.Parallel()
 	co := startCoordinator(t, testConfig(t.TempDir()))
 	conn := operator(t, co)
 	startAgent(t, "a", token(t, conn), t.TempDir())
@@ -136,7 +135,6 @@ func TestFrozenAndKilledAgents(t *testing.T) {
 // A full disk ends the start with a clear error; with room the same directory
 // serves, so nothing half-written was left in it.
 func TestDiskThatIsFull(t *testing.T) {
-	t.Parallel()
 	if os.Getuid() != 0 {
 		t.Fatal("mounting a small file system takes root; run the tests as root")
 	}
@@ -213,7 +211,6 @@ func twoHosts(t *testing.T) (first, second *netns.Host) {
 // deploy and make a picture, and every port that is open in them refuses a
 // client without a certificate.
 func TestJoinAcrossNamespaces(t *testing.T) {
-	t.Parallel()
 	first, second := twoHosts(t)
 	at := func(h *netns.Host, port string) string { return net.JoinHostPort(h.Addr().String(), port) }
 

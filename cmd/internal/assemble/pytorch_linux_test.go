@@ -12,7 +12,6 @@ import (
 // TestScenariosOnPyTorch repeats the scenarios whose subject depends on the engine.
 func TestScenariosOnPyTorch(t *testing.T) {
 	torchtest.Python(t)
-	t.Parallel()
 	for name, test := range map[string]func(*testing.T){
 		"three agents give the bits of one": TestThreeAgentsGiveTheBitsOfOne,
 		"one flipped bit shows":             TestOneFlippedBitShows,

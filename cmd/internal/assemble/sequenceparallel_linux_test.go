@@ -81,7 +81,6 @@ func testTokensOverTwoAgents(t *testing.T) {
 // With K and V in 8 bits agents give a picture of their own class: the same one however many
 // they are, also when one is lost.
 func TestNarrowOverTwoAgents(t *testing.T) {
-	t.Parallel()
 	co := startCoordinator(t, testConfig(t.TempDir()))
 	conn := operator(t, co)
 	agents := map[string]*child{}
@@ -124,7 +123,6 @@ func TestNarrowOverTwoAgents(t *testing.T) {
 // A device whose rows have other bits when others compute the rest is no member, unless the
 // deployment allows that: the class has another name then, and the bits are those of the plan.
 func TestTokensWithUnlikeRowsOnPyTorch(t *testing.T) {
-	t.Parallel()
 	co := startCoordinator(t, testConfig(t.TempDir()))
 	conn, python := operator(t, co), torchtest.UnlikePython(t)
 	for _, name := range []string{"a", "b"} {
@@ -181,7 +179,6 @@ func TestTokensWithUnlikeRowsOnPyTorch(t *testing.T) {
 
 // A member that freezes or is killed costs the step alone: the other one does it again.
 func TestLostMember(t *testing.T) {
-	t.Parallel()
 	co := startCoordinator(t, testConfig(t.TempDir()))
 	conn := operator(t, co)
 	agents := map[string]*child{}
@@ -243,7 +240,6 @@ func TestLostMember(t *testing.T) {
 // Who leads has weights that the others lack: when it is lost, those left load them, and the
 // picture goes on.
 func TestLostLeader(t *testing.T) {
-	t.Parallel()
 	co := startCoordinator(t, testConfig(t.TempDir()))
 	conn := operator(t, co)
 	agents := map[string]*child{}

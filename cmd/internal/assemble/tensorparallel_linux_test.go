@@ -85,7 +85,6 @@ func testWeightsOverTwoAgents(t *testing.T) {
 
 // On PyTorch the class names the ranks, and the picture is close to that of one agent.
 func TestWeightsOverTwoAgentsOnPyTorch(t *testing.T) {
-	t.Parallel()
 	python := torchtest.Python(t)
 	co := startCoordinator(t, testConfig(t.TempDir()))
 	conn := operator(t, co)
@@ -115,7 +114,6 @@ func TestWeightsOverTwoAgentsOnPyTorch(t *testing.T) {
 
 // A rank that freezes, and one that is killed, cost a new placement each, and not the picture.
 func TestLostRankOfIsland(t *testing.T) {
-	t.Parallel()
 	co := startCoordinator(t, testConfig(t.TempDir()))
 	conn := operator(t, co)
 	agents := map[string]*child{}
@@ -300,7 +298,6 @@ func testRanksAfterCancel(t *testing.T) {
 // A rank that another one cannot write to is named with it, so that the two are kept apart; who
 // asks is told what to do.
 func TestRanksThatDoNotReachEachOther(t *testing.T) {
-	t.Parallel()
 	for name, c := range map[string]struct {
 		shares []float64
 		to     int

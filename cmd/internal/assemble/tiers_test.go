@@ -52,7 +52,6 @@ func tiersOf(p *pb.Plan) string {
 // memory: its blocks rest in every kind of tier, and the picture is the one that
 // a device with room for all gives.
 func TestTiersOfACluster(t *testing.T) {
-	t.Parallel() // in real time: computing takes no virtual time
 	co := startCoordinator(t, testConfig(t.TempDir()))
 	conn := operator(t, co)
 	gpu := testConfig(t.TempDir())
@@ -157,7 +156,6 @@ func near(t *testing.T, what string, forecast, real uint64) {
 // TestTiersByThemselves: without a word about memory, blocks that a small device
 // cannot hold rest in RAM, and on disk where there is no RAM; strict refuses them.
 func TestTiersByThemselves(t *testing.T) {
-	t.Parallel()
 	for _, c := range []struct {
 		name   string
 		memory config.Bytes

@@ -394,7 +394,6 @@ func testWebScopes(t *testing.T) {
 // TestWebCancel: a forward that its client cancels, by a call or by closing its
 // connection, ends at once, on the stages too, and the run goes on.
 func TestWebCancel(t *testing.T) {
-	t.Parallel() // in real time: computing takes no virtual time
 	co := startCoordinator(t, testConfig(t.TempDir()))
 	conn := operator(t, co)
 	startAgent(t, "a", token(t, conn), t.TempDir())
