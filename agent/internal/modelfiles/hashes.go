@@ -223,8 +223,8 @@ func (c *hashIndex) next() *fileState {
 		return cmp.Or(cmp.Compare(a.stamp.Bytes(), b.stamp.Bytes()), cmp.Compare(a.path, b.path))
 	}
 	for _, s := range c.files {
-		todo := s.known == nil || s.sums == "" && !s.read // versions before kept no sums
-		if todo && s.problem == "" && (best == nil || before(s, best) < 0) {
+		needsHash := s.known == nil || s.sums == "" && !s.read // older releases stored no chunk checksums
+		if needsHash && s.problem == "" && (best == nil || before(s, best) < 0) {
 			best = s
 		}
 	}
