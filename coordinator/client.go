@@ -24,10 +24,11 @@ const (
 	ScopeRun    Scope = "run"    // lists, plans, blobs, forwards
 	ScopeDeploy Scope = "deploy" // deployments that a client made
 	ScopeLend   Scope = "lend"   // memory of devices
+	ScopeRecord Scope = "record" // recorded graphs, in deployments and forwards
 )
 
-// Scopes are all of them.
-func Scopes() []Scope { return []Scope{ScopeRun, ScopeDeploy, ScopeLend} }
+// Scopes returns all scopes, which a new token has by default.
+func Scopes() []Scope { return []Scope{ScopeRun, ScopeDeploy, ScopeLend, ScopeRecord} }
 
 const (
 	// DefaultClientTTL is how long a client's token works.
@@ -185,4 +186,15 @@ func (c *Coordinator) RevokeToken(ctx context.Context, req *pb.RevokeTokenReques
 func clientOf(ctx context.Context) string {
 	name, _ := Client(ctx)
 	return name
+}
+
+// grantAllScopes adds to a stored token the scopes that did not exist when it was created.
+func (c *Coordinator) grantAllScopes(ctx context.Context, e store.Entry[*pb.ClientRecord]) error {
+	all, err := parseScopes(nil)
+	if err != nil || slices.Equal(all, e.Value.GetScopes()) {
+		return err
+	}
+	e.Value.Scopes = all
+	_, err = store.Update(ctx, c.cfg.Store, store.ClientKey(e.Value.GetName()), e.Value, e.Revision)
+	return err
 }

@@ -28,7 +28,7 @@ func testClientTokens(t *testing.T) {
 		text string
 	}{
 		"name":     {&pb.CreateTokenRequest{Client: "a/b"}, "client: name"},
-		"scope":    {&pb.CreateTokenRequest{Client: "a", Scopes: []string{"run", "all"}}, `scope "all": use [run deploy lend]`},
+		"scope":    {&pb.CreateTokenRequest{Client: "a", Scopes: []string{"run", "all"}}, `scope "all": use [run deploy lend record]`},
 		"lifetime": {&pb.CreateTokenRequest{Client: "a", Ttl: durationpb.New(time.Millisecond)}, "use 1s to"},
 		"forever":  {&pb.CreateTokenRequest{Client: "a", Ttl: durationpb.New(100 * 365 * 24 * time.Hour)}, "use 1s to"},
 	} {

@@ -33,6 +33,20 @@ func testComfyConnection(t *testing.T) {
 	if again, err := co.ComfyConnection(t.Context(), "comfyui", first); err != nil || again != first {
 		t.Errorf("the same again: %v, another line %t", err, again != first)
 	}
+	stored, err := store.Get(t.Context(), c.store, store.ClientKey("comfyui"))
+	if err != nil {
+		t.Fatal(err)
+	}
+	stored.Value.Scopes = []string{"run", "deploy", "lend"} // as an earlier release wrote it
+	if _, err := store.Update(t.Context(), c.store, store.ClientKey("comfyui"), stored.Value, stored.Revision); err != nil {
+		t.Fatal(err)
+	}
+	if again, err := co.ComfyConnection(t.Context(), "comfyui", first); err != nil || again != first {
+		t.Errorf("after an upgrade: %v, another line %t", err, again != first)
+	}
+	if stored, err = store.Get(t.Context(), c.store, store.ClientKey("comfyui")); err != nil || len(stored.Value.GetScopes()) != len(Scopes()) {
+		t.Errorf("scopes after an upgrade: %v, %v", stored.Value.GetScopes(), err)
+	}
 	moved := c.new("two:2")
 	if again, err := moved.ComfyConnection(t.Context(), "comfyui", first); err != nil || again == first || secret(again) != secret(first) {
 		t.Errorf("after a move: %v; want other addresses and the same secret", err)

@@ -186,6 +186,9 @@ func (c *Coordinator) ComfyConnection(ctx context.Context, client, kept string) 
 			if err != nil {
 				return "", fmt.Errorf("create the connection string for ComfyUI workers: %w", err)
 			}
+			if err := c.grantAllScopes(ctx, e); err != nil {
+				return "", fmt.Errorf("create the connection string for ComfyUI workers: %w", err)
+			}
 			line.Secret = old.Secret
 			return line.Text()
 		}

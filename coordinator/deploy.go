@@ -170,8 +170,9 @@ func (c *Coordinator) Undeploy(ctx context.Context, req *pb.UndeployRequest) (*p
 	return &pb.UndeployResponse{}, nil
 }
 
-// mayChange rejects a client's change to a deployment that it did not create. A token with all
-// scopes may also change those of other clients. Only operators change an operator's deployment.
+// mayChange rejects a client's change to a deployment that it did not create. A token with the
+// scopes run, deploy and lend may also change those of other clients. Only operators change an
+// operator's deployment.
 func (c *Coordinator) mayChange(ctx context.Context, spec *pb.DeploymentSpec) error {
 	client, ok := Client(ctx)
 	switch {
@@ -184,9 +185,9 @@ func (c *Coordinator) mayChange(ctx context.Context, spec *pb.DeploymentSpec) er
 	if err != nil && !errors.Is(err, store.ErrNotFound) {
 		return err
 	}
-	for _, scope := range Scopes() {
+	for _, scope := range []Scope{ScopeRun, ScopeDeploy, ScopeLend} {
 		if !slices.Contains(record.Value.GetScopes(), string(scope)) {
-			return fmt.Errorf("client %s: %w: deployment %s was made by client %s, and this token may change only its own deployments; use another name, or a token with all scopes", client, errForbidden, spec.GetName(), spec.GetClient())
+			return fmt.Errorf("client %s: %w: deployment %s was made by client %s, and this token may change only its own deployments; use another name, or a token with the scopes run, deploy and lend", client, errForbidden, spec.GetName(), spec.GetClient())
 		}
 	}
 	return nil

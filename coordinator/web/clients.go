@@ -116,10 +116,20 @@ func (s *Server) authenticate(r *http.Request, scope coordinator.Scope) (Client,
 		return Client{}, fail(CodeUnauthenticated, "the token is unknown to this cluster, or was revoked; get another with `distorch token create --client NAME`")
 	case time.Now().After(c.Expires):
 		return Client{}, fail(CodeUnauthenticated, "the token of client %s expired on %s; get another with `distorch token create --client %s`", c.Name, c.Expires.UTC().Format(time.DateOnly), c.Name)
-	case scope != "" && !slices.Contains(c.Scopes, scope):
-		return Client{}, fail(CodeForbidden, "the token of client %s has no scope %s (it has %s); create one with `distorch token create --client NAME --scopes %s`", c.Name, scope, scopeList(c.Scopes), scopeList(append(slices.Clone(c.Scopes), scope)))
+	}
+	if err := c.requireScope(scope); err != nil {
+		return Client{}, err
 	}
 	return c, nil
+}
+
+// requireScope returns an error unless the client's token has the scope. Every token has the empty scope.
+func (c Client) requireScope(scope coordinator.Scope) error {
+	if scope == "" || slices.Contains(c.Scopes, scope) {
+		return nil
+	}
+	return fail(CodeForbidden, "the token of client %s has no scope %s (it has %s); on the coordinator, run `distorch token revoke %[1]s` and then `distorch token create --client %[1]s --scopes %[4]s`, and give this client the new connection line",
+		c.Name, scope, scopeList(c.Scopes), scopeList(append(slices.Clone(c.Scopes), scope)))
 }
 
 func scopeList(scopes []coordinator.Scope) string {

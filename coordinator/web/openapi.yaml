@@ -440,7 +440,7 @@ components:
     Deadline: {description: The forward did not finish within its deadline., content: {application/json: {schema: {$ref: "#/components/schemas/Error"}}}}
   schemas:
     Digest: {type: string, pattern: "^[0-9a-f]{64}$"}
-    Scope: {enum: [run, deploy, lend]}
+    Scope: {enum: [run, deploy, lend, record]}
     Error:
       type: object
       required: [error]

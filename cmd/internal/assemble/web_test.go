@@ -296,7 +296,7 @@ func testWebLostAgent(t *testing.T) {
 	}
 }
 
-// TestWebOwners: a client changes what it made, and with all scopes what other clients
+// TestWebOwners: a client changes what it made, and with run, deploy and lend what other clients
 // made, who keep it.
 func TestWebOwners(t *testing.T) { simulate(t, testWebOwners) }
 
@@ -304,7 +304,7 @@ func testWebOwners(t *testing.T) {
 	co := startCoordinator(t, testConfig(t.TempDir()))
 	conn := operator(t, co)
 	startAgent(t, "a", token(t, conn), t.TempDir())
-	one, other, full := newWebClient(t, conn, "one", "run", "deploy"), newWebClient(t, conn, "other", "run", "deploy"), newWebClient(t, conn, "full")
+	one, other, full := newWebClient(t, conn, "one", "run", "deploy"), newWebClient(t, conn, "other", "run", "deploy"), newWebClient(t, conn, "full", "run", "deploy", "lend")
 	spec := func(width int) []byte {
 		return fmt.Appendf(nil, `{"model":"demo","workload":{"width":%d,"height":64,"text_tokens":5}}`, width)
 	}
@@ -318,7 +318,7 @@ func testWebOwners(t *testing.T) {
 		{one, "PUT", spec(64), 200, `"client":"one"`},
 		{other, "PUT", spec(64), 200, `"client":"one"`}, // as it is
 		{other, "PUT", spec(32), 403, "was made by client one"},
-		{other, "DELETE", nil, 403, "a token with all scopes"},
+		{other, "DELETE", nil, 403, "a token with the scopes run, deploy and lend"},
 		{full, "PUT", spec(32), 200, `"client":"one"`},
 		{one, "PUT", spec(64), 200, `"client":"one"`},
 		{full, "DELETE", nil, 200, "removed"},

@@ -85,7 +85,7 @@ distorch token create --client comfyui`,
 	ttl := defaultTokenTTL
 	cmd.Flags().Var((*days)(&ttl), "ttl", "how long the token is valid, such as 12h or 30d; with --client the default is 365d")
 	client := cmd.Flags().String("client", "", "create a connection line for the client with this `name`")
-	scopes := cmd.Flags().StringSlice("scopes", nil, "the client's `permissions`: run, deploy, lend (default: all)")
+	scopes := cmd.Flags().StringSlice("scopes", nil, "the client's `permissions`: run, deploy, lend, record (default: all)")
 	uses := cmd.Flags().Int("uses", 1, "`number` of machines that may join with the token, at most 1000")
 	other := cmd.Flags().Bool("for-coordinator", false, "create a token for another coordinator instead of a node")
 	out := cmd.Flags().String("out", "", "write the token to this new `file`, readable only by you; - is standard output")

@@ -67,7 +67,7 @@ func Choices(flag string) []string {
 	case "dtype":
 		return []string{"f32", "bf16", "f16"}
 	case "scopes":
-		return []string{"run", "deploy", "lend"}
+		return []string{"run", "deploy", "lend", "record"}
 	case "engine":
 		return []string{"native", "torch"}
 	case "isa", "cpu-isa":
