@@ -13,7 +13,8 @@ import (
 // then depends on where its blocks lie. Using the most expensive possibility gives a plan that fits, and using
 // the cheapest gives a lower bound. The plan is finally priced with the real blocks.
 
-const maxRuns = 64
+// maxRuns allows a recorded model one run for each block.
+const maxRuns = 1024
 
 // fold maps the runs of a model with three or more runs onto the two regions of the search.
 type fold struct {
