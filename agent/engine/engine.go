@@ -23,6 +23,10 @@ import (
 // session but to close it; Engine.Open may give a new one.
 var ErrLost = errors.New("the device was lost")
 
+// ErrRefused is in the chain of an error that a recorded graph or its inputs caused. The session
+// stays usable, and no other device would do better.
+var ErrRefused = errors.New("the recorded graph was refused")
+
 // DeviceID names a device within its node: "cpu", "cuda:0".
 type DeviceID string
 
@@ -46,7 +50,10 @@ type Device struct {
 	Pages bool
 	// AnyRows guarantees batch invariance: a row of a result is bit-identical however many rows are
 	// computed at once. Other engines choose kernels by the number of rows.
-	AnyRows   bool
+	AnyRows bool
+	// RecordingVersion is the newest format of recorded graphs that the device runs, or 0 for none.
+	RecordingVersion int
+
 	Simulated bool                      // made of host memory and rates from the configuration
 	DTypes    []tensor.DType            // compute dtypes
 	Class     func(tensor.DType) string `json:"-"` // numerics class of a compute dtype, "native/1/bf16"

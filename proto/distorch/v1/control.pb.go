@@ -83,7 +83,7 @@ func (x BlockTier_Kind) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use BlockTier_Kind.Descriptor instead.
 func (BlockTier_Kind) EnumDescriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{26, 0}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{28, 0}
 }
 
 type Observed_State int32
@@ -138,7 +138,7 @@ func (x Observed_State) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use Observed_State.Descriptor instead.
 func (Observed_State) EnumDescriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{42, 0}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{44, 0}
 }
 
 type Finding_Severity int32
@@ -193,7 +193,7 @@ func (x Finding_Severity) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use Finding_Severity.Descriptor instead.
 func (Finding_Severity) EnumDescriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{59, 0}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{61, 0}
 }
 
 // Workload is the largest request that a deployment is placed for.
@@ -573,6 +573,7 @@ type Device struct {
 	Kernels       []*KernelTrial `protobuf:"bytes,510,rep,name=kernels,proto3" json:"kernels,omitempty"` // empty: the device runs no fused kernels
 	// Of copies from RAM that is not pinned, through a pinned staging buffer; 0: not measured.
 	PageableToDeviceBytesPerSecond float64 `protobuf:"fixed64,511,opt,name=pageable_to_device_bytes_per_second,json=pageableToDeviceBytesPerSecond,proto3" json:"pageable_to_device_bytes_per_second,omitempty"`
+	RecordingVersion               uint32  `protobuf:"varint,530,opt,name=recording_version,json=recordingVersion,proto3" json:"recording_version,omitempty"` // newest format of recorded graphs that it runs; 0: none
 	unknownFields                  protoimpl.UnknownFields
 	sizeCache                      protoimpl.SizeCache
 }
@@ -792,6 +793,13 @@ func (x *Device) GetKernels() []*KernelTrial {
 func (x *Device) GetPageableToDeviceBytesPerSecond() float64 {
 	if x != nil {
 		return x.PageableToDeviceBytesPerSecond
+	}
+	return 0
+}
+
+func (x *Device) GetRecordingVersion() uint32 {
+	if x != nil {
+		return x.RecordingVersion
 	}
 	return 0
 }
@@ -2302,8 +2310,9 @@ type HolderRecord struct {
 	Cached bool   `protobuf:"varint,470,opt,name=cached,proto3" json:"cached,omitempty"` // all of these files are copies from other nodes, in the node's file cache
 	// The product of each weight of the model's record, separated by commas; empty if none has one. It
 	// completes a record that an agent of the last release created, because agents cannot change records.
-	Products             string `protobuf:"bytes,520,opt,name=products,proto3" json:"products,omitempty"`
-	PrefersInt8Attention bool   `protobuf:"varint,521,opt,name=prefers_int8_attention,json=prefersInt8Attention,proto3" json:"prefers_int8_attention,omitempty"` // as in ModelRecord, which it completes in the same way
+	Products             string   `protobuf:"bytes,520,opt,name=products,proto3" json:"products,omitempty"`
+	PrefersInt8Attention bool     `protobuf:"varint,521,opt,name=prefers_int8_attention,json=prefersInt8Attention,proto3" json:"prefers_int8_attention,omitempty"` // as in ModelRecord, which it completes in the same way
+	Folders              []string `protobuf:"bytes,530,rep,name=folders,proto3" json:"folders,omitempty"`                                                          // ComfyUI's names for the kinds of folder that have the file, such as vae
 	unknownFields        protoimpl.UnknownFields
 	sizeCache            protoimpl.SizeCache
 }
@@ -2441,6 +2450,13 @@ func (x *HolderRecord) GetPrefersInt8Attention() bool {
 		return x.PrefersInt8Attention
 	}
 	return false
+}
+
+func (x *HolderRecord) GetFolders() []string {
+	if x != nil {
+		return x.Folders
+	}
+	return nil
 }
 
 // HolderCopy is a further file of a model on a node.
@@ -2738,6 +2754,144 @@ func (x *LoRA) GetContent() string {
 	return ""
 }
 
+// RecordedModel describes a deployment that runs graphs which a client records.
+type RecordedModel struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Blocks        []byte                 `protobuf:"bytes,1,opt,name=blocks,proto3" json:"blocks,omitempty"`                           // the block table, as package internal/recording encodes it
+	Files         []*RecordedFile        `protobuf:"bytes,2,rep,name=files,proto3" json:"files,omitempty"`                             // in the order of the table
+	Part          string                 `protobuf:"bytes,3,opt,name=part,proto3" json:"part,omitempty"`                               // diffusion, text_encoder, vae, clip_vision, controlnet, model_patch, upscale_model
+	BlockNames    []string               `protobuf:"bytes,4,rep,name=block_names,json=blockNames,proto3" json:"block_names,omitempty"` // only in a status, which omits the table
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RecordedModel) Reset() {
+	*x = RecordedModel{}
+	mi := &file_distorch_v1_control_proto_msgTypes[24]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RecordedModel) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RecordedModel) ProtoMessage() {}
+
+func (x *RecordedModel) ProtoReflect() protoreflect.Message {
+	mi := &file_distorch_v1_control_proto_msgTypes[24]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RecordedModel.ProtoReflect.Descriptor instead.
+func (*RecordedModel) Descriptor() ([]byte, []int) {
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{24}
+}
+
+func (x *RecordedModel) GetBlocks() []byte {
+	if x != nil {
+		return x.Blocks
+	}
+	return nil
+}
+
+func (x *RecordedModel) GetFiles() []*RecordedFile {
+	if x != nil {
+		return x.Files
+	}
+	return nil
+}
+
+func (x *RecordedModel) GetPart() string {
+	if x != nil {
+		return x.Part
+	}
+	return ""
+}
+
+func (x *RecordedModel) GetBlockNames() []string {
+	if x != nil {
+		return x.BlockNames
+	}
+	return nil
+}
+
+// RecordedFile is a file whose tensors a recorded model reads.
+type RecordedFile struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Id            string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"` // of its model record, or the SHA-256 of a file that a client brought
+	Name          string                 `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
+	Brought       bool                   `protobuf:"varint,3,opt,name=brought,proto3" json:"brought,omitempty"` // coordinators keep it and give it to agents (service Patches)
+	Content       string                 `protobuf:"bytes,4,opt,name=content,proto3" json:"content,omitempty"`  // in a plan: as HolderRecord has it; empty if it is not known
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RecordedFile) Reset() {
+	*x = RecordedFile{}
+	mi := &file_distorch_v1_control_proto_msgTypes[25]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RecordedFile) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RecordedFile) ProtoMessage() {}
+
+func (x *RecordedFile) ProtoReflect() protoreflect.Message {
+	mi := &file_distorch_v1_control_proto_msgTypes[25]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RecordedFile.ProtoReflect.Descriptor instead.
+func (*RecordedFile) Descriptor() ([]byte, []int) {
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{25}
+}
+
+func (x *RecordedFile) GetId() string {
+	if x != nil {
+		return x.Id
+	}
+	return ""
+}
+
+func (x *RecordedFile) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *RecordedFile) GetBrought() bool {
+	if x != nil {
+		return x.Brought
+	}
+	return false
+}
+
+func (x *RecordedFile) GetContent() string {
+	if x != nil {
+		return x.Content
+	}
+	return ""
+}
+
 // DeploymentSpec is /deployments/<name>/spec: what the operator wants.
 type DeploymentSpec struct {
 	state            protoimpl.MessageState `protogen:"open.v1"`
@@ -2771,17 +2925,18 @@ type DeploymentSpec struct {
 	Split     string `protobuf:"bytes,160,opt,name=split,proto3" json:"split,omitempty"`         // what may be cut: layers, tokens, tensor, sums; empty: whatever is faster with the same bits
 	// any: tokens may be shared, too, by devices that give their rows other bits than one
 	// device would; one: all blocks have one numerics class; empty: neither.
-	Numerics      string `protobuf:"bytes,202,opt,name=numerics,proto3" json:"numerics,omitempty"`
-	Kv            string `protobuf:"bytes,340,opt,name=kv,proto3" json:"kv,omitempty"`               // int8: nodes that share tokens give each other K and V in 8 bits; empty: as they are
-	Precision     string `protobuf:"bytes,510,opt,name=precision,proto3" json:"precision,omitempty"` // comfyui, exact, fastest; empty: exact
-	Kernels       string `protobuf:"bytes,511,opt,name=kernels,proto3" json:"kernels,omitempty"`     // kernels that the user forces, such as attention=int8
+	Numerics      string         `protobuf:"bytes,202,opt,name=numerics,proto3" json:"numerics,omitempty"`
+	Kv            string         `protobuf:"bytes,340,opt,name=kv,proto3" json:"kv,omitempty"`               // int8: nodes that share tokens give each other K and V in 8 bits; empty: as they are
+	Precision     string         `protobuf:"bytes,510,opt,name=precision,proto3" json:"precision,omitempty"` // comfyui, exact, fastest; empty: exact
+	Kernels       string         `protobuf:"bytes,511,opt,name=kernels,proto3" json:"kernels,omitempty"`     // kernels that the user forces, such as attention=int8
+	Recorded      *RecordedModel `protobuf:"bytes,530,opt,name=recorded,proto3" json:"recorded,omitempty"`   // absent: the deployment runs the graph of the model's record
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *DeploymentSpec) Reset() {
 	*x = DeploymentSpec{}
-	mi := &file_distorch_v1_control_proto_msgTypes[24]
+	mi := &file_distorch_v1_control_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2793,7 +2948,7 @@ func (x *DeploymentSpec) String() string {
 func (*DeploymentSpec) ProtoMessage() {}
 
 func (x *DeploymentSpec) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[24]
+	mi := &file_distorch_v1_control_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2806,7 +2961,7 @@ func (x *DeploymentSpec) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeploymentSpec.ProtoReflect.Descriptor instead.
 func (*DeploymentSpec) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{24}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *DeploymentSpec) GetName() string {
@@ -3012,6 +3167,13 @@ func (x *DeploymentSpec) GetKernels() string {
 	return ""
 }
 
+func (x *DeploymentSpec) GetRecorded() *RecordedModel {
+	if x != nil {
+		return x.Recorded
+	}
+	return nil
+}
+
 type StageForecast struct {
 	state          protoimpl.MessageState `protogen:"open.v1"`
 	ComputeSeconds float64                `protobuf:"fixed64,1,opt,name=compute_seconds,json=computeSeconds,proto3" json:"compute_seconds,omitempty"`
@@ -3042,7 +3204,7 @@ type StageForecast struct {
 
 func (x *StageForecast) Reset() {
 	*x = StageForecast{}
-	mi := &file_distorch_v1_control_proto_msgTypes[25]
+	mi := &file_distorch_v1_control_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3054,7 +3216,7 @@ func (x *StageForecast) String() string {
 func (*StageForecast) ProtoMessage() {}
 
 func (x *StageForecast) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[25]
+	mi := &file_distorch_v1_control_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3067,7 +3229,7 @@ func (x *StageForecast) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StageForecast.ProtoReflect.Descriptor instead.
 func (*StageForecast) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{25}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *StageForecast) GetComputeSeconds() float64 {
@@ -3202,7 +3364,7 @@ type BlockTier struct {
 
 func (x *BlockTier) Reset() {
 	*x = BlockTier{}
-	mi := &file_distorch_v1_control_proto_msgTypes[26]
+	mi := &file_distorch_v1_control_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3214,7 +3376,7 @@ func (x *BlockTier) String() string {
 func (*BlockTier) ProtoMessage() {}
 
 func (x *BlockTier) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[26]
+	mi := &file_distorch_v1_control_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3227,7 +3389,7 @@ func (x *BlockTier) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BlockTier.ProtoReflect.Descriptor instead.
 func (*BlockTier) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{26}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *BlockTier) GetFirstBlock() uint32 {
@@ -3351,7 +3513,7 @@ type Stage struct {
 
 func (x *Stage) Reset() {
 	*x = Stage{}
-	mi := &file_distorch_v1_control_proto_msgTypes[27]
+	mi := &file_distorch_v1_control_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3363,7 +3525,7 @@ func (x *Stage) String() string {
 func (*Stage) ProtoMessage() {}
 
 func (x *Stage) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[27]
+	mi := &file_distorch_v1_control_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3376,7 +3538,7 @@ func (x *Stage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Stage.ProtoReflect.Descriptor instead.
 func (*Stage) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{27}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *Stage) GetNode() string {
@@ -3594,7 +3756,7 @@ type Rank struct {
 
 func (x *Rank) Reset() {
 	*x = Rank{}
-	mi := &file_distorch_v1_control_proto_msgTypes[28]
+	mi := &file_distorch_v1_control_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3606,7 +3768,7 @@ func (x *Rank) String() string {
 func (*Rank) ProtoMessage() {}
 
 func (x *Rank) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[28]
+	mi := &file_distorch_v1_control_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3619,7 +3781,7 @@ func (x *Rank) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Rank.ProtoReflect.Descriptor instead.
 func (*Rank) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{28}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *Rank) GetDevice() string {
@@ -3673,7 +3835,7 @@ type Member struct {
 
 func (x *Member) Reset() {
 	*x = Member{}
-	mi := &file_distorch_v1_control_proto_msgTypes[29]
+	mi := &file_distorch_v1_control_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3685,7 +3847,7 @@ func (x *Member) String() string {
 func (*Member) ProtoMessage() {}
 
 func (x *Member) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[29]
+	mi := &file_distorch_v1_control_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3698,7 +3860,7 @@ func (x *Member) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Member.ProtoReflect.Descriptor instead.
 func (*Member) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{29}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *Member) GetNode() string {
@@ -3830,7 +3992,7 @@ type Forecast struct {
 
 func (x *Forecast) Reset() {
 	*x = Forecast{}
-	mi := &file_distorch_v1_control_proto_msgTypes[30]
+	mi := &file_distorch_v1_control_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3842,7 +4004,7 @@ func (x *Forecast) String() string {
 func (*Forecast) ProtoMessage() {}
 
 func (x *Forecast) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[30]
+	mi := &file_distorch_v1_control_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3855,7 +4017,7 @@ func (x *Forecast) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Forecast.ProtoReflect.Descriptor instead.
 func (*Forecast) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{30}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *Forecast) GetStepSeconds() float64 {
@@ -3933,7 +4095,7 @@ type Speedup struct {
 
 func (x *Speedup) Reset() {
 	*x = Speedup{}
-	mi := &file_distorch_v1_control_proto_msgTypes[31]
+	mi := &file_distorch_v1_control_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3945,7 +4107,7 @@ func (x *Speedup) String() string {
 func (*Speedup) ProtoMessage() {}
 
 func (x *Speedup) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[31]
+	mi := &file_distorch_v1_control_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3958,7 +4120,7 @@ func (x *Speedup) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Speedup.ProtoReflect.Descriptor instead.
 func (*Speedup) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{31}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *Speedup) GetNodeName() string {
@@ -3996,7 +4158,7 @@ type ComfyUIAlone struct {
 
 func (x *ComfyUIAlone) Reset() {
 	*x = ComfyUIAlone{}
-	mi := &file_distorch_v1_control_proto_msgTypes[32]
+	mi := &file_distorch_v1_control_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4008,7 +4170,7 @@ func (x *ComfyUIAlone) String() string {
 func (*ComfyUIAlone) ProtoMessage() {}
 
 func (x *ComfyUIAlone) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[32]
+	mi := &file_distorch_v1_control_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4021,7 +4183,7 @@ func (x *ComfyUIAlone) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ComfyUIAlone.ProtoReflect.Descriptor instead.
 func (*ComfyUIAlone) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{32}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *ComfyUIAlone) GetNodeName() string {
@@ -4070,7 +4232,7 @@ type UnusedNode struct {
 
 func (x *UnusedNode) Reset() {
 	*x = UnusedNode{}
-	mi := &file_distorch_v1_control_proto_msgTypes[33]
+	mi := &file_distorch_v1_control_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4082,7 +4244,7 @@ func (x *UnusedNode) String() string {
 func (*UnusedNode) ProtoMessage() {}
 
 func (x *UnusedNode) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[33]
+	mi := &file_distorch_v1_control_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4095,7 +4257,7 @@ func (x *UnusedNode) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UnusedNode.ProtoReflect.Descriptor instead.
 func (*UnusedNode) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{33}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *UnusedNode) GetNode() string {
@@ -4130,7 +4292,7 @@ type NodeLoss struct {
 
 func (x *NodeLoss) Reset() {
 	*x = NodeLoss{}
-	mi := &file_distorch_v1_control_proto_msgTypes[34]
+	mi := &file_distorch_v1_control_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4142,7 +4304,7 @@ func (x *NodeLoss) String() string {
 func (*NodeLoss) ProtoMessage() {}
 
 func (x *NodeLoss) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[34]
+	mi := &file_distorch_v1_control_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4155,7 +4317,7 @@ func (x *NodeLoss) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeLoss.ProtoReflect.Descriptor instead.
 func (*NodeLoss) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{34}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *NodeLoss) GetNode() string {
@@ -4190,7 +4352,7 @@ type Certificate struct {
 
 func (x *Certificate) Reset() {
 	*x = Certificate{}
-	mi := &file_distorch_v1_control_proto_msgTypes[35]
+	mi := &file_distorch_v1_control_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4202,7 +4364,7 @@ func (x *Certificate) String() string {
 func (*Certificate) ProtoMessage() {}
 
 func (x *Certificate) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[35]
+	mi := &file_distorch_v1_control_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4215,7 +4377,7 @@ func (x *Certificate) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Certificate.ProtoReflect.Descriptor instead.
 func (*Certificate) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{35}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *Certificate) GetOptimal() bool {
@@ -4258,7 +4420,7 @@ type BarredNode struct {
 
 func (x *BarredNode) Reset() {
 	*x = BarredNode{}
-	mi := &file_distorch_v1_control_proto_msgTypes[36]
+	mi := &file_distorch_v1_control_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4270,7 +4432,7 @@ func (x *BarredNode) String() string {
 func (*BarredNode) ProtoMessage() {}
 
 func (x *BarredNode) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[36]
+	mi := &file_distorch_v1_control_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4283,7 +4445,7 @@ func (x *BarredNode) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BarredNode.ProtoReflect.Descriptor instead.
 func (*BarredNode) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{36}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *BarredNode) GetNode() string {
@@ -4391,6 +4553,7 @@ type Plan struct {
 	// The deployment's kernels, by the numerics class of a device without them. An entry never
 	// changes while the deployment exists, so that equal GPUs keep one class.
 	Kernels       map[string]string `protobuf:"bytes,512,rep,name=kernels,proto3" json:"kernels,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	Recorded      *RecordedModel    `protobuf:"bytes,530,opt,name=recorded,proto3" json:"recorded,omitempty"` // as the deployment has it
 	Eviction      *Eviction         `protobuf:"bytes,400,opt,name=eviction,proto3" json:"eviction,omitempty"` // set if the model cache is the reason that stages are empty
 	Resumes       uint64            `protobuf:"varint,401,opt,name=resumes,proto3" json:"resumes,omitempty"`  // epoch of the plan evicted to RAM that has the same stages; 0: none
 	unknownFields protoimpl.UnknownFields
@@ -4399,7 +4562,7 @@ type Plan struct {
 
 func (x *Plan) Reset() {
 	*x = Plan{}
-	mi := &file_distorch_v1_control_proto_msgTypes[37]
+	mi := &file_distorch_v1_control_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4411,7 +4574,7 @@ func (x *Plan) String() string {
 func (*Plan) ProtoMessage() {}
 
 func (x *Plan) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[37]
+	mi := &file_distorch_v1_control_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4424,7 +4587,7 @@ func (x *Plan) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Plan.ProtoReflect.Descriptor instead.
 func (*Plan) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{37}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *Plan) GetDeployment() string {
@@ -4679,6 +4842,13 @@ func (x *Plan) GetKernels() map[string]string {
 	return nil
 }
 
+func (x *Plan) GetRecorded() *RecordedModel {
+	if x != nil {
+		return x.Recorded
+	}
+	return nil
+}
+
 func (x *Plan) GetEviction() *Eviction {
 	if x != nil {
 		return x.Eviction
@@ -4707,7 +4877,7 @@ type Eviction struct {
 
 func (x *Eviction) Reset() {
 	*x = Eviction{}
-	mi := &file_distorch_v1_control_proto_msgTypes[38]
+	mi := &file_distorch_v1_control_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4719,7 +4889,7 @@ func (x *Eviction) String() string {
 func (*Eviction) ProtoMessage() {}
 
 func (x *Eviction) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[38]
+	mi := &file_distorch_v1_control_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4732,7 +4902,7 @@ func (x *Eviction) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Eviction.ProtoReflect.Descriptor instead.
 func (*Eviction) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{38}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *Eviction) GetReason() string {
@@ -4775,7 +4945,7 @@ type ClaimRecord struct {
 
 func (x *ClaimRecord) Reset() {
 	*x = ClaimRecord{}
-	mi := &file_distorch_v1_control_proto_msgTypes[39]
+	mi := &file_distorch_v1_control_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4787,7 +4957,7 @@ func (x *ClaimRecord) String() string {
 func (*ClaimRecord) ProtoMessage() {}
 
 func (x *ClaimRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[39]
+	mi := &file_distorch_v1_control_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4800,7 +4970,7 @@ func (x *ClaimRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClaimRecord.ProtoReflect.Descriptor instead.
 func (*ClaimRecord) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{39}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *ClaimRecord) GetClients() []string {
@@ -4829,7 +4999,7 @@ type FreeRecord struct {
 
 func (x *FreeRecord) Reset() {
 	*x = FreeRecord{}
-	mi := &file_distorch_v1_control_proto_msgTypes[40]
+	mi := &file_distorch_v1_control_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4841,7 +5011,7 @@ func (x *FreeRecord) String() string {
 func (*FreeRecord) ProtoMessage() {}
 
 func (x *FreeRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[40]
+	mi := &file_distorch_v1_control_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4854,7 +5024,7 @@ func (x *FreeRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FreeRecord.ProtoReflect.Descriptor instead.
 func (*FreeRecord) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{40}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *FreeRecord) GetDeploymentId() string {
@@ -4883,7 +5053,7 @@ type CacheStatus struct {
 
 func (x *CacheStatus) Reset() {
 	*x = CacheStatus{}
-	mi := &file_distorch_v1_control_proto_msgTypes[41]
+	mi := &file_distorch_v1_control_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4895,7 +5065,7 @@ func (x *CacheStatus) String() string {
 func (*CacheStatus) ProtoMessage() {}
 
 func (x *CacheStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[41]
+	mi := &file_distorch_v1_control_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4908,7 +5078,7 @@ func (x *CacheStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CacheStatus.ProtoReflect.Descriptor instead.
 func (*CacheStatus) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{41}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *CacheStatus) GetLocation() string {
@@ -4954,14 +5124,15 @@ type Observed struct {
 	// HolderRecord.sums had it then. Empty: not known, or not this node's own file.
 	LoadedFile    string       `protobuf:"bytes,470,opt,name=loaded_file,json=loadedFile,proto3" json:"loaded_file,omitempty"`
 	LoadedSums    string       `protobuf:"bytes,471,opt,name=loaded_sums,json=loadedSums,proto3" json:"loaded_sums,omitempty"`
-	Copy          *WeightsCopy `protobuf:"bytes,140,opt,name=copy,proto3" json:"copy,omitempty"` // LOADING: of what comes from other nodes; absent: nothing does
+	Refused       bool         `protobuf:"varint,530,opt,name=refused,proto3" json:"refused,omitempty"` // FAILED: the recorded model is at fault, not the node
+	Copy          *WeightsCopy `protobuf:"bytes,140,opt,name=copy,proto3" json:"copy,omitempty"`        // LOADING: of what comes from other nodes; absent: nothing does
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Observed) Reset() {
 	*x = Observed{}
-	mi := &file_distorch_v1_control_proto_msgTypes[42]
+	mi := &file_distorch_v1_control_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4973,7 +5144,7 @@ func (x *Observed) String() string {
 func (*Observed) ProtoMessage() {}
 
 func (x *Observed) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[42]
+	mi := &file_distorch_v1_control_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4986,7 +5157,7 @@ func (x *Observed) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Observed.ProtoReflect.Descriptor instead.
 func (*Observed) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{42}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *Observed) GetDeployment() string {
@@ -5108,6 +5279,13 @@ func (x *Observed) GetLoadedSums() string {
 	return ""
 }
 
+func (x *Observed) GetRefused() bool {
+	if x != nil {
+		return x.Refused
+	}
+	return false
+}
+
 func (x *Observed) GetCopy() *WeightsCopy {
 	if x != nil {
 		return x.Copy
@@ -5129,7 +5307,7 @@ type WeightsCopy struct {
 
 func (x *WeightsCopy) Reset() {
 	*x = WeightsCopy{}
-	mi := &file_distorch_v1_control_proto_msgTypes[43]
+	mi := &file_distorch_v1_control_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5141,7 +5319,7 @@ func (x *WeightsCopy) String() string {
 func (*WeightsCopy) ProtoMessage() {}
 
 func (x *WeightsCopy) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[43]
+	mi := &file_distorch_v1_control_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5154,7 +5332,7 @@ func (x *WeightsCopy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WeightsCopy.ProtoReflect.Descriptor instead.
 func (*WeightsCopy) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{43}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *WeightsCopy) GetCopiedBytes() uint64 {
@@ -5210,7 +5388,7 @@ type TokenRecord struct {
 
 func (x *TokenRecord) Reset() {
 	*x = TokenRecord{}
-	mi := &file_distorch_v1_control_proto_msgTypes[44]
+	mi := &file_distorch_v1_control_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5222,7 +5400,7 @@ func (x *TokenRecord) String() string {
 func (*TokenRecord) ProtoMessage() {}
 
 func (x *TokenRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[44]
+	mi := &file_distorch_v1_control_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5235,7 +5413,7 @@ func (x *TokenRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TokenRecord.ProtoReflect.Descriptor instead.
 func (*TokenRecord) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{44}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *TokenRecord) GetId() string {
@@ -5316,7 +5494,7 @@ type ClientRecord struct {
 
 func (x *ClientRecord) Reset() {
 	*x = ClientRecord{}
-	mi := &file_distorch_v1_control_proto_msgTypes[45]
+	mi := &file_distorch_v1_control_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5328,7 +5506,7 @@ func (x *ClientRecord) String() string {
 func (*ClientRecord) ProtoMessage() {}
 
 func (x *ClientRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[45]
+	mi := &file_distorch_v1_control_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5341,7 +5519,7 @@ func (x *ClientRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClientRecord.ProtoReflect.Descriptor instead.
 func (*ClientRecord) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{45}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *ClientRecord) GetName() string {
@@ -5394,7 +5572,7 @@ type CreateTokenRequest struct {
 
 func (x *CreateTokenRequest) Reset() {
 	*x = CreateTokenRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[46]
+	mi := &file_distorch_v1_control_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5406,7 +5584,7 @@ func (x *CreateTokenRequest) String() string {
 func (*CreateTokenRequest) ProtoMessage() {}
 
 func (x *CreateTokenRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[46]
+	mi := &file_distorch_v1_control_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5419,7 +5597,7 @@ func (x *CreateTokenRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateTokenRequest.ProtoReflect.Descriptor instead.
 func (*CreateTokenRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{46}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *CreateTokenRequest) GetTtl() *durationpb.Duration {
@@ -5468,7 +5646,7 @@ type CreateTokenResponse struct {
 
 func (x *CreateTokenResponse) Reset() {
 	*x = CreateTokenResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[47]
+	mi := &file_distorch_v1_control_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5480,7 +5658,7 @@ func (x *CreateTokenResponse) String() string {
 func (*CreateTokenResponse) ProtoMessage() {}
 
 func (x *CreateTokenResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[47]
+	mi := &file_distorch_v1_control_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5493,7 +5671,7 @@ func (x *CreateTokenResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateTokenResponse.ProtoReflect.Descriptor instead.
 func (*CreateTokenResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{47}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *CreateTokenResponse) GetToken() string {
@@ -5518,7 +5696,7 @@ type ListTokensRequest struct {
 
 func (x *ListTokensRequest) Reset() {
 	*x = ListTokensRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[48]
+	mi := &file_distorch_v1_control_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5530,7 +5708,7 @@ func (x *ListTokensRequest) String() string {
 func (*ListTokensRequest) ProtoMessage() {}
 
 func (x *ListTokensRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[48]
+	mi := &file_distorch_v1_control_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5543,7 +5721,7 @@ func (x *ListTokensRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTokensRequest.ProtoReflect.Descriptor instead.
 func (*ListTokensRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{48}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{50}
 }
 
 type ListTokensResponse struct {
@@ -5555,7 +5733,7 @@ type ListTokensResponse struct {
 
 func (x *ListTokensResponse) Reset() {
 	*x = ListTokensResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[49]
+	mi := &file_distorch_v1_control_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5567,7 +5745,7 @@ func (x *ListTokensResponse) String() string {
 func (*ListTokensResponse) ProtoMessage() {}
 
 func (x *ListTokensResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[49]
+	mi := &file_distorch_v1_control_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5580,7 +5758,7 @@ func (x *ListTokensResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTokensResponse.ProtoReflect.Descriptor instead.
 func (*ListTokensResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{49}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *ListTokensResponse) GetClients() []*ClientRecord {
@@ -5599,7 +5777,7 @@ type RevokeTokenRequest struct {
 
 func (x *RevokeTokenRequest) Reset() {
 	*x = RevokeTokenRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[50]
+	mi := &file_distorch_v1_control_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5611,7 +5789,7 @@ func (x *RevokeTokenRequest) String() string {
 func (*RevokeTokenRequest) ProtoMessage() {}
 
 func (x *RevokeTokenRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[50]
+	mi := &file_distorch_v1_control_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5624,7 +5802,7 @@ func (x *RevokeTokenRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevokeTokenRequest.ProtoReflect.Descriptor instead.
 func (*RevokeTokenRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{50}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *RevokeTokenRequest) GetClient() string {
@@ -5642,7 +5820,7 @@ type RevokeTokenResponse struct {
 
 func (x *RevokeTokenResponse) Reset() {
 	*x = RevokeTokenResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[51]
+	mi := &file_distorch_v1_control_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5654,7 +5832,7 @@ func (x *RevokeTokenResponse) String() string {
 func (*RevokeTokenResponse) ProtoMessage() {}
 
 func (x *RevokeTokenResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[51]
+	mi := &file_distorch_v1_control_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5667,7 +5845,7 @@ func (x *RevokeTokenResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevokeTokenResponse.ProtoReflect.Descriptor instead.
 func (*RevokeTokenResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{51}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{53}
 }
 
 type ListNodesRequest struct {
@@ -5679,7 +5857,7 @@ type ListNodesRequest struct {
 
 func (x *ListNodesRequest) Reset() {
 	*x = ListNodesRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[52]
+	mi := &file_distorch_v1_control_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5691,7 +5869,7 @@ func (x *ListNodesRequest) String() string {
 func (*ListNodesRequest) ProtoMessage() {}
 
 func (x *ListNodesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[52]
+	mi := &file_distorch_v1_control_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5704,7 +5882,7 @@ func (x *ListNodesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListNodesRequest.ProtoReflect.Descriptor instead.
 func (*ListNodesRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{52}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *ListNodesRequest) GetSigns() bool {
@@ -5728,7 +5906,7 @@ type NodeStatus struct {
 
 func (x *NodeStatus) Reset() {
 	*x = NodeStatus{}
-	mi := &file_distorch_v1_control_proto_msgTypes[53]
+	mi := &file_distorch_v1_control_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5740,7 +5918,7 @@ func (x *NodeStatus) String() string {
 func (*NodeStatus) ProtoMessage() {}
 
 func (x *NodeStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[53]
+	mi := &file_distorch_v1_control_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5753,7 +5931,7 @@ func (x *NodeStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeStatus.ProtoReflect.Descriptor instead.
 func (*NodeStatus) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{53}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *NodeStatus) GetRecord() *NodeRecord {
@@ -5811,7 +5989,7 @@ type NodeSigns struct {
 
 func (x *NodeSigns) Reset() {
 	*x = NodeSigns{}
-	mi := &file_distorch_v1_control_proto_msgTypes[54]
+	mi := &file_distorch_v1_control_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5823,7 +6001,7 @@ func (x *NodeSigns) String() string {
 func (*NodeSigns) ProtoMessage() {}
 
 func (x *NodeSigns) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[54]
+	mi := &file_distorch_v1_control_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5836,7 +6014,7 @@ func (x *NodeSigns) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeSigns.ProtoReflect.Descriptor instead.
 func (*NodeSigns) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{54}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *NodeSigns) GetLeaseSeconds() float64 {
@@ -5881,7 +6059,7 @@ type AbsentNode struct {
 
 func (x *AbsentNode) Reset() {
 	*x = AbsentNode{}
-	mi := &file_distorch_v1_control_proto_msgTypes[55]
+	mi := &file_distorch_v1_control_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5893,7 +6071,7 @@ func (x *AbsentNode) String() string {
 func (*AbsentNode) ProtoMessage() {}
 
 func (x *AbsentNode) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[55]
+	mi := &file_distorch_v1_control_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5906,7 +6084,7 @@ func (x *AbsentNode) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AbsentNode.ProtoReflect.Descriptor instead.
 func (*AbsentNode) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{55}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *AbsentNode) GetName() string {
@@ -5954,7 +6132,7 @@ type ListNodesResponse struct {
 
 func (x *ListNodesResponse) Reset() {
 	*x = ListNodesResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[56]
+	mi := &file_distorch_v1_control_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5966,7 +6144,7 @@ func (x *ListNodesResponse) String() string {
 func (*ListNodesResponse) ProtoMessage() {}
 
 func (x *ListNodesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[56]
+	mi := &file_distorch_v1_control_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5979,7 +6157,7 @@ func (x *ListNodesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListNodesResponse.ProtoReflect.Descriptor instead.
 func (*ListNodesResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{56}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *ListNodesResponse) GetNodes() []*NodeStatus {
@@ -6008,7 +6186,7 @@ type MeasureLinkRequest struct {
 
 func (x *MeasureLinkRequest) Reset() {
 	*x = MeasureLinkRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[57]
+	mi := &file_distorch_v1_control_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6020,7 +6198,7 @@ func (x *MeasureLinkRequest) String() string {
 func (*MeasureLinkRequest) ProtoMessage() {}
 
 func (x *MeasureLinkRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[57]
+	mi := &file_distorch_v1_control_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6033,7 +6211,7 @@ func (x *MeasureLinkRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MeasureLinkRequest.ProtoReflect.Descriptor instead.
 func (*MeasureLinkRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{57}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{59}
 }
 
 func (x *MeasureLinkRequest) GetNode() string {
@@ -6063,7 +6241,7 @@ type DiagnoseRequest struct {
 
 func (x *DiagnoseRequest) Reset() {
 	*x = DiagnoseRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[58]
+	mi := &file_distorch_v1_control_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6075,7 +6253,7 @@ func (x *DiagnoseRequest) String() string {
 func (*DiagnoseRequest) ProtoMessage() {}
 
 func (x *DiagnoseRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[58]
+	mi := &file_distorch_v1_control_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6088,7 +6266,7 @@ func (x *DiagnoseRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiagnoseRequest.ProtoReflect.Descriptor instead.
 func (*DiagnoseRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{58}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{60}
 }
 
 func (x *DiagnoseRequest) GetNode() string {
@@ -6120,7 +6298,7 @@ type Finding struct {
 
 func (x *Finding) Reset() {
 	*x = Finding{}
-	mi := &file_distorch_v1_control_proto_msgTypes[59]
+	mi := &file_distorch_v1_control_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6132,7 +6310,7 @@ func (x *Finding) String() string {
 func (*Finding) ProtoMessage() {}
 
 func (x *Finding) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[59]
+	mi := &file_distorch_v1_control_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6145,7 +6323,7 @@ func (x *Finding) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Finding.ProtoReflect.Descriptor instead.
 func (*Finding) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{59}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{61}
 }
 
 func (x *Finding) GetSeverity() Finding_Severity {
@@ -6205,7 +6383,7 @@ type PeerReach struct {
 
 func (x *PeerReach) Reset() {
 	*x = PeerReach{}
-	mi := &file_distorch_v1_control_proto_msgTypes[60]
+	mi := &file_distorch_v1_control_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6217,7 +6395,7 @@ func (x *PeerReach) String() string {
 func (*PeerReach) ProtoMessage() {}
 
 func (x *PeerReach) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[60]
+	mi := &file_distorch_v1_control_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6230,7 +6408,7 @@ func (x *PeerReach) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PeerReach.ProtoReflect.Descriptor instead.
 func (*PeerReach) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{60}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{62}
 }
 
 func (x *PeerReach) GetNode() string {
@@ -6289,7 +6467,7 @@ type DiagnoseResponse struct {
 
 func (x *DiagnoseResponse) Reset() {
 	*x = DiagnoseResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[61]
+	mi := &file_distorch_v1_control_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6301,7 +6479,7 @@ func (x *DiagnoseResponse) String() string {
 func (*DiagnoseResponse) ProtoMessage() {}
 
 func (x *DiagnoseResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[61]
+	mi := &file_distorch_v1_control_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6314,7 +6492,7 @@ func (x *DiagnoseResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiagnoseResponse.ProtoReflect.Descriptor instead.
 func (*DiagnoseResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{61}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{63}
 }
 
 func (x *DiagnoseResponse) GetNode() string {
@@ -6374,7 +6552,7 @@ type LendRequest struct {
 
 func (x *LendRequest) Reset() {
 	*x = LendRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[62]
+	mi := &file_distorch_v1_control_proto_msgTypes[64]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6386,7 +6564,7 @@ func (x *LendRequest) String() string {
 func (*LendRequest) ProtoMessage() {}
 
 func (x *LendRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[62]
+	mi := &file_distorch_v1_control_proto_msgTypes[64]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6399,7 +6577,7 @@ func (x *LendRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LendRequest.ProtoReflect.Descriptor instead.
 func (*LendRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{62}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{64}
 }
 
 func (x *LendRequest) GetNode() string {
@@ -6454,7 +6632,7 @@ type LentStage struct {
 
 func (x *LentStage) Reset() {
 	*x = LentStage{}
-	mi := &file_distorch_v1_control_proto_msgTypes[63]
+	mi := &file_distorch_v1_control_proto_msgTypes[65]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6466,7 +6644,7 @@ func (x *LentStage) String() string {
 func (*LentStage) ProtoMessage() {}
 
 func (x *LentStage) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[63]
+	mi := &file_distorch_v1_control_proto_msgTypes[65]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6479,7 +6657,7 @@ func (x *LentStage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LentStage.ProtoReflect.Descriptor instead.
 func (*LentStage) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{63}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{65}
 }
 
 func (x *LentStage) GetDeployment() string {
@@ -6554,7 +6732,7 @@ type LendResponse struct {
 
 func (x *LendResponse) Reset() {
 	*x = LendResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[64]
+	mi := &file_distorch_v1_control_proto_msgTypes[66]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6566,7 +6744,7 @@ func (x *LendResponse) String() string {
 func (*LendResponse) ProtoMessage() {}
 
 func (x *LendResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[64]
+	mi := &file_distorch_v1_control_proto_msgTypes[66]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6579,7 +6757,7 @@ func (x *LendResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LendResponse.ProtoReflect.Descriptor instead.
 func (*LendResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{64}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{66}
 }
 
 func (x *LendResponse) GetNode() string {
@@ -6647,7 +6825,7 @@ type RemoveNodeRequest struct {
 
 func (x *RemoveNodeRequest) Reset() {
 	*x = RemoveNodeRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[65]
+	mi := &file_distorch_v1_control_proto_msgTypes[67]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6659,7 +6837,7 @@ func (x *RemoveNodeRequest) String() string {
 func (*RemoveNodeRequest) ProtoMessage() {}
 
 func (x *RemoveNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[65]
+	mi := &file_distorch_v1_control_proto_msgTypes[67]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6672,7 +6850,7 @@ func (x *RemoveNodeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveNodeRequest.ProtoReflect.Descriptor instead.
 func (*RemoveNodeRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{65}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{67}
 }
 
 func (x *RemoveNodeRequest) GetName() string {
@@ -6690,7 +6868,7 @@ type RemoveNodeResponse struct {
 
 func (x *RemoveNodeResponse) Reset() {
 	*x = RemoveNodeResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[66]
+	mi := &file_distorch_v1_control_proto_msgTypes[68]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6702,7 +6880,7 @@ func (x *RemoveNodeResponse) String() string {
 func (*RemoveNodeResponse) ProtoMessage() {}
 
 func (x *RemoveNodeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[66]
+	mi := &file_distorch_v1_control_proto_msgTypes[68]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6715,7 +6893,7 @@ func (x *RemoveNodeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveNodeResponse.ProtoReflect.Descriptor instead.
 func (*RemoveNodeResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{66}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{68}
 }
 
 // CordonRequest keeps new stages off a node, or lets them on it again.
@@ -6731,7 +6909,7 @@ type CordonRequest struct {
 
 func (x *CordonRequest) Reset() {
 	*x = CordonRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[67]
+	mi := &file_distorch_v1_control_proto_msgTypes[69]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6743,7 +6921,7 @@ func (x *CordonRequest) String() string {
 func (*CordonRequest) ProtoMessage() {}
 
 func (x *CordonRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[67]
+	mi := &file_distorch_v1_control_proto_msgTypes[69]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6756,7 +6934,7 @@ func (x *CordonRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CordonRequest.ProtoReflect.Descriptor instead.
 func (*CordonRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{67}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{69}
 }
 
 func (x *CordonRequest) GetNode() string {
@@ -6798,7 +6976,7 @@ type CordonResponse struct {
 
 func (x *CordonResponse) Reset() {
 	*x = CordonResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[68]
+	mi := &file_distorch_v1_control_proto_msgTypes[70]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6810,7 +6988,7 @@ func (x *CordonResponse) String() string {
 func (*CordonResponse) ProtoMessage() {}
 
 func (x *CordonResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[68]
+	mi := &file_distorch_v1_control_proto_msgTypes[70]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6823,7 +7001,7 @@ func (x *CordonResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CordonResponse.ProtoReflect.Descriptor instead.
 func (*CordonResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{68}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{70}
 }
 
 func (x *CordonResponse) GetNode() string {
@@ -6858,7 +7036,7 @@ type Staying struct {
 
 func (x *Staying) Reset() {
 	*x = Staying{}
-	mi := &file_distorch_v1_control_proto_msgTypes[69]
+	mi := &file_distorch_v1_control_proto_msgTypes[71]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6870,7 +7048,7 @@ func (x *Staying) String() string {
 func (*Staying) ProtoMessage() {}
 
 func (x *Staying) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[69]
+	mi := &file_distorch_v1_control_proto_msgTypes[71]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6883,7 +7061,7 @@ func (x *Staying) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Staying.ProtoReflect.Descriptor instead.
 func (*Staying) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{69}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{71}
 }
 
 func (x *Staying) GetDeployment() string {
@@ -6907,13 +7085,14 @@ type ListModelsRequest struct {
 	// are still being written and those of the name look_for that are not used.
 	Look          bool   `protobuf:"varint,40,opt,name=look,proto3" json:"look,omitempty"`
 	LookFor       string `protobuf:"bytes,41,opt,name=look_for,json=lookFor,proto3" json:"look_for,omitempty"`
+	AllFiles      bool   `protobuf:"varint,530,opt,name=all_files,json=allFiles,proto3" json:"all_files,omitempty"` // also list the files that have no graph
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ListModelsRequest) Reset() {
 	*x = ListModelsRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[70]
+	mi := &file_distorch_v1_control_proto_msgTypes[72]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6925,7 +7104,7 @@ func (x *ListModelsRequest) String() string {
 func (*ListModelsRequest) ProtoMessage() {}
 
 func (x *ListModelsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[70]
+	mi := &file_distorch_v1_control_proto_msgTypes[72]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6938,7 +7117,7 @@ func (x *ListModelsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListModelsRequest.ProtoReflect.Descriptor instead.
 func (*ListModelsRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{70}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{72}
 }
 
 func (x *ListModelsRequest) GetGraphOf() string {
@@ -6962,6 +7141,13 @@ func (x *ListModelsRequest) GetLookFor() string {
 	return ""
 }
 
+func (x *ListModelsRequest) GetAllFiles() bool {
+	if x != nil {
+		return x.AllFiles
+	}
+	return false
+}
+
 type ModelStatus struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Record        *ModelRecord           `protobuf:"bytes,1,opt,name=record,proto3" json:"record,omitempty"` // graph and weights left out, unless asked for
@@ -6970,13 +7156,14 @@ type ModelStatus struct {
 	Problem       string                 `protobuf:"bytes,4,opt,name=problem,proto3" json:"problem,omitempty"`        // why no deployment can have it
 	Copies        []*ModelCopy           `protobuf:"bytes,60,rep,name=copies,proto3" json:"copies,omitempty"`         // in the order of the holders
 	Difference    string                 `protobuf:"bytes,61,opt,name=difference,proto3" json:"difference,omitempty"` // which copies differ, and in what; empty: none that is known
+	Folders       []string               `protobuf:"bytes,530,rep,name=folders,proto3" json:"folders,omitempty"`      // as HolderRecord has them, of all holders
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ModelStatus) Reset() {
 	*x = ModelStatus{}
-	mi := &file_distorch_v1_control_proto_msgTypes[71]
+	mi := &file_distorch_v1_control_proto_msgTypes[73]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6988,7 +7175,7 @@ func (x *ModelStatus) String() string {
 func (*ModelStatus) ProtoMessage() {}
 
 func (x *ModelStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[71]
+	mi := &file_distorch_v1_control_proto_msgTypes[73]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7001,7 +7188,7 @@ func (x *ModelStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ModelStatus.ProtoReflect.Descriptor instead.
 func (*ModelStatus) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{71}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{73}
 }
 
 func (x *ModelStatus) GetRecord() *ModelRecord {
@@ -7046,6 +7233,13 @@ func (x *ModelStatus) GetDifference() string {
 	return ""
 }
 
+func (x *ModelStatus) GetFolders() []string {
+	if x != nil {
+		return x.Folders
+	}
+	return nil
+}
+
 // ModelCopy is a file of a model on a node.
 type ModelCopy struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -7064,7 +7258,7 @@ type ModelCopy struct {
 
 func (x *ModelCopy) Reset() {
 	*x = ModelCopy{}
-	mi := &file_distorch_v1_control_proto_msgTypes[72]
+	mi := &file_distorch_v1_control_proto_msgTypes[74]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7076,7 +7270,7 @@ func (x *ModelCopy) String() string {
 func (*ModelCopy) ProtoMessage() {}
 
 func (x *ModelCopy) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[72]
+	mi := &file_distorch_v1_control_proto_msgTypes[74]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7089,7 +7283,7 @@ func (x *ModelCopy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ModelCopy.ProtoReflect.Descriptor instead.
 func (*ModelCopy) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{72}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{74}
 }
 
 func (x *ModelCopy) GetNode() string {
@@ -7166,7 +7360,7 @@ type HashRequest struct {
 
 func (x *HashRequest) Reset() {
 	*x = HashRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[73]
+	mi := &file_distorch_v1_control_proto_msgTypes[75]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7178,7 +7372,7 @@ func (x *HashRequest) String() string {
 func (*HashRequest) ProtoMessage() {}
 
 func (x *HashRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[73]
+	mi := &file_distorch_v1_control_proto_msgTypes[75]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7191,7 +7385,7 @@ func (x *HashRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HashRequest.ProtoReflect.Descriptor instead.
 func (*HashRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{73}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{75}
 }
 
 func (x *HashRequest) GetModel() string {
@@ -7218,7 +7412,7 @@ type HashProgress struct {
 
 func (x *HashProgress) Reset() {
 	*x = HashProgress{}
-	mi := &file_distorch_v1_control_proto_msgTypes[74]
+	mi := &file_distorch_v1_control_proto_msgTypes[76]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7230,7 +7424,7 @@ func (x *HashProgress) String() string {
 func (*HashProgress) ProtoMessage() {}
 
 func (x *HashProgress) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[74]
+	mi := &file_distorch_v1_control_proto_msgTypes[76]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7243,7 +7437,7 @@ func (x *HashProgress) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HashProgress.ProtoReflect.Descriptor instead.
 func (*HashProgress) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{74}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{76}
 }
 
 func (x *HashProgress) GetModel() string {
@@ -7306,7 +7500,7 @@ type FetchRequest struct {
 
 func (x *FetchRequest) Reset() {
 	*x = FetchRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[75]
+	mi := &file_distorch_v1_control_proto_msgTypes[77]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7318,7 +7512,7 @@ func (x *FetchRequest) String() string {
 func (*FetchRequest) ProtoMessage() {}
 
 func (x *FetchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[75]
+	mi := &file_distorch_v1_control_proto_msgTypes[77]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7331,7 +7525,7 @@ func (x *FetchRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FetchRequest.ProtoReflect.Descriptor instead.
 func (*FetchRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{75}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{77}
 }
 
 func (x *FetchRequest) GetNode() string {
@@ -7363,7 +7557,7 @@ type FetchProgress struct {
 
 func (x *FetchProgress) Reset() {
 	*x = FetchProgress{}
-	mi := &file_distorch_v1_control_proto_msgTypes[76]
+	mi := &file_distorch_v1_control_proto_msgTypes[78]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7375,7 +7569,7 @@ func (x *FetchProgress) String() string {
 func (*FetchProgress) ProtoMessage() {}
 
 func (x *FetchProgress) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[76]
+	mi := &file_distorch_v1_control_proto_msgTypes[78]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7388,7 +7582,7 @@ func (x *FetchProgress) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FetchProgress.ProtoReflect.Descriptor instead.
 func (*FetchProgress) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{76}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{78}
 }
 
 func (x *FetchProgress) GetModel() string {
@@ -7447,7 +7641,7 @@ type UnusedFile struct {
 
 func (x *UnusedFile) Reset() {
 	*x = UnusedFile{}
-	mi := &file_distorch_v1_control_proto_msgTypes[77]
+	mi := &file_distorch_v1_control_proto_msgTypes[79]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7459,7 +7653,7 @@ func (x *UnusedFile) String() string {
 func (*UnusedFile) ProtoMessage() {}
 
 func (x *UnusedFile) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[77]
+	mi := &file_distorch_v1_control_proto_msgTypes[79]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7472,7 +7666,7 @@ func (x *UnusedFile) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UnusedFile.ProtoReflect.Descriptor instead.
 func (*UnusedFile) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{77}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{79}
 }
 
 func (x *UnusedFile) GetNode() string {
@@ -7520,7 +7714,7 @@ type ListModelsResponse struct {
 
 func (x *ListModelsResponse) Reset() {
 	*x = ListModelsResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[78]
+	mi := &file_distorch_v1_control_proto_msgTypes[80]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7532,7 +7726,7 @@ func (x *ListModelsResponse) String() string {
 func (*ListModelsResponse) ProtoMessage() {}
 
 func (x *ListModelsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[78]
+	mi := &file_distorch_v1_control_proto_msgTypes[80]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7545,7 +7739,7 @@ func (x *ListModelsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListModelsResponse.ProtoReflect.Descriptor instead.
 func (*ListModelsResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{78}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{80}
 }
 
 func (x *ListModelsResponse) GetModels() []*ModelStatus {
@@ -7573,7 +7767,7 @@ type PlanRequest struct {
 
 func (x *PlanRequest) Reset() {
 	*x = PlanRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[79]
+	mi := &file_distorch_v1_control_proto_msgTypes[81]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7585,7 +7779,7 @@ func (x *PlanRequest) String() string {
 func (*PlanRequest) ProtoMessage() {}
 
 func (x *PlanRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[79]
+	mi := &file_distorch_v1_control_proto_msgTypes[81]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7598,7 +7792,7 @@ func (x *PlanRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlanRequest.ProtoReflect.Descriptor instead.
 func (*PlanRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{79}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{81}
 }
 
 func (x *PlanRequest) GetSpec() *DeploymentSpec {
@@ -7640,7 +7834,7 @@ type PlanOptions struct {
 
 func (x *PlanOptions) Reset() {
 	*x = PlanOptions{}
-	mi := &file_distorch_v1_control_proto_msgTypes[80]
+	mi := &file_distorch_v1_control_proto_msgTypes[82]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7652,7 +7846,7 @@ func (x *PlanOptions) String() string {
 func (*PlanOptions) ProtoMessage() {}
 
 func (x *PlanOptions) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[80]
+	mi := &file_distorch_v1_control_proto_msgTypes[82]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7665,7 +7859,7 @@ func (x *PlanOptions) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlanOptions.ProtoReflect.Descriptor instead.
 func (*PlanOptions) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{80}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{82}
 }
 
 func (x *PlanOptions) GetMaxNodes() int32 {
@@ -7747,7 +7941,7 @@ type PlanResponse struct {
 
 func (x *PlanResponse) Reset() {
 	*x = PlanResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[81]
+	mi := &file_distorch_v1_control_proto_msgTypes[83]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7759,7 +7953,7 @@ func (x *PlanResponse) String() string {
 func (*PlanResponse) ProtoMessage() {}
 
 func (x *PlanResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[81]
+	mi := &file_distorch_v1_control_proto_msgTypes[83]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7772,7 +7966,7 @@ func (x *PlanResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlanResponse.ProtoReflect.Descriptor instead.
 func (*PlanResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{81}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{83}
 }
 
 func (x *PlanResponse) GetPlan() *Plan {
@@ -7841,7 +8035,7 @@ type DeployRequest struct {
 
 func (x *DeployRequest) Reset() {
 	*x = DeployRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[82]
+	mi := &file_distorch_v1_control_proto_msgTypes[84]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7853,7 +8047,7 @@ func (x *DeployRequest) String() string {
 func (*DeployRequest) ProtoMessage() {}
 
 func (x *DeployRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[82]
+	mi := &file_distorch_v1_control_proto_msgTypes[84]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7866,7 +8060,7 @@ func (x *DeployRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeployRequest.ProtoReflect.Descriptor instead.
 func (*DeployRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{82}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{84}
 }
 
 func (x *DeployRequest) GetSpec() *DeploymentSpec {
@@ -7893,7 +8087,7 @@ type DeployResponse struct {
 
 func (x *DeployResponse) Reset() {
 	*x = DeployResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[83]
+	mi := &file_distorch_v1_control_proto_msgTypes[85]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7905,7 +8099,7 @@ func (x *DeployResponse) String() string {
 func (*DeployResponse) ProtoMessage() {}
 
 func (x *DeployResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[83]
+	mi := &file_distorch_v1_control_proto_msgTypes[85]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7918,7 +8112,7 @@ func (x *DeployResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeployResponse.ProtoReflect.Descriptor instead.
 func (*DeployResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{83}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{85}
 }
 
 func (x *DeployResponse) GetSpec() *DeploymentSpec {
@@ -7961,7 +8155,7 @@ type DeploymentStatus struct {
 
 func (x *DeploymentStatus) Reset() {
 	*x = DeploymentStatus{}
-	mi := &file_distorch_v1_control_proto_msgTypes[84]
+	mi := &file_distorch_v1_control_proto_msgTypes[86]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7973,7 +8167,7 @@ func (x *DeploymentStatus) String() string {
 func (*DeploymentStatus) ProtoMessage() {}
 
 func (x *DeploymentStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[84]
+	mi := &file_distorch_v1_control_proto_msgTypes[86]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7986,7 +8180,7 @@ func (x *DeploymentStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeploymentStatus.ProtoReflect.Descriptor instead.
 func (*DeploymentStatus) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{84}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{86}
 }
 
 func (x *DeploymentStatus) GetSpec() *DeploymentSpec {
@@ -8106,7 +8300,7 @@ type FasterPlan struct {
 
 func (x *FasterPlan) Reset() {
 	*x = FasterPlan{}
-	mi := &file_distorch_v1_control_proto_msgTypes[85]
+	mi := &file_distorch_v1_control_proto_msgTypes[87]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8118,7 +8312,7 @@ func (x *FasterPlan) String() string {
 func (*FasterPlan) ProtoMessage() {}
 
 func (x *FasterPlan) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[85]
+	mi := &file_distorch_v1_control_proto_msgTypes[87]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8131,7 +8325,7 @@ func (x *FasterPlan) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FasterPlan.ProtoReflect.Descriptor instead.
 func (*FasterPlan) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{85}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{87}
 }
 
 func (x *FasterPlan) GetStepSeconds() float64 {
@@ -8170,7 +8364,7 @@ type Quarantine struct {
 
 func (x *Quarantine) Reset() {
 	*x = Quarantine{}
-	mi := &file_distorch_v1_control_proto_msgTypes[86]
+	mi := &file_distorch_v1_control_proto_msgTypes[88]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8182,7 +8376,7 @@ func (x *Quarantine) String() string {
 func (*Quarantine) ProtoMessage() {}
 
 func (x *Quarantine) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[86]
+	mi := &file_distorch_v1_control_proto_msgTypes[88]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8195,7 +8389,7 @@ func (x *Quarantine) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Quarantine.ProtoReflect.Descriptor instead.
 func (*Quarantine) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{86}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{88}
 }
 
 func (x *Quarantine) GetNode() string {
@@ -8258,7 +8452,7 @@ type TierStats struct {
 
 func (x *TierStats) Reset() {
 	*x = TierStats{}
-	mi := &file_distorch_v1_control_proto_msgTypes[87]
+	mi := &file_distorch_v1_control_proto_msgTypes[89]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8270,7 +8464,7 @@ func (x *TierStats) String() string {
 func (*TierStats) ProtoMessage() {}
 
 func (x *TierStats) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[87]
+	mi := &file_distorch_v1_control_proto_msgTypes[89]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8283,7 +8477,7 @@ func (x *TierStats) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TierStats.ProtoReflect.Descriptor instead.
 func (*TierStats) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{87}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{89}
 }
 
 func (x *TierStats) GetKind() BlockTier_Kind {
@@ -8393,7 +8587,7 @@ type StageStats struct {
 
 func (x *StageStats) Reset() {
 	*x = StageStats{}
-	mi := &file_distorch_v1_control_proto_msgTypes[88]
+	mi := &file_distorch_v1_control_proto_msgTypes[90]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8405,7 +8599,7 @@ func (x *StageStats) String() string {
 func (*StageStats) ProtoMessage() {}
 
 func (x *StageStats) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[88]
+	mi := &file_distorch_v1_control_proto_msgTypes[90]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8418,7 +8612,7 @@ func (x *StageStats) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StageStats.ProtoReflect.Descriptor instead.
 func (*StageStats) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{88}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{90}
 }
 
 func (x *StageStats) GetNode() string {
@@ -8648,7 +8842,7 @@ type MemberStats struct {
 
 func (x *MemberStats) Reset() {
 	*x = MemberStats{}
-	mi := &file_distorch_v1_control_proto_msgTypes[89]
+	mi := &file_distorch_v1_control_proto_msgTypes[91]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8660,7 +8854,7 @@ func (x *MemberStats) String() string {
 func (*MemberStats) ProtoMessage() {}
 
 func (x *MemberStats) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[89]
+	mi := &file_distorch_v1_control_proto_msgTypes[91]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8673,7 +8867,7 @@ func (x *MemberStats) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MemberStats.ProtoReflect.Descriptor instead.
 func (*MemberStats) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{89}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{91}
 }
 
 func (x *MemberStats) GetNode() string {
@@ -8742,7 +8936,7 @@ type StatusRequest struct {
 
 func (x *StatusRequest) Reset() {
 	*x = StatusRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[90]
+	mi := &file_distorch_v1_control_proto_msgTypes[92]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8754,7 +8948,7 @@ func (x *StatusRequest) String() string {
 func (*StatusRequest) ProtoMessage() {}
 
 func (x *StatusRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[90]
+	mi := &file_distorch_v1_control_proto_msgTypes[92]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8767,7 +8961,7 @@ func (x *StatusRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusRequest.ProtoReflect.Descriptor instead.
 func (*StatusRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{90}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{92}
 }
 
 func (x *StatusRequest) GetName() string {
@@ -8794,7 +8988,7 @@ type StatusResponse struct {
 
 func (x *StatusResponse) Reset() {
 	*x = StatusResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[91]
+	mi := &file_distorch_v1_control_proto_msgTypes[93]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8806,7 +9000,7 @@ func (x *StatusResponse) String() string {
 func (*StatusResponse) ProtoMessage() {}
 
 func (x *StatusResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[91]
+	mi := &file_distorch_v1_control_proto_msgTypes[93]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8819,7 +9013,7 @@ func (x *StatusResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusResponse.ProtoReflect.Descriptor instead.
 func (*StatusResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{91}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{93}
 }
 
 func (x *StatusResponse) GetDeployments() []*DeploymentStatus {
@@ -8845,7 +9039,7 @@ type UndeployRequest struct {
 
 func (x *UndeployRequest) Reset() {
 	*x = UndeployRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[92]
+	mi := &file_distorch_v1_control_proto_msgTypes[94]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8857,7 +9051,7 @@ func (x *UndeployRequest) String() string {
 func (*UndeployRequest) ProtoMessage() {}
 
 func (x *UndeployRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[92]
+	mi := &file_distorch_v1_control_proto_msgTypes[94]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8870,7 +9064,7 @@ func (x *UndeployRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UndeployRequest.ProtoReflect.Descriptor instead.
 func (*UndeployRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{92}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{94}
 }
 
 func (x *UndeployRequest) GetName() string {
@@ -8888,7 +9082,7 @@ type UndeployResponse struct {
 
 func (x *UndeployResponse) Reset() {
 	*x = UndeployResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[93]
+	mi := &file_distorch_v1_control_proto_msgTypes[95]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8900,7 +9094,7 @@ func (x *UndeployResponse) String() string {
 func (*UndeployResponse) ProtoMessage() {}
 
 func (x *UndeployResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[93]
+	mi := &file_distorch_v1_control_proto_msgTypes[95]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8913,7 +9107,7 @@ func (x *UndeployResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UndeployResponse.ProtoReflect.Descriptor instead.
 func (*UndeployResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{93}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{95}
 }
 
 type VersionRequest struct {
@@ -8924,7 +9118,7 @@ type VersionRequest struct {
 
 func (x *VersionRequest) Reset() {
 	*x = VersionRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[94]
+	mi := &file_distorch_v1_control_proto_msgTypes[96]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8936,7 +9130,7 @@ func (x *VersionRequest) String() string {
 func (*VersionRequest) ProtoMessage() {}
 
 func (x *VersionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[94]
+	mi := &file_distorch_v1_control_proto_msgTypes[96]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8949,7 +9143,7 @@ func (x *VersionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VersionRequest.ProtoReflect.Descriptor instead.
 func (*VersionRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{94}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{96}
 }
 
 type VersionResponse struct {
@@ -8964,7 +9158,7 @@ type VersionResponse struct {
 
 func (x *VersionResponse) Reset() {
 	*x = VersionResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[95]
+	mi := &file_distorch_v1_control_proto_msgTypes[97]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8976,7 +9170,7 @@ func (x *VersionResponse) String() string {
 func (*VersionResponse) ProtoMessage() {}
 
 func (x *VersionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[95]
+	mi := &file_distorch_v1_control_proto_msgTypes[97]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8989,7 +9183,7 @@ func (x *VersionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VersionResponse.ProtoReflect.Descriptor instead.
 func (*VersionResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{95}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{97}
 }
 
 func (x *VersionResponse) GetVersion() string {
@@ -9032,7 +9226,7 @@ type ComfyWorkerRecord struct {
 
 func (x *ComfyWorkerRecord) Reset() {
 	*x = ComfyWorkerRecord{}
-	mi := &file_distorch_v1_control_proto_msgTypes[96]
+	mi := &file_distorch_v1_control_proto_msgTypes[98]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9044,7 +9238,7 @@ func (x *ComfyWorkerRecord) String() string {
 func (*ComfyWorkerRecord) ProtoMessage() {}
 
 func (x *ComfyWorkerRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[96]
+	mi := &file_distorch_v1_control_proto_msgTypes[98]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9057,7 +9251,7 @@ func (x *ComfyWorkerRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ComfyWorkerRecord.ProtoReflect.Descriptor instead.
 func (*ComfyWorkerRecord) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{96}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{98}
 }
 
 func (x *ComfyWorkerRecord) GetName() string {
@@ -9103,7 +9297,7 @@ type ComfyWorker struct {
 
 func (x *ComfyWorker) Reset() {
 	*x = ComfyWorker{}
-	mi := &file_distorch_v1_control_proto_msgTypes[97]
+	mi := &file_distorch_v1_control_proto_msgTypes[99]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9115,7 +9309,7 @@ func (x *ComfyWorker) String() string {
 func (*ComfyWorker) ProtoMessage() {}
 
 func (x *ComfyWorker) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[97]
+	mi := &file_distorch_v1_control_proto_msgTypes[99]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9128,7 +9322,7 @@ func (x *ComfyWorker) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ComfyWorker.ProtoReflect.Descriptor instead.
 func (*ComfyWorker) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{97}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{99}
 }
 
 func (x *ComfyWorker) GetRecord() *ComfyWorkerRecord {
@@ -9226,7 +9420,7 @@ type AddComfyWorkerRequest struct {
 
 func (x *AddComfyWorkerRequest) Reset() {
 	*x = AddComfyWorkerRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[98]
+	mi := &file_distorch_v1_control_proto_msgTypes[100]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9238,7 +9432,7 @@ func (x *AddComfyWorkerRequest) String() string {
 func (*AddComfyWorkerRequest) ProtoMessage() {}
 
 func (x *AddComfyWorkerRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[98]
+	mi := &file_distorch_v1_control_proto_msgTypes[100]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9251,7 +9445,7 @@ func (x *AddComfyWorkerRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AddComfyWorkerRequest.ProtoReflect.Descriptor instead.
 func (*AddComfyWorkerRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{98}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{100}
 }
 
 func (x *AddComfyWorkerRequest) GetName() string {
@@ -9284,7 +9478,7 @@ type AddComfyWorkerResponse struct {
 
 func (x *AddComfyWorkerResponse) Reset() {
 	*x = AddComfyWorkerResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[99]
+	mi := &file_distorch_v1_control_proto_msgTypes[101]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9296,7 +9490,7 @@ func (x *AddComfyWorkerResponse) String() string {
 func (*AddComfyWorkerResponse) ProtoMessage() {}
 
 func (x *AddComfyWorkerResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[99]
+	mi := &file_distorch_v1_control_proto_msgTypes[101]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9309,7 +9503,7 @@ func (x *AddComfyWorkerResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AddComfyWorkerResponse.ProtoReflect.Descriptor instead.
 func (*AddComfyWorkerResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{99}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{101}
 }
 
 func (x *AddComfyWorkerResponse) GetWorker() *ComfyWorker {
@@ -9327,7 +9521,7 @@ type ListComfyWorkersRequest struct {
 
 func (x *ListComfyWorkersRequest) Reset() {
 	*x = ListComfyWorkersRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[100]
+	mi := &file_distorch_v1_control_proto_msgTypes[102]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9339,7 +9533,7 @@ func (x *ListComfyWorkersRequest) String() string {
 func (*ListComfyWorkersRequest) ProtoMessage() {}
 
 func (x *ListComfyWorkersRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[100]
+	mi := &file_distorch_v1_control_proto_msgTypes[102]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9352,7 +9546,7 @@ func (x *ListComfyWorkersRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListComfyWorkersRequest.ProtoReflect.Descriptor instead.
 func (*ListComfyWorkersRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{100}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{102}
 }
 
 type ListComfyWorkersResponse struct {
@@ -9365,7 +9559,7 @@ type ListComfyWorkersResponse struct {
 
 func (x *ListComfyWorkersResponse) Reset() {
 	*x = ListComfyWorkersResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[101]
+	mi := &file_distorch_v1_control_proto_msgTypes[103]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9377,7 +9571,7 @@ func (x *ListComfyWorkersResponse) String() string {
 func (*ListComfyWorkersResponse) ProtoMessage() {}
 
 func (x *ListComfyWorkersResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[101]
+	mi := &file_distorch_v1_control_proto_msgTypes[103]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9390,7 +9584,7 @@ func (x *ListComfyWorkersResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListComfyWorkersResponse.ProtoReflect.Descriptor instead.
 func (*ListComfyWorkersResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{101}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{103}
 }
 
 func (x *ListComfyWorkersResponse) GetWorkers() []*ComfyWorker {
@@ -9416,7 +9610,7 @@ type RemoveComfyWorkerRequest struct {
 
 func (x *RemoveComfyWorkerRequest) Reset() {
 	*x = RemoveComfyWorkerRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[102]
+	mi := &file_distorch_v1_control_proto_msgTypes[104]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9428,7 +9622,7 @@ func (x *RemoveComfyWorkerRequest) String() string {
 func (*RemoveComfyWorkerRequest) ProtoMessage() {}
 
 func (x *RemoveComfyWorkerRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[102]
+	mi := &file_distorch_v1_control_proto_msgTypes[104]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9441,7 +9635,7 @@ func (x *RemoveComfyWorkerRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveComfyWorkerRequest.ProtoReflect.Descriptor instead.
 func (*RemoveComfyWorkerRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{102}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{104}
 }
 
 func (x *RemoveComfyWorkerRequest) GetName() string {
@@ -9459,7 +9653,7 @@ type RemoveComfyWorkerResponse struct {
 
 func (x *RemoveComfyWorkerResponse) Reset() {
 	*x = RemoveComfyWorkerResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[103]
+	mi := &file_distorch_v1_control_proto_msgTypes[105]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9471,7 +9665,7 @@ func (x *RemoveComfyWorkerResponse) String() string {
 func (*RemoveComfyWorkerResponse) ProtoMessage() {}
 
 func (x *RemoveComfyWorkerResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[103]
+	mi := &file_distorch_v1_control_proto_msgTypes[105]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9484,7 +9678,7 @@ func (x *RemoveComfyWorkerResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveComfyWorkerResponse.ProtoReflect.Descriptor instead.
 func (*RemoveComfyWorkerResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{103}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{105}
 }
 
 // EventsRequest asks for what has happened.
@@ -9501,7 +9695,7 @@ type EventsRequest struct {
 
 func (x *EventsRequest) Reset() {
 	*x = EventsRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[104]
+	mi := &file_distorch_v1_control_proto_msgTypes[106]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9513,7 +9707,7 @@ func (x *EventsRequest) String() string {
 func (*EventsRequest) ProtoMessage() {}
 
 func (x *EventsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[104]
+	mi := &file_distorch_v1_control_proto_msgTypes[106]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9526,7 +9720,7 @@ func (x *EventsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EventsRequest.ProtoReflect.Descriptor instead.
 func (*EventsRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{104}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{106}
 }
 
 func (x *EventsRequest) GetFollow() bool {
@@ -9580,7 +9774,7 @@ type EventRecord struct {
 
 func (x *EventRecord) Reset() {
 	*x = EventRecord{}
-	mi := &file_distorch_v1_control_proto_msgTypes[105]
+	mi := &file_distorch_v1_control_proto_msgTypes[107]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9592,7 +9786,7 @@ func (x *EventRecord) String() string {
 func (*EventRecord) ProtoMessage() {}
 
 func (x *EventRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[105]
+	mi := &file_distorch_v1_control_proto_msgTypes[107]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9605,7 +9799,7 @@ func (x *EventRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EventRecord.ProtoReflect.Descriptor instead.
 func (*EventRecord) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{105}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{107}
 }
 
 func (x *EventRecord) GetUnixNanos() int64 {
@@ -9668,7 +9862,7 @@ type EventsResponse struct {
 
 func (x *EventsResponse) Reset() {
 	*x = EventsResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[106]
+	mi := &file_distorch_v1_control_proto_msgTypes[108]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9680,7 +9874,7 @@ func (x *EventsResponse) String() string {
 func (*EventsResponse) ProtoMessage() {}
 
 func (x *EventsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[106]
+	mi := &file_distorch_v1_control_proto_msgTypes[108]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9693,7 +9887,7 @@ func (x *EventsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EventsResponse.ProtoReflect.Descriptor instead.
 func (*EventsResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{106}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{108}
 }
 
 func (x *EventsResponse) GetEvents() []*EventRecord {
@@ -9754,7 +9948,7 @@ const file_distorch_v1_control_proto_rawDesc = "" +
 	"\asamples\x18\x04 \x01(\x04R\asamples\x12\x12\n" +
 	"\x04base\x18\x05 \x01(\x01R\x04base\x12\x14\n" +
 	"\x05event\x18\x06 \x01(\tR\x05event\x12\x19\n" +
-	"\akernels\x18\x88\x04 \x01(\tR\akernels\"\xe0\b\n" +
+	"\akernels\x18\x88\x04 \x01(\tR\akernels\"\x8e\t\n" +
 	"\x06Device\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
 	"\x04uuid\x18\x02 \x01(\tR\x04uuid\x12\x14\n" +
@@ -9784,7 +9978,8 @@ const file_distorch_v1_control_proto_rawDesc = "" +
 	"\vunlike_rows\x18\xc9\x01 \x03(\v2\x17.distorch.v1.UnlikeRowsR\n" +
 	"unlikeRows\x123\n" +
 	"\akernels\x18\xfe\x03 \x03(\v2\x18.distorch.v1.KernelTrialR\akernels\x12L\n" +
-	"#pageable_to_device_bytes_per_second\x18\xff\x03 \x01(\x01R\x1epageableToDeviceBytesPerSecond\"\xe8\x01\n" +
+	"#pageable_to_device_bytes_per_second\x18\xff\x03 \x01(\x01R\x1epageableToDeviceBytesPerSecond\x12,\n" +
+	"\x11recording_version\x18\x92\x04 \x01(\rR\x10recordingVersion\"\xe8\x01\n" +
 	"\vKernelTrial\x12\x12\n" +
 	"\x04role\x18\x01 \x01(\tR\x04role\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x14\n" +
@@ -9946,7 +10141,7 @@ const file_distorch_v1_control_proto_rawDesc = "" +
 	"\x16prefers_int8_attention\x18\x88\x04 \x01(\bR\x14prefersInt8Attention\x1aB\n" +
 	"\x14HyperParametersEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xcf\x03\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xea\x03\n" +
 	"\fHolderRecord\x12\x14\n" +
 	"\x05model\x18\x01 \x01(\tR\x05model\x12\x12\n" +
 	"\x04node\x18\x02 \x01(\tR\x04node\x12\x12\n" +
@@ -9962,7 +10157,8 @@ const file_distorch_v1_control_proto_rawDesc = "" +
 	"\x04sums\x18\x8c\x01 \x01(\tR\x04sums\x12\x17\n" +
 	"\x06cached\x18\xd6\x03 \x01(\bR\x06cached\x12\x1b\n" +
 	"\bproducts\x18\x88\x04 \x01(\tR\bproducts\x125\n" +
-	"\x16prefers_int8_attention\x18\x89\x04 \x01(\bR\x14prefersInt8Attention\"m\n" +
+	"\x16prefers_int8_attention\x18\x89\x04 \x01(\bR\x14prefersInt8Attention\x12\x19\n" +
+	"\afolders\x18\x92\x04 \x03(\tR\afolders\"m\n" +
 	"\n" +
 	"HolderCopy\x12\x12\n" +
 	"\x04path\x18\x01 \x01(\tR\x04path\x12\x18\n" +
@@ -9988,7 +10184,18 @@ const file_distorch_v1_control_proto_rawDesc = "" +
 	"\acontent\x18\t \x01(\tR\acontent\x1aB\n" +
 	"\x14HyperParametersEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xbb\x06\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\x8d\x01\n" +
+	"\rRecordedModel\x12\x16\n" +
+	"\x06blocks\x18\x01 \x01(\fR\x06blocks\x12/\n" +
+	"\x05files\x18\x02 \x03(\v2\x19.distorch.v1.RecordedFileR\x05files\x12\x12\n" +
+	"\x04part\x18\x03 \x01(\tR\x04part\x12\x1f\n" +
+	"\vblock_names\x18\x04 \x03(\tR\n" +
+	"blockNames\"f\n" +
+	"\fRecordedFile\x12\x0e\n" +
+	"\x02id\x18\x01 \x01(\tR\x02id\x12\x12\n" +
+	"\x04name\x18\x02 \x01(\tR\x04name\x12\x18\n" +
+	"\abrought\x18\x03 \x01(\bR\abrought\x12\x18\n" +
+	"\acontent\x18\x04 \x01(\tR\acontent\"\xf4\x06\n" +
 	"\x0eDeploymentSpec\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1e\n" +
 	"\n" +
@@ -10024,7 +10231,8 @@ const file_distorch_v1_control_proto_rawDesc = "" +
 	"\bnumerics\x18\xca\x01 \x01(\tR\bnumerics\x12\x0f\n" +
 	"\x02kv\x18\xd4\x02 \x01(\tR\x02kv\x12\x1d\n" +
 	"\tprecision\x18\xfe\x03 \x01(\tR\tprecision\x12\x19\n" +
-	"\akernels\x18\xff\x03 \x01(\tR\akernels\"\xcc\x04\n" +
+	"\akernels\x18\xff\x03 \x01(\tR\akernels\x127\n" +
+	"\brecorded\x18\x92\x04 \x01(\v2\x1a.distorch.v1.RecordedModelR\brecorded\"\xcc\x04\n" +
 	"\rStageForecast\x12'\n" +
 	"\x0fcompute_seconds\x18\x01 \x01(\x01R\x0ecomputeSeconds\x12%\n" +
 	"\x0eexpand_seconds\x18\x02 \x01(\x01R\rexpandSeconds\x12\x1f\n" +
@@ -10173,8 +10381,7 @@ const file_distorch_v1_control_proto_rawDesc = "" +
 	"\brevision\x18\x05 \x01(\x03R\brevision\x12\x16\n" +
 	"\x06device\x18\x06 \x01(\tR\x06device\x12\x14\n" +
 	"\x05donor\x18\a \x01(\bR\x05donor\x12\x12\n" +
-	"\x04file\x18< \x01(\tR\x04file\"\xeb\n" +
-	"\n" +
+	"\x04file\x18< \x01(\tR\x04file\"\xa4\v\n" +
 	"\x04Plan\x12\x1e\n" +
 	"\n" +
 	"deployment\x18\x01 \x01(\tR\n" +
@@ -10219,7 +10426,8 @@ const file_distorch_v1_control_proto_rawDesc = "" +
 	"\aspeedup\x18\xf4\x03 \x01(\v2\x14.distorch.v1.SpeedupR\aspeedup\x12?\n" +
 	"\rcomfyui_alone\x18\xfe\x03 \x01(\v2\x19.distorch.v1.ComfyUIAloneR\fcomfyuiAlone\x12\x1d\n" +
 	"\tprecision\x18\xff\x03 \x01(\tR\tprecision\x129\n" +
-	"\akernels\x18\x80\x04 \x03(\v2\x1e.distorch.v1.Plan.KernelsEntryR\akernels\x122\n" +
+	"\akernels\x18\x80\x04 \x03(\v2\x1e.distorch.v1.Plan.KernelsEntryR\akernels\x127\n" +
+	"\brecorded\x18\x92\x04 \x01(\v2\x1a.distorch.v1.RecordedModelR\brecorded\x122\n" +
 	"\beviction\x18\x90\x03 \x01(\v2\x15.distorch.v1.EvictionR\beviction\x12\x19\n" +
 	"\aresumes\x18\x91\x03 \x01(\x04R\aresumes\x1a:\n" +
 	"\fKernelsEntry\x12\x10\n" +
@@ -10241,7 +10449,7 @@ const file_distorch_v1_control_proto_rawDesc = "" +
 	"\vCacheStatus\x12\x1a\n" +
 	"\blocation\x18\x01 \x01(\tR\blocation\x12\x18\n" +
 	"\awaiting\x18\x02 \x01(\bR\awaiting\x12\x15\n" +
-	"\x06in_use\x18\x03 \x01(\bR\x05inUse\"\x9f\x05\n" +
+	"\x06in_use\x18\x03 \x01(\bR\x05inUse\"\xba\x05\n" +
 	"\bObserved\x12\x1e\n" +
 	"\n" +
 	"deployment\x18\x01 \x01(\tR\n" +
@@ -10265,7 +10473,8 @@ const file_distorch_v1_control_proto_rawDesc = "" +
 	"\vloaded_file\x18\xd6\x03 \x01(\tR\n" +
 	"loadedFile\x12 \n" +
 	"\vloaded_sums\x18\xd7\x03 \x01(\tR\n" +
-	"loadedSums\x12-\n" +
+	"loadedSums\x12\x19\n" +
+	"\arefused\x18\x92\x04 \x01(\bR\arefused\x12-\n" +
 	"\x04copy\x18\x8c\x01 \x01(\v2\x18.distorch.v1.WeightsCopyR\x04copy\"M\n" +
 	"\x05State\x12\x15\n" +
 	"\x11STATE_UNSPECIFIED\x10\x00\x12\v\n" +
@@ -10422,11 +10631,12 @@ const file_distorch_v1_control_proto_rawDesc = "" +
 	"\n" +
 	"deployment\x18\x01 \x01(\tR\n" +
 	"deployment\x12\x16\n" +
-	"\x06reason\x18\x02 \x01(\tR\x06reason\"]\n" +
+	"\x06reason\x18\x02 \x01(\tR\x06reason\"{\n" +
 	"\x11ListModelsRequest\x12\x19\n" +
 	"\bgraph_of\x18\x01 \x01(\tR\agraphOf\x12\x12\n" +
 	"\x04look\x18( \x01(\bR\x04look\x12\x19\n" +
-	"\blook_for\x18) \x01(\tR\alookFor\"\xdb\x01\n" +
+	"\blook_for\x18) \x01(\tR\alookFor\x12\x1c\n" +
+	"\tall_files\x18\x92\x04 \x01(\bR\ballFiles\"\xf6\x01\n" +
 	"\vModelStatus\x120\n" +
 	"\x06record\x18\x01 \x01(\v2\x18.distorch.v1.ModelRecordR\x06record\x12\x18\n" +
 	"\aholders\x18\x02 \x03(\tR\aholders\x12\x16\n" +
@@ -10435,7 +10645,8 @@ const file_distorch_v1_control_proto_rawDesc = "" +
 	"\x06copies\x18< \x03(\v2\x16.distorch.v1.ModelCopyR\x06copies\x12\x1e\n" +
 	"\n" +
 	"difference\x18= \x01(\tR\n" +
-	"difference\"\xe6\x01\n" +
+	"difference\x12\x19\n" +
+	"\afolders\x18\x92\x04 \x03(\tR\afolders\"\xe6\x01\n" +
 	"\tModelCopy\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\tR\x04node\x12\x12\n" +
 	"\x04path\x18\x02 \x01(\tR\x04path\x12\x18\n" +
@@ -10704,7 +10915,7 @@ func file_distorch_v1_control_proto_rawDescGZIP() []byte {
 }
 
 var file_distorch_v1_control_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
-var file_distorch_v1_control_proto_msgTypes = make([]protoimpl.MessageInfo, 114)
+var file_distorch_v1_control_proto_msgTypes = make([]protoimpl.MessageInfo, 116)
 var file_distorch_v1_control_proto_goTypes = []any{
 	(BlockTier_Kind)(0),               // 0: distorch.v1.BlockTier.Kind
 	(Observed_State)(0),               // 1: distorch.v1.Observed.State
@@ -10733,251 +10944,256 @@ var file_distorch_v1_control_proto_goTypes = []any{
 	(*ContentBlock)(nil),              // 24: distorch.v1.ContentBlock
 	(*Pin)(nil),                       // 25: distorch.v1.Pin
 	(*LoRA)(nil),                      // 26: distorch.v1.LoRA
-	(*DeploymentSpec)(nil),            // 27: distorch.v1.DeploymentSpec
-	(*StageForecast)(nil),             // 28: distorch.v1.StageForecast
-	(*BlockTier)(nil),                 // 29: distorch.v1.BlockTier
-	(*Stage)(nil),                     // 30: distorch.v1.Stage
-	(*Rank)(nil),                      // 31: distorch.v1.Rank
-	(*Member)(nil),                    // 32: distorch.v1.Member
-	(*Forecast)(nil),                  // 33: distorch.v1.Forecast
-	(*Speedup)(nil),                   // 34: distorch.v1.Speedup
-	(*ComfyUIAlone)(nil),              // 35: distorch.v1.ComfyUIAlone
-	(*UnusedNode)(nil),                // 36: distorch.v1.UnusedNode
-	(*NodeLoss)(nil),                  // 37: distorch.v1.NodeLoss
-	(*Certificate)(nil),               // 38: distorch.v1.Certificate
-	(*BarredNode)(nil),                // 39: distorch.v1.BarredNode
-	(*Plan)(nil),                      // 40: distorch.v1.Plan
-	(*Eviction)(nil),                  // 41: distorch.v1.Eviction
-	(*ClaimRecord)(nil),               // 42: distorch.v1.ClaimRecord
-	(*FreeRecord)(nil),                // 43: distorch.v1.FreeRecord
-	(*CacheStatus)(nil),               // 44: distorch.v1.CacheStatus
-	(*Observed)(nil),                  // 45: distorch.v1.Observed
-	(*WeightsCopy)(nil),               // 46: distorch.v1.WeightsCopy
-	(*TokenRecord)(nil),               // 47: distorch.v1.TokenRecord
-	(*ClientRecord)(nil),              // 48: distorch.v1.ClientRecord
-	(*CreateTokenRequest)(nil),        // 49: distorch.v1.CreateTokenRequest
-	(*CreateTokenResponse)(nil),       // 50: distorch.v1.CreateTokenResponse
-	(*ListTokensRequest)(nil),         // 51: distorch.v1.ListTokensRequest
-	(*ListTokensResponse)(nil),        // 52: distorch.v1.ListTokensResponse
-	(*RevokeTokenRequest)(nil),        // 53: distorch.v1.RevokeTokenRequest
-	(*RevokeTokenResponse)(nil),       // 54: distorch.v1.RevokeTokenResponse
-	(*ListNodesRequest)(nil),          // 55: distorch.v1.ListNodesRequest
-	(*NodeStatus)(nil),                // 56: distorch.v1.NodeStatus
-	(*NodeSigns)(nil),                 // 57: distorch.v1.NodeSigns
-	(*AbsentNode)(nil),                // 58: distorch.v1.AbsentNode
-	(*ListNodesResponse)(nil),         // 59: distorch.v1.ListNodesResponse
-	(*MeasureLinkRequest)(nil),        // 60: distorch.v1.MeasureLinkRequest
-	(*DiagnoseRequest)(nil),           // 61: distorch.v1.DiagnoseRequest
-	(*Finding)(nil),                   // 62: distorch.v1.Finding
-	(*PeerReach)(nil),                 // 63: distorch.v1.PeerReach
-	(*DiagnoseResponse)(nil),          // 64: distorch.v1.DiagnoseResponse
-	(*LendRequest)(nil),               // 65: distorch.v1.LendRequest
-	(*LentStage)(nil),                 // 66: distorch.v1.LentStage
-	(*LendResponse)(nil),              // 67: distorch.v1.LendResponse
-	(*RemoveNodeRequest)(nil),         // 68: distorch.v1.RemoveNodeRequest
-	(*RemoveNodeResponse)(nil),        // 69: distorch.v1.RemoveNodeResponse
-	(*CordonRequest)(nil),             // 70: distorch.v1.CordonRequest
-	(*CordonResponse)(nil),            // 71: distorch.v1.CordonResponse
-	(*Staying)(nil),                   // 72: distorch.v1.Staying
-	(*ListModelsRequest)(nil),         // 73: distorch.v1.ListModelsRequest
-	(*ModelStatus)(nil),               // 74: distorch.v1.ModelStatus
-	(*ModelCopy)(nil),                 // 75: distorch.v1.ModelCopy
-	(*HashRequest)(nil),               // 76: distorch.v1.HashRequest
-	(*HashProgress)(nil),              // 77: distorch.v1.HashProgress
-	(*FetchRequest)(nil),              // 78: distorch.v1.FetchRequest
-	(*FetchProgress)(nil),             // 79: distorch.v1.FetchProgress
-	(*UnusedFile)(nil),                // 80: distorch.v1.UnusedFile
-	(*ListModelsResponse)(nil),        // 81: distorch.v1.ListModelsResponse
-	(*PlanRequest)(nil),               // 82: distorch.v1.PlanRequest
-	(*PlanOptions)(nil),               // 83: distorch.v1.PlanOptions
-	(*PlanResponse)(nil),              // 84: distorch.v1.PlanResponse
-	(*DeployRequest)(nil),             // 85: distorch.v1.DeployRequest
-	(*DeployResponse)(nil),            // 86: distorch.v1.DeployResponse
-	(*DeploymentStatus)(nil),          // 87: distorch.v1.DeploymentStatus
-	(*FasterPlan)(nil),                // 88: distorch.v1.FasterPlan
-	(*Quarantine)(nil),                // 89: distorch.v1.Quarantine
-	(*TierStats)(nil),                 // 90: distorch.v1.TierStats
-	(*StageStats)(nil),                // 91: distorch.v1.StageStats
-	(*MemberStats)(nil),               // 92: distorch.v1.MemberStats
-	(*StatusRequest)(nil),             // 93: distorch.v1.StatusRequest
-	(*StatusResponse)(nil),            // 94: distorch.v1.StatusResponse
-	(*UndeployRequest)(nil),           // 95: distorch.v1.UndeployRequest
-	(*UndeployResponse)(nil),          // 96: distorch.v1.UndeployResponse
-	(*VersionRequest)(nil),            // 97: distorch.v1.VersionRequest
-	(*VersionResponse)(nil),           // 98: distorch.v1.VersionResponse
-	(*ComfyWorkerRecord)(nil),         // 99: distorch.v1.ComfyWorkerRecord
-	(*ComfyWorker)(nil),               // 100: distorch.v1.ComfyWorker
-	(*AddComfyWorkerRequest)(nil),     // 101: distorch.v1.AddComfyWorkerRequest
-	(*AddComfyWorkerResponse)(nil),    // 102: distorch.v1.AddComfyWorkerResponse
-	(*ListComfyWorkersRequest)(nil),   // 103: distorch.v1.ListComfyWorkersRequest
-	(*ListComfyWorkersResponse)(nil),  // 104: distorch.v1.ListComfyWorkersResponse
-	(*RemoveComfyWorkerRequest)(nil),  // 105: distorch.v1.RemoveComfyWorkerRequest
-	(*RemoveComfyWorkerResponse)(nil), // 106: distorch.v1.RemoveComfyWorkerResponse
-	(*EventsRequest)(nil),             // 107: distorch.v1.EventsRequest
-	(*EventRecord)(nil),               // 108: distorch.v1.EventRecord
-	(*EventsResponse)(nil),            // 109: distorch.v1.EventsResponse
-	nil,                               // 110: distorch.v1.Workload.DimsEntry
-	nil,                               // 111: distorch.v1.Rates.DequantiseBytesPerSecondEntry
-	nil,                               // 112: distorch.v1.NodeRecord.LabelsEntry
-	nil,                               // 113: distorch.v1.ModelRecord.HyperParametersEntry
-	nil,                               // 114: distorch.v1.LoRA.HyperParametersEntry
-	nil,                               // 115: distorch.v1.Plan.KernelsEntry
-	nil,                               // 116: distorch.v1.DeploymentStatus.ReplacementsEntry
-	(*durationpb.Duration)(nil),       // 117: google.protobuf.Duration
-	(*Model)(nil),                     // 118: distorch.v1.Model
+	(*RecordedModel)(nil),             // 27: distorch.v1.RecordedModel
+	(*RecordedFile)(nil),              // 28: distorch.v1.RecordedFile
+	(*DeploymentSpec)(nil),            // 29: distorch.v1.DeploymentSpec
+	(*StageForecast)(nil),             // 30: distorch.v1.StageForecast
+	(*BlockTier)(nil),                 // 31: distorch.v1.BlockTier
+	(*Stage)(nil),                     // 32: distorch.v1.Stage
+	(*Rank)(nil),                      // 33: distorch.v1.Rank
+	(*Member)(nil),                    // 34: distorch.v1.Member
+	(*Forecast)(nil),                  // 35: distorch.v1.Forecast
+	(*Speedup)(nil),                   // 36: distorch.v1.Speedup
+	(*ComfyUIAlone)(nil),              // 37: distorch.v1.ComfyUIAlone
+	(*UnusedNode)(nil),                // 38: distorch.v1.UnusedNode
+	(*NodeLoss)(nil),                  // 39: distorch.v1.NodeLoss
+	(*Certificate)(nil),               // 40: distorch.v1.Certificate
+	(*BarredNode)(nil),                // 41: distorch.v1.BarredNode
+	(*Plan)(nil),                      // 42: distorch.v1.Plan
+	(*Eviction)(nil),                  // 43: distorch.v1.Eviction
+	(*ClaimRecord)(nil),               // 44: distorch.v1.ClaimRecord
+	(*FreeRecord)(nil),                // 45: distorch.v1.FreeRecord
+	(*CacheStatus)(nil),               // 46: distorch.v1.CacheStatus
+	(*Observed)(nil),                  // 47: distorch.v1.Observed
+	(*WeightsCopy)(nil),               // 48: distorch.v1.WeightsCopy
+	(*TokenRecord)(nil),               // 49: distorch.v1.TokenRecord
+	(*ClientRecord)(nil),              // 50: distorch.v1.ClientRecord
+	(*CreateTokenRequest)(nil),        // 51: distorch.v1.CreateTokenRequest
+	(*CreateTokenResponse)(nil),       // 52: distorch.v1.CreateTokenResponse
+	(*ListTokensRequest)(nil),         // 53: distorch.v1.ListTokensRequest
+	(*ListTokensResponse)(nil),        // 54: distorch.v1.ListTokensResponse
+	(*RevokeTokenRequest)(nil),        // 55: distorch.v1.RevokeTokenRequest
+	(*RevokeTokenResponse)(nil),       // 56: distorch.v1.RevokeTokenResponse
+	(*ListNodesRequest)(nil),          // 57: distorch.v1.ListNodesRequest
+	(*NodeStatus)(nil),                // 58: distorch.v1.NodeStatus
+	(*NodeSigns)(nil),                 // 59: distorch.v1.NodeSigns
+	(*AbsentNode)(nil),                // 60: distorch.v1.AbsentNode
+	(*ListNodesResponse)(nil),         // 61: distorch.v1.ListNodesResponse
+	(*MeasureLinkRequest)(nil),        // 62: distorch.v1.MeasureLinkRequest
+	(*DiagnoseRequest)(nil),           // 63: distorch.v1.DiagnoseRequest
+	(*Finding)(nil),                   // 64: distorch.v1.Finding
+	(*PeerReach)(nil),                 // 65: distorch.v1.PeerReach
+	(*DiagnoseResponse)(nil),          // 66: distorch.v1.DiagnoseResponse
+	(*LendRequest)(nil),               // 67: distorch.v1.LendRequest
+	(*LentStage)(nil),                 // 68: distorch.v1.LentStage
+	(*LendResponse)(nil),              // 69: distorch.v1.LendResponse
+	(*RemoveNodeRequest)(nil),         // 70: distorch.v1.RemoveNodeRequest
+	(*RemoveNodeResponse)(nil),        // 71: distorch.v1.RemoveNodeResponse
+	(*CordonRequest)(nil),             // 72: distorch.v1.CordonRequest
+	(*CordonResponse)(nil),            // 73: distorch.v1.CordonResponse
+	(*Staying)(nil),                   // 74: distorch.v1.Staying
+	(*ListModelsRequest)(nil),         // 75: distorch.v1.ListModelsRequest
+	(*ModelStatus)(nil),               // 76: distorch.v1.ModelStatus
+	(*ModelCopy)(nil),                 // 77: distorch.v1.ModelCopy
+	(*HashRequest)(nil),               // 78: distorch.v1.HashRequest
+	(*HashProgress)(nil),              // 79: distorch.v1.HashProgress
+	(*FetchRequest)(nil),              // 80: distorch.v1.FetchRequest
+	(*FetchProgress)(nil),             // 81: distorch.v1.FetchProgress
+	(*UnusedFile)(nil),                // 82: distorch.v1.UnusedFile
+	(*ListModelsResponse)(nil),        // 83: distorch.v1.ListModelsResponse
+	(*PlanRequest)(nil),               // 84: distorch.v1.PlanRequest
+	(*PlanOptions)(nil),               // 85: distorch.v1.PlanOptions
+	(*PlanResponse)(nil),              // 86: distorch.v1.PlanResponse
+	(*DeployRequest)(nil),             // 87: distorch.v1.DeployRequest
+	(*DeployResponse)(nil),            // 88: distorch.v1.DeployResponse
+	(*DeploymentStatus)(nil),          // 89: distorch.v1.DeploymentStatus
+	(*FasterPlan)(nil),                // 90: distorch.v1.FasterPlan
+	(*Quarantine)(nil),                // 91: distorch.v1.Quarantine
+	(*TierStats)(nil),                 // 92: distorch.v1.TierStats
+	(*StageStats)(nil),                // 93: distorch.v1.StageStats
+	(*MemberStats)(nil),               // 94: distorch.v1.MemberStats
+	(*StatusRequest)(nil),             // 95: distorch.v1.StatusRequest
+	(*StatusResponse)(nil),            // 96: distorch.v1.StatusResponse
+	(*UndeployRequest)(nil),           // 97: distorch.v1.UndeployRequest
+	(*UndeployResponse)(nil),          // 98: distorch.v1.UndeployResponse
+	(*VersionRequest)(nil),            // 99: distorch.v1.VersionRequest
+	(*VersionResponse)(nil),           // 100: distorch.v1.VersionResponse
+	(*ComfyWorkerRecord)(nil),         // 101: distorch.v1.ComfyWorkerRecord
+	(*ComfyWorker)(nil),               // 102: distorch.v1.ComfyWorker
+	(*AddComfyWorkerRequest)(nil),     // 103: distorch.v1.AddComfyWorkerRequest
+	(*AddComfyWorkerResponse)(nil),    // 104: distorch.v1.AddComfyWorkerResponse
+	(*ListComfyWorkersRequest)(nil),   // 105: distorch.v1.ListComfyWorkersRequest
+	(*ListComfyWorkersResponse)(nil),  // 106: distorch.v1.ListComfyWorkersResponse
+	(*RemoveComfyWorkerRequest)(nil),  // 107: distorch.v1.RemoveComfyWorkerRequest
+	(*RemoveComfyWorkerResponse)(nil), // 108: distorch.v1.RemoveComfyWorkerResponse
+	(*EventsRequest)(nil),             // 109: distorch.v1.EventsRequest
+	(*EventRecord)(nil),               // 110: distorch.v1.EventRecord
+	(*EventsResponse)(nil),            // 111: distorch.v1.EventsResponse
+	nil,                               // 112: distorch.v1.Workload.DimsEntry
+	nil,                               // 113: distorch.v1.Rates.DequantiseBytesPerSecondEntry
+	nil,                               // 114: distorch.v1.NodeRecord.LabelsEntry
+	nil,                               // 115: distorch.v1.ModelRecord.HyperParametersEntry
+	nil,                               // 116: distorch.v1.LoRA.HyperParametersEntry
+	nil,                               // 117: distorch.v1.Plan.KernelsEntry
+	nil,                               // 118: distorch.v1.DeploymentStatus.ReplacementsEntry
+	(*durationpb.Duration)(nil),       // 119: google.protobuf.Duration
+	(*Model)(nil),                     // 120: distorch.v1.Model
 }
 var file_distorch_v1_control_proto_depIdxs = []int32{
-	110, // 0: distorch.v1.Workload.dims:type_name -> distorch.v1.Workload.DimsEntry
+	112, // 0: distorch.v1.Workload.dims:type_name -> distorch.v1.Workload.DimsEntry
 	5,   // 1: distorch.v1.Rates.uncertainty:type_name -> distorch.v1.RateUncertainty
-	111, // 2: distorch.v1.Rates.dequantise_bytes_per_second:type_name -> distorch.v1.Rates.DequantiseBytesPerSecondEntry
+	113, // 2: distorch.v1.Rates.dequantise_bytes_per_second:type_name -> distorch.v1.Rates.DequantiseBytesPerSecondEntry
 	4,   // 3: distorch.v1.Device.rates:type_name -> distorch.v1.Rates
 	6,   // 4: distorch.v1.Device.feedback:type_name -> distorch.v1.Feedback
 	10,  // 5: distorch.v1.Device.peers:type_name -> distorch.v1.DevicePeer
 	9,   // 6: distorch.v1.Device.unlike_rows:type_name -> distorch.v1.UnlikeRows
 	8,   // 7: distorch.v1.Device.kernels:type_name -> distorch.v1.KernelTrial
 	7,   // 8: distorch.v1.NodeRecord.devices:type_name -> distorch.v1.Device
-	112, // 9: distorch.v1.NodeRecord.labels:type_name -> distorch.v1.NodeRecord.LabelsEntry
+	114, // 9: distorch.v1.NodeRecord.labels:type_name -> distorch.v1.NodeRecord.LabelsEntry
 	12,  // 10: distorch.v1.NodeRecord.lost:type_name -> distorch.v1.LostDevice
 	13,  // 11: distorch.v1.NodeRecord.seen_devices:type_name -> distorch.v1.SeenDevice
-	117, // 12: distorch.v1.PeerLink.round_trip:type_name -> google.protobuf.Duration
-	117, // 13: distorch.v1.LinkRecord.latency:type_name -> google.protobuf.Duration
+	119, // 12: distorch.v1.PeerLink.round_trip:type_name -> google.protobuf.Duration
+	119, // 13: distorch.v1.LinkRecord.latency:type_name -> google.protobuf.Duration
 	14,  // 14: distorch.v1.LinkRecord.peers:type_name -> distorch.v1.PeerLink
-	117, // 15: distorch.v1.BlameRecord.probation:type_name -> google.protobuf.Duration
-	117, // 16: distorch.v1.BlameRecord.duration:type_name -> google.protobuf.Duration
-	118, // 17: distorch.v1.ModelRecord.graph:type_name -> distorch.v1.Model
+	119, // 15: distorch.v1.BlameRecord.probation:type_name -> google.protobuf.Duration
+	119, // 16: distorch.v1.BlameRecord.duration:type_name -> google.protobuf.Duration
+	120, // 17: distorch.v1.ModelRecord.graph:type_name -> distorch.v1.Model
 	20,  // 18: distorch.v1.ModelRecord.weights:type_name -> distorch.v1.WeightEntry
-	113, // 19: distorch.v1.ModelRecord.hyper_parameters:type_name -> distorch.v1.ModelRecord.HyperParametersEntry
+	115, // 19: distorch.v1.ModelRecord.hyper_parameters:type_name -> distorch.v1.ModelRecord.HyperParametersEntry
 	24,  // 20: distorch.v1.HolderRecord.blocks:type_name -> distorch.v1.ContentBlock
 	23,  // 21: distorch.v1.HolderRecord.others:type_name -> distorch.v1.HolderCopy
 	24,  // 22: distorch.v1.HolderCopy.blocks:type_name -> distorch.v1.ContentBlock
-	114, // 23: distorch.v1.LoRA.hyper_parameters:type_name -> distorch.v1.LoRA.HyperParametersEntry
-	3,   // 24: distorch.v1.DeploymentSpec.workload:type_name -> distorch.v1.Workload
-	25,  // 25: distorch.v1.DeploymentSpec.pins:type_name -> distorch.v1.Pin
-	26,  // 26: distorch.v1.DeploymentSpec.loras:type_name -> distorch.v1.LoRA
-	0,   // 27: distorch.v1.BlockTier.kind:type_name -> distorch.v1.BlockTier.Kind
-	28,  // 28: distorch.v1.Stage.forecast:type_name -> distorch.v1.StageForecast
-	29,  // 29: distorch.v1.Stage.tiers:type_name -> distorch.v1.BlockTier
-	32,  // 30: distorch.v1.Stage.members:type_name -> distorch.v1.Member
-	31,  // 31: distorch.v1.Stage.ranks:type_name -> distorch.v1.Rank
-	29,  // 32: distorch.v1.Member.tiers:type_name -> distorch.v1.BlockTier
-	28,  // 33: distorch.v1.Member.forecast:type_name -> distorch.v1.StageForecast
-	3,   // 34: distorch.v1.Plan.workload:type_name -> distorch.v1.Workload
-	30,  // 35: distorch.v1.Plan.stages:type_name -> distorch.v1.Stage
-	33,  // 36: distorch.v1.Plan.forecast:type_name -> distorch.v1.Forecast
-	36,  // 37: distorch.v1.Plan.unused:type_name -> distorch.v1.UnusedNode
-	37,  // 38: distorch.v1.Plan.if_lost:type_name -> distorch.v1.NodeLoss
-	38,  // 39: distorch.v1.Plan.certificate:type_name -> distorch.v1.Certificate
-	39,  // 40: distorch.v1.Plan.barred:type_name -> distorch.v1.BarredNode
-	26,  // 41: distorch.v1.Plan.loras:type_name -> distorch.v1.LoRA
-	40,  // 42: distorch.v1.Plan.former:type_name -> distorch.v1.Plan
-	34,  // 43: distorch.v1.Plan.speedup:type_name -> distorch.v1.Speedup
-	35,  // 44: distorch.v1.Plan.comfyui_alone:type_name -> distorch.v1.ComfyUIAlone
-	115, // 45: distorch.v1.Plan.kernels:type_name -> distorch.v1.Plan.KernelsEntry
-	41,  // 46: distorch.v1.Plan.eviction:type_name -> distorch.v1.Eviction
-	40,  // 47: distorch.v1.Eviction.in_ram:type_name -> distorch.v1.Plan
-	1,   // 48: distorch.v1.Observed.state:type_name -> distorch.v1.Observed.State
-	46,  // 49: distorch.v1.Observed.copy:type_name -> distorch.v1.WeightsCopy
-	117, // 50: distorch.v1.WeightsCopy.left:type_name -> google.protobuf.Duration
-	117, // 51: distorch.v1.TokenRecord.ttl:type_name -> google.protobuf.Duration
-	117, // 52: distorch.v1.CreateTokenRequest.ttl:type_name -> google.protobuf.Duration
-	48,  // 53: distorch.v1.ListTokensResponse.clients:type_name -> distorch.v1.ClientRecord
-	11,  // 54: distorch.v1.NodeStatus.record:type_name -> distorch.v1.NodeRecord
-	15,  // 55: distorch.v1.NodeStatus.link:type_name -> distorch.v1.LinkRecord
-	57,  // 56: distorch.v1.NodeStatus.signs:type_name -> distorch.v1.NodeSigns
-	56,  // 57: distorch.v1.ListNodesResponse.nodes:type_name -> distorch.v1.NodeStatus
-	58,  // 58: distorch.v1.ListNodesResponse.absent:type_name -> distorch.v1.AbsentNode
-	2,   // 59: distorch.v1.Finding.severity:type_name -> distorch.v1.Finding.Severity
-	117, // 60: distorch.v1.PeerReach.round_trip:type_name -> google.protobuf.Duration
-	62,  // 61: distorch.v1.DiagnoseResponse.findings:type_name -> distorch.v1.Finding
-	63,  // 62: distorch.v1.DiagnoseResponse.peers:type_name -> distorch.v1.PeerReach
-	117, // 63: distorch.v1.LendRequest.duration:type_name -> google.protobuf.Duration
-	117, // 64: distorch.v1.LendResponse.took:type_name -> google.protobuf.Duration
-	117, // 65: distorch.v1.LendResponse.left:type_name -> google.protobuf.Duration
-	66,  // 66: distorch.v1.LendResponse.stages:type_name -> distorch.v1.LentStage
-	72,  // 67: distorch.v1.CordonResponse.staying:type_name -> distorch.v1.Staying
-	21,  // 68: distorch.v1.ModelStatus.record:type_name -> distorch.v1.ModelRecord
-	75,  // 69: distorch.v1.ModelStatus.copies:type_name -> distorch.v1.ModelCopy
-	46,  // 70: distorch.v1.FetchProgress.copy:type_name -> distorch.v1.WeightsCopy
-	74,  // 71: distorch.v1.ListModelsResponse.models:type_name -> distorch.v1.ModelStatus
-	80,  // 72: distorch.v1.ListModelsResponse.unused:type_name -> distorch.v1.UnusedFile
-	27,  // 73: distorch.v1.PlanRequest.spec:type_name -> distorch.v1.DeploymentSpec
-	83,  // 74: distorch.v1.PlanRequest.options:type_name -> distorch.v1.PlanOptions
-	40,  // 75: distorch.v1.PlanResponse.plan:type_name -> distorch.v1.Plan
-	84,  // 76: distorch.v1.PlanResponse.second:type_name -> distorch.v1.PlanResponse
-	27,  // 77: distorch.v1.DeployRequest.spec:type_name -> distorch.v1.DeploymentSpec
-	27,  // 78: distorch.v1.DeployResponse.spec:type_name -> distorch.v1.DeploymentSpec
-	27,  // 79: distorch.v1.DeployResponse.second:type_name -> distorch.v1.DeploymentSpec
-	27,  // 80: distorch.v1.DeploymentStatus.spec:type_name -> distorch.v1.DeploymentSpec
-	40,  // 81: distorch.v1.DeploymentStatus.plan:type_name -> distorch.v1.Plan
-	45,  // 82: distorch.v1.DeploymentStatus.observed:type_name -> distorch.v1.Observed
-	91,  // 83: distorch.v1.DeploymentStatus.stages:type_name -> distorch.v1.StageStats
-	87,  // 84: distorch.v1.DeploymentStatus.second:type_name -> distorch.v1.DeploymentStatus
-	88,  // 85: distorch.v1.DeploymentStatus.faster:type_name -> distorch.v1.FasterPlan
-	116, // 86: distorch.v1.DeploymentStatus.replacements:type_name -> distorch.v1.DeploymentStatus.ReplacementsEntry
-	89,  // 87: distorch.v1.DeploymentStatus.quarantines:type_name -> distorch.v1.Quarantine
-	88,  // 88: distorch.v1.DeploymentStatus.former:type_name -> distorch.v1.FasterPlan
-	44,  // 89: distorch.v1.DeploymentStatus.cache:type_name -> distorch.v1.CacheStatus
-	0,   // 90: distorch.v1.TierStats.kind:type_name -> distorch.v1.BlockTier.Kind
-	117, // 91: distorch.v1.TierStats.stall:type_name -> google.protobuf.Duration
-	117, // 92: distorch.v1.TierStats.transfer:type_name -> google.protobuf.Duration
-	117, // 93: distorch.v1.StageStats.compute:type_name -> google.protobuf.Duration
-	6,   // 94: distorch.v1.StageStats.feedback:type_name -> distorch.v1.Feedback
-	90,  // 95: distorch.v1.StageStats.tiers:type_name -> distorch.v1.TierStats
-	117, // 96: distorch.v1.StageStats.stall:type_name -> google.protobuf.Duration
-	117, // 97: distorch.v1.StageStats.switch_time:type_name -> google.protobuf.Duration
-	92,  // 98: distorch.v1.StageStats.members:type_name -> distorch.v1.MemberStats
-	87,  // 99: distorch.v1.StatusResponse.deployments:type_name -> distorch.v1.DeploymentStatus
-	99,  // 100: distorch.v1.ComfyWorker.record:type_name -> distorch.v1.ComfyWorkerRecord
-	100, // 101: distorch.v1.AddComfyWorkerResponse.worker:type_name -> distorch.v1.ComfyWorker
-	100, // 102: distorch.v1.ListComfyWorkersResponse.workers:type_name -> distorch.v1.ComfyWorker
-	108, // 103: distorch.v1.EventsResponse.events:type_name -> distorch.v1.EventRecord
-	97,  // 104: distorch.v1.Control.Version:input_type -> distorch.v1.VersionRequest
-	49,  // 105: distorch.v1.Control.CreateToken:input_type -> distorch.v1.CreateTokenRequest
-	51,  // 106: distorch.v1.Control.ListTokens:input_type -> distorch.v1.ListTokensRequest
-	53,  // 107: distorch.v1.Control.RevokeToken:input_type -> distorch.v1.RevokeTokenRequest
-	55,  // 108: distorch.v1.Control.ListNodes:input_type -> distorch.v1.ListNodesRequest
-	60,  // 109: distorch.v1.Control.MeasureLink:input_type -> distorch.v1.MeasureLinkRequest
-	61,  // 110: distorch.v1.Control.Diagnose:input_type -> distorch.v1.DiagnoseRequest
-	65,  // 111: distorch.v1.Control.Lend:input_type -> distorch.v1.LendRequest
-	68,  // 112: distorch.v1.Control.RemoveNode:input_type -> distorch.v1.RemoveNodeRequest
-	70,  // 113: distorch.v1.Control.Cordon:input_type -> distorch.v1.CordonRequest
-	73,  // 114: distorch.v1.Control.ListModels:input_type -> distorch.v1.ListModelsRequest
-	76,  // 115: distorch.v1.Control.Hash:input_type -> distorch.v1.HashRequest
-	78,  // 116: distorch.v1.Control.Fetch:input_type -> distorch.v1.FetchRequest
-	82,  // 117: distorch.v1.Control.Plan:input_type -> distorch.v1.PlanRequest
-	85,  // 118: distorch.v1.Control.Deploy:input_type -> distorch.v1.DeployRequest
-	93,  // 119: distorch.v1.Control.Status:input_type -> distorch.v1.StatusRequest
-	95,  // 120: distorch.v1.Control.Undeploy:input_type -> distorch.v1.UndeployRequest
-	101, // 121: distorch.v1.Control.AddComfyWorker:input_type -> distorch.v1.AddComfyWorkerRequest
-	103, // 122: distorch.v1.Control.ListComfyWorkers:input_type -> distorch.v1.ListComfyWorkersRequest
-	105, // 123: distorch.v1.Control.RemoveComfyWorker:input_type -> distorch.v1.RemoveComfyWorkerRequest
-	107, // 124: distorch.v1.Control.Events:input_type -> distorch.v1.EventsRequest
-	98,  // 125: distorch.v1.Control.Version:output_type -> distorch.v1.VersionResponse
-	50,  // 126: distorch.v1.Control.CreateToken:output_type -> distorch.v1.CreateTokenResponse
-	52,  // 127: distorch.v1.Control.ListTokens:output_type -> distorch.v1.ListTokensResponse
-	54,  // 128: distorch.v1.Control.RevokeToken:output_type -> distorch.v1.RevokeTokenResponse
-	59,  // 129: distorch.v1.Control.ListNodes:output_type -> distorch.v1.ListNodesResponse
-	14,  // 130: distorch.v1.Control.MeasureLink:output_type -> distorch.v1.PeerLink
-	64,  // 131: distorch.v1.Control.Diagnose:output_type -> distorch.v1.DiagnoseResponse
-	67,  // 132: distorch.v1.Control.Lend:output_type -> distorch.v1.LendResponse
-	69,  // 133: distorch.v1.Control.RemoveNode:output_type -> distorch.v1.RemoveNodeResponse
-	71,  // 134: distorch.v1.Control.Cordon:output_type -> distorch.v1.CordonResponse
-	81,  // 135: distorch.v1.Control.ListModels:output_type -> distorch.v1.ListModelsResponse
-	77,  // 136: distorch.v1.Control.Hash:output_type -> distorch.v1.HashProgress
-	79,  // 137: distorch.v1.Control.Fetch:output_type -> distorch.v1.FetchProgress
-	84,  // 138: distorch.v1.Control.Plan:output_type -> distorch.v1.PlanResponse
-	86,  // 139: distorch.v1.Control.Deploy:output_type -> distorch.v1.DeployResponse
-	94,  // 140: distorch.v1.Control.Status:output_type -> distorch.v1.StatusResponse
-	96,  // 141: distorch.v1.Control.Undeploy:output_type -> distorch.v1.UndeployResponse
-	102, // 142: distorch.v1.Control.AddComfyWorker:output_type -> distorch.v1.AddComfyWorkerResponse
-	104, // 143: distorch.v1.Control.ListComfyWorkers:output_type -> distorch.v1.ListComfyWorkersResponse
-	106, // 144: distorch.v1.Control.RemoveComfyWorker:output_type -> distorch.v1.RemoveComfyWorkerResponse
-	109, // 145: distorch.v1.Control.Events:output_type -> distorch.v1.EventsResponse
-	125, // [125:146] is the sub-list for method output_type
-	104, // [104:125] is the sub-list for method input_type
-	104, // [104:104] is the sub-list for extension type_name
-	104, // [104:104] is the sub-list for extension extendee
-	0,   // [0:104] is the sub-list for field type_name
+	116, // 23: distorch.v1.LoRA.hyper_parameters:type_name -> distorch.v1.LoRA.HyperParametersEntry
+	28,  // 24: distorch.v1.RecordedModel.files:type_name -> distorch.v1.RecordedFile
+	3,   // 25: distorch.v1.DeploymentSpec.workload:type_name -> distorch.v1.Workload
+	25,  // 26: distorch.v1.DeploymentSpec.pins:type_name -> distorch.v1.Pin
+	26,  // 27: distorch.v1.DeploymentSpec.loras:type_name -> distorch.v1.LoRA
+	27,  // 28: distorch.v1.DeploymentSpec.recorded:type_name -> distorch.v1.RecordedModel
+	0,   // 29: distorch.v1.BlockTier.kind:type_name -> distorch.v1.BlockTier.Kind
+	30,  // 30: distorch.v1.Stage.forecast:type_name -> distorch.v1.StageForecast
+	31,  // 31: distorch.v1.Stage.tiers:type_name -> distorch.v1.BlockTier
+	34,  // 32: distorch.v1.Stage.members:type_name -> distorch.v1.Member
+	33,  // 33: distorch.v1.Stage.ranks:type_name -> distorch.v1.Rank
+	31,  // 34: distorch.v1.Member.tiers:type_name -> distorch.v1.BlockTier
+	30,  // 35: distorch.v1.Member.forecast:type_name -> distorch.v1.StageForecast
+	3,   // 36: distorch.v1.Plan.workload:type_name -> distorch.v1.Workload
+	32,  // 37: distorch.v1.Plan.stages:type_name -> distorch.v1.Stage
+	35,  // 38: distorch.v1.Plan.forecast:type_name -> distorch.v1.Forecast
+	38,  // 39: distorch.v1.Plan.unused:type_name -> distorch.v1.UnusedNode
+	39,  // 40: distorch.v1.Plan.if_lost:type_name -> distorch.v1.NodeLoss
+	40,  // 41: distorch.v1.Plan.certificate:type_name -> distorch.v1.Certificate
+	41,  // 42: distorch.v1.Plan.barred:type_name -> distorch.v1.BarredNode
+	26,  // 43: distorch.v1.Plan.loras:type_name -> distorch.v1.LoRA
+	42,  // 44: distorch.v1.Plan.former:type_name -> distorch.v1.Plan
+	36,  // 45: distorch.v1.Plan.speedup:type_name -> distorch.v1.Speedup
+	37,  // 46: distorch.v1.Plan.comfyui_alone:type_name -> distorch.v1.ComfyUIAlone
+	117, // 47: distorch.v1.Plan.kernels:type_name -> distorch.v1.Plan.KernelsEntry
+	27,  // 48: distorch.v1.Plan.recorded:type_name -> distorch.v1.RecordedModel
+	43,  // 49: distorch.v1.Plan.eviction:type_name -> distorch.v1.Eviction
+	42,  // 50: distorch.v1.Eviction.in_ram:type_name -> distorch.v1.Plan
+	1,   // 51: distorch.v1.Observed.state:type_name -> distorch.v1.Observed.State
+	48,  // 52: distorch.v1.Observed.copy:type_name -> distorch.v1.WeightsCopy
+	119, // 53: distorch.v1.WeightsCopy.left:type_name -> google.protobuf.Duration
+	119, // 54: distorch.v1.TokenRecord.ttl:type_name -> google.protobuf.Duration
+	119, // 55: distorch.v1.CreateTokenRequest.ttl:type_name -> google.protobuf.Duration
+	50,  // 56: distorch.v1.ListTokensResponse.clients:type_name -> distorch.v1.ClientRecord
+	11,  // 57: distorch.v1.NodeStatus.record:type_name -> distorch.v1.NodeRecord
+	15,  // 58: distorch.v1.NodeStatus.link:type_name -> distorch.v1.LinkRecord
+	59,  // 59: distorch.v1.NodeStatus.signs:type_name -> distorch.v1.NodeSigns
+	58,  // 60: distorch.v1.ListNodesResponse.nodes:type_name -> distorch.v1.NodeStatus
+	60,  // 61: distorch.v1.ListNodesResponse.absent:type_name -> distorch.v1.AbsentNode
+	2,   // 62: distorch.v1.Finding.severity:type_name -> distorch.v1.Finding.Severity
+	119, // 63: distorch.v1.PeerReach.round_trip:type_name -> google.protobuf.Duration
+	64,  // 64: distorch.v1.DiagnoseResponse.findings:type_name -> distorch.v1.Finding
+	65,  // 65: distorch.v1.DiagnoseResponse.peers:type_name -> distorch.v1.PeerReach
+	119, // 66: distorch.v1.LendRequest.duration:type_name -> google.protobuf.Duration
+	119, // 67: distorch.v1.LendResponse.took:type_name -> google.protobuf.Duration
+	119, // 68: distorch.v1.LendResponse.left:type_name -> google.protobuf.Duration
+	68,  // 69: distorch.v1.LendResponse.stages:type_name -> distorch.v1.LentStage
+	74,  // 70: distorch.v1.CordonResponse.staying:type_name -> distorch.v1.Staying
+	21,  // 71: distorch.v1.ModelStatus.record:type_name -> distorch.v1.ModelRecord
+	77,  // 72: distorch.v1.ModelStatus.copies:type_name -> distorch.v1.ModelCopy
+	48,  // 73: distorch.v1.FetchProgress.copy:type_name -> distorch.v1.WeightsCopy
+	76,  // 74: distorch.v1.ListModelsResponse.models:type_name -> distorch.v1.ModelStatus
+	82,  // 75: distorch.v1.ListModelsResponse.unused:type_name -> distorch.v1.UnusedFile
+	29,  // 76: distorch.v1.PlanRequest.spec:type_name -> distorch.v1.DeploymentSpec
+	85,  // 77: distorch.v1.PlanRequest.options:type_name -> distorch.v1.PlanOptions
+	42,  // 78: distorch.v1.PlanResponse.plan:type_name -> distorch.v1.Plan
+	86,  // 79: distorch.v1.PlanResponse.second:type_name -> distorch.v1.PlanResponse
+	29,  // 80: distorch.v1.DeployRequest.spec:type_name -> distorch.v1.DeploymentSpec
+	29,  // 81: distorch.v1.DeployResponse.spec:type_name -> distorch.v1.DeploymentSpec
+	29,  // 82: distorch.v1.DeployResponse.second:type_name -> distorch.v1.DeploymentSpec
+	29,  // 83: distorch.v1.DeploymentStatus.spec:type_name -> distorch.v1.DeploymentSpec
+	42,  // 84: distorch.v1.DeploymentStatus.plan:type_name -> distorch.v1.Plan
+	47,  // 85: distorch.v1.DeploymentStatus.observed:type_name -> distorch.v1.Observed
+	93,  // 86: distorch.v1.DeploymentStatus.stages:type_name -> distorch.v1.StageStats
+	89,  // 87: distorch.v1.DeploymentStatus.second:type_name -> distorch.v1.DeploymentStatus
+	90,  // 88: distorch.v1.DeploymentStatus.faster:type_name -> distorch.v1.FasterPlan
+	118, // 89: distorch.v1.DeploymentStatus.replacements:type_name -> distorch.v1.DeploymentStatus.ReplacementsEntry
+	91,  // 90: distorch.v1.DeploymentStatus.quarantines:type_name -> distorch.v1.Quarantine
+	90,  // 91: distorch.v1.DeploymentStatus.former:type_name -> distorch.v1.FasterPlan
+	46,  // 92: distorch.v1.DeploymentStatus.cache:type_name -> distorch.v1.CacheStatus
+	0,   // 93: distorch.v1.TierStats.kind:type_name -> distorch.v1.BlockTier.Kind
+	119, // 94: distorch.v1.TierStats.stall:type_name -> google.protobuf.Duration
+	119, // 95: distorch.v1.TierStats.transfer:type_name -> google.protobuf.Duration
+	119, // 96: distorch.v1.StageStats.compute:type_name -> google.protobuf.Duration
+	6,   // 97: distorch.v1.StageStats.feedback:type_name -> distorch.v1.Feedback
+	92,  // 98: distorch.v1.StageStats.tiers:type_name -> distorch.v1.TierStats
+	119, // 99: distorch.v1.StageStats.stall:type_name -> google.protobuf.Duration
+	119, // 100: distorch.v1.StageStats.switch_time:type_name -> google.protobuf.Duration
+	94,  // 101: distorch.v1.StageStats.members:type_name -> distorch.v1.MemberStats
+	89,  // 102: distorch.v1.StatusResponse.deployments:type_name -> distorch.v1.DeploymentStatus
+	101, // 103: distorch.v1.ComfyWorker.record:type_name -> distorch.v1.ComfyWorkerRecord
+	102, // 104: distorch.v1.AddComfyWorkerResponse.worker:type_name -> distorch.v1.ComfyWorker
+	102, // 105: distorch.v1.ListComfyWorkersResponse.workers:type_name -> distorch.v1.ComfyWorker
+	110, // 106: distorch.v1.EventsResponse.events:type_name -> distorch.v1.EventRecord
+	99,  // 107: distorch.v1.Control.Version:input_type -> distorch.v1.VersionRequest
+	51,  // 108: distorch.v1.Control.CreateToken:input_type -> distorch.v1.CreateTokenRequest
+	53,  // 109: distorch.v1.Control.ListTokens:input_type -> distorch.v1.ListTokensRequest
+	55,  // 110: distorch.v1.Control.RevokeToken:input_type -> distorch.v1.RevokeTokenRequest
+	57,  // 111: distorch.v1.Control.ListNodes:input_type -> distorch.v1.ListNodesRequest
+	62,  // 112: distorch.v1.Control.MeasureLink:input_type -> distorch.v1.MeasureLinkRequest
+	63,  // 113: distorch.v1.Control.Diagnose:input_type -> distorch.v1.DiagnoseRequest
+	67,  // 114: distorch.v1.Control.Lend:input_type -> distorch.v1.LendRequest
+	70,  // 115: distorch.v1.Control.RemoveNode:input_type -> distorch.v1.RemoveNodeRequest
+	72,  // 116: distorch.v1.Control.Cordon:input_type -> distorch.v1.CordonRequest
+	75,  // 117: distorch.v1.Control.ListModels:input_type -> distorch.v1.ListModelsRequest
+	78,  // 118: distorch.v1.Control.Hash:input_type -> distorch.v1.HashRequest
+	80,  // 119: distorch.v1.Control.Fetch:input_type -> distorch.v1.FetchRequest
+	84,  // 120: distorch.v1.Control.Plan:input_type -> distorch.v1.PlanRequest
+	87,  // 121: distorch.v1.Control.Deploy:input_type -> distorch.v1.DeployRequest
+	95,  // 122: distorch.v1.Control.Status:input_type -> distorch.v1.StatusRequest
+	97,  // 123: distorch.v1.Control.Undeploy:input_type -> distorch.v1.UndeployRequest
+	103, // 124: distorch.v1.Control.AddComfyWorker:input_type -> distorch.v1.AddComfyWorkerRequest
+	105, // 125: distorch.v1.Control.ListComfyWorkers:input_type -> distorch.v1.ListComfyWorkersRequest
+	107, // 126: distorch.v1.Control.RemoveComfyWorker:input_type -> distorch.v1.RemoveComfyWorkerRequest
+	109, // 127: distorch.v1.Control.Events:input_type -> distorch.v1.EventsRequest
+	100, // 128: distorch.v1.Control.Version:output_type -> distorch.v1.VersionResponse
+	52,  // 129: distorch.v1.Control.CreateToken:output_type -> distorch.v1.CreateTokenResponse
+	54,  // 130: distorch.v1.Control.ListTokens:output_type -> distorch.v1.ListTokensResponse
+	56,  // 131: distorch.v1.Control.RevokeToken:output_type -> distorch.v1.RevokeTokenResponse
+	61,  // 132: distorch.v1.Control.ListNodes:output_type -> distorch.v1.ListNodesResponse
+	14,  // 133: distorch.v1.Control.MeasureLink:output_type -> distorch.v1.PeerLink
+	66,  // 134: distorch.v1.Control.Diagnose:output_type -> distorch.v1.DiagnoseResponse
+	69,  // 135: distorch.v1.Control.Lend:output_type -> distorch.v1.LendResponse
+	71,  // 136: distorch.v1.Control.RemoveNode:output_type -> distorch.v1.RemoveNodeResponse
+	73,  // 137: distorch.v1.Control.Cordon:output_type -> distorch.v1.CordonResponse
+	83,  // 138: distorch.v1.Control.ListModels:output_type -> distorch.v1.ListModelsResponse
+	79,  // 139: distorch.v1.Control.Hash:output_type -> distorch.v1.HashProgress
+	81,  // 140: distorch.v1.Control.Fetch:output_type -> distorch.v1.FetchProgress
+	86,  // 141: distorch.v1.Control.Plan:output_type -> distorch.v1.PlanResponse
+	88,  // 142: distorch.v1.Control.Deploy:output_type -> distorch.v1.DeployResponse
+	96,  // 143: distorch.v1.Control.Status:output_type -> distorch.v1.StatusResponse
+	98,  // 144: distorch.v1.Control.Undeploy:output_type -> distorch.v1.UndeployResponse
+	104, // 145: distorch.v1.Control.AddComfyWorker:output_type -> distorch.v1.AddComfyWorkerResponse
+	106, // 146: distorch.v1.Control.ListComfyWorkers:output_type -> distorch.v1.ListComfyWorkersResponse
+	108, // 147: distorch.v1.Control.RemoveComfyWorker:output_type -> distorch.v1.RemoveComfyWorkerResponse
+	111, // 148: distorch.v1.Control.Events:output_type -> distorch.v1.EventsResponse
+	128, // [128:149] is the sub-list for method output_type
+	107, // [107:128] is the sub-list for method input_type
+	107, // [107:107] is the sub-list for extension type_name
+	107, // [107:107] is the sub-list for extension extendee
+	0,   // [0:107] is the sub-list for field type_name
 }
 
 func init() { file_distorch_v1_control_proto_init() }
@@ -10993,7 +11209,7 @@ func file_distorch_v1_control_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_distorch_v1_control_proto_rawDesc), len(file_distorch_v1_control_proto_rawDesc)),
 			NumEnums:      3,
-			NumMessages:   114,
+			NumMessages:   116,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

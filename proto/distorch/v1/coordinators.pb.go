@@ -40,6 +40,7 @@ type CoordinatorRecord struct {
 	Pipelines     bool                   `protobuf:"varint,180,opt,name=pipelines,proto3" json:"pipelines,omitempty"`                     // it runs plans with several pipelines
 	Islands       bool                   `protobuf:"varint,460,opt,name=islands,proto3" json:"islands,omitempty"`                         // it runs plans whose members share weights
 	ModelCache    bool                   `protobuf:"varint,400,opt,name=model_cache,json=modelCache,proto3" json:"model_cache,omitempty"` // it claims the cache entries that its clients use
+	Recorded      bool                   `protobuf:"varint,530,opt,name=recorded,proto3" json:"recorded,omitempty"`                       // it places and serves recorded models
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -140,6 +141,13 @@ func (x *CoordinatorRecord) GetIslands() bool {
 func (x *CoordinatorRecord) GetModelCache() bool {
 	if x != nil {
 		return x.ModelCache
+	}
+	return false
+}
+
+func (x *CoordinatorRecord) GetRecorded() bool {
+	if x != nil {
+		return x.Recorded
 	}
 	return false
 }
@@ -557,7 +565,7 @@ var File_distorch_v1_coordinators_proto protoreflect.FileDescriptor
 
 const file_distorch_v1_coordinators_proto_rawDesc = "" +
 	"\n" +
-	"\x1edistorch/v1/coordinators.proto\x12\vdistorch.v1\"\x98\x02\n" +
+	"\x1edistorch/v1/coordinators.proto\x12\vdistorch.v1\"\xb5\x02\n" +
 	"\x11CoordinatorRecord\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x1c\n" +
@@ -570,7 +578,8 @@ const file_distorch_v1_coordinators_proto_rawDesc = "" +
 	"\tpipelines\x18\xb4\x01 \x01(\bR\tpipelines\x12\x19\n" +
 	"\aislands\x18\xcc\x03 \x01(\bR\aislands\x12 \n" +
 	"\vmodel_cache\x18\x90\x03 \x01(\bR\n" +
-	"modelCache\"4\n" +
+	"modelCache\x12\x1b\n" +
+	"\brecorded\x18\x92\x04 \x01(\bR\brecorded\"4\n" +
 	"\fAdmitRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x10\n" +
 	"\x03url\x18\x02 \x01(\tR\x03url\"\\\n" +

@@ -40,6 +40,7 @@ const (
 	StageFault_CANCELLED            StageFault_Kind = 5
 	StageFault_STALE_EPOCH          StageFault_Kind = 6
 	StageFault_DEADLINE             StageFault_Kind = 7
+	StageFault_REFUSED              StageFault_Kind = 8 // the fault of the recorded graph or its inputs, so a retry cannot help
 )
 
 // Enum value maps for StageFault_Kind.
@@ -53,6 +54,7 @@ var (
 		5: "CANCELLED",
 		6: "STALE_EPOCH",
 		7: "DEADLINE",
+		8: "REFUSED",
 	}
 	StageFault_Kind_value = map[string]int32{
 		"KIND_UNSPECIFIED":     0,
@@ -63,6 +65,7 @@ var (
 		"CANCELLED":            5,
 		"STALE_EPOCH":          6,
 		"DEADLINE":             7,
+		"REFUSED":              8,
 	}
 )
 
@@ -90,7 +93,7 @@ func (x StageFault_Kind) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use StageFault_Kind.Descriptor instead.
 func (StageFault_Kind) EnumDescriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{21, 0}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{22, 0}
 }
 
 // Tensor is a small tensor at the client's edge: row-major, little-endian.
@@ -162,6 +165,59 @@ func (x *Tensor) GetData() []byte {
 	return nil
 }
 
+// Recording selects the program of a run on a recorded model, as dimensions do on other models.
+type Recording struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Graph         []byte                 `protobuf:"bytes,1,opt,name=graph,proto3" json:"graph,omitempty"`       // JSON
+	Kept          []uint32               `protobuf:"varint,2,rep,packed,name=kept,proto3" json:"kept,omitempty"` // ascending indices of the inputs that are sent as conditioning
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Recording) Reset() {
+	*x = Recording{}
+	mi := &file_distorch_v1_data_proto_msgTypes[1]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Recording) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Recording) ProtoMessage() {}
+
+func (x *Recording) ProtoReflect() protoreflect.Message {
+	mi := &file_distorch_v1_data_proto_msgTypes[1]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Recording.ProtoReflect.Descriptor instead.
+func (*Recording) Descriptor() ([]byte, []int) {
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{1}
+}
+
+func (x *Recording) GetGraph() []byte {
+	if x != nil {
+		return x.Graph
+	}
+	return nil
+}
+
+func (x *Recording) GetKept() []uint32 {
+	if x != nil {
+		return x.Kept
+	}
+	return nil
+}
+
 type BeginRunRequest struct {
 	state      protoimpl.MessageState `protogen:"open.v1"`
 	Deployment string                 `protobuf:"bytes,1,opt,name=deployment,proto3" json:"deployment,omitempty"`
@@ -179,17 +235,18 @@ type BeginRunRequest struct {
 	NumericsClass string `protobuf:"bytes,6,opt,name=numerics_class,json=numericsClass,proto3" json:"numerics_class,omitempty"` // of the run's first answer, if an endpoint has given one
 	// What a coordinator hands on to the one that drives the stages: the LoRAs that the plan
 	// must have, and those that clients brought left out, but for them.
-	Loras         []string `protobuf:"bytes,7,rep,name=loras,proto3" json:"loras,omitempty"`
-	Apart         bool     `protobuf:"varint,8,opt,name=apart,proto3" json:"apart,omitempty"`
-	HandedOn      bool     `protobuf:"varint,9,opt,name=handed_on,json=handedOn,proto3" json:"handed_on,omitempty"` // it is not handed on again
-	Relayed       bool     `protobuf:"varint,320,opt,name=relayed,proto3" json:"relayed,omitempty"`                 // by a coordinator that does not reach the one that drives the stages: it is handed on, and not relayed again
+	Loras         []string   `protobuf:"bytes,7,rep,name=loras,proto3" json:"loras,omitempty"`
+	Apart         bool       `protobuf:"varint,8,opt,name=apart,proto3" json:"apart,omitempty"`
+	HandedOn      bool       `protobuf:"varint,9,opt,name=handed_on,json=handedOn,proto3" json:"handed_on,omitempty"` // it is not handed on again
+	Relayed       bool       `protobuf:"varint,320,opt,name=relayed,proto3" json:"relayed,omitempty"`                 // by a coordinator that does not reach the one that drives the stages: it is handed on, and not relayed again
+	Recording     *Recording `protobuf:"bytes,530,opt,name=recording,proto3" json:"recording,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *BeginRunRequest) Reset() {
 	*x = BeginRunRequest{}
-	mi := &file_distorch_v1_data_proto_msgTypes[1]
+	mi := &file_distorch_v1_data_proto_msgTypes[2]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -201,7 +258,7 @@ func (x *BeginRunRequest) String() string {
 func (*BeginRunRequest) ProtoMessage() {}
 
 func (x *BeginRunRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[1]
+	mi := &file_distorch_v1_data_proto_msgTypes[2]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -214,7 +271,7 @@ func (x *BeginRunRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BeginRunRequest.ProtoReflect.Descriptor instead.
 func (*BeginRunRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{1}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{2}
 }
 
 func (x *BeginRunRequest) GetDeployment() string {
@@ -287,6 +344,13 @@ func (x *BeginRunRequest) GetRelayed() bool {
 	return false
 }
 
+func (x *BeginRunRequest) GetRecording() *Recording {
+	if x != nil {
+		return x.Recording
+	}
+	return nil
+}
+
 type BeginRunResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Run           string                 `protobuf:"bytes,1,opt,name=run,proto3" json:"run,omitempty"`
@@ -297,7 +361,7 @@ type BeginRunResponse struct {
 
 func (x *BeginRunResponse) Reset() {
 	*x = BeginRunResponse{}
-	mi := &file_distorch_v1_data_proto_msgTypes[2]
+	mi := &file_distorch_v1_data_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -309,7 +373,7 @@ func (x *BeginRunResponse) String() string {
 func (*BeginRunResponse) ProtoMessage() {}
 
 func (x *BeginRunResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[2]
+	mi := &file_distorch_v1_data_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -322,7 +386,7 @@ func (x *BeginRunResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BeginRunResponse.ProtoReflect.Descriptor instead.
 func (*BeginRunResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{2}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *BeginRunResponse) GetRun() string {
@@ -350,7 +414,7 @@ type PutConditioningRequest struct {
 
 func (x *PutConditioningRequest) Reset() {
 	*x = PutConditioningRequest{}
-	mi := &file_distorch_v1_data_proto_msgTypes[3]
+	mi := &file_distorch_v1_data_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -362,7 +426,7 @@ func (x *PutConditioningRequest) String() string {
 func (*PutConditioningRequest) ProtoMessage() {}
 
 func (x *PutConditioningRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[3]
+	mi := &file_distorch_v1_data_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -375,7 +439,7 @@ func (x *PutConditioningRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PutConditioningRequest.ProtoReflect.Descriptor instead.
 func (*PutConditioningRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{3}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *PutConditioningRequest) GetRun() string {
@@ -408,7 +472,7 @@ type PutConditioningResponse struct {
 
 func (x *PutConditioningResponse) Reset() {
 	*x = PutConditioningResponse{}
-	mi := &file_distorch_v1_data_proto_msgTypes[4]
+	mi := &file_distorch_v1_data_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -420,7 +484,7 @@ func (x *PutConditioningResponse) String() string {
 func (*PutConditioningResponse) ProtoMessage() {}
 
 func (x *PutConditioningResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[4]
+	mi := &file_distorch_v1_data_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -433,7 +497,7 @@ func (x *PutConditioningResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PutConditioningResponse.ProtoReflect.Descriptor instead.
 func (*PutConditioningResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{4}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *PutConditioningResponse) GetDigest() string {
@@ -458,7 +522,7 @@ type ForwardRequest struct {
 
 func (x *ForwardRequest) Reset() {
 	*x = ForwardRequest{}
-	mi := &file_distorch_v1_data_proto_msgTypes[5]
+	mi := &file_distorch_v1_data_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -470,7 +534,7 @@ func (x *ForwardRequest) String() string {
 func (*ForwardRequest) ProtoMessage() {}
 
 func (x *ForwardRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[5]
+	mi := &file_distorch_v1_data_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -483,7 +547,7 @@ func (x *ForwardRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ForwardRequest.ProtoReflect.Descriptor instead.
 func (*ForwardRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{5}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *ForwardRequest) GetRun() string {
@@ -549,7 +613,7 @@ type StageTiming struct {
 
 func (x *StageTiming) Reset() {
 	*x = StageTiming{}
-	mi := &file_distorch_v1_data_proto_msgTypes[6]
+	mi := &file_distorch_v1_data_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -561,7 +625,7 @@ func (x *StageTiming) String() string {
 func (*StageTiming) ProtoMessage() {}
 
 func (x *StageTiming) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[6]
+	mi := &file_distorch_v1_data_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -574,7 +638,7 @@ func (x *StageTiming) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StageTiming.ProtoReflect.Descriptor instead.
 func (*StageTiming) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{6}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *StageTiming) GetNode() string {
@@ -636,7 +700,7 @@ type ForwardResponse struct {
 
 func (x *ForwardResponse) Reset() {
 	*x = ForwardResponse{}
-	mi := &file_distorch_v1_data_proto_msgTypes[7]
+	mi := &file_distorch_v1_data_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -648,7 +712,7 @@ func (x *ForwardResponse) String() string {
 func (*ForwardResponse) ProtoMessage() {}
 
 func (x *ForwardResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[7]
+	mi := &file_distorch_v1_data_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -661,7 +725,7 @@ func (x *ForwardResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ForwardResponse.ProtoReflect.Descriptor instead.
 func (*ForwardResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{7}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *ForwardResponse) GetOut() *Tensor {
@@ -736,7 +800,7 @@ type EndRunRequest struct {
 
 func (x *EndRunRequest) Reset() {
 	*x = EndRunRequest{}
-	mi := &file_distorch_v1_data_proto_msgTypes[8]
+	mi := &file_distorch_v1_data_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -748,7 +812,7 @@ func (x *EndRunRequest) String() string {
 func (*EndRunRequest) ProtoMessage() {}
 
 func (x *EndRunRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[8]
+	mi := &file_distorch_v1_data_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -761,7 +825,7 @@ func (x *EndRunRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EndRunRequest.ProtoReflect.Descriptor instead.
 func (*EndRunRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{8}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *EndRunRequest) GetRun() string {
@@ -780,7 +844,7 @@ type EndRunResponse struct {
 
 func (x *EndRunResponse) Reset() {
 	*x = EndRunResponse{}
-	mi := &file_distorch_v1_data_proto_msgTypes[9]
+	mi := &file_distorch_v1_data_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -792,7 +856,7 @@ func (x *EndRunResponse) String() string {
 func (*EndRunResponse) ProtoMessage() {}
 
 func (x *EndRunResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[9]
+	mi := &file_distorch_v1_data_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -805,7 +869,7 @@ func (x *EndRunResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EndRunResponse.ProtoReflect.Descriptor instead.
 func (*EndRunResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{9}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *EndRunResponse) GetStages() []*StageStats {
@@ -828,7 +892,7 @@ type RemoteKey struct {
 
 func (x *RemoteKey) Reset() {
 	*x = RemoteKey{}
-	mi := &file_distorch_v1_data_proto_msgTypes[10]
+	mi := &file_distorch_v1_data_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -840,7 +904,7 @@ func (x *RemoteKey) String() string {
 func (*RemoteKey) ProtoMessage() {}
 
 func (x *RemoteKey) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[10]
+	mi := &file_distorch_v1_data_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -853,7 +917,7 @@ func (x *RemoteKey) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoteKey.ProtoReflect.Descriptor instead.
 func (*RemoteKey) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{10}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *RemoteKey) GetRegion() uint64 {
@@ -891,7 +955,7 @@ type Hello struct {
 
 func (x *Hello) Reset() {
 	*x = Hello{}
-	mi := &file_distorch_v1_data_proto_msgTypes[11]
+	mi := &file_distorch_v1_data_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -903,7 +967,7 @@ func (x *Hello) String() string {
 func (*Hello) ProtoMessage() {}
 
 func (x *Hello) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[11]
+	mi := &file_distorch_v1_data_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -916,7 +980,7 @@ func (x *Hello) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Hello.ProtoReflect.Descriptor instead.
 func (*Hello) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{11}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *Hello) GetNode() string {
@@ -971,7 +1035,7 @@ type AttachRequest struct {
 
 func (x *AttachRequest) Reset() {
 	*x = AttachRequest{}
-	mi := &file_distorch_v1_data_proto_msgTypes[12]
+	mi := &file_distorch_v1_data_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -983,7 +1047,7 @@ func (x *AttachRequest) String() string {
 func (*AttachRequest) ProtoMessage() {}
 
 func (x *AttachRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[12]
+	mi := &file_distorch_v1_data_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -996,7 +1060,7 @@ func (x *AttachRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AttachRequest.ProtoReflect.Descriptor instead.
 func (*AttachRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{12}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *AttachRequest) GetHello() *Hello {
@@ -1066,7 +1130,7 @@ type AttachResponse struct {
 
 func (x *AttachResponse) Reset() {
 	*x = AttachResponse{}
-	mi := &file_distorch_v1_data_proto_msgTypes[13]
+	mi := &file_distorch_v1_data_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1078,7 +1142,7 @@ func (x *AttachResponse) String() string {
 func (*AttachResponse) ProtoMessage() {}
 
 func (x *AttachResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[13]
+	mi := &file_distorch_v1_data_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1091,7 +1155,7 @@ func (x *AttachResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AttachResponse.ProtoReflect.Descriptor instead.
 func (*AttachResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{13}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *AttachResponse) GetHello() *Hello {
@@ -1123,7 +1187,7 @@ type ForwardID struct {
 
 func (x *ForwardID) Reset() {
 	*x = ForwardID{}
-	mi := &file_distorch_v1_data_proto_msgTypes[14]
+	mi := &file_distorch_v1_data_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1135,7 +1199,7 @@ func (x *ForwardID) String() string {
 func (*ForwardID) ProtoMessage() {}
 
 func (x *ForwardID) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[14]
+	mi := &file_distorch_v1_data_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1148,7 +1212,7 @@ func (x *ForwardID) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ForwardID.ProtoReflect.Descriptor instead.
 func (*ForwardID) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{14}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *ForwardID) GetRun() string {
@@ -1199,13 +1263,14 @@ type BeginStageRun struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Run           string                 `protobuf:"bytes,1,opt,name=run,proto3" json:"run,omitempty"`
 	Dims          map[string]int64       `protobuf:"bytes,2,rep,name=dims,proto3" json:"dims,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
+	Recording     *Recording             `protobuf:"bytes,530,opt,name=recording,proto3" json:"recording,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *BeginStageRun) Reset() {
 	*x = BeginStageRun{}
-	mi := &file_distorch_v1_data_proto_msgTypes[15]
+	mi := &file_distorch_v1_data_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1217,7 +1282,7 @@ func (x *BeginStageRun) String() string {
 func (*BeginStageRun) ProtoMessage() {}
 
 func (x *BeginStageRun) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[15]
+	mi := &file_distorch_v1_data_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1230,7 +1295,7 @@ func (x *BeginStageRun) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BeginStageRun.ProtoReflect.Descriptor instead.
 func (*BeginStageRun) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{15}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *BeginStageRun) GetRun() string {
@@ -1247,17 +1312,25 @@ func (x *BeginStageRun) GetDims() map[string]int64 {
 	return nil
 }
 
+func (x *BeginStageRun) GetRecording() *Recording {
+	if x != nil {
+		return x.Recording
+	}
+	return nil
+}
+
 type RunReady struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Run           string                 `protobuf:"bytes,1,opt,name=run,proto3" json:"run,omitempty"`
-	Error         string                 `protobuf:"bytes,2,opt,name=error,proto3" json:"error,omitempty"` // why this stage cannot take the run
+	Error         string                 `protobuf:"bytes,2,opt,name=error,proto3" json:"error,omitempty"`        // why this stage cannot take the run
+	Refused       bool                   `protobuf:"varint,530,opt,name=refused,proto3" json:"refused,omitempty"` // the error is the fault of the recorded graph, so a retry cannot help
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *RunReady) Reset() {
 	*x = RunReady{}
-	mi := &file_distorch_v1_data_proto_msgTypes[16]
+	mi := &file_distorch_v1_data_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1269,7 +1342,7 @@ func (x *RunReady) String() string {
 func (*RunReady) ProtoMessage() {}
 
 func (x *RunReady) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[16]
+	mi := &file_distorch_v1_data_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1282,7 +1355,7 @@ func (x *RunReady) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RunReady.ProtoReflect.Descriptor instead.
 func (*RunReady) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{16}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *RunReady) GetRun() string {
@@ -1299,6 +1372,13 @@ func (x *RunReady) GetError() string {
 	return ""
 }
 
+func (x *RunReady) GetRefused() bool {
+	if x != nil {
+		return x.Refused
+	}
+	return false
+}
+
 type ConditioningReady struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Run           string                 `protobuf:"bytes,1,opt,name=run,proto3" json:"run,omitempty"`
@@ -1310,7 +1390,7 @@ type ConditioningReady struct {
 
 func (x *ConditioningReady) Reset() {
 	*x = ConditioningReady{}
-	mi := &file_distorch_v1_data_proto_msgTypes[17]
+	mi := &file_distorch_v1_data_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1322,7 +1402,7 @@ func (x *ConditioningReady) String() string {
 func (*ConditioningReady) ProtoMessage() {}
 
 func (x *ConditioningReady) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[17]
+	mi := &file_distorch_v1_data_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1335,7 +1415,7 @@ func (x *ConditioningReady) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConditioningReady.ProtoReflect.Descriptor instead.
 func (*ConditioningReady) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{17}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *ConditioningReady) GetRun() string {
@@ -1375,7 +1455,7 @@ type StageCommand struct {
 
 func (x *StageCommand) Reset() {
 	*x = StageCommand{}
-	mi := &file_distorch_v1_data_proto_msgTypes[18]
+	mi := &file_distorch_v1_data_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1387,7 +1467,7 @@ func (x *StageCommand) String() string {
 func (*StageCommand) ProtoMessage() {}
 
 func (x *StageCommand) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[18]
+	mi := &file_distorch_v1_data_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1400,7 +1480,7 @@ func (x *StageCommand) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StageCommand.ProtoReflect.Descriptor instead.
 func (*StageCommand) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{18}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *StageCommand) GetCommand() isStageCommand_Command {
@@ -1503,7 +1583,7 @@ type StageDone struct {
 
 func (x *StageDone) Reset() {
 	*x = StageDone{}
-	mi := &file_distorch_v1_data_proto_msgTypes[19]
+	mi := &file_distorch_v1_data_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1515,7 +1595,7 @@ func (x *StageDone) String() string {
 func (*StageDone) ProtoMessage() {}
 
 func (x *StageDone) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[19]
+	mi := &file_distorch_v1_data_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1528,7 +1608,7 @@ func (x *StageDone) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StageDone.ProtoReflect.Descriptor instead.
 func (*StageDone) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{19}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *StageDone) GetForward() *ForwardID {
@@ -1584,7 +1664,7 @@ type LostMember struct {
 
 func (x *LostMember) Reset() {
 	*x = LostMember{}
-	mi := &file_distorch_v1_data_proto_msgTypes[20]
+	mi := &file_distorch_v1_data_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1596,7 +1676,7 @@ func (x *LostMember) String() string {
 func (*LostMember) ProtoMessage() {}
 
 func (x *LostMember) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[20]
+	mi := &file_distorch_v1_data_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1609,7 +1689,7 @@ func (x *LostMember) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LostMember.ProtoReflect.Descriptor instead.
 func (*LostMember) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{20}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *LostMember) GetNode() string {
@@ -1641,7 +1721,7 @@ type StageFault struct {
 
 func (x *StageFault) Reset() {
 	*x = StageFault{}
-	mi := &file_distorch_v1_data_proto_msgTypes[21]
+	mi := &file_distorch_v1_data_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1653,7 +1733,7 @@ func (x *StageFault) String() string {
 func (*StageFault) ProtoMessage() {}
 
 func (x *StageFault) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[21]
+	mi := &file_distorch_v1_data_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1666,7 +1746,7 @@ func (x *StageFault) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StageFault.ProtoReflect.Descriptor instead.
 func (*StageFault) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{21}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *StageFault) GetForward() *ForwardID {
@@ -1722,7 +1802,7 @@ type StageEvent struct {
 
 func (x *StageEvent) Reset() {
 	*x = StageEvent{}
-	mi := &file_distorch_v1_data_proto_msgTypes[22]
+	mi := &file_distorch_v1_data_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1734,7 +1814,7 @@ func (x *StageEvent) String() string {
 func (*StageEvent) ProtoMessage() {}
 
 func (x *StageEvent) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[22]
+	mi := &file_distorch_v1_data_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1747,7 +1827,7 @@ func (x *StageEvent) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StageEvent.ProtoReflect.Descriptor instead.
 func (*StageEvent) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{22}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *StageEvent) GetEvent() isStageEvent_Event {
@@ -1884,7 +1964,7 @@ type DonateRequest struct {
 
 func (x *DonateRequest) Reset() {
 	*x = DonateRequest{}
-	mi := &file_distorch_v1_data_proto_msgTypes[23]
+	mi := &file_distorch_v1_data_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1896,7 +1976,7 @@ func (x *DonateRequest) String() string {
 func (*DonateRequest) ProtoMessage() {}
 
 func (x *DonateRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[23]
+	mi := &file_distorch_v1_data_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1909,7 +1989,7 @@ func (x *DonateRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DonateRequest.ProtoReflect.Descriptor instead.
 func (*DonateRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{23}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *DonateRequest) GetHello() *Hello {
@@ -1985,7 +2065,7 @@ type Donation struct {
 
 func (x *Donation) Reset() {
 	*x = Donation{}
-	mi := &file_distorch_v1_data_proto_msgTypes[24]
+	mi := &file_distorch_v1_data_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1997,7 +2077,7 @@ func (x *Donation) String() string {
 func (*Donation) ProtoMessage() {}
 
 func (x *Donation) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[24]
+	mi := &file_distorch_v1_data_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2010,7 +2090,7 @@ func (x *Donation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Donation.ProtoReflect.Descriptor instead.
 func (*Donation) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{24}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *Donation) GetHello() *Hello {
@@ -2069,7 +2149,7 @@ type DonorCommand struct {
 
 func (x *DonorCommand) Reset() {
 	*x = DonorCommand{}
-	mi := &file_distorch_v1_data_proto_msgTypes[25]
+	mi := &file_distorch_v1_data_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2081,7 +2161,7 @@ func (x *DonorCommand) String() string {
 func (*DonorCommand) ProtoMessage() {}
 
 func (x *DonorCommand) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[25]
+	mi := &file_distorch_v1_data_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2094,7 +2174,7 @@ func (x *DonorCommand) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DonorCommand.ProtoReflect.Descriptor instead.
 func (*DonorCommand) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{25}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *DonorCommand) GetCommand() isDonorCommand_Command {
@@ -2167,7 +2247,7 @@ type DonorEvent struct {
 
 func (x *DonorEvent) Reset() {
 	*x = DonorEvent{}
-	mi := &file_distorch_v1_data_proto_msgTypes[26]
+	mi := &file_distorch_v1_data_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2179,7 +2259,7 @@ func (x *DonorEvent) String() string {
 func (*DonorEvent) ProtoMessage() {}
 
 func (x *DonorEvent) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[26]
+	mi := &file_distorch_v1_data_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2192,7 +2272,7 @@ func (x *DonorEvent) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DonorEvent.ProtoReflect.Descriptor instead.
 func (*DonorEvent) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{26}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *DonorEvent) GetEvent() isDonorEvent_Event {
@@ -2267,7 +2347,7 @@ type MeetRequest struct {
 
 func (x *MeetRequest) Reset() {
 	*x = MeetRequest{}
-	mi := &file_distorch_v1_data_proto_msgTypes[27]
+	mi := &file_distorch_v1_data_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2279,7 +2359,7 @@ func (x *MeetRequest) String() string {
 func (*MeetRequest) ProtoMessage() {}
 
 func (x *MeetRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[27]
+	mi := &file_distorch_v1_data_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2292,7 +2372,7 @@ func (x *MeetRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MeetRequest.ProtoReflect.Descriptor instead.
 func (*MeetRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{27}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *MeetRequest) GetHello() *Hello {
@@ -2356,7 +2436,7 @@ type MeetResponse struct {
 
 func (x *MeetResponse) Reset() {
 	*x = MeetResponse{}
-	mi := &file_distorch_v1_data_proto_msgTypes[28]
+	mi := &file_distorch_v1_data_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2368,7 +2448,7 @@ func (x *MeetResponse) String() string {
 func (*MeetResponse) ProtoMessage() {}
 
 func (x *MeetResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[28]
+	mi := &file_distorch_v1_data_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2381,7 +2461,7 @@ func (x *MeetResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MeetResponse.ProtoReflect.Descriptor instead.
 func (*MeetResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{28}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *MeetResponse) GetHello() *Hello {
@@ -2417,7 +2497,7 @@ type MemberConditioning struct {
 
 func (x *MemberConditioning) Reset() {
 	*x = MemberConditioning{}
-	mi := &file_distorch_v1_data_proto_msgTypes[29]
+	mi := &file_distorch_v1_data_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2429,7 +2509,7 @@ func (x *MemberConditioning) String() string {
 func (*MemberConditioning) ProtoMessage() {}
 
 func (x *MemberConditioning) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[29]
+	mi := &file_distorch_v1_data_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2442,7 +2522,7 @@ func (x *MemberConditioning) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MemberConditioning.ProtoReflect.Descriptor instead.
 func (*MemberConditioning) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{29}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *MemberConditioning) GetRun() string {
@@ -2486,7 +2566,7 @@ type MemberForward struct {
 
 func (x *MemberForward) Reset() {
 	*x = MemberForward{}
-	mi := &file_distorch_v1_data_proto_msgTypes[30]
+	mi := &file_distorch_v1_data_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2498,7 +2578,7 @@ func (x *MemberForward) String() string {
 func (*MemberForward) ProtoMessage() {}
 
 func (x *MemberForward) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[30]
+	mi := &file_distorch_v1_data_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2511,7 +2591,7 @@ func (x *MemberForward) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MemberForward.ProtoReflect.Descriptor instead.
 func (*MemberForward) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{30}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *MemberForward) GetRun() string {
@@ -2591,7 +2671,7 @@ type MemberPart struct {
 
 func (x *MemberPart) Reset() {
 	*x = MemberPart{}
-	mi := &file_distorch_v1_data_proto_msgTypes[31]
+	mi := &file_distorch_v1_data_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2603,7 +2683,7 @@ func (x *MemberPart) String() string {
 func (*MemberPart) ProtoMessage() {}
 
 func (x *MemberPart) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[31]
+	mi := &file_distorch_v1_data_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2616,7 +2696,7 @@ func (x *MemberPart) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MemberPart.ProtoReflect.Descriptor instead.
 func (*MemberPart) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{31}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *MemberPart) GetMember() uint32 {
@@ -2666,7 +2746,7 @@ type MemberOpened struct {
 
 func (x *MemberOpened) Reset() {
 	*x = MemberOpened{}
-	mi := &file_distorch_v1_data_proto_msgTypes[32]
+	mi := &file_distorch_v1_data_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2678,7 +2758,7 @@ func (x *MemberOpened) String() string {
 func (*MemberOpened) ProtoMessage() {}
 
 func (x *MemberOpened) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[32]
+	mi := &file_distorch_v1_data_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2691,7 +2771,7 @@ func (x *MemberOpened) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MemberOpened.ProtoReflect.Descriptor instead.
 func (*MemberOpened) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{32}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *MemberOpened) GetKey() *RemoteKey {
@@ -2719,7 +2799,7 @@ type MemberDone struct {
 
 func (x *MemberDone) Reset() {
 	*x = MemberDone{}
-	mi := &file_distorch_v1_data_proto_msgTypes[33]
+	mi := &file_distorch_v1_data_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2731,7 +2811,7 @@ func (x *MemberDone) String() string {
 func (*MemberDone) ProtoMessage() {}
 
 func (x *MemberDone) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[33]
+	mi := &file_distorch_v1_data_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2744,7 +2824,7 @@ func (x *MemberDone) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MemberDone.ProtoReflect.Descriptor instead.
 func (*MemberDone) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{33}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *MemberDone) GetAttempt() uint64 {
@@ -2779,7 +2859,7 @@ type MemberFault struct {
 
 func (x *MemberFault) Reset() {
 	*x = MemberFault{}
-	mi := &file_distorch_v1_data_proto_msgTypes[34]
+	mi := &file_distorch_v1_data_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2791,7 +2871,7 @@ func (x *MemberFault) String() string {
 func (*MemberFault) ProtoMessage() {}
 
 func (x *MemberFault) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[34]
+	mi := &file_distorch_v1_data_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2804,7 +2884,7 @@ func (x *MemberFault) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MemberFault.ProtoReflect.Descriptor instead.
 func (*MemberFault) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{34}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *MemberFault) GetAttempt() uint64 {
@@ -2846,7 +2926,7 @@ type MeetCommand struct {
 
 func (x *MeetCommand) Reset() {
 	*x = MeetCommand{}
-	mi := &file_distorch_v1_data_proto_msgTypes[35]
+	mi := &file_distorch_v1_data_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2858,7 +2938,7 @@ func (x *MeetCommand) String() string {
 func (*MeetCommand) ProtoMessage() {}
 
 func (x *MeetCommand) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[35]
+	mi := &file_distorch_v1_data_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2871,7 +2951,7 @@ func (x *MeetCommand) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MeetCommand.ProtoReflect.Descriptor instead.
 func (*MeetCommand) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{35}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *MeetCommand) GetCommand() isMeetCommand_Command {
@@ -3007,7 +3087,7 @@ type MeetEvent struct {
 
 func (x *MeetEvent) Reset() {
 	*x = MeetEvent{}
-	mi := &file_distorch_v1_data_proto_msgTypes[36]
+	mi := &file_distorch_v1_data_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3019,7 +3099,7 @@ func (x *MeetEvent) String() string {
 func (*MeetEvent) ProtoMessage() {}
 
 func (x *MeetEvent) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[36]
+	mi := &file_distorch_v1_data_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3032,7 +3112,7 @@ func (x *MeetEvent) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MeetEvent.ProtoReflect.Descriptor instead.
 func (*MeetEvent) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{36}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *MeetEvent) GetEvent() isMeetEvent_Event {
@@ -3145,7 +3225,7 @@ type StageStatsRequest struct {
 
 func (x *StageStatsRequest) Reset() {
 	*x = StageStatsRequest{}
-	mi := &file_distorch_v1_data_proto_msgTypes[37]
+	mi := &file_distorch_v1_data_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3157,7 +3237,7 @@ func (x *StageStatsRequest) String() string {
 func (*StageStatsRequest) ProtoMessage() {}
 
 func (x *StageStatsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[37]
+	mi := &file_distorch_v1_data_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3170,7 +3250,7 @@ func (x *StageStatsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StageStatsRequest.ProtoReflect.Descriptor instead.
 func (*StageStatsRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{37}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *StageStatsRequest) GetDeploymentId() string {
@@ -3189,7 +3269,7 @@ type StageStatsResponse struct {
 
 func (x *StageStatsResponse) Reset() {
 	*x = StageStatsResponse{}
-	mi := &file_distorch_v1_data_proto_msgTypes[38]
+	mi := &file_distorch_v1_data_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3201,7 +3281,7 @@ func (x *StageStatsResponse) String() string {
 func (*StageStatsResponse) ProtoMessage() {}
 
 func (x *StageStatsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[38]
+	mi := &file_distorch_v1_data_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3214,7 +3294,7 @@ func (x *StageStatsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StageStatsResponse.ProtoReflect.Descriptor instead.
 func (*StageStatsResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{38}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *StageStatsResponse) GetStages() []*StageStats {
@@ -3237,7 +3317,7 @@ type ShareRequest struct {
 
 func (x *ShareRequest) Reset() {
 	*x = ShareRequest{}
-	mi := &file_distorch_v1_data_proto_msgTypes[39]
+	mi := &file_distorch_v1_data_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3249,7 +3329,7 @@ func (x *ShareRequest) String() string {
 func (*ShareRequest) ProtoMessage() {}
 
 func (x *ShareRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[39]
+	mi := &file_distorch_v1_data_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3262,7 +3342,7 @@ func (x *ShareRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShareRequest.ProtoReflect.Descriptor instead.
 func (*ShareRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{39}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *ShareRequest) GetModel() string {
@@ -3303,7 +3383,7 @@ type ShareResponse struct {
 
 func (x *ShareResponse) Reset() {
 	*x = ShareResponse{}
-	mi := &file_distorch_v1_data_proto_msgTypes[40]
+	mi := &file_distorch_v1_data_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3315,7 +3395,7 @@ func (x *ShareResponse) String() string {
 func (*ShareResponse) ProtoMessage() {}
 
 func (x *ShareResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[40]
+	mi := &file_distorch_v1_data_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3328,7 +3408,7 @@ func (x *ShareResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShareResponse.ProtoReflect.Descriptor instead.
 func (*ShareResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{40}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *ShareResponse) GetHello() *Hello {
@@ -3384,7 +3464,7 @@ type SharedFile struct {
 
 func (x *SharedFile) Reset() {
 	*x = SharedFile{}
-	mi := &file_distorch_v1_data_proto_msgTypes[41]
+	mi := &file_distorch_v1_data_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3396,7 +3476,7 @@ func (x *SharedFile) String() string {
 func (*SharedFile) ProtoMessage() {}
 
 func (x *SharedFile) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[41]
+	mi := &file_distorch_v1_data_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3409,7 +3489,7 @@ func (x *SharedFile) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SharedFile.ProtoReflect.Descriptor instead.
 func (*SharedFile) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{41}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *SharedFile) GetName() string {
@@ -3436,7 +3516,7 @@ type LookRequest struct {
 
 func (x *LookRequest) Reset() {
 	*x = LookRequest{}
-	mi := &file_distorch_v1_data_proto_msgTypes[42]
+	mi := &file_distorch_v1_data_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3448,7 +3528,7 @@ func (x *LookRequest) String() string {
 func (*LookRequest) ProtoMessage() {}
 
 func (x *LookRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[42]
+	mi := &file_distorch_v1_data_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3461,7 +3541,7 @@ func (x *LookRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LookRequest.ProtoReflect.Descriptor instead.
 func (*LookRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{42}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *LookRequest) GetNames() []string {
@@ -3482,7 +3562,7 @@ type LookResponse struct {
 
 func (x *LookResponse) Reset() {
 	*x = LookResponse{}
-	mi := &file_distorch_v1_data_proto_msgTypes[43]
+	mi := &file_distorch_v1_data_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3494,7 +3574,7 @@ func (x *LookResponse) String() string {
 func (*LookResponse) ProtoMessage() {}
 
 func (x *LookResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[43]
+	mi := &file_distorch_v1_data_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3507,7 +3587,7 @@ func (x *LookResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LookResponse.ProtoReflect.Descriptor instead.
 func (*LookResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{43}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *LookResponse) GetUnused() []*UnusedFile {
@@ -3526,7 +3606,7 @@ type ProbeRequest struct {
 
 func (x *ProbeRequest) Reset() {
 	*x = ProbeRequest{}
-	mi := &file_distorch_v1_data_proto_msgTypes[44]
+	mi := &file_distorch_v1_data_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3538,7 +3618,7 @@ func (x *ProbeRequest) String() string {
 func (*ProbeRequest) ProtoMessage() {}
 
 func (x *ProbeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[44]
+	mi := &file_distorch_v1_data_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3551,7 +3631,7 @@ func (x *ProbeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ProbeRequest.ProtoReflect.Descriptor instead.
 func (*ProbeRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{44}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *ProbeRequest) GetPayload() []byte {
@@ -3570,7 +3650,7 @@ type ProbeResponse struct {
 
 func (x *ProbeResponse) Reset() {
 	*x = ProbeResponse{}
-	mi := &file_distorch_v1_data_proto_msgTypes[45]
+	mi := &file_distorch_v1_data_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3582,7 +3662,7 @@ func (x *ProbeResponse) String() string {
 func (*ProbeResponse) ProtoMessage() {}
 
 func (x *ProbeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[45]
+	mi := &file_distorch_v1_data_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3595,7 +3675,7 @@ func (x *ProbeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ProbeResponse.ProtoReflect.Descriptor instead.
 func (*ProbeResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{45}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *ProbeResponse) GetBytes() uint64 {
@@ -3613,7 +3693,7 @@ type DonorCommand_Release struct {
 
 func (x *DonorCommand_Release) Reset() {
 	*x = DonorCommand_Release{}
-	mi := &file_distorch_v1_data_proto_msgTypes[50]
+	mi := &file_distorch_v1_data_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3625,7 +3705,7 @@ func (x *DonorCommand_Release) String() string {
 func (*DonorCommand_Release) ProtoMessage() {}
 
 func (x *DonorCommand_Release) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[50]
+	mi := &file_distorch_v1_data_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3638,7 +3718,7 @@ func (x *DonorCommand_Release) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DonorCommand_Release.ProtoReflect.Descriptor instead.
 func (*DonorCommand_Release) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{25, 0}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{26, 0}
 }
 
 type DonorEvent_Released struct {
@@ -3649,7 +3729,7 @@ type DonorEvent_Released struct {
 
 func (x *DonorEvent_Released) Reset() {
 	*x = DonorEvent_Released{}
-	mi := &file_distorch_v1_data_proto_msgTypes[51]
+	mi := &file_distorch_v1_data_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3661,7 +3741,7 @@ func (x *DonorEvent_Released) String() string {
 func (*DonorEvent_Released) ProtoMessage() {}
 
 func (x *DonorEvent_Released) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[51]
+	mi := &file_distorch_v1_data_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3674,7 +3754,7 @@ func (x *DonorEvent_Released) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DonorEvent_Released.ProtoReflect.Descriptor instead.
 func (*DonorEvent_Released) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{26, 0}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{27, 0}
 }
 
 var File_distorch_v1_data_proto protoreflect.FileDescriptor
@@ -3686,7 +3766,10 @@ const file_distorch_v1_data_proto_rawDesc = "" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n" +
 	"\x05dtype\x18\x02 \x01(\tR\x05dtype\x12\x14\n" +
 	"\x05shape\x18\x03 \x03(\x03R\x05shape\x12\x12\n" +
-	"\x04data\x18\x04 \x01(\fR\x04data\"\x84\x04\n" +
+	"\x04data\x18\x04 \x01(\fR\x04data\"5\n" +
+	"\tRecording\x12\x14\n" +
+	"\x05graph\x18\x01 \x01(\fR\x05graph\x12\x12\n" +
+	"\x04kept\x18\x02 \x03(\rR\x04kept\"\xbb\x04\n" +
 	"\x0fBeginRunRequest\x12\x1e\n" +
 	"\n" +
 	"deployment\x18\x01 \x01(\tR\n" +
@@ -3699,7 +3782,8 @@ const file_distorch_v1_data_proto_rawDesc = "" +
 	"\x05loras\x18\a \x03(\tR\x05loras\x12\x14\n" +
 	"\x05apart\x18\b \x01(\bR\x05apart\x12\x1b\n" +
 	"\thanded_on\x18\t \x01(\bR\bhandedOn\x12\x19\n" +
-	"\arelayed\x18\xc0\x02 \x01(\bR\arelayed\x1a7\n" +
+	"\arelayed\x18\xc0\x02 \x01(\bR\arelayed\x125\n" +
+	"\trecording\x18\x92\x04 \x01(\v2\x16.distorch.v1.RecordingR\trecording\x1a7\n" +
 	"\tDimsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\x03R\x05value:\x028\x01\x1a@\n" +
@@ -3777,16 +3861,18 @@ const file_distorch_v1_data_proto_rawDesc = "" +
 	"\x06branch\x18\x03 \x01(\rR\x06branch\x12\x18\n" +
 	"\aattempt\x18\x04 \x01(\rR\aattempt\x12\x1a\n" +
 	"\bsequence\x18\x05 \x01(\x04R\bsequence\x12\x12\n" +
-	"\x04slot\x18\x06 \x01(\rR\x04slot\"\x94\x01\n" +
+	"\x04slot\x18\x06 \x01(\rR\x04slot\"\xcb\x01\n" +
 	"\rBeginStageRun\x12\x10\n" +
 	"\x03run\x18\x01 \x01(\tR\x03run\x128\n" +
-	"\x04dims\x18\x02 \x03(\v2$.distorch.v1.BeginStageRun.DimsEntryR\x04dims\x1a7\n" +
+	"\x04dims\x18\x02 \x03(\v2$.distorch.v1.BeginStageRun.DimsEntryR\x04dims\x125\n" +
+	"\trecording\x18\x92\x04 \x01(\v2\x16.distorch.v1.RecordingR\trecording\x1a7\n" +
 	"\tDimsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\x03R\x05value:\x028\x01\"2\n" +
+	"\x05value\x18\x02 \x01(\x03R\x05value:\x028\x01\"M\n" +
 	"\bRunReady\x12\x10\n" +
 	"\x03run\x18\x01 \x01(\tR\x03run\x12\x14\n" +
-	"\x05error\x18\x02 \x01(\tR\x05error\"S\n" +
+	"\x05error\x18\x02 \x01(\tR\x05error\x12\x19\n" +
+	"\arefused\x18\x92\x04 \x01(\bR\arefused\"S\n" +
 	"\x11ConditioningReady\x12\x10\n" +
 	"\x03run\x18\x01 \x01(\tR\x03run\x12\x16\n" +
 	"\x06digest\x18\x02 \x01(\tR\x06digest\x12\x14\n" +
@@ -3808,14 +3894,14 @@ const file_distorch_v1_data_proto_rawDesc = "" +
 	"\n" +
 	"LostMember\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\tR\x04node\x12\x10\n" +
-	"\x03why\x18\x02 \x01(\tR\x03why\"\xdb\x02\n" +
+	"\x03why\x18\x02 \x01(\tR\x03why\"\xe8\x02\n" +
 	"\n" +
 	"StageFault\x120\n" +
 	"\aforward\x18\x01 \x01(\v2\x16.distorch.v1.ForwardIDR\aforward\x120\n" +
 	"\x04kind\x18\x02 \x01(\x0e2\x1c.distorch.v1.StageFault.KindR\x04kind\x12\x18\n" +
 	"\amessage\x18\x03 \x01(\tR\amessage\x12\x18\n" +
 	"\aculprit\x18\x04 \x01(\tR\aculprit\x12\x19\n" +
-	"\awitness\x18\xcc\x03 \x01(\tR\awitness\"\x99\x01\n" +
+	"\awitness\x18\xcc\x03 \x01(\tR\awitness\"\xa6\x01\n" +
 	"\x04Kind\x12\x14\n" +
 	"\x10KIND_UNSPECIFIED\x10\x00\x12\x18\n" +
 	"\x14CONDITIONING_MISSING\x10\x01\x12\x14\n" +
@@ -3825,7 +3911,8 @@ const file_distorch_v1_data_proto_rawDesc = "" +
 	"\x06ENGINE\x10\x04\x12\r\n" +
 	"\tCANCELLED\x10\x05\x12\x0f\n" +
 	"\vSTALE_EPOCH\x10\x06\x12\f\n" +
-	"\bDEADLINE\x10\a\"\xa2\x03\n" +
+	"\bDEADLINE\x10\a\x12\v\n" +
+	"\aREFUSED\x10\b\"\xa2\x03\n" +
 	"\n" +
 	"StageEvent\x129\n" +
 	"\battached\x18\x01 \x01(\v2\x1b.distorch.v1.AttachResponseH\x00R\battached\x129\n" +
@@ -3999,197 +4086,200 @@ func file_distorch_v1_data_proto_rawDescGZIP() []byte {
 }
 
 var file_distorch_v1_data_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_distorch_v1_data_proto_msgTypes = make([]protoimpl.MessageInfo, 52)
+var file_distorch_v1_data_proto_msgTypes = make([]protoimpl.MessageInfo, 53)
 var file_distorch_v1_data_proto_goTypes = []any{
 	(StageFault_Kind)(0),            // 0: distorch.v1.StageFault.Kind
 	(*Tensor)(nil),                  // 1: distorch.v1.Tensor
-	(*BeginRunRequest)(nil),         // 2: distorch.v1.BeginRunRequest
-	(*BeginRunResponse)(nil),        // 3: distorch.v1.BeginRunResponse
-	(*PutConditioningRequest)(nil),  // 4: distorch.v1.PutConditioningRequest
-	(*PutConditioningResponse)(nil), // 5: distorch.v1.PutConditioningResponse
-	(*ForwardRequest)(nil),          // 6: distorch.v1.ForwardRequest
-	(*StageTiming)(nil),             // 7: distorch.v1.StageTiming
-	(*ForwardResponse)(nil),         // 8: distorch.v1.ForwardResponse
-	(*EndRunRequest)(nil),           // 9: distorch.v1.EndRunRequest
-	(*EndRunResponse)(nil),          // 10: distorch.v1.EndRunResponse
-	(*RemoteKey)(nil),               // 11: distorch.v1.RemoteKey
-	(*Hello)(nil),                   // 12: distorch.v1.Hello
-	(*AttachRequest)(nil),           // 13: distorch.v1.AttachRequest
-	(*AttachResponse)(nil),          // 14: distorch.v1.AttachResponse
-	(*ForwardID)(nil),               // 15: distorch.v1.ForwardID
-	(*BeginStageRun)(nil),           // 16: distorch.v1.BeginStageRun
-	(*RunReady)(nil),                // 17: distorch.v1.RunReady
-	(*ConditioningReady)(nil),       // 18: distorch.v1.ConditioningReady
-	(*StageCommand)(nil),            // 19: distorch.v1.StageCommand
-	(*StageDone)(nil),               // 20: distorch.v1.StageDone
-	(*LostMember)(nil),              // 21: distorch.v1.LostMember
-	(*StageFault)(nil),              // 22: distorch.v1.StageFault
-	(*StageEvent)(nil),              // 23: distorch.v1.StageEvent
-	(*DonateRequest)(nil),           // 24: distorch.v1.DonateRequest
-	(*Donation)(nil),                // 25: distorch.v1.Donation
-	(*DonorCommand)(nil),            // 26: distorch.v1.DonorCommand
-	(*DonorEvent)(nil),              // 27: distorch.v1.DonorEvent
-	(*MeetRequest)(nil),             // 28: distorch.v1.MeetRequest
-	(*MeetResponse)(nil),            // 29: distorch.v1.MeetResponse
-	(*MemberConditioning)(nil),      // 30: distorch.v1.MemberConditioning
-	(*MemberForward)(nil),           // 31: distorch.v1.MemberForward
-	(*MemberPart)(nil),              // 32: distorch.v1.MemberPart
-	(*MemberOpened)(nil),            // 33: distorch.v1.MemberOpened
-	(*MemberDone)(nil),              // 34: distorch.v1.MemberDone
-	(*MemberFault)(nil),             // 35: distorch.v1.MemberFault
-	(*MeetCommand)(nil),             // 36: distorch.v1.MeetCommand
-	(*MeetEvent)(nil),               // 37: distorch.v1.MeetEvent
-	(*StageStatsRequest)(nil),       // 38: distorch.v1.StageStatsRequest
-	(*StageStatsResponse)(nil),      // 39: distorch.v1.StageStatsResponse
-	(*ShareRequest)(nil),            // 40: distorch.v1.ShareRequest
-	(*ShareResponse)(nil),           // 41: distorch.v1.ShareResponse
-	(*SharedFile)(nil),              // 42: distorch.v1.SharedFile
-	(*LookRequest)(nil),             // 43: distorch.v1.LookRequest
-	(*LookResponse)(nil),            // 44: distorch.v1.LookResponse
-	(*ProbeRequest)(nil),            // 45: distorch.v1.ProbeRequest
-	(*ProbeResponse)(nil),           // 46: distorch.v1.ProbeResponse
-	nil,                             // 47: distorch.v1.BeginRunRequest.DimsEntry
-	nil,                             // 48: distorch.v1.BeginRunRequest.LoraStrengthsEntry
-	nil,                             // 49: distorch.v1.ForwardRequest.LoraStrengthsEntry
-	nil,                             // 50: distorch.v1.BeginStageRun.DimsEntry
-	(*DonorCommand_Release)(nil),    // 51: distorch.v1.DonorCommand.Release
-	(*DonorEvent_Released)(nil),     // 52: distorch.v1.DonorEvent.Released
-	(*Plan)(nil),                    // 53: distorch.v1.Plan
-	(*durationpb.Duration)(nil),     // 54: google.protobuf.Duration
-	(*StageStats)(nil),              // 55: distorch.v1.StageStats
-	(*ContentBlock)(nil),            // 56: distorch.v1.ContentBlock
-	(*UnusedFile)(nil),              // 57: distorch.v1.UnusedFile
-	(*MeasureLinkRequest)(nil),      // 58: distorch.v1.MeasureLinkRequest
-	(*LendRequest)(nil),             // 59: distorch.v1.LendRequest
-	(*DiagnoseRequest)(nil),         // 60: distorch.v1.DiagnoseRequest
-	(*HashRequest)(nil),             // 61: distorch.v1.HashRequest
-	(*FetchRequest)(nil),            // 62: distorch.v1.FetchRequest
-	(*EventsRequest)(nil),           // 63: distorch.v1.EventsRequest
-	(*PeerLink)(nil),                // 64: distorch.v1.PeerLink
-	(*LendResponse)(nil),            // 65: distorch.v1.LendResponse
-	(*DiagnoseResponse)(nil),        // 66: distorch.v1.DiagnoseResponse
-	(*HashProgress)(nil),            // 67: distorch.v1.HashProgress
-	(*FetchProgress)(nil),           // 68: distorch.v1.FetchProgress
-	(*EventsResponse)(nil),          // 69: distorch.v1.EventsResponse
+	(*Recording)(nil),               // 2: distorch.v1.Recording
+	(*BeginRunRequest)(nil),         // 3: distorch.v1.BeginRunRequest
+	(*BeginRunResponse)(nil),        // 4: distorch.v1.BeginRunResponse
+	(*PutConditioningRequest)(nil),  // 5: distorch.v1.PutConditioningRequest
+	(*PutConditioningResponse)(nil), // 6: distorch.v1.PutConditioningResponse
+	(*ForwardRequest)(nil),          // 7: distorch.v1.ForwardRequest
+	(*StageTiming)(nil),             // 8: distorch.v1.StageTiming
+	(*ForwardResponse)(nil),         // 9: distorch.v1.ForwardResponse
+	(*EndRunRequest)(nil),           // 10: distorch.v1.EndRunRequest
+	(*EndRunResponse)(nil),          // 11: distorch.v1.EndRunResponse
+	(*RemoteKey)(nil),               // 12: distorch.v1.RemoteKey
+	(*Hello)(nil),                   // 13: distorch.v1.Hello
+	(*AttachRequest)(nil),           // 14: distorch.v1.AttachRequest
+	(*AttachResponse)(nil),          // 15: distorch.v1.AttachResponse
+	(*ForwardID)(nil),               // 16: distorch.v1.ForwardID
+	(*BeginStageRun)(nil),           // 17: distorch.v1.BeginStageRun
+	(*RunReady)(nil),                // 18: distorch.v1.RunReady
+	(*ConditioningReady)(nil),       // 19: distorch.v1.ConditioningReady
+	(*StageCommand)(nil),            // 20: distorch.v1.StageCommand
+	(*StageDone)(nil),               // 21: distorch.v1.StageDone
+	(*LostMember)(nil),              // 22: distorch.v1.LostMember
+	(*StageFault)(nil),              // 23: distorch.v1.StageFault
+	(*StageEvent)(nil),              // 24: distorch.v1.StageEvent
+	(*DonateRequest)(nil),           // 25: distorch.v1.DonateRequest
+	(*Donation)(nil),                // 26: distorch.v1.Donation
+	(*DonorCommand)(nil),            // 27: distorch.v1.DonorCommand
+	(*DonorEvent)(nil),              // 28: distorch.v1.DonorEvent
+	(*MeetRequest)(nil),             // 29: distorch.v1.MeetRequest
+	(*MeetResponse)(nil),            // 30: distorch.v1.MeetResponse
+	(*MemberConditioning)(nil),      // 31: distorch.v1.MemberConditioning
+	(*MemberForward)(nil),           // 32: distorch.v1.MemberForward
+	(*MemberPart)(nil),              // 33: distorch.v1.MemberPart
+	(*MemberOpened)(nil),            // 34: distorch.v1.MemberOpened
+	(*MemberDone)(nil),              // 35: distorch.v1.MemberDone
+	(*MemberFault)(nil),             // 36: distorch.v1.MemberFault
+	(*MeetCommand)(nil),             // 37: distorch.v1.MeetCommand
+	(*MeetEvent)(nil),               // 38: distorch.v1.MeetEvent
+	(*StageStatsRequest)(nil),       // 39: distorch.v1.StageStatsRequest
+	(*StageStatsResponse)(nil),      // 40: distorch.v1.StageStatsResponse
+	(*ShareRequest)(nil),            // 41: distorch.v1.ShareRequest
+	(*ShareResponse)(nil),           // 42: distorch.v1.ShareResponse
+	(*SharedFile)(nil),              // 43: distorch.v1.SharedFile
+	(*LookRequest)(nil),             // 44: distorch.v1.LookRequest
+	(*LookResponse)(nil),            // 45: distorch.v1.LookResponse
+	(*ProbeRequest)(nil),            // 46: distorch.v1.ProbeRequest
+	(*ProbeResponse)(nil),           // 47: distorch.v1.ProbeResponse
+	nil,                             // 48: distorch.v1.BeginRunRequest.DimsEntry
+	nil,                             // 49: distorch.v1.BeginRunRequest.LoraStrengthsEntry
+	nil,                             // 50: distorch.v1.ForwardRequest.LoraStrengthsEntry
+	nil,                             // 51: distorch.v1.BeginStageRun.DimsEntry
+	(*DonorCommand_Release)(nil),    // 52: distorch.v1.DonorCommand.Release
+	(*DonorEvent_Released)(nil),     // 53: distorch.v1.DonorEvent.Released
+	(*Plan)(nil),                    // 54: distorch.v1.Plan
+	(*durationpb.Duration)(nil),     // 55: google.protobuf.Duration
+	(*StageStats)(nil),              // 56: distorch.v1.StageStats
+	(*ContentBlock)(nil),            // 57: distorch.v1.ContentBlock
+	(*UnusedFile)(nil),              // 58: distorch.v1.UnusedFile
+	(*MeasureLinkRequest)(nil),      // 59: distorch.v1.MeasureLinkRequest
+	(*LendRequest)(nil),             // 60: distorch.v1.LendRequest
+	(*DiagnoseRequest)(nil),         // 61: distorch.v1.DiagnoseRequest
+	(*HashRequest)(nil),             // 62: distorch.v1.HashRequest
+	(*FetchRequest)(nil),            // 63: distorch.v1.FetchRequest
+	(*EventsRequest)(nil),           // 64: distorch.v1.EventsRequest
+	(*PeerLink)(nil),                // 65: distorch.v1.PeerLink
+	(*LendResponse)(nil),            // 66: distorch.v1.LendResponse
+	(*DiagnoseResponse)(nil),        // 67: distorch.v1.DiagnoseResponse
+	(*HashProgress)(nil),            // 68: distorch.v1.HashProgress
+	(*FetchProgress)(nil),           // 69: distorch.v1.FetchProgress
+	(*EventsResponse)(nil),          // 70: distorch.v1.EventsResponse
 }
 var file_distorch_v1_data_proto_depIdxs = []int32{
-	47, // 0: distorch.v1.BeginRunRequest.dims:type_name -> distorch.v1.BeginRunRequest.DimsEntry
-	48, // 1: distorch.v1.BeginRunRequest.lora_strengths:type_name -> distorch.v1.BeginRunRequest.LoraStrengthsEntry
-	53, // 2: distorch.v1.BeginRunResponse.plan:type_name -> distorch.v1.Plan
-	1,  // 3: distorch.v1.PutConditioningRequest.tensors:type_name -> distorch.v1.Tensor
-	1,  // 4: distorch.v1.ForwardRequest.tensors:type_name -> distorch.v1.Tensor
-	54, // 5: distorch.v1.ForwardRequest.deadline:type_name -> google.protobuf.Duration
-	49, // 6: distorch.v1.ForwardRequest.lora_strengths:type_name -> distorch.v1.ForwardRequest.LoraStrengthsEntry
-	54, // 7: distorch.v1.StageTiming.compute:type_name -> google.protobuf.Duration
-	54, // 8: distorch.v1.StageTiming.waiting:type_name -> google.protobuf.Duration
-	1,  // 9: distorch.v1.ForwardResponse.out:type_name -> distorch.v1.Tensor
-	7,  // 10: distorch.v1.ForwardResponse.stages:type_name -> distorch.v1.StageTiming
-	54, // 11: distorch.v1.ForwardResponse.total:type_name -> google.protobuf.Duration
-	54, // 12: distorch.v1.ForwardResponse.queued:type_name -> google.protobuf.Duration
-	53, // 13: distorch.v1.ForwardResponse.plan:type_name -> distorch.v1.Plan
-	55, // 14: distorch.v1.EndRunResponse.stages:type_name -> distorch.v1.StageStats
-	12, // 15: distorch.v1.AttachRequest.hello:type_name -> distorch.v1.Hello
-	11, // 16: distorch.v1.AttachRequest.outputs:type_name -> distorch.v1.RemoteKey
-	12, // 17: distorch.v1.AttachResponse.hello:type_name -> distorch.v1.Hello
-	11, // 18: distorch.v1.AttachResponse.slots:type_name -> distorch.v1.RemoteKey
-	50, // 19: distorch.v1.BeginStageRun.dims:type_name -> distorch.v1.BeginStageRun.DimsEntry
-	13, // 20: distorch.v1.StageCommand.attach:type_name -> distorch.v1.AttachRequest
-	16, // 21: distorch.v1.StageCommand.begin_run:type_name -> distorch.v1.BeginStageRun
-	4,  // 22: distorch.v1.StageCommand.conditioning:type_name -> distorch.v1.PutConditioningRequest
-	15, // 23: distorch.v1.StageCommand.cancel:type_name -> distorch.v1.ForwardID
-	15, // 24: distorch.v1.StageDone.forward:type_name -> distorch.v1.ForwardID
-	54, // 25: distorch.v1.StageDone.compute:type_name -> google.protobuf.Duration
-	54, // 26: distorch.v1.StageDone.waiting:type_name -> google.protobuf.Duration
-	21, // 27: distorch.v1.StageDone.lost:type_name -> distorch.v1.LostMember
-	15, // 28: distorch.v1.StageFault.forward:type_name -> distorch.v1.ForwardID
-	0,  // 29: distorch.v1.StageFault.kind:type_name -> distorch.v1.StageFault.Kind
-	14, // 30: distorch.v1.StageEvent.attached:type_name -> distorch.v1.AttachResponse
-	54, // 31: distorch.v1.StageEvent.heartbeat:type_name -> google.protobuf.Duration
-	17, // 32: distorch.v1.StageEvent.run_ready:type_name -> distorch.v1.RunReady
-	18, // 33: distorch.v1.StageEvent.conditioning_ready:type_name -> distorch.v1.ConditioningReady
-	20, // 34: distorch.v1.StageEvent.done:type_name -> distorch.v1.StageDone
-	22, // 35: distorch.v1.StageEvent.fault:type_name -> distorch.v1.StageFault
-	55, // 36: distorch.v1.StageEvent.stats:type_name -> distorch.v1.StageStats
-	12, // 37: distorch.v1.DonateRequest.hello:type_name -> distorch.v1.Hello
-	12, // 38: distorch.v1.Donation.hello:type_name -> distorch.v1.Hello
-	11, // 39: distorch.v1.Donation.key:type_name -> distorch.v1.RemoteKey
-	54, // 40: distorch.v1.Donation.keep:type_name -> google.protobuf.Duration
-	24, // 41: distorch.v1.DonorCommand.request:type_name -> distorch.v1.DonateRequest
-	54, // 42: distorch.v1.DonorCommand.heartbeat:type_name -> google.protobuf.Duration
-	51, // 43: distorch.v1.DonorCommand.release:type_name -> distorch.v1.DonorCommand.Release
-	25, // 44: distorch.v1.DonorEvent.granted:type_name -> distorch.v1.Donation
-	54, // 45: distorch.v1.DonorEvent.heartbeat:type_name -> google.protobuf.Duration
-	52, // 46: distorch.v1.DonorEvent.released:type_name -> distorch.v1.DonorEvent.Released
-	12, // 47: distorch.v1.MeetRequest.hello:type_name -> distorch.v1.Hello
-	12, // 48: distorch.v1.MeetResponse.hello:type_name -> distorch.v1.Hello
-	11, // 49: distorch.v1.MeetResponse.inputs:type_name -> distorch.v1.RemoteKey
-	32, // 50: distorch.v1.MemberForward.parts:type_name -> distorch.v1.MemberPart
-	11, // 51: distorch.v1.MemberPart.key:type_name -> distorch.v1.RemoteKey
-	11, // 52: distorch.v1.MemberOpened.key:type_name -> distorch.v1.RemoteKey
-	54, // 53: distorch.v1.MemberDone.compute:type_name -> google.protobuf.Duration
-	54, // 54: distorch.v1.MemberDone.waiting:type_name -> google.protobuf.Duration
-	28, // 55: distorch.v1.MeetCommand.request:type_name -> distorch.v1.MeetRequest
-	54, // 56: distorch.v1.MeetCommand.heartbeat:type_name -> google.protobuf.Duration
-	16, // 57: distorch.v1.MeetCommand.begin_run:type_name -> distorch.v1.BeginStageRun
-	30, // 58: distorch.v1.MeetCommand.conditioning:type_name -> distorch.v1.MemberConditioning
-	31, // 59: distorch.v1.MeetCommand.forward:type_name -> distorch.v1.MemberForward
-	29, // 60: distorch.v1.MeetEvent.met:type_name -> distorch.v1.MeetResponse
-	54, // 61: distorch.v1.MeetEvent.heartbeat:type_name -> google.protobuf.Duration
-	17, // 62: distorch.v1.MeetEvent.run_ready:type_name -> distorch.v1.RunReady
-	33, // 63: distorch.v1.MeetEvent.opened:type_name -> distorch.v1.MemberOpened
-	34, // 64: distorch.v1.MeetEvent.done:type_name -> distorch.v1.MemberDone
-	35, // 65: distorch.v1.MeetEvent.fault:type_name -> distorch.v1.MemberFault
-	55, // 66: distorch.v1.StageStatsResponse.stages:type_name -> distorch.v1.StageStats
-	12, // 67: distorch.v1.ShareResponse.hello:type_name -> distorch.v1.Hello
-	42, // 68: distorch.v1.ShareResponse.files:type_name -> distorch.v1.SharedFile
-	56, // 69: distorch.v1.ShareResponse.blocks:type_name -> distorch.v1.ContentBlock
-	11, // 70: distorch.v1.SharedFile.key:type_name -> distorch.v1.RemoteKey
-	57, // 71: distorch.v1.LookResponse.unused:type_name -> distorch.v1.UnusedFile
-	2,  // 72: distorch.v1.Endpoint.BeginRun:input_type -> distorch.v1.BeginRunRequest
-	4,  // 73: distorch.v1.Endpoint.PutConditioning:input_type -> distorch.v1.PutConditioningRequest
-	6,  // 74: distorch.v1.Endpoint.Forward:input_type -> distorch.v1.ForwardRequest
-	9,  // 75: distorch.v1.Endpoint.EndRun:input_type -> distorch.v1.EndRunRequest
-	38, // 76: distorch.v1.StageService.Stats:input_type -> distorch.v1.StageStatsRequest
-	19, // 77: distorch.v1.StageService.Drive:input_type -> distorch.v1.StageCommand
-	13, // 78: distorch.v1.StageService.Attach:input_type -> distorch.v1.AttachRequest
-	58, // 79: distorch.v1.StageService.MeasureLink:input_type -> distorch.v1.MeasureLinkRequest
-	26, // 80: distorch.v1.StageService.Donate:input_type -> distorch.v1.DonorCommand
-	36, // 81: distorch.v1.StageService.Meet:input_type -> distorch.v1.MeetCommand
-	59, // 82: distorch.v1.StageService.Lend:input_type -> distorch.v1.LendRequest
-	60, // 83: distorch.v1.NodeService.Diagnose:input_type -> distorch.v1.DiagnoseRequest
-	61, // 84: distorch.v1.NodeService.Hash:input_type -> distorch.v1.HashRequest
-	43, // 85: distorch.v1.NodeService.Look:input_type -> distorch.v1.LookRequest
-	40, // 86: distorch.v1.NodeService.Share:input_type -> distorch.v1.ShareRequest
-	62, // 87: distorch.v1.NodeService.Fetch:input_type -> distorch.v1.FetchRequest
-	63, // 88: distorch.v1.NodeService.Events:input_type -> distorch.v1.EventsRequest
-	45, // 89: distorch.v1.Bulk.Write:input_type -> distorch.v1.ProbeRequest
-	45, // 90: distorch.v1.Bulk.Read:input_type -> distorch.v1.ProbeRequest
-	45, // 91: distorch.v1.Bulk.Probe:input_type -> distorch.v1.ProbeRequest
-	3,  // 92: distorch.v1.Endpoint.BeginRun:output_type -> distorch.v1.BeginRunResponse
-	5,  // 93: distorch.v1.Endpoint.PutConditioning:output_type -> distorch.v1.PutConditioningResponse
-	8,  // 94: distorch.v1.Endpoint.Forward:output_type -> distorch.v1.ForwardResponse
-	10, // 95: distorch.v1.Endpoint.EndRun:output_type -> distorch.v1.EndRunResponse
-	39, // 96: distorch.v1.StageService.Stats:output_type -> distorch.v1.StageStatsResponse
-	23, // 97: distorch.v1.StageService.Drive:output_type -> distorch.v1.StageEvent
-	14, // 98: distorch.v1.StageService.Attach:output_type -> distorch.v1.AttachResponse
-	64, // 99: distorch.v1.StageService.MeasureLink:output_type -> distorch.v1.PeerLink
-	27, // 100: distorch.v1.StageService.Donate:output_type -> distorch.v1.DonorEvent
-	37, // 101: distorch.v1.StageService.Meet:output_type -> distorch.v1.MeetEvent
-	65, // 102: distorch.v1.StageService.Lend:output_type -> distorch.v1.LendResponse
-	66, // 103: distorch.v1.NodeService.Diagnose:output_type -> distorch.v1.DiagnoseResponse
-	67, // 104: distorch.v1.NodeService.Hash:output_type -> distorch.v1.HashProgress
-	44, // 105: distorch.v1.NodeService.Look:output_type -> distorch.v1.LookResponse
-	41, // 106: distorch.v1.NodeService.Share:output_type -> distorch.v1.ShareResponse
-	68, // 107: distorch.v1.NodeService.Fetch:output_type -> distorch.v1.FetchProgress
-	69, // 108: distorch.v1.NodeService.Events:output_type -> distorch.v1.EventsResponse
-	46, // 109: distorch.v1.Bulk.Write:output_type -> distorch.v1.ProbeResponse
-	46, // 110: distorch.v1.Bulk.Read:output_type -> distorch.v1.ProbeResponse
-	46, // 111: distorch.v1.Bulk.Probe:output_type -> distorch.v1.ProbeResponse
-	92, // [92:112] is the sub-list for method output_type
-	72, // [72:92] is the sub-list for method input_type
-	72, // [72:72] is the sub-list for extension type_name
-	72, // [72:72] is the sub-list for extension extendee
-	0,  // [0:72] is the sub-list for field type_name
+	48, // 0: distorch.v1.BeginRunRequest.dims:type_name -> distorch.v1.BeginRunRequest.DimsEntry
+	49, // 1: distorch.v1.BeginRunRequest.lora_strengths:type_name -> distorch.v1.BeginRunRequest.LoraStrengthsEntry
+	2,  // 2: distorch.v1.BeginRunRequest.recording:type_name -> distorch.v1.Recording
+	54, // 3: distorch.v1.BeginRunResponse.plan:type_name -> distorch.v1.Plan
+	1,  // 4: distorch.v1.PutConditioningRequest.tensors:type_name -> distorch.v1.Tensor
+	1,  // 5: distorch.v1.ForwardRequest.tensors:type_name -> distorch.v1.Tensor
+	55, // 6: distorch.v1.ForwardRequest.deadline:type_name -> google.protobuf.Duration
+	50, // 7: distorch.v1.ForwardRequest.lora_strengths:type_name -> distorch.v1.ForwardRequest.LoraStrengthsEntry
+	55, // 8: distorch.v1.StageTiming.compute:type_name -> google.protobuf.Duration
+	55, // 9: distorch.v1.StageTiming.waiting:type_name -> google.protobuf.Duration
+	1,  // 10: distorch.v1.ForwardResponse.out:type_name -> distorch.v1.Tensor
+	8,  // 11: distorch.v1.ForwardResponse.stages:type_name -> distorch.v1.StageTiming
+	55, // 12: distorch.v1.ForwardResponse.total:type_name -> google.protobuf.Duration
+	55, // 13: distorch.v1.ForwardResponse.queued:type_name -> google.protobuf.Duration
+	54, // 14: distorch.v1.ForwardResponse.plan:type_name -> distorch.v1.Plan
+	56, // 15: distorch.v1.EndRunResponse.stages:type_name -> distorch.v1.StageStats
+	13, // 16: distorch.v1.AttachRequest.hello:type_name -> distorch.v1.Hello
+	12, // 17: distorch.v1.AttachRequest.outputs:type_name -> distorch.v1.RemoteKey
+	13, // 18: distorch.v1.AttachResponse.hello:type_name -> distorch.v1.Hello
+	12, // 19: distorch.v1.AttachResponse.slots:type_name -> distorch.v1.RemoteKey
+	51, // 20: distorch.v1.BeginStageRun.dims:type_name -> distorch.v1.BeginStageRun.DimsEntry
+	2,  // 21: distorch.v1.BeginStageRun.recording:type_name -> distorch.v1.Recording
+	14, // 22: distorch.v1.StageCommand.attach:type_name -> distorch.v1.AttachRequest
+	17, // 23: distorch.v1.StageCommand.begin_run:type_name -> distorch.v1.BeginStageRun
+	5,  // 24: distorch.v1.StageCommand.conditioning:type_name -> distorch.v1.PutConditioningRequest
+	16, // 25: distorch.v1.StageCommand.cancel:type_name -> distorch.v1.ForwardID
+	16, // 26: distorch.v1.StageDone.forward:type_name -> distorch.v1.ForwardID
+	55, // 27: distorch.v1.StageDone.compute:type_name -> google.protobuf.Duration
+	55, // 28: distorch.v1.StageDone.waiting:type_name -> google.protobuf.Duration
+	22, // 29: distorch.v1.StageDone.lost:type_name -> distorch.v1.LostMember
+	16, // 30: distorch.v1.StageFault.forward:type_name -> distorch.v1.ForwardID
+	0,  // 31: distorch.v1.StageFault.kind:type_name -> distorch.v1.StageFault.Kind
+	15, // 32: distorch.v1.StageEvent.attached:type_name -> distorch.v1.AttachResponse
+	55, // 33: distorch.v1.StageEvent.heartbeat:type_name -> google.protobuf.Duration
+	18, // 34: distorch.v1.StageEvent.run_ready:type_name -> distorch.v1.RunReady
+	19, // 35: distorch.v1.StageEvent.conditioning_ready:type_name -> distorch.v1.ConditioningReady
+	21, // 36: distorch.v1.StageEvent.done:type_name -> distorch.v1.StageDone
+	23, // 37: distorch.v1.StageEvent.fault:type_name -> distorch.v1.StageFault
+	56, // 38: distorch.v1.StageEvent.stats:type_name -> distorch.v1.StageStats
+	13, // 39: distorch.v1.DonateRequest.hello:type_name -> distorch.v1.Hello
+	13, // 40: distorch.v1.Donation.hello:type_name -> distorch.v1.Hello
+	12, // 41: distorch.v1.Donation.key:type_name -> distorch.v1.RemoteKey
+	55, // 42: distorch.v1.Donation.keep:type_name -> google.protobuf.Duration
+	25, // 43: distorch.v1.DonorCommand.request:type_name -> distorch.v1.DonateRequest
+	55, // 44: distorch.v1.DonorCommand.heartbeat:type_name -> google.protobuf.Duration
+	52, // 45: distorch.v1.DonorCommand.release:type_name -> distorch.v1.DonorCommand.Release
+	26, // 46: distorch.v1.DonorEvent.granted:type_name -> distorch.v1.Donation
+	55, // 47: distorch.v1.DonorEvent.heartbeat:type_name -> google.protobuf.Duration
+	53, // 48: distorch.v1.DonorEvent.released:type_name -> distorch.v1.DonorEvent.Released
+	13, // 49: distorch.v1.MeetRequest.hello:type_name -> distorch.v1.Hello
+	13, // 50: distorch.v1.MeetResponse.hello:type_name -> distorch.v1.Hello
+	12, // 51: distorch.v1.MeetResponse.inputs:type_name -> distorch.v1.RemoteKey
+	33, // 52: distorch.v1.MemberForward.parts:type_name -> distorch.v1.MemberPart
+	12, // 53: distorch.v1.MemberPart.key:type_name -> distorch.v1.RemoteKey
+	12, // 54: distorch.v1.MemberOpened.key:type_name -> distorch.v1.RemoteKey
+	55, // 55: distorch.v1.MemberDone.compute:type_name -> google.protobuf.Duration
+	55, // 56: distorch.v1.MemberDone.waiting:type_name -> google.protobuf.Duration
+	29, // 57: distorch.v1.MeetCommand.request:type_name -> distorch.v1.MeetRequest
+	55, // 58: distorch.v1.MeetCommand.heartbeat:type_name -> google.protobuf.Duration
+	17, // 59: distorch.v1.MeetCommand.begin_run:type_name -> distorch.v1.BeginStageRun
+	31, // 60: distorch.v1.MeetCommand.conditioning:type_name -> distorch.v1.MemberConditioning
+	32, // 61: distorch.v1.MeetCommand.forward:type_name -> distorch.v1.MemberForward
+	30, // 62: distorch.v1.MeetEvent.met:type_name -> distorch.v1.MeetResponse
+	55, // 63: distorch.v1.MeetEvent.heartbeat:type_name -> google.protobuf.Duration
+	18, // 64: distorch.v1.MeetEvent.run_ready:type_name -> distorch.v1.RunReady
+	34, // 65: distorch.v1.MeetEvent.opened:type_name -> distorch.v1.MemberOpened
+	35, // 66: distorch.v1.MeetEvent.done:type_name -> distorch.v1.MemberDone
+	36, // 67: distorch.v1.MeetEvent.fault:type_name -> distorch.v1.MemberFault
+	56, // 68: distorch.v1.StageStatsResponse.stages:type_name -> distorch.v1.StageStats
+	13, // 69: distorch.v1.ShareResponse.hello:type_name -> distorch.v1.Hello
+	43, // 70: distorch.v1.ShareResponse.files:type_name -> distorch.v1.SharedFile
+	57, // 71: distorch.v1.ShareResponse.blocks:type_name -> distorch.v1.ContentBlock
+	12, // 72: distorch.v1.SharedFile.key:type_name -> distorch.v1.RemoteKey
+	58, // 73: distorch.v1.LookResponse.unused:type_name -> distorch.v1.UnusedFile
+	3,  // 74: distorch.v1.Endpoint.BeginRun:input_type -> distorch.v1.BeginRunRequest
+	5,  // 75: distorch.v1.Endpoint.PutConditioning:input_type -> distorch.v1.PutConditioningRequest
+	7,  // 76: distorch.v1.Endpoint.Forward:input_type -> distorch.v1.ForwardRequest
+	10, // 77: distorch.v1.Endpoint.EndRun:input_type -> distorch.v1.EndRunRequest
+	39, // 78: distorch.v1.StageService.Stats:input_type -> distorch.v1.StageStatsRequest
+	20, // 79: distorch.v1.StageService.Drive:input_type -> distorch.v1.StageCommand
+	14, // 80: distorch.v1.StageService.Attach:input_type -> distorch.v1.AttachRequest
+	59, // 81: distorch.v1.StageService.MeasureLink:input_type -> distorch.v1.MeasureLinkRequest
+	27, // 82: distorch.v1.StageService.Donate:input_type -> distorch.v1.DonorCommand
+	37, // 83: distorch.v1.StageService.Meet:input_type -> distorch.v1.MeetCommand
+	60, // 84: distorch.v1.StageService.Lend:input_type -> distorch.v1.LendRequest
+	61, // 85: distorch.v1.NodeService.Diagnose:input_type -> distorch.v1.DiagnoseRequest
+	62, // 86: distorch.v1.NodeService.Hash:input_type -> distorch.v1.HashRequest
+	44, // 87: distorch.v1.NodeService.Look:input_type -> distorch.v1.LookRequest
+	41, // 88: distorch.v1.NodeService.Share:input_type -> distorch.v1.ShareRequest
+	63, // 89: distorch.v1.NodeService.Fetch:input_type -> distorch.v1.FetchRequest
+	64, // 90: distorch.v1.NodeService.Events:input_type -> distorch.v1.EventsRequest
+	46, // 91: distorch.v1.Bulk.Write:input_type -> distorch.v1.ProbeRequest
+	46, // 92: distorch.v1.Bulk.Read:input_type -> distorch.v1.ProbeRequest
+	46, // 93: distorch.v1.Bulk.Probe:input_type -> distorch.v1.ProbeRequest
+	4,  // 94: distorch.v1.Endpoint.BeginRun:output_type -> distorch.v1.BeginRunResponse
+	6,  // 95: distorch.v1.Endpoint.PutConditioning:output_type -> distorch.v1.PutConditioningResponse
+	9,  // 96: distorch.v1.Endpoint.Forward:output_type -> distorch.v1.ForwardResponse
+	11, // 97: distorch.v1.Endpoint.EndRun:output_type -> distorch.v1.EndRunResponse
+	40, // 98: distorch.v1.StageService.Stats:output_type -> distorch.v1.StageStatsResponse
+	24, // 99: distorch.v1.StageService.Drive:output_type -> distorch.v1.StageEvent
+	15, // 100: distorch.v1.StageService.Attach:output_type -> distorch.v1.AttachResponse
+	65, // 101: distorch.v1.StageService.MeasureLink:output_type -> distorch.v1.PeerLink
+	28, // 102: distorch.v1.StageService.Donate:output_type -> distorch.v1.DonorEvent
+	38, // 103: distorch.v1.StageService.Meet:output_type -> distorch.v1.MeetEvent
+	66, // 104: distorch.v1.StageService.Lend:output_type -> distorch.v1.LendResponse
+	67, // 105: distorch.v1.NodeService.Diagnose:output_type -> distorch.v1.DiagnoseResponse
+	68, // 106: distorch.v1.NodeService.Hash:output_type -> distorch.v1.HashProgress
+	45, // 107: distorch.v1.NodeService.Look:output_type -> distorch.v1.LookResponse
+	42, // 108: distorch.v1.NodeService.Share:output_type -> distorch.v1.ShareResponse
+	69, // 109: distorch.v1.NodeService.Fetch:output_type -> distorch.v1.FetchProgress
+	70, // 110: distorch.v1.NodeService.Events:output_type -> distorch.v1.EventsResponse
+	47, // 111: distorch.v1.Bulk.Write:output_type -> distorch.v1.ProbeResponse
+	47, // 112: distorch.v1.Bulk.Read:output_type -> distorch.v1.ProbeResponse
+	47, // 113: distorch.v1.Bulk.Probe:output_type -> distorch.v1.ProbeResponse
+	94, // [94:114] is the sub-list for method output_type
+	74, // [74:94] is the sub-list for method input_type
+	74, // [74:74] is the sub-list for extension type_name
+	74, // [74:74] is the sub-list for extension extendee
+	0,  // [0:74] is the sub-list for field type_name
 }
 
 func init() { file_distorch_v1_data_proto_init() }
@@ -4198,14 +4288,14 @@ func file_distorch_v1_data_proto_init() {
 		return
 	}
 	file_distorch_v1_control_proto_init()
-	file_distorch_v1_data_proto_msgTypes[18].OneofWrappers = []any{
+	file_distorch_v1_data_proto_msgTypes[19].OneofWrappers = []any{
 		(*StageCommand_Attach)(nil),
 		(*StageCommand_BeginRun)(nil),
 		(*StageCommand_Conditioning)(nil),
 		(*StageCommand_Cancel)(nil),
 		(*StageCommand_EndRun)(nil),
 	}
-	file_distorch_v1_data_proto_msgTypes[22].OneofWrappers = []any{
+	file_distorch_v1_data_proto_msgTypes[23].OneofWrappers = []any{
 		(*StageEvent_Attached)(nil),
 		(*StageEvent_Heartbeat)(nil),
 		(*StageEvent_RunReady)(nil),
@@ -4214,17 +4304,17 @@ func file_distorch_v1_data_proto_init() {
 		(*StageEvent_Fault)(nil),
 		(*StageEvent_Stats)(nil),
 	}
-	file_distorch_v1_data_proto_msgTypes[25].OneofWrappers = []any{
+	file_distorch_v1_data_proto_msgTypes[26].OneofWrappers = []any{
 		(*DonorCommand_Request)(nil),
 		(*DonorCommand_Heartbeat)(nil),
 		(*DonorCommand_Release_)(nil),
 	}
-	file_distorch_v1_data_proto_msgTypes[26].OneofWrappers = []any{
+	file_distorch_v1_data_proto_msgTypes[27].OneofWrappers = []any{
 		(*DonorEvent_Granted)(nil),
 		(*DonorEvent_Heartbeat)(nil),
 		(*DonorEvent_Released_)(nil),
 	}
-	file_distorch_v1_data_proto_msgTypes[35].OneofWrappers = []any{
+	file_distorch_v1_data_proto_msgTypes[36].OneofWrappers = []any{
 		(*MeetCommand_Request)(nil),
 		(*MeetCommand_Heartbeat)(nil),
 		(*MeetCommand_BeginRun)(nil),
@@ -4233,7 +4323,7 @@ func file_distorch_v1_data_proto_init() {
 		(*MeetCommand_Cancel)(nil),
 		(*MeetCommand_EndRun)(nil),
 	}
-	file_distorch_v1_data_proto_msgTypes[36].OneofWrappers = []any{
+	file_distorch_v1_data_proto_msgTypes[37].OneofWrappers = []any{
 		(*MeetEvent_Met)(nil),
 		(*MeetEvent_Heartbeat)(nil),
 		(*MeetEvent_RunReady)(nil),
@@ -4247,7 +4337,7 @@ func file_distorch_v1_data_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_distorch_v1_data_proto_rawDesc), len(file_distorch_v1_data_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   52,
+			NumMessages:   53,
 			NumExtensions: 0,
 			NumServices:   4,
 		},
