@@ -37,12 +37,13 @@ var arrows = map[string][]string{
 	"internal":                    {},
 	"internal/event/wire":         {"internal/event", "proto"},
 	"internal/linear":             {"model"},
+	"internal/recording":          {"model"},
 	"internal/trial":              {"agent/calibration", "agent/device", "agent/engine", "model"},
 	"internal/planner":            {"model", "placement"},
 }
 
 // everywhere may be imported by any package.
-var everywhere = []string{"internal/backoff", "internal/bytesize", "internal/comfyinstall", "internal/digestdir", "internal/edits", "internal/event", "internal/filecache", "internal/home", "internal/kernels", "internal/linear", "internal/longlock", "internal/network", "internal/nodename", "internal/plaintext", "internal/pyinstall", "internal/svg", "internal/wholefile"}
+var everywhere = []string{"internal/backoff", "internal/bytesize", "internal/comfyinstall", "internal/digestdir", "internal/edits", "internal/event", "internal/filecache", "internal/home", "internal/kernels", "internal/linear", "internal/longlock", "internal/network", "internal/nodename", "internal/plaintext", "internal/pyinstall", "internal/recording", "internal/svg", "internal/wholefile"}
 
 // inTests may be imported by tests besides.
 var inTests = []string{"bench/clusters", "internal/comfyworker", "internal/memnet", "internal/netns"}

@@ -67,6 +67,8 @@ type Node struct {
 	Out     []ValueID
 	Weights []WeightID
 	Attrs   Attrs
+	// Recorded is set for OpRecorded, and nil for all other operations.
+	Recorded *Recorded
 }
 
 // TapLayout says how a tap's elements lie compared with its values.

@@ -64,6 +64,11 @@ func (s *Segment) int8(groups []byte) *Segment {
 // int8 codes, by its group (Step.Int8); 0 for the others.
 func (s *Segment) Int8Weights() []int {
 	out := make([]int, len(s.Weights))
+	if r := s.Recorded(); r != nil {
+		for i, w := range r.Weights {
+			out[i] = w.Int8
+		}
+	}
 	for i := range s.Steps {
 		if st := &s.Steps[i]; st.Int8 > 0 {
 			out[st.Weights[0]] = st.Int8
@@ -75,6 +80,14 @@ func (s *Segment) Int8Weights() []int {
 // Int8FLOPs is the part of Cost.LinearFLOPs that is done in integers.
 func (s *Segment) Int8FLOPs() int64 {
 	sum := int64(0)
+	if r := s.Recorded(); r != nil {
+		for i, w := range r.Weights {
+			if w.Int8 > 0 {
+				n, _ := product(2*w.Rows, s.Weights[i].Shape) // the graph's FLOPs are bounded
+				sum += n
+			}
+		}
+	}
 	for i := range s.Steps {
 		if st := &s.Steps[i]; st.Int8 > 0 {
 			n, _ := product(2, s.Values[st.In[0]].Shape, s.Weights[st.Weights[0]].Shape[:1]) // count has found that it fits

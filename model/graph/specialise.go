@@ -4,6 +4,7 @@
 package graph
 
 import (
+	"errors"
 	"fmt"
 	"math/bits"
 	"slices"
@@ -45,6 +46,9 @@ func (p *Program) Within(request Dims) (*Program, error) {
 func specialise(m *Model, free Dims, compute tensor.DType, bound *Program, keep bool) (*Program, error) {
 	if compute != tensor.F32 && compute != tensor.BF16 && compute != tensor.F16 {
 		return nil, fmt.Errorf("compute dtype %v: must be F32, BF16 or F16", compute)
+	}
+	if m.IsRecorded() {
+		return specialiseRecorded(m, compute)
 	}
 	whole := m
 	m, free, err := m.left(free)
@@ -264,6 +268,9 @@ func (s *Segment) count() error {
 }
 
 func (s *Segment) countStep(st *Step, c *Cost) error {
+	if r := st.Recorded; r != nil {
+		return errors.Join(addTo(&c.LinearFLOPs, r.Cost.LinearFLOPs), addTo(&c.AttentionFLOPs, r.Cost.AttentionFLOPs), addTo(&c.MovedBytes, r.Cost.MovedBytes))
+	}
 	if count := operations[st.Op].cost; count != nil {
 		return count(s, st, c)
 	}
