@@ -353,7 +353,9 @@ class Target:
         self._failed_since = (self._failed_since or time.monotonic()) if state == "failed" else None
         if state == "infeasible" or self._failed_since and time.monotonic() - self._failed_since >= FAILED_SECONDS:
             raise ClusterError(
-                f"deployment {self.part} is {state}: {message or 'the coordinator gives no reason'}", "conflict"
+                f"deployment {self.part} is {state}: {message or 'the coordinator gives no reason'}",
+                "conflict",
+                {"feasible": False} if state == "infeasible" else None,
             )
         if state != "ready":
             self._report(f"deployment {self.part} is {state}" + (f": {message}" if message else ""))

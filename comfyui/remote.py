@@ -381,35 +381,10 @@ class RemoteModel(torch.nn.Module):
         return clusters.grown(words, least)
 
     def _gather(self, rows, loras, run) -> list[list[torch.Tensor]]:
-        """Runs the forwards together; ends all of them when one fails or the user interrupts."""
+        """Runs the forwards together."""
         client = self.target.cluster.client()
         forwards = [Forward(self, client, row, loras, run) for row in rows]
-        futures = [client.threads.submit(f.run) for f in forwards]
-        stop = self.interrupts.stop
-        lookout = late.Lookout(client, self.target, run.seconds / max(1, run.forwards))
-        run.outcome.count_in_flight(len(rows))
-        try:
-            while True:
-                lookout.look()
-                done, waiting = concurrent.futures.wait(futures, POLL_SECONDS, concurrent.futures.FIRST_EXCEPTION)
-                for f in done:
-                    f.result()
-                if not waiting:
-                    return [f.result() for f in futures]
-                if stop is None:
-                    comfy.model_management.throw_exception_if_processing_interrupted()
-                elif stop.is_set():
-                    raise Cancelled("cancelled", "canceled")
-                overdue = [f for f in forwards if f.end is not None and time.monotonic() > f.end]
-                if overdue:
-                    raise overdue[0].named(ClusterError("no answer within the deadline", "deadline"))
-        except BaseException:
-            for f in forwards:
-                f.call.cancel()
-            raise
-        finally:
-            run.outcome.count_in_flight(-len(rows))
-            lookout.over(run.news(), run.notices)
+        return gather(forwards, [client.threads.submit(f.run) for f in forwards], self.interrupts.stop)
 
     def conditioning(self, row: "Row") -> tuple[str, dict]:
         """Digest of a row's conditioning. ComfyUI makes these tensors anew for each step
@@ -450,12 +425,12 @@ class Row:
         return [p.reshape(t.shape) for p, t in zip(out.reshape(-1).split([t.numel() for t in latents]), latents)]
 
 
-class Forward:
-    """One forward on its way."""
+class Request:
+    """One forward on its way, with its retries. Subclasses define _prepare, _ask and _read."""
 
-    def __init__(self, model: RemoteModel, client, row: Row, loras, run: Run):
-        self.model, self.client, self.row, self.loras, self.of = model, client, row, loras, run
-        self.step, self.branch = run.place(row.cond, row.condition, row.index)
+    def __init__(self, target, client, run: Run, place: tuple[int, int]):
+        self.target, self.client, self.of = target, client, run
+        self.step, self.branch = place
         self.call = Call()
         self.end = None  # when its answer is overdue, once it was sent
 
@@ -471,87 +446,158 @@ class Forward:
 
     def named(self, e: ClusterError) -> ClusterError:
         """The error with the deployment and the step, and a way out where it has none."""
-        if WITHOUT_GUIDANCE in str(e):  # an older coordinator or agent does not know the word
-            e = ClusterError(
-                f"a PC of the cluster cannot disable guidance ({e}); install this node pack's version of distorch on every PC, or remove Flux Disable Guidance",
-                "unsupported",
-            )
         out = (
             "; queue the prompt again"
             if isinstance(e, Unreachable) or e.code in ("unavailable", "deadline", "internal")
             else ""
         )
-        return ClusterError(
-            f"distorch, deployment {self.model.target.part}, step {self.step + 1}: {e}{out}", e.code, e.details
-        )
+        return ClusterError(f"distorch, deployment {self.target.part}, step {self.step + 1}: {e}{out}", e.code, e.details)
 
     def _run(self) -> list[torch.Tensor]:
-        target, repeats, begin = self.model.target, 0, time.monotonic()
+        repeats, begin = 0, time.monotonic()
         while True:
-            name = target.ready(self.model.need(self.row, self.of.least), self.call, self.of.id, self.of.wanted)
-            self.of.notify(target.notices)
-            digest_, held = self.model.conditioning(self.row) if self.row.conditions else ("", {})
-            if digest_:
-                self.client.blob(digest_, lambda: wire.pack(held), self.call)
-            for d, r in self.loras:
-                self.client.blob(d, r.bytes, self.call)
+            self.end = None  # waiting for a deployment has no deadline
+            name = self._prepare()
             try:
-                return self._ask(name, digest_)
+                return self._ask(name)
             except ClusterError as e:
                 if e.code == "busy" and time.monotonic() < begin + DEADLINE_SECONDS:
                     if self.call.cancelled.wait(BUSY_SECONDS):
                         self.call.check()
                     continue
                 repeats += 1
-                if repeats > 3:
-                    raise
-                if e.code == "missing_blobs":
-                    self.client.forget_blobs(e.details.get("missing") or [digest_, *(d for d, _ in self.loras)])
-                elif e.code == "not_found" and target.owned:
-                    target.forget()
-                elif e.details.get("workload") and target.owned:  # more than the latent's shape tells
-                    self.of.least = clusters.grown(self.of.least, e.details["workload"])
-                    target.forget()
-                else:
+                if repeats > 3 or not self._recover(e):
                     raise
 
-    def _ask(self, name: str, conditioning: str) -> list[torch.Tensor]:
-        row, begin = self.row, time.monotonic()
+    def _recover(self, e: ClusterError) -> bool:
+        """Prepares a retry after an error. Returns False if a retry cannot help."""
+        if e.code == "missing_blobs":
+            self.client.forget_blobs(e.details.get("missing") or ())
+            return True
+        if e.code == "not_found" and self.target.owned:
+            self.target.forget()
+            return True
+        return False
+
+    def _post(self, path: str, tensors: dict, metadata: dict) -> list[torch.Tensor]:
+        """Sends the forward once, and returns what _read makes of the answer's tensors."""
+        begin = time.monotonic()
         deadline = DEADLINE_SECONDS + 10 * self.of.forecast
         self.end = begin + deadline + SILENCE_SECONDS
-        metadata = {
+        common = {
             "run": self.of.id,
             "id": uuid.uuid4().hex,
             "step": str(self.step),
             "branch": str(self.branch),
             "deadline_ms": str(int(deadline * 1e3)),
         }
-        if conditioning:
-            metadata["conditioning"] = conditioning
-        if self.loras:
-            metadata["loras"] = json.dumps([{"digest": d, "strength": r.strength} for d, r in self.loras])
-        if row.dims:
-            metadata["dims"] = json.dumps(row.dims)
-        body = wire.pack(row.step, metadata)
-        answer = self.client.call(
-            "POST",
-            f"/v1/deployments/{name}/forward",
-            body,
-            {"Content-Type": "application/octet-stream"},
-            deadline + SILENCE_SECONDS,
-            PATIENCE_SECONDS,
-            self.call,
-        )
+        body = wire.pack(tensors, {**common, **metadata})
+        headers = {"Content-Type": "application/octet-stream"}
+        answer = self.client.call("POST", path, body, headers, deadline + SILENCE_SECONDS, PATIENCE_SECONDS, self.call)
         tensors, said = wire.unpack(answer)
-        out = tensors.get("out")
-        parts = None if out is None else row.parts(out)
-        if parts is None:
-            raise ClusterError(
-                f"the answer's out is {None if out is None else (list(out.shape), out.dtype)} for x {list(row.x.shape)}",
-                "internal",
-            )
+        parts = self._read(tensors)
         self.of.take(said, time.monotonic() - begin)
         return parts
+
+
+class Forward(Request):
+    """One forward of a hand-written graph on its way."""
+
+    def __init__(self, model: RemoteModel, client, row: Row, loras, run: Run):
+        super().__init__(model.target, client, run, run.place(row.cond, row.condition, row.index))
+        self.model, self.row, self.loras = model, row, loras
+        self.conditioning = ""  # its digest
+
+    def named(self, e: ClusterError) -> ClusterError:
+        if WITHOUT_GUIDANCE in str(e):  # an older coordinator or agent does not know the word
+            e = ClusterError(
+                f"a PC of the cluster cannot disable guidance ({e}); install this node pack's version of distorch on every PC, or remove Flux Disable Guidance",
+                "unsupported",
+            )
+        return super().named(e)
+
+    def _prepare(self) -> str:
+        name = self.target.ready(self.model.need(self.row, self.of.least), self.call, self.of.id, self.of.wanted)
+        self.of.notify(self.target.notices)
+        self.conditioning, held = self.model.conditioning(self.row) if self.row.conditions else ("", {})
+        if self.conditioning:
+            self.client.blob(self.conditioning, lambda: wire.pack(held), self.call)
+        for d, r in self.loras:
+            self.client.blob(d, r.bytes, self.call)
+        return name
+
+    def _recover(self, e: ClusterError) -> bool:
+        if e.code == "missing_blobs" and not e.details.get("missing"):
+            self.client.forget_blobs([self.conditioning, *(d for d, _ in self.loras)])
+        elif e.details.get("workload") and self.target.owned:  # more than the latent's shape tells
+            self.of.least = clusters.grown(self.of.least, e.details["workload"])
+            self.target.forget()
+            return True
+        return super()._recover(e)
+
+    def _ask(self, name: str) -> list[torch.Tensor]:
+        metadata = {"conditioning": self.conditioning} if self.conditioning else {}
+        if self.loras:
+            metadata["loras"] = json.dumps([{"digest": d, "strength": r.strength} for d, r in self.loras])
+        if self.row.dims:
+            metadata["dims"] = json.dumps(self.row.dims)
+        return self._post(f"/v1/deployments/{name}/forward", self.row.step, metadata)
+
+    def _read(self, tensors: dict) -> list[torch.Tensor]:
+        out = tensors.get("out")
+        parts = None if out is None else self.row.parts(out)
+        if parts is None:
+            raise ClusterError(
+                f"the answer's out is {None if out is None else (list(out.shape), out.dtype)} for x {list(self.row.x.shape)}",
+                "internal",
+            )
+        return parts
+
+
+def gather(forwards: list[Request], futures: list, stop: threading.Event | None) -> list[list[torch.Tensor]]:
+    """Waits for forwards of one run. Cancels all of them when one fails or the user interrupts.
+
+    With stop, that event takes the place of ComfyUI's interrupt.
+    """
+    first, run = forwards[0], forwards[0].of
+    lookout = late.Lookout(first.client, first.target, run.seconds / max(1, run.forwards))
+    run.outcome.count_in_flight(len(forwards))
+    try:
+        while True:
+            lookout.look()
+            done, waiting = concurrent.futures.wait(futures, POLL_SECONDS, concurrent.futures.FIRST_EXCEPTION)
+            for f in done:
+                f.result()
+            if not waiting:
+                return [f.result() for f in futures]
+            if stop is None:
+                comfy.model_management.throw_exception_if_processing_interrupted()
+            elif stop.is_set():
+                raise Cancelled("cancelled", "canceled")
+            overdue = [f for f in forwards if time.monotonic() > (f.end or math.inf)]
+            if overdue:
+                raise overdue[0].named(ClusterError("no answer within the deadline", "deadline"))
+    except BaseException:
+        for f in forwards:
+            f.call.cancel()
+        raise
+    finally:
+        run.outcome.count_in_flight(-len(forwards))
+        lookout.over(run.news(), run.notices)
+
+
+def end(cluster, run: Run):
+    """Tells the cluster that a run is over, even if no forward was answered. Until then
+    other clients wait for the model's memory.
+    """
+
+    def tell():
+        try:
+            cluster.client().call("DELETE", f"/v1/runs/{run.id}", timeout=5)
+        except ClusterError:
+            pass
+
+    threading.Thread(target=tell, name="distorch-end", daemon=True).start()
 
 
 def several(value) -> list:

@@ -31,6 +31,8 @@ BIN = os.environ.get("DISTORCH_BIN", os.path.join(ROOT, "bin", "distorch"))
 class Cluster:
     """Processes, stopped by close."""
 
+    names = "a", "b"
+
     def __init__(self):
         self.dir = tempfile.mkdtemp(prefix="distorch-pack-")
         self.agents = {}
@@ -41,17 +43,20 @@ class Cluster:
             self.close()
             raise
 
+    def write_models(self):
+        shutil.copy(os.path.join(ROOT, "demo", "demo.safetensors"), self.models)
+        with open(os.path.join(self.models, "style.safetensors"), "wb") as f:
+            f.write(wire.pack(kohya()))
+
     def start(self):
         models = self.models = os.path.join(self.dir, "models")
         os.mkdir(models)
-        shutil.copy(os.path.join(ROOT, "demo", "demo.safetensors"), models)
-        with open(os.path.join(models, "style.safetensors"), "wb") as f:
-            f.write(wire.pack(kohya()))
+        self.write_models()
         self.address = f"127.0.0.1:{port()}"
         self.data = os.path.join(self.dir, "coordinator")
         self.etcd = f"127.0.0.1:{port()}"
         self.coordinate()
-        for name in ("a", "b"):
+        for name in self.names:
             token = self.tell("token", "create")
             path = os.path.join(self.dir, name + ".token")
             with open(path, "w") as f:
