@@ -1,0 +1,94 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Predicts a step's graph and inputs from the previous steps, so that the cluster computes while Python records.
+
+A prediction is only a request that may be cancelled. The recorded graph decides whether its answer is used.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import torch
+
+from ..remote import words
+from . import calls
+from .graph import Graph
+
+MAX_GRAPHS = 4  # that are remembered; patches such as PAG alternate between graphs
+
+
+def is_equal(a: torch.Tensor, b: torch.Tensor) -> bool:
+    """Returns whether two uint8 tensors have the same bytes."""
+    return a is b or a.numel() == b.numel() and torch.equal(words(a), words(b))
+
+
+class Prediction:
+    """The previous graph, with the changing inputs taken from the events that gave them last time."""
+
+    def __init__(self, previous: Graph, changing: set[int], on_complete: Callable[[Graph], None]):
+        self._previous, self._on_complete = previous, on_complete
+        self._inputs = list(previous.inputs)
+        self._waiting: dict[int, list[int]] = {}  # indices of inputs, by their event
+        for i in changing:
+            if (origin := previous.inputs[i].origin) is not None:
+                self._waiting.setdefault(origin, []).append(i)
+        self.graph: Graph | None = None  # set when all inputs are known
+
+    def observe(self, event: int, storage: torch.UntypedStorage) -> None:
+        """Takes the inputs of an event (see Recorder.note). Calls on_complete after the last one."""
+        if self.graph is not None or self._waiting and event not in self._waiting:
+            return
+        with calls.unrecorded():
+            for i in self._waiting.get(event, ()):
+                place = self._inputs[i].layout
+                end = place.offset * calls.NAMED[place.dtype].itemsize + place.bytes
+                if end > storage.nbytes() or storage.device == calls.META:
+                    return  # this step does something else, so the prediction stays incomplete
+                self._inputs[i] = self._inputs[i]._replace(data=calls.copy_bytes(storage, place))
+            self._waiting.pop(event, None)
+            if not self._waiting:
+                self.graph = self._previous._replace(inputs=self._inputs)
+                self._on_complete(self.graph)
+
+    def matches(self, graph: Graph) -> bool:
+        if self.graph is None or self.graph.digest != graph.digest:
+            return False
+        return all(is_equal(a.data, b.data) for a, b in zip(self.graph.inputs, graph.inputs))
+
+
+class Predictor:
+    """Learns the sequence of graphs of one branch of one run."""
+
+    def __init__(self) -> None:
+        # By digest: the latest graph, and the inputs that have changed. None means that it was seen only once.
+        self._graphs: dict[str, tuple[Graph, set[int] | None]] = {}
+        self._successors: dict[str, str] = {}
+        self._last = ""
+        # Predictions are made in any case, but are sent only if the previous one was right.
+        self.is_reliable = True
+
+    def predict(self, on_complete: Callable[[Graph], None]) -> Prediction | None:
+        found = self._graphs.get(self._successors.get(self._last, self._last))
+        if found is None:
+            return None
+        graph, changing = found
+        return Prediction(graph, set(range(len(graph.inputs))) if changing is None else changing, on_complete)
+
+    def learn(self, graph: Graph, prediction: Prediction | None) -> bool:
+        """Remembers a recorded graph, and returns whether the prediction was right."""
+        is_right = prediction is not None and prediction.matches(graph)
+        if prediction is not None:
+            self.is_reliable = is_right
+        previous, changing = self._graphs.pop(graph.digest, (None, None))
+        if previous is not None and (changing is None or not is_right):
+            pairs = enumerate(zip(previous.inputs, graph.inputs))
+            changing = (changing or set()) | {i for i, (a, b) in pairs if not is_equal(a.data, b.data)}
+        self._graphs[graph.digest] = graph, changing
+        self._successors[self._last], self._last = graph.digest, graph.digest
+        if len(self._graphs) > MAX_GRAPHS:
+            oldest = next(iter(self._graphs))
+            del self._graphs[oldest]
+            self._successors.pop(oldest, None)
+        return is_right

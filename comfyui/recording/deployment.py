@@ -1,0 +1,269 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""The backend that computes recorded graphs on the cluster."""
+
+from __future__ import annotations
+
+import collections
+import contextlib
+import json
+import logging
+import threading
+from collections.abc import Callable, Hashable, Iterator
+from typing import Any
+
+import comfy.model_management
+import torch
+
+from .. import remote, sharing
+from ..client import Call
+from ..cluster import Target
+from ..errors import ClusterError
+from . import blobs
+from .ahead import Prediction, Predictor
+from .blobs import Blob, GraphBlob
+from .graph import Graph
+
+log = logging.getLogger("distorch")
+
+MAX_GRAPHS = 8  # of one request for a deployment
+OLD_COORDINATOR = "the coordinator is too old to run recorded models; install this node pack's version of distorch on every PC"
+
+
+class NoRoom(ClusterError):
+    """A graph fits on no device of the cluster."""
+
+
+class RecordedTarget(Target):
+    """A deployment that is placed for the recent graphs of one part of a workflow."""
+
+    def __init__(self, target: Target, part: str):
+        super().__init__(target.cluster, target.name, target.model, target.wanted)
+        self.kind = part
+        self._graphs_lock = threading.Lock()
+        self._graphs: dict[str, GraphBlob] = {}  # by Graph.digest, the most recently used last
+        self._in_use: set[str] = set()  # those of the current run
+
+    def remember(self, graph: Graph) -> GraphBlob:
+        """Adds a graph to the next request for a deployment, and returns its blob."""
+        with self._graphs_lock:
+            blob = self._graphs.pop(graph.digest) if graph.digest in self._graphs else GraphBlob(graph)
+            self._graphs[graph.digest] = blob
+            self._in_use.add(graph.digest)
+            if len(self._graphs) > MAX_GRAPHS:
+                del self._graphs[next(iter(self._graphs))]
+            return blob
+
+    def drop_graphs(self, is_dropped: Callable[[GraphBlob], bool]) -> bool:
+        """Forgets graphs. Returns whether there were any."""
+        with self._graphs_lock:
+            count = len(self._graphs)
+            self._graphs = {key: blob for key, blob in self._graphs.items() if not is_dropped(blob)}
+            return len(self._graphs) < count
+
+    def drop_earlier_graphs(self, is_dropped: Callable[[GraphBlob], bool] = bool) -> bool:
+        """Forgets graphs of earlier runs. Returns whether there were any."""
+        return self.drop_graphs(lambda blob: blob.key not in self._in_use and is_dropped(blob))
+
+    def end_run(self, run: remote.Run) -> None:
+        with self._graphs_lock:
+            self._in_use = set()
+        if run.forwards:
+            self.cluster.last[self.part] = run.summary()
+
+    def _spec(self, workload: dict, wanted: dict) -> dict:
+        with self._graphs_lock:
+            graphs = list(self._graphs.values())
+        return {"recorded": {"part": self.kind, "graphs": [g.digest for g in graphs]}, **wanted}
+
+    def _acquire(self, need: dict, earlier: list, call: Call, run: str, wanted: dict) -> dict:
+        client = self.cluster.client()
+        for attempts_left in reversed(range(4)):
+            with self._graphs_lock:
+                graphs = list(self._graphs.values())
+            for blob in [b for g in graphs for b in (g, *g.brought)]:
+                blob.upload(client, call)
+            try:
+                return super()._acquire(need, earlier, call, run, wanted)
+            except ClusterError as e:
+                if 'unknown field "recorded"' in str(e):
+                    raise ClusterError(OLD_COORDINATOR, "unsupported") from None
+                if e.code == "missing_blobs" and attempts_left:
+                    client.forget_blobs(e.details.get("missing") or ())
+                elif e.code not in ("conflict", "bad_request") or not attempts_left or not self.drop_earlier_graphs():
+                    raise
+        raise AssertionError("the last attempt returns or raises")
+
+    def _deploy(self, workload: dict, call: Call, wanted: dict) -> dict:
+        raise ClusterError(OLD_COORDINATOR, "unsupported")
+
+
+class RecordedForward(remote.Request):
+    """One forward of a recorded graph on its way."""
+
+    def __init__(self, target: RecordedTarget, run: remote.Run, branch: Hashable, graph: Graph, kept: dict[int, Blob]):
+        place = run.place(branch if isinstance(branch, int) else -1, branch, 0)
+        super().__init__(target, target.cluster.client(), run, place)
+        self.graph, self.kept, self.blob = graph, kept, target.remember(graph)
+        self.future = self.client.threads.submit(self.run)
+
+    def _prepare(self) -> str:
+        name = self.target.ready({}, self.call, self.of.id, self.of.wanted)
+        self.of.notify(self.target.notices)
+        for blob in (self.blob, *self.kept.values()):
+            blob.upload(self.client, self.call)
+        return name
+
+    def _recover(self, e: ClusterError) -> bool:
+        if e.code == "unplaced" and self.target.owned:
+            self.target.remember(self.graph)
+            self.target.forget()
+            return True
+        return super()._recover(e)
+
+    def _ask(self, name: str) -> list[torch.Tensor]:
+        body = {str(i): given.data for i, given in enumerate(self.graph.inputs) if i not in self.kept}
+        metadata = {"graph": self.blob.digest, "kept": json.dumps({i: blob.digest for i, blob in self.kept.items()})}
+        return self._post(f"/v1/deployments/{name}/recorded", body, metadata)
+
+    def _read(self, tensors: dict[str, torch.Tensor]) -> list[torch.Tensor]:
+        outputs = [tensors.get(str(i), torch.empty(0, dtype=torch.uint8)) for i in range(len(self.graph.outputs))]
+        for i, (t, layout) in enumerate(zip(outputs, self.graph.outputs)):
+            if t.dtype != torch.uint8 or t.numel() != layout.bytes:
+                raise ClusterError(f"output {i} has {t.nbytes} bytes instead of {layout.bytes}", "internal")
+        return outputs
+
+
+class _History:
+    """What the forwards of one branch of a run teach about the next one."""
+
+    def __init__(self) -> None:
+        self.kept, self.predictor = blobs.KeptInputs(), Predictor()
+
+
+class _Sampling:
+    """A run with several forwards."""
+
+    def __init__(self, run: remote.Run):
+        self.run = run
+        self.histories: dict[Hashable, _History] = collections.defaultdict(_History)
+
+
+class Branch:
+    """The backend for one sequence of similar forwards, such as those of the positive condition.
+
+    One thread uses it at a time.
+    """
+
+    def __init__(self, parent: Deployment, key: Hashable, stop: threading.Event | None):
+        self.parent, self._key, self._stop = parent, key, stop
+        self._prediction: Prediction | None = None
+        self._ahead: RecordedForward | None = None  # the forward of the prediction
+
+    @contextlib.contextmanager
+    def observe(self) -> Iterator[Callable | None]:
+        """Surrounds one recorded call. Yields the observer of its events, which sends a predicted forward ahead."""
+        sampling = self.parent.sampling
+        if sampling is not None:
+            self._prediction = sampling.histories[self._key].predictor.predict(self._send_ahead)
+        try:
+            yield self._prediction.observe if self._prediction else None
+        finally:
+            self._prediction = None
+            self._cancel_ahead()
+
+    def _send_ahead(self, graph: Graph) -> None:
+        sampling = self.parent.sampling
+        if sampling is not None and sampling.histories[self._key].predictor.is_reliable:
+            self._ahead = self._send(graph, sampling)
+
+    def _cancel_ahead(self) -> None:
+        if self._ahead is not None:
+            self._ahead.call.cancel()
+            self._ahead = None
+
+    def _send(self, graph: Graph, sampling: _Sampling) -> RecordedForward:
+        kept = sampling.histories[self._key].kept.choose(graph)
+        return RecordedForward(self.parent.target, sampling.run, self._key, graph, kept)
+
+    def compute(self, graph: Graph) -> list[torch.Tensor]:
+        """Returns the bytes of a graph's outputs. It raises NoRoom if the graph fits nowhere."""
+        sampling = self.parent.sampling
+        if sampling is None:
+            return self._compute_alone(graph)
+        prediction, self._prediction = self._prediction, None
+        if not sampling.histories[self._key].predictor.learn(graph, prediction):
+            self._cancel_ahead()
+        self.parent.start_with(graph)
+        forward, self._ahead = self._ahead or self._send(graph, sampling), None
+        return self._wait(forward)
+
+    def _compute_alone(self, graph: Graph) -> list[torch.Tensor]:
+        """Computes a graph in a run of its own, as for a text encoder or a VAE."""
+        target, run = self.parent.target, remote.Run()
+        target.drop_earlier_graphs(lambda blob: blob.files != graph.files)
+        share = sharing.Sharing(target, comfy.model_management.get_torch_device())
+        share.before()
+        try:
+            return self._wait(RecordedForward(target, run, self._key, graph, {}))
+        finally:
+            target.end_run(run)
+            log.info("distorch: %s: %s", target.part, "; ".join(filter(None, (run.summary(), run.outcome.describe()))))
+            remote.end(target.cluster, run)
+            share.after()
+
+    def _wait(self, forward: RecordedForward) -> list[torch.Tensor]:
+        try:
+            return remote.gather([forward], [forward.future], self._stop)[0]
+        except ClusterError as e:
+            is_too_large = e.details.get("feasible") is False
+            if is_too_large or e.code == "bad_request":  # it would spoil the next request for a deployment
+                self.parent.target.drop_graphs(lambda blob: blob is forward.blob)
+            if is_too_large:
+                raise NoRoom(str(e), e.code, e.details) from None
+            raise
+
+
+class Deployment(Branch):
+    """The backend for one part of a workflow, such as "diffusion" or "vae". It is its own first branch."""
+
+    def __init__(self, target: Target, part: str):
+        """target gives the cluster, the deployment's name and the loader's settings."""
+        super().__init__(self, 0, None)
+        self.target = RecordedTarget(target, part)
+        self.sampling: _Sampling | None = None
+        self._first_graph = ""  # the digest with which the latest sampling began
+        self._has_started = False
+
+    def branch(self, key: Hashable, stop: threading.Event | None = None) -> Branch:
+        """Returns a backend for another thread. key is equal in all steps: 0 is positive, 1 is negative.
+
+        With stop, a forward is cancelled by that event instead of by ComfyUI's interrupt.
+        """
+        return Branch(self, key, stop)
+
+    @contextlib.contextmanager
+    def running(self, run: remote.Run, wanted: dict[str, Any] | None = None) -> Iterator[None]:
+        """Makes the forwards inside it part of a run, which the caller ends. wanted replaces the loader's settings."""
+        run.wanted = wanted or run.wanted
+        outer, self.sampling, self._has_started = self.sampling, _Sampling(run), False
+        try:
+            yield
+        finally:
+            self.sampling = outer
+            self.target.end_run(run)
+
+    def start_with(self, graph: Graph) -> None:
+        """Forgets the previous sampling's graphs if this one begins differently, since its patches may differ."""
+        if not self._has_started and graph.digest != self._first_graph:
+            self._first_graph = graph.digest
+            self.target.drop_earlier_graphs()
+        self._has_started = True
+
+    def expect(self, graph: Graph) -> None:
+        """Adds a graph to the next request for a deployment, so that its first forward needs no new plan."""
+        self.target.remember(graph)
+        self.target.forget()
+
+    bring = staticmethod(blobs.bring)
