@@ -99,9 +99,10 @@ class Baseline:
         return {}
 
 
-def main() -> None:
+def serve(make: Any) -> None:
+    """Answers requests with the methods of make(comfy)."""
     answers, sys.stdout = sys.stdout, sys.stderr  # ComfyUI may print.
-    baseline = Baseline(import_comfyui(sys.argv[1], sys.argv[2:]))
+    baseline = make(import_comfyui(sys.argv[1], sys.argv[2:]))
     print(json.dumps({"torch": baseline.torch.__version__}), file=answers, flush=True)
     with baseline.torch.inference_mode():
         for line in sys.stdin:
@@ -114,4 +115,4 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    main()
+    serve(Baseline)
