@@ -23,16 +23,29 @@ type File struct {
 // Weight returns the description of a weight.
 func (f File) Weight(name string) Weight { return Weight{f.Stored[name], f.Products[name]} }
 
+// matrices returns the weights of a graph that a kernel for linear layers could multiply.
+func matrices(g *graph.Graph) (out []graph.Weight) {
+	for _, n := range g.Nodes {
+		switch {
+		case n.Op == graph.OpLinear:
+			out = append(out, g.Weights[n.Weights[0]])
+		case n.Recorded != nil:
+			for i, w := range n.Recorded.Weights {
+				if w.Linear {
+					out = append(out, g.Weights[i])
+				}
+			}
+		}
+	}
+	return out
+}
+
 // Model returns the facts by which kernels are chosen for a model with this file.
 func (f File) Model(m *graph.Model) kernels.Model {
 	out := kernels.Model{PrefersInt8Attention: f.PrefersInt8Attention}
 	hasScaledFP8 := false
 	visit := func(g *graph.Graph, index int) {
-		for _, n := range g.Nodes {
-			if n.Op != graph.OpLinear {
-				continue
-			}
-			matrix := g.Weights[n.Weights[0]]
+		for _, matrix := range matrices(g) {
 			w := f.Weight(graph.Resolve(matrix.Name, index))
 			out.Quantised = out.Quantised || w.DType.Blocked() || w.DType.Size() == 1
 			role := w.Role(matrix.Shape[1])

@@ -78,6 +78,9 @@ func (c Choice) Apply(launches []graph.Launch, stored func(i int, w graph.Weight
 	if c.Int8 {
 		launches = graph.Int8(launches, func(i int, w graph.WeightID) tensor.DType { return stored(i, w).DType })
 	}
+	if len(launches) > 0 && launches[0].Segment.Recorded() != nil {
+		return c.applyToRecorded(launches, stored)
+	}
 	if len(c.Kernels) == 0 {
 		return launches
 	}
@@ -111,6 +114,32 @@ func (c Choice) Apply(launches []graph.Launch, stored func(i int, w graph.Weight
 	return out
 }
 
+// applyToRecorded marks the weights of recorded segments, whose layers are no steps. Each such launch
+// has its own segment.
+func (c Choice) applyToRecorded(launches []graph.Launch, stored func(i int, w graph.WeightID) Weight) []graph.Launch {
+	if !c.Int8 && len(c.Kernels) == 0 {
+		return launches
+	}
+	out := slices.Clone(launches)
+	for i := range out {
+		s := *out[i].Segment
+		r := *s.Recorded()
+		r.Weights = slices.Clone(r.Weights)
+		for k := range r.Weights {
+			if marked := &r.Weights[k]; marked.Linear {
+				w := stored(i, graph.WeightID(k))
+				marked.Kernel, marked.Int8 = string(c.Role(w, s.Weights[k].Shape[1])), 0
+				if c.Int8 || marked.Kernel != "" {
+					marked.Int8, _ = w.DType.Int8()
+				}
+			}
+		}
+		s.Kernels, s.Steps = c.Kernels.String(), slices.Clone(s.Steps)
+		s.Steps[0].Recorded, out[i].Segment = &r, &s
+	}
+	return out
+}
+
 // Segment is Apply for one segment.
 func (c Choice) Segment(s *graph.Segment, stored func(graph.WeightID) Weight) *graph.Segment {
 	return c.Apply([]graph.Launch{{Segment: s}}, func(_ int, w graph.WeightID) Weight { return stored(w) })[0].Segment
@@ -119,6 +148,11 @@ func (c Choice) Segment(s *graph.Segment, stored func(graph.WeightID) Weight) *g
 // Roles returns, for each weight of a segment, the role of the kernel that multiplies it, or "".
 func Roles(s *graph.Segment) []kernels.Role {
 	out := make([]kernels.Role, len(s.Weights))
+	if r := s.Recorded(); r != nil {
+		for i, w := range r.Weights {
+			out[i] = kernels.Role(w.Kernel)
+		}
+	}
 	for i := range s.Steps {
 		if st := &s.Steps[i]; st.Kernel != "" {
 			out[st.Weights[0]] = kernels.Role(st.Kernel)

@@ -49,6 +49,9 @@ type frame struct {
 // Compile checks the segment and lays its weights out. It fails for an
 // operation, dtype or size that the engine does not run, naming the step.
 func (s *session) Compile(_ context.Context, seg *graph.Segment) (engine.Program, error) {
+	if seg.Recorded() != nil {
+		return nil, fmt.Errorf("segment %s: the native engine does not compute recorded graphs; install PyTorch and use the PyTorch engine", seg.Name)
+	}
 	if seg.Kernels != "" {
 		return nil, fmt.Errorf("segment %s: the native engine does not have the kernels %s; use the PyTorch engine, or the precision exact", seg.Name, seg.Kernels)
 	}

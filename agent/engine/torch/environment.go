@@ -5,18 +5,26 @@ package torch
 
 import (
 	"os"
+	"regexp"
 	"strconv"
 	"strings"
 )
 
-// environment is what a worker gets: this process's without what would change
-// its Python or tell it this program's secrets.
+// secretName matches the names of variables that may hold credentials, or lead to them.
+var secretName = regexp.MustCompile(`(?i)TOKEN(_|$)|SECRET|PASSW|PASSPHRASE|CREDENTIAL|KEYS?(_|$)|(^|_)(AUTH|PASS|COOKIE)(_|$)|^KUBECONFIG$`)
+
+// urlWithUser matches a URL with a user name or a password, such as that of a proxy.
+var urlWithUser = regexp.MustCompile(`://[^/\s]*@`)
+
+// environment returns the variables of a worker: those of this process, without any that would
+// change its Python or that may hold a secret. The worker computes graphs from clients. An allowlist
+// is not possible, because drivers and libraries read variables of many names.
 func environment(threads int) []string {
 	// Most Radeon GPUs have fused attention only with this variable. The user's own value comes later and wins.
 	out := []string{"TORCH_ROCM_AOTRITON_ENABLE_EXPERIMENTAL=1"}
 	for _, kv := range os.Environ() {
-		name, _, _ := strings.Cut(kv, "=")
-		if strings.HasPrefix(name, "PYTHON") || strings.HasPrefix(name, "DISTORCH_") {
+		name, value, _ := strings.Cut(kv, "=")
+		if strings.HasPrefix(name, "PYTHON") || strings.HasPrefix(name, "DISTORCH_") || secretName.MatchString(name) || urlWithUser.MatchString(value) {
 			continue
 		}
 		out = append(out, kv)

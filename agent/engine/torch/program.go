@@ -29,19 +29,23 @@ type program struct {
 	temp    tensor.Bytes
 	packed  tensor.Bytes
 	budget  time.Duration
+	// Preparing the weights of a recorded segment takes this much memory and time in Pack.
+	prepareBytes  tensor.Bytes
+	prepareBudget time.Duration
 }
 
 // Segment is what was compiled.
 func (p *program) Segment() *graph.Segment { return p.segment }
 
 // Scratch is the arena and, after it, what PyTorch allocates while the segment
-// runs: results of operations that cannot be told where to write.
+// runs: results of operations that cannot be told where to write. All values of a recorded
+// segment are such results, so the worker hands its whole scratch back to PyTorch's allocator.
 func (p *program) Scratch() tensor.Bytes { return alignUp(p.segment.Arena) + p.temp }
 
 // packAlign is where worker/program.py lets weights begin.
 const packAlign = 256
 
-// PackedBytes is one block's weights: row-major in the compute dtype, each at a
+// PackedBytes is one block's weights: row-major in their packed dtypes, each at a
 // multiple of 256 bytes.
 func (p *program) PackedBytes() tensor.Bytes { return p.packed }
 
@@ -63,7 +67,7 @@ func (p *program) size(i int) tensor.Bytes {
 	if p.codes[i] > 0 { // int8 codes, rows padded to a multiple of 8, and a scale for each
 		return tensor.Bytes((shape[0]+7)/8*8*shape[1] + 4*shape[0])
 	}
-	n, _ := shape.Bytes(p.segment.Compute) // the worker has compiled it
+	n, _ := shape.Bytes(p.segment.WeightDType(i)) // the worker has compiled it
 	return n
 }
 
@@ -74,10 +78,15 @@ const (
 	slowestFLOPS = 1e9  // a second
 	slowestBytes = 10e6 // a second
 	leastBudget  = time.Minute
+	maxBudget    = 365 * 24 * time.Hour
 )
 
 func budgetOf(n tensor.Bytes) time.Duration {
 	return leastBudget + time.Duration(float64(n)/slowestBytes*float64(time.Second))
+}
+
+func workBudget(flops float64) time.Duration {
+	return time.Duration(min(flops/slowestFLOPS, maxBudget.Seconds()) * float64(time.Second))
 }
 
 // The segment's JSON: everything resolved, as worker/program.py reads it.
@@ -106,12 +115,14 @@ type wireSegment struct {
 	Constants []int32        `json:"constants"`
 	Outputs   []int32        `json:"outputs"`
 	Weights   [][]int64      `json:"weights"`
-	Codes     []int          `json:"codes"` // by weight
-	Roles     []kernels.Role `json:"roles"` // by weight
+	DTypes    []string       `json:"dtypes"` // by weight
+	Codes     []int          `json:"codes"`  // by weight
+	Roles     []kernels.Role `json:"roles"`  // by weight
 	Steps     []wireStep     `json:"steps"`
 	Arena     int64          `json:"arena"`
 	Kept      bool           `json:"kept"`
 	Kernels   string         `json:"kernels"`
+	Recorded  *wireRecorded  `json:"recorded,omitempty"` // instead of the values and steps
 }
 
 func numbers[T ~int32](in []T) []int32 {
@@ -125,16 +136,21 @@ func numbers[T ~int32](in []T) []int32 {
 func toWire(s *graph.Segment) wireSegment {
 	w := wireSegment{
 		Compute: s.Compute.String(), Inputs: numbers(s.Inputs), Constants: numbers(s.Constants), Outputs: numbers(s.Outputs),
-		Arena: int64(s.Arena), Kept: s.Kept, Kernels: s.Kernels, Weights: [][]int64{}, Codes: s.Int8Weights(), Roles: linear.Roles(s), Steps: []wireStep{},
+		Arena: int64(s.Arena), Kept: s.Kept, Kernels: s.Kernels, Weights: [][]int64{}, DTypes: []string{},
+		Codes: s.Int8Weights(), Roles: linear.Roles(s), Steps: []wireStep{},
+	}
+	for i, x := range s.Weights {
+		w.Weights = append(w.Weights, append([]int64{}, x.Shape...))
+		w.DTypes = append(w.DTypes, s.WeightDType(i).String())
+	}
+	if w.Recorded = recordedToWire(s); w.Recorded != nil {
+		return w
 	}
 	for _, v := range s.Values {
 		w.Values = append(w.Values, wireValue{
 			Shape: slices.Concat([]int64{}, v.Shape), DType: v.DType.String(), Strides: slices.Concat([]int64{}, v.Place.Strides),
 			Place: [3]int64{int64(v.Place.Space), int64(v.Place.Index), int64(v.Place.Offset)},
 		})
-	}
-	for _, x := range s.Weights {
-		w.Weights = append(w.Weights, x.Shape)
 	}
 	steps := fuseNorms(s)
 	for i := range steps {
@@ -155,7 +171,7 @@ func (s *session) Compile(ctx context.Context, seg *graph.Segment) (engine.Progr
 	if s.device.Class(seg.Compute) == "" {
 		return nil, fmt.Errorf("segment %s: %s does not compute in %v; it has %v", seg.Name, s.device.ID, seg.Compute, s.device.DTypes)
 	}
-	if err := s.usable(); err != nil {
+	if err := cmp.Or(s.usable(), checkRecorded(seg)); err != nil {
 		return nil, err
 	}
 	s.mu.Lock()
@@ -164,12 +180,21 @@ func (s *session) Compile(ctx context.Context, seg *graph.Segment) (engine.Progr
 	s.mu.Unlock()
 	a, err := s.worker.ask(ctx, map[string]any{"op": "compile", "s": s.id, "p": p.id, "segment": toWire(seg)}, nil)
 	if err != nil {
+		p.Release() // The worker completes a compilation that ctx has cancelled.
 		return nil, fmt.Errorf("segment %s: %w", seg.Name, err)
 	}
 	p.temp, p.packed = tensor.Bytes(a.Temp), tensor.Bytes(a.Packed)
-	work := float64(seg.Cost.LinearFLOPs+seg.Cost.AttentionFLOPs) / slowestFLOPS
-	p.budget = budgetOf(tensor.Bytes(seg.Cost.MovedBytes)) + time.Duration(work*float64(time.Second))
+	p.prepareBytes, p.prepareBudget = tensor.Bytes(a.PrepareBytes), workBudget(a.PrepareFLOPs)
+	flops := max(float64(seg.Cost.LinearFLOPs+seg.Cost.AttentionFLOPs), a.FLOPs)
+	p.budget = budgetOf(tensor.Bytes(seg.Cost.MovedBytes)) + workBudget(flops)
 	return p, nil
+}
+
+// Release frees the program in the worker. Work that uses the program must have passed.
+func (p *program) Release() {
+	if s := p.session; s.usable() == nil {
+		_ = s.worker.send(map[string]any{"op": "release", "s": s.id, "p": p.id}, nil) // A lost worker has freed it.
+	}
 }
 
 func (s *session) own(ep engine.Program, what string) (*program, error) {
@@ -289,7 +314,7 @@ func (s *session) Pack(ep engine.Program, dst engine.Buffer, dstOffset tensor.By
 		if err != nil {
 			return order{}, err
 		}
-		return order{fields: fields, budget: budgetOf(n), what: "the weights of segment " + p.segment.Name}, nil
+		return order{fields: fields, budget: budgetOf(n) + p.prepareBudget, what: "the weights of segment " + p.segment.Name}, nil
 	})
 }
 
@@ -303,7 +328,7 @@ func (p *program) pack(dst engine.Buffer, dstOffset tensor.Bytes, src engine.Buf
 		return nil, 0, fmt.Errorf("segment %s takes %d weights, %d given", seg.Name, len(seg.Weights), len(weights))
 	}
 	var from [2]int64
-	var need tensor.Bytes
+	need := p.prepareBytes
 	stored := [][4]any{}
 	for i := range weights {
 		in := &weights[i]
@@ -320,7 +345,7 @@ func (p *program) pack(dst engine.Buffer, dstOffset tensor.Bytes, src engine.Buf
 		}
 		moved += size
 		stored = append(stored, [4]any{in.DType.String(), int64(in.Offset), float64(cmp.Or(in.Scale, 1)), float64(cmp.Or(in.InputScale, 1))})
-		need = max(need, s.expansionOf(in, size, seg.Compute, src.Host() != nil && !s.device.Unified))
+		need = max(need, s.expansionOf(in, size, seg.WeightDType(i), src.Host() != nil && !s.device.Unified))
 	}
 	if len(weights) == 0 {
 		return map[string]any{"op": "nothing"}, 0, nil
@@ -334,10 +359,10 @@ func (p *program) pack(dst engine.Buffer, dstOffset tensor.Bytes, src engine.Buf
 // Expansion is what the session takes of the device to pack weights like these,
 // beside buffers.
 func (p *program) Expansion(weights []engine.Weight) tensor.Bytes {
-	var n tensor.Bytes
+	n := p.prepareBytes
 	for i := range weights {
 		if size, err := p.stored(i, &weights[i]); err == nil {
-			n = max(n, p.session.expansionOf(&weights[i], size, p.segment.Compute, !p.session.device.Unified))
+			n = max(n, p.session.expansionOf(&weights[i], size, p.segment.WeightDType(i), !p.session.device.Unified))
 		}
 	}
 	return n

@@ -25,16 +25,20 @@ import (
 	"github.com/distorch/distorch/agent/engine"
 )
 
-//go:embed worker/*.py
+//go:embed worker/*.py worker/operations.txt
 var sources embed.FS
 
 func embedded() ([]Module, error) {
-	triton, err := sources.ReadFile("worker/dequantise_triton.py")
-	if err != nil {
-		return nil, err
+	var out []Module
+	// These files travel as text. The first imports Triton, so it is not executed until a kernel is loaded.
+	for _, file := range []string{"dequantise_triton.py", "operations.txt"} {
+		text, err := sources.ReadFile("worker/" + file)
+		if err != nil {
+			return nil, err
+		}
+		name, _, _ := strings.Cut(file, ".")
+		out = append(out, Module{name + "_source", "TEXT = " + strconv.QuoteToASCII(string(text))})
 	}
-	// This module imports Triton, so it travels as text until a kernel is loaded.
-	out := []Module{{"dequantise_triton_source", "TEXT = " + strconv.QuoteToASCII(string(triton))}}
 	for _, name := range []string{ // Each module comes after those that it imports.
 		"driver",
 		"kernels",
@@ -46,6 +50,10 @@ func embedded() ([]Module, error) {
 		"linear",
 		"dequantise",
 		"program",
+		"calls",
+		"pieces",
+		"recorded_kernels",
+		"recorded",
 		"worker",
 	} {
 		text, err := sources.ReadFile("worker/" + name + ".py")
@@ -75,8 +83,14 @@ const (
 // is on disk or on a command line. Isolated mode leaves the user's own site
 // packages out, where PyTorch may be. A terminal or a service manager signals the worker together
 // with its agent, which still needs it to finish its runs, so the worker ignores those signals.
+// On Linux it closes the descriptors that the agent itself has inherited, which may hold secrets.
 const bootstrap = `
-import signal, sys
+import os, signal, sys
+for fd in map(int, os.listdir("/proc/self/fd") if os.path.isdir("/proc/self/fd") else ()):
+    try:
+        if fd > 3 and os.get_inheritable(fd): os.close(fd)
+    except OSError:
+        pass
 for name in ("SIGINT", "SIGTERM", "SIGBREAK"):
     if hasattr(signal, name):
         signal.signal(getattr(signal, name), signal.SIG_IGN)
@@ -120,6 +134,8 @@ type hello struct {
 	Prefix   string        `json:"prefix"`
 	Archs    []string      `json:"archs"`
 	Devices  []helloDevice `json:"devices"`
+
+	Recording int `json:"recording"` // the version of recorded graphs that it computes
 }
 
 type helloDevice struct {
@@ -142,11 +158,16 @@ type answer struct {
 	Event   uint64 `json:"e"`
 	Micros  int64  `json:"us"`
 	Root    uint64 `json:"root"` // the event at whose fault this one failed
-	Kind    string `json:"kind"` // of an error: error, memory, lost
+	Kind    string `json:"kind"` // of an error: error, memory, lost, refused
 	Err     string `json:"err"`
 
 	Library      string // that provides a kernel
 	RowAlignment int    `json:"row_alignment"`
+
+	// Of a recorded segment: the work of a run, and the memory and work of preparing its weights.
+	FLOPs        float64
+	PrepareBytes int64   `json:"prepare_bytes"`
+	PrepareFLOPs float64 `json:"prepare_flops"`
 
 	Fixed, Free, Total, Temp, Packed int64
 	Allocated, Peak, Reserved        int64
@@ -159,6 +180,8 @@ func (a *answer) failure() error {
 	switch {
 	case a.Err == "":
 		return nil
+	case a.Kind == "refused":
+		return fmt.Errorf("%w: %s", engine.ErrRefused, a.Err)
 	case a.Kind == "memory":
 		return fmt.Errorf("%w: %s; if other programs use this GPU, close them or unload their models", engine.ErrNoMemory, a.Err)
 	}

@@ -139,20 +139,21 @@ def attend_in_parts(
 ) -> None:
     """Computes attention in dtype, for a number of heads and query rows at a time.
 
-    Tensors are [batch, heads, rows, head size]. The mask is [batch, rows, keys] or None.
+    Tensors are [batch, heads, rows, head size]. The mask is [batch, rows, keys], [batch, heads, rows, keys] or None.
     """
     if mask is not None:
-        mask = mask.to(dtype, copy=True).clamp_(min=torch.finfo(dtype).min).unsqueeze(1)
-        mask = mask.expand(-1, -1, q.shape[2], -1)
+        mask = mask.to(dtype, copy=True).clamp_(min=torch.finfo(dtype).min)
+        mask = (mask.unsqueeze(1) if mask.dim() == 3 else mask).expand(-1, -1, q.shape[2], k.shape[2])
     for head in range(0, q.shape[1], heads):
         group = slice(head, head + heads)
         keys, values, factor = k[:, group].to(dtype), v[:, group], None
+        masks = mask[:, group] if mask is not None and mask.shape[1] > 1 else mask
         if dtype != v.dtype:
             values, factor = emulation.normalise(values, (2, 3), dtype)
         for row in range(0, q.shape[2], rows):
             span = slice(row, row + rows)
             part = torch.nn.functional.scaled_dot_product_attention(
-                q[:, group, span].to(dtype), keys, values, None if mask is None else mask[:, :, span], scale=scale
+                q[:, group, span].to(dtype), keys, values, None if masks is None else masks[:, :, span], scale=scale
             )
             if factor is None:
                 out[:, group, span].copy_(part)

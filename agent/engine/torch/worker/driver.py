@@ -16,6 +16,7 @@ CHUNK_BYTES = 8 << 20  # of one staging buffer
 REGISTER_PORTABLE = 1  # cudaHostRegisterPortable
 # These errors leave the context usable. PyTorch has no exception type for them.
 MEMORY_ERRORS = ("CUDA error: out of memory", "HIP error: out of memory", "BLAS_STATUS_ALLOC_FAILED", "MPS backend out of memory")
+DEVICE_ERRORS = ("CUDA error", "HIP error", "device-side")
 
 
 class OutOfMemoryError(Exception):
@@ -31,6 +32,11 @@ def system() -> str:
 
 def is_out_of_memory(err: Exception) -> bool:
     return "OutOfMemory" in type(err).__name__ or any(text in str(err) for text in MEMORY_ERRORS)
+
+
+def is_device_error(err: Exception) -> bool:
+    """Reports whether an exception comes from a GPU's driver, after which its context may be unusable."""
+    return type(err).__name__ == "AcceleratorError" or any(text in str(err).partition("\n")[0] for text in DEVICE_ERRORS)
 
 
 def pin(flat: torch.Tensor, device: torch.device) -> bool:

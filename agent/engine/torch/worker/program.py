@@ -87,16 +87,14 @@ class Value:
         return ((n, k), (k if step is None else step, 1))
 
 
-class Program:
+class Block:
+    """The layout of a segment's packed weights."""
+
     def __init__(self, seg, device):
         self.device = device
         self.compute = DTYPES[seg["compute"]]
         self.kernels = kernels.load_set(seg.get("kernels", ""), device.torch)
-        self.products = device.product_dtype(self.compute)
-        self.values = [Value(v) for v in seg["values"]]
-        self.inputs, self.constants, self.outputs = seg["inputs"], seg["constants"], seg["outputs"]
-        self.arena = int(seg["arena"])
-        self.steps = [clean(st) for st in seg["steps"]]
+        self.dtypes = [DTYPES[name] for name in seg["dtypes"]]  # by weight
         self.codes = {i: int(n) for i, n in enumerate(seg["codes"]) if n}  # weights of int8 codes: their group
         self.layouts = {  # of weights that a fused kernel multiplies
             i: linear.Layout(role, *(int(n) for n in seg["weights"][i]), self.codes.get(i, 0)) for i, role in enumerate(seg.get("roles", [])) if role
@@ -107,6 +105,33 @@ class Program:
             self.weights.append((shape, at))
             at = up(at + self.size(i))
         self.packed = at
+
+    def size(self, i):
+        """Bytes of a packed weight."""
+        shape = self.weights[i][0]
+        if i in self.layouts:
+            return self.layouts[i].size()
+        return int8.size(shape) if i in self.codes else math.prod(shape) * self.dtypes[i].itemsize
+
+    def weight(self, packed, i):
+        """Returns the view of a weight in a flat uint8 tensor."""
+        shape, at = self.weights[i]
+        if i in self.layouts:
+            return self.layouts[i].view(packed[at:])
+        if i in self.codes:
+            return int8.view(packed[at : at + self.size(i)], shape)
+        return packed[at : at + self.size(i)].view(self.dtypes[i]).view(shape)
+
+
+class Program(Block):
+    def __init__(self, seg, device):
+        super().__init__(seg, device)
+        self.products = device.product_dtype(self.compute)
+        self.values = [Value(v) for v in seg["values"]]
+        self.inputs, self.constants, self.outputs = seg["inputs"], seg["constants"], seg["outputs"]
+        self.arena = int(seg["arena"])
+        self.steps = [clean(st) for st in seg["steps"]]
+        self.bound = {}  # functions that bind() has returned, by the buffers of a run
         self.keep = bool(seg["kept"])
         self.pre, self.run, self.names, self.memo = [], [], 0, {}
         self.live, self.peak = {}, 0  # temporaries by id: bytes
@@ -131,13 +156,6 @@ class Program:
         exec(compile(self.source, "<segment>", "exec"), scope)  # noqa: S102: our own text
         self.make = scope["bind"]
 
-    def size(self, i):
-        """Bytes of a packed weight."""
-        shape = self.weights[i][0]
-        if i in self.layouts:
-            return self.layouts[i].size()
-        return int8.size(shape) if i in self.codes else math.prod(shape) * self.compute.itemsize
-
     def text(self):
         used = sorted({v for st in self.steps for v in st["in"] + st["out"] if not self.values[v].temporary})
         lines = ["def bind(V, W, device):"]
@@ -159,15 +177,7 @@ class Program:
             part = flat[v.offset : v.offset + v.extent].view(v.dtype)
             return torch.as_strided(part, v.shape, v.strides, part.storage_offset())
 
-        def weight(i):
-            shape, at = self.weights[i]
-            if i in self.layouts:
-                return self.layouts[i].view(weights[at:])
-            if i in self.codes:
-                return int8.view(weights[at : at + self.size(i)], shape)
-            return weights[at : at + math.prod(shape) * self.compute.itemsize].view(self.compute).view(shape)
-
-        return self.make(view, weight, self.device.torch)
+        return self.make(view, lambda i: self.weight(weights, i), self.device.torch)
 
     # What follows writes source.
 

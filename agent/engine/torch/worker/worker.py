@@ -33,11 +33,13 @@ LONG = 32 << 20  # bytes whose copy is waited for asleep: waking takes longer th
 import torch  # noqa: E402: the agent is told when this fails
 
 import attention  # noqa: E402
+import calls  # noqa: E402
 import emulation  # noqa: E402
 import driver  # noqa: E402
 import int8  # noqa: E402
 import kernels  # noqa: E402
 import program  # noqa: E402
+import recorded  # noqa: E402
 import stored  # noqa: E402
 
 
@@ -297,11 +299,9 @@ class Session:
         try:
             self.worker.do(self, cmd)
         except Exception as err:  # noqa: BLE001: every fault belongs to its event
-            text = brief(err)
-            if driver.is_out_of_memory(err):
-                return (cmd["e"], "memory", text)
-            lost = self.m and ("CUDA error" in text or "HIP error" in text or "device-side" in text or type(err).__name__ == "AcceleratorError")
-            return (cmd["e"], "lost" if lost else "error", text)
+            found = failure(err)
+            lost = self.m and found["kind"] == "error" and driver.is_device_error(err)
+            return (cmd["e"], "lost" if lost else found["kind"], found["err"])
         return None
 
     def work(self, q):
@@ -467,6 +467,8 @@ class Session:
 
 def failure(err):
     """Returns the fields of a reply that reports an exception."""
+    if isinstance(err, calls.RefusedError):
+        return {"kind": "refused", "err": str(err)[:2000]}
     return {"kind": "memory" if driver.is_out_of_memory(err) else "error", "err": brief(err)}
 
 
@@ -518,7 +520,7 @@ class Worker:
         self.devices = find_devices(self.config["threads"], self.config["attention"])
         version, _, local = torch.__version__.partition("+")
         runtime = f"cu{torch.version.cuda.replace('.', '')}" if torch.version.cuda else "rocm" + ".".join(torch.version.hip.split(".")[:2]) if torch.version.hip else "xpu" if local.startswith("xpu") else "cpu"
-        self.send({"op": "hello", "protocol": PROTOCOL, "torch": version, "runtime": runtime, "python": platform.python_version(), "prefix": sys.prefix, "system": driver.system(),
+        self.send({"op": "hello", "protocol": PROTOCOL, "recording": calls.VERSION, "torch": version, "runtime": runtime, "python": platform.python_version(), "prefix": sys.prefix, "system": driver.system(),
                    "archs": torch.cuda.get_arch_list() if torch.cuda.is_available() else [], "devices": [d.describe() for d in self.devices.values()]})  # fmt: skip
         while True:
             msg = self.receive()
@@ -531,6 +533,8 @@ class Worker:
                 self.within(buffer and buffer.session, lambda b=msg["b"]: self.free(b))
             elif msg["op"] == "gate" and msg["s"] in self.sessions:
                 self.sessions[msg["s"]].open_gate(msg)
+            elif msg["op"] == "release" and (s := self.sessions.get(msg["s"])):
+                self.within(s, lambda s=s, p=msg["p"]: self.release(s, p))
             elif msg["s"] in self.sessions:
                 self.sessions[msg["s"]].submit(msg)
 
@@ -616,9 +620,10 @@ class Worker:
 
     def ask_compile(self, msg):
         s = self.sessions[msg["s"]]
-        p = program.Program(msg["segment"], s.device)
-        p.bound = {}
-        s.programs[msg["p"]] = p
+        if "recorded" in msg["segment"]:
+            s.programs[msg["p"]] = p = recorded.Program(msg["segment"], s.device)
+            return {"temp": p.temp, "packed": p.packed, "flops": p.flops, "prepare_bytes": p.prepare_bytes, "prepare_flops": p.prepare_flops}
+        s.programs[msg["p"]] = p = program.Program(msg["segment"], s.device)
         s.arena = max(s.arena, p.arena)
         return {"temp": p.temp, "packed": p.packed, "source": p.source if msg.get("source") else ""}
 
@@ -655,6 +660,13 @@ class Worker:
         if buf and buf.session.m and not buf.session.closed:
             buf.session.submit({"free": buf})
 
+    def release(self, s, number):
+        """Forgets a program, and its bindings to buffers."""
+        p = s.programs.pop(number, None)
+        if isinstance(p, program.Program):
+            for buffer in list(self.buffers.values()):
+                buffer.users.difference_update([user for user in list(buffer.users) if user[0] is p])
+
     def do(self, s, cmd):
         getattr(self, "do_" + cmd["op"])(s, cmd)
 
@@ -689,15 +701,15 @@ class Worker:
     def do_pack(self, s, cmd):
         p, (d, at) = s.programs[cmd["p"]], cmd["d"]
         to, src = self.buffers[d].part(at, p.packed), self.buffers[cmd["f"]]
-        plain = []  # [to, from, bytes]: neighbours are copied together
+        plain, last_plain = [], None  # [to, from, bytes]: neighbours are copied together
         for i, ((shape, offset), (dtype, start, scale, input_scale)) in enumerate(zip(p.weights, cmd["w"])):
             if dtype is None:  # it is there
                 continue
             n = program.math.prod(shape)
             raw = src.part(start, stored.size(dtype, n))
-            size = n * p.compute.itemsize
-            if stored.PLAIN.get(dtype) == p.compute and scale == 1:
-                last = plain[-1] if plain else None
+            size = n * p.dtypes[i].itemsize
+            if stored.PLAIN.get(dtype) == p.dtypes[i] and scale == 1:
+                last, last_plain = plain[-1] if last_plain == i - 1 else None, i
                 if last and offset - last[0] == start - last[1] and start >= last[1]:
                     last[2] = offset + size - last[0]
                 else:
@@ -711,12 +723,30 @@ class Worker:
             if i in p.codes:
                 int8.pack(to[offset : offset + p.size(i)], raw, shape, dtype)
                 continue
-            p.kernels.get("dequantise", stored).expand(to[offset : offset + size].view(p.compute), raw, dtype, scale)
+            p.kernels.get("dequantise", stored).expand(to[offset : offset + size].view(p.dtypes[i]), raw, dtype, scale)
         for offset, start, size in plain:
             s.upload(to[offset : offset + size], src.part(start, size), src, 1)
+        if isinstance(p, recorded.Program):
+            raw = None
+            p.prepare(to, {i for i, w in enumerate(cmd["w"]) if w[0] is not None})
+
+    def run_recorded(self, s, p, cmd):
+        """Runs a recorded segment. Its values come from PyTorch's allocator, which therefore gets the scratch's memory.
+
+        The scratch in shared memory of the CPU device is never touched, and so takes no RAM.
+        """
+        empty = torch.empty(0, dtype=torch.uint8, device=s.device.torch)
+        if cmd["t"] and not (scratch := self.buffers[cmd["t"]]).host and scratch.flat.numel():
+            self.unbind(scratch)
+            scratch.flat = empty
+        places = zip([cmd["w"], *cmd["b"]], [p.packed, *p.input_bytes, p.output_bytes])
+        packed, *bound = (self.buffers[b].part(at, n) if n else empty for (b, at), n in places)
+        p.run(packed, bound)
 
     def do_run(self, s, cmd):
         p = s.programs[cmd["p"]]
+        if isinstance(p, recorded.Program):
+            return self.run_recorded(s, p, cmd)
         key = (*cmd["w"], cmd["t"], *map(tuple, cmd["b"]))
         f = p.bound.get(key)
         if f is None or s.m and p.arena and self.buffers[cmd["t"]].flat.numel() < p.arena:
@@ -743,11 +773,15 @@ class Worker:
             self.buffers[b].users.add((p, key))
         return f
 
+    def unbind(self, buffer):
+        """Drops the programs' views of a buffer."""
+        for p, key in list(buffer.users):
+            p.bound.pop(key, None)
+        buffer.users.clear()
+
     def shrink(self, s, scratch, p):
         """A program's scratch is its arena and its temporaries: the latter's part goes back to PyTorch's allocator."""
-        for q, key in scratch.users:
-            q.bound.pop(key, None)
-        scratch.users.clear()
+        self.unbind(scratch)
         scratch.scratch = True
         scratch.flat = None  # the stream's order keeps it until what uses it has run
         scratch.flat = torch.empty(max(s.arena, p.arena), dtype=torch.uint8, device=s.device.torch)

@@ -1,0 +1,303 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: Apache-2.0
+"""Tests of the worker's modules for recorded graphs. recorded_test.go runs them."""
+
+from __future__ import annotations
+
+import copy
+import importlib
+import json
+import pathlib
+import random
+import sys
+import types
+import unittest
+from collections.abc import Callable, Iterator
+from typing import Any
+from unittest import mock
+
+import torch
+import torch.nn.functional as F
+from torch.utils._python_dispatch import TorchDispatchMode
+
+WORKER = pathlib.Path(__file__).parent.parent / "worker"
+sys.path.insert(0, str(WORKER))
+sys.modules["operations_source"] = types.ModuleType("operations_source")
+vars(sys.modules["operations_source"])["TEXT"] = (WORKER / "operations.txt").read_text()
+attention, calls, pieces, recorded = map(importlib.import_module, ("attention", "calls", "pieces", "recorded"))
+aten = torch.ops.aten
+CPU = types.SimpleNamespace(id="cpu", torch=torch.device("cpu"), product_dtype=lambda d: d, attention=lambda *_: "flash")
+SLOT_BYTES = 1 << 14  # of each input and output
+
+
+def layout(t: torch.Tensor) -> list[Any]:
+    return [str(t.dtype)[6:], list(t.shape), list(t.stride()), t.storage_offset()]
+
+
+def memory(t: torch.Tensor) -> torch.Tensor:
+    return t.as_strided((calls.layout_of(t).extent,), (1,)).view(torch.uint8)
+
+
+class Case(TorchDispatchMode):
+    """Runs a function of one weight and some inputs eagerly, and records it as a piece."""
+
+    def __init__(self, function: Callable[..., Any], weight: torch.Tensor, *inputs: torch.Tensor) -> None:
+        super().__init__()
+        self.weight, self.inputs = weight, torch.zeros(len(inputs), SLOT_BYTES, dtype=torch.uint8)
+        for row, tensor in zip(self.inputs, inputs):
+            row[: len(memory(tensor))] = memory(tensor)
+        self.values = [weight.clone(), *(tensor.clone() for tensor in inputs)]
+        given = [[0, i * SLOT_BYTES, layout(tensor)] for i, tensor in enumerate(inputs)]
+        self.piece: dict[str, Any] = {"calls": [], "weights": [0], "inputs": given, "ops": []}
+        with self:
+            self.want = function(*self.values)
+        self.piece["outputs"] = [[self.number(self.want), 0]]
+
+    def number(self, tensor: torch.Tensor) -> int:
+        return next(i for i, value in enumerate(self.values) if value is tensor)
+
+    def encode(self, a: Any, given: list[torch.Tensor]) -> Any:
+        if isinstance(a, torch.Tensor):
+            given.append(a)
+            return {"tensor": layout(a)}
+        if isinstance(a, (list, tuple)):
+            return [self.encode(item, given) for item in a]
+        if isinstance(a, (torch.dtype, torch.layout, torch.memory_format)):
+            return {"name": str(a)[6:]}
+        return {"device": 0} if isinstance(a, torch.device) else a
+
+    def __torch_dispatch__(self, op: Any, _: Any, args: Any = (), kwargs: Any = None) -> Any:
+        given: list[torch.Tensor] = []
+        call = {"op": op.__name__, "args": self.encode(args, given)}
+        call["kwargs"] = {name: self.encode(value, given) for name, value in (kwargs or {}).items()}
+        out = op(*args, **(kwargs or {}))
+        results = list(out) if isinstance(out, (list, tuple)) else [out]
+        owners = [tensor.untyped_storage()._cdata for tensor in given]
+        storages = [tensor.untyped_storage()._cdata for tensor in results]
+        call["results"] = [[layout(t), owners.index(s) if s in owners else None] for t, s in zip(results, storages)]
+        call["writes"] = [0] if op._schema.is_mutable else []
+        self.piece["ops"].append([len(self.piece["calls"]), *map(self.number, given)])
+        self.piece["calls"].append(call)
+        self.values += [] if call["writes"] else results
+        return out
+
+    def run(self, piece: Any = None, device: Any = CPU, arena: int = 1 << 20) -> torch.Tensor:
+        """Computes the piece between guard bytes, and fails if it changes anything but its output."""
+        text = json.dumps(piece or self.piece)
+        segment = {"compute": "F32", "kernels": "", "roles": [""], "codes": [0], "arena": arena}
+        segment.update(weights=[self.weight.shape], dtypes=["F32" if self.weight.dtype == torch.float32 else "BF16"])
+        segment["recorded"] = {"piece": text, "prepare": [], "inputs": [self.inputs.numel()], "output": SLOT_BYTES}
+        program = recorded.Program(segment, device)
+        whole = torch.full((4 * SLOT_BYTES + self.inputs.numel(),), 0xFF, dtype=torch.uint8)
+        output, packed, inputs = whole[:SLOT_BYTES], whole[2 * SLOT_BYTES :], whole[3 * SLOT_BYTES : -SLOT_BYTES]
+        packed[: len(memory(self.weight))] = memory(self.weight)
+        inputs.copy_(self.inputs.view(-1))
+        before = whole[SLOT_BYTES:].clone()
+        try:
+            program.run(packed[: program.packed], [inputs, output])
+        finally:
+            assert torch.equal(whole[SLOT_BYTES:], before), "the piece has changed its weights or its inputs"
+        return output[: len(memory(self.want))].view(self.want.dtype).as_strided(self.want.shape, self.want.stride())
+
+
+def transformer(w: torch.Tensor, x: torch.Tensor, tokens: torch.Tensor) -> torch.Tensor:
+    x.add_(F.embedding(tokens, w))
+    q, k = F.linear(F.layer_norm(x, (8,)), w).view(1, 6, 2, 4).transpose(1, 2).chunk(2, 2)
+    turned = torch.view_as_real(torch.view_as_complex(k.reshape(1, 2, 3, 2, 2)).exp()).flatten(3)
+    y = torch.cat([F.scaled_dot_product_attention(q, turned, k), q], -1)
+    y[:, 1:, ::2].mul_(0.5)
+    return torch.einsum("bhtd,de->bthe", F.gelu(y, approximate="tanh"), w).to(torch.bfloat16).clone()
+
+
+def convolution(w: torch.Tensor, x: torch.Tensor) -> torch.Tensor:
+    padded = torch.zeros(1, 4, 8, 8)
+    padded[:, :, 1:-1, 1:-1].copy_(x)
+    y = F.group_norm(F.conv2d(padded.contiguous(memory_format=torch.channels_last), w.view(4, 4, 2, 2)), 2)
+    return F.avg_pool2d(F.interpolate(F.pad(y, (1, 0, 1, 0), "reflect"), scale_factor=2.0), 2)
+
+
+def indexing(w: torch.Tensor, x: torch.Tensor, i: torch.Tensor) -> torch.Tensor:
+    wide = i.view(6, 1).expand(6, 8)
+    y = w.gather(0, wide).scatter_add(1, wide, x) + w[:, i - 8].t() + w.index_select(0, i)
+    y.index_put_([x > 0], y.sum())
+    return y.as_strided((3, 3), (2, 1), 30).clone()
+
+
+def examples() -> list[Case]:
+    w, i = torch.randn(8, 8), torch.tensor([7, 0, 3, 3, 1, 5])
+    return [
+        Case(transformer, w, torch.randn(6, 8), i),
+        Case(convolution, w, torch.randn(1, 4, 6, 6)),
+        Case(indexing, w, torch.randn(6, 8), i),
+        Case(lambda w, x: x, w, torch.randn(8, 3).t()),
+        Case(lambda w: w, w),
+    ]
+
+
+def paths(node: Any, path: tuple[Any, ...] = ()) -> Iterator[tuple[Any, ...]]:
+    """Yields the path to each part of a JSON value."""
+    for key, child in node.items() if isinstance(node, dict) else enumerate(node) if isinstance(node, list) else ():
+        yield (*path, key)
+        yield from paths(child, (*path, key))
+
+
+def get(node: Any, path: tuple[Any, ...]) -> Any:
+    return get(node[path[0]], path[1:]) if path else node
+
+
+def changed(piece: Any, changes: dict[tuple[Any, ...], Any]) -> Any:
+    piece = json.loads(json.dumps(piece))
+    for path, value in changes.items():
+        get(piece, path[:-1])[path[-1]] = copy.deepcopy(value)
+    return piece
+
+
+class Test(unittest.TestCase):
+    def setUp(self) -> None:
+        torch.manual_seed(1)
+        self.w, self.x = torch.randn(8, 8), torch.randn(6, 8)
+
+    def refused(self, case: Case, pattern: str, changes: Any = None, **options: Any) -> None:
+        with self.subTest(pattern), self.assertRaisesRegex(calls.RefusedError, pattern):
+            case.run(changed(case.piece, changes or {}), **options)
+
+    def test_output_is_that_of_eager_mode(self) -> None:
+        for case in examples():
+            self.assertTrue(torch.equal(case.run(), case.want), case.piece["calls"])
+
+    def test_results_get_the_graphs_strides(self) -> None:
+        case = Case(lambda w, x: x + 1, self.w, self.x)
+        case.want = torch.zeros(8, 7).t()[:6].copy_(case.want)
+        got = case.run(changed(case.piece, {("calls", 0, "results", 0, 0, 2): [1, 7]}))
+        self.assertTrue(torch.equal(got, case.want))
+        self.assertFalse(got.as_strided((7,), (7,), 6).any(), "the gaps are not zero")
+
+    def test_empty_gives_zeros(self) -> None:
+        case = Case(lambda w: w.new_empty(999), self.w)
+        torch.use_deterministic_algorithms(True)  # PyTorch then fills new memory with NaN.
+        self.addCleanup(torch.use_deterministic_algorithms, False)
+        self.assertFalse(case.run().any())
+
+    def test_values_are_dropped_after_their_last_use(self) -> None:
+        case = Case(lambda w: w.sin().t().cos().exp(), self.w)
+        case.run(arena=512)
+        self.assertEqual([s.dropped for s in next(reversed(recorded.EXECUTABLES.entries.values()))[0].steps], [(0,), (1,), (2,), (3,)])
+        self.refused(case, "need 512 bytes at once, but the segment has 511", arena=511)
+
+    def test_false_statements_are_refused(self) -> None:
+        add, result = Case(lambda w, x: x + 1, self.w, self.x), ("calls", 0, "results", 0)
+        for name in ("randn_like.default", "nonzero.default", "resize_.default", "from_file.default", "__class__.x"):
+            self.refused(add, f"'{name}': it is not among the allowed", {("calls", 0, "op"): name})
+        self.refused(add, r"'add.Tensor': the graph states the result float32\[6, 7\]", {(*result, 0, 1): [6, 7]})
+        self.refused(add, "is a view of tensor 0", {(*result, 1): 0})
+        self.refused(add, "overlap", {(*result, 0, 2): [1, 1]})
+        self.refused(add, "states writes", {("calls", 0, "writes"): [0]})
+        self.refused(add, r"takes float32\[6, 8\].*gets float32\[8, 8\]", {("ops", 0, 1): 0})
+        self.refused(add, "an operand's value is -1", {("ops", 0, 1): -1})
+        self.refused(add, "the index of a weight is 1", {("weights", 0): 1})
+        self.refused(add, "an input's offset", {("inputs", 0, 1): SLOT_BYTES - 188})
+        self.refused(add, "an output's offset", {("outputs", 0, 1): SLOT_BYTES - 188})
+        self.refused(add, "more than 68719476736 elements", {(*result, 0, 1): [1 << 20, 1 << 20]})
+        self.refused(add, "'text' is not allowed", {("calls", 0, "args", 1): "text"})
+        self.refused(Case(lambda w: w.t(), self.w), "output 1 is a view")
+
+    def test_unsafe_operations_are_refused(self) -> None:
+        w, x = self.w, self.x
+        self.refused(Case(lambda w: (w[2:].zero_(), w)[1], w), "'zero_.default': it writes into a weight")
+        view = Case(lambda w: w.as_strided((8,), (1,), 56).clone(), w)
+        beyond = {("calls", 0, "args", 3): 57, ("calls", 0, "results", 0, 0, 3): 57}
+        self.refused(view, "'as_strided.default': the view .* reaches beyond", beyond)
+        self.refused(Case(lambda w, out: torch.sin(w, out=out), w, torch.zeros(0)), "resizes")
+        dropout = Case(lambda w: F.scaled_dot_product_attention(w, w, w, dropout_p=0.5), w)
+        self.refused(dropout, "dropout")
+        self.refused(Case(lambda w, x: F.batch_norm(x, w[0], w[1], training=True), w, x), "running statistics")
+        zeros = Case(lambda w: torch.zeros(3, dtype=torch.int8), w)
+        for key, value, pattern in (
+            ("device", "cuda:1", "type Device"),
+            ("device", None, "names no device"),
+            ("dtype", 12, "type ScalarType"),
+            ("layout", {"name": "sparse_coo"}, "type Layout"),
+            ("pin_memory", True, "pinned"),
+        ):
+            self.refused(zeros, pattern, {("calls", 0, "kwargs", key): value})
+        huge = {"tensor": ["float32", [1 << 30], [0], 0]}
+        self.refused(Case(lambda w: w.unbind()[0].clone(), w), "more than 4096 results", {("calls", 0, "args", 0): huge})
+        with mock.patch.object(pieces, "MAX_FLOPS", 1000):
+            self.refused(Case(lambda w: w @ w, w), "'matmul.default': .* FLOPs")
+
+    def test_indices_are_checked_before_the_kernel(self) -> None:
+        for name, function in {
+            "embedding": lambda w, i: F.embedding(i, w),
+            "index": lambda w, i: w[:, i],
+            "index_put_": lambda w, i: w.clone().index_put_([i], w[0]),
+            "index_select": lambda w, i: w.index_select(1, i),
+            "index_add": lambda w, i: w.index_add(0, i, w[:2]),
+            "gather": lambda w, i: w.gather(0, i.expand(8, 2)),
+            "scatter": lambda w, i: w.scatter(-1, i.expand(8, 2), 1.0),
+        }.items():
+            case = Case(function, self.w, torch.tensor([7, 0]))
+            for index in (8, -9):
+                case.inputs.view(torch.int64)[0, 1] = index
+                self.refused(case, f"'{name}[.].*': an index is outside the range from -?[08] to 7")
+
+    def test_every_index_operand_of_the_list_has_a_range(self) -> None:
+        checked = {"embedding", *calls.INDEXED_BY_LIST, *calls.INDEXED_ALONG_DIM}
+        for name in calls.ALLOWED:
+            operation = calls.find_operation(name)
+            for p in operation._schema.arguments:
+                if "Tensor" in str(p.type) and p.name in ("index", "indices", "offsets", "sorter", "target"):
+                    self.assertIn(name.partition(".")[0].removesuffix("_"), checked)
+
+    def test_an_exception_of_a_kernel_is_a_refusal_unless_memory_or_the_device_fails(self) -> None:
+        self.refused(Case(lambda w, i: i // (i - 1), self.w, torch.tensor([2])), "'floor_divide.default': ZeroDivision", {("calls", 0, "args", 1): 2})
+        for n, text in enumerate(("CUDA error: out of memory", "CUDA error: unspecified launch failure")):
+            case = Case(lambda w, n=n: w + 0.25 * n, self.w)
+            with mock.patch.object(recorded, "lay_out", side_effect=RuntimeError(text)), self.assertRaisesRegex(RuntimeError, text):
+                case.run()
+
+    def test_attention_in_parts(self) -> None:
+        q, kv = torch.randn(2, 4, 40, 2), torch.randn(2, 2, 9, 2)
+        math_only = types.SimpleNamespace(**{**vars(CPU), "id": "math", "attention": lambda *_: "math"})
+        sdpa = F.scaled_dot_product_attention
+        for function, mask in (
+            (lambda w, q, kv, mask: sdpa(q, kv, kv, mask, enable_gqa=True), torch.randn(4, 40, 9)),
+            (lambda w, q, kv, mask: sdpa(q[0, :2], kv[1], kv[0], mask, scale=0.3), torch.arange(9).view(1, 9) > 2),
+            (lambda w, q, kv, mask: sdpa(q[None], kv[:1, :1], kv[:1, 1:], is_causal=True), torch.zeros(1)),
+        ):
+            case = Case(function, self.w, q, kv, mask)
+            with mock.patch.object(attention, "PART_BYTES", 64), mock.patch.object(F, "scaled_dot_product_attention", wraps=sdpa) as spy:
+                torch.testing.assert_close(case.run(device=math_only), case.want)
+            self.assertGreater(spy.call_count, 2)
+
+    def test_caches_are_bounded(self) -> None:
+        small = pieces.Cache(2000), pieces.Cache(2000)
+        with mock.patch.object(pieces, "CHECKED_CALLS", small[0]), mock.patch.object(recorded, "EXECUTABLES", small[1]):
+            for step in range(40):
+                case = Case(lambda w, step=step: w * step, self.w)
+                self.assertTrue(torch.equal(case.run(), case.want))
+            with mock.patch.object(pieces, "check", side_effect=AssertionError("checked again")):
+                case.run()
+        self.assertTrue(all(0 < len(cache.entries) < 20 for cache in small))
+
+    def test_mutated_pieces_are_refused_or_stay_in_their_memory(self) -> None:
+        rng, refused, rounds = random.Random(27), 0, 1500
+        odd = [None, True, -1, 0, 1, 2, 7, 64, 1 << 31, 1 << 70, 0.5, "", "int8", "cpu", [], [0], {}, {"device": 0}, {"float": "nan"}]
+        cases = [(case, list(paths(case.piece))) for case in examples()[:3]]
+        names = sorted(calls.ALLOWED)
+        for _ in range(rounds):
+            case, places = rng.choice(cases)
+            path = rng.choice(places)
+            old = get(case.piece, path)
+            similar = rng.choice(names) if path[-1] == "op" else old + rng.choice((-1, 1)) if type(old) is int else [old]
+            new = rng.choice([similar, similar, rng.choice(odd), get(case.piece, rng.choice(places))])
+            try:
+                case.run(changed(case.piece, {path: new}))
+            except calls.RefusedError:
+                refused += 1
+        self.assertTrue(0.8 * rounds < refused < rounds, refused)
+
+
+if __name__ == "__main__":
+    torch.set_num_threads(1)
+    with torch.inference_mode():
+        unittest.main()
