@@ -35,6 +35,7 @@ import (
 	"github.com/distorch/distorch/agent/examine"
 	"github.com/distorch/distorch/agent/internal/kerneltrials"
 	"github.com/distorch/distorch/agent/internal/modelfiles"
+	"github.com/distorch/distorch/agent/internal/planmodel"
 	"github.com/distorch/distorch/agent/internal/rates"
 	"github.com/distorch/distorch/agent/measure"
 	"github.com/distorch/distorch/agent/members"
@@ -141,9 +142,9 @@ type Agent struct {
 	files      *modelfiles.Manager
 	rates      *rates.Meter
 	kernels    *kerneltrials.Manager
-	losses     chan struct{}               // holds a token when a device was lost
-	stepCaches stage.Keeper                // of all stages
-	graph      atomic.Pointer[cachedGraph] // the most recently loaded graph
+	losses     chan struct{} // holds a token when a device was lost
+	stepCaches stage.Keeper  // of all stages
+	models     planmodel.Opener
 
 	slowDevices chan *localDevice // whose last forward was slow; watchGPUs reads it
 	loading     sync.RWMutex      // read-locked by loads, and locked while blocks are made resident
@@ -250,6 +251,7 @@ func (a *Agent) openSubsystems(ctx context.Context) (err error) {
 	if err != nil {
 		return err
 	}
+	a.models.Store, a.models.Files = cfg.Store, a.files
 	var devices []engine.Device
 	for _, u := range a.devices {
 		devices = append(devices, u.info)

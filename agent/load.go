@@ -5,23 +5,17 @@ package agent
 
 import (
 	"context"
-	"errors"
 	"fmt"
-	"strings"
 	"sync"
 	"time"
 
 	"google.golang.org/protobuf/proto"
 
-	"github.com/distorch/distorch/agent/catalog"
 	"github.com/distorch/distorch/agent/engine"
 	"github.com/distorch/distorch/agent/internal/loader"
-	"github.com/distorch/distorch/agent/internal/modelfiles"
+	"github.com/distorch/distorch/agent/internal/planmodel"
 	"github.com/distorch/distorch/agent/offload"
 	"github.com/distorch/distorch/agent/stage"
-	"github.com/distorch/distorch/model/families"
-	"github.com/distorch/distorch/model/graph"
-	"github.com/distorch/distorch/model/graph/wire"
 	"github.com/distorch/distorch/model/tensor"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
@@ -30,32 +24,13 @@ import (
 // load loads this node's stages of a plan and begins to serve them.
 func (a *Agent) load(ctx context.Context, h *loader.Deployment) (err error) {
 	p := h.Plan
-	model, err := a.loadGraph(ctx, p)
+	model, err := a.models.Open(ctx, p)
 	if err != nil {
 		return err
 	}
-	o, err := a.files.Open(ctx, modelfiles.Ref{ID: p.Model, Name: p.ModelName, Content: p.Content})
-	if err != nil {
-		return err
-	}
-	defer func() { err = o.Close(err) }()
-	h.Version = o.Version
-	known, err := catalog.Recognise(o.File)
-	if err != nil {
-		return fmt.Errorf("%s: %w", o.File.Path(), err)
-	}
-	model, weights, done, err := a.applyLoRAs(ctx, p, model, o.File, known)
-	if err != nil {
-		return err
-	}
-	defer func() { err = errors.Join(err, done()) }()
-	weights.Stamp, weights.Ahead = append(o.Stamp, weights.Stamp...), o.Prefetcher(known.Source)
-	a.files.InUse.Opened(p, o, weights.Stamp)
-	program, err := specialise(p, model)
-	if err != nil {
-		return err
-	}
-	report, stop := a.startProgress(ctx, p, o)
+	defer func() { err = model.Close(err) }()
+	h.Versions = model.Versions
+	report, stop := a.startProgress(ctx, p, model)
 	defer stop()
 	defer a.serve.Occupy()()
 	a.rates.Wait()
@@ -72,13 +47,13 @@ func (a *Agent) load(ctx context.Context, h *loader.Deployment) (err error) {
 		return resumed, err
 	}
 	for _, s := range h.Resume(seats, previous, resume) {
-		hosted, err := a.loadStage(ctx, p, s, program, weights, h.Inherit(previous, s.Index), report)
+		hosted, err := a.loadStage(ctx, p, s, model, h.Inherit(previous, s.Index), report)
 		if err != nil {
 			return fmt.Errorf("stage %d of %s: %w", s.Index, p.Deployment, err)
 		}
 		h.Stages, h.Indices = append(h.Stages, hosted), append(h.Indices, s.Index)
 	}
-	return weights.Stamp.Check() // nothing changed while it was read
+	return model.Checkpoint.Stamp.Check() // nothing changed while it was read
 }
 
 // computeInt8 selects integer matrix multiplication for int8 layers.
@@ -86,7 +61,7 @@ const computeInt8 = "int8"
 
 // loadStage loads one stage of a plan and begins to serve it.
 func (a *Agent) loadStage(
-	ctx context.Context, p *pb.Plan, s store.Seat, program *graph.Program, file stage.Checkpoint, from loader.Inheritance, report func(done, total tensor.Bytes),
+	ctx context.Context, p *pb.Plan, s store.Seat, model *planmodel.Model, from loader.Inheritance, report func(done, total tensor.Bytes),
 ) (_ loader.Stage, err error) {
 	loading := false
 	defer func() {
@@ -128,7 +103,7 @@ func (a *Agent) loadStage(
 	defer end()
 	loading = true
 	cfg := stage.Config{
-		Session: session, Checkpoint: file, Program: program,
+		Session: session, Checkpoint: model.Checkpoint, Program: model.Program, Recorded: model.Table,
 		FirstBlock: int(s.FirstBlock), Blocks: int(s.Blocks), Head: s.Head, Tail: s.Tail,
 		Stored: s.Stored, Slots: int(s.Slots), InFlight: int(p.Workload.GetInFlight()),
 		Tiers: tiers, Ring: int(s.Ring), Storage: s.Storage, Int8: s.Compute == computeInt8, Kernels: s.Kernels, Fit: fit, Reserve: reserve,
@@ -189,70 +164,12 @@ func (a *Agent) restartPeaks(u *localDevice, s engine.Session) {
 	}
 }
 
-// cachedGraph is a parsed graph. It is immutable.
-type cachedGraph struct {
-	digest string
-	model  *graph.Model
-}
-
-// loadGraph returns the graph of the plan's model, without LoRAs. It caches the last graph,
-// because simultaneous deployments usually share a model.
-func (a *Agent) loadGraph(ctx context.Context, p *pb.Plan) (*graph.Model, error) {
-	if last := a.graph.Load(); last != nil && p.Graph != "" && last.digest == p.Graph {
-		return last.model, nil
-	}
-	e, err := store.Get(ctx, a.cfg.Store, store.ModelKey(p.Model))
-	if err != nil {
-		return nil, fmt.Errorf("graph of %s: %w", p.ModelName, err)
-	}
-	m, err := wire.FromProto(e.Value.Graph)
-	if err != nil {
-		return nil, fmt.Errorf("graph of %s: %w", p.ModelName, err)
-	}
-	if m.OpSet > graph.OpSet {
-		return nil, fmt.Errorf("graph of %s needs op set %d, this agent has %d; update it", p.ModelName, m.OpSet, graph.OpSet)
-	}
-	if err := checkGraph(p, m); err != nil {
-		return nil, err
-	}
-	a.graph.Store(&cachedGraph{p.Graph, m})
-	return m, nil
-}
-
-// checkGraph rejects a graph that differs from the plan's. Its stages would not match those of
-// other nodes.
-func checkGraph(p *pb.Plan, m *graph.Model) error {
-	digest, err := wire.Digest(m)
-	if err != nil || p.Graph == "" || p.Graph == digest {
-		return err
-	}
-	const shown = 12
-	return fmt.Errorf("the graph of %s is %.*s here and %.*s in the plan; the deployment is placed again, and if that does not help, install the same distorch on this node and the coordinator",
-		p.ModelName, shown, digest, shown, p.Graph)
-}
-
-// specialise returns the graph specialised for the plan's workload.
-func specialise(p *pb.Plan, m *graph.Model) (*graph.Program, error) {
-	dtype, err := tensor.ParseDType(strings.ToUpper(p.Dtype))
-	if err != nil {
-		return nil, err
-	}
-	dims, err := m.Request(p.Workload.GetDims())
-	if err != nil {
-		return nil, err
-	}
-	if dtype == tensor.F16 {
-		m = families.WithF16Clamps(m)
-	}
-	return graph.Specialise(m, dims, dtype)
-}
-
 // loadProgressInterval is the time between progress reports of a load.
 const loadProgressInterval = 500 * time.Millisecond
 
 // startProgress reports a load's progress in the background until stop is called, so that the load
 // never waits for the store.
-func (a *Agent) startProgress(ctx context.Context, p *pb.Plan, from *modelfiles.Source) (report func(done, total tensor.Bytes), stop func()) {
+func (a *Agent) startProgress(ctx context.Context, p *pb.Plan, from *planmodel.Model) (report func(done, total tensor.Bytes), stop func()) {
 	var mu sync.Mutex
 	var loaded, all tensor.Bytes
 	stopped := make(chan struct{})

@@ -11,6 +11,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/distorch/distorch/agent/donor"
+	"github.com/distorch/distorch/agent/engine"
 	"github.com/distorch/distorch/agent/internal/loader"
 	"github.com/distorch/distorch/agent/internal/modelfiles"
 	"github.com/distorch/distorch/agent/weights"
@@ -51,6 +52,9 @@ func failure(err error) *pb.Observed {
 	o := &pb.Observed{State: pb.Observed_FAILED, Message: strings.ToValidUTF8(err.Error(), "\ufffd")}
 	if d, ok := errors.AsType[*deviceError](err); ok {
 		o.Device = string(d.device)
+	}
+	if o.Refused = errors.Is(err, engine.ErrRefused); o.Refused {
+		o.Device = "" // the graph is at fault
 	}
 	if _, ok := errors.AsType[*notInvariantError](err); ok {
 		o.Unlike = true

@@ -72,7 +72,7 @@ func (a *Agent) describeDevice(u *localDevice) *pb.Device {
 		Unified: u.info.InRAM(), Apart: u.info.Shared, Simulated: u.info.Simulated,
 		Overlaps: !u.info.Unified && u.info.Kind != "mps", // where one thread does all
 		Threads:  uint32(u.info.Threads), Isa: u.info.ISA,
-		MemberClasses: memberClasses(u.info),
+		MemberClasses: memberClasses(u.info), RecordingVersion: uint32(u.info.RecordingVersion),
 	}
 	u.mu.Lock()
 	d.MemoryTotalBytes, d.MemoryAllocatableBytes, d.ReserveBytes = uint64(u.total), uint64(u.total-u.reserve), uint64(u.reserve)

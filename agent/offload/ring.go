@@ -175,6 +175,25 @@ func (r *Ring) Rewind() {
 		}
 		return
 	}
+	r.restart()
+}
+
+// Recover restarts prefetching after a Run has failed. Transfers that wait for a failed Run fail
+// too, and would fail every later forward. All Runs must have finished.
+func (r *Ring) Recover() {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if r.closed {
+		return
+	}
+	for i := range r.slots {
+		r.slots[i].used = 0
+	}
+	r.restart()
+}
+
+// restart drops all transfers and prefetches from the first block. It needs mu.
+func (r *Ring) restart() {
 	r.drop()
 	r.base, r.tail, r.reading, r.first = r.head, r.head, r.head, 0
 	r.life, r.end = context.WithCancel(context.Background())

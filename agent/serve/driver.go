@@ -269,7 +269,7 @@ func (d *driver) command(c *pb.StageCommand) {
 	case *pb.StageCommand_BeginRun:
 		ready := &pb.RunReady{Run: c.BeginRun.Run}
 		if err := d.beginRun(c.BeginRun); err != nil {
-			ready.Error = err.Error()
+			ready.Error, ready.Refused = err.Error(), errors.Is(err, engine.ErrRefused)
 			defer d.hosted.failed(err)
 		}
 		d.send(&pb.StageEvent{Event: &pb.StageEvent_RunReady{RunReady: ready}})
@@ -295,14 +295,10 @@ func (d *driver) beginRun(req *pb.BeginStageRun) error {
 	if err != nil {
 		return fmt.Errorf("run id: %w", err)
 	}
-	dims, err := d.hosted.stage.Request(req.Dims)
-	if err != nil {
-		return err
-	}
 	if len(d.runs) >= maxRuns {
 		return fmt.Errorf("%d runs are open on this stage, the limit", maxRuns)
 	}
-	sr, err := d.hosted.newRun(d.ctx, dims)
+	sr, err := d.hosted.newRun(d.ctx, req)
 	if err != nil {
 		return err
 	}

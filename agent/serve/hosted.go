@@ -345,6 +345,9 @@ func (h *Hosted) forward(j *job) (handed bool) {
 	switch {
 	case errors.Is(err, stage.ErrStopped) || err == nil && j.stale():
 		return false
+	case errors.Is(err, engine.ErrRefused):
+		d.fault(j, pb.StageFault_REFUSED, "", err)
+		return false
 	case err != nil:
 		defer h.failed(err) // which may free the stage: the endpoint hears the reason first
 		// Blocks in another node's RAM fail by that node.
@@ -361,7 +364,7 @@ func (h *Hosted) forward(j *job) (handed bool) {
 	h.forwards.Add(1)
 	h.compute.Add(int64(res.Compute))
 	if alone {
-		h.server.report(&Part{h.plan, int(h.key.stage), 0, j.run.run.Program(), h.stage.Program(), res.Compute, res.Share})
+		h.server.report(&Part{h.plan, int(h.key.stage), 0, j.run.run.Program(), h.stage.Program(), res.Compute, res.Share}, h.activation())
 	}
 	out := h.stage.Outputs[j.Slot].Host()[:j.run.run.OutputBytes()]
 	h.wg.Go(func() {

@@ -39,11 +39,31 @@ func (s *Server) HostShared(plan *pb.Plan, index int, g Shared, session engine.S
 }
 
 // newRun begins a run of the stage, by all of its devices.
-func (h *Hosted) newRun(ctx context.Context, dims graph.Dims) (Run, error) {
+func (h *Hosted) newRun(ctx context.Context, req *pb.BeginStageRun) (Run, error) {
+	if req.Recording != nil {
+		return h.newRecordedRun(ctx, req.Recording)
+	}
+	dims, err := h.stage.Request(req.Dims)
+	if err != nil {
+		return nil, err
+	}
 	if h.shared != nil {
 		return h.shared.Begin(ctx, dims)
 	}
 	r, err := h.stage.NewRun(ctx, dims)
+	if err != nil {
+		return nil, err
+	}
+	return r, nil
+}
+
+// newRecordedRun begins a run of a recorded graph.
+func (h *Hosted) newRecordedRun(ctx context.Context, recorded *pb.Recording) (Run, error) {
+	kept := make([]int, len(recorded.Kept))
+	for i, k := range recorded.Kept {
+		kept[i] = int(k)
+	}
+	r, err := h.stage.NewRecordedRun(ctx, recorded.Graph, kept)
 	if err != nil {
 		return nil, err
 	}

@@ -68,9 +68,9 @@ func (h *Hosted) feedback(device, kernels string) *pb.Feedback {
 	defer h.mu.Unlock()
 	var f *pb.Feedback
 	if cfg := &h.server.cfg; cfg.KernelFeedback != nil {
-		f = cfg.KernelFeedback(device, h.plan.Dtype, kernels, elements(h.stage.Program()))
+		f = cfg.KernelFeedback(device, h.plan.Dtype, kernels, h.activation())
 	} else if cfg.Feedback != nil && kernels == "" {
-		f = cfg.Feedback(device, h.plan.Dtype, elements(h.stage.Program()))
+		f = cfg.Feedback(device, h.plan.Dtype, h.activation())
 	}
 	switch {
 	case f.GetEvent() != "":

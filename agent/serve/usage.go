@@ -150,6 +150,14 @@ func (s *Server) Occupy() (release func()) {
 	}
 }
 
+// activation returns the elements by which the stage's forecast chooses the device's rates.
+func (h *Hosted) activation() uint64 {
+	if t := h.stage.Table(); t != nil { // its state is opaque
+		return uint64(t.Activation)
+	}
+	return elements(h.stage.Program())
+}
+
 // elements of the largest tensor that a block hands on.
 func elements(p *graph.Program) uint64 {
 	most := int64(0)
@@ -185,19 +193,19 @@ func (s *Server) Work(on engine.Session) (end func(*Part)) {
 	ended := s.usage.work(on)
 	return func(p *Part) {
 		if ended() && p != nil {
-			s.report(p)
+			s.report(p, elements(p.Ran))
 		}
 	}
 }
 
 // report passes a forward's duration to Config.Timed, and to Config.Taught if it is a valid
 // measurement of the device.
-func (s *Server) report(p *Part) {
+func (s *Server) report(p *Part, activation uint64) {
 	if !(p.Share > 0) || !maps.Equal(p.Ran.Dims, p.Placed.Dims) {
 		return
 	}
 	st := p.Plan.Stages[p.Stage]
-	f := Forward{Plan: p.Plan, Stage: p.Stage, Elements: elements(p.Ran), Compute: time.Duration(float64(p.Compute) / p.Share)}
+	f := Forward{Plan: p.Plan, Stage: p.Stage, Elements: activation, Compute: time.Duration(float64(p.Compute) / p.Share)}
 	tiers := st.Tiers
 	if len(st.Members) > 0 {
 		f.Member = st.Members[p.Member]

@@ -127,7 +127,7 @@ func TestRanksTeachNothing(t *testing.T) {
 	for ranks, want := range map[int]bool{0: true, 2: false} {
 		taught, program := false, &graph.Program{}
 		s := &Server{cfg: Config{Taught: func(Forward) { taught = true }}}
-		s.report(&Part{Plan: &pb.Plan{Stages: []*pb.Stage{{Ranks: make([]*pb.Rank, ranks)}}}, Ran: program, Placed: program, Compute: time.Second, Share: 1})
+		s.report(&Part{Plan: &pb.Plan{Stages: []*pb.Stage{{Ranks: make([]*pb.Rank, ranks)}}}, Ran: program, Placed: program, Compute: time.Second, Share: 1}, 1)
 		if taught != want {
 			t.Errorf("%d ranks: taught %v", ranks, taught)
 		}

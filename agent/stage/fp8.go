@@ -35,6 +35,11 @@ func (st *Stage) chooseStorage(l *launch) error {
 			matrix[s.Weights[0]] = true
 		}
 	}
+	if r := l.Segment.Recorded(); r != nil {
+		for i, w := range r.Weights {
+			matrix[graph.WeightID(i)] = w.Linear
+		}
+	}
 	file, chosen := l.weights, make([]engine.Weight, len(l.weights))
 	at, any := tensor.Bytes(0), false
 	for i, w := range file {

@@ -124,6 +124,15 @@ func (st *Stage) rewind() bool {
 	return true
 }
 
+// recoverRing lets prefetching continue after a segment has failed. No segment may be running.
+func (st *Stage) recoverRing() {
+	st.mu.Lock()
+	defer st.mu.Unlock()
+	if r := st.staging.ring; r != nil {
+		r.Recover()
+	}
+}
+
 // Traffic returns the bytes transferred to the device from each tier since Load.
 func (st *Stage) Traffic() offload.Traffics {
 	st.mu.Lock()

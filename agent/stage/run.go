@@ -33,16 +33,25 @@ type Run struct {
 	cache     stepcache.Cache[cacheLayout]
 	issued    atomic.Uint64 // the last event on the queue
 	splits    *splitPlan    // nil until the first forward that may use the step cache
+	share     float64       // Result.Share of a forward without the step cache
 }
 
 // NewRun specialises the stage for a request that fits its workload. The
 // constants are computed here, once.
-func (st *Stage) NewRun(ctx context.Context, dims graph.Dims) (_ *Run, err error) {
+func (st *Stage) NewRun(ctx context.Context, dims graph.Dims) (*Run, error) {
+	if st.cfg.Recorded != nil {
+		return nil, errNeedsRecording
+	}
 	p, err := st.cfg.Program.Within(dims)
 	if err != nil {
 		return nil, err
 	}
-	r := &Run{stage: st, program: p, constants: stepcache.Constants{}}
+	return st.newRun(ctx, p)
+}
+
+// newRun compiles the stage's launches of a program that has the stage's weights.
+func (st *Stage) newRun(ctx context.Context, p *graph.Program) (_ *Run, err error) {
+	r := &Run{stage: st, program: p, constants: stepcache.Constants{}, share: 1}
 	defer func() {
 		if err != nil {
 			r.Close()
@@ -60,10 +69,10 @@ func (st *Stage) NewRun(ctx context.Context, dims graph.Dims) (_ *Run, err error
 			}
 		}
 		c := compiled[l.Segment]
+		r.programs = append(r.programs, c)
 		if c.Scratch() > st.work.scratchBytes {
 			return nil, fmt.Errorf("segment %s needs %v of scratch at these dimensions, the stage has %v", l.Segment.Name, c.Scratch(), st.work.scratchBytes)
 		}
-		r.programs = append(r.programs, c)
 		for _, id := range l.Segment.Constants {
 			if _, err := r.constants.Get(p, l.Segment.Values[id].Name, st); err != nil {
 				return nil, err
@@ -110,6 +119,20 @@ func (r *Run) Close() {
 	r.stage.drain(&r.issued)
 	r.cache.Free()
 	r.constants.Free()
+	r.releasePrograms()
+}
+
+// releasePrograms frees the run's compiled segments in an engine that keeps them. Without that, a
+// client whose graph differs in every step would exhaust the engine's memory.
+func (r *Run) releasePrograms() {
+	released := map[engine.Program]bool{}
+	for _, p := range r.programs {
+		if held, ok := p.(interface{ Release() }); ok && !released[p] {
+			released[p] = true
+			held.Release()
+		}
+	}
+	r.programs = nil
 }
 
 // Program is the specialisation.
@@ -197,8 +220,8 @@ func (r *Run) forward(ctx context.Context, f Forward, k *cacheEntry) (res Result
 		if err == nil {
 			return
 		}
-		if ctx.Err() == nil {
-			st.drain(&r.issued)
+		if ctx.Err() == nil && st.session.Wait(context.Background(), engine.Event(r.issued.Load())) != nil {
+			st.recoverRing()
 		}
 		st.rewind()
 	}()
@@ -238,7 +261,7 @@ func (r *Run) forward(ctx context.Context, f Forward, k *cacheEntry) (res Result
 			return res, err
 		}
 	}
-	if res.Share = 1; k != nil && k.Filled {
+	if res.Share = r.share; k != nil && k.Filled {
 		res.Share = k.Layout.share
 	}
 	return res, r.writeOutput(ctx, f, env, last)

@@ -110,7 +110,7 @@ func (r *Run) compileSplit(ctx context.Context, p *graph.Parted, whole engine.Pr
 // nil if the forward runs without the cache.
 func (r *Run) cacheFor(ctx context.Context, f Forward) (k *cacheEntry) {
 	st := r.stage
-	if f.Anew || f.Tap != nil {
+	if f.Anew || f.Tap != nil || st.cfg.Recorded != nil {
 		return nil
 	}
 	if r.splits == nil {

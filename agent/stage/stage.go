@@ -16,6 +16,7 @@ import (
 	"github.com/distorch/distorch/agent/offload"
 	"github.com/distorch/distorch/internal/linear"
 	"github.com/distorch/distorch/internal/longlock"
+	"github.com/distorch/distorch/internal/recording"
 	"github.com/distorch/distorch/model/arch"
 	"github.com/distorch/distorch/model/checkpoint"
 	"github.com/distorch/distorch/model/footprint"
@@ -45,7 +46,9 @@ type Config struct {
 	Session    engine.Session
 	Checkpoint Checkpoint
 	// Program at the workload's dimensions, the largest that will be run.
-	Program    *graph.Program
+	Program *graph.Program
+	// Recorded is the block table that Program was made from. It is nil for a hand-written graph.
+	Recorded   *recording.Table
 	FirstBlock int
 	Blocks     int
 	Head, Tail bool

@@ -61,7 +61,12 @@ type place struct {
 	run, index int
 }
 
-func (l *launch) place() place { return place{l.Segment.Name, l.Run, l.Index} }
+func (l *launch) place() place {
+	if l.Segment.Recorded() != nil { // its name is unique, and another block table may have more blocks before it
+		return place{segment: l.Segment.Name}
+	}
+	return place{l.Segment.Name, l.Run, l.Index}
+}
 
 // previousLaunches returns the previous stage's launches whose weights can be taken over.
 func (st *Stage) previousLaunches() map[place]*launch {
@@ -254,7 +259,10 @@ func (f *filler) same(l, old *launch, i, k int) bool {
 	if w.DType != o.DType || !w.Shape.Equal(o.Shape) || w.Scale != o.Scale || w.InputScale != o.InputScale || l.formats[i] != old.formats[k] {
 		return false
 	}
-	return !f.cfg.Checkpoint.made(w.Name) && !f.cfg.Previous.cfg.Checkpoint.made(w.Name)
+	if !isPackedAlike(l.Segment, old.Segment, i, k) {
+		return false
+	}
+	return !f.cfg.Checkpoint.made(w.Name) && !f.cfg.Previous.cfg.Checkpoint.made(w.Name) || isPreparedAlike(l.Segment, old.Segment)
 }
 
 // weightOffsets returns a function that locates each weight of a launch in its buffer.

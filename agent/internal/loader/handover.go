@@ -98,7 +98,7 @@ func (h *Deployment) HandOver(seats []store.Seat) Handover {
 		r, ok := s.(releaser)
 		for _, to := range seats {
 			i := to.Index
-			if !ok || out[i] != nil || !h.before.Version.Same(h.Version) || k >= len(was) {
+			if !ok || out[i] != nil || !h.readsSameBytes(h.before) || k >= len(was) {
 				continue
 			}
 			if n := sharedBlocks(h.before.Plan.Stages[was[k]], h.Plan.Stages[i]); n > most {
@@ -115,6 +115,16 @@ func (h *Deployment) HandOver(seats []store.Seat) Handover {
 	}
 	h.before.Stages = nil
 	return out
+}
+
+// readsSameBytes reports whether every file that both deployments read is known to be unchanged.
+func (h *Deployment) readsSameBytes(other *Deployment) bool {
+	for id, version := range h.Versions {
+		if was, ok := other.Versions[id]; ok && !was.Same(version) {
+			return false
+		}
+	}
+	return true
 }
 
 // sharedBlocks counts the blocks that two stages hold on the same device in the same form.

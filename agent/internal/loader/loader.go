@@ -35,9 +35,10 @@ type Deployment struct {
 	Stages  []Stage
 	Indices []int // of the stages in the plan
 	failed  bool
-	inRAM   bool               // its stages are evicted to RAM
-	Version modelfiles.Version // of the checkpoint that the stages were loaded from
-	before  *Deployment        // this node's stages of the previous plan, during the load
+	inRAM   bool // its stages are evicted to RAM
+	// Versions identify the files that the stages were loaded from, by id.
+	Versions map[string]modelfiles.Version
+	before   *Deployment // this node's stages of the previous plan, during the load
 
 	// outgoing are the stages of other replaced plans while this plan is being loaded.
 	outgoing []*stage.Stage
@@ -349,9 +350,13 @@ func (f *Reconciler) freeDraining(driven bool) {
 }
 
 // isSuccessor reports whether p is a later plan of the same deployment and graph, with a stage on
-// this node.
+// this node. Two recorded plans may have different block tables, because a load compares their
+// weights one by one. A recorded and a hand-written plan share no weights.
 func (f *Reconciler) isSuccessor(p, held *pb.Plan) bool {
-	return p != nil && p.DeploymentId == held.DeploymentId && p.Model == held.Model && p.Dtype == held.Dtype && p.Graph == held.Graph && len(OwnSeats(p, f.NodeID, f.Incarnation)) > 0
+	if p == nil || (p.Recorded == nil) != (held.Recorded == nil) || p.Recorded == nil && p.Graph != held.Graph {
+		return false
+	}
+	return p.DeploymentId == held.DeploymentId && p.Model == held.Model && p.Dtype == held.Dtype && len(OwnSeats(p, f.NodeID, f.Incarnation)) > 0
 }
 
 // check returns why a deployment's stages cannot continue, or nil.

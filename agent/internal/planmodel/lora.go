@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package agent
+package planmodel
 
 import (
 	"context"
@@ -22,7 +22,7 @@ import (
 
 // applyLoRAs applies the plan's LoRAs to a model and its file, which the caller still owns. done
 // closes the LoRA files and returns an error if one has changed since its announcement.
-func (a *Agent) applyLoRAs(ctx context.Context, p *pb.Plan, m *graph.Model, file checkpoint.File, known *arch.Recognised) (_ *graph.Model, _ stage.Checkpoint, done func() error, err error) {
+func (o *Opener) applyLoRAs(ctx context.Context, p *pb.Plan, m *graph.Model, file checkpoint.File, known *arch.Recognised) (_ *graph.Model, _ stage.Checkpoint, done func() error, err error) {
 	plain := stage.Checkpoint{File: file, Source: known.Source}
 	if len(p.Loras) == 0 {
 		return m, plain, func() error { return nil }, nil
@@ -51,7 +51,7 @@ func (a *Agent) applyLoRAs(ctx context.Context, p *pb.Plan, m *graph.Model, file
 	var uses []lora.Use
 	var stamp checkpoint.Stamp
 	for _, l := range p.Loras {
-		f, was, end, err := a.files.OpenLoRA(ctx, l)
+		f, was, end, err := o.Files.OpenLoRA(ctx, l)
 		if err != nil {
 			return nil, plain, nil, err
 		}

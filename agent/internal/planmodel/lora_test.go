@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package agent
+package planmodel
 
 import (
 	"log/slog"
@@ -23,7 +23,7 @@ import (
 // A LoRA that cannot be put on a model is an error of its deployment; the agent
 // stays up.
 func TestOnTopRefuses(t *testing.T) {
-	file, err := checkpoint.Open(filepath.Join("..", "demo", "demo.safetensors"))
+	file, err := checkpoint.Open(filepath.Join("..", "..", "..", "demo", "demo.safetensors"))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -50,12 +50,12 @@ func TestOnTopRefuses(t *testing.T) {
 	files := map[string]string{
 		"sound": write(dir, "sound.safetensors", 1), "alpha": write(dir, "alpha.safetensors", float32(math.NaN())), "gone": write(dir, "gone.safetensors", 2),
 	}
-	a := &Agent{}
-	if a.files, err = modelfiles.New(t.Context(), modelfiles.Config{Folders: catalog.Folders{Dirs: []string{dir}}, Log: slog.New(slog.DiscardHandler)}); err != nil {
+	o := &Opener{}
+	if o.Files, err = modelfiles.New(t.Context(), modelfiles.Config{Folders: catalog.Folders{Dirs: []string{dir}}, Log: slog.New(slog.DiscardHandler)}); err != nil {
 		t.Fatal(err)
 	}
 	ids := map[string]string{}
-	for _, e := range a.files.Listing().Entries {
+	for _, e := range o.Files.Listing().Entries {
 		for name, path := range files {
 			if path == e.Path {
 				ids[name] = e.Record.Id
@@ -67,7 +67,7 @@ func TestOnTopRefuses(t *testing.T) {
 	}
 	for id, want := range map[string]string{"sound": "", "alpha": "alpha\" is NaN", "gone": "gone.safetensors"} {
 		p := &pb.Plan{Dtype: "f32", Loras: []*pb.LoRA{{Id: ids["sound"], Name: "sound", Strength: 1}, {Id: ids[id], Name: id, Strength: 1}}}
-		_, _, done, err := a.applyLoRAs(t.Context(), p, known.Params.Build(arch.Options{}), file, known)
+		_, _, done, err := o.applyLoRAs(t.Context(), p, known.Params.Build(arch.Options{}), file, known)
 		if want != "" {
 			if err == nil || !strings.Contains(err.Error(), want) {
 				t.Errorf("%s: %v, want %s", id, err, want)

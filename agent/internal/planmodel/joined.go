@@ -1,0 +1,108 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package planmodel
+
+import (
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/distorch/distorch/internal/recording"
+	"github.com/distorch/distorch/model/checkpoint"
+	"github.com/distorch/distorch/model/tensor"
+)
+
+// joinedFile shows the files of a block table as one checkpoint, whose tensors have the names of
+// the table's weights. Part k of file i is its part k*len(files)+i.
+type joinedFile struct {
+	table *recording.Table
+	files []checkpoint.File // in the order of table.Files
+}
+
+// Path returns the paths of all files, for messages.
+func (j *joinedFile) Path() string {
+	paths := make([]string, len(j.files))
+	for i, f := range j.files {
+		paths[i] = f.Path()
+	}
+	return strings.Join(paths, " and ")
+}
+
+func (j *joinedFile) Size() (n tensor.Bytes) {
+	for _, f := range j.files {
+		n += f.Size()
+	}
+	return n
+}
+
+// rename returns a tensor of file i with its name and part in the joined checkpoint.
+func (j *joinedFile) rename(i int, t checkpoint.Tensor) checkpoint.Tensor {
+	t.Name, t.Part = recording.WeightName(j.table.Files[i], t.Name), t.Part*len(j.files)+i
+	return t
+}
+
+func (j *joinedFile) Tensors() (all []checkpoint.Tensor) {
+	for i, f := range j.files {
+		for _, t := range f.Tensors() {
+			all = append(all, j.rename(i, t))
+		}
+	}
+	return all
+}
+
+// locate returns the index of a weight's file, and its tensor in that file.
+func (j *joinedFile) locate(weight string) (i int, t checkpoint.Tensor, ok bool) {
+	file, name := j.table.Source(weight)
+	if i = slices.Index(j.table.Files, file); i >= 0 {
+		t, ok = j.files[i].Lookup(name)
+	}
+	return i, t, ok
+}
+
+func (j *joinedFile) Lookup(name string) (checkpoint.Tensor, bool) {
+	i, t, ok := j.locate(name)
+	if !ok {
+		return t, false
+	}
+	return j.rename(i, t), true
+}
+
+func (j *joinedFile) ReadAt(dst []byte, t checkpoint.Tensor, offset int64) error {
+	i, own, ok := j.locate(t.Name)
+	if !ok {
+		return fmt.Errorf("read tensor %q: it is not in %s", t.Name, j.Path())
+	}
+	return j.files[i].ReadAt(dst, own, offset)
+}
+
+func (j *joinedFile) ReadPart(dst []byte, part int, offset int64) error {
+	return j.files[part%len(j.files)].ReadPart(dst, part/len(j.files), offset)
+}
+
+// Metadata returns that of the first file.
+func (j *joinedFile) Metadata() map[string]string { return j.files[0].Metadata() }
+
+// QuickID returns that of the first file.
+func (j *joinedFile) QuickID() (string, error) { return j.files[0].QuickID() }
+
+// Reopen opens all files again. The caller closes the result.
+func (j *joinedFile) Reopen() (checkpoint.File, error) {
+	again := &joinedFile{table: j.table}
+	for _, f := range j.files {
+		reopened, err := f.Reopen()
+		if err != nil {
+			return nil, errors.Join(err, again.Close())
+		}
+		again.files = append(again.files, reopened)
+	}
+	return again, nil
+}
+
+func (j *joinedFile) Close() (err error) {
+	for _, f := range j.files {
+		err = errors.Join(err, f.Close())
+	}
+	return err
+}

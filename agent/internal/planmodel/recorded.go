@@ -1,0 +1,76 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package planmodel
+
+import (
+	"context"
+	"errors"
+	"fmt"
+
+	"github.com/distorch/distorch/agent/internal/modelfiles"
+	"github.com/distorch/distorch/agent/stage"
+	"github.com/distorch/distorch/internal/recording"
+	"github.com/distorch/distorch/model/arch"
+	"github.com/distorch/distorch/model/checkpoint"
+	"github.com/distorch/distorch/model/graph"
+	"github.com/distorch/distorch/model/tensor"
+	pb "github.com/distorch/distorch/proto/distorch/v1"
+)
+
+// openRecorded fills m with the block table of a recorded model and all files that it names.
+func (o *Opener) openRecorded(ctx context.Context, p *pb.Plan, compute tensor.DType, m *Model) (err error) {
+	if m.Table, err = recording.DecodeTable(p.Recorded.Blocks); err != nil {
+		return fmt.Errorf("block table of %s: %w; install the same distorch on this node and the coordinator", p.ModelName, err)
+	}
+	if m.Program, err = graph.Specialise(m.Table.Model(), graph.Dims{}, compute); err != nil {
+		return fmt.Errorf("block table of %s: %w", p.ModelName, err)
+	}
+	if len(p.Recorded.Files) != len(m.Table.Files) {
+		return fmt.Errorf("the plan of %s lists %d files, and its block table %d; undeploy it and run the workflow again", p.Deployment, len(p.Recorded.Files), len(m.Table.Files))
+	}
+	all := &joinedFile{table: m.Table}
+	stamp, sources := checkpoint.Stamp{}, map[string]*modelfiles.Source{}
+	for _, file := range p.Recorded.Files {
+		if file.Brought {
+			f, was, end, err := o.Files.OpenLoRA(ctx, &pb.LoRA{Id: file.Id, Name: file.Name, Brought: true})
+			if err != nil {
+				return err
+			}
+			m.closers = append(m.closers, func() error { return errors.Join(f.Close(), end()) })
+			all.files, stamp = append(all.files, f), append(stamp, was...)
+			continue
+		}
+		ref := modelfiles.Ref{ID: file.Id, Name: file.Name, Content: file.Content}
+		if file.Id == p.Model {
+			ref.Content = p.Content
+		}
+		s, err := o.openSource(ctx, ref, m)
+		if err != nil {
+			return err
+		}
+		all.files, stamp, sources[file.Id] = append(all.files, s.File), append(stamp, s.Stamp...), s
+	}
+	if s := sources[p.Model]; s != nil {
+		o.Files.InUse.Opened(p, s, stamp)
+	}
+	m.Checkpoint = stage.Checkpoint{File: all, Stamp: stamp, Made: m.Table.IsPrepared, Ahead: prefetcher(m.Table, sources)}
+	return nil
+}
+
+// prefetcher returns a function that prefetches weights from the files that other nodes send.
+func prefetcher(table *recording.Table, sources map[string]*modelfiles.Source) func(weights []string) {
+	whole := func(name string) arch.Source { return arch.Source{Slices: []arch.Slice{{Tensor: name}}} }
+	return func(weights []string) {
+		tensors := map[string][]string{} // by file
+		for _, w := range weights {
+			file, name := table.Source(w)
+			tensors[file] = append(tensors[file], name)
+		}
+		for id, s := range sources {
+			if prefetch := s.Prefetcher(whole); prefetch != nil {
+				prefetch(tensors[id])
+			}
+		}
+	}
+}

@@ -1,0 +1,98 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package stage
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+
+	"github.com/distorch/distorch/agent/engine"
+	"github.com/distorch/distorch/internal/recording"
+	"github.com/distorch/distorch/model/graph"
+)
+
+// errNeedsRecording is the error of a run without a graph on a stage of a recorded model.
+var errNeedsRecording = errors.New("the model is recorded, and the run has no recorded graph; update the coordinator")
+
+// maxWorkRatio is the largest factor by which a graph's work may differ from the block table's
+// for its duration to correct the forecast. Efficiency changes with size.
+const maxWorkRatio = 1.25
+
+// Table returns the block table of a recorded model, or nil for a hand-written graph.
+func (st *Stage) Table() *recording.Table { return st.cfg.Recorded }
+
+// NewRecordedRun specialises a stage of a recorded model for a graph, given as JSON. kept are the
+// indices of the inputs that come as conditioning. If the graph is at fault, the error is an
+// engine.ErrRefused.
+func (st *Stage) NewRecordedRun(ctx context.Context, text []byte, kept []int) (*Run, error) {
+	if st.cfg.Recorded == nil {
+		return nil, fmt.Errorf("%w: the stage runs a hand-written graph", engine.ErrRefused)
+	}
+	g, err := recording.Parse(text)
+	if err != nil {
+		return nil, fmt.Errorf("%w: %w", engine.ErrRefused, err)
+	}
+	bound, err := st.cfg.Recorded.Bind(g, kept, st.cfg.Program.Compute)
+	if err != nil {
+		return nil, fmt.Errorf("%w: %w", engine.ErrRefused, err)
+	}
+	r, err := st.newRun(ctx, bound.Program)
+	if err != nil {
+		return nil, err
+	}
+	r.share = r.workRatio()
+	return r, nil
+}
+
+// workRatio returns the run's work as a fraction of the work that the stage's forecast assumes,
+// or 0 if the two are not comparable.
+func (r *Run) workRatio() float64 {
+	c := &r.stage.cfg
+	planned, err := c.Program.Stage(c.FirstBlock, c.Blocks, c.Head, c.Tail)
+	if err != nil {
+		return 0
+	}
+	if ratio := workOf(r.launches) / workOf(planned); ratio >= 1/maxWorkRatio && ratio <= maxWorkRatio {
+		return ratio
+	}
+	return 0
+}
+
+func workOf(launches []graph.Launch) (work float64) {
+	for _, l := range launches {
+		work += float64(l.Segment.Cost.LinearFLOPs + l.Segment.Cost.AttentionFLOPs)
+	}
+	return work
+}
+
+// isPackedAlike reports whether weight i of segment a and weight k of segment b are packed in the
+// same form, if their stored forms are equal. A recorded weight has a dtype of its own.
+func isPackedAlike(a, b *graph.Segment, i, k int) bool {
+	x, y := a.Recorded(), b.Recorded()
+	if x == nil || y == nil {
+		return x == y
+	}
+	v, w := x.Weights[i], y.Weights[k]
+	v.Rows = w.Rows // they change only the work
+	return v == w
+}
+
+// isPreparedAlike reports whether two recorded segments have the same weights and overwrite them
+// with the same values. Only then are prepared weights taken over, because packing any other weight
+// of the block would prepare them a second time.
+func isPreparedAlike(a, b *graph.Segment) bool {
+	x, y := a.Recorded(), b.Recorded()
+	if x == nil || y == nil || len(a.Weights) != len(b.Weights) {
+		return false
+	}
+	for i, w := range a.Weights {
+		if w.Name != b.Weights[i].Name || !w.Shape.Equal(b.Weights[i].Shape) || !isPackedAlike(a, b, i, i) {
+			return false
+		}
+	}
+	return slices.EqualFunc(x.Prepare, y.Prepare, func(p, q graph.Preparation) bool { return p.Weight == q.Weight && bytes.Equal(p.Piece, q.Piece) })
+}
