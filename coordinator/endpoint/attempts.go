@@ -86,7 +86,7 @@ func (o *owner) startAttempt(a runcore.Write) {
 		c.inputs, err = o.server.encodeInputs(p.Deployment, c.forward)
 	}
 	if err == nil {
-		f.run, err = p.ensureRun(c.key.Run, c.forward.Dims, c.forward.Conditioning)
+		f.run, err = p.ensureRun(c.forward, c.inputs.layouts.conditioning.Bytes)
 	}
 	if err != nil {
 		o.failCalls(func(c *call) bool { return c.key == a.Forward }, err)
@@ -125,6 +125,9 @@ func (o *owner) sendReady(p *pipeline) {
 		}
 		ready, fault := p.prepare(f.run, f.call.forward.Conditioning, f.conditioning)
 		switch {
+		case fault != nil && fault.Kind == pb.StageFault_REFUSED:
+			f.sent = true
+			o.failRefused(f, fault)
 		case fault != nil && isOutOfMemory(fault) && o.evictFor(p, f):
 		case fault != nil:
 			f.sent = true // do not send it: the attempt has failed

@@ -23,6 +23,7 @@ import (
 
 	"github.com/distorch/distorch/coordinator/internal/fileversion"
 	"github.com/distorch/distorch/internal/event"
+	"github.com/distorch/distorch/internal/recording"
 	"github.com/distorch/distorch/model/graph"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/transport"
@@ -40,6 +41,7 @@ type Deployment struct {
 	Weights  fileversion.Version // version of the files that its nodes have loaded
 	Replaced bool                // one of its files was replaced, so waiting does not bring it back
 	Cached   bool                // it is a cache entry, which loads on demand
+	Recorded *recording.Table    // the block table that Graph was made from; nil for a hand-written graph
 }
 
 // fitsNowhere reports whether no node currently has enough memory for the deployment.

@@ -4,7 +4,6 @@
 package endpoint
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -28,6 +27,7 @@ type Forward struct {
 	Run          string // the client's name for its image or video
 	Step, Branch uint32
 	Dims         map[string]int64 // workload dimensions, such as width and height
+	Recording    *Recording       // replaces Dims on a recorded deployment; otherwise nil
 	Conditioning string           // digest that Keep returned
 	Tensors      []*pb.Tensor     // inputs that are sent with every step
 	// Strengths override the deployment's strengths of LoRAs of mode add, by name or id. A later map
@@ -70,7 +70,7 @@ func (f *Forward) runKey() string { return f.Client + "/" + f.Run }
 
 // Answer is a forward's output and where it came from.
 type Answer struct {
-	Out      []byte // F32
+	Out      []byte // F32, or the packed outputs of a recorded graph
 	Shape    []int64
 	Plan     *pb.Plan
 	Pipeline int               // the pipeline that computed it
@@ -102,7 +102,10 @@ func (s *Server) Ask(ctx context.Context, f *Forward) (*Answer, error) {
 		return nil, err // the sender retries it
 	}
 	if err == nil {
-		err = cmp.Or(s.checkWeights(f, answer), checkOverflow(answer))
+		err = s.checkWeights(f, answer)
+	}
+	if err == nil && f.Recording == nil { // the output of a recorded graph is not float32
+		err = checkOverflow(answer)
 	}
 	done := event.ForwardDone{Deployment: f.Deployment, Run: f.Run, Step: f.Step, Branch: f.Branch, Outcome: outcomeOf(err), Seconds: time.Since(began).Seconds()}
 	if err != nil {
@@ -260,7 +263,7 @@ func (s *Server) encodeInputs(d Deployment, f *Forward) (encodedInputs, error) {
 		return m, &runcore.LacksError{Epoch: d.Plan.Epoch, Need: loraNeed(id)}
 	}
 	var err error
-	if m.layouts, err = s.layouts.get(d, f.Dims); err == nil {
+	if m.layouts, err = s.layoutsOf(d, f); err == nil {
 		m.data, err = m.layouts.encode(f, d.Plan)
 	}
 	if err != nil {
@@ -303,5 +306,8 @@ func (f *Forward) digest(seed maphash.Seed) string {
 		_, _ = h.WriteString(t.Name) // writing to a hash cannot fail
 		_, _ = h.Write(t.Data)
 	}
-	return fmt.Sprintf("%016x %s %s %v", h.Sum64(), f.Conditioning, formatDims(f.Dims), f.Strengths)
+	return fmt.Sprintf("%016x %s %s %v", h.Sum64(), f.Conditioning, f.programKey(), f.Strengths)
 }
+
+// programKey identifies the program that computes the forward, within its deployment.
+func (f *Forward) programKey() string { return formatDims(f.Dims) + f.Recording.Key() }

@@ -64,9 +64,9 @@ func (s *layoutCache) get(d Deployment, request map[string]int64) (*layouts, err
 // newLayouts specialises the deployment's graph to dimensions such as width and height. It refuses
 // a request that the deployment has no memory for.
 func newLayouts(d Deployment, words map[string]int64) (*layouts, error) {
-	dtype, err := tensor.ParseDType(strings.ToUpper(d.Plan.Dtype))
+	dtype, err := computeDType(d.Plan)
 	if err != nil {
-		return nil, fmt.Errorf("plan of %s: %w", d.Plan.Deployment, err)
+		return nil, err
 	}
 	dims, err := d.Graph.RequestRun(words)
 	if err != nil {
@@ -79,10 +79,24 @@ func newLayouts(d Deployment, words map[string]int64) (*layouts, error) {
 	if err != nil {
 		return nil, err
 	}
+	return programLayouts(p)
+}
+
+// computeDType returns the dtype that a plan computes in.
+func computeDType(p *pb.Plan) (tensor.DType, error) {
+	dtype, err := tensor.ParseDType(strings.ToUpper(p.Dtype))
+	if err != nil {
+		return dtype, fmt.Errorf("plan of %s: %w", p.Deployment, err)
+	}
+	return dtype, nil
+}
+
+// programLayouts returns the layouts of a program's inputs and output.
+func programLayouts(p *graph.Program) (*layouts, error) {
 	l := &layouts{conditioning: graph.ConditioningLayout(p), outputShape: p.Output.Shape, outputBytes: uint64(p.Output.Bytes), rows: p.RowNumbers()}
 	l.step, l.digestOffset = graph.StepLayout(p)
 	if p.Output.DType != tensor.F32 {
-		return nil, fmt.Errorf("graph %s: output is %v, but clients require F32", d.Graph.Arch, p.Output.DType)
+		return nil, fmt.Errorf("graph %s: output is %v, but clients require F32", p.Model.Arch, p.Output.DType)
 	}
 	l.output = uint64(graph.OutputLayout(p).Bytes)
 	return l, nil

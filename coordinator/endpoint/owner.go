@@ -434,10 +434,10 @@ func (o *owner) handleEvent(s *session, ev *pb.StageEvent) {
 	case *pb.StageEvent_Fault:
 		o.handleFault(s, e.Fault)
 	case *pb.StageEvent_RunReady:
-		s.recordReply("run "+e.RunReady.Run, e.RunReady.Error)
+		s.recordReply("run "+e.RunReady.Run, e.RunReady.Error, e.RunReady.Refused)
 		o.sendReady(p)
 	case *pb.StageEvent_ConditioningReady:
-		s.recordReply("conditioning "+e.ConditioningReady.Run+" "+e.ConditioningReady.Digest, e.ConditioningReady.Error)
+		s.recordReply("conditioning "+e.ConditioningReady.Run+" "+e.ConditioningReady.Digest, e.ConditioningReady.Error, false)
 		o.sendReady(p)
 	}
 }
@@ -488,7 +488,7 @@ func (o *owner) handleOutput(out *output, sequence uint64) {
 }
 
 // handleFault handles a stage's error for an attempt. An unreachable peer is reported as a suspect
-// and makes the core attach again. Any other error is retried.
+// and makes the core attach again. A refused graph ends the forward. Any other error is retried.
 func (o *owner) handleFault(s *session, e *pb.StageFault) {
 	p := s.pipeline
 	f := p.findAttempt(e.Forward.GetSlot(), e.Forward.GetSequence())
@@ -499,6 +499,10 @@ func (o *owner) handleFault(s *session, e *pb.StageFault) {
 	why := errors.New("deployment " + o.name + ": " + e.Message)
 	if at >= 0 {
 		why = p.newFault(at, e.Kind, e.Message)
+	}
+	if e.Kind == pb.StageFault_REFUSED {
+		o.failRefused(f, why)
+		return
 	}
 	if e.Kind == pb.StageFault_CONDITIONING_MISSING {
 		f.run.failed = true

@@ -53,7 +53,7 @@ func (o *owner) pinRun(b *runParameters, ready chan error) {
 		return
 	}
 	p := o.newest[i]
-	st, err := p.ensureRun(b.runKey(), b.Dims, "")
+	st, err := p.ensureRun(&b.Forward, 0)
 	if err != nil {
 		ready <- err
 		return

@@ -13,6 +13,7 @@ import (
 
 	"github.com/distorch/distorch/coordinator/numerics"
 	"github.com/distorch/distorch/coordinator/runcore"
+	"github.com/distorch/distorch/model/tensor"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/transport"
 )
@@ -56,7 +57,7 @@ type attempt struct {
 	cancel       context.CancelFunc
 }
 
-// stageRun is a run at one size, as announced to the stages of a pipeline. The stages lose it when
+// stageRun is a run at one size or with one recorded graph, as announced to the stages of a pipeline. The stages lose it when
 // their sessions end, and prepare then announces it again.
 type stageRun struct {
 	run, id  string
@@ -67,6 +68,9 @@ type stageRun struct {
 	failed   bool     // a stage refused it or lost its conditioning, so the next attempt replaces it
 	replaced bool     // it ends with its last attempt
 	used     uint64
+
+	recording         *Recording   // nil for a hand-written graph
+	conditioningBytes tensor.Bytes // of each conditioning
 }
 
 const (
@@ -104,7 +108,7 @@ func newPipeline(o *owner, d Deployment, first, end int) (*pipeline, error) {
 	if err != nil {
 		return nil, fmt.Errorf("plan of %s: incarnation of its last stage: %w", plan.Deployment, err)
 	}
-	largest, err := o.server.layouts.get(d, plan.Workload.GetDims())
+	largest, err := o.server.largestLayouts(d)
 	if err != nil {
 		return nil, err
 	}
@@ -231,14 +235,14 @@ func (p *pipeline) findAttempt(slot uint32, sequence uint64) *attempt {
 	return nil
 }
 
-// ensureRun finds or creates the stageRun for a run and size, and adds a conditioning to it. It
-// replaces one that has failed or is full. At maxStageRuns, it evicts the least recently used idle
-// run.
-func (p *pipeline) ensureRun(run string, dims map[string]int64, digest string) (*stageRun, error) {
+// ensureRun finds or creates the stageRun for a forward, and adds its conditioning of the given
+// size. It replaces one that has failed or is full. At maxStageRuns, it evicts the least recently
+// used idle run.
+func (p *pipeline) ensureRun(f *Forward, conditioningBytes tensor.Bytes) (*stageRun, error) {
 	p.uses++
-	key := run + " " + formatDims(dims)
+	key, digest := f.runKey()+" "+f.programKey(), f.Conditioning
 	st := p.runs[key]
-	if st != nil && (st.failed || !slices.Contains(st.digests, digest) && len(st.digests) >= maxConditionings) {
+	if st != nil && (st.failed || !slices.Contains(st.digests, digest) && st.isFull()) {
 		old := st
 		p.runs[key+" "+old.id] = old
 		if old.replaced = true; old.inFlight == 0 {
@@ -254,13 +258,16 @@ func (p *pipeline) ensureRun(run string, dims map[string]int64, digest string) (
 		if err != nil {
 			return nil, err
 		}
-		st = &stageRun{run: run, id: id, raw: raw, dims: dims}
+		st = &stageRun{run: f.runKey(), id: id, raw: raw, dims: f.Dims, recording: f.Recording}
 		p.runs[key] = st
 	}
 	if digest != "" && !slices.Contains(st.digests, digest) {
 		st.digests = append(st.digests, digest)
 	}
-	st.used = p.uses
+	st.used, st.conditioningBytes = p.uses, conditioningBytes
+	if st.recording != nil {
+		p.trimRecordedRuns(st)
+	}
 	return st, nil
 }
 
@@ -304,7 +311,7 @@ func (p *pipeline) prepare(st *stageRun, digest string, tensors []*pb.Tensor) (r
 			continue
 		}
 		r := s.sendOnce("run "+st.id, func() *pb.StageCommand {
-			return &pb.StageCommand{Command: &pb.StageCommand_BeginRun{BeginRun: &pb.BeginStageRun{Run: st.id, Dims: st.dims}}}
+			return &pb.StageCommand{Command: &pb.StageCommand_BeginRun{BeginRun: &pb.BeginStageRun{Run: st.id, Dims: st.dims, Recording: st.recording.Proto()}}}
 		})
 		if i == 0 && digest != "" && r.err == "" { // no need to wait: the stage handles commands in order
 			ready = ready && r.done
@@ -314,6 +321,9 @@ func (p *pipeline) prepare(st *stageRun, digest string, tensors []*pb.Tensor) (r
 		}
 		if r.err != "" {
 			st.failed = true
+			if r.refused {
+				return false, p.newFault(i, pb.StageFault_REFUSED, r.err)
+			}
 			return false, p.newFault(i, pb.StageFault_FRAME_REFUSED, r.err)
 		}
 		ready = ready && r.done

@@ -150,6 +150,9 @@ func (s *Server) BeginRun(ctx context.Context, req *pb.BeginRunRequest) (_ *pb.B
 	if b.isPinned {
 		b.Run = id
 	}
+	if b.Recording, err = parseRecording(req.Recording); err != nil {
+		return nil, toStatus(err)
+	}
 	if err := s.checkBegin(b); err != nil {
 		return nil, toStatus(&InputError{err})
 	}
@@ -161,6 +164,8 @@ func (s *Server) BeginRun(ctx context.Context, req *pb.BeginRunRequest) (_ *pb.B
 	s.mu.Lock()
 	if r := s.runs[b.serverKey()]; r != nil && !b.isFromPeer() { // coordinators do not end their runs, which are evicted when idle
 		r.handles++
+	} else if r != nil && b.Recording != nil {
+		s.trimRelayedGraphs(r, id)
 	}
 	s.grpcRuns[id] = b
 	s.mu.Unlock()
@@ -186,7 +191,7 @@ func (s *Server) checkBegin(b *runParameters) error {
 	if len(b.Run) > maxDimName {
 		return fmt.Errorf("run %.40q: a name has at most %d bytes", b.Run, maxDimName)
 	}
-	if _, err := s.layouts.get(b.deployment, b.Dims); err != nil {
+	if _, err := s.layoutsOf(b.deployment, &b.Forward); err != nil {
 		return err
 	}
 	_, err := newStrengths(b.deployment.Plan, &b.Forward)
@@ -273,7 +278,7 @@ func (s *Server) PutConditioning(ctx context.Context, req *pb.PutConditioningReq
 	if err != nil {
 		return nil, err
 	}
-	l, err := s.layouts.get(b.deployment, b.Dims)
+	l, err := s.layoutsOf(b.deployment, &b.Forward)
 	if err == nil {
 		err = l.checkConditioning(padConcat(b.deployment.Plan, l.conditioning, req.Tensors))
 	}

@@ -30,6 +30,7 @@ type run struct {
 	plan    *pb.Plan // of the newest answer
 	active  int      // number of calls in progress
 	handles int      // number of BeginRun calls of clients without an EndRun
+	relayed []string // ids in Server.grpcRuns of the recorded graphs from other coordinators, oldest first
 	owner   *owner   // set for a pinned run; nil means the deployment's current owner
 }
 

@@ -45,8 +45,9 @@ type session struct {
 
 // reply is a stage's response to a command.
 type reply struct {
-	done bool
-	err  string
+	done    bool
+	err     string
+	refused bool // the error is the fault of a recorded graph
 }
 
 // maxQueued limits the commands queued for a stage. The session ends if the queue overflows.
@@ -83,9 +84,9 @@ func (s *session) sendOnce(key string, command func() *pb.StageCommand) *reply {
 }
 
 // recordReply records the stage's response to a command.
-func (s *session) recordReply(key, err string) {
+func (s *session) recordReply(key, err string, refused bool) {
 	if r := s.replies[key]; r != nil {
-		r.done, r.err = true, err
+		r.done, r.err, r.refused = true, err, refused
 	}
 }
 

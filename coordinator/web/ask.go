@@ -14,6 +14,7 @@ import (
 	"github.com/distorch/distorch/internal/backoff"
 	"github.com/distorch/distorch/model/graph"
 	"github.com/distorch/distorch/model/tensor"
+	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 
 const (
@@ -72,6 +73,9 @@ func isFinal(err error) bool {
 func (s *Server) target(ctx context.Context, client, deployment string, f *forwardRequest) (endpoint.Deployment, error) {
 	begun := s.cfg.Forwards.Begun(client, deployment, f.run)
 	d, err := s.cfg.Forwards.Await(ctx, deployment, begun)
+	if d.Recorded != nil { // its graphs contain their LoRAs
+		return d, err
+	}
 	if err == nil && !begun {
 		var again bool
 		if again, err = s.trimLoRAs(ctx, d.Plan, f); again && err == nil {
@@ -93,6 +97,12 @@ func (s *Server) target(ctx context.Context, client, deployment string, f *forwa
 
 // translate makes the endpoint's forward of a client's.
 func (s *Server) translate(ctx context.Context, d endpoint.Deployment, f *forwardRequest) (*endpoint.Forward, error) {
+	if f.recorded != nil {
+		return s.translateRecorded(d, f)
+	}
+	if err := d.CheckHandWritten(); err != nil {
+		return nil, err
+	}
 	if err := f.split(d.Graph); err != nil {
 		return nil, err
 	}
@@ -129,18 +139,26 @@ func withWorkload(err error, words map[string]int64) error {
 
 // putConditioning gives the endpoint the forward's conditioning, unless it has it.
 func (s *Server) putConditioning(f *forwardRequest, rules inputRules) (digest string, err error) {
-	name := f.blob + " " + f.digest + " " + rules.cacheKey()
+	return s.keep(f.blob+" "+f.digest+" "+rules.cacheKey(), func() ([]*pb.Tensor, error) {
+		tensors, err := s.conditioning(f)
+		if err != nil {
+			return nil, err
+		}
+		return rules.adaptTensors(tensors)
+	})
+}
+
+// keep returns the endpoint's digest of the conditioning with the given name. It calls read only
+// if the endpoint does not have it.
+func (s *Server) keep(name string, read func() ([]*pb.Tensor, error)) (digest string, err error) {
 	s.mu.Lock()
 	digest = s.kept[name]
 	s.mu.Unlock()
 	if digest != "" && s.cfg.Forwards.Kept(digest) {
 		return digest, nil
 	}
-	tensors, err := s.conditioning(f)
+	tensors, err := read()
 	if err != nil {
-		return "", err
-	}
-	if tensors, err = rules.adaptTensors(tensors); err != nil {
 		return "", err
 	}
 	digest = s.cfg.Forwards.Keep(tensors)

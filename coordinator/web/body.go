@@ -183,7 +183,7 @@ type bodyTensor struct {
 }
 
 // parseTensors reads a safetensors body of bounded header and count.
-func parseTensors(what string, body []byte) (*tensorBody, error) {
+func parseTensors(what string, body []byte, maxTensors int) (*tensorBody, error) {
 	if len(body) >= 8 {
 		if n := binary.LittleEndian.Uint64(body); n > maxBodyHeader && n <= uint64(len(body)) {
 			return nil, fail(CodeTooLarge, "%s: its header has %d bytes; the limit is %d", what, n, maxBodyHeader)
@@ -194,8 +194,8 @@ func parseTensors(what string, body []byte) (*tensorBody, error) {
 		return nil, fail(CodeBadRequest, "%s is not a valid safetensors file: %v", what, err)
 	}
 	all := f.Tensors()
-	if len(all) > maxBodyTensors {
-		return nil, fail(CodeTooLarge, "%s has %d tensors; the limit is %d", what, len(all), maxBodyTensors)
+	if len(all) > maxTensors {
+		return nil, fail(CodeTooLarge, "%s has %d tensors; the limit is %d", what, len(all), maxTensors)
 	}
 	out := &tensorBody{metadata: f.Metadata()}
 	for _, t := range all {

@@ -47,5 +47,5 @@ func (s *Server) readBlob(digest string) (*tensorBody, error) {
 	if err != nil {
 		return nil, storeError(err)
 	}
-	return parseTensors("conditioning "+digest, raw)
+	return parseTensors("conditioning "+digest, raw, maxBodyTensors)
 }

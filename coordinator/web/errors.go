@@ -28,6 +28,7 @@ const (
 	CodeTimeout         Code = "timeout" // the request did not arrive in time
 	CodeConflict        Code = "conflict"
 	CodeMissingBlobs    Code = "missing_blobs"
+	CodeUnplaced        Code = "unplaced" // a recorded graph needs other weights or more memory than its deployment has
 	CodeTooLarge        Code = "too_large"
 	CodeCanceled        Code = "canceled"
 	CodeBusy            Code = "busy"
@@ -52,7 +53,7 @@ func (c Code) Status() int {
 		return http.StatusNotFound
 	case CodeTimeout:
 		return http.StatusRequestTimeout
-	case CodeConflict, CodeMissingBlobs:
+	case CodeConflict, CodeMissingBlobs, CodeUnplaced:
 		return http.StatusConflict
 	case CodeTooLarge:
 		return http.StatusRequestEntityTooLarge
@@ -101,6 +102,8 @@ func codeOf(err error) Code {
 	switch {
 	case errors.Is(err, errCanceled):
 		return CodeCanceled
+	case endpoint.IsUnplaced(err):
+		return CodeUnplaced
 	case errors.As(err, &fault):
 		return CodeUnavailable
 	}

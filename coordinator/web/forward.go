@@ -53,11 +53,12 @@ type forwardRequest struct {
 	class        string                // of these, as an answer said it
 	made         bool                  // step32 is what the graph takes
 
-	referenceMethod string // one of ComfyUI's names, or empty
+	referenceMethod string           // one of ComfyUI's names, or empty
+	recorded        *recordedRequest // replaces the tensors above for a recorded graph; otherwise nil
 }
 
 func parseForward(body []byte, l Limits) (*forwardRequest, error) {
-	b, err := parseTensors("the body", body)
+	b, err := parseTensors("the body", body, maxBodyTensors)
 	if err != nil {
 		return nil, err
 	}
@@ -406,6 +407,11 @@ func dimensionSources(g *graph.Model, dim string) string {
 
 // forward runs one forward of a deployment.
 func (s *Server) forward(w http.ResponseWriter, r *http.Request, c Client) error {
+	return s.serveForward(w, r, c, parseForward)
+}
+
+// serveForward reads a forward, runs it and writes its answer.
+func (s *Server) serveForward(w http.ResponseWriter, r *http.Request, c Client, parse func([]byte, Limits) (*forwardRequest, error)) error {
 	began := time.Now()
 	n, err := length(r, "a safetensors body", s.limits.ForwardBytes)
 	if err != nil {
@@ -420,7 +426,7 @@ func (s *Server) forward(w http.ResponseWriter, r *http.Request, c Client) error
 	if err != nil {
 		return err
 	}
-	f, err := parseForward(body, s.limits)
+	f, err := parse(body, s.limits)
 	if err != nil {
 		return err
 	}
@@ -477,20 +483,36 @@ func newTimingView(res *endpoint.Answer, took time.Duration) timingView {
 	return v
 }
 
-func (f *forwardRequest) reply(w http.ResponseWriter, res *endpoint.Answer, took time.Duration) error {
+// outputs returns the tensors of an answer.
+func (f *forwardRequest) outputs(res *endpoint.Answer) ([]safetensors.Data, error) {
+	if f.recorded != nil {
+		return f.recorded.outputs(res)
+	}
 	elements := len(res.Out) / tensor.F32.Size()
 	data := res.Out
 	if f.xType != tensor.F32 {
 		values := make([]float32, elements)
 		if err := tensor.ToF32(values, res.Out, tensor.F32); err != nil {
-			return fmt.Errorf("output: %w", err)
+			return nil, err
 		}
 		data = make([]byte, elements*f.xType.Size())
 		if err := tensor.PutFloats(data, values, f.xType); err != nil {
-			return fmt.Errorf("output: %w", err)
+			return nil, err
 		}
 	}
-	header, _, err := safetensors.Header([]safetensors.Entry{{Name: "out", DType: f.xType, Shape: res.Shape}}, map[string]string{
+	return []safetensors.Data{{Entry: safetensors.Entry{Name: "out", DType: f.xType, Shape: res.Shape}, Bytes: data}}, nil
+}
+
+func (f *forwardRequest) reply(w http.ResponseWriter, res *endpoint.Answer, took time.Duration) error {
+	outputs, err := f.outputs(res)
+	if err != nil {
+		return fmt.Errorf("output: %w", err)
+	}
+	entries := make([]safetensors.Entry, len(outputs))
+	for i, t := range outputs {
+		entries[i] = t.Entry
+	}
+	header, size, err := safetensors.Header(entries, map[string]string{
 		"timing":   jsonText(newTimingView(res, took)),
 		"forecast": jsonText(newForecastView(res.Plan.GetForecast())),
 		"shares":   jsonText(view.Shares(res.Plan, res.Pipeline, res.Stages)),
@@ -505,10 +527,11 @@ func (f *forwardRequest) reply(w http.ResponseWriter, res *endpoint.Answer, took
 		return fmt.Errorf("output: %w", err)
 	}
 	w.Header().Set("Content-Type", "application/octet-stream")
-	w.Header().Set("Content-Length", strconv.Itoa(len(header)+len(data)))
+	w.Header().Set("Content-Length", strconv.FormatInt(int64(size), 10))
 	w.WriteHeader(http.StatusOK)
-	if _, err := w.Write(header); err == nil { // a client that is gone is nobody to tell
-		_, _ = w.Write(data)
+	_, _ = w.Write(header) // an error means that the client has gone
+	for _, t := range outputs {
+		_, _ = w.Write(t.Bytes)
 	}
 	return nil
 }

@@ -309,6 +309,37 @@ paths:
         "499": {$ref: "#/components/responses/Canceled"}
         "503": {$ref: "#/components/responses/Unavailable"}
         "504": {$ref: "#/components/responses/Deadline"}
+  /v1/deployments/{name}/recorded:
+    parameters:
+      - {$ref: "#/components/parameters/Name"}
+    post:
+      summary: One forward of a recorded graph. Scopes run and record.
+      description: |
+        A safetensors file with one U8 tensor for each input of the graph that is not kept,
+        named by the input's index. `__metadata__` has graph (SHA-256 of a blob with the U8
+        tensor graph) and kept (JSON that maps an input's index to the SHA-256 of a blob with
+        the U8 tensor data). It also has run, id, step, branch, deadline_ms, failover_numerics
+        and class, as in a forward. It is repeated and canceled as a forward is.
+      requestBody:
+        required: true
+        content: {application/octet-stream: {}}
+      responses:
+        "200":
+          description: |
+            A safetensors file with one U8 tensor for each output of the graph, named by its
+            index, and the `__metadata__` of a forward's answer.
+          content: {application/octet-stream: {}}
+        "400": {$ref: "#/components/responses/BadRequest"}
+        "401": {$ref: "#/components/responses/Unauthenticated"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        "404": {$ref: "#/components/responses/NotFound"}
+        "408": {$ref: "#/components/responses/Timeout"}
+        "409": {$ref: "#/components/responses/Conflict"}
+        "413": {$ref: "#/components/responses/TooLarge"}
+        "429": {$ref: "#/components/responses/Busy"}
+        "499": {$ref: "#/components/responses/Canceled"}
+        "503": {$ref: "#/components/responses/Unavailable"}
+        "504": {$ref: "#/components/responses/Deadline"}
   /v1/forwards/{id}/cancel:
     parameters:
       - name: id
@@ -432,7 +463,7 @@ components:
     Forbidden: {description: "The token lacks the scope, or the call is only for operators.", content: {application/json: {schema: {$ref: "#/components/schemas/Error"}}}}
     NotFound: {description: The object does not exist., content: {application/json: {schema: {$ref: "#/components/schemas/Error"}}}}
     Timeout: {description: The body did not arrive in time., content: {application/json: {schema: {$ref: "#/components/schemas/Error"}}}}
-    Conflict: {description: "The request conflicts with the current state. With code missing_blobs, details.missing lists the blobs to send.", content: {application/json: {schema: {$ref: "#/components/schemas/Error"}}}}
+    Conflict: {description: "The request conflicts with the current state. With code missing_blobs, details.missing lists the blobs to send. With code unplaced, acquire a deployment for the recorded graph.", content: {application/json: {schema: {$ref: "#/components/schemas/Error"}}}}
     TooLarge: {description: The request exceeds a limit that GET /v1 lists., content: {application/json: {schema: {$ref: "#/components/schemas/Error"}}}}
     Busy: {description: Too many requests are in progress. Retry later., content: {application/json: {schema: {$ref: "#/components/schemas/Error"}}}}
     Canceled: {description: The client canceled it., content: {application/json: {schema: {$ref: "#/components/schemas/Error"}}}}
@@ -451,7 +482,7 @@ components:
           required: [code, message]
           additionalProperties: false
           properties:
-            code: {enum: [bad_request, unauthenticated, forbidden, not_found, timeout, conflict, missing_blobs, too_large, canceled, busy, unavailable, deadline, internal]}
+            code: {enum: [bad_request, unauthenticated, forbidden, not_found, timeout, conflict, missing_blobs, unplaced, too_large, canceled, busy, unavailable, deadline, internal]}
             message: {type: string, minLength: 1}
             details: {type: object}
     About:

@@ -124,6 +124,7 @@ type Server struct {
 	blobs  *Blobs
 	memory *budget
 	cache  modelCache
+	graphs graphCache
 	mux    *http.ServeMux
 
 	mu       sync.Mutex
@@ -197,6 +198,7 @@ func (s *Server) routes() []route {
 		{method: "PUT", pattern: "/v1/blobs/{sha256}", scope: run, serve: s.putBlob},
 		{method: "HEAD", pattern: "/v1/blobs/{sha256}", scope: run, serve: s.headBlob},
 		{method: "POST", pattern: "/v1/deployments/{name}/forward", scope: run, serve: s.forward},
+		{method: "POST", pattern: "/v1/deployments/{name}/recorded", scope: run, serve: s.recordedForward},
 		{method: "POST", pattern: "/v1/forwards/{id}/cancel", scope: run, serve: s.cancel},
 		{method: "DELETE", pattern: "/v1/runs/{run}", scope: run, serve: s.endRun},
 		{method: "POST", pattern: "/v1/free", scope: run, serve: s.free},

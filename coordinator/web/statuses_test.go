@@ -171,6 +171,7 @@ func TestEveryDocumentedAnswer(t *testing.T) {
 	r.slowAnswers()
 	r.limitedAnswers(blob)
 	r.forwardAnswers(body)
+	r.recordedAnswers()
 
 	var missing []string
 	for path, ops := range r.api.paths {
@@ -207,7 +208,7 @@ func (r *rig) slowAnswers() {
 	slow := newRig(r.T, func(c *Config) { c.Limits.Stall = 30 * time.Millisecond })
 	slow.api = r.api
 	for _, c := range [][2]string{
-		{"POST", "/v1/plan"}, {"PUT", "/v1/deployments/d"}, {"POST", "/v1/lend"}, {"POST", "/v1/free"}, {"PUT", filled("/v1/blobs/{sha256}")}, {"POST", forwardPath},
+		{"POST", "/v1/plan"}, {"PUT", "/v1/deployments/d"}, {"POST", "/v1/lend"}, {"POST", "/v1/free"}, {"PUT", filled("/v1/blobs/{sha256}")}, {"POST", forwardPath}, {"POST", recordedPath},
 		{"POST", "/v1/deployments"}, {"POST", "/v1/models/demo/check"},
 	} {
 		conn := slow.begin(c[0], c[1], 100, []byte("some"))

@@ -158,9 +158,9 @@ func (r *Relay) send(ctx context.Context, id string, f *endpoint.Forward, condit
 	name := sha256.Sum256([]byte(f.Client + "/" + f.Run))
 	req := &pb.BeginRunRequest{
 		Deployment: f.Deployment, Dims: f.Dims, Name: "handed-on-" + hex.EncodeToString(name[:16]), SameNumerics: f.SameNumerics, NumericsClass: f.Class,
-		Loras: f.LoRAs, Apart: f.Apart, HandedOn: !relayed, Relayed: relayed,
+		Loras: f.LoRAs, Apart: f.Apart, HandedOn: !relayed, Relayed: relayed, Recording: f.Recording.Proto(),
 	}
-	key := fmt.Sprint(id, relayed, req.Name, req.Deployment, req.Dims, req.Loras, req.Apart)
+	key := fmt.Sprint(id, relayed, req.Name, req.Deployment, req.Dims, req.Loras, req.Apart, f.Recording.Key())
 	call, end := withHeartbeat(ctx, func(ctx context.Context) bool { return r.isReachable(ctx, id) }, func() { r.drop(id) })
 	defer end()
 	for tries := 0; ; tries++ {

@@ -1,0 +1,274 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package web
+
+import (
+	"encoding/json"
+	"errors"
+	"fmt"
+	"maps"
+	"net/http"
+	"os"
+	"slices"
+	"strconv"
+	"sync"
+
+	"github.com/distorch/distorch/coordinator"
+	"github.com/distorch/distorch/coordinator/endpoint"
+	"github.com/distorch/distorch/internal/recording"
+	"github.com/distorch/distorch/model/graph"
+	"github.com/distorch/distorch/model/safetensors"
+	"github.com/distorch/distorch/model/tensor"
+	pb "github.com/distorch/distorch/proto/distorch/v1"
+)
+
+const (
+	// maxRecordedInputs limits the tensors in the body of a recorded forward.
+	maxRecordedInputs = 4096
+	// maxKeptBytes limits the sum of a forward's kept inputs, which reach the first stage in one gRPC
+	// message.
+	maxKeptBytes = 160 << 20
+	// maxCachedGraphs and maxCachedGraphBytes limit the cache of parsed graphs. The bytes are those of
+	// their JSON.
+	maxCachedGraphs     = 32
+	maxCachedGraphBytes = 32 << 20
+)
+
+// recordedRequest is the part of a forward that is specific to a recorded graph.
+type recordedRequest struct {
+	graph  string         // digest of its blob
+	kept   map[int]string // digests of blobs, by input index
+	inputs map[int][]byte // from the body, by input index
+
+	bound *recording.Bound // set by translateRecorded
+}
+
+// recordedForward runs one forward of a recorded graph.
+func (s *Server) recordedForward(w http.ResponseWriter, r *http.Request, c Client) error {
+	if err := c.requireScope(coordinator.ScopeRecord); err != nil {
+		return err
+	}
+	return s.serveForward(w, r, c, parseRecorded)
+}
+
+// parseRecorded parses the body of a recorded forward. The inputs share the body's memory.
+func parseRecorded(body []byte, l Limits) (*forwardRequest, error) {
+	b, err := parseTensors("the body", body, maxRecordedInputs)
+	if err != nil {
+		return nil, err
+	}
+	r := &recordedRequest{graph: b.metadata["graph"], inputs: map[int][]byte{}}
+	if !isDigest(r.graph) {
+		return nil, fail(CodeBadRequest, "metadata graph %.80q: give the SHA-256 of a blob, 64 digits of lower-case hexadecimal", r.graph)
+	}
+	if r.kept, err = parseKept(b.metadata["kept"]); err != nil {
+		return nil, err
+	}
+	delete(b.metadata, "graph")
+	delete(b.metadata, "kept")
+	common := []string{"run", "id", "step", "branch", "deadline_ms", "failover_numerics", "class", "format"}
+	for key := range b.metadata {
+		if !slices.Contains(common, key) {
+			return nil, fail(CodeBadRequest, "metadata %.40q is not known; the keys are graph, kept, run, id, step, branch, deadline_ms, failover_numerics and class", key)
+		}
+	}
+	for _, t := range b.tensors {
+		i, err := strconv.Atoi(t.name)
+		switch {
+		case err != nil || i < 0 || strconv.Itoa(i) != t.name || t.dtype != tensor.U8:
+			return nil, fail(CodeBadRequest, "tensor %.40q is %v; send each input as U8, named by its index", t.name, t.dtype)
+		case r.kept[i] != "":
+			return nil, fail(CodeBadRequest, "input %d is both in the body and in metadata kept; send it only once", i)
+		}
+		r.inputs[i] = t.data
+	}
+	f := &forwardRequest{recorded: r, deadline: l.Deadline}
+	return f, f.metadata(b.metadata, l)
+}
+
+func parseKept(text string) (kept map[int]string, err error) {
+	if text != "" && json.Unmarshal([]byte(text), &kept) != nil {
+		return nil, fail(CodeBadRequest, `metadata kept: give JSON such as {"2":SHA256}, with the index of an input and its blob`)
+	}
+	for i, digest := range kept {
+		if !isDigest(digest) {
+			return nil, fail(CodeBadRequest, "metadata kept: digest %.80q of input %d is not 64 digits of lower-case hexadecimal", digest, i)
+		}
+	}
+	return kept, nil
+}
+
+// translateRecorded packs the inputs of a recorded forward for the endpoint.
+func (s *Server) translateRecorded(d endpoint.Deployment, f *forwardRequest) (*endpoint.Forward, error) {
+	r := f.recorded
+	g, err := s.readGraph(r.graph)
+	if e, ok := errors.AsType[*Error](err); ok && e.Code == CodeMissingBlobs {
+		return nil, missing(append(s.missingBlobs(r.kept), r.graph)...)
+	}
+	if err != nil {
+		return nil, err
+	}
+	recorded := &endpoint.Recording{Graph: g, Kept: slices.Sorted(maps.Keys(r.kept))}
+	if r.bound, err = recorded.Bind(d); err != nil {
+		return nil, err
+	}
+	inputs := make([][]byte, r.bound.Inputs())
+	for i, data := range r.inputs {
+		if i >= len(inputs) {
+			return nil, fail(CodeBadRequest, "the body has input %d, but the graph has only %d inputs", i, len(inputs))
+		}
+		inputs[i] = data
+	}
+	step, err := r.bound.PackStep(inputs)
+	if err != nil {
+		return nil, fail(CodeBadRequest, "%v", err)
+	}
+	digest, err := s.keep(fmt.Sprint(r.graph, r.kept), func() ([]*pb.Tensor, error) { return s.readKept(r) })
+	if err != nil {
+		return nil, err
+	}
+	layout, _ := graph.StepLayout(r.bound.Program)
+	return &endpoint.Forward{
+		Run: f.run, Step: f.step, Branch: f.branch, Recording: recorded, Conditioning: digest, Tensors: opaqueTensors(layout, step),
+		SameNumerics: f.same, Class: f.class,
+	}, nil
+}
+
+// opaqueTensors returns packed inputs as the one tensor of a recorded program's layout.
+func opaqueTensors(l graph.Layout, packed []byte) (out []*pb.Tensor) {
+	for _, v := range l.Values {
+		out = append(out, &pb.Tensor{Name: v.Name, Dtype: v.DType.String(), Shape: v.Shape, Data: packed})
+	}
+	return out
+}
+
+// missingBlobs returns the distinct digests of kept inputs that the blob store lacks.
+func (s *Server) missingBlobs(kept map[int]string) []string {
+	return slices.DeleteFunc(slices.Compact(slices.Sorted(maps.Values(kept))), func(digest string) bool {
+		_, _, ok := s.blobs.Use(digest)
+		return ok
+	})
+}
+
+// readKept reads and packs the kept inputs of a forward.
+func (s *Server) readKept(r *recordedRequest) ([]*pb.Tensor, error) {
+	layout := graph.ConditioningLayout(r.bound.Program)
+	if layout.Bytes > maxKeptBytes {
+		return nil, &Error{CodeTooLarge, fmt.Sprintf("the kept inputs have %d bytes; the limit is %d, so send some of them in the body", int64(layout.Bytes), maxKeptBytes),
+			map[string]any{"bytes": int64(layout.Bytes), "limit": maxKeptBytes}}
+	}
+	if lacking := s.missingBlobs(r.kept); len(lacking) > 0 {
+		return nil, missing(lacking...)
+	}
+	inputs, left := make([][]byte, r.bound.Inputs()), int64(maxKeptBytes)
+	for i, digest := range r.kept {
+		data, err := s.readBytesBlob(digest, "data", left)
+		if err != nil {
+			return nil, err
+		}
+		inputs[i], left = data, left-int64(len(data))
+	}
+	packed, err := r.bound.PackKept(inputs)
+	if err != nil {
+		return nil, fail(CodeBadRequest, "%v", err)
+	}
+	return opaqueTensors(layout, packed), nil
+}
+
+// readBytesBlob returns the bytes of a blob that holds one U8 tensor with the given name. It reads
+// only the header of a blob whose tensor has more than limit bytes.
+func (s *Server) readBytesBlob(digest, name string, limit int64) ([]byte, error) {
+	path, err := s.blobs.Path(digest)
+	if err != nil {
+		return nil, err
+	}
+	f, err := safetensors.Open(path)
+	if errors.Is(err, os.ErrNotExist) {
+		return nil, missing(digest)
+	}
+	if err != nil {
+		return nil, storeError(err)
+	}
+	defer f.Close() //nolint:errcheck // it is only read
+	t, ok := f.Lookup(name)
+	if !ok || t.DType != tensor.U8 || len(f.Tensors()) != 1 {
+		return nil, fail(CodeBadRequest, "blob %s must hold exactly one tensor, which is U8 and named %s", digest, name)
+	}
+	if size := int64(t.Size); size > limit {
+		return nil, &Error{CodeTooLarge, fmt.Sprintf("the %s in blob %s has %d bytes; the limit is %d", name, digest, size, limit), map[string]any{"bytes": size, "limit": limit}}
+	}
+	data, _, err := f.Read(name)
+	if err != nil {
+		return nil, storeError(err)
+	}
+	return data, nil
+}
+
+// readGraph returns the recorded graph in a blob, parsed and checked.
+func (s *Server) readGraph(digest string) (*endpoint.RecordedGraph, error) {
+	if g := s.graphs.find(digest); g != nil {
+		_, _, _ = s.blobs.Use(digest) // marks it as used
+		return g, nil
+	}
+	text, err := s.readBytesBlob(digest, "graph", recording.MaxBytes)
+	if err != nil {
+		return nil, err
+	}
+	g, err := endpoint.ParseGraph(text)
+	if err != nil {
+		return nil, fail(CodeBadRequest, "blob %s: %v", digest, err)
+	}
+	s.graphs.add(cachedGraph{digest, g, len(text)})
+	return g, nil
+}
+
+// graphCache is an LRU cache of parsed graphs, by the digest of their blob.
+type graphCache struct {
+	mu  sync.Mutex
+	all []cachedGraph // the most recently used last
+}
+
+type cachedGraph struct {
+	digest string
+	graph  *endpoint.RecordedGraph
+	bytes  int
+}
+
+// find returns a graph and marks it as used, or returns nil.
+func (c *graphCache) find(digest string) *endpoint.RecordedGraph {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	i := slices.IndexFunc(c.all, func(g cachedGraph) bool { return g.digest == digest })
+	if i < 0 {
+		return nil
+	}
+	found := c.all[i]
+	c.all = append(slices.Delete(c.all, i, i+1), found)
+	return found.graph
+}
+
+func (c *graphCache) add(g cachedGraph) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.all = append(c.all, g)
+	bytes := 0
+	for _, cached := range c.all {
+		bytes += cached.bytes
+	}
+	for len(c.all) > maxCachedGraphs || bytes > maxCachedGraphBytes && len(c.all) > 1 {
+		bytes -= c.all[0].bytes
+		c.all = slices.Delete(c.all, 0, 1)
+	}
+}
+
+// outputs splits an answer into U8 tensors that are named by their index.
+func (r *recordedRequest) outputs(res *endpoint.Answer) (out []safetensors.Data, err error) {
+	if want := r.bound.Program.Output.Bytes; tensor.Bytes(len(res.Out)) != want {
+		return nil, fmt.Errorf("it has %d bytes instead of %d; install the same distorch on all coordinators", len(res.Out), int64(want))
+	}
+	for i, data := range r.bound.Outputs(res.Out) {
+		out = append(out, safetensors.Data{Entry: safetensors.Entry{Name: strconv.Itoa(i), DType: tensor.U8, Shape: tensor.Shape{int64(len(data))}}, Bytes: data})
+	}
+	return out, nil
+}
