@@ -137,7 +137,7 @@ func (c Chain) JSON(t testing.TB) []byte {
 	return text
 }
 
-// Table returns the block table of a graph without a LoRA.
+// Table returns the block table of the graph.
 func (c Chain) Table(t testing.TB) *recording.Table {
 	t.Helper()
 	g, err := recording.Parse(c.JSON(t))
@@ -145,7 +145,7 @@ func (c Chain) Table(t testing.TB) *recording.Table {
 		t.Fatal(err)
 	}
 	stored := map[string]recording.Stored{}
-	for _, d := range Weights() {
+	for _, d := range append(Weights(), LoRAWeights()...) {
 		stored[d.Name] = recording.Stored{DType: d.DType, Shape: d.Shape}
 	}
 	table, err := recording.NewTable([]*recording.Graph{g}, func(_, name string) (recording.Stored, bool) {

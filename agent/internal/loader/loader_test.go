@@ -294,3 +294,18 @@ func TestHeldLoadsAgain(t *testing.T) {
 		t.Errorf("closed %d times, %d stages of %v are left", closed, len(h.Stages), h.Indices)
 	}
 }
+
+// A plan that is no successor is freed before the next one loads, so the weights never exist twice.
+func TestSuccessorsOfRecordedPlans(t *testing.T) {
+	f := New(Config{NodeID: "n"})
+	plan := func(graph string, recorded *pb.RecordedModel) *pb.Plan {
+		return &pb.Plan{DeploymentId: "d", Model: "m", Graph: graph, Recorded: recorded, Stages: []*pb.Stage{{Node: "n"}}}
+	}
+	recorded, larger, handWritten := plan("a", &pb.RecordedModel{}), plan("b", &pb.RecordedModel{}), plan("a", nil)
+	if !f.isSuccessor(larger, recorded) {
+		t.Error("a larger block table does not take over the weights")
+	}
+	if f.isSuccessor(recorded, handWritten) || f.isSuccessor(handWritten, recorded) || f.isSuccessor(plan("b", nil), handWritten) {
+		t.Error("a plan takes over weights that are packed for another graph")
+	}
+}
