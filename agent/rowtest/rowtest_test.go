@@ -162,3 +162,73 @@ func TestLittleMemory(t *testing.T) {
 		t.Errorf("%v are still taken", used)
 	}
 }
+
+// reordering is a device that sums the products of a linear layer backwards when it has few rows.
+type reordering struct {
+	engine.Session
+	t       *testing.T
+	weights [][]float32 // of the last Pack: the matrix, and the bias if there is one
+}
+
+func (r *reordering) floats(b engine.Buffer, at tensor.Bytes, shape tensor.Shape) []float32 {
+	n, _ := shape.Elements()
+	out := make([]float32, n)
+	if err := tensor.ToF32(out, b.Host()[at:][:2*n], tensor.BF16); err != nil {
+		r.t.Error(err)
+	}
+	return out
+}
+
+func (r *reordering) Pack(p engine.Program, dst engine.Buffer, at tensor.Bytes, src engine.Buffer, weights []engine.Weight, after ...engine.Event) engine.Event {
+	e := r.Session.Pack(p, dst, at, src, weights, after...)
+	if err := r.Wait(r.t.Context(), e); err != nil {
+		r.t.Error(err)
+	}
+	r.weights = nil
+	for _, w := range weights {
+		r.weights = append(r.weights, r.floats(src, w.Offset, w.Shape))
+	}
+	return e
+}
+
+func (r *reordering) Run(p engine.Program, weights engine.Buffer, at tensor.Bytes, scratch engine.Buffer, bound []engine.Binding, after ...engine.Event) engine.Event {
+	e, s := r.Session.Run(p, weights, at, scratch, bound, after...), p.Segment()
+	if err := r.Wait(r.t.Context(), e); err != nil || s.Steps[0].Op != graph.OpLinear {
+		return e
+	}
+	shape, features := s.Values[s.Inputs[0]].Shape, int(s.Weights[0].Shape[0])
+	x, columns := r.floats(bound[0].Buffer, bound[0].Offset, shape), int(shape[2])
+	y := make([]float32, int(shape[1])*features)
+	for i := range y {
+		for k := range columns {
+			if shape[1] < 33 {
+				k = columns - 1 - k
+			}
+			y[i] += x[i/features*columns+k] * r.weights[0][i%features*columns+k]
+		}
+		if len(r.weights) > 1 {
+			y[i] += r.weights[1][i%features]
+		}
+	}
+	if err := tensor.PutFloats(bound[1].Buffer.Host()[:2*len(y)], y, tensor.BF16); err != nil {
+		r.t.Error(err)
+	}
+	return e
+}
+
+// The rounding to bf16 must not hide another order of summation, even in the smallest product.
+func TestOrderOfSummationShows(t *testing.T) {
+	e, err := native.New(native.Config{ISA: slices.Max(isa.Supported()), Threads: 1})
+	if err != nil {
+		t.Fatal(err)
+	}
+	s, err := e.Open(t.Context(), native.CPU)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer func() { _ = s.Close() }()
+	err = rowtest.New(&reordering{Session: s, t: t}).Check(t.Context(), demo(t))
+	if unlike, ok := errors.AsType[*rowtest.UnlikeError](err); !ok || unlike.What != "linear img_in" {
+		t.Errorf("got %v, want the first linear layer to differ", err)
+	}
+}

@@ -221,8 +221,14 @@ func (b *bench) linear(ctx context.Context, p pair, of product) (engine.Buffer, 
 		g.Weights = append(g.Weights, graph.Weight{Name: "b", Shape: tensor.Shape{of.out}})
 		g.Nodes[0].Weights = append(g.Nodes[0].Weights, 1)
 		weights = append(weights, engine.Weight{Name: "b", DType: b.dtype, Shape: g.Weights[1].Shape, Offset: first * size})
+		if b.cancels() { // behind the matrix
+			weights[1].Offset += tensor.Bytes(p.whole.out*of.in) * size
+		}
 	}
 	x, err := b.input("x", tensor.Shape{p.whole.rows, of.in})
+	if err == nil && b.cancels() && of == p.whole {
+		err = b.repeat(x, 0, x.Bytes(), cancellingRows(of.in, 1))
+	}
 	if err != nil {
 		return nil, 0, err
 	}
@@ -370,6 +376,9 @@ func (b *bench) pack(ctx context.Context, prog engine.Program, to engine.Buffer,
 		n = max(n, w.Offset+size)
 	}
 	raw, err := b.filled(n)
+	if err == nil && b.cancels() {
+		err = b.fillWeights(raw, weights)
+	}
 	if err != nil {
 		return err
 	}
