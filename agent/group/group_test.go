@@ -37,7 +37,7 @@ type world struct {
 	conditioning engine.Buffer
 	leaderSplits bool
 	overlap      bool // use redundant keys, and the shared tail where there is one
-	sharedTail   bool // use the shared tail alone
+	chunks       int  // 0: as the members are configured
 }
 
 func newWorld(t *testing.T, members int, change ...func(member int, c *group.Config)) *world {
@@ -142,10 +142,10 @@ func (w *world) requestOf(words map[string]int64, seed uint64) (want []byte, run
 func (w *world) forward(runs []*group.Run, stop func() bool, local *group.Local, weights ...float64) ([]byte, error) {
 	var all errgroup.Group
 	split := w.split(runs[0], weights)
-	sharedTail := (w.overlap || w.sharedTail) && runs[0].CheckSharedTail(w.t.Context(), split) == nil
+	sharedTail := w.overlap && runs[0].CheckSharedTail(w.t.Context(), split) == nil
 	for i, r := range runs[:len(weights)] {
 		all.Go(func() error {
-			_, err := r.Do(w.t.Context(), group.Forward{Conditioning: w.conditioning, Shares: split, Heads: weights, Rank: i, Exchange: local.Of(i), Stop: stop, RedundantKeys: w.overlap, SharedTail: sharedTail})
+			_, err := r.Do(w.t.Context(), group.Forward{Conditioning: w.conditioning, Shares: split, Heads: weights, Rank: i, Exchange: local.Of(i), Stop: stop, RedundantKeys: w.overlap, SharedTail: sharedTail, Chunks: w.chunks})
 			if err != nil {
 				local.Fail(err)
 			}

@@ -5,8 +5,11 @@ package group
 
 import (
 	"cmp"
+	"context"
+	"errors"
 	"slices"
 
+	"github.com/distorch/distorch/internal/kernels"
 	"github.com/distorch/distorch/model/graph/shares"
 )
 
@@ -91,4 +94,23 @@ func (x *forward) transferred(i int, it *shares.Item, tokens shares.Span) (out [
 		out = append(out, it.Of(part)...)
 	}
 	return out
+}
+
+// errAlignedAttention is the reason why members with a fused attention kernel do not use chunks.
+var errAlignedAttention = errors.New("the attention kernel computes neighbouring rows together")
+
+// CheckOverlap is the batch-invariance check for forwards with this partition, this number of
+// chunks and RedundantKeys. It returns nil if their output is bit-identical to a single device's.
+func (r *Run) CheckOverlap(ctx context.Context, parts []shares.Span, chunks int) error {
+	if set, err := kernels.Parse(r.member.cfg.Stage.Kernels); err != nil || set[kernels.Attention] != "" {
+		return cmp.Or(err, errAlignedAttention)
+	}
+	var spans []shares.Span
+	for _, own := range parts {
+		if own.Len() > 0 {
+			all := hull(own, r.redundantTokens())
+			spans = slices.Concat(spans, splitChunks(own, chunks), subtract(all, own), []shares.Span{all})
+		}
+	}
+	return r.Alike(ctx, spans)
 }

@@ -4,6 +4,7 @@
 package group_test
 
 import (
+	"errors"
 	"fmt"
 	"maps"
 	"path/filepath"
@@ -17,6 +18,7 @@ import (
 	"github.com/distorch/distorch/agent/engine/torch/torchtest"
 	"github.com/distorch/distorch/agent/group"
 	"github.com/distorch/distorch/agent/offload"
+	"github.com/distorch/distorch/agent/rowtest"
 	"github.com/distorch/distorch/agent/stage/stagetest"
 )
 
@@ -117,8 +119,8 @@ func TestRedundantKeysAreNotSent(t *testing.T) {
 	}
 }
 
-// PyTorch does not guarantee batch invariance, so members check the shapes of a shared tail first.
-func TestSharedTailOnPyTorch(t *testing.T) {
+// PyTorch does not guarantee batch invariance, so members check the shapes of an overlapped forward first.
+func TestOverlapOnPyTorch(t *testing.T) {
 	e := torchtest.Engine(t, torch.Config{Threads: 1})
 	open := func() engine.Session {
 		s, err := e.Open(t.Context(), "cpu")
@@ -141,11 +143,24 @@ func TestSharedTailOnPyTorch(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	parts := runs[0].Split(1, 1)
-	if err := runs[0].CheckSharedTail(t.Context(), parts); err != nil {
-		t.Fatal(err)
+	w.overlap = true
+	passed := 0
+	for _, c := range []struct {
+		weight float64
+		chunks int
+	}{{1, 2}, {1, 4}, {1.2, 4}, {0.3, 4}} { // Some chunks have a single row of a stream, which is another kernel's.
+		parts := w.split(runs[0], []float64{c.weight, 1})
+		err := errors.Join(runs[0].Alike(t.Context(), parts), runs[0].CheckOverlap(t.Context(), parts, c.chunks))
+		if _, differs := errors.AsType[*rowtest.UnlikeError](err); differs {
+			continue
+		} else if err != nil {
+			t.Fatal(err)
+		}
+		passed, w.chunks = passed+1, c.chunks
+		got, err := w.forward(runs, nil, group.NewLocal(w.members...), c.weight, 1)
+		w.same(fmt.Sprint(parts, " in ", c.chunks, " chunks"), want, got, err)
 	}
-	w.sharedTail = true
-	got, err := w.forward(runs, nil, group.NewLocal(w.members...), 1, 1)
-	w.same("shared tail", want, got, err)
+	if passed == 0 {
+		t.Error("no partition passed the check")
+	}
 }

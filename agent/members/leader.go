@@ -101,7 +101,7 @@ func (s *Server) lead(g *Group, index int) (_ *Group, err error) {
 			g.peers = append(g.peers, &peer{group: g, member: i, at: m, node: transport.NodeID(m.Node), why: errNotConnected})
 		}
 	}
-	g.chunking.whole = !g.batchInvariant
+	g.chunking.whole = !g.batchInvariant && !st.Alike
 	g.balancer, g.timings = newBalancer(planned, heads), make([]timing, len(planned))
 	return g, nil
 }

@@ -5,6 +5,7 @@ package members
 
 import (
 	"context"
+	"errors"
 	"slices"
 )
 
@@ -16,20 +17,35 @@ type overlap struct {
 	sharedTail    bool
 }
 
-// chooseOverlap chooses them for a forward. Chunks and redundant keys need an engine that guarantees
-// batch invariance. The check at load time covers only products, and that does not suffice for them.
+var errOlderMember = errors.New("a member runs an older release")
+
+// chooseOverlap chooses them for a forward. They compute other numbers of rows at a time, so an
+// engine that does not guarantee batch invariance must first pass the check for those.
 func (r *groupRun) chooseOverlap(ctx context.Context, d *partition) overlap {
 	g := r.group
+	g.mu.Lock()
+	o := overlap{chunks: g.chunking.chunks(r.Tokens())}
+	identical := !g.chunking.whole
+	supported := !slices.ContainsFunc(g.peers, func(p *peer) bool { return d.parts[p.member].Len() > 0 && !p.overlaps })
+	g.mu.Unlock()
 	if d.parts[0].Len() == d.tokens { // the leader computes alone
 		return overlap{chunks: 1}
 	}
-	g.mu.Lock()
-	chunks := g.chunking.chunks(r.Tokens())
-	supported := !slices.ContainsFunc(g.peers, func(p *peer) bool { return d.parts[p.member].Len() > 0 && !p.overlaps })
-	g.mu.Unlock()
-	identical := g.batchInvariant || g.plan.Stages[g.imm.Stage].Alike
-	return overlap{
-		chunks: chunks, redundantKeys: chunks > 1 && supported,
-		sharedTail: identical && supported && r.CheckSharedTail(ctx, d.parts) == nil,
+	o.sharedTail = identical && supported && r.CheckSharedTail(ctx, d.parts) == nil
+	o.redundantKeys = o.chunks > 1 && supported
+	if o.chunks == 1 || g.batchInvariant {
+		return o
 	}
+	err := errOlderMember // which splits its chunks in another way
+	if supported {
+		err = r.CheckOverlap(ctx, d.parts, o.chunks)
+	}
+	if err == nil {
+		return o
+	}
+	g.server.log.Debug("not ending blocks in chunks", "deployment", g.plan.Deployment, "reason", err)
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	g.chunking.giveUp()
+	return overlap{chunks: 1, sharedTail: o.sharedTail}
 }
