@@ -155,7 +155,7 @@ test-ucx: ## the transport by UCX, over its TCP and its shared memory; no RDMA d
 	$(UCX)
 	CGO_ENABLED=1 $(GO) test -tags ucx -count=1 $(TESTFLAGS) ./transport ./transport/ucx
 
-test-pack: $(BIN)/distorch $(CACHE)/venv/.pillow ## the ComfyUI node pack on a double of ComfyUI, with a real cluster behind it
+test-pack: $(BIN)/distorch $(CACHE)/venv/.pillow $(CACHE)/venv/.kitchen ## the ComfyUI node pack on a double of ComfyUI, with a real cluster behind it
 	DISTORCH_BIN=$(CURDIR)/$(BIN)/distorch $(CACHE)/venv/bin/python comfyui/tests/run.py
 
 # helm brings Kubernetes' client, so it has a module of its own. The first time compiles

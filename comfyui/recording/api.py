@@ -20,8 +20,13 @@ from .recorder import Backend, Recorder, Remote
 from .refusal import Refused
 
 WEIGHT_DTYPES = (torch.float32, torch.bfloat16, torch.float16)
-# Parts of PyTorch's errors for C++ code that takes the address of a Remote.
-_ADDRESS_ERRORS = ("Cannot access data pointer", "its data is not allocated yet", "access the data pointer")
+# The causes of PyTorch's errors, by a part of their text. Without fullgraph, compiled code is recorded uncompiled.
+_CAUSES = {
+    "Cannot access data pointer": recorder.ADDRESS,
+    "access the data pointer": recorder.ADDRESS,
+    "its data is not allocated yet": recorder.ADDRESS,
+    "torch.compile with fullgraph": "torch.compile with fullgraph=True",
+}
 
 
 def weight(
@@ -97,10 +102,10 @@ def _recording(backend: Backend | None) -> Iterator[Recorder]:
         with torch.inference_mode():
             yield active
     except RuntimeError as e:
-        if not any(text in str(e) for text in _ADDRESS_ERRORS):
+        cause = next((cause for text, cause in _CAUSES.items() if text in str(e)), None)
+        if cause is None:
             raise
-        frames = reversed(list(traceback.walk_tb(e.__traceback__)))
-        raise Refused("a kernel that takes the address of a tensor (Triton or an extension)", frames) from None
+        raise Refused(cause, reversed(list(traceback.walk_tb(e.__traceback__)))) from None
     finally:
         recorder.thread.recorder = outer
         active.abandon()

@@ -67,21 +67,48 @@ class Graph(NamedTuple):
     files: list[str]
 
 
-def find_operations(outputs: Sequence[Value]) -> list[Operation]:
-    """Returns the operations that the outputs depend on, in recording order."""
+def find_operations(outputs: Sequence[Value], since: int = 0) -> list[Operation]:
+    """Returns the operations from a position on that the outputs depend on, in recording order."""
     found: dict[int, Operation] = {}
     todo = list(outputs)
     while todo:
         value = todo.pop()
         op = value.source
-        if type(op) is tuple and op[0] not in found:
+        if type(op) is tuple and op[0] not in found and op[0] >= since:
             found[op[0]] = op
             todo += op[2]
         for op in value.writers:
-            if op[0] not in found:
+            if op[0] not in found and op[0] >= since:
                 found[op[0]] = op
                 todo += op[2]
     return [found[position] for position in sorted(found)]
+
+
+class Macro(NamedTuple):
+    """Operations that can be recorded again on other arguments. Values are numbered as in a graph, arguments first."""
+
+    steps: list[tuple[Call, list[int]]]
+    outputs: list[int]
+
+
+def make_macro(arguments: Sequence[Value], outputs: Sequence[Value], since: int) -> Macro | None:
+    """Returns the operations from a position on as a macro. Returns None if they read more than distinct arguments."""
+    numbers: dict[Any, int] = {v: i for i, v in enumerate(arguments)}
+    if len(numbers) < len(arguments):
+        return None
+
+    def number(v: Value) -> int:
+        return numbers[v if v in numbers or type(v.source) is not tuple else (v.source[0], v.index)]
+
+    steps = []
+    try:
+        for position, call, values in find_operations(outputs, since):
+            steps.append((call, [number(v) for v in values]))
+            for index in range(0 if call.writes else len(call.results)):
+                numbers[position, index] = len(numbers)
+        return Macro(steps, [number(v) for v in outputs])
+    except KeyError:
+        return None
 
 
 def find_leaves(ops: Sequence[Operation], outputs: Sequence[Value]) -> list[Value]:

@@ -23,7 +23,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 from . import calls, graph, rewrites
 from .calls import Call, Layout, TensorType
-from .graph import Graph, Input, Value, Weight
+from .graph import Graph, Input, Macro, Value, Weight
 from .refusal import Refused
 
 log = logging.getLogger("distorch")
@@ -34,6 +34,7 @@ MAX_WEIGHT_READ_BYTES = 1 << 20  # of the weights behind a value that Python rea
 RETURN_SECONDS = 5.0  # that a thread waits for another one to stop recording; that one may be waiting for it
 MAX_CACHED_CALLS = 1 << 14
 LARGE_STATE_BYTES = 8 << 20  # state that returns to ComfyUI is logged from this size
+ADDRESS = "a kernel that takes the address of a tensor (Triton or an extension)"
 
 _EMPTY = {id(op) for op in (aten.empty.memory_format, aten.empty_like.default, aten.new_empty.default)}
 _EMPTY |= {id(aten.empty_strided.default), id(aten.new_empty_strided.default)}
@@ -84,7 +85,7 @@ class Remote(torch.Tensor):
 
     def data_ptr(self) -> int:
         if not is_computed(self):
-            raise Refused("a kernel that takes the address of a tensor (Triton or an extension)")
+            raise Refused(ADDRESS)
         return real_tensor(self).data_ptr()
 
     def __deepcopy__(self, memo: dict) -> Remote:
@@ -188,6 +189,17 @@ def _scan(args: Iterable[Any], key: list[Any], tensors: list[torch.Tensor]) -> N
             key.append(None if kind is torch.Generator else a)
 
 
+def _hide_from_compiler(function: Callable) -> bool:
+    """Has torch.compile skip a function and all that it calls. Returns False if this PyTorch cannot do that."""
+    try:
+        frames = torch._C._dynamo.eval_frame
+        skip = frames._FrameAction.SKIP
+        frames.set_code_exec_strategy(function.__code__, frames._FrameExecStrategy(skip, skip))
+    except AttributeError:
+        return False
+    return True
+
+
 class _Storage:
     """What a recorder knows about a real storage since it was last written."""
 
@@ -228,6 +240,11 @@ class Recorder(TorchDispatchMode):
         # Real storages that a Remote was written into. Their bytes are stale until the graph is computed.
         self._written: weakref.WeakKeyDictionary = weakref.WeakKeyDictionary()
 
+    @classmethod
+    def _should_skip_dynamo(cls) -> bool:
+        """Returns whether PyTorch has to wrap __torch_dispatch__, which would take a sixth of the recording time."""
+        return not _hide_from_compiler(cls.__torch_dispatch__)
+
     def enter(self, function: Callable, /, *args: Any, **kwargs: Any) -> Any:
         """Calls a function with its operations sent to this recorder."""
         if self is OUTSIDE:
@@ -267,6 +284,8 @@ class Recorder(TorchDispatchMode):
             call = _chosen.get(tuple(key))
             if type(call) is Call:
                 return self._record(call, tensors, values, owner)
+            if call is not None:
+                return call(self, op, args, kwargs or {})
         return self._dispatch_mixed(op, args, kwargs or {}, tensors, key)
 
     def _dispatch_mixed(self, op: Any, args: Sequence[Any], kwargs: dict[str, Any], tensors: list, key: list) -> Any:
@@ -347,7 +366,7 @@ class Recorder(TorchDispatchMode):
                 value = Value(of, op, index, None, owner)
             else:
                 value = values[alias]
-                if of.layout != value.type.layout:
+                if of is not value.type and of.layout != value.type.layout:
                     value = Value(of, op, index, value.base or value)
             t = _make_wrapper(Remote, *of.arguments)
             _forbid_data_ptr(t)
@@ -358,6 +377,34 @@ class Recorder(TorchDispatchMode):
                 return t
             made.append(t)
         return call.returned(made) if made else call.returned
+
+    def record_macro(
+        self, macro: Macro | None, function: Any, args: Sequence[Any], kwargs: dict[str, Any]
+    ) -> tuple[list[torch.Tensor], Macro | None]:
+        """Records a function whose operations depend only on its arguments' types.
+
+        Returns its results, and a macro with which the next call does not have to run the function.
+        """
+        args, kwargs = map_tensors(self._make_remote, (args, kwargs))
+        values = [t._value for t in calls.tensors_in([args, list(kwargs.values())])]
+        if macro is None or all((v.base or v).owner is None for v in values):
+            since = next(_positions)
+            results = calls.tensors_in(self.enter(function, *args, **kwargs))
+            is_remote = all(type(t) is Remote for t in results)
+            return results, graph.make_macro(values, [t._value for t in results], since) if is_remote else None
+        for call, numbers in macro.steps:
+            given = [values[i] for i in numbers]
+            op = (next(_positions), call, given)
+            for i in call.writes:
+                self._add_writer(given[i].base or given[i], op, self)
+            for index, (of, alias) in enumerate(() if call.writes else call.results):
+                values.append(Value(of, op, index, None if alias is None else given[alias].base or given[alias], self))
+        results = [wrap(values[i], values[i].type) for i in macro.outputs]
+        self._made += map(weakref.ref, results)
+        return results, macro
+
+    def _make_remote(self, t: torch.Tensor) -> Remote:
+        return t if type(t) is Remote else wrap(self._make_input(t), type_of(t))
 
     def _add_writer(self, root: Value, op: graph.Operation, owner: Recorder | None) -> None:
         if type(root.source) is Weight:
@@ -471,8 +518,7 @@ class Recorder(TorchDispatchMode):
             return
         with calls.unrecorded():
             flat = calls.contiguous_layout((storage.nbytes() // t.itemsize,), t.dtype).view(storage)
-        given = wrap(self._make_input(flat), type_of(flat))
-        self._written[storage] = self.dispatch(aten.clone.default, (given,), None)
+        self._written[storage] = self.dispatch(aten.clone.default, (self._make_remote(flat),), None)
         del self._storages[storage]
         if type(t) is torch.Tensor and t.numel() == 1:
             t.__class__ = _WrittenScalar

@@ -16,6 +16,7 @@ import torch
 
 from . import calls
 from .calls import Call, TensorType
+from .graph import Macro
 from .refusal import Refused
 
 if TYPE_CHECKING:
@@ -35,7 +36,7 @@ _MASK_DTYPES = (torch.bool, torch.uint8)
 def choose(op: Any, args: Sequence[Any], kwargs: dict[str, Any], type_of: TypeOf) -> Call | Rewrite:
     """Returns the call or the rewrite for an operation. It depends on the types of the tensors, not their values."""
     if op.namespace != "aten":
-        return _record_eager_form
+        return _EagerForm(op)
     name, packet = op.__name__, op.overloadpacket.__name__
     if rewrite := _BY_NAME.get(packet) or _BY_NAME.get(name):
         return rewrite
@@ -161,20 +162,28 @@ def _conjugate(recorder: Recorder, op: Any, args: Sequence[Any], kwargs: dict[st
     return recorder.dispatch(aten.conj_physical.default, args, {}) if args[0].is_complex() else args[0]
 
 
-def _record_eager_form(recorder: Recorder, op: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
-    """Records a kernel of comfy-kitchen in its form that consists of ATen operations. Refuses other kernels."""
-    name = op.overloadpacket.__name__
-    eager = importlib.import_module("comfy_kitchen.backends.eager") if op.namespace == "comfy_kitchen" else None
-    # The in-place forms compare addresses, so the plain form is recorded and copied.
-    function = getattr(eager, name.removesuffix("_"), None)
-    if function is None:
-        raise Refused(f"the kernel {op.namespace}::{name}, which is not part of PyTorch,")
-    out = recorder.enter(function, *args, **kwargs)
-    if not name.endswith("_"):
-        return out
-    for target, result in zip(calls.written_tensors(op, args, kwargs), calls.tensors_in(out)):
-        recorder.dispatch(aten.copy_.default, (target, result), {})
-    return None
+class _EagerForm:
+    """Records a kernel of comfy-kitchen in its form that consists of ATen operations. Refuses other kernels.
+
+    An instance serves arguments of the same types. It runs the form's Python once, and then repeats its operations.
+    """
+
+    def __init__(self, op: Any):
+        name = op.overloadpacket.__name__
+        eager = importlib.import_module("comfy_kitchen.backends.eager") if op.namespace == "comfy_kitchen" else None
+        # The in-place forms compare addresses, so the plain form is recorded and copied.
+        self._function, self._is_in_place = getattr(eager, name.removesuffix("_"), None), name.endswith("_")
+        if self._function is None:
+            raise Refused(f"the kernel {op.namespace}::{name}, which is not part of PyTorch,")
+        self._macro: Macro | None = None
+
+    def __call__(self, recorder: Recorder, op: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
+        results, self._macro = recorder.record_macro(self._macro, self._function, args, kwargs)
+        if not self._is_in_place:
+            return results[0] if len(results) == 1 else tuple(results)
+        for target, result in zip(calls.written_tensors(op, args, kwargs), results):
+            recorder.dispatch(aten.copy_.default, (target, result), {})
+        return None
 
 
 _BY_NAME: dict[str, Rewrite] = {

@@ -12,6 +12,7 @@ import re
 import threading
 import unittest
 
+import comfy_kitchen
 import torch
 import torch.nn.functional as F
 from local_backend import LocalBackend
@@ -168,6 +169,18 @@ class Recording(Case):
             with self.subTest(i):
                 self.assert_like_local(lambda w, read=read: read((noise(8) @ w).sum()) * (w * noise(8)), graphs=2)
                 self.assert_like_local(lambda w, read=read: written(w, read), graphs=2)
+
+    def test_kernels_of_comfy_kitchen_are_recorded_in_their_eager_form(self):
+        def rope(w):
+            q, k = ((noise(1, 2, 3, 8, seed=seed) @ w) for seed in (1, 2))
+            for _ in range(2):  # the second time repeats the operations of the first
+                q, k = comfy_kitchen.apply_rope(q, k, noise(1, 1, 3, 4, 2, 2))
+                comfy_kitchen.rms_rope_(q, k, noise(1, 1, 3, 4, 2, 2), w[0])
+            return q + k
+
+        for _ in range(2):
+            self.assert_like_local(rope)
+        self.assertEqual(*(g.text for g in self.backend.graphs))
 
     def test_zeros_are_not_sent(self):
         self.assert_like_local(lambda w: torch.cat([torch.zeros(4096, 8), w]) + torch.zeros(8, 4104).t())
