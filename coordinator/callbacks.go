@@ -30,6 +30,14 @@ func (c callbacks) Scan(ctx context.Context, address, node string, req *pb.LookR
 	return callIfSet(ctx, c.cfg.Look, address, node, req)
 }
 
+func (c callbacks) FileHeader(ctx context.Context, address, node string, req *pb.FileHeaderRequest) (*pb.FileHeaderResponse, error) {
+	return callIfSet(ctx, c.cfg.FileHeader, address, node, req)
+}
+
+func (c callbacks) ReadTensor(ctx context.Context, address, node string, req *pb.ReadTensorRequest) (*pb.ReadTensorResponse, error) {
+	return callIfSet(ctx, c.cfg.ReadTensor, address, node, req)
+}
+
 func (c callbacks) Lend(ctx context.Context, address, node string, req *pb.LendRequest) (*pb.LendResponse, error) {
 	return callIfSet(ctx, c.cfg.Lend, address, node, req)
 }

@@ -125,7 +125,9 @@ func (c *Coordinator) ListNodes(ctx context.Context, req *pb.ListNodesRequest) (
 	}
 	models, names := map[string][]string{}, modelfiles.Names(st)
 	for of := range st.Holders {
-		models[of.Node] = append(models[of.Node], cmp.Or(names[of.Of], of.Of))
+		if !modelfiles.HasNoGraph(st.Models[of.Of].Value) {
+			models[of.Node] = append(models[of.Node], cmp.Or(names[of.Of], of.Of))
+		}
 	}
 	out := &pb.ListNodesResponse{Absent: records.Absent(st)}
 	for id, e := range st.Nodes {

@@ -17,6 +17,7 @@ import (
 	"github.com/distorch/distorch/coordinator/endpoint"
 	"github.com/distorch/distorch/coordinator/internal/agents"
 	"github.com/distorch/distorch/coordinator/internal/convert"
+	"github.com/distorch/distorch/coordinator/internal/fileheaders"
 	"github.com/distorch/distorch/coordinator/internal/health"
 	"github.com/distorch/distorch/coordinator/internal/modelcache"
 	"github.com/distorch/distorch/coordinator/internal/modelfiles"
@@ -56,6 +57,10 @@ type Config struct {
 	Diagnose func(ctx context.Context, address, node string, req *pb.DiagnoseRequest) (*pb.DiagnoseResponse, error)
 	// Look has an agent scan its model folders.
 	Look func(ctx context.Context, address, node string, req *pb.LookRequest) (*pb.LookResponse, error)
+	// FileHeader returns the header of an agent's file of a model.
+	FileHeader func(ctx context.Context, address, node string, req *pb.FileHeaderRequest) (*pb.FileHeaderResponse, error)
+	// ReadTensor returns a tensor of an agent's file of a model.
+	ReadTensor func(ctx context.Context, address, node string, req *pb.ReadTensorRequest) (*pb.ReadTensorResponse, error)
 	// Lend has an agent leave memory of a device to other programs.
 	Lend func(ctx context.Context, address, node string, req *pb.LendRequest) (*pb.LendResponse, error)
 	// Hash has an agent hash its whole file of a model, and reports the progress.
@@ -99,6 +104,7 @@ type Coordinator struct {
 	changed  chan struct{} // holds one token when the state is newer than the one that the leader saw
 	graphs   convert.ModelCache
 	files    modelfiles.Indexer
+	headers  fileheaders.Reader
 	presence presence.Tracker
 	monitor  *monitor.Monitor
 	cache    *modelcache.Cache
@@ -142,6 +148,7 @@ func New(cfg Config) (*Coordinator, error) {
 func newCoordinator(cfg Config) *Coordinator {
 	c := &Coordinator{cfg: cfg, log: cfg.Log, state: records.NewFollower(), changed: make(chan struct{}, 1)}
 	c.agents, c.presence.Local = callbacks{&c.cfg}, cfg.Beside
+	c.headers.Agents = c.agents
 	c.monitor = monitor.New(monitor.Config{
 		Store: cfg.Store, State: c.state, Agents: c.agents, Events: cfg.Events, Log: cfg.Log, Now: time.Now,
 		Ask: cfg.Ask, Gossip: cfg.Gossip, Coordinators: cfg.Coordinators, RefusesConnections: cfg.Deserted,

@@ -67,8 +67,8 @@ func (c *Coordinator) Fetch(req *pb.FetchRequest, stream grpc.ServerStreamingSer
 func modelsToFetch(st *store.State, n *pb.NodeRecord, ref string) ([]string, error) {
 	if ref != "" {
 		id, err := resolveModel(st, kindModel, ref)
-		if lora, loraErr := resolveModel(st, kindLoRA, ref); err != nil && loraErr == nil {
-			return []string{lora}, nil
+		if file, fileErr := resolveModel(st, kindFile, ref); err != nil && fileErr == nil {
+			return []string{file}, nil
 		}
 		return []string{id}, err
 	}

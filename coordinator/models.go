@@ -37,7 +37,7 @@ type ModelFile struct {
 	Bytes            int64
 }
 
-// ModelFiles returns all models of the newest state, sorted by file name, with deployed ones first.
+// ModelFiles returns the models of known families in the newest state, sorted by file name, with deployed ones first.
 func (c *Coordinator) ModelFiles() []ModelFile {
 	st := c.state.Latest()
 	if st == nil {
@@ -46,7 +46,7 @@ func (c *Coordinator) ModelFiles() []ModelFile {
 	var out []ModelFile
 	originals := c.files.Index(st).Originals
 	for id, e := range st.Models {
-		if e.Value.GetArchitecture() == lora.Architecture || originals.Successor(id, e.Value.GetName()) != "" {
+		if checkKind(e.Value, kindModel) != nil || originals.Successor(id, e.Value.GetName()) != "" {
 			continue
 		}
 		m := ModelFile{File: e.Value.GetName(), ID: id, Bytes: int64(e.Value.GetFileBytes())}
@@ -69,7 +69,8 @@ func (c *Coordinator) ModelFiles() []ModelFile {
 	return out
 }
 
-// ListModels lists the known checkpoints by name, without graph and weights.
+// ListModels lists the known checkpoints by name, without graph and weights. It includes files of no
+// known family only on request, because older clients would offer them as models.
 func (c *Coordinator) ListModels(ctx context.Context, req *pb.ListModelsRequest) (*pb.ListModelsResponse, error) {
 	st, err := c.read(ctx)
 	if err != nil {
@@ -89,6 +90,9 @@ func (c *Coordinator) ListModels(ctx context.Context, req *pb.ListModelsRequest)
 		made[all[i].ID] = &all[i]
 	}
 	for _, id := range slices.Sorted(maps.Keys(st.Models)) {
+		if modelfiles.HasNoGraph(st.Models[id].Value) && (!req.GetAllFiles() || len(compared.Holders[id]) == 0) {
+			continue
+		}
 		r, ok := proto.Clone(st.Models[id].Value).(*pb.ModelRecord)
 		if !ok || id != req.GetGraphOf() && modelfiles.IsOverwritten(st, compared, id) {
 			continue
@@ -97,7 +101,7 @@ func (c *Coordinator) ListModels(ctx context.Context, req *pb.ListModelsRequest)
 			r.Graph, r.Weights, r.PackedWeights, r.PackedPatches = nil, nil, nil, nil
 		}
 		r.Name = names[id]
-		m := &pb.ModelStatus{Record: r, Copies: compared.Copies(id)}
+		m := &pb.ModelStatus{Record: r, Copies: compared.Copies(id), Folders: compared.Folders(id)}
 		m.Difference = modelfiles.Difference(r.GetName(), m.Copies)
 		for _, copy := range m.Copies {
 			if !slices.Contains(m.Holders, copy.Node) {
@@ -144,7 +148,7 @@ func (c *Coordinator) CheckModel(ctx context.Context, name, since string) (Model
 	if err != nil {
 		return ModelCheck{}, toStatus(&InvalidError{err})
 	}
-	all, err := c.ListModels(ctx, &pb.ListModelsRequest{Look: true, LookFor: name})
+	all, err := c.ListModels(ctx, &pb.ListModelsRequest{Look: true, LookFor: name, AllFiles: true})
 	if err != nil {
 		return ModelCheck{}, err
 	}

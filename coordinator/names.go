@@ -23,10 +23,11 @@ import (
 	"github.com/distorch/distorch/store"
 )
 
-const kindModel, kindLoRA, kindToken, kindNode = "model", "LoRA", "client's token", "node"
+const kindModel, kindLoRA, kindFile, kindToken, kindNode = "model", "LoRA", "file", "client's token", "node"
 
 // resolveModel finds a model or LoRA by its id or by any node's name for its file, with or without
 // folders and extension. Among several matches it prefers one that the deployment already has.
+// With kindFile it accepts files of every kind.
 func resolveModel(st *store.State, kind, ref string, has ...string) (string, error) {
 	if ref == "" {
 		return "", invalid("the deployment names no %s", kind)
@@ -43,7 +44,8 @@ func resolveModel(st *store.State, kind, ref string, has ...string) (string, err
 	case 1:
 		return found[0].ID, checkKind(st.Models[found[0].ID].Value, kind)
 	case 0:
-		if other := naming.Find(all, ref); len(other) > 0 { // of that name and the other kind
+		// For a file without a graph, the nodes' scan explains why no family accepts it.
+		if other := naming.Find(all, ref); len(other) > 0 && !modelfiles.HasNoGraph(st.Models[other[0].ID].Value) {
 			return "", checkKind(st.Models[other[0].ID].Value, kind)
 		}
 		return "", unknownModel(all, is, kind, ref)
@@ -77,14 +79,14 @@ func unknownModel(all []naming.Model, is func(naming.Model) bool, kind, ref stri
 }
 
 // FindModel finds a model in the result of ListModels, by its id or by any node's name for its
-// file. It falls back on a LoRA of that name. The list unused explains files that nodes do not use.
-// Its errors are gRPC status errors.
+// file. It falls back on a LoRA, or a file without a graph, of that name. The list unused explains
+// files that nodes do not use. Its errors are gRPC status errors.
 func FindModel(all []*pb.ModelStatus, unused []*pb.UnusedFile, ref string) (string, error) {
-	loras := map[string]bool{}
+	others := map[string]bool{}
 	for _, m := range all {
-		loras[m.GetRecord().GetId()] = m.GetRecord().GetArchitecture() == lora.Architecture
+		others[m.GetRecord().GetId()] = checkKind(m.GetRecord(), kindModel) != nil
 	}
-	known, is := wire.Named(all), func(m naming.Model) bool { return !loras[m.ID] }
+	known, is := wire.Named(all), func(m naming.Model) bool { return !others[m.ID] }
 	found := naming.Find(slices.DeleteFunc(slices.Clone(known), func(m naming.Model) bool { return !is(m) }), ref)
 	if len(found) == 0 {
 		found = naming.Find(known, ref)
@@ -105,9 +107,13 @@ func ambiguousName(all, found []naming.Model, kind, ref string) error {
 	return invalid("%s %q is the name of %d different files: %s", kind, ref, len(found), naming.OneOf(all, found))
 }
 
-// checkKind rejects a LoRA where a model is expected, and the reverse.
+// checkKind rejects a LoRA where a model is expected, and the reverse. Only kindFile accepts a file
+// without a graph.
 func checkKind(r *pb.ModelRecord, kind string) error {
 	switch is := r.GetArchitecture() == lora.Architecture; {
+	case kind == kindFile:
+	case modelfiles.HasNoGraph(r):
+		return invalid("%s has no built-in graph, so it runs only through the distorch loader nodes in ComfyUI", r.GetName())
 	case is && kind != kindLoRA:
 		return invalid("%s is a LoRA, not a model: pass the model with --model and this file with --lora", r.GetName())
 	case !is && kind == kindLoRA:

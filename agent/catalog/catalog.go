@@ -2,7 +2,7 @@
 // SPDX-License-Identifier: Apache-2.0
 
 // Package catalog is a node's checkpoint index. It scans the model folders and describes each file
-// for the cluster: its identity, architecture, graph and weights.
+// for the cluster: its identity and, if it is of a known family, its architecture, graph and weights.
 //
 // The agent imports this package. It reads headers and samples, never whole files. It must not
 // import the store, the transport or an engine.
@@ -33,6 +33,12 @@ type Entry struct {
 	Real   string // the same without links
 	Record *pb.ModelRecord
 	Stamp  Stamp
+	// Kinds are ComfyUI's kinds of the folders that contain the file. Nil means any kind.
+	Kinds []string
+	// NoGraph is the reason why no family accepts the file. It is nil for known families and LoRAs.
+	NoGraph error
+	// HashOnDemand is set if the file is hashed only when a client or a plan needs it.
+	HashOnDemand bool
 }
 
 // Stamp tells a file from what it was: its identity samples the bytes, so it
@@ -80,22 +86,36 @@ func stampOf(path string, first fs.FileInfo) (Stamp, error) {
 	return s, missing
 }
 
-// Describe is the record of one file. The error of a file that is no model
-// this build can run is an *arch.Refusal, a *safetensors.FormatError or a
-// *gguf.FormatError.
+// Describe returns the record of one file. A file of no known family gets a record without
+// architecture, graph and weights. The error of a file that cannot be used is an *arch.Refusal, a
+// *safetensors.FormatError or a *gguf.FormatError.
 func Describe(path string) (*pb.ModelRecord, error) {
+	e, err := describeFile(path, nil)
+	return e.Record, err
+}
+
+// describeFile returns the fields of a file's entry that follow from its content. budget may be nil.
+func describeFile(path string, budget *sampleBudget) (e Entry, err error) {
 	f, err := checkpoint.Open(path)
 	if err != nil {
-		return nil, err
+		return Entry{}, err
 	}
 	defer f.Close()
 	if looksLikeLoRA(f) {
-		return describeLoRA(f)
+		e.Record, err = describeLoRA(f)
+		return e, err
 	}
 	r, err := Recognise(f)
 	if err != nil {
-		return nil, fmt.Errorf("%s: %w", path, err)
+		return describeWithoutGraph(f, fmt.Errorf("%s: %w", path, err), budget)
 	}
+	e.Record, err = describeModel(f, r)
+	return e, err
+}
+
+// describeModel returns the record of a file of a known family.
+func describeModel(f checkpoint.File, r *arch.Recognised) (*pb.ModelRecord, error) {
+	path := f.Path()
 	id, err := f.QuickID()
 	if err != nil {
 		return nil, err

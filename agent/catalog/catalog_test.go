@@ -22,7 +22,7 @@ func TestScanFindsModelsAndSaysWhatIsNone(t *testing.T) {
 		t.Fatal(err)
 	}
 	entries, skipped := l.Entries, l.Skipped
-	if len(entries) != 1 || filepath.Base(entries[0].Path) != "demo.safetensors" {
+	if len(entries) != 3 || filepath.Base(entries[0].Path) != "demo.safetensors" {
 		t.Fatalf("found %v", entries)
 	}
 	r := entries[0].Record
@@ -33,7 +33,7 @@ func TestScanFindsModelsAndSaysWhatIsNone(t *testing.T) {
 		t.Errorf("hyper-parameters are %v", h)
 	}
 	said := map[string]string{}
-	for _, s := range skipped {
+	for _, s := range append(skipped, l.WithoutGraph()...) {
 		said[filepath.Base(s.Path)] = s.Err.Error()
 	}
 	for name, want := range map[string]string{"words.safetensors": "not supported", "broken.safetensors": "not a valid safetensors file"} {

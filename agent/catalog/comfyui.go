@@ -18,6 +18,7 @@ import (
 	"go.yaml.in/yaml/v4"
 
 	"github.com/distorch/distorch/agent/internal/smallfile"
+	"github.com/distorch/distorch/internal/comfyfolders"
 	"github.com/distorch/distorch/internal/home"
 	"github.com/distorch/distorch/internal/plaintext"
 )
@@ -27,6 +28,7 @@ type Folder struct {
 	Path     string
 	From     string // who names it; "" for models.dirs
 	Optional bool   // ComfyUI passes over folders that are not there
+	Kind     string // ComfyUI's kind of its files, such as vae; empty if it may hold any kind
 }
 
 const (
@@ -43,12 +45,6 @@ const (
 	maxExtra   = 1 << 20
 )
 
-// comfyKinds are the kinds of folders from which ComfyUI loads diffusion models
-// and LoRAs, by its present names and its former ones.
-func comfyKinds() []string {
-	return []string{"diffusion_models", "unet", "unet_gguf", "checkpoints", "diffusers", "loras"}
-}
-
 // list is all folders in the order in which they are looked through.
 func (f Folders) list() ([]Folder, error) {
 	out, err := f.named()
@@ -56,13 +52,13 @@ func (f Folders) list() ([]Folder, error) {
 		err = nil
 	}
 	if f.Copies != "" {
-		out = append(out, Folder{f.Copies, copiesKey, true})
+		out = append(out, Folder{f.Copies, copiesKey, true, ""})
 	}
 	if f.Fetched != "" {
-		out = append(out, Folder{f.Fetched, fetchedKey, true})
+		out = append(out, Folder{f.Fetched, fetchedKey, true, ""})
 	}
 	if f.BuiltIn != "" {
-		out = append(out, Folder{f.BuiltIn, builtInKey, true})
+		out = append(out, Folder{f.BuiltIn, builtInKey, true, ""})
 	}
 	return out, err
 }
@@ -97,13 +93,13 @@ func (f Folders) named() ([]Folder, error) {
 			return out, err
 		}
 		read(comfyKey, filepath.Join(root, extraPaths))
-		for _, kind := range comfyKinds() {
-			own = append(own, Folder{filepath.Join(root, "models", kind), comfyKey, true})
+		for _, kind := range comfyfolders.Names() {
+			own = append(own, Folder{filepath.Join(root, "models", kind), comfyKey, true, comfyfolders.KindOf(kind)})
 		}
 	}
 	for _, file := range f.PathFiles {
 		if _, err := os.Stat(file); errors.Is(err, fs.ErrNotExist) {
-			own = append(own, Folder{file, pathFilesKey, true}) // listed as absent; Desktop may have removed it
+			own = append(own, Folder{file, pathFilesKey, true, ""}) // listed as absent; Desktop may have removed it
 		}
 		read(pathFilesKey, file)
 	}
@@ -172,7 +168,7 @@ func parseExtra(raw []byte, file string) ([]Folder, error) {
 	}
 	var first, rest []Folder
 	for _, s := range sections {
-		if s.value.Kind == yaml.ScalarNode && s.value.Tag != "!!null" && (s.name == "base_path" || slices.Contains(comfyKinds(), s.name)) {
+		if s.value.Kind == yaml.ScalarNode && s.value.Tag != "!!null" && (s.name == "base_path" || slices.Contains(comfyfolders.Names(), s.name)) {
 			return nil, fmt.Errorf("line %d: %s is outside any section; add a name such as comfyui: above it and indent the lines below", s.value.Line, s.name)
 		}
 		section := pairs(s.value)
@@ -181,9 +177,9 @@ func parseExtra(raw []byte, file string) ([]Folder, error) {
 			base = place(v.Value, filepath.Dir(file))
 		}
 		var found []Folder
-		for _, kind := range comfyKinds() {
+		for _, kind := range comfyfolders.Names() {
 			for _, line := range lines(section.last(kind)) {
-				found = append(found, Folder{place(line, cmp.Or(base, filepath.Dir(file))), file, true})
+				found = append(found, Folder{place(line, cmp.Or(base, filepath.Dir(file))), file, true, comfyfolders.KindOf(kind)})
 			}
 		}
 		if v := section.last("is_default"); v != nil && slices.Contains([]string{"true", "yes", "on", "1"}, strings.ToLower(v.Value)) {

@@ -33,7 +33,7 @@ comfyui:
                   models/unet
 
      vae: models/vae/
-`, []string{"/data/comfy/models/diffusion_models", "/data/comfy/models/unet", "/data/comfy/models/checkpoints"}},
+`, []string{"/data/comfy/models/diffusion_models", "/data/comfy/models/unet", "/data/comfy/models/checkpoints", "/data/comfy/models/vae"}},
 		"sections, the default first": {"a111:\n  base_path: /sd\n  loras: |\n    models/Lora\n    models/LyCORIS\nmine:\n  base_path: /mine\n  is_default: true\n  unet: unet\nnothing:\n",
 			[]string{"/mine/unet", "/sd/models/Lora", "/sd/models/LyCORIS"}},
 		"home and variables": {"a:\n  base_path: ~/models\n  loras: l\nb:\n  base_path: ${DISK}/x\n  loras: l\nc:\n  base_path: $DISK\n  loras: $UNSET_HERE/l\nd:\n  loras: ~/l\n",
@@ -84,7 +84,7 @@ func TestComfyUIsFolders(t *testing.T) {
 	dir, raw := t.TempDir(), model(t)
 	root := filepath.Join(dir, "portable", "ComfyUI")
 	put(t, filepath.Join(root, "models", "diffusion_models", "krea", "a.gguf"), raw)
-	put(t, filepath.Join(root, "models", "vae", "ae.gguf"), raw) // ComfyUI finds no diffusion model there
+	put(t, filepath.Join(root, "models", "embeddings", "ae.gguf"), raw) // No distorch loader reads this folder.
 	put(t, filepath.Join(dir, "disk", "Lora", "b.gguf"), raw)
 	put(t, filepath.Join(root, "extra_model_paths.yaml"), []byte("disk:\n  base_path: ../../disk\n  loras: |\n    Lora\n    Gone\n"))
 	for _, named := range []string{root, filepath.Dir(root)} {

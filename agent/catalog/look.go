@@ -64,7 +64,7 @@ type Listing struct {
 	Skipped []Skipped
 	Absent  []Folder // that ComfyUI's configuration names and that are not there
 	Beside  []string // files with endings of other programs' models and downloads; see Beside
-	Pending int      // files whose headers have not been read yet; see LookFor
+	Pending int      // files that have not been read or identified yet; see LookFor
 }
 
 // Models are the entries by the id of their content.
@@ -95,6 +95,8 @@ type known struct {
 	skipped Skipped
 }
 
+func (k known) isPostponed() bool { return errors.Is(k.skipped.Err, errPostponed) }
+
 // Open looks through the folders for the first time. A folder that was named and
 // cannot be read is an error.
 func Open(folders Folders) (*Catalog, error) {
@@ -116,22 +118,22 @@ func (c *Catalog) Listing() *Listing {
 }
 
 // Look looks again. With an error, which names the folders that cannot be read,
-// the listing has what the others hold.
+// the listing has what the others hold. Files of no known family may remain pending.
 func (c *Catalog) Look() (*Listing, error) {
-	return c.scan(func([]file) map[string]bool { return nil })
+	return c.scan(newSampleBudget(), func([]file) map[string]bool { return nil })
 }
 
 // scan walks the folders and reads the headers of new and changed files. postpone gets
 // the files that no scan has read yet and returns the paths to leave for a later scan.
-func (c *Catalog) scan(postpone func(unread []file) map[string]bool) (*Listing, error) {
+func (c *Catalog) scan(budget *sampleBudget, postpone func(unread []file) map[string]bool) (*Listing, error) {
 	c.looking.Lock()
 	defer c.looking.Unlock()
 	dirs, err := c.folders.list()
 	errs := []error{err}
 	var absent []Folder
-	w := &walk{seen: map[folderID]bool{}}
+	w := &walk{seen: map[folderID]string{}, roots: map[string][]string{}}
 	for _, d := range dirs {
-		err := w.folder(d.Path)
+		err := w.folder(d.Path, d.Kind)
 		switch {
 		case err == nil:
 		case c.folders.ComfyUIFound && (d.From == comfyKey || filepath.IsAbs(d.From)):
@@ -153,14 +155,20 @@ func (c *Catalog) scan(postpone func(unread []file) map[string]bool) (*Listing, 
 		if postponed[f.path] {
 			continue
 		}
-		k := c.look(f, now)
+		k := c.look(f, now, budget)
 		next[f.path] = k
-		if k.entry != nil {
-			l.Entries = append(l.Entries, *k.entry)
-		} else {
+		switch {
+		case k.entry != nil:
+			e := *k.entry
+			e.Kinds = w.kindsOf(f.path)
+			l.Entries = append(l.Entries, e)
+		case k.isPostponed():
+			l.Pending++
+		default:
 			l.Skipped = append(l.Skipped, k.skipped)
 		}
 	}
+	markHashOnDemand(l.Entries, backgroundHashBytes)
 	slices.SortFunc(l.Skipped, func(a, b Skipped) int { return strings.Compare(a.Path, b.Path) })
 	c.known = next
 	c.mu.Lock()
@@ -182,11 +190,12 @@ func explain(d Folder, err error) error {
 }
 
 // look describes a file unless it is what it was.
-func (c *Catalog) look(f file, now time.Time) known {
+func (c *Catalog) look(f file, now time.Time, budget *sampleBudget) known {
 	stamp, missing := stampOf(f.path, f.info)
 	before, seen := c.known[f.path]
 	same := seen && before.stamp.Equal(stamp)
-	if same && !before.skipped.Growing && !passing(before.skipped.Err) {
+	retry := before.skipped.Growing || passing(before.skipped.Err) || before.isPostponed() && budget.allows(f.path)
+	if same && !retry {
 		return before
 	}
 	k := known{stamp: stamp}
@@ -195,7 +204,7 @@ func (c *Catalog) look(f file, now time.Time) known {
 		k.skipped = Skipped{f.path, errUnwritten, stamp.Bytes, true}
 		return k
 	}
-	e, err := describe(f, stamp)
+	e, err := describe(f, stamp, budget)
 	if err == nil {
 		err = missing
 	}
@@ -208,16 +217,14 @@ func (c *Catalog) look(f file, now time.Time) known {
 	return k
 }
 
-func describe(f file, stamp Stamp) (Entry, error) {
-	r, err := Describe(f.path)
+func describe(f file, stamp Stamp, budget *sampleBudget) (Entry, error) {
+	e, err := describeFile(f.path, budget)
 	if err != nil {
 		return Entry{}, err
 	}
-	real, err := resolve(f.path)
-	if err != nil {
-		return Entry{}, err
-	}
-	return Entry{f.path, real, r, stamp}, nil
+	e.Path, e.Stamp = f.path, stamp
+	e.Real, err = resolve(f.path)
+	return e, err
 }
 
 // Scan looks through folders once: see Open.

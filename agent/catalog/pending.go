@@ -23,9 +23,10 @@ const (
 
 // LookFor is Look with a cost that hardly grows with the number of new files. If there are
 // more than 64, it reads only the large ones and those that match one of the names. It
-// counts the others in Listing.Pending and leaves them to LookNext.
+// counts the others in Listing.Pending and leaves them to LookNext. Of the files of no known
+// family it identifies only the named ones.
 func (c *Catalog) LookFor(names ...string) (*Listing, error) {
-	return c.scan(func(unread []file) map[string]bool {
+	return c.scan(newSampleBudget(names...), func(unread []file) map[string]bool {
 		if len(unread) <= batchFiles {
 			return nil
 		}
@@ -35,7 +36,7 @@ func (c *Catalog) LookFor(names ...string) (*Listing, error) {
 
 // LookNext is Look for the next batch of pending files, the largest first.
 func (c *Catalog) LookNext() (*Listing, error) {
-	return c.scan(func(unread []file) map[string]bool { return postponed(unread, batchFiles, nil) })
+	return c.scan(newSampleBudget(), func(unread []file) map[string]bool { return postponed(unread, batchFiles, nil) })
 }
 
 // postponed returns the paths of the files that are neither large, nor among the count

@@ -31,8 +31,8 @@ type Skipped struct {
 	Growing bool  // it is still being written: it is looked at again
 }
 
-// Other says whether it is a sound file that is no diffusion model of a kind that
-// this build runs, as a VAE or a text encoder.
+// Other reports whether it is a file of no known family, in a quantisation that this build does
+// not read.
 func (s Skipped) Other() bool {
 	r, ok := errors.AsType[*arch.Refusal](s.Err)
 	return ok && errors.Is(r, arch.ErrNotSupported) && r.Reason == "family"

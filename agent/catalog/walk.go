@@ -4,6 +4,7 @@
 package catalog
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"io/fs"
@@ -30,7 +31,8 @@ type file struct {
 // all that lies in the folder itself, and no folder is looked through twice: so
 // loops end, and a file has the path without a link where it has one.
 type walk struct {
-	seen  map[folderID]bool
+	seen  map[folderID]string // the path under which each folder was read
+	roots map[string][]string // kinds of the named folders and their link targets, by the paths in seen
 	files []file
 	dead  []Skipped // links that end nowhere, and files that are fetched
 	named []string  // files that may be models under other endings
@@ -42,7 +44,7 @@ type link struct{ path, in, to string }
 
 // folder looks through a folder that was named. The error is of itself alone:
 // one below that cannot be read holds nothing for us.
-func (w *walk) folder(dir string) error {
+func (w *walk) folder(dir, kind string) error {
 	root, err := filepath.Abs(dir)
 	if err != nil {
 		return err
@@ -56,6 +58,7 @@ func (w *walk) folder(dir string) error {
 	if err != nil {
 		return err
 	}
+	w.addRoot(real, kind)
 	for len(links) > 0 {
 		l := links[0]
 		links = links[1:]
@@ -65,6 +68,7 @@ func (w *walk) folder(dir string) error {
 		if links, err = w.below(l.path, l.to, links); err != nil {
 			w.dead = append(w.dead, Skipped{Path: l.path, Err: fmt.Errorf("a link to a folder that cannot be read: %w", err)})
 		}
+		w.addRoot(l.to, cmp.Or(kind, kindBelow(root, l.path)))
 		if len(w.files)-before > maxFiles {
 			break
 		}
@@ -93,10 +97,10 @@ func (w *walk) below(dir, real string, links []link) ([]link, error) {
 		return links, fmt.Errorf("%s is a file, not a folder", dir)
 	}
 	id := folderOf(real, info)
-	if w.seen[id] {
+	if w.seen[id] != "" {
 		return links, nil
 	}
-	w.seen[id] = true
+	w.seen[id] = dir
 	entries, err := os.ReadDir(dir)
 	if err != nil && len(entries) == 0 {
 		return links, err

@@ -126,6 +126,95 @@ paths:
         "408": {$ref: "#/components/responses/Timeout"}
         "409": {$ref: "#/components/responses/Conflict"}
         "413": {$ref: "#/components/responses/TooLarge"}
+  /v1/files:
+    get:
+      summary: List the files of all families that the nodes offer to ComfyUI's loaders. Scope run.
+      parameters:
+        - name: folder
+          in: query
+          description: ComfyUI's kind of folder. Without it, each file is listed once for each of its kinds.
+          schema: {type: string, enum: [diffusion_models, checkpoints, text_encoders, vae, clip_vision, controlnet, model_patches, upscale_models, loras]}
+      responses:
+        "200":
+          description: The files, sorted by name.
+          content:
+            application/json:
+              schema:
+                type: object
+                required: [files]
+                additionalProperties: false
+                properties:
+                  files:
+                    type: array
+                    items:
+                      type: object
+                      required: [id, name, folder, bytes]
+                      additionalProperties: false
+                      properties:
+                        id: {type: string}
+                        name: {type: string, description: with enough folders to distinguish it from the other files of the kind}
+                        folder: {type: string}
+                        bytes: {type: integer}
+        "400": {$ref: "#/components/responses/BadRequest"}
+        "401": {$ref: "#/components/responses/Unauthenticated"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+  /v1/files/header:
+    get:
+      summary: Return the header of the file with an id, or rescan the nodes' folders and find the file by folder and name. Scope run.
+      parameters:
+        - {name: id, in: query, schema: {type: string}}
+        - {name: folder, in: query, description: As in GET /v1/files., schema: {type: string}}
+        - {name: name, in: query, description: The file's name or id., schema: {type: string}}
+      responses:
+        "200":
+          description: The header. The answer is 409 if only nodes of an older release have the file.
+          content:
+            application/json:
+              schema:
+                type: object
+                required: [id, name, architecture, format, metadata, tensors]
+                additionalProperties: false
+                properties:
+                  id: {type: string}
+                  name: {type: string}
+                  architecture: {type: string, description: empty for a file of no known family}
+                  format: {type: string, enum: [safetensors, gguf]}
+                  metadata: {type: object, additionalProperties: {type: string}}
+                  tensors:
+                    type: array
+                    description: By the file's own names. The scales of quantised tensors are left out.
+                    items:
+                      type: object
+                      required: [name, dtype, shape]
+                      additionalProperties: false
+                      properties:
+                        name: {type: string}
+                        dtype: {type: string, description: "as in safetensors (BF16), or a quantised format (Q4_K)"}
+                        shape: {type: array, items: {type: integer}, description: after dequantisation}
+                        data: {type: string, description: "the bytes in base64, for a tensor of 1 to 16 elements that is not quantised"}
+        "400": {$ref: "#/components/responses/BadRequest"}
+        "401": {$ref: "#/components/responses/Unauthenticated"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        "404": {$ref: "#/components/responses/NotFound"}
+        "409": {$ref: "#/components/responses/Conflict"}
+        "503": {$ref: "#/components/responses/Unavailable"}
+  /v1/files/tensor:
+    get:
+      summary: Read a tensor of up to 32 MiB that is not quantised, such as a tokeniser. Scope run.
+      parameters:
+        - {name: id, in: query, required: true, description: The file's id., schema: {type: string}}
+        - {name: name, in: query, required: true, description: The tensor's name., schema: {type: string}}
+      responses:
+        "200":
+          description: The tensor's bytes as in the file.
+          content: {application/octet-stream: {schema: {type: string, format: binary}}}
+        "400": {$ref: "#/components/responses/BadRequest"}
+        "401": {$ref: "#/components/responses/Unauthenticated"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        "404": {$ref: "#/components/responses/NotFound"}
+        "409": {$ref: "#/components/responses/Conflict"}
+        "429": {$ref: "#/components/responses/Busy"}
+        "503": {$ref: "#/components/responses/Unavailable"}
   /v1/plan:
     post:
       summary: Plan a deployment without changing anything. Scope run.

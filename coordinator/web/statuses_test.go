@@ -168,6 +168,7 @@ func TestEveryDocumentedAnswer(t *testing.T) {
 		}
 	}
 
+	r.fileAnswers()
 	r.slowAnswers()
 	r.limitedAnswers(blob)
 	r.forwardAnswers(body)

@@ -56,6 +56,8 @@ type fileState struct {
 	read        bool // this process has hashed the whole file
 	damaged     error
 	rehashed    time.Time // when a peer's report last caused a rehash
+	onDemand    bool      // see catalog.Entry.HashOnDemand
+	requested   bool      // a client has asked for the file's header
 }
 
 // markOf returns a short identifier of a file's version.
@@ -89,6 +91,9 @@ func (c *hashIndex) update(l *catalog.Listing) {
 			s.setContent(kept)
 		}
 		now[e.Path] = s
+		c.mu.Lock()
+		s.onDemand = e.HashOnDemand
+		c.mu.Unlock()
 	}
 	c.mu.Lock()
 	c.files = now
@@ -198,6 +203,9 @@ func (c *hashIndex) setPlans(all map[string]*pb.Plan) {
 	wanted := map[string]bool{}
 	for _, p := range all {
 		wanted[p.Model] = true
+		for _, f := range p.GetRecorded().GetFiles() {
+			wanted[f.GetId()] = true
+		}
 		for _, l := range p.Loras {
 			wanted[l.Id] = true
 		}
@@ -205,17 +213,19 @@ func (c *hashIndex) setPlans(all map[string]*pb.Plan) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.wanted = wanted
+	c.signal()
 }
 
-// next returns the next file to hash: deployed files first, then the smallest. It returns nil when
-// none is left.
+// next returns the next file to hash: deployed and requested files first, then the smallest. It
+// returns nil when none is left.
 func (c *hashIndex) next() *fileState {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	var best *fileState
+	isUrgent := func(s *fileState) bool { return s.requested || c.wanted[s.model] }
 	before := func(a, b *fileState) int {
-		if c.wanted[a.model] != c.wanted[b.model] {
-			if c.wanted[a.model] {
+		if isUrgent(a) != isUrgent(b) {
+			if isUrgent(a) {
 				return -1
 			}
 			return 1
@@ -224,7 +234,7 @@ func (c *hashIndex) next() *fileState {
 	}
 	for _, s := range c.files {
 		needsHash := s.known == nil || s.sums == "" && !s.read // older releases stored no chunk checksums
-		if needsHash && s.problem == "" && (best == nil || before(s, best) < 0) {
+		if needsHash && s.problem == "" && (!s.onDemand || isUrgent(s)) && (best == nil || before(s, best) < 0) {
 			best = s
 		}
 	}

@@ -60,6 +60,9 @@ func (m *Manager) deployedNames(ctx context.Context) (names []string) {
 	}
 	for _, e := range plans.Entries {
 		names = append(names, e.Value.GetModelName())
+		for _, f := range e.Value.GetRecorded().GetFiles() {
+			names = append(names, f.GetName())
+		}
 		for _, l := range e.Value.GetLoras() {
 			names = append(names, l.GetName())
 		}

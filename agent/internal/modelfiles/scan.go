@@ -200,6 +200,7 @@ func (m *Manager) holderRecord(model string, files []catalog.Entry) *pb.HolderRe
 	}
 	h.Path = h.Paths[0]
 	h.Cached = !slices.ContainsFunc(files, func(e catalog.Entry) bool { return !m.cfg.Cache.Holds(e.Path) })
+	h.Folders = catalog.Kinds(files, m.cfg.Cache.Holds)
 	m.hashes.describe(h, files)
 	return h
 }
@@ -232,6 +233,22 @@ func (m *Manager) findLocal(ctx context.Context, want Ref) (*catalog.Entry, erro
 		why = &incompleteScanError{looked}
 	}
 	return nil, why
+}
+
+// LocalPath returns the path of this node's file of a model, or "" if it has none. The file is
+// hashed next, because other nodes can copy it only afterwards.
+func (m *Manager) LocalPath(ctx context.Context, model string) (string, error) {
+	e, err := m.findLocal(ctx, Ref{ID: model})
+	if e == nil {
+		return "", err
+	}
+	m.hashes.mu.Lock()
+	defer m.hashes.mu.Unlock()
+	if s := m.hashes.files[e.Path]; s != nil {
+		s.requested = true
+		m.hashes.signal()
+	}
+	return e.Path, nil
 }
 
 // incompleteScanError reports that some folders could not be scanned, so the file may still exist.
@@ -285,7 +302,7 @@ func (m *Manager) Look(ctx context.Context, req *pb.LookRequest) *pb.LookRespons
 		})
 	}
 	l := m.folders.Listing()
-	for _, f := range l.Skipped {
+	for _, f := range slices.Concat(l.Skipped, l.WithoutGraph()) {
 		if len(out.Unused) < maxUnused && (f.Growing || asked(f.Path)) {
 			add(f)
 		}

@@ -31,8 +31,17 @@ func setAgentCallbacks(n *node.Node, c *coordinator.Config) {
 	c.Lend = unaryCall(n, pb.NewStageServiceClient, pb.StageServiceClient.Lend)
 	c.Diagnose = unaryCall(n, pb.NewNodeServiceClient, pb.NodeServiceClient.Diagnose)
 	c.Look = unaryCall(n, pb.NewNodeServiceClient, pb.NodeServiceClient.Look)
-	c.Hash = streamingCall(n, pb.NodeServiceClient.Hash)
-	c.Fetch = streamingCall(n, pb.NodeServiceClient.Fetch)
+	c.FileHeader = unaryCall(n, pb.NewFilesClient, pb.FilesClient.Header)
+	c.Hash = streamingCall(n, pb.NewNodeServiceClient, pb.NodeServiceClient.Hash)
+	c.Fetch = streamingCall(n, pb.NewNodeServiceClient, pb.NodeServiceClient.Fetch)
+	readTensor := streamingCall(n, pb.NewFilesClient, pb.FilesClient.ReadTensor)
+	c.ReadTensor = func(ctx context.Context, address, id string, req *pb.ReadTensorRequest) (*pb.ReadTensorResponse, error) {
+		whole := &pb.ReadTensorResponse{}
+		return whole, readTensor(ctx, address, id, req, func(part *pb.ReadTensorResponse) error {
+			whole.Data = append(whole.Data, part.GetData()...)
+			return nil
+		})
+	}
 }
 
 // unaryCall returns a function that calls a method of the agent with an address and id.
@@ -49,8 +58,8 @@ func unaryCall[C, Q, A any](
 }
 
 // streamingCall is unaryCall for a method whose responses are streamed to each.
-func streamingCall[Q, A any](
-	n *node.Node, method func(pb.NodeServiceClient, context.Context, *Q, ...grpc.CallOption) (grpc.ServerStreamingClient[A], error),
+func streamingCall[C, Q, A any](
+	n *node.Node, client func(grpc.ClientConnInterface) C, method func(C, context.Context, *Q, ...grpc.CallOption) (grpc.ServerStreamingClient[A], error),
 ) func(ctx context.Context, address, id string, req *Q, each func(*A) error) error {
 	return func(ctx context.Context, address, id string, req *Q, each func(*A) error) error {
 		conn, err := n.Host().Dial(address, transport.NodeID(id))
@@ -58,7 +67,7 @@ func streamingCall[Q, A any](
 			return err
 		}
 		return receiveAll(ctx, each, func(ctx context.Context) (grpc.ServerStreamingClient[A], error) {
-			return method(pb.NewNodeServiceClient(conn), ctx, req)
+			return method(client(conn), ctx, req)
 		})
 	}
 }
@@ -78,7 +87,7 @@ func newEventJournal(m *metrics.Metrics, log *slog.Logger) (sink event.Sink, j *
 func eventReader(n *node.Node, creds *identity.Credentials) func(context.Context, coordinator.Teller, *pb.EventsRequest, func(*pb.EventsResponse) error) error {
 	return func(ctx context.Context, t coordinator.Teller, req *pb.EventsRequest, each func(*pb.EventsResponse) error) error {
 		if t.Node != "" {
-			return streamingCall(n, pb.NodeServiceClient.Events)(ctx, t.Address, t.Node, req, each)
+			return streamingCall(n, pb.NewNodeServiceClient, pb.NodeServiceClient.Events)(ctx, t.Address, t.Node, req, each)
 		}
 		conn, err := network.NewClient(ctx, t.Address, creds.ClientCredentials(identity.Expect{Roles: []identity.Role{identity.RoleCoordinator}}),
 			grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(transport.MaxMessageBytes))) // the whole journal arrives in one message

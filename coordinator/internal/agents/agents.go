@@ -26,6 +26,10 @@ type Client interface {
 	Diagnose(ctx context.Context, address, node string, req *pb.DiagnoseRequest) (*pb.DiagnoseResponse, error)
 	// Scan has the agent scan its model folders.
 	Scan(ctx context.Context, address, node string, req *pb.LookRequest) (*pb.LookResponse, error)
+	// FileHeader returns the header of the agent's file of a model.
+	FileHeader(ctx context.Context, address, node string, req *pb.FileHeaderRequest) (*pb.FileHeaderResponse, error)
+	// ReadTensor returns a tensor of the agent's file of a model.
+	ReadTensor(ctx context.Context, address, node string, req *pb.ReadTensorRequest) (*pb.ReadTensorResponse, error)
 	// Lend has the agent leave memory of a device to other programs.
 	Lend(ctx context.Context, address, node string, req *pb.LendRequest) (*pb.LendResponse, error)
 	// Hash has the agent hash its file of a model.

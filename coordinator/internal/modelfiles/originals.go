@@ -24,10 +24,11 @@ import (
 type Originals struct {
 	ByModel map[string][]*pb.HolderRecord
 	byName  map[string][]naming.Model // by file name without folders, one path each
+	records map[string]store.Entry[*pb.ModelRecord]
 }
 
 func indexOriginals(st *store.State) Originals {
-	o := Originals{map[string][]*pb.HolderRecord{}, map[string][]naming.Model{}}
+	o := Originals{map[string][]*pb.HolderRecord{}, map[string][]naming.Model{}, st.Models}
 	for of, e := range st.Holders {
 		if e.Value.GetCached() {
 			continue
@@ -49,6 +50,7 @@ func (o Originals) Successor(id, name string) (next string) {
 	for _, m := range o.byName[naming.Base(name)] {
 		switch {
 		case naming.Match(m.Paths[0], name) < naming.Match(naming.Base(name), naming.Base(name)): // in other folders
+		case HasNoGraph(o.records[m.ID].Value) != HasNoGraph(o.records[id].Value): // such as a VAE of the same name
 		case next != "" && next != m.ID:
 			return ""
 		default:

@@ -128,7 +128,7 @@ func warnMissingPath(cmd *cobra.Command, o *cmdutil.Client, ref string) error {
 // checkHeld fails for a file of this machine that no node has.
 func checkHeld(cmd *cobra.Command, o *cmdutil.Client, path, id string) error {
 	for _, look := range []bool{false, true} { // a copy may have come a moment ago
-		answer, err := cmdutil.Call(cmd.Context(), o, "list models", o.Control.ListModels, &pb.ListModelsRequest{Look: look})
+		answer, err := cmdutil.Call(cmd.Context(), o, "list models", o.Control.ListModels, &pb.ListModelsRequest{Look: look, AllFiles: true})
 		if err != nil {
 			return err
 		}

@@ -4,6 +4,7 @@
 package models
 
 import (
+	"cmp"
 	"fmt"
 	"io"
 	"slices"
@@ -29,6 +30,7 @@ type modelView struct {
 	Holders         []string          `json:"holders"`
 	Copies          []copyView        `json:"copies"`
 	Difference      string            `json:"difference,omitempty"` // between the copies; empty: none that is known
+	Folders         []string          `json:"folders,omitempty"`    // ComfyUI's kinds of its folders; empty: every kind
 }
 
 // holderList lists the nodes that have a model, each with its file name if that differs.
@@ -83,22 +85,25 @@ distorch models -o json`,
 // listModels returns the models. With look, the nodes rescan their folders first. Under --watch
 // their periodic scan is enough.
 func listModels(env *cmdutil.Env, cmd *cobra.Command, o *cmdutil.Client, look bool) (cmdutil.Result, error) {
-	all, err := cmdutil.Call(cmd.Context(), o, "list models", o.Control.ListModels, &pb.ListModelsRequest{Look: look})
+	all, err := cmdutil.Call(cmd.Context(), o, "list models", o.Control.ListModels, &pb.ListModelsRequest{Look: look, AllFiles: true})
 	if err != nil {
 		return cmdutil.Result{}, err
 	}
-	views, rows := []modelView{}, [][]string{}
+	views := []modelView{}
+	var rows, otherRows [][]string
 	for _, m := range all.Models {
 		r := m.GetRecord()
 		v := modelView{
 			r.GetName(), r.GetId(), r.GetArchitecture(), r.GetVariant(), r.GetFileBytes(), r.GetParameters(), r.GetDefaultDtype(),
-			r.GetHyperParameters(), append([]string{}, m.Holders...), newCopyViews(m), m.Difference,
+			r.GetHyperParameters(), append([]string{}, m.Holders...), newCopyViews(m), m.Difference, m.Folders,
 		}
 		views = append(views, v)
-		rows = append(rows, []string{
-			v.Name, v.ID[:min(len(v.ID), cmdutil.ShortIDLength)], v.Architecture, v.Variant, output.Bytes(v.FileBytes),
-			output.Count(float64(v.Parameters), ""), v.DefaultDType, v.holderList(),
-		})
+		id, size, parameters := v.ID[:min(len(v.ID), cmdutil.ShortIDLength)], output.Bytes(v.FileBytes), output.Count(float64(v.Parameters), "")
+		if v.Architecture == "" {
+			otherRows = append(otherRows, []string{v.Name, id, cmp.Or(strings.Join(v.Folders, ", "), "any"), size, parameters, v.holderList()})
+			continue
+		}
+		rows = append(rows, []string{v.Name, id, v.Architecture, v.Variant, size, parameters, v.DefaultDType, v.holderList()})
 	}
 	for _, f := range all.Unused {
 		if f.GetGrowing() {
@@ -107,7 +112,16 @@ func listModels(env *cmdutil.Env, cmd *cobra.Command, o *cmdutil.Client, look bo
 	}
 	return cmdutil.Result{Value: views, Empty: "No model files were found. Start a node with --models DIR or --comfyui DIR, and put them there. The built-in model distorch_demo needs no file.", Table: func(w io.Writer) error {
 		p := &cmdutil.Printer{W: w}
-		p.Table(output.Narrow(w, []string{"NAME", "ID", "ARCHITECTURE", "VARIANT", "FILE", "PARAMETERS", "DTYPE", "NODES"}, rows, "PARAMETERS", "ARCHITECTURE", "ID", "DTYPE"))
+		if len(rows) > 0 {
+			p.Table(output.Narrow(w, []string{"NAME", "ID", "ARCHITECTURE", "VARIANT", "FILE", "PARAMETERS", "DTYPE", "NODES"}, rows, "PARAMETERS", "ARCHITECTURE", "ID", "DTYPE"))
+		}
+		if len(rows) > 0 && len(otherRows) > 0 {
+			p.Line("")
+		}
+		if len(otherRows) > 0 {
+			p.Line("Files that run through the distorch loader nodes in ComfyUI:")
+			p.Table(output.Narrow(w, []string{"NAME", "ID", "FOLDER", "FILE", "PARAMETERS", "NODES"}, otherRows, "PARAMETERS", "ID"))
+		}
 		for _, v := range views {
 			if v.Difference != "" {
 				p.Line("%s", v.Difference)

@@ -105,7 +105,7 @@ distorch models verify`,
 // findModels returns the models and LoRAs that match a name or id, or all for "". One name can
 // match several models, because a damaged copy may have another id.
 func findModels(ctx context.Context, o *cmdutil.Client, name string) ([]*pb.ModelStatus, error) {
-	answer, err := cmdutil.Call(ctx, o, "list models", o.Control.ListModels, &pb.ListModelsRequest{Look: true})
+	answer, err := cmdutil.Call(ctx, o, "list models", o.Control.ListModels, &pb.ListModelsRequest{Look: true, AllFiles: true})
 	if err != nil {
 		return nil, err
 	}
@@ -168,7 +168,7 @@ func hashCopies(ctx context.Context, o *cmdutil.Client, m *pb.ModelStatus, progr
 // verificationResults returns the current state of the models' copies, including the errors in
 // failed.
 func verificationResults(ctx context.Context, o *cmdutil.Client, models []*pb.ModelStatus, failed map[string]map[string]string) ([]verifiedView, error) {
-	answer, err := cmdutil.Call(ctx, o, "list models", o.Control.ListModels, &pb.ListModelsRequest{})
+	answer, err := cmdutil.Call(ctx, o, "list models", o.Control.ListModels, &pb.ListModelsRequest{AllFiles: true})
 	if err != nil {
 		return nil, err
 	}

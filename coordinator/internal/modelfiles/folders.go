@@ -1,0 +1,55 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package modelfiles
+
+import (
+	"maps"
+	"slices"
+
+	"github.com/distorch/distorch/model/naming"
+	pb "github.com/distorch/distorch/proto/distorch/v1"
+	"github.com/distorch/distorch/store"
+)
+
+// HasNoGraph reports whether a record describes a file of no known family. Such a file runs only
+// as a recorded model.
+func HasNoGraph(r *pb.ModelRecord) bool {
+	return r != nil && r.GetArchitecture() == "" && r.GetGraph() == nil
+}
+
+// Folders returns ComfyUI's kinds of the folders that hold a model, sorted. It returns nil if a
+// node offers the file for every kind, or if only cached copies exist.
+func (c *Index) Folders(id string) []string {
+	kinds := map[string]bool{}
+	for _, h := range c.Originals.ByModel[id] {
+		if len(h.GetFolders()) == 0 {
+			return nil
+		}
+		for _, kind := range h.GetFolders() {
+			kinds[kind] = true
+		}
+	}
+	return slices.Sorted(maps.Keys(kinds))
+}
+
+// InFolder returns the files that nodes offer for a kind of folder, sorted by id.
+func (c *Index) InFolder(kind string) (out []naming.Model) {
+	for _, id := range slices.Sorted(maps.Keys(c.Holders)) {
+		r := c.st.Models[id].Value
+		if kinds := c.Folders(id); r == nil || len(kinds) > 0 && !slices.Contains(kinds, kind) {
+			continue
+		}
+		m := naming.Model{ID: id, Name: r.GetName()}
+		for _, node := range c.Holders[id] {
+			m.Paths = append(m.Paths, Paths(c.st, c.st.Holders[store.NodeOf{Of: id, Node: node}].Value)...)
+		}
+		slices.Sort(m.Paths)
+		// The record keeps the name under which the file was first seen, also after it was renamed.
+		if !slices.ContainsFunc(m.Paths, func(path string) bool { return naming.Base(path) == m.Name }) {
+			m.Name = naming.Base(m.Paths[0])
+		}
+		out = append(out, m)
+	}
+	return out
+}

@@ -1,0 +1,43 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+// Package comfyfolders names the kinds of model folders that ComfyUI's loaders read.
+//
+// Agents import it to classify their files, and coordinators to list the files of a kind. It is pure.
+package comfyfolders
+
+import "slices"
+
+// LoRAs is the kind of the folders with LoRAs.
+const LoRAs = "loras"
+
+// Kinds returns the kinds by ComfyUI's current names.
+func Kinds() []string {
+	return []string{"diffusion_models", "checkpoints", "text_encoders", "vae", "clip_vision", "controlnet", "model_patches", "upscale_models", LoRAs}
+}
+
+// Names returns all folder names that agents scan in a ComfyUI installation: the kinds, their legacy
+// names, the names that ComfyUI-GGUF adds, and diffusers.
+func Names() []string {
+	return []string{
+		"diffusion_models", "unet", "unet_gguf", "checkpoints", "diffusers", LoRAs,
+		"text_encoders", "clip", "clip_gguf", "vae", "clip_vision", "controlnet", "t2i_adapter", "model_patches", "upscale_models",
+	}
+}
+
+// KindOf returns the kind of a folder name, or "" if the name implies none. A diffusers folder holds
+// several kinds.
+func KindOf(name string) string {
+	switch name {
+	case "unet", "unet_gguf":
+		return "diffusion_models"
+	case "clip", "clip_gguf":
+		return "text_encoders"
+	case "t2i_adapter":
+		return "controlnet"
+	}
+	if slices.Contains(Kinds(), name) {
+		return name
+	}
+	return ""
+}
