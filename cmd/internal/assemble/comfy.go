@@ -55,7 +55,7 @@ func (c Coordinator) comfy(ctx context.Context, st *store.Store, sink event.Sink
 	dir := filepath.Join(c.Dir.Path(), "comfy")
 	workers := pool.Config{
 		Workers: pool.Registered(st), Models: a.models, Free: a.free, Dir: filepath.Join(dir, "files"), Storage: int64(cfg.Storage), Events: sink, Log: c.Log,
-		Precision: cfg.Precision,
+		Precision: cfg.Precision, Records: a.records,
 	}
 	var resting func() bool
 	if cfg.Scale.StatefulSet != "" {
@@ -139,6 +139,14 @@ func (a *comfyAPI) models() (out []pool.Model) {
 		out = append(out, pool.Model{ID: m.ID, File: m.File, Deployment: m.Deployment, Paths: m.Paths, Bytes: m.Bytes})
 	}
 	return out
+}
+
+// records implements pool.Config.Records.
+func (a *comfyAPI) records() bool {
+	a.mu.Lock()
+	co := a.cluster
+	a.mu.Unlock()
+	return co != nil && co.RunsRecordedModels()
 }
 
 // free evicts the cluster's idle models.

@@ -26,6 +26,9 @@ const (
 // cluster cannot do. A client whose own loader was replaced has no such MODEL to use.
 const refusalMark = "use a local MODEL"
 
+// recordedRefusalMark is in each sentence by which the node pack refuses what a recorded model cannot do.
+const recordedRefusalMark = "load the model with ComfyUI's own loader"
+
 // firstForward begins the node pack's errors of what a deployment is placed by.
 var firstForward = regexp.MustCompile(`distorch, deployment \S+, step 1: `)
 
@@ -71,13 +74,14 @@ func (r *run) message(ctx context.Context, m comfy.Message) error {
 		if r.alias.said && firstForward.MatchString(said) {
 			return errUnplaced
 		}
-		if !r.alias.ours || !strings.Contains(said, refusalMark) && !isOutOfMemory(said) {
+		if !r.alias.ours || !strings.Contains(said, refusalMark) && !strings.Contains(said, recordedRefusalMark) && !isOutOfMemory(said) {
 			break
 		}
 		if r.alias.own {
 			return errRefused
 		}
-		data = data.with("exception_message", quote(strings.ReplaceAll(said, refusalMark, "copy the model's file to a ComfyUI worker, which then runs it itself")))
+		const fix = "copy the model's file to a ComfyUI worker, which then runs it itself"
+		data = data.with("exception_message", quote(strings.NewReplacer(refusalMark, fix, recordedRefusalMark, fix).Replace(said)))
 	case "executing":
 		if node == "" { // the end; a ComfyUI before 2024 has no other
 			return r.pollPrompt(ctx)

@@ -139,6 +139,8 @@ func (l loader) described(class string, names []json.RawMessage, base json.RawMe
 	outputs := []string{"MODEL"}
 	if l.base == checkpointLoader {
 		outputs = append(outputs, "CLIP", "VAE")
+	} else if part, ok := partLoaders[l.base]; ok {
+		outputs = []string{part.output}
 	}
 	return object{
 		{"input", object{{"required", required.raw()}, {"optional", optional.raw()}}.raw()},

@@ -51,6 +51,8 @@ type Config struct {
 	Workers func(ctx context.Context, fn func([]Registration)) error
 	// Models are the cluster's models; nil: no loader is replaced.
 	Models func() []Model
+	// Records reports whether a device of the cluster runs recorded models; nil: none does.
+	Records func() bool
 	// Precision is given to the loaders that replace others. Empty means exact.
 	Precision string
 	// Free evicts the cluster's idle models for POST /free; may be nil.
@@ -97,6 +99,7 @@ type Pool struct {
 	info    map[string]json.RawMessage
 	stale   chan struct{} // closed when info is no longer what workers offer
 	models  []Model       // as in info
+	records bool          // the last result of Config.Records
 	offers  []offered     // the same, named; nil: to be named
 	leases  int64         // given out so far: the order of use
 	origins map[file]origin
@@ -222,9 +225,10 @@ func (p *Pool) followModels(ctx context.Context) error {
 	for {
 		models := slices.Clone(p.cfg.Models())
 		slices.SortFunc(models, compareModels)
+		records := p.cfg.Records != nil && p.cfg.Records()
 		p.mu.Lock()
-		if !slices.EqualFunc(models, p.models, Model.equal) {
-			p.models = models
+		if !slices.EqualFunc(models, p.models, Model.equal) || records != p.records {
+			p.models, p.records = models, records
 			p.offer()
 			p.notify()
 		}
@@ -289,6 +293,7 @@ func (p *Pool) ObjectInfo() (map[string]json.RawMessage, <-chan struct{}) {
 		p.info = union(all)
 		if replaces {
 			p.offerModels()
+			p.offerParts()
 		}
 	}
 	return p.info, p.stale

@@ -18,17 +18,34 @@ import (
 //go:embed refused.json
 var refusedNodes []byte
 
+// refusalLists is the content of refused.json.
+type refusalLists struct {
+	Always     map[string]string `json:"always"`
+	Unrecorded map[string]string `json:"unless_recorded"`
+}
+
 // refusals reads refused.json once.
-var refusals = sync.OnceValue(func() (out map[string]string) {
+var refusals = sync.OnceValue(func() (out refusalLists) {
 	if err := json.Unmarshal(refusedNodes, &out); err != nil {
 		panic("refused.json: " + err.Error()) // a test reads it
 	}
 	return out
 })
 
-// refusalOf says what a class does that a cluster cannot, or "".
+// refusalOf returns what a class does that a cluster without recorded models cannot, or "".
 func refusalOf(class string) string {
-	all := refusals()
+	return cmp.Or(findClass(refusals().Always, class), findClass(refusals().Unrecorded, class))
+}
+
+// refuses reports whether the worker's node pack refuses a class on this cluster.
+func (v *view) refuses(class string) bool {
+	if v.records {
+		return findClass(refusals().Always, class) != ""
+	}
+	return refusalOf(class) != ""
+}
+
+func findClass(all map[string]string, class string) string {
 	if what, ok := all[class]; ok {
 		return what
 	}
@@ -66,18 +83,19 @@ type edge struct {
 
 // view is a prompt as one worker would run it, its links read once.
 type view struct {
-	worker *worker
-	graph  graph
-	ours   *ourLoader
-	how    replacing
-	to     map[string][]edge // who takes a node's outputs
-	from   map[string][]edge // whose outputs a node takes
-	fed    map[string]string // by node: the class that is refused at it or above it
-	meets  map[string]string // by node: the same of all that get its MODEL
+	worker  *worker
+	graph   graph
+	ours    *ourLoader
+	records bool // the worker and the cluster run recorded models
+	how     replacing
+	to      map[string][]edge // who takes a node's outputs
+	from    map[string][]edge // whose outputs a node takes
+	fed     map[string]string // by node: the class that is refused at it or above it
+	meets   map[string]string // by node: the same of all that get its MODEL
 }
 
 func (p *Pool) view(w *worker, g graph) *view {
-	v := &view{worker: w, graph: g, ours: p.ourLoader(w), to: map[string][]edge{}, from: map[string][]edge{}, fed: map[string]string{}, meets: map[string]string{}}
+	v := &view{worker: w, graph: g, ours: p.ourLoader(w), records: p.canRecord(w), to: map[string][]edge{}, from: map[string][]edge{}, fed: map[string]string{}, meets: map[string]string{}}
 	for _, id := range g.ids {
 		for _, m := range g.nodes[id].inputs {
 			if from, slot, ok := link(m.value); ok {
@@ -96,6 +114,11 @@ func (v *view) slots(id string) (out []int) {
 		out = append(out, e.slot)
 	}
 	return out
+}
+
+// usesParts reports whether a loader's CLIP or VAE is connected.
+func (v *view) usesParts(id string) bool {
+	return slices.ContainsFunc(v.to[id], func(e edge) bool { return e.slot != 0 })
 }
 
 // refused is the class of a node that keeps the model of a loader from running on the
@@ -127,7 +150,7 @@ func (v *view) above(id string, depth int) string {
 		return class
 	}
 	v.fed[id] = "" // of a cycle
-	if class := v.graph.nodes[id].class; refusalOf(class) != "" {
+	if class := v.graph.nodes[id].class; v.refuses(class) {
 		v.fed[id] = class
 		return class
 	}

@@ -4,6 +4,7 @@
 package pool
 
 import (
+	"cmp"
 	"encoding/json"
 	"fmt"
 	"slices"
@@ -55,13 +56,37 @@ func (how replacing) after() error {
 type place struct {
 	own    bool   // the worker has the file, and the class or that which it is made of
 	class  string // of the two, as which it loads it
+	ours   string // a loader of recorded models that replaces the whole node; empty: the diffusion model's loader
 	inputs object // of our loader in its place; nil: it is not replaced
 	said   bool   // they have what the loader says of the placement
 	why    string // it is not, though the cluster has the model
 }
 
-// placed decides where the model of a loader runs. The lock is held.
-func (p *Pool) placed(v *view, id string) (out place) {
+// isLoader reports whether nodes of a class can be replaced.
+func isLoader(class string) bool {
+	_, isModel := loaderOf(class)
+	_, isPart := partLoaderOf(class)
+	return isModel || isPart
+}
+
+// placed decides where the models of a loader run. The lock is held.
+func (p *Pool) placed(v *view, id string) place {
+	class := v.graph.nodes[id].class
+	l, isPart := partLoaderOf(class)
+	if _, isModel := loaderOf(class); !isModel {
+		return p.placePart(v, id, l)
+	}
+	model := p.placeModel(v, id)
+	if isPart && (model.inputs == nil || v.usesParts(id)) {
+		if all := p.placePart(v, id, l); all.inputs != nil {
+			return all
+		}
+	}
+	return model
+}
+
+// placeModel decides where the diffusion model of a loader runs. The lock is held.
+func (p *Pool) placeModel(v *view, id string) (out place) {
 	w, n := v.worker, v.graph.nodes[id]
 	l, _ := loaderOf(n.class)
 	value := n.inputs.text(l.input)
@@ -92,7 +117,7 @@ func (p *Pool) placed(v *view, id string) (out place) {
 		out.why = fmt.Sprintf("the cluster has it, but %s %s, which only a worker with the file does: remove that node, or copy the file to a worker", class, refusalOf(class))
 		return out
 	}
-	if !out.own && slices.ContainsFunc(v.slots(id), func(slot int) bool { return slot != 0 }) {
+	if !out.own && v.usesParts(id) {
 		out.why = "the cluster runs its MODEL, and CLIP and VAE need the file on a worker"
 		return out
 	}
@@ -115,16 +140,16 @@ func (p *Pool) replaced(w *worker, g graph, how replacing) (graph, aliases) {
 	beside := map[string]string{} // by the loader that stays for CLIP and VAE
 	for _, id := range g.ids {
 		n := g.nodes[id]
-		if _, ok := loaderOf(n.class); !ok {
+		if !isLoader(n.class) {
 			w.spell(out.nodes[id])
 			continue
 		}
 		at, slots := p.placed(v, id), v.slots(id)
-		ours := node{class: p.cfg.Loader, inputs: at.inputs}
+		ours := node{class: cmp.Or(at.ours, p.cfg.Loader), inputs: at.inputs}
 		if at.inputs != nil {
 			a.classes[id] = n.class
 			a.ours, a.own, a.said = true, a.own && at.own, a.said || at.said
-			if !slices.ContainsFunc(slots, func(s int) bool { return s != 0 }) {
+			if at.ours != "" || !v.usesParts(id) {
 				ours.rest = n.rest
 				out.nodes[id] = ours
 				continue

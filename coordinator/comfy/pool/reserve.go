@@ -45,7 +45,7 @@ func (p *Pool) missing(w *worker, d *demand) (out []string) {
 // replacesClass reports whether our loader, or the class that they are made of, takes the
 // place of all nodes of a class. The lock is held.
 func (p *Pool) replacesClass(w *worker, d *demand, class string) bool {
-	if _, ok := loaderOf(class); !ok {
+	if !isLoader(class) {
 		return false
 	}
 	v := d.view(p, w)
@@ -73,7 +73,8 @@ func (p *Pool) takes(w *worker, d *demand, c comfy.Choice) (why string, ok bool)
 	if _, listed := in.spelt(c.Value); listed || in.options == nil {
 		return "", true
 	}
-	if l, ok := loaderOf(c.Class); ok && l.input == c.Input {
+	l, isPart := partLoaderOf(c.Class)
+	if l.input == c.Input || isPart && slices.Contains(l.files, c.Input) {
 		at := p.placed(d.view(p, w), c.Node)
 		return at.why, at.inputs != nil
 	}

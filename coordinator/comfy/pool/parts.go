@@ -1,0 +1,166 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package pool
+
+import (
+	"encoding/json"
+	"maps"
+	"slices"
+	"strconv"
+	"strings"
+)
+
+// partLoader is one of ComfyUI-MultiGPU's loaders that a loader of recorded models can replace.
+type partLoader struct {
+	loader
+	ours   string   // the node pack's class
+	output string   // its type; empty for a checkpoint
+	files  []string // the inputs that name files
+}
+
+// The node pack's loaders of recorded models, and their inputs that the stock loaders lack.
+const (
+	ourCLIP       = "DistorchLoadCLIP"
+	ourCheckpoint = "DistorchLoadCheckpoint"
+
+	firstCLIPInput      = "clip_name1" // also takes the file of a loader that has only clip_name
+	clipAllocationInput = "clip_allocation"
+	compareInput        = "compare_files" // refuses a file of the cluster that differs from the worker's
+)
+
+// partLoaders has the stock classes from which ComfyUI-MultiGPU makes its own.
+var partLoaders = map[string]partLoader{
+	"CLIPLoader":          {ours: ourCLIP, output: "CLIP", files: []string{"clip_name"}},
+	"DualCLIPLoader":      {ours: ourCLIP, output: "CLIP", files: clipInputs(2)},
+	"TripleCLIPLoader":    {ours: ourCLIP, output: "CLIP", files: clipInputs(3)},
+	"QuadrupleCLIPLoader": {ours: ourCLIP, output: "CLIP", files: clipInputs(4)},
+	"VAELoader":           {ours: "DistorchLoadVAE", output: "VAE", files: []string{"vae_name"}},
+	"CLIPVisionLoader":    {ours: "DistorchLoadCLIPVision", output: "CLIP_VISION", files: []string{"clip_name"}},
+	"ControlNetLoader":    {ours: "DistorchLoadControlNet", output: "CONTROL_NET", files: []string{"control_net_name"}},
+	checkpointLoader:      {ours: ourCheckpoint, files: []string{"ckpt_name"}},
+}
+
+func clipInputs(count int) (names []string) {
+	for i := range count {
+		names = append(names, "clip_name"+strconv.Itoa(i+1))
+	}
+	return names
+}
+
+// partLoaderOf describes a class of ComfyUI-MultiGPU. Stock loaders of these parts are never replaced.
+func partLoaderOf(class string) (partLoader, bool) {
+	l, _ := loaderOf(class)
+	part, ok := partLoaders[strings.TrimSuffix(l.base, "GGUF")]
+	part.loader = l
+	return part, ok && l.kind != ""
+}
+
+// ourInput returns the name that a file input has in the node pack's class.
+func (l partLoader) ourInput(name string) string {
+	if l.ours == ourCLIP && name == "clip_name" {
+		return firstCLIPInput
+	}
+	return name
+}
+
+// canRecord reports whether a worker's node pack and the cluster both run recorded models. The lock is held.
+func (p *Pool) canRecord(w *worker) bool {
+	_, ok := w.classes[ourCheckpoint]
+	return ok && p.records
+}
+
+// placePart decides where the files of a part's loader are loaded. The lock is held.
+func (p *Pool) placePart(v *view, id string, l partLoader) (out place) {
+	w, n := v.worker, v.graph.nodes[id]
+	for _, name := range []string{n.class, l.base} {
+		if c, ok := w.classes[name]; ok {
+			out.class = name
+			out.own = !slices.ContainsFunc(l.files, func(input string) bool {
+				_, listed := c.inputs[input].spelt(n.inputs.text(input))
+				return !listed && c.inputs[input].options != nil
+			})
+			break
+		}
+	}
+	if !v.records || v.how == none || l.ours == ourCheckpoint && v.refused(id) != "" {
+		return out
+	}
+	inputs := object{{compareInput, quoted(true)}}
+	for _, input := range l.files {
+		// The menu of the worker's node pack lists the cluster's files.
+		file, listed := w.classes[l.ours].inputs[l.ourInput(input)].spelt(n.inputs.text(input))
+		if !listed {
+			return out
+		}
+		inputs = append(inputs, member{l.ourInput(input), quote(file)})
+	}
+	if kind, ok := n.inputs.at("type"); ok {
+		inputs = append(inputs, member{"type", kind})
+	}
+	if l.ours == ourCheckpoint {
+		inputs = append(inputs, p.precisionInputs(n.inputs)...)
+	}
+	var placement object
+	if v.how == asSaid {
+		placement = l.placementInputs(n.inputs)
+	}
+	out.ours, out.inputs, out.said = l.ours, append(inputs, placement...), placement != nil
+	return out
+}
+
+// placementInputs translates a loader's DisTorch settings into inputs of the node pack's class.
+func (l partLoader) placementInputs(given object) (out object) {
+	if allocation, virtual := l.settings(given); allocation != "" {
+		out = append(out, member{allocationInput, quote(allocation)})
+	} else if virtual > 0 {
+		out = append(out, member{virtualInput, quoted(virtual)})
+	}
+	if l.part == "" {
+		return out
+	}
+	l.part = "clip_"
+	if allocation, virtual := l.settings(given); allocation != "" {
+		out = append(out, member{clipAllocationInput, quote(allocation)})
+	} else if virtual > 0 {
+		out = append(out, member{clipAllocationInput, quote("virtual_vram=" + strconv.FormatFloat(virtual, 'f', -1, 64) + "gb")})
+	}
+	return out
+}
+
+// offerParts lists the cluster's files in ComfyUI-MultiGPU's loaders of parts, and adds those loaders
+// if no worker has them. The lock is held.
+func (p *Pool) offerParts() {
+	workers := slices.DeleteFunc(p.known(), func(w *worker) bool { return !p.canRecord(w) })
+	if len(workers) == 0 {
+		return
+	}
+	for base := range partLoaders {
+		for _, kind := range []string{onDevice, spread} {
+			if l, ok := partLoaderOf(base + kind); ok && p.info[base+kind] == nil && p.info[base] != nil {
+				p.info[base+kind] = l.described(base+kind, nil, p.info[base])
+			}
+		}
+	}
+	for class, raw := range p.info {
+		if l, ok := partLoaderOf(class); ok {
+			p.info[class] = withMore(raw, func(_, input string) []json.RawMessage { return l.clusterFiles(workers, input) })
+		}
+	}
+}
+
+// clusterFiles returns the files that the workers' node packs list for one of a loader's inputs.
+func (l partLoader) clusterFiles(workers []*worker, input string) (files []json.RawMessage) {
+	if !slices.Contains(l.files, input) {
+		return nil
+	}
+	for _, w := range workers {
+		for _, option := range slices.Sorted(maps.Keys(w.classes[l.ours].inputs[l.ourInput(input)].options)) {
+			// Entries such as "(none)" are no files.
+			if name := strings.TrimPrefix(option, "s"); !strings.HasSuffix(name, ")") {
+				files = append(files, quote(name))
+			}
+		}
+	}
+	return files
+}
