@@ -38,11 +38,16 @@ log = logging.getLogger("distorch")
 class Listing:
     """What menus show."""
 
-    def __init__(self, models=(), deployments=(), problem="", forecasts=None):
+    def __init__(self, models=(), deployments=(), problem="", forecasts=None, files=()):
         self.models = [m for m in models if m.get("architecture") != "lora"]  # those come from ComfyUI's own loaders
         self.deployments, self.problem = list(deployments), problem
         self.forecasts = forecasts or {}  # model id to a sentence
+        self.files = list(files)  # of all families and folders
         self.at = time.monotonic()
+
+    def file_names(self, folder: str) -> list[str]:
+        """Returns the names of the cluster's files in one of ComfyUI's model folders."""
+        return [f["name"] for f in self.files if f.get("folder") == folder]
 
     def names(self) -> list[str]:
         found = [d["name"] + DEPLOYMENT for d in self.deployments] + [
@@ -107,7 +112,8 @@ class Cluster:
             client = self.client()
             models = _items(client.get("/v1/models", LIST_TIMEOUT), "models")
             deployments = _items(client.get("/v1/deployments", LIST_TIMEOUT), "deployments")
-            known = Listing(models, deployments, forecasts=self._listing.forecasts if self._listing else {})
+            forecasts = self._listing.forecasts if self._listing else {}
+            known = Listing(models, deployments, forecasts=forecasts, files=_list_files(client))
         except ClusterError as e:
             known = Listing(problem=str(e))
         except Exception as e:  # a menu is not worth a traceback at ComfyUI's start
@@ -423,6 +429,16 @@ class Target:
         log.info("distorch: deploying %s as %s for the workload %s", self.model["name"], self.name, json.dumps(workload))
         path = "/v1/deployments/" + urllib.parse.quote(self.name, safe="")
         return self.cluster.client().send("PUT", path, self._spec(workload, wanted), 120, call, PATIENCE_SECONDS)
+
+
+def _list_files(client: Client) -> list[dict]:
+    """Returns the cluster's files. An older coordinator lists none."""
+    try:
+        return _items(client.get("/v1/files", LIST_TIMEOUT), "files")
+    except ClusterError as e:
+        if e.code == "not_found":
+            return []
+        raise
 
 
 def lacks_route(e: ClusterError) -> bool:
