@@ -100,3 +100,21 @@ func TestTemporaries(t *testing.T) {
 		t.Errorf("got %d bytes, want %d", got, want)
 	}
 }
+
+func TestTemporariesOfAttention(t *testing.T) {
+	const elements = 16 * 2 * 64
+	value := func(name string) graph.Value {
+		return graph.Value{Name: name, Kind: graph.Compute, Shape: []graph.Expr{graph.Int(1), graph.Int(16), graph.Int(2), graph.Int(64)}}
+	}
+	s, err := graph.Alone("attention", &graph.Graph{
+		Values: []graph.Value{value("q"), value("k"), value("v"), value("o")}, Inputs: []graph.ValueID{0, 1, 2}, Outputs: []graph.ValueID{3},
+		Nodes: []graph.Node{{Op: graph.OpAttention, In: []graph.ValueID{0, 1, 2}, Out: []graph.ValueID{3}, Attrs: graph.Attrs{Scale: 1}}},
+	}, nil, tensor.BF16)
+	if err != nil {
+		t.Fatal(err)
+	}
+	fused := linear.Choice{Kernels: kernels.Set{kernels.Attention: "int8"}}.Segment(s, nil)
+	if got, want := linear.Temporaries(fused), tensor.Bytes(2*elements+3*elements*17/16); got != want || linear.Temporaries(s) != 0 {
+		t.Errorf("got %d bytes, want %d for the result and three operands, and none without the kernel", got, want)
+	}
+}

@@ -38,27 +38,45 @@ func PackedBytes(role kernels.Role, shape tensor.Shape) tensor.Bytes {
 	return tensor.Bytes(roundUp(codes, sectionAlign) + roundUp(scales, sectionAlign) + scalarBytes)
 }
 
-// Temporaries estimates the memory that the linear kernels of a marked segment allocate on a GPU,
+// Temporaries estimates the memory that the fused kernels of a marked segment allocate on a GPU,
 // beside the arena. No kernel can write into the arena, so each result takes memory until its last
 // use. The engine has the exact figure, which is higher on a CPU and on Turing.
 func Temporaries(s *graph.Segment) tensor.Bytes {
+	set, _ := kernels.Parse(s.Kernels) // Choice wrote it
 	last := lastUses(s)
 	freed := make([]tensor.Bytes, len(s.Steps))
 	var live, peak tensor.Bytes
 	for i := range s.Steps {
-		if st := &s.Steps[i]; st.Kernel != "" && !st.View && !st.Left {
-			x, y := &s.Values[st.In[0]], &s.Values[st.Out[0]]
-			input := x.Bytes / tensor.Bytes(x.DType.Size()) * 17 / 16 // its codes and their scales
-			if !isContiguous(x) {
-				input += x.Bytes
-			}
-			live += y.Bytes
-			freed[max(i, last[st.Out[0]])] += y.Bytes
-			peak = max(peak, live+input)
+		st := &s.Steps[i]
+		if operands, isFused := operandBytes(s, st, set); isFused {
+			result := s.Values[st.Out[0]].Bytes
+			live += result
+			freed[max(i, last[st.Out[0]])] += result
+			peak = max(peak, live+operands)
 		}
 		live -= freed[i]
 	}
 	return peak
+}
+
+// operandBytes returns the size of the converted operands of a step, and whether a fused kernel
+// computes it.
+func operandBytes(s *graph.Segment, st *graph.Step, set kernels.Set) (n tensor.Bytes, isFused bool) {
+	codes := func(id graph.ValueID) tensor.Bytes { // with their scales
+		return s.Values[id].Bytes / tensor.Bytes(s.Values[id].DType.Size()) * 17 / 16
+	}
+	switch {
+	case st.View || st.Left:
+		return 0, false
+	case st.Kernel != "":
+		if x := &s.Values[st.In[0]]; !isContiguous(x) {
+			n = x.Bytes
+		}
+		return n + codes(st.In[0]), true
+	case st.Op == graph.OpAttention:
+		return codes(st.In[0]) + codes(st.In[1]) + codes(st.In[2]), set[kernels.Attention] != ""
+	}
+	return 0, set[kernels.Norm] != "" && (st.Op == graph.OpModulate || st.Op == graph.OpRoPE)
 }
 
 // lastUses returns, for each value, the last step that reads it or one of its views.
