@@ -14,17 +14,18 @@ from typing import Any
 
 import torch
 
-from . import calls, recorder
+from . import calls, recorder, tensors
 from .graph import Graph, Value, Weight
-from .recorder import Backend, Recorder, Remote
+from .recorder import Backend, Recorder
 from .refusal import Refused
+from .tensors import Remote
 
 WEIGHT_DTYPES = (torch.float32, torch.bfloat16, torch.float16)
 # The causes of PyTorch's errors, by a part of their text. Without fullgraph, compiled code is recorded uncompiled.
 _CAUSES = {
-    "Cannot access data pointer": recorder.ADDRESS,
-    "access the data pointer": recorder.ADDRESS,
-    "its data is not allocated yet": recorder.ADDRESS,
+    "Cannot access data pointer": tensors.ADDRESS,
+    "access the data pointer": tensors.ADDRESS,
+    "its data is not allocated yet": tensors.ADDRESS,
     "torch.compile with fullgraph": "torch.compile with fullgraph=True",
 }
 
@@ -40,14 +41,14 @@ def weight(
         raise ValueError(f"weight {name} is declared as {dtype}; declare it as float32, bfloat16 or float16")
     of = calls.tensor_type(calls.contiguous_layout(shape, dtype), calls.CPU)
     with torch.inference_mode():
-        return recorder.wrap(Value(of, Weight(file, name, fetch)), of)
+        return tensors.wrap(Value(of, Weight(file, name, fetch)), of)
 
 
 def redeclare(tensor: torch.Tensor, dtype: torch.dtype) -> torch.Tensor:
     """Returns a tensor in another dtype. For a weight or a view of one, the agent converts it once when loading."""
     if tensor.dtype == dtype or dtype not in WEIGHT_DTYPES or type(tensor) is not Remote:
         return tensor.to(dtype)
-    root = recorder.root_of(tensor)
+    root = tensors.root_of(tensor)
     if type(root.source) is not Weight or calls.NAMED[root.type.layout.dtype] != tensor.dtype:
         return tensor.to(dtype)
     file, name, fetch = root.source
@@ -57,7 +58,7 @@ def redeclare(tensor: torch.Tensor, dtype: torch.dtype) -> torch.Tensor:
 
 def is_remote(tensor: Any) -> bool:
     """Returns whether a tensor's values are on the cluster."""
-    return type(tensor) is Remote and not recorder.is_computed(tensor)
+    return type(tensor) is Remote and not tensors.is_computed(tensor)
 
 
 def is_recording() -> bool:
@@ -79,7 +80,7 @@ def call(backend: Backend, function: Callable, /, *args: Any, **kwargs: Any) -> 
             active.observe = stack.enter_context(observe())
         out, results, (graph, roots) = _record(active, function, args, kwargs)
         active.finish(graph, roots, results)
-        return recorder.map_tensors(lambda t: recorder.real_tensor(t) if type(t) is Remote else t, out)
+        return tensors.map_tensors(lambda t: tensors.real_tensor(t) if type(t) is Remote else t, out)
 
 
 def _parent(backend: Backend) -> Backend:
@@ -124,8 +125,8 @@ def _record(
         return t
 
     with _collector.paused():
-        recorder.map_tensors(lambda t: type(t) is Remote or active.note(t), (args, kwargs))
-        out = recorder.map_tensors(pin, active.enter(function, *args, **kwargs))
+        tensors.map_tensors(lambda t: type(t) is Remote or active.note(t), (args, kwargs))
+        out = tensors.map_tensors(pin, active.enter(function, *args, **kwargs))
         active.has_returned.set()
         if active.find_state(results):
             gc.collect(1)  # a Remote in an unreachable cycle would become an output, and change the graph

@@ -58,9 +58,11 @@ def choose(op: Any, args: Sequence[Any], kwargs: dict[str, Any], type_of: TypeOf
         if fallback is None and not isinstance(e, NotImplementedError):
             raise
         return fallback or _compute_from_values
-    if fallback and not call.writes and not _is_plain_view_or_none(call, args, kwargs):
-        return fallback
-    is_idle = not call.writes and all(i == 0 and of is type_of(args[0]) for of, i in call.results)
+    tensors = calls.tensors_in([args, list(kwargs.values())])
+    views = [alias is not None for _, alias in call.results]
+    if fallback and not call.writes and any(views) and not (all(views) and len(tensors) == 1):
+        return fallback  # in a graph, a call that makes views has one tensor and makes nothing else
+    is_idle = not call.writes and all(alias == 0 and of is type_of(tensors[0]) for of, alias in call.results)
     if is_allowed or is_idle:
         return call
     if fallback is None and packet.endswith("_") and name.replace("_.", ".") in calls.allowed_operations():
@@ -68,12 +70,6 @@ def choose(op: Any, args: Sequence[Any], kwargs: dict[str, Any], type_of: TypeOf
     if fallback is None:
         raise Refused(f"the operation aten.{name}")
     return fallback
-
-
-def _is_plain_view_or_none(call: Call, args: Sequence[Any], kwargs: dict[str, Any]) -> bool:
-    """Returns whether a call makes no views, or only views of its only tensor. A graph has no other forms."""
-    views = [alias is not None for _, alias in call.results]
-    return not any(views) or all(views) and len(calls.tensors_in([args, list(kwargs.values())])) == 1
 
 
 def _result_device(args: Sequence[Any], kwargs: dict[str, Any]) -> torch.device:
@@ -157,6 +153,15 @@ def _replace_masks(recorder: Recorder, op: Any, args: Sequence[Any], kwargs: dic
     return recorder.dispatch(op, (args[0], indices, *args[2:]), kwargs)
 
 
+def _fill_by_index(recorder: Recorder, op: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
+    """Rewrites index_fill, which PyTorch uses for x[:, indices] = number."""
+    t, dim, indices, value = args
+    if not isinstance(value, torch.Tensor):
+        value = torch.full((), value, dtype=t.dtype, device=t.device)
+    put = aten.index_put_.default if op._schema.is_mutable else aten.index_put.default
+    return recorder.dispatch(put, (t, [None] * (dim % t.dim()) + [indices], value), {})
+
+
 def _conjugate(recorder: Recorder, op: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
     """Rewrites conj, whose lazy result no layout describes."""
     return recorder.dispatch(aten.conj_physical.default, args, {}) if args[0].is_complex() else args[0]
@@ -192,6 +197,7 @@ _BY_NAME: dict[str, Rewrite] = {
     **dict.fromkeys(("rand_like", "randn_like", "randint_like", "normal_", "uniform_", "exponential_"), _draw_like),
     **dict.fromkeys(("detach_", "pin_memory", "_pin_memory", "lift_fresh"), _return_self),
     **dict.fromkeys(("conj", "_conj"), _conjugate),
+    **dict.fromkeys(("index_fill", "index_fill_"), _fill_by_index),
     "copy_": lambda recorder, op, args, kwargs: recorder.copy(args[0], args[1]),
     "is_pinned": lambda recorder, op, args, kwargs: False,
     "record_stream": lambda recorder, op, args, kwargs: None,

@@ -135,6 +135,7 @@ class Recording(Case):
             y, mask = noise(4, 8) @ w, torch.tensor([True, False, True, False])
             y[mask] = y[~mask] * 2
             y[y > 1] = 0
+            y[:, torch.tensor([1, 5])] = 3.0
             return y[mask]
 
         def draws(w):
@@ -151,7 +152,7 @@ class Recording(Case):
             return y
 
         patterns = [writes_into_real, changes_input_later, changes_layout, uses_masks, draws, rotates]
-        patterns += [adds_to_repeated_weight, lambda w: w[1:3], lambda w: noise(8).type_as(w).expand_as(w) * w]
+        patterns += [adds_to_repeated_weight, lambda w: torch.einsum("ab->ba", w)[1:3], lambda w: noise(8).type_as(w).expand_as(w) * w]
         patterns += [lambda w: torch.stack([w * 1, w * 1.0, w * 0.0, w * -0.0]).view(torch.int32)]
         patterns += [lambda w: torch.cat(torch.broadcast_tensors(noise(8), w)).half().masked_fill(noise(8) > 0, -torch.inf)]
         for pattern in patterns:
