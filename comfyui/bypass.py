@@ -20,6 +20,7 @@ try:
 except ImportError:  # ComfyUI of 2025 has no such loader
     BypassForwardHook = ()
 
+KEY = "bypass_lora"  # under which ComfyUI's loader sets its injection
 # Where an adapter keeps the magnitudes of a DoRA, which a layer's bypass does not read.
 MAGNITUDES = {"lora": 4, "loha": 7, "lokr": 8}
 

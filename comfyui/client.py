@@ -171,7 +171,10 @@ class Client:
                 error = _error(status, answer, self.connection.source)
                 lost = lost or time.monotonic()
                 if error.code != "unavailable" or time.monotonic() - lost >= patience:
-                    raise error
+                    try:
+                        raise error
+                    finally:
+                        del error  # a cycle with its traceback would keep the callers' variables alive, such as a MODEL
                 failures.append((addresses[at], error))
             if self._moved():
                 continue

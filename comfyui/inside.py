@@ -1,12 +1,9 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""The inside of the diffusion model, as ComfyUI looks at it.
+"""Notices changes in the module tree of a diffusion model, and guards a tree that has no weights at all.
 
-It is ComfyUI's own class of the architecture, made on PyTorch's device `meta`: modules
-by name, shapes and plain facts are those of a local MODEL, and there is no weight. The
-cluster computes the model as the checkpoint has it, so whoever calls a part or changes
-one is told: what is passed over would be a picture without it.
+A tree without weights is built on PyTorch's device `meta`, for a cluster that cannot give the file's header.
 """
 
 from __future__ import annotations
@@ -19,12 +16,12 @@ from collections.abc import Callable, Iterator
 import torch
 
 from . import refuse, speed
-from .errors import shown
+from .errors import ClusterError, shown
 
 SAID = 3  # changes that a refusal names
 DEVICE = torch.Tensor.device.__get__
-# Methods that manage Qwen-Image 2.1's local K/V cache, and their results. The cluster has its own cache.
-CACHE_METHODS = {"reset_prefix_cache": None, "can_cache_prefix": False}
+# Attributes that change in every sampling, and that only a local forward reads.
+UNWATCHED = ("training", "current_patcher")
 
 
 class Weight(torch.Tensor):
@@ -62,65 +59,61 @@ def _called(name: str, module, args):
     raise refuse.refusal([f"a direct call of the model's submodule {name}"])
 
 
-def answer(root: torch.nn.Module, name: str):
-    """An attribute of the model that is neither a part nor ours: a plain fact, or a
-    method in whose place stands one that refuses. AttributeError has the words of a
-    local MODEL.
-    """
-    value = getattr(root, name)
-    if not inspect.ismethod(value):
-        return value
-    if name in CACHE_METHODS:
-        return lambda *args, **kwargs: CACHE_METHODS[name]
-
-    @functools.wraps(value)
-    @shown
-    def elsewhere(*args, **kwargs):
-        raise refuse.refusal([f"a direct call of the model's method {name}"])
-
-    return elsewhere
-
-
 class Watch:
-    """Notices what is changed in the parts of a model."""
+    """Notices changes in the modules of a model."""
 
     def __init__(self, root: torch.nn.Module):
-        self._parts = [(name, m) for name, m in root.named_modules() if name]  # not root, which has this
+        self._root = root
         self.compiled = False  # a node has applied torch.compile to a module in place
+        self.accept()
+
+    def accept(self):
+        """Takes the present state as the unchanged one."""
+        self._parts = list(self._root.named_modules())
         self._was = dict(self._now())
         # The same once more, to be compared in a millisecond: attributes and the
         # containers among them, which are changed in place.
         attributes = [vars(m) for _, m in self._parts]
-        self._live = attributes + [v for a in attributes for v in a.values() if isinstance(v, (dict, list, set))]
+        self._live = attributes[1:] + [v for a in attributes for v in a.values() if isinstance(v, (dict, list, set))]
         self._copies = [copy.copy(v) for v in self._live]
+        self._root_copy = self._root_attributes()
+
+    def _root_attributes(self) -> dict:
+        return {key: value for key, value in vars(self._root).items() if key not in UNWATCHED}
 
     def _now(self) -> Iterator[tuple[tuple[str, str], object]]:
         for name, module in self._parts:
             for key, value in vars(module).items():
-                if key != "training":
+                if key not in UNWATCHED:
                     yield (name, key), _content(value)
 
     def _tidy(self):
         """Undoes changes that leave the formula as it is: torch.compile's marks and wrappers,
         and a module's own method that was assigned to it as an attribute.
         """
-        for _, module in self._parts:
+        for part, module in self._parts:
             for name, child in module._modules.items():
-                module._modules[name] = speed.uncompiled(child)
-                self.compiled |= module._modules[name] is not child
+                if child is not None:
+                    module._modules[name] = speed.uncompiled(child)
+                    self.compiled |= module._modules[name] is not child
             for name, value in list(vars(module).items()):
+                was = _value(self._was.get((part, name), (None, [None])))
+                if value is was or isinstance(value, (dict, torch.Tensor)):
+                    continue
                 method = speed.uncompiled(value)
                 own = inspect.ismethod(method) and method.__self__ is module
                 if name.startswith(speed.MARKS) or (own and method.__func__ is getattr(type(module), name, None)):
                     vars(module).pop(name, None)
                     self.compiled |= name == speed.COMPILED_CALL or (own and method is not value)
+                elif inspect.ismethod(was) and method is not value and method is speed.uncompiled(was):
+                    vars(module)[name], self.compiled = was, True
 
     def changes(self) -> dict[tuple[str, str], object]:
         """New values by part and attribute; None where one is gone."""
         try:
-            if self._live == self._copies:
+            if self._live == self._copies and self._root_attributes() == self._root_copy:
                 return {}
-        except RuntimeError:  # tensors without memory have no truth
+        except (RuntimeError, ClusterError):  # a tensor was replaced, and tensors without memory cannot be compared
             pass
         self._tidy()
         now = dict(self._now())
@@ -131,7 +124,7 @@ class Watch:
 
 def named(changes: dict[tuple[str, str], object]) -> list[str]:
     """What a refusal says of changes."""
-    names = [f"the changed {attribute.strip('_')} of {part}" for part, attribute in changes]
+    names = [f"the changed {attribute.strip('_')} of {part or 'the model'}" for part, attribute in changes]
     return names[:SAID] + ([f"{len(names) - SAID} more changes"] if len(names) > SAID else [])
 
 

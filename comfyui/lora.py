@@ -21,6 +21,7 @@ from .client import digest
 from .errors import ClusterError
 
 PREFIX = "diffusion_model."
+SUPPORTED = "without recorded graphs, only LoRA, LoHa, LoKr, DoRA and plain differences are supported"
 FUNCTIONS = {"swap_scale_shift"}
 KNOWN = {"glora": "GLoRA", "oft": "OFT", "boft": "BOFT"}
 # What ComfyUI's adapters have in their weights, in order; of what begins with ! a cluster knows none.
@@ -130,23 +131,23 @@ def read(patches: dict, keys: dict, strength: float) -> LoRA:
 def _patch(key, value, offset, function) -> Patch:
     name = getattr(function, "__name__", None) if function is not None else None
     if function is not None and name not in FUNCTIONS:
-        raise _refused(key, f"it is reshaped by the function {name}")
+        raise Unsupported(key, f"it is reshaped by the function {name}")
     if offset is not None:
         offset = tuple(int(v) for v in offset)
     if isinstance(value, (tuple, list)):
         return _difference(key, value, offset, name)
     kind = getattr(value, "name", type(value).__name__)
     if kind not in WEIGHTS:
-        raise _refused(key, f"it is a {KNOWN.get(kind, kind)}")
+        raise Unsupported(key, f"it is a {KNOWN.get(kind, kind)}")
     found = {n: v for n, v in zip(WEIGHTS[kind], value.weights) if v is not None}
     for part in found:
         if part.startswith("!"):
-            raise _refused(key, f"it is {part[1:]}")
+            raise Unsupported(key, f"it is {part[1:]}")
     alpha, reshape = found.pop("alpha", None), found.pop("reshape", None)
     if alpha is not None and not math.isfinite(alpha) and "lokr_w1" in found and "lokr_w2" in found:
         alpha = None  # two whole factors do not use it, and ai-toolkit's 9999999999 is infinite in float16
     if alpha is not None and not math.isfinite(alpha):
-        raise _refused(key, f"its alpha is {float(alpha)}: the file is damaged, or its training failed")
+        raise _refused(key, f"its alpha is {float(alpha)}: the file is damaged, or its training failed; remove it")
     # matrices may come as those of a convolution of one pixel
     tensors = {n: _plain(t.flatten(1) if t.dim() > 2 else t) for n, t in found.items()}
     if kind == "lora":
@@ -165,9 +166,9 @@ def _difference(key, value, offset, name) -> Patch:
     if kind == "set" and data[0].dim() == 1:  # of a norm, as in BFL's control LoRAs
         return Patch(key, kind, offset, name, None, {"set": _plain(data[0])})
     if kind != "diff":
-        raise _refused(key, f"it is a patch of the kind {kind}")
+        raise Unsupported(key, f"it is a patch of the kind {kind}")
     if len(data) > 1 and isinstance(data[1], dict) and data[1].get("pad_weight"):
-        raise _refused(key, "it is a difference that makes the weight larger (pad_weight)")
+        raise _refused(key, "it is a difference that makes the weight larger (pad_weight); remove it")
     return Patch(key, "diff", offset, name, None, {"diff": _plain(data[0])})
 
 
@@ -176,8 +177,13 @@ def _plain(t: torch.Tensor) -> torch.Tensor:
     return t if t.dtype in (torch.float32, torch.bfloat16, torch.float16) else t.float()
 
 
+class Unsupported(ClusterError):
+    """A patch that hand-written graphs cannot apply. A recorded graph can."""
+
+    def __init__(self, key: str, why: str):
+        super().__init__(str(_refused(key, f"{why}; {SUPPORTED}, so merge this patch into the checkpoint or remove it")), "unsupported")
+        self.reason = f"the patch of {key} ({why})"
+
+
 def _refused(key: str, why: str) -> ClusterError:
-    return ClusterError(
-        f"distorch cannot apply the patch of {key}: {why}; only LoRA, LoHa, LoKr, DoRA and plain differences are supported, so merge this patch into the checkpoint or remove it",
-        "unsupported",
-    )
+    return ClusterError(f"distorch cannot apply the patch of {key}: {why}", "unsupported")

@@ -110,7 +110,7 @@ def widened_concat_cond(remote: Any, loras: Sequence[lora.LoRA]) -> Callable[...
         try:
             for name, shape in shapes.items():
                 path, _, attribute = name.rpartition(".")
-                module = remote.get_submodule(path)
+                module = remote.own.get_submodule(path)
                 originals.append((module, attribute, getattr(module, attribute)))
                 setattr(module, attribute, torch.nn.Parameter(inside.weight(shape, remote.dtype), requires_grad=False))
             return type(model).concat_cond(model, **kwargs)

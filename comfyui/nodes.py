@@ -5,24 +5,18 @@
 
 from __future__ import annotations
 
-import concurrent.futures
 import logging
 import urllib.parse
 
-import torch
-
-import comfy.model_management
-
-from . import gantt, outcome, patcher, same, stale
+from . import diffusion, gantt, outcome, same, stale
 from . import precision as precisions
-from .client import Call
-from .cluster import ANY, DEPLOYMENT, USUAL, Cluster, Target, seconds, size
+from .cluster import ANY, DEPLOYMENT, NOTHING, USUAL, Cluster, seconds, size
 from .errors import ClusterError, shown
 
 CATEGORY = "distorch"
 WORKLOAD = "DISTORCH_WORKLOAD"
 GB = 1 << 30  # as virtual VRAM is given in everywhere
-DTYPES = {"default": None, "bf16": torch.bfloat16, "f32": torch.float32, "f16": torch.float16}
+DTYPES = diffusion.DTYPES
 
 log = logging.getLogger("distorch")
 
@@ -36,13 +30,21 @@ def choice(*before: str):
     return ([*before, *known.names()], {"tooltip": known.tooltip()})
 
 
+def loader_choice():
+    """The loader's menu. It also has the files that run only as recorded graphs."""
+    known = CLUSTER.listing()
+    files = [name for folder in diffusion.FOLDERS for name in known.file_names(folder)]
+    names = [name for name in dict.fromkeys([*known.names(), *files]) if name != NOTHING]
+    return (names or [NOTHING], {"tooltip": known.tooltip()})
+
+
 def placement_inputs() -> dict:
     return {
         "dtype": (
             list(DTYPES),
             {
                 "default": "default",
-                "tooltip": "The data type to compute in. The default is the model's own. It applies to a model, not to an existing deployment.",
+                "tooltip": "The data type to compute in. The default is the model's own, or what ComfyUI would choose for it. It applies to a model, not to an existing deployment.",
             },
         ),
         "virtual_vram_gb": (
@@ -90,7 +92,7 @@ class LoadDiffusionModel:
     @classmethod
     def INPUT_TYPES(cls):
         return {
-            "required": {"model": choice(), **placement_inputs()},
+            "required": {"model": loader_choice(), **placement_inputs()},
             "optional": {
                 "workload": (WORKLOAD, {"tooltip": "The largest image or video to reserve memory for. Without it, the size at the first step is used."}),
                 **precisions.inputs(),
@@ -106,7 +108,7 @@ class LoadDiffusionModel:
     def IS_CHANGED(cls, model="", **inputs):
         """What the choice means on the cluster at this moment."""
         try:
-            weights = CLUSTER.revision(model)
+            weights = revision(model)
         except ClusterError:
             return float("nan")  # load runs, and reports the reason
         return f"{weights} {GENERATIONS.current(model)}"
@@ -114,39 +116,50 @@ class LoadDiffusionModel:
     @shown
     def load(self, model, dtype, virtual_vram_gb, allocation, workload=None, instead_of="", precision=precisions.EXACT, kernels=""):
         options = {**wanted(dtype, virtual_vram_gb, allocation), **precisions.spec_of(precision, kernels)}
-        loaded = self._load(model, dtype, options, workload, instead_of)
-        GENERATIONS.track(model, loaded[0].remote)
+        loaded = self._load(model, options, workload, instead_of)
+        GENERATIONS.track(model, loaded[0].forms)
         return loaded
 
-    def _load(self, model, dtype, options, workload, instead_of):
-        name, entry = CLUSTER.find(model)
+    def _load(self, model, options, workload, instead_of):
+        name, entry, file = find(model)
         if instead_of:
-            same.check(instead_of, entry or model_of(CLUSTER.deployment(name)))
+            same.check(instead_of, file.header if file else entry or model_of(CLUSTER.deployment(name)))
+        if file is not None:
+            if workload:
+                log.info("distorch: %s is recorded and placed at its first step, so the workload does not apply", model)
+            return (diffusion.load_unknown(CLUSTER, file, options),)
         if name is not None:
             return (load_deployment(name, options, workload),)
         if entry.get("problem"):
             raise ClusterError(f"model {entry['name']} cannot be used: {entry['problem']}", "bad_request")
-        client = CLUSTER.client()
-        info = CLUSTER.model(entry["id"])
-        own = client.get("/v1").get("client") or {}
-        first, pair = CLUSTER.pair(info, entry, options)
-        target = Target(CLUSTER, CLUSTER.own_name(own.get("name", "comfyui"), first), first, options, workload, pair)
-        if workload:
-            wait_for(target, workload)
-        return (patcher.build(target, info, DTYPES[dtype] or DTYPES.get(info.get("dtype")) or torch.bfloat16),)
+        return (diffusion.load_known(CLUSTER, entry, options, workload),)
 
 
-def wait_for(target: Target, workload: dict):
-    """Deploys for a workload; an interrupt ends the wait."""
-    call = Call()
-    done = CLUSTER.client().threads.submit(target.ready, workload, call, "", precisions.with_choices(target.wanted, {}))
+def find(choice: str) -> tuple:
+    """Returns what an entry of the loader's menu means: a deployment's name, a known family's list entry, or a file
+    without a hand-written graph. The other two are None.
+    """
     try:
-        while not concurrent.futures.wait([done], 0.05).done:
-            comfy.model_management.throw_exception_if_processing_interrupted()
-    except BaseException:
-        call.cancel()
+        name, entry = CLUSTER.find(choice)
+    except ClusterError as e:
+        if e.code in ("not_found", "bad_request") and (file := diffusion.find_unknown(CLUSTER, choice)):
+            return None, None, file
         raise
-    done.result()
+    if entry is not None and (entry.get("problem") or not entry.get("architecture")):
+        if file := diffusion.find_unknown(CLUSTER, entry["id"]):
+            return None, None, file
+    return name, entry, None
+
+
+def revision(choice: str) -> str:
+    """Returns a text that changes whenever an entry of the loader's menu comes to mean other weights."""
+    try:
+        return CLUSTER.revision(choice)
+    except ClusterError:
+        file = find(choice)[2]
+        if file is None:
+            raise
+        return f"{file.id}:{(CLUSTER.check(file.id) or {}).get('revision', '')}"
 
 
 def model_of(deployment: dict) -> dict:
@@ -165,8 +178,7 @@ def load_deployment(name: str, options: dict, workload):
     spec, info = found.get("spec") or {}, model_of(found)
     if (own := spec.get("precision") or precisions.EXACT) != asked:
         log.info("distorch: deployment %s has precision %s, so the loader's %s does not apply", name, own, asked)
-    dtype = DTYPES.get(spec.get("dtype")) or DTYPES.get(info.get("dtype")) or torch.bfloat16
-    return patcher.build(Target(CLUSTER, name), info, dtype)
+    return diffusion.load_deployment(CLUSTER, name, spec, info)
 
 
 class Workload:

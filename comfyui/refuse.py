@@ -1,12 +1,10 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""What cannot run on a cluster, by its name.
+"""Names what the hand-written graph of a model's family cannot compute, and what no form can.
 
-A cluster computes the model's own forward. Whatever changes the inside of it is
-Python in this process that the cluster does not have: it would be left out
-without a word, so it is an error, at the node that adds it where that is
-possible, before the first step otherwise.
+A hand-written graph is the model's own forward, and would leave out every change of the model's inside. Such a change
+is a reason to record the model. It is an error only if the cluster cannot run recorded graphs.
 """
 
 from __future__ import annotations
@@ -32,8 +30,7 @@ SOURCES = {
 }
 
 
-# Families that no cluster runs, by what ComfyUI's ModelSampling nodes make for them.
-# Models of a cluster are flow models, which such noise levels turn into noise.
+# The ModelSampling classes of other families. Hand-written graphs are validated only for the timesteps of flow models.
 SAMPLINGS = {
     "StableCascadeSampling": "Stable Cascade",
     "COSMOS_RFLOW": "Cosmos",
@@ -42,10 +39,26 @@ SAMPLINGS = {
 }
 
 
+class Refusal(ClusterError):
+    """A part of a workflow that the cluster cannot run. During a hand-written sampling, it starts a recorded one."""
+
+    def __init__(self, found: list[str], obstacle: str = ""):
+        self.found = list(dict.fromkeys(found))
+        way_out = f"{obstacle}, or {WAY_OUT}" if obstacle else WAY_OUT
+        super().__init__(f"distorch cannot run this on the cluster: {', '.join(self.found)}; {way_out}", "unsupported")
+
+
 def refusal(found: list[str]) -> ClusterError:
-    return ClusterError(
-        f"distorch cannot run this on the cluster: {', '.join(dict.fromkeys(found))}; {WAY_OUT}", "unsupported"
-    )
+    return Refusal(found)
+
+
+def cause(e: Exception) -> BaseException | None:
+    """Returns the ClusterError that errors.shown has converted, or the error itself if it is one."""
+    return e if isinstance(e, ClusterError) else e.__context__
+
+
+def weights_are_remote() -> ClusterError:
+    return ClusterError(WEIGHTS, "unsupported")
 
 
 def check(found: list[str]):
@@ -69,7 +82,7 @@ def attention(function) -> str:
 
 
 def sampling(obj) -> list[str]:
-    """The ModelSampling of a family that no cluster runs."""
+    """Names the ModelSampling of a family that has no hand-written graph."""
     for name, family in SAMPLINGS.items():
         if isinstance(obj, getattr(comfy.model_sampling, name, ())):
             return [f"the ModelSampling of {family}"]
@@ -95,6 +108,20 @@ def in_options(options: dict) -> list[str]:
     return found
 
 
+def in_guidance(model_options: dict) -> list[str]:
+    """Names the guidance functions that replace blocks for an extra forward, as PAG and skip-layer guidance do.
+
+    They do so only in some steps, so their code is searched. One that is missed here restarts the sampling.
+    """
+    functions = [model_options.get("sampler_calc_cond_batch_function")]
+    functions += [f for key in ("sampler_pre_cfg_function", "sampler_post_cfg_function") for f in model_options.get(key, ())]
+    return [
+        f"the guidance of {f.__qualname__.partition('.')[0]}"
+        for f in functions
+        if "set_model_options_patch_replace" in getattr(getattr(f, "__code__", None), "co_names", ())
+    ]
+
+
 def rope(options: dict) -> bool:
     return any(v not in (None, 1.0 if k.startswith("scale") else 0.0) for k, v in options.items())
 
@@ -117,16 +144,20 @@ def hook(h) -> str:
     return f"the hook {type(h).__name__}" + (f" ({getattr(kind, 'value', kind)})" if kind else "")
 
 
+def weight_hooks(hooks) -> list[str]:
+    """Names the hooks of a HookGroup that write into weights. No form can run them."""
+    return [hook(h) for h in getattr(hooks, "hooks", None) or [] if getattr(h.hook_type, "value", "") == "weight"]
+
+
 def in_patcher(patcher) -> list[str]:
-    """What a ModelPatcher itself carries."""
+    """Names the changes that a ModelPatcher itself carries."""
     found = [f"the weight wrapper of {n}" for n in patcher.weight_wrapper_patches]
     found += [f"the replaced object {n}" for n in patcher.object_patches if inside(n)]
-    found += [f"the injection {n}" for n, v in patcher.injections.items() if v]
-    if patcher.hook_patches or patcher.current_hooks:
-        found.append("weight hooks (Create Hook LoRA and similar)")
-    if sum(len(v) for v in patcher.patches.values()) != sum(len(r.patches) for r in patcher.distorch_loras):
+    found += sampling(patcher.object_patches.get("model_sampling"))
+    found += [f"the injection {n}" for n, v in patcher.injections.items() if v and n not in patcher.distorch_injected]
+    if sum(len(v) for v in patcher.patches.values()) != patcher.distorch_patch_count:
         found.append("weights that were patched without add_patches")
-    return found
+    return found + patcher.distorch_reasons
 
 
 def inside(name: str) -> bool:

@@ -27,7 +27,7 @@ from comfy.patcher_extension import WrapperExecutor
 from . import cluster as clusters
 from . import easycache, inputs, inside, late, lora, outcome, precision, refuse, speed, wire
 from .client import PATIENCE_SECONDS, Call, digest
-from .errors import Cancelled, ClusterError, Unreachable, shown
+from .errors import Cancelled, ClusterError, Unreachable
 
 log = logging.getLogger("distorch")
 
@@ -46,6 +46,8 @@ WITHOUT_GUIDANCE = "without_guidance"
 PADDING = "context_padding"  # rows of the text that are padding, of models that look at them
 TOKEN_STEP = 64  # text lengths above it are rounded up, so that the next text needs no other plan
 PIXEL_STEP = 16
+# Methods that manage Qwen-Image 2.1's local K/V cache, and their results. The cluster has its own cache.
+CACHE_METHODS = {"reset_prefix_cache": None, "can_cache_prefix": False}
 
 not_compiled = getattr(getattr(torch, "compiler", None), "disable", lambda f: f)
 
@@ -144,78 +146,36 @@ class Interrupts(threading.local):
     started: threading.Event | None = None  # set when this thread's forward has passed all wrappers
 
 
-class RemoteModel(torch.nn.Module):
-    """Stands where BaseModel expects its diffusion model. own is ComfyUI's, made without
-    weights: its parts are this one's, and it answers for plain facts.
+class RemoteModel:
+    """Computes the forward of a diffusion model with the cluster's hand-written graph of its family.
+
+    own is ComfyUI's module tree of the model. forms.py diverts its calls here.
     """
 
     def __init__(self, target, info: dict, dtype: torch.dtype, own: torch.nn.Module):
-        super().__init__()
-        self.dtype = dtype
-        inside.guard(own)
-        for name, part in own.named_children():
-            self.add_module(name, part)
-        # __dict__: nn.Module would look into what is set as an attribute.
-        self.__dict__.update(
-            target=target,
-            info=info,
-            names={},
-            owner=None,
-            run=None,
-            refused=False,  # a sampling was refused for a patch or an option, which may be on a cached MODEL
-            interrupts=Interrupts(),
-            digests=lora.Digests(),
-            _conditionings=[],
-            _lock=threading.Lock(),
-        )
-        self.__dict__.update(watch=inside.Watch(self), own=own)
+        self.target, self.info, self.dtype, self.own = target, info, dtype, own
+        self.watch = inside.Watch(own)
+        self.run: Run | None = None
+        self.interrupts, self.digests = Interrupts(), lora.Digests()
+        self._conditionings, self._lock = [], threading.Lock()
 
     def describe(self, model, keys: dict, shapes: dict, scale: tuple[int, int]):
         """Sets what BaseModel and its LoRA loader read: keys are ComfyUI's names of the
         weights to the checkpoint's, shapes those of ComfyUI's; scale is pixels per latent in
         a picture's side and in time.
         """
-        self.__dict__.update(owner=weakref.ref(model), names=keys, shapes=shapes, scale=scale)
+        self.owner, self.names, self.shapes, self.scale = weakref.ref(model), keys, shapes, scale
 
-    def __getattr__(self, name: str):
-        own = self.__dict__.get("own")
-        if own is None or name in self._modules or name.startswith("__"):
-            return super().__getattr__(name)
+    def substitute(self, name: str):
+        """Returns the function that replaces a method of ComfyUI's model, or None if the graph has no equivalent."""
         if name in (self.info.get("prepares") or ()) or (
             name == inputs.PREPARE_TEXT and self.info.get("connected_text_width")
         ):
             return lambda text, *args, **kwargs: text  # the cluster's part of the model does it
-        return inside.answer(own, name)
+        if name in CACHE_METHODS:
+            return lambda *args, **kwargs: CACHE_METHODS[name]
+        return {"forward": self.forward, "preprocess_conds": self.preprocess_conds}.get(name)
 
-    @shown
-    def __setattr__(self, name: str, value):
-        if "own" not in self.__dict__ or name == "training":
-            super().__setattr__(name, value)
-        elif name == "current_patcher" or name.startswith(speed.MARKS):
-            self.watch.compiled |= name == speed.COMPILED_CALL  # only a local forward reads these attributes
-        elif speed.object_patch_name(self, name, value) == speed.COMPILE:
-            self.watch.compiled = True
-        else:
-            raise refuse.refusal([f"the replaced {name} of the model"])
-
-    @shown
-    def __deepcopy__(self, memo):
-        raise ClusterError(refuse.COPY, "unsupported")
-
-    def _apply(self, fn, recurse=True):
-        return self  # nothing to move or to cast
-
-    def state_dict(self, *args, destination=None, prefix="", keep_vars=False):
-        destination = {} if destination is None else destination
-        for name, shape in self.shapes.items():
-            destination[prefix + name] = inside.weight(shape, self.dtype)
-        return destination
-
-    def load_state_dict(self, state_dict, strict=True, assign=False):
-        return [], []
-
-    @not_compiled
-    @shown
     def forward(self, x=None, timestep=None, context=None, control=None, transformer_options=None, **conditions):
         latents, times = several(x), several(timestep)
         if not all(torch.is_tensor(t) for t in latents + times):
@@ -226,18 +186,10 @@ class RemoteModel(torch.nn.Module):
         options = transformer_options or {}
         patcher = self.owner().current_patcher
         found = refuse.in_options(options) + (refuse.in_patcher(patcher) if patcher is not None else [])
-        found += inside.named(self.watch.changes())
-        self.check_patches(found)
-        refuse.check(["ControlNet"] if control is not None else [])
+        refuse.check(found + inside.named(self.watch.changes()) + (["ControlNet"] if control is not None else []))
         wrappers = easycache.wrappers(options) if easycache.runs_wrappers(self.own) else []
-        executor = WrapperExecutor.new_class_executor(self._send, self, wrappers)
+        executor = WrapperExecutor.new_class_executor(self._send, self.own, wrappers)
         return executor.execute(x, timestep, context, options, **conditions)
-
-    def check_patches(self, unsupported: list[str]):
-        """Refuses the unsupported patches and options, if any. The loader then runs again (stale.py)."""
-        if unsupported:
-            self.__dict__["refused"] = True
-            raise refuse.refusal(unsupported)
 
     def _send(self, x, timestep, context, options, /, **conditions):
         """Computes a batch on the cluster."""
@@ -250,7 +202,7 @@ class RemoteModel(torch.nn.Module):
         loras = [(self.digests.of(r), r) for r in (patcher.loras if patcher is not None else ())]
         run = self.run
         if run is None or run.crowded:  # called by something that samples on its own
-            run = self.__dict__["run"] = Run()
+            run = self.run = Run()
         run.choices = speed.choices(options, self.watch.compiled)
         run.wanted = precision.with_choices(self.target.wanted, options)
         parts = [torch.cat(p).to(latents[0].device) for p in zip(*self._gather(rows, loras, run))]

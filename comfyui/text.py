@@ -11,9 +11,9 @@ import torch
 
 import folder_paths
 
-from . import wire
+from . import forms, wire
 from .errors import ClusterError, shown
-from .remote import RemoteModel, unpadded
+from .remote import unpadded
 
 NEGATIVE = "negative."
 # Not the text's: they come with a run by themselves.
@@ -52,11 +52,17 @@ class SaveConditioning:
 
 def encoded(model, conditioning, which: str) -> dict:
     """The tensors that the model takes of a text, by the cluster's names."""
-    remote = getattr(model.model, "diffusion_model", None)
-    if not isinstance(remote, RemoteModel):
+    state = forms.of(model.model)
+    if state is None:
         raise ClusterError(
             "the model is not on a cluster: connect the output of Load Diffusion Model (distorch)",
             "bad_request",
+        )
+    remote = state.remote
+    if remote is None:
+        raise ClusterError(
+            "the model has no hand-written graph, so distorch cannot sample it outside ComfyUI and needs no saved conditioning",
+            "unsupported",
         )
     if len(conditioning) != 1:
         raise ClusterError(

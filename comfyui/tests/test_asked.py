@@ -22,20 +22,21 @@ INHERITED = {
         get_nested_additional_models disable_model_cfg1_optimization set_model_sampler_cfg_function
         set_model_sampler_post_cfg_function set_model_sampler_pre_cfg_function set_model_sampler_calc_cond_batch_function
         set_model_unet_function_wrapper set_model_denoise_mask_function get_model_object""",
-    # end in a method that refuses, or set what is refused before the first step
-    "refused": """add_wrapper set_model_attn1_patch set_model_attn2_patch set_model_attn1_replace set_model_attn2_replace
+    # set what a recorded graph computes; the form is chosen when a sampling starts
+    "recorded": """add_wrapper set_model_attn1_patch set_model_attn2_patch set_model_attn1_replace set_model_attn2_replace
         set_model_attn1_output_patch set_model_attn2_output_patch set_model_input_block_patch
         set_model_input_block_patch_after_skip set_model_output_block_patch set_model_emb_patch
         set_model_forward_timestep_embed_patch set_model_double_block_patch set_model_post_input_patch
-        set_model_noise_refiner_patch set_model_middle_block_after_patch set_model_rope_options""",
+        set_model_noise_refiner_patch set_model_middle_block_after_patch set_model_rope_options set_model_patch
+        set_model_patch_replace add_weight_wrapper get_injections""",
     # compare and describe MODELs
     "facts": """is_clone clone_has_same_weights get_clone_model_override model_size loaded_size lowvram_patch_counter
         memory_required model_dtype current_loaded_device get_free_memory model_state_dict loaded_ram_size
         pinned_memory_size match_multigpu_clones""",
     # move and patch weights, of which there are none here
-    "weights": """model_patches_to model_patches_models model_patches_call_function load patch_model unpatch_model
+    "weights": """model_patches_to model_patches_models model_patches_call_function load
         partially_load partially_unload partially_unload_ram detach cleanup pin_weight_to_device unpin_weight
-        unpin_all_weights calculate_weight inject_model eject_model use_ejected pre_run prepare_state
+        unpin_all_weights calculate_weight eject_model use_ejected pre_run prepare_state
         writable_models""",
     # are of weight hooks, which are refused when they are registered
     "hooks": """restore_hook_patches set_hook_mode prepare_hook_patches_current_keyframe _handle_changed_hook_keyframes

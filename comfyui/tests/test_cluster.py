@@ -456,7 +456,7 @@ class Picture(unittest.TestCase):
         ):
             with self.assertRaisesRegex(RuntimeError, words):
                 load(name)
-        self.assertEqual(load("wan/same").model.diffusion_model.target.model["name"], "wan/same.safetensors")
+        self.assertEqual(load("wan/same").remote.target.model["name"], "wan/same.safetensors")
 
     def test_models_that_do_not_run(self):
         """They are called what they are, by the names in their files."""

@@ -40,7 +40,7 @@ class QwenImage21(unittest.TestCase):
             target = cluster.Target(connected, "qwen21", info, {"dtype": "f32"})
             model = remote.RemoteModel(target, info, torch.float32, torch.nn.Module())
             model.describe(owner, {}, {}, (16, 1))
-            out = model(
+            out = model.forward(
                 recorded["in.x"],
                 recorded["in.timestep"],
                 context=recorded["in.context"],

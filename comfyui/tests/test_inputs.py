@@ -67,7 +67,7 @@ class Connectors(case.Connected):
         base = self.load().model
         text = base.diffusion_model.preprocess_text_embeds(torch.ones(1, 3, width), unprocessed=False)
         conditions = base.extra_conds(cross_attn=text, pooled_output=torch.ones(1, 4), **options)
-        tensors, _ = base.diffusion_model._inputs({k: getattr(v, "cond", v) for k, v in conditions.items()})
+        tensors, _ = base.distorch_forms.remote._inputs({k: getattr(v, "cond", v) for k, v in conditions.items()})
         return [name for name in tensors if "context" in name]
 
     def test_text_goes_to_its_input(self) -> None:

@@ -62,7 +62,7 @@ class Families(case.Connected):
         for _ in range(2):  # the first sampling's cleanup must leave no change behind
             self.assertLess((self.sample(model) - expected).abs().max(), 1e-5)
         self.assertIsNone(model.model.get_writable_model({}, (1, 16, 8, 8), model.model_options, "cpu"))
-        self.assertEqual(len(model.model.get_dynamic_vram__units()[0]), len(model.remote.double_blocks._modules))
+        self.assertEqual(len(model.model.get_dynamic_vram__units()[0]), len(model.remote.own.double_blocks._modules))
 
     def test_flux3_prepares_its_conditions_on_the_cluster(self):
         reference = torch.randn(1, 16, 4, 6)

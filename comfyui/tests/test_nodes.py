@@ -351,8 +351,8 @@ class Loader(case.Connected):
             (64, 2, torch.bfloat16),
         )
         self.assertEqual(
-            (patcher.size, patcher.clone().size, model.memory_required([1]), model.diffusion_model.load_state_dict({})),
-            (1, 1, 0, ([], [])),
+            (patcher.size, patcher.clone().size, model.memory_required([1])),
+            (1, 1, 0),
         )
         self.assertEqual(self.load("tiny", "f32").model.diffusion_model.dtype, torch.float32)
 

@@ -43,37 +43,6 @@ class AtTheNode(case.Connected):
 
     def test_by_name(self):
         for name, call in (
-            ("model patch attn1_patch .ToMe, HyperTile", lambda m: m.set_model_attn1_patch(id)),
-            ("model patch double_block", lambda m: m.set_model_patch(id, "double_block")),
-            ("replaced attn1 blocks .PAG", lambda m: m.set_model_attn1_replace(id, "input", 3)),
-            (
-                "replaced dit blocks .SkipLayerGuidance",
-                lambda m: m.set_model_patch_replace(id, "dit", "double_block", 0),
-            ),
-            (
-                "wrapper teacache around the model",
-                lambda m: m.add_wrapper_with_key(WrappersMP.DIFFUSION_MODEL, "teacache", id),
-            ),
-            ("wrapper without a name", lambda m: m.add_wrapper(WrappersMP.DIFFUSION_MODEL, id)),
-            (
-                "weight wrapper of diffusion_model.img_in.weight",
-                lambda m: m.add_weight_wrapper("diffusion_model.img_in.weight", id),
-            ),
-            ("replaced object diffusion_model.img_in", lambda m: m.add_object_patch("diffusion_model.img_in", id)),
-            (
-                "ModelSampling of Stable Diffusion 1.x, 2.x and SDXL",
-                lambda m: m.add_object_patch("model_sampling", model_sampling.V_PREDICTION()),
-            ),
-            (
-                "ModelSampling of Stable Cascade",
-                lambda m: m.add_object_patch("model_sampling", model_sampling.StableCascadeSampling()),
-            ),
-            (
-                "injection AnimateDiff, the changed forward of img_in",
-                lambda m: m.set_injections("AnimateDiff", [Change()]),
-            ),
-            ("injection Outside", lambda m: m.set_injections("Outside", [Change(lambda m: None)])),
-            ("attention override", lambda m: m.set_model_optimized_attention(id)),
             ("hook WeightHook .weight", lambda m: m.add_hook_patches(WeightHook(), {})),
             ("cannot merge, save or train", lambda m: m.add_patches({}, 0.5, 0.5)),
             ("cannot merge, save or train", lambda m: m.add_patches({"diffusion_model.img_in.bias": [(torch.ones(1), id)]})),
@@ -96,7 +65,7 @@ class AtTheNode(case.Connected):
 
 
 class BeforeSampling(case.Connected):
-    """Refused before the first forward, when conditions and options are known."""
+    """Refused before the first forward. This cluster's coordinator is too old for recorded graphs."""
 
     def refuses(self, name, change, **conditions):
         patcher = self.load().clone()
@@ -122,6 +91,23 @@ class BeforeSampling(case.Connected):
         self.refuses(
             "patched without add_patches", lambda m: m.patches.update(w=[(1, ("diff", (torch.zeros(1),)), 1, None, None)])
         )
+
+    def test_changes_need_a_newer_coordinator(self):
+        for name, change in (
+            ("model patch attn1_patch .ToMe, HyperTile", lambda m: m.set_model_attn1_patch(id)),
+            ("model patch double_block", lambda m: m.set_model_patch(id, "double_block")),
+            ("replaced attn1 blocks .PAG", lambda m: m.set_model_attn1_replace(id, "input", 3)),
+            ("replaced dit blocks", lambda m: m.set_model_patch_replace(id, "dit", "double_block", 0)),
+            ("wrapper teacache around", lambda m: m.add_wrapper_with_key(WrappersMP.DIFFUSION_MODEL, "teacache", id)),
+            ("wrapper without a name", lambda m: m.add_wrapper(WrappersMP.DIFFUSION_MODEL, id)),
+            ("weight wrapper of diffusion_model.w", lambda m: m.add_weight_wrapper("diffusion_model.w", id)),
+            ("replaced object diffusion_model.img_in", lambda m: m.add_object_patch("diffusion_model.img_in", id)),
+            ("ModelSampling of Stable Diffusion", lambda m: m.add_object_patch("model_sampling", model_sampling.EPS())),
+            ("injection AnimateDiff", lambda m: m.set_injections("AnimateDiff", [Change()])),
+            ("injection Outside", lambda m: m.set_injections("Outside", [Change(lambda m: None)])),
+            ("attention override", lambda m: m.set_model_optimized_attention(id)),
+        ):
+            self.refuses(f"{name}.*coordinator is too old.*use a local MODEL", change)
 
     def test_empty_options_mean_nothing(self):
         patcher = self.load().clone()
@@ -225,7 +211,7 @@ class Inside(case.Connected):
             ("changed modules of double_blocks.0.img_attn", lambda m: setattr(first(m), "qkv", torch.nn.Identity())),
             ("changed heads of double_blocks.0.img_attn", lambda m: setattr(first(m), "heads", 3)),
             ("changed parameters of img_in", lambda m: delattr(m.model.diffusion_model.img_in, "bias")),
-            ("replaced forward_orig", lambda m: setattr(m.model.diffusion_model, "forward_orig", id)),
+            ("changed forward_orig of the model", lambda m: setattr(m.model.diffusion_model, "forward_orig", id)),
         ):
             with self.subTest(name):
                 patcher = self.load()

@@ -275,7 +275,7 @@ class Sampling(case.Connected):
         given = {"ref_latents": [torch.ones(1, 16, 4, 6)], "context": torch.ones(1, 2, 3)}
         for asked, method, want in ((False, None, 1), (True, None, 0), (True, "index", 1)):
             self.server.model["references_asked"] = asked
-            tensors, _ = self.load().model.diffusion_model._inputs(given | {"ref_latents_method": method})
+            tensors, _ = self.load().remote._inputs(given | {"ref_latents_method": method})
             self.assertEqual(len([n for n in tensors if n.startswith("ref_latents.")]), want)
 
     def test_text_and_references_that_comfyui_has_worked_on(self):

@@ -24,7 +24,7 @@ VAE = SimpleNamespace(load_device=GPU, model_size=lambda: GB, loaded_size=lambda
 class Shared(case.Connected):
     def setUp(self):
         super().setUp()
-        self.target = self.load("tiny").model.diffusion_model.target
+        self.target = self.load("tiny").remote.target
         self.devices, self.sent, self.lendable, self.uuid = [{"name": "cuda:0"}, {"name": "cpu"}], [], 24 * GB, None
         client = self.cluster.client()
         for patch in (

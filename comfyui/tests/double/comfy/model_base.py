@@ -36,13 +36,16 @@ class Part(torch.nn.Module):
 class DiffusionModel(Part):
     def __init__(self, unet_config, shapes, device):
         super().__init__(shapes, unet_config["dtype"], device)
-        side = unet_config["patch_size"]
+        side, self.dtype = unet_config["patch_size"], unet_config["dtype"]
         self.patch_size, self.hidden_size = side, unet_config["hidden_size"]
         self.in_channels = unet_config["in_channels"] * side * side
         self.params = SimpleNamespace(default_ref_method="offset")
 
     def forward(self, img, transformer_options):
         return wrapped(self.forward_orig, WrappersMP.DIFFUSION_MODEL, {"transformer_options": transformer_options})(img)
+
+    def preprocess_text_embeds(self, text, unprocessed):
+        raise AssertionError("a part of a remote MODEL was computed here")
 
     def forward_orig(self, img):
         raise AssertionError("a part of a remote MODEL was computed here")
@@ -65,6 +68,10 @@ class Flux(torch.nn.Module):
         self.manual_cast_dtype = None
         self.model_sampling = ModelSamplingFlux()
         self.current_patcher = None
+        self.memory_usage_factor = 3.0
+
+    def get_dtype(self):
+        return self.diffusion_model.dtype
 
     def memory_required(self, input_shape, cond_shapes=None):
         return 1 << 40

@@ -23,7 +23,7 @@ class ModelPatcher:
             {},
             {},
         )
-        self.current_hooks = None
+        self.current_hooks, self.is_injected, self.force_cast_weights = None, False, False
         if self.model.device is None:
             self.model.device = offload_device
         self.model_options = {"transformer_options": {}}
@@ -43,6 +43,7 @@ class ModelPatcher:
         n.patches = {k: v[:] for k, v in self.patches.items()}
         n.patches_uuid = self.patches_uuid
         n.object_patches, n.weight_wrapper_patches = dict(self.object_patches), dict(self.weight_wrapper_patches)
+        n.injections = dict(self.injections)
         n.model_options = copy.deepcopy(self.model_options)
         n.wrappers = {k: {k1: w[:] for k1, w in v.items()} for k, v in self.wrappers.items()}
         return n
@@ -95,6 +96,26 @@ class ModelPatcher:
     def set_injections(self, key, injections):
         self.injections[key] = injections
 
+    def remove_injections(self, key):
+        self.injections.pop(key, None)
+
+    def set_model_optimized_attention(self, optimized_attention):
+        self.model_options["transformer_options"]["optimized_attention_override"] = optimized_attention
+
+    def patch_model(self):
+        self.inject_model()
+        return self.model
+
+    def inject_model(self):
+        for injection in [i for listed in self.injections.values() for i in listed]:
+            injection.inject(self)
+            self.is_injected = True
+
+    def unpatch_model(self, unpatch_weights=True):
+        for injection in [i for listed in self.injections.values() for i in listed if self.is_injected]:
+            injection.eject(self)
+        self.is_injected = False
+
     def register_all_hook_patches(self, hooks, target_dict, model_options=None, registered=None):
         return registered
 
@@ -102,7 +123,9 @@ class ModelPatcher:
         return list(self.model.parameters())
 
     def load(self):
-        assert self.size == 1 and all(p.is_meta for p in self.model.parameters()) and not self._load_list()
+        assert self.size == 1 and not self._load_list()
+        self.unpatch_model()
+        self.patch_model()
         assert self.model.memory_required([2, 16, 128, 128]) == 0
         self.model.manual_cast_dtype = self.object_patches.get("manual_cast_dtype")
         self.model.to(self.load_device)

@@ -55,7 +55,7 @@ class Guider:
         model = self.model_patcher.model
         for c in self.conds.values():
             for cond in c:
-                cond["model_conds"] = {k: Held(v) for k, v in model.conditions(cond).items()}
+                cond["model_conds"] = {k: Held(v) for k, v in model.extra_conds(**cond).items()}
         options = {
             **self.model_options,
             "transformer_options": {**self.model_options["transformer_options"], "sample_sigmas": sigmas},
@@ -94,6 +94,7 @@ def calc_cond_batch(model, conds, x, sigma, options):
             "sigmas": sigma,
         }
         control = batch[0][0].get("control")
+        control = control and control.get_control(torch.cat([x] * n), sigma)
         apply = lambda x, t, c: model.apply_model(x, t, control=control, **c)  # noqa: E731
         args = (torch.cat([x] * n), torch.cat([sigma] * n), {**keyword, "transformer_options": to})
         wrapper = options.get("model_function_wrapper")

@@ -1,0 +1,187 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Builds the MODEL for a diffusion model of the cluster, whether or not its family has a hand-written graph."""
+
+from __future__ import annotations
+
+import concurrent.futures
+import logging
+from typing import Any
+
+import comfy.model_detection
+import comfy.model_management
+import torch
+
+from . import inside, patcher, precision
+from .client import Call
+from .cluster import Cluster, Target
+from .errors import ClusterError, Unreachable
+from .recording import headers, loading
+from .recording.deployment import Deployment
+from .remote import RemoteModel
+
+log = logging.getLogger("distorch")
+
+PART = "diffusion"
+FOLDERS = ("diffusion_models", "checkpoints")
+DTYPES = {"default": None, "bf16": torch.bfloat16, "f32": torch.float32, "f16": torch.float16}
+CHECKPOINT_PREFIX = "model.diffusion_model."
+
+Spec = dict[str, Any]
+
+
+def find_unknown(cluster: Cluster, name: str) -> loading.File | None:
+    """Returns the diffusion model or checkpoint with a name or id. Returns None if the cluster lists none."""
+    for folder in FOLDERS:
+        try:
+            return loading.path(cluster, folder, name)
+        except ClusterError as e:
+            if e.code not in ("not_found", "unsupported"):  # an older coordinator lists no files
+                raise
+    return None
+
+
+def load_file(cluster: Cluster, folder: str, name: str, options: Spec) -> patcher.RemotePatcher:
+    """Returns the MODEL of a file in one of ComfyUI's model folders. options are fields of a deployment's spec."""
+    file = loading.path(cluster, folder, name)
+    if file.header.get("architecture"):
+        _, entry = cluster.find(file.id)
+        if entry is not None and not entry.get("problem"):
+            return load_known(cluster, entry, options)
+    return load_unknown(cluster, file, options)
+
+
+def load_unknown(cluster: Cluster, file: loading.File, options: Spec) -> patcher.RemotePatcher:
+    """Returns the MODEL of a file that has no hand-written graph."""
+    model = _run_loader(cluster, file, DTYPES[options.get("dtype", "default")])
+    return patcher.build(model, None, _deployment(cluster, file, options))
+
+
+def load_known(cluster: Cluster, entry: Spec, options: Spec, workload: Spec | None = None) -> patcher.RemotePatcher:
+    """Returns the MODEL for an entry of the cluster's list of models. With a workload, it is deployed at once."""
+    info = cluster.model(entry["id"])
+    first, pair = cluster.pair(info, entry, options)
+    target = Target(cluster, cluster.own_name(_client_name(cluster), first), first, options, workload, pair)
+    if workload:
+        _wait_for(target, workload)
+    return _build_known(target, info, options)
+
+
+def load_deployment(cluster: Cluster, name: str, spec: Spec, info: Spec) -> patcher.RemotePatcher:
+    """Returns the MODEL of an operator's deployment. A recorded sampling deploys the same file for this client."""
+    options = {key: spec[key] for key in ("dtype", *precision.FIELDS) if spec.get(key)}
+    obstacle = f"choose the model's file, because a recorded graph would lack the LoRAs of deployment {name}"
+    return _build_known(Target(cluster, name), info, options, obstacle if spec.get("loras") else "")
+
+
+def _build_known(target: Target, info: Spec, options: Spec, obstacle: str = "") -> patcher.RemotePatcher:
+    """Builds a MODEL with both forms. If it cannot be recorded, the hand-written form still works."""
+    cluster, model, deployment = target.cluster, None, None
+    dtype = DTYPES.get(options.get("dtype", "")) or DTYPES.get(info.get("dtype", "")) or torch.bfloat16
+    if not obstacle:
+        try:
+            file = loading.File(info["name"])
+            file.header = headers.get(cluster, "/header", id=info["id"])
+            model, deployment = _run_loader(cluster, file, dtype), _deployment(cluster, file, options)
+        except Unreachable:
+            raise
+        except ClusterError as e:
+            obstacle = str(e)
+            log.debug("distorch: %s runs only without patches: %s", info.get("name"), obstacle)
+    given = {t["name"]: torch.empty(t["shape"], dtype=dtype, device="meta") for t in info.get("tensors") or []}
+    if model is None:
+        model = _build_without_weights(info, given, dtype)
+    latent = _adapt_latent_format(model.latent_format, info.get("latent") or {}, given)
+    own = model.model_config.process_unet_state_dict(dict(given))
+    names = {id(t): name for name, t in given.items()}
+    remote = RemoteModel(target, info, dtype, model.diffusion_model)
+    remote.describe(
+        model,
+        {key: names[id(t)] for key, t in own.items() if id(t) in names},
+        {key: tuple(t.shape) for key, t in own.items()},
+        (getattr(latent, "spacial_downscale_ratio", 8), getattr(latent, "temporal_downscale_ratio", 4)),
+    )
+    return patcher.build(model, remote, deployment, obstacle)
+
+
+def _run_loader(cluster: Cluster, file: loading.File, dtype: torch.dtype | None) -> Any:
+    """Returns the BaseModel that ComfyUI's own loader builds from a file's header."""
+    import comfy.sd
+
+    # Only the checkpoint loader sees the tensors beside the model, such as the mark of a v-prediction model.
+    is_checkpoint = any(t["name"].startswith(CHECKPOINT_PREFIX) for t in file.header["tensors"])
+    try:
+        with loading.loading(cluster, dtype):
+            if is_checkpoint:
+                return comfy.sd.load_checkpoint_guess_config(file, output_vae=False, output_clip=False)[0].model
+            return comfy.sd.load_diffusion_model(file).model
+    except ClusterError:
+        raise
+    except Exception as e:
+        log.debug("distorch: ComfyUI's loader failed", exc_info=True)
+        cause = " ".join(f"{type(e).__name__}: {e}".split())[:300]
+        raise ClusterError(
+            f"this ComfyUI cannot load {file.header['name']} as a diffusion model ({cause}); "
+            "choose another file, or update ComfyUI",
+            "unsupported",
+        ) from None
+
+
+def _build_without_weights(info: Spec, given: dict[str, torch.Tensor], dtype: torch.dtype) -> Any:
+    """Returns a BaseModel on the device meta, from the names and shapes in the cluster's description of a model."""
+    try:
+        config = comfy.model_detection.model_config_from_unet(dict(given), "")
+    except Exception as e:
+        raise ClusterError(
+            f"this ComfyUI cannot read the dimensions of {info.get('name')} ({type(e).__name__}: {e}); update ComfyUI",
+            "unsupported",
+        ) from None
+    if config is None:
+        raise ClusterError(
+            f"this ComfyUI does not know the architecture of {info.get('name')} ({info.get('architecture')}); "
+            "update ComfyUI",
+            "unsupported",
+        )
+    config.unet_config.update(info.get("unet_config") or {})  # older detections take widths for granted
+    config.set_inference_dtype(dtype, None)
+    model = config.get_model(dict(given), "", device=torch.device("meta"))
+    inside.guard(model.diffusion_model)
+    return model
+
+
+def _adapt_latent_format(own: Any, latent: Spec, tensors: dict[str, torch.Tensor]) -> Any:
+    """Changes ComfyUI's latent format of the architecture where the model's differs, and returns it."""
+    channels = latent.get("channels")
+    if channels and channels != own.latent_channels:
+        own.latent_channels = channels
+        own.latent_rgb_factors = None  # ComfyUI's are for other channels, so there are no previews
+        own.latent_rgb_factors_bias = None
+    elif "txt_in.weight" in tensors and tensors["txt_in.weight"].shape[1] == 64 and channels == 16:
+        # In the demo checkpoint, channels 0 to 11 are 2x2 pixels of three colours.
+        own.latent_rgb_factors = [[0.25 if c // 4 == colour else 0.0 for colour in range(3)] for c in range(16)]
+        own.latent_rgb_factors_bias = None
+    return own
+
+
+def _client_name(cluster: Cluster) -> str:
+    return str((cluster.client().get("/v1").get("client") or {}).get("name", "comfyui"))
+
+
+def _deployment(cluster: Cluster, file: loading.File, options: Spec) -> Deployment:
+    model = {"id": file.id, "name": file.header["name"]}
+    return Deployment(Target(cluster, cluster.own_name(_client_name(cluster), model), model, options), PART)
+
+
+def _wait_for(target: Target, workload: Spec) -> None:
+    """Deploys for a workload. An interrupt ends the wait."""
+    call = Call()
+    wanted = precision.with_choices(target.wanted, {})
+    done = target.cluster.client().threads.submit(target.ready, workload, call, "", wanted)
+    try:
+        while not concurrent.futures.wait([done], 0.05).done:
+            comfy.model_management.throw_exception_if_processing_interrupted()
+    except BaseException:
+        call.cancel()
+        raise
+    done.result()

@@ -1,0 +1,178 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""The choice between a family's hand-written graph and a recorded one. Recorded graphs are computed in this process."""
+
+import contextlib
+import json
+import threading
+import types
+from unittest import mock
+
+import case
+import server
+import torch
+from comfy import model_base, model_detection
+from local_backend import LocalBackend
+from test_lora import LoRAAdapter
+
+from comfyui import batching, diffusion, recording
+from comfyui.cluster import Target
+from comfyui.recording import headers
+from comfyui.recording.deployment import NoRoom
+
+LAYER = "diffusion_model.img_in.weight"
+
+
+class SmallModel(model_base.DiffusionModel):
+    """Two linear layers, with a place for a patch and one for a ControlNet."""
+
+    def forward(self, x, timestep, context, control=None, transformer_options=None, **conditions):
+        h = torch.nn.functional.linear(x.flatten(2), self.img_in.weight) + context.mean((1, 2), True)
+        for patch in transformer_options.get("patches", {}).get("double_block", []):
+            h = patch(h)
+        if control is not None:
+            h = h + control
+        return torch.nn.functional.linear(h, self.final_layer.linear.weight).reshape(x.shape)
+
+
+class Backend(LocalBackend):
+    """Has the methods of a Deployment."""
+
+    def __init__(self, cluster):
+        super().__init__()
+        self.target, self.expected = Target(cluster, "recorded"), []
+        self.expect, self.running = self.expected.append, lambda *args: contextlib.nullcontext()
+
+    def branch(self, key, stop):
+        return self
+
+
+class Control:
+    """A ControlNet on the cluster that is active below a noise level."""
+
+    def __init__(self, weight, start):
+        self.weight, self.timestep_range = weight, (start, 0.0)
+
+    def get_control(self, x, sigma):
+        if self.timestep_range is None or sigma[0] <= self.timestep_range[0]:
+            return torch.nn.functional.linear(x.flatten(2), self.weight)
+        return None
+
+
+class Recorded(case.Connected):
+    def setUp(self):
+        super().setUp()
+        generator = torch.Generator().manual_seed(1)
+        self.tensors = {t["name"]: torch.randn(t["shape"], generator=generator) / 8 for t in server.tensors(True)}
+        self.backend = Backend(self.cluster)
+        with (
+            mock.patch.object(headers, "get", return_value={"id": "m1"}),
+            mock.patch.multiple(diffusion, _run_loader=self.run_loader, _deployment=lambda *args: self.backend),
+        ):
+            self.model = self.load("tiny", "f32")
+
+    def run_loader(self, cluster, file, dtype):
+        config = model_detection.model_config_from_unet(self.tensors, "")
+        config.set_inference_dtype(dtype, None)
+        with mock.patch.object(model_base, "DiffusionModel", SmallModel):
+            model = config.get_model(self.tensors, device="meta")
+        weights = config.process_unet_state_dict(self.backend.weights("m1", self.tensors))
+        model.diffusion_model.load_state_dict(weights, assign=True)
+        return model
+
+    def patched(self, patch=torch.tanh):
+        model = self.model.clone()
+        model.set_model_patch(patch, "double_block")
+        return model
+
+    def expected(self, first=None):
+        """Returns the result of one step with the patch."""
+        x = torch.randn(1, 16, 8, 8, generator=torch.Generator().manual_seed(3))
+        first = self.tensors["img_in.weight"] if first is None else first
+        h = torch.tanh(x.flatten(2) @ first.T + server.condition()[0][0].mean())
+        return (x - (h @ self.tensors["final_layer.linear.weight"].T).reshape(x.shape)) / 0.3611 + 0.1159
+
+    def weight_names(self, graph):
+        return {name for _, name, *_ in json.loads(graph.text)["weights"]}
+
+    def test_each_sampling_chooses_its_form(self):
+        plain = self.sample(self.model, steps=1)
+        self.assertEqual((len(self.server.forwards), len(self.backend.graphs)), (1, 0))
+        with self.assertLogs("distorch", "INFO") as logs, mock.patch("comfyui.late.show") as show:
+            torch.testing.assert_close(self.sample(self.patched(), steps=1), self.expected())
+        self.assertEqual((len(self.server.forwards), len(self.backend.graphs)), (1, 1))
+        for text in (logs.output[0], show.call_args.args[0]):
+            self.assertIn("recorded graph, because of the model patch double_block", text)
+        self.assertTrue(torch.equal(self.sample(self.model, steps=1), plain))
+        self.assertEqual(len(self.server.forwards), 2)
+
+    def test_a_patch_that_appears_later_restarts_the_sampling(self):
+        def patch_late(apply, args):
+            x, sigma, conditions = args
+            if sigma[0] < 0.5:
+                conditions["transformer_options"]["patches"] = {"double_block": [torch.tanh]}
+            return apply(x, sigma, conditions)
+
+        restarted, recorded = self.model.clone(), self.patched(lambda h: h)
+        for model in (restarted, recorded):
+            model.model_options["model_function_wrapper"] = patch_late
+        latent = self.sample(restarted)
+        self.assertEqual((len(self.server.forwards), len(self.backend.graphs)), (2, 3))
+        self.assertTrue(torch.equal(latent, self.sample(recorded)))
+
+    def test_a_lora_is_merged_from_a_brought_file(self):
+        up, down = torch.ones(server.HIDDEN, 2) / 8, torch.ones(2, 64) / 8
+        model = self.patched()
+        model.add_patches({LAYER: LoRAAdapter(up, down)}, 0.5)
+        merged = self.tensors["img_in.weight"] + 0.5 * up @ down
+        torch.testing.assert_close(self.sample(model, steps=1), self.expected(merged))
+        self.assertEqual([f[:5] for f in sorted(self.backend.graphs[0].files)], ["blob:", "m1"])
+        torch.testing.assert_close(self.sample(self.patched(), steps=1), self.expected())
+
+    def test_a_lora_that_the_hand_written_graph_lacks_is_recorded(self):
+        model, adapter = self.model.clone(), LoRAAdapter(torch.ones(server.HIDDEN, 2), torch.ones(2, 64))
+        adapter.name = "glora"
+        model.add_patches({LAYER: adapter})
+        with self.assertLogs("distorch", "INFO") as logs:
+            self.sample(model.clone(), steps=1)
+        self.assertIn("because of the patch of img_in.weight (it is a GLoRA)", logs.output[0])
+
+    def test_a_late_controlnet_is_announced_before_the_first_step(self):
+        weight = self.backend.weights("net", {"control.weight": torch.ones(server.HIDDEN, 64) / 64})["control.weight"]
+        self.sample(self.model, positive=server.condition(control=Control(weight, 0.5)))
+        self.assertEqual(["control.weight" in self.weight_names(g) for g in self.backend.graphs], [False, False, True])
+        self.assertEqual([g.digest for g in self.backend.expected], [self.backend.graphs[2].digest])
+        self.sample(self.model, positive=server.condition(control=Control(weight, 1.0)))
+        self.assertEqual(len(self.backend.expected), 1)
+
+    def test_large_conditions_are_in_flight_together_unless_patched(self):
+        scaled = self.model.clone()
+        scaled.model_options["transformer_options"]["rope_options"] = {"scale_x": 2.0}
+        batched = self.sample(scaled, cfg=2.0, steps=1)
+        self.assertEqual(len(self.backend.graphs), 1)
+        with mock.patch.object(batching, "MAX_BATCH_BYTES", 0):
+            self.sample(self.patched(), cfg=2.0, steps=1)
+            self.assertEqual(len(self.backend.graphs), 2)
+            both, compute = threading.Barrier(2, timeout=60), self.backend.compute
+            self.backend.compute = lambda graph: (both.wait(), compute(graph))[1]
+            torch.testing.assert_close(self.sample(scaled, cfg=2.0, steps=1), batched)
+        self.assertEqual(len(self.backend.graphs), 4)
+
+    def test_methods_outside_a_sampling_are_recorded(self):
+        inner = self.model.model.diffusion_model
+        self.assertTrue(recording.is_remote(inner.img_in.weight))
+        with mock.patch.object(SmallModel, "forward_orig", lambda own, x: x @ own.img_in.weight.T):
+            out = inner.forward_orig(torch.ones(1, 64))
+        torch.testing.assert_close(out[0], self.tensors["img_in.weight"].sum(1))
+
+    def test_refusals_name_the_fault(self):
+        with self.refused("address of a tensor", r"test_recorded.py, line \d+", "use a local MODEL"):
+            self.sample(self.patched(lambda h: h.data_ptr()))
+        hooks = types.SimpleNamespace(hooks=[types.SimpleNamespace(hook_type=types.SimpleNamespace(value="weight"))])
+        with self.refused("the hook .* .weight"):
+            self.sample(self.model, positive=server.condition(hooks=hooks))
+        self.backend.compute = mock.Mock(side_effect=NoRoom("no node has PyTorch"))
+        with self.refused("model patch double_block", "no node has PyTorch", "use a local MODEL"):
+            self.sample(self.patched())
+        self.sample(self.model, steps=1)
