@@ -222,6 +222,7 @@ class Test(unittest.TestCase):
             self.refused(zeros, pattern, {("calls", 0, "kwargs", key): value})
         huge = {"tensor": ["float32", [1 << 30], [0], 0]}
         self.refused(Case(lambda w: w.unbind()[0].clone(), w), "more than 4096 results", {("calls", 0, "args", 0): huge})
+        self.refused(Case(lambda w: w[0].dot(w[0]), w), "expand a broadcast operand", {("calls", 2, "args"): [huge, huge]})
         with mock.patch.object(pieces, "MAX_FLOPS", 1000):
             self.refused(Case(lambda w: w @ w, w), "'matmul.default': .* FLOPs")
 

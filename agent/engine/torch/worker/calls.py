@@ -126,6 +126,7 @@ class Call:
     writes: tuple[int, ...]
     index_ranges: tuple[IndexRange, ...]
     flops: int
+    copy_bytes: int  # of the largest broadcast operand that its kernel may make contiguous
 
 
 def brief(value: Any) -> str:
@@ -274,6 +275,12 @@ def count_flops(base: str, named: dict[str, Any], operands: Sequence[Layout], re
     return largest
 
 
+def count_copy_bytes(base: str, operation: Any, operands: Sequence[Layout]) -> int:
+    if base in ("copy", "scaled_dot_product_attention") or torch.Tag.pointwise in operation.tags:
+        return 0
+    return max((x.elements * x.dtype.itemsize for x in operands if x.elements > x.extent), default=0)
+
+
 def count_einsum_terms(equation: str, operands: Sequence[Layout]) -> int:
     """Returns the product of the sizes of all labels."""
     sizes: dict[str | int, int] = {}
@@ -352,5 +359,6 @@ def check_call(name: Any, encoded: dict[str, Any]) -> Call:
         raise RefusedError(f"the graph states writes into {brief(encoded.get('writes'))}, but it writes into {writes}")
     is_view = not writes and all(result.alias is not None for result in stated)
     flops = 0 if is_view else count_flops(base, named, operands, [result.layout for result in stated])
+    copy_bytes = 0 if is_view else count_copy_bytes(base, operation, operands)
     results = () if writes else tuple(stated)
-    return Call(name, operation, args, kwargs, named, tuple(operands), results, tuple(writes), tuple(ranges), flops)
+    return Call(name, operation, args, kwargs, named, tuple(operands), results, tuple(writes), tuple(ranges), flops, copy_bytes)

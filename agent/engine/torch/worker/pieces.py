@@ -15,10 +15,11 @@ from typing import Any, Generic, NamedTuple, TypeVar
 import calls
 from calls import Call, Layout, RefusedError
 
-MAX_CALLS = 1 << 13  # Each is derived on the thread that also answers the agent's heartbeat.
+MAX_CALLS = 1 << 12
 MAX_OPERATIONS = 1 << 16
 MAX_VALUES = 1 << 18
 MAX_FLOPS = 10**17
+MIN_COPY_BYTES, COPY_FACTOR = 1 << 30, 4  # A kernel's copy of a broadcast operand may take this, or so many arenas.
 
 T = TypeVar("T")
 
@@ -101,6 +102,9 @@ def check_piece(encoded: Any, limits: Limits) -> Piece:
     if len(parts["calls"]) > MAX_CALLS or len(parts["ops"]) > MAX_OPERATIONS:
         raise RefusedError(f"a piece may have at most {MAX_OPERATIONS} operations and {MAX_CALLS} different calls")
     table = [check_call(call) for call in parts["calls"]]
+    for call in table:
+        if call.copy_bytes > max(MIN_COPY_BYTES, COPY_FACTOR * limits.live_bytes):
+            raise RefusedError(f"operation {call.name!r}: it would expand a broadcast operand to {call.copy_bytes} bytes")
     weights = [calls.integer(i, len(limits.weights), "the index of a weight") for i in parts["weights"]]
     inputs = [check_input(item, limits) for item in parts["inputs"]]
     layouts = [limits.weights[i] for i in weights] + [item.layout for item in inputs]

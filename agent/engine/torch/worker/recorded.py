@@ -144,6 +144,22 @@ def kernel_step(piece: pieces.Piece, op: pieces.Operation, used: list[int], bloc
                 tensor = lay_out(tensor, layout, must_copy=is_written and shares_memory(tensor, tensors))
             values[value] = tensor
 
+    if ranges or len(call.results) != 1 or call.results[0].alias is not None or used[0] in piece.written:
+        return run
+    return simple_step(kernel, operands, used[0], call.results[0].layout)
+
+
+def simple_step(kernel: Any, operands: Sequence[int], value: int, layout: Layout) -> Callable[[list[Any]], None]:
+    """Returns a faster step for the usual case: one new result that is never written into, and no indices."""
+    dtype, shape, strides, _ = layout
+    has_gaps = layout.extent != layout.elements
+
+    def run(values: list[Any]) -> None:
+        out = kernel(*[values[i] for i in operands])
+        if has_gaps or out.stride() != strides or out.shape != shape or out.dtype is not dtype or out.storage_offset():
+            out = lay_out(out, layout, must_copy=False)
+        values[value] = out
+
     return run
 
 
@@ -168,8 +184,6 @@ def lay_out(tensor: Tensor, layout: Layout, must_copy: bool) -> Tensor:
     dtype, shape, strides, _ = layout
     if tensor.shape != shape or tensor.dtype != dtype:
         raise RefusedError(f"the graph states the result {layout}, but it is {calls.layout_of(tensor)}")
-    if tensor.stride() == strides and tensor.is_contiguous() and not must_copy and not tensor.storage_offset():
-        return tensor
     if layout.extent != layout.elements:
         return recorded_kernels.zeros(layout, tensor.device).copy_(tensor)
     if must_copy or not layout.is_like(calls.layout_of(tensor)):

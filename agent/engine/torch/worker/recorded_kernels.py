@@ -20,6 +20,13 @@ Kernel = Callable[..., Any]  # takes the call's tensors in order
 Linear = Callable[[Tensor, Any, Optional[Tensor]], Tensor]  # takes a matrix, a packed weight and a bias
 
 UNINITIALISED = ("empty", "empty_like", "empty_strided", "new_empty", "new_empty_strided")
+# The Python bindings of frequent operations have the same parameters as their schemas, and take less time to call.
+BINDINGS = {
+    **{f"{name}.Tensor": getattr(torch, name) for name in ("add", "sub", "mul", "div")},
+    **{f"{name}.Tensor": getattr(Tensor, name) for name in ("add_", "mul_")},
+    **{f"{name}.default": getattr(torch, name) for name in ("addcmul", "cat", "stack", "layer_norm", "rms_norm", "group_norm")},
+    **{f"{name}.default": getattr(torch._C._nn, name) for name in ("linear", "gelu", "silu", "scaled_dot_product_attention")},
+}
 
 
 def choose(call: Call, block: Any, weight: int | None) -> Kernel:
@@ -47,7 +54,7 @@ def unexpand(tensor: Tensor) -> Tensor:
 
 def bind_arguments(call: Call, device: torch.device) -> Kernel:
     """Returns PyTorch's own kernel. Most operations take their tensors first, and need no substitution in a run."""
-    operation, count = call.operation._op, len(call.operands)
+    operation, count = BINDINGS.get(call.name, call.operation._op), len(call.operands)
     if sum(type(arg) is Slot for arg in call.args[:count]) < count:
         args, kwargs = call.args, call.kwargs
         return lambda *tensors: operation(*calls.fill(args, tensors, device), **calls.fill(kwargs, tensors, device))

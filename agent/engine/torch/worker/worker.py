@@ -44,7 +44,7 @@ import stored  # noqa: E402
 
 
 class Lane:
-    """The one thread that has to do with a device: two that issue work on MPS at a time end the process."""
+    """A thread that calls functions in order. MPS has one for all its work, because two threads at a time end the process."""
 
     def __init__(self):
         self.inbox = queue.SimpleQueue()
@@ -483,6 +483,7 @@ class Worker:
         self.out = threading.Lock()
         self.received, self.fds = bytearray(), collections.deque()
         self.sessions, self.buffers = {}, {}
+        self.checker = Lane()  # Checking a client's graph must not delay heartbeats or the work of other sessions.
 
     def send(self, msg):
         raw = json.dumps(msg, separators=(",", ":")).encode()
@@ -515,7 +516,7 @@ class Worker:
 
     def serve(self):
         torch.set_num_threads(self.config["threads"])
-        torch.backends.cudnn.benchmark = False
+        torch.backends.cudnn.benchmark, torch.backends.cudnn.deterministic = False, True
         exact()
         self.devices = find_devices(self.config["threads"], self.config["attention"])
         version, _, local = torch.__version__.partition("+")
@@ -527,21 +528,21 @@ class Worker:
             if "q" in msg:
                 if msg.get("map") == "fd":  # they come in the order of the messages
                     msg["fd"] = self.fds.popleft()
-                self.within(self.sessions.get(msg.get("s")), lambda msg=msg: self.answer(msg))
+                self.within(self.sessions.get(msg.get("s")), lambda msg=msg: self.answer(msg), self.checker if "recorded" in msg.get("segment", ()) else None)
             elif msg["op"] == "free":
                 buffer = self.buffers.get(msg["b"])
                 self.within(buffer and buffer.session, lambda b=msg["b"]: self.free(b))
             elif msg["op"] == "gate" and msg["s"] in self.sessions:
                 self.sessions[msg["s"]].open_gate(msg)
             elif msg["op"] == "release" and (s := self.sessions.get(msg["s"])):
-                self.within(s, lambda s=s, p=msg["p"]: self.release(s, p))
+                self.within(s, lambda s=s, p=msg["p"]: self.release(s, p), self.checker)  # after its compilation
             elif msg["s"] in self.sessions:
                 self.sessions[msg["s"]].submit(msg)
 
-    def within(self, session, do):
-        """Does it, on the thread that has the session's device if there is one."""
-        if session and session.device.lane:
-            session.device.lane.inbox.put(do)
+    def within(self, session, do, lane=None):
+        """Calls do on the lane of the session's device if it has one, otherwise on the given lane or at once."""
+        if lane := session and session.device.lane or lane:
+            lane.inbox.put(do)
         else:
             do()
 
@@ -655,7 +656,7 @@ class Worker:
 
     def free(self, b):
         buf = self.buffers.pop(b, None)
-        for p, key in buf.users if buf else ():
+        for p, key in list(buf.users) if buf else ():
             p.bound.pop(key, None)
         if buf and buf.session.m and not buf.session.closed:
             buf.session.submit({"free": buf})
