@@ -135,6 +135,7 @@ func TestLinearKernels(t *testing.T) {
 	}
 	t.Run("operations of an int8 layer", func(t *testing.T) { checkInt8Operations(t, e, s) })
 	t.Run("faulty libraries", func(t *testing.T) { checkFaultyLibraries(t, e, s) })
+	t.Run("recorded segments", func(t *testing.T) { checkRecordedSegments(t, e) })
 }
 
 // checkLayer checks a kernel's error, its memory, and that parts of its rows and features are bit-identical.

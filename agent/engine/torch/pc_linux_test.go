@@ -92,6 +92,7 @@ func TestGPUThatAnotherProgramFills(t *testing.T) {
 		pc.Set("held_mib=0")
 		enginetest.Peers(t, s, openDevice(t, e, "cuda:1"))
 	})
+	t.Run("a recorded layer on an RTX 20", func(t *testing.T) { checkRecordedLayerOnRTX20(t, s) })
 	t.Run("the worker ignores the agent's signals", func(t *testing.T) {
 		worker, _ := os.FindProcess(s.(engine.Supervised).WorkerPID())
 		if err := errors.Join(worker.Signal(syscall.SIGTERM), worker.Signal(syscall.SIGINT)); err != nil {
@@ -101,6 +102,16 @@ func TestGPUThatAnotherProgramFills(t *testing.T) {
 			t.Error(err)
 		}
 	})
+}
+
+// An RTX 20 multiplies bf16 in f16. On every GPU, the scratch goes to PyTorch's allocator.
+func checkRecordedLayerOnRTX20(t *testing.T, s engine.Session) {
+	before, errBefore := s.(torch.KernelSession).Measured(t.Context())
+	p := compareRecordedLayer(t, s, layerCase{stored: tensor.I8B64, compute: tensor.BF16, rows: 5, features: 40, columns: 256}).program
+	after, err := s.(torch.KernelSession).Measured(t.Context())
+	if arena := p.Segment().Arena; errors.Join(errBefore, err) != nil || after.Allocated-before.Allocated >= arena || p.Scratch() <= arena {
+		t.Errorf("PyTorch held %+v and holds %+v, and the scratch is %v: %v", before, after, p.Scratch(), errors.Join(errBefore, err))
+	}
 }
 
 func TestContextGrowthIsNotAnotherProgram(t *testing.T) {

@@ -5,6 +5,7 @@ package torch_test
 
 import (
 	"bytes"
+	"context"
 	"errors"
 	"fmt"
 	"os"
@@ -15,7 +16,6 @@ import (
 
 	"github.com/distorch/distorch/agent/engine"
 	"github.com/distorch/distorch/agent/engine/native"
-	"github.com/distorch/distorch/agent/engine/torch"
 	"github.com/distorch/distorch/agent/engine/torch/torchtest"
 	"github.com/distorch/distorch/internal/kernels"
 	"github.com/distorch/distorch/internal/linear"
@@ -149,8 +149,8 @@ func lookUp(op string) *graph.Segment {
 	return recordedSegment(&graph.Recorded{Weights: []graph.RecordedWeight{{DType: tensor.F32}}, Piece: piece}, tensor.BF16, 8, 64, tensor.Shape{4, 16})
 }
 
-func TestRecordedSegments(t *testing.T) {
-	e := torchtest.NewProducts(t, torch.Config{Threads: 1})
+// checkRecordedSegments is a part of TestLinearKernels, whose worker it shares.
+func checkRecordedSegments(t *testing.T, e *torchtest.Products) {
 	for _, id := range []engine.DeviceID{cpu, torchtest.StreamsDevice} {
 		s := openDevice(t, e.Engine, id)
 		if v := s.Device().RecordingVersion; v != recording.Version {
@@ -160,11 +160,22 @@ func TestRecordedSegments(t *testing.T) {
 		t.Run("packing on "+string(id), func(t *testing.T) { testRecordedPacking(t, s) })
 	}
 	s := open(t, e.Engine)
+	t.Run("common int8 rule", func(t *testing.T) {
+		compareRecordedLayer(t, withInt8{s}, layerCase{stored: tensor.I8H256, compute: tensor.BF16, rows: 5, features: 40, columns: 256})
+	})
 	for _, stored := range []tensor.DType{tensor.I8H256, tensor.F8E4M3, tensor.F8MX32, tensor.F4NV64} {
 		t.Run("kernel for "+stored.String(), func(t *testing.T) {
 			compareRecordedLayer(t, s, layerCase{stored: stored, compute: tensor.BF16, rows: 5, features: 40, columns: 256, kernels: torchtest.LinearKernels})
 		})
 	}
+}
+
+// withInt8 is a session that multiplies every linear layer by the common rule for I8_H256 codes.
+type withInt8 struct{ engine.Session }
+
+func (s withInt8) Compile(ctx context.Context, seg *graph.Segment) (engine.Program, error) {
+	codes := func(graph.WeightID) linear.Weight { return linear.Weight{DType: tensor.I8H256} }
+	return s.Session.Compile(ctx, linear.Choice{Int8: true}.Segment(seg, codes))
 }
 
 func testRefusals(t *testing.T, s engine.Session) {

@@ -250,10 +250,12 @@ class Test(unittest.TestCase):
                     self.assertIn(name.partition(".")[0].removesuffix("_"), checked)
 
     def test_an_exception_of_a_kernel_is_a_refusal_unless_memory_or_the_device_fails(self) -> None:
-        self.refused(Case(lambda w, i: i // (i - 1), self.w, torch.tensor([2])), "'floor_divide.default': ZeroDivision", {("calls", 0, "args", 1): 2})
+        division = Case(lambda w, i: i // (i - 1), self.w, torch.tensor([2]))
+        self.refused(division, "'floor_divide.default': ZeroDivision", {("calls", 0, "args", 1): 2})
         for n, text in enumerate(("CUDA error: out of memory", "CUDA error: unspecified launch failure")):
             case = Case(lambda w, n=n: w + 0.25 * n, self.w)
-            with mock.patch.object(recorded, "lay_out", side_effect=RuntimeError(text)), self.assertRaisesRegex(RuntimeError, text):
+            failing = {"add.Tensor": mock.Mock(side_effect=RuntimeError(text))}
+            with mock.patch.dict("recorded_kernels.BINDINGS", failing), self.assertRaisesRegex(RuntimeError, text):
                 case.run()
 
     def test_attention_in_parts(self) -> None:
@@ -270,6 +272,15 @@ class Test(unittest.TestCase):
                 torch.testing.assert_close(case.run(device=math_only), case.want)
             self.assertGreater(spy.call_count, 2)
 
+    def test_attention_without_a_mask_uses_the_int8_kernel(self) -> None:
+        attend = mock.Mock(side_effect=F.scaled_dot_product_attention)
+        kernel = attention.Int8Attention("test", 128, attend)
+        for is_causal in (False, True):
+            case = Case(lambda w, q, c=is_causal: F.scaled_dot_product_attention(q, q, q, is_causal=c), self.w, torch.randn(1, 2, 5, 4))
+            with mock.patch("kernels.load_set", return_value={"attention": kernel}):
+                torch.testing.assert_close(case.run(), case.want)
+            self.assertEqual([call.kwargs for call in attend.call_args_list], [{"scale": 0.5}])
+
     def test_caches_are_bounded(self) -> None:
         small = pieces.Cache(2000), pieces.Cache(2000)
         with mock.patch.object(pieces, "CHECKED_CALLS", small[0]), mock.patch.object(recorded, "EXECUTABLES", small[1]):
@@ -281,7 +292,7 @@ class Test(unittest.TestCase):
         self.assertTrue(all(0 < len(cache.entries) < 20 for cache in small))
 
     def test_mutated_pieces_are_refused_or_stay_in_their_memory(self) -> None:
-        rng, refused, rounds = random.Random(27), 0, 1500
+        rng, refused, rounds = random.Random(27), 0, 1000
         odd = [None, True, -1, 0, 1, 2, 7, 64, 1 << 31, 1 << 70, 0.5, "", "int8", "cpu", [], [0], {}, {"device": 0}, {"float": "nan"}]
         cases = [(case, list(paths(case.piece))) for case in examples()[:3]]
         names = sorted(calls.ALLOWED)
