@@ -62,7 +62,7 @@ func TestFolders(t *testing.T) {
 	if f := got[2]; !f.Missing || f.Error == "" {
 		t.Errorf("%+v", f)
 	}
-	if f := got[3]; f.Checkpoints != 1 || f.Error != "" {
+	if f := got[3]; f.Checkpoints != 3 || f.Error != "" {
 		t.Errorf("%+v", f)
 	}
 }
