@@ -23,6 +23,7 @@ def arguments():
     p.add_argument("--keep", type=pathlib.Path, help="folder for state and logs, which stay there (default: a temporary one)")
     p.add_argument("--write-workflows", action="store_true", help="make the editor's form of the example workflows anew from their prompts")
     p.add_argument("--write-nodes", action="store_true", help="record what each node that takes a MODEL is answered (comfyui/tests/models.json)")
+    p.add_argument("--classes", action="append", default=[], metavar="REGEX", help="select cases of the check EveryClass, such as diffusion/WAN")
     p.add_argument("--prepared", action="store_true", help=argparse.SUPPRESS)
     p.add_argument("only", nargs="*", help="names of checks, or parts of them; all otherwise")
     return p.parse_args()

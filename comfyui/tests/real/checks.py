@@ -7,6 +7,7 @@ import json
 import pathlib
 import signal
 import statistics
+import subprocess
 import sys
 import tempfile
 import time
@@ -590,7 +591,19 @@ class Day(Check):
         day.Day(self, self.world).play()
 
 
-ORDER = (Equality, HalfPrecision, like_comfyui.LikeComfyUI, Queue, Refusals, speed_nodes.SpeedNodes, Asked, Families, input_rules.InputRules, lora_files.LoRAFiles, Text, Workflows, Borrowing, Lost, Day)
+class EveryClass(Check):
+    """Every model class of ComfyUI's loaders, in a process and on a cluster of its own."""
+
+    options = None  # of the command line
+
+    def test_bit_identical(self):
+        o = self.options
+        command = [sys.executable, pathlib.Path(__file__).with_name("classes"), "--comfyui", o.comfyui, "--distorch", o.distorch]
+        code = subprocess.run([*command, "--keep", self.world.folder / "classes", *o.classes], check=False).returncode
+        self.assertEqual(code, 0, "a class differs from ComfyUI, or has neither a case nor a reason")
+
+
+ORDER = (Equality, HalfPrecision, like_comfyui.LikeComfyUI, Queue, Refusals, speed_nodes.SpeedNodes, Asked, Families, input_rules.InputRules, lora_files.LoRAFiles, Text, Workflows, Borrowing, Lost, Day, EveryClass)
 
 
 def stopped(number, _):
@@ -599,7 +612,7 @@ def stopped(number, _):
 
 def run(a) -> int:
     signal.signal(signal.SIGTERM, stopped)  # so that what was started is ended
-    Asked.record = a.write_nodes
+    Asked.record, EveryClass.options = a.write_nodes, a
     suite = unittest.TestSuite()
     for case in ORDER:
         for name in unittest.defaultTestLoader.getTestCaseNames(case):

@@ -1,0 +1,84 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""A cluster of PyTorch agents whose free memory forces a model into a given number of stages."""
+
+import contextlib
+import importlib
+import os
+import pathlib
+import sys
+from unittest import mock
+
+from cluster import Cluster
+
+NAMES = ("a", "b", "c", "d")  # three for the stages, and one that replaces a killed agent
+MEMORY = 2_000_000_000  # bytes of each agent
+BISECTIONS = 14
+
+
+class Agents:
+    def __init__(self, distorch: pathlib.Path, folder: pathlib.Path, models: pathlib.Path):
+        self.cluster, self.killed = Cluster(distorch, folder, [models]), set()
+        self.cluster.env.update(DISTORCH_AGENT_ENGINE="torch", DISTORCH_AGENT_TORCH_PYTHON=sys.executable)
+
+    def __enter__(self):
+        try:
+            for name in NAMES:
+                self.cluster.agent(name, f"{MEMORY}B")
+            os.environ["DISTORCH_CONNECTION"] = self.cluster.connection("classes")
+            self.pack = importlib.import_module("comfyui")
+            self.client = self.pack.nodes.CLUSTER.client()
+        except BaseException:
+            self.cluster.stop()
+            raise
+        return self
+
+    def __exit__(self, *_):
+        self.cluster.stop()
+
+    def list_deployments(self) -> list[dict]:
+        return self.client.get("/v1/deployments")["deployments"]
+
+    def find_stages(self) -> list[str]:
+        """Returns the agents of the recorded deployment that has the most stages, in order."""
+        plans = [[stage["node"] for stage in d["plan"]] for d in self.list_deployments() if d.get("recorded")]
+        return max(plans, key=len, default=[])
+
+    def kill(self, name: str):
+        self.cluster.agents.pop(name).kill()
+        self.killed.add(name)
+
+    def reset(self):
+        """Removes all deployments, and starts the killed agents again."""
+        for d in self.list_deployments():
+            self.client.call("DELETE", f"/v1/deployments/{d['name']}")
+        while self.killed:
+            self.cluster.agent(self.killed.pop(), f"{MEMORY}B")
+
+    @contextlib.contextmanager
+    def cutting(self, stages: int):
+        """Makes the node pack's deployments reserve so much memory that they need this many agents."""
+        send = type(self.client).send
+
+        def reserving(client, method, path, value, *args, **kwargs):
+            if (method, path) == ("POST", "/v1/deployments") and stages > 1:
+                value = {**value, "spec": {**value["spec"], "reserve": self._find_reserve(value, stages)}}
+            return send(client, method, path, value, *args, **kwargs)
+
+        with mock.patch.object(type(self.client), "send", reserving):
+            yield
+
+    def _find_reserve(self, request: dict, stages: int) -> int:
+        """Returns a reserve with which the plan has this many stages, or 0. It bisects the logarithm of the free memory."""
+        exists = any(d["name"] == request["name"] for d in self.list_deployments())
+        path = "/v1/plan" + (f"?deployment={request['name']}" if exists else "")
+        low, high = 1 << 12, MEMORY
+        for _ in range(BISECTIONS):
+            free = int((low * high) ** 0.5)
+            plan = self.client.send("POST", path, {**request["spec"], "reserve": MEMORY - free})
+            count = len(plan["report"]["plan"]["stages"]) if plan["feasible"] else len(NAMES) + 1
+            if count == stages:
+                return MEMORY - free
+            low, high = (free, high) if count > stages else (low, free)
+        return 0
