@@ -44,6 +44,8 @@ type AcquireRequest struct {
 	// Enter is called last, with the names of the chosen deployment and of a pair's second one.
 	// change reports that Acquire is about to place it again. An error ends Acquire.
 	Enter func(deployments []string, change bool) error
+	// Recordings are the graphs that the deployment must admit, if Spec.Recorded is set.
+	Recordings Recordings
 }
 
 // acquisition is a resolved AcquireRequest.
@@ -61,6 +63,10 @@ func (c *Coordinator) Acquire(ctx context.Context, req AcquireRequest) (string, 
 	st, err := c.read(ctx)
 	if err != nil {
 		return "", err
+	}
+	if req.Spec.GetRecorded() != nil {
+		name, err := c.acquireRecorded(ctx, st, req)
+		return name, toStatus(err)
 	}
 	a, err := c.resolveAcquisition(st, req)
 	if err != nil {
@@ -157,7 +163,7 @@ func (a *acquisition) findShared() *pb.DeploymentSpec {
 	want := a.settings(a.want)
 	for _, name := range append([]string{a.want.Name}, slices.Sorted(maps.Keys(a.st.Specs))...) {
 		s := a.st.Specs[name].Value
-		if s.GetClient() != "" && s.GetFirst() == "" && s.GetModel() == a.want.Model && proto.Equal(a.settings(s), want) {
+		if s.GetClient() != "" && s.GetFirst() == "" && s.GetRecorded() == nil && s.GetModel() == a.want.Model && proto.Equal(a.settings(s), want) {
 			return s
 		}
 	}
@@ -279,12 +285,24 @@ func (c *Coordinator) proposeWorkload(ctx context.Context, st *store.State, spec
 	return out, nil
 }
 
+// InfeasibleError reports that a deployment fits nowhere. Its gRPC code is FailedPrecondition.
+type InfeasibleError struct{ Deployment, Reason string }
+
+func (e *InfeasibleError) Error() string {
+	return fmt.Sprintf("deployment %s fits nowhere: %s", e.Deployment, e.Reason)
+}
+
+// GRPCStatus returns the error as a gRPC status.
+func (e *InfeasibleError) GRPCStatus() *status.Status {
+	return status.New(codes.FailedPrecondition, e.Error())
+}
+
 // refusal returns an error if the deployment fits nowhere.
 func (s sized) refusal(name string) error {
 	for _, p := range s.proposals {
 		if p.Err != nil {
 			why := strings.TrimPrefix(p.Err.Error(), "deployment "+name+": ")
-			return status.Errorf(codes.FailedPrecondition, "deployment %s fits nowhere: %s", name, why)
+			return &InfeasibleError{Deployment: name, Reason: why}
 		}
 	}
 	return nil

@@ -16,6 +16,7 @@ import (
 
 	"github.com/distorch/distorch/coordinator/endpoint"
 	"github.com/distorch/distorch/coordinator/internal/agents"
+	"github.com/distorch/distorch/coordinator/internal/blocktables"
 	"github.com/distorch/distorch/coordinator/internal/convert"
 	"github.com/distorch/distorch/coordinator/internal/fileheaders"
 	"github.com/distorch/distorch/coordinator/internal/health"
@@ -103,6 +104,7 @@ type Coordinator struct {
 	state    *records.Follower
 	changed  chan struct{} // holds one token when the state is newer than the one that the leader saw
 	graphs   convert.ModelCache
+	tables   blocktables.Cache
 	files    modelfiles.Indexer
 	headers  fileheaders.Reader
 	presence presence.Tracker
@@ -182,7 +184,7 @@ func (c *Coordinator) Run(ctx context.Context) error {
 
 // observe passes a new state to the subsystems and wakes the leader.
 func (c *Coordinator) observe(st *store.State) error {
-	c.state.Set(st, c.cache.Observe, c.monitor.Observe, func(st *store.State) { c.presence.Observe(st, time.Now()) })
+	c.state.Set(st, c.cache.Observe, c.monitor.Observe, c.tables.Prune, func(st *store.State) { c.presence.Observe(st, time.Now()) })
 	c.wakeLeader()
 	return nil
 }

@@ -66,6 +66,7 @@ func (c *Coordinator) Plan(ctx context.Context, req *pb.PlanRequest) (*pb.PlanRe
 // model of a pair, or nil.
 func (c *Coordinator) planResponse(st *store.State, p, other *reconcile.Proposal) (out *pb.PlanResponse, err error) {
 	out = &pb.PlanResponse{Plan: convert.PlanToProto(&p.Plan), Explanation: p.Explanation, Explained: true}
+	out.Plan.Recorded = c.tables.Describe(out.Plan.Recorded, true)
 	if other != nil && out.Plan.Forecast != nil {
 		out.Plan.Forecast.SwitchSeconds = reconcile.Switch(&p.Plan, &other.Plan)
 	}
@@ -237,18 +238,11 @@ func (c *Coordinator) propose(st *store.State, in *pb.DeploymentSpec, beside ...
 	if err := checkSpec(spec); err != nil {
 		return nil, nil, err
 	}
-	before := st.Specs[spec.GetName()].Value
-	id, err := resolveModel(st, kindModel, cmp.Or(spec.GetModel(), spec.GetModelName()), before.GetModel())
-	if err != nil {
-		return nil, nil, err
+	complete := completeHandWritten
+	if spec.Recorded != nil {
+		complete = c.completeRecorded
 	}
-	if err := completeLoRAs(st, spec); err != nil {
-		return nil, nil, err
-	}
-	spec.Model, spec.ModelName = id, modelfiles.Names(st)[id]
-	spec.Objective = objectiveOf(st.Models[id].Value, spec)
-	completeWorkload(st.Models[id].Value, spec.GetWorkload())
-	if err := completePair(st, spec); err != nil {
+	if err := complete(st, spec); err != nil {
 		return nil, nil, err
 	}
 	for _, p := range spec.Pins {
@@ -265,7 +259,7 @@ func (c *Coordinator) propose(st *store.State, in *pb.DeploymentSpec, beside ...
 	for _, b := range beside {
 		b.addTo(&s)
 	}
-	p := reconcile.Propose(s, convert.SpecFromProto(spec.GetName(), spec))
+	p := reconcile.Propose(s, c.specForPlanning(spec.GetName(), spec))
 	if p.Err != nil && !reconcile.Infeasible(p.Err) {
 		return nil, nil, &InvalidError{p.Err}
 	}
@@ -274,6 +268,21 @@ func (c *Coordinator) propose(st *store.State, in *pb.DeploymentSpec, beside ...
 	}
 	spec.Workload.InFlight, spec.Dtype = uint32(p.Plan.Workload.InFlight), p.Plan.DType
 	return spec, &p, nil
+}
+
+// completeHandWritten finds the files of a spec that runs a family's graph, and fills in its defaults.
+func completeHandWritten(st *store.State, spec *pb.DeploymentSpec) error {
+	id, err := resolveModel(st, kindModel, cmp.Or(spec.GetModel(), spec.GetModelName()), st.Specs[spec.GetName()].Value.GetModel())
+	if err != nil {
+		return err
+	}
+	if err := completeLoRAs(st, spec); err != nil {
+		return err
+	}
+	spec.Model, spec.ModelName = id, modelfiles.Names(st)[id]
+	spec.Objective = objectiveOf(st.Models[id].Value, spec)
+	completeWorkload(st.Models[id].Value, spec.GetWorkload())
+	return completePair(st, spec)
 }
 
 // completeWorkload fills in the dimensions that a workload leaves to the model's family.
@@ -406,8 +415,8 @@ func objectiveOf(r *pb.ModelRecord, spec *pb.DeploymentSpec) string {
 		return o.Word()
 	}
 	p, err := families.Params(r.GetArchitecture(), r.GetHyperParameters())
-	if err != nil {
-		return placement.Objective{}.Word() // a newer build's record
+	if err != nil || spec.GetRecorded() != nil && spec.Recorded.Part != reconcile.PartDiffusion {
+		return placement.Objective{}.Word() // no known family, or another part of its checkpoint
 	}
 	names := []string{r.GetName()}
 	for _, l := range spec.GetLoras() {

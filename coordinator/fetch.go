@@ -15,6 +15,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/distorch/distorch/coordinator/internal/agents"
+	"github.com/distorch/distorch/coordinator/internal/convert"
 	"github.com/distorch/distorch/coordinator/internal/modelfiles"
 	"github.com/distorch/distorch/coordinator/internal/records"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
@@ -74,7 +75,9 @@ func modelsToFetch(st *store.State, n *pb.NodeRecord, ref string) ([]string, err
 	}
 	wanted := map[string]bool{}
 	for _, e := range st.Specs {
-		wanted[e.Value.GetModel()] = true
+		for _, id := range append(convert.HeldFiles(e.Value.GetRecorded()), e.Value.GetModel()) {
+			wanted[id] = true
+		}
 		for _, l := range e.Value.GetLoras() {
 			wanted[l.GetId()] = !l.GetBrought()
 		}

@@ -25,7 +25,7 @@ func (c *Coordinator) snapshot(st *store.State) reconcile.Snapshot {
 	names, digests := modelfiles.Names(st), map[string]string{}
 	for i := range s.Models {
 		m := &s.Models[i]
-		m.Name, digests[m.ID] = names[m.ID], m.Digest
+		m.Name, m.FileBytes, digests[m.ID] = names[m.ID], st.Models[m.ID].Value.GetFileBytes(), m.Digest
 	}
 	for id, e := range st.Nodes {
 		n := convert.NodeFromProto(id, e, st.Links[id].Value)
@@ -35,7 +35,7 @@ func (c *Coordinator) snapshot(st *store.State) reconcile.Snapshot {
 	}
 	s.Holders = modelfiles.Holders(st)
 	for name, e := range st.Specs {
-		spec := convert.SpecFromProto(name, e.Value)
+		spec := c.specForPlanning(name, e.Value)
 		spec.Cache = c.cache.Use(st, e.Value)
 		s.Specs = append(s.Specs, spec)
 	}
@@ -57,11 +57,20 @@ func (c *Coordinator) snapshot(st *store.State) reconcile.Snapshot {
 		ungiven, _ := store.CopiedID(o.GetFile())
 		s.Observed = append(s.Observed, reconcile.Observed{
 			Deployment: of.Of, DeploymentID: o.GetDeploymentId(), Node: of.Node, Incarnation: o.GetIncarnation(),
-			Epoch: o.GetEpoch(), Failed: o.GetState() == pb.Observed_FAILED, Message: records.Truncate(o.GetMessage(), records.MaxMessage),
+			Epoch: o.GetEpoch(), Failed: o.GetState() == pb.Observed_FAILED && !o.GetRefused(), Refused: o.GetRefused(), Message: records.Truncate(o.GetMessage(), records.MaxMessage),
 			Device: o.GetDevice(), Donor: o.GetDonor(), File: o.GetFile(), Ungiven: ungiven, Unlike: o.GetUnlike(),
 		})
 	}
 	return s
+}
+
+// specForPlanning converts a spec, with the model that its block table describes if it has one.
+func (c *Coordinator) specForPlanning(name string, p *pb.DeploymentSpec) reconcile.Spec {
+	spec := convert.SpecFromProto(name, p)
+	if spec.Recorded != nil {
+		spec.Recorded.Model = c.tables.Get(p.GetRecorded()).Model
+	}
+	return spec
 }
 
 // snapshotForReconcile quarantines new failures and returns the snapshot to write plans from. It

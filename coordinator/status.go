@@ -47,6 +47,7 @@ func (c *Coordinator) Status(ctx context.Context, req *pb.StatusRequest) (*pb.St
 		if req.GetName() != "" {
 			c.addDetails(ctx, st, d)
 		}
+		c.describeRecorded(d, req.GetName() != "")
 		out.Deployments = append(out.Deployments, d)
 	}
 	out.Leader, err = c.cfg.Store.Leader(ctx)
@@ -145,7 +146,7 @@ func (c *Coordinator) statusOf(st *store.State, name string) *pb.DeploymentStatu
 		d.Holders = append(d.Holders, records.NodeName(st, n))
 	}
 	slices.Sort(d.Holders)
-	if d.Ready, d.Message, d.Loading = readiness.Check(st, d); d.Ready && c.hasOutdatedGraph(st, name) {
+	if d.Ready, d.Message, d.Loading = readiness.Check(st, d); d.Ready && d.Spec.GetRecorded() == nil && c.hasOutdatedGraph(st, name) {
 		d.Ready, d.Message = false, "the graph of "+d.Plan.GetModelName()+" was corrected; the leader has not placed it again yet"
 	}
 	quarantine.AddToStatus(st, d, c.monitor.Flapping())
@@ -188,6 +189,9 @@ func (c *Coordinator) deployment(st *store.State, name string) (endpoint.Deploym
 	d.ByCost = !slices.ContainsFunc(store.Seats(s.Plan), func(seat store.Seat) bool { return !records.AdmitsByCost(st, seat.GetNode()) })
 	for _, n := range s.Loading {
 		d.Loading = append(d.Loading, int(n))
+	}
+	if s.Spec.GetRecorded() != nil {
+		return c.withTable(st, d, s)
 	}
 	g, err := c.deployedGraph(st, s.Plan, s.Spec.GetModel())
 	d.Graph = g

@@ -3,7 +3,7 @@
 
 // Package patches adds clients' LoRAs to deployments. It stores their files, adds them to a
 // deployment's spec, waits until the new plan is loaded, serves the files to agents, and evicts
-// unused ones.
+// unused ones. It stores and serves the uploaded files of recorded deployments too.
 //
 // The commands import it and pass it to the HTTPS endpoint. It must import neither that nor the
 // coordinator. The leader decides the placement from the spec. LoRA strengths are inputs of a run
@@ -127,16 +127,19 @@ func (p *Patches) sweep(ctx context.Context) error {
 		return err
 	}
 	named := map[string]bool{}
-	add := func(all []*pb.LoRA) {
+	add := func(all []*pb.LoRA, recorded *pb.RecordedModel) {
 		for _, l := range all {
 			named[l.GetId()] = true
 		}
+		for _, file := range recorded.GetFiles() {
+			named[file.GetId()] = true
+		}
 	}
 	for _, e := range st.Specs {
-		add(e.Value.GetLoras())
+		add(e.Value.GetLoras(), e.Value.GetRecorded())
 	}
 	for _, e := range st.Plans {
-		add(e.Value.GetLoras())
+		add(e.Value.GetLoras(), e.Value.GetRecorded())
 	}
 	held := map[string]bool{}
 	for of := range st.Holders {

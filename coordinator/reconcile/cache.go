@@ -141,7 +141,7 @@ func (w *reconciler) setPlan(p Plan, why cause) {
 // evictedPlan returns a plan without stages.
 func (w *reconciler) evictedPlan(spec *Spec, e *Eviction) Plan {
 	p := draft(spec, nil)
-	if m := w.model[spec.Model]; m != nil {
+	if m := w.modelOf(spec); m != nil {
 		p.ModelName = m.Name
 	}
 	p.Eviction, p.Kernels = e, w.fixedKernels(spec)
@@ -229,6 +229,9 @@ func (w *reconciler) reconcileCached(spec *Spec) (handled, changed bool) {
 	switch {
 	case spec.Cache.ClaimedAt == 0:
 		return true, w.reconcileIdle(e)
+	case e.isInRAM() && w.otherFormWait(spec) != nil:
+		w.unload(e, "another deployment has loaded the same weights")
+		return false, true
 	case e.isInRAM():
 		return w.resume(e)
 	}
@@ -249,6 +252,10 @@ func (w *reconciler) reconcileIdle(e *entry) (changed bool) {
 	// An unreachable node keeps its memory, and may answer again before the next request.
 	if why := w.unusable(e); why != (cause{}) && why.class != event.CauseUnreachable {
 		w.unload(e, why.text)
+		return true
+	}
+	if other := w.otherFormClaimed(e); other != "" {
+		w.unload(e, "deployment "+other+" loads the same weights")
 		return true
 	}
 	reason := freed
@@ -278,6 +285,9 @@ func (w *reconciler) unusable(e *entry) cause {
 		}
 		if why := w.staleReason(spec, p); why != (cause{}) {
 			return why
+		}
+		if why := w.refusal(p); why != "" {
+			return cause{class: event.CauseFailed, text: why}
 		}
 		for _, id := range p.nodes() {
 			if n := w.node[id]; n != nil && w.leaveReason(n) != "" {

@@ -96,17 +96,27 @@ type file struct {
 
 // files are those of a deployment, with what the plan's nodes are to have.
 func (w *reconciler) files(spec *Spec) []file {
-	name := spec.Model
-	if m := w.model[spec.Model]; m != nil {
-		name = m.Name
+	var out []file
+	for _, id := range spec.weightFiles() {
+		out = append(out, file{id, w.fileName(id), w.majorityContent(id, spec)})
 	}
-	out := []file{{spec.Model, name, w.majorityContent(spec.Model, spec)}}
 	for _, l := range spec.LoRAs {
 		if !l.Brought { // what clients bring is named by its digest
 			out = append(out, file{l.ID, l.Name, w.majorityContent(l.ID, spec)})
 		}
 	}
 	return out
+}
+
+// weightFiles returns the deployment's files without those of LoRAs. The model's own is first.
+func (in *inputs) weightFiles() []file { return in.files[:len(in.spec.weightFiles())] }
+
+// fileName returns the name of a file, or its id if it is unknown.
+func (w *reconciler) fileName(id string) string {
+	if m := w.model[id]; m != nil {
+		return m.Name
+	}
+	return id
 }
 
 // copyMismatch returns why a node's files cannot be used together with those of the others, or "".
@@ -142,9 +152,10 @@ func (w *reconciler) staleCopy(spec *Spec, p *Plan) string {
 		if why := w.copyMismatch(s.Node, files); why != "" {
 			return "node " + s.Name + ": " + why
 		}
-		h := w.holder(spec.Model, s.Node)
-		if p.Content != "" && h != nil && h.Content != "" && !h.has(p.Content) {
-			return "node " + s.Name + " has another content of " + files[0].name + " than when it was placed"
+		for _, id := range spec.weightFiles() {
+			if h, wanted := w.holder(id, s.Node), p.wantedContent(id); wanted != "" && h != nil && h.Content != "" && !h.has(wanted) {
+				return "node " + s.Name + " has another content of " + w.fileName(id) + " than when it was placed"
+			}
 		}
 		for _, f := range files {
 			if h := w.holder(f.id, s.Node); h != nil && len(h.Others) > 0 && p.wantedContent(f.id) == "" {
@@ -155,8 +166,13 @@ func (w *reconciler) staleCopy(spec *Spec, p *Plan) string {
 	return ""
 }
 
-// wantedContent returns the content that a plan requires of its model or of a LoRA.
+// wantedContent returns the content that a plan requires of one of its files.
 func (p *Plan) wantedContent(file string) string {
+	if p.Recorded != nil {
+		if i := slices.IndexFunc(p.Recorded.Files, func(f RecordedFile) bool { return f.ID == file }); i >= 0 {
+			return p.Recorded.Files[i].Content
+		}
+	}
 	for i := range p.LoRAs {
 		if p.LoRAs[i].ID == file {
 			return p.LoRAs[i].Content
@@ -167,11 +183,22 @@ func (p *Plan) wantedContent(file string) string {
 
 // contentOf is what a plan reads: what it was made for or, if that was not known
 // then, what its nodes have now. It is empty where that is not known or not one.
-func (w *reconciler) contentOf(p *Plan) string {
-	content := p.Content
+func (w *reconciler) contentOf(p *Plan) string { return cmp.Or(p.Content, w.commonContent(p, p.Model)) }
+
+// plannedContent returns the content of a file that a new plan reads, or "" if it is not known.
+func (w *reconciler) plannedContent(p *Plan, f file) string {
+	content := cmp.Or(f.content, w.commonContent(p, f.id))
+	if content == "" && w.isDownloaded(p, f.id) {
+		return w.downloadedContent(f.id)
+	}
+	return content
+}
+
+// commonContent returns the content of a file on a plan's nodes, or "" if it is unknown or differs.
+func (w *reconciler) commonContent(p *Plan, file string) (content string) {
 	for _, s := range p.assignments() {
-		h := w.holder(p.Model, s.Node)
-		if p.Content != "" || h == nil || h.Content == "" {
+		h := w.holder(file, s.Node)
+		if h == nil || h.Content == "" {
 			continue
 		}
 		if content != "" && h.Content != content {

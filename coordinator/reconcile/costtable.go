@@ -125,6 +125,9 @@ func newCostTable(name string, p *graph.Program, stored map[string]tensor.DType,
 			return nil, err
 		}
 		run := placement.Run{Name: r.Name, Count: r.Count, Block: packed, Boundary: bytesOf(footprint.Sum(r.State))}
+		if piece := r.Block.Recorded(); piece != nil {
+			run.Boundary = bytesOf(piece.Boundary)
+		}
 		t.packed.Runs = append(t.packed.Runs, run)
 		t.slack[formPacked] = min(t.slack[formPacked], packed.Scratch)
 		t.slack[formStored] = min(t.slack[formStored], file.Scratch)

@@ -4,6 +4,7 @@
 package reconcile
 
 import (
+	"cmp"
 	"fmt"
 	"slices"
 	"strings"
@@ -36,19 +37,36 @@ func (w *reconciler) uploadRate(file, content string) (rate float64) {
 	return rate
 }
 
-// uploadSeconds returns how long the nodes with a plan's model take to upload it to all others at
+// uploadSeconds returns how long the nodes with a plan's files take to upload them to all others at
 // once.
-func (w *reconciler) uploadSeconds(p *Plan, content string) float64 {
-	bytes := uint64(0)
-	for _, s := range p.assignments() {
-		if w.holder(p.Model, s.Node) == nil {
-			bytes += s.Forecast.LoadBytes
+func (w *reconciler) uploadSeconds(p *Plan, files []file) (seconds float64) {
+	for _, f := range files {
+		bytes := uint64(0)
+		for _, s := range p.assignments() {
+			if w.holder(f.id, s.Node) == nil {
+				bytes += s.Forecast.LoadBytes
+			}
+		}
+		if bytes > 0 {
+			seconds += w.sizeFraction(f, files) * float64(bytes) / w.uploadRate(f.id, f.content)
 		}
 	}
-	if bytes == 0 {
-		return 0
+	return seconds
+}
+
+// sizeFraction returns a file's part of the bytes of all files.
+func (w *reconciler) sizeFraction(f file, files []file) float64 {
+	size := func(id string) float64 {
+		if m := w.model[id]; m != nil && m.FileBytes > 0 {
+			return float64(m.FileBytes)
+		}
+		return 1
 	}
-	return float64(bytes) / w.uploadRate(p.Model, content)
+	sum := 0.0
+	for _, other := range files {
+		sum += size(other.id)
+	}
+	return size(f.id) / sum
 }
 
 // downloadQuarantine returns the quarantine that blocks a node's download of a model or LoRA, or
@@ -69,22 +87,42 @@ func (w *reconciler) blockDownloads() {
 	}
 }
 
-// readSource returns how fast a node reads a deployment's model. With copied, it downloads the
-// model from other nodes. If it can do neither, ok is false.
+// readSource returns how fast a node reads a deployment's weights. With copied, it downloads a file
+// from other nodes. If it can do neither, ok is false.
 func (w *reconciler) readSource(in *inputs, n *Node) (rate float64, copied, ok bool) {
-	if w.holder(in.model.ID, n.ID) != nil {
-		return n.Load, false, true
-	}
-	rate = w.downloadRate(in.model.ID, in.files[0].content, n)
-	return rate, true, rate > 0 && !in.near
+	rate, copied = w.filesRate(in.weightFiles(), n)
+	return rate, copied, !copied || rate > 0 && !in.near
 }
 
-// readRate returns how fast a node reads a model, from its own file or from other nodes.
-func (w *reconciler) readRate(model string, n *Node) float64 {
-	if w.holder(model, n.ID) != nil {
-		return n.Load
+// readRate returns how fast a node reads a plan's weights, from its own files or from other nodes.
+func (w *reconciler) readRate(p *Plan, n *Node) float64 {
+	var files []file
+	for _, id := range p.weightFiles() {
+		files = append(files, file{id: id})
 	}
-	return w.downloadRate(model, "", n)
+	rate, _ := w.filesRate(files, n)
+	return rate
+}
+
+// filesRate returns the mean rate at which a node reads files, in bytes per second, and whether it
+// downloads any. The rate is 0 if it cannot get one.
+func (w *reconciler) filesRate(files []file, n *Node) (rate float64, copied bool) {
+	rate = n.Load
+	seconds := 0.0 // per byte
+	for _, f := range files {
+		if rate = n.Load; w.holder(f.id, n.ID) == nil {
+			if rate, copied = w.downloadRate(f.id, f.content, n), true; rate == 0 {
+				return 0, true
+			}
+		}
+		if rate > 0 {
+			seconds += w.sizeFraction(f, files) / rate
+		}
+	}
+	if copied && len(files) > 1 {
+		rate = 1 / seconds
+	}
+	return rate, copied
 }
 
 // fitWithDownloads is fit, except that nodes without the model's file are used only if the download
@@ -104,14 +142,14 @@ func (w *reconciler) fitWithDownloads(out *Plan, in *inputs) (*placement.Plan, p
 	return plan, own, nil
 }
 
-// needsDownload reports whether a node of a plan lacks the model's file.
+// needsDownload reports whether a node of a plan lacks a file of its weights.
 func (w *reconciler) needsDownload(p *Plan) bool {
-	for _, s := range p.assignments() {
-		if w.holder(p.Model, s.Node) == nil {
-			return true
-		}
-	}
-	return false
+	return slices.ContainsFunc(p.weightFiles(), func(id string) bool { return w.isDownloaded(p, id) })
+}
+
+// isDownloaded reports whether a node of a plan lacks a file.
+func (w *reconciler) isDownloaded(p *Plan, file string) bool {
+	return slices.ContainsFunc(p.assignments(), func(s Stage) bool { return w.holder(file, s.Node) == nil })
 }
 
 // downloadedContent returns the content of a model that nodes without the file download. Among
@@ -125,60 +163,75 @@ func (w *reconciler) downloadedContent(file string) (content string) {
 	return content
 }
 
-// noDownloadReason returns why a node without the model's file is not used although others have it,
-// or "" if the download is not the reason.
+// noDownloadReason returns why a node that lacks a file of the model is not used, or the zero reason
+// if the download is not the reason.
 func (w *reconciler) noDownloadReason(in *inputs, n *Node) (r placement.Reason) {
-	if w.holder(in.model.ID, n.ID) != nil || !n.Copies || n.Link == nil {
-		return r
-	}
-	if w.downloadRate(in.model.ID, in.files[0].content, n) > 0 {
-		if in.near {
-			r = placement.Reason{Kind: placement.ReasonNoFile, Detail: "it has no file of " + in.model.Name + ", and copying it there takes longer than it would save"}
-		}
-		return r
-	}
-	if b := w.downloadQuarantine(in.model.ID, n); b != nil {
-		detail := fmt.Sprintf("it has no file of %s, and could not copy it: %s; that is tried again in a while, or now by `distorch models fetch %s`", in.model.Name, b.Why, n.Name)
-		return placement.Reason{Kind: placement.ReasonNoFile, Detail: detail}
-	}
-	held := false
-	for i := range w.nodes {
-		h := w.holder(in.model.ID, w.nodes[i].ID)
-		held = held || h != nil
-		if h != nil && h.Sums == "" && w.nodes[i].Copies {
-			detail := fmt.Sprintf("it has no file of %s, and copies that of %s once it has been read whole there; `distorch models verify` does it now", in.model.Name, w.nodes[i].Name)
-			return placement.Reason{Kind: placement.ReasonNoFile, Detail: detail}
-		}
-	}
-	if !held {
-		return placement.Reason{Kind: placement.ReasonNoFile, Detail: "it has no file of " + in.model.Name + ", and no node is there that has one; start one that does"}
+	for _, f := range in.weightFiles() {
+		r = cmp.Or(r, w.missingFileReason(in, f, n))
 	}
 	return r
 }
 
-// downloadNote describes which nodes of a plan download the model.
-func (w *reconciler) downloadNote(p *Plan) []string {
-	var names []string
-	for _, s := range p.assignments() {
-		if w.holder(p.Model, s.Node) == nil && !slices.Contains(names, s.Name) {
-			names = append(names, s.Name)
+// missingFileReason is noDownloadReason for one file.
+func (w *reconciler) missingFileReason(in *inputs, f file, n *Node) (r placement.Reason) {
+	if w.holder(f.id, n.ID) == nil && !n.Copies && f.id != in.spec.Model {
+		return placement.Reason{Kind: placement.ReasonNoFile, Detail: "it has no file of " + f.name + "; copy it into its model folders"}
+	}
+	if w.holder(f.id, n.ID) != nil || !n.Copies || n.Link == nil {
+		return r
+	}
+	if w.downloadRate(f.id, f.content, n) > 0 {
+		if in.near {
+			r = placement.Reason{Kind: placement.ReasonNoFile, Detail: "it has no file of " + f.name + ", and copying it there takes longer than it would save"}
+		}
+		return r
+	}
+	if b := w.downloadQuarantine(f.id, n); b != nil {
+		detail := fmt.Sprintf("it has no file of %s, and could not copy it: %s; that is tried again in a while, or now by `distorch models fetch %s`", f.name, b.Why, n.Name)
+		return placement.Reason{Kind: placement.ReasonNoFile, Detail: detail}
+	}
+	held := false
+	for i := range w.nodes {
+		h := w.holder(f.id, w.nodes[i].ID)
+		held = held || h != nil
+		if h != nil && h.Sums == "" && w.nodes[i].Copies {
+			detail := fmt.Sprintf("it has no file of %s, and copies that of %s once it has been read whole there; `distorch models verify` does it now", f.name, w.nodes[i].Name)
+			return placement.Reason{Kind: placement.ReasonNoFile, Detail: detail}
 		}
 	}
-	if len(names) == 0 {
-		return nil
+	if !held {
+		return placement.Reason{Kind: placement.ReasonNoFile, Detail: "it has no file of " + f.name + ", and no node is there that has one; start one that does"}
 	}
-	return []string{fmt.Sprintf("%s: no file of %s there; the blocks are copied from nodes that have it, which loading counts", strings.Join(names, ", "), p.ModelName)}
+	return r
 }
 
-// lastFile corrects what is said of the loss of the only node with the model's file:
-// others cannot copy it then.
+// downloadNote describes which nodes of a plan download its files.
+func (w *reconciler) downloadNote(p *Plan) (notes []string) {
+	for _, id := range p.weightFiles() {
+		var names []string
+		for _, s := range p.assignments() {
+			if w.holder(id, s.Node) == nil && !slices.Contains(names, s.Name) {
+				names = append(names, s.Name)
+			}
+		}
+		if len(names) > 0 {
+			notes = append(notes, fmt.Sprintf("%s: no file of %s there; the blocks are copied from nodes that have it, which loading counts", strings.Join(names, ", "), w.fileName(id)))
+		}
+	}
+	return notes
+}
+
+// lastFile corrects the forecast for the loss of the only node with one of the model's files.
+// Other nodes cannot copy the file then.
 func (w *reconciler) lastFile(in *inputs, losses []placement.Loss) {
 	for i := range losses {
 		l := &losses[i]
-		others := slices.ContainsFunc(w.nodes, func(n Node) bool { return n.ID != string(l.Node) && w.holder(in.model.ID, n.ID) != nil })
-		if l.Continues && !others {
-			l.Continues, l.StepSeconds = false, 0
-			l.Why = "no other node has a file of " + in.model.Name + "; `distorch models fetch` copies it to one"
+		for _, f := range in.weightFiles() {
+			others := slices.ContainsFunc(w.nodes, func(n Node) bool { return n.ID != string(l.Node) && w.holder(f.id, n.ID) != nil })
+			if l.Continues && !others {
+				l.Continues, l.StepSeconds = false, 0
+				l.Why = "no other node has a file of " + f.name + "; `distorch models fetch` copies it to one"
+			}
 		}
 	}
 }

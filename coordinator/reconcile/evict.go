@@ -127,6 +127,9 @@ func (w *reconciler) proposeEvicting(spec *Spec, now *Plan) *Proposal {
 	if first := w.partner(spec); spec.Name == spec.Pair && first.isWaiting() && !running {
 		return w.waitingProposal(spec, now, first.Eviction)
 	}
+	if wait := w.otherFormWait(spec); wait != nil && !running {
+		return w.waitingProposal(spec, now, wait)
+	}
 	if now != nil && now.Eviction != nil && now.of(spec) {
 		w.why[spec.Name] = cause{class: event.CauseRequested, text: "a request needs it"}
 	}

@@ -178,7 +178,7 @@ func (w *reconciler) fill(out *Plan, in *inputs, best *placement.Plan, rested bo
 			out.Stages[i].Members[k].Forecast = seat.Forecast
 		}
 	}
-	load = max(load, w.uploadSeconds(out, in.files[0].content))
+	load = max(load, w.uploadSeconds(out, in.weightFiles()))
 	if best.LoadSeconds == 0 {
 		load = 0 // a rate is not known
 	}
@@ -204,7 +204,7 @@ func (w *reconciler) fill(out *Plan, in *inputs, best *placement.Plan, rested bo
 	out.Numerics = numerics(out)
 	w.setContents(out, in)
 	unlike := w.notInvariantNote(in)
-	out.Notes = slices.Concat(w.notes(out), w.kernelNotes(in), unlike)
+	out.Notes = slices.Concat(w.notes(out), w.kernelNotes(in), unlike, in.spec.recordedNotes())
 	if why := w.noGroupReason(out, in); why != "" && len(unlike) == 0 {
 		out.Notes = append(out.Notes, why)
 	}
@@ -219,9 +219,8 @@ func (w *reconciler) fill(out *Plan, in *inputs, best *placement.Plan, rested bo
 
 // setContents records which contents of the model's and the LoRAs' files a plan reads.
 func (w *reconciler) setContents(out *Plan, in *inputs) {
-	out.Content = in.files[0].content
-	if out.Content = w.contentOf(out); out.Content == "" && w.needsDownload(out) {
-		out.Content = w.downloadedContent(out.Model)
+	if out.Recorded = w.recordedWithContents(out, in); len(in.files) > 0 {
+		out.Content = w.plannedContent(out, in.files[0])
 	}
 	for i := range out.LoRAs {
 		out.LoRAs[i].Content = ""
@@ -245,8 +244,8 @@ func (w *reconciler) lends(p *Plan, node string) bool {
 
 // notes say what people might miss in a plan.
 func (w *reconciler) notes(p *Plan) (notes []string) {
-	if note := w.model[p.Model].Note; note != "" {
-		notes = append(notes, note)
+	if m := w.model[p.Model]; p.Recorded == nil && m.Note != "" {
+		notes = append(notes, m.Note)
 	}
 	notes = append(notes, w.cannotTurn(p)...)
 	notes = append(notes, w.downloadNote(p)...)

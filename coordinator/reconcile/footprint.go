@@ -205,7 +205,7 @@ func weigh(p *graph.Program, s *graph.Segment, index int, stored map[string]tens
 			shape tensor.Shape
 			d     tensor.DType
 			to    *tensor.Bytes
-		}{{w.Shape, d, &out.file}, {w.Shape, rests, &out.stored}, {packed, p.Compute, &out.packed}} {
+		}{{w.Shape, d, &out.file}, {w.Shape, rests, &out.stored}, {packed, s.WeightDType(i), &out.packed}} {
 			n, err := x.shape.Bytes(x.d)
 			if err != nil {
 				return weight{}, fmt.Errorf("%s: weight %q: %w", s.Name, name, err)

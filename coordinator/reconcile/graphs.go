@@ -21,5 +21,5 @@ func (w *reconciler) correctGraphs() (out []Effect) {
 // hasOutdatedGraph reports whether a plan was made for another graph than its model has.
 func (w *reconciler) hasOutdatedGraph(p *Plan) bool {
 	m := w.model[p.Model]
-	return m != nil && m.Graph != nil && p.Graph != m.Digest
+	return p.Recorded == nil && m != nil && m.Graph != nil && p.Graph != m.Digest
 }

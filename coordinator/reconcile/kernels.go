@@ -196,7 +196,7 @@ func (w *reconciler) commonProductKernels(in *inputs) kernels.Set {
 		}
 		for k := range n.Devices {
 			switch d := &n.Devices[k]; {
-			case d.class(in.dtype) == "" || in.checkForced(d) != nil:
+			case d.class(in.dtype) == "" || in.checkForced(d) != nil || in.checkRecording(d) != nil:
 			case d.own():
 				gpus = append(gpus, in.kernelsOf(d))
 			default:

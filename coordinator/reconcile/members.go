@@ -96,6 +96,8 @@ func (w *reconciler) lostMember(p *Plan) cause {
 // take turns, cuts layers.
 func (s *Spec) split() placement.Split {
 	switch {
+	case s.Recorded != nil:
+		return placement.SplitLayers
 	case s.Split == string(placement.SplitSums):
 		return placement.SplitTensor
 	case s.Split != "":
@@ -197,8 +199,11 @@ type exchangeMemory struct {
 // exchange notes what ranks and members give each other in a run's blocks, and what each member
 // takes for it; nothing where the model cannot be cut so.
 func (t *costTable) exchange(stored map[string]tensor.DType, as weightFormats) error {
-	t.gathered()
 	t.crew = groupCost{takes: map[string]exchangeMemory{}}
+	if t.program.Model.IsRecorded() {
+		return nil
+	}
+	t.gathered()
 	for _, by := range []placement.Exchange{placement.ExchangeHeads, placement.ExchangeRows} {
 		cut, most := shares.New, groupsOfHeads
 		if by == placement.ExchangeHeads {

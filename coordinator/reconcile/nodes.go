@@ -4,6 +4,7 @@
 package reconcile
 
 import (
+	"cmp"
 	"fmt"
 	"math"
 	"slices"
@@ -267,7 +268,7 @@ func (w *reconciler) convert(n *Node, in *inputs, form int, slack placement.Byte
 	gpus := false
 	for i := range n.Devices {
 		d := &n.Devices[i]
-		if slices.ContainsFunc(in.barred, func(b Barred) bool { return b.Node == n.ID && b.Device == d.Name }) || in.checkForced(d) != nil {
+		if slices.ContainsFunc(in.barred, func(b Barred) bool { return b.Node == n.ID && b.Device == d.Name }) || in.checkForced(d) != nil || in.checkRecording(d) != nil {
 			continue
 		}
 		c := d.bare(in.dtype)
@@ -301,7 +302,7 @@ func (w *reconciler) reject(n *Node, as placement.Node, in *inputs) placement.Re
 	if n.OpSet < opSet {
 		return placement.Reason{Kind: placement.ReasonOps, Detail: fmt.Sprintf("it has operation set %d, the model takes %d; install a newer distorch on it", n.OpSet, opSet)}
 	}
-	if why := in.kernelReason(n); why.Kind != "" {
+	if why := cmp.Or(in.recordingReason(n), in.kernelReason(n)); why.Kind != "" {
 		return why
 	}
 	if b := w.nodeQuarantine(n); b != nil {

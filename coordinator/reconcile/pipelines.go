@@ -50,7 +50,7 @@ func (w *reconciler) firstPipelineSeconds(p *Plan) (seconds float64) {
 	for i, stages := range p.Pipelines() {
 		load := 0.0
 		for _, s := range (&Plan{Stages: stages}).assignments() {
-			if rate := w.readRate(p.Model, w.node[s.Node]); rate > 0 {
+			if rate := w.readRate(p, w.node[s.Node]); rate > 0 {
 				load = max(load, float64(s.Forecast.LoadBytes)/rate)
 			}
 		}

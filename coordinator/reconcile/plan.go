@@ -141,6 +141,8 @@ type Plan struct {
 	Resumes  uint64    // epoch of the plan evicted to RAM that has the same stages; 0: none
 	// Former is the plan that the deployment had before a failure or a drain; nil if none moved it.
 	Former *Plan
+	// Recorded is nil if the plan runs its model's hand-written graph.
+	Recorded *Recorded
 }
 
 // of says whether the plan answers this very spec.

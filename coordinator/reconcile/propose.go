@@ -4,6 +4,7 @@
 package reconcile
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"slices"
@@ -158,7 +159,7 @@ func draft(spec *Spec, barred []Barred) Plan {
 	p := Plan{
 		Deployment: spec.Name, DeploymentID: spec.ID, Generation: spec.Generation,
 		Model: spec.Model, Workload: spec.Workload, DType: spec.DType, Barred: barred, Fit: spec.Fit, Pair: spec.Pair, Objective: spec.Objective.Word(), KV: spec.KV,
-		Precision: spec.planPrecision(),
+		Precision: spec.planPrecision(), Recorded: spec.Recorded,
 	}
 	if spec.manual() {
 		p.Fit = string(placement.FitStrict)
@@ -170,7 +171,7 @@ func draft(spec *Spec, barred []Barred) Plan {
 // inputs are what a deployment is placed by; the draft gets what they say of the model.
 func (w *reconciler) inputs(out *Plan, spec *Spec, barred []Barred) (*inputs, error) {
 	out.Kernels = w.fixedKernels(spec)
-	m := w.model[spec.Model]
+	m := w.modelOf(spec)
 	if m == nil {
 		return nil, fmt.Errorf("%s: no model %s is known; put its file into a folder that --models names on a node", label(spec), spec.Model)
 	}
@@ -186,6 +187,9 @@ func (w *reconciler) inputs(out *Plan, spec *Spec, barred []Barred) (*inputs, er
 	if err != nil {
 		return nil, fmt.Errorf("%s: %w", label(spec), err)
 	}
+	if spec.Recorded != nil {
+		suffix = ClassRecorded
+	}
 	choice, err := w.chooseKernels(out, spec, m, dtype)
 	if err != nil {
 		return nil, fmt.Errorf("%s: %w", label(spec), err)
@@ -194,7 +198,7 @@ func (w *reconciler) inputs(out *Plan, spec *Spec, barred []Barred) (*inputs, er
 	if in.table, err = w.tableOf(spec, m, dtype, w.commonProductKernels(in)); err != nil {
 		return nil, fmt.Errorf("%s: %w", label(spec), err)
 	}
-	in.size, in.files = activation(m.Graph, spec.Workload), w.files(spec)
+	in.size, in.files = cmp.Or(m.Activation, activation(m.Graph, spec.Workload)), w.files(spec)
 	return in, nil
 }
 
@@ -219,7 +223,7 @@ func computeDType(spec *Spec, m *Model) string {
 // tableOf is specialise with a cache. The search for evictions places one deployment several
 // times, and its table takes longer than a placement.
 func (w *reconciler) tableOf(spec *Spec, m *Model, dtype string, set kernels.Set) (t *costTable, err error) {
-	key := fmt.Sprintf("%#v", []any{spec.Model, spec.LoRAs, spec.Workload, spec.Storage, spec.Compute, dtype, set})
+	key := fmt.Sprintf("%#v", []any{spec.Model, m.Digest, spec.LoRAs, spec.Workload, spec.Storage, spec.Compute, dtype, set})
 	if w.tables[key] == nil {
 		w.tables[key], err = specialise(spec, m, dtype, set)
 	}
@@ -231,7 +235,7 @@ func specialise(spec *Spec, m *Model, dtype string, set kernels.Set) (*costTable
 	if err != nil {
 		return nil, fmt.Errorf("compute dtype %q: use f32, bf16 or f16", dtype)
 	}
-	if err := families.CheckF16(m.Graph.Arch); err != nil && compute == tensor.F16 {
+	if err := families.CheckF16(m.Graph.Arch); err != nil && compute == tensor.F16 && spec.Recorded == nil {
 		return nil, err
 	}
 	dims, err := m.Graph.Request(spec.Workload.Dims)
@@ -246,6 +250,9 @@ func specialise(spec *Spec, m *Model, dtype string, set kernels.Set) (*costTable
 	t, err := newCostTable(m.Name, p, m.Stored, as, spec.Workload.inFlight())
 	if err != nil {
 		return nil, fmt.Errorf("model %s: %w", m.Name, err)
+	}
+	if spec.Recorded != nil {
+		t.groupBlocks()
 	}
 	if t.work = arithmetic.WorkOf(p, m.file()); spec.Storage != "" {
 		t.work = t.work.StoredInFP8()
@@ -314,7 +321,7 @@ func (w *reconciler) onlyOwn(in *inputs) bool {
 			gone := slices.ContainsFunc(in.barred, func(b Barred) bool { return b.Node == n.ID && b.Device == n.Devices[k].Name })
 			computes = computes || n.Devices[k].own() && rated && !gone
 		}
-		if !computes && in.kernelReason(n).Kind == "" {
+		if !computes && in.kernelReason(n).Kind == "" && in.recordingReason(n).Kind == "" {
 			return false
 		}
 	}

@@ -59,7 +59,7 @@ func (w *reconciler) remainingLoad(in *inputs, s *Stage) (seconds float64) {
 // loadSeconds returns how long all nodes of a plan take to load it together.
 func (w *reconciler) loadSeconds(p *Plan) (seconds float64) {
 	for _, s := range p.assignments() {
-		if rate := w.readRate(p.Model, w.node[s.Node]); rate > 0 {
+		if rate := w.readRate(p, w.node[s.Node]); rate > 0 {
 			seconds += float64(s.Forecast.LoadBytes) / rate
 		}
 	}
@@ -70,7 +70,7 @@ func (w *reconciler) loadSeconds(p *Plan) (seconds float64) {
 func (w *reconciler) queue(p *Plan) {
 	for _, s := range p.assignments() {
 		if s.Forecast.LoadBytes > 0 {
-			w.loads[s.Node] += each + float64(s.Forecast.LoadBytes)/max(w.readRate(p.Model, w.node[s.Node]), 1)
+			w.loads[s.Node] += each + float64(s.Forecast.LoadBytes)/max(w.readRate(p, w.node[s.Node]), 1)
 		}
 	}
 }

@@ -21,7 +21,7 @@ type obstacle struct {
 // obstacle. It does not check the memory that other deployments use: see fitsBeside.
 func (w *reconciler) restorePlan(spec *Spec, former, now *Plan) (*Plan, obstacle) {
 	p := *former
-	p.Barred = w.excludedNodes(spec, now)
+	p.Barred, p.Recorded = w.excludedNodes(spec, now), spec.Recorded // a stored former plan has no block table
 	if text := w.rebind(spec, &p); text != "" {
 		return nil, obstacle{text: text}
 	}
@@ -201,7 +201,7 @@ func (w *reconciler) forecastLoad(p *Plan, in *inputs) {
 			if k > 0 {
 				seat = s.memberAssignment(k)
 			}
-			seat.Forecast.LoadBytes = uint64(seat.Forecast.Load * w.readRate(p.Model, w.node[seat.Node]))
+			seat.Forecast.LoadBytes = uint64(seat.Forecast.Load * w.readRate(p, w.node[seat.Node]))
 			p.Forecast.Load = max(p.Forecast.Load, w.remainingLoad(in, &seat))
 			if k > 0 {
 				s.Members[k].Forecast = seat.Forecast

@@ -96,6 +96,8 @@ type Device struct {
 	Overlaps                   bool    // it expands weights beside computing
 
 	Trials map[string]kernels.Trials // of fused kernels, by compute dtype
+
+	RecordingVersion uint32 // newest version of recorded graphs that it computes; 0: none
 }
 
 // Unlike is a model whose rows a device computes otherwise when it has a part of them.
@@ -185,6 +187,12 @@ type Model struct {
 	LoRA         *lora.File        // of a LoRA file; nil otherwise
 
 	PrefersInt8Attention bool // the file asks for 8-bit attention in most blocks
+
+	FileBytes uint64
+
+	// Of a model that is made of a block table. Both are 0 for a hand-written graph.
+	RecordingVersion uint32  // that its devices need
+	Activation       float64 // elements of its typical activation, by which rates are chosen
 }
 
 // Holder says that a node has a model's file.
@@ -248,6 +256,8 @@ type Spec struct {
 	Pair string
 	// Cache is how clients use it; nil: it is not a cache entry, and is never evicted.
 	Cache *CacheUse
+	// Recorded is nil if the deployment runs its model's hand-written graph.
+	Recorded *Recorded
 }
 
 // manual says whether a person wrote where blocks rest.
@@ -267,6 +277,7 @@ type Observed struct {
 	File         string // the model's, that changed, as Holder had it
 	Ungiven      string // id of the model or LoRA whose files no other node gave it
 	Unlike       bool   // its rows have other bits when others share them, as Device.Unlike says
+	Refused      bool   // its recorded graph is at fault, and Failed is false
 	Lifted       bool   // the failure's quarantine has ended, so the next plan may try the same again
 }
 

@@ -83,7 +83,7 @@ func (w *reconciler) orderEffects(e Effect) int {
 
 // reconcileDeployment gives a deployment a new plan if it needs one.
 func (w *reconciler) reconcileDeployment(spec *Spec) bool {
-	if m := w.model[spec.Model]; m != nil && m.Corrected != nil {
+	if m := w.model[spec.Model]; m != nil && m.Corrected != nil && spec.Recorded == nil {
 		return false // agents would read the graph that its record still has
 	}
 	now := w.plan(spec.Name)

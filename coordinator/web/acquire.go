@@ -87,8 +87,12 @@ func (s *Server) acquire(w http.ResponseWriter, r *http.Request, c Client) error
 	for _, request := range b.Also {
 		delete(request, inFlightWord)
 	}
+	recordings, err := s.readRecordings(c, b.Name, b.Spec.Recorded)
+	if err != nil {
+		return err
+	}
 	name, err := control.Acquire(r.Context(), coordinator.AcquireRequest{
-		Spec: spec, Also: b.Also, Version: b.Version, File: b.File, Lock: &s.acquiring,
+		Spec: spec, Also: b.Also, Version: b.Version, File: b.File, Lock: &s.acquiring, Recordings: recordings,
 		Enter: func(deployments []string, change bool) error {
 			run := endpoint.OpenRun{Client: c.Name, Deployment: deployments[0], Name: b.Run}
 			if err := s.turns.enter(run, runs.OpenRuns(deployments), change, time.Now()); err != nil || b.Run == "" {
@@ -98,7 +102,7 @@ func (s *Server) acquire(w http.ResponseWriter, r *http.Request, c Client) error
 		},
 	})
 	if err != nil {
-		return err
+		return withFeasibility(err)
 	}
 	v, err := s.status(r, name, true)
 	if err != nil {

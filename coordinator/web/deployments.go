@@ -40,6 +40,7 @@ type specBody struct {
 	Excludes    []string         `json:"excludes,omitempty"`
 	LoRAs       []specLoRA       `json:"loras,omitempty"`
 	With        string           `json:"with,omitempty"` // of a pair: the second model
+	Recorded    *recordedBody    `json:"recorded,omitempty"`
 }
 
 // specLoRA is a LoRA file of the cluster, by id or name.
@@ -53,7 +54,7 @@ type specLoRA struct {
 const inFlightWord = "in_flight"
 
 func (b specBody) proto(name string) (*pb.DeploymentSpec, error) {
-	if _, only := b.Workload[inFlightWord]; len(b.Workload) == 0 || only && len(b.Workload) == 1 {
+	if _, only := b.Workload[inFlightWord]; b.Recorded == nil && (len(b.Workload) == 0 || only && len(b.Workload) == 1) {
 		return nil, fail(CodeBadRequest, `the spec has no image size: add "workload", such as {"width":1024,"height":1024}`)
 	}
 	w := &pb.Workload{Dims: map[string]int64{}}
@@ -72,6 +73,9 @@ func (b specBody) proto(name string) (*pb.DeploymentSpec, error) {
 		Fit: b.Fit, Storage: b.Storage, Compute: b.Compute, Rebalance: b.Rebalance, Split: b.Split, Numerics: b.Numerics, Kv: b.KV, Objective: b.Objective, ReserveBytes: b.Reserve, Excludes: b.Excludes,
 		With: b.With, Precision: b.Precision, Kernels: b.Kernels,
 	}
+	if b.Recorded != nil {
+		spec.Recorded = &pb.RecordedModel{Part: b.Recorded.Part}
+	}
 	for _, l := range b.LoRAs {
 		spec.Loras = append(spec.Loras, &pb.LoRA{Id: l.ID, Name: l.Name, Mode: l.Mode, Strength: float32(l.Strength)})
 	}
@@ -83,6 +87,9 @@ func newSpecBody(s *pb.DeploymentSpec) specBody {
 		Model: cmp.Or(s.GetModelName(), s.GetModel()), Workload: maps.Clone(s.GetWorkload().GetDims()), DType: s.GetDtype(), VirtualVRAM: s.GetVirtualVramBytes(),
 		Allocation: s.GetAllocation(), Compat: s.GetCompat(), Fit: s.GetFit(), Storage: s.GetStorage(), Compute: s.GetCompute(), Rebalance: s.GetRebalance(), Split: s.GetSplit(), Numerics: s.GetNumerics(), KV: s.GetKv(), Objective: s.GetObjective(), Reserve: s.GetReserveBytes(), Excludes: s.GetExcludes(),
 		With: s.GetWith(), Precision: s.GetPrecision(), Kernels: s.GetKernels(),
+	}
+	if r := s.GetRecorded(); r != nil {
+		b.Recorded = &recordedBody{Part: r.Part}
 	}
 	if b.Workload == nil {
 		b.Workload = map[string]int64{}
@@ -167,6 +174,7 @@ type deploymentView struct {
 	Former      *view.Former      `json:"former,omitempty"`
 
 	ComfyUIAlone *report.ComfyUIAlone `json:"comfyui_alone,omitempty"`
+	Recorded     *view.Recorded       `json:"recorded,omitempty"`
 }
 
 func newDeploymentView(d *pb.DeploymentStatus) deploymentView {
@@ -176,7 +184,7 @@ func newDeploymentView(d *pb.DeploymentStatus) deploymentView {
 		Spec: newSpecBody(d.Spec), Plan: []stageView{}, Forecast: newForecastView(p.GetForecast()), Numerics: p.GetNumerics(), LoRAs: []loraView{},
 		Location: d.GetCache().GetLocation(), Second: d.Spec.GetSecond(), First: d.Spec.GetFirst(), Quarantines: view.Quarantines(d), Former: view.FormerPlan(d), Notes: p.GetNotes(),
 	}
-	v.ComfyUIAlone = view.ComfyUIAlone(p)
+	v.ComfyUIAlone, v.Recorded = view.ComfyUIAlone(p), view.NewRecorded(d.Spec.GetRecorded())
 	v.ModelID, v.Content, v.Replaced = d.Spec.GetModel(), p.GetContent(), len(d.GetReplacements()) > 0
 	if next := d.GetReplacements()[v.ModelID]; v.Client != "" && next != "" && next != v.ModelID {
 		v.Spec.Model = v.ModelID // the name means the new file, and older node packs compare names
@@ -294,12 +302,12 @@ type planView struct {
 }
 
 // plan is that of a new deployment, or of one whose place it would take.
-func (s *Server) plan(w http.ResponseWriter, r *http.Request, _ Client) error {
+func (s *Server) plan(w http.ResponseWriter, r *http.Request, c Client) error {
 	var b specBody
 	if err := s.readJSON(w, r, "a deployment's spec", &b); err != nil {
 		return err
 	}
-	spec, err := b.proto(r.URL.Query().Get("deployment"))
+	spec, err := s.readSpec(r.Context(), c, b, r.URL.Query().Get("deployment"))
 	if err != nil {
 		return err
 	}
@@ -321,13 +329,13 @@ func (s *Server) plan(w http.ResponseWriter, r *http.Request, _ Client) error {
 
 // deploy writes what the client wants. A spec that fits nowhere is refused and
 // nothing is written; the same again changes nothing.
-func (s *Server) deploy(w http.ResponseWriter, r *http.Request, _ Client) error {
+func (s *Server) deploy(w http.ResponseWriter, r *http.Request, c Client) error {
 	var b specBody
 	if err := s.readJSON(w, r, "a deployment's spec", &b); err != nil {
 		return err
 	}
 	name := r.PathValue("name")
-	spec, err := b.proto(name)
+	spec, err := s.readSpec(r.Context(), c, b, name)
 	if err != nil {
 		return err
 	}

@@ -230,6 +230,7 @@ paths:
         "403": {$ref: "#/components/responses/Forbidden"}
         "404": {$ref: "#/components/responses/NotFound"}
         "408": {$ref: "#/components/responses/Timeout"}
+        "409": {$ref: "#/components/responses/Conflict"}
         "413": {$ref: "#/components/responses/TooLarge"}
   /v1/deployments:
     get:
@@ -560,6 +561,7 @@ components:
     Deadline: {description: The forward did not finish within its deadline., content: {application/json: {schema: {$ref: "#/components/schemas/Error"}}}}
   schemas:
     Digest: {type: string, pattern: "^[0-9a-f]{64}$"}
+    Part: {enum: [diffusion, text_encoder, vae, clip_vision, controlnet, model_patch, upscale_model]}
     Scope: {enum: [run, deploy, lend, record]}
     Error:
       type: object
@@ -688,10 +690,18 @@ components:
             properties: {name: {type: string}, shape: {type: array, items: {type: integer}}, dtype: {type: string}}
     Spec:
       type: object
-      required: [model, workload]
+      description: A spec has either a model and a workload, or recorded graphs.
       additionalProperties: false
       properties:
         model: {type: string, description: id or name}
+        recorded:
+          type: object
+          description: "Asks for a deployment that admits recorded graphs, which name its files. It needs the scope record. Of the workload, only in_flight is used."
+          required: [part]
+          additionalProperties: false
+          properties:
+            part: {$ref: "#/components/schemas/Part"}
+            graphs: {type: array, maxItems: 8, description: the blobs of 1 to 8 graphs; absent in answers, items: {$ref: "#/components/schemas/Digest"}}
         workload:
           type: object
           description: "The largest request: the model's dimensions (width, height, text_tokens, batch, ref0_width, attention_mask, ...) and in_flight."
@@ -848,6 +858,21 @@ components:
         generation: {type: integer}
         spec: {$ref: "#/components/schemas/Spec"}
         model_id: {type: string}
+        recorded:
+          type: object
+          description: absent if the deployment runs a hand-written graph
+          required: [part, files]
+          additionalProperties: false
+          properties:
+            part: {$ref: "#/components/schemas/Part"}
+            files:
+              type: array
+              items:
+                type: object
+                required: [id, name]
+                additionalProperties: false
+                properties: {id: {type: string}, name: {type: string}, uploaded: {type: boolean, description: the id is the SHA-256 of a client's blob}}
+            blocks: {type: array, description: the names of the blocks in order; absent in the list of deployments, items: {type: string}}
         content: {type: string, description: "hash of the model's file; empty if it was not known when it was placed"}
         replaced: {type: boolean, description: one of its files was replaced after it was deployed}
         plan:

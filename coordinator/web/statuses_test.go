@@ -116,6 +116,7 @@ func TestEveryDocumentedAnswer(t *testing.T) {
 		{"POST", "/v1/plan", []byte(`{"model":"tiny","colour":"x"}`), 400},
 		{"POST", "/v1/plan", []byte(`{"model":""}`), 400},
 		{"POST", "/v1/plan", []byte(`{"model":"nothing","workload":{"width":64,"height":64}}`), 404},
+		{"POST", "/v1/plan", []byte(`{"recorded":{"part":"vae","graphs":["` + strings.Repeat("0", 64) + `"]}}`), 409},
 		{"POST", "/v1/plan", large, 413},
 		{"GET", "/v1/deployments/d", nil, 404},
 		{"PUT", "/v1/deployments/d", []byte(spec), 200},

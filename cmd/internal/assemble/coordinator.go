@@ -472,6 +472,6 @@ func gossipSeeds(ctx context.Context, st *store.Store) ([]gossip.Seed, error) {
 func (c Coordinator) record(n *node.Node, own identity.Cluster) *pb.CoordinatorRecord {
 	return &pb.CoordinatorRecord{
 		Id: n.ID(), Name: cmp.Or(c.Config.Agent.Name, machine.HostName(), n.Address()), Addresses: own.Coordinators, Etcd: own.Etcd,
-		Version: c.Version, Pipelines: true, Islands: true, ModelCache: true,
+		Version: c.Version, Pipelines: true, Islands: true, ModelCache: true, Recorded: true,
 	}
 }

@@ -40,7 +40,7 @@ func NodeFromProto(id string, e store.Entry[*pb.NodeRecord], l *pb.LinkRecord) r
 			Kind: d.GetKind(), Unified: d.GetUnified(), Apart: d.GetApart(), Simulated: d.GetSimulated(), Model: d.GetModel(), Overlaps: d.GetOverlaps(),
 			HostToDevice: d.GetHostToDeviceBytesPerSecond(), DeviceToHost: d.GetDeviceToHostBytesPerSecond(), PageableToDevice: d.GetPageableToDeviceBytesPerSecond(),
 		}
-		device.Members, device.Trials = d.GetMemberClasses(), trialsFromProto(d.GetKernels())
+		device.Members, device.Trials, device.RecordingVersion = d.GetMemberClasses(), trialsFromProto(d.GetKernels()), d.GetRecordingVersion()
 		for _, u := range d.GetUnlikeRows() {
 			device.Unlike = append(device.Unlike, reconcile.Unlike{Model: u.GetModel(), Class: u.GetNumericsClass(), Reason: records.Truncate(u.GetReason(), records.MaxMessage), Exchange: u.GetExchange(), Untried: u.GetUntried()})
 		}

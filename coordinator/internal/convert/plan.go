@@ -27,7 +27,7 @@ func PlanToProto(p *reconcile.Plan) *pb.Plan {
 		Loras: lorasToProto(p.LoRAs),
 		Fit:   p.Fit, Notes: p.Notes, Content: p.Content, Graph: p.Graph, Pair: p.Pair, ByTurns: p.ByTurns, Cause: records.Truncate(p.Cause, records.MaxMessage),
 		Objective: p.Objective, Kv: p.KV, Shared: p.Shared, Precision: string(p.Precision), Kernels: p.Kernels,
-		Eviction: evictionToProto(p.Eviction), Resumes: p.Resumes,
+		Eviction: evictionToProto(p.Eviction), Resumes: p.Resumes, Recorded: recordedToProto(p),
 	}
 	if len(p.Stages) > 0 {
 		f, c := p.Forecast, p.Certificate
@@ -44,7 +44,9 @@ func PlanToProto(p *reconcile.Plan) *pb.Plan {
 		out.Certificate = &pb.Certificate{Optimal: c.Optimal, LowerBoundSeconds: c.LowerBound, Gap: c.Gap}
 	}
 	if p.Former != nil {
-		out.Former = PlanToProto(p.Former)
+		if out.Former = PlanToProto(p.Former); out.Former.Recorded != nil {
+			out.Former.Recorded.Blocks = nil // the spec has the table
+		}
 	}
 	for i := range p.Stages {
 		out.Stages = append(out.Stages, stageToProto(&p.Stages[i]))
@@ -144,7 +146,7 @@ func PlanFromProto(name string, p *pb.Plan) reconcile.Plan {
 		LoRAs: LoRAsFromProto(p.GetLoras()),
 		Fit:   p.GetFit(), Notes: p.GetNotes(), Content: p.GetContent(), Graph: p.GetGraph(),
 		Pair: p.GetPair(), ByTurns: p.GetByTurns(), Cause: p.GetCause(), Objective: p.GetObjective(), KV: p.GetKv(), Shared: p.GetShared(),
-		Eviction: evictionFromProto(name, p.GetEviction()), Resumes: p.GetResumes(),
+		Eviction: evictionFromProto(name, p.GetEviction()), Resumes: p.GetResumes(), Recorded: recordedFromProto(p.GetRecorded()),
 		Precision: kernels.Precision(p.GetPrecision()), Kernels: p.GetKernels(),
 	}
 	if s := p.GetSpeedup(); s != nil {
@@ -305,7 +307,10 @@ func SpecFromProto(name string, p *pb.DeploymentSpec) reconcile.Spec {
 		Allocation: p.GetAllocation(), Compat: p.GetCompat(), VirtualVRAM: p.GetVirtualVramBytes(), Fit: p.GetFit(),
 		Reserve: p.GetReserveBytes(), Storage: p.GetStorage(), Compute: p.GetCompute(),
 		Pair: p.GetSecond(), Split: p.GetSplit(), Numerics: p.GetNumerics(), KV: p.GetKv(), Rebalance: p.GetRebalance(),
-		Precision: kernels.Precision(p.GetPrecision()), Kernels: p.GetKernels(),
+		Precision: kernels.Precision(p.GetPrecision()), Kernels: p.GetKernels(), Recorded: recordedFromProto(p.GetRecorded()),
+	}
+	if s.Recorded != nil {
+		removeUnsupported(&s)
 	}
 	if p.GetFirst() != "" {
 		s.Pair = name

@@ -142,7 +142,7 @@ func phaseOf(st *store.State, entry string) holds.Phase {
 		if d.Plan.GetEviction().GetWaiting() {
 			return holds.Waiting
 		}
-		if ready, _, _ := readiness.Check(st, d); !ready && d.Plan.GetInfeasible() == "" {
+		if ready, _, _ := readiness.Check(st, d); !ready && d.Plan.GetInfeasible() == "" && readiness.Refusal(st, d.Plan) == "" {
 			phase = holds.Loading
 		}
 	}

@@ -155,6 +155,11 @@ func (c *Index) CheckPlan(p *pb.Plan) (text string, unsure bool) {
 			files = append(files, file{l.GetId(), l.GetName()})
 		}
 	}
+	for _, id := range convert.HeldFiles(p.GetRecorded()) {
+		if id != p.GetModel() {
+			files = append(files, file{id, st.Models[id].Value.GetName()})
+		}
+	}
 	var nodes []string
 	for _, s := range store.Seats(p) {
 		if !slices.Contains(nodes, s.GetNode()) {

@@ -12,6 +12,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"github.com/distorch/distorch/coordinator/internal/convert"
 	"github.com/distorch/distorch/coordinator/internal/fileversion"
 	"github.com/distorch/distorch/coordinator/internal/records"
 	"github.com/distorch/distorch/model/naming"
@@ -121,6 +122,11 @@ func (o Originals) AddReplacements(st *store.State, d *pb.DeploymentStatus) {
 			add(l.GetId(), l.GetName(), o.Successor(l.GetId(), l.GetName()))
 		}
 	}
+	for _, id := range convert.HeldFiles(d.Spec.GetRecorded()) {
+		if name := st.Models[id].Value.GetName(); id != d.Spec.GetModel() {
+			add(id, name, o.Successor(id, name))
+		}
+	}
 	if o.HasStaleWeights(d) {
 		add(d.Spec.GetModel(), d.Spec.GetModelName(), d.Spec.GetModel())
 	}
@@ -183,7 +189,7 @@ func IsOverwritten(st *store.State, c *Index, id string) bool {
 		return false
 	}
 	for _, e := range st.Specs {
-		if e.Value.GetModel() == id || slices.ContainsFunc(e.Value.GetLoras(), func(l *pb.LoRA) bool { return l.GetId() == id }) {
+		if e.Value.GetModel() == id || slices.Contains(convert.HeldFiles(e.Value.GetRecorded()), id) || slices.ContainsFunc(e.Value.GetLoras(), func(l *pb.LoRA) bool { return l.GetId() == id }) {
 			return false
 		}
 	}

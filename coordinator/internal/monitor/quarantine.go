@@ -28,7 +28,8 @@ import (
 func (m *Monitor) QuarantineFailures(ctx context.Context, st *store.State, p *pb.Plan) (wrote bool, err error) {
 	for _, s := range store.Seats(p) {
 		o := records.Observation(st, p, s)
-		if o.GetState() != pb.Observed_FAILED || o.GetUnlike() { // the node's record rules out a repetition of the latter
+		// The node's record rules out a repetition of Unlike, and Refused is the fault of a client's graph.
+		if o.GetState() != pb.Observed_FAILED || o.GetUnlike() || o.GetRefused() {
 			continue
 		}
 		key, kind := quarantine.FailureKey(s.GetNode(), p.GetDeploymentId(), o.GetDonor(), o.GetFile())

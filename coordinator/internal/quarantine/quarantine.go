@@ -126,7 +126,8 @@ func ofDeployment(st *store.State, spec *pb.DeploymentSpec, now time.Time) (out 
 	for _, e := range st.Blames {
 		r := e.Value
 		kind, subject := kindOf(st, r), r.GetPeer()
-		ownFile := subject == spec.GetModel() || slices.ContainsFunc(spec.GetLoras(), func(l *pb.LoRA) bool { return l.GetId() == subject })
+		ownFile := subject == spec.GetModel() || slices.Contains(convert.HeldFiles(spec.GetRecorded()), subject) ||
+			slices.ContainsFunc(spec.GetLoras(), func(l *pb.LoRA) bool { return l.GetId() == subject })
 		if kind != health.Unreachable && kind != health.Link && subject != spec.GetId() && !ownFile || !InForce(st, health.Key{Node: r.GetNode(), Subject: subject}) {
 			continue
 		}

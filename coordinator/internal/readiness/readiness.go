@@ -100,6 +100,8 @@ func Check(st *store.State, d *pb.DeploymentStatus) (ready bool, message string,
 		return false, fmt.Sprintf("the leader has not placed generation %d yet", d.Spec.GetGeneration()), nil
 	case len(p.GetStages()) == 0:
 		return false, p.GetInfeasible(), nil
+	case Refusal(st, p) != "":
+		return false, Refusal(st, p), nil
 	}
 	var missing []string
 	pipelines := 0
@@ -127,6 +129,16 @@ func Check(st *store.State, d *pb.DeploymentStatus) (ready bool, message string,
 		return true, fmt.Sprintf("ready by %d of %d pipelines; %s", pipelines-len(loading), pipelines, why), loading
 	}
 	return false, why, nil
+}
+
+// Refusal returns why a node refused the recorded graph of a plan, or "". Waiting does not fix that.
+func Refusal(st *store.State, p *pb.Plan) string {
+	for _, s := range store.Seats(p) {
+		if o := records.Observation(st, p, s); o.GetState() == pb.Observed_FAILED && o.GetRefused() {
+			return "node " + s.GetNodeName() + " refused its graph: " + records.Truncate(o.GetMessage(), records.MaxMessage)
+		}
+	}
+	return ""
 }
 
 // Outage describes a quarantined node or link that a plan still uses because nothing else fits. It

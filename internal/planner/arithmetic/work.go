@@ -50,6 +50,7 @@ func WorkOf(p *graph.Program, file linear.File) Work {
 	}
 	for _, l := range launches {
 		s := l.Segment
+		w.addRecorded(s, file)
 		for i := range s.Steps {
 			st := &s.Steps[i]
 			if st.Op != graph.OpLinear || st.View {
@@ -74,6 +75,27 @@ func WorkOf(p *graph.Program, file linear.File) Work {
 		w.temporaries = append(w.temporaries, float64(linear.Temporaries(marked))/float64(max(block.Cost.LinearFLOPs, 1)))
 	}
 	return w
+}
+
+// addRecorded adds the weights of a recorded segment. The FLOPs that no quantised linear layer accounts
+// for count as unquantised.
+func (w *Work) addRecorded(s *graph.Segment, file linear.File) {
+	r := s.Recorded()
+	if r == nil {
+		return
+	}
+	rest := float64(s.Cost.LinearFLOPs)
+	for i, weight := range s.Weights {
+		stored, role := file.Weight(weight.Name), kernels.Role("")
+		if r.Weights[i].Linear {
+			role = stored.Role(weight.Shape[1])
+		}
+		elements, _ := weight.Shape.Elements() // the table has bounded it
+		flops := 2 * float64(r.Weights[i].Rows) * float64(elements)
+		f := w.format(strings.ToLower(stored.DType.String()), role)
+		f.weights, f.flops, rest = f.weights+float64(elements), f.flops+flops, rest-flops
+	}
+	w.format(string(w.DType), "").flops += max(rest, 0)
 }
 
 // format returns the entry for a dtype and a role, and adds it if it is missing.

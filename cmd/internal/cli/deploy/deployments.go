@@ -11,7 +11,6 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
-	"github.com/distorch/distorch/cmd/internal/cli/deployspec"
 	"github.com/distorch/distorch/cmd/internal/output"
 	"github.com/distorch/distorch/coordinator/view"
 	"github.com/distorch/distorch/internal/nodename"
@@ -31,6 +30,9 @@ type deploymentRow struct {
 	Forecast  float64          `json:"forecast_seconds"` // per step
 	Message   string           `json:"message,omitempty"`
 	Location  string           `json:"location,omitempty"` // of a cache entry: gpu, ram, unloaded
+	Recorded  *view.Recorded   `json:"recorded,omitempty"`
+
+	workloadText string
 }
 
 func newDeploymentRow(d *pb.DeploymentStatus, names map[string]string) deploymentRow {
@@ -38,6 +40,7 @@ func newDeploymentRow(d *pb.DeploymentStatus, names map[string]string) deploymen
 	r := deploymentRow{
 		Name: v.Name, Model: v.Spec.ModelName, Workload: v.Spec.Workload, Objective: v.Spec.Objective, State: v.state(), PlacedOn: view.Nodes(d.GetPlan()),
 	}
+	r.Recorded, r.workloadText = v.Spec.Recorded, v.Spec.workloadText()
 	r.Nodes, r.Location = nodename.Names(r.PlacedOn), v.Location
 	if v.Plan != nil {
 		r.Epoch, r.Forecast = v.Plan.Epoch, v.Plan.Forecast.Step
@@ -90,7 +93,7 @@ func listDeployments(cmd *cobra.Command, o *cmdutil.Client) (cmdutil.Result, err
 		if r.Epoch > 0 {
 			forecast, epoch = output.Seconds(r.Forecast), fmt.Sprint(r.Epoch)
 		}
-		rows = append(rows, []string{r.Name, r.Model, deployspec.FormatWorkload(r.Workload), r.Objective, shownState(r.State), epoch, strings.Join(r.Nodes, ", "), forecast, r.Message})
+		rows = append(rows, []string{r.Name, r.Model, r.workloadText, r.Objective, shownState(r.State), epoch, strings.Join(r.Nodes, ", "), forecast, r.Message})
 	}
 	return cmdutil.Result{Value: short, Empty: noDeployments, Table: func(w io.Writer) error {
 		header, rows := output.Narrow(w, []string{"NAME", "MODEL", "WORKLOAD", "OBJECTIVE", "STATE", "EPOCH", "NODES", "FORECAST", "MESSAGE"}, rows, "EPOCH", "OBJECTIVE")

@@ -52,6 +52,16 @@ type specView struct {
 	Second string `json:"second,omitempty"` // of a pair: the other model's deployment
 	First  string `json:"first,omitempty"`  // of the other one: this deployment's
 	Owner  string `json:"owner,omitempty"`  // of `distorch apply --owner`, which removes it again
+
+	Recorded *view.Recorded `json:"recorded,omitempty"`
+}
+
+// workloadText returns the size for which the deployment has reserved memory, or its recorded part.
+func (v specView) workloadText() string {
+	if v.Recorded != nil {
+		return v.Recorded.Label()
+	}
+	return deployspec.FormatWorkload(v.Workload)
 }
 
 type observedView struct {
@@ -112,6 +122,10 @@ func newSpecView(s *pb.DeploymentSpec) specView {
 		LoRAs: planview.NewLoRAs(s.GetLoras()), Allocation: s.GetAllocation(), Compat: s.GetCompat(), VirtualVRAM: s.GetVirtualVramBytes(),
 		Fit: s.GetFit(), Reserve: s.GetReserveBytes(), Storage: s.GetStorage(), Compute: s.GetCompute(), Rebalance: s.GetRebalance(), Split: s.GetSplit(), Numerics: s.GetNumerics(), KV: s.GetKv(),
 		Precision: s.GetPrecision(), Kernels: s.GetKernels(), Second: s.GetSecond(), First: s.GetFirst(), Owner: s.GetOwner(),
+		Recorded: view.NewRecorded(s.GetRecorded()),
+	}
+	if v.Workload == nil && v.Recorded != nil {
+		v.Workload = map[string]int64{}
 	}
 	for _, p := range s.GetPins() {
 		v.Pins = append(v.Pins, fmt.Sprintf("%s=%d-%d", p.Node, p.FirstBlock, p.FirstBlock+max(p.Blocks, 1)-1))
@@ -129,6 +143,9 @@ func newDeploymentView(d *pb.DeploymentStatus, names map[string]string) deployme
 	v.Location, v.cacheState = d.GetCache().GetLocation(), view.CacheState(d)
 	if d.Plan.GetEviction() != nil {
 		v.Plan = nil
+	}
+	if v.Plan != nil && v.Plan.Recorded != nil && d.Plan.GetGeneration() == d.GetSpec().GetGeneration() {
+		v.Plan.Recorded = v.Spec.Recorded // only the spec names the blocks
 	}
 	for _, o := range d.Observed {
 		name := stageName(d.Plan, o.Node)
@@ -238,7 +255,7 @@ func deploymentStatus(cmd *cobra.Command, o *cmdutil.Client, name string) (cmdut
 }
 
 func (v deploymentView) row() []string {
-	row := []string{v.Name, v.Spec.ModelName, shownState(v.state()), deployspec.FormatWorkload(v.Spec.Workload), v.Spec.DType, "", "", "", ""}
+	row := []string{v.Name, v.Spec.ModelName, shownState(v.state()), v.Spec.workloadText(), v.Spec.DType, "", "", "", ""}
 	if v.Plan != nil {
 		var stages []string
 		for _, s := range v.Plan.Stages {

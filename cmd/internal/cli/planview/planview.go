@@ -48,6 +48,7 @@ type Plan struct {
 	Graph       string           `json:"graph,omitempty"`   // digest of the model's graph; empty: a coordinator of an older build placed it
 
 	ComfyUIAlone *report.ComfyUIAlone `json:"comfyui_alone,omitempty"`
+	Recorded     *view.Recorded       `json:"recorded,omitempty"`
 }
 
 type reasonView struct {
@@ -74,7 +75,10 @@ func New(p *pb.Plan, names map[string]string) *Plan {
 		Certificate: certificateView{c.GetOptimal(), c.GetLowerBoundSeconds(), c.GetGap()},
 		Numerics:    p.Numerics, Infeasible: p.Infeasible, Unused: []reasonView{}, IfLost: []reasonView{},
 		LoRAs: NewLoRAs(p.Loras), Fit: p.Fit, Notes: p.Notes, Content: p.Content, Graph: p.Graph, Pair: p.Pair, Shared: p.Shared,
-		Precision: p.Precision, ComfyUIAlone: view.ComfyUIAlone(p),
+		Precision: p.Precision, ComfyUIAlone: view.ComfyUIAlone(p), Recorded: view.NewRecorded(p.Recorded),
+	}
+	if v.Workload == nil && v.Recorded != nil {
+		v.Workload = map[string]int64{}
 	}
 	node := func(known, id string) nodename.On {
 		return nodename.Of(cmp.Or(names[known], known), cmp.Or(id, known)) // older coordinators have one of both
@@ -95,7 +99,11 @@ func (v *Plan) Write(w io.Writer) error {
 	if v.Precision != "" {
 		precision = ", precision " + v.Precision
 	}
-	p.Line("%s in %s at %s%s", v.ModelName, v.DType, deployspec.FormatWorkload(v.Workload), precision)
+	if r := v.Recorded; r != nil {
+		p.Line("%s of %s in %s%s", r.Label(), r.FileNames(), v.DType, precision)
+	} else {
+		p.Line("%s in %s at %s%s", v.ModelName, v.DType, deployspec.FormatWorkload(v.Workload), precision)
+	}
 	if v.Infeasible != "" {
 		p.Line("no plan: %s", v.Infeasible)
 		return p.Err
@@ -122,6 +130,9 @@ func (v *Plan) Write(w io.Writer) error {
 	// the line of the forecast sums up what is left out, and the last one is about numerics
 	p.Table(output.Narrow(w, []string{"STAGE", "NODE", "DEVICE", "BLOCKS", "WEIGHTS", "PEAK", "COMPUTE", "DEQUANT", "HOP", "NUMERICS"}, rows, "DEQUANT", "HOP", "NUMERICS"))
 	for i, s := range v.Stages {
+		if v.Recorded != nil && v.Recorded.BlockRange(s) != "" {
+			p.Line("stage %d: %s", i, v.Recorded.BlockRange(s))
+		}
 		var shared []string
 		if s.Split == string(placement.SplitTensor) {
 			for _, m := range s.Members {

@@ -1,0 +1,109 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+// Package blocktables builds the block tables of recorded deployments, and caches the decoded ones.
+//
+// The coordinator imports it. It reads the headers of files that clients uploaded, and does no
+// other I/O.
+package blocktables
+
+import (
+	"errors"
+	"maps"
+	"sync"
+
+	"github.com/distorch/distorch/coordinator/reconcile"
+	"github.com/distorch/distorch/internal/recording"
+	"github.com/distorch/distorch/model/tensor"
+	pb "github.com/distorch/distorch/proto/distorch/v1"
+	"github.com/distorch/distorch/store"
+)
+
+// Decoded is a block table with the model that the planner places.
+type Decoded struct {
+	Table *recording.Table // nil if Model has a Problem
+	Model *reconcile.Model
+}
+
+// Cache holds the decoded tables of the cluster's specs. It is safe for concurrent use, and its zero
+// value is ready.
+type Cache struct {
+	mu      sync.Mutex
+	decoded map[string]Decoded // by the encoded table
+}
+
+// Get returns the decoded table of a recorded model.
+func (c *Cache) Get(r *pb.RecordedModel) Decoded {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	d, ok := c.decoded[string(r.GetBlocks())]
+	if !ok {
+		if c.decoded == nil {
+			c.decoded = map[string]Decoded{}
+		}
+		d = decode(r.GetBlocks())
+		c.decoded[string(r.GetBlocks())] = d
+	}
+	return d
+}
+
+// Prune drops the tables that no spec has.
+func (c *Cache) Prune(st *store.State) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	used := map[*reconcile.Model]bool{}
+	for _, e := range st.Specs {
+		used[c.decoded[string(e.Value.GetRecorded().GetBlocks())].Model] = true
+	}
+	maps.DeleteFunc(c.decoded, func(_ string, d Decoded) bool { return !used[d.Model] })
+}
+
+func decode(blocks []byte) Decoded {
+	t, err := recording.DecodeTable(blocks)
+	if err != nil {
+		return Decoded{Model: &reconcile.Model{Problem: err.Error()}}
+	}
+	return Decoded{t, &reconcile.Model{
+		Graph: t.Model(), Digest: t.Digest(), Stored: t.Stored(), Products: t.Products(),
+		RecordingVersion: recording.Version, Activation: float64(t.Activation),
+	}}
+}
+
+// Admits reports whether a table has the weights and the memory for all graphs. The error is that of
+// an invalid graph.
+func (d Decoded) Admits(graphs []*recording.Graph) (bool, error) {
+	if d.Table == nil {
+		return false, nil
+	}
+	for _, g := range graphs {
+		if _, err := d.Table.Bind(g, nil, tensor.F32); errors.Is(err, recording.ErrUnplaced) {
+			return false, nil
+		} else if err != nil {
+			return false, err
+		}
+	}
+	return true, nil
+}
+
+// Describe returns a copy of a recorded model for a status, with the names of its blocks in the place
+// of the table. A list of statuses with their tables would exceed gRPC's message size.
+func (c *Cache) Describe(r *pb.RecordedModel, withBlocks bool) *pb.RecordedModel {
+	if r == nil {
+		return nil
+	}
+	out := &pb.RecordedModel{Part: r.Part, Files: r.Files}
+	if withBlocks && len(r.Blocks) > 0 {
+		out.BlockNames = c.Get(r).blockNames()
+	}
+	return out
+}
+
+func (d Decoded) blockNames() (names []string) {
+	if d.Table == nil {
+		return nil
+	}
+	for i := range d.Model.Graph.Runs {
+		names = append(names, d.Model.Graph.Runs[i].Name)
+	}
+	return names
+}

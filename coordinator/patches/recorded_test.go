@@ -1,0 +1,48 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package patches
+
+import (
+	"errors"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	pb "github.com/distorch/distorch/proto/distorch/v1"
+	"github.com/distorch/distorch/store"
+)
+
+func TestRecordedFileStaysWhileASpecNamesIt(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		pl := newPlane()
+		p := newPatches(t, pl)
+		digest, path := blob(t, 0)
+		errGone := errors.New("evicted from the blob store")
+		isKept := func(after time.Duration, recorded *pb.RecordedModel) bool {
+			pl.change(func() {
+				pl.st.Specs["d"] = store.Entry[*pb.DeploymentSpec]{Value: &pb.DeploymentSpec{Name: "d", Recorded: recorded}}
+			})
+			<-time.After(after)
+			if err := p.sweep(t.Context()); err != nil {
+				t.Fatal(err)
+			}
+			return p.files.Has(digest)
+		}
+		if _, err := p.Keep("d", digest, func(string) (string, error) { return "", errGone }); !errors.Is(err, errGone) {
+			t.Errorf("a missing upload: %v", err)
+		}
+		if _, err := p.Keep("d", digest, func(string) (string, error) { return path, nil }); err != nil {
+			t.Fatal(err)
+		}
+		if !isKept(time.Minute, nil) {
+			t.Error("the file was removed before the spec was written")
+		}
+		if !isKept(time.Hour, &pb.RecordedModel{Files: []*pb.RecordedFile{{Id: digest, Brought: true}}}) {
+			t.Error("the file of a spec was removed")
+		}
+		if isKept(time.Hour, nil) {
+			t.Error("an unused file stays")
+		}
+	})
+}

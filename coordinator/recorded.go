@@ -1,0 +1,219 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package coordinator
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"maps"
+	"slices"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/distorch/distorch/coordinator/endpoint"
+	"github.com/distorch/distorch/coordinator/internal/blocktables"
+	"github.com/distorch/distorch/coordinator/internal/modelfiles"
+	"github.com/distorch/distorch/coordinator/internal/readiness"
+	"github.com/distorch/distorch/internal/recording"
+	pb "github.com/distorch/distorch/proto/distorch/v1"
+	"github.com/distorch/distorch/store"
+	"github.com/distorch/distorch/transport/identity"
+)
+
+// Recordings are a client's recorded graphs.
+type Recordings struct {
+	Graphs []*recording.Graph
+	Blobs  map[string]string // paths of the uploaded files that the graphs read, by SHA-256
+}
+
+// RecordSpec returns a copy of a spec with the block table of the graphs, for Plan and Deploy. The spec
+// names the part. Errors are gRPC's.
+func (c *Coordinator) RecordSpec(ctx context.Context, spec *pb.DeploymentSpec, r Recordings) (*pb.DeploymentSpec, error) {
+	spec = proto.CloneOf(spec)
+	headers, err := c.readHeaders(ctx, spec, r)
+	if err != nil {
+		return nil, toStatus(err)
+	}
+	table, err := headers.Roomy(spec.Recorded.Part, r.Graphs)
+	if err != nil {
+		return nil, toStatus(&InvalidError{err})
+	}
+	return blocktables.WithTable(spec, table), nil
+}
+
+// readHeaders validates and completes a recorded spec, and returns the headers of its graphs' files.
+func (c *Coordinator) readHeaders(ctx context.Context, spec *pb.DeploymentSpec, r Recordings) (blocktables.Headers, error) {
+	if !c.allCoordinators((*pb.CoordinatorRecord).GetRecorded) {
+		return nil, status.Error(codes.FailedPrecondition, "a coordinator of the cluster is too old for recorded models; install this version of distorch on all that `distorch coordinators` lists")
+	}
+	if err := cmp.Or(checkSpec(spec), blocktables.CompleteSpec(spec)); err != nil {
+		return nil, &InvalidError{err}
+	}
+	headers := blocktables.Headers{}
+	held, uploaded := blocktables.Files(r.Graphs)
+	for _, id := range held {
+		header, err := c.FileHeader(ctx, id)
+		if err != nil {
+			return nil, err
+		}
+		headers.Add(id, header)
+	}
+	for _, digest := range uploaded {
+		if err := headers.AddUpload(digest, r.Blobs[digest]); err != nil {
+			return nil, &InvalidError{err}
+		}
+	}
+	return headers, nil
+}
+
+// completeRecorded validates a spec with a block table, and fills in its defaults. A spec without the
+// table, as Status returns it, keeps the stored one.
+func (c *Coordinator) completeRecorded(st *store.State, spec *pb.DeploymentSpec) error {
+	if err := blocktables.CompleteSpec(spec); err != nil {
+		return &InvalidError{err}
+	}
+	if spec.Recorded.BlockNames = nil; len(spec.Recorded.Blocks) == 0 {
+		spec.Recorded.Blocks = st.Specs[spec.GetName()].Value.GetRecorded().GetBlocks()
+	}
+	table := c.tables.Get(spec.Recorded).Table
+	if table == nil || spec.Model != blocktables.MainFile(table) {
+		return invalid("deployment %s needs new recorded graphs of its model; queue a prompt that uses it in ComfyUI", spec.Name)
+	}
+	spec.Recorded.Files = blocktables.FilesOf(table, modelfiles.Names(st))
+	spec.ModelName = spec.Recorded.Files[0].Name
+	spec.Objective = objectiveOf(st.Models[spec.Model].Value, spec)
+	return nil
+}
+
+// acquireRecorded is Acquire for recorded graphs.
+func (c *Coordinator) acquireRecorded(ctx context.Context, st *store.State, req AcquireRequest) (string, error) {
+	if err := identity.ValidName(req.Spec.Name); err != nil {
+		return "", invalid("deployment: %w", err)
+	}
+	a := &acquisition{AcquireRequest: req, want: operatorSpec(st, req.Spec)}
+	a.Version = "" // graphs name their files by id
+	headers, err := c.readHeaders(ctx, a.want, req.Recordings)
+	if err != nil {
+		return "", err
+	}
+	held, _ := blocktables.Files(req.Recordings.Graphs)
+	c.hashChangedFiles(ctx, st, held...)
+
+	req.Lock.Lock()
+	defer req.Lock.Unlock()
+	if a.st, err = c.read(ctx); err != nil {
+		return "", err
+	}
+	for _, id := range held {
+		if err := c.files.Index(a.st).CheckNamedCopies(id, req.File); err != nil {
+			return "", err
+		}
+	}
+	candidates := a.recordedWithSettings()
+	for _, s := range candidates {
+		admits, err := c.tables.Get(s.Recorded).Admits(req.Recordings.Graphs)
+		if err != nil {
+			return "", &InvalidError{err}
+		}
+		if admits && s.GetWorkload().GetInFlight() >= a.want.Workload.InFlight && !c.files.Index(a.st).Originals.HasStaleWeights(c.statusOf(a.st, s.Name)) {
+			return s.Name, a.Enter([]string{s.Name}, false)
+		}
+	}
+	return c.placeRecorded(ctx, a, headers, candidates)
+}
+
+// recordedWithSettings returns the clients' deployments of the wanted part and settings. That of the
+// wanted name is first.
+func (a *acquisition) recordedWithSettings() (out []*pb.DeploymentSpec) {
+	for _, name := range append([]string{a.want.Name}, slices.Sorted(maps.Keys(a.st.Specs))...) {
+		s := a.st.Specs[name].Value
+		if s.GetClient() == "" || s.GetRecorded().GetPart() != a.want.Recorded.Part || slices.Contains(out, s) {
+			continue
+		}
+		want := proto.CloneOf(a.want)
+		want.Model, want.Dtype = s.Model, cmp.Or(want.Dtype, s.Dtype)
+		if proto.Equal(a.settings(s), a.settings(want)) {
+			out = append(out, s)
+		}
+	}
+	return out
+}
+
+// placeRecorded changes the candidate with the same model so that it admits the graphs, or else creates
+// a deployment. It returns the name. A changed one keeps its id, so that agents keep its unchanged blocks.
+func (c *Coordinator) placeRecorded(ctx context.Context, a *acquisition, headers blocktables.Headers, candidates []*pb.DeploymentSpec) (string, error) {
+	table, err := headers.Roomy(a.want.Recorded.Part, a.Recordings.Graphs)
+	if err != nil {
+		return "", &InvalidError{err}
+	}
+	i := slices.IndexFunc(candidates, func(s *pb.DeploymentSpec) bool { return s.Model == blocktables.MainFile(table) })
+	if i >= 0 {
+		shared := candidates[i]
+		a.want.Name, a.want.Client = shared.Name, shared.Client
+		a.want.Workload.InFlight = max(a.want.Workload.InFlight, shared.GetWorkload().GetInFlight())
+		table = table.Cover(c.tables.Get(shared.Recorded).Table)
+	}
+	name := a.want.Name
+	if err := a.Enter(nonEmpty(name, a.st.Specs[name].Value.GetSecond()), true); err != nil {
+		return "", err
+	}
+	best, err := c.proposeTable(ctx, a, headers, table)
+	if err = cmp.Or(err, best.refusal(name)); err != nil {
+		return "", err
+	}
+	if i >= 0 {
+		return name, c.writeResized(ctx, a.st, best)
+	}
+	_, err = c.Deploy(ctx, &pb.DeployRequest{Spec: best.spec})
+	return name, err
+}
+
+// proposeTable plans a table with headroom, or one for exactly the wanted graphs if that plan is better.
+func (c *Coordinator) proposeTable(ctx context.Context, a *acquisition, headers blocktables.Headers, roomy *recording.Table) (sized, error) {
+	best, err := c.proposeWorkload(ctx, a.st, blocktables.WithTable(a.want, roomy), a.want.Workload)
+	if err != nil || slices.Equal(best.burden(), []int{0, 0, 0, 1}) { // one stage that has all blocks
+		return best, err
+	}
+	table, err := headers.Tight(a.want.Recorded.Part, a.Recordings.Graphs)
+	if err != nil {
+		return best, &InvalidError{err}
+	}
+	tight, err := c.proposeWorkload(ctx, a.st, blocktables.WithTable(a.want, table), a.want.Workload)
+	if err != nil || best.isWorseThan(tight) || best.proposals[0].Err != nil {
+		return tight, err
+	}
+	return best, nil
+}
+
+// withTable adds the block table to a recorded deployment. It is that of the spec, so a deployment
+// whose plan is older gets no graph, and its forwards wait for the new plan.
+func (c *Coordinator) withTable(st *store.State, d endpoint.Deployment, s *pb.DeploymentStatus) (endpoint.Deployment, error) {
+	table := c.tables.Get(s.Spec.Recorded)
+	isCurrent := s.Plan.GetDeploymentId() == s.Spec.GetId() && s.Plan.GetGeneration() == s.Spec.GetGeneration()
+	if why := readiness.Refusal(st, s.Plan); isCurrent && why != "" || table.Table == nil {
+		return d, toStatus(&InvalidError{errors.New("deployment " + s.Spec.Name + ": " + cmp.Or(table.Model.Problem, why))})
+	}
+	if d.Recorded = table.Table; len(s.Plan.GetStages()) == 0 || s.Plan.GetGraph() == table.Model.Digest {
+		d.Graph = table.Model.Graph
+	}
+	return d, nil
+}
+
+// describeRecorded removes the block tables from a status. With detailed, the spec names its blocks.
+func (c *Coordinator) describeRecorded(d *pb.DeploymentStatus, detailed bool) {
+	if d.Spec.GetRecorded() == nil {
+		return
+	}
+	d.Spec = proto.CloneOf(d.Spec)
+	d.Spec.Recorded = c.tables.Describe(d.Spec.Recorded, detailed)
+	d.Plan = proto.CloneOf(d.Plan)
+	for _, p := range []*pb.Plan{d.Plan, d.Plan.GetEviction().GetInRam()} {
+		if p != nil {
+			p.Recorded = c.tables.Describe(p.Recorded, false)
+		}
+	}
+}

@@ -1,0 +1,189 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package coordinator
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"path/filepath"
+	"strings"
+	"sync"
+	"testing"
+	"testing/synctest"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/distorch/distorch/internal/recordedtest"
+	"github.com/distorch/distorch/internal/recording"
+	"github.com/distorch/distorch/model/safetensors"
+	pb "github.com/distorch/distorch/proto/distorch/v1"
+	"github.com/distorch/distorch/store"
+	"github.com/distorch/distorch/transport/identity"
+)
+
+var chainFile, loraDigest = strings.Repeat("a", 64), strings.Repeat("c", 64)
+
+// recordedCluster has one node with PyTorch, which holds the file of recordedtest's model.
+type recordedCluster struct {
+	*cluster
+	co      *Coordinator
+	lora    string // path of the upload loraDigest
+	changes int    // that Acquire has announced
+}
+
+func newRecordedCluster(t *testing.T, memory float64) *recordedCluster {
+	c := &recordedCluster{cluster: newCluster(t), lora: filepath.Join(t.TempDir(), "lora.safetensors")}
+	if err := safetensors.WriteFile(c.lora, recordedtest.LoRAWeights(), nil); err != nil {
+		t.Fatal(err)
+	}
+	c.co = c.new("one:1")
+	c.co.cfg.FileHeader = func(context.Context, string, string, *pb.FileHeaderRequest) (*pb.FileHeaderResponse, error) {
+		h := &pb.FileHeaderResponse{}
+		for _, w := range recordedtest.Weights() {
+			h.Tensors = append(h.Tensors, &pb.FileTensor{Name: w.Name, Dtype: w.DType.String(), Shape: w.Shape})
+		}
+		return h, nil
+	}
+	put(c.cluster, store.ModelKey(chainFile), &pb.ModelRecord{Id: chainFile, Name: "chain.safetensors"})
+	c.join(chainFile, map[string]float64{"a": memory})
+	n := nodeRecord("a", memory)
+	n.Devices[0].RecordingVersion = recording.Version
+	put(c.cluster, store.NodeKey("n-a"), n)
+	c.start(c.co)
+	return c
+}
+
+// acquire asks for a deployment named after the client and the part.
+func (c *recordedCluster) acquire(client, part string, g recordedtest.Chain) (string, error) {
+	c.Helper()
+	if g.File == "" {
+		g.File = chainFile
+	}
+	graph, err := recording.Parse(g.JSON(c))
+	if err != nil {
+		c.Fatal(err)
+	}
+	return c.co.Acquire(OnBehalf(c.Context(), client), AcquireRequest{
+		Spec: &pb.DeploymentSpec{Name: client + "-" + part, Recorded: &pb.RecordedModel{Part: part}}, Lock: &sync.Mutex{},
+		Recordings: Recordings{Graphs: []*recording.Graph{graph}, Blobs: map[string]string{loraDigest: c.lora}},
+		Enter: func(_ []string, change bool) error {
+			if change {
+				c.changes++
+			}
+			return nil
+		},
+	})
+}
+
+// placed has a deployment loaded, and returns its status once the plan is that of its spec.
+func (c *recordedCluster) placed(name string) *pb.DeploymentStatus {
+	c.Helper()
+	ask := func() *pb.DeploymentStatus {
+		res, err := c.co.Status(OnBehalf(c.Context(), "one"), &pb.StatusRequest{Name: name, Load: true})
+		if err != nil {
+			c.Fatal(err)
+		}
+		return res.Deployments[0]
+	}
+	spec := ask().Spec
+	c.until("a plan", func(st *store.State) bool {
+		p := st.Plans[name].Value
+		return len(p.GetStages()) > 0 && p.Generation == spec.Generation
+	})
+	return ask()
+}
+
+func TestAcquireRecorded(t *testing.T) { simulate(t, testAcquireRecorded) }
+
+func testAcquireRecorded(t *testing.T) {
+	c := newRecordedCluster(t, 1e9)
+	ids := map[string]string{}
+	for i, step := range []struct {
+		client, part string
+		graph        recordedtest.Chain
+		want         string
+	}{
+		{"one", "diffusion", recordedtest.Chain{Rows: 64}, "one-diffusion generation 1, 2 in flight, 6 blocks, 1 files"},
+		{"two", "diffusion", recordedtest.Chain{Rows: 72, Factor: 2}, "one-diffusion generation 1, 2 in flight, 6 blocks, 1 files"},
+		{"two", "diffusion", recordedtest.Chain{Rows: 256}, "one-diffusion generation 2, 2 in flight, 6 blocks, 1 files"},
+		{"one", "diffusion", recordedtest.Chain{Rows: 64}, "one-diffusion generation 2, 2 in flight, 6 blocks, 1 files"},
+		{"one", "diffusion", recordedtest.Chain{Rows: 64, LoRA: "blob:" + loraDigest}, "one-diffusion generation 3, 2 in flight, 6 blocks, 2 files"},
+		{"one", "vae", recordedtest.Chain{Rows: 64}, "one-vae generation 1, 1 in flight, 1 blocks, 1 files"},
+		{"two", "text_encoder", recordedtest.Chain{Rows: 8}, "two-text_encoder generation 1, 1 in flight, 6 blocks, 1 files"},
+		{"one", "text_encoder", recordedtest.Chain{Rows: 30}, "two-text_encoder generation 1, 1 in flight, 6 blocks, 1 files"},
+	} {
+		name, err := c.acquire(step.client, step.part, step.graph)
+		if err != nil {
+			t.Fatalf("step %d: %v", i, err)
+		}
+		d := c.placed(name)
+		s := d.Spec
+		got := fmt.Sprintf("%s generation %d, %d in flight, %d blocks, %d files", name, s.Generation, s.Workload.InFlight, len(s.Recorded.BlockNames), len(s.Recorded.Files))
+		if got != step.want || s.Dtype != "f32" || s.ModelName != "chain.safetensors" || ids[name] != "" && ids[name] != s.Id {
+			t.Errorf("step %d: %s, want %s; spec %v", i, got, step.want, s)
+		}
+		if ids[name] = s.Id; len(s.Recorded.Blocks)+len(d.Plan.Recorded.Blocks) > 0 {
+			t.Errorf("step %d: the status has the block table", i)
+		}
+	}
+	if c.changes != 5 {
+		t.Errorf("%d changes were announced, want 5", c.changes)
+	}
+
+	// An operator deploys it again from its status, which lacks the table.
+	before := c.placed("one-vae")
+	if _, err := c.co.Deploy(c.as(identity.RoleOperator), &pb.DeployRequest{Spec: before.Spec}); err != nil {
+		t.Fatal(err)
+	}
+	after := c.placed("one-vae")
+	c.loads(after.Plan, pb.Observed_READY, "")
+	d, err := c.co.Deployment(t.Context(), "one-vae")
+	if err != nil || !d.Ready || d.Recorded.Digest() != before.Plan.Graph || d.Graph != d.Recorded.Model() || len(d.Plan.Recorded.Blocks) == 0 {
+		t.Errorf("the endpoint gets %+v, %v", d, err)
+	}
+}
+
+func TestRecordedRefusals(t *testing.T) { simulate(t, testRecordedRefusals) }
+
+func testRecordedRefusals(t *testing.T) {
+	c := newRecordedCluster(t, 30e6)
+	expect := func(err error, code codes.Code, text string) {
+		t.Helper()
+		if status.Code(err) != code || !strings.Contains(fmt.Sprint(err), text) {
+			t.Errorf("got %v, want %v with %q", err, code, text)
+		}
+	}
+	_, err := c.acquire("one", "unet", recordedtest.Chain{Rows: 8})
+	expect(err, codes.InvalidArgument, `recorded part "unet": use one of clip_vision`)
+	_, err = c.acquire("one", "vae", recordedtest.Chain{Rows: 8, File: strings.Repeat("b", 64)})
+	expect(err, codes.NotFound, "bbbbbbbb")
+	_, err = c.acquire("one", "vae", recordedtest.Chain{Rows: 1 << 16})
+	if _, ok := errors.AsType[*InfeasibleError](err); !ok {
+		t.Errorf("a VAE that fits nowhere: %v", err)
+	}
+
+	// With its headroom this encoder would fit nowhere.
+	name, err := c.acquire("one", "text_encoder", recordedtest.Chain{Rows: 1 << 11})
+	if err != nil {
+		t.Fatal(err)
+	}
+	p := c.placed(name).Plan
+	put(c.cluster, store.ObservedKey(name, "n-a"), &pb.Observed{
+		Deployment: name, DeploymentId: p.DeploymentId, Node: "n-a", Epoch: p.Epoch, Incarnation: "a1", State: pb.Observed_FAILED, Refused: true, Message: "bad merge",
+	})
+	_, err = c.co.Deployment(t.Context(), name)
+	expect(err, codes.InvalidArgument, "node a refused its graph: bad merge")
+	synctest.Wait()
+	if d := c.placed(name); d.Plan.Epoch != p.Epoch || len(d.Quarantines) > 0 || d.Message != "node a refused its graph: bad merge" {
+		t.Errorf("after a refusal: %v", d)
+	}
+
+	old := c.new("two:2")
+	old.cfg.Coordinators = func() []*pb.CoordinatorRecord { return []*pb.CoordinatorRecord{{Id: "old"}} }
+	c.co = old
+	_, err = c.acquire("one", "vae", recordedtest.Chain{Rows: 8})
+	expect(err, codes.FailedPrecondition, "too old for recorded models")
+}
