@@ -37,6 +37,7 @@ var arrows = map[string][]string{
 	"internal":                    {},
 	"internal/event/wire":         {"internal/event", "proto"},
 	"internal/linear":             {"model"},
+	"internal/recordedtest":       {"model"},
 	"internal/recording":          {"model"},
 	"internal/trial":              {"agent/calibration", "agent/device", "agent/engine", "model"},
 	"internal/planner":            {"model", "placement"},
@@ -46,7 +47,7 @@ var arrows = map[string][]string{
 var everywhere = []string{"internal/backoff", "internal/bytesize", "internal/comfyfolders", "internal/comfyinstall", "internal/digestdir", "internal/edits", "internal/event", "internal/filecache", "internal/home", "internal/kernels", "internal/linear", "internal/longlock", "internal/network", "internal/nodename", "internal/plaintext", "internal/pyinstall", "internal/recording", "internal/svg", "internal/wholefile"}
 
 // inTests may be imported by tests besides.
-var inTests = []string{"bench/clusters", "internal/comfyworker", "internal/memnet", "internal/netns"}
+var inTests = []string{"bench/clusters", "internal/comfyworker", "internal/memnet", "internal/netns", "internal/recordedtest"}
 
 // adapters are the libraries that one folder alone may import.
 var adapters = map[string]string{
