@@ -12,6 +12,7 @@ import (
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	"github.com/distorch/distorch/agent/offload"
+	"github.com/distorch/distorch/internal/recording"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 
@@ -66,6 +67,9 @@ type feedbackEvent struct {
 func (h *Hosted) feedback(device, kernels string) *pb.Feedback {
 	h.mu.Lock()
 	defer h.mu.Unlock()
+	if h.plan.Recorded != nil {
+		kernels = recording.FeedbackKernels(kernels)
+	}
 	var f *pb.Feedback
 	if cfg := &h.server.cfg; cfg.KernelFeedback != nil {
 		f = cfg.KernelFeedback(device, h.plan.Dtype, kernels, h.activation())

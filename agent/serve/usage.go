@@ -5,6 +5,7 @@ package serve
 
 import (
 	"maps"
+	"math"
 	"sync"
 	"time"
 
@@ -198,10 +199,27 @@ func (s *Server) Work(on engine.Session) (end func(*Part)) {
 	}
 }
 
+// flopsTolerance is the fraction by which a recorded graph's FLOPs may differ from its block table's.
+const flopsTolerance = 0.02
+
+// isForecastRequest reports whether a program does the work that the plan's forecast is for.
+func isForecastRequest(ran, placed *graph.Program) bool {
+	if placed.Head == nil || placed.Head.Recorded() == nil {
+		return maps.Equal(ran.Dims, placed.Dims)
+	}
+	flops := func(p *graph.Program) (sum float64) {
+		for _, s := range p.Segments() {
+			sum += float64(s.Cost.LinearFLOPs + s.Cost.AttentionFLOPs)
+		}
+		return sum
+	}
+	return math.Abs(flops(ran)-flops(placed)) <= flopsTolerance*flops(placed)
+}
+
 // report passes a forward's duration to Config.Timed, and to Config.Taught if it is a valid
 // measurement of the device.
 func (s *Server) report(p *Part, activation uint64) {
-	if !(p.Share > 0) || !maps.Equal(p.Ran.Dims, p.Placed.Dims) {
+	if !(p.Share > 0) || !isForecastRequest(p.Ran, p.Placed) {
 		return
 	}
 	st := p.Plan.Stages[p.Stage]

@@ -4,10 +4,13 @@
 package serve
 
 import (
+	"strings"
 	"testing"
 	"time"
 
+	"github.com/distorch/distorch/internal/recordedtest"
 	"github.com/distorch/distorch/model/graph"
+	"github.com/distorch/distorch/model/tensor"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 
@@ -130,6 +133,22 @@ func TestRanksTeachNothing(t *testing.T) {
 		s.report(&Part{Plan: &pb.Plan{Stages: []*pb.Stage{{Ranks: make([]*pb.Rank, ranks)}}}, Ran: program, Placed: program, Compute: time.Second, Share: 1}, 1)
 		if taught != want {
 			t.Errorf("%d ranks: taught %v", ranks, taught)
+		}
+	}
+}
+
+// A block table is forecast for its largest graph, so a smaller one says nothing about the device.
+func TestOnlyTheForecastRecordedGraphTeaches(t *testing.T) {
+	program := func(rows int) *graph.Program {
+		p, err := graph.Specialise(recordedtest.Chain{File: strings.Repeat("a", 64), Rows: rows}.Table(t).Model(), nil, tensor.F32)
+		if err != nil {
+			t.Fatal(err)
+		}
+		return p
+	}
+	for rows, want := range map[int]bool{64: true, 32: false} {
+		if got := isForecastRequest(program(rows), program(64)); got != want {
+			t.Errorf("%d of 64 rows: %v", rows, got)
 		}
 	}
 }

@@ -9,6 +9,7 @@ import (
 	"github.com/distorch/distorch/internal/kernels"
 	"github.com/distorch/distorch/internal/linear"
 	"github.com/distorch/distorch/internal/planner/arithmetic"
+	"github.com/distorch/distorch/internal/recording"
 	"github.com/distorch/distorch/placement"
 )
 
@@ -37,7 +38,11 @@ func (in *inputs) withRates(c placement.Device, d *Device) placement.Device {
 
 // correction returns the factor that a device has learned for forwards of this deployment's kind.
 func (in *inputs) correction(d *Device) float64 {
-	return d.correction(in.dtype, in.kernelsOf(d).String(), in.size)
+	set := in.kernelsOf(d).String()
+	if in.spec.Recorded != nil {
+		set = recording.FeedbackKernels(set)
+	}
+	return d.correction(in.dtype, set, in.size)
 }
 
 // setup returns the deployment's arithmetic, for devices that have no trial results because they are hypothetical.

@@ -190,6 +190,18 @@ func TestRecordedModelNeedsAllItsFiles(t *testing.T) {
 	}
 }
 
+func TestRecordedModelHasItsOwnCorrection(t *testing.T) {
+	t.Parallel()
+	c, spec := newCluster(), recordedSpec(t)
+	size := spec.Recorded.Model.Activation
+	c.torchNode("a", 4e9, 24e9).Devices[1].Feedback = []Feedback{
+		{DType: "bf16", Elements: size, Ratio: 3}, {DType: "bf16", Elements: size, Ratio: 2, Kernels: recording.FeedbackKernels("")},
+	}
+	if p := Propose(c.snapshot, spec); p.Err != nil || p.Plan.Stages[0].Forecast.Correction != 2 {
+		t.Errorf("%v: %+v", p.Err, p.Plan.Stages)
+	}
+}
+
 func TestRecordedModelMayHaveOnlyUploads(t *testing.T) {
 	t.Parallel()
 	c, spec := newCluster(), recordedSpec(t)

@@ -17,6 +17,7 @@ import (
 	"github.com/distorch/distorch/agent/calibration"
 	"github.com/distorch/distorch/agent/feedback"
 	"github.com/distorch/distorch/agent/serve"
+	"github.com/distorch/distorch/internal/recording"
 	"github.com/distorch/distorch/model/tensor"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
@@ -80,6 +81,9 @@ func (l *learner) observe(f serve.Forward) {
 	forecast := s.GetComputeSeconds() + s.GetExpandSeconds()
 	if f.Member != nil {
 		s, forecast, kernels = f.Member.GetForecast(), f.Member.GetBusySeconds(), f.Member.GetKernels()
+	}
+	if f.Plan.Recorded != nil {
+		kernels = recording.FeedbackKernels(kernels)
 	}
 	l.mu.Lock()
 	defer l.mu.Unlock()

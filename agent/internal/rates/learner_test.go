@@ -199,3 +199,16 @@ func TestLearnerSeparatesKernels(t *testing.T) {
 		t.Errorf("after a restart the correction is %v, or applies to other kernels", f)
 	}
 }
+
+func TestLearnerSeparatesRecordedModels(t *testing.T) {
+	c := calibrated(1e9)
+	l := newLearner("node a, cpu", slog.New(slog.DiscardHandler), c, nil)
+	times(10, func() {
+		f := took(c, 1<<20, 1.2, 0)
+		f.Plan.Recorded = &pb.RecordedModel{}
+		l.observe(f)
+	})
+	if f := l.feedback("bf16", "/recorded", 1<<20); !near(f.GetRatio(), 1.2) || l.feedback("bf16", "", 1<<20) != nil {
+		t.Errorf("the correction is %v, or applies to hand-written graphs", f)
+	}
+}
