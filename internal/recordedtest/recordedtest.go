@@ -36,8 +36,9 @@ type Chain struct {
 	LoRA   string // name of the file that has LoRAWeights, or empty
 	Rows   int
 	Factor float64
-	// Last replaces the call that multiplies by Factor, if it is not nil.
-	Last map[string]any
+	// Extra is a call with one tensor argument and one result. If it is not nil, it is applied to the
+	// last h.
+	Extra map[string]any
 }
 
 // values returns n reproducible numbers between -scale and scale.
@@ -82,7 +83,14 @@ func Tensor(layout []any) map[string]any { return map[string]any{"tensor": layou
 
 // Call returns a call with one result, which is no view.
 func Call(op string, result []any, args ...any) map[string]any {
-	return map[string]any{"op": op, "args": args, "kwargs": map[string]any{}, "results": []any{[]any{result, nil}}, "writes": []int{}}
+	return map[string]any{"op": op, "args": args, "kwargs": map[string]any{}, "results": [][]any{{result, nil}}, "writes": []int{}}
+}
+
+// View returns a call whose result is a view of its first argument.
+func View(op string, result []any, args ...any) map[string]any {
+	call := Call(op, result, args...)
+	call["results"] = [][]any{{result, 0}}
+	return call
 }
 
 // JSON returns the graph as a client sends it.
@@ -123,11 +131,11 @@ func (c Chain) JSON(t testing.TB) []byte {
 			value = apply(Call("index_select.default", h, Tensor(h), 0, Tensor(index)), value, x+2)
 		}
 	}
-	last := c.Last
-	if last == nil {
-		last = Call("mul.Tensor", h, Tensor(h), c.Factor)
+	last := h
+	if c.Extra != nil {
+		value, last = apply(c.Extra, value), c.Extra["results"].([][]any)[0][0].([]any)
 	}
-	value = apply(last, value)
+	value = apply(Call("mul.Tensor", []any{last[0], last[1], last[2], 0}, Tensor(last), c.Factor), value)
 	text, err := json.Marshal(map[string]any{
 		"version": 1, "files": files, "calls": calls, "weights": weights, "inputs": []any{h, h, index}, "ops": ops, "outputs": []int{value, first},
 	})

@@ -38,6 +38,9 @@ type childSpec struct {
 	// Tmpfs mounts a file system of so many bytes on the data directory, in a
 	// mount namespace of the process's own.
 	Tmpfs int
+	// Python selects the PyTorch engine. Models then replaces the folders of models.
+	Python string
+	Models []string
 }
 
 // childMain runs what the environment asks for, and says whether it did.
@@ -87,6 +90,9 @@ func (s childSpec) config() *config.Config {
 	}
 	if s.EtcdListen != "" {
 		c.Coordinator.Etcd.ClientListen = s.EtcdListen
+	}
+	if s.Python != "" {
+		c.Agent.Engine, c.Agent.Torch.Python, c.Models.Dirs = "torch", s.Python, s.Models
 	}
 	if s.Found {
 		found, err := config.Load(nil, "")
