@@ -34,8 +34,8 @@ Options = dict[str, Any]
 def compute(executor: Any, model: Any, conds: list[Any], x_in: Any, timestep: Any, model_options: Options) -> Any:
     """The CALC_COND_BATCH wrapper."""
 
-    def run(selected: list[Any], options: Options) -> Any:
-        return executor(model, selected, x_in, timestep, options)
+    def run(selected: list[Any], options: Options, sigma: Any = timestep) -> Any:
+        return executor(model, selected, x_in, sigma, options)
 
     state = forms.of(model)
     if state is None:  # a guider's second model may be local
@@ -72,7 +72,10 @@ def _compute_recorded(
     deployment: Any = state.deployment
     if state.is_first_step and not state.is_modified:
         batches = list(_select_each(conds).values()) if is_apart else [conds]
-        _announce_late_controlnets(deployment, run, batches, timestep, options)
+        for sigma, bare in _find_late_steps(conds, timestep, options.get("transformer_options") or {}):
+            for batch in batches:
+                with contextlib.suppress(_Announced):
+                    recording.call(_Announcer(deployment), run, batch, _copy_options(bare), sigma)
     state.is_first_step = False
     if not is_apart:
         return state.record(run, conds, options)
@@ -107,25 +110,23 @@ def _has_patches(options: Options) -> bool:
     return is_wrapped or "model_function_wrapper" in options or bool(refuse.in_options({**inner, "rope_options": {}}))
 
 
-def _announce_late_controlnets(deployment: Any, run: Any, batches: list[Any], timestep: Any, options: Options) -> None:
-    """Traces a step with all ControlNets active, so that the first plan already holds those that start later.
+def _find_late_steps(conds: list[Any], timestep: Any, options: Options) -> list[tuple[Any, Options]]:
+    """Returns the noise level and the model options of each later step in which a ControlNet or model patch starts.
 
-    The trace runs without patches, because they may count their calls.
+    Tracing these steps first lets one plan hold all weights. Unrelated patches are left out, as they may count calls.
     """
-    controls = {c for conds in batches for listed in conds for cond in listed or [] for c in _chain(cond.get("control"))}
-    ranges = {c: c.timestep_range for c in controls if getattr(c, "timestep_range", None) is not None}
-    if all(timestep[0] <= start for start, _ in ranges.values()):
-        return
-    bare = {"transformer_options": {"sample_sigmas": (options.get("transformer_options") or {}).get("sample_sigmas")}}
-    try:
-        for control in ranges:
-            control.timestep_range = None
-        for conds in batches:
-            with contextlib.suppress(_Announced):
-                recording.call(_Announcer(deployment), run, conds, _copy_options(bare))
-    finally:
-        for control, timestep_range in ranges.items():
-            control.timestep_range = timestep_range
+    controlled = [cond for listed in conds for cond in listed or [] if cond.get("control") is not None]
+    starts = [cond["timestep_start"] for cond in controlled if "timestep_start" in cond]
+    starts += [c.timestep_range[0] for cond in controlled for c in _chain(cond["control"]) if c.timestep_range]
+    patches = options.get("patches") or {}
+    timed = [p for listed in patches.values() for p in listed if hasattr(p, "sigma_start") and hasattr(p, "models")]
+    starts += [p.sigma_start for p in timed]
+    sigmas = options["sample_sigmas"][:-1].tolist() if starts and "sample_sigmas" in options else []
+    late = {max((s for s in sigmas if s <= start), default=None) for start in starts if start < timestep[0]}
+    sources = {type(p).__module__ for p in timed}
+    related = {name: [p for p in listed if type(p).__module__ in sources] for name, listed in patches.items()}
+    bare = {"sample_sigmas": options.get("sample_sigmas"), "patches": {k: v for k, v in related.items() if v}}
+    return [(torch.full_like(timestep, s), {"transformer_options": bare}) for s in sorted(late - {None})]
 
 
 class _Announced(Exception):

@@ -4,6 +4,7 @@
 """The choice between a family's hand-written graph and a recorded one. Recorded graphs are computed in this process."""
 
 import contextlib
+import functools
 import json
 import threading
 import types
@@ -30,7 +31,7 @@ class SmallModel(model_base.DiffusionModel):
     def forward(self, x, timestep, context, control=None, transformer_options=None, **conditions):
         h = torch.nn.functional.linear(x.flatten(2), self.img_in.weight) + context.mean((1, 2), True)
         for patch in transformer_options.get("patches", {}).get("double_block", []):
-            h = patch(h)
+            h = patch(h, timestep[0])
         if control is not None:
             h = h + control
         return torch.nn.functional.linear(h, self.final_layer.linear.weight).reshape(x.shape)
@@ -55,9 +56,28 @@ class Control:
         self.weight, self.timestep_range = weight, (start, 0.0)
 
     def get_control(self, x, sigma):
-        if self.timestep_range is None or sigma[0] <= self.timestep_range[0]:
+        if sigma[0] <= self.timestep_range[0]:
             return torch.nn.functional.linear(x.flatten(2), self.weight)
         return None
+
+
+class LatePatch:
+    """A model patch on the cluster, with the attributes of ComfyUI's."""
+
+    sigma_start, models = 0.5, list
+
+    def __init__(self, weight):
+        self.weight = weight
+
+    def __deepcopy__(self, memo):
+        return self
+
+    def __call__(self, h, sigma):
+        return h @ self.weight if sigma <= self.sigma_start else h
+
+
+def squash(h, sigma):
+    return h.tanh()
 
 
 class Recorded(case.Connected):
@@ -81,7 +101,7 @@ class Recorded(case.Connected):
         model.diffusion_model.load_state_dict(weights, assign=True)
         return model
 
-    def patched(self, patch=torch.tanh):
+    def patched(self, patch=squash):
         model = self.model.clone()
         model.set_model_patch(patch, "double_block")
         return model
@@ -111,10 +131,10 @@ class Recorded(case.Connected):
         def patch_late(apply, args):
             x, sigma, conditions = args
             if sigma[0] < 0.5:
-                conditions["transformer_options"]["patches"] = {"double_block": [torch.tanh]}
+                conditions["transformer_options"]["patches"] = {"double_block": [squash]}
             return apply(x, sigma, conditions)
 
-        restarted, recorded = self.model.clone(), self.patched(lambda h: h)
+        restarted, recorded = self.model.clone(), self.patched(lambda h, sigma: h)
         for model in (restarted, recorded):
             model.model_options["model_function_wrapper"] = patch_late
         latent = self.sample(restarted)
@@ -146,6 +166,17 @@ class Recorded(case.Connected):
         self.sample(self.model, positive=server.condition(control=Control(weight, 1.0)))
         self.assertEqual(len(self.backend.expected), 1)
 
+    def test_a_late_model_patch_is_announced_without_calling_other_patches(self):
+        weight = self.backend.weights("patch", {"patch.weight": torch.eye(server.HIDDEN)})["patch.weight"]
+        calls = []
+        counting = functools.partial(lambda h, sigma: calls.append(sigma) or h)  # of another module than LatePatch
+        model = self.patched(counting)
+        model.set_model_patch(LatePatch(weight), "double_block")
+        self.sample(model)
+        self.assertEqual(["patch.weight" in self.weight_names(g) for g in self.backend.graphs], [False, False, True])
+        self.assertEqual([g.digest for g in self.backend.expected], [self.backend.graphs[2].digest])
+        self.assertEqual(len(calls), 3)
+
     def test_large_conditions_are_in_flight_together_unless_patched(self):
         scaled = self.model.clone()
         scaled.model_options["transformer_options"]["rope_options"] = {"scale_x": 2.0}
@@ -168,7 +199,7 @@ class Recorded(case.Connected):
 
     def test_refusals_name_the_fault(self):
         with self.refused("address of a tensor", r"test_recorded.py, line \d+", "use a local MODEL"):
-            self.sample(self.patched(lambda h: h.data_ptr()))
+            self.sample(self.patched(lambda h, sigma: h.data_ptr()))
         hooks = types.SimpleNamespace(hooks=[types.SimpleNamespace(hook_type=types.SimpleNamespace(value="weight"))])
         with self.refused("the hook .* .weight"):
             self.sample(self.model, positive=server.condition(hooks=hooks))

@@ -18,6 +18,7 @@ import day
 import input_rules
 import like_comfyui
 import lora_files
+import patches
 import report
 import speed_nodes
 import workflows
@@ -256,7 +257,7 @@ class Queue(Check):
 
 
 class Refusals(Check):
-    """What cannot work is refused by name, before the first step."""
+    """What cannot work is refused by name, before the first step. No agent has PyTorch, so nothing is recorded."""
 
     def refuse(self, what: str, change, *words: str):
         with self.subTest(what):
@@ -281,9 +282,9 @@ class Refusals(Check):
             "ControlNetApply", conditioning=c, control_net=g.add("DistorchTestControlNet"), image=g.add("EmptyImage", width=64, height=64, batch_size=1, color=0), strength=1.0)), "ControlNet")
         self.refuse("HyperTile", lambda g, m, c: (g.add("HyperTile", model=m, tile_size=256, swap_size=2, max_depth=0, scale_depth=False), c), "attn1")
         self.refuse("ToMe", lambda g, m, c: (g.add("TomePatchModel", model=m, ratio=0.3), c), "attn1")
-        self.refuse("PerturbedAttentionGuidance", lambda g, m, c: (g.add("PerturbedAttentionGuidance", model=m, scale=3.0), c), "attn1")
+        self.refuse("PerturbedAttentionGuidance", lambda g, m, c: (g.add("PerturbedAttentionGuidance", model=m, scale=3.0), c), "PerturbedAttentionGuidance")
         self.refuse("SkipLayerGuidanceDiT", lambda g, m, c: (g.add(
-            "SkipLayerGuidanceDiT", model=m, double_layers="0", single_layers="1", scale=3.0, start_percent=0.0, end_percent=1.0, rescaling_scale=0.0), c), "dit")
+            "SkipLayerGuidanceDiT", model=m, double_layers="0", single_layers="1", scale=3.0, start_percent=0.0, end_percent=1.0, rescaling_scale=0.0), c), "SkipLayerGuidanceDiT", "PyTorch")
         self.refuse("a LoRA hook", lambda g, m, c: (m, g.add(
             "ConditioningSetProperties", cond_NEW=c, strength=1.0, set_cond_area="default",
             hooks=g.add("CreateHookLoraModelOnly", lora_name="kohya.safetensors", strength_model=1.0))), "hook")
@@ -320,6 +321,10 @@ class Asked(Check):
     record = False  # the answers, instead of checking them
 
     def test_every_node(self):
+        with patches.torch_agent(self.world.cluster):
+            self.ask_every_node()
+
+    def ask_every_node(self):
         classes = self.comfy.get("/object_info")
         known, answers = {} if self.record else asked.read(), {}
         for name in asked.takers(classes):
@@ -603,7 +608,7 @@ class EveryClass(Check):
         self.assertEqual(code, 0, "a class differs from ComfyUI, or has neither a case nor a reason")
 
 
-ORDER = (Equality, HalfPrecision, like_comfyui.LikeComfyUI, Queue, Refusals, speed_nodes.SpeedNodes, Asked, Families, input_rules.InputRules, lora_files.LoRAFiles, Text, Workflows, Borrowing, Lost, Day, EveryClass)
+ORDER = (Equality, HalfPrecision, like_comfyui.LikeComfyUI, Queue, Refusals, speed_nodes.SpeedNodes, Asked, patches.Patches, Families, input_rules.InputRules, lora_files.LoRAFiles, Text, Workflows, Borrowing, Lost, Day, EveryClass)
 
 
 def stopped(number, _):
@@ -628,7 +633,7 @@ def run(a) -> int:
             folder.mkdir(parents=True)
         began = time.monotonic()
         world = Check.world = World(pathlib.Path(sys.executable), a.comfyui, a.distorch, folder)
-        lora_files.LoRAFiles.world = speed_nodes.SpeedNodes.world = input_rules.InputRules.world = like_comfyui.LikeComfyUI.world = world
+        patches.Patches.world = lora_files.LoRAFiles.world = speed_nodes.SpeedNodes.world = input_rules.InputRules.world = like_comfyui.LikeComfyUI.world = world
         try:
             if a.write_workflows:
                 workflows.write(world.comfy.get("/object_info"))

@@ -68,8 +68,11 @@ class Cluster:
     def status(self, name: str) -> dict:
         return json.loads(self.command("status", name, "-o", "json"))[0]
 
+    def deployments(self) -> list:
+        return json.loads(self.command("deployments", "-o", "json"))
+
     def undeploy_all(self):
-        names = {d["name"] for d in json.loads(self.command("deployments", "-o", "json"))}
+        names = {d["name"] for d in self.deployments()}
         for name in names:
             if name.removesuffix(".low") not in names - {name}:  # the second of a pair goes with the first
                 self.command("undeploy", name)
