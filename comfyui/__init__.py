@@ -3,7 +3,7 @@
 
 """distorch for ComfyUI: a MODEL whose forward runs on a cluster."""
 
-from . import page
+from . import loaders, page
 from .demo import DemoPicture, DemoText
 from .nodes import ClusterStatus, LoadDiffusionModel, Plan, Workload
 from .text import SaveConditioning
@@ -18,6 +18,7 @@ NODE_CLASS_MAPPINGS = {
     "DistorchSaveConditioning": SaveConditioning,
     "DistorchDemoText": DemoText,
     "DistorchDemoPicture": DemoPicture,
+    **{name: node for name, (node, _) in loaders.NODES.items()},
 }
 
 NODE_DISPLAY_NAME_MAPPINGS = {
@@ -28,6 +29,7 @@ NODE_DISPLAY_NAME_MAPPINGS = {
     "DistorchSaveConditioning": "Save Conditioning (distorch)",
     "DistorchDemoText": "Demo Text (distorch)",
     "DistorchDemoPicture": "Demo Picture (distorch)",
+    **{name: title for name, (_, title) in loaders.NODES.items()},
 }
 
 page.serve()

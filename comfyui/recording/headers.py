@@ -18,8 +18,10 @@ from .. import recording, wire
 from ..client import PATIENCE_SECONDS
 from ..cluster import Cluster, lacks_route
 from ..errors import ClusterError
+from . import blobs
 from .api import WEIGHT_DTYPES
 
+MAX_SMALL_ELEMENTS = 16  # of a tensor that stays in ComfyUI, as in a header
 QUANTISATION_TENSORS = (".comfy_quant", "scaled_fp8")
 QUANTISATION_METADATA = "_quantization_metadata"
 OLD_COORDINATOR = "the coordinator is too old for this loader: update distorch on the cluster's machines"
@@ -56,6 +58,7 @@ class File(str):
     """A file of the cluster. ComfyUI's loaders take it for the path FOLDER/NAME."""
 
     header: dict[str, Any]
+    tensors: dict[str, torch.Tensor] | None = None  # the state dict of a file that this ComfyUI brings
 
     @property
     def id(self) -> str:
@@ -80,6 +83,14 @@ def path(cluster: Cluster, folder: str, name: str) -> File:
     return file
 
 
+def bring(name: str, tensors: dict[str, torch.Tensor]) -> File:
+    """Returns a file of these tensors, whose weights are uploaded at their first use."""
+    weights = {k: t for k, t in tensors.items() if t.dtype in WEIGHT_DTYPES and t.numel() > MAX_SMALL_ELEMENTS}
+    file = File(name)
+    file.header, file.tensors = {"id": "", "name": name}, {**tensors, **blobs.bring(weights)}
+    return file
+
+
 class Reader:
     """Builds state dicts from headers, and fetches the tensors whose values a loader needs."""
 
@@ -90,6 +101,8 @@ class Reader:
 
     def read(self, file: File) -> tuple[dict[str, torch.Tensor], dict[str, str] | None]:
         """Returns a file's state dict and metadata. Agents dequantise, so both describe a plain file."""
+        if file.tensors is not None:
+            return dict(file.tensors), None
         entries = [e for e in file.header["tensors"] if not e["name"].endswith(QUANTISATION_TENSORS)]
         names = _loader_names(file)
         tensors = {_rename(e["name"], names): self._tensor(file, e) for e in entries}

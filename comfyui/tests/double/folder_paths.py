@@ -19,3 +19,11 @@ def get_save_image_path(prefix, folder, width=0, height=0):
     path = os.path.join(folder, subfolder)
     os.makedirs(path, exist_ok=True)
     return path, name, 1 + len([f for f in os.listdir(path) if f.startswith(name + "_")]), subfolder, prefix
+
+
+def get_filename_list(folder_name):
+    return []
+
+
+def get_full_path_or_raise(folder_name, filename):
+    raise FileNotFoundError(f"{folder_name}/{filename}")

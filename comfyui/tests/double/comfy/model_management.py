@@ -17,6 +17,7 @@ freed = []  # calls of free_memory
 loads = []  # calls of load_models_gpu
 free_bytes = 0
 RESERVED = 400 << 20
+OOM_EXCEPTION = torch.OutOfMemoryError
 
 
 def get_torch_device():
@@ -56,3 +57,7 @@ def extra_reserved_memory():
 
 def load_models_gpu(models, memory_required=0, force_full_load=False):
     loads.append((models, memory_required))
+
+
+def vae_dtype(device=None, allowed_dtypes=()):
+    return torch.float16

@@ -28,7 +28,10 @@ class ModelPatcher:
             self.model.device = offload_device
         self.model_options = {"transformer_options": {}}
         self.patches_uuid = uuid.uuid4()
-        self.wrappers = {}
+        self.wrappers, self.attachments = {}, {}
+
+    def set_attachments(self, key, attachment):
+        self.attachments[key] = attachment
 
     def clone(self, disable_dynamic=False, model_override=None, force_deepcopy=False):
         n = self.__class__(

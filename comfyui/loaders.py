@@ -1,0 +1,283 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""The loader nodes for checkpoints, text encoders, VAEs and the other parts of a workflow."""
+
+from __future__ import annotations
+
+import os
+from typing import Any
+
+import comfy.sd
+import comfy.utils
+import folder_paths
+import nodes as comfy_nodes
+
+from . import diffusion, nodes, parts, precision, same
+from .cluster import NOTHING, Target, deployment_name
+from .errors import ClusterError, shown
+from .recording import headers, loading
+from .recording.deployment import Deployment
+
+NO_FILE = "(none)"
+NO_FILES = "(no files)"
+CLIP_NAMES = ("clip_name1", "clip_name2", "clip_name3", "clip_name4")
+
+
+class Loader:
+    """Runs one of ComfyUI's loader nodes on a file of the cluster, and connects the result to a deployment."""
+
+    CATEGORY, FUNCTION = nodes.CATEGORY, "load"
+    STOCK = ""  # ComfyUI's node class
+    FOLDER = ""
+    INPUT = ""  # names the file, as in ComfyUI's node
+    PART = ""
+    HAS_DTYPE = True  # false where ComfyUI's node takes the dtype from the file
+    connect: Any = None
+
+    @classmethod
+    def INPUT_TYPES(cls) -> dict[str, Any]:
+        # The coordinator's ComfyUI API sets compare_files when this node replaces a loader of local files.
+        return {
+            "required": {cls.INPUT: cls.menu()},
+            "optional": {k: v for k, v in nodes.placement_inputs().items() if cls.HAS_DTYPE or k != "dtype"},
+            "hidden": {"compare_files": ("BOOLEAN", {})},
+        }
+
+    @classmethod
+    def VALIDATE_INPUTS(
+        cls,
+        ckpt_name: str = "",
+        clip_name: str = "",
+        clip_name1: str = "",
+        clip_name2: str = "",
+        clip_name3: str = "",
+        clip_name4: str = "",
+        control_net_name: str = "",
+        model_name: str = "",
+        name: str = "",
+        vae_name: str = "",
+    ) -> bool:
+        return True  # ComfyUI skips its check of the named inputs, whose menus may be out of date; load checks them
+
+    @classmethod
+    def IS_CHANGED(cls, **inputs: Any) -> str | float:
+        """Returns a text that changes when a file is replaced."""
+        try:
+            return " ".join(cls.revision(name) for name in cls.file_names(inputs))
+        except ClusterError:
+            return float("nan")  # load runs, and reports the reason
+
+    @classmethod
+    def revision(cls, name: str) -> str:
+        file = loading.path(nodes.CLUSTER, cls.FOLDER, name)
+        return f"{file.id}:{(nodes.CLUSTER.check(file.id) or {}).get('revision', '')}"
+
+    @classmethod
+    def file_names(cls, inputs: dict[str, Any]) -> list[str]:
+        return [inputs.get(cls.INPUT) or ""]
+
+    @classmethod
+    def menu(cls, *more: str) -> tuple[list[str], dict[str, Any]]:
+        known = nodes.CLUSTER.listing()
+        names = list(dict.fromkeys([*more, *known.file_names(cls.FOLDER)]))
+        tooltip = known.problem or f"A file in a {cls.FOLDER} folder of one of the cluster's machines."
+        return names or [NOTHING if known.problem else NO_FILES], {"tooltip": tooltip}
+
+    @shown
+    def load(self, **inputs: Any) -> tuple[Any, ...]:
+        files = self.find_files(inputs)
+        with loading.loading(nodes.CLUSTER, nodes.DTYPES[inputs.get("dtype", "default")]):
+            loaded = self.build(files, inputs)
+        self.connect(loaded, create_deployment(self.PART, files[0].header, placement(inputs)))
+        return (loaded,)
+
+    def find_files(self, inputs: dict[str, Any]) -> list[loading.File]:
+        files = []
+        for name in self.file_names(inputs):
+            if name in ("", NOTHING, NO_FILES):
+                nodes.CLUSTER.client()  # reports a missing connection first
+                raise ClusterError(
+                    f"no file is chosen: put one into a {self.FOLDER} folder of a machine of the cluster, press R to "
+                    "refresh the menus, and choose it",
+                    "bad_request",
+                )
+            files.append(loading.path(nodes.CLUSTER, self.FOLDER, name))
+            if inputs.get("compare_files"):
+                same.check(f"{self.FOLDER}/{name}", files[-1].header)
+        return files
+
+    def build(self, files: list[loading.File], inputs: dict[str, Any]) -> Any:
+        stock = comfy_nodes.NODE_CLASS_MAPPINGS.get(self.STOCK)
+        if stock is None:
+            raise ClusterError(f"this ComfyUI has no node {self.STOCK}: update ComfyUI", "unsupported")
+        return getattr(stock(), stock.FUNCTION)(**{self.INPUT: files[0]})[0]
+
+
+def placement(inputs: dict[str, Any]) -> dict[str, Any]:
+    """Returns the part of a deployment's spec that a node's optional inputs choose."""
+    return nodes.wanted("default", inputs.get("virtual_vram_gb", 0), inputs.get("allocation", ""))
+
+
+def create_deployment(part: str, file: dict[str, Any], wanted: dict[str, Any]) -> Deployment:
+    """Returns the backend of one part. The cluster places it at its first use, when the graph is known."""
+    client = (nodes.CLUSTER.client().get("/v1").get("client") or {}).get("name", "comfyui")
+    name = deployment_name(client, f"{part}-{os.path.splitext(os.path.basename(file['name']))[0]}")
+    return Deployment(Target(nodes.CLUSTER, name, {"id": file["id"], "name": file["name"]}, wanted), part)
+
+
+class LoadCLIP(Loader):
+    DESCRIPTION = "Loads a text encoder of one to four files on a distorch cluster."
+    RETURN_TYPES = ("CLIP",)
+    FOLDER, INPUT, PART = "text_encoders", CLIP_NAMES[0], "text_encoder"
+    connect = staticmethod(parts.connect_clip)
+
+    @classmethod
+    def INPUT_TYPES(cls) -> dict[str, Any]:
+        """All are optional and clip_name stands for clip_name1, so the inputs of all four stock loaders fit."""
+        common = super().INPUT_TYPES()
+        stock = (comfy_nodes.CLIPLoader, comfy_nodes.DualCLIPLoader)
+        types = list(dict.fromkeys(t for loader in stock for t in loader.INPUT_TYPES()["required"]["type"][0]))
+        return {
+            "required": {},
+            "optional": {
+                **common["required"],
+                **{name: cls.menu(NO_FILE) for name in CLIP_NAMES[1:]},
+                "type": (types, {"tooltip": "The model that the text is for. It is ignored with three or four files."}),
+                **common["optional"],
+            },
+            "hidden": {**common["hidden"], "clip_name": ("STRING", {})},
+        }
+
+    @classmethod
+    def file_names(cls, inputs: dict[str, Any]) -> list[str]:
+        others = [inputs[key] for key in CLIP_NAMES[1:] if inputs.get(key) not in (None, "", NO_FILE)]
+        return [inputs.get("clip_name") or inputs.get(CLIP_NAMES[0]) or "", *others]
+
+    def build(self, files: list[loading.File], inputs: dict[str, Any]) -> Any:
+        clip_type = getattr(comfy.sd.CLIPType, inputs.get("type", "").upper(), comfy.sd.CLIPType.STABLE_DIFFUSION)
+        return comfy.sd.load_clip(files, folder_paths.get_folder_paths("embeddings"), clip_type)
+
+
+class LoadVAE(Loader):
+    DESCRIPTION = "Loads a VAE on one device of a distorch cluster."
+    RETURN_TYPES = ("VAE",)
+    STOCK, FOLDER, INPUT, PART = "VAELoader", "vae", "vae_name", "vae"
+    connect = staticmethod(parts.connect_vae)
+
+
+class LoadCLIPVision(Loader):
+    DESCRIPTION = "Loads an image encoder on a distorch cluster."
+    RETURN_TYPES = ("CLIP_VISION",)
+    STOCK, FOLDER, INPUT, PART = "CLIPVisionLoader", "clip_vision", "clip_name", "clip_vision"
+    connect = staticmethod(parts.connect_clip_vision)
+
+
+class LoadControlNet(Loader):
+    DESCRIPTION = (
+        "Loads a ControlNet on a distorch cluster. It is placed together with a MODEL of the cluster, "
+        "unless virtual VRAM or an allocation gives it a placement of its own."
+    )
+    RETURN_TYPES = ("CONTROL_NET",)
+    STOCK, FOLDER, INPUT, PART = "ControlNetLoader", "controlnet", "control_net_name", "controlnet"
+    connect = staticmethod(parts.connect_controlnet)
+
+
+class LoadModelPatch(Loader):
+    DESCRIPTION = (
+        "Loads a model patch on a distorch cluster. It is placed together with a MODEL of the cluster, "
+        "so virtual VRAM and an allocation apply only with a local MODEL."
+    )
+    RETURN_TYPES = ("MODEL_PATCH",)
+    STOCK, FOLDER, INPUT, PART = "ModelPatchLoader", "model_patches", "name", "model_patch"
+    HAS_DTYPE = False
+    connect = staticmethod(parts.connect_model_patch)
+
+
+class LoadUpscaleModel(Loader):
+    DESCRIPTION = "Loads an upscale model on a distorch cluster. A file that only this ComfyUI has is uploaded."
+    RETURN_TYPES = ("UPSCALE_MODEL",)
+    STOCK, FOLDER, INPUT, PART = "UpscaleModelLoader", "upscale_models", "model_name", "upscale_model"
+    HAS_DTYPE = False
+
+    @classmethod
+    def menu(cls, *more: str) -> tuple[list[str], dict[str, Any]]:
+        return super().menu(*more, *folder_paths.get_filename_list(cls.FOLDER))
+
+    @classmethod
+    def revision(cls, name: str) -> str:
+        local = cls.find_local_file(name)
+        return str((os.path.getsize(local), os.path.getmtime(local))) if local else super().revision(name)
+
+    @classmethod
+    def find_local_file(cls, name: str) -> str | None:
+        """Returns the path of a file that this ComfyUI has and the cluster lacks."""
+        local = folder_paths.get_full_path(cls.FOLDER, name)
+        try:
+            if local:
+                loading.path(nodes.CLUSTER, cls.FOLDER, name)
+        except ClusterError as e:
+            if e.code not in ("not_found", "bad_request"):
+                raise
+            return local
+        return None
+
+    @shown
+    def load(self, **inputs: Any) -> tuple[Any, ...]:
+        import spandrel
+
+        if local := self.find_local_file(inputs[self.INPUT]):
+            tensors = spandrel.canonicalize_state_dict(comfy.utils.load_torch_file(local, safe_load=True))
+            file = headers.bring(inputs[self.INPUT], tensors)
+        else:
+            (file,) = self.find_files(inputs)
+        with loading.loading(nodes.CLUSTER, allocate=True):
+            upscaler = self.build([file], inputs)
+        parts.connect_upscaler(upscaler, create_deployment(self.PART, file.header, placement(inputs)))
+        return (upscaler,)
+
+
+class LoadCheckpoint(Loader):
+    DESCRIPTION = "Loads a checkpoint's diffusion model, text encoder and VAE on a distorch cluster."
+    RETURN_TYPES = ("MODEL", "CLIP", "VAE")
+    FOLDER, INPUT = "checkpoints", "ckpt_name"
+
+    @classmethod
+    def INPUT_TYPES(cls) -> dict[str, Any]:
+        inputs = super().INPUT_TYPES()
+        inputs["optional"].update(precision.inputs())
+        for output, label in (("clip", "text encoder"), ("vae", "VAE")):
+            tooltip = f"Places the {label} by hand, as allocation does for the diffusion model."
+            inputs["optional"][f"{output}_allocation"] = ("STRING", {"default": "", "tooltip": tooltip})
+        return inputs
+
+    @shown
+    def load(self, **inputs: Any) -> tuple[Any, ...]:
+        (file,) = self.find_files(inputs)
+        options = {
+            **nodes.wanted(inputs.get("dtype", "default"), 0, ""),
+            **placement(inputs),
+            **precision.spec_of(inputs.get("precision", precision.EXACT), inputs.get("kernels", "")),
+        }
+        model = diffusion.load_file(nodes.CLUSTER, self.FOLDER, inputs[self.INPUT], options)
+        embeddings = folder_paths.get_folder_paths("embeddings")
+        with loading.loading(nodes.CLUSTER):
+            loaded = comfy.sd.load_checkpoint_guess_config(file, embedding_directory=embeddings, output_model=False)
+        clip, vae = loaded[1:3]
+        if clip is not None:
+            wanted = nodes.wanted("default", 0, inputs.get("clip_allocation", ""))
+            parts.connect_clip(clip, create_deployment("text_encoder", file.header, wanted))
+        wanted = nodes.wanted("default", 0, inputs.get("vae_allocation", ""))
+        parts.connect_vae(vae, create_deployment("vae", file.header, wanted))
+        return model, clip, vae
+
+
+NODES = {
+    "DistorchLoadCheckpoint": (LoadCheckpoint, "Load Checkpoint (distorch)"),
+    "DistorchLoadCLIP": (LoadCLIP, "Load CLIP (distorch)"),
+    "DistorchLoadCLIPVision": (LoadCLIPVision, "Load CLIP Vision (distorch)"),
+    "DistorchLoadControlNet": (LoadControlNet, "Load ControlNet Model (distorch)"),
+    "DistorchLoadModelPatch": (LoadModelPatch, "Load Model Patch (distorch)"),
+    "DistorchLoadUpscaleModel": (LoadUpscaleModel, "Load Upscale Model (distorch)"),
+    "DistorchLoadVAE": (LoadVAE, "Load VAE (distorch)"),
+}

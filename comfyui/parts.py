@@ -1,0 +1,215 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Connects the text encoders, VAEs and other parts that ComfyUI's loaders built to their deployments.
+
+The objects stay ComfyUI's own. Only the methods of their PyTorch modules are wrapped. Clones and copies share those
+modules, so every node that takes such an object works with it.
+"""
+
+from __future__ import annotations
+
+import functools
+import inspect
+import logging
+import weakref
+from typing import Any, Callable
+
+import torch
+
+import comfy.model_management
+import comfy.model_patcher
+
+from . import merging, recording, refuse
+from .errors import ClusterError, shown
+from .recording import loading
+from .recording.deployment import Deployment, NoRoom
+
+log = logging.getLogger("distorch")
+
+MERGER = "distorch_merger"  # an attachment, which all clones of a patcher share
+
+Runner = Callable[..., Any]  # calls its first argument with the others, and returns real tensors
+
+
+@shown
+def _refuse_weights(*args: Any, **kwargs: Any) -> None:
+    raise ClusterError(
+        "the weights are on the cluster, so they cannot be merged or saved here: load the model with ComfyUI's own "
+        "loader",
+        "unsupported",
+    )
+
+
+class PartPatcher(comfy.model_patcher.ModelPatcher):
+    """The patcher of a module whose weights are on the cluster."""
+
+    def get_free_memory(self, device: Any) -> int:
+        return 0  # so that a VAE takes one image at a time, whatever memory this ComfyUI has
+
+    @shown
+    def add_patches(self, patches: dict[Any, Any], *args: Any, **kwargs: Any) -> Any:
+        merging.check(patches)
+        return super().add_patches(patches, *args, **kwargs)
+
+    def _load_list(self, *args: Any, **kwargs: Any) -> list[Any]:
+        return []  # of modules for ComfyUI to patch, offload and pin
+
+    @shown
+    def load(self, device_to: Any = None, *args: Any, **kwargs: Any) -> None:
+        self.attachments[MERGER].restore()
+        super().load(device_to, full_load=True)
+        self.attachments[MERGER].apply(self)
+
+    @shown
+    def inject_model(self) -> None:
+        super().inject_model()
+        if self.injections:
+            self.attachments[MERGER].bring_bypass_adapters(self.model)
+
+    def unpatch_model(self, device_to: Any = None, unpatch_weights: bool = True) -> None:
+        if unpatch_weights:
+            self.attachments[MERGER].restore()
+        super().unpatch_model(device_to, unpatch_weights)
+
+    @shown
+    def add_hook_patches(self, hook: Any, *args: Any, **kwargs: Any) -> None:
+        raise refuse.refusal([refuse.hook(hook)])
+
+    @shown
+    def deepclone_multigpu(self, *args: Any, **kwargs: Any) -> None:
+        raise ClusterError(refuse.COPY, "unsupported")
+
+    get_key_patches = state_dict_for_saving = model_state_dict_for_saving = _refuse_weights
+
+
+def connect_clip(clip: Any, deployment: Deployment) -> None:
+    _adopt(clip.patcher, deployment)
+    _wrap_methods(clip.cond_stage_model, functools.partial(_run, deployment))
+
+
+def connect_vae(vae: Any, deployment: Deployment) -> None:
+    if vae.first_stage_model is None:
+        return  # a checkpoint without a VAE, which ComfyUI reports when it is used
+    _adopt(vae.patcher, deployment)
+    # With chunked I/O, the uninitialised output buffer would be uploaded as an input.
+    vae.first_stage_model.comfy_has_chunked_io = False
+    _wrap_methods(vae.first_stage_model, functools.partial(_run_or_tile, deployment))
+    stock = type(vae)
+
+    @shown
+    def decode(self: Any, *args: Any, **kwargs: Any) -> Any:
+        with loading.assuming_memory(_largest_memory(deployment)):  # for the size of a video's tiles
+            return stock.decode(self, *args, **kwargs)
+
+    vae.__class__ = type(stock.__name__, (stock,), {"decode": decode, "get_sd": _refuse_weights})
+
+
+def connect_clip_vision(vision: Any, deployment: Deployment) -> None:
+    for patcher in filter(None, (vision.patcher, getattr(vision, "naf", None))):
+        _adopt(patcher, deployment)
+        _wrap_methods(patcher.model, functools.partial(_run, deployment))
+
+
+def connect_upscaler(upscaler: Any, deployment: Deployment) -> None:
+    _adopt(upscaler.patcher, deployment)
+    _wrap_methods(upscaler.model, functools.partial(_run_or_tile, deployment))
+
+
+def connect_controlnet(control: Any, deployment: Deployment) -> None:
+    """A ControlNet joins the graph of a MODEL of the cluster, unless it was placed by hand."""
+    is_placed = _is_placed(deployment)
+    if hasattr(control, "control_weights"):
+        return _connect_control_lora(control, is_placed)
+    if hasattr(control, "t2i_model"):
+        module = control.t2i_model
+    else:
+        module = control.control_model
+        _adopt(control.control_model_wrapped, deployment, comfy.model_management.get_torch_device())
+    _wrap_methods(module, functools.partial(_run if is_placed else _join_or_run, deployment))
+
+
+def _connect_control_lora(control: Any, is_placed: bool) -> None:
+    """A Control-LoRA builds its module from the MODEL's weights at each sampling."""
+    if is_placed:
+        log.warning("distorch: a Control-LoRA uses the MODEL's weights and placement, so its own placement is ignored")
+    stock = type(control)
+
+    def copy(self: Any) -> Any:
+        twin = stock.copy(self)
+        twin.__class__ = type(self)
+        return twin
+
+    def pre_run(self: Any, model: Any, *args: Any) -> None:
+        if not any(map(recording.is_remote, model.diffusion_model.parameters())):
+            raise RuntimeError(
+                "a Control-LoRA on the cluster needs the weights of a MODEL on the cluster: use a distorch loader for "
+                "the MODEL too, or load the model with ComfyUI's own loader"
+            )
+        stock.pre_run(self, model, *args)
+
+    control.__class__ = type(stock.__name__, (stock,), {"copy": copy, "pre_run": pre_run})
+
+
+def connect_model_patch(patcher: Any, deployment: Deployment) -> None:
+    """A model patch runs between the blocks of a MODEL, and calls any of its own submodules there."""
+    if _is_placed(deployment):
+        log.info(
+            "distorch: the placement of a model patch applies only with a local MODEL. With a MODEL of the cluster, "
+            "the patch runs between that model's blocks and is placed with them"
+        )
+    _adopt(patcher, deployment, comfy.model_management.get_torch_device())
+    for module in patcher.model.modules():
+        _wrap_methods(module, functools.partial(_join_or_run, deployment))
+
+
+def _is_placed(deployment: Deployment) -> bool:
+    return any(key in deployment.target.wanted for key in ("allocation", "virtual_vram"))
+
+
+def _adopt(patcher: Any, deployment: Deployment, device: torch.device | None = None) -> None:
+    """device is the one that the module's inputs are on, if that is not the CPU. Weights only take its name."""
+    patcher.__class__ = PartPatcher
+    patcher.set_attachments(MERGER, merging.Merger(deployment))
+    patcher.cached_patcher_init = None  # it would open the cluster's path as a local file
+    if device is not None:
+        patcher.load_device = device
+
+
+def _wrap_methods(module: torch.nn.Module, run: Runner) -> None:
+    """Sends forward, and the public methods that a module's classes add to torch.nn.Module, through a runner."""
+    for name in dir(type(module)):
+        is_entry = name == "forward" or not (name.startswith("_") or hasattr(torch.nn.Module, name))
+        if is_entry and inspect.isfunction(inspect.getattr_static(module, name)):
+            _wrap_method(module, name, run)
+
+
+def _wrap_method(owner: Any, name: str, run: Runner) -> None:
+    # A strong reference would be a cycle, which ComfyUI reports as a leaked model.
+    method = weakref.WeakMethod(getattr(owner, name))
+    setattr(owner, name, lambda *args, **kwargs: run(method(), *args, **kwargs))
+
+
+@shown
+def _run(deployment: Deployment, function: Any, /, *args: Any, **kwargs: Any) -> Any:
+    return recording.call(deployment, function, *args, **kwargs)
+
+
+def _join_or_run(deployment: Deployment, function: Any, /, *args: Any, **kwargs: Any) -> Any:
+    return function(*args, **kwargs) if recording.is_recording() else _run(deployment, function, *args, **kwargs)
+
+
+@shown
+def _run_or_tile(deployment: Deployment, function: Any, /, *args: Any, **kwargs: Any) -> Any:
+    """Reports a graph that fits nowhere as ComfyUI's out-of-memory error, after which ComfyUI uses smaller tiles."""
+    try:
+        return recording.call(deployment, function, *args, **kwargs)
+    except NoRoom as e:
+        log.info("distorch: %s", e)
+        raise comfy.model_management.OOM_EXCEPTION(str(e)) from None
+
+
+def _largest_memory(deployment: Deployment) -> int:
+    """Returns the bytes of the cluster's largest GPU, or of its largest CPU if it has no GPU."""
+    devices = loading.list_devices(deployment.target.cluster)
+    return int(max(((d["kind"] != "cpu", d["memory"]) for d in devices), default=(False, 0))[1])

@@ -1,0 +1,20 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Double: a VAE of one linear layer."""
+
+import torch
+
+from . import model_management, model_patcher
+
+
+class VAE:
+    def __init__(self, sd):
+        dtype = model_management.vae_dtype(None, [torch.bfloat16, torch.float32])
+        self.first_stage_model = torch.nn.Linear(*sd["weight"].shape).to(dtype)
+        self.first_stage_model.device = device = model_management.get_torch_device()
+        self.patcher = model_patcher.ModelPatcher(self.first_stage_model, device, device)
+        self.first_stage_model.load_state_dict(sd)
+
+    def decode(self, samples):
+        return self.first_stage_model(samples)

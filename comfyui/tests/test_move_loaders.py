@@ -1,0 +1,94 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""The page's commands that move a workflow's loaders to the cluster and back."""
+
+from __future__ import annotations
+
+import json
+import pathlib
+import subprocess
+import unittest
+from unittest import mock
+
+from comfyui import NODE_CLASS_MAPPINGS, nodes
+from comfyui.cluster import Listing
+
+THERE, BACK = "distorch.moveLoadersToCluster", "distorch.moveLoadersBack"
+CLUSTER_FILES = {"text_encoders": ["l.sft", "t5/xxl.sft"], "vae": ["ae.sft", "remote.sft"]}
+CLIPS = [["l.sft", "t5\\xxl.sft"]]
+STOCK = {
+    "UNETLoader": {"unet_name": [["flux/dev.sft"]], "weight_dtype": [["default", "fp8_e4m3fn"]]},
+    "CLIPLoader": {"clip_name": CLIPS, "type": [["sd3", "wan"]]},
+    "DualCLIPLoader": {"clip_name1": CLIPS, "clip_name2": CLIPS, "type": ["COMBO", {"options": ["sdxl", "flux"]}]},
+    "VAELoader": {"vae_name": [["ae.sft", "local.sft"]]},
+    "VAELoaderMultiGPU": {"vae_name": [["ae.sft"]], "device": [["cuda:0", "cuda:1"]]},
+}
+
+
+def node(number, kind, *values, **more):
+    return {"id": number, "type": kind, "pos": [number, 7], "widgets_values": list(values), "inputs": [], **more}
+
+
+def run(workflow, *commands):
+    """Returns the workflow and the message after each command."""
+    files = [{"folder": folder, "name": name} for folder, names in CLUSTER_FILES.items() for name in names]
+    with mock.patch.object(nodes.CLUSTER, "listing", return_value=Listing([{"id": "m", "name": "dev.sft"}], files=files)):
+        definitions = {name: {"input": c.INPUT_TYPES()} for name, c in NODE_CLASS_MAPPINGS.items() if "Load" in name}
+    definitions.update({name: {"input": {"required": inputs}} for name, inputs in STOCK.items()})
+    case = json.dumps({"definitions": definitions, "workflow": {"links": [], **workflow}, "commands": commands})
+    script = pathlib.Path(__file__).with_name("move_loaders.mjs")
+    return json.loads(subprocess.check_output(["node", script], input=case, text=True))
+
+
+def summary(graph):
+    return [(n["id"], n["type"], n["pos"], n["widgets_values"]) for n in graph["nodes"]]
+
+
+class MoveLoaders(unittest.TestCase):
+    def test_there_and_back(self):
+        workflow = {
+            "nodes": [
+                node(1, "UNETLoader", "flux/dev.sft", "fp8_e4m3fn"),
+                node(2, "DualCLIPLoader", "l.sft", "t5\\xxl.sft", "flux"),
+                node(3, "VAELoaderMultiGPU", "ae.sft", "cuda:1"),
+                node(4, "LoraLoader", "style.sft"),
+            ]
+        }
+        there, back = run(workflow, THERE, BACK)
+        model, clip, vae, _ = there["workflow"]["nodes"]
+        self.assertEqual((model["type"], model["widgets_values"][0]), ("DistorchLoadDiffusionModel", "dev.sft"))
+        self.assertEqual(clip["widgets_values"][:5], ["l.sft", "t5/xxl.sft", "(none)", "(none)", "flux"])
+        self.assertEqual((vae["type"], vae["widgets_values"]), ("DistorchLoadVAE", ["ae.sft", "default", 0, ""]))
+        self.assertEqual((there["toast"]["summary"], there["toast"]["detail"]), ("Moved 3 loaders to the cluster", ""))
+        self.assertEqual(summary(back["workflow"]), summary(workflow))
+
+    def test_placement_survives_a_round_trip(self):
+        workflow = {"nodes": [node(1, "DistorchLoadVAE", "ae.sft", "f32", 0, "attic/cuda:0,*")]}
+        back, there = run(workflow, BACK, THERE)
+        self.assertEqual(summary(back["workflow"]), [(1, "VAELoader", [1, 7], ["ae.sft"])])
+        self.assertEqual(summary(there["workflow"]), summary(workflow))
+
+    def test_subgraphs_keep_links_and_promoted_widgets(self):
+        inputs = [{"name": "type", "link": None}, {"name": "clip_name", "widget": {"name": "clip_name"}, "link": 5}]
+        inner = {"id": "sub", "nodes": [node(2, "CLIPLoader", "l.sft", "wan", inputs=inputs)]}
+        inner["links"] = [{"id": 5, "origin_id": -10, "target_id": 2, "target_slot": 1}]
+        instance = node(1, "sub", properties={"proxyWidgets": [["2", "clip_name"], ["3", "seed"]]})
+        moved = run({"nodes": [instance], "definitions": {"subgraphs": [inner]}}, THERE)[0]["workflow"]
+        self.assertEqual(moved["nodes"][0]["properties"]["proxyWidgets"], [["2", "clip_name1"], ["3", "seed"]])
+        inner = moved["definitions"]["subgraphs"][0]
+        linked = inner["nodes"][0]["inputs"][inner["links"][0]["target_slot"]]
+        self.assertEqual((linked["name"], linked["widget"], linked["link"]), ("clip_name1", {"name": "clip_name1"}, 5))
+
+    def test_reasons_for_loaders_that_stay(self):
+        cases = [
+            (THERE, node(1, "VAELoader", "local.sft", title="Mine"), "Mine (#1) stays: the cluster has no file local.sft."),
+            (THERE, node(1, "StyleModelLoader", "redux.sft"), "distorch has no such loader"),
+            (THERE, node(1, "UnetLoaderGGUF", "dev.sft"), "its node pack is not installed"),
+            (BACK, node(1, "DistorchLoadVAE", "remote.sft"), "this ComfyUI has no file remote.sft"),
+            (BACK, node(1, "DistorchLoadVAE", "ae.sft", inputs=[{"name": "allocation", "link": 1}]), "input allocation"),
+        ]
+        for command, loader, reason in cases:
+            (result,) = run({"nodes": [loader]}, command)
+            self.assertIn(reason, result["toast"]["detail"])
+            self.assertEqual(result["workflow"]["nodes"], [loader])

@@ -1,0 +1,184 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: GPL-3.0-or-later
+
+// Two commands that exchange the loaders of the open workflow. They edit the serialised workflow,
+// in which nodes keep their ids, so links, positions, groups and subgraphs need no change.
+
+import { api } from "../../scripts/api.js";
+import { app } from "../../scripts/app.js";
+
+const numbered = (count) => Array.from({ length: count }, (_, i) => [`clip_name${i + 1}`, `clip_name${i + 1}`]);
+const single = (name) => [[name, name]];
+
+// ComfyUI's class, the pack's class, and the pairs of their inputs that name files.
+const PAIRS = [
+	...["UNETLoader", "UnetLoaderGGUF", "UnetLoaderGGUFAdvanced"].map((local) => [local, "DistorchLoadDiffusionModel", [["unet_name", "model"]]]),
+	...["", "GGUF"].flatMap((format) => [
+		[`CLIPLoader${format}`, "DistorchLoadCLIP", [["clip_name", "clip_name1"]]],
+		[`DualCLIPLoader${format}`, "DistorchLoadCLIP", numbered(2)],
+		[`TripleCLIPLoader${format}`, "DistorchLoadCLIP", numbered(3)],
+		[`QuadrupleCLIPLoader${format}`, "DistorchLoadCLIP", numbered(4)],
+	]),
+	["CheckpointLoaderSimple", "DistorchLoadCheckpoint", single("ckpt_name")],
+	["VAELoader", "DistorchLoadVAE", single("vae_name")],
+	["CLIPVisionLoader", "DistorchLoadCLIPVision", single("clip_name")],
+	["ControlNetLoader", "DistorchLoadControlNet", single("control_net_name")],
+	["ModelPatchLoader", "DistorchLoadModelPatch", single("name")],
+	["UpscaleModelLoader", "DistorchLoadUpscaleModel", single("model_name")],
+];
+const MULTI_GPU = /(DisTorch2?)?MultiGPU$/;
+const NO_FILE = "(none)";
+const BEFORE = "distorch_moved_from"; // a node's property: its class and values before the last move
+const WIDGET_TYPES = ["COMBO", "STRING", "FLOAT", "INT", "BOOLEAN"];
+
+// Returns the name, choices and default of each widget of a node class, in the page's order.
+function widgetsOf(definition) {
+	const inputs = Object.entries({ ...definition.input.required, ...definition.input.optional });
+	return inputs
+		.filter(([, [type]]) => Array.isArray(type) || WIDGET_TYPES.includes(type))
+		.map(([name, [type, options]]) => {
+			const choices = Array.isArray(type) ? type : options?.options;
+			return { name, choices, initial: options?.default ?? choices?.[0] };
+		});
+}
+
+// Returns the choice that names a file. With byBaseName, a unique file of another folder matches too.
+function findFile(choices, file, byBaseName) {
+	const slashed = (path) => String(path).replaceAll("\\", "/");
+	const base = (path) => slashed(path).split("/").pop();
+	const alike = choices.filter((c) => base(c) === base(file));
+	const bare = alike.length === 1 && [alike[0], file].some((path) => slashed(path) === base(path));
+	return alike.find((c) => slashed(c) === slashed(file)) ?? (byBaseName && bare ? alike[0] : undefined);
+}
+
+// Returns the classes that can replace a node, best first, each with the renaming of its file inputs.
+function targetsOf(node, values, toCluster) {
+	if (toCluster) {
+		const base = node.type.replace(MULTI_GPU, "");
+		return PAIRS.filter(([local]) => local === base).map(([, type, files]) => ({ type, files }));
+	}
+	const count = Math.max(1, numbered(4).filter(([name]) => (values[name] ?? NO_FILE) !== NO_FILE).length);
+	const targets = PAIRS.filter(([, ours, files]) => ours === node.type && files.length === count).map(([type, , files]) => ({
+		type,
+		files: files.map(([local, ours]) => [ours, local]),
+	}));
+	const before = node.properties?.[BEFORE]?.type;
+	const original = targets.find(({ type }) => type === before?.replace(MULTI_GPU, ""));
+	return original ? [{ ...original, type: before }, ...targets] : targets;
+}
+
+// Returns the widget values of the new node and the new names of inputs, or why this class cannot take the node's place.
+function planMove(node, values, connected, target, definition, toCluster) {
+	const widgets = widgetsOf(definition);
+	const before = node.properties?.[BEFORE];
+	const kept = before?.type === target.type ? before.values : {};
+	const next = Object.fromEntries(widgets.map(({ name, initial }) => [name, (!/^clip_name\d/.test(name) ? kept[name] : undefined) ?? initial]));
+	const choices = (name) => widgets.find((w) => w.name === name)?.choices ?? [];
+	const names = Object.fromEntries(target.files);
+	for (const [from, to] of target.files) {
+		next[to] = findFile(choices(to), values[from], [from, to].includes("model"));
+		if (next[to] === undefined) {
+			return { why: `${toCluster ? "the cluster" : "this ComfyUI"} has no file ${values[from]}` };
+		}
+	}
+	if ("type" in values && "type" in next) {
+		if (!choices("type").includes(values.type)) {
+			return { why: `${target.type} has no type ${values.type}` };
+		}
+		next.type = values.type;
+		names.type = "type";
+	}
+	const lost = connected.find((name) => !(name in names));
+	return lost ? { why: `its input ${lost} is connected, and ${target.type} has no such input` } : { next, names };
+}
+
+// Makes a serialised node one of another class. Inputs that the class lacks are unconnected, and are removed.
+function applyMove(node, graph, promoted, values, type, { next, names }) {
+	node.properties = { ...node.properties, "Node name for S&R": type, [BEFORE]: { type: node.type, values } };
+	for (const key of ["cnr_id", "aux_id", "ver"]) {
+		delete node.properties[key]; // they name the old class's node pack
+	}
+	node.type = type;
+	node.widgets_values = Object.values(next);
+	if (node.widgets_values_named) {
+		node.widgets_values_named = next;
+	}
+	node.inputs = (node.inputs ?? []).filter((input) => input.link != null);
+	node.inputs.forEach((input, slot) => {
+		input.name = input.localized_name = names[input.name];
+		input.widget &&= { name: input.name };
+		const link = graph.links.find((l) => (l.id ?? l[0]) === input.link);
+		link[Array.isArray(link) ? 4 : "target_slot"] = slot;
+	});
+	for (const entry of promoted) {
+		entry[1] = names[entry[1]];
+	}
+}
+
+// Moves one node. Returns true, the reason why it stays, or undefined for a node that is not concerned.
+function moveNode(node, graph, graphs, definitions, toCluster) {
+	const definition = definitions[node.type];
+	const values = Object.fromEntries((definition ? widgetsOf(definition) : []).map((w, i) => [w.name, node.widgets_values?.[i] ?? w.initial]));
+	const targets = targetsOf(node, values, toCluster);
+	if (targets.length === 0) {
+		return toCluster && /Loader/.test(node.type) && !/lora/i.test(node.type) ? "distorch has no such loader" : undefined;
+	}
+	if (!definition) {
+		return "its node pack is not installed";
+	}
+	const instances = graphs.flatMap((g) => g.nodes).filter((n) => n.type === graph.id);
+	const promoted = instances.flatMap((n) => n.properties?.proxyWidgets ?? []).filter(([id]) => id === String(node.id));
+	const connected = [...(node.inputs ?? []).filter((i) => i.link != null).map((i) => i.name), ...promoted.map(([, name]) => name)];
+	let why;
+	for (const target of targets.filter(({ type }) => definitions[type])) {
+		const plan = planMove(node, values, connected, target, definitions[target.type], toCluster);
+		if (!plan.why) {
+			applyMove(node, graph, promoted, values, target.type, plan);
+			return true;
+		}
+		why ??= plan.why;
+	}
+	return why ?? `this ComfyUI has no node ${targets[0].type}`;
+}
+
+// Returns a workflow and all its subgraphs.
+function graphsOf(workflow) {
+	return [workflow, ...(workflow.definitions?.subgraphs ?? []).flatMap(graphsOf)];
+}
+
+async function moveLoaders(toCluster) {
+	const definitions = await api.getNodeDefs();
+	const workflow = JSON.parse(JSON.stringify((app.rootGraph ?? app.graph).serialize()));
+	const graphs = graphsOf(workflow);
+	const left = [];
+	let moved = 0;
+	for (const graph of graphs) {
+		for (const node of graph.nodes) {
+			const name = `${node.title ?? definitions[node.type]?.display_name ?? node.type} (#${node.id})`;
+			const result = moveNode(node, graph, graphs, definitions, toCluster);
+			if (result === true) {
+				moved++;
+			} else if (result) {
+				left.push(`${name} stays: ${result}.`);
+			}
+		}
+	}
+	if (moved > 0) {
+		await app.refreshComboInNodes?.(); // the page's menus may be older than the definitions
+		await app.loadGraphData(workflow, true, false, app.extensionManager.workflow?.activeWorkflow);
+	}
+	const summary = `Moved ${moved} ${moved === 1 ? "loader" : "loaders"} ${toCluster ? "to the cluster" : "back to this ComfyUI"}`;
+	app.extensionManager.toast.add({ severity: left.length ? "warn" : "success", summary, detail: left.join("\n"), life: left.length ? 30000 : 5000 });
+}
+
+const COMMANDS = [
+	{ id: "distorch.moveLoadersToCluster", label: "Move loaders to the distorch cluster", function: () => moveLoaders(true) },
+	{ id: "distorch.moveLoadersBack", label: "Move loaders back from the distorch cluster", function: () => moveLoaders(false) },
+];
+
+app.registerExtension({
+	name: "distorch.loaders",
+	commands: COMMANDS,
+	menuCommands: [{ path: ["distorch"], commands: COMMANDS.map(({ id }) => id) }],
+	getCanvasMenuItems: () => COMMANDS.map((command) => ({ content: command.label, callback: command.function })),
+});
