@@ -1,0 +1,270 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Text encoders and image encoders: every member of comfy.sd.TEModel and of comfy.clip_vision.IMAGE_ENCODERS.
+
+The models are narrow, but have all their layers. ComfyUI detects text encoders by their widths, so each file names its
+kind in a tensor instead.
+"""
+
+import base64
+import contextlib
+import functools
+import io
+import json
+import os
+import shutil
+from unittest import mock
+
+import comfy.clip_vision
+import comfy.sd
+import comfy.sd1_clip
+import harness
+import huggingface_hub
+import nodes
+import sentencepiece
+import small
+import tokenizers
+import torch
+
+TEXTS = ("a (red:1.2) circle on blue", "two green squares beside a small yellow star")
+KIND = "kind_of_encoder"
+PACKAGES = ("comfy.text_encoders", "comfy.clip_model", "comfy.image_encoders")
+LIMITS = {
+    **dict.fromkeys(("hidden_size", "d_model", "intermediate_size", "d_ff", "projection_dim"), 32),
+    **dict.fromkeys(("num_attention_heads", "num_heads", "linear_num_key_heads", "linear_num_value_heads"), 2),
+    **dict.fromkeys(("num_key_value_heads", "num_global_key_value_heads", "hidden_size_per_layer_input"), 1),
+    **dict.fromkeys(("d_kv", "linear_key_head_dim", "linear_value_head_dim"), 16),
+}
+# The type, and the kinds of the files in the order of the encoder's submodules.
+SEVERAL_FILES = [
+    ("sdxl", "CLIP_L", "CLIP_G"),
+    ("flux", "CLIP_L", "T5_XXL"),
+    ("hunyuan_video", "CLIP_L", "LLAMA3_8"),
+    ("hunyuan_image", "QWEN25_7B", "BYT5_SMALL_GLYPH"),
+    ("kandinsky5", "QWEN25_7B", "CLIP_L"),
+    ("sd3", "CLIP_L", "CLIP_G", "T5_XXL"),
+    ("hidream", "CLIP_L", "CLIP_G", "T5_XXL", "LLAMA3_8"),
+]
+NO_SINGLE_CASE = ("BYT5_SMALL_GLYPH", "QWEN3VL_32B")
+
+
+@functools.cache
+def build_tokenisers() -> dict[str, torch.Tensor]:
+    """Returns a small tokeniser in each format that files embed."""
+    spiece = io.BytesIO()
+    sentencepiece.SentencePieceTrainer.train(
+        sentence_iterator=iter(TEXTS), model_writer=spiece, model_type="char", minloglevel=2
+    )
+    words = tokenizers.Tokenizer(tokenizers.models.WordLevel({w: i for i, w in enumerate("? a on two".split())}, "?"))
+    words.pre_tokenizer = tokenizers.pre_tokenizers.Whitespace()
+    tekken = {
+        "config": {"default_num_special_tokens": 20, "default_vocab_size": 276, "pattern": r"\s?\S+"},
+        "vocab": [{"rank": i, "token_bytes": base64.b64encode(bytes([i])).decode()} for i in range(256)],
+        "special_tokens": [{"rank": i, "token_str": s} for i, s in enumerate(("<unk>", "<s>", "</s>"))],
+    }
+    found = {"spiece_model": spiece.getvalue(), "tokenizer_json": words.to_str().encode()}
+    found["tekken_model"] = json.dumps(tekken).encode()
+    return {name: torch.tensor(list(data), dtype=torch.uint8) for name, data in found.items()}
+
+
+def describe(kind: str) -> dict[str, torch.Tensor]:
+    return {KIND: torch.tensor(comfy.sd.TEModel[kind].value), **build_tokenisers()}
+
+
+def detecting_by_name():
+    return mock.patch.object(comfy.sd, "detect_te_model", lambda sd: comfy.sd.TEModel(sd[KIND].item()))
+
+
+def find_target(clip_type: str, kinds: tuple[str, ...]):
+    """Returns the classes that ComfyUI chooses for these files."""
+    clip_type = getattr(comfy.sd.CLIPType, clip_type.upper(), comfy.sd.CLIPType.STABLE_DIFFUSION)
+    with detecting_by_name(), mock.patch.object(comfy.sd, "CLIP", lambda target, **_: target):
+        return comfy.sd.load_text_encoder_state_dicts([describe(kind) for kind in kinds], clip_type=clip_type)
+
+
+def encode(clip, text: str, **images):
+    return clip.encode_from_tokens_scheduled(clip.tokenize(text, **images))
+
+
+class TextEncoder(small.Part):
+    packages, limits = PACKAGES, LIMITS
+
+    def __init__(self, clip_type: str, *kinds: str, variant: str = ""):
+        self.type, self.kinds = clip_type, kinds
+        self.name = f"text_encoder/{kinds[-1]}:{variant or clip_type}" + (f",{len(kinds)} files" if kinds[1:] else "")
+        self.files = [f"{kind}.safetensors" for kind in kinds]
+
+    @contextlib.contextmanager
+    def shrink(self):
+        with super().shrink(), detecting_by_name():
+            yield
+
+    def write(self, folder):
+        target = find_target(self.type, self.kinds)
+        with self.shrink():
+            model = target.clip(**target.params, dtype=torch.float32, device="cpu", model_options={})
+        encoders = [m.transformer for m in model.modules() if isinstance(m, comfy.sd1_clip.SDClipModel)]
+        for file, kind, encoder in zip(self.files, self.kinds, encoders, strict=True):
+            harness.save(folder / "text_encoders" / file, {**encoder.state_dict(), **describe(kind)})
+
+    def load(self, side):
+        if side.is_remote:
+            names = {f"clip_name{i + 1}": file for i, file in enumerate(self.files)}
+            return side.node(None, "DistorchLoadCLIP", type=self.type, **names)[0]
+        paths = [nodes.folder_paths.get_full_path_or_raise("text_encoders", file) for file in self.files]
+        return comfy.sd.load_clip(paths, clip_type=getattr(comfy.sd.CLIPType, self.type.upper(), None))
+
+    def run(self, clip, during):
+        first = encode(clip, TEXTS[0])
+        during()
+        return first, encode(clip.clone(), TEXTS[1])
+
+
+class WithImage(TextEncoder):
+    def run(self, clip, during):
+        during()
+        return encode(clip, TEXTS[1], images=[small.image(1, 64, 96)])
+
+
+class WithLoRA(TextEncoder):
+    """A clone with a LoRA, one with a bypassed LoRA and one with fewer layers leave the original unchanged."""
+
+    def run(self, clip, during):
+        layer = "lora_te_text_model_encoder_layers_3_mlp_fc1"
+        lora = {f"{layer}.lora_up.weight": harness.noise(32, 4), f"{layer}.lora_down.weight": harness.noise(4, 32)}
+        clones = [
+            comfy.sd.load_lora_for_models(None, clip, lora, 0, 0.7)[1],
+            comfy.sd.load_bypass_lora_for_models(None, clip, lora, 0, 0.4)[1],
+            small.run_node("CLIPSetLastLayer", clip=clip, stop_at_clip_layer=-2),
+        ]
+        before = encode(clip, TEXTS[0])
+        during()
+        changed = [encode(clone, TEXTS[0]) for clone in clones]
+        assert not any(torch.equal(c[0][0], before[0][0]) for c in changed), "a clone has no effect"
+        return before, changed, encode(clip, TEXTS[0])
+
+
+class Generation(TextEncoder):
+    refusal = r"reads computed values.*\.py"
+
+    def run(self, clip, during):
+        return torch.tensor(clip.generate(clip.tokenize(TEXTS[1]), do_sample=True, max_length=8, seed=1))
+
+
+class ImageEncoder(small.Part):
+    packages, limits = PACKAGES, LIMITS
+    CONFIGS = {
+        "clip_vision_model": "clip_vision_config_h.json",
+        "siglip_vision_model": "clip_vision_siglip_384.json",
+        "siglip2_vision_model": "clip_vision_siglip2_base_naflex.json",
+        "dinov2": "image_encoders/dino2_large.json",
+        "dinov3": "image_encoders/dino3_large.json",
+    }
+
+    def __init__(self, kind: str):
+        self.name = f"clip_vision/{kind}"
+        self.config = os.path.join(os.path.dirname(comfy.clip_vision.__file__), self.CONFIGS[kind])
+
+    @contextlib.contextmanager
+    def shrink(self):
+        """ComfyUI tells SigLIP from CLIP by its width, so the config is given."""
+        init = comfy.clip_vision.ClipVisionModel.__init__
+        with super().shrink(), mock.patch.object(comfy.clip_vision.ClipVisionModel, "__init__", lambda m, _: init(m, self.config)):
+            yield
+
+    def write(self, folder):
+        with self.shrink():
+            weights = comfy.clip_vision.ClipVisionModel(None).get_sd()
+        if "siglip" in self.name:  # any key that ComfyUI detects without looking at widths
+            weights["vision_model.encoder.layers.30.layer_norm1.weight"] = torch.ones(32)
+        harness.save(folder / "clip_vision" / "a.safetensors", weights)
+
+    def load(self, side):
+        return side.node("CLIPVisionLoader", "DistorchLoadCLIPVision", clip_name="a.safetensors")[0]
+
+    def run(self, vision, during):
+        first = vars(vision.encode_image(small.image(1, 60, 80)))
+        during()
+        return first, vars(vision.encode_image(small.image(1, 80, 60, seed=1)))
+
+
+class DINOv3(ImageEncoder):
+    """ComfyUI's nodes call this model directly."""
+
+    def run(self, vision, during):
+        during()
+        return vision.model(pixel_values=harness.noise(1, 3, 64, 48))
+
+
+def download(repository: str, path):
+    """Copies a pretrained model from the Hugging Face cache, and returns its config."""
+    path.parent.mkdir(parents=True, exist_ok=True)
+    shutil.copyfile(huggingface_hub.hf_hub_download(repository, "model.safetensors"), path)
+    with open(huggingface_hub.hf_hub_download(repository, "config.json"), encoding="utf-8") as f:
+        return json.load(f)
+
+
+class FlanT5(TextEncoder):
+    """The published file, which ComfyUI detects as a T5. It gets its own config instead of T5-base's."""
+
+    stages, packages = 2, ()
+
+    @contextlib.contextmanager
+    def shrink(self):
+        init = comfy.text_encoders.t5.T5.__init__
+        config = {**self.config, "dense_act_fn": "gelu_pytorch_tanh", "is_gated_act": True}
+        kind = mock.patch.object(comfy.sd, "detect_te_model", return_value=comfy.sd.TEModel.T5_BASE)
+        with small.Part.shrink(self), kind, mock.patch.object(comfy.text_encoders.t5.T5, "__init__", lambda m, _, *a: init(m, config, *a)):
+            yield
+
+    def write(self, folder):
+        self.config = download("google/flan-t5-small", folder / "text_encoders" / self.files[0])
+
+
+class DINOv2(ImageEncoder):
+    """The published file. ComfyUI's loader knows only larger sizes, so it is shown a key of one of them."""
+
+    stages, packages = 2, ()
+
+    def __init__(self):
+        self.name = "clip_vision/dinov2:dinov2-small"
+
+    @contextlib.contextmanager
+    def shrink(self):
+        load = comfy.clip_vision.load_clipvision_from_sd
+        key = {"encoder.layer.23.layer_scale2.lambda1": torch.ones(1)}
+        with super().shrink(), mock.patch.object(comfy.clip_vision, "load_clipvision_from_sd", lambda sd: load({**sd, **key})):
+            yield
+
+    def write(self, folder):
+        self.config = download("facebook/dinov2-small", folder / "clip_vision" / "a.safetensors")
+
+
+def classes():
+    encoders = [f"text_encoder/{kind.name}" for kind in comfy.sd.TEModel]
+    return encoders + [f"clip_vision/{kind}" for kind in comfy.clip_vision.IMAGE_ENCODERS]
+
+
+def single_file_cases():
+    """Returns a case for each different encoder that the types of ComfyUI's CLIPLoader select."""
+    found = {}
+    for kind in (k.name for k in comfy.sd.TEModel if k.name not in NO_SINGLE_CASE):
+        for clip_type in nodes.CLIPLoader.INPUT_TYPES()["required"]["type"][0]:
+            target = find_target(clip_type, (kind,))
+            found.setdefault((kind, target.clip.__module__, target.clip.__qualname__), TextEncoder(clip_type, kind))
+    return list(found.values())
+
+
+def cases():
+    return [
+        *single_file_cases(),
+        *(TextEncoder(*case) for case in SEVERAL_FILES),
+        WithImage("qwen_image", "QWEN25_7B", variant="image"),
+        WithImage("stable_diffusion", "QWEN3VL_8B", variant="image"),
+        WithLoRA("stable_diffusion", "CLIP_L", variant="lora"),
+        Generation("stable_diffusion", "QWEN3_4B", variant="generation"),
+        FlanT5("stable_audio", "T5_BASE", variant="flan-t5-small"),
+        *((DINOv3 if kind == "dinov3" else ImageEncoder)(kind) for kind in ImageEncoder.CONFIGS),
+        DINOv2(),
+    ]

@@ -1,0 +1,161 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""A narrow VAE for each class that comfy.sd.VAE builds. ComfyUI has no list of them, so its source is searched."""
+
+import contextlib
+import dataclasses
+import inspect
+import json
+import re
+from unittest import mock
+
+import comfy.sd
+import harness
+import small
+import torch
+
+IMAGE, VIDEO, SOUND = (1, 32, 48), (5, 32, 32), (1, 8192, 2)
+LTX_AUDIO = {
+    "audio_vae": {
+        "model": {
+            "params": {
+                "sampling_rate": 16000,
+                "ddconfig": {
+                    "double_z": True, "mel_bins": 64, "z_channels": 8, "resolution": 256, "in_channels": 2, "out_ch": 2,
+                    "ch": 128, "ch_mult": [1, 1, 1], "num_res_blocks": 1, "attn_resolutions": [], "norm_type": "pixel",
+                    "causality_axis": "height", "mid_block_add_attention": False,
+                },
+            }
+        }
+    },
+    "vocoder": {"upsample_initial_channel": 64},
+}  # fmt: skip
+
+
+@dataclasses.dataclass
+class VAE(small.Part):
+    cls: str
+    keys: dict | str  # by which ComfyUI detects the class, with their shapes where it reads them
+    limits: dict = dataclasses.field(default_factory=dict)
+    pixels: tuple | None = VIDEO  # None: only a latent is decoded
+    latent: tuple | None = None
+    metadata: dict | None = None
+    stages, packages = 1, ("comfy.ldm", "comfy.taesd")
+
+    def __post_init__(self):
+        self.name = f"vae/{self.cls}"
+
+    def build(self) -> dict:
+        """Returns the names and shapes of the file."""
+        keys = {self.keys: (1,)} if isinstance(self.keys, str) else self.keys
+        keys = {name: torch.zeros(shape) for name, shape in keys.items()}
+        with self.shrink(), mock.patch.object(torch.nn.Module, "load_state_dict", return_value=([], [])):
+            return {**keys, **comfy.sd.VAE(dict(keys), metadata=self.metadata).first_stage_model.state_dict()}
+
+    def write(self, folder):
+        harness.save(folder / "vae" / "a.safetensors", self.build(), self.metadata)
+
+    def load(self, side):
+        return side.node("VAELoader", "DistorchLoadVAE", vae_name="a.safetensors")[0]
+
+    def run(self, vae, during):
+        torch.manual_seed(0)  # some VAEs draw noise
+        if self.pixels is None:
+            during()
+            return vae.decode(harness.noise(*self.latent))
+        latent = vae.encode(harness.noise(*self.pixels) / 3 if self.pixels[-1] == 2 else small.image(*self.pixels))
+        during()
+        return latent, vae.decode(latent)
+
+
+class Renamed(VAE):
+    """The file has other prefixes than the module."""
+
+    def build(self):
+        prefixes = {"dconv_encoder.": "student.dconv_encoder.", "decoder_model.": "pipeline."}
+        return comfy.utils.state_dict_prefix_replace(super().build(), prefixes)
+
+
+class Shape(VAE):
+    def run(self, vae, during):
+        during()
+        return vae.decode(harness.noise(1, 64, 16), {"octree_resolution": 4, "num_chunks": 50, "enable_pbar": False})
+
+
+class TooLarge(VAE):
+    """The image fits on no agent, so ComfyUI decodes it in tiles."""
+
+    def load(self, side):
+        return super().load(side), side.is_remote
+
+    def run(self, loaded, during):
+        (vae, is_remote), latent = loaded, harness.noise(1, 4, 2, 600)
+        during()
+        if not is_remote:
+            return vae.decode_tiled_(latent).movedim(1, -1)
+        with self._leaving_free(14 << 20):
+            return vae.decode(latent)
+
+    @contextlib.contextmanager
+    def _leaving_free(self, size: int):
+        import agents
+
+        from comfyui.recording.deployment import RecordedTarget
+
+        spec = RecordedTarget._spec
+        with mock.patch.object(RecordedTarget, "_spec", lambda *a: {**spec(*a), "reserve": agents.MEMORY - size}):
+            yield
+
+
+def classes():
+    """Returns the classes of first_stage_model, and for a generic engine that of its decoder."""
+    source = inspect.getsource(comfy.sd.VAE.__init__)
+    found = re.findall(r"""(?:first_stage_model = |decoder_config={'target': ")([\w.]+)""", source)
+    names = {name.removeprefix("comfy.").removeprefix("ldm.") for name in found}
+    return [f"vae/{name}" for name in sorted(names - {"None", "self.first_stage_model.eval", "AutoencodingEngine"})]
+
+
+KL_KEYS = {"decoder.conv_in.weight": (128, 4), "decoder.up.3.upsample.conv.weight": (1,)}
+SD_KEYS = {**KL_KEYS, "post_quant_conv.weight": (4, 4)}
+KL, WIDE = {"ch": 32}, {"block_out_channels": 64}
+FLUX = VAE("modules.diffusionmodules.model.Decoder", {**KL_KEYS, "decoder.conv_in.weight": (128, 16)}, KL, IMAGE)
+WAN_KEYS = {"decoder.middle.0.residual.0.gamma": (1,), "decoder.head.0.gamma": (8,), "decoder.head.2.weight": (3,)}
+WAN = VAE("wan.vae.WanVAE", {**WAN_KEYS, "encoder.conv1.weight": (8, 3)})
+SD = VAE("AutoencoderKL", SD_KEYS, KL, IMAGE)
+
+
+def cases():
+    cogvideo = {"decoder.conv_in.conv.weight": (1, 16), "decoder.mid_block.resnets.0.norm1.norm_layer.weight": (1,)}
+    return [
+        SD,
+        FLUX,
+        VAE("AutoencoderKL:flux2", {**SD_KEYS, "bn.running_mean": (1,)}, KL, IMAGE),
+        VAE("AutoencoderKL:hunyuan video", {"decoder.conv_in.conv.weight": (1, 16), "post_quant_conv.weight": (16, 16)}, KL),
+        TooLarge("AutoencoderKL:fits nowhere", SD_KEYS, {**KL, "num_res_blocks": 1}),
+        VAE("modules.temporal_ae.VideoDecoder", "decoder.mid.block_1.mix_factor", KL, (1, 32, 32)),
+        VAE("taesd.taesd.TAESD", {"taesd_decoder.1.weight": (64, 4)}, {}, IMAGE),
+        VAE("taesd.taehv.TAEHV", {"decoder.22.bias": (3,), "decoder.1.weight": (256, 16)}),
+        VAE("StageA", "vquantizer.codebook.weight", {"c_hidden": 32, "bottleneck_blocks": 2}, IMAGE),
+        VAE("StageC_coder", "encoder.backbone.1.0.block.0.1.num_batches_tracked", {"c_hidden": 32}, (1, 64, 64)),
+        VAE("seedvr.vae.VideoAutoencoderKLWrapper", "decoder.up_blocks.2.upsamplers.0.upscale_conv.weight", WIDE),
+        Renamed("mage_flow.vae.MageVAE", "student.dconv_encoder.proj_out.weight", {"num_blocks": 2, "num_cond_blocks": 1}, IMAGE),
+        VAE(
+            "lightricks.vae.na_diffusion_decoder.CausalDiffusionVAE",
+            {"decoder.conv_in_x_t.weight": (1,), "decoder.conv_in.weight": (1, 128)},
+            {"base_channels": 16, "stage_channels": (1024, 512, 256, 256, 128), "stage_depths": 1},
+            (9, 64, 64),
+        ),
+        VAE("lightricks.vae.causal_video_autoencoder.VideoVAE", "decoder.up_blocks.0.res_blocks.0.conv1.conv.weight", {"base_channels": 32}, (9, 64, 64)),
+        VAE("hunyuan_video.vae.Decoder", {"decoder.conv_in.weight": (1, 64)}, {"block_out_channels": 128}, (1, 64, 64)),
+        VAE("hunyuan_video.vae_refiner.Decoder", {"decoder.conv_in.conv.weight": (1, 32)}, WIDE),
+        VAE("genmo.vae.model.VideoVAE", "decoder.blocks.2.blocks.3.stack.5.weight", {"base_channels": 32, "num_res_blocks": 1}, (7, 16, 16)),
+        VAE("cogvideo.vae.AutoencoderKLCogVideoX", {**cogvideo, "encoder.conv_out.conv.weight": (32,)}, {"block_out_channels": 32}),
+        VAE("cosmos.vae.CausalContinuousVideoTokenizer", "decoder.unpatcher3d.wavelets", {"channels": 16}, (9, 32, 32)),
+        WAN,
+        VAE("wan.vae2_2.WanVAE", {**WAN_KEYS, "decoder.upsamples.0.upsamples.0.residual.2.weight": (1,)}, {"dec_dim": 16, "num_res_blocks": 1}),
+        Shape("hunyuan3d.vae.ShapeVAE", "geo_decoder.cross_attn_decoder.ln_1.bias", {"width": 32, "heads": 2}),
+        VAE("AudioOobleckVAE", "decoder.layers.1.layers.0.beta", {"c_mults": 1}, SOUND),
+        VAE("audio.vae_sa3.SA3AudioVAE", "decoder.layers.3.transformers.0.pre_norm.alpha", {"c_mults": 1}, SOUND),
+        VAE("lightricks.vae.audio_vae.AudioVAE", "vocoder.resblocks.0.convs1.0.weight", {}, None, (1, 8, 4, 16), {"config": json.dumps(LTX_AUDIO)}),
+    ]
