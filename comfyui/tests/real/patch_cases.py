@@ -16,9 +16,11 @@ from unittest import mock
 
 parser = argparse.ArgumentParser()
 parser.add_argument("checkout")
-parser.add_argument("models", type=pathlib.Path, help="the ComfyUI models folder that the cluster reads")
+parser.add_argument("distorch", type=pathlib.Path)
+parser.add_argument("folder", type=pathlib.Path, help="a new folder for models, state and logs")
 parser.add_argument("tests", nargs="*")
 ARGS = parser.parse_args()
+MODELS = ARGS.folder / "models"
 sys.path[:0] = [ARGS.checkout, str(pathlib.Path(__file__).resolve().parents[3])]
 sys.argv[1:] = ["--cpu", "--use-pytorch-cross-attention"]
 importlib.import_module("comfy.options").enable_args_parsing()
@@ -33,6 +35,7 @@ import comfy.sd  # noqa: E402
 import comfy.supported_models  # noqa: E402
 import safetensors.torch  # noqa: E402
 import torch  # noqa: E402
+from classes.agents import Agents  # noqa: E402
 
 from comfyui import batching, loaders, nodes  # noqa: E402
 
@@ -65,8 +68,9 @@ def write(folder, name, module, prefix=""):
     for i, (key, t) in enumerate(module.state_dict().items()):
         is_norm = t.dim() == 1 and key.endswith(("weight", "scale"))
         weights[prefix + key] = is_norm + noise(*t.shape, seed=i) * (t[0].numel() ** -0.5 if t.dim() > 1 else 0.1)
-    safetensors.torch.save_file(weights, ARGS.models / folder / name)
-    return str(ARGS.models / folder / name)
+    (MODELS / folder).mkdir(exist_ok=True)
+    safetensors.torch.save_file(weights, MODELS / folder / name)
+    return str(MODELS / folder / name)
 
 
 def build(config):
@@ -185,6 +189,11 @@ class UNet(Case):
         del settings["out_channels"]
         cls.control_path = write("controlnet", "small_control.safetensors", comfy.cldm.cldm.ControlNet(**settings))
 
+    def setUp(self):
+        cutting = AGENTS.cutting(2)
+        cutting.__enter__()
+        self.addCleanup(cutting.__exit__, None, None, None)
+
     def test_plain(self):
         nodes.CLUSTER._fetch()
         self.assertIn(self.file, nodes.LoadDiffusionModel.INPUT_TYPES()["required"]["model"][0])
@@ -245,6 +254,7 @@ class UNet(Case):
                     latent = self.controlled(self.remote, net, start, callback=note_epoch)
                     torch.testing.assert_close(latent, expected, rtol=0, atol=0)
                     self.assertEqual(epochs, epochs[:1] * STEPS, "the plan changed between steps")
+                    self.assertEqual(len(AGENTS.find_stages()), 2)
 
     def test_large_conditions_are_computed_apart(self):
         with mock.patch.object(type(self.local), "get_free_memory", return_value=0):  # ComfyUI then batches nothing
@@ -348,5 +358,6 @@ class Flux(Case):
 if __name__ == "__main__":
     logging.getLogger().setLevel(logging.ERROR)
     torch.set_num_threads(1)
-    with torch.inference_mode():
+    MODELS.mkdir(parents=True)
+    with Agents(ARGS.distorch, ARGS.folder / "cluster", MODELS) as AGENTS, torch.inference_mode():
         unittest.main(argv=[sys.argv[0], *ARGS.tests], verbosity=2)
