@@ -162,6 +162,7 @@ OMNIGEN = dict(hidden_size=48, num_attention_heads=2, num_kv_heads=1, multiple_o
 QWEN = dict(num_layers=6, attention_head_dim=32, num_attention_heads=2, joint_attention_dim=48, axes_dims_rope=(8, 12, 12))
 KANDINSKY = dict(in_text_dim=48, in_text_dim2=32, time_dim=32, model_dim=128, ff_dim=128, num_text_blocks=1, num_visual_blocks=6, axes_dims=(16, 24, 24))
 COGVIDEO = dict(num_attention_heads=1, time_embed_dim=32, text_embed_dim=48, num_layers=6, use_rotary_positional_embeddings=True)
+SAM = dict(img_size=112, pretrain_img_size=56, embed_dim=64, depth=6, window_size=4, global_att_blocks=(2, 5), num_queries=8)
 SECONDS_START, SECONDS_TOTAL = (f"conditioner.conditioners.seconds_{which}.embedder.embedding." for which in ("start", "total"))
 SECONDS = {p + name: shape for p in (SECONDS_START, SECONDS_TOTAL) for name, shape in {"0.weights": (128,), "1.weight": (768, 257), "1.bias": (768,)}.items()}
 
@@ -261,6 +262,7 @@ MODELS = [
     Model("ErnieImage", dict(hidden_size=64, num_attention_heads=2, num_layers=6, ffn_hidden_size=96, text_in_dim=48, rope_axes_dim=(8, 12, 12)), (128, 6, 4)),
     *(Model(cls, COGVIDEO, VIDEO) for cls in ("CogVideoX_T2V", "CogVideoX_I2V", "CogVideoX_Inpaint")),
     ImageModel("DepthAnything3", dict(backbone_name="vits", head_type="dpt", head_dim_in=384, head_features=16, head_out_channels=[8, 16, 32, 32], out_layers=[5, 7, 9, 11]), (3, 56, 56)),
+    *(ImageModel(cls, SAM, (3, 112, 112), conds=dict(text_embeddings=noise(1, TOKENS, 64), text_mask=ones(1, TOKENS), threshold=0.0, orig_size=(112, 112))) for cls in ("SAM3", "SAM31")),
     ImageModel("RT_DETR_v4", dict(enc_h=64, dec_h=64, enc_ff=64, dec_ff=64), (3, 640, 640), conds=dict(orig_size=(640, 640))),
 ]
 
