@@ -37,7 +37,7 @@ class Cluster:
     def agent(self, name: str, memory: str, *flags: str):
         """An agent that computes on one thread of the CPU."""
         token = self.folder / f"{name}.token"
-        self.command("token", "create", "--out", token)
+        self.command("token", "create", "--out", token, "--force")
         self.agents[name], _ = self._start(name, [
             "agent", "--name", name, "--listen", "127.0.0.1:0", "--join-file", token, "--models", self.models, "--memory", memory, "--threads", "1", *flags])
 

@@ -77,7 +77,7 @@ class Agents:
         for _ in range(BISECTIONS):
             free = int((low * high) ** 0.5)
             plan = self.client.send("POST", path, {**request["spec"], "reserve": MEMORY - free})
-            count = len(plan["report"]["plan"]["stages"]) if plan["feasible"] else len(NAMES) + 1
+            count = len(plan["report"]["stages"]) if plan["feasible"] else len(NAMES) + 1
             if count == stages:
                 return MEMORY - free
             low, high = (free, high) if count > stages else (low, free)
