@@ -3,29 +3,38 @@
 
 """A cluster of PyTorch agents whose free memory forces a model into a given number of stages."""
 
+import concurrent.futures
 import contextlib
 import importlib
+import math
 import os
 import pathlib
+import shutil
 import sys
 from unittest import mock
 
 from cluster import Cluster
 
-NAMES = ("a", "b", "c", "d")  # three for the stages, and one that replaces a killed agent
+NAMES, SPARE = ("a", "b", "c"), "d"  # the spare agent replaces a killed one
 MEMORY = 2_000_000_000  # bytes of each agent
 BISECTIONS = 14
 
 
 class Agents:
-    def __init__(self, distorch: pathlib.Path, folder: pathlib.Path, models: pathlib.Path):
+    def __init__(self, distorch: pathlib.Path, folder: pathlib.Path, models: pathlib.Path, has_spare: bool):
         self.cluster, self.killed = Cluster(distorch, folder, [models]), set()
-        self.cluster.env.update(DISTORCH_AGENT_ENGINE="torch", DISTORCH_AGENT_TORCH_PYTHON=sys.executable)
+        self.names = (*NAMES, SPARE) if has_spare else NAMES
+        self.cluster.env.update(DISTORCH_AGENT_ENGINE="torch", DISTORCH_AGENT_TORCH_PYTHON=sys.executable, DISTORCH_AGENT_TORCH_EXCLUDE_KERNELS="all")
 
     def __enter__(self):
         try:
-            for name in NAMES:
-                self.cluster.agent(name, f"{MEMORY}B")
+            first, *others = self.names
+            self._start(first)
+            for name in others:  # They need not calibrate again.
+                shutil.copytree(self.cluster.folder / first / "calibration", self.cluster.folder / name / "calibration")
+                (self.cluster.folder / name).chmod(0o700)
+            with concurrent.futures.ThreadPoolExecutor() as threads:
+                list(threads.map(self._start, others))
             os.environ["DISTORCH_CONNECTION"] = self.cluster.connection("classes")
             self.pack = importlib.import_module("comfyui")
             self.client = self.pack.nodes.CLUSTER.client()
@@ -36,6 +45,9 @@ class Agents:
 
     def __exit__(self, *_):
         self.cluster.stop()
+
+    def _start(self, name: str):
+        self.cluster.agent(name, f"{MEMORY}B")
 
     def list_deployments(self) -> list[dict]:
         return self.client.get("/v1/deployments")["deployments"]
@@ -54,7 +66,7 @@ class Agents:
         for d in self.list_deployments():
             self.client.call("DELETE", f"/v1/deployments/{d['name']}")
         while self.killed:
-            self.cluster.agent(self.killed.pop(), f"{MEMORY}B")
+            self._start(self.killed.pop())
 
     @contextlib.contextmanager
     def cutting(self, stages: int):
@@ -77,7 +89,7 @@ class Agents:
         for _ in range(BISECTIONS):
             free = int((low * high) ** 0.5)
             plan = self.client.send("POST", path, {**request["spec"], "reserve": MEMORY - free})
-            count = len(plan["report"]["stages"]) if plan["feasible"] else len(NAMES) + 1
+            count = len(plan["report"]["stages"]) if plan["feasible"] else math.inf
             if count == stages:
                 return MEMORY - free
             low, high = (free, high) if count > stages else (low, free)

@@ -150,7 +150,7 @@ def run_all(modules: list, options, folder: pathlib.Path) -> int:
     models, counts = folder / "models", collections.Counter()
     models.mkdir()
     with contextlib.ExitStack() as stack:
-        agents = options.distorch and stack.enter_context(Agents(options.distorch.resolve(), folder / "cluster", models))
+        agents = options.distorch and stack.enter_context(Agents(options.distorch.resolve(), folder / "cluster", models, not options.no_kill))
         for case in selected:
             began, detail = time.monotonic(), ""
             try:
