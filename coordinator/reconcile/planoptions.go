@@ -71,6 +71,9 @@ func (s *liveSource) Place(t whatif.Tables, o placement.Objective, limits planne
 		return nil, err
 	}
 	out := p.describe()
+	for i := range p.state.nodes {
+		out.Machines = append(out.Machines, p.state.nodes[i].Inventory())
+	}
 	if p.Err == nil || placement.Infeasible(p.Err) && !p.spec.manual() {
 		out.Forms, out.TensorGroups = p.forms()
 	}

@@ -259,14 +259,14 @@ func TestRefusals(t *testing.T) {
 
 func TestUsualRequests(t *testing.T) {
 	for name, want := range map[string]planner.Usual{
-		"flux1-dev":                   {Workload: "1024x1024", Steps: 20},
-		"flux1-kontext-dev":           {Workload: "1024x1024", Steps: 20, Reference: true},
-		"qwen-image":                  {Workload: "1328x1328", Steps: 30, Guidance: true},
-		"qwen-image-edit":             {Workload: "1024x1024", Steps: 40, Guidance: true, Reference: true},
-		"Qwen-Image-Lightning-8steps": {Workload: "1328x1328", Steps: 8},
-		"wan2.2-14b-lightx2v":         {Workload: "832x480,frames=81", Steps: 4},
-		"ltx-2.3":                     {Workload: "1280x704,frames=121", Steps: 20, Guidance: true},
-		"ltx-2.3-22b-distilled-fp8":   {Workload: "1280x704,frames=121", Steps: 8},
+		"flux1-dev":                   {Published: "flux1-dev", Workload: "1024x1024", Steps: 20},
+		"flux1-kontext-dev":           {Published: "flux1-dev", Workload: "1024x1024", Steps: 20, Reference: true},
+		"qwen-image":                  {Published: "qwen-image", Workload: "1328x1328", Steps: 30, Guidance: true},
+		"qwen-image-edit":             {Published: "qwen-image", Workload: "1024x1024", Steps: 40, Guidance: true, Reference: true},
+		"Qwen-Image-Lightning-8steps": {Published: "qwen-image", Workload: "1328x1328", Steps: 8},
+		"wan2.2-14b-lightx2v":         {Published: "wan2.2-14b", Workload: "832x480,frames=81", Steps: 4},
+		"ltx-2.3":                     {Published: "ltx-2.3", Workload: "1280x704,frames=121", Steps: 20, Guidance: true},
+		"ltx-2.3-22b-distilled-fp8":   {Published: "ltx-2.3", Workload: "1280x704,frames=121", Steps: 8},
 	} {
 		m, err := planner.LookupPublished(name)
 		if err != nil {
@@ -281,7 +281,7 @@ func TestUsualRequests(t *testing.T) {
 		t.Fatal(err)
 	}
 	// A file with any name is recognised by its hyper-parameters, and a LoRA can change its steps.
-	want := planner.Usual{Workload: "1280x704,frames=121,tokens=512", Steps: 6}
+	want := planner.Usual{Published: "wan2.2-5b", Workload: "1280x704,frames=121,tokens=512", Steps: 6}
 	if got := planner.UsualRequest(wan.Params(), "my-merge.safetensors", "turbo_6step.safetensors"); got != want {
 		t.Errorf("a renamed file: %+v, want %+v", got, want)
 	}

@@ -54,6 +54,7 @@ type Placed struct {
 	Variants             []report.Variant
 
 	Setup        arithmetic.Setup     // gives the devices that a change adds their rates
+	Machines     []placement.Node     // with all their memory, and with the plain rates of every dtype
 	ComfyUIAlone *report.ComfyUIAlone // nil if no node has a GPU
 }
 

@@ -197,3 +197,8 @@ func (v *Verdict) KindTable() (header []string, rows [][]string) {
 	}
 	return []string{"PLAN", "STEP", strings.ToUpper(v.Request.noun()), "SPEED", "QUEUE", "ON"}, rows
 }
+
+// WorkflowTable returns the forecast for a whole image as the cells of a table. The verdict must have a workflow.
+func (v *Verdict) WorkflowTable() (header []string, rows [][]string) {
+	return v.Workflow.Table(v.Request.noun(), formatDuration)
+}

@@ -19,6 +19,7 @@ import (
 
 // Usual is the request that people commonly make of a model.
 type Usual struct {
+	Published string // the name of the published model; empty if the model is none
 	Workload  string // as ParseWorkload reads it, without references; empty if the model is no published one
 	Reference bool   // the model edits one reference image of the output's size
 	Guidance  bool   // a step runs two forwards, for the positive and the negative prompt
@@ -47,7 +48,7 @@ func UsualRequest(p arch.Params, name string, loras ...string) Usual {
 	names := append([]string{name}, loras...)
 	u := Usual{Guidance: families.Branches(p, names...) > 1}
 	published := matchPublished(p, name, u.Guidance)
-	u.Steps = cmp.Or(usualSteps()[published.Name], defaultSteps)
+	u.Published, u.Steps = published.Name, cmp.Or(usualSteps()[published.Name], defaultSteps)
 	if words := maps.Clone(published.Workload); words != nil {
 		delete(words, "width")
 		delete(words, "height")

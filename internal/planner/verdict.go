@@ -6,6 +6,7 @@ package planner
 import (
 	"cmp"
 
+	"github.com/distorch/distorch/internal/planner/workflow"
 	"github.com/distorch/distorch/placement"
 	"github.com/distorch/distorch/placement/report"
 )
@@ -84,6 +85,7 @@ type Verdict struct {
 	WhatIf   []Change       `json:"what_if,omitempty"`
 
 	ComfyUIAlone *report.ComfyUIAlone `json:"comfyui_alone,omitempty"` // nil if no node has a GPU
+	Workflow     *workflow.Report     `json:"workflow,omitempty"`      // nil if the sizes of the text encoder and VAE are not known
 }
 
 // request describes the verdict's request.
@@ -133,8 +135,20 @@ func (q *Question) verdict(placed *Placed) *Verdict {
 	if q.Limits.reachableOn(placed.Problem.Nodes) != (Limits{}) {
 		v.Text = "Within the given limits: " + v.Text
 	}
-	v.WhatIf = q.changes(placed, v, c.forwards)
+	v.WhatIf, v.Workflow = q.changes(placed, v, c.forwards), q.placeWorkflow(placed, v.Request)
 	return v
+}
+
+// placeWorkflow forecasts a whole image, with the text encoder and VAE of the published model.
+func (q *Question) placeWorkflow(placed *Placed, r Request) *workflow.Report {
+	c := workflow.Cluster{Problem: placed.Problem, Plan: placed.Plan, Stored: placed.Problem.Model, Machines: placed.Machines}
+	if len(placed.Forms) > 0 {
+		c.Stored = placed.Forms[len(placed.Forms)-1].Model
+	}
+	c.Replan = func(edit func(*placement.Problem)) (*placement.Plan, error) { return placeForms(placed.Forms, edit) }
+	words, _, _ := ParseWorkload(r.Workload) // the source has accepted it
+	request := workflow.Request{Model: q.Usual.Published, Words: words, Steps: r.Steps, IsQuantised: placed.Setup.Work.Model.Quantised}
+	return workflow.NewReport(c, request, placed.ComfyUIAlone)
 }
 
 func throughput() placement.Objective {

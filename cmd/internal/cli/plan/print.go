@@ -65,6 +65,13 @@ func writeVerdict(p *cmdutil.Printer, v *planner.Verdict) {
 		p.Table(header, rows)
 		p.Line("")
 	}
+	if v.Workflow != nil {
+		p.Table(v.WorkflowTable())
+		for _, line := range v.Workflow.Lines() {
+			p.Line("%s", line)
+		}
+		p.Line("")
+	}
 }
 
 func writePlan(p *cmdutil.Printer, r *report.Report, reasons bool, v *planner.Verdict) {

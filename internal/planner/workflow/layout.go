@@ -1,0 +1,104 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package workflow
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/distorch/distorch/internal/plaintext"
+	"github.com/distorch/distorch/placement"
+)
+
+// Location is where a part is in a layout.
+type Location struct {
+	Role    Role     `json:"part"`
+	Devices []Device `json:"devices"`
+}
+
+// Layout is a place for each part, with its forecast for an image that has a new prompt and follows another image.
+type Layout struct {
+	Parts             []Location `json:"parts"`
+	EncodeSeconds     float64    `json:"encode_seconds"`
+	LoadSeconds       float64    `json:"load_seconds"` // of the parts that the previous image has evicted
+	StepsSeconds      float64    `json:"steps_seconds"`
+	DecodeSeconds     float64    `json:"decode_seconds"`
+	ImageSeconds      float64    `json:"image_seconds"`       // the sum of these four
+	TransferSeconds   float64    `json:"transfer_seconds"`    // the part of ImageSeconds that is spent on the network
+	QueueImageSeconds float64    `json:"queue_image_seconds"` // per image, when two ComfyUIs share the deployments
+
+	moveSeconds float64
+}
+
+// add records the place of a part and the time of all its calls.
+func (l *Layout) add(role Role, devices []Device, seconds float64) {
+	l.Parts, l.ImageSeconds = append(l.Parts, Location{role, devices}), l.ImageSeconds+seconds
+	switch role {
+	case TextEncoder:
+		l.EncodeSeconds = seconds
+	case Diffusion:
+		l.StepsSeconds = seconds
+	case VAE:
+		l.DecodeSeconds = seconds
+	}
+}
+
+// cost is the time of an image with its share of the time to move the parts.
+func (l Layout) cost() float64 { return l.ImageSeconds + l.moveSeconds/paybackImages }
+
+// DevicesOf returns the devices of a part, or nil if the workflow has no such part.
+func (l Layout) DevicesOf(role Role) []Device {
+	for _, p := range l.Parts {
+		if p.Role == role {
+			return p.Devices
+		}
+	}
+	return nil
+}
+
+// Equal reports whether both layouts have all parts on the same devices.
+func (l Layout) Equal(o Layout) bool {
+	return slices.EqualFunc(l.Parts, o.Parts, func(a, b Location) bool { return slices.Equal(a.Devices, b.Devices) })
+}
+
+// String is, for example, "text encoder on attic/cuda:0; diffusion model and VAE on den/cuda:0".
+func (l Layout) String() string {
+	const maxNamed = 3
+	titles := map[Role]string{TextEncoder: "text encoder", Diffusion: "diffusion model", VAE: "VAE"}
+	var places []string
+	parts := map[string][]string{}
+	for _, p := range l.Parts {
+		place := fmt.Sprintf("%d devices", len(p.Devices))
+		if len(p.Devices) <= maxNamed {
+			place = strings.Join(plaintext.First(p.Devices, maxNamed, func(d Device) string { return d.Node + "/" + d.ID }), " and ")
+		}
+		if parts[place] == nil {
+			places = append(places, place)
+		}
+		parts[place] = append(parts[place], titles[p.Role])
+	}
+	if len(places) == 1 {
+		return "all on " + places[0]
+	}
+	for i, place := range places {
+		places[i] = strings.Join(parts[place], " and ") + " on " + place
+	}
+	return strings.Join(places, "; ")
+}
+
+// Reason says why the chosen layout is the best.
+func (d *Decision) Reason() string {
+	base := d.Baseline
+	switch {
+	case !d.Chosen.Equal(base) && base.LoadSeconds > 0:
+		return fmt.Sprintf("an image takes %s, and %s with %s, where the parts evict each other for %s",
+			placement.Seconds(d.Chosen.ImageSeconds), placement.Seconds(base.ImageSeconds), base, placement.Seconds(base.LoadSeconds))
+	case !d.Chosen.Equal(base):
+		return fmt.Sprintf("an image takes %s, and %s with %s", placement.Seconds(d.Chosen.ImageSeconds), placement.Seconds(base.ImageSeconds), base)
+	case base.LoadSeconds > 0:
+		return fmt.Sprintf("the parts evict each other for %s per image, but other devices are too slow or would take too long to load them", placement.Seconds(base.LoadSeconds))
+	}
+	return "the parts fit together, and no other device is faster"
+}

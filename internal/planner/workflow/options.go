@@ -1,0 +1,172 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package workflow
+
+import (
+	"cmp"
+	"slices"
+	"strings"
+
+	"github.com/distorch/distorch/placement"
+)
+
+// Cluster is a diffusion model's plan with the machines that it was made for.
+type Cluster struct {
+	Problem placement.Problem // its nodes have the free memory, and the rates of the model's kernels
+	Plan    *placement.Plan
+	Stored  placement.Model // the block table with the weights as they are in the file
+	// Replan returns the model's fastest plan after an edit of the problem.
+	Replan func(edit func(*placement.Problem)) (*placement.Plan, error)
+	// Machines are the same nodes with all their memory, and with the plain rates of every dtype.
+	Machines []placement.Node
+}
+
+// problem returns the workflow of the diffusion model with a text encoder and a VAE.
+func (c Cluster) problem(encoder, vae placement.Model, steps int) Problem {
+	p := Problem{Memory: map[Device]placement.Bytes{}, RAM: map[string]placement.Bytes{}}
+	seconds := map[Device]float64{}
+	for _, n := range c.Problem.Nodes {
+		exclude := c.Problem.Constraints.Exclude
+		if n.Rejected.Kind != "" || slices.Contains(exclude, string(n.ID)) || slices.Contains(exclude, n.Label()) {
+			continue
+		}
+		p.RAM[n.Label()] = n.RAM
+		for _, d := range n.Devices {
+			key := Device{n.Label(), d.ID}
+			p.Memory[key] = d.Allocatable - max(d.Reserve, c.Problem.Constraints.Reserve)
+			if s, hasRate := d.ComputeSeconds(c.Problem.Model); hasRate && (isGPU(d) || !slices.ContainsFunc(n.Devices, isGPU)) {
+				p.Devices, seconds[key] = append(p.Devices, key), s
+			}
+		}
+	}
+	slices.SortStableFunc(p.Devices, func(a, b Device) int { return cmp.Compare(seconds[a], seconds[b]) })
+	diffusion := Part{Role: Diffusion, Calls: steps, Place: func(devices []Device) (Option, bool) {
+		if devices == nil {
+			return c.option(c.Plan, nil)
+		}
+		return c.option(c.Replan(func(q *placement.Problem) { q.Nodes = restrict(q.Nodes, devices) }))
+	}}
+	p.Parts = []Part{c.part(TextEncoder, encoder), diffusion, c.part(VAE, tiled(vae, p))}
+	return p
+}
+
+func isGPU(d placement.Device) bool { return d.Kind == placement.KindGPU }
+
+// tiled returns a VAE's table with activations that fit on the largest device. ComfyUI decodes in tiles if they do not.
+// The work of the tiles' overlap is not counted.
+func tiled(vae placement.Model, p Problem) placement.Model {
+	var largest placement.Bytes
+	for _, d := range p.Devices {
+		largest = max(largest, p.Memory[d])
+	}
+	if vae.Runs = slices.Clone(vae.Runs); vae.Weights()+vae.Runs[0].Block.Scratch > largest {
+		vae.Runs[0].Block.Scratch = max(0, largest-vae.Weights()) / 2
+	}
+	return vae
+}
+
+// part returns a model that is called once per image. Every node is assumed to have its file.
+func (c Cluster) part(role Role, m placement.Model) Part {
+	nodes := slices.Clone(c.Problem.Nodes)
+	for i := range nodes {
+		n := &nodes[i]
+		n.HasModel, n.Devices = true, slices.Clone(n.Devices)
+		for k := range n.Devices {
+			d := &n.Devices[k]
+			if _, plain, found := find(c.Machines, Device{n.Label(), d.ID}); found {
+				d.Rates, d.Memory, d.Expansion = plain.Rates, plain.Memory, plain.Expansion
+			}
+		}
+	}
+	given := c.Problem.Constraints
+	constraints := placement.Constraints{Exclude: given.Exclude, Reserve: given.Reserve, MaxPipelines: 1, MaxDegree: 1}
+	return Part{Role: role, Calls: 1, Place: func(devices []Device) (Option, bool) {
+		p := placement.Problem{Model: m, Nodes: restrict(nodes, devices), Links: c.Problem.Links, Constraints: constraints}
+		return c.option(placement.Place(p, placement.Options{SkipLosses: true}))
+	}}
+}
+
+// find returns a device and its node.
+func find(nodes []placement.Node, want Device) (node placement.Node, device placement.Device, found bool) {
+	for _, n := range nodes {
+		for _, d := range n.Devices {
+			if (Device{n.Label(), d.ID}) == want {
+				return n, d, true
+			}
+		}
+	}
+	return node, device, false
+}
+
+// restrict returns the nodes that have some of the devices, with only those. Nil devices allow all.
+func restrict(nodes []placement.Node, devices []Device) (out []placement.Node) {
+	for _, n := range nodes {
+		n.Devices = slices.DeleteFunc(slices.Clone(n.Devices), func(d placement.Device) bool {
+			return devices != nil && !slices.Contains(devices, Device{n.Label(), d.ID})
+		})
+		if len(n.Devices) > 0 {
+			out = append(out, n)
+		}
+	}
+	return out
+}
+
+// option converts the result of a placement.
+func (c Cluster) option(plan *placement.Plan, err error) (Option, bool) {
+	if err != nil || plan == nil {
+		return Option{}, false
+	}
+	o, canBeInRAM := NewOption(plan), true
+	for _, s := range plan.Stages {
+		use := Use{Device: Device{s.Name, s.Device}, Peak: s.Peak, RAMCopy: s.Weights}
+		var others []Use
+		for _, m := range s.Members[min(1, len(s.Members)):] {
+			others = append(others, Use{Device: Device{m.Name, m.Device}, Peak: m.Peak})
+		}
+		for _, id := range s.Devices[min(1, len(s.Devices)):] {
+			rank := Device{s.Name, id}
+			if node, device, isRemote := strings.Cut(id, "/"); isRemote {
+				rank = Device{node, device}
+			}
+			others = append(others, Use{Device: rank, Peak: s.Peak})
+		}
+		for _, t := range s.Tiers {
+			switch t.Kind {
+			case placement.TierRAM:
+				use.RAM += t.Bytes
+			case placement.TierDonor:
+				others = append(others, Use{Device: Device{s.Name, t.Where}, Peak: t.Bytes})
+			case placement.TierRemote:
+				canBeInRAM = false
+			case placement.TierDevice, placement.TierDisk:
+			}
+		}
+		_, d, _ := find(c.Problem.Nodes, use.Device)
+		if canBeInRAM = canBeInRAM && len(others) == 0 && d.HostToDevice > 0; canBeInRAM {
+			o.FromRAM = max(o.FromRAM, float64(s.Weights)/d.HostToDevice)
+		}
+		o.Uses = append(append(o.Uses, use), others...)
+	}
+	if !canBeInRAM {
+		o.FromRAM = 0
+	}
+	return o, true
+}
+
+// NewOption returns an option with a plan's times. The caller adds its memory and the time to return from RAM.
+func NewOption(plan *placement.Plan) Option {
+	o := Option{Call: plan.StepSeconds, Transfer: plan.Parts.Hops, FromDisk: plan.LoadSeconds, Move: plan.LoadSeconds}
+	forwards := 1.0 // that a stage computes in one call
+	if plan.Objective == string(placement.ObjectivePair) && len(plan.Pipelines) < 2 {
+		forwards = 2
+	}
+	for _, s := range plan.Stages {
+		busy := forwards * (s.Compute + s.Expansion + s.Stall)
+		if len(s.Members) > 0 { // they also wait for each other
+			busy = o.Call - o.Transfer
+		}
+		o.Busy = min(o.Call, max(o.Busy, busy))
+	}
+	return o
+}

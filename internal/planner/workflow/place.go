@@ -1,0 +1,197 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+// Package workflow places the parts of a ComfyUI workflow together: text encoder, diffusion model and VAE. Parts that
+// do not fit on a GPU together evict each other in every image, so a slower device can be the faster place for one.
+//
+// [Place] makes the decision, for the coordinator's reconciler and for `distorch plan`. [NewReport] calls it with the
+// published sizes of a model's parts, and adds the forecast for ComfyUI alone.
+//
+// The planner and the reconciler import it. It is pure: it must not import os, net, context, a logger or a clock.
+package workflow
+
+import (
+	"cmp"
+	"slices"
+
+	"github.com/distorch/distorch/placement"
+)
+
+const (
+	// maxFastDevices is the number of devices, the fastest first, on which each part is tried alone.
+	maxFastDevices = 3
+	// paybackImages is the number of images over which the time to move a part must pay off.
+	paybackImages = 100
+	// minGain is the smallest speed-up for which a part leaves the fastest GPU.
+	minGain = 1.005
+)
+
+// Role is the task of a part.
+type Role string
+
+// The roles, as recorded deployments name them.
+const (
+	TextEncoder Role = "text_encoder"
+	Diffusion   Role = "diffusion"
+	VAE         Role = "vae"
+)
+
+// Roles returns the roles in the order in which an image uses them.
+func Roles() []Role { return []Role{TextEncoder, Diffusion, VAE} }
+
+// Device names a device of a node.
+type Device struct {
+	Node string `json:"node_name"`
+	ID   string `json:"device"`
+}
+
+// Use is the memory that a part takes on one device and its node.
+type Use struct {
+	Device
+	Peak    placement.Bytes // of the device
+	RAM     placement.Bytes // of the node, while the part is loaded
+	RAMCopy placement.Bytes // of the node in addition, if the part is evicted to RAM
+}
+
+// Option is one placement of a part. Its times are seconds.
+type Option struct {
+	Uses     []Use
+	Call     float64 // of one call, with its transfers
+	Transfer float64 // the part of Call that is spent on the network
+	Busy     float64 // the part of Call in which its devices can take no other call
+	FromRAM  float64 // to return after an eviction to RAM; 0: it cannot be evicted to RAM
+	FromDisk float64 // to return after it was unloaded
+	Move     float64 // once, to get there from its present place
+}
+
+// Devices returns the devices whose memory the option uses.
+func (o Option) Devices() (out []Device) {
+	for _, u := range o.Uses {
+		if !slices.Contains(out, u.Device) {
+			out = append(out, u.Device)
+		}
+	}
+	return out
+}
+
+// Part is a model of a workflow.
+type Part struct {
+	Role  Role
+	Calls int // per image: the sampler's steps, or 1
+	// Place returns the fastest placement on the given devices, or false if the part does not fit there. Nil means all
+	// devices. A part that the user has placed returns that placement for any devices.
+	Place func([]Device) (Option, bool)
+}
+
+// Problem is a workflow on a cluster.
+type Problem struct {
+	Parts   []Part   // in the order of [Roles]; one is the diffusion model
+	Devices []Device // that may compute, the fastest first
+	Memory  map[Device]placement.Bytes
+	RAM     map[string]placement.Bytes // by node
+}
+
+// Decision is the result of [Place].
+type Decision struct {
+	Chosen Layout
+	// Baseline has all parts on the GPU where the diffusion model is fastest alone. If that is impossible, it is the
+	// first layout that fits.
+	Baseline Layout
+	// Spread is the fastest layout in which the diffusion model may use all devices.
+	Spread Layout
+}
+
+// Place returns the layout with the fastest image, or nil if a part fits nowhere. It leaves the baseline only if an
+// image becomes faster and a queue does not become slower. The search is exhaustive over a few options for each part.
+func Place(p Problem) *Decision {
+	at := slices.IndexFunc(p.Parts, func(part Part) bool { return part.Role == Diffusion })
+	if at < 0 {
+		return nil
+	}
+	spread, fits := p.Parts[at].Place(nil)
+	if !fits {
+		return nil
+	}
+	options := make([][]Option, len(p.Parts))
+	var devices []Device
+	options[at], devices = p.diffusionOptions(p.Parts[at], spread)
+	for i, part := range p.Parts {
+		if i != at {
+			options[i] = part.aloneOn(devices)
+		}
+		if len(options[i]) == 0 {
+			anywhere, fits := part.Place(nil)
+			if !fits {
+				return nil
+			}
+			options[i] = []Option{anywhere}
+		}
+	}
+	var d *Decision
+	for _, combination := range combinations(options) {
+		l := p.Forecast(combination)
+		if d == nil {
+			d = &Decision{Chosen: l, Baseline: l}
+		}
+		if l.ImageSeconds*minGain <= d.Baseline.ImageSeconds && l.QueueImageSeconds <= d.Baseline.QueueImageSeconds && l.cost() < d.Chosen.cost() {
+			d.Chosen = l
+		}
+		if slices.Equal(combination[at].Devices(), spread.Devices()) && (d.Spread.Parts == nil || l.ImageSeconds < d.Spread.ImageSeconds) {
+			d.Spread = l
+		}
+	}
+	return d
+}
+
+// diffusionOptions returns the placements of the diffusion model, the baseline's first, and the devices on which to
+// try the other parts. spread is its placement on all devices.
+func (p Problem) diffusionOptions(part Part, spread Option) (options []Option, devices []Device) {
+	fast := p.Devices[:min(len(p.Devices), maxFastDevices)]
+	options = part.aloneOn(fast)
+	slices.SortStableFunc(options, func(a, b Option) int { return cmp.Compare(a.Call, b.Call) })
+	options = append(options, spread)
+	devices = append([]Device{options[0].Uses[0].Device}, fast...)
+	var used, unused []Device
+	for _, d := range p.Devices {
+		if slices.Contains(spread.Devices(), d) {
+			used = append(used, d)
+		} else {
+			unused = append(unused, d)
+		}
+	}
+	devices = append(devices, unused[:min(1, len(unused))]...)
+	if last := len(used) - 1; last > 1 { // it may leave its slowest device to the other parts
+		if o, fits := part.Place(used[:last]); fits {
+			options, devices = append(options, o), append(devices, used[last])
+		}
+	}
+	return options, devices
+}
+
+// aloneOn returns the part's placement on each of the devices where it fits.
+func (part Part) aloneOn(devices []Device) (out []Option) {
+	for i, d := range devices {
+		if slices.Contains(devices[:i], d) {
+			continue
+		}
+		if o, fits := part.Place([]Device{d}); fits {
+			out = append(out, o)
+		}
+	}
+	return out
+}
+
+// combinations returns the Cartesian product. It begins with the first option of each part.
+func combinations(options [][]Option) [][]Option {
+	out := [][]Option{nil}
+	for _, choices := range options {
+		var longer [][]Option
+		for _, prefix := range out {
+			for _, o := range choices {
+				longer = append(longer, append(slices.Clone(prefix), o))
+			}
+		}
+		out = longer
+	}
+	return out
+}
