@@ -353,11 +353,15 @@ func (w *reconciler) setResumed(e *entry) {
 }
 
 // isOutdated reports whether an entry in RAM should be placed again: one of its nodes is
-// cordoned, or a plan that is possible now is clearly faster, as after the return of a node.
+// cordoned, its workflow needs it elsewhere, or a plan that is possible now is clearly faster, as
+// after the return of a node.
 func (w *reconciler) isOutdated(e *entry) bool {
 	used, degraded, streams := map[string]bool{}, false, false
 	for i := range e.plans {
 		p := e.loadedPlan(i)
+		if w.isMisplaced(e.specs[i], p) {
+			return true
+		}
 		hasReturned := func(b Barred) bool { return !b.Failed && w.node[b.Node] != nil }
 		if len(e.plans) > 1 && slices.ContainsFunc(p.Barred, hasReturned) {
 			return true // the comparison below covers only the first model of a pair

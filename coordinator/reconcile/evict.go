@@ -85,6 +85,7 @@ func (w *reconciler) lossesOf(spec *Spec, p *Plan) []Loss {
 	if err != nil || len(p.assignments()) > len(p.Stages) { // a cut cannot describe shared stages
 		return p.IfLost
 	}
+	in.part = nil // after a loss, the workflow is placed again
 	in.cut, in.stored, in.turns = in.table.forecastPartition(p.Stages), p.Stages[0].Stored, p.ByTurns
 	if _, _, err := w.placeWithinMemory(&out, in); err != nil {
 		return p.IfLost

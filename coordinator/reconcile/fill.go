@@ -204,7 +204,7 @@ func (w *reconciler) fill(out *Plan, in *inputs, best *placement.Plan, rested bo
 	out.Numerics = numerics(out)
 	w.setContents(out, in)
 	unlike := w.notInvariantNote(in)
-	out.Notes = slices.Concat(w.notes(out), w.kernelNotes(in), unlike, in.spec.recordedNotes())
+	out.Notes = slices.Concat(w.notes(out), w.kernelNotes(in), unlike, in.spec.recordedNotes(), in.part.notes())
 	if why := w.noGroupReason(out, in); why != "" && len(unlike) == 0 {
 		out.Notes = append(out.Notes, why)
 	}

@@ -180,6 +180,7 @@ type inputs struct {
 	stored  bool              // of cut: weights rest as in the file
 	best    *placement.Plan   // beside cut, of the search; may be nil
 	cuts    *withheldByForm
+	part    *partPlacement // nil: all devices may be used
 	limits  planner.Limits // of a question; a deployment has none
 	keep    *Plan          // whose stages to keep; nil: place freely
 	trial   bool           // whether it fits is all that counts
@@ -212,6 +213,9 @@ func (w *reconciler) placementNodes(in *inputs, form int, slack placement.Bytes)
 	for i := range w.nodes {
 		n := w.convert(&w.nodes[i], in, form, slack)
 		n.Rejected = w.reject(&w.nodes[i], n, in)
+		if why := in.part.reason(&w.nodes[i]); why.Kind != "" && n.Rejected.Kind == "" {
+			n.Rejected = why
+		}
 		if why := w.nodes[i].cordonReason(in); why.Kind != "" {
 			n.Rejected, n.Lend = why, 0
 		}
@@ -269,6 +273,9 @@ func (w *reconciler) convert(n *Node, in *inputs, form int, slack placement.Byte
 	for i := range n.Devices {
 		d := &n.Devices[i]
 		if slices.ContainsFunc(in.barred, func(b Barred) bool { return b.Node == n.ID && b.Device == d.Name }) || in.checkForced(d) != nil || in.checkRecording(d) != nil {
+			continue
+		}
+		if !in.part.allows(n, d.Name) && slices.Contains(n.computingDevices(), d) {
 			continue
 		}
 		c := d.bare(in.dtype)

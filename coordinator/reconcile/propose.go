@@ -120,6 +120,9 @@ func (w *reconciler) proposeWithin(spec *Spec, now *Plan, limits planner.Limits)
 		out.Plan.Stages, out.Plan.Forecast = nil, Forecast{} // of a try that did not fit
 		return refuse(w.outOfMemoryError(&out.Plan, in, err))
 	}
+	if in.part.isRestricted() {
+		out.Plan.IfLost = w.lossesOf(spec, &out.Plan)
+	}
 	if others := w.others(spec); len(others) > 0 && spec.Name == "" {
 		out.Plan.Notes = append(out.Plan.Notes, "planned with the memory that is free beside "+strings.Join(others, ", "))
 	}
@@ -194,7 +197,7 @@ func (w *reconciler) inputs(out *Plan, spec *Spec, barred []Barred) (*inputs, er
 	if err != nil {
 		return nil, fmt.Errorf("%s: %w", label(spec), err)
 	}
-	in := &inputs{spec: spec, model: m, dtype: dtype, barred: barred, suffix: suffix, cuts: newWithheldByForm(), kernelChoice: choice}
+	in := &inputs{spec: spec, model: m, dtype: dtype, barred: barred, suffix: suffix, cuts: newWithheldByForm(), kernelChoice: choice, part: w.partPlacementOf(spec)}
 	if in.table, err = w.tableOf(spec, m, dtype, w.commonProductKernels(in)); err != nil {
 		return nil, fmt.Errorf("%s: %w", label(spec), err)
 	}

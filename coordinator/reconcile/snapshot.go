@@ -314,12 +314,15 @@ type reconciler struct {
 	islanded    bool                  // see Snapshot.Islands
 	awaited     map[[2]string]*Spec   // by node and device: the first deployment that waits for it
 	tables      map[string]*costTable // see tableOf; copies of the reconciler share it
+	// parts caches partPlacementOf by deployment, and copies share it too. Nil restricts no deployment.
+	parts map[string]*partPlacement
 }
 
 func newReconciler(s Snapshot) *reconciler {
 	w := &reconciler{
 		protocol: s.Protocol,
 		tables:   map[string]*costTable{},
+		parts:    map[string]*partPlacement{},
 		draining: s.Draining,
 		absent:   s.Absent,
 		flapping: s.Flapping,

@@ -152,6 +152,10 @@ func (v *Verdict) Lines() []string {
 	if v.ComfyUIAlone != nil {
 		lines = append(lines, "ComfyUI:  alone, "+v.ComfyUIAlone.String())
 	}
+	if w := v.Workflow; w != nil && w.Baseline.LoadSeconds > w.LoadSeconds {
+		lines = append(lines, fmt.Sprintf("Swapping: a whole %s, with text encoder and VAE, is %s with %s",
+			v.Request.noun(), compareSpeed(w.Baseline.ImageSeconds/w.ImageSeconds, true), w.Baseline))
+	}
 	const worthRedeploying = 1.1
 	if v.StepSeconds/v.QueueStepSeconds >= worthRedeploying {
 		lines = append(lines, fmt.Sprintf("Queue:    %s per %s, if deployed with --objective throughput and given several at once",

@@ -65,7 +65,7 @@ func (l Layout) Equal(o Layout) bool {
 
 // String is, for example, "text encoder on attic/cuda:0; diffusion model and VAE on den/cuda:0".
 func (l Layout) String() string {
-	const maxNamed = 3
+	const maxNamed = 2
 	titles := map[Role]string{TextEncoder: "text encoder", Diffusion: "diffusion model", VAE: "VAE"}
 	var places []string
 	parts := map[string][]string{}

@@ -156,7 +156,7 @@ func (c Cluster) option(plan *placement.Plan, err error) (Option, bool) {
 
 // NewOption returns an option with a plan's times. The caller adds its memory and the time to return from RAM.
 func NewOption(plan *placement.Plan) Option {
-	o := Option{Call: plan.StepSeconds, Transfer: plan.Parts.Hops, FromDisk: plan.LoadSeconds, Move: plan.LoadSeconds}
+	o := Option{Call: plan.StepSeconds, Transfer: plan.Parts.Hops, FromDisk: plan.LoadSeconds}
 	forwards := 1.0 // that a stage computes in one call
 	if plan.Objective == string(placement.ObjectivePair) && len(plan.Pipelines) < 2 {
 		forwards = 2
