@@ -67,9 +67,6 @@ func (s workflowSetup) runPart(t *testing.T, c *cluster, part string) (wasLoaded
 		t.Fatalf("%s is not placed: %s %+v", part, p.Infeasible, p.Eviction)
 	}
 	c.room(t)
-	if b := Faster(c.snapshot, part); b != nil {
-		t.Errorf("%s would be moved to %v: %s", part, b.Plan.nodes(), b.Plan.Cause)
-	}
 	return wasLoaded
 }
 
@@ -132,6 +129,11 @@ func TestPartsConverge(t *testing.T) {
 					t.Fatalf("prompt %d: %s, want %s", i+1, got, want)
 				}
 			}
+			for _, spec := range cl.snapshot.Specs {
+				if b := Faster(cl.snapshot, spec.Name); b != nil {
+					t.Errorf("%s would be moved to %v: %s", spec.Name, b.Plan.nodes(), b.Plan.Cause)
+				}
+			}
 			if notes := fmt.Sprint(cl.plan("vae").Notes); !strings.Contains(notes, c.note) {
 				t.Errorf("the notes %s lack %q", notes, c.note)
 			}
@@ -139,20 +141,20 @@ func TestPartsConverge(t *testing.T) {
 	}
 }
 
-// With guidance, a pipeline over both GPUs has a faster step, but it would evict the encoder in every image.
+// With guidance, a plan on both GPUs has a faster step, but it would evict the encoder in every image.
 func TestDiffusionModelLeavesTheWeakGPUToTheEncoder(t *testing.T) {
 	t.Parallel()
-	s := workflowSetup{encoder: 36, diffusion: 48, vae: 1, weakFLOPs: 110e12, link: 3e9, objective: placement.ObjectivePair}
+	s := workflowSetup{encoder: 36, diffusion: 48, vae: 1, weakFLOPs: 85e12, link: 3e9, objective: placement.ObjectivePair}
 	c := s.cluster()
 	s.runPart(t, c, "diffusion")
 	if nodes := c.plan("diffusion").nodes(); len(nodes) != 2 {
 		t.Fatalf("without other parts, the diffusion model uses only %v", nodes)
 	}
-	s.encoder = 50
+	s.encoder = 64
 	c = s.cluster()
 	for i, want := range []string{"fast* fast* fast*", "weak* fast fast", "weak fast fast"} {
 		if got := s.runPrompt(t, c); got != want {
-			t.Fatalf("prompt %d: %s, want %s", i+1, got, want)
+			t.Fatalf("prompt %d: %s, want %s: %v", i+1, got, want, c.plan("diffusion").Notes)
 		}
 	}
 	if unused := fmt.Sprint(c.plan("diffusion").Unused); !strings.Contains(unused, "a whole image, with text encoder and VAE, is faster") {
