@@ -57,7 +57,7 @@ func (c *Coordinator) ModelFiles() []ModelFile {
 		}
 		slices.Sort(m.Paths)
 		for name, spec := range st.Specs {
-			if _, planned := st.Plans[name]; planned && spec.Value.GetModel() == id && spec.Value.GetClient() == "" && (m.Deployment == "" || name < m.Deployment) {
+			if _, planned := st.Plans[name]; planned && spec.Value.GetModel() == id && spec.Value.GetClient() == "" && spec.Value.GetRecorded() == nil && (m.Deployment == "" || name < m.Deployment) {
 				m.Deployment = name
 			}
 		}

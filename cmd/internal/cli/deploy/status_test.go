@@ -4,6 +4,7 @@
 package deploy
 
 import (
+	"strings"
 	"testing"
 
 	"github.com/google/go-cmp/cmp"
@@ -43,5 +44,26 @@ func TestListsOfNodesHaveIDs(t *testing.T) {
 		if diff != "" {
 			t.Errorf("%s: %s", what, diff)
 		}
+	}
+}
+
+func TestStatusOfARecordedDeployment(t *testing.T) {
+	files := []*pb.RecordedFile{{Id: "a", Name: "clip_l.safetensors"}, {Id: "b", Name: "t5.gguf"}}
+	d := &pb.DeploymentStatus{
+		Spec: &pb.DeploymentSpec{Recorded: &pb.RecordedModel{Part: "text_encoder", Files: files, BlockNames: []string{"layers.0", "block.0", "block.1"}}},
+		Plan: &pb.Plan{Dtype: "bf16", Recorded: &pb.RecordedModel{Part: "text_encoder", Files: files}, Stages: []*pb.Stage{{Blocks: 1}, {FirstBlock: 1, Blocks: 2}}},
+	}
+	var text strings.Builder
+	v := newDeploymentView(d, nil)
+	if err := writeDeployments(&text, []deploymentView{v}); err != nil {
+		t.Fatal(err)
+	}
+	for _, want := range []string{"recorded text_encoder of clip_l.safetensors, t5.gguf in bf16\n", "stage 0: layers.0\n", "stage 1: block.0 to block.1\n"} {
+		if !strings.Contains(text.String(), want) {
+			t.Errorf("no %q in:\n%s", want, &text)
+		}
+	}
+	if got := v.row()[3]; got != "recorded text_encoder" || newDeploymentRow(d, nil).workloadText != got {
+		t.Errorf("the lists show the workload %q", got)
 	}
 }

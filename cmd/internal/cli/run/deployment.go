@@ -46,6 +46,9 @@ func (f *runFlags) findOrDeploy(cmd *cobra.Command, o *cmdutil.Client, name stri
 		if len(answer.Deployments) != 1 {
 			return nil, cmdutil.NotFoundError(fmt.Errorf("no deployment %q here (`distorch deployments` lists them)", name))
 		}
+		if answer.Deployments[0].GetSpec().GetRecorded() != nil {
+			return nil, cmdutil.UsageError(fmt.Errorf("deployment %s is a recorded model, which only ComfyUI can run; use a distorch loader node in a workflow", name))
+		}
 		if err := f.checkPrecision(answer.Deployments[0].GetSpec()); err != nil {
 			return nil, err
 		}
