@@ -21,6 +21,7 @@ from .recording.deployment import Deployment
 
 NO_FILE = "(none)"
 NO_FILES = "(no files)"
+FLOAT32_PARTS = ("text_encoder", "clip_vision")  # ComfyUI computes them in float32, whatever their weights are
 CLIP_NAMES = ("clip_name1", "clip_name2", "clip_name3", "clip_name4")
 
 
@@ -123,6 +124,8 @@ def create_deployment(part: str, file: dict[str, Any], wanted: dict[str, Any]) -
     """Returns the backend of one part. The cluster places it at its first use, when the graph is known."""
     client = (nodes.CLUSTER.client().get("/v1").get("client") or {}).get("name", "comfyui")
     name = deployment_name(client, f"{part}-{os.path.splitext(os.path.basename(file['name']))[0]}")
+    if part in FLOAT32_PARTS:
+        wanted = {**wanted, "dtype": "f32"}
     return Deployment(Target(nodes.CLUSTER, name, {"id": file["id"], "name": file["name"]}, wanted), part)
 
 

@@ -118,13 +118,16 @@ class _Load(torch.overrides.TorchFunctionMode):
         return any(device["kind"] != "cpu" for device in list_devices(self.cluster))
 
     def choose_dtype(self, supported: Sequence[torch.dtype], stored: torch.dtype | None = None) -> torch.dtype:
-        """Returns the requested dtype, the file's 16-bit dtype, or what ComfyUI chooses on the cluster's hardware."""
+        """Returns the requested dtype, the file's 16-bit dtype, or what ComfyUI chooses on the cluster's hardware.
+
+        Agents do not compute in float16 on CPUs.
+        """
         if self.dtype is not None:
             return self.dtype
-        halves = [d for d in supported if d in HALF_DTYPES]
+        halves = [d for d in supported if d == torch.bfloat16 or d == torch.float16 and self.has_gpu]
         if stored in halves:
             return stored
-        return halves[0] if halves and (stored in HALF_DTYPES or self.has_gpu) else torch.float32
+        return halves[0] if halves and self.has_gpu else torch.float32
 
     def fill_missing(self) -> None:
         """Restores tied parameters, and makes those that the file lacks zeros that take no memory."""

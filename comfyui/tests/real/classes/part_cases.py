@@ -169,7 +169,7 @@ class ModelPatch(Combined):
     def shrink(self):
         small.load_extra_nodes()
         self.packages = (nodes.NODE_CLASS_MAPPINGS["ModelPatchLoader"].__module__,)
-        self.limits = {"dim": 128, "num_layers": self.BLOCKS}
+        self.limits = {"dim": 64, "num_layers": self.BLOCKS}
         with super().shrink():
             yield
 
