@@ -189,7 +189,8 @@ func difference(step uint32, before, after flight) string {
 	was, is := before.plan.GetContent(), p.GetContent()
 	switch {
 	case first >= 0:
-	case before.plan.GetGraph() != p.GetGraph() && before.plan.GetGraph() != "" && p.GetGraph() != "":
+	// A recorded model's graph is its block table, which grows during a run without changing any result.
+	case p.GetRecorded() == nil && before.plan.GetGraph() != p.GetGraph() && before.plan.GetGraph() != "" && p.GetGraph() != "":
 		return fmt.Sprintf("changed at step %d (the graph of %s was corrected)", step, p.GetModelName())
 	case was == is || was == "":
 		return ""
