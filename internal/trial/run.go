@@ -9,7 +9,6 @@ import (
 	"errors"
 	"fmt"
 	"slices"
-	"strings"
 	"time"
 
 	"github.com/distorch/distorch/agent/engine"
@@ -156,12 +155,13 @@ func (r *runner) try(ctx context.Context, k kernels.Kernel, d tensor.DType) (Res
 		return Result{}, context.Cause(ctx)
 	case killed:
 		result.Reason = fmt.Sprintf("it did not finish within %v; %s", timeout, repeatAdvice)
-	case isOutOfMemory(err):
+	case errors.Is(err, engine.ErrNoMemory):
 		library := result.Library
 		result = untried(k, d, fmt.Errorf("%s has too little free memory", r.device))
 		result.Library = library
 	case errors.Is(err, engine.ErrLost):
 		result.Reason = fmt.Sprintf("it crashed its process (%v); %s", err, updateAdvice)
+		result.Transient = r.contended // A library may abort when a full GPU refuses an allocation.
 	case err != nil:
 		result.Reason = fmt.Sprintf("it failed (%v); %s", err, repeatAdvice)
 	}
@@ -171,17 +171,10 @@ func (r *runner) try(ctx context.Context, k kernels.Kernel, d tensor.DType) (Res
 	return result, nil
 }
 
-// isOutOfMemory also recognises the errors of the driver and of PyTorch's CPU allocator, which have no
-// type of their own.
-func isOutOfMemory(err error) bool {
-	text := fmt.Sprint(err)
-	return errors.Is(err, engine.ErrNoMemory) || strings.Contains(text, "out of memory") || strings.Contains(text, "DefaultCPUAllocator")
-}
-
 // loadAndMeasure fills in a result. If memory is short, it tries smaller sizes.
 func (r *runner) loadAndMeasure(ctx context.Context, result *Result, d tensor.DType) (err error) {
 	result.Library, result.RowAlignment, err = r.session.LoadKernel(ctx, result.Kernel)
-	if errors.Is(err, engine.ErrLost) || isOutOfMemory(err) {
+	if errors.Is(err, engine.ErrLost) || errors.Is(err, engine.ErrNoMemory) {
 		return err
 	}
 	if err != nil {

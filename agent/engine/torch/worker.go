@@ -183,7 +183,7 @@ func (a *answer) failure() error {
 	case a.Kind == "refused":
 		return fmt.Errorf("%w: %s", engine.ErrRefused, a.Err)
 	case a.Kind == "memory":
-		return fmt.Errorf("%w: %s; if other programs use this GPU, close them or unload their models", engine.ErrNoMemory, a.Err)
+		return fmt.Errorf("%w: %s; if other programs use that memory, close them or unload their models", engine.ErrNoMemory, a.Err)
 	}
 	return errors.New(a.Err)
 }

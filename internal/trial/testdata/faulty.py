@@ -54,6 +54,14 @@ def exhaust(y: Any) -> Any:
     raise torch.cuda.OutOfMemoryError("CUDA out of memory")
 
 
+def exhaust_ram(y: Any) -> Any:
+    return torch.empty(1 << 60, dtype=torch.uint8, device="cpu")
+
+
+def exhaust_driver(y: Any) -> Any:
+    raise RuntimeError("Triton Error [CUDA]: out of memory")
+
+
 def slow(y: Any) -> Any:
     spend(1.5e-3)
     return y
@@ -74,6 +82,8 @@ add("greedy", lambda y: (allocate(32 << 20), y)[1])
 add("leaky", leak)
 add("large", lambda y: exhaust(y) if y.shape[1] > 2 else y)
 add("huge", exhaust)
+add("huge-ram", exhaust_ram)
+add("huge-driver", exhaust_driver)
 add("fails", fail)
 add("crashes", lambda y: os._exit(9))
 add("hangs", lambda y: threading.Event().wait())

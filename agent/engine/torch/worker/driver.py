@@ -15,7 +15,7 @@ import torch
 CHUNK_BYTES = 8 << 20  # of one staging buffer
 REGISTER_PORTABLE = 1  # cudaHostRegisterPortable
 # These errors leave the context usable. PyTorch has no exception type for them.
-MEMORY_ERRORS = ("CUDA error: out of memory", "HIP error: out of memory", "BLAS_STATUS_ALLOC_FAILED", "MPS backend out of memory")
+MEMORY_ERRORS = ("out of memory", "BLAS_STATUS_ALLOC_FAILED", "DefaultCPUAllocator")
 DEVICE_ERRORS = ("CUDA error", "HIP error", "device-side")
 
 
@@ -31,7 +31,8 @@ def system() -> str:
 
 
 def is_out_of_memory(err: Exception) -> bool:
-    return "OutOfMemory" in type(err).__name__ or any(text in str(err) for text in MEMORY_ERRORS)
+    """Reports whether an exception means that a device's memory or RAM is short. The agent relies on this answer."""
+    return isinstance(err, MemoryError) or "OutOfMemory" in type(err).__name__ or any(text in str(err) for text in MEMORY_ERRORS)
 
 
 def is_device_error(err: Exception) -> bool:

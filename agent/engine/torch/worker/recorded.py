@@ -58,7 +58,7 @@ class Executable:
                 for value in dropped:
                     values[value] = None
         except Exception as err:
-            if driver.is_out_of_memory(err) or driver.is_device_error(err) or is_out_of_ram(err):
+            if driver.is_out_of_memory(err) or driver.is_device_error(err):
                 raise
             raise RefusedError(f"operation {name!r}: {calls.brief(err)}") from None
         read_range_checks(values[RANGE_CHECKS])
@@ -67,10 +67,6 @@ class Executable:
             if layout.extent:
                 flat = values[value].as_strided((layout.extent,), (1,))
                 output[offset : offset + layout.end].copy_(flat.view(torch.uint8))
-
-
-def is_out_of_ram(err: Exception) -> bool:
-    return isinstance(err, MemoryError) or "DefaultCPUAllocator" in str(err)
 
 
 def read_range_checks(checks: list[tuple[str, IndexRange, Tensor]]) -> None:
