@@ -8,7 +8,6 @@ import (
 	"fmt"
 	"maps"
 	"slices"
-	"strings"
 
 	"github.com/distorch/distorch/internal/kernels"
 	"github.com/distorch/distorch/internal/linear"
@@ -74,6 +73,7 @@ func (w *reconciler) chooseKernels(out *Plan, spec *Spec, m *Model, dtype string
 		}
 		out.Kernels[class] = set.String()
 	}
+	out.AwaitsTrials = len(c.awaited) > 0
 	for _, class := range slices.Sorted(maps.Keys(out.Kernels)) {
 		if c.fixed[class], err = kernels.Parse(out.Kernels[class]); err != nil {
 			return c, fmt.Errorf("a newer coordinator chose its kernels; update this one, or deploy it again: %w", err)
@@ -115,14 +115,11 @@ func (d *Device) choose(p kernels.Precision, forced kernels.Set, m kernels.Model
 	return kernels.Choose(p, forced, m, kernels.Device{Kind: cmp.Or(d.Kind, cpu)}, d.Trials[dtype])
 }
 
-// isPending reports whether the agent has yet to run a trial. Package trial writes this reason.
-func isPending(t kernels.Trial) bool { return strings.HasPrefix(t.Reason, "not tried yet") }
-
 // withPendingPassed returns a device whose pending trials in a dtype count as passed.
 func (d *Device) withPendingPassed(dtype string) *Device {
 	trials := slices.Clone(d.Trials[dtype])
 	for i := range trials {
-		if isPending(trials[i]) {
+		if trials[i].Pending {
 			trials[i].Reason = ""
 		}
 	}
@@ -138,7 +135,7 @@ func (w *reconciler) bestTrials(dtype string) map[string]*Device {
 			return 3
 		case t.Slower:
 			return 2
-		case isPending(t):
+		case t.Pending:
 			return 1
 		}
 		return 0
@@ -222,6 +219,21 @@ func (in *inputs) class(d *Device) string {
 	return d.class(in.dtype) + d.Trials[in.dtype].ClassSuffix(in.kernelsOf(d))
 }
 
+// describeGPUClasses returns "NODE/DEVICE has CLASS" for the first GPU of each numerics class.
+func (w *reconciler) describeGPUClasses(in *inputs) (out []string) {
+	seen := map[string]bool{"": true}
+	for i := range w.nodes {
+		n := &w.nodes[i]
+		for k := range n.Devices {
+			if d := &n.Devices[k]; d.own() && !seen[in.class(d)] {
+				seen[in.class(d)] = true
+				out = append(out, fmt.Sprintf("%s/%s has %s", n.Name, d.Name, in.class(d)))
+			}
+		}
+	}
+	return out
+}
+
 // checkForced returns an error if a device lacks a kernel that the deployment forces by name.
 func (in *inputs) checkForced(d *Device) error {
 	return d.Trials[in.dtype].Check(kernels.Choose(kernels.Exact, in.forced, in.kernelModel, kernels.Device{}, nil))
@@ -261,7 +273,7 @@ func (w *reconciler) kernelNotes(in *inputs) (notes []string) {
 	}
 	for _, k := range kernels.Candidates() {
 		if slices.Contains(in.awaited, k) {
-			notes = append(notes, fmt.Sprintf("kernel %v %s; %s", k, awaitedNote, advice))
+			notes = append(notes, fmt.Sprintf("kernel %v is not used on a device whose trial has not finished; %s", k, advice))
 		}
 	}
 	for _, k := range in.forced.Kernels() {

@@ -30,7 +30,7 @@ func (c *cluster) kernelNode(name, outcome string) *Device {
 	case "slower":
 		trial.Reason, trial.Slower = "it is slower", true
 	case "pending":
-		trial = kernels.Trial{Kernel: trial.Kernel, DType: "bf16", Reason: "not tried yet (the GPU is full)"}
+		trial = kernels.Trial{Kernel: trial.Kernel, DType: "bf16", Reason: "the GPU is full", Pending: true}
 	case "broken":
 		trial.Reason = "it returns NaN"
 	}
@@ -77,6 +77,23 @@ func TestCloseRaceGivesEqualGPUsOneClass(t *testing.T) {
 	c.wantClass(t, "after the failover to a faster one", "d", plainClass)
 }
 
+// Equal GPUs have different attention back ends under Windows and Linux.
+func TestRefusedTokenSplitNamesTheClasses(t *testing.T) {
+	t.Parallel()
+	c := newCluster()
+	for node, backend := range map[string]string{"a": "/cudnn", "b": "/flash"} {
+		d := c.kernelNode(node, "untried")
+		d.Classes = []string{plainClass + backend}
+		d.Members = d.Classes
+	}
+	notes := strings.Join(Propose(c.snapshot, fluxSpec(Spec{Split: "tokens"})).Plan.Notes, "\n")
+	for _, want := range []string{"different numerics classes", "has " + plainClass + "/cudnn", "has " + plainClass + "/flash"} {
+		if !strings.Contains(notes, want) {
+			t.Errorf("the notes lack %q: %s", want, notes)
+		}
+	}
+}
+
 func TestPendingTrialDoesNotFixTheKernels(t *testing.T) {
 	t.Parallel()
 	c := newCluster()
@@ -111,7 +128,7 @@ func TestFinishedTrialGivesANewPlan(t *testing.T) {
 		c.wantClass(t, "before the trial", "d", plainClass)
 		c.find("a").Devices[0].Trials = newCluster().kernelNode("a", tc.outcome).Trials
 		c.wantClass(t, "until it is idle", "d", plainClass)
-		if moves := c.goBack(t); moves != tc.moves || AwaitsTrials(c.plan("d").Notes) != (moves == 0) {
+		if moves := c.goBack(t); moves != tc.moves || c.plan("d").AwaitsTrials != (moves == 0) {
 			t.Errorf("%+v: %d moves, notes %q", tc, moves, c.plan("d").Notes)
 		}
 		c.wantClass(t, "after the trial "+tc.outcome, "d", tc.class)

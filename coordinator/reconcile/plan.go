@@ -128,6 +128,10 @@ type Plan struct {
 	Cause                    string   // why it took the place of the one before; empty: by a person's wish
 	Shared                   string   // why tokens are shared, for people
 
+	// AwaitsTrials is set if a pending trial could have changed the kernels. PlanReturn then decides
+	// whether the deployment gets another plan.
+	AwaitsTrials bool
+
 	Precision kernels.Precision // empty if its spec has neither a precision nor forced kernels
 	// Kernels holds the deployment's kernels by the numerics class of a device without them. Later
 	// plans of the deployment add entries, and never change one.

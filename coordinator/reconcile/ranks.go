@@ -219,6 +219,9 @@ func (w *reconciler) noGroupReason(p *Plan, in *inputs) string {
 		if more := w.noIsland(in); more != "" && in.spec.split() == placement.SplitTensor {
 			why += "; " + more
 		}
+		if classes := w.describeGPUClasses(in); len(classes) > 1 && in.spec.split() == placement.SplitTokens {
+			why += "; the GPUs have different numerics classes: " + strings.Join(classes[:2], ", ")
+		}
 	}
 	return fmt.Sprintf("nobody shares %s, so the model is cut by layers: %s", what, why)
 }

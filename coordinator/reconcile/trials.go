@@ -5,24 +5,14 @@ package reconcile
 
 import (
 	"slices"
-	"strings"
 
 	"github.com/distorch/distorch/internal/event"
 )
 
-// awaitedNote is part of the note of a plan that was made while a trial was unfinished.
-const awaitedNote = "is not used on a device whose trial has not finished"
-
-// AwaitsTrials reports whether the plan with these notes was made before kernel trials had finished.
-// PlanReturn then decides whether the deployment gets another plan.
-func AwaitsTrials(notes []string) bool {
-	return slices.ContainsFunc(notes, func(note string) bool { return strings.Contains(note, awaitedNote) })
-}
-
 // adoptTriedKernels returns the writes that give a deployment the kernels whose trials have passed
 // since it was planned, or nil. The output changes, but to the precision that the spec asks for.
 func (w *reconciler) adoptTriedKernels(spec *Spec, now *Plan) []Effect {
-	if spec.Rebalance == RebalanceNever || !AwaitsTrials(now.Notes) {
+	if spec.Rebalance == RebalanceNever || !now.AwaitsTrials {
 		return nil
 	}
 	p := draft(spec, w.excludedNodes(spec, now))

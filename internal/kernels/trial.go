@@ -16,6 +16,8 @@ type Trial struct {
 	Reason string
 	// Slower is set if the kernel's only fault is its speed. Such a kernel can still be forced.
 	Slower bool
+	// Pending is set if the trial has yet to run. Reason then says why.
+	Pending bool
 	// Speedup is the time of the reference arithmetic divided by the kernel's.
 	Speedup float64
 	// Rate is in FLOP/s for products and attention. For Norm it is in moved bytes per second, as

@@ -76,10 +76,9 @@ func newResult(k kernels.Kernel, d tensor.DType, reason string) Result {
 	return Result{Trial: kernels.Trial{Kernel: k, DType: dtypeName(d), Reason: reason}}
 }
 
-// untried returns the result of a trial that could not run. The coordinator recognises it by the first
-// three words of its reason.
+// untried returns the result of a trial that could not run.
 func untried(k kernels.Kernel, d tensor.DType, cause error) Result {
 	r := newResult(k, d, fmt.Sprintf("not tried yet (%v); the agent tries again when it is idle", cause))
-	r.Transient = true
+	r.Pending, r.Transient = true, true
 	return r
 }

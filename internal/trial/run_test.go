@@ -49,23 +49,25 @@ func TestTrialsOnPyTorch(t *testing.T) {
 	t.Run("faults", func(t *testing.T) {
 		for name, reason := range map[string]string{
 			"good": "", "aligned": "",
-			"absent":     "this worker has no kernel attention=absent",
-			"misaligned": "rows are not independent",
-			"global":     "rows are not independent",
-			"wrong":      "output is wrong",
-			"nan":        "contains NaN",
-			"slow":       "slower than the reference, at 0.50 times",
-			"greedy":     "it allocates 33.6 MB of temporary memory",
-			"leaky":      "it keeps 104.9 MB",
-			"huge":       "too little free memory",
-			"fails":      "no kernel image is available",
+			"absent":      "this worker has no kernel attention=absent",
+			"misaligned":  "rows are not independent",
+			"global":      "rows are not independent",
+			"wrong":       "output is wrong",
+			"nan":         "contains NaN",
+			"slow":        "slower than the reference, at 0.50 times",
+			"greedy":      "it allocates 33.6 MB of temporary memory",
+			"leaky":       "it keeps 104.9 MB",
+			"huge":        "too little free memory",
+			"huge-ram":    "too little free memory",
+			"huge-driver": "too little free memory",
+			"fails":       "no kernel image is available",
 		} {
 			got := run(t, Options{Size: smallest, Kernels: injected(name)})[0]
 			if !strings.Contains(got.Reason, reason) || (reason == "") != (got.Reason == "") {
 				t.Errorf("%s: the reason is %q, want %q", name, got.Reason, reason)
 			}
-			if got.Slower != (name == "slow") || got.Transient != (name == "huge") {
-				t.Errorf("%s: slower is %v and transient is %v", name, got.Slower, got.Transient)
+			if isHuge := strings.HasPrefix(name, "huge"); got.Slower != (name == "slow") || got.Transient != isHuge || got.Pending != isHuge {
+				t.Errorf("%s: slower is %v, transient %v and pending %v", name, got.Slower, got.Transient, got.Pending)
 			}
 		}
 	})

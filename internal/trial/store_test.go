@@ -89,7 +89,7 @@ func TestOnlyIncompleteTrialsAreRepeated(t *testing.T) {
 		return nil
 	}
 	last, _ := find(c.Results(t.Context(), f, false).Results, kernels.Kernel{Role: kernels.Dequantise, Name: "triton"}, tensor.BF16)
-	if !last.Transient || !strings.Contains(last.Reason, "not tried yet (the device is needed)") {
+	if !last.Pending || !last.Transient || !strings.Contains(last.Reason, "not tried yet (the device is needed)") {
 		t.Errorf("the interrupted trial is %#v", last)
 	}
 	f.tried, f.outcome = nil, func(*Result) error { return nil }

@@ -198,7 +198,7 @@ func (m *Manager) Describe(d *pb.Device) {
 	for _, r := range m.results[d.Name] {
 		d.Kernels = append(d.Kernels, &pb.KernelTrial{
 			Role: string(r.Role), Name: r.Name, Dtype: r.DType, Library: r.Library, Reason: r.Reason, Slower: r.Slower,
-			Speedup: r.Speedup, Rate: r.Rate, RowAlignment: uint32(r.RowAlignment),
+			Pending: r.Pending, Speedup: r.Speedup, Rate: r.Rate, RowAlignment: uint32(r.RowAlignment),
 		})
 	}
 }

@@ -53,7 +53,7 @@ func (n *node) results(ctx context.Context, _ torch.KernelSession) []trial.Resul
 	case <-time.After(took):
 		int8.Library, int8.Speedup = library, 2
 	case <-ctx.Done():
-		int8.Reason, int8.Transient = "not tried yet", true
+		int8.Reason, int8.Pending, int8.Transient = "not tried yet", true, true
 	}
 	return []trial.Result{int8, {Trial: kernels.Trial{Kernel: kernels.Kernel{Role: kernels.Attention, Name: "int8"}, DType: "bf16", Reason: "NaN"}}}
 }
@@ -93,7 +93,7 @@ func TestSlowTrialsFinishAfterTheStart(t *testing.T) {
 		began := time.Now()
 		n := startNode(t, time.Minute)
 		n.change(func() {
-			if waited := time.Since(began); waited != startupBudget || n.published.Kernels[0].Reason == "" {
+			if waited := time.Since(began); waited != startupBudget || !n.published.Kernels[0].Pending {
 				t.Errorf("the start took %v and published %v", waited, n.published)
 			}
 		})

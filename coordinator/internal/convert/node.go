@@ -76,7 +76,7 @@ func trialsFromProto(all []*pb.KernelTrial) map[string]kernels.Trials {
 	for _, t := range all {
 		out[t.GetDtype()] = append(out[t.GetDtype()], kernels.Trial{
 			Kernel: kernels.Kernel{Role: kernels.Role(t.GetRole()), Name: t.GetName()}, DType: t.GetDtype(), Library: t.GetLibrary(),
-			Reason: records.Truncate(t.GetReason(), records.MaxMessage), Slower: t.GetSlower(),
+			Reason: records.Truncate(t.GetReason(), records.MaxMessage), Slower: t.GetSlower(), Pending: t.GetPending(),
 			Speedup: t.GetSpeedup(), Rate: t.GetRate(), RowAlignment: int(t.GetRowAlignment()),
 		})
 	}

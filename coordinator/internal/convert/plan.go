@@ -26,7 +26,7 @@ func PlanToProto(p *reconcile.Plan) *pb.Plan {
 		Numerics: p.Numerics, InputDigest: p.InputDigest, Infeasible: p.Infeasible,
 		Loras: lorasToProto(p.LoRAs),
 		Fit:   p.Fit, Notes: p.Notes, Content: p.Content, Graph: p.Graph, Pair: p.Pair, ByTurns: p.ByTurns, Cause: records.Truncate(p.Cause, records.MaxMessage),
-		Objective: p.Objective, Kv: p.KV, Shared: p.Shared, Precision: string(p.Precision), Kernels: p.Kernels,
+		Objective: p.Objective, Kv: p.KV, Shared: p.Shared, Precision: string(p.Precision), Kernels: p.Kernels, AwaitsTrials: p.AwaitsTrials,
 		Eviction: evictionToProto(p.Eviction), Resumes: p.Resumes, Recorded: recordedToProto(p),
 	}
 	if len(p.Stages) > 0 {
@@ -147,7 +147,7 @@ func PlanFromProto(name string, p *pb.Plan) reconcile.Plan {
 		Fit:   p.GetFit(), Notes: p.GetNotes(), Content: p.GetContent(), Graph: p.GetGraph(),
 		Pair: p.GetPair(), ByTurns: p.GetByTurns(), Cause: p.GetCause(), Objective: p.GetObjective(), KV: p.GetKv(), Shared: p.GetShared(),
 		Eviction: evictionFromProto(name, p.GetEviction()), Resumes: p.GetResumes(), Recorded: recordedFromProto(p.GetRecorded()),
-		Precision: kernels.Precision(p.GetPrecision()), Kernels: p.GetKernels(),
+		Precision: kernels.Precision(p.GetPrecision()), Kernels: p.GetKernels(), AwaitsTrials: p.GetAwaitsTrials(),
 	}
 	if s := p.GetSpeedup(); s != nil {
 		out.Speedup = &planner.Speedup{Node: s.NodeName, Forward: s.Forward, Pair: s.Pair}

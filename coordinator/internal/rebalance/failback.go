@@ -40,7 +40,7 @@ func formerPlan(st *store.State, name string) *pb.Plan {
 // finished, or is a client's and was placed while nodes were absent.
 func mayReturn(st *store.State, name string) bool {
 	p := st.Plans[name].Value
-	return len(p.GetStages()) > 0 && (formerPlan(st, name) != nil || reconcile.AwaitsTrials(p.GetNotes()) ||
+	return len(p.GetStages()) > 0 && (formerPlan(st, name) != nil || p.GetAwaitsTrials() ||
 		st.Specs[name].Value.GetClient() != "" && len(p.GetBarred()) > 0)
 }
 

@@ -818,6 +818,7 @@ type KernelTrial struct {
 	// for dequantise.
 	Rate          float64 `protobuf:"fixed64,8,opt,name=rate,proto3" json:"rate,omitempty"`
 	RowAlignment  uint32  `protobuf:"varint,9,opt,name=row_alignment,json=rowAlignment,proto3" json:"row_alignment,omitempty"` // a token share must begin at a multiple of this many rows
+	Pending       bool    `protobuf:"varint,560,opt,name=pending,proto3" json:"pending,omitempty"`                             // the trial has yet to run, and reason says why
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -913,6 +914,13 @@ func (x *KernelTrial) GetRowAlignment() uint32 {
 		return x.RowAlignment
 	}
 	return 0
+}
+
+func (x *KernelTrial) GetPending() bool {
+	if x != nil {
+		return x.Pending
+	}
+	return false
 }
 
 // UnlikeRows is a model whose rows have other bits on a device when it computes fewer of
@@ -4553,9 +4561,10 @@ type Plan struct {
 	// The deployment's kernels, by the numerics class of a device without them. An entry never
 	// changes while the deployment exists, so that equal GPUs keep one class.
 	Kernels       map[string]string `protobuf:"bytes,512,rep,name=kernels,proto3" json:"kernels,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
-	Recorded      *RecordedModel    `protobuf:"bytes,530,opt,name=recorded,proto3" json:"recorded,omitempty"` // as the deployment has it
-	Eviction      *Eviction         `protobuf:"bytes,400,opt,name=eviction,proto3" json:"eviction,omitempty"` // set if the model cache is the reason that stages are empty
-	Resumes       uint64            `protobuf:"varint,401,opt,name=resumes,proto3" json:"resumes,omitempty"`  // epoch of the plan evicted to RAM that has the same stages; 0: none
+	AwaitsTrials  bool              `protobuf:"varint,560,opt,name=awaits_trials,json=awaitsTrials,proto3" json:"awaits_trials,omitempty"` // a kernel trial that was pending could have changed its kernels
+	Recorded      *RecordedModel    `protobuf:"bytes,530,opt,name=recorded,proto3" json:"recorded,omitempty"`                              // as the deployment has it
+	Eviction      *Eviction         `protobuf:"bytes,400,opt,name=eviction,proto3" json:"eviction,omitempty"`                              // set if the model cache is the reason that stages are empty
+	Resumes       uint64            `protobuf:"varint,401,opt,name=resumes,proto3" json:"resumes,omitempty"`                               // epoch of the plan evicted to RAM that has the same stages; 0: none
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4840,6 +4849,13 @@ func (x *Plan) GetKernels() map[string]string {
 		return x.Kernels
 	}
 	return nil
+}
+
+func (x *Plan) GetAwaitsTrials() bool {
+	if x != nil {
+		return x.AwaitsTrials
+	}
+	return false
 }
 
 func (x *Plan) GetRecorded() *RecordedModel {
@@ -9979,7 +9995,7 @@ const file_distorch_v1_control_proto_rawDesc = "" +
 	"unlikeRows\x123\n" +
 	"\akernels\x18\xfe\x03 \x03(\v2\x18.distorch.v1.KernelTrialR\akernels\x12L\n" +
 	"#pageable_to_device_bytes_per_second\x18\xff\x03 \x01(\x01R\x1epageableToDeviceBytesPerSecond\x12,\n" +
-	"\x11recording_version\x18\x92\x04 \x01(\rR\x10recordingVersion\"\xe8\x01\n" +
+	"\x11recording_version\x18\x92\x04 \x01(\rR\x10recordingVersion\"\x83\x02\n" +
 	"\vKernelTrial\x12\x12\n" +
 	"\x04role\x18\x01 \x01(\tR\x04role\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x14\n" +
@@ -9989,7 +10005,8 @@ const file_distorch_v1_control_proto_rawDesc = "" +
 	"\x06slower\x18\x06 \x01(\bR\x06slower\x12\x18\n" +
 	"\aspeedup\x18\a \x01(\x01R\aspeedup\x12\x12\n" +
 	"\x04rate\x18\b \x01(\x01R\x04rate\x12#\n" +
-	"\rrow_alignment\x18\t \x01(\rR\frowAlignment\"\x99\x01\n" +
+	"\rrow_alignment\x18\t \x01(\rR\frowAlignment\x12\x19\n" +
+	"\apending\x18\xb0\x04 \x01(\bR\apending\"\x99\x01\n" +
 	"\n" +
 	"UnlikeRows\x12\x14\n" +
 	"\x05model\x18\x01 \x01(\tR\x05model\x12%\n" +
@@ -10381,7 +10398,7 @@ const file_distorch_v1_control_proto_rawDesc = "" +
 	"\brevision\x18\x05 \x01(\x03R\brevision\x12\x16\n" +
 	"\x06device\x18\x06 \x01(\tR\x06device\x12\x14\n" +
 	"\x05donor\x18\a \x01(\bR\x05donor\x12\x12\n" +
-	"\x04file\x18< \x01(\tR\x04file\"\xa4\v\n" +
+	"\x04file\x18< \x01(\tR\x04file\"\xca\v\n" +
 	"\x04Plan\x12\x1e\n" +
 	"\n" +
 	"deployment\x18\x01 \x01(\tR\n" +
@@ -10426,7 +10443,8 @@ const file_distorch_v1_control_proto_rawDesc = "" +
 	"\aspeedup\x18\xf4\x03 \x01(\v2\x14.distorch.v1.SpeedupR\aspeedup\x12?\n" +
 	"\rcomfyui_alone\x18\xfe\x03 \x01(\v2\x19.distorch.v1.ComfyUIAloneR\fcomfyuiAlone\x12\x1d\n" +
 	"\tprecision\x18\xff\x03 \x01(\tR\tprecision\x129\n" +
-	"\akernels\x18\x80\x04 \x03(\v2\x1e.distorch.v1.Plan.KernelsEntryR\akernels\x127\n" +
+	"\akernels\x18\x80\x04 \x03(\v2\x1e.distorch.v1.Plan.KernelsEntryR\akernels\x12$\n" +
+	"\rawaits_trials\x18\xb0\x04 \x01(\bR\fawaitsTrials\x127\n" +
 	"\brecorded\x18\x92\x04 \x01(\v2\x1a.distorch.v1.RecordedModelR\brecorded\x122\n" +
 	"\beviction\x18\x90\x03 \x01(\v2\x15.distorch.v1.EvictionR\beviction\x12\x19\n" +
 	"\aresumes\x18\x91\x03 \x01(\x04R\aresumes\x1a:\n" +
