@@ -74,6 +74,8 @@ type TorchDevice struct {
 	UUID  string `json:"uuid,omitempty"`
 	Arch  string `json:"arch,omitempty"`
 	Lacks bool   `json:"lacks,omitempty"` // this PyTorch has no code for it
+	// BF16Via is the dtype in which it multiplies bf16 values. It is empty if it has bf16 units.
+	BF16Via string `json:"bf16_via,omitempty"`
 }
 
 // RAM is the memory of the machine and what the agent is told to take.

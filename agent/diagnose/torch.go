@@ -212,6 +212,17 @@ func torchFix(f Facts, t *Torch, g device.GPU) string {
 	return python(f.System(), t.Python) + ` -c "import torch; print(torch.__version__)", which says more`
 }
 
+// bf16Notes returns a note for each usable GPU that multiplies bf16 values in another dtype.
+func bf16Notes(t *Torch) (notes []Finding) {
+	for _, d := range t.Devices {
+		if d.BF16Via != "" && !d.Lacks {
+			text := fmt.Sprintf("it has no bf16 units and multiplies bf16 values in %s, so its numerics class ends in /via-%[1]s", d.BF16Via)
+			notes = append(notes, Finding{Severity: Note, Check: CheckTorch, Subject: d.ID, Text: text})
+		}
+	}
+	return notes
+}
+
 // torch is the machine's PyTorch.
 func torch(f Facts) []Finding {
 	t := f.Torch
@@ -227,7 +238,7 @@ func torch(f Facts) []Finding {
 		if len(kinds) > 0 {
 			text += "; sees " + strings.Join(kinds, ", ")
 		}
-		return []Finding{{Severity: OK, Check: CheckTorch, Text: text}}
+		return append([]Finding{{Severity: OK, Check: CheckTorch, Text: text}}, bf16Notes(t)...)
 	case len(f.Cards.GPUs) == 0:
 		// The native engine needs none, and macOS's cards are seen by PyTorch alone.
 		if f.Engine == "torch" {

@@ -84,7 +84,7 @@ func torchFacts(info torch.Info) diagnose.Torch {
 	out := diagnose.Torch{Python: info.Python, Version: info.Version, Runtime: info.Runtime, Archs: info.Archs}
 	for _, d := range info.Devices {
 		out.Devices = append(out.Devices, diagnose.TorchDevice{
-			ID: string(d.ID), Kind: d.Kind, Model: d.Model, UUID: d.UUID, Arch: d.Arch, Lacks: d.Missing != nil,
+			ID: string(d.ID), Kind: d.Kind, Model: d.Model, UUID: d.UUID, Arch: d.Arch, Lacks: d.Missing != nil, BF16Via: d.BF16Via,
 		})
 	}
 	return out
