@@ -18,11 +18,13 @@ import (
 	"github.com/distorch/distorch/agent/measure"
 	"github.com/distorch/distorch/cmd/internal/assemble"
 	"github.com/distorch/distorch/cmd/internal/output"
+	"github.com/distorch/distorch/coordinator/reconcile"
 	"github.com/distorch/distorch/model/arch"
 	"github.com/distorch/distorch/model/families"
 	"github.com/distorch/distorch/model/graph"
 	"github.com/distorch/distorch/model/sampling"
 	"github.com/distorch/distorch/model/tensor"
+	"github.com/distorch/distorch/placement"
 )
 
 const (
@@ -34,8 +36,8 @@ const (
 	patternValues = 1 << 16
 )
 
-// fluxBlock returns the first block of FLUX.1 dev at 1024x1024 pixels.
-func fluxBlock(dtype tensor.DType) (*graph.Segment, error) {
+// fluxProgram returns FLUX.1 dev at 1024x1024 pixels.
+func fluxProgram(dtype tensor.DType) (*graph.Program, error) {
 	models := families.Published()
 	flux := models[slices.IndexFunc(models, func(m arch.Published) bool { return m.Name == "flux1-dev" })]
 	m := flux.Params.Build(arch.Options{})
@@ -43,16 +45,12 @@ func fluxBlock(dtype tensor.DType) (*graph.Segment, error) {
 	if err != nil {
 		return nil, err
 	}
-	p, err := graph.Specialise(m, dims, dtype)
-	if err != nil {
-		return nil, err
-	}
-	return p.Runs[0].Block, nil
+	return graph.Specialise(m, dims, dtype)
 }
 
 // timeFluxBlock times a real-size block on an empty GPU, and again on a full one.
 func (p *Prober) timeFluxBlock(ctx context.Context, g *oneGPU, _ Request, out *Reporter) error {
-	seg, err := fluxBlock(computeDType(g.device))
+	flux, err := fluxProgram(computeDType(g.device))
 	if err != nil {
 		return err
 	}
@@ -62,12 +60,12 @@ func (p *Prober) timeFluxBlock(ctx context.Context, g *oneGPU, _ Request, out *R
 	}
 	defer s.Close() //nolint:errcheck // the next probe notices a lost worker
 	out.Begin("measuring the rates for the forecast")
-	forecast, err := p.forecastSeconds(ctx, s, seg)
+	forecast, err := p.forecastSeconds(ctx, s, flux)
 	if err != nil {
 		return err
 	}
-	b := blockTest{session: s, segment: seg}
-	if b.program, err = s.Compile(ctx, seg); err != nil {
+	b := blockTest{session: s, segment: flux.Runs[0].Block}
+	if b.program, err = s.Compile(ctx, b.segment); err != nil {
 		return err
 	}
 	out.Begin("timing a FLUX.1 block")
@@ -84,21 +82,38 @@ func (p *Prober) timeFluxBlock(ctx context.Context, g *oneGPU, _ Request, out *R
 	return p.checkPaging(ctx, g, b, empty, out)
 }
 
-// forecastSeconds returns a block's time by the agent's calibration, which it measures if none is
-// stored.
-func (p *Prober) forecastSeconds(ctx context.Context, s engine.Session, seg *graph.Segment) (float64, error) {
+// forecastSeconds returns the time of a model's first block by the agent's calibration, which it
+// measures if none is stored.
+func (p *Prober) forecastSeconds(ctx context.Context, s engine.Session, model *graph.Program) (float64, error) {
 	id := calibration.Of(s.Device(), "torch", p.Version)
 	c, err := assemble.Calibrations(p.Config.DataDir).Load(id)
-	if err != nil || c == nil || len(c.Of(seg.Compute)) == 0 { // An agent replaces a damaged file, too.
-		rates, err := measure.Measure(ctx, s, seg.Compute)
+	if err != nil || c == nil || len(c.Of(model.Compute)) == 0 { // An agent replaces a damaged file, too.
+		rates, err := measure.Measure(ctx, s, model.Compute)
 		if err != nil {
 			return 0, err
 		}
 		c = calibration.New(id, calibration.Quick, [][]measure.Rates{rates}, time.Now())
 	}
-	sizes := c.Of(seg.Compute)
-	r, cost := sizes[len(sizes)-1], seg.Cost // No calibrated size is larger than this block.
-	return float64(cost.LinearFLOPs)/r.Linear.PerSecond + float64(cost.AttentionFLOPs)/r.Attention.PerSecond + float64(cost.MovedBytes)/r.Elementwise.PerSecond, nil
+	sizes := c.Of(model.Compute)
+	r := sizes[len(sizes)-1] // No calibrated size is larger than this block.
+	return forecastFirstBlock(model, placement.Rate{Linear: r.Linear.PerSecond, Attention: r.Attention.PerSecond}, r.Elementwise.PerSecond)
+}
+
+// forecastFirstBlock returns the seconds that a plan counts for a model's first block, with resident
+// weights in the compute dtype. memory is the device's elementwise rate in bytes per second.
+func forecastFirstBlock(model *graph.Program, rate placement.Rate, memory float64) (float64, error) {
+	stored := map[string]tensor.DType{}
+	for name := range model.Model.Weights() {
+		stored[name] = model.Compute
+	}
+	table, _, err := reconcile.Tables("", model, stored, 1)
+	if err != nil {
+		return 0, err
+	}
+	table.Head, table.Tail, table.Runs = placement.Cost{}, placement.Cost{}, table.Runs[:1]
+	table.Runs[0].Count, rate.DType = 1, table.ComputeDType
+	seconds, _ := placement.Device{Rates: []placement.Rate{rate}, Memory: memory}.ComputeSeconds(table) // It has a rate for the dtype.
+	return seconds, nil
 }
 
 // checkPaging fills the GPU to the size that plans may use, and compares the block's time with empty.

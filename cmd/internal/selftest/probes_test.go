@@ -5,6 +5,7 @@ package selftest
 
 import (
 	"fmt"
+	"math"
 	"strings"
 	"testing"
 	"time"
@@ -19,6 +20,7 @@ import (
 	"github.com/distorch/distorch/internal/kernels"
 	"github.com/distorch/distorch/internal/trial"
 	"github.com/distorch/distorch/model/tensor"
+	"github.com/distorch/distorch/placement"
 	"github.com/distorch/distorch/verify"
 )
 
@@ -193,4 +195,16 @@ func TestProbesOnPyTorch(t *testing.T) {
 	}
 	pc.Set("held_mib=1900")
 	run(CheckLending, "skipped lending cuda:0: another program has filled the GPU")
+}
+
+func TestForecastCoversOneBlock(t *testing.T) {
+	flux, err := fluxProgram(tensor.BF16)
+	if err != nil {
+		t.Fatal(err)
+	}
+	cost := flux.Runs[0].Block.Cost
+	want := float64(cost.LinearFLOPs)/1e14 + float64(cost.AttentionFLOPs)/5e13 + float64(cost.MovedBytes)/1e12
+	if got, err := forecastFirstBlock(flux, placement.Rate{Linear: 1e14, Attention: 5e13}, 1e12); err != nil || math.Abs(got/want-1) > 0.01 {
+		t.Errorf("got %g s and %v, want %g s", got, err, want)
+	}
 }
