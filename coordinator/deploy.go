@@ -18,6 +18,7 @@ import (
 	"github.com/distorch/distorch/coordinator/internal/modelfiles"
 	"github.com/distorch/distorch/coordinator/internal/records"
 	"github.com/distorch/distorch/coordinator/reconcile"
+	"github.com/distorch/distorch/internal/kernels"
 	"github.com/distorch/distorch/model/families"
 	"github.com/distorch/distorch/placement"
 	"github.com/distorch/distorch/placement/allocation"
@@ -69,6 +70,9 @@ func (c *Coordinator) planResponse(st *store.State, p, other *reconcile.Proposal
 	out.Plan.Recorded = c.tables.Describe(out.Plan.Recorded, true)
 	if other != nil && out.Plan.Forecast != nil {
 		out.Plan.Forecast.SwitchSeconds = reconcile.Switch(&p.Plan, &other.Plan)
+	}
+	if out.Explanation != "" {
+		out.Explanation += "precision: " + cmp.Or(out.Plan.Precision, string(kernels.Exact)) + "\n"
 	}
 	if said, unsure := c.files.Index(st).CheckPlan(out.Plan); unsure {
 		out.Plan = modelfiles.WithCaveat(out.Plan, unsure)

@@ -122,6 +122,8 @@ func testCacheSwitchesModels(t *testing.T) {
 	want := r.image(c, "a")
 	if plan := c.json("POST", "/v1/plan", demoSpec()); plan["feasible"] != true || strings.Contains(fmt.Sprint(plan["text"]), "beside") {
 		t.Errorf("the plan of a loaded model: %v", plan["text"])
+	} else if !strings.Contains(fmt.Sprint(plan["text"]), "\nprecision: exact\n") {
+		t.Errorf("the plan does not name its precision: %v", plan["text"])
 	}
 	r.load(c, "demo")
 	r.image(c, "demo")
