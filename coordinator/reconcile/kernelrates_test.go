@@ -9,6 +9,7 @@ import (
 	"testing"
 
 	"github.com/distorch/distorch/internal/kernels"
+	"github.com/distorch/distorch/internal/planner"
 )
 
 // proposeInt8 plans an int8 file on one GPU whose int8 kernel is five times as fast as its reference, after an edit of
@@ -54,6 +55,20 @@ func TestForecastUsesTrialRatesAndTheirOwnCorrection(t *testing.T) {
 		}
 		if math.Abs(p.ComfyUIAlone.StepSeconds/fast-2) > 0.05 {
 			t.Errorf("precision %q: ComfyUI alone takes %g s, want twice %g s", c.spec.Precision, p.ComfyUIAlone.StepSeconds, fast)
+		}
+	}
+}
+
+func TestWhatIfChangesThePrecision(t *testing.T) {
+	t.Parallel()
+	exact, fused := proposeInt8(t, Spec{}, nil), proposeInt8(t, Spec{Precision: kernels.ComfyUI}, nil)
+	for change, c := range map[string]struct{ from, to *Proposal }{"precision=comfyui": {&exact, &fused}, "precision=exact": {&fused, &exact}} {
+		p, err := c.from.Ask(planner.Options{Changes: []string{change}}, "")
+		if err != nil {
+			t.Fatal(err)
+		}
+		if got, want := p.Answer.WhatIf[1].StepSeconds, c.to.Plan.Forecast.Step; math.Abs(got/want-1) > 1e-9 || p.Plan.Precision != c.from.Plan.Precision {
+			t.Errorf("%s: %g s, but a deployment takes %g s; the plan has precision %q", change, got, want, p.Plan.Precision)
 		}
 	}
 }

@@ -9,6 +9,7 @@ import (
 	"path"
 	"slices"
 
+	"github.com/distorch/distorch/internal/kernels"
 	"github.com/distorch/distorch/internal/planner"
 	"github.com/distorch/distorch/internal/planner/arithmetic"
 	"github.com/distorch/distorch/model/arch"
@@ -36,7 +37,7 @@ func (p *Proposal) Ask(opt planner.Options, stored placement.DType) (*Proposal, 
 		Source: source, Objective: p.spec.Objective, Options: opt, Usual: planner.UsualRequest(source.params, path.Base(p.Plan.ModelName), loras...),
 		Tables: whatif.Tables{Workload: planner.FormatWorkload(p.spec.Workload.Dims), DType: placement.DType(p.Plan.DType), Stored: stored},
 	}
-	source.proposals[liveRequest{q.Tables.Workload, q.Tables.DType, "", q.Objective.Word(), planner.Limits{}}] = p
+	source.proposals[liveRequest{q.Tables.Workload, q.Tables.DType, "", "", q.Objective.Word(), planner.Limits{}}] = p
 	answer, err := planner.Answer(q)
 	if answer == nil {
 		return nil, err
@@ -60,6 +61,7 @@ type liveSource struct {
 type liveRequest struct {
 	workload      string
 	dtype, stored placement.DType
+	precision     string // empty: the spec's
 	objective     string
 	limits        planner.Limits
 }
@@ -82,12 +84,13 @@ func (s *liveSource) Place(t whatif.Tables, o placement.Objective, limits planne
 
 // propose places the first proposal's spec for another request.
 func (s *liveSource) propose(t whatif.Tables, o placement.Objective, limits planner.Limits) (*Proposal, error) {
-	key := liveRequest{t.Workload, t.DType, t.Stored, o.Word(), limits}
+	key := liveRequest{t.Workload, t.DType, t.Stored, t.Precision, o.Word(), limits}
 	if p := s.proposals[key]; p != nil {
 		return p, nil
 	}
 	spec, snapshot := s.first.spec, s.first.snapshot
 	spec.DType, spec.Objective = string(t.DType), o
+	spec.Precision = cmp.Or(kernels.Precision(t.Precision), spec.Precision)
 	if t.Workload != planner.FormatWorkload(spec.Workload.Dims) {
 		dims, inFlight, err := planner.ParseWorkload(t.Workload)
 		if err != nil {

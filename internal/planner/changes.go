@@ -29,7 +29,7 @@ func (q *Question) compare(base *Placed, tables whatif.Tables, o placement.Objec
 		if usual {
 			s.Tables.Workload = q.completeWorkload(s.Tables.Workload)
 		}
-		if t := s.Tables; t.Workload != tables.Workload || t.DType != tables.DType || t.Stored != tables.Stored {
+		if t := s.Tables; t.Workload != tables.Workload || t.DType != tables.DType || t.Stored != tables.Stored || t.Precision != tables.Precision {
 			var err error
 			if placed, err = q.Source.Place(t, base.Forms[0].Objective, q.Limits, Brief); err != nil {
 				return nil, err

@@ -4,6 +4,7 @@
 package planner
 
 import (
+	"cmp"
 	"fmt"
 	"slices"
 
@@ -78,6 +79,7 @@ func (s *Offline) Place(t whatif.Tables, o placement.Objective, limits Limits, d
 // forms returns a problem for each weight form, the largest first, and the comparison with ComfyUI.
 func (s *Offline) forms(t whatif.Tables, o placement.Objective) (forms []placement.Problem, b arithmetic.Baseline, err error) {
 	b.Settings, b.Nodes = s.Arithmetic, s.Cluster.Nodes
+	b.Precision = cmp.Or(kernels.Precision(t.Precision), b.Precision)
 	if b.Work, err = s.Model.Work(t); err != nil {
 		return nil, b, err
 	}

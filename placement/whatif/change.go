@@ -12,6 +12,7 @@ import (
 	"strings"
 
 	"github.com/distorch/distorch/internal/edits"
+	"github.com/distorch/distorch/internal/kernels"
 	"github.com/distorch/distorch/placement"
 	"github.com/distorch/distorch/placement/blocktable"
 	"github.com/distorch/distorch/placement/cluster"
@@ -211,6 +212,13 @@ func (e *editor) set(key string, w word) (err error) {
 	case "workload":
 		t := e.s.Tables
 		t.Workload = w.s
+		return e.table(w, t)
+	case "precision":
+		if err := e.oneOf(w, []string{string(kernels.ComfyUI), string(kernels.Exact), string(kernels.Fastest)}); err != nil {
+			return err
+		}
+		t := e.s.Tables
+		t.Precision = w.s
 		return e.table(w, t)
 	case "objective":
 		if e.opt.Objective == nil {

@@ -21,6 +21,7 @@
 //	       | KEY "=" VALUE
 //	item   = [ COUNT "x" ] KIND | ( "nic" | "disk" ) "=" RATE | "ram" "=" SIZE | "latency" "=" SECONDS
 //	KEY    = "dtype" | "stored" | "workload" | "objective" | "max-nodes" | "max-pipelines" | "max-degree" | "reserve" | "fit" | "numerics" | "split" | "kv"
+//	       | "precision"
 //
 // RATE, SIZE and SECONDS are written as in a cluster file. "dtype" of eight bits or less is what weights are stored in, as
 // nothing computes in it.
@@ -59,6 +60,8 @@ type Tables struct {
 	DType    placement.DType // of the computation
 	Stored   placement.DType // of the weights
 	Sizes    []int           // of [placement.Problem.Batches]
+	// Precision is the rule for choosing kernels that a change has set. It is empty if none has.
+	Precision string
 }
 
 // Scenario is a problem and what its tables were made at.
@@ -145,7 +148,7 @@ func verbs() []string {
 }
 
 func keys() []string {
-	return []string{"dtype", "fit", "kv", "max-degree", "max-nodes", "max-pipelines", "numerics", "objective", "reserve", "split", "stored", "workload"}
+	return []string{"dtype", "fit", "kv", "max-degree", "max-nodes", "max-pipelines", "numerics", "objective", "precision", "reserve", "split", "stored", "workload"}
 }
 
 func (e *editor) edit(w word) error {

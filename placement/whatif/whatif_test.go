@@ -102,7 +102,8 @@ func TestApply(t *testing.T) {
 func TestErrors(t *testing.T) {
 	for edit, want := range map[string]string{
 		"":                            `character 1: want an edit such as "nic a=10gbps"`,
-		"lnk a-b=1gbps":               `character 1: want one of add, disk, exclude, link, memory, nic, ram, remove, or a setting dtype, fit, kv, max-degree, max-nodes, max-pipelines, numerics, objective, reserve, split, stored, workload, did you mean "link"?`,
+		"lnk a-b=1gbps":               `character 1: want one of add, disk, exclude, link, memory, nic, ram, remove, or a setting dtype, fit, kv, max-degree, max-nodes, max-pipelines, numerics, objective, precision, reserve, split, stored, workload, did you mean "link"?`,
+		"precision=comfy":             `character 11: want one of comfyui, exact, fastest`,
 		"max-node=1":                  `did you mean "max-nodes"?`,
 		"nic":                         `character 4: want a node after "nic"`,
 		"nic  living-rom=1gbps":       `character 6: want a node of the cluster (a, living-room), did you mean "living-room"?`,

@@ -129,6 +129,19 @@ func TestAddedGPUUsesThePrecision(t *testing.T) {
 	}
 }
 
+func TestWhatIfChangesThePrecision(t *testing.T) {
+	q := question(t, pcs("rtx4090"), "flux1-dev", "fp8", arithmetic.Settings{Precision: kernels.ComfyUI})
+	q.Changes = []string{"precision=exact", "precision=fastest", "precision=exact; add node new: rtx5090,nic=100gbps; remove pc0"}
+	rows := answer(t, q).WhatIf
+	for i, want := range []*report.Report{
+		flux(t, pcs("rtx4090"), "fp8", kernels.Exact), flux(t, pcs("rtx4090"), "fp8", kernels.Fastest), flux(t, pcs("rtx5090"), "fp8", kernels.Exact),
+	} {
+		if got := rows[i+1].StepSeconds; !near(got, want.StepSeconds, 0.005) {
+			t.Errorf("%s: %g s, but %g s with the flag", q.Changes[i], got, want.StepSeconds)
+		}
+	}
+}
+
 func TestComfyUIAlone(t *testing.T) {
 	hasSlowNote := func(r *report.Report) bool {
 		return slices.ContainsFunc(r.Notes, func(n string) bool { return strings.HasPrefix(n, kernels.SlowNotePrefix) })

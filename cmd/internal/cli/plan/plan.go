@@ -47,7 +47,7 @@ A --what-if change is one or more of these edits, separated by ";":
   memory den/cuda:0=24GB          change a GPU's memory
   stored=fp8, workload=768x768    change a flag; also dtype, objective, fit,
                                   reserve, numerics, split, kv, max-nodes,
-                                  max-pipelines, max-degree
+                                  max-pipelines, max-degree, precision
 
 If the model does not fit, the exit code is 4. The error says how much memory is
 missing and which change would make it fit.`
