@@ -207,6 +207,9 @@ def _assign_weights(
 ) -> None:
     """Assigns a module's own tensors. They get the dtype and the strides that copying them would have given."""
     load = _current()
+    for name, buffer in module._buffers.items():
+        if isinstance(buffer, torch.nn.Parameter):  # assigning would turn this buffer into a parameter
+            module._buffers[name] = buffer.detach()
     parameters, buffers = dict(module._parameters), dict(module._buffers)
     for parameter in parameters.values():
         if parameter is not None:

@@ -175,8 +175,8 @@ MODELS = [
     Model("Stable_Zero123", {**UNET, "in_channels": 8, "context_dim": 768}, IMAGE4, 772, tensors={"cc_projection.weight": (768, 772), "cc_projection.bias": (768,)}),
     Model("SD_X4Upscaler", {**UNET, "in_channels": 7, "num_classes": 1000, "disable_self_attentions": [True, False]}, IMAGE4),
     *(Model(cls, SVD, IMAGE4, (1, 48)) for cls in ("SVD_img2vid", "SV3D_u", "SV3D_p")),
-    Model("Stable_Cascade_C", dict(c_cond=32, c_hidden=[32, 32], nhead=[2, 2], blocks=[[2, 2], [2, 2]], c_clip_text=48, c_clip_text_pooled=32), IMAGE16, conds=pooled(32)),
-    Model("Stable_Cascade_B", dict(c_cond=32, c_hidden=[16, 32, 32, 32], nhead=[-1, -1, 2, 2], blocks=[[1] * 4] * 2, block_repeat=[[1] * 4, [2, 1, 1, 1]], c_clip=48), (4, 32, 32),
+    Model("Stable_Cascade_C", dict(c_cond=32, c_hidden=[128, 128], nhead=[2, 2], blocks=[[2, 2], [2, 2]], c_clip_text=48, c_clip_text_pooled=32), IMAGE16, conds=pooled(32)),
+    Model("Stable_Cascade_B", dict(c_cond=32, c_hidden=[64] * 4, nhead=[-1, -1, 2, 2], blocks=[[1] * 4] * 2, block_repeat=[[1] * 4, [2, 1, 1, 1]], c_clip=48), (4, 32, 32),
           conds=pooled(48, stable_cascade_prior=(1, 16, 2, 2))),
     Model("SD3", dict(
         patch_size=2, depth=6, input_size=None, adm_in_channels=32, num_patches=64, pos_embed_max_size=8, qk_norm="rms", x_block_self_attn_layers=[0], mlp_ratio=1.0,
