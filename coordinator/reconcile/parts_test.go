@@ -144,7 +144,7 @@ func TestPartsConverge(t *testing.T) {
 // With guidance, a plan on both GPUs has a faster step, but it would evict the encoder in every image.
 func TestDiffusionModelLeavesTheWeakGPUToTheEncoder(t *testing.T) {
 	t.Parallel()
-	s := workflowSetup{encoder: 36, diffusion: 48, vae: 1, weakFLOPs: 85e12, link: 3e9, objective: placement.ObjectivePair}
+	s := workflowSetup{encoder: 36, diffusion: 48, vae: 1, weakFLOPs: 70e12, link: 3e9, objective: placement.ObjectivePair}
 	c := s.cluster()
 	s.runPart(t, c, "diffusion")
 	if nodes := c.plan("diffusion").nodes(); len(nodes) != 2 {
