@@ -12,7 +12,7 @@ import contextlib
 import functools
 import io
 import json
-import os
+import pathlib
 import shutil
 from unittest import mock
 
@@ -30,8 +30,12 @@ import torch
 TEXTS = ("a (red:1.2) circle on blue", "two green squares beside a small yellow star")
 KIND = "kind_of_encoder"
 PACKAGES = ("comfy.text_encoders", "comfy.clip_model", "comfy.image_encoders")
+WIDTH, MLP_WIDTH = 64, 512  # so that weights, not activations, decide how many agents a model needs
+IMAGE_LIMITS = {"image_size": 64, "num_patches": 16}
 LIMITS = {
-    **dict.fromkeys(("hidden_size", "d_model", "intermediate_size", "d_ff", "projection_dim"), 32),
+    **IMAGE_LIMITS,
+    **dict.fromkeys(("vocab_size", "hidden_size", "d_model", "projection_dim"), WIDTH),
+    **dict.fromkeys(("intermediate_size", "d_ff"), MLP_WIDTH),
     **dict.fromkeys(("num_attention_heads", "num_heads", "linear_num_key_heads", "linear_num_value_heads"), 2),
     **dict.fromkeys(("num_key_value_heads", "num_global_key_value_heads", "hidden_size_per_layer_input"), 1),
     **dict.fromkeys(("d_kv", "linear_key_head_dim", "linear_value_head_dim"), 16),
@@ -76,6 +80,12 @@ def detecting_by_name():
     return mock.patch.object(comfy.sd, "detect_te_model", lambda sd: comfy.sd.TEModel(sd[KIND].item()))
 
 
+def folding_tokens():
+    """Maps the ids of ComfyUI's tokenisers into the small vocabulary."""
+    embed = torch.nn.functional.embedding
+    return mock.patch.object(torch.nn.functional, "embedding", lambda ids, w, *a, **k: embed(ids % len(w), w, *a, **k))
+
+
 def find_target(clip_type: str, kinds: tuple[str, ...]):
     """Returns the classes that ComfyUI chooses for these files."""
     clip_type = getattr(comfy.sd.CLIPType, clip_type.upper(), comfy.sd.CLIPType.STABLE_DIFFUSION)
@@ -97,7 +107,7 @@ class TextEncoder(small.Part):
 
     @contextlib.contextmanager
     def shrink(self):
-        with super().shrink(), detecting_by_name():
+        with super().shrink(), detecting_by_name(), folding_tokens():
             yield
 
     def write(self, folder):
@@ -132,7 +142,8 @@ class WithLoRA(TextEncoder):
 
     def run(self, clip, during):
         layer = "lora_te_text_model_encoder_layers_3_mlp_fc1"
-        lora = {f"{layer}.lora_up.weight": harness.noise(32, 4), f"{layer}.lora_down.weight": harness.noise(4, 32)}
+        lora = {f"{layer}.lora_up.weight": harness.noise(MLP_WIDTH, 4)}
+        lora[f"{layer}.lora_down.weight"] = harness.noise(4, WIDTH)
         clones = [
             comfy.sd.load_lora_for_models(None, clip, lora, 0, 0.7)[1],
             comfy.sd.load_bypass_lora_for_models(None, clip, lora, 0, 0.4)[1],
@@ -164,7 +175,8 @@ class ImageEncoder(small.Part):
 
     def __init__(self, kind: str):
         self.name = f"clip_vision/{kind}"
-        self.config = os.path.join(os.path.dirname(comfy.clip_vision.__file__), self.CONFIGS[kind])
+        path = pathlib.Path(comfy.clip_vision.__file__).parent / self.CONFIGS[kind]
+        self.config = {**json.loads(path.read_text(encoding="utf-8")), **IMAGE_LIMITS}
 
     @contextlib.contextmanager
     def shrink(self):

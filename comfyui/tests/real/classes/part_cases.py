@@ -28,6 +28,7 @@ import spandrel.architectures.ESRGAN
 import spandrel.architectures.SwinIR
 import torch
 import vae_cases
+from encoder_cases import WIDTH
 from harness import noise
 
 EXAMPLE = pathlib.Path(__file__).parents[3] / "example_workflows" / "api" / "distorch_all_on_cluster.json"
@@ -84,7 +85,7 @@ class Upscaler(small.Part):
 
 class Checkpoint(Combined):
     name = "checkpoint/SD15"
-    members = (find_model("SD15", context_dim=32), vae_cases.SD)
+    members = (find_model("SD15", context_dim=WIDTH), vae_cases.SD)
     packages, limits = encoder_cases.PACKAGES, encoder_cases.LIMITS
 
     def write(self, folder):
@@ -102,7 +103,9 @@ class Checkpoint(Combined):
     def run(self, loaded, during):
         model, clip, vae = loaded
         torch.manual_seed(0)
-        return vae.decode(sample(model, encoder_cases.encode(clip, "a red circle"), (4, 8, 8), during))
+        with encoder_cases.folding_tokens():
+            text = encoder_cases.encode(clip, "a red circle")
+        return vae.decode(sample(model, text, (4, 8, 8), during))
 
 
 class FluxControlNet(harness.Case):
@@ -130,7 +133,7 @@ class FluxControlNet(harness.Case):
         harness.save(folder / "controlnet" / "a.safetensors", weights)
 
 
-FLUX = find_model("FluxSchnell", context_in_dim=32)
+FLUX = find_model("FluxSchnell", context_in_dim=WIDTH)
 
 
 class ControlNet(Combined):
@@ -140,7 +143,6 @@ class ControlNet(Combined):
 
     def __init__(self, variant: str, allocation: str = ""):
         self.name, self.allocation = f"controlnet/Flux:{variant}", allocation
-        self.stages = 1 if allocation else 3
 
     def load(self, side):
         placed = {"allocation": self.allocation} if side.is_remote else {}
@@ -150,7 +152,7 @@ class ControlNet(Combined):
     def run(self, loaded, during):
         model, net, vae = loaded
         torch.manual_seed(0)
-        text = [[noise(1, 7, 32), {"pooled_output": noise(1, 32)}]]
+        text = [[noise(1, 7, WIDTH), {"pooled_output": noise(1, 32)}]]
         positive = nodes.ControlNetApplyAdvanced().apply_controlnet(text, text, net, small.image(1, 64, 48), 0.6, 0, 1, vae)[0]
         return sample(model, positive, (16, 8, 6), during)
 
