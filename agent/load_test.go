@@ -8,9 +8,17 @@ import (
 	"fmt"
 	"testing"
 
+	"github.com/distorch/distorch/agent/engine"
 	"github.com/distorch/distorch/agent/weights"
 	"github.com/distorch/distorch/store"
 )
+
+func TestRefusedGraphIsNotTheDevicesFault(t *testing.T) {
+	o := failure(&deviceError{"cpu", fmt.Errorf("segment head: %w", engine.ErrRefused)})
+	if !o.Refused || o.Device != "" {
+		t.Errorf("it reports %v", o)
+	}
+}
 
 // TestFailure: a node that no other gives a model's files says which, not that a file of its
 // own changed.

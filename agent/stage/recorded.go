@@ -5,10 +5,13 @@ package stage
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"slices"
+
+	"golang.org/x/sync/errgroup"
 
 	"github.com/distorch/distorch/agent/engine"
 	"github.com/distorch/distorch/internal/recording"
@@ -46,6 +49,27 @@ func (st *Stage) NewRecordedRun(ctx context.Context, text []byte, kept []int) (*
 	}
 	r.share = r.workRatio()
 	return r, nil
+}
+
+// concurrentCompiles is the number of segments that wait at the engine together.
+const concurrentCompiles = 32
+
+// compileRecorded compiles the run's segments concurrently, and returns the error of the first one
+// that failed. Each block has its own segment, and a round trip to the worker takes longer than a
+// check that it has cached.
+func (r *Run) compileRecorded(ctx context.Context) error {
+	r.programs = make([]engine.Program, len(r.launches))
+	errs := make([]error, len(r.launches))
+	var group errgroup.Group
+	group.SetLimit(concurrentCompiles)
+	for i, l := range r.launches {
+		group.Go(func() error {
+			r.programs[i], errs[i] = r.stage.session.Compile(ctx, l.Segment)
+			return nil
+		})
+	}
+	_ = group.Wait() // the errors are in errs
+	return cmp.Or(errs...)
 }
 
 // workRatio returns the run's work as a fraction of the work that the stage's forecast assumes,

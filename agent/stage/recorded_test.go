@@ -25,6 +25,9 @@ import (
 	"github.com/distorch/distorch/model/tensor"
 )
 
+// plannedRows is the size for which the test's stages are loaded.
+const plannedRows = 8
+
 // openRecordedFile returns one checkpoint with the weights of a graph's model and LoRA.
 func openRecordedFile(t *testing.T, g recordedtest.Chain) counted {
 	t.Helper()
@@ -73,7 +76,10 @@ func runRecorded(t *testing.T, st *stage.Stage, g recordedtest.Chain, inputs [][
 	copy(st.Inputs[0].Host(), step)
 	copy(conditioning.Host(), kept)
 	clear(st.Outputs[0].Host())
-	_, err = r.Do(t.Context(), stage.Forward{Conditioning: conditioning})
+	res, err := r.Do(t.Context(), stage.Forward{Conditioning: conditioning})
+	if wantShare := map[int]float64{plannedRows: 1, plannedRows - 1: 0.875}[g.Rows]; err == nil && math.Abs(res.Share-wantShare) > 1e-9 {
+		t.Errorf("%d rows count as %v of the forecast work, want %v", g.Rows, res.Share, wantShare)
+	}
 	return bytes.Clone(bound.Outputs(st.Outputs[0].Host())[0]), err
 }
 
@@ -81,7 +87,7 @@ func runRecorded(t *testing.T, st *stage.Stage, g recordedtest.Chain, inputs [][
 // tier gives the same bytes, also after a refused forward and after an eviction.
 func TestRecordedStageOnPyTorch(t *testing.T) {
 	s := opened(t, torchtest.Streams(t, torch.Config{Threads: 1}).Limited(0), torchtest.StreamsDevice)
-	plain := recordedtest.Chain{File: strings.Repeat("a", 64), Rows: 4, Factor: 2}
+	plain := recordedtest.Chain{File: strings.Repeat("a", 64), Rows: plannedRows, Factor: 2}
 	merged := plain
 	merged.LoRA = recording.BlobPrefix + strings.Repeat("b", 64)
 	file := openRecordedFile(t, merged)
@@ -138,6 +144,16 @@ func TestRecordedStageOnPyTorch(t *testing.T) {
 				t.Fatalf("%s: %v", c.name, err)
 			}
 		}
+	}
+	if freed, err := st.Lend(t.Context(), matrix); err != nil || freed < matrix {
+		t.Fatalf("lent %v: %v", freed, err)
+	}
+	for _, merged.Rows = range []int{1, plannedRows - 1} { // smaller graphs, of which only one corrects the forecast
+		got, err := runRecorded(t, st, merged, merged.Inputs(0))
+		if err != nil {
+			t.Fatal(err)
+		}
+		expectNear(t, got, merged.Expect(0))
 	}
 	if st.Close(); used(s) != 0 {
 		t.Errorf("%v are in use in the end", used(s))

@@ -61,16 +61,11 @@ func (st *Stage) newRun(ctx context.Context, p *graph.Program) (_ *Run, err erro
 		return nil, err
 	}
 	r.launches = st.withChoice(0, r.launches)
-	compiled := map[*graph.Segment]engine.Program{}
-	for _, l := range r.launches {
-		if compiled[l.Segment] == nil {
-			if compiled[l.Segment], err = st.session.Compile(ctx, l.Segment); err != nil {
-				return nil, err
-			}
-		}
-		c := compiled[l.Segment]
-		r.programs = append(r.programs, c)
-		if c.Scratch() > st.work.scratchBytes {
+	if err := r.compile(ctx); err != nil {
+		return nil, err
+	}
+	for i, l := range r.launches {
+		if c := r.programs[i]; c.Scratch() > st.work.scratchBytes {
 			return nil, fmt.Errorf("segment %s needs %v of scratch at these dimensions, the stage has %v", l.Segment.Name, c.Scratch(), st.work.scratchBytes)
 		}
 		for _, id := range l.Segment.Constants {
@@ -86,6 +81,23 @@ func (st *Stage) newRun(ctx context.Context, p *graph.Program) (_ *Run, err erro
 		return nil, err
 	}
 	return r, nil
+}
+
+// compile fills r.programs. After an error it holds those that Close must release.
+func (r *Run) compile(ctx context.Context) (err error) {
+	if r.stage.cfg.Recorded != nil {
+		return r.compileRecorded(ctx)
+	}
+	compiled := map[*graph.Segment]engine.Program{}
+	for _, l := range r.launches {
+		if compiled[l.Segment] == nil {
+			if compiled[l.Segment], err = r.stage.session.Compile(ctx, l.Segment); err != nil {
+				return err
+			}
+		}
+		r.programs = append(r.programs, compiled[l.Segment])
+	}
+	return nil
 }
 
 // Upload is a new buffer of the device that holds bytes.
@@ -119,20 +131,20 @@ func (r *Run) Close() {
 	r.stage.drain(&r.issued)
 	r.cache.Free()
 	r.constants.Free()
-	r.releasePrograms()
+	releasePrograms(r.programs)
+	r.programs = nil
 }
 
-// releasePrograms frees the run's compiled segments in an engine that keeps them. Without that, a
+// releasePrograms frees compiled segments in an engine that keeps them. Without that, a
 // client whose graph differs in every step would exhaust the engine's memory.
-func (r *Run) releasePrograms() {
+func releasePrograms(programs []engine.Program) {
 	released := map[engine.Program]bool{}
-	for _, p := range r.programs {
+	for _, p := range programs {
 		if held, ok := p.(interface{ Release() }); ok && !released[p] {
 			released[p] = true
 			held.Release()
 		}
 	}
-	r.programs = nil
 }
 
 // Program is the specialisation.

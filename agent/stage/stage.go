@@ -8,6 +8,9 @@ import (
 	"context"
 	"fmt"
 	"log/slog"
+	"maps"
+	"slices"
+	"sync"
 	"sync/atomic"
 
 	"github.com/distorch/distorch/agent/engine"
@@ -116,12 +119,13 @@ type Stage struct {
 	quantise   engine.Buffer // through which blocks on disk are quantised, one at a time
 	quantiseMu longlock.RWMutex
 
-	work       workspace
-	Inputs     []engine.Buffer // one per slot in flight: what arrives, in host memory
-	Outputs    []engine.Buffer // one per slot in flight: what leaves, in host memory
-	hostMemory buffers.Set     // owns the host buffers
-	programs   map[*graph.Segment]engine.Program
-	issued     atomic.Uint64 // the last event on the compute queue
+	work        workspace
+	Inputs      []engine.Buffer // one per slot in flight: what arrives, in host memory
+	Outputs     []engine.Buffer // one per slot in flight: what leaves, in host memory
+	hostMemory  buffers.Set     // owns the host buffers
+	programs    map[*graph.Segment]engine.Program
+	issued      atomic.Uint64 // the last event on the compute queue
+	releaseOnce sync.Once     // of programs
 
 	// mu is held while a launch is issued and while blocks change tiers.
 	mu           longlock.RWMutex
@@ -300,6 +304,9 @@ func (st *Stage) Close() {
 	st.release()
 	for i := range st.launches {
 		st.launches[i].freeWeights()
+	}
+	if st.cfg.Recorded != nil { // every change of a LoRA's strength compiles its preparations again
+		st.releaseOnce.Do(func() { releasePrograms(slices.Collect(maps.Values(st.programs))) })
 	}
 }
 

@@ -4,9 +4,11 @@
 package web
 
 import (
+	"crypto/sha256"
 	"encoding/json"
 	"errors"
 	"fmt"
+	"io"
 	"maps"
 	"net/http"
 	"os"
@@ -124,7 +126,7 @@ func (s *Server) translateRecorded(d endpoint.Deployment, f *forwardRequest) (*e
 	if err != nil {
 		return nil, fail(CodeBadRequest, "%v", err)
 	}
-	digest, err := s.keep(fmt.Sprint(r.graph, r.kept), func() ([]*pb.Tensor, error) { return s.readKept(r) })
+	digest, err := s.keep(r.keptName(recorded.Kept), func() ([]*pb.Tensor, error) { return s.readKept(r) })
 	if err != nil {
 		return nil, err
 	}
@@ -133,6 +135,16 @@ func (s *Server) translateRecorded(d endpoint.Deployment, f *forwardRequest) (*e
 		Run: f.run, Step: f.step, Branch: f.branch, Recording: recorded, Conditioning: digest, Tensors: opaqueTensors(layout, step),
 		SameNumerics: f.same, Class: f.class,
 	}, nil
+}
+
+// keptName identifies the packed kept inputs, given their ascending indices. It omits the graph, so
+// that a graph that differs in every step does not have them read and hashed again.
+func (r *recordedRequest) keptName(indices []int) string {
+	h := sha256.New()
+	for _, i := range indices {
+		_, _ = io.WriteString(h, r.kept[i]) // writing to a hash cannot fail
+	}
+	return fmt.Sprintf("recorded %x %d", h.Sum(nil), int64(graph.ConditioningLayout(r.bound.Program).Bytes))
 }
 
 // opaqueTensors returns packed inputs as the one tensor of a recorded program's layout.

@@ -81,8 +81,8 @@ func (r *rig) recordedBody(replace map[string]string, tensors ...safetensors.Dat
 
 func TestRecordedForward(t *testing.T) {
 	r := newRecordedRig(t)
-	for range 2 {
-		a := r.do("all", "POST", recordedPath, r.recordedBody(nil))
+	for g := testChain; g.Factor < 3; g.Factor++ {
+		a := r.do("all", "POST", recordedPath, r.recordedBody(map[string]string{"graph": r.putBytes("graph", g.JSON(t))}))
 		f, err := safetensors.Parse(bytes.NewReader(a.body))
 		if err != nil {
 			t.Fatalf("%d %.300s", a.status, a.body)

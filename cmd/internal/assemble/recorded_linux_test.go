@@ -198,6 +198,15 @@ func TestRecordedModelOnPyTorch(t *testing.T) {
 			c.compute(recordedtest.Chain{File: g.File, Rows: 1 + i%g.Rows, Factor: 1 + float64(i)/64}, i)
 		}
 	})
+	phase(t, "a second coordinator relays to the one that drives the stages", func(*testing.T) {
+		conn := operator(t, startAnotherCoordinator(t, c.conn))
+		second := &recordedCluster{webClient: newWebClient(t, conn, "second"), conn: conn, files: c.files}
+		expectSame("at the first coordinator")
+		if got, _ := second.compute(g, 0); !bytes.Equal(got, want) {
+			t.Error("the second coordinator gives another output")
+		}
+		refuseBadGraphs(second, g, expectSame)
+	})
 	phase(t, "only recorded graphs run", func(*testing.T) {
 		_, _, err := runForward(t, c.conn)
 		expectError(t, err, "only ComfyUI can run")
