@@ -3,6 +3,8 @@
 
 // Package recordedtest builds a small recorded model for tests of the path of a forward: its
 // weights, its graphs, its inputs and the outputs to expect. It needs neither PyTorch nor ComfyUI.
+//
+// Only tests import it.
 package recordedtest
 
 import (
