@@ -53,38 +53,22 @@ func (c *Coordinator) readHeaders(ctx context.Context, spec *pb.DeploymentSpec, 
 	if err := cmp.Or(checkSpec(spec), blocktables.CompleteSpec(spec)); err != nil {
 		return nil, &InvalidError{err}
 	}
-	headers := blocktables.Headers{}
 	held, uploaded := blocktables.Files(r.Graphs)
-	for _, id := range held {
-		header, err := c.FileHeader(ctx, id)
-		if err != nil {
-			return nil, err
-		}
-		headers.Add(id, header)
+	headers, err := blocktables.ReadHeaders(ctx, held, c.FileHeader)
+	if err != nil {
+		return nil, err
 	}
-	for _, digest := range uploaded {
-		if err := headers.AddUpload(digest, r.Blobs[digest]); err != nil {
-			return nil, &InvalidError{err}
-		}
+	if err := headers.AddUploads(uploaded, r.Blobs); err != nil {
+		return nil, &InvalidError{err}
 	}
 	return headers, nil
 }
 
-// completeRecorded validates a spec with a block table, and fills in its defaults. A spec without the
-// table, as Status returns it, keeps the stored one.
+// completeRecorded validates a spec with a block table, and fills in its defaults.
 func (c *Coordinator) completeRecorded(st *store.State, spec *pb.DeploymentSpec) error {
-	if err := blocktables.CompleteSpec(spec); err != nil {
+	if err := c.tables.Resolve(spec, st.Specs[spec.GetName()].Value, modelfiles.Names(st)); err != nil {
 		return &InvalidError{err}
 	}
-	if spec.Recorded.BlockNames = nil; len(spec.Recorded.Blocks) == 0 {
-		spec.Recorded.Blocks = st.Specs[spec.GetName()].Value.GetRecorded().GetBlocks()
-	}
-	table := c.tables.Get(spec.Recorded).Table
-	if table == nil || spec.Model != blocktables.MainFile(table) {
-		return invalid("deployment %s needs new recorded graphs of its model; queue a prompt that uses it in ComfyUI", spec.Name)
-	}
-	spec.Recorded.Files = blocktables.FilesOf(table, modelfiles.Names(st))
-	spec.ModelName = spec.Recorded.Files[0].Name
 	spec.Objective = objectiveOf(st.Models[spec.Model].Value, spec)
 	return nil
 }
@@ -201,19 +185,4 @@ func (c *Coordinator) withTable(st *store.State, d endpoint.Deployment, s *pb.De
 		d.Graph = table.Model.Graph
 	}
 	return d, nil
-}
-
-// describeRecorded removes the block tables from a status. With detailed, the spec names its blocks.
-func (c *Coordinator) describeRecorded(d *pb.DeploymentStatus, detailed bool) {
-	if d.Spec.GetRecorded() == nil {
-		return
-	}
-	d.Spec = proto.CloneOf(d.Spec)
-	d.Spec.Recorded = c.tables.Describe(d.Spec.Recorded, detailed)
-	d.Plan = proto.CloneOf(d.Plan)
-	for _, p := range []*pb.Plan{d.Plan, d.Plan.GetEviction().GetInRam()} {
-		if p != nil {
-			p.Recorded = c.tables.Describe(p.Recorded, false)
-		}
-	}
 }

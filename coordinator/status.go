@@ -47,7 +47,7 @@ func (c *Coordinator) Status(ctx context.Context, req *pb.StatusRequest) (*pb.St
 		if req.GetName() != "" {
 			c.addDetails(ctx, st, d)
 		}
-		c.describeRecorded(d, req.GetName() != "")
+		c.tables.DescribeStatus(d, req.GetName() != "")
 		out.Deployments = append(out.Deployments, d)
 	}
 	out.Leader, err = c.cfg.Store.Leader(ctx)

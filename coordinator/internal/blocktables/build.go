@@ -5,6 +5,7 @@ package blocktables
 
 import (
 	"cmp"
+	"context"
 	"errors"
 	"fmt"
 	"maps"
@@ -72,8 +73,25 @@ func Files(graphs []*recording.Graph) (held, uploaded []string) {
 // uploadNameDigits is how many digits of its SHA-256 name an uploaded file.
 const uploadNameDigits = 16
 
-// FilesOf returns the files of a table. names has the names of the cluster's files, by id.
-func FilesOf(t *recording.Table, names map[string]string) (out []*pb.RecordedFile) {
+// Resolve completes a spec that has a block table, and lists its files. A spec without the table, as a
+// status has it, takes that of stored, which may be nil. names has the names of the cluster's files, by id.
+func (c *Cache) Resolve(spec, stored *pb.DeploymentSpec, names map[string]string) error {
+	if err := CompleteSpec(spec); err != nil {
+		return err
+	}
+	if spec.Recorded.BlockNames = nil; len(spec.Recorded.Blocks) == 0 {
+		spec.Recorded.Blocks = stored.GetRecorded().GetBlocks()
+	}
+	table := c.Get(spec.Recorded).Table
+	if table == nil || spec.Model != MainFile(table) {
+		return fmt.Errorf("deployment %s needs new recorded graphs of its model; queue a prompt that uses it in ComfyUI", spec.Name)
+	}
+	spec.Recorded.Files = filesOf(table, names)
+	spec.ModelName = spec.Recorded.Files[0].Name
+	return nil
+}
+
+func filesOf(t *recording.Table, names map[string]string) (out []*pb.RecordedFile) {
 	for _, file := range t.Files {
 		f := &pb.RecordedFile{Id: file, Name: cmp.Or(names[file], file)}
 		if f.Id, f.Brought = strings.CutPrefix(file, recording.BlobPrefix); f.Brought {
@@ -87,25 +105,39 @@ func FilesOf(t *recording.Table, names map[string]string) (out []*pb.RecordedFil
 // Headers holds the tensors of files, by the file's name in a graph and the tensor's name.
 type Headers map[[2]string]recording.Stored
 
-// Add adds a file of the cluster. A tensor of a dtype that this build does not know is left out.
-func (h Headers) Add(id string, header *pb.FileHeaderResponse) {
-	for _, t := range header.GetTensors() {
-		if dtype, err := tensor.ParseDType(t.GetDtype()); err == nil {
-			h[[2]string{id, t.GetName()}] = recording.Stored{DType: dtype, Shape: t.GetShape(), Product: quantised.Product(t.GetProduct())}
+// ReadHeaders returns the headers of the cluster's files, without tensors of a dtype that this build does
+// not know. The errors of read are returned unchanged.
+func ReadHeaders(ctx context.Context, ids []string, read func(context.Context, string) (*pb.FileHeaderResponse, error)) (Headers, error) {
+	h := Headers{}
+	for _, id := range ids {
+		header, err := read(ctx, id)
+		if err != nil {
+			return nil, err
+		}
+		for _, t := range header.GetTensors() {
+			if dtype, err := tensor.ParseDType(t.GetDtype()); err == nil {
+				h[[2]string{id, t.GetName()}] = recording.Stored{DType: dtype, Shape: t.GetShape(), Product: quantised.Product(t.GetProduct())}
+			}
 		}
 	}
+	return h, nil
 }
 
-// AddUpload reads the header of a file that a client uploaded.
-func (h Headers) AddUpload(digest, path string) error {
-	f, err := checkpoint.Open(path)
-	if err != nil {
-		return fmt.Errorf("blob %s: %w", digest, err)
+// AddUploads reads the headers of files that a client uploaded. paths has their paths by SHA-256.
+func (h Headers) AddUploads(digests []string, paths map[string]string) error {
+	for _, digest := range digests {
+		f, err := checkpoint.Open(paths[digest])
+		if err == nil {
+			for _, t := range f.Tensors() {
+				h[[2]string{recording.BlobPrefix + digest, t.Name}] = recording.Stored{DType: t.DType, Shape: t.Shape, Product: t.Product}
+			}
+			err = f.Close()
+		}
+		if err != nil {
+			return fmt.Errorf("blob %s: %w", digest, err)
+		}
 	}
-	for _, t := range f.Tensors() {
-		h[[2]string{recording.BlobPrefix + digest, t.Name}] = recording.Stored{DType: t.DType, Shape: t.Shape, Product: t.Product}
-	}
-	return f.Close()
+	return nil
 }
 
 func (h Headers) lookup(file, name string) (recording.Stored, bool) {

@@ -12,6 +12,8 @@ import (
 	"maps"
 	"sync"
 
+	"google.golang.org/protobuf/proto"
+
 	"github.com/distorch/distorch/coordinator/reconcile"
 	"github.com/distorch/distorch/internal/recording"
 	"github.com/distorch/distorch/model/tensor"
@@ -106,4 +108,19 @@ func (d Decoded) blockNames() (names []string) {
 		names = append(names, d.Model.Graph.Runs[i].Name)
 	}
 	return names
+}
+
+// DescribeStatus removes the block tables from a status. With detailed, the spec names its blocks.
+func (c *Cache) DescribeStatus(d *pb.DeploymentStatus, detailed bool) {
+	if d.Spec.GetRecorded() == nil {
+		return
+	}
+	d.Spec = proto.CloneOf(d.Spec)
+	d.Spec.Recorded = c.Describe(d.Spec.Recorded, detailed)
+	d.Plan = proto.CloneOf(d.Plan)
+	for _, p := range []*pb.Plan{d.Plan, d.Plan.GetEviction().GetInRam()} {
+		if p != nil {
+			p.Recorded = c.Describe(p.Recorded, false)
+		}
+	}
 }
