@@ -308,6 +308,20 @@ class Test(unittest.TestCase):
                 refused += 1
         self.assertTrue(0.8 * rounds < refused < rounds, refused)
 
+    def test_repeated_indices_use_deterministic_kernels(self) -> None:
+        seen = {}
+
+        class Settings(TorchDispatchMode):
+            def __torch_dispatch__(self, op: Any, _: Any, args: Any = (), kwargs: Any = None) -> Any:
+                seen[op.__name__] = torch.are_deterministic_algorithms_enabled()
+                return op(*args, **(kwargs or {}))
+
+        case = Case(indexing, torch.randn(8, 8), torch.randn(6, 8), torch.tensor([1, 1, 3, 0, 7, 7]))
+        case.run()
+        with Settings():
+            case.run()
+        self.assertEqual([seen[name] for name in ("scatter_add.default", "index_put_.default", "add.Tensor")], [True, True, False])
+
 
 if __name__ == "__main__":
     torch.set_num_threads(1)

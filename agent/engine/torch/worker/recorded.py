@@ -11,6 +11,7 @@ from __future__ import annotations
 import hashlib
 import json
 import math
+import threading
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
@@ -26,6 +27,9 @@ from calls import IndexRange, Layout, RefusedError
 from torch import Tensor
 
 RANGE_CHECKS = -1  # The last of a run's values is the list of its pending range checks.
+# With repeated indices, the fast kernels of these operations write in the order in which their threads happen to run.
+UNORDERED = ("scatter", "index_add", "index_copy", "index_put")
+DETERMINISM = threading.Lock()  # held while the setting, which all threads share, is on
 
 
 class Step(NamedTuple):
@@ -123,6 +127,8 @@ def kernel_step(piece: pieces.Piece, op: pieces.Operation, used: list[int], bloc
     call, operands, _ = op
     weight = operands[call.named["weight"].number] if call.name == "linear.default" else len(piece.weights)
     kernel = recorded_kernels.choose(call, block, piece.weights[weight] if weight < len(piece.weights) else None)
+    if call.name.startswith(UNORDERED):
+        kernel = deterministic(kernel)
     results = [
         (value - op.results.start, value, piece.layouts[value], piece.roots[value] == value, value in piece.written)
         for value in used
@@ -143,6 +149,20 @@ def kernel_step(piece: pieces.Piece, op: pieces.Operation, used: list[int], bloc
     if ranges or len(call.results) != 1 or call.results[0].alias is not None or used[0] in piece.written:
         return run
     return simple_step(kernel, operands, used[0], call.results[0].layout)
+
+
+def deterministic(kernel: Callable[..., Any]) -> Callable[..., Any]:
+    """Returns the kernel with PyTorch's deterministic algorithms, which would slow down other operations."""
+
+    def run(*tensors: Tensor) -> Any:
+        with DETERMINISM:
+            torch._C._set_deterministic_algorithms(True, warn_only=True)  # The public setter imports the compiler.
+            try:
+                return kernel(*tensors)
+            finally:
+                torch._C._set_deterministic_algorithms(False)
+
+    return run
 
 
 def simple_step(kernel: Any, operands: Sequence[int], value: int, layout: Layout) -> Callable[[list[Any]], None]:
