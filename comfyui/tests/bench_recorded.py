@@ -137,7 +137,8 @@ class Recorded:
         return {"seconds": (ends[-1] - ends[0]) / (STEPS - 1)}
 
     def compare(self, request):
-        return {"difference": (self.outputs["local"] - self.outputs["cluster"]).abs().max().item()}
+        local, cluster = self.outputs["local"], self.outputs["cluster"]
+        return {"difference": ((local - cluster).norm() / local.norm()).item()}
 
 
 if __name__ == "__main__":
