@@ -73,13 +73,30 @@ func (w *reconciler) chooseKernels(out *Plan, spec *Spec, m *Model, dtype string
 		}
 		out.Kernels[class] = set.String()
 	}
-	out.AwaitsTrials = len(c.awaited) > 0
 	for _, class := range slices.Sorted(maps.Keys(out.Kernels)) {
 		if c.fixed[class], err = kernels.Parse(out.Kernels[class]); err != nil {
 			return c, fmt.Errorf("a newer coordinator chose its kernels; update this one, or deploy it again: %w", err)
 		}
 	}
+	c.awaited = append(c.awaited, w.pendingKernels(c.fixed, dtype)...)
+	out.AwaitsTrials = len(c.awaited) > 0
 	return c, nil
+}
+
+// pendingKernels returns the chosen kernels that some device has yet to try, as after an update of
+// its libraries. The sets are by numerics class.
+func (w *reconciler) pendingKernels(chosen map[string]kernels.Set, dtype string) (pending []kernels.Kernel) {
+	for i := range w.nodes {
+		for k := range w.nodes[i].Devices {
+			d := &w.nodes[i].Devices[k]
+			for _, t := range d.Trials[dtype] {
+				if t.Pending && chosen[d.class(dtype)][t.Role] == t.Name {
+					pending = append(pending, t.Kernel)
+				}
+			}
+		}
+	}
+	return pending
 }
 
 // isExact reports whether the deployment uses the reference arithmetic for all roles that it does

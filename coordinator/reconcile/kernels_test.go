@@ -135,6 +135,21 @@ func TestFinishedTrialGivesANewPlan(t *testing.T) {
 	}
 }
 
+func TestRepeatedTrialRestoresAFixedKernel(t *testing.T) {
+	t.Parallel()
+	c := newCluster()
+	c.kernelNode("a", "passed")
+	c.deploy(fluxSpec(Spec{Precision: kernels.Fastest}))
+	c.wantClass(t, "at first", "d", attentionClass)
+	setOutcome := func(outcome string) { c.find("a").Devices[0].Trials = newCluster().kernelNode("a", outcome).Trials }
+	setOutcome("pending")
+	c.find("a").Incarnation += "'"
+	c.wantClass(t, "after a restart with new libraries", "d", plainClass)
+	setOutcome("passed")
+	c.goBack(t)
+	c.wantClass(t, "after the trial", "d", attentionClass)
+}
+
 func TestKernelsSurviveEviction(t *testing.T) {
 	t.Parallel()
 	c := newCluster()
