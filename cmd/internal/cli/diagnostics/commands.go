@@ -13,5 +13,5 @@ import (
 
 // Commands returns the top-level commands of this package.
 func Commands(env *cmdutil.Env) []*cobra.Command {
-	return []*cobra.Command{newCalibrate(env), newBench(env), newForecast(env), newVerify(), newCompare(env), newVersion(env)}
+	return []*cobra.Command{newCalibrate(env), newBench(env), newForecast(env), newVerify(env), newCompare(env), newVersion(env)}
 }

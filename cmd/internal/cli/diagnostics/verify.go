@@ -20,6 +20,7 @@ import (
 	"github.com/distorch/distorch/agent/engine/native"
 	"github.com/distorch/distorch/agent/engine/native/isa"
 	"github.com/distorch/distorch/agent/engine/torch"
+	"github.com/distorch/distorch/cmd/internal/assemble"
 	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
 	"github.com/distorch/distorch/cmd/internal/cli/help"
 	"github.com/distorch/distorch/cmd/internal/output"
@@ -48,7 +49,7 @@ type verifyFlags struct {
 	output  output.Format
 }
 
-func newVerify() *cobra.Command {
+func newVerify(env *cmdutil.Env) *cobra.Command {
 	var f verifyFlags
 	cmd := &cobra.Command{
 		Use:   "verify DIR...",
@@ -70,14 +71,14 @@ distorch verify model/arch/testdata/golden/flux/dev
 # Check that splitting the model in three changes no digest.
 distorch verify model/arch/testdata/golden/flux/dev --stages 3`,
 		Args: atLeastOne("the folder of a case"),
-		RunE: func(cmd *cobra.Command, args []string) error { return runVerify(cmd, args, f) },
+		RunE: func(cmd *cobra.Command, args []string) error { return runVerify(env, cmd, args, f) },
 	}
 	flags := cmd.Flags()
 	flags.StringVar(&f.engine, "engine", "native", "`engine` to run on: "+strings.Join(cmdutil.Choices("engine"), " or "))
 	flags.IntVar(&f.stages, "stages", 1, "split the model into this `number` of stages, at most one per block")
 	flags.StringVar(&f.isa, "isa", "auto", "CPU instruction `sets`, assigned to the stages in turn: "+strings.Join(cmdutil.Choices("isa"), ", "))
 	flags.IntVar(&f.threads, "threads", 0, "`number` of threads per stage (default: one per core)")
-	flags.StringVar(&f.python, "python", "", "with --engine torch: `path` of the Python to use (default: ComfyUI's, or the one on PATH)")
+	flags.StringVar(&f.python, "python", "", "with --engine torch: `path` of the Python to use (default: the one that an agent would use)")
 	flags.StringVar(&f.device, "device", "", "with --engine torch: `device` such as cuda:0 or cpu (default: the first GPU, or else the CPU)")
 	flags.BoolVar(&f.stored, "stored", false, "keep the weights in the file's format and dequantise them for every block")
 	flags.StringVar(&f.shares, "shares", "", "use sequence parallelism over a number of devices, or with `shares` such as 50,30,20")
@@ -131,7 +132,7 @@ func (f verifyFlags) arithmetic(l *verify.Layout) error {
 }
 
 // layout creates the engines. The caller must call end to stop them.
-func (f verifyFlags) layout(ctx context.Context) (l verify.Layout, end func() error, err error) {
+func (f verifyFlags) layout(ctx context.Context, search torch.Search) (l verify.Layout, end func() error, err error) {
 	l, end = verify.Layout{Stages: f.stages, Stored: f.stored}, func() error { return nil }
 	if err := cmdutil.CheckChoice("engine", f.engine); err != nil {
 		return l, end, err
@@ -172,7 +173,7 @@ func (f verifyFlags) layout(ctx context.Context) (l verify.Layout, end func() er
 	}
 	if f.engine == "torch" {
 		// One PyTorch worker serves all stages.
-		e, _, err := torch.First(ctx, torch.Search{Python: f.python}, torch.Config{Threads: f.threads, Only: engine.DeviceID(f.device)})
+		e, _, err := torch.First(ctx, search, torch.Config{Threads: f.threads, Only: engine.DeviceID(f.device)})
 		if err != nil {
 			return l, end, err
 		}
@@ -200,8 +201,16 @@ func (f verifyFlags) layout(ctx context.Context) (l verify.Layout, end func() er
 	return l, end, nil
 }
 
-func runVerify(cmd *cobra.Command, dirs []string, f verifyFlags) (err error) {
-	l, end, err := f.layout(cmd.Context())
+func runVerify(env *cmdutil.Env, cmd *cobra.Command, dirs []string, f verifyFlags) (err error) {
+	search := torch.Search{Python: f.python}
+	if f.engine == "torch" && f.python == "" {
+		cfg, _, err := env.LoadConfig(cmd)
+		if err != nil {
+			return err
+		}
+		search = assemble.TorchSearch(cfg)
+	}
+	l, end, err := f.layout(cmd.Context(), search)
 	if err != nil {
 		return cmdutil.UsageError(err)
 	}
