@@ -6,7 +6,6 @@
 import concurrent.futures
 import contextlib
 import importlib
-import math
 import os
 import pathlib
 import shutil
@@ -14,10 +13,11 @@ import sys
 from unittest import mock
 
 from cluster import Cluster
+from processes import wait_for
 
 NAMES, SPARE = ("a", "b", "c"), "d"  # the spare agent replaces a killed one
 MEMORY = 2_000_000_000  # bytes of each agent
-BISECTIONS = 14
+BISECTIONS = 10
 
 
 class Agents:
@@ -74,23 +74,37 @@ class Agents:
         send = type(self.client).send
 
         def reserving(client, method, path, value, *args, **kwargs):
+            def acquire(reserve: int) -> dict:
+                return send(client, method, path, {**value, "spec": {**value["spec"], "reserve": reserve}}, *args, **kwargs)
+
             if (method, path) == ("POST", "/v1/deployments") and stages > 1:
-                value = {**value, "spec": {**value["spec"], "reserve": self._find_reserve(value, stages)}}
+                return self._acquire_stages(acquire, stages)
             return send(client, method, path, value, *args, **kwargs)
 
         with mock.patch.object(type(self.client), "send", reserving):
             yield
 
-    def _find_reserve(self, request: dict, stages: int) -> int:
-        """Returns a reserve with which the plan has this many stages, or 0. It bisects the logarithm of the free memory."""
-        exists = any(d["name"] == request["name"] for d in self.list_deployments())
-        path = "/v1/plan" + (f"?deployment={request['name']}" if exists else "")
-        low, high = 1 << 12, MEMORY
+    def _acquire_stages(self, acquire, stages: int) -> dict:
+        """Returns a deployment with this many stages if there is one. It bisects the logarithm of the free memory."""
+        low, high = 1 << 16, MEMORY
         for _ in range(BISECTIONS):
             free = int((low * high) ** 0.5)
-            plan = self.client.send("POST", path, {**request["spec"], "reserve": MEMORY - free})
-            count = len(plan["report"]["stages"]) if plan["feasible"] else math.inf
+            try:
+                deployment = acquire(MEMORY - free)
+            except self.pack.errors.ClusterError as e:
+                if e.details.get("feasible") is not False:
+                    raise
+                low = free
+                continue
+            count = len(self._await_plan(deployment["name"]))
             if count == stages:
-                return MEMORY - free
+                return deployment
             low, high = (free, high) if count > stages else (low, free)
-        return 0
+        return acquire(0)
+
+    def _await_plan(self, name: str) -> list[dict]:
+        def find_plan():
+            deployment = self.client.get(f"/v1/deployments/{name}")
+            return deployment["state"] != "placing" and deployment["plan"]
+
+        return wait_for(f"a plan for {name}", 60, find_plan)

@@ -39,6 +39,7 @@ class Model(harness.Case):
     metadata: dict | None = None
     prefix: str = ""  # of the names in the file
     pretended: dict = dataclasses.field(default_factory=dict)  # settings that detection finds only at the published width
+    stages: int = 3
     refusal: str = ""
 
     def __post_init__(self):
@@ -141,7 +142,7 @@ HUNYUAN = dict(
     axes_dim=[16, 56, 56], theta=256, patch_size=[1, 2, 2], qkv_bias=True, guidance_embed=True, byt5=False, meanflow=False, use_cond_type_embedding=False,
     vision_in_dim=None, meanflow_sum=False)
 HUNYUAN15 = dict(HUNYUAN, in_channels=65, out_channels=32, vec_in_dim=None, patch_size=[1, 1, 1], vision_in_dim=1152, use_cond_type_embedding=True, depth=6, depth_single_blocks=0)
-WAN = dict(dim=128, num_heads=1, ffn_dim=256, num_layers=6, in_dim=16, out_dim=16, text_dim=48)
+WAN = dict(dim=128, num_heads=1, ffn_dim=2048, num_layers=6, in_dim=16, out_dim=16, text_dim=48)
 COSMOS = dict(
     max_img_h=16, max_img_w=16, max_frames=8, out_channels=16, patch_spatial=2, patch_temporal=1, model_channels=96, num_blocks=6, num_heads=2,
     crossattn_emb_channels=48, pos_emb_cls="rope3d", use_adaln_lora=True, adaln_lora_dim=16)
@@ -153,10 +154,10 @@ LTXAV = dict(
     rope_type="split", connector_num_layers=1, connector_attention_head_dim=12, connector_num_attention_heads=4, audio_connector_attention_head_dim=12,
     audio_connector_num_attention_heads=4)
 AUDIO = dict(embed_dim=128, num_heads=2, depth=6, cond_token_dim=768, global_cond_dim=1536, project_cond_tokens=True, io_channels=64)
-PIXART = dict(hidden_size=64, num_heads=2, depth=6, caption_channels=48)
+PIXART = dict(mlp_ratio=16.0, hidden_size=192, num_heads=2, depth=6, caption_channels=48)
 HYDIT = dict(hidden_size=128, num_heads=2, depth=6, text_states_dim=48, text_states_dim_t5=32, text_len=TOKENS, text_len_t5=5)
 HYDIT_CONDS = dict(attention_mask=ones(1, TOKENS), conditioning_mt5xl=(1, 5, 32), attention_mask_mt5xl=ones(1, 5))
-PIXELDIT = dict(num_groups=2, hidden_size=64, pixel_hidden_size=8, pixel_attn_hidden_size=32, pixel_num_groups=2, patch_depth=6, txt_embed_dim=48, txt_max_length=16)
+PIXELDIT = dict(num_groups=2, hidden_size=64, pixel_hidden_size=4, pixel_depth=3, pixel_attn_hidden_size=32, pixel_num_groups=2, patch_depth=6, txt_embed_dim=48, txt_max_length=16)
 HUNYUAN3D = dict(hidden_size=64, num_heads=2, context_in_dim=48, depth=3, depth_single_blocks=3)
 OMNIGEN = dict(hidden_size=48, num_attention_heads=2, num_kv_heads=1, multiple_of=32, axes_dim_rope=[8, 8, 8], num_layers=6, num_refiner_layers=1)
 QWEN = dict(num_layers=6, attention_head_dim=32, num_attention_heads=2, joint_attention_dim=48, axes_dims_rope=(8, 12, 12))
@@ -185,7 +186,7 @@ MODELS = [
     Model("StableAudio3", dict(AUDIO, io_channels=256, global_cond_dim=768, global_cond_type="adaLN", timestep_features_type="expo"), (256, 12), 768,
           tensors={SECONDS_TOTAL + "1.weight": (768, 256), SECONDS_TOTAL + "1.bias": (768,)}),
     Model("AuraFlow", dict(dim=64, n_heads=2, global_conddim=64, n_layers=6, n_double_layers=3, max_seq=64, cond_seq_dim=48), IMAGE4),
-    Model("PixArtAlpha", dict(PIXART, hidden_size=96, micro_condition=True), (4, 40, 28), conds=dict(width=224, height=320)),
+    Model("PixArtAlpha", dict(PIXART, micro_condition=True), (4, 40, 28), conds=dict(width=224, height=320)),
     Model("PixArtSigma", dict(PIXART, micro_condition=False), (4, 40, 28)),
     Model("HunyuanDiT", HYDIT, IMAGE4, conds=HYDIT_CONDS),
     Model("HunyuanDiT1", dict(HYDIT, hidden_size=1408, num_heads=16, mlp_ratio=0.125, size_cond=True, use_style_cond=True), IMAGE4, conds=HYDIT_CONDS),
@@ -236,12 +237,13 @@ MODELS = [
     Model("Hunyuan3Dv2mini", {**HUNYUAN3D, "depth": 8}, (64, 12)),
     Model("Hunyuan3Dv2_1", dict(hidden_size=64, num_heads=2, context_dim=48, depth=7, num_experts=3, guidance_cond_proj_dim=None), (64, 12), refusal=READS),
     Model("TripoSplat", dict(q_token_length=12, model_channels=128, cond_channels=48, num_blocks=6, num_refiner_blocks=1), [(12, 16), (1, 5)]),
-    Model("Trellis2", dict(resolution=64, model_channels=24, num_heads=1, cond_channels=48, num_blocks=6), (32, 16, 16, 16), conds=dict(embeds=(1, TOKENS, 48))),
+    Model("Trellis2", dict(resolution=64, model_channels=96, num_heads=2, cond_channels=48, num_blocks=6), (32, 9, 1), conds=dict(
+        embeds=(1, TOKENS, 48), trellis2_generation_mode="shape_generation", trellis2_coords=torch.tensor([[0, i, i // 2, 1] for i in range(9)], dtype=torch.int32))),
     Model("HiDream", dict(
         patch_size=2, in_channels=16, num_layers=3, num_single_layers=3, attention_head_dim=32, num_attention_heads=2, caption_channels=[48, 48], text_emb_dim=32,
         axes_dims_rope=[16, 8, 8], llama_layers=[0, 1, 0, 1, 0, 1]), IMAGE16, conds=pooled(32, conditioning_llama3=(1, 2, 5, 48)), refusal=READS),
     Model("HiDreamO1", dict(
-        text_config_overrides=dict(hidden_size=64, intermediate_size=64, num_hidden_layers=6, num_attention_heads=2, num_key_value_heads=1),
+        text_config_overrides=dict(hidden_size=32, intermediate_size=32768, num_hidden_layers=6, num_attention_heads=2, num_key_value_heads=1),
         vision_config_overrides=dict(hidden_size=32, intermediate_size=32, depth=1, num_heads=2)), (3, 64, 64), conds=dict(text_input_ids=torch.arange(9)[None])),
     Model("SeedVR2", dict(norm_eps=1e-5, num_layers=32, mlp_type="swiglu", vid_dim=32, txt_in_dim=48, heads=1, mm_layers=2, expand_ratio=1, vid_out_norm=True), VIDEO,
           conds=dict(condition=(1, 17, 3, 8, 6))),
@@ -263,7 +265,8 @@ MODELS = [
     *(Model(cls, COGVIDEO, VIDEO) for cls in ("CogVideoX_T2V", "CogVideoX_I2V", "CogVideoX_Inpaint")),
     ImageModel("DepthAnything3", dict(backbone_name="vits", head_type="dpt", head_dim_in=384, head_features=16, head_out_channels=[8, 16, 32, 32], out_layers=[5, 7, 9, 11]), (3, 56, 56)),
     *(ImageModel(cls, SAM, (3, 112, 112), conds=dict(text_embeddings=noise(1, TOKENS, 64), text_mask=ones(1, TOKENS), threshold=0.0, orig_size=(112, 112))) for cls in ("SAM3", "SAM31")),
-    ImageModel("RT_DETR_v4", dict(enc_h=64, dec_h=64, enc_ff=64, dec_ff=64), (3, 640, 640), conds=dict(orig_size=(640, 640))),
+    # One stage of its backbone has half of all weights, so no memory limit forces a third agent.
+    ImageModel("RT_DETR_v4", dict(enc_h=64, dec_h=64, enc_ff=64, dec_ff=64), (3, 640, 640), conds=dict(orig_size=(640, 640)), stages=2),
 ]
 
 
