@@ -328,10 +328,11 @@ class Flux(Case):
 
         module = patches.QwenImageBlockWiseControlNet(3, dim=128, operations=comfy.ops.manual_cast)
         path = write("model_patches", "small_patch.safetensors", module)
-        vae = mock.Mock(encode=lambda image: noise(1, 16, 16, 16), spacial_compression_encode=lambda: 8)
+        vae = mock.Mock(encode=lambda image: noise(1, 16, 1, 16, 16), spacial_compression_encode=lambda: 8)
         small = lambda **kwargs: type(module)(3, dim=128, **kwargs)  # noqa: E731
         with mock.patch.object(patches, "QwenImageBlockWiseControlNet", small):
-            remote = loaders.LoadModelPatch().load(name="small_patch.safetensors")[0]
+            with mock.patch.dict("nodes.NODE_CLASS_MAPPINGS", ModelPatchLoader=patches.ModelPatchLoader):
+                remote = loaders.LoadModelPatch().load(name="small_patch.safetensors")[0]
             with mock.patch("folder_paths.get_full_path_or_raise", return_value=path):
                 local = patches.ModelPatchLoader().load_model_patch("small_patch.safetensors")[0]
 
@@ -359,5 +360,5 @@ if __name__ == "__main__":
     logging.getLogger().setLevel(logging.ERROR)
     torch.set_num_threads(1)
     MODELS.mkdir(parents=True)
-    with Agents(ARGS.distorch, ARGS.folder / "cluster", MODELS) as AGENTS, torch.inference_mode():
+    with Agents(ARGS.distorch, ARGS.folder / "cluster", MODELS, has_spare=False) as AGENTS, torch.inference_mode():
         unittest.main(argv=[sys.argv[0], *ARGS.tests], verbosity=2)
