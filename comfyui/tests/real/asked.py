@@ -23,6 +23,11 @@ LIMIT = 1e-4
 # million radians the last bit of a frequency matters, and PyTorch's exp rounds it differently
 # on different CPUs (docs/numerics.md).
 WIDER_LIMITS = {"ModelSamplingSD3": 5e-3, "MiniMaxH3SigmaShift": 5e-3}
+# These nodes patch parts that only a U-Net has, so they are asked with one.
+UNET_NODES = (
+    "FreeU", "FreeU_V2", "HyperTile", "PatchModelAddDownscale", "PerturbedAttentionGuidance", "SelfAttentionGuidance", "TomePatchModel",
+    "UNetCrossAttentionMultiply", "UNetSelfAttentionMultiply",
+)
 STEPS = 3
 SMALL = {"width": 128, "height": 128, "batch_size": 1}
 

@@ -280,8 +280,7 @@ class Refusals(Check):
     def test_refusals(self):
         self.refuse("ControlNet", lambda g, m, c: (m, g.add(
             "ControlNetApply", conditioning=c, control_net=g.add("DistorchTestControlNet"), image=g.add("EmptyImage", width=64, height=64, batch_size=1, color=0), strength=1.0)), "ControlNet")
-        self.refuse("HyperTile", lambda g, m, c: (g.add("HyperTile", model=m, tile_size=256, swap_size=2, max_depth=0, scale_depth=False), c), "attn1")
-        self.refuse("ToMe", lambda g, m, c: (g.add("TomePatchModel", model=m, ratio=0.3), c), "attn1")
+        self.refuse("NAG", lambda g, m, c: (g.add("NAGuidance", model=m, nag_scale=5.0, nag_alpha=0.5, nag_tau=1.5), c), "attn1")
         self.refuse("PerturbedAttentionGuidance", lambda g, m, c: (g.add("PerturbedAttentionGuidance", model=m, scale=3.0), c), "PerturbedAttentionGuidance")
         self.refuse("SkipLayerGuidanceDiT", lambda g, m, c: (g.add(
             "SkipLayerGuidanceDiT", model=m, double_layers="0", single_layers="1", scale=3.0, start_percent=0.0, end_percent=1.0, rescaling_scale=0.0), c), "SkipLayerGuidanceDiT", "PyTorch")
@@ -327,8 +326,16 @@ class Asked(Check):
     def ask_every_node(self):
         classes = self.comfy.get("/object_info")
         known, answers = {} if self.record else asked.read(), {}
+        unet = (
+            lambda g: g.add(self.world.loader, model="unet.safetensors", dtype="f32", virtual_vram_gb=0.0, allocation=""),
+            lambda g: g.add("DistorchTestFamily", family="unet"),
+        )
+        g = Graph()
+        g.add("DistorchTestFamilyFile", model=unet[1](g))
+        self.comfy.run(g)
         for name in asked.takers(classes):
-            answers[name] = said = asked.answer(self.comfy, name, classes[name], self.world.remote, self.world.local)
+            models = unet if name in asked.UNET_NODES else (self.world.remote, self.world.local)
+            answers[name] = said = asked.answer(self.comfy, name, classes[name], *models)
             with self.subTest(name):
                 self.assertFalse(said.startswith("WRONG"), said)
                 if not self.record:

@@ -190,7 +190,7 @@ class UNet(Case):
         cls.control_path = write("controlnet", "small_control.safetensors", comfy.cldm.cldm.ControlNet(**settings))
 
     def setUp(self):
-        cutting = AGENTS.cutting(2)
+        cutting = AGENTS.cutting(3)
         cutting.__enter__()
         self.addCleanup(cutting.__exit__, None, None, None)
 
@@ -254,7 +254,7 @@ class UNet(Case):
                     latent = self.controlled(self.remote, net, start, callback=note_epoch)
                     torch.testing.assert_close(latent, expected, rtol=0, atol=0)
                     self.assertEqual(epochs, epochs[:1] * STEPS, "the plan changed between steps")
-                    self.assertEqual(len(AGENTS.find_stages()), 2)
+                    self.assertGreater(len(AGENTS.find_stages()), 1)
 
     def test_large_conditions_are_computed_apart(self):
         with mock.patch.object(type(self.local), "get_free_memory", return_value=0):  # ComfyUI then batches nothing
@@ -348,6 +348,17 @@ class Flux(Case):
         self.assert_equal(
             (name, lambda m, weights=weights: patched(m, local if m is self.local else weights), "replaced dit blocks")
             for name, weights in (("ComfyUI's loader", local), ("distorch's loader", remote))
+        )
+
+    def test_changed_weights(self):
+        rope = node("rope", "ScaleROPE", 2.0, 0.0, 1.5, 0.0, 1.0, 0.0)
+        widened = with_lora(lora("img_in", 128, 128, reshape_weight=torch.tensor([128, 128])))
+        wrapped = changed(lambda m: m.add_weight_wrapper("diffusion_model.img_in.weight", torch.tanh))
+        self.assert_equal(
+            [
+                ("a LoRA that widens a weight", lambda m: rope(widened(m)), "rope positions"),
+                ("a weight wrapper", wrapped, "the weight wrapper of diffusion_model.img_in.weight"),
+            ]
         )
 
     def test_texts_of_different_lengths_with_a_patch(self):

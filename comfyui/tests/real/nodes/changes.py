@@ -42,7 +42,8 @@ def accumulate_in_fp16(model: Any) -> None:
 
 
 def replace_forward_in_place(model: Any) -> None:
-    model.get_model_object("diffusion_model").double_blocks[0].forward = lambda **kwargs: None
+    block = model.get_model_object("diffusion_model").double_blocks[0]
+    block.forward = lambda img, txt, **kwargs: (img, txt)
 
 
 CHANGES = {

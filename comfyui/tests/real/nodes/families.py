@@ -102,6 +102,11 @@ FAMILIES = {
         **LUMINA, "dim": 256, "n_kv_heads": 4, "axes_dims": [16, 24, 24], "rope_theta": 256.0, "ffn_dim_multiplier": 8.0 / 3.0,
         "z_image_modulation": True, "time_scale": 1000.0, "pad_tokens_multiple": 32,
     }, {"axes_dim": "16,24,24"}, (1, 16, 8, 6), 40),
+    "unet": ("SD15", {  # which has no hand-written graph
+        "image_size": 32, "in_channels": 4, "out_channels": 4, "model_channels": 32, "num_res_blocks": [1, 1], "channel_mult": [1, 2],
+        "transformer_depth": [1, 1], "transformer_depth_output": [1, 1, 1, 1], "transformer_depth_middle": 1, "context_dim": 64,
+        "use_spatial_transformer": True, "use_linear_in_transformer": False, "legacy": False, "adm_in_channels": None,
+    }, {}, (1, 4, 16, 16), 64),
 }
 
 
