@@ -16,7 +16,8 @@ import (
 const maxBlocks = 256
 
 // numberedPrefix matches a name up to its first number, or up to that of a nested transformer block.
-var numberedPrefix = regexp.MustCompile(`^(.*\.transformer_blocks\.\d+|.*?[./]\d+)\.`)
+// A second number directly after the first belongs to it, as in a list of lists of layers.
+var numberedPrefix = regexp.MustCompile(`^(.*\.transformer_blocks\.\d+|.*?[./]\d+(?:\.\d+)?)\.`)
 
 // groupOf returns the module that a weight belongs to, and whether that is a numbered one.
 func groupOf(name string) (group string, isNumbered bool) {

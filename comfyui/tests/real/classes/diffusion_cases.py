@@ -243,7 +243,7 @@ MODELS = [
         patch_size=2, in_channels=16, num_layers=3, num_single_layers=3, attention_head_dim=32, num_attention_heads=2, caption_channels=[48, 48], text_emb_dim=32,
         axes_dims_rope=[16, 8, 8], llama_layers=[0, 1, 0, 1, 0, 1]), IMAGE16, conds=pooled(32, conditioning_llama3=(1, 2, 5, 48)), refusal=READS),
     Model("HiDreamO1", dict(
-        text_config_overrides=dict(hidden_size=32, intermediate_size=32768, num_hidden_layers=6, num_attention_heads=2, num_key_value_heads=1),
+        text_config_overrides=dict(hidden_size=32, intermediate_size=16384, num_hidden_layers=6, num_attention_heads=2, num_key_value_heads=1),
         vision_config_overrides=dict(hidden_size=32, intermediate_size=32, depth=1, num_heads=2)), (3, 64, 64), conds=dict(text_input_ids=torch.arange(9)[None])),
     Model("SeedVR2", dict(norm_eps=1e-5, num_layers=32, mlp_type="swiglu", vid_dim=32, txt_in_dim=48, heads=1, mm_layers=2, expand_ratio=1, vid_out_norm=True), VIDEO,
           conds=dict(condition=(1, 17, 3, 8, 6))),
