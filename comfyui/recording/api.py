@@ -80,7 +80,9 @@ def call(backend: Backend, function: Callable, /, *args: Any, **kwargs: Any) -> 
             active.observe = stack.enter_context(observe())
         out, results, (graph, roots) = _record(active, function, args, kwargs)
         active.finish(graph, roots, results)
-        return tensors.map_tensors(lambda t: tensors.real_tensor(t) if type(t) is Remote else t, out)
+        # A tensor that is returned twice stays one object. ComfyUI scales a ControlNet's results once for each object.
+        real = {id(t): tensors.real_tensor(t) for t in results}
+        return tensors.map_tensors(lambda t: real.get(id(t), t), out)
 
 
 def _parent(backend: Backend) -> Backend:

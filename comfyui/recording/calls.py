@@ -214,6 +214,6 @@ def _run_on_meta(op: Any, call: dict[str, Any]) -> tuple[list[torch.Tensor], lis
     # Real kernels choose these strides, so stating them saves the worker a copy.
     if call["op"] == "scaled_dot_product_attention.default" and out.shape == args[0].shape:
         out = torch.empty_like(args[0])
-    elif call["op"].startswith(("conv2d", "conv_transpose2d", "group_norm")):
+    elif call["op"].startswith(("conv2d", "conv_transpose2d", "group_norm", "pad.")):
         out = torch.empty_like(out, memory_format=torch._prims_common.suggest_memory_format(args[0]))
     return given, written_tensors(op, args, kwargs), out

@@ -26,6 +26,7 @@ import sentencepiece
 import small
 import tokenizers
 import torch
+import transformers
 
 TEXTS = ("a (red:1.2) circle on blue", "two green squares beside a small yellow star")
 KIND = "kind_of_encoder"
@@ -47,10 +48,10 @@ SEVERAL_FILES = [
     ("hunyuan_video", "CLIP_L", "LLAMA3_8"),
     ("hunyuan_image", "QWEN25_7B", "BYT5_SMALL_GLYPH"),
     ("kandinsky5", "QWEN25_7B", "CLIP_L"),
-    ("sd3", "CLIP_L", "CLIP_G", "T5_XXL"),
+    ("newbie", "GEMMA_3_4B", "JINA_CLIP_2"),
     ("hidream", "CLIP_L", "CLIP_G", "T5_XXL", "LLAMA3_8"),
 ]
-NO_SINGLE_CASE = ("BYT5_SMALL_GLYPH", "QWEN3VL_32B")
+NO_SINGLE_CASE = ("BYT5_SMALL_GLYPH", "JINA_CLIP_2", "QWEN3VL_32B", "GEMMA_3_4B_VISION", "GPT_OSS_20B")
 
 
 @functools.cache
@@ -86,6 +87,19 @@ def folding_tokens():
     return mock.patch.object(torch.nn.functional, "embedding", lambda ids, w, *a, **k: embed(ids % len(w), w, *a, **k))
 
 
+def replacing_large_tokenisers():
+    """Uses Qwen 2.5's tokeniser instead of the two largest, whose files some checkouts lack."""
+    init = comfy.sd1_clip.SDTokenizer.__init__
+
+    def replace(tokeniser, tokenizer_path=None, *args, **kwargs):
+        if isinstance(tokenizer_path, str) and tokenizer_path.endswith(("llama_tokenizer", "qwen35_tokenizer")):
+            tokenizer_path = str(pathlib.Path(tokenizer_path).with_name("qwen25_tokenizer"))
+            kwargs.update(tokenizer_class=transformers.Qwen2Tokenizer, has_start_token=False)
+        init(tokeniser, tokenizer_path, *args, **kwargs)
+
+    return mock.patch.object(comfy.sd1_clip.SDTokenizer, "__init__", replace)
+
+
 def find_target(clip_type: str, kinds: tuple[str, ...]):
     """Returns the classes that ComfyUI chooses for these files."""
     clip_type = getattr(comfy.sd.CLIPType, clip_type.upper(), comfy.sd.CLIPType.STABLE_DIFFUSION)
@@ -107,7 +121,7 @@ class TextEncoder(small.Part):
 
     @contextlib.contextmanager
     def shrink(self):
-        with super().shrink(), detecting_by_name(), folding_tokens():
+        with super().shrink(), detecting_by_name(), folding_tokens(), replacing_large_tokenisers():
             yield
 
     def write(self, folder):
@@ -129,6 +143,12 @@ class TextEncoder(small.Part):
         first = encode(clip, TEXTS[0])
         during()
         return first, encode(clip.clone(), TEXTS[1])
+
+
+class SD3(TextEncoder):
+    """CLIP's output is padded to T5's published width."""
+
+    limits = {**LIMITS, "d_model": 4096, "d_ff": 8, "d_kv": 4}
 
 
 class WithImage(TextEncoder):
@@ -202,11 +222,13 @@ class ImageEncoder(small.Part):
 
 
 class DINOv3(ImageEncoder):
-    """ComfyUI's nodes call this model directly."""
+    """ComfyUI's nodes call this model directly. On a CPU, it ignores --use-pytorch-cross-attention."""
 
     def run(self, vision, during):
         during()
-        return vision.model(pixel_values=harness.noise(1, 3, 64, 48))
+        attention = comfy.ldm.modules.attention.attention_pytorch
+        with mock.patch.object(comfy.image_encoders.dino3, "optimized_attention_for_device", return_value=attention):
+            return vision.model(pixel_values=harness.noise(1, 3, 64, 48))
 
 
 def download(repository: str, path):
@@ -272,6 +294,7 @@ def cases():
     return [
         *single_file_cases(),
         *(TextEncoder(*case) for case in SEVERAL_FILES),
+        SD3("sd3", "CLIP_L", "CLIP_G", "T5_XXL"),
         WithImage("qwen_image", "QWEN25_7B", variant="image"),
         WithImage("stable_diffusion", "QWEN3VL_8B", variant="image"),
         WithLoRA("stable_diffusion", "CLIP_L", variant="lora"),
