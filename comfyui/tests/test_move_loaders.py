@@ -80,6 +80,14 @@ class MoveLoaders(unittest.TestCase):
         linked = inner["nodes"][0]["inputs"][inner["links"][0]["target_slot"]]
         self.assertEqual((linked["name"], linked["widget"], linked["link"]), ("clip_name1", {"name": "clip_name1"}, 5))
 
+    def test_instance_of_a_subgraph_chooses_the_file(self):
+        inner = {"id": "sub", "inputs": [{"name": "file"}], "links": [{"id": 5, "origin_id": -10, "origin_slot": 0}]}
+        inner["nodes"] = [node(2, "UNETLoader", "absent.sft", inputs=[{"name": "unet_name", "link": 5}])]
+        instance = node(1, "sub", 3, "flux/dev.sft", widgets_values_named={"seed": 3, "file": "flux/dev.sft"})
+        moved = run({"nodes": [instance], "definitions": {"subgraphs": [inner]}}, THERE)[0]["workflow"]
+        self.assertEqual(moved["nodes"][0]["widgets_values"], [3, "dev.sft"])
+        self.assertEqual(moved["definitions"]["subgraphs"][0]["nodes"][0]["type"], "DistorchLoadDiffusionModel")
+
     def test_reasons_for_loaders_that_stay(self):
         cases = [
             (THERE, node(1, "VAELoader", "local.sft", title="Mine"), "Mine (#1) stays: the cluster has no file local.sft."),

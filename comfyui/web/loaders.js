@@ -29,6 +29,7 @@ const PAIRS = [
 const MULTI_GPU = /(DisTorch2?)?MultiGPU$/;
 const NO_FILE = "(none)";
 const BEFORE = "distorch_moved_from"; // a node's property: its class and values before the last move
+const SUBGRAPH_INPUTS = -10; // the id of the node from which a subgraph's inputs come
 const WIDGET_TYPES = ["COMBO", "STRING", "FLOAT", "INT", "BOOLEAN"];
 
 // Returns the name, choices and default of each widget of a node class, in the page's order.
@@ -115,10 +116,22 @@ function applyMove(node, graph, promoted, values, type, { next, names }) {
 	}
 }
 
+// Returns the values that a subgraph's instances give a node's inputs, as [input's name, instance, widget's name].
+function instanceValues(node, graph, instances) {
+	return (node.inputs ?? []).flatMap((input) => {
+		const link = graph.links.find((l) => l.id === input.link && l.origin_id === SUBGRAPH_INPUTS);
+		const widget = link && graph.inputs?.[link.origin_slot]?.name;
+		return instances.filter((n) => widget in (n.widgets_values_named ?? {})).map((n) => [input.name, n, widget]);
+	});
+}
+
 // Moves one node. Returns true, the reason why it stays, or undefined for a node that is not concerned.
 function moveNode(node, graph, graphs, definitions, toCluster) {
 	const definition = definitions[node.type];
 	const values = Object.fromEntries((definition ? widgetsOf(definition) : []).map((w, i) => [w.name, node.widgets_values?.[i] ?? w.initial]));
+	const instances = graphs.flatMap((g) => g.nodes).filter((n) => n.type === graph.id);
+	const given = instanceValues(node, graph, instances);
+	given.forEach(([name, instance, widget]) => (values[name] = instance.widgets_values_named[widget]));
 	const targets = targetsOf(node, values, toCluster);
 	if (targets.length === 0) {
 		return toCluster && /Loader/.test(node.type) && !/lora/i.test(node.type) ? "distorch has no such loader" : undefined;
@@ -126,7 +139,9 @@ function moveNode(node, graph, graphs, definitions, toCluster) {
 	if (!definition) {
 		return "its node pack is not installed";
 	}
-	const instances = graphs.flatMap((g) => g.nodes).filter((n) => n.type === graph.id);
+	if (given.some(([name, instance, widget]) => instance.widgets_values_named[widget] !== values[name])) {
+		return "the instances of its subgraph give it different values";
+	}
 	const promoted = instances.flatMap((n) => n.properties?.proxyWidgets ?? []).filter(([id]) => id === String(node.id));
 	const connected = [...(node.inputs ?? []).filter((i) => i.link != null).map((i) => i.name), ...promoted.map(([, name]) => name)];
 	let why;
@@ -134,6 +149,10 @@ function moveNode(node, graph, graphs, definitions, toCluster) {
 		const plan = planMove(node, values, connected, target, definitions[target.type], toCluster);
 		if (!plan.why) {
 			applyMove(node, graph, promoted, values, target.type, plan);
+			for (const [name, instance, widget] of given) {
+				instance.widgets_values_named[widget] = plan.next[plan.names[name]];
+				instance.widgets_values[Object.keys(instance.widgets_values_named).indexOf(widget)] = plan.next[plan.names[name]];
+			}
 			return true;
 		}
 		why ??= plan.why;
