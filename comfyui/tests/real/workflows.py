@@ -31,6 +31,11 @@ FOLDERS = {
     "VAELoader": "vae", "LoraLoaderModelOnly": "loras", "LTXVAudioVAELoader": "checkpoints", "LTXAVTextEncoderLoader": "text_encoders",
 }
 
+# The same for the loaders whose files are on the cluster.
+CLUSTER_FOLDERS = {
+    "DistorchLoadDiffusionModel": "diffusion_models", "DistorchLoadCLIP": "text_encoders", "DistorchLoadVAE": "vae", "DistorchLoadControlNet": "controlnet",
+}
+
 # Download links by file name, as ComfyUI's own templates give them (comfyui-workflow-templates-json 0.1.123).
 DOWNLOADS = pathlib.Path(__file__).with_name("downloads.json")
 DEMO_MODEL = "distorch_demo.safetensors"
@@ -46,11 +51,11 @@ def read(name: str) -> tuple[dict, dict]:
     return tuple(json.loads((FOLDER / folder / f"{name}.json").read_text(encoding="utf-8")) for folder in ("", "api"))
 
 
-def files(prompt: dict) -> list[str]:
+def files(prompt: dict, folders: dict = FOLDERS) -> list[str]:
     """What the menus of its nodes must list, below ComfyUI's models."""
     return [
-        f"{'checkpoints' if name == 'ckpt_name' else FOLDERS[node['class_type']]}/{value}"
-        for node in prompt.values() if node["class_type"] in FOLDERS
+        f"{'checkpoints' if name == 'ckpt_name' else folders[node['class_type']]}/{value}"
+        for node in prompt.values() if node["class_type"] in folders
         for name, value in node["inputs"].items() if isinstance(value, str) and value.endswith(".safetensors")
     ]
 
@@ -63,14 +68,13 @@ def note_text(prompt: dict) -> str:
         split = (path.rpartition("/") for path in sorted(set(paths)))
         return "\n".join(f"- `models/{folder}/` " + (f"[{name}]({links[name]})" if name in links else name) for folder, _, name in split)
 
-    models = [n["inputs"]["model"] for n in prompt.values() if n["class_type"] == "DistorchLoadDiffusionModel"]
-    models = [f"diffusion_models/{name}" for name in models if name != DEMO_MODEL]
+    models = [path for path in files(prompt, CLUSTER_FOLDERS) if not path.endswith(DEMO_MODEL)]
     if not models:
         return "This workflow needs no files. Start `distorch up`, connect ComfyUI, and run it."
     return (
         f"**On one PC of the cluster**, in the ComfyUI that `--comfyui` names:\n\n{items(models)}\n\n"
-        f"**In this ComfyUI:**\n\n{items(files(prompt))}\n\n"
-        "Other files of the same model work too: choose them in the loaders."
+        + (f"**In this ComfyUI:**\n\n{items(files(prompt))}\n\n" if files(prompt) else "")
+        + "Other files of the same model work too: choose them in the loaders."
     )
 
 
