@@ -77,6 +77,7 @@ class Recorded:
         with open(request["file"], "wb") as f:
             f.write(len(text).to_bytes(8, "little") + text)
             f.truncate(8 + len(text) + size)
+        os.utime(request["file"], (time.time() - 86400,) * 2)  # a new file that ends in zeros counts as unfinished
         return {"bytes": size}
 
     def write_medium(self, request):
