@@ -78,6 +78,7 @@ func sections() []section {
 		{"keep", "a step with what is kept over the steps, and without", keepFigures},
 		{"offload", "blocks that stream against computing and copying alone", offloadFigures},
 		{"switching", "switching back to a model that was evicted to RAM", switchFigures},
+		{"workflow", "a weak GPU for the text encoder, against swapping on the fast GPU alone", workflowFigures},
 		{"stages", "three stages against one in one process", stageFigures},
 		{"tokens", "two members that share a stage's tokens against one", tokenFigures},
 		{"tensor", "two ranks that share a stage's weights against one", tensorFigures},

@@ -59,6 +59,7 @@ type Member struct {
 	Memory  tensor.Bytes // 0: the agent's own choice
 	Bare    bool         // it has no files of models
 	Args    []string
+	Env     []string
 }
 
 // Cluster is a coordinator and agents.
@@ -198,7 +199,7 @@ func (c *Cluster) Join(ctx context.Context, host int, m Member) error {
 	if m.Memory > 0 {
 		args = append(args, "--memory", strconv.FormatInt(int64(m.Memory), 10))
 	}
-	return c.begin(ctx, m.Name, host, nil, append(args, m.Args...)...)
+	return c.begin(ctx, m.Name, host, m.Env, append(args, m.Args...)...)
 }
 
 // begin starts a process for the first time.

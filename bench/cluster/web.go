@@ -49,8 +49,11 @@ func (r *Refusal) Error() string {
 }
 
 // Web makes a token and waits until the endpoint knows it.
-func (c *Cluster) Web(ctx context.Context) (*Web, error) {
-	line, err := c.Command(ctx, "token", "create", "--client", "bench")
+func (c *Cluster) Web(ctx context.Context) (*Web, error) { return c.WebAs(ctx, "bench") }
+
+// WebAs is Web for a client with the given name.
+func (c *Cluster) WebAs(ctx context.Context, client string) (*Web, error) {
+	line, err := c.Command(ctx, "token", "create", "--client", client)
 	if err != nil {
 		return nil, err
 	}

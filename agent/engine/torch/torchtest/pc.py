@@ -21,6 +21,7 @@ from typing import Any
 
 MIB = 1 << 20
 SYSTEMS = ("linux", "windows", "wsl")
+MODULES = ("streams", "pc", "pc_speed", "pc_cuda")  # that the worker gets, in the order of their imports
 
 
 @dataclass(frozen=True)
@@ -67,6 +68,10 @@ class Settings:
     cuda_sees_others: int = 1  # 0: only nvidia-smi counts held_mib, as is reported of Windows
     busy_percent: int = 0  # the utilisation that nvidia-smi reports
     compute: int = 1  # 0: programs compute nothing and only sleep, so that real sizes are cheap
+    # Speed limits of each GPU, which are read when a worker starts. With mflops=0 there are none.
+    mflops: int = 0
+    memory_mbps: int = 1_000_000  # MB/s of the GPU's memory
+    copy_mbps: int = 25_000  # MB/s between RAM and the GPU
 
     def model(self, gpu: int) -> Model:
         return MODELS[self.gpus[gpu]]
@@ -212,7 +217,7 @@ def run_worker(pc: PC, bootstrap: str) -> None:
             vars(json)["loads"] = real
             value["config"]["pc"] = {"folder": str(pc.folder), "main": value["modules"][-1][0]}
             here = Path(__file__).parent
-            value["modules"] += [[name, (here / f"{name}.py").read_text()] for name in ("streams", "pc", "pc_cuda")]
+            value["modules"] += [[name, (here / f"{name}.py").read_text()] for name in MODULES]
         return value
 
     vars(json)["loads"] = loads

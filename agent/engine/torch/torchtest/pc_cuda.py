@@ -3,7 +3,7 @@
 """The GPU stand-in inside a worker: torch.cuda for the PC that pc.py describes, computing on the CPU.
 
 The worker's modules get a proxy in place of the module torch. It maps cuda:N to cpu:N and has its own torch.cuda.
-PyTorch itself and other libraries see no GPU. The stand-in's speeds mean nothing.
+PyTorch itself and other libraries see no GPU. Without the limits of pc_speed.py, its speeds mean nothing.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ from typing import Any
 
 import driver
 import pc
+import pc_speed
 import streams
 import torch
 import worker
@@ -32,7 +33,7 @@ OUT_OF_MEMORY = "CUDA error: out of memory"
 class Cuda:
     """The replacement of torch.cuda, with a caching allocator. A device is an index into the visible GPUs."""
 
-    Event, OutOfMemoryError = streams.Event, torch.cuda.OutOfMemoryError
+    OutOfMemoryError = torch.cuda.OutOfMemoryError
 
     def __init__(self, machine: pc.PC) -> None:
         self.pc, self.settings = machine, machine.settings()
@@ -45,6 +46,9 @@ class Cuda:
         self.pinned: dict[int, int] = {}  # bytes by address
         self.pin_refused = False  # the next copy reports it
         self.current = 0  # the device that was named last
+        self.timing: Any = pc_speed if self.settings.mflops else streams
+        self.Event = self.timing.Event
+        self.gpus = [pc_speed.GPU(self.settings) for _ in self.visible]
 
     def index(self, device: Any = None) -> int:
         index = device if device is None or isinstance(device, int) else torch.device(device).index
@@ -190,13 +194,14 @@ class Cuda:
 
     def Stream(self, device: Any = None) -> Any:
         self.create_context(device)
-        return streams.Stream()
+        return self.timing.Stream()
 
     def stream(self, stream: Any) -> Any:
         return stream
 
     def set_stream(self, stream: Any) -> None:
-        """Work runs when it is issued, on any stream."""
+        """Work runs when it is issued, on any stream. Only the speed limits depend on the stream."""
+        pc_speed.current.stream = stream
 
     def has_attention(self, kernel: str, dtype: torch.dtype) -> bool:
         """Reports whether the current device has an attention kernel, by the rules of PyTorch's sdp_utils.cpp."""
@@ -269,13 +274,17 @@ def replace_commands(cuda: Cuda) -> None:
     def do(self: Any, session: Any, command: dict[str, Any]) -> None:
         if session.m is not cuda:
             real(self, session, command)
-        elif command["op"] == "run":
+            return
+        issued_at = time.perf_counter()
+        if command["op"] == "run":
             run_program(cuda, session, session.programs[command["p"]], lambda: real(self, session, command))
         else:
             if command["op"] in ("copy", "pack"):
                 check_copy(cuda)
             if cuda.pc.settings().compute or command["op"] != "pack":
                 real(self, session, command)
+        if cuda.settings.mflops:
+            cuda.gpus[cuda.index(session.device.torch)].occupy(command, session.programs, self.buffers, issued_at)
 
     worker.Worker.do = do
 
@@ -295,10 +304,8 @@ def run_program(cuda: Cuda, session: Any, program: Any, run: Callable[[], None])
         run()
         cuda.allocate(index, program.temp)  # after the run, which shrinks the scratch buffer by this much
         cuda.release(index, program.temp)
-    else:
-        linear = [(step["in"][0], step["out"][0]) for step in program.steps if step["op"] == "linear"]
-        flops = sum(2 * program.values[y].elements * program.values[x].shape[-1] for x, y in linear)
-        time.sleep(1e-4 + flops / 50e12)
+    elif not cuda.settings.mflops:
+        time.sleep(1e-4 + sum(flops for flops, _ in pc_speed.work(program)) / 50e12)
     if cuda.settings.system != "linux" and cuda.pc.free_bytes(cuda.visible[index]) < 0:
         time.sleep((cuda.pc.settings().paging_slowdown - 1) * (time.perf_counter() - begin))
 
