@@ -22,10 +22,11 @@ import (
 	clusterfile "github.com/distorch/distorch/placement/cluster"
 )
 
-// The stand-ins are a scale model of workflowPCs with workflowModel. Bytes are divided by sizeScale, FLOPs by its square,
-// and times by timeScale.
+// The stand-ins are a scale model of workflowPCs with workflowModel. Bytes are divided by sizeScale, FLOPs by
+// workScale, and times by timeScale. A larger workScale would make the agents' calibration slow.
 const (
 	sizeScale = 64
+	workScale = 256
 	timeScale = 2
 
 	workflowModel = "qwen-image-2.1"
@@ -125,7 +126,7 @@ func standIn(ctx context.Context, o *options, pc placement.Node, gpu string, dif
 	}
 	out, err := exec.CommandContext(ctx, python, "-I", standInScript, "create", dir, "linux", gpu, "compute=0", "context_mib=0",
 		fmt.Sprintf("memory_mib=%d", (d.Allocatable-d.Reserve)/sizeScale>>20+reserveMiB),
-		limit("mflops", flopRate(d, diffusion)/sizeScale), limit("memory_mbps", d.Memory), limit("copy_mbps", d.HostToDevice)).CombinedOutput()
+		limit("mflops", flopRate(d, diffusion)*sizeScale/workScale), limit("memory_mbps", d.Memory), limit("copy_mbps", d.HostToDevice)).CombinedOutput()
 	if err != nil {
 		return cluster.Member{}, fmt.Errorf("create the GPU stand-in: %w\n%s", err, out)
 	}

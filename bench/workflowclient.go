@@ -35,13 +35,13 @@ func (p part) file() string { return string(p.role) + ".safetensors" }
 
 // writeParts writes a file for each table. The work of a part is in proportion to its time on a GPU.
 func writeParts(dir string, tables []placement.Model, gpu placement.Device) (parts []part, err error) {
-	const width, elementBytes = 256, 2
+	const width, elementBytes = 1024, 2
 	for i, m := range tables {
 		p := part{role: workflow.Roles()[i], folder: []string{"text_encoders", "diffusion_models", "vae"}[i]}
 		seconds, _ := gpu.ComputeSeconds(m)
 		parameters := float64(m.Weights()) / elementBytes / sizeScale
-		p.rows = int64(math.Ceil(seconds * flopRate(gpu, tables[1]) / sizeScale / sizeScale / (2 * parameters)))
-		columns := func(bytes placement.Bytes) int64 { return max(8, int64(bytes)/sizeScale/elementBytes/p.rows) }
+		p.rows = int64(math.Ceil(seconds * flopRate(gpu, tables[1]) / workScale / (2 * parameters)))
+		columns := func(bytes placement.Bytes) int64 { return max(1, int64(bytes)/sizeScale/elementBytes/p.rows) }
 		add := func(name string, in, out int64) {
 			p.layers = append(p.layers, safetensors.Entry{Name: name + ".weight", DType: tensor.BF16, Shape: tensor.Shape{out, in}})
 		}

@@ -21,9 +21,10 @@ current = threading.local()  # its attribute stream is the thread's current stre
 class Stream:
     def __init__(self) -> None:
         self.ends_at = 0.0  # on time.perf_counter's clock
+        self.behind: Stream | None = None  # the stream that it last waited for, which streams.py checks
 
     def wait_event(self, event: Event) -> None:
-        self.ends_at = max(self.ends_at, event.at)
+        self.ends_at, self.behind = max(self.ends_at, event.at), event.stream
 
     def __enter__(self) -> None:
         pass
@@ -35,9 +36,11 @@ class Stream:
 class Event:
     def __init__(self, enable_timing: bool = False, blocking: bool = False) -> None:
         self.at = 0.0
+        self.stream: Stream | None = None
 
     def record(self, stream: Stream | None = None) -> None:
-        self.at = max(time.perf_counter(), (stream or current.stream).ends_at)
+        self.stream = recorded = stream or current.stream
+        self.at = max(time.perf_counter(), recorded.ends_at)
 
     def synchronize(self) -> None:
         time.sleep(max(0.0, self.at - time.perf_counter()))
