@@ -9,6 +9,8 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/distorch/distorch/internal/planner"
+	"github.com/distorch/distorch/model/arch"
 	"github.com/distorch/distorch/model/tensor"
 	"github.com/distorch/distorch/placement"
 )
@@ -179,5 +181,28 @@ func TestPartsOfTwoClientsOverlap(t *testing.T) {
 	c.release("text_encoder")
 	if got, want := s.runPrompt(t, c), "fast fast+ fast"; got != want {
 		t.Errorf("without the weak PC: %s, want %s", got, want)
+	}
+}
+
+func TestLivePlanForecastsAWholeImage(t *testing.T) {
+	t.Parallel()
+	c := workflowSetup{encoder: 1, diffusion: 1, vae: 1, weakFLOPs: 25e12, link: 117e6}.cluster()
+	params, err := arch.HyperParameters(dev)
+	if err != nil {
+		t.Fatal(err)
+	}
+	m := testModel("flux1-dev", dev, tensor.BF16)
+	m.Arch, m.Params = dev.Arch(), params
+	c.snapshot.Models, c.snapshot.Holders = []Model{m}, []Holder{{Model: m.ID, Node: "n-fast"}}
+	for _, name := range []string{"fast", "weak"} {
+		d := &c.find(name).Devices[0]
+		f32 := d.Rates[0]
+		f32.DType = "f32"
+		d.Rates, d.Allocatable = append(d.Rates, f32), d.Allocatable+4e9
+	}
+	spec := Spec{Model: m.ID, Workload: Workload{Dims: words(512)}}
+	w := askPlanner(t, c, spec, planner.Options{Verdict: true}, "").Answer.Verdict.Workflow
+	if w == nil || w.ComfyUI == nil || !strings.HasPrefix(w.Layout.String(), "text encoder on weak/cuda:0") || w.ImageSeconds >= w.Baseline.ImageSeconds {
+		t.Errorf("the whole image is %+v", w)
 	}
 }
