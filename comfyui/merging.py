@@ -64,9 +64,8 @@ class Merger:
         for module in model.modules():
             for tensors in (module._parameters, module._buffers):
                 for name, tensor in tensors.items():
-                    # A parameter that the file lacks is one expanded zero, and moving it would allocate all of it.
-                    if tensor is not None and tensor.device != device and 0 not in tensor.stride():
-                        self._set(tensors, name, tensor.to(device))
+                    if tensor is not None and tensor.device != device:
+                        self._set(tensors, name, _move(tensor, device))
 
     def bring_bypass_adapters(self, model: torch.nn.Module) -> None:
         """Uploads the tensors of injected bypass LoRAs. They would otherwise be inputs of every forward."""
@@ -109,13 +108,22 @@ class Merger:
         tensors: dict[str, torch.Tensor] = {}
 
         def collect(name: str, tensor: torch.Tensor) -> torch.Tensor:
-            tensors[name] = tensor if tensor.dtype in PLAIN_DTYPES else tensor.float()
+            # ComfyUI moves bypass LoRAs to its GPU, where the file would keep them for as long as the deployment.
+            tensors[name] = tensor.to("cpu", tensor.dtype if tensor.dtype in PLAIN_DTYPES else torch.float32)
             return tensor
 
         for key in sorted(values):
             _map_tensors(values[key], key, collect)
         weights = self._deployment.bring(tensors) if tensors else {}
         return {key: _map_tensors(value, key, lambda name, _: weights[name]) for key, value in values.items()}
+
+
+def _move(tensor: torch.Tensor, device: torch.device) -> torch.Tensor:
+    """Returns a tensor on a device. An expanded one, such as a parameter that the file lacks, stays expanded."""
+    if 0 not in tensor.stride():
+        return tensor.to(device)
+    distinct = tensor[tuple(slice(None if stride else 1) for stride in tensor.stride())]
+    return distinct.to(device).expand(tensor.shape)
 
 
 def _map_tensors(value: Any, name: str, function: Callable[[str, torch.Tensor], torch.Tensor]) -> Any:

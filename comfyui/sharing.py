@@ -11,10 +11,12 @@ it, ComfyUI borrows memory as it needs it (borrowing.py).
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import logging
 import os
 import socket
+from collections.abc import Iterator
 
 import torch
 
@@ -76,6 +78,23 @@ class Sharing:
     def after(self):
         if self.shared:
             borrowing.enable(borrowing.Lenders(self.device, self.shared, functools.partial(lend, self.target.cluster)))
+
+
+@contextlib.contextmanager
+def yielding_gpu(target) -> Iterator[None]:
+    """Surrounds one forward of a part, such as a VAE or a ControlNet, as Sharing surrounds a sampling.
+
+    During a sampling it does nothing, because unloading the sampled model would remove its weights and LoRAs.
+    """
+    if any(getattr(p and p.model, "current_patcher", None) for p in comfy.model_management.loaded_models()):
+        yield
+        return
+    share = Sharing(target, comfy.model_management.get_torch_device())
+    share.before()
+    try:
+        yield
+    finally:
+        share.after()
 
 
 def lend(cluster, body: dict):

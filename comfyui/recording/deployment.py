@@ -13,7 +13,6 @@ import threading
 from collections.abc import Callable, Hashable, Iterator
 from typing import Any
 
-import comfy.model_management
 import torch
 
 from .. import remote, sharing
@@ -203,15 +202,13 @@ class Branch:
         """Computes a graph in a run of its own, as for a text encoder or a VAE."""
         target, run = self.parent.target, remote.Run()
         target.drop_earlier_graphs(lambda blob: blob.files != graph.files)
-        share = sharing.Sharing(target, comfy.model_management.get_torch_device())
-        share.before()
-        try:
-            return self._wait(RecordedForward(target, run, self._key, graph, {}))
-        finally:
-            target.end_run(run)
-            log.info("distorch: %s: %s", target.part, "; ".join(filter(None, (run.summary(), run.outcome.describe()))))
-            remote.end(target.cluster, run)
-            share.after()
+        with sharing.yielding_gpu(target):
+            try:
+                return self._wait(RecordedForward(target, run, self._key, graph, {}))
+            finally:
+                target.end_run(run)
+                log.info("distorch: %s: %s", target.part, "; ".join(filter(None, (run.summary(), run.outcome.describe()))))
+                remote.end(target.cluster, run)
 
     def _wait(self, forward: RecordedForward) -> list[torch.Tensor]:
         try:

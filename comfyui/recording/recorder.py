@@ -83,6 +83,13 @@ def _scan(args: Iterable[Any], key: list[Any], tensors: list[torch.Tensor]) -> N
             key.append(None if kind is torch.Generator else a)
 
 
+def _holds_zeros(t: torch.Tensor) -> bool:
+    """Returns whether a tensor's bytes are zero. Triton kernels and NumPy write without the dispatcher seeing it."""
+    span = calls.Layout("uint8", (type_of(t).layout.bytes,), (1,), t.storage_offset() * t.itemsize)
+    with calls.unrecorded():
+        return t.is_meta or not span.view(t.untyped_storage()).any()
+
+
 def _hide_from_compiler(function: Callable) -> bool:
     """Has torch.compile skip a function and all that it calls. Returns False if this PyTorch cannot do that."""
     try:
@@ -384,7 +391,7 @@ class Recorder(TorchDispatchMode):
         known = None if self is OUTSIDE else self._storages.get(storage) or self.note(t)
         if known is not None and (value := known.inputs.get((of, offset))):
             return value
-        if known is not None and known.is_zero:
+        if known is not None and known.is_zero and _holds_zeros(t):
             value = self._make_zeros(of)
         else:
             place = of.layout._replace(offset=offset)

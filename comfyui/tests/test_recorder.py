@@ -6,6 +6,7 @@
 import concurrent.futures
 import contextlib
 import copy
+import ctypes
 import gc
 import json
 import re
@@ -17,7 +18,7 @@ import torch
 import torch.nn.functional as F
 from local_backend import LocalBackend
 
-from comfyui import recording
+from comfyui import merging, recording
 from comfyui.recording import ahead, blobs
 
 OTHER_DEVICE = torch.device("meta")  # stands for ComfyUI's GPU
@@ -187,6 +188,14 @@ class Recording(Case):
         self.assert_like_local(lambda w: torch.cat([torch.zeros(4096, 8), w]) + torch.zeros(8, 4104).t())
         self.assertEqual(self.backend.graphs[0].inputs, [])
 
+    def test_a_kernel_may_fill_an_empty_tensor_by_its_address(self):
+        def fills(w):
+            out, values = torch.empty(2, 8), noise(8)
+            ctypes.memmove(out[1].data_ptr(), values.data_ptr(), values.nbytes)
+            return out[1] @ w
+
+        self.assert_like_local(fills)
+
     def test_state_returns_with_the_result_and_is_logged(self):
         cache = {}
 
@@ -275,6 +284,17 @@ class Weights(Case):
         self.assertEqual(operations(recording.trace(twin.cpu(), noise(8))), ["linear.default"])
         self.assertTrue(torch.equal(self.call(twin.double(), noise(8).double()), F.linear(noise(8).double(), self.real.double())))
         self.assertEqual(layer.weight.dtype, torch.float32)
+
+    def test_expanded_tensors_move_with_the_model_and_stay_expanded(self):
+        layer = torch.nn.Module()
+        layer.weight = torch.nn.Parameter(torch.zeros(()).expand(8, 8), requires_grad=False)
+        layer.register_buffer("positions", torch.arange(8).expand(4, 8))
+        merger = merging.Merger(self.backend)
+        merger.move(layer, OTHER_DEVICE)
+        moved = [(t.device, t.shape, t.stride()) for t in (layer.weight, layer.positions)]
+        self.assertEqual(moved, [(OTHER_DEVICE, (8, 8), (0, 0)), (OTHER_DEVICE, (4, 8), (0, 1))])
+        merger.restore()
+        self.assertEqual(layer.positions[3].tolist(), list(range(8)))
 
     def test_redeclare_folds_a_cast_into_the_declaration(self):
         part = recording.redeclare(self.w[2:].t(), torch.bfloat16)

@@ -67,6 +67,14 @@ class Shared(case.Connected):
         with mock.patch.object(model_management, "free_bytes", 10 * GB):
             self.assertEqual(self.borrowed_by(5 * GB), [])
 
+    def test_a_part_does_not_unload_the_model_that_is_being_sampled(self):
+        local = SimpleNamespace(model=SimpleNamespace(current_patcher=None))
+        with mock.patch.multiple(model_management, get_torch_device=lambda: GPU, loaded_models=lambda: [None, local]):
+            for current_patcher, unloads in ((local, 0), (None, 1)):
+                local.model.current_patcher = current_patcher
+                with sharing.yielding_gpu(self.target):
+                    self.assertEqual((len(model_management.freed), len(self.sent)), (unloads, unloads))
+
     def test_takes_less_if_the_agent_has_less(self):
         sharing.Sharing(self.target, GPU).after()
         self.lendable = 9 * GB

@@ -28,7 +28,8 @@ from torch import Tensor
 
 RANGE_CHECKS = -1  # The last of a run's values is the list of its pending range checks.
 # With repeated indices, the fast kernels of these operations write in the order in which their threads happen to run.
-UNORDERED = ("scatter", "index_add", "index_copy", "index_put")
+# CUDA's cumsum also adds in such an order.
+UNORDERED = ("scatter", "index_add", "index_copy", "index_put", "cumsum")
 DETERMINISM = threading.Lock()  # held while the setting, which all threads share, is on
 
 
@@ -153,6 +154,8 @@ def kernel_step(piece: pieces.Piece, op: pieces.Operation, used: list[int], bloc
 
 def deterministic(kernel: Callable[..., Any]) -> Callable[..., Any]:
     """Returns the kernel with PyTorch's deterministic algorithms, which would slow down other operations."""
+    # PyTorch would fill the memory that other threads allocate meanwhile, and race with their copies on other streams.
+    torch._C._set_deterministic_fill_uninitialized_memory(False)
 
     def run(*tensors: Tensor) -> Any:
         with DETERMINISM:

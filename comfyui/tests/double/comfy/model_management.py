@@ -39,6 +39,10 @@ def free_memory(memory_required, device, keep_loaded=()):
     return []
 
 
+def loaded_models():
+    return []
+
+
 def get_free_memory(device=None):
     return free_bytes
 
