@@ -27,11 +27,12 @@ from .graph import Graph
 log = logging.getLogger("distorch")
 
 MAX_GRAPHS = 8  # of one request for a deployment
+MIN_CHECKED_BYTES = 16 << 20  # of a forward's inputs; smaller ones are sent without asking for the limit
 OLD_COORDINATOR = "the coordinator is too old to run recorded models; install this node pack's version of distorch on every PC"
 
 
 class NoRoom(ClusterError):
-    """A graph fits on no device of the cluster."""
+    """A graph fits on no device of the cluster, or its inputs exceed the coordinator's limit."""
 
 
 class RecordedTarget(Target):
@@ -107,7 +108,20 @@ class RecordedForward(remote.Request):
         self.graph, self.kept, self.blob = graph, kept, target.remember(graph)
         self.future = self.client.threads.submit(self.run)
 
+    def _check_size(self) -> None:
+        """Raises the coordinator's error for a body that is too large, before any placement or upload."""
+        size = sum(given.data.numel() for i, given in enumerate(self.graph.inputs) if i not in self.kept)
+        if size >= MIN_CHECKED_BYTES:
+            limit = (self.client.get("/v1", call=self.call).get("limits") or {}).get("forward_bytes")
+            if limit and size > limit:
+                raise ClusterError(
+                    f"the forward's inputs have {size >> 20} MiB, and the coordinator accepts {limit >> 20} MiB; "
+                    "use a smaller image or video, or a tiled node",
+                    "too_large",
+                )
+
     def _prepare(self) -> str:
+        self._check_size()
         name = self.target.ready({}, self.call, self.of.id, self.of.wanted)
         self.of.notify(self.target.notices)
         for blob in (self.blob, *self.kept.values()):
@@ -214,7 +228,7 @@ class Branch:
         try:
             return remote.gather([forward], [forward.future], self._stop)[0]
         except ClusterError as e:
-            is_too_large = e.details.get("feasible") is False
+            is_too_large = e.details.get("feasible") is False or e.code == "too_large"
             if is_too_large or e.code == "bad_request":  # it would spoil the next request for a deployment
                 self.parent.target.drop_graphs(lambda blob: blob is forward.blob)
             if is_too_large:

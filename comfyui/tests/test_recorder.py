@@ -12,6 +12,7 @@ import json
 import re
 import threading
 import unittest
+from unittest import mock
 
 import comfy_kitchen
 import torch
@@ -19,7 +20,8 @@ import torch.nn.functional as F
 from local_backend import LocalBackend
 
 from comfyui import merging, recording
-from comfyui.recording import ahead, blobs
+from comfyui.cluster import Target
+from comfyui.recording import ahead, blobs, deployment
 
 OTHER_DEVICE = torch.device("meta")  # stands for ComfyUI's GPU
 
@@ -338,6 +340,16 @@ class Refusals(Case):
     def test_wrong_shapes_give_the_error_of_pytorch(self):
         with self.assertRaisesRegex(RuntimeError, "broadcast|must match"):
             self.call(torch.add, self.w, noise(3))
+
+
+class Limits(Case):
+    def test_inputs_above_the_limit_have_no_room_and_are_not_sent(self):
+        with concurrent.futures.ThreadPoolExecutor(1) as threads:
+            client = mock.Mock(threads=threads, **{"get.return_value": {"limits": {"forward_bytes": 1 << 20}}})
+            backend = deployment.Deployment(Target(mock.Mock(client=lambda: client), "vae"), "vae")
+            with self.assertRaisesRegex(deployment.NoRoom, "16 MiB, and the coordinator accepts 1 MiB"):
+                recording.call(backend, torch.matmul, torch.ones(1 << 19, 8), self.w)
+        client.blob.assert_not_called()
 
 
 class Prediction(Case):

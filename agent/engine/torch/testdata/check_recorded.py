@@ -175,6 +175,7 @@ class Test(unittest.TestCase):
     def test_empty_gives_zeros(self) -> None:
         case = Case(lambda w: w.new_empty(999), self.w)
         torch.use_deterministic_algorithms(True)  # PyTorch then fills new memory with NaN.
+        torch._C._set_deterministic_fill_uninitialized_memory(True)
         self.addCleanup(torch.use_deterministic_algorithms, False)
         self.assertFalse(case.run().any())
 
@@ -321,6 +322,7 @@ class Test(unittest.TestCase):
         with Settings():
             case.run()
         self.assertEqual([seen[name] for name in ("scatter_add.default", "index_put_.default", "add.Tensor")], [True, True, False])
+        self.assertFalse(torch._C._get_deterministic_fill_uninitialized_memory())
 
 
 if __name__ == "__main__":
