@@ -15,10 +15,9 @@ import logging
 import weakref
 from typing import Any, Callable
 
-import torch
-
 import comfy.model_management
 import comfy.model_patcher
+import torch
 
 from . import merging, recording, refuse
 from .errors import ClusterError, shown

@@ -19,9 +19,8 @@ import threading
 from collections.abc import Iterator, Sequence
 from typing import Any, Callable
 
-import torch
-
 import comfy.model_patcher
+import torch
 
 from .. import recording
 from ..cluster import Cluster
