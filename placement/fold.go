@@ -373,7 +373,10 @@ func (e *engine) bytes(count []int) (all, largest Bytes) {
 func (e *engine) minStreamedMix(over Bytes, ring int, count []int) []int {
 	best := Bytes(math.MaxInt64)
 	var found []int
-	k := make([]int, len(count))
+	k, later := make([]int, len(count)), make([]Bytes, len(count))
+	for i := len(count) - 1; i > 0; i-- {
+		later[i-1] = later[i] + Bytes(count[i])*e.kinds[i].weights
+	}
 	var try func(i int, freed, slot Bytes)
 	try = func(i int, freed, slot Bytes) {
 		if freed >= best {
@@ -386,17 +389,14 @@ func (e *engine) minStreamedMix(over Bytes, ring int, count []int) []int {
 		if i == len(count) {
 			return
 		}
-		w := e.kinds[i].weights
-		for n := 0; n <= count[i]; n++ {
-			if i == len(count)-1 && n == 0 && w > 0 { // nothing else can make up for what is missing
-				n = int(min(Bytes(count[i]), max(0, (over+Bytes(ring)*max(slot, w)-freed)/w)))
-			}
-			k[i] = n
-			if n == 0 {
-				try(i+1, freed, slot)
-			} else {
-				try(i+1, freed+Bytes(n)*w, max(slot, w))
-			}
+		try(i+1, freed, slot)
+		w, least := e.kinds[i].weights, Bytes(1)
+		if w > 0 { // With fewer, even all blocks of the later kinds would not suffice.
+			least = max(least, (over+Bytes(ring)*max(slot, w)-freed-later[i])/w)
+		}
+		for n := least; n <= Bytes(count[i]) && freed+n*w < best; n++ {
+			k[i] = int(n)
+			try(i+1, freed+n*w, max(slot, w))
 		}
 		k[i] = 0
 	}
