@@ -88,7 +88,7 @@ func productWork(name string, c *call, in []*layout) (w work, ok bool) {
 // equation does not match the operands.
 func einsumFLOPs(c *call, in []*layout) float64 {
 	var equation string
-	if len(c.Args) == 0 || json.Unmarshal(c.Args[0], &equation) != nil || len(equation) > maxNameBytes {
+	if len(c.Args) == 0 || len(c.Args[0]) > maxNameBytes || json.Unmarshal(c.Args[0], &equation) != nil {
 		return 0
 	}
 	equation, _, _ = strings.Cut(strings.ReplaceAll(equation, " ", ""), "->")

@@ -3,7 +3,11 @@
 
 package recording
 
-import "slices"
+import (
+	"slices"
+
+	"github.com/distorch/distorch/model/tensor"
+)
 
 // flow is the data flow of a graph. A memory is identified by the value that owns it.
 //
@@ -27,6 +31,9 @@ type node struct {
 }
 
 func (g *Graph) analyse() error {
+	if size := g.totalMemory(); size > maxMemory {
+		return invalidf("its values take %v together, and the limit is %v", size, tensor.Bytes(maxMemory))
+	}
 	live := g.findLive()
 	g.writers = make([][]int, len(g.values))
 	readers := make([][]int, len(g.values))
@@ -46,6 +53,15 @@ func (g *Graph) analyse() error {
 	}
 	isNode := g.markMoving(readers)
 	return g.linkNodes(slices.DeleteFunc(live, func(n int) bool { return !isNode[n] }))
+}
+
+func (g *Graph) totalMemory() (size tensor.Bytes) {
+	for v := range g.values {
+		if g.values[v].root == v {
+			size += g.memory(v)
+		}
+	}
+	return size
 }
 
 // findLive returns the operations that an output depends on, without views (dead code elimination).

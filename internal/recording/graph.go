@@ -31,6 +31,7 @@ const (
 	maxRank       = 16
 	maxElements   = 1 << 36 // of one tensor
 	maxFLOPs      = 1e17
+	maxMemory     = 1 << 50 // bytes of all values together, so that no sum of a plan overflows
 )
 
 // BlobPrefix marks a file that the client brings. Its SHA-256 follows.
@@ -174,6 +175,9 @@ func (g *Graph) addCalls(j *graphJSON) error {
 			return invalidf("call %d: %.300s", i, err.Error())
 		}
 		c.raw = raw
+		if len(c.Op) > maxNameBytes {
+			return invalidf("call %d (%.60q) has a name of more than %d bytes", i, c.Op, maxNameBytes)
+		}
 		if len(c.Results) > maxOperands || len(c.Writes) > maxOperands {
 			return invalidf("call %d (%.60q) has more than %d results", i, c.Op, maxOperands)
 		}
@@ -247,8 +251,8 @@ func (g *Graph) addOperation(o op) error {
 	if i := slices.IndexFunc(o.in, func(v int) bool { return v < 0 || v >= len(g.values) }); i >= 0 {
 		return fmt.Errorf("reads value %d, which no earlier operation made", o.in[i])
 	}
-	if len(c.Writes) > len(o.in) {
-		return fmt.Errorf("writes into %d of its %d tensor arguments", len(c.Writes), len(o.in))
+	if written := max(len(c.Writes), len(c.Results)); len(c.Writes) > 0 && written > len(o.in) {
+		return fmt.Errorf("writes into %d of its %d tensor arguments", written, len(o.in))
 	}
 	for _, i := range c.Writes {
 		if i < 0 || i >= len(o.in) {

@@ -37,6 +37,9 @@ func TestParseRejectsFaultyGraphs(t *testing.T) {
 		{`[0,1,0]`, `[9,1,0]`, "names no call"},
 		{`[1,2]`, `[1,0]`, "writes into the weight"},
 		{`[2,3]`, `[2]`, "writes into"},
+		{`4],0]],"writes":[0]`, `4],0],[["int8",[],[],0],0]],"writes":[0]`, "writes into 2 of its 1"},
+		{`linear.default`, strings.Repeat("x", maxNameBytes+1), "has a name of more than"},
+		{`"inputs":[`, `"inputs":[` + strings.Repeat(`["complex128",[68719476736],[1],0],`, 1025), "together"},
 		{`"outputs":[4]`, `"outputs":[3]`, "is a view"},
 		{`"ops":[`, `"ops":[` + strings.Repeat(`[0,1,0],`, maxOperations), "the limit is 65536"},
 		{`"ops":[`, `"ops":[` + strings.Repeat(" ", MaxBytes), "the limit is 8388608"},
@@ -52,6 +55,14 @@ func TestEinsumCountsAsProduct(t *testing.T) {
 	g := must(Parse([]byte(smallGraph)))(t)
 	if got := g.work(3).linear; got != 2*2*4*4 {
 		t.Errorf("einsum takes %g FLOPs", got)
+	}
+}
+
+// Any number of operations may share a call, so its size must not add to the cost of each.
+func TestLongEquationIsNotDecoded(t *testing.T) {
+	g := must(Parse([]byte(strings.Replace(smallGraph, "...ik,", strings.Repeat("i", 1<<16), 1))))(t)
+	if n := testing.AllocsPerRun(1, func() { einsumFLOPs(&g.calls[3], nil) }); n > 1 {
+		t.Errorf("it took %g allocations", n)
 	}
 }
 
