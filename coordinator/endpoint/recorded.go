@@ -29,10 +29,10 @@ type RecordedGraph struct {
 	digest string // of text
 
 	mu       sync.Mutex
-	bindings map[string]*binding // by plan and kept inputs
+	bindings map[string]*binding // by table, dtype and kept inputs
 }
 
-// binding is a graph that is bound to the block table of one plan.
+// binding is a graph that is bound to one block table.
 type binding struct {
 	bound   *recording.Bound
 	layouts *layouts
@@ -107,7 +107,7 @@ func (r *Recording) bind(d Deployment) (*binding, error) {
 	if d.Recorded == nil {
 		return nil, fmt.Errorf("deployment %s runs a hand-written graph: %w", d.Plan.Deployment, recording.ErrUnplaced)
 	}
-	key := fmt.Sprint(d.Plan.DeploymentId, " ", d.Plan.Epoch, r.Kept)
+	key := fmt.Sprint(d.Recorded.Digest(), " ", d.Plan.Dtype, r.Kept) // a spec gets its next table before the epoch changes
 	g := r.Graph
 	g.mu.Lock()
 	defer g.mu.Unlock()

@@ -71,6 +71,22 @@ func TestRecordedRunsAreReusedAndBounded(t *testing.T) {
 	w.until("one announcement for each graph", func() bool { return w.begun["a"] == 1+steps })
 }
 
+func TestBindingFollowsTheTable(t *testing.T) {
+	large := chain
+	large.Rows = 4096
+	g, err := ParseGraph(large.JSON(t))
+	if err != nil {
+		t.Fatal(err)
+	}
+	r, plan := &Recording{Graph: g}, &pb.Plan{Deployment: "d", Epoch: 1, Dtype: "f32"}
+	if _, err := r.Bind(Deployment{Plan: plan, Recorded: large.Table(t)}); err != nil {
+		t.Fatal(err)
+	}
+	if _, err := r.Bind(Deployment{Plan: plan, Recorded: chain.Table(t)}); !IsUnplaced(err) {
+		t.Errorf("a smaller table in the same epoch: %v", err)
+	}
+}
+
 func TestKeptInputsAreBoundedBySize(t *testing.T) {
 	g, err := ParseGraph(chain.JSON(t))
 	if err != nil {
