@@ -103,6 +103,9 @@ func (s *Server) fileHeader(w http.ResponseWriter, r *http.Request, _ Client, fi
 }
 
 func (s *Server) fileTensor(w http.ResponseWriter, r *http.Request, c Client, files fileCatalogue) error {
+	if err := c.requireScope(coordinator.ScopeRecord); err != nil { // it reveals weights, as a recorded graph can
+		return err
+	}
 	id, name := r.URL.Query().Get("id"), r.URL.Query().Get("name")
 	if id == "" || name == "" {
 		return fail(CodeBadRequest, "the query needs the id of a file and the name of a tensor; GET /v1/files/header returns both")

@@ -74,3 +74,10 @@ func TestFileRoutes(t *testing.T) {
 		}
 	}
 }
+
+func TestTensorNeedsScopeRecord(t *testing.T) {
+	r := newRig(t)
+	if a := r.do("run", "GET", "/v1/files/tensor?id=v1&name=t", nil); a.status != 403 || !strings.Contains(string(a.body), "no scope record") {
+		t.Errorf("a token with only the scope run gets %d: %s", a.status, a.body)
+	}
+}

@@ -200,7 +200,7 @@ paths:
         "503": {$ref: "#/components/responses/Unavailable"}
   /v1/files/tensor:
     get:
-      summary: Read a tensor of up to 32 MiB that is not quantised, such as a tokeniser. Scope run.
+      summary: Read a tensor of up to 32 MiB that is not quantised, such as a tokeniser. Scopes run and record.
       parameters:
         - {name: id, in: query, required: true, description: The file's id., schema: {type: string}}
         - {name: name, in: query, required: true, description: The tensor's name., schema: {type: string}}
