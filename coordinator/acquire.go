@@ -16,13 +16,13 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/distorch/distorch/coordinator/internal/burden"
 	"github.com/distorch/distorch/coordinator/internal/fileversion"
 	"github.com/distorch/distorch/coordinator/internal/modelfiles"
 	"github.com/distorch/distorch/coordinator/internal/records"
 	"github.com/distorch/distorch/coordinator/internal/sizing"
 	"github.com/distorch/distorch/coordinator/reconcile"
 	"github.com/distorch/distorch/model/families"
-	"github.com/distorch/distorch/placement"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
 	"github.com/distorch/distorch/transport/identity"
@@ -311,33 +311,7 @@ func (s sized) refusal(name string) error {
 // isWorseThan reports whether s would run a request more slowly than other. Forecasts cannot tell,
 // because each is for its own workload. The causes of a slowdown are compared instead.
 func (s sized) isWorseThan(other sized) bool {
-	return slices.Compare(s.burden(), other.burden()) > 0
-}
-
-// burden counts, from the costliest on: plans that fit nowhere, offloaded blocks, blocks that are
-// dequantised at every use, and stages of a pipeline.
-func (s sized) burden() []int {
-	var refused, offloaded, stored, stages int
-	for _, p := range s.proposals {
-		if p.Err != nil {
-			refused++
-		}
-		for _, stage := range p.Plan.Stages {
-			if stage.Pipeline > 0 {
-				continue
-			}
-			stages++
-			if stage.Stored {
-				stored += stage.Blocks
-			}
-			for _, t := range stage.Tiers {
-				if t.Kind != placement.TierDevice {
-					offloaded += t.Blocks
-				}
-			}
-		}
-	}
-	return []int{refused, offloaded, stored, stages}
+	return slices.Compare(burden.Count(s.proposals), burden.Count(other.proposals)) > 0
 }
 
 // writeResized writes the next generation of a deployment under its present id, so that agents

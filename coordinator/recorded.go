@@ -16,6 +16,7 @@ import (
 
 	"github.com/distorch/distorch/coordinator/endpoint"
 	"github.com/distorch/distorch/coordinator/internal/blocktables"
+	"github.com/distorch/distorch/coordinator/internal/burden"
 	"github.com/distorch/distorch/coordinator/internal/modelfiles"
 	"github.com/distorch/distorch/coordinator/internal/readiness"
 	"github.com/distorch/distorch/internal/recording"
@@ -99,13 +100,17 @@ func (c *Coordinator) acquireRecorded(ctx context.Context, st *store.State, req 
 	}
 	candidates := a.recordedWithSettings()
 	for _, s := range candidates {
-		admits, err := c.tables.Get(s.Recorded).Admits(req.Recordings.Graphs)
+		fit, err := c.tables.Get(s.Recorded).Fit(s.Recorded.Part, req.Recordings.Graphs)
 		if err != nil {
 			return "", &InvalidError{err}
 		}
-		if admits && s.GetWorkload().GetInFlight() >= a.want.Workload.InFlight && !c.files.Index(a.st).Originals.HasStaleWeights(c.statusOf(a.st, s.Name)) {
-			return s.Name, a.Enter([]string{s.Name}, false)
+		if fit == blocktables.Unplaced || s.GetWorkload().GetInFlight() < a.want.Workload.InFlight || c.files.Index(a.st).Originals.HasStaleWeights(c.statusOf(a.st, s.Name)) {
+			continue
 		}
+		if p := a.st.Plans[s.Name].Value; fit == blocktables.Oversized && !isUnburdened(p) || p.GetInfeasible() != "" && p.GetEviction() == nil {
+			return s.Name, c.shrinkRecorded(ctx, a, headers, s)
+		}
+		return s.Name, a.Enter([]string{s.Name}, false)
 	}
 	return c.placeRecorded(ctx, a, headers, candidates)
 }
@@ -137,8 +142,7 @@ func (c *Coordinator) placeRecorded(ctx context.Context, a *acquisition, headers
 	i := slices.IndexFunc(candidates, func(s *pb.DeploymentSpec) bool { return s.Model == blocktables.MainFile(table) })
 	if i >= 0 {
 		shared := candidates[i]
-		a.want.Name, a.want.Client = shared.Name, shared.Client
-		a.want.Workload.InFlight = max(a.want.Workload.InFlight, shared.GetWorkload().GetInFlight())
+		a.share(shared)
 		table = table.Cover(c.tables.Get(shared.Recorded).Table)
 	}
 	name := a.want.Name
@@ -156,10 +160,39 @@ func (c *Coordinator) placeRecorded(ctx context.Context, a *acquisition, headers
 	return name, err
 }
 
+// share makes the wanted spec the next generation of a deployment.
+func (a *acquisition) share(s *pb.DeploymentSpec) {
+	a.want.Name, a.want.Client = s.Name, s.Client
+	a.want.Workload.InFlight = max(a.want.Workload.InFlight, s.GetWorkload().GetInFlight())
+}
+
+// shrinkRecorded replaces a table that admits the graphs by a smaller one, if that has a better plan.
+func (c *Coordinator) shrinkRecorded(ctx context.Context, a *acquisition, headers blocktables.Headers, s *pb.DeploymentSpec) error {
+	a.share(s)
+	table, err := headers.Roomy(s.Recorded.Part, a.Recordings.Graphs)
+	if err != nil {
+		return &InvalidError{err}
+	}
+	best, err := c.proposeTable(ctx, a, headers, table)
+	now, nowErr := c.proposeWorkload(ctx, a.st, s, s.Workload)
+	if err = cmp.Or(err, nowErr); err != nil {
+		return err
+	}
+	if now.isWorseThan(best) && best.refusal(s.Name) == nil {
+		if err = a.Enter([]string{s.Name}, true); err == nil {
+			return c.writeResized(ctx, a.st, best)
+		}
+	}
+	if refusal := now.refusal(s.Name); refusal != nil {
+		return cmp.Or(err, refusal)
+	}
+	return a.Enter([]string{s.Name}, false) // shrinking would only gain speed, so it does not wait for other runs
+}
+
 // proposeTable plans a table with headroom, or one for exactly the wanted graphs if that plan is better.
 func (c *Coordinator) proposeTable(ctx context.Context, a *acquisition, headers blocktables.Headers, roomy *recording.Table) (sized, error) {
 	best, err := c.proposeWorkload(ctx, a.st, blocktables.WithTable(a.want, roomy), a.want.Workload)
-	if err != nil || slices.Equal(best.burden(), []int{0, 0, 0, 1}) { // one stage that has all blocks
+	if err != nil || slices.Equal(burden.Count(best.proposals), []int{0, 0, 0, 1}) { // one stage that has all blocks
 		return best, err
 	}
 	table, err := headers.Tight(a.want.Recorded.Part, a.Recordings.Graphs)

@@ -146,6 +146,36 @@ func testAcquireRecorded(t *testing.T) {
 	}
 }
 
+func TestLargeTableShrinks(t *testing.T) { simulate(t, testLargeTableShrinks) }
+
+// ComfyUI decodes in tiles when a whole image fits nowhere, so the tile must get a deployment.
+func testLargeTableShrinks(t *testing.T) {
+	c := newRecordedCluster(t, 1e9)
+	whole, tile := recordedtest.Chain{Rows: 1 << 16}, recordedtest.Chain{Rows: 64}
+	name, err := c.acquire("one", "vae", whole)
+	if err != nil {
+		t.Fatal(err)
+	}
+	c.placed(name)
+	n := nodeRecord("a", 30e6) // it returns with less memory
+	n.Incarnation, n.Devices[0].RecordingVersion = "a2", recording.Version
+	put(c.cluster, store.NodeKey("n-a"), n)
+	c.until("no stages", func(st *store.State) bool { return len(st.Plans[name].Value.GetStages()) == 0 })
+
+	_, err = c.acquire("one", "vae", whole)
+	if _, ok := errors.AsType[*InfeasibleError](err); !ok {
+		t.Errorf("the whole image: %v", err)
+	}
+	for range 2 {
+		if _, err := c.acquire("one", "vae", tile); err != nil {
+			t.Fatal(err)
+		}
+		if got := c.placed(name).Spec.Generation; got != 2 {
+			t.Errorf("the tile got generation %d, want 2", got)
+		}
+	}
+}
+
 func TestRecordedRefusals(t *testing.T) { simulate(t, testRecordedRefusals) }
 
 func testRecordedRefusals(t *testing.T) {

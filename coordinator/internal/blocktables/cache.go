@@ -71,20 +71,37 @@ func decode(blocks []byte) Decoded {
 	}}
 }
 
-// Admits reports whether a table has the weights and the memory for all graphs. The error is that of
-// an invalid graph.
-func (d Decoded) Admits(graphs []*recording.Graph) (bool, error) {
+// Fit is how well a table suits a client's graphs.
+type Fit int
+
+// The values of Fit.
+const (
+	Unplaced  Fit = iota // it lacks weights or memory for a graph
+	Suitable             // it admits all graphs
+	Oversized            // it admits them, but a new table would take at most three quarters of its memory
+)
+
+// Fit compares a table with the graphs of a part of a workflow. The error is that of an invalid graph.
+func (d Decoded) Fit(part string, graphs []*recording.Graph) (Fit, error) {
 	if d.Table == nil {
-		return false, nil
+		return Unplaced, nil
 	}
+	var state tensor.Bytes // the largest that leaves a block; all other sizes grow with it
 	for _, g := range graphs {
-		if _, err := d.Table.Bind(g, nil, tensor.F32); errors.Is(err, recording.ErrUnplaced) {
-			return false, nil
+		bound, err := d.Table.Bind(g, nil, tensor.F32)
+		if errors.Is(err, recording.ErrUnplaced) {
+			return Unplaced, nil
 		} else if err != nil {
-			return false, err
+			return Unplaced, err
+		}
+		for _, r := range bound.Program.Runs {
+			state = max(state, r.State[0].Bytes)
 		}
 	}
-	return true, nil
+	if float64(state)*partOptions[part].Headroom <= 0.75*float64(d.Table.Limits.State) {
+		return Oversized, nil
+	}
+	return Suitable, nil
 }
 
 // Describe returns a copy of a recorded model for a status, with the names of its blocks in the place
