@@ -458,8 +458,8 @@ class Picture(unittest.TestCase):
                 load(name)
         self.assertEqual(load("wan/same").remote.target.model["name"], "wan/same.safetensors")
 
-    def test_models_that_do_not_run(self):
-        """They are called what they are, by the names in their files."""
+    def test_models_without_a_hand_written_graph(self):
+        """Plan names their family. The loader hands them to ComfyUI's loader, which the double lacks."""
         headers = os.path.join(ROOT, "model", "families", "foreigntest", "headers")
         for file, title in (("sdxl", "SDXL"), ("hidream-i1", "HiDream"), ("wan-s2v", "WAN S2V"), ("minimax-h3", "MiniMax H3")):
             with open(os.path.join(headers, file + ".txt"), encoding="ascii") as f:
@@ -470,6 +470,8 @@ class Picture(unittest.TestCase):
                 f.write(wire.pack({n: torch.zeros(1) for n in names}))
             os.replace(path + ".part", path)
             with self.subTest(file), self.assertRaisesRegex(RuntimeError, f"not supported: this is {title};"):
+                nodes.Plan().plan(file + ".safetensors", "default", 0.0, "")
+            with self.subTest(file), self.assertRaisesRegex(RuntimeError, f"ComfyUI cannot load {file}.safetensors"):
                 load(file + ".safetensors")
 
     def test_a_file_of_this_machine(self):
