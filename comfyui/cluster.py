@@ -209,7 +209,7 @@ class Cluster:
         try:  # the cluster knows every node's name for a file, and why one is not used
             checked = self.check(name) or {}
             which = checked.get("id", name)
-            found = next((m for m in self._models() if which in (m["id"], m["name"])), None) or self.model(which)
+            found = next((m for m in self._models() if which in (m["id"], m["name"])), None) or self.model(name)
         except ClusterError as e:
             if e.code not in ("not_found", "bad_request"):
                 raise

@@ -32,12 +32,12 @@ Spec = dict[str, Any]
 
 
 def find_unknown(cluster: Cluster, name: str) -> loading.File | None:
-    """Returns the diffusion model or checkpoint with a name or id. Returns None if the cluster lists none."""
+    """Returns the diffusion model or checkpoint with a name or id. Returns None unless the cluster lists exactly one."""
     for folder in FOLDERS:
         try:
             return loading.path(cluster, folder, name)
         except ClusterError as e:
-            if e.code not in ("not_found", "unsupported"):  # an older coordinator lists no files
+            if e.code not in ("not_found", "bad_request", "unsupported"):  # the last is from an older coordinator
                 raise
     return None
 
