@@ -126,7 +126,7 @@ def _find_late_steps(conds: list[Any], timestep: Any, options: Options) -> list[
     sources = {type(p).__module__ for p in timed}
     related = {name: [p for p in listed if type(p).__module__ in sources] for name, listed in patches.items()}
     bare = {"sample_sigmas": options.get("sample_sigmas"), "patches": {k: v for k, v in related.items() if v}}
-    return [(torch.full_like(timestep, s), {"transformer_options": bare}) for s in sorted(late - {None})]
+    return [(torch.full_like(timestep, s), {"transformer_options": bare}) for s in sorted(s for s in late if s is not None)]
 
 
 class _Announced(Exception):
