@@ -125,8 +125,8 @@ VISION = {"clip_vision_output": types.SimpleNamespace(penultimate_hidden_states=
 
 UNET = dict(
     image_size=32, use_spatial_transformer=True, legacy=False, in_channels=4, out_channels=4, model_channels=32, context_dim=48, num_heads=2,
-    num_head_channels=-1, channel_mult=[1, 2], num_res_blocks=[1, 1], transformer_depth=[1, 1], transformer_depth_output=[1] * 4, transformer_depth_middle=1)
-ADM = {**UNET, "num_classes": "sequential"}
+    num_head_channels=-1, channel_mult=[1, 2], num_res_blocks=[2, 2], transformer_depth=[1] * 4, transformer_depth_output=[1] * 6, transformer_depth_middle=1)
+ADM = dict(UNET, num_classes="sequential", num_res_blocks=[1, 1], transformer_depth=[1, 1], transformer_depth_output=[1] * 4)
 XL = {**ADM, "channel_mult": [1, 2, 2], "num_res_blocks": [1] * 3, "transformer_depth": [0, 1, 2], "transformer_depth_output": [0, 0, 1, 1, 2, 2]}
 SVD = dict(
     ADM, in_channels=8, extra_ff_mix_layer=True, use_spatial_context=True, merge_strategy="learned_with_images", merge_factor=0.0, video_kernel_size=[3, 1, 1])
