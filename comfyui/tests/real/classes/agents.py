@@ -6,6 +6,7 @@
 import concurrent.futures
 import contextlib
 import importlib
+import itertools
 import os
 import pathlib
 import shutil
@@ -20,9 +21,16 @@ MEMORY = 2_000_000_000  # bytes of each agent
 BISECTIONS = 10
 
 
+def first_pipeline(deployment: dict) -> list[dict]:
+    """Returns the stages that one forward passes. Further pipelines are replicas."""
+    stages = deployment["plan"]
+    return stages[:1] + list(itertools.takewhile(lambda stage: stage["first_block"] > 0, stages[1:]))
+
+
 class Agents:
     def __init__(self, distorch: pathlib.Path, folder: pathlib.Path, models: pathlib.Path, has_spare: bool):
         self.cluster, self.killed = Cluster(distorch, folder, [models]), set()
+        self.trials = {}  # stages by free bytes, for messages; 0 if the model did not fit
         self.names = (*NAMES, SPARE) if has_spare else NAMES
         self.cluster.env.update(DISTORCH_AGENT_ENGINE="torch", DISTORCH_AGENT_TORCH_PYTHON=sys.executable, DISTORCH_AGENT_TORCH_EXCLUDE_KERNELS="all")
 
@@ -54,7 +62,7 @@ class Agents:
 
     def find_stages(self) -> list[str]:
         """Returns the agents of the recorded deployment that has the most stages, in order."""
-        plans = [[stage["node"] for stage in d["plan"]] for d in self.list_deployments() if d.get("recorded")]
+        plans = [[stage["node"] for stage in first_pipeline(d)] for d in self.list_deployments() if d.get("recorded")]
         return max(plans, key=len, default=[])
 
     def kill(self, name: str):
@@ -65,6 +73,7 @@ class Agents:
         """Removes all deployments, and starts the killed agents again."""
         for d in self.list_deployments():
             self.client.call("DELETE", f"/v1/deployments/{d['name']}")
+        self.trials.clear()
         while self.killed:
             self._start(self.killed.pop())
 
@@ -86,17 +95,18 @@ class Agents:
 
     def _acquire_stages(self, acquire, stages: int) -> dict:
         """Returns a deployment with this many stages if there is one. It bisects the logarithm of the free memory."""
-        low, high = 1 << 16, MEMORY
+        memory = min(device["memory"] for node in self.client.get("/v1/nodes")["nodes"] for device in node["devices"])
+        low, high = 1 << 16, memory
         for _ in range(BISECTIONS):
             free = int((low * high) ** 0.5)
             try:
-                deployment = acquire(MEMORY - free)
+                deployment = acquire(memory - free)
             except self.pack.errors.ClusterError as e:
                 if e.details.get("feasible") is not False:
                     raise
-                low = free
+                low, self.trials[free] = free, 0
                 continue
-            count = len(self._await_plan(deployment["name"]))
+            count = self.trials[free] = len(self._await_plan(deployment["name"]))
             if count == stages:
                 return deployment
             low, high = (free, high) if count > stages else (low, free)
@@ -105,6 +115,6 @@ class Agents:
     def _await_plan(self, name: str) -> list[dict]:
         def find_plan():
             deployment = self.client.get(f"/v1/deployments/{name}")
-            return deployment["state"] != "placing" and deployment["plan"]
+            return deployment["state"] != "placing" and first_pipeline(deployment)
 
         return wait_for(f"a plan for {name}", 60, find_plan)

@@ -150,7 +150,7 @@ LUMINA = dict(in_channels=16, dim=96, cap_feat_dim=48, n_layers=6, qk_norm=True,
 ZIMAGE = dict(LUMINA, dim=256, n_kv_heads=4, axes_dims=[16, 24, 24], ffn_dim_multiplier=1.0, z_image_modulation=True, time_scale=1000.0, pad_tokens_multiple=32)
 LTXV = dict(in_channels=128, cross_attention_dim=64, attention_head_dim=32, num_attention_heads=2, caption_channels=48, num_layers=6)
 LTXAV = dict(
-    LTXV, attention_head_dim=16, num_attention_heads=4, audio_cross_attention_dim=48, audio_attention_head_dim=12, audio_num_attention_heads=4,
+    LTXV, num_layers=12, attention_head_dim=32, num_attention_heads=4, cross_attention_dim=128, audio_cross_attention_dim=48, audio_attention_head_dim=12, audio_num_attention_heads=4,
     rope_type="split", connector_num_layers=1, connector_attention_head_dim=12, connector_num_attention_heads=4, audio_connector_attention_head_dim=12,
     audio_connector_num_attention_heads=4)
 AUDIO = dict(embed_dim=128, num_heads=2, depth=6, cond_token_dim=768, global_cond_dim=1536, project_cond_tokens=True, io_channels=64)
@@ -177,7 +177,7 @@ MODELS = [
     Model("SD_X4Upscaler", {**UNET, "in_channels": 7, "num_classes": 1000, "disable_self_attentions": [True, False]}, IMAGE4),
     *(Model(cls, SVD, IMAGE4, (1, 48)) for cls in ("SVD_img2vid", "SV3D_u", "SV3D_p")),
     Model("Stable_Cascade_C", dict(c_cond=32, c_hidden=[128, 128], nhead=[2, 2], blocks=[[2, 2], [2, 2]], c_clip_text=48, c_clip_text_pooled=32), IMAGE16, conds=pooled(32)),
-    Model("Stable_Cascade_B", dict(c_cond=32, c_hidden=[64] * 4, nhead=[-1, -1, 2, 2], blocks=[[1] * 4] * 2, block_repeat=[[1] * 4, [2, 1, 1, 1]], c_clip=48), (4, 32, 32),
+    Model("Stable_Cascade_B", dict(c_cond=32, c_hidden=[128] * 4, nhead=[-1, -1, 2, 2], blocks=[[1] * 4] * 2, block_repeat=[[1] * 4, [2, 1, 1, 1]], c_clip=48), (4, 32, 32),
           conds=pooled(48, stable_cascade_prior=(1, 16, 2, 2))),
     Model("SD3", dict(
         patch_size=2, depth=6, input_size=None, adm_in_channels=32, num_patches=64, pos_embed_max_size=8, qk_norm="rms", x_block_self_attn_layers=[0], mlp_ratio=1.0,
@@ -237,13 +237,13 @@ MODELS = [
     Model("Hunyuan3Dv2mini", {**HUNYUAN3D, "depth": 8}, (64, 12)),
     Model("Hunyuan3Dv2_1", dict(hidden_size=64, num_heads=2, context_dim=48, depth=7, num_experts=3, guidance_cond_proj_dim=None), (64, 12), refusal=READS),
     Model("TripoSplat", dict(q_token_length=12, model_channels=128, cond_channels=48, num_blocks=6, num_refiner_blocks=1), [(12, 16), (1, 5)]),
-    Model("Trellis2", dict(resolution=64, model_channels=96, num_heads=2, cond_channels=48, num_blocks=6), (32, 9, 1), conds=dict(
+    Model("Trellis2", dict(resolution=64, model_channels=96, mlp_ratio=24.0, num_heads=2, cond_channels=48, num_blocks=6), (32, 9, 1), conds=dict(
         embeds=(1, TOKENS, 48), trellis2_generation_mode="shape_generation", trellis2_coords=torch.tensor([[0, i, i // 2, 1] for i in range(9)], dtype=torch.int32))),
     Model("HiDream", dict(
         patch_size=2, in_channels=16, num_layers=3, num_single_layers=3, attention_head_dim=32, num_attention_heads=2, caption_channels=[48, 48], text_emb_dim=32,
         axes_dims_rope=[16, 8, 8], llama_layers=[0, 1, 0, 1, 0, 1]), IMAGE16, conds=pooled(32, conditioning_llama3=(1, 2, 5, 48)), refusal=READS),
     Model("HiDreamO1", dict(
-        text_config_overrides=dict(hidden_size=32, intermediate_size=16384, num_hidden_layers=6, num_attention_heads=2, num_key_value_heads=1),
+        text_config_overrides=dict(hidden_size=32, intermediate_size=16384, num_hidden_layers=9, num_attention_heads=2, num_key_value_heads=1),
         vision_config_overrides=dict(hidden_size=32, intermediate_size=32, depth=1, num_heads=2)), (3, 64, 64), conds=dict(text_input_ids=torch.arange(9)[None])),
     Model("SeedVR2", dict(norm_eps=1e-5, num_layers=32, mlp_type="swiglu", vid_dim=32, txt_in_dim=48, heads=1, mm_layers=2, expand_ratio=1, vid_out_norm=True), VIDEO,
           conds=dict(condition=(1, 17, 3, 8, 6))),
@@ -257,11 +257,11 @@ MODELS = [
     Model("QwenImage", QWEN, FRAME),
     Model("MageFlow", {**QWEN, "joint_attention_dim": 2560}, (128, 6, 4), 2560),
     Model("JoyImage", dict(hidden_size=128, num_attention_heads=1, text_dim=48, num_layers=6), FRAME),
-    Model("Ideogram4", dict(num_layers=6, num_attention_heads=2, attention_head_dim=32, intermediate_size=96, adaln_dim=32, llm_features_dim=48, mrope_section=[6, 5, 5]), (128, 6, 4)),
+    Model("Ideogram4", dict(num_layers=6, num_attention_heads=2, attention_head_dim=32, intermediate_size=2048, adaln_dim=32, llm_features_dim=48, mrope_section=[6, 5, 5]), (128, 6, 4)),
     Model("Krea2", dict(features=128, heads=4, kvheads=2, layers=6, patch=2, channels=16, txtlayers=3, txtdim=64, txtheads=2, txtkvheads=2, multiplier=1), FRAME, 192),
     Model("Kandinsky5", KANDINSKY, VIDEO, conds=pooled(32)),
     Model("Kandinsky5Image", KANDINSKY, IMAGE16, conds=pooled(32)),
-    Model("ErnieImage", dict(hidden_size=64, num_attention_heads=2, num_layers=6, ffn_hidden_size=96, text_in_dim=48, rope_axes_dim=(8, 12, 12)), (128, 6, 4)),
+    Model("ErnieImage", dict(hidden_size=64, num_attention_heads=2, num_layers=6, ffn_hidden_size=2048, text_in_dim=48, rope_axes_dim=(8, 12, 12)), (128, 6, 4)),
     *(Model(cls, COGVIDEO, VIDEO) for cls in ("CogVideoX_T2V", "CogVideoX_I2V", "CogVideoX_Inpaint")),
     ImageModel("DepthAnything3", dict(backbone_name="vits", head_type="dpt", head_dim_in=384, head_features=16, head_out_channels=[8, 16, 32, 32], out_layers=[5, 7, 9, 11]), (3, 56, 56)),
     *(ImageModel(cls, SAM, (3, 112, 112), conds=dict(text_embeddings=noise(1, TOKENS, 64), text_mask=ones(1, TOKENS), threshold=0.0, orig_size=(112, 112))) for cls in ("SAM3", "SAM31")),

@@ -121,7 +121,7 @@ def run_case(case: Case, agents: Agents | None, kill: bool) -> str:
         assert not case.refusal, "the model was not refused"
         assert_identical(got, want, "on the cluster")
         used = agents.find_stages()
-        assert len(set(used)) == case.stages, f"the stages are on {used}, not on {case.stages} agents"
+        assert len(set(used)) == case.stages, f"the stages are on {used}, not on {case.stages} agents; stages by free bytes: {agents.trials}"
         if kill:
             victim = used[len(used) // 2]
             assert_identical(case.run(loaded, lambda: agents.kill(victim)), want, f"after {victim} was killed")
