@@ -148,7 +148,12 @@ class TextEncoder(small.Part):
 class SD3(TextEncoder):
     """CLIP's output is padded to T5's published width."""
 
-    limits = {**LIMITS, "d_model": 4096, "d_ff": 8, "d_kv": 4}
+    packages = ("comfy.clip_model",)
+
+    @contextlib.contextmanager
+    def shrink(self):
+        with super().shrink(), small.limiting(("comfy.text_encoders.t5",), d_ff=8, d_kv=4, num_heads=2, vocab_size=WIDTH):
+            yield
 
 
 class WithImage(TextEncoder):

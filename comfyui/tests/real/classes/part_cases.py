@@ -215,6 +215,8 @@ class Example(Combined):
         prompt = json.loads(EXAMPLE.read_text(encoding="utf-8"))
         for node in prompt.values():
             node["inputs"].update({k: v for k, v in self.SMALL.items() if not isinstance(node["inputs"].get(k, []), list)})
+            if node["class_type"] == "DistorchLoadDiffusionModel":
+                node["inputs"]["dtype"] = "f32"
             if not side.is_remote and node["class_type"] in self.STOCK:
                 node["class_type"] = self.STOCK[node["class_type"]]
                 node["inputs"].update(unet_name=FLUX.file, weight_dtype="default")

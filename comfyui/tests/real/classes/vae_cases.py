@@ -3,7 +3,7 @@
 
 """A narrow VAE for each class that comfy.sd.VAE builds. ComfyUI has no list of them, so its source is searched."""
 
-import contextlib
+import bisect
 import dataclasses
 import inspect
 import json
@@ -94,18 +94,26 @@ class TooLarge(VAE):
         during()
         if not is_remote:
             return vae.decode_tiled_(latent).movedim(1, -1)
-        with self._leaving_free(14 << 20):
-            return vae.decode(latent)
-
-    @contextlib.contextmanager
-    def _leaving_free(self, size: int):
-        import agents
-
         from comfyui.recording.deployment import RecordedTarget
 
-        spec = RecordedTarget._spec
-        with mock.patch.object(RecordedTarget, "_spec", lambda *a: {**spec(*a), "reserve": agents.MEMORY - size}):
-            yield
+        build, reserves = RecordedTarget._spec, []
+
+        def reserving(target, *args):
+            spec = build(target, *args)
+            reserves[:] = reserves or [self._find_reserve(target.cluster.client(), spec)]
+            return {**spec, "reserve": reserves[0] + (3 << 20)}  # a third of what the whole image needs
+
+        with mock.patch.object(RecordedTarget, "_spec", reserving):
+            return vae.decode(latent)
+
+    def _find_reserve(self, client, spec: dict) -> int:
+        """Returns the least reserve with which a spec fits nowhere."""
+        reserves = range(0, 1 << 31, 1 << 18)
+
+        def is_too_large(reserve):
+            return not client.send("POST", "/v1/plan", {**spec, "reserve": reserve})["feasible"]
+
+        return reserves[bisect.bisect_left(reserves, True, key=is_too_large)]
 
 
 def classes():
