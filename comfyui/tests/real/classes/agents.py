@@ -6,7 +6,6 @@
 import concurrent.futures
 import contextlib
 import importlib
-import itertools
 import os
 import pathlib
 import shutil
@@ -18,13 +17,12 @@ from processes import wait_for
 
 NAMES, SPARE = ("a", "b", "c"), "d"  # the spare agent replaces a killed one
 MEMORY = 2_000_000_000  # bytes of each agent
-BISECTIONS = 10
+BISECTIONS = 16  # Each stage needs almost 100 MB beside its blocks, which may have only 100 kB.
 
 
 def first_pipeline(deployment: dict) -> list[dict]:
     """Returns the stages that one forward passes. Further pipelines are replicas."""
-    stages = deployment["plan"]
-    return stages[:1] + list(itertools.takewhile(lambda stage: stage["first_block"] > 0, stages[1:]))
+    return [stage for stage in deployment["plan"] if stage["pipeline"] == 0]
 
 
 class Agents:
@@ -95,12 +93,11 @@ class Agents:
 
     def _acquire_stages(self, acquire, stages: int) -> dict:
         """Returns a deployment with this many stages if there is one. It bisects the logarithm of the free memory."""
-        memory = min(device["memory"] for node in self.client.get("/v1/nodes")["nodes"] for device in node["devices"])
-        low, high = 1 << 16, memory
+        low, high = 64 << 20, MEMORY
         for _ in range(BISECTIONS):
             free = int((low * high) ** 0.5)
             try:
-                deployment = acquire(memory - free)
+                deployment = acquire(MEMORY - free)
             except self.pack.errors.ClusterError as e:
                 if e.details.get("feasible") is not False:
                     raise
