@@ -32,6 +32,7 @@ TEXTS = ("a (red:1.2) circle on blue", "two green squares beside a small yellow 
 KIND = "kind_of_encoder"
 PACKAGES = ("comfy.text_encoders", "comfy.clip_model", "comfy.image_encoders")
 WIDTH, MLP_WIDTH = 64, 512  # so that weights, not activations, decide how many agents a model needs
+FEW_LAYERS, WIDE_MLP = ("CLIP_L", "CLIP_H", "T5_BASE", "T5_GEMMA"), 2048
 IMAGE_LIMITS = {"image_size": 64, "num_patches": 16}
 LIMITS = {
     **IMAGE_LIMITS,
@@ -117,6 +118,8 @@ class TextEncoder(small.Part):
     def __init__(self, clip_type: str, *kinds: str, variant: str = ""):
         self.type, self.kinds = clip_type, kinds
         self.name = f"text_encoder/{kinds[-1]}:{variant or clip_type}" + (f",{len(kinds)} files" if kinds[1:] else "")
+        if set(kinds) <= set(FEW_LAYERS):
+            self.limits = {**LIMITS, "intermediate_size": WIDE_MLP, "d_ff": WIDE_MLP}
         self.files = [f"{kind}.safetensors" for kind in kinds]
 
     @contextlib.contextmanager
@@ -167,7 +170,7 @@ class WithLoRA(TextEncoder):
 
     def run(self, clip, during):
         layer = "lora_te_text_model_encoder_layers_3_mlp_fc1"
-        lora = {f"{layer}.lora_up.weight": harness.noise(MLP_WIDTH, 4)}
+        lora = {f"{layer}.lora_up.weight": harness.noise(WIDE_MLP, 4)}
         lora[f"{layer}.lora_down.weight"] = harness.noise(4, WIDTH)
         clones = [
             comfy.sd.load_lora_for_models(None, clip, lora, 0, 0.7)[1],

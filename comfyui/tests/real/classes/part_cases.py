@@ -84,7 +84,7 @@ class Upscaler(small.Part):
 
 
 class Checkpoint(Combined):
-    name = "checkpoint/SD15"
+    name, stages = "checkpoint/SD15", 1  # its three deployments would evict each other if memory forced a cut
     members = (find_model("SD15", context_dim=WIDTH), vae_cases.SD)
     packages, limits = encoder_cases.PACKAGES, encoder_cases.LIMITS
 
@@ -137,17 +137,14 @@ FLUX = find_model("FluxSchnell", context_in_dim=WIDTH)
 
 
 class ControlNet(Combined):
-    """A ControlNet with a deployment of its own: beside a local MODEL, or placed by hand."""
+    """Beside a local MODEL, a ControlNet has a deployment of its own."""
 
+    name, stages = "controlnet/Flux:local MODEL", 2
     members = (FLUX, FluxControlNet(FLUX), vae_cases.FLUX)
 
-    def __init__(self, variant: str, allocation: str = ""):
-        self.name, self.allocation = f"controlnet/Flux:{variant}", allocation
-
     def load(self, side):
-        placed = {"allocation": self.allocation} if side.is_remote else {}
-        net = side.node("ControlNetLoader", "DistorchLoadControlNet", control_net_name="a.safetensors", **placed)[0]
-        return FLUX.load(side if self.allocation else harness.Side()), net, vae_cases.FLUX.load(harness.Side())
+        net = side.node("ControlNetLoader", "DistorchLoadControlNet", control_net_name="a.safetensors")[0]
+        return FLUX.load(harness.Side()), net, vae_cases.FLUX.load(harness.Side())
 
     def run(self, loaded, during):
         model, net, vae = loaded
@@ -196,7 +193,7 @@ class ModelPatch(Combined):
 class Example(Combined):
     """ComfyUI validates and executes the example workflow. The local side gets the same prompt with stock loaders."""
 
-    name = "workflow/distorch_all_on_cluster"
+    name, stages = "workflow/distorch_all_on_cluster", 1
     members = (FLUX, FluxControlNet(FLUX), vae_cases.FLUX, encoder_cases.TextEncoder("flux", "CLIP_L", "T5_XXL"))
     SMALL = {
         "model": FLUX.file, "clip_name1": "CLIP_L.safetensors", "clip_name2": "T5_XXL.safetensors",
@@ -249,7 +246,7 @@ def cases():
         Upscaler("SwinIR", lambda: architectures.SwinIR.SwinIR(**swin, upsampler="pixelshuffle")),
         Upscaler("Compact:uploaded", lambda: architectures.Compact.Compact(num_feat=24, num_conv=6), "a.pth"),
         Checkpoint(),
-        ControlNet("local MODEL"),
+        ControlNet(),
         ModelPatch(False),
         ModelPatch(True),
         Example(),

@@ -101,17 +101,24 @@ class TooLarge(VAE):
         def reserving(target, *args):
             spec = build(target, *args)
             reserves[:] = reserves or [self._find_reserve(target.cluster.client(), spec)]
-            return {**spec, "reserve": reserves[0] + (3 << 20)}  # a third of what the whole image needs
+            return {**spec, "reserve": reserves[0]}
 
         with mock.patch.object(RecordedTarget, "_spec", reserving):
             return vae.decode(latent)
 
     def _find_reserve(self, client, spec: dict) -> int:
         """Returns the least reserve with which a spec fits nowhere."""
+        from comfyui.errors import ClusterError
+
         reserves = range(0, 1 << 31, 1 << 18)
 
         def is_too_large(reserve):
-            return not client.send("POST", "/v1/plan", {**spec, "reserve": reserve})["feasible"]
+            try:
+                name = client.send("POST", "/v1/deployments", {"name": "probe", "spec": {**spec, "reserve": reserve}})["name"]
+            except ClusterError as e:
+                return e.details["feasible"] is False
+            client.call("DELETE", f"/v1/deployments/{name}")
+            return False
 
         return reserves[bisect.bisect_left(reserves, True, key=is_too_large)]
 
