@@ -372,7 +372,7 @@ func TestPlacementsThatAreNotHere(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if !strings.Contains(string(text), `f"distorch, deployment {self.model.target.part}, step {self.step + 1}: {e}`) {
+	if !strings.Contains(string(text), `f"distorch, deployment {self.target.part}, step {self.step + 1}: {e}`) {
 		t.Error("the node pack words the errors of forwards in another way")
 	}
 }
