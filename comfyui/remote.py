@@ -131,7 +131,8 @@ class Run:
     def summary(self) -> str:
         if not self.forwards:
             return "no model calls"
-        text = f"{self.forwards} model calls, {clusters.seconds(self.seconds / self.forwards)} each"
+        each = clusters.seconds(self.seconds / self.forwards)
+        text = f"1 model call, {each}" if self.forwards == 1 else f"{self.forwards} model calls, {each} each"
         if self.forecast:
             text += f" (forecast {clusters.seconds(self.forecast)})"
         return text + (f"; {self.numerics}" if self.numerics else "")

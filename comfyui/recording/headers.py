@@ -116,7 +116,7 @@ class Reader:
     def _tensor(self, file: File, entry: dict[str, Any]) -> torch.Tensor:
         dtype = wire.DTYPES.get(entry["dtype"])
         if dtype is None:
-            return recording.weight(file.id, entry["name"], entry["shape"], self._quantised_dtype)
+            return _declare_quantised(file, entry, self._quantised_dtype)
         if entry.get("data") or math.prod(entry["shape"]) == 0:
             return _decode(file, entry, base64.b64decode(entry.get("data") or ""))
         if dtype not in WEIGHT_DTYPES:
@@ -125,6 +125,19 @@ class Reader:
         weight = recording.weight(file.id, entry["name"], entry["shape"], dtype, functools.cache(download))
         self._downloads[id(weight)] = weight, download
         return weight
+
+
+def _declare_quantised(file: File, entry: dict[str, Any], dtype: torch.dtype) -> torch.Tensor:
+    """Returns a quantised weight. It is a view of a vector if the blocks of its format cross its rows.
+
+    ComfyUI-GGUF's converter stores the kernels and narrow matrices of SD 1 and SDXL that way. Agents read only rows of
+    whole blocks.
+    """
+    shape = entry["shape"]
+    block = 256 if entry["dtype"].endswith(("_K", "_XS")) else 32
+    if file.header.get("format") == "gguf" and shape and shape[-1] % block:
+        return recording.weight(file.id, entry["name"], [math.prod(shape)], dtype).view(shape)
+    return recording.weight(file.id, entry["name"], shape, dtype)
 
 
 def _download(cluster: Cluster, file: File, entry: dict[str, Any]) -> torch.Tensor:

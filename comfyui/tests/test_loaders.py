@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import base64
+import json
 import math
 import threading
 import unittest
@@ -120,6 +121,15 @@ class Loading(unittest.TestCase):
         for name, cluster in {"gemma3": gguf("gemma3"), "umt5": gguf("t5encoder", headers.UMT5_TENSOR)}.items():
             with self.assertRaisesRegex(ClusterError, f"architecture {name}.*use its safetensors file"):
                 read(cluster)
+
+    def test_gguf_blocks_that_cross_rows(self):
+        tensors = {"kernel": torch.randn(8, 32, 3, 3), "narrow": torch.randn(4, 320), "whole": torch.randn(4, 320)}
+        found = read(FakeCluster(tensors, {"kernel": "Q8_0", "narrow": "Q4_K", "whole": "Q8_0"}, format="gguf"), torch.float32)[0]
+        backend = LocalBackend({"id1": tensors})
+        made = recording.call(backend, lambda: {name: t + 0 for name, t in found.items()})
+        self.assertTrue(all(torch.equal(made[name], t) for name, t in tensors.items()))
+        declared = {name: shape for _, name, _, shape in json.loads(backend.graphs[0].text)["weights"]}
+        self.assertEqual(declared, {"kernel": [2304], "narrow": [1280], "whole": [4, 320]})
 
     def test_older_coordinator(self):
         cluster = FakeCluster({})

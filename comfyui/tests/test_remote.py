@@ -294,7 +294,7 @@ class Sampling(case.Connected):
         self.sample(self.load(), steps=1)
         run = self.server.forwards[0][0]["run"]
         self.assertTrue(until(lambda: f"/v1/runs/{run}" in self.server.cancelled))
-        self.assertIn("1 model calls", self.cluster.last["there"])
+        self.assertIn("1 model call, ", self.cluster.last["there"])
 
 
 class DisabledGuidance(case.Connected):
