@@ -109,6 +109,9 @@ func (r Request) noun() string {
 // String is, for example, "832x480, 81 frames, 20 steps, with guidance (CFG above 1)".
 func (r Request) String() string {
 	parts := []string{fmt.Sprintf("%dx%d", r.Width, r.Height)}
+	if r.Width == 0 && r.Height == 0 {
+		parts[0] = "the recorded size"
+	}
 	count := func(n int64, noun string) {
 		if n != 1 {
 			noun += "s"

@@ -97,7 +97,11 @@ func writePlan(p *cmdutil.Printer, r *report.Report, reasons bool, v *planner.Ve
 	if r.Precision != "" {
 		precision = ", precision " + r.Precision
 	}
-	p.Line("%s in %s%s at %s%s", r.Model, r.DType, stored, r.Workload, precision)
+	workload := r.Workload
+	if workload == planner.FormatWorkload(nil) { // a recorded model has no dimensions
+		workload = "the recorded size"
+	}
+	p.Line("%s in %s%s at %s%s", r.Model, r.DType, stored, workload, precision)
 	for line := range strings.Lines(text) {
 		p.Line("%s", strings.TrimSuffix(line, "\n"))
 	}
