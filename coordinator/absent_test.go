@@ -126,3 +126,21 @@ func TestStoppedNodeIsNoWarning(t *testing.T) {
 		}
 	}
 }
+
+func TestMissingFileNamesAbsentNodes(t *testing.T) {
+	t.Parallel()
+	st, _ := attended(t, "den")
+	st.Models = map[string]store.Entry[*pb.ModelRecord]{"id1": {Value: &pb.ModelRecord{Id: "id1", Name: "sdxl.safetensors"}}}
+	index := new(Coordinator).files.Index(st)
+	for name, want := range map[string]string{
+		"sdxl.safetensors": "no running node has it any more; missing: den",
+		"other":            "missing: den",
+	} {
+		if err := missingFile(st, index, "checkpoints", name, nil); !strings.Contains(fmt.Sprint(err), want) {
+			t.Errorf("%s: got %v, want %q", name, err, want)
+		}
+	}
+	if err := (&UnknownError{Kind: kindFile, Name: "x", Nearest: "y"}); !strings.Contains(err.Error(), "`distorch models`") {
+		t.Errorf("%v does not name the command that lists files", err)
+	}
+}

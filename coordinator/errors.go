@@ -55,8 +55,8 @@ const maxKnown = 5
 // list is the command that lists the names of a kind.
 func (e *UnknownError) list() string {
 	switch e.Kind {
-	case kindLoRA:
-		return "models" // has both
+	case kindLoRA, kindFile:
+		return "models" // has all kinds of files
 	case kindToken:
 		return "token list"
 	}

@@ -140,10 +140,14 @@ func describeFiles(st *store.State, all []naming.Model, kind string) (out []File
 func missingFile(st *store.State, index *modelfiles.Index, kind, name string, unused []*pb.UnusedFile) error {
 	e := unknownModel(index.InFolder(kind), func(naming.Model) bool { return true }, kindFile, name)
 	e.Advice = "put it into ComfyUI's folder models/" + kind + " on a node, or into a folder that a node lists in --models"
-	if others := naming.Find(modelfiles.List(st), name); len(others) > 0 && len(others[0].Paths) > 0 {
+	others := naming.Find(modelfiles.List(st), name)
+	if len(others) > 0 && len(others[0].Paths) > 0 {
 		e.Unused = others[0].Paths[0] + " is in a folder for " + strings.Join(index.Folders(others[0].ID), " and ") + "; move it to one for " + kind
 	} else {
 		e.Unused, e.Unsupported = describeUnused(unused, name)
 	}
-	return toStatus(e)
+	if len(others) > 0 && e.Unused == "" {
+		e.Unused = "no running node has it any more"
+	}
+	return toStatus(mentionAbsent(st, nil, e))
 }
