@@ -208,14 +208,14 @@ class Sampling(case.Connected):
 
     def test_inputs_without_use(self):
         self.server.model["unread"] = ["denoise_mask"]
-        model = self.load().model.diffusion_model
+        model = self.load().remote
         tensors, _ = model._inputs({"denoise_mask": torch.ones(1), "context": torch.ones(1, 2, 3)})
         self.assertEqual(set(tensors), {"context"})
         with self.assertRaisesRegex(Exception, "the input clip_fea"):
             model._inputs({"clip_fea": torch.ones(1)})
 
     def test_references_in_the_text(self):
-        model = self.load().model.diffusion_model
+        model = self.load().remote
         given = {"context": torch.ones(1, 9, 3), "guidance": torch.ones(1), "ref_latents": [torch.ones(1, 16, 4, 6)] * 2}
         _, dims = model._inputs({**given, "image_slots": [2, 9, 9]})
         self.assertEqual(dims, {"ref0_text_behind": 7, "ref1_text_behind": 0})
@@ -230,7 +230,7 @@ class Sampling(case.Connected):
             {"name": "vace_strength", "words": ["controls"], "units": [1]},
             {"name": "reference_latent"},
         ]
-        model = self.load().model.diffusion_model
+        model = self.load().remote
         conditions = {
             "vace_context": torch.arange(2.0).reshape(2, 1, 1, 1, 1, 1).expand(2, 2, 96, 3, 4, 4),
             "vace_strength": [1.0, 0.5],
@@ -257,7 +257,7 @@ class Sampling(case.Connected):
         self.server.model["inputs"] = [
             {"name": n} for n in ("context", "context_padding", "ref_latents.0", "guiding_frame_index")
         ]
-        model = self.load().model.diffusion_model
+        model = self.load().remote
         tensors, _ = model._inputs(
             {"context": text, "attention_mask": mask, "ref_latent": text, "guiding_frame_index": torch.zeros(1)}
         )
@@ -279,7 +279,7 @@ class Sampling(case.Connected):
             self.assertEqual(len([n for n in tensors if n.startswith("ref_latents.")]), want)
 
     def test_text_and_references_that_comfyui_has_worked_on(self):
-        model = self.load().model.diffusion_model
+        model = self.load().remote
         text, refs = torch.randn(1, 5, 8), [torch.randn(2, 16, 3, 4), torch.randn(1, 16, 2, 5)]
         states, cells = model.preprocess_conds(text, refs)
         tensors, _ = model._inputs(
