@@ -222,7 +222,7 @@ func TestBadFigures(t *testing.T) {
 		"no nodes":         {func(p *Problem) { p.Nodes = nil }, func(err error) bool { return errors.Is(err, ErrNoNodes) }, `start an agent`},
 		"too many nodes":   {func(p *Problem) { p.Nodes = make([]Node, 2000) }, is[*NodeError], `at most 1024`},
 		"no runs":          {func(p *Problem) { p.Model.Runs = nil }, is[*ModelError], `0 runs of blocks`},
-		"many runs":        {func(p *Problem) { p.Model.Runs = slices.Repeat(p.Model.Runs, 33) }, is[*ModelError], `66 runs`},
+		"many runs":        {func(p *Problem) { p.Model.Runs = slices.Repeat(p.Model.Runs, 513) }, is[*ModelError], `1026 runs`},
 		"empty run":        {func(p *Problem) { p.Model.Runs[0].Count = 0 }, is[*ModelError], `run 0 (double): 0 blocks`},
 		"long runs":        {func(p *Problem) { p.Model.Runs[0].Count, p.Model.Runs[1].Count = 900, 900 }, is[*ModelError], `product`},
 		"nan flops":        {func(p *Problem) { p.Model.Runs[1].Block.Linear = math.NaN() }, is[*ModelError], `NaN linear FLOPs`},
