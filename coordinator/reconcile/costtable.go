@@ -142,10 +142,7 @@ func newCostTable(name string, p *graph.Program, stored map[string]tensor.DType,
 	}
 	t.smaller = t.isStoredSmaller(len(as.kernels) > 0)
 	t.host = bytesOf(max(reading, 2*n*edge+head))
-	constants := tensor.Bytes(0)
-	for i := range p.Constants {
-		constants += p.Constants[i].Bytes
-	}
+	constants := constantBytes(p)
 	t.idle, t.idleOwn = bytesOf(footprint.IdleRAM(constants+2*n*edge+head, reading)), bytesOf(constants)
 	if as.storage != "" {
 		base.StoredDType = placement.DType(as.storage)
@@ -177,6 +174,13 @@ func withScratch(m placement.Model, scratch []placement.Bytes) placement.Model {
 
 func bytesOf(n tensor.Bytes) placement.Bytes { return placement.Bytes(n) }
 
+func constantBytes(p *graph.Program) (n tensor.Bytes) {
+	for i := range p.Constants {
+		n += p.Constants[i].Bytes
+	}
+	return n
+}
+
 // stageOverhead is what every stage takes beside weights and arena, by the largest
 // region on either side, that region, and what the head adds.
 func stageOverhead(p *graph.Program, inFlight int) (every, edge, head tensor.Bytes, err error) {
@@ -199,10 +203,7 @@ func stageOverhead(p *graph.Program, inFlight int) (every, edge, head tensor.Byt
 	}
 	edge = max(edge, last.Bytes)
 	n := tensor.Bytes(inFlight)
-	every = 2*n*edge + 2*footprint.State(p) + footprint.Sum(p.Travel)
-	for i := range p.Constants {
-		every += p.Constants[i].Bytes
-	}
+	every = 2*n*edge + 2*footprint.State(p) + footprint.Sum(p.Travel) + constantBytes(p)
 	return every, edge, n * graph.ConditioningLayout(p).Bytes, nil
 }
 

@@ -7,6 +7,7 @@ import (
 	"bytes"
 	"context"
 	"fmt"
+	"maps"
 	"net/http"
 	"runtime"
 	"strings"
@@ -70,9 +71,7 @@ func (r *rig) recordedBody(replace map[string]string, tensors ...safetensors.Dat
 	r.Helper()
 	in := testChain.Inputs(0)
 	metadata := map[string]string{"run": "r", "graph": r.putBytes("graph", testChain.JSON(r)), "kept": fmt.Sprintf(`{"1":%q}`, r.putBytes("data", in[1]))}
-	for key, value := range replace {
-		metadata[key] = value
-	}
+	maps.Copy(metadata, replace)
 	if tensors == nil {
 		tensors = []safetensors.Data{recordedtest.Bytes("0", in[0]), recordedtest.Bytes("2", in[2])}
 	}
