@@ -33,6 +33,7 @@ KIND = "kind_of_encoder"
 PACKAGES = ("comfy.text_encoders", "comfy.clip_model", "comfy.image_encoders")
 WIDTH, MLP_WIDTH = 64, 512  # so that weights, not activations, decide how many agents a model needs
 FEW_LAYERS, WIDE_MLP = ("CLIP_L", "CLIP_H", "T5_BASE", "T5_GEMMA"), 2048
+LARGE_INPUTS, WIDEST_MLP = (("wan", "T5_XXL"), ("stable_diffusion", "T5_XL")), 8192  # a position table for each layer
 IMAGE_LIMITS = {"image_size": 64, "num_patches": 16}
 LIMITS = {
     **IMAGE_LIMITS,
@@ -120,6 +121,8 @@ class TextEncoder(small.Part):
         self.name = f"text_encoder/{kinds[-1]}:{variant or clip_type}" + (f",{len(kinds)} files" if kinds[1:] else "")
         if set(kinds) <= set(FEW_LAYERS):
             self.limits = {**LIMITS, "intermediate_size": WIDE_MLP, "d_ff": WIDE_MLP}
+        if (clip_type, *kinds) in LARGE_INPUTS:
+            self.limits = {**LIMITS, "d_ff": WIDEST_MLP}
         self.files = [f"{kind}.safetensors" for kind in kinds]
 
     @contextlib.contextmanager
