@@ -174,7 +174,10 @@ type agent struct {
 	node   string
 	ctx    context.Context
 	events chan *pb.StageEvent
-	runs   map[string]bool // that are open
+	runs   map[string]bool  // that are open
+	beats  <-chan time.Time // independent of the events, as an agent's are
+
+	isAttached bool
 }
 
 func (w *stages) drive(ctx context.Context, st *pb.Stage) (stream, error) {
@@ -189,16 +192,18 @@ func (w *stages) drive(ctx context.Context, st *pb.Stage) (stream, error) {
 	}
 	ctx, end := context.WithCancelCause(ctx)
 	w.open[st.NodeName] = end
-	return &agent{w, st.NodeName, ctx, make(chan *pb.StageEvent, 1024), map[string]bool{}}, nil
+	return &agent{w, st.NodeName, ctx, make(chan *pb.StageEvent, 1024), map[string]bool{}, time.Tick(20 * time.Millisecond), false}, nil
 }
 
 func (a *agent) Recv() (*pb.StageEvent, error) {
-	beat := time.NewTicker(20 * time.Millisecond)
-	defer beat.Stop()
+	if len(a.events) > 0 && !a.isAttached { // The answer to Attach comes before any heartbeat.
+		a.isAttached = true
+		return <-a.events, nil
+	}
 	select {
 	case e := <-a.events:
 		return e, nil
-	case <-beat.C:
+	case <-a.beats:
 		a.mu.Lock()
 		frozen := a.frozen[a.node]
 		a.mu.Unlock()
