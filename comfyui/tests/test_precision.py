@@ -65,7 +65,8 @@ class Precision(case.Connected):
         for node in (nodes.LoadDiffusionModel, nodes.Plan):
             self.assertEqual(node.INPUT_TYPES()["optional"]["precision"][1]["default"], "comfyui")
         for name in test_workflows.names("api", ".json"):
-            found = [n["inputs"] for n in test_workflows.read("api", name + ".json").values() if "allocation" in n["inputs"]]
+            prompt = test_workflows.read("api", name + ".json").values()
+            found = [n["inputs"] for n in prompt if n["class_type"] in ("DistorchLoadDiffusionModel", "DistorchPlan")]
             self.assertEqual({inputs["precision"] for inputs in found}, {"comfyui"}, name)
         self.assertEqual(self.asked(self.loaded()), {})
         self.assertEqual(self.asked(self.loaded(precision="comfyui")), {"precision": "comfyui"})
