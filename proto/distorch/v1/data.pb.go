@@ -3219,6 +3219,7 @@ func (*MeetEvent_Fault) isMeetEvent_Event() {}
 type StageStatsRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	DeploymentId  string                 `protobuf:"bytes,1,opt,name=deployment_id,json=deploymentId,proto3" json:"deployment_id,omitempty"`
+	Usage         bool                   `protobuf:"varint,610,opt,name=usage,proto3" json:"usage,omitempty"` // also report the node's usage
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3260,9 +3261,17 @@ func (x *StageStatsRequest) GetDeploymentId() string {
 	return ""
 }
 
+func (x *StageStatsRequest) GetUsage() bool {
+	if x != nil {
+		return x.Usage
+	}
+	return false
+}
+
 type StageStatsResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Stages        []*StageStats          `protobuf:"bytes,1,rep,name=stages,proto3" json:"stages,omitempty"`
+	Usage         *NodeUsage             `protobuf:"bytes,610,opt,name=usage,proto3" json:"usage,omitempty"` // absent from an agent that does not know the request's field
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3304,6 +3313,228 @@ func (x *StageStatsResponse) GetStages() []*StageStats {
 	return nil
 }
 
+func (x *StageStatsResponse) GetUsage() *NodeUsage {
+	if x != nil {
+		return x.Usage
+	}
+	return nil
+}
+
+// NodeUsage is a sample of a node's memory accounts and compute time. It is never stored in etcd.
+type NodeUsage struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	UptimeSeconds float64                `protobuf:"fixed64,1,opt,name=uptime_seconds,json=uptimeSeconds,proto3" json:"uptime_seconds,omitempty"` // monotonic clock of the sample
+	Devices       []*DeviceUsage         `protobuf:"bytes,2,rep,name=devices,proto3" json:"devices,omitempty"`
+	RamUsedBytes  uint64                 `protobuf:"varint,3,opt,name=ram_used_bytes,json=ramUsedBytes,proto3" json:"ram_used_bytes,omitempty"` // of the node's RAM account, including donated_bytes
+	DonatedBytes  uint64                 `protobuf:"varint,4,opt,name=donated_bytes,json=donatedBytes,proto3" json:"donated_bytes,omitempty"`   // RAM that holds blocks of other nodes
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *NodeUsage) Reset() {
+	*x = NodeUsage{}
+	mi := &file_distorch_v1_data_proto_msgTypes[40]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *NodeUsage) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*NodeUsage) ProtoMessage() {}
+
+func (x *NodeUsage) ProtoReflect() protoreflect.Message {
+	mi := &file_distorch_v1_data_proto_msgTypes[40]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use NodeUsage.ProtoReflect.Descriptor instead.
+func (*NodeUsage) Descriptor() ([]byte, []int) {
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{40}
+}
+
+func (x *NodeUsage) GetUptimeSeconds() float64 {
+	if x != nil {
+		return x.UptimeSeconds
+	}
+	return 0
+}
+
+func (x *NodeUsage) GetDevices() []*DeviceUsage {
+	if x != nil {
+		return x.Devices
+	}
+	return nil
+}
+
+func (x *NodeUsage) GetRamUsedBytes() uint64 {
+	if x != nil {
+		return x.RamUsedBytes
+	}
+	return 0
+}
+
+func (x *NodeUsage) GetDonatedBytes() uint64 {
+	if x != nil {
+		return x.DonatedBytes
+	}
+	return 0
+}
+
+// DeviceUsage is one device's part of a NodeUsage.
+type DeviceUsage struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	UsedBytes     uint64                 `protobuf:"varint,2,opt,name=used_bytes,json=usedBytes,proto3" json:"used_bytes,omitempty"`        // of the device's account
+	LentBytes     uint64                 `protobuf:"varint,3,opt,name=lent_bytes,json=lentBytes,proto3" json:"lent_bytes,omitempty"`        // the whole loan
+	OthersBytes   uint64                 `protobuf:"varint,4,opt,name=others_bytes,json=othersBytes,proto3" json:"others_bytes,omitempty"`  // held by other programs at the last reading, without the borrower's part
+	BusySeconds   float64                `protobuf:"fixed64,5,opt,name=busy_seconds,json=busySeconds,proto3" json:"busy_seconds,omitempty"` // spent in forwards since the agent started, without waiting for other nodes
+	Contended     bool                   `protobuf:"varint,6,opt,name=contended,proto3" json:"contended,omitempty"`                         // forwards are slow because other programs fill the GPU
+	Deployments   []*DeploymentUsage     `protobuf:"bytes,7,rep,name=deployments,proto3" json:"deployments,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DeviceUsage) Reset() {
+	*x = DeviceUsage{}
+	mi := &file_distorch_v1_data_proto_msgTypes[41]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DeviceUsage) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DeviceUsage) ProtoMessage() {}
+
+func (x *DeviceUsage) ProtoReflect() protoreflect.Message {
+	mi := &file_distorch_v1_data_proto_msgTypes[41]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DeviceUsage.ProtoReflect.Descriptor instead.
+func (*DeviceUsage) Descriptor() ([]byte, []int) {
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{41}
+}
+
+func (x *DeviceUsage) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *DeviceUsage) GetUsedBytes() uint64 {
+	if x != nil {
+		return x.UsedBytes
+	}
+	return 0
+}
+
+func (x *DeviceUsage) GetLentBytes() uint64 {
+	if x != nil {
+		return x.LentBytes
+	}
+	return 0
+}
+
+func (x *DeviceUsage) GetOthersBytes() uint64 {
+	if x != nil {
+		return x.OthersBytes
+	}
+	return 0
+}
+
+func (x *DeviceUsage) GetBusySeconds() float64 {
+	if x != nil {
+		return x.BusySeconds
+	}
+	return 0
+}
+
+func (x *DeviceUsage) GetContended() bool {
+	if x != nil {
+		return x.Contended
+	}
+	return false
+}
+
+func (x *DeviceUsage) GetDeployments() []*DeploymentUsage {
+	if x != nil {
+		return x.Deployments
+	}
+	return nil
+}
+
+// DeploymentUsage is the memory that a deployment's loaded stages hold of a device now.
+type DeploymentUsage struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	DeploymentId  string                 `protobuf:"bytes,1,opt,name=deployment_id,json=deploymentId,proto3" json:"deployment_id,omitempty"`
+	Bytes         uint64                 `protobuf:"varint,2,opt,name=bytes,proto3" json:"bytes,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DeploymentUsage) Reset() {
+	*x = DeploymentUsage{}
+	mi := &file_distorch_v1_data_proto_msgTypes[42]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DeploymentUsage) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DeploymentUsage) ProtoMessage() {}
+
+func (x *DeploymentUsage) ProtoReflect() protoreflect.Message {
+	mi := &file_distorch_v1_data_proto_msgTypes[42]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DeploymentUsage.ProtoReflect.Descriptor instead.
+func (*DeploymentUsage) Descriptor() ([]byte, []int) {
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{42}
+}
+
+func (x *DeploymentUsage) GetDeploymentId() string {
+	if x != nil {
+		return x.DeploymentId
+	}
+	return ""
+}
+
+func (x *DeploymentUsage) GetBytes() uint64 {
+	if x != nil {
+		return x.Bytes
+	}
+	return 0
+}
+
 // ShareRequest asks for files by what they hold.
 type ShareRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -3317,7 +3548,7 @@ type ShareRequest struct {
 
 func (x *ShareRequest) Reset() {
 	*x = ShareRequest{}
-	mi := &file_distorch_v1_data_proto_msgTypes[40]
+	mi := &file_distorch_v1_data_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3329,7 +3560,7 @@ func (x *ShareRequest) String() string {
 func (*ShareRequest) ProtoMessage() {}
 
 func (x *ShareRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[40]
+	mi := &file_distorch_v1_data_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3342,7 +3573,7 @@ func (x *ShareRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShareRequest.ProtoReflect.Descriptor instead.
 func (*ShareRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{40}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *ShareRequest) GetModel() string {
@@ -3383,7 +3614,7 @@ type ShareResponse struct {
 
 func (x *ShareResponse) Reset() {
 	*x = ShareResponse{}
-	mi := &file_distorch_v1_data_proto_msgTypes[41]
+	mi := &file_distorch_v1_data_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3395,7 +3626,7 @@ func (x *ShareResponse) String() string {
 func (*ShareResponse) ProtoMessage() {}
 
 func (x *ShareResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[41]
+	mi := &file_distorch_v1_data_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3408,7 +3639,7 @@ func (x *ShareResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShareResponse.ProtoReflect.Descriptor instead.
 func (*ShareResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{41}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *ShareResponse) GetHello() *Hello {
@@ -3464,7 +3695,7 @@ type SharedFile struct {
 
 func (x *SharedFile) Reset() {
 	*x = SharedFile{}
-	mi := &file_distorch_v1_data_proto_msgTypes[42]
+	mi := &file_distorch_v1_data_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3476,7 +3707,7 @@ func (x *SharedFile) String() string {
 func (*SharedFile) ProtoMessage() {}
 
 func (x *SharedFile) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[42]
+	mi := &file_distorch_v1_data_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3489,7 +3720,7 @@ func (x *SharedFile) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SharedFile.ProtoReflect.Descriptor instead.
 func (*SharedFile) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{42}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *SharedFile) GetName() string {
@@ -3516,7 +3747,7 @@ type LookRequest struct {
 
 func (x *LookRequest) Reset() {
 	*x = LookRequest{}
-	mi := &file_distorch_v1_data_proto_msgTypes[43]
+	mi := &file_distorch_v1_data_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3528,7 +3759,7 @@ func (x *LookRequest) String() string {
 func (*LookRequest) ProtoMessage() {}
 
 func (x *LookRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[43]
+	mi := &file_distorch_v1_data_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3541,7 +3772,7 @@ func (x *LookRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LookRequest.ProtoReflect.Descriptor instead.
 func (*LookRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{43}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *LookRequest) GetNames() []string {
@@ -3562,7 +3793,7 @@ type LookResponse struct {
 
 func (x *LookResponse) Reset() {
 	*x = LookResponse{}
-	mi := &file_distorch_v1_data_proto_msgTypes[44]
+	mi := &file_distorch_v1_data_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3574,7 +3805,7 @@ func (x *LookResponse) String() string {
 func (*LookResponse) ProtoMessage() {}
 
 func (x *LookResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[44]
+	mi := &file_distorch_v1_data_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3587,7 +3818,7 @@ func (x *LookResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LookResponse.ProtoReflect.Descriptor instead.
 func (*LookResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{44}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *LookResponse) GetUnused() []*UnusedFile {
@@ -3606,7 +3837,7 @@ type ProbeRequest struct {
 
 func (x *ProbeRequest) Reset() {
 	*x = ProbeRequest{}
-	mi := &file_distorch_v1_data_proto_msgTypes[45]
+	mi := &file_distorch_v1_data_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3618,7 +3849,7 @@ func (x *ProbeRequest) String() string {
 func (*ProbeRequest) ProtoMessage() {}
 
 func (x *ProbeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[45]
+	mi := &file_distorch_v1_data_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3631,7 +3862,7 @@ func (x *ProbeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ProbeRequest.ProtoReflect.Descriptor instead.
 func (*ProbeRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{45}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *ProbeRequest) GetPayload() []byte {
@@ -3650,7 +3881,7 @@ type ProbeResponse struct {
 
 func (x *ProbeResponse) Reset() {
 	*x = ProbeResponse{}
-	mi := &file_distorch_v1_data_proto_msgTypes[46]
+	mi := &file_distorch_v1_data_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3662,7 +3893,7 @@ func (x *ProbeResponse) String() string {
 func (*ProbeResponse) ProtoMessage() {}
 
 func (x *ProbeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[46]
+	mi := &file_distorch_v1_data_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3675,7 +3906,7 @@ func (x *ProbeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ProbeResponse.ProtoReflect.Descriptor instead.
 func (*ProbeResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{46}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *ProbeResponse) GetBytes() uint64 {
@@ -3693,7 +3924,7 @@ type DonorCommand_Release struct {
 
 func (x *DonorCommand_Release) Reset() {
 	*x = DonorCommand_Release{}
-	mi := &file_distorch_v1_data_proto_msgTypes[51]
+	mi := &file_distorch_v1_data_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3705,7 +3936,7 @@ func (x *DonorCommand_Release) String() string {
 func (*DonorCommand_Release) ProtoMessage() {}
 
 func (x *DonorCommand_Release) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[51]
+	mi := &file_distorch_v1_data_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3729,7 +3960,7 @@ type DonorEvent_Released struct {
 
 func (x *DonorEvent_Released) Reset() {
 	*x = DonorEvent_Released{}
-	mi := &file_distorch_v1_data_proto_msgTypes[52]
+	mi := &file_distorch_v1_data_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3741,7 +3972,7 @@ func (x *DonorEvent_Released) String() string {
 func (*DonorEvent_Released) ProtoMessage() {}
 
 func (x *DonorEvent_Released) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[52]
+	mi := &file_distorch_v1_data_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4020,11 +4251,31 @@ const file_distorch_v1_data_proto_rawDesc = "" +
 	"\x06opened\x18\x05 \x01(\v2\x19.distorch.v1.MemberOpenedH\x00R\x06opened\x12-\n" +
 	"\x04done\x18\x06 \x01(\v2\x17.distorch.v1.MemberDoneH\x00R\x04done\x120\n" +
 	"\x05fault\x18\a \x01(\v2\x18.distorch.v1.MemberFaultH\x00R\x05faultB\a\n" +
-	"\x05event\"8\n" +
+	"\x05event\"O\n" +
 	"\x11StageStatsRequest\x12#\n" +
-	"\rdeployment_id\x18\x01 \x01(\tR\fdeploymentId\"E\n" +
+	"\rdeployment_id\x18\x01 \x01(\tR\fdeploymentId\x12\x15\n" +
+	"\x05usage\x18\xe2\x04 \x01(\bR\x05usage\"t\n" +
 	"\x12StageStatsResponse\x12/\n" +
-	"\x06stages\x18\x01 \x03(\v2\x17.distorch.v1.StageStatsR\x06stages\"N\n" +
+	"\x06stages\x18\x01 \x03(\v2\x17.distorch.v1.StageStatsR\x06stages\x12-\n" +
+	"\x05usage\x18\xe2\x04 \x01(\v2\x16.distorch.v1.NodeUsageR\x05usage\"\xb1\x01\n" +
+	"\tNodeUsage\x12%\n" +
+	"\x0euptime_seconds\x18\x01 \x01(\x01R\ruptimeSeconds\x122\n" +
+	"\adevices\x18\x02 \x03(\v2\x18.distorch.v1.DeviceUsageR\adevices\x12$\n" +
+	"\x0eram_used_bytes\x18\x03 \x01(\x04R\framUsedBytes\x12#\n" +
+	"\rdonated_bytes\x18\x04 \x01(\x04R\fdonatedBytes\"\x83\x02\n" +
+	"\vDeviceUsage\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1d\n" +
+	"\n" +
+	"used_bytes\x18\x02 \x01(\x04R\tusedBytes\x12\x1d\n" +
+	"\n" +
+	"lent_bytes\x18\x03 \x01(\x04R\tlentBytes\x12!\n" +
+	"\fothers_bytes\x18\x04 \x01(\x04R\vothersBytes\x12!\n" +
+	"\fbusy_seconds\x18\x05 \x01(\x01R\vbusySeconds\x12\x1c\n" +
+	"\tcontended\x18\x06 \x01(\bR\tcontended\x12>\n" +
+	"\vdeployments\x18\a \x03(\v2\x1c.distorch.v1.DeploymentUsageR\vdeployments\"L\n" +
+	"\x0fDeploymentUsage\x12#\n" +
+	"\rdeployment_id\x18\x01 \x01(\tR\fdeploymentId\x12\x14\n" +
+	"\x05bytes\x18\x02 \x01(\x04R\x05bytes\"N\n" +
 	"\fShareRequest\x12\x14\n" +
 	"\x05model\x18\x01 \x01(\tR\x05model\x12\x12\n" +
 	"\x04sums\x18\x02 \x01(\tR\x04sums\x12\x14\n" +
@@ -4086,7 +4337,7 @@ func file_distorch_v1_data_proto_rawDescGZIP() []byte {
 }
 
 var file_distorch_v1_data_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_distorch_v1_data_proto_msgTypes = make([]protoimpl.MessageInfo, 53)
+var file_distorch_v1_data_proto_msgTypes = make([]protoimpl.MessageInfo, 56)
 var file_distorch_v1_data_proto_goTypes = []any{
 	(StageFault_Kind)(0),            // 0: distorch.v1.StageFault.Kind
 	(*Tensor)(nil),                  // 1: distorch.v1.Tensor
@@ -4129,157 +4380,163 @@ var file_distorch_v1_data_proto_goTypes = []any{
 	(*MeetEvent)(nil),               // 38: distorch.v1.MeetEvent
 	(*StageStatsRequest)(nil),       // 39: distorch.v1.StageStatsRequest
 	(*StageStatsResponse)(nil),      // 40: distorch.v1.StageStatsResponse
-	(*ShareRequest)(nil),            // 41: distorch.v1.ShareRequest
-	(*ShareResponse)(nil),           // 42: distorch.v1.ShareResponse
-	(*SharedFile)(nil),              // 43: distorch.v1.SharedFile
-	(*LookRequest)(nil),             // 44: distorch.v1.LookRequest
-	(*LookResponse)(nil),            // 45: distorch.v1.LookResponse
-	(*ProbeRequest)(nil),            // 46: distorch.v1.ProbeRequest
-	(*ProbeResponse)(nil),           // 47: distorch.v1.ProbeResponse
-	nil,                             // 48: distorch.v1.BeginRunRequest.DimsEntry
-	nil,                             // 49: distorch.v1.BeginRunRequest.LoraStrengthsEntry
-	nil,                             // 50: distorch.v1.ForwardRequest.LoraStrengthsEntry
-	nil,                             // 51: distorch.v1.BeginStageRun.DimsEntry
-	(*DonorCommand_Release)(nil),    // 52: distorch.v1.DonorCommand.Release
-	(*DonorEvent_Released)(nil),     // 53: distorch.v1.DonorEvent.Released
-	(*Plan)(nil),                    // 54: distorch.v1.Plan
-	(*durationpb.Duration)(nil),     // 55: google.protobuf.Duration
-	(*StageStats)(nil),              // 56: distorch.v1.StageStats
-	(*ContentBlock)(nil),            // 57: distorch.v1.ContentBlock
-	(*UnusedFile)(nil),              // 58: distorch.v1.UnusedFile
-	(*MeasureLinkRequest)(nil),      // 59: distorch.v1.MeasureLinkRequest
-	(*LendRequest)(nil),             // 60: distorch.v1.LendRequest
-	(*DiagnoseRequest)(nil),         // 61: distorch.v1.DiagnoseRequest
-	(*HashRequest)(nil),             // 62: distorch.v1.HashRequest
-	(*FetchRequest)(nil),            // 63: distorch.v1.FetchRequest
-	(*EventsRequest)(nil),           // 64: distorch.v1.EventsRequest
-	(*PeerLink)(nil),                // 65: distorch.v1.PeerLink
-	(*LendResponse)(nil),            // 66: distorch.v1.LendResponse
-	(*DiagnoseResponse)(nil),        // 67: distorch.v1.DiagnoseResponse
-	(*HashProgress)(nil),            // 68: distorch.v1.HashProgress
-	(*FetchProgress)(nil),           // 69: distorch.v1.FetchProgress
-	(*EventsResponse)(nil),          // 70: distorch.v1.EventsResponse
+	(*NodeUsage)(nil),               // 41: distorch.v1.NodeUsage
+	(*DeviceUsage)(nil),             // 42: distorch.v1.DeviceUsage
+	(*DeploymentUsage)(nil),         // 43: distorch.v1.DeploymentUsage
+	(*ShareRequest)(nil),            // 44: distorch.v1.ShareRequest
+	(*ShareResponse)(nil),           // 45: distorch.v1.ShareResponse
+	(*SharedFile)(nil),              // 46: distorch.v1.SharedFile
+	(*LookRequest)(nil),             // 47: distorch.v1.LookRequest
+	(*LookResponse)(nil),            // 48: distorch.v1.LookResponse
+	(*ProbeRequest)(nil),            // 49: distorch.v1.ProbeRequest
+	(*ProbeResponse)(nil),           // 50: distorch.v1.ProbeResponse
+	nil,                             // 51: distorch.v1.BeginRunRequest.DimsEntry
+	nil,                             // 52: distorch.v1.BeginRunRequest.LoraStrengthsEntry
+	nil,                             // 53: distorch.v1.ForwardRequest.LoraStrengthsEntry
+	nil,                             // 54: distorch.v1.BeginStageRun.DimsEntry
+	(*DonorCommand_Release)(nil),    // 55: distorch.v1.DonorCommand.Release
+	(*DonorEvent_Released)(nil),     // 56: distorch.v1.DonorEvent.Released
+	(*Plan)(nil),                    // 57: distorch.v1.Plan
+	(*durationpb.Duration)(nil),     // 58: google.protobuf.Duration
+	(*StageStats)(nil),              // 59: distorch.v1.StageStats
+	(*ContentBlock)(nil),            // 60: distorch.v1.ContentBlock
+	(*UnusedFile)(nil),              // 61: distorch.v1.UnusedFile
+	(*MeasureLinkRequest)(nil),      // 62: distorch.v1.MeasureLinkRequest
+	(*LendRequest)(nil),             // 63: distorch.v1.LendRequest
+	(*DiagnoseRequest)(nil),         // 64: distorch.v1.DiagnoseRequest
+	(*HashRequest)(nil),             // 65: distorch.v1.HashRequest
+	(*FetchRequest)(nil),            // 66: distorch.v1.FetchRequest
+	(*EventsRequest)(nil),           // 67: distorch.v1.EventsRequest
+	(*PeerLink)(nil),                // 68: distorch.v1.PeerLink
+	(*LendResponse)(nil),            // 69: distorch.v1.LendResponse
+	(*DiagnoseResponse)(nil),        // 70: distorch.v1.DiagnoseResponse
+	(*HashProgress)(nil),            // 71: distorch.v1.HashProgress
+	(*FetchProgress)(nil),           // 72: distorch.v1.FetchProgress
+	(*EventsResponse)(nil),          // 73: distorch.v1.EventsResponse
 }
 var file_distorch_v1_data_proto_depIdxs = []int32{
-	48, // 0: distorch.v1.BeginRunRequest.dims:type_name -> distorch.v1.BeginRunRequest.DimsEntry
-	49, // 1: distorch.v1.BeginRunRequest.lora_strengths:type_name -> distorch.v1.BeginRunRequest.LoraStrengthsEntry
+	51, // 0: distorch.v1.BeginRunRequest.dims:type_name -> distorch.v1.BeginRunRequest.DimsEntry
+	52, // 1: distorch.v1.BeginRunRequest.lora_strengths:type_name -> distorch.v1.BeginRunRequest.LoraStrengthsEntry
 	2,  // 2: distorch.v1.BeginRunRequest.recording:type_name -> distorch.v1.Recording
-	54, // 3: distorch.v1.BeginRunResponse.plan:type_name -> distorch.v1.Plan
+	57, // 3: distorch.v1.BeginRunResponse.plan:type_name -> distorch.v1.Plan
 	1,  // 4: distorch.v1.PutConditioningRequest.tensors:type_name -> distorch.v1.Tensor
 	1,  // 5: distorch.v1.ForwardRequest.tensors:type_name -> distorch.v1.Tensor
-	55, // 6: distorch.v1.ForwardRequest.deadline:type_name -> google.protobuf.Duration
-	50, // 7: distorch.v1.ForwardRequest.lora_strengths:type_name -> distorch.v1.ForwardRequest.LoraStrengthsEntry
-	55, // 8: distorch.v1.StageTiming.compute:type_name -> google.protobuf.Duration
-	55, // 9: distorch.v1.StageTiming.waiting:type_name -> google.protobuf.Duration
+	58, // 6: distorch.v1.ForwardRequest.deadline:type_name -> google.protobuf.Duration
+	53, // 7: distorch.v1.ForwardRequest.lora_strengths:type_name -> distorch.v1.ForwardRequest.LoraStrengthsEntry
+	58, // 8: distorch.v1.StageTiming.compute:type_name -> google.protobuf.Duration
+	58, // 9: distorch.v1.StageTiming.waiting:type_name -> google.protobuf.Duration
 	1,  // 10: distorch.v1.ForwardResponse.out:type_name -> distorch.v1.Tensor
 	8,  // 11: distorch.v1.ForwardResponse.stages:type_name -> distorch.v1.StageTiming
-	55, // 12: distorch.v1.ForwardResponse.total:type_name -> google.protobuf.Duration
-	55, // 13: distorch.v1.ForwardResponse.queued:type_name -> google.protobuf.Duration
-	54, // 14: distorch.v1.ForwardResponse.plan:type_name -> distorch.v1.Plan
-	56, // 15: distorch.v1.EndRunResponse.stages:type_name -> distorch.v1.StageStats
+	58, // 12: distorch.v1.ForwardResponse.total:type_name -> google.protobuf.Duration
+	58, // 13: distorch.v1.ForwardResponse.queued:type_name -> google.protobuf.Duration
+	57, // 14: distorch.v1.ForwardResponse.plan:type_name -> distorch.v1.Plan
+	59, // 15: distorch.v1.EndRunResponse.stages:type_name -> distorch.v1.StageStats
 	13, // 16: distorch.v1.AttachRequest.hello:type_name -> distorch.v1.Hello
 	12, // 17: distorch.v1.AttachRequest.outputs:type_name -> distorch.v1.RemoteKey
 	13, // 18: distorch.v1.AttachResponse.hello:type_name -> distorch.v1.Hello
 	12, // 19: distorch.v1.AttachResponse.slots:type_name -> distorch.v1.RemoteKey
-	51, // 20: distorch.v1.BeginStageRun.dims:type_name -> distorch.v1.BeginStageRun.DimsEntry
+	54, // 20: distorch.v1.BeginStageRun.dims:type_name -> distorch.v1.BeginStageRun.DimsEntry
 	2,  // 21: distorch.v1.BeginStageRun.recording:type_name -> distorch.v1.Recording
 	14, // 22: distorch.v1.StageCommand.attach:type_name -> distorch.v1.AttachRequest
 	17, // 23: distorch.v1.StageCommand.begin_run:type_name -> distorch.v1.BeginStageRun
 	5,  // 24: distorch.v1.StageCommand.conditioning:type_name -> distorch.v1.PutConditioningRequest
 	16, // 25: distorch.v1.StageCommand.cancel:type_name -> distorch.v1.ForwardID
 	16, // 26: distorch.v1.StageDone.forward:type_name -> distorch.v1.ForwardID
-	55, // 27: distorch.v1.StageDone.compute:type_name -> google.protobuf.Duration
-	55, // 28: distorch.v1.StageDone.waiting:type_name -> google.protobuf.Duration
+	58, // 27: distorch.v1.StageDone.compute:type_name -> google.protobuf.Duration
+	58, // 28: distorch.v1.StageDone.waiting:type_name -> google.protobuf.Duration
 	22, // 29: distorch.v1.StageDone.lost:type_name -> distorch.v1.LostMember
 	16, // 30: distorch.v1.StageFault.forward:type_name -> distorch.v1.ForwardID
 	0,  // 31: distorch.v1.StageFault.kind:type_name -> distorch.v1.StageFault.Kind
 	15, // 32: distorch.v1.StageEvent.attached:type_name -> distorch.v1.AttachResponse
-	55, // 33: distorch.v1.StageEvent.heartbeat:type_name -> google.protobuf.Duration
+	58, // 33: distorch.v1.StageEvent.heartbeat:type_name -> google.protobuf.Duration
 	18, // 34: distorch.v1.StageEvent.run_ready:type_name -> distorch.v1.RunReady
 	19, // 35: distorch.v1.StageEvent.conditioning_ready:type_name -> distorch.v1.ConditioningReady
 	21, // 36: distorch.v1.StageEvent.done:type_name -> distorch.v1.StageDone
 	23, // 37: distorch.v1.StageEvent.fault:type_name -> distorch.v1.StageFault
-	56, // 38: distorch.v1.StageEvent.stats:type_name -> distorch.v1.StageStats
+	59, // 38: distorch.v1.StageEvent.stats:type_name -> distorch.v1.StageStats
 	13, // 39: distorch.v1.DonateRequest.hello:type_name -> distorch.v1.Hello
 	13, // 40: distorch.v1.Donation.hello:type_name -> distorch.v1.Hello
 	12, // 41: distorch.v1.Donation.key:type_name -> distorch.v1.RemoteKey
-	55, // 42: distorch.v1.Donation.keep:type_name -> google.protobuf.Duration
+	58, // 42: distorch.v1.Donation.keep:type_name -> google.protobuf.Duration
 	25, // 43: distorch.v1.DonorCommand.request:type_name -> distorch.v1.DonateRequest
-	55, // 44: distorch.v1.DonorCommand.heartbeat:type_name -> google.protobuf.Duration
-	52, // 45: distorch.v1.DonorCommand.release:type_name -> distorch.v1.DonorCommand.Release
+	58, // 44: distorch.v1.DonorCommand.heartbeat:type_name -> google.protobuf.Duration
+	55, // 45: distorch.v1.DonorCommand.release:type_name -> distorch.v1.DonorCommand.Release
 	26, // 46: distorch.v1.DonorEvent.granted:type_name -> distorch.v1.Donation
-	55, // 47: distorch.v1.DonorEvent.heartbeat:type_name -> google.protobuf.Duration
-	53, // 48: distorch.v1.DonorEvent.released:type_name -> distorch.v1.DonorEvent.Released
+	58, // 47: distorch.v1.DonorEvent.heartbeat:type_name -> google.protobuf.Duration
+	56, // 48: distorch.v1.DonorEvent.released:type_name -> distorch.v1.DonorEvent.Released
 	13, // 49: distorch.v1.MeetRequest.hello:type_name -> distorch.v1.Hello
 	13, // 50: distorch.v1.MeetResponse.hello:type_name -> distorch.v1.Hello
 	12, // 51: distorch.v1.MeetResponse.inputs:type_name -> distorch.v1.RemoteKey
 	33, // 52: distorch.v1.MemberForward.parts:type_name -> distorch.v1.MemberPart
 	12, // 53: distorch.v1.MemberPart.key:type_name -> distorch.v1.RemoteKey
 	12, // 54: distorch.v1.MemberOpened.key:type_name -> distorch.v1.RemoteKey
-	55, // 55: distorch.v1.MemberDone.compute:type_name -> google.protobuf.Duration
-	55, // 56: distorch.v1.MemberDone.waiting:type_name -> google.protobuf.Duration
+	58, // 55: distorch.v1.MemberDone.compute:type_name -> google.protobuf.Duration
+	58, // 56: distorch.v1.MemberDone.waiting:type_name -> google.protobuf.Duration
 	29, // 57: distorch.v1.MeetCommand.request:type_name -> distorch.v1.MeetRequest
-	55, // 58: distorch.v1.MeetCommand.heartbeat:type_name -> google.protobuf.Duration
+	58, // 58: distorch.v1.MeetCommand.heartbeat:type_name -> google.protobuf.Duration
 	17, // 59: distorch.v1.MeetCommand.begin_run:type_name -> distorch.v1.BeginStageRun
 	31, // 60: distorch.v1.MeetCommand.conditioning:type_name -> distorch.v1.MemberConditioning
 	32, // 61: distorch.v1.MeetCommand.forward:type_name -> distorch.v1.MemberForward
 	30, // 62: distorch.v1.MeetEvent.met:type_name -> distorch.v1.MeetResponse
-	55, // 63: distorch.v1.MeetEvent.heartbeat:type_name -> google.protobuf.Duration
+	58, // 63: distorch.v1.MeetEvent.heartbeat:type_name -> google.protobuf.Duration
 	18, // 64: distorch.v1.MeetEvent.run_ready:type_name -> distorch.v1.RunReady
 	34, // 65: distorch.v1.MeetEvent.opened:type_name -> distorch.v1.MemberOpened
 	35, // 66: distorch.v1.MeetEvent.done:type_name -> distorch.v1.MemberDone
 	36, // 67: distorch.v1.MeetEvent.fault:type_name -> distorch.v1.MemberFault
-	56, // 68: distorch.v1.StageStatsResponse.stages:type_name -> distorch.v1.StageStats
-	13, // 69: distorch.v1.ShareResponse.hello:type_name -> distorch.v1.Hello
-	43, // 70: distorch.v1.ShareResponse.files:type_name -> distorch.v1.SharedFile
-	57, // 71: distorch.v1.ShareResponse.blocks:type_name -> distorch.v1.ContentBlock
-	12, // 72: distorch.v1.SharedFile.key:type_name -> distorch.v1.RemoteKey
-	58, // 73: distorch.v1.LookResponse.unused:type_name -> distorch.v1.UnusedFile
-	3,  // 74: distorch.v1.Endpoint.BeginRun:input_type -> distorch.v1.BeginRunRequest
-	5,  // 75: distorch.v1.Endpoint.PutConditioning:input_type -> distorch.v1.PutConditioningRequest
-	7,  // 76: distorch.v1.Endpoint.Forward:input_type -> distorch.v1.ForwardRequest
-	10, // 77: distorch.v1.Endpoint.EndRun:input_type -> distorch.v1.EndRunRequest
-	39, // 78: distorch.v1.StageService.Stats:input_type -> distorch.v1.StageStatsRequest
-	20, // 79: distorch.v1.StageService.Drive:input_type -> distorch.v1.StageCommand
-	14, // 80: distorch.v1.StageService.Attach:input_type -> distorch.v1.AttachRequest
-	59, // 81: distorch.v1.StageService.MeasureLink:input_type -> distorch.v1.MeasureLinkRequest
-	27, // 82: distorch.v1.StageService.Donate:input_type -> distorch.v1.DonorCommand
-	37, // 83: distorch.v1.StageService.Meet:input_type -> distorch.v1.MeetCommand
-	60, // 84: distorch.v1.StageService.Lend:input_type -> distorch.v1.LendRequest
-	61, // 85: distorch.v1.NodeService.Diagnose:input_type -> distorch.v1.DiagnoseRequest
-	62, // 86: distorch.v1.NodeService.Hash:input_type -> distorch.v1.HashRequest
-	44, // 87: distorch.v1.NodeService.Look:input_type -> distorch.v1.LookRequest
-	41, // 88: distorch.v1.NodeService.Share:input_type -> distorch.v1.ShareRequest
-	63, // 89: distorch.v1.NodeService.Fetch:input_type -> distorch.v1.FetchRequest
-	64, // 90: distorch.v1.NodeService.Events:input_type -> distorch.v1.EventsRequest
-	46, // 91: distorch.v1.Bulk.Write:input_type -> distorch.v1.ProbeRequest
-	46, // 92: distorch.v1.Bulk.Read:input_type -> distorch.v1.ProbeRequest
-	46, // 93: distorch.v1.Bulk.Probe:input_type -> distorch.v1.ProbeRequest
-	4,  // 94: distorch.v1.Endpoint.BeginRun:output_type -> distorch.v1.BeginRunResponse
-	6,  // 95: distorch.v1.Endpoint.PutConditioning:output_type -> distorch.v1.PutConditioningResponse
-	9,  // 96: distorch.v1.Endpoint.Forward:output_type -> distorch.v1.ForwardResponse
-	11, // 97: distorch.v1.Endpoint.EndRun:output_type -> distorch.v1.EndRunResponse
-	40, // 98: distorch.v1.StageService.Stats:output_type -> distorch.v1.StageStatsResponse
-	24, // 99: distorch.v1.StageService.Drive:output_type -> distorch.v1.StageEvent
-	15, // 100: distorch.v1.StageService.Attach:output_type -> distorch.v1.AttachResponse
-	65, // 101: distorch.v1.StageService.MeasureLink:output_type -> distorch.v1.PeerLink
-	28, // 102: distorch.v1.StageService.Donate:output_type -> distorch.v1.DonorEvent
-	38, // 103: distorch.v1.StageService.Meet:output_type -> distorch.v1.MeetEvent
-	66, // 104: distorch.v1.StageService.Lend:output_type -> distorch.v1.LendResponse
-	67, // 105: distorch.v1.NodeService.Diagnose:output_type -> distorch.v1.DiagnoseResponse
-	68, // 106: distorch.v1.NodeService.Hash:output_type -> distorch.v1.HashProgress
-	45, // 107: distorch.v1.NodeService.Look:output_type -> distorch.v1.LookResponse
-	42, // 108: distorch.v1.NodeService.Share:output_type -> distorch.v1.ShareResponse
-	69, // 109: distorch.v1.NodeService.Fetch:output_type -> distorch.v1.FetchProgress
-	70, // 110: distorch.v1.NodeService.Events:output_type -> distorch.v1.EventsResponse
-	47, // 111: distorch.v1.Bulk.Write:output_type -> distorch.v1.ProbeResponse
-	47, // 112: distorch.v1.Bulk.Read:output_type -> distorch.v1.ProbeResponse
-	47, // 113: distorch.v1.Bulk.Probe:output_type -> distorch.v1.ProbeResponse
-	94, // [94:114] is the sub-list for method output_type
-	74, // [74:94] is the sub-list for method input_type
-	74, // [74:74] is the sub-list for extension type_name
-	74, // [74:74] is the sub-list for extension extendee
-	0,  // [0:74] is the sub-list for field type_name
+	59, // 68: distorch.v1.StageStatsResponse.stages:type_name -> distorch.v1.StageStats
+	41, // 69: distorch.v1.StageStatsResponse.usage:type_name -> distorch.v1.NodeUsage
+	42, // 70: distorch.v1.NodeUsage.devices:type_name -> distorch.v1.DeviceUsage
+	43, // 71: distorch.v1.DeviceUsage.deployments:type_name -> distorch.v1.DeploymentUsage
+	13, // 72: distorch.v1.ShareResponse.hello:type_name -> distorch.v1.Hello
+	46, // 73: distorch.v1.ShareResponse.files:type_name -> distorch.v1.SharedFile
+	60, // 74: distorch.v1.ShareResponse.blocks:type_name -> distorch.v1.ContentBlock
+	12, // 75: distorch.v1.SharedFile.key:type_name -> distorch.v1.RemoteKey
+	61, // 76: distorch.v1.LookResponse.unused:type_name -> distorch.v1.UnusedFile
+	3,  // 77: distorch.v1.Endpoint.BeginRun:input_type -> distorch.v1.BeginRunRequest
+	5,  // 78: distorch.v1.Endpoint.PutConditioning:input_type -> distorch.v1.PutConditioningRequest
+	7,  // 79: distorch.v1.Endpoint.Forward:input_type -> distorch.v1.ForwardRequest
+	10, // 80: distorch.v1.Endpoint.EndRun:input_type -> distorch.v1.EndRunRequest
+	39, // 81: distorch.v1.StageService.Stats:input_type -> distorch.v1.StageStatsRequest
+	20, // 82: distorch.v1.StageService.Drive:input_type -> distorch.v1.StageCommand
+	14, // 83: distorch.v1.StageService.Attach:input_type -> distorch.v1.AttachRequest
+	62, // 84: distorch.v1.StageService.MeasureLink:input_type -> distorch.v1.MeasureLinkRequest
+	27, // 85: distorch.v1.StageService.Donate:input_type -> distorch.v1.DonorCommand
+	37, // 86: distorch.v1.StageService.Meet:input_type -> distorch.v1.MeetCommand
+	63, // 87: distorch.v1.StageService.Lend:input_type -> distorch.v1.LendRequest
+	64, // 88: distorch.v1.NodeService.Diagnose:input_type -> distorch.v1.DiagnoseRequest
+	65, // 89: distorch.v1.NodeService.Hash:input_type -> distorch.v1.HashRequest
+	47, // 90: distorch.v1.NodeService.Look:input_type -> distorch.v1.LookRequest
+	44, // 91: distorch.v1.NodeService.Share:input_type -> distorch.v1.ShareRequest
+	66, // 92: distorch.v1.NodeService.Fetch:input_type -> distorch.v1.FetchRequest
+	67, // 93: distorch.v1.NodeService.Events:input_type -> distorch.v1.EventsRequest
+	49, // 94: distorch.v1.Bulk.Write:input_type -> distorch.v1.ProbeRequest
+	49, // 95: distorch.v1.Bulk.Read:input_type -> distorch.v1.ProbeRequest
+	49, // 96: distorch.v1.Bulk.Probe:input_type -> distorch.v1.ProbeRequest
+	4,  // 97: distorch.v1.Endpoint.BeginRun:output_type -> distorch.v1.BeginRunResponse
+	6,  // 98: distorch.v1.Endpoint.PutConditioning:output_type -> distorch.v1.PutConditioningResponse
+	9,  // 99: distorch.v1.Endpoint.Forward:output_type -> distorch.v1.ForwardResponse
+	11, // 100: distorch.v1.Endpoint.EndRun:output_type -> distorch.v1.EndRunResponse
+	40, // 101: distorch.v1.StageService.Stats:output_type -> distorch.v1.StageStatsResponse
+	24, // 102: distorch.v1.StageService.Drive:output_type -> distorch.v1.StageEvent
+	15, // 103: distorch.v1.StageService.Attach:output_type -> distorch.v1.AttachResponse
+	68, // 104: distorch.v1.StageService.MeasureLink:output_type -> distorch.v1.PeerLink
+	28, // 105: distorch.v1.StageService.Donate:output_type -> distorch.v1.DonorEvent
+	38, // 106: distorch.v1.StageService.Meet:output_type -> distorch.v1.MeetEvent
+	69, // 107: distorch.v1.StageService.Lend:output_type -> distorch.v1.LendResponse
+	70, // 108: distorch.v1.NodeService.Diagnose:output_type -> distorch.v1.DiagnoseResponse
+	71, // 109: distorch.v1.NodeService.Hash:output_type -> distorch.v1.HashProgress
+	48, // 110: distorch.v1.NodeService.Look:output_type -> distorch.v1.LookResponse
+	45, // 111: distorch.v1.NodeService.Share:output_type -> distorch.v1.ShareResponse
+	72, // 112: distorch.v1.NodeService.Fetch:output_type -> distorch.v1.FetchProgress
+	73, // 113: distorch.v1.NodeService.Events:output_type -> distorch.v1.EventsResponse
+	50, // 114: distorch.v1.Bulk.Write:output_type -> distorch.v1.ProbeResponse
+	50, // 115: distorch.v1.Bulk.Read:output_type -> distorch.v1.ProbeResponse
+	50, // 116: distorch.v1.Bulk.Probe:output_type -> distorch.v1.ProbeResponse
+	97, // [97:117] is the sub-list for method output_type
+	77, // [77:97] is the sub-list for method input_type
+	77, // [77:77] is the sub-list for extension type_name
+	77, // [77:77] is the sub-list for extension extendee
+	0,  // [0:77] is the sub-list for field type_name
 }
 
 func init() { file_distorch_v1_data_proto_init() }
@@ -4337,7 +4594,7 @@ func file_distorch_v1_data_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_distorch_v1_data_proto_rawDesc), len(file_distorch_v1_data_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   53,
+			NumMessages:   56,
 			NumExtensions: 0,
 			NumServices:   4,
 		},
