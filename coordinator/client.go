@@ -25,9 +25,13 @@ const (
 	ScopeDeploy Scope = "deploy" // deployments that a client made
 	ScopeLend   Scope = "lend"   // memory of devices
 	ScopeRecord Scope = "record" // recorded graphs, in deployments and forwards
+
+	ScopeWatch   Scope = "watch"   // the dashboard's views
+	ScopeOperate Scope = "operate" // cordon, drain, unload and change any deployment
+	ScopeInvite  Scope = "invite"  // join tokens for agents
 )
 
-// Scopes returns all scopes, which a new token has by default.
+// Scopes returns the scopes that a new client token has by default.
 func Scopes() []Scope { return []Scope{ScopeRun, ScopeDeploy, ScopeLend, ScopeRecord} }
 
 const (
@@ -43,6 +47,14 @@ type clientKey struct{}
 // client that it has admitted, with the scope that the call takes.
 func OnBehalf(ctx context.Context, client string) context.Context {
 	return context.WithValue(ctx, clientKey{}, client)
+}
+
+type operatorKey struct{}
+
+// AsOperator gives a call within this process an operator's rights. The HTTPS endpoint uses it
+// after it has checked the dashboard's scope for that call.
+func AsOperator(ctx context.Context) context.Context {
+	return context.WithValue(context.WithValue(ctx, clientKey{}, nil), operatorKey{}, true)
 }
 
 // Client is the client that a call is made for, with OnBehalf.

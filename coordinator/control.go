@@ -40,6 +40,9 @@ func requireOperator(ctx context.Context) error {
 	if name, ok := Client(ctx); ok {
 		return fmt.Errorf("client %s: %w: this call requires an operator's certificate", name, errForbidden)
 	}
+	if ctx.Value(operatorKey{}) != nil {
+		return nil
+	}
 	p, err := identity.PeerFromContext(ctx)
 	if err != nil {
 		return err

@@ -44,6 +44,23 @@ paths:
           description: OpenAPI 3.1.
           content: {application/yaml: {}}
         "401": {$ref: "#/components/responses/Unauthenticated"}
+  /v1/watch:
+    get:
+      summary: A snapshot of the cluster's objects, and then their changes. Scope watch.
+      description: |
+        Server-sent events. The first is `snapshot`, with data of the schema WatchSnapshot. All
+        others are `change`, with data of the schema WatchChange, at most four times a second.
+        An empty change comes at least every 15 s. A slow reader gets fewer, merged changes. The
+        stream ends when its token stops working or the client reads nothing for 10 s.
+      parameters:
+        - {name: kinds, in: query, schema: {type: string}, description: "Kinds of the schema Objects, separated by commas. The default is all."}
+      responses:
+        "200":
+          description: The stream.
+          content: {text/event-stream: {}}
+        "401": {$ref: "#/components/responses/Unauthenticated"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        "429": {$ref: "#/components/responses/Busy"}
   /v1/nodes:
     get:
       summary: The nodes and their devices. Scope run.
@@ -562,7 +579,39 @@ components:
   schemas:
     Digest: {type: string, pattern: "^[0-9a-f]{64}$"}
     Part: {enum: [diffusion, text_encoder, vae, clip_vision, controlnet, model_patch, upscale_model]}
-    Scope: {enum: [run, deploy, lend, record]}
+    Scope: {enum: [run, deploy, lend, record, watch, operate, invite]}
+    Objects:
+      description: Live objects by kind and id. A kind that has not been listed yet is still loading.
+      type: object
+      additionalProperties: false
+      properties: {}
+    WatchSnapshot:
+      type: object
+      required: [version, page, time, objects]
+      additionalProperties: false
+      properties:
+        version: {type: string, description: the coordinator's version}
+        page: {type: string, description: the digest of the page that the coordinator serves}
+        time: {type: string, format: date-time, description: the coordinator's clock}
+        objects: {$ref: "#/components/schemas/Objects"}
+    WatchChange:
+      type: object
+      required: [time, objects, removed]
+      additionalProperties: false
+      properties:
+        time: {type: string, format: date-time}
+        objects: {$ref: "#/components/schemas/Objects"}
+        removed: {type: object, additionalProperties: {type: array, items: {type: string}}, description: ids by kind}
+    Trouble:
+      type: object
+      required: [level, what, fix]
+      additionalProperties: false
+      properties:
+        level: {enum: [warning, error]}
+        what: {type: string}
+        fix: {type: string}
+        command: {type: string, description: a command that performs or begins the fix}
+        href: {type: string, description: an address in the page}
     Error:
       type: object
       required: [error]

@@ -13,10 +13,12 @@ import (
 	"net/http"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/distorch/distorch/coordinator"
 	"github.com/distorch/distorch/coordinator/endpoint"
+	"github.com/distorch/distorch/coordinator/internal/live"
 	"github.com/distorch/distorch/model/arch"
 	"github.com/distorch/distorch/model/tensor"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
@@ -114,6 +116,7 @@ type Config struct {
 	BlobDir      string // of the blob store; made if it is not there
 	Limits       Limits
 	Log          *slog.Logger
+	Dashboard    Dashboard
 }
 
 // Server is the endpoint.
@@ -136,6 +139,9 @@ type Server struct {
 	perName  map[string]int // forwards by client
 
 	conns connections
+
+	hub      *live.Hub
+	watchers atomic.Int32 // open streams of GET /v1/watch
 
 	acquiring sync.Mutex // held while a shared deployment is chosen and changed
 	turns     changeTurns
@@ -160,6 +166,7 @@ func New(cfg Config) (*Server, error) {
 	}
 	s.memory = newBudget(s.limits.MemoryBytes)
 	s.conns = connections{most: s.limits.Connections, perHost: map[string]int{}}
+	s.hub = s.newHub()
 	for _, r := range s.routes() {
 		s.mux.HandleFunc(r.method+" "+r.pattern, s.handler(r))
 	}
@@ -180,7 +187,7 @@ type route struct {
 
 func (s *Server) routes() []route {
 	run, deploy, lend := coordinator.ScopeRun, coordinator.ScopeDeploy, coordinator.ScopeLend
-	return []route{
+	return append([]route{
 		{method: "GET", pattern: "/healthz", open: true, serve: s.healthz},
 		{method: "GET", pattern: "/v1", serve: s.about},
 		{method: "GET", pattern: "/v1/openapi.yaml", serve: s.openAPI},
@@ -209,7 +216,7 @@ func (s *Server) routes() []route {
 		{method: "GET", pattern: "/v1/tokens", operator: "distorch token list"},
 		{method: "POST", pattern: "/v1/tokens", operator: "distorch token create --client NAME"},
 		{method: "DELETE", pattern: "/v1/tokens/{name}", operator: "distorch token revoke NAME"},
-	}
+	}, s.dashboardRoutes()...)
 }
 
 func (s *Server) handler(rt route) http.HandlerFunc {
@@ -263,6 +270,7 @@ func (s *Server) Run(ctx context.Context, ln net.Listener) error {
 		ConnState:   s.conns.state,
 		ErrorLog:    slog.NewLogLogger(s.log.Handler(), slog.LevelDebug),
 	}
+	defer s.hub.Close()
 	var wg sync.WaitGroup
 	defer wg.Wait()
 	stopped := make(chan struct{})

@@ -226,7 +226,7 @@ func (c Coordinator) wire(ctx context.Context, ca *identity.CA, members *ha.Memb
 	}
 	running.Store(&shutdown{endpoint: ep, api: api, members: members})
 	clients := web.NewDirectory()
-	loras, ws, err := c.newWebServer(co, ep, clients, cfg.Addresses)
+	loras, ws, err := c.newWebServer(co, ep, clients, cfg.Addresses, c.newDashboard(st, journal))
 	if err != nil {
 		return machine.ExplainFullDisk(c.Dir, err)
 	}
@@ -255,13 +255,14 @@ func (c Coordinator) registerMetrics(co *coordinator.Coordinator, n *node.Node, 
 }
 
 // newWebServer creates the HTTPS endpoint and the service for clients' LoRAs.
-func (c Coordinator) newWebServer(co *coordinator.Coordinator, ep *endpoint.Server, clients *web.Directory, all func() []string) (*patches.Patches, *web.Server, error) {
+func (c Coordinator) newWebServer(co *coordinator.Coordinator, ep *endpoint.Server, clients *web.Directory, all func() []string, dashboard web.Dashboard) (*patches.Patches, *web.Server, error) {
 	brought, err := patches.New(patches.Config{Deployments: co, Dir: filepath.Join(c.Dir.Path(), "patches", "kept"), InUse: ep.LoRAsInUse, Log: c.Log})
 	if err != nil {
 		return nil, nil, err
 	}
 	ws, err := web.New(web.Config{
 		Control: co, Forwards: ep, Clients: clients, BlobDir: filepath.Join(c.Dir.Path(), "blobs"), LoRAs: brought, Log: c.Log, Coordinators: all,
+		Dashboard: dashboard,
 	})
 	return brought, ws, err
 }

@@ -1,0 +1,42 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package web
+
+import (
+	"context"
+
+	"github.com/distorch/distorch/coordinator"
+	"github.com/distorch/distorch/coordinator/internal/live"
+	"github.com/distorch/distorch/internal/event"
+	"github.com/distorch/distorch/store"
+)
+
+// Dashboard is what the dashboard's routes and live objects need besides Config.Control.
+// A field may be nil, and the objects that need it are then missing.
+type Dashboard struct {
+	Store   *store.Store
+	Journal *event.Journal // of this coordinator
+}
+
+// dashboardRoutes returns the routes that the page uses.
+func (s *Server) dashboardRoutes() []route {
+	var all []route
+	all = append(all, route{method: "GET", pattern: "/v1/watch", scope: coordinator.ScopeWatch, serve: s.watch})
+	return all
+}
+
+// liveSources returns the sources of the objects that GET /v1/watch streams.
+func (s *Server) liveSources() []live.Source {
+	var all []live.Source
+	return all
+}
+
+// newHub returns a hub whose sources read the cluster with an operator's rights.
+func (s *Server) newHub() *live.Hub {
+	sources := s.liveSources()
+	for i, source := range sources {
+		sources[i] = func(ctx context.Context, publish live.Publish) { source(coordinator.AsOperator(ctx), publish) }
+	}
+	return live.NewHub(s.log, sources...)
+}
