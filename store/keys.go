@@ -32,6 +32,7 @@ import (
 //	blames/<node>/<peer or ->  a coordinator, for a while; agents cannot read them
 //	claims/<name>/<id>         that coordinator, under its lease; agents cannot read them
 //	frees/<name>               a coordinator; the leader deletes it; agents cannot read them
+//	quality/<id>               a coordinator; agents cannot read them
 const (
 	kindNodes       = "nodes"
 	kindLinks       = "links"
@@ -53,6 +54,7 @@ const (
 	kindQuarantines = "blames"
 	kindClaims      = "claims"
 	kindFrees       = "frees"
+	kindQuality     = "quality"
 
 	kindCoordinators = "coordinators"
 
@@ -96,6 +98,16 @@ func Models() Prefix[*distorchv1.ModelRecord] {
 // Holders are the nodes that have a checkpoint.
 func Holders(model string) Prefix[*distorchv1.HolderRecord] {
 	return newPrefix[*distorchv1.HolderRecord]("", kindHolders, model)
+}
+
+// QualityKey is the record of one quality report.
+func QualityKey(id string) Key[*distorchv1.QualityReport] {
+	return newKey[*distorchv1.QualityReport](kindQuality, id)
+}
+
+// QualityReports are all stored quality reports.
+func QualityReports() Prefix[*distorchv1.QualityReport] {
+	return newPrefix[*distorchv1.QualityReport]("", kindQuality)
 }
 
 // SpecKey is what an operator wants; write it with Update.

@@ -50,6 +50,19 @@ func TestJournal(t *testing.T) {
 	}
 }
 
+func TestFloodKeepsOtherKinds(t *testing.T) {
+	var j Journal
+	j.Emit(StageLost{Deployment: "flux"})
+	j.Emit(ForwardDone{Outcome: OutcomeDone, Repeats: 1})
+	for range 3 * keptEvents {
+		j.Emit(PromptQueued{})
+	}
+	got := sequences(j.After(0, false))
+	if len(got) != keptEvents+2 || got[0] != 1 || got[1] != 2 {
+		t.Errorf("%d events, beginning with %v; want the first two and %d of the flood", len(got), got[:2], keptEvents)
+	}
+}
+
 func TestJournalNewer(t *testing.T) {
 	var j Journal
 	j.Emit(Leading{"a", true})

@@ -52,6 +52,9 @@ func (e ForwardDone) Level() slog.Level {
 	if e.Outcome == OutcomeFailed {
 		return slog.LevelWarn
 	}
+	if e.Outcome == OutcomeDone && e.Repeats > 0 { // the run continues after a failover
+		return slog.LevelInfo
+	}
 	return slog.LevelDebug
 }
 

@@ -23,17 +23,19 @@ type Record struct {
 const (
 	keptEvents = 2000 // that people watch
 	keptSteps  = 500  // debug: those that come with every step
+	keptOfKind = 50   // of each kind, after events of other kinds have evicted them
 )
 
-// Journal has the newest events of a process and hands them to whoever follows. Those
-// that come with every step do not push out the others.
+// Journal holds the newest events of a process for its readers. The events of every step do not
+// evict the others, and a flood of one kind does not evict the newest events of another kind.
 type Journal struct {
 	mu    sync.Mutex
 	last  uint64
 	watch ring
 	steps ring
-	newer chan struct{} // closed with the next event; nil while nobody waits
-	name  string        // as Incarnation has it; empty until then
+	rare  map[string]*ring // by kind: records that another kind evicted from watch
+	newer chan struct{}    // closed with the next event; nil while nobody waits
+	name  string           // as Incarnation has it; empty until then
 }
 
 // Incarnation tells this journal from that of a process before this one, whose sequences
@@ -55,13 +57,25 @@ func (j *Journal) Emit(e Event) {
 	r := Record{j.last, time.Now(), e}
 	if e.Level() < slog.LevelInfo {
 		j.steps.add(r, keptSteps)
-	} else {
-		j.watch.add(r, keptEvents)
+	} else if old, evicted := j.watch.add(r, keptEvents); evicted && old.Event.Kind() != e.Kind() {
+		j.keepRare(old)
 	}
 	if j.newer != nil {
 		close(j.newer)
 		j.newer = nil
 	}
+}
+
+// keepRare keeps an evicted record in the ring of its kind. The caller holds j.mu.
+func (j *Journal) keepRare(r Record) {
+	kind := r.Event.Kind()
+	if j.rare == nil {
+		j.rare = map[string]*ring{}
+	}
+	if j.rare[kind] == nil {
+		j.rare[kind] = &ring{}
+	}
+	j.rare[kind].add(r, keptOfKind)
 }
 
 // After are the events after a sequence that are still there, oldest first, those of
@@ -70,8 +84,14 @@ func (j *Journal) After(sequence uint64, all bool) (out []Record, last uint64) {
 	j.mu.Lock()
 	defer j.mu.Unlock()
 	out = j.watch.after(sequence)
+	sorted := len(out)
+	for _, r := range j.rare {
+		out = append(out, r.after(sequence)...)
+	}
 	if all {
 		out = append(out, j.steps.after(sequence)...)
+	}
+	if len(out) > sorted {
 		slices.SortFunc(out, func(a, b Record) int { return cmp.Compare(a.Sequence, b.Sequence) })
 	}
 	return out, j.last
@@ -98,13 +118,15 @@ type ring struct {
 	first   int // the oldest, once it is full
 }
 
-func (r *ring) add(e Record, most int) {
+// add appends a record. If the ring is full, it evicts and returns the oldest one.
+func (r *ring) add(e Record, most int) (old Record, evicted bool) {
 	if len(r.records) < most {
 		r.records = append(r.records, e)
-		return
+		return Record{}, false
 	}
-	r.records[r.first] = e
+	old, r.records[r.first] = r.records[r.first], e
 	r.first = (r.first + 1) % most
+	return old, true
 }
 
 func (r *ring) after(sequence uint64) []Record {

@@ -9705,6 +9705,7 @@ type EventsRequest struct {
 	Alone         bool                   `protobuf:"varint,3,opt,name=alone,proto3" json:"alone,omitempty"`            // of the process that is asked; else a coordinator asks all others
 	After         uint64                 `protobuf:"varint,4,opt,name=after,proto3" json:"after,omitempty"`            // a sequence of that process; with alone
 	Incarnation   string                 `protobuf:"bytes,5,opt,name=incarnation,proto3" json:"incarnation,omitempty"` // of the process that told it; another one begins at its first event
+	Recorded      bool                   `protobuf:"varint,640,opt,name=recorded,proto3" json:"recorded,omitempty"`    // with alone: the coordinator's recorded history of the cluster instead of its own events
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -9774,18 +9775,28 @@ func (x *EventsRequest) GetIncarnation() string {
 	return ""
 }
 
+func (x *EventsRequest) GetRecorded() bool {
+	if x != nil {
+		return x.Recorded
+	}
+	return false
+}
+
 // EventRecord is an event of package internal/event.
 type EventRecord struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	UnixNanos     int64                  `protobuf:"varint,1,opt,name=unix_nanos,json=unixNanos,proto3" json:"unix_nanos,omitempty"` // by the clock of the process
-	From          string                 `protobuf:"bytes,2,opt,name=from,proto3" json:"from,omitempty"`                             // the node's name, or coordinator and its address
-	Sequence      uint64                 `protobuf:"varint,3,opt,name=sequence,proto3" json:"sequence,omitempty"`                    // in that process
-	Kind          string                 `protobuf:"bytes,4,opt,name=kind,proto3" json:"kind,omitempty"`
-	Level         int32                  `protobuf:"varint,5,opt,name=level,proto3" json:"level,omitempty"`  // of log/slog: 0 info, 4 warning
-	Text          string                 `protobuf:"bytes,6,opt,name=text,proto3" json:"text,omitempty"`     // for people
-	Fields        []byte                 `protobuf:"bytes,7,opt,name=fields,proto3" json:"fields,omitempty"` // a JSON object, by kind
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state          protoimpl.MessageState `protogen:"open.v1"`
+	UnixNanos      int64                  `protobuf:"varint,1,opt,name=unix_nanos,json=unixNanos,proto3" json:"unix_nanos,omitempty"` // by the clock of the process
+	From           string                 `protobuf:"bytes,2,opt,name=from,proto3" json:"from,omitempty"`                             // the node's name, or coordinator and its address
+	Sequence       uint64                 `protobuf:"varint,3,opt,name=sequence,proto3" json:"sequence,omitempty"`                    // in that process
+	Kind           string                 `protobuf:"bytes,4,opt,name=kind,proto3" json:"kind,omitempty"`
+	Level          int32                  `protobuf:"varint,5,opt,name=level,proto3" json:"level,omitempty"`                                             // of log/slog: 0 info, 4 warning
+	Text           string                 `protobuf:"bytes,6,opt,name=text,proto3" json:"text,omitempty"`                                                // for people
+	Fields         []byte                 `protobuf:"bytes,7,opt,name=fields,proto3" json:"fields,omitempty"`                                            // a JSON object, by kind
+	Incarnation    string                 `protobuf:"bytes,640,opt,name=incarnation,proto3" json:"incarnation,omitempty"`                                // of the process; set in a stream that merges several processes
+	Repeats        uint64                 `protobuf:"varint,641,opt,name=repeats,proto3" json:"repeats,omitempty"`                                       // earlier, similar events that the recorded history has folded into this one
+	FirstUnixNanos int64                  `protobuf:"varint,642,opt,name=first_unix_nanos,json=firstUnixNanos,proto3" json:"first_unix_nanos,omitempty"` // of the first of these repeats
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *EventRecord) Reset() {
@@ -9865,6 +9876,27 @@ func (x *EventRecord) GetFields() []byte {
 		return x.Fields
 	}
 	return nil
+}
+
+func (x *EventRecord) GetIncarnation() string {
+	if x != nil {
+		return x.Incarnation
+	}
+	return ""
+}
+
+func (x *EventRecord) GetRepeats() uint64 {
+	if x != nil {
+		return x.Repeats
+	}
+	return 0
+}
+
+func (x *EventRecord) GetFirstUnixNanos() int64 {
+	if x != nil {
+		return x.FirstUnixNanos
+	}
+	return 0
 }
 
 type EventsResponse struct {
@@ -10874,13 +10906,14 @@ const file_distorch_v1_control_proto_rawDesc = "" +
 	"\x06listen\x18\x02 \x01(\tR\x06listen\".\n" +
 	"\x18RemoveComfyWorkerRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\"\x1b\n" +
-	"\x19RemoveComfyWorkerResponse\"\x87\x01\n" +
+	"\x19RemoveComfyWorkerResponse\"\xa4\x01\n" +
 	"\rEventsRequest\x12\x16\n" +
 	"\x06follow\x18\x01 \x01(\bR\x06follow\x12\x10\n" +
 	"\x03all\x18\x02 \x01(\bR\x03all\x12\x14\n" +
 	"\x05alone\x18\x03 \x01(\bR\x05alone\x12\x14\n" +
 	"\x05after\x18\x04 \x01(\x04R\x05after\x12 \n" +
-	"\vincarnation\x18\x05 \x01(\tR\vincarnation\"\xb2\x01\n" +
+	"\vincarnation\x18\x05 \x01(\tR\vincarnation\x12\x1b\n" +
+	"\brecorded\x18\x80\x05 \x01(\bR\brecorded\"\x9b\x02\n" +
 	"\vEventRecord\x12\x1d\n" +
 	"\n" +
 	"unix_nanos\x18\x01 \x01(\x03R\tunixNanos\x12\x12\n" +
@@ -10889,7 +10922,10 @@ const file_distorch_v1_control_proto_rawDesc = "" +
 	"\x04kind\x18\x04 \x01(\tR\x04kind\x12\x14\n" +
 	"\x05level\x18\x05 \x01(\x05R\x05level\x12\x12\n" +
 	"\x04text\x18\x06 \x01(\tR\x04text\x12\x16\n" +
-	"\x06fields\x18\a \x01(\fR\x06fields\"|\n" +
+	"\x06fields\x18\a \x01(\fR\x06fields\x12!\n" +
+	"\vincarnation\x18\x80\x05 \x01(\tR\vincarnation\x12\x19\n" +
+	"\arepeats\x18\x81\x05 \x01(\x04R\arepeats\x12)\n" +
+	"\x10first_unix_nanos\x18\x82\x05 \x01(\x03R\x0efirstUnixNanos\"|\n" +
 	"\x0eEventsResponse\x120\n" +
 	"\x06events\x18\x01 \x03(\v2\x18.distorch.v1.EventRecordR\x06events\x12\x16\n" +
 	"\x06silent\x18\x02 \x03(\tR\x06silent\x12 \n" +
