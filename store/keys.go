@@ -22,6 +22,7 @@ import (
 //	tokens/<id>, names/<name>  a coordinator; agents cannot read them
 //	comfy/workers/<name>       a coordinator; agents cannot read them
 //	clients/<name>             a coordinator; agents cannot read them
+//	codes/<hash>               a coordinator; agents cannot read them
 //	left/<id>                  the leader; agents cannot read them
 //	removed/<id>               a coordinator, by RemoveNode or RepeatRemoval
 //	pods/<name>                a coordinator, by ClaimForPod; agents cannot read them
@@ -45,6 +46,7 @@ const (
 	kindNames       = "names"
 	kindComfy       = "comfy"
 	kindClients     = "clients"
+	kindCodes       = "codes"
 	kindLeft        = "left"
 	kindRemoved     = "removed"
 	kindPods        = "pods"
@@ -162,6 +164,17 @@ func ClientKey(name string) Key[*distorchv1.ClientRecord] {
 // Clients are all clients of the HTTPS endpoint, expired ones too.
 func Clients() Prefix[*distorchv1.ClientRecord] {
 	return newPrefix[*distorchv1.ClientRecord]("", kindClients)
+}
+
+// CodeKey is the one-time code of a link to the page, by the code's SHA-256 in hex. Its record
+// describes the session that the code is exchanged for.
+func CodeKey(hash string) Key[*distorchv1.ClientRecord] {
+	return newKey[*distorchv1.ClientRecord](kindCodes, hash)
+}
+
+// Codes are all unused one-time codes, including expired ones.
+func Codes() Prefix[*distorchv1.ClientRecord] {
+	return newPrefix[*distorchv1.ClientRecord]("", kindCodes)
 }
 
 // ComfyWorkerKey is a registered ComfyUI worker; write it with Create.

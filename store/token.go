@@ -11,6 +11,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"strings"
 	"time"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
@@ -175,6 +176,31 @@ func (s *Store) redeem(ctx context.Context, r identity.Redemption) error {
 		clientv3.OpPut(name.key.name, holder),
 		clientv3.OpDelete(RemovedKey(r.NodeID).name))
 	return err
+}
+
+// TokenStatus describes a join token without its secret.
+type TokenStatus struct {
+	Expires time.Time
+	Expired bool
+	UsedBy  string // the name of the last machine that joined with it; empty: none has
+}
+
+// TokenStatus returns the status of the join token with an id, or ErrNotFound.
+func (s *Store) TokenStatus(ctx context.Context, id string) (TokenStatus, error) {
+	token, err := Get(ctx, s, tokenKey(id))
+	if err != nil {
+		return TokenStatus{}, err
+	}
+	live, err := Get(ctx, s, tokenLiveKey(id))
+	if err != nil && !errors.Is(err, ErrNotFound) {
+		return TokenStatus{}, err
+	}
+	name, _, _ := strings.Cut(token.Value.GetUsedBy(), " ")
+	return TokenStatus{
+		Expires: time.Unix(token.Value.GetIssuedUnix(), 0).Add(token.Value.GetTtl().AsDuration()),
+		Expired: err != nil || s.outlived(live.Value.GetValue(), token.Value),
+		UsedBy:  name,
+	}, nil
 }
 
 // spend notes a use. A build that knows of one use only takes a token of several

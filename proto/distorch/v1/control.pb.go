@@ -5498,12 +5498,16 @@ func (x *TokenRecord) GetCoordinator() bool {
 // ClientRecord is /clients/<name>: who may call the HTTPS endpoint. The secret
 // is kept by the client alone.
 type ClientRecord struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
-	SecretHash    []byte                 `protobuf:"bytes,2,opt,name=secret_hash,json=secretHash,proto3" json:"secret_hash,omitempty"` // SHA-256
-	Scopes        []string               `protobuf:"bytes,3,rep,name=scopes,proto3" json:"scopes,omitempty"`                           // run, deploy, lend
-	CreatedUnix   int64                  `protobuf:"varint,4,opt,name=created_unix,json=createdUnix,proto3" json:"created_unix,omitempty"`
-	ExpiresUnix   int64                  `protobuf:"varint,5,opt,name=expires_unix,json=expiresUnix,proto3" json:"expires_unix,omitempty"`
+	state       protoimpl.MessageState `protogen:"open.v1"`
+	Name        string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	SecretHash  []byte                 `protobuf:"bytes,2,opt,name=secret_hash,json=secretHash,proto3" json:"secret_hash,omitempty"` // SHA-256
+	Scopes      []string               `protobuf:"bytes,3,rep,name=scopes,proto3" json:"scopes,omitempty"`                           // run, deploy, lend, record, watch; for a session also operate, invite
+	CreatedUnix int64                  `protobuf:"varint,4,opt,name=created_unix,json=createdUnix,proto3" json:"created_unix,omitempty"`
+	ExpiresUnix int64                  `protobuf:"varint,5,opt,name=expires_unix,json=expiresUnix,proto3" json:"expires_unix,omitempty"`
+	Session     bool                   `protobuf:"varint,600,opt,name=session,proto3" json:"session,omitempty"` // a browser's sign-in, which is deleted when it has expired
+	// SHA-256 of the secret of the client that made the session's link. The session is valid only
+	// while that secret is. Empty if an operator made the link.
+	ParentHash    []byte `protobuf:"bytes,601,opt,name=parent_hash,json=parentHash,proto3" json:"parent_hash,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -5571,6 +5575,20 @@ func (x *ClientRecord) GetExpiresUnix() int64 {
 		return x.ExpiresUnix
 	}
 	return 0
+}
+
+func (x *ClientRecord) GetSession() bool {
+	if x != nil {
+		return x.Session
+	}
+	return false
+}
+
+func (x *ClientRecord) GetParentHash() []byte {
+	if x != nil {
+		return x.ParentHash
+	}
+	return nil
 }
 
 // CreateTokenRequest asks for a join token or, with a client's name, for that
@@ -10551,14 +10569,17 @@ const file_distorch_v1_control_proto_rawDesc = "" +
 	"\aused_by\x18\x06 \x01(\tR\x06usedBy\x12\x12\n" +
 	"\x04uses\x18\a \x01(\rR\x04uses\x12\x14\n" +
 	"\x05users\x18\b \x03(\tR\x05users\x12 \n" +
-	"\vcoordinator\x18\t \x01(\bR\vcoordinator\"\xa1\x01\n" +
+	"\vcoordinator\x18\t \x01(\bR\vcoordinator\"\xde\x01\n" +
 	"\fClientRecord\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1f\n" +
 	"\vsecret_hash\x18\x02 \x01(\fR\n" +
 	"secretHash\x12\x16\n" +
 	"\x06scopes\x18\x03 \x03(\tR\x06scopes\x12!\n" +
 	"\fcreated_unix\x18\x04 \x01(\x03R\vcreatedUnix\x12!\n" +
-	"\fexpires_unix\x18\x05 \x01(\x03R\vexpiresUnix\"\xa7\x01\n" +
+	"\fexpires_unix\x18\x05 \x01(\x03R\vexpiresUnix\x12\x19\n" +
+	"\asession\x18\xd8\x04 \x01(\bR\asession\x12 \n" +
+	"\vparent_hash\x18\xd9\x04 \x01(\fR\n" +
+	"parentHash\"\xa7\x01\n" +
 	"\x12CreateTokenRequest\x12+\n" +
 	"\x03ttl\x18\x01 \x01(\v2\x19.google.protobuf.DurationR\x03ttl\x12\x16\n" +
 	"\x06client\x18\x02 \x01(\tR\x06client\x12\x16\n" +
