@@ -93,7 +93,7 @@ func (x StageFault_Kind) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use StageFault_Kind.Descriptor instead.
 func (StageFault_Kind) EnumDescriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{22, 0}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{24, 0}
 }
 
 // Tensor is a small tensor at the client's edge: row-major, little-endian.
@@ -240,6 +240,8 @@ type BeginRunRequest struct {
 	HandedOn      bool       `protobuf:"varint,9,opt,name=handed_on,json=handedOn,proto3" json:"handed_on,omitempty"` // it is not handed on again
 	Relayed       bool       `protobuf:"varint,320,opt,name=relayed,proto3" json:"relayed,omitempty"`                 // by a coordinator that does not reach the one that drives the stages: it is handed on, and not relayed again
 	Recording     *Recording `protobuf:"bytes,530,opt,name=recording,proto3" json:"recording,omitempty"`
+	Steps         uint32     `protobuf:"varint,620,opt,name=steps,proto3" json:"steps,omitempty"` // number of steps that the client plans, for showing progress; 0: unknown
+	Label         string     `protobuf:"bytes,621,opt,name=label,proto3" json:"label,omitempty"`  // text that users know the run by, such as the prompt's beginning; long text is shortened
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -349,6 +351,20 @@ func (x *BeginRunRequest) GetRecording() *Recording {
 		return x.Recording
 	}
 	return nil
+}
+
+func (x *BeginRunRequest) GetSteps() uint32 {
+	if x != nil {
+		return x.Steps
+	}
+	return 0
+}
+
+func (x *BeginRunRequest) GetLabel() string {
+	if x != nil {
+		return x.Label
+	}
+	return ""
 }
 
 type BeginRunResponse struct {
@@ -607,6 +623,7 @@ type StageTiming struct {
 	Blocks        uint64                 `protobuf:"varint,4,opt,name=blocks,proto3" json:"blocks,omitempty"`
 	NodeId        string                 `protobuf:"bytes,320,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
 	Without       []uint32               `protobuf:"varint,350,rep,packed,name=without,proto3" json:"without,omitempty"` // members of the stage that had no part in it
+	Spans         *StageSpans            `protobuf:"bytes,620,opt,name=spans,proto3" json:"spans,omitempty"`             // on the endpoint's clock, from the end of ForwardResponse.queued; older coordinators omit it
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -683,6 +700,183 @@ func (x *StageTiming) GetWithout() []uint32 {
 	return nil
 }
 
+func (x *StageTiming) GetSpans() *StageSpans {
+	if x != nil {
+		return x.Spans
+	}
+	return nil
+}
+
+// StageSpans is when a stage worked on a forward, in nanoseconds of a monotonic clock.
+type StageSpans struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Arrived       int64                  `protobuf:"varint,1,opt,name=arrived,proto3" json:"arrived,omitempty"` // the input was complete
+	Began         int64                  `protobuf:"varint,2,opt,name=began,proto3" json:"began,omitempty"`
+	Ended         int64                  `protobuf:"varint,3,opt,name=ended,proto3" json:"ended,omitempty"`
+	Devices       []*DeviceSpans         `protobuf:"bytes,4,rep,name=devices,proto3" json:"devices,omitempty"` // members that have not reported yet are missing
+	Sent          int64                  `protobuf:"varint,5,opt,name=sent,proto3" json:"sent,omitempty"`      // set by the endpoint for the first stage: it began to send the input
+	Coarse        bool                   `protobuf:"varint,6,opt,name=coarse,proto3" json:"coarse,omitempty"`  // the agent is older, so the endpoint derived the instants from two durations
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *StageSpans) Reset() {
+	*x = StageSpans{}
+	mi := &file_distorch_v1_data_proto_msgTypes[8]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *StageSpans) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*StageSpans) ProtoMessage() {}
+
+func (x *StageSpans) ProtoReflect() protoreflect.Message {
+	mi := &file_distorch_v1_data_proto_msgTypes[8]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use StageSpans.ProtoReflect.Descriptor instead.
+func (*StageSpans) Descriptor() ([]byte, []int) {
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{8}
+}
+
+func (x *StageSpans) GetArrived() int64 {
+	if x != nil {
+		return x.Arrived
+	}
+	return 0
+}
+
+func (x *StageSpans) GetBegan() int64 {
+	if x != nil {
+		return x.Began
+	}
+	return 0
+}
+
+func (x *StageSpans) GetEnded() int64 {
+	if x != nil {
+		return x.Ended
+	}
+	return 0
+}
+
+func (x *StageSpans) GetDevices() []*DeviceSpans {
+	if x != nil {
+		return x.Devices
+	}
+	return nil
+}
+
+func (x *StageSpans) GetSent() int64 {
+	if x != nil {
+		return x.Sent
+	}
+	return 0
+}
+
+func (x *StageSpans) GetCoarse() bool {
+	if x != nil {
+		return x.Coarse
+	}
+	return false
+}
+
+// DeviceSpans is one device's part of a forward, in nanoseconds. Its many short waits are summed.
+type DeviceSpans struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Member        uint32                 `protobuf:"varint,1,opt,name=member,proto3" json:"member,omitempty"`
+	Delay         int64                  `protobuf:"varint,2,opt,name=delay,proto3" json:"delay,omitempty"`     // from StageSpans.began until it had its input
+	Elapsed       int64                  `protobuf:"varint,3,opt,name=elapsed,proto3" json:"elapsed,omitempty"` // from then until it ended, including the waits
+	Weights       int64                  `protobuf:"varint,4,opt,name=weights,proto3" json:"weights,omitempty"` // waiting for offloaded weights
+	Peers         int64                  `protobuf:"varint,5,opt,name=peers,proto3" json:"peers,omitempty"`     // waiting for data of other members
+	Sending       int64                  `protobuf:"varint,6,opt,name=sending,proto3" json:"sending,omitempty"` // sending to other members, usually while it computes
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DeviceSpans) Reset() {
+	*x = DeviceSpans{}
+	mi := &file_distorch_v1_data_proto_msgTypes[9]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DeviceSpans) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DeviceSpans) ProtoMessage() {}
+
+func (x *DeviceSpans) ProtoReflect() protoreflect.Message {
+	mi := &file_distorch_v1_data_proto_msgTypes[9]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DeviceSpans.ProtoReflect.Descriptor instead.
+func (*DeviceSpans) Descriptor() ([]byte, []int) {
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{9}
+}
+
+func (x *DeviceSpans) GetMember() uint32 {
+	if x != nil {
+		return x.Member
+	}
+	return 0
+}
+
+func (x *DeviceSpans) GetDelay() int64 {
+	if x != nil {
+		return x.Delay
+	}
+	return 0
+}
+
+func (x *DeviceSpans) GetElapsed() int64 {
+	if x != nil {
+		return x.Elapsed
+	}
+	return 0
+}
+
+func (x *DeviceSpans) GetWeights() int64 {
+	if x != nil {
+		return x.Weights
+	}
+	return 0
+}
+
+func (x *DeviceSpans) GetPeers() int64 {
+	if x != nil {
+		return x.Peers
+	}
+	return 0
+}
+
+func (x *DeviceSpans) GetSending() int64 {
+	if x != nil {
+		return x.Sending
+	}
+	return 0
+}
+
 type ForwardResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Out           *Tensor                `protobuf:"bytes,1,opt,name=out,proto3" json:"out,omitempty"`
@@ -700,7 +894,7 @@ type ForwardResponse struct {
 
 func (x *ForwardResponse) Reset() {
 	*x = ForwardResponse{}
-	mi := &file_distorch_v1_data_proto_msgTypes[8]
+	mi := &file_distorch_v1_data_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -712,7 +906,7 @@ func (x *ForwardResponse) String() string {
 func (*ForwardResponse) ProtoMessage() {}
 
 func (x *ForwardResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[8]
+	mi := &file_distorch_v1_data_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -725,7 +919,7 @@ func (x *ForwardResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ForwardResponse.ProtoReflect.Descriptor instead.
 func (*ForwardResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{8}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *ForwardResponse) GetOut() *Tensor {
@@ -800,7 +994,7 @@ type EndRunRequest struct {
 
 func (x *EndRunRequest) Reset() {
 	*x = EndRunRequest{}
-	mi := &file_distorch_v1_data_proto_msgTypes[9]
+	mi := &file_distorch_v1_data_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -812,7 +1006,7 @@ func (x *EndRunRequest) String() string {
 func (*EndRunRequest) ProtoMessage() {}
 
 func (x *EndRunRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[9]
+	mi := &file_distorch_v1_data_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -825,7 +1019,7 @@ func (x *EndRunRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EndRunRequest.ProtoReflect.Descriptor instead.
 func (*EndRunRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{9}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *EndRunRequest) GetRun() string {
@@ -844,7 +1038,7 @@ type EndRunResponse struct {
 
 func (x *EndRunResponse) Reset() {
 	*x = EndRunResponse{}
-	mi := &file_distorch_v1_data_proto_msgTypes[10]
+	mi := &file_distorch_v1_data_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -856,7 +1050,7 @@ func (x *EndRunResponse) String() string {
 func (*EndRunResponse) ProtoMessage() {}
 
 func (x *EndRunResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[10]
+	mi := &file_distorch_v1_data_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -869,7 +1063,7 @@ func (x *EndRunResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EndRunResponse.ProtoReflect.Descriptor instead.
 func (*EndRunResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{10}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *EndRunResponse) GetStages() []*StageStats {
@@ -892,7 +1086,7 @@ type RemoteKey struct {
 
 func (x *RemoteKey) Reset() {
 	*x = RemoteKey{}
-	mi := &file_distorch_v1_data_proto_msgTypes[11]
+	mi := &file_distorch_v1_data_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -904,7 +1098,7 @@ func (x *RemoteKey) String() string {
 func (*RemoteKey) ProtoMessage() {}
 
 func (x *RemoteKey) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[11]
+	mi := &file_distorch_v1_data_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -917,7 +1111,7 @@ func (x *RemoteKey) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoteKey.ProtoReflect.Descriptor instead.
 func (*RemoteKey) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{11}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *RemoteKey) GetRegion() uint64 {
@@ -955,7 +1149,7 @@ type Hello struct {
 
 func (x *Hello) Reset() {
 	*x = Hello{}
-	mi := &file_distorch_v1_data_proto_msgTypes[12]
+	mi := &file_distorch_v1_data_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -967,7 +1161,7 @@ func (x *Hello) String() string {
 func (*Hello) ProtoMessage() {}
 
 func (x *Hello) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[12]
+	mi := &file_distorch_v1_data_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -980,7 +1174,7 @@ func (x *Hello) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Hello.ProtoReflect.Descriptor instead.
 func (*Hello) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{12}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *Hello) GetNode() string {
@@ -1035,7 +1229,7 @@ type AttachRequest struct {
 
 func (x *AttachRequest) Reset() {
 	*x = AttachRequest{}
-	mi := &file_distorch_v1_data_proto_msgTypes[13]
+	mi := &file_distorch_v1_data_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1047,7 +1241,7 @@ func (x *AttachRequest) String() string {
 func (*AttachRequest) ProtoMessage() {}
 
 func (x *AttachRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[13]
+	mi := &file_distorch_v1_data_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1060,7 +1254,7 @@ func (x *AttachRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AttachRequest.ProtoReflect.Descriptor instead.
 func (*AttachRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{13}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *AttachRequest) GetHello() *Hello {
@@ -1130,7 +1324,7 @@ type AttachResponse struct {
 
 func (x *AttachResponse) Reset() {
 	*x = AttachResponse{}
-	mi := &file_distorch_v1_data_proto_msgTypes[14]
+	mi := &file_distorch_v1_data_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1142,7 +1336,7 @@ func (x *AttachResponse) String() string {
 func (*AttachResponse) ProtoMessage() {}
 
 func (x *AttachResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[14]
+	mi := &file_distorch_v1_data_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1155,7 +1349,7 @@ func (x *AttachResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AttachResponse.ProtoReflect.Descriptor instead.
 func (*AttachResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{14}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *AttachResponse) GetHello() *Hello {
@@ -1187,7 +1381,7 @@ type ForwardID struct {
 
 func (x *ForwardID) Reset() {
 	*x = ForwardID{}
-	mi := &file_distorch_v1_data_proto_msgTypes[15]
+	mi := &file_distorch_v1_data_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1199,7 +1393,7 @@ func (x *ForwardID) String() string {
 func (*ForwardID) ProtoMessage() {}
 
 func (x *ForwardID) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[15]
+	mi := &file_distorch_v1_data_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1212,7 +1406,7 @@ func (x *ForwardID) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ForwardID.ProtoReflect.Descriptor instead.
 func (*ForwardID) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{15}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *ForwardID) GetRun() string {
@@ -1270,7 +1464,7 @@ type BeginStageRun struct {
 
 func (x *BeginStageRun) Reset() {
 	*x = BeginStageRun{}
-	mi := &file_distorch_v1_data_proto_msgTypes[16]
+	mi := &file_distorch_v1_data_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1282,7 +1476,7 @@ func (x *BeginStageRun) String() string {
 func (*BeginStageRun) ProtoMessage() {}
 
 func (x *BeginStageRun) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[16]
+	mi := &file_distorch_v1_data_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1295,7 +1489,7 @@ func (x *BeginStageRun) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BeginStageRun.ProtoReflect.Descriptor instead.
 func (*BeginStageRun) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{16}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *BeginStageRun) GetRun() string {
@@ -1330,7 +1524,7 @@ type RunReady struct {
 
 func (x *RunReady) Reset() {
 	*x = RunReady{}
-	mi := &file_distorch_v1_data_proto_msgTypes[17]
+	mi := &file_distorch_v1_data_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1342,7 +1536,7 @@ func (x *RunReady) String() string {
 func (*RunReady) ProtoMessage() {}
 
 func (x *RunReady) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[17]
+	mi := &file_distorch_v1_data_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1355,7 +1549,7 @@ func (x *RunReady) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RunReady.ProtoReflect.Descriptor instead.
 func (*RunReady) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{17}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *RunReady) GetRun() string {
@@ -1390,7 +1584,7 @@ type ConditioningReady struct {
 
 func (x *ConditioningReady) Reset() {
 	*x = ConditioningReady{}
-	mi := &file_distorch_v1_data_proto_msgTypes[18]
+	mi := &file_distorch_v1_data_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1402,7 +1596,7 @@ func (x *ConditioningReady) String() string {
 func (*ConditioningReady) ProtoMessage() {}
 
 func (x *ConditioningReady) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[18]
+	mi := &file_distorch_v1_data_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1415,7 +1609,7 @@ func (x *ConditioningReady) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConditioningReady.ProtoReflect.Descriptor instead.
 func (*ConditioningReady) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{18}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *ConditioningReady) GetRun() string {
@@ -1455,7 +1649,7 @@ type StageCommand struct {
 
 func (x *StageCommand) Reset() {
 	*x = StageCommand{}
-	mi := &file_distorch_v1_data_proto_msgTypes[19]
+	mi := &file_distorch_v1_data_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1467,7 +1661,7 @@ func (x *StageCommand) String() string {
 func (*StageCommand) ProtoMessage() {}
 
 func (x *StageCommand) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[19]
+	mi := &file_distorch_v1_data_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1480,7 +1674,7 @@ func (x *StageCommand) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StageCommand.ProtoReflect.Descriptor instead.
 func (*StageCommand) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{19}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *StageCommand) GetCommand() isStageCommand_Command {
@@ -1577,13 +1771,14 @@ type StageDone struct {
 	Blocks        uint64                 `protobuf:"varint,4,opt,name=blocks,proto3" json:"blocks,omitempty"`
 	Lost          []*LostMember          `protobuf:"bytes,164,rep,name=lost,proto3" json:"lost,omitempty"`               // that share the stage, and were left out on the way
 	Without       []uint32               `protobuf:"varint,350,rep,packed,name=without,proto3" json:"without,omitempty"` // members of the stage that had no part in it
+	Spans         *StageSpans            `protobuf:"bytes,620,opt,name=spans,proto3" json:"spans,omitempty"`             // on the clock of the session's heartbeats
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *StageDone) Reset() {
 	*x = StageDone{}
-	mi := &file_distorch_v1_data_proto_msgTypes[20]
+	mi := &file_distorch_v1_data_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1595,7 +1790,7 @@ func (x *StageDone) String() string {
 func (*StageDone) ProtoMessage() {}
 
 func (x *StageDone) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[20]
+	mi := &file_distorch_v1_data_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1608,7 +1803,7 @@ func (x *StageDone) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StageDone.ProtoReflect.Descriptor instead.
 func (*StageDone) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{20}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *StageDone) GetForward() *ForwardID {
@@ -1653,6 +1848,13 @@ func (x *StageDone) GetWithout() []uint32 {
 	return nil
 }
 
+func (x *StageDone) GetSpans() *StageSpans {
+	if x != nil {
+		return x.Spans
+	}
+	return nil
+}
+
 // LostMember shares a stage with others and failed them.
 type LostMember struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -1664,7 +1866,7 @@ type LostMember struct {
 
 func (x *LostMember) Reset() {
 	*x = LostMember{}
-	mi := &file_distorch_v1_data_proto_msgTypes[21]
+	mi := &file_distorch_v1_data_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1676,7 +1878,7 @@ func (x *LostMember) String() string {
 func (*LostMember) ProtoMessage() {}
 
 func (x *LostMember) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[21]
+	mi := &file_distorch_v1_data_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1689,7 +1891,7 @@ func (x *LostMember) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LostMember.ProtoReflect.Descriptor instead.
 func (*LostMember) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{21}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *LostMember) GetNode() string {
@@ -1721,7 +1923,7 @@ type StageFault struct {
 
 func (x *StageFault) Reset() {
 	*x = StageFault{}
-	mi := &file_distorch_v1_data_proto_msgTypes[22]
+	mi := &file_distorch_v1_data_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1733,7 +1935,7 @@ func (x *StageFault) String() string {
 func (*StageFault) ProtoMessage() {}
 
 func (x *StageFault) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[22]
+	mi := &file_distorch_v1_data_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1746,7 +1948,7 @@ func (x *StageFault) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StageFault.ProtoReflect.Descriptor instead.
 func (*StageFault) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{22}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *StageFault) GetForward() *ForwardID {
@@ -1802,7 +2004,7 @@ type StageEvent struct {
 
 func (x *StageEvent) Reset() {
 	*x = StageEvent{}
-	mi := &file_distorch_v1_data_proto_msgTypes[23]
+	mi := &file_distorch_v1_data_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1814,7 +2016,7 @@ func (x *StageEvent) String() string {
 func (*StageEvent) ProtoMessage() {}
 
 func (x *StageEvent) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[23]
+	mi := &file_distorch_v1_data_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1827,7 +2029,7 @@ func (x *StageEvent) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StageEvent.ProtoReflect.Descriptor instead.
 func (*StageEvent) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{23}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *StageEvent) GetEvent() isStageEvent_Event {
@@ -1964,7 +2166,7 @@ type DonateRequest struct {
 
 func (x *DonateRequest) Reset() {
 	*x = DonateRequest{}
-	mi := &file_distorch_v1_data_proto_msgTypes[24]
+	mi := &file_distorch_v1_data_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1976,7 +2178,7 @@ func (x *DonateRequest) String() string {
 func (*DonateRequest) ProtoMessage() {}
 
 func (x *DonateRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[24]
+	mi := &file_distorch_v1_data_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1989,7 +2191,7 @@ func (x *DonateRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DonateRequest.ProtoReflect.Descriptor instead.
 func (*DonateRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{24}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *DonateRequest) GetHello() *Hello {
@@ -2065,7 +2267,7 @@ type Donation struct {
 
 func (x *Donation) Reset() {
 	*x = Donation{}
-	mi := &file_distorch_v1_data_proto_msgTypes[25]
+	mi := &file_distorch_v1_data_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2077,7 +2279,7 @@ func (x *Donation) String() string {
 func (*Donation) ProtoMessage() {}
 
 func (x *Donation) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[25]
+	mi := &file_distorch_v1_data_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2090,7 +2292,7 @@ func (x *Donation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Donation.ProtoReflect.Descriptor instead.
 func (*Donation) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{25}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *Donation) GetHello() *Hello {
@@ -2149,7 +2351,7 @@ type DonorCommand struct {
 
 func (x *DonorCommand) Reset() {
 	*x = DonorCommand{}
-	mi := &file_distorch_v1_data_proto_msgTypes[26]
+	mi := &file_distorch_v1_data_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2161,7 +2363,7 @@ func (x *DonorCommand) String() string {
 func (*DonorCommand) ProtoMessage() {}
 
 func (x *DonorCommand) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[26]
+	mi := &file_distorch_v1_data_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2174,7 +2376,7 @@ func (x *DonorCommand) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DonorCommand.ProtoReflect.Descriptor instead.
 func (*DonorCommand) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{26}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *DonorCommand) GetCommand() isDonorCommand_Command {
@@ -2247,7 +2449,7 @@ type DonorEvent struct {
 
 func (x *DonorEvent) Reset() {
 	*x = DonorEvent{}
-	mi := &file_distorch_v1_data_proto_msgTypes[27]
+	mi := &file_distorch_v1_data_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2259,7 +2461,7 @@ func (x *DonorEvent) String() string {
 func (*DonorEvent) ProtoMessage() {}
 
 func (x *DonorEvent) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[27]
+	mi := &file_distorch_v1_data_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2272,7 +2474,7 @@ func (x *DonorEvent) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DonorEvent.ProtoReflect.Descriptor instead.
 func (*DonorEvent) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{27}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *DonorEvent) GetEvent() isDonorEvent_Event {
@@ -2347,7 +2549,7 @@ type MeetRequest struct {
 
 func (x *MeetRequest) Reset() {
 	*x = MeetRequest{}
-	mi := &file_distorch_v1_data_proto_msgTypes[28]
+	mi := &file_distorch_v1_data_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2359,7 +2561,7 @@ func (x *MeetRequest) String() string {
 func (*MeetRequest) ProtoMessage() {}
 
 func (x *MeetRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[28]
+	mi := &file_distorch_v1_data_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2372,7 +2574,7 @@ func (x *MeetRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MeetRequest.ProtoReflect.Descriptor instead.
 func (*MeetRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{28}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *MeetRequest) GetHello() *Hello {
@@ -2436,7 +2638,7 @@ type MeetResponse struct {
 
 func (x *MeetResponse) Reset() {
 	*x = MeetResponse{}
-	mi := &file_distorch_v1_data_proto_msgTypes[29]
+	mi := &file_distorch_v1_data_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2448,7 +2650,7 @@ func (x *MeetResponse) String() string {
 func (*MeetResponse) ProtoMessage() {}
 
 func (x *MeetResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[29]
+	mi := &file_distorch_v1_data_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2461,7 +2663,7 @@ func (x *MeetResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MeetResponse.ProtoReflect.Descriptor instead.
 func (*MeetResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{29}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *MeetResponse) GetHello() *Hello {
@@ -2497,7 +2699,7 @@ type MemberConditioning struct {
 
 func (x *MemberConditioning) Reset() {
 	*x = MemberConditioning{}
-	mi := &file_distorch_v1_data_proto_msgTypes[30]
+	mi := &file_distorch_v1_data_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2509,7 +2711,7 @@ func (x *MemberConditioning) String() string {
 func (*MemberConditioning) ProtoMessage() {}
 
 func (x *MemberConditioning) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[30]
+	mi := &file_distorch_v1_data_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2522,7 +2724,7 @@ func (x *MemberConditioning) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MemberConditioning.ProtoReflect.Descriptor instead.
 func (*MemberConditioning) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{30}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *MemberConditioning) GetRun() string {
@@ -2566,7 +2768,7 @@ type MemberForward struct {
 
 func (x *MemberForward) Reset() {
 	*x = MemberForward{}
-	mi := &file_distorch_v1_data_proto_msgTypes[31]
+	mi := &file_distorch_v1_data_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2578,7 +2780,7 @@ func (x *MemberForward) String() string {
 func (*MemberForward) ProtoMessage() {}
 
 func (x *MemberForward) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[31]
+	mi := &file_distorch_v1_data_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2591,7 +2793,7 @@ func (x *MemberForward) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MemberForward.ProtoReflect.Descriptor instead.
 func (*MemberForward) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{31}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *MemberForward) GetRun() string {
@@ -2671,7 +2873,7 @@ type MemberPart struct {
 
 func (x *MemberPart) Reset() {
 	*x = MemberPart{}
-	mi := &file_distorch_v1_data_proto_msgTypes[32]
+	mi := &file_distorch_v1_data_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2683,7 +2885,7 @@ func (x *MemberPart) String() string {
 func (*MemberPart) ProtoMessage() {}
 
 func (x *MemberPart) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[32]
+	mi := &file_distorch_v1_data_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2696,7 +2898,7 @@ func (x *MemberPart) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MemberPart.ProtoReflect.Descriptor instead.
 func (*MemberPart) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{32}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *MemberPart) GetMember() uint32 {
@@ -2746,7 +2948,7 @@ type MemberOpened struct {
 
 func (x *MemberOpened) Reset() {
 	*x = MemberOpened{}
-	mi := &file_distorch_v1_data_proto_msgTypes[33]
+	mi := &file_distorch_v1_data_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2758,7 +2960,7 @@ func (x *MemberOpened) String() string {
 func (*MemberOpened) ProtoMessage() {}
 
 func (x *MemberOpened) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[33]
+	mi := &file_distorch_v1_data_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2771,7 +2973,7 @@ func (x *MemberOpened) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MemberOpened.ProtoReflect.Descriptor instead.
 func (*MemberOpened) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{33}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *MemberOpened) GetKey() *RemoteKey {
@@ -2793,13 +2995,15 @@ type MemberDone struct {
 	Attempt       uint64                 `protobuf:"varint,1,opt,name=attempt,proto3" json:"attempt,omitempty"`
 	Compute       *durationpb.Duration   `protobuf:"bytes,2,opt,name=compute,proto3" json:"compute,omitempty"`
 	Waiting       *durationpb.Duration   `protobuf:"bytes,3,opt,name=waiting,proto3" json:"waiting,omitempty"`
+	WeightsNanos  int64                  `protobuf:"varint,620,opt,name=weights_nanos,json=weightsNanos,proto3" json:"weights_nanos,omitempty"` // the part of compute in which it waited for offloaded weights
+	SendingNanos  int64                  `protobuf:"varint,621,opt,name=sending_nanos,json=sendingNanos,proto3" json:"sending_nanos,omitempty"` // see DeviceSpans.sending
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *MemberDone) Reset() {
 	*x = MemberDone{}
-	mi := &file_distorch_v1_data_proto_msgTypes[34]
+	mi := &file_distorch_v1_data_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2811,7 +3015,7 @@ func (x *MemberDone) String() string {
 func (*MemberDone) ProtoMessage() {}
 
 func (x *MemberDone) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[34]
+	mi := &file_distorch_v1_data_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2824,7 +3028,7 @@ func (x *MemberDone) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MemberDone.ProtoReflect.Descriptor instead.
 func (*MemberDone) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{34}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *MemberDone) GetAttempt() uint64 {
@@ -2848,6 +3052,20 @@ func (x *MemberDone) GetWaiting() *durationpb.Duration {
 	return nil
 }
 
+func (x *MemberDone) GetWeightsNanos() int64 {
+	if x != nil {
+		return x.WeightsNanos
+	}
+	return 0
+}
+
+func (x *MemberDone) GetSendingNanos() int64 {
+	if x != nil {
+		return x.SendingNanos
+	}
+	return 0
+}
+
 type MemberFault struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Attempt       uint64                 `protobuf:"varint,1,opt,name=attempt,proto3" json:"attempt,omitempty"`
@@ -2859,7 +3077,7 @@ type MemberFault struct {
 
 func (x *MemberFault) Reset() {
 	*x = MemberFault{}
-	mi := &file_distorch_v1_data_proto_msgTypes[35]
+	mi := &file_distorch_v1_data_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2871,7 +3089,7 @@ func (x *MemberFault) String() string {
 func (*MemberFault) ProtoMessage() {}
 
 func (x *MemberFault) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[35]
+	mi := &file_distorch_v1_data_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2884,7 +3102,7 @@ func (x *MemberFault) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MemberFault.ProtoReflect.Descriptor instead.
 func (*MemberFault) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{35}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *MemberFault) GetAttempt() uint64 {
@@ -2926,7 +3144,7 @@ type MeetCommand struct {
 
 func (x *MeetCommand) Reset() {
 	*x = MeetCommand{}
-	mi := &file_distorch_v1_data_proto_msgTypes[36]
+	mi := &file_distorch_v1_data_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2938,7 +3156,7 @@ func (x *MeetCommand) String() string {
 func (*MeetCommand) ProtoMessage() {}
 
 func (x *MeetCommand) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[36]
+	mi := &file_distorch_v1_data_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2951,7 +3169,7 @@ func (x *MeetCommand) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MeetCommand.ProtoReflect.Descriptor instead.
 func (*MeetCommand) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{36}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *MeetCommand) GetCommand() isMeetCommand_Command {
@@ -3087,7 +3305,7 @@ type MeetEvent struct {
 
 func (x *MeetEvent) Reset() {
 	*x = MeetEvent{}
-	mi := &file_distorch_v1_data_proto_msgTypes[37]
+	mi := &file_distorch_v1_data_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3099,7 +3317,7 @@ func (x *MeetEvent) String() string {
 func (*MeetEvent) ProtoMessage() {}
 
 func (x *MeetEvent) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[37]
+	mi := &file_distorch_v1_data_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3112,7 +3330,7 @@ func (x *MeetEvent) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MeetEvent.ProtoReflect.Descriptor instead.
 func (*MeetEvent) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{37}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *MeetEvent) GetEvent() isMeetEvent_Event {
@@ -3226,7 +3444,7 @@ type StageStatsRequest struct {
 
 func (x *StageStatsRequest) Reset() {
 	*x = StageStatsRequest{}
-	mi := &file_distorch_v1_data_proto_msgTypes[38]
+	mi := &file_distorch_v1_data_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3238,7 +3456,7 @@ func (x *StageStatsRequest) String() string {
 func (*StageStatsRequest) ProtoMessage() {}
 
 func (x *StageStatsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[38]
+	mi := &file_distorch_v1_data_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3251,7 +3469,7 @@ func (x *StageStatsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StageStatsRequest.ProtoReflect.Descriptor instead.
 func (*StageStatsRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{38}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *StageStatsRequest) GetDeploymentId() string {
@@ -3278,7 +3496,7 @@ type StageStatsResponse struct {
 
 func (x *StageStatsResponse) Reset() {
 	*x = StageStatsResponse{}
-	mi := &file_distorch_v1_data_proto_msgTypes[39]
+	mi := &file_distorch_v1_data_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3290,7 +3508,7 @@ func (x *StageStatsResponse) String() string {
 func (*StageStatsResponse) ProtoMessage() {}
 
 func (x *StageStatsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[39]
+	mi := &file_distorch_v1_data_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3303,7 +3521,7 @@ func (x *StageStatsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StageStatsResponse.ProtoReflect.Descriptor instead.
 func (*StageStatsResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{39}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *StageStatsResponse) GetStages() []*StageStats {
@@ -3333,7 +3551,7 @@ type NodeUsage struct {
 
 func (x *NodeUsage) Reset() {
 	*x = NodeUsage{}
-	mi := &file_distorch_v1_data_proto_msgTypes[40]
+	mi := &file_distorch_v1_data_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3345,7 +3563,7 @@ func (x *NodeUsage) String() string {
 func (*NodeUsage) ProtoMessage() {}
 
 func (x *NodeUsage) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[40]
+	mi := &file_distorch_v1_data_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3358,7 +3576,7 @@ func (x *NodeUsage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeUsage.ProtoReflect.Descriptor instead.
 func (*NodeUsage) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{40}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *NodeUsage) GetUptimeSeconds() float64 {
@@ -3405,7 +3623,7 @@ type DeviceUsage struct {
 
 func (x *DeviceUsage) Reset() {
 	*x = DeviceUsage{}
-	mi := &file_distorch_v1_data_proto_msgTypes[41]
+	mi := &file_distorch_v1_data_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3417,7 +3635,7 @@ func (x *DeviceUsage) String() string {
 func (*DeviceUsage) ProtoMessage() {}
 
 func (x *DeviceUsage) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[41]
+	mi := &file_distorch_v1_data_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3430,7 +3648,7 @@ func (x *DeviceUsage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeviceUsage.ProtoReflect.Descriptor instead.
 func (*DeviceUsage) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{41}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *DeviceUsage) GetName() string {
@@ -3493,7 +3711,7 @@ type DeploymentUsage struct {
 
 func (x *DeploymentUsage) Reset() {
 	*x = DeploymentUsage{}
-	mi := &file_distorch_v1_data_proto_msgTypes[42]
+	mi := &file_distorch_v1_data_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3505,7 +3723,7 @@ func (x *DeploymentUsage) String() string {
 func (*DeploymentUsage) ProtoMessage() {}
 
 func (x *DeploymentUsage) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[42]
+	mi := &file_distorch_v1_data_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3518,7 +3736,7 @@ func (x *DeploymentUsage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeploymentUsage.ProtoReflect.Descriptor instead.
 func (*DeploymentUsage) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{42}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *DeploymentUsage) GetDeploymentId() string {
@@ -3548,7 +3766,7 @@ type ShareRequest struct {
 
 func (x *ShareRequest) Reset() {
 	*x = ShareRequest{}
-	mi := &file_distorch_v1_data_proto_msgTypes[43]
+	mi := &file_distorch_v1_data_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3560,7 +3778,7 @@ func (x *ShareRequest) String() string {
 func (*ShareRequest) ProtoMessage() {}
 
 func (x *ShareRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[43]
+	mi := &file_distorch_v1_data_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3573,7 +3791,7 @@ func (x *ShareRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShareRequest.ProtoReflect.Descriptor instead.
 func (*ShareRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{43}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *ShareRequest) GetModel() string {
@@ -3614,7 +3832,7 @@ type ShareResponse struct {
 
 func (x *ShareResponse) Reset() {
 	*x = ShareResponse{}
-	mi := &file_distorch_v1_data_proto_msgTypes[44]
+	mi := &file_distorch_v1_data_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3626,7 +3844,7 @@ func (x *ShareResponse) String() string {
 func (*ShareResponse) ProtoMessage() {}
 
 func (x *ShareResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[44]
+	mi := &file_distorch_v1_data_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3639,7 +3857,7 @@ func (x *ShareResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShareResponse.ProtoReflect.Descriptor instead.
 func (*ShareResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{44}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *ShareResponse) GetHello() *Hello {
@@ -3695,7 +3913,7 @@ type SharedFile struct {
 
 func (x *SharedFile) Reset() {
 	*x = SharedFile{}
-	mi := &file_distorch_v1_data_proto_msgTypes[45]
+	mi := &file_distorch_v1_data_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3707,7 +3925,7 @@ func (x *SharedFile) String() string {
 func (*SharedFile) ProtoMessage() {}
 
 func (x *SharedFile) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[45]
+	mi := &file_distorch_v1_data_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3720,7 +3938,7 @@ func (x *SharedFile) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SharedFile.ProtoReflect.Descriptor instead.
 func (*SharedFile) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{45}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *SharedFile) GetName() string {
@@ -3747,7 +3965,7 @@ type LookRequest struct {
 
 func (x *LookRequest) Reset() {
 	*x = LookRequest{}
-	mi := &file_distorch_v1_data_proto_msgTypes[46]
+	mi := &file_distorch_v1_data_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3759,7 +3977,7 @@ func (x *LookRequest) String() string {
 func (*LookRequest) ProtoMessage() {}
 
 func (x *LookRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[46]
+	mi := &file_distorch_v1_data_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3772,7 +3990,7 @@ func (x *LookRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LookRequest.ProtoReflect.Descriptor instead.
 func (*LookRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{46}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *LookRequest) GetNames() []string {
@@ -3793,7 +4011,7 @@ type LookResponse struct {
 
 func (x *LookResponse) Reset() {
 	*x = LookResponse{}
-	mi := &file_distorch_v1_data_proto_msgTypes[47]
+	mi := &file_distorch_v1_data_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3805,7 +4023,7 @@ func (x *LookResponse) String() string {
 func (*LookResponse) ProtoMessage() {}
 
 func (x *LookResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[47]
+	mi := &file_distorch_v1_data_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3818,7 +4036,7 @@ func (x *LookResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LookResponse.ProtoReflect.Descriptor instead.
 func (*LookResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{47}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *LookResponse) GetUnused() []*UnusedFile {
@@ -3837,7 +4055,7 @@ type ProbeRequest struct {
 
 func (x *ProbeRequest) Reset() {
 	*x = ProbeRequest{}
-	mi := &file_distorch_v1_data_proto_msgTypes[48]
+	mi := &file_distorch_v1_data_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3849,7 +4067,7 @@ func (x *ProbeRequest) String() string {
 func (*ProbeRequest) ProtoMessage() {}
 
 func (x *ProbeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[48]
+	mi := &file_distorch_v1_data_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3862,7 +4080,7 @@ func (x *ProbeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ProbeRequest.ProtoReflect.Descriptor instead.
 func (*ProbeRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{48}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *ProbeRequest) GetPayload() []byte {
@@ -3881,7 +4099,7 @@ type ProbeResponse struct {
 
 func (x *ProbeResponse) Reset() {
 	*x = ProbeResponse{}
-	mi := &file_distorch_v1_data_proto_msgTypes[49]
+	mi := &file_distorch_v1_data_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3893,7 +4111,7 @@ func (x *ProbeResponse) String() string {
 func (*ProbeResponse) ProtoMessage() {}
 
 func (x *ProbeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[49]
+	mi := &file_distorch_v1_data_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3906,7 +4124,7 @@ func (x *ProbeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ProbeResponse.ProtoReflect.Descriptor instead.
 func (*ProbeResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{49}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *ProbeResponse) GetBytes() uint64 {
@@ -3924,7 +4142,7 @@ type DonorCommand_Release struct {
 
 func (x *DonorCommand_Release) Reset() {
 	*x = DonorCommand_Release{}
-	mi := &file_distorch_v1_data_proto_msgTypes[54]
+	mi := &file_distorch_v1_data_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3936,7 +4154,7 @@ func (x *DonorCommand_Release) String() string {
 func (*DonorCommand_Release) ProtoMessage() {}
 
 func (x *DonorCommand_Release) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[54]
+	mi := &file_distorch_v1_data_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3949,7 +4167,7 @@ func (x *DonorCommand_Release) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DonorCommand_Release.ProtoReflect.Descriptor instead.
 func (*DonorCommand_Release) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{26, 0}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{28, 0}
 }
 
 type DonorEvent_Released struct {
@@ -3960,7 +4178,7 @@ type DonorEvent_Released struct {
 
 func (x *DonorEvent_Released) Reset() {
 	*x = DonorEvent_Released{}
-	mi := &file_distorch_v1_data_proto_msgTypes[55]
+	mi := &file_distorch_v1_data_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3972,7 +4190,7 @@ func (x *DonorEvent_Released) String() string {
 func (*DonorEvent_Released) ProtoMessage() {}
 
 func (x *DonorEvent_Released) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[55]
+	mi := &file_distorch_v1_data_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3985,7 +4203,7 @@ func (x *DonorEvent_Released) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DonorEvent_Released.ProtoReflect.Descriptor instead.
 func (*DonorEvent_Released) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{27, 0}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{29, 0}
 }
 
 var File_distorch_v1_data_proto protoreflect.FileDescriptor
@@ -4000,7 +4218,7 @@ const file_distorch_v1_data_proto_rawDesc = "" +
 	"\x04data\x18\x04 \x01(\fR\x04data\"5\n" +
 	"\tRecording\x12\x14\n" +
 	"\x05graph\x18\x01 \x01(\fR\x05graph\x12\x12\n" +
-	"\x04kept\x18\x02 \x03(\rR\x04kept\"\xbb\x04\n" +
+	"\x04kept\x18\x02 \x03(\rR\x04kept\"\xe9\x04\n" +
 	"\x0fBeginRunRequest\x12\x1e\n" +
 	"\n" +
 	"deployment\x18\x01 \x01(\tR\n" +
@@ -4014,7 +4232,9 @@ const file_distorch_v1_data_proto_rawDesc = "" +
 	"\x05apart\x18\b \x01(\bR\x05apart\x12\x1b\n" +
 	"\thanded_on\x18\t \x01(\bR\bhandedOn\x12\x19\n" +
 	"\arelayed\x18\xc0\x02 \x01(\bR\arelayed\x125\n" +
-	"\trecording\x18\x92\x04 \x01(\v2\x16.distorch.v1.RecordingR\trecording\x1a7\n" +
+	"\trecording\x18\x92\x04 \x01(\v2\x16.distorch.v1.RecordingR\trecording\x12\x15\n" +
+	"\x05steps\x18\xec\x04 \x01(\rR\x05steps\x12\x15\n" +
+	"\x05label\x18\xed\x04 \x01(\tR\x05label\x1a7\n" +
 	"\tDimsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\x03R\x05value:\x028\x01\x1a@\n" +
@@ -4040,14 +4260,30 @@ const file_distorch_v1_data_proto_rawDesc = "" +
 	"\x0elora_strengths\x18\a \x03(\v2..distorch.v1.ForwardRequest.LoraStrengthsEntryR\rloraStrengths\x1a@\n" +
 	"\x12LoraStrengthsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\x02R\x05value:\x028\x01\"\xd8\x01\n" +
+	"\x05value\x18\x02 \x01(\x02R\x05value:\x028\x01\"\x88\x02\n" +
 	"\vStageTiming\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\tR\x04node\x123\n" +
 	"\acompute\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\acompute\x123\n" +
 	"\awaiting\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\awaiting\x12\x16\n" +
 	"\x06blocks\x18\x04 \x01(\x04R\x06blocks\x12\x18\n" +
 	"\anode_id\x18\xc0\x02 \x01(\tR\x06nodeId\x12\x19\n" +
-	"\awithout\x18\xde\x02 \x03(\rR\awithout\"\xeb\x02\n" +
+	"\awithout\x18\xde\x02 \x03(\rR\awithout\x12.\n" +
+	"\x05spans\x18\xec\x04 \x01(\v2\x17.distorch.v1.StageSpansR\x05spans\"\xb2\x01\n" +
+	"\n" +
+	"StageSpans\x12\x18\n" +
+	"\aarrived\x18\x01 \x01(\x03R\aarrived\x12\x14\n" +
+	"\x05began\x18\x02 \x01(\x03R\x05began\x12\x14\n" +
+	"\x05ended\x18\x03 \x01(\x03R\x05ended\x122\n" +
+	"\adevices\x18\x04 \x03(\v2\x18.distorch.v1.DeviceSpansR\adevices\x12\x12\n" +
+	"\x04sent\x18\x05 \x01(\x03R\x04sent\x12\x16\n" +
+	"\x06coarse\x18\x06 \x01(\bR\x06coarse\"\x9f\x01\n" +
+	"\vDeviceSpans\x12\x16\n" +
+	"\x06member\x18\x01 \x01(\rR\x06member\x12\x14\n" +
+	"\x05delay\x18\x02 \x01(\x03R\x05delay\x12\x18\n" +
+	"\aelapsed\x18\x03 \x01(\x03R\aelapsed\x12\x18\n" +
+	"\aweights\x18\x04 \x01(\x03R\aweights\x12\x14\n" +
+	"\x05peers\x18\x05 \x01(\x03R\x05peers\x12\x18\n" +
+	"\asending\x18\x06 \x01(\x03R\asending\"\xeb\x02\n" +
 	"\x0fForwardResponse\x12%\n" +
 	"\x03out\x18\x01 \x01(\v2\x13.distorch.v1.TensorR\x03out\x120\n" +
 	"\x06stages\x18\x02 \x03(\v2\x18.distorch.v1.StageTimingR\x06stages\x12/\n" +
@@ -4114,14 +4350,15 @@ const file_distorch_v1_data_proto_rawDesc = "" +
 	"\fconditioning\x18\x03 \x01(\v2#.distorch.v1.PutConditioningRequestH\x00R\fconditioning\x120\n" +
 	"\x06cancel\x18\x04 \x01(\v2\x16.distorch.v1.ForwardIDH\x00R\x06cancel\x12\x19\n" +
 	"\aend_run\x18\x05 \x01(\tH\x00R\x06endRunB\t\n" +
-	"\acommand\"\x88\x02\n" +
+	"\acommand\"\xb8\x02\n" +
 	"\tStageDone\x120\n" +
 	"\aforward\x18\x01 \x01(\v2\x16.distorch.v1.ForwardIDR\aforward\x123\n" +
 	"\acompute\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\acompute\x123\n" +
 	"\awaiting\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\awaiting\x12\x16\n" +
 	"\x06blocks\x18\x04 \x01(\x04R\x06blocks\x12,\n" +
 	"\x04lost\x18\xa4\x01 \x03(\v2\x17.distorch.v1.LostMemberR\x04lost\x12\x19\n" +
-	"\awithout\x18\xde\x02 \x03(\rR\awithout\"2\n" +
+	"\awithout\x18\xde\x02 \x03(\rR\awithout\x12.\n" +
+	"\x05spans\x18\xec\x04 \x01(\v2\x17.distorch.v1.StageSpansR\x05spans\"2\n" +
 	"\n" +
 	"LostMember\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\tR\x04node\x12\x10\n" +
@@ -4225,12 +4462,14 @@ const file_distorch_v1_data_proto_rawDesc = "" +
 	"\x05heads\x18\xdc\x01 \x01(\x01R\x05heads\"N\n" +
 	"\fMemberOpened\x12(\n" +
 	"\x03key\x18\x01 \x01(\v2\x16.distorch.v1.RemoteKeyR\x03key\x12\x14\n" +
-	"\x05after\x18\x02 \x01(\x04R\x05after\"\x90\x01\n" +
+	"\x05after\x18\x02 \x01(\x04R\x05after\"\xdc\x01\n" +
 	"\n" +
 	"MemberDone\x12\x18\n" +
 	"\aattempt\x18\x01 \x01(\x04R\aattempt\x123\n" +
 	"\acompute\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\acompute\x123\n" +
-	"\awaiting\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\awaiting\"[\n" +
+	"\awaiting\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\awaiting\x12$\n" +
+	"\rweights_nanos\x18\xec\x04 \x01(\x03R\fweightsNanos\x12$\n" +
+	"\rsending_nanos\x18\xed\x04 \x01(\x03R\fsendingNanos\"[\n" +
 	"\vMemberFault\x12\x18\n" +
 	"\aattempt\x18\x01 \x01(\x04R\aattempt\x12\x18\n" +
 	"\amessage\x18\x02 \x01(\tR\amessage\x12\x18\n" +
@@ -4337,7 +4576,7 @@ func file_distorch_v1_data_proto_rawDescGZIP() []byte {
 }
 
 var file_distorch_v1_data_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_distorch_v1_data_proto_msgTypes = make([]protoimpl.MessageInfo, 56)
+var file_distorch_v1_data_proto_msgTypes = make([]protoimpl.MessageInfo, 58)
 var file_distorch_v1_data_proto_goTypes = []any{
 	(StageFault_Kind)(0),            // 0: distorch.v1.StageFault.Kind
 	(*Tensor)(nil),                  // 1: distorch.v1.Tensor
@@ -4348,195 +4587,200 @@ var file_distorch_v1_data_proto_goTypes = []any{
 	(*PutConditioningResponse)(nil), // 6: distorch.v1.PutConditioningResponse
 	(*ForwardRequest)(nil),          // 7: distorch.v1.ForwardRequest
 	(*StageTiming)(nil),             // 8: distorch.v1.StageTiming
-	(*ForwardResponse)(nil),         // 9: distorch.v1.ForwardResponse
-	(*EndRunRequest)(nil),           // 10: distorch.v1.EndRunRequest
-	(*EndRunResponse)(nil),          // 11: distorch.v1.EndRunResponse
-	(*RemoteKey)(nil),               // 12: distorch.v1.RemoteKey
-	(*Hello)(nil),                   // 13: distorch.v1.Hello
-	(*AttachRequest)(nil),           // 14: distorch.v1.AttachRequest
-	(*AttachResponse)(nil),          // 15: distorch.v1.AttachResponse
-	(*ForwardID)(nil),               // 16: distorch.v1.ForwardID
-	(*BeginStageRun)(nil),           // 17: distorch.v1.BeginStageRun
-	(*RunReady)(nil),                // 18: distorch.v1.RunReady
-	(*ConditioningReady)(nil),       // 19: distorch.v1.ConditioningReady
-	(*StageCommand)(nil),            // 20: distorch.v1.StageCommand
-	(*StageDone)(nil),               // 21: distorch.v1.StageDone
-	(*LostMember)(nil),              // 22: distorch.v1.LostMember
-	(*StageFault)(nil),              // 23: distorch.v1.StageFault
-	(*StageEvent)(nil),              // 24: distorch.v1.StageEvent
-	(*DonateRequest)(nil),           // 25: distorch.v1.DonateRequest
-	(*Donation)(nil),                // 26: distorch.v1.Donation
-	(*DonorCommand)(nil),            // 27: distorch.v1.DonorCommand
-	(*DonorEvent)(nil),              // 28: distorch.v1.DonorEvent
-	(*MeetRequest)(nil),             // 29: distorch.v1.MeetRequest
-	(*MeetResponse)(nil),            // 30: distorch.v1.MeetResponse
-	(*MemberConditioning)(nil),      // 31: distorch.v1.MemberConditioning
-	(*MemberForward)(nil),           // 32: distorch.v1.MemberForward
-	(*MemberPart)(nil),              // 33: distorch.v1.MemberPart
-	(*MemberOpened)(nil),            // 34: distorch.v1.MemberOpened
-	(*MemberDone)(nil),              // 35: distorch.v1.MemberDone
-	(*MemberFault)(nil),             // 36: distorch.v1.MemberFault
-	(*MeetCommand)(nil),             // 37: distorch.v1.MeetCommand
-	(*MeetEvent)(nil),               // 38: distorch.v1.MeetEvent
-	(*StageStatsRequest)(nil),       // 39: distorch.v1.StageStatsRequest
-	(*StageStatsResponse)(nil),      // 40: distorch.v1.StageStatsResponse
-	(*NodeUsage)(nil),               // 41: distorch.v1.NodeUsage
-	(*DeviceUsage)(nil),             // 42: distorch.v1.DeviceUsage
-	(*DeploymentUsage)(nil),         // 43: distorch.v1.DeploymentUsage
-	(*ShareRequest)(nil),            // 44: distorch.v1.ShareRequest
-	(*ShareResponse)(nil),           // 45: distorch.v1.ShareResponse
-	(*SharedFile)(nil),              // 46: distorch.v1.SharedFile
-	(*LookRequest)(nil),             // 47: distorch.v1.LookRequest
-	(*LookResponse)(nil),            // 48: distorch.v1.LookResponse
-	(*ProbeRequest)(nil),            // 49: distorch.v1.ProbeRequest
-	(*ProbeResponse)(nil),           // 50: distorch.v1.ProbeResponse
-	nil,                             // 51: distorch.v1.BeginRunRequest.DimsEntry
-	nil,                             // 52: distorch.v1.BeginRunRequest.LoraStrengthsEntry
-	nil,                             // 53: distorch.v1.ForwardRequest.LoraStrengthsEntry
-	nil,                             // 54: distorch.v1.BeginStageRun.DimsEntry
-	(*DonorCommand_Release)(nil),    // 55: distorch.v1.DonorCommand.Release
-	(*DonorEvent_Released)(nil),     // 56: distorch.v1.DonorEvent.Released
-	(*Plan)(nil),                    // 57: distorch.v1.Plan
-	(*durationpb.Duration)(nil),     // 58: google.protobuf.Duration
-	(*StageStats)(nil),              // 59: distorch.v1.StageStats
-	(*ContentBlock)(nil),            // 60: distorch.v1.ContentBlock
-	(*UnusedFile)(nil),              // 61: distorch.v1.UnusedFile
-	(*MeasureLinkRequest)(nil),      // 62: distorch.v1.MeasureLinkRequest
-	(*LendRequest)(nil),             // 63: distorch.v1.LendRequest
-	(*DiagnoseRequest)(nil),         // 64: distorch.v1.DiagnoseRequest
-	(*HashRequest)(nil),             // 65: distorch.v1.HashRequest
-	(*FetchRequest)(nil),            // 66: distorch.v1.FetchRequest
-	(*EventsRequest)(nil),           // 67: distorch.v1.EventsRequest
-	(*PeerLink)(nil),                // 68: distorch.v1.PeerLink
-	(*LendResponse)(nil),            // 69: distorch.v1.LendResponse
-	(*DiagnoseResponse)(nil),        // 70: distorch.v1.DiagnoseResponse
-	(*HashProgress)(nil),            // 71: distorch.v1.HashProgress
-	(*FetchProgress)(nil),           // 72: distorch.v1.FetchProgress
-	(*EventsResponse)(nil),          // 73: distorch.v1.EventsResponse
+	(*StageSpans)(nil),              // 9: distorch.v1.StageSpans
+	(*DeviceSpans)(nil),             // 10: distorch.v1.DeviceSpans
+	(*ForwardResponse)(nil),         // 11: distorch.v1.ForwardResponse
+	(*EndRunRequest)(nil),           // 12: distorch.v1.EndRunRequest
+	(*EndRunResponse)(nil),          // 13: distorch.v1.EndRunResponse
+	(*RemoteKey)(nil),               // 14: distorch.v1.RemoteKey
+	(*Hello)(nil),                   // 15: distorch.v1.Hello
+	(*AttachRequest)(nil),           // 16: distorch.v1.AttachRequest
+	(*AttachResponse)(nil),          // 17: distorch.v1.AttachResponse
+	(*ForwardID)(nil),               // 18: distorch.v1.ForwardID
+	(*BeginStageRun)(nil),           // 19: distorch.v1.BeginStageRun
+	(*RunReady)(nil),                // 20: distorch.v1.RunReady
+	(*ConditioningReady)(nil),       // 21: distorch.v1.ConditioningReady
+	(*StageCommand)(nil),            // 22: distorch.v1.StageCommand
+	(*StageDone)(nil),               // 23: distorch.v1.StageDone
+	(*LostMember)(nil),              // 24: distorch.v1.LostMember
+	(*StageFault)(nil),              // 25: distorch.v1.StageFault
+	(*StageEvent)(nil),              // 26: distorch.v1.StageEvent
+	(*DonateRequest)(nil),           // 27: distorch.v1.DonateRequest
+	(*Donation)(nil),                // 28: distorch.v1.Donation
+	(*DonorCommand)(nil),            // 29: distorch.v1.DonorCommand
+	(*DonorEvent)(nil),              // 30: distorch.v1.DonorEvent
+	(*MeetRequest)(nil),             // 31: distorch.v1.MeetRequest
+	(*MeetResponse)(nil),            // 32: distorch.v1.MeetResponse
+	(*MemberConditioning)(nil),      // 33: distorch.v1.MemberConditioning
+	(*MemberForward)(nil),           // 34: distorch.v1.MemberForward
+	(*MemberPart)(nil),              // 35: distorch.v1.MemberPart
+	(*MemberOpened)(nil),            // 36: distorch.v1.MemberOpened
+	(*MemberDone)(nil),              // 37: distorch.v1.MemberDone
+	(*MemberFault)(nil),             // 38: distorch.v1.MemberFault
+	(*MeetCommand)(nil),             // 39: distorch.v1.MeetCommand
+	(*MeetEvent)(nil),               // 40: distorch.v1.MeetEvent
+	(*StageStatsRequest)(nil),       // 41: distorch.v1.StageStatsRequest
+	(*StageStatsResponse)(nil),      // 42: distorch.v1.StageStatsResponse
+	(*NodeUsage)(nil),               // 43: distorch.v1.NodeUsage
+	(*DeviceUsage)(nil),             // 44: distorch.v1.DeviceUsage
+	(*DeploymentUsage)(nil),         // 45: distorch.v1.DeploymentUsage
+	(*ShareRequest)(nil),            // 46: distorch.v1.ShareRequest
+	(*ShareResponse)(nil),           // 47: distorch.v1.ShareResponse
+	(*SharedFile)(nil),              // 48: distorch.v1.SharedFile
+	(*LookRequest)(nil),             // 49: distorch.v1.LookRequest
+	(*LookResponse)(nil),            // 50: distorch.v1.LookResponse
+	(*ProbeRequest)(nil),            // 51: distorch.v1.ProbeRequest
+	(*ProbeResponse)(nil),           // 52: distorch.v1.ProbeResponse
+	nil,                             // 53: distorch.v1.BeginRunRequest.DimsEntry
+	nil,                             // 54: distorch.v1.BeginRunRequest.LoraStrengthsEntry
+	nil,                             // 55: distorch.v1.ForwardRequest.LoraStrengthsEntry
+	nil,                             // 56: distorch.v1.BeginStageRun.DimsEntry
+	(*DonorCommand_Release)(nil),    // 57: distorch.v1.DonorCommand.Release
+	(*DonorEvent_Released)(nil),     // 58: distorch.v1.DonorEvent.Released
+	(*Plan)(nil),                    // 59: distorch.v1.Plan
+	(*durationpb.Duration)(nil),     // 60: google.protobuf.Duration
+	(*StageStats)(nil),              // 61: distorch.v1.StageStats
+	(*ContentBlock)(nil),            // 62: distorch.v1.ContentBlock
+	(*UnusedFile)(nil),              // 63: distorch.v1.UnusedFile
+	(*MeasureLinkRequest)(nil),      // 64: distorch.v1.MeasureLinkRequest
+	(*LendRequest)(nil),             // 65: distorch.v1.LendRequest
+	(*DiagnoseRequest)(nil),         // 66: distorch.v1.DiagnoseRequest
+	(*HashRequest)(nil),             // 67: distorch.v1.HashRequest
+	(*FetchRequest)(nil),            // 68: distorch.v1.FetchRequest
+	(*EventsRequest)(nil),           // 69: distorch.v1.EventsRequest
+	(*PeerLink)(nil),                // 70: distorch.v1.PeerLink
+	(*LendResponse)(nil),            // 71: distorch.v1.LendResponse
+	(*DiagnoseResponse)(nil),        // 72: distorch.v1.DiagnoseResponse
+	(*HashProgress)(nil),            // 73: distorch.v1.HashProgress
+	(*FetchProgress)(nil),           // 74: distorch.v1.FetchProgress
+	(*EventsResponse)(nil),          // 75: distorch.v1.EventsResponse
 }
 var file_distorch_v1_data_proto_depIdxs = []int32{
-	51, // 0: distorch.v1.BeginRunRequest.dims:type_name -> distorch.v1.BeginRunRequest.DimsEntry
-	52, // 1: distorch.v1.BeginRunRequest.lora_strengths:type_name -> distorch.v1.BeginRunRequest.LoraStrengthsEntry
-	2,  // 2: distorch.v1.BeginRunRequest.recording:type_name -> distorch.v1.Recording
-	57, // 3: distorch.v1.BeginRunResponse.plan:type_name -> distorch.v1.Plan
-	1,  // 4: distorch.v1.PutConditioningRequest.tensors:type_name -> distorch.v1.Tensor
-	1,  // 5: distorch.v1.ForwardRequest.tensors:type_name -> distorch.v1.Tensor
-	58, // 6: distorch.v1.ForwardRequest.deadline:type_name -> google.protobuf.Duration
-	53, // 7: distorch.v1.ForwardRequest.lora_strengths:type_name -> distorch.v1.ForwardRequest.LoraStrengthsEntry
-	58, // 8: distorch.v1.StageTiming.compute:type_name -> google.protobuf.Duration
-	58, // 9: distorch.v1.StageTiming.waiting:type_name -> google.protobuf.Duration
-	1,  // 10: distorch.v1.ForwardResponse.out:type_name -> distorch.v1.Tensor
-	8,  // 11: distorch.v1.ForwardResponse.stages:type_name -> distorch.v1.StageTiming
-	58, // 12: distorch.v1.ForwardResponse.total:type_name -> google.protobuf.Duration
-	58, // 13: distorch.v1.ForwardResponse.queued:type_name -> google.protobuf.Duration
-	57, // 14: distorch.v1.ForwardResponse.plan:type_name -> distorch.v1.Plan
-	59, // 15: distorch.v1.EndRunResponse.stages:type_name -> distorch.v1.StageStats
-	13, // 16: distorch.v1.AttachRequest.hello:type_name -> distorch.v1.Hello
-	12, // 17: distorch.v1.AttachRequest.outputs:type_name -> distorch.v1.RemoteKey
-	13, // 18: distorch.v1.AttachResponse.hello:type_name -> distorch.v1.Hello
-	12, // 19: distorch.v1.AttachResponse.slots:type_name -> distorch.v1.RemoteKey
-	54, // 20: distorch.v1.BeginStageRun.dims:type_name -> distorch.v1.BeginStageRun.DimsEntry
-	2,  // 21: distorch.v1.BeginStageRun.recording:type_name -> distorch.v1.Recording
-	14, // 22: distorch.v1.StageCommand.attach:type_name -> distorch.v1.AttachRequest
-	17, // 23: distorch.v1.StageCommand.begin_run:type_name -> distorch.v1.BeginStageRun
-	5,  // 24: distorch.v1.StageCommand.conditioning:type_name -> distorch.v1.PutConditioningRequest
-	16, // 25: distorch.v1.StageCommand.cancel:type_name -> distorch.v1.ForwardID
-	16, // 26: distorch.v1.StageDone.forward:type_name -> distorch.v1.ForwardID
-	58, // 27: distorch.v1.StageDone.compute:type_name -> google.protobuf.Duration
-	58, // 28: distorch.v1.StageDone.waiting:type_name -> google.protobuf.Duration
-	22, // 29: distorch.v1.StageDone.lost:type_name -> distorch.v1.LostMember
-	16, // 30: distorch.v1.StageFault.forward:type_name -> distorch.v1.ForwardID
-	0,  // 31: distorch.v1.StageFault.kind:type_name -> distorch.v1.StageFault.Kind
-	15, // 32: distorch.v1.StageEvent.attached:type_name -> distorch.v1.AttachResponse
-	58, // 33: distorch.v1.StageEvent.heartbeat:type_name -> google.protobuf.Duration
-	18, // 34: distorch.v1.StageEvent.run_ready:type_name -> distorch.v1.RunReady
-	19, // 35: distorch.v1.StageEvent.conditioning_ready:type_name -> distorch.v1.ConditioningReady
-	21, // 36: distorch.v1.StageEvent.done:type_name -> distorch.v1.StageDone
-	23, // 37: distorch.v1.StageEvent.fault:type_name -> distorch.v1.StageFault
-	59, // 38: distorch.v1.StageEvent.stats:type_name -> distorch.v1.StageStats
-	13, // 39: distorch.v1.DonateRequest.hello:type_name -> distorch.v1.Hello
-	13, // 40: distorch.v1.Donation.hello:type_name -> distorch.v1.Hello
-	12, // 41: distorch.v1.Donation.key:type_name -> distorch.v1.RemoteKey
-	58, // 42: distorch.v1.Donation.keep:type_name -> google.protobuf.Duration
-	25, // 43: distorch.v1.DonorCommand.request:type_name -> distorch.v1.DonateRequest
-	58, // 44: distorch.v1.DonorCommand.heartbeat:type_name -> google.protobuf.Duration
-	55, // 45: distorch.v1.DonorCommand.release:type_name -> distorch.v1.DonorCommand.Release
-	26, // 46: distorch.v1.DonorEvent.granted:type_name -> distorch.v1.Donation
-	58, // 47: distorch.v1.DonorEvent.heartbeat:type_name -> google.protobuf.Duration
-	56, // 48: distorch.v1.DonorEvent.released:type_name -> distorch.v1.DonorEvent.Released
-	13, // 49: distorch.v1.MeetRequest.hello:type_name -> distorch.v1.Hello
-	13, // 50: distorch.v1.MeetResponse.hello:type_name -> distorch.v1.Hello
-	12, // 51: distorch.v1.MeetResponse.inputs:type_name -> distorch.v1.RemoteKey
-	33, // 52: distorch.v1.MemberForward.parts:type_name -> distorch.v1.MemberPart
-	12, // 53: distorch.v1.MemberPart.key:type_name -> distorch.v1.RemoteKey
-	12, // 54: distorch.v1.MemberOpened.key:type_name -> distorch.v1.RemoteKey
-	58, // 55: distorch.v1.MemberDone.compute:type_name -> google.protobuf.Duration
-	58, // 56: distorch.v1.MemberDone.waiting:type_name -> google.protobuf.Duration
-	29, // 57: distorch.v1.MeetCommand.request:type_name -> distorch.v1.MeetRequest
-	58, // 58: distorch.v1.MeetCommand.heartbeat:type_name -> google.protobuf.Duration
-	17, // 59: distorch.v1.MeetCommand.begin_run:type_name -> distorch.v1.BeginStageRun
-	31, // 60: distorch.v1.MeetCommand.conditioning:type_name -> distorch.v1.MemberConditioning
-	32, // 61: distorch.v1.MeetCommand.forward:type_name -> distorch.v1.MemberForward
-	30, // 62: distorch.v1.MeetEvent.met:type_name -> distorch.v1.MeetResponse
-	58, // 63: distorch.v1.MeetEvent.heartbeat:type_name -> google.protobuf.Duration
-	18, // 64: distorch.v1.MeetEvent.run_ready:type_name -> distorch.v1.RunReady
-	34, // 65: distorch.v1.MeetEvent.opened:type_name -> distorch.v1.MemberOpened
-	35, // 66: distorch.v1.MeetEvent.done:type_name -> distorch.v1.MemberDone
-	36, // 67: distorch.v1.MeetEvent.fault:type_name -> distorch.v1.MemberFault
-	59, // 68: distorch.v1.StageStatsResponse.stages:type_name -> distorch.v1.StageStats
-	41, // 69: distorch.v1.StageStatsResponse.usage:type_name -> distorch.v1.NodeUsage
-	42, // 70: distorch.v1.NodeUsage.devices:type_name -> distorch.v1.DeviceUsage
-	43, // 71: distorch.v1.DeviceUsage.deployments:type_name -> distorch.v1.DeploymentUsage
-	13, // 72: distorch.v1.ShareResponse.hello:type_name -> distorch.v1.Hello
-	46, // 73: distorch.v1.ShareResponse.files:type_name -> distorch.v1.SharedFile
-	60, // 74: distorch.v1.ShareResponse.blocks:type_name -> distorch.v1.ContentBlock
-	12, // 75: distorch.v1.SharedFile.key:type_name -> distorch.v1.RemoteKey
-	61, // 76: distorch.v1.LookResponse.unused:type_name -> distorch.v1.UnusedFile
-	3,  // 77: distorch.v1.Endpoint.BeginRun:input_type -> distorch.v1.BeginRunRequest
-	5,  // 78: distorch.v1.Endpoint.PutConditioning:input_type -> distorch.v1.PutConditioningRequest
-	7,  // 79: distorch.v1.Endpoint.Forward:input_type -> distorch.v1.ForwardRequest
-	10, // 80: distorch.v1.Endpoint.EndRun:input_type -> distorch.v1.EndRunRequest
-	39, // 81: distorch.v1.StageService.Stats:input_type -> distorch.v1.StageStatsRequest
-	20, // 82: distorch.v1.StageService.Drive:input_type -> distorch.v1.StageCommand
-	14, // 83: distorch.v1.StageService.Attach:input_type -> distorch.v1.AttachRequest
-	62, // 84: distorch.v1.StageService.MeasureLink:input_type -> distorch.v1.MeasureLinkRequest
-	27, // 85: distorch.v1.StageService.Donate:input_type -> distorch.v1.DonorCommand
-	37, // 86: distorch.v1.StageService.Meet:input_type -> distorch.v1.MeetCommand
-	63, // 87: distorch.v1.StageService.Lend:input_type -> distorch.v1.LendRequest
-	64, // 88: distorch.v1.NodeService.Diagnose:input_type -> distorch.v1.DiagnoseRequest
-	65, // 89: distorch.v1.NodeService.Hash:input_type -> distorch.v1.HashRequest
-	47, // 90: distorch.v1.NodeService.Look:input_type -> distorch.v1.LookRequest
-	44, // 91: distorch.v1.NodeService.Share:input_type -> distorch.v1.ShareRequest
-	66, // 92: distorch.v1.NodeService.Fetch:input_type -> distorch.v1.FetchRequest
-	67, // 93: distorch.v1.NodeService.Events:input_type -> distorch.v1.EventsRequest
-	49, // 94: distorch.v1.Bulk.Write:input_type -> distorch.v1.ProbeRequest
-	49, // 95: distorch.v1.Bulk.Read:input_type -> distorch.v1.ProbeRequest
-	49, // 96: distorch.v1.Bulk.Probe:input_type -> distorch.v1.ProbeRequest
-	4,  // 97: distorch.v1.Endpoint.BeginRun:output_type -> distorch.v1.BeginRunResponse
-	6,  // 98: distorch.v1.Endpoint.PutConditioning:output_type -> distorch.v1.PutConditioningResponse
-	9,  // 99: distorch.v1.Endpoint.Forward:output_type -> distorch.v1.ForwardResponse
-	11, // 100: distorch.v1.Endpoint.EndRun:output_type -> distorch.v1.EndRunResponse
-	40, // 101: distorch.v1.StageService.Stats:output_type -> distorch.v1.StageStatsResponse
-	24, // 102: distorch.v1.StageService.Drive:output_type -> distorch.v1.StageEvent
-	15, // 103: distorch.v1.StageService.Attach:output_type -> distorch.v1.AttachResponse
-	68, // 104: distorch.v1.StageService.MeasureLink:output_type -> distorch.v1.PeerLink
-	28, // 105: distorch.v1.StageService.Donate:output_type -> distorch.v1.DonorEvent
-	38, // 106: distorch.v1.StageService.Meet:output_type -> distorch.v1.MeetEvent
-	69, // 107: distorch.v1.StageService.Lend:output_type -> distorch.v1.LendResponse
-	70, // 108: distorch.v1.NodeService.Diagnose:output_type -> distorch.v1.DiagnoseResponse
-	71, // 109: distorch.v1.NodeService.Hash:output_type -> distorch.v1.HashProgress
-	48, // 110: distorch.v1.NodeService.Look:output_type -> distorch.v1.LookResponse
-	45, // 111: distorch.v1.NodeService.Share:output_type -> distorch.v1.ShareResponse
-	72, // 112: distorch.v1.NodeService.Fetch:output_type -> distorch.v1.FetchProgress
-	73, // 113: distorch.v1.NodeService.Events:output_type -> distorch.v1.EventsResponse
-	50, // 114: distorch.v1.Bulk.Write:output_type -> distorch.v1.ProbeResponse
-	50, // 115: distorch.v1.Bulk.Read:output_type -> distorch.v1.ProbeResponse
-	50, // 116: distorch.v1.Bulk.Probe:output_type -> distorch.v1.ProbeResponse
-	97, // [97:117] is the sub-list for method output_type
-	77, // [77:97] is the sub-list for method input_type
-	77, // [77:77] is the sub-list for extension type_name
-	77, // [77:77] is the sub-list for extension extendee
-	0,  // [0:77] is the sub-list for field type_name
+	53,  // 0: distorch.v1.BeginRunRequest.dims:type_name -> distorch.v1.BeginRunRequest.DimsEntry
+	54,  // 1: distorch.v1.BeginRunRequest.lora_strengths:type_name -> distorch.v1.BeginRunRequest.LoraStrengthsEntry
+	2,   // 2: distorch.v1.BeginRunRequest.recording:type_name -> distorch.v1.Recording
+	59,  // 3: distorch.v1.BeginRunResponse.plan:type_name -> distorch.v1.Plan
+	1,   // 4: distorch.v1.PutConditioningRequest.tensors:type_name -> distorch.v1.Tensor
+	1,   // 5: distorch.v1.ForwardRequest.tensors:type_name -> distorch.v1.Tensor
+	60,  // 6: distorch.v1.ForwardRequest.deadline:type_name -> google.protobuf.Duration
+	55,  // 7: distorch.v1.ForwardRequest.lora_strengths:type_name -> distorch.v1.ForwardRequest.LoraStrengthsEntry
+	60,  // 8: distorch.v1.StageTiming.compute:type_name -> google.protobuf.Duration
+	60,  // 9: distorch.v1.StageTiming.waiting:type_name -> google.protobuf.Duration
+	9,   // 10: distorch.v1.StageTiming.spans:type_name -> distorch.v1.StageSpans
+	10,  // 11: distorch.v1.StageSpans.devices:type_name -> distorch.v1.DeviceSpans
+	1,   // 12: distorch.v1.ForwardResponse.out:type_name -> distorch.v1.Tensor
+	8,   // 13: distorch.v1.ForwardResponse.stages:type_name -> distorch.v1.StageTiming
+	60,  // 14: distorch.v1.ForwardResponse.total:type_name -> google.protobuf.Duration
+	60,  // 15: distorch.v1.ForwardResponse.queued:type_name -> google.protobuf.Duration
+	59,  // 16: distorch.v1.ForwardResponse.plan:type_name -> distorch.v1.Plan
+	61,  // 17: distorch.v1.EndRunResponse.stages:type_name -> distorch.v1.StageStats
+	15,  // 18: distorch.v1.AttachRequest.hello:type_name -> distorch.v1.Hello
+	14,  // 19: distorch.v1.AttachRequest.outputs:type_name -> distorch.v1.RemoteKey
+	15,  // 20: distorch.v1.AttachResponse.hello:type_name -> distorch.v1.Hello
+	14,  // 21: distorch.v1.AttachResponse.slots:type_name -> distorch.v1.RemoteKey
+	56,  // 22: distorch.v1.BeginStageRun.dims:type_name -> distorch.v1.BeginStageRun.DimsEntry
+	2,   // 23: distorch.v1.BeginStageRun.recording:type_name -> distorch.v1.Recording
+	16,  // 24: distorch.v1.StageCommand.attach:type_name -> distorch.v1.AttachRequest
+	19,  // 25: distorch.v1.StageCommand.begin_run:type_name -> distorch.v1.BeginStageRun
+	5,   // 26: distorch.v1.StageCommand.conditioning:type_name -> distorch.v1.PutConditioningRequest
+	18,  // 27: distorch.v1.StageCommand.cancel:type_name -> distorch.v1.ForwardID
+	18,  // 28: distorch.v1.StageDone.forward:type_name -> distorch.v1.ForwardID
+	60,  // 29: distorch.v1.StageDone.compute:type_name -> google.protobuf.Duration
+	60,  // 30: distorch.v1.StageDone.waiting:type_name -> google.protobuf.Duration
+	24,  // 31: distorch.v1.StageDone.lost:type_name -> distorch.v1.LostMember
+	9,   // 32: distorch.v1.StageDone.spans:type_name -> distorch.v1.StageSpans
+	18,  // 33: distorch.v1.StageFault.forward:type_name -> distorch.v1.ForwardID
+	0,   // 34: distorch.v1.StageFault.kind:type_name -> distorch.v1.StageFault.Kind
+	17,  // 35: distorch.v1.StageEvent.attached:type_name -> distorch.v1.AttachResponse
+	60,  // 36: distorch.v1.StageEvent.heartbeat:type_name -> google.protobuf.Duration
+	20,  // 37: distorch.v1.StageEvent.run_ready:type_name -> distorch.v1.RunReady
+	21,  // 38: distorch.v1.StageEvent.conditioning_ready:type_name -> distorch.v1.ConditioningReady
+	23,  // 39: distorch.v1.StageEvent.done:type_name -> distorch.v1.StageDone
+	25,  // 40: distorch.v1.StageEvent.fault:type_name -> distorch.v1.StageFault
+	61,  // 41: distorch.v1.StageEvent.stats:type_name -> distorch.v1.StageStats
+	15,  // 42: distorch.v1.DonateRequest.hello:type_name -> distorch.v1.Hello
+	15,  // 43: distorch.v1.Donation.hello:type_name -> distorch.v1.Hello
+	14,  // 44: distorch.v1.Donation.key:type_name -> distorch.v1.RemoteKey
+	60,  // 45: distorch.v1.Donation.keep:type_name -> google.protobuf.Duration
+	27,  // 46: distorch.v1.DonorCommand.request:type_name -> distorch.v1.DonateRequest
+	60,  // 47: distorch.v1.DonorCommand.heartbeat:type_name -> google.protobuf.Duration
+	57,  // 48: distorch.v1.DonorCommand.release:type_name -> distorch.v1.DonorCommand.Release
+	28,  // 49: distorch.v1.DonorEvent.granted:type_name -> distorch.v1.Donation
+	60,  // 50: distorch.v1.DonorEvent.heartbeat:type_name -> google.protobuf.Duration
+	58,  // 51: distorch.v1.DonorEvent.released:type_name -> distorch.v1.DonorEvent.Released
+	15,  // 52: distorch.v1.MeetRequest.hello:type_name -> distorch.v1.Hello
+	15,  // 53: distorch.v1.MeetResponse.hello:type_name -> distorch.v1.Hello
+	14,  // 54: distorch.v1.MeetResponse.inputs:type_name -> distorch.v1.RemoteKey
+	35,  // 55: distorch.v1.MemberForward.parts:type_name -> distorch.v1.MemberPart
+	14,  // 56: distorch.v1.MemberPart.key:type_name -> distorch.v1.RemoteKey
+	14,  // 57: distorch.v1.MemberOpened.key:type_name -> distorch.v1.RemoteKey
+	60,  // 58: distorch.v1.MemberDone.compute:type_name -> google.protobuf.Duration
+	60,  // 59: distorch.v1.MemberDone.waiting:type_name -> google.protobuf.Duration
+	31,  // 60: distorch.v1.MeetCommand.request:type_name -> distorch.v1.MeetRequest
+	60,  // 61: distorch.v1.MeetCommand.heartbeat:type_name -> google.protobuf.Duration
+	19,  // 62: distorch.v1.MeetCommand.begin_run:type_name -> distorch.v1.BeginStageRun
+	33,  // 63: distorch.v1.MeetCommand.conditioning:type_name -> distorch.v1.MemberConditioning
+	34,  // 64: distorch.v1.MeetCommand.forward:type_name -> distorch.v1.MemberForward
+	32,  // 65: distorch.v1.MeetEvent.met:type_name -> distorch.v1.MeetResponse
+	60,  // 66: distorch.v1.MeetEvent.heartbeat:type_name -> google.protobuf.Duration
+	20,  // 67: distorch.v1.MeetEvent.run_ready:type_name -> distorch.v1.RunReady
+	36,  // 68: distorch.v1.MeetEvent.opened:type_name -> distorch.v1.MemberOpened
+	37,  // 69: distorch.v1.MeetEvent.done:type_name -> distorch.v1.MemberDone
+	38,  // 70: distorch.v1.MeetEvent.fault:type_name -> distorch.v1.MemberFault
+	61,  // 71: distorch.v1.StageStatsResponse.stages:type_name -> distorch.v1.StageStats
+	43,  // 72: distorch.v1.StageStatsResponse.usage:type_name -> distorch.v1.NodeUsage
+	44,  // 73: distorch.v1.NodeUsage.devices:type_name -> distorch.v1.DeviceUsage
+	45,  // 74: distorch.v1.DeviceUsage.deployments:type_name -> distorch.v1.DeploymentUsage
+	15,  // 75: distorch.v1.ShareResponse.hello:type_name -> distorch.v1.Hello
+	48,  // 76: distorch.v1.ShareResponse.files:type_name -> distorch.v1.SharedFile
+	62,  // 77: distorch.v1.ShareResponse.blocks:type_name -> distorch.v1.ContentBlock
+	14,  // 78: distorch.v1.SharedFile.key:type_name -> distorch.v1.RemoteKey
+	63,  // 79: distorch.v1.LookResponse.unused:type_name -> distorch.v1.UnusedFile
+	3,   // 80: distorch.v1.Endpoint.BeginRun:input_type -> distorch.v1.BeginRunRequest
+	5,   // 81: distorch.v1.Endpoint.PutConditioning:input_type -> distorch.v1.PutConditioningRequest
+	7,   // 82: distorch.v1.Endpoint.Forward:input_type -> distorch.v1.ForwardRequest
+	12,  // 83: distorch.v1.Endpoint.EndRun:input_type -> distorch.v1.EndRunRequest
+	41,  // 84: distorch.v1.StageService.Stats:input_type -> distorch.v1.StageStatsRequest
+	22,  // 85: distorch.v1.StageService.Drive:input_type -> distorch.v1.StageCommand
+	16,  // 86: distorch.v1.StageService.Attach:input_type -> distorch.v1.AttachRequest
+	64,  // 87: distorch.v1.StageService.MeasureLink:input_type -> distorch.v1.MeasureLinkRequest
+	29,  // 88: distorch.v1.StageService.Donate:input_type -> distorch.v1.DonorCommand
+	39,  // 89: distorch.v1.StageService.Meet:input_type -> distorch.v1.MeetCommand
+	65,  // 90: distorch.v1.StageService.Lend:input_type -> distorch.v1.LendRequest
+	66,  // 91: distorch.v1.NodeService.Diagnose:input_type -> distorch.v1.DiagnoseRequest
+	67,  // 92: distorch.v1.NodeService.Hash:input_type -> distorch.v1.HashRequest
+	49,  // 93: distorch.v1.NodeService.Look:input_type -> distorch.v1.LookRequest
+	46,  // 94: distorch.v1.NodeService.Share:input_type -> distorch.v1.ShareRequest
+	68,  // 95: distorch.v1.NodeService.Fetch:input_type -> distorch.v1.FetchRequest
+	69,  // 96: distorch.v1.NodeService.Events:input_type -> distorch.v1.EventsRequest
+	51,  // 97: distorch.v1.Bulk.Write:input_type -> distorch.v1.ProbeRequest
+	51,  // 98: distorch.v1.Bulk.Read:input_type -> distorch.v1.ProbeRequest
+	51,  // 99: distorch.v1.Bulk.Probe:input_type -> distorch.v1.ProbeRequest
+	4,   // 100: distorch.v1.Endpoint.BeginRun:output_type -> distorch.v1.BeginRunResponse
+	6,   // 101: distorch.v1.Endpoint.PutConditioning:output_type -> distorch.v1.PutConditioningResponse
+	11,  // 102: distorch.v1.Endpoint.Forward:output_type -> distorch.v1.ForwardResponse
+	13,  // 103: distorch.v1.Endpoint.EndRun:output_type -> distorch.v1.EndRunResponse
+	42,  // 104: distorch.v1.StageService.Stats:output_type -> distorch.v1.StageStatsResponse
+	26,  // 105: distorch.v1.StageService.Drive:output_type -> distorch.v1.StageEvent
+	17,  // 106: distorch.v1.StageService.Attach:output_type -> distorch.v1.AttachResponse
+	70,  // 107: distorch.v1.StageService.MeasureLink:output_type -> distorch.v1.PeerLink
+	30,  // 108: distorch.v1.StageService.Donate:output_type -> distorch.v1.DonorEvent
+	40,  // 109: distorch.v1.StageService.Meet:output_type -> distorch.v1.MeetEvent
+	71,  // 110: distorch.v1.StageService.Lend:output_type -> distorch.v1.LendResponse
+	72,  // 111: distorch.v1.NodeService.Diagnose:output_type -> distorch.v1.DiagnoseResponse
+	73,  // 112: distorch.v1.NodeService.Hash:output_type -> distorch.v1.HashProgress
+	50,  // 113: distorch.v1.NodeService.Look:output_type -> distorch.v1.LookResponse
+	47,  // 114: distorch.v1.NodeService.Share:output_type -> distorch.v1.ShareResponse
+	74,  // 115: distorch.v1.NodeService.Fetch:output_type -> distorch.v1.FetchProgress
+	75,  // 116: distorch.v1.NodeService.Events:output_type -> distorch.v1.EventsResponse
+	52,  // 117: distorch.v1.Bulk.Write:output_type -> distorch.v1.ProbeResponse
+	52,  // 118: distorch.v1.Bulk.Read:output_type -> distorch.v1.ProbeResponse
+	52,  // 119: distorch.v1.Bulk.Probe:output_type -> distorch.v1.ProbeResponse
+	100, // [100:120] is the sub-list for method output_type
+	80,  // [80:100] is the sub-list for method input_type
+	80,  // [80:80] is the sub-list for extension type_name
+	80,  // [80:80] is the sub-list for extension extendee
+	0,   // [0:80] is the sub-list for field type_name
 }
 
 func init() { file_distorch_v1_data_proto_init() }
@@ -4545,14 +4789,14 @@ func file_distorch_v1_data_proto_init() {
 		return
 	}
 	file_distorch_v1_control_proto_init()
-	file_distorch_v1_data_proto_msgTypes[19].OneofWrappers = []any{
+	file_distorch_v1_data_proto_msgTypes[21].OneofWrappers = []any{
 		(*StageCommand_Attach)(nil),
 		(*StageCommand_BeginRun)(nil),
 		(*StageCommand_Conditioning)(nil),
 		(*StageCommand_Cancel)(nil),
 		(*StageCommand_EndRun)(nil),
 	}
-	file_distorch_v1_data_proto_msgTypes[23].OneofWrappers = []any{
+	file_distorch_v1_data_proto_msgTypes[25].OneofWrappers = []any{
 		(*StageEvent_Attached)(nil),
 		(*StageEvent_Heartbeat)(nil),
 		(*StageEvent_RunReady)(nil),
@@ -4561,17 +4805,17 @@ func file_distorch_v1_data_proto_init() {
 		(*StageEvent_Fault)(nil),
 		(*StageEvent_Stats)(nil),
 	}
-	file_distorch_v1_data_proto_msgTypes[26].OneofWrappers = []any{
+	file_distorch_v1_data_proto_msgTypes[28].OneofWrappers = []any{
 		(*DonorCommand_Request)(nil),
 		(*DonorCommand_Heartbeat)(nil),
 		(*DonorCommand_Release_)(nil),
 	}
-	file_distorch_v1_data_proto_msgTypes[27].OneofWrappers = []any{
+	file_distorch_v1_data_proto_msgTypes[29].OneofWrappers = []any{
 		(*DonorEvent_Granted)(nil),
 		(*DonorEvent_Heartbeat)(nil),
 		(*DonorEvent_Released_)(nil),
 	}
-	file_distorch_v1_data_proto_msgTypes[36].OneofWrappers = []any{
+	file_distorch_v1_data_proto_msgTypes[38].OneofWrappers = []any{
 		(*MeetCommand_Request)(nil),
 		(*MeetCommand_Heartbeat)(nil),
 		(*MeetCommand_BeginRun)(nil),
@@ -4580,7 +4824,7 @@ func file_distorch_v1_data_proto_init() {
 		(*MeetCommand_Cancel)(nil),
 		(*MeetCommand_EndRun)(nil),
 	}
-	file_distorch_v1_data_proto_msgTypes[37].OneofWrappers = []any{
+	file_distorch_v1_data_proto_msgTypes[39].OneofWrappers = []any{
 		(*MeetEvent_Met)(nil),
 		(*MeetEvent_Heartbeat)(nil),
 		(*MeetEvent_RunReady)(nil),
@@ -4594,7 +4838,7 @@ func file_distorch_v1_data_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_distorch_v1_data_proto_rawDesc), len(file_distorch_v1_data_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   56,
+			NumMessages:   58,
 			NumExtensions: 0,
 			NumServices:   4,
 		},
