@@ -3545,6 +3545,7 @@ type NodeUsage struct {
 	Devices       []*DeviceUsage         `protobuf:"bytes,2,rep,name=devices,proto3" json:"devices,omitempty"`
 	RamUsedBytes  uint64                 `protobuf:"varint,3,opt,name=ram_used_bytes,json=ramUsedBytes,proto3" json:"ram_used_bytes,omitempty"` // of the node's RAM account, including donated_bytes
 	DonatedBytes  uint64                 `protobuf:"varint,4,opt,name=donated_bytes,json=donatedBytes,proto3" json:"donated_bytes,omitempty"`   // RAM that holds blocks of other nodes
+	InUse         bool                   `protobuf:"varint,5,opt,name=in_use,json=inUse,proto3" json:"in_use,omitempty"`                        // a run is open or a stage is loading
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3607,6 +3608,13 @@ func (x *NodeUsage) GetDonatedBytes() uint64 {
 	return 0
 }
 
+func (x *NodeUsage) GetInUse() bool {
+	if x != nil {
+		return x.InUse
+	}
+	return false
+}
+
 // DeviceUsage is one device's part of a NodeUsage.
 type DeviceUsage struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -3616,7 +3624,7 @@ type DeviceUsage struct {
 	OthersBytes   uint64                 `protobuf:"varint,4,opt,name=others_bytes,json=othersBytes,proto3" json:"others_bytes,omitempty"`  // held by other programs at the last reading, without the borrower's part
 	BusySeconds   float64                `protobuf:"fixed64,5,opt,name=busy_seconds,json=busySeconds,proto3" json:"busy_seconds,omitempty"` // spent in forwards since the agent started, without waiting for other nodes
 	Contended     bool                   `protobuf:"varint,6,opt,name=contended,proto3" json:"contended,omitempty"`                         // forwards are slow because other programs fill the GPU
-	Deployments   []*DeploymentUsage     `protobuf:"bytes,7,rep,name=deployments,proto3" json:"deployments,omitempty"`
+	Idle          []string               `protobuf:"bytes,7,rep,name=idle,proto3" json:"idle,omitempty"`                                    // ids of deployments that have left the device to the other model of their pair
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3693,64 +3701,11 @@ func (x *DeviceUsage) GetContended() bool {
 	return false
 }
 
-func (x *DeviceUsage) GetDeployments() []*DeploymentUsage {
+func (x *DeviceUsage) GetIdle() []string {
 	if x != nil {
-		return x.Deployments
+		return x.Idle
 	}
 	return nil
-}
-
-// DeploymentUsage is the memory that a deployment's loaded stages hold of a device now.
-type DeploymentUsage struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	DeploymentId  string                 `protobuf:"bytes,1,opt,name=deployment_id,json=deploymentId,proto3" json:"deployment_id,omitempty"`
-	Bytes         uint64                 `protobuf:"varint,2,opt,name=bytes,proto3" json:"bytes,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *DeploymentUsage) Reset() {
-	*x = DeploymentUsage{}
-	mi := &file_distorch_v1_data_proto_msgTypes[44]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *DeploymentUsage) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*DeploymentUsage) ProtoMessage() {}
-
-func (x *DeploymentUsage) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[44]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use DeploymentUsage.ProtoReflect.Descriptor instead.
-func (*DeploymentUsage) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{44}
-}
-
-func (x *DeploymentUsage) GetDeploymentId() string {
-	if x != nil {
-		return x.DeploymentId
-	}
-	return ""
-}
-
-func (x *DeploymentUsage) GetBytes() uint64 {
-	if x != nil {
-		return x.Bytes
-	}
-	return 0
 }
 
 // ShareRequest asks for files by what they hold.
@@ -3766,7 +3721,7 @@ type ShareRequest struct {
 
 func (x *ShareRequest) Reset() {
 	*x = ShareRequest{}
-	mi := &file_distorch_v1_data_proto_msgTypes[45]
+	mi := &file_distorch_v1_data_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3778,7 +3733,7 @@ func (x *ShareRequest) String() string {
 func (*ShareRequest) ProtoMessage() {}
 
 func (x *ShareRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[45]
+	mi := &file_distorch_v1_data_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3791,7 +3746,7 @@ func (x *ShareRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShareRequest.ProtoReflect.Descriptor instead.
 func (*ShareRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{45}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *ShareRequest) GetModel() string {
@@ -3832,7 +3787,7 @@ type ShareResponse struct {
 
 func (x *ShareResponse) Reset() {
 	*x = ShareResponse{}
-	mi := &file_distorch_v1_data_proto_msgTypes[46]
+	mi := &file_distorch_v1_data_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3844,7 +3799,7 @@ func (x *ShareResponse) String() string {
 func (*ShareResponse) ProtoMessage() {}
 
 func (x *ShareResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[46]
+	mi := &file_distorch_v1_data_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3857,7 +3812,7 @@ func (x *ShareResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShareResponse.ProtoReflect.Descriptor instead.
 func (*ShareResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{46}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *ShareResponse) GetHello() *Hello {
@@ -3913,7 +3868,7 @@ type SharedFile struct {
 
 func (x *SharedFile) Reset() {
 	*x = SharedFile{}
-	mi := &file_distorch_v1_data_proto_msgTypes[47]
+	mi := &file_distorch_v1_data_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3925,7 +3880,7 @@ func (x *SharedFile) String() string {
 func (*SharedFile) ProtoMessage() {}
 
 func (x *SharedFile) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[47]
+	mi := &file_distorch_v1_data_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3938,7 +3893,7 @@ func (x *SharedFile) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SharedFile.ProtoReflect.Descriptor instead.
 func (*SharedFile) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{47}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *SharedFile) GetName() string {
@@ -3965,7 +3920,7 @@ type LookRequest struct {
 
 func (x *LookRequest) Reset() {
 	*x = LookRequest{}
-	mi := &file_distorch_v1_data_proto_msgTypes[48]
+	mi := &file_distorch_v1_data_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3977,7 +3932,7 @@ func (x *LookRequest) String() string {
 func (*LookRequest) ProtoMessage() {}
 
 func (x *LookRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[48]
+	mi := &file_distorch_v1_data_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3990,7 +3945,7 @@ func (x *LookRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LookRequest.ProtoReflect.Descriptor instead.
 func (*LookRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{48}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *LookRequest) GetNames() []string {
@@ -4011,7 +3966,7 @@ type LookResponse struct {
 
 func (x *LookResponse) Reset() {
 	*x = LookResponse{}
-	mi := &file_distorch_v1_data_proto_msgTypes[49]
+	mi := &file_distorch_v1_data_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4023,7 +3978,7 @@ func (x *LookResponse) String() string {
 func (*LookResponse) ProtoMessage() {}
 
 func (x *LookResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[49]
+	mi := &file_distorch_v1_data_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4036,7 +3991,7 @@ func (x *LookResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LookResponse.ProtoReflect.Descriptor instead.
 func (*LookResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{49}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *LookResponse) GetUnused() []*UnusedFile {
@@ -4055,7 +4010,7 @@ type ProbeRequest struct {
 
 func (x *ProbeRequest) Reset() {
 	*x = ProbeRequest{}
-	mi := &file_distorch_v1_data_proto_msgTypes[50]
+	mi := &file_distorch_v1_data_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4067,7 +4022,7 @@ func (x *ProbeRequest) String() string {
 func (*ProbeRequest) ProtoMessage() {}
 
 func (x *ProbeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[50]
+	mi := &file_distorch_v1_data_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4080,7 +4035,7 @@ func (x *ProbeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ProbeRequest.ProtoReflect.Descriptor instead.
 func (*ProbeRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{50}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *ProbeRequest) GetPayload() []byte {
@@ -4099,7 +4054,7 @@ type ProbeResponse struct {
 
 func (x *ProbeResponse) Reset() {
 	*x = ProbeResponse{}
-	mi := &file_distorch_v1_data_proto_msgTypes[51]
+	mi := &file_distorch_v1_data_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4111,7 +4066,7 @@ func (x *ProbeResponse) String() string {
 func (*ProbeResponse) ProtoMessage() {}
 
 func (x *ProbeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[51]
+	mi := &file_distorch_v1_data_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4124,7 +4079,7 @@ func (x *ProbeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ProbeResponse.ProtoReflect.Descriptor instead.
 func (*ProbeResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{51}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *ProbeResponse) GetBytes() uint64 {
@@ -4142,7 +4097,7 @@ type DonorCommand_Release struct {
 
 func (x *DonorCommand_Release) Reset() {
 	*x = DonorCommand_Release{}
-	mi := &file_distorch_v1_data_proto_msgTypes[56]
+	mi := &file_distorch_v1_data_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4154,7 +4109,7 @@ func (x *DonorCommand_Release) String() string {
 func (*DonorCommand_Release) ProtoMessage() {}
 
 func (x *DonorCommand_Release) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[56]
+	mi := &file_distorch_v1_data_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4178,7 +4133,7 @@ type DonorEvent_Released struct {
 
 func (x *DonorEvent_Released) Reset() {
 	*x = DonorEvent_Released{}
-	mi := &file_distorch_v1_data_proto_msgTypes[57]
+	mi := &file_distorch_v1_data_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4190,7 +4145,7 @@ func (x *DonorEvent_Released) String() string {
 func (*DonorEvent_Released) ProtoMessage() {}
 
 func (x *DonorEvent_Released) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[57]
+	mi := &file_distorch_v1_data_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4496,12 +4451,13 @@ const file_distorch_v1_data_proto_rawDesc = "" +
 	"\x05usage\x18\xe2\x04 \x01(\bR\x05usage\"t\n" +
 	"\x12StageStatsResponse\x12/\n" +
 	"\x06stages\x18\x01 \x03(\v2\x17.distorch.v1.StageStatsR\x06stages\x12-\n" +
-	"\x05usage\x18\xe2\x04 \x01(\v2\x16.distorch.v1.NodeUsageR\x05usage\"\xb1\x01\n" +
+	"\x05usage\x18\xe2\x04 \x01(\v2\x16.distorch.v1.NodeUsageR\x05usage\"\xc8\x01\n" +
 	"\tNodeUsage\x12%\n" +
 	"\x0euptime_seconds\x18\x01 \x01(\x01R\ruptimeSeconds\x122\n" +
 	"\adevices\x18\x02 \x03(\v2\x18.distorch.v1.DeviceUsageR\adevices\x12$\n" +
 	"\x0eram_used_bytes\x18\x03 \x01(\x04R\framUsedBytes\x12#\n" +
-	"\rdonated_bytes\x18\x04 \x01(\x04R\fdonatedBytes\"\x83\x02\n" +
+	"\rdonated_bytes\x18\x04 \x01(\x04R\fdonatedBytes\x12\x15\n" +
+	"\x06in_use\x18\x05 \x01(\bR\x05inUse\"\xd7\x01\n" +
 	"\vDeviceUsage\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1d\n" +
 	"\n" +
@@ -4510,11 +4466,8 @@ const file_distorch_v1_data_proto_rawDesc = "" +
 	"lent_bytes\x18\x03 \x01(\x04R\tlentBytes\x12!\n" +
 	"\fothers_bytes\x18\x04 \x01(\x04R\vothersBytes\x12!\n" +
 	"\fbusy_seconds\x18\x05 \x01(\x01R\vbusySeconds\x12\x1c\n" +
-	"\tcontended\x18\x06 \x01(\bR\tcontended\x12>\n" +
-	"\vdeployments\x18\a \x03(\v2\x1c.distorch.v1.DeploymentUsageR\vdeployments\"L\n" +
-	"\x0fDeploymentUsage\x12#\n" +
-	"\rdeployment_id\x18\x01 \x01(\tR\fdeploymentId\x12\x14\n" +
-	"\x05bytes\x18\x02 \x01(\x04R\x05bytes\"N\n" +
+	"\tcontended\x18\x06 \x01(\bR\tcontended\x12\x12\n" +
+	"\x04idle\x18\a \x03(\tR\x04idle\"N\n" +
 	"\fShareRequest\x12\x14\n" +
 	"\x05model\x18\x01 \x01(\tR\x05model\x12\x12\n" +
 	"\x04sums\x18\x02 \x01(\tR\x04sums\x12\x14\n" +
@@ -4576,7 +4529,7 @@ func file_distorch_v1_data_proto_rawDescGZIP() []byte {
 }
 
 var file_distorch_v1_data_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_distorch_v1_data_proto_msgTypes = make([]protoimpl.MessageInfo, 58)
+var file_distorch_v1_data_proto_msgTypes = make([]protoimpl.MessageInfo, 57)
 var file_distorch_v1_data_proto_goTypes = []any{
 	(StageFault_Kind)(0),            // 0: distorch.v1.StageFault.Kind
 	(*Tensor)(nil),                  // 1: distorch.v1.Tensor
@@ -4623,164 +4576,162 @@ var file_distorch_v1_data_proto_goTypes = []any{
 	(*StageStatsResponse)(nil),      // 42: distorch.v1.StageStatsResponse
 	(*NodeUsage)(nil),               // 43: distorch.v1.NodeUsage
 	(*DeviceUsage)(nil),             // 44: distorch.v1.DeviceUsage
-	(*DeploymentUsage)(nil),         // 45: distorch.v1.DeploymentUsage
-	(*ShareRequest)(nil),            // 46: distorch.v1.ShareRequest
-	(*ShareResponse)(nil),           // 47: distorch.v1.ShareResponse
-	(*SharedFile)(nil),              // 48: distorch.v1.SharedFile
-	(*LookRequest)(nil),             // 49: distorch.v1.LookRequest
-	(*LookResponse)(nil),            // 50: distorch.v1.LookResponse
-	(*ProbeRequest)(nil),            // 51: distorch.v1.ProbeRequest
-	(*ProbeResponse)(nil),           // 52: distorch.v1.ProbeResponse
-	nil,                             // 53: distorch.v1.BeginRunRequest.DimsEntry
-	nil,                             // 54: distorch.v1.BeginRunRequest.LoraStrengthsEntry
-	nil,                             // 55: distorch.v1.ForwardRequest.LoraStrengthsEntry
-	nil,                             // 56: distorch.v1.BeginStageRun.DimsEntry
-	(*DonorCommand_Release)(nil),    // 57: distorch.v1.DonorCommand.Release
-	(*DonorEvent_Released)(nil),     // 58: distorch.v1.DonorEvent.Released
-	(*Plan)(nil),                    // 59: distorch.v1.Plan
-	(*durationpb.Duration)(nil),     // 60: google.protobuf.Duration
-	(*StageStats)(nil),              // 61: distorch.v1.StageStats
-	(*ContentBlock)(nil),            // 62: distorch.v1.ContentBlock
-	(*UnusedFile)(nil),              // 63: distorch.v1.UnusedFile
-	(*MeasureLinkRequest)(nil),      // 64: distorch.v1.MeasureLinkRequest
-	(*LendRequest)(nil),             // 65: distorch.v1.LendRequest
-	(*DiagnoseRequest)(nil),         // 66: distorch.v1.DiagnoseRequest
-	(*HashRequest)(nil),             // 67: distorch.v1.HashRequest
-	(*FetchRequest)(nil),            // 68: distorch.v1.FetchRequest
-	(*EventsRequest)(nil),           // 69: distorch.v1.EventsRequest
-	(*PeerLink)(nil),                // 70: distorch.v1.PeerLink
-	(*LendResponse)(nil),            // 71: distorch.v1.LendResponse
-	(*DiagnoseResponse)(nil),        // 72: distorch.v1.DiagnoseResponse
-	(*HashProgress)(nil),            // 73: distorch.v1.HashProgress
-	(*FetchProgress)(nil),           // 74: distorch.v1.FetchProgress
-	(*EventsResponse)(nil),          // 75: distorch.v1.EventsResponse
+	(*ShareRequest)(nil),            // 45: distorch.v1.ShareRequest
+	(*ShareResponse)(nil),           // 46: distorch.v1.ShareResponse
+	(*SharedFile)(nil),              // 47: distorch.v1.SharedFile
+	(*LookRequest)(nil),             // 48: distorch.v1.LookRequest
+	(*LookResponse)(nil),            // 49: distorch.v1.LookResponse
+	(*ProbeRequest)(nil),            // 50: distorch.v1.ProbeRequest
+	(*ProbeResponse)(nil),           // 51: distorch.v1.ProbeResponse
+	nil,                             // 52: distorch.v1.BeginRunRequest.DimsEntry
+	nil,                             // 53: distorch.v1.BeginRunRequest.LoraStrengthsEntry
+	nil,                             // 54: distorch.v1.ForwardRequest.LoraStrengthsEntry
+	nil,                             // 55: distorch.v1.BeginStageRun.DimsEntry
+	(*DonorCommand_Release)(nil),    // 56: distorch.v1.DonorCommand.Release
+	(*DonorEvent_Released)(nil),     // 57: distorch.v1.DonorEvent.Released
+	(*Plan)(nil),                    // 58: distorch.v1.Plan
+	(*durationpb.Duration)(nil),     // 59: google.protobuf.Duration
+	(*StageStats)(nil),              // 60: distorch.v1.StageStats
+	(*ContentBlock)(nil),            // 61: distorch.v1.ContentBlock
+	(*UnusedFile)(nil),              // 62: distorch.v1.UnusedFile
+	(*MeasureLinkRequest)(nil),      // 63: distorch.v1.MeasureLinkRequest
+	(*LendRequest)(nil),             // 64: distorch.v1.LendRequest
+	(*DiagnoseRequest)(nil),         // 65: distorch.v1.DiagnoseRequest
+	(*HashRequest)(nil),             // 66: distorch.v1.HashRequest
+	(*FetchRequest)(nil),            // 67: distorch.v1.FetchRequest
+	(*EventsRequest)(nil),           // 68: distorch.v1.EventsRequest
+	(*PeerLink)(nil),                // 69: distorch.v1.PeerLink
+	(*LendResponse)(nil),            // 70: distorch.v1.LendResponse
+	(*DiagnoseResponse)(nil),        // 71: distorch.v1.DiagnoseResponse
+	(*HashProgress)(nil),            // 72: distorch.v1.HashProgress
+	(*FetchProgress)(nil),           // 73: distorch.v1.FetchProgress
+	(*EventsResponse)(nil),          // 74: distorch.v1.EventsResponse
 }
 var file_distorch_v1_data_proto_depIdxs = []int32{
-	53,  // 0: distorch.v1.BeginRunRequest.dims:type_name -> distorch.v1.BeginRunRequest.DimsEntry
-	54,  // 1: distorch.v1.BeginRunRequest.lora_strengths:type_name -> distorch.v1.BeginRunRequest.LoraStrengthsEntry
-	2,   // 2: distorch.v1.BeginRunRequest.recording:type_name -> distorch.v1.Recording
-	59,  // 3: distorch.v1.BeginRunResponse.plan:type_name -> distorch.v1.Plan
-	1,   // 4: distorch.v1.PutConditioningRequest.tensors:type_name -> distorch.v1.Tensor
-	1,   // 5: distorch.v1.ForwardRequest.tensors:type_name -> distorch.v1.Tensor
-	60,  // 6: distorch.v1.ForwardRequest.deadline:type_name -> google.protobuf.Duration
-	55,  // 7: distorch.v1.ForwardRequest.lora_strengths:type_name -> distorch.v1.ForwardRequest.LoraStrengthsEntry
-	60,  // 8: distorch.v1.StageTiming.compute:type_name -> google.protobuf.Duration
-	60,  // 9: distorch.v1.StageTiming.waiting:type_name -> google.protobuf.Duration
-	9,   // 10: distorch.v1.StageTiming.spans:type_name -> distorch.v1.StageSpans
-	10,  // 11: distorch.v1.StageSpans.devices:type_name -> distorch.v1.DeviceSpans
-	1,   // 12: distorch.v1.ForwardResponse.out:type_name -> distorch.v1.Tensor
-	8,   // 13: distorch.v1.ForwardResponse.stages:type_name -> distorch.v1.StageTiming
-	60,  // 14: distorch.v1.ForwardResponse.total:type_name -> google.protobuf.Duration
-	60,  // 15: distorch.v1.ForwardResponse.queued:type_name -> google.protobuf.Duration
-	59,  // 16: distorch.v1.ForwardResponse.plan:type_name -> distorch.v1.Plan
-	61,  // 17: distorch.v1.EndRunResponse.stages:type_name -> distorch.v1.StageStats
-	15,  // 18: distorch.v1.AttachRequest.hello:type_name -> distorch.v1.Hello
-	14,  // 19: distorch.v1.AttachRequest.outputs:type_name -> distorch.v1.RemoteKey
-	15,  // 20: distorch.v1.AttachResponse.hello:type_name -> distorch.v1.Hello
-	14,  // 21: distorch.v1.AttachResponse.slots:type_name -> distorch.v1.RemoteKey
-	56,  // 22: distorch.v1.BeginStageRun.dims:type_name -> distorch.v1.BeginStageRun.DimsEntry
-	2,   // 23: distorch.v1.BeginStageRun.recording:type_name -> distorch.v1.Recording
-	16,  // 24: distorch.v1.StageCommand.attach:type_name -> distorch.v1.AttachRequest
-	19,  // 25: distorch.v1.StageCommand.begin_run:type_name -> distorch.v1.BeginStageRun
-	5,   // 26: distorch.v1.StageCommand.conditioning:type_name -> distorch.v1.PutConditioningRequest
-	18,  // 27: distorch.v1.StageCommand.cancel:type_name -> distorch.v1.ForwardID
-	18,  // 28: distorch.v1.StageDone.forward:type_name -> distorch.v1.ForwardID
-	60,  // 29: distorch.v1.StageDone.compute:type_name -> google.protobuf.Duration
-	60,  // 30: distorch.v1.StageDone.waiting:type_name -> google.protobuf.Duration
-	24,  // 31: distorch.v1.StageDone.lost:type_name -> distorch.v1.LostMember
-	9,   // 32: distorch.v1.StageDone.spans:type_name -> distorch.v1.StageSpans
-	18,  // 33: distorch.v1.StageFault.forward:type_name -> distorch.v1.ForwardID
-	0,   // 34: distorch.v1.StageFault.kind:type_name -> distorch.v1.StageFault.Kind
-	17,  // 35: distorch.v1.StageEvent.attached:type_name -> distorch.v1.AttachResponse
-	60,  // 36: distorch.v1.StageEvent.heartbeat:type_name -> google.protobuf.Duration
-	20,  // 37: distorch.v1.StageEvent.run_ready:type_name -> distorch.v1.RunReady
-	21,  // 38: distorch.v1.StageEvent.conditioning_ready:type_name -> distorch.v1.ConditioningReady
-	23,  // 39: distorch.v1.StageEvent.done:type_name -> distorch.v1.StageDone
-	25,  // 40: distorch.v1.StageEvent.fault:type_name -> distorch.v1.StageFault
-	61,  // 41: distorch.v1.StageEvent.stats:type_name -> distorch.v1.StageStats
-	15,  // 42: distorch.v1.DonateRequest.hello:type_name -> distorch.v1.Hello
-	15,  // 43: distorch.v1.Donation.hello:type_name -> distorch.v1.Hello
-	14,  // 44: distorch.v1.Donation.key:type_name -> distorch.v1.RemoteKey
-	60,  // 45: distorch.v1.Donation.keep:type_name -> google.protobuf.Duration
-	27,  // 46: distorch.v1.DonorCommand.request:type_name -> distorch.v1.DonateRequest
-	60,  // 47: distorch.v1.DonorCommand.heartbeat:type_name -> google.protobuf.Duration
-	57,  // 48: distorch.v1.DonorCommand.release:type_name -> distorch.v1.DonorCommand.Release
-	28,  // 49: distorch.v1.DonorEvent.granted:type_name -> distorch.v1.Donation
-	60,  // 50: distorch.v1.DonorEvent.heartbeat:type_name -> google.protobuf.Duration
-	58,  // 51: distorch.v1.DonorEvent.released:type_name -> distorch.v1.DonorEvent.Released
-	15,  // 52: distorch.v1.MeetRequest.hello:type_name -> distorch.v1.Hello
-	15,  // 53: distorch.v1.MeetResponse.hello:type_name -> distorch.v1.Hello
-	14,  // 54: distorch.v1.MeetResponse.inputs:type_name -> distorch.v1.RemoteKey
-	35,  // 55: distorch.v1.MemberForward.parts:type_name -> distorch.v1.MemberPart
-	14,  // 56: distorch.v1.MemberPart.key:type_name -> distorch.v1.RemoteKey
-	14,  // 57: distorch.v1.MemberOpened.key:type_name -> distorch.v1.RemoteKey
-	60,  // 58: distorch.v1.MemberDone.compute:type_name -> google.protobuf.Duration
-	60,  // 59: distorch.v1.MemberDone.waiting:type_name -> google.protobuf.Duration
-	31,  // 60: distorch.v1.MeetCommand.request:type_name -> distorch.v1.MeetRequest
-	60,  // 61: distorch.v1.MeetCommand.heartbeat:type_name -> google.protobuf.Duration
-	19,  // 62: distorch.v1.MeetCommand.begin_run:type_name -> distorch.v1.BeginStageRun
-	33,  // 63: distorch.v1.MeetCommand.conditioning:type_name -> distorch.v1.MemberConditioning
-	34,  // 64: distorch.v1.MeetCommand.forward:type_name -> distorch.v1.MemberForward
-	32,  // 65: distorch.v1.MeetEvent.met:type_name -> distorch.v1.MeetResponse
-	60,  // 66: distorch.v1.MeetEvent.heartbeat:type_name -> google.protobuf.Duration
-	20,  // 67: distorch.v1.MeetEvent.run_ready:type_name -> distorch.v1.RunReady
-	36,  // 68: distorch.v1.MeetEvent.opened:type_name -> distorch.v1.MemberOpened
-	37,  // 69: distorch.v1.MeetEvent.done:type_name -> distorch.v1.MemberDone
-	38,  // 70: distorch.v1.MeetEvent.fault:type_name -> distorch.v1.MemberFault
-	61,  // 71: distorch.v1.StageStatsResponse.stages:type_name -> distorch.v1.StageStats
-	43,  // 72: distorch.v1.StageStatsResponse.usage:type_name -> distorch.v1.NodeUsage
-	44,  // 73: distorch.v1.NodeUsage.devices:type_name -> distorch.v1.DeviceUsage
-	45,  // 74: distorch.v1.DeviceUsage.deployments:type_name -> distorch.v1.DeploymentUsage
-	15,  // 75: distorch.v1.ShareResponse.hello:type_name -> distorch.v1.Hello
-	48,  // 76: distorch.v1.ShareResponse.files:type_name -> distorch.v1.SharedFile
-	62,  // 77: distorch.v1.ShareResponse.blocks:type_name -> distorch.v1.ContentBlock
-	14,  // 78: distorch.v1.SharedFile.key:type_name -> distorch.v1.RemoteKey
-	63,  // 79: distorch.v1.LookResponse.unused:type_name -> distorch.v1.UnusedFile
-	3,   // 80: distorch.v1.Endpoint.BeginRun:input_type -> distorch.v1.BeginRunRequest
-	5,   // 81: distorch.v1.Endpoint.PutConditioning:input_type -> distorch.v1.PutConditioningRequest
-	7,   // 82: distorch.v1.Endpoint.Forward:input_type -> distorch.v1.ForwardRequest
-	12,  // 83: distorch.v1.Endpoint.EndRun:input_type -> distorch.v1.EndRunRequest
-	41,  // 84: distorch.v1.StageService.Stats:input_type -> distorch.v1.StageStatsRequest
-	22,  // 85: distorch.v1.StageService.Drive:input_type -> distorch.v1.StageCommand
-	16,  // 86: distorch.v1.StageService.Attach:input_type -> distorch.v1.AttachRequest
-	64,  // 87: distorch.v1.StageService.MeasureLink:input_type -> distorch.v1.MeasureLinkRequest
-	29,  // 88: distorch.v1.StageService.Donate:input_type -> distorch.v1.DonorCommand
-	39,  // 89: distorch.v1.StageService.Meet:input_type -> distorch.v1.MeetCommand
-	65,  // 90: distorch.v1.StageService.Lend:input_type -> distorch.v1.LendRequest
-	66,  // 91: distorch.v1.NodeService.Diagnose:input_type -> distorch.v1.DiagnoseRequest
-	67,  // 92: distorch.v1.NodeService.Hash:input_type -> distorch.v1.HashRequest
-	49,  // 93: distorch.v1.NodeService.Look:input_type -> distorch.v1.LookRequest
-	46,  // 94: distorch.v1.NodeService.Share:input_type -> distorch.v1.ShareRequest
-	68,  // 95: distorch.v1.NodeService.Fetch:input_type -> distorch.v1.FetchRequest
-	69,  // 96: distorch.v1.NodeService.Events:input_type -> distorch.v1.EventsRequest
-	51,  // 97: distorch.v1.Bulk.Write:input_type -> distorch.v1.ProbeRequest
-	51,  // 98: distorch.v1.Bulk.Read:input_type -> distorch.v1.ProbeRequest
-	51,  // 99: distorch.v1.Bulk.Probe:input_type -> distorch.v1.ProbeRequest
-	4,   // 100: distorch.v1.Endpoint.BeginRun:output_type -> distorch.v1.BeginRunResponse
-	6,   // 101: distorch.v1.Endpoint.PutConditioning:output_type -> distorch.v1.PutConditioningResponse
-	11,  // 102: distorch.v1.Endpoint.Forward:output_type -> distorch.v1.ForwardResponse
-	13,  // 103: distorch.v1.Endpoint.EndRun:output_type -> distorch.v1.EndRunResponse
-	42,  // 104: distorch.v1.StageService.Stats:output_type -> distorch.v1.StageStatsResponse
-	26,  // 105: distorch.v1.StageService.Drive:output_type -> distorch.v1.StageEvent
-	17,  // 106: distorch.v1.StageService.Attach:output_type -> distorch.v1.AttachResponse
-	70,  // 107: distorch.v1.StageService.MeasureLink:output_type -> distorch.v1.PeerLink
-	30,  // 108: distorch.v1.StageService.Donate:output_type -> distorch.v1.DonorEvent
-	40,  // 109: distorch.v1.StageService.Meet:output_type -> distorch.v1.MeetEvent
-	71,  // 110: distorch.v1.StageService.Lend:output_type -> distorch.v1.LendResponse
-	72,  // 111: distorch.v1.NodeService.Diagnose:output_type -> distorch.v1.DiagnoseResponse
-	73,  // 112: distorch.v1.NodeService.Hash:output_type -> distorch.v1.HashProgress
-	50,  // 113: distorch.v1.NodeService.Look:output_type -> distorch.v1.LookResponse
-	47,  // 114: distorch.v1.NodeService.Share:output_type -> distorch.v1.ShareResponse
-	74,  // 115: distorch.v1.NodeService.Fetch:output_type -> distorch.v1.FetchProgress
-	75,  // 116: distorch.v1.NodeService.Events:output_type -> distorch.v1.EventsResponse
-	52,  // 117: distorch.v1.Bulk.Write:output_type -> distorch.v1.ProbeResponse
-	52,  // 118: distorch.v1.Bulk.Read:output_type -> distorch.v1.ProbeResponse
-	52,  // 119: distorch.v1.Bulk.Probe:output_type -> distorch.v1.ProbeResponse
-	100, // [100:120] is the sub-list for method output_type
-	80,  // [80:100] is the sub-list for method input_type
-	80,  // [80:80] is the sub-list for extension type_name
-	80,  // [80:80] is the sub-list for extension extendee
-	0,   // [0:80] is the sub-list for field type_name
+	52, // 0: distorch.v1.BeginRunRequest.dims:type_name -> distorch.v1.BeginRunRequest.DimsEntry
+	53, // 1: distorch.v1.BeginRunRequest.lora_strengths:type_name -> distorch.v1.BeginRunRequest.LoraStrengthsEntry
+	2,  // 2: distorch.v1.BeginRunRequest.recording:type_name -> distorch.v1.Recording
+	58, // 3: distorch.v1.BeginRunResponse.plan:type_name -> distorch.v1.Plan
+	1,  // 4: distorch.v1.PutConditioningRequest.tensors:type_name -> distorch.v1.Tensor
+	1,  // 5: distorch.v1.ForwardRequest.tensors:type_name -> distorch.v1.Tensor
+	59, // 6: distorch.v1.ForwardRequest.deadline:type_name -> google.protobuf.Duration
+	54, // 7: distorch.v1.ForwardRequest.lora_strengths:type_name -> distorch.v1.ForwardRequest.LoraStrengthsEntry
+	59, // 8: distorch.v1.StageTiming.compute:type_name -> google.protobuf.Duration
+	59, // 9: distorch.v1.StageTiming.waiting:type_name -> google.protobuf.Duration
+	9,  // 10: distorch.v1.StageTiming.spans:type_name -> distorch.v1.StageSpans
+	10, // 11: distorch.v1.StageSpans.devices:type_name -> distorch.v1.DeviceSpans
+	1,  // 12: distorch.v1.ForwardResponse.out:type_name -> distorch.v1.Tensor
+	8,  // 13: distorch.v1.ForwardResponse.stages:type_name -> distorch.v1.StageTiming
+	59, // 14: distorch.v1.ForwardResponse.total:type_name -> google.protobuf.Duration
+	59, // 15: distorch.v1.ForwardResponse.queued:type_name -> google.protobuf.Duration
+	58, // 16: distorch.v1.ForwardResponse.plan:type_name -> distorch.v1.Plan
+	60, // 17: distorch.v1.EndRunResponse.stages:type_name -> distorch.v1.StageStats
+	15, // 18: distorch.v1.AttachRequest.hello:type_name -> distorch.v1.Hello
+	14, // 19: distorch.v1.AttachRequest.outputs:type_name -> distorch.v1.RemoteKey
+	15, // 20: distorch.v1.AttachResponse.hello:type_name -> distorch.v1.Hello
+	14, // 21: distorch.v1.AttachResponse.slots:type_name -> distorch.v1.RemoteKey
+	55, // 22: distorch.v1.BeginStageRun.dims:type_name -> distorch.v1.BeginStageRun.DimsEntry
+	2,  // 23: distorch.v1.BeginStageRun.recording:type_name -> distorch.v1.Recording
+	16, // 24: distorch.v1.StageCommand.attach:type_name -> distorch.v1.AttachRequest
+	19, // 25: distorch.v1.StageCommand.begin_run:type_name -> distorch.v1.BeginStageRun
+	5,  // 26: distorch.v1.StageCommand.conditioning:type_name -> distorch.v1.PutConditioningRequest
+	18, // 27: distorch.v1.StageCommand.cancel:type_name -> distorch.v1.ForwardID
+	18, // 28: distorch.v1.StageDone.forward:type_name -> distorch.v1.ForwardID
+	59, // 29: distorch.v1.StageDone.compute:type_name -> google.protobuf.Duration
+	59, // 30: distorch.v1.StageDone.waiting:type_name -> google.protobuf.Duration
+	24, // 31: distorch.v1.StageDone.lost:type_name -> distorch.v1.LostMember
+	9,  // 32: distorch.v1.StageDone.spans:type_name -> distorch.v1.StageSpans
+	18, // 33: distorch.v1.StageFault.forward:type_name -> distorch.v1.ForwardID
+	0,  // 34: distorch.v1.StageFault.kind:type_name -> distorch.v1.StageFault.Kind
+	17, // 35: distorch.v1.StageEvent.attached:type_name -> distorch.v1.AttachResponse
+	59, // 36: distorch.v1.StageEvent.heartbeat:type_name -> google.protobuf.Duration
+	20, // 37: distorch.v1.StageEvent.run_ready:type_name -> distorch.v1.RunReady
+	21, // 38: distorch.v1.StageEvent.conditioning_ready:type_name -> distorch.v1.ConditioningReady
+	23, // 39: distorch.v1.StageEvent.done:type_name -> distorch.v1.StageDone
+	25, // 40: distorch.v1.StageEvent.fault:type_name -> distorch.v1.StageFault
+	60, // 41: distorch.v1.StageEvent.stats:type_name -> distorch.v1.StageStats
+	15, // 42: distorch.v1.DonateRequest.hello:type_name -> distorch.v1.Hello
+	15, // 43: distorch.v1.Donation.hello:type_name -> distorch.v1.Hello
+	14, // 44: distorch.v1.Donation.key:type_name -> distorch.v1.RemoteKey
+	59, // 45: distorch.v1.Donation.keep:type_name -> google.protobuf.Duration
+	27, // 46: distorch.v1.DonorCommand.request:type_name -> distorch.v1.DonateRequest
+	59, // 47: distorch.v1.DonorCommand.heartbeat:type_name -> google.protobuf.Duration
+	56, // 48: distorch.v1.DonorCommand.release:type_name -> distorch.v1.DonorCommand.Release
+	28, // 49: distorch.v1.DonorEvent.granted:type_name -> distorch.v1.Donation
+	59, // 50: distorch.v1.DonorEvent.heartbeat:type_name -> google.protobuf.Duration
+	57, // 51: distorch.v1.DonorEvent.released:type_name -> distorch.v1.DonorEvent.Released
+	15, // 52: distorch.v1.MeetRequest.hello:type_name -> distorch.v1.Hello
+	15, // 53: distorch.v1.MeetResponse.hello:type_name -> distorch.v1.Hello
+	14, // 54: distorch.v1.MeetResponse.inputs:type_name -> distorch.v1.RemoteKey
+	35, // 55: distorch.v1.MemberForward.parts:type_name -> distorch.v1.MemberPart
+	14, // 56: distorch.v1.MemberPart.key:type_name -> distorch.v1.RemoteKey
+	14, // 57: distorch.v1.MemberOpened.key:type_name -> distorch.v1.RemoteKey
+	59, // 58: distorch.v1.MemberDone.compute:type_name -> google.protobuf.Duration
+	59, // 59: distorch.v1.MemberDone.waiting:type_name -> google.protobuf.Duration
+	31, // 60: distorch.v1.MeetCommand.request:type_name -> distorch.v1.MeetRequest
+	59, // 61: distorch.v1.MeetCommand.heartbeat:type_name -> google.protobuf.Duration
+	19, // 62: distorch.v1.MeetCommand.begin_run:type_name -> distorch.v1.BeginStageRun
+	33, // 63: distorch.v1.MeetCommand.conditioning:type_name -> distorch.v1.MemberConditioning
+	34, // 64: distorch.v1.MeetCommand.forward:type_name -> distorch.v1.MemberForward
+	32, // 65: distorch.v1.MeetEvent.met:type_name -> distorch.v1.MeetResponse
+	59, // 66: distorch.v1.MeetEvent.heartbeat:type_name -> google.protobuf.Duration
+	20, // 67: distorch.v1.MeetEvent.run_ready:type_name -> distorch.v1.RunReady
+	36, // 68: distorch.v1.MeetEvent.opened:type_name -> distorch.v1.MemberOpened
+	37, // 69: distorch.v1.MeetEvent.done:type_name -> distorch.v1.MemberDone
+	38, // 70: distorch.v1.MeetEvent.fault:type_name -> distorch.v1.MemberFault
+	60, // 71: distorch.v1.StageStatsResponse.stages:type_name -> distorch.v1.StageStats
+	43, // 72: distorch.v1.StageStatsResponse.usage:type_name -> distorch.v1.NodeUsage
+	44, // 73: distorch.v1.NodeUsage.devices:type_name -> distorch.v1.DeviceUsage
+	15, // 74: distorch.v1.ShareResponse.hello:type_name -> distorch.v1.Hello
+	47, // 75: distorch.v1.ShareResponse.files:type_name -> distorch.v1.SharedFile
+	61, // 76: distorch.v1.ShareResponse.blocks:type_name -> distorch.v1.ContentBlock
+	14, // 77: distorch.v1.SharedFile.key:type_name -> distorch.v1.RemoteKey
+	62, // 78: distorch.v1.LookResponse.unused:type_name -> distorch.v1.UnusedFile
+	3,  // 79: distorch.v1.Endpoint.BeginRun:input_type -> distorch.v1.BeginRunRequest
+	5,  // 80: distorch.v1.Endpoint.PutConditioning:input_type -> distorch.v1.PutConditioningRequest
+	7,  // 81: distorch.v1.Endpoint.Forward:input_type -> distorch.v1.ForwardRequest
+	12, // 82: distorch.v1.Endpoint.EndRun:input_type -> distorch.v1.EndRunRequest
+	41, // 83: distorch.v1.StageService.Stats:input_type -> distorch.v1.StageStatsRequest
+	22, // 84: distorch.v1.StageService.Drive:input_type -> distorch.v1.StageCommand
+	16, // 85: distorch.v1.StageService.Attach:input_type -> distorch.v1.AttachRequest
+	63, // 86: distorch.v1.StageService.MeasureLink:input_type -> distorch.v1.MeasureLinkRequest
+	29, // 87: distorch.v1.StageService.Donate:input_type -> distorch.v1.DonorCommand
+	39, // 88: distorch.v1.StageService.Meet:input_type -> distorch.v1.MeetCommand
+	64, // 89: distorch.v1.StageService.Lend:input_type -> distorch.v1.LendRequest
+	65, // 90: distorch.v1.NodeService.Diagnose:input_type -> distorch.v1.DiagnoseRequest
+	66, // 91: distorch.v1.NodeService.Hash:input_type -> distorch.v1.HashRequest
+	48, // 92: distorch.v1.NodeService.Look:input_type -> distorch.v1.LookRequest
+	45, // 93: distorch.v1.NodeService.Share:input_type -> distorch.v1.ShareRequest
+	67, // 94: distorch.v1.NodeService.Fetch:input_type -> distorch.v1.FetchRequest
+	68, // 95: distorch.v1.NodeService.Events:input_type -> distorch.v1.EventsRequest
+	50, // 96: distorch.v1.Bulk.Write:input_type -> distorch.v1.ProbeRequest
+	50, // 97: distorch.v1.Bulk.Read:input_type -> distorch.v1.ProbeRequest
+	50, // 98: distorch.v1.Bulk.Probe:input_type -> distorch.v1.ProbeRequest
+	4,  // 99: distorch.v1.Endpoint.BeginRun:output_type -> distorch.v1.BeginRunResponse
+	6,  // 100: distorch.v1.Endpoint.PutConditioning:output_type -> distorch.v1.PutConditioningResponse
+	11, // 101: distorch.v1.Endpoint.Forward:output_type -> distorch.v1.ForwardResponse
+	13, // 102: distorch.v1.Endpoint.EndRun:output_type -> distorch.v1.EndRunResponse
+	42, // 103: distorch.v1.StageService.Stats:output_type -> distorch.v1.StageStatsResponse
+	26, // 104: distorch.v1.StageService.Drive:output_type -> distorch.v1.StageEvent
+	17, // 105: distorch.v1.StageService.Attach:output_type -> distorch.v1.AttachResponse
+	69, // 106: distorch.v1.StageService.MeasureLink:output_type -> distorch.v1.PeerLink
+	30, // 107: distorch.v1.StageService.Donate:output_type -> distorch.v1.DonorEvent
+	40, // 108: distorch.v1.StageService.Meet:output_type -> distorch.v1.MeetEvent
+	70, // 109: distorch.v1.StageService.Lend:output_type -> distorch.v1.LendResponse
+	71, // 110: distorch.v1.NodeService.Diagnose:output_type -> distorch.v1.DiagnoseResponse
+	72, // 111: distorch.v1.NodeService.Hash:output_type -> distorch.v1.HashProgress
+	49, // 112: distorch.v1.NodeService.Look:output_type -> distorch.v1.LookResponse
+	46, // 113: distorch.v1.NodeService.Share:output_type -> distorch.v1.ShareResponse
+	73, // 114: distorch.v1.NodeService.Fetch:output_type -> distorch.v1.FetchProgress
+	74, // 115: distorch.v1.NodeService.Events:output_type -> distorch.v1.EventsResponse
+	51, // 116: distorch.v1.Bulk.Write:output_type -> distorch.v1.ProbeResponse
+	51, // 117: distorch.v1.Bulk.Read:output_type -> distorch.v1.ProbeResponse
+	51, // 118: distorch.v1.Bulk.Probe:output_type -> distorch.v1.ProbeResponse
+	99, // [99:119] is the sub-list for method output_type
+	79, // [79:99] is the sub-list for method input_type
+	79, // [79:79] is the sub-list for extension type_name
+	79, // [79:79] is the sub-list for extension extendee
+	0,  // [0:79] is the sub-list for field type_name
 }
 
 func init() { file_distorch_v1_data_proto_init() }
@@ -4838,7 +4789,7 @@ func file_distorch_v1_data_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_distorch_v1_data_proto_rawDesc), len(file_distorch_v1_data_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   58,
+			NumMessages:   57,
 			NumExtensions: 0,
 			NumServices:   4,
 		},
