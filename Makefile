@@ -51,14 +51,14 @@ LINT := $(CACHE)/bin/golangci-lint-$(LINT_VERSION)
 SEED ?= 1
 export RAPID_SEED := $(SEED)
 
-GENERATED := grep -rlE '^// Code generated .* DO NOT EDIT' proto agent --include=*.go --include=*.s | sort
+GENERATED := { grep -rlE '^// Code generated .* DO NOT EDIT' proto agent --include=*.go --include=*.s; ls internal/page/src/*.gen.ts internal/page/bundle/*; } | sort
 
 CROSS := windows/amd64 darwin/arm64 linux/arm64
 
 # The systems that a release has binaries for.
 SYSTEMS := linux/amd64 $(CROSS)
 
-.PHONY: help build install build-ucx dist image image-push quickstart test test-all test-rest test-race test-torch test-ucx test-pack test-chart test-image test-chaos chaos test-kube kube-programs test-comfyui fuzz test-golden test-comfy-clients test-comfy-worker lint lint-python lint-fix bench bench-real bench-start bench-recovery bench-venv proto generate check-generated cross clean $(BIN)/distorch $(BIN)/distorch-chaos
+.PHONY: help build install build-ucx dist image image-push quickstart test test-all test-rest test-race test-torch test-ucx test-pack test-chart test-image test-chaos chaos test-kube kube-programs test-comfyui fuzz test-golden test-comfy-clients test-comfy-worker lint lint-python lint-page lint-fix bench bench-real bench-start bench-recovery bench-venv proto generate check-generated cross clean $(BIN)/distorch $(BIN)/distorch-chaos
 
 help: ## list the targets
 	@sed -n 's/^\([a-z-]*\):.*## \(.*\)/\1	\2/p' $(MAKEFILE_LIST) | expand -t 18
@@ -258,7 +258,7 @@ $(CACHE)/comfy-clients/.done:
 	$(CACHE)/comfy-clients/venv/bin/pip install --disable-pip-version-check --quiet websocket-client==1.9.2 comfy-cli==1.23.0
 	@touch $@
 
-lint: $(LINT) lint-python ## golangci-lint, ruff, mypy, and no function that nothing calls; the first time builds it (two minutes)
+lint: $(LINT) lint-python lint-page ## golangci-lint, ruff, mypy, tsc, Biome, and no function that nothing calls; the first time builds it (two minutes)
 	$(LINT) run ./...
 	@if command -v $$($(GO) env CC) >/dev/null; then echo 'with cgo:'; CGO_ENABLED=1 $(LINT) run ./agent/device/...; fi
 	@if pkg-config --exists ucx; then echo 'with UCX:'; CGO_ENABLED=1 $(LINT) run --build-tags ucx ./transport ./transport/ucx; fi
@@ -280,7 +280,22 @@ $(PYLINT)/.done: tools/lint/requirements.txt
 	$(PYLINT)/bin/pip install --disable-pip-version-check --quiet -r $<
 	@touch $@
 
-lint-fix: $(LINT) ## let golangci-lint fix what it can
+PAGE_TOOLS := $(CACHE)/page/node_modules/.bin
+
+lint-page: $(CACHE)/page/.done ## strict TypeScript and Biome on the web page and its tests (needs Node.js)
+	$(PAGE_TOOLS)/tsc -p internal/page
+	$(PAGE_TOOLS)/biome check --error-on-warnings
+
+# The lock file pins every package by its checksum, and no install script runs.
+$(CACHE)/page/.done: tools/page/package.json tools/page/package-lock.json
+	@command -v npm >/dev/null || { echo 'checking and testing the web page needs Node.js 20 or newer, with npm' >&2; exit 2; }
+	mkdir -p $(@D)
+	test -f $@ && cmp -s tools/page/package-lock.json $(@D)/package-lock.json || \
+		{ rm -f $@ && cp $^ $(@D) && npm ci --prefix $(@D) --no-audit --no-fund --ignore-scripts; }
+	@touch $@
+
+lint-fix: $(LINT) $(CACHE)/page/.done ## let golangci-lint and Biome format and fix what they can
+	$(PAGE_TOOLS)/biome check --write
 	$(LINT) run --fix ./...
 
 $(LINT): tools/lint/go.mod tools/lint/go.sum
@@ -317,8 +332,8 @@ $(CACHE)/venv/.pillow: $(CACHE)/venv/.done
 proto: ## generate the Go code of proto/
 	$(GO) -C tools run ./protogen
 
-generate: ## generate the assembly of the kernels
-	$(GO) generate ./agent/...
+generate: ## generate the assembly of the kernels, and the web page's types and bundle
+	$(GO) generate ./agent/... ./internal/page
 
 check-generated: ## fail if generating again changes what generated code there is
 	@mkdir -p $(CACHE)

@@ -50,6 +50,11 @@ func licences(ctx context.Context, env []string) ([]byte, error) {
 		}
 		fmt.Fprintf(&all, "\n%s\n%s %s\n\n%s", strings.Repeat("=", 72), name, version, terms)
 	}
+	page, err := os.ReadFile(filepath.Join("internal", "page", "bundle", "licences.txt"))
+	if err != nil {
+		return nil, fmt.Errorf("licences of the web page: %w", err)
+	}
+	fmt.Fprintf(&all, "\n%s\n%s", strings.Repeat("=", 72), page)
 	return all.Bytes(), nil
 }
 

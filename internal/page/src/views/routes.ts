@@ -1,0 +1,8 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+import type { ComponentType } from "preact";
+import type { ViewProps } from "../router";
+
+/** The views by the first segment of their address. The Cluster view has the empty segment. */
+export const routes = new Map<string, ComponentType<ViewProps>>([]);
