@@ -342,6 +342,7 @@ check-generated: ## fail if generating again changes what generated code there i
 	@$(GENERATED) | xargs cksum > $(CACHE)/generated.after
 	@diff $(CACHE)/generated.before $(CACHE)/generated.after || \
 	{ echo 'generated code was not up to date; it is now: commit it' >&2; exit 1; }
+	$(GO) -C tools test -count=1 ./pagegen
 
 cross: ## compile and vet for the systems that are built but not run
 	@for t in $(CROSS); do \
