@@ -20,6 +20,7 @@ import (
 	"github.com/distorch/distorch/coordinator/internal/convert"
 	"github.com/distorch/distorch/coordinator/internal/fileheaders"
 	"github.com/distorch/distorch/coordinator/internal/health"
+	"github.com/distorch/distorch/coordinator/internal/history"
 	"github.com/distorch/distorch/coordinator/internal/modelcache"
 	"github.com/distorch/distorch/coordinator/internal/modelfiles"
 	"github.com/distorch/distorch/coordinator/internal/monitor"
@@ -90,6 +91,8 @@ type Config struct {
 	Coordinators func() []*pb.CoordinatorRecord
 	// Journal holds this process's events. It may be nil.
 	Journal *event.Journal
+	// HistoryDir is the folder in which the cluster's events are recorded. If it is empty, they are not.
+	HistoryDir string
 	// Tell streams the events of another process. It may be nil.
 	Tell func(ctx context.Context, t Teller, req *pb.EventsRequest, each func(*pb.EventsResponse) error) error
 }
@@ -110,6 +113,7 @@ type Coordinator struct {
 	presence presence.Tracker
 	monitor  *monitor.Monitor
 	cache    *modelcache.Cache
+	history  *history.Log
 
 	drains     unfinishedDrains // owned by the goroutine of reign
 	explaining sync.Mutex       // held while a plan is explained
@@ -148,7 +152,7 @@ func New(cfg Config) (*Coordinator, error) {
 
 // newCoordinator connects the subsystems that need neither credentials nor a lease.
 func newCoordinator(cfg Config) *Coordinator {
-	c := &Coordinator{cfg: cfg, log: cfg.Log, state: records.NewFollower(), changed: make(chan struct{}, 1)}
+	c := &Coordinator{cfg: cfg, log: cfg.Log, state: records.NewFollower(), changed: make(chan struct{}, 1), history: history.New()}
 	c.agents, c.presence.Local = callbacks{&c.cfg}, cfg.Beside
 	c.headers.Agents = c.agents
 	c.monitor = monitor.New(monitor.Config{
@@ -170,6 +174,10 @@ func (c *Coordinator) address() string { return c.cfg.Addresses()[0] }
 // Run follows the cluster's records and takes part in the leader election, until ctx ends.
 func (c *Coordinator) Run(ctx context.Context) error {
 	g, gctx := errgroup.WithContext(ctx)
+	if c.cfg.HistoryDir != "" {
+		file := history.Load(c.history, c.cfg.HistoryDir, c.log)
+		g.Go(func() error { file.Record(gctx, c.eventCollector()); return nil })
+	}
 	g.Go(func() error {
 		if err := c.cfg.Store.WatchState(gctx, c.observe); err != nil {
 			return fmt.Errorf("follow the cluster's state: %w", err)

@@ -10,6 +10,8 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/distorch/distorch/coordinator/internal/eventstream"
+	"github.com/distorch/distorch/coordinator/internal/history"
+	"github.com/distorch/distorch/coordinator/internal/qualitystore"
 	"github.com/distorch/distorch/internal/event"
 	"github.com/distorch/distorch/internal/event/wire"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
@@ -31,13 +33,38 @@ func (c *Coordinator) Events(req *pb.EventsRequest, stream grpc.ServerStreamingS
 				return toStatus(err)
 			}
 		}
+		if req.GetRecorded() {
+			return toStatus(stream.Send(&pb.EventsResponse{Events: c.history.Events()}))
+		}
 		return toStatus(c.streamOwnEvents(ctx, req, stream.Send))
 	}
 	if err := requireOperator(ctx); err != nil {
 		return toStatus(err)
 	}
-	all := eventstream.Collector{Store: c.cfg.Store, State: c.state, Log: c.log, Address: c.address, Read: c.readEvents}
-	return toStatus(all.Stream(ctx, req, stream.Send))
+	isFirst := true
+	return toStatus(c.eventCollector().Stream(ctx, req, func(r *pb.EventsResponse) error {
+		if isFirst {
+			r.Events, isFirst = c.history.Complete(r.Events), false
+		}
+		return stream.Send(r)
+	}))
+}
+
+func (c *Coordinator) eventCollector() *eventstream.Collector {
+	return &eventstream.Collector{Store: c.cfg.Store, State: c.state, Log: c.log, Address: c.address, Read: c.readEvents}
+}
+
+// History returns the recorded events of the cluster.
+func (c *Coordinator) History() *history.Log { return c.history }
+
+// QualityReports returns the stored quality reports.
+func (c *Coordinator) QualityReports() qualitystore.Reader {
+	return &qualitystore.Server{Store: c.cfg.Store}
+}
+
+// QualityServer returns the service that stores the quality reports of operators.
+func (c *Coordinator) QualityServer() pb.QualityServer {
+	return &qualitystore.Server{Store: c.cfg.Store, Authorize: func(ctx context.Context) error { return toStatus(requireOperator(ctx)) }}
 }
 
 func (c *Coordinator) streamOwnEvents(ctx context.Context, req *pb.EventsRequest, send func(*pb.EventsResponse) error) error {

@@ -23,12 +23,14 @@ type Dashboard struct {
 func (s *Server) dashboardRoutes() []route {
 	var all []route
 	all = append(all, route{method: "GET", pattern: "/v1/watch", scope: coordinator.ScopeWatch, serve: s.watch})
+	all = append(all, s.historyRoutes()...)
 	return all
 }
 
 // liveSources returns the sources of the objects that GET /v1/watch streams.
 func (s *Server) liveSources() []live.Source {
 	var all []live.Source
+	all = append(all, s.historySources()...)
 	return all
 }
 

@@ -61,6 +61,53 @@ paths:
         "401": {$ref: "#/components/responses/Unauthenticated"}
         "403": {$ref: "#/components/responses/Forbidden"}
         "429": {$ref: "#/components/responses/Busy"}
+  /v1/history:
+    get:
+      summary: The recorded history of the cluster, newest first. Scope watch.
+      parameters:
+        - {name: category, in: query, schema: {$ref: "#/components/schemas/HistoryCategory"}}
+        - {name: level, in: query, schema: {enum: [info, warning, error]}, description: The lowest level to return.}
+        - {name: machine, in: query, schema: {type: string}}
+        - {name: deployment, in: query, schema: {type: string}}
+        - {name: before, in: query, schema: {type: string}, description: The field `next` of the previous page.}
+        - {name: limit, in: query, schema: {type: integer, minimum: 1, maximum: 200, default: 50}}
+      responses:
+        "200":
+          description: One page.
+          content: {application/json: {schema: {$ref: "#/components/schemas/HistoryPage"}}}
+        "400": {$ref: "#/components/responses/BadRequest"}
+        "401": {$ref: "#/components/responses/Unauthenticated"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+  /v1/quality:
+    get:
+      summary: The newest 50 reports of `distorch run --check-every` and `distorch compare`. Scope watch.
+      responses:
+        "200":
+          description: Newest first.
+          content:
+            application/json:
+              schema:
+                type: object
+                required: [reports]
+                additionalProperties: false
+                properties:
+                  reports: {type: array, items: {$ref: "#/components/schemas/QualitySummary"}}
+        "401": {$ref: "#/components/responses/Unauthenticated"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        "503": {$ref: "#/components/responses/Unavailable"}
+  /v1/quality/{id}:
+    parameters:
+      - {name: id, in: path, required: true, schema: {type: string}}
+    get:
+      summary: One quality report with its differences. Scope watch.
+      responses:
+        "200":
+          description: The report.
+          content: {application/json: {schema: {$ref: "#/components/schemas/QualityReport"}}}
+        "401": {$ref: "#/components/responses/Unauthenticated"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        "404": {$ref: "#/components/responses/NotFound"}
+        "503": {$ref: "#/components/responses/Unavailable"}
   /v1/nodes:
     get:
       summary: The nodes and their devices. Scope run.
@@ -584,7 +631,117 @@ components:
       description: Live objects by kind and id. A kind that has not been listed yet is still loading.
       type: object
       additionalProperties: false
-      properties: {}
+      properties:
+        history: {type: object, additionalProperties: {$ref: "#/components/schemas/HistoryEntry"}, description: the newest 50 entries}
+        quality: {type: object, additionalProperties: {$ref: "#/components/schemas/QualitySummary"}}
+    HistoryCategory: {enum: [failover, plan, eviction, slow_step, machine, model, prompt, access, other]}
+    HistoryEntry:
+      description: One occurrence, joined from its related events. Later events can complete it.
+      type: object
+      required: [id, time, count, category, level, title, events]
+      additionalProperties: false
+      properties:
+        id: {type: string, description: sorts by time}
+        time: {type: string, format: date-time}
+        last_time: {type: string, format: date-time, description: of the last repeat}
+        count: {type: integer, description: above 1 if repeats are folded into the entry}
+        category: {$ref: "#/components/schemas/HistoryCategory"}
+        level: {enum: [info, warning, error]}
+        title: {type: string}
+        cause: {type: string}
+        outcome: {type: string}
+        fix: {type: string}
+        command: {type: string}
+        machine: {type: string}
+        deployment: {type: string}
+        events:
+          type: array
+          description: the first 12, as `distorch events` prints them
+          items:
+            type: object
+            required: [time, text]
+            additionalProperties: false
+            properties:
+              time: {type: string, format: date-time}
+              text: {type: string}
+    HistoryPage:
+      type: object
+      required: [headline, troubles, entries, total, categories, machines, deployments]
+      additionalProperties: false
+      properties:
+        headline: {type: string, description: "the last 24 hours, whatever the filters"}
+        troubles: {type: array, items: {$ref: "#/components/schemas/Trouble"}}
+        entries: {type: array, items: {$ref: "#/components/schemas/HistoryEntry"}}
+        total: {type: integer, description: matching entries on all pages}
+        next: {type: string, description: "`before` of the next page; absent on the last page"}
+        categories:
+          type: array
+          description: entries by category, under the other filters
+          items:
+            type: object
+            required: [category, count]
+            additionalProperties: false
+            properties:
+              category: {$ref: "#/components/schemas/HistoryCategory"}
+              count: {type: integer}
+        machines: {type: array, items: {type: string}}
+        deployments: {type: array, items: {type: string}}
+    QualityVerdict:
+      description: "`within` and `beyond` refer to the tolerance. `differs` means that no tolerance applies."
+      enum: [identical, within, differs, beyond, not_finite]
+    QualitySummary:
+      type: object
+      required: [id, time, source, subject, reference, verdict, headline]
+      additionalProperties: false
+      properties:
+        id: {type: string}
+        time: {type: string, format: date-time}
+        source: {enum: [run, compare]}
+        subject: {type: string, description: "a deployment, file or folder"}
+        reference: {type: string, description: "a device, file or folder"}
+        verdict: {$ref: "#/components/schemas/QualityVerdict"}
+        headline: {type: string}
+        fix: {type: string}
+        command: {type: string}
+    QualityReport:
+      type: object
+      required: [id, time, source, subject, reference, verdict, headline, axis, limit, compared, differing, worst, points]
+      additionalProperties: false
+      properties:
+        id: {type: string}
+        time: {type: string, format: date-time}
+        source: {enum: [run, compare]}
+        subject: {type: string, description: "a deployment, file or folder"}
+        reference: {type: string, description: "a device, file or folder"}
+        verdict: {$ref: "#/components/schemas/QualityVerdict"}
+        headline: {type: string}
+        fix: {type: string}
+        command: {type: string}
+        axis: {enum: [step, tensor], description: what a point is}
+        limit: {type: string, description: the tolerance in one sentence}
+        tolerance: {type: number, description: of the relative L2; 0 if no value may differ}
+        compared: {type: integer, description: "steps or tensors; above 200, each point is the worst of its neighbours"}
+        differing: {type: integer}
+        worst: {type: integer, description: the index of the worst point}
+        points: {type: array, items: {$ref: "#/components/schemas/QualityPoint"}}
+    QualityPoint:
+      description: A number that is not finite is absent.
+      type: object
+      required: [label, values, differing, identical, not_finite, not_finite_on_one_side, verdict]
+      additionalProperties: false
+      properties:
+        label: {type: string}
+        step: {type: integer}
+        values: {type: integer}
+        differing: {type: integer}
+        identical: {type: boolean}
+        max_error: {type: number}
+        relative_l2: {type: number}
+        psnr_db: {type: number}
+        ssim: {type: number}
+        not_finite: {type: integer, description: NaN or infinite values on the side that has more}
+        not_finite_on_one_side: {type: integer}
+        verdict: {$ref: "#/components/schemas/QualityVerdict"}
     WatchSnapshot:
       type: object
       required: [version, page, time, objects]

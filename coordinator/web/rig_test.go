@@ -266,6 +266,7 @@ func testClients() clients {
 	add("all", time.Hour, coordinator.Scopes()...)
 	add("other", time.Hour, coordinator.Scopes()...)
 	add("none", time.Hour)
+	add("watch", time.Hour, coordinator.ScopeWatch)
 	add("run", time.Hour, coordinator.ScopeRun)
 	add("old", -time.Hour, coordinator.Scopes()...)
 	return all

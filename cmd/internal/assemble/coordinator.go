@@ -195,7 +195,7 @@ func (c Coordinator) wire(ctx context.Context, ca *identity.CA, members *ha.Memb
 	}
 	defer ui.close()
 	cfg := coordinator.Config{
-		Events: sink, Journal: journal, Tell: eventReader(n, creds),
+		Events: sink, Journal: journal, Tell: eventReader(n, creds), HistoryDir: filepath.Join(c.Dir.Path(), "history"),
 		Comfy: ui, Store: st, Credentials: creds, Version: c.Version, Log: c.Log,
 		Addresses:    func() []string { return tokenAddresses(hostport.Union(c.addresses(n), cluster().Coordinators)) },
 		Coordinators: members.Records,
@@ -289,6 +289,7 @@ type parts struct {
 func (p parts) registerServices(cfg *config.Config) {
 	to := p.node.Server()
 	pb.RegisterControlServer(to, p.co)
+	pb.RegisterQualityServer(to, p.co.QualityServer())
 	pb.RegisterPatchesServer(to, p.loras)
 	pb.RegisterDirectoryServer(to, &coordinator.Directory{
 		Cluster: p.publisher.ForCaller, Left: p.co.Staying,

@@ -60,6 +60,7 @@ type Conn struct {
 	// Coordinators answers for all of them.
 	Coordinators pb.CoordinatorsClient
 	Support      pb.SupportClient
+	Quality      pb.QualityClient
 	conn         *grpc.ClientConn
 }
 
@@ -288,7 +289,7 @@ func dial(cfg Config, creds *identity.Credentials, addresses []string) (*Conn, e
 	return &Conn{
 		Address: addresses[0], conn: conn,
 		Control: pb.NewControlClient(conn), Endpoint: pb.NewEndpointClient(conn), Coordinators: pb.NewCoordinatorsClient(conn),
-		Support: pb.NewSupportClient(conn),
+		Support: pb.NewSupportClient(conn), Quality: pb.NewQualityClient(conn),
 	}, nil
 }
 

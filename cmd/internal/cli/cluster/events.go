@@ -38,6 +38,8 @@ type eventView struct {
 	Kind   string    `json:"kind"`
 	Level  string    `json:"level"`
 	Text   string    `json:"text"`
+	// Folded is the number of earlier, similar events for which a recorded event stands.
+	Folded uint64 `json:"folded,omitempty"`
 
 	fields json.RawMessage
 }
@@ -45,7 +47,7 @@ type eventView struct {
 func newEventView(e *pb.EventRecord) eventView {
 	return eventView{
 		Time: time.Unix(0, e.GetUnixNanos()), Source: e.GetFrom(), Kind: e.GetKind(),
-		Level: strings.ToLower(slog.Level(e.GetLevel()).String()), Text: e.GetText(), fields: e.GetFields(),
+		Level: strings.ToLower(slog.Level(e.GetLevel()).String()), Text: e.GetText(), Folded: e.GetRepeats(), fields: e.GetFields(),
 	}
 }
 
@@ -92,8 +94,8 @@ func newEvents(env *cmdutil.Env) *cobra.Command {
 		Short: "Show recent events in the cluster",
 		Long: `Shows events from all nodes and coordinators: plan changes and their reasons,
 failures, loaded weights, and queued or finished prompts. NAME limits them to one
-deployment, node, model or prompt. Each process keeps its latest events in memory
-until it exits. With -o json each event is one line, and with -o yaml one document.`,
+deployment, node, model or prompt. The coordinator records the events on its disk, so
+they survive restarts. With -o json each event is one line, and with -o yaml one document.`,
 		Example: `# Show the latest events of one deployment.
 distorch events flux
 
@@ -228,6 +230,9 @@ func (c *eventsCommand) write(v eventView) error {
 	at := v.Time.Local().Format("15:04:05")
 	if time.Since(v.Time) > 12*time.Hour {
 		at = v.Time.Local().Format("Jan _2 15:04:05")
+	}
+	if v.Folded > 0 {
+		v.Text += fmt.Sprintf(" (after %s)", cmdutil.Pluralize(int(v.Folded), "similar event"))
 	}
 	width := 0
 	if columns := output.Columns(c.Stdout); columns > 0 {

@@ -72,16 +72,12 @@ func (env *Env) Connect(cmd *cobra.Command) (*Client, error) {
 	if err != nil {
 		return nil, err
 	}
-	c := client.Config{DataDir: cfg.DataDir, Address: cfg.Client.Coordinator, Timeout: cfg.Client.Timeout}
-	if cfg.Origin("client.coordinator").Source == "default" {
-		c.Address, c.Default = "", cfg.Client.Coordinator
-	}
 	if cfg.Kubernetes.Join {
 		if err := joinAsOperator(cmd.Context(), cfg, log); err != nil {
 			return nil, err
 		}
 	}
-	conn, err := client.Connect(cmd.Context(), c)
+	conn, err := client.Connect(cmd.Context(), clientConfig(cfg))
 	if errors.Is(err, client.ErrUnreachable) {
 		return nil, UnreachableError(err)
 	}
@@ -89,6 +85,14 @@ func (env *Env) Connect(cmd *cobra.Command) (*Client, error) {
 		return nil, err
 	}
 	return &Client{Conn: conn, Log: log, Timeout: cfg.Client.Timeout, Notes: env.Stderr}, nil
+}
+
+func clientConfig(cfg *config.Config) client.Config {
+	c := client.Config{DataDir: cfg.DataDir, Address: cfg.Client.Coordinator, Timeout: cfg.Client.Timeout}
+	if cfg.Origin("client.coordinator").Source == "default" {
+		c.Address, c.Default = "", cfg.Client.Coordinator
+	}
+	return c
 }
 
 // joinAsOperator gets an operator identity for a pod through its service account, unless it has one

@@ -19,6 +19,7 @@ import (
 
 	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
 	"github.com/distorch/distorch/cmd/internal/output"
+	"github.com/distorch/distorch/internal/quality"
 	"github.com/distorch/distorch/model/compare"
 	byposition "github.com/distorch/distorch/model/source"
 )
@@ -38,7 +39,8 @@ func newCompare(env *cmdutil.Env) *cobra.Command {
 		Long: `Compares two safetensors files, two images (PNG or JPEG), or two folders of such files
 as "distorch run --save-steps" writes them. It prints the largest error, relative L2,
 PSNR and SSIM, and whether the data is bit-identical. B is the reference: the relative
-L2 is the norm of A-B divided by the norm of B. It needs no cluster.
+L2 is the norm of A-B divided by the norm of B. It needs no cluster. If this
+machine operates one, the measurements also appear in its dashboard.
 
 Tensors and files are paired by name. For two latents, it compares the tensor "latent"
 if both have it, and otherwise "latent_tensor". Different data types are reported and
@@ -75,6 +77,7 @@ distorch compare a.latent b.latent --tolerance 0`,
 		if err := v.print(env.Stdout, *format); err != nil {
 			return err
 		}
+		env.OfferQuality(cmd, v.measurement())
 		return v.toleranceError()
 	}
 	return cmd
@@ -273,6 +276,25 @@ func (t comparedView) label() string {
 		return t.File
 	}
 	return t.Tensor
+}
+
+// measurement returns the results for the dashboard. It names the sides without their full paths.
+func (v *compareView) measurement() *quality.Measurement {
+	m := &quality.Measurement{
+		Source: quality.SourceCompare, Subject: filepath.Base(v.A), Reference: filepath.Base(v.B),
+		Tolerance: v.Tolerance, Unmatched: len(v.OnlyA) + len(v.OnlyB),
+	}
+	if m.Subject == m.Reference {
+		m.Subject, m.Reference = filepath.Join(filepath.Base(filepath.Dir(v.A)), m.Subject), filepath.Join(filepath.Base(filepath.Dir(v.B)), m.Reference)
+	}
+	for _, t := range v.Tensors {
+		var step *int
+		if n, ok := compare.Step(t.label()); ok {
+			step = &n
+		}
+		m.Add(t.label(), step, t.Result)
+	}
+	return m
 }
 
 // conclude computes the summary fields from the results.

@@ -20,6 +20,7 @@ import (
 	"github.com/distorch/distorch/cmd/internal/output"
 	"github.com/distorch/distorch/cmd/internal/sampler"
 	"github.com/distorch/distorch/internal/nodename"
+	"github.com/distorch/distorch/internal/quality"
 	"github.com/distorch/distorch/model/compare"
 	"github.com/distorch/distorch/placement"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
@@ -186,6 +187,15 @@ func newCheckView(every int, one *referenceDeployment, result *sampler.Result) *
 		v.Steps = append(v.Steps, checkedStepView{c.Step, cmdutil.Seconds(c.Took), c.Result})
 	}
 	return v
+}
+
+// measurement returns the checked steps for the dashboard.
+func (v *checkView) measurement(deployment string) *quality.Measurement {
+	m := &quality.Measurement{Source: quality.SourceRun, Subject: deployment, Reference: v.Node + "/" + v.Device + " alone", Guaranteed: v.Promised}
+	for _, s := range v.Steps {
+		m.Add(fmt.Sprint("step ", s.Step), &s.Step, s.Result)
+	}
+	return m
 }
 
 // write prints a row for each step and a line on all of them.

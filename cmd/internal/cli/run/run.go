@@ -269,6 +269,7 @@ func sample(env *cmdutil.Env, cmd *cobra.Command, o *cmdutil.Client, deployment 
 		v := NewReport(request, result, names)
 		if one != nil {
 			v.Check = newCheckView(f.checkEvery, one, result)
+			o.SubmitQuality(cmd.Context(), v.Check.measurement(deployment))
 			if !v.Check.EqualBits {
 				broken = errors.Join(broken, v.Check.mismatchError(deployment, describeSuspectFiles(cmd.Context(), o, result.Plan, v.Check.Node)))
 			}

@@ -1,0 +1,235 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package history
+
+import (
+	"cmp"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/distorch/distorch/internal/event"
+)
+
+const kindPlanChanged = "plan_changed"
+
+// joinWindow is how long after an entry's last event another event can still belong to it.
+// Loading a large model from a slow disk takes minutes.
+const joinWindow = 15 * time.Minute
+
+// transition is a deployment's latest plan change or failover, which later events complete.
+type transition struct {
+	entry       *Entry
+	last        int64  // time of its newest event, in Unix nanoseconds
+	epoch       uint64 // of the new plan; 0 while there is none
+	isUnplaced  bool   // the deployment fits nowhere
+	isContinued bool   // the interrupted run has continued
+}
+
+// explainer joins records into entries.
+type explainer struct {
+	entries     []*Entry
+	transitions map[string]*transition // by deployment
+	outages     map[string]*Entry      // by machine: the entry of its unresolved failure
+}
+
+// explain turns records, oldest first, into entries, newest first. It is a pure function.
+func explain(records []*record) []Entry {
+	x := explainer{transitions: map[string]*transition{}, outages: map[string]*Entry{}}
+	for _, r := range records {
+		switch r.Kind {
+		case kindPlanChanged:
+			x.explainPlan(r)
+		case "stage_lost", "member_lost":
+			x.explainLoss(r)
+		case "node_changed":
+			x.explainMachine(r)
+		default:
+			if !x.joinTransition(r) {
+				describe(x.add(r), r)
+			}
+		}
+	}
+	failovers := map[string][]time.Time{} // by machine
+	for _, e := range x.entries {
+		if e.Category == Failover {
+			failovers[e.Machine] = append(failovers[e.Machine], e.Time)
+		}
+	}
+	entries := make([]Entry, len(x.entries))
+	for i, e := range x.entries {
+		entries[i] = *e
+		entries[i].isJoined = e.Category == Machine && slices.ContainsFunc(failovers[e.Machine], func(at time.Time) bool { return at.Sub(e.Time).Abs() < time.Minute })
+	}
+	slices.SortFunc(entries, func(a, b Entry) int { return cmp.Compare(b.ID, a.ID) })
+	return entries
+}
+
+func (x *explainer) add(r *record) *Entry {
+	e := newEntry(r)
+	x.entries = append(x.entries, e)
+	return e
+}
+
+// begin adds the entry of a new transition.
+func (x *explainer) begin(r *record, category Category) *transition {
+	t := &transition{entry: x.add(r), last: r.First}
+	t.entry.Category = category
+	x.transitions[r.facts.Deployment] = t
+	return t
+}
+
+// recent returns the transition to which a record can belong, or nil.
+func (x *explainer) recent(r *record) *transition {
+	t := x.transitions[r.facts.Deployment]
+	if t == nil || time.Duration(r.First-t.last) > joinWindow {
+		return nil
+	}
+	return t
+}
+
+func (t *transition) attach(r *record) {
+	t.last = r.First
+	t.entry.attach(r)
+}
+
+// explainLoss handles a stage or a member that an endpoint lost. The leader's new plan may come
+// before or after it.
+func (x *explainer) explainLoss(r *record) {
+	f, t := r.facts, x.recent(r)
+	if t != nil && t.entry.Category == Failover && !t.isContinued && (t.epoch > f.Epoch || t.epoch == 0 && t.entry.Machine == f.Node) {
+		t.attach(r)
+		return
+	}
+	e := x.begin(r, Failover).entry
+	e.Title = fmt.Sprintf("%s lost its stage on %s", f.Deployment, f.Node)
+	e.Cause = sentence(f.Why)
+	if r.Kind == "member_lost" {
+		e.Title = fmt.Sprintf("%s continued without %s", f.Deployment, f.Node)
+		if f.Class != "" {
+			e.Outcome = "The output may differ slightly, because the numerics class changed."
+		}
+	}
+}
+
+func isFailure(cause event.Cause) bool {
+	return slices.Contains([]event.Cause{
+		event.CauseLeft, event.CauseRestarted, event.CauseMoved, event.CauseUnreachable, event.CauseDevice, event.CauseFailed, event.CauseFiles,
+	}, cause)
+}
+
+func (x *explainer) explainPlan(r *record) {
+	f, t := r.facts, x.recent(r)
+	if old := x.transitions[f.Deployment]; old != nil && old.isUnplaced && f.NoRoom == "" {
+		old.entry.Level, old.entry.Fix, old.entry.Command = Warning, "", "" // it is resolved
+	}
+	continues := t != nil && t.epoch == 0 && !t.isContinued && (t.entry.Category == Failover || t.isUnplaced)
+	switch {
+	case removalTitles[f.Cause] != "":
+		describeRemoval(x.add(r), f)
+		delete(x.transitions, f.Deployment)
+		return
+	case continues && (isFailure(f.Cause) || t.isUnplaced):
+		t.attach(r)
+	case isFailure(f.Cause):
+		t = x.begin(r, Failover)
+	default:
+		t = x.begin(r, Plan)
+		t.entry.Cause = describePlanCause(f)
+	}
+	e := t.entry
+	if isFailure(f.Cause) && !t.isUnplaced {
+		e.Machine = cmp.Or(machineIn(f.Why), e.Machine)
+		e.Cause = describeFailure(f, e.Machine)
+	}
+	if f.NoRoom != "" {
+		t.isUnplaced = true
+		e.Level, e.Title, e.Outcome = Error, f.Deployment+" does not fit on the available machines", sentence(f.NoRoom)
+		e.Fix, e.Command = "Start the missing machines, add a machine, or unload another model.", "distorch status "+f.Deployment
+		return
+	}
+	e.Level, e.Title, e.Outcome = Info, fmt.Sprintf("%s was placed on %s", f.Deployment, listMachines(f.Nodes)), ""
+	if e.Category == Failover {
+		e.Level, e.Title = Warning, fmt.Sprintf("%s failed over to %s", f.Deployment, listMachines(f.Nodes))
+	}
+	if t.isUnplaced {
+		e.Outcome = "It had no plan for " + formatSeconds(instant(r.First).Sub(e.Time).Seconds()) + "."
+	}
+	t.epoch, t.isUnplaced = f.Epoch, false
+}
+
+// machineIn returns the machine with which a reason of the leader begins, or "".
+func machineIn(why string) string {
+	rest, ok := strings.CutPrefix(why, "node ")
+	if !ok {
+		return ""
+	}
+	name, _, _ := strings.Cut(rest, " ")
+	return strings.TrimSuffix(name, ",")
+}
+
+func describeFailure(f facts, machine string) string {
+	if f.Cause == event.CauseUnreachable && machineIn(f.Why) != "" {
+		return "Machine " + machine + " stopped answering."
+	}
+	return sentence(f.Why)
+}
+
+func describePlanCause(f facts) string {
+	if f.Cause == event.CauseFirst {
+		return "It was deployed."
+	}
+	return sentence(f.Why)
+}
+
+// joinTransition adds the loading and the repeated step to their transition. It reports whether
+// the record belongs to one.
+func (x *explainer) joinTransition(r *record) bool {
+	f, t := r.facts, x.recent(r)
+	switch {
+	case t == nil:
+		return false
+	case r.Kind == "weights_loaded" && f.Failed == "" && f.Epoch == t.epoch:
+		if !t.isContinued {
+			t.entry.Outcome = fmt.Sprintf("The weights were loaded in %s.", formatSeconds(f.Seconds))
+		}
+	case r.Kind == "forward_repeated":
+	case r.Kind == "forward_done" && f.Outcome == event.OutcomeDone:
+		if !t.isContinued {
+			t.entry.Outcome = fmt.Sprintf("The run continued: step %d was repeated and took %s in all.", f.Step+1, formatSeconds(f.Seconds))
+		}
+		t.isContinued = true
+	default:
+		return false
+	}
+	t.attach(r)
+	return true
+}
+
+// explainMachine joins a machine's failure with its departure, and resolves it when the machine returns.
+func (x *explainer) explainMachine(r *record) {
+	f := r.facts
+	outage := x.outages[f.Node]
+	if f.Peer != "" {
+		outage = nil // only one link is affected
+	}
+	if outage != nil && (f.Change == event.NodeLeft || f.Change == event.NodeUnreachable) {
+		outage.attach(r)
+		return
+	}
+	e := x.add(r)
+	describeMachine(e, f)
+	switch {
+	case f.Peer != "":
+	case e.Level == Warning:
+		x.outages[f.Node] = e
+	case outage != nil && (f.Change == event.NodeJoined || f.Change == event.NodeReachable || f.Change == event.NodeRemoved):
+		outage.Fix, outage.Command = "", ""
+		if f.Change != event.NodeRemoved {
+			outage.Outcome = "It was back after " + formatSeconds(e.Time.Sub(outage.Time).Seconds()) + "."
+		}
+		delete(x.outages, f.Node)
+	}
+}
