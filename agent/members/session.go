@@ -326,15 +326,15 @@ func (s *session) forward(m *pb.MemberForward) {
 	s.sendEvent(&pb.MeetEvent{Event: &pb.MeetEvent_Fault{Fault: f}})
 }
 
-func (s *session) computePart(ctx context.Context, fail context.CancelCauseFunc, m *pb.MemberForward) (res group.Result, err error) {
+func (s *session) computePart(ctx context.Context, fail context.CancelCauseFunc, m *pb.MemberForward) error {
 	t := s.seat
 	r := s.runs[m.Run]
 	if r == nil {
-		return res, fmt.Errorf("run %.40q is not open on this member", m.Run)
+		return fmt.Errorf("run %.40q is not open on this member", m.Run)
 	}
 	tokens, err := r.check(m, t.leader.NodeName)
 	if err != nil {
-		return res, err
+		return err
 	}
 	members := t.plan.Stages[t.key.stage].Members
 	f := group.Forward{
@@ -344,20 +344,20 @@ func (s *session) computePart(ctx context.Context, fail context.CancelCauseFunc,
 	if m.Conditioning != "" {
 		digest, err := hex.DecodeString(m.Conditioning)
 		if err != nil || len(digest) != graph.DigestBytes {
-			return res, fmt.Errorf("digest %.80q is not %d bytes in hex", m.Conditioning, graph.DigestBytes)
+			return fmt.Errorf("digest %.80q is not %d bytes in hex", m.Conditioning, graph.DigestBytes)
 		}
 		name := [32]byte(digest)
 		f.Digest = name
 		if f.Conditioning = r.conditioning[name]; f.Conditioning == nil && r.refused != nil {
-			return res, r.refused
+			return r.refused
 		} else if f.Conditioning == nil {
-			return res, fmt.Errorf("conditioning %x is not here", name[:8])
+			return fmt.Errorf("conditioning %x is not here", name[:8])
 		}
 	}
 	var others []target
 	for _, p := range m.Parts {
 		if int(p.Member) >= len(members) || p.FirstRow > tokens || p.Rows > tokens {
-			return res, fmt.Errorf("member %d of %d with %d tokens from %d on", p.Member, len(members), p.Rows, p.FirstRow)
+			return fmt.Errorf("member %d of %d with %d tokens from %d on", p.Member, len(members), p.Rows, p.FirstRow)
 		}
 		f.Shares[p.Member] = shares.Span{First: int64(p.FirstRow), End: int64(p.FirstRow + p.Rows)}
 		f.Heads[p.Member] = p.Heads
@@ -366,7 +366,7 @@ func (s *session) computePart(ctx context.Context, fail context.CancelCauseFunc,
 		}
 		key, err := transport.KeyFromProto(p.Key)
 		if err != nil {
-			return res, err
+			return err
 		}
 		if x := members[p.Member]; x != nil {
 			at := t.key
@@ -378,7 +378,8 @@ func (s *session) computePart(ctx context.Context, fail context.CancelCauseFunc,
 	end := t.server.cfg.Work(t.Session())
 	defer func() { end(done) }()
 	x := t.inbox.exchange(ctx, fail, t.server.incarnation, m.Attempt, others)
-	if res, err = r.compute(ctx, x, f); err != nil {
+	res, err := r.compute(ctx, x, f)
+	if err != nil {
 		fail(err)
 	}
 	x.flush()
@@ -391,5 +392,5 @@ func (s *session) computePart(ctx context.Context, fail context.CancelCauseFunc,
 			Compute: res.Compute - res.Waited, Share: res.Share() * fraction,
 		}
 	}
-	return res, err
+	return err
 }

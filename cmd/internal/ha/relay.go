@@ -60,7 +60,7 @@ func (r *Relay) client(ctx context.Context, id string) (pb.EndpointClient, error
 	c := r.conns[id]
 	r.mu.Unlock()
 	if c != nil {
-		return pb.NewEndpointClient(c), nil
+		return c, nil
 	}
 	if !r.isReachable(ctx, id) {
 		return nil, fmt.Errorf("coordinator %s, which drives the deployment, does not answer: %w", id, endpoint.ErrDriverGone)
@@ -68,14 +68,14 @@ func (r *Relay) client(ctx context.Context, id string) (pb.EndpointClient, error
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if c := r.conns[id]; c != nil { // another forward has connected meanwhile
-		return pb.NewEndpointClient(c), nil
+		return c, nil
 	}
 	c, err := r.dial(ctx, id)
 	if err != nil {
 		return nil, err
 	}
 	r.conns[id] = c
-	return pb.NewEndpointClient(c), nil
+	return c, nil
 }
 
 // dial returns a new connection to the coordinator with an id.

@@ -1,0 +1,63 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package ha
+
+import (
+	"context"
+	"sync"
+	"time"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	pb "github.com/distorch/distorch/proto/distorch/v1"
+	"github.com/distorch/distorch/transport/identity"
+)
+
+// activityTimeout limits how long an unresponsive coordinator delays the dashboard.
+const activityTimeout = time.Second
+
+// ActivityService gives other coordinators the runs of this coordinator's clients.
+type ActivityService struct {
+	pb.UnimplementedActivityServiceServer
+	Marshal func() ([]byte, error)
+}
+
+// ListActivities implements pb.ActivityServiceServer.
+func (s *ActivityService) ListActivities(ctx context.Context, _ *pb.ListActivitiesRequest) (*pb.ListActivitiesResponse, error) {
+	if p, err := identity.PeerFromContext(ctx); err != nil || p.Role != identity.RoleCoordinator {
+		return nil, status.Error(codes.PermissionDenied, "only a coordinator may list activities; use GET /v1/watch")
+	}
+	encoded, err := s.Marshal()
+	if err != nil {
+		return nil, status.Errorf(codes.Internal, "cannot encode the activities: %v", err)
+	}
+	return &pb.ListActivitiesResponse{Activities: encoded}, nil
+}
+
+// Activities returns the JSON of each other coordinator's activities. The entry of a coordinator
+// that is unreachable or older is nil.
+func (r *Relay) Activities(ctx context.Context) [][]byte {
+	ctx, cancel := context.WithTimeout(ctx, activityTimeout)
+	defer cancel()
+	members := r.members.Records()
+	out := make([][]byte, len(members))
+	var calls sync.WaitGroup
+	for i, m := range members {
+		if m.Id == r.members.self {
+			continue
+		}
+		calls.Go(func() {
+			conn, err := r.connect(ctx, m.Id)
+			if err != nil {
+				return
+			}
+			if res, err := pb.NewActivityServiceClient(conn).ListActivities(ctx, &pb.ListActivitiesRequest{}); err == nil {
+				out[i] = res.Activities
+			}
+		})
+	}
+	calls.Wait()
+	return out
+}
