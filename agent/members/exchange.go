@@ -163,6 +163,7 @@ type exchange struct {
 	// timeout limits the total time spent waiting for other members. Zero means no limit.
 	timeout time.Duration
 	waited  time.Duration
+	sending busyTimer
 }
 
 // writers is how many writes to one member are under way at a time: the wire need not
@@ -222,11 +223,13 @@ func (x *exchange) write(q *queue) {
 		imm.Step, imm.Branch = uint32(m.Item), uint32(m.Item>>32)
 		rows := x.box.memory[m.At : m.At+m.Bytes]
 		var err error
+		x.sending.start()
 		if q.local != nil {
 			err = q.local.writeLocal(q.key, m, rows, imm.Sequence)
 		} else {
 			err = x.box.host.WriteImm(x.ctx, q.addr, q.node, q.key, uint64(m.At), [][]byte{rows}, imm)
 		}
+		x.sending.stop()
 		if errors.Is(err, transport.ErrClosed) {
 			x.fail(errLeaving)
 			return

@@ -170,7 +170,7 @@ func (r *rankRun) try(parent context.Context, f stage.Forward) (stage.Result, er
 		g.last = t
 		t.recordTiming(0, timing{res.Compute - res.Waited, res.Waited})
 	})
-	return stage.Result{Blocks: res.Blocks, Compute: res.Compute, Share: 1}, nil // as in forecasts, gathers are a part of it
+	return stage.Result{Blocks: res.Blocks, Compute: res.Compute, Share: 1, Devices: t.deviceTimes(res)}, nil // as in forecasts, gathers are a part of it
 }
 
 // maxWriteBytes splits large transfers, so that several writers work in parallel.

@@ -338,6 +338,10 @@ type attempt struct {
 	forward stage.Forward
 	partition
 	fail context.CancelCauseFunc
+
+	computed time.Time          // when the leader's own part ended
+	sending  time.Duration      // of the leader
+	devices  []stage.DeviceTime // of the followers; guarded by Group.mu
 }
 
 // recordTiming records how long a member took. The caller holds Group.mu.
@@ -380,7 +384,10 @@ func (g *Group) try(parent context.Context, r *groupRun, f stage.Forward, d part
 		return stage.Result{}, err
 	}
 	t.learn(res, o.chunks, others)
-	return stage.Result{Blocks: res.Blocks, Compute: res.Compute - res.Waited, Share: res.Share() * d.ofPlanned(g.plan.Stages[g.imm.Stage], 0), Without: t.idleMembers()}, nil
+	return stage.Result{
+		Blocks: res.Blocks, Compute: res.Compute - res.Waited, Share: res.Share() * d.ofPlanned(g.plan.Stages[g.imm.Stage], 0),
+		Without: t.idleMembers(), Devices: t.deviceTimes(res),
+	}, nil
 }
 
 // begin numbers the attempt and builds the message with the participants' memory keys.
@@ -426,6 +433,7 @@ func (t *attempt) execute(ctx context.Context, here []bool, msg *pb.MemberForwar
 	wg.Go(func() { t.watch(ctx, here, watched) })
 	x := g.inbox.exchange(ctx, fail, g.server.incarnation, t.attempt, others)
 	err := do(x)
+	t.computed = time.Now()
 	if c := context.Cause(ctx); c != nil && err != nil {
 		err = c
 	}
@@ -433,6 +441,7 @@ func (t *attempt) execute(ctx context.Context, here []bool, msg *pb.MemberForwar
 		fail(err)
 	}
 	x.flush()
+	t.sending = x.sending.elapsed()
 	close(watched)
 	if u, ok := errors.AsType[*UnreachedError](err); ok {
 		err = t.unreached(u)

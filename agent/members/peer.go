@@ -216,7 +216,7 @@ func (p *peer) handleEvent(ev *pb.MeetEvent) {
 	case *pb.MeetEvent_Done:
 		for _, t := range []*attempt{p.group.now, p.group.last} {
 			if t != nil && t.attempt == e.Done.Attempt {
-				t.recordTiming(p.member, timing{e.Done.Compute.AsDuration(), e.Done.Waiting.AsDuration()})
+				t.recordFollower(p.member, e.Done)
 			}
 		}
 	case *pb.MeetEvent_Fault:

@@ -295,9 +295,8 @@ func (s *session) forward(m *pb.MemberForward) {
 		giveUp(errCancelled)
 	}
 	s.mu.Unlock()
-	res, err := s.computePart(ctx, giveUp, m)
+	err := s.computePart(ctx, giveUp, m)
 	if err == nil {
-		s.sendEvent(&pb.MeetEvent{Event: &pb.MeetEvent_Done{Done: &pb.MemberDone{Attempt: m.Attempt, Compute: durationpb.New(res.Compute - res.Waited), Waiting: durationpb.New(res.Waited)}}})
 		return
 	}
 	if why := context.Cause(ctx); why != nil {

@@ -143,7 +143,10 @@ func (r *Run) Do(ctx context.Context, f stage.Forward) (stage.Result, error) {
 	if r.group.cfg.Island != nil {
 		return stage.Result{}, errors.New("a rank of a multi-node group cannot run a forward alone")
 	}
-	return (&forward{Run: r, f: f, cached: r.cacheFor(&f)}).do(ctx)
+	stalls := r.group.stalls()
+	res, err := (&forward{Run: r, f: f, cached: r.cacheFor(&f)}).do(ctx)
+	res.Devices = r.group.deviceTimes(res.Compute, stalls)
+	return res, err
 }
 
 func (x *forward) do(ctx context.Context) (res stage.Result, err error) {

@@ -387,11 +387,12 @@ func (d *driver) endRun(runID string) {
 }
 
 // sendOutput writes a forward's output to the next stage or the endpoint.
-func (d *driver) sendOutput(j *job, out []byte, res stage.Result, waited time.Duration) {
+func (d *driver) sendOutput(j *job, out []byte, res stage.Result, spans *pb.StageSpans) {
 	// The report travels beside the output: the endpoint needs both, and the
 	// output's arrival is what says that the stage's work was taken.
 	d.send(&pb.StageEvent{Event: &pb.StageEvent_Done{Done: &pb.StageDone{
-		Forward: forwardID(j), Compute: durationpb.New(res.Compute), Waiting: durationpb.New(waited), Blocks: res.Blocks, Lost: lost(res), Without: without(res),
+		Forward: forwardID(j), Compute: durationpb.New(res.Compute), Waiting: durationpb.New(time.Duration(spans.Began - spans.Arrived)),
+		Blocks: res.Blocks, Lost: lost(res), Without: without(res), Spans: spans,
 	}}})
 	h := d.hosted
 	imm := transport.Immediate{

@@ -336,7 +336,7 @@ func (h *Hosted) forward(j *job) (handed bool) {
 		return false
 	}
 	defer release()
-	waited := time.Since(j.arrived)
+	began, stalled := time.Now(), h.stalled()
 	// The device drains what was issued, so the wait is not cut short.
 	end := h.server.usage.work(h.session)
 	res, err := j.run.run.Do(context.WithoutCancel(d.ctx), f)
@@ -361,6 +361,7 @@ func (h *Hosted) forward(j *job) (handed bool) {
 		}
 		return false
 	}
+	spans := d.spans(j, began, h.stalled()-stalled, res)
 	h.forwards.Add(1)
 	h.compute.Add(int64(res.Compute))
 	if alone {
@@ -369,7 +370,7 @@ func (h *Hosted) forward(j *job) (handed bool) {
 	out := h.stage.Outputs[j.Slot].Host()[:j.run.run.OutputBytes()]
 	h.wg.Go(func() {
 		defer h.finishJob(j)
-		d.sendOutput(j, out, res, waited)
+		d.sendOutput(j, out, res, spans)
 	})
 	return true
 }

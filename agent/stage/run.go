@@ -187,6 +187,18 @@ type Result struct {
 	Share   float64 // fraction of the forecast work done, given the step cache and the token partition
 	Lost    []Lost  // members that failed during the forward
 	Without []int   // members that had no tokens
+	// Devices are the parts of the members or ranks. It is empty for a stage on one device.
+	Devices []DeviceTime
+}
+
+// DeviceTime is one device's part of a forward.
+type DeviceTime struct {
+	Member  int
+	Ended   time.Time     // on this process's clock
+	Elapsed time.Duration // including Weights and Peers
+	Weights time.Duration // waiting for offloaded weights
+	Peers   time.Duration // waiting for other members
+	Sending time.Duration // sending to other members
 }
 
 // Lost is a node that was to compute a part, and did not.

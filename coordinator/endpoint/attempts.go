@@ -157,6 +157,7 @@ func (o *owner) sendReady(p *pipeline) {
 // sendInputs writes an attempt's inputs to the first stage in the background.
 func (o *owner) sendInputs(p *pipeline, f *attempt) {
 	s := p.sessions[0]
+	f.sentAt = time.Now()
 	imm := transport.Immediate{
 		DeploymentID: p.depID, Epoch: p.Plan.Epoch, Stage: uint32(p.first), Slot: uint32(f.Slot), Sequence: f.Sequence,
 		Run: f.run.raw, Step: f.forward.Step, Branch: f.forward.Branch, SenderIncarnation: o.server.incarnation,
@@ -220,7 +221,7 @@ func (o *owner) answer(a runcore.Answer) {
 	}
 	c.done <- outcome{answer: &Answer{
 		Out: bytes.Clone(p.outputs[f.Slot].buf[:f.bytes]), Shape: f.shape, Plan: p.Plan, Pipeline: p.number, Stages: f.timing,
-		Queued: f.began.Sub(c.queuedAt), Attempts: a.Tries, Class: a.Class, Delay: why, lost: f.lost, weights: p.Weights,
+		Queued: f.began.Sub(c.queuedAt), Attempts: a.Tries, Class: a.Class, Delay: why, lost: f.lost, weights: p.Weights, attempted: f.began,
 	}}
 }
 

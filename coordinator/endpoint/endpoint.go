@@ -21,6 +21,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/distorch/distorch/coordinator/internal/activity"
 	"github.com/distorch/distorch/coordinator/internal/fileversion"
 	"github.com/distorch/distorch/internal/event"
 	"github.com/distorch/distorch/internal/recording"
@@ -99,6 +100,7 @@ type Server struct {
 	incarnation   [16]byte
 	conditionings *conditionings
 	drivers       driverCache
+	activity      *activity.Tracker
 	layouts       *layoutCache
 	seed          maphash.Seed // for Forward.digest
 
@@ -162,7 +164,7 @@ func newServer(cfg Config) (*Server, error) {
 	}
 	ctx, stop := context.WithCancelCause(context.Background())
 	return &Server{
-		cfg: cfg, incarnation: self, log: cfg.Log, tick: cfg.Silence / ticksOfSilence, ctx: ctx, stop: stop,
+		cfg: cfg, incarnation: self, log: cfg.Log, tick: cfg.Silence / ticksOfSilence, ctx: ctx, stop: stop, activity: activity.NewTracker(cfg.Events),
 		conditionings: newConditionings(cfg.ConditioningBytes), owners: map[string]*owner{}, deployments: map[string]cachedDeployment{},
 		layouts: newLayoutCache(), seed: maphash.MakeSeed(), runs: map[string]*run{}, grpcRuns: map[string]*runParameters{}, pending: map[string]int{},
 	}, nil

@@ -42,6 +42,8 @@ type Forward struct {
 	HandedOn     bool   // another coordinator sent it for this one to run
 	Relayed      bool   // another coordinator sent it because it cannot reach the driver
 	Moves        bool   // its client fails over to the next coordinator
+	Steps        uint32 // number of steps that the client plans for the run; 0 if unknown
+	Label        string // text that users know the run by; may be empty
 
 	pinned *runParameters // set for a run without a name, which is pinned to one plan
 }
@@ -82,21 +84,24 @@ type Answer struct {
 	Numerics string // description of the run's numerics, for users
 	Delay    string // why it took longer than usual, for users; empty if it did not
 
-	lost    map[string]string   // why members were lost during the forward, by node id
-	weights fileversion.Version // weights that computed it; zero if another coordinator checked them
+	lost      map[string]string   // why members were lost during the forward, by node id
+	weights   fileversion.Version // weights that computed it; zero if another coordinator checked them
+	attempted time.Time           // when the successful attempt started
 }
 
 const maxForwardTime = 30 * time.Minute
 
 // Ask runs a forward on the deployment's current plan. It retries until the forward has an answer,
 // ctx ends, or the error is permanent.
-func (s *Server) Ask(ctx context.Context, f *Forward) (*Answer, error) {
+func (s *Server) Ask(ctx context.Context, f *Forward) (result *Answer, _ error) {
 	began := time.Now()
 	answered, err := s.countPending(f.Deployment)
 	if err != nil {
 		return nil, err
 	}
 	defer answered()
+	tracked := s.track(f, began)
+	defer func() { tracked(result) }()
 	answer, err := s.runForward(ctx, f)
 	if f.Relayed && errors.Is(err, ErrDriverGone) {
 		return nil, err // the sender retries it

@@ -428,6 +428,7 @@ func (o *owner) handleEvent(s *session, ev *pb.StageEvent) {
 	p := s.pipeline
 	switch e := ev.Event.(type) {
 	case *pb.StageEvent_Heartbeat:
+		s.clock.Observe(e.Heartbeat.AsDuration(), s.lastHeard)
 		o.step(runcore.Pong{Link: s.link, Number: s.ping})
 	case *pb.StageEvent_Done:
 		o.handleDone(s, e.Done)
@@ -448,7 +449,7 @@ func (o *owner) handleDone(s *session, d *pb.StageDone) {
 	if f == nil {
 		return
 	}
-	f.timing[s.link.Stage] = &pb.StageTiming{Node: s.stage.NodeName, NodeId: s.stage.Node, Compute: d.Compute, Waiting: d.Waiting, Blocks: d.Blocks, Without: d.Without}
+	f.timing[s.link.Stage] = &pb.StageTiming{Node: s.stage.NodeName, NodeId: s.stage.Node, Compute: d.Compute, Waiting: d.Waiting, Blocks: d.Blocks, Without: d.Without, Spans: s.convertSpans(f, d)}
 	for _, l := range d.Lost {
 		f.lost[l.Node] = l.Why
 	}

@@ -50,6 +50,7 @@ type attempt struct {
 	timing       []*pb.StageTiming
 	lost         map[string]string // see Answer.lost
 	began        time.Time
+	sentAt       time.Time // when the write of its inputs started
 	sent         bool
 	starved      bool            // it waits for memory at a stage
 	evictedAll   bool            // all runs were evicted for it

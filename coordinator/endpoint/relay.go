@@ -71,6 +71,9 @@ func (e *driverCache) record(deployment, coordinator string, until time.Time) {
 // the error is an ErrDriverGone, and the stages become free shortly.
 func (s *Server) relay(ctx context.Context, coordinator string, f *Forward, conditioning []*pb.Tensor) (*Answer, error) {
 	out, err := s.cfg.Driven(ctx, coordinator, f, conditioning)
+	if err == nil { // only durations cross the two clocks
+		out.attempted = time.Now().Add(out.Queued - out.Total)
+	}
 	if !errors.Is(err, ErrDriverGone) {
 		s.drivers.record(f.Deployment, coordinator, time.Now().Add(drivenFor))
 		return out, err

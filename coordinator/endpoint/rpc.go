@@ -14,6 +14,7 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/types/known/durationpb"
 
+	"github.com/distorch/distorch/coordinator/internal/activity"
 	"github.com/distorch/distorch/coordinator/runcore"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
@@ -146,6 +147,7 @@ func (s *Server) BeginRun(ctx context.Context, req *pb.BeginRunRequest) (_ *pb.B
 	b := &runParameters{id: id, deployment: d, isPinned: req.Name == "", Forward: Forward{
 		Deployment: req.Deployment, Run: req.Name, Dims: req.Dims, Strengths: []map[string]float32{req.LoraStrengths},
 		SameNumerics: req.SameNumerics, Class: req.NumericsClass, LoRAs: req.Loras, Apart: req.Apart, HandedOn: req.HandedOn, Relayed: req.Relayed,
+		Steps: req.Steps, Label: activity.CleanLabel(req.Label),
 	}}
 	if b.isPinned {
 		b.Run = id

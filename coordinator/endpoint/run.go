@@ -12,6 +12,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/distorch/distorch/coordinator/internal/activity"
 	"github.com/distorch/distorch/coordinator/numerics"
 	"github.com/distorch/distorch/internal/event"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
@@ -102,6 +103,7 @@ func (s *Server) endAtOwner(r *run, why string) {
 			}
 		}
 	}
+	s.activity.End(activity.Key{Deployment: r.deployment, Client: r.client, Name: r.name})
 	s.cfg.Events.Emit(event.RunEnded{Deployment: r.deployment, Run: r.name, Why: why})
 }
 

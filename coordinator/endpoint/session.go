@@ -16,6 +16,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"github.com/distorch/distorch/coordinator/internal/activity"
 	"github.com/distorch/distorch/coordinator/runcore"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/transport"
@@ -37,6 +38,7 @@ type session struct {
 	excused     bool // it is being replaced because of another failure, so its stage is not reported
 	lossEmitted bool // emitStageLost was called
 	lastHeard   time.Time
+	clock       activity.Clock
 	stallReason string // why the core reported a stage that still sends heartbeats, or empty
 	ping        uint64 // number of the latest ping
 	slots       []transport.RemoteKey
@@ -114,6 +116,7 @@ func (s *session) drive(o *owner, request *pb.AttachRequest) error {
 		return err
 	}
 	attach := &pb.StageCommand{Command: &pb.StageCommand_Attach{Attach: request}}
+	clock := activity.NewClock(time.Now())
 	if err := stream.Send(attach); err != nil && !errors.Is(err, io.EOF) {
 		return err
 	}
@@ -125,7 +128,11 @@ func (s *session) drive(o *owner, request *pb.AttachRequest) error {
 	if at == nil {
 		return errors.New("the first answer is not attached")
 	}
-	o.post(func() { o.handleAttached(s, at) })
+	clock.Observe(0, time.Now())
+	o.post(func() {
+		s.clock = clock
+		o.handleAttached(s, at)
+	})
 	var writer sync.WaitGroup
 	defer writer.Wait()
 	defer s.cancel()

@@ -41,6 +41,8 @@ const (
 type forwardRequest struct {
 	run, id      string
 	step, branch uint32
+	steps        uint32 // of the run; 0 if unknown
+	label        string
 	blob         string // sha256 of the conditioning's blob, or none
 	loras        []loraUse
 	dims         map[string]int64
@@ -427,6 +429,9 @@ func (s *Server) serveForward(w http.ResponseWriter, r *http.Request, c Client, 
 		return err
 	}
 	f, err := parse(body, s.limits)
+	if err == nil {
+		err = f.readRunHeaders(r.Header)
+	}
 	if err != nil {
 		return err
 	}

@@ -54,8 +54,8 @@ func (r *Relay) Close() {
 	clear(r.conns)
 }
 
-// client returns the cached client of another coordinator, and connects if there is none.
-func (r *Relay) client(ctx context.Context, id string) (pb.EndpointClient, error) {
+// connect returns the cached connection to another coordinator, and connects if there is none.
+func (r *Relay) connect(ctx context.Context, id string) (*grpc.ClientConn, error) {
 	r.mu.Lock()
 	c := r.conns[id]
 	r.mu.Unlock()
@@ -147,10 +147,11 @@ func (r *Relay) Forward(ctx context.Context, id string, f *endpoint.Forward, con
 // send sends a forward to another coordinator: the driver of its stages or, if relayed is set, an
 // intermediary that passes it on to the driver.
 func (r *Relay) send(ctx context.Context, id string, f *endpoint.Forward, conditioning []*pb.Tensor, relayed bool) (*endpoint.Answer, error) {
-	to, err := r.client(ctx, id)
+	conn, err := r.connect(ctx, id)
 	if err != nil {
 		return nil, err
 	}
+	to := pb.NewEndpointClient(conn)
 	strengths := map[string]float32{}
 	for _, s := range f.Strengths {
 		maps.Copy(strengths, s)
@@ -179,7 +180,7 @@ func (r *Relay) send(ctx context.Context, id string, f *endpoint.Forward, condit
 			}
 			return &endpoint.Answer{
 				Out: res.Out.GetData(), Shape: res.Out.GetShape(), Plan: plan, Pipeline: int(res.Pipeline), Stages: res.Stages,
-				Queued: res.Queued.AsDuration(), Attempts: int(res.Attempts), Class: res.NumericsClass, Delay: res.Delay,
+				Queued: res.Queued.AsDuration(), Total: res.Total.AsDuration(), Attempts: int(res.Attempts), Class: res.NumericsClass, Delay: res.Delay,
 			}, nil
 		case tries > 1:
 		case code == codes.NotFound:

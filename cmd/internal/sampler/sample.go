@@ -12,6 +12,7 @@ import (
 	"maps"
 	"math"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/zeebo/blake3"
@@ -27,6 +28,7 @@ import (
 // Request describes an image or video to generate.
 type Request struct {
 	Deployment    string
+	Label         string // shown in the dashboard, such as the prompt
 	Model         Model
 	Width, Height int // pixels
 	Frames        int // of a video; 0 is one
@@ -366,7 +368,10 @@ type branch struct {
 }
 
 func (r Request) begin(t Text) *pb.BeginRunRequest {
-	return &pb.BeginRunRequest{Deployment: r.Deployment, Dims: r.dims(t), LoraStrengths: r.strengths(0), SameNumerics: r.SameNumerics}
+	return &pb.BeginRunRequest{
+		Deployment: r.Deployment, Dims: r.dims(t), LoraStrengths: r.strengths(0), SameNumerics: r.SameNumerics,
+		Steps: uint32(r.Steps), Label: strings.ToValidUTF8(r.Label, "\ufffd"),
+	}
 }
 
 // begin begins a run of the request's deployment. The session must be ended.

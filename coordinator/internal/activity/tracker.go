@@ -196,7 +196,12 @@ func (t *Tracker) runFor(req Request) *run {
 // CleanLabel returns the beginning of a label as one line of valid UTF-8.
 func CleanLabel(text string) string {
 	words := strings.Fields(strings.ToValidUTF8(text[:min(len(text), 4*maxLabelBytes)], "\ufffd"))
-	return plaintext.Truncate(strings.Join(words, " "), maxLabelBytes, "…")
+	return shorten(strings.Join(words, " "), maxLabelBytes)
+}
+
+// shorten cuts a text after limit bytes, without splitting a character.
+func shorten(text string, limit int) string {
+	return strings.ToValidUTF8(plaintext.Truncate(text, limit, "…"), "")
 }
 
 // startsStep reports whether a forward belongs to the step after the current one. The node pack
@@ -239,7 +244,7 @@ func (t *Tracker) finishStep(r *run) {
 		return
 	}
 	cause, expected := r.explain(s)
-	if entry.Cause = plaintext.Truncate(cause, maxCauseBytes, "…"); cause == "" {
+	if entry.Cause = shorten(cause, maxCauseBytes); cause == "" {
 		r.reference = s
 	} else if expected > 0 {
 		t.reportSlowStep(r, entry, expected)
