@@ -377,9 +377,12 @@ func (s *session) computePart(ctx context.Context, fail context.CancelCauseFunc,
 	end := t.server.cfg.Work(t.Session())
 	defer func() { end(done) }()
 	x := t.inbox.exchange(ctx, fail, t.server.incarnation, m.Attempt, others)
+	stalledBefore := stalled(t.Stage())
 	res, err := r.compute(ctx, x, f)
 	if err != nil {
 		fail(err)
+	} else {
+		s.reportDone(m.Attempt, res, x, stalled(t.Stage())-stalledBefore)
 	}
 	x.flush()
 	if err == nil && ctx.Err() != nil {
