@@ -17,12 +17,15 @@ import (
 type Dashboard struct {
 	Store   *store.Store
 	Journal *event.Journal // of this coordinator
+	// PeerActivities returns the JSON of each other coordinator's activities.
+	PeerActivities func(context.Context) [][]byte
 }
 
 // dashboardRoutes returns the routes that the page uses.
 func (s *Server) dashboardRoutes() []route {
 	var all []route
 	all = append(all, route{method: "GET", pattern: "/v1/watch", scope: coordinator.ScopeWatch, serve: s.watch})
+	all = append(all, route{method: "GET", pattern: "/v1/deployments/{name}/trace", scope: coordinator.ScopeWatch, serve: s.trace})
 	all = append(all, s.historyRoutes()...)
 	return all
 }
@@ -30,6 +33,7 @@ func (s *Server) dashboardRoutes() []route {
 // liveSources returns the sources of the objects that GET /v1/watch streams.
 func (s *Server) liveSources() []live.Source {
 	var all []live.Source
+	all = append(all, s.publishActivities)
 	all = append(all, s.historySources()...)
 	return all
 }

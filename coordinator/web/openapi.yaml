@@ -416,9 +416,23 @@ paths:
         "401": {description: The request has no valid token.}
         "403": {description: The token lacks the scope run.}
         "404": {description: "The blob was never stored, or was evicted."}
+  /v1/deployments/{name}/trace:
+    parameters:
+      - {$ref: "#/components/parameters/Name"}
+    get:
+      summary: The last measured step and its forecast, for Perfetto. Scope watch.
+      responses:
+        "200":
+          description: Chrome's Trace Event Format. The measurement and the forecast are separate processes.
+          content: {application/json: {schema: {type: object, required: [traceEvents], properties: {traceEvents: {type: array, items: {type: object}}}}}}
+        "401": {$ref: "#/components/responses/Unauthenticated"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        "404": {$ref: "#/components/responses/NotFound"}
   /v1/deployments/{name}/forward:
     parameters:
       - {$ref: "#/components/parameters/Name"}
+      - {$ref: "#/components/parameters/Steps"}
+      - {$ref: "#/components/parameters/Label"}
     post:
       summary: One forward of a deployment. Scope run.
       description: |
@@ -466,6 +480,8 @@ paths:
   /v1/deployments/{name}/recorded:
     parameters:
       - {$ref: "#/components/parameters/Name"}
+      - {$ref: "#/components/parameters/Steps"}
+      - {$ref: "#/components/parameters/Label"}
     post:
       summary: One forward of a recorded graph. Scopes run and record.
       description: |
@@ -607,6 +623,16 @@ components:
       in: path
       required: true
       schema: {type: string}
+    Steps:
+      name: Distorch-Steps
+      in: header
+      description: The number of steps that the client plans for the run. The dashboard shows progress by it.
+      schema: {type: integer, minimum: 0}
+    Label:
+      name: Distorch-Label
+      in: header
+      description: Percent-encoded text that names the run in the dashboard. Its first 120 bytes are kept.
+      schema: {type: string}
   requestBodies:
     Spec:
       required: true
@@ -742,6 +768,83 @@ components:
         not_finite: {type: integer, description: NaN or infinite values on the side that has more}
         not_finite_on_one_side: {type: integer}
         verdict: {$ref: "#/components/schemas/QualityVerdict"}
+        activity: {type: object, additionalProperties: {$ref: "#/components/schemas/Activity"}, description: by deployment}
+    Timeline:
+      description: One step, measured or forecast. A device's many short waits within a forward are summed, and follow its computing.
+      type: object
+      required: [seconds, rows]
+      additionalProperties: false
+      properties:
+        seconds: {type: number}
+        coarse: {type: boolean, description: "a device reported no spans, for example because its agent is older"}
+        rows: {type: array, items: {$ref: "#/components/schemas/TimelineRow"}}
+    TimelineRow:
+      type: object
+      required: [key, kind, name, pipeline, spans]
+      additionalProperties: false
+      properties:
+        key: {type: string, description: equal in the forecast and the measurement of one plan}
+        kind: {type: string, enum: [endpoint, device, copies, exchange, link]}
+        name: {type: string}
+        device: {type: string}
+        pipeline: {type: integer}
+        spans: {type: array, items: {$ref: "#/components/schemas/TimelineSpan"}}
+    TimelineSpan:
+      type: object
+      required: [kind, forward, start_seconds, end_seconds]
+      additionalProperties: false
+      properties:
+        kind: {type: string, enum: [queue, compute, wait_weights, wait_peer, transfer]}
+        forward: {type: integer, description: index among the forwards of the row's pipeline}
+        start_seconds: {type: number, description: "from the step's start, on the clock of the client's coordinator"}
+        end_seconds: {type: number}
+    Activity:
+      description: A deployment's open run, or else its last one. Cond and uncond are one step.
+      type: object
+      required: [deployment, deployment_id, epoch, run, label, running, began, step, steps, progress, step_seconds, forecast_seconds, comparison, times]
+      additionalProperties: false
+      properties:
+        deployment: {type: string}
+        deployment_id: {type: string}
+        epoch: {type: integer, description: of the plan that computed the last step}
+        run: {type: string}
+        label: {type: string}
+        running: {type: boolean}
+        began: {type: string, format: date-time}
+        step: {type: integer, description: the number of finished steps}
+        steps: {type: integer, description: 0 if the client did not send it}
+        progress: {type: string, description: "such as: Step 13 of 20"}
+        seconds_left: {type: number, description: from the end of the last step}
+        ends_at: {type: string, format: date-time}
+        step_seconds: {type: number, description: the median; 0 before the first step ends}
+        forecast_seconds: {type: number, description: of a step of this run; 0 if the run is smaller than the planned size}
+        comparison: {type: string, description: "such as: 3 % over the forecast"}
+        times:
+          type: array
+          description: the newest 300 steps
+          items:
+            type: object
+            required: [step, seconds]
+            additionalProperties: false
+            properties:
+              step: {type: integer, description: from 1}
+              seconds: {type: number}
+              cause: {type: string, description: why the step was slow}
+        timeline: {$ref: "#/components/schemas/Timeline"}
+        last: {$ref: "#/components/schemas/RunSummary"}
+    RunSummary:
+      description: The last finished run.
+      type: object
+      required: [label, steps, seconds, step_seconds, forwards_per_step, forecast_seconds, ended]
+      additionalProperties: false
+      properties:
+        label: {type: string}
+        steps: {type: integer}
+        seconds: {type: number}
+        step_seconds: {type: number}
+        forwards_per_step: {type: integer}
+        forecast_seconds: {type: number}
+        ended: {type: string, format: date-time}
     WatchSnapshot:
       type: object
       required: [version, page, time, objects]

@@ -226,7 +226,9 @@ func (c Coordinator) wire(ctx context.Context, ca *identity.CA, members *ha.Memb
 	}
 	running.Store(&shutdown{endpoint: ep, api: api, members: members})
 	clients := web.NewDirectory()
-	loras, ws, err := c.newWebServer(co, ep, clients, cfg.Addresses, c.newDashboard(st, journal))
+	dashboard := c.newDashboard(st, journal)
+	dashboard.PeerActivities = relay.Activities
+	loras, ws, err := c.newWebServer(co, ep, clients, cfg.Addresses, dashboard)
 	if err != nil {
 		return machine.ExplainFullDisk(c.Dir, err)
 	}
@@ -297,6 +299,7 @@ func (p parts) registerServices(cfg *config.Config) {
 	})
 	pb.RegisterRemovalsServer(to, &coordinator.Removals{Store: p.store})
 	pb.RegisterEndpointServer(to, p.endpoint)
+	pb.RegisterActivityServiceServer(to, &ha.ActivityService{Marshal: p.endpoint.MarshalActivities})
 	pb.RegisterCoordinatorsServer(to, p.service)
 	pb.RegisterSupportServer(to, &support.Server{Config: cfg, Relay: p.relayCollect})
 }
