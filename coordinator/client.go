@@ -131,17 +131,22 @@ func unusedClientName(name string, clients []store.Entry[*pb.ClientRecord]) stri
 	}
 }
 
-// parseScopes are the scopes asked for, in order and once; none means all.
+// parseScopes returns the requested scopes of a client token, in order and without duplicates.
+// None means Scopes.
 func parseScopes(asked []string) ([]string, error) {
 	var out []string
-	for _, s := range Scopes() {
-		if len(asked) == 0 || slices.Contains(asked, string(s)) {
+	allowed := append(Scopes(), ScopeWatch)
+	for _, s := range allowed {
+		if len(asked) == 0 && s != ScopeWatch || slices.Contains(asked, string(s)) {
 			out = append(out, string(s))
 		}
 	}
 	for _, s := range asked {
-		if !slices.Contains(Scopes(), Scope(s)) {
-			return nil, invalid("scope %.40q: use %v", s, Scopes())
+		if Scope(s) == ScopeOperate || Scope(s) == ScopeInvite {
+			return nil, invalid("scope %s is not for client tokens; only an operator's link from `distorch open` has it", s)
+		}
+		if !slices.Contains(allowed, Scope(s)) {
+			return nil, invalid("scope %.40q: use %v", s, allowed)
 		}
 	}
 	return out, nil
@@ -158,7 +163,7 @@ func (c *Coordinator) ListTokens(ctx context.Context, _ *pb.ListTokensRequest) (
 	}
 	out := &pb.ListTokensResponse{}
 	for _, e := range all.Entries {
-		e.Value.SecretHash = nil
+		e.Value.SecretHash, e.Value.ParentHash = nil, nil
 		out.Clients = append(out.Clients, e.Value)
 	}
 	slices.SortFunc(out.Clients, func(a, b *pb.ClientRecord) int { return cmp.Compare(a.Name, b.Name) })

@@ -28,7 +28,9 @@ func testClientTokens(t *testing.T) {
 		text string
 	}{
 		"name":     {&pb.CreateTokenRequest{Client: "a/b"}, "client: name"},
-		"scope":    {&pb.CreateTokenRequest{Client: "a", Scopes: []string{"run", "all"}}, `scope "all": use [run deploy lend record]`},
+		"scope":    {&pb.CreateTokenRequest{Client: "a", Scopes: []string{"run", "all"}}, `scope "all": use [run deploy lend record watch]`},
+		"operate":  {&pb.CreateTokenRequest{Client: "a", Scopes: []string{"watch", "operate"}}, "scope operate is not for client tokens"},
+		"invite":   {&pb.CreateTokenRequest{Client: "a", Scopes: []string{"invite"}}, "scope invite is not for client tokens"},
 		"lifetime": {&pb.CreateTokenRequest{Client: "a", Ttl: durationpb.New(time.Millisecond)}, "use 1s to"},
 		"forever":  {&pb.CreateTokenRequest{Client: "a", Ttl: durationpb.New(100 * 365 * 24 * time.Hour)}, "use 1s to"},
 	} {

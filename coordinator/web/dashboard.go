@@ -17,13 +17,14 @@ import (
 type Dashboard struct {
 	Store   *store.Store
 	Journal *event.Journal // of this coordinator
+	Page    Page
 	// PeerActivities returns the JSON of each other coordinator's activities.
 	PeerActivities func(context.Context) [][]byte
 }
 
 // dashboardRoutes returns the routes that the page uses.
 func (s *Server) dashboardRoutes() []route {
-	var all []route
+	all := s.accessRoutes()
 	all = append(all, route{method: "GET", pattern: "/v1/watch", scope: coordinator.ScopeWatch, serve: s.watch})
 	all = append(all, route{method: "GET", pattern: "/v1/deployments/{name}/trace", scope: coordinator.ScopeWatch, serve: s.trace})
 	all = append(all, s.historyRoutes()...)

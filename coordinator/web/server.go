@@ -16,9 +16,12 @@ import (
 	"sync/atomic"
 	"time"
 
+	"golang.org/x/sync/errgroup"
+
 	"github.com/distorch/distorch/coordinator"
 	"github.com/distorch/distorch/coordinator/endpoint"
 	"github.com/distorch/distorch/coordinator/internal/live"
+	"github.com/distorch/distorch/coordinator/internal/sessions"
 	"github.com/distorch/distorch/model/arch"
 	"github.com/distorch/distorch/model/tensor"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
@@ -64,7 +67,7 @@ type Limits struct {
 	StoreBytes   int64 `json:"store_bytes"`   // of all blobs: 8 GiB
 	MemoryBytes  int64 `json:"memory_bytes"`  // of all bodies and answers at one time: 1 GiB; a client's: half of it
 	Forwards     int   `json:"forwards"`      // at one time, queued ones too: 256; a client's: half of it
-	Connections  int   `json:"connections"`   // at one time: 512; from one address: a quarter
+	Connections  int   `json:"connections"`   // at one time: 512; from one address: a quarter, or three quarters behind a proxy
 	// Stall is how long a client may send nothing of a body, or take nothing of an
 	// answer: 10 s. Besides, a body must come with BytesPerSecond on average: 128 KiB/s.
 	Stall          time.Duration `json:"-"`
@@ -138,7 +141,8 @@ type Server struct {
 	forwards int
 	perName  map[string]int // forwards by client
 
-	conns connections
+	conns    connections
+	failures sessions.Failures // of sign-ins
 
 	hub      *live.Hub
 	watchers atomic.Int32 // open streams of GET /v1/watch
@@ -165,10 +169,13 @@ func New(cfg Config) (*Server, error) {
 		return nil, err
 	}
 	s.memory = newBudget(s.limits.MemoryBytes)
-	s.conns = connections{most: s.limits.Connections, perHost: map[string]int{}}
+	s.conns = connections{most: s.limits.Connections, perHost: map[string]int{}, isProxied: len(cfg.Dashboard.Page.Origins) > 0}
 	s.hub = s.newHub()
 	for _, r := range s.routes() {
 		s.mux.HandleFunc(r.method+" "+r.pattern, s.handler(r))
+	}
+	if err := s.addPageRoutes(); err != nil {
+		return nil, err
 	}
 	s.mux.HandleFunc("/", func(w http.ResponseWriter, r *http.Request) {
 		s.writeError(w, r, noRoute(r))
@@ -223,6 +230,7 @@ func (s *Server) handler(rt route) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) {
 		w = &deadlineWriter{ResponseWriter: w, control: http.NewResponseController(w), stall: s.limits.Stall}
 		w.Header().Set("Cache-Control", "no-store")
+		w.Header().Set("X-Content-Type-Options", "nosniff")
 		var c Client
 		var err error
 		if !rt.open {
@@ -261,16 +269,27 @@ const (
 	closeTimeout   = 5 * time.Second
 )
 
-// Run serves the connections of ln until ctx ends.
+// Run serves the connections of ln, and those of Page.Listener, until ctx ends.
 func (s *Server) Run(ctx context.Context, ln net.Listener) error {
+	defer s.hub.Close()
+	ctx, stop := context.WithCancel(ctx)
+	defer stop()
+	g, ctx := errgroup.WithContext(ctx)
+	g.Go(func() error { defer stop(); return s.serve(ctx, ln, &s.conns) })
+	g.Go(func() error { return s.servePlainHTTP(ctx) })
+	g.Go(func() error { s.sweepSessions(ctx); return nil })
+	return g.Wait()
+}
+
+// serve serves the connections of ln until ctx ends.
+func (s *Server) serve(ctx context.Context, ln net.Listener, conns *connections) error {
 	// Requests outlive ctx by nothing: their contexts follow it.
 	server := &http.Server{
 		Handler: s.mux, ReadHeaderTimeout: headerTimeout, IdleTimeout: idleTimeout, MaxHeaderBytes: maxHeaderBytes,
 		BaseContext: func(net.Listener) context.Context { return context.WithValue(ctx, serving{}, ctx) },
-		ConnState:   s.conns.state,
+		ConnState:   conns.state,
 		ErrorLog:    slog.NewLogLogger(s.log.Handler(), slog.LevelDebug),
 	}
-	defer s.hub.Close()
 	var wg sync.WaitGroup
 	defer wg.Wait()
 	stopped := make(chan struct{})
@@ -319,6 +338,16 @@ type connections struct {
 	most    int
 	all     int
 	perHost map[string]int
+	// isProxied is true if a proxy serves the page. All of its users then share one address.
+	isProxied bool
+}
+
+// maxPerHost returns how many connections one address may have.
+func (c *connections) maxPerHost() int {
+	if c.isProxied {
+		return max(c.most*3/4, 1)
+	}
+	return max(c.most/4, 1)
 }
 
 func (c *connections) state(conn net.Conn, state http.ConnState) {
@@ -332,7 +361,7 @@ func (c *connections) state(conn net.Conn, state http.ConnState) {
 	case http.StateNew:
 		c.all++
 		c.perHost[host]++
-		if c.all > c.most || c.perHost[host] > max(c.most/4, 1) {
+		if c.all > c.most || c.perHost[host] > c.maxPerHost() {
 			abortConnection(conn)
 		}
 	case http.StateClosed, http.StateHijacked:

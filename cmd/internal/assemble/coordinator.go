@@ -225,8 +225,11 @@ func (c Coordinator) wire(ctx context.Context, ca *identity.CA, members *ha.Memb
 		return err
 	}
 	running.Store(&shutdown{endpoint: ep, api: api, members: members})
-	clients := web.NewDirectory()
-	dashboard := c.newDashboard(st, journal)
+	clients, dashboard := web.NewDirectory(), c.newDashboard(st, journal)
+	if dashboard.Page, err = c.openPage(ctx); err != nil {
+		return err
+	}
+	defer closePage(dashboard.Page)
 	dashboard.PeerActivities = relay.Activities
 	loras, ws, err := c.newWebServer(co, ep, clients, cfg.Addresses, dashboard)
 	if err != nil {
@@ -292,6 +295,7 @@ func (p parts) registerServices(cfg *config.Config) {
 	to := p.node.Server()
 	pb.RegisterControlServer(to, p.co)
 	pb.RegisterQualityServer(to, p.co.QualityServer())
+	pb.RegisterPageServer(to, p.web.LinkService())
 	pb.RegisterPatchesServer(to, p.loras)
 	pb.RegisterDirectoryServer(to, &coordinator.Directory{
 		Cluster: p.publisher.ForCaller, Left: p.co.Staying,

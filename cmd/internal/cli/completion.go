@@ -80,6 +80,9 @@ func complete(env *cmdutil.Env, cmd *cobra.Command) error {
 	completeArguments(env, cmd)
 	var err error
 	cmd.LocalFlags().VisitAll(func(f *pflag.Flag) {
+		if _, hasOwn := cmd.GetFlagCompletionFunc(f.Name); hasOwn {
+			return
+		}
 		if fn := flagCompletion(env, f); fn != nil && err == nil {
 			err = cmd.RegisterFlagCompletionFunc(f.Name, fn)
 		}
@@ -128,7 +131,7 @@ func flagCompletion(env *cmdutil.Env, f *pflag.Flag) cobra.CompletionFunc {
 		return cobra.FixedCompletions(nil, cobra.ShellCompDirectiveFilterDirs)
 	case "address":
 		return ownAddresses
-	case "listen", "advertise", "etcd", "etcd-listen", "etcd-advertise", "agent-listen", "agent-advertise", "coordinator", "name", "client", "join", "prompt", "workload",
+	case "port", "url", "page-listen", "listen", "advertise", "etcd", "etcd-listen", "etcd-advertise", "agent-listen", "agent-advertise", "coordinator", "name", "client", "join", "prompt", "workload",
 		"devices", "blocks", "compute", "kernels", "virtual-vram", "reserve", "what-if":
 		return cobra.NoFileCompletions
 	}

@@ -20,6 +20,7 @@ import (
 	"github.com/distorch/distorch/cmd/internal/cli/doctor"
 	"github.com/distorch/distorch/cmd/internal/cli/help"
 	"github.com/distorch/distorch/cmd/internal/cli/models"
+	"github.com/distorch/distorch/cmd/internal/cli/open"
 	"github.com/distorch/distorch/cmd/internal/cli/plan"
 	"github.com/distorch/distorch/cmd/internal/cli/quickstart"
 	"github.com/distorch/distorch/cmd/internal/cli/run"
@@ -84,6 +85,7 @@ func commands(env *cmdutil.Env) []*cobra.Command {
 	return slices.Concat(
 		daemon.Commands(env),
 		cluster.Commands(env),
+		open.Commands(env),
 		models.Commands(env),
 		plan.Commands(env),
 		deploy.Commands(env),

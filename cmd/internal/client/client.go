@@ -61,7 +61,12 @@ type Conn struct {
 	Coordinators pb.CoordinatorsClient
 	Support      pb.SupportClient
 	Quality      pb.QualityClient
-	conn         *grpc.ClientConn
+	Page         pb.PageClient
+	// Addresses are those of all known coordinators, Address first.
+	Addresses []string
+	// WebTLS connects to a coordinator's HTTPS endpoint. It presents no certificate.
+	WebTLS *tls.Config
+	conn   *grpc.ClientConn
 }
 
 // Connect finds a coordinator. Errors of all addresses are joined.
@@ -286,7 +291,10 @@ func dial(cfg Config, creds *identity.Credentials, addresses []string) (*Conn, e
 	if err != nil {
 		return nil, fmt.Errorf("dial coordinator %s: %w", addresses[0], err)
 	}
+	webTLS := creds.ClientTLS(identity.ALPNWeb, expect())
+	webTLS.GetClientCertificate = nil
 	return &Conn{
+		Page: pb.NewPageClient(conn), Addresses: addresses, WebTLS: webTLS,
 		Address: addresses[0], conn: conn,
 		Control: pb.NewControlClient(conn), Endpoint: pb.NewEndpointClient(conn), Coordinators: pb.NewCoordinatorsClient(conn),
 		Support: pb.NewSupportClient(conn), Quality: pb.NewQualityClient(conn),

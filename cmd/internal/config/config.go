@@ -27,6 +27,7 @@ type Config struct {
 	Log         Log         `mapstructure:"log"`
 	Coordinator Coordinator `mapstructure:"coordinator"`
 	Comfy       Comfy       `mapstructure:"comfy"`
+	Page        Page        `mapstructure:"page"`
 	Agent       Agent       `mapstructure:"agent"`
 	Models      Models      `mapstructure:"models"`
 	Transport   Transport   `mapstructure:"transport"`
@@ -87,6 +88,15 @@ type Comfy struct {
 	// same settings. If empty, each serves it.
 	Host  string `mapstructure:"host"`
 	Scale Scale  `mapstructure:"scale"`
+}
+
+// Page configures how browsers reach the dashboard, besides `distorch open` on loopback.
+type Page struct {
+	// Addresses at which an Ingress or proxy serves the dashboard, such as
+	// `https://distorch.example.com`. Other hosts and origins are refused.
+	Origins []string `mapstructure:"origins"`
+	// Address of a watch-only dashboard for phones (plain HTTP). If empty, the port is off.
+	Listen string `mapstructure:"listen"`
 }
 
 // Scale configures autoscaling of ComfyUI workers on Kubernetes by queue length.

@@ -79,6 +79,7 @@ func (c *Config) Validate() error {
 
 	c.Kubernetes.check(check)
 	c.Comfy.check(check)
+	c.Page.check(check)
 	a := &c.Agent
 	check("agent.name", nodeName(a.Name))
 	check("agent.listen", listenAddress(a.Listen))

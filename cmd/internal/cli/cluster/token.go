@@ -85,7 +85,7 @@ distorch token create --client comfyui`,
 	ttl := defaultTokenTTL
 	cmd.Flags().Var((*days)(&ttl), "ttl", "how long the token is valid, such as 12h or 30d; with --client the default is 365d")
 	client := cmd.Flags().String("client", "", "create a connection line for the client with this `name`")
-	scopes := cmd.Flags().StringSlice("scopes", nil, "the client's `permissions`: run, deploy, lend, record (default: all)")
+	scopes := cmd.Flags().StringSlice("scopes", nil, "the client's `permissions`: run, deploy, lend, record, watch (default: all but watch)")
 	uses := cmd.Flags().Int("uses", 1, "`number` of machines that may join with the token, at most 1000")
 	other := cmd.Flags().Bool("for-coordinator", false, "create a token for another coordinator instead of a node")
 	out := cmd.Flags().String("out", "", "write the token to this new `file`, readable only by you; - is standard output")
@@ -207,7 +207,8 @@ func newTokenList(env *cmdutil.Env) *cobra.Command {
 		Use:   "list",
 		Short: "List the client tokens",
 		Long: `Lists the clients of the HTTPS API with their scopes, creation date and expiry date.
-Secrets and join tokens are not listed.`,
+The dashboard's sessions are listed too, with "page-" in their names. Secrets and join
+tokens are not listed.`,
 		Example: `# List the clients.
 distorch token list
 
@@ -247,7 +248,8 @@ func newTokenRevoke(env *cmdutil.Env) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "revoke NAME",
 		Short: "Revoke a client's token",
-		Long:  `Revokes the token of a client of the HTTPS API, with immediate effect.`,
+		Long: `Revokes the token of a client of the HTTPS API, or ends a session of the dashboard,
+with immediate effect. A client's sessions end with its token.`,
 		Example: `# Revoke a token.
 distorch token revoke comfy
 

@@ -14,6 +14,7 @@ import (
 	"github.com/distorch/distorch/cmd/internal/config"
 	"github.com/distorch/distorch/cmd/internal/output"
 	"github.com/distorch/distorch/coordinator/reconcile"
+	"github.com/distorch/distorch/internal/joinline"
 	"github.com/distorch/distorch/internal/kernels"
 	"github.com/distorch/distorch/model/sampling"
 	"github.com/distorch/distorch/placement"
@@ -35,7 +36,7 @@ const (
 
 // AgentJoinCommand returns the command with which another machine joins by a token file.
 func AgentJoinCommand(tokenFile string) string {
-	return "distorch agent --join-file " + tokenFile + " --comfyui " + ComfyUIExample
+	return "distorch " + joinline.Arguments(tokenFile) + " --comfyui " + ComfyUIExample
 }
 
 // Choices returns the values that a flag accepts, or nil if it is not an enumeration. Validation and
@@ -67,7 +68,7 @@ func Choices(flag string) []string {
 	case "dtype":
 		return []string{"f32", "bf16", "f16"}
 	case "scopes":
-		return []string{"run", "deploy", "lend", "record"}
+		return []string{"run", "deploy", "lend", "record", "watch"}
 	case "engine":
 		return []string{"native", "torch"}
 	case "isa", "cpu-isa":

@@ -266,6 +266,8 @@ func (s *clusterSummary) nextSteps() string {
 		say("To try the built-in demo model, run this in another terminal:")
 		command(`run distorch_demo --prompt "large red circle on blue"`, "")
 	}
+	say("To see the cluster in a browser:")
+	command("open", "")
 	say("To use ComfyUI, install the node pack, restart ComfyUI and paste in a token:")
 	say("  distorch comfy install " + cmp.Or(s.comfyUI, cmdutil.ComfyUIExample))
 	command("token create --client comfyui", "")

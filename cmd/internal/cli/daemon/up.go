@@ -47,13 +47,14 @@ func (c *upCommand) addFlags(flags *pflag.FlagSet) {
 	config.Flag(flags, "etcd-peer-listen", "coordinator.etcd.peer_listen", "`ip:port` for etcd replication between coordinators; closed while there is only one")
 	config.Flag(flags, "etcd-advertise", "coordinator.etcd.advertise", "`host:port` at which other machines reach etcd (default: the coordinator's hosts)")
 	config.Flag(flags, "comfy-listen", "comfy.listen", "`ip:port` on which to serve ComfyUI's API, such as 127.0.0.1:8188 (default: off)")
+	config.Flag(flags, "page-listen", "page.listen", "`ip:port` on which to serve a watch-only dashboard for phones over plain HTTP, such as :7805 (default: off)")
 	addHealthFlag(flags)
 	config.Flag(flags, "no-mdns", "coordinator.no_mdns", "do not announce the coordinator by mDNS; with --address it is announced so that ComfyUI finds it")
 	flags.StringVar(&c.readyFile, "ready-file", "", "write the address and the data directory as JSON to this `file` once the process is ready")
 	config.Flag(flags, "join-file", "coordinator.join_file", "`file` with a token from 'distorch token create --for-coordinator', to join that cluster as another coordinator; - reads standard input")
 	config.Flag(flags, "join-kubernetes", "kubernetes.join", "in a Kubernetes pod: join the coordinators in kubernetes.coordinators with the pod's service account")
 	flags.StringVar(&c.join, "join", "", "the coordinator `token` itself; prefer --join-file, because other users of this machine can see flags")
-	help.Advanced(flags, "listen", "advertise", "etcd", "etcd-listen", "etcd-peer-listen", "etcd-advertise", "health-listen", "no-mdns", "ready-file", "join-kubernetes", "join")
+	help.Advanced(flags, "listen", "advertise", "etcd", "etcd-listen", "etcd-peer-listen", "etcd-advertise", "page-listen", "health-listen", "no-mdns", "ready-file", "join-kubernetes", "join")
 }
 
 func newUp(env *cmdutil.Env) *cobra.Command {

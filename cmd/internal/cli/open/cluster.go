@@ -1,0 +1,122 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package open
+
+import (
+	"context"
+	"crypto/tls"
+	"crypto/x509"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"net/http"
+	"os"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
+	"github.com/distorch/distorch/cmd/internal/output"
+	"github.com/distorch/distorch/internal/plaintext"
+	pb "github.com/distorch/distorch/proto/distorch/v1"
+	"github.com/distorch/distorch/transport/identity"
+)
+
+const (
+	tooOld = "the coordinator has no dashboard; update distorch on the coordinator's machine"
+	// maxAnswerBytes bounds the answer of POST /v1/links.
+	maxAnswerBytes = 64 << 10
+)
+
+// Cluster is a cluster whose page can be opened. Only createCode holds credentials: the proxy
+// gets the upstream alone.
+type Cluster struct {
+	upstream   *upstream
+	createCode func(ctx context.Context, scopes []string) (*pb.CreateLinkResponse, error)
+}
+
+// AsOperator returns the cluster of an operator's connection, which must stay open while it is used.
+func AsOperator(o *cmdutil.Client) *Cluster {
+	create := func(ctx context.Context, req *pb.CreateLinkRequest, options ...grpc.CallOption) (*pb.CreateLinkResponse, error) {
+		code, err := o.Page.CreateLink(ctx, req, options...)
+		if status.Code(err) == codes.Unimplemented {
+			err = status.Error(codes.Unimplemented, tooOld)
+		}
+		return code, err
+	}
+	return &Cluster{
+		upstream: newUpstream(o.Addresses, o.WebTLS),
+		createCode: func(ctx context.Context, scopes []string) (*pb.CreateLinkResponse, error) {
+			return cmdutil.Call(ctx, o, "create a link", create, &pb.CreateLinkRequest{Scopes: scopes})
+		},
+	}
+}
+
+// asClient returns the cluster of a connection line. Its links have the scope watch alone.
+func asClient(line identity.Connection, timeout time.Duration) *Cluster {
+	roots := x509.NewCertPool()
+	roots.AddCert(line.CA)
+	up := newUpstream(line.Addresses, &tls.Config{MinVersion: tls.VersionTLS13, RootCAs: roots, ServerName: identity.WebHost, NextProtos: []string{identity.ALPNWeb}})
+	return &Cluster{upstream: up, createCode: func(ctx context.Context, _ []string) (*pb.CreateLinkResponse, error) {
+		ctx, cancel := context.WithTimeout(ctx, timeout)
+		defer cancel()
+		code, err := requestCode(ctx, up, line.Secret)
+		if err != nil {
+			return nil, fmt.Errorf("create a link: %w", err)
+		}
+		return code, nil
+	}}
+}
+
+// requestCode calls POST /v1/links.
+func requestCode(ctx context.Context, up http.RoundTripper, secret string) (*pb.CreateLinkResponse, error) {
+	req, err := http.NewRequestWithContext(ctx, http.MethodPost, "https://"+identity.WebHost+"/v1/links", nil)
+	if err != nil {
+		return nil, err
+	}
+	req.Header.Set("Authorization", "Bearer "+secret)
+	res, err := up.RoundTrip(req)
+	if err != nil {
+		return nil, cmdutil.UnreachableError(err)
+	}
+	defer res.Body.Close()
+	var answer struct {
+		Code      string
+		Scopes    []string
+		Expires   time.Time
+		Origins   []string
+		PhoneURLs []string `json:"phone_urls"`
+		Error     struct{ Message string }
+	}
+	switch err := json.NewDecoder(io.LimitReader(res.Body, maxAnswerBytes)).Decode(&answer); {
+	case res.StatusCode == http.StatusNotFound:
+		return nil, cmdutil.InfeasibleError(errors.New(tooOld))
+	case err != nil:
+		return nil, fmt.Errorf("read the coordinator's answer: %w", err)
+	case res.StatusCode != http.StatusOK:
+		return nil, errors.New(output.Clean(answer.Error.Message))
+	}
+	return &pb.CreateLinkResponse{Code: answer.Code, Scopes: answer.Scopes, ExpiresUnix: answer.Expires.Unix(), Origins: answer.Origins, PhoneUrls: answer.PhoneURLs}, nil
+}
+
+// readConnection reads a connection line from a file, where "-" means stdin.
+func readConnection(stdin io.Reader, file string) (identity.Connection, error) {
+	if file != "-" {
+		f, err := os.Open(file)
+		if err != nil {
+			return identity.Connection{}, err
+		}
+		defer f.Close()
+		stdin = f
+	}
+	raw, err := io.ReadAll(io.LimitReader(stdin, 4*identity.MaxConnectionBytes)) // Notepad may save UTF-16
+	if err != nil {
+		return identity.Connection{}, err
+	}
+	text, _ := plaintext.Decode(raw) //nolint:errcheck // the parser reports a bad line
+	return identity.ParseConnection(text)
+}

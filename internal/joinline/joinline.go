@@ -1,0 +1,65 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+// Package joinline builds the commands with which a machine joins a cluster. `distorch token create`
+// and the page's view "Add a machine" show them.
+//
+// It imports only the standard library.
+package joinline
+
+import (
+	"regexp"
+	"strings"
+)
+
+const (
+	downloads = "https://github.com/distorch/distorch/releases/latest/download/"
+	image     = "ghcr.io/distorch/distorch"
+)
+
+// System has the commands for one operating system or container runtime.
+type System struct {
+	ID      string `json:"id"`
+	Name    string `json:"name"`
+	Shell   string `json:"shell"`             // where the commands are pasted
+	Install string `json:"install,omitempty"` // empty: Join needs no installation
+	Join    string `json:"join"`
+	Note    string `json:"note"`
+}
+
+// Arguments returns the arguments of distorch that join with the token in a file. "-" is standard input.
+func Arguments(tokenFile string) string { return "agent --join-file " + tokenFile }
+
+// Systems returns the commands that join with a token. The token goes through standard input, so
+// that it does not appear in the list of processes. version is the coordinator's.
+func Systems(token, version string) []System {
+	const (
+		installUnix = "curl -fsSL " + downloads + "install.sh | sh"
+		findsGPU    = "The agent finds that machine's ComfyUI and uses its models and its PyTorch. If it finds none, add --comfyui and the folder."
+	)
+	quoted, join := "'"+token+"' | ", Arguments("-")
+	unix := "echo " + quoted + "distorch " + join
+	all := []System{
+		{ID: "windows", Name: "Windows", Shell: "PowerShell", Install: "irm " + downloads + "install.ps1 | iex", Join: quoted + "distorch " + join,
+			Note: findsGPU + " When Windows asks, allow distorch on private networks."},
+		{ID: "linux", Name: "Linux", Shell: "a terminal", Install: installUnix, Join: unix, Note: findsGPU},
+		{ID: "macos", Name: "macOS", Shell: "Terminal", Install: installUnix, Join: unix, Note: findsGPU},
+	}
+	// Only releases have an image.
+	if release := regexp.MustCompile(`^v?(\d+\.\d+\.\d+)$`).FindStringSubmatch(version); release != nil {
+		all = append(all, System{
+			ID: "docker", Name: "Docker", Shell: "a terminal",
+			Join: "echo " + quoted + "docker run -i --network host -v distorch:/var/lib/distorch " + image + ":" + release[1] + " " + join,
+			Note: "This image has no PyTorch, so the machine computes on its CPU and donates RAM. A GPU needs an image with PyTorch.",
+		})
+	}
+	return all
+}
+
+// FixOfCaution returns the fix in a token's caution as a sentence, or the whole caution if it has no separate fix.
+func FixOfCaution(caution string) string {
+	if _, fix, ok := strings.Cut(caution, "; to let them, "); ok {
+		return "To let them join, " + fix + ". Then create a new invitation."
+	}
+	return caution
+}
