@@ -592,6 +592,69 @@ paths:
         "404": {$ref: "#/components/responses/NotFound"}
         "408": {$ref: "#/components/responses/Timeout"}
         "413": {$ref: "#/components/responses/TooLarge"}
+  /v1/links:
+    post:
+      summary: A one-time code for a link to the page, with the scope watch alone. Scope watch. A session may not call it.
+      responses:
+        "200":
+          description: The code.
+          content: {application/json: {schema: {$ref: "#/components/schemas/SignInCode"}}}
+        "401": {$ref: "#/components/responses/Unauthenticated"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        "503": {$ref: "#/components/responses/Unavailable"}
+  /v1/session:
+    post:
+      summary: Exchanges a link's code for a session's token, once.
+      description: |
+        Host must be loopback or in the setting page.origins, and Origin must be the page's own. The same
+        holds for every request with the token. A used or expired code gets 401.
+      security: []
+      requestBody:
+        required: true
+        content: {application/json: {schema: {type: object, required: [code], properties: {code: {type: string, pattern: "^[0-9a-f]{32}$"}}, additionalProperties: false}}}
+      responses:
+        "200":
+          description: The session.
+          content: {application/json: {schema: {$ref: "#/components/schemas/Session"}}}
+        "400": {$ref: "#/components/responses/BadRequest"}
+        "401": {$ref: "#/components/responses/Unauthenticated"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        "408": {$ref: "#/components/responses/Timeout"}
+        "413": {$ref: "#/components/responses/TooLarge"}
+        "429": {$ref: "#/components/responses/Busy"}
+        "503": {$ref: "#/components/responses/Unavailable"}
+    delete:
+      summary: Ends the caller's session. Scope watch.
+      responses:
+        "200":
+          description: It has ended.
+          content: {application/json: {schema: {type: object, additionalProperties: false}}}
+        "400": {$ref: "#/components/responses/BadRequest"}
+        "401": {$ref: "#/components/responses/Unauthenticated"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+  /v1/invites:
+    post:
+      summary: A join token for one agent, valid for one hour, in the commands to paste. It takes no body. Scope invite.
+      responses:
+        "200":
+          description: The invitation.
+          content: {application/json: {schema: {$ref: "#/components/schemas/Invite"}}}
+        "400": {$ref: "#/components/responses/BadRequest"}
+        "401": {$ref: "#/components/responses/Unauthenticated"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+  /v1/invites/{id}:
+    parameters:
+      - {name: id, in: path, required: true, schema: {type: string}}
+    get:
+      summary: Whether a machine has joined with an invitation. Scope invite.
+      responses:
+        "200":
+          description: The status.
+          content: {application/json: {schema: {$ref: "#/components/schemas/InviteStatus"}}}
+        "401": {$ref: "#/components/responses/Unauthenticated"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        "404": {$ref: "#/components/responses/NotFound"}
+        "503": {$ref: "#/components/responses/Unavailable"}
   /v1/tokens:
     get:
       summary: For operators only. Run `distorch token list` on the coordinator's machine.
@@ -616,7 +679,7 @@ components:
     token:
       type: http
       scheme: bearer
-      description: The secret of a connection line.
+      description: The secret of a connection line, or the token of a page's session.
   parameters:
     Name:
       name: name
@@ -862,6 +925,53 @@ components:
         time: {type: string, format: date-time}
         objects: {$ref: "#/components/schemas/Objects"}
         removed: {type: object, additionalProperties: {type: array, items: {type: string}}, description: ids by kind}
+    SignInCode:
+      type: object
+      required: [code, scopes, expires, origins, phone_urls]
+      additionalProperties: false
+      properties:
+        code: {type: string, description: "It follows # in the link."}
+        scopes: {type: array, items: {$ref: "#/components/schemas/Scope"}}
+        expires: {type: string, format: date-time}
+        origins: {type: array, items: {type: string}, description: the setting page.origins}
+        phone_urls: {type: array, items: {type: string}, description: where page.listen is reached}
+    Session:
+      type: object
+      required: [token, scopes, expires]
+      additionalProperties: false
+      properties:
+        token: {type: string}
+        scopes: {type: array, items: {$ref: "#/components/schemas/Scope"}}
+        expires: {type: string, format: date-time}
+    Invite:
+      type: object
+      required: [id, expires, systems, troubles, checks]
+      additionalProperties: false
+      properties:
+        id: {type: string}
+        expires: {type: string, format: date-time}
+        systems: {type: array, items: {$ref: "#/components/schemas/InviteSystem"}}
+        troubles: {type: array, items: {$ref: "#/components/schemas/Trouble"}, description: why other machines cannot use it}
+        checks: {type: array, items: {$ref: "#/components/schemas/Trouble"}, description: what to check if no machine appears}
+    InviteSystem:
+      type: object
+      required: [id, name, shell, join, note]
+      additionalProperties: false
+      properties:
+        id: {enum: [windows, linux, macos, docker]}
+        name: {type: string}
+        shell: {type: string, description: where the commands are pasted}
+        install: {type: string, description: the command that installs distorch}
+        join: {type: string, description: the command that joins. It contains the token.}
+        note: {type: string}
+    InviteStatus:
+      type: object
+      required: [state, expires]
+      additionalProperties: false
+      properties:
+        state: {enum: [waiting, joined, expired]}
+        machine: {type: string, description: the name of the machine that joined}
+        expires: {type: string, format: date-time}
     Trouble:
       type: object
       required: [level, what, fix]
