@@ -3,6 +3,11 @@
 
 import type { ComponentType } from "preact";
 import type { ViewProps } from "../router";
+import History from "./history";
+import Quality from "./quality";
 
 /** The views by the first segment of their address. The Cluster view has the empty segment. */
-export const routes = new Map<string, ComponentType<ViewProps>>([]);
+export const routes = new Map<string, ComponentType<ViewProps>>([
+  ["history", History],
+  ["quality", Quality],
+]);

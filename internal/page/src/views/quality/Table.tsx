@@ -1,0 +1,48 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+import type { QualityReport } from "../../api.gen";
+import { Name, Status } from "../../ui";
+import { deviation, pointName, verdicts } from "./labels";
+
+/** Lists the values that the chart draws, and the other measures. */
+export function Table({ report: { points, axis } }: { report: QualityReport }) {
+  return (
+    // biome-ignore lint/a11y/noNoninteractiveTabindex: the keyboard must be able to scroll the table
+    <section class="quality-table" tabIndex={0} aria-label="Differences">
+      <table class="table">
+        <thead>
+          <tr>
+            <th scope="col">{axis === "step" ? "Step" : "Tensor"}</th>
+            <th scope="col">Result</th>
+            {["Relative L2", "Largest error", "Differing values", "PSNR", "SSIM"].map((name) => (
+              <th key={name} scope="col" class="end">
+                {name}
+              </th>
+            ))}
+          </tr>
+        </thead>
+        <tbody>
+          {points.map((point, i) => (
+            <tr key={i}>
+              <th scope="row">
+                <Name name={pointName(point, axis)} />
+              </th>
+              <td>
+                <Status tone={verdicts[point.verdict].tone}>{verdicts[point.verdict].name}</Status>
+                {point.not_finite > 0 && <span class="soft"> ({point.not_finite.toLocaleString("en")})</span>}
+              </td>
+              <td class="end">{deviation(point.relative_l2)}</td>
+              <td class="end">{deviation(point.max_error)}</td>
+              <td class="end">
+                {point.differing.toLocaleString("en")} <span class="soft">of {point.values.toLocaleString("en")}</span>
+              </td>
+              <td class="end">{point.psnr_db === undefined ? "–" : `${point.psnr_db.toFixed(1)} dB`}</td>
+              <td class="end">{point.ssim?.toFixed(4) ?? "–"}</td>
+            </tr>
+          ))}
+        </tbody>
+      </table>
+    </section>
+  );
+}

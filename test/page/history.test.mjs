@@ -1,0 +1,87 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+import assert from "node:assert/strict";
+import { after, before, test } from "node:test";
+import { audit, launch, press, settle, show, signIn, tabTo } from "./harness/browser.mjs";
+import { Cluster } from "./harness/cluster.mjs";
+
+const slow = { skip: process.env.PAGE_TESTS !== "all" };
+let browser, cluster, page;
+
+before(async () => {
+  [browser, cluster] = await Promise.all([launch(), Cluster.start({ machines: 2 })]);
+  page = await signIn(browser, cluster);
+  await cluster.deploy();
+});
+
+after(async () => {
+  await browser?.close();
+  await cluster?.stop();
+});
+
+const text = (pattern) => page.locator("main").getByText(pattern).first();
+
+test("Quality shows its commands, and then a checked run without a reload", async () => {
+  await show(page, "#/quality");
+  await text(/distorch run demo .* --check-every/).waitFor();
+  assert.deepEqual(await audit(page, "quality-empty"), []);
+  await cluster.run("demo", "--steps", "6", "--check-every", "2", "--save-steps", "first");
+  await text(/demo is bit-identical to .* in all 3 compared steps/).waitFor();
+  await settle(page);
+  assert.equal(await page.locator(".quality-identical").count(), 3);
+  assert.deepEqual(await audit(page, "quality-identical"), []);
+});
+
+test("Quality shows a comparison as a chart and, by keyboard, as a table", async () => {
+  await cluster.run("demo", "--steps", "6", "--seed", "7", "--save-steps", "second");
+  await assert.rejects(cluster.command("compare", "second", "first", "--tolerance", "0.5"), { code: 1 });
+  await text(/second differs from first by more than the tolerance/).waitFor();
+  await settle(page);
+  assert.deepEqual(await audit(page, "quality-beyond"), []);
+  await tabTo(page, page.getByRole("radio", { name: "Chart" }));
+  await page.keyboard.press("ArrowRight");
+  await page.getByRole("rowheader", { name: "Step 3" }).waitFor();
+  assert.match(page.url(), /show=table/);
+  await press(page, page.getByRole("link", { name: /demo against/ }));
+  await text(/demo is bit-identical/).waitFor();
+});
+
+test("History follows a failover, and keeps its filter in the address", async () => {
+  await cluster.deploy("moving", "--split", "layers");
+  const [victim] = JSON.stringify(await cluster.run("moving", "--steps", "1")).match(/studio|den/);
+  await show(page, "#/history");
+  await cluster.kill(victim);
+  await text(/moving failed over to/).waitFor();
+  await text(new RegExp(`Machine ${victim} (stopped answering|left the cluster)\\.`)).waitFor();
+  await press(page, page.getByRole("button", { name: /\d+ events/ }).first());
+  await page.locator(".history-events li").first().waitFor();
+  assert.deepEqual(await audit(page, "history-failover"), []);
+  await tabTo(page, page.getByRole("radio", { name: "All" }));
+  await page.keyboard.press("ArrowRight");
+  assert.match(page.url(), /#\/history\?category=failover$/);
+  await text(/Machine \w+ joined/).waitFor({ state: "detached" });
+});
+
+test("the history survives a killed coordinator without duplicates", slow, async () => {
+  await cluster.restart("coordinator");
+  const events = await cluster.command("events", "--last", "1000");
+  for (const once of ["node studio joined", "node den joined", "demo is placed on .*: first plan"]) {
+    assert.equal(events.match(new RegExp(once, "g"))?.length, 1, `${once} in\n${events}`);
+  }
+  page = await signIn(browser, cluster);
+  await show(page, "#/history?category=failover");
+  await text(/moving failed over to/).waitFor();
+});
+
+test("damaged addresses are explained, and markup stays text", async () => {
+  await show(page, `#/history?machine=${encodeURIComponent("<img src=x>\u202e")}`);
+  await text("No entry matches these filters").waitFor();
+  assert.equal(await page.getByLabel("Filter by machine").locator(":checked").textContent(), "<img src=x><U+202E>");
+  await show(page, "#/history?before=<b>");
+  await text(/before "<b>": want the id of an entry/).waitFor();
+  await press(page, page.getByRole("link", { name: "Show the whole history" }));
+  await text(/Machine \w+ joined/).waitFor();
+  await show(page, "#/quality/nothing");
+  await text(/there is no quality report "nothing"/).waitFor();
+});
