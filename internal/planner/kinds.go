@@ -41,6 +41,17 @@ type comparison struct {
 	objective placement.ObjectiveKind // of a step
 	forwards  float64                 // of a step
 	machines  []machine
+	canceled  func() error // may be nil
+}
+
+// place is placeForms, unless the question was canceled.
+func (c *comparison) place(forms []placement.Problem, edit func(*placement.Problem)) (*placement.Plan, error) {
+	if c.canceled != nil {
+		if err := c.canceled(); err != nil {
+			return nil, err
+		}
+	}
+	return placeForms(forms, edit)
 }
 
 // restrict returns an edit that sets the objective and the split, and removes pins and manual placements.
@@ -63,7 +74,7 @@ func (c *comparison) kinds() []KindPlan {
 	best := c.base.Plan
 	for i := range out {
 		// The searches above are restricted to one pipeline or to whole machines. The best plan is not.
-		if k := &out[i]; k.Kind == kindOf(best) && (!k.Fits || best.StepSeconds < k.StepSeconds) {
+		if k := &out[i]; k.Kind == KindOf(best) && (!k.Fits || best.StepSeconds < k.StepSeconds) {
 			queue := min(best.StepSeconds, cmp.Or(k.QueueStepSeconds, best.StepSeconds))
 			*k = KindPlan{Kind: k.Kind, Fits: true, Times: Times{StepSeconds: best.StepSeconds, QueueStepSeconds: queue}, Nodes: Nodes(best)}
 		}
@@ -71,8 +82,8 @@ func (c *comparison) kinds() []KindPlan {
 	return out
 }
 
-// kindOf classifies a plan.
-func kindOf(plan *placement.Plan) Kind {
+// KindOf classifies a plan.
+func KindOf(plan *placement.Plan) Kind {
 	var kinds []Kind
 	if len(plan.Pipelines) > 1 {
 		kinds = append(kinds, KindReplicas)
@@ -115,7 +126,7 @@ func (c *comparison) split(kind Kind, split placement.Split) KindPlan {
 	if len(c.machines) < 2 {
 		return KindPlan{Kind: kind, Reason: needsTwo}
 	}
-	plan, err := placeForms(c.base.Forms, c.restrict(c.objective, split, 1))
+	plan, err := c.place(c.base.Forms, c.restrict(c.objective, split, 1))
 	if err == nil && kind == KindLayers && len(plan.Stages) == 1 {
 		plan, err = c.forceLayers(plan.Stages[0])
 	}
@@ -126,7 +137,7 @@ func (c *comparison) split(kind Kind, split placement.Split) KindPlan {
 		return KindPlan{Kind: kind, Reason: reasonFor(kind, err)}
 	}
 	queue := plan.StepSeconds
-	if other, err := placeForms(c.base.Forms, c.restrict(placement.ObjectiveThroughput, split, 1)); err == nil {
+	if other, err := c.place(c.base.Forms, c.restrict(placement.ObjectiveThroughput, split, 1)); err == nil {
 		queue = min(queue, c.forwards*other.StepSeconds)
 	}
 	return KindPlan{Kind: kind, Fits: true, Times: Times{StepSeconds: plan.StepSeconds, QueueStepSeconds: queue}, Nodes: Nodes(plan)}
@@ -146,7 +157,7 @@ func (c *comparison) forceLayers(whole placement.Stage) (*placement.Plan, error)
 		for blocks := 1; blocks < whole.Blocks; blocks++ {
 			moved, kept := placement.Pin{Node: string(m.node), Count: blocks}, placement.Pin{Node: string(whole.Node), Count: whole.Blocks - blocks}
 			for _, pins := range [][]placement.Pin{{kept, moved}, {moved, kept}} {
-				plan, err := placeForms(c.base.Forms, func(p *placement.Problem) {
+				plan, err := c.place(c.base.Forms, func(p *placement.Problem) {
 					c.restrict(c.objective, placement.SplitLayers, 1)(p)
 					p.Constraints.Pins = pins
 				})

@@ -74,6 +74,8 @@ type Options struct {
 	Verdict bool // compare with one machine, with a queue and with each kind of plan
 	Explain bool // search for runner-up plans, other programs' plans and the most helpful upgrades
 	Chart   bool
+	// Canceled, if set, is called between the verdict's searches. After it has returned an error, discard the report.
+	Canceled func() error
 }
 
 // Question asks how a model would run on a cluster.

@@ -20,7 +20,7 @@ func (v *Verdict) sentence(machines []machine) string {
 	}
 	switch v.Outcome {
 	case OutcomeNeedsSeveral:
-		return fmt.Sprintf("The model does not fit on one machine. It runs on %s.", listNames(v.Nodes))
+		return fmt.Sprintf("The model does not fit on one machine. It runs on %s.", ListNames(v.Nodes))
 	case OutcomeOneMachine:
 		return fmt.Sprintf("%s is the only usable PC, so there is nothing to compare.", v.Baseline.Name)
 	case OutcomeSlower:
@@ -33,21 +33,21 @@ func (v *Verdict) sentence(machines []machine) string {
 		verb = "does"
 	}
 	if v.Outcome == OutcomeQueueOnly {
-		return fmt.Sprintf("%s %s not speed up one %s; a queue is %s on %s alone.", listNames(others), verb, noun, compareSpeed(v.QueueSpeedup, true), v.Baseline.Name)
+		return fmt.Sprintf("%s %s not speed up one %s; a queue is %s on %s alone.", ListNames(others), verb, noun, compareSpeed(v.QueueSpeedup, true), v.Baseline.Name)
 	}
-	return fmt.Sprintf("%s %s not speed up one %s or a queue; %s alone is as fast.", listNames(others), verb, noun, v.Baseline.Name)
+	return fmt.Sprintf("%s %s not speed up one %s or a queue; %s alone is as fast.", ListNames(others), verb, noun, v.Baseline.Name)
 }
 
 // fasterSentence states a gain for one image. The others are all machines but the baseline.
 func (v *Verdict) fasterSentence(others []string) string {
-	subject := listNames(v.Nodes) + " together make"
+	subject := ListNames(v.Nodes) + " together make"
 	if len(v.Nodes) == 1 {
 		subject = "The GPUs of " + v.Nodes[0] + " make"
 	}
 	text := fmt.Sprintf("%s one %s %s %s alone; a queue is %s.", subject, v.Request.noun(), compareSpeed(v.Speedup, true), v.Baseline.Name, compareSpeed(v.QueueSpeedup, false))
 	idle := slices.DeleteFunc(others, func(name string) bool { return len(v.Nodes) == 1 || slices.Contains(v.Nodes, name) })
 	if len(idle) > 0 {
-		text += fmt.Sprintf(" One %s does not use %s.", v.Request.noun(), listNames(idle))
+		text += fmt.Sprintf(" One %s does not use %s.", v.Request.noun(), ListNames(idle))
 	}
 	return text
 }
@@ -57,7 +57,7 @@ func (c Change) sentence(r Request) string {
 	if !c.Fits {
 		return "the model does not fit."
 	}
-	return fmt.Sprintf("one %s is %s (%s, %s); a queue is %s.", r.noun(), compareSpeed(c.Speedup, false), placement.PerStep(c.StepSeconds), formatDuration(c.ImageSeconds), compareSpeed(c.QueueSpeedup, false))
+	return fmt.Sprintf("one %s is %s (%s, %s); a queue is %s.", r.noun(), compareSpeed(c.Speedup, false), placement.PerStep(c.StepSeconds), FormatDuration(c.ImageSeconds), compareSpeed(c.QueueSpeedup, false))
 }
 
 // compareSpeed words a speed-up, such as "16 % faster" or "2.0 times as fast". With object, it ends in "than" or "as".
@@ -79,8 +79,8 @@ func compareSpeed(speedup float64, object bool) string {
 	return text
 }
 
-// listNames joins up to four names, or three and the number of the others.
-func listNames(names []string) string {
+// ListNames joins up to four names, or three and the number of the others.
+func ListNames(names []string) string {
 	const maxNamed = 4
 	if len(names) > maxNamed {
 		names = append(slices.Clone(names[:maxNamed-1]), fmt.Sprintf("%d more", len(names)-maxNamed+1))
@@ -91,8 +91,8 @@ func listNames(names []string) string {
 	return strings.Join(names[:len(names)-1], ", ") + " and " + names[len(names)-1]
 }
 
-// formatDuration shows seconds, in minutes from 100 s on.
-func formatDuration(seconds float64) string {
+// FormatDuration shows seconds, in minutes from 100 s on.
+func FormatDuration(seconds float64) string {
 	if seconds >= 99.95 {
 		return fmt.Sprintf("%.1f min", seconds/60)
 	}
@@ -151,7 +151,7 @@ func (v *Verdict) Lines() []string {
 	if v.Band.High > v.Band.Low && v.Band.Low > 0 {
 		step += fmt.Sprintf(" (expect %s to %s)", placement.Seconds(v.Band.Low), placement.Seconds(v.Band.High))
 	}
-	lines = append(lines, fmt.Sprintf("Forecast: %s; %s per %s, without loading, text encoder and VAE", step, formatDuration(v.ImageSeconds), v.Request.noun()))
+	lines = append(lines, fmt.Sprintf("Forecast: %s; %s per %s, without loading, text encoder and VAE", step, FormatDuration(v.ImageSeconds), v.Request.noun()))
 	if v.ComfyUIAlone != nil {
 		lines = append(lines, "ComfyUI:  alone, "+v.ComfyUIAlone.String())
 	}
@@ -162,7 +162,7 @@ func (v *Verdict) Lines() []string {
 	const worthRedeploying = 1.1
 	if v.StepSeconds/v.QueueStepSeconds >= worthRedeploying {
 		lines = append(lines, fmt.Sprintf("Queue:    %s per %s, if deployed with --objective throughput and given several at once",
-			formatDuration(float64(v.Request.Steps)*v.QueueStepSeconds), v.Request.noun()))
+			FormatDuration(float64(v.Request.Steps)*v.QueueStepSeconds), v.Request.noun()))
 	}
 	if v.Caveat != "" {
 		lines = append(lines, "Caveat:   "+v.Caveat)
@@ -182,11 +182,11 @@ func (v *Verdict) KindTable() (header []string, rows [][]string) {
 		return fmt.Sprintf("%.2fx", speedup)
 	}
 	add := func(name string, t Times, nodes []string, chosen bool) {
-		on := listNames(nodes)
+		on := ListNames(nodes)
 		if chosen {
 			on += " (chosen)"
 		}
-		rows = append(rows, []string{name, placement.PerStep(t.StepSeconds), formatDuration(t.ImageSeconds), factor(t.Speedup), factor(t.QueueSpeedup), on})
+		rows = append(rows, []string{name, placement.PerStep(t.StepSeconds), FormatDuration(t.ImageSeconds), factor(t.Speedup), factor(t.QueueSpeedup), on})
 	}
 	for _, k := range v.Kinds {
 		name := strings.ReplaceAll(string(k.Kind), "_", " ")
@@ -207,5 +207,5 @@ func (v *Verdict) KindTable() (header []string, rows [][]string) {
 
 // WorkflowTable returns the forecast for a whole image as the cells of a table. The verdict must have a workflow.
 func (v *Verdict) WorkflowTable() (header []string, rows [][]string) {
-	return v.Workflow.Table(v.Request.noun(), formatDuration)
+	return v.Workflow.Table(v.Request.noun(), FormatDuration)
 }

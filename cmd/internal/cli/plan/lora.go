@@ -17,12 +17,12 @@ import (
 	"github.com/distorch/distorch/coordinator/reconcile"
 	"github.com/distorch/distorch/internal/home"
 	"github.com/distorch/distorch/internal/planner"
+	"github.com/distorch/distorch/internal/planner/header"
 	"github.com/distorch/distorch/model/arch"
 	"github.com/distorch/distorch/model/graph/wire"
 	"github.com/distorch/distorch/model/lora"
-	"github.com/distorch/distorch/model/tensor"
+	"github.com/distorch/distorch/placement"
 	"github.com/distorch/distorch/placement/report"
-	"github.com/distorch/distorch/placement/whatif"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 
@@ -32,7 +32,7 @@ func completeModels(cmd *cobra.Command, first planner.Model, spec *pb.Deployment
 		m, err := addLoRAs(first, spec.GetLoras())
 		return []planner.Model{m}, err
 	}
-	params := asHeader(first).params
+	params := asHeader(first).Params
 	if params == nil || params.Traits().Experts == nil {
 		return nil, cmdutil.UsageError(fmt.Errorf("model %s is not one of a pair: remove --with", spec.GetModel()))
 	}
@@ -43,7 +43,7 @@ func completeModels(cmd *cobra.Command, first planner.Model, spec *pb.Deployment
 			return nil, err
 		}
 	}
-	if other := asHeader(models[1]).params; other.Arch() != params.Arch() {
+	if other := asHeader(models[1]).Params; other.Arch() != params.Arch() {
 		return nil, cmdutil.UsageError(fmt.Errorf("--with %s: it is a %s model and --model a %s model; name the other half of the pair", spec.GetWith(), other.Arch(), params.Arch()))
 	}
 	var names []string
@@ -60,19 +60,20 @@ func completeModels(cmd *cobra.Command, first planner.Model, spec *pb.Deployment
 }
 
 // asHeader returns a copy of a model as a header. A published model gets the header that its bf16 file would have.
-func asHeader(m planner.Model) *headerModel {
-	if h, ok := m.(*headerModel); ok {
+func asHeader(m planner.Model) *header.Model {
+	if h, ok := m.(*header.Model); ok {
 		return new(*h)
 	}
 	p, _ := m.(*planner.Published)
-	params := p.Params()
-	h := &headerModel{
-		path: p.Spelling, published: p, params: params, graph: params.Build(arch.Options{}), heads: int(params.Traits().Heads), stored: map[string]tensor.DType{},
-	}
-	for name := range h.graph.Weights() {
-		h.stored[name] = tensor.BF16
-	}
-	return h
+	return header.FromPublished(p, reconcile.Tables)
+}
+
+// loraModel is a model with LoRAs.
+type loraModel struct {
+	*header.Model
+	loras   []reconcile.LoRA
+	files   map[string]*reconcile.Model // by id
+	applied []reconcile.LoRA            // the LoRAs with their layers, once a table was made
 }
 
 // addLoRAs returns a model with LoRAs, whose files must be on this machine.
@@ -80,15 +81,16 @@ func addLoRAs(m planner.Model, loras []*pb.LoRA) (planner.Model, error) {
 	if len(loras) == 0 {
 		return m, nil
 	}
-	h := asHeader(m)
-	h.loraFiles = map[string]*reconcile.Model{}
+	h := &loraModel{Model: asHeader(m), files: map[string]*reconcile.Model{}}
+	h.ApplyLoRAs = h.apply
 	for _, l := range loras {
 		id, file, err := readLoRAHeader(home.Expand(l.GetName()))
 		if err != nil {
 			return nil, fmt.Errorf("--lora %s: %w", l.GetName(), err)
 		}
-		h.loraFiles[id] = &reconcile.Model{LoRA: file}
-		h.loras = append(h.loras, reconcile.LoRA{ID: id, Name: shortName(l.GetName()), Mode: lora.Mode(l.GetMode()), Strength: l.GetStrength()})
+		name := header.ShortName(l.GetName())
+		h.files[id], h.LoRANames = &reconcile.Model{LoRA: file}, append(h.LoRANames, name)
+		h.loras = append(h.loras, reconcile.LoRA{ID: id, Name: name, Mode: lora.Mode(l.GetMode()), Strength: l.GetStrength()})
 	}
 	return h, nil
 }
@@ -109,27 +111,25 @@ func readLoRAHeader(path string) (id string, file *lora.File, err error) {
 	return id, file, cmdutil.UsageError(err)
 }
 
-// withLoRAs returns the graph and the weights' dtypes in the format of t, with the model's LoRAs applied.
-func (h *headerModel) withLoRAs(t whatif.Tables) (*reconcile.Model, error) {
-	stored, _, err := planner.ConvertStored(h.graph, h.stored, t.Stored)
-	m := &reconcile.Model{Name: shortName(h.path), Graph: h.graph, Stored: stored}
-	if err != nil || len(h.loras) == 0 {
-		return m, err
+// apply returns the graph and the weights' dtypes with the model's LoRAs applied.
+func (h *loraModel) apply(w header.Weights, compute placement.DType) (_ header.Weights, err error) {
+	if h.Params == nil {
+		return w, errors.New("this build does not know the model, so it cannot count LoRAs; install a newer distorch")
 	}
-	if h.params == nil {
-		return nil, errors.New("this build does not know the model, so it cannot count LoRAs; install a newer distorch")
+	m := &reconcile.Model{Name: header.ShortName(h.Path), Graph: w.Graph, Stored: w.Stored, Arch: h.Params.Arch()}
+	if m.Params, err = arch.HyperParameters(h.Params); err != nil {
+		return w, err
 	}
-	m.Arch = h.params.Arch()
-	if m.Params, err = arch.HyperParameters(h.params); err != nil {
-		return nil, err
+	m, h.applied, _, err = reconcile.WithLoRAs(m, func(id string) *reconcile.Model { return h.files[id] }, h.loras, string(compute))
+	if err != nil {
+		return w, err
 	}
-	m, h.applied, _, err = reconcile.WithLoRAs(m, func(id string) *reconcile.Model { return h.loraFiles[id] }, h.loras, string(t.DType))
-	return m, err
+	return header.Weights{Graph: m.Graph, Stored: m.Stored}, nil
 }
 
 // appliedLoRAs returns the LoRAs of a model that was planned.
 func appliedLoRAs(m planner.Model) (out []report.LoRA) {
-	if h, ok := m.(*headerModel); ok {
+	if h, ok := m.(*loraModel); ok {
 		for _, l := range h.applied {
 			out = append(out, report.LoRA{Name: l.Name, ID: l.ID, Mode: string(l.Mode), Strength: l.Strength, Layers: uint32(l.Layers), NotApplied: l.Notes})
 		}
