@@ -273,9 +273,16 @@ func count(n int, noun string) string {
 type cachedModel struct {
 	planner.Model
 	usual  planner.Usual
-	tables map[whatif.Tables]cachedTable
-	work   map[whatif.Tables]arithmetic.Work
+	tables map[tableKey]cachedTable
+	work   map[tableKey]arithmetic.Work
 }
+
+type tableKey struct {
+	workload      string
+	dtype, stored placement.DType
+}
+
+func keyOf(t whatif.Tables) tableKey { return tableKey{t.Workload, t.DType, t.Stored} }
 
 type cachedTable struct {
 	model    placement.Model
@@ -283,27 +290,27 @@ type cachedTable struct {
 }
 
 func newCachedModel(m planner.Model) *cachedModel {
-	return &cachedModel{m, m.Usual(), map[whatif.Tables]cachedTable{}, map[whatif.Tables]arithmetic.Work{}}
+	return &cachedModel{m, m.Usual(), map[tableKey]cachedTable{}, map[tableKey]arithmetic.Work{}}
 }
 
 func (c *cachedModel) Usual() planner.Usual { return c.usual }
 
 func (c *cachedModel) Table(t whatif.Tables, size int) (m placement.Model, inFlight int, err error) {
-	if hit, ok := c.tables[t]; ok && size == 1 {
+	if hit, ok := c.tables[keyOf(t)]; ok && size == 1 {
 		return hit.model, hit.inFlight, nil
 	}
 	if m, inFlight, err = c.Model.Table(t, size); err == nil && size == 1 {
-		c.tables[t] = cachedTable{m, inFlight}
+		c.tables[keyOf(t)] = cachedTable{m, inFlight}
 	}
 	return m, inFlight, err
 }
 
 func (c *cachedModel) Work(t whatif.Tables) (w arithmetic.Work, err error) {
-	if hit, ok := c.work[t]; ok {
+	if hit, ok := c.work[keyOf(t)]; ok {
 		return hit, nil
 	}
 	if w, err = c.Model.Work(t); err == nil {
-		c.work[t] = w
+		c.work[keyOf(t)] = w
 	}
 	return w, err
 }

@@ -1,0 +1,86 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package web
+
+import (
+	"context"
+	"encoding/json"
+	"strings"
+	"time"
+
+	"github.com/distorch/distorch/coordinator/internal/planning"
+	"github.com/distorch/distorch/internal/planner/advisor"
+	pb "github.com/distorch/distorch/proto/distorch/v1"
+)
+
+// lateControl is a cluster whose list of nodes times out.
+type lateControl struct{ Control }
+
+func (lateControl) ListNodes(context.Context, *pb.ListNodesRequest) (*pb.ListNodesResponse, error) {
+	return nil, context.DeadlineExceeded
+}
+
+// whatIfAnswers gets every documented answer of the Planner's routes.
+func (r *rig) whatIfAnswers() {
+	r.Helper()
+	const path = "/v1/what-if"
+	const pcs = `"machines":[{"name":"a","gpus":[{"device":"rtx3090"}]},{"name":"b","gpus":[{"device":"rtx3060"}]}]`
+	for _, c := range []struct {
+		method, path, body string
+		status             int
+		want               string
+	}{
+		{"POST", path, `{` + pcs + `}`, 200, `"fits":true`},
+		{"POST", path, `{"stage":"splits",` + pcs + `}`, 200, `"ComfyUI alone"`},
+		{"POST", path, `{"stage":"networks",` + pcs + `}`, 200, `"2.5 Gbit/s"`},
+		{"POST", path, `{"stage":"upgrades",` + pcs + `}`, 200, `"replace_gpu"`},
+		{"POST", path, `{"model":"wan2.1-14b","width":3840,"height":2160,` + pcs + `}`, 200, `"shortfall"`},
+		{"POST", path, `{"checkpoint":{"name":"a.gguf","size_bytes":99,"parts":[]},` + pcs + `}`, 200, `"read":[{"offset":0,"bytes":99}]`},
+		{"POST", path, `{"cluster_model":"m1","width":64,"height":64,` + pcs + `}`, 200, `--model tiny.safetensors`},
+		{"POST", path, `{"cluster_model":"gone",` + pcs + `}`, 400, "choose another model"},
+		{"POST", path, `{"colour":1}`, 400, "colour"},
+		{"GET", path + "/catalogue", "", 200, `"RTX 5060 Ti"`},
+		{"GET", path + "/cluster", "", 200, `"existing":"cpu"`},
+		{"GET", path + "/cluster?deployment=nothing", "", 404, "nothing"},
+	} {
+		if a := r.do("all", c.method, c.path, []byte(c.body)); a.status != c.status || !strings.Contains(string(a.body), c.want) {
+			r.Errorf("%s %s %s: %d %.600s; want %d with %s", c.method, c.path, c.body, a.status, a.body, c.status, c.want)
+		}
+	}
+	if a := r.answer(r.begin("POST", path, advisor.MaxQuestionBytes+1, nil), "POST", path); a.status != 413 {
+		r.Errorf("a question above the limit: %d", a.status)
+	}
+	r.whatIfLimits(path)
+}
+
+func (r *rig) whatIfLimits(path string) {
+	r.Helper()
+	other := newRig(r.T, func(c *Config) { c.Control = lateControl{c.Control} })
+	other.api = r.api
+	if a := other.do("all", "POST", path, []byte(`{"live":true}`)); a.status != 504 {
+		r.Errorf("a question that takes too long: %d %s", a.status, a.body)
+	}
+	// Of one question more than the limit, exactly one is refused at once. The others wait for their bodies.
+	statuses := make(chan string, planning.MaxAdmitted+1)
+	for range planning.MaxAdmitted + 1 {
+		conn := other.begin("POST", path, 100, []byte("{"))
+		defer conn.Close()
+		go func() {
+			line := make([]byte, len("HTTP/1.1 429"))
+			n, _ := conn.Read(line)
+			statuses <- string(line[:n])
+		}()
+	}
+	if first := <-statuses; first != "HTTP/1.1 429" {
+		r.Errorf("the first answer to too many questions is %q", first)
+	}
+	if a := other.do("all", "POST", path, []byte(`{}`)); a.status != 429 || !json.Valid(a.body) {
+		r.Errorf("a question beyond the limit: %d %s", a.status, a.body)
+	}
+	slow := newRig(r.T, func(c *Config) { c.Limits.Stall = 30 * time.Millisecond })
+	slow.api = r.api
+	if a := slow.answer(slow.begin("POST", path, 100, []byte("{")), "POST", path); a.status != 408 {
+		r.Errorf("a question that stalls: %d", a.status)
+	}
+}
