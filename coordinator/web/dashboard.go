@@ -28,6 +28,7 @@ func (s *Server) dashboardRoutes() []route {
 	all = append(all, route{method: "GET", pattern: "/v1/watch", scope: coordinator.ScopeWatch, serve: s.watch})
 	all = append(all, route{method: "GET", pattern: "/v1/deployments/{name}/trace", scope: coordinator.ScopeWatch, serve: s.trace})
 	all = append(all, s.historyRoutes()...)
+	all = append(all, s.whatIfRoutes()...)
 	return all
 }
 

@@ -175,6 +175,7 @@ func TestEveryDocumentedAnswer(t *testing.T) {
 	r.limitedAnswers(blob)
 	r.forwardAnswers(body)
 	r.recordedAnswers()
+	r.whatIfAnswers()
 
 	var missing []string
 	for path, ops := range r.api.paths {

@@ -17,6 +17,7 @@ import (
 	"github.com/distorch/distorch/internal/planner/header"
 	"github.com/distorch/distorch/placement"
 	"github.com/distorch/distorch/placement/blocktable"
+	"github.com/distorch/distorch/placement/catalogue"
 	"github.com/distorch/distorch/placement/cluster"
 	"github.com/distorch/distorch/placement/whatif"
 )
@@ -148,6 +149,14 @@ func (in *inputs) resolve(q Question) (s *scenario, err error) {
 		m := &q.Machines[i]
 		if m.GPUs = append([]GPU{}, m.GPUs...); !m.Existing {
 			m.RAM = cmp.Or(m.RAM, defaultRAM)
+		}
+		for k, g := range m.GPUs {
+			if g.Device == "" {
+				continue
+			}
+			if e, err := catalogue.Lookup(g.Device); err == nil { // buildHardware reports the error
+				m.GPUs[k].Device = e.Name
+			}
 		}
 	}
 	if in.base == nil {
