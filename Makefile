@@ -58,7 +58,7 @@ CROSS := windows/amd64 darwin/arm64 linux/arm64
 # The systems that a release has binaries for.
 SYSTEMS := linux/amd64 $(CROSS)
 
-.PHONY: help build install build-ucx dist image image-push quickstart test test-all test-rest test-race test-torch test-ucx test-pack test-chart test-image test-chaos chaos test-kube kube-programs test-comfyui fuzz test-golden test-comfy-clients test-comfy-worker lint lint-python lint-page lint-fix bench bench-real bench-start bench-recovery bench-venv proto generate check-generated cross clean $(BIN)/distorch $(BIN)/distorch-chaos
+.PHONY: help build install build-ucx dist site image image-push quickstart test test-all test-rest test-race test-torch test-ucx test-pack test-chart test-image test-chaos chaos test-kube kube-programs test-comfyui fuzz test-golden test-comfy-clients test-comfy-worker lint lint-python lint-page lint-fix bench bench-real bench-start bench-recovery bench-venv proto generate check-generated cross clean $(BIN)/distorch $(BIN)/distorch-chaos
 
 help: ## list the targets
 	@sed -n 's/^\([a-z-]*\):.*## \(.*\)/\1	\2/p' $(MAKEFILE_LIST) | expand -t 18
@@ -89,11 +89,17 @@ endif
 # Files are dated by the commit, so that it gives the same bytes again.
 PACKAGING = $(CACHE)/bin/packaging -nfpm $(CACHE)/bin/nfpm -imager $(CACHE)/bin/image -registry '$(REGISTRY)' -version '$(VERSION)' -time $$(git log -1 --format=%ct 2>/dev/null || echo 0) -ldflags '$(LDFLAGS)'
 
-dist: ## archives, packages, image, chart and install scripts of this version into dist/; SYSTEMS='linux/amd64 ...' for fewer systems
+dist: ## archives, packages, image, chart, install scripts and hardware guide of this version into dist/; SYSTEMS='linux/amd64 ...' for fewer systems
 	@mkdir -p $(CACHE)/bin
 	$(GO) -C tools build -o $(CACHE)/bin/ github.com/goreleaser/nfpm/v2/cmd/nfpm ./image ./packaging
 	$(PACKAGING) $(SYSTEMS)
+	@$(MAKE) --no-print-directory site
 	@ls -l dist
+
+site: ## the hardware guide as static files, with the planner as WebAssembly, into dist/site
+	rm -rf dist/site
+	$(GO) run ./cmd/internal/site dist/site
+	$(GO) -C tools run ./pagegen -site '$(CURDIR)/dist/site'
 
 image: ## the container image as an OCI archive and the Helm chart, into dist/
 	@mkdir -p $(CACHE)/bin

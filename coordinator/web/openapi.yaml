@@ -674,6 +674,44 @@ paths:
       responses:
         "401": {$ref: "#/components/responses/Unauthenticated"}
         "403": {$ref: "#/components/responses/Forbidden"}
+  /v1/what-if:
+    post:
+      summary: Forecast a model on any machines, without changing anything. Questions are answered one at a time, and each may have 8 MiB and take 60 s. Scope watch.
+      requestBody:
+        required: true
+        content: {application/json: {schema: {$ref: "#/components/schemas/PlannerQuestion"}}}
+      responses:
+        "200":
+          description: One stage of the answer, also if the model does not fit.
+          content: {application/json: {schema: {$ref: "#/components/schemas/PlannerAnswer"}}}
+        "400": {$ref: "#/components/responses/BadRequest"}
+        "401": {$ref: "#/components/responses/Unauthenticated"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        "408": {$ref: "#/components/responses/Timeout"}
+        "413": {$ref: "#/components/responses/TooLarge"}
+        "429": {$ref: "#/components/responses/Busy"}
+        "504": {description: Planning took too long., content: {application/json: {schema: {$ref: "#/components/schemas/Error"}}}}
+  /v1/what-if/catalogue:
+    get:
+      summary: The GPUs, models and other choices of a question, and the accuracy of forecasts. Scope watch.
+      responses:
+        "200":
+          description: The catalogue.
+          content: {application/json: {schema: {$ref: "#/components/schemas/PlannerCatalogue"}}}
+        "401": {$ref: "#/components/responses/Unauthenticated"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+  /v1/what-if/cluster:
+    get:
+      summary: This cluster as a question, and its models. Scope watch.
+      parameters:
+        - {name: deployment, in: query, description: "The deployment whose model and request the question gets. The default is the first one.", schema: {type: string}}
+      responses:
+        "200":
+          description: The question has no machines if the cluster has none.
+          content: {application/json: {schema: {$ref: "#/components/schemas/PlannerCluster"}}}
+        "401": {$ref: "#/components/responses/Unauthenticated"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        "404": {$ref: "#/components/responses/NotFound"}
 components:
   securitySchemes:
     token:
@@ -1426,3 +1464,248 @@ components:
         left_seconds: {type: number, description: until it is taken back; 0 when it is restored}
         took_s: {type: number, description: older name of took_seconds}
         left_s: {type: number, description: older name of left_seconds}
+    PlannerQuestion:
+      type: object
+      description: Every field is optional. An answer repeats the question with the defaults filled in.
+      additionalProperties: false
+      properties:
+        stage: {$ref: "#/components/schemas/PlannerStage"}
+        live: {type: boolean, description: start from this cluster and its measured rates}
+        cluster_file: {type: string, description: start from the text of a cluster file}
+        machines: {type: array, maxItems: 128, items: {$ref: "#/components/schemas/PlannerMachine"}, description: "default: all machines of the cluster or the file"}
+        network: {type: string, description: "the id of a network for all machines. Default: existing machines keep their own, and new ones get that of the fastest existing machine or else 1gbps."}
+        model: {type: string, description: "the id of a published model; default: flux1-dev"}
+        cluster_model: {type: string, description: "the id of a model of this cluster, which replaces model"}
+        checkpoint: {$ref: "#/components/schemas/PlannerCheckpoint"}
+        format: {type: string, description: "the id of a format of the weights; default: bf16 for a published model, and otherwise the file's"}
+        precision: {type: string, description: "the id of a precision; default: comfyui"}
+        width: {type: integer, minimum: 0}
+        height: {type: integer, minimum: 0}
+        frames: {type: integer, minimum: 0, description: absent in the answer for a model of images}
+        steps: {type: integer, minimum: 0}
+        guidance: {type: boolean, description: a step runs the negative prompt as well (CFG above 1)}
+    PlannerStage: {enum: [plan, splits, networks, upgrades], description: "The part of the answer to compute. The default is plan, which is the fastest."}
+    PlannerMachine:
+      type: object
+      required: [name, gpus]
+      additionalProperties: false
+      properties:
+        name: {type: string}
+        existing: {type: boolean, description: the machine of this name in the cluster or the file}
+        gpus: {type: array, maxItems: 64, items: {$ref: "#/components/schemas/PlannerGPU"}}
+        ram_bytes: {type: integer, minimum: 0, description: "default: 32 GiB. Of an existing machine it is the RAM that plans may use."}
+    PlannerGPU:
+      type: object
+      description: Give device, or existing, or the name and three figures of a GPU that the catalogue lacks.
+      additionalProperties: false
+      properties:
+        device: {type: string, description: the id of a GPU of the catalogue}
+        existing: {type: string, description: "a device of an existing machine, such as cuda:0; name and memory_bytes then only describe it"}
+        name: {type: string}
+        memory_bytes: {type: integer, minimum: 0}
+        tflops: {type: number, minimum: 0, description: "dense bf16 or f16 TFLOP/s, with sums in f32"}
+        bandwidth_bytes_per_second: {type: number, minimum: 0, description: memory bandwidth}
+    PlannerCheckpoint:
+      type: object
+      description: A safetensors or GGUF file, which replaces model. Begin without parts, and add those that an answer lists under read. Answers leave it out of their questions.
+      required: [name, size_bytes, parts]
+      additionalProperties: false
+      properties:
+        name: {type: string}
+        size_bytes: {type: integer, minimum: 0}
+        parts:
+          type: array
+          items:
+            type: object
+            required: [offset, data]
+            additionalProperties: false
+            properties:
+              offset: {type: integer, minimum: 0}
+              data: {type: string, description: base64}
+    PlannerAnswer:
+      type: object
+      required: [stage, question, read, title, noun, fits, headline, troubles, splits, options, cluster_file, command]
+      additionalProperties: false
+      properties:
+        stage: {$ref: "#/components/schemas/PlannerStage"}
+        question: {$ref: "#/components/schemas/PlannerQuestion"}
+        read:
+          type: array
+          description: If not empty, nothing was planned. Add these ranges of the checkpoint to its parts and ask again.
+          items:
+            type: object
+            required: [offset, bytes]
+            additionalProperties: false
+            properties:
+              offset: {type: integer}
+              bytes: {type: integer}
+        title: {type: string, description: the model and the number of machines}
+        noun: {enum: [image, video]}
+        fits: {type: boolean}
+        headline: {type: string, description: the answer of this stage in a sentence or two}
+        troubles: {type: array, items: {$ref: "#/components/schemas/Trouble"}}
+        forecast: {$ref: "#/components/schemas/PlannerForecast"}
+        shortfall:
+          type: object
+          description: in the stage plan, if the model does not fit
+          required: [weight_bytes, offered_bytes, short_bytes, machine]
+          additionalProperties: false
+          properties:
+            weight_bytes: {type: integer}
+            offered_bytes: {type: integer, description: memory that all machines have for weights}
+            short_bytes: {type: integer, description: this much more memory on machine would suffice; 0 if unknown}
+            machine: {type: string}
+        plan: {type: object, description: "The output of the command with -o json (plan.schema.json), in the stage splits. The stage plan has it without verdict and queue."}
+        splits: {type: array, items: {$ref: "#/components/schemas/PlannerSplit"}, description: in the stage splits}
+        options:
+          type: array
+          description: In the stage networks, each network from the slowest on. In the stage upgrades, the changes that help most, best first. In the stage plan, changes that make the model fit, smallest first.
+          items: {$ref: "#/components/schemas/PlannerOption"}
+        cluster_file: {type: string, description: the text to save as cluster.yaml}
+        command: {type: string, description: the command that gives the same answer from that file}
+    PlannerForecast:
+      type: object
+      description: in the stage plan, if the model fits
+      required: [kind, step_seconds, low_seconds, high_seconds, image_seconds, measured, basis, memory, notes]
+      additionalProperties: false
+      properties:
+        kind: {enum: [one_host, layers, tokens, tensor, replicas, mixed]}
+        step_seconds: {type: number}
+        low_seconds: {type: number}
+        high_seconds: {type: number}
+        image_seconds: {type: number, description: "all steps, without loading, text encoder and VAE"}
+        measured: {type: boolean, description: all rates that the plan uses were measured}
+        basis: {type: string, description: a sentence that says where the rates come from}
+        notes: {type: array, items: {type: string}}
+        memory:
+          type: array
+          description: each device that computes
+          items:
+            type: object
+            required: [machine, device, name, used_bytes, total_bytes, offloaded_bytes]
+            additionalProperties: false
+            properties:
+              machine: {type: string}
+              device: {type: string}
+              name: {type: string, description: "such as RTX 3090"}
+              used_bytes: {type: integer}
+              total_bytes: {type: integer}
+              offloaded_bytes: {type: integer, description: "weights in RAM, on disk or on another device"}
+    PlannerSplit:
+      type: object
+      required: [kind, title, detail, fits, best, step_seconds, image_seconds, queue_step_seconds, queue_image_seconds, machines]
+      additionalProperties: false
+      properties:
+        kind: {enum: [comfyui, one_host, layers, tokens, tensor, replicas, mixed]}
+        title: {type: string}
+        detail: {type: string, description: "how it works, or why it is not possible"}
+        fits: {type: boolean, description: the times are 0 otherwise}
+        best: {type: boolean, description: the kind of the plan}
+        step_seconds: {type: number}
+        image_seconds: {type: number}
+        queue_step_seconds: {type: number, description: the mean over a long queue}
+        queue_image_seconds: {type: number}
+        machines: {type: array, items: {type: string}}
+    PlannerOption:
+      type: object
+      required: [kind, value, title, detail, fits, current, step_seconds, image_seconds, saved, question]
+      additionalProperties: false
+      properties:
+        kind: {enum: [network, add_machine, add_gpu, replace_gpu, ram, format, precision, size]}
+        value: {type: string, description: "the id of the network, GPU, format or precision; GiB of RAM; or WxH"}
+        machine: {type: string, description: "the machine that changes, if it is only one"}
+        title: {type: string}
+        detail: {type: string}
+        fits: {type: boolean, description: the times are 0 otherwise}
+        current: {type: boolean, description: the network of the question}
+        step_seconds: {type: number}
+        image_seconds: {type: number}
+        saved: {type: number, description: "the fraction of the question's step that it saves; negative if it is slower"}
+        question: {$ref: "#/components/schemas/PlannerQuestion"}
+    PlannerChoice:
+      type: object
+      required: [id, label, detail]
+      additionalProperties: false
+      properties:
+        id: {type: string}
+        label: {type: string}
+        detail: {type: string}
+    PlannerModel:
+      type: object
+      description: A model with its usual request.
+      required: [id, label, video, width, height, frames, steps, guidance]
+      additionalProperties: false
+      properties:
+        id: {type: string}
+        label: {type: string}
+        video: {type: boolean}
+        width: {type: integer}
+        height: {type: integer}
+        frames: {type: integer, description: 0 for a model of images}
+        steps: {type: integer}
+        guidance: {type: boolean}
+    PlannerCatalogue:
+      type: object
+      required: [gpus, models, formats, precisions, networks, examples, validation]
+      additionalProperties: false
+      properties:
+        gpus:
+          type: array
+          items:
+            type: object
+            required: [id, label, group, memory_bytes, tflops, bandwidth_bytes_per_second]
+            additionalProperties: false
+            properties:
+              id: {type: string}
+              label: {type: string}
+              group: {type: string}
+              memory_bytes: {type: integer}
+              tflops: {type: number}
+              bandwidth_bytes_per_second: {type: number}
+        models: {type: array, items: {$ref: "#/components/schemas/PlannerModel"}}
+        formats: {type: array, items: {$ref: "#/components/schemas/PlannerChoice"}}
+        precisions: {type: array, items: {$ref: "#/components/schemas/PlannerChoice"}}
+        networks: {type: array, items: {$ref: "#/components/schemas/PlannerChoice"}}
+        examples:
+          type: array
+          description: The first one is the default question.
+          items:
+            type: object
+            required: [id, label, question]
+            additionalProperties: false
+            properties:
+              id: {type: string}
+              label: {type: string}
+              question: {$ref: "#/components/schemas/PlannerQuestion"}
+        validation:
+          type: object
+          description: Published step times on one GPU, beside their forecasts.
+          required: [headline, median_error, worst_error, rows]
+          additionalProperties: false
+          properties:
+            headline: {type: string}
+            median_error: {type: number}
+            worst_error: {type: number}
+            rows:
+              type: array
+              items:
+                type: object
+                required: [gpu, model, size, format, program, source, measured_seconds, forecast_seconds, error]
+                additionalProperties: false
+                properties:
+                  gpu: {type: string}
+                  model: {type: string}
+                  size: {type: string}
+                  format: {type: string}
+                  program: {type: string}
+                  source: {type: string, description: "an https address, or empty for the project's own measurement"}
+                  measured_seconds: {type: number}
+                  forecast_seconds: {type: number}
+                  error: {type: number, description: forecast / measured - 1}
+    PlannerCluster:
+      type: object
+      required: [question, models]
+      additionalProperties: false
+      properties:
+        question: {$ref: "#/components/schemas/PlannerQuestion"}
+        models: {type: array, items: {$ref: "#/components/schemas/PlannerModel"}, description: the choices for cluster_model}
