@@ -82,6 +82,7 @@ class Cluster:
         self._informed = {}
         self._checked = {}  # menu entry to the coordinator's last answer about its files
         self.last = {}  # deployment to a sentence on its last run
+        self.last_image = None  # outcome.Image of the last sampling that finished
 
     def client(self) -> Client:
         found = connection.find()
@@ -183,6 +184,7 @@ class Cluster:
             log.info("distorch: unloaded %s", ", ".join(found["freed"]))
         if found.get("deferred"):
             log.info("distorch: %s will be unloaded when its run ends", ", ".join(found["deferred"]))
+        return found
 
     def find(self, choice: str) -> tuple[str | None, dict | None]:
         """The deployment's name or the model's list entry that a menu's entry means.
@@ -309,6 +311,11 @@ class Target:
     @property
     def placed(self) -> bool:
         return self._run is not None
+
+    @property
+    def needed(self) -> dict:
+        """The smallest workload that takes all requests of the last run."""
+        return grown(*self._needs)
 
     def forget(self):
         """The deployment went or changed: look again before the next forward."""

@@ -1,14 +1,14 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""What the pack's part of ComfyUI's page asks for: clusters nearby, and to be connected to one."""
+"""What the pack's part of ComfyUI's page asks for: clusters nearby, a connection to one, and the sidebar tab."""
 
 from __future__ import annotations
 
 import asyncio
 import sys
 
-from . import connection, discovery, nodes, unload
+from . import connection, discovery, nodes, sidebar, unload
 from .client import Client
 from .errors import ClusterError
 
@@ -50,6 +50,17 @@ def serve():
     @routes.get("/distorch/clusters")
     async def _clusters(request):
         return web.json_response(await asyncio.to_thread(clusters))
+
+    @routes.get("/distorch/sidebar")
+    async def _sidebar(request):
+        return web.json_response(await asyncio.to_thread(sidebar.describe, nodes.CLUSTER))
+
+    @routes.post("/distorch/unload")
+    async def _unload(request):
+        try:
+            return web.json_response(await asyncio.to_thread(sidebar.unload, nodes.CLUSTER))
+        except ClusterError as e:
+            return web.Response(status=502, text=str(e))
 
     @routes.post("/distorch/connection")
     async def _connect(request):

@@ -290,6 +290,7 @@ def sample_and_report(sample, run: Run, target, device: torch.device, form: str)
     late.show("\n".join(run.notices))  # replaces the previous image's line
     try:
         result = sample()
+        target.cluster.last_image = run.outcome.to_image(target.part, target.needed)
         if line := run.outcome.describe():
             log.info("distorch: %s", line)
             late.show("\n".join([*run.notices, line]))

@@ -94,7 +94,7 @@ class Run:
         return len(self._branches) > BRANCHES
 
     def take(self, metadata: dict, seconds: float):
-        self.outcome.record(metadata)
+        self.outcome.record(metadata, seconds)
         with self._lock:
             self.forwards += 1
             self.seconds += seconds

@@ -12,11 +12,11 @@ import re
 import subprocess
 import sys
 
-# torch is taken from the other environment. The web frontend, templates and
+# torch is taken from the other environment. The templates and
 # documents are of no use here, an OpenGL without a display neither. torchaudio
 # refuses a torch of another CUDA build, so it has a stand-in.
 LEFT_OUT = {
-    "torch", "torchaudio", "comfyui-frontend-package", "comfyui-workflow-templates", "comfyui-embedded-docs", "comfyui-manager",
+    "torch", "torchaudio", "comfyui-workflow-templates", "comfyui-embedded-docs", "comfyui-manager",
     "comfy-angle", "pyopengl", "pyopengl-accelerate",
 }
 

@@ -3,6 +3,7 @@
 
 """A real ComfyUI as a process, and a client of its API."""
 
+import importlib.util
 import json
 import os
 import pathlib
@@ -66,12 +67,14 @@ class ComfyUI:
         for d in ("front", "user", "models/diffusion_models", "models/loras", "custom_nodes", "input", "output", "temp"):
             (base / d).mkdir(parents=True, exist_ok=True)
         (base / "front" / "index.html").write_text("<html></html>", encoding="utf-8")
+        frontend = importlib.util.find_spec("comfyui_frontend_package")
+        front = pathlib.Path(frontend.origin).with_name("static") if frontend else base / "front"
         for name, folder in packs.items():
             (base / "custom_nodes" / name).symlink_to(folder)
         command = [
             python, "main.py", "--cpu", "--listen", "127.0.0.1", "--port", self.port, "--base-directory", base,
             "--database-url", f"sqlite:///{base}/user/comfyui.db", "--disable-api-nodes", "--preview-method", "latent2rgb",
-            "--front-end-root", base / "front", *flags,
+            "--front-end-root", front, *flags,
         ]
         # Nothing is written into the checkout, which may be the user's own. One
         # thread: the demo model is too small for more, and agents compute as well.

@@ -1,0 +1,63 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: GPL-3.0-or-later
+
+// Uses the sidebar tab in a real ComfyUI's page. sidebar_tab.py sends the settings on standard input.
+
+import assert from "node:assert/strict";
+import { readFileSync, writeFileSync } from "node:fs";
+import { join } from "node:path";
+import { launch, press } from "../../../test/page/harness/browser.mjs";
+
+const { url, prompt, line, lineFile, out } = JSON.parse(readFileSync(0, "utf8"));
+const secret = JSON.parse(Buffer.from(line.split(".")[1], "base64url")).t;
+
+const browser = await launch();
+try {
+  const page = await browser.newPage({ viewport: { width: 1280, height: 1100 }, reducedMotion: "reduce" });
+  page.setDefaultTimeout(120_000);
+  await page.route((address) => address.hostname !== "127.0.0.1", (route) => route.abort());
+  const answers = [];
+  page.on("response", (answer) => answer.url().includes("/distorch/sidebar") && answers.push(answer.text().catch(() => "")));
+  await page.request.post(`${url}/api/settings`, { data: { "Comfy.TutorialCompleted": true } });
+  await page.goto(url);
+  const opener = page.locator(".distorch-tab-button");
+  const tab = page.locator(".distorch-tab");
+  await opener.waitFor();
+  assert.equal(answers.length, 0, "a closed tab polls");
+  await opener.click();
+  await tab.getByText("Generate an image").waitFor();
+
+  assert.ok((await page.request.post(`${url}/api/prompt`, { data: { prompt } })).ok());
+  await tab.getByText("Forecast for this machine alone").waitFor();
+  await tab.getByText("Measured on the cluster").waitFor();
+  const colours = [];
+  for (const palette of ["light", "dark"]) {
+    await page.evaluate((id) => window.app.extensionManager.setting.set("Comfy.ColorPalette", id), palette);
+    await page.waitForFunction((dark) => document.querySelector(".dark-theme") !== null === dark, palette === "dark");
+    colours.push(await tab.evaluate((element) => getComputedStyle(element).color));
+    await page.screenshot({ path: join(out, `sidebar-${palette}.png`) });
+  }
+  assert.notEqual(colours[0], colours[1], "the tab ignores the theme");
+
+  const unload = tab.getByRole("button", { name: "Unload" });
+  await press(page, unload);
+  await tab.getByText("The models are unloaded.").waitFor();
+  await unload.waitFor({ state: "hidden" });
+  await tab.locator("b", { hasText: "test-f32" }).waitFor(); // an operator's deployment stays
+
+  writeFileSync(lineFile, "<b>no line</b>");
+  await tab.getByText("does not hold a connection line").waitFor();
+  writeFileSync(lineFile, "");
+  await tab.getByText("No cluster is connected.").waitFor();
+  await page.screenshot({ path: join(out, "sidebar-no-connection.png") });
+
+  for (const text of await Promise.all(answers)) assert.ok(!text.includes(secret), "the browser got the token");
+  await opener.click();
+  await tab.waitFor({ state: "hidden" });
+  let polls = 0;
+  page.on("request", (request) => request.url().includes("/distorch/sidebar") && polls++);
+  await page.waitForTimeout(3000);
+  assert.equal(polls, 0, "a closed tab polls");
+} finally {
+  await browser.close();
+}

@@ -1,0 +1,5 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: GPL-3.0-or-later
+
+// The part of ComfyUI's module scripts/api.js that the typed scripts use.
+export const api: { fetchApi(route: string, options?: RequestInit): Promise<Response> };

@@ -1,0 +1,222 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: GPL-3.0-or-later
+
+// The sidebar tab. It only draws what sidebar.py returns.
+
+import { api } from "../../scripts/api.js";
+import { app } from "../../scripts/app.js";
+
+/**
+ * @typedef {{ kind: string, label: string, deployment?: string, bytes: number }} Owner
+ * @typedef {{ name: string, total_bytes: number, free_bytes: number, owners: Owner[] }} Memory
+ * @typedef {{ name: string, state: string, local: boolean, memories: Memory[] }} Machine
+ * @typedef {{ name: string, title: string, state_text: string, text: string, cached: boolean }} Model
+ * @typedef {{ headline: string, detail: string, rows: { label: string, seconds: number, text: string }[] }} LastImage
+ * @typedef {{ what: string, fix: string, command?: string }} Problem
+ * @typedef {{ problem?: Problem, machines?: Machine[], models?: Model[], image?: LastImage }} Content
+ */
+
+const POLL_MILLISECONDS = 2000;
+const COLOURS = ["#7c86f2", "#2fae9b", "#d874b4", "#4aa3e0", "#9bb83d", "#b183e8"];
+
+/**
+ * Returns an element. Strings become text, never markup.
+ * @param {string} tag
+ * @param {string} classes
+ * @param {(Node | string)[]} children
+ */
+function element(tag, classes, ...children) {
+  const made = document.createElement(tag);
+  made.className = classes;
+  made.append(...children);
+  return made;
+}
+
+/**
+ * Isolates a text from the cluster, and makes its control characters visible.
+ * @param {string} text
+ */
+function isolated(text) {
+  const escaped = text.replace(/[\p{Cc}\p{Bidi_Control}]/gu, (c) => `\\u${c.charCodeAt(0).toString(16).padStart(4, "0")}`);
+  return element("bdi", "", escaped);
+}
+
+/** @param {number} bytes */
+function size(bytes) {
+  return bytes >= 2 ** 30 ? `${(bytes / 2 ** 30).toFixed(1)} GiB` : `${(bytes / 2 ** 20).toFixed(bytes < 10 * 2 ** 20 ? 1 : 0)} MiB`;
+}
+
+/**
+ * @param {Node | string} left
+ * @param {Node | string} right
+ */
+function pair(left, right, classes = "") {
+  return element("div", `distorch-pair ${classes}`, element("span", "", left), element("span", "", right));
+}
+
+/**
+ * Returns a part of a bar, or a legend's swatch.
+ * @param {string} colour
+ */
+function fill(colour, fraction = 0) {
+  const made = element("i", "");
+  made.style.background = colour;
+  if (fraction) made.style.width = `${100 * fraction}%`;
+  return made;
+}
+
+/**
+ * @param {Model[]} models
+ * @param {string | undefined} deployment
+ */
+function colourOf(models, deployment) {
+  return COLOURS[models.findIndex((m) => m.name === deployment) % COLOURS.length] ?? "var(--distorch-other)";
+}
+
+/** @param {LastImage | undefined} image */
+function drawImage(image) {
+  if (!image) return [element("p", "distorch-soft", "Generate an image to see what the cluster gains.")];
+  const longest = Math.max(...image.rows.map((row) => row.seconds));
+  return [
+    element("p", "distorch-headline", isolated(image.headline)),
+    ...image.rows.flatMap((row, i) => [
+      pair(isolated(row.label), row.text),
+      element("div", "distorch-bar", fill(i === 0 ? "var(--distorch-accent)" : "var(--distorch-other)", row.seconds / longest)),
+    ]),
+    element("p", "distorch-soft", "Sampling only. ", isolated(image.detail)),
+  ];
+}
+
+/** @param {Model[]} models */
+function drawModels(models) {
+  if (models.length === 0) return [element("p", "distorch-soft", "No model is loaded.")];
+  return models.map((model) =>
+    element(
+      "div",
+      "distorch-item",
+      pair(element("b", "", fill(colourOf(models, model.name)), isolated(model.title)), model.state_text),
+      element("p", "distorch-soft", isolated(model.text)),
+    ),
+  );
+}
+
+/**
+ * @param {Machine} machine
+ * @param {Model[]} models
+ */
+function drawMachine(machine, models) {
+  const title = element("span", "", element("b", "", isolated(machine.name)), machine.local ? " · this machine" : "");
+  const state = element("span", machine.state === "ready" ? "" : "distorch-warning", machine.state);
+  const memories = machine.memories.flatMap((memory) => [
+    pair(isolated(memory.name), `${size(memory.free_bytes)} of ${size(memory.total_bytes)} free`, "distorch-memory"),
+    element("div", "distorch-bar", ...memory.owners.map((o) => fill(colourOf(models, o.deployment), o.bytes / memory.total_bytes))),
+    ...memory.owners.map((o) =>
+      pair(element("span", "", fill(colourOf(models, o.deployment)), isolated(o.label)), size(o.bytes), "distorch-soft"),
+    ),
+  ]);
+  return element("div", "distorch-item", pair(title, state), ...memories);
+}
+
+/** @param {Problem} problem */
+function drawProblem({ what, fix, command }) {
+  const parts = [element("p", "distorch-headline", what), element("p", "distorch-soft", isolated(fix))];
+  return command ? [...parts, element("code", "", command)] : parts;
+}
+
+/** @returns {Promise<Content>} */
+async function read() {
+  try {
+    const answer = await api.fetchApi("/distorch/sidebar");
+    if (answer.ok) return await answer.json();
+    const fix = "Restart ComfyUI after an update of the node pack. On a coordinator's ComfyUI address, run this command instead.";
+    return { problem: { what: `This server has no data for the tab (status ${answer.status}).`, fix, command: "distorch open" } };
+  } catch {
+    return { problem: { what: "ComfyUI does not answer.", fix: "This tab updates when it is back." } };
+  }
+}
+
+/** Unloads the models, and returns a sentence about the result. */
+async function unload() {
+  try {
+    const answer = await api.fetchApi("/distorch/unload", { method: "POST" });
+    return answer.ok ? String((await answer.json()).text) : `The models were not unloaded: ${await answer.text()}`;
+  } catch {
+    return "The models were not unloaded: ComfyUI does not answer.";
+  }
+}
+
+/**
+ * Fills the tab, and polls while it is visible. It returns a function that stops the polling.
+ * @param {HTMLElement} container
+ */
+function mount(container) {
+  const [problem, image, models, machines] = [element("section", ""), element("div", ""), element("div", ""), element("div", "")];
+  const [button, result] = [document.createElement("button"), element("p", "distorch-soft")];
+  const sections = element(
+    "div",
+    "",
+    element("section", "", element("h3", "", "Last image"), image),
+    element("section", "", element("div", "distorch-pair", element("h3", "", "Loaded models"), button), models, result),
+    element("section", "", element("h3", "", "Machines"), machines),
+  );
+  button.textContent = "Unload";
+  button.title = "Unload the models that ComfyUI loaded. They load again on their next use.";
+  problem.role = result.role = "status";
+  problem.append(element("p", "distorch-soft", "Reading the cluster…"));
+  sections.hidden = true;
+  const tab = element("div", "distorch-tab", element("h2", "", "distorch"), problem, sections);
+  container.replaceChildren(tab);
+
+  let shown = "";
+  let isReading = false;
+  async function refresh() {
+    if (isReading || document.hidden || tab.offsetParent === null) return;
+    isReading = true;
+    const content = await read();
+    isReading = false;
+    if (shown === JSON.stringify(content)) return; // keeps the user's text selection
+    shown = JSON.stringify(content);
+    const loaded = content.models ?? [];
+    problem.hidden = !content.problem;
+    sections.hidden = !problem.hidden;
+    button.hidden = !loaded.some((model) => model.cached);
+    if (!button.hidden) result.replaceChildren();
+    problem.replaceChildren(...(content.problem ? drawProblem(content.problem) : []));
+    image.replaceChildren(...drawImage(content.image));
+    models.replaceChildren(...drawModels(loaded));
+    machines.replaceChildren(...(content.machines ?? []).map((machine) => drawMachine(machine, loaded)));
+    if (!machines.firstChild) machines.append(element("p", "distorch-soft", "No machine has joined the cluster."));
+  }
+  button.onclick = async () => {
+    button.disabled = true;
+    const text = await unload();
+    await refresh();
+    result.replaceChildren(isolated(text));
+    button.disabled = false;
+  };
+  const timer = setInterval(refresh, POLL_MILLISECONDS);
+  requestAnimationFrame(refresh);
+  return () => clearInterval(timer);
+}
+
+app.registerExtension({
+  name: "distorch.sidebar",
+  setup() {
+    const href = new URL("sidebar.css", import.meta.url).href;
+    document.head.append(Object.assign(document.createElement("link"), { rel: "stylesheet", href }));
+    /** @type {(() => void) | undefined} */
+    let stop;
+    app.extensionManager?.registerSidebarTab?.({
+      id: "distorch",
+      type: "custom",
+      icon: "pi pi-server",
+      title: "distorch",
+      tooltip: "distorch cluster",
+      render(container) {
+        stop?.();
+        stop = mount(container);
+      },
+      destroy: () => stop?.(),
+    });
+  },
+});
