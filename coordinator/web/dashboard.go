@@ -29,6 +29,7 @@ func (s *Server) dashboardRoutes() []route {
 	all = append(all, route{method: "GET", pattern: "/v1/deployments/{name}/trace", scope: coordinator.ScopeWatch, serve: s.trace})
 	all = append(all, s.historyRoutes()...)
 	all = append(all, s.whatIfRoutes()...)
+	all = append(all, s.deploymentRoutes()...)
 	return all
 }
 
@@ -37,6 +38,7 @@ func (s *Server) liveSources() []live.Source {
 	var all []live.Source
 	all = append(all, s.publishActivities)
 	all = append(all, s.historySources()...)
+	all = append(all, s.deploymentSources()...)
 	return all
 }
 

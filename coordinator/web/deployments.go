@@ -12,6 +12,7 @@ import (
 
 	"google.golang.org/protobuf/types/known/durationpb"
 
+	"github.com/distorch/distorch/coordinator/internal/deployments"
 	"github.com/distorch/distorch/coordinator/view"
 	"github.com/distorch/distorch/internal/nodename"
 	"github.com/distorch/distorch/placement/report"
@@ -139,15 +140,6 @@ type loraView struct {
 	Notes    []string `json:"notes"`
 }
 
-// States of a deployment.
-const (
-	statePlacing    = "placing" // the leader has not placed this generation yet
-	stateLoading    = "loading"
-	stateReady      = "ready"
-	stateFailed     = "failed"     // a node could not load its part
-	stateInfeasible = "infeasible" // it fits nowhere at this moment
-)
-
 type deploymentView struct {
 	Name       string        `json:"name"`
 	State      string        `json:"state"`
@@ -180,7 +172,7 @@ type deploymentView struct {
 func newDeploymentView(d *pb.DeploymentStatus) deploymentView {
 	p := d.GetPlan()
 	v := deploymentView{
-		Name: d.Spec.GetName(), State: stateOf(d), Message: d.GetMessage(), Client: d.Spec.GetClient(), Epoch: p.GetEpoch(), Generation: d.Spec.GetGeneration(),
+		Name: d.Spec.GetName(), State: deployments.StateOf(d), Message: d.GetMessage(), Client: d.Spec.GetClient(), Epoch: p.GetEpoch(), Generation: d.Spec.GetGeneration(),
 		Spec: newSpecBody(d.Spec), Plan: []stageView{}, Forecast: newForecastView(p.GetForecast()), Numerics: p.GetNumerics(), LoRAs: []loraView{},
 		Location: d.GetCache().GetLocation(), Second: d.Spec.GetSecond(), First: d.Spec.GetFirst(), Quarantines: view.Quarantines(d), Former: view.FormerPlan(d), Notes: p.GetNotes(),
 	}
@@ -204,28 +196,8 @@ func newDeploymentView(d *pb.DeploymentStatus) deploymentView {
 	return v
 }
 
-func stateOf(d *pb.DeploymentStatus) string {
-	p := d.GetPlan()
-	switch {
-	case d.GetReady():
-		return stateReady
-	case view.CacheState(d) != "":
-		return view.CacheState(d)
-	case p == nil || p.GetEviction() != nil || p.GetDeploymentId() != d.Spec.GetId() || p.GetGeneration() != d.Spec.GetGeneration():
-		return statePlacing
-	case len(p.GetStages()) == 0:
-		return stateInfeasible
-	}
-	for _, o := range d.Observed {
-		if o.State == pb.Observed_FAILED && o.Epoch == p.GetEpoch() && o.DeploymentId == p.GetDeploymentId() {
-			return stateFailed
-		}
-	}
-	return stateLoading
-}
-
 func settled(state string) bool {
-	return state == stateReady || state == stateFailed || state == stateInfeasible
+	return state == deployments.Ready || state == deployments.Failed || state == deployments.Infeasible
 }
 
 func (s *Server) deployments(w http.ResponseWriter, r *http.Request, _ Client) error {

@@ -545,6 +545,35 @@ paths:
         "401": {$ref: "#/components/responses/Unauthenticated"}
         "403": {$ref: "#/components/responses/Forbidden"}
         "404": {$ref: "#/components/responses/NotFound"}
+  /v1/deployments/{name}/unload:
+    parameters:
+      - {$ref: "#/components/parameters/Name"}
+    post:
+      summary: Remove any deployment, as `distorch undeploy` does. Scope operate.
+      responses:
+        "200":
+          description: The name of the deployment. For a pair it is that of the first model.
+          content:
+            application/json:
+              schema: {type: object, required: [name], additionalProperties: false, properties: {name: {type: string}}}
+        "401": {$ref: "#/components/responses/Unauthenticated"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        "404": {$ref: "#/components/responses/NotFound"}
+  /v1/deployments/{name}/replan:
+    parameters:
+      - {$ref: "#/components/parameters/Name"}
+    post:
+      summary: Plan a deployment again, as `distorch deploy --again` does. Scope operate.
+      responses:
+        "200":
+          description: The name of the deployment. For a pair it is that of the first model.
+          content:
+            application/json:
+              schema: {type: object, required: [name], additionalProperties: false, properties: {name: {type: string}}}
+        "401": {$ref: "#/components/responses/Unauthenticated"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        "404": {$ref: "#/components/responses/NotFound"}
+        "409": {$ref: "#/components/responses/Conflict"}
   /v1/free:
     post:
       summary: Evict the deployments that clients made, as ComfyUI's POST /free does. Scope run.
@@ -759,6 +788,8 @@ components:
       type: object
       additionalProperties: false
       properties:
+        deployment: {type: object, additionalProperties: {$ref: "#/components/schemas/LiveDeployment"}}
+        deployments: {type: object, additionalProperties: {$ref: "#/components/schemas/DeploymentOverview"}, description: one object with the id deployments}
         history: {type: object, additionalProperties: {$ref: "#/components/schemas/HistoryEntry"}, description: the newest 50 entries}
         quality: {type: object, additionalProperties: {$ref: "#/components/schemas/QualitySummary"}}
     HistoryCategory: {enum: [failover, plan, eviction, slow_step, machine, model, prompt, access, other]}
@@ -946,6 +977,146 @@ components:
         forwards_per_step: {type: integer}
         forecast_seconds: {type: number}
         ended: {type: string, format: date-time}
+    DeploymentOverview:
+      type: object
+      required: [headline, troubles]
+      additionalProperties: false
+      properties:
+        headline: {type: string}
+        troubles: {type: array, items: {$ref: "#/components/schemas/Trouble"}}
+    DeploymentAction:
+      type: object
+      required: [consequence, command]
+      additionalProperties: false
+      properties:
+        consequence: {type: string}
+        command: {type: string, description: "the command that does the same"}
+    DeploymentLayout:
+      type: object
+      required: [summary, blocks, replicas]
+      additionalProperties: false
+      properties:
+        summary: {type: string}
+        blocks: {type: integer}
+        replicas:
+          type: array
+          items:
+            type: object
+            required: [label, rows]
+            additionalProperties: false
+            properties:
+              label: {type: string, description: "empty if there is one replica; above four, one entry stands for all of its shape"}
+              rows:
+                type: array
+                items:
+                  type: object
+                  required: [machine, device, gpu, text, tokens, weights, lost, ranges]
+                  additionalProperties: false
+                  properties:
+                    machine: {type: string}
+                    device: {type: string}
+                    gpu: {type: string}
+                    text: {type: string}
+                    tokens: {type: number, description: "fraction of the tokens that the device computes"}
+                    weights: {type: number, description: "fraction of each block's weights that it holds"}
+                    lost: {type: boolean}
+                    ranges:
+                      type: array
+                      items:
+                        type: object
+                        required: [first_block, blocks, tier, text]
+                        additionalProperties: false
+                        properties:
+                          first_block: {type: integer}
+                          blocks: {type: integer}
+                          tier: {enum: [device, donor, ram, remote, disk]}
+                          text: {type: string}
+    LiveDeployment:
+      type: object
+      required: [name, title, description, role, role_text, state, state_text, headline, troubles, machines, machines_text, progress, parts, unload, reasons, if_lost, upgrades, searching]
+      additionalProperties: false
+      properties:
+        name: {type: string}
+        title: {type: string, description: "the name, or the model's file if a client chose the name"}
+        description: {type: string}
+        role: {type: string, description: "diffusion, text_encoder, vae or another part of a workflow"}
+        role_text: {type: string}
+        state: {enum: [placing, waiting, loading, recovering, ready, failed, infeasible, evicted]}
+        state_text: {type: string}
+        headline: {type: string}
+        troubles: {type: array, items: {$ref: "#/components/schemas/Trouble"}}
+        machines: {type: array, items: {type: string}}
+        machines_text: {type: string}
+        progress:
+          type: array
+          items:
+            type: object
+            required: [machine, text, done_bytes, total_bytes]
+            additionalProperties: false
+            properties:
+              machine: {type: string}
+              text: {type: string}
+              done_bytes: {type: integer}
+              total_bytes: {type: integer}
+              left_seconds: {type: number}
+        parts: {type: array, items: {type: string}, description: "the deployments of its encoders, VAEs and second model"}
+        part_of: {type: string}
+        unload: {$ref: "#/components/schemas/DeploymentAction"}
+        layout: {$ref: "#/components/schemas/DeploymentLayout"}
+        forecast:
+          type: object
+          required: [step_seconds, basis, basis_text]
+          additionalProperties: false
+          properties:
+            step_seconds: {type: number}
+            low_seconds: {type: number}
+            high_seconds: {type: number}
+            basis: {enum: [benchmarks, steps, simulated]}
+            basis_text: {type: string}
+        forecast_timeline: {$ref: "#/components/schemas/Timeline"}
+        alone:
+          type: object
+          required: [fits, text]
+          additionalProperties: false
+          properties:
+            fits: {type: boolean}
+            machine: {type: string, description: "the fastest single machine"}
+            step_seconds: {type: number}
+            speedup: {type: number}
+            text: {type: string}
+        numerics: {type: string}
+        reasons: {type: array, items: {type: string}}
+        if_lost:
+          type: array
+          items:
+            type: object
+            required: [machines, continues, text]
+            additionalProperties: false
+            properties:
+              machines: {type: string}
+              continues: {type: boolean}
+              text: {type: string}
+        upgrades:
+          type: array
+          items:
+            type: object
+            required: [change, cost, step_seconds, saved]
+            additionalProperties: false
+            properties:
+              change: {type: string}
+              cost: {type: string}
+              step_seconds: {type: number}
+              saved: {type: number, description: "fraction of a step"}
+        faster:
+          type: object
+          required: [step_seconds, machines, text]
+          additionalProperties: false
+          properties:
+            step_seconds: {type: number}
+            machines: {type: array, items: {type: string}}
+            text: {type: string}
+            take: {$ref: "#/components/schemas/DeploymentAction"}
+        searching: {type: boolean, description: "the forecast's range, the upgrades and the faster plan are still being computed"}
     WatchSnapshot:
       type: object
       required: [version, page, time, objects]

@@ -268,6 +268,7 @@ func testClients() clients {
 	add("none", time.Hour)
 	add("watch", time.Hour, coordinator.ScopeWatch)
 	add("run", time.Hour, coordinator.ScopeRun)
+	add("operate", time.Hour, coordinator.ScopeOperate)
 	add("old", -time.Hour, coordinator.Scopes()...)
 	return all
 }

@@ -170,6 +170,7 @@ func TestEveryDocumentedAnswer(t *testing.T) {
 	}
 
 	r.fileAnswers()
+	r.deploymentActionAnswers()
 	r.historyAnswers()
 	r.slowAnswers()
 	r.limitedAnswers(blob)

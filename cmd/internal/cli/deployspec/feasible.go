@@ -9,9 +9,8 @@ import (
 	"errors"
 	"fmt"
 
-	"google.golang.org/protobuf/proto"
-
 	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
+	"github.com/distorch/distorch/coordinator/view"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 
@@ -25,13 +24,8 @@ func Existing(ctx context.Context, o *cmdutil.Client, again *pb.DeploymentSpec) 
 	if len(all.Deployments) != 1 {
 		return nil, cmdutil.NotFoundError(fmt.Errorf("no deployment %q here; `distorch deployments` lists them", again.Name))
 	}
-	spec := proto.CloneOf(all.Deployments[0].GetSpec())
+	spec := view.SpecForRedeploy(all.Deployments[0])
 	spec.Rebalance = cmp.Or(again.Rebalance, spec.Rebalance)
-	current := func(id string) string { return cmp.Or(all.Deployments[0].GetReplacements()[id], id) }
-	spec.Model, spec.With = current(spec.Model), current(spec.With)
-	for _, l := range spec.Loras {
-		l.Id = current(l.Id)
-	}
 	return spec, nil
 }
 
