@@ -72,8 +72,8 @@ func TestGoFiles(t *testing.T) {
 // ComfyUI and carry its licence.
 func TestLicence(t *testing.T) {
 	sources(t, func(name string, _ fs.FileInfo) {
-		mark := map[string]string{".go": "// ", ".s": "// ", ".proto": "// ", ".py": "# ", ".sh": "# ", ".js": "// "}[path.Ext(name)]
-		if mark == "" || strings.Contains(name, "testdata/") {
+		mark := map[string]string{".go": "// ", ".s": "// ", ".proto": "// ", ".py": "# ", ".sh": "# ", ".js": "// ", ".mjs": "// ", ".ts": "// ", ".tsx": "// "}[path.Ext(name)]
+		if mark == "" || strings.Contains(name, "testdata/") || isThirdParty(name) {
 			return
 		}
 		text := contents(t, name)
@@ -93,6 +93,9 @@ func TestLicence(t *testing.T) {
 		}
 	})
 }
+
+// isThirdParty reports whether a file is an unchanged copy from a library. tools/pagegen verifies its checksum.
+func isThirdParty(name string) bool { return strings.HasPrefix(name, "internal/page/third_party/") }
 
 // skipReasons are the things that a machine may lack and a test cannot make up.
 var skipReasons = []string{"GPU", "instruction set", "kernel facility"}
@@ -143,7 +146,7 @@ var unwanted = regexp.MustCompile(`\b([T]ODO|[F]IXME|[X]XX)\b|(?i:[p]laceholder|
 func TestUnwantedWords(t *testing.T) {
 	sources(t, func(name string, info fs.FileInfo) {
 		base := path.Base(name)
-		if info.Size() > 1<<20 || base == "go.sum" || strings.Contains(name, "testdata/fuzz/") {
+		if info.Size() > 1<<20 || base == "go.sum" || strings.Contains(name, "testdata/fuzz/") || isThirdParty(name) {
 			return
 		}
 		text := contents(t, name)
