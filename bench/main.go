@@ -33,19 +33,20 @@ import (
 
 // options of a run.
 type options struct {
-	rounds  int
-	threads int
-	python  string
-	binary  string
-	dir     string // for large files
-	device  string // of bench gpu
-	comfyui string // the folder of the ComfyUI that bench gpu and bench recorded compare with
-	ring    int
-	parts   *regexp.Regexp
-	small   bool
-	only    *regexp.Regexp
-	page    bool   // record the figures in figuresPage
-	group   string // of sections: make's word for them
+	rounds   int
+	threads  int
+	python   string
+	binary   string
+	baseline string // a distorch program without spans
+	dir      string // for large files
+	device   string // of bench gpu
+	comfyui  string // the folder of the ComfyUI that bench gpu and bench recorded compare with
+	ring     int
+	parts    *regexp.Regexp
+	small    bool
+	only     *regexp.Regexp
+	page     bool   // record the figures in figuresPage
+	group    string // of sections: make's word for them
 }
 
 // section is one group of figures.
@@ -85,6 +86,7 @@ func sections() []section {
 		{"links", "two agents that share tokens over slow links, and on unlike cores", linkFigures},
 		{"agents", "three agents against one, forecasts against measurements", agentFigures},
 		{"endpoint", "the HTTPS endpoint: overhead, both branches of CFG, load", endpointFigures},
+		{"spans", "what spans and an open page add to a step of 50 ms", spanFigures},
 		{"pipelines", "both forwards of a step with guidance on an agent each", pipelineFigures},
 		{"failover", "failover onto a full GPU, and the return to the former plan", failoverFigures},
 		{"transport", "what carries bytes between nodes, beside raw TCP", transportFigures},
@@ -114,6 +116,7 @@ func run(ctx context.Context, args []string) error {
 	flags.IntVar(&o.threads, "threads", 2, "`threads` of each side")
 	flags.StringVar(&o.python, "python", filepath.FromSlash(".cache/venv/bin/python"), "Python `program` that has torch and numpy (make bench-venv)")
 	flags.StringVar(&o.binary, "distorch", filepath.FromSlash("bin/distorch"), "distorch `program` (make build)")
+	flags.StringVar(&o.baseline, "baseline", "", "spans: a distorch `program` that reports no spans; without it, only the open page is measured")
 	flags.StringVar(&o.dir, "dir", os.TempDir(), "`folder` for checkpoints while they are needed")
 	only := flags.String("only", "", "run the sections that this `regexp` matches: "+names())
 	flags.StringVar(&o.device, "device", "", "gpu: `device`, the first GPU otherwise")

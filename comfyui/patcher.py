@@ -14,7 +14,7 @@ import comfy.model_patcher
 from comfy.patcher_extension import WrappersMP
 
 from . import batching, bypass, forms, inside, late, lora, lora_shapes, merging, precision, recording, refuse, sharing
-from . import speed, versions
+from . import progress, speed, versions
 from .errors import ClusterError, shown
 from .remote import RemoteModel, Run, end, tokens
 
@@ -217,11 +217,12 @@ def sampling(executor, *args, **kwargs):
     state = patcher.forms
     if patcher.hook_patches or patcher.current_hooks:
         raise refuse.refusal(["weight hooks (Create Hook LoRA and similar)"])
+    headers = progress.describe(args, kwargs)
     reasons = find_reasons(guider) if state.remote is not None else []
     if state.remote is not None and not reasons:
         conds = {name: [c.copy() for c in listed] for name, listed in guider.conds.items()}  # ComfyUI changes them
         try:
-            return sample_hand_written(guider, lambda: executor(*args, **kwargs))
+            return sample_hand_written(guider, lambda: executor(*args, **kwargs), headers)
         except (RuntimeError, ClusterError) as e:
             cause = refuse.cause(e)
             if not isinstance(cause, (refuse.Refusal, recording.Refused)):
@@ -230,7 +231,7 @@ def sampling(executor, *args, **kwargs):
     if state.deployment is None:
         state.refused = True
         raise refuse.Refusal(reasons, state.obstacle)
-    return sample_recorded(guider, lambda: executor(*args, **kwargs), list(dict.fromkeys(reasons)))
+    return sample_recorded(guider, lambda: executor(*args, **kwargs), list(dict.fromkeys(reasons)), headers)
 
 
 def find_reasons(guider) -> list[str]:
@@ -241,10 +242,10 @@ def find_reasons(guider) -> list[str]:
     return found + (refuse.in_guidance(options) if patcher.forms.deployment is not None else [])
 
 
-def sample_hand_written(guider, sample):
+def sample_hand_written(guider, sample, headers: dict):
     patcher = guider.model_patcher
     remote = patcher.remote
-    run, outer = Run(least(guider.conds)), remote.run
+    run, outer = Run(least(guider.conds), headers), remote.run
     remote.run = run
     try:
         with patcher.forms.using(forms.HAND_WRITTEN):
@@ -253,7 +254,7 @@ def sample_hand_written(guider, sample):
         remote.run = outer
 
 
-def sample_recorded(guider, sample, reasons: list[str]):
+def sample_recorded(guider, sample, reasons: list[str], headers: dict):
     """reasons is empty for a model of no known family."""
     patcher, options = guider.model_patcher, guider.model_options["transformer_options"]
     state, deployment = patcher.forms, patcher.forms.deployment
@@ -263,7 +264,7 @@ def sample_recorded(guider, sample, reasons: list[str]):
     state.is_modified = is_changed or bool(injected) or any(map(refuse.inside, patcher.object_patches))
     state.reasons, state.is_first_step = reasons, True
     form = "recorded graph, because " + (f"of {', '.join(reasons)}" if reasons else "the model has no hand-written one")
-    run = Run()
+    run = Run(headers=headers)
     run.choices = speed.choices(options, state.watch.compiled)
     run.wanted = precision.with_choices(deployment.target.wanted, options)
     run.notices.append(form)

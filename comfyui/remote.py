@@ -55,8 +55,9 @@ not_compiled = getattr(getattr(torch, "compiler", None), "disable", lambda f: f)
 class Run:
     """One sampling: its id on the cluster, and what its forwards reported."""
 
-    def __init__(self, least: dict | None = None):
+    def __init__(self, least: dict | None = None, headers: dict | None = None):
         self.id = uuid.uuid4().hex
+        self.headers = headers or {}  # of its forwards; they describe the run for the dashboard
         self.least = least or {}  # workload that the whole of it needs, as far as its conditions tell
         self.forwards, self.seconds, self.forecast, self.numerics, self.where = 0, 0.0, 0.0, "", ""
         self.step = -1
@@ -445,7 +446,7 @@ class Request:
             "deadline_ms": str(int(deadline * 1e3)),
         }
         body = wire.pack(tensors, {**common, **metadata})
-        headers = {"Content-Type": "application/octet-stream"}
+        headers = {"Content-Type": "application/octet-stream", **self.of.headers}
         answer = self.client.call("POST", path, body, headers, deadline + SILENCE_SECONDS, PATIENCE_SECONDS, self.call)
         tensors, said = wire.unpack(answer)
         parts = self._read(tensors)

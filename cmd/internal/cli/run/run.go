@@ -325,7 +325,7 @@ func (f *runFlags) build(cmd *cobra.Command, o *cmdutil.Client, d *pb.Deployment
 	}
 	r := sampler.Request{
 		LoRAs: filterLoRAs(strengths, spec), Second: second,
-		Deployment: spec.GetName(), Model: model, Seed: f.seed, Steps: f.steps,
+		Deployment: spec.GetName(), Model: model, Seed: f.seed, Steps: f.steps, Label: f.prompt,
 		SameNumerics: f.failover == failoverSame, CFG: f.cfg, Guidance: f.guidance, Scheduler: sampling.Scheduler(f.scheduler), Shift: f.shift,
 	}
 	dims := spec.GetWorkload().GetDims()
