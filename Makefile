@@ -58,7 +58,7 @@ CROSS := windows/amd64 darwin/arm64 linux/arm64
 # The systems that a release has binaries for.
 SYSTEMS := linux/amd64 $(CROSS)
 
-.PHONY: help build install build-ucx dist site image image-push quickstart test test-all test-rest test-race test-torch test-ucx test-pack test-chart test-image test-chaos chaos test-kube kube-programs test-comfyui fuzz test-golden test-comfy-clients test-comfy-worker lint lint-python lint-page lint-fix bench bench-real bench-start bench-recovery bench-venv proto generate check-generated cross clean $(BIN)/distorch $(BIN)/distorch-chaos
+.PHONY: help build install build-ucx dist site image image-push quickstart test test-all test-rest test-race test-torch test-ucx test-pack test-page chromium screenshots bench-page test-chart test-image test-chaos chaos test-kube kube-programs test-comfyui fuzz test-golden test-comfy-clients test-comfy-worker lint lint-python lint-page lint-fix bench bench-real bench-start bench-recovery bench-venv proto generate check-generated cross clean $(BIN)/distorch $(BIN)/distorch-chaos
 
 help: ## list the targets
 	@sed -n 's/^\([a-z-]*\):.*## \(.*\)/\1	\2/p' $(MAKEFILE_LIST) | expand -t 18
@@ -126,13 +126,14 @@ packages-except = $$($(GO) list $(PKG) | grep -vE '^github.com/distorch/distorch
 test: ## all tests that need only Go; PKG=./store for some packages, SEED=N for another order and other random inputs
 	$(TESTSUM) -skip PyTorch $(TESTFLAGS) $(call packages-except,agent/engine/torch)
 
-test-all: test test-rest ## make test, then race detector, PyTorch, node pack, chart, image and chaos
+test-all: test test-rest ## make test, then race detector, PyTorch, node pack, chart, image, page and chaos
 
 # The Python suites use one core each, so two run at a time. The chaos suite runs alone, because it
 # aims faults at short phases.
 test-rest: ## the suites of test-all without make test
 	$(MAKE) --no-print-directory test-race
 	$(MAKE) --no-print-directory -j2 $(if $(filter output-sync,$(.FEATURES)),--output-sync) test-torch test-pack test-chart test-image
+	$(MAKE) --no-print-directory test-page PAGE_TESTS=short
 	$(MAKE) --no-print-directory test-chaos
 
 # These packages are single-threaded, or test their threads by comparing output bits. Under the
@@ -291,6 +292,22 @@ PAGE_TOOLS := $(CACHE)/page/node_modules/.bin
 lint-page: $(CACHE)/page/.done ## strict TypeScript and Biome on the web page and its tests (needs Node.js)
 	$(PAGE_TOOLS)/tsc -p internal/page
 	$(PAGE_TOOLS)/biome check --error-on-warnings
+
+PAGE_TESTS ?= all
+test-page: $(BIN)/distorch site chromium ## the dashboard and the hardware guide in Chromium, on real clusters; PAGE_TESTS=short for fewer cases
+	PAGE_TESTS=$(PAGE_TESTS) DISTORCH_BIN=$(CURDIR)/$(BIN)/distorch node --test --test-reporter=spec --test-concurrency=1 test/page/*.test.mjs
+
+screenshots: $(BIN)/distorch chromium ## the dashboard's images in docs/img, from a real cluster with simulated GPUs
+	node test/page/screenshots.mjs
+
+bench-page: $(BIN)/distorch site chromium ## size and speed of the dashboard and the hardware guide
+	$(GO) run ./bench page -page $(BENCHFLAGS)
+
+# CHROMIUM=PATH names another browser. Without one, Debian's package is installed where that is possible.
+chromium: $(CACHE)/page/.done
+	@test -n "$$CHROMIUM" || { command -v chromium || command -v chromium-browser || command -v google-chrome; } >/dev/null || \
+		{ test "$$(id -u)" = 0 && apt-get update -qq && DEBIAN_FRONTEND=noninteractive apt-get install -qq -y --no-install-recommends chromium fonts-noto-core; } || \
+		{ echo 'the tests of the page need Chromium: install it, or set CHROMIUM to its path' >&2; exit 2; }
 
 # The lock file pins every package by its checksum, and no install script runs.
 $(CACHE)/page/.done: tools/page/package.json tools/page/package-lock.json

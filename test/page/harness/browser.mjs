@@ -107,8 +107,12 @@ export async function setVariant(page, { scheme, width }) {
 
 async function accessibilityFindings(page) {
   if (!(await page.evaluate(() => "axe" in window))) await page.evaluate(axeSource);
-  const violations = await page.evaluate(async () => (await window.axe.run({ resultTypes: ["violations"], preload: false })).violations);
-  return violations.map(({ id, nodes }) => `axe ${id} (${nodes.length}): ${nodes[0].target}: ${nodes[0].failureSummary}`);
+  const violations = await page.evaluate(
+    async () => (await window.axe.run({ resultTypes: ["violations"], preload: false })).violations,
+  );
+  return violations.map(
+    ({ id, nodes }) => `axe ${id} (${nodes.length}): ${nodes[0].target}: ${nodes[0].failureSummary}`,
+  );
 }
 
 /**
@@ -116,7 +120,11 @@ async function accessibilityFindings(page) {
  * scrolling, and console errors since the last call. It saves screenshots as NAME-SCHEME-WIDTH.png
  * if out or PAGE_SCREENSHOTS names a folder. Unless PAGE_TESTS is "all", it checks two variants.
  */
-export async function audit(page, name, { out = process.env.PAGE_SCREENSHOTS, all = process.env.PAGE_TESTS === "all" } = {}) {
+export async function audit(
+  page,
+  name,
+  { out = process.env.PAGE_SCREENSHOTS, all = process.env.PAGE_TESTS === "all" } = {},
+) {
   const problems = [];
   for (const variant of all ? variants : [variants[0], variants[3]]) {
     await setVariant(page, variant);

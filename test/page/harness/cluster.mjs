@@ -6,7 +6,17 @@
 
 import { execFile, spawn } from "node:child_process";
 import { once } from "node:events";
-import { cpSync, existsSync, mkdirSync, mkdtempSync, openSync, readFileSync, renameSync, rmSync, writeFileSync } from "node:fs";
+import {
+  cpSync,
+  existsSync,
+  mkdirSync,
+  mkdtempSync,
+  openSync,
+  readFileSync,
+  renameSync,
+  rmSync,
+  writeFileSync,
+} from "node:fs";
 import { createServer } from "node:net";
 import { tmpdir } from "node:os";
 import { join, resolve } from "node:path";
@@ -157,7 +167,14 @@ export class Cluster {
   async #startCoordinator(args, env) {
     this.address = await freeAddress();
     this.env.DISTORCH_CLIENT_COORDINATOR = this.address;
-    const listen = ["--listen", this.address, "--etcd-listen", await freeAddress(), "--etcd-peer-listen", await freeAddress()];
+    const listen = [
+      "--listen",
+      this.address,
+      "--etcd-listen",
+      await freeAddress(),
+      "--etcd-peer-listen",
+      await freeAddress(),
+    ];
     await this.#start("coordinator", ["coordinator", ...listen, "--no-mdns", ...args], env);
   }
 

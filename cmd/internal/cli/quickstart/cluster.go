@@ -98,6 +98,8 @@ type localCluster struct {
 	progress *output.Progress
 	network  *netns.Network // nil: loopback
 
+	keepsAgents bool // the agents run until the quickstart ends
+
 	coordinator *child.Process
 	agents      []*child.Process
 	client      *cmdutil.Client
@@ -106,7 +108,7 @@ type localCluster struct {
 }
 
 func newLocalCluster(env *cmdutil.Env, f quickstartFlags) (*localCluster, error) {
-	s := &localCluster{env: env, models: f.models, progress: output.NewProgress(env.Stderr)}
+	s := &localCluster{env: env, models: f.models, keepsAgents: f.open, progress: output.NewProgress(env.Stderr)}
 	var err error
 	if s.exe, err = os.Executable(); err != nil {
 		return nil, fmt.Errorf("find this program's own file: %w", err)

@@ -20,6 +20,7 @@ import (
 	"github.com/distorch/distorch/cmd/internal/cli/deploy"
 	"github.com/distorch/distorch/cmd/internal/cli/deployspec"
 	"github.com/distorch/distorch/cmd/internal/cli/help"
+	"github.com/distorch/distorch/cmd/internal/cli/open"
 	"github.com/distorch/distorch/cmd/internal/cli/planview"
 	"github.com/distorch/distorch/cmd/internal/cli/run"
 	"github.com/distorch/distorch/cmd/internal/output"
@@ -43,6 +44,7 @@ const (
 
 type quickstartFlags struct {
 	netns  bool
+	open   bool
 	keep   string
 	agents int
 	models string
@@ -59,9 +61,15 @@ thread counts. They generate "large red circle on blue" (out.png) and a sheet of
 images (sheet.png).
 
 It then generates the same images on a single agent and checks that they are
-bit-identical. At the end it stops every process that it started.`,
+bit-identical. At the end it stops every process that it started.
+
+With --open, the cluster keeps running and the dashboard opens in your browser.
+Ctrl-C then stops the cluster.`,
 		Example: `# Run the demo. The images are written to the folder "out".
 distorch quickstart
+
+# Keep the cluster running, and look at it in the dashboard.
+distorch quickstart --open
 
 # Use two agents, and keep the logs and the demo model.
 distorch quickstart --agents 2 --keep demo`,
@@ -70,6 +78,7 @@ distorch quickstart --agents 2 --keep demo`,
 	var f quickstartFlags
 	flags := cmd.Flags()
 	flags.BoolVar(&f.netns, "netns", false, "run each process in its own network namespace (Linux, as root)")
+	flags.BoolVar(&f.open, "open", false, "keep the cluster running and show it in the dashboard, until Ctrl-C")
 	flags.StringVar(&f.keep, "keep", "", "keep the state, the logs and models/demo.safetensors in this `folder` (default: a temporary one)")
 	flags.IntVar(&f.agents, "agents", 3, fmt.Sprintf("`number` of agents that share the model, 1 to %d", demoBlocks))
 	flags.StringVar(&f.models, "models", "", "`folder` with another "+demoFile+" (default: the built-in one)")
@@ -78,6 +87,9 @@ distorch quickstart --agents 2 --keep demo`,
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
 		if f.agents < 1 || f.agents > demoBlocks {
 			return cmdutil.UsageError(fmt.Errorf("--agents %d: want 1 to %d, as the demo model has %d blocks", f.agents, demoBlocks, demoBlocks))
+		}
+		if f.open && f.netns {
+			return cmdutil.UsageError(errors.New("--open cannot be combined with --netns, because a browser cannot reach the namespaces; leave out one of them"))
 		}
 		return quickstart(cmd.Context(), env, f)
 	}
@@ -152,8 +164,26 @@ func quickstart(ctx context.Context, env *cmdutil.Env, f quickstartFlags) (err e
 		return fmt.Errorf("the images from %d agents and from one agent differ (digests %s and %s); this is a bug, and `distorch verify` can locate it",
 			f.agents, digestOf(shared), digestOf(alone))
 	}
-	return p.Err
+	if p.Err != nil || !f.open {
+		return p.Err
+	}
+	return s.serveDashboard(ctx, deploymentName(f.agents))
 }
+
+// serveDashboard shows the running cluster in a browser until ctx ends.
+func (s *localCluster) serveDashboard(ctx context.Context, deployment string) error {
+	p := &cmdutil.Printer{W: s.env.Stdout}
+	p.Line("")
+	p.Line("To watch an image being generated, run this in another terminal:")
+	p.Line(`  %s run %s --data-dir "%s" --prompt "%s" --steps 200 --check-every 20`, os.Args[0], deployment, filepath.Join(s.dir, "coordinator"), demoPrompt)
+	p.Line("")
+	if p.Err != nil {
+		return p.Err
+	}
+	return open.Serve(ctx, s.env, open.AsOperator(s.client), open.Options{})
+}
+
+func deploymentName(agents int) string { return fmt.Sprintf("demo-%d", agents) }
 
 func digestOf(results []*sampler.Result) string {
 	return sampler.Digest(cmdutil.Map(results, func(r *sampler.Result) []float32 { return r.Latent })...)
@@ -172,20 +202,24 @@ func commitImages(files []*cmdutil.OutFile, results []*sampler.Result) error {
 	return errors.Join(files[0].Commit(first), files[1].Commit(sheet))
 }
 
-// sampleOn starts the agents, deploys the demo model on them, samples all images, and stops them.
+// sampleOn starts the agents, deploys the demo model on them, and samples all images. It then
+// stops the agents, unless the dashboard is to show them.
 func (s *localCluster) sampleOn(ctx context.Context, agents []agentSpec) (results []*sampler.Result, err error) {
 	for _, g := range agents {
 		if err := s.startAgent(ctx, g); err != nil {
 			return nil, err
 		}
 	}
-	name := fmt.Sprintf("demo-%d", len(agents))
+	name := deploymentName(len(agents))
 	if err := s.deploy(ctx, name, agents); err != nil {
 		return nil, err
 	}
 	results, err = s.sampleImages(ctx, name)
 	if err != nil {
 		return nil, cmdutil.FromRPC("", err)
+	}
+	if s.keepsAgents {
+		return results, nil
 	}
 	if _, err := cmdutil.Call(ctx, s.client, "", s.client.Control.Undeploy, &pb.UndeployRequest{Name: name}); err != nil {
 		return nil, err

@@ -1,0 +1,112 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package web
+
+import (
+	"bufio"
+	"context"
+	"crypto/sha256"
+	"log/slog"
+	"net/http"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/distorch/distorch/coordinator"
+	"github.com/distorch/distorch/coordinator/internal/live"
+)
+
+// revocable accepts every secret as a watcher's, until it is revoked.
+type revocable struct{ isRevoked atomic.Bool }
+
+func (c *revocable) Client([sha256.Size]byte) (Client, bool) {
+	return Client{Name: "page", Scopes: []coordinator.Scope{coordinator.ScopeWatch}, Expires: time.Now().Add(time.Hour)}, !c.isRevoked.Load()
+}
+
+// newWatchRig returns a rig whose only source publishes each value from the channel as the object thing/one.
+func newWatchRig(t *testing.T, stall time.Duration) (*rig, *revocable, chan<- string) {
+	t.Helper()
+	tokens, values := &revocable{}, make(chan string)
+	r := newRig(t, func(cfg *Config) { cfg.Clients, cfg.Limits.Stall = tokens, stall })
+	r.do("", "GET", "/healthz", nil) // Run has read its hub when it answers
+	r.server.hub = live.NewHub(slog.New(slog.DiscardHandler), func(ctx context.Context, publish live.Publish) {
+		publish("thing", nil)
+		for {
+			select {
+			case value := <-values:
+				publish("thing", map[string]any{"one": value})
+			case <-ctx.Done():
+				return
+			}
+		}
+	})
+	t.Cleanup(r.server.hub.Close)
+	return r, tokens, values
+}
+
+func (r *rig) openStream(t *testing.T) *bufio.Reader {
+	t.Helper()
+	res, err := http.DefaultClient.Do(r.request(t.Context(), "page", "GET", "/v1/watch", nil)) //nolint:bodyclose // closed by the cleanup
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { _ = res.Body.Close() })
+	if kind := res.Header.Get("Content-Type"); res.StatusCode != http.StatusOK || kind != "text/event-stream" {
+		t.Fatalf("status %d, Content-Type %s", res.StatusCode, kind)
+	}
+	return bufio.NewReader(res.Body)
+}
+
+// nextEvent returns the lines of the next event, or "" at the end of the stream.
+func nextEvent(stream *bufio.Reader) string {
+	event := ""
+	for !strings.HasSuffix(event, "\n\n") {
+		line, err := stream.ReadString('\n')
+		if err != nil {
+			return ""
+		}
+		event += line
+	}
+	return event
+}
+
+func TestWatchStreamsUntilTheTokenIsRevoked(t *testing.T) {
+	r, tokens, values := newWatchRig(t, 0)
+	stream := r.openStream(t)
+	if event := nextEvent(stream); !strings.HasPrefix(event, "event: snapshot\ndata: {") || !strings.Contains(event, `"objects":{"thing":{}}`) {
+		t.Fatalf("the first event is %q", event)
+	}
+	values <- "a\n\nevent: snapshot"
+	if event := nextEvent(stream); !strings.HasPrefix(event, "event: change\n") || !strings.Contains(event, `{"one":"a\n\nevent: snapshot"}`) {
+		t.Fatalf("the second event is %q", event)
+	}
+	tokens.isRevoked.Store(true)
+	values <- "secret"
+	if event := nextEvent(stream); event != "" {
+		t.Fatalf("a revoked token got %q", event)
+	}
+}
+
+func TestWatchDropsAStalledReader(t *testing.T) {
+	r, _, values := newWatchRig(t, 200*time.Millisecond)
+	r.openStream(t)
+	size := 8 << 20 // more than the buffers of a socket
+	until(t, "the stalled stream to end", func() bool {
+		size++
+		values <- strings.Repeat("x", size)
+		time.Sleep(live.Interval)
+		return r.server.watchers.Load() == 0
+	})
+}
+
+func TestWatchLimitsStreams(t *testing.T) {
+	r, _, _ := newWatchRig(t, 0)
+	for range maxWatchers {
+		r.openStream(t)
+	}
+	if e := r.do("page", "GET", "/v1/watch", nil).failure(t); e.Code != CodeBusy {
+		t.Fatalf("got %v, want busy", e)
+	}
+}
