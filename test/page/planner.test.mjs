@@ -1,0 +1,109 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+// The view Planner, against a real coordinator. site.test.mjs covers the parts that need no cluster.
+
+import assert from "node:assert/strict";
+import { readFileSync } from "node:fs";
+import { join } from "node:path";
+import { after, before, test } from "node:test";
+import { audit, launch, press, settle, show, signIn } from "./harness/browser.mjs";
+import { Cluster, until } from "./harness/cluster.mjs";
+import { button, chooseFile, demoCheckpoint, enter, field, figures, twoPCs } from "./harness/planner.mjs";
+
+const slow = { skip: process.env.PAGE_TESTS !== "all" };
+let browser;
+let cluster;
+let page;
+
+before(async () => {
+  [browser, cluster] = await Promise.all([launch(), Cluster.start({ machines: 2 })]);
+  await cluster.deploy();
+  page = await signIn(browser, cluster);
+});
+after(() => Promise.all([browser?.close(), cluster?.stop()]));
+
+test("it starts from a deployment of this cluster, and tries another machine", async () => {
+  await show(page, "#/planner?from=cluster&deployment=demo");
+  assert.match(await field(page, "Model").inputValue(), /^cluster_model:/);
+  assert.equal(await field(page, "Width").inputValue(), "128");
+  assert.equal(await field(page, "GPU 1 of studio").inputValue(), "sim:0");
+  const before = await figures(page);
+  assert.match(before[0], /^[\d.]+ m?s$/);
+
+  await press(page, button(page, "+ Add a machine"));
+  assert.notDeepEqual(await figures(page), before);
+  assert.match(page.url(), /from=cluster&deployment=demo&keep=\w+&keep=\w+&machine=pc-3&gpu=/);
+  assert.deepEqual(await audit(page, "planner-cluster"), []);
+
+  await page.goBack();
+  assert.deepEqual(await figures(page), before);
+  assert.equal(await field(page, "GPU 1 of pc-3").count(), 0);
+});
+
+test("the saved cluster file and the shown command give the page's answer", async () => {
+  await show(page, twoPCs);
+  const [step] = await figures(page);
+  const [download] = await Promise.all([page.waitForEvent("download"), button(page, "Save as a cluster file").click()]);
+  await download.saveAs(join(cluster.dir, download.suggestedFilename()));
+  const [, ...args] = (await page.locator(".planner-answers .command code").textContent()).split(/[\s\\]+/);
+  const report = JSON.parse(await cluster.command(...args, "-o", "json"));
+  assert.equal(step, `${Number(report.step_seconds.toPrecision(3))} s`);
+});
+
+test("a changed question cancels the old one, whose answer is marked until it is replaced", slow, async () => {
+  await show(page, twoPCs);
+  const before = await figures(page);
+  const held = [];
+  const cancelled = [];
+  page.on("requestfailed", (request) => cancelled.push(request.postDataJSON()?.steps));
+  await page.route("**/v1/what-if", (route) => held.push(route));
+  for (const steps of ["6", "8"]) {
+    await field(page, "Steps").fill(steps);
+    await page.keyboard.press("Enter");
+    await until("the request", () => held.at(-1)?.request().postDataJSON().steps === Number(steps));
+  }
+  await until("the first request to be cancelled", () => cancelled.includes(6));
+  assert.match(await page.locator(".planner-result header").innerText(), /Previous answer/);
+  assert.equal(await page.locator(".planner > [role=status]").textContent(), "");
+  assert.equal(await button(page, "Save as a cluster file").getAttribute("aria-disabled"), "true");
+  assert.deepEqual(await audit(page, "planner-old"), []);
+
+  await held.at(-1).continue();
+  await page.unrouteAll();
+  const after = await figures(page);
+  assert.equal(after[0], before[0]);
+  assert.notEqual(after[1], before[1]);
+  assert.equal(await page.getByText("Previous answer").count(), 0);
+  assert.equal(await page.locator(".planner > [role=status]").textContent(), await page.locator(".page-answer").textContent());
+});
+
+test("a failed request keeps the question, and can be repeated", slow, async () => {
+  await show(page, twoPCs);
+  await page.route("**/v1/what-if", (route) => route.abort());
+  await enter(page, "Steps", "12");
+  assert.match(await page.getByRole("alert").innerText(), /no answer from/);
+  page.errors.length = 0;
+  assert.deepEqual(await audit(page, "planner-failed"), []);
+  await page.unrouteAll();
+  await press(page, button(page, "Try again"));
+  await settle(page);
+  assert.equal(await page.getByRole("alert").count(), 0);
+  assert.equal(await field(page, "Steps").inputValue(), "12");
+});
+
+test("the coordinator plans for a chosen checkpoint, and refuses a truncated one", slow, async () => {
+  await show(page, twoPCs);
+  await chooseFile(page, { name: "cut.safetensors", buffer: readFileSync(demoCheckpoint).subarray(0, 100_000) });
+  assert.match(await page.getByRole("alert").innerText(), /Cannot plan for cut\.safetensors/);
+  page.errors.length = 0;
+  await chooseFile(page, demoCheckpoint);
+  assert.equal(await field(page, "Model").inputValue(), "file:demo.safetensors");
+  assert.match((await figures(page))[0], /ms$/);
+});
+
+test("an unknown deployment gives a notice and the cluster", slow, async () => {
+  await show(page, "#/planner?from=cluster&deployment=gone");
+  await page.getByText("Cannot start from that deployment.").waitFor();
+  assert.equal(await field(page, "GPU 1 of den").inputValue(), "sim:0");
+});
