@@ -149,7 +149,7 @@ test("a GPU that the catalogue lacks can be described", slow, async () => {
   assert.match(page.url(), /gpu=Fast\+%26\+new,\+\*2,24GiB,200.5TFLOPS,936GBps/);
   assert.notDeepEqual(await figures(page), before);
   await enter(page, "Memory, GiB", "lots");
-  assert.match(await page.getByRole("alert").innerText(), /Enter a number from 0.5 to 4096/);
+  assert.match(await page.getByRole("alert").innerText(), /Enter a number from 1 to 16384/);
   assert.deepEqual(await audit(page, "guide-custom"), []);
 });
 

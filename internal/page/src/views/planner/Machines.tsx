@@ -131,7 +131,7 @@ interface MachineProps {
 
 function MachineFields({ machine, backend, onChange }: MachineProps) {
   const { catalogue } = backend;
-  const { gpus, ram_bytes: ram = defaultRAM } = machine;
+  const { gpus, ram_bytes: ram = machine.existing ? 0 : defaultRAM } = machine;
   const name = visible(machine.name);
   const original = machine.existing ? existingMachine(backend, machine.name) : undefined;
   const sizes = [...new Set([...ramSizes, ram, original?.ram_bytes ?? ram])].sort((a, b) => a - b);

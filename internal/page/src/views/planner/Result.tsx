@@ -64,7 +64,7 @@ function SplitRow({ split, slowest }: { split: PlannerSplit; slowest: number }) 
         </>
       ) : (
         <td colSpan={3} class="soft">
-          Not possible
+          –
         </td>
       )}
     </tr>

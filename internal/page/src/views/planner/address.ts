@@ -19,10 +19,10 @@ export const maxNameLength = 64;
 export const limits = {
   width: [16, 16384],
   height: [16, 16384],
-  frames: [1, 10000],
-  steps: [1, 1000],
-  ram: [0, 65536],
-  memory: [0.5, 4096],
+  frames: [1, 4096],
+  steps: [1, 10000],
+  ram: [1, 16384],
+  memory: [1, 16384],
   tflops: [0.1, 100000],
   bandwidth: [1, 100000],
 } as const;
@@ -119,7 +119,7 @@ export function encode({ question, file, deployment }: State, backend: Backend):
       .replace(/%2C|%3A/g, decodeURIComponent)
       .replaceAll("%20", "+");
   return pairs
-    .filter(([key, value]) => value || (key === "ram" && value === 0))
+    .filter(([, value]) => value)
     .map(([key, value]) => `${key}=${quote(String(value))}`)
     .join("&");
 }
