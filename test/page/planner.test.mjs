@@ -75,7 +75,10 @@ test("a changed question cancels the old one, whose answer is marked until it is
   assert.equal(after[0], before[0]);
   assert.notEqual(after[1], before[1]);
   assert.equal(await page.getByText("Previous answer").count(), 0);
-  assert.equal(await page.locator(".planner > [role=status]").textContent(), await page.locator(".page-answer").textContent());
+  assert.equal(
+    await page.locator(".planner > [role=status]").textContent(),
+    await page.locator(".page-answer").textContent(),
+  );
 });
 
 test("a failed request keeps the question, and can be repeated", slow, async () => {

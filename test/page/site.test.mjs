@@ -85,7 +85,10 @@ test("a network can be tried by keyboard, Back undoes it, and the link shares it
 
 test("a damaged address gives a notice and keeps its valid parts", async () => {
   const name = "<img src=x>\u202e";
-  await show(page, `#/planner?v=1&machine=a&gpu=rtx4090*2&gpu=rtx9&ram=-1&steps=7&width=1e99&model=${encodeURIComponent(name)}&%E0%A4`);
+  await show(
+    page,
+    `#/planner?v=1&machine=a&gpu=rtx4090*2&gpu=rtx9&ram=-1&steps=7&width=1e99&model=${encodeURIComponent(name)}&%E0%A4`,
+  );
   assert.match(await notice(), /“gpu=rtx9”, “ram=-1”, “width=1e99”, “model=<img src=x><U\+202E>” and 1 more/);
   assert.equal(await field(page, "GPU 2 of a").inputValue(), "rtx4090");
   assert.equal(await field(page, "Steps").inputValue(), "7");
@@ -129,7 +132,12 @@ test("a dropped file is planned, and a dropped folder is refused", slow, async (
   const devtools = await page.context().newCDPSession(page);
   const drop = async (path) => {
     for (const type of ["dragEnter", "dragOver", "drop"]) {
-      await devtools.send("Input.dispatchDragEvent", { type, x: 600, y: 300, data: { items: [], files: [path], dragOperationsMask: 1 } });
+      await devtools.send("Input.dispatchDragEvent", {
+        type,
+        x: 600,
+        y: 300,
+        data: { items: [], files: [path], dragOperationsMask: 1 },
+      });
     }
   };
   await drop(join(root, "demo"));
@@ -173,7 +181,10 @@ test("on a phone the answer is visible while the form is edited", slow, async ()
   for (const label of ["GPU 1 of attic", "Steps"]) {
     await field(page, label).focus();
     const [edited, shown] = [await field(page, label).boundingBox(), await summary.boundingBox()];
-    assert.ok(edited.y + edited.height <= shown.y && shown.y + shown.height <= 844, `${label} and the answer are not both visible`);
+    assert.ok(
+      edited.y + edited.height <= shown.y && shown.y + shown.height <= 844,
+      `${label} and the answer are not both visible`,
+    );
   }
   await setVariant(page, { scheme: "light", width: 1280 });
 });
@@ -196,8 +207,14 @@ test("64 machines can be filtered and edited, and their search can be cancelled"
 
 test("it only downloaded its own files, and the module once", () => {
   const files = ["", "planner.wasm.gz", "recorded.json", "site.css", "site.js", "wasm_exec.js", "worker.js"];
-  assert.deepEqual([...new Set(received)].sort(), files.map((name) => `GET ${folder}${name}`));
-  assert.deepEqual(requested.filter((url) => !url.startsWith(base)), []);
+  assert.deepEqual(
+    [...new Set(received)].sort(),
+    files.map((name) => `GET ${folder}${name}`),
+  );
+  assert.deepEqual(
+    requested.filter((url) => !url.startsWith(base)),
+    [],
+  );
   assert.equal(received.filter((line) => line.includes(".wasm")).length, 1);
   assert.deepEqual(page.errors, []);
 });

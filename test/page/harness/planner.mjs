@@ -31,6 +31,8 @@ export async function enter(page, label, text) {
 
 /** Chooses a file, given as a path or as { name, buffer }, and waits until it is accepted or refused. */
 export async function chooseFile(page, file) {
-  await page.locator("input[type=file]").setInputFiles(file.name ? { mimeType: "application/octet-stream", ...file } : file);
+  await page
+    .locator("input[type=file]")
+    .setInputFiles(file.name ? { mimeType: "application/octet-stream", ...file } : file);
   await settle(page);
 }
