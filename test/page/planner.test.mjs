@@ -64,7 +64,7 @@ test("a changed question cancels the old one, whose answer is marked until it is
     await until("the request", () => held.at(-1)?.request().postDataJSON().steps === Number(steps));
   }
   await until("the first request to be cancelled", () => cancelled.includes(6));
-  assert.match(await page.locator(".planner-result header").innerText(), /Previous answer/);
+  assert.match(await page.locator(".planner-result header").innerText(), /Outdated/);
   assert.equal(await page.locator(".planner > [role=status]").textContent(), "");
   assert.equal(await button(page, "Save as a cluster file").getAttribute("aria-disabled"), "true");
   assert.deepEqual(await audit(page, "planner-old"), []);
@@ -74,7 +74,7 @@ test("a changed question cancels the old one, whose answer is marked until it is
   const after = await figures(page);
   assert.equal(after[0], before[0]);
   assert.notEqual(after[1], before[1]);
-  assert.equal(await page.getByText("Previous answer").count(), 0);
+  assert.equal(await page.getByText("Outdated").count(), 0);
   assert.equal(
     await page.locator(".planner > [role=status]").textContent(),
     await page.locator(".page-answer").textContent(),

@@ -34,7 +34,7 @@ function StartSelect({ backend: { catalogue, cluster }, onChange }: Pick<Props, 
   return (
     <Select bare label="Start from" value="" onChange={choose}>
       <option value="" disabled>
-        {cluster ? "Start from this cluster or an example…" : "Start from an example…"}
+        {cluster ? "Start from…" : "Start from an example…"}
       </option>
       <Options choices={starts} />
     </Select>

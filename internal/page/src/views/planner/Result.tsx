@@ -63,9 +63,7 @@ function SplitRow({ split, slowest }: { split: PlannerSplit; slowest: number }) 
           <td>{split.queue_image_seconds > 0 ? imageTime(split.queue_image_seconds) : "–"}</td>
         </>
       ) : (
-        <td colSpan={3} class="soft">
-          –
-        </td>
+        <td colSpan={3} />
       )}
     </tr>
   );
@@ -106,8 +104,7 @@ function Figures({ answer: { forecast, shortfall, noun } }: { answer: PlannerAns
     return (
       <>
         <Figure value={seconds(forecast.step_seconds)} unit="per step">
-          Likely {seconds(forecast.low_seconds)} to {seconds(forecast.high_seconds)},{" "}
-          {forecast.measured ? "from measured rates" : "from specifications"}
+          Likely {seconds(forecast.low_seconds)} to {seconds(forecast.high_seconds)}
         </Figure>
         <Figure value={imageTime(forecast.image_seconds)} unit={`per ${noun}`}>
           Without loading, text encoder and VAE
@@ -159,22 +156,19 @@ export function Result({ plan, splits, onTry }: ResultProps) {
                 (splits.old && splits.busy
                   ? "These rows are from the previous question. Updating…"
                   : (splits.answer?.headline ?? ""))
-              }
-            />
-          </p>
-        </div>
+              } /><small>{answer?.forecast?.basis}</small></p></div>
       )}
     </Section>
   );
 }
 
-/** Memory shows how the best plan fills each GPU, and what the forecast rests on. */
+/** Memory shows how the best plan fills each GPU, and the planner's notes on it. */
 export function Memory({ plan, forecast }: { plan: Part; forecast: PlannerForecast }) {
   const [all, setAll] = useState(false);
   const largest = Math.max(...forecast.memory.map((device) => device.total_bytes));
   const devices = all ? forecast.memory : forecast.memory.slice(0, maxListedDevices);
   return (
-    <Section part={plan} title="Memory of the best plan">
+    <Section part={plan} title="GPU memory" aside="Of the best plan">
       <ul class="planner-memory">
         {devices.map(({ machine, device, name, used_bytes, total_bytes, offloaded_bytes }) => (
           <li key={`${machine}/${device}`}>
@@ -199,9 +193,7 @@ export function Memory({ plan, forecast }: { plan: Part; forecast: PlannerForeca
           {all ? "Show fewer" : `Show all ${forecast.memory.length} GPUs`}
         </button>
       )}
-      <p class="note">
-        <Sentence text={[forecast.basis, ...forecast.notes].join(" ")} />
-      </p>
+      {forecast.notes.map((note) => (<p key={note} class="note"><Sentence text={note} /></p>))}
     </Section>
   );
 }

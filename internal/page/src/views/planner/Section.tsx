@@ -15,7 +15,7 @@ interface SectionProps {
 
 /** Returns the words that mark a part as not current, or undefined. */
 export function stateLabel({ old, busy }: Part): string | undefined {
-  if (old) return busy ? "Previous answer, updating…" : "Previous answer";
+  if (old) return busy ? "Outdated, updating…" : "Outdated";
   return busy ? "Computing…" : undefined;
 }
 
