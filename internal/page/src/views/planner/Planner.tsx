@@ -197,11 +197,14 @@ function Answers({ parts: { plan, splits, networks, upgrades }, onNetwork, onTry
       <Result plan={plan} splits={splits} onTry={onTry} />
       {answer?.fits !== false && (
         <div class="planner-pair">
-          <div class="stack"><Networks part={networks} onTry={onNetwork} />{answer?.forecast && <Memory plan={plan} forecast={answer.forecast} />}</div>
+          <div class="stack">
+            <Networks part={networks} onTry={onNetwork} />
+            {answer?.forecast && <Memory plan={plan} forecast={answer.forecast} />}
+          </div>
           <Upgrades part={upgrades} onTry={onTry} />
         </div>
       )}
-{answer?.command && (
+      {answer?.command && (
         <Section part={plan} title="The same on the command line" aside="Save the cluster file first">
           <Command command={answer.command} />
         </Section>

@@ -156,7 +156,11 @@ export function Result({ plan, splits, onTry }: ResultProps) {
                 (splits.old && splits.busy
                   ? "These rows are from the previous question. Updating…"
                   : (splits.answer?.headline ?? ""))
-              } /><small>{answer?.forecast?.basis}</small></p></div>
+              }
+            />
+            <small>{answer?.forecast?.basis}</small>
+          </p>
+        </div>
       )}
     </Section>
   );
@@ -193,7 +197,11 @@ export function Memory({ plan, forecast }: { plan: Part; forecast: PlannerForeca
           {all ? "Show fewer" : `Show all ${forecast.memory.length} GPUs`}
         </button>
       )}
-      {forecast.notes.map((note) => (<p key={note} class="note"><Sentence text={note} /></p>))}
+      {forecast.notes.map((note) => (
+        <p key={note} class="note">
+          <Sentence text={note} />
+        </p>
+      ))}
     </Section>
   );
 }
