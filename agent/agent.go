@@ -163,6 +163,7 @@ type Agent struct {
 	claims claims        // RAM that donors have granted
 
 	registered atomic.Bool
+	watched    atomic.Bool // a coordinator has asked for the usage since readOtherPrograms
 
 	// announced is record for readers that cannot wait for recordMu, which is held while etcd is called.
 	announced   atomic.Pointer[pb.NodeRecord]
@@ -218,6 +219,7 @@ func New(ctx context.Context, cfg Config) (_ *Agent, err error) {
 		Link:           a.remeasureLink,
 		Taught:         a.learnForward,
 		Timed:          a.timeForward,
+		Usage:          a.sampleUsage,
 		KernelFeedback: a.feedback,
 		Failed:         a.handleFailure,
 	})

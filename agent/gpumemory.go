@@ -114,6 +114,7 @@ func (a *Agent) watchGPUs(ctx context.Context) error {
 				a.cfg.Events.Emit(e)
 			}
 		case <-tick.C:
+			a.readOtherPrograms(ctx)
 			for _, u := range a.devices {
 				if s, err := u.open(); err == nil && !u.info.InRAM() && !u.info.Simulated && a.serve.Uses(s) {
 					a.handleFailure(string(u.info.ID), u.tracker().Poll(ctx))

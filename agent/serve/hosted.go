@@ -338,9 +338,10 @@ func (h *Hosted) forward(j *job) (handed bool) {
 	defer release()
 	began, stalled := time.Now(), h.stalled()
 	// The device drains what was issued, so the wait is not cut short.
-	end := h.server.usage.work(h.session)
+	end, stopClock := h.server.usage.work(h.session), h.server.clocks.start(h.deviceNames()...)
 	res, err := j.run.run.Do(context.WithoutCancel(d.ctx), f)
 	alone := end()
+	stopClock(res.Compute)
 	h.blocksRun.Add(res.Blocks)
 	switch {
 	case errors.Is(err, stage.ErrStopped) || err == nil && j.stale():

@@ -20,6 +20,7 @@ import (
 	"log/slog"
 	"slices"
 	"sync"
+	"time"
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
@@ -57,6 +58,8 @@ type Config struct {
 	Donor Donor
 	// Lending says which devices there are to lend of; without it nothing is lent.
 	Lending Lending
+	// Usage returns the node's memory accounts. It may be nil and must not block.
+	Usage func() *pb.NodeUsage
 }
 
 // Members serves the sessions that leaders of process groups open with this node.
@@ -99,6 +102,8 @@ type Server struct {
 	incarnation [16]byte
 	queue       *transport.Queue
 	usage       usage
+	clocks      busyClocks
+	started     time.Time
 	lender      *lender
 
 	mu     sync.Mutex
@@ -118,7 +123,7 @@ func New(cfg Config) (*Server, error) {
 	if cfg.Log == nil {
 		cfg.Log = slog.New(slog.DiscardHandler)
 	}
-	s := &Server{cfg: cfg, log: cfg.Log, incarnation: inc, queue: cfg.Transport.NewQueue(), hosted: map[key]*Hosted{}, pairs: map[[2]string]*pair{}}
+	s := &Server{cfg: cfg, log: cfg.Log, incarnation: inc, started: time.Now(), queue: cfg.Transport.NewQueue(), hosted: map[key]*Hosted{}, pairs: map[[2]string]*pair{}}
 	s.lender = newLender(cfg.Lending, cfg.Facts.NodeName, s.tenants, s.lendFailed)
 	s.lender.usage = &s.usage
 	return s, nil
@@ -236,6 +241,9 @@ func (s *Server) Stats(ctx context.Context, req *pb.StageStatsRequest) (*pb.Stag
 		return cmp.Or(cmp.Compare(a.key.epoch, b.key.epoch), cmp.Compare(a.key.stage, b.key.stage))
 	})
 	res := &pb.StageStatsResponse{}
+	if req.GetUsage() {
+		res.Usage = s.nodeUsage()
+	}
 	for _, h := range found {
 		res.Stages = append(res.Stages, h.stats(""))
 	}

@@ -4,6 +4,7 @@
 package serve
 
 import (
+	"cmp"
 	"maps"
 	"math"
 	"sync"
@@ -191,8 +192,9 @@ type Part struct {
 
 // Work counts a follower's computation on a device. end takes the result, or nil after a failure.
 func (s *Server) Work(on engine.Session) (end func(*Part)) {
-	ended := s.usage.work(on)
+	ended, stopClock := s.usage.work(on), s.clocks.start(sessionNames(on)...)
 	return func(p *Part) {
+		stopClock(cmp.Or(p, &Part{}).Compute)
 		if ended() && p != nil {
 			s.report(p, elements(p.Ran))
 		}

@@ -38,6 +38,7 @@ type Tracker struct {
 
 	mu             sync.Mutex
 	others         tensor.Bytes  // that other programs held when the limit was last set
+	lastSeen       tensor.Bytes  // that they held at the last reading, which may be later
 	beforeLoan     tensor.Bytes  // the part of others that is not the borrower's
 	freed          bool          // they have freed memory since TakeFreed
 	took, forecast time.Duration // of the last forward
@@ -48,7 +49,7 @@ type Tracker struct {
 
 // NewTracker returns the tracker of a session whose limit was set while other programs held others.
 func NewTracker(s engine.Session, d engine.Device, reserve, others tensor.Bytes) *Tracker {
-	t := &Tracker{session: s, reserve: reserve, others: others, beforeLoan: others}
+	t := &Tracker{session: s, reserve: reserve, others: others, lastSeen: others, beforeLoan: others}
 	if !d.InRAM() {
 		t.reader, _ = s.(engine.MemoryReader)
 	}
@@ -113,8 +114,34 @@ func (t *Tracker) setLimit(ctx context.Context, floor tensor.Bytes) error {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	t.freed, t.others = t.freed || m.Others() < t.others, m.Others()
-	t.beforeLoan = min(t.beforeLoan, t.others)
+	t.beforeLoan, t.lastSeen = min(t.beforeLoan, t.others), t.others
 	return nil
+}
+
+// ReadOthers reads the memory that other programs hold, for Others. It leaves the limit alone.
+func (t *Tracker) ReadOthers(ctx context.Context) error {
+	if t.reader == nil {
+		return nil
+	}
+	m, err := t.reader.ReadMemory(ctx)
+	if err != nil {
+		return err
+	}
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.lastSeen = m.Others()
+	return nil
+}
+
+// Others returns the memory that other programs held at the last reading. During a loan it excludes
+// the borrower's part.
+func (t *Tracker) Others(lent bool) tensor.Bytes {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if lent {
+		return min(t.lastSeen, t.beforeLoan)
+	}
+	return t.lastSeen
 }
 
 // TakeFreed reports whether other programs have freed memory since the last call.
@@ -178,7 +205,7 @@ func (t *Tracker) Diagnose(ctx context.Context, e event.DeviceFull) (_ event.Dev
 		return e, false
 	}
 	e.OthersBytes, e.Seconds, e.ForecastSeconds = uint64(m.Others()), t.took.Seconds(), t.forecast.Seconds()
-	t.full, t.notice = true, e.Text()
+	t.full, t.notice, t.lastSeen = true, e.Text(), m.Others()
 	return e, true
 }
 

@@ -1,0 +1,42 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package agent
+
+import (
+	"context"
+
+	pb "github.com/distorch/distorch/proto/distorch/v1"
+)
+
+// sampleUsage returns the node's memory accounts. It calls no driver, so it does not delay a forward.
+func (a *Agent) sampleUsage() *pb.NodeUsage {
+	a.watched.Store(true)
+	donated, _ := a.memory.Use()
+	usage := &pb.NodeUsage{DonatedBytes: uint64(donated)}
+	for _, u := range a.devices {
+		s, err := u.open()
+		if err != nil || s == nil {
+			continue // it is lost
+		}
+		d := a.serve.DeviceUsage(s)
+		d.OthersBytes, d.Contended = uint64(u.tracker().Others(d.GetLentBytes() > 0)), u.tracker().IsFull()
+		ram, _, _ := s.HostAccount() // the sessions share this account
+		usage.RamUsedBytes = max(usage.RamUsedBytes, uint64(ram))
+		usage.Devices = append(usage.Devices, d)
+	}
+	return usage
+}
+
+// readOtherPrograms reads the memory that other programs hold of each GPU, if a coordinator has
+// asked for the usage since the last call and no stage is working.
+func (a *Agent) readOtherPrograms(ctx context.Context) {
+	if working, _ := a.serve.Working(); working || !a.watched.Swap(false) {
+		return
+	}
+	for _, u := range a.devices {
+		if _, err := u.open(); err == nil {
+			a.handleFailure(string(u.info.ID), u.tracker().ReadOthers(ctx))
+		}
+	}
+}
