@@ -9,6 +9,7 @@ import (
 	"github.com/distorch/distorch/coordinator"
 	"github.com/distorch/distorch/coordinator/internal/live"
 	"github.com/distorch/distorch/internal/event"
+	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
 )
 
@@ -20,6 +21,9 @@ type Dashboard struct {
 	Page    Page
 	// PeerActivities returns the JSON of each other coordinator's activities.
 	PeerActivities func(context.Context) [][]byte
+	Doctor         Doctor
+	// Coordinators lists the coordinators, and whether this one reaches them.
+	Coordinators func(context.Context, *pb.ListCoordinatorsRequest) (*pb.ListCoordinatorsResponse, error)
 }
 
 // dashboardRoutes returns the routes that the page uses.
@@ -30,6 +34,7 @@ func (s *Server) dashboardRoutes() []route {
 	all = append(all, s.historyRoutes()...)
 	all = append(all, s.whatIfRoutes()...)
 	all = append(all, s.deploymentRoutes()...)
+	all = append(all, s.machineRoutes()...)
 	return all
 }
 
@@ -39,6 +44,7 @@ func (s *Server) liveSources() []live.Source {
 	all = append(all, s.publishActivities)
 	all = append(all, s.historySources()...)
 	all = append(all, s.deploymentSources()...)
+	all = append(all, s.machineSources()...)
 	return all
 }
 

@@ -127,6 +127,67 @@ paths:
       responses:
         "401": {$ref: "#/components/responses/Unauthenticated"}
         "403": {$ref: "#/components/responses/Forbidden"}
+  /v1/machines/{name}/cordon:
+    parameters:
+      - {$ref: "#/components/parameters/Name"}
+    post:
+      summary: Keeps new stages off a machine, like `distorch cordon`. Scope operate.
+      responses:
+        "200":
+          description: The deployments that are still on the machine.
+          content: {application/json: {schema: {$ref: "#/components/schemas/Cordoned"}}}
+        "401": {$ref: "#/components/responses/Unauthenticated"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        "404": {$ref: "#/components/responses/NotFound"}
+  /v1/machines/{name}/drain:
+    parameters:
+      - {$ref: "#/components/parameters/Name"}
+    post:
+      summary: Cordons a machine and moves its stages to others, like `distorch drain`. It returns at once. Scope operate.
+      responses:
+        "200":
+          description: The deployments that are still on the machine.
+          content: {application/json: {schema: {$ref: "#/components/schemas/Cordoned"}}}
+        "401": {$ref: "#/components/responses/Unauthenticated"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        "404": {$ref: "#/components/responses/NotFound"}
+  /v1/machines/{name}/uncordon:
+    parameters:
+      - {$ref: "#/components/parameters/Name"}
+    post:
+      summary: Lets a machine take stages again, like `distorch uncordon`. Scope operate.
+      responses:
+        "200":
+          description: The deployments that are still on the machine.
+          content: {application/json: {schema: {$ref: "#/components/schemas/Cordoned"}}}
+        "400": {$ref: "#/components/responses/BadRequest"}
+        "401": {$ref: "#/components/responses/Unauthenticated"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        "404": {$ref: "#/components/responses/NotFound"}
+  /v1/machines/{name}:
+    parameters:
+      - {$ref: "#/components/parameters/Name"}
+    delete:
+      summary: Forgets a missing machine, which then needs a new token to join. Scope operate.
+      responses:
+        "204": {description: The machine was removed.}
+        "401": {$ref: "#/components/responses/Unauthenticated"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        "404": {$ref: "#/components/responses/NotFound"}
+        "409": {$ref: "#/components/responses/Conflict"}
+  /v1/doctor:
+    post:
+      summary: Runs the checks of `distorch doctor` on the machines that are not running or loading a model. It may take minutes, and one request runs at a time. Scope operate.
+      parameters:
+        - {name: machine, in: query, schema: {type: string}, description: check only this machine}
+      responses:
+        "200":
+          description: The findings.
+          content: {application/json: {schema: {$ref: "#/components/schemas/Diagnosis"}}}
+        "401": {$ref: "#/components/responses/Unauthenticated"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        "404": {$ref: "#/components/responses/NotFound"}
+        "409": {$ref: "#/components/responses/Conflict"}
   /v1/models:
     get:
       summary: The checkpoints and LoRA files that the nodes have. Scope run.
@@ -788,6 +849,9 @@ components:
       type: object
       additionalProperties: false
       properties:
+        cluster: {type: object, additionalProperties: {$ref: "#/components/schemas/Cluster"}, description: one object with the id cluster}
+        machine: {type: object, additionalProperties: {$ref: "#/components/schemas/Machine"}, description: by name}
+        link: {type: object, additionalProperties: {$ref: "#/components/schemas/Link"}, description: "by FROM>TO"}
         deployment: {type: object, additionalProperties: {$ref: "#/components/schemas/LiveDeployment"}}
         deployments: {type: object, additionalProperties: {$ref: "#/components/schemas/DeploymentOverview"}, description: one object with the id deployments}
         history: {type: object, additionalProperties: {$ref: "#/components/schemas/HistoryEntry"}, description: the newest 50 entries}
@@ -1181,6 +1245,113 @@ components:
         state: {enum: [waiting, joined, expired]}
         machine: {type: string, description: the name of the machine that joined}
         expires: {type: string, format: date-time}
+    Cluster:
+      type: object
+      required: [headline, troubles, machines, registered, coordinators, link_summary, all_links, omitted_links]
+      additionalProperties: false
+      properties:
+        headline: {type: string}
+        troubles: {type: array, items: {$ref: "#/components/schemas/Trouble"}}
+        machines: {type: integer}
+        registered: {type: integer, description: machines that are neither missing nor measuring}
+        coordinators: {type: array, items: {type: object, required: [name, version, leader, reachable], additionalProperties: false, properties: {name: {type: string}, version: {type: string}, leader: {type: boolean}, reachable: {type: boolean}}}}
+        link_summary: {type: string}
+        all_links: {type: boolean, description: "false above 12 machines: only links in use are listed"}
+        omitted_links: {type: integer, description: links in use beyond the 132 slowest}
+    Machine:
+      description: A node. One that is missing or measuring has no devices.
+      type: object
+      required: [name, id, state, devices, unused_gpus, model_files, deployments, quarantines]
+      additionalProperties: false
+      properties:
+        name: {type: string}
+        id: {type: string}
+        state: {enum: [ready, cordoned, draining, unresponsive, measuring, missing]}
+        since: {type: string, format: date-time, description: when it went missing or began to measure}
+        address: {type: string}
+        version: {type: string}
+        platform: {type: string}
+        engine: {type: string}
+        labels: {type: object, additionalProperties: {type: string}}
+        hardware: {type: string, description: "its GPUs, such as 2 × RTX 4090, or CPU only"}
+        nic_bytes_per_second: {type: number, description: the rate of its fastest measured link}
+        devices: {type: array, items: {$ref: "#/components/schemas/MachineDevice"}}
+        unused_gpus: {type: array, items: {type: object, required: [name, reason], additionalProperties: false, properties: {name: {type: string}, reason: {type: string}}}}
+        ram: {$ref: "#/components/schemas/Memory"}
+        model_files: {type: integer}
+        deployments: {type: array, items: {type: string}, description: with stages or offloaded blocks on it}
+        quarantines: {type: array, items: {type: string}, description: the reasons}
+    MachineDevice:
+      type: object
+      required: [name, model, kind, in_ram, deployments]
+      additionalProperties: false
+      properties:
+        name: {type: string}
+        model: {type: string}
+        kind: {type: string, description: "cpu, cuda, rocm, xpu, mps or sim"}
+        simulated: {type: boolean}
+        in_ram: {type: boolean, description: it computes in the machine's RAM and has no memory of its own}
+        memory: {$ref: "#/components/schemas/Memory"}
+        flops_per_second: {type: number, description: its best measured rate of matrix products}
+        utilisation: {type: number, minimum: 0, maximum: 1, description: the part of the last 10 s spent computing forwards; absent if unknown}
+        deployments: {type: array, items: {type: string}, description: that compute on it}
+    Memory:
+      description: The owners' bytes and free_bytes add up to total_bytes, which is the memory that the agent manages.
+      type: object
+      required: [total_bytes, free_bytes, owners]
+      additionalProperties: false
+      properties:
+        total_bytes: {type: integer}
+        free_bytes: {type: integer}
+        owners: {type: array, items: {$ref: "#/components/schemas/MemoryOwner"}}
+    MemoryOwner:
+      type: object
+      required: [kind, bytes]
+      additionalProperties: false
+      properties:
+        kind: {enum: [deployment, evicted, donated, lent, others, agent, reserve]}
+        name: {type: string, description: "the deployment, for the first three kinds"}
+        bytes: {type: integer, description: "for a deployment, the larger of planned and used, as far as the other owners leave that much"}
+        planned_bytes: {type: integer}
+        used_bytes: {type: integer, description: "absent if unknown; deployments on one device share its account in proportion to their plans"}
+    Link:
+      type: object
+      required: [from, to, bytes_per_second, latency_seconds, measured, deployments, waits]
+      additionalProperties: false
+      properties:
+        from: {type: string}
+        to: {type: string}
+        bytes_per_second: {type: number, description: 0 if unknown}
+        latency_seconds: {type: number, description: one way}
+        measured: {type: boolean, description: "in either direction; otherwise estimated from the machines' other links"}
+        deployments: {type: array, items: {type: string}, description: that send over it}
+        waits: {type: array, description: plans that are forecast to wait for it for at least a tenth of a forward, items: {type: object, required: [deployment, share], additionalProperties: false, properties: {deployment: {type: string}, share: {type: number}}}}
+    Cordoned:
+      type: object
+      required: [machine, remaining]
+      additionalProperties: false
+      properties:
+        machine: {type: string}
+        remaining: {type: array, items: {type: object, required: [deployment], additionalProperties: false, properties: {deployment: {type: string}, reason: {type: string, description: why it fits nowhere else}}}}
+    Diagnosis:
+      type: object
+      required: [summary, findings, skipped]
+      additionalProperties: false
+      properties:
+        summary: {type: string}
+        findings: {type: array, items: {$ref: "#/components/schemas/Finding"}, description: worst first}
+        skipped: {type: array, items: {type: string}, description: machines that were running or loading a model}
+    Finding:
+      type: object
+      required: [severity, check, text]
+      additionalProperties: false
+      properties:
+        severity: {enum: [broken, warning, note, ok]}
+        check: {type: string}
+        machine: {type: string, description: absent for a finding about the cluster}
+        subject: {type: string}
+        text: {type: string}
+        fix: {type: string}
     Trouble:
       type: object
       required: [level, what, fix]

@@ -169,6 +169,7 @@ func TestEveryDocumentedAnswer(t *testing.T) {
 		}
 	}
 
+	r.machineAnswers()
 	r.fileAnswers()
 	r.deploymentActionAnswers()
 	r.historyAnswers()

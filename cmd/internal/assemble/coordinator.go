@@ -19,6 +19,7 @@ import (
 
 	"github.com/distorch/distorch/cmd/internal/advertise"
 	"github.com/distorch/distorch/cmd/internal/backup"
+	"github.com/distorch/distorch/cmd/internal/clusterdoctor"
 	"github.com/distorch/distorch/cmd/internal/config"
 	"github.com/distorch/distorch/cmd/internal/ha"
 	"github.com/distorch/distorch/cmd/internal/hostport"
@@ -226,6 +227,7 @@ func (c Coordinator) wire(ctx context.Context, ca *identity.CA, members *ha.Memb
 	}
 	running.Store(&shutdown{endpoint: ep, api: api, members: members})
 	clients, dashboard := web.NewDirectory(), c.newDashboard(st, journal)
+	dashboard.Doctor, dashboard.Coordinators = clusterdoctor.Dashboard{Control: co}, members.Service(st).ListCoordinators
 	if dashboard.Page, err = c.openPage(ctx); err != nil {
 		return err
 	}

@@ -20,6 +20,7 @@ import (
 	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
 	"github.com/distorch/distorch/cmd/internal/cli/deploy"
 	"github.com/distorch/distorch/cmd/internal/cli/deployspec"
+	"github.com/distorch/distorch/cmd/internal/clusterdoctor"
 	"github.com/distorch/distorch/cmd/internal/output"
 	"github.com/distorch/distorch/cmd/internal/sampler"
 	"github.com/distorch/distorch/cmd/internal/selftest"
@@ -147,11 +148,11 @@ func checkPorts(ctx context.Context, o *cmdutil.Client, nodes []*pb.NodeStatus, 
 	ctx, cancel := context.WithTimeout(ctx, reachTimeout)
 	defer cancel()
 	first := []string{nodes[0].GetRecord().GetName()}
-	members := []diagnose.Member{newMember(nodes[0].GetRecord())}
+	members := []diagnose.Member{clusterdoctor.NewMember(nodes[0].GetRecord())}
 	members = append(members, make([]diagnose.Member, len(nodes)-1)...)
 	var group sync.WaitGroup
 	for i := 1; i < len(nodes); i++ {
-		group.Go(func() { members[i], _ = diagnoseNode(ctx, o, nodes[i].GetRecord(), first) })
+		group.Go(func() { members[i], _ = clusterdoctor.DiagnoseNode(ctx, askThrough(o), nodes[i].GetRecord(), first) })
 	}
 	group.Wait()
 	for _, f := range diagnose.Cluster(members, first) {

@@ -22,6 +22,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
+	"github.com/distorch/distorch/cmd/internal/clusterdoctor"
 	"github.com/distorch/distorch/cmd/internal/support"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
@@ -101,7 +102,7 @@ func (b *bundleView) addCluster(ctx context.Context, o *cmdutil.Client) (all []p
 		all = append(all, process{name: "coordinator " + r.GetName(), version: r.GetVersion(), request: &pb.CollectRequest{Coordinator: r.GetId()}})
 	}
 	var group sync.WaitGroup
-	slots := make(chan struct{}, doctorConcurrency)
+	slots := make(chan struct{}, clusterdoctor.Concurrency)
 	for i := range all {
 		group.Go(func() {
 			slots <- struct{}{}

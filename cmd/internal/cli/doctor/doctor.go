@@ -13,7 +13,6 @@ import (
 	"os"
 	"slices"
 	"strings"
-	"sync"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -22,6 +21,7 @@ import (
 	"github.com/distorch/distorch/agent/examine"
 	"github.com/distorch/distorch/cmd/internal/assemble"
 	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
+	"github.com/distorch/distorch/cmd/internal/clusterdoctor"
 	"github.com/distorch/distorch/cmd/internal/config"
 	"github.com/distorch/distorch/cmd/internal/output"
 	"github.com/distorch/distorch/internal/network"
@@ -47,10 +47,6 @@ type diagnosisView struct {
 }
 
 const (
-	// doctorTimeout bounds the answer of a node: PyTorch's start from a cold disk.
-	doctorTimeout = 90 * time.Second
-	// doctorConcurrency is how many nodes are asked at one time.
-	doctorConcurrency = 16
 	// maxFacts bounds a file of --facts.
 	maxFacts = 16 << 20
 )
@@ -163,32 +159,19 @@ func diagnoseNodes(env *cmdutil.Env, cmd *cobra.Command, name string) (*doctorVi
 		}
 		return nil, err
 	}
-	members := make([]diagnose.Member, len(answer.Nodes))
-	found := make([]*diagnosisView, len(answer.Nodes))
-	var group sync.WaitGroup
-	slots := make(chan struct{}, doctorConcurrency)
-	for i, n := range answer.Nodes {
-		group.Go(func() {
-			slots <- struct{}{}
-			defer func() { <-slots }()
-			members[i], found[i] = diagnoseNode(cmd.Context(), o, n.GetRecord(), about)
-		})
-	}
-	group.Wait()
+	examined, between := clusterdoctor.Diagnose(cmd.Context(), askThrough(o), answer.Nodes, about, true)
 	if err := cmd.Context().Err(); err != nil {
 		return nil, context.Cause(cmd.Context())
 	}
-	for _, f := range found {
-		if f != nil {
-			v.Nodes = append(v.Nodes, *f)
-		}
+	for _, r := range examined {
+		v.Nodes = append(v.Nodes, *newDiagnosisView(nodename.Of(r.Node.GetName(), r.Node.GetId()), r.Response))
 	}
-	v.Cluster = append(v.Cluster, diagnose.Cluster(members, about)...)
+	v.Cluster = append(v.Cluster, between...)
 	models, err := cmdutil.Call(cmd.Context(), o, "list models", o.Control.ListModels, &pb.ListModelsRequest{})
 	if err != nil {
 		return nil, err
 	}
-	v.Cluster = append(v.Cluster, diagnose.Copies(filesOn(models.Models, about))...)
+	v.Cluster = append(v.Cluster, clusterdoctor.CheckCopies(models.Models, about)...)
 	v.updateWorst()
 	return v, nil
 }
@@ -202,82 +185,23 @@ func missingNodes(all []*pb.AbsentNode) []diagnose.Missing {
 	return out
 }
 
-// filesOn returns the model files that at least one of the named nodes has.
-func filesOn(models []*pb.ModelStatus, about []string) []diagnose.File {
-	var out []diagnose.File
-	for _, m := range models {
-		f := diagnose.File{Name: m.GetRecord().GetName(), Difference: m.Difference}
-		held := false
-		for _, c := range m.Copies {
-			held = held || slices.Contains(about, c.Node)
-			f.Copies = append(f.Copies, diagnose.Copy{Node: c.Node, Path: c.Path, Read: c.Content != "", Problem: c.Problem})
-		}
-		if held {
-			out = append(out, f)
-		}
+// askThrough returns the function that asks a node for its diagnosis through a coordinator.
+func askThrough(o *cmdutil.Client) clusterdoctor.Ask {
+	return func(ctx context.Context, req *pb.DiagnoseRequest) (*pb.DiagnoseResponse, error) {
+		ctx, cancel := context.WithTimeout(ctx, max(clusterdoctor.Timeout, o.Timeout))
+		defer cancel()
+		res, err := o.Control.Diagnose(ctx, req)
+		return res, cmdutil.FromRPC("", err)
 	}
-	return out
-}
-
-func newMember(r *pb.NodeRecord) diagnose.Member {
-	return diagnose.Member{
-		Name: r.GetName(), Address: r.GetAddress(), Version: r.GetVersion(), ProtocolMin: r.GetProtocolMin(), ProtocolMax: r.GetProtocolMax(), OpSet: r.GetOpSet(),
-		System: diagnose.SystemOf(r.GetSystem(), r.GetPlatform()),
-	}
-}
-
-// diagnoseNode requests a full diagnosis if the node is in about. Otherwise it only tests the
-// node's connection to about[0].
-func diagnoseNode(ctx context.Context, o *cmdutil.Client, r *pb.NodeRecord, about []string) (diagnose.Member, *diagnosisView) {
-	m := newMember(r)
-	m.Asked = true
-	req := &pb.DiagnoseRequest{Node: r.GetId()}
-	full := slices.Contains(about, m.Name)
-	if !full {
-		req.Reach = about[0]
-	}
-	ctx, cancel := context.WithTimeout(ctx, max(doctorTimeout, o.Timeout))
-	defer cancel()
-	begin := time.Now()
-	res, err := o.Control.Diagnose(ctx, req)
-	took := time.Since(begin)
-	if err != nil {
-		m.Error = cmdutil.FromRPC("", err).Error()
-		if full {
-			return m, newDiagnosisView(nodename.Of(m.Name, r.GetId()), nil)
-		}
-		return m, nil
-	}
-	// The node took its time between the call's begin and end.
-	m.Offset, m.Within = time.Unix(0, res.GetUnixNanos()).Sub(begin.Add(took/2)), took/2
-	for _, p := range res.GetPeers() {
-		m.Peers = append(m.Peers, diagnose.Peer{
-			Name: p.GetName(), Address: p.GetAddress(), Failure: diagnose.Failure(p.GetFailure()), Error: p.GetError(), RoundTrip: p.GetRoundTrip().AsDuration(),
-		})
-	}
-	if !full {
-		return m, nil
-	}
-	return m, newDiagnosisView(nodename.Of(m.Name, r.GetId()), res)
 }
 
 // newDiagnosisView converts an agent's response, which may be nil.
 func newDiagnosisView(node nodename.On, res *pb.DiagnoseResponse) *diagnosisView {
-	v := &diagnosisView{On: node, Findings: cmdutil.Map(res.GetFindings(), findingFromProto)}
+	v := &diagnosisView{On: node, Findings: cmdutil.Map(res.GetFindings(), clusterdoctor.FindingFromProto)}
 	if json.Valid(res.GetFacts()) {
 		v.Facts = res.GetFacts()
 	}
 	return v
-}
-
-func findingFromProto(f *pb.Finding) diagnose.Finding {
-	severity := map[pb.Finding_Severity]diagnose.Severity{
-		pb.Finding_OK: diagnose.OK, pb.Finding_NOTE: diagnose.Note, pb.Finding_BROKEN: diagnose.Broken,
-	}[f.GetSeverity()]
-	if severity == "" { // one that this version does not know is worth a look
-		severity = diagnose.Warning
-	}
-	return diagnose.Finding{Severity: severity, Check: f.GetCheck(), Subject: f.GetSubject(), Text: f.GetText(), Mend: f.GetMend(), Unused: f.GetUnused()}
 }
 
 // writeDiagnosis prints the findings. It returns ExitBroken if any of them is broken.
@@ -397,7 +321,7 @@ func diagnoseWithoutState(ctx context.Context, cfg *config.Config, version strin
 // diagnoseLocalAgent returns the diagnosis of this machine's agent. It returns nil if the agent
 // does not respond or is too old for local requests.
 func diagnoseLocalAgent(ctx context.Context, here assemble.Here, dir identity.Dir) *doctorView {
-	ctx, cancel := context.WithTimeout(ctx, doctorTimeout)
+	ctx, cancel := context.WithTimeout(ctx, clusterdoctor.Timeout)
 	defer cancel()
 	res, err := here.Diagnose(ctx, dir)
 	if err != nil {
