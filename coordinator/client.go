@@ -11,6 +11,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/distorch/distorch/coordinator/internal/history"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
 	"github.com/distorch/distorch/transport/identity"
@@ -118,6 +119,7 @@ func (c *Coordinator) createClient(ctx context.Context, req *pb.CreateTokenReque
 		return nil, err
 	}
 	c.log.Info("client token created", "client", name, "scopes", scopes, "ttl", ttl)
+	c.cfg.Events.Emit(history.TokenChanged{Role: "client", Client: name})
 	return &pb.CreateTokenResponse{Token: text, Caution: c.cfg.Caution(false)}, nil
 }
 
@@ -194,6 +196,7 @@ func (c *Coordinator) RevokeToken(ctx context.Context, req *pb.RevokeTokenReques
 			return nil, toStatus(err)
 		}
 		c.log.Info("client token revoked", "client", name)
+		c.cfg.Events.Emit(history.TokenChanged{Role: "client", Client: name, Revoked: true})
 		return &pb.RevokeTokenResponse{}, nil
 	}
 	return nil, toStatus(&UnknownError{Kind: kindToken, Name: name, Nearest: nearest(name, names)})

@@ -14,6 +14,7 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/metadata"
 
+	"github.com/distorch/distorch/coordinator/internal/history"
 	"github.com/distorch/distorch/coordinator/internal/modelfiles"
 	"github.com/distorch/distorch/coordinator/internal/records"
 	"github.com/distorch/distorch/internal/event"
@@ -109,14 +110,15 @@ func (c *Coordinator) CreateToken(ctx context.Context, req *pb.CreateTokenReques
 	if uses > store.MaxTokenUses {
 		return nil, toStatus(invalid("a token for %d machines: at most %d", uses, store.MaxTokenUses))
 	}
-	create := c.cfg.Store.CreateToken
+	create, role := c.cfg.Store.CreateToken, "agent"
 	if req.GetCoordinator() {
-		create = c.cfg.Store.CreateCoordinatorToken
+		create, role = c.cfg.Store.CreateCoordinatorToken, "coordinator"
 	}
 	if err := create(ctx, token.ID, token.SecretHash(), ttl, uses); err != nil {
 		return nil, toStatus(err)
 	}
 	c.log.Info("token created", "token_id", token.ID, "ttl", ttl, "uses", uses, "coordinator", req.GetCoordinator())
+	c.cfg.Events.Emit(history.TokenChanged{Role: role})
 	return &pb.CreateTokenResponse{Token: text, Caution: c.cfg.Caution(true)}, nil
 }
 

@@ -18,12 +18,14 @@ import (
 // awaitHistory polls GET /v1/history until it contains a text.
 func awaitHistory(t *testing.T, c *webClient, text string) {
 	t.Helper()
+	tick := time.NewTicker(100 * time.Millisecond)
+	defer tick.Stop()
 	var body []byte
 	for range 600 {
 		if _, body = c.do("GET", "/v1/history", nil); strings.Contains(string(body), text) {
 			return
 		}
-		time.Sleep(100 * time.Millisecond)
+		<-tick.C
 	}
 	t.Fatalf("the history lacks %q: %s", text, body)
 }
@@ -53,6 +55,7 @@ func TestHistoryAndQuality(t *testing.T) { simulate(t, testHistoryAndQuality) }
 func testHistoryAndQuality(t *testing.T) {
 	cfg := testConfig(t.TempDir())
 	co := startCoordinator(t, cfg)
+	cfg.Coordinator.Listen = co.address
 	conn := operator(t, co)
 	a := startAgent(t, "a", token(t, conn), t.TempDir())
 	awaitHistory(t, newWebClient(t, conn, "first", "watch"), "Machine a joined")
@@ -82,6 +85,7 @@ func testHistoryAndQuality(t *testing.T) {
 	}
 	other := newWebClient(t, operator(t, startAnotherCoordinator(t, conn)), "second", "watch")
 	awaitHistory(t, other, "Machine a joined")
+	awaitHistory(t, other, "A token for client first was created")
 	if listed, _ := other.json("GET", "/v1/quality", nil)["reports"].([]any); len(listed) != 50 {
 		t.Errorf("%d reports, want 50", len(listed))
 	}

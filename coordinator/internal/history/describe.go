@@ -31,7 +31,7 @@ func describeRemoval(e *Entry, f facts) {
 }
 
 func describeMachine(e *Entry, f facts) {
-	e.Category, e.Cause = Machine, sentence(f.Why)
+	e.Category, e.Cause = Machine, errorSentence(f.Why)
 	e.Title = capitalise(event.NodeChanged{On: nodename.Of(f.Node, ""), Change: f.Change}.Text())
 	switch {
 	case f.Peer != "":
@@ -62,7 +62,7 @@ func describe(e *Entry, r *record) {
 	case "device_changed":
 		e.Category = Machine
 		if f.Lost != "" {
-			e.Title, e.Cause = fmt.Sprintf("Machine %s lost %s", f.Node, f.Device), sentence(f.Lost)
+			e.Title, e.Cause = fmt.Sprintf("Machine %s lost %s", f.Node, f.Device), errorSentence(f.Lost)
 			e.Fix, e.Command = "Check the GPU's driver, power supply and temperature.", "distorch doctor"
 		}
 	case "memory_lent", "leading":
@@ -70,13 +70,13 @@ func describe(e *Entry, r *record) {
 	case "worker_changed":
 		e.Category = Machine
 		if f.Lost != "" {
-			e.Title, e.Cause = "ComfyUI worker "+f.Worker+" stopped answering", sentence(f.Lost)
+			e.Title, e.Cause = "ComfyUI worker "+f.Worker+" stopped answering", errorSentence(f.Lost)
 			e.Fix = "Start ComfyUI on that machine again."
 		}
 	case "weights_loaded", "weights_copied":
 		e.Category = Model
 		if f.Failed != "" {
-			e.Title, e.Cause = strings.TrimSuffix(e.Title, ": "+f.Failed), sentence(f.Failed)
+			e.Title, e.Cause = strings.TrimSuffix(e.Title, ": "+f.Failed), errorSentence(f.Failed)
 			e.Fix, e.Command = "Check the model's file and the machine's free memory.", "distorch models"
 		}
 	case "forward_repeated":

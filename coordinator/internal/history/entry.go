@@ -63,8 +63,9 @@ type Entry struct {
 	Deployment string    `json:"deployment,omitempty"`
 	Events     []Event   `json:"events"`
 
-	machines []string // others that the entry concerns, for the filter
-	isJoined bool     // a failover tells of this failure too, so the headline does not count it
+	machines   []string // others that the entry concerns, for the filter
+	isUnplaced bool     // its deployment still has no plan
+	isJoined   bool     // a failover tells of this failure too, so the headline does not count it
 }
 
 // Event is one of the events of an entry.
@@ -120,6 +121,15 @@ func sentence(reason string) string {
 		return ""
 	}
 	return strings.TrimSuffix(capitalise(reason), ".") + "."
+}
+
+// errorSentence is sentence for a reason that never begins with a name.
+func errorSentence(reason string) string {
+	text := sentence(reason)
+	if text != "" && text[0] >= 'a' && text[0] <= 'z' {
+		return strings.ToUpper(text[:1]) + text[1:]
+	}
+	return text
 }
 
 func formatSeconds(s float64) string {

@@ -22,10 +22,12 @@ const joinWindow = 15 * time.Minute
 // transition is a deployment's latest plan change or failover, which later events complete.
 type transition struct {
 	entry       *Entry
-	last        int64  // time of its newest event, in Unix nanoseconds
-	epoch       uint64 // of the new plan; 0 while there is none
-	isUnplaced  bool   // the deployment fits nowhere
-	isContinued bool   // the interrupted run has continued
+	last        int64   // time of its newest event, in Unix nanoseconds
+	epoch       uint64  // of the new plan; 0 while there is none
+	gap         string  // a sentence on the time without a plan, with a trailing space
+	loadSeconds float64 // of the slowest machine
+	step        uint32  // the repeated one, if isContinued
+	isContinued bool    // the interrupted run has continued
 }
 
 // explainer joins records into entries.
@@ -81,10 +83,11 @@ func (x *explainer) begin(r *record, category Category) *transition {
 	return t
 }
 
-// recent returns the transition to which a record can belong, or nil.
+// recent returns the transition to which a record can belong, or nil. A transition without a plan
+// stays open.
 func (x *explainer) recent(r *record) *transition {
 	t := x.transitions[r.facts.Deployment]
-	if t == nil || time.Duration(r.First-t.last) > joinWindow {
+	if t == nil || !t.entry.isUnplaced && time.Duration(r.First-t.last) > joinWindow {
 		return nil
 	}
 	return t
@@ -99,13 +102,13 @@ func (t *transition) attach(r *record) {
 // before or after it.
 func (x *explainer) explainLoss(r *record) {
 	f, t := r.facts, x.recent(r)
-	if t != nil && t.entry.Category == Failover && !t.isContinued && (t.epoch > f.Epoch || t.epoch == 0 && t.entry.Machine == f.Node) {
+	if t != nil && (t.entry.isUnplaced || t.entry.Category == Failover && !t.isContinued && (t.epoch > f.Epoch || t.epoch == 0 && t.entry.Machine == f.Node)) {
 		t.attach(r)
 		return
 	}
 	e := x.begin(r, Failover).entry
 	e.Title = fmt.Sprintf("%s lost its stage on %s", f.Deployment, f.Node)
-	e.Cause = sentence(f.Why)
+	e.Cause = sentence("node " + f.Node + " failed: " + strings.TrimPrefix(f.Why, "is gone: "))
 	if r.Kind == "member_lost" {
 		e.Title = fmt.Sprintf("%s continued without %s", f.Deployment, f.Node)
 		if f.Class != "" {
@@ -122,16 +125,19 @@ func isFailure(cause event.Cause) bool {
 
 func (x *explainer) explainPlan(r *record) {
 	f, t := r.facts, x.recent(r)
-	if old := x.transitions[f.Deployment]; old != nil && old.isUnplaced && f.NoRoom == "" {
-		old.entry.Level, old.entry.Fix, old.entry.Command = Warning, "", "" // it is resolved
+	if t != nil && t.entry.isUnplaced { // the code below sets them again if it is still unplaced
+		t.entry.Level, t.entry.Fix, t.entry.Command = Warning, "", ""
 	}
-	continues := t != nil && t.epoch == 0 && !t.isContinued && (t.entry.Category == Failover || t.isUnplaced)
+	continues := t != nil && (t.entry.isUnplaced || t.epoch == 0 && !t.isContinued && t.entry.Category == Failover)
 	switch {
 	case removalTitles[f.Cause] != "":
 		describeRemoval(x.add(r), f)
+		if t != nil {
+			t.entry.isUnplaced = false
+		}
 		delete(x.transitions, f.Deployment)
 		return
-	case continues && (isFailure(f.Cause) || t.isUnplaced):
+	case continues && (isFailure(f.Cause) || t.entry.isUnplaced):
 		t.attach(r)
 	case isFailure(f.Cause):
 		t = x.begin(r, Failover)
@@ -140,13 +146,13 @@ func (x *explainer) explainPlan(r *record) {
 		t.entry.Cause = describePlanCause(f)
 	}
 	e := t.entry
-	if isFailure(f.Cause) && !t.isUnplaced {
+	if isFailure(f.Cause) && !t.entry.isUnplaced {
 		e.Machine = cmp.Or(machineIn(f.Why), e.Machine)
 		e.Cause = describeFailure(f, e.Machine)
 	}
 	if f.NoRoom != "" {
-		t.isUnplaced = true
-		e.Level, e.Title, e.Outcome = Error, f.Deployment+" does not fit on the available machines", sentence(f.NoRoom)
+		t.entry.isUnplaced = true
+		e.Level, e.Title, e.Outcome = Error, f.Deployment+" does not fit on the available machines", errorSentence(f.NoRoom)
 		e.Fix, e.Command = "Start the missing machines, add a machine, or unload another model.", "distorch status "+f.Deployment
 		return
 	}
@@ -154,10 +160,11 @@ func (x *explainer) explainPlan(r *record) {
 	if e.Category == Failover {
 		e.Level, e.Title = Warning, fmt.Sprintf("%s failed over to %s", f.Deployment, listMachines(f.Nodes))
 	}
-	if t.isUnplaced {
+	if t.entry.isUnplaced {
 		e.Outcome = "It had no plan for " + formatSeconds(instant(r.First).Sub(e.Time).Seconds()) + "."
+		t.gap = e.Outcome + " "
 	}
-	t.epoch, t.isUnplaced = f.Epoch, false
+	t.epoch, t.entry.isUnplaced = f.Epoch, false
 }
 
 // machineIn returns the machine with which a reason of the leader begins, or "".
@@ -192,15 +199,16 @@ func (x *explainer) joinTransition(r *record) bool {
 	case t == nil:
 		return false
 	case r.Kind == "weights_loaded" && f.Failed == "" && f.Epoch == t.epoch:
+		t.loadSeconds = max(t.loadSeconds, f.Seconds)
 		if !t.isContinued {
-			t.entry.Outcome = fmt.Sprintf("The weights were loaded in %s.", formatSeconds(f.Seconds))
+			t.entry.Outcome = fmt.Sprintf("%sThe weights were loaded in %s.", t.gap, formatSeconds(t.loadSeconds))
 		}
-	case r.Kind == "forward_repeated":
+	case r.Kind == "forward_repeated", r.Kind == "step_slow" && t.isContinued && f.Step == t.step && time.Duration(r.First-t.last) < time.Minute:
 	case r.Kind == "forward_done" && f.Outcome == event.OutcomeDone:
 		if !t.isContinued {
 			t.entry.Outcome = fmt.Sprintf("The run continued: step %d was repeated and took %s in all.", f.Step+1, formatSeconds(f.Seconds))
 		}
-		t.isContinued = true
+		t.isContinued, t.step = true, f.Step
 	default:
 		return false
 	}

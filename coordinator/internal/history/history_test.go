@@ -83,14 +83,14 @@ func TestEntriesJoinCauses(t *testing.T) {
 	}{
 		"nothing": {nil, nil, "Nothing has happened yet."},
 		"failover": {
-			[]event.Event{stageLost, unreachable, failedOver, loaded, repeated, continued},
+			[]event.Event{stageLost, unreachable, failedOver, loaded, repeated, continued, event.StepSlow{Deployment: "flux", Step: 6}},
 			[]string{"warning machine: Machine den stopped answering | No heartbeat for 3s. |  | distorch nodes", failover},
 			"1 failover in the last 24 hours.",
 		},
 		"the plan comes before the loss": {[]event.Event{failedOver, stageLost, repeated, continued}, []string{failover}, "1 failover in the last 24 hours."},
 		"two failovers": {
 			[]event.Event{stageLost, failedOver, continued, event.StageLost{Deployment: "flux", Epoch: 2, On: nodename.Of("attic", ""), Why: "it is silent"}},
-			[]string{"warning failover: flux lost its stage on attic | It is silent. |  | ", failover},
+			[]string{"warning failover: flux lost its stage on attic | Machine attic failed: it is silent. |  | ", failover},
 			"2 failovers in the last 24 hours.",
 		},
 		"nowhere to go": {
@@ -108,8 +108,13 @@ func TestEntriesJoinCauses(t *testing.T) {
 			[]string{"info machine: Machine den joined |  |  | ", "warning machine: Machine den stopped answering | No heartbeat for 3s. | It was back after 2.0 s. | "},
 			"1 problem in the last 24 hours.",
 		},
+		"access": {
+			[]event.Event{TokenChanged{Role: "client", Client: "laptop"}},
+			[]string{"info access: A token for client laptop was created |  |  | "},
+			"No failover, eviction or slow step in the last 24 hours.",
+		},
 		"first plan": {
-			[]event.Event{event.PlanChanged{Deployment: "flux", Epoch: 2, Cause: event.CauseFirst, Nodes: []string{"attic"}}, loaded},
+			[]event.Event{event.PlanChanged{Deployment: "flux", Epoch: 2, Cause: event.CauseFirst, Nodes: []string{"attic"}}, loaded, event.WeightsLoaded{Deployment: "flux", Epoch: 2, Seconds: 1}},
 			[]string{"info plan: flux was placed on attic | It was deployed. | The weights were loaded in 3.0 s. | "},
 			"No failover, eviction or slow step in the last 24 hours.",
 		},
@@ -132,6 +137,24 @@ func TestEntriesJoinCauses(t *testing.T) {
 	}
 	if got := logOf(t, failedOver).Page(Query{Limit: 1}, start.Add(25*time.Hour)).Headline; !strings.HasPrefix(got, "No failover") {
 		t.Errorf("a day later the headline is %q", got)
+	}
+}
+
+func TestUnplacedIsATroubleUntilItIsResolved(t *testing.T) {
+	for name, tc := range map[string]struct {
+		next event.Event
+		want int
+	}{
+		"still unplaced": {event.PlanChanged{Deployment: "flux", Cause: event.CauseRoom, NoRoom: "it needs 24 GB"}, 1},
+		"a late loss":    {stageLost, 1},
+		"placed":         {event.PlanChanged{Deployment: "flux", Epoch: 3, Cause: event.CauseRoom}, 0},
+		"removed":        {event.PlanChanged{Deployment: "flux", Cause: event.CauseRemoved}, 0},
+	} {
+		l := New()
+		l.Add((&process{name: "c", gap: time.Hour}).emit(t, unplaced, tc.next))
+		if got := l.Page(Query{Limit: 1}, start).Troubles; len(got) != tc.want {
+			t.Errorf("%s: troubles %v, want %d", name, got, tc.want)
+		}
 	}
 }
 

@@ -84,6 +84,9 @@ func (l *Log) Page(q Query, now time.Time) Page {
 	p := Page{Headline: headline(all, now), Troubles: l.troubles(), Entries: []Entry{}, Categories: []CategoryCount{}}
 	counts, machines, deployments := map[Category]int{}, map[string]bool{}, map[string]bool{}
 	for _, e := range all {
+		if e.isUnplaced && now.Sub(e.Time) <= headlinePeriod {
+			p.Troubles = append(p.Troubles, live.Trouble{Level: live.Error, What: e.Title + ".", Fix: e.Fix, Command: e.Command})
+		}
 		machines[e.Machine], deployments[e.Deployment] = true, true
 		if !q.matchesExceptCategory(e) {
 			continue

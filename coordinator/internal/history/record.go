@@ -50,6 +50,7 @@ type facts struct {
 	Device          string           `json:"device"`
 	Model           string           `json:"model"`
 	Worker          string           `json:"worker"`
+	Client          string           `json:"client"`
 	Change          event.NodeChange `json:"change"`
 	Cause           event.Cause      `json:"cause"`
 	Outcome         event.Outcome    `json:"outcome"`
@@ -125,7 +126,7 @@ func (r *record) class() string {
 // subject is equal for events that may be folded.
 func (r *record) subject() string {
 	f := &r.facts
-	return strings.Join([]string{r.class(), r.Source, r.Incarnation, f.Deployment, f.Node, f.Peer, f.Device, f.Model, f.Worker, string(f.Outcome)}, "\x00")
+	return strings.Join([]string{r.class(), r.Source, r.Incarnation, f.Deployment, f.Node, f.Peer, f.Device, f.Model, f.Worker, f.Client, string(f.Outcome)}, "\x00")
 }
 
 // recordID returns an id that sorts by time.

@@ -6,7 +6,7 @@ import type { HistoryCategory, HistoryEntry } from "../../api.gen";
 /** The name of one entry's category, and that of the filter for it. */
 export const categoryNames: Record<HistoryCategory, readonly [entry: string, filter: string]> = {
   failover: ["Failover", "Failovers"],
-  plan: ["New plan", "Plans"],
+  plan: ["Plan", "Plans"],
   eviction: ["Eviction", "Evictions"],
   slow_step: ["Slow step", "Slow steps"],
   machine: ["Machine", "Machines"],

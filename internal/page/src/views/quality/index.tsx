@@ -33,7 +33,7 @@ export default function Quality({ path, query }: ViewProps) {
 }
 
 function HowToMeasure() {
-  const deployment = [...objects.history.value.values()].find((entry) => entry.deployment)?.deployment ?? "NAME";
+  const deployment = [...objects.deployment.value.keys()][0] ?? "NAME";
   return (
     <div class="cols">
       <Card title="Does splitting change the image?" class="quality-how">
@@ -87,7 +87,7 @@ function Differences({ report, showsTable }: { report: QualityReport; showsTable
   return (
     <>
       <Card>
-        <div class="stats">
+        <div class="stats quality-stats">
           <Stat label={`${noun} that differ`} value={report.differing} unit={`of ${report.compared}`} />
           <Stat
             label="Largest relative L2"
