@@ -1,0 +1,96 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+import assert from "node:assert/strict";
+import { writeFileSync } from "node:fs";
+import { join } from "node:path";
+import { after, before, test } from "node:test";
+import { audit, launch, openPage, press, settle, show, signIn, tabTo } from "./harness/browser.mjs";
+import { Cluster, freeAddress } from "./harness/cluster.mjs";
+
+const slow = { skip: process.env.PAGE_TESTS !== "all" };
+let cluster, browser, phoneAddress;
+
+before(async () => {
+  phoneAddress = await freeAddress();
+  const coordinatorArgs = ["--page-listen", phoneAddress];
+  const coordinatorEnv = { DISTORCH_PAGE_ORIGINS: "https://distorch.example.com" };
+  [cluster, browser] = await Promise.all([Cluster.start({ machines: 0, coordinatorArgs, coordinatorEnv }), launch()]);
+});
+after(() => Promise.all([browser?.close(), cluster?.stop()]));
+
+async function redeem(link, base = new URL(link).origin) {
+  const body = JSON.stringify({ code: new URL(link).hash.slice(1) });
+  return (await fetch(`${base}/v1/session`, { method: "POST", body })).json();
+}
+
+function call(base, session, method, path) {
+  return fetch(base + path, { method, headers: { Authorization: `Bearer ${session.token}` } });
+}
+
+test("a machine is invited by keyboard and followed until it is ready", async () => {
+  const page = await signIn(browser, cluster);
+  await show(page, "#/add?system=nonsense");
+  if (!slow.skip) assert.deepEqual(await audit(page, "add-new"), []);
+  await press(page, page.getByRole("button", { name: "Create the command" }));
+  await page.getByText("Other machines cannot reach this cluster.").waitFor();
+  await tabTo(page, page.getByRole("radio", { name: "Linux" }));
+  await page.keyboard.press("ArrowLeft");
+  await page.getByText("Paste this into PowerShell").waitFor();
+  await press(page, page.getByText("If nothing happens"));
+  assert.deepEqual(await audit(page, "add-waiting"), []);
+
+  await press(page, page.getByRole("button", { name: "the command that joins the cluster" }));
+  const copied = await page.evaluate(() => navigator.clipboard.readText());
+  const [, token] = /^'(distorch-join-1\.[^']+)' \| distorch agent --join-file -$/.exec(copied);
+  await cluster.addMachine(1, { token });
+  await page.locator(".page-answer", { hasText: "den is ready." }).waitFor();
+  assert.equal(await page.getByText(token).count(), 0);
+  if (!slow.skip) assert.deepEqual(await audit(page, "add-ready"), []);
+});
+
+test("an expired command offers a new one", slow, async () => {
+  const page = await signIn(browser, cluster);
+  await page.route("**/v1/invites/*", (route) => route.fulfill({ json: { state: "expired", expires: new Date() } }));
+  await show(page, "#/add");
+  await press(page, page.getByRole("button", { name: "Create the command" }));
+  await page.getByRole("button", { name: "Create a new command" }).waitFor();
+  assert.deepEqual(await audit(page, "add-expired"), []);
+});
+
+test("a link works once, and a session without the scope cannot invite", slow, async () => {
+  const link = await cluster.link("--scopes", "watch");
+  const page = await openPage(browser, `${link}/add`);
+  await page.getByText("This session may not invite machines.").waitFor();
+  await settle(page);
+  assert.deepEqual(await audit(page, "add-no-scope"), []);
+  assert.match((await redeem(link)).error.message, /already used/);
+  assert.deepEqual(await page.context().cookies(), []);
+});
+
+test("a connection line opens a session that only watches and ends with the line", async () => {
+  const file = join(cluster.dir, "line.txt");
+  writeFileSync(file, await cluster.command("token", "create", "--client", "pack"));
+  await assert.rejects(cluster.command("open", "--print", "--connection-file", file), /has no scope watch/);
+
+  writeFileSync(file, await cluster.command("token", "create", "--client", "wall", "--scopes", "watch,run"));
+  const link = await cluster.link("--connection-file", file);
+  const base = new URL(link).origin;
+  const session = await redeem(link);
+  assert.deepEqual(session.scopes, ["watch"]);
+  assert.match(await cluster.command("token", "list"), /wall-page-\w+ +watch /);
+  assert.equal((await fetch(`${base}/v1/nodes`)).status, 401, "the proxy added the line's token");
+  assert.equal((await call(base, session, "GET", "/v1")).status, 200);
+  const stream = await call(base, session, "GET", "/v1/watch");
+  await cluster.command("token", "revoke", "wall");
+  await stream.text(); // ends when the coordinator has seen the revocation
+  assert.equal((await call(base, session, "GET", "/v1")).status, 401);
+});
+
+test("--url and --phone print links that work, or name the missing setting", async () => {
+  const { link } = JSON.parse(await cluster.command("open", "--url", "https://distorch.example.com/gpu", "-o", "json"));
+  assert.match(link, /^https:\/\/distorch\.example\.com\/gpu\/#[0-9a-f]{32}$/);
+  assert.deepEqual((await redeem(link, `http://${phoneAddress}`)).scopes, ["watch"]);
+  await assert.rejects(cluster.command("open", "--url", "https://other.example.com"), /page\.origins/);
+  await assert.rejects(cluster.command("open", "--phone"), /--page-listen/); // it listens on loopback
+});
