@@ -221,7 +221,7 @@ function Ready({ machine }: { machine: Machine }) {
           </li>
         ))}
       </ul>
-      <Troubles troubles={machine.troubles} />
+      {machine.unused_gpus.map((gpu) => (<p key={gpu.name} class="warn"><Name name={gpu.name} /> is not used: <Sentence text={gpu.reason} /></p>))}
       <div class="add-command">
         <p>
           <b>Start it at boot.</b>{" "}
