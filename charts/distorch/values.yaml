@@ -126,6 +126,9 @@ endpoint:
   # Public addresses, such as [distorch.example.com:443]. The connection lines of
   # `distorch token create --client NAME` contain them.
   addresses: []
+  # Further addresses at which a proxy of your own serves the dashboard, such as
+  # [https://distorch.example.com]. The host of an Ingress with `tlsSecret` is always allowed.
+  pageOrigins: []
   service:
     # ClusterIP, NodePort or LoadBalancer
     type: ClusterIP
@@ -144,7 +147,7 @@ endpoint:
     host: coordinator.distorch
     # Empty: TLS passthrough. ingress-nginx needs --enable-ssl-passthrough for that, and Traefik
     # does not support it for an Ingress. With a secret of type kubernetes.io/tls for `host`,
-    # the controller terminates TLS, which suits only browsers and curl.
+    # the controller terminates TLS and serves the dashboard. That suits only browsers and curl.
     tlsSecret: ""
     annotations: {}
   # A TLSRoute of the Gateway API, to a listener with protocol TLS and mode Passthrough.

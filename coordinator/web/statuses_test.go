@@ -84,6 +84,9 @@ func TestEveryDocumentedAnswer(t *testing.T) {
 			if rt.open || want == 403 && rt.scope == "" && rt.operator == "" {
 				want = 200
 			}
+			if rt.open && rt.method == "POST" { // a sign-in needs a code instead of a token
+				want = 400
+			}
 			if a := r.do(token, rt.method, path, nil); a.status != want {
 				t.Errorf("%s %s with token %q: %d, want %d: %s", rt.method, path, token, a.status, want, a.body)
 			}
@@ -171,6 +174,7 @@ func TestEveryDocumentedAnswer(t *testing.T) {
 
 	r.machineAnswers()
 	r.fileAnswers()
+	r.accessAnswers()
 	r.deploymentActionAnswers()
 	r.historyAnswers()
 	r.slowAnswers()

@@ -225,6 +225,7 @@ func TestRefused(t *testing.T) {
 		{"agents: {cpu: {memory: 8GB}}", "/agents/cpu/memory"},
 		{"agents: {cpu: {memory: 8Gi, modles: []}}", "'modles' not allowed"},
 		{"agents: {CPU: {memory: 8Gi}}", "CPU"},
+		{"endpoint: {pageOrigins: ['http://distorch.example.com']}", "/endpoint/pageOrigins/0"},
 		{"coordinator: {replicas: 2}", "/coordinator/replicas"},
 		{"etcd: {endpoints: ['http://etcd:2379']}", "/etcd/endpoints/0"},
 		{"agents: {a: {memory: 8Gi}, b: {memory: 8Gi}}", "agents.a and agents.b would both take every node without a GPU: give one of them a nodeSelector"},
@@ -332,6 +333,27 @@ func TestLooks(t *testing.T) {
 				t.Errorf("want %q, got %v", tc.want, err)
 			}
 		})
+	}
+}
+
+// TestPageOrigins checks that coordinators accept the dashboard's host only where TLS is terminated.
+func TestPageOrigins(t *testing.T) {
+	for values, want := range map[string]string{
+		"endpoint: {ingress: {enabled: true, host: a.test}}":                                                "",
+		"endpoint: {ingress: {enabled: true, host: a.test, tlsSecret: a}}":                                  "https://a.test",
+		"endpoint: {ingress: {enabled: true, host: a.test, tlsSecret: a}, pageOrigins: ['https://b.test']}": "https://a.test,https://b.test",
+	} {
+		rendered, err := cluster.Render(load(t), parse(t, values))
+		if err != nil {
+			t.Fatal(err)
+		}
+		_, rest, _ := strings.Cut(rendered["distorch/templates/coordinator.yaml"], `DISTORCH_PAGE_ORIGINS, value: "`)
+		if got, _, _ := strings.Cut(rest, `"`); got != want {
+			t.Errorf("%s: the origins are %q, want %q", values, got, want)
+		}
+		if hasURL := strings.Contains(rendered["distorch/templates/NOTES.txt"], "open --url https://a.test\n"); hasURL != (want != "") {
+			t.Errorf("%s: the notes are\n%s", values, rendered["distorch/templates/NOTES.txt"])
+		}
 	}
 }
 

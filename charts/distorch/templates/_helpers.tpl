@@ -158,3 +158,12 @@ stands twice is refused by server-side apply. (dict "env" LIST-AS-YAML "own" MAP
 {{- end }}
 {{- include "distorch.extraEnv" .own }}
 {{- end }}
+
+{{/* The addresses of the dashboard, separated by commas. A wildcard host has no single address. */}}
+{{- define "distorch.page.origins" -}}
+{{- $origins := .Values.endpoint.pageOrigins | default list }}
+{{- with .Values.endpoint.ingress }}
+{{- if and .enabled .tlsSecret (not (contains "*" .host)) }}{{ $origins = prepend $origins (printf "https://%s" .host) }}{{ end }}
+{{- end }}
+{{- $origins | uniq | join "," }}
+{{- end }}

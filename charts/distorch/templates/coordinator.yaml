@@ -138,6 +138,9 @@ spec:
 - {name: DISTORCH_STOP_WITHIN, value: {{ sub (int .Values.coordinator.graceSeconds) 15 }}s}
 - {name: DISTORCH_COORDINATOR_ADVERTISE, value: {{ prepend .Values.endpoint.addresses (printf "%s:7801" $host) | join "," | quote }}}
 - {name: DISTORCH_COORDINATOR_ETCD_ADVERTISE, value: {{ printf "%s:7802" $host | quote }}}
+{{- with include "distorch.page.origins" . }}
+- {name: DISTORCH_PAGE_ORIGINS, value: {{ . | quote }}}
+{{- end }}
 {{- if .Values.etcd.endpoints }}
 {{- include "distorch.etcd.env" . | trim | nindent 0 }}
 {{- else }}

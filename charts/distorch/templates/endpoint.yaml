@@ -11,7 +11,7 @@ metadata:
     {{- /* What tells the controllers that can to speak TLS with the coordinator, or not to end it. */}}
     {{- $known := dict "nginx.ingress.kubernetes.io/ssl-passthrough" "true" "haproxy.org/ssl-passthrough" "true" "haproxy-ingress.github.io/ssl-passthrough" "true" }}
     {{- if $e.ingress.tlsSecret }}
-    {{- $known = dict "nginx.ingress.kubernetes.io/backend-protocol" "HTTPS" "nginx.ingress.kubernetes.io/proxy-body-size" "0" "nginx.ingress.kubernetes.io/proxy-read-timeout" "3600" "haproxy.org/server-ssl" "true" "haproxy-ingress.github.io/secure-backends" "true" }}
+    {{- $known = dict "nginx.ingress.kubernetes.io/backend-protocol" "HTTPS" "nginx.ingress.kubernetes.io/proxy-body-size" "0" "nginx.ingress.kubernetes.io/proxy-buffering" "off" "nginx.ingress.kubernetes.io/proxy-read-timeout" "3600" "haproxy.org/server-ssl" "true" "haproxy-ingress.github.io/secure-backends" "true" }}
     {{- end }}
     {{- mergeOverwrite $known $e.ingress.annotations | toYaml | nindent 4 }}
 spec:

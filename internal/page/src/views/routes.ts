@@ -3,12 +3,14 @@
 
 import type { ComponentType } from "preact";
 import type { ViewProps } from "../router";
+import AddMachine from "./add";
 import History from "./history";
 import Planner from "./planner";
 import Quality from "./quality";
 
 /** The views by the first segment of their address. The Cluster view has the empty segment. */
 export const routes = new Map<string, ComponentType<ViewProps>>([
+  ["add", AddMachine],
   ["planner", Planner],
   ["history", History],
   ["quality", Quality],

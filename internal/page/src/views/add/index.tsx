@@ -95,7 +95,8 @@ function Step({ phase, children }: { phase: Phase; children: ComponentChildren }
   const card = useRef<HTMLDivElement>(null);
   const shown = useRef(phase);
   useLayoutEffect(() => {
-    if (shown.current !== phase && document.activeElement === document.body) card.current?.focus({ preventScroll: true });
+    if (shown.current !== phase && document.activeElement === document.body)
+      card.current?.focus({ preventScroll: true });
     shown.current = phase;
   }, [phase]);
   return (
@@ -180,8 +181,8 @@ function Outcome({ phase, name, machine }: { phase: Phase; name: string; machine
           <CreateButton label={phase === "new" ? "Create the command" : "Create a new command"} />
         </div>
         <p class="note">
-          The same in a terminal: <code>distorch token create</code>. In Kubernetes, pods join without a token: add
-          them to <code>agents</code> in the chart's values.
+          The same in a terminal: <code>distorch token create</code>. In Kubernetes, pods join without a token: add them
+          to <code>agents</code> in the chart's values.
         </p>
       </Empty>
     );
@@ -221,7 +222,11 @@ function Ready({ machine }: { machine: Machine }) {
           </li>
         ))}
       </ul>
-      {machine.unused_gpus.map((gpu) => (<p key={gpu.name} class="warn"><Name name={gpu.name} /> is not used: <Sentence text={gpu.reason} /></p>))}
+      {machine.unused_gpus.map((gpu) => (
+        <p key={gpu.name} class="warn">
+          <Name name={gpu.name} /> is not used: <Sentence text={gpu.reason} />
+        </p>
+      ))}
       <div class="add-command">
         <p>
           <b>Start it at boot.</b>{" "}
