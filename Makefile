@@ -228,7 +228,7 @@ $(KUBE_TOOLS):
 
 # Its own environment has PyTorch from the one above and what the checkout's
 # requirements.txt asks for (1 GB).
-test-comfyui: $(BIN)/distorch $(CACHE)/venv/.done ## COMFYUI_DIR=DIR: the node pack in a real ComfyUI, compared with its own model
+test-comfyui: $(BIN)/distorch $(CACHE)/venv/.done $(CACHE)/page/.done ## COMFYUI_DIR=DIR: the node pack in a real ComfyUI, compared with its own model
 	@test -n "$(COMFYUI_DIR)" || { echo 'make test-comfyui COMFYUI_DIR=DIR: DIR is a checkout of ComfyUI' >&2; exit 2; }
 	python3 -B comfyui/tests/real --comfyui "$(COMFYUI_DIR)" --distorch $(BIN)/distorch --venv $(CACHE)/comfyui-venv --torch $(CACHE)/venv $(COMFYUIFLAGS)
 
@@ -291,6 +291,7 @@ PAGE_TOOLS := $(CACHE)/page/node_modules/.bin
 
 lint-page: $(CACHE)/page/.done ## strict TypeScript and Biome on the web page and its tests (needs Node.js)
 	$(PAGE_TOOLS)/tsc -p internal/page
+	$(PAGE_TOOLS)/tsc -p comfyui/tests/types
 	$(PAGE_TOOLS)/biome check --error-on-warnings
 
 PAGE_TESTS ?= all

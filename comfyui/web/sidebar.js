@@ -37,13 +37,18 @@ function element(tag, classes, ...children) {
  * @param {string} text
  */
 function isolated(text) {
-  const escaped = text.replace(/[\p{Cc}\p{Bidi_Control}]/gu, (c) => `\\u${c.charCodeAt(0).toString(16).padStart(4, "0")}`);
+  const escaped = text.replace(
+    /[\p{Cc}\p{Bidi_Control}]/gu,
+    (c) => `\\u${c.charCodeAt(0).toString(16).padStart(4, "0")}`,
+  );
   return element("bdi", "", escaped);
 }
 
 /** @param {number} bytes */
 function size(bytes) {
-  return bytes >= 2 ** 30 ? `${(bytes / 2 ** 30).toFixed(1)} GiB` : `${(bytes / 2 ** 20).toFixed(bytes < 10 * 2 ** 20 ? 1 : 0)} MiB`;
+  return bytes >= 2 ** 30
+    ? `${(bytes / 2 ** 30).toFixed(1)} GiB`
+    : `${(bytes / 2 ** 20).toFixed(bytes < 10 * 2 ** 20 ? 1 : 0)} MiB`;
 }
 
 /**
@@ -81,7 +86,11 @@ function drawImage(image) {
     element("p", "distorch-headline", isolated(image.headline)),
     ...image.rows.flatMap((row, i) => [
       pair(isolated(row.label), row.text),
-      element("div", "distorch-bar", fill(i === 0 ? "var(--distorch-accent)" : "var(--distorch-other)", row.seconds / longest)),
+      element(
+        "div",
+        "distorch-bar",
+        fill(i === 0 ? "var(--distorch-accent)" : "var(--distorch-other)", row.seconds / longest),
+      ),
     ]),
     element("p", "distorch-soft", "Sampling only. ", isolated(image.detail)),
   ];
@@ -109,9 +118,17 @@ function drawMachine(machine, models) {
   const state = element("span", machine.state === "ready" ? "" : "distorch-warning", machine.state);
   const memories = machine.memories.flatMap((memory) => [
     pair(isolated(memory.name), `${size(memory.free_bytes)} of ${size(memory.total_bytes)} free`, "distorch-memory"),
-    element("div", "distorch-bar", ...memory.owners.map((o) => fill(colourOf(models, o.deployment), o.bytes / memory.total_bytes))),
+    element(
+      "div",
+      "distorch-bar",
+      ...memory.owners.map((o) => fill(colourOf(models, o.deployment), o.bytes / memory.total_bytes)),
+    ),
     ...memory.owners.map((o) =>
-      pair(element("span", "", fill(colourOf(models, o.deployment)), isolated(o.label)), size(o.bytes), "distorch-soft"),
+      pair(
+        element("span", "", fill(colourOf(models, o.deployment)), isolated(o.label)),
+        size(o.bytes),
+        "distorch-soft",
+      ),
     ),
   ]);
   return element("div", "distorch-item", pair(title, state), ...memories);
@@ -128,8 +145,15 @@ async function read() {
   try {
     const answer = await api.fetchApi("/distorch/sidebar");
     if (answer.ok) return await answer.json();
-    const fix = "Restart ComfyUI after an update of the node pack. On a coordinator's ComfyUI address, run this command instead.";
-    return { problem: { what: `This server has no data for the tab (status ${answer.status}).`, fix, command: "distorch open" } };
+    const fix =
+      "Restart ComfyUI after an update of the node pack. On a coordinator's ComfyUI address, run this command instead.";
+    return {
+      problem: {
+        what: `This server has no data for the tab (status ${answer.status}).`,
+        fix,
+        command: "distorch open",
+      },
+    };
   } catch {
     return { problem: { what: "ComfyUI does not answer.", fix: "This tab updates when it is back." } };
   }
@@ -150,7 +174,12 @@ async function unload() {
  * @param {HTMLElement} container
  */
 function mount(container) {
-  const [problem, image, models, machines] = [element("section", ""), element("div", ""), element("div", ""), element("div", "")];
+  const [problem, image, models, machines] = [
+    element("section", ""),
+    element("div", ""),
+    element("div", ""),
+    element("div", ""),
+  ];
   const [button, result] = [document.createElement("button"), element("p", "distorch-soft")];
   const sections = element(
     "div",

@@ -21,6 +21,7 @@ func (s *Server) deploymentRoutes() []route {
 	return []route{
 		{method: "POST", pattern: "/v1/deployments/{name}/unload", scope: coordinator.ScopeOperate, serve: s.unload},
 		{method: "POST", pattern: "/v1/deployments/{name}/replan", scope: coordinator.ScopeOperate, serve: s.replan},
+		{method: "GET", pattern: "/v1/summary", scope: coordinator.ScopeRun, serve: s.summary},
 	}
 }
 

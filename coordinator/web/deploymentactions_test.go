@@ -9,13 +9,16 @@ import (
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 
-// deploymentActionAnswers gets the documented answers of unload and replan.
+// deploymentActionAnswers gets the documented answers of summary, unload and replan.
 func (r *rig) deploymentActionAnswers() {
 	r.change(func() {
 		r.specs["high"] = &pb.DeploymentSpec{Name: "high", Model: "tiny", Client: "den", Second: "low", Generation: 1}
 		r.specs["low"] = &pb.DeploymentSpec{Name: "low", Model: "tiny", Client: "den", First: "high"}
 		r.specs["large"] = &pb.DeploymentSpec{Name: "large", Model: "huge", Client: "den"}
 	})
+	if a := r.do("run", "GET", "/v1/summary", nil); a.status != 200 || !strings.Contains(string(a.body), `"text":"Low-noise model`) {
+		r.Errorf("GET /v1/summary: %d %s", a.status, a.body)
+	}
 	for _, c := range []struct {
 		token, path string
 		want        int

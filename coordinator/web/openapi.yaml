@@ -635,6 +635,17 @@ paths:
         "403": {$ref: "#/components/responses/Forbidden"}
         "404": {$ref: "#/components/responses/NotFound"}
         "409": {$ref: "#/components/responses/Conflict"}
+  /v1/summary:
+    get:
+      summary: The machines, their memory by owner and the loaded models, for ComfyUI's sidebar. Scope run.
+      responses:
+        "200":
+          description: Machines and models, by name.
+          content:
+            application/json:
+              schema: {$ref: "#/components/schemas/ClientSummary"}
+        "401": {$ref: "#/components/responses/Unauthenticated"}
+        "403": {$ref: "#/components/responses/Forbidden"}
   /v1/free:
     post:
       summary: Evict the deployments that clients made, as ComfyUI's POST /free does. Scope run.
@@ -852,6 +863,7 @@ components:
         cluster: {type: object, additionalProperties: {$ref: "#/components/schemas/Cluster"}, description: one object with the id cluster}
         machine: {type: object, additionalProperties: {$ref: "#/components/schemas/Machine"}, description: by name}
         link: {type: object, additionalProperties: {$ref: "#/components/schemas/Link"}, description: "by FROM>TO"}
+        activity: {type: object, additionalProperties: {$ref: "#/components/schemas/Activity"}, description: by deployment}
         deployment: {type: object, additionalProperties: {$ref: "#/components/schemas/LiveDeployment"}}
         deployments: {type: object, additionalProperties: {$ref: "#/components/schemas/DeploymentOverview"}, description: one object with the id deployments}
         history: {type: object, additionalProperties: {$ref: "#/components/schemas/HistoryEntry"}, description: the newest 50 entries}
@@ -964,7 +976,6 @@ components:
         not_finite: {type: integer, description: NaN or infinite values on the side that has more}
         not_finite_on_one_side: {type: integer}
         verdict: {$ref: "#/components/schemas/QualityVerdict"}
-        activity: {type: object, additionalProperties: {$ref: "#/components/schemas/Activity"}, description: by deployment}
     Timeline:
       description: One step, measured or forecast. A device's many short waits within a forward are summed, and follow its computing.
       type: object
@@ -1041,6 +1052,54 @@ components:
         forwards_per_step: {type: integer}
         forecast_seconds: {type: number}
         ended: {type: string, format: date-time}
+    ClientSummary:
+      type: object
+      required: [machines, models]
+      additionalProperties: false
+      properties:
+        machines:
+          type: array
+          items:
+            type: object
+            required: [name, state, address, memories]
+            additionalProperties: false
+            properties:
+              name: {type: string}
+              state: {type: string}
+              address: {type: string}
+              memories:
+                type: array
+                items:
+                  type: object
+                  required: [name, total_bytes, free_bytes, owners]
+                  additionalProperties: false
+                  properties:
+                    name: {type: string, description: "a GPU's model, or RAM"}
+                    total_bytes: {type: integer}
+                    free_bytes: {type: integer}
+                    owners:
+                      type: array
+                      items:
+                        type: object
+                        required: [kind, label, bytes]
+                        additionalProperties: false
+                        properties:
+                          kind: {type: string}
+                          label: {type: string}
+                          deployment: {type: string}
+                          bytes: {type: integer}
+        models:
+          type: array
+          items:
+            type: object
+            required: [name, title, state_text, text, cached]
+            additionalProperties: false
+            properties:
+              name: {type: string}
+              title: {type: string}
+              state_text: {type: string}
+              text: {type: string}
+              cached: {type: boolean, description: "POST /v1/free unloads it"}
     DeploymentOverview:
       type: object
       required: [headline, troubles]
@@ -1097,7 +1156,7 @@ components:
                           text: {type: string}
     LiveDeployment:
       type: object
-      required: [name, title, description, role, role_text, state, state_text, headline, troubles, machines, machines_text, progress, parts, unload, reasons, if_lost, upgrades, searching]
+      required: [name, title, description, role, role_text, state, state_text, headline, troubles, machines, machines_text, progress, parts, unload, reasons, if_lost, upgrades, upgrades_note, searching]
       additionalProperties: false
       properties:
         name: {type: string}
@@ -1180,6 +1239,7 @@ components:
             machines: {type: array, items: {type: string}}
             text: {type: string}
             take: {$ref: "#/components/schemas/DeploymentAction"}
+        upgrades_note: {type: string, description: "why there are no upgrades, or what they compare with; may be empty"}
         searching: {type: boolean, description: "the forecast's range, the upgrades and the faster plan are still being computed"}
     WatchSnapshot:
       type: object

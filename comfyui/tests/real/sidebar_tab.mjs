@@ -15,9 +15,15 @@ const browser = await launch();
 try {
   const page = await browser.newPage({ viewport: { width: 1280, height: 1100 }, reducedMotion: "reduce" });
   page.setDefaultTimeout(120_000);
-  await page.route((address) => address.hostname !== "127.0.0.1", (route) => route.abort());
+  await page.route(
+    (address) => address.hostname !== "127.0.0.1",
+    (route) => route.abort(),
+  );
   const answers = [];
-  page.on("response", (answer) => answer.url().includes("/distorch/sidebar") && answers.push(answer.text().catch(() => "")));
+  page.on(
+    "response",
+    (answer) => answer.url().includes("/distorch/sidebar") && answers.push(answer.text().catch(() => "")),
+  );
   await page.request.post(`${url}/api/settings`, { data: { "Comfy.TutorialCompleted": true } });
   await page.goto(url);
   const opener = page.locator(".distorch-tab-button");
@@ -33,7 +39,7 @@ try {
   const colours = [];
   for (const palette of ["light", "dark"]) {
     await page.evaluate((id) => window.app.extensionManager.setting.set("Comfy.ColorPalette", id), palette);
-    await page.waitForFunction((dark) => document.querySelector(".dark-theme") !== null === dark, palette === "dark");
+    await page.waitForFunction((dark) => (document.querySelector(".dark-theme") !== null) === dark, palette === "dark");
     colours.push(await tab.evaluate((element) => getComputedStyle(element).color));
     await page.screenshot({ path: join(out, `sidebar-${palette}.png`) });
   }

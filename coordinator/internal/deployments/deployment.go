@@ -54,6 +54,7 @@ type Deployment struct {
 	Reasons          []string           `json:"reasons"`
 	IfLost           []Loss             `json:"if_lost"`
 	Upgrades         []Upgrade          `json:"upgrades"`
+	UpgradesNote     string             `json:"upgrades_note"`
 	Faster           *Faster            `json:"faster,omitempty"`
 	IsSearching      bool               `json:"searching"`
 }
@@ -116,6 +117,7 @@ func describe(st *store.State, d *pb.DeploymentStatus, found findings) *Deployme
 		v.Alone, v.Numerics = aloneOf(p, v.Forecast.StepSeconds, found), describeNumerics(p.GetNumerics())
 		v.Reasons, v.IfLost = reasonsOf(d), lossesOf(p, found)
 		v.Upgrades, v.Faster = upgradesOf(found.gains), fasterOf(st, d, found)
+		v.UpgradesNote = noteOnUpgrades(v, found)
 		v.IsSearching = v.State == Ready && !found.isComplete
 	}
 	v.StateText, v.Headline, v.Troubles = describeState(v.State, d), headlineOf(v, d), troublesOf(st, d, v.State)
@@ -205,7 +207,7 @@ func headlineOf(v *Deployment, d *pb.DeploymentStatus) string {
 	case view.Evicted, view.Waiting:
 		return "The model is " + strings.TrimSuffix(strings.Replace(d.GetMessage(), "it waits", "waiting", 1), ".") + "."
 	}
-	text := "Ready on " + on
+	text := "The model is loaded on " + on
 	switch a := v.Alone; {
 	case a == nil:
 	case !a.Fits:

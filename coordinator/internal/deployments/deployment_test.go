@@ -67,10 +67,12 @@ func TestDescribe(t *testing.T) {
 		state  string
 		want   []string // in the JSON
 	}{
-		{name: "ready", state: Ready, want: []string{"Ready on a and b, and forecast to be 1.5 times as fast as a alone.", `"troubles":[]`, `"progress":[]`, `"step_seconds":3`, `"basis":"benchmarks"`, "same image as on one device", `"searching":true`}},
+		{name: "ready", state: Ready, want: []string{"loaded on a and b, and forecast to be 1.5 times as fast as a alone.", `"troubles":[]`, `"progress":[]`, `"step_seconds":3`, `"basis":"benchmarks"`, "same image as on one device", `"searching":true`}},
 		{name: "pair objective", state: Ready, change: func(_ *state, d *status) { d.Plan.Objective = "pair" }, want: []string{"1.8 times as fast"}},
 		{name: "slower", state: Ready, change: func(_ *state, d *status) { d.Plan.Speedup.Forward = 0.7 }, want: []string{"a alone is forecast to be faster"}},
 		{name: "needs several", state: Ready, change: func(_ *state, d *status) { d.Plan.Speedup = &pb.Speedup{} }, want: []string{"No machine could hold it alone"}},
+		{name: "pinned", state: Ready, found: findings{isComplete: true, plan: &placement.Plan{Forced: true}}, want: []string{"pins or an allocation dictate"}},
+		{name: "out of time", state: Ready, found: findings{isComplete: true, isCutShort: true}, want: []string{"Only some changes were tried"}},
 		{name: "corrected", state: Ready, change: func(_ *state, d *status) { d.Plan.Stages[0].Forecast = &pb.StageForecast{Correction: 1.2} }, want: []string{`"basis":"steps"`}},
 		{name: "searched", state: Ready, found: findings{
 			isComplete: true, faster: &pb.FasterPlan{Nodes: []string{"c"}, Text: "a faster plan is available"},

@@ -9,6 +9,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/distorch/distorch/coordinator/internal/records"
 	"github.com/distorch/distorch/internal/timeline"
 	"github.com/distorch/distorch/placement"
 	"github.com/distorch/distorch/placement/cluster"
@@ -53,12 +54,14 @@ type Alone struct {
 	Text        string  `json:"text"`
 }
 
-// aloneOf returns nil if the comparison is not known.
+// aloneOf returns nil if the comparison is not known, or if the plan uses only that machine.
 func aloneOf(p *pb.Plan, stepSeconds float64, found findings) *Alone {
 	s := p.GetSpeedup()
 	a := &Alone{Fits: true, Machine: s.GetNodeName()}
 	switch objective := placement.ObjectiveKind(p.GetObjective()); {
 	case s == nil || stepSeconds <= 0:
+		return nil
+	case slices.Equal(records.PlanNodes(p), []string{a.Machine}):
 		return nil
 	case a.Machine == "":
 		return &Alone{Text: "The model needs several machines"}
@@ -183,7 +186,7 @@ func upgradesOf(gains []report.Gain) []Upgrade {
 			u.Change = fmt.Sprintf("%.3g Gbit/s on %s", g.BytesPerSecond*8/1e9/cluster.LineShare, cmp.Or(g.Node, "every machine"))
 			u.Cost = "Faster network adapters"
 		case "device_memory":
-			u.Change, u.Cost = fmt.Sprintf("%s more memory on %s of %s", g.Bytes, g.Device, g.Node), "A larger GPU, or fewer other models on it"
+			u.Change, u.Cost = fmt.Sprintf("%.0f GB more memory on %s of %s", float64(g.Bytes)/1e9, g.Device, g.Node), "A larger GPU, or fewer other models on it"
 		case "ram":
 			u.Cost = "More RAM"
 		}
@@ -192,6 +195,23 @@ func upgradesOf(gains []report.Gain) []Upgrade {
 		}
 	}
 	return all
+}
+
+// noteOnUpgrades returns what a reader must know to interpret the list of upgrades, or "".
+func noteOnUpgrades(v *Deployment, found findings) string {
+	switch {
+	case !found.isComplete:
+		return ""
+	case found.plan != nil && found.plan.Forced:
+		return "No change was tried, because pins or an allocation dictate this plan."
+	case found.isCutShort:
+		return "Only some changes were tried. The planner can try more."
+	case len(v.Upgrades) == 0:
+		return "Neither more memory nor a faster network is forecast to help. Try another GPU in the planner."
+	case v.Faster != nil:
+		return "The savings come on top of the faster plan."
+	}
+	return ""
 }
 
 // Faster is a plan that would be faster than the running one.

@@ -52,6 +52,7 @@ type findings struct {
 	plan       *placement.Plan // the running plan by the current measurements; may be nil
 	faster     *pb.FasterPlan
 	gains      []report.Gain
+	isCutShort bool // some upgrades were not tried
 	isComplete bool // gains were searched for too
 
 	inputs string // rebalance.InputsVersion of the searched state
@@ -204,13 +205,14 @@ func (p *Publisher) runPlanner(ctx context.Context, st *store.State, d *pb.Deplo
 	if st.Nexts[d.GetSpec().GetName()].Value == nil {
 		f.faster = rebalance.DescribeFaster(p.cluster.PlanningInputs, st, d)
 	}
-	if review != nil {
+	if f.isCutShort = review == nil; review != nil {
 		budget, cancel := context.WithTimeout(ctx, upgradeBudget)
 		defer cancel()
 		var err error
 		if f.gains, err = review.Upgrades(func() bool { return budget.Err() != nil }); err != nil {
 			p.log.Warn("cannot search for upgrades", "deployment", d.GetSpec().GetName(), "error", err)
 		}
+		f.isCutShort = err != nil || budget.Err() != nil
 	}
 	f.isComplete = ctx.Err() == nil
 	save(f)

@@ -4,6 +4,7 @@
 import type { ComponentType } from "preact";
 import type { ViewProps } from "../router";
 import AddMachine from "./add";
+import Deployments from "./deployment";
 import History from "./history";
 import Planner from "./planner";
 import Quality from "./quality";
@@ -12,6 +13,7 @@ import Quality from "./quality";
 export const routes = new Map<string, ComponentType<ViewProps>>([
   ["add", AddMachine],
   ["planner", Planner],
+  ["deployments", Deployments],
   ["history", History],
   ["quality", Quality],
 ]);

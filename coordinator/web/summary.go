@@ -1,0 +1,95 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package web
+
+import (
+	"cmp"
+	"net/http"
+
+	"github.com/distorch/distorch/coordinator"
+	"github.com/distorch/distorch/coordinator/internal/deployments"
+	"github.com/distorch/distorch/coordinator/internal/machines"
+	pb "github.com/distorch/distorch/proto/distorch/v1"
+)
+
+// machineSummary is the part of a machine that a token without the scope watch may read.
+type machineSummary struct {
+	Name     string          `json:"name"`
+	State    string          `json:"state"`
+	Address  string          `json:"address"`
+	Memories []memorySummary `json:"memories"`
+}
+
+type memorySummary struct {
+	Name   string         `json:"name"`
+	Total  uint64         `json:"total_bytes"`
+	Free   uint64         `json:"free_bytes"`
+	Owners []ownerSummary `json:"owners"`
+}
+
+type ownerSummary struct {
+	Kind       string `json:"kind"`
+	Label      string `json:"label"`
+	Deployment string `json:"deployment,omitempty"`
+	Bytes      uint64 `json:"bytes"`
+}
+
+// summary serves ComfyUI's sidebar.
+func (s *Server) summary(w http.ResponseWriter, r *http.Request, _ Client) error {
+	status, err := s.cfg.Control.Status(r.Context(), &pb.StatusRequest{})
+	if err != nil {
+		return err
+	}
+	var all []machines.Machine
+	if _, err := s.machineControl(); err == nil {
+		if all, err = s.machineViews(coordinator.AsOperator(r.Context())); err != nil {
+			return err
+		}
+	}
+	models := deployments.LoadedModels(status.GetDeployments())
+	writeJSON(w, http.StatusOK, map[string]any{"machines": summariseMachines(all, models), "models": models})
+	return nil
+}
+
+// summariseMachines lists the memory of each GPU, and the RAM if it computes or holds a model.
+func summariseMachines(all []machines.Machine, models []deployments.Model) []machineSummary {
+	titles := map[string]string{}
+	for _, m := range models {
+		titles[m.Name] = m.Title
+	}
+	out := []machineSummary{}
+	for _, m := range all {
+		v := machineSummary{m.Name, m.State, m.Address, []memorySummary{}}
+		for _, d := range m.Devices {
+			if d.Memory != nil {
+				v.Memories = append(v.Memories, summariseMemory(cmp.Or(d.Model, d.Name), d.Memory, titles))
+			}
+		}
+		if m.RAM != nil && (len(v.Memories) == 0 || holdsModel(m.RAM)) {
+			v.Memories = append(v.Memories, summariseMemory("RAM", m.RAM, titles))
+		}
+		out = append(out, v)
+	}
+	return out
+}
+
+func holdsModel(m *machines.Memory) bool {
+	for _, o := range m.Owners {
+		if o.Name != "" {
+			return true
+		}
+	}
+	return false
+}
+
+func summariseMemory(name string, m *machines.Memory, titles map[string]string) memorySummary {
+	labels := map[string]string{
+		machines.OwnerLent: "Lent to ComfyUI", machines.OwnerOthers: "Other programs", machines.OwnerAgent: "distorch agent", machines.OwnerReserve: "Reserve",
+	}
+	v := memorySummary{name, m.Total, m.Free, []ownerSummary{}}
+	for _, o := range m.Owners {
+		v.Owners = append(v.Owners, ownerSummary{o.Kind, cmp.Or(labels[o.Kind], titles[o.Name], o.Name, o.Kind), o.Name, o.Bytes})
+	}
+	return v
+}

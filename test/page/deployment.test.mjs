@@ -1,0 +1,97 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+import assert from "node:assert/strict";
+import { after, before, test } from "node:test";
+import { audit, launch, press, settle, show, signIn } from "./harness/browser.mjs";
+import { Cluster } from "./harness/cluster.mjs";
+
+const slow = { skip: process.env.PAGE_TESTS !== "all" };
+let cluster, browser, page;
+
+before(async () => {
+  [cluster, browser] = await Promise.all([Cluster.start({ machines: 2 }), launch()]);
+  page = await signIn(browser, cluster);
+});
+
+after(async () => {
+  await browser?.close();
+  await cluster?.stop();
+});
+
+const text = (shown) => page.getByText(shown).first().waitFor();
+const button = (name) => page.getByRole("button", { name }).first();
+
+async function confirm(name) {
+  await press(page, button(name));
+  await press(page, page.getByRole("dialog").getByRole("button", { name }));
+}
+
+async function check(name) {
+  await settle(page);
+  assert.deepEqual(await audit(page, name), []);
+}
+
+test("an unknown name stays text", async () => {
+  await show(page, `#/deployments/${encodeURIComponent("<img src=x>\u202e")}`);
+  await text("<img src=x><U+202E>");
+  await press(page, page.getByRole("link", { name: "Show all deployments" }));
+  await text("No model is deployed.");
+  if (!slow.skip) await check("deployments-empty");
+});
+
+test("a deployment shows its plan, forecast and measured steps", async () => {
+  await cluster.deploy();
+  await text("1 model is ready.");
+  await press(page, page.getByRole("link", { name: "demo", exact: true }));
+  await text("One step, as forecast");
+  await text("The model is split by layers.");
+  await page.getByRole("img", { name: "blocks 3–5" }).waitFor();
+  await text("Without den");
+  await cluster.run();
+  await text("Every step of the last run");
+  await check("deployment");
+});
+
+test("a run shows its progress, and a lost machine its fix", slow, async () => {
+  cluster.startRun();
+  await text(/Step \d+ of 60/);
+  await check("deployment-running");
+  await cluster.kill("run");
+  await cluster.kill("den");
+  await text(/Start distorch on den again/);
+  await check("deployment-lost");
+  await show(page, "#/deployments");
+  await text("1 model cannot run.");
+  await check("deployments");
+  await cluster.restart("den");
+  await text("1 model is ready.");
+});
+
+test("Unload shows its command and removes the deployment", async () => {
+  await show(page, "#/deployments/demo");
+  await press(page, button("Unload"));
+  await text("distorch undeploy demo");
+  await page.keyboard.press("Escape");
+  assert.match(await cluster.command("deployments"), /demo/);
+  await confirm("Unload");
+  await text("No model is deployed.");
+});
+
+test("a faster plan can be taken", slow, async () => {
+  const small = await Cluster.start({ machines: 0 });
+  try {
+    await small.addMachine(0, { devices: ["sim:0 memory=8MiB h2d=20MB/s threads=1"] });
+    await small.deploy("demo", "--rebalance", "never");
+    page = await signIn(browser, small);
+    await small.addMachine(1, { devices: ["sim:0 memory=64MiB h2d=400MB/s threads=1"] });
+    await show(page, "#/deployments/demo");
+    await button("Take this plan").waitFor();
+    await check("deployment-faster");
+    await confirm("Take this plan");
+    await text("loaded on den");
+    await button("Take this plan").waitFor({ state: "detached" });
+  } finally {
+    await small.stop();
+  }
+});
