@@ -27,9 +27,10 @@ export function Command({ command, label = "command" }: { command: string; label
     }
   }
 
+  const parts = command.split("\n").map(visible).join("\n").split(/(\S+)/);
   return (
     <div class="command">
-      <code ref={code}>{command.split("\n").map(visible).join("\n")}</code>
+      <code ref={code}>{parts.map((part, i) => (i % 2 ? <span key={i}>{part}</span> : part))}</code>
       <button type="button" class="small" onClick={copy}>
         <span aria-live="polite">{feedback || "Copy"}</span>
         <span class="sr-only"> {label}</span>

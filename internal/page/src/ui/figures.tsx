@@ -19,7 +19,8 @@ export function Stat({ label, value, unit, note, children }: StatProps) {
       <small>{label}</small>
       <div class="stat-value">
         {value}
-        {unit && <span class="stat-unit"> {unit}</span>}
+        {unit && " "}
+        {unit && <span class="stat-unit">{unit}</span>}
       </div>
       {note && <small>{note}</small>}
       {children}
