@@ -133,8 +133,8 @@ func (r *rig) signIn(code string) sessionReply {
 
 func (r *rig) expectRefusal(status int, text, token, method, path string, body []byte) {
 	r.Helper()
-	if e := expectJSON[struct{ Error Error }](r, status, token, method, path, body).Error; !strings.Contains(e.Message, text) {
-		r.Errorf("%s %s: %q, want %q", method, path, e.Message, text)
+	if a := r.do(token, method, path, body); a.status != status || method != "HEAD" && !strings.Contains(a.failure(r).Message, text) {
+		r.Errorf("%s %s: %d %s, want %d with %q", method, path, a.status, a.body, status, text)
 	}
 }
 

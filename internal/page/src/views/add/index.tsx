@@ -218,7 +218,7 @@ function Ready({ machine }: { machine: Machine }) {
             <div>
               <Name name={device.model || device.name} /> {device.model && <span class="soft">{device.name}</span>}
             </div>
-            <span>{gib(device.memory.total_bytes)}</span>
+            {device.memory && <span>{gib(device.memory.total_bytes)}</span>}
           </li>
         ))}
       </ul>
