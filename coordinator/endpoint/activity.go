@@ -42,9 +42,13 @@ func (s *Server) track(f *Forward, began time.Time) (done func(*Answer)) {
 
 // convertSpans returns the spans of a stage's report on the endpoint's clock, from the attempt's start.
 func (s *session) convertSpans(f *attempt, d *pb.StageDone) *pb.StageSpans {
-	spans := s.clock.Convert(d, len(activity.DevicesOf(s.stage)), f.began, s.lastHeard)
+	sent := f.sentAt.Sub(f.began)
+	if s.link.Stage > 0 {
+		sent = max(sent, time.Duration(f.timing[s.link.Stage-1].GetSpans().GetEnded()))
+	}
+	spans := s.clock.Convert(d, len(activity.DevicesOf(s.stage)), f.began, sent, s.lastHeard)
 	if s.link.Stage == 0 {
-		spans.Sent = int64(f.sentAt.Sub(f.began))
+		spans.Sent = int64(sent)
 	}
 	return spans
 }

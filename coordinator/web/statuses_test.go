@@ -177,6 +177,7 @@ func TestEveryDocumentedAnswer(t *testing.T) {
 	r.accessAnswers()
 	r.deploymentActionAnswers()
 	r.historyAnswers()
+	r.traceAnswers()
 	r.slowAnswers()
 	r.limitedAnswers(blob)
 	r.forwardAnswers(body)

@@ -20,7 +20,7 @@ var arrows = map[string][]string{
 	"test/chaos":                  {"bench", "internal", "model"},
 	"test":                        {"internal"},
 	"verify":                      {"agent", "model"},
-	"coordinator":                 {"internal/event/wire", "internal/planner", "internal/quality", "model", "placement", "proto", "store", "transport"},
+	"coordinator":                 {"internal/event/wire", "internal/planner", "internal/quality", "internal/timeline", "model", "placement", "proto", "store", "transport"},
 	"coordinator/reconcile":       {"internal/planner", "model", "placement"},
 	"coordinator/runcore":         {},
 	"coordinator/internal/health": {},
@@ -40,6 +40,7 @@ var arrows = map[string][]string{
 	"internal/quality":            {"model"},
 	"internal/recordedtest":       {"model"},
 	"internal/recording":          {"model"},
+	"internal/timeline":           {"placement"},
 	"internal/trial":              {"agent/calibration", "agent/device", "agent/engine", "model"},
 	"internal/planner":            {"model", "placement"},
 }

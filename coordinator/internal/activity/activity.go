@@ -4,7 +4,7 @@
 // Package activity records the progress of runs: the time of every step, the spans of the last
 // step, and the cause of a slow step.
 //
-// The endpoint feeds it, and the HTTPS server reads it. It reads no clock. Recording a forward only
+// The endpoint and the HTTPS server import it. It must not read a clock. Recording a forward only
 // appends to slices, and timelines are built when they are read or a step is slow.
 package activity
 

@@ -315,15 +315,19 @@ func TestClock(t *testing.T) {
 			remote += 250 * time.Millisecond
 			c.Observe(remote, local(remote).Add(latency+time.Duration(i%3)*40*time.Millisecond))
 		}
-		done := &pb.StageDone{Spans: &pb.StageSpans{Ended: int64(remote), Devices: make([]*pb.DeviceSpans, 1000)}}
-		got := c.Convert(done, 2, local(remote), local(remote).Add(time.Second))
+		done := &pb.StageDone{Spans: &pb.StageSpans{Arrived: int64(remote), Ended: int64(remote), Devices: make([]*pb.DeviceSpans, 1000)}}
+		got := c.Convert(done, 2, local(remote), -latency, local(remote).Add(time.Second))
 		if off := time.Duration(got.Ended).Abs(); off > time.Millisecond || len(got.Devices) != 2 {
 			t.Errorf("drift %g: off by %v after an hour, %d devices", drift, off, len(got.Devices))
 		}
 	}
-	var c Clock
+	c := NewClock(attach) // the request to attach took 100 ms, and every other message 1 ms
+	done := &pb.StageDone{Spans: &pb.StageSpans{Arrived: 10 * ms, Ended: 20 * ms}}
+	if got := c.Convert(done, 1, attach, 109*time.Millisecond, attach.Add(121*time.Millisecond)); got.Arrived != 110*ms {
+		t.Errorf("after a slow attach: %v", got)
+	}
 	older := &pb.StageDone{Compute: durationpb.New(30 * time.Millisecond), Waiting: durationpb.New(10 * time.Millisecond)}
-	if got := c.Convert(older, 1, attach, attach.Add(50*time.Millisecond)); got.Arrived != 10*ms || got.Began != 20*ms || got.Ended != 50*ms || !got.Coarse {
+	if got := c.Convert(older, 1, attach, 0, attach.Add(50*time.Millisecond)); got.Arrived != 10*ms || got.Began != 20*ms || got.Ended != 50*ms || !got.Coarse {
 		t.Errorf("older agent: %v", got)
 	}
 }

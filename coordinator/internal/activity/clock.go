@@ -45,8 +45,9 @@ func (c *Clock) Observe(remote time.Duration, local time.Time) {
 }
 
 // Convert returns the spans of a stage's report, counted from origin on the endpoint's clock. It
-// derives coarse spans for an older agent. members is the number of the stage's devices.
-func (c *Clock) Convert(d *pb.StageDone, members int, origin, received time.Time) *pb.StageSpans {
+// derives coarse spans for an older agent. members is the number of the stage's devices, and sent is
+// the earliest time after origin at which its input can have been sent.
+func (c *Clock) Convert(d *pb.StageDone, members int, origin time.Time, sent time.Duration, received time.Time) *pb.StageSpans {
 	s := d.GetSpans()
 	if s == nil {
 		ended := received.Sub(origin)
@@ -54,7 +55,10 @@ func (c *Clock) Convert(d *pb.StageDone, members int, origin, received time.Time
 		return &pb.StageSpans{Arrived: int64(began - d.GetWaiting().AsDuration()), Began: int64(began), Ended: int64(ended), Coarse: true}
 	}
 	c.Observe(time.Duration(s.Ended), received)
-	shift := int64(c.attach.Sub(origin) + c.latest - c.latency)
+	latest := c.attach.Sub(origin) + c.latest
+	// The input and the report are a round trip too, which may be faster than that of attaching.
+	c.latency = max(0, min(c.latency, (latest+time.Duration(s.Arrived)-sent)/2))
+	shift := int64(latest - c.latency)
 	return &pb.StageSpans{
 		Arrived: s.Arrived + shift, Began: s.Began + shift, Ended: s.Ended + shift, Devices: s.Devices[:min(len(s.Devices), members)],
 	}
