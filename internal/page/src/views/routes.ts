@@ -4,6 +4,7 @@
 import type { ComponentType } from "preact";
 import type { ViewProps } from "../router";
 import AddMachine from "./add";
+import ClusterView from "./cluster";
 import Deployments from "./deployment";
 import History from "./history";
 import Planner from "./planner";
@@ -11,6 +12,7 @@ import Quality from "./quality";
 
 /** The views by the first segment of their address. The Cluster view has the empty segment. */
 export const routes = new Map<string, ComponentType<ViewProps>>([
+  ["", ClusterView],
   ["add", AddMachine],
   ["planner", Planner],
   ["deployments", Deployments],

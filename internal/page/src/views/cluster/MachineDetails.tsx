@@ -1,0 +1,110 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+import { useEffect, useRef } from "preact/hooks";
+import type { Machine, MachineDevice } from "../../api.gen";
+import { percent } from "../../format";
+import { replaceQuery } from "../../router";
+import { request } from "../../state/api";
+import { Action, Name, visible } from "../../ui";
+import { Doctor } from "./Doctor";
+import { MemoryTable } from "./Memory";
+
+function describeDevice(device: MachineDevice): string {
+  const flops = device.flops_per_second ?? 0;
+  const speed = flops < 1e12 ? `${Math.round(flops / 1e9)}\u00a0GFLOP/s` : `${Math.round(flops / 1e12)}\u00a0TFLOP/s`;
+  const busy = device.utilisation === undefined ? "utilisation unknown" : `${percent(device.utilisation)} busy`;
+  return [device.model, device.simulated && "simulated", flops > 0 && speed, busy].filter(Boolean).join(", ");
+}
+
+/** A machine's memory, facts and actions. */
+export function MachineDetails({ machine }: { machine: Machine }) {
+  const panel = useRef<HTMLDivElement>(null);
+  useEffect(() => {
+    panel.current?.parentElement?.scrollIntoView({ block: "nearest" });
+  }, []);
+  const labels = Object.entries(machine.labels ?? {}).map((pair) => pair.join("="));
+  const facts: [string, string | undefined][] = [
+    ...machine.devices.map((device): [string, string] => [device.name, describeDevice(device)]),
+    ...machine.unused_gpus.map((gpu): [string, string] => ["Not used", `${gpu.name}: ${gpu.reason}`]),
+    ...machine.quarantines.map((reason): [string, string] => ["Quarantined", reason]),
+    [machine.state === "missing" ? "Last address" : "Address", machine.address],
+    ["Agent", machine.version && `${machine.version} on ${machine.platform}, engine ${machine.engine}`],
+    ["Model files", machine.ram && String(machine.model_files)],
+    ["Labels", labels.join(", ")],
+  ];
+  return (
+    <div class="cluster-details" ref={panel}>
+      <div class="cluster-panels">
+        {machine.devices.map(
+          ({ name, model, memory }) =>
+            memory && <MemoryTable key={name} memory={memory} title={`${model} (${name})`} />,
+        )}
+        {machine.ram && <MemoryTable memory={machine.ram} title="RAM that distorch manages" />}
+        <dl>
+          {facts.map(
+            ([term, text], i) =>
+              text && (
+                <div key={i}>
+                  <dt>
+                    <Name name={term} />
+                  </dt>
+                  <dd>
+                    <Name name={text} />
+                  </dd>
+                </div>
+              ),
+          )}
+        </dl>
+      </div>
+      <Doctor machine={machine.name}>
+        <Actions machine={machine} />
+      </Doctor>
+    </div>
+  );
+}
+
+function Actions({ machine }: { machine: Machine }) {
+  const { name, state } = machine;
+  const path = `/v1/machines/${encodeURIComponent(name)}`;
+  const action = (label: string, consequence: string) => (
+    <Action
+      scope="operate"
+      label={label}
+      title={`${label} ${visible(name)}?`}
+      command={`distorch ${label.toLowerCase()} ${name}`}
+      run={() => request("POST", `${path}/${label.toLowerCase()}`)}
+      small
+    >
+      <p>{consequence}</p>
+    </Action>
+  );
+  if (state === "measuring") return null;
+  if (state === "missing") {
+    return (
+      <Action
+        scope="operate"
+        label="Forget"
+        title={`Forget ${visible(name)}?`}
+        command={`distorch nodes remove ${name}`}
+        run={() => request("DELETE", path).then(() => replaceQuery({}))}
+        danger
+        small
+      >
+        <p>The cluster refuses this machine from then on. To come back, it must join again with a new token.</p>
+      </Action>
+    );
+  }
+  return (
+    <>
+      {state === "cordoned" || state === "draining"
+        ? action("Uncordon", "The machine can get work again.")
+        : action("Cordon", "The machine gets no new work. Models that are loaded on it stay.")}
+      {state !== "draining" &&
+        action(
+          "Drain",
+          "The machine gets no new work, and its models move to other machines. A model that fits nowhere else stays.",
+        )}
+    </>
+  );
+}

@@ -1,0 +1,167 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+import { useComputed } from "@preact/signals";
+import type { Machine, MachineDevice, Memory } from "../../api.gen";
+import { ago, clock, gib, percent, rate } from "../../format";
+import { replaceQuery } from "../../router";
+import { now, objects } from "../../state/live";
+import { Name, Status } from "../../ui";
+import { MachineDetails } from "./MachineDetails";
+import { MemoryBar, OTHER_OWNERS } from "./Memory";
+
+const STATES = {
+  ready: { tone: "good", label: "Ready", class: "" },
+  cordoned: { tone: "idle", label: "Cordoned", class: "warn" },
+  draining: { tone: "idle", label: "Drained", class: "warn" },
+  unresponsive: { tone: "error", label: "Does not answer", class: "bad" },
+  measuring: { tone: "waiting", label: "Measuring", class: "" },
+  missing: { tone: "waiting", label: "Missing", class: "warn" },
+} as const;
+
+export interface RowProps {
+  machine: Machine;
+  /** The memory of the cluster's largest GPU, in bytes. */
+  largest: number;
+  isCompact: boolean;
+  isOpen: boolean;
+}
+
+/** One machine, with its details if they are open. */
+export function MachineRow({ machine, largest, isCompact, isOpen }: RowProps) {
+  const gpus = machine.devices.filter((device) => device.memory);
+  const link = machine.nic_bytes_per_second ? ` · ${rate(machine.nic_bytes_per_second)}` : "";
+  return (
+    <li class={isOpen ? "cluster-machine cluster-open" : "cluster-machine"}>
+      <div class="cluster-row">
+        <button
+          type="button"
+          class="cluster-name"
+          aria-expanded={isOpen}
+          onClick={() => replaceQuery(isOpen ? {} : { machine: machine.name })}
+        >
+          <Status tone={STATES[machine.state].tone}>
+            <Name name={machine.name} />
+          </Status>
+          {!isCompact && (
+            <small>
+              <Name name={machine.hardware ? machine.hardware + link : (machine.address ?? "")} />
+            </small>
+          )}
+        </button>
+        <div class="cluster-memory">
+          {gpus.map((gpu) => (
+            <Usage
+              key={gpu.name}
+              memory={gpu.memory}
+              device={gpus.length > 1 ? gpu : undefined}
+              largest={largest}
+              isCompact={isCompact}
+            />
+          ))}
+          {gpus.length === 0 && <Usage memory={machine.ram} largest={0} isCompact={isCompact} isRAM />}
+          {!machine.ram && <div class={isCompact ? "bar thin cluster-absent" : "bar cluster-absent"} />}
+        </div>
+        {!isCompact && (
+          <div class="cluster-ram">
+            {gpus.length > 0 && machine.ram && (
+              <>
+                <MemoryBar memory={machine.ram} thin />
+                <small>{gib(machine.ram.free_bytes)} free</small>
+              </>
+            )}
+          </div>
+        )}
+        <div class="cluster-now">{isCompact ? <Brief machine={machine} /> : <Now machine={machine} />}</div>
+      </div>
+      {isOpen && <MachineDetails machine={machine} />}
+    </li>
+  );
+}
+
+interface UsageProps {
+  memory: Memory | undefined;
+  /** The GPU, if the machine has several. */
+  device?: MachineDevice | undefined;
+  largest: number;
+  isCompact: boolean;
+  isRAM?: boolean;
+}
+
+function Usage({ memory, device, largest, isCompact, isRAM }: UsageProps) {
+  if (!memory) return null;
+  if (isCompact) return <MemoryBar memory={memory} thin />;
+  const foreign = memory.owners.flatMap(({ kind, bytes }) =>
+    kind === "lent" || kind === "others" ? ` · ${OTHER_OWNERS[kind].label}: ${gib(bytes)}` : [],
+  );
+  return (
+    <div>
+      <MemoryBar memory={memory} largest={largest} />
+      <small>
+        {device && <Name name={`${device.name} · `} />}
+        {gib(memory.free_bytes)} free of {gib(memory.total_bytes)}
+        {isRAM && " of RAM"}
+        {foreign}
+      </small>
+    </div>
+  );
+}
+
+/** Formats the utilisation of the devices that have stages, as one value or a range. It is "" if unknown. */
+function utilisationOf(machine: Machine): string {
+  const values = machine.devices.flatMap((device) => (device.deployments.length > 0 ? (device.utilisation ?? []) : []));
+  if (values.length === 0) return "";
+  const [low, high] = [Math.min(...values), Math.max(...values)];
+  return low === high ? percent(high) : `${Math.round(100 * low)}–${percent(high)}`;
+}
+
+function stateLabel({ state, deployments }: Machine): string {
+  return state === "draining" && deployments.length > 0 ? "Draining" : STATES[state].label;
+}
+
+function Brief({ machine }: { machine: Machine }) {
+  if (machine.state !== "ready") return <span class={STATES[machine.state].class}>{stateLabel(machine)}</span>;
+  const computes = machine.devices.some((device) => device.deployments.length > 0);
+  return <span class="soft">{computes ? `${utilisationOf(machine) || "Unknown"} busy` : "Idle"}</span>;
+}
+
+function Age({ since }: { since: string }) {
+  return <>{useComputed(() => ago(since, now.value))}</>;
+}
+
+function Now({ machine }: { machine: Machine }) {
+  const { state, since, deployments } = machine;
+  const computes = machine.devices.some((device) => device.deployments.length > 0);
+  if (state === "ready") {
+    const utilisation = utilisationOf(machine);
+    return (
+      <>
+        {deployments.length > 0 ? <Work deployments={deployments} /> : "Idle"}
+        <small>
+          {computes && (utilisation ? `Computes ${utilisation} of the time` : "Utilisation unknown")}
+          {!computes && (deployments.length > 0 ? "Holds blocks for another machine" : "No model is loaded")}
+        </small>
+      </>
+    );
+  }
+  return (
+    <>
+      <span class={STATES[state].class}>
+        {stateLabel(machine)}
+        {since && ` since ${clock(since)}`}
+      </span>
+      <small>
+        {since && <Age key={since} since={since} />}
+        {(state === "cordoned" || state === "draining") && "Gets no new work"}
+      </small>
+    </>
+  );
+}
+
+/** Names the deployment that is running with its step, or else the loaded ones. */
+function Work({ deployments }: { deployments: string[] }) {
+  const run = deployments.map((name) => objects.activity.value.get(name)).find((activity) => activity?.running);
+  if (!run) return <Name name={`Holds ${deployments.join(", ")}`} />;
+  const step = run.steps ? `${Math.min(run.step + 1, run.steps)} of ${run.steps}` : run.step + 1;
+  return <Name name={`${run.deployment}, step ${step}`} />;
+}

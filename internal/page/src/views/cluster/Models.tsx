@@ -1,0 +1,38 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+import { href } from "../../router";
+import { isLoaded, objects } from "../../state/live";
+import { Card, Loading, Name, ownerColour } from "../../ui";
+import { UnloadButton } from "../deployment/Unload";
+
+/** Lists the deployments, each with its Unload button. */
+export function Models() {
+  const all = [...objects.deployment.value.values()].sort((a, b) => a.name.localeCompare(b.name));
+  return (
+    <Card title="Models">
+      {!isLoaded("deployment") && <Loading />}
+      {isLoaded("deployment") && all.length === 0 && (
+        <p class="soft">
+          No model is loaded. Queue a workflow with a distorch loader in ComfyUI, or run <code>distorch deploy</code>.
+        </p>
+      )}
+      <ul class="list cluster-models">
+        {all.map((deployment) => (
+          <li key={deployment.name}>
+            <i style={{ background: ownerColour(deployment.name) }} />
+            <div>
+              <a href={href(["deployments", deployment.name])}>
+                <Name name={deployment.title} />
+              </a>
+              <small>
+                <Name name={[deployment.state_text, deployment.machines_text].filter(Boolean).join(" · ")} />
+              </small>
+            </div>
+            <UnloadButton deployment={deployment} />
+          </li>
+        ))}
+      </ul>
+    </Card>
+  );
+}
