@@ -254,7 +254,9 @@ func (r *rig) sendWith(token, method, path string, body []byte, header ...string
 	}
 	res := must(http.DefaultClient.Do(req))
 	defer res.Body.Close()
-	return reply{res.StatusCode, res.Header, must(io.ReadAll(res.Body))}
+	a := reply{res.StatusCode, res.Header, must(io.ReadAll(res.Body))}
+	r.api.check(r.T, method, path, a)
+	return a
 }
 
 func (r accessRig) checkHostAndOrigin() {

@@ -36,6 +36,7 @@ paths:
           description: The cluster, the client and the limits.
           content: {application/json: {schema: {$ref: "#/components/schemas/About"}}}
         "401": {$ref: "#/components/responses/Unauthenticated"}
+        "403": {$ref: "#/components/responses/Forbidden"}
   /v1/openapi.yaml:
     get:
       summary: This file.

@@ -35,7 +35,7 @@ func Arguments(tokenFile string) string { return "agent --join-file " + tokenFil
 func Systems(token, version string) []System {
 	const (
 		installUnix = "curl -fsSL " + downloads + "install.sh | sh"
-		findsGPU    = "The agent finds that machine's ComfyUI and uses its models and its PyTorch. If it finds none, add --comfyui and the folder."
+		findsGPU    = "The agent finds that machine's ComfyUI and uses its models and its PyTorch. If it finds none, add `--comfyui` and the folder."
 	)
 	quoted, join := "'"+token+"' | ", Arguments("-")
 	unix := "echo " + quoted + "distorch " + join
@@ -59,7 +59,7 @@ func Systems(token, version string) []System {
 // FixOfCaution returns the fix in a token's caution as a sentence, or the whole caution if it has no separate fix.
 func FixOfCaution(caution string) string {
 	if _, fix, ok := strings.Cut(caution, "; to let them, "); ok {
-		return "To let them join, " + fix + ". Then create a new invitation."
+		return "To let them join, " + fix + ". Then create a new command."
 	}
 	return caution
 }

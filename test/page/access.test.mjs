@@ -2,11 +2,13 @@
 // SPDX-License-Identifier: Apache-2.0
 
 import assert from "node:assert/strict";
-import { writeFileSync } from "node:fs";
+import { spawn } from "node:child_process";
+import { once } from "node:events";
+import { existsSync, readFileSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { after, before, test } from "node:test";
 import { audit, launch, openPage, press, settle, show, signIn, tabTo } from "./harness/browser.mjs";
-import { Cluster, freeAddress } from "./harness/cluster.mjs";
+import { Cluster, freeAddress, until } from "./harness/cluster.mjs";
 
 const slow = { skip: process.env.PAGE_TESTS !== "all" };
 let cluster, browser, phoneAddress;
@@ -30,7 +32,7 @@ function call(base, session, method, path) {
 
 test("a machine is invited by keyboard and followed until it is ready", async () => {
   const page = await signIn(browser, cluster);
-  await show(page, "#/add?system=nonsense");
+  await show(page, "#/add?system=linux");
   if (!slow.skip) assert.deepEqual(await audit(page, "add-new"), []);
   await press(page, page.getByRole("button", { name: "Create the command" }));
   await page.getByText("Other machines cannot reach this cluster.").waitFor();
@@ -52,7 +54,7 @@ test("a machine is invited by keyboard and followed until it is ready", async ()
 test("an expired command offers a new one", slow, async () => {
   const page = await signIn(browser, cluster);
   await page.route("**/v1/invites/*", (route) => route.fulfill({ json: { state: "expired", expires: new Date() } }));
-  await show(page, "#/add");
+  await show(page, "#/add?system=nonsense");
   await press(page, page.getByRole("button", { name: "Create the command" }));
   await page.getByRole("button", { name: "Create a new command" }).waitFor();
   assert.deepEqual(await audit(page, "add-expired"), []);
@@ -66,6 +68,22 @@ test("a link works once, and a session without the scope cannot invite", slow, a
   assert.deepEqual(await audit(page, "add-no-scope"), []);
   assert.match((await redeem(link)).error.message, /already used/);
   assert.deepEqual(await page.context().cookies(), []);
+});
+
+test("the browser is started on a private file that signs it in", slow, async (t) => {
+  const script = join(cluster.dir, "browser.sh");
+  const argument = join(cluster.dir, "argument");
+  writeFileSync(script, `printf %s "$1" > ${argument}.part && mv ${argument}.part ${argument}`);
+  const child = spawn(cluster.binary, ["open"], { env: { ...cluster.env, BROWSER: `sh ${script}` }, stdio: "ignore" });
+  t.after(() => child.kill("SIGKILL"));
+  await until("the browser to start", () => existsSync(argument));
+  const file = readFileSync(argument, "utf8");
+  const page = await openPage(browser, `file://${file}`);
+  await page.getByRole("button", { name: "Sign out" }).waitFor();
+  assert.doesNotMatch(page.url(), /[0-9a-f]{32}/);
+  child.kill("SIGINT");
+  assert.deepEqual(await once(child, "exit"), [0, null]);
+  assert.equal(existsSync(file), false);
 });
 
 test("a connection line opens a session that only watches and ends with the line", async () => {

@@ -53,9 +53,9 @@ export default function AddMachine({ query }: ViewProps) {
         </Step>
         <Card title="Progress">
           <Progress phase={phase} />
-          {current && (phase === "waiting" || phase === "joined") && <Checks current={current} />}
         </Card>
       </div>
+      {current && (phase === "waiting" || phase === "joined") && <Checks current={current} />}
     </>
   );
 }
@@ -106,7 +106,7 @@ function Step({ phase, children }: { phase: Phase; children: ComponentChildren }
   );
 }
 
-function CreateButton({ label, primary = true }: { label: string; primary?: boolean }) {
+function CreateButton({ label, look = "primary" }: { label: string; look?: string }) {
   const [isRunning, setRunning] = useState(false);
   const [error, setError] = useState<unknown>();
   const isBlocked = isRunning || connection.value !== "live";
@@ -119,7 +119,7 @@ function CreateButton({ label, primary = true }: { label: string; primary?: bool
   }
   return (
     <>
-      <button type="button" class={primary ? "primary" : ""} aria-disabled={isBlocked} onClick={create}>
+      <button type="button" class={look} aria-disabled={isBlocked} onClick={create}>
         {label}
       </button>
       {error !== undefined && <Failure error={error} />}
@@ -165,9 +165,10 @@ function Commands({ invite, system }: { invite: Invite; system: string | null })
           <Sentence text={chosen.note} />
         </small>
       </div>
-      <p class="add-secret">
-        The command contains a secret. It admits one machine, until {clock(invite.expires, now.value)}.
-      </p>
+      <div class="row-wrap add-secret">
+        <p>The command contains a secret. It admits one machine, until {clock(invite.expires, now.value)}.</p>
+        <CreateButton label="New command" look="small" />
+      </div>
     </div>
   );
 }
@@ -203,7 +204,7 @@ function Outcome({ phase, name, machine }: { phase: Phase; name: string; machine
             Show the cluster
           </a>
         )}
-        <CreateButton label="Add another machine" primary={false} />
+        <CreateButton label="Add another machine" look="" />
       </div>
     </div>
   );
@@ -258,15 +259,15 @@ function Progress({ phase }: { phase: Phase }) {
 
 function Checks({ current }: { current: Invitation }) {
   return (
-    <details class="add-checks" open={now.value - current.since > CHECKS_DELAY_MS}>
+    <details class="card add-checks" open={now.value - current.since > CHECKS_DELAY_MS}>
       <summary>If nothing happens</summary>
-      <ul class="stack">
+      <ul class="cols">
         {current.invite.checks.map((check) => (
           <li key={check.what} class="add-command">
-            <p>
-              <b>
-                <Sentence text={check.what} />
-              </b>{" "}
+            <b>
+              <Sentence text={check.what} />
+            </b>
+            <p class="soft">
               <Sentence text={check.fix} />
             </p>
             {check.command && <Command command={check.command} />}
