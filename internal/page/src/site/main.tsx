@@ -109,7 +109,7 @@ function Site() {
       <footer class="site-footer">
         <small>
           distorch runs ComfyUI's models across several machines. This guide uses its planner.{" "}
-          <a href="licences.txt">Licences</a>
+          Licences: <a href="licences.txt">page</a>, <a href="planner-licences.txt">planner</a>.
         </small>
       </footer>
     </>
