@@ -77,7 +77,7 @@ test("a changed question cancels the old one, whose answer is marked until it is
   assert.equal(await page.getByText("Outdated").count(), 0);
   assert.equal(
     await page.locator(".planner > [role=status]").textContent(),
-    await page.locator(".page-answer").textContent(),
+    (await page.locator(".page-answer").textContent()).replaceAll("\u00a0", " "),
   );
 });
 

@@ -73,7 +73,7 @@ test("a network can be tried by keyboard, Back undoes it, and the link shares it
   await press(page, page.locator(".planner-networks button").last());
   const after = await figures(page);
   assert.ok(Number.parseFloat(after[0]) < Number.parseFloat(before[0]), `${after[0]} is not faster than ${before[0]}`);
-  await press(page, button(page, "Copy link"));
+  await button(page, "Copy link").press("Enter");
   await button(page, "Copied").waitFor();
   const link = await page.evaluate(() => navigator.clipboard.readText());
 
@@ -162,7 +162,7 @@ test("a GPU that the catalogue lacks can be described", slow, async () => {
 });
 
 test("a model that does not fit shows the shortfall and a change that fits", slow, async () => {
-  await show(page, "#/planner?v=1&machine=a&gpu=rtx3060-12gb&ram=8&model=qwen-image");
+  await show(page, "#/planner?v=1&machine=a&gpu=rtx3060-12gb&model=wan2.1-14b&width=1920&height=1088&frames=161");
   assert.equal((await figures(page))[0], "Does not fit");
   assert.match(await page.locator(".planner-figures").innerText(), /weights need [\d.]+\sGiB/);
   assert.deepEqual(await audit(page, "guide-too-large"), []);

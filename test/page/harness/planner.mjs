@@ -16,7 +16,7 @@ export const twoPCs =
 export const field = (page, label) => page.getByLabel(label, { exact: true }).and(page.locator("input, select"));
 export const button = (page, name) => page.getByRole("button", { name, exact: typeof name === "string" });
 
-/** Returns the large figures of the current answer, such as ["18.1 s", "1 min 12 s"]. */
+/** Returns the large figures of the current answer, such as ["18.1 s", "9.1 min"]. */
 export async function figures(page) {
   await settle(page);
   return (await page.locator(".planner-figure b").allTextContents()).map((text) => text.replaceAll("\u00a0", " "));

@@ -108,8 +108,8 @@ function Site() {
       </main>
       <footer class="site-footer">
         <small>
-          distorch runs ComfyUI's models across several machines. This guide uses its planner.{" "}
-          Licences: <a href="licences.txt">page</a>, <a href="planner-licences.txt">planner</a>.
+          distorch runs ComfyUI's models across several machines. This guide uses its planner. Licences:{" "}
+          <a href="licences.txt">page</a>, <a href="planner-licences.txt">planner</a>.
         </small>
       </footer>
     </>

@@ -2,10 +2,11 @@
 // SPDX-License-Identifier: Apache-2.0
 
 import type { PlannerOption, PlannerQuestion } from "../../api.gen";
-import { percent, seconds } from "../../format";
+import { percent } from "../../format";
 import { Name, Sentence, visible } from "../../ui";
 import type { Part } from "./answers";
 import { Section, Skeleton } from "./Section";
+import { forecastTime } from "./time";
 
 interface Props {
   part: Part;
@@ -30,7 +31,7 @@ export function Changes(props: Props) {
             </small>
           </div>
           <div class="end">
-            {seconds(option.step_seconds)}
+            {forecastTime(option.step_seconds)}
             {option.saved > 0 ? <small class="good">{percent(option.saved)} less</small> : <small>per step</small>}
           </div>
           <button
@@ -77,7 +78,7 @@ export function Networks(props: Props) {
             <span>
               <i style={{ width: `${(100 * option.step_seconds) / slowest}%` }} />
             </span>
-            <span>{option.fits ? seconds(option.step_seconds) : "No fit"}</span>
+            <span>{option.fits ? forecastTime(option.step_seconds) : "No fit"}</span>
           </button>
         ))}
       </div>

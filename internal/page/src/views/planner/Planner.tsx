@@ -3,7 +3,6 @@
 
 import { useEffect, useMemo, useRef, useState } from "preact/hooks";
 import type { PlannerCheckpoint, PlannerQuestion, Trouble } from "../../api.gen";
-import { seconds } from "../../format";
 import { readAddress } from "../../router";
 import { Command, Failure, PageHead, Troubles, visible } from "../../ui";
 import { decode, encode, type State } from "./address";
@@ -11,8 +10,9 @@ import { type Part, useAnswers } from "./answers";
 import type { Backend } from "./backend";
 import { Networks, Upgrades } from "./Changes";
 import { Form, withoutModel } from "./Form";
-import { imageTime, Memory, Result } from "./Result";
+import { Memory, Result } from "./Result";
 import { Section, stateLabel } from "./Section";
+import { forecastTime } from "./time";
 import { Validation } from "./Validation";
 import "./planner.css";
 
@@ -86,7 +86,7 @@ function Actions({ plan, link }: { plan: Part; link: string }) {
 function Summary({ plan, onClick }: { plan: Part; onClick: () => void }) {
   const { answer, error } = plan;
   const forecast = answer?.forecast;
-  const figure = forecast ? `${seconds(forecast.step_seconds)} per step` : answer ? "Does not fit" : "Forecast";
+  const figure = forecast ? `${forecastTime(forecast.step_seconds)} per step` : answer ? "Does not fit" : "Forecast";
   return (
     <button type="button" class={`planner-summary ${plan.old ? "planner-old" : ""}`} onClick={onClick}>
       <span>
@@ -94,7 +94,7 @@ function Summary({ plan, onClick }: { plan: Part; onClick: () => void }) {
         <small>
           {error
             ? visible(error)
-            : (stateLabel(plan) ?? (forecast && `${imageTime(forecast.image_seconds)} per ${answer.noun}`))}
+            : (stateLabel(plan) ?? (forecast && `${forecastTime(forecast.image_seconds)} per ${answer.noun}`))}
         </small>
       </span>
       Details
@@ -197,13 +197,11 @@ function Answers({ parts: { plan, splits, networks, upgrades }, onNetwork, onTry
       <Result plan={plan} splits={splits} onTry={onTry} />
       {answer?.fits !== false && (
         <div class="planner-pair">
-          <div class="stack">
-            <Networks part={networks} onTry={onNetwork} />
-            {answer?.forecast && <Memory plan={plan} forecast={answer.forecast} />}
-          </div>
+          <Networks part={networks} onTry={onNetwork} />
           <Upgrades part={upgrades} onTry={onTry} />
         </div>
       )}
+      {answer?.forecast && <Memory plan={plan} forecast={answer.forecast} />}
       {answer?.command && (
         <Section part={plan} title="The same on the command line" aside="Save the cluster file first">
           <Command command={answer.command} />

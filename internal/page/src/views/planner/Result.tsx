@@ -4,11 +4,12 @@
 import type { ComponentChildren } from "preact";
 import { useState } from "preact/hooks";
 import type { PlannerAnswer, PlannerForecast, PlannerQuestion, PlannerSplit } from "../../api.gen";
-import { duration, gib, seconds } from "../../format";
+import { gib } from "../../format";
 import { Name, Sentence } from "../../ui";
 import type { Part } from "./answers";
 import { Changes } from "./Changes";
 import { Section, Skeleton } from "./Section";
+import { forecastTime } from "./time";
 
 type Rectangle = [x: number, y: number, width: number, height: number];
 
@@ -28,13 +29,9 @@ const shapes: Record<PlannerSplit["kind"], Rectangle[]> = {
 const usualSplits = 6;
 const maxListedDevices = 8;
 
-/** Formats the time of an image or a video. */
-export const imageTime = (time: number) => (time < 60 ? seconds(time) : duration(time));
-
 function SplitRow({ split, slowest }: { split: PlannerSplit; slowest: number }) {
   return (
-    <tr class={split.best ? "best" : undefined}>
-      <th scope="row">
+    <tr class={split.best ? "best" : split.fits ? undefined : "soft"}><th scope="row" colSpan={split.fits ? 1 : 4}>
         <div class="planner-kind">
           <svg viewBox="0 0 44 28" class={split.kind} aria-hidden="true">
             {shapes[split.kind].map(([x, y, width, height], i) => (
@@ -49,21 +46,18 @@ function SplitRow({ split, slowest }: { split: PlannerSplit; slowest: number }) 
           </div>
         </div>
       </th>
-      {split.fits ? (
-        <>
+      {split.fits && (<>
           <td>
             <div class="planner-step">
               <span>
                 <i style={{ width: `${(100 * split.step_seconds) / slowest}%` }} />
               </span>
-              <b>{seconds(split.step_seconds)}</b>
+              <b>{forecastTime(split.step_seconds)}</b>
             </div>
           </td>
-          <td>{imageTime(split.image_seconds)}</td>
-          <td>{split.queue_image_seconds > 0 ? imageTime(split.queue_image_seconds) : "–"}</td>
+          <td>{forecastTime(split.image_seconds)}</td>
+          <td>{split.queue_image_seconds > 0 ? forecastTime(split.queue_image_seconds) : "–"}</td>
         </>
-      ) : (
-        <td colSpan={3} />
       )}
     </tr>
   );
@@ -103,10 +97,10 @@ function Figures({ answer: { forecast, shortfall, noun } }: { answer: PlannerAns
   if (forecast) {
     return (
       <>
-        <Figure value={seconds(forecast.step_seconds)} unit="per step">
-          Likely {seconds(forecast.low_seconds)} to {seconds(forecast.high_seconds)}
+        <Figure value={forecastTime(forecast.step_seconds)} unit="per step">
+          Likely {forecastTime(forecast.low_seconds)} to {forecastTime(forecast.high_seconds)}
         </Figure>
-        <Figure value={imageTime(forecast.image_seconds)} unit={`per ${noun}`}>
+        <Figure value={forecastTime(forecast.image_seconds)} unit={`per ${noun}`}>
           Without loading, text encoder and VAE
         </Figure>
       </>
@@ -115,8 +109,7 @@ function Figures({ answer: { forecast, shortfall, noun } }: { answer: PlannerAns
   return (
     <>
       <Figure value="Does not fit" unit="">
-        {shortfall &&
-          `The weights need ${gib(shortfall.weight_bytes)}. The machines have ${gib(shortfall.offered_bytes)} for them.`}
+        {shortfall && `The weights need ${gib(shortfall.weight_bytes)}, and each GPU needs working memory`}
       </Figure>
       {shortfall && shortfall.short_bytes > 0 && (
         <Figure value={gib(shortfall.short_bytes)} unit="missing">
@@ -137,7 +130,14 @@ interface ResultProps {
 export function Result({ plan, splits, onTry }: ResultProps) {
   const { answer } = plan;
   return (
-    <Section part={plan} class="planner-result" title={answer?.title ?? "Forecast"}>
+    <Section
+      part={plan}
+      class="planner-result"
+      aside={
+        answer?.fits && splits.old && <span class="warn">The table is outdated{splits.busy && ", updating…"}</span>
+      }
+      title={answer?.title ?? "Forecast"}
+    >
       <div class="planner-figures">{answer ? <Figures answer={answer} /> : <Skeleton rows={1} />}</div>
       {answer && !answer.fits ? (
         answer.options.length > 0 && (
@@ -150,14 +150,7 @@ export function Result({ plan, splits, onTry }: ResultProps) {
         <div class={splits.old ? "planner-old" : undefined} aria-busy={splits.busy}>
           {splits.answer ? <Splits answer={splits.answer} /> : <Skeleton rows={usualSplits} />}
           <p class="planner-verdict">
-            <Sentence
-              text={
-                splits.error ??
-                (splits.old && splits.busy
-                  ? "These rows are from the previous question. Updating…"
-                  : (splits.answer?.headline ?? ""))
-              }
-            />
+            <Sentence text={splits.error ?? splits.answer?.headline ?? ""} />
             <small>{answer?.forecast?.basis}</small>
           </p>
         </div>
@@ -179,7 +172,7 @@ export function Memory({ plan, forecast }: { plan: Part; forecast: PlannerForeca
             <div>
               <Name name={machine} />
               <small>
-                <Name name={name || device} />
+                <Name name={name === device ? device : `${name}, ${device}`} />
               </small>
             </div>
             <span style={{ width: `${(100 * total_bytes) / largest}%` }}>

@@ -8,7 +8,7 @@ import type { Part } from "./answers";
 interface SectionProps {
   part: Part;
   title: string;
-  aside?: string;
+  aside?: ComponentChildren;
   class?: string;
   children: ComponentChildren;
 }

@@ -4,7 +4,7 @@
 import { useState } from "preact/hooks";
 import type { PlannerCatalogue } from "../../api.gen";
 import { percent, seconds } from "../../format";
-import { Card } from "../../ui";
+import { Card, Sentence } from "../../ui";
 
 type Props = { validation: PlannerCatalogue["validation"] };
 
@@ -73,7 +73,7 @@ export function Validation({ validation }: Props) {
   const [open, setOpen] = useState(false);
   return (
     <Card title="How accurate are forecasts?">
-      <p>{validation.headline}</p>
+      <p><Sentence text={validation.headline} /></p>
       <ErrorPlot validation={validation} />
       <button type="button" class="small" aria-expanded={open} onClick={() => setOpen(!open)}>
         {open ? "Hide the measurements" : `Show the ${validation.rows.length} measurements`}

@@ -5,6 +5,7 @@ import { useEffect, useState } from "preact/hooks";
 import type { PlannerAnswer, PlannerCatalogue, PlannerCluster, Trouble } from "../../api.gen";
 import type { ViewProps } from "../../router";
 import { request } from "../../state/api";
+import { objects } from "../../state/live";
 import { errorMessage, Failure, Loading, PageHead } from "../../ui";
 import type { Ask, Backend } from "./backend";
 import { Planner, title } from "./Planner";
@@ -35,6 +36,8 @@ async function load(deployment: string | null, signal: AbortSignal): Promise<Loa
 /** PlannerView is the Planner with the coordinator as its backend. */
 export default function PlannerView({ query }: ViewProps) {
   const deployment = query.get("deployment");
+  // The cluster is fetched again when a machine joins, leaves or finishes measuring.
+  const machines = [...objects.machine.value.values()].map(({ name, state }) => `${name}:${state}`).join();
   const [loaded, setLoaded] = useState<Loaded>();
   const [error, setError] = useState<Error>();
   const [attempt, setAttempt] = useState(0);
@@ -44,7 +47,7 @@ export default function PlannerView({ query }: ViewProps) {
     setError(undefined);
     load(deployment, controller.signal).then(setLoaded, (failure) => controller.signal.aborted || setError(failure));
     return () => controller.abort();
-  }, [deployment, attempt]);
+  }, [deployment, machines, attempt]);
 
   if (loaded) return <Planner backend={loaded.backend} query={query} notices={loaded.notices} />;
   return (
