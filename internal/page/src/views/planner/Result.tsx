@@ -31,7 +31,8 @@ const maxListedDevices = 8;
 
 function SplitRow({ split, slowest }: { split: PlannerSplit; slowest: number }) {
   return (
-    <tr class={split.best ? "best" : split.fits ? undefined : "soft"}><th scope="row" colSpan={split.fits ? 1 : 4}>
+    <tr class={split.best ? "best" : split.fits ? undefined : "soft"}>
+      <th scope="row" colSpan={split.fits ? 1 : 4}>
         <div class="planner-kind">
           <svg viewBox="0 0 44 28" class={split.kind} aria-hidden="true">
             {shapes[split.kind].map(([x, y, width, height], i) => (
@@ -46,7 +47,8 @@ function SplitRow({ split, slowest }: { split: PlannerSplit; slowest: number }) 
           </div>
         </div>
       </th>
-      {split.fits && (<>
+      {split.fits && (
+        <>
           <td>
             <div class="planner-step">
               <span>

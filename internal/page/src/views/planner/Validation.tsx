@@ -73,7 +73,9 @@ export function Validation({ validation }: Props) {
   const [open, setOpen] = useState(false);
   return (
     <Card title="How accurate are forecasts?">
-      <p><Sentence text={validation.headline} /></p>
+      <p>
+        <Sentence text={validation.headline} />
+      </p>
       <ErrorPlot validation={validation} />
       <button type="button" class="small" aria-expanded={open} onClick={() => setOpen(!open)}>
         {open ? "Hide the measurements" : `Show the ${validation.rows.length} measurements`}
