@@ -7,7 +7,7 @@ import { audit, launch, openPage, press, show, signIn } from "./harness/browser.
 import { Cluster, until } from "./harness/cluster.mjs";
 import { ScriptedCoordinator } from "./harness/scripted.mjs";
 
-const runsAll = process.env.PAGE_TESTS === "all";
+const slow = { skip: process.env.PAGE_TESTS !== "all" && "needs PAGE_TESTS=all" };
 let browser;
 
 const heading = (page, name) => page.getByRole("heading", { level: 1, name }).waitFor();
@@ -95,9 +95,44 @@ describe("with a real coordinator", () => {
     await heading(page, "Your session was revoked");
     await page.close();
   });
+
+  test("an action needs its scope and live data, and shows a refusal", slow, async () => {
+    await cluster.addMachine(0);
+    await cluster.deploy();
+    async function openDialog(args) {
+      const page = await signIn(browser, cluster, { args });
+      await show(page, "#/deployments/demo");
+      const opener = page.getByRole("button", { name: "Unload demo" });
+      await press(page, opener);
+      const dialog = page.getByRole("dialog");
+      return { page, opener, dialog, confirm: dialog.getByRole("button", { name: "Unload" }) };
+    }
+
+    const watcher = await openDialog(["--scopes", "watch"]);
+    await watcher.dialog.getByText("lacks the scope operate").waitFor();
+    assert.ok(await watcher.confirm.isDisabled());
+    await watcher.page.keyboard.press("Escape");
+    await watcher.dialog.waitFor({ state: "hidden" });
+    assert.ok(await watcher.opener.evaluate((button) => button === document.activeElement));
+    await watcher.page.close();
+
+    const { page, opener, dialog, confirm } = await openDialog([]);
+    const error = { code: "conflict", message: "<b>demo\u202e</b> is in use" };
+    await page.route("**/v1/**/unload", (route) => route.fulfill({ status: 409, json: { error } }));
+    await press(page, confirm);
+    assert.equal(await dialog.getByRole("alert").textContent(), "<b>demo<U+202E></b> is in use");
+    await auditAfterRefusal(page, "dialog");
+
+    await cluster.kill("coordinator");
+    await dialog.getByText("The coordinator is unreachable").waitFor();
+    assert.ok(await confirm.isDisabled());
+    await page.keyboard.press("Escape");
+    assert.ok(await opener.isDisabled());
+    await page.close();
+  });
 });
 
-describe("with a scripted coordinator", { skip: !runsAll && "needs PAGE_TESTS=all" }, () => {
+describe("with a scripted coordinator", slow, () => {
   before(async () => {
     browser = await launch();
   });

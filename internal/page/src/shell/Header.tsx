@@ -24,7 +24,8 @@ const CONNECTION_STATUS = {
 
 /** The navigation, the state of the connection, and the button to sign out. */
 export function Header() {
-  const current = address.value && (address.value.path[0] ?? "");
+  const first = address.value && (address.value.path[0] ?? "");
+  const current = first === "add" ? "" : first; // "Add a machine" belongs to the Cluster view.
   const [tone, label] = CONNECTION_STATUS[connection.value];
   return (
     <header class="top shell-top">

@@ -29,6 +29,17 @@ export function Troubles({ troubles }: { troubles: readonly Trouble[] }) {
   );
 }
 
+const LINK_LABELS = [
+  ["#/add", "Add a machine"],
+  ["#/planner", "Open the planner"],
+  ["#/history", "Show the history"],
+  ["#/deployments/", "Show the deployment"],
+] as const;
+
+function linkLabel(href: string): string {
+  return LINK_LABELS.find(([prefix]) => href.startsWith(prefix))?.[1] ?? "Show details";
+}
+
 function TroubleRow({ trouble }: { trouble: Trouble }) {
   return (
     <div class={`alert alert-${trouble.level}`}>
@@ -37,7 +48,8 @@ function TroubleRow({ trouble }: { trouble: Trouble }) {
         <b>
           <Sentence text={trouble.what} />
         </b>{" "}
-        <Sentence text={trouble.fix} /> {trouble.href?.startsWith("#/") && <a href={trouble.href}>Show details</a>}
+        <Sentence text={trouble.fix} />{" "}
+        {trouble.href?.startsWith("#/") && <a href={trouble.href}>{linkLabel(trouble.href)}</a>}
       </p>
       {trouble.command && <Command command={trouble.command} />}
     </div>
