@@ -14,10 +14,25 @@ export function Name({ name }: { name: string }) {
   return <bdi dir="ltr">{visible(name)}</bdi>;
 }
 
+const QUANTITY = /(\b\d[\d.,]* (?:%|(?:m?s|min|h|[KMG]i?B|[MG]bit\/s)\b))/;
+
+/** Prevents line breaks between numbers and their units. */
+function keepUnits(text: string) {
+  return text.split(QUANTITY).map((part, i) =>
+    i % 2 ? (
+      <span key={i} class="nowrap">
+        {part}
+      </span>
+    ) : (
+      part
+    ),
+  );
+}
+
 /** Shows a sentence from the coordinator, which may contain names. Text in backticks is set as code. */
 export function Sentence({ text }: { text: string }) {
   const parts = visible(text.replaceAll("\n", " ")).split(/`([^`]+)`/);
-  return <bdi dir="ltr">{parts.map((part, i) => (i % 2 ? <code key={i}>{part}</code> : part))}</bdi>;
+  return <bdi dir="ltr">{parts.map((part, i) => (i % 2 ? <code key={i}>{part}</code> : keepUnits(part)))}</bdi>;
 }
 
 /** Returns the message of a thrown value. */
