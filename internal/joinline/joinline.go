@@ -59,6 +59,7 @@ func Systems(token, version string) []System {
 // FixOfCaution returns the fix in a token's caution as a sentence, or the whole caution if it has no separate fix.
 func FixOfCaution(caution string) string {
 	if _, fix, ok := strings.Cut(caution, "; to let them, "); ok {
+		fix = regexp.MustCompile(`--address \S+`).ReplaceAllString(fix, "`$0`")
 		return "To let them join, " + fix + ". Then create a new command."
 	}
 	return caution

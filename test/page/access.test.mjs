@@ -35,7 +35,7 @@ test("a machine is invited by keyboard and followed until it is ready", async ()
   await show(page, "#/add?system=linux");
   if (!slow.skip) assert.deepEqual(await audit(page, "add-new"), []);
   await press(page, page.getByRole("button", { name: "Create the command" }));
-  await page.getByText("Other machines cannot reach this cluster.").waitFor();
+  await page.getByText("Other machines cannot reach this cluster. To let them join,").waitFor();
   await tabTo(page, page.getByRole("radio", { name: "Linux" }));
   await page.keyboard.press("ArrowLeft");
   await page.getByText("Paste this into PowerShell").waitFor();

@@ -19,9 +19,9 @@ const TITLE = "Add a machine";
 type Phase = "new" | "expired" | "waiting" | "joined" | "measuring" | "ready";
 
 const STEPS = [
-  { phase: "waiting", title: "Waiting", text: "The command runs on the new machine." },
-  { phase: "joined", title: "Joined", text: "The machine gets its own certificate." },
-  { phase: "measuring", title: "Measuring", text: "It measures its speed. This happens once." },
+  { phase: "waiting", title: "Start", text: "You run the command on the new machine." },
+  { phase: "joined", title: "Join", text: "The machine gets its own certificate." },
+  { phase: "measuring", title: "Measure", text: "It measures its speed. This happens once." },
   { phase: "ready", title: "Ready", text: "Plans can use it." },
 ] as const;
 
@@ -151,14 +151,15 @@ function Commands({ invite, system }: { invite: Invite; system: string | null })
       {chosen.install && (
         <div class="add-command">
           <p>
-            <b>Install distorch.</b> <span class="soft">Skip this if it is installed.</span>
+            <b>1. Install distorch.</b> <span class="soft">Skip this if it is installed.</span>
           </p>
           <Command command={chosen.install} label="the command that installs distorch" />
         </div>
       )}
       <div class="add-command">
         <p>
-          <b>Join the cluster.</b> <span class="soft">Paste this into {chosen.shell}, and leave it running.</span>
+          <b>{chosen.install && "2. "}Join the cluster.</b>{" "}
+          <span class="soft">Paste this into {chosen.shell}, and leave it running.</span>
         </p>
         <Command command={chosen.join} label="the command that joins the cluster" />
         <small>
@@ -177,7 +178,7 @@ function Outcome({ phase, name, machine }: { phase: Phase; name: string; machine
   if (phase === "new" || phase === "expired") {
     return (
       <Empty title={phase === "new" ? "Invite a machine" : "The command has expired"}>
-        <p>A command admits one machine within an hour. The machine can run Windows, Linux or macOS.</p>
+        <p>The command works for one machine with Windows, Linux or macOS. It expires after an hour.</p>
         <div class="row-wrap">
           <CreateButton label={phase === "new" ? "Create the command" : "Create a new command"} />
         </div>
