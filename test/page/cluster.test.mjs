@@ -226,3 +226,14 @@ test("groups and filters 64 machines", slow, async () => {
   await other.getByText("3 of 64 machines").waitFor();
   await other.close();
 });
+
+test("explains an empty cluster, and one whose machines are all missing", slow, async () => {
+  const empty = await openSnapshot([], [], {});
+  await empty.getByText("The cluster has no machines yet").waitFor();
+  assert.deepEqual(await audit(empty, "cluster-empty"), []);
+  await empty.close();
+  await cluster.kill("studio", "SIGTERM");
+  await page.getByText("The only machine, studio, is missing.").waitFor();
+  assert.equal(await page.getByRole("link", { name: "Plan with these machines" }).count(), 0);
+  assert.deepEqual(await audit(page, "cluster-all-missing"), []);
+});

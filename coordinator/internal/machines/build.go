@@ -103,7 +103,7 @@ func newMachine(in Input, r *pb.NodeRecord, tenants []tenant) Machine {
 	m := emptyMachine(r.GetName(), id, r.GetAddress())
 	m.State, m.Hardware = stateOf(in, r), hardware(r.GetDevices())
 	m.Version, m.Platform, m.Engine, m.Labels = r.GetVersion(), r.GetPlatform(), r.GetEngine(), r.GetLabels()
-	m.NIC, m.RAM = in.State.Links[id].Value.GetNicBytesPerSecond(), ramMemory(r, tenants, sample.Usage)
+	m.NIC, m.RAM = networkRate(in.State, id), ramMemory(r, tenants, sample.Usage)
 	for _, d := range r.GetDevices() {
 		m.Devices = append(m.Devices, newDevice(d, tenants, sample))
 	}
@@ -167,6 +167,9 @@ func isInRAM(d *pb.Device) bool { return isCPU(d) || d.GetUnified() }
 
 // modelName returns a device's model without the brand that every GeForce has.
 func modelName(d *pb.Device) string {
+	if d.GetSimulated() {
+		return "Simulated GPU"
+	}
 	name := strings.TrimPrefix(strings.TrimPrefix(d.GetModel(), "NVIDIA "), "GeForce ")
 	return cmp.Or(name, d.GetName())
 }

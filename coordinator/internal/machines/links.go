@@ -26,12 +26,16 @@ const (
 type linkSet struct {
 	state *store.State
 	links map[[2]string]*Link
+	rates map[string]float64 // networkRate by node id
 }
 
 // buildLinks returns the links in use, or all links. Those that a plan waits for longest come first,
 // and then the slowest.
 func buildLinks(in Input, all bool) []Link {
-	set := linkSet{in.State, map[[2]string]*Link{}}
+	set := linkSet{in.State, map[[2]string]*Link{}, map[string]float64{}}
+	for id := range in.State.Nodes {
+		set.rates[id] = networkRate(in.State, id)
+	}
 	if all {
 		for from := range in.State.Nodes {
 			for to := range in.State.Nodes {
@@ -62,13 +66,25 @@ func (s linkSet) get(from, to string) *Link {
 	a, b := s.state.Links[from].Value, s.state.Links[to].Value
 	l := &Link{
 		From: sender.GetName(), To: receiver.GetName(), Deployments: []string{}, Waits: []Wait{},
-		Rate: min(a.GetNicBytesPerSecond(), b.GetNicBytesPerSecond()), Latency: max(a.GetLatency().AsDuration(), b.GetLatency().AsDuration()).Seconds(),
+		Rate: min(s.rates[from], s.rates[to]), Latency: max(a.GetLatency().AsDuration(), b.GetLatency().AsDuration()).Seconds(),
 	}
 	if p := cmp.Or(peerLink(a, to), peerLink(b, from)); p != nil {
 		l.Rate, l.Latency, l.Measured = p.GetBytesPerSecond(), p.GetRoundTrip().AsDuration().Seconds()/2, true
 	}
 	s.links[key] = l
 	return l
+}
+
+// networkRate returns the bytes per second of a node's fastest link, or 0 if none was measured. The
+// first node of a cluster has measured only its own address, so the others' measurements count.
+func networkRate(st *store.State, id string) (rate float64) {
+	if own := st.Links[id].Value; len(own.GetPeers()) > 0 {
+		return own.GetNicBytesPerSecond()
+	}
+	for _, e := range st.Links {
+		rate = max(rate, peerLink(e.Value, id).GetBytesPerSecond())
+	}
+	return rate
 }
 
 func peerLink(r *pb.LinkRecord, peer string) *pb.PeerLink {

@@ -33,7 +33,7 @@ func newInput(names ...string) Input {
 			{Name: "cpu", Unified: true, MemoryTotalBytes: 100, ReserveBytes: 10, OverheadBytes: 1},
 			{Name: "cuda:0", Kind: "cuda", Model: "NVIDIA GeForce RTX 4090", MemoryTotalBytes: 24, ReserveBytes: 2},
 		}}}
-		st.Links[name] = store.Entry[*pb.LinkRecord]{Value: &pb.LinkRecord{NicBytesPerSecond: 1000}}
+		st.Links[name] = store.Entry[*pb.LinkRecord]{Value: &pb.LinkRecord{NicBytesPerSecond: 1000, Peers: []*pb.PeerLink{{Node: "elsewhere"}}}}
 	}
 	return Input{State: st, Samples: map[string]Sample{}}
 }
@@ -167,10 +167,11 @@ func TestHeadlineAndTroubles(t *testing.T) {
 func TestLinks(t *testing.T) {
 	in := newInput("a", "b", "c")
 	in.State.Links["b"].Value.Peers = []*pb.PeerLink{{Node: "a", BytesPerSecond: 100}}
+	in.State.Links["a"].Value.Peers = nil // it has measured only its own address
 	in.deploy("wan", stage("a", 1), stage("b", 1)).Stages[0].Forecast.HopSeconds = 0.25
 	v := Build(in)
 	want := Link{From: "a", To: "b", Rate: 100, Measured: true, Deployments: []string{"wan"}, Waits: []Wait{{"wan", 0.25}}}
-	if d := cmp.Diff(want, v.Links[0]); d != "" || len(v.Links) != 6 || v.Links[5].Measured || v.Links[5].Rate != 1000 {
+	if d := cmp.Diff(want, v.Links[0]); d != "" || len(v.Links) != 6 || v.Links[5].Measured || v.Links[5].Rate != 1000 || v.Machines[0].NIC != 100 {
 		t.Errorf("%s\n%+v", d, v.Links)
 	}
 	if want := "wan waits for the link from a to b: 25 % of each model call, by its forecast."; v.Cluster.LinkSummary != want {

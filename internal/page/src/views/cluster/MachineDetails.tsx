@@ -14,7 +14,7 @@ function describeDevice(device: MachineDevice): string {
   const flops = device.flops_per_second ?? 0;
   const speed = flops < 1e12 ? `${Math.round(flops / 1e9)}\u00a0GFLOP/s` : `${Math.round(flops / 1e12)}\u00a0TFLOP/s`;
   const busy = device.utilisation === undefined ? "utilisation unknown" : `${percent(device.utilisation)} busy`;
-  return [device.model, device.simulated && "simulated", flops > 0 && speed, busy].filter(Boolean).join(", ");
+  return [device.model, flops > 0 && speed, busy].filter(Boolean).join(", ");
 }
 
 /** A machine's memory, facts and actions. */
@@ -57,7 +57,7 @@ export function MachineDetails({ machine }: { machine: Machine }) {
           )}
         </dl>
       </div>
-      <Doctor machine={machine.name}>
+      <Doctor key={machine.ram ? "registered" : "absent"} machine={machine.name}>
         <Actions machine={machine} />
       </Doctor>
     </div>

@@ -138,8 +138,14 @@ function Now({ machine }: { machine: Machine }) {
       <>
         {deployments.length > 0 ? <Work deployments={deployments} /> : "Idle"}
         <small>
-          {computes && (utilisation ? `Computes ${utilisation} of the time` : "Utilisation unknown")}
-          {!computes && (deployments.length > 0 ? "Holds blocks for another machine" : "No model is loaded")}
+          {computes && !utilisation && "Utilisation unknown"}
+          {utilisation && (
+            <>
+              Computes {utilisation}
+              <span class="cluster-wide"> of the time</span>
+            </>
+          )}
+          {!computes && (deployments.length > 0 ? "Donates RAM" : "No model is loaded")}
         </small>
       </>
     );

@@ -1,6 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
+import type { Cluster } from "../../api.gen";
 import { href, type ViewProps } from "../../router";
 import { isLoaded, objects } from "../../state/live";
 import { Card, Empty, Loading, Name, PageHead, Troubles } from "../../ui";
@@ -22,6 +23,7 @@ export default function ClusterView({ query }: ViewProps) {
       </>
     );
   }
+  const hasLinks = cluster.registered > 1;
   const add = (
     <a class="button primary" href="#/add">
       Add a machine
@@ -56,28 +58,38 @@ export default function ClusterView({ query }: ViewProps) {
       <div class="cols cluster-columns">
         <div class="stack">
           {cluster.registered > 0 && <Models />}
-          {cluster.registered > 1 && <Links cluster={cluster} />}
-          <Card title="Health">
-            <ul class="list">
-              {cluster.coordinators.map((coordinator) => (
-                <li key={coordinator.name}>
-                  <div>
-                    <Name name={coordinator.name} />
-                    <small>
-                      {coordinator.leader ? "Leading coordinator" : "Coordinator"} · <Name name={coordinator.version} />
-                    </small>
-                  </div>
-                  <span class={coordinator.reachable ? "soft" : "bad"}>
-                    {coordinator.reachable ? "Reachable" : "Does not answer"}
-                  </span>
-                </li>
-              ))}
-            </ul>
-            {cluster.machines > 0 && <Doctor />}
-          </Card>
+          {hasLinks && <Links cluster={cluster} />}
+          {!hasLinks && <Health cluster={cluster} />}
         </div>
-        <RecentHistory limit={6} />
+        <div class="stack">
+          <RecentHistory limit={6} />
+          {hasLinks && <Health cluster={cluster} />}
+        </div>
       </div>
     </>
+  );
+}
+
+/** Lists the coordinators, and offers doctor's checks of all machines. */
+function Health({ cluster }: { cluster: Cluster }) {
+  return (
+    <Card title="Health">
+      <ul class="list">
+        {cluster.coordinators.map((coordinator) => (
+          <li key={coordinator.name}>
+            <div>
+              <Name name={coordinator.name} />
+              <small>
+                {coordinator.leader ? "Leading coordinator" : "Coordinator"} · <Name name={coordinator.version} />
+              </small>
+            </div>
+            <span class={coordinator.reachable ? "soft" : "bad"}>
+              {coordinator.reachable ? "Reachable" : "Does not answer"}
+            </span>
+          </li>
+        ))}
+      </ul>
+      {cluster.machines > 0 && <Doctor />}
+    </Card>
   );
 }
