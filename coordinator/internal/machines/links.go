@@ -167,5 +167,5 @@ func summariseLinks(links []Link) string {
 	if w := links[0].longestWait(); w.Share > 0 {
 		return fmt.Sprintf("%s waits for the link from %s to %s: %.0f %% of each model call, by its forecast.", w.Deployment, links[0].From, links[0].To, 100*w.Share)
 	}
-	return fmt.Sprintf("No link takes more than %.0f %% of a model call.", 100*minWaitShare)
+	return "No model waits noticeably for the network."
 }

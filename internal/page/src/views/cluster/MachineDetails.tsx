@@ -105,6 +105,7 @@ function Actions({ machine }: { machine: Machine }) {
           "Drain",
           "The machine gets no new work, and its models move to other machines. A model that fits nowhere else stays.",
         )}
+      <small>Cordon keeps new work away. Drain also moves loaded models off.</small>
     </>
   );
 }

@@ -80,13 +80,10 @@ export function Machines({ opened }: { opened: string | null }) {
       {isCompact ? (
         <>
           <div class="cluster-filter">
-            <input
-              type="search"
-              aria-label="Filter the machines"
-              placeholder="Filter by name, GPU, state, model or label"
-              value={filter}
-              onInput={(event) => setFilter(event.currentTarget.value)}
-            />
+            <label class="field">
+              Filter by name, GPU, state, model or label
+              <input type="search" value={filter} onInput={(event) => setFilter(event.currentTarget.value)} />
+            </label>
             <small role="status">{filter && `${shown.length} of ${all.length} machines`}</small>
           </div>
           {groupsOf(shown).map(([title, machines]) => (
