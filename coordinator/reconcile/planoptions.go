@@ -104,7 +104,7 @@ func (s *liveSource) propose(t whatif.Tables, o placement.Objective, limits plan
 	snapshot.Models = slices.Clone(snapshot.Models)
 	for i := range snapshot.Models {
 		if m := &snapshot.Models[i]; m.ID == spec.Model {
-			stored, _, err := planner.ConvertStored(m.Graph, m.Stored, t.Stored)
+			stored, _, err := arithmetic.ConvertStored(m.Graph, m.Stored, t.Stored)
 			if err != nil {
 				return nil, fmt.Errorf("model %s: %w", m.Name, err)
 			}

@@ -44,7 +44,7 @@ func (r *rig) whatIfAnswers() {
 		{"GET", path + "/cluster", "", 200, `"existing":"cpu"`},
 		{"GET", path + "/cluster?deployment=nothing", "", 404, "nothing"},
 	} {
-		if a := r.do("all", c.method, c.path, []byte(c.body)); a.status != c.status || !strings.Contains(string(a.body), c.want) {
+		if a := r.do("watch", c.method, c.path, []byte(c.body)); a.status != c.status || !strings.Contains(string(a.body), c.want) {
 			r.Errorf("%s %s %s: %d %.600s; want %d with %s", c.method, c.path, c.body, a.status, a.body, c.status, c.want)
 		}
 	}
@@ -58,7 +58,7 @@ func (r *rig) whatIfLimits(path string) {
 	r.Helper()
 	other := newRig(r.T, func(c *Config) { c.Control = lateControl{c.Control} })
 	other.api = r.api
-	if a := other.do("all", "POST", path, []byte(`{"live":true}`)); a.status != 504 {
+	if a := other.do("watch", "POST", path, []byte(`{"live":true}`)); a.status != 504 {
 		r.Errorf("a question that takes too long: %d %s", a.status, a.body)
 	}
 	// Of one question more than the limit, exactly one is refused at once. The others wait for their bodies.
@@ -75,7 +75,7 @@ func (r *rig) whatIfLimits(path string) {
 	if first := <-statuses; first != "HTTP/1.1 429" {
 		r.Errorf("the first answer to too many questions is %q", first)
 	}
-	if a := other.do("all", "POST", path, []byte(`{}`)); a.status != 429 || !json.Valid(a.body) {
+	if a := other.do("watch", "POST", path, []byte(`{}`)); a.status != 429 || !json.Valid(a.body) {
 		r.Errorf("a question beyond the limit: %d %s", a.status, a.body)
 	}
 	slow := newRig(r.T, func(c *Config) { c.Limits.Stall = 30 * time.Millisecond })

@@ -46,10 +46,8 @@ type comparison struct {
 
 // place is placeForms, unless the question was canceled.
 func (c *comparison) place(forms []placement.Problem, edit func(*placement.Problem)) (*placement.Plan, error) {
-	if c.canceled != nil {
-		if err := c.canceled(); err != nil {
-			return nil, err
-		}
+	if c.canceled != nil && c.canceled() != nil {
+		return nil, c.canceled()
 	}
 	return placeForms(forms, edit)
 }

@@ -82,10 +82,18 @@ func buildModule(ctx context.Context) (_ []byte, err error) {
 	}
 	defer func() { err = errors.Join(err, os.RemoveAll(folder)) }()
 	file := filepath.Join(folder, "planner.wasm")
-	if _, err := runGo(ctx, "build", "-trimpath", "-buildvcs=false", "-ldflags", "-s -w", "-o", file, modulePackage); err != nil {
+	// Inlining makes the module a quarter larger, so only the packages in which a search spends its time have it.
+	args := []string{"build", "-trimpath", "-buildvcs=false", "-ldflags=-s -w", "-gcflags=all=-l"}
+	for _, hot := range []string{"runtime", "internal/...", "math/...", "cmp", "github.com/distorch/distorch/placement"} {
+		args = append(args, "-gcflags="+hot+"=")
+	}
+	if _, err := runGo(ctx, append(args, "-o", file, modulePackage)...); err != nil {
 		return nil, err
 	}
 	module, err := os.ReadFile(file)
+	if err == nil {
+		module, err = mergeSegments(module)
+	}
 	if err != nil {
 		return nil, err
 	}

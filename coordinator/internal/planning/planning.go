@@ -3,6 +3,8 @@
 
 // Package planning connects package advisor with a running cluster. It reads the cluster's rates and models, and
 // bounds the processor time that questions may take from the coordinator.
+//
+// Package web imports it.
 package planning
 
 import (

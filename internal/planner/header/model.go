@@ -102,7 +102,7 @@ func (m *Model) Defaults(t whatif.Tables) whatif.Tables {
 
 // MayDequantise implements [planner.Model]. A quantised format that is asked for, and is not the file's, stays as it is.
 func (m *Model) MayDequantise(t whatif.Tables) bool {
-	_, converted, _ := planner.ConvertStored(m.Graph, m.Stored, t.Stored) // Table reports the error
+	_, converted, _ := arithmetic.ConvertStored(m.Graph, m.Stored, t.Stored) // Table reports the error
 	return m.Published == nil && (!converted || strings.HasPrefix(string(t.Stored), "f8"))
 }
 
@@ -122,7 +122,7 @@ func (m *Model) program(t whatif.Tables, size int) (*graph.Program, map[string]t
 		return nil, nil, 0, fmt.Errorf("dtype %.40q: want f32, bf16 or f16; this build supports no other", t.DType)
 	}
 	w := m.Weights
-	if w.Stored, _, err = planner.ConvertStored(m.Graph, m.Stored, t.Stored); err == nil && m.ApplyLoRAs != nil {
+	if w.Stored, _, err = arithmetic.ConvertStored(m.Graph, m.Stored, t.Stored); err == nil && m.ApplyLoRAs != nil {
 		w, err = m.ApplyLoRAs(w, t.DType)
 	}
 	if err != nil {

@@ -3,6 +3,8 @@
 
 // Package validation compares forecasts for one GPU with published step times. The CSV files of this folder state each
 // source and assumption. docs/reference/forecast-validation.md and the Planner page show the results.
+//
+// Package advisor imports it.
 package validation
 
 import (
