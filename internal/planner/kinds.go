@@ -158,6 +158,11 @@ func (c *comparison) forceLayers(whole placement.Stage) (*placement.Plan, error)
 				plan, err := c.place(c.base.Forms, func(p *placement.Problem) {
 					c.restrict(c.objective, placement.SplitLayers, 1)(p)
 					p.Constraints.Pins = pins
+					// Every search also plans each node alone, so leave out the nodes that cannot take part.
+					p.Nodes = slices.DeleteFunc(slices.Clone(p.Nodes), func(n placement.Node) bool { return n.ID != m.node && n.ID != whole.Node && n.Lend == 0 })
+					p.Constraints.Exclude = slices.DeleteFunc(slices.Clone(p.Constraints.Exclude), func(ref string) bool {
+						return !slices.ContainsFunc(p.Nodes, func(n placement.Node) bool { return ref == string(n.ID) || ref == n.Label() })
+					})
 				})
 				if err == nil && (best == nil || plan.StepSeconds < best.StepSeconds) {
 					best = plan

@@ -82,9 +82,9 @@ func buildModule(ctx context.Context) (_ []byte, err error) {
 	}
 	defer func() { err = errors.Join(err, os.RemoveAll(folder)) }()
 	file := filepath.Join(folder, "planner.wasm")
-	// Inlining makes the module a quarter larger, so only the packages in which a search spends its time have it.
+	// Inlining makes the module a quarter larger, so only the runtime and the arithmetic keep it.
 	args := []string{"build", "-trimpath", "-buildvcs=false", "-ldflags=-s -w", "-gcflags=all=-l"}
-	for _, hot := range []string{"runtime", "internal/...", "math/...", "cmp", "github.com/distorch/distorch/placement"} {
+	for _, hot := range []string{"runtime", "internal/...", "math/...", "cmp"} {
 		args = append(args, "-gcflags="+hot+"=")
 	}
 	if _, err := runGo(ctx, append(args, "-o", file, modulePackage)...); err != nil {

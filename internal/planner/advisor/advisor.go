@@ -93,7 +93,7 @@ func (a Advisor) findModel(q *Question, in *inputs) (needed []header.Range, err 
 	switch {
 	case q.Checkpoint != nil:
 		if file, needed, err = header.FromPartial(*q.Checkpoint, a.Tables); err != nil {
-			return nil, fmt.Errorf("this file cannot be planned: %w. Choose a diffusion model in the safetensors or GGUF format", err)
+			return nil, explainFileError(err)
 		}
 		if q.Model, q.ClusterModel = "", ""; file == nil {
 			return needed, nil

@@ -55,7 +55,8 @@ func TestBadQuestions(t *testing.T) {
 		`{"machines":[{"name":"a","gpus":[{"name":"X","memory_bytes":8589934592}]}]}`:         "GPU X: its speed",
 		`{"machines":[{"name":"a","gpus":[{"device":"t4"}]},{"name":"a","gpus":[{}]}]}`:       "two machines are named a",
 		`{"checkpoint":{"name":"a","size_bytes":4,"parts":[{"offset":3,"data":"AAAA"}]}}`:     "outside its 4 bytes",
-		`{"checkpoint":{"name":"a.txt","size_bytes":3,"parts":[{"offset":0,"data":"AAAA"}]}}`: "this file cannot be planned",
+		`{"checkpoint":{"name":"a.gguf","size_bytes":0,"parts":[]}}`:                          "The file is incomplete",
+		`{"checkpoint":{"name":"a.txt","size_bytes":3,"parts":[{"offset":0,"data":"AAAA"}]}}`: "not a safetensors or GGUF model",
 	} {
 		q, err := ParseQuestion([]byte(text))
 		if err == nil {

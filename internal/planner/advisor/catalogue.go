@@ -156,8 +156,10 @@ func examples() []Example {
 	example := func(id, label, network, model, format string, machines ...Machine) Example {
 		return Example{id, label, Question{Machines: machines, Network: network, Model: model, Format: format}}
 	}
+	twoPCs := example("two-pcs", "Two equal PCs", "10gbps", "wan2.1-14b", "fp8", pc("pc-1", 64, "rtx3090"), pc("pc-2", 64, "rtx3090"))
+	twoPCs.Question.Steps, twoPCs.Question.Guidance = 4, new(false) // as with a distillation LoRA
 	return []Example{
-		example("two-pcs", "Two equal PCs", "10gbps", "wan2.1-14b", "fp8", pc("pc-1", 64, "rtx3090"), pc("pc-2", 64, "rtx3090")),
+		twoPCs,
 		example("old-and-new", "A new PC and an old one", "2.5gbps", "qwen-image", "fp8", pc("new", 64, "rtx5070ti"), pc("old", 32, "rtx3060-12gb")),
 		example("one-pc", "One PC", "1gbps", defaultModel, "fp8", pc("pc-1", 32, "rtx4070")),
 		example("two-gpus", "Two GPUs in one PC", "1gbps", defaultModel, "bf16", pc("pc-1", 64, "rtx4090", "rtx3090")),

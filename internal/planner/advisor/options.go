@@ -70,8 +70,10 @@ func answerNetworks(s *scenario, out *Answer) error {
 	switch enough := slices.IndexFunc(out.Options, func(o Option) bool { return o.Fits && (1-minSaving)*o.StepSeconds <= best }); {
 	case enough < 0:
 		out.Headline = "The model does not fit with any network."
+	case enough == 0 && firstGain != "":
+		out.Headline = fmt.Sprintf("%s is enough. A faster network does not speed up one %s.", out.Options[0].Title, s.noun())
 	case enough == 0:
-		out.Headline = fmt.Sprintf("%sA faster network does not speed up one %s.", firstGain, s.noun())
+		out.Headline = fmt.Sprintf("A faster network does not speed up one %s.", s.noun())
 	case enough == len(out.Options)-1:
 		out.Headline = fmt.Sprintf("%s%s is the fastest.", firstGain, out.Options[enough].Title)
 	default:
@@ -130,7 +132,7 @@ func (s *scenario) upgradeSeries() [][]Option {
 		machines = append(machines, o)
 	}
 	if s.q.Precision != string(kernels.Fastest) {
-		o := Option{Kind: "precision", Value: string(kernels.Fastest), Title: "The precision fastest", Detail: "Costs nothing, but changes the output slightly", Question: s.q}
+		o := Option{Kind: "precision", Value: string(kernels.Fastest), Title: "Switching precision to Fastest", Detail: "Costs nothing, but changes the output slightly", Question: s.q}
 		o.Question.Precision = o.Value
 		precision = append(precision, o)
 	}

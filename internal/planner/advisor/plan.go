@@ -199,7 +199,8 @@ func answerSplits(s *scenario, out *Answer) error {
 			StepSeconds: k.StepSeconds, ImageSeconds: steps * k.StepSeconds, QueueStepSeconds: k.QueueStepSeconds, QueueImageSeconds: steps * k.QueueStepSeconds,
 		}
 		if split.Title, split.Detail = describeKind(k.Kind, s.noun()); !k.Fits {
-			split.Detail = "Not possible: " + k.Reason
+			reason, _, _ := strings.Cut(k.Reason, " (") // the rest names kernels and devices
+			split.Detail = capitalise(reason)
 		}
 		out.Splits = append(out.Splits, split)
 	}
