@@ -146,6 +146,7 @@ test("a dropped file is planned, and a dropped folder is refused", slow, async (
   await drop(demoCheckpoint);
   await page.waitForURL(/file=demo\.safetensors/);
   await settle(page);
+  assert.equal(await field(page, "Model").inputValue(), "file:demo.safetensors");
 });
 
 test("a GPU that the catalogue lacks can be described", slow, async () => {
@@ -167,7 +168,7 @@ test("a model that does not fit shows the shortfall and a change that fits", slo
   assert.match(await page.locator(".planner-figures").innerText(), /weights need [\d.]+\sGiB/);
   assert.deepEqual(await audit(page, "guide-too-large"), []);
   await press(page, button(page, /^Try: /).first());
-  assert.match((await figures(page))[0], /^[\d.]+ m?s$/);
+  assert.match((await figures(page))[0], /^[\d.]+ (s|min)$/);
   assert.equal(await page.locator(".planner-result h2:focus").count(), 1);
 });
 
@@ -178,15 +179,15 @@ test("on a phone the answer is visible while the form is edited", slow, async ()
   const [step] = await figures(page);
   const summary = page.locator(".planner-summary");
   assert.ok((await summary.innerText()).replaceAll("\u00a0", " ").includes(`${step} per step`));
-  for (const label of ["GPU 1 of attic", "Steps"]) {
+  for (const label of ["Steps", "GPU 1 of den"]) {
     await field(page, label).focus();
     const [edited, shown] = [await field(page, label).boundingBox(), await summary.boundingBox()];
     assert.ok(
-      edited.y + edited.height <= shown.y && shown.y + shown.height <= 844,
+      shown.y >= 0 && shown.y + shown.height <= edited.y && edited.y + edited.height <= 844,
       `${label} and the answer are not both visible`,
     );
   }
-  await setVariant(page, { scheme: "light", width: 1280 });
+  assert.deepEqual(await audit(page, "guide-phone"), []);
 });
 
 test("64 machines can be filtered and edited, and their search can be cancelled", slow, async () => {

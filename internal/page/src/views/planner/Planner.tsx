@@ -82,7 +82,7 @@ function Actions({ plan, link }: { plan: Part; link: string }) {
   );
 }
 
-/** Summary keeps the answer on a narrow screen while the form is edited. */
+/** Summary keeps the answer on a narrow screen while the form is edited. It is above the on-screen keyboard. */
 function Summary({ plan, onClick }: { plan: Part; onClick: () => void }) {
   const { answer, error } = plan;
   const forecast = answer?.forecast;
@@ -163,6 +163,7 @@ export function Planner({ backend, query, notices = [] }: Props) {
       <Troubles troubles={[...notices, ...troubles]} />
       <div class="planner-columns">
         <div class="planner-question">
+          <Summary plan={plan} onClick={showResult} />
           <Form
             state={state}
             resolved={answer?.question ?? {}}
@@ -171,7 +172,6 @@ export function Planner({ backend, query, notices = [] }: Props) {
             onChange={change}
             onCheckpoint={addCheckpoint}
           />
-          <Summary plan={plan} onClick={showResult} />
         </div>
         <div class="stack planner-answers" ref={results}>
           {plan.error && <Failure error={plan.error} retry={retry} />}
