@@ -2,7 +2,7 @@
 // SPDX-License-Identifier: Apache-2.0
 
 // Package clusterdoctor diagnoses a cluster's nodes through a coordinator. `distorch doctor` and the
-// dashboard share it.
+// dashboard share it, so packages doctor and assemble import it.
 package clusterdoctor
 
 import (
