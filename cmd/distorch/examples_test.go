@@ -30,11 +30,11 @@ import (
 // notRun matches the examples whose flags and arguments are validated without running the command.
 // All other examples run against the fake coordinator.
 var notRun = regexp.MustCompile(strings.Join([]string{
-	`^sudo |^distorch (service|leave|backup|restore)\b`,              // manage this machine
-	`^distorch (up|agent|coordinator)\b| --(watch|follow)\b| -[wf]$`, // run until interrupted
-	`^distorch (quickstart|bench)\b|^distorch calibrate($| --[^c])`,  // compute for a long time
-	`^distorch (kubernetes|comfy wait)\b| --(comfy|coordinator) `,    // need another server
-	`^distorch doctor($| -[^-]| --[^c])`,                             // probes this machine's ports
+	`^sudo |^distorch (service|leave|backup|restore)\b`,                   // manage this machine
+	`^distorch (up|agent|coordinator|open)\b| --(watch|follow)\b| -[wf]$`, // run until interrupted
+	`^distorch (quickstart|bench)\b|^distorch calibrate($| --[^c])`,       // compute for a long time
+	`^distorch (kubernetes|comfy wait)\b| --(comfy|coordinator) `,         // need another server
+	`^distorch doctor($| -[^-]| --[^c])`,                                  // probes this machine's ports
 }, "|"))
 
 // standIns maps the names in examples to those that the fake coordinator knows.

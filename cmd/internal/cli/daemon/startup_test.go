@@ -21,6 +21,7 @@ import (
 	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
 	"github.com/distorch/distorch/cmd/internal/cli/comfy"
 	"github.com/distorch/distorch/cmd/internal/cli/deploy"
+	"github.com/distorch/distorch/cmd/internal/cli/open"
 	"github.com/distorch/distorch/cmd/internal/cli/run"
 	"github.com/distorch/distorch/cmd/internal/output"
 	"github.com/distorch/distorch/internal/event"
@@ -134,6 +135,6 @@ func TestServiceIsStartedAgain(t *testing.T) {
 // suggestable returns a command tree with the families whose commands a daemon suggests.
 func suggestable() *cobra.Command {
 	env, root := &cmdutil.Env{}, &cobra.Command{Use: "distorch"}
-	root.AddCommand(slices.Concat(Commands(env), cluster.Commands(env), comfy.Commands(env), deploy.Commands(env), run.Commands(env))...)
+	root.AddCommand(slices.Concat(Commands(env), cluster.Commands(env), comfy.Commands(env), deploy.Commands(env), open.Commands(env), run.Commands(env))...)
 	return root
 }
