@@ -101,7 +101,9 @@ export function StepTimeline({ measured, forecast }: { measured?: Timeline; fore
   const under = measured && forecast;
   const expected = new Map(under?.rows.map((row) => [row.key, row]));
   const max = Math.max(shown.seconds, under?.seconds ?? 0);
-  const rows = shown.rows.filter((row) => row.kind === "device" || row.spans.length > 0);
+  const rows = shown.rows
+    .filter((row) => row.kind === "device" || row.spans.length > 0)
+    .sort((a, b) => a.pipeline - b.pipeline || Number(a.kind === "endpoint") - Number(b.kind === "endpoint"));
   const kinds = KINDS.filter(([kind]) => rows.some((row) => total(row, kind) > 0));
   const legend = kinds.map(([kind, label]) => ({ label, class: `chart-${kind}` }));
   const hasPipelines = rows.some((row) => row.pipeline > 0);

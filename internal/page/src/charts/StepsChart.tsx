@@ -49,13 +49,18 @@ export function StepsChart({ activity, forecast }: { activity: Activity; forecas
   const legend = [
     { label: "Step", class: "chart-dot" },
     ...(slow.length ? [{ label: "Slow step", class: "chart-slow" }] : []),
-    ...(expected ? [{ label: high > low ? "Forecast and its range" : "Forecast", class: "chart-line" }] : []),
+    ...(expected ? [{ label: high > low ? "Forecast and its range" : "Forecast", class: "chart-dashes" }] : []),
   ];
   const label = `${times.length} steps with a median of ${seconds(activity.step_seconds)}, ${activity.comparison}.`;
   return (
     <div class="chart">
       <Legend items={legend} />
-      <div class={count > 40 ? "chart-plot chart-dense" : "chart-plot"} role="img" aria-label={label}>
+      <div
+        class="chart-plot"
+        style={{ "--dot": count > 60 ? "4px" : count > 30 ? "6px" : "8px" }}
+        role="img"
+        aria-label={label}
+      >
         {high > low && <div class="chart-range" style={{ bottom: share(low, top), height: share(high - low, top) }} />}
         {ticks(top, 3).map((at) => (
           <div key={at} class="chart-level" style={{ bottom: share(at, top) }}>
