@@ -70,7 +70,7 @@ func (s *Server) activities(ctx context.Context) map[string]activity.Activity {
 		case err != nil, a.DeploymentID != "" && d.Plan != nil && a.DeploymentID != d.Plan.DeploymentId:
 			delete(all, name)
 		case len(d.Plan.GetStages()) > 0 && d.Plan.Epoch != a.Epoch:
-			a.Timeline = nil
+			a.Timeline, a.ForecastTimeline = nil, nil
 			all[name] = a
 		}
 	}
@@ -98,10 +98,10 @@ func (s *Server) trace(w http.ResponseWriter, r *http.Request, _ Client) error {
 		return err
 	}
 	var trace timeline.Trace
-	if a := s.activities(r.Context())[name]; a.Timeline != nil {
+	if a := s.activities(r.Context())[name]; a.Timeline != nil && a.ForecastTimeline != nil {
 		trace.Add("measured: step "+strconv.Itoa(a.Step), *a.Timeline)
-	}
-	if len(d.Plan.GetStages()) > 0 {
+		trace.Add("forecast", *a.ForecastTimeline)
+	} else if len(d.Plan.GetStages()) > 0 {
 		trace.Add("forecast", activity.Forecast(d.Plan))
 	}
 	if len(trace.Events) == 0 {

@@ -1039,6 +1039,7 @@ components:
               seconds: {type: number}
               cause: {type: string, description: why the step was slow}
         timeline: {$ref: "#/components/schemas/Timeline"}
+        forecast_timeline: {$ref: "#/components/schemas/Timeline"}
         last: {$ref: "#/components/schemas/RunSummary"}
     RunSummary:
       description: The last finished run.

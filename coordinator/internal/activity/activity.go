@@ -30,14 +30,15 @@ type Activity struct {
 	Steps        int       `json:"steps"` // 0 if unknown
 	Progress     string    `json:"progress"`
 	// SecondsLeft counts from the end of the last step, and EndsAt is the same as an instant.
-	SecondsLeft     float64            `json:"seconds_left,omitempty"`
-	EndsAt          time.Time          `json:"ends_at,omitzero"`
-	StepSeconds     float64            `json:"step_seconds"`     // median; 0 before the first step ends
-	ForecastSeconds float64            `json:"forecast_seconds"` // 0 if no forecast applies to the run
-	Comparison      string             `json:"comparison"`
-	Times           []StepTime         `json:"times"`
-	Timeline        *timeline.Timeline `json:"timeline,omitempty"`
-	Last            *Summary           `json:"last,omitempty"`
+	SecondsLeft      float64            `json:"seconds_left,omitempty"`
+	EndsAt           time.Time          `json:"ends_at,omitzero"`
+	StepSeconds      float64            `json:"step_seconds"`     // median; 0 before the first step ends
+	ForecastSeconds  float64            `json:"forecast_seconds"` // 0 if no forecast applies to the run
+	Comparison       string             `json:"comparison"`
+	Times            []StepTime         `json:"times"`
+	Timeline         *timeline.Timeline `json:"timeline,omitempty"`
+	ForecastTimeline *timeline.Timeline `json:"forecast_timeline,omitempty"` // for the last step's number of forwards
+	Last             *Summary           `json:"last,omitempty"`
 }
 
 // StepTime is the duration of one step.

@@ -108,6 +108,9 @@ func TestProgress(t *testing.T) {
 	if a.Progress != "Step 3 of 4" || a.StepSeconds != 2 || a.SecondsLeft != 5 || a.Comparison != "25 % over the forecast" || a.Label != "a fox" || a.Last != nil {
 		t.Errorf("during the third step: %+v", a)
 	}
+	if den := a.ForecastTimeline.Rows[1]; len(den.Spans) != 2 {
+		t.Errorf("the forecast lacks uncond: %+v", den)
+	}
 	if idle := c.Activities(c.now.Add(time.Minute))["flux"]; idle.Running || idle.Progress != "Stopped after 2 of 4 steps" {
 		t.Errorf("after its client was killed: %+v", idle)
 	}

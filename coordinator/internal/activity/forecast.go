@@ -13,7 +13,11 @@ import (
 )
 
 // Forecast simulates one step of a stored plan. Its rows have the keys of the measured ones.
-func Forecast(p *pb.Plan) timeline.Timeline {
+func Forecast(p *pb.Plan) timeline.Timeline { return forecast(p, 0) }
+
+// forecast simulates a step with a number of forwards on a single pipeline. With 0 forwards or
+// several pipelines, the plan's objective gives the number.
+func forecast(p *pb.Plan, forwards int) timeline.Timeline {
 	var plan placement.Plan
 	for i, st := range p.GetStages() {
 		if i == 0 || st.Pipeline != p.Stages[i-1].Pipeline {
@@ -28,6 +32,9 @@ func Forecast(p *pb.Plan) timeline.Timeline {
 	objective, err := placement.ParseObjective(p.GetObjective())
 	if err != nil {
 		objective = placement.Objective{}
+	}
+	if forwards > 0 && len(plan.Pipelines) == 1 {
+		objective = placement.Objective{Kind: placement.ObjectiveBatch, Size: forwards}
 	}
 	return timeline.FromForecast(gantt.New(&plan, placement.Problem{Objective: objective}))
 }

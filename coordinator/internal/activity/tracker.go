@@ -313,8 +313,8 @@ func (t *Tracker) Changed() <-chan struct{} {
 func (t *Tracker) Activities(now time.Time) map[string]Activity {
 	out, steps := t.snapshot(now)
 	for name, s := range steps { // without the lock, which forwards need
-		a, measured := out[name], s.measure()
-		a.Timeline = &measured
+		a, measured, expected := out[name], s.measure(), forecast(s.plan(), len(s.answers))
+		a.Timeline, a.ForecastTimeline = &measured, &expected
 		out[name] = a
 	}
 	return out

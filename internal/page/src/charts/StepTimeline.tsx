@@ -80,7 +80,7 @@ function Totals({ rows, kinds, forecast }: TotalsProps) {
             <RowName row={row} />
             <small>
               {kinds
-                .filter(([kind]) => total(row, kind) > 0)
+                .filter(([kind]) => total(row, kind) >= 1e-4)
                 .map(([kind, label]) => {
                   const expected = total(forecast.get(row.key), kind);
                   return `${label} ${seconds(total(row, kind))}${expected ? ` (forecast ${seconds(expected)})` : ""}`;
