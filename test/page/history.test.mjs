@@ -2,6 +2,8 @@
 // SPDX-License-Identifier: Apache-2.0
 
 import assert from "node:assert/strict";
+import { mkdirSync, writeFileSync } from "node:fs";
+import { join } from "node:path";
 import { after, before, test } from "node:test";
 import { audit, launch, press, settle, show, signIn, tabTo } from "./harness/browser.mjs";
 import { Cluster } from "./harness/cluster.mjs";
@@ -33,7 +35,7 @@ test("Quality shows its commands, and then a checked run without a reload", asyn
   assert.deepEqual(await audit(page, "quality-identical"), []);
 });
 
-test("Quality shows a comparison as a chart and, by keyboard, as a table", async () => {
+test("Quality shows a comparison as a chart and, by keyboard, as a table", slow, async () => {
   await cluster.run("demo", "--steps", "6", "--seed", "7", "--save-steps", "second");
   await assert.rejects(cluster.command("compare", "second", "first", "--tolerance", "0.5"), { code: 1 });
   await text(/second differs from first by more than the tolerance/).waitFor();
@@ -72,6 +74,45 @@ test("the history survives a killed coordinator without duplicates", slow, async
   page = await signIn(browser, cluster);
   await show(page, "#/history?category=failover");
   await text(/moving failed over to/).waitFor();
+});
+
+test("History pages through many entries, and keeps them while the coordinator is away", slow, async () => {
+  for (let i = 0; i < 55; i++) await cluster.command("token", "create", "--client", `client-${i}`);
+  await show(page, "#/history?category=access");
+  await text(/client client-54 was/).waitFor();
+  await press(page, page.getByRole("link", { name: "Older" }));
+  await text(/client client-0 was/).waitFor();
+  assert.match(page.url(), /category=access&before=[0-9a-f]{24}$/);
+  assert.deepEqual(await audit(page, "history-older"), []);
+  await cluster.kill("coordinator");
+  await page.locator(".shell-stale").waitFor();
+  await text(/client client-0 was/).waitFor();
+  await cluster.restart("coordinator");
+  await page.locator(".shell-stale").waitFor({ state: "detached" });
+  page.errors.length = 0; // the failed requests of the outage
+});
+
+test("Quality draws equal steps and NaN beside the logarithmic axis", slow, async () => {
+  const write = (folder, step, value) => {
+    const header = Buffer.from(JSON.stringify({ latent: { dtype: "F32", shape: [1], data_offsets: [0, 4] } }));
+    const parts = [new BigUint64Array([BigInt(header.length)]).buffer, new Float32Array([value]).buffer];
+    mkdirSync(join(cluster.dir, folder), { recursive: true });
+    const data = Buffer.concat([Buffer.from(parts[0]), header, Buffer.from(parts[1])]);
+    writeFileSync(join(cluster.dir, folder, `step-${step}.safetensors`), data);
+  };
+  for (let step = 1; step <= 20; step++) {
+    write("fp16", step, step <= 3 ? 1 : step >= 19 ? Number.NaN : 1 + 1e-7 * 2.4 ** (step - 3));
+    write("bf16", step, 1);
+  }
+  await cluster.command("compare", "fp16", "bf16");
+  await show(page, "#/quality");
+  await text(/found NaN or infinite values in step 19/).waitFor();
+  await settle(page);
+  const count = (verdict) => page.locator(`.quality-${verdict}`).count();
+  assert.deepEqual(await Promise.all(["identical", "differs", "not_finite"].map(count)), [3, 15, 2]);
+  assert.deepEqual(await audit(page, "quality-nan"), []);
+  await show(page, "#/quality?show=table");
+  assert.deepEqual(await audit(page, "quality-table"), []);
 });
 
 test("damaged addresses are explained, and markup stays text", async () => {
