@@ -44,18 +44,18 @@ func TestVerdicts(t *testing.T) {
 		verdict  Verdict
 		headline string
 	}{
-		{Measurement{Guaranteed: true}, []compare.Result{same, same}, Identical, "a is bit-identical to b in all 2 compared steps."},
-		{Measurement{Guaranteed: true}, []compare.Result{same, off(1e-7)}, Beyond, "a differs from b although it must be bit-identical: step 2 has a relative L2 of 1e-07."},
-		{Measurement{}, []compare.Result{off(0.002), off(0.001)}, Differs, "a differs from b by at most a relative L2 of 0.002, in step 1."},
-		{Measurement{Tolerance: new(0.01)}, []compare.Result{same, off(0.01)}, Within, "a is within the tolerance of b: the largest difference is a relative L2 of 0.01, in step 2."},
-		{Measurement{Tolerance: new(0.01)}, []compare.Result{off(math.Inf(1))}, Beyond, "a differs from b by more than the tolerance: step 1 has an infinite relative L2."},
-		{Measurement{Tolerance: new(0.0)}, []compare.Result{off(0)}, Beyond, "a differs from b by more than the tolerance: step 1 has a relative L2 of 0."},
-		{Measurement{Tolerance: new(0.0)}, []compare.Result{{Values: 8}}, Within, "a has the same values as b, in other data types."},
-		{Measurement{Tolerance: new(1.0), Unmatched: 3}, []compare.Result{same}, Beyond, "a differs from b: only one side has 3 of the tensors or files."},
-		{Measurement{}, []compare.Result{off(1), nan}, NotFinite, "The comparison of a with b found NaN or infinite values in step 2."},
+		{Measurement{Guaranteed: true}, []compare.Result{same, same}, Identical, "“a” is bit-identical to “b” in all 2 compared steps."},
+		{Measurement{Guaranteed: true}, []compare.Result{same, off(1e-7)}, Beyond, "“a” differs from “b” although it must be bit-identical: step 2 has a relative L2 of 1e-07."},
+		{Measurement{}, []compare.Result{off(0.002), off(0.001)}, Differs, "“a” differs from “b” by at most a relative L2 of 0.002, in step 1."},
+		{Measurement{Tolerance: new(0.01)}, []compare.Result{same, off(0.01)}, Within, "“a” is within the tolerance of “b”: the largest difference is a relative L2 of 0.01, in step 2."},
+		{Measurement{Tolerance: new(0.01)}, []compare.Result{off(math.Inf(1))}, Beyond, "“a” differs from “b” by more than the tolerance: step 1 has an infinite relative L2."},
+		{Measurement{Tolerance: new(0.0)}, []compare.Result{off(0)}, Beyond, "“a” differs from “b” by more than the tolerance: step 1 has a relative L2 of 0."},
+		{Measurement{Tolerance: new(0.0)}, []compare.Result{{Values: 8}}, Within, "“a” has the same values as “b”, in other data types."},
+		{Measurement{Tolerance: new(1.0), Unmatched: 3}, []compare.Result{same}, Beyond, "“a” differs from “b”: only one side has 3 of the tensors or files."},
+		{Measurement{}, []compare.Result{off(1), nan}, NotFinite, "“a” or “b” has NaN or infinite values in step 2."},
 	} {
-		if r := send(t, tc.m, tc.steps...); r.Verdict != tc.verdict || r.Headline != tc.headline {
-			t.Errorf("%s %q, want %s %q", r.Verdict, r.Headline, tc.verdict, tc.headline)
+		if r := send(t, tc.m, tc.steps...); r.Verdict != tc.verdict || r.Headline != tc.headline || (r.Fix != "") != (tc.verdict == Beyond || tc.verdict == NotFinite) {
+			t.Errorf("%s %q with the fix %q, want %s %q", r.Verdict, r.Headline, r.Fix, tc.verdict, tc.headline)
 		}
 	}
 }

@@ -120,10 +120,14 @@ func (r *Report) conclude(m Measurement) {
 	if math.IsInf(worst.relative(), 1) {
 		size = "an infinite relative L2"
 	}
-	differs := fmt.Sprintf("%s differs from %s", m.Subject, m.Reference)
+	subject, reference := "“"+m.Subject+"”", "“"+m.Reference+"”"
+	if m.Source == SourceRun {
+		subject, reference = "Deployment "+m.Subject, m.Reference
+	}
+	differs := fmt.Sprintf("%s differs from %s", subject, reference)
 	switch {
 	case r.Verdict == NotFinite:
-		r.Headline = fmt.Sprintf("The comparison of %s with %s found NaN or infinite values in %s.", m.Subject, m.Reference, where)
+		r.Headline = fmt.Sprintf("%s or %s has NaN or infinite values in %s.", subject, reference, where)
 		r.Fix = "Such values usually come from an overflow in fp16 or from a damaged model file. Try bf16, and verify the file."
 	case m.Unmatched > 0 && r.Verdict != Beyond:
 		r.Verdict = Differs
@@ -131,12 +135,15 @@ func (r *Report) conclude(m Measurement) {
 			r.Verdict = Beyond
 		}
 		r.Headline = fmt.Sprintf("%s: only one side has %d of the tensors or files.", differs, m.Unmatched)
+		if r.Verdict == Beyond {
+			r.Fix = "Save both sides with the same number of steps, or select tensors with `--tensor`."
+		}
 	case r.Verdict == Identical:
-		r.Headline = fmt.Sprintf("%s is bit-identical to %s in %s.", m.Subject, m.Reference, countAll(m.Compared, r.Axis))
+		r.Headline = fmt.Sprintf("%s is bit-identical to %s in %s.", subject, reference, countAll(m.Compared, r.Axis))
 	case m.Differing == 0:
-		r.Headline = fmt.Sprintf("%s has the same values as %s, in other data types.", m.Subject, m.Reference)
+		r.Headline = fmt.Sprintf("%s has the same values as %s, in other data types.", subject, reference)
 	case r.Verdict == Within:
-		r.Headline = fmt.Sprintf("%s is within the tolerance of %s: the largest difference is %s, in %s.", m.Subject, m.Reference, size, where)
+		r.Headline = fmt.Sprintf("%s is within the tolerance of %s: the largest difference is %s, in %s.", subject, reference, size, where)
 	case r.Verdict == Differs:
 		r.Headline = fmt.Sprintf("%s by at most %s, in %s.", differs, size, where)
 	case m.Guaranteed:
@@ -144,6 +151,7 @@ func (r *Report) conclude(m Measurement) {
 		r.Fix, r.Command = "Compare the copies of the model's file with `distorch models verify`. If they are equal, check each machine's kernels.", "distorch verify"
 	default:
 		r.Headline = fmt.Sprintf("%s by more than the tolerance: %s has %s.", differs, where, size)
+		r.Fix = "Check that both sides used the same model file, seed, sampler and precision. The first " + r.Axis + " that differs shows where they diverge."
 	}
 }
 

@@ -38,7 +38,7 @@ test("Quality shows its commands, and then a checked run without a reload", asyn
 test("Quality shows a comparison as a chart and, by keyboard, as a table", slow, async () => {
   await cluster.run("demo", "--steps", "6", "--seed", "7", "--save-steps", "second");
   await assert.rejects(cluster.command("compare", "second", "first", "--tolerance", "0.5"), { code: 1 });
-  await text(/second differs from first by more than the tolerance/).waitFor();
+  await text(/“second” differs from “first” by more than the tolerance/).waitFor();
   await settle(page);
   assert.deepEqual(await audit(page, "quality-beyond"), []);
   await tabTo(page, page.getByRole("radio", { name: "Chart" }));
@@ -106,7 +106,7 @@ test("Quality draws equal steps and NaN beside the logarithmic axis", slow, asyn
   }
   await cluster.command("compare", "fp16", "bf16");
   await show(page, "#/quality");
-  await text(/found NaN or infinite values in step 19/).waitFor();
+  await text(/has NaN or infinite values in step 19/).waitFor();
   await settle(page);
   const count = (verdict) => page.locator(`.quality-${verdict}`).count();
   assert.deepEqual(await Promise.all(["identical", "differs", "not_finite"].map(count)), [3, 15, 2]);
@@ -122,7 +122,10 @@ test("damaged addresses are explained, and markup stays text", async () => {
   await show(page, "#/history?before=<b>");
   await text(/before "<b>": want the id of an entry/).waitFor();
   await press(page, page.getByRole("link", { name: "Show the whole history" }));
-  await text(/Machine \w+ joined/).waitFor();
+  await page
+    .getByRole("heading", { name: /Today|Yesterday/ })
+    .first()
+    .waitFor();
   await show(page, "#/quality/nothing");
   await text(/there is no quality report "nothing"/).waitFor();
 });

@@ -50,9 +50,9 @@ func countEvents(t *testing.T, conn *grpc.ClientConn, text string) (n int) {
 
 // The history outlives the agent and the coordinator that had it, and a later coordinator gets it.
 // Quality reports are validated, bounded and shared.
-func TestHistoryAndQuality(t *testing.T) { simulate(t, testHistoryAndQuality) }
-
-func testHistoryAndQuality(t *testing.T) {
+// It runs in real time, as all tests with several coordinators do.
+func TestHistoryAndQuality(t *testing.T) {
+	t.Parallel()
 	cfg := testConfig(t.TempDir())
 	co := startCoordinator(t, cfg)
 	cfg.Coordinator.Listen = co.address

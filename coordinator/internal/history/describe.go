@@ -21,7 +21,7 @@ var removalTitles = map[event.Cause]string{
 }
 
 func describeRemoval(e *Entry, f facts) {
-	e.Category, e.Level, e.Title, e.Cause = Eviction, Info, f.Deployment+removalTitles[f.Cause], sentence(f.Why)
+	e.Category, e.Level, e.Title, e.Cause = Eviction, Info, "Deployment "+f.Deployment+removalTitles[f.Cause], sentence(f.Why)
 	if f.Cause == event.CauseRemoved || f.Cause == event.CauseWaiting {
 		e.Category = Plan
 	}
@@ -65,7 +65,12 @@ func describe(e *Entry, r *record) {
 			e.Title, e.Cause = fmt.Sprintf("Machine %s lost %s", f.Node, f.Device), errorSentence(f.Lost)
 			e.Fix, e.Command = "Check the GPU's driver, power supply and temperature.", "distorch doctor"
 		}
-	case "memory_lent", "leading":
+	case "leading":
+		e.Category, e.Title = Machine, "The coordinator at "+f.Coordinator+" stopped being the leader"
+		if f.Leads {
+			e.Title = "The coordinator at " + f.Coordinator + " became the leader"
+		}
+	case "memory_lent":
 		e.Category = Machine
 	case "worker_changed":
 		e.Category = Machine
@@ -83,7 +88,7 @@ func describe(e *Entry, r *record) {
 		e.Category, e.Cause = Failover, sentence(f.Why)
 		e.Title = fmt.Sprintf("Step %d of %s was repeated", f.Step+1, f.Deployment)
 	case "forward_done":
-		e.Category, e.Title = Failover, fmt.Sprintf("%s continued with step %d", f.Deployment, f.Step+1)
+		e.Category, e.Title = Failover, fmt.Sprintf("Deployment %s continued with step %d", f.Deployment, f.Step+1)
 		if f.Outcome == event.OutcomeFailed {
 			e.Category, e.Level, e.Cause = Prompt, Error, sentence(f.Why)
 			e.Title, e.Command = fmt.Sprintf("Step %d of %s failed", f.Step+1, f.Deployment), "distorch status "+f.Deployment

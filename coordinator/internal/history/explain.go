@@ -6,6 +6,7 @@ package history
 import (
 	"cmp"
 	"fmt"
+	"regexp"
 	"slices"
 	"strings"
 	"time"
@@ -18,6 +19,9 @@ const kindPlanChanged = "plan_changed"
 // joinWindow is how long after an entry's last event another event can still belong to it.
 // Loading a large model from a slow disk takes minutes.
 const joinWindow = 15 * time.Minute
+
+// checkDeployment matches the temporary deployments of run --check-every. Only their problems get entries.
+var checkDeployment = regexp.MustCompile(`^check-.+-[a-z2-7]{8}$`)
 
 // transition is a deployment's latest plan change or failover, which later events complete.
 type transition struct {
@@ -54,6 +58,7 @@ func explain(records []*record) []Entry {
 			}
 		}
 	}
+	x.entries = slices.DeleteFunc(x.entries, func(e *Entry) bool { return e.Level == Info && checkDeployment.MatchString(e.Deployment) })
 	failovers := map[string][]time.Time{} // by machine
 	for _, e := range x.entries {
 		if e.Category == Failover {
@@ -107,10 +112,10 @@ func (x *explainer) explainLoss(r *record) {
 		return
 	}
 	e := x.begin(r, Failover).entry
-	e.Title = fmt.Sprintf("%s lost its stage on %s", f.Deployment, f.Node)
+	e.Title = fmt.Sprintf("Deployment %s lost its stage on %s", f.Deployment, f.Node)
 	e.Cause = sentence("node " + f.Node + " failed: " + strings.TrimPrefix(f.Why, "is gone: "))
 	if r.Kind == "member_lost" {
-		e.Title = fmt.Sprintf("%s continued without %s", f.Deployment, f.Node)
+		e.Title = fmt.Sprintf("Deployment %s continued without %s", f.Deployment, f.Node)
 		if f.Class != "" {
 			e.Outcome = "The output may differ slightly, because the numerics class changed."
 		}
@@ -152,13 +157,13 @@ func (x *explainer) explainPlan(r *record) {
 	}
 	if f.NoRoom != "" {
 		t.entry.isUnplaced = true
-		e.Level, e.Title, e.Outcome = Error, f.Deployment+" does not fit on the available machines", errorSentence(f.NoRoom)
+		e.Level, e.Title, e.Outcome = Error, "Deployment "+f.Deployment+" does not fit on the available machines", errorSentence(f.NoRoom)
 		e.Fix, e.Command = "Start the missing machines, add a machine, or unload another model.", "distorch status "+f.Deployment
 		return
 	}
-	e.Level, e.Title, e.Outcome = Info, fmt.Sprintf("%s was placed on %s", f.Deployment, listMachines(f.Nodes)), ""
+	e.Level, e.Title, e.Outcome = Info, fmt.Sprintf("Deployment %s was placed on %s", f.Deployment, listMachines(f.Nodes)), ""
 	if e.Category == Failover {
-		e.Level, e.Title = Warning, fmt.Sprintf("%s failed over to %s", f.Deployment, listMachines(f.Nodes))
+		e.Level, e.Title = Warning, fmt.Sprintf("Deployment %s failed over to %s", f.Deployment, listMachines(f.Nodes))
 	}
 	if t.entry.isUnplaced {
 		e.Outcome = "It had no plan for " + formatSeconds(instant(r.First).Sub(e.Time).Seconds()) + "."
@@ -186,7 +191,7 @@ func describeFailure(f facts, machine string) string {
 
 func describePlanCause(f facts) string {
 	if f.Cause == event.CauseFirst {
-		return "It was deployed."
+		return ""
 	}
 	return sentence(f.Why)
 }

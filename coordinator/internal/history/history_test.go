@@ -74,7 +74,7 @@ func summarise(entries []Entry) (out []string) {
 }
 
 func TestEntriesJoinCauses(t *testing.T) {
-	const failover = "warning failover: flux failed over to studio and attic | Machine den stopped answering. | The run continued: step 7 was repeated and took 4.2 s in all. | "
+	const failover = "warning failover: Deployment flux failed over to studio and attic | Machine den stopped answering. | The run continued: step 7 was repeated and took 4.2 s in all. | "
 	loaded := event.WeightsLoaded{Deployment: "flux", Epoch: 2, On: nodename.Of("attic", ""), Seconds: 3}
 	for name, tc := range map[string]struct {
 		events   []event.Event
@@ -90,17 +90,17 @@ func TestEntriesJoinCauses(t *testing.T) {
 		"the plan comes before the loss": {[]event.Event{failedOver, stageLost, repeated, continued}, []string{failover}, "1 failover in the last 24 hours."},
 		"two failovers": {
 			[]event.Event{stageLost, failedOver, continued, event.StageLost{Deployment: "flux", Epoch: 2, On: nodename.Of("attic", ""), Why: "it is silent"}},
-			[]string{"warning failover: flux lost its stage on attic | Machine attic failed: it is silent. |  | ", failover},
+			[]string{"warning failover: Deployment flux lost its stage on attic | Machine attic failed: it is silent. |  | ", failover},
 			"2 failovers in the last 24 hours.",
 		},
 		"nowhere to go": {
 			[]event.Event{stageLost, unplaced},
-			[]string{"error failover: flux does not fit on the available machines | Machine den left the cluster. | It needs 24 GB. | distorch status flux"},
+			[]string{"error failover: Deployment flux does not fit on the available machines | Machine den left the cluster. | It needs 24 GB. | distorch status flux"},
 			"1 failover in the last 24 hours.",
 		},
 		"placed again": {
 			[]event.Event{unplaced, event.PlanChanged{Deployment: "flux", Epoch: 3, Cause: event.CauseRoom, Why: "it could not be placed before", Nodes: []string{"den"}}},
-			[]string{"warning failover: flux failed over to den | Machine den left the cluster. | It had no plan for 1.0 s. | "},
+			[]string{"warning failover: Deployment flux failed over to den | Machine den left the cluster. | It had no plan for 1.0 s. | "},
 			"1 failover in the last 24 hours.",
 		},
 		"a machine returns": {
@@ -108,14 +108,14 @@ func TestEntriesJoinCauses(t *testing.T) {
 			[]string{"info machine: Machine den joined |  |  | ", "warning machine: Machine den stopped answering | No heartbeat for 3s. | It was back after 2.0 s. | "},
 			"1 problem in the last 24 hours.",
 		},
-		"access": {
-			[]event.Event{TokenChanged{Role: "client", Client: "laptop"}},
+		"a token, and no entry for a check's deployment": {
+			[]event.Event{TokenChanged{Role: "client", Client: "laptop"}, event.PlanChanged{Deployment: "check-flux-b6zudg2q", Cause: event.CauseFirst}},
 			[]string{"info access: A token for client laptop was created |  |  | "},
 			"No failover, eviction or slow step in the last 24 hours.",
 		},
 		"first plan": {
 			[]event.Event{event.PlanChanged{Deployment: "flux", Epoch: 2, Cause: event.CauseFirst, Nodes: []string{"attic"}}, loaded, event.WeightsLoaded{Deployment: "flux", Epoch: 2, Seconds: 1}},
-			[]string{"info plan: flux was placed on attic | It was deployed. | The weights were loaded in 3.0 s. | "},
+			[]string{"info plan: Deployment flux was placed on attic |  | The weights were loaded in 3.0 s. | "},
 			"No failover, eviction or slow step in the last 24 hours.",
 		},
 		"eviction and slow step": {
@@ -125,7 +125,7 @@ func TestEntriesJoinCauses(t *testing.T) {
 			},
 			[]string{
 				"warning slow_step: Step 3 of wan took 31 s instead of 20 s | den computed 11 s longer than usual. |  | ",
-				"info eviction: flux was evicted from the GPUs to RAM | wan needed its memory. |  | ",
+				"info eviction: Deployment flux was evicted from the GPUs to RAM | wan needed its memory. |  | ",
 			},
 			"1 eviction and 1 slow step in the last 24 hours.",
 		},

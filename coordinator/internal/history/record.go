@@ -50,6 +50,8 @@ type facts struct {
 	Device          string           `json:"device"`
 	Model           string           `json:"model"`
 	Worker          string           `json:"worker"`
+	Coordinator     string           `json:"coordinator"`
+	Leads           bool             `json:"leads"`
 	Client          string           `json:"client"`
 	Change          event.NodeChange `json:"change"`
 	Cause           event.Cause      `json:"cause"`

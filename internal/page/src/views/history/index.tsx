@@ -2,7 +2,7 @@
 // SPDX-License-Identifier: Apache-2.0
 
 import { useRef } from "preact/hooks";
-import type { HistoryPage } from "../../api.gen";
+import type { HistoryCategory, HistoryPage } from "../../api.gen";
 import { href, replaceQuery, type ViewProps } from "../../router";
 import { connection, objects } from "../../state/live";
 import { Empty, Failure, Loading, PageHead, Segmented, Troubles, visible } from "../../ui";
@@ -74,7 +74,11 @@ function Filters({ page, query }: PartProps) {
   };
   const categories = page.categories.map(({ category, count }) => ({
     value: category,
-    label: `${categoryNames[category][1]} ${count}`,
+    label: (
+      <span>
+        {categoryNames[category][1]} <span class="history-count">{count}</span>
+      </span>
+    ),
   }));
   return (
     <div class="history-filters">
@@ -85,6 +89,12 @@ function Filters({ page, query }: PartProps) {
         onChange={(value) => set("category", value)}
       />
       <div>
+        {select(
+          "category",
+          "All categories",
+          categories.map(({ value }) => value),
+          (name) => categoryNames[name as HistoryCategory]?.[1] ?? visible(name),
+        )}
         {select("level", "All levels", ["warning", "error"], (level) => (level === "error" ? "Errors" : "Problems"))}
         {select("machine", "All machines", page.machines)}
         {select("deployment", "All deployments", page.deployments)}

@@ -71,7 +71,10 @@ export function Chart({ report }: { report: QualityReport }) {
           <g key={exponent}>
             <line class="quality-grid" x2="100%" y1={scale.at(exponent)} y2={scale.at(exponent)} />
             <text x="-10" y={scale.at(exponent) + 4} text-anchor="end">
-              {deviation(10 ** exponent)}
+              10
+              <tspan dy="-5" font-size="10">
+                {String(exponent).replace("-", "−")}
+              </tspan>
             </text>
           </g>
         ))}

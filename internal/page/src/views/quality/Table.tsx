@@ -32,8 +32,8 @@ export function Table({ report: { points, axis } }: { report: QualityReport }) {
                 <Status tone={verdicts[point.verdict].tone}>{verdicts[point.verdict].name}</Status>
                 {point.not_finite > 0 && <span class="soft"> ({point.not_finite.toLocaleString("en")})</span>}
               </td>
-              <td class="end">{deviation(point.relative_l2)}</td>
-              <td class="end">{deviation(point.max_error)}</td>
+              <td class="end">{point.not_finite_on_one_side > 0 ? "–" : deviation(point.relative_l2)}</td>
+              <td class="end">{point.not_finite_on_one_side > 0 ? "–" : deviation(point.max_error)}</td>
               <td class="end">
                 {point.differing.toLocaleString("en")} <span class="soft">of {point.values.toLocaleString("en")}</span>
               </td>

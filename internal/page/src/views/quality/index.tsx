@@ -117,7 +117,8 @@ function Differences({ report, showsTable }: { report: QualityReport; showsTable
           <b>
             <Sentence text={report.limit} />
           </b>{" "}
-          The relative L2 is the size of the difference divided by the size of the reference, so 0.01 is 1&nbsp;%.
+          The relative L2 is the size of the difference divided by the size of the reference, so 10<sup>−2</sup> is
+          1&nbsp;%.
           {report.compared > report.points.length && " Each point is the worst of several neighbours."}
         </p>
       </Card>
