@@ -8,7 +8,6 @@ The browser gets only this content. The connection line and its token stay in th
 
 from __future__ import annotations
 
-import dataclasses
 import functools
 import urllib.parse
 from typing import Any
@@ -73,7 +72,7 @@ def _describe_image(client: Client, image: outcome.Image, machines: list[dict[st
         others = tuple(m["name"] for m in machines if m["name"] != name and m.get("memories"))
         who = "this machine" if name in local else name
         try:
-            call = _forecast_call(client, dataclasses.replace(image, seconds=0, calls=0, summary=""), others)
+            call = _forecast_call(client, image, others)
         except ClusterError:  # the next poll asks again
             return {"headline": headline, "detail": "", "rows": rows}
         if call is None:

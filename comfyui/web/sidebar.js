@@ -92,7 +92,7 @@ function drawImage(image) {
         fill(i === 0 ? "var(--distorch-accent)" : "var(--distorch-other)", row.seconds / longest),
       ),
     ]),
-    element("p", "distorch-soft", "Sampling only. ", isolated(image.detail)),
+    element("p", "distorch-soft", "Sampling only.", isolated(image.detail && ` Computed by ${image.detail}.`)),
   ];
 }
 

@@ -89,7 +89,7 @@ test("a faster plan can be taken", slow, async () => {
     await button("Take this plan").waitFor();
     await check("deployment-faster");
     await confirm("Take this plan");
-    await text("loaded on den");
+    await text("per step on den");
     await button("Take this plan").waitFor({ state: "detached" });
   } finally {
     await small.stop();

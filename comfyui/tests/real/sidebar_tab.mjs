@@ -22,7 +22,7 @@ try {
   const answers = [];
   page.on(
     "response",
-    (answer) => answer.url().includes("/distorch/sidebar") && answers.push(answer.text().catch(() => "")),
+    (answer) => answer.url().endsWith("/distorch/sidebar") && answers.push(answer.text().catch(() => "")),
   );
   await page.request.post(`${url}/api/settings`, { data: { "Comfy.TutorialCompleted": true } });
   await page.goto(url);
@@ -61,7 +61,7 @@ try {
   await opener.click();
   await tab.waitFor({ state: "hidden" });
   let polls = 0;
-  page.on("request", (request) => request.url().includes("/distorch/sidebar") && polls++);
+  page.on("request", (request) => request.url().endsWith("/distorch/sidebar") && polls++);
   await page.waitForTimeout(3000);
   assert.equal(polls, 0, "a closed tab polls");
 } finally {

@@ -10,11 +10,15 @@ import subprocess
 import unittest
 
 from graph import Graph
-from world import MODEL, Sampling, World
+from world import BF16, F32, MODEL, Sampling, World
 
 
 class SidebarTab(unittest.TestCase):
     world: World
+
+    def undeploy_own(self):
+        for name in {d["name"] for d in self.world.cluster.deployments()} - {F32, BF16}:
+            self.world.cluster.command("undeploy", name)
 
     def test_in_the_page(self):
         world, g = self.world, Graph()
@@ -28,5 +32,6 @@ class SidebarTab(unittest.TestCase):
         }
         script = pathlib.Path(__file__).with_suffix(".mjs")
         self.addCleanup(world.connect, world.comfy, world.line)
+        self.addCleanup(self.undeploy_own)
         done = subprocess.run(["node", script], input=json.dumps(settings), text=True, capture_output=True, timeout=600, check=False)
         self.assertEqual(done.returncode, 0, done.stdout + done.stderr)

@@ -162,7 +162,7 @@ func describeSpec(spec *pb.DeploymentSpec) string {
 		parts[0] += " in " + spec.GetDtype()
 	}
 	if dims := spec.GetWorkload().GetDims(); dims["width"] > 0 {
-		size := fmt.Sprintf("up to %d × %d", dims["width"], dims["height"])
+		size := fmt.Sprintf("up to %d\u00a0×\u00a0%d", dims["width"], dims["height"])
 		if dims["frames"] > 1 {
 			size += fmt.Sprintf(", %d frames", dims["frames"])
 		}
@@ -207,15 +207,21 @@ func headlineOf(v *Deployment, d *pb.DeploymentStatus) string {
 	case view.Evicted, view.Waiting:
 		return "The model is " + strings.TrimSuffix(strings.Replace(d.GetMessage(), "it waits", "waiting", 1), ".") + "."
 	}
-	text := "The model is loaded on " + on
+	text, unit := "The model is loaded on "+on, "step"
+	if v.Role != reconcile.PartDiffusion {
+		unit = "call"
+	}
+	if f := v.Forecast; f != nil && f.StepSeconds > 0 {
+		text = fmt.Sprintf("The forecast is %s per %s on %s", formatSeconds(f.StepSeconds), unit, on)
+	}
 	switch a := v.Alone; {
 	case a == nil:
 	case !a.Fits:
 		text += ". No machine could hold it alone"
 	case a.Speedup >= 1+sameSpeed:
-		text += fmt.Sprintf(", and forecast to be %.1f times as fast as %s alone", a.Speedup, a.Machine)
+		text += fmt.Sprintf(", %.1f times as fast as %s alone", a.Speedup, a.Machine)
 	case a.Speedup <= 1-sameSpeed:
-		text += ", but " + a.Machine + " alone is forecast to be faster"
+		text += ", but " + a.Machine + " alone would be faster"
 	}
 	return text + "."
 }
@@ -269,6 +275,19 @@ func linkParts(objects map[string]*Deployment, all []*pb.DeploymentStatus, lastU
 			objects[s.GetName()].PartOf, owner.Parts = model, append(owner.Parts, s.GetName())
 		}
 	}
+}
+
+// formatSeconds rounds a time as the page does.
+func formatSeconds(seconds float64) string {
+	switch {
+	case seconds < 0.00995:
+		return fmt.Sprintf("%.1f ms", 1000*seconds)
+	case seconds < 0.9995:
+		return fmt.Sprintf("%.0f ms", 1000*seconds)
+	case seconds < 9.995:
+		return fmt.Sprintf("%.2f s", seconds)
+	}
+	return fmt.Sprintf("%.1f s", seconds)
 }
 
 func capitalise(text string) string {

@@ -67,9 +67,9 @@ func TestDescribe(t *testing.T) {
 		state  string
 		want   []string // in the JSON
 	}{
-		{name: "ready", state: Ready, want: []string{"loaded on a and b, and forecast to be 1.5 times as fast as a alone.", `"troubles":[]`, `"progress":[]`, `"step_seconds":3`, `"basis":"benchmarks"`, "same image as on one device", `"searching":true`}},
+		{name: "ready", state: Ready, want: []string{"The forecast is 2.00 s per step on a and b, 1.5 times as fast as a alone.", `"troubles":[]`, `"progress":[]`, `"step_seconds":3`, `"basis":"benchmarks"`, "same image as on one device", `"searching":true`}},
 		{name: "pair objective", state: Ready, change: func(_ *state, d *status) { d.Plan.Objective = "pair" }, want: []string{"1.8 times as fast"}},
-		{name: "slower", state: Ready, change: func(_ *state, d *status) { d.Plan.Speedup.Forward = 0.7 }, want: []string{"a alone is forecast to be faster"}},
+		{name: "slower", state: Ready, change: func(_ *state, d *status) { d.Plan.Speedup.Forward = 0.7 }, want: []string{"a alone would be faster"}},
 		{name: "needs several", state: Ready, change: func(_ *state, d *status) { d.Plan.Speedup = &pb.Speedup{} }, want: []string{"No machine could hold it alone"}},
 		{name: "pinned", state: Ready, found: findings{isComplete: true, plan: &placement.Plan{Forced: true}}, want: []string{"pins or an allocation dictate"}},
 		{name: "out of time", state: Ready, found: findings{isComplete: true, isCutShort: true}, want: []string{"Only some changes were tried"}},
@@ -78,7 +78,7 @@ func TestDescribe(t *testing.T) {
 			isComplete: true, faster: &pb.FasterPlan{Nodes: []string{"c"}, Text: "a faster plan is available"},
 			gains: []report.Gain{{Kind: "kv_int8", Saved: 0.1}, {Kind: "ram", Saved: 0.001}},
 			plan:  &placement.Plan{StepSeconds: 4, Band: placement.Band{Low: 3, High: 5}, IfLost: []placement.Loss{{Name: "a", Continues: true, StepSeconds: 9.8}}},
-		}, want: []string{`"low_seconds":1.5,"high_seconds":2.5`, "Continues at 9.80 s a step", `"saved":0.1}]`, "distorch deploy flux --again", `"searching":false`}},
+		}, want: []string{`"low_seconds":1.5,"high_seconds":2.5`, "Continues at 9.80 s per step", `"saved":0.1}]`, "distorch deploy flux --again", `"searching":false`}},
 		{name: "placing", state: Placing, change: func(_ *state, d *status) { d.Ready, d.Plan = false, nil }, want: []string{"choosing machines", `"machines":[]`}},
 		{name: "copying", state: Loading, change: func(_ *state, d *status) {
 			d.Ready, d.Observed[1].State = false, pb.Observed_LOADING
@@ -91,6 +91,9 @@ func TestDescribe(t *testing.T) {
 		{name: "does not fit", state: Infeasible, change: func(_ *state, d *status) {
 			d.Ready, d.Plan.Stages, d.Plan.Infeasible, d.Plan.Barred = false, nil, "deployment flux: it is 2 GB short", []*pb.BarredNode{{Name: "b"}}
 		}, want: []string{`"what":"It is 2 GB short.","fix":"Start distorch on b again`}},
+		{name: "pinned to a lost machine", state: Infeasible, change: func(_ *state, d *status) {
+			d.Ready, d.Plan.Stages, d.Plan.Barred, d.Spec.Pins = false, nil, []*pb.BarredNode{{Name: "b"}}, []*pb.Pin{{Node: "b", FirstBlock: 5, Blocks: 5}}
+		}, want: []string{`"what":"The deployment pins blocks 5–9 to b, which is offline."`}},
 		{name: "evicted", state: "evicted", change: func(_ *state, d *status) {
 			d.Ready, d.Plan.Stages, d.Cache, d.Message = false, nil, &pb.CacheStatus{Location: "ram"}, "in RAM until its next use: wan needed the GPU"
 			d.Spec.Client = "den"

@@ -83,13 +83,13 @@ func aloneOf(p *pb.Plan, stepSeconds float64, found findings) *Alone {
 	return a
 }
 
-// describeNumerics explains a plan's numerics statement, and keeps its details.
+// describeNumerics explains a plan's numerics statement.
 func describeNumerics(statement string) string {
 	if class, ok := strings.CutPrefix(statement, "equals one device "); ok {
-		return "The same seed gives the same image as on one device " + class + "."
+		return "The same seed gives the same image as on one device of the numerics class " + strings.Trim(class, "()") + "."
 	}
-	if classes, ok := strings.CutPrefix(statement, "stable for this plan "); ok {
-		return "The same seed gives the same image on this plan. It may differ slightly from the image of one device " + classes + "."
+	if strings.HasPrefix(statement, "stable for this plan ") {
+		return "The same seed gives the same image on this plan. It may differ slightly from the image that one device computes."
 	}
 	if statement == "" {
 		return ""
@@ -153,7 +153,7 @@ func lossesOf(p *pb.Plan, found findings) []Loss {
 	}
 	all, names := []Loss{}, map[string][]string{}
 	for _, l := range losses {
-		text := capitalise(strings.Replace(l.GetConsequence(), "s/it", "s a step", 1))
+		text := capitalise(strings.Replace(l.GetConsequence(), "s/it", "s per step", 1))
 		names[text] = append(names[text], l.GetNode())
 		if len(losses) > maxNamed && len(names[text]) > 1 {
 			all[slices.IndexFunc(all, func(l Loss) bool { return l.Text == text })].Machines = "one of " + listAnd(names[text], 2)

@@ -95,12 +95,13 @@ func rowsOf(st *store.State, s store.Seat) []Row {
 	}
 	for i := range rows {
 		r := &rows[i]
-		r.GPU, r.Text = cmp.Or(deviceOf(st, s.GetNode(), r.Device).GetModel(), r.Device), describeBlocks(s.GetFirstBlock(), s.GetBlocks())
+		model := strings.NewReplacer("NVIDIA ", "", "GeForce ", "").Replace(deviceOf(st, s.GetNode(), r.Device).GetModel())
+		r.GPU, r.Text = cmp.Or(model, r.Device), describeBlocks(s.GetFirstBlock(), s.GetBlocks())
 		if r.Tokens < 1 {
-			r.Text += fmt.Sprintf(", %.0f %% of tokens", 100*r.Tokens)
+			r.Text = fmt.Sprintf("%.0f %% of tokens", 100*r.Tokens)
 		}
 		if r.Weights < 1 {
-			r.Text += fmt.Sprintf(", %.0f %% of weights", 100*r.Weights)
+			r.Text = fmt.Sprintf("%.0f %% of weights", 100*r.Weights)
 		}
 	}
 	return rows

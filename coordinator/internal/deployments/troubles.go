@@ -23,7 +23,7 @@ func troublesOf(st *store.State, d *pb.DeploymentStatus, state string) []live.Tr
 	p, name := d.GetPlan(), cmp.Or(d.GetSpec().GetFirst(), d.GetSpec().GetName())
 	all := []live.Trouble{}
 	if state == Infeasible {
-		all = append(all, infeasibleTrouble(p))
+		all = append(all, infeasibleTrouble(d.GetSpec(), p))
 	}
 	if hasStages(d) {
 		all = append(all, machineTroubles(st, d)...)
@@ -49,7 +49,7 @@ func troublesOf(st *store.State, d *pb.DeploymentStatus, state string) []live.Tr
 	return all[:min(len(all), maxTroubles)]
 }
 
-func infeasibleTrouble(p *pb.Plan) live.Trouble {
+func infeasibleTrouble(spec *pb.DeploymentSpec, p *pb.Plan) live.Trouble {
 	t := live.Trouble{
 		Level: live.Error, What: sentence(strings.TrimPrefix(p.GetInfeasible(), "deployment "+p.GetDeployment()+": ")), Href: "#/planner",
 		Fix: "Unload another model, add a machine, or use a smaller size or an 8-bit file. The model loads as soon as it fits.",
@@ -62,6 +62,12 @@ func infeasibleTrouble(p *pb.Plan) live.Trouble {
 	}
 	if len(gone) > 0 {
 		t.Fix, t.Href = "Start distorch on "+listAnd(gone, maxNamed)+" again, or add a machine. The model loads as soon as it fits.", "#/add"
+	}
+	for _, pin := range spec.GetPins() {
+		if slices.Contains(gone, pin.GetNode()) {
+			t.What = "The deployment pins " + describeBlocks(pin.GetFirstBlock(), pin.GetBlocks()) + " to " + pin.GetNode() + ", which is offline."
+			t.Fix, t.Href = "Start distorch on "+pin.GetNode()+" again, or deploy the model without pins.", "#/"
+		}
 	}
 	return t
 }

@@ -16,7 +16,7 @@ export function FasterPlan({ deployment }: Props) {
   return (
     <Card class="deployment-faster">
       <div>
-        <h2>Another plan would take {seconds(faster.step_seconds)} a step</h2>
+        <h2>Another plan would take {seconds(faster.step_seconds)} per step</h2>
         <p class="soft">
           <Sentence text={faster.text} />
         </p>

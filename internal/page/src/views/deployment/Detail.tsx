@@ -7,6 +7,7 @@ import { ago, duration, gib, seconds } from "../../format";
 import { href } from "../../router";
 import { now, objects } from "../../state/live";
 import { Card, Name, ownerColour, PageHead, Stat, Troubles } from "../../ui";
+import { RecentHistory } from "../history/Recent";
 import { FasterPlan, Losses, Reasons, Upgrades } from "./Advice";
 import { DeploymentStatus, partsOf } from "./common";
 import { Layout, LayoutLegend } from "./Layout";
@@ -67,6 +68,7 @@ export function Detail({ deployment: d }: { deployment: LiveDeployment }) {
           <Losses deployment={d} />
         </div>
       )}
+      {!d.layout && <RecentHistory limit={5} />}
       {parts.length > 0 && (
         <Card title="Used with this model">
           <Entries deployments={parts} />
@@ -115,10 +117,10 @@ function Meter({ fraction, steps = 1 }: { fraction: number; steps?: number }) {
 function Figures({ deployment: d, activity }: Props) {
   const { forecast, alone } = d;
   if (!forecast) return null;
-  const unit = d.role === "diffusion" ? "a step" : "a call";
+  const unit = d.role === "diffusion" ? "per step" : "per call";
   const range =
     forecast.low_seconds && forecast.high_seconds
-      ? `${seconds(forecast.low_seconds)} to ${seconds(forecast.high_seconds)}. `
+      ? `${seconds(forecast.low_seconds)} to ${seconds(forecast.high_seconds)}`
       : "";
   return (
     <Card>
@@ -127,7 +129,18 @@ function Figures({ deployment: d, activity }: Props) {
         {activity?.step_seconds ? (
           <Stat label="Measured" value={seconds(activity.step_seconds)} unit={unit} note={activity.comparison} />
         ) : null}
-        <Stat label="Forecast" value={seconds(forecast.step_seconds)} unit={unit} note={range + forecast.basis_text} />
+        <Stat
+          label="Forecast"
+          value={seconds(forecast.step_seconds)}
+          unit={unit}
+          note={
+            <>
+              {range}
+              {range && <br />}
+              {forecast.basis_text}
+            </>
+          }
+        />
         {alone && (
           <Stat
             label={
@@ -179,7 +192,7 @@ function Charts({ deployment: { name, forecast, forecast_timeline }, activity }:
   const { step_seconds, low_seconds = step_seconds, high_seconds = step_seconds } = forecast;
   const measured = activity?.timeline;
   return (
-    <div class="deployment-columns">
+    <div class="deployment-columns deployment-charts">
       <Card
         title={measured ? "The last step" : "One step, as forecast"}
         aside={measured && <PerfettoButton deployment={name} />}

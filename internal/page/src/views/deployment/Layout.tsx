@@ -35,7 +35,7 @@ export function Layout({ layout }: { layout: DeploymentLayout }) {
           )}
           {replica.rows.map((row) => (
             <DeviceRow
-              key={`${row.machine}/${row.device}/${row.text}`}
+              key={`${row.machine}/${row.device}/${row.ranges[0]?.first_block}`}
               row={row}
               blocks={layout.blocks}
               height={replica.rows.length > 8 ? 14 : fullHeight}

@@ -74,7 +74,7 @@ function Entry({ deployment: d }: { deployment: LiveDeployment }) {
       <div>
         {time ? (
           <>
-            <b>{seconds(time)}</b> {isModel ? "a step" : "a call"}
+            <b>{seconds(time)}</b> {isModel ? "per step" : "per call"}
             <p class="soft">{measured ? "Measured" : "Forecast"}</p>
           </>
         ) : null}

@@ -21,12 +21,13 @@ export function UnloadButton({
   onDone?: () => void;
 }) {
   const title = visible(deployment.title);
+  const label = deployment.state_text === "Unloaded" ? "Remove" : "Unload";
   return (
     <Action
       scope="operate"
-      label="Unload"
-      ariaLabel={`Unload ${title}`}
-      title={`Unload ${title}?`}
+      label={label}
+      ariaLabel={`${label} ${title}`}
+      title={`${label} ${title}?`}
       command={deployment.unload.command}
       run={() => act(deployment, "unload").then(onDone)}
       danger
