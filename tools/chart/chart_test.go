@@ -347,7 +347,7 @@ func TestPageOrigins(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		_, rest, _ := strings.Cut(rendered["distorch/templates/coordinator.yaml"], `DISTORCH_PAGE_ORIGINS, value: "`)
+		_, rest, _ := strings.Cut(rendered["distorch/templates/coordinator.yaml"], `"DISTORCH_PAGE_ORIGINS","value":"`)
 		if got, _, _ := strings.Cut(rest, `"`); got != want {
 			t.Errorf("%s: the origins are %q, want %q", values, got, want)
 		}
