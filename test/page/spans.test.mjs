@@ -54,6 +54,6 @@ test("a machine that pauses makes a slow step, which names it", slow, async () =
   process.kill(cluster.pid("den"), "SIGCONT");
   await text(/Step \d+ took .*: .*(den|coordinator)/).waitFor();
   await until("the event", async () => /step \d+ took/.test(await cluster.command("events")));
-  await text(/Finished 250 steps/).waitFor();
+  await page.getByRole("img", { name: /^250 steps with a median of/ }).waitFor();
   assert.deepEqual(await audit(page, "spans-slow"), []);
 });

@@ -49,6 +49,7 @@ export function StepsChart({ activity, forecast }: { activity: Activity; forecas
   const legend = [
     { label: "Step", class: "chart-dot" },
     ...(slow.length ? [{ label: "Slow step", class: "chart-slow" }] : []),
+    ...(times.some((t) => t.seconds > top) ? [{ label: "Above the scale", class: "chart-above" }] : []),
     ...(expected ? [{ label: high > low ? "Forecast and its range" : "Forecast", class: "chart-dashes" }] : []),
   ];
   const label = `${times.length} steps with a median of ${seconds(activity.step_seconds)}, ${activity.comparison}.`;
