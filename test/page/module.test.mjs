@@ -37,7 +37,8 @@ const somePairs = [
   ["mixed-three-pcs-wifi.yaml", "z-image-turbo"],
 ];
 for (const [cluster, model] of process.env.PAGE_TESTS === "all" ? everyPair : somePairs) {
-  test(`${model} on ${cluster} equals the command`, () => compareWithCommand({ cluster_file: exampleCluster(cluster), model }));
+  test(`${model} on ${cluster} equals the command`, () =>
+    compareWithCommand({ cluster_file: exampleCluster(cluster), model }));
 }
 
 test("a GPU that the catalogue lacks equals the command", () => {
@@ -46,7 +47,15 @@ test("a GPU that the catalogue lacks equals the command", () => {
     { name: "a", gpus: [other] },
     { name: "b", gpus: [{ device: "rtx3070" }] },
   ];
-  compareWithCommand({ machines, network: "10gbps", format: "q4_k", precision: "exact", width: 768, steps: 7, guidance: true });
+  compareWithCommand({
+    machines,
+    network: "10gbps",
+    format: "q4_k",
+    precision: "exact",
+    width: 768,
+    steps: 7,
+    guidance: true,
+  });
 });
 
 test("a dropped checkpoint equals the command", () => {
@@ -56,7 +65,8 @@ test("a dropped checkpoint equals the command", () => {
   const checkpoint = { name: basename(path), size_bytes: bytes.length, parts: [] };
   const question = { ...recorded.question, format: undefined, checkpoint };
   for (let { read } = ask(question); read.length > 0; { read } = ask(question)) {
-    for (const r of read) checkpoint.parts.push({ offset: r.offset, data: bytes.toString("base64", r.offset, r.offset + r.bytes) });
+    for (const r of read)
+      checkpoint.parts.push({ offset: r.offset, data: bytes.toString("base64", r.offset, r.offset + r.bytes) });
   }
   compareWithCommand(question);
 });

@@ -38,11 +38,16 @@ export async function measurePlanner() {
   const medianTime = (cluster, model) => {
     const times = Array.from({ length: 5 }, () => {
       const began = performance.now();
-      if (!ask({ cluster_file: exampleCluster(cluster), model }).fits) throw new Error(`${model} does not fit on ${cluster}`);
+      if (!ask({ cluster_file: exampleCluster(cluster), model }).fits)
+        throw new Error(`${model} does not fit on ${cluster}`);
       return performance.now() - began;
     });
     return times.sort((a, b) => a - b)[2];
   };
   const slowest = (cluster) => Math.max(medianTime(cluster, "flux1-dev"), medianTime(cluster, "wan2.1-14b"));
-  return { gzippedBytes, twoMachinesMs: slowest("home-two-pcs-10gbe.yaml"), eightMachinesMs: slowest("workshop-eight-hosts.yaml") };
+  return {
+    gzippedBytes,
+    twoMachinesMs: slowest("home-two-pcs-10gbe.yaml"),
+    eightMachinesMs: slowest("workshop-eight-hosts.yaml"),
+  };
 }
