@@ -262,13 +262,10 @@ export function Machines({ machines, backend, onChange }: MachinesProps) {
     <fieldset>
       <legend>{folded ? `${machines.length} machines` : "Machines"}</legend>
       {long && (
-        <input
-          type="search"
-          aria-label="Filter by name or GPU"
-          placeholder="Filter by name or GPU"
-          value={filter}
-          onInput={(event) => setFilter(event.currentTarget.value)}
-        />
+        <label class="field">
+          Filter by name or GPU
+          <input type="search" value={filter} onInput={(event) => setFilter(event.currentTarget.value)} />
+        </label>
       )}
       {rows.length > 0 ? (
         <ul class={`planner-machines ${long ? "long" : ""}`}>{rows}</ul>
