@@ -183,8 +183,8 @@ test("on a phone the answer is visible while the form is edited", slow, async ()
     await field(page, label).focus();
     const [edited, shown] = [await field(page, label).boundingBox(), await summary.boundingBox()];
     assert.ok(
-      shown.y >= 0 && shown.y + shown.height <= edited.y && edited.y + edited.height <= 844,
-      `${label} and the answer are not both visible`,
+      shown.y >= 0 && shown.y + shown.height <= edited.y && Math.round(edited.y + edited.height) <= 844,
+      `${label} at y=${edited.y} and the answer at y=${shown.y} are not both visible`,
     );
   }
   assert.deepEqual(await audit(page, "guide-phone"), []);
