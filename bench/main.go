@@ -134,6 +134,8 @@ func run(ctx context.Context, args []string) error {
 		all, args = []section{{"recorded", "recorded models against a local ComfyUI", recordedFigures}}, args[1:]
 	} else if len(args) > 0 && args[0] == "start" {
 		all, args = []section{{"start", "three machines from nothing to a cluster, and back after a power cut", startFigures}}, args[1:]
+	} else if len(args) > 0 && args[0] == "page" {
+		all, args, o.group = pageSections(), args[1:], "bench-page"
 	} else if len(args) > 0 && args[0] == "recovery" {
 		all, args, o.group = recoverySections(), args[1:], "bench-recovery"
 	}
@@ -144,7 +146,7 @@ func run(ctx context.Context, args []string) error {
 		return err
 	}
 	if flags.NArg() > 0 {
-		return fmt.Errorf("there is no bench %q; there are real, gpu, recorded, start and recovery, and without a name all others", flags.Arg(0))
+		return fmt.Errorf("there is no bench %q; there are real, gpu, recorded, start, page and recovery, and without a name all others", flags.Arg(0))
 	}
 	var err error
 	if o.only, err = regexp.Compile(*only); err != nil {

@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// Measures the dashboard for `go run ./bench dashboard`, and prints the measurements as JSON.
+// Measures the dashboard for `go run ./bench page`, and prints the measurements as JSON.
 //
 //   node test/page/figures.mjs ROUNDS
 

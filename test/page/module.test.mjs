@@ -2,7 +2,7 @@
 // SPDX-License-Identifier: Apache-2.0
 
 // The hardware guide's module gives the same JSON as the command that it shows. PAGE_TESTS=all compares
-// every published model on every example cluster. PAGE_FIGURES=1 also prints the module's size and times.
+// every published model on every example cluster.
 
 import assert from "node:assert/strict";
 import { spawnSync } from "node:child_process";
@@ -11,7 +11,7 @@ import { tmpdir } from "node:os";
 import { basename, join, resolve } from "node:path";
 import { after, test } from "node:test";
 import { root } from "./harness/cluster.mjs";
-import { exampleCluster, loadPlanner, measurePlanner } from "./harness/module.mjs";
+import { exampleCluster, loadPlanner } from "./harness/module.mjs";
 
 const binary = resolve(process.env.DISTORCH_BIN ?? join(root, "bin/distorch"));
 const { ask, recorded } = await loadPlanner();
@@ -80,5 +80,3 @@ test("a bad question gets an error, and the module goes on", () => {
   assert.match(JSON.parse(globalThis.distorchPlan()).error.message, /JSON string/);
   assert.equal(ask(recorded.question).fits, true);
 });
-
-if (process.env.PAGE_FIGURES) test("size and times", async (t) => t.diagnostic(JSON.stringify(await measurePlanner())));

@@ -33,16 +33,16 @@ export function exampleCluster(name) {
 }
 
 /** Returns the module's gzipped size, and its median times in ms to plan the slower of two models. */
-export async function measurePlanner() {
+export async function measurePlanner(rounds) {
   const { ask, gzippedBytes } = await loadPlanner();
   const medianTime = (cluster, model) => {
-    const times = Array.from({ length: 5 }, () => {
+    const times = Array.from({ length: rounds }, () => {
       const began = performance.now();
       if (!ask({ cluster_file: exampleCluster(cluster), model }).fits)
         throw new Error(`${model} does not fit on ${cluster}`);
       return performance.now() - began;
     });
-    return times.sort((a, b) => a - b)[2];
+    return times.sort((a, b) => a - b)[Math.floor(rounds / 2)];
   };
   const slowest = (cluster) => Math.max(medianTime(cluster, "flux1-dev"), medianTime(cluster, "wan2.1-14b"));
   return {
