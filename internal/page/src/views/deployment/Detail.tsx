@@ -114,13 +114,19 @@ function Meter({ fraction, steps = 1 }: { fraction: number; steps?: number }) {
   );
 }
 
+/** Returns the ratio of a run's forecast to the plan's. A run may have more or fewer forwards per step. */
+function scaleToRun(planSeconds: number, activity: Activity | undefined): number {
+  return activity?.forecast_seconds && planSeconds ? activity.forecast_seconds / planSeconds : 1;
+}
+
 function Figures({ deployment: d, activity }: Props) {
   const { forecast, alone } = d;
   if (!forecast) return null;
+  const scale = scaleToRun(forecast.step_seconds, activity);
   const unit = d.role === "diffusion" ? "per step" : "per call";
   const range =
     forecast.low_seconds && forecast.high_seconds
-      ? `${seconds(forecast.low_seconds)} to ${seconds(forecast.high_seconds)}`
+      ? `${seconds(scale * forecast.low_seconds)} to ${seconds(scale * forecast.high_seconds)}`
       : "";
   return (
     <Card>
@@ -130,8 +136,8 @@ function Figures({ deployment: d, activity }: Props) {
           <Stat label="Measured" value={seconds(activity.step_seconds)} unit={unit} note={activity.comparison} />
         ) : null}
         <Stat
-          label="Forecast"
-          value={seconds(forecast.step_seconds)}
+          label={Math.abs(scale - 1) < 0.01 ? "Forecast" : "Forecast for this run"}
+          value={seconds(scale * forecast.step_seconds)}
           unit={unit}
           note={
             <>
@@ -152,7 +158,7 @@ function Figures({ deployment: d, activity }: Props) {
                 "On one machine"
               )
             }
-            value={alone.step_seconds ? seconds(alone.step_seconds) : "Does not fit"}
+            value={alone.step_seconds ? seconds(scale * alone.step_seconds) : "Does not fit"}
             unit={alone.fits ? unit : undefined}
             note={alone.text}
           />
@@ -180,7 +186,7 @@ function RunFigure({ activity }: { activity: Activity | undefined }) {
   return (
     <Stat
       label="Last run"
-      value={duration(last.seconds)}
+      value={seconds(last.seconds)}
       unit={last.steps > 1 ? `for ${last.steps} steps` : undefined}
       note={<Name name={[last.label, ago(last.ended, now.value)].filter(Boolean).join(" · ")} />}
     />
@@ -197,7 +203,7 @@ function Charts({ deployment: { name, forecast, forecast_timeline }, activity }:
         title={measured ? "The last step" : "One step, as forecast"}
         aside={measured && <PerfettoButton deployment={name} />}
       >
-        <StepTimeline measured={measured} forecast={forecast_timeline} />
+        <StepTimeline measured={measured} forecast={activity?.forecast_timeline ?? forecast_timeline} />
       </Card>
       {activity && activity.times.length > 0 && (
         <Card title={activity.running ? "Every step so far" : "Every step of the last run"}>
