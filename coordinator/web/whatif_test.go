@@ -6,19 +6,42 @@ package web
 import (
 	"context"
 	"encoding/json"
+	"fmt"
+	"net"
 	"strings"
 	"time"
 
 	"github.com/distorch/distorch/coordinator/internal/planning"
 	"github.com/distorch/distorch/internal/planner/advisor"
+	"github.com/distorch/distorch/model/arch"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 
-// lateControl is a cluster whose list of nodes times out.
+// lateControl is a cluster whose list of nodes times out, and whose models list all their weights.
 type lateControl struct{ Control }
+
+func (c lateControl) ListModels(ctx context.Context, req *pb.ListModelsRequest) (*pb.ListModelsResponse, error) {
+	all, err := c.Control.ListModels(ctx, req)
+	for _, m := range all.GetModels() {
+		for name := range tiny.Build(arch.Options{}).Weights() {
+			m.Record.Weights = append(m.Record.Weights, &pb.WeightEntry{Name: name, Dtype: "BF16"})
+		}
+	}
+	return all, err
+}
 
 func (lateControl) ListNodes(context.Context, *pb.ListNodesRequest) (*pb.ListNodesResponse, error) {
 	return nil, context.DeadlineExceeded
+}
+
+// beginQuestion sends the header of a question, and the first byte of its body.
+func (r *rig) beginQuestion(length int) net.Conn {
+	r.Helper()
+	conn := r.dial()
+	if _, err := fmt.Fprintf(conn, "POST /v1/what-if HTTP/1.1\r\nHost: %s\r\nAuthorization: Bearer watch\r\nContent-Length: %d\r\n\r\n{", r.address, length); err != nil {
+		r.Fatal(err)
+	}
+	return conn
 }
 
 // whatIfAnswers gets every documented answer of the Planner's routes.
@@ -37,18 +60,17 @@ func (r *rig) whatIfAnswers() {
 		{"POST", path, `{"stage":"upgrades",` + pcs + `}`, 200, `"replace_gpu"`},
 		{"POST", path, `{"model":"wan2.1-14b","width":3840,"height":2160,` + pcs + `}`, 200, `"shortfall"`},
 		{"POST", path, `{"checkpoint":{"name":"a.gguf","size_bytes":99,"parts":[]},` + pcs + `}`, 200, `"read":[{"offset":0,"bytes":99}]`},
-		{"POST", path, `{"cluster_model":"m1","width":64,"height":64,` + pcs + `}`, 200, `--model tiny.safetensors`},
 		{"POST", path, `{"cluster_model":"gone",` + pcs + `}`, 400, "choose another model"},
 		{"POST", path, `{"colour":1}`, 400, "colour"},
 		{"GET", path + "/catalogue", "", 200, `"RTX 5060 Ti"`},
-		{"GET", path + "/cluster", "", 200, `"existing":"cpu"`},
+		{"GET", path + "/cluster", "", 200, `"machines":[{"name":"a","existing":true`},
 		{"GET", path + "/cluster?deployment=nothing", "", 404, "nothing"},
 	} {
 		if a := r.do("watch", c.method, c.path, []byte(c.body)); a.status != c.status || !strings.Contains(string(a.body), c.want) {
 			r.Errorf("%s %s %s: %d %.600s; want %d with %s", c.method, c.path, c.body, a.status, a.body, c.status, c.want)
 		}
 	}
-	if a := r.answer(r.begin("POST", path, advisor.MaxQuestionBytes+1, nil), "POST", path); a.status != 413 {
+	if a := r.answer(r.beginQuestion(advisor.MaxQuestionBytes+1), "POST", path); a.status != 413 {
 		r.Errorf("a question above the limit: %d", a.status)
 	}
 	r.whatIfLimits(path)
@@ -61,10 +83,14 @@ func (r *rig) whatIfLimits(path string) {
 	if a := other.do("watch", "POST", path, []byte(`{"live":true}`)); a.status != 504 {
 		r.Errorf("a question that takes too long: %d %s", a.status, a.body)
 	}
+	const ownModel = `{"cluster_model":"m1","width":64,"height":64,"machines":[{"name":"a","gpus":[{"device":"rtx3090"}]}]}`
+	if a := other.do("watch", "POST", path, []byte(ownModel)); a.status != 200 || !strings.Contains(string(a.body), "--model tiny.safetensors") {
+		r.Errorf("a model of the cluster: %d %.600s", a.status, a.body)
+	}
 	// Of one question more than the limit, exactly one is refused at once. The others wait for their bodies.
 	statuses := make(chan string, planning.MaxAdmitted+1)
 	for range planning.MaxAdmitted + 1 {
-		conn := other.begin("POST", path, 100, []byte("{"))
+		conn := other.beginQuestion(100)
 		defer conn.Close()
 		go func() {
 			line := make([]byte, len("HTTP/1.1 429"))
@@ -80,7 +106,7 @@ func (r *rig) whatIfLimits(path string) {
 	}
 	slow := newRig(r.T, func(c *Config) { c.Limits.Stall = 30 * time.Millisecond })
 	slow.api = r.api
-	if a := slow.answer(slow.begin("POST", path, 100, []byte("{")), "POST", path); a.status != 408 {
+	if a := slow.answer(slow.beginQuestion(100), "POST", path); a.status != 408 {
 		r.Errorf("a question that stalls: %d", a.status)
 	}
 }
