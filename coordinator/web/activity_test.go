@@ -75,7 +75,7 @@ func (r *rig) traceAnswers() {
 	with := newTrackedRig(r.T)
 	with.api = r.api
 	for name, processes := range map[string]int{"own": 2, "theirs": 2, "moved": 1, "unplaced": 0, "removed": 0} {
-		a := with.do("all", "GET", "/v1/deployments/"+name+"/trace", nil)
+		a := with.do("watch", "GET", "/v1/deployments/"+name+"/trace", nil)
 		if strings.Count(string(a.body), "process_name") != processes || (processes == 0) != (a.status == http.StatusNotFound) {
 			r.Errorf("trace of %s: %d %s", name, a.status, a.body)
 		}
