@@ -166,7 +166,7 @@ func clearClusterState(dir identity.Dir) error {
 		return err
 	}
 	// Calibrations and checkpoint hashes belong to the machine, so they are kept.
-	for _, name := range []string{"etcd", backup.OthersFile, "blobs", "patches", "copies"} {
+	for _, name := range []string{"etcd", backup.OthersFile, "blobs", "patches", "copies", "history"} {
 		if err := os.RemoveAll(filepath.Join(dir.Path(), name)); err != nil {
 			return err
 		}
