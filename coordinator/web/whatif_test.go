@@ -6,9 +6,11 @@ package web
 import (
 	"context"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"net"
 	"strings"
+	"testing"
 	"time"
 
 	"github.com/distorch/distorch/coordinator/internal/planning"
@@ -108,5 +110,25 @@ func (r *rig) whatIfLimits(path string) {
 	slow.api = r.api
 	if a := slow.answer(slow.beginQuestion(100), "POST", path); a.status != 408 {
 		r.Errorf("a question that stalls: %d", a.status)
+	}
+}
+
+// searchlessControl refuses a status by name, for which a coordinator searches for a faster plan.
+type searchlessControl struct{ Control }
+
+func (searchlessControl) Status(_ context.Context, req *pb.StatusRequest) (*pb.StatusResponse, error) {
+	if req.GetName() != "" {
+		return nil, errors.New("the request would start a search")
+	}
+	return &pb.StatusResponse{Deployments: []*pb.DeploymentStatus{
+		{Spec: &pb.DeploymentSpec{Name: "first", Model: "m1"}}, {Spec: &pb.DeploymentSpec{Name: "second", Model: "m2"}},
+	}}, nil
+}
+
+func TestClusterQuestionStartsNoSearch(t *testing.T) {
+	r := newRig(t, func(c *Config) { c.Control = searchlessControl{c.Control} })
+	a := r.do("watch", "GET", "/v1/what-if/cluster?deployment=second", nil)
+	if a.status != 200 || !strings.Contains(string(a.body), `"cluster_model":"m2"`) {
+		t.Fatalf("%d %.600s", a.status, a.body)
 	}
 }

@@ -150,7 +150,7 @@ func (s *Service) Start(ctx context.Context, deployment string) (*Start, error) 
 	if err != nil {
 		return nil, err
 	}
-	deployed, err := s.control.Status(ctx, &pb.StatusRequest{Name: deployment})
+	deployed, err := s.listDeployments(ctx, deployment)
 	if err != nil {
 		return nil, err
 	}
@@ -161,7 +161,7 @@ func (s *Service) Start(ctx context.Context, deployment string) (*Start, error) 
 			out.Models = append(out.Models, advisor.DescribeModel(r.GetId(), header.ShortName(r.GetName()), &header.Model{Path: r.GetName(), Params: params}))
 		}
 	}
-	for _, d := range deployed.GetDeployments() {
+	for _, d := range deployed {
 		if spec := d.GetSpec(); spec.GetRecorded() == nil && slices.ContainsFunc(out.Models, func(m advisor.ModelChoice) bool { return m.ID == spec.GetModel() }) {
 			setRequest(&out.Question, spec)
 			return out, nil
@@ -171,6 +171,21 @@ func (s *Service) Start(ctx context.Context, deployment string) (*Start, error) 
 		out.Question.ClusterModel = out.Models[0].ID
 	}
 	return out, nil
+}
+
+// listDeployments returns the named deployment, or all if the name is empty. It does not request the status by
+// name, because that starts a search for a faster plan outside this service's limit.
+func (s *Service) listDeployments(ctx context.Context, name string) ([]*pb.DeploymentStatus, error) {
+	res, err := s.control.Status(ctx, &pb.StatusRequest{})
+	if err != nil || name == "" {
+		return res.GetDeployments(), err
+	}
+	for _, d := range res.GetDeployments() {
+		if d.GetSpec().GetName() == name {
+			return []*pb.DeploymentStatus{d}, nil
+		}
+	}
+	return nil, status.Errorf(codes.NotFound, "there is no deployment %.80q; `distorch deployments` lists the names", name)
 }
 
 // setRequest gives a question the model and the request of a deployment.
