@@ -8,7 +8,6 @@ import (
 
 	"github.com/distorch/distorch/coordinator"
 	"github.com/distorch/distorch/coordinator/internal/live"
-	"github.com/distorch/distorch/internal/event"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
 )
@@ -16,9 +15,8 @@ import (
 // Dashboard is what the dashboard's routes and live objects need besides Config.Control.
 // A field may be nil, and the objects that need it are then missing.
 type Dashboard struct {
-	Store   *store.Store
-	Journal *event.Journal // of this coordinator
-	Page    Page
+	Store *store.Store
+	Page  Page
 	// PeerActivities returns the JSON of each other coordinator's activities.
 	PeerActivities func(context.Context) [][]byte
 	Doctor         Doctor

@@ -31,6 +31,8 @@ const maxPlainConnections = 128
 // Page configures how browsers reach the page. The zero value serves no page.
 type Page struct {
 	Files fs.FS // index.html and the files that it refers to
+	// Digest identifies the content of Files. An open page reloads itself when it changes.
+	Digest string
 	// Origins are the addresses besides loopback at which a proxy serves the page, as sameorigin.Parse returns them.
 	Origins []string
 	// Listener serves the page over plain HTTP, with the scope watch alone. It may be nil. Run closes it.

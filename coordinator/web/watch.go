@@ -56,7 +56,7 @@ func (s *Server) watch(w http.ResponseWriter, r *http.Request, _ Client) error {
 
 	w.Header().Set("Content-Type", "text/event-stream")
 	w.Header().Set("X-Accel-Buffering", "no") // nginx would otherwise hold events back
-	isOpen := sendEvent(w, "snapshot", watchSnapshot{Version: version.GetVersion(), Time: time.Now().UTC(), Objects: objects})
+	isOpen := sendEvent(w, "snapshot", watchSnapshot{Version: version.GetVersion(), Page: s.cfg.Dashboard.Page.Digest, Time: time.Now().UTC(), Objects: objects})
 	for sentAt := time.Now(); isOpen; {
 		change := reader.Next(ctx, tokenCheckInterval)
 		if ctx.Err() != nil || !s.mayWatch(r) {

@@ -29,7 +29,7 @@ func (c *revocable) Client([sha256.Size]byte) (Client, bool) {
 func newWatchRig(t *testing.T, stall time.Duration) (*rig, *revocable, chan<- string) {
 	t.Helper()
 	tokens, values := &revocable{}, make(chan string)
-	r := newRig(t, func(cfg *Config) { cfg.Clients, cfg.Limits.Stall = tokens, stall })
+	r := newRig(t, func(cfg *Config) { cfg.Clients, cfg.Limits.Stall, cfg.Dashboard.Page.Digest = tokens, stall, "abc" })
 	r.do("", "GET", "/healthz", nil) // Run has read its hub when it answers
 	r.server.hub = live.NewHub(slog.New(slog.DiscardHandler), func(ctx context.Context, publish live.Publish) {
 		publish("thing", nil)
@@ -86,6 +86,13 @@ func TestWatchStreamsUntilTheTokenIsRevoked(t *testing.T) {
 	values <- "secret"
 	if event := nextEvent(stream); event != "" {
 		t.Fatalf("a revoked token got %q", event)
+	}
+}
+
+func TestWatchSendsThePageDigest(t *testing.T) {
+	r, _, _ := newWatchRig(t, 0)
+	if event := nextEvent(r.openStream(t)); !strings.Contains(event, `"page":"abc"`) {
+		t.Fatalf("the snapshot is %q", event)
 	}
 }
 

@@ -226,7 +226,7 @@ func (c Coordinator) wire(ctx context.Context, ca *identity.CA, members *ha.Memb
 		return err
 	}
 	running.Store(&shutdown{endpoint: ep, api: api, members: members})
-	clients, dashboard := web.NewDirectory(), c.newDashboard(st, journal)
+	clients, dashboard := web.NewDirectory(), web.Dashboard{Store: st}
 	dashboard.Doctor, dashboard.Coordinators = clusterdoctor.Dashboard{Control: co}, members.Service(st).ListCoordinators
 	if dashboard.Page, err = c.openPage(ctx); err != nil {
 		return err

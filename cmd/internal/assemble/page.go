@@ -15,7 +15,7 @@ import (
 // openPage returns the configuration of the page, and opens page.listen if it is set. The caller
 // must call closePage.
 func (c Coordinator) openPage(ctx context.Context) (web.Page, error) {
-	p := web.Page{Files: page.Files, Origins: c.Config.Page.NormalOrigins()}
+	p := web.Page{Files: page.Files, Digest: page.Digest(), Origins: c.Config.Page.NormalOrigins()}
 	if c.Config.Page.Listen == "" {
 		return p, nil
 	}
