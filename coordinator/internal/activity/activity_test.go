@@ -129,6 +129,19 @@ func TestProgress(t *testing.T) {
 	}
 }
 
+func TestIdleTimeoutFollowsPauses(t *testing.T) {
+	for pause, timeout := range map[time.Duration]time.Duration{0: 5 * time.Second, 2 * time.Second: 20 * time.Second, time.Minute: 30 * time.Second} {
+		c := newClient(4)
+		c.forward(0, 0, extra{})
+		c.now = c.now.Add(pause)
+		c.forward(1, 0, extra{})
+		before, after := c.Activities(c.now.Add(timeout - time.Second))["flux"], c.Activities(c.now.Add(timeout + time.Second))["flux"]
+		if !before.Running || after.Running {
+			t.Errorf("with pauses of %v: running is %v before %v and %v after it", pause, before.Running, timeout, after.Running)
+		}
+	}
+}
+
 func TestPromptThatStartsLate(t *testing.T) {
 	c := newClient(4)
 	for _, f := range [][2]uint32{{0, 0}, {1, 0}, {0, 2}, {1, 2}} {

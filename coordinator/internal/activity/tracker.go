@@ -23,9 +23,11 @@ const (
 	maxLabelBytes = 120
 	maxCauseBytes = 300
 	recentSteps   = 7 // that define the usual time of a step
-	// idleTimeout is how long a run counts as running without a forward. A killed client never
-	// ends its run.
-	idleTimeout = 30 * time.Second
+	// A killed client never ends its run. Without a forward, a run counts as running for idlePauses
+	// times its longest recent pause between steps, within these limits.
+	idlePauses     = 10
+	minIdleTimeout = 5 * time.Second
+	maxIdleTimeout = 30 * time.Second
 	// eventInterval is the shortest time between two step_slow events of a deployment.
 	eventInterval = 30 * time.Second
 )
@@ -287,7 +289,15 @@ func (r *run) isDone() bool {
 }
 
 func (r *run) isRunning(now time.Time) bool {
-	return !r.isDone() && (r.inFlight > 0 || r.deploymentID != "" && now.Sub(r.used) < idleTimeout)
+	return !r.isDone() && (r.inFlight > 0 || r.deploymentID != "" && now.Sub(r.used) < r.idleTimeout())
+}
+
+// idleTimeout returns how long the run counts as running without a forward.
+func (r *run) idleTimeout() time.Duration {
+	if len(r.pauses) == 0 {
+		return maxIdleTimeout
+	}
+	return min(max(time.Duration(idlePauses*slices.Max(r.pauses)*float64(time.Second)), minIdleTimeout), maxIdleTimeout)
 }
 
 // notify wakes the readers. The caller holds t.mu.

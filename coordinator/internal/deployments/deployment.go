@@ -120,7 +120,7 @@ func describe(st *store.State, d *pb.DeploymentStatus, found findings) *Deployme
 		v.UpgradesNote = noteOnUpgrades(v, found)
 		v.IsSearching = v.State == Ready && !found.isComplete
 	}
-	v.StateText, v.Headline, v.Troubles = describeState(v.State, d), headlineOf(v, d), troublesOf(st, d, v.State)
+	v.StateText, v.Headline, v.Troubles = describeState(v.State, d), headlineOf(st, v, d), troublesOf(st, d, v.State)
 	return v
 }
 
@@ -191,7 +191,7 @@ func describeState(state string, d *pb.DeploymentStatus) string {
 	return capitalise(state)
 }
 
-func headlineOf(v *Deployment, d *pb.DeploymentStatus) string {
+func headlineOf(st *store.State, v *Deployment, d *pb.DeploymentStatus) string {
 	on := v.MachinesText
 	switch v.State {
 	case Placing:
@@ -206,6 +206,9 @@ func headlineOf(v *Deployment, d *pb.DeploymentStatus) string {
 		return "The model does not fit on the machines that are available now."
 	case view.Evicted, view.Waiting:
 		return "The model is " + strings.TrimSuffix(strings.Replace(d.GetMessage(), "it waits", "waiting", 1), ".") + "."
+	}
+	if lost := lostMachines(st, d.GetPlan()); len(lost) > 0 {
+		return "The model runs without " + listAnd(lost, maxNamed) + ". The forecast is for the complete plan."
 	}
 	text, unit := "The model is loaded on "+on, "step"
 	if v.Role != reconcile.PartDiffusion {

@@ -88,6 +88,7 @@ func TestDescribe(t *testing.T) {
 			d.Ready, d.Observed[1].State, d.Observed[1].Message = false, pb.Observed_FAILED, "out of memory"
 		}, want: []string{`"level":"error","what":"Loading failed on b: out of memory."`}},
 		{name: "lost machine", state: recovering, change: func(st *state, d *status) { d.Ready = false; delete(st.Nodes, "b") }, want: []string{"The plan lost b.", `"lost":true`}},
+		{name: "lost member", state: Ready, change: func(st *state, d *status) { d.Former = &pb.FasterPlan{}; delete(st.Nodes, "b") }, want: []string{"The model runs without b.", `restore the speed.","href":"#/"}]`}},
 		{name: "does not fit", state: Infeasible, change: func(_ *state, d *status) {
 			d.Ready, d.Plan.Stages, d.Plan.Infeasible, d.Plan.Barred = false, nil, "deployment flux: it is 2 GB short", []*pb.BarredNode{{Name: "b"}}
 		}, want: []string{`"what":"It is 2 GB short.","fix":"Start distorch on b again`}},

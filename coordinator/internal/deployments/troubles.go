@@ -34,7 +34,7 @@ func troublesOf(st *store.State, d *pb.DeploymentStatus, state string) []live.Tr
 			Fix: "Plans exclude " + q.GetNodeName() + " until a retry succeeds. Check that machine.",
 		})
 	}
-	if f := d.GetFormer(); f != nil && state != Infeasible {
+	if f := d.GetFormer(); f != nil && state != Infeasible && len(lostMachines(st, p)) == 0 { // a plan that lost a machine is still in use
 		all = append(all, live.Trouble{
 			Level: live.Warning, What: "The model left its plan on " + listAnd(f.GetNodes(), maxNamed) + ": " + cmp.Or(p.GetCause(), "a machine became unavailable") + ".",
 			Fix: sentence(f.GetText()), Href: "#/history",
