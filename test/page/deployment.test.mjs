@@ -48,16 +48,18 @@ test("a deployment shows its plan, forecast and measured steps", async () => {
   await text("The model is split by layers.");
   await page.getByRole("img", { name: "blocks 3–5" }).waitFor();
   await text("Without den");
+  assert.match(await page.getByRole("link", { name: "Open the planner" }).getAttribute("href"), /deployment=demo$/);
   await cluster.run();
   await text("Every step of the last run");
   await check("deployment");
 });
 
 test("a run shows its progress, and a lost machine its fix", slow, async () => {
-  cluster.startRun();
-  await text(/Step \d+ of 60/);
+  cluster.startRun("demo", "--steps", "1000");
+  await text(/Step \d\d+ of 1000/);
   await check("deployment-running");
   await cluster.kill("run");
+  await text(/Stopped after \d+ of 1000 steps/);
   await cluster.kill("den");
   await text(/Start distorch on den again/);
   await check("deployment-lost");

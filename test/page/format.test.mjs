@@ -17,6 +17,7 @@ const format = await import(`data:text/javascript;base64,${readFileSync(join(dir
 rmSync(dir, { recursive: true });
 
 const cases = {
+  saving: { "28 %": [0.28], "99 %": [0.998] },
   gib: { "0 GiB": [0], "1 KiB": [3], "12 MiB": [12 * 2 ** 20], "18.2 GiB": [18.2 * 2 ** 30], "–": [Number.NaN] },
   seconds: { "2.5 ms": [0.0025], "350 ms": [0.35], "1 s": [0.9999], "4.25 s": [4.251], "1 min 40 s": [99.99] },
   duration: { "45 s": [45], "1 min": [59.7], "-3 min 20 s": [-200], "1 h": [3599.9], "2 d 4 h": [52 * 3600] },

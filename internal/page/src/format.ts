@@ -50,6 +50,11 @@ export function percent(fraction: number): string {
   return withUnit(fraction * 100, 0, "%");
 }
 
+/** Formats the saved fraction of a time. It never rounds up to 100 %, which would mean no time at all. */
+export function saving(fraction: number): string {
+  return percent(Math.min(fraction, 0.99));
+}
+
 const timeFormat = new Intl.DateTimeFormat("en-GB", { hour: "2-digit", minute: "2-digit" });
 const dateFormat = new Intl.DateTimeFormat("en-GB", { day: "numeric", month: "short" });
 

@@ -99,7 +99,7 @@ function Usage({ memory, device, largest, isCompact, isRAM }: UsageProps) {
       <MemoryBar memory={memory} largest={largest} />
       <small>
         {device && <Name name={`${device.name} · `} />}
-        {gib(memory.free_bytes)} free of {gib(memory.total_bytes)}
+        {memory.free_bytes > 0 ? gib(memory.free_bytes) : "None"} free of {gib(memory.total_bytes)}
         {isRAM && " of RAM"}
         {foreign}
       </small>

@@ -3,7 +3,7 @@
 
 import type { Cluster } from "../../api.gen";
 import { href, type ViewProps } from "../../router";
-import { isLoaded, objects } from "../../state/live";
+import { connection, isLoaded, objects } from "../../state/live";
 import { Card, Empty, Loading, Name, PageHead, Troubles } from "../../ui";
 import { RecentHistory } from "../history/Recent";
 import { Doctor } from "./Doctor";
@@ -83,9 +83,11 @@ function Health({ cluster }: { cluster: Cluster }) {
                 {coordinator.leader ? "Leading coordinator" : "Coordinator"} · <Name name={coordinator.version} />
               </small>
             </div>
-            <span class={coordinator.reachable ? "soft" : "bad"}>
-              {coordinator.reachable ? "Reachable" : "Does not answer"}
-            </span>
+            {connection.value === "live" && (
+              <span class={coordinator.reachable ? "soft" : "bad"}>
+                {coordinator.reachable ? "Reachable" : "Does not answer"}
+              </span>
+            )}
           </li>
         ))}
       </ul>

@@ -2,7 +2,8 @@
 // SPDX-License-Identifier: Apache-2.0
 
 import type { LiveDeployment } from "../../api.gen";
-import { percent, seconds } from "../../format";
+import { saving, seconds } from "../../format";
+import { href } from "../../router";
 import { Action, Card, Loading, Name, Sentence } from "../../ui";
 import { act } from "./Unload";
 
@@ -39,9 +40,10 @@ export function FasterPlan({ deployment }: Props) {
   );
 }
 
-export function Upgrades({ deployment: { upgrades, upgrades_note, searching } }: Props) {
+export function Upgrades({ deployment: { name, role, upgrades, upgrades_note, searching } }: Props) {
+  const planner = href(["planner"], role === "diffusion" ? { from: "cluster", deployment: name } : { from: "cluster" });
   return (
-    <Card title="What would help most" aside={<a href="#/planner">Open the planner</a>}>
+    <Card title="What would help most" aside={<a href={planner}>Open the planner</a>}>
       {searching && <Loading label="Trying changes" />}
       <ul class="deployment-pairs">
         {upgrades.map((u) => (
@@ -54,7 +56,7 @@ export function Upgrades({ deployment: { upgrades, upgrades_note, searching } }:
             </div>
             <div class="deployment-figure">
               {seconds(u.step_seconds)}
-              <p class="good">{percent(u.saved)} less</p>
+              <p class="good">{saving(u.saved)} less</p>
             </div>
           </li>
         ))}

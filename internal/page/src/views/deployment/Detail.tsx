@@ -182,6 +182,10 @@ function RunFigure({ activity }: { activity: Activity | undefined }) {
     );
   }
   const last = activity?.last;
+  // A run whose client was killed has no summary, so the summary is that of an earlier run.
+  if (activity && (!last || Date.parse(last.ended) < Date.parse(activity.began))) {
+    return <Stat label="Last run" value={activity.progress} note={<Name name={activity.label} />} />;
+  }
   if (!last) return <Stat label="Last run" value="None yet" note="Measurements appear with the first step" />;
   return (
     <Stat

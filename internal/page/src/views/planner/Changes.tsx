@@ -2,7 +2,7 @@
 // SPDX-License-Identifier: Apache-2.0
 
 import type { PlannerOption, PlannerQuestion } from "../../api.gen";
-import { percent } from "../../format";
+import { saving } from "../../format";
 import { Name, Sentence, visible } from "../../ui";
 import type { Part } from "./answers";
 import { Section, Skeleton } from "./Section";
@@ -32,7 +32,7 @@ export function Changes(props: Props) {
           </div>
           <div class="end">
             {forecastTime(option.step_seconds)}
-            {option.saved > 0 ? <small class="good">{percent(option.saved)} less</small> : <small>per step</small>}
+            {option.saved > 0 ? <small class="good">{saving(option.saved)} less</small> : <small>per step</small>}
           </div>
           <button
             type="button"
