@@ -21,6 +21,7 @@ import (
 	"github.com/distorch/distorch/coordinator/internal/modelfiles"
 	"github.com/distorch/distorch/coordinator/internal/records"
 	"github.com/distorch/distorch/coordinator/internal/sizing"
+	"github.com/distorch/distorch/coordinator/internal/specs"
 	"github.com/distorch/distorch/coordinator/reconcile"
 	"github.com/distorch/distorch/model/families"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
@@ -175,7 +176,7 @@ func (a *acquisition) findShared() *pb.DeploymentSpec {
 func (a *acquisition) settings(s *pb.DeploymentSpec) *pb.DeploymentSpec {
 	record := a.st.Models[s.Model].Value
 	out := &pb.DeploymentSpec{
-		With: s.With, Dtype: cmp.Or(s.Dtype, record.GetDefaultDtype()), Objective: objectiveOf(record, s),
+		With: s.With, Dtype: cmp.Or(s.Dtype, record.GetDefaultDtype()), Objective: specs.Objective(record, s),
 		Pins: s.Pins, Excludes: s.Excludes, Allocation: s.Allocation, Compat: s.Compat, VirtualVramBytes: s.VirtualVramBytes,
 		Fit: s.Fit, ReserveBytes: s.ReserveBytes, Storage: s.Storage, Compute: s.Compute, Rebalance: s.Rebalance,
 		Split: s.Split, Numerics: s.Numerics, Kv: s.Kv, Precision: s.Precision, Kernels: s.Kernels,
@@ -270,7 +271,7 @@ func (c *Coordinator) proposeWorkload(ctx context.Context, st *store.State, spec
 	asked := operatorSpec(st, spec)
 	asked.Workload = w
 	if second := st.Specs[spec.GetSecond()].Value; second != nil {
-		asked.Loras = append(assignLoRAs(asked.Loras, "@high"), assignLoRAs(second.GetLoras(), "@low")...)
+		asked.Loras = append(specs.AssignLoRAs(asked.Loras, "@high"), specs.AssignLoRAs(second.GetLoras(), "@low")...)
 	}
 	var p, q *reconcile.Proposal
 	if out.spec, p, err = c.proposeWithScan(ctx, st, asked); err != nil {

@@ -17,11 +17,10 @@ import (
 	"github.com/distorch/distorch/coordinator/internal/convert"
 	"github.com/distorch/distorch/coordinator/internal/modelfiles"
 	"github.com/distorch/distorch/coordinator/internal/records"
+	"github.com/distorch/distorch/coordinator/internal/specs"
 	"github.com/distorch/distorch/coordinator/reconcile"
 	"github.com/distorch/distorch/internal/kernels"
-	"github.com/distorch/distorch/model/families"
 	"github.com/distorch/distorch/placement"
-	"github.com/distorch/distorch/placement/allocation"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
 	"github.com/distorch/distorch/transport/identity"
@@ -108,14 +107,14 @@ func (c *Coordinator) Deploy(ctx context.Context, req *pb.DeployRequest) (*pb.De
 		return nil, toStatus(err)
 	}
 	client, _ := Client(ctx)
-	if spec.Client = client; before.Value != nil && (client != "" || sameSpec(before.Value, req.GetSpec(), spec)) {
+	if spec.Client = client; before.Value != nil && (client != "" || specs.IsSame(before.Value, req.GetSpec(), spec)) {
 		spec.Client = before.Value.GetClient() // who made it
 	}
 	if before.Value != nil {
 		spec.Owner = before.Value.GetOwner()
 	}
 	switch {
-	case req.GetIfChanged() && sameSpec(before.Value, req.GetSpec(), spec) && hasSameLoRAs(st.Specs[spec.GetSecond()].Value, second):
+	case req.GetIfChanged() && specs.IsSame(before.Value, req.GetSpec(), spec) && specs.HasSameLoRAs(st.Specs[spec.GetSecond()].Value, second):
 		c.loadForOperator(ctx, st, before.Value)
 		return &pb.DeployResponse{Spec: before.Value, Second: st.Specs[before.Value.GetSecond()].Value}, nil
 	case before.Value != nil:
@@ -198,40 +197,6 @@ func (c *Coordinator) mayChange(ctx context.Context, spec *pb.DeploymentSpec) er
 	return nil
 }
 
-// sameSpec reports whether a completed spec asks for the same as the stored one. Settings that the
-// request left open keep their stored values.
-func sameSpec(before, asked, spec *pb.DeploymentSpec) bool {
-	if before == nil {
-		return false
-	}
-	want := proto.CloneOf(spec)
-	want.Generation, want.Id, want.Client = before.GetGeneration(), before.GetId(), before.GetClient()
-	want.ModelName = before.GetModelName() // its file may have been renamed
-	for i, l := range want.Loras {
-		if i < len(before.GetLoras()) && before.Loras[i].GetId() == l.GetId() {
-			l.Name = before.Loras[i].GetName()
-		}
-	}
-	for _, l := range before.GetLoras() { // come and go with forwards
-		if l.GetBrought() {
-			want.Loras = append(want.Loras, l)
-		}
-	}
-	if asked.GetDtype() == "" {
-		want.Dtype = before.GetDtype()
-	}
-	if asked.GetWorkload().GetInFlight() == 0 {
-		want.Workload.InFlight = before.GetWorkload().GetInFlight()
-	}
-	if asked.GetObjective() == "" {
-		want.Objective = before.GetObjective()
-	}
-	if asked.GetRebalance() == "" {
-		want.Rebalance = before.GetRebalance()
-	}
-	return proto.Equal(before, want)
-}
-
 // propose validates, completes and places a spec. It returns an error only for an invalid spec. A
 // lack of memory is reported in the proposal.
 func (c *Coordinator) propose(st *store.State, in *pb.DeploymentSpec, beside ...plannedNeighbour) (*pb.DeploymentSpec, *reconcile.Proposal, error) {
@@ -284,18 +249,9 @@ func completeHandWritten(st *store.State, spec *pb.DeploymentSpec) error {
 		return err
 	}
 	spec.Model, spec.ModelName = id, modelfiles.Names(st)[id]
-	spec.Objective = objectiveOf(st.Models[id].Value, spec)
-	completeWorkload(st.Models[id].Value, spec.GetWorkload())
+	spec.Objective = specs.Objective(st.Models[id].Value, spec)
+	specs.CompleteWorkload(st.Models[id].Value, spec.GetWorkload())
 	return completePair(st, spec)
-}
-
-// completeWorkload fills in the dimensions that a workload leaves to the model's family.
-func completeWorkload(r *pb.ModelRecord, w *pb.Workload) {
-	p, err := families.Params(r.GetArchitecture(), r.GetHyperParameters())
-	if err != nil || w == nil {
-		return // a newer build's record: the workload says all of it, or is refused
-	}
-	w.Dims = families.Workload(p, w.GetDims())
 }
 
 // checkSpec checks what can be checked without the cluster, and normalises the precision.
@@ -314,76 +270,16 @@ func checkSpec(s *pb.DeploymentSpec) error {
 	if len(s.GetPins()) > maxPins || len(s.GetExcludes()) > maxPins {
 		return invalid("%d pins and %d excludes: at most %d of each", len(s.GetPins()), len(s.GetExcludes()), maxPins)
 	}
-	if err := cmp.Or(checkModes(s), normalisePrecision(s)); err != nil {
+	if err := specs.CheckModes(s); err != nil {
+		return &InvalidError{err}
+	}
+	if err := normalisePrecision(s); err != nil {
 		return err
 	}
 	for _, p := range s.GetPins() {
 		if p.GetBlocks() > 1<<20 || p.GetFirstBlock() > 1<<20 {
 			return invalid("pin of node %q: no model has block %d", p.GetNode(), uint64(p.GetFirstBlock())+uint64(p.GetBlocks()))
 		}
-	}
-	return nil
-}
-
-// checkModes validates the settings of a spec that control parallelism and offloading.
-func checkModes(s *pb.DeploymentSpec) error {
-	switch s.GetRebalance() {
-	case "", reconcile.RebalanceNever, reconcile.RebalanceIdle, reconcile.RebalanceLive:
-	default:
-		return invalid("rebalance %q: use never, idle or live", s.GetRebalance())
-	}
-	switch s.GetSplit() {
-	case "", string(placement.SplitLayers), string(placement.SplitTokens), string(placement.SplitTensor), string(placement.SplitSums):
-	default:
-		return invalid("split %q: use layers, tokens, tensor or sums, or omit it to get the fastest", s.GetSplit())
-	}
-	switch s.GetNumerics() {
-	case "", string(placement.NumericsAny), string(placement.NumericsOne):
-	default:
-		return invalid("numerics %q: use any or one, or omit it for plans whose output is identical in every run", s.GetNumerics())
-	}
-	if s.GetSplit() == string(placement.SplitSums) && s.GetNumerics() == string(placement.NumericsOne) {
-		return invalid("split sums changes the output compared with one device, which numerics one rules out: use split tensor, or omit numerics")
-	}
-	switch kv := s.GetKv(); {
-	case kv != "" && kv != placement.KVInt8:
-		return invalid("kv %q: use int8, or omit it to transfer K and V unquantised", kv)
-	case kv != "" && s.GetDtype() == "f16":
-		return invalid("kv int8 does not support the dtype f16: use bf16, or omit kv")
-	case kv != "" && s.GetNumerics() == string(placement.NumericsOne):
-		return invalid("kv int8 changes the output compared with one device, which numerics one rules out: omit one of them")
-	}
-	switch s.GetFit() {
-	case "", string(placement.FitFallback), string(placement.FitStrict):
-	default:
-		return invalid("fit %q: use fallback or strict", s.GetFit())
-	}
-	switch s.GetStorage() {
-	case "", reconcile.StorageFP8:
-	default:
-		return invalid("storage %q: use fp8, or omit it to keep the weights in the file's format", s.GetStorage())
-	}
-	switch s.GetCompute() {
-	case "", reconcile.ComputeInt8:
-	default:
-		return invalid("compute %q: use int8, or omit it to dequantise int8 layers", s.GetCompute())
-	}
-	switch s.GetCompat() {
-	case "":
-	case string(allocation.Distorch2):
-		if s.GetAllocation() == "" {
-			return invalid("compat distorch2 requires an allocation string; give one, or omit compat")
-		}
-	default:
-		return invalid("compat %q: use distorch2, or omit it for distorch's own rules", s.GetCompat())
-	}
-	switch {
-	case len(s.GetAllocation()) > allocation.MaxLength:
-		return invalid("an allocation string of %d bytes: at most %d", len(s.GetAllocation()), allocation.MaxLength)
-	case s.GetAllocation() != "" && s.GetVirtualVramBytes() > 0:
-		return invalid("an allocation string and virtual VRAM are both given; put both into the string, such as #cuda:0;8gb;cpu")
-	case len(s.GetPins()) > 0 && (s.GetAllocation() != "" || s.GetVirtualVramBytes() > 0):
-		return invalid("pins cannot be combined with an allocation or virtual VRAM: use one of them")
 	}
 	return nil
 }
@@ -409,25 +305,4 @@ func unknownDeployment(st *store.State, name string) error {
 	}
 	slices.Sort(names)
 	return &UnknownError{Kind: "deployment", Name: name, Nearest: nearest(name, names), Advice: "`distorch deployments` lists the names"}
-}
-
-// objectiveOf returns a deployment's objective. The default is the latency of one step, which is
-// two forwards for a model with classifier-free guidance.
-func objectiveOf(r *pb.ModelRecord, spec *pb.DeploymentSpec) string {
-	o, err := placement.ParseObjective(spec.GetObjective())
-	if err == nil && o != (placement.Objective{}) {
-		return o.Word()
-	}
-	p, err := families.Params(r.GetArchitecture(), r.GetHyperParameters())
-	if err != nil || spec.GetRecorded() != nil && spec.Recorded.Part != reconcile.PartDiffusion {
-		return placement.Objective{}.Word() // no known family, or another part of its checkpoint
-	}
-	names := []string{r.GetName()}
-	for _, l := range spec.GetLoras() {
-		names = append(names, l.GetName())
-	}
-	if families.Branches(p, names...) > 1 {
-		return string(placement.ObjectivePair)
-	}
-	return placement.Objective{}.Word()
 }

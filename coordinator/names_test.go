@@ -12,6 +12,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"github.com/distorch/distorch/coordinator/internal/specs"
 	"github.com/distorch/distorch/coordinator/reconcile"
 	"github.com/distorch/distorch/model/lora"
 	"github.com/distorch/distorch/model/naming"
@@ -212,7 +213,7 @@ func TestSameSpecKeepsRebalance(t *testing.T) {
 	before := spec("demo", "m1", func(s *pb.DeploymentSpec) { s.Rebalance = reconcile.RebalanceLive })
 	for mode, same := range map[string]bool{"": true, reconcile.RebalanceLive: true, reconcile.RebalanceNever: false} {
 		asked := spec("demo", "m1", func(s *pb.DeploymentSpec) { s.Rebalance = mode })
-		if sameSpec(before, asked, asked) != same {
+		if specs.IsSame(before, asked, asked) != same {
 			t.Errorf("%q after live: it should be the same: %v", mode, same)
 		}
 	}

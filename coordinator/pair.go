@@ -18,11 +18,10 @@ import (
 
 	"github.com/distorch/distorch/coordinator/internal/convert"
 	"github.com/distorch/distorch/coordinator/internal/modelfiles"
+	"github.com/distorch/distorch/coordinator/internal/specs"
 	"github.com/distorch/distorch/coordinator/reconcile"
 	"github.com/distorch/distorch/model/arch"
-	"github.com/distorch/distorch/model/families"
 	"github.com/distorch/distorch/model/graph/wire"
-	"github.com/distorch/distorch/model/naming"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
 )
@@ -54,7 +53,7 @@ func completePair(st *store.State, spec *pb.DeploymentSpec) error {
 	if stored {
 		return nil
 	}
-	spec.Loras = forModel(spec.Loras, experts, 0)
+	spec.Loras = specs.LoRAsOfModel(spec.Loras, experts, 0)
 	for i, l := range spec.Loras {
 		if slices.ContainsFunc(spec.Loras[:i], func(other *pb.LoRA) bool { return other.GetId() == l.GetId() }) {
 			return invalid("LoRA %s is named twice for the model for %s noise levels", l.GetName(), experts.Words[0])
@@ -70,14 +69,14 @@ var errNoSecondFile = errors.New("no node has a file")
 // role, by the file name of the first model.
 func resolveSecondModel(st *store.State, spec *pb.DeploymentSpec) (string, error) {
 	record := func(id string) *pb.ModelRecord { return st.Models[id].Value }
-	e := expertsOfRecord(record(spec.GetModel()))
+	e := specs.Experts(record(spec.GetModel()))
 	if e == nil {
 		return "", notAPair(st, spec.GetModel())
 	}
 	if !strings.EqualFold(spec.GetWith(), e.Words[1]) {
 		return resolveModel(st, kindModel, spec.GetWith(), st.Specs[spec.GetName()].Value.GetWith())
 	}
-	first, second := pairByFileName(modelfiles.List(st), record, spec.GetModel())
+	first, second := specs.PairByFileName(modelfiles.List(st), record, spec.GetModel())
 	if first != spec.GetModel() {
 		return "", invalid("%w beside %s whose name differs only in that word: name the second model with --with", errNoSecondFile, modelfiles.Names(st)[spec.GetModel()])
 	}
@@ -91,44 +90,7 @@ func Pair(all []*pb.ModelStatus, id string) (first, second string) {
 	for _, m := range all {
 		records[m.GetRecord().GetId()] = m.GetRecord()
 	}
-	return pairByFileName(wire.Named(all), func(id string) *pb.ModelRecord { return records[id] }, id)
-}
-
-func pairByFileName(all []naming.Model, record func(id string) *pb.ModelRecord, id string) (first, second string) {
-	e := expertsOfRecord(record(id))
-	if e == nil {
-		return "", ""
-	}
-	names := func(m naming.Model) (out []string) {
-		for _, path := range append([]string{m.Name}, m.Paths...) {
-			out = append(out, naming.Base(path))
-		}
-		return out
-	}
-	own := all[slices.IndexFunc(all, func(m naming.Model) bool { return m.ID == id })]
-	for _, name := range names(own) {
-		for _, m := range all {
-			like := record(m.ID).GetArchitecture() == record(id).GetArchitecture() && maps.Equal(record(m.ID).GetHyperParameters(), record(id).GetHyperParameters())
-			if m.ID == id || !like || len(m.Paths) == 0 || !slices.ContainsFunc(names(m), func(n string) bool { return strings.ToLower(n) == e.Other(name) }) {
-				continue
-			}
-			if e.Which(name) == 0 {
-				return id, m.ID
-			}
-			return m.ID, id
-		}
-	}
-	return "", ""
-}
-
-// expertsOfRecord returns the roles of the pair that a model belongs to, or nil for a model that
-// works alone.
-func expertsOfRecord(r *pb.ModelRecord) *arch.Experts {
-	p, err := families.Params(r.GetArchitecture(), r.GetHyperParameters())
-	if err != nil {
-		return nil
-	}
-	return p.Traits().Experts
+	return specs.PairByFileName(wire.Named(all), func(id string) *pb.ModelRecord { return records[id] }, id)
 }
 
 // notAPair returns the error for a second model beside one that works alone.
@@ -140,7 +102,7 @@ func notAPair(st *store.State, model string) error {
 func checkPair(st *store.State, first, second string) (*arch.Experts, error) {
 	names := modelfiles.Names(st)
 	a, b := st.Models[first].Value, st.Models[second].Value
-	experts := expertsOfRecord(a)
+	experts := specs.Experts(a)
 	switch {
 	case experts == nil:
 		return nil, notAPair(st, first)
@@ -158,7 +120,7 @@ func checkPair(st *store.State, first, second string) (*arch.Experts, error) {
 	if len(differ) > 0 {
 		return nil, invalid("%s and %s are not a pair: they have %s", names[first], names[second], strings.Join(differ, ", "))
 	}
-	high, low := roleByFileName(st, experts, first), roleByFileName(st, experts, second)
+	high, low := specs.RoleByFileName(st, experts, first), specs.RoleByFileName(st, experts, second)
 	switch {
 	case high == 1 && low != 1, low == 0 && high != 0:
 		return nil, invalid("%s comes first and %s second, but by their names it is the other way round: use --model %[2]s --with %[1]s", names[first], names[second])
@@ -166,61 +128,6 @@ func checkPair(st *store.State, first, second string) (*arch.Experts, error) {
 		return nil, invalid("%s and %s are both for %s noise levels, by their names; a pair has one for %s and one for %s ones", names[first], names[second], experts.Words[high], experts.Words[0], experts.Words[1])
 	}
 	return experts, nil
-}
-
-// roleByFileName returns the index of a model in its pair according to its file names, or -1 if
-// they do not show it.
-func roleByFileName(st *store.State, e *arch.Experts, id string) int {
-	for _, m := range modelfiles.List(st) {
-		for _, path := range append([]string{m.Name}, m.Paths...) {
-			if i := e.Which(path); m.ID == id && i >= 0 {
-				return i
-			}
-		}
-	}
-	return -1
-}
-
-// forModel returns the LoRAs for one model of a pair. A suffix such as "@high"
-// decides and is removed. Without one the file's name decides.
-func forModel(all []*pb.LoRA, e *arch.Experts, model int) (out []*pb.LoRA) {
-	names := make([]string, len(all))
-	for i, l := range all {
-		names[i], _ = arch.CutExpert(l.GetName())
-	}
-	for _, l := range all {
-		name, suffix := arch.CutExpert(l.GetName())
-		meant := slices.Index(e.Words[:], strings.TrimPrefix(suffix, "@"))
-		if suffix == "" {
-			meant = e.Meant(name, names)
-		}
-		if meant < 0 || meant == model {
-			l = proto.CloneOf(l)
-			l.Name, out = name, append(out, l)
-		}
-	}
-	return out
-}
-
-// assignLoRAs returns copies of an operator's stored LoRAs with the suffix that
-// makes forModel give them to the same model again.
-func assignLoRAs(stored []*pb.LoRA, suffix string) (out []*pb.LoRA) {
-	for _, l := range stored {
-		if !l.GetBrought() {
-			l = proto.CloneOf(l)
-			l.Name, out = l.GetName()+suffix, append(out, l)
-		}
-	}
-	return out
-}
-
-// hasSameLoRAs reports whether a stored spec has the operator's LoRAs of a new one,
-// with their modes and strengths. A nil spec has none.
-func hasSameLoRAs(stored, spec *pb.DeploymentSpec) bool {
-	operators := slices.DeleteFunc(slices.Clone(stored.GetLoras()), (*pb.LoRA).GetBrought)
-	return slices.EqualFunc(operators, spec.GetLoras(), func(a, b *pb.LoRA) bool {
-		return a.GetId() == b.GetId() && a.GetMode() == b.GetMode() && a.GetStrength() == b.GetStrength()
-	})
 }
 
 // plannedNeighbour is a deployment that counts as written while another one is planned.
@@ -259,7 +166,7 @@ func (c *Coordinator) proposeSecond(ctx context.Context, asked, first *pb.Deploy
 	in := proto.CloneOf(first)
 	in.Name, in.Model, in.ModelName, in.With, in.Second = first.GetSecond(), first.GetWith(), "", "", ""
 	in.First = cmp.Or(first.GetName(), "plan") // of a plan that is only asked for
-	in.Loras = forModel(both.Loras, experts, 1)
+	in.Loras = specs.LoRAsOfModel(both.Loras, experts, 1)
 	return c.proposeWithScan(ctx, st, in, plannedNeighbour{first, p.Plan})
 }
 

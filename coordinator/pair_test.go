@@ -11,6 +11,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"github.com/distorch/distorch/coordinator/internal/specs"
 	"github.com/distorch/distorch/model/arch"
 	"github.com/distorch/distorch/model/arch/wan"
 	"github.com/distorch/distorch/model/graph/wire"
@@ -132,7 +133,7 @@ func TestLoRAsOfAPair(t *testing.T) {
 		"lightx2v_low_noise.safetensors style.safetensors Wan22_LOW_Lightning.safetensors low_poly.safetensors",
 	} {
 		var got []string
-		for _, l := range forModel(all, video.Traits().Experts, model) {
+		for _, l := range specs.LoRAsOfModel(all, video.Traits().Experts, model) {
 			got = append(got, l.Name)
 		}
 		if strings.Join(got, " ") != want {

@@ -19,6 +19,7 @@ import (
 	"github.com/distorch/distorch/coordinator/internal/burden"
 	"github.com/distorch/distorch/coordinator/internal/modelfiles"
 	"github.com/distorch/distorch/coordinator/internal/readiness"
+	"github.com/distorch/distorch/coordinator/internal/specs"
 	"github.com/distorch/distorch/internal/recording"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
@@ -70,7 +71,7 @@ func (c *Coordinator) completeRecorded(st *store.State, spec *pb.DeploymentSpec)
 	if err := c.tables.Resolve(spec, st.Specs[spec.GetName()].Value, modelfiles.Names(st)); err != nil {
 		return &InvalidError{err}
 	}
-	spec.Objective = objectiveOf(st.Models[spec.Model].Value, spec)
+	spec.Objective = specs.Objective(st.Models[spec.Model].Value, spec)
 	return nil
 }
 

@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package coordinator
+package specs
 
 import (
 	"strings"
@@ -15,11 +15,11 @@ func TestOneDevicesBitsRuleOut(t *testing.T) {
 		"split sums changes the output": {Split: "sums"},
 		"kv int8 changes the output":    {Kv: "int8"},
 	} {
-		if err := checkModes(spec); err != nil {
+		if err := CheckModes(spec); err != nil {
 			t.Errorf("%v: %v", spec, err)
 		}
 		spec.Numerics = "one"
-		if err := checkModes(spec); err == nil || !strings.Contains(err.Error(), says) {
+		if err := CheckModes(spec); err == nil || !strings.Contains(err.Error(), says) {
 			t.Errorf("%v: %v, want %q", spec, err, says)
 		}
 	}
