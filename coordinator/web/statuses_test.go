@@ -183,6 +183,7 @@ func TestEveryDocumentedAnswer(t *testing.T) {
 	r.forwardAnswers(body)
 	r.recordedAnswers()
 	r.whatIfAnswers()
+	r.watchAnswers()
 
 	var missing []string
 	for path, ops := range r.api.paths {

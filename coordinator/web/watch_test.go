@@ -56,6 +56,7 @@ func (r *rig) openStream(t *testing.T) *bufio.Reader {
 	if kind := res.Header.Get("Content-Type"); res.StatusCode != http.StatusOK || kind != "text/event-stream" {
 		t.Fatalf("status %d, Content-Type %s", res.StatusCode, kind)
 	}
+	r.api.check(t, "GET", "/v1/watch", reply{status: res.StatusCode, header: res.Header})
 	return bufio.NewReader(res.Body)
 }
 
@@ -99,21 +100,19 @@ func TestWatchSendsThePageDigest(t *testing.T) {
 func TestWatchDropsAStalledReader(t *testing.T) {
 	r, _, values := newWatchRig(t, 200*time.Millisecond)
 	r.openStream(t)
-	size := 8 << 20 // more than the buffers of a socket
-	until(t, "the stalled stream to end", func() bool {
-		size++
-		values <- strings.Repeat("x", size)
-		time.Sleep(live.Interval)
-		return r.server.watchers.Load() == 0
-	})
+	values <- strings.Repeat("x", 48<<20) // more than the buffers of a socket
+	until(t, "the stalled stream to end", func() bool { return r.server.watchers.Load() == 0 })
 }
 
-func TestWatchLimitsStreams(t *testing.T) {
-	r, _, _ := newWatchRig(t, 0)
+// watchAnswers opens as many streams as are allowed, and then one more.
+func (r *rig) watchAnswers() {
+	r.Helper()
+	with, _, _ := newWatchRig(r.T, 0)
+	with.api = r.api
 	for range maxWatchers {
-		r.openStream(t)
+		with.openStream(r.T)
 	}
-	if e := r.do("page", "GET", "/v1/watch", nil).failure(t); e.Code != CodeBusy {
-		t.Fatalf("got %v, want busy", e)
+	if e := with.do("page", "GET", "/v1/watch", nil).failure(r); e.Code != CodeBusy {
+		r.Errorf("one stream too many: %v, want busy", e)
 	}
 }

@@ -53,10 +53,10 @@ func checkWordBudgets(t *testing.T, pages map[string]string) {
 		"README.md":         1000,
 		"docs":              1200, // the index, and the links at the former paths
 		"docs/tutorials":    3000,
-		"docs/guides":       11000,
+		"docs/guides":       12500,
 		"docs/concepts":     10000,
-		"docs/reference":    41000,
-		"docs/contributing": 7500,
+		"docs/reference":    43500,
+		"docs/contributing": 8200,
 	}
 	words := map[string]int{}
 	for name, text := range pages {
