@@ -45,20 +45,7 @@ func (t *Torch) PinningBudget() (budget Bytes, set bool, err error) {
 	return budget, true, nil
 }
 
-// Validate reports every value that cannot be used, each with its key.
-func (c *Config) Validate() error {
-	var errs []error
-	check := func(key string, err error) {
-		if err != nil {
-			errs = append(errs, fmt.Errorf("%s: %w", key, err))
-		}
-	}
-	check("data_dir", notEmpty(c.DataDir))
-	check("address", machineAddress(c.Address))
-	check("log.level", oneOf(c.Log.Level, "debug", "info", "warn", "error"))
-	check("log.format", oneOf(c.Log.Format, "text", "json"))
-
-	co := &c.Coordinator
+func (co *Coordinator) check(check func(key string, err error)) {
 	check("coordinator.listen", listenAddress(co.Listen))
 	for _, a := range co.Advertise {
 		check("coordinator.advertise", dialAddress(a))
@@ -76,7 +63,22 @@ func (c *Config) Validate() error {
 		check("coordinator.etcd.quota", fmt.Errorf("%s: want 16MiB to 8GiB", q))
 	}
 	check("coordinator.etcd.cert_file", together(co.Etcd.CertFile, co.Etcd.KeyFile, "coordinator.etcd.key_file"))
+}
 
+// Validate reports every value that cannot be used, each with its key.
+func (c *Config) Validate() error {
+	var errs []error
+	check := func(key string, err error) {
+		if err != nil {
+			errs = append(errs, fmt.Errorf("%s: %w", key, err))
+		}
+	}
+	check("data_dir", notEmpty(c.DataDir))
+	check("address", machineAddress(c.Address))
+	check("log.level", oneOf(c.Log.Level, "debug", "info", "warn", "error"))
+	check("log.format", oneOf(c.Log.Format, "text", "json"))
+
+	c.Coordinator.check(check)
 	c.Kubernetes.check(check)
 	c.Comfy.check(check)
 	c.Page.check(check)
