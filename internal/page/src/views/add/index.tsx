@@ -14,6 +14,8 @@ import "./add.css";
 
 /** After this long without progress, the list of things to check opens by itself. */
 const CHECKS_DELAY_MS = 90_000;
+/** An agent is briefly unlisted between measuring and registering. */
+const REGISTER_GRACE_MS = 5000;
 const TITLE = "Add a machine";
 
 type Phase = "new" | "expired" | "waiting" | "joined" | "measuring" | "ready";
@@ -31,13 +33,20 @@ function phaseOf(current: Invitation | undefined, machine: Machine | undefined):
   return machine.state === "measuring" ? "measuring" : "ready";
 }
 
+/** Returns the phase, but does not go back from measuring to joined while the agent registers. */
+function useSteadyPhase(phase: Phase): Phase {
+  const measuredAt = useRef(0);
+  if (phase !== "joined") measuredAt.current = phase === "measuring" ? now.value : 0;
+  return phase === "joined" && now.value - measuredAt.current < REGISTER_GRACE_MS ? "measuring" : phase;
+}
+
 export default function AddMachine({ query }: ViewProps) {
   const pollError = usePolling();
-  if (!hasScope("invite")) return <WithoutScope />;
   const current = invitation.value;
   const name = current?.status.machine ?? "";
   const machine = objects.machine.value.get(name);
-  const phase = phaseOf(current, machine);
+  const phase = useSteadyPhase(phaseOf(current, machine));
+  if (!hasScope("invite")) return <WithoutScope />;
   return (
     <>
       <PageHead title={TITLE} answer={<span aria-live="polite">{answerOf(phase, name)}</span>} />
