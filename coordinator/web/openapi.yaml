@@ -1886,6 +1886,7 @@ components:
         width: {type: integer, minimum: 0}
         height: {type: integer, minimum: 0}
         frames: {type: integer, minimum: 0, description: absent in the answer for a model of images}
+        text_tokens: {type: integer, minimum: 0, description: "the length of the prompt; by default the usual one of the model"}
         steps: {type: integer, minimum: 0}
         guidance: {type: boolean, description: a step runs the negative prompt as well (CFG above 1)}
     PlannerStage: {enum: [plan, splits, networks, upgrades], description: "The part of the answer to compute. The default is plan, which is the fastest."}

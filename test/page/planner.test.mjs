@@ -28,6 +28,8 @@ test("it starts from a deployment of this cluster, and tries another machine", a
   assert.match(await field(page, "Model").inputValue(), /^cluster_model:/);
   assert.equal(await field(page, "Width").inputValue(), "128");
   assert.equal(await field(page, "GPU 1 of studio").inputValue(), "sim:0");
+  assert.equal(await field(page, "Tokens of the prompt").inputValue(), "5");
+  assert.match(await page.locator(".planner-answers .command code").textContent(), /128x128,tokens=5/);
   const before = await figures(page);
   assert.match(before[0], /^[\d.]+ m?s$/);
 

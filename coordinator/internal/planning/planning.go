@@ -192,7 +192,7 @@ func (s *Service) listDeployments(ctx context.Context, name string) ([]*pb.Deplo
 func setRequest(q *advisor.Question, spec *pb.DeploymentSpec) {
 	dims := spec.GetWorkload().GetDims()
 	q.ClusterModel, q.Format, q.Precision = spec.GetModel(), spec.GetStorage(), cmp.Or(spec.GetPrecision(), string(kernels.Exact))
-	q.Width, q.Height, q.Frames = dims["width"], dims["height"], dims["frames"]
+	q.Width, q.Height, q.Frames, q.TextTokens = dims["width"], dims["height"], dims["frames"], dims["text_tokens"]
 	if kind := placement.ObjectiveKind(spec.GetObjective()); kind == placement.ObjectivePair || kind == placement.ObjectiveLatency {
 		q.Guidance = new(kind == placement.ObjectivePair)
 	}

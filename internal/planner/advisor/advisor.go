@@ -26,6 +26,7 @@ const (
 	defaultModel = "flux1-dev"
 	maxSide      = 16384
 	maxFrames    = 4096
+	maxTokens    = 65536
 	maxSteps     = 10000
 )
 
@@ -194,6 +195,11 @@ func (s *scenario) resolveRequest() error {
 		return fmt.Errorf("frames is %d; it must be 1 to %d", q.Frames, maxFrames)
 	case q.Steps < 1 || q.Steps > maxSteps:
 		return fmt.Errorf("steps is %d; it must be 1 to %d", q.Steps, maxSteps)
+	case q.TextTokens < 0 || q.TextTokens > maxTokens:
+		return fmt.Errorf("text_tokens is %d; it must be 1 to %d", q.TextTokens, maxTokens)
+	}
+	if q.TextTokens > 0 {
+		words["text_tokens"] = q.TextTokens
 	}
 	words["width"], words["height"] = q.Width, q.Height
 	s.tables.Workload = planner.FormatWorkload(words)

@@ -58,6 +58,8 @@ type Question struct {
 	Frames   int64 `json:"frames,omitempty"` // ignored for a model of images
 	Steps    int   `json:"steps,omitempty"`
 	Guidance *bool `json:"guidance,omitempty"`
+
+	TextTokens int64 `json:"text_tokens,omitempty"` // the prompt's length; 0 means the model's usual length
 }
 
 // Machine is a computer of a question.

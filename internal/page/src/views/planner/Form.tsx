@@ -194,6 +194,15 @@ export function Form(props: Props) {
               />
             ))}
         </div>
+        {question.text_tokens !== undefined && (
+          <NumberField
+            whole
+            label="Tokens of the prompt"
+            value={question.text_tokens}
+            range={limits.text_tokens}
+            onCommit={(text_tokens) => change({ text_tokens })}
+          />
+        )}
         <Segmented
           label="Guidance"
           value={(question.guidance ?? usual.guidance) ? "yes" : "no"}

@@ -21,6 +21,7 @@ export const limits = {
   height: [16, 16384],
   frames: [1, 4096],
   steps: [1, 10000],
+  text_tokens: [1, 65536],
   ram: [1, 16384],
   memory: [1, 16384],
   tflops: [0.1, 100000],
@@ -112,6 +113,7 @@ export function encode({ question, file, deployment }: State, backend: Backend):
     ["format", question.format],
     ["precision", question.precision],
     ...requestSizes.map((key): Pair => [key, question[key]]),
+    ["text_tokens", question.text_tokens],
     ["negative", question.guidance === undefined ? undefined : question.guidance ? "yes" : "no"],
   ];
   const quote = (value: string) =>
@@ -219,6 +221,7 @@ function readSetting(state: State, key: string, value: string, { catalogue, clus
     case "width":
     case "height":
     case "frames":
+    case "text_tokens":
     case "steps": {
       const size = parseNumber(value, limits[key], true);
       if (size) question[key] = size;
