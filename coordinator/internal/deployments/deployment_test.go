@@ -72,6 +72,7 @@ func TestDescribe(t *testing.T) {
 		{name: "slower", state: Ready, change: func(_ *state, d *status) { d.Plan.Speedup.Forward = 0.7 }, want: []string{"a alone would be faster"}},
 		{name: "needs several", state: Ready, change: func(_ *state, d *status) { d.Plan.Speedup = &pb.Speedup{} }, want: []string{"No machine could hold it alone"}},
 		{name: "pinned", state: Ready, found: findings{isComplete: true, plan: &placement.Plan{Forced: true}}, want: []string{"pins or an allocation dictate"}},
+		{name: "chosen split", state: Ready, change: func(_ *state, d *status) { d.Spec.Split = "tokens" }, want: []string{"It was deployed with --split tokens"}},
 		{name: "out of time", state: Ready, found: findings{isComplete: true, isCutShort: true}, want: []string{"Only some changes were tried"}},
 		{name: "corrected", state: Ready, change: func(_ *state, d *status) { d.Plan.Stages[0].Forecast = &pb.StageForecast{Correction: 1.2} }, want: []string{`"basis":"steps"`}},
 		{name: "searched", state: Ready, found: findings{

@@ -104,6 +104,8 @@ func reasonsOf(d *pb.DeploymentStatus) []string {
 	switch spec, c := d.GetSpec(), p.GetCertificate(); {
 	case len(spec.GetPins()) > 0 || spec.GetAllocation() != "":
 		all = append(all, "the deployment's pins or allocation dictate this plan")
+	case spec.GetSplit() != "" && spec.GetSplit() != "auto":
+		all = append(all, "it was deployed with --split "+spec.GetSplit()+", so another kind of split may be faster")
 	case c.GetOptimal():
 		all = append(all, "it had the fastest forecast when it was made")
 	case c != nil:
