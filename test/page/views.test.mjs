@@ -42,7 +42,7 @@ for (const machines of process.env.PAGE_TESTS === "all" ? [0, 1, 3, 64] : []) {
     const { cluster, page } = await open(t, machines);
     if (machines > 0) {
       await cluster.deploy();
-      await cluster.run("demo", "--check-every", "4");
+      await cluster.run("demo", ...(machines > 1 ? ["--check-every", "4"] : [])); // the check needs a second GPU
     }
     const problems = [];
     for (const [name, address] of Object.entries(addresses)) {

@@ -1449,6 +1449,8 @@ export type PlannerQuestion = {
   precision?: string;
   stage?: PlannerStage;
   steps?: number;
+  /** the length of the prompt; by default the usual one of the model */
+  text_tokens?: number;
   width?: number;
 };
 
