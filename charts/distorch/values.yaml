@@ -218,6 +218,10 @@ comfyui:
   # Precision of the models that run on the cluster in place of a stock loader: comfyui,
   # exact or fastest.
   precision: exact
+  # Order of the queue. number is ComfyUI's order. With fair, clients take turns.
+  order: number
+  # Weights for the order fair, by a token's name or an address, such as {render: 3}
+  weights: {}
   # Disk space for images and videos, out of coordinator.storage.size.
   pictures: 4GB
   workers:

@@ -869,6 +869,85 @@ components:
         deployments: {type: object, additionalProperties: {$ref: "#/components/schemas/DeploymentOverview"}, description: one object with the id deployments}
         history: {type: object, additionalProperties: {$ref: "#/components/schemas/HistoryEntry"}, description: the newest 50 entries}
         quality: {type: object, additionalProperties: {$ref: "#/components/schemas/QualitySummary"}}
+        queue: {type: object, additionalProperties: {$ref: "#/components/schemas/QueueSummary"}, description: one object with the id queue}
+        worker: {type: object, additionalProperties: {$ref: "#/components/schemas/QueueWorker"}, description: ComfyUI workers by name}
+        prompt: {type: object, additionalProperties: {$ref: "#/components/schemas/QueuePrompt"}, description: the first 50 waiting prompts by id}
+    ExpectedEnd:
+      description: A forecast with its likely range. It is at most 5 s old.
+      type: object
+      required: [end, earliest, latest]
+      additionalProperties: false
+      properties:
+        end: {type: string, format: date-time}
+        earliest: {type: string, format: date-time}
+        latest: {type: string, format: date-time}
+    QueuePrompt:
+      type: object
+      required: [id, state]
+      additionalProperties: false
+      properties:
+        id: {type: string}
+        state: {enum: [waiting, running, done, failed, cancelled]}
+        client: {type: string, description: "a token's name, else the sender's address"}
+        batch: {type: string}
+        position: {type: integer, description: 1 for the next waiting prompt}
+        worker: {type: string, description: "runs the prompt, or is expected to run it"}
+        created: {type: string, format: date-time}
+        started: {type: string, format: date-time}
+        expected: {$ref: "#/components/schemas/ExpectedEnd"}
+        reason: {enum: [new, busy, faster_worker, no_worker, queue_paused, batch_paused], description: why it waits}
+        why: {type: string, description: "the reason or the failure, as a sentence"}
+        node: {type: string, description: the id of the running node}
+        step: {type: integer}
+        steps: {type: integer}
+        previews: {type: integer, description: "previews received so far; GET /v1/prompts/{id}/preview returns the latest"}
+        attempts: {type: integer, description: workers lost with this prompt}
+    QueueWorker:
+      type: object
+      required: [name, state]
+      additionalProperties: false
+      properties:
+        name: {type: string}
+        state: {enum: [idle, running, foreign, closing, missing]}
+        device: {type: string}
+        problem: {type: string}
+        foreign: {type: integer, description: prompts that were sent to the worker directly}
+        models: {type: array, items: {type: string}, description: "the model files of its last prompt, while they are loaded"}
+        prompt: {$ref: "#/components/schemas/QueuePrompt"}
+    QueueShare:
+      type: object
+      required: [client, weight, waiting, running, share]
+      additionalProperties: false
+      properties:
+        client: {type: string}
+        weight: {type: number}
+        waiting: {type: integer}
+        running: {type: integer}
+        share: {type: number, description: the client's fraction of the running prompts}
+        expected: {$ref: "#/components/schemas/ExpectedEnd"}
+    QueueSummary:
+      type: object
+      required: [available, headline, paused, waiting, running, troubles, shares]
+      additionalProperties: false
+      properties:
+        available: {type: boolean, description: false if no coordinator serves the queue}
+        headline: {type: string}
+        paused: {type: boolean}
+        order: {enum: [number, fair]}
+        waiting: {type: integer}
+        running: {type: integer}
+        expected: {$ref: "#/components/schemas/ExpectedEnd"}
+        troubles: {type: array, items: {$ref: "#/components/schemas/Trouble"}}
+        shares: {type: array, items: {$ref: "#/components/schemas/QueueShare"}, description: the 50 clients with the most prompts}
+    Queue:
+      type: object
+      required: [time, summary, workers, next]
+      additionalProperties: false
+      properties:
+        time: {type: string, format: date-time, description: "on the dispatcher's clock, like all other times of the queue"}
+        summary: {$ref: "#/components/schemas/QueueSummary"}
+        workers: {type: array, items: {$ref: "#/components/schemas/QueueWorker"}}
+        next: {type: array, items: {$ref: "#/components/schemas/QueuePrompt"}, description: the first 50 waiting prompts}
     HistoryCategory: {enum: [failover, plan, eviction, slow_step, machine, model, prompt, access, other]}
     HistoryEntry:
       description: One occurrence, joined from its related events. Later events can complete it.

@@ -30,6 +30,8 @@ type PromptBegan struct {
 	Prompt  string `json:"prompt"`
 	Worker  string `json:"worker"`            // name
 	Repeats int    `json:"repeats,omitempty"` // workers were lost with it
+	// ExpectedSeconds is the forecast time until the prompt ends. It is 0 without a forecast.
+	ExpectedSeconds float64 `json:"expected_seconds,omitempty"`
 }
 
 // Kind implements Event.
@@ -39,7 +41,36 @@ func (PromptBegan) Kind() string { return "prompt_began" }
 func (PromptBegan) Level() slog.Level { return slog.LevelInfo }
 
 // Text implements Event.
-func (e PromptBegan) Text() string { return "prompt " + e.Prompt + " runs on " + e.Worker }
+func (e PromptBegan) Text() string {
+	return "prompt " + e.Prompt + " runs on " + e.Worker + expectedIn(e.ExpectedSeconds)
+}
+
+// PromptWaiting is the first forecast for a prompt that did not start at once.
+type PromptWaiting struct {
+	Prompt string `json:"prompt"`
+	Reason string `json:"reason"` // as in GET /v1/prompts
+	Why    string `json:"why"`    // the reason as a sentence
+	// ExpectedSeconds is the forecast time until the prompt ends. It is 0 without a forecast.
+	ExpectedSeconds float64 `json:"expected_seconds,omitempty"`
+}
+
+// Kind implements Event.
+func (PromptWaiting) Kind() string { return "prompt_waiting" }
+
+// Level implements Event.
+func (PromptWaiting) Level() slog.Level { return slog.LevelInfo }
+
+// Text implements Event.
+func (e PromptWaiting) Text() string {
+	return "prompt " + e.Prompt + " waits" + expectedIn(e.ExpectedSeconds) + ": " + e.Why
+}
+
+func expectedIn(s float64) string {
+	if s <= 0 {
+		return ""
+	}
+	return " and is expected to end in " + seconds(s)
+}
 
 // PromptFinished is the end of a prompt.
 type PromptFinished struct {
@@ -49,6 +80,10 @@ type PromptFinished struct {
 	Seconds float64 `json:"seconds"` // since it was queued
 	Queue   int     `json:"queue"`   // prompts that still wait or run
 	Why     string  `json:"why,omitempty"`
+	// Client is the name of the sender's token, else its address.
+	Client string `json:"client,omitempty"`
+	// WorkerSeconds is the part of Seconds for which the prompt held a worker.
+	WorkerSeconds float64 `json:"worker_seconds,omitempty"`
 }
 
 // Kind implements Event.

@@ -84,6 +84,11 @@ type Comfy struct {
 	// Precision of the models that run on the cluster in place of a stock loader: comfyui,
 	// exact or fastest.
 	Precision string `mapstructure:"precision"`
+	// Order of the queue. `number` is ComfyUI's order. With `fair`, clients take turns.
+	Order string `mapstructure:"order"`
+	// Weights for the order `fair`, such as `render=3`. A client is a token's name, else an
+	// address. Other clients have the weight 1.
+	Weights []string `mapstructure:"weights"`
 	// Name of the machine or pod whose coordinator serves the API, when several have the
 	// same settings. If empty, each serves it.
 	Host  string `mapstructure:"host"`
@@ -289,7 +294,7 @@ func Default() Config {
 			LeaseTTL: 20 * time.Second,
 			Etcd:     Etcd{ClientListen: "127.0.0.1:7802", PeerListen: "127.0.0.1:7804", Quota: 512 << 20},
 		},
-		Comfy:  Comfy{Precision: "exact", Storage: 20_000_000_000, Scale: Scale{Max: 1, Prompts: 4, Idle: 10 * time.Minute}},
+		Comfy:  Comfy{Precision: "exact", Order: "number", Storage: 20_000_000_000, Scale: Scale{Max: 1, Prompts: 4, Idle: 10 * time.Minute}},
 		Agent:  Agent{Listen: "127.0.0.1:7800", Engine: "auto", Torch: Torch{Attention: "auto", Workers: "auto"}},
 		Models: Models{Cache: 64_000_000_000},
 		Transport: Transport{

@@ -154,6 +154,7 @@ func (c *Comfy) check(check func(key string, err error)) {
 	check("comfy.allow", err)
 	_, err = kernels.ParsePrecision(c.Precision)
 	check("comfy.precision", err)
+	c.checkOrder(check)
 	for _, o := range c.Origins {
 		if u, err := url.Parse(o); o != "*" && (err != nil || u.Host == "" || u.Scheme != "http" && u.Scheme != "https" || u.Path != "") {
 			check("comfy.origins", fmt.Errorf("%q: want https://host:port, or *", o))

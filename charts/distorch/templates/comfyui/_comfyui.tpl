@@ -16,6 +16,18 @@
 {{- if ne ($c.precision | default "exact") "exact" }}
 - {name: DISTORCH_COMFY_PRECISION, value: {{ $c.precision | quote }}}
 {{- end }}
+{{- if eq ($c.order | default "number") "fair" }}
+- {name: DISTORCH_COMFY_ORDER, value: fair}
+{{- $weights := list }}
+{{- range $client, $weight := $c.weights }}
+{{- $weights = append $weights (printf "%s=%v" $client $weight) }}
+{{- end }}
+{{- with $weights }}
+- {name: DISTORCH_COMFY_WEIGHTS, value: {{ join "," . | quote }}}
+{{- end }}
+{{- else if $c.weights }}
+{{- fail "comfyui.weights have no effect in the order number; set comfyui.order to fair" }}
+{{- end }}
 - {name: DISTORCH_COMFY_STORAGE, value: {{ $c.pictures | quote }}}
 - {name: DISTORCH_COMFY_SCALE_STATEFULSET, value: {{ $name }}-comfyui}
 - {name: DISTORCH_COMFY_SCALE_MIN, value: {{ $c.workers.min | quote }}}

@@ -1,0 +1,126 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+// Package queueview defines the JSON that describes the prompt queue: the answers of /v1/prompts and
+// /v1/queue, and the dashboard's live objects. coordinator/web/openapi.yaml documents the fields.
+//
+// The ComfyUI API writes these types. The HTTPS endpoint and the commands read them.
+package queueview
+
+import "time"
+
+// States of a Prompt.
+const (
+	Waiting   = "waiting"
+	Running   = "running"
+	Done      = "done"
+	Failed    = "failed"
+	Cancelled = "cancelled"
+)
+
+// Reasons why a prompt waits.
+const (
+	ReasonNew          = "new"
+	ReasonBusy         = "busy"
+	ReasonFasterWorker = "faster_worker"
+	ReasonNoWorker     = "no_worker"
+	ReasonQueuePaused  = "queue_paused"
+	ReasonBatchPaused  = "batch_paused"
+)
+
+// Expected is a forecast of when a prompt or a batch ends.
+type Expected struct {
+	End      time.Time `json:"end"`
+	Earliest time.Time `json:"earliest"`
+	Latest   time.Time `json:"latest"`
+}
+
+// Prompt describes one prompt.
+type Prompt struct {
+	ID     string `json:"id"`
+	State  string `json:"state"`
+	Client string `json:"client,omitempty"`
+	Batch  string `json:"batch,omitempty"`
+	// Position is 1 for the next waiting prompt, and 0 for a prompt that does not wait.
+	Position int `json:"position,omitempty"`
+	// Worker runs the prompt, or is expected to run it.
+	Worker   string    `json:"worker,omitempty"`
+	Created  time.Time `json:"created,omitzero"`
+	Started  time.Time `json:"started,omitzero"`
+	Expected *Expected `json:"expected,omitempty"` // nil: no forecast is possible
+	Reason   string    `json:"reason,omitempty"`
+	Why      string    `json:"why,omitempty"` // the reason or the failure, as a sentence
+	Node     string    `json:"node,omitempty"`
+	Step     int       `json:"step,omitempty"`
+	Steps    int       `json:"steps,omitempty"`
+	Previews int       `json:"previews,omitempty"` // received so far
+	Attempts int       `json:"attempts,omitempty"` // workers lost with the prompt
+}
+
+// Page is the answer of GET /v1/prompts.
+type Page struct {
+	Prompts []Prompt `json:"prompts"`
+	Total   int      `json:"total"`          // prompts that match the filter
+	Next    int      `json:"next,omitempty"` // offset of the next page; 0 on the last page
+}
+
+// States of a Worker.
+const (
+	WorkerIdle    = "idle"
+	WorkerRunning = "running"
+	WorkerForeign = "foreign" // runs prompts that were sent to it directly
+	WorkerClosing = "closing"
+	WorkerMissing = "missing"
+)
+
+// Worker describes one ComfyUI worker.
+type Worker struct {
+	Name    string   `json:"name"`
+	State   string   `json:"state"`
+	Device  string   `json:"device,omitempty"`
+	Problem string   `json:"problem,omitempty"`
+	Foreign int      `json:"foreign,omitempty"`
+	Models  []string `json:"models,omitempty"` // files of its last prompt, while they are loaded
+	Prompt  *Prompt  `json:"prompt,omitempty"`
+}
+
+// Share is one client's part of the queue.
+type Share struct {
+	Client  string  `json:"client"`
+	Weight  float64 `json:"weight"`
+	Waiting int     `json:"waiting"`
+	Running int     `json:"running"`
+	// Share is the client's fraction of the running prompts.
+	Share    float64   `json:"share"`
+	Expected *Expected `json:"expected,omitempty"` // of its last prompt
+}
+
+// Trouble is a problem of the queue, with its fix.
+type Trouble struct {
+	Level   string `json:"level"`
+	What    string `json:"what"`
+	Fix     string `json:"fix"`
+	Command string `json:"command,omitempty"`
+}
+
+// Summary describes the whole queue.
+type Summary struct {
+	// Available is false if no coordinator serves the queue.
+	Available bool      `json:"available"`
+	Headline  string    `json:"headline"`
+	Paused    bool      `json:"paused"`
+	Order     string    `json:"order,omitempty"`
+	Waiting   int       `json:"waiting"`
+	Running   int       `json:"running"`
+	Expected  *Expected `json:"expected,omitempty"` // of the last prompt
+	Troubles  []Trouble `json:"troubles"`
+	Shares    []Share   `json:"shares"`
+}
+
+// Queue is the answer of GET /v1/queue.
+type Queue struct {
+	Time    time.Time `json:"time"` // on the dispatcher's clock, like all other times
+	Summary Summary   `json:"summary"`
+	Workers []Worker  `json:"workers"`
+	Next    []Prompt  `json:"next"` // the first waiting prompts
+}
