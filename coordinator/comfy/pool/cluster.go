@@ -16,10 +16,14 @@ type Model struct {
 	Deployment string   // of an operator's, where it runs already; empty: none
 	Paths      []string // of its files, as nodes have them; none: not known
 	Bytes      int64    // of a file; 0: not known
+	// StepSeconds is the planner's forecast for one step. It is 0 if the model has no plan.
+	StepSeconds float64
+	Devices     []Device // on which its plans compute
 }
 
 func (m Model) equal(o Model) bool {
-	return m.ID == o.ID && m.File == o.File && m.Deployment == o.Deployment && m.Bytes == o.Bytes && slices.Equal(m.Paths, o.Paths)
+	return m.ID == o.ID && m.File == o.File && m.Deployment == o.Deployment && m.Bytes == o.Bytes && slices.Equal(m.Paths, o.Paths) &&
+		m.StepSeconds == o.StepSeconds && slices.Equal(m.Devices, o.Devices)
 }
 
 func compareModels(a, b Model) int {

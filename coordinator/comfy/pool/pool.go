@@ -103,6 +103,10 @@ type Pool struct {
 	offers  []offered     // the same, named; nil: to be named
 	leases  int64         // given out so far: the order of use
 	origins map[file]origin
+
+	revision  uint64        // see comfy.Scheduler
+	offerSeen chan struct{} // stale when revision was last raised
+	unloads   uint64        // of all workers, so that a worker that is registered again has a new count
 }
 
 // origin is where a file was made.

@@ -325,12 +325,12 @@ func (p *Pool) firstSuccess(ctx context.Context, workers []*worker, path string,
 // Free implements comfy.Backend.
 func (p *Pool) Free(ctx context.Context, body json.RawMessage) error {
 	var g errgroup.Group
+	flags, _ := asObject(body)
+	isSet := func(name string) bool {
+		value, _ := flags.at(name)
+		return string(value) == "true"
+	}
 	if p.cfg.Free != nil { // there may be no worker, or none whose node pack passes it on
-		flags, _ := asObject(body)
-		isSet := func(name string) bool {
-			value, _ := flags.at(name)
-			return string(value) == "true"
-		}
 		g.Go(func() error { return p.cfg.Free(ctx, isSet("unload_models"), isSet("free_memory")) })
 	}
 	for _, w := range p.living() {
@@ -341,6 +341,12 @@ func (p *Pool) Free(ctx context.Context, body json.RawMessage) error {
 			})
 			if err != nil {
 				return fmt.Errorf("free memory of worker %s: %w", w.registration.Name, err)
+			}
+			p.mu.Lock()
+			defer p.mu.Unlock()
+			if isSet("unload_models") || isSet("free_memory") {
+				w.markCold()
+				p.notify()
 			}
 			return nil
 		})

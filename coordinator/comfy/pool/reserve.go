@@ -135,6 +135,17 @@ func (p *Pool) Reserve(pr *comfy.Prompt) (comfy.Lease, error) {
 		return nil, comfy.ErrBusy
 	}
 	w := slices.MinFunc(able, func(a, b *worker) int { return cmp.Or(cmp.Compare(a.foreign, b.foreign), cmp.Compare(a.used, b.used)) })
+	return p.leaseFor(w, pr), nil
+}
+
+// leaseFor returns the lease that runs pr, starting on the free worker w. The lock is held.
+func (p *Pool) leaseFor(w *worker, pr *comfy.Prompt) comfy.Lease { return p.newLease(w, pr) }
+
+// newLease reserves the free worker w. The lock is held.
+func (p *Pool) newLease(w *worker, pr *comfy.Prompt) *lease {
+	if names := modelNames(pr); names != nil {
+		w.loaded = names
+	}
 	p.leases++
 	w.used = p.leases
 	w.prompts++
@@ -142,7 +153,7 @@ func (p *Pool) Reserve(pr *comfy.Prompt) (comfy.Lease, error) {
 		pool: p, worker: w, prompt: pr, session: w.session,
 		frames: make(chan frame, 4096), taken: make(chan struct{}, 1), done: make(chan struct{}), woken: make(chan struct{}, 1), stopping: make(chan struct{}, 1), halted: make(chan struct{}),
 	}
-	return w.lease, nil
+	return w.lease
 }
 
 // lease is one worker held for one prompt.
@@ -195,6 +206,7 @@ func (l *lease) Release() {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	l.worker.lease = nil
+	l.worker.rememberPrompt(l.promptID())
 	p.notify()
 }
 

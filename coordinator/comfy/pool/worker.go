@@ -53,7 +53,10 @@ type worker struct {
 	sizes   map[modelFile]int64            // of those, where it says
 	renamed map[string][]comfy.Replacement // of its node classes, by the old one
 	stats   comfy.SystemStats
-	foreign int // prompts in its queue that are not ours
+	foreign int      // prompts in its queue that are not ours
+	recent  []string // ids of our last prompts on it
+	loaded  []string // see comfy.WorkerStatus.Models; replaced, never modified
+	unloads uint64   // see comfy.WorkerStatus.Unloads
 	lease   *lease
 	used    int64 // when it was last leased, in leases
 	prompts int64
@@ -118,6 +121,7 @@ func (w *worker) up() []string {
 	defer p.mu.Unlock()
 	w.live, w.refused, w.problem = true, false, ""
 	w.session++
+	w.markCold()
 	clear(w.sent)
 	orphans := w.orphans
 	w.orphans = nil
@@ -261,10 +265,7 @@ func (w *worker) fetchStatus(ctx context.Context) error {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	w.stats = stats
-	w.foreign = len(q.running) + len(q.pending)
-	if w.lease != nil && q.has(w.lease.promptID()) {
-		w.foreign--
-	}
+	w.countForeign(len(q.running)+len(q.pending), q.has)
 	return nil
 }
 
