@@ -13,16 +13,20 @@ const folder = process.argv[2] ?? join(root, "docs/img");
 const shots = [
   { name: "cluster", address: "#/", scheme: "light" },
   { name: "deployment", address: "#/deployments/demo", scheme: "dark" },
-  { name: "planner", address: "#/planner?from=example", scheme: "light" },
+  { name: "planner", address: "#/planner?v=1&machine=studio&gpu=rtx3090&ram=64&machine=den&gpu=rtx3090&ram=64&network=10gbps&model=wan2.1-14b&format=fp8&steps=4&negative=no", scheme: "light" },
 ];
 
-const cluster = await Cluster.start({ machines: 3 });
+const cluster = await Cluster.start({ machines: 0 });
 const browser = await launch();
 try {
-  await cluster.deploy();
-  await cluster.run();
+  // Two machines, so that each has a core of its own even on a small computer.
+  for (const [index, memory] of ["64MiB", "48MiB"].entries()) {
+    await cluster.addMachine(index, { devices: [`sim:0 memory=${memory} h2d=400MB/s threads=1`] });
+  }
+  await cluster.deploy("demo", "--workload", "384x384,tokens=5", "--split", "tokens");
   const page = await signIn(browser, cluster);
-  await cluster.run("demo", "--cfg", "3");
+  await cluster.run("demo", "--steps", "40");
+  await page.waitForTimeout(2500); // the agents are sampled every 2 s
   for (const { name, address, scheme } of shots) {
     await setVariant(page, { scheme, width: 1280 });
     await show(page, address);
