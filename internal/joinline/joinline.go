@@ -15,6 +15,8 @@ import (
 const (
 	downloads = "https://github.com/distorch/distorch/releases/latest/download/"
 	image     = "ghcr.io/distorch/distorch"
+
+	installFromSource = "go install github.com/distorch/distorch/cmd/distorch@main"
 )
 
 // System has the commands for one operating system or container runtime.
@@ -45,15 +47,19 @@ func Systems(token, version string) []System {
 		{ID: "linux", Name: "Linux", Shell: "a terminal", Install: installUnix, Join: unix, Note: findsGPU},
 		{ID: "macos", Name: "macOS", Shell: "Terminal", Install: installUnix, Join: unix, Note: findsGPU},
 	}
-	// Only releases have an image.
-	if release := regexp.MustCompile(`^v?(\d+\.\d+\.\d+)$`).FindStringSubmatch(version); release != nil {
-		all = append(all, System{
-			ID: "docker", Name: "Docker", Shell: "a terminal",
-			Join: "echo " + quoted + "docker run -i --network host -v distorch:/var/lib/distorch " + image + ":" + release[1] + " " + join,
-			Note: "This image has no PyTorch, so the machine computes on its CPU and donates RAM. A GPU needs an image with PyTorch.",
-		})
+	release := regexp.MustCompile(`^v?(\d+\.\d+\.\d+)$`).FindStringSubmatch(version)
+	if release == nil { // only releases have install scripts and an image
+		for i := range all {
+			all[i].Install = installFromSource
+			all[i].Note += " This cluster was built from source, so the first command needs Go 1.26, and Go's `bin` folder on the PATH."
+		}
+		return all
 	}
-	return all
+	return append(all, System{
+		ID: "docker", Name: "Docker", Shell: "a terminal",
+		Join: "echo " + quoted + "docker run -i --network host -v distorch:/var/lib/distorch " + image + ":" + release[1] + " " + join,
+		Note: "This image has no PyTorch, so the machine computes on its CPU and donates RAM. A GPU needs an image with PyTorch.",
+	})
 }
 
 // FixOfCaution returns the fix in a token's caution as a sentence, or the whole caution if it has no separate fix.

@@ -18,7 +18,7 @@ func TestSystems(t *testing.T) {
 	if all := Systems("TOKEN", "v0.2.0"); !strings.Contains(all[len(all)-1].Join, image+":0.2.0 ") {
 		t.Errorf("a release has no command with its image: %v", all)
 	}
-	if all := Systems("TOKEN", "dev"); all[len(all)-1].ID == "docker" {
-		t.Error("a development build names an image that does not exist")
+	if all := Systems("TOKEN", "dev"); all[len(all)-1].ID == "docker" || all[0].Install != installFromSource {
+		t.Error("a development build names an image or an install script that does not exist")
 	}
 }

@@ -6,6 +6,7 @@ package deployments
 import (
 	"cmp"
 	"fmt"
+	"math"
 	"slices"
 	"strings"
 
@@ -125,8 +126,8 @@ func reasonsOf(d *pb.DeploymentStatus) []string {
 	for _, reason := range reasons[:min(len(reasons), maxNamed)] {
 		all = append(all, "it does not use "+listAnd(unused[reason], maxNamed)+" ("+reason+")")
 	}
-	if p.GetShared() != "" {
-		all = append(all, "it splits "+p.GetShared())
+	if split, _, ok := strings.Cut(p.GetShared(), ": "); ok { // the times after the colon stand elsewhere in the view
+		all = append(all, "it splits "+split)
 	}
 	sentences := []string{}
 	for _, text := range slices.Concat(all, p.GetNotes(), []string{d.GetCopies()}) {
@@ -149,8 +150,15 @@ func lossesOf(p *pb.Plan, found findings) []Loss {
 	losses := p.GetIfLost()
 	if found.plan != nil && len(found.plan.IfLost) > 0 { // machines may have joined or left since the plan was stored
 		losses = nil
+		// Measured steps correct the new forecast but not the stored one, which the view shows beside it.
+		stored := p.GetForecast().GetStepSeconds()
+		isCorrected := stored > 0 && math.Abs(found.plan.StepSeconds/stored-1) > 2*sameSpeed
 		for _, l := range found.plan.IfLost {
-			losses = append(losses, &pb.NodeLoss{Node: l.Name, Consequence: l.String()})
+			consequence := l.String()
+			if isCorrected && strings.HasPrefix(consequence, "continues") {
+				consequence += ", corrected by measured speeds"
+			}
+			losses = append(losses, &pb.NodeLoss{Node: l.Name, Consequence: consequence})
 		}
 	}
 	all, names := []Loss{}, map[string][]string{}

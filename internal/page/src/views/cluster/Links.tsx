@@ -33,7 +33,7 @@ export function Links({ cluster }: { cluster: Cluster }) {
       {cluster.all_links ? <Matrix links={links} /> : <List links={links} omitted={cluster.omitted_links} />}
       <p class={isWaiting ? "note cluster-waits" : "note"}>
         <Sentence text={cluster.link_summary} />{" "}
-        {isWaiting && <a href={href(["planner"], { from: "cluster" })}>Try a faster network</a>}
+        {isWaiting && <a href={href(["planner"], { from: "cluster" })}>Compare networks in the planner</a>}
       </p>
     </Card>
   );
