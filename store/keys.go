@@ -33,6 +33,9 @@ import (
 //	blames/<node>/<peer or ->  a coordinator, for a while; agents cannot read them
 //	claims/<name>/<id>         that coordinator, under its lease; agents cannot read them
 //	frees/<name>               a coordinator; the leader deletes it; agents cannot read them
+//	comfy/connections/<client> a coordinator; agents cannot read them
+//	dispatchers/<queue>        a coordinator, by ClaimQueue; agents cannot read them
+//	queues/<queue>/...         that queue's dispatcher, by Fence.Commit; agents cannot read them
 //	quality/<id>               a coordinator; agents cannot read them
 const (
 	kindNodes       = "nodes"

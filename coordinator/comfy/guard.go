@@ -17,17 +17,24 @@ import (
 	"time"
 )
 
-// guard keeps out clients of networks that are not allowed and pages of other
-// origins, since the API knows no password.
-func (s *Server) guard(next http.Handler) http.Handler {
+// guard holds Config.Allow and Config.Origins.
+type guard struct {
+	allow   []netip.Prefix
+	origins []string
+}
+
+// Guard refuses clients of networks that are not allowed and pages of other origins, because the
+// API has no authentication. It makes the client's address the request's Caller.
+func Guard(allow []netip.Prefix, origins []string, next http.Handler) http.Handler {
+	g := guard{allow, origins}
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		origin := r.Header.Get("Origin")
-		named := origin != "" && s.originNamed(origin)
+		named := origin != "" && g.originNamed(origin)
 		switch {
-		case !s.fromAllowedNetwork(r.RemoteAddr):
+		case !g.fromAllowedNetwork(r.RemoteAddr):
 			plain(w, http.StatusForbidden, "403: clients of this network are not allowed; add it to comfy.allow")
 			return
-		case !s.hostKnown(r):
+		case !g.hostKnown(r):
 			plain(w, http.StatusForbidden, "403: this host name is not known; add its origin to comfy.origins")
 			return
 		case !named && r.Header.Get("Sec-Fetch-Site") == "cross-site",
@@ -48,26 +55,22 @@ func (s *Server) guard(next http.Handler) http.Handler {
 			w.WriteHeader(http.StatusOK)
 			return
 		}
-		next.ServeHTTP(w, r)
+		next.ServeHTTP(w, r.WithContext(WithCaller(r.Context(), callerAddress(r.RemoteAddr).String(), false)))
 	})
 }
 
-func (s *Server) fromAllowedNetwork(remote string) bool {
-	at, err := netip.ParseAddrPort(remote)
-	if err != nil {
-		return false
-	}
-	a := at.Addr().Unmap().WithZone("")
-	return a.IsLoopback() || slices.ContainsFunc(s.cfg.Allow, func(p netip.Prefix) bool { return p.Contains(a) })
+func (g guard) fromAllowedNetwork(remote string) bool {
+	a := callerAddress(remote)
+	return a.IsLoopback() || slices.ContainsFunc(g.allow, func(p netip.Prefix) bool { return p.Contains(a) })
 }
 
-func (s *Server) originNamed(origin string) bool {
-	return slices.ContainsFunc(s.cfg.Origins, func(o string) bool { return o == "*" || strings.EqualFold(o, origin) })
+func (g guard) originNamed(origin string) bool {
+	return slices.ContainsFunc(g.origins, func(o string) bool { return o == "*" || strings.EqualFold(o, origin) })
 }
 
 // hostKnown refuses a name that a foreign page may have had pointed at a loopback
 // address: there, the name is localhost or an address, or one that the config names.
-func (s *Server) hostKnown(r *http.Request) bool {
+func (g guard) hostKnown(r *http.Request) bool {
 	local, _ := r.Context().Value(http.LocalAddrContextKey).(net.Addr)
 	if local == nil {
 		return true
@@ -80,7 +83,7 @@ func (s *Server) hostKnown(r *http.Request) bool {
 	if _, err := netip.ParseAddr(name); err == nil || name == "" || name == "localhost" || strings.HasSuffix(name, ".localhost") {
 		return true
 	}
-	return slices.ContainsFunc(s.cfg.Origins, func(o string) bool {
+	return slices.ContainsFunc(g.origins, func(o string) bool {
 		u, err := url.Parse(o)
 		return o == "*" || err == nil && strings.EqualFold(u.Hostname(), name)
 	})

@@ -13,8 +13,11 @@ import (
 	"github.com/go-json-experiment/json/jsontext"
 )
 
-// handler serves every route, and the same under /api.
-func (s *Server) handler() http.Handler {
+// handler is Handler behind the server's own guard.
+func (s *Server) handler() http.Handler { return Guard(s.cfg.Allow, s.cfg.Origins, s.Handler()) }
+
+// Handler serves every route, and the same under /api. Requests must have passed Guard.
+func (s *Server) Handler() http.Handler {
 	mux := http.NewServeMux()
 	for pattern, h := range map[string]http.HandlerFunc{
 		"GET /ws":      s.serveSocket,
@@ -47,7 +50,7 @@ func (s *Server) handler() http.Handler {
 		mux.HandleFunc("GET /api"+at, h)
 	}
 	mux.HandleFunc("/", s.elsewhere)
-	return s.guard(mux)
+	return mux
 }
 
 // queueLength is GET /prompt.

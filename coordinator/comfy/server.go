@@ -19,6 +19,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"golang.org/x/sync/errgroup"
 	"golang.org/x/sync/semaphore"
 
 	"github.com/distorch/distorch/internal/event"
@@ -136,32 +137,45 @@ func New(cfg Config) (*Server, error) {
 func (s *Server) Run(ctx context.Context, l net.Listener) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	server := &http.Server{
-		Handler:           s.handler(),
+	server := NewHTTPServer(ctx, s.handler(), s.log)
+	defer context.AfterFunc(ctx, func() { _ = server.Close() })() // requests in flight end with ctx
+	var serving errgroup.Group
+	err := s.RunQueue(ctx, func() {
+		s.note("listening on %s", l.Addr())
+		serving.Go(func() error {
+			defer cancel()
+			if err := server.Serve(l); !errors.Is(err, http.ErrServerClosed) {
+				return fmt.Errorf("ComfyUI API on %s: %w", l.Addr(), err)
+			}
+			return nil
+		})
+	})
+	_ = server.Close()
+	return errors.Join(err, serving.Wait())
+}
+
+// RunQueue runs the queue until ctx ends, for a caller that serves Handler and FarmHandler itself.
+// It calls ready once they may be used. The contexts of their requests must end with ctx.
+func (s *Server) RunQueue(ctx context.Context, ready func()) error {
+	defer s.root.Close()
+	defer s.open.Wait()
+	ready()
+	s.dispatch(ctx)
+	return nil
+}
+
+// NewHTTPServer returns a server with the API's timeouts, whose requests end with ctx.
+func NewHTTPServer(ctx context.Context, h http.Handler, log *slog.Logger) *http.Server {
+	return &http.Server{
+		Handler:           h,
 		BaseContext:       func(net.Listener) context.Context { return ctx },
 		ReadHeaderTimeout: 10 * time.Second,
 		ReadTimeout:       10 * time.Minute, // of what bodyOf does not read
 		WriteTimeout:      30 * time.Minute, // a clip over a slow network; a client that never reads
 		IdleTimeout:       2 * time.Minute,
 		MaxHeaderBytes:    64 << 10,
-		ErrorLog:          slog.NewLogLogger(s.log.Handler(), slog.LevelDebug),
+		ErrorLog:          slog.NewLogLogger(log.Handler(), slog.LevelDebug),
 	}
-	var work sync.WaitGroup
-	work.Go(func() { s.dispatch(ctx) })
-	work.Go(func() {
-		<-ctx.Done()
-		_ = server.Close() // requests in flight end with ctx
-	})
-	s.note("listening on %s", l.Addr())
-	err := server.Serve(l)
-	cancel()
-	work.Wait()
-	s.open.Wait()
-	_ = s.root.Close()
-	if errors.Is(err, http.ErrServerClosed) {
-		return nil
-	}
-	return fmt.Errorf("ComfyUI API on %s: %w", l.Addr(), err)
 }
 
 // answer writes JSON.

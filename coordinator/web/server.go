@@ -120,6 +120,7 @@ type Config struct {
 	Limits       Limits
 	Log          *slog.Logger
 	Dashboard    Dashboard
+	Farm         Farm // nil: the ComfyUI API is off
 }
 
 // Server is the endpoint.
@@ -223,7 +224,7 @@ func (s *Server) routes() []route {
 		{method: "GET", pattern: "/v1/tokens", operator: "distorch token list"},
 		{method: "POST", pattern: "/v1/tokens", operator: "distorch token create --client NAME"},
 		{method: "DELETE", pattern: "/v1/tokens/{name}", operator: "distorch token revoke NAME"},
-	}, s.dashboardRoutes()...)
+	}, append(s.dashboardRoutes(), s.farmRoutes()...)...)
 }
 
 func (s *Server) handler(rt route) http.HandlerFunc {

@@ -62,6 +62,7 @@ type Conn struct {
 	Support      pb.SupportClient
 	Quality      pb.QualityClient
 	Page         pb.PageClient
+	Dispatcher   pb.DispatcherClient
 	// Addresses are those of all known coordinators, Address first.
 	Addresses []string
 	// WebTLS connects to a coordinator's HTTPS endpoint. It presents no certificate.
@@ -297,7 +298,7 @@ func dial(cfg Config, creds *identity.Credentials, addresses []string) (*Conn, e
 		Page: pb.NewPageClient(conn), Addresses: addresses, WebTLS: webTLS,
 		Address: addresses[0], conn: conn,
 		Control: pb.NewControlClient(conn), Endpoint: pb.NewEndpointClient(conn), Coordinators: pb.NewCoordinatorsClient(conn),
-		Support: pb.NewSupportClient(conn), Quality: pb.NewQualityClient(conn),
+		Support: pb.NewSupportClient(conn), Quality: pb.NewQualityClient(conn), Dispatcher: pb.NewDispatcherClient(conn),
 	}, nil
 }
 

@@ -9254,6 +9254,7 @@ type ComfyWorkerRecord struct {
 	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	Url           string                 `protobuf:"bytes,2,opt,name=url,proto3" json:"url,omitempty"` // http://host:8188, perhaps with a path
 	AddedUnix     int64                  `protobuf:"varint,3,opt,name=added_unix,json=addedUnix,proto3" json:"added_unix,omitempty"`
+	Node          string                 `protobuf:"bytes,710,opt,name=node,proto3" json:"node,omitempty"` // the id of the node that registered it; empty: an operator did
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -9307,6 +9308,13 @@ func (x *ComfyWorkerRecord) GetAddedUnix() int64 {
 		return x.AddedUnix
 	}
 	return 0
+}
+
+func (x *ComfyWorkerRecord) GetNode() string {
+	if x != nil {
+		return x.Node
+	}
+	return ""
 }
 
 // ComfyWorker is a registered worker and, where the coordinator that answers has
@@ -10895,12 +10903,13 @@ const file_distorch_v1_control_proto_rawDesc = "" +
 	"\aversion\x18\x01 \x01(\tR\aversion\x12!\n" +
 	"\fprotocol_min\x18\x02 \x01(\rR\vprotocolMin\x12!\n" +
 	"\fprotocol_max\x18\x03 \x01(\rR\vprotocolMax\x12\x18\n" +
-	"\acluster\x18\x04 \x01(\tR\acluster\"X\n" +
+	"\acluster\x18\x04 \x01(\tR\acluster\"m\n" +
 	"\x11ComfyWorkerRecord\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x10\n" +
 	"\x03url\x18\x02 \x01(\tR\x03url\x12\x1d\n" +
 	"\n" +
-	"added_unix\x18\x03 \x01(\x03R\taddedUnix\"\xcf\x02\n" +
+	"added_unix\x18\x03 \x01(\x03R\taddedUnix\x12\x13\n" +
+	"\x04node\x18\xc6\x05 \x01(\tR\x04node\"\xcf\x02\n" +
 	"\vComfyWorker\x126\n" +
 	"\x06record\x18\x01 \x01(\v2\x1e.distorch.v1.ComfyWorkerRecordR\x06record\x12\x12\n" +
 	"\x04live\x18\x02 \x01(\bR\x04live\x12\x18\n" +

@@ -5,14 +5,11 @@ package open
 
 import (
 	"context"
-	"crypto/tls"
-	"crypto/x509"
 	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
 	"net/http"
-	"os"
 	"time"
 
 	"google.golang.org/grpc"
@@ -20,8 +17,8 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
+	"github.com/distorch/distorch/cmd/internal/client"
 	"github.com/distorch/distorch/cmd/internal/output"
-	"github.com/distorch/distorch/internal/plaintext"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/transport/identity"
 )
@@ -35,7 +32,7 @@ const (
 // Cluster is a cluster whose page can be opened. Only createCode holds credentials: the proxy
 // gets the upstream alone.
 type Cluster struct {
-	upstream   *upstream
+	upstream   *client.Upstream
 	createCode func(ctx context.Context, scopes []string) (*pb.CreateLinkResponse, error)
 }
 
@@ -49,7 +46,7 @@ func AsOperator(o *cmdutil.Client) *Cluster {
 		return code, err
 	}
 	return &Cluster{
-		upstream: newUpstream(o.Addresses, o.WebTLS),
+		upstream: client.NewUpstream(o.Addresses, o.WebTLS),
 		createCode: func(ctx context.Context, scopes []string) (*pb.CreateLinkResponse, error) {
 			return cmdutil.Call(ctx, o, "create a link", create, &pb.CreateLinkRequest{Scopes: scopes})
 		},
@@ -58,9 +55,7 @@ func AsOperator(o *cmdutil.Client) *Cluster {
 
 // asClient returns the cluster of a connection line. Its links have the scope watch alone.
 func asClient(line identity.Connection, timeout time.Duration) *Cluster {
-	roots := x509.NewCertPool()
-	roots.AddCert(line.CA)
-	up := newUpstream(line.Addresses, &tls.Config{MinVersion: tls.VersionTLS13, RootCAs: roots, ServerName: identity.WebHost, NextProtos: []string{identity.ALPNWeb}})
+	up := client.UpstreamOf(line)
 	return &Cluster{upstream: up, createCode: func(ctx context.Context, _ []string) (*pb.CreateLinkResponse, error) {
 		ctx, cancel := context.WithTimeout(ctx, timeout)
 		defer cancel()
@@ -101,22 +96,4 @@ func requestCode(ctx context.Context, up http.RoundTripper, secret string) (*pb.
 		return nil, errors.New(output.Clean(answer.Error.Message))
 	}
 	return &pb.CreateLinkResponse{Code: answer.Code, Scopes: answer.Scopes, ExpiresUnix: answer.Expires.Unix(), Origins: answer.Origins, PhoneUrls: answer.PhoneURLs}, nil
-}
-
-// readConnection reads a connection line from a file, where "-" means stdin.
-func readConnection(stdin io.Reader, file string) (identity.Connection, error) {
-	if file != "-" {
-		f, err := os.Open(file)
-		if err != nil {
-			return identity.Connection{}, err
-		}
-		defer f.Close()
-		stdin = f
-	}
-	raw, err := io.ReadAll(io.LimitReader(stdin, 4*identity.MaxConnectionBytes)) // Notepad may save UTF-16
-	if err != nil {
-		return identity.Connection{}, err
-	}
-	text, _ := plaintext.Decode(raw) //nolint:errcheck // the parser reports a bad line
-	return identity.ParseConnection(text)
 }

@@ -16,6 +16,7 @@ import (
 
 	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
 	"github.com/distorch/distorch/cmd/internal/cli/help"
+	"github.com/distorch/distorch/cmd/internal/client"
 	"github.com/distorch/distorch/cmd/internal/output"
 	"github.com/distorch/distorch/coordinator"
 	"github.com/distorch/distorch/internal/sameorigin"
@@ -168,7 +169,7 @@ func (c *openCommand) connect(cmd *cobra.Command) (cluster *Cluster, disconnect 
 		return nil, nil, err
 	}
 	if c.connectionFile != "" {
-		line, err := readConnection(c.Stdin, c.connectionFile)
+		line, err := client.ReadConnection(c.Stdin, c.connectionFile)
 		if err != nil {
 			return nil, nil, cmdutil.UsageError(fmt.Errorf("--connection-file %s: %w", c.connectionFile, err))
 		}

@@ -17,6 +17,7 @@ import (
 	"testing"
 
 	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
+	"github.com/distorch/distorch/cmd/internal/client"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 
@@ -55,7 +56,7 @@ func TestServe(t *testing.T) {
 	second, secondAddress, _ := startCoordinator(t, "second", "")
 	first, firstAddress, cfg := startCoordinator(t, "first", secondAddress)
 	codes := 0
-	cluster := &Cluster{upstream: newUpstream([]string{firstAddress}, cfg), createCode: func(context.Context, []string) (*pb.CreateLinkResponse, error) {
+	cluster := &Cluster{upstream: client.NewUpstream([]string{firstAddress}, cfg), createCode: func(context.Context, []string) (*pb.CreateLinkResponse, error) {
 		codes++
 		return &pb.CreateLinkResponse{Code: fmt.Sprint("code", codes)}, nil
 	}}
@@ -103,7 +104,7 @@ func TestServe(t *testing.T) {
 
 func TestUpstreamRefusesAnotherCA(t *testing.T) {
 	_, address, _ := startCoordinator(t, "foreign", "")
-	if _, err := newUpstream([]string{address}, &tls.Config{ServerName: "example.com"}).dial(t.Context(), "", ""); err == nil {
+	if _, err := client.NewUpstream([]string{address}, &tls.Config{ServerName: "example.com"}).DialTLSContext(t.Context(), "", ""); err == nil {
 		t.Error("the proxy trusts a server of another cluster")
 	}
 }
