@@ -100,6 +100,8 @@ type Prompt struct {
 	// ExtraData is an object, for the worker: it may have keys of paid services
 	// and is never logged or shown.
 	ExtraData json.RawMessage
+	// Assigned is AssignedWorkers of Graph. Without it the backend ignores assignments.
+	Assigned []string
 }
 
 // Choice is a text that an input takes from a list, which not every worker need have.
@@ -187,9 +189,17 @@ var (
 // NoWorkerError says that no worker that lives can run a prompt.
 type NoWorkerError struct {
 	Classes []string // node classes, or class.input=value, that no one worker has
+	// Reason explains why the prompt cannot be split among several workers. It may be empty.
+	Reason string
 }
 
 func (e *NoWorkerError) Error() string {
+	if e.Reason != "" {
+		if len(e.Classes) == 0 {
+			return e.Reason
+		}
+		return (&NoWorkerError{Classes: e.Classes}).Error() + ". The prompt cannot be split among workers: " + e.Reason
+	}
 	if len(e.Classes) == 0 {
 		return "no ComfyUI worker is available; add one with `distorch comfy add URL`"
 	}
