@@ -93,6 +93,7 @@ type Comfy struct {
 	// same settings. If empty, each serves it.
 	Host  string `mapstructure:"host"`
 	Scale Scale  `mapstructure:"scale"`
+	S3    S3     `mapstructure:"s3"`
 }
 
 // Page configures how browsers reach the dashboard, besides `distorch open` on loopback.
@@ -294,7 +295,7 @@ func Default() Config {
 			LeaseTTL: 20 * time.Second,
 			Etcd:     Etcd{ClientListen: "127.0.0.1:7802", PeerListen: "127.0.0.1:7804", Quota: 512 << 20},
 		},
-		Comfy:  Comfy{Precision: "exact", Order: "number", Storage: 20_000_000_000, Scale: Scale{Max: 1, Prompts: 4, Idle: 10 * time.Minute}},
+		Comfy:  Comfy{Precision: "exact", Order: "number", Storage: 20_000_000_000, S3: S3{Timeout: 15 * time.Second}, Scale: Scale{Max: 1, Prompts: 4, Idle: 10 * time.Minute}},
 		Agent:  Agent{Listen: "127.0.0.1:7800", Engine: "auto", Torch: Torch{Attention: "auto", Workers: "auto"}},
 		Models: Models{Cache: 64_000_000_000},
 		Transport: Transport{

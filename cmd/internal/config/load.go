@@ -191,7 +191,7 @@ func (c *Config) paths() []*string {
 	etcd, torch, pod := &c.Coordinator.Etcd, &c.Agent.Torch, &c.Kubernetes
 	return []*string{
 		&c.DataDir, &etcd.CAFile, &etcd.CertFile, &etcd.KeyFile, &c.Agent.JoinFile, &c.Coordinator.JoinFile, &c.Coordinator.CADir, &torch.Python, &torch.ComfyUI, &c.Models.ComfyUI,
-		&pod.TokenFile, &pod.CAFile, &pod.AccountDir,
+		&pod.TokenFile, &pod.CAFile, &pod.AccountDir, &c.Comfy.S3.AccessKeyFile, &c.Comfy.S3.SecretKeyFile, &c.Comfy.S3.CAFile,
 	}
 }
 

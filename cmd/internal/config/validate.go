@@ -161,6 +161,7 @@ func (c *Comfy) check(check func(key string, err error)) {
 		}
 	}
 	c.Scale.check(check)
+	c.S3.check(check)
 	if c.Scale.StatefulSet != "" && c.Listen == "" {
 		check("comfy.scale.statefulset", errors.New("workers are scaled by the queue of ComfyUI's API; name its address in comfy.listen"))
 	}
