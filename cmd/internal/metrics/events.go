@@ -181,6 +181,7 @@ func (m *Metrics) Emit(e event.Event) {
 		c.copied.WithLabelValues(e.From).Add(float64(e.Bytes))
 	case event.PromptFinished:
 		c.prompts.WithLabelValues(string(e.Outcome)).Inc()
+		m.usage.count(e)
 	case event.Leading:
 		c.leads.WithLabelValues().Set(0)
 		if e.Leads {

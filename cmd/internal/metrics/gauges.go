@@ -17,6 +17,8 @@ import (
 // described holds the descriptions of the metrics that are read at scrape time.
 var described = struct {
 	nodes, node, ready, forecast, forward, open, sent, received, prompts, workers, queue, share, member, used, peak, limit, lent *prometheus.Desc
+
+	clientWaiting *prometheus.Desc
 }{
 	nodes:    desc("distorch_nodes", "Nodes that have joined the cluster, by state.", "state"),
 	node:     desc("distorch_node_info", "1 for each node that has joined the cluster, with its node_id.", "node", "node_id"),
@@ -35,6 +37,8 @@ var described = struct {
 	peak:     desc("distorch_device_peak_bytes", "Peak device memory that stages have allocated.", "device"),
 	limit:    desc("distorch_device_limit_bytes", "Device memory that stages may allocate.", "device"),
 	lent:     desc("distorch_device_lent_bytes", "Memory that is lent to other programs.", "device"),
+
+	clientWaiting: desc("distorch_client_prompts_waiting", "Prompts of each client that wait for a worker.", "client"),
 }
 
 func desc(name, help string, labels ...string) *prometheus.Desc {
@@ -66,6 +70,8 @@ func (s *sample) links(all []transport.Traffic, name func(transport.NodeID) stri
 type Comfy struct {
 	Pending, Running int // prompts
 	Workers, Missing int // that answer, and that do not
+
+	PendingByClient map[string]int
 }
 
 // Coordinator exports the cluster's gauges until remove is called. open returns the
@@ -111,6 +117,7 @@ func (m *Metrics) Coordinator(c *coordinator.Coordinator, host *transport.Host, 
 			s.gauge(described.prompts, float64(l.Running), "running")
 			s.gauge(described.workers, float64(l.Workers), "ready")
 			s.gauge(described.workers, float64(l.Missing), "missing")
+			m.usage.sampleWaiting(s, l.PendingByClient)
 		}
 	})
 }

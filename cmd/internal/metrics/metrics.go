@@ -25,6 +25,7 @@ import (
 type Metrics struct {
 	registry *prometheus.Registry
 	counted  *eventMetrics
+	usage    *usage
 
 	mu     sync.Mutex
 	gauges []func(*sample)
@@ -33,13 +34,14 @@ type Metrics struct {
 
 // New makes the metrics of a process of a version.
 func New(version string) *Metrics {
-	m := &Metrics{registry: prometheus.NewRegistry(), counted: newEventMetrics()}
+	m := &Metrics{registry: prometheus.NewRegistry(), counted: newEventMetrics(), usage: newUsage()}
 	build := prometheus.NewGauge(prometheus.GaugeOpts{
 		Name: "distorch_build_info", Help: "Always 1. The label has the running version.", ConstLabels: prometheus.Labels{"version": version},
 	})
 	build.Set(1)
 	m.registry.MustRegister(build, collectors.NewGoCollector(), collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}), m)
 	m.registry.MustRegister(m.counted.all()...)
+	m.registry.MustRegister(m.usage.prompts, m.usage.worker, m.usage.waiting)
 	return m
 }
 
