@@ -7,6 +7,7 @@ from . import loaders, page
 from .demo import DemoPicture, DemoText
 from .nodes import ClusterStatus, LoadDiffusionModel, Plan, Workload
 from .text import SaveConditioning
+from .transfer import Receive, Send
 
 WEB_DIRECTORY = "./web"
 
@@ -18,6 +19,8 @@ NODE_CLASS_MAPPINGS = {
     "DistorchSaveConditioning": SaveConditioning,
     "DistorchDemoText": DemoText,
     "DistorchDemoPicture": DemoPicture,
+    "DistorchSend": Send,
+    "DistorchReceive": Receive,
     **{name: node for name, (node, _) in loaders.NODES.items()},
 }
 
@@ -29,6 +32,8 @@ NODE_DISPLAY_NAME_MAPPINGS = {
     "DistorchSaveConditioning": "Save Conditioning (distorch)",
     "DistorchDemoText": "Demo Text (distorch)",
     "DistorchDemoPicture": "Demo Picture (distorch)",
+    "DistorchSend": "Send (distorch)",
+    "DistorchReceive": "Receive (distorch)",
     **{name: title for name, (_, title) in loaders.NODES.items()},
 }
 

@@ -13,7 +13,23 @@ interface SidebarTab {
   destroy(): void;
 }
 
+export interface GraphNode {
+  title: string;
+  setDirtyCanvas(foreground: boolean, background: boolean): void;
+}
+
+interface Extension {
+  name: string;
+  setup?(): void;
+  getNodeMenuItems?(node: GraphNode): { content: string; callback(): void }[];
+}
+
 export const app: {
-  registerExtension(extension: { name: string; setup(): void }): void;
-  extensionManager?: { registerSidebarTab?(tab: SidebarTab): void };
+  registerExtension(extension: Extension): void;
+  canvas?: { selected_nodes: Record<string, GraphNode> };
+  extensionManager?: {
+    registerSidebarTab?(tab: SidebarTab): void;
+    dialog: { prompt(question: { title: string; message: string; defaultValue: string }): Promise<string | null> };
+    toast: { add(message: { severity: string; summary: string; detail: string; life: number }): void };
+  };
 };
