@@ -16,6 +16,8 @@ import (
 	"path"
 	"path/filepath"
 	"strings"
+
+	"github.com/distorch/distorch/internal/blobstore"
 )
 
 // view is GET /view.
@@ -42,6 +44,9 @@ func (s *Server) view(w http.ResponseWriter, r *http.Request) {
 	}
 	resp, err := s.cfg.Backend.View(r.Context(), View{File: ref, Query: q, Range: r.Header.Get("Range")})
 	if err != nil {
+		if s.refuseForStorage(w, err) {
+			return
+		}
 		s.log.Debug("cannot serve file", "file", ref.Name, "err", err)
 		empty(w, http.StatusNotFound)
 		return
@@ -109,6 +114,9 @@ func (s *Server) upload(w http.ResponseWriter, r *http.Request, mask bool) {
 	case errors.As(err, &tooLarge):
 		s.tooLarge(w)
 		return
+	case blobstore.IsDiskFull(err):
+		s.refuseForStorage(w, fmt.Errorf("%w: free space on the disk of %s (data_dir): %w", blobstore.ErrFull, s.cfg.Dir, err))
+		return
 	case err != nil:
 		s.log.Debug("upload refused", "err", err)
 		empty(w, http.StatusBadRequest)
@@ -121,13 +129,30 @@ func (s *Server) upload(w http.ResponseWriter, r *http.Request, mask bool) {
 			answer(w, http.StatusOK, fields("name", ref.Name, "subfolder", ref.Subfolder, "type", ref.Type).value())
 			return
 		}
-		if !errors.Is(err, ErrBadFile) {
+		if s.refuseForStorage(w, err) {
+			return
+		}
+		if !errors.Is(err, ErrBadFile) && !errors.Is(err, blobstore.ErrBadKey) {
 			s.trouble(w, r, err)
 			return
 		}
 	}
 	s.log.Debug("upload refused", "err", err)
 	empty(w, http.StatusBadRequest)
+}
+
+// refuseForStorage answers 507 if the blob store is full and 503 if it is unreachable, and reports whether it did.
+func (s *Server) refuseForStorage(w http.ResponseWriter, err error) bool {
+	switch {
+	case errors.Is(err, blobstore.ErrFull):
+		plain(w, http.StatusInsufficientStorage, err.Error())
+	case errors.Is(err, blobstore.ErrUnreachable):
+		plain(w, http.StatusServiceUnavailable, err.Error())
+	default:
+		return false
+	}
+	s.log.Warn("request refused by the blob store", "err", err)
+	return true
 }
 
 // form is the parts of an upload, the picture in a file.

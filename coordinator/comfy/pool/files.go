@@ -19,6 +19,7 @@ import (
 
 	"github.com/distorch/distorch/coordinator/comfy"
 	"github.com/distorch/distorch/internal/backoff"
+	"github.com/distorch/distorch/internal/blobstore"
 )
 
 // collect gives each file of a node's output the coordinator's own name and copies
@@ -77,14 +78,35 @@ func (r *run) fetch(ctx context.Context, theirs file, cached bool) (file, error)
 	if known && cached && (p.store.has(ours) || p.origin(ours) == origin{w.registration.Name, theirs}) {
 		return ours, nil
 	}
-	ours, err := p.store.claim(theirs)
+	for {
+		err := r.retryStore(ctx, func(ctx context.Context) (err error) {
+			ours, err = r.storeResult(ctx, theirs)
+			return err
+		})
+		if errors.Is(err, blobstore.ErrFull) { // another worker would fare no better
+			return ours, &comfy.PromptError{Type: "storage_full", Message: fmt.Sprintf("cannot store %s: %v", nameOf(theirs), err)}
+		}
+		if !errors.Is(err, blobstore.ErrExists) {
+			return ours, err
+		}
+	}
+}
+
+// storeResult stores one file of the worker under a new name, and returns that name.
+func (r *run) storeResult(ctx context.Context, theirs file) (file, error) {
+	p, w := r.pool, r.worker
+	ours, err := p.store.claim(ctx, theirs)
 	if err != nil {
-		return theirs, nil //nolint:nilerr // its name was valid, so the new one is too long
+		return theirs, err
+	}
+	if valid(ours) != nil { // the number has made the name too long
+		p.store.release(ours)
+		return theirs, nil
 	}
 	p.remember(w, theirs, ours)
 	err = r.copyOf(ctx, theirs, ours)
 	var refused *statusError
-	if errors.As(err, &refused) || errors.Is(err, errTooLarge) || errors.Is(err, comfy.ErrInterrupted) {
+	if errors.As(err, &refused) || errors.Is(err, errTooLarge) || errors.Is(err, blobstore.ErrBadKey) || errors.Is(err, comfy.ErrInterrupted) {
 		w.log.Warn("cannot copy the output of a comfyui worker", "file", nameOf(theirs), "error", err)
 		return ours, nil
 	}
@@ -95,8 +117,29 @@ func (r *run) fetch(ctx context.Context, theirs file, cached bool) (file, error)
 	return ours, err
 }
 
-func (r *run) copyOf(ctx context.Context, theirs, ours file) error {
-	ctx, stalled, end := r.transfer(ctx)
+// retryStore repeats op while the blob store is unreachable, until the prompt is interrupted.
+// An outage of the store thus delays a prompt, and does not count as a lost worker.
+func (r *run) retryStore(ctx context.Context, op func(context.Context) error) error {
+	for failures := 0; ; failures++ {
+		err := op(ctx)
+		if !errors.Is(err, blobstore.ErrUnreachable) {
+			return err
+		}
+		if failures == 0 {
+			r.worker.log.Warn("a prompt waits for the blob store", "prompt_id", r.prompt.ID, "error", err)
+		}
+		select {
+		case <-time.After(storeRetry):
+		case <-r.halted:
+			return comfy.ErrInterrupted
+		case <-ctx.Done():
+			return context.Cause(ctx)
+		}
+	}
+}
+
+func (r *run) copyOf(storeCtx context.Context, theirs, ours file) error {
+	ctx, stalled, end := r.transfer(storeCtx)
 	defer end()
 	resp, err := r.api.view(ctx, theirs, nil)
 	if err == nil {
@@ -104,12 +147,16 @@ func (r *run) copyOf(ctx context.Context, theirs, ours file) error {
 		if resp.StatusCode != http.StatusOK {
 			return &statusError{"/view", resp.StatusCode, nil}
 		}
-		err = r.pool.store.put(ours, &progressReader{resp.Body, stalled, r.pool.cfg.Silence})
+		err = r.pool.store.put(storeCtx, ours, &progressReader{resp.Body, stalled, r.pool.cfg.Silence}) // the store has its own timeout
 	}
-	if cause := context.Cause(ctx); err != nil && cause != nil {
+	if cause := context.Cause(ctx); err != nil && cause != nil && !isStoreError(err) {
 		err = cause
 	}
 	return err
+}
+
+func isStoreError(err error) bool {
+	return errors.Is(err, blobstore.ErrUnreachable) || errors.Is(err, blobstore.ErrFull) || errors.Is(err, blobstore.ErrExists)
 }
 
 // transfer is the time in which a file goes from or to the worker: it ends when
@@ -191,7 +238,11 @@ func (r *run) uploadInputs(ctx context.Context, g graph) (graph, error) {
 			if valid(f) != nil || !r.pool.store.has(f) {
 				continue
 			}
-			theirs, err := r.upload(ctx, f)
+			var theirs file
+			err := r.retryStore(ctx, func(ctx context.Context) (err error) {
+				theirs, err = r.upload(ctx, f)
+				return err
+			})
 			if errors.Is(err, fs.ErrNotExist) {
 				continue // dropped meanwhile: the worker says what is missing
 			}
@@ -210,7 +261,10 @@ func (r *run) uploadInputs(ctx context.Context, g graph) (graph, error) {
 // upload uploads a file unless the worker has had it on this connection.
 func (r *run) upload(ctx context.Context, f file) (file, error) {
 	p, w := r.pool, r.worker
-	sum, err := p.store.sum(f)
+	if err := p.store.awaitIndex(ctx, f); err != nil {
+		return f, err
+	}
+	sum, err := p.store.sum(ctx, f)
 	if err != nil {
 		return f, err
 	}
@@ -228,7 +282,7 @@ func (r *run) upload(ctx context.Context, f file) (file, error) {
 	if done {
 		return theirs, nil
 	}
-	content, err := p.store.open(f)
+	content, err := p.store.open(ctx, f)
 	if err != nil {
 		return f, err
 	}
@@ -237,6 +291,9 @@ func (r *run) upload(ctx context.Context, f file) (file, error) {
 	defer end()
 	theirs, err = r.api.upload(tctx, "/upload/image", f, false, nil, &progressReader{content, stalled, p.cfg.Silence})
 	if err != nil {
+		if isStoreError(err) {
+			return f, err
+		}
 		return f, cmp.Or(context.Cause(tctx), err)
 	}
 	p.mu.Lock()

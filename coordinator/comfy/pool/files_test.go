@@ -20,8 +20,8 @@ import (
 	"pgregory.net/rapid"
 
 	"github.com/distorch/distorch/coordinator/comfy"
+	"github.com/distorch/distorch/internal/blobstore"
 	"github.com/distorch/distorch/internal/comfyworker"
-	"github.com/distorch/distorch/internal/filecache"
 )
 
 func uploaded(t *testing.T, p *Pool, f file, overwrite bool, content string) file {
@@ -101,7 +101,7 @@ func TestUpload(t *testing.T) {
 
 // TestUploadsOfOneName: uploads that come at once do not take each other's name.
 func TestUploadsOfOneName(t *testing.T) {
-	s, err := openFileStore(t.TempDir(), 1<<20)
+	s, err := openFileStore(t.Context(), Config{Dir: t.TempDir(), Storage: 1 << 20})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -112,7 +112,7 @@ func TestUploadsOfOneName(t *testing.T) {
 	for i := range clients {
 		g.Go(func() (err error) {
 			<-meet
-			names[i], err = s.keep(file{Type: kindInput, Name: "cat.png"}, false, strings.NewReader(fmt.Sprint("cat ", i)))
+			names[i], err = s.keep(t.Context(), file{Type: kindInput, Name: "cat.png"}, false, strings.NewReader(fmt.Sprint("cat ", i)))
 			return err
 		})
 	}
@@ -121,7 +121,7 @@ func TestUploadsOfOneName(t *testing.T) {
 		t.Fatal(err)
 	}
 	for i, name := range names {
-		got, err := os.ReadFile(s.cache.Path(nameOf(name)))
+		got, err := blobstore.GetBytes(t.Context(), s.blobs, s.key(name))
 		if want := fmt.Sprint("cat ", i); err != nil || string(got) != want {
 			t.Errorf("%s has %q (%v), want %q", name.Name, got, err, want)
 		}
@@ -148,24 +148,24 @@ func TestBadNames(t *testing.T) {
 	}
 }
 
-func TestShelfIsBounded(t *testing.T) {
+func TestFileStoreIsBounded(t *testing.T) {
 	dir := t.TempDir()
-	s, err := openFileStore(dir, 10)
+	s, err := openFileStore(t.Context(), Config{Dir: dir, Storage: 10})
 	if err != nil {
 		t.Fatal(err)
 	}
 	put := func(name string, n int) error {
-		return s.put(file{Type: kindOutput, Name: name}, strings.NewReader(strings.Repeat("x", n)))
+		return s.put(t.Context(), file{Type: kindOutput, Name: name}, strings.NewReader(strings.Repeat("x", n)))
 	}
 	if err := put("large", 11); !errors.Is(err, errTooLarge) {
-		t.Errorf("a file larger than the shelf: %v", err)
+		t.Errorf("a file larger than the limit: %v", err)
 	}
 	for _, name := range []string{"a", "b", "c"} {
 		if err := put(name, 3); err != nil {
 			t.Fatal(err)
 		}
 	}
-	r, err := s.open(file{Type: kindOutput, Name: "a"}) // now b is the oldest
+	r, err := s.open(t.Context(), file{Type: kindOutput, Name: "a"}) // now b is the oldest
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -186,33 +186,36 @@ func TestShelfIsBounded(t *testing.T) {
 	if d := cmp.Diff([]string{"a", "c", "d"}, left()); d != "" {
 		t.Error(d)
 	}
-	// The next process finds them, drops what is temporary or was cut off, and goes on counting.
+	// The next process finds them, removes partial files, and goes on counting.
 	for name, content := range map[string]string{"output/a_00041_.png": "x", "temp/t.png": "x", "output/y.distorch-part": "x"} {
+		if err := os.MkdirAll(filepath.Dir(filepath.Join(dir, name)), 0o700); err != nil {
+			t.Fatal(err)
+		}
 		if err := os.WriteFile(filepath.Join(dir, name), []byte(content), 0o600); err != nil {
 			t.Fatal(err)
 		}
 	}
-	if s, err = openFileStore(dir, 100); err != nil {
+	if s, err = openFileStore(t.Context(), Config{Dir: dir, Storage: 100}); err != nil {
 		t.Fatal(err)
 	}
 	if d := cmp.Diff([]string{"a", "a_00041_.png", "c", "d"}, left()); d != "" {
 		t.Error(d)
 	}
-	if f, err := s.claim(file{Type: kindOutput, Name: "a_00001_.png"}); err != nil || f.Name != "a_00042_.png" {
+	if f, err := s.claim(t.Context(), file{Type: kindOutput, Name: "a_00001_.png"}); err != nil || f.Name != "a_00042_.png" {
 		t.Errorf("%v %v", f, err)
 	}
-	if s.has(file{Type: kindTemp, Name: "t.png"}) {
-		t.Error("a temporary file outlived its process")
+	if !s.has(file{Type: kindTemp, Name: "t.png"}) {
+		t.Error("a preview that the history names was lost")
 	}
 }
 
 // TestClaimedNamesDiffer: whatever workers call their files, two have never one name.
 func TestClaimedNamesDiffer(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
-		s := &fileStore{cache: &filecache.Cache{}, taken: map[file]bool{}, counters: map[string]int{}}
+		s := &fileStore{isIndexed: map[string]bool{kindOutput: true}, taken: map[file]bool{}, counters: map[string]int{}}
 		seen := map[file]bool{}
 		for _, name := range rapid.SliceOfN(rapid.SampledFrom([]string{"a_00001_.png", "a_00002_.png", "a_00003_.png", "b.png", "b (1).png", "c", "a_00001.mp4", "a_99999_.png"}), 1, 60).Draw(t, "names") {
-			f, err := s.claim(file{Type: kindOutput, Name: name})
+			f, err := s.claim(t.Context(), file{Type: kindOutput, Name: name})
 			if err != nil {
 				t.Fatal(err)
 			}

@@ -4,155 +4,96 @@
 package pool
 
 import (
+	"container/list"
+	"context"
 	"crypto/sha256"
 	"encoding/hex"
 	"errors"
 	"fmt"
 	"io"
-	"math"
+	"io/fs"
+	"log/slog"
 	"os"
-	"path"
-	"path/filepath"
-	"strconv"
-	"strings"
 	"sync"
+	"time"
 
-	"github.com/distorch/distorch/coordinator/comfy"
-	"github.com/distorch/distorch/internal/filecache"
+	"github.com/distorch/distorch/internal/blobstore"
 )
 
-// Kinds of files, as ComfyUI names its folders.
-const (
-	kindInput  = "input"
-	kindOutput = "output"
-	kindTemp   = "temp"
-)
+const maxCounters = 100_000
 
-const (
-	maxDepth    = 16
-	maxCounters = 100_000
-)
+var errTooLarge = errors.New("larger than the storage limit for all ComfyUI files")
 
-// file names one file of a ComfyUI: type, subfolder (with slashes) and filename.
-type file = comfy.FileRef
-
-func nameOf(f file) string { return path.Join(f.Type, f.Subfolder, f.Name) }
-
-// valid refuses what would leave the folder, on any system.
-func valid(f file) error {
-	bad := func() error {
-		return fmt.Errorf("%w: type %.20q, subfolder %.80q, filename %.80q", comfy.ErrBadFile, f.Type, f.Subfolder, f.Name)
-	}
-	if f.Type != kindInput && f.Type != kindOutput && f.Type != kindTemp {
-		return bad()
-	}
-	var parts []string
-	if f.Subfolder != "" {
-		parts = strings.Split(f.Subfolder, "/")
-	}
-	parts = append(parts, f.Name)
-	if len(parts) > maxDepth || len(f.Subfolder)+len(f.Name) > maxNameLen {
-		return bad()
-	}
-	for _, p := range parts {
-		if p == "" || p == "." || p == ".." || len(p) > 240 || strings.HasSuffix(p, partial) || strings.ContainsFunc(p, func(r rune) bool {
-			return r < ' ' || r == 0x7f || strings.ContainsRune(`/\:*?"<>|`, r)
-		}) || !filepath.IsLocal(p) {
-			return bad()
-		}
-	}
-	return nil
-}
-
-// partial ends the name of a file that is being written.
-const partial = ".distorch-part"
-
-// fileStore stores files under ComfyUI's own names in a file cache, and assigns unique names to new files.
+// fileStore stores uploads and results in a blob store under ComfyUI's own names, assigns unique names
+// to new files, and evicts the least recently used files. Its index is in memory (see fileindex.go).
 type fileStore struct {
-	cache *filecache.Cache
-	limit int64 // in bytes
+	blobs  blobstore.Store
+	prefix string // of all keys
+	limit  int64  // in bytes
+	pinned func(file) bool
+	log    *slog.Logger
 
-	mu       sync.Mutex
-	taken    map[file]bool  // names reserved for files that are not stored yet
-	counters map[string]int // last number assigned, by kind, folder and prefix
+	evicting sync.Mutex // held for one round of eviction; taken before mu
+
+	mu         sync.Mutex
+	files      map[file]*storedFile
+	order      list.List              // of *storedFile, least recently used first
+	bytes      int64                  // of all files
+	taken      map[file]bool          // names reserved for files that are not stored yet
+	changing   map[file]chan struct{} // files being written or deleted; closed afterwards
+	counters   map[string]int         // last number assigned, by kind, folder and prefix
+	tombstones tombstones
+	isIndexed  map[string]bool // by kind
+	indexErr   error           // of the last listing, while the index is incomplete
+	indexed    chan struct{}   // closed and replaced when isIndexed or indexErr changes
 }
 
-// openFileStore opens the files of an earlier process, except the temporary ones, which it removes.
-func openFileStore(dir string, limit int64) (*fileStore, error) {
-	if err := os.RemoveAll(filepath.Join(dir, kindTemp)); err != nil {
-		return nil, fmt.Errorf("clear temporary files: %w", err)
+type storedFile struct {
+	file
+	size    int64
+	at      *list.Element
+	digest  string    // SHA-256 in hexadecimal; empty until computed
+	version time.Time // modification time of the local file that has this digest
+}
+
+// openFileStore opens the files in cfg.Blobs, or else in cfg.Dir. It indexes a folder at once.
+// A shared store is indexed by loadIndex, because listing 100,000 objects takes many seconds.
+func openFileStore(ctx context.Context, cfg Config) (s *fileStore, err error) {
+	s = &fileStore{
+		blobs: cfg.Blobs, prefix: "files/", limit: cfg.Storage, pinned: cfg.Pinned, log: cfg.Log,
+		files: map[file]*storedFile{}, taken: map[file]bool{}, changing: map[file]chan struct{}{}, counters: map[string]int{},
+		isIndexed: map[string]bool{}, indexed: make(chan struct{}),
 	}
-	for _, kind := range []string{kindInput, kindOutput, kindTemp} {
-		if err := os.MkdirAll(filepath.Join(dir, kind), 0o700); err != nil {
-			return nil, fmt.Errorf("create the folder for ComfyUI's files: %w", err)
-		}
+	if s.blobs == nil {
+		s.prefix = ""
+		s.blobs, err = blobstore.OpenFolder(cfg.Dir)
 	}
-	s := &fileStore{limit: limit, taken: map[file]bool{}, counters: map[string]int{}}
-	var err error
-	s.cache, err = filecache.Open(filecache.Config{Dir: dir, Limit: limit, Temp: "*" + partial, Owns: func(name string) bool {
-		kind, rest, _ := strings.Cut(name, "/")
-		folder, base := path.Split(rest)
-		f := file{Type: kind, Subfolder: strings.TrimSuffix(folder, "/"), Name: base}
-		if strings.HasSuffix(name, "/") {
-			return kind == kindInput || kind == kindOutput
-		}
-		s.count(f)
-		return valid(f) == nil
-	}})
+	if err == nil && !s.blobs.IsShared() {
+		err = s.listAll(ctx)
+	}
 	if err != nil {
-		return nil, fmt.Errorf("open the folder for ComfyUI's files: %w", err)
+		return nil, fmt.Errorf("open ComfyUI's files: %w", err)
 	}
 	return s, nil
 }
 
-// withCopyNumber turns a.png into "a (n).png".
-func withCopyNumber(name string, n int) string {
-	stem, ext := splitExtension(name)
-	return fmt.Sprintf("%s (%d)%s", stem, n, ext)
-}
+func (s *fileStore) key(f file) string { return s.prefix + nameOf(f) }
 
-func splitExtension(name string) (stem, ext string) {
-	if i := strings.LastIndexByte(name, '.'); i > 0 {
-		return name[:i], name[i:]
-	}
-	return name, ""
-}
-
-// numbered splits golden/a_00012_.png into a_, 12 and _.png.
-func numbered(name string) (before string, n int, after string, ok bool) {
-	stem, ext := splitExtension(name)
-	tail := ""
-	if strings.HasSuffix(stem, "_") {
-		stem, tail = stem[:len(stem)-1], "_"
-	}
-	i := len(stem)
-	for i > 0 && stem[i-1] >= '0' && stem[i-1] <= '9' {
-		i--
-	}
-	if len(stem)-i != 5 || i == 0 || stem[i-1] != '_' {
-		return "", 0, "", false
-	}
-	n, err := strconv.Atoi(stem[i:])
-	return stem[:i], n, tail + ext, err == nil
-}
-
-func counter(f file, before string) string { return f.Type + "/" + f.Subfolder + "/" + before }
-
-// count makes later names have higher numbers.
+// count makes later names have higher numbers. s.mu is held.
 func (s *fileStore) count(f file) {
 	if before, n, _, ok := numbered(f.Name); ok {
 		key := counter(f, before)
-		if len(s.counters) >= maxCounters {
-			clear(s.counters) // free names are still looked for in the store
+		if _, known := s.counters[key]; !known && len(s.counters) >= maxCounters {
+			clear(s.counters) // free names are still looked for in the index
 		}
 		s.counters[key] = max(s.counters[key], n)
 	}
 }
 
-// claim gives a file a name that no other has: its own if that is free, else
+// claim reserves a name that no other file has or had: the file's own if that is free, else
 // ComfyUI's next number, or a number in parentheses.
-func (s *fileStore) claim(f file) (file, error) {
-	if err := valid(f); err != nil {
+func (s *fileStore) claim(ctx context.Context, f file) (file, error) {
+	if err := s.awaitIndex(ctx, f); err != nil {
 		return file{}, err
 	}
 	s.mu.Lock()
@@ -163,7 +104,7 @@ func (s *fileStore) claim(f file) (file, error) {
 		n = max(n, s.counters[counter(f, before)]+1)
 		f.Name = fmt.Sprintf("%s%05d%s", before, n, after)
 	}
-	for i := 1; s.taken[f] || s.has(f); i++ {
+	for i := 1; s.taken[f] || s.files[f] != nil || s.tombstones.has(f); i++ {
 		if ok {
 			n++
 			f.Name = fmt.Sprintf("%s%05d%s", before, n, after)
@@ -176,93 +117,221 @@ func (s *fileStore) claim(f file) (file, error) {
 	return f, nil
 }
 
-// release gives a claimed name back that no file came for.
+// take reserves exactly this name, and reports whether it was free.
+func (s *fileStore) take(f file) bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.taken[f] || s.files[f] != nil {
+		return false
+	}
+	s.taken[f] = true
+	return true
+}
+
+// release frees a reserved name whose file was not stored.
 func (s *fileStore) release(f file) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	delete(s.taken, f)
 }
 
-var errTooLarge = errors.New("larger than the storage limit for all ComfyUI files")
-
-// put stores a file under a name that was claimed or is to be overwritten.
-func (s *fileStore) put(f file, content io.Reader) error {
-	if err := valid(f); err != nil {
-		return err
+// lockFile waits until f is neither being written nor deleted, so that index and store agree.
+func (s *fileStore) lockFile(f file) (unlock func()) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for other := s.changing[f]; other != nil; other = s.changing[f] {
+		s.mu.Unlock()
+		<-other
+		s.mu.Lock()
 	}
-	if err := os.MkdirAll(filepath.Dir(s.cache.Path(nameOf(f))), 0o700); err != nil {
-		return err
-	}
-	err := s.cache.Put(nameOf(f), 0, func(w io.Writer) error {
-		_, err := io.Copy(w, io.LimitReader(content, s.limit+1))
-		return err
-	}, func(_ *os.File, bytes int64, _ string) error {
-		if bytes > s.limit {
-			return fmt.Errorf("%s is %w: %d bytes (comfy.storage)", nameOf(f), errTooLarge, s.limit)
-		}
-		return nil
-	})
-	if err == nil {
+	done := make(chan struct{})
+	s.changing[f] = done
+	return func() {
 		s.mu.Lock()
 		defer s.mu.Unlock()
+		delete(s.changing, f)
+		close(done)
+	}
+}
+
+// put stores a file durably and then evicts others. Under a reserved name it returns blobstore.ErrExists
+// if an earlier dispatcher has written that name meanwhile. Under any other name it overwrites.
+func (s *fileStore) put(ctx context.Context, f file, content io.Reader) error {
+	if err := s.awaitIndex(ctx, f); err != nil {
+		return err
+	}
+	unlock := s.lockFile(f)
+	s.mu.Lock()
+	isNew := s.taken[f]
+	s.mu.Unlock()
+	hash := sha256.New()
+	counted := &boundedReader{r: io.TeeReader(content, hash), limit: s.limit}
+	var err error
+	if isNew {
+		err = blobstore.Create(ctx, s.blobs, s.key(f), counted, -1)
+	} else {
+		err = s.blobs.Put(ctx, s.key(f), counted, -1)
+	}
+	s.mu.Lock()
+	if err == nil {
 		delete(s.taken, f)
-		s.count(f)
+		s.insert(&storedFile{file: f, size: counted.bytes, digest: hex.EncodeToString(hash.Sum(nil))}, s.order.PushBack)
+	} else if errors.Is(err, blobstore.ErrExists) {
+		delete(s.taken, f)
+		s.insert(&storedFile{file: f}, s.order.PushBack) // the next listing has its size
+	}
+	s.mu.Unlock()
+	unlock()
+	if errors.Is(err, errTooLarge) {
+		return s.tooLarge(f)
+	}
+	if err == nil {
+		s.evict(ctx, f)
 	}
 	return err
 }
 
-// has reports whether a file is stored. An invalid name is never stored, whatever it resolves to.
-func (s *fileStore) has(f file) bool { return valid(f) == nil && s.cache.Has(nameOf(f)) }
+func (s *fileStore) tooLarge(f file) error {
+	return fmt.Errorf("%s is %w: %d bytes (comfy.storage)", nameOf(f), errTooLarge, s.limit)
+}
+
+// boundedReader counts bytes, and fails with errTooLarge beyond its limit.
+type boundedReader struct {
+	r            io.Reader
+	bytes, limit int64
+}
+
+func (b *boundedReader) Read(p []byte) (int, error) {
+	n, err := b.r.Read(p)
+	if b.bytes += int64(n); b.bytes > b.limit {
+		return 0, errTooLarge
+	}
+	return n, err
+}
+
+// has reports whether a file is stored, and marks it as used. While its kind is not indexed yet, has
+// reports true, so that no valid prompt is refused after a restart. It never waits for the store.
+func (s *fileStore) has(f file) bool {
+	if valid(f) != nil {
+		return false
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	stored := s.files[f]
+	if stored != nil {
+		s.order.MoveToBack(stored.at)
+	}
+	return stored != nil || !s.isIndexed[f.Type]
+}
 
 // open opens a file and marks it as used. It returns fs.ErrNotExist if the file is not stored.
-func (s *fileStore) open(f file) (*os.File, error) {
+func (s *fileStore) open(ctx context.Context, f file) (io.ReadSeekCloser, error) {
 	if err := valid(f); err != nil {
 		return nil, err
 	}
-	s.cache.Use(nameOf(f), math.MaxInt64) // the modification time stays that of the write
-	return s.cache.Open(nameOf(f))
+	if !s.has(f) {
+		return nil, fs.ErrNotExist
+	}
+	s.mu.Lock()
+	stored := s.files[f]
+	s.mu.Unlock()
+	r, err := s.blobs.Get(ctx, s.key(f))
+	if errors.Is(err, fs.ErrNotExist) { // another program has removed it
+		s.mu.Lock()
+		defer s.mu.Unlock()
+		if s.files[f] == stored {
+			s.remove(f)
+		}
+	}
+	return r, err
 }
 
-// sum returns the SHA-256 of a file with a valid name, in hexadecimal.
-func (s *fileStore) sum(f file) (string, error) { return s.cache.Digest(nameOf(f)) }
+// sum returns the SHA-256 of a file in hexadecimal. It is computed again after a user has edited a local file.
+func (s *fileStore) sum(ctx context.Context, f file) (string, error) {
+	var known storedFile
+	s.mu.Lock()
+	stored := s.files[f]
+	if stored != nil {
+		known = *stored
+	}
+	s.mu.Unlock()
+	if known.digest != "" && s.blobs.IsShared() {
+		return known.digest, nil
+	}
+	r, err := s.open(ctx, f)
+	if err != nil {
+		return "", err
+	}
+	defer r.Close()
+	var version time.Time
+	if local, ok := r.(*os.File); ok {
+		info, err := local.Stat()
+		if err != nil {
+			return "", err
+		}
+		if version = info.ModTime(); known.digest != "" && version.Equal(known.version) && info.Size() == known.size {
+			return known.digest, nil
+		}
+	}
+	digest, size, err := digestOf(r)
+	if err != nil {
+		return "", err
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if stored != nil && s.files[f] == stored {
+		s.bytes += size - stored.size
+		stored.digest, stored.version, stored.size = digest, version, size
+	}
+	return digest, nil
+}
 
-// keep takes an upload: a file of the same name and content is used again, one of
-// other content gets a number, unless it is to be written over.
-func (s *fileStore) keep(f file, overwrite bool, content io.ReadSeeker) (file, error) {
-	if err := valid(f); err != nil {
+// digestOf returns the SHA-256 and the size of content, and rewinds it.
+func digestOf(content io.ReadSeeker) (digest string, size int64, err error) {
+	hash := sha256.New()
+	if size, err = io.Copy(hash, content); err == nil {
+		_, err = content.Seek(0, io.SeekStart)
+	}
+	return hex.EncodeToString(hash.Sum(nil)), size, err
+}
+
+// keep stores an upload. Without overwrite, it reuses a file of the same name and content, and numbers one of
+// other content. It returns blobstore.ErrFull if pinned files leave no space.
+func (s *fileStore) keep(ctx context.Context, f file, overwrite bool, content io.ReadSeeker) (file, error) {
+	if err := s.awaitIndex(ctx, f); err != nil {
 		return file{}, err
 	}
-	if !overwrite {
-		h := sha256.New()
-		if _, err := io.Copy(h, content); err != nil {
+	digest, size, err := digestOf(content)
+	if err != nil {
+		return file{}, err
+	}
+	if size > s.limit {
+		return file{}, s.tooLarge(f)
+	}
+	wanted := f
+	for i := 1; !overwrite && !s.take(f); i++ {
+		sum, err := s.sum(ctx, f)
+		if err != nil && !errors.Is(err, fs.ErrNotExist) {
 			return file{}, err
 		}
+		if sum == digest {
+			return f, nil
+		}
+		f.Name = withCopyNumber(wanted.Name, i)
+	}
+	if _, fits := s.chooseVictims(f, size); fits {
+		err = s.put(ctx, f, content)
+	} else {
+		err = fmt.Errorf("%w: the files of queued prompts fill the %d bytes of comfy.storage: raise it, or wait for the queue", blobstore.ErrFull, s.limit)
+	}
+	if errors.Is(err, blobstore.ErrExists) { // put has indexed that file, so the next attempt compares with it
 		if _, err := content.Seek(0, io.SeekStart); err != nil {
 			return file{}, err
 		}
-		wanted := f
-		for i := 1; !s.take(f); i++ {
-			sum, err := s.sum(f)
-			if err == nil && sum == hex.EncodeToString(h.Sum(nil)) {
-				return f, nil
-			}
-			f.Name = withCopyNumber(wanted.Name, i)
-		}
+		return s.keep(ctx, wanted, overwrite, content)
 	}
-	err := s.put(f, content)
-	if err != nil {
+	if err != nil && !overwrite {
 		s.release(f)
 	}
 	return f, err
-}
-
-// take claims a name that nobody has; it says whether it did.
-func (s *fileStore) take(f file) bool {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if s.taken[f] || s.has(f) {
-		return false
-	}
-	s.taken[f] = true
-	return true
 }

@@ -19,6 +19,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/distorch/distorch/coordinator/comfy"
+	"github.com/distorch/distorch/internal/blobstore"
 	"github.com/distorch/distorch/internal/event"
 )
 
@@ -57,7 +58,12 @@ type Config struct {
 	Precision string
 	// Free evicts the cluster's idle models for POST /free; may be nil.
 	Free func(ctx context.Context, unloadModels, freeMemory bool) error
-	Dir  string // for files; it is made
+	// Blobs stores uploads and results. If it is nil, they are stored in the folder Dir.
+	Blobs blobstore.Store
+	Dir   string
+	// Pinned reports whether a queued or running prompt names a file, which is then not evicted.
+	// It is called without the pool's locks, and may be nil.
+	Pinned func(comfy.FileRef) bool
 	// Memory is a folder for what scaled workers have, which stays on offer while none
 	// of them is there; empty: nothing does.
 	Memory string
@@ -121,7 +127,7 @@ var _ comfy.Backend = (*Pool)(nil)
 
 // New checks the configuration and takes in the files of an earlier process.
 func New(cfg Config) (*Pool, error) {
-	if cfg.Workers == nil || cfg.Dir == "" {
+	if cfg.Workers == nil || cfg.Dir == "" && cfg.Blobs == nil {
 		return nil, errors.New("comfy pool: workers and a folder are both needed")
 	}
 	if cfg.Models == nil {
@@ -147,7 +153,7 @@ func New(cfg Config) (*Pool, error) {
 	if cfg.Transport == nil {
 		cfg.Transport = newTransport()
 	}
-	s, err := openFileStore(cfg.Dir, cfg.Storage)
+	s, err := openFileStore(context.Background(), cfg)
 	if err != nil {
 		return nil, err
 	}
@@ -174,6 +180,10 @@ func (p *Pool) Run(ctx context.Context) error {
 		return p.cfg.Workers(gctx, func(all []Registration) { p.follow(gctx, g, all) })
 	})
 	g.Go(func() error { return p.followModels(gctx) })
+	g.Go(func() error {
+		p.store.loadIndex(gctx)
+		return nil
+	})
 	err := g.Wait()
 	if t, ok := p.cfg.Transport.(interface{ CloseIdleConnections() }); ok {
 		t.CloseIdleConnections()

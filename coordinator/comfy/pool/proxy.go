@@ -12,7 +12,6 @@ import (
 	"io/fs"
 	"net/http"
 	"net/url"
-	"os"
 	"slices"
 	"strconv"
 	"strings"
@@ -45,7 +44,7 @@ func (p *Pool) HasFile(f comfy.FileRef) bool {
 	return false
 }
 
-// View implements comfy.Backend. A file that is kept is answered from disk; a
+// View implements comfy.Backend. A file that is kept is answered from the blob store; a
 // preview of it is made by a worker. Others are asked for on
 // the workers: that which made the file, or all.
 func (p *Pool) View(ctx context.Context, v comfy.View) (*http.Response, error) {
@@ -56,15 +55,18 @@ func (p *Pool) View(ctx context.Context, v comfy.View) (*http.Response, error) {
 	plain := v.Query.Get("preview") == "" && v.Query.Get("channel") == "" ||
 		p.memory != nil && len(p.living()) == 0 // a picture in full is better than none
 	if plain {
-		r, err := p.store.open(f)
+		r, err := p.store.open(ctx, f)
 		if err == nil {
-			info, err := r.Stat()
+			size, err := r.Seek(0, io.SeekEnd)
+			if err == nil {
+				_, err = r.Seek(0, io.SeekStart)
+			}
 			if err != nil {
 				return nil, errors.Join(err, r.Close())
 			}
 			out := answer(http.StatusOK, contentType(f.Name), nil)
 			out.Header.Set("Content-Disposition", fmt.Sprintf("filename=%q", f.Name))
-			return serveRange(out, r, info.Size(), v.Range), nil
+			return serveRange(out, r, size, v.Range), nil
 		}
 		if !errors.Is(err, fs.ErrNotExist) {
 			return nil, err
@@ -98,7 +100,7 @@ func (p *Pool) View(ctx context.Context, v comfy.View) (*http.Response, error) {
 }
 
 // serveRange gives a response a file as body, or the one range of it that was asked for.
-func serveRange(out *http.Response, f *os.File, size int64, asked string) *http.Response {
+func serveRange(out *http.Response, f io.ReadSeekCloser, size int64, asked string) *http.Response {
 	out.Body, out.ContentLength = f, size
 	out.Header.Set("Accept-Ranges", "bytes")
 	from, to, ok := strings.Cut(strings.TrimPrefix(asked, "bytes="), "-")
@@ -126,13 +128,16 @@ func serveRange(out *http.Response, f *os.File, size int64, asked string) *http.
 		out.Body, out.ContentLength = http.NoBody, 0
 		return out
 	}
+	if _, err := f.Seek(first, io.SeekStart); err != nil {
+		return out
+	}
 	out.StatusCode, out.Status = http.StatusPartialContent, ""
 	out.Header.Set("Content-Range", fmt.Sprintf("bytes %d-%d/%d", first, last, size))
 	out.ContentLength = last - first + 1
 	out.Body = struct {
 		io.Reader
 		io.Closer
-	}{io.NewSectionReader(f, first, out.ContentLength), f}
+	}{io.LimitReader(f, out.ContentLength), f}
 	return out
 }
 
@@ -145,7 +150,7 @@ func drop(resp *http.Response) {
 // converted has some worker make the preview of a file that is kept here.
 func (p *Pool) converted(ctx context.Context, v comfy.View, workers []*worker) (*http.Response, error) {
 	for _, w := range workers {
-		content, err := p.store.open(v.File)
+		content, err := p.store.open(ctx, v.File)
 		if err != nil {
 			return answer(http.StatusNotFound, "", nil), nil //nolint:nilerr // dropped meanwhile
 		}
@@ -172,9 +177,9 @@ func (p *Pool) Upload(ctx context.Context, u *comfy.Upload) (comfy.FileRef, erro
 		return comfy.FileRef{}, err
 	}
 	if u.Original == nil {
-		return p.store.keep(u.FileRef, u.Overwrite, u.Content)
+		return p.store.keep(ctx, u.FileRef, u.Overwrite, u.Content)
 	}
-	original, err := p.store.open(*u.Original)
+	original, err := p.store.open(ctx, *u.Original)
 	if errors.Is(err, fs.ErrNotExist) {
 		return u.FileRef, nil // as ComfyUI answers: nothing is stored
 	}
@@ -224,11 +229,11 @@ func (p *Pool) masked(ctx context.Context, w *worker, u *comfy.Upload, original 
 	}
 	ours := u.FileRef
 	if !u.Overwrite {
-		if ours, err = p.store.claim(ours); err != nil {
+		if ours, err = p.store.claim(ctx, ours); err != nil {
 			return file{}, err
 		}
 	}
-	err = p.store.put(ours, resp.Body)
+	err = p.store.put(ctx, ours, resp.Body)
 	if err != nil {
 		p.store.release(ours)
 	}

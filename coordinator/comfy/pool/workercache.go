@@ -12,6 +12,7 @@ import (
 	"fmt"
 	"io"
 	"io/fs"
+	"math"
 	"net/http"
 	"net/url"
 	"os"
@@ -19,6 +20,7 @@ import (
 	"slices"
 
 	"github.com/distorch/distorch/coordinator/comfy"
+	"github.com/distorch/distorch/internal/filecache"
 	"github.com/distorch/distorch/internal/wholefile"
 )
 
@@ -31,12 +33,14 @@ const (
 // which none of them is there. It outlives the process.
 type workerCache struct {
 	dir   string
-	pages *fileStore // their answers to GETs
+	pages *filecache.Cache // their answers to GETs
 }
 
 // openWorkerCache finds what an earlier process kept.
 func openWorkerCache(dir string) (*workerCache, error) {
-	pages, err := openFileStore(filepath.Join(dir, "pages"), maxPages)
+	pages, err := filecache.Open(filecache.Config{
+		Dir: filepath.Join(dir, "pages", kindOutput), Limit: maxPages, Temp: "*" + partial, Owns: func(string) bool { return true },
+	})
 	if err != nil {
 		return nil, err
 	}
@@ -158,9 +162,9 @@ func pageHeaders() []string {
 	return []string{"Content-Type", "Cache-Control", "Last-Modified", "Etag", "Content-Disposition", "Content-Security-Policy"}
 }
 
-func pageFile(path string, q url.Values) file {
+func pageFile(path string, q url.Values) string {
 	sum := sha256.Sum256([]byte(path + "?" + q.Encode()))
-	return file{Type: kindOutput, Name: hex.EncodeToString(sum[:])}
+	return hex.EncodeToString(sum[:])
 }
 
 // keep is the response, which it remembers as that of a path.
@@ -192,12 +196,14 @@ func (m *workerCache) keep(path string, q url.Values, resp *http.Response) (*htt
 		return resp, nil //nolint:nilerr // texts are always written
 	}
 	f, content := pageFile(path, q), slices.Concat(head, []byte("\n"), body)
-	if m.pages.has(f) {
-		if sum, err := m.pages.sum(f); err == nil && sum == fmt.Sprintf("%x", sha256.Sum256(content)) {
-			return resp, nil
-		}
+	if sum, err := m.pages.Digest(f); err == nil && sum == fmt.Sprintf("%x", sha256.Sum256(content)) {
+		return resp, nil
 	}
-	_ = m.pages.put(f, bytes.NewReader(content)) //nolint:errcheck // a full disk keeps nobody from the answer
+	fill := func(w io.Writer) error {
+		_, err := w.Write(content)
+		return err
+	}
+	_ = m.pages.Put(f, 0, fill, func(*os.File, int64, string) error { return nil }) //nolint:errcheck // a full disk must not fail the request
 	return resp, nil
 }
 
@@ -206,7 +212,9 @@ func (m *workerCache) page(path string, q url.Values) *http.Response {
 	if m == nil {
 		return nil
 	}
-	r, err := m.pages.open(pageFile(path, q))
+	name := pageFile(path, q)
+	m.pages.Use(name, math.MaxInt64)
+	r, err := m.pages.Open(name)
 	if err != nil {
 		return nil
 	}
