@@ -21,6 +21,7 @@ import (
 	"github.com/distorch/distorch/cmd/internal/backup"
 	"github.com/distorch/distorch/cmd/internal/clusterdoctor"
 	"github.com/distorch/distorch/cmd/internal/config"
+	"github.com/distorch/distorch/cmd/internal/farm"
 	"github.com/distorch/distorch/cmd/internal/ha"
 	"github.com/distorch/distorch/cmd/internal/hostport"
 	"github.com/distorch/distorch/cmd/internal/kubernetes"
@@ -190,11 +191,11 @@ func (c Coordinator) wire(ctx context.Context, ca *identity.CA, members *ha.Memb
 	}
 	sink, journal, end := newEventJournal(c.Metrics, c.Log)
 	defer end()
-	ui, err := c.comfy(ctx, st, sink)
+	ui, err := c.openFarm(ctx, ca, members, st, n, sink)
 	if err != nil {
 		return err
 	}
-	defer ui.close()
+	defer ui.Close()
 	cfg := coordinator.Config{
 		Events: sink, Journal: journal, Tell: eventReader(n, creds), HistoryDir: filepath.Join(c.Dir.Path(), "history"),
 		Comfy: ui, Store: st, Credentials: creds, Version: c.Version, Log: c.Log,
@@ -233,11 +234,11 @@ func (c Coordinator) wire(ctx context.Context, ca *identity.CA, members *ha.Memb
 	}
 	defer closePage(dashboard.Page)
 	dashboard.PeerActivities = relay.Activities
-	loras, ws, err := c.newWebServer(co, ep, clients, cfg.Addresses, dashboard)
+	loras, ws, err := c.newWebServer(co, ep, ui, clients, cfg.Addresses, dashboard)
 	if err != nil {
 		return machine.ExplainFullDisk(c.Dir, err)
 	}
-	ui.setCoordinator(co)
+	ui.SetCoordinator(co)
 	defer c.registerMetrics(co, n, ep, ui, !c.hasExternalEtcd())()
 	p := parts{
 		co: co, revoked: revoked, node: n, store: st, members: members, clients: clients, ui: ui, endpoint: ep, loras: loras, web: ws,
@@ -250,11 +251,11 @@ func (c Coordinator) wire(ctx context.Context, ca *identity.CA, members *ha.Memb
 
 // registerMetrics registers the coordinator's metrics, if they are served, and returns the
 // function that unregisters them.
-func (c Coordinator) registerMetrics(co *coordinator.Coordinator, n *node.Node, ep *endpoint.Server, ui *comfyAPI, embedsEtcd bool) (unregister func()) {
+func (c Coordinator) registerMetrics(co *coordinator.Coordinator, n *node.Node, ep *endpoint.Server, ui *farm.Farm, embedsEtcd bool) (unregister func()) {
 	if c.Metrics == nil {
 		return func() {}
 	}
-	unregister = c.Metrics.Coordinator(co, n.Host(), ep.Open, ui.gauges())
+	unregister = c.Metrics.Coordinator(co, n.Host(), ep.Open, ui.Gauges)
 	if embedsEtcd {
 		c.Metrics.Etcd()
 	}
@@ -262,14 +263,14 @@ func (c Coordinator) registerMetrics(co *coordinator.Coordinator, n *node.Node, 
 }
 
 // newWebServer creates the HTTPS endpoint and the service for clients' LoRAs.
-func (c Coordinator) newWebServer(co *coordinator.Coordinator, ep *endpoint.Server, clients *web.Directory, all func() []string, dashboard web.Dashboard) (*patches.Patches, *web.Server, error) {
+func (c Coordinator) newWebServer(co *coordinator.Coordinator, ep *endpoint.Server, ui *farm.Farm, clients *web.Directory, all func() []string, dashboard web.Dashboard) (*patches.Patches, *web.Server, error) {
 	brought, err := patches.New(patches.Config{Deployments: co, Dir: filepath.Join(c.Dir.Path(), "patches", "kept"), InUse: ep.LoRAsInUse, Log: c.Log})
 	if err != nil {
 		return nil, nil, err
 	}
 	ws, err := web.New(web.Config{
 		Control: co, Forwards: ep, Clients: clients, BlobDir: filepath.Join(c.Dir.Path(), "blobs"), LoRAs: brought, Log: c.Log, Coordinators: all,
-		Dashboard: dashboard,
+		Dashboard: dashboard, Farm: ui,
 	})
 	return brought, ws, err
 }
@@ -282,7 +283,7 @@ type parts struct {
 	store     *store.Store
 	members   *ha.Membership
 	clients   *web.Directory
-	ui        *comfyAPI
+	ui        *farm.Farm
 	endpoint  *endpoint.Server
 	loras     *patches.Patches
 	web       *web.Server
@@ -298,6 +299,7 @@ func (p parts) registerServices(cfg *config.Config) {
 	pb.RegisterControlServer(to, p.co)
 	pb.RegisterQualityServer(to, p.co.QualityServer())
 	pb.RegisterPageServer(to, p.web.LinkService())
+	pb.RegisterDispatcherServer(to, p.ui.Service())
 	pb.RegisterPatchesServer(to, p.loras)
 	pb.RegisterDirectoryServer(to, &coordinator.Directory{
 		Cluster: p.publisher.ForCaller, Left: p.co.Staying,
@@ -335,7 +337,7 @@ func (c Coordinator) serve(ctx context.Context, p parts) error {
 			return nil
 		}
 		g.Go(func() error { return p.node.Run(gctx) })
-		g.Go(func() error { return p.ui.run(gctx) })
+		g.Go(func() error { return p.ui.Run(gctx) })
 		g.Go(func() error { return p.endpoint.Run(gctx) })
 		g.Go(func() error { return p.loras.Run(gctx) })
 		if c.Brought != nil {
@@ -479,10 +481,15 @@ func gossipSeeds(ctx context.Context, st *store.Store) ([]gossip.Seed, error) {
 	return out, nil
 }
 
+// name returns this coordinator's name in lists and messages.
+func (c Coordinator) name(n *node.Node) string {
+	return cmp.Or(c.Config.Agent.Name, machine.HostName(), n.Address())
+}
+
 // record returns this coordinator's record for the cluster's state.
 func (c Coordinator) record(n *node.Node, own identity.Cluster) *pb.CoordinatorRecord {
 	return &pb.CoordinatorRecord{
-		Id: n.ID(), Name: cmp.Or(c.Config.Agent.Name, machine.HostName(), n.Address()), Addresses: own.Coordinators, Etcd: own.Etcd,
+		Id: n.ID(), Name: c.name(n), Addresses: own.Coordinators, Etcd: own.Etcd,
 		Version: c.Version, Pipelines: true, Islands: true, ModelCache: true, Recorded: true,
 	}
 }

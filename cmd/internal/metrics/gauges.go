@@ -75,8 +75,8 @@ type Comfy struct {
 }
 
 // Coordinator exports the cluster's gauges until remove is called. open returns the
-// number of unanswered forwards by deployment. comfy is nil if the ComfyUI API is off.
-func (m *Metrics) Coordinator(c *coordinator.Coordinator, host *transport.Host, open func() map[string]int, comfy func() Comfy) (remove func()) {
+// number of unanswered forwards by deployment. comfy returns false while no coordinator runs the ComfyUI API.
+func (m *Metrics) Coordinator(c *coordinator.Coordinator, host *transport.Host, open func() map[string]int, comfy func() (Comfy, bool)) (remove func()) {
 	m.counted.mu.Lock()
 	m.counted.known = c.Has
 	m.counted.mu.Unlock()
@@ -111,8 +111,7 @@ func (m *Metrics) Coordinator(c *coordinator.Coordinator, host *transport.Host, 
 		for name, n := range forwards {
 			s.gauge(described.open, float64(n), name)
 		}
-		if comfy != nil {
-			l := comfy()
+		if l, ok := comfy(); ok {
 			s.gauge(described.prompts, float64(l.Pending), "pending")
 			s.gauge(described.prompts, float64(l.Running), "running")
 			s.gauge(described.workers, float64(l.Workers), "ready")

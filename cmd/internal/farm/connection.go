@@ -1,0 +1,67 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package farm
+
+import (
+	"cmp"
+	"context"
+	"crypto/aes"
+	"crypto/cipher"
+	"crypto/hkdf"
+	"crypto/sha256"
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+
+	"google.golang.org/protobuf/types/known/wrapperspb"
+
+	"github.com/distorch/distorch/store"
+)
+
+// workersClient is the client whose token the workers get, unless they are autoscaled.
+const workersClient = "comfy-workers"
+
+// connection returns the connection line for the workers' node packs. All workers act as one
+// client. The line is kept in etcd, encrypted, so that every coordinator hands out the same one.
+func (f *Farm) connection(ctx context.Context) (string, error) {
+	co := f.cluster.Load()
+	if co == nil {
+		return "", errors.New("the coordinator is still starting")
+	}
+	sealer, err := newSealer(f.cfg.Secret)
+	if err != nil {
+		return "", fmt.Errorf("derive the key for the workers' connection line: %w", err)
+	}
+	f.connectionMu.Lock()
+	defer f.connectionMu.Unlock()
+	client := cmp.Or(f.cfg.Settings.Comfy.Scale.StatefulSet, workersClient)
+	stored, err := store.Get(ctx, f.cfg.Store, store.ComfyConnectionKey(client))
+	if err != nil && !errors.Is(err, store.ErrNotFound) {
+		return "", err
+	}
+	kept, unreadable := sealer.Open(nil, nil, stored.Value.GetValue(), nil)
+	if unreadable != nil { // earlier releases kept the line in a file
+		kept, _ = os.ReadFile(filepath.Join(f.cfg.Dir, "connection")) //nolint:errcheck // without one, a new token is created
+	}
+	line, err := co.ComfyConnection(ctx, client, string(kept))
+	if err != nil || unreadable == nil && line == string(kept) {
+		return line, err
+	}
+	_, err = store.Put(ctx, f.cfg.Store, store.ComfyConnectionKey(client), wrapperspb.Bytes(sealer.Seal(nil, nil, []byte(line), nil)))
+	return line, err
+}
+
+// newSealer returns AES-256-GCM with a key that is derived from secret.
+func newSealer(secret []byte) (cipher.AEAD, error) {
+	key, err := hkdf.Key(sha256.New, secret, nil, "distorch workers' connection line 1", sha256.Size)
+	if err != nil {
+		return nil, err
+	}
+	block, err := aes.NewCipher(key)
+	if err != nil {
+		return nil, err
+	}
+	return cipher.NewGCMWithRandomNonce(block)
+}

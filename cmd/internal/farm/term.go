@@ -1,0 +1,164 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package farm
+
+import (
+	"context"
+	"fmt"
+	"net/http"
+	"path/filepath"
+
+	"golang.org/x/sync/errgroup"
+
+	"github.com/distorch/distorch/cmd/internal/kubernetes"
+	"github.com/distorch/distorch/coordinator"
+	"github.com/distorch/distorch/coordinator/comfy"
+	"github.com/distorch/distorch/coordinator/comfy/fleet"
+	"github.com/distorch/distorch/coordinator/comfy/pool"
+	"github.com/distorch/distorch/store"
+)
+
+// term holds the parts that run while this coordinator is the dispatcher.
+type term struct {
+	pool      *pool.Pool
+	server    *comfy.Server
+	fleet     *fleet.Fleet // nil: no workers are autoscaled
+	api, farm http.Handler
+	done      <-chan struct{} // closed when the term ends
+}
+
+// dispatch builds the parts of a term, and runs them until ctx ends or one of them fails.
+func (f *Farm) dispatch(ctx context.Context, fence *store.Fence) error {
+	g, ctx := errgroup.WithContext(ctx)
+	t, err := f.newTerm(ctx, fence)
+	if err != nil {
+		return err
+	}
+	g.Go(func() error { return t.pool.Run(ctx) })
+	g.Go(func() error {
+		return t.server.RunQueue(ctx, func() {
+			f.update(func() { f.term, f.problem = t, nil })
+			f.cfg.Log.Debug("this coordinator runs the queue of the ComfyUI API", "blobs", f.blobs.String(), "term", fence.Revision())
+			if t.fleet != nil { // only now, or it would scale for a queue that seems empty
+				g.Go(func() error { return t.fleet.Run(ctx) })
+			}
+		})
+	})
+	<-ctx.Done()
+	f.update(func() { f.term = nil })
+	err = g.Wait()
+	f.update(func() { f.term = nil }) // the queue may have become ready meanwhile
+	return err
+}
+
+func (f *Farm) newTerm(ctx context.Context, fence *store.Fence) (_ *term, err error) {
+	t, settings := &term{done: ctx.Done()}, f.cfg.Settings.Comfy
+	workers := pool.Config{
+		Workers: pool.Registered(f.cfg.Store), Models: f.models, Records: f.runsRecordedModels, Free: f.free, Precision: settings.Precision,
+		Blobs: f.blobs, Storage: int64(settings.Storage), Connection: f.connection, Events: f.cfg.Events, Log: f.cfg.Log,
+	}
+	queue := comfy.Config{Dir: f.cfg.Dir, Events: f.cfg.Events, Log: f.cfg.Log}
+	if settings.Scale.StatefulSet != "" {
+		if t.fleet, err = f.newFleet(t); err != nil {
+			return nil, fmt.Errorf("scale ComfyUI workers (comfy.scale.statefulset): %w", err)
+		}
+		workers.Workers, workers.Memory = pool.Together(workers.Workers, t.fleet.Follow), filepath.Join(f.cfg.Dir, "known")
+		queue.Resting = func() bool { return t.pool.Resting() }
+	}
+	if t.pool, err = pool.New(workers); err != nil {
+		return nil, err
+	}
+	queue.Backend = t.pool
+	if t.server, err = comfy.New(queue); err != nil {
+		return nil, err
+	}
+	t.api, t.farm = t.server.Handler(), t.server.FarmHandler()
+	return t, nil
+}
+
+// serve answers a request, whose context ends with the term.
+func (t *term) serve(w http.ResponseWriter, r *http.Request, isFarm bool) {
+	ctx, cancel := until(r.Context(), t.done)
+	defer cancel()
+	h := t.api
+	if isFarm {
+		h = t.farm
+	}
+	h.ServeHTTP(w, r.WithContext(ctx))
+}
+
+// until returns a context that also ends when done is closed.
+func until(ctx context.Context, done <-chan struct{}) (context.Context, context.CancelFunc) {
+	ctx, cancel := context.WithCancel(ctx)
+	go func() {
+		select {
+		case <-done:
+			cancel()
+		case <-ctx.Done():
+		}
+	}()
+	return ctx, cancel
+}
+
+// newFleet returns the autoscaler that has Kubernetes run as many workers as the queue needs.
+func (f *Farm) newFleet(t *term) (*fleet.Fleet, error) {
+	s := f.cfg.Settings.Comfy.Scale
+	return fleet.New(fleet.Config{
+		Runner: f.pods, Limits: fleet.Limits{Min: s.Min, Max: s.Max, Prompts: s.Prompts, Idle: s.Idle}, Demand: t.demand, Log: f.cfg.Log,
+	})
+}
+
+// connectKubernetes finds the StatefulSet of autoscaled workers, if the configuration names one.
+func (f *Farm) connectKubernetes() (err error) {
+	if f.pods.Name = f.cfg.Settings.Comfy.Scale.StatefulSet; f.pods.Name == "" {
+		return nil
+	}
+	if f.pods.API, err = kubernetes.Connect(f.cfg.Settings.Kubernetes); err == nil {
+		f.pods.Namespace, err = f.pods.API.Namespace()
+	}
+	if err != nil {
+		return fmt.Errorf("scale ComfyUI workers (comfy.scale.statefulset): %w", err)
+	}
+	return nil
+}
+
+// demand returns the load that determines the number of workers.
+func (t *term) demand() fleet.Demand {
+	pending, running := t.server.Waiting()
+	d := fleet.Demand{Prompts: pending + running, Asked: t.server.Asked() || !t.pool.Knows()}
+	for _, w := range t.pool.State() {
+		if w.Scaled && (w.Busy || w.Queued > 0) {
+			d.Busy++
+		}
+	}
+	return d
+}
+
+// models implements pool.Config.Models.
+func (f *Farm) models() (out []pool.Model) {
+	co := f.cluster.Load()
+	if co == nil {
+		return nil
+	}
+	for _, m := range co.ModelFiles() {
+		out = append(out, pool.Model{ID: m.ID, File: m.File, Deployment: m.Deployment, Paths: m.Paths, Bytes: m.Bytes})
+	}
+	return out
+}
+
+// runsRecordedModels implements pool.Config.Records.
+func (f *Farm) runsRecordedModels() bool {
+	co := f.cluster.Load()
+	return co != nil && co.RunsRecordedModels()
+}
+
+// free evicts the cluster's idle models.
+func (f *Farm) free(ctx context.Context, unloadModels, freeMemory bool) error {
+	co := f.cluster.Load()
+	if co == nil {
+		return nil
+	}
+	_, err := co.Free(ctx, coordinator.FreeRequest{UnloadModels: unloadModels, FreeMemory: freeMemory})
+	return err
+}

@@ -1,0 +1,82 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package farm
+
+import (
+	"context"
+	"errors"
+	"time"
+
+	"github.com/distorch/distorch/cmd/internal/metrics"
+	"github.com/distorch/distorch/coordinator/comfy/pool"
+	pb "github.com/distorch/distorch/proto/distorch/v1"
+	"github.com/distorch/distorch/store"
+)
+
+// ProbePack returns why a worker's node pack cannot use the cluster, or "".
+func (f *Farm) ProbePack(ctx context.Context, worker, url string) string {
+	return pool.ProbePack(ctx, worker, url)
+}
+
+// Parse implements coordinator.ComfyWorkers.
+func (f *Farm) Parse(url string) (string, error) { return pool.ParseURL(url) }
+
+// Probe implements coordinator.ComfyWorkers.
+func (f *Farm) Probe(ctx context.Context, url string) (string, error) { return pool.Probe(ctx, url) }
+
+func (f *Farm) stateOf(t *term) *pb.QueueStateResponse {
+	pending, running := t.server.Waiting()
+	state := &pb.QueueStateResponse{Listen: f.listener.Addr().String(), Pending: uint64(pending), Running: uint64(running)}
+	for _, w := range t.pool.State() {
+		state.Workers = append(state.Workers, w.Proto())
+	}
+	return state
+}
+
+// state returns the dispatcher's view of the queue. It waits up to timeout for a dispatcher.
+func (f *Farm) state(timeout time.Duration) (state *pb.QueueStateResponse, err error) {
+	ctx, cancel := context.WithTimeout(context.Background(), callTimeout)
+	defer cancel()
+	err = f.withDispatcher(ctx, timeout, func(t *term) { state = f.stateOf(t) }, func(h *holder, to pb.DispatcherClient) (err error) {
+		state, err = to.QueueState(ctx, &pb.QueueStateRequest{Queue: h.queue})
+		return err
+	})
+	return state, err
+}
+
+// States implements coordinator.ComfyWorkers. Without a dispatcher, each worker's problem is the reason.
+func (f *Farm) States() (workers map[string]*pb.ComfyWorker, listen string) {
+	state, problem := f.state(callTimeout)
+	if errors.Is(problem, errOff) {
+		return nil, ""
+	}
+	workers, listen = map[string]*pb.ComfyWorker{}, state.GetListen()
+	if f.listener != nil {
+		listen = f.listener.Addr().String()
+	}
+	for _, w := range state.GetWorkers() {
+		workers[w.GetRecord().GetName()] = w
+	}
+	if problem != nil {
+		all, _ := store.List(context.Background(), f.cfg.Store, store.ComfyWorkers()) //nolint:errcheck // the caller reads them too, and reports the error
+		for _, e := range all.Entries {
+			workers[e.Value.GetName()] = &pb.ComfyWorker{Record: e.Value, Problem: problem.Error()}
+		}
+	}
+	return workers, listen
+}
+
+// Gauges returns the dispatcher's gauges, or false if there is no dispatcher.
+func (f *Farm) Gauges() (metrics.Comfy, bool) {
+	state, err := f.state(0)
+	g := metrics.Comfy{Pending: int(state.GetPending()), Running: int(state.GetRunning())}
+	for _, w := range state.GetWorkers() {
+		if w.GetLive() {
+			g.Workers++
+		} else {
+			g.Missing++
+		}
+	}
+	return g, err == nil
+}
