@@ -6,27 +6,7 @@ package comfy
 import (
 	"context"
 	"errors"
-	"strings"
-	"sync"
-
-	"github.com/distorch/distorch/internal/event"
 )
-
-// groupKey is the same for prompts that the same workers can run.
-func groupKey(p *Prompt) string {
-	var b strings.Builder
-	for _, c := range p.Classes {
-		b.WriteString(c)
-		b.WriteByte(0)
-	}
-	for _, c := range p.Choices {
-		for _, part := range []string{c.Class, c.Input, c.Value} {
-			b.WriteString(part)
-			b.WriteByte(0)
-		}
-	}
-	return b.String()
-}
 
 // tellQueue sends the queue's length to all. s.mu is held, so that the lengths come
 // in the order in which they were true.
@@ -39,13 +19,11 @@ func (s *Server) wakeUp() {
 	}
 }
 
-// dispatch gives pending prompts to workers until ctx ends, and waits for the runs.
+// dispatch gives pending prompts to workers until ctx ends.
 func (s *Server) dispatch(ctx context.Context) {
-	var runs sync.WaitGroup
-	defer runs.Wait()
 	changed := s.cfg.Backend.Changed()
 	for {
-		for s.startNext(ctx, &runs) {
+		for s.startNext(ctx) {
 		}
 		select {
 		case <-ctx.Done():
@@ -61,18 +39,22 @@ func (s *Server) dispatch(ctx context.Context) {
 }
 
 // startNext begins the next prompt that a worker is free for. It says whether to go on.
-func (s *Server) startNext(ctx context.Context, runs *sync.WaitGroup) bool {
+func (s *Server) startNext(ctx context.Context) bool {
 	s.mu.Lock()
-	e := s.queue.next()
+	e, paused := s.queue.next(), s.paused
 	s.mu.Unlock()
-	if e == nil || ctx.Err() != nil {
+	if e == nil || paused || ctx.Err() != nil {
 		return false
 	}
-	lease, err := s.cfg.Backend.Reserve(e.prompt)
+	var p *Prompt
+	if s.retry(ctx, "read a prompt", func() (err error) { p, err = s.promptOf(ctx, e); return err }) != nil {
+		return false
+	}
+	lease, err := s.cfg.Backend.Reserve(p)
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	switch {
-	case err == nil && e.group == nil: // deleted meanwhile
+	case err == nil && !e.isPending(): // deleted meanwhile
 		lease.Release()
 		return true
 	case errors.Is(err, ErrNoneFree):
@@ -80,15 +62,11 @@ func (s *Server) startNext(ctx context.Context, runs *sync.WaitGroup) bool {
 	case err != nil:
 		if none := (*NoWorkerError)(nil); errors.As(err, &none) && !e.waits {
 			e.waits = true
-			s.note("prompt %s waits: %v", e.prompt.ID, err)
+			s.note("prompt %s waits: %v", e.id, err)
 		}
 		s.queue.block(e)
 		return true
 	}
-	s.queue.start(e, lease)
-	s.tellQueue()
-	s.cfg.Events.Emit(event.PromptBegan{Prompt: e.prompt.ID, Worker: lease.Worker(), Repeats: e.attempts})
-	s.note("prompt %s began on %s", e.prompt.ID, lease.Worker())
-	runs.Go(func() { s.runPrompt(ctx, e, lease) })
+	s.begin(ctx, e, lease)
 	return true
 }

@@ -20,21 +20,9 @@ var outcomes = map[string]event.Outcome{
 // tellFinished is told of a prompt that left the queue. s.mu is held.
 func (s *Server) tellFinished(e *entry, worker, state, why string) {
 	s.cfg.Events.Emit(event.PromptFinished{
-		Prompt: e.prompt.ID, Worker: worker, Outcome: outcomes[state], Seconds: time.Since(e.created).Seconds(),
+		Prompt: e.id, Worker: worker, Outcome: outcomes[state], Seconds: time.Since(e.created).Seconds(),
 		Queue: s.queue.remaining(), Why: strings.TrimSpace(why),
 	})
-}
-
-// withdraw takes a prompt that waits out of the queue and says whether there was one.
-// s.mu is held.
-func (s *Server) withdraw(id string) bool {
-	e := s.queue.remove(id)
-	if e == nil {
-		return false
-	}
-	s.tellQueue()
-	s.tellFinished(e, "", jobCancelled, "")
-	return true
 }
 
 // failureText is what an execution_error says went wrong.

@@ -55,16 +55,16 @@ func readTwice(t *testing.T, s *Server, body []byte) {
 		}
 		return
 	}
-	if !json.Valid(answered) || !json.Valid(e.item()) {
-		t.Fatalf("answered %s for %s", answered, e.item())
+	if !json.Valid(answered) || !json.Valid(e.item(e.body.Load())) {
+		t.Fatalf("answered %s for %s", answered, e.item(e.body.Load()))
 	}
-	again := fields("prompt", jsontext.Value(e.prompt.Graph), "partial_execution_targets", e.prompt.Outputs, "number", e.number).value()
+	again := fields("prompt", jsontext.Value(e.body.Load().prompt.Graph), "partial_execution_targets", e.body.Load().prompt.Outputs, "number", e.number).value()
 	e2, _, refused, err := s.read(again, "")
 	if err != nil || refused != nil {
 		t.Fatalf("%s is not valid again: %v, %v", again, refused, err)
 	}
-	if string(e2.prompt.Graph) != string(e.prompt.Graph) || e2.order != e.order {
-		t.Fatalf("%s is %s the second time", e.prompt.Graph, e2.prompt.Graph)
+	if string(e2.body.Load().prompt.Graph) != string(e.body.Load().prompt.Graph) || e2.order != e.order {
+		t.Fatalf("%s is %s the second time", e.body.Load().prompt.Graph, e2.body.Load().prompt.Graph)
 	}
 }
 
@@ -104,16 +104,17 @@ func FuzzFrames(f *testing.F) {
 		f.Fatal(err)
 	}
 	f.Fuzz(func(t *testing.T, kind string, data, binaryFrame []byte) {
-		e := &entry{prompt: &Prompt{ID: "p"}, number: jsontext.Value("0"), shown: jsontext.Value("{}"), extra: jsontext.Value("{}"), client: "c", hasClient: true}
+		e := &entry{id: "p", number: jsontext.Value("0"), client: "c", hasClient: true}
 		k := newSocket("c", func() {})
 		s.hub.join(k)
-		r := newRun(s, e)
+		r := newRun(s, e, &body{prompt: &Prompt{ID: "p"}, shown: jsontext.Value("{}"), extra: jsontext.Value("{}")})
 		r.Text(Message{kind, data})
 		r.Binary(binaryFrame)
 		r.Text(Message{kind, data})
 		if rec := r.end(nil); !json.Valid(rec.value()) || !json.Valid(rec.job.object().value()) {
 			t.Fatalf("history %s", rec.value())
 		}
+		r.relayEnd()
 		frames, _ := k.take()
 		for _, fr := range frames {
 			if !fr.binary && !json.Valid(fr.data) {

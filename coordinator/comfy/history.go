@@ -7,6 +7,8 @@ import (
 	"container/list"
 
 	"github.com/go-json-experiment/json/jsontext"
+
+	"github.com/distorch/distorch/coordinator/comfy/internal/documents"
 )
 
 // record is a prompt that is done, as GET /history shows it.
@@ -17,6 +19,11 @@ type record struct {
 	status  jsontext.Value
 	meta    jsontext.Value // by node
 	job     job
+
+	position   uint64           // orders the history
+	digest     documents.Digest // of its document; empty without records
+	recordSize int64            // bytes of its small record
+	storedSize int64            // size of a restored entry, whose item is nil until loadRecords has read it
 }
 
 func (r *record) value() jsontext.Value {
@@ -24,37 +31,63 @@ func (r *record) value() jsontext.Value {
 }
 
 func (r *record) size() int64 {
+	if r.storedSize > 0 {
+		return r.storedSize
+	}
 	return int64(len(r.id) + len(r.item) + len(r.outputs) + len(r.status) + len(r.meta) + len(r.job.failure) + len(r.job.preview))
 }
 
 // history keeps the last records, within a number and a sum of bytes.
 type history struct {
-	most      int
-	mostBytes int64
+	most           int
+	mostBytes      int64
+	maxRecordBytes int64 // 0: no limit
 
-	order *list.List // of *record, oldest first
-	byID  map[string]*list.Element
-	bytes int64
+	order       *list.List // of *record, oldest first
+	byID        map[string]*list.Element
+	bytes       int64
+	recordBytes int64
+	next        uint64 // position of the next record
 }
 
 func newHistory(most int, mostBytes int64) *history {
 	return &history{most: most, mostBytes: mostBytes, order: list.New(), byID: map[string]*list.Element{}}
 }
 
-func (h *history) add(r *record) {
-	h.remove(r.id)
-	h.byID[r.id] = h.order.PushBack(r)
-	h.bytes += r.size()
-	for h.order.Len() > 1 && (h.order.Len() > h.most || h.bytes > h.mostBytes) {
-		h.drop(h.order.Front())
+// add inserts a record by its position. It returns the records that it replaces or evicts.
+func (h *history) add(r *record) (evicted []*record) {
+	if old, ok := h.byID[r.id]; ok {
+		evicted = append(evicted, h.drop(old))
 	}
+	added := h.order.PushBack(r)
+	for added.Prev() != nil && recordOf(added.Prev()).position > r.position {
+		h.order.MoveBefore(added, added.Prev())
+	}
+	h.byID[r.id] = added
+	h.bytes += r.size()
+	h.recordBytes += r.recordSize
+	for h.order.Len() > 1 && h.isOverLimit() {
+		evicted = append(evicted, h.drop(h.order.Front()))
+	}
+	return evicted
 }
 
-func (h *history) drop(e *list.Element) {
+func (h *history) isOverLimit() bool {
+	return h.order.Len() > h.most || h.bytes > h.mostBytes || h.maxRecordBytes > 0 && h.recordBytes > h.maxRecordBytes
+}
+
+func recordOf(e *list.Element) *record {
 	r, _ := e.Value.(*record)
+	return r
+}
+
+func (h *history) drop(e *list.Element) *record {
+	r := recordOf(e)
 	h.order.Remove(e)
 	delete(h.byID, r.id)
 	h.bytes -= r.size()
+	h.recordBytes -= r.recordSize
+	return r
 }
 
 func (h *history) remove(id string) {
@@ -63,15 +96,20 @@ func (h *history) remove(id string) {
 	}
 }
 
-func (h *history) clear() { *h = *newHistory(h.most, h.mostBytes) }
+// replace puts a loaded record in the place of its restored one, if that is still there.
+// A nil loaded record changes nothing.
+func (h *history) replace(restored, loaded *record) {
+	if e, ok := h.byID[restored.id]; ok && loaded != nil && recordOf(e) == restored {
+		e.Value = loaded
+	}
+}
 
 func (h *history) at(id string) *record {
 	e, ok := h.byID[id]
 	if !ok {
 		return nil
 	}
-	r, _ := e.Value.(*record)
-	return r
+	return recordOf(e)
 }
 
 // page is the records from offset on, counted from the oldest; most < 0 is all of
@@ -84,8 +122,7 @@ func (h *history) page(most, offset int) []*record {
 	i := 0
 	for e := h.order.Front(); e != nil && (most < 0 || len(out) < max(most, 1)); e = e.Next() {
 		if i >= offset {
-			r, _ := e.Value.(*record)
-			out = append(out, r)
+			out = append(out, recordOf(e))
 		}
 		i++
 	}

@@ -12,16 +12,17 @@ import (
 
 // frame is one message of a socket.
 type frame struct {
-	binary bool
-	status bool // a status that a later one replaces
-	data   []byte
+	binary     bool
+	status     bool // a status that a later one replaces
+	isProgress bool // a later frame makes it obsolete
+	data       []byte
 }
 
 // textFrame writes type first: clients look at the first bytes.
 func textFrame(kind string, data jsontext.Value) frame {
 	b := append([]byte(`{"type":`), text(kind)...)
 	b = append(append(b, `,"data":`...), data...)
-	return frame{data: append(b, '}')}
+	return frame{data: append(b, '}'), isProgress: kind == "progress" || kind == "progress_state"}
 }
 
 // statusFrame is the queue's length, with the client's id on connecting.
@@ -35,15 +36,25 @@ func statusFrame(remaining int, sid string) frame {
 	return f
 }
 
+// Bounds of hub.missed.
+const (
+	maxMissedBytes  = 32 << 20             // for all clients
+	maxMissedFrames = maxBacklogFrames / 2 // for each client
+)
+
 // hub has the sockets by client id. Its methods queue frames and do not wait.
 type hub struct {
 	mu      sync.Mutex
 	sockets map[string]*socket
 	logs    map[string]bool // clients that want logs
+
+	// missed holds the frames for clients of restored prompts that have not reconnected yet.
+	missed      map[string][]frame
+	missedBytes int
 }
 
 func newHub() *hub {
-	return &hub{sockets: map[string]*socket{}, logs: map[string]bool{}}
+	return &hub{sockets: map[string]*socket{}, logs: map[string]bool{}, missed: map[string][]frame{}}
 }
 
 // join makes s the socket of its client, with the frames that it begins with. An
@@ -55,8 +66,30 @@ func (h *hub) join(s *socket, first ...frame) (old *socket) {
 	for _, f := range first {
 		s.queue(f)
 	}
+	for _, f := range h.missed[s.id] {
+		h.missedBytes -= len(f.data)
+		s.queue(f)
+	}
+	delete(h.missed, s.id)
 	h.sockets[s.id] = s
 	return old
+}
+
+// expect keeps a client's frames until it connects. A restart has closed its socket, and its
+// prompt may end before it is back.
+func (h *hub) expect(client string) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	if _, ok := h.missed[client]; !ok {
+		h.missed[client] = nil
+	}
+}
+
+// forgetMissed stops waiting for the expected clients.
+func (h *hub) forgetMissed() {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	h.missed, h.missedBytes = map[string][]frame{}, 0
 }
 
 // leave forgets s. An older socket of the client may take its place again.
@@ -79,6 +112,12 @@ func (h *hub) send(client string, f frame) {
 	defer h.mu.Unlock()
 	if s := h.sockets[client]; s != nil {
 		s.queue(f)
+		return
+	}
+	missed, isExpected := h.missed[client]
+	if isExpected && !f.binary && !f.isProgress && len(missed) < maxMissedFrames && h.missedBytes+len(f.data) <= maxMissedBytes {
+		h.missed[client] = append(missed, f)
+		h.missedBytes += len(f.data)
 	}
 }
 

@@ -5,6 +5,7 @@ package comfy
 
 import (
 	"cmp"
+	"context"
 	"net/http"
 	"regexp"
 	"slices"
@@ -35,23 +36,8 @@ type job struct {
 	preview               jsontext.Value
 }
 
-func (e *entry) job() job {
-	j := job{id: e.prompt.ID, status: jobPending, number: e.number, seq: e.seq, created: e.created.UnixMilli()}
-	if e.group == nil {
-		j.status = jobRunning
-	}
-	at := e.extra
-	for _, name := range []string{"extra_pnginfo", "workflow", "id"} {
-		o, err := readObject(at)
-		if err != nil {
-			return j
-		}
-		if at, _ = o.at(name); at == nil {
-			return j
-		}
-	}
-	j.workflow = at
-	return j
+func (e *entry) job(status string) job {
+	return job{id: e.id, status: status, number: e.number, seq: e.seq, created: e.created.UnixMilli(), workflow: e.workflow}
 }
 
 func (j *job) object() *object {
@@ -86,20 +72,25 @@ func (j *job) duration() int64 {
 }
 
 // jobs are all prompts, pending, running and done.
-func (s *Server) jobs() []job {
+func (s *Server) jobs(ctx context.Context) ([]job, error) {
 	s.mu.Lock()
-	defer s.mu.Unlock()
-	var out []job
-	for _, e := range s.queue.running {
-		out = append(out, e.job())
+	running, pending, done := slices.Clone(s.queue.running), s.queue.list(), s.history.page(-1, 0)
+	s.mu.Unlock()
+	done, err := s.loadRecords(ctx, done...)
+	if err != nil {
+		return nil, err
 	}
-	for _, e := range s.queue.list() {
-		out = append(out, e.job())
+	out := make([]job, 0, len(running)+len(pending)+len(done))
+	for _, e := range running {
+		out = append(out, e.job(jobRunning))
 	}
-	for _, r := range s.history.page(-1, 0) {
+	for _, e := range pending {
+		out = append(out, e.job(jobPending))
+	}
+	for _, r := range done {
 		out = append(out, r.job)
 	}
-	return out
+	return out, nil
 }
 
 func jobProblem(w http.ResponseWriter, status int, message string) {
@@ -140,7 +131,12 @@ func (s *Server) listJobs(w http.ResponseWriter, r *http.Request) {
 		return
 	}
 	offset = max(offset, 0)
-	all := slices.DeleteFunc(s.jobs(), func(j job) bool {
+	all, err := s.jobs(r.Context())
+	if err != nil {
+		s.refuse(w, err)
+		return
+	}
+	all = slices.DeleteFunc(all, func(j job) bool {
 		workflow, _ := asText(j.workflow)
 		return wanted != nil && !slices.Contains(wanted, j.status) || q.Get("workflow_id") != "" && workflow != q.Get("workflow_id")
 	})
@@ -171,22 +167,12 @@ func (s *Server) listJobs(w http.ResponseWriter, r *http.Request) {
 
 // oneJob is GET /api/jobs/{id}.
 func (s *Server) oneJob(w http.ResponseWriter, r *http.Request) {
-	id := r.PathValue("id")
-	s.mu.Lock()
-	done := s.history.at(id)
-	var o *object
-	var item jsontext.Value // as in queue and history
-	if live := s.queue.byID[id]; done == nil && len(live) > 0 {
-		j := live[0].job()
-		o, item = j.object(), live[0].item()
+	o, item, err := s.findJob(r.Context(), r.PathValue("id"))
+	if err != nil {
+		s.refuse(w, err)
+		return
 	}
-	s.mu.Unlock() // a client may read its answer slowly
-	switch {
-	case done != nil:
-		o, item = done.job.object(), done.item
-		o.set("outputs", shownOutputs(done.outputs))
-		o.set("execution_status", done.status)
-	case o == nil:
+	if o == nil {
 		jobProblem(w, http.StatusNotFound, "Job not found")
 		return
 	}
@@ -196,19 +182,52 @@ func (s *Server) oneJob(w http.ResponseWriter, r *http.Request) {
 	answer(w, http.StatusOK, o.value())
 }
 
-// cancel stops a prompt that waits or runs and says whether there was one.
-func (s *Server) cancel(id string) bool {
-	if s.interrupt(id) {
-		return true
-	}
+// findJob returns a job and its item as queue and history list it, or nil if there is none.
+func (s *Server) findJob(ctx context.Context, id string) (*object, jsontext.Value, error) {
 	s.mu.Lock()
-	defer s.mu.Unlock()
-	return s.withdraw(id)
+	ended, status := s.history.at(id), jobRunning
+	var e *entry
+	if live := s.queue.byID[id]; len(live) > 0 {
+		if e = live[0]; e.worker == "" {
+			status = jobPending
+		}
+	}
+	s.mu.Unlock()
+	done, err := s.loadRecords(ctx, ended)
+	switch {
+	case err != nil || len(done) == 0 && e == nil:
+		return nil, nil, err
+	case len(done) > 0:
+		o := done[0].job.object()
+		o.set("outputs", shownOutputs(done[0].outputs))
+		o.set("execution_status", done[0].status)
+		return o, done[0].item, nil
+	}
+	b, err := s.loadBody(ctx, e)
+	if err != nil {
+		return nil, nil, err
+	}
+	j := e.job(status)
+	return j.object(), e.item(b), nil
 }
 
 // cancelJob is POST /api/jobs/{id}/cancel.
 func (s *Server) cancelJob(w http.ResponseWriter, r *http.Request) {
-	answer(w, http.StatusOK, fields("cancelled", s.cancel(r.PathValue("id"))).value())
+	s.cancelAll(w, []string{r.PathValue("id")})
+}
+
+// cancelAll cancels prompts and answers whether there was any.
+func (s *Server) cancelAll(w http.ResponseWriter, ids []string) {
+	cancelled := false
+	for _, id := range ids {
+		found, err := s.cancel(id)
+		if err != nil {
+			s.refuse(w, err)
+			return
+		}
+		cancelled = cancelled || found
+	}
+	answer(w, http.StatusOK, fields("cancelled", cancelled).value())
 }
 
 var uuidText = regexp.MustCompile(`^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$`)
@@ -239,11 +258,7 @@ func (s *Server) cancelJobs(w http.ResponseWriter, r *http.Request) {
 		answer(w, http.StatusBadRequest, fields("error", "job_ids contains invalid id(s)", "invalid_ids", invalid).value())
 		return
 	}
-	cancelled := false
-	for _, id := range names {
-		cancelled = s.cancel(id) || cancelled
-	}
-	answer(w, http.StatusOK, fields("cancelled", cancelled).value())
+	s.cancelAll(w, names)
 }
 
 // knows says whether a prompt of that id waits, runs or is done: older releases of

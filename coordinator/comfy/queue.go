@@ -7,28 +7,49 @@ import (
 	"cmp"
 	"container/heap"
 	"slices"
+	"sync/atomic"
 	"time"
 
 	"github.com/go-json-experiment/json/jsontext"
+
+	"github.com/distorch/distorch/coordinator/comfy/internal/documents"
+	"github.com/distorch/distorch/internal/schedule"
 )
 
-// entry is a prompt in the queue or running.
+// entry is a pending or running prompt. It holds what its record has, and caches its body.
 type entry struct {
-	prompt    *Prompt
+	// These fields do not change once the entry is queued.
+	id        string
 	number    jsontext.Value // as the client sees it
 	order     float64        // the number
 	seq       uint64         // among equal numbers, the first queued goes first
-	shown     jsontext.Value // the graph, as queue and history show it
-	extra     jsontext.Value // extra_data without secrets
+	owner     string         // the Caller that submitted it
 	client    string
 	hasClient bool
 	created   time.Time
-	size      int64 // bytes that the entry holds
+	workflow  jsontext.Value // the id of the workflow in extra_data, or nil
+	batch     string         // empty outside a batch
+	index     int            // in the batch
+	demand    string         // see demandKey
+	work      schedule.Work
+	needsKey  bool             // a node uses the key of a paid service, which is never stored
+	digest    documents.Digest // of the body; empty in a batch and without records
 
+	size       int64     // bytes that the entry holds with its body
+	recordSize int64     // bytes of its record
+	files      []FileRef // that it names; nil once they are pinned
+
+	body atomic.Pointer[body] // nil until loadBody has read it
+
+	// The remaining fields are guarded by Server.mu.
 	attempts    int                // workers lost with it
-	told        map[string]*object // executed messages of those, by node: the client has them
+	told        map[string]*object // executed messages that the client has, by node; only its run writes them
 	lease       Lease              // while it runs
+	worker      string             // while it runs
+	checkpoint  []byte             // see Journal.Checkpoint
+	adopted     bool               // an earlier server began its run
 	interrupted bool
+	isEnding    bool   // the deletion of its record has been submitted
 	waits       bool   // it was said that no worker can run it
 	node        string // the display id of the node that runs, or ""
 
@@ -36,9 +57,14 @@ type entry struct {
 	place int // in the group's heap
 }
 
-// item is the entry as GET /queue lists it.
-func (e *entry) item() jsontext.Value {
-	return array(e.number, text(e.prompt.ID), e.shown, e.extra, encode(e.prompt.Outputs))
+// isPending reports whether the entry waits for a worker.
+func (e *entry) isPending() bool { return e.group != nil }
+
+func (e *entry) markTold(node string, executed *object) {
+	if e.told == nil {
+		e.told = map[string]*object{}
+	}
+	e.told[node] = executed
 }
 
 func before(a, b *entry) int {
@@ -62,7 +88,10 @@ type queue struct {
 	running []*entry // in the order in which they began
 	byID    map[string][]*entry
 	seq     uint64
-	bytes   int64
+
+	reserved    int   // entries that accept is storing
+	bytes       int64 // of all entries, reserved ones too
+	recordBytes int64 // of their records
 }
 
 func newQueue() *queue {
@@ -72,16 +101,25 @@ func newQueue() *queue {
 // remaining is what exec_info.queue_remaining says.
 func (q *queue) remaining() int { return q.pending + len(q.running) }
 
-// add queues a new entry.
-func (q *queue) add(e *entry, key string) {
-	e.seq = q.seq
-	q.seq++
+// count adds an entry to the totals that are limited.
+func (q *queue) count(e *entry) {
 	q.bytes += e.size
-	q.byID[e.prompt.ID] = append(q.byID[e.prompt.ID], e)
-	q.push(e, key)
+	q.recordBytes += e.recordSize
 }
 
-func (q *queue) push(e *entry, key string) {
+func (q *queue) uncount(e *entry) {
+	q.bytes -= e.size
+	q.recordBytes -= e.recordSize
+}
+
+// add queues a new entry.
+func (q *queue) add(e *entry) {
+	q.byID[e.id] = append(q.byID[e.id], e)
+	q.push(e)
+}
+
+func (q *queue) push(e *entry) {
+	key := e.demand
 	g := q.groups[key]
 	if g == nil {
 		g = &group{key: key, place: -1}
@@ -140,7 +178,7 @@ func (q *queue) unblock() {
 // start makes a pending entry a running one.
 func (q *queue) start(e *entry, l Lease) {
 	q.unqueue(e)
-	e.lease = l
+	e.lease, e.worker = l, l.Worker()
 	q.running = append(q.running, e)
 }
 
@@ -153,9 +191,9 @@ func (q *queue) unqueue(e *entry) {
 }
 
 // again puts a running entry back to where its number says.
-func (q *queue) again(e *entry, key string) {
+func (q *queue) again(e *entry) {
 	q.stop(e)
-	q.push(e, key)
+	q.push(e)
 }
 
 func (q *queue) stop(e *entry) {
@@ -163,36 +201,14 @@ func (q *queue) stop(e *entry) {
 	q.running = slices.DeleteFunc(q.running, func(r *entry) bool { return r == e })
 }
 
-// drop forgets an entry that is pending or just stopped.
+// drop forgets an entry that is neither pending nor running.
 func (q *queue) drop(e *entry) {
-	if e.group != nil {
-		q.unqueue(e)
-	}
-	q.bytes -= e.size
-	same := slices.DeleteFunc(q.byID[e.prompt.ID], func(o *entry) bool { return o == e })
+	same := slices.DeleteFunc(q.byID[e.id], func(o *entry) bool { return o == e })
 	if len(same) == 0 {
-		delete(q.byID, e.prompt.ID)
+		delete(q.byID, e.id)
 		return
 	}
-	q.byID[e.prompt.ID] = same
-}
-
-// remove deletes one pending entry of that id and returns it; nil if there is none.
-func (q *queue) remove(id string) *entry {
-	for _, e := range q.byID[id] {
-		if e.group != nil {
-			q.drop(e)
-			return e
-		}
-	}
-	return nil
-}
-
-// clear deletes all pending entries.
-func (q *queue) clear() {
-	for _, e := range q.list() {
-		q.drop(e)
-	}
+	q.byID[e.id] = same
 }
 
 // list is the pending entries, the next to run first.

@@ -33,10 +33,11 @@ func TestQueueAgainstAList(t *testing.T) {
 		n := 0
 		t.Repeat(map[string]func(*rapid.T){
 			"add": func(t *rapid.T) {
-				e := &entry{prompt: &Prompt{ID: fmt.Sprint(rapid.IntRange(0, 8).Draw(t, "id"))}, order: float64(rapid.IntRange(-3, 3).Draw(t, "number")), size: 10}
+				e := &entry{id: fmt.Sprint(rapid.IntRange(0, 8).Draw(t, "id")), seq: uint64(n), order: float64(rapid.IntRange(-3, 3).Draw(t, "number"))}
 				keys[e] = rapid.SampledFrom([]string{"a", "b", "c"}).Draw(t, "key")
 				n++
-				q.add(e, keys[e])
+				e.demand = keys[e]
+				q.add(e)
 				pending = append(pending, e)
 				if !slices.ContainsFunc(pending[:len(pending)-1], func(o *entry) bool { return keys[o] == keys[e] }) {
 					delete(blocked, keys[e]) // a new group is asked for
@@ -50,7 +51,7 @@ func TestQueueAgainstAList(t *testing.T) {
 				if e == nil {
 					return
 				}
-				q.start(e, nil)
+				q.start(e, endedLease{})
 				pending = slices.DeleteFunc(pending, func(o *entry) bool { return o == e })
 				running = append(running, e)
 			},
@@ -77,31 +78,26 @@ func TestQueueAgainstAList(t *testing.T) {
 					if !slices.ContainsFunc(pending, func(o *entry) bool { return keys[o] == keys[e] }) {
 						delete(blocked, keys[e])
 					}
-					q.again(e, keys[e])
+					q.again(e)
 					running = running[1:]
 					pending = append(pending, e)
 				}
 			},
 			"remove": func(t *rapid.T) {
-				id := fmt.Sprint(rapid.IntRange(0, 8).Draw(t, "id"))
-				had := slices.ContainsFunc(pending, func(o *entry) bool { return o.prompt.ID == id })
-				if (q.remove(id) != nil) != had {
-					t.Fatalf("remove %s: want %v", id, had)
+				if len(pending) > 0 {
+					e := rapid.SampledFrom(pending).Draw(t, "entry")
+					q.unqueue(e)
+					q.drop(e)
+					pending = slices.DeleteFunc(pending, func(o *entry) bool { return o == e })
 				}
-				left := q.list()
-				pending = slices.DeleteFunc(pending, func(o *entry) bool { return !slices.Contains(left, o) })
-			},
-			"clear": func(*rapid.T) {
-				q.clear()
-				pending = nil
 			},
 			"": func(t *rapid.T) {
 				want := slices.SortedFunc(slices.Values(pending), before)
 				if d := cmp.Diff(ids(want), ids(q.list())); d != "" {
 					t.Fatal(d)
 				}
-				if q.remaining() != len(pending)+len(running) || q.bytes != int64(10*q.remaining()) || len(q.running) != len(running) {
-					t.Fatalf("%d prompts of %d bytes, want %d", q.remaining(), q.bytes, len(pending)+len(running))
+				if q.remaining() != len(pending)+len(running) || len(q.running) != len(running) {
+					t.Fatalf("%d prompts, want %d", q.remaining(), len(pending)+len(running))
 				}
 				if q.remaining() == 0 && (len(q.groups) > 0 || len(q.byID) > 0) {
 					t.Fatal("something is left of an empty queue")

@@ -9,8 +9,6 @@ import (
 	"slices"
 	"strconv"
 	"strings"
-
-	"github.com/go-json-experiment/json/jsontext"
 )
 
 // handler is Handler behind the server's own guard.
@@ -62,51 +60,50 @@ func (s *Server) queueLength(w http.ResponseWriter, _ *http.Request) {
 }
 
 // showQueue is GET /queue.
-func (s *Server) showQueue(w http.ResponseWriter, _ *http.Request) {
+func (s *Server) showQueue(w http.ResponseWriter, r *http.Request) {
 	s.mu.Lock()
-	running, pending := slices.Clone(s.queue.running), s.queue.list()
+	running, entries := len(s.queue.running), slices.Concat(s.queue.running, s.queue.list())
 	s.mu.Unlock()
-	items := func(entries []*entry) []jsontext.Value {
-		out := make([]jsontext.Value, len(entries))
-		for i, e := range entries {
-			out[i] = e.item() // of what does not change
-		}
-		return out
+	items, err := s.items(r.Context(), entries)
+	if err != nil {
+		s.refuse(w, err)
+		return
 	}
-	answer(w, http.StatusOK, fields("queue_running", items(running), "queue_pending", items(pending)).value())
+	answer(w, http.StatusOK, fields("queue_running", items[:running], "queue_pending", items[running:]).value())
 }
 
 // editQueue is POST /queue.
 func (s *Server) editQueue(w http.ResponseWriter, r *http.Request) {
-	s.edit(w, r, func() {
-		all := s.queue.list()
-		s.queue.clear()
-		s.tellQueue()
-		for _, e := range all {
-			s.tellFinished(e, "", jobCancelled, "")
+	s.edit(w, r, func(all bool, ids []string) error {
+		if !all {
+			_, err := s.withdrawIDs(ids...)
+			return err
 		}
-	}, func(id string) { s.withdraw(id) })
+		n, err := s.withdraw(s.queue.list)
+		if n == 0 { // ComfyUI sends the status for an empty queue too
+			s.mu.Lock()
+			defer s.mu.Unlock()
+			s.tellQueue()
+		}
+		return err
+	})
 }
 
-// edit clears a list or deletes ids from it, as the body asks, under the lock.
-func (s *Server) edit(w http.ResponseWriter, r *http.Request, all func(), one func(id string)) {
+// edit answers a request that clears a list or deletes ids from it.
+func (s *Server) edit(w http.ResponseWriter, r *http.Request, remove func(all bool, ids []string) error) {
 	o, ok := s.readJSON(w, r)
 	if !ok {
 		return
 	}
-	clear, ids, err := clearAndDelete(o)
+	all, ids, err := clearAndDelete(o)
 	if err != nil {
 		s.trouble(w, r, err)
 		return
 	}
-	s.mu.Lock()
-	if clear {
-		all()
+	if err := remove(all, ids); err != nil {
+		s.refuse(w, err)
+		return
 	}
-	for _, id := range ids {
-		one(id)
-	}
-	s.mu.Unlock()
 	empty(w, http.StatusOK)
 }
 
@@ -149,13 +146,9 @@ func (s *Server) listHistory(w http.ResponseWriter, r *http.Request) {
 		}
 	}
 	s.mu.Lock()
-	records := s.history.page(most, offset)
+	page := s.history.page(most, offset)
 	s.mu.Unlock()
-	o := &object{}
-	for _, rec := range records {
-		o.set(rec.id, rec.value())
-	}
-	answer(w, http.StatusOK, o.value())
+	s.showHistory(w, r, page...)
 }
 
 // oneHistory is GET /history/{id}.
@@ -163,8 +156,17 @@ func (s *Server) oneHistory(w http.ResponseWriter, r *http.Request) {
 	s.mu.Lock()
 	rec := s.history.at(r.PathValue("id"))
 	s.mu.Unlock()
+	s.showHistory(w, r, rec)
+}
+
+func (s *Server) showHistory(w http.ResponseWriter, r *http.Request, page ...*record) {
+	page, err := s.loadRecords(r.Context(), page...)
+	if err != nil {
+		s.refuse(w, err)
+		return
+	}
 	o := &object{}
-	if rec != nil {
+	for _, rec := range page {
 		o.set(rec.id, rec.value())
 	}
 	answer(w, http.StatusOK, o.value())
@@ -172,7 +174,7 @@ func (s *Server) oneHistory(w http.ResponseWriter, r *http.Request) {
 
 // editHistory is POST /history.
 func (s *Server) editHistory(w http.ResponseWriter, r *http.Request) {
-	s.edit(w, r, s.history.clear, s.history.remove)
+	s.edit(w, r, s.deleteHistory)
 }
 
 // postInterrupt is POST /interrupt, the only route that takes a body that is no JSON.
@@ -200,7 +202,10 @@ func (s *Server) postInterrupt(w http.ResponseWriter, r *http.Request) {
 			}
 		}
 	}
-	s.interrupt(id)
+	if _, err := s.interrupt(id); err != nil {
+		s.refuse(w, err)
+		return
+	}
 	empty(w, http.StatusOK)
 }
 

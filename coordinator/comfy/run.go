@@ -5,6 +5,8 @@ package comfy
 
 import (
 	"encoding/binary"
+	"maps"
+	"slices"
 	"time"
 
 	"github.com/go-json-experiment/json/jsontext"
@@ -13,19 +15,24 @@ import (
 // run is a prompt's time on a worker: it relays the frames and keeps what history
 // shows. One goroutine uses it.
 type run struct {
-	s *Server
-	e *entry
+	s    *Server
+	e    *entry
+	body *body
+	// save persists the entry, and fails only when the server stops.
+	save func() error
 
-	messages []jsontext.Value   // [type, data] of execution_...
-	outputs  *object            // by node
-	told     map[string]*object // executed messages, by node
-	meta     *object            // by node
+	messages []jsontext.Value // [type, data] of execution_...
+	outputs  *object          // by node
+	seen     map[string]bool  // types of messages
+	isTold   map[string]bool  // nodes whose output this run has delivered
+	meta     *object          // by node
 	nodes    map[string]nodeState
 	node     string // that runs
 	began    int64  // ms
 	ended    string // the type of the frame that said how it ended
 	at       int64  // ms
 	failure  jsontext.Value
+	endFrame jsontext.Value // data of the frame that ended it, held back until the outcome is durable
 
 	preview []byte // waits for the progress frame of its step
 }
@@ -36,8 +43,17 @@ type nodeState struct {
 	parent        jsontext.Value
 }
 
-func newRun(s *Server, e *entry) *run {
-	return &run{s: s, e: e, outputs: &object{}, meta: &object{}, nodes: map[string]nodeState{}}
+func newRun(s *Server, e *entry, b *body) *run {
+	r := &run{
+		s: s, e: e, body: b, outputs: &object{}, meta: &object{},
+		nodes: map[string]nodeState{}, seen: map[string]bool{}, isTold: map[string]bool{},
+	}
+	if e.adopted { // the lease does not deliver these outputs again
+		for _, node := range slices.Sorted(maps.Keys(e.told)) {
+			r.keepOutput(e.told[node])
+		}
+	}
+	return r
 }
 
 // Events of binary frames.
@@ -56,7 +72,7 @@ const (
 func (r *run) Text(m Message) {
 	data, err := compact(m.Data)
 	if err != nil {
-		r.s.log.Warn("worker sent a frame that is not JSON", "type", m.Type, "prompt_id", r.e.prompt.ID)
+		r.s.log.Warn("worker sent a frame that is not JSON", "type", m.Type, "prompt_id", r.e.id)
 		return
 	}
 	o, err := readObject(data)
@@ -80,20 +96,32 @@ func (r *run) Text(m Message) {
 			return
 		}
 		r.keepOutput(o)
-	case "execution_start", "execution_cached", "execution_success", "execution_error", "execution_interrupted":
-		r.messages = append(r.messages, array(text(m.Type), data))
-		r.bookkeep(m.Type, o, data)
+		if r.save != nil && r.save() != nil {
+			return // the next server delivers it
+		}
+	case "execution_start", "execution_cached":
+		r.keepMessage(m.Type, o, data)
+	case "execution_success", "execution_error", "execution_interrupted":
+		if _, has := o.at("current_inputs"); has && r.e.needsKey { // they include the key
+			o.set("current_inputs", jsontext.Value("{}"))
+			data = o.value()
+		}
+		r.keepMessage(m.Type, o, data)
+		return
 	}
 	r.relay(m.Type, data)
 }
 
-func (r *run) bookkeep(kind string, o *object, data jsontext.Value) {
+// keepMessage adds a frame to the status in the history.
+func (r *run) keepMessage(kind string, o *object, data jsontext.Value) {
+	r.messages = append(r.messages, array(text(kind), data))
+	r.seen[kind] = true
 	at, _ := o.at("timestamp")
 	switch kind {
 	case "execution_start":
 		r.began = milliseconds(at)
 	case "execution_success", "execution_error", "execution_interrupted":
-		r.ended, r.at = kind, milliseconds(at)
+		r.ended, r.at, r.endFrame = kind, milliseconds(at), data
 		if kind == "execution_error" {
 			r.failure = data
 		}
@@ -152,14 +180,14 @@ func (r *run) states(o *object) {
 func (r *run) toldBefore(o *object) bool {
 	node, _ := o.at("node")
 	id, _ := asText(node)
-	if before, ok := r.e.told[id]; ok {
+	if before, ok := r.e.told[id]; ok && !r.isTold[id] {
 		r.keepOutput(before)
 		return true
 	}
-	if r.told == nil {
-		r.told = map[string]*object{}
-	}
-	r.told[id] = o
+	r.isTold[id] = true
+	r.s.mu.Lock()
+	defer r.s.mu.Unlock()
+	r.e.markTold(id, o)
 	return false
 }
 
@@ -271,31 +299,27 @@ func (r *run) describedPreview(data []byte) []byte {
 	if !known {
 		state = nodeState{display: r.node, real: r.node, parent: jsontext.Value("null")}
 	}
-	info := fields("node_id", r.node, "prompt_id", r.e.prompt.ID, "display_node_id", state.display,
+	info := fields("node_id", r.node, "prompt_id", r.e.id, "display_node_id", state.display,
 		"parent_node_id", state.parent, "real_node_id", state.real, "image_type", kind).value()
 	out := binary.BigEndian.AppendUint32(nil, eventPreviewDescribe)
 	out = binary.BigEndian.AppendUint32(out, uint32(len(info)))
 	return append(append(out, info...), data[8:]...)
 }
 
-// end says how the run ended where the worker did not, and returns the record.
+// end returns the history entry of the run. It makes up the last frame if the worker sent none.
 func (r *run) end(err error) *record {
 	now := time.Now().UnixMilli()
 	failed, asked := asPromptError(err)
 	switch {
 	case r.ended != "":
 	case err == nil:
-		r.say("execution_success", fields("prompt_id", r.e.prompt.ID, "timestamp", now))
+		r.say("execution_success", fields("prompt_id", r.e.id, "timestamp", now))
 	case asked:
-		r.say("execution_interrupted", fields("prompt_id", r.e.prompt.ID, "node_id", r.node, "node_type", "", "executed", []string{}, "timestamp", now))
+		r.say("execution_interrupted", fields("prompt_id", r.e.id, "node_id", r.node, "node_type", "", "executed", []string{}, "timestamp", now))
 	default:
-		r.say("execution_error", fields("prompt_id", r.e.prompt.ID, "node_id", failed.Node, "node_type", failed.NodeType,
+		r.say("execution_error", fields("prompt_id", r.e.id, "node_id", failed.Node, "node_type", failed.NodeType,
 			"executed", []string{}, "exception_message", failed.Message+"\n", "exception_type", failed.Type,
 			"traceback", failed.Traceback, "current_inputs", &object{}, "current_outputs", []string{}, "timestamp", now))
-	}
-	if r.preview != nil {
-		r.deliver(frame{binary: true, data: r.preview})
-		r.preview = nil
 	}
 	done := r.ended == "execution_success"
 	state := "error"
@@ -303,9 +327,9 @@ func (r *run) end(err error) *record {
 		state = "success"
 	}
 	rec := &record{
-		id: r.e.prompt.ID, item: r.e.item(), outputs: r.outputs.value(), meta: r.meta.value(),
+		id: r.e.id, item: r.e.item(r.body), outputs: r.outputs.value(), meta: r.meta.value(),
 		status: fields("status_str", state, "completed", done, "messages", r.messages).value(),
-		job:    r.e.job(),
+		job:    r.e.job(jobRunning),
 	}
 	rec.job.began, rec.job.ended, rec.job.failure = r.began, r.at, r.failure
 	rec.job.summarise(r.outputs)
@@ -320,9 +344,13 @@ func (r *run) end(err error) *record {
 	return rec
 }
 
-func (r *run) say(kind string, o *object) {
-	data := o.value()
-	r.messages = append(r.messages, array(text(kind), data))
-	r.bookkeep(kind, o, data)
-	r.relay(kind, data)
+func (r *run) say(kind string, o *object) { r.keepMessage(kind, o, o.value()) }
+
+// relayEnd sends the frame that ended the run, and a preview that still waits.
+func (r *run) relayEnd() {
+	if r.preview != nil {
+		r.deliver(frame{binary: true, data: r.preview})
+		r.preview = nil
+	}
+	r.relay(r.ended, r.endFrame)
 }

@@ -22,7 +22,10 @@ import (
 	"golang.org/x/sync/errgroup"
 	"golang.org/x/sync/semaphore"
 
+	"github.com/distorch/distorch/coordinator/comfy/internal/documents"
+	"github.com/distorch/distorch/internal/blobstore"
 	"github.com/distorch/distorch/internal/event"
+	"github.com/distorch/distorch/internal/records"
 )
 
 // Config is what a Server is made of. Zero values of the bounds stand for the defaults.
@@ -30,6 +33,10 @@ type Config struct {
 	Backend Backend
 	// Dir keeps settings and user data, and uploads while they arrive.
 	Dir string
+	// Blobs holds the bodies of prompts and the history. Records requires it.
+	Blobs blobstore.Store
+	// Records makes the queue and the history durable. If it is nil, they are kept in memory only.
+	Records records.Store
 	// Allow are the networks besides loopback whose clients are answered.
 	Allow []netip.Prefix
 	// Origins are the origins (https://host:port) of other web pages that may use
@@ -87,10 +94,19 @@ type Server struct {
 	settingsMu sync.Mutex
 	asked      atomic.Bool // for a page or nodes that nobody could give
 
+	// These are nil without Config.Records.
+	writer                    *records.Writer
+	bodyFolder, historyFolder *documents.Folder
+
+	demands demands
+	runs    sync.WaitGroup
+	pauseMu sync.Mutex // orders calls of setPaused
+
 	mu      sync.Mutex // guards what follows
 	queue   *queue
 	history *history
 	number  int64 // of the next prompt
+	paused  bool  // no prompt starts
 
 	wake chan struct{} // holds one
 }
@@ -106,6 +122,9 @@ const (
 // New makes a server and its folders.
 func New(cfg Config) (*Server, error) {
 	cfg = cfg.withDefaults()
+	if cfg.Records != nil && cfg.Blobs == nil {
+		return nil, errors.New("a durable queue needs a blob store: set Config.Blobs")
+	}
 	if err := os.RemoveAll(filepath.Join(cfg.Dir, "tmp")); err != nil { // uploads that a crash cut off
 		return nil, fmt.Errorf("folder of the ComfyUI API: %w", err)
 	}
@@ -126,14 +145,17 @@ func New(cfg Config) (*Server, error) {
 		queue:   newQueue(), history: newHistory(cfg.HistoryEntries, cfg.HistoryBytes),
 		wake: make(chan struct{}, 1),
 	}
+	if cfg.Records != nil {
+		s.bodyFolder, s.historyFolder = documents.NewFolder(cfg.Blobs, bodiesPrefix), documents.NewFolder(cfg.Blobs, historyPrefix)
+	}
 	if err := s.forgetConnection(); err != nil {
 		return nil, fmt.Errorf("settings of the ComfyUI API: %w", err)
 	}
 	return s, nil
 }
 
-// Run serves on l and runs the queue until ctx ends. The queue ends with it, as
-// ComfyUI's does.
+// Run serves on l and runs the queue until ctx ends. Without Config.Records,
+// the queue ends with it.
 func (s *Server) Run(ctx context.Context, l net.Listener) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
@@ -150,17 +172,21 @@ func (s *Server) Run(ctx context.Context, l net.Listener) error {
 			return nil
 		})
 	})
+	cancel()
 	_ = server.Close()
+	s.open.Wait()
 	return errors.Join(err, serving.Wait())
 }
 
 // RunQueue runs the queue until ctx ends, for a caller that serves Handler and FarmHandler itself.
 // It calls ready once they may be used. The contexts of their requests must end with ctx.
+// It returns records.ErrFenced if another server takes the queue over.
 func (s *Server) RunQueue(ctx context.Context, ready func()) error {
 	defer s.root.Close()
-	defer s.open.Wait()
-	ready()
-	s.dispatch(ctx)
+	if err := s.runTerm(ctx, ready); err != nil {
+		return err // sockets stay open until the caller ends ctx
+	}
+	s.open.Wait()
 	return nil
 }
 

@@ -524,7 +524,7 @@ func replayQueue(t *testing.T, l ledger) {
 			s.mu.Lock()
 			var ids []any
 			for _, e := range s.queue.list() {
-				ids = append(ids, e.prompt.ID)
+				ids = append(ids, e.id)
 			}
 			s.mu.Unlock()
 			want, _ := decodeAny(item.Value)

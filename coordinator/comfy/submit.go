@@ -34,9 +34,9 @@ func (s *Server) submit(w http.ResponseWriter, r *http.Request) {
 		answer(w, http.StatusBadRequest, refused.body())
 		return
 	}
-	if err := s.enqueue(e); err != nil {
-		refused := &refusal{kind: "queue_full", message: "The queue is full", details: err.Error()}
-		answer(w, http.StatusTooManyRequests, refused.body())
+	e.owner = Caller(r.Context())
+	if err := s.accept(r.Context(), e); err != nil {
+		s.refuse(w, err)
 		return
 	}
 	answer(w, http.StatusOK, answered)
@@ -45,8 +45,8 @@ func (s *Server) submit(w http.ResponseWriter, r *http.Request) {
 // read makes an entry of a body, and the answer that it gets once it is queued. It
 // errs where ComfyUI answers 500. The source is what the client calls itself, for
 // paid nodes.
-func (s *Server) read(body []byte, source string) (*entry, []byte, *refusal, error) {
-	sub, err := readSubmission(body)
+func (s *Server) read(request []byte, source string) (*entry, []byte, *refusal, error) {
+	sub, err := readSubmission(request)
 	if err != nil {
 		return nil, nil, nil, err
 	}
@@ -79,7 +79,7 @@ func (s *Server) read(body []byte, source string) (*entry, []byte, *refusal, err
 	now := time.Now()
 	p := &Prompt{
 		ID: sub.id, Graph: []byte(c.graph), Classes: c.classes, Choices: c.choices, Outputs: c.outputs,
-		ExtraData: []byte(sub.extra.value()),
+		ExtraData: []byte(sub.extra.value()), Assigned: AssignedWorkers([]byte(c.graph)),
 	}
 	if p.ID == "" {
 		p.ID = newUUID()
@@ -95,14 +95,8 @@ func (s *Server) read(body []byte, source string) (*entry, []byte, *refusal, err
 	if speaks >= withCreateTime {
 		extra.set("create_time", encode(now.UnixMilli()))
 	}
-	e := &entry{
-		prompt: p, number: number, order: numberOrder(number), shown: c.shown,
-		extra: extra.value(), client: sub.client, hasClient: sub.hasClient, created: now,
-	}
-	e.size = int64(len(p.Graph) + len(p.ExtraData) + len(e.extra) + len(p.ID) + 1024) // and a round sum for the rest
-	if len(c.shown) != len(c.graph) {
-		e.size += int64(len(c.shown))
-	}
+	e := newEntry(&body{prompt: p, shown: c.shown, extra: extra.value()}, number, now)
+	e.client, e.hasClient, e.needsKey = sub.client, sub.hasClient, s.usesPaidService(p, sub.extra)
 	return e, fields("prompt_id", p.ID, "number", number, "node_errors", c.nodeErrors).value(), nil, nil
 }
 

@@ -61,6 +61,10 @@ func (r *run) message(ctx context.Context, m comfy.Message) error {
 		return nil
 	}
 	r.started = true
+	if r.isAdopted && !r.isConcluding && slices.Contains([]string{"execution_success", "execution_error", "execution_interrupted"}, m.Type) {
+		r.quiet = quietPolls // the worker's history has the missed outputs, so the run ends from there
+		return nil
+	}
 	node := data.text("node")
 	switch m.Type {
 	case "status":
@@ -98,7 +102,7 @@ func (r *run) message(ctx context.Context, m comfy.Message) error {
 			return nil
 		}
 	case "executed":
-		if r.delivered[node] {
+		if r.delivered[node] || r.isAdopted && r.journal.IsDelivered(node) {
 			return nil
 		}
 		raw, _ := data.at("output")

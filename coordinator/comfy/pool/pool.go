@@ -109,6 +109,8 @@ type Pool struct {
 	offers  []offered     // the same, named; nil: to be named
 	leases  int64         // given out so far: the order of use
 	origins map[file]origin
+	// adoptions counts the unreleased leases of Adopt, by worker.
+	adoptions map[string]int
 
 	revision  uint64        // see comfy.Scheduler
 	offerSeen chan struct{} // stale when revision was last raised

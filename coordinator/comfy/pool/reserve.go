@@ -115,7 +115,9 @@ func (p *Pool) Check(pr *comfy.Prompt) error {
 }
 
 // free says whether a worker takes a prompt. The lock is held.
-func (w *worker) free() bool { return w.live && w.lease == nil && !w.closing }
+func (w *worker) free() bool {
+	return w.live && w.lease == nil && !w.closing && w.pool.adoptions[w.registration.Name] == 0
+}
 
 // Reserve implements comfy.Backend. Of the free workers that can run the prompt it
 // takes the one with the fewest prompts of others, then the one that was idle

@@ -26,9 +26,16 @@ const (
 // run is one prompt on one worker. Only the goroutine of Run uses it.
 type run struct {
 	*lease
-	api   api
-	sink  comfy.Sink
-	alias aliases
+	api    api
+	sink   comfy.Sink
+	alias  aliases
+	how    replacing
+	client string // the client id under which the prompt was submitted
+
+	journal      comfy.Journal // nil: the run cannot be adopted
+	isAccepted   bool          // the worker is known to have had the prompt
+	isAdopted    bool          // an earlier pool submitted it, so frames were missed
+	isConcluding bool          // frames come from the worker's history
 
 	cached    map[string]bool // nodes that the worker did not run again
 	delivered map[string]bool // nodes whose outputs went to the sink
@@ -48,31 +55,40 @@ var (
 // errDone ends a run that was executed.
 var errDone = errors.New("executed")
 
+func newRun(l *lease, sink comfy.Sink) *run {
+	journal, _ := sink.(comfy.Journal)
+	return &run{lease: l, api: l.worker.api, sink: sink, journal: journal, cached: map[string]bool{}, delivered: map[string]bool{}}
+}
+
 // Run implements comfy.Lease.
 func (l *lease) Run(ctx context.Context, sink comfy.Sink) error {
-	r := &run{lease: l, api: l.worker.api, sink: sink, cached: map[string]bool{}, delivered: map[string]bool{}}
 	if l.isInterrupted() {
 		return comfy.ErrInterrupted
 	}
-	g, err := parseGraph(l.prompt.Graph)
-	if err != nil {
-		return &comfy.PromptError{Type: "invalid_prompt", Message: err.Error()}
-	}
-	for _, how := range []replacing{asSaid, unplaced, none} {
-		if how != asSaid && !errors.Is(err, how.after()) {
+	r := newRun(l, sink)
+	return r.complete(ctx, r.attempt(ctx, asSaid))
+}
+
+// complete takes the result of a first attempt. It retries with fewer loaders replaced where that can help.
+func (r *run) complete(ctx context.Context, err error) error {
+	for _, how := range []replacing{unplaced, none} {
+		if how <= r.how || !errors.Is(err, how.after()) {
 			continue
 		}
-		if err != nil {
-			r.worker.log.Info("retrying a prompt", "prompt_id", r.prompt.ID, "reason", err)
-			r.cached, r.started, r.again = map[string]bool{}, false, true
-		}
-		err = r.attempt(ctx, g, how)
+		r.worker.log.Info("retrying a prompt", "prompt_id", r.prompt.ID, "reason", err)
+		r.cached, r.started, r.again, r.isAdopted, r.isConcluding = map[string]bool{}, false, true, false, false
+		err = r.attempt(ctx, how)
 	}
 	return r.ended(ctx, err)
 }
 
 // attempt runs the prompt with its loaders replaced.
-func (r *run) attempt(ctx context.Context, g graph, how replacing) error {
+func (r *run) attempt(ctx context.Context, how replacing) error {
+	g, err := parseGraph(r.prompt.Graph)
+	if err != nil {
+		return &comfy.PromptError{Type: "invalid_prompt", Message: err.Error()}
+	}
+	r.how, r.client = how, r.worker.client
 	g, r.alias = r.pool.replaced(r.worker, g, how)
 	if err := r.submit(ctx, g); err != nil {
 		return err
@@ -81,7 +97,7 @@ func (r *run) attempt(ctx context.Context, g graph, how replacing) error {
 }
 
 // ended sorts out how a run ended. What the worker may still be doing for it is
-// withdrawn, now or when it is back.
+// withdrawn, now or when it is back. A prompt that the next server can adopt is left running.
 func (r *run) ended(ctx context.Context, err error) error {
 	if errors.Is(err, errDone) {
 		return nil
@@ -94,7 +110,7 @@ func (r *run) ended(ctx context.Context, err error) error {
 	case errors.Is(err, comfy.ErrInterrupted):
 		return comfy.ErrInterrupted
 	case ctx.Err() != nil:
-		if id != "" {
+		if id != "" && r.journal == nil {
 			r.withdraw(context.WithoutCancel(ctx))
 		}
 		return context.Cause(ctx)
@@ -102,6 +118,9 @@ func (r *run) ended(ctx context.Context, err error) error {
 	r.worker.abandon(id)
 	if id != "" && r.removed() { // nobody connects to it again to do so
 		r.withdraw(ctx)
+	}
+	if r.isAdopted && !r.isAccepted && !r.started {
+		return comfy.ErrNotStarted
 	}
 	r.worker.log.Warn("comfyui worker lost a prompt", "prompt_id", r.prompt.ID, "error", err)
 	return fmt.Errorf("%w: %s: %w", comfy.ErrWorkerLost, r.Worker(), err)
@@ -144,9 +163,13 @@ func (r *run) submit(ctx context.Context, g graph) error {
 		if err != nil {
 			return refusal(err)
 		}
+		r.name(uuid())
+		if err := r.saveCheckpoint(ctx, false); err != nil {
+			return err
+		}
 		err = r.post(ctx, ready)
 		if err == nil {
-			return nil
+			return r.saveCheckpoint(ctx, true)
 		}
 		refused, ok := errors.AsType[*statusError](err)
 		if !ok { // it may be queued all the same, and the connection tells whether the worker is gone
@@ -167,14 +190,13 @@ func (r *run) post(ctx context.Context, g graph) error {
 	if len(extra) == 0 {
 		extra = json.RawMessage("{}")
 	}
-	r.name(uuid())
 	body := struct {
 		Prompt    json.RawMessage `json:"prompt"`
 		ClientID  string          `json:"client_id"`
 		PromptID  string          `json:"prompt_id"`
 		ExtraData json.RawMessage `json:"extra_data"`
 		Targets   []string        `json:"partial_execution_targets,omitempty"`
-	}{g.raw(), r.worker.client, r.promptID(), extra, r.prompt.Outputs}
+	}{g.raw(), r.client, r.promptID(), extra, r.prompt.Outputs}
 	p := r.pool
 	p.mu.Lock()
 	r.session = r.worker.session
@@ -295,17 +317,20 @@ func (r *run) pollPrompt(ctx context.Context) error {
 }
 
 func (r *run) findPrompt(ctx context.Context, absent func() error) error {
-	ctx, cancel := context.WithTimeout(ctx, callTimeout)
+	call, cancel := context.WithTimeout(ctx, callTimeout) // not for copying outputs, which may take longer
 	defer cancel()
-	q, err := r.api.queue(ctx)
+	q, err := r.api.queue(call)
 	if err != nil {
 		return nil //nolint:nilerr // the connection tells when it is gone
 	}
 	if q.has(r.promptID()) {
 		r.absent = 0
-		return nil
+		if r.isAccepted {
+			return nil
+		}
+		return r.saveCheckpoint(ctx, true)
 	}
-	entry, ok, err := r.api.history(ctx, r.promptID())
+	entry, ok, err := r.api.history(call, r.promptID())
 	if err != nil {
 		return nil //nolint:nilerr // as above
 	}
@@ -329,6 +354,7 @@ func (r *run) findPrompt(ctx context.Context, absent func() error) error {
 
 // conclude ends a run whose last frames were missed, by its history.
 func (r *run) conclude(ctx context.Context, entry object) error {
+	r.isConcluding = true
 	raw, _ := entry.at("outputs")
 	outputs, _ := asObject(raw)
 	for _, m := range outputs {
@@ -350,6 +376,8 @@ func (r *run) conclude(ctx context.Context, entry object) error {
 			continue
 		}
 		switch kind, _ := asText(pair[0]); kind {
+		case "execution_start", "execution_cached":
+			r.recall(kind, pair[1])
 		case "execution_success", "execution_error", "execution_interrupted":
 			return r.message(ctx, comfy.Message{Type: kind, Data: pair[1]})
 		}

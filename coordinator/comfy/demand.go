@@ -1,0 +1,177 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package comfy
+
+import (
+	"bytes"
+	"context"
+	"crypto/sha256"
+	"encoding/base64"
+	"fmt"
+	"path"
+	"slices"
+	"strings"
+	"sync"
+
+	"github.com/go-json-experiment/json/jsontext"
+)
+
+// maxFileValue is the length in bytes above which an input's text is not taken for a file's name.
+const maxFileValue = 1024
+
+// demandKey is equal for prompts that the same workers can run and that name the same files.
+func demandKey(p *Prompt, files []FileRef) string {
+	var b bytes.Buffer
+	for _, c := range p.Classes {
+		fmt.Fprintf(&b, "class %q", c)
+	}
+	for _, c := range p.Choices {
+		fmt.Fprintf(&b, "choice %q%q%q", c.Class, c.Input, c.Value)
+	}
+	fmt.Fprintf(&b, "assigned %q files %q", p.Assigned, files)
+	sum := sha256.Sum256(b.Bytes())
+	return base64.RawURLEncoding.EncodeToString(sum[:16])
+}
+
+// namedFiles returns the files that a prompt may name. Loaders of node packs take a file's name
+// as plain text, so every short text with an extension counts.
+func namedFiles(p *Prompt) (files []FileRef) {
+	add := func(name string) {
+		if f, err := annotated(name, "input"); err == nil && !slices.Contains(files, f) {
+			files = append(files, f)
+		}
+	}
+	for _, c := range p.Choices {
+		if c.File {
+			add(c.Value)
+		}
+	}
+	d := jsontext.NewDecoder(bytes.NewBuffer(p.Graph), lenientJSON())
+	for {
+		t, err := d.ReadToken()
+		if err != nil {
+			return files
+		}
+		const inputDepth = 3 // graph, node, inputs
+		if t.Kind() != '"' || d.StackDepth() != inputDepth {
+			continue
+		}
+		if _, position := d.StackIndex(inputDepth); position%2 == 0 && isFileName(t.String()) {
+			add(t.String())
+		}
+	}
+}
+
+// isFileName reports whether a text ends in an extension, apart from an annotation such as " [output]".
+func isFileName(value string) bool {
+	name, _ := cutAnnotation(value, "")
+	extension := path.Ext(name)
+	return len(value) <= maxFileValue && len(extension) > 1 && !strings.ContainsAny(extension, " ,\n")
+}
+
+// demand is what all queued prompts with one demandKey share.
+type demand struct {
+	count    int       // of entries
+	files    []FileRef // valid if hasFiles
+	hasFiles bool
+	prompt   *Prompt // of any one entry; nil until demandOf has loaded it
+}
+
+// demands has its own lock, because the backend asks for pinned files under locks of its own.
+type demands struct {
+	mu       sync.Mutex
+	byKey    map[string]*demand
+	pinned   map[FileRef]int // number of demands that name the file
+	unloaded int             // restored demands whose files are not known yet
+	// isRestored is false until all entries of an earlier server are counted.
+	isRestored bool
+}
+
+// retain counts an entry. The files of a restored entry are unknown.
+func (d *demands) retain(e *entry, hasFiles bool) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	if d.byKey == nil {
+		d.byKey, d.pinned = map[string]*demand{}, map[FileRef]int{}
+	}
+	one := d.byKey[e.demand]
+	if one == nil {
+		one = &demand{}
+		d.byKey[e.demand] = one
+		d.unloaded++
+	}
+	one.count++
+	if hasFiles {
+		d.pin(one, e.files)
+	}
+	e.files = nil
+}
+
+// pin sets the files of a demand, once. d.mu is held.
+func (d *demands) pin(one *demand, files []FileRef) {
+	if one.hasFiles {
+		return
+	}
+	one.files, one.hasFiles = files, true
+	d.unloaded--
+	for _, f := range files {
+		d.pinned[f]++
+	}
+}
+
+// release reverts retain.
+func (d *demands) release(e *entry) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	one := d.byKey[e.demand]
+	if one.count--; one.count > 0 {
+		return
+	}
+	delete(d.byKey, e.demand)
+	if !one.hasFiles {
+		d.unloaded--
+	}
+	for _, f := range one.files {
+		if d.pinned[f]--; d.pinned[f] == 0 {
+			delete(d.pinned, f)
+		}
+	}
+}
+
+// Pinned reports whether a queued or running prompt may name a file, which must then not be evicted.
+// After a restart it is true for every file, until the files of all restored prompts are known.
+func (s *Server) Pinned(f FileRef) bool {
+	d := &s.demands
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	return s.cfg.Records != nil && !d.isRestored || d.unloaded > 0 || d.pinned[f] > 0
+}
+
+// demandOf returns a prompt that the same workers can run as e. It is shared between entries, so
+// it must not be run. It may read a blob, so s.mu must not be held.
+func (s *Server) demandOf(ctx context.Context, e *entry) (*Prompt, error) {
+	d := &s.demands
+	d.mu.Lock()
+	one := d.byKey[e.demand]
+	if one != nil && one.prompt != nil {
+		defer d.mu.Unlock()
+		return one.prompt, nil
+	}
+	d.mu.Unlock()
+	b, err := s.loadBody(ctx, e)
+	if err != nil {
+		return nil, err
+	}
+	if len(b.prompt.Classes) == 0 { // the body is lost
+		return b.prompt, nil
+	}
+	files := namedFiles(b.prompt)
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	if one := d.byKey[e.demand]; one != nil {
+		one.prompt = b.prompt
+		d.pin(one, files)
+	}
+	return b.prompt, nil
+}
