@@ -109,7 +109,7 @@ func (c Coordinator) openExternalState(ctx context.Context, ca *identity.CA, mem
 	}
 	if err := st.Own(ctx, ca.Cluster()); err != nil {
 		if theirs, ok := errors.AsType[*store.OwnedError](err); ok {
-			const out = "cluster %.80s already stores its state there, and this is cluster %s: choose another coordinator.etcd.prefix (etcd.prefix in the Helm chart). If the other cluster no longer exists, delete its keys: etcdctl del --prefix %s/distorch/"
+			const out = "cluster %.80s already stores its state there, and this is cluster %s: choose another coordinator.etcd.prefix (etcd.prefix in the Helm chart). If the other cluster no longer exists, delete its keys: etcdctl del --prefix %s/distorch/, and likewise %[3]s/distorch-queue/"
 			err = fmt.Errorf(out, theirs.Cluster, ca.Cluster(), c.Config.Coordinator.Etcd.Prefix)
 		}
 		return "", nil, st.Close, fmt.Errorf("etcd at %s: %w", strings.Join(urls, ", "), err)

@@ -58,7 +58,9 @@ func (f *Farm) newTerm(ctx context.Context, fence *store.Fence) (_ *term, err er
 		Workers: pool.Registered(f.cfg.Store), Models: f.models, Records: f.runsRecordedModels, Free: f.free, Precision: settings.Precision,
 		Blobs: f.blobs, Storage: int64(settings.Storage), Connection: f.connection, Events: f.cfg.Events, Log: f.cfg.Log,
 	}
-	queue := comfy.Config{Dir: f.cfg.Dir, Events: f.cfg.Events, Log: f.cfg.Log}
+	workers.Pinned = func(file comfy.FileRef) bool { return t.server == nil || t.server.Pinned(file) }
+	isOwnEtcd := len(f.cfg.Settings.Coordinator.Etcd.Endpoints) == 0
+	queue := comfy.Config{Dir: f.cfg.Dir, Blobs: f.blobs, Records: fence.Records(isOwnEtcd), Events: f.cfg.Events, Log: f.cfg.Log}
 	if settings.Scale.StatefulSet != "" {
 		if t.fleet, err = f.newFleet(t); err != nil {
 			return nil, fmt.Errorf("scale ComfyUI workers (comfy.scale.statefulset): %w", err)
