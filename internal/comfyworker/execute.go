@@ -62,6 +62,7 @@ func (w *Worker) validate(raw json.RawMessage, targets []string) (*item, any) {
 	case len(errs) > 0:
 		return nil, problem("prompt_outputs_failed_validation", "Prompt outputs failed validation", "", errs)
 	}
+	w.readValues(it)
 	done := map[string]bool{}
 	for _, id := range it.outputs {
 		w.visit(it, id, done)
@@ -141,7 +142,7 @@ func (it *item) signature(id string, memo map[string]string) string {
 		var from string
 		fmt.Fprintf(&b, "|%s=", name)
 		if json.Unmarshal(n.Inputs[name], &l) == nil && len(l) == 2 && json.Unmarshal(l[0], &from) == nil {
-			fmt.Fprintf(&b, "%s:%s", it.signature(from, memo), l[1])
+			b.WriteString(it.value(from, l[1], memo))
 			continue
 		}
 		b.Write(n.Inputs[name])
@@ -270,7 +271,7 @@ func (w *Worker) run(process, ctx context.Context, it *item) {
 		if err != nil {
 			it.state = "error"
 			w.tell(it, "execution_error", map[string]any{
-				"node_id": id, "node_type": n.Class, "executed": executed, "exception_message": err.Error() + "\n", "exception_type": "RuntimeError",
+				"node_id": id, "node_type": n.Class, "executed": executed, "exception_message": err.Error() + "\n", "exception_type": exceptionType(err),
 				"traceback": []string{"  File \"scripted\", line 1\n"}, "current_inputs": map[string]any{}, "current_outputs": it.order,
 			})
 			w.mu.Unlock()
@@ -326,6 +327,12 @@ func (w *Worker) execute(ctx context.Context, p *progress, n Node) (ui json.RawM
 			return nil, nil, err
 		}
 		return w.save(p.it, n), 1.0, nil
+	case sendClass:
+		if err := call(0); err != nil {
+			return nil, nil, err
+		}
+		ui, err := w.writeValue(p.it, n)
+		return ui, 1.0, err
 	case "SaveImageWebsocket":
 		if err := call(0); err != nil {
 			return nil, nil, err

@@ -37,6 +37,8 @@ type Config struct {
 	// Classes are further node classes, or others in the place of the usual ones;
 	// one that is null is left out.
 	Classes map[string]json.RawMessage
+	// CanTransfer adds the node pack's classes DistorchSend and DistorchReceive.
+	CanTransfer bool
 	// Node is called while a node runs, from the one goroutine that runs prompts;
 	// its error is the node's exception. step is 0, or counts the steps of a sampler
 	// from 1. An interrupt ends ctx.
@@ -102,6 +104,7 @@ type item struct {
 	ui       map[string]json.RawMessage
 	messages []any
 	state    string
+	received map[string]string // values, by DistorchReceive node
 }
 
 // Start makes a worker that answers.
@@ -118,6 +121,9 @@ func Start(cfg Config) (*Worker, error) {
 	}
 	if err := json.Unmarshal(classes, &w.classes); err != nil {
 		return nil, err
+	}
+	if cfg.CanTransfer {
+		w.classes[sendClass], w.classes[receiveClass] = json.RawMessage(sendInfo), json.RawMessage(receiveInfo)
 	}
 	for name, c := range cfg.Classes {
 		if string(c) == "null" {

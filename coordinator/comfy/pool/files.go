@@ -31,7 +31,7 @@ func (r *run) collect(ctx context.Context, output json.RawMessage, cached bool) 
 	}
 	for i, m := range ui {
 		items, ok := asList(m.value)
-		if !ok {
+		if !ok || m.name == valuesOutput { // the values of a split prompt are not results
 			continue
 		}
 		for j, item := range items {

@@ -109,6 +109,7 @@ type Pool struct {
 	offers  []offered     // the same, named; nil: to be named
 	leases  int64         // given out so far: the order of use
 	origins map[file]origin
+	cuts    cutState
 	// adoptions counts the unreleased leases of Adopt, by worker.
 	adoptions map[string]int
 
@@ -259,6 +260,7 @@ func (p *Pool) followModels(ctx context.Context) error {
 
 // notify tells who waits for a worker. The lock is held.
 func (p *Pool) notify() {
+	p.serveWaitingParts()
 	close(p.changed)
 	p.changed = make(chan struct{})
 }
@@ -307,6 +309,8 @@ func (p *Pool) ObjectInfo() (map[string]json.RawMessage, <-chan struct{}) {
 			replaces = replaces || has
 		}
 		p.info = union(all)
+		delete(p.info, sendClass)
+		delete(p.info, receiveClass)
 		if replaces {
 			p.offerModels()
 			p.offerParts()

@@ -86,9 +86,15 @@ func (p *Pool) listsElsewhere(w *worker, name string) bool {
 	return slices.ContainsFunc(p.known(), func(o *worker) bool { return o != w && o.listed[name] })
 }
 
-// find lists the workers that can run a prompt; without one, the error says what
-// the nearest of them lacks. The lock is held.
-func (p *Pool) find(pr *comfy.Prompt) (able []*worker, err error) {
+// find lists the workers that can run a prompt, or the first part of a split one. The lock is held.
+func (p *Pool) find(pr *comfy.Prompt) ([]*worker, error) {
+	able, _, err := p.findStart(pr)
+	return able, err
+}
+
+// findWhole lists the workers that have all classes and files of a prompt. Without one, the error
+// says what the nearest worker lacks. The lock is held.
+func (p *Pool) findWhole(pr *comfy.Prompt) (able []*worker, err error) {
 	known, d := p.known(), &demand{Prompt: pr}
 	var least []string
 	for i, w := range known {
@@ -137,11 +143,8 @@ func (p *Pool) Reserve(pr *comfy.Prompt) (comfy.Lease, error) {
 		return nil, comfy.ErrBusy
 	}
 	w := slices.MinFunc(able, func(a, b *worker) int { return cmp.Or(cmp.Compare(a.foreign, b.foreign), cmp.Compare(a.used, b.used)) })
-	return p.leaseFor(w, pr), nil
+	return p.leaseFor(w, pr)
 }
-
-// leaseFor returns the lease that runs pr, starting on the free worker w. The lock is held.
-func (p *Pool) leaseFor(w *worker, pr *comfy.Prompt) comfy.Lease { return p.newLease(w, pr) }
 
 // newLease reserves the free worker w. The lock is held.
 func (p *Pool) newLease(w *worker, pr *comfy.Prompt) *lease {

@@ -83,20 +83,10 @@ func (p *Pool) ReserveOn(pr *comfy.Prompt, name string) (comfy.Lease, error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	w := p.workers[name]
-	if w == nil || !w.free() || !p.canRun(w, pr) {
+	if w == nil || !w.free() {
 		return nil, comfy.ErrBusy
 	}
-	return p.leaseFor(w, pr), nil
-}
-
-// canRun reports whether find would list w. It checks w alone first, because find examines every
-// worker. The lock is held.
-func (p *Pool) canRun(w *worker, pr *comfy.Prompt) bool {
-	if len(p.missing(w, &demand{Prompt: pr})) == 0 {
-		return true
-	}
-	able, err := p.find(pr)
-	return err == nil && slices.Contains(able, w)
+	return p.leaseFor(w, pr)
 }
 
 // clusterModel returns the cluster's model that w would use for a loader's choice. The lock is held.

@@ -1,0 +1,157 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package pool
+
+import (
+	"cmp"
+	"encoding/json"
+	"slices"
+	"strings"
+	"sync"
+
+	"github.com/distorch/distorch/coordinator/comfy"
+)
+
+// frameMerger makes the frames of a prompt's parts look like those of one ComfyUI.
+type frameMerger struct {
+	mu   sync.Mutex // also serialises the calls of sink
+	sink comfy.Sink
+
+	hasStarted bool
+	cached     []string        // nil until the first execution_cached
+	started    map[string]bool // nodes that have begun to run
+	finished   []string        // those of them that have finished
+	delivered  map[string]bool // nodes whose outputs the client has
+	states     object          // the nodes of progress_state
+}
+
+func newFrameMerger(sink comfy.Sink) *frameMerger {
+	return &frameMerger{sink: sink, started: map[string]bool{}, delivered: map[string]bool{}, finished: []string{}}
+}
+
+// Binary implements comfy.Sink.
+func (r *partRun) Binary(frame []byte) {
+	r.frames.mu.Lock()
+	defer r.frames.mu.Unlock()
+	r.frames.sink.Binary(frame)
+}
+
+// Text implements comfy.Sink. It holds back the part's last frame and drops those of added nodes.
+func (r *partRun) Text(m comfy.Message) {
+	data, _ := asObject(m.Data)
+	f, node := r.frames, data.text("node")
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	if _, isAdded := r.added[node]; isAdded {
+		if m.Type == "executed" {
+			r.noteValue(node, data)
+		}
+		return
+	}
+	switch m.Type {
+	case "execution_success", "execution_error", "execution_interrupted":
+		r.end = &m
+		return
+	case "execution_start":
+		if f.hasStarted {
+			return
+		}
+		f.hasStarted = true
+	case "execution_cached":
+		if !f.mergeCached(r, data) {
+			return
+		}
+		m.Data = data.with("nodes", textList(f.cached)).raw()
+	case "progress_state":
+		f.mergeStates(r, data)
+		m.Data = data.with("nodes", f.states.raw()).raw()
+	case "executing":
+		f.started[node] = true
+	case "executed":
+		if f.delivered[node] {
+			return
+		}
+		f.delivered[node] = true
+	}
+	f.sink.Text(m)
+}
+
+// noteValue records the file that a sendClass node has written.
+func (r *partRun) noteValue(node string, executed object) {
+	raw, _ := executed.at("output")
+	output, _ := asObject(raw)
+	raw, _ = output.at(valuesOutput)
+	items, _ := asList(raw)
+	if v, isSend := r.sends[node]; isSend && len(items) > 0 {
+		item, _ := asObject(items[0])
+		r.reported[v] = file{Name: item.text("filename"), Subfolder: strings.ReplaceAll(item.text("subfolder"), `\`, "/"), Type: cmp.Or(item.text("type"), kindTemp)}
+	}
+}
+
+// mergeCached adds a part's cached nodes to the list, and reports whether the client needs the list.
+// A node that an earlier part has run is not cached from the client's point of view.
+func (f *frameMerger) mergeCached(part *partRun, data object) bool {
+	isNews := f.cached == nil
+	if isNews {
+		f.cached = []string{}
+	}
+	raw, _ := data.at("nodes")
+	nodes, _ := asList(raw)
+	for _, n := range nodes {
+		if id, _ := asText(n); slices.Contains(part.Nodes, id) && !f.started[id] && !slices.Contains(f.cached, id) {
+			f.cached, isNews = append(f.cached, id), true
+		}
+	}
+	return isNews
+}
+
+// mergeStates takes in the progress of a part's nodes.
+func (f *frameMerger) mergeStates(part *partRun, data object) {
+	raw, _ := data.at("nodes")
+	nodes, _ := asObject(raw)
+	for _, n := range nodes {
+		if _, isAdded := part.added[n.name]; isAdded {
+			continue
+		}
+		if i := slices.IndexFunc(f.states, func(m member) bool { return m.name == n.name }); i >= 0 {
+			f.states[i] = n
+		} else {
+			f.states = append(f.states, n)
+		}
+		if f.started[n.name] && !slices.Contains(f.finished, n.name) {
+			if state, _ := asObject(n.value); state.text("state") == "finished" {
+				f.finished = append(f.finished, n.name)
+			}
+		}
+	}
+}
+
+// finish sends the last frame of the part that has ended the prompt. Without one, the server
+// makes the frame from Run's error.
+func (f *frameMerger) finish(part *partRun) {
+	if part.end == nil || part.end.Type == "execution_success" && part.err != nil {
+		return
+	}
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	m := *part.end
+	if m.Type != "execution_success" {
+		data, _ := asObject(m.Data)
+		id, class := part.clientNode(data.text("node_id"), data.text("node_type"))
+		if id != data.text("node_id") && m.Type == "execution_error" {
+			data = data.with("current_inputs", object{}.raw())
+		}
+		data = data.with("node_id", quote(id)).with("node_type", quote(class)).with("executed", textList(f.finished))
+		m.Data = aliases{added: part.added}.prune(data, "current_outputs").raw()
+	}
+	f.sink.Text(m)
+}
+
+func textList(items []string) json.RawMessage {
+	raw, err := json.Marshal(items)
+	if err != nil {
+		return json.RawMessage("[]")
+	}
+	return raw
+}
