@@ -189,6 +189,8 @@ backup:
   schedule: "0 3 * * *"
   # How many backups are kept.
   last: 14
+  # true: backups also hold the generated images and videos, up to comfyui.pictures each.
+  results: false
   # The volume claim for the backups. Empty: the chart creates NAME-backup with this size and
   # storage class, and `helm uninstall` keeps it. The coordinator's machine must be able to
   # mount it.
@@ -222,8 +224,23 @@ comfyui:
   order: number
   # Weights for the order fair, by a token's name or an address, such as {render: 3}
   weights: {}
-  # Disk space for images and videos, out of coordinator.storage.size.
+  # Space for images and videos, out of coordinator.storage.size or in the bucket.
   pictures: 4GB
+  # An S3-compatible bucket for prompts, history and files, so that any coordinator can serve
+  # the API. Without one, they are on the first coordinator's claim.
+  s3:
+    # The name of an existing bucket.
+    bucket: ""
+    # The service's URL, such as https://s3.eu-west-1.amazonaws.com
+    endpoint: ""
+    # A folder in the bucket.
+    prefix: ""
+    # The bucket's region. Empty: the service is asked.
+    region: ""
+    # A Secret with the keys AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.
+    secret: ""
+    # A Secret with the service's certificate authority in ca.crt, if that is not a public one.
+    caSecret: ""
   workers:
     # The minimum number of workers.
     min: 0

@@ -245,6 +245,10 @@ func TestRefused(t *testing.T) {
 		{"tls: {certManager: {enabled: true, issuerRef: {kind: ClusterIssuer}}}", "tls.certManager.issuerRef.name: name the issuer"},
 		{"etcd: {quota: 16GiB}", "etcd.quota: 16GiB is not between 16MiB and 8GiB"},
 		{"coordinator: {storage: {size: 4Gi}}\ncomfyui: {enabled: true, image: x}", "coordinator.storage.size: 4Gi has no room for etcd.quota, 512MiB, and comfyui.pictures, 4GB"},
+		{"comfyui: {s3: {bucket: farm}}", "comfyui.s3.endpoint: name the service's URL"},
+		{"comfyui: {s3: {bucket: farm, endpoint: 'https://s3'}}", "comfyui.s3.secret: name a Secret"},
+		{"comfyui: {s3: {endpoint: 'https://s3'}}", "comfyui.s3.bucket: name the bucket"},
+		{"comfyui: {s3: {endpoint: 'https://me:key@s3'}}", "/comfyui/s3/endpoint"},
 		{"etcd: {prefix: /art}", "etcd: secret and prefix are for an etcd of your own"},
 		{"image: {tag: 0.1.0}", "image.tag: distorch 0.1.0 is older than this chart"},
 		{"endpoint: {service: {nodePort: 30801}}", "endpoint.service.nodePort: a Service of type ClusterIP has none"},
@@ -498,4 +502,24 @@ func takes(t *testing.T, p *corev1.PodSpec, labels map[string]string) bool {
 		}
 	}
 	return false
+}
+
+// TestBucketPutsTheAPIOnAllCoordinators also checks that only coordinators get the bucket's credentials.
+func TestBucketPutsTheAPIOnAllCoordinators(t *testing.T) {
+	for s3, isShared := range map[string]bool{"{}": false, "null": false, "{bucket: farm, endpoint: 'https://s3', secret: farm-keys}": true} {
+		rendered, err := cluster.Render(load(t), parse(t, "comfyui: {enabled: true, image: x, allow: [10.0.0.0/8], s3: "+s3+"}"))
+		if err != nil {
+			t.Fatal(err)
+		}
+		const coordinator = "distorch/templates/coordinator.yaml"
+		if strings.Contains(rendered["distorch/templates/comfyui/api.yaml"], "pod-name") == isShared ||
+			strings.Contains(rendered[coordinator], "DISTORCH_COMFY_HOST") == isShared {
+			t.Errorf("s3: %s: the wrong coordinators serve the API", s3)
+		}
+		for name, text := range rendered {
+			if got, want := strings.Contains(text, "farm-keys"), isShared && name == coordinator; got != want {
+				t.Errorf("s3: %s: %s uses the Secret: %v, want %v", s3, name, got, want)
+			}
+		}
+	}
 }

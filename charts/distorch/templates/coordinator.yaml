@@ -100,11 +100,13 @@ spec:
             {{- include "distorch.join.volumeMount" . | nindent 12 }}
             {{- include "distorch.tls.volumeMount" . | nindent 12 }}
             {{- with include "distorch.etcd.volumeMount" . | trim }}{{ . | nindent 12 }}{{ end }}
+            {{- with include "distorch.s3.volumeMount" . | trim }}{{ . | nindent 12 }}{{ end }}
       volumes:
         - {name: tmp, emptyDir: {}}
         {{- include "distorch.join.volume" . | nindent 8 }}
         {{- include "distorch.tls.volume" . | nindent 8 }}
         {{- with include "distorch.etcd.volume" . | trim }}{{ . | nindent 8 }}{{ end }}
+        {{- with include "distorch.s3.volume" . | trim }}{{ . | nindent 8 }}{{ end }}
   volumeClaimTemplates:
     # Kubernetes adds both: without them Argo CD sees a difference for ever.
     - apiVersion: v1

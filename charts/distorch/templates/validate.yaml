@@ -152,9 +152,10 @@
   {{- if or (lt $quota 16777216) (gt $quota 8589934592) }}
     {{- fail (printf "etcd.quota: %s is not between 16MiB and 8GiB" .Values.etcd.quota) }}
   {{- end }}
-  {{- $pictures := .Values.comfyui.enabled | ternary (include "distorch.bytes" (trimSuffix "B" .Values.comfyui.pictures)) "0" | int64 }}
+  {{- $onClaim := and .Values.comfyui.enabled (not (include "distorch.s3.bucket" .)) }}
+  {{- $pictures := $onClaim | ternary (include "distorch.bytes" (trimSuffix "B" .Values.comfyui.pictures)) "0" | int64 }}
   {{- if gt (add $quota $pictures) (include "distorch.bytes" .Values.coordinator.storage.size | int64) }}
-    {{- fail (printf "coordinator.storage.size: %s has no room for etcd.quota, %s%s" .Values.coordinator.storage.size .Values.etcd.quota (.Values.comfyui.enabled | ternary (printf ", and comfyui.pictures, %s" .Values.comfyui.pictures) "")) }}
+    {{- fail (printf "coordinator.storage.size: %s has no room for etcd.quota, %s%s" .Values.coordinator.storage.size .Values.etcd.quota ($onClaim | ternary (printf ", and comfyui.pictures, %s" .Values.comfyui.pictures) "")) }}
   {{- end }}
 {{- end }}
 {{- with .Values.etcd }}
@@ -163,6 +164,20 @@
   {{- end }}
   {{- if and .secret (include "distorch.missing" (dict "root" $ "api" "v1" "kind" "Secret" "name" .secret)) }}
     {{- fail (printf "etcd.secret: namespace %s has no secret %q; make it first, with ca.crt, tls.crt and tls.key" $.Release.Namespace .secret) }}
+  {{- end }}
+{{- end }}
+{{- with .Values.comfyui.s3 }}
+  {{- if and (not .bucket) (or .endpoint .secret .prefix) }}
+    {{- fail "comfyui.s3.bucket: name the bucket, or remove the other values of comfyui.s3" }}
+  {{- else if and .bucket (not .endpoint) }}
+    {{- fail "comfyui.s3.endpoint: name the service's URL, such as https://s3.eu-west-1.amazonaws.com" }}
+  {{- else if and .bucket (not .secret) }}
+    {{- fail "comfyui.s3.secret: name a Secret with the keys AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY" }}
+  {{- end }}
+  {{- range $value, $secret := dict "secret" .secret "caSecret" .caSecret }}
+    {{- if and $secret (include "distorch.missing" (dict "root" $ "api" "v1" "kind" "Secret" "name" $secret)) }}
+      {{- fail (printf "comfyui.s3.%s: namespace %s has no secret %q; make it first" $value $.Release.Namespace $secret) }}
+    {{- end }}
   {{- end }}
 {{- end }}
 {{- $tag := .Values.image.tag | replace "_" "+" }}

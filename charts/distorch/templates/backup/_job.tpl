@@ -21,7 +21,7 @@ template:
       - name: backup
         image: {{ include "distorch.image" . | quote }}
         imagePullPolicy: {{ .Values.image.pullPolicy }}
-        command: [/distorch, backup, --last, {{ int .Values.backup.last | quote }}, /backups]
+        command: [/distorch, backup, {{ if .Values.backup.results }}--results, {{ end }}--last, {{ int .Values.backup.last | quote }}, /backups]
         env: {{- include "distorch.env" . | nindent 10 }}
         resources: {requests: {cpu: 100m, memory: 128Mi}, limits: {memory: 1Gi}}
         securityContext: {{- include "distorch.securityContext" . | nindent 10 }}

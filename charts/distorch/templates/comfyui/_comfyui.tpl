@@ -3,8 +3,12 @@
 {{- $c := .Values.comfyui }}
 {{- if $c.enabled }}
 {{- $name := include "distorch.name" . }}
-{{- /* The queue is in one coordinator's memory: the first one's. */}}
+{{- if include "distorch.s3.bucket" . }}
+{{- include "distorch.s3.env" . | trim | nindent 0 }}
+{{- else }}
+{{- /* The blob store is on the first coordinator's claim. */}}
 - {name: DISTORCH_COMFY_HOST, value: {{ $name }}-coordinator-0}
+{{- end }}
 {{- /* `kubectl port-forward` comes from the pod itself. */}}
 - {name: DISTORCH_COMFY_LISTEN, value: {{ empty $c.allow | ternary "127.0.0.1:8188" ":8188" | quote }}}
 {{- with $c.allow }}

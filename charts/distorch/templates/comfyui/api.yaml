@@ -25,7 +25,7 @@ roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ $name }}-com
 subjects: [{kind: ServiceAccount, name: {{ $name }}-coordinator, namespace: {{ .Release.Namespace }}}]
 {{- if $c.allow }}
 ---
-# ComfyUI's API, with its web page. The queue is in the memory of one coordinator.
+# ComfyUI's API, with its web page. With a bucket, every coordinator serves it.
 apiVersion: v1
 kind: Service
 metadata:
@@ -35,7 +35,9 @@ metadata:
 spec:
   selector: {{- include "distorch.selector" . | nindent 4 }}
     app.kubernetes.io/component: coordinator
+    {{- if not (include "distorch.s3.bucket" .) }}
     statefulset.kubernetes.io/pod-name: {{ $name }}-coordinator-0
+    {{- end }}
   ports: [{name: http, port: 8188, targetPort: comfyui}]
 {{- end }}
 {{- if .Values.networkPolicy.enabled }}
