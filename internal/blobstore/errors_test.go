@@ -29,10 +29,13 @@ func TestFullDiskLeavesNothing(t *testing.T) {
 
 func TestListRemovesPartialFilesOfACrash(t *testing.T) {
 	dir := t.TempDir()
-	for _, name := range []string{"crashed" + partialSuffix, "current" + ownPartialSuffix} {
+	for _, name := range []string{"crashed" + partialSuffix, "current" + partialSuffix} {
 		if err := os.WriteFile(filepath.Join(dir, name), nil, 0o600); err != nil {
 			t.Fatal(err)
 		}
+	}
+	if err := os.Chtimes(filepath.Join(dir, "crashed"+partialSuffix), time.Time{}, time.Unix(1, 0)); err != nil {
+		t.Fatal(err)
 	}
 	keys := listKeys(t, openTestFolder(t, dir), "")
 	if left, _ := os.ReadDir(dir); keys != nil || len(left) != 1 || !strings.HasPrefix(left[0].Name(), "current") {

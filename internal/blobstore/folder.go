@@ -17,13 +17,14 @@ import (
 	"strings"
 	"sync"
 	"syscall"
+	"time"
 )
 
 // partialSuffix ends the name of a file that is being written.
 const partialSuffix = ".distorch-part"
 
-// ownPartialSuffix tells the partial files of this process from those that a crash left behind.
-var ownPartialSuffix = "." + rand.Text()[:8] + partialSuffix
+// abandonedAfter is the age at which a partial file counts as left behind by a crash.
+const abandonedAfter = 10 * time.Minute
 
 // folder is a Store in which a blob's key is its path below dir.
 //
@@ -33,7 +34,7 @@ type folder struct {
 	mu  sync.Mutex // keeps an empty subfolder from being removed before its first file is created
 }
 
-// OpenFolder returns the store in dir, and creates dir if necessary. One process at a time may use it.
+// OpenFolder returns the store in dir, and creates dir if necessary. One process at a time may write to it.
 func OpenFolder(dir string) (Store, error) {
 	f := &folder{dir: filepath.Clean(dir)}
 	if err := makeDurableDir(f.dir); err != nil {
@@ -69,7 +70,7 @@ func (f *folder) Put(ctx context.Context, key string, r io.Reader, size int64) e
 	if err := errors.Join(checkKey(key), ctx.Err()); err != nil {
 		return err
 	}
-	temp := rand.Text() + ownPartialSuffix
+	temp := rand.Text() + partialSuffix
 	parent, file, err := f.createPartial(filepath.Dir(f.path(key)), temp)
 	if err != nil {
 		return f.explain(err)
@@ -204,8 +205,10 @@ func (f *folder) walk(ctx context.Context, dir, prefix string, fn func(Info) err
 		key := dir + entry.Name()
 		switch {
 		case ctx.Err() != nil:
-		case strings.HasSuffix(key, partialSuffix) && !strings.HasSuffix(key, ownPartialSuffix):
-			_ = os.Remove(f.path(key)) //nolint:errcheck // the next listing tries again
+		case strings.HasSuffix(key, partialSuffix):
+			if info, err := entry.Info(); err == nil && time.Since(info.ModTime()) > abandonedAfter {
+				_ = os.Remove(f.path(key)) //nolint:errcheck // the next listing tries again
+			}
 		case !strings.HasPrefix(key, prefix) || checkKey(key) != nil:
 		case entry.IsDir():
 			if err := f.walk(ctx, key+"/", prefix, fn); err != nil {

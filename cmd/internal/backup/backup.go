@@ -3,10 +3,9 @@
 
 // Package backup writes and restores backups of a data directory. A backup is one file
 // with the machine's identities and, on a coordinator, the certificate authority and a
-// snapshot of the embedded etcd.
+// snapshot of the embedded etcd, and the blobs of the ComfyUI API.
 //
-// The commands import it. Measurements, caches and clients' files are left out:
-// they can be recreated.
+// The commands import it. Measurements and caches are left out, because they can be recreated.
 package backup
 
 import (
@@ -32,6 +31,8 @@ import (
 const (
 	// format is raised when older builds cannot read the file.
 	format = 1
+	// formatWithBlobs is used only if the file has blobs, so that older builds read all other backups.
+	formatWithBlobs = 2
 
 	aboutName    = "distorch.json"
 	identityPart = "identity/"
@@ -58,10 +59,21 @@ type About struct {
 	Coordinators []string  `json:"coordinators"` // where they were reached
 	Version      string    `json:"version"`      // of distorch
 	Made         time.Time `json:"made"`
+	// Blobs tells whether the file has the queue, history, batches, uploads and user data of the ComfyUI API.
+	Blobs bool `json:"blobs,omitempty"`
+	// BlobsInBucket tells that they are in an S3 bucket instead.
+	BlobsInBucket bool `json:"blobs_in_bucket,omitempty"`
+	// OmittedResultBytes is the size of the results that Write left out. It is not stored.
+	OmittedResultBytes int64 `json:"-"`
 }
 
-// Write writes a backup of a data directory. Its coordinator may be running.
+// Write writes a backup of a data directory without blobs. Its coordinator may be running.
 func Write(ctx context.Context, dir identity.Dir, version string, now time.Time, w io.Writer, log *slog.Logger) (About, error) {
+	return WriteContents(ctx, dir, StateOnly, version, now, w, log)
+}
+
+// WriteContents is Write with a choice of blobs.
+func WriteContents(ctx context.Context, dir identity.Dir, contents Contents, version string, now time.Time, w io.Writer, log *slog.Logger) (About, error) {
 	cluster, err := dir.Cluster()
 	if err != nil {
 		return About{}, err
@@ -83,14 +95,29 @@ func Write(ctx context.Context, dir identity.Dir, version string, now time.Time,
 		defer os.Remove(snapshot)
 		about.State = true
 	}
+	if about.Coordinator && contents != StateOnly {
+		about.describeBlobs(dir)
+	}
 	z := gzip.NewWriter(w)
 	t := tar.NewWriter(z)
-	text, err := json.MarshalIndent(about, "", "  ")
+	err = addState(t, dir, about, snapshot)
+	if err == nil && about.Blobs {
+		about.OmittedResultBytes, err = addBlobs(ctx, t, dir, contents)
+	}
 	if err != nil {
 		return about, err
 	}
+	return about, errors.Join(t.Close(), z.Close())
+}
+
+// addState adds the manifest, the identities and the snapshot, whose path may be empty.
+func addState(t *tar.Writer, dir identity.Dir, about About, snapshot string) error {
+	text, err := json.MarshalIndent(about, "", "  ")
+	if err != nil {
+		return err
+	}
 	if err := addBytes(t, aboutName, append(text, '\n'), about.Made); err != nil {
-		return about, err
+		return err
 	}
 	for _, name := range identity.MemberFiles() {
 		raw, err := os.ReadFile(filepath.Join(dir.Path(), name))
@@ -101,15 +128,13 @@ func Write(ctx context.Context, dir identity.Dir, version string, now time.Time,
 			err = addBytes(t, identityPart+name, raw, about.Made)
 		}
 		if err != nil {
-			return about, err
+			return err
 		}
 	}
-	if snapshot != "" {
-		if err := addFile(t, snapshotName, snapshot, about.Made); err != nil {
-			return about, err
-		}
+	if snapshot == "" {
+		return nil
 	}
-	return about, errors.Join(t.Close(), z.Close())
+	return addFile(t, snapshotName, snapshot, about.Made)
 }
 
 func exists(path string) bool {

@@ -119,7 +119,7 @@ func TestBadBackups(t *testing.T) {
 		"nothing":             {nil, "not written by `distorch backup`"},
 		"half of one":         {whole.Bytes()[:whole.Len()/2], "ends too early"},
 		"another file":        {[]byte("distorch-join-1.eyJ"), "not written by `distorch backup`"},
-		"a newer one":         {archive(t, aboutName, `{"format":2,"version":"v7"}`), "format 2"},
+		"a newer one":         {archive(t, aboutName, `{"format":3,"version":"v7"}`), "format 3"},
 		"a way out":           {archive(t, aboutName, about, "identity/../../evil", "x"), "does not belong"},
 		"an unknown file":     {archive(t, aboutName, about, "identity/x.key", "x"), "does not belong"},
 		"another archive":     {archive(t, "identity/ca.key", "x"), "does not begin"},

@@ -50,7 +50,7 @@ func Stage(ctx context.Context, r io.Reader, to identity.Dir, log *slog.Logger) 
 	if s.Dir, err = identity.OpenDir(path); err != nil {
 		return nil, err
 	}
-	if err := s.unpack(r); err != nil {
+	if err := s.unpack(ctx, r); err != nil {
 		return nil, fmt.Errorf("read the backup: %w", err)
 	}
 	cluster, err := s.Dir.Cluster()
@@ -94,7 +94,7 @@ func (s *Staged) renew(ctx context.Context, endpoints []string, to identity.Dir,
 	return errors.Join(look(), st.Close())
 }
 
-func (s *Staged) unpack(r io.Reader) error {
+func (s *Staged) unpack(ctx context.Context, r io.Reader) error {
 	z, err := gzip.NewReader(r)
 	if errors.Is(err, io.EOF) || errors.Is(err, gzip.ErrHeader) {
 		return fmt.Errorf("this file was not written by `distorch backup`: %w", err)
@@ -109,6 +109,12 @@ func (s *Staged) unpack(r io.Reader) error {
 		}
 		if err != nil {
 			return explainTruncation(err)
+		}
+		if key, isBlob := blobKey(h); isBlob && s.Blobs {
+			if err := s.stageBlob(ctx, key, h, t); err != nil {
+				return explainTruncation(err)
+			}
+			continue
 		}
 		most := maxEntrySize(h.Name)
 		if h.Typeflag != tar.TypeReg || most == 0 || h.Size > most {
@@ -148,8 +154,8 @@ func (s *Staged) readAbout(r io.Reader) error {
 	if err := json.NewDecoder(r).Decode(&s.About); err != nil {
 		return fmt.Errorf("%s: %w", aboutName, err)
 	}
-	if s.Format != format {
-		return fmt.Errorf("it has format %d, this build reads %d; use the version that made it (%.40s), or a newer one", s.Format, format, s.Version)
+	if s.Format != format && s.Format != formatWithBlobs {
+		return fmt.Errorf("it has format %d, this build reads up to %d; use the version that made it (%.40s), or a newer one", s.Format, formatWithBlobs, s.Version)
 	}
 	return nil
 }
@@ -175,7 +181,7 @@ func (s *Staged) Adopt(to identity.Dir, now time.Time) (kept string, err error) 
 	names := append([]string{etcdDir, OthersFile}, identity.MemberFiles()...)
 	aside := filepath.Join(to.Path(), "before-restore-"+now.UTC().Format("20060102-150405"))
 	// cluster.json goes first and comes last: it says that the rest is there.
-	for _, name := range slices.Backward(names) {
+	for _, name := range slices.Backward(append(s.staleState(to), names...)) {
 		from := filepath.Join(to.Path(), name)
 		if _, err := os.Lstat(from); errors.Is(err, fs.ErrNotExist) {
 			continue
@@ -186,9 +192,15 @@ func (s *Staged) Adopt(to identity.Dir, now time.Time) (kept string, err error) 
 			}
 			kept = aside
 		}
+		if err := os.MkdirAll(filepath.Dir(filepath.Join(aside, name)), 0o700); err != nil {
+			return kept, err
+		}
 		if err := os.Rename(from, filepath.Join(aside, name)); err != nil {
 			return kept, err
 		}
+	}
+	if err := s.adoptBlobs(to); err != nil {
+		return kept, err
 	}
 	for _, name := range names {
 		from := filepath.Join(s.Dir.Path(), name)

@@ -10,7 +10,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"io/fs"
 	"log/slog"
 	"os"
 	"path"
@@ -24,13 +23,36 @@ import (
 	"github.com/distorch/distorch/internal/wholefile"
 )
 
-// prefixes are the folders of blobs. The store's folder also holds caches and a secret, which are never copied.
-var prefixes = []string{"files/", blobstore.UserPrefix, "bodies/", "history/", "batches/", "times/", "values/"}
+// Folder is the folder of the data directory that holds the folder store. It also holds caches and a secret.
+const Folder = "comfy"
 
 // migratedMarker names the file that records that the folder's content is in a bucket.
 const migratedMarker = "copied-to-s3"
 
-// Open returns the configured bucket, or else the store in dir, the folder comfy of the data directory.
+// identityPrefix holds the id of the store's queue. Every store has its own, so it is not migrated.
+const identityPrefix = "queue/"
+
+// QueuePrefixes returns the prefixes of the blobs that belong to the cluster's records. Bodies come before
+// history: a prompt that ends during a backup is then found in at least one of them.
+func QueuePrefixes() []string {
+	return []string{identityPrefix, "bodies/", "history/", "batches/", "times/"}
+}
+
+// UserPrefixes returns the prefixes of the blobs that belong to the user, and so outlive the cluster.
+func UserPrefixes() []string { return []string{"files/", blobstore.UserPrefix} }
+
+// ClusterState returns the names in Folder that are invalid in any other cluster.
+func ClusterState() []string {
+	return append(QueuePrefixes(), "values", "user-cache", "connection", migratedMarker)
+}
+
+// IsMigrated reports whether the store in dir has been replaced by a bucket.
+func IsMigrated(dir string) bool {
+	_, err := os.Stat(filepath.Join(dir, migratedMarker))
+	return err == nil
+}
+
+// Open returns the configured bucket, or else the store in dir, the data directory's Folder.
 // In a bucket, the cluster's id names its subfolder, so that clusters never delete each other's blobs.
 // Open does not contact the service.
 func Open(cfg config.S3, dir, cluster string) (blobstore.Store, error) {
@@ -51,14 +73,17 @@ func Migrate(ctx context.Context, dir string, to blobstore.Store, log *slog.Logg
 	if !to.IsShared() { // the folder is in use again, so a later switch must copy it again
 		return os.RemoveAll(marker)
 	}
-	if _, err := os.Stat(marker); !errors.Is(err, fs.ErrNotExist) {
-		return err
+	if IsMigrated(dir) {
+		return nil
 	}
 	from, err := blobstore.OpenFolder(dir)
 	if err != nil {
 		return err
 	}
-	for _, prefix := range prefixes {
+	for _, prefix := range append(UserPrefixes(), QueuePrefixes()...) {
+		if prefix == identityPrefix {
+			continue
+		}
 		missing, err := findMissing(ctx, from, to, prefix)
 		if err == nil && len(missing) > 0 {
 			log.Info("copying blobs to the bucket", "from", filepath.Join(dir, prefix), "to", to.String(), "files", len(missing))

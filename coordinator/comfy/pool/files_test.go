@@ -186,8 +186,8 @@ func TestFileStoreIsBounded(t *testing.T) {
 	if d := cmp.Diff([]string{"a", "c", "d"}, left()); d != "" {
 		t.Error(d)
 	}
-	// The next process finds them, removes partial files, and goes on counting.
-	for name, content := range map[string]string{"output/a_00041_.png": "x", "temp/t.png": "x", "output/y.distorch-part": "x"} {
+	// The next process finds them and goes on counting.
+	for name, content := range map[string]string{"output/a_00041_.png": "x", "temp/t.png": "x"} {
 		if err := os.MkdirAll(filepath.Dir(filepath.Join(dir, name)), 0o700); err != nil {
 			t.Fatal(err)
 		}

@@ -67,6 +67,8 @@ func openFileStore(ctx context.Context, cfg Config) (s *fileStore, err error) {
 	if s.blobs == nil {
 		s.prefix = ""
 		s.blobs, err = blobstore.OpenFolder(cfg.Dir)
+	} else if cfg.Dir != "" {
+		err = os.MkdirAll(cfg.Dir, 0o700) // for temporary files
 	}
 	if err == nil && !s.blobs.IsShared() {
 		err = s.listAll(ctx)

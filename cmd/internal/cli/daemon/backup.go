@@ -79,8 +79,11 @@ coordinator's machine the backup also holds the certificate authority and a snap
 of the embedded etcd, with the deployments, node names and clients. The cluster can
 keep running. "distorch restore" reads the file.
 
+The queue, history, batches, uploads and saved workflows of the ComfyUI API are
+included, unless they are in an S3 bucket. Generated images need --results.
+
 A coordinator's backup gives full control of the cluster, so keep it private. It does
-not contain model files, LoRAs, calibrations or images.`,
+not contain model files, LoRAs or calibrations.`,
 		Example: `# Back up to one file.
 distorch backup cluster.distorch
 
@@ -91,12 +94,16 @@ distorch backup --last 14 /mnt/backups`,
 	format := cmdutil.AddOutputFlag(cmd)
 	force := cmd.Flags().Bool("force", false, "overwrite FILE if it exists")
 	last := cmd.Flags().Int("last", 0, "treat FILE as a folder, name the backup by its time, and keep only this `number` of backups")
+	results := cmd.Flags().Bool("results", false, "include the images and videos that the ComfyUI API has generated")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		cfg, log, err := env.LoadConfig(cmd)
 		if err != nil {
 			return err
 		}
-		file := args[0]
+		file, contents := args[0], backup.WithoutResults
+		if *results {
+			contents = backup.WithResults
+		}
 		if *last < 0 || *last > 0 && file == "-" {
 			return cmdutil.UsageError(errors.New("--last needs a folder and the number of backups to keep, 1 or more"))
 		}
@@ -108,7 +115,7 @@ distorch backup --last 14 /mnt/backups`,
 			return err
 		}
 		if file == "-" {
-			_, err := backup.Write(cmd.Context(), dir, env.Version, time.Now(), env.Stdout, log)
+			_, err := backup.WriteContents(cmd.Context(), dir, contents, env.Version, time.Now(), env.Stdout, log)
 			return err
 		}
 		if *last > 0 {
@@ -118,7 +125,7 @@ distorch backup --last 14 /mnt/backups`,
 		}
 		var about backup.About
 		err = wholefile.Write(file, wholefile.Private, func(w io.Writer) (err error) {
-			about, err = backup.Write(cmd.Context(), dir, env.Version, time.Now(), w, log)
+			about, err = backup.WriteContents(cmd.Context(), dir, contents, env.Version, time.Now(), w, log)
 			return err
 		})
 		if err == nil && *last > 0 {
@@ -128,18 +135,30 @@ distorch backup --last 14 /mnt/backups`,
 			return err
 		}
 		v := backupView{File: file, Cluster: about.Cluster, Node: about.Node, Name: about.Node, NodeID: about.NodeID, Coordinator: about.Coordinator, State: about.State}
-		switch {
-		case !about.Coordinator:
-			v.Notes = append(v.Notes, "this machine is only a node; to save the cluster's state, run the backup on the coordinator's machine")
-		case !about.State:
-			v.Notes = append(v.Notes, "the state is in an external etcd; save it with `etcdctl snapshot save`")
-		}
-		if about.Coordinator {
-			v.Notes = append(v.Notes, "this file gives full control of the cluster; keep it where only you can read it")
-		}
+		v.Notes = backupNotes(about)
 		return writeBackup(env, *format, v, fmt.Sprintf("%s: cluster %s, %s\n", file, about.Cluster, describeBackup(about)))
 	}
 	return cmd
+}
+
+// backupNotes returns what the user must know about a new backup, above all the parts that it lacks.
+func backupNotes(about backup.About) (notes []string) {
+	switch {
+	case !about.Coordinator:
+		notes = append(notes, "this machine is only a node; to save the cluster's state, run the backup on the coordinator's machine")
+	case !about.State:
+		notes = append(notes, "the state is in an external etcd; save it with `etcdctl snapshot save`")
+	}
+	if about.BlobsInBucket {
+		notes = append(notes, "the prompts, history and files of the ComfyUI API are in the S3 bucket, not in this file; back up the bucket too")
+	}
+	if about.OmittedResultBytes > 0 {
+		notes = append(notes, fmt.Sprintf("%.1f MB of generated images and videos are left out; --results includes them", float64(about.OmittedResultBytes)/1e6))
+	}
+	if about.Coordinator {
+		notes = append(notes, "this file gives full control of the cluster; keep it where only you can read it")
+	}
+	return notes
 }
 
 // describeBackup lists the parts of a backup.
@@ -150,6 +169,9 @@ func describeBackup(b backup.About) string {
 	}
 	if b.State {
 		has = append(has, "state")
+	}
+	if b.Blobs {
+		has = append(has, "ComfyUI queue and history")
 	}
 	if b.Node != "" {
 		has = append(has, "node "+output.Clean(b.Node))

@@ -15,6 +15,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/distorch/distorch/cmd/internal/backup"
+	"github.com/distorch/distorch/cmd/internal/blobs"
 	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
 	"github.com/distorch/distorch/cmd/internal/cli/help"
 	"github.com/distorch/distorch/cmd/internal/client"
@@ -166,7 +167,12 @@ func clearClusterState(dir identity.Dir) error {
 		return err
 	}
 	// Calibrations and checkpoint hashes belong to the machine, so they are kept.
-	for _, name := range []string{"etcd", backup.OthersFile, "blobs", "patches", "copies", "history"} {
+	// So are the user's uploads, results and workflows.
+	names := []string{"etcd", backup.OthersFile, "blobs", "patches", "copies", "history"}
+	for _, name := range blobs.ClusterState() {
+		names = append(names, filepath.Join(blobs.Folder, name))
+	}
+	for _, name := range names {
 		if err := os.RemoveAll(filepath.Join(dir.Path(), name)); err != nil {
 			return err
 		}

@@ -1,0 +1,159 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package backup
+
+import (
+	"archive/tar"
+	"context"
+	"errors"
+	"io"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+
+	"github.com/distorch/distorch/cmd/internal/blobs"
+	"github.com/distorch/distorch/internal/blobstore"
+	"github.com/distorch/distorch/transport/identity"
+)
+
+// Contents selects the blobs of a backup.
+type Contents int
+
+const (
+	// StateOnly has no blobs. It suits a copy on the same disk.
+	StateOnly Contents = iota
+	// WithoutResults has all blobs of the folder store except generated images and videos.
+	WithoutResults
+	// WithResults has all blobs of the folder store.
+	WithResults
+)
+
+const (
+	blobPart = blobs.Folder + "/"
+	// tombstonePrefix is where the pool records the names of results that are gone, so that it never reuses them.
+	tombstonePrefix = "files/evicted/"
+	// maxTombstones matches the default number of history entries, which are what refers to those names.
+	maxTombstones = 10_000
+)
+
+func blobPrefixes() []string { return append(blobs.QueuePrefixes(), blobs.UserPrefixes()...) }
+
+// describeBlobs records where the blobs of a data directory are, if it has any.
+func (a *About) describeBlobs(dir identity.Dir) {
+	folder := filepath.Join(dir.Path(), blobs.Folder)
+	if a.BlobsInBucket = blobs.IsMigrated(folder); a.BlobsInBucket {
+		return
+	}
+	if slices.ContainsFunc(blobPrefixes(), func(prefix string) bool { return exists(filepath.Join(folder, prefix)) }) {
+		a.Blobs, a.Format = true, formatWithBlobs
+	}
+}
+
+// addBlobs adds the folder store and returns the size of the results that it left out. It must follow
+// the snapshot, because a blob is written before the record that names it.
+func addBlobs(ctx context.Context, t *tar.Writer, dir identity.Dir, contents Contents) (omittedBytes int64, err error) {
+	store, err := blobstore.OpenFolder(filepath.Join(dir.Path(), blobs.Folder))
+	if err != nil {
+		return 0, err
+	}
+	var omitted []blobstore.Info
+	for _, prefix := range blobPrefixes() {
+		err := store.List(ctx, prefix, func(info blobstore.Info) error {
+			if contents == WithoutResults && (strings.HasPrefix(info.Key, "files/output/") || strings.HasPrefix(info.Key, "files/temp/")) {
+				omitted, omittedBytes = append(omitted, info), omittedBytes+info.Size
+				return nil
+			}
+			return addBlob(ctx, t, store, info)
+		})
+		if err != nil {
+			return 0, err
+		}
+	}
+	slices.SortFunc(omitted, func(a, b blobstore.Info) int { return b.Modified.Compare(a.Modified) })
+	for _, info := range omitted[:min(len(omitted), maxTombstones)] {
+		if err := addBytes(t, blobPart+tombstonePrefix+strings.TrimPrefix(info.Key, "files/"), nil, info.Modified); err != nil {
+			return 0, err
+		}
+	}
+	return omittedBytes, nil
+}
+
+func addBlob(ctx context.Context, t *tar.Writer, store blobstore.Store, info blobstore.Info) error {
+	r, err := store.Get(ctx, info.Key)
+	if errors.Is(err, blobstore.ErrNotFound) { // the running coordinator has deleted it
+		return nil
+	}
+	if err != nil {
+		return err
+	}
+	defer r.Close()
+	size, err := r.Seek(0, io.SeekEnd) // the blob may have been replaced since the listing
+	if err == nil {
+		_, err = r.Seek(0, io.SeekStart)
+	}
+	if err == nil {
+		err = t.WriteHeader(&tar.Header{Name: blobPart + info.Key, Mode: 0o600, Size: size, ModTime: info.Modified, Format: tar.FormatPAX})
+	}
+	if err == nil {
+		_, err = io.Copy(t, r)
+	}
+	return err
+}
+
+// blobKey returns the key of an entry, and reports whether the entry is a blob.
+func blobKey(h *tar.Header) (string, bool) {
+	key, ok := strings.CutPrefix(h.Name, blobPart)
+	return key, ok && h.Typeflag == tar.TypeReg && slices.ContainsFunc(blobPrefixes(), func(prefix string) bool { return strings.HasPrefix(key, prefix) })
+}
+
+// stageBlob unpacks one blob. The store refuses a key that would leave its folder.
+func (s *Staged) stageBlob(ctx context.Context, key string, h *tar.Header, content io.Reader) error {
+	folder := filepath.Join(s.Dir.Path(), blobs.Folder)
+	store, err := blobstore.OpenFolder(folder)
+	if err != nil {
+		return err
+	}
+	if err := store.Put(ctx, key, content, h.Size); err != nil {
+		return err
+	}
+	return os.Chtimes(filepath.Join(folder, key), h.ModTime, h.ModTime)
+}
+
+// staleState returns the paths in the data directory, besides etcd and the identities, that do not fit the backup.
+// A backup of the same cluster without blobs, such as an automatic one, uses the blobs that are there.
+func (s *Staged) staleState(to identity.Dir) (paths []string) {
+	var inFolder []string
+	if old, err := to.Cluster(); err != nil || old.ID != s.Cluster {
+		paths, inFolder = []string{"history", periodicDir}, blobs.ClusterState()
+		if err != nil && !errors.Is(err, identity.ErrNotJoined) { // a damaged identity may be this cluster's
+			paths, inFolder = nil, nil
+		}
+	}
+	if s.Blobs && inFolder == nil {
+		inFolder = blobs.QueuePrefixes()
+	}
+	for _, name := range inFolder {
+		paths = append(paths, filepath.Join(blobs.Folder, name))
+	}
+	return paths
+}
+
+// adoptBlobs moves the staged blobs into the data directory. Uploads, results and workflows that are there stay.
+func (s *Staged) adoptBlobs(to identity.Dir) error {
+	if !exists(filepath.Join(s.Dir.Path(), blobs.Folder)) {
+		return nil
+	}
+	return fs.WalkDir(os.DirFS(s.Dir.Path()), blobs.Folder, func(name string, entry fs.DirEntry, err error) error {
+		target := filepath.Join(to.Path(), name)
+		if err != nil || exists(target) {
+			return err
+		}
+		if err := os.Rename(filepath.Join(s.Dir.Path(), name), target); err != nil || !entry.IsDir() {
+			return err
+		}
+		return fs.SkipDir
+	})
+}
