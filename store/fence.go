@@ -11,7 +11,6 @@ import (
 
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
-	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/wrapperspb"
 
 	distorchv1 "github.com/distorch/distorch/proto/distorch/v1"
@@ -19,7 +18,6 @@ import (
 
 const (
 	kindDispatchers = "dispatchers"
-	kindQueues      = "queues"
 	partConnections = "connections"
 )
 
@@ -34,7 +32,7 @@ func ComfyConnectionKey(client string) Key[*wrapperspb.BytesValue] {
 }
 
 // Fence is one coordinator's term as the dispatcher of a queue. The revision of its record is the
-// fencing token: writes through it fail with ErrNotLeader once that record is replaced or deleted.
+// fencing token: writes to its Records fail once that record is replaced or deleted.
 type Fence struct {
 	store    *Store
 	queue    string
@@ -70,9 +68,6 @@ func (s *Store) ClaimQueue(ctx context.Context, queue string, record *distorchv1
 	return f, nil
 }
 
-// Store returns the store, for reading.
-func (f *Fence) Store() *Store { return f.store }
-
 // Revision returns the revision of the term's record, which grows from term to term.
 func (f *Fence) Revision() int64 { return f.revision }
 
@@ -95,48 +90,8 @@ func (f *Fence) Renew(ctx context.Context) error {
 func (f *Fence) Release(ctx context.Context) {
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), revokeTimeout)
 	defer cancel()
-	if err := f.Commit(ctx, Op{op: clientv3.OpDelete(f.key)}); err != nil {
+	inTerm := []clientv3.Cmp{clientv3.Compare(clientv3.ModRevision(f.key), "=", f.revision)}
+	if _, err := f.store.commit(ctx, "delete "+f.key, ErrNotLeader, inTerm, clientv3.OpDelete(f.key)); err != nil {
 		f.store.logger.Debug("dispatcher's record not deleted", "error", err)
 	}
-}
-
-// QueueKey names a record of the fence's queue. Each blob store has its own queue, so a dispatcher
-// never reads records whose blobs it lacks.
-func QueueKey[T proto.Message](f *Fence, kind, name string) Key[T] {
-	return newKey[T](kindQueues, f.queue, kind, name)
-}
-
-// QueueRecords are all records of one kind in the fence's queue. Part 3 of a key is the name.
-func QueueRecords[T proto.Message](f *Fence, kind string) Prefix[T] {
-	return newPrefix[T]("", kindQueues, f.queue, kind)
-}
-
-// Op is one write of Fence.Commit.
-type Op struct {
-	op  clientv3.Op
-	err error
-}
-
-// PutOp writes a record.
-func PutOp[T proto.Message](key Key[T], value T) Op {
-	raw, err := key.encode(value)
-	return Op{clientv3.OpPut(key.name, raw), err}
-}
-
-// DeleteOp deletes a record, if it exists.
-func DeleteOp[T proto.Message](key Key[T]) Op { return Op{clientv3.OpDelete(key.name), key.err} }
-
-// Commit applies at most 128 writes to different keys in one transaction. It returns ErrNotLeader
-// if the term has ended. After ErrUnavailable, the writes may or may not have been applied.
-func (f *Fence) Commit(ctx context.Context, ops ...Op) error {
-	all := make([]clientv3.Op, len(ops))
-	for i, op := range ops {
-		if op.err != nil {
-			return op.err
-		}
-		all[i] = op.op
-	}
-	inTerm := []clientv3.Cmp{clientv3.Compare(clientv3.ModRevision(f.key), "=", f.revision)}
-	_, err := f.store.commit(ctx, "write the queue's records", ErrNotLeader, inTerm, all...)
-	return err
 }

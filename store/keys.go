@@ -35,7 +35,6 @@ import (
 //	frees/<name>               a coordinator; the leader deletes it; agents cannot read them
 //	comfy/connections/<client> a coordinator; agents cannot read them
 //	dispatchers/<queue>        a coordinator, by ClaimQueue; agents cannot read them
-//	queues/<queue>/...         that queue's dispatcher, by Fence.Commit; agents cannot read them
 //	quality/<id>               a coordinator; agents cannot read them
 const (
 	kindNodes       = "nodes"

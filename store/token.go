@@ -306,7 +306,16 @@ func (s *Store) forgetNode(ctx context.Context, what, id string) error {
 	if err != nil {
 		return fmt.Errorf("%s: %w", what, err)
 	}
+	workers, err := List(ctx, s, ComfyWorkers())
+	if err != nil {
+		return fmt.Errorf("%s: %w", what, err)
+	}
 	var ops []clientv3.Op
+	for _, e := range workers.Entries {
+		if e.Value.GetNode() == id {
+			ops = append(ops, clientv3.OpDelete(e.Key))
+		}
+	}
 	for of, e := range st.Holders {
 		if of.Node == id {
 			ops = append(ops, clientv3.OpDelete(e.Key))

@@ -32,6 +32,7 @@ import (
 	"github.com/distorch/distorch/agent/weights"
 	"github.com/distorch/distorch/cmd/internal/advertise"
 	"github.com/distorch/distorch/cmd/internal/config"
+	"github.com/distorch/distorch/cmd/internal/farm"
 	"github.com/distorch/distorch/cmd/internal/ha"
 	"github.com/distorch/distorch/cmd/internal/kubernetes"
 	"github.com/distorch/distorch/cmd/internal/machine"
@@ -183,7 +184,8 @@ func (a Agent) serve(ctx context.Context, st *store.Store, creds *identity.Crede
 		defer a.Metrics.Agent(ag)()
 	}
 	running.Store(ag)
-	return errors.Join(runWith(ctx, ag, addresses.Run, revoked.Run, pod.Run, func(ctx context.Context) error { return a.fetchModels(ctx, ag) }), end())
+	worker := farm.Registrar{Worker: a.Config.Agent.ComfyWorker, Credentials: creds, Cluster: a.Dir.Cluster, Address: ag.Address, Log: a.Log}
+	return errors.Join(runWith(ctx, ag, worker.Run, addresses.Run, revoked.Run, pod.Run, func(ctx context.Context) error { return a.fetchModels(ctx, ag) }), end())
 }
 
 // removalReporter returns revocation.List.Report for an agent.

@@ -185,6 +185,9 @@ type Agent struct {
 	// cuda:1, off: true}`, and simulated devices, such as `{name: sim:0, memory: 2GiB,
 	// h2d: 4GB/s}`.
 	Devices []Device `mapstructure:"devices"`
+	// Port of this machine's ComfyUI, such as 8188, to register as a worker of the ComfyUI API.
+	// `IP:PORT` also names this machine's address. If empty, none is registered.
+	ComfyWorker string `mapstructure:"comfy_worker"`
 }
 
 // Torch configures the PyTorch engine.

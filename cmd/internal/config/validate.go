@@ -65,6 +65,18 @@ func (co *Coordinator) check(check func(key string, err error)) {
 	check("coordinator.etcd.cert_file", together(co.Etcd.CertFile, co.Etcd.KeyFile, "coordinator.etcd.key_file"))
 }
 
+// workerAddress accepts nothing, a port, or IP:PORT.
+func workerAddress(text string) error {
+	full := text
+	if !strings.Contains(text, ":") {
+		full = "0.0.0.0:" + text
+	}
+	if at, err := netip.ParseAddrPort(full); text != "" && (err != nil || at.Port() == 0) {
+		return fmt.Errorf("%q: want ComfyUI's port, such as 8188, or IP:PORT", text)
+	}
+	return nil
+}
+
 // Validate reports every value that cannot be used, each with its key.
 func (c *Config) Validate() error {
 	var errs []error
@@ -84,6 +96,7 @@ func (c *Config) Validate() error {
 	c.Page.check(check)
 	a := &c.Agent
 	check("agent.name", nodeName(a.Name))
+	check("agent.comfy_worker", workerAddress(a.ComfyWorker))
 	check("agent.listen", listenAddress(a.Listen))
 	if a.Advertise != "" {
 		check("agent.advertise", dialAddress(a.Advertise))

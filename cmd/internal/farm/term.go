@@ -56,7 +56,7 @@ func (f *Farm) newTerm(ctx context.Context, fence *store.Fence) (_ *term, err er
 	t, settings := &term{done: ctx.Done()}, f.cfg.Settings.Comfy
 	workers := pool.Config{
 		Workers: pool.Registered(f.cfg.Store), Models: f.models, Records: f.runsRecordedModels, Free: f.free, Precision: settings.Precision,
-		Blobs: f.blobs, Storage: int64(settings.Storage), Connection: f.connection, Events: f.cfg.Events, Log: f.cfg.Log,
+		Blobs: f.blobs, Storage: int64(settings.Storage), Connection: f.connection, ConnectRegistered: true, Events: f.cfg.Events, Log: f.cfg.Log,
 	}
 	workers.Pinned = func(file comfy.FileRef) bool { return t.server == nil || t.server.Pinned(file) }
 	isOwnEtcd := len(f.cfg.Settings.Coordinator.Etcd.Endpoints) == 0

@@ -14,9 +14,9 @@ import (
 	"github.com/distorch/distorch/store"
 )
 
-// ProbePack returns why a worker's node pack cannot use the cluster, or "".
+// ProbePack connects a worker's node pack if it has no line, and returns why it cannot use the cluster, or "".
 func (f *Farm) ProbePack(ctx context.Context, worker, url string) string {
-	return pool.ProbePack(ctx, worker, url)
+	return pool.ConnectPack(ctx, worker, url, f.connection)
 }
 
 // Parse implements coordinator.ComfyWorkers.

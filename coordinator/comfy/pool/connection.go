@@ -14,29 +14,107 @@ import (
 
 // What the node pack's loader shows when it lists no model.
 const (
-	noCluster       = "(no cluster)" // its only choice
-	noModelsTooltip = "the cluster has no models"
-	noAnswerTooltip = "the cluster has not answered yet"
+	noCluster          = "(no cluster)" // its only choice
+	noModelsTooltip    = "the cluster has no models"
+	noAnswerTooltip    = "the cluster has not answered yet"
+	noLineTooltip      = "no cluster is set"
+	refusedLineTooltip = "the cluster does not accept the connection line"
 )
 
 // connectionProblem says why a worker's node pack cannot use the cluster, and how to connect it.
 // loader is the pack's loader as /object_info describes it. The result is empty if the pack is
 // connected, or has not found out yet.
-func connectionProblem(worker string, loader json.RawMessage) (problem string) {
+func connectionProblem(worker string, loader json.RawMessage) string {
+	reason, isEmpty := emptyListReason(loader)
+	if !isEmpty || strings.HasPrefix(reason, noModelsTooltip) || strings.HasPrefix(reason, noAnswerTooltip) {
+		return ""
+	}
+	return "its node pack is not connected to the cluster" + connectAdvice(worker)
+}
+
+// emptyListReason returns the tooltip of the pack's loader, if that lists no model.
+func emptyListReason(loader json.RawMessage) (reason string, isEmpty bool) {
 	info, _ := asObject(loader)
 	eachInput(info, func(_, name string, spec json.RawMessage) json.RawMessage {
-		choices, options := choicesOf(spec)
-		if name != modelInput || len(choices) != 1 {
-			return spec
-		}
-		only, _ := asText(choices[0])
-		reason := options.text("tooltip")
-		if only == noCluster && !strings.HasPrefix(reason, noModelsTooltip) && !strings.HasPrefix(reason, noAnswerTooltip) {
-			problem = "its node pack is not connected to the cluster" + connectAdvice(worker)
+		if choices, options := choicesOf(spec); name == modelInput && len(choices) == 1 {
+			only, _ := asText(choices[0])
+			reason, isEmpty = options.text("tooltip"), only == noCluster
 		}
 		return spec
 	})
-	return problem
+	return reason, isEmpty
+}
+
+// needsLine reports whether a pack has no connection line, or one whose token is refused. Any
+// other line is never replaced, because its cluster may only be down.
+func needsLine(loader json.RawMessage) bool {
+	reason, isEmpty := emptyListReason(loader)
+	return isEmpty && (strings.HasPrefix(reason, noLineTooltip) || strings.HasPrefix(reason, refusedLineTooltip))
+}
+
+// sendLine gives a worker's node pack a connection line. The pack keeps it only if it works.
+func sendLine(ctx context.Context, to api, connection func(context.Context) (string, error)) error {
+	line, err := connection(ctx)
+	if err == nil {
+		err = to.connect(ctx, line)
+	}
+	if err != nil {
+		return fmt.Errorf("cannot connect its node pack to the cluster: %w; the worker must reach a coordinator's --address", err)
+	}
+	return nil
+}
+
+// connectRegistered connects the node pack of a registered worker, if it needs a line.
+func (w *worker) connectRegistered(ctx context.Context) {
+	p := w.pool
+	p.mu.Lock()
+	loader := w.classes[p.cfg.Loader].raw
+	p.mu.Unlock()
+	problem := ""
+	if p.cfg.ConnectRegistered && !w.registration.Scaled && needsLine(loader) {
+		ctx, cancel := context.WithTimeout(ctx, 2*callTimeout)
+		defer cancel()
+		if err := sendLine(ctx, w.api, p.cfg.Connection); err != nil {
+			problem = err.Error()
+		} else {
+			w.refetchClassesSoon()
+		}
+	}
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	w.connectProblem = problem
+}
+
+// ConnectPack connects the node pack of the ComfyUI at a URL to the cluster, unless it has a line
+// of its own. It returns what is missing, or "".
+func ConnectPack(ctx context.Context, worker, url string, connection func(context.Context) (string, error)) (problem string) {
+	t := newTransport()
+	defer t.CloseIdleConnections()
+	to := api{base: url, http: newClient(t)}
+	loader, err := to.packLoader(ctx)
+	switch {
+	case err != nil:
+		return "" // the pool tries again
+	case loader == nil:
+		return "it has no distorch node pack, so it runs only its own models; `distorch comfy install DIR` on its machine installs one"
+	case !needsLine(loader):
+		return ProbePack(ctx, worker, url)
+	}
+	if err := sendLine(ctx, to, connection); err != nil {
+		return err.Error()
+	}
+	return ""
+}
+
+// packLoader returns the pack's loader as /object_info describes it, or nil without a pack.
+func (a api) packLoader(ctx context.Context) (json.RawMessage, error) {
+	raw, err := a.read(ctx, http.MethodGet, "/object_info/"+DefaultLoader, nil, nil, maxInfoBytes)
+	if err != nil {
+		return nil, err
+	}
+	classes, _ := asObject(raw)
+	loader, _ := classes.at(DefaultLoader)
+	return loader, nil
 }
 
 func connectAdvice(worker string) string {
@@ -49,6 +127,9 @@ func (p *Pool) packProblem(w *worker) string {
 	ours := p.ourLoader(w)
 	if ours == nil {
 		return ""
+	}
+	if w.connectProblem != "" {
+		return w.connectProblem
 	}
 	isListed := func(m offered) bool {
 		chosen, _ := p.choose(ours.models, m)
@@ -65,11 +146,9 @@ func (p *Pool) packProblem(w *worker) string {
 func ProbePack(ctx context.Context, worker, url string) string {
 	t := newTransport()
 	defer t.CloseIdleConnections()
-	raw, err := (api{base: url, http: newClient(t)}).read(ctx, http.MethodGet, "/object_info/"+DefaultLoader, nil, nil, maxInfoBytes)
+	loader, err := (api{base: url, http: newClient(t)}).packLoader(ctx)
 	if err != nil {
 		return ""
 	}
-	classes, _ := asObject(raw)
-	loader, _ := classes.at(DefaultLoader)
 	return connectionProblem(worker, loader)
 }

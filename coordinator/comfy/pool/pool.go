@@ -70,6 +70,8 @@ type Config struct {
 	// Connection is the line by which the node pack of scaled workers reaches the
 	// cluster; nil: they have their own.
 	Connection func(ctx context.Context) (string, error)
+	// ConnectRegistered gives Connection also to registered workers whose node pack has no line.
+	ConnectRegistered bool
 	// Storage bounds the bytes of files that are kept, the least recently used
 	// dropped.
 	Storage int64
@@ -133,6 +135,7 @@ func New(cfg Config) (*Pool, error) {
 	if cfg.Workers == nil || cfg.Dir == "" && cfg.Blobs == nil {
 		return nil, errors.New("comfy pool: workers and a folder are both needed")
 	}
+	cfg.ConnectRegistered = cfg.ConnectRegistered && cfg.Connection != nil
 	if cfg.Models == nil {
 		cfg.Models = func() []Model { return nil }
 	}

@@ -46,24 +46,26 @@ type worker struct {
 	refused bool // it refuses connections: its process is gone
 	session int  // grows with each connection
 	problem string
-	classes map[string]class
-	digest  [sha256.Size]byte              // of the answer that classes come from
-	listed  map[string]bool                // input files that its nodes offer
-	has     map[modelFile]bool             // model files that its loaders list
-	sizes   map[modelFile]int64            // of those, where it says
-	renamed map[string][]comfy.Replacement // of its node classes, by the old one
-	stats   comfy.SystemStats
-	foreign int      // prompts in its queue that are not ours
-	recent  []string // ids of our last prompts on it
-	loaded  []string // see comfy.WorkerStatus.Models; replaced, never modified
-	unloads uint64   // see comfy.WorkerStatus.Unloads
-	lease   *lease
-	used    int64 // when it was last leased, in leases
-	prompts int64
-	lost    int64
-	orphans []string      // prompts that were given up: to be withdrawn
-	names   map[file]file // its output files: the coordinator's name
-	sent    map[sent]file // input files that it was given: its name
+	// connectProblem is why the last attempt to connect its node pack failed.
+	connectProblem string
+	classes        map[string]class
+	digest         [sha256.Size]byte              // of the answer that classes come from
+	listed         map[string]bool                // input files that its nodes offer
+	has            map[modelFile]bool             // model files that its loaders list
+	sizes          map[modelFile]int64            // of those, where it says
+	renamed        map[string][]comfy.Replacement // of its node classes, by the old one
+	stats          comfy.SystemStats
+	foreign        int      // prompts in its queue that are not ours
+	recent         []string // ids of our last prompts on it
+	loaded         []string // see comfy.WorkerStatus.Models; replaced, never modified
+	unloads        uint64   // see comfy.WorkerStatus.Unloads
+	lease          *lease
+	used           int64 // when it was last leased, in leases
+	prompts        int64
+	lost           int64
+	orphans        []string      // prompts that were given up: to be withdrawn
+	names          map[file]file // its output files: the coordinator's name
+	sent           map[sent]file // input files that it was given: its name
 }
 
 // sent is an input file by name and content.
@@ -143,6 +145,7 @@ func (w *worker) runConnection(ctx context.Context) error {
 	if err := w.fetchClasses(ctx); err != nil {
 		return err
 	}
+	w.connectRegistered(ctx)
 	flags, err := w.api.features(ctx)
 	if err != nil {
 		return err
@@ -234,6 +237,9 @@ func (w *worker) poll(ctx context.Context) error {
 		if err == nil && (again || time.Since(learned) >= w.pool.cfg.Refresh) {
 			err = w.fetchClasses(ctx)
 			learned = time.Now()
+			if !again { // a line that changes nothing is not sent in a loop
+				w.connectRegistered(ctx)
+			}
 		}
 		if err == nil {
 			failed = 0

@@ -62,8 +62,8 @@ func newComfyAdd(env *cmdutil.Env) *cobra.Command {
 		Short: "Register a ComfyUI as a worker",
 		Long: `Registers the ComfyUI that the coordinator reaches at URL. Prompts that clients send
 to the coordinator's ComfyUI API (--comfy-listen) run on the registered workers. The
-coordinator first asks the worker for its version. A worker stays registered until
-you remove it.
+coordinator first asks the worker for its version. If the worker's node pack has no
+connection line, it gets one. A worker stays registered until you remove it.
 
 Register only machines that you trust: a worker sees every prompt and image that it
 is given.`,

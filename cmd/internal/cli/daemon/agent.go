@@ -39,7 +39,8 @@ func addAgentFlags(flags *pflag.FlagSet) {
 	config.Flag(flags, "device", "agent.devices", "`limits` for one device, such as 'cuda:1 off' or 'cuda:0 memory=8GB reserve=1GB'; 'sim:0 memory=2GiB h2d=4GB/s' simulates a GPU; repeat the flag for each device")
 	config.Flag(flags, "cpu-isa", "agent.cpu_isa", "CPU instruction `set`: auto, avx512bf16, avx512, avx2 or generic")
 	cmdutil.AddModelFlags(flags, "`folders` with model files; subfolders and links are searched too")
-	help.Advanced(flags, "reserve", "donate", "threads", "cpu-isa")
+	config.Flag(flags, "comfy-worker", "agent.comfy_worker", "`port` of this machine's ComfyUI, such as 8188, to register as a worker of the coordinator's ComfyUI API (default: off)")
+	help.Advanced(flags, "comfy-worker", "reserve", "donate", "threads", "cpu-isa")
 }
 
 // agentCommand is `distorch agent`.
