@@ -21,7 +21,7 @@ var outcomes = map[string]event.Outcome{
 func (s *Server) tellFinished(e *entry, worker, state, why string) {
 	s.cfg.Events.Emit(event.PromptFinished{
 		Prompt: e.id, Worker: worker, Outcome: outcomes[state], Seconds: time.Since(e.created).Seconds(),
-		Queue: s.queue.remaining(), Why: strings.TrimSpace(why),
+		Queue: s.queue.remaining(), Why: strings.TrimSpace(why), Client: e.owner, WorkerSeconds: e.workerTime.Seconds(),
 	})
 }
 

@@ -25,10 +25,15 @@ func TestPromptEvents(t *testing.T) {
 			if f.Seconds <= 0 {
 				t.Errorf("%s took %v s", f.Prompt, f.Seconds)
 			}
-			f.Seconds = 0
+			if (f.WorkerSeconds > 0) != (f.Worker != "") || f.Client != "127.0.0.1" {
+				t.Errorf("%s of client %q held worker %q for %v s", f.Prompt, f.Client, f.Worker, f.WorkerSeconds)
+			}
+			f.Seconds, f.WorkerSeconds, f.Client = 0, 0, ""
 			e = f
 		}
-		told = append(told, e)
+		if _, dependsOnTiming := e.(event.PromptWaiting); !dependsOnTiming {
+			told = append(told, e)
+		}
 	}})
 	post(t, base+"/prompt", imagePrompt("a", ""), http.StatusOK)
 	<-g.began

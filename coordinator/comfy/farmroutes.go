@@ -13,6 +13,7 @@ import (
 // nobody: each request's context must come from WithCaller.
 func (s *Server) FarmHandler() http.Handler {
 	mux := http.NewServeMux()
+	s.addPromptRoutes(mux)
 	mux.HandleFunc("/", func(w http.ResponseWriter, r *http.Request) {
 		farmError(w, http.StatusNotFound, "not_found", "the dispatcher has no route %s %.200s; update distorch on all coordinators", r.Method, r.URL.Path)
 	})

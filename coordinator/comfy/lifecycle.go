@@ -19,7 +19,8 @@ func (s *Server) begin(ctx context.Context, e *entry, lease Lease) {
 	e.adopted = false
 	s.launch(ctx, e, lease)
 	s.tellQueue()
-	s.cfg.Events.Emit(event.PromptBegan{Prompt: e.id, Worker: lease.Worker(), Repeats: e.attempts})
+	expected := s.queue.times.Remaining(e.active.timing, e.active.started)
+	s.cfg.Events.Emit(event.PromptBegan{Prompt: e.id, Worker: lease.Worker(), Repeats: e.attempts, ExpectedSeconds: expected.Seconds()})
 	s.note("prompt %s began on %s", e.id, lease.Worker())
 }
 
@@ -80,6 +81,7 @@ func (s *Server) finish(ctx context.Context, r *run, lease Lease, outcome error)
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	r.relayEnd()
+	s.stopTiming(e, record.job.status == jobCompleted)
 	lease.Release()
 	s.queue.stop(e)
 	s.discard(e)
@@ -149,6 +151,7 @@ func (s *Server) runAgain(ctx context.Context, e *entry, worker string, cause er
 	case isFinal:
 		return &PromptError{Type: "WorkerLost", Message: fmt.Sprintf("%d workers were lost while they ran this prompt, the last of them %s; see their logs", attempts, worker)}
 	}
+	s.stopTiming(e, false)
 	s.queue.again(e)
 	s.note("prompt %s: worker %s was lost; queued again", e.id, worker)
 	return nil

@@ -5,7 +5,6 @@ package comfy
 
 import (
 	"cmp"
-	"container/heap"
 	"slices"
 	"sync/atomic"
 	"time"
@@ -53,12 +52,11 @@ type entry struct {
 	waits       bool   // it was said that no worker can run it
 	node        string // the display id of the node that runs, or ""
 
-	group *group
-	place int // in the group's heap
+	scheduling
 }
 
 // isPending reports whether the entry waits for a worker.
-func (e *entry) isPending() bool { return e.group != nil }
+func (e *entry) isPending() bool { return e.isWaiting }
 
 func (e *entry) markTold(node string, executed *object) {
 	if e.told == nil {
@@ -71,20 +69,9 @@ func before(a, b *entry) int {
 	return cmp.Or(cmp.Compare(a.order, b.order), cmp.Compare(a.seq, b.seq))
 }
 
-// group is the pending prompts that want the same classes and choices: where the
-// first of them finds no worker, none does.
-type group struct {
-	key     string
-	entries heapOf[*entry]
-	blocked bool // no worker was free for it since the last change of the workers
-	place   int  // in queue.ready, or -1
-}
-
 // queue holds pending and running prompts. It is not safe for use by several at once.
 type queue struct {
-	groups  map[string]*group
-	ready   heapOf[*group] // groups that are not blocked
-	pending int
+	pendingSet
 	running []*entry // in the order in which they began
 	byID    map[string][]*entry
 	seq     uint64
@@ -94,8 +81,8 @@ type queue struct {
 	recordBytes int64 // of their records
 }
 
-func newQueue() *queue {
-	return &queue{groups: map[string]*group{}, byID: map[string][]*entry{}}
+func newQueue(cfg Config) *queue {
+	return &queue{pendingSet: newPendingSet(cfg, schedule.NewTimes()), byID: map[string][]*entry{}}
 }
 
 // remaining is what exec_info.queue_remaining says.
@@ -118,76 +105,11 @@ func (q *queue) add(e *entry) {
 	q.push(e)
 }
 
-func (q *queue) push(e *entry) {
-	key := e.demand
-	g := q.groups[key]
-	if g == nil {
-		g = &group{key: key, place: -1}
-		q.groups[key] = g
-	}
-	e.group = g
-	heap.Push(&g.entries, e)
-	q.pending++
-	q.settle(g)
-}
-
-// settle puts a group where its entries and its state say that it belongs.
-func (q *queue) settle(g *group) {
-	switch {
-	case len(g.entries) == 0:
-		if g.place >= 0 {
-			heap.Remove(&q.ready, g.place)
-		}
-		delete(q.groups, g.key)
-	case g.blocked:
-		if g.place >= 0 {
-			heap.Remove(&q.ready, g.place)
-		}
-	case g.place >= 0:
-		heap.Fix(&q.ready, g.place)
-	default:
-		heap.Push(&q.ready, g)
-	}
-}
-
-// next is the prompt to find a worker for, or nil.
-func (q *queue) next() *entry {
-	if len(q.ready) == 0 {
-		return nil
-	}
-	return q.ready[0].entries[0]
-}
-
-// block keeps the group of e from being asked for until unblock.
-func (q *queue) block(e *entry) {
-	if e.group != nil {
-		e.group.blocked = true
-		q.settle(e.group)
-	}
-}
-
-func (q *queue) unblock() {
-	for _, g := range q.groups {
-		if g.blocked {
-			g.blocked = false
-			q.settle(g)
-		}
-	}
-}
-
 // start makes a pending entry a running one.
 func (q *queue) start(e *entry, l Lease) {
 	q.unqueue(e)
 	e.lease, e.worker = l, l.Worker()
 	q.running = append(q.running, e)
-}
-
-func (q *queue) unqueue(e *entry) {
-	g := e.group
-	heap.Remove(&g.entries, e.place)
-	e.group = nil
-	q.pending--
-	q.settle(g)
 }
 
 // again puts a running entry back to where its number says.
@@ -211,49 +133,16 @@ func (q *queue) drop(e *entry) {
 	q.byID[e.id] = same
 }
 
-// list is the pending entries, the next to run first.
+// list returns the pending entries by number, as ComfyUI orders them.
 func (q *queue) list() []*entry {
 	out := make([]*entry, 0, q.pending)
-	for _, g := range q.groups {
-		out = append(out, g.entries...)
+	for _, same := range q.byID {
+		for _, e := range same {
+			if e.isPending() {
+				out = append(out, e)
+			}
+		}
 	}
 	slices.SortFunc(out, before)
 	return out
-}
-
-func (e *entry) first() *entry { return e }
-func (e *entry) at() *int      { return &e.place }
-func (g *group) first() *entry { return g.entries[0] }
-func (g *group) at() *int      { return &g.place }
-
-// placed is what a heap orders by a prompt, and knows its place there: -1 outside.
-type placed interface {
-	first() *entry
-	at() *int
-}
-
-type heapOf[T placed] []T
-
-func (h heapOf[T]) Len() int           { return len(h) }
-func (h heapOf[T]) Less(i, j int) bool { return before(h[i].first(), h[j].first()) < 0 }
-func (h heapOf[T]) Swap(i, j int) {
-	h[i], h[j] = h[j], h[i]
-	*h[i].at(), *h[j].at() = i, j
-}
-
-// Push is heap's.
-func (h *heapOf[T]) Push(x any) {
-	v, _ := x.(T)
-	*v.at() = len(*h)
-	*h = append(*h, v)
-}
-
-// Pop is heap's.
-func (h *heapOf[T]) Pop() any {
-	last := len(*h) - 1
-	v := (*h)[last]
-	clear((*h)[last:])
-	*h = (*h)[:last]
-	*v.at() = -1
-	return v
 }

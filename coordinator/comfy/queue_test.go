@@ -7,63 +7,53 @@ import (
 	"fmt"
 	"slices"
 	"testing"
+	"time"
 
 	"github.com/go-json-experiment/json/jsontext"
 	"github.com/google/go-cmp/cmp"
 	"pgregory.net/rapid"
+
+	"github.com/distorch/distorch/internal/schedule"
 )
 
 // TestQueueAgainstAList drives the queue with random operations beside a list that is
 // searched from end to end.
 func TestQueueAgainstAList(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
-		q := newQueue()
+		q := newQueue(Config{})
 		var pending, running []*entry
-		keys := map[*entry]string{}
-		blocked := map[string]bool{}
-		first := func() *entry { // that is not blocked
-			var best *entry
-			for _, e := range pending {
-				if !blocked[keys[e]] && (best == nil || before(e, best) < 0) {
-					best = e
+		next := func() *entry {
+			for {
+				d := q.order.Decide(time.Now(), []schedule.Worker{{Name: "w"}})
+				if len(d.Starts) > 0 {
+					return entryOf(d.Starts[0].Prompt)
 				}
+				if len(d.Unresolved) == 0 {
+					return nil
+				}
+				q.order.SetCandidates(d.Unresolved[0].Demand, []schedule.Candidate{{Worker: "w"}})
 			}
-			return best
 		}
 		n := 0
 		t.Repeat(map[string]func(*rapid.T){
 			"add": func(t *rapid.T) {
 				e := &entry{id: fmt.Sprint(rapid.IntRange(0, 8).Draw(t, "id")), seq: uint64(n), order: float64(rapid.IntRange(-3, 3).Draw(t, "number"))}
-				keys[e] = rapid.SampledFrom([]string{"a", "b", "c"}).Draw(t, "key")
+				e.demand = rapid.SampledFrom([]string{"a", "b", "c"}).Draw(t, "key")
 				n++
-				e.demand = keys[e]
 				q.add(e)
 				pending = append(pending, e)
-				if !slices.ContainsFunc(pending[:len(pending)-1], func(o *entry) bool { return keys[o] == keys[e] }) {
-					delete(blocked, keys[e]) // a new group is asked for
-				}
 			},
 			"start": func(t *rapid.T) {
-				e := q.next()
-				if e != first() {
-					t.Fatal("not the first")
-				}
-				if e == nil {
+				e := next()
+				if e == nil && len(pending) == 0 {
 					return
+				}
+				if e != slices.MinFunc(pending, before) {
+					t.Fatal("not the first")
 				}
 				q.start(e, endedLease{})
 				pending = slices.DeleteFunc(pending, func(o *entry) bool { return o == e })
 				running = append(running, e)
-			},
-			"block": func(*rapid.T) {
-				if e := q.next(); e != nil {
-					q.block(e)
-					blocked[keys[e]] = true
-				}
-			},
-			"unblock": func(*rapid.T) {
-				q.unblock()
-				clear(blocked)
 			},
 			"finish": func(*rapid.T) {
 				if len(running) > 0 {
@@ -75,9 +65,6 @@ func TestQueueAgainstAList(t *testing.T) {
 			"again": func(*rapid.T) {
 				if len(running) > 0 {
 					e := running[0]
-					if !slices.ContainsFunc(pending, func(o *entry) bool { return keys[o] == keys[e] }) {
-						delete(blocked, keys[e])
-					}
 					q.again(e)
 					running = running[1:]
 					pending = append(pending, e)
@@ -99,7 +86,7 @@ func TestQueueAgainstAList(t *testing.T) {
 				if q.remaining() != len(pending)+len(running) || len(q.running) != len(running) {
 					t.Fatalf("%d prompts, want %d", q.remaining(), len(pending)+len(running))
 				}
-				if q.remaining() == 0 && (len(q.groups) > 0 || len(q.byID) > 0) {
+				if q.remaining() == 0 && (len(q.demands)+len(q.pendingByClient) > 0 || len(q.byID) > 0) {
 					t.Fatal("something is left of an empty queue")
 				}
 			},

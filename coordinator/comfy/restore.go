@@ -32,6 +32,7 @@ func (s *Server) runTerm(ctx context.Context, ready func()) error {
 	defer background.Wait()
 	defer s.runs.Wait()
 	defer stop(nil)
+	s.loadTimes(ctx)
 	if s.cfg.Records != nil {
 		s.writer = records.NewWriter(func(changes []records.Change) error {
 			err := s.cfg.Records.Commit(ctx, changes)
@@ -89,6 +90,7 @@ func (s *Server) restore(ctx context.Context) ([]*entry, error) {
 		}
 		if lease := s.resumption(e); lease != nil {
 			e.adopted = true
+			s.startTiming(e, lease.Worker(), "", false)
 			s.launch(ctx, e, lease)
 		}
 	}

@@ -79,6 +79,7 @@ func (r *run) Text(m Message) {
 	if err != nil {
 		o = &object{}
 	}
+	r.s.observeFrame(r.e, r.body.prompt.Graph, m.Type, data)
 	switch m.Type {
 	case "status":
 		return
@@ -250,6 +251,7 @@ func (r *run) Binary(data []byte) {
 	if binary.BigEndian.Uint32(data) == eventPreviewDescribe && describedBy(data) == nil {
 		return
 	}
+	r.s.keepPreview(r.e, data)
 	describes := r.e.hasClient && r.s.hub.describes(r.e.client)
 	switch event := binary.BigEndian.Uint32(data); {
 	case event == eventPreviewDescribe && !describes:

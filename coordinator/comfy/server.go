@@ -57,6 +57,11 @@ type Config struct {
 	BodyPause time.Duration
 	Attempts  int // workers that may be lost with one prompt, 3
 
+	// Order is OrderNumber, which is the default, or OrderFair.
+	Order string
+	// Weights are the clients' shares under OrderFair, by Caller. The default is 1.
+	Weights map[string]float64
+
 	// Events is told of prompts; may be nil.
 	Events event.Sink
 	Log    *slog.Logger
@@ -69,6 +74,7 @@ func (c Config) withDefaults() Config {
 	c.HistoryEntries = cmp.Or(c.HistoryEntries, 10_000)
 	c.HistoryBytes = cmp.Or(c.HistoryBytes, 256<<20)
 	c.MaxSockets = cmp.Or(c.MaxSockets, 1024)
+	c.Order = cmp.Or(c.Order, OrderNumber)
 	c.Attempts = cmp.Or(c.Attempts, 3)
 	c.BodyPause = cmp.Or(c.BodyPause, 30*time.Second)
 	if c.Log == nil {
@@ -98,6 +104,7 @@ type Server struct {
 	writer                    *records.Writer
 	bodyFolder, historyFolder *documents.Folder
 
+	sched   *dispatcher
 	demands demands
 	runs    sync.WaitGroup
 	pauseMu sync.Mutex // orders calls of setPaused
@@ -122,6 +129,9 @@ const (
 // New makes a server and its folders.
 func New(cfg Config) (*Server, error) {
 	cfg = cfg.withDefaults()
+	if cfg.Order != OrderNumber && cfg.Order != OrderFair {
+		return nil, fmt.Errorf("unknown order %q: set Config.Order to %s or %s", cfg.Order, OrderNumber, OrderFair)
+	}
 	if cfg.Records != nil && cfg.Blobs == nil {
 		return nil, errors.New("a durable queue needs a blob store: set Config.Blobs")
 	}
@@ -142,7 +152,7 @@ func New(cfg Config) (*Server, error) {
 		sockets: semaphore.NewWeighted(int64(cfg.MaxSockets)),
 		bodies:  semaphore.NewWeighted(max(cfg.MaxUploadBytes, smallBody)),
 		uploads: semaphore.NewWeighted(uploadsAtOnce),
-		queue:   newQueue(), history: newHistory(cfg.HistoryEntries, cfg.HistoryBytes),
+		queue:   newQueue(cfg), sched: newDispatcher(cfg.Backend), history: newHistory(cfg.HistoryEntries, cfg.HistoryBytes),
 		wake: make(chan struct{}, 1),
 	}
 	if cfg.Records != nil {

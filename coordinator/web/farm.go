@@ -20,6 +20,7 @@ type Farm interface {
 // farmRoutes returns the routes that the dispatcher answers. Each is served by s.farm.
 func (s *Server) farmRoutes() []route {
 	var all []route
+	all = append(all, s.queueRoutes()...)
 	return all
 }
 

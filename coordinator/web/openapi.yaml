@@ -62,6 +62,92 @@ paths:
         "401": {$ref: "#/components/responses/Unauthenticated"}
         "403": {$ref: "#/components/responses/Forbidden"}
         "429": {$ref: "#/components/responses/Busy"}
+  /v1/queue:
+    get:
+      summary: "The queue's summary, its workers and its first waiting prompts. Scope run or watch."
+      responses:
+        "200":
+          description: The queue.
+          content: {application/json: {schema: {$ref: "#/components/schemas/Queue"}}}
+        "401": {$ref: "#/components/responses/Unauthenticated"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        "503": {$ref: "#/components/responses/Unavailable"}
+  /v1/queue/pause:
+    post:
+      summary: "Start no further prompts. Scope operate."
+      responses:
+        "200":
+          description: The paused queue.
+          content: {application/json: {schema: {$ref: "#/components/schemas/QueueSummary"}}}
+        "401": {$ref: "#/components/responses/Unauthenticated"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        "503": {$ref: "#/components/responses/Unavailable"}
+  /v1/queue/resume:
+    post:
+      summary: "Start prompts again. Scope operate."
+      responses:
+        "200":
+          description: The resumed queue.
+          content: {application/json: {schema: {$ref: "#/components/schemas/QueueSummary"}}}
+        "401": {$ref: "#/components/responses/Unauthenticated"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        "503": {$ref: "#/components/responses/Unavailable"}
+  /v1/prompts:
+    get:
+      summary: "The running prompts, and then the waiting ones in their order. Scope run or watch."
+      parameters:
+        - {name: state, in: query, schema: {enum: [waiting, running]}}
+        - {name: client, in: query, schema: {type: string}}
+        - {name: batch, in: query, schema: {type: string}}
+        - {name: offset, in: query, schema: {type: integer, minimum: 0, default: 0}}
+        - {name: limit, in: query, schema: {type: integer, minimum: 1, maximum: 1000, default: 100}}
+      responses:
+        "200":
+          description: One page.
+          content: {application/json: {schema: {$ref: "#/components/schemas/QueuePage"}}}
+        "400": {$ref: "#/components/responses/BadRequest"}
+        "401": {$ref: "#/components/responses/Unauthenticated"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        "503": {$ref: "#/components/responses/Unavailable"}
+  /v1/prompts/{id}:
+    get:
+      summary: "A prompt of the queue or the history. Scope run or watch."
+      parameters:
+        - {name: id, in: path, required: true, schema: {type: string}}
+      responses:
+        "200":
+          description: The prompt.
+          content: {application/json: {schema: {$ref: "#/components/schemas/QueuePrompt"}}}
+        "401": {$ref: "#/components/responses/Unauthenticated"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        "404": {$ref: "#/components/responses/NotFound"}
+        "503": {$ref: "#/components/responses/Unavailable"}
+  /v1/prompts/{id}/preview:
+    get:
+      summary: "The latest preview of a running prompt. Scope watch, or run for the client's own prompts."
+      parameters:
+        - {name: id, in: path, required: true, schema: {type: string}}
+      responses:
+        "200":
+          description: The image.
+          content: {image/jpeg: {}, image/png: {}}
+        "401": {$ref: "#/components/responses/Unauthenticated"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        "404": {$ref: "#/components/responses/NotFound"}
+        "503": {$ref: "#/components/responses/Unavailable"}
+  /v1/prompts/{id}/cancel:
+    post:
+      summary: "Remove a waiting prompt or interrupt a running one. Scope operate, or run for the client's own prompts."
+      parameters:
+        - {name: id, in: path, required: true, schema: {type: string}}
+      responses:
+        "200":
+          description: The prompt. It stays running until its worker has stopped.
+          content: {application/json: {schema: {$ref: "#/components/schemas/QueuePrompt"}}}
+        "401": {$ref: "#/components/responses/Unauthenticated"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        "404": {$ref: "#/components/responses/NotFound"}
+        "503": {$ref: "#/components/responses/Unavailable"}
   /v1/history:
     get:
       summary: The recorded history of the cluster, newest first. Scope watch.
@@ -895,13 +981,21 @@ components:
         created: {type: string, format: date-time}
         started: {type: string, format: date-time}
         expected: {$ref: "#/components/schemas/ExpectedEnd"}
-        reason: {enum: [new, busy, faster_worker, no_worker, queue_paused, batch_paused], description: why it waits}
+        reason: {enum: [new, starting, busy, faster_worker, share, no_worker, queue_paused, batch_paused], description: why it waits}
         why: {type: string, description: "the reason or the failure, as a sentence"}
         node: {type: string, description: the id of the running node}
         step: {type: integer}
         steps: {type: integer}
         previews: {type: integer, description: "previews received so far; GET /v1/prompts/{id}/preview returns the latest"}
         attempts: {type: integer, description: workers lost with this prompt}
+    QueuePage:
+      type: object
+      required: [prompts, total]
+      additionalProperties: false
+      properties:
+        prompts: {type: array, items: {$ref: "#/components/schemas/QueuePrompt"}}
+        total: {type: integer, description: prompts that match the filter}
+        next: {type: integer, description: the offset of the next page; absent on the last page}
     QueueWorker:
       type: object
       required: [name, state]

@@ -9,23 +9,20 @@ package queueview
 
 import "time"
 
-// States of a Prompt.
+// States of a Prompt. A finished prompt has an event.Outcome as its state.
 const (
 	Waiting   = "waiting"
 	Running   = "running"
-	Done      = "done"
-	Failed    = "failed"
 	Cancelled = "cancelled"
 )
 
-// Reasons why a prompt waits.
+// Reasons why a prompt waits. The scheduler's forecast has further ones: see schedule.Reason.
 const (
-	ReasonNew          = "new"
-	ReasonBusy         = "busy"
-	ReasonFasterWorker = "faster_worker"
-	ReasonNoWorker     = "no_worker"
-	ReasonQueuePaused  = "queue_paused"
-	ReasonBatchPaused  = "batch_paused"
+	ReasonNew         = "new"
+	ReasonBusy        = "busy"
+	ReasonNoWorker    = "no_worker"
+	ReasonQueuePaused = "queue_paused"
+	ReasonBatchPaused = "batch_paused"
 )
 
 // Expected is a forecast of when a prompt or a batch ends.

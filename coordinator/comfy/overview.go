@@ -1,0 +1,226 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package comfy
+
+import (
+	"cmp"
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/distorch/distorch/internal/queueview"
+	"github.com/distorch/distorch/internal/schedule"
+)
+
+// Limits of GET /v1/queue.
+const (
+	maxNextPrompts = 50
+	maxShares      = 50
+	maxTroubles    = 5 // of each kind
+)
+
+// describePrompt describes a waiting or running prompt. s.mu is held.
+func (s *Server) describePrompt(e *entry, f *forecast) queueview.Prompt {
+	p := queueview.Prompt{ID: e.id, State: queueview.Running, Client: e.owner, Batch: e.batch, Created: e.created.UTC(), Attempts: e.attempts}
+	if e.isPending() {
+		s.describeWait(&p, e, f)
+		return p
+	}
+	if a := e.active; a != nil {
+		p.Worker, p.Started, p.Node = a.worker, a.started.UTC(), e.node
+		p.Step, p.Steps, p.Previews = a.step, a.steps, a.previews
+		p.Expected = cmp.Or(f.running[a], f.expectedWhileWaiting(e))
+	}
+	return p
+}
+
+// describeWait sets the position, the forecast and the reason of a waiting prompt. s.mu is held.
+func (s *Server) describeWait(p *queueview.Prompt, e *entry, f *forecast) {
+	p.State = queueview.Waiting
+	i, isForecast := f.index[e]
+	if isForecast {
+		p.Position = i + 1
+	}
+	switch {
+	case s.paused:
+		p.Reason, p.Why = queueview.ReasonQueuePaused, "The queue is paused."
+	case s.queue.held[e.batch]:
+		p.Reason, p.Why = queueview.ReasonBatchPaused, "Its batch is paused."
+	case !isForecast || f.waiting[i].Reason == schedule.ReasonPaused:
+		p.Reason, p.Why = queueview.ReasonNew, "The next forecast will include it."
+	case f.waiting[i].Reason != schedule.ReasonNoWorker:
+		estimate := f.waiting[i]
+		p.Worker, p.Expected, p.Reason, p.Why = estimate.Worker, expectedOf(estimate), string(estimate.Reason), estimate.Explain()
+	case s.problemOf(e.demand) != "":
+		p.Reason, p.Why = queueview.ReasonNoWorker, asSentence(s.problemOf(e.demand))
+	default:
+		p.Reason, p.Why = queueview.ReasonBusy, "The workers that can run it are busy or starting."
+	}
+}
+
+// problemOf returns why the prompts of a demand that a forecast could not place have no worker. It
+// returns "" if they only wait for one that is busy or starting. s.mu is held.
+func (s *Server) problemOf(demand string) string {
+	switch d := s.queue.demands[demand]; {
+	case d == nil:
+		return ""
+	case d.problem != "":
+		return d.problem
+	case len(d.refused) > 0, s.cfg.Resting != nil, !s.sched.isChoosing:
+		return ""
+	}
+	return "no worker with the required node classes and files answers"
+}
+
+// asSentence capitalises an error's text, which begins with an ASCII word, and ends it with a full stop.
+func asSentence(text string) string { return strings.ToUpper(text[:1]) + text[1:] + "." }
+
+// describeQueue is the answer of GET /v1/queue.
+func (s *Server) describeQueue() queueview.Queue {
+	f := s.currentForecast()
+	workers := s.knownWorkers()
+	slices.SortFunc(workers, func(a, b WorkerStatus) int { return strings.Compare(a.Name, b.Name) })
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	q := queueview.Queue{Time: time.Now().UTC(), Workers: s.describeWorkers(workers, f), Next: []queueview.Prompt{}}
+	for i := 0; i < len(f.waiting) && len(q.Next) < maxNextPrompts; i++ {
+		if e := entryOf(f.waiting[i].Prompt); e.isPending() {
+			q.Next = append(q.Next, s.describePrompt(e, f))
+		}
+	}
+	q.Summary = queueview.Summary{
+		Available: true, Paused: s.paused, Order: s.cfg.Order, Waiting: s.queue.pending, Running: len(s.queue.running),
+		Shares: s.describeShares(f), Troubles: s.findTroubles(workers, f),
+	}
+	if s.queue.remaining() > 0 {
+		q.Summary.Expected = f.last
+	}
+	q.Summary.Headline = headlineOf(q)
+	return q
+}
+
+// describeWorkers requires s.mu.
+func (s *Server) describeWorkers(workers []WorkerStatus, f *forecast) []queueview.Worker {
+	running := s.runningByWorker(workers)
+	views := make([]queueview.Worker, len(workers))
+	for i, w := range workers {
+		v := queueview.Worker{Name: w.Name, State: queueview.WorkerIdle, Device: w.Device, Foreign: w.Foreign, Models: w.Models}
+		switch {
+		case !w.Live:
+			v = queueview.Worker{Name: w.Name, State: queueview.WorkerMissing, Device: w.Device, Problem: w.Problem}
+		case w.Leased:
+			v.State = queueview.WorkerRunning
+		case w.Closing:
+			v.State = queueview.WorkerClosing
+		case w.Foreign > 0:
+			v.State = queueview.WorkerForeign
+		}
+		if e := running[w.Name]; e != nil {
+			p := s.describePrompt(e, f)
+			v.Prompt = &p
+		}
+		views[i] = v
+	}
+	return views
+}
+
+// describeShares returns the clients with the most prompts. s.mu is held.
+func (s *Server) describeShares(f *forecast) []queueview.Share {
+	running, clients := map[string]int{}, maps.Clone(s.queue.pendingByClient)
+	for _, e := range s.queue.running {
+		running[e.owner]++
+		clients[e.owner]++
+	}
+	shares := make([]queueview.Share, 0, len(clients))
+	for client := range clients {
+		shares = append(shares, queueview.Share{
+			Client: client, Weight: cmp.Or(s.cfg.Weights[client], 1), Waiting: s.queue.pendingByClient[client], Running: running[client],
+			Share: float64(running[client]) / float64(max(len(s.queue.running), 1)), Expected: f.clients[client],
+		})
+	}
+	slices.SortFunc(shares, func(a, b queueview.Share) int {
+		return cmp.Or(cmp.Compare(clients[b.Client], clients[a.Client]), strings.Compare(a.Client, b.Client))
+	})
+	return shares[:min(len(shares), maxShares)]
+}
+
+// findTroubles returns what keeps prompts from running. s.mu is held.
+func (s *Server) findTroubles(workers []WorkerStatus, f *forecast) []queueview.Trouble {
+	troubles := []queueview.Trouble{}
+	if s.paused {
+		troubles = append(troubles, queueview.Trouble{
+			Level: "warning", What: "The queue is paused.", Fix: "Resume it to start the waiting prompts.", Command: "distorch comfy queue resume",
+		})
+	}
+	stuck := map[string]int{}
+	for demand, n := range f.unplaced {
+		if problem := s.problemOf(demand); problem != "" {
+			stuck[problem] += n
+		}
+	}
+	for _, problem := range slices.Sorted(maps.Keys(stuck))[:min(len(stuck), maxTroubles)] {
+		what, _, _ := strings.Cut(problem, "; add one")
+		troubles = append(troubles, queueview.Trouble{
+			Level: "error", What: fmt.Sprintf("%s cannot start: %s.", countOf(stuck[problem], "prompt"), what),
+			Fix: "Start or add a worker that can run them, or cancel them.", Command: "distorch comfy list",
+		})
+	}
+	missing := slices.DeleteFunc(slices.Clone(workers), func(w WorkerStatus) bool { return w.Live || w.Closing || w.Problem == "" })
+	for _, w := range missing[:min(len(missing), maxTroubles)] {
+		troubles = append(troubles, queueview.Trouble{
+			Level: "warning", What: fmt.Sprintf("Worker %s does not answer: %s.", w.Name, w.Problem),
+			Fix: "Start its ComfyUI, or remove the worker.", Command: "distorch comfy remove " + w.Name,
+		})
+	}
+	return troubles
+}
+
+func countOf(n int, noun string) string {
+	if n == 1 {
+		return "1 " + noun
+	}
+	return fmt.Sprintf("%d %ss", n, noun)
+}
+
+func headlineOf(q queueview.Queue) string {
+	live := 0
+	for _, w := range q.Workers {
+		if w.State != queueview.WorkerMissing {
+			live++
+		}
+	}
+	s := q.Summary
+	counts := fmt.Sprintf("%s running and %d waiting on %s", countOf(s.Running, "prompt"), s.Waiting, countOf(live, "worker"))
+	switch {
+	case s.Paused:
+		return "The queue is paused, with " + counts + "."
+	case s.Running+s.Waiting == 0 && len(q.Workers) == 0:
+		return "The queue is empty, and it has no workers. Add one with `distorch comfy add URL`."
+	case s.Running+s.Waiting == 0:
+		return "The queue is empty, with " + countOf(live, "worker") + " connected."
+	case s.Expected == nil:
+		return counts + "."
+	}
+	return counts + ". The last is expected to end in " + approximately(s.Expected.End.Sub(q.Time)) + "."
+}
+
+// approximately formats a duration with no more precision than a forecast has.
+func approximately(d time.Duration) string {
+	switch {
+	case d < 100*time.Second:
+		return fmt.Sprintf("%.0f s", max(d.Seconds(), 1))
+	case d < 100*time.Minute:
+		return fmt.Sprintf("%.0f min", d.Minutes())
+	}
+	return fmt.Sprintf("%.1f h", d.Hours())
+}
+
+// WaitingByClient returns the number of waiting prompts of each client that has some.
+func (s *Server) WaitingByClient() map[string]int {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return maps.Clone(s.queue.pendingByClient)
+}

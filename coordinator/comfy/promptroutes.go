@@ -1,0 +1,192 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package comfy
+
+import (
+	"cmp"
+	"math"
+	"net/http"
+	"slices"
+	"strconv"
+	"time"
+
+	"github.com/distorch/distorch/internal/queueview"
+)
+
+// Sizes of a page of GET /v1/prompts.
+const (
+	defaultPromptPage = 100
+	maxPromptPage     = 1000
+)
+
+// addPromptRoutes adds the routes for the queue and its prompts.
+func (s *Server) addPromptRoutes(mux *http.ServeMux) {
+	mux.HandleFunc("GET /v1/queue", func(w http.ResponseWriter, _ *http.Request) { farmJSON(w, http.StatusOK, s.describeQueue()) })
+	mux.HandleFunc("POST /v1/queue/pause", s.switchQueue(true))
+	mux.HandleFunc("POST /v1/queue/resume", s.switchQueue(false))
+	mux.HandleFunc("GET /v1/prompts", s.listPrompts)
+	mux.HandleFunc("GET /v1/prompts/{id}", s.showPrompt)
+	mux.HandleFunc("GET /v1/prompts/{id}/preview", s.showPreview)
+	mux.HandleFunc("POST /v1/prompts/{id}/cancel", s.cancelPrompt)
+}
+
+func (s *Server) switchQueue(isPaused bool) http.HandlerFunc {
+	return func(w http.ResponseWriter, r *http.Request) {
+		if !IsOperator(r.Context()) {
+			farmError(w, http.StatusForbidden, "forbidden", "pausing and resuming the queue need the scope operate")
+			return
+		}
+		if err := s.setPaused(isPaused); err != nil {
+			farmError(w, http.StatusServiceUnavailable, "unavailable", "cannot record the queue's state: %v", err)
+			return
+		}
+		s.forgetForecast()
+		farmJSON(w, http.StatusOK, s.describeQueue().Summary)
+	}
+}
+
+// promptFilter selects a page of prompts. An empty text matches every prompt.
+type promptFilter struct {
+	state, client, batch string
+	offset, limit        int
+}
+
+func (f promptFilter) matches(e *entry, state string) bool {
+	return (f.state == "" || f.state == state) && (f.client == "" || f.client == e.owner) && (f.batch == "" || f.batch == e.batch)
+}
+
+// listPrompts is GET /v1/prompts.
+func (s *Server) listPrompts(w http.ResponseWriter, r *http.Request) {
+	q := r.URL.Query()
+	filter := promptFilter{state: q.Get("state"), client: q.Get("client"), batch: q.Get("batch")}
+	if !slices.Contains([]string{"", queueview.Waiting, queueview.Running}, filter.state) {
+		farmError(w, http.StatusBadRequest, "bad_request", "state %.40q: give waiting or running", filter.state)
+		return
+	}
+	for _, p := range []struct {
+		name             string
+		into             *int
+		preset, min, max int
+	}{{"offset", &filter.offset, 0, 0, math.MaxInt32}, {"limit", &filter.limit, defaultPromptPage, 1, maxPromptPage}} {
+		n, err := strconv.Atoi(cmp.Or(q.Get(p.name), strconv.Itoa(p.preset)))
+		if err != nil || n < p.min || n > p.max {
+			farmError(w, http.StatusBadRequest, "bad_request", "%s %.40q: give a whole number from %d to %d", p.name, q.Get(p.name), p.min, p.max)
+			return
+		}
+		*p.into = n
+	}
+	farmJSON(w, http.StatusOK, s.pageOfPrompts(filter))
+}
+
+// pageOfPrompts lists the running prompts and then the waiting ones of the latest forecast.
+func (s *Server) pageOfPrompts(filter promptFilter) queueview.Page {
+	f := s.currentForecast()
+	page := queueview.Page{Prompts: []queueview.Prompt{}}
+	add := func(e *entry, state string) {
+		if !filter.matches(e, state) {
+			return
+		}
+		if page.Total >= filter.offset && len(page.Prompts) < filter.limit {
+			page.Prompts = append(page.Prompts, s.describePrompt(e, f))
+		}
+		page.Total++
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for _, e := range s.queue.running {
+		add(e, queueview.Running)
+	}
+	for i := range f.waiting {
+		if e := entryOf(f.waiting[i].Prompt); e.isPending() {
+			add(e, queueview.Waiting)
+		}
+	}
+	if next := filter.offset + len(page.Prompts); next < page.Total {
+		page.Next = next
+	}
+	return page
+}
+
+// findPrompt describes a prompt of the queue or the history. It answers 404 if there is none.
+func (s *Server) findPrompt(w http.ResponseWriter, r *http.Request) (queueview.Prompt, bool) {
+	p, ok := s.describeID(r.PathValue("id"))
+	if !ok {
+		farmError(w, http.StatusNotFound, "not_found", "prompt %.80q is neither in the queue nor in the history; `distorch comfy queue` lists the prompts", r.PathValue("id"))
+	}
+	return p, ok
+}
+
+func (s *Server) describeID(id string) (queueview.Prompt, bool) {
+	f := s.currentForecast()
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if same := s.queue.byID[id]; len(same) > 0 {
+		return s.describePrompt(same[0], f), true
+	}
+	done := s.history.at(id)
+	if done == nil {
+		return queueview.Prompt{}, false
+	}
+	return queueview.Prompt{
+		ID: id, State: string(outcomes[done.job.status]), Created: time.UnixMilli(done.job.created).UTC(), Why: failureText(done.job.failure),
+	}, true
+}
+
+// showPrompt is GET /v1/prompts/{id}.
+func (s *Server) showPrompt(w http.ResponseWriter, r *http.Request) {
+	if p, ok := s.findPrompt(w, r); ok {
+		farmJSON(w, http.StatusOK, p)
+	}
+}
+
+// mayAccess reports whether the caller is an operator or sent every queued prompt with the request's
+// id. Clients choose ids, so several prompts can have the same. It answers 403 if not.
+func (s *Server) mayAccess(w http.ResponseWriter, r *http.Request, scope string) bool {
+	s.mu.Lock()
+	isForeign := slices.ContainsFunc(s.queue.byID[r.PathValue("id")], func(e *entry) bool { return e.owner != Caller(r.Context()) })
+	s.mu.Unlock()
+	if isForeign && !IsOperator(r.Context()) {
+		farmError(w, http.StatusForbidden, "forbidden", "prompt %.80q belongs to another client; use a token with the scope %s", r.PathValue("id"), scope)
+		return false
+	}
+	return true
+}
+
+// showPreview is GET /v1/prompts/{id}/preview.
+func (s *Server) showPreview(w http.ResponseWriter, r *http.Request) {
+	if !s.mayAccess(w, r, "watch") {
+		return
+	}
+	var latest previewImage
+	s.mu.Lock()
+	for _, e := range s.queue.byID[r.PathValue("id")] {
+		if e.active != nil {
+			latest = e.active.preview
+		}
+	}
+	s.mu.Unlock()
+	if latest.content == nil {
+		farmError(w, http.StatusNotFound, "not_found", "prompt %.80q has no preview; only running prompts have one, on workers that were started with --preview-method auto", r.PathValue("id"))
+		return
+	}
+	w.Header().Set("Content-Type", latest.contentType)
+	_, _ = w.Write(latest.content) // the client may have gone
+}
+
+// cancelPrompt is POST /v1/prompts/{id}/cancel. Cancelling a finished prompt changes nothing.
+func (s *Server) cancelPrompt(w http.ResponseWriter, r *http.Request) {
+	before, ok := s.findPrompt(w, r)
+	if !ok || !s.mayAccess(w, r, "operate") {
+		return
+	}
+	if _, err := s.cancel(before.ID); err != nil {
+		farmError(w, http.StatusServiceUnavailable, "unavailable", "cannot cancel prompt %s: %v", before.ID, err)
+		return
+	}
+	after, ok := s.describeID(before.ID)
+	if !ok { // a prompt that never ran has no entry in the history
+		after = queueview.Prompt{ID: before.ID, State: queueview.Cancelled, Client: before.Client, Batch: before.Batch, Created: before.Created}
+	}
+	farmJSON(w, http.StatusOK, after)
+}

@@ -1,0 +1,176 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package comfy
+
+import (
+	"context"
+	"encoding/binary"
+	"encoding/json"
+	"errors"
+	"time"
+
+	"github.com/go-json-experiment/json/jsontext"
+
+	"github.com/distorch/distorch/internal/blobstore"
+	"github.com/distorch/distorch/internal/schedule"
+)
+
+const (
+	// timesKey is the blob of the learned times.
+	timesKey = "times/learned.json"
+	// timesTimeout limits one read or write of that blob.
+	timesTimeout = 3 * time.Second
+	// maxPreviewBytes limits the preview that is kept of each running prompt.
+	maxPreviewBytes = 4 << 20
+)
+
+// activeRun is the progress of a prompt on a worker. Server.mu guards it. All times come from the
+// coordinator's clock. The timestamps in a worker's frames are ignored, because its clock may be wrong.
+type activeRun struct {
+	worker  string
+	started time.Time
+	timing  *schedule.Run
+	// isComplete is false if the measurement does not cover one whole prompt on this worker.
+	isComplete  bool
+	step, steps int
+	previews    int
+	preview     previewImage
+}
+
+type previewImage struct {
+	contentType string
+	content     []byte
+}
+
+// startTiming begins to measure a prompt. shared is as in Candidate. s.mu is held.
+func (s *Server) startTiming(e *entry, worker, shared string, isComplete bool) {
+	now := time.Now()
+	e.active = &activeRun{worker: worker, started: now, timing: s.queue.times.Begin(worker, shared, e.work, now), isComplete: isComplete}
+}
+
+// stopTiming ends the measurement, and learns from it if the prompt succeeded. s.mu is held.
+func (s *Server) stopTiming(e *entry, succeeded bool) {
+	a, now := e.active, time.Now()
+	if a == nil {
+		return
+	}
+	e.active = nil
+	e.workerTime += now.Sub(a.started)
+	s.queue.times.Finish(a.timing, now, succeeded && a.isComplete)
+	s.sched.hasNewTimes = s.sched.hasNewTimes || succeeded
+}
+
+// withActive calls update under s.mu if the prompt is still being measured.
+func (s *Server) withActive(e *entry, update func(*activeRun)) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if e.active != nil {
+		update(e.active)
+	}
+}
+
+// observeFrame measures a worker's text frame. graph is the prompt's.
+func (s *Server) observeFrame(e *entry, graph []byte, kind string, data jsontext.Value) {
+	switch kind {
+	case "executing":
+		s.withActive(e, func(a *activeRun) { a.step, a.steps = 0, 0 })
+	case "progress":
+		var p struct {
+			Node       string
+			Value, Max float64
+		}
+		if now := time.Now(); json.Unmarshal(data, &p) == nil && p.Value >= 0 && p.Value <= p.Max && p.Max < 1<<31 {
+			s.withActive(e, func(a *activeRun) {
+				a.step, a.steps = int(p.Value), int(p.Max)
+				a.timing.Progress(p.Node, a.step, a.steps, now)
+			})
+		}
+	case "execution_cached":
+		classes := cachedClasses(graph, data)
+		s.withActive(e, func(a *activeRun) {
+			for _, class := range classes {
+				a.timing.Cached(class)
+			}
+		})
+	}
+}
+
+// cachedClasses returns the classes of the nodes that an execution_cached frame lists.
+func cachedClasses(graph, data []byte) (classes []string) {
+	var cached struct{ Nodes []string }
+	var nodes map[string]struct {
+		Class string `json:"class_type"`
+	}
+	if json.Unmarshal(data, &cached) != nil || len(cached.Nodes) == 0 || json.Unmarshal(graph, &nodes) != nil {
+		return nil
+	}
+	for _, id := range cached.Nodes {
+		classes = append(classes, nodes[id].Class)
+	}
+	return classes
+}
+
+// keepPreview remembers the image of a well-formed binary frame, if it is a preview.
+func (s *Server) keepPreview(e *entry, frame []byte) {
+	if len(frame) > maxPreviewBytes {
+		return
+	}
+	switch binary.BigEndian.Uint32(frame) {
+	case eventPreviewDescribe:
+		frame = plainPreview(frame)
+	case eventPreview:
+	default:
+		return
+	}
+	image := previewImage{"image/jpeg", frame[8:]}
+	if binary.BigEndian.Uint32(frame[4:]) == formatPNG {
+		image.contentType = "image/png"
+	}
+	s.withActive(e, func(a *activeRun) { a.preview, a.previews = image, a.previews+1 })
+}
+
+// loadTimes reads the times that an earlier dispatcher learned. It must run before the first prompt
+// starts. Times that cannot be read are learned again.
+func (s *Server) loadTimes(ctx context.Context) {
+	if s.cfg.Blobs == nil {
+		return
+	}
+	ctx, cancel := context.WithTimeout(ctx, timesTimeout)
+	defer cancel()
+	data, err := blobstore.GetBytes(ctx, s.cfg.Blobs, timesKey)
+	var times *schedule.Times
+	if err == nil {
+		times, err = schedule.DecodeTimes(data)
+	}
+	if err != nil {
+		if !errors.Is(err, blobstore.ErrNotFound) && !errors.Is(err, context.Canceled) {
+			s.log.Warn("cannot read the learned times of prompts; measuring them again", "blob", timesKey, "error", err)
+		}
+		return
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	*s.queue.times = *times
+}
+
+// saveTimes writes the learned times if they have changed. It also works after ctx has ended.
+func (s *Server) saveTimes(ctx context.Context) {
+	s.mu.Lock()
+	if s.cfg.Blobs == nil || !s.sched.hasNewTimes {
+		s.mu.Unlock()
+		return
+	}
+	times := s.queue.times.Clone()
+	s.sched.hasNewTimes = false
+	s.mu.Unlock()
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), timesTimeout)
+	defer cancel()
+	data, err := times.Encode()
+	if err == nil {
+		err = blobstore.PutBytes(ctx, s.cfg.Blobs, timesKey, data)
+	}
+	if err != nil { // the next finished prompt causes another attempt
+		s.log.Warn("cannot save the learned times of prompts", "blob", timesKey, "error", err)
+	}
+}

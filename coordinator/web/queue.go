@@ -1,0 +1,140 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package web
+
+import (
+	"bytes"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"net/http"
+	"slices"
+	"time"
+
+	"github.com/distorch/distorch/coordinator"
+	"github.com/distorch/distorch/coordinator/internal/live"
+	"github.com/distorch/distorch/internal/queueview"
+)
+
+const (
+	// queuePeriod is how often the dispatcher is asked for the queue while a page is open.
+	queuePeriod = time.Second
+	// queueTimeout limits each such request.
+	queueTimeout = 5 * time.Second
+)
+
+// queueRoutes returns the routes for the queue and its prompts.
+func (s *Server) queueRoutes() []route {
+	read, cancel := s.farmForOwnerOr(coordinator.ScopeWatch), s.farmForOwnerOr(coordinator.ScopeOperate)
+	return []route{
+		{method: "GET", pattern: "/v1/queue", serve: read},
+		{method: "POST", pattern: "/v1/queue/pause", scope: coordinator.ScopeOperate, serve: s.farm},
+		{method: "POST", pattern: "/v1/queue/resume", scope: coordinator.ScopeOperate, serve: s.farm},
+		{method: "GET", pattern: "/v1/prompts", serve: read},
+		{method: "GET", pattern: "/v1/prompts/{id}", serve: read},
+		{method: "GET", pattern: "/v1/prompts/{id}/preview", serve: read},
+		{method: "POST", pattern: "/v1/prompts/{id}/cancel", serve: cancel},
+	}
+}
+
+// farmForOwnerOr passes a request to the dispatcher. A token with the given scope acts on every
+// client's prompts, and a token with the scope run on its own.
+func (s *Server) farmForOwnerOr(scope coordinator.Scope) func(http.ResponseWriter, *http.Request, Client) error {
+	return func(w http.ResponseWriter, r *http.Request, c Client) error {
+		switch {
+		case slices.Contains(c.Scopes, scope):
+			c.Scopes = []coordinator.Scope{coordinator.ScopeOperate}
+		case slices.Contains(c.Scopes, coordinator.ScopeRun):
+			c.Scopes = nil
+		default:
+			return fail(CodeForbidden, "token %s has neither the scope run nor %s; create another with `distorch token create`", c.Name, scope)
+		}
+		return s.farm(w, r, c)
+	}
+}
+
+// publishQueue is the source of the kinds queue, worker, prompt and batch.
+func (s *Server) publishQueue(ctx context.Context, publish live.Publish) {
+	if s.cfg.Farm == nil {
+		publishQueueObjects(publish, unavailableQueue("The ComfyUI API is off. Start the coordinator with --comfy-listen 127.0.0.1:8188 to queue prompts."), nil)
+		return
+	}
+	publishQueueObjects(publish, queueview.Queue{}, nil)
+	live.Follow(ctx, nil, queuePeriod, func() {
+		var q queueview.Queue
+		if err := s.askDispatcher(ctx, "/v1/queue", &q); err != nil {
+			q = unavailableQueue("The queue is not available: " + err.Error())
+			publishQueueObjects(publish, q, nil)
+			return
+		}
+		var list struct{ Batches []json.RawMessage }
+		if err := s.askDispatcher(ctx, "/v1/batches", &list); err != nil {
+			q.Summary.Troubles = append(q.Summary.Troubles, queueview.Trouble{
+				Level: string(live.Warning), What: "The batches cannot be listed: " + err.Error(), Fix: "Check the coordinator's log.",
+			})
+		}
+		publishQueueObjects(publish, q, list.Batches)
+	})
+}
+
+func unavailableQueue(headline string) queueview.Queue {
+	return queueview.Queue{Summary: queueview.Summary{Headline: headline, Troubles: []queueview.Trouble{}, Shares: []queueview.Share{}}}
+}
+
+// publishQueueObjects publishes the queue's objects. It omits the summary of the zero Queue, so the
+// page shows that the queue is loading while a slow dispatcher delays no other view.
+func publishQueueObjects(publish live.Publish, q queueview.Queue, batches []json.RawMessage) {
+	workers, prompts, batchByID := map[string]any{}, map[string]any{}, map[string]any{}
+	for _, w := range q.Workers {
+		workers[w.Name] = w
+	}
+	for _, p := range q.Next {
+		prompts[p.ID] = p
+	}
+	for _, raw := range batches {
+		var b struct{ ID string }
+		if json.Unmarshal(raw, &b) == nil {
+			batchByID[b.ID] = raw
+		}
+	}
+	publish("worker", workers)
+	publish("prompt", prompts)
+	publish("batch", batchByID)
+	if q.Summary.Headline != "" {
+		publish("queue", map[string]any{"queue": q.Summary})
+	}
+}
+
+// askDispatcher decodes the dispatcher's answer to an operator's GET.
+func (s *Server) askDispatcher(ctx context.Context, path string, answer any) error {
+	ctx, cancel := context.WithTimeout(ctx, queueTimeout)
+	defer cancel()
+	r, err := http.NewRequestWithContext(ctx, http.MethodGet, path, http.NoBody)
+	if err != nil {
+		return err
+	}
+	w := &bufferedResponse{header: http.Header{}, status: http.StatusOK}
+	if err := s.cfg.Farm.ServeFarm(w, r, "dashboard", true); err != nil {
+		return errors.New(asError(unavailableError(err)).Message)
+	}
+	if w.status == http.StatusOK {
+		return json.Unmarshal(w.Bytes(), answer)
+	}
+	var failed struct{ Error Error }
+	if json.Unmarshal(w.Bytes(), &failed) != nil {
+		return fmt.Errorf("the dispatcher answered %d", w.status)
+	}
+	return errors.New(failed.Error.Message)
+}
+
+// bufferedResponse is an http.ResponseWriter that keeps the response in memory.
+type bufferedResponse struct {
+	bytes.Buffer
+	header http.Header
+	status int
+}
+
+func (w *bufferedResponse) Header() http.Header    { return w.header }
+func (w *bufferedResponse) WriteHeader(status int) { w.status = status }
