@@ -4,6 +4,7 @@
 package comfy
 
 import (
+	"bytes"
 	"encoding/binary"
 	"maps"
 	"slices"
@@ -115,6 +116,9 @@ func (r *run) Text(m Message) {
 
 // keepMessage adds a frame to the status in the history.
 func (r *run) keepMessage(kind string, o *object, data jsontext.Value) {
+	if kind == "execution_cached" { // each list of a split prompt includes the earlier ones
+		r.messages = slices.DeleteFunc(r.messages, func(m jsontext.Value) bool { return bytes.HasPrefix(m, []byte(`["execution_cached"`)) })
+	}
 	r.messages = append(r.messages, array(text(kind), data))
 	r.seen[kind] = true
 	at, _ := o.at("timestamp")

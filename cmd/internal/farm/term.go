@@ -58,6 +58,7 @@ func (f *Farm) newTerm(ctx context.Context, fence *store.Fence) (_ *term, err er
 		Workers: pool.Registered(f.cfg.Store), Models: f.models, Records: f.runsRecordedModels, Free: f.free, Precision: settings.Precision,
 		Blobs: f.blobs, Storage: int64(settings.Storage), Connection: f.connection, ConnectRegistered: true, Events: f.cfg.Events, Log: f.cfg.Log,
 	}
+	workers.Dir = filepath.Join(f.cfg.Dir, "values")
 	workers.Pinned = func(file comfy.FileRef) bool { return t.server == nil || t.server.Pinned(file) }
 	isOwnEtcd := len(f.cfg.Settings.Coordinator.Etcd.Endpoints) == 0
 	queue := comfy.Config{Dir: f.cfg.Dir, Blobs: f.blobs, Records: fence.Records(isOwnEtcd), Events: f.cfg.Events, Log: f.cfg.Log}

@@ -27,8 +27,8 @@ type cutLease struct {
 	stopped   context.Context // ends at an interrupt, or when a part has failed
 	stopParts context.CancelFunc
 
-	mu    sync.Mutex
-	first *lease // nil once Run or Release has taken it
+	mu   sync.Mutex
+	held *lease // the first worker's before Run, and the last part's after it; may be nil
 }
 
 // leaseFor returns the lease that runs a prompt, starting on the free worker w. The error is
@@ -63,7 +63,7 @@ func (p *Pool) leaseCut(w *worker, plan *cutPlan) (comfy.Lease, error) {
 			return nil, comfy.ErrBusy
 		}
 	}
-	c := &cutLease{plan: plan, name: w.registration.Name, first: p.newLease(w, plan.demandOf(&plan.parts[0]))}
+	c := &cutLease{plan: plan, name: w.registration.Name, held: p.newLease(w, plan.demandOf(&plan.parts[0]))}
 	c.stopped, c.stopParts = context.WithCancel(context.Background())
 	return c, nil
 }
@@ -80,16 +80,17 @@ func (c *cutLease) Interrupt() { c.stopParts() }
 // Release implements comfy.Lease.
 func (c *cutLease) Release() {
 	c.stopParts()
-	if l := c.takeFirst(); l != nil {
+	if l := c.swapHeld(nil); l != nil {
 		l.Release()
 	}
 }
 
-func (c *cutLease) takeFirst() *lease {
+// swapHeld replaces the held lease and returns the old one.
+func (c *cutLease) swapHeld(next *lease) *lease {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	l := c.first
-	c.first = nil
+	l := c.held
+	c.held = next
 	return l
 }
 

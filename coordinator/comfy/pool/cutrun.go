@@ -56,13 +56,13 @@ func (c *cutLease) Run(ctx context.Context, sink comfy.Sink) error {
 		outputs: slices.Clone(c.plan.demand.Outputs), live: map[cut.Value]bool{},
 	}
 	defer r.spool.close()
-	r.runParts(ctx, c.plan.parts, c.takeFirst())
+	r.runParts(ctx, c.plan.parts)
 	for r.refused != nil && r.failed == nil && ctx.Err() == nil {
 		parts, err := r.partitionAgain()
 		if err != nil {
 			return err
 		}
-		r.runParts(ctx, parts, nil)
+		r.runParts(ctx, parts)
 	}
 	switch {
 	case r.failed == nil && r.refused == nil && len(r.pending) == 0:
@@ -77,8 +77,8 @@ func (c *cutLease) Run(ctx context.Context, sink comfy.Sink) error {
 	return r.failed.err
 }
 
-// runParts runs parts until all have finished or one cannot. held is a lease to use first, or nil.
-func (r *cutRun) runParts(ctx context.Context, parts []cut.Part, held *lease) {
+// runParts runs parts until all have finished or one cannot.
+func (r *cutRun) runParts(ctx context.Context, parts []cut.Part) {
 	r.pending, r.refused = nil, nil
 	for i := range parts {
 		r.pending = append(r.pending, &parts[i])
@@ -86,7 +86,7 @@ func (r *cutRun) runParts(ctx context.Context, parts []cut.Part, held *lease) {
 	waiting, stopWaiting := context.WithCancel(r.stopped)
 	defer stopWaiting()
 	defer context.AfterFunc(ctx, stopWaiting)()
-	if !r.startReady(ctx, waiting, held) && held != nil {
+	if held := r.swapHeld(nil); !r.startReady(ctx, waiting, held) && held != nil {
 		held.Release()
 	}
 	for r.active > 0 {
@@ -98,7 +98,9 @@ func (r *cutRun) runParts(ctx context.Context, parts []cut.Part, held *lease) {
 		}
 		// The next parts queue up before the release, or the dispatcher would take the worker.
 		r.startReady(ctx, waiting, nil)
-		if part.lease != nil {
+		if r.active == 0 {
+			r.swapHeld(part.lease) // the client hears of this prompt's end before the worker starts another
+		} else if part.lease != nil {
 			part.lease.Release()
 		}
 	}
