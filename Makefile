@@ -58,7 +58,7 @@ CROSS := windows/amd64 darwin/arm64 linux/arm64
 # The systems that a release has binaries for.
 SYSTEMS := linux/amd64 $(CROSS)
 
-.PHONY: help build install build-ucx dist site image image-push quickstart test test-all test-rest test-race test-torch test-ucx test-pack test-page chromium screenshots bench-page test-chart test-image test-chaos chaos test-kube kube-programs test-comfyui fuzz test-golden test-comfy-clients test-comfy-worker lint lint-python lint-page lint-fix bench bench-real bench-start bench-recovery bench-venv proto generate check-generated cross clean $(BIN)/distorch $(BIN)/distorch-chaos
+.PHONY: help build install build-ucx dist site image image-push quickstart test test-all test-rest test-race test-torch test-ucx test-pack test-page chromium screenshots bench-page test-chart test-image test-chaos chaos chaos-queue test-kube kube-programs test-comfyui fuzz test-golden test-comfy-clients test-comfy-worker lint lint-python lint-page lint-fix bench bench-real bench-start bench-recovery bench-venv proto generate check-generated cross clean $(BIN)/distorch $(BIN)/distorch-chaos
 
 help: ## list the targets
 	@sed -n 's/^\([a-z-]*\):.*## \(.*\)/\1	\2/p' $(MAKEFILE_LIST) | expand -t 18
@@ -174,8 +174,12 @@ test-chart: ## what the Helm chart writes, for each file of values in charts/dis
 test-image: $(BIN)/distorch ## the container image: its program run from nothing else, and a push to a registry of the test's (Linux)
 	DISTORCH_BIN=$(CURDIR)/$(BIN)/distorch $(GO) -C tools test ./image ./packaging
 
-test-chaos: $(BIN)/distorch-chaos ## 37 faults on five kinds of cluster in network namespaces (Linux, as root)
+test-chaos: $(BIN)/distorch-chaos ## 37 faults on five kinds of cluster in network namespaces (Linux, as root), and 14 on the queue
 	$(GO) run ./test/chaos -seeds 1-37 -again -where-possible $(CHAOSFLAGS)
+	$(GO) run ./test/chaos/queue -distorch $(BIN)/distorch-chaos -last 14 -farms 2
+
+chaos-queue: $(BIN)/distorch ## 200 faults while ComfyUI's API has prompts queued and running (Linux)
+	$(GO) run ./test/chaos/queue $(CHAOSFLAGS)
 
 SEEDS ?= 1-300
 chaos: $(BIN)/distorch-chaos ## SEEDS=1-300: a fault for each seed, in every phase of a picture; goes on where it stopped

@@ -1,0 +1,191 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+//go:build linux
+
+package main
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"math/rand/v2"
+	"net/http"
+	"net/url"
+	"os"
+	"path/filepath"
+	"sync"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+)
+
+const (
+	promptsPerSeed = 8
+	batchSize      = 5
+	trialTimeout   = 2 * time.Minute
+	// submitInterval spreads the prompts, so that a fault can also hit a submission.
+	submitInterval = 40 * time.Millisecond
+)
+
+// result is what one seed did.
+type result struct {
+	fault          string
+	accepted, runs int
+	took           time.Duration
+}
+
+// trial is the state of one seed.
+type trial struct {
+	*farm
+	seed     uint64
+	ends     endCounter
+	accepted []string          // ids of the prompts that were answered with 200
+	entries  map[string]string // each prompt's history entry when it was first seen
+}
+
+// try submits prompts, and in every third seed a batch too. It injects the seed's fault meanwhile.
+func (f *farm) try(ctx context.Context, seed uint64) (result, error) {
+	random := rand.New(rand.NewPCG(seed, 0)) //nolint:gosec // a seed must be repeatable
+	chosen := faults()[seed%uint64(len(faults()))]
+	r, began := result{fault: chosen.name}, time.Now()
+	t := &trial{farm: f, seed: seed, ends: endCounter{ends: map[string]int{}}, entries: map[string]string{}}
+	f.runs.Store(0)
+
+	var socket sync.WaitGroup
+	defer socket.Wait()
+	ctx, cancel := context.WithTimeout(ctx, trialTimeout)
+	defer cancel()
+	socket.Go(func() { t.ends.follow(ctx, f.api, t.client()) })
+	if err := t.submit(ctx, 0); err != nil { // this also waits until the farm has a worker
+		return r, err
+	}
+
+	var group errgroup.Group
+	if seed%3 == 0 {
+		r.accepted += batchSize
+		command, err := t.prepareBatch(ctx)
+		if err != nil {
+			return r, err
+		}
+		group.Go(command)
+	}
+	group.Go(func() error { return t.submitAndFollow(ctx) })
+	sleepUpTo(ctx, random, 700*time.Millisecond)
+	err := errors.Join(chosen.inject(ctx, f, random), group.Wait())
+	if err == nil {
+		err = t.check(ctx)
+	}
+	r.accepted, r.runs, r.took = r.accepted+len(t.accepted), int(f.runs.Load()), time.Since(began)
+	return r, err
+}
+
+func (t *trial) client() string { return fmt.Sprint("seed-", t.seed) }
+
+// submit sends a prompt until one is accepted. An attempt without an answer may run or not.
+func (t *trial) submit(ctx context.Context, index uint64) error {
+	body := fmt.Appendf(nil, `{"client_id": %q, "prompt": `+workflow+`}`, t.client(), 100*t.seed+index)
+	return retry(ctx, func() error {
+		answer, err := t.api.call(ctx, http.MethodPost, "/prompt", body)
+		var accepted struct {
+			ID string `json:"prompt_id"`
+		}
+		if err == nil {
+			err = json.Unmarshal(answer, &accepted)
+		}
+		if err == nil {
+			t.accepted = append(t.accepted, accepted.ID)
+		}
+		return err
+	})
+}
+
+// submitAndFollow submits the remaining prompts, and waits until all accepted ones are in the history.
+func (t *trial) submitAndFollow(ctx context.Context) error {
+	for i := uint64(1); i < promptsPerSeed; i++ {
+		sleep(ctx, submitInterval)
+		if err := t.submit(ctx, i); err != nil {
+			return err
+		}
+	}
+	for _, id := range t.accepted {
+		if err := retry(ctx, func() (err error) { t.entries[id], err = t.historyEntry(ctx, id); return err }); err != nil {
+			return fmt.Errorf("prompt %s was lost: %w", id, err)
+		}
+	}
+	return nil
+}
+
+func (t *trial) historyEntry(ctx context.Context, id string) (string, error) {
+	answer, err := t.api.call(ctx, http.MethodGet, "/history/"+id, nil)
+	if err != nil {
+		return "", err
+	}
+	var entries map[string]json.RawMessage
+	if err := json.Unmarshal(answer, &entries); err != nil || entries[id] == nil {
+		return "", errors.Join(err, errors.New("it is not in the history"))
+	}
+	return string(entries[id]), nil
+}
+
+// prepareBatch submits a batch, and returns a function that waits for it and checks its images.
+func (t *trial) prepareBatch(ctx context.Context) (func() error, error) {
+	file, out := filepath.Join(t.dir, "workflow.json"), filepath.Join(t.dir, t.client())
+	if err := os.WriteFile(file, fmt.Appendf(nil, workflow, 0), 0o600); err != nil {
+		return nil, err
+	}
+	first := 100*t.seed + promptsPerSeed
+	args := []string{"comfy", "submit", file, "--seeds", fmt.Sprintf("%d..%d", first, first+batchSize-1)}
+	if _, err := t.cluster.Command(ctx, append(args, "--detach")...); err != nil {
+		return nil, err
+	}
+	return func() error {
+		// The command may start while the coordinator is down. Sending the batch again adds nothing.
+		err := retry(ctx, func() error { _, err := t.cluster.Command(ctx, append(args, "--out", out)...); return err })
+		images, _ := filepath.Glob(filepath.Join(out, "*chaos*.png")) // the pattern is valid
+		if err == nil && len(images) != batchSize {
+			err = fmt.Errorf("a batch of %d prompts delivered the images %v", batchSize, images)
+		}
+		return err
+	}, nil
+}
+
+// check waits for an empty queue, and then verifies that each accepted prompt ended once, with its image.
+func (t *trial) check(ctx context.Context) error {
+	err := retry(ctx, func() error {
+		answer, err := t.api.call(ctx, http.MethodGet, "/prompt", nil)
+		var status struct {
+			Info map[string]int `json:"exec_info"`
+		}
+		if err == nil && (json.Unmarshal(answer, &status) != nil || status.Info["queue_remaining"] != 0) {
+			err = fmt.Errorf("the queue does not become empty: %s", answer)
+		}
+		return err
+	})
+	for _, id := range t.accepted {
+		if problem := t.checkPrompt(ctx, id); problem != nil {
+			err = errors.Join(err, fmt.Errorf("prompt %s: %w", id, problem))
+		}
+	}
+	return err
+}
+
+func (t *trial) checkPrompt(ctx context.Context, id string) error {
+	var now string
+	if err := retry(ctx, func() (err error) { now, err = t.historyEntry(ctx, id); return err }); err != nil {
+		return err
+	}
+	if ends := t.ends.count(id); ends > 1 || now != t.entries[id] {
+		return fmt.Errorf("it ended twice (%d final messages); its history entry was\n%s\nand is\n%s", ends, t.entries[id], now)
+	}
+	var entry struct {
+		Status  struct{ Completed bool }
+		Outputs map[string]struct{ Images []struct{ Filename string } }
+	}
+	if err := json.Unmarshal([]byte(now), &entry); err != nil || !entry.Status.Completed || len(entry.Outputs["8"].Images) != 1 {
+		return fmt.Errorf("it did not end with one image: %s", now)
+	}
+	_, err := t.api.call(ctx, http.MethodGet, "/view?type=output&filename="+url.QueryEscape(entry.Outputs["8"].Images[0].Filename), nil)
+	return err
+}
