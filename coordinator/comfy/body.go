@@ -117,6 +117,9 @@ func (s *Server) loadBody(ctx context.Context, e *entry) (*body, error) {
 	if b := e.body.Load(); b != nil {
 		return b, nil
 	}
+	if e.batch != "" { // It is cheap to make again, so it is not cached.
+		return s.batches.expand(ctx, e)
+	}
 	b, err := s.readBody(ctx, e)
 	if errors.Is(err, documents.ErrLost) {
 		b, err = lostBody(e, err), nil

@@ -14,6 +14,7 @@ import (
 func (s *Server) FarmHandler() http.Handler {
 	mux := http.NewServeMux()
 	s.addPromptRoutes(mux)
+	s.addBatchRoutes(mux)
 	mux.HandleFunc("/", func(w http.ResponseWriter, r *http.Request) {
 		farmError(w, http.StatusNotFound, "not_found", "the dispatcher has no route %s %.200s; update distorch on all coordinators", r.Method, r.URL.Path)
 	})

@@ -103,6 +103,9 @@ func (s *Server) commitEnd(ctx context.Context, e *entry, r *record) error {
 				return err
 			}
 		}
+		if err := s.batches.recordEnd(ctx, e, r); err != nil {
+			return err
+		}
 		s.mu.Lock()
 		e.isEnding = true
 		r.position = s.history.next
@@ -195,7 +198,10 @@ func (s *Server) withdraw(pick func() []*entry) (int, error) {
 		}
 	}
 	s.mu.Unlock()
-	err := s.writer.Submit(deletions(entries)...).Wait()
+	err := s.batches.recordWithdrawal(entries)
+	if err == nil {
+		err = s.writer.Submit(deletions(entries)...).Wait()
+	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if err != nil {

@@ -55,6 +55,8 @@ func (s *Server) runTerm(ctx context.Context, ready func()) error {
 		background.Go(func() { s.loadDemands(ctx, restored) })
 		background.Go(func() { s.collectBlobs(ctx) })
 	}
+	background.Go(func() { s.feedBatches(ctx) })
+	background.Go(func() { s.purgeBatches(ctx) })
 	ready()
 	s.dispatch(ctx)
 	if err := context.Cause(ctx); errors.Is(err, records.ErrFenced) {
@@ -74,7 +76,7 @@ func (s *Server) restore(ctx context.Context) ([]*entry, error) {
 	if err != nil {
 		return nil, err
 	}
-	if err := errors.Join(s.restoreState(ctx), s.restoreHistory(ctx)); err != nil {
+	if err := errors.Join(s.restoreState(ctx), s.restoreHistory(ctx), s.restoreBatches(ctx, entries)); err != nil {
 		return nil, err
 	}
 	s.mu.Lock()
@@ -85,7 +87,7 @@ func (s *Server) restore(ctx context.Context) ([]*entry, error) {
 		s.demands.retain(e, false)
 		s.bodyFolder.Retain(e.digest)
 		s.queue.add(e)
-		if e.hasClient {
+		if e.hasClient && e.batch == "" {
 			s.hub.expect(e.client)
 		}
 		if lease := s.resumption(e); lease != nil {

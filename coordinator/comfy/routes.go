@@ -79,7 +79,7 @@ func (s *Server) editQueue(w http.ResponseWriter, r *http.Request) {
 			_, err := s.withdrawIDs(ids...)
 			return err
 		}
-		n, err := s.withdraw(s.queue.list)
+		n, err := s.clearQueue(r.Context())
 		if n == 0 { // ComfyUI sends the status for an empty queue too
 			s.mu.Lock()
 			defer s.mu.Unlock()

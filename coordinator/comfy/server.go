@@ -115,6 +115,8 @@ type Server struct {
 	number  int64 // of the next prompt
 	paused  bool  // no prompt starts
 
+	batches *batches
+
 	wake chan struct{} // holds one
 }
 
@@ -157,6 +159,9 @@ func New(cfg Config) (*Server, error) {
 	}
 	if cfg.Records != nil {
 		s.bodyFolder, s.historyFolder = documents.NewFolder(cfg.Blobs, bodiesPrefix), documents.NewFolder(cfg.Blobs, historyPrefix)
+	}
+	if s.batches, err = newBatches(s); err != nil {
+		return nil, fmt.Errorf("folder of the ComfyUI API: %w", err)
 	}
 	if err := s.forgetConnection(); err != nil {
 		return nil, fmt.Errorf("settings of the ComfyUI API: %w", err)

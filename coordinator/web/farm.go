@@ -21,6 +21,7 @@ type Farm interface {
 func (s *Server) farmRoutes() []route {
 	var all []route
 	all = append(all, s.queueRoutes()...)
+	all = append(all, s.batchRoutes()...)
 	return all
 }
 

@@ -862,6 +862,157 @@ paths:
       responses:
         "401": {$ref: "#/components/responses/Unauthenticated"}
         "403": {$ref: "#/components/responses/Forbidden"}
+  /v1/batch-inputs:
+    post:
+      summary: Store an input file for a batch. Scope run.
+      requestBody:
+        required: true
+        content: {application/json: {schema: {$ref: "#/components/schemas/BatchInput"}}}
+      responses:
+        "200":
+          description: The name by which a workflow refers to the file.
+          content: {application/json: {schema: {$ref: "#/components/schemas/BatchInput"}}}
+        "400": {$ref: "#/components/responses/BadRequest"}
+        "401": {$ref: "#/components/responses/Unauthenticated"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        "413": {$ref: "#/components/responses/TooLarge"}
+        "503": {$ref: "#/components/responses/Unavailable"}
+  /v1/batches:
+    get:
+      summary: The batches, newest first. Scope watch, or run for own batches.
+      responses:
+        "200":
+          description: The batches.
+          content: {application/json: {schema: {$ref: "#/components/schemas/BatchList"}}}
+        "401": {$ref: "#/components/responses/Unauthenticated"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        "503": {$ref: "#/components/responses/Unavailable"}
+    post:
+      summary: Queue one prompt for each combination of seeds and varied values. Scope run.
+      requestBody:
+        required: true
+        content: {application/json: {schema: {$ref: "#/components/schemas/BatchRequest"}}}
+      responses:
+        "200":
+          description: The client has a batch with this key already. Nothing was added.
+          content: {application/json: {schema: {$ref: "#/components/schemas/Batch"}}}
+        "201":
+          description: The batch is durable.
+          content: {application/json: {schema: {$ref: "#/components/schemas/Batch"}}}
+        "400": {$ref: "#/components/responses/BadRequest"}
+        "401": {$ref: "#/components/responses/Unauthenticated"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        "409": {$ref: "#/components/responses/Conflict"}
+        "413": {$ref: "#/components/responses/TooLarge"}
+        "429": {$ref: "#/components/responses/Busy"}
+        "503": {$ref: "#/components/responses/Unavailable"}
+  /v1/batches/{id}:
+    parameters:
+      - {name: id, in: path, required: true, schema: {type: string}}
+    get:
+      summary: The progress of a batch. Scope watch, or run for an own batch.
+      responses:
+        "200":
+          description: The batch.
+          content: {application/json: {schema: {$ref: "#/components/schemas/Batch"}}}
+        "401": {$ref: "#/components/responses/Unauthenticated"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        "404": {$ref: "#/components/responses/NotFound"}
+        "503": {$ref: "#/components/responses/Unavailable"}
+    delete:
+      summary: Cancel a batch and delete its list of results. Scope operate, or run for an own batch.
+      responses:
+        "200":
+          description: The batch as it was.
+          content: {application/json: {schema: {$ref: "#/components/schemas/Batch"}}}
+        "401": {$ref: "#/components/responses/Unauthenticated"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        "404": {$ref: "#/components/responses/NotFound"}
+        "503": {$ref: "#/components/responses/Unavailable"}
+  /v1/batches/{id}/pause:
+    parameters:
+      - {name: id, in: path, required: true, schema: {type: string}}
+    post:
+      summary: Keep waiting prompts from starting. Scope operate, or run for an own batch.
+      responses:
+        "200":
+          description: The batch.
+          content: {application/json: {schema: {$ref: "#/components/schemas/Batch"}}}
+        "401": {$ref: "#/components/responses/Unauthenticated"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        "404": {$ref: "#/components/responses/NotFound"}
+        "503": {$ref: "#/components/responses/Unavailable"}
+  /v1/batches/{id}/resume:
+    parameters:
+      - {name: id, in: path, required: true, schema: {type: string}}
+    post:
+      summary: Let waiting prompts start again. Scope operate, or run for an own batch.
+      responses:
+        "200":
+          description: The batch.
+          content: {application/json: {schema: {$ref: "#/components/schemas/Batch"}}}
+        "401": {$ref: "#/components/responses/Unauthenticated"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        "404": {$ref: "#/components/responses/NotFound"}
+        "503": {$ref: "#/components/responses/Unavailable"}
+  /v1/batches/{id}/cancel:
+    parameters:
+      - {name: id, in: path, required: true, schema: {type: string}}
+    post:
+      summary: Remove waiting prompts and interrupt running ones. Scope operate, or run for an own batch.
+      responses:
+        "200":
+          description: The batch.
+          content: {application/json: {schema: {$ref: "#/components/schemas/Batch"}}}
+        "401": {$ref: "#/components/responses/Unauthenticated"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        "404": {$ref: "#/components/responses/NotFound"}
+        "503": {$ref: "#/components/responses/Unavailable"}
+  /v1/batches/{id}/retry:
+    parameters:
+      - {name: id, in: path, required: true, schema: {type: string}}
+    post:
+      summary: Queue failed and cancelled prompts again. Scope operate, or run for an own batch.
+      responses:
+        "200":
+          description: The batch.
+          content: {application/json: {schema: {$ref: "#/components/schemas/Batch"}}}
+        "401": {$ref: "#/components/responses/Unauthenticated"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        "404": {$ref: "#/components/responses/NotFound"}
+        "503": {$ref: "#/components/responses/Unavailable"}
+  /v1/batches/{id}/results:
+    parameters:
+      - {name: id, in: path, required: true, schema: {type: string}}
+    get:
+      summary: Consecutive prompts with their parameters, outcomes and files. Scope operate, or run for an own batch.
+      parameters:
+        - {name: offset, in: query, schema: {type: integer, minimum: 0, default: 0}}
+        - {name: limit, in: query, schema: {type: integer, minimum: 1, maximum: 200, default: 200}}
+      responses:
+        "200":
+          description: One page.
+          content: {application/json: {schema: {$ref: "#/components/schemas/BatchResults"}}}
+        "400": {$ref: "#/components/responses/BadRequest"}
+        "401": {$ref: "#/components/responses/Unauthenticated"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        "404": {$ref: "#/components/responses/NotFound"}
+        "503": {$ref: "#/components/responses/Unavailable"}
+  /v1/batches/{id}/results/{index}/files/{file}:
+    parameters:
+      - {name: id, in: path, required: true, schema: {type: string}}
+      - {name: index, in: path, required: true, schema: {type: integer, minimum: 0}}
+      - {name: file, in: path, required: true, schema: {type: integer, minimum: 0}, description: the position in files}
+    get:
+      summary: Download a file of a result. Scope operate, or run for an own batch.
+      responses:
+        "200":
+          description: The file.
+          content: {application/octet-stream: {}}
+        "401": {$ref: "#/components/responses/Unauthenticated"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        "404": {$ref: "#/components/responses/NotFound"}
+        "503": {$ref: "#/components/responses/Unavailable"}
   /v1/what-if:
     post:
       summary: Forecast a model on any machines, without changing anything. Questions are answered one at a time, and each may have 8 MiB and take 60 s. Scope watch.
@@ -955,6 +1106,7 @@ components:
         deployments: {type: object, additionalProperties: {$ref: "#/components/schemas/DeploymentOverview"}, description: one object with the id deployments}
         history: {type: object, additionalProperties: {$ref: "#/components/schemas/HistoryEntry"}, description: the newest 50 entries}
         quality: {type: object, additionalProperties: {$ref: "#/components/schemas/QualitySummary"}}
+        batch: {type: object, additionalProperties: {$ref: "#/components/schemas/Batch"}, description: by id}
         queue: {type: object, additionalProperties: {$ref: "#/components/schemas/QueueSummary"}, description: one object with the id queue}
         worker: {type: object, additionalProperties: {$ref: "#/components/schemas/QueueWorker"}, description: ComfyUI workers by name}
         prompt: {type: object, additionalProperties: {$ref: "#/components/schemas/QueuePrompt"}, description: the first 50 waiting prompts by id}
@@ -1042,6 +1194,102 @@ components:
         summary: {$ref: "#/components/schemas/QueueSummary"}
         workers: {type: array, items: {$ref: "#/components/schemas/QueueWorker"}}
         next: {type: array, items: {$ref: "#/components/schemas/QueuePrompt"}, description: the first 50 waiting prompts}
+    Batch:
+      description: The counts waiting, running, done, failed and cancelled add up to total.
+      type: object
+      required: [id, name, client, state, created, total, waiting, running, done, failed, cancelled, retries]
+      additionalProperties: false
+      properties:
+        id: {type: string}
+        name: {type: string}
+        client: {type: string}
+        state: {enum: [running, paused, finished, cancelled], description: A finished batch may have failed prompts.}
+        created: {type: string, format: date-time}
+        total: {type: integer}
+        waiting: {type: integer}
+        running: {type: integer}
+        done: {type: integer}
+        failed: {type: integer}
+        cancelled: {type: integer}
+        retries: {type: integer, description: how often the batch was retried}
+        expected_end: {type: string, format: date-time}
+        problem: {type: string, description: why prompts cannot be added to the queue at the moment}
+    BatchList:
+      type: object
+      required: [batches]
+      additionalProperties: false
+      properties:
+        batches: {type: array, items: {$ref: "#/components/schemas/Batch"}}
+    BatchRequest:
+      description: At most 32 MiB and 100,000 prompts.
+      type: object
+      required: [prompt]
+      additionalProperties: false
+      properties:
+        name: {type: string, maxLength: 200}
+        key: {type: string, maxLength: 200, description: The idempotency key. The default is derived from the content.}
+        prompt: {type: object, description: a workflow in ComfyUI's API format}
+        extra_data: {type: object, description: As in ComfyUI's POST /prompt. Keys of paid services are never stored.}
+        seeds: {type: string, description: "numbers and inclusive ranges for all seed inputs, as in 1..500,777"}
+        vary:
+          type: array
+          items:
+            type: object
+            required: [node, input, values]
+            additionalProperties: false
+            properties:
+              node: {type: string, description: the node's id}
+              input: {type: string}
+              values: {type: array, minItems: 1, items: {$ref: "#/components/schemas/BatchValue"}}
+    BatchValue:
+      oneOf: [{type: string}, {type: number}, {type: boolean}]
+    BatchInput:
+      type: object
+      required: [name]
+      additionalProperties: false
+      properties:
+        name: {type: string, description: a file name without a folder}
+        content: {type: string, contentEncoding: base64, description: only in the request}
+    BatchResults:
+      type: object
+      required: [total, results]
+      additionalProperties: false
+      properties:
+        total: {type: integer}
+        results:
+          type: array
+          items:
+            type: object
+            required: [index, outcome, parameters]
+            additionalProperties: false
+            properties:
+              index: {type: integer, description: counts from 0}
+              outcome: {enum: [pending, done, failed, cancelled]}
+              parameters:
+                type: array
+                items:
+                  type: object
+                  required: [name, value]
+                  additionalProperties: false
+                  properties:
+                    name: {type: string, description: NODE.INPUT or seed}
+                    value: {$ref: "#/components/schemas/BatchValue"}
+              prompt_id: {type: string}
+              seconds: {type: number}
+              error: {type: string}
+              texts: {type: array, items: {type: string}}
+              files:
+                type: array
+                description: the saved files, or the previews if the workflow saves none
+                items:
+                  type: object
+                  required: [node, filename, subfolder, type]
+                  additionalProperties: false
+                  properties:
+                    node: {type: string}
+                    filename: {type: string}
+                    subfolder: {type: string}
+                    type: {type: string}
     HistoryCategory: {enum: [failover, plan, eviction, slow_step, machine, model, prompt, access, other]}
     HistoryEntry:
       description: One occurrence, joined from its related events. Later events can complete it.

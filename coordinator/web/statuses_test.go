@@ -184,6 +184,7 @@ func TestEveryDocumentedAnswer(t *testing.T) {
 	r.recordedAnswers()
 	r.whatIfAnswers()
 	r.watchAnswers()
+	r.batchAnswers()
 
 	var missing []string
 	for path, ops := range r.api.paths {

@@ -1,0 +1,270 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package comfy
+
+import (
+	"encoding/json"
+	"errors"
+	"fmt"
+	"math"
+	"slices"
+	"strings"
+
+	"github.com/go-json-experiment/json/jsontext"
+
+	"github.com/distorch/distorch/internal/batch"
+	"github.com/distorch/distorch/internal/plaintext"
+)
+
+// batchDefinition is a validated batch. It is immutable, and its exported fields are stored as one blob.
+// Making a prompt from it needs no worker, so it works right after a restart.
+type batchDefinition struct {
+	// Prompt is the first variation, without ExtraData and without the choices of varied inputs.
+	Prompt     Prompt         `json:"prompt"`
+	Extra      jsontext.Value `json:"extra"` // extra_data without secrets
+	NeedsKey   bool           `json:"needs_key"`
+	Seeds      string         `json:"seeds"`
+	SeedInputs []batch.Input  `json:"seed_inputs"`
+	Axes       []batch.Axis   `json:"axes"`    // with values converted to their inputs' types
+	Choices    [][][]Choice   `json:"choices"` // by axis and by position of the value
+
+	variations *batch.Variations
+}
+
+// defineBatch validates a request and each of its values.
+func (s *Server) defineBatch(r *batch.Request) (*batchDefinition, error) {
+	variations, err := batch.NewVariations(r.Seeds, r.Vary, min(batch.MaxPrompts, s.cfg.MaxPending))
+	if err != nil {
+		return nil, err
+	}
+	d := &batchDefinition{Seeds: r.Seeds, Axes: r.Vary, variations: variations}
+	if err := d.findInputs(r.Prompt); err != nil {
+		return nil, err
+	}
+	graph, err := compact(r.Prompt)
+	if err == nil {
+		graph, err = d.vary(graph, 0)
+	}
+	if err != nil {
+		return nil, fmt.Errorf("cannot read the workflow: %w", err)
+	}
+	first, err := s.readFirstVariation(graph, r.ExtraData)
+	if err != nil {
+		return nil, err
+	}
+	b := first.body.Load()
+	d.Prompt, d.Extra, d.NeedsKey = *b.prompt, b.extra, first.needsKey
+	d.Prompt.ID, d.Prompt.ExtraData = "", nil
+	d.Prompt.Choices = slices.DeleteFunc(slices.Clone(d.Prompt.Choices), func(c Choice) bool {
+		return slices.ContainsFunc(d.Axes, func(a batch.Axis) bool { return a.Node == c.Node && a.Name == c.Input })
+	})
+	if err := s.checkValues(d); err != nil {
+		return nil, err
+	}
+	return d, s.checkCombinations(d)
+}
+
+// findInputs checks that the varied inputs exist, and sets SeedInputs.
+func (d *batchDefinition) findInputs(prompt json.RawMessage) error {
+	workflow, err := batch.ParseWorkflow(prompt)
+	if err != nil {
+		return err
+	}
+	for _, a := range d.Axes {
+		if err := workflow.CheckInput(a.Input); err != nil {
+			return err
+		}
+		for i, value := range a.Values {
+			if k := jsontext.Value(value).Kind(); k == '[' || k == '{' || k == 'n' {
+				return fmt.Errorf("value %d of %s is %s; use a text, a number or a boolean", i+1, a.Input, kindName(jsontext.Value(value)))
+			}
+		}
+	}
+	if d.variations.Seed(0) != nil {
+		d.SeedInputs, err = workflow.SeedInputs(d.Axes)
+	}
+	return err
+}
+
+// readFirstVariation validates a graph as POST /prompt does. Unlike that route, it refuses a graph of
+// which only some outputs are valid.
+func (s *Server) readFirstVariation(graph jsontext.Value, extra json.RawMessage) (*entry, error) {
+	submission := fields("prompt", graph, "number", 0)
+	if len(extra) > 0 {
+		submission.set("extra_data", jsontext.Value(extra))
+	}
+	e, answered, refused, err := s.read(submission.value(), "")
+	switch {
+	case err != nil:
+		return nil, err
+	case refused != nil && refused.nodes != nil && len(refused.nodes.members) > 0:
+		return nil, describeNodeErrors(refused.nodes.value())
+	case refused != nil:
+		return nil, errors.New(strings.TrimSpace(refused.message + " " + refused.details))
+	}
+	o, err := readObject(answered)
+	if err != nil {
+		return nil, err
+	}
+	return e, describeNodeErrors(firstOf(o, "node_errors"))
+}
+
+// describeNodeErrors returns ComfyUI's node_errors as one error, or nil if there are none.
+func describeNodeErrors(nodeErrors jsontext.Value) error {
+	nodes, err := readObject(nodeErrors)
+	if err != nil || len(nodes.members) == 0 {
+		return err
+	}
+	var all []string
+	for _, m := range nodes.members {
+		var n struct {
+			Class  string `json:"class_type"`
+			Errors []struct{ Message, Details string }
+		}
+		if err := json.Unmarshal(m.value, &n); err != nil {
+			return err
+		}
+		for _, e := range n.Errors {
+			all = append(all, fmt.Sprintf("node %s (%s): %s: %s", m.name, n.Class, e.Message, plaintext.Truncate(e.Details, 500, "…")))
+		}
+	}
+	return fmt.Errorf("the first prompt of the batch is invalid: %s", plaintext.List(all, 5))
+}
+
+// checkValues validates the seeds and every varied value. It converts the values and sets Choices.
+func (s *Server) checkValues(d *batchDefinition) error {
+	v := &validation{class: s.cat.class, hasFile: s.cfg.Backend.HasFile, speaks: s.release()}
+	graph, err := readObject(jsontext.Value(d.Prompt.Graph))
+	if err != nil {
+		return err
+	}
+	if _, refused, err := v.readAll(graph, func(string) bool { return true }); refused != nil || err != nil {
+		return errors.Join(err, errors.New("a worker with a node class of this workflow has just left; send the batch again"))
+	}
+	used := map[string]bool{}
+	v.upstream(d.Prompt.Outputs, func(n *node) bool { used[n.id] = true; return true })
+	if d.SeedInputs != nil && !slices.ContainsFunc(d.SeedInputs, func(in batch.Input) bool { return used[in.Node] }) {
+		return errors.New("seeds: no node with a seed leads to an output; connect the sampler, or omit the seeds")
+	}
+	for _, in := range d.SeedInputs {
+		for _, seed := range d.variations.SeedBounds() {
+			if _, _, err := v.checkValue(in, jsontext.Value(seed)); err != nil {
+				return fmt.Errorf("seed %s does not fit %s: %w", seed, in, err)
+			}
+		}
+	}
+	for _, a := range d.Axes {
+		if !used[a.Node] {
+			return fmt.Errorf("node %s leads to no output, so varying %s changes nothing; connect the node, or vary another one", a.Node, a.Input)
+		}
+		choices := make([][]Choice, len(a.Values))
+		for i, value := range a.Values {
+			converted, chosen, err := v.checkValue(a.Input, jsontext.Value(value))
+			if err != nil {
+				return fmt.Errorf("value %d of %s, %s, is invalid: %w", i+1, a.Input, plaintext.Truncate(string(value), 80, "…"), err)
+			}
+			a.Values[i], choices[i] = json.RawMessage(converted), chosen
+		}
+		d.Choices = append(d.Choices, choices)
+	}
+	return nil
+}
+
+// checkValue validates one value of an input. It returns the converted value and its choices.
+func (v *validation) checkValue(at batch.Input, value jsontext.Value) (jsontext.Value, []Choice, error) {
+	class := v.byID[at.Node].class
+	i := slices.IndexFunc(class.inputs, func(in input) bool { return in.name == at.Name })
+	switch {
+	case i < 0 && (class.dynamic || class.custom): // Only the worker knows all inputs of such a class.
+		return value, nil, nil
+	case i < 0:
+		return nil, nil, fmt.Errorf("the class %s has no such input", class.name)
+	}
+	if f := numberOrder(value); class.inputs[i].kind == "INT" && f != math.Trunc(f) {
+		return nil, nil, errors.New("the input takes whole numbers")
+	}
+	n, out := &node{id: at.Node, class: class, inputs: fields(at.Name, value)}, &verdict{valid: true}
+	if raised := v.literal(n, &class.inputs[i], value, out); raised != nil {
+		return nil, nil, raised
+	}
+	if !out.valid {
+		return nil, nil, errors.New(plaintext.Truncate(strings.Join(out.text, "; "), 1000, "…"))
+	}
+	return firstOf(n.inputs, at.Name), n.choices, nil
+}
+
+// checkCombinations checks that one worker has all choices of a prompt, for every distinct set of them.
+func (s *Server) checkCombinations(d *batchDefinition) error {
+	checked := map[string]bool{}
+	for index := range d.variations.Len() {
+		varied := d.variedChoices(index)
+		key := fmt.Sprint(varied)
+		if checked[key] {
+			continue
+		}
+		checked[key] = true
+		p := d.Prompt
+		p.Choices = slices.Concat(p.Choices, varied)
+		if err := s.cfg.Backend.Check(&p); err != nil {
+			return fmt.Errorf("prompt %d of the batch cannot run: %w", index+1, err)
+		}
+	}
+	return nil
+}
+
+func (d *batchDefinition) variedChoices(index int) (choices []Choice) {
+	for axis, at := range d.variations.Positions(index) {
+		choices = append(choices, d.Choices[axis][at]...)
+	}
+	return choices
+}
+
+// vary returns a compact graph with the values of one variation. All other bytes stay as they are.
+func (d *batchDefinition) vary(graph jsontext.Value, index int) (jsontext.Value, error) {
+	nodes, err := readObject(graph)
+	if err != nil {
+		return nil, err
+	}
+	for _, in := range d.SeedInputs {
+		err = errors.Join(err, setInput(nodes, in, d.variations.Seed(index)))
+	}
+	for axis, at := range d.variations.Positions(index) {
+		err = errors.Join(err, setInput(nodes, d.Axes[axis].Input, d.Axes[axis].Values[at]))
+	}
+	return nodes.value(), err
+}
+
+func setInput(nodes *object, in batch.Input, value json.RawMessage) error {
+	n, err := readObject(firstOf(nodes, in.Node))
+	if err != nil {
+		return fmt.Errorf("node %s: %w", in.Node, err)
+	}
+	inputs, err := readObject(firstOf(n, "inputs"))
+	if err != nil {
+		return fmt.Errorf("inputs of node %s: %w", in.Node, err)
+	}
+	inputs.set(in.Name, jsontext.Value(value))
+	n.set("inputs", inputs.value())
+	nodes.set(in.Node, n.value())
+	return nil
+}
+
+// body returns the body of one prompt. withKeys is extra_data with its secrets, or nil if they are not known.
+func (d *batchDefinition) body(index int, promptID string, withKeys json.RawMessage) (*body, error) {
+	graph, err := d.vary(jsontext.Value(d.Prompt.Graph), index)
+	if err != nil {
+		return nil, err
+	}
+	p := d.Prompt
+	p.ID, p.Graph, p.ExtraData = promptID, json.RawMessage(graph), withKeys
+	p.Choices = slices.Concat(p.Choices, d.variedChoices(index))
+	b := &body{prompt: &p, shown: graph, extra: d.Extra}
+	if withKeys == nil {
+		p.ExtraData = json.RawMessage(d.Extra)
+		if d.NeedsKey {
+			b.failure = errKeyNotStored()
+		}
+	}
+	return b, nil
+}

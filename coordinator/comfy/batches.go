@@ -1,0 +1,225 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package comfy
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"path/filepath"
+	"strings"
+	"sync"
+
+	jsonv2 "github.com/go-json-experiment/json"
+	"github.com/go-json-experiment/json/jsontext"
+
+	"github.com/distorch/distorch/coordinator/comfy/internal/batchstore"
+	"github.com/distorch/distorch/internal/batch"
+	"github.com/distorch/distorch/internal/blobstore"
+	"github.com/distorch/distorch/internal/plaintext"
+	"github.com/distorch/distorch/internal/records"
+)
+
+const (
+	maxCachedDefinitionBytes = 64 << 20
+	maxResultTextBytes       = 16 << 10
+	maxResultTexts           = 16
+)
+
+// errDefinitionLost means that the blob of a batch is missing or damaged.
+var errDefinitionLost = errors.New("the batch's definition is lost")
+
+// batches connects the stored batches to the queue. A batch's prompt is an ordinary entry whose body is
+// made from the batch's definition.
+type batches struct {
+	store *batchstore.Store
+	// control is held while a batch is created, changed or fed into the queue. It is taken before Server.mu.
+	control sync.Mutex
+	wake    chan struct{} // holds one
+
+	mu          sync.Mutex // guards the fields below
+	definitions map[string]*batchDefinition
+	cachedBytes int
+	withKeys    map[string]json.RawMessage // extra_data with keys of paid services, by batch; never stored
+	problems    map[string]string          // why a batch's prompts cannot be queued
+}
+
+// newBatches returns the batches of a server. Without Config.Blobs, they last as long as the server.
+func newBatches(s *Server) (*batches, error) {
+	blobs := s.cfg.Blobs
+	if blobs == nil {
+		var err error
+		if blobs, err = blobstore.OpenFolder(filepath.Join(s.cfg.Dir, "tmp")); err != nil {
+			return nil, err
+		}
+	}
+	write := func(changes ...records.Change) error { return s.writer.Submit(changes...).Wait() }
+	return &batches{
+		store: batchstore.New(write, blobs), wake: make(chan struct{}, 1),
+		definitions: map[string]*batchDefinition{}, withKeys: map[string]json.RawMessage{}, problems: map[string]string{},
+	}, nil
+}
+
+func (b *batches) wakeUp() {
+	select {
+	case b.wake <- struct{}{}:
+	default:
+	}
+}
+
+// restoreBatches reads the batches of an earlier server. It must run before the restored entries can start.
+func (s *Server) restoreBatches(ctx context.Context, restored []*entry) error {
+	if err := s.batches.store.Load(ctx, s.cfg.Records); err != nil {
+		return err
+	}
+	for _, e := range restored {
+		s.batches.store.SetQueued(e.batch, true, e.index)
+	}
+	for _, status := range s.batches.store.Statuses() {
+		s.applyPause(status.ID)
+	}
+	return nil
+}
+
+// applyPause holds back or releases the waiting prompts of a batch, according to its record.
+func (s *Server) applyPause(id string) {
+	header, _ := s.batches.store.Header(id)
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.queue.hold(id, header.IsPaused)
+	s.wakeUp()
+}
+
+// definition returns the definition of a batch, from a bounded cache or from the blob store.
+func (b *batches) definition(ctx context.Context, id string) (*batchDefinition, error) {
+	b.mu.Lock()
+	d := b.definitions[id]
+	b.mu.Unlock()
+	if d != nil {
+		return d, nil
+	}
+	document, err := b.store.Definition(ctx, id)
+	if err != nil && !errors.Is(err, blobstore.ErrNotFound) {
+		return nil, err
+	}
+	d = &batchDefinition{}
+	if err == nil {
+		err = jsonv2.Unmarshal(document, d, lenientJSON())
+	}
+	if err == nil {
+		d.variations, err = batch.NewVariations(d.Seeds, d.Axes, batch.MaxPrompts)
+	}
+	if err != nil {
+		return nil, fmt.Errorf("%w: %w; delete batch %s", errDefinitionLost, err, id)
+	}
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	if b.cachedBytes += len(document); b.cachedBytes > maxCachedDefinitionBytes {
+		clear(b.definitions)
+		b.cachedBytes = len(document)
+	}
+	b.definitions[id] = d
+	return d, nil
+}
+
+// expand returns the body of a batch's entry. An error is temporary.
+func (b *batches) expand(ctx context.Context, e *entry) (*body, error) {
+	d, err := b.definition(ctx, e.batch)
+	if errors.Is(err, errDefinitionLost) {
+		return lostBody(e, err), nil
+	}
+	if err != nil {
+		return nil, fmt.Errorf("read batch %s: %w", e.batch, err)
+	}
+	b.mu.Lock()
+	withKeys := b.withKeys[e.batch]
+	b.mu.Unlock()
+	return d.body(e.index, e.id, withKeys)
+}
+
+// recordEnd stores the outcome of a batch's prompt, before the entry's record is deleted. It is
+// idempotent, and does nothing for an entry outside a batch.
+func (b *batches) recordEnd(ctx context.Context, e *entry, r *record) error {
+	if e.batch == "" {
+		return nil
+	}
+	outcome, output := batch.Done, collectOutput(r.outputs)
+	output.PromptID, output.Seconds = e.id, float64(max(r.job.duration(), 0))/1000
+	switch r.job.status {
+	case jobCancelled:
+		outcome = batch.Cancelled
+	case jobFailed:
+		outcome, output.Error, output.Files = batch.Failed, describeFailure(r.job.failure), nil
+	}
+	return b.store.End(ctx, e.batch, outcome, output, e.index)
+}
+
+// recordWithdrawal marks the prompts of batches among entries as cancelled, so that they are not queued again.
+func (b *batches) recordWithdrawal(entries []*entry) error {
+	indexes := map[string][]int{}
+	for _, e := range entries {
+		if e.batch != "" {
+			indexes[e.batch] = append(indexes[e.batch], e.index)
+		}
+	}
+	for id, some := range indexes {
+		if err := b.store.End(context.Background(), id, batch.Cancelled, batch.Output{}, some...); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// clearQueue withdraws all waiting prompts and returns their number. It also cancels the prompts of
+// batches that are not yet in the queue.
+func (s *Server) clearQueue(ctx context.Context) (int, error) {
+	b := s.batches
+	b.control.Lock()
+	defer b.control.Unlock()
+	for _, status := range b.store.Statuses() {
+		if err := b.store.End(ctx, status.ID, batch.Cancelled, batch.Output{}, b.store.Unqueued(status.ID, status.Total)...); err != nil {
+			return 0, err
+		}
+	}
+	return s.withdraw(s.queue.list)
+}
+
+// collectOutput returns the files and texts in a prompt's outputs. Temporary previews are included only
+// if the workflow saves no file.
+func collectOutput(outputs jsontext.Value) (output batch.Output) {
+	nodes, err := readObject(outputs)
+	if err != nil {
+		return output
+	}
+	var previews []batch.File
+	eachOutput(nodes, func(node, kind string, item jsontext.Value) jsontext.Value {
+		file := batch.File{Type: "output"}
+		err := json.Unmarshal(asFile(item), &file)
+		file.Node = node
+		switch content, isText := asText(item); {
+		case err == nil && file.Name != "" && file.Type == "output":
+			output.Files = append(output.Files, file)
+		case err == nil && file.Name != "" && file.Type == "temp":
+			previews = append(previews, file)
+		case isText && kind == "text" && len(output.Texts) < maxResultTexts:
+			output.Texts = append(output.Texts, plaintext.Truncate(content, maxResultTextBytes, "…"))
+		}
+		return item
+	})
+	if output.Files == nil {
+		output.Files = previews
+	}
+	return output
+}
+
+// describeFailure returns the node and the message of an execution_error.
+func describeFailure(failure jsontext.Value) string {
+	e := &PromptError{Message: plaintext.Truncate(strings.TrimSpace(failureText(failure)), 2000, "…")}
+	if o, err := readObject(failure); err == nil {
+		e.Node, _ = asText(firstOf(o, "node_id"))
+		e.NodeType, _ = asText(firstOf(o, "node_type"))
+	}
+	return e.Error()
+}
