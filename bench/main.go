@@ -95,6 +95,7 @@ func sections() []section {
 		{"compress", "blocks in another node's RAM over slow links, compressed and as they are", compressFigures},
 		{"placement", "search times and certificates on drawn clusters", placementFigures},
 		{"comfy", "ComfyUI's API over scripted workers: loss, and overlap on a queue of 4", comfyFigures},
+		{"farm", "the prompt scheduler against the idle-longest rule, simulated", farmFigures},
 		{"placement-rivals", "other programs' rules against distorch's plan", rivalFigures},
 	}
 }
@@ -120,7 +121,7 @@ func run(ctx context.Context, args []string) error {
 	flags.StringVar(&o.dir, "dir", os.TempDir(), "`folder` for checkpoints while they are needed")
 	only := flags.String("only", "", "run the sections that this `regexp` matches: "+names())
 	flags.StringVar(&o.device, "device", "", "gpu: `device`, the first GPU otherwise")
-	parts := flags.String("parts", "", "run the parts that this `regexp` matches: of gpu resident, streamed, rivals, shared, kernel-ROLE; of recorded recording, step; of families a model such as ltx-2")
+	parts := flags.String("parts", "", "run the parts that this `regexp` matches: of gpu resident, streamed, rivals, shared, kernel-ROLE; of recorded recording, step; of families a model such as ltx-2; of farm a row's name")
 	flags.StringVar(&o.comfyui, "comfyui", "", "gpu, recorded: `folder` of the ComfyUI to compare with; -python must be its Python")
 	flags.IntVar(&o.ring, "ring", 3, "gpu: `slots` of the ring")
 	flags.BoolVar(&o.page, "page", false, "record the figures of complete sections with 9 or more rounds in "+figuresPage)

@@ -13,8 +13,6 @@ const (
 	// sampledEffort the part that places a sample. Their unit is that of board.effort.
 	exactEffort   = 300_000
 	sampledEffort = 200_000
-	// skipEffort is the cost of passing a prompt that cannot run.
-	skipEffort = 20
 	// maxUnresolved bounds Decision.Unresolved.
 	maxUnresolved = 256
 	recheckAfter  = time.Second
@@ -88,24 +86,25 @@ func (q *Queue) Decide(now time.Time, workers []Worker) Decision {
 func (d *decider) placeFront(m *merge) {
 	isFirst := true
 	for p := m.peek(); p != nil && d.open > 0 && d.effort < exactEffort; p = m.peek() {
-		var options []option
-		if !p.batch.isHeld {
-			if !d.isResolved(p) {
-				return
-			}
-			options = d.findOptions(p.demand.set)
-		}
-		if len(options) == 0 {
-			d.effort += skipEffort
-			m.advance(false)
+		if d.isBlocked(p) {
+			m.skipWhile(d.isBlocked)
 			continue
+		}
+		if !d.isResolved(p) {
+			return
 		}
 		if isFirst {
 			d.queue.clock, isFirst = m.startTag(), false
 		}
-		d.assign(p, options, 1)
+		d.assign(p, d.findOptions(p.demand.set), 1)
 		m.advance(true)
 	}
+}
+
+// isBlocked reports whether a prompt is held, or is known to have no reachable worker.
+func (d *decider) isBlocked(p *Prompt) bool {
+	set := p.demand.set
+	return p.batch.isHeld || set != nil && set.generation == d.queue.generation && len(d.findOptions(set)) == 0
 }
 
 // isResolved reports whether a prompt's candidates are known, and requests them if not.

@@ -87,6 +87,15 @@ func (m *merge) advance(isCharged bool) {
 	}
 }
 
+// skipWhile moves past the next prompt and the blocked prompts that follow it in its lane.
+func (m *merge) skipWhile(isBlocked func(*Prompt) bool) {
+	c := &m.cursors[0]
+	for len(c.prompts) > 1 && isBlocked(c.prompts[1]) {
+		c.prompts = c.prompts[1:]
+	}
+	m.advance(false)
+}
+
 // Len implements heap.Interface.
 func (m *merge) Len() int { return len(m.cursors) }
 
