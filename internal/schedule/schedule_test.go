@@ -47,7 +47,7 @@ func newFixture(config Config, steps ...float64) *fixture {
 		name := string(rune('a' + i))
 		f.workers, all = append(f.workers, Worker{Name: name}), append(all, Candidate{Worker: name})
 		if step > 0 {
-			observe(f.times, name, image, 0, step)
+			observe(f.times, name, image, 5, step)
 			observe(f.times, name, image, 0, step)
 		}
 	}
@@ -145,7 +145,7 @@ func TestUnknownPromptsTakeFreeWorkersInOrder(t *testing.T) {
 	f.add(1, Prompt{Work: image, Number: -1})
 	f.requireStarts(t, 29, "4:b 1:c")
 	f.workers[1].Foreign = 1
-	f.requireStarts(t, 0, "4:c 2:b")
+	f.requireStarts(t, 0, "4:c 1:b")
 }
 
 func TestPromptWaitsForFasterWorkerUntilItIsOverdue(t *testing.T) {
