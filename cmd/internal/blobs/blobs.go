@@ -29,11 +29,11 @@ const Folder = "comfy"
 // migratedMarker names the file that records that the folder's content is in a bucket.
 const migratedMarker = "copied-to-s3"
 
-// identityPrefix holds the id of the store's queue. Every store has its own, so it is not migrated.
+// identityPrefix holds the id of the store's queue. Package farm hands that over, so it is not copied.
 const identityPrefix = "queue/"
 
-// QueuePrefixes returns the prefixes of the blobs that belong to the cluster's records. Bodies come before
-// history: a prompt that ends during a backup is then found in at least one of them.
+// QueuePrefixes returns the prefixes of the blobs that belong to the cluster's records. Bodies come
+// early, because a running coordinator deletes them while a backup is written.
 func QueuePrefixes() []string {
 	return []string{identityPrefix, "bodies/", "history/", "batches/", "times/"}
 }
@@ -43,7 +43,7 @@ func UserPrefixes() []string { return []string{"files/", blobstore.UserPrefix} }
 
 // ClusterState returns the names in Folder that are invalid in any other cluster.
 func ClusterState() []string {
-	return append(QueuePrefixes(), "values", "user-cache", "connection", migratedMarker)
+	return append(QueuePrefixes(), "user-cache", "connection", migratedMarker)
 }
 
 // IsMigrated reports whether the store in dir has been replaced by a bucket.

@@ -78,6 +78,9 @@ func (f *Farm) prepare(ctx context.Context) (string, error) {
 	if err := blobs.Migrate(ctx, f.cfg.Dir, f.blobs, f.cfg.Log); err != nil {
 		return "", err
 	}
+	if err := f.prepareBucket(ctx); err != nil {
+		return "", err
+	}
 	seed := f.cfg.Credentials.Self().ID
 	if f.blobs.IsShared() {
 		seed = f.blobs.String()
