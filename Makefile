@@ -58,7 +58,7 @@ CROSS := windows/amd64 darwin/arm64 linux/arm64
 # The systems that a release has binaries for.
 SYSTEMS := linux/amd64 $(CROSS)
 
-.PHONY: help build install build-ucx dist site image image-push quickstart test test-all test-rest test-race test-torch test-ucx test-pack test-page chromium screenshots bench-page test-chart test-image test-chaos chaos chaos-queue test-kube kube-programs test-comfyui fuzz test-golden test-comfy-clients test-comfy-worker lint lint-python lint-page lint-fix bench bench-real bench-start bench-recovery bench-venv proto generate check-generated cross clean $(BIN)/distorch $(BIN)/distorch-chaos
+.PHONY: help build install build-ucx dist site image image-push quickstart test test-all test-rest test-race test-torch test-ucx test-pack test-page chromium screenshots bench-page test-chart test-image test-chaos chaos chaos-queue test-s3 test-kube kube-programs test-comfyui fuzz test-golden test-comfy-clients test-comfy-worker lint lint-python lint-page lint-fix bench bench-real bench-start bench-recovery bench-venv proto generate check-generated cross clean $(BIN)/distorch $(BIN)/distorch-chaos
 
 help: ## list the targets
 	@sed -n 's/^\([a-z-]*\):.*## \(.*\)/\1	\2/p' $(MAKEFILE_LIST) | expand -t 18
@@ -189,6 +189,15 @@ chaos: $(BIN)/distorch-chaos ## SEEDS=1-300: a fault for each seed, in every pha
 # the machine is measured once.
 $(BIN)/distorch-chaos: # always asked, as above
 	$(GO) build -tags chaosclock -ldflags '-s -w -checklinkname=0 -X main.stamp=$(RELEASE)+chaos' -o $@ ./cmd/distorch
+
+# WEED=FILE names a SeaweedFS program that is installed already.
+WEED ?= $(CACHE)/seaweedfs/bin/weed
+test-s3: $(BIN)/distorch $(WEED) ## the blob store and three coordinators against a real S3 server on loopback
+	DISTORCH_BIN=$(CURDIR)/$(BIN)/distorch $(GO) run ./test/s3 -weed '$(WEED)' $(GO) test -count=1 -p 1 -run '^TestS3Co' ./internal/blobstore ./test/s3
+
+$(CACHE)/seaweedfs/bin/weed:
+	@command -v micromamba >/dev/null || { echo 'make test-s3 needs SeaweedFS: WEED=FILE names its program, or put micromamba on the PATH and it is installed' >&2; exit 2; }
+	micromamba create -y -q -p $(CACHE)/seaweedfs -c conda-forge seaweedfs=4.18
 
 # Kubernetes' own programs, and what tests it. KUBE_BIN=DIR names a folder that has the
 # first: kube-apiserver, kube-controller-manager, kube-scheduler, kubectl, helm and
