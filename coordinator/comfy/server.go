@@ -140,12 +140,10 @@ func New(cfg Config) (*Server, error) {
 	if err := os.RemoveAll(filepath.Join(cfg.Dir, "tmp")); err != nil { // uploads that a crash cut off
 		return nil, fmt.Errorf("folder of the ComfyUI API: %w", err)
 	}
-	for _, dir := range []string{"user", "tmp"} {
-		if err := os.MkdirAll(filepath.Join(cfg.Dir, dir), 0o700); err != nil {
-			return nil, fmt.Errorf("folder of the ComfyUI API: %w", err)
-		}
+	if err := os.MkdirAll(filepath.Join(cfg.Dir, "tmp"), 0o700); err != nil {
+		return nil, fmt.Errorf("folder of the ComfyUI API: %w", err)
 	}
-	root, err := os.OpenRoot(filepath.Join(cfg.Dir, "user"))
+	root, err := openUserData(context.Background(), cfg)
 	if err != nil {
 		return nil, fmt.Errorf("folder of the ComfyUI API: %w", err)
 	}

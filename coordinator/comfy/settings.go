@@ -4,6 +4,7 @@
 package comfy
 
 import (
+	"context"
 	"errors"
 	"io"
 	"net/http"
@@ -26,7 +27,7 @@ func (s *Server) forgetConnection() error {
 		return err
 	}
 	if clean := o.without(connectionSetting); clean != o {
-		return s.writeFile(settingsFile, clean.value())
+		return s.writeFile(context.Background(), settingsFile, clean.value())
 	}
 	return nil
 }
@@ -122,7 +123,7 @@ func (s *Server) keepSettings(w http.ResponseWriter, r *http.Request, members []
 			}
 			o.set(m.name, m.value)
 		}
-		err = s.writeFile(settingsFile, o.value())
+		err = s.writeFile(r.Context(), settingsFile, o.value())
 	}
 	if err != nil {
 		s.trouble(w, r, err)

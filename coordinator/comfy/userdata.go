@@ -4,6 +4,7 @@
 package comfy
 
 import (
+	"context"
 	"crypto/rand"
 	"errors"
 	"fmt"
@@ -207,7 +208,10 @@ func (s *Server) writeUserData(w http.ResponseWriter, r *http.Request) {
 	if !ok {
 		return
 	}
-	if err := s.writeFile(at, b); err != nil {
+	if err := s.writeFile(r.Context(), at, b); err != nil {
+		if s.refuseForStorage(w, err) {
+			return
+		}
 		s.log.Warn("cannot write user data", "file", at, "err", err)
 		plain(w, http.StatusBadRequest, "cannot write "+at+": "+err.Error())
 		return
@@ -219,7 +223,7 @@ func (s *Server) writeUserData(w http.ResponseWriter, r *http.Request) {
 const maxUserData = 1 << 30
 
 // writeFile replaces a file whole.
-func (s *Server) writeFile(at string, b []byte) error {
+func (s *Server) writeFile(ctx context.Context, at string, b []byte) error {
 	size, err := s.userBytes()
 	if err != nil {
 		return err
@@ -231,11 +235,17 @@ func (s *Server) writeFile(at string, b []byte) error {
 		return err
 	}
 	next := path.Join(path.Dir(at), rand.Text()+".new")
-	if err := s.root.WriteFile(next, b, 0o600); err != nil {
-		_ = s.root.Remove(next) // what there is of it
-		return err
+	err = s.root.WriteFile(next, b, 0o600)
+	if err == nil {
+		err = s.mirror().upload(ctx, s.root, next, at)
 	}
-	return s.root.Rename(next, at)
+	if err == nil {
+		err = s.root.Rename(next, at)
+	}
+	if err != nil {
+		_ = s.root.Remove(next) // it may not exist
+	}
+	return err
 }
 
 // userBytes is the size of all files of the user.
@@ -275,6 +285,12 @@ func (s *Server) deleteUserData(w http.ResponseWriter, r *http.Request) {
 	if !ok {
 		return
 	}
+	if _, err := s.root.Stat(at); err == nil {
+		if err := s.mirror().delete(r.Context(), at); err != nil {
+			s.trouble(w, r, err)
+			return
+		}
+	}
 	if err := s.root.Remove(at); err != nil {
 		empty(w, http.StatusNotFound)
 		return
@@ -300,11 +316,7 @@ func (s *Server) moveUserData(w http.ResponseWriter, r *http.Request) {
 		plain(w, http.StatusConflict, "File already exists")
 		return
 	}
-	err := s.root.MkdirAll(path.Dir(to), 0o700)
-	if err == nil {
-		err = s.root.Rename(from, to)
-	}
-	if err != nil {
+	if err := s.mirror().move(r.Context(), s.root, from, to); err != nil {
 		s.trouble(w, r, err)
 		return
 	}
