@@ -1,0 +1,84 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+import type { ExpectedEnd, QueuePrompt } from "../../api.gen";
+import { clock, duration } from "../../format";
+import { request } from "../../state/api";
+import { now, objects } from "../../state/live";
+import { Action, Name } from "../../ui";
+
+/** Formats a count with thousands separators. */
+export function count(value: number): string {
+  return value.toLocaleString("en-GB");
+}
+
+/** Returns the seconds until an instant, rounded to the precision that a forecast has. */
+function secondsUntil(instant: string): number {
+  const seconds = Math.max(1, (Date.parse(instant) - now.value) / 1000);
+  const unit = seconds < 60 ? 1 : seconds < 180 ? 10 : 60;
+  return Math.round(seconds / unit) * unit;
+}
+
+/** Shows the time until an expected end. A distant end has its time of day too. */
+export function TimeLeft({ end }: { end: string }) {
+  const seconds = secondsUntil(end);
+  return (
+    <span>
+      in {duration(seconds)}
+      {seconds >= 3600 && `, at ${clock(end, now.value)}`}
+    </span>
+  );
+}
+
+/** Shows an expected end above its likely range. */
+export function Expected({ expected }: { expected?: ExpectedEnd }) {
+  if (!expected) return <span class="soft">No forecast</span>;
+  return (
+    <>
+      <TimeLeft end={expected.end} />
+      <small>
+        {duration(secondsUntil(expected.earliest))} to {duration(secondsUntil(expected.latest))}
+      </small>
+    </>
+  );
+}
+
+/** Abbreviates a UUID. Clients may choose other ids, which stay complete. */
+function shortId(id: string): string {
+  return /^[0-9a-f]{8}-[0-9a-f-]{27}$/.test(id) ? id.slice(0, 8) : id;
+}
+
+/** Shows a prompt's id above its client and batch. */
+export function PromptName({ prompt }: { prompt: QueuePrompt }) {
+  const batch = prompt.batch && (objects.batch.value.get(prompt.batch)?.name || prompt.batch);
+  return (
+    <>
+      <code title={prompt.id}>
+        <Name name={shortId(prompt.id)} />
+      </code>
+      <small>
+        <Name name={[prompt.client, batch].filter(Boolean).join(" · ")} />
+      </small>
+    </>
+  );
+}
+
+/** A button that cancels a waiting or running prompt. */
+export function CancelPrompt({ prompt }: { prompt: QueuePrompt }) {
+  // A client chooses the id, so only a harmless one goes into a command that may be pasted into a shell.
+  const argument = /^\w[\w.-]*$/.test(prompt.id) ? prompt.id : "PROMPT";
+  return (
+    <Action
+      scope="operate"
+      label="Cancel prompt"
+      ariaLabel={`Cancel prompt ${shortId(prompt.id)}`}
+      title={`Cancel prompt ${shortId(prompt.id)}?`}
+      command={`distorch comfy queue cancel ${argument}`}
+      run={() => request("POST", `/v1/prompts/${encodeURIComponent(prompt.id)}/cancel`)}
+      danger
+      small
+    >
+      <p>The prompt is removed from the queue, or interrupted if it is running.</p>
+    </Action>
+  );
+}
