@@ -1177,6 +1177,7 @@ components:
       additionalProperties: false
       properties:
         available: {type: boolean, description: false if no coordinator serves the queue}
+        "off": {type: boolean, description: true if the ComfyUI API is not configured}
         headline: {type: string}
         paused: {type: boolean}
         order: {enum: [number, fair]}

@@ -103,15 +103,17 @@ type Trouble struct {
 // Summary describes the whole queue.
 type Summary struct {
 	// Available is false if no coordinator serves the queue.
-	Available bool      `json:"available"`
-	Headline  string    `json:"headline"`
-	Paused    bool      `json:"paused"`
-	Order     string    `json:"order,omitempty"`
-	Waiting   int       `json:"waiting"`
-	Running   int       `json:"running"`
-	Expected  *Expected `json:"expected,omitempty"` // of the last prompt
-	Troubles  []Trouble `json:"troubles"`
-	Shares    []Share   `json:"shares"`
+	Available bool `json:"available"`
+	// Off is true if the queue is unavailable because the ComfyUI API is not configured.
+	Off      bool      `json:"off,omitempty"`
+	Headline string    `json:"headline"`
+	Paused   bool      `json:"paused"`
+	Order    string    `json:"order,omitempty"`
+	Waiting  int       `json:"waiting"`
+	Running  int       `json:"running"`
+	Expected *Expected `json:"expected,omitempty"` // of the last prompt
+	Troubles []Trouble `json:"troubles"`
+	Shares   []Share   `json:"shares"`
 }
 
 // Queue is the answer of GET /v1/queue.

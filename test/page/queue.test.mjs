@@ -107,7 +107,14 @@ test("large, troubled and unavailable queues are readable", async (t) => {
   const hostile = "<img src=x>\u202e";
   const worker = { [hostile]: { name: hostile, state: "missing", problem: "connection refused" } };
   for (let i = 1; i < 300; i++) {
-    const prompt = { id: `prompt-${i}`, state: "running", client: "render", step: i, steps: 20, expected: expected(40) };
+    const prompt = {
+      id: `prompt-${i}`,
+      state: "running",
+      client: "render",
+      step: i,
+      steps: 20,
+      expected: expected(40),
+    };
     const models = [`${"long-".repeat(20)}.safetensors`];
     const activity = i < 5 ? { state: "running", prompt } : { state: "idle", models };
     worker[`gpu-${i}`] = { name: `gpu-${i}`, device: "NVIDIA GeForce RTX 4090", ...activity };
@@ -127,7 +134,12 @@ test("large, troubled and unavailable queues are readable", async (t) => {
       { client: hostile, weight: 1, waiting: 1, running: 0, share: 0 },
     ],
   };
-  const stuck = { id: "a; reboot", state: "waiting", reason: "no_worker", why: "No worker has the class Florence2Run." };
+  const stuck = {
+    id: "a; reboot",
+    state: "waiting",
+    reason: "no_worker",
+    why: "No worker has the class Florence2Run.",
+  };
   coordinator.objects = {
     queue: { queue },
     worker,

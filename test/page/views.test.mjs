@@ -13,6 +13,7 @@ const addresses = {
   cluster: "#/",
   deployments: "#/deployments",
   deployment: "#/deployments/demo",
+  queue: "#/queue",
   planner: "#/planner",
   add: "#/add",
   history: "#/history",

@@ -10,6 +10,7 @@ import (
 	"context"
 	"fmt"
 	"log/slog"
+	"net"
 	"os"
 	"os/signal"
 	"strings"
@@ -29,10 +30,12 @@ func main() {
 
 // run serves until a signal comes. Options that it has no use for are left to ComfyUI.
 func run(args []string) error {
-	port := "8188"
+	host, port := "", "8188"
 	for _, a := range args {
 		if value, ok := strings.CutPrefix(a, "--port="); ok {
 			port = value
+		} else if value, ok := strings.CutPrefix(a, "--listen="); ok && !strings.Contains(value, ",") {
+			host = value
 		}
 	}
 	step, err := time.ParseDuration(cmp.Or(os.Getenv("COMFYUI_STEP"), "0s")) // how long each step of a sampler takes
@@ -41,7 +44,7 @@ func run(args []string) error {
 	}
 	log := slog.New(slog.NewTextHandler(os.Stderr, nil))
 	w, err := comfyworker.Start(comfyworker.Config{
-		Listen: ":" + port,
+		Listen: net.JoinHostPort(host, port),
 		Files: map[string][]string{
 			"UNETLoader.unet_name": {"model.safetensors"}, "CLIPLoader.clip_name": {"text.safetensors"}, "VAELoader.vae_name": {"vae.safetensors"},
 		},

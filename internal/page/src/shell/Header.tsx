@@ -11,6 +11,7 @@ import { Brand, Sentence, Status } from "../ui";
 const NAVIGATION = [
   ["", "Cluster"],
   ["deployments", "Deployments"],
+  ["queue", "Queue"],
   ["planner", "Planner"],
   ["history", "History"],
   ["quality", "Quality"],

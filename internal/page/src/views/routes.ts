@@ -9,6 +9,7 @@ import Deployments from "./deployment";
 import History from "./history";
 import Planner from "./planner";
 import Quality from "./quality";
+import Queue from "./queue";
 
 /** The views by the first segment of their address. The Cluster view has the empty segment. */
 export const routes = new Map<string, ComponentType<ViewProps>>([
@@ -16,6 +17,7 @@ export const routes = new Map<string, ComponentType<ViewProps>>([
   ["add", AddMachine],
   ["planner", Planner],
   ["deployments", Deployments],
+  ["queue", Queue],
   ["history", History],
   ["quality", Quality],
 ]);

@@ -23,8 +23,11 @@ const PARTS = [
 const ACTIONS = {
   pause: ["Pause", "Its running prompts finish. The others wait until you resume it."],
   resume: ["Resume", "Its waiting prompts start again."],
-  retry: ["Retry", "Its failed prompts are queued again."],
-  cancel: ["Cancel batch", "Its waiting prompts are removed and its running prompts are interrupted. Results are kept."],
+  retry: ["Retry", "Its failed and cancelled prompts are queued again."],
+  cancel: [
+    "Cancel batch",
+    "Its waiting prompts are removed and its running prompts are interrupted. Results are kept.",
+  ],
 } as const;
 
 function isActive(batch: Batch): boolean {
@@ -89,7 +92,7 @@ function Row({ batch }: { batch: Batch }) {
         )}
       </div>
       <div class="queue-actions">
-        {batch.failed > 0 && batch.state !== "cancelled" && <BatchAction batch={batch} action="retry" />}
+        {batch.failed + batch.cancelled > 0 && <BatchAction batch={batch} action="retry" />}
         {isActive(batch) && <BatchAction batch={batch} action={batch.state === "paused" ? "resume" : "pause"} />}
         {isActive(batch) && <BatchAction batch={batch} action="cancel" />}
       </div>

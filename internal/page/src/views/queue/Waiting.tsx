@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-import type { QueuePrompt } from "../../api.gen";
+import type { QueuePage, QueuePrompt } from "../../api.gen";
 import { replaceQuery } from "../../router";
 import { objects } from "../../state/live";
 import { Card, Failure, Loading, Name, Sentence } from "../../ui";
@@ -16,7 +16,10 @@ export function Waiting({ total, page: requested }: { total: number; page: numbe
   const page = Math.min(Math.max(Math.floor(requested) || 1, 1), pages);
   const offset = (page - 1) * PAGE_SIZE;
   return (
-    <Card title="Waiting" aside={`${count(offset + 1)} to ${count(Math.min(offset + PAGE_SIZE, total))} of ${count(total)}`}>
+    <Card
+      title="Waiting"
+      aside={`${count(offset + 1)} to ${count(Math.min(offset + PAGE_SIZE, total))} of ${count(total)}`}
+    >
       {page === 1 ? <FirstPage /> : <LaterPage offset={offset} />}
       {pages > 1 && (
         <nav class="row-wrap queue-more" aria-label="Pages of waiting prompts">
@@ -47,7 +50,7 @@ function FirstPage() {
 
 function LaterPage({ offset }: { offset: number }) {
   const path = `/v1/prompts?state=waiting&offset=${offset}&limit=${PAGE_SIZE}`;
-  const { data, error, isLoading, retry } = useFetched<{ prompts: QueuePrompt[] }>(path, objects.queue.value);
+  const { data, error, isLoading, retry } = useFetched<QueuePage>(path, objects.queue.value);
   if (error !== undefined) return <Failure error={error} retry={retry} />;
   if (!data) return <Loading />;
   return (

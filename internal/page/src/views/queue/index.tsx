@@ -35,7 +35,10 @@ export default function QueueView({ query }: ViewProps) {
 function Unavailable({ queue }: { queue: QueueSummary }) {
   if (queue.off) {
     return (
-      <Empty title="Share one queue between several ComfyUIs" command="distorch coordinator --comfy-listen 127.0.0.1:8188">
+      <Empty
+        title="Share one queue between several ComfyUIs"
+        command="distorch coordinator --comfy-listen 127.0.0.1:8188"
+      >
         The coordinator then accepts prompts as ComfyUI does, and runs each on the worker where it ends first.
       </Empty>
     );
