@@ -5,6 +5,7 @@ package main
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -49,6 +50,7 @@ func comfyFigures(ctx context.Context, o *options, r *report) error {
 type comfyClient struct {
 	url, id string
 	conn    *websocket.Conn
+	http    *http.Client // nil: the default one
 }
 
 func newComfyClient(ctx context.Context, url, id string) (*comfyClient, error) {
@@ -57,7 +59,7 @@ func newComfyClient(ctx context.Context, url, id string) (*comfyClient, error) {
 		return nil, err
 	}
 	conn.SetReadLimit(64 << 20)
-	return &comfyClient{url, id, conn}, nil
+	return &comfyClient{url: url, id: id, conn: conn}, nil
 }
 
 func (c *comfyClient) call(ctx context.Context, method, path string, body, answer any) error {
@@ -69,7 +71,7 @@ func (c *comfyClient) call(ctx context.Context, method, path string, body, answe
 	if err != nil {
 		return err
 	}
-	resp, err := http.DefaultClient.Do(req)
+	resp, err := cmp.Or(c.http, http.DefaultClient).Do(req)
 	if err != nil {
 		return err
 	}

@@ -1,0 +1,183 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package main
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"net"
+	"net/http"
+	"strings"
+	"sync/atomic"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	"github.com/distorch/distorch/bench/cluster"
+	"github.com/distorch/distorch/internal/backoff"
+	"github.com/distorch/distorch/internal/comfyworker"
+)
+
+const queueClients = 16
+
+// queueBench is a coordinator process whose only worker never finishes a prompt.
+type queueBench struct {
+	cluster *cluster.Cluster
+	api     *comfyClient
+	queued  int
+}
+
+// queueSample is the measurements at one length of the queue.
+type queueSample struct {
+	submit  time.Duration // per prompt, for the last prompts
+	restart time.Duration // from SIGKILL until the API reports all prompts
+	memory  float64       // resident bytes per prompt after the restart, above an empty queue's
+}
+
+// queueFigures fills the queue of a real coordinator, and kills it at two lengths of the queue.
+func queueFigures(ctx context.Context, o *options, r *report) (err error) {
+	short, long := 10_000, 100_000
+	if o.small {
+		short, long = 300, 3000
+	}
+	worker, err := comfyworker.Start(comfyworker.Config{Files: comfyFiles(), Node: func(ctx context.Context, _ comfyworker.Node, _ int) error {
+		<-ctx.Done()
+		return ctx.Err()
+	}})
+	if err != nil {
+		return err
+	}
+	defer worker.Kill()
+	b, err := startQueueBench(ctx, o, worker.URL())
+	if err != nil {
+		return err
+	}
+	defer func() { err = errors.Join(err, b.cluster.Stop()) }()
+	if _, err := b.restart(ctx); err != nil {
+		return err
+	}
+	empty, err := b.residentBytes()
+	if err != nil {
+		return err
+	}
+	few, err := b.sample(ctx, short, short, empty)
+	if err != nil {
+		return err
+	}
+	many, err := b.sample(ctx, long, short, empty)
+	if err != nil {
+		return err
+	}
+	atMost := target{want: 1.5, below: true}
+	r.figure("durable submissions a second", 1/max(few.submit, many.submit).Seconds(), target{want: 200}, "%d clients, the slower of %d and %d queued prompts", queueClients, short, long)
+	r.figure("seconds to serve again after SIGKILL", many.restart.Seconds(), target{want: 10, below: true}, "%d queued prompts; %s with %d", long, seconds(few.restart), short)
+	r.figure("time per submission, long queue to short", many.submit.Seconds()/few.submit.Seconds(), atMost, "%s with %d prompts, %s with %d", seconds(many.submit), long, seconds(few.submit), short)
+	r.figure("memory per prompt, long queue to short", many.memory/few.memory, atMost, "%.0f bytes with %d prompts, %.0f with %d; resident after a restart, with etcd", many.memory, long, few.memory, short)
+	return nil
+}
+
+func startQueueBench(ctx context.Context, o *options, worker string) (*queueBench, error) {
+	l, err := new(net.ListenConfig).Listen(ctx, "tcp", "127.0.0.1:0")
+	if err != nil {
+		return nil, err
+	}
+	address := l.Addr().String()
+	if err := l.Close(); err != nil {
+		return nil, err
+	}
+	c, err := cluster.Start(ctx, cluster.Config{Binary: o.binary, Dir: o.dir, Env: []string{"DISTORCH_COMFY_LISTEN=" + address}})
+	if err != nil {
+		return nil, err
+	}
+	if _, err := c.Command(ctx, "comfy", "add", worker); err != nil {
+		return nil, errors.Join(err, c.Stop())
+	}
+	return &queueBench{cluster: c, api: &comfyClient{url: "http://" + address}}, nil
+}
+
+// sample fills the queue to a length, times the last submissions, and restarts the coordinator.
+func (b *queueBench) sample(ctx context.Context, length, timed int, emptyBytes float64) (s queueSample, err error) {
+	err = b.await(ctx, "the worker's node classes", func() bool {
+		var classes map[string]json.RawMessage
+		return b.api.call(ctx, http.MethodGet, "/object_info/KSampler", nil, &classes) == nil && len(classes) > 0
+	})
+	if err != nil {
+		return s, err
+	}
+	if err := b.fill(ctx, length-timed); err != nil {
+		return s, err
+	}
+	began := time.Now()
+	if err := b.fill(ctx, length); err != nil {
+		return s, err
+	}
+	s.submit = time.Since(began) / time.Duration(timed)
+	if s.restart, err = b.restart(ctx); err != nil {
+		return s, err
+	}
+	resident, err := b.residentBytes()
+	s.memory = (resident - emptyBytes) / float64(length)
+	return s, err
+}
+
+// fill submits prompts from all clients until the queue has a length.
+func (b *queueBench) fill(ctx context.Context, length int) error {
+	var seed atomic.Int64
+	seed.Store(int64(b.queued))
+	g, ctx := errgroup.WithContext(ctx)
+	for i := range queueClients {
+		g.Go(func() error {
+			client := &comfyClient{url: b.api.url, http: &http.Client{Transport: &http.Transport{}}}
+			defer client.http.CloseIdleConnections()
+			for n := seed.Add(1); n <= int64(length); n = seed.Add(1) {
+				graph := strings.NewReplacer("SEED", fmt.Sprint(n), "STEPS", "20").Replace(comfyGraph)
+				body := map[string]any{"prompt": json.RawMessage(graph), "client_id": fmt.Sprintf("%032x", i)}
+				if err := client.call(ctx, http.MethodPost, "/prompt", body, nil); err != nil {
+					return err
+				}
+			}
+			return nil
+		})
+	}
+	b.queued = length
+	return g.Wait()
+}
+
+// restart kills the coordinator and returns the time until its API reports every accepted prompt.
+func (b *queueBench) restart(ctx context.Context) (time.Duration, error) {
+	began := time.Now()
+	if err := b.cluster.Process(cluster.Coordinator).Kill(); err != nil {
+		return 0, err
+	}
+	if err := b.cluster.Restart(ctx, cluster.Coordinator); err != nil {
+		return 0, err
+	}
+	err := b.await(ctx, fmt.Sprintf("a queue of %d prompts", b.queued), func() bool {
+		var status struct {
+			Info struct {
+				Remaining int `json:"queue_remaining"`
+			} `json:"exec_info"`
+		}
+		return b.api.call(ctx, http.MethodGet, "/prompt", nil, &status) == nil && status.Info.Remaining == b.queued
+	})
+	return time.Since(began), err
+}
+
+func (b *queueBench) await(ctx context.Context, what string, isDone func() bool) error {
+	ctx, cancel := context.WithTimeout(ctx, cluster.ReadyWithin)
+	defer cancel()
+	for !isDone() {
+		if !backoff.Sleep(ctx, 10*time.Millisecond) {
+			return fmt.Errorf("wait for %s: %w", what, ctx.Err())
+		}
+	}
+	return nil
+}
+
+func (b *queueBench) residentBytes() (float64, error) {
+	held, err := b.cluster.Process(cluster.Coordinator).HeldMemory()
+	return float64(held), err
+}

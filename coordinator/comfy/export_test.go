@@ -1,0 +1,7 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package comfy
+
+// SetPaused lets the tests of restarts pause the queue.
+func (s *Server) SetPaused(isPaused bool) error { return s.setPaused(isPaused) }
