@@ -110,7 +110,7 @@ func TestQueueCommitWithLostResponse(t *testing.T) {
 // TestQueueCannotFillEtcd rewrites a full queue until more than the quota has been written.
 func TestQueueCannotFillEtcd(t *testing.T) {
 	simulate(t, func(t *testing.T, b *bench) {
-		const quota, valueBytes = 16 << 20, 2000
+		const quota, valueBytes = 16 << 20, 20_000
 		ctx, cfg := t.Context(), b.config(true)
 		cfg.Dir, cfg.QuotaBytes = t.TempDir(), quota
 		small, err := StartEmbedded(b.on(ctx), cfg)
@@ -125,7 +125,7 @@ func TestQueueCannotFillEtcd(t *testing.T) {
 			t.Fatalf("capacity of %d bytes", got)
 		}
 		for i := range 90 {
-			if err := q.Commit(ctx, numberedChanges(i%10*100, 100, valueBytes)); err != nil {
+			if err := q.Commit(ctx, numberedChanges(i%10*10, 10, valueBytes)); err != nil {
 				t.Fatal(err)
 			}
 			time.Sleep(usageLifetime / 4)

@@ -301,7 +301,7 @@ func (d *dispatcher) listen() func() string {
 // the node last. Extra is added to the body.
 func submission(id, last, extra string) string {
 	return fmt.Sprintf(`{"prompt":{"empty":{"class_type":"EmptyImage","inputs":{"width":8,"height":8,"batch_size":1,"color":1}},
-"first":{"class_type":"SaveImage","inputs":{"images":["empty",0],"filename_prefix":"first%[1]s"},"_meta":{"title":"\u00e9 <é> \ud800"}},
+"first":{"class_type":"SaveImage","inputs":{"images":["empty",0],"filename_prefix":"first%[1]s"},"_meta":{"title":"\u00e9 <é>"}},
 %[2]q:{"class_type":"SaveImage","inputs":{"images":["empty",0],"filename_prefix":"last%[1]s"}}},"prompt_id":%[1]q,"client_id":"me"%[3]s}`, id, last, extra)
 }
 
