@@ -1,0 +1,98 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package pool
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/distorch/distorch/coordinator/comfy"
+	"github.com/distorch/distorch/internal/comfyworker"
+)
+
+// testJournal is a sink that keeps the last checkpoint.
+type testJournal struct {
+	heard
+	prompt *comfy.Prompt
+	state  json.RawMessage
+	saved  func() // called after each checkpoint; may be nil
+}
+
+func (j *testJournal) Prompt() *comfy.Prompt   { return j.prompt }
+func (j *testJournal) IsDelivered(string) bool { return false }
+func (j *testJournal) Recall(m comfy.Message)  { j.Text(m) }
+
+func (j *testJournal) Checkpoint(_ context.Context, state json.RawMessage) error {
+	if j.state = state; j.saved != nil {
+		j.saved()
+	}
+	return nil
+}
+
+// TestAdoptionKeepsFramesAndAliases checks that another pool receives the live frames of a prompt
+// whose loader was replaced, and reports the failure under the client's node.
+func TestAdoptionKeepsFramesAndAliases(t *testing.T) {
+	files, proceed := usual(), make(chan struct{})
+	files["CheckpointLoaderSimple.ckpt_name"] = []string{"sub/sd.safetensors"}
+	w := packed(t, comfyworker.Config{Files: files, Node: func(ctx context.Context, n comfyworker.Node, _ int) error {
+		select {
+		case <-proceed:
+		case <-ctx.Done():
+		}
+		if n.Class == DefaultLoader {
+			return errors.New("cluster is not reachable")
+		}
+		return nil
+	}}, "sd.safetensors")
+	earlier := clustered(t, []Model{{File: "sd.safetensors", Paths: []string{"/srv/checkpoints/sub/sd.safetensors"}}}, w)
+	ctx, stop := context.WithCancel(t.Context())
+	defer stop()
+	first := &testJournal{prompt: prompted(t, "p", checkpoint)}
+	first.on = func(comfy.Message) { stop() }
+	l, err := earlier.Reserve(first.prompt)
+	if err != nil {
+		t.Fatal(err)
+	}
+	if err := l.Run(ctx, first); !errors.Is(err, context.Canceled) {
+		t.Fatal(err)
+	}
+
+	p := started(t, Config{}, w)
+	adopted := p.Adopt("a", json.RawMessage(strings.Replace(string(first.state), `"accepted":true,`, "", 1)))
+	if _, err := p.Reserve(first.prompt); !errors.Is(err, comfy.ErrBusy) {
+		t.Errorf("reserving the adopted worker: %v", err)
+	}
+	next := &testJournal{prompt: first.prompt, saved: func() { close(proceed) }} // once it has found the prompt
+	err = adopted.Run(t.Context(), next)
+	adopted.Release()
+	if failed, ok := errors.AsType[*comfy.PromptError](err); !ok || failed.Node != "1" || failed.NodeType != "CheckpointLoaderSimple" {
+		t.Errorf("got error %v", err)
+	}
+	if kinds := next.kinds(); !slices.Contains(kinds, "executing 1") || strings.Contains(strings.Join(kinds, " "), "_distorch") {
+		t.Errorf("got frames %q", kinds)
+	}
+	if _, err := p.Reserve(first.prompt); err != nil {
+		t.Errorf("reserving the released worker: %v", err)
+	}
+}
+
+func TestAdoptedWorkerDoesNotReturn(t *testing.T) {
+	p := started(t, Config{Silence: time.Millisecond, Grace: time.Millisecond})
+	for state, want := range map[string]error{
+		`{"id":"x","accepted":true}`: comfy.ErrWorkerLost,
+		`{"id":"x"}`:                 comfy.ErrNotStarted,
+		`[]`:                         comfy.ErrNotStarted,
+	} {
+		l := p.Adopt("gone", json.RawMessage(state))
+		if err := l.Run(t.Context(), &testJournal{}); !errors.Is(err, want) {
+			t.Errorf("%s: got %v, want %v", state, err, want)
+		}
+		l.Release()
+	}
+}
