@@ -126,7 +126,7 @@ func run(ctx context.Context, args []string) error {
 	flags.StringVar(&o.comfyui, "comfyui", "", "gpu, recorded: `folder` of the ComfyUI to compare with; -python must be its Python")
 	flags.IntVar(&o.ring, "ring", 3, "gpu: `slots` of the ring")
 	flags.BoolVar(&o.page, "page", false, "record the figures of complete sections with 9 or more rounds in "+figuresPage)
-	flags.BoolVar(&o.small, "small", false, "gpu: a small model, to try the program itself")
+	flags.BoolVar(&o.small, "small", false, "gpu, queue: a small model or queue, to try the program itself")
 	all := sections()
 	if len(args) > 0 && args[0] == "real" {
 		all, args = []section{{"real", "a checkpoint of FLUX.1-dev's size on three agents of 6 GB", realFigures}}, args[1:]

@@ -11,6 +11,8 @@
 //
 // One mutex guards the queue, the running prompts and the history, so that a prompt is always in
 // exactly one of them. A socket's frames are queued under the hub's lock and written by the
-// socket's own goroutine, so a slow client blocks nothing. The queue and the history are in memory,
-// as in ComfyUI. Uploaded files, settings and user data are in a folder.
+// socket's own goroutine, so a slow client blocks nothing.
+//
+// With Config.Records, the queue and the history are durable. Each change is committed before a
+// client hears of it, and a blob is stored before the record that names it.
 package comfy
