@@ -21,6 +21,11 @@ const (
 	partConnections = "connections"
 )
 
+// DispatcherKey names a queue's dispatcher; write it with ClaimQueue.
+func DispatcherKey(queue string) Key[*distorchv1.DispatcherRecord] {
+	return newKey[*distorchv1.DispatcherRecord](kindDispatchers, queue)
+}
+
 // Dispatchers are the records that name each queue's dispatcher. Part 1 of a key is the queue's id.
 func Dispatchers() Prefix[*distorchv1.DispatcherRecord] {
 	return newPrefix[*distorchv1.DispatcherRecord]("", kindDispatchers)
@@ -45,7 +50,7 @@ type Fence struct {
 // where 0 means that there is none. Otherwise it returns ErrConflict. With a ttl, the term expires
 // unless Renew is called. With a ttl of 0, it lasts until it is released or claimed again.
 func (s *Store) ClaimQueue(ctx context.Context, queue string, record *distorchv1.DispatcherRecord, revision int64, ttl time.Duration) (*Fence, error) {
-	key := newKey[*distorchv1.DispatcherRecord](kindDispatchers, queue)
+	key := DispatcherKey(queue)
 	raw, err := key.encode(record)
 	if err != nil {
 		return nil, err

@@ -1,0 +1,48 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package pool
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"strings"
+	"testing"
+
+	"github.com/distorch/distorch/internal/comfyworker"
+)
+
+// unconnected returns a worker whose node pack lists no model, for a reason.
+func unconnected(t *testing.T, reason string) *comfyworker.Worker {
+	t.Helper()
+	loader := fmt.Sprintf(`{"input": {"required": {"model": [[%q], {"tooltip": %q}]}}, "output": ["MODEL"]}`, noCluster, reason)
+	return scripted(t, comfyworker.Config{Classes: map[string]json.RawMessage{DefaultLoader: json.RawMessage(loader)}})
+}
+
+func TestConnectPack(t *testing.T) {
+	for name, c := range map[string]struct {
+		worker        *comfyworker.Worker
+		line, problem string
+	}{
+		"no line":                {unconnected(t, noLineTooltip+": put one into a file"), "line", ""},
+		"a revoked token":        {unconnected(t, refusedLineTooltip+" in a file"), "line", ""},
+		"a cluster that is down": {unconnected(t, "no coordinator answers"), "", "not connected to the cluster"},
+		"a working line":         {packed(t, comfyworker.Config{}, "flux.safetensors"), "", ""},
+		"no pack":                {scripted(t, comfyworker.Config{}), "", "distorch comfy install"},
+	} {
+		problem := ConnectPack(t.Context(), "den", c.worker.URL(), func(context.Context) (string, error) { return "line", nil })
+		if got := c.worker.Connection(); got != c.line || (problem == "") != (c.problem == "") || !strings.Contains(problem, c.problem) {
+			t.Errorf("%s: it got the line %q, with the problem %q", name, got, problem)
+		}
+	}
+}
+
+func TestFailedConnectionIsListed(t *testing.T) {
+	refuse := func(context.Context) (string, error) { return "", errors.New("too many tokens") }
+	p := started(t, Config{Connection: refuse, ConnectRegistered: true}, unconnected(t, noLineTooltip))
+	if got := p.State()[0]; got.Replaces || !strings.Contains(got.Problem, "cannot connect its node pack to the cluster: too many tokens") {
+		t.Errorf("replaces loaders: %v, problem %q", got.Replaces, got.Problem)
+	}
+}
