@@ -189,7 +189,7 @@ func keepLease(ctx context.Context, renew func(context.Context) error, ttl time.
 		if !asked.Before(expires) {
 			return fmt.Errorf("%w, because it could not renew its lease in etcd for %s", errDeposed, ttl)
 		}
-		call, cancel := context.WithTimeout(ctx, min(2*interval, expires.Sub(asked)))
+		call, cancel := context.WithTimeout(ctx, min(interval, expires.Sub(asked)))
 		err := renew(call)
 		cancel()
 		switch {

@@ -78,7 +78,7 @@ func TestTwoCoordinatorsBelieveTheyLead(t *testing.T) {
 func TestPartitionedDispatcherStops(t *testing.T) {
 	c := newTestCluster(t)
 	w, release := c.addWorker()
-	m := c.start("first", c.shared, func(f *Farm) { f.leaseTTL = 2 * time.Second }).awaitWorker()
+	m := c.start("first", c.shared, func(f *Farm) { f.leaseTTL = 3 * time.Second }).awaitWorker()
 	id := m.submit()
 	eventually(t, "the worker has the prompt", func() bool { return len(w.Prompts()) == 1 })
 	m.etcd.Lock()
