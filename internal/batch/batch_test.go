@@ -59,7 +59,7 @@ func TestWorkflowInputs(t *testing.T) {
 		"prompt v1.2.text": "6.text <nil>",
 		"KSampler.cfg":     "3.cfg <nil>",
 		"7.size.width":     "7.size.width <nil>",
-		"Twice.value":      "nodes 7 and 10 have the title",
+		"Twice.value":      "nodes 7, 10 have the title",
 		"3.seed":           "linked to node 10 (Twice)",
 		"3.cgf":            "can be varied: cfg",
 		"99.text":          "its nodes are 3 (KSampler)",

@@ -137,7 +137,7 @@ func (w Workflow) FindInput(name string) (Input, error) {
 			in := Input{ids[0], name[dot+1:]}
 			return in, w.CheckInput(in)
 		default:
-			return Input{}, fmt.Errorf("nodes %s have the title %s; use one of these ids instead", plaintext.ListAnd(ids, maxListed), plaintext.Quote(name[:dot]))
+			return Input{}, fmt.Errorf("nodes %s have the title %s; use one of these ids instead", plaintext.List(ids, maxListed), plaintext.Quote(name[:dot]))
 		}
 	}
 	return Input{}, w.unknownNode(name[:last])
