@@ -90,7 +90,7 @@ type Comfy struct {
 	// address. Other clients have the weight 1.
 	Weights []string `mapstructure:"weights"`
 	// Name of the machine or pod whose coordinator serves the API, when several have the
-	// same settings. If empty, each serves it.
+	// same settings. If empty, or with `comfy.s3`, each serves it.
 	Host  string `mapstructure:"host"`
 	Scale Scale  `mapstructure:"scale"`
 	S3    S3     `mapstructure:"s3"`
