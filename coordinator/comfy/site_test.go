@@ -171,8 +171,11 @@ func (s *site) startWorker() {
 
 func (s *site) await(what string, isDone func() bool) {
 	s.t.Helper()
-	for deadline := time.Now().Add(testTimeout); !isDone(); time.Sleep(5 * time.Millisecond) {
-		if time.Now().After(deadline) {
+	poll, deadline := time.Tick(5*time.Millisecond), time.After(testTimeout)
+	for !isDone() {
+		select {
+		case <-poll:
+		case <-deadline:
 			s.t.Fatalf("timed out waiting for %s", what)
 		}
 	}

@@ -20,7 +20,7 @@ var arrows = map[string][]string{
 	"test/chaos":                  {"bench", "internal", "model"},
 	"test":                        {"internal"},
 	"verify":                      {"agent", "model"},
-	"coordinator":                 {"internal/event/wire", "internal/planner", "internal/quality", "internal/queueview", "internal/timeline", "model", "placement", "proto", "store", "transport"},
+	"coordinator":                 {"internal/event/wire", "internal/planner", "internal/quality", "internal/queueview", "internal/schedule", "internal/timeline", "model", "placement", "proto", "store", "transport"},
 	"coordinator/reconcile":       {"internal/planner", "model", "placement"},
 	"coordinator/runcore":         {},
 	"coordinator/internal/health": {},

@@ -3,6 +3,8 @@
 
 // Package records is the interface between the prompt queue and the database that holds its
 // small records. It also groups concurrent writes into few transactions (group commit).
+//
+// coordinator/comfy imports it, as does store, which implements Store. It must not import either.
 package records
 
 import (

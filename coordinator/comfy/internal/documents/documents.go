@@ -3,6 +3,8 @@
 
 // Package documents keeps the large parts of the queue in a blob store: prompts' bodies and history
 // entries. Each is compressed JSON, named by its SHA-256, and belongs to exactly one record.
+//
+// Only coordinator/comfy imports it.
 package documents
 
 import (
