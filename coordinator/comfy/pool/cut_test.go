@@ -33,7 +33,11 @@ func assign(t *testing.T, text string, pairs ...string) *comfy.Prompt {
 	g, _ := parseGraph([]byte(text))
 	for pair := range slices.Chunk(pairs, 2) {
 		n := g.nodes[pair[0]]
-		n.rest = n.rest.with("_meta", object{{"title", quote("Node @" + pair[1])}}.raw())
+		meta := object{{"title", quote("Node @" + pair[1])}}
+		if name, ok := strings.CutPrefix(pair[1], "field:"); ok {
+			meta = object{{"distorch_worker", quote(name)}}
+		}
+		n.rest = n.rest.with("_meta", meta.raw())
 		g.nodes[pair[0]] = n
 	}
 	pr := prompted(t, "split", string(g.raw()))
@@ -155,7 +159,7 @@ func TestBadAssignmentsAreRefused(t *testing.T) {
 	p := started(t, Config{}, transferring(t, nil), scripted(t, comfyworker.Config{CanTransfer: true, Files: files}), plain)
 	for want, pairs := range map[string][]string{
 		`the MODEL link from node 4 (UNETLoader) to input "model" of node 3 (KSampler)`: {"4", "a", "3", "b"},
-		`worker "d", which is not registered (the workers are: a, b, c)`:                {"3", "d"},
+		`worker "d", which is not registered (the workers are: a, b, c)`:                {"3", "field:d"},
 		"worker b, which lacks VAELoader.vae_name=vae.safetensors":                      {"10", "b"},
 		"worker c cannot exchange values":                                               {"6", "c", "3", "a"},
 	} {
@@ -164,8 +168,8 @@ func TestBadAssignmentsAreRefused(t *testing.T) {
 			t.Errorf("%v: got %v, want %s", pairs, err, want)
 		}
 	}
-	if err := p.Check(assign(t, basic, "3", "2x")); err != nil {
-		t.Errorf("a title that ends in @2x: %v", err)
+	if err := p.Check(assign(t, basic, "3", "artist")); err != nil {
+		t.Errorf("a title that ends in @artist: %v", err)
 	}
 	pr := assign(t, basic, "6", "c", "3", "c", "11", "c")
 	if _, worker, err := ran(t, p, pr); err != nil || worker != "c" || len(plain.Prompts()) != 1 {

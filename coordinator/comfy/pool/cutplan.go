@@ -79,7 +79,7 @@ func (pl *planner) assigned(id string) string {
 	}
 	meta, _ := pl.graph.nodes[id].rest.at("_meta")
 	a := cut.ReadAssignment(meta)
-	if a.MayBeProse() && pl.pool.workers[a.Worker] == nil {
+	if a.InTitle && pl.pool.workers[a.Worker] == nil { // an ordinary title, such as "Style by @artist"
 		return ""
 	}
 	return a.Worker
@@ -163,7 +163,7 @@ func (pl *planner) explain(err error) string {
 	case w == nil:
 		names := slices.Sorted(maps.Keys(p.workers))
 		return fmt.Sprintf("node %s (%s) is assigned to worker %.80q, which is not registered (the workers are: %s); "+
-			"correct the @NAME in its title or its _meta.distorch_worker, or add the worker with `distorch comfy add URL`",
+			"correct its _meta.distorch_worker, or add the worker with `distorch comfy add URL`",
 			n.ID, n.Class, n.Assigned, strings.Join(names[:min(len(names), maxMissing)], ", "))
 	case !w.live:
 		return fmt.Sprintf("node %s (%s) is assigned to worker %s, which is not connected; start its ComfyUI, or change the assignment", n.ID, n.Class, n.Assigned)

@@ -6,7 +6,6 @@ package cut
 import (
 	"encoding/json"
 	"strings"
-	"unicode"
 )
 
 // Assignment is the worker that a user chose for a node.
@@ -42,10 +41,4 @@ func ReadAssignment(meta json.RawMessage) Assignment {
 		return Assignment{}
 	}
 	return Assignment{Worker: name, InTitle: true}
-}
-
-// MayBeProse reports whether the assignment may be an ordinary title, such as "Upscale @2x".
-// Such a title assigns its node only if a worker has that name.
-func (a Assignment) MayBeProse() bool {
-	return a.InTitle && !unicode.IsLetter([]rune(a.Worker)[0])
 }
