@@ -38,7 +38,7 @@ type download struct {
 	rows       map[int]batchfiles.Row // prompts that have ended and whose files are saved, by index
 	downloaded int                    // files
 	missing    int                    // prompts with a file that is no longer stored
-	failures   int                    // prompts
+	failures   int                    // rows of failed prompts
 	notice     string                 // the last one printed
 }
 
@@ -88,6 +88,7 @@ func (d *download) poll(ctx context.Context) error {
 	}
 	if status.Retries != d.status.Retries {
 		maps.DeleteFunc(d.rows, func(_ int, row batchfiles.Row) bool { return row.Outcome != batch.Done })
+		d.failures = 0
 	}
 	d.status = status
 	d.showProgress()
@@ -108,8 +109,8 @@ func (d *download) poll(ctx context.Context) error {
 
 func (d *download) showProgress() {
 	var notes []string
-	if d.status.Failed > 0 {
-		notes = append(notes, fmt.Sprintf("%d failed", d.status.Failed))
+	if d.failures > 0 {
+		notes = append(notes, fmt.Sprintf("%d failed", d.failures))
 	}
 	if end := formatExpectedEnd(d.status.ExpectedEnd, time.Now()); end != "" {
 		notes = append(notes, "ends "+end)

@@ -104,6 +104,9 @@ func (o submitOptions) run(env *cmdutil.Env, cmd *cobra.Command, workflowPath st
 		progress.Line("batch %s stays on the cluster. Repeat this command to continue the download, or run `distorch comfy batches cancel %[1]s`.", output.Clean(d.status.ID))
 		err = context.Cause(ctx)
 	}
+	if err != nil && len(d.rows) < d.status.Ended() && d.folder.Has(batchfiles.TableName) {
+		return err // The table of an earlier run may have more rows.
+	}
 	if errReport := d.folder.WriteReport(batchfiles.Report{Batch: d.status, Rows: d.sortedRows(), Labels: draft.labels}); err != nil || errReport != nil {
 		return errors.Join(err, errReport)
 	}
