@@ -245,6 +245,18 @@ func TestFallbacks(t *testing.T) {
 	requireNear(t, "the duration after a cached run, a failure and a suggestion", durationOn(0, image), 11)
 }
 
+func TestFirstRunInformsTheForecast(t *testing.T) {
+	f := newFixture(Config{}, 0)
+	f.occupy(0, video)
+	f.add(1, Prompt{Work: video})
+	for step := 1; step <= 3; step++ {
+		f.workers[0].Run.Progress("3", step, 10, at(60*float64(step)))
+	}
+	forecast := f.forecast(180)
+	requireNear(t, "the end of the running prompt", secondsOf(forecast.Running["a"].End), 600)
+	requireNear(t, "the end of the waiting prompt", secondsOf(forecast.Waiting[0].End), 1200)
+}
+
 func TestSharedDeployment(t *testing.T) {
 	f := newFixture(Config{}, 1, 1, 1.5)
 	f.able = func(*Prompt) []Candidate { return []Candidate{{"a", "flux"}, {"b", "flux"}, {"c", ""}} }

@@ -28,6 +28,8 @@ const (
 	recentModels = 3
 	// recentFraction is the assumed ratio of a load from RAM to a load from disk.
 	recentFraction = 0.3
+	// stepsToSuggest is the number of timed steps after which a run's pace counts as a suggestion.
+	stepsToSuggest = 2
 	// diskRate is the assumed read rate in bytes per second.
 	diskRate = 1e9
 	// defaultSeconds is the assumed duration of a prompt before any prompt has ended.
@@ -191,6 +193,7 @@ type Run struct {
 	loadTable      int
 	isCached       bool // a sampler or an output came from ComfyUI's cache
 	isSampling     bool // counted in Times.sampling
+	hasSuggested   bool // its pace was passed to SuggestStep
 	times          *Times
 
 	// The last progress frame.
@@ -224,6 +227,11 @@ func (r *Run) Progress(node string, value, total int, now time.Time) {
 		r.timedSteps += value - r.value
 		r.elapsed += seconds
 		r.exclusive += seconds / float64(max(1, r.times.sampling[r.shared]))
+		if !r.hasSuggested && r.timedSteps >= stepsToSuggest {
+			// The waiting prompts of a new kind get an estimate before the first one ends.
+			r.hasSuggested = true
+			r.times.SuggestStep(r.worker, r.work, toDuration(r.exclusive/float64(r.timedSteps)))
+		}
 	} else {
 		return
 	}

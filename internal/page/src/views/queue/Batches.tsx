@@ -87,7 +87,7 @@ function Row({ batch }: { batch: Batch }) {
         <BatchStatus batch={batch} />
         {batch.state === "running" && batch.expected_end && (
           <small>
-            Ends <TimeLeft end={batch.expected_end} />
+            <TimeLeft end={batch.expected_end} />
           </small>
         )}
       </div>

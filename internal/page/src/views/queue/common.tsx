@@ -19,15 +19,9 @@ function secondsUntil(instant: string): number {
   return Math.round(seconds / unit) * unit;
 }
 
-/** Shows the time until an expected end. A distant end has its time of day too. */
+/** Shows the time until an expected end. Its tooltip has the time of day. */
 export function TimeLeft({ end }: { end: string }) {
-  const seconds = secondsUntil(end);
-  return (
-    <span>
-      in {duration(seconds)}
-      {seconds >= 3600 && `, at ${clock(end, now.value)}`}
-    </span>
-  );
+  return <span title={clock(end, now.value)}>Ends in {duration(secondsUntil(end))}</span>;
 }
 
 /** Shows an expected end above its likely range. */
