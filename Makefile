@@ -193,7 +193,7 @@ $(BIN)/distorch-chaos: # always asked, as above
 # WEED=FILE names a SeaweedFS program that is installed already.
 WEED ?= $(CACHE)/seaweedfs/bin/weed
 test-s3: $(BIN)/distorch $(WEED) ## the blob store and three coordinators against a real S3 server on loopback
-	DISTORCH_BIN=$(CURDIR)/$(BIN)/distorch $(GO) run ./test/s3 -weed '$(WEED)' $(GO) test -count=1 -p 1 -run '^TestS3Co' ./internal/blobstore ./test/s3
+	DISTORCH_BIN=$(CURDIR)/$(BIN)/distorch $(GO) run ./test/s3 -weed '$(WEED)' $(GO) test -tags s3 -count=1 -p 1 ./internal/blobstore ./test/s3
 
 $(CACHE)/seaweedfs/bin/weed:
 	@command -v micromamba >/dev/null || { echo 'make test-s3 needs SeaweedFS: WEED=FILE names its program, or put micromamba on the PATH and it is installed' >&2; exit 2; }

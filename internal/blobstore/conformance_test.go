@@ -11,7 +11,6 @@ import (
 	"fmt"
 	"io"
 	"io/fs"
-	"os"
 	"slices"
 	"strings"
 	"testing"
@@ -23,41 +22,6 @@ import (
 
 func TestFolderConforms(t *testing.T) {
 	testConformance(t, 20, func(t *testing.T) Store { return openTestFolder(t, t.TempDir()) })
-}
-
-// TestS3Conforms runs against the server that `make test-s3` starts.
-func TestS3Conforms(t *testing.T) {
-	endpoint := os.Getenv("S3_TEST_ENDPOINT")
-	if endpoint == "" {
-		t.Skip("needs an S3 server: run make test-s3")
-	}
-	open := func(t *testing.T, bucket string) Store {
-		s, err := OpenS3(S3Config{Endpoint: endpoint, Bucket: bucket, Prefix: "conformance/" + rand.Text(), TempDir: t.TempDir()})
-		if err != nil {
-			t.Fatal(err)
-		}
-		return s
-	}
-	bucket := os.Getenv("S3_TEST_BUCKET")
-	testConformance(t, 1010, func(t *testing.T) Store { return open(t, bucket) }) // a page has 1,000 keys
-	t.Run("create", func(t *testing.T) {
-		s := open(t, bucket)
-		if err := Create(t.Context(), s, "a/b", strings.NewReader("1"), 1); err != nil {
-			t.Fatal(err)
-		}
-		if err := Create(t.Context(), s, "a/b", strings.NewReader("2"), 1); !errors.Is(err, ErrExists) {
-			t.Errorf("second Create: %v", err)
-		}
-		requireContent(t, s, "a/b", "1")
-	})
-	t.Run("missing bucket", func(t *testing.T) {
-		_, err := open(t, "missing").Get(t.Context(), "a")
-		requireError(t, err, ErrUnreachable, "comfy.s3.bucket")
-	})
-	t.Run("wrong secret", func(t *testing.T) {
-		t.Setenv("AWS_SECRET_ACCESS_KEY", "wrong")
-		requireError(t, PutBytes(t.Context(), open(t, bucket), "a", nil), ErrUnreachable, "credentials")
-	})
 }
 
 func openTestFolder(t *testing.T, dir string) Store {

@@ -49,7 +49,7 @@ func openMockS3(t *testing.T, timeout time.Duration, handler http.HandlerFunc) S
 	t.Setenv("AWS_SECRET_ACCESS_KEY", "the-secret-key")
 	server := httptest.NewServer(handler)
 	t.Cleanup(server.Close)
-	s, err := OpenS3(S3Config{Endpoint: server.URL, Bucket: "farm", Region: "here", Timeout: timeout})
+	s, err := OpenS3(S3Config{Endpoint: server.URL, Bucket: "studio", Region: "here", Timeout: timeout})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -73,7 +73,7 @@ func TestS3ErrorsNameTheSetting(t *testing.T) {
 		})
 		err := PutBytes(t.Context(), s, "a", []byte("x"))
 		requireError(t, err, c.want, c.text)
-		if text := fmt.Sprint(err); strings.Contains(text, "-key") || !strings.Contains(text, "s3://farm/") {
+		if text := fmt.Sprint(err); strings.Contains(text, "-key") || !strings.Contains(text, "s3://studio/") {
 			t.Errorf("the error must name the bucket and no credential: %s", text)
 		}
 	}
@@ -81,7 +81,7 @@ func TestS3ErrorsNameTheSetting(t *testing.T) {
 
 func TestS3CallsTimeOut(t *testing.T) {
 	s := openMockS3(t, 50*time.Millisecond, func(w http.ResponseWriter, r *http.Request) {
-		if r.URL.Path == "/farm/half" {
+		if r.URL.Path == "/studio/half" {
 			w.Header().Set("Content-Length", "2")
 			w.Header().Set("Last-Modified", time.Now().UTC().Format(http.TimeFormat))
 			io.WriteString(w, "x")

@@ -1,6 +1,8 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
+//go:build s3
+
 package main
 
 import (
@@ -140,10 +142,14 @@ func (c *coordinator) submit(n int) string {
 	var accepted struct {
 		ID string `json:"prompt_id"`
 	}
-	json.Unmarshal([]byte(c.post("/prompt", "application/json", fmt.Sprintf(`{"prompt": {
-		"1": {"class_type": "LoadImage", "inputs": {"image": "in%d.png"}},
-		"9": {"class_type": "SaveImage", "inputs": {"images": ["1", 0], "filename_prefix": "farm"}}}}`, n))), &accepted)
+	json.Unmarshal([]byte(c.post("/prompt", "application/json", `{"prompt": `+graphOf(n)+"}")), &accepted)
 	return accepted.ID
+}
+
+func graphOf(n int) string {
+	return fmt.Sprintf(`{
+		"1": {"class_type": "LoadImage", "inputs": {"image": "in%d.png"}},
+		"9": {"class_type": "SaveImage", "inputs": {"images": ["1", 0], "filename_prefix": "farm"}}}`, n)
 }
 
 type historyEntry struct {
@@ -164,8 +170,10 @@ func (c *coordinator) awaitHistory(entries int) (history map[string]historyEntry
 
 func eventually(t *testing.T, condition string, isMet func() bool) {
 	t.Helper()
-	for deadline := time.Now().Add(time.Minute); !isMet(); time.Sleep(100 * time.Millisecond) {
-		if time.Now().After(deadline) {
+	for poll, deadline := time.Tick(100*time.Millisecond), time.After(time.Minute); !isMet(); {
+		select {
+		case <-poll:
+		case <-deadline:
 			t.Fatalf("timed out before %s", condition)
 		}
 	}
@@ -200,9 +208,6 @@ func (g *gate) addWorker(c *coordinator, name string) {
 
 // TestS3Coordinators moves a queue from the folder to a bucket, adds two coordinators, and kills the dispatcher.
 func TestS3Coordinators(t *testing.T) {
-	if os.Getenv("S3_TEST_ENDPOINT") == "" {
-		t.Skip("needs an S3 server: run make test-s3")
-	}
 	const prompts = 12
 	all := []*coordinator{newCoordinator(t), newCoordinator(t), newCoordinator(t)}
 	first, workers := all[0], &gate{passes: make(chan struct{}, prompts)}
