@@ -27,32 +27,29 @@ const (
 
 // queueRoutes returns the routes for the queue and its prompts.
 func (s *Server) queueRoutes() []route {
-	read, cancel := s.farmForOwnerOr(coordinator.ScopeWatch), s.farmForOwnerOr(coordinator.ScopeOperate)
+	watch, operate := coordinator.ScopeWatch, coordinator.ScopeOperate
 	return []route{
-		{method: "GET", pattern: "/v1/queue", serve: read},
-		{method: "POST", pattern: "/v1/queue/pause", scope: coordinator.ScopeOperate, serve: s.farm},
-		{method: "POST", pattern: "/v1/queue/resume", scope: coordinator.ScopeOperate, serve: s.farm},
-		{method: "GET", pattern: "/v1/prompts", serve: read},
-		{method: "GET", pattern: "/v1/prompts/{id}", serve: read},
-		{method: "GET", pattern: "/v1/prompts/{id}/preview", serve: read},
-		{method: "POST", pattern: "/v1/prompts/{id}/cancel", serve: cancel},
+		s.ownerRoute("GET", "/v1/queue", watch),
+		{method: "POST", pattern: "/v1/queue/pause", scope: operate, serve: s.farm},
+		{method: "POST", pattern: "/v1/queue/resume", scope: operate, serve: s.farm},
+		s.ownerRoute("GET", "/v1/prompts", watch),
+		s.ownerRoute("GET", "/v1/prompts/{id}", watch),
+		s.ownerRoute("GET", "/v1/prompts/{id}/preview", watch),
+		s.ownerRoute("POST", "/v1/prompts/{id}/cancel", operate),
 	}
 }
 
-// farmForOwnerOr passes a request to the dispatcher. A token with the given scope acts on every
-// client's prompts, and a token with the scope run on its own.
-func (s *Server) farmForOwnerOr(scope coordinator.Scope) func(http.ResponseWriter, *http.Request, Client) error {
-	return func(w http.ResponseWriter, r *http.Request, c Client) error {
-		switch {
-		case slices.Contains(c.Scopes, scope):
-			c.Scopes = []coordinator.Scope{coordinator.ScopeOperate}
-		case slices.Contains(c.Scopes, coordinator.ScopeRun):
-			c.Scopes = nil
-		default:
-			return fail(CodeForbidden, "token %s has neither the scope run nor %s; create another with `distorch token create`", c.Name, scope)
+// ownerRoute returns a route of the dispatcher. A token with the scope run may use it for its own
+// prompts and batches, and a token with the scope forAll for those of every client.
+func (s *Server) ownerRoute(method, pattern string, forAll coordinator.Scope) route {
+	serve := func(w http.ResponseWriter, r *http.Request, c Client) error {
+		onBehalf := Client{Name: c.Name}
+		if slices.Contains(c.Scopes, forAll) {
+			onBehalf.Scopes = []coordinator.Scope{coordinator.ScopeOperate}
 		}
-		return s.farm(w, r, c)
+		return s.farm(w, r, onBehalf)
 	}
+	return route{method: method, pattern: pattern, scope: coordinator.ScopeRun, otherScope: forAll, serve: serve}
 }
 
 // publishQueue is the source of the kinds queue, worker, prompt and batch.

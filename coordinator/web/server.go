@@ -188,6 +188,7 @@ func New(cfg Config) (*Server, error) {
 type route struct {
 	method, pattern string
 	scope           coordinator.Scope // that a token needs; empty: any token
+	otherScope      coordinator.Scope // admits a token instead of scope; may be empty
 	open            bool              // takes no token
 	operator        string            // the command that an operator has instead; every client is refused
 	serve           func(w http.ResponseWriter, r *http.Request, c Client) error
@@ -236,6 +237,11 @@ func (s *Server) handler(rt route) http.HandlerFunc {
 		var err error
 		if !rt.open {
 			c, err = s.authenticate(r, rt.scope)
+		}
+		if err != nil && rt.otherScope != "" && asError(err).Code == CodeForbidden {
+			if other, otherErr := s.authenticate(r, rt.otherScope); otherErr == nil {
+				c, err = other, nil
+			}
 		}
 		switch {
 		case err != nil:

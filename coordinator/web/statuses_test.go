@@ -184,6 +184,7 @@ func TestEveryDocumentedAnswer(t *testing.T) {
 	r.recordedAnswers()
 	r.whatIfAnswers()
 	r.watchAnswers()
+	r.queueAnswers()
 	r.batchAnswers()
 
 	var missing []string

@@ -62,6 +62,10 @@ func (f *Farm) newTerm(ctx context.Context, fence *store.Fence) (_ *term, err er
 	workers.Pinned = func(file comfy.FileRef) bool { return t.server == nil || t.server.Pinned(file) }
 	isOwnEtcd := len(f.cfg.Settings.Coordinator.Etcd.Endpoints) == 0
 	queue := comfy.Config{Dir: f.cfg.Dir, Blobs: f.blobs, Records: fence.Records(isOwnEtcd), Events: f.cfg.Events, Log: f.cfg.Log}
+	queue.Order = settings.Order
+	if queue.Weights, err = settings.WeightMap(); err != nil {
+		return nil, fmt.Errorf("comfy.weights: %w", err)
+	}
 	if settings.Scale.StatefulSet != "" {
 		if t.fleet, err = f.newFleet(t); err != nil {
 			return nil, fmt.Errorf("scale ComfyUI workers (comfy.scale.statefulset): %w", err)
@@ -144,8 +148,11 @@ func (f *Farm) models() (out []pool.Model) {
 	if co == nil {
 		return nil
 	}
+	plans := co.PlansByModel()
 	for _, m := range co.ModelFiles() {
-		out = append(out, pool.Model{ID: m.ID, File: m.File, Deployment: m.Deployment, Paths: m.Paths, Bytes: m.Bytes})
+		model := pool.Model{ID: m.ID, File: m.File, Deployment: m.Deployment, Paths: m.Paths, Bytes: m.Bytes}
+		model.StepSeconds, model.Devices = describePlans(plans[m.ID], m.Deployment)
+		out = append(out, model)
 	}
 	return out
 }

@@ -78,5 +78,8 @@ func (f *Farm) Gauges() (metrics.Comfy, bool) {
 			g.Missing++
 		}
 	}
+	if t := f.currentRoute().term; t != nil {
+		g.PendingByClient = t.server.WaitingByClient()
+	}
 	return g, err == nil
 }

@@ -52,7 +52,7 @@ distorch comfy install ~/ComfyUI
 # Register a worker for the coordinator's ComfyUI API.
 distorch comfy add http://192.168.1.20:8188`,
 	})
-	root.AddCommand(newComfyAdd(env), newComfyList(env), newComfyRemove(env), newComfyInstall(env), newComfyWait(), newComfySubmit(env), newComfyBatches(env))
+	root.AddCommand(newComfyAdd(env), newComfyList(env), newComfyRemove(env), newComfyQueue(env), newComfyInstall(env), newComfyWait(), newComfySubmit(env), newComfyBatches(env))
 	return root
 }
 
