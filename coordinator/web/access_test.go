@@ -236,6 +236,9 @@ func (r accessRig) checkEveryRouteNeedsItsScope() {
 	unscoped := []string{"GET /healthz", "GET /v1", "GET /v1/openapi.yaml", "POST /v1/session"}
 	for _, rt := range r.server.routes() {
 		switch {
+		case rt.otherScope != "":
+			r.addClient("without-both", time.Hour, slices.DeleteFunc(slices.Clone(all), func(s string) bool { return s == string(rt.scope) || s == string(rt.otherScope) })...)
+			r.expectRefusal(403, "scope "+string(rt.scope), "without-both", rt.method, filled(rt.pattern), nil)
 		case rt.scope != "" && !rt.open:
 			r.expectRefusal(403, "scope "+string(rt.scope), "without-"+string(rt.scope), rt.method, filled(rt.pattern), nil)
 		case rt.operator == "" && !slices.Contains(unscoped, rt.method+" "+rt.pattern):
@@ -305,7 +308,7 @@ func (r accessRig) checkPlainHTTP() {
 	}
 	r.addClient("everything", time.Hour, append(pageScopes(), "run", "deploy", "lend", "record")...)
 	for _, rt := range r.server.routes() {
-		if rt.scope != "" && rt.scope != coordinator.ScopeWatch {
+		if rt.scope != "" && rt.scope != coordinator.ScopeWatch && rt.otherScope != coordinator.ScopeWatch {
 			r.phone.expectRefusal(403, "allows only the scope watch", "everything", rt.method, filled(rt.pattern), nil)
 		}
 	}

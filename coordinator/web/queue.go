@@ -55,7 +55,9 @@ func (s *Server) ownerRoute(method, pattern string, forAll coordinator.Scope) ro
 // publishQueue is the source of the kinds queue, worker, prompt and batch.
 func (s *Server) publishQueue(ctx context.Context, publish live.Publish) {
 	if s.cfg.Farm == nil {
-		publishQueueObjects(publish, unavailableQueue("The ComfyUI API is off. Start the coordinator with --comfy-listen 127.0.0.1:8188 to queue prompts."), nil)
+		q := unavailableQueue("The ComfyUI API is off. Start the coordinator with `--comfy-listen` to queue prompts.")
+		q.Summary.Off = true
+		publishQueueObjects(publish, q, nil)
 		return
 	}
 	publishQueueObjects(publish, queueview.Queue{}, nil)

@@ -86,7 +86,7 @@ func newBusyFarm(t *testing.T) localFarm {
 
 func (r *rig) queueAnswers() {
 	for _, rt := range r.server.queueRoutes() {
-		if a := r.do("all", rt.method, filled(rt.pattern), nil); a.status != http.StatusServiceUnavailable {
+		if a := r.do(string(rt.scope), rt.method, filled(rt.pattern), nil); a.status != http.StatusServiceUnavailable {
 			r.Errorf("%s %s without the ComfyUI API: %d", rt.method, rt.pattern, a.status)
 		}
 	}
