@@ -142,16 +142,6 @@ func (c *Cluster) host(i int) *netns.Host {
 // HostOf is the number of the host that a process is on.
 func (c *Cluster) HostOf(name string) int { return c.lines[name].host }
 
-// at is an address on loopback that nobody listens on.
-func (c *Cluster) at(ctx context.Context) (string, error) {
-	l, err := new(net.ListenConfig).Listen(ctx, "tcp", "127.0.0.1:0")
-	if err != nil {
-		return "", err
-	}
-	defer l.Close()
-	return l.Addr().String(), nil
-}
-
 func (c *Cluster) coordinator(ctx context.Context) error {
 	if h := c.host(0); h != nil { // it has all ports for itself
 		c.addr = net.JoinHostPort(h.Addr().String(), "7801")
@@ -160,7 +150,7 @@ func (c *Cluster) coordinator(ctx context.Context) error {
 	var at [3]string
 	for i := range at {
 		var err error
-		if at[i], err = c.at(ctx); err != nil {
+		if at[i], err = FreeAddress(ctx); err != nil {
 			return err
 		}
 	}
@@ -190,7 +180,7 @@ func (c *Cluster) Join(ctx context.Context, host int, m Member) error {
 		args = append(args, "--models", c.cfg.Models)
 	}
 	if c.Network == nil {
-		at, err := c.at(ctx)
+		at, err := FreeAddress(ctx)
 		if err != nil {
 			return err
 		}

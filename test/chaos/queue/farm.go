@@ -10,7 +10,6 @@ import (
 	"errors"
 	"fmt"
 	"math/rand/v2"
-	"net"
 	"os"
 	"strings"
 	"sync/atomic"
@@ -44,12 +43,7 @@ func startFarm(ctx context.Context, binary string) (_ *farm, err error) {
 	if f.dir, err = os.MkdirTemp("", "distorch-chaos-"); err != nil {
 		return nil, err
 	}
-	l, err := new(net.ListenConfig).Listen(ctx, "tcp", "127.0.0.1:0")
-	if err != nil {
-		return nil, err
-	}
-	f.api.address = l.Addr().String()
-	if err := l.Close(); err != nil {
+	if f.api.address, err = cluster.FreeAddress(ctx); err != nil {
 		return nil, err
 	}
 	env := []string{"DISTORCH_COMFY_LISTEN=" + f.api.address, "DISTORCH_HEALTH_LISTEN=127.0.0.1:0", "DISTORCH_LOG_LEVEL=info"}
@@ -57,7 +51,11 @@ func startFarm(ctx context.Context, binary string) (_ *farm, err error) {
 		return nil, err
 	}
 	for i := range f.workers {
-		if f.workers[i], err = comfyworker.Start(f.workerConfig(i)); err != nil {
+		cfg := f.workerConfig(i)
+		if cfg.Listen, err = cluster.FreeAddress(ctx); err != nil {
+			return nil, err
+		}
+		if f.workers[i], err = comfyworker.Start(cfg); err != nil {
 			return nil, err
 		}
 		if _, err := f.cluster.Command(ctx, "comfy", "add", f.workers[i].URL(), "--name", fmt.Sprint("worker-", i+1)); err != nil {

@@ -143,7 +143,7 @@ func (t *trial) prepareBatch(ctx context.Context) (func() error, error) {
 	return func() error {
 		// The command may start while the coordinator is down. Sending the batch again adds nothing.
 		err := retry(ctx, func() error { _, err := t.cluster.Command(ctx, append(args, "--out", out)...); return err })
-		images, _ := filepath.Glob(filepath.Join(out, "*chaos*.png")) // the pattern is valid
+		images, _ := filepath.Glob(filepath.Join(out, "[0-9]*.png")) // the pattern is valid
 		if err == nil && len(images) != batchSize {
 			err = fmt.Errorf("a batch of %d prompts delivered the images %v", batchSize, images)
 		}

@@ -46,12 +46,18 @@ export async function until(what, check, timeout = 120_000) {
   throw new Error(`timed out after ${timeout / 1000} s waiting for ${what}`);
 }
 
+let portsTried = 0;
+
+/** Returns a free address. Its port is below those of outgoing connections, which could take it during a restart. */
 export async function freeAddress() {
-  const server = createServer().listen(0, "127.0.0.1");
-  await once(server, "listening");
-  const { port } = server.address();
-  await new Promise((done) => server.close(done));
-  return `127.0.0.1:${port}`;
+  for (let tries = 0; tries < 1000; tries++) {
+    const port = 11_000 + ((process.pid * 97 + portsTried++) % 9000);
+    const server = createServer().listen(port, "127.0.0.1");
+    const isFree = await once(server, "listening").catch(() => false);
+    await new Promise((done) => server.close(done));
+    if (isFree) return `127.0.0.1:${port}`;
+  }
+  throw new Error("no port from 11000 to 19999 is free");
 }
 
 /** Returns the name of the machine with an index: studio, den, attic, pc-04, ... */
