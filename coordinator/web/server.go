@@ -279,13 +279,17 @@ const (
 // Run serves the connections of ln, and those of Page.Listener, until ctx ends.
 func (s *Server) Run(ctx context.Context, ln net.Listener) error {
 	defer s.hub.Close()
-	ctx, stop := context.WithCancel(ctx)
+	running, stop := context.WithCancel(ctx)
 	defer stop()
-	g, ctx := errgroup.WithContext(ctx)
-	g.Go(func() error { defer stop(); return s.serve(ctx, ln, &s.conns) })
-	g.Go(func() error { return s.servePlainHTTP(ctx) })
-	g.Go(func() error { s.sweepSessions(ctx); return nil })
-	return g.Wait()
+	g, running := errgroup.WithContext(running)
+	g.Go(func() error { defer stop(); return s.serve(running, ln, &s.conns) })
+	g.Go(func() error { return s.servePlainHTTP(running) })
+	g.Go(func() error { s.sweepSessions(running); return nil })
+	err := g.Wait()
+	if ctx.Err() != nil && errors.Is(err, net.ErrClosed) { // the node closed ln before the cancellation reached running
+		return nil
+	}
+	return err
 }
 
 // serve serves the connections of ln until ctx ends.
