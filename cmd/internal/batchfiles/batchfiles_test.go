@@ -31,6 +31,7 @@ func TestParseFile(t *testing.T) {
 		{"semicolons.csv", "id;Text\r\n1;a café, red\r\n2;\"a \"\"big\"\" dog\"\r\n", want},
 		{"hint.csv", "sep=;\r\ntext\r\na café, red\r\n\"a \"\"big\"\" dog\"\r\n", want},
 		{"quotes.txt", "\"OPEN\" sign\n\"two\nlines\"\n", `["\"OPEN\" sign" "two\nlines"]`},
+		{"words.csv", "cat\ntext\n", `["cat" "text"] the table has no heading "text"`},
 		{"columns.csv", "cat,1\ndog,2\n", `line 1 has 2 cells; give the column to use the heading "text"`},
 		{"cyrillic.txt", "\xea\xee\xf8\xea\xe0\n", "save it as UTF-8"},
 		{"book.xlsx", "PK\x03\x04", "save it as CSV"},

@@ -47,7 +47,7 @@ func ParseList(list string) ([]Value, error) {
 	return values, nil
 }
 
-// ParseFile returns the values in a file, and a warning if it had to guess the encoding. A .csv or .tsv
+// ParseFile returns the values in a file, and a warning if it had to guess. A .csv or .tsv
 // file is a table, in which a heading equal to input selects the column. Any other file has one value on
 // each line. Blank lines are skipped.
 func ParseFile(name string, content []byte, input string) (values []Value, warning string, err error) {
@@ -67,6 +67,9 @@ func ParseFile(name string, content []byte, input string) (values []Value, warni
 	switch strings.ToLower(filepath.Ext(name)) {
 	case ".csv", ".tsv":
 		values, err = parseTable(text, input)
+		if len(values) > 0 && values[0].Line == 1 {
+			warning = strings.TrimPrefix(warning+fmt.Sprintf("; the table has no heading %q, so its first row is used as a value", input), "; ")
+		}
 	default:
 		values = parseLines(text)
 	}
@@ -181,7 +184,8 @@ func readRows(text string, separator rune) (rows [][]Value, _ error) {
 func selectColumn(rows [][]Value, input string) (values []Value, isOneOfMany bool, _ error) {
 	column, width := -1, 1
 	for i, row := range rows {
-		if column = slices.IndexFunc(row, func(v Value) bool { return strings.EqualFold(v.Text, input) }); column >= 0 {
+		column = slices.IndexFunc(row, func(v Value) bool { return strings.EqualFold(v.Text, input) })
+		if column >= 0 && (i == 0 || textLength(row) > len(row[column].Text)) { // Alone in a later row, it is a value.
 			rows, width = rows[i+1:], len(row)
 			break
 		}
