@@ -1,6 +1,8 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
+//go:build unix
+
 package main
 
 import (
@@ -12,7 +14,6 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
-	"runtime"
 	"strings"
 	"sync/atomic"
 	"testing"
@@ -67,8 +68,11 @@ func (s batchSite) expect(cmd *exec.Cmd, code int, want string) {
 
 func (s batchSite) await(file, want string) {
 	s.Helper()
-	for deadline := time.Now().Add(2 * time.Minute); !strings.Contains(s.read(file), want); time.Sleep(20 * time.Millisecond) {
-		if time.Now().After(deadline) {
+	poll, deadline := time.Tick(20*time.Millisecond), time.After(2*time.Minute)
+	for !strings.Contains(s.read(file), want) {
+		select {
+		case <-poll:
+		case <-deadline:
 			s.Fatalf("%s lacks %q:\n%s\n%s", file, want, s.read("log"), s.read("coordinator.log"))
 		}
 	}
@@ -99,9 +103,6 @@ func newBatchSite(t *testing.T) batchSite {
 
 // TestSubmitSurvivesAKilledCoordinator follows one batch through Ctrl-C, SIGKILL, a failure and a retry.
 func TestSubmitSurvivesAKilledCoordinator(t *testing.T) {
-	if runtime.GOOS == "windows" {
-		t.Skip("a test cannot send Ctrl-C on Windows")
-	}
 	t.Parallel()
 	s, proceed := newBatchSite(t), make(chan struct{})
 	var runs atomic.Int32
