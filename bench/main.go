@@ -96,6 +96,7 @@ func sections() []section {
 		{"placement", "search times and certificates on drawn clusters", placementFigures},
 		{"comfy", "ComfyUI's API over scripted workers: loss, and overlap on a queue of 4", comfyFigures},
 		{"farm", "the prompt scheduler against the idle-longest rule, simulated", farmFigures},
+		{"farm-replay", "one simulated case through a coordinator with scripted workers", replayFigures},
 		{"queue", "the durable queue: submissions, restarts, and 100,000 prompts against 10,000", queueFigures},
 		{"placement-rivals", "other programs' rules against distorch's plan", rivalFigures},
 	}

@@ -34,7 +34,7 @@ var notRun = regexp.MustCompile(strings.Join([]string{
 	`^distorch (up|agent|coordinator|open)\b| --(watch|follow)\b| -[wf]$`, // run until interrupted
 	`^distorch (quickstart|bench)\b|^distorch calibrate($| --[^c])`,       // compute for a long time
 	`^distorch (kubernetes|comfy wait)\b| --(comfy|coordinator) `,         // need another server
-	`^distorch comfy (submit|batches)\b`,                                  // need a ComfyUI worker
+	`^distorch comfy (submit|batches|queue)\b`,                            // need a ComfyUI worker
 	`^distorch doctor($| -[^-]| --[^c])`,                                  // probes this machine's ports
 }, "|"))
 
