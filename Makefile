@@ -260,13 +260,13 @@ test-golden: $(BIN)/distorch $(CACHE)/venv/.done ## GOLDEN=DIR: compare with ten
 	./$(BIN)/distorch verify --engine torch --python $(CACHE)/venv/bin/python --device cpu $(addprefix $(GOLDEN)/,$(GOLDEN_CASES))
 	./$(BIN)/distorch verify --engine torch --python $(CACHE)/venv/bin/python --device cpu --stages 3 --stored $(addprefix $(GOLDEN)/flux/,dev dev-bf16 masked kontext-uxo)
 
-test-comfy-clients: $(CACHE)/comfy-clients/.done ## ComfyUI clients from npm and PyPI, unmodified, against the coordinator's ComfyUI API; comfy-cli on the node pack
+test-comfy-clients: $(BIN)/distorch $(CACHE)/comfy-clients/.done ## ComfyUI clients from npm and PyPI, unmodified, against the coordinator's ComfyUI API; comfy-cli on the node pack
 	cd comfyui && $(CACHE)/comfy-clients/venv/bin/python -m comfy_cli --skip-prompt node validate
-	$(GO) run ./bench/comfyclients -dir $(CACHE)/comfy-clients
+	$(GO) run ./bench/comfyclients -distorch $(BIN)/distorch -dir $(CACHE)/comfy-clients
 
-test-comfy-worker: $(CACHE)/comfy-clients/.done ## COMFYUI_URL=URL: a ComfyUI that runs, as a worker behind the coordinator's ComfyUI API
+test-comfy-worker: $(BIN)/distorch $(CACHE)/comfy-clients/.done ## COMFYUI_URL=URL[,URL]: running ComfyUIs as workers behind the coordinator's ComfyUI API
 	@test -n "$(COMFYUI_URL)" || { echo 'make test-comfy-worker COMFYUI_URL=URL: URL is that of a ComfyUI, such as http://127.0.0.1:8188' >&2; exit 2; }
-	$(GO) run ./bench/comfyclients -dir $(CACHE)/comfy-clients -worker "$(COMFYUI_URL)"
+	$(GO) run ./bench/comfyclients -distorch $(BIN)/distorch -dir $(CACHE)/comfy-clients -worker "$(COMFYUI_URL)"
 
 # No script of a package runs; Node.js 20 or newer is the machine's own.
 $(CACHE)/comfy-clients/.done:

@@ -3,7 +3,8 @@
 
 // Command comfyclients runs other programs' ComfyUI clients, unmodified, from npm
 // and PyPI, against the coordinator's ComfyUI API with two scripted workers behind
-// it: `make test-comfy-clients`, which installs them.
+// it: `make test-comfy-clients`, which installs them. It also kills and restarts a
+// real coordinator while the clients wait behind a batch.
 //
 // Nothing imports it. It may import all of distorch.
 package main
@@ -60,10 +61,19 @@ func clients() []client {
 func main() {
 	dir := flag.String("dir", filepath.FromSlash(".cache/comfy-clients"), "`folder` that has the clients installed")
 	verbose := flag.Bool("v", false, "show the server's log")
-	worker := flag.String("worker", "", "run against the real ComfyUI at this `URL` instead")
+	worker := flag.String("worker", "", "run against the real ComfyUIs at these comma-separated `URLs` instead")
+	binary := flag.String("distorch", filepath.FromSlash("bin/distorch"), "`program` of the coordinator that is restarted")
+	isRestartOnly := flag.Bool("restart", false, "run only the check that restarts the coordinator")
 	flag.Parse()
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt)
-	err := run(ctx, *dir, *worker, *verbose)
+	workers := strings.FieldsFunc(*worker, func(r rune) bool { return r == ',' })
+	err := unpack(*dir)
+	if err == nil && !*isRestartOnly {
+		err = run(ctx, *dir, workers, *verbose)
+	}
+	if err == nil {
+		err = checkRestart(ctx, *dir, *binary, workers)
+	}
 	stop()
 	if err != nil {
 		fmt.Fprintln(os.Stderr, "comfyclients:", err)
@@ -84,20 +94,12 @@ func node(ctx context.Context, n comfyworker.Node, step int) error {
 	return nil
 }
 
-func run(ctx context.Context, dir, worker string, verbose bool) error {
+func run(ctx context.Context, dir string, workers []string, verbose bool) error {
 	files := map[string][]string{
 		"UNETLoader.unet_name": {"flux.safetensors"}, "CLIPLoader.clip_name": {"clip.safetensors"}, "VAELoader.vae_name": {"vae.safetensors"},
 	}
-	for _, needed := range []string{"node_modules", "venv"} {
-		if _, err := os.Stat(filepath.Join(dir, needed)); err != nil {
-			return fmt.Errorf("the clients are not installed: %w; `make test-comfy-clients` installs them", err)
-		}
-	}
-	if err := unpack(dir); err != nil {
-		return err
-	}
-	if worker != "" {
-		return realWorker(ctx, dir, worker)
+	if len(workers) > 0 {
+		return realWorker(ctx, dir, workers[0])
 	}
 	var failed []error
 	for _, c := range clients() {
@@ -149,6 +151,11 @@ func start(ctx context.Context, dir string, log *os.File, cfg comfyworker.Config
 
 // unpack puts the scripts beside the modules that they import.
 func unpack(dir string) error {
+	for _, needed := range []string{"node_modules", "venv"} {
+		if _, err := os.Stat(filepath.Join(dir, needed)); err != nil {
+			return fmt.Errorf("the clients are not installed: %w; `make test-comfy-clients` installs them", err)
+		}
+	}
 	names, err := fs.Glob(scripts, "*")
 	if err != nil {
 		return err
