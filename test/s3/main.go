@@ -25,7 +25,11 @@ import (
 	"github.com/distorch/distorch/internal/blobstore"
 )
 
-const bucket = "farm"
+const (
+	bucket = "farm"
+	// warmUpWrites precede the tests, because one of a new server's first writes takes about as long as the client's timeout.
+	warmUpWrites = 8
+)
 
 func main() {
 	weed := flag.String("weed", "weed", "the SeaweedFS program")
@@ -113,12 +117,15 @@ func createBucket(ctx context.Context, filer, endpoint string) error {
 	if err != nil {
 		return err
 	}
-	for {
+	for successes := 0; ; {
 		response, err := http.DefaultClient.Do(request)
 		if err == nil {
 			err = errors.Join(response.Body.Close(), blobstore.PutBytes(ctx, store, "ready", []byte("ready")), store.Delete(ctx, "ready"))
 		}
-		if err == nil || !backoff.Sleep(ctx, 250*time.Millisecond) {
+		if err == nil {
+			successes++
+		}
+		if successes == warmUpWrites || !backoff.Sleep(ctx, 250*time.Millisecond) {
 			return err
 		}
 	}
