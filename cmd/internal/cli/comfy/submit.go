@@ -49,8 +49,11 @@ or was cancelled.`,
 		Example: `# Run 500 seeds.
 distorch comfy submit flux.json --seeds 1..500 --out seeds
 
-# Run each line of a file with two guidance scales and four seeds.
-distorch comfy submit flux.json --seeds 1..4 --vary 6.text=@lines.txt --vary KSampler.cfg=3,4.5 --out grid`,
+# Run each line of a file with four seeds.
+distorch comfy submit flux.json --seeds 1..4 --vary 6.text=@lines.txt --out grid
+
+# Compare three guidance scales. KSampler is the title of a node.
+distorch comfy submit flux.json --vary KSampler.cfg=3,4.5,6 --out cfg`,
 		Args: cmdutil.Args(1, "WORKFLOW.json"),
 	}
 	cmdutil.AddFarmFlags(cmd)
