@@ -50,7 +50,7 @@ or was cancelled.`,
 distorch comfy submit flux.json --seeds 1..500 --out seeds
 
 # Run each line of a file with four seeds.
-distorch comfy submit flux.json --seeds 1..4 --vary 6.text=@lines.txt --out grid
+distorch comfy submit sd.json --seeds 1..4 --vary 6.text=@lines.txt --out grid
 
 # Compare three guidance scales. KSampler is the title of a node.
 distorch comfy submit flux.json --vary KSampler.cfg=3,4.5,6 --out cfg`,
