@@ -6,9 +6,11 @@ package main
 import (
 	"context"
 	"fmt"
+	"runtime"
 	"time"
 
 	"github.com/distorch/distorch/bench/internal/farmsim"
+	"github.com/distorch/distorch/internal/cputime"
 )
 
 // farmFigures compares the scheduler with its baseline in a simulation, and times its decisions.
@@ -40,21 +42,23 @@ func farmFigures(ctx context.Context, o *options, r *report) error {
 	return nil
 }
 
+// timeDecision reports the CPU time of one decision and of one forecast.
 func timeDecision(ctx context.Context, o *options, r *report, name string, shape farmsim.Shape) error {
 	state := shape.Build()
+	runtime.GC() // The garbage of building the state is no cost of a decision.
 	decide := func(context.Context) (time.Duration, error) {
-		began := time.Now()
+		before := cputime.Used()
 		if starts := state.Queue.Decide(state.Now, state.Workers).Starts; len(starts) != shape.Starts {
 			return 0, fmt.Errorf("%s: %d prompts start, want %d", shape.Name, len(starts), shape.Starts)
 		}
-		return time.Since(began), nil
+		return cputime.Used() - before, nil
 	}
 	times, err := alternate(ctx, o.rounds, decide)
 	if err != nil {
 		return err
 	}
-	began := time.Now()
+	before := cputime.Used()
 	state.Queue.Snapshot(state.Now, state.Workers).Forecast()
-	r.figure(name, 1000*median(times[0]).Seconds(), target{want: 10, below: true}, "all expected ends take %.2f s", time.Since(began).Seconds())
+	r.figure(name, 1000*median(times[0]).Seconds(), target{want: 10, below: true}, "all expected ends take %.2f s", (cputime.Used() - before).Seconds())
 	return nil
 }

@@ -35,8 +35,6 @@ type Estimate struct {
 	Start, End, Earliest, Latest time.Time
 	// Duration is the expected time on the worker, including the load.
 	Duration time.Duration
-	// IsGuess is set if no prompt of this kind has ended yet.
-	IsGuess bool
 }
 
 // Explain returns the reason as a sentence, or "" for a running prompt.
@@ -129,7 +127,7 @@ type forecaster struct {
 	errors []uncertainty
 }
 
-// Forecast places every prompt. A demand without candidates is assumed to run on any
+// Forecast places every prompt. A demand whose candidates were never set is assumed to run on any
 // worker. The cost is proportional to prompts times workers.
 func (s *Snapshot) Forecast() Forecast {
 	f := forecaster{board: newBoard(s.times, s.now, s.workers, s.sets), now: s.now, errors: make([]uncertainty, len(s.workers))}
@@ -148,7 +146,8 @@ func (s *Snapshot) Forecast() Forecast {
 	var newest *Prompt // the last to arrive among the prompts that are placed
 	for p := m.peek(); p != nil; p = m.peek() {
 		states := s.states[m.cursors[0].lane]
-		state := states[len(states)-len(m.cursors[0].prompts)]
+		ownAhead := len(states) - len(m.cursors[0].prompts)
+		state := states[ownAhead]
 		options := f.findOptions(state.set)
 		m.advance(!state.isHeld && len(options) > 0)
 		switch {
@@ -160,7 +159,8 @@ func (s *Snapshot) Forecast() Forecast {
 			e := f.placePrompt(p, options)
 			if newest == nil || p.Sequence > newest.Sequence {
 				newest = p
-			} else if e.Reason == ReasonBusy && len(s.states) > 1 && newest.Client != p.Client {
+			} else if e.Reason == ReasonBusy && newest.Client != p.Client && 2*ownAhead < len(out.Waiting) {
+				// The prompt was overtaken, and most prompts ahead of it are those of other clients.
 				e.Reason = ReasonShare
 			}
 			out.Waiting = append(out.Waiting, e)
@@ -193,7 +193,7 @@ func (f *forecaster) estimate(p placement) Estimate {
 	margin := rangeFactor*f.times.Spread*math.Hypot(math.Sqrt(u.squares), commonError*p.start) + guessError*u.guessed
 	ratio := 1 + margin/max(p.end, minSeconds)
 	return Estimate{
-		Worker: f.workers[p.worker].Name, IsGuess: p.isGuess, Duration: toDuration(seconds),
+		Worker: f.workers[p.worker].Name, Duration: toDuration(seconds),
 		Start: f.now.Add(toDuration(p.start)), End: f.now.Add(toDuration(p.end)),
 		Earliest: f.now.Add(toDuration(p.end / ratio)), Latest: f.now.Add(toDuration(p.end * ratio)),
 	}

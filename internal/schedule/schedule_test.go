@@ -130,7 +130,7 @@ func TestDescribe(t *testing.T) {
 			t.Errorf("%s in place of %s gives %+v from %+v", c.new, c.old, got, base)
 		}
 	}
-	if got := ModelFiles([]byte(graph)); !slices.Equal(got, []string{"sub/flux.safetensors"}) {
+	if got := listModelFiles(parseNodes([]byte(graph))); !slices.Equal(got, []string{"sub/flux.safetensors"}) {
 		t.Errorf("model files: %q", got)
 	}
 	if got := Describe([]byte("[")); got != (Work{}) {

@@ -93,10 +93,8 @@ func (n node) countSteps() float64 {
 	return max(0, steps-max(0, start))
 }
 
-// ModelFiles returns the sorted names of the model files that Work.Models stands for.
+// listModelFiles returns the sorted names of the model files that Work.Models stands for.
 // LoRAs are left out, because changing one does not load the model again.
-func ModelFiles(graph []byte) []string { return listModelFiles(parseNodes(graph)) }
-
 func listModelFiles(nodes []node) []string {
 	var files []string
 	for _, n := range nodes {
