@@ -38,7 +38,8 @@ func dependsOnRealTime(n ast.Node) (found bool) {
 }
 
 // inVirtualTime returns the functions that run in a synctest bubble: those that call synctest.Test
-// or a helper that does, and those that are passed to either.
+// or a helper that does, and those that are passed to either. It includes those that call
+// synctest.Wait, which panics outside a bubble.
 func inVirtualTime(functions []*ast.FuncDecl) map[string]bool {
 	callersOf := func(callees map[string]bool) map[string]bool {
 		names := maps.Clone(callees)
@@ -52,7 +53,16 @@ func inVirtualTime(functions []*ast.FuncDecl) map[string]bool {
 		}
 		return names
 	}
-	return callersOf(callersOf(map[string]bool{"synctest.Test": true}))
+	virtual := callersOf(callersOf(map[string]bool{"synctest.Test": true}))
+	for _, fn := range functions {
+		ast.Inspect(fn, func(n ast.Node) bool {
+			if call, ok := n.(*ast.CallExpr); ok && types.ExprString(call.Fun) == "synctest.Wait" {
+				virtual[fn.Name.Name] = true
+			}
+			return true
+		})
+	}
+	return virtual
 }
 
 // TestVirtualTime keeps real time out of tests, because a busy machine makes such tests fail by

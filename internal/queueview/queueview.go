@@ -4,7 +4,7 @@
 // Package queueview defines the JSON that describes the prompt queue: the answers of /v1/prompts and
 // /v1/queue, and the dashboard's live objects. coordinator/web/openapi.yaml documents the fields.
 //
-// The ComfyUI API writes these types. The HTTPS endpoint and the commands read them.
+// The ComfyUI API imports it to write these types, and the HTTPS endpoint and the commands to read them.
 package queueview
 
 import "time"
