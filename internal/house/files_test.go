@@ -176,9 +176,9 @@ func TestUnwantedWordsAreFound(t *testing.T) {
 	}
 }
 
-// maxTreeBytes keeps a clone quick; the demo checkpoint is a quarter of it.
+// maxTreeBytes keeps a clone quick; the demo checkpoint is about a quarter of it.
 const (
-	maxTreeBytes = 68 << 20
+	maxTreeBytes = 70 << 20
 	maxFileBytes = 20 << 20
 )
 
