@@ -38,6 +38,9 @@ type batches struct {
 	// control is held while a batch is created, changed or fed into the queue. It is taken before Server.mu.
 	control sync.Mutex
 	wake    chan struct{} // holds one
+	// pins has the batches that pin their files. The value is false until the files of a restored batch
+	// are known. After restoreBatches, only feedBatches uses it.
+	pins map[string]bool
 
 	mu          sync.Mutex // guards the fields below
 	definitions map[string]*batchDefinition
@@ -57,7 +60,7 @@ func newBatches(s *Server) (*batches, error) {
 	}
 	write := func(changes ...records.Change) error { return s.writer.Submit(changes...).Wait() }
 	return &batches{
-		store: batchstore.New(write, blobs), wake: make(chan struct{}, 1),
+		store: batchstore.New(write, blobs), wake: make(chan struct{}, 1), pins: map[string]bool{},
 		definitions: map[string]*batchDefinition{}, withKeys: map[string]json.RawMessage{}, problems: map[string]string{},
 	}, nil
 }
@@ -79,6 +82,10 @@ func (s *Server) restoreBatches(ctx context.Context, restored []*entry) error {
 	}
 	for _, status := range s.batches.store.Statuses() {
 		s.applyPause(status.ID)
+		if status.Waiting > 0 {
+			s.batches.pins[status.ID] = false
+			s.demands.retain(batchPin(status.ID, nil), false)
+		}
 	}
 	return nil
 }

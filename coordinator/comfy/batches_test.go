@@ -213,3 +213,34 @@ func TestBatchDoesNotStoreKeysOfPaidServices(t *testing.T) {
 	d.asClient("ada", "POST", path+"/retry", "", 200)
 	d.awaitBatch(path, "finished 0/1/0/0")
 }
+
+func TestBatchSentAgainGetsItsKeyBack(t *testing.T) {
+	s := newSite(t)
+	d := s.startForBatches()
+	d.pause(true)
+	const request = `{"prompt":{"1":{"class_type":"Paid","inputs":{}}},"extra_data":{"api_key_comfy_org":"hush"}}`
+	path := d.addBatch(request)
+	d.awaitQueued(1)
+	d.kill()
+	d = s.startForBatches()
+	d.asClient("ada", "POST", "", request, 200)
+	d.pause(false)
+	d.awaitBatch(path, "finished 0/1/0/0")
+}
+
+func TestBatchPinsFilesOfPromptsThatAreNotQueuedYet(t *testing.T) {
+	s := newSite(t)
+	s.db.capacity = 0 // no prompt can be queued
+	d := s.startForBatches()
+	path := d.addBatch(strings.Replace(colourBatch("last", `"a.png","b.png"`, ""), `"node":"empty","input":"color"`, `"node":"last","input":"filename_prefix"`, 1))
+	isPinned := func(name string) bool { return d.server.Pinned(comfy.FileRef{Name: name, Type: "input"}) }
+	s.await("the batch's pins", func() bool { return !isPinned("other.png") && isPinned("b.png") })
+	d.kill()
+	d = s.startForBatches()
+	if !isPinned("b.png") {
+		t.Error("the file is not pinned after a restart")
+	}
+	s.await("the restored pins", func() bool { return !isPinned("other.png") && isPinned("b.png") })
+	d.asClient("ada", "POST", path+"/cancel", "", 200)
+	s.await("the end of the pins", func() bool { return !isPinned("b.png") })
+}

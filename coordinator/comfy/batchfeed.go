@@ -35,7 +35,9 @@ func (s *Server) feedBatches(ctx context.Context) {
 	ticker := time.NewTicker(feedInterval)
 	defer ticker.Stop()
 	for ctx.Err() == nil {
-		for _, status := range slices.Backward(b.store.Statuses()) {
+		statuses := b.store.Statuses()
+		s.pinBatchFiles(ctx, statuses)
+		for _, status := range slices.Backward(statuses) {
 			if status.Waiting > 0 {
 				b.setProblem(status.ID, s.feedBatch(ctx, status.ID))
 			}
@@ -119,7 +121,7 @@ func (s *Server) stopEndedPrompts() error {
 		return err
 	}
 	_, err := s.withdraw(func() []*entry {
-		return slices.DeleteFunc(s.queue.list(), func(e *entry) bool { return !hasEnded(e) })
+		return slices.DeleteFunc(s.queue.unsorted(), func(e *entry) bool { return !hasEnded(e) })
 	})
 	if err != nil {
 		return err

@@ -117,7 +117,7 @@ func (s *Server) resumption(e *entry) Lease {
 		return lease
 	case e.interrupted:
 		return endedLease{e.worker, ErrInterrupted}
-	case e.needsKey:
+	case e.needsKey && e.batch == "": // a batch gets its key back if it is sent again
 		return endedLease{e.worker, errKeyNotStored()}
 	}
 	e.worker, e.checkpoint = "", nil
