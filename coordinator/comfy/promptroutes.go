@@ -110,6 +110,13 @@ func (s *Server) pageOfPrompts(filter promptFilter) queueview.Page {
 
 // findPrompt describes a prompt of the queue or the history. It answers 404 if there is none.
 func (s *Server) findPrompt(w http.ResponseWriter, r *http.Request) (queueview.Prompt, bool) {
+	s.mu.Lock()
+	done := s.history.at(r.PathValue("id"))
+	s.mu.Unlock()
+	if _, err := s.loadRecords(r.Context(), done); err != nil { // a restored entry has no state until it is loaded
+		farmError(w, http.StatusServiceUnavailable, "unavailable", "%v", err)
+		return queueview.Prompt{}, false
+	}
 	p, ok := s.describeID(r.PathValue("id"))
 	if !ok {
 		farmError(w, http.StatusNotFound, "not_found", "prompt %.80q is neither in the queue nor in the history; `distorch comfy queue` lists the prompts", r.PathValue("id"))
@@ -125,7 +132,7 @@ func (s *Server) describeID(id string) (queueview.Prompt, bool) {
 		return s.describePrompt(same[0], f), true
 	}
 	done := s.history.at(id)
-	if done == nil {
+	if done == nil || done.item == nil { // the second means that its document is lost
 		return queueview.Prompt{}, false
 	}
 	return queueview.Prompt{

@@ -9,6 +9,7 @@ import (
 	"fmt"
 	"io"
 	"net/http"
+	"net/http/httptest"
 	"strings"
 	"testing"
 
@@ -303,5 +304,24 @@ func TestFilesStayPinnedAcrossRestart(t *testing.T) {
 	d.post("/queue", `{"clear":true}`)
 	if d.server.Pinned(named[0]) {
 		t.Error("a deleted prompt's file is pinned")
+	}
+}
+
+func TestFinishedPromptKeepsItsStateAcrossRestart(t *testing.T) {
+	s := newSite(t)
+	d := s.start()
+	d.post("/prompt", submission("a", "last", ""))
+	d.outcome("a")
+	show := func() string {
+		d.get("/prompt") // waits until the queue is restored
+		w := httptest.NewRecorder()
+		d.server.FarmHandler().ServeHTTP(w, httptest.NewRequestWithContext(t.Context(), http.MethodGet, "/v1/prompts/a", http.NoBody))
+		return fmt.Sprint(w.Code, w.Body)
+	}
+	want := show()
+	d.kill()
+	d = s.start()
+	if got := show(); got != want || !strings.HasPrefix(got, "200") {
+		t.Errorf("after the restart: %s, want %s", got, want)
 	}
 }
