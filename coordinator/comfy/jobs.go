@@ -74,8 +74,9 @@ func (j *job) duration() int64 {
 // jobs are all prompts, pending, running and done.
 func (s *Server) jobs(ctx context.Context) ([]job, error) {
 	s.mu.Lock()
-	running, pending, done := slices.Clone(s.queue.running), s.queue.list(), s.history.page(-1, 0)
+	running, pending, done := slices.Clone(s.queue.running), s.queue.unsorted(), s.history.page(-1, 0)
 	s.mu.Unlock()
+	slices.SortFunc(pending, before)
 	done, err := s.loadRecords(ctx, done...)
 	if err != nil {
 		return nil, err

@@ -135,6 +135,13 @@ func (q *queue) drop(e *entry) {
 
 // list returns the pending entries by number, as ComfyUI orders them.
 func (q *queue) list() []*entry {
+	out := q.unsorted()
+	slices.SortFunc(out, before)
+	return out
+}
+
+// unsorted returns the pending entries in any order. They can be sorted without Server.mu.
+func (q *queue) unsorted() []*entry {
 	out := make([]*entry, 0, q.pending)
 	for _, same := range q.byID {
 		for _, e := range same {
@@ -143,6 +150,5 @@ func (q *queue) list() []*entry {
 			}
 		}
 	}
-	slices.SortFunc(out, before)
 	return out
 }

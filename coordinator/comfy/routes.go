@@ -62,8 +62,9 @@ func (s *Server) queueLength(w http.ResponseWriter, _ *http.Request) {
 // showQueue is GET /queue.
 func (s *Server) showQueue(w http.ResponseWriter, r *http.Request) {
 	s.mu.Lock()
-	running, entries := len(s.queue.running), slices.Concat(s.queue.running, s.queue.list())
+	running, entries := len(s.queue.running), slices.Concat(s.queue.running, s.queue.unsorted())
 	s.mu.Unlock()
+	slices.SortFunc(entries[running:], before)
 	items, err := s.items(r.Context(), entries)
 	if err != nil {
 		s.refuse(w, err)
