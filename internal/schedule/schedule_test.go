@@ -375,8 +375,8 @@ func TestRandomFarms(t *testing.T) {
 			}
 			return out
 		}
-		waiting := 0
-		for now := 0.0; now < 1000 || waiting > 0; now += 30 * r.Float64() {
+		waiting, now := 0, 0.0
+		for ; now < 1000 || waiting > 0; now += 30 * r.Float64() {
 			if now > 1e5 {
 				t.Fatalf("seed %d: %d prompts never start", seed, waiting)
 			}

@@ -10,6 +10,8 @@
 //
 // The package does no I/O and reads no clock. Nothing in it is safe for concurrent
 // use, except that a Snapshot is independent of its Queue.
+//
+// The ComfyUI API and the benchmarks import it.
 package schedule
 
 import (

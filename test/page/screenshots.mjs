@@ -13,7 +13,12 @@ const folder = process.argv[2] ?? join(root, "docs/img");
 const shots = [
   { name: "cluster", address: "#/", scheme: "light" },
   { name: "deployment", address: "#/deployments/demo", scheme: "dark" },
-  { name: "planner", address: "#/planner?v=1&machine=studio&gpu=rtx3090&ram=64&machine=den&gpu=rtx3090&ram=64&network=10gbps&model=wan2.1-14b&format=fp8&steps=4&negative=no", scheme: "light" },
+  {
+    name: "planner",
+    address:
+      "#/planner?v=1&machine=studio&gpu=rtx3090&ram=64&machine=den&gpu=rtx3090&ram=64&network=10gbps&model=wan2.1-14b&format=fp8&steps=4&negative=no",
+    scheme: "light",
+  },
 ];
 
 const cluster = await Cluster.start({ machines: 0 });

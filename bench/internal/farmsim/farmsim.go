@@ -6,6 +6,8 @@
 // prompt to the free worker that was idle longest.
 //
 // The scheduler sees only progress frames and ends. It gets no planner's figure and no file size.
+//
+// Only package bench imports it.
 package farmsim
 
 import (
