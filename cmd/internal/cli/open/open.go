@@ -53,8 +53,8 @@ watch. "distorch token list" shows the sessions, and "distorch token revoke" end
 		Example: `# Open the dashboard.
 distorch open
 
-# On a server, print a link for the tunnel "ssh -L 7805:127.0.0.1:7805 server".
-distorch open --print --port 7805
+# Print a link for the tunnel "ssh -L 7810:127.0.0.1:7810 server".
+distorch open --print --port 7810
 
 # Show a QR code for a phone. The coordinator needs the setting page.listen.
 distorch open --phone`,
