@@ -149,6 +149,14 @@ class Farm(unittest.TestCase):
         self.assertTrue(download_pixels(self.api, run, "3") == [b"\x12\x34\x56" * 1024 * 1024])
         self.assertNotIn("EmptyImage", self.classes_run_on("den"))
 
+    def test_list_output_and_blocked_branch(self):
+        g = Graph()
+        source, _ = g.add("DistorchTestListAndBlocker")
+        for output in range(2):
+            g.add("DistorchTestShow", thing=[source, output])
+        run = self.api.run(assign(g, DistorchTestListAndBlocker="den", DistorchTestShow="attic"))
+        self.assertEqual((run.status, run.outputs), ("success", {"2": {"text": ["'a'", "'b'"]}}))
+
     def test_live_object_between_workers_names_the_link(self):
         g = assign(demo_workflow(self.world, 2), KSampler="attic")
         g["1"]["_meta"] = {"distorch_worker": "den"}
