@@ -33,7 +33,7 @@ var socketExceptions = map[string]string{
 }
 
 // socketUses returns the names in a file that bypass internal/network. An HTTP client counts
-// unless its file uses network.Dialer.
+// unless its file uses network.Dialer, or tunnel.Dial, which opens a stream on a gRPC connection.
 func socketUses(f *ast.File) (uses []string) {
 	name := func(n ast.Node) string {
 		if s, ok := n.(*ast.SelectorExpr); ok {
@@ -48,7 +48,7 @@ func socketUses(f *ast.File) (uses []string) {
 		if literal, ok := n.(*ast.CompositeLit); ok {
 			hasHTTPClient = hasHTTPClient || name(literal.Type) == "http.Client" || name(literal.Type) == "http.Transport"
 		}
-		hasDialer = hasDialer || name(n) == "network.Dialer"
+		hasDialer = hasDialer || name(n) == "network.Dialer" || name(n) == "tunnel.Dial"
 		if opensSockets.MatchString(name(n)) {
 			uses = append(uses, name(n))
 		}

@@ -3,6 +3,8 @@
 
 // Package tunnel carries a connection to the ComfyUI API's dispatcher through a gRPC stream, so
 // that HTTP requests and WebSockets travel over the cluster's mutual TLS.
+//
+// Only the commands import it.
 package tunnel
 
 import (
