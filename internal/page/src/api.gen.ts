@@ -65,6 +65,84 @@ export type Activity = {
   }>;
 };
 
+/** The counts waiting, running, done, failed and cancelled add up to total. */
+export type Batch = {
+  cancelled: number;
+  client: string;
+  created: string;
+  done: number;
+  expected_end?: string;
+  failed: number;
+  id: string;
+  name: string;
+  /** why prompts cannot be added to the queue at the moment */
+  problem?: string;
+  /** how often the batch was retried */
+  retries: number;
+  running: number;
+  /** A finished batch may have failed prompts. */
+  state: "running" | "paused" | "finished" | "cancelled";
+  total: number;
+  waiting: number;
+};
+
+export type BatchInput = {
+  /** only in the request */
+  content?: string;
+  /** a file name without a folder */
+  name: string;
+};
+
+export type BatchList = {
+  batches: Array<Batch>;
+};
+
+/** At most 32 MiB and 100,000 prompts. */
+export type BatchRequest = {
+  /** As in ComfyUI's POST /prompt. Keys of paid services are never stored. */
+  extra_data?: { [key: string]: unknown };
+  /** The idempotency key. The default is derived from the content. */
+  key?: string;
+  name?: string;
+  /** a workflow in ComfyUI's API format */
+  prompt: { [key: string]: unknown };
+  /** numbers and inclusive ranges for all seed inputs, as in 1..500,777 */
+  seeds?: string;
+  vary?: Array<{
+    input: string;
+    /** the node's id */
+    node: string;
+    values: Array<BatchValue>;
+  }>;
+};
+
+export type BatchResults = {
+  results: Array<{
+    error?: string;
+    /** the saved files, or the previews if the workflow saves none */
+    files?: Array<{
+      filename: string;
+      node: string;
+      subfolder: string;
+      type: string;
+    }>;
+    /** counts from 0 */
+    index: number;
+    outcome: "pending" | "done" | "failed" | "cancelled";
+    parameters: Array<{
+      /** NODE.INPUT or seed */
+      name: string;
+      value: BatchValue;
+    }>;
+    prompt_id?: string;
+    seconds?: number;
+    texts?: Array<string>;
+  }>;
+  total: number;
+};
+
+export type BatchValue = string | number | boolean;
+
 export type Blob = {
   bytes: number;
   sha256: Digest;
@@ -268,6 +346,13 @@ export type ErrorBody = {
     details?: { [key: string]: unknown };
     message: string;
   };
+};
+
+/** A forecast with its likely range. It is at most 5 s old. */
+export type ExpectedEnd = {
+  earliest: string;
+  end: string;
+  latest: string;
 };
 
 export type Finding = {
@@ -680,6 +765,8 @@ export type Node = {
 export type Objects = {
   /** by deployment */
   activity?: { [key: string]: Activity };
+  /** by id */
+  batch?: { [key: string]: Batch };
   /** one object with the id cluster */
   cluster?: { [key: string]: Cluster };
   deployment?: { [key: string]: LiveDeployment };
@@ -691,7 +778,13 @@ export type Objects = {
   link?: { [key: string]: Link };
   /** by name */
   machine?: { [key: string]: Machine };
+  /** the first 50 waiting prompts by id */
+  prompt?: { [key: string]: QueuePrompt };
   quality?: { [key: string]: QualitySummary };
+  /** one object with the id queue */
+  queue?: { [key: string]: QueueSummary };
+  /** ComfyUI workers by name */
+  worker?: { [key: string]: QueueWorker };
 };
 
 export type Part = "diffusion" | "text_encoder" | "vae" | "clip_vision" | "controlnet" | "model_patch" | "upscale_model";
@@ -1533,6 +1626,88 @@ export type QualitySummary = {
 
 /** `within` and `beyond` refer to the tolerance. `differs` means that no tolerance applies. */
 export type QualityVerdict = "identical" | "within" | "differs" | "beyond" | "not_finite";
+
+export type Queue = {
+  /** the first 50 waiting prompts */
+  next: Array<QueuePrompt>;
+  summary: QueueSummary;
+  /** on the dispatcher's clock, like all other times of the queue */
+  time: string;
+  workers: Array<QueueWorker>;
+};
+
+export type QueuePage = {
+  /** the offset of the next page; absent on the last page */
+  next?: number;
+  prompts: Array<QueuePrompt>;
+  /** prompts that match the filter */
+  total: number;
+};
+
+export type QueuePrompt = {
+  /** workers lost with this prompt */
+  attempts?: number;
+  batch?: string;
+  /** a token's name, else the sender's address */
+  client?: string;
+  created?: string;
+  expected?: ExpectedEnd;
+  id: string;
+  /** the id of the running node */
+  node?: string;
+  /** 1 for the next waiting prompt */
+  position?: number;
+  /** previews received so far; GET /v1/prompts/{id}/preview returns the latest */
+  previews?: number;
+  /** why it waits */
+  reason?: "new" | "starting" | "busy" | "faster_worker" | "share" | "no_worker" | "queue_paused" | "batch_paused";
+  started?: string;
+  state: "waiting" | "running" | "done" | "failed" | "cancelled";
+  step?: number;
+  steps?: number;
+  /** the reason or the failure, as a sentence */
+  why?: string;
+  /** runs the prompt, or is expected to run it */
+  worker?: string;
+};
+
+export type QueueShare = {
+  client: string;
+  expected?: ExpectedEnd;
+  running: number;
+  /** the client's fraction of the running prompts */
+  share: number;
+  waiting: number;
+  weight: number;
+};
+
+export type QueueSummary = {
+  /** false if no coordinator serves the queue */
+  available: boolean;
+  expected?: ExpectedEnd;
+  headline: string;
+  /** true if the ComfyUI API is not configured */
+  off?: boolean;
+  order?: "number" | "fair";
+  paused: boolean;
+  running: number;
+  /** the 50 clients with the most prompts */
+  shares: Array<QueueShare>;
+  troubles: Array<Trouble>;
+  waiting: number;
+};
+
+export type QueueWorker = {
+  device?: string;
+  /** prompts that were sent to the worker directly */
+  foreign?: number;
+  /** the model files of its last prompt, while they are loaded */
+  models?: Array<string>;
+  name: string;
+  problem?: string;
+  prompt?: QueuePrompt;
+  state: "idle" | "running" | "foreign" | "closing" | "missing";
+};
 
 /** The last finished run. */
 export type RunSummary = {
