@@ -19,7 +19,7 @@ const (
 	receiveInfo = `{"input":{"required":{"file":["STRING"]}},"output":["*"],"name":"DistorchReceive","python_module":"custom_nodes.distorch","output_node":false}`
 )
 
-// ErrLiveObject, returned by Config.Node for a DistorchSend node, refuses the value as the node pack does.
+// ErrLiveObject makes a DistorchSend node refuse its value as the node pack does. Config.Node returns it.
 var ErrLiveObject = errors.New("value[0] is a scripted.Model, which is not data")
 
 func exceptionType(err error) string {

@@ -61,7 +61,7 @@ func (r Registrar) Run(ctx context.Context) error {
 		case ctx.Err() != nil, err.Error() == logged:
 		case errors.Is(err, errNotRunning):
 			logged = err.Error()
-			r.Log.Info("ComfyUI is not running yet; it will be registered as a worker when it starts with --listen", "address", r.Worker)
+			r.Log.Info("the local ComfyUI is not running yet; it will be registered as a worker when it starts with --listen", "address", r.Worker)
 		default:
 			logged = err.Error()
 			r.Log.Warn("cannot register this machine's ComfyUI as a worker (agent.comfy_worker), retrying", "error", err)
