@@ -237,8 +237,9 @@ func (r accessRig) checkEveryRouteNeedsItsScope() {
 	for _, rt := range r.server.routes() {
 		switch {
 		case rt.otherScope != "":
-			r.addClient("without-both", time.Hour, slices.DeleteFunc(slices.Clone(all), func(s string) bool { return s == string(rt.scope) || s == string(rt.otherScope) })...)
-			r.expectRefusal(403, "scope "+string(rt.scope), "without-both", rt.method, filled(rt.pattern), nil)
+			name := "without-" + string(rt.scope) + "-" + string(rt.otherScope) // the server learns of a changed client only later
+			r.addClient(name, time.Hour, slices.DeleteFunc(slices.Clone(all), func(s string) bool { return s == string(rt.scope) || s == string(rt.otherScope) })...)
+			r.expectRefusal(403, "scope "+string(rt.scope), name, rt.method, filled(rt.pattern), nil)
 		case rt.scope != "" && !rt.open:
 			r.expectRefusal(403, "scope "+string(rt.scope), "without-"+string(rt.scope), rt.method, filled(rt.pattern), nil)
 		case rt.operator == "" && !slices.Contains(unscoped, rt.method+" "+rt.pattern):
