@@ -89,7 +89,11 @@ func (s *Server) read(request []byte, source string) (*entry, []byte, *refusal, 
 		if !errors.As(err, &none) {
 			return nil, nil, nil, err
 		}
-		return nil, nil, &refusal{kind: "invalid_prompt", message: "Cannot execute because no worker has all of what the prompt needs.", details: none.Error()}, nil
+		message := "Cannot execute because no worker has all of what the prompt needs."
+		if none.Reason != "" && len(none.Classes) == 0 {
+			message = "Cannot execute because the prompt cannot be split among the workers as it asks."
+		}
+		return nil, nil, &refusal{kind: "invalid_prompt", message: message, details: none.Error()}, nil
 	}
 	extra := sub.extra.without(secrets()...)
 	if speaks >= withCreateTime {

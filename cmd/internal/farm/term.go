@@ -8,6 +8,9 @@ import (
 	"fmt"
 	"net/http"
 	"path/filepath"
+	"slices"
+	"sync/atomic"
+	"time"
 
 	"golang.org/x/sync/errgroup"
 
@@ -16,6 +19,7 @@ import (
 	"github.com/distorch/distorch/coordinator/comfy"
 	"github.com/distorch/distorch/coordinator/comfy/fleet"
 	"github.com/distorch/distorch/coordinator/comfy/pool"
+	"github.com/distorch/distorch/internal/backoff"
 	"github.com/distorch/distorch/store"
 )
 
@@ -26,6 +30,7 @@ type term struct {
 	fleet     *fleet.Fleet // nil: no workers are autoscaled
 	api, farm http.Handler
 	done      <-chan struct{} // closed when the term ends
+	isListed  atomic.Bool     // the pool has the list of workers
 }
 
 // dispatch builds the parts of a term, and runs them until ctx ends or one of them fails.
@@ -38,8 +43,12 @@ func (f *Farm) dispatch(ctx context.Context, fence *store.Fence) error {
 	g.Go(func() error { return t.pool.Run(ctx) })
 	g.Go(func() error {
 		return t.server.RunQueue(ctx, func() {
-			f.update(func() { f.term, f.problem = t, nil })
-			f.cfg.Log.Debug("this coordinator runs the queue of the ComfyUI API", "blobs", f.blobs.String(), "term", fence.Revision())
+			g.Go(func() error {
+				awaitWorkers(ctx, t.isListed.Load, t.pool.State)
+				f.update(func() { f.term, f.problem = t, nil })
+				f.cfg.Log.Debug("this coordinator runs the queue of the ComfyUI API", "blobs", f.blobs.String(), "term", fence.Revision())
+				return nil
+			})
 			if t.fleet != nil { // only now, or it would scale for a queue that seems empty
 				g.Go(func() error { return t.fleet.Run(ctx) })
 			}
@@ -50,6 +59,24 @@ func (f *Farm) dispatch(ctx context.Context, fence *store.Fence) error {
 	err = g.Wait()
 	f.update(func() { f.term = nil }) // the queue may have become ready meanwhile
 	return err
+}
+
+const (
+	firstContactTimeout  = 3 * time.Second
+	firstContactInterval = 10 * time.Millisecond
+)
+
+// awaitWorkers waits a short time until the workers are listed, and each has answered or failed.
+// Before that, a valid prompt would be refused because its node classes are not known yet.
+func awaitWorkers(ctx context.Context, isListed func() bool, states func() []pool.WorkerState) {
+	ctx, cancel := context.WithTimeout(ctx, firstContactTimeout)
+	defer cancel()
+	isUntried := func(w pool.WorkerState) bool { return !w.Live && w.Problem == "" }
+	for !isListed() || slices.ContainsFunc(states(), isUntried) {
+		if !backoff.Sleep(ctx, firstContactInterval) {
+			return
+		}
+	}
 }
 
 func (f *Farm) newTerm(ctx context.Context, fence *store.Fence) (_ *term, err error) {
@@ -72,6 +99,10 @@ func (f *Farm) newTerm(ctx context.Context, fence *store.Fence) (_ *term, err er
 		}
 		workers.Workers, workers.Memory = pool.Together(workers.Workers, t.fleet.Follow), filepath.Join(f.cfg.Dir, "known")
 		queue.Resting = func() bool { return t.pool.Resting() }
+	}
+	follow := workers.Workers
+	workers.Workers = func(ctx context.Context, update func([]pool.Registration)) error {
+		return follow(ctx, func(all []pool.Registration) { update(all); t.isListed.Store(true) })
 	}
 	if t.pool, err = pool.New(workers); err != nil {
 		return nil, err
