@@ -30,7 +30,7 @@ type term struct {
 	fleet     *fleet.Fleet // nil: no workers are autoscaled
 	api, farm http.Handler
 	done      <-chan struct{} // closed when the term ends
-	isListed  atomic.Bool     // the pool has the list of workers
+	isListed  *atomic.Bool    // the pool has the list of workers
 }
 
 // dispatch builds the parts of a term, and runs them until ctx ends or one of them fails.
@@ -80,7 +80,7 @@ func awaitWorkers(ctx context.Context, isListed func() bool, states func() []poo
 }
 
 func (f *Farm) newTerm(ctx context.Context, fence *store.Fence) (_ *term, err error) {
-	t, settings := &term{done: ctx.Done()}, f.cfg.Settings.Comfy
+	t, settings := &term{done: ctx.Done(), isListed: new(atomic.Bool)}, f.cfg.Settings.Comfy
 	workers := pool.Config{
 		Workers: pool.Registered(f.cfg.Store), Models: f.models, Records: f.runsRecordedModels, Free: f.free, Precision: settings.Precision,
 		Blobs: f.blobs, Storage: int64(settings.Storage), Connection: f.connection, ConnectRegistered: true, Events: f.cfg.Events, Log: f.cfg.Log,
