@@ -229,7 +229,7 @@ func (s *Server) startOn(ctx context.Context, start schedule.Start, isBehindFore
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if !e.isPending() || s.paused || s.queue.held[e.batch] {
+	if !e.isPending() || s.paused || s.queue.held[e.batch] || s.isOvertaken(e) {
 		return nil
 	}
 	lease, err := s.sched.backend.ReserveOn(p, start.Worker)
@@ -241,6 +241,17 @@ func (s *Server) startOn(ctx context.Context, start schedule.Start, isBehindFore
 	s.startTiming(e, lease.Worker(), start.Shared, !isBehindForeign && !isCut(lease))
 	s.begin(ctx, e, lease)
 	return nil
+}
+
+// isOvertaken reports whether a chosen prompt is no longer the next one for a Backend that is no
+// Scheduler. A decision cannot see that such a Backend is busy, so a prompt may have been queued ahead
+// of the chosen one before a worker became free. s.mu is held.
+func (s *Server) isOvertaken(e *entry) bool {
+	if s.sched.isChoosing {
+		return false
+	}
+	starts := s.queue.order.Decide(time.Now(), s.scheduleWorkers(s.followWorkers())).Starts
+	return len(starts) == 0 || entryOf(starts[0].Prompt) != e
 }
 
 // isCut reports whether a lease runs its prompt in parts on several workers.

@@ -4,15 +4,18 @@
 package comfy
 
 import (
+	"bytes"
 	"context"
 	"encoding/json"
 	"fmt"
 	"net/http"
+	"net/http/httptest"
 	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
+	"time"
 
 	"github.com/google/go-cmp/cmp"
 )
@@ -80,6 +83,32 @@ func TestLostWorkersPromptKeepsItsPlace(t *testing.T) {
 	}
 	if starts != 3 {
 		t.Errorf("%d runs were begun before the client, want 3", starts)
+	}
+}
+
+// TestStaleDecisionStartsNothing queues a prompt at the front between a decision and its reservation.
+func TestStaleDecisionStartsNothing(t *testing.T) {
+	b := newFake(t, 0, succeed)
+	s, err := New(Config{Backend: b, Dir: t.TempDir()})
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer s.root.Close()
+	defer s.runs.Wait()
+	queue := func(id, extra string) {
+		s.Handler().ServeHTTP(httptest.NewRecorder(), httptest.NewRequestWithContext(t.Context(), "POST", "/prompt", bytes.NewReader(imagePrompt(id, extra))))
+	}
+	queue("chosen", "")
+	s.startDue(t.Context()) // finds the candidates
+	stale := s.queue.order.Decide(time.Now(), s.scheduleWorkers(s.followWorkers())).Starts[0]
+	queue("front", `,"front":true`)
+	b.free++
+	if err := s.startOn(t.Context(), stale, false); err != nil {
+		t.Fatal(err)
+	}
+	s.startDue(t.Context())
+	if d := cmp.Diff([]string{"front"}, b.begun); d != "" {
+		t.Errorf("started prompts (-want +got):\n%s", d)
 	}
 }
 
