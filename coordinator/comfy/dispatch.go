@@ -184,13 +184,6 @@ func (s *Server) scheduleWorkers(statuses []WorkerStatus) []schedule.Worker {
 	return workers
 }
 
-// readPrompt returns an entry's prompt. It retries until ctx ends, because no prompt can end while the
-// blob store is unreachable.
-func (s *Server) readPrompt(ctx context.Context, e *entry) (p *Prompt, err error) {
-	err = s.retry(ctx, "read a prompt", func() (err error) { p, err = s.promptOf(ctx, e); return err })
-	return p, err
-}
-
 // resolveDemand finds the workers that can run e, and with it all prompts of its demand.
 func (s *Server) resolveDemand(ctx context.Context, e *entry) {
 	p, err := s.readPrompt(ctx, e)
@@ -309,6 +302,7 @@ func (s *Server) maintainSchedule(ctx context.Context) {
 			s.saveTimes(ctx)
 		case <-expire.C:
 			s.expireProblems()
+			s.retryUnreadable()
 		}
 	}
 }

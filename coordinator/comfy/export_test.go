@@ -5,3 +5,6 @@ package comfy
 
 // SetPaused lets the tests of restarts pause the queue.
 func (s *Server) SetPaused(isPaused bool) error { return s.setPaused(isPaused) }
+
+// RetryUnreadable spares the tests the wait for the next attempt.
+func (s *Server) RetryUnreadable() { s.retryUnreadable() }

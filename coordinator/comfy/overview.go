@@ -49,6 +49,8 @@ func (s *Server) describeWait(p *queueview.Prompt, e *entry, f *forecast) {
 		p.Reason, p.Why = queueview.ReasonQueuePaused, "The queue is paused."
 	case s.queue.held[e.batch]:
 		p.Reason, p.Why = queueview.ReasonBatchPaused, "Its batch is paused."
+	case s.queue.unreadable[e] != nil:
+		p.Reason, p.Why = queueview.ReasonUnreadable, fmt.Sprintf("Cannot %v.", s.queue.unreadable[e])
 	case !isForecast || f.waiting[i].Reason == schedule.ReasonPaused:
 		p.Reason, p.Why = queueview.ReasonNew, "The next forecast will include it."
 	case f.waiting[i].Reason != schedule.ReasonNoWorker:
@@ -154,6 +156,9 @@ func (s *Server) findTroubles(workers []WorkerStatus, f *forecast) []queueview.T
 		troubles = append(troubles, queueview.Trouble{
 			Level: "warning", What: "The queue is paused.", Fix: "Resume it to start the waiting prompts.", Command: "distorch comfy queue resume",
 		})
+	}
+	if t, ok := s.unreadableTrouble(); ok {
+		troubles = append(troubles, t)
 	}
 	stuck := map[string]int{}
 	for demand, n := range f.unplaced {

@@ -52,6 +52,8 @@ type pendingSet struct {
 	pendingByClient map[string]int
 	demands         map[string]*demandState
 	held            map[string]bool // paused batches
+	// unreadable are the waiting entries that order lacks, with the error of reading each.
+	unreadable map[*entry]error
 	// arrivals are new prompts outside batches, for which no forecast has been announced.
 	arrivals []*entry
 }
@@ -59,7 +61,7 @@ type pendingSet struct {
 func newPendingSet(cfg Config, times *schedule.Times) pendingSet {
 	return pendingSet{
 		order: schedule.NewQueue(schedule.Config{IsFair: cfg.Order == OrderFair, Weights: cfg.Weights}, times), times: times,
-		pendingByClient: map[string]int{}, demands: map[string]*demandState{}, held: map[string]bool{},
+		pendingByClient: map[string]int{}, demands: map[string]*demandState{}, held: map[string]bool{}, unreadable: map[*entry]error{},
 	}
 }
 
@@ -102,6 +104,7 @@ func (q *pendingSet) suggestTimes(e *entry) {
 func (q *pendingSet) unqueue(e *entry) {
 	e.isWaiting = false
 	q.order.Remove(&e.plan)
+	delete(q.unreadable, e)
 	q.pending--
 	if q.pendingByClient[e.owner]--; q.pendingByClient[e.owner] == 0 {
 		delete(q.pendingByClient, e.owner)

@@ -286,6 +286,38 @@ func TestLostBodyFailsOnlyItsPrompt(t *testing.T) {
 	expectCounts(t, d.outcome("kept"), map[string]int{`"status_str":"success"`: 1})
 }
 
+func TestUnreadablePromptsDelayNoOthers(t *testing.T) {
+	s := newSite(t)
+	d := s.startForBatches()
+	d.pause(true)
+	d.post("/prompt", submission("unreadable", "last", ""))
+	unreadable := s.documents("bodies/")
+	path := d.addBatch(colourBatch("save", "1,2", ""))
+	unreadable["batches"+path+"/definition"] = ""
+	d.awaitQueued(3)
+	d.post("/prompt", submission("behind", "last", ""))
+	d.kill()
+	for key := range unreadable {
+		s.blobs.unreadable.Store(key, true)
+	}
+	d = s.startForBatches()
+	d.pause(false)
+	expectCounts(t, d.outcome("behind"), map[string]int{`"status_str":"success"`: 1})
+	for route, want := range map[string]string{
+		"/v1/queue": "3 prompts cannot start: read prompt unreadable: open bodies/", "/v1/prompts/unreadable": `"reason":"unreadable"`,
+	} {
+		s.await(want, func() bool {
+			w := httptest.NewRecorder()
+			d.server.FarmHandler().ServeHTTP(w, httptest.NewRequestWithContext(t.Context(), http.MethodGet, route, http.NoBody))
+			return strings.Contains(w.Body.String(), want)
+		})
+	}
+	s.blobs.unreadable.Clear()
+	d.server.RetryUnreadable()
+	expectCounts(t, d.outcome("unreadable"), map[string]int{`"status_str":"success"`: 1})
+	d.awaitBatch(path, "finished 0/2/0/0")
+}
+
 func TestFilesStayPinnedAcrossRestart(t *testing.T) {
 	s := newSite(t)
 	d := s.start()

@@ -108,10 +108,18 @@ func (d databaseTerm) Capacity(context.Context) (n int64) {
 	return n
 }
 
-// faultyBlobs fails writes while err is set.
+// faultyBlobs fails writes while err is set, and reads of the keys that are in unreadable.
 type faultyBlobs struct {
 	blobstore.Store
-	err atomic.Pointer[error]
+	err        atomic.Pointer[error]
+	unreadable sync.Map
+}
+
+func (b *faultyBlobs) Get(ctx context.Context, key string) (io.ReadSeekCloser, error) {
+	if _, ok := b.unreadable.Load(key); ok {
+		return nil, fmt.Errorf("open %s: permission denied", key)
+	}
+	return b.Store.Get(ctx, key)
 }
 
 func (b *faultyBlobs) Put(ctx context.Context, key string, r io.Reader, size int64) error {

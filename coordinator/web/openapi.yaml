@@ -1133,7 +1133,7 @@ components:
         created: {type: string, format: date-time}
         started: {type: string, format: date-time}
         expected: {$ref: "#/components/schemas/ExpectedEnd"}
-        reason: {enum: [new, starting, busy, faster_worker, share, no_worker, queue_paused, batch_paused], description: why it waits}
+        reason: {enum: [new, starting, busy, faster_worker, share, no_worker, queue_paused, batch_paused, unreadable], description: why it waits}
         why: {type: string, description: "the reason or the failure, as a sentence"}
         node: {type: string, description: the id of the running node}
         step: {type: integer}

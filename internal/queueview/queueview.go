@@ -23,6 +23,7 @@ const (
 	ReasonNoWorker    = "no_worker"
 	ReasonQueuePaused = "queue_paused"
 	ReasonBatchPaused = "batch_paused"
+	ReasonUnreadable  = "unreadable"
 )
 
 // Expected is a forecast of when a prompt or a batch ends.

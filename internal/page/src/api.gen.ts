@@ -1660,7 +1660,7 @@ export type QueuePrompt = {
   /** previews received so far; GET /v1/prompts/{id}/preview returns the latest */
   previews?: number;
   /** why it waits */
-  reason?: "new" | "starting" | "busy" | "faster_worker" | "share" | "no_worker" | "queue_paused" | "batch_paused";
+  reason?: "new" | "starting" | "busy" | "faster_worker" | "share" | "no_worker" | "queue_paused" | "batch_paused" | "unreadable";
   started?: string;
   state: "waiting" | "running" | "done" | "failed" | "cancelled";
   step?: number;
