@@ -10,6 +10,7 @@ import (
 	"math"
 	"net/http"
 	"strconv"
+	"time"
 
 	"golang.org/x/sync/errgroup"
 
@@ -21,6 +22,10 @@ import (
 // maxRecordBytes bounds the record of a new prompt, which holds ids that the client chooses.
 const maxRecordBytes = 4096
 
+// maxWriteDelay is how long a transaction may remain unconfirmed before new prompts are refused.
+// A prompt that is already being written cannot be refused, because the write may have succeeded.
+const maxWriteDelay = 15 * time.Second
+
 var (
 	errQueueFull = errors.New("the queue is full")
 	errLongIDs   = fmt.Errorf("prompt_id, client_id, number and the workflow's id take more than %d bytes; shorten them", maxRecordBytes)
@@ -29,6 +34,9 @@ var (
 // accept makes entries durable and queues them. After an error, none of them is queued.
 // Fewer than records.MaxChanges entries are written atomically.
 func (s *Server) accept(ctx context.Context, entries ...*entry) error {
+	if delay := s.writer.Delay(); delay > maxWriteDelay {
+		return fmt.Errorf("etcd has not confirmed a write for %s; check the coordinators with `distorch coordinators list`, and send the prompt again", delay.Round(time.Second))
+	}
 	if err := s.reserve(ctx, entries); err != nil {
 		return err
 	}

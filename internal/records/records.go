@@ -12,6 +12,7 @@ import (
 	"errors"
 	"slices"
 	"sync"
+	"time"
 )
 
 // Limits of one transaction.
@@ -54,7 +55,8 @@ type Writer struct {
 
 	mu      sync.Mutex
 	waiting []*group
-	isBusy  bool // a goroutine commits the waiting groups
+	isBusy  bool      // a goroutine commits the waiting groups
+	began   time.Time // of the current transaction; zero without one
 }
 
 // group is one transaction.
@@ -105,6 +107,19 @@ func (w *Writer) Submit(changes ...Change) (r Receipt) {
 	return r
 }
 
+// Delay returns how long the current transaction has taken so far, or 0 if there is none.
+func (w *Writer) Delay() time.Duration {
+	if w == nil {
+		return 0
+	}
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	if w.began.IsZero() {
+		return 0
+	}
+	return time.Since(w.began)
+}
+
 // fitting returns how many of the first changes fit into one transaction, at least one, and their size.
 func fitting(changes []Change) (n int, bytes int64) {
 	for n < min(len(changes), MaxChanges) && (n == 0 || bytes+changes[n].Size() <= MaxBytes) {
@@ -141,12 +156,12 @@ func (w *Writer) drain() {
 	for {
 		w.mu.Lock()
 		if len(w.waiting) == 0 {
-			w.isBusy = false
+			w.isBusy, w.began = false, time.Time{}
 			w.mu.Unlock()
 			return
 		}
 		g := w.waiting[0]
-		w.waiting = slices.Delete(w.waiting, 0, 1)
+		w.waiting, w.began = slices.Delete(w.waiting, 0, 1), time.Now()
 		w.mu.Unlock()
 		g.err = w.commit(g.changes)
 		close(g.done)
