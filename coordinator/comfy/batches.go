@@ -79,6 +79,9 @@ func (s *Server) restoreBatches(ctx context.Context, restored []*entry) error {
 	}
 	for _, e := range restored {
 		s.batches.store.SetQueued(e.batch, true, e.index)
+		if header, _ := s.batches.store.Header(e.batch); e.interrupted && e.retries < header.Retries {
+			s.batches.store.SetFromBeforeRetry(e.batch, e.index)
+		}
 	}
 	for _, status := range s.batches.store.Statuses() {
 		s.applyPause(status.ID)

@@ -193,6 +193,23 @@ func TestBatchControlsSurviveRestarts(t *testing.T) {
 	d.awaitBatch(path, "finished 0/3/0/0")
 }
 
+// TestRetrySurvivesACrashBeforeTheCancelledRunEnds holds the interrupted prompt back with a failing blob store.
+func TestRetrySurvivesACrashBeforeTheCancelledRunEnds(t *testing.T) {
+	s := newSite(t)
+	d := s.startForBatches()
+	path := d.addBatch(colourBatch("slow", "1", ""))
+	s.awaitSlow()
+	s.blobs.err.Store(&blobstore.ErrUnreachable)
+	d.asClient("ada", "POST", path+"/cancel", "", 200)
+	d.asClient("ada", "POST", path+"/retry", "", 200)
+	d.kill()
+	s.blobs.err.Store(nil)
+	s.worker.Kill()
+	s.startWorker()
+	s.proceed <- struct{}{}
+	s.startForBatches().awaitBatch(path, "finished 0/1/0/0")
+}
+
 func TestBatchDoesNotStoreKeysOfPaidServices(t *testing.T) {
 	s := newSite(t)
 	d := s.startForBatches()

@@ -173,6 +173,9 @@ func (s *Server) interruptWhere(match func(*entry) bool) (found bool, err error)
 		if !match(e) {
 			continue
 		}
+		if header, ok := s.batches.store.Header(e.batch); ok && !e.interrupted {
+			e.retries = header.Retries
+		}
 		found, e.interrupted = true, true
 		if e.lease != nil {
 			e.lease.Interrupt()

@@ -65,6 +65,7 @@ type storedEntry struct {
 
 	Attempts    int                       `json:"attempts,omitzero"`
 	Interrupted bool                      `json:"interrupted,omitzero"`
+	Retries     int                       `json:"retries,omitzero"`
 	Worker      string                    `json:"worker,omitzero"`
 	Checkpoint  jsontext.Value            `json:"checkpoint,omitzero"`
 	Told        map[string]jsontext.Value `json:"told,omitzero"`
@@ -98,7 +99,7 @@ func (e *entry) change() records.Change {
 	stored := storedEntry{
 		ID: e.id, Number: e.number, Owner: e.owner, Created: e.created.UnixMilli(), Size: e.size, Body: e.digest,
 		Batch: e.batch, Index: e.index, Demand: e.demand, Work: e.work, Workflow: e.workflow, NeedsKey: e.needsKey,
-		Attempts: e.attempts, Interrupted: e.interrupted, Worker: e.worker, Checkpoint: jsontext.Value(e.checkpoint),
+		Attempts: e.attempts, Interrupted: e.interrupted, Retries: e.retries, Worker: e.worker, Checkpoint: jsontext.Value(e.checkpoint),
 	}
 	if e.hasClient {
 		stored.Client = &e.client
@@ -127,7 +128,7 @@ func decodeEntry(key string, value []byte) (*entry, error) {
 		id: stored.ID, number: stored.Number, order: numberOrder(stored.Number), seq: seq, owner: stored.Owner,
 		created: time.UnixMilli(stored.Created), size: stored.Size, digest: stored.Body, batch: stored.Batch, index: stored.Index,
 		demand: stored.Demand, work: stored.Work, workflow: stored.Workflow, needsKey: stored.NeedsKey,
-		attempts: stored.Attempts, interrupted: stored.Interrupted, worker: stored.Worker, checkpoint: []byte(stored.Checkpoint),
+		attempts: stored.Attempts, interrupted: stored.Interrupted, retries: stored.Retries, worker: stored.Worker, checkpoint: []byte(stored.Checkpoint),
 		recordSize: records.Change{Key: key, Value: value}.Size(),
 	}
 	if stored.Client != nil {

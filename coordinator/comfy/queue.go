@@ -48,6 +48,7 @@ type entry struct {
 	checkpoint  []byte             // see Journal.Checkpoint
 	adopted     bool               // an earlier server began its run
 	interrupted bool
+	retries     int    // of its batch, when it was first interrupted
 	isEnding    bool   // the deletion of its record has been submitted
 	waits       bool   // it was said that no worker can run it
 	node        string // the display id of the node that runs, or ""

@@ -243,6 +243,16 @@ func (s *Store) SetQueued(id string, isQueued bool, indexes ...int) {
 	}
 }
 
+// SetFromBeforeRetry records that a queued prompt was interrupted before its batch was retried. Its end
+// then has no outcome, and the prompt is queued again.
+func (s *Store) SetFromBeforeRetry(id string, index int) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if b := s.batches[id]; b != nil {
+		b.queued[index] = true
+	}
+}
+
 // Unqueued returns the first pending prompts that are not in the queue, at most limit of them.
 func (s *Store) Unqueued(id string, limit int) []int {
 	s.mu.Lock()
