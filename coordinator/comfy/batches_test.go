@@ -176,6 +176,7 @@ func TestBatchControlsSurviveRestarts(t *testing.T) {
 	d.asClient("ada", "POST", path+"/cancel", "", 200)
 	restart()
 	d.awaitBatch(path, "cancelled 0/1/0/2")
+	expectCounts(t, d.asClient("ada", "POST", path+"/resume", "", 409), map[string]int{"batches retry": 1})
 	d.awaitQueued(0)
 
 	d.pause(true)

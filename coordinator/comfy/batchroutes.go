@@ -53,7 +53,7 @@ func (s *Server) addBatchRoutes(mux *http.ServeMux) {
 		"GET /v1/batches/{id}":         s.showBatch,
 		"DELETE /v1/batches/{id}":      s.changeBatch(s.deleteBatch),
 		"POST /v1/batches/{id}/pause":  s.changeBatch(func(id string) error { return store.SetPaused(id, true) }),
-		"POST /v1/batches/{id}/resume": s.changeBatch(func(id string) error { return store.SetPaused(id, false) }),
+		"POST /v1/batches/{id}/resume": s.changeBatch(s.resumeBatch),
 		"POST /v1/batches/{id}/retry":  s.changeBatch(store.Retry),
 		"POST /v1/batches/{id}/cancel": s.changeBatch(s.cancelBatch),
 		"GET /v1/batches/{id}/results": s.listBatchResults,
@@ -324,6 +324,13 @@ func (s *Server) changeBatch(change func(id string) error) func(http.ResponseWri
 		farmJSON(w, http.StatusOK, s.withProgress(status)[0])
 		return nil
 	}
+}
+
+func (s *Server) resumeBatch(id string) error {
+	if header, _ := s.batches.store.Header(id); header.IsCancelled {
+		return &batchError{http.StatusConflict, "conflict", fmt.Errorf("batch %[1]s is cancelled; `distorch comfy batches retry %[1]s` runs its remaining prompts", id)}
+	}
+	return s.batches.store.SetPaused(id, false)
 }
 
 func (s *Server) cancelBatch(id string) error {
