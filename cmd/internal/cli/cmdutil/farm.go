@@ -12,6 +12,7 @@ import (
 	"io"
 	"net"
 	"net/http"
+	"strings"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -44,6 +45,7 @@ type Farm struct {
 	transport http.RoundTripper
 	base      string // of URLs
 	secret    string // of the connection line; empty for an operator
+	addresses []string
 	// Close ends the connection.
 	Close func()
 }
@@ -79,7 +81,7 @@ func (env *Env) ConnectFarm(cmd *cobra.Command) (*Farm, error) {
 	}
 	up := client.UpstreamOf(line)
 	up.ResponseHeaderTimeout = cfg.Client.Timeout + failoverTimeout
-	return &Farm{transport: up, base: "https://" + identity.WebHost, secret: line.Secret, Close: up.CloseIdleConnections}, nil
+	return &Farm{transport: up, base: "https://" + identity.WebHost, secret: line.Secret, addresses: line.Addresses, Close: up.CloseIdleConnections}, nil
 }
 
 func (env *Env) connectFarmAsOperator(cmd *cobra.Command) (*Farm, error) {
@@ -96,7 +98,7 @@ func (env *Env) connectFarmAsOperator(cmd *cobra.Command) (*Farm, error) {
 			return tunnel.Dial(ctx, o.Dispatcher, &pb.TunnelRequest{})
 		},
 	}
-	return &Farm{transport: t, base: "http://" + identity.WebHost, Close: func() { t.CloseIdleConnections(); o.Disconnect() }}, nil
+	return &Farm{transport: t, base: "http://" + identity.WebHost, addresses: o.Addresses, Close: func() { t.CloseIdleConnections(); o.Disconnect() }}, nil
 }
 
 // Do sends a request, with body as JSON unless it is nil. The caller closes the response's body. An
@@ -127,7 +129,7 @@ func (f *Farm) Do(ctx context.Context, method, path string, body any) (*http.Res
 	case status.Code(err) == codes.Unimplemented:
 		return nil, InfeasibleError(errors.New("the coordinator has no routes for prompts and batches; update distorch on the coordinator's machine"))
 	case err != nil:
-		return nil, UnreachableError(fmt.Errorf("cannot reach the coordinator: %s", status.Convert(err).Message()))
+		return nil, UnreachableError(fmt.Errorf("cannot reach the coordinator at %s: %s", strings.Join(f.addresses, " or "), status.Convert(err).Message()))
 	case res.StatusCode >= http.StatusBadRequest:
 		defer res.Body.Close()
 		return nil, readFarmError(res)

@@ -4,6 +4,7 @@
 package comfy
 
 import (
+	"cmp"
 	"fmt"
 	"io"
 	"net/http"
@@ -123,8 +124,8 @@ func printQueue(w io.Writer, q queueview.Queue) error {
 	}
 	if next := q.Next[:min(len(q.Next), maxQueueRows)]; len(next) > 0 {
 		p.Line("")
-		p.Table([]string{"POSITION", "PROMPT", "CLIENT", "ENDS IN", "REASON"}, cmdutil.Map(next, func(v queueview.Prompt) []string {
-			return []string{strconv.Itoa(v.Position), v.ID, v.Client, formatExpected(v.Expected, q.Time), v.Why}
+		p.Table([]string{"POSITION", "PROMPT", "CLIENT", "BATCH", "ENDS IN", "REASON"}, cmdutil.Map(next, func(v queueview.Prompt) []string {
+			return []string{strconv.Itoa(v.Position), v.ID, v.Client, cmp.Or(v.Batch, "-"), formatExpected(v.Expected, q.Time), v.Why}
 		}))
 		if more := q.Summary.Waiting - len(next); more > 0 {
 			p.Line("and %d more", more)
@@ -157,5 +158,8 @@ func formatExpected(e *queueview.Expected, now time.Time) string {
 		return "-"
 	}
 	until := func(t time.Time) string { return max(t.Sub(now).Round(time.Second), time.Second).String() }
+	if until(e.Earliest) == until(e.Latest) {
+		return until(e.End)
+	}
 	return fmt.Sprintf("%s (%s to %s)", until(e.End), until(e.Earliest), until(e.Latest))
 }
