@@ -39,8 +39,9 @@ func (s *Server) queueRoutes() []route {
 	}
 }
 
-// ownerRoute returns a route of the dispatcher. A token with the scope run may use it for its own
-// prompts and batches, and a token with the scope forAll for those of every client.
+// ownerRoute returns a route of the dispatcher. A token with the scope forAll may use it for every client's
+// prompts and batches. A token with the scope run may list all prompts, as ComfyUI's GET /queue does, and
+// may otherwise use it only for its own.
 func (s *Server) ownerRoute(method, pattern string, forAll coordinator.Scope) route {
 	serve := func(w http.ResponseWriter, r *http.Request, c Client) error {
 		onBehalf := Client{Name: c.Name}
