@@ -35,7 +35,7 @@ var (
 // Fewer than records.MaxChanges entries are written atomically.
 func (s *Server) accept(ctx context.Context, entries ...*entry) error {
 	if delay := s.writer.Delay(); delay > maxWriteDelay {
-		return fmt.Errorf("etcd has not confirmed a write for %s; check the coordinators with `distorch coordinators list`, and send the prompt again", delay.Round(time.Second))
+		return fmt.Errorf("etcd has not confirmed a write for %s; check the coordinators with `distorch coordinators`, and send the prompt again", delay.Round(time.Second))
 	}
 	if err := s.reserve(ctx, entries); err != nil {
 		return err
