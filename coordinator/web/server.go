@@ -13,7 +13,6 @@ import (
 	"net/http"
 	"strings"
 	"sync"
-	"sync/atomic"
 	"time"
 
 	"golang.org/x/sync/errgroup"
@@ -146,7 +145,7 @@ type Server struct {
 	failures sessions.Failures // of sign-ins
 
 	hub      *live.Hub
-	watchers atomic.Int32 // open streams of GET /v1/watch
+	watchers watchers
 
 	acquiring sync.Mutex // held while a shared deployment is chosen and changed
 	turns     changeTurns

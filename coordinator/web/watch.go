@@ -4,10 +4,13 @@
 package web
 
 import (
+	"cmp"
 	"encoding/json"
 	"fmt"
 	"net/http"
+	"slices"
 	"strings"
+	"sync"
 	"time"
 
 	"github.com/distorch/distorch/coordinator"
@@ -22,7 +25,46 @@ const (
 	tokenCheckInterval = time.Second
 	// maxWatchers limits the open streams, so that pages cannot take the connections of forwards.
 	maxWatchers = 64
+	// maxWatchersPerToken limits the streams of one token and of the sessions that it signed in.
+	maxWatchersPerToken = 16
+	// reservedWatchers is the number of the last slots, which need the scope operate.
+	reservedWatchers = 16
 )
+
+// watchers counts the open streams. The zero value has none.
+type watchers struct {
+	mu      sync.Mutex
+	total   int
+	byToken map[string]int // by the hash of the token that the streams count against
+}
+
+// acquire takes a slot for a client whose token has the hash. The caller must call release.
+func (w *watchers) acquire(c Client, hash secretHash) (release func(), err error) {
+	token, limit := cmp.Or(string(c.parent), string(hash[:])), maxWatchers
+	if !slices.Contains(c.Scopes, coordinator.ScopeOperate) {
+		limit -= reservedWatchers
+	}
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	switch {
+	case w.byToken[token] >= maxWatchersPerToken:
+		return nil, fail(CodeBusy, "this token already has %d open streams; close a page, or use another token", maxWatchersPerToken)
+	case w.total >= limit:
+		return nil, fail(CodeBusy, "this coordinator already streams to %d pages; close one and try again", w.total)
+	case w.byToken == nil:
+		w.byToken = map[string]int{}
+	}
+	w.total++
+	w.byToken[token]++
+	return func() {
+		w.mu.Lock()
+		defer w.mu.Unlock()
+		w.total--
+		if w.byToken[token]--; w.byToken[token] == 0 {
+			delete(w.byToken, token)
+		}
+	}, nil
+}
 
 // watchSnapshot is the first event of a stream.
 type watchSnapshot struct {
@@ -40,12 +82,14 @@ type watchChange struct {
 
 // watch streams a snapshot and then changes, as server-sent events. The stream ends when the
 // token stops working, or when the client has read nothing for Limits.Stall.
-func (s *Server) watch(w http.ResponseWriter, r *http.Request, _ Client) error {
+func (s *Server) watch(w http.ResponseWriter, r *http.Request, c Client) error {
 	ctx := r.Context()
-	defer s.watchers.Add(-1)
-	if s.watchers.Add(1) > maxWatchers {
-		return fail(CodeBusy, "this coordinator already streams to %d pages; close one and try again", maxWatchers)
+	hash, _ := bearerHash(r) // the request is authenticated, so it has a token
+	release, err := s.watchers.acquire(c, hash)
+	if err != nil {
+		return err
 	}
+	defer release()
 	version, err := s.cfg.Control.Version(ctx, &pb.VersionRequest{})
 	if err != nil {
 		return err

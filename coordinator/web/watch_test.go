@@ -101,7 +101,11 @@ func TestWatchDropsAStalledReader(t *testing.T) {
 	r, _, values := newWatchRig(t, 200*time.Millisecond)
 	r.openStream(t)
 	values <- strings.Repeat("x", 48<<20) // more than the buffers of a socket
-	until(t, "the stalled stream to end", func() bool { return r.server.watchers.Load() == 0 })
+	until(t, "the stalled stream to end", func() bool {
+		r.server.watchers.mu.Lock()
+		defer r.server.watchers.mu.Unlock()
+		return r.server.watchers.total == 0
+	})
 }
 
 // watchAnswers opens as many streams as are allowed, and then one more.
@@ -109,10 +113,49 @@ func (r *rig) watchAnswers() {
 	r.Helper()
 	with, _, _ := newWatchRig(r.T, 0)
 	with.api = r.api
-	for range maxWatchers {
+	for range maxWatchersPerToken {
 		with.openStream(r.T)
 	}
 	if e := with.do("page", "GET", "/v1/watch", nil).failure(r); e.Code != CodeBusy {
 		r.Errorf("one stream too many: %v, want busy", e)
+	}
+}
+
+func TestWatchSlotsAreLeftForOtherTokensAndOperators(t *testing.T) {
+	var w watchers
+	var releases []func()
+	openAll := func(c Client, token byte) (opened int) {
+		for ; ; opened++ {
+			release, err := w.acquire(c, secretHash{token})
+			if err != nil {
+				return opened
+			}
+			releases = append(releases, release)
+		}
+	}
+	first := secretHash{1}
+	operator := Client{Scopes: []coordinator.Scope{coordinator.ScopeOperate}}
+	for i, c := range []struct {
+		name   string
+		client Client
+		want   int
+	}{
+		{"a client", Client{}, 16},
+		{"a session of that client", Client{parent: first[:]}, 0},
+		{"a second client", Client{}, 16},
+		{"a third client", Client{}, 16},
+		{"a fourth client", Client{}, 0},
+		{"an operator", operator, 16},
+		{"a second operator", operator, 0},
+	} {
+		if got := openAll(c.client, byte(i+1)); got != c.want {
+			t.Errorf("%s opened %d streams, want %d", c.name, got, c.want)
+		}
+	}
+	for _, release := range releases {
+		release()
+	}
+	if w.total != 0 || len(w.byToken) != 0 {
+		t.Errorf("%d streams of %d tokens remain", w.total, len(w.byToken))
 	}
 }
