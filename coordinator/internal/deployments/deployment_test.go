@@ -245,6 +245,34 @@ func TestSearchesRunInTheBackgroundAndAreCached(t *testing.T) {
 	})
 }
 
+func TestRunDoesNotWaitForASearch(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c := &fakeCluster{}
+		c.state, c.status = readyDeployment()
+		p, started, finish := NewPublisher(c, slog.New(slog.DiscardHandler)), make(chan struct{}, 2), make(chan struct{})
+		p.search = func(_ context.Context, _ *store.State, _ *pb.DeploymentStatus, save func(findings)) {
+			started <- struct{}{}
+			<-finish
+			save(findings{isComplete: true})
+		}
+		for range 2 { // the second watcher finds the search of the first still running
+			ctx, cancel := context.WithTimeout(t.Context(), time.Second)
+			p.Run(ctx, func(string, map[string]any) {
+				if ctx.Err() != nil {
+					t.Error("objects were published after the watcher had left")
+				}
+			})
+			cancel()
+		}
+		close(finish)
+		synctest.Wait()
+		if len(started) != 1 {
+			t.Errorf("%d searches ran at once, want 1", len(started))
+		}
+	})
+}
+
 func TestOverview(t *testing.T) {
 	t.Parallel()
 	if got := overviewOf(nil).Headline; got != "No model is deployed." {

@@ -66,14 +66,14 @@ type Publisher struct {
 	// search finds the details of a ready deployment, and calls save with each partial result.
 	search func(ctx context.Context, st *store.State, d *pb.DeploymentStatus, save func(findings))
 
-	searching sync.Mutex // held during a search, which may outlast its watcher
+	searching chan struct{} // full during a search, which may outlast its watcher
 	mu        sync.Mutex
 	found     map[string]findings // by planKey
 }
 
 // NewPublisher returns a publisher that does no work until Run is called.
 func NewPublisher(cluster Cluster, log *slog.Logger) *Publisher {
-	p := &Publisher{cluster: cluster, log: log, found: map[string]findings{}}
+	p := &Publisher{cluster: cluster, log: log, searching: make(chan struct{}, 1), found: map[string]findings{}}
 	p.search = p.runPlanner
 	return p
 }
@@ -161,8 +161,6 @@ func (p *Publisher) describeAll(r reading) map[string]*Deployment {
 // searchOutdated searches for the ready deployments whose findings are missing or outdated, the oldest
 // first. It returns early when a newer reading is due.
 func (p *Publisher) searchOutdated(ctx context.Context, r reading, due <-chan reading, onChange func()) {
-	p.searching.Lock()
-	defer p.searching.Unlock()
 	inputs := rebalance.InputsVersion(r.state)
 	p.mu.Lock()
 	known := maps.Clone(p.found)
@@ -177,7 +175,7 @@ func (p *Publisher) searchOutdated(ctx context.Context, r reading, due <-chan re
 			return
 		}
 		start, before := time.Now(), known[planKey(d)]
-		p.search(ctx, r.state, d, func(f findings) {
+		p.searchUntilCancelled(ctx, r.state, d, func(f findings) {
 			if !f.isComplete && before.isComplete {
 				return // a refresh replaces the findings at once
 			}
@@ -185,9 +183,31 @@ func (p *Publisher) searchOutdated(ctx context.Context, r reading, due <-chan re
 			p.mu.Lock()
 			p.found[planKey(d)] = f
 			p.mu.Unlock()
-			onChange()
+			if ctx.Err() == nil {
+				onChange()
+			}
 		})
 		backoff.Sleep(ctx, pauseFactor*time.Since(start))
+	}
+}
+
+// searchUntilCancelled runs one search at a time. It returns as soon as ctx ends, so that a shutdown
+// does not wait for the planner. The planner cannot be interrupted, and finishes in the background.
+func (p *Publisher) searchUntilCancelled(ctx context.Context, st *store.State, d *pb.DeploymentStatus, save func(findings)) {
+	select {
+	case p.searching <- struct{}{}:
+	case <-ctx.Done():
+		return
+	}
+	done := make(chan struct{})
+	go func() {
+		defer close(done)
+		p.search(ctx, st, d, save)
+		<-p.searching
+	}()
+	select {
+	case <-done:
+	case <-ctx.Done():
 	}
 }
 
