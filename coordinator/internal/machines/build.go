@@ -32,6 +32,9 @@ type Sample struct {
 	Usage        *pb.NodeUsage      // nil: the agent is too old to report it, or does not answer
 	Utilisation  map[string]float64 // by device
 	Unresponsive bool
+	// IsReleasing is true if Usage may count the memory of a plan that is gone. The used memory is
+	// then unknown, because it would be attributed to the remaining owners.
+	IsReleasing bool
 }
 
 // device returns a device's usage, or nil if it is unknown.
@@ -103,7 +106,7 @@ func newMachine(in Input, r *pb.NodeRecord, tenants []tenant) Machine {
 	m := emptyMachine(r.GetName(), id, r.GetAddress())
 	m.State, m.Hardware = stateOf(in, r), hardware(r.GetDevices())
 	m.Version, m.Platform, m.Engine, m.Labels = r.GetVersion(), r.GetPlatform(), r.GetEngine(), r.GetLabels()
-	m.NIC, m.RAM = networkRate(in.State, id), ramMemory(r, tenants, sample.Usage)
+	m.NIC, m.RAM = networkRate(in.State, id), ramMemory(r, tenants, sample)
 	for _, d := range r.GetDevices() {
 		m.Devices = append(m.Devices, newDevice(d, tenants, sample))
 	}
@@ -145,7 +148,7 @@ func stateOf(in Input, r *pb.NodeRecord) string {
 func newDevice(d *pb.Device, tenants []tenant, sample Sample) Device {
 	v := Device{Name: d.GetName(), Model: modelName(d), Kind: cmp.Or(d.GetKind(), "cpu"), Simulated: d.GetSimulated(), InRAM: isInRAM(d), Deployments: []string{}}
 	if !v.InRAM {
-		v.Memory = gpuMemory(d, tenants, sample.device(v.Name))
+		v.Memory = gpuMemory(d, tenants, sample)
 	}
 	for _, r := range d.GetRates() {
 		v.FLOPS = max(v.FLOPS, r.GetLinearFlopsPerSecond())

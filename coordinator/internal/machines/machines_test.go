@@ -265,3 +265,45 @@ func TestSourceFollowsTheAgents(t *testing.T) {
 		}
 	})
 }
+
+// loadedAgents report the deployments of their input, and used bytes on every GPU.
+type loadedAgents struct {
+	agents
+	used uint64
+}
+
+func (a *loadedAgents) Status(context.Context, *pb.StatusRequest) (*pb.StatusResponse, error) {
+	return &pb.StatusResponse{Deployments: a.in.Deployments}, nil
+}
+
+func (a *loadedAgents) NodeUsage(context.Context, *pb.NodeRecord) (*pb.NodeUsage, error) {
+	return &pb.NodeUsage{Devices: []*pb.DeviceUsage{{Name: "cuda:0", UsedBytes: a.used}}}, nil
+}
+
+func TestMemoryOfARemovedDeploymentGetsNoOtherOwner(t *testing.T) {
+	cluster := &loadedAgents{agents: agents{in: newInput("a", "b")}, used: 16}
+	cluster.in.deploy("wan", stage("a", 4))
+	cluster.in.deploy("check", stage("a", 12), stage("b", 16))
+	o := &observer{Config: Config{Control: cluster}, histories: map[string]history{}}
+	var in Input
+	expect := func(want string) {
+		t.Helper()
+		if err := o.refresh(t.Context(), &in); err != nil {
+			t.Fatal(err)
+		}
+		m := Build(in).Machines
+		if got := describe(m[0].Devices[1].Memory) + "; " + describe(m[1].Devices[1].Memory); got != want {
+			t.Errorf("got %s, want %s", got, want)
+		}
+	}
+	o.sampleAgents(t.Context(), time.Minute)
+	expect("wan 4 (4 used), check 12 (12 used), reserve 2, free 6; check 16 (16 used), reserve 2, free 6")
+
+	cluster.in = newInput("a", "b")
+	cluster.in.deploy("wan", stage("a", 4))
+	for range releaseSamples {
+		expect("wan 4, reserve 2, free 18; reserve 2, free 22")
+		o.sampleAgents(t.Context(), time.Minute)
+	}
+	expect("wan 16 (16 used), reserve 2, free 6; agent 16, reserve 2, free 6") // memory that is never freed stays visible
+}

@@ -82,11 +82,28 @@ func addPlan(st *store.State, name string, p *pb.Plan, byNode map[string]*tenant
 	}
 }
 
+// hasReleased reports whether a node's tenant is gone, or has less memory in RAM or on a device.
+func hasReleased(before, after []tenant) bool {
+	for _, old := range before {
+		i := slices.IndexFunc(after, func(t tenant) bool { return t.name == old.name && t.id == old.id })
+		if i < 0 || after[i].ram < old.ram || after[i].donated < old.donated {
+			return true
+		}
+		for device, bytes := range old.devices {
+			if after[i].devices[device] < bytes {
+				return true
+			}
+		}
+	}
+	return false
+}
+
 // subtract returns a-b, or 0 if b is larger.
 func subtract(a, b uint64) uint64 { return a - min(a, b) }
 
-// gpuMemory divides a GPU's memory among its owners. usage is nil if it is unknown.
-func gpuMemory(d *pb.Device, tenants []tenant, usage *pb.DeviceUsage) *Memory {
+// gpuMemory divides a GPU's memory among its owners.
+func gpuMemory(d *pb.Device, tenants []tenant, sample Sample) *Memory {
+	usage := sample.device(d.GetName())
 	var owners []Owner
 	for _, t := range tenants {
 		planned := t.devices[d.GetName()]
@@ -98,7 +115,7 @@ func gpuMemory(d *pb.Device, tenants []tenant, usage *pb.DeviceUsage) *Memory {
 		}
 	}
 	own := d.GetOverheadBytes()
-	if usage != nil {
+	if usage != nil && !sample.IsReleasing {
 		own += apportion(usage.GetUsedBytes(), owners)
 	}
 	// The reserve is meant for other programs, so their memory counts against it.
@@ -110,8 +127,8 @@ func gpuMemory(d *pb.Device, tenants []tenant, usage *pb.DeviceUsage) *Memory {
 	))
 }
 
-// ramMemory divides the RAM that the agent manages among its owners. usage is nil if it is unknown.
-func ramMemory(r *pb.NodeRecord, tenants []tenant, usage *pb.NodeUsage) *Memory {
+// ramMemory divides the RAM that the agent manages among its owners.
+func ramMemory(r *pb.NodeRecord, tenants []tenant, sample Sample) *Memory {
 	total, own, reserve, lent := r.GetHostMemoryBytes(), uint64(0), uint64(0), uint64(0)
 	if i := slices.IndexFunc(r.GetDevices(), isCPU); i >= 0 {
 		cpu := r.GetDevices()[i]
@@ -119,7 +136,7 @@ func ramMemory(r *pb.NodeRecord, tenants []tenant, usage *pb.NodeUsage) *Memory 
 	}
 	for _, d := range r.GetDevices() {
 		if isInRAM(d) {
-			lent += Sample{Usage: usage}.device(d.GetName()).GetLentBytes()
+			lent += sample.device(d.GetName()).GetLentBytes()
 		}
 	}
 	var local, donated []Owner
@@ -135,7 +152,7 @@ func ramMemory(r *pb.NodeRecord, tenants []tenant, usage *pb.NodeUsage) *Memory 
 			donated = append(donated, Owner{Kind: OwnerDonated, Name: t.name, Planned: t.donated})
 		}
 	}
-	if usage != nil {
+	if usage := sample.Usage; usage != nil && !sample.IsReleasing {
 		own += apportion(usage.GetDonatedBytes(), donated) + apportion(subtract(usage.GetRamUsedBytes(), usage.GetDonatedBytes()), local)
 	}
 	return divide(total, slices.Concat(local, donated, []Owner{{Kind: OwnerLent, Bytes: lent}, {Kind: OwnerAgent, Bytes: own}, {Kind: OwnerReserve, Bytes: reserve}}))

@@ -24,6 +24,9 @@ const (
 	window = 6
 	// maxFailures is the number of consecutive failed samples that makes a machine unresponsive.
 	maxFailures = 2
+	// releaseSamples is the number of samples until the used memory counts again after a plan has
+	// released memory. The first may be taken before the agent has freed it.
+	releaseSamples = 2
 	// firstSampleWait is how long the first objects wait for the agents.
 	firstSampleWait = 300 * time.Millisecond
 	// readTimeout is how long Read waits for the agents.
@@ -52,6 +55,7 @@ type history struct {
 	incarnation string
 	samples     []*pb.NodeUsage // oldest first
 	failures    int             // consecutive
+	releasing   int             // samples that remain of releaseSamples
 }
 
 // add returns the history after another sample, which is nil for an agent that reports none.
@@ -63,6 +67,7 @@ func (h history) add(usage *pb.NodeUsage, err error) history {
 		h.failures = 0
 	default:
 		h.failures, h.samples = 0, append(h.samples[max(0, len(h.samples)+1-window):], usage)
+		h.releasing = max(0, h.releasing-1)
 	}
 	return h
 }
@@ -72,7 +77,7 @@ func (h history) sample() Sample {
 	if h.failures >= maxFailures || len(h.samples) == 0 {
 		return Sample{Unresponsive: h.failures >= maxFailures}
 	}
-	first, s := Sample{Usage: h.samples[0]}, Sample{Usage: h.samples[len(h.samples)-1], Utilisation: map[string]float64{}}
+	first, s := Sample{Usage: h.samples[0]}, Sample{Usage: h.samples[len(h.samples)-1], Utilisation: map[string]float64{}, IsReleasing: h.releasing > 0}
 	elapsed := s.Usage.GetUptimeSeconds() - first.Usage.GetUptimeSeconds()
 	for _, d := range s.Usage.GetDevices() {
 		if before := first.device(d.GetName()); elapsed > 0 && before != nil {
@@ -139,6 +144,18 @@ func (o *observer) check(ctx context.Context) {
 	}
 }
 
+// markReleasing marks the samples of the nodes whose plans have released memory.
+func (o *observer) markReleasing(before, after map[string][]tenant) {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	for id, h := range o.histories {
+		if hasReleased(before[id], after[id]) {
+			h.releasing = releaseSamples
+			o.histories[id] = h
+		}
+	}
+}
+
 // refresh brings an input up to date. It reads the deployments again only after a change.
 func (o *observer) refresh(ctx context.Context, in *Input) error {
 	st, _, err := o.Control.State(ctx)
@@ -150,7 +167,9 @@ func (o *observer) refresh(ctx context.Context, in *Input) error {
 		if err != nil {
 			return err
 		}
+		before := tenantsByNode(*in)
 		in.State, in.Deployments = st, status.GetDeployments()
+		o.markReleasing(before, tenantsByNode(*in))
 	}
 	o.mu.Lock()
 	defer o.mu.Unlock()
