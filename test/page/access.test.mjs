@@ -9,8 +9,8 @@ import { join } from "node:path";
 import { after, before, test } from "node:test";
 import { audit, launch, openPage, press, settle, show, signIn, tabTo } from "./harness/browser.mjs";
 import { Cluster, freeAddress, until } from "./harness/cluster.mjs";
+import { isFullRun, slowTest } from "./harness/selection.mjs";
 
-const slow = { skip: process.env.PAGE_TESTS !== "all" };
 let cluster, browser, phoneAddress;
 
 before(async () => {
@@ -33,7 +33,7 @@ function call(base, session, method, path) {
 test("a machine is invited by keyboard and followed until it is ready", async () => {
   const page = await signIn(browser, cluster);
   await show(page, "#/add?system=linux");
-  if (!slow.skip) assert.deepEqual(await audit(page, "add-new"), []);
+  if (isFullRun) assert.deepEqual(await audit(page, "add-new"), []);
   await press(page, page.getByRole("button", { name: "Create the command" }));
   await page.getByText("Other machines cannot reach this cluster. To let them join,").waitFor();
   await tabTo(page, page.getByRole("radio", { name: "Linux" }));
@@ -48,10 +48,10 @@ test("a machine is invited by keyboard and followed until it is ready", async ()
   await cluster.addMachine(1, { token });
   await page.locator(".page-answer", { hasText: "den is ready." }).waitFor();
   assert.equal(await page.getByText(token).count(), 0);
-  if (!slow.skip) assert.deepEqual(await audit(page, "add-ready"), []);
+  if (isFullRun) assert.deepEqual(await audit(page, "add-ready"), []);
 });
 
-test("an expired command offers a new one", slow, async () => {
+slowTest("an expired command offers a new one", async () => {
   const page = await signIn(browser, cluster);
   await page.route("**/v1/invites/*", (route) => route.fulfill({ json: { state: "expired", expires: new Date() } }));
   await show(page, "#/add?system=nonsense");
@@ -60,7 +60,7 @@ test("an expired command offers a new one", slow, async () => {
   assert.deepEqual(await audit(page, "add-expired"), []);
 });
 
-test("a link works once, and a session without the scope cannot invite", slow, async () => {
+slowTest("a link works once, and a session without the scope cannot invite", async () => {
   const link = await cluster.link("--scopes", "watch");
   const page = await openPage(browser, `${link}/add`);
   await page.getByText("This session may not invite machines.").waitFor();
@@ -70,7 +70,7 @@ test("a link works once, and a session without the scope cannot invite", slow, a
   assert.deepEqual(await page.context().cookies(), []);
 });
 
-test("the browser is started on a private file that signs it in", slow, async (t) => {
+slowTest("the browser is started on a private file that signs it in", async (t) => {
   const script = join(cluster.dir, "browser.sh");
   const argument = join(cluster.dir, "argument");
   writeFileSync(script, `printf %s "$1" > ${argument}.part && mv ${argument}.part ${argument}`);

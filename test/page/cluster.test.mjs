@@ -5,9 +5,9 @@ import assert from "node:assert/strict";
 import { after, before, test } from "node:test";
 import { audit, launch, press, show, signIn, tabTo } from "./harness/browser.mjs";
 import { Cluster } from "./harness/cluster.mjs";
+import { slowTest } from "./harness/selection.mjs";
 
 const GiB = 2 ** 30;
-const slow = { skip: process.env.PAGE_TESTS !== "all" };
 let browser, cluster, page;
 
 before(async () => {
@@ -62,7 +62,7 @@ test("cordons and uncordons a machine by keyboard", async () => {
   await page.getByText("Both machines are ready.").waitFor();
 });
 
-test("checks a machine, and forgets it when it is missing", slow, async () => {
+slowTest("checks a machine, and forgets it when it is missing", async () => {
   await cluster.command("undeploy", "demo");
   await row("den").getByText("No model is loaded").waitFor();
   await confirm("Check");
@@ -204,7 +204,7 @@ test("keeps names as text, with several GPUs and with none", async () => {
   await other.close();
 });
 
-test("groups and filters 64 machines", slow, async () => {
+slowTest("groups and filters 64 machines", async () => {
   const machines = Array.from({ length: 64 }, (_, i) =>
     machine(
       `gpu-${i + 1}`,
@@ -227,7 +227,7 @@ test("groups and filters 64 machines", slow, async () => {
   await other.close();
 });
 
-test("explains an empty cluster, and one whose machines are all missing", slow, async () => {
+slowTest("explains an empty cluster, and one whose machines are all missing", async () => {
   const empty = await openSnapshot([], [], {});
   await empty.getByText("The cluster has no machines yet").waitFor();
   assert.deepEqual(await audit(empty, "cluster-empty"), []);

@@ -5,8 +5,8 @@ import assert from "node:assert/strict";
 import { after, before, test } from "node:test";
 import { audit, launch, press, settle, show, signIn } from "./harness/browser.mjs";
 import { Cluster } from "./harness/cluster.mjs";
+import { isFullRun, slowTest } from "./harness/selection.mjs";
 
-const slow = { skip: process.env.PAGE_TESTS !== "all" };
 let cluster, browser, page;
 
 before(async () => {
@@ -37,7 +37,7 @@ test("an unknown name stays text", async () => {
   await text("<img src=x><U+202E>");
   await press(page, page.getByRole("link", { name: "Show all deployments" }));
   await text("No model is deployed.");
-  if (!slow.skip) await check("deployments-empty");
+  if (isFullRun) await check("deployments-empty");
 });
 
 test("a deployment shows its plan, forecast and measured steps", async () => {
@@ -54,7 +54,7 @@ test("a deployment shows its plan, forecast and measured steps", async () => {
   await check("deployment");
 });
 
-test("a run shows its progress, and a lost machine its fix", slow, async () => {
+slowTest("a run shows its progress, and a lost machine its fix", async () => {
   cluster.startRun("demo", "--steps", "1000");
   await text(/Step \d\d+ of 1000/);
   await check("deployment-running");
@@ -80,7 +80,7 @@ test("Unload shows its command and removes the deployment", async () => {
   await text("No model is deployed.");
 });
 
-test("a faster plan can be taken", slow, async () => {
+slowTest("a faster plan can be taken", async () => {
   const small = await Cluster.start({ machines: 0 });
   try {
     await small.addMachine(0, { devices: ["sim:0 memory=8MiB h2d=20MB/s threads=1"] });

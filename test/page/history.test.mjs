@@ -7,8 +7,8 @@ import { join } from "node:path";
 import { after, before, test } from "node:test";
 import { audit, launch, press, settle, show, signIn, tabTo } from "./harness/browser.mjs";
 import { Cluster } from "./harness/cluster.mjs";
+import { slowTest } from "./harness/selection.mjs";
 
-const slow = { skip: process.env.PAGE_TESTS !== "all" };
 let browser, cluster, page;
 
 before(async () => {
@@ -35,7 +35,7 @@ test("Quality shows its commands, and then a checked run without a reload", asyn
   assert.deepEqual(await audit(page, "quality-identical"), []);
 });
 
-test("Quality shows a comparison as a chart and, by keyboard, as a table", slow, async () => {
+slowTest("Quality shows a comparison as a chart and, by keyboard, as a table", async () => {
   await cluster.run("demo", "--steps", "6", "--seed", "7", "--save-steps", "second");
   await assert.rejects(cluster.command("compare", "second", "first", "--tolerance", "0.5"), { code: 1 });
   await text(/“second” differs from “first” by more than the tolerance/).waitFor();
@@ -65,7 +65,7 @@ test("History follows a failover, and keeps its filter in the address", async ()
   await text(/Machine \w+ joined/).waitFor({ state: "detached" });
 });
 
-test("the history survives a killed coordinator without duplicates", slow, async () => {
+slowTest("the history survives a killed coordinator without duplicates", async () => {
   await cluster.restart("coordinator");
   const events = await cluster.command("events", "--last", "1000");
   for (const once of ["node studio joined", "node den joined", "demo is placed on .*: first plan"]) {
@@ -76,7 +76,7 @@ test("the history survives a killed coordinator without duplicates", slow, async
   await text(/moving failed over to/).waitFor();
 });
 
-test("History pages through many entries, and keeps them while the coordinator is away", slow, async () => {
+slowTest("History pages through many entries, and keeps them while the coordinator is away", async () => {
   for (let i = 0; i < 55; i++) await cluster.command("token", "create", "--client", `client-${i}`);
   await show(page, "#/history?category=access");
   await text(/client client-54 was/).waitFor();
@@ -92,7 +92,7 @@ test("History pages through many entries, and keeps them while the coordinator i
   page.errors.length = 0; // the failed requests of the outage
 });
 
-test("Quality draws equal steps and NaN beside the logarithmic axis", slow, async () => {
+slowTest("Quality draws equal steps and NaN beside the logarithmic axis", async () => {
   const write = (folder, step, value) => {
     const header = Buffer.from(JSON.stringify({ latent: { dtype: "F32", shape: [1], data_offsets: [0, 4] } }));
     const parts = [new BigUint64Array([BigInt(header.length)]).buffer, new Float32Array([value]).buffer];

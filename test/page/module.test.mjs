@@ -12,6 +12,7 @@ import { basename, join, resolve } from "node:path";
 import { after, test } from "node:test";
 import { root } from "./harness/cluster.mjs";
 import { exampleCluster, loadPlanner } from "./harness/module.mjs";
+import { isFullRun } from "./harness/selection.mjs";
 
 const binary = resolve(process.env.DISTORCH_BIN ?? join(root, "bin/distorch"));
 const { ask, recorded } = await loadPlanner();
@@ -36,7 +37,7 @@ const somePairs = [
   ["home-two-pcs-10gbe.yaml", "wan2.1-14b"],
   ["mixed-three-pcs-wifi.yaml", "z-image-turbo"],
 ];
-for (const [cluster, model] of process.env.PAGE_TESTS === "all" ? everyPair : somePairs) {
+for (const [cluster, model] of isFullRun ? everyPair : somePairs) {
   test(`${model} on ${cluster} equals the command`, () =>
     compareWithCommand({ cluster_file: exampleCluster(cluster), model }));
 }

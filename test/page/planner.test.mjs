@@ -10,8 +10,8 @@ import { after, before, test } from "node:test";
 import { audit, launch, press, settle, show, signIn } from "./harness/browser.mjs";
 import { Cluster, until } from "./harness/cluster.mjs";
 import { button, chooseFile, demoCheckpoint, enter, field, figures, twoPCs } from "./harness/planner.mjs";
+import { slowTest } from "./harness/selection.mjs";
 
-const slow = { skip: process.env.PAGE_TESTS !== "all" };
 let browser;
 let cluster;
 let page;
@@ -53,7 +53,7 @@ test("the saved cluster file and the shown command give the page's answer", asyn
   assert.equal(step, `${Number(report.step_seconds.toPrecision(3))} s`);
 });
 
-test("a changed question cancels the old one, whose answer is marked until it is replaced", slow, async () => {
+slowTest("a changed question cancels the old one, whose answer is marked until it is replaced", async () => {
   await show(page, twoPCs);
   const before = await figures(page);
   const held = [];
@@ -83,7 +83,7 @@ test("a changed question cancels the old one, whose answer is marked until it is
   );
 });
 
-test("a failed request keeps the question, and can be repeated", slow, async () => {
+slowTest("a failed request keeps the question, and can be repeated", async () => {
   await show(page, twoPCs);
   await page.route("**/v1/what-if", (route) => route.abort());
   await enter(page, "Steps", "12");
@@ -97,7 +97,7 @@ test("a failed request keeps the question, and can be repeated", slow, async () 
   assert.equal(await field(page, "Steps").inputValue(), "12");
 });
 
-test("the coordinator plans for a chosen checkpoint, and refuses a truncated one", slow, async () => {
+slowTest("the coordinator plans for a chosen checkpoint, and refuses a truncated one", async () => {
   await show(page, twoPCs);
   await chooseFile(page, { name: "cut.safetensors", buffer: readFileSync(demoCheckpoint).subarray(0, 100_000) });
   assert.match(await page.getByRole("alert").innerText(), /Cannot plan for cut\.safetensors/);
@@ -107,7 +107,7 @@ test("the coordinator plans for a chosen checkpoint, and refuses a truncated one
   assert.match((await figures(page))[0], /ms$/);
 });
 
-test("an unknown deployment gives a notice and the cluster", slow, async () => {
+slowTest("an unknown deployment gives a notice and the cluster", async () => {
   await show(page, "#/planner?from=cluster&deployment=gone");
   await page.getByText("Cannot start from that deployment.").waitFor();
   assert.equal(await field(page, "GPU 1 of den").inputValue(), "sim:0");

@@ -6,8 +6,8 @@ import { after, before, describe, test } from "node:test";
 import { audit, launch, openPage, press, show, signIn } from "./harness/browser.mjs";
 import { Cluster, until } from "./harness/cluster.mjs";
 import { ScriptedCoordinator } from "./harness/scripted.mjs";
+import { slowSuite, slowTest } from "./harness/selection.mjs";
 
-const slow = { skip: process.env.PAGE_TESTS !== "all" && "needs PAGE_TESTS=all" };
 let browser;
 
 const heading = (page, name) => page.getByRole("heading", { level: 1, name }).waitFor();
@@ -96,7 +96,7 @@ describe("with a real coordinator", () => {
     await page.close();
   });
 
-  test("an action needs its scope and live data, and shows a refusal", slow, async () => {
+  slowTest("an action needs its scope and live data, and shows a refusal", async () => {
     await cluster.addMachine(0);
     await cluster.deploy();
     async function openDialog(args) {
@@ -132,7 +132,7 @@ describe("with a real coordinator", () => {
   });
 });
 
-describe("with a scripted coordinator", slow, () => {
+slowSuite("with a scripted coordinator", () => {
   before(async () => {
     browser = await launch();
   });

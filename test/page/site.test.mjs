@@ -13,11 +13,11 @@ import { pathToFileURL } from "node:url";
 import { audit, launch, openPage, press, settle, setVariant, show } from "./harness/browser.mjs";
 import { root, until } from "./harness/cluster.mjs";
 import { button, chooseFile, demoCheckpoint, enter, field, figures, twoPCs } from "./harness/planner.mjs";
+import { slowTest } from "./harness/selection.mjs";
 
 const site = resolve(process.env.SITE_DIR ?? join(root, "dist/site"));
 const folder = "/tools/guide/";
 const types = { ".html": "text/html", ".js": "text/javascript", ".css": "text/css" };
-const slow = { skip: process.env.PAGE_TESTS !== "all" };
 
 /** The server holds back the module until this promise resolves. */
 let moduleReleased;
@@ -126,7 +126,7 @@ test("of a checkpoint only the header is read, and other files are refused", asy
   assert.ok(bytesRead > 0 && bytesRead < demo.length / 10, `${bytesRead} of ${demo.length} bytes were read`);
 });
 
-test("a dropped file is planned, and a dropped folder is refused", slow, async () => {
+slowTest("a dropped file is planned, and a dropped folder is refused", async () => {
   await show(page, "#/planner?v=1&machine=a&gpu=rtx3090&file=other.gguf");
   assert.match(await notice(), /other\.gguf.*Choose or drop the file again/s);
   const devtools = await page.context().newCDPSession(page);
@@ -149,7 +149,7 @@ test("a dropped file is planned, and a dropped folder is refused", slow, async (
   assert.equal(await field(page, "Model").inputValue(), "file:demo.safetensors");
 });
 
-test("a GPU that the catalogue lacks can be described", slow, async () => {
+slowTest("a GPU that the catalogue lacks can be described", async () => {
   await show(page, "#/planner?v=1&machine=a&gpu=rtx3090&ram=64");
   await field(page, "GPU 1 of a").selectOption("other");
   const before = await figures(page);
@@ -162,7 +162,7 @@ test("a GPU that the catalogue lacks can be described", slow, async () => {
   assert.deepEqual(await audit(page, "guide-custom"), []);
 });
 
-test("a model that does not fit shows the shortfall and a change that fits", slow, async () => {
+slowTest("a model that does not fit shows the shortfall and a change that fits", async () => {
   await show(page, "#/planner?v=1&machine=a&gpu=rtx3060-12gb&model=wan2.1-14b&width=1920&height=1088&frames=161");
   assert.equal((await figures(page))[0], "Does not fit");
   assert.match(await page.locator(".planner-figures").innerText(), /weights need [\d.]+\sGiB/);
@@ -172,7 +172,7 @@ test("a model that does not fit shows the shortfall and a change that fits", slo
   assert.equal(await page.locator(".planner-result h2:focus").count(), 1);
 });
 
-test("on a phone the answer is visible while the form is edited", slow, async () => {
+slowTest("on a phone the answer is visible while the form is edited", async () => {
   await show(page, twoPCs);
   await setVariant(page, { scheme: "light", width: 390 });
   await enter(page, "Width", "640");
@@ -190,7 +190,7 @@ test("on a phone the answer is visible while the form is edited", slow, async ()
   assert.deepEqual(await audit(page, "guide-phone"), []);
 });
 
-test("64 machines can be filtered and edited, and their search can be cancelled", slow, async () => {
+slowTest("64 machines can be filtered and edited, and their search can be cancelled", async () => {
   const machines = Array.from({ length: 64 }, (_, i) => `machine=lab-${i + 1}&gpu=${i % 2 ? "rtx4090" : "rtx3090"}*2`);
   const worker = page.workers().at(-1);
   await page.goto(`${base}#/planner?v=1&${machines.join("&")}&network=25gbps`);
@@ -220,7 +220,7 @@ test("it only downloaded its own files, and the module once", () => {
   assert.deepEqual(page.errors, []);
 });
 
-test("without WebAssembly it says so, and keeps the recorded answer", slow, async () => {
+slowTest("without WebAssembly it says so, and keeps the recorded answer", async () => {
   const other = await open("about:blank");
   await other.addInitScript(() => delete window.WebAssembly);
   await other.goto(base);
@@ -229,7 +229,7 @@ test("without WebAssembly it says so, and keeps the recorded answer", slow, asyn
   assert.deepEqual(await audit(other, "guide-no-wasm"), []);
 });
 
-test("opened from a file, it says how to serve it", slow, async () => {
+slowTest("opened from a file, it says how to serve it", async () => {
   const other = await open(pathToFileURL(join(site, "index.html")).href);
   await other.getByText("python3 -m http.server").waitFor();
   assert.deepEqual(other.errors, []);

@@ -6,8 +6,8 @@ import { readFileSync } from "node:fs";
 import { after, before, test } from "node:test";
 import { audit, launch, press, show, signIn } from "./harness/browser.mjs";
 import { Cluster, until } from "./harness/cluster.mjs";
+import { slowTest } from "./harness/selection.mjs";
 
-const slow = { skip: process.env.PAGE_TESTS !== "all" };
 let browser, cluster, page;
 
 before(async () => {
@@ -46,7 +46,7 @@ test("the exported trace has the measurement and the forecast", async () => {
   assert.equal(traceEvents.filter((e) => e.pid === 1 && e.name === "compute").length, 4);
 });
 
-test("a machine that pauses makes a slow step, which names it", slow, async () => {
+slowTest("a machine that pauses makes a slow step, which names it", async () => {
   cluster.startRun("demo", "--steps", "250");
   await text(/Step \d\d+ of 250/).waitFor();
   process.kill(cluster.pid("den"), "SIGSTOP");

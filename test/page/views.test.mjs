@@ -8,6 +8,7 @@ import assert from "node:assert/strict";
 import { after, before, test } from "node:test";
 import { audit, launch, show, signIn } from "./harness/browser.mjs";
 import { Cluster, until } from "./harness/cluster.mjs";
+import { isFullRun } from "./harness/selection.mjs";
 
 const addresses = {
   cluster: "#/",
@@ -38,7 +39,7 @@ function waitForText(page, pattern) {
   return until(`the page to show ${pattern}`, async () => pattern.test(await page.locator("body").innerText()));
 }
 
-for (const machines of process.env.PAGE_TESTS === "all" ? [0, 1, 3, 64] : []) {
+for (const machines of isFullRun ? [0, 1, 3, 64] : []) {
   test(`every view is accessible with ${machines} machines`, async (t) => {
     const { cluster, page } = await open(t, machines);
     if (machines > 0) {

@@ -7,6 +7,7 @@ import { existsSync, mkdirSync, readFileSync } from "node:fs";
 import { createRequire } from "node:module";
 import { delimiter, join } from "node:path";
 import { root } from "./cluster.mjs";
+import { isFullRun } from "./selection.mjs";
 
 const require = createRequire(join(root, ".cache/page/"));
 const { chromium } = require("playwright-core");
@@ -120,11 +121,7 @@ async function accessibilityFindings(page) {
  * scrolling, and console errors since the last call. It saves screenshots as NAME-SCHEME-WIDTH.png
  * if out or PAGE_SCREENSHOTS names a folder. Unless PAGE_TESTS is "all", it checks two variants.
  */
-export async function audit(
-  page,
-  name,
-  { out = process.env.PAGE_SCREENSHOTS, all = process.env.PAGE_TESTS === "all" } = {},
-) {
+export async function audit(page, name, { out = process.env.PAGE_SCREENSHOTS, all = isFullRun } = {}) {
   const problems = [];
   for (const variant of all ? variants : [variants[0], variants[3]]) {
     await setVariant(page, variant);
