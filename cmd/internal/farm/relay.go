@@ -8,6 +8,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"io"
 	"log/slog"
 	"net"
 	"net/http"
@@ -107,6 +108,11 @@ func (f *Farm) relay(w http.ResponseWriter, r *http.Request, conn net.Conn, h *h
 			p.Out.URL.Scheme, p.Out.URL.Host = "http", "dispatcher"
 			p.Out.URL.RawQuery = p.In.URL.RawQuery // the proxy drops values with a semicolon, such as preview=webp;90
 			p.Out.Header.Del("Authorization")
+			if p.Out.ContentLength > 0 {
+				// The transport reads once more after the last byte. If the answer has begun by then,
+				// the server has closed the body, and the failed read would abort the answer.
+				p.Out.Body = io.NopCloser(io.LimitReader(p.Out.Body, p.Out.ContentLength))
+			}
 		},
 		Transport: &http.Transport{
 			DialContext:       func(context.Context, string, string) (net.Conn, error) { return conn, nil },

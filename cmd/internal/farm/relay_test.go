@@ -9,6 +9,8 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"log/slog"
+	"net"
 	"net/http"
 	"net/http/httptest"
 	"strings"
@@ -79,6 +81,33 @@ func TestRelayKeepsTheRequestAndItsCaller(t *testing.T) {
 	}
 	if _, err := agent.QueueState(t.Context(), &pb.QueueStateRequest{Queue: dispatcher.queue}); status.Code(err) != codes.PermissionDenied {
 		t.Errorf("an agent's QueueState: %v", err)
+	}
+}
+
+// closedAtEnd is a request's body as net/http treats it once the answer has begun: a read after
+// the last byte fails.
+type closedAtEnd struct{ *strings.Reader }
+
+func (b closedAtEnd) Read(p []byte) (int, error) {
+	if b.Len() == 0 {
+		return 0, http.ErrBodyReadAfterClose
+	}
+	return b.Reader.Read(p)
+}
+
+func TestRelayReadsNothingAfterTheBody(t *testing.T) {
+	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		body, _ := io.ReadAll(r.Body)
+		w.Write(body)
+	}))
+	defer server.Close()
+	conn := must(net.Dial("tcp", server.Listener.Addr().String()))
+	defer conn.Close()
+	answer, req := httptest.NewRecorder(), httptest.NewRequest("POST", "/prompt", closedAtEnd{strings.NewReader("body")})
+	req.ContentLength = int64(len("body"))
+	f := &Farm{cfg: Config{Log: slog.New(slog.DiscardHandler)}}
+	if f.relay(answer, req, conn, &holder{}, false); answer.Body.String() != "body" {
+		t.Errorf("%d %s", answer.Code, answer.Body)
 	}
 }
 
