@@ -6,13 +6,16 @@ package farm
 import (
 	"context"
 	"errors"
+	"io"
 	"net/http"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
 
+	"github.com/distorch/distorch/internal/blobstore"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
 )
@@ -45,26 +48,46 @@ func TestOneOfThreeIsLost(t *testing.T) {
 	}
 }
 
+// slowBucket delays the end of the first write of a prompt's body.
+type slowBucket struct {
+	blobstore.Store
+	isStored atomic.Bool
+	proceed  chan struct{} // the write returns when it is closed
+}
+
+func (b *slowBucket) Put(ctx context.Context, key string, r io.Reader, size int64) error {
+	err := b.Store.Put(ctx, key, r, size)
+	if strings.HasPrefix(key, "bodies/") && !b.isStored.Swap(true) {
+		select {
+		case <-b.proceed:
+		case <-ctx.Done():
+		}
+	}
+	return err
+}
+
 func TestTwoCoordinatorsBelieveTheyLead(t *testing.T) {
 	c := newTestCluster(t)
 	w, release := c.addWorker()
 	release()
-	old := c.start("old", c.shared).awaitWorker()
+	slow := &slowBucket{Store: c.bucket, proceed: make(chan struct{})}
+	old := c.start("old", func(f *Farm) { f.blobs = slow }).awaitWorker()
 	fresh := c.start("fresh", c.shared).awaitWorker()
+	var refused sync.WaitGroup
+	refused.Go(func() {
+		if status, body := old.do("POST", "/prompt", strings.Replace(testPrompt, "here", "stale", 1)); status < http.StatusInternalServerError {
+			t.Errorf("the deposed dispatcher answered %d %s", status, body)
+		}
+	})
+	// The request reads the free space of etcd before it stores the body, and writes its record afterwards.
+	eventually(t, "the dispatcher has stored the body", slow.isStored.Load)
 	old.etcd.Lock()
 	heal := sync.OnceFunc(old.etcd.Unlock)
 	defer heal()
 	fresh.suspect <- struct{}{}
 	eventually(t, "both dispatch", func() bool { return old.isDispatcher() && fresh.isDispatcher() })
 
-	var refused sync.WaitGroup
-	blobs := c.countBlobs()
-	refused.Go(func() {
-		if status, body := old.do("POST", "/prompt", strings.Replace(testPrompt, "here", "stale", 1)); status < http.StatusInternalServerError {
-			t.Errorf("the deposed dispatcher answered %d %s", status, body)
-		}
-	})
-	eventually(t, "the deposed dispatcher has stored the prompt's body", func() bool { return c.countBlobs() > blobs })
+	close(slow.proceed)
 	fresh.awaitSuccess(fresh.awaitWorker().submit())
 	heal()
 	refused.Wait()

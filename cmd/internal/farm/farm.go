@@ -82,6 +82,8 @@ type Farm struct {
 	connect     func(id, address string) (*grpc.ClientConn, error)
 	cluster     atomic.Pointer[coordinator.Coordinator]
 
+	contactTimeout time.Duration // of a new term's wait for its workers
+
 	connectionMu sync.Mutex // held while the workers' connection line is read or replaced
 
 	mu       sync.Mutex         // guards the following fields
@@ -98,7 +100,7 @@ type Farm struct {
 func Open(ctx context.Context, cfg Config) (_ *Farm, err error) {
 	f := &Farm{
 		cfg: cfg, incarnation: rand.Text(), leaseTTL: min(cfg.Settings.Coordinator.LeaseTTL, maxLease), timeout: dispatcherTimeout,
-		tunnels: newTunnelListener(), changed: make(chan struct{}), holders: map[string]*holder{},
+		tunnels: newTunnelListener(), changed: make(chan struct{}), holders: map[string]*holder{}, contactTimeout: firstContactTimeout,
 	}
 	f.connect = func(id, address string) (*grpc.ClientConn, error) {
 		want := identity.Expect{Roles: []identity.Role{identity.RoleCoordinator}, ID: id}

@@ -178,7 +178,7 @@ func (c *testCluster) start(name string, changes ...func(*Farm)) *member {
 			}
 		},
 	}))
-	m.leaseTTL, m.timeout = time.Hour, time.Minute
+	m.leaseTTL, m.timeout, m.contactTimeout = time.Hour, time.Minute, time.Minute
 	for _, change := range changes {
 		change(m.Farm)
 	}
@@ -240,9 +240,4 @@ func (m *member) awaitSuccess(id string) {
 		_, body := m.do("GET", "/history/"+id, "")
 		return strings.Contains(body, "execution_success")
 	})
-}
-
-func (c *testCluster) countBlobs() (n int) {
-	c.bucket.List(c.t.Context(), "bodies/", func(blobstore.Info) error { n++; return nil })
-	return n
 }

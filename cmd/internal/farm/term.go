@@ -44,7 +44,7 @@ func (f *Farm) dispatch(ctx context.Context, fence *store.Fence) error {
 	g.Go(func() error {
 		return t.server.RunQueue(ctx, func() {
 			g.Go(func() error {
-				awaitWorkers(ctx, t.isListed.Load, t.pool.State)
+				awaitWorkers(ctx, f.contactTimeout, t.isListed.Load, t.pool.State)
 				f.update(func() { f.term, f.problem = t, nil })
 				f.cfg.Log.Debug("this coordinator runs the queue of the ComfyUI API", "blobs", f.blobs.String(), "term", fence.Revision())
 				return nil
@@ -66,10 +66,10 @@ const (
 	firstContactInterval = 10 * time.Millisecond
 )
 
-// awaitWorkers waits a short time until the workers are listed, and each has answered or failed.
+// awaitWorkers waits up to timeout until the workers are listed, and each has answered or failed.
 // Before that, a valid prompt would be refused because its node classes are not known yet.
-func awaitWorkers(ctx context.Context, isListed func() bool, states func() []pool.WorkerState) {
-	ctx, cancel := context.WithTimeout(ctx, firstContactTimeout)
+func awaitWorkers(ctx context.Context, timeout time.Duration, isListed func() bool, states func() []pool.WorkerState) {
+	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	isUntried := func(w pool.WorkerState) bool { return !w.Live && w.Problem == "" }
 	for !isListed() || slices.ContainsFunc(states(), isUntried) {

@@ -19,7 +19,7 @@ func TestAwaitWorkers(t *testing.T) {
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			began := time.Now()
-			awaitWorkers(t.Context(), func() bool { return time.Since(began) >= c.listed }, func() []pool.WorkerState {
+			awaitWorkers(t.Context(), firstContactTimeout, func() bool { return time.Since(began) >= c.listed }, func() []pool.WorkerState {
 				return []pool.WorkerState{{Problem: "connection refused"}, {Live: time.Since(began) >= c.answered}}
 			})
 			if got := time.Since(began); got != c.want {
