@@ -56,17 +56,14 @@ func (s *Server) ownerRoute(method, pattern string, forAll coordinator.Scope) ro
 // publishQueue is the source of the kinds queue, worker, prompt and batch.
 func (s *Server) publishQueue(ctx context.Context, publish live.Publish) {
 	if s.cfg.Farm == nil {
-		q := unavailableQueue("The ComfyUI API is off. Start the coordinator with `--comfy-listen` to queue prompts.")
-		q.Summary.Off = true
-		publishQueueObjects(publish, q, nil)
+		publishQueueObjects(publish, unavailableQueue(queueview.ErrOff), nil)
 		return
 	}
 	publishQueueObjects(publish, queueview.Queue{}, nil)
 	live.Follow(ctx, nil, queuePeriod, func() {
 		var q queueview.Queue
 		if err := s.askDispatcher(ctx, "/v1/queue", &q); err != nil {
-			q = unavailableQueue("The queue is not available: " + err.Error())
-			publishQueueObjects(publish, q, nil)
+			publishQueueObjects(publish, unavailableQueue(err), nil)
 			return
 		}
 		var list struct{ Batches []json.RawMessage }
@@ -79,8 +76,13 @@ func (s *Server) publishQueue(ctx context.Context, publish live.Publish) {
 	})
 }
 
-func unavailableQueue(headline string) queueview.Queue {
-	return queueview.Queue{Summary: queueview.Summary{Headline: headline, Troubles: []queueview.Trouble{}, Shares: []queueview.Share{}}}
+// unavailableQueue describes a queue that cannot be read because of err.
+func unavailableQueue(err error) queueview.Queue {
+	summary := queueview.Summary{Headline: "The queue is not available: " + err.Error(), Troubles: []queueview.Trouble{}, Shares: []queueview.Share{}}
+	if errors.Is(err, queueview.ErrOff) {
+		summary.Off, summary.Headline = true, "The ComfyUI API is off. Start the coordinator with `--comfy-listen` to queue prompts."
+	}
+	return queueview.Queue{Summary: summary}
 }
 
 // publishQueueObjects publishes the queue's objects. It omits the summary of the zero Queue, so the
@@ -117,7 +119,7 @@ func (s *Server) askDispatcher(ctx context.Context, path string, answer any) err
 	}
 	w := &bufferedResponse{header: http.Header{}, status: http.StatusOK}
 	if err := s.cfg.Farm.ServeFarm(w, r, "dashboard", true); err != nil {
-		return errors.New(asError(unavailableError(err)).Message)
+		return err
 	}
 	if w.status == http.StatusOK {
 		return json.Unmarshal(w.Bytes(), answer)

@@ -17,6 +17,7 @@ import (
 	"github.com/distorch/distorch/coordinator/comfy"
 	"github.com/distorch/distorch/coordinator/comfy/pool"
 	"github.com/distorch/distorch/internal/comfyworker"
+	"github.com/distorch/distorch/internal/queueview"
 )
 
 // localFarm passes requests to a server in this process. Without one, no dispatcher is reachable.
@@ -151,7 +152,15 @@ func (r *rig) checkQueueObjects(texts ...string) {
 	}
 }
 
+// offFarm is a cluster in which no coordinator serves the ComfyUI API.
+type offFarm struct{}
+
+func (offFarm) ServeFarm(http.ResponseWriter, *http.Request, string, bool) error {
+	return queueview.ErrOff
+}
+
 func TestQueueObjectsSayWhyThereIsNoQueue(t *testing.T) {
+	newRig(t, func(cfg *Config) { cfg.Farm = offFarm{} }).checkQueueObjects(`"off":true`, "The ComfyUI API is off.")
 	newRig(t).checkQueueObjects(`"available":false`, "--comfy-listen")
 	newRig(t, func(cfg *Config) { cfg.Farm = localFarm{} }).checkQueueObjects(`"available":false`, "no coordinator runs the queue")
 }

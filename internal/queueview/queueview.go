@@ -7,7 +7,13 @@
 // The ComfyUI API imports it to write these types, and the HTTPS endpoint and the commands to read them.
 package queueview
 
-import "time"
+import (
+	"errors"
+	"time"
+)
+
+// ErrOff reports that no coordinator is configured to serve the queue.
+var ErrOff = errors.New("the ComfyUI API is off: no running coordinator has comfy.listen; start one with --comfy-listen 127.0.0.1:8188")
 
 // States of a Prompt. A finished prompt has an event.Outcome as its state.
 const (

@@ -10,11 +10,10 @@ import (
 
 	"google.golang.org/grpc"
 
+	"github.com/distorch/distorch/internal/queueview"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
 )
-
-var errOff = errors.New("the ComfyUI API is off: no running coordinator has comfy.listen; start one with --comfy-listen 127.0.0.1:8188")
 
 // holder is the dispatcher of a queue for one term, as etcd names it.
 type holder struct {
@@ -113,7 +112,7 @@ func (f *Farm) currentRoute() route {
 	case f.wasOn && h == nil:
 		r.problem = errors.New("no coordinator runs the queue; start a coordinator that has comfy.listen")
 	default:
-		r.problem = errOff
+		r.problem = queueview.ErrOff
 	}
 	return r
 }

@@ -19,6 +19,7 @@ import (
 
 	"github.com/distorch/distorch/cmd/internal/tunnel"
 	"github.com/distorch/distorch/coordinator/comfy"
+	"github.com/distorch/distorch/internal/queueview"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 
@@ -70,8 +71,8 @@ func (f *Farm) withDispatcher(ctx context.Context, timeout time.Duration, local 
 		case route.term != nil:
 			local(route.term)
 			return nil
-		case errors.Is(route.problem, errOff):
-			return errOff
+		case errors.Is(route.problem, queueview.ErrOff):
+			return queueview.ErrOff
 		case h != nil:
 			to, err := f.clientOf(h)
 			if err == nil {

@@ -23,6 +23,7 @@ import (
 
 	"github.com/distorch/distorch/cmd/internal/tunnel"
 	"github.com/distorch/distorch/coordinator/comfy"
+	"github.com/distorch/distorch/internal/queueview"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/transport/identity"
 )
@@ -153,7 +154,7 @@ func TestWithoutADispatcher(t *testing.T) {
 	impatient := func(f *Farm) { f.timeout = 0 }
 	plain := c.start("plain", withoutAPI, impatient)
 	eventually(t, "the API is known to be off", func() bool {
-		return errors.Is(plain.ServeFarm(httptest.NewRecorder(), httptest.NewRequest("GET", "/v1/prompts", nil), "render", false), errOff)
+		return errors.Is(plain.ServeFarm(httptest.NewRecorder(), httptest.NewRequest("GET", "/v1/prompts", nil), "render", false), queueview.ErrOff)
 	})
 	if workers, listen := plain.States(); workers != nil || listen != "" {
 		t.Errorf("with the API off: %v, %q", workers, listen)

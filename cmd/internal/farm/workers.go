@@ -10,6 +10,7 @@ import (
 
 	"github.com/distorch/distorch/cmd/internal/metrics"
 	"github.com/distorch/distorch/coordinator/comfy/pool"
+	"github.com/distorch/distorch/internal/queueview"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
 )
@@ -48,7 +49,7 @@ func (f *Farm) state(timeout time.Duration) (state *pb.QueueStateResponse, err e
 // States implements coordinator.ComfyWorkers. Without a dispatcher, each worker's problem is the reason.
 func (f *Farm) States() (workers map[string]*pb.ComfyWorker, listen string) {
 	state, problem := f.state(callTimeout)
-	if errors.Is(problem, errOff) {
+	if errors.Is(problem, queueview.ErrOff) {
 		return nil, ""
 	}
 	workers, listen = map[string]*pb.ComfyWorker{}, state.GetListen()
