@@ -52,7 +52,8 @@ paths:
         Server-sent events. The first is `snapshot`, with data of the schema WatchSnapshot. All
         others are `change`, with data of the schema WatchChange, at most four times a second.
         An empty change comes at least every 15 s. A slow reader gets fewer, merged changes. The
-        stream ends when its token stops working or the client reads nothing for 10 s.
+        stream ends when its token stops working or the client reads nothing for 10 s. A token
+        and the sessions that it signed in can have 16 streams.
       parameters:
         - {name: kinds, in: query, schema: {type: string}, description: "Kinds of the schema Objects, separated by commas. The default is all."}
       responses:
@@ -1450,6 +1451,7 @@ components:
         step_seconds: {type: number, description: the median; 0 before the first step ends}
         forecast_seconds: {type: number, description: of a step of this run; 0 if the run is smaller than the planned size}
         comparison: {type: string, description: "such as: 3 % over the forecast"}
+        headline: {type: string, description: "present if steps take at least 1.25 times their forecast; it replaces the headline of a ready deployment"}
         times:
           type: array
           description: the newest 300 steps

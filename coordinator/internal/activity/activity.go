@@ -17,6 +17,9 @@ import (
 	"github.com/distorch/distorch/internal/timeline"
 )
 
+// farSlower is the ratio of a measured step to its forecast from which the forecast's gain is misleading.
+const farSlower = 1.25
+
 // Activity is the open run of a deployment, or else its last run.
 type Activity struct {
 	Deployment   string    `json:"deployment"`
@@ -35,6 +38,7 @@ type Activity struct {
 	StepSeconds      float64            `json:"step_seconds"`     // median; 0 before the first step ends
 	ForecastSeconds  float64            `json:"forecast_seconds"` // 0 if no forecast applies to the run
 	Comparison       string             `json:"comparison"`
+	Headline         string             `json:"headline,omitempty"` // replaces the deployment's if steps are far slower than forecast
 	Times            []StepTime         `json:"times"`
 	Timeline         *timeline.Timeline `json:"timeline,omitempty"`
 	ForecastTimeline *timeline.Timeline `json:"forecast_timeline,omitempty"` // for the last step's number of forwards
@@ -84,6 +88,9 @@ func (r *run) describe(now time.Time) Activity {
 		a.Step, a.Epoch, a.StepSeconds = s.number+1, s.plan().GetEpoch(), r.medianSeconds()
 		a.ForecastSeconds = s.forecastSeconds()
 		a.Comparison = compare(a.StepSeconds, a.ForecastSeconds)
+		if len(r.times) > 1 { // the first step includes warm-up
+			a.Headline = headlineIfSlow(a.StepSeconds, a.ForecastSeconds)
+		}
 		if left := a.Steps - a.Step; a.Running && left > 0 {
 			a.SecondsLeft = timeline.Round(float64(left) * (median(r.recent) + median(r.pauses)))
 			a.EndsAt = s.ended.Add(time.Duration(a.SecondsLeft * float64(time.Second))).UTC().Round(time.Millisecond)
@@ -148,4 +155,25 @@ func compare(measured, forecast float64) string {
 		return fmt.Sprintf("%.0f %% under the forecast", -percent)
 	}
 	return "as forecast"
+}
+
+// headlineIfSlow returns a sentence about a measured step that is far slower than its forecast, or "".
+func headlineIfSlow(measured, forecast float64) string {
+	if forecast <= 0 || measured < farSlower*forecast {
+		return ""
+	}
+	return fmt.Sprintf("A measured step takes %s, %s of %s.", FormatSeconds(measured), compare(measured, forecast), FormatSeconds(forecast))
+}
+
+// FormatSeconds rounds a time as the page does.
+func FormatSeconds(seconds float64) string {
+	switch {
+	case seconds < 0.00995:
+		return fmt.Sprintf("%.1f ms", 1000*seconds)
+	case seconds < 0.9995:
+		return fmt.Sprintf("%.0f ms", 1000*seconds)
+	case seconds < 9.995:
+		return fmt.Sprintf("%.2f s", seconds)
+	}
+	return fmt.Sprintf("%.1f s", seconds)
 }

@@ -129,6 +129,25 @@ func TestProgress(t *testing.T) {
 	}
 }
 
+func TestHeadlineReportsStepsFarSlowerThanForecast(t *testing.T) {
+	for compute, want := range map[int64]string{
+		100 * ms:  "",
+		500 * ms:  "A measured step takes 1.50 s, 58 % over the forecast of 950 ms.",
+		2800 * ms: "A measured step takes 3.80 s, 4.0 times the forecast of 950 ms.",
+	} {
+		c := newClient(2)
+		c.forward(0, 0, extra{compute: 9000 * ms})
+		second := c.begin(1, 0)
+		if got := c.activity().Headline; got != "" {
+			t.Errorf("after a slow first step: %q", got)
+		}
+		second.Done(c.answer(extra{compute: compute}))
+		if got := c.activity().Headline; got != want {
+			t.Errorf("got %q, want %q", got, want)
+		}
+	}
+}
+
 func TestIdleTimeoutFollowsPauses(t *testing.T) {
 	for pause, timeout := range map[time.Duration]time.Duration{0: 5 * time.Second, 2 * time.Second: 20 * time.Second, time.Minute: 30 * time.Second} {
 		c := newClient(4)

@@ -215,7 +215,7 @@ func headlineOf(st *store.State, v *Deployment, d *pb.DeploymentStatus) string {
 		unit = "call"
 	}
 	if f := v.Forecast; f != nil && f.StepSeconds > 0 {
-		text = fmt.Sprintf("The forecast is %s per %s on %s", formatSeconds(f.StepSeconds), unit, on)
+		text = fmt.Sprintf("The forecast is %s per %s on %s", activity.FormatSeconds(f.StepSeconds), unit, on)
 	}
 	switch a := v.Alone; {
 	case a == nil:
@@ -278,19 +278,6 @@ func linkParts(objects map[string]*Deployment, all []*pb.DeploymentStatus, lastU
 			objects[s.GetName()].PartOf, owner.Parts = model, append(owner.Parts, s.GetName())
 		}
 	}
-}
-
-// formatSeconds rounds a time as the page does.
-func formatSeconds(seconds float64) string {
-	switch {
-	case seconds < 0.00995:
-		return fmt.Sprintf("%.1f ms", 1000*seconds)
-	case seconds < 0.9995:
-		return fmt.Sprintf("%.0f ms", 1000*seconds)
-	case seconds < 9.995:
-		return fmt.Sprintf("%.2f s", seconds)
-	}
-	return fmt.Sprintf("%.1f s", seconds)
 }
 
 func capitalise(text string) string {

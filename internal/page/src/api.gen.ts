@@ -40,6 +40,8 @@ export type Activity = {
   /** of a step of this run; 0 if the run is smaller than the planned size */
   forecast_seconds: number;
   forecast_timeline?: Timeline;
+  /** present if steps take at least 1.25 times their forecast; it replaces the headline of a ready deployment */
+  headline?: string;
   label: string;
   last?: RunSummary;
   /** such as: Step 13 of 20 */

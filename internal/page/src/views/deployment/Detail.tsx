@@ -30,7 +30,7 @@ export function Detail({ deployment: d }: { deployment: LiveDeployment }) {
         status={<DeploymentStatus deployment={d} />}
         answer={
           <>
-            <Name name={d.headline} />
+            <Name name={(d.state === "ready" && activity?.headline) || d.headline} />
             <span class="deployment-description soft">
               <Name name={d.description} />
               {model && (
