@@ -17,8 +17,8 @@ import (
 // The lease records the attempt through Journal before it asks the worker.
 func (s *Server) begin(ctx context.Context, e *entry, lease Lease) {
 	e.adopted = false
+	s.tellQueue() // ComfyUI sends this status before execution_start, and the run does not wait for s.mu.
 	s.launch(ctx, e, lease)
-	s.tellQueue()
 	expected := s.queue.times.Remaining(e.active.timing, e.active.started)
 	s.cfg.Events.Emit(event.PromptBegan{Prompt: e.id, Worker: lease.Worker(), Repeats: e.attempts, ExpectedSeconds: expected.Seconds()})
 	s.note("prompt %s began on %s", e.id, lease.Worker())
