@@ -45,13 +45,6 @@ func (d *dispatcher) batchStatus(method, path, body string, code int) (status ba
 	return status
 }
 
-// startForBatches starts a dispatcher and waits until its queue is restored.
-func (s *site) startForBatches() *dispatcher {
-	d := s.start()
-	d.get("/prompt")
-	return d
-}
-
 // addBatch submits a new batch and returns its path below /v1/batches.
 func (d *dispatcher) addBatch(request string) string {
 	d.t.Helper()
@@ -74,7 +67,7 @@ func (d *dispatcher) awaitQueued(n int) {
 
 func TestBatchIsRefusedWhole(t *testing.T) {
 	s := newSite(t)
-	d := s.startForBatches()
+	d := s.start()
 	good := colourBatch("save", "1", "")
 	for _, c := range []struct {
 		request string
@@ -103,14 +96,14 @@ func TestBatchIsRefusedWhole(t *testing.T) {
 }
 
 func TestBatchKeysAndOwners(t *testing.T) {
-	d := newSite(t).startForBatches()
+	d := newSite(t).start()
 	d.pause(true)
 	request := colourBatch("save", "1,2", "")
 	path := d.addBatch(request)
 	d.addBatch(colourBatch("save", "1,2", `,"key":"k"`))
 	d.awaitQueued(4)
 	d.kill()
-	d = d.startForBatches()
+	d = d.start()
 	if again := d.batchStatus("POST", "", request, 200); "/"+again.ID != path {
 		t.Errorf("the same request made batch %s beside %s", again.ID, path)
 	}
@@ -140,15 +133,15 @@ func TestBatchIsCompletedAfterACrash(t *testing.T) {
 		}
 		return nil
 	}
-	d := s.startForBatches()
+	d := s.start()
 	path := d.addBatch(colourBatch("save", `1,2,3,4,"5"`, ""))
 	s.await("the problem", func() bool { return strings.Contains(d.batchStatus("GET", path, "", 200).Problem, "etcd is down") })
 	d.kill()
 	s.db.locked(func() { s.db.refuse = nil })
-	d = s.startForBatches()
+	d = s.start()
 	d.awaitBatch(path, "finished 0/5/0/0")
 	d.kill()
-	d = s.startForBatches() // The history holds only three prompts.
+	d = s.start() // The history holds only three prompts.
 	expectCounts(t, d.asClient("ada", "GET", path+"/results", "", 200), map[string]int{`"filename"`: 5, `"value":5}`: 1})
 	expectCounts(t, d.asClient("ada", "GET", path+"/results?offset=4&limit=2", "", 200), map[string]int{`"index"`: 1})
 	expectCounts(t, d.asClient("ada", "GET", path+"/results/0/files/0", "", 200), map[string]int{"\x89PNG": 1})
@@ -160,8 +153,8 @@ func TestBatchIsCompletedAfterACrash(t *testing.T) {
 
 func TestBatchControlsSurviveRestarts(t *testing.T) {
 	s := newSite(t)
-	d := s.startForBatches()
-	restart := func() { d.kill(); d = s.startForBatches() }
+	d := s.start()
+	restart := func() { d.kill(); d = s.start() }
 	path := d.addBatch(colourBatch("slow", "1,2,3", ""))
 	s.awaitSlow()
 	d.asClient("ada", "POST", path+"/pause", "", 200)
@@ -197,7 +190,7 @@ func TestBatchControlsSurviveRestarts(t *testing.T) {
 // TestRetrySurvivesACrashBeforeTheCancelledRunEnds holds the interrupted prompt back with a failing blob store.
 func TestRetrySurvivesACrashBeforeTheCancelledRunEnds(t *testing.T) {
 	s := newSite(t)
-	d := s.startForBatches()
+	d := s.start()
 	path := d.addBatch(colourBatch("slow", "1", ""))
 	s.awaitSlow()
 	s.blobs.err.Store(&blobstore.ErrUnreachable)
@@ -208,12 +201,12 @@ func TestRetrySurvivesACrashBeforeTheCancelledRunEnds(t *testing.T) {
 	s.worker.Kill()
 	s.startWorker()
 	s.proceed <- struct{}{}
-	s.startForBatches().awaitBatch(path, "finished 0/1/0/0")
+	s.start().awaitBatch(path, "finished 0/1/0/0")
 }
 
 func TestBatchDoesNotStoreKeysOfPaidServices(t *testing.T) {
 	s := newSite(t)
-	d := s.startForBatches()
+	d := s.start()
 	d.pause(true)
 	const request = `{"prompt":{"1":{"class_type":"Paid","inputs":{}}},"extra_data":{"api_key_comfy_org":"hush"}}`
 	path := d.addBatch(request)
@@ -223,7 +216,7 @@ func TestBatchDoesNotStoreKeysOfPaidServices(t *testing.T) {
 		t.Fatalf("the key is stored: %s %v", definition, err)
 	}
 	d.kill()
-	d = s.startForBatches()
+	d = s.start()
 	d.pause(false)
 	d.awaitBatch(path, "finished 0/0/1/0")
 	expectCounts(t, d.asClient("ada", "GET", path+"/results", "", 200), map[string]int{"never stores keys": 1})
@@ -234,13 +227,13 @@ func TestBatchDoesNotStoreKeysOfPaidServices(t *testing.T) {
 
 func TestBatchSentAgainGetsItsKeyBack(t *testing.T) {
 	s := newSite(t)
-	d := s.startForBatches()
+	d := s.start()
 	d.pause(true)
 	const request = `{"prompt":{"1":{"class_type":"Paid","inputs":{}}},"extra_data":{"api_key_comfy_org":"hush"}}`
 	path := d.addBatch(request)
 	d.awaitQueued(1)
 	d.kill()
-	d = s.startForBatches()
+	d = s.start()
 	d.asClient("ada", "POST", "", request, 200)
 	d.pause(false)
 	d.awaitBatch(path, "finished 0/1/0/0")
@@ -249,12 +242,12 @@ func TestBatchSentAgainGetsItsKeyBack(t *testing.T) {
 func TestBatchPinsFilesOfPromptsThatAreNotQueuedYet(t *testing.T) {
 	s := newSite(t)
 	s.db.capacity = 0 // no prompt can be queued
-	d := s.startForBatches()
+	d := s.start()
 	path := d.addBatch(strings.Replace(colourBatch("last", `"a.png","b.png"`, ""), `"node":"empty","input":"color"`, `"node":"last","input":"filename_prefix"`, 1))
 	isPinned := func(name string) bool { return d.server.Pinned(comfy.FileRef{Name: name, Type: "input"}) }
 	s.await("the batch's pins", func() bool { return !isPinned("other.png") && isPinned("b.png") })
 	d.kill()
-	d = s.startForBatches()
+	d = s.start()
 	if !isPinned("b.png") {
 		t.Error("the file is not pinned after a restart")
 	}

@@ -288,7 +288,7 @@ func TestLostBodyFailsOnlyItsPrompt(t *testing.T) {
 
 func TestUnreadablePromptsDelayNoOthers(t *testing.T) {
 	s := newSite(t)
-	d := s.startForBatches()
+	d := s.start()
 	d.pause(true)
 	d.post("/prompt", submission("unreadable", "last", ""))
 	unreadable := s.documents("bodies/")
@@ -300,7 +300,7 @@ func TestUnreadablePromptsDelayNoOthers(t *testing.T) {
 	for key := range unreadable {
 		s.blobs.unreadable.Store(key, true)
 	}
-	d = s.startForBatches()
+	d = s.start()
 	d.pause(false)
 	expectCounts(t, d.outcome("behind"), map[string]int{`"status_str":"success"`: 1})
 	for route, want := range map[string]string{
@@ -345,7 +345,6 @@ func TestFinishedPromptKeepsItsStateAcrossRestart(t *testing.T) {
 	d.post("/prompt", submission("a", "last", ""))
 	d.outcome("a")
 	show := func() string {
-		d.get("/prompt") // waits until the queue is restored
 		w := httptest.NewRecorder()
 		d.server.FarmHandler().ServeHTTP(w, httptest.NewRequestWithContext(t.Context(), http.MethodGet, "/v1/prompts/a", http.NoBody))
 		return fmt.Sprint(w.Code, w.Body)

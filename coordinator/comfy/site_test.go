@@ -204,7 +204,8 @@ type dispatcher struct {
 	stop   func() error
 }
 
-// start deposes the last dispatcher, which is not told, and runs a new one.
+// start deposes the last dispatcher, which is not told, and runs a new one. It returns when the queue
+// is restored.
 func (s *site) start() *dispatcher {
 	s.t.Helper()
 	registered := []pool.Registration{{Name: "w", URL: s.worker.URL()}}
@@ -235,6 +236,7 @@ func (s *site) start() *dispatcher {
 	d := &dispatcher{s, server, "http://" + l.Addr().String(), func() error { cancel(); running.Wait(); return result }}
 	s.t.Cleanup(func() { _ = d.stop() })
 	s.await("the worker", func() bool { state := p.State(); return len(state) == 1 && (state[0].Live || state[0].Problem != "") })
+	d.get("/prompt")
 	return d
 }
 
