@@ -93,6 +93,7 @@ type Embedded struct {
 	advertise    []string
 	fatal        chan error
 
+	done      chan struct{} // see Done
 	requests  *requestTracker
 	closeOnce sync.Once
 	closeErr  error
@@ -127,7 +128,7 @@ func StartEmbedded(ctx context.Context, cfg EmbeddedConfig) (*Embedded, error) {
 			return nil, errors.Join(err, lock.Close())
 		}
 	}
-	e := &Embedded{cfg: cfg, fatal: make(chan error, 1), lock: lock, requests: newRequestTracker()}
+	e := &Embedded{cfg: cfg, fatal: make(chan error, 1), done: make(chan struct{}), lock: lock, requests: newRequestTracker()}
 	var running atomic.Pointer[embed.Etcd]
 	if cfg.QuotaBytes == 0 {
 		cfg.QuotaBytes = defaultQuota
@@ -187,7 +188,19 @@ func StartEmbedded(ctx context.Context, cfg EmbeddedConfig) (*Embedded, error) {
 	if len(e.advertise) == 0 {
 		e.advertise = []string{e.address}
 	}
+	go e.awaitEnd()
 	return e, nil
+}
+
+// awaitEnd closes e.done when etcd has stopped or has reported a fatal error. Such an error ends only one of
+// etcd's goroutines, which may hold a lock, so the server neither answers nor stops.
+func (e *Embedded) awaitEnd() {
+	defer close(e.done)
+	select {
+	case <-e.etcd.Server.StopNotify():
+	case err := <-e.fatal:
+		e.onFatal(err.Error()) // for Ended
+	}
 }
 
 // serveClients sets e.address. etcd opens its client port itself, but only on the operating

@@ -8,6 +8,7 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
+	"time"
 )
 
 // An etcd that ends for a reason of its own was not removed: its coordinator does not
@@ -21,6 +22,11 @@ func TestEndedIsNotRemoved(t *testing.T) {
 		t.Errorf("of a port: %v", err)
 	}
 	second.onFatal("write the log: no space left on device")
+	select {
+	case <-second.Done():
+	case <-time.After(time.Minute):
+		t.Fatal("Done is still open after a fatal error")
+	}
 	for range 2 {
 		if err := second.Ended(); errors.Is(err, ErrRemoved) || !strings.Contains(err.Error(), "the disk is full") {
 			t.Errorf("of a full disk: %v", err)

@@ -442,8 +442,8 @@ func (e *LostError) Is(target error) bool { return target == ErrUnavailable }
 // ErrRemoved reports that this member stopped because it was removed from the cluster.
 var ErrRemoved = errors.New("this coordinator was removed from its cluster; to add it back, run `distorch coordinator --join` with a token from `distorch token create --for-coordinator`")
 
-// Done returns a channel that is closed when the server has stopped for any reason.
-func (e *Embedded) Done() <-chan struct{} { return e.etcd.Server.StopNotify() }
+// Done is closed when the server has stopped or has failed, for example on a full disk. Ended returns why.
+func (e *Embedded) Done() <-chan struct{} { return e.done }
 
 // stopCause returns why etcd stopped serving: an error of its listeners, unless it was stopped.
 func (e *Embedded) stopCause(err error) error {
