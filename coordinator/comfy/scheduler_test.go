@@ -346,6 +346,18 @@ func TestClientsTakeTurnsByWeight(t *testing.T) {
 	}
 }
 
+func TestFirstClientDoesNotPayTheDefaultDuration(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := newTimedFarm(t, Config{Order: OrderFair}, &timedWorker{WorkerStatus: WorkerStatus{Name: "fast"}, run: time.Second})
+		f.submit("x", 12)
+		f.submit("y", 12)
+		f.pass(10 * time.Second)
+		if got := strings.Count(strings.Join(f.order, " "), "x"); got < 4 || got > 6 {
+			t.Errorf("the turns are %v", f.order)
+		}
+	})
+}
+
 func TestARefusalOrALostWorkerHoldsNoPromptForGood(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newTimedFarm(t, Config{}, slowAndFast()[1])

@@ -49,7 +49,8 @@ func (s *Server) startTiming(e *entry, worker, shared string, isComplete bool) {
 	e.active = &activeRun{worker: worker, started: now, timing: s.queue.times.Begin(worker, shared, e.work, now), isComplete: isComplete}
 }
 
-// stopTiming ends the measurement, and learns from it if the prompt succeeded. s.mu is held.
+// stopTiming ends the measurement, learns from it if the prompt succeeded, and corrects the client's
+// fair share. s.mu is held.
 func (s *Server) stopTiming(e *entry, succeeded bool) {
 	a, now := e.active, time.Now()
 	if a == nil {
@@ -58,6 +59,7 @@ func (s *Server) stopTiming(e *entry, succeeded bool) {
 	e.active = nil
 	e.workerTime += now.Sub(a.started)
 	s.queue.times.Finish(a.timing, now, succeeded && a.isComplete)
+	s.queue.order.Settle(&e.plan, a.timing, now)
 	s.sched.hasNewTimes = s.sched.hasNewTimes || succeeded
 }
 

@@ -7,6 +7,7 @@ import (
 	"cmp"
 	"slices"
 	"strings"
+	"time"
 )
 
 const (
@@ -42,6 +43,8 @@ type Prompt struct {
 	// These are nil outside a Queue.
 	demand *demand
 	batch  *batch
+	// charged is the price in seconds that Start charged and Settle has not corrected yet, or 0.
+	charged float64
 }
 
 func comparePrompts(a, b *Prompt) int {
@@ -118,6 +121,13 @@ func (q *Queue) laneKey(p *Prompt) string {
 	return ""
 }
 
+func (q *Queue) weightOf(client string) float64 {
+	if weight := q.config.Weights[client]; weight > 0 {
+		return weight
+	}
+	return 1
+}
+
 // Add queues a prompt. It does nothing if the prompt is queued.
 func (q *Queue) Add(p *Prompt) {
 	if p.demand != nil {
@@ -126,10 +136,7 @@ func (q *Queue) Add(p *Prompt) {
 	key := q.laneKey(p)
 	l := q.lanes[key]
 	if l == nil {
-		l = &lane{client: key, weight: 1, finish: q.idle[key]}
-		if weight := q.config.Weights[key]; weight > 0 {
-			l.weight = weight
-		}
+		l = &lane{client: key, weight: q.weightOf(key), finish: q.idle[key]}
 		q.lanes[key] = l
 		delete(q.idle, key)
 	}
@@ -220,10 +227,31 @@ func (q *Queue) Start(p *Prompt) {
 	if q.config.IsFair {
 		l := q.lanes[p.Client]
 		start := max(l.finish, q.clock)
-		l.finish = start + q.times.newPricer().price(p.Work)/l.weight
+		p.charged = q.times.newPricer().price(p.Work)
+		l.finish = start + p.charged/l.weight
 		q.clock = max(q.clock, start-maxLag)
 	}
 	q.Remove(p)
+}
+
+// Settle corrects the charge of Start after Times.Finish, because the charge for a new kind of prompt is
+// a guess. A run that was learned from costs the updated price. Any other run, such as a failed or
+// cached one, costs the time that it took.
+func (q *Queue) Settle(p *Prompt, r *Run, now time.Time) {
+	if p.charged == 0 {
+		return
+	}
+	price := max(now.Sub(r.began).Seconds(), minPrice)
+	if r.isLearned {
+		price = q.times.newPricer().price(p.Work)
+	}
+	correction := (price - p.charged) / q.weightOf(p.Client)
+	p.charged = 0
+	if l := q.lanes[p.Client]; l != nil {
+		l.finish += correction
+	} else if _, ok := q.idle[p.Client]; ok {
+		q.idle[p.Client] += correction
+	}
 }
 
 // SetHeld holds back or releases the prompts of a batch, including those that are added later.

@@ -321,6 +321,37 @@ func TestFairShares(t *testing.T) {
 	}
 }
 
+func TestWrongPricesAreSettled(t *testing.T) {
+	for name, c := range map[string]struct {
+		seconds   float64 // of each prompt of client n
+		succeeded bool
+		want      float64 // prompts of client h per prompt of client n
+	}{
+		"a new short kind":        {seconds: 1.1, succeeded: true, want: 0.1},
+		"a new long kind":         {seconds: 110, succeeded: true, want: 10},
+		"a kind that fails early": {seconds: 1.1, want: 0.1},
+		"a kind that fails late":  {seconds: 110, want: 10},
+	} {
+		t.Run(name, func(t *testing.T) {
+			f := newFixture(Config{IsFair: true}, 1)
+			f.add(100, Prompt{Client: "n", Work: Work{Kind: 3}})
+			f.add(100, Prompt{Client: "h", Work: image})
+			turns := map[string]float64{}
+			for range 22 {
+				p := f.decide(0).Starts[0].Prompt
+				f.Start(p)
+				turns[p.Client]++
+				if p.Client == "n" {
+					r := f.times.Begin("a", "", p.Work, at(0))
+					f.times.Finish(r, at(c.seconds), c.succeeded)
+					f.Settle(p, r, at(c.seconds))
+				}
+			}
+			requireNear(t, "the ratio of turns", turns["h"]/turns["n"], c.want)
+		})
+	}
+}
+
 func TestPausedClientEarnsNoCredit(t *testing.T) {
 	f := newFixture(Config{IsFair: true}, 1)
 	f.SetHeld("held", true)

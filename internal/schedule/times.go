@@ -194,6 +194,7 @@ type Run struct {
 	isCached       bool // a sampler or an output came from ComfyUI's cache
 	isSampling     bool // counted in Times.sampling
 	hasSuggested   bool // its pace was passed to SuggestStep
+	isLearned      bool // Finish recorded its times
 	times          *Times
 
 	// The last progress frame.
@@ -267,6 +268,7 @@ func (t *Times) Finish(r *Run, now time.Time, succeeded bool) {
 	if !succeeded || r.isCached || total < 0 {
 		return
 	}
+	r.isLearned = true
 	slot := t.allocateSlot(r.worker)
 	steps, rests := &t.Tables[stepTable], &t.Tables[restTable]
 	expectedRest, isKnown := rests.estimate(r.work.Kind, slot)

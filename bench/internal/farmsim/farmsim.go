@@ -168,6 +168,7 @@ func (f *farm) advanceWorkers() {
 		if w.prompt.end <= f.now {
 			if w.run != nil {
 				f.times.Finish(w.run, toTime(f.now), true)
+				f.queue.Settle(&w.prompt.Prompt, w.run, toTime(f.now))
 			}
 			w.prompt, w.run = nil, nil
 		}
