@@ -318,9 +318,10 @@ bench-page: $(BIN)/distorch site chromium ## size and speed of the dashboard and
 	$(GO) run ./bench page -page $(BENCHFLAGS)
 
 # CHROMIUM=PATH names another browser. Without one, Debian's package is installed where that is possible.
+# apt-get update fails if any source is unreachable, so only the installation decides.
 chromium: $(CACHE)/page/.done
 	@test -n "$$CHROMIUM" || { command -v chromium || command -v chromium-browser || command -v google-chrome; } >/dev/null || \
-		{ test "$$(id -u)" = 0 && apt-get update -qq && DEBIAN_FRONTEND=noninteractive apt-get install -qq -y --no-install-recommends chromium fonts-noto-core; } || \
+		{ test "$$(id -u)" = 0 && { apt-get update -qq; DEBIAN_FRONTEND=noninteractive apt-get -o DPkg::Lock::Timeout=300 install -qq -y --no-install-recommends chromium fonts-noto-core; }; } || \
 		{ echo 'the tests of the page need Chromium: install it, or set CHROMIUM to its path' >&2; exit 2; }
 
 # The lock file pins every package by its checksum, and no install script runs.
@@ -328,7 +329,7 @@ $(CACHE)/page/.done: tools/page/package.json tools/page/package-lock.json
 	@command -v npm >/dev/null || { echo 'checking and testing the web page needs Node.js 20 or newer, with npm' >&2; exit 2; }
 	mkdir -p $(@D)
 	test -f $@ && cmp -s tools/page/package-lock.json $(@D)/package-lock.json || \
-		{ rm -f $@ && cp $^ $(@D) && npm ci --prefix $(@D) --no-audit --no-fund --ignore-scripts; }
+		{ rm -f $@ && cp $^ $(@D) && npm ci --prefix $(@D) --include=dev --include=optional --no-audit --no-fund --ignore-scripts; }
 	@touch $@
 
 lint-fix: $(LINT) $(CACHE)/page/.done ## let golangci-lint and Biome format and fix what they can
