@@ -7,7 +7,7 @@ import { once } from "node:events";
 import { existsSync, readFileSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { after, before, test } from "node:test";
-import { audit, launch, openPage, press, settle, show, signIn, tabTo } from "./harness/browser.mjs";
+import { audit, copyWith, launch, openPage, press, settle, show, signIn, tabTo } from "./harness/browser.mjs";
 import { Cluster, freeAddress, until } from "./harness/cluster.mjs";
 import { isFullRun, slowTest } from "./harness/selection.mjs";
 
@@ -42,8 +42,7 @@ test("a machine is invited by keyboard and followed until it is ready", async ()
   await press(page, page.getByText("If nothing happens"));
   assert.deepEqual(await audit(page, "add-waiting"), []);
 
-  await press(page, page.getByRole("button", { name: "the command that joins the cluster" }));
-  const copied = await page.evaluate(() => navigator.clipboard.readText());
+  const copied = await copyWith(page, page.getByRole("button", { name: "the command that joins the cluster" }));
   const [, token] = /^'(distorch-join-1\.[^']+)' \| distorch agent --join-file -$/.exec(copied);
   await cluster.addMachine(1, { token });
   await page.locator(".page-answer", { hasText: "den is ready." }).waitFor();
@@ -88,10 +87,13 @@ slowTest("the browser is started on a private file that signs it in", async (t) 
 
 test("a connection line opens a session that only watches and ends with the line", async () => {
   const file = join(cluster.dir, "line.txt");
+  // The coordinator learns of tokens in order, so it knows the first once it knows the second.
+  const line = await cluster.command("token", "create", "--client", "wall", "--scopes", "watch,run");
   writeFileSync(file, await cluster.command("token", "create", "--client", "pack"));
-  await assert.rejects(cluster.command("open", "--print", "--connection-file", file), /has no scope watch/);
+  const refusal = () => cluster.command("open", "--print", "--connection-file", file).catch(String);
+  await until("the refusal of a line without the scope", async () => /has no scope watch/.test(await refusal()));
 
-  writeFileSync(file, await cluster.command("token", "create", "--client", "wall", "--scopes", "watch,run"));
+  writeFileSync(file, line);
   const link = await cluster.link("--connection-file", file);
   const base = new URL(link).origin;
   const session = await redeem(link);

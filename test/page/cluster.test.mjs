@@ -40,7 +40,7 @@ test("shows memory by owner, links and utilisation", async () => {
     .getByRole("img", { name: /^demo .* free$/ })
     .first()
     .waitFor();
-  assert.equal(await page.locator(".cluster-matrix td", { hasText: "demo" }).count(), 1);
+  await page.locator(".cluster-matrix td", { hasText: "demo" }).waitFor();
   cluster.startRun();
   await row("den")
     .getByText(/Computes [1-9]\d*\s% of the time/)

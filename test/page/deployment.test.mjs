@@ -3,8 +3,9 @@
 
 import assert from "node:assert/strict";
 import { after, before, test } from "node:test";
-import { audit, launch, press, settle, show, signIn } from "./harness/browser.mjs";
+import { audit, launch, openPage, press, settle, show, signIn } from "./harness/browser.mjs";
 import { Cluster } from "./harness/cluster.mjs";
+import { ScriptedCoordinator } from "./harness/scripted.mjs";
 import { isFullRun, slowTest } from "./harness/selection.mjs";
 
 let cluster, browser, page;
@@ -68,6 +69,22 @@ slowTest("a run shows its progress, and a lost machine its fix", async () => {
   await check("deployments");
   await cluster.restart("den");
   await text("1 model is ready.");
+});
+
+test("the headline gives way to a measurement that is far slower than the forecast", async (t) => {
+  const coordinator = await ScriptedCoordinator.start();
+  t.after(() => coordinator.stop());
+  const demo = { name: "demo", title: "demo", description: "", state: "ready", headline: "Forecast to be fast." };
+  Object.assign(demo, { troubles: [], progress: [], parts: [], unload: { consequence: "", command: "" } });
+  coordinator.objects = { deployment: { demo }, activity: {}, history: {} };
+  const other = await openPage(browser, coordinator.link("/deployments/demo"));
+  t.after(() => other.context().close());
+  const answer = (shown) => other.locator(".page-answer", { hasText: shown }).waitFor();
+  await answer("Forecast to be fast.");
+  coordinator.change({ activity: { demo: { headline: "Measured to be slow." } } });
+  await answer("Measured to be slow.");
+  coordinator.change({ deployment: { demo: { ...demo, state: "loading", headline: "Loading again." } } });
+  await answer("Loading again.");
 });
 
 test("Unload shows its command and removes the deployment", async () => {

@@ -44,14 +44,14 @@ slowTest("Quality shows a comparison as a chart and, by keyboard, as a table", a
   await tabTo(page, page.getByRole("radio", { name: "Chart" }));
   await page.keyboard.press("ArrowRight");
   await page.getByRole("rowheader", { name: "Step 3" }).waitFor();
-  assert.match(page.url(), /show=table/);
+  await page.waitForURL(/show=table/);
   await press(page, page.getByRole("link", { name: /demo against/ }));
   await text(/demo is bit-identical/).waitFor();
 });
 
 test("History follows a failover, and keeps its filter in the address", async () => {
   await cluster.deploy("moving", "--split", "layers");
-  const [victim] = JSON.stringify(await cluster.run("moving", "--steps", "1")).match(/studio|den/);
+  const [, victim] = JSON.stringify(await cluster.run("moving", "--steps", "1")).match(/"(studio|den)"/);
   await show(page, "#/history");
   await cluster.kill(victim);
   await text(/moving failed over to/).waitFor();
@@ -61,7 +61,7 @@ test("History follows a failover, and keeps its filter in the address", async ()
   assert.deepEqual(await audit(page, "history-failover"), []);
   await tabTo(page, page.getByRole("radio", { name: "All" }));
   await page.keyboard.press("ArrowRight");
-  assert.match(page.url(), /#\/history\?category=failover$/);
+  await page.waitForURL(/#\/history\?category=failover$/);
   await text(/Machine \w+ joined/).waitFor({ state: "detached" });
 });
 

@@ -30,17 +30,18 @@ test("it starts from a deployment of this cluster, and tries another machine", a
   assert.equal(await field(page, "GPU 1 of studio").inputValue(), "sim:0");
   assert.equal(await field(page, "Tokens of the prompt").inputValue(), "5");
   assert.match(await page.locator(".planner-answers .command code").textContent(), /128x128,tokens=5/);
-  const before = await figures(page);
-  assert.match(before[0], /^[\d.]+ m?s$/);
+  assert.match((await figures(page))[0], /^[\d.]+ m?s$/);
 
-  await press(page, button(page, "+ Add a machine"));
-  assert.notDeepEqual(await figures(page), before);
+  // The figures depend on this computer's measured speed, so the machines of the question are compared.
+  const answered = (machines) =>
+    page.waitForResponse((r) => r.ok() && r.request().postDataJSON()?.machines?.length === machines);
+  await Promise.all([answered(3), press(page, button(page, "+ Add a machine"))]);
+  assert.match((await figures(page))[0], /^[\d.]+ m?s$/);
   assert.match(page.url(), /from=cluster&deployment=demo&keep=\w+&keep=\w+&machine=pc-3&gpu=/);
   assert.deepEqual(await audit(page, "planner-cluster"), []);
 
-  await page.goBack();
-  assert.deepEqual(await figures(page), before);
-  assert.equal(await field(page, "GPU 1 of pc-3").count(), 0);
+  await Promise.all([answered(2), page.goBack()]);
+  await field(page, "GPU 1 of pc-3").waitFor({ state: "detached" });
 });
 
 test("the saved cluster file and the shown command give the page's answer", async () => {

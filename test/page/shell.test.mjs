@@ -3,7 +3,7 @@
 
 import assert from "node:assert/strict";
 import { after, before, describe, test } from "node:test";
-import { audit, launch, openPage, press, show, signIn } from "./harness/browser.mjs";
+import { audit, copyWith, launch, openPage, press, show, signIn } from "./harness/browser.mjs";
 import { Cluster, until } from "./harness/cluster.mjs";
 import { ScriptedCoordinator } from "./harness/scripted.mjs";
 import { slowSuite, slowTest } from "./harness/selection.mjs";
@@ -34,9 +34,7 @@ describe("with a real coordinator", () => {
     const link = await cluster.link();
     const page = await openPage(browser, link.split("#")[0]);
     await heading(page, "Sign in with a link");
-    await press(page, page.getByRole("button", { name: "Copy command" }));
-    await page.getByText("Copied").waitFor();
-    assert.equal(await page.evaluate(() => navigator.clipboard.readText()), "distorch open");
+    assert.equal(await copyWith(page, page.getByRole("button", { name: "Copy command" })), "distorch open");
 
     await page.goto(link.slice(0, -5));
     await heading(page, "This link is incomplete");
@@ -80,6 +78,7 @@ describe("with a real coordinator", () => {
 
     await press(page, page.getByRole("navigation").getByRole("link", { name: "History" }));
     await hasFocus();
+    await heading(page, "History");
     assert.equal(await page.title(), "History · distorch");
     assert.equal(await page.getByRole("navigation").locator('[aria-current="page"]').textContent(), "History");
 

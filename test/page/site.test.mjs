@@ -10,7 +10,7 @@ import { createServer } from "node:http";
 import { extname, join, resolve } from "node:path";
 import { after, before, test } from "node:test";
 import { pathToFileURL } from "node:url";
-import { audit, launch, openPage, press, settle, setVariant, show } from "./harness/browser.mjs";
+import { audit, copyWith, launch, openPage, press, settle, setVariant, show } from "./harness/browser.mjs";
 import { root, until } from "./harness/cluster.mjs";
 import { button, chooseFile, demoCheckpoint, enter, field, figures, twoPCs } from "./harness/planner.mjs";
 import { slowTest } from "./harness/selection.mjs";
@@ -73,9 +73,7 @@ test("a network can be tried by keyboard, Back undoes it, and the link shares it
   await press(page, page.locator(".planner-networks button").last());
   const after = await figures(page);
   assert.ok(Number.parseFloat(after[0]) < Number.parseFloat(before[0]), `${after[0]} is not faster than ${before[0]}`);
-  await button(page, "Copy link").press("Enter");
-  await button(page, "Copied").waitFor();
-  const link = await page.evaluate(() => navigator.clipboard.readText());
+  const link = await copyWith(page, button(page, "Copy link"));
 
   await page.goBack();
   assert.deepEqual(await figures(page), before);

@@ -60,6 +60,9 @@ test("an open page follows a killed agent and a restarted coordinator", async (t
   await cluster.deploy("demo", "--objective", "latency");
   await cluster.run();
   await waitForText(page, /3 machines/);
+  await show(page, addresses.queue);
+  await waitForText(page, /Share one queue between several ComfyUIs/); // this coordinator has no --comfy-listen
+  await show(page, addresses.cluster);
 
   await cluster.kill("attic");
   await cluster.kill("den");

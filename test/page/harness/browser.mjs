@@ -6,7 +6,7 @@
 import { existsSync, mkdirSync, readFileSync } from "node:fs";
 import { createRequire } from "node:module";
 import { delimiter, join } from "node:path";
-import { root } from "./cluster.mjs";
+import { root, until } from "./cluster.mjs";
 import { isFullRun } from "./selection.mjs";
 
 const require = createRequire(join(root, ".cache/page/"));
@@ -44,8 +44,8 @@ export async function openPage(browser, link, { bundle = process.env.PAGE_BUNDLE
     reducedMotion: "reduce",
     permissions: ["clipboard-read", "clipboard-write"],
   });
+  context.setDefaultTimeout(120_000);
   const page = await context.newPage();
-  page.setDefaultTimeout(60_000);
   page.errors = [];
   page.on("console", (message) => message.type() === "error" && page.errors.push(message.text()));
   page.on("pageerror", (error) => page.errors.push(String(error.stack ?? error)));
@@ -98,6 +98,13 @@ export async function tabTo(page, locator) {
 export async function press(page, locator) {
   await tabTo(page, locator);
   await page.keyboard.press("Enter");
+}
+
+/** Activates a copy button by keyboard, and returns the copied text. */
+export async function copyWith(page, locator) {
+  await page.evaluate(() => navigator.clipboard.writeText(""));
+  await press(page, locator);
+  return until("the copied text", () => page.evaluate(() => navigator.clipboard.readText()));
 }
 
 export async function setVariant(page, { scheme, width }) {

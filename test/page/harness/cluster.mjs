@@ -5,6 +5,7 @@
 // small as the built-in demo model, so that it fills them.
 
 import { execFile, spawn } from "node:child_process";
+import { createHash } from "node:crypto";
 import { once } from "node:events";
 import {
   cpSync,
@@ -12,8 +13,8 @@ import {
   mkdirSync,
   mkdtempSync,
   openSync,
+  readdirSync,
   readFileSync,
-  renameSync,
   rmSync,
   writeFileSync,
 } from "node:fs";
@@ -68,6 +69,7 @@ export function machineName(index) {
 export class Cluster {
   #processes = new Map(); // by name: { child, args, env }
   #token;
+  #version;
 
   /**
    * Starts a coordinator and agents. The binary is DISTORCH_BIN or bin/distorch. The coordinator
@@ -77,9 +79,9 @@ export class Cluster {
     const cluster = new Cluster(binary ?? process.env.DISTORCH_BIN ?? join(root, "bin/distorch"));
     try {
       await cluster.#startCoordinator(coordinatorArgs, coordinatorEnv);
-      for (let first = 0; first < machines; first += 4) {
+      if (machines > 0) await cluster.addMachine(0); // alone, so that the others can use its calibration
+      for (let first = 1; first < machines; first += 4) {
         const count = Math.min(4, machines - first);
-        await cluster.#joinToken();
         await Promise.all(Array.from({ length: count }, (_, i) => cluster.addMachine(first + i)));
       }
     } catch (error) {
@@ -108,11 +110,16 @@ export class Cluster {
     const tokenFile = join(this.dir, `agent-${index}.token`);
     writeFileSync(tokenFile, token ?? (await this.#joinToken()), { mode: 0o600 });
     const dataDir = join(this.dir, `agent-${index}`);
-    cpSync(await this.#calibration(), dataDir, { recursive: true });
+    const [shared, own] = [await this.#calibrations(), join(dataDir, "calibration")];
+    cpSync(shared, own, { recursive: true });
     const gpus = devices ?? [`sim:0 memory=${gpuSizes[index % gpuSizes.length]} h2d=400MB/s threads=1`];
     const args = ["agent", "--name", name, "--join-file", tokenFile, "--listen", await freeAddress()];
     args.push("--threads", "1", "--memory", "256MiB", "--models", this.models, "--device", "cpu off");
     await this.#start(name, [...args, ...gpus.flatMap((gpu) => ["--device", gpu])], { DISTORCH_DATA_DIR: dataDir });
+    // Correction factors belong to one agent. The other names that are left out are temporary files.
+    for (const file of readdirSync(own).filter((name) => /^[0-9a-f]+\.json$/.test(name))) {
+      cpSync(join(own, file), join(shared, file), { force: false });
+    }
   }
 
   /** Deploys the demo model. Without further arguments, up to three machines get a share of its blocks. */
@@ -189,19 +196,16 @@ export class Cluster {
     return this.#token;
   }
 
-  /** Returns a data directory with this CPU's measured speed, which all test runs share. */
-  async #calibration() {
-    const cached = join(root, ".cache/page/calibrated");
-    this.calibrating ??= (async () => {
-      if (existsSync(cached)) return;
-      mkdirSync(join(root, ".cache/page"), { recursive: true });
-      const fresh = mkdtempSync(`${cached}-`);
-      await this.command("calibrate", "--quick", "--threads", "1", "--data-dir", fresh);
-      if (existsSync(cached)) rmSync(fresh, { recursive: true });
-      else renameSync(fresh, cached);
-    })();
-    await this.calibrating;
-    return cached;
+  /** Returns the folder in which all test runs of this build share the simulated GPU's measured speed. */
+  async #calibrations() {
+    this.#version ??= this.command("version");
+    const build = createHash("sha256")
+      .update(await this.#version)
+      .digest("hex")
+      .slice(0, 16);
+    const folder = join(root, ".cache/page/calibrations", build);
+    mkdirSync(folder, { recursive: true });
+    return folder;
   }
 
   #file(name, extension) {
