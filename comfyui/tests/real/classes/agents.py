@@ -41,6 +41,7 @@ class Agents:
                 (self.cluster.folder / name).chmod(0o700)
             with concurrent.futures.ThreadPoolExecutor() as threads:
                 list(threads.map(self._start, others))
+            self._cordon_spare()
             os.environ["DISTORCH_CONNECTION"] = self.cluster.connection("classes")
             self.pack = importlib.import_module("comfyui")
             self.client = self.pack.nodes.CLUSTER.client()
@@ -55,6 +56,11 @@ class Agents:
     def _start(self, name: str):
         self.cluster.agent(name, f"{MEMORY}B")
 
+    def _cordon_spare(self):
+        """Keeps the spare agent out of plans. With it, the planner may go from two stages to four."""
+        if SPARE in self.names:
+            self.cluster.command("cordon", SPARE)
+
     def list_deployments(self) -> list[dict]:
         return self.client.get("/v1/deployments")["deployments"]
 
@@ -64,6 +70,7 @@ class Agents:
         return max(plans, key=len, default=[])
 
     def kill(self, name: str):
+        self.cluster.command("uncordon", SPARE)
         self.cluster.agents.pop(name).kill()
         self.killed.add(name)
 
@@ -74,6 +81,7 @@ class Agents:
         self.trials.clear()
         while self.killed:
             self._start(self.killed.pop())
+        self._cordon_spare()
 
     @contextlib.contextmanager
     def cutting(self, stages: int):
