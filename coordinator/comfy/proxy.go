@@ -9,6 +9,8 @@ import (
 	"net/http"
 	"runtime"
 	"strings"
+
+	"github.com/distorch/distorch/coordinator/comfy/internal/loopguard"
 )
 
 // passedOn are the routes whose answers are a worker's, and what is answered while
@@ -57,6 +59,7 @@ func (s *Server) passOn(without func(http.ResponseWriter)) http.HandlerFunc {
 
 // systemStats is GET /system_stats.
 func (s *Server) systemStats(w http.ResponseWriter, r *http.Request) {
+	loopguard.Mark(w.Header())
 	stats := s.cfg.Backend.Stats()
 	stats.System.OS = cmp.Or(stats.System.OS, runtime.GOOS) // there may be no worker
 	if stats.System.Argv == nil {

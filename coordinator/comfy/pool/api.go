@@ -21,6 +21,7 @@ import (
 	"time"
 
 	"github.com/distorch/distorch/coordinator/comfy"
+	"github.com/distorch/distorch/coordinator/comfy/internal/loopguard"
 	"github.com/distorch/distorch/internal/network"
 )
 
@@ -133,6 +134,9 @@ func (a api) read(ctx context.Context, method, path string, q url.Values, body a
 		return nil, err
 	}
 	defer resp.Body.Close()
+	if err := loopguard.Check(resp.Header); err != nil {
+		return nil, err
+	}
 	if resp.StatusCode != http.StatusOK {
 		text, _ := io.ReadAll(io.LimitReader(resp.Body, maxErrorBytes)) //nolint:errcheck // what there is of it is shown
 		return nil, &statusError{path, resp.StatusCode, text}

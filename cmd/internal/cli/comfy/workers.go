@@ -4,7 +4,9 @@
 package comfy
 
 import (
+	"context"
 	"fmt"
+	"slices"
 	"strings"
 	"time"
 
@@ -12,7 +14,14 @@ import (
 
 	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
 	"github.com/distorch/distorch/cmd/internal/output"
+	"github.com/distorch/distorch/internal/backoff"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
+)
+
+const (
+	// connectTimeout limits how long `comfy add` waits for the coordinator to read a worker's node classes.
+	connectTimeout      = 15 * time.Second
+	connectPollInterval = 100 * time.Millisecond
 )
 
 // comfyWorkerView is a registered ComfyUI worker.
@@ -84,6 +93,11 @@ distorch comfy add http://192.168.1.21:8188 --no-check`,
 			return err
 		}
 		v := newComfyWorkerView(answer.GetWorker())
+		if !*unchecked {
+			awaitConnection(cmd.Context(), v.Name, func(ctx context.Context) (*pb.ListComfyWorkersResponse, error) {
+				return cmdutil.Call(ctx, o, "", o.Control.ListComfyWorkers, &pb.ListComfyWorkersRequest{})
+			})
+		}
 		if *format != output.Table {
 			return output.Write(env.Stdout, *format, v)
 		}
@@ -98,6 +112,22 @@ distorch comfy add http://192.168.1.21:8188 --no-check`,
 		return err
 	})
 	return cmd
+}
+
+// awaitConnection waits until a new worker is connected or has a problem, because the API refuses prompts with
+// the worker's node classes until then. It reports no failure, since the worker is registered in any case.
+func awaitConnection(ctx context.Context, name string, list func(context.Context) (*pb.ListComfyWorkersResponse, error)) {
+	ctx, cancel := context.WithTimeout(ctx, connectTimeout)
+	defer cancel()
+	isConnecting := func(w *pb.ComfyWorker) bool {
+		return w.GetRecord().GetName() == name && !w.GetLive() && w.GetProblem() == ""
+	}
+	for {
+		answer, err := list(ctx)
+		if err != nil || answer.GetListen() == "" || !slices.ContainsFunc(answer.GetWorkers(), isConnecting) || !backoff.Sleep(ctx, connectPollInterval) {
+			return
+		}
+	}
 }
 
 func newComfyList(env *cmdutil.Env) *cobra.Command {
