@@ -24,15 +24,15 @@ export function TimeLeft({ end }: { end: string }) {
   return <span title={clock(end, now.value)}>Ends in {duration(secondsUntil(end))}</span>;
 }
 
-/** Shows an expected end above its likely range. */
+/** Shows an expected end above its likely range. A range whose ends round to the same time is left out. */
 export function Expected({ expected }: { expected?: ExpectedEnd }) {
   if (!expected) return <span class="soft">No forecast</span>;
+  const earliest = duration(secondsUntil(expected.earliest));
+  const latest = duration(secondsUntil(expected.latest));
   return (
     <>
       <TimeLeft end={expected.end} />
-      <small>
-        {duration(secondsUntil(expected.earliest))} to {duration(secondsUntil(expected.latest))}
-      </small>
+      {earliest !== latest && <small>{`${earliest} to ${latest}`}</small>}
     </>
   );
 }
