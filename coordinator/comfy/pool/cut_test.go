@@ -21,6 +21,10 @@ import (
 
 type nodeHook = func(ctx context.Context, n comfyworker.Node, step int) error
 
+// noPolling is a Config.Poll for tests that expect every frame. After a poll, a prompt may end from the
+// worker's history before its frames have arrived.
+const noPolling = time.Hour
+
 // transferring starts a worker with the node pack's transfer classes.
 func transferring(t *testing.T, hook nodeHook) *comfyworker.Worker {
 	t.Helper()
@@ -92,7 +96,7 @@ func runAsync(t *testing.T, p *Pool, pr *comfy.Prompt) (comfy.Lease, *heard, <-c
 
 func TestSplitPromptLooksLikeOne(t *testing.T) {
 	dir := t.TempDir()
-	p := started(t, Config{Dir: dir}, transferring(t, nil), transferring(t, nil))
+	p := started(t, Config{Dir: dir, Poll: noPolling}, transferring(t, nil), transferring(t, nil))
 	pr := assign(t, basic, "6", "a", "3", "b", "11", "a")
 	h, _, err := ran(t, p, pr)
 	if err != nil {
@@ -197,7 +201,9 @@ func TestPartsRunTogetherAndStopTogether(t *testing.T) {
 		}
 		p := started(t, Config{}, transferring(t, hook), transferring(t, hook))
 		l, h, done := runAsync(t, p, assign(t, twoBranches, "1", "a", "3", "b"))
-		eventually(t, p, "both parts run", func() bool { return running.Load() == 2 })
+		eventually(t, p, "both parts run, and the client knows it", func() bool {
+			return running.Load() == 2 && slices.Contains(h.kinds(), "executing 1") && slices.Contains(h.kinds(), "executing 3")
+		})
 		if end == "execution_error" {
 			fail <- errors.New("broken")
 		} else {

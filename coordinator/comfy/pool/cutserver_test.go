@@ -121,7 +121,7 @@ func requireOneRunEach(t *testing.T, history splitHistory, text string) {
 }
 
 func TestServerQueuesSplitPrompts(t *testing.T) {
-	p := started(t, Config{}, transferring(t, nil), transferring(t, nil))
+	p := started(t, Config{Poll: noPolling}, transferring(t, nil), transferring(t, nil))
 	s := startSplitServer(t, p, t.TempDir(), &recordMap{all: map[string][]byte{}})
 	if status, body := s.submit(assign(t, basic, "4", "a", "3", "b")); status != http.StatusBadRequest || !strings.Contains(body, "the MODEL link from node 4") {
 		t.Errorf("a live link between two workers: %d %s", status, body)
@@ -146,7 +146,7 @@ func TestSplitPromptRunsAgainAfterARestart(t *testing.T) {
 		}
 		return nil
 	}
-	p := started(t, Config{}, transferring(t, nil), transferring(t, hook))
+	p := started(t, Config{Poll: noPolling}, transferring(t, nil), transferring(t, hook))
 	dir, state := t.TempDir(), &recordMap{all: map[string][]byte{}}
 	s := startSplitServer(t, p, dir, state)
 	if status, body := s.submit(assign(t, basic, "6", "a", "3", "b")); status != http.StatusOK {
