@@ -151,7 +151,7 @@ func (r *rig) accessAnswers() {
 	r.expectRefusal(503, "no access to the cluster's state", "", "POST", "/v1/session", codeBody(strings.Repeat("0", 32)))
 	storeless := newRig(r.T, func(c *Config) {
 		c.Clients = clients{identity.SecretHash("page"): {Name: "page", Scopes: []coordinator.Scope{coordinator.ScopeInvite}, Expires: time.Now().Add(time.Hour)}}
-		c.Limits.Stall = 30 * time.Millisecond
+		c.Limits.Stall = shortStall
 	})
 	storeless.api = r.api
 	storeless.expectRefusal(503, "no access to the cluster's state", "page", "GET", "/v1/invites/0123", nil)

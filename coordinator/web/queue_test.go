@@ -12,6 +12,7 @@ import (
 	"net/http/httptest"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 
 	"github.com/distorch/distorch/coordinator/comfy"
@@ -49,10 +50,12 @@ func newBusyFarm(t *testing.T) localFarm {
 			t.Fatal(err)
 		}
 	}
+	var isInSecondStep atomic.Bool
 	worker, err := comfyworker.Start(comfyworker.Config{
 		Files: map[string][]string{"CheckpointLoaderSimple.ckpt_name": {"sd.safetensors"}},
 		Node: func(ctx context.Context, _ comfyworker.Node, step int) error {
 			if step == 2 {
+				isInSecondStep.Store(true)
 				<-ctx.Done()
 			}
 			return nil
@@ -82,6 +85,8 @@ func newBusyFarm(t *testing.T) localFarm {
 			t.Fatalf("POST /prompt: %d %s", w.Code, w.Body)
 		}
 	}
+	// An earlier request would cache a forecast in which both prompts wait.
+	until(t, "the first prompt runs", isInSecondStep.Load)
 	return localFarm{server}
 }
 

@@ -216,16 +216,23 @@ func TestWrongTypes(t *testing.T) {
 	}
 }
 
+// shortStall is a Limits.Stall for tests that wait for it. It also limits the write of the answer, so it
+// must be longer than the scheduling delays of a busy machine.
+const shortStall = 400 * time.Millisecond
+
 // slowAnswers are to bodies that do not come.
 func (r *rig) slowAnswers() {
 	r.Helper()
-	slow := newRig(r.T, func(c *Config) { c.Limits.Stall = 30 * time.Millisecond })
+	slow := newRig(r.T, func(c *Config) { c.Limits.Stall = shortStall })
 	slow.api = r.api
+	stalled := map[[2]string]net.Conn{}
 	for _, c := range [][2]string{
 		{"POST", "/v1/plan"}, {"PUT", "/v1/deployments/d"}, {"POST", "/v1/lend"}, {"POST", "/v1/free"}, {"PUT", filled("/v1/blobs/{sha256}")}, {"POST", forwardPath}, {"POST", recordedPath},
 		{"POST", "/v1/deployments"}, {"POST", "/v1/models/demo/check"},
 	} {
-		conn := slow.begin(c[0], c[1], 100, []byte("some"))
+		stalled[c] = slow.begin(c[0], c[1], 100, []byte("some"))
+	}
+	for c, conn := range stalled {
 		if a := slow.answer(conn, c[0], c[1]); a.status != http.StatusRequestTimeout {
 			r.Errorf("%s %s: %d %s", c[0], c[1], a.status, a.body)
 		}

@@ -100,7 +100,7 @@ func TestWatchSendsThePageDigest(t *testing.T) {
 func TestWatchDropsAStalledReader(t *testing.T) {
 	r, _, values := newWatchRig(t, 200*time.Millisecond)
 	r.openStream(t)
-	values <- strings.Repeat("x", 48<<20) // more than the buffers of a socket
+	values <- strings.Repeat("x", 16<<20) // more than the buffers of a socket
 	until(t, "the stalled stream to end", func() bool {
 		r.server.watchers.mu.Lock()
 		defer r.server.watchers.mu.Unlock()
