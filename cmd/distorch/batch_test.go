@@ -10,7 +10,8 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
-	"net"
+	"io"
+	"net/http"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -19,6 +20,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/distorch/distorch/bench/cluster"
 	"github.com/distorch/distorch/internal/comfyworker"
 )
 
@@ -66,14 +68,26 @@ func (s batchSite) expect(cmd *exec.Cmd, code int, want string) {
 	}
 }
 
-func (s batchSite) await(file, want string) {
+// get returns an answer of ComfyUI's API, or as much of it as has arrived.
+func (s batchSite) get(path string) string {
+	res, err := http.Get("http://" + s.ports[3] + path)
+	if err != nil {
+		return ""
+	}
+	defer res.Body.Close()
+	body, _ := io.ReadAll(res.Body)
+	return string(body)
+}
+
+// await polls until read(name) contains want.
+func (s batchSite) await(read func(string) string, name, want string) {
 	s.Helper()
 	poll, deadline := time.Tick(20*time.Millisecond), time.After(2*time.Minute)
-	for !strings.Contains(s.read(file), want) {
+	for !strings.Contains(read(name), want) {
 		select {
 		case <-poll:
 		case <-deadline:
-			s.Fatalf("%s lacks %q:\n%s\n%s", file, want, s.read("log"), s.read("coordinator.log"))
+			s.Fatalf("%s lacks %q:\n%s\n%s", name, want, s.read("log"), s.read("coordinator.log"))
 		}
 	}
 }
@@ -86,12 +100,11 @@ func (s batchSite) startCoordinator() *exec.Cmd {
 func newBatchSite(t *testing.T) batchSite {
 	s := batchSite{T: t, dir: t.TempDir()}
 	for range 4 {
-		l, err := net.Listen("tcp", "127.0.0.1:0")
+		address, err := cluster.FreeAddress(t.Context())
 		if err != nil {
 			t.Fatal(err)
 		}
-		defer l.Close()
-		s.ports = append(s.ports, l.Addr().String())
+		s.ports = append(s.ports, address)
 	}
 	for name, content := range map[string]string{"w.json": batchWorkflow, "cat.png": "a cat", "lines.txt": "\ufeffred, shiny\r\n=blue\r\n\r\n"} {
 		if err := os.WriteFile(filepath.Join(s.dir, name), []byte(content), 0o600); err != nil {
@@ -129,25 +142,26 @@ func TestSubmitSurvivesAKilledCoordinator(t *testing.T) {
 	}
 	t.Cleanup(worker.Kill)
 	coordinator := s.startCoordinator()
-	s.await("ready", "}")
+	s.await(s.read, "ready", "}")
 	s.expect(s.start("log", "comfy", "add", worker.URL()), 0, "worker")
+	s.await(s.get, "/object_info/Noise", "IMAGE") // a batch is refused until the dispatcher has connected
 	s.expect(s.start("log", "token", "create", "--client", "studio", "--out", "line.txt"), 0, "")
 	submit := strings.Fields("comfy submit w.json --seeds 1..3 --vary Style.text=@lines.txt --out out --connection-file line.txt")
 
 	first := s.start("log", submit...)
-	s.await("out/0002.png", "PNG")
+	s.await(s.read, "out/0002.png", "PNG")
 	first.Process.Signal(os.Interrupt)
 	s.expect(first, 130, "stays on the cluster")
 
 	second := s.start("log", submit...)
-	s.await("log", "is running: 2 of 6 done")
+	s.await(s.read, "log", "is running: 2 of 6 done")
 	coordinator.Process.Kill()
-	s.await("log", "waiting for the coordinator")
+	s.await(s.read, "log", "waiting for the coordinator")
 	close(proceed)
 	coordinator.Wait()
 	s.startCoordinator()
 	s.expect(second, 1, "5 of 6 done, 1 failed; 3 files downloaded")
-	s.await("out/results.csv", "node 2 (Noise): out of memory")
+	s.await(s.read, "out/results.csv", "node 2 (Noise): out of memory")
 
 	var report struct{ Batch struct{ ID string } }
 	if err := json.Unmarshal([]byte(s.read("out/results.json")), &report); err != nil {
@@ -155,7 +169,7 @@ func TestSubmitSurvivesAKilledCoordinator(t *testing.T) {
 	}
 	s.expect(s.start("log", "comfy", "batches", "retry", report.Batch.ID), 0, "of 6 done")
 	s.expect(s.start("log", append(submit, "-o", "json")...), 0, `"downloaded": 1`)
-	s.await("out/results.csv", "5,done,0005.png,'=blue,2,")
+	s.await(s.read, "out/results.csv", "5,done,0005.png,'=blue,2,")
 	s.expect(s.start("log", "comfy", "batches"), 0, "6/6")
 	images := map[string]bool{}
 	for i := range 6 {

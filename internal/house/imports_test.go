@@ -49,7 +49,7 @@ var arrows = map[string][]string{
 var everywhere = []string{"internal/backoff", "internal/batch", "internal/blobstore", "internal/bytesize", "internal/comfyfolders", "internal/comfyinstall", "internal/digestdir", "internal/edits", "internal/event", "internal/filecache", "internal/home", "internal/joinline", "internal/kernels", "internal/linear", "internal/longlock", "internal/network", "internal/nodename", "internal/plaintext", "internal/pyinstall", "internal/recording", "internal/records", "internal/sameorigin", "internal/svg", "internal/wholefile"}
 
 // inTests may be imported by tests besides.
-var inTests = []string{"bench/clusters", "internal/comfyworker", "internal/memnet", "internal/netns", "internal/recordedtest"}
+var inTests = []string{"bench/cluster", "bench/clusters", "internal/comfyworker", "internal/memnet", "internal/netns", "internal/recordedtest"}
 
 // adapters are the libraries that one folder alone may import.
 var adapters = map[string]string{

@@ -30,13 +30,12 @@ func TestComfyWorkerJoinsWithItsAgent(t *testing.T) {
 	cfg.Comfy.Listen = "127.0.0.1:0"
 	conn := operator(t, startCoordinator(t, cfg))
 	control := pb.NewControlClient(conn)
-	stopped := startWorker("")
-	stopped.Kill()
+	address := freeAddress(t)
 	cfg = testConfig(t.TempDir())
-	_, cfg.Agent.ComfyWorker, _ = net.SplitHostPort(stopped.Address())
+	_, cfg.Agent.ComfyWorker, _ = net.SplitHostPort(address)
 	agent := startAgentWith(t, "den", token(t, conn), cfg)
 
-	joined := startWorker(stopped.Address())
+	joined := startWorker(address)
 	eventually(t, "the agent's ComfyUI has a connection line", func() bool { return joined.Connection() != "" })
 	if _, err := identity.ParseConnection(joined.Connection()); err != nil {
 		t.Error(err)

@@ -12,8 +12,19 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"github.com/distorch/distorch/bench/cluster"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
+
+// freeAddress returns an address that stays free while its listener restarts.
+func freeAddress(t *testing.T) string {
+	t.Helper()
+	address, err := cluster.FreeAddress(t.Context())
+	if err != nil {
+		t.Fatal(err)
+	}
+	return address
+}
 
 // awaitHistory polls GET /v1/history until it contains a text.
 func awaitHistory(t *testing.T, c *webClient, text string) {
@@ -52,13 +63,14 @@ func countEvents(t *testing.T, conn *grpc.ClientConn, text string) (n int) {
 // Quality reports are validated, bounded and shared.
 // It runs in real time, as all tests with several coordinators do.
 func TestHistoryAndQuality(t *testing.T) {
-	t.Parallel()
 	cfg := testConfig(t.TempDir())
+	cfg.Coordinator.Listen = freeAddress(t)
 	co := startCoordinator(t, cfg)
-	cfg.Coordinator.Listen = co.address
 	conn := operator(t, co)
 	a := startAgent(t, "a", token(t, conn), t.TempDir())
-	awaitHistory(t, newWebClient(t, conn, "first", "watch"), "Machine a joined")
+	first := newWebClient(t, conn, "first", "watch")
+	awaitHistory(t, first, "Machine a joined")
+	awaitHistory(t, first, "A token for client first was created")
 	if n := countEvents(t, conn, "node a joined"); n != 1 {
 		t.Errorf("the event is listed %d times while its agent runs", n)
 	}
