@@ -27,6 +27,7 @@ import (
 	"syscall"
 	"time"
 
+	"github.com/distorch/distorch/internal/diskspace"
 	"github.com/distorch/distorch/agent/catalog"
 	"github.com/distorch/distorch/agent/device"
 	"github.com/distorch/distorch/agent/diagnose"
@@ -256,7 +257,9 @@ func disk(dir string) diagnose.Disk {
 		}
 	}
 	if err == nil {
-		out.Free, out.Total, err = space(at)
+		var free, total int64
+		free, total, err = diskspace.Read(at)
+		out.Free, out.Total = tensor.Bytes(free), tensor.Bytes(total)
 	}
 	if err != nil {
 		out.Error = err.Error()
@@ -388,9 +391,9 @@ func container(root string) string {
 // Free is what the disk of a folder has left for this user; errors.ErrUnsupported where the
 // system does not say.
 func Free(dir string) (int64, error) {
-	free, total, err := space(dir)
+	free, total, err := diskspace.Read(dir)
 	if err == nil && total == 0 {
 		err = errors.ErrUnsupported
 	}
-	return int64(free), err
+	return free, err
 }

@@ -18,6 +18,8 @@ import (
 	"sync"
 	"syscall"
 	"time"
+
+	"github.com/distorch/distorch/internal/diskspace"
 )
 
 // partialSuffix ends the name of a file that is being written.
@@ -26,17 +28,22 @@ const partialSuffix = ".distorch-part"
 // abandonedAfter is the age at which a partial file counts as left behind by a crash.
 const abandonedAfter = 10 * time.Minute
 
+// maxReserve is the free space that writes leave on the disk. etcd is on the same disk, and stops
+// for good if it cannot write. A small disk keeps a quarter of its size.
+const maxReserve = 256 << 20
+
 // folder is a Store in which a blob's key is its path below dir.
 //
 // Files are opened and renamed through os.Root, because Windows can then replace and delete open files.
 type folder struct {
-	dir string
-	mu  sync.Mutex // keeps an empty subfolder from being removed before its first file is created
+	dir       string
+	readSpace func(dir string) (free, total int64, err error)
+	mu        sync.Mutex // keeps an empty subfolder from being removed before its first file is created
 }
 
 // OpenFolder returns the store in dir, and creates dir if necessary. One process at a time may write to it.
 func OpenFolder(dir string) (Store, error) {
-	f := &folder{dir: filepath.Clean(dir)}
+	f := &folder{dir: filepath.Clean(dir), readSpace: diskspace.Read}
 	if err := makeDurableDir(f.dir); err != nil {
 		return nil, f.explain(err)
 	}
@@ -66,8 +73,21 @@ func IsDiskFull(err error) bool {
 		runtime.GOOS == "windows" && (errors.Is(err, windowsDiskFull) || errors.Is(err, windowsHandleDiskFull))
 }
 
+// checkReserve returns ErrFull if writing size bytes would leave less than the reserve. If the free
+// space is unknown, the write goes ahead.
+func (f *folder) checkReserve(size int64) error {
+	free, total, err := f.readSpace(f.dir)
+	if reserve := min(maxReserve, total/4); err == nil && total > 0 && free-max(size, 0) < reserve {
+		return fmt.Errorf("%w: free space on the disk of %s (data_dir), or lower comfy.storage: %d MiB are free, and %d MiB are reserved for etcd", ErrFull, f, free>>20, reserve>>20)
+	}
+	return nil
+}
+
 func (f *folder) Put(ctx context.Context, key string, r io.Reader, size int64) error {
 	if err := errors.Join(checkKey(key), ctx.Err()); err != nil {
+		return err
+	}
+	if err := f.checkReserve(size); err != nil {
 		return err
 	}
 	temp := rand.Text() + partialSuffix

@@ -3,22 +3,19 @@
 
 //go:build linux || darwin
 
-package examine
+package diskspace
 
 import (
 	"fmt"
 
 	"golang.org/x/sys/unix"
-
-	"github.com/distorch/distorch/model/tensor"
 )
 
-// space is what a file system has for this user, and in all.
-func space(dir string) (free, total tensor.Bytes, err error) {
+func read(dir string) (free, total int64, err error) {
 	var s unix.Statfs_t
 	if err := unix.Statfs(dir, &s); err != nil {
 		return 0, 0, fmt.Errorf("%s: %w", dir, err)
 	}
 	block := int64(s.Bsize) //nolint:unconvert // 32 bits on darwin
-	return tensor.Bytes(int64(s.Bavail) * block), tensor.Bytes(int64(s.Blocks) * block), nil
+	return int64(s.Bavail) * block, int64(s.Blocks) * block, nil
 }

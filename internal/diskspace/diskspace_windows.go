@@ -1,18 +1,15 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package examine
+package diskspace
 
 import (
 	"fmt"
 
 	"golang.org/x/sys/windows"
-
-	"github.com/distorch/distorch/model/tensor"
 )
 
-// space is what a volume has for this user, and in all.
-func space(dir string) (free, total tensor.Bytes, err error) {
+func read(dir string) (free, total int64, err error) {
 	name, err := windows.UTF16PtrFromString(dir)
 	if err != nil {
 		return 0, 0, err
@@ -21,5 +18,5 @@ func space(dir string) (free, total tensor.Bytes, err error) {
 	if err := windows.GetDiskFreeSpaceEx(name, &own, &all, nil); err != nil {
 		return 0, 0, fmt.Errorf("%s: %w", dir, err)
 	}
-	return tensor.Bytes(own), tensor.Bytes(all), nil
+	return int64(own), int64(all), nil
 }
