@@ -47,6 +47,7 @@ type batches struct {
 	cachedBytes int
 	withKeys    map[string]json.RawMessage // extra_data with keys of paid services, by batch; never stored
 	problems    map[string]string          // why a batch's prompts cannot be queued
+	crashes     map[string]int             // prompts in a row that failed with lost workers, by batch
 }
 
 // newBatches returns the batches of a server. Without Config.Blobs, they last as long as the server.
@@ -62,6 +63,7 @@ func newBatches(s *Server) (*batches, error) {
 	return &batches{
 		store: batchstore.New(write, blobs), wake: make(chan struct{}, 1), pins: map[string]bool{},
 		definitions: map[string]*batchDefinition{}, withKeys: map[string]json.RawMessage{}, problems: map[string]string{},
+		crashes: map[string]int{},
 	}, nil
 }
 

@@ -140,6 +140,7 @@ func (s *Server) deleteBatch(id string) error {
 	b.mu.Lock()
 	delete(b.withKeys, id)
 	delete(b.problems, id)
+	delete(b.crashes, id)
 	delete(b.definitions, id)
 	b.mu.Unlock()
 	if status.Waiting == 0 {

@@ -254,9 +254,7 @@ func (s *Server) withProgress(statuses ...batch.Status) []batch.Status {
 		}
 		st.Running = min(running[st.ID], st.Waiting)
 		st.Waiting -= st.Running
-		s.batches.mu.Lock()
-		st.Problem = s.batches.problems[st.ID]
-		s.batches.mu.Unlock()
+		st.Problem = s.batches.problemOf(st.ID)
 	}
 	return statuses
 }
@@ -312,6 +310,7 @@ func (s *Server) changeBatch(change func(id string) error) func(http.ResponseWri
 		if err == nil {
 			err = change(status.ID)
 			s.applyPause(status.ID)
+			s.batches.forgetCrashes(status.ID)
 		}
 		s.batches.control.Unlock()
 		if err != nil {
@@ -389,7 +388,7 @@ func (s *Server) serveBatchFile(w http.ResponseWriter, r *http.Request) error {
 	}
 	file := result.Files[position]
 	ref := FileRef{Name: file.Name, Subfolder: file.Subfolder, Type: file.Type}
-	gone := &batchError{http.StatusNotFound, "not_found", fmt.Errorf("the file %s is no longer stored; download results sooner, or raise comfy.storage", plaintext.Quote(file.Name))}
+	gone := &batchError{http.StatusNotFound, "not_found", fmt.Errorf("the file %s is no longer stored; it was evicted (comfy.storage), or a restored backup had no results", plaintext.Quote(file.Name))}
 	if ref.Check() != nil {
 		return gone
 	}

@@ -78,6 +78,7 @@ func (s *Server) finish(ctx context.Context, r *run, lease Lease, outcome error)
 		lease.Release()
 		return
 	}
+	s.countCrash(e, outcome)
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	r.relayEnd()
@@ -152,7 +153,7 @@ func (s *Server) runAgain(ctx context.Context, e *entry, worker string, cause er
 	case e.interrupted:
 		return ErrInterrupted
 	case isFinal:
-		return &PromptError{Type: "WorkerLost", Message: fmt.Sprintf("%d workers were lost while they ran this prompt, the last of them %s; see their logs", attempts, worker)}
+		return &PromptError{Type: workerLostType, Message: fmt.Sprintf("%d workers were lost while they ran this prompt, the last of them %s; see their logs", attempts, worker)}
 	}
 	s.stopTiming(e, false)
 	s.queue.again(e)

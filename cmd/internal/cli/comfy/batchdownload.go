@@ -58,7 +58,8 @@ func (d *download) follow(ctx context.Context) error {
 		case len(d.rows) == d.status.Total && d.status.Ended() == d.status.Total:
 			return nil
 		case d.status.State == batch.StatePaused:
-			d.notify(fmt.Sprintf("the batch is paused; `distorch comfy batches resume %s` continues it", d.status.ID))
+			paused := strings.TrimSuffix("the batch is paused: "+d.status.Problem, ": ")
+			d.notify(fmt.Sprintf("%s; `distorch comfy batches resume %s` continues it", paused, d.status.ID))
 		default:
 			d.notify(d.status.Problem)
 		}
