@@ -286,3 +286,11 @@ func TestOverview(t *testing.T) {
 		t.Errorf("got %+v", o)
 	}
 }
+
+func TestReasonsKeepTheSpellingOfAMachine(t *testing.T) {
+	plan := &pb.Plan{Stages: []*pb.Stage{{NodeName: "attic"}}, Notes: []string{"attic: its GPU is full", "a copy is loading"}}
+	got := strings.Join(reasonsOf(&pb.DeploymentStatus{Plan: plan}), " ")
+	if want := "attic: its GPU is full. A copy is loading."; got != want {
+		t.Errorf("got %q, want %q", got, want)
+	}
+}

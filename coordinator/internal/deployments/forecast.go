@@ -132,10 +132,20 @@ func reasonsOf(d *pb.DeploymentStatus) []string {
 	sentences := []string{}
 	for _, text := range slices.Concat(all, p.GetNotes(), []string{d.GetCopies()}) {
 		if text != "" {
-			sentences = append(sentences, sentence(text))
+			sentences = append(sentences, sentenceAbout(p, text))
 		}
 	}
 	return sentences
+}
+
+// sentenceAbout is sentence for a message that may begin with the name of one of a plan's machines.
+func sentenceAbout(p *pb.Plan, message string) string {
+	first := message[:strings.IndexAny(message+" ", " :,'/")]
+	if slices.ContainsFunc(p.GetStages(), func(s *pb.Stage) bool { return s.GetNodeName() == first }) ||
+		slices.ContainsFunc(p.GetUnused(), func(u *pb.UnusedNode) bool { return u.GetNode() == first }) {
+		return first + sentence(message)[len(first):]
+	}
+	return sentence(message)
 }
 
 // Loss is the consequence of losing any one of some machines.
