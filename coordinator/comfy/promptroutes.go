@@ -174,7 +174,7 @@ func (s *Server) showPreview(w http.ResponseWriter, r *http.Request) {
 	}
 	s.mu.Unlock()
 	if latest.content == nil {
-		farmError(w, http.StatusNotFound, "not_found", "prompt %.80q has no preview; only running prompts have one, on workers that were started with --preview-method auto", r.PathValue("id"))
+		w.WriteHeader(http.StatusNoContent) // This is no error, because a prompt may end at any time.
 		return
 	}
 	w.Header().Set("Content-Type", latest.contentType)

@@ -132,9 +132,10 @@ paths:
         "200":
           description: The image.
           content: {image/jpeg: {}, image/png: {}}
+        "204":
+          description: The prompt does not run, or its worker was started without --preview-method.
         "401": {$ref: "#/components/responses/Unauthenticated"}
         "403": {$ref: "#/components/responses/Forbidden"}
-        "404": {$ref: "#/components/responses/NotFound"}
         "503": {$ref: "#/components/responses/Unavailable"}
   /v1/prompts/{id}/cancel:
     post:

@@ -117,7 +117,7 @@ func (r *rig) queueAnswers() {
 		{"watch", "GET", "/v1/prompts/third", 404, "third"},
 		{"watch", "GET", "/v1/prompts/first/preview", 200, "\xff\xd8"},
 		{"run", "GET", "/v1/prompts/first/preview", 403, "another client"},
-		{"run", "GET", "/v1/prompts/second/preview", 404, "no preview"},
+		{"run", "GET", "/v1/prompts/second/preview", 204, ""},
 		{"run", "POST", "/v1/queue/pause", 403, "operate"},
 		{"operate", "POST", "/v1/queue/pause", 200, `"paused":true`},
 		{"watch", "GET", "/v1/prompts/second", 200, `"reason":"queue_paused"`},

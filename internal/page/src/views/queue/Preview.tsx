@@ -16,8 +16,8 @@ export function Preview({ id, previews }: { id: string; previews: number }) {
     if (previews === 0 || isFetching.current) return;
     isFetching.current = true;
     requestBlob(`/v1/prompts/${encodeURIComponent(id)}/preview`, abort.signal)
-      .then((blob) => abort.signal.aborted || setUrl(URL.createObjectURL(blob)))
-      .catch(() => {}) // The prompt has ended, or the next preview replaces this one.
+      .then((blob) => abort.signal.aborted || blob.size === 0 || setUrl(URL.createObjectURL(blob)))
+      .catch(() => {}) // The next preview replaces this one.
       .finally(() => {
         isFetching.current = false;
       });
