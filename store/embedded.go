@@ -161,13 +161,7 @@ func StartEmbedded(ctx context.Context, cfg EmbeddedConfig) (*Embedded, error) {
 		return nil, errors.Join(startError(cfg, err), lock.Close())
 	}
 	running.Store(e.etcd)
-	go func() { // A member that is removed stops by itself.
-		select {
-		case <-e.etcd.Server.StoppingNotify():
-			e.requests.close()
-		case <-e.requests.closing.Done():
-		}
-	}()
+	go e.closeRequestsOnStop()
 	if len(e.Members()) > 1 || e.peers != nil {
 		if err := e.openPeerPort(); err != nil {
 			return nil, errors.Join(err, e.Close())
@@ -190,6 +184,15 @@ func StartEmbedded(ctx context.Context, cfg EmbeddedConfig) (*Embedded, error) {
 	}
 	go e.awaitEnd()
 	return e, nil
+}
+
+// closeRequestsOnStop ends the open requests if etcd stops by itself, as a removed member does.
+func (e *Embedded) closeRequestsOnStop() {
+	select {
+	case <-e.etcd.Server.StoppingNotify():
+		e.requests.close()
+	case <-e.requests.closing.Done():
+	}
 }
 
 // awaitEnd closes e.done when etcd has stopped or has reported a fatal error. Such an error ends only one of
