@@ -25,12 +25,12 @@ const cluster = await Cluster.start({ machines: 0 });
 const browser = await launch();
 try {
   // Two machines, so that each has a core of its own even on a small computer.
-  for (const [index, memory] of ["64MiB", "48MiB"].entries()) {
+  for (const [index, memory] of ["192MiB", "128MiB"].entries()) {
     await cluster.addMachine(index, { devices: [`sim:0 memory=${memory} h2d=400MB/s threads=1`] });
   }
-  await cluster.deploy("demo", "--workload", "384x384,tokens=5", "--split", "tokens");
+  await cluster.deploy("demo", "--workload", "1024x1024,tokens=5", "--split", "tokens");
   const page = await signIn(browser, cluster);
-  await cluster.run("demo", "--steps", "40");
+  await cluster.run("demo", "--steps", "24");
   await page.waitForTimeout(2500); // the agents are sampled every 2 s
   for (const { name, address, scheme } of shots) {
     await setVariant(page, { scheme, width: 1280 });
