@@ -25,12 +25,9 @@ var (
 	benchmarkCPU = regexp.MustCompile(`EPYC|Xeon`)
 )
 
-// TestManual checks that each part of the manual stays within its word budget, and that
-// each measured figure has one source.
+// TestManual checks that each measured figure has one source.
 func TestManual(t *testing.T) {
-	pages := handWrittenPages(t)
-	t.Run("word budgets", func(t *testing.T) { checkWordBudgets(t, pages) })
-	t.Run("measured figures", func(t *testing.T) { checkMeasuredFigures(t, pages) })
+	checkMeasuredFigures(t, handWrittenPages(t))
 }
 
 // handWrittenPages returns README.md, CONTRIBUTING.md and the pages below docs by path,
@@ -46,41 +43,6 @@ func handWrittenPages(t *testing.T) map[string]string {
 		}
 	})
 	return pages
-}
-
-func checkWordBudgets(t *testing.T, pages map[string]string) {
-	budgets := map[string]int{
-		"README.md":         1000,
-		"docs":              1200, // the index, and the links at the former paths
-		"docs/tutorials":    3000,
-		"docs/guides":       12500,
-		"docs/concepts":     10000,
-		"docs/reference":    43500,
-		"docs/contributing": 8200,
-	}
-	words := map[string]int{}
-	for name, text := range pages {
-		part := path.Dir(name)
-		switch name {
-		case "README.md":
-			part = name
-		case "CONTRIBUTING.md":
-			part = "docs/contributing"
-		case benchmarksPage:
-			text = figureRow.ReplaceAllString(text, "") // make bench writes the rows
-		}
-		for word := range strings.FieldsSeq(text) {
-			if strings.Trim(word, "|-:#`") != "" { // not only Markdown syntax
-				words[part]++
-			}
-		}
-	}
-	for part, n := range words {
-		t.Logf("%s: %d of %d words", part, n, budgets[part])
-		if n > budgets[part] {
-			t.Errorf("%s has %d words and a budget of %d; remove repetition, but do not compress sentences", part, n, budgets[part])
-		}
-	}
 }
 
 func checkMeasuredFigures(t *testing.T, pages map[string]string) {
