@@ -69,6 +69,12 @@ type Stage struct {
 	KV              string // int8: members give each other K and V in 8 bits
 	Ranks           []Rank // devices of its node that share its weights, its own first; none where it is alone, or of an island
 	Sums            bool   // these add parts of sums
+
+	// Retained is the most bytes of weights that stay on the GPU while the plan is evicted. Placement
+	// counts that memory as free.
+	Retained uint64
+	// Uncopied is the part of Forecast.RAMCopyBytes for which the stage has no RAM.
+	Uncopied uint64
 }
 
 // Forecast of one step.

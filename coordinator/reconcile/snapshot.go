@@ -168,6 +168,8 @@ type Node struct {
 	Drained     bool   // and those that it has are to leave, where others have room
 	Stopping    bool   // for the node was told to end
 	Kubernetes  bool   // for Kubernetes gives its machine no pods
+
+	EvictsPartly bool // it obeys Stage.Retained and Stage.Uncopied
 }
 
 // Model is a checkpoint that an agent announced.

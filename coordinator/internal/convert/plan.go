@@ -66,7 +66,7 @@ func PlanToProto(p *reconcile.Plan) *pb.Plan {
 func stageToProto(s *reconcile.Stage) *pb.Stage {
 	out := &pb.Stage{
 		Pipeline: uint32(s.Pipeline), FirstBlock: uint32(s.First), Blocks: uint32(s.Blocks), Head: s.Head, Tail: s.Tail,
-		Storage: s.Storage, Compute: s.Compute, NumericsClass: s.Class, Aside: s.Aside, RamCopy: s.RAMCopy, Split: s.Split, Exchange: s.Exchange, HeadGroups: uint32(s.HeadGroups), Kv: s.KV, Sums: s.Sums, Alike: len(s.Members) > 1 && s.Split != store.SplitWeights && !placement.SharedRows(s.Class),
+		Storage: s.Storage, Compute: s.Compute, NumericsClass: s.Class, Aside: s.Aside, RamCopy: s.RAMCopy, RetainedBytes: s.Retained, UncopiedBytes: s.Uncopied, Split: s.Split, Exchange: s.Exchange, HeadGroups: uint32(s.HeadGroups), Kv: s.KV, Sums: s.Sums, Alike: len(s.Members) > 1 && s.Split != store.SplitWeights && !placement.SharedRows(s.Class),
 	}
 	for _, r := range s.Ranks {
 		out.Ranks = append(out.Ranks, &pb.Rank{Device: r.Device, Share: r.Share, PeakBytes: r.PeakBytes})
@@ -188,7 +188,7 @@ func objectiveFromProto(text string) placement.Objective {
 func stageFromProto(s *pb.Stage) reconcile.Stage {
 	out := reconcile.Stage{
 		Seat: assignmentFromProto(s), Pipeline: int(s.GetPipeline()), First: int(s.GetFirstBlock()), Blocks: int(s.GetBlocks()), Head: s.GetHead(), Tail: s.GetTail(),
-		Storage: s.GetStorage(), Compute: s.GetCompute(), Class: s.GetNumericsClass(), Aside: s.GetAside(), RAMCopy: s.GetRamCopy(), Split: s.GetSplit(), Exchange: s.GetExchange(), HeadGroups: int(s.GetHeadGroups()), KV: s.GetKv(), Sums: s.GetSums(),
+		Storage: s.GetStorage(), Compute: s.GetCompute(), Class: s.GetNumericsClass(), Aside: s.GetAside(), RAMCopy: s.GetRamCopy(), Retained: s.GetRetainedBytes(), Uncopied: s.GetUncopiedBytes(), Split: s.GetSplit(), Exchange: s.GetExchange(), HeadGroups: int(s.GetHeadGroups()), KV: s.GetKv(), Sums: s.GetSums(),
 	}
 	for _, r := range s.GetRanks() {
 		out.Ranks = append(out.Ranks, reconcile.Rank{Device: r.GetDevice(), Share: r.GetShare(), PeakBytes: r.GetPeakBytes()})

@@ -1099,6 +1099,7 @@ type NodeRecord struct {
 	Kv8               bool    `protobuf:"varint,340,opt,name=kv8,proto3" json:"kv8,omitempty"`                                                              // as a member it gives K and V in 8 bits where a stage says so
 	Islands           bool    `protobuf:"varint,460,opt,name=islands,proto3" json:"islands,omitempty"`                                                      // its devices may share weights with those of other nodes, as members
 	EvictsToRam       bool    `protobuf:"varint,400,opt,name=evicts_to_ram,json=evictsToRam,proto3" json:"evicts_to_ram,omitempty"`                         // it keeps the stages of Eviction.in_ram in its RAM
+	EvictsPartly      bool    `protobuf:"varint,640,opt,name=evicts_partly,json=evictsPartly,proto3" json:"evicts_partly,omitempty"`                        // it obeys Stage.retained_bytes and Stage.uncopied_bytes
 	AdmitsByCost      bool    `protobuf:"varint,470,opt,name=admits_by_cost,json=admitsByCost,proto3" json:"admits_by_cost,omitempty"`                      // its stages take any request that fits the workload's memory, such as a portrait for a landscape
 	unknownFields     protoimpl.UnknownFields
 	sizeCache         protoimpl.SizeCache
@@ -1382,6 +1383,13 @@ func (x *NodeRecord) GetIslands() bool {
 func (x *NodeRecord) GetEvictsToRam() bool {
 	if x != nil {
 		return x.EvictsToRam
+	}
+	return false
+}
+
+func (x *NodeRecord) GetEvictsPartly() bool {
+	if x != nil {
+		return x.EvictsPartly
 	}
 	return false
 }
@@ -3511,10 +3519,12 @@ type Stage struct {
 	// The devices of the node that share the weights of each block, the stage's own first:
 	// that one has the regions and the tail. Empty: it is alone.
 	Ranks         []*Rank `protobuf:"bytes,240,rep,name=ranks,proto3" json:"ranks,omitempty"`
-	Sums          bool    `protobuf:"varint,241,opt,name=sums,proto3" json:"sums,omitempty"`                      // ranks add parts of sums, so that the bits are others than one device's
-	Kv            string  `protobuf:"bytes,340,opt,name=kv,proto3" json:"kv,omitempty"`                           // int8: members give each other K and V in 8 bits; empty: as they are
-	Kernels       string  `protobuf:"bytes,510,opt,name=kernels,proto3" json:"kernels,omitempty"`                 // fused kernels, such as attention=int8,int8=kitchen; empty: none
-	RamCopy       bool    `protobuf:"varint,400,opt,name=ram_copy,json=ramCopy,proto3" json:"ram_copy,omitempty"` // the agent keeps a copy of the weights in RAM, so that an eviction transfers nothing
+	Sums          bool    `protobuf:"varint,241,opt,name=sums,proto3" json:"sums,omitempty"`                                        // ranks add parts of sums, so that the bits are others than one device's
+	Kv            string  `protobuf:"bytes,340,opt,name=kv,proto3" json:"kv,omitempty"`                                             // int8: members give each other K and V in 8 bits; empty: as they are
+	Kernels       string  `protobuf:"bytes,510,opt,name=kernels,proto3" json:"kernels,omitempty"`                                   // fused kernels, such as attention=int8,int8=kitchen; empty: none
+	RamCopy       bool    `protobuf:"varint,400,opt,name=ram_copy,json=ramCopy,proto3" json:"ram_copy,omitempty"`                   // the agent keeps a copy of the weights in RAM, so that an eviction transfers nothing
+	RetainedBytes uint64  `protobuf:"varint,640,opt,name=retained_bytes,json=retainedBytes,proto3" json:"retained_bytes,omitempty"` // in Eviction.in_ram: the most weights that stay on the GPU
+	UncopiedBytes uint64  `protobuf:"varint,641,opt,name=uncopied_bytes,json=uncopiedBytes,proto3" json:"uncopied_bytes,omitempty"` // the part of StageForecast.ram_copy_bytes for which the stage has no RAM
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3750,6 +3760,20 @@ func (x *Stage) GetRamCopy() bool {
 		return x.RamCopy
 	}
 	return false
+}
+
+func (x *Stage) GetRetainedBytes() uint64 {
+	if x != nil {
+		return x.RetainedBytes
+	}
+	return 0
+}
+
+func (x *Stage) GetUncopiedBytes() uint64 {
+	if x != nil {
+		return x.UncopiedBytes
+	}
+	return 0
 }
 
 // Rank is a device that has some rows of every weight of a stage.
@@ -10075,7 +10099,7 @@ const file_distorch_v1_control_proto_rawDesc = "" +
 	"\n" +
 	"DevicePeer\x12\x16\n" +
 	"\x06device\x18\x01 \x01(\tR\x06device\x12(\n" +
-	"\x10bytes_per_second\x18\x02 \x01(\x01R\x0ebytesPerSecond\"\xcd\n" +
+	"\x10bytes_per_second\x18\x02 \x01(\x01R\x0ebytesPerSecond\"\xf3\n" +
 	"\n" +
 	"\n" +
 	"NodeRecord\x12\x0e\n" +
@@ -10116,7 +10140,8 @@ const file_distorch_v1_control_proto_rawDesc = "" +
 	"\x13pinned_memory_bytes\x18\xfe\x03 \x01(\x04H\x00R\x11pinnedMemoryBytes\x88\x01\x01\x12\x11\n" +
 	"\x03kv8\x18\xd4\x02 \x01(\bR\x03kv8\x12\x19\n" +
 	"\aislands\x18\xcc\x03 \x01(\bR\aislands\x12#\n" +
-	"\revicts_to_ram\x18\x90\x03 \x01(\bR\vevictsToRam\x12%\n" +
+	"\revicts_to_ram\x18\x90\x03 \x01(\bR\vevictsToRam\x12$\n" +
+	"\revicts_partly\x18\x80\x05 \x01(\bR\fevictsPartly\x12%\n" +
 	"\x0eadmits_by_cost\x18\xd6\x03 \x01(\bR\fadmitsByCost\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
@@ -10356,7 +10381,7 @@ const file_distorch_v1_control_proto_rawDesc = "" +
 	"\x03RAM\x10\x03\x12\n" +
 	"\n" +
 	"\x06REMOTE\x10\x04\x12\b\n" +
-	"\x04DISK\x10\x05\"\xc7\x06\n" +
+	"\x04DISK\x10\x05\"\x97\a\n" +
 	"\x05Stage\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\tR\x04node\x12\x1b\n" +
 	"\tnode_name\x18\x02 \x01(\tR\bnodeName\x12\x16\n" +
@@ -10389,7 +10414,9 @@ const file_distorch_v1_control_proto_rawDesc = "" +
 	"\x04sums\x18\xf1\x01 \x01(\bR\x04sums\x12\x0f\n" +
 	"\x02kv\x18\xd4\x02 \x01(\tR\x02kv\x12\x19\n" +
 	"\akernels\x18\xfe\x03 \x01(\tR\akernels\x12\x1a\n" +
-	"\bram_copy\x18\x90\x03 \x01(\bR\aramCopy\"S\n" +
+	"\bram_copy\x18\x90\x03 \x01(\bR\aramCopy\x12&\n" +
+	"\x0eretained_bytes\x18\x80\x05 \x01(\x04R\rretainedBytes\x12&\n" +
+	"\x0euncopied_bytes\x18\x81\x05 \x01(\x04R\runcopiedBytes\"S\n" +
 	"\x04Rank\x12\x16\n" +
 	"\x06device\x18\x01 \x01(\tR\x06device\x12\x14\n" +
 	"\x05share\x18\x02 \x01(\x01R\x05share\x12\x1d\n" +
