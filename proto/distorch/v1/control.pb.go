@@ -138,7 +138,7 @@ func (x Observed_State) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use Observed_State.Descriptor instead.
 func (Observed_State) EnumDescriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{44, 0}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{45, 0}
 }
 
 type Finding_Severity int32
@@ -193,7 +193,7 @@ func (x Finding_Severity) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use Finding_Severity.Descriptor instead.
 func (Finding_Severity) EnumDescriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{61, 0}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{62, 0}
 }
 
 // Workload is the largest request that a deployment is placed for.
@@ -1100,6 +1100,7 @@ type NodeRecord struct {
 	Islands           bool    `protobuf:"varint,460,opt,name=islands,proto3" json:"islands,omitempty"`                                                      // its devices may share weights with those of other nodes, as members
 	EvictsToRam       bool    `protobuf:"varint,400,opt,name=evicts_to_ram,json=evictsToRam,proto3" json:"evicts_to_ram,omitempty"`                         // it keeps the stages of Eviction.in_ram in its RAM
 	EvictsPartly      bool    `protobuf:"varint,640,opt,name=evicts_partly,json=evictsPartly,proto3" json:"evicts_partly,omitempty"`                        // it obeys Stage.retained_bytes and Stage.uncopied_bytes
+	Replicas          bool    `protobuf:"varint,730,opt,name=replicas,proto3" json:"replicas,omitempty"`                                                    // its stages keep serving when on-demand replicas join or leave their plan
 	AdmitsByCost      bool    `protobuf:"varint,470,opt,name=admits_by_cost,json=admitsByCost,proto3" json:"admits_by_cost,omitempty"`                      // its stages take any request that fits the workload's memory, such as a portrait for a landscape
 	unknownFields     protoimpl.UnknownFields
 	sizeCache         protoimpl.SizeCache
@@ -1390,6 +1391,13 @@ func (x *NodeRecord) GetEvictsToRam() bool {
 func (x *NodeRecord) GetEvictsPartly() bool {
 	if x != nil {
 		return x.EvictsPartly
+	}
+	return false
+}
+
+func (x *NodeRecord) GetReplicas() bool {
+	if x != nil {
+		return x.Replicas
 	}
 	return false
 }
@@ -3513,6 +3521,9 @@ type Stage struct {
 	// Of a plan with several copies of the model, each cut into stages: which one this is
 	// of. A pipeline's stages stand one after another, with head and tail.
 	Pipeline uint32 `protobuf:"varint,163,opt,name=pipeline,proto3" json:"pipeline,omitempty"`
+	// It belongs to an on-demand replica: a pipeline that joins and leaves its plan within an epoch.
+	// Such stages follow all others.
+	OnDemand bool `protobuf:"varint,730,opt,name=on_demand,json=onDemand,proto3" json:"on_demand,omitempty"`
 	// Of members: the rows of each must have the bits that one device gives them, and a member
 	// whose rows have others fails to load.
 	Alike bool `protobuf:"varint,203,opt,name=alike,proto3" json:"alike,omitempty"`
@@ -3718,6 +3729,13 @@ func (x *Stage) GetPipeline() uint32 {
 		return x.Pipeline
 	}
 	return 0
+}
+
+func (x *Stage) GetOnDemand() bool {
+	if x != nil {
+		return x.OnDemand
+	}
+	return false
 }
 
 func (x *Stage) GetAlike() bool {
@@ -4569,13 +4587,14 @@ type Plan struct {
 	// its own on devices where the other one is, so that they take turns there.
 	Pair      string `protobuf:"bytes,110,opt,name=pair,proto3" json:"pair,omitempty"`
 	ByTurns   bool   `protobuf:"varint,111,opt,name=by_turns,json=byTurns,proto3" json:"by_turns,omitempty"`
-	Cause     string `protobuf:"bytes,150,opt,name=cause,proto3" json:"cause,omitempty"`         // why it took the place of the one before: "node b lost"
-	Beside    bool   `protobuf:"varint,151,opt,name=beside,proto3" json:"beside,omitempty"`      // of /deployments/<name>/next: it is loaded while the plan serves, whose place it takes then
-	Relieves  uint64 `protobuf:"varint,152,opt,name=relieves,proto3" json:"relieves,omitempty"`  // epoch of the plan whose place it took so: its stages go on until no endpoint drives them
-	Spent     uint64 `protobuf:"varint,153,opt,name=spent,proto3" json:"spent,omitempty"`        // epoch of the last next plan that was given up: no other gets it
-	Objective string `protobuf:"bytes,180,opt,name=objective,proto3" json:"objective,omitempty"` // as the deployment has it; empty: latency
-	Kv        string `protobuf:"bytes,340,opt,name=kv,proto3" json:"kv,omitempty"`               // as the deployment has it; a coordinator that does not know it leaves it out
-	Shared    string `protobuf:"bytes,390,opt,name=shared,proto3" json:"shared,omitempty"`       // why tokens are shared, for people; empty where they are not
+	Cause     string `protobuf:"bytes,150,opt,name=cause,proto3" json:"cause,omitempty"`          // why it took the place of the one before: "node b lost"
+	Beside    bool   `protobuf:"varint,151,opt,name=beside,proto3" json:"beside,omitempty"`       // of /deployments/<name>/next: it is loaded while the plan serves, whose place it takes then
+	Relieves  uint64 `protobuf:"varint,152,opt,name=relieves,proto3" json:"relieves,omitempty"`   // epoch of the plan whose place it took so: its stages go on until no endpoint drives them
+	Amendment uint64 `protobuf:"varint,730,opt,name=amendment,proto3" json:"amendment,omitempty"` // number of changes of its on-demand replicas within this epoch
+	Spent     uint64 `protobuf:"varint,153,opt,name=spent,proto3" json:"spent,omitempty"`         // epoch of the last next plan that was given up: no other gets it
+	Objective string `protobuf:"bytes,180,opt,name=objective,proto3" json:"objective,omitempty"`  // as the deployment has it; empty: latency
+	Kv        string `protobuf:"bytes,340,opt,name=kv,proto3" json:"kv,omitempty"`                // as the deployment has it; a coordinator that does not know it leaves it out
+	Shared    string `protobuf:"bytes,390,opt,name=shared,proto3" json:"shared,omitempty"`        // why tokens are shared, for people; empty where they are not
 	// The plan that the deployment had before a failure or a drain moved it. The deployment returns
 	// to it when its nodes are back. It has no former plan of its own.
 	Former       *Plan         `protobuf:"bytes,430,opt,name=former,proto3" json:"former,omitempty"`
@@ -4812,6 +4831,13 @@ func (x *Plan) GetRelieves() uint64 {
 	return 0
 }
 
+func (x *Plan) GetAmendment() uint64 {
+	if x != nil {
+		return x.Amendment
+	}
+	return 0
+}
+
 func (x *Plan) GetSpent() uint64 {
 	if x != nil {
 		return x.Spent
@@ -4979,6 +5005,7 @@ type ClaimRecord struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Clients       []string               `protobuf:"bytes,1,rep,name=clients,proto3" json:"clients,omitempty"` // empty string: an operator
 	Process       string                 `protobuf:"bytes,2,opt,name=process,proto3" json:"process,omitempty"` // random for each start of the coordinator
+	Demand        *Demand                `protobuf:"bytes,730,opt,name=demand,proto3" json:"demand,omitempty"` // absent: its clients have one forward at a time
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -5027,6 +5054,74 @@ func (x *ClaimRecord) GetProcess() string {
 	return ""
 }
 
+func (x *ClaimRecord) GetDemand() *Demand {
+	if x != nil {
+		return x.Demand
+	}
+	return nil
+}
+
+// Demand is the independent work that clients have for a cache entry.
+type Demand struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Ready         uint32                 `protobuf:"varint,1,opt,name=ready,proto3" json:"ready,omitempty"`                       // forwards that could be in flight together
+	Expected      uint32                 `protobuf:"varint,2,opt,name=expected,proto3" json:"expected,omitempty"`                 // forwards that are still to come
+	AnyClass      bool                   `protobuf:"varint,3,opt,name=any_class,json=anyClass,proto3" json:"any_class,omitempty"` // they may run in another numerics class than the plan's
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Demand) Reset() {
+	*x = Demand{}
+	mi := &file_distorch_v1_control_proto_msgTypes[42]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Demand) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Demand) ProtoMessage() {}
+
+func (x *Demand) ProtoReflect() protoreflect.Message {
+	mi := &file_distorch_v1_control_proto_msgTypes[42]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Demand.ProtoReflect.Descriptor instead.
+func (*Demand) Descriptor() ([]byte, []int) {
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{42}
+}
+
+func (x *Demand) GetReady() uint32 {
+	if x != nil {
+		return x.Ready
+	}
+	return 0
+}
+
+func (x *Demand) GetExpected() uint32 {
+	if x != nil {
+		return x.Expected
+	}
+	return 0
+}
+
+func (x *Demand) GetAnyClass() bool {
+	if x != nil {
+		return x.AnyClass
+	}
+	return false
+}
+
 // FreeRecord is /frees/<deployment>: a request to evict a cache entry as soon as it is
 // idle. The leader deletes it afterwards.
 type FreeRecord struct {
@@ -5039,7 +5134,7 @@ type FreeRecord struct {
 
 func (x *FreeRecord) Reset() {
 	*x = FreeRecord{}
-	mi := &file_distorch_v1_control_proto_msgTypes[42]
+	mi := &file_distorch_v1_control_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5051,7 +5146,7 @@ func (x *FreeRecord) String() string {
 func (*FreeRecord) ProtoMessage() {}
 
 func (x *FreeRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[42]
+	mi := &file_distorch_v1_control_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5064,7 +5159,7 @@ func (x *FreeRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FreeRecord.ProtoReflect.Descriptor instead.
 func (*FreeRecord) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{42}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *FreeRecord) GetDeploymentId() string {
@@ -5093,7 +5188,7 @@ type CacheStatus struct {
 
 func (x *CacheStatus) Reset() {
 	*x = CacheStatus{}
-	mi := &file_distorch_v1_control_proto_msgTypes[43]
+	mi := &file_distorch_v1_control_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5105,7 +5200,7 @@ func (x *CacheStatus) String() string {
 func (*CacheStatus) ProtoMessage() {}
 
 func (x *CacheStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[43]
+	mi := &file_distorch_v1_control_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5118,7 +5213,7 @@ func (x *CacheStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CacheStatus.ProtoReflect.Descriptor instead.
 func (*CacheStatus) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{43}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *CacheStatus) GetLocation() string {
@@ -5172,7 +5267,7 @@ type Observed struct {
 
 func (x *Observed) Reset() {
 	*x = Observed{}
-	mi := &file_distorch_v1_control_proto_msgTypes[44]
+	mi := &file_distorch_v1_control_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5184,7 +5279,7 @@ func (x *Observed) String() string {
 func (*Observed) ProtoMessage() {}
 
 func (x *Observed) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[44]
+	mi := &file_distorch_v1_control_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5197,7 +5292,7 @@ func (x *Observed) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Observed.ProtoReflect.Descriptor instead.
 func (*Observed) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{44}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *Observed) GetDeployment() string {
@@ -5347,7 +5442,7 @@ type WeightsCopy struct {
 
 func (x *WeightsCopy) Reset() {
 	*x = WeightsCopy{}
-	mi := &file_distorch_v1_control_proto_msgTypes[45]
+	mi := &file_distorch_v1_control_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5359,7 +5454,7 @@ func (x *WeightsCopy) String() string {
 func (*WeightsCopy) ProtoMessage() {}
 
 func (x *WeightsCopy) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[45]
+	mi := &file_distorch_v1_control_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5372,7 +5467,7 @@ func (x *WeightsCopy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WeightsCopy.ProtoReflect.Descriptor instead.
 func (*WeightsCopy) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{45}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *WeightsCopy) GetCopiedBytes() uint64 {
@@ -5428,7 +5523,7 @@ type TokenRecord struct {
 
 func (x *TokenRecord) Reset() {
 	*x = TokenRecord{}
-	mi := &file_distorch_v1_control_proto_msgTypes[46]
+	mi := &file_distorch_v1_control_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5440,7 +5535,7 @@ func (x *TokenRecord) String() string {
 func (*TokenRecord) ProtoMessage() {}
 
 func (x *TokenRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[46]
+	mi := &file_distorch_v1_control_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5453,7 +5548,7 @@ func (x *TokenRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TokenRecord.ProtoReflect.Descriptor instead.
 func (*TokenRecord) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{46}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *TokenRecord) GetId() string {
@@ -5538,7 +5633,7 @@ type ClientRecord struct {
 
 func (x *ClientRecord) Reset() {
 	*x = ClientRecord{}
-	mi := &file_distorch_v1_control_proto_msgTypes[47]
+	mi := &file_distorch_v1_control_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5550,7 +5645,7 @@ func (x *ClientRecord) String() string {
 func (*ClientRecord) ProtoMessage() {}
 
 func (x *ClientRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[47]
+	mi := &file_distorch_v1_control_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5563,7 +5658,7 @@ func (x *ClientRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClientRecord.ProtoReflect.Descriptor instead.
 func (*ClientRecord) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{47}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *ClientRecord) GetName() string {
@@ -5630,7 +5725,7 @@ type CreateTokenRequest struct {
 
 func (x *CreateTokenRequest) Reset() {
 	*x = CreateTokenRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[48]
+	mi := &file_distorch_v1_control_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5642,7 +5737,7 @@ func (x *CreateTokenRequest) String() string {
 func (*CreateTokenRequest) ProtoMessage() {}
 
 func (x *CreateTokenRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[48]
+	mi := &file_distorch_v1_control_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5655,7 +5750,7 @@ func (x *CreateTokenRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateTokenRequest.ProtoReflect.Descriptor instead.
 func (*CreateTokenRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{48}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *CreateTokenRequest) GetTtl() *durationpb.Duration {
@@ -5704,7 +5799,7 @@ type CreateTokenResponse struct {
 
 func (x *CreateTokenResponse) Reset() {
 	*x = CreateTokenResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[49]
+	mi := &file_distorch_v1_control_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5716,7 +5811,7 @@ func (x *CreateTokenResponse) String() string {
 func (*CreateTokenResponse) ProtoMessage() {}
 
 func (x *CreateTokenResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[49]
+	mi := &file_distorch_v1_control_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5729,7 +5824,7 @@ func (x *CreateTokenResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateTokenResponse.ProtoReflect.Descriptor instead.
 func (*CreateTokenResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{49}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *CreateTokenResponse) GetToken() string {
@@ -5754,7 +5849,7 @@ type ListTokensRequest struct {
 
 func (x *ListTokensRequest) Reset() {
 	*x = ListTokensRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[50]
+	mi := &file_distorch_v1_control_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5766,7 +5861,7 @@ func (x *ListTokensRequest) String() string {
 func (*ListTokensRequest) ProtoMessage() {}
 
 func (x *ListTokensRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[50]
+	mi := &file_distorch_v1_control_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5779,7 +5874,7 @@ func (x *ListTokensRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTokensRequest.ProtoReflect.Descriptor instead.
 func (*ListTokensRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{50}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{51}
 }
 
 type ListTokensResponse struct {
@@ -5791,7 +5886,7 @@ type ListTokensResponse struct {
 
 func (x *ListTokensResponse) Reset() {
 	*x = ListTokensResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[51]
+	mi := &file_distorch_v1_control_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5803,7 +5898,7 @@ func (x *ListTokensResponse) String() string {
 func (*ListTokensResponse) ProtoMessage() {}
 
 func (x *ListTokensResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[51]
+	mi := &file_distorch_v1_control_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5816,7 +5911,7 @@ func (x *ListTokensResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTokensResponse.ProtoReflect.Descriptor instead.
 func (*ListTokensResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{51}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *ListTokensResponse) GetClients() []*ClientRecord {
@@ -5835,7 +5930,7 @@ type RevokeTokenRequest struct {
 
 func (x *RevokeTokenRequest) Reset() {
 	*x = RevokeTokenRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[52]
+	mi := &file_distorch_v1_control_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5847,7 +5942,7 @@ func (x *RevokeTokenRequest) String() string {
 func (*RevokeTokenRequest) ProtoMessage() {}
 
 func (x *RevokeTokenRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[52]
+	mi := &file_distorch_v1_control_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5860,7 +5955,7 @@ func (x *RevokeTokenRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevokeTokenRequest.ProtoReflect.Descriptor instead.
 func (*RevokeTokenRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{52}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *RevokeTokenRequest) GetClient() string {
@@ -5878,7 +5973,7 @@ type RevokeTokenResponse struct {
 
 func (x *RevokeTokenResponse) Reset() {
 	*x = RevokeTokenResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[53]
+	mi := &file_distorch_v1_control_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5890,7 +5985,7 @@ func (x *RevokeTokenResponse) String() string {
 func (*RevokeTokenResponse) ProtoMessage() {}
 
 func (x *RevokeTokenResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[53]
+	mi := &file_distorch_v1_control_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5903,7 +5998,7 @@ func (x *RevokeTokenResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevokeTokenResponse.ProtoReflect.Descriptor instead.
 func (*RevokeTokenResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{53}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{54}
 }
 
 type ListNodesRequest struct {
@@ -5915,7 +6010,7 @@ type ListNodesRequest struct {
 
 func (x *ListNodesRequest) Reset() {
 	*x = ListNodesRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[54]
+	mi := &file_distorch_v1_control_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5927,7 +6022,7 @@ func (x *ListNodesRequest) String() string {
 func (*ListNodesRequest) ProtoMessage() {}
 
 func (x *ListNodesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[54]
+	mi := &file_distorch_v1_control_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5940,7 +6035,7 @@ func (x *ListNodesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListNodesRequest.ProtoReflect.Descriptor instead.
 func (*ListNodesRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{54}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *ListNodesRequest) GetSigns() bool {
@@ -5964,7 +6059,7 @@ type NodeStatus struct {
 
 func (x *NodeStatus) Reset() {
 	*x = NodeStatus{}
-	mi := &file_distorch_v1_control_proto_msgTypes[55]
+	mi := &file_distorch_v1_control_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5976,7 +6071,7 @@ func (x *NodeStatus) String() string {
 func (*NodeStatus) ProtoMessage() {}
 
 func (x *NodeStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[55]
+	mi := &file_distorch_v1_control_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5989,7 +6084,7 @@ func (x *NodeStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeStatus.ProtoReflect.Descriptor instead.
 func (*NodeStatus) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{55}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *NodeStatus) GetRecord() *NodeRecord {
@@ -6047,7 +6142,7 @@ type NodeSigns struct {
 
 func (x *NodeSigns) Reset() {
 	*x = NodeSigns{}
-	mi := &file_distorch_v1_control_proto_msgTypes[56]
+	mi := &file_distorch_v1_control_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6059,7 +6154,7 @@ func (x *NodeSigns) String() string {
 func (*NodeSigns) ProtoMessage() {}
 
 func (x *NodeSigns) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[56]
+	mi := &file_distorch_v1_control_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6072,7 +6167,7 @@ func (x *NodeSigns) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeSigns.ProtoReflect.Descriptor instead.
 func (*NodeSigns) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{56}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *NodeSigns) GetLeaseSeconds() float64 {
@@ -6117,7 +6212,7 @@ type AbsentNode struct {
 
 func (x *AbsentNode) Reset() {
 	*x = AbsentNode{}
-	mi := &file_distorch_v1_control_proto_msgTypes[57]
+	mi := &file_distorch_v1_control_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6129,7 +6224,7 @@ func (x *AbsentNode) String() string {
 func (*AbsentNode) ProtoMessage() {}
 
 func (x *AbsentNode) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[57]
+	mi := &file_distorch_v1_control_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6142,7 +6237,7 @@ func (x *AbsentNode) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AbsentNode.ProtoReflect.Descriptor instead.
 func (*AbsentNode) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{57}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *AbsentNode) GetName() string {
@@ -6190,7 +6285,7 @@ type ListNodesResponse struct {
 
 func (x *ListNodesResponse) Reset() {
 	*x = ListNodesResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[58]
+	mi := &file_distorch_v1_control_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6202,7 +6297,7 @@ func (x *ListNodesResponse) String() string {
 func (*ListNodesResponse) ProtoMessage() {}
 
 func (x *ListNodesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[58]
+	mi := &file_distorch_v1_control_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6215,7 +6310,7 @@ func (x *ListNodesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListNodesResponse.ProtoReflect.Descriptor instead.
 func (*ListNodesResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{58}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{59}
 }
 
 func (x *ListNodesResponse) GetNodes() []*NodeStatus {
@@ -6244,7 +6339,7 @@ type MeasureLinkRequest struct {
 
 func (x *MeasureLinkRequest) Reset() {
 	*x = MeasureLinkRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[59]
+	mi := &file_distorch_v1_control_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6256,7 +6351,7 @@ func (x *MeasureLinkRequest) String() string {
 func (*MeasureLinkRequest) ProtoMessage() {}
 
 func (x *MeasureLinkRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[59]
+	mi := &file_distorch_v1_control_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6269,7 +6364,7 @@ func (x *MeasureLinkRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MeasureLinkRequest.ProtoReflect.Descriptor instead.
 func (*MeasureLinkRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{59}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{60}
 }
 
 func (x *MeasureLinkRequest) GetNode() string {
@@ -6299,7 +6394,7 @@ type DiagnoseRequest struct {
 
 func (x *DiagnoseRequest) Reset() {
 	*x = DiagnoseRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[60]
+	mi := &file_distorch_v1_control_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6311,7 +6406,7 @@ func (x *DiagnoseRequest) String() string {
 func (*DiagnoseRequest) ProtoMessage() {}
 
 func (x *DiagnoseRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[60]
+	mi := &file_distorch_v1_control_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6324,7 +6419,7 @@ func (x *DiagnoseRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiagnoseRequest.ProtoReflect.Descriptor instead.
 func (*DiagnoseRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{60}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{61}
 }
 
 func (x *DiagnoseRequest) GetNode() string {
@@ -6356,7 +6451,7 @@ type Finding struct {
 
 func (x *Finding) Reset() {
 	*x = Finding{}
-	mi := &file_distorch_v1_control_proto_msgTypes[61]
+	mi := &file_distorch_v1_control_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6368,7 +6463,7 @@ func (x *Finding) String() string {
 func (*Finding) ProtoMessage() {}
 
 func (x *Finding) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[61]
+	mi := &file_distorch_v1_control_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6381,7 +6476,7 @@ func (x *Finding) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Finding.ProtoReflect.Descriptor instead.
 func (*Finding) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{61}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{62}
 }
 
 func (x *Finding) GetSeverity() Finding_Severity {
@@ -6441,7 +6536,7 @@ type PeerReach struct {
 
 func (x *PeerReach) Reset() {
 	*x = PeerReach{}
-	mi := &file_distorch_v1_control_proto_msgTypes[62]
+	mi := &file_distorch_v1_control_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6453,7 +6548,7 @@ func (x *PeerReach) String() string {
 func (*PeerReach) ProtoMessage() {}
 
 func (x *PeerReach) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[62]
+	mi := &file_distorch_v1_control_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6466,7 +6561,7 @@ func (x *PeerReach) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PeerReach.ProtoReflect.Descriptor instead.
 func (*PeerReach) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{62}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{63}
 }
 
 func (x *PeerReach) GetNode() string {
@@ -6525,7 +6620,7 @@ type DiagnoseResponse struct {
 
 func (x *DiagnoseResponse) Reset() {
 	*x = DiagnoseResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[63]
+	mi := &file_distorch_v1_control_proto_msgTypes[64]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6537,7 +6632,7 @@ func (x *DiagnoseResponse) String() string {
 func (*DiagnoseResponse) ProtoMessage() {}
 
 func (x *DiagnoseResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[63]
+	mi := &file_distorch_v1_control_proto_msgTypes[64]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6550,7 +6645,7 @@ func (x *DiagnoseResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiagnoseResponse.ProtoReflect.Descriptor instead.
 func (*DiagnoseResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{63}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{64}
 }
 
 func (x *DiagnoseResponse) GetNode() string {
@@ -6610,7 +6705,7 @@ type LendRequest struct {
 
 func (x *LendRequest) Reset() {
 	*x = LendRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[64]
+	mi := &file_distorch_v1_control_proto_msgTypes[65]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6622,7 +6717,7 @@ func (x *LendRequest) String() string {
 func (*LendRequest) ProtoMessage() {}
 
 func (x *LendRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[64]
+	mi := &file_distorch_v1_control_proto_msgTypes[65]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6635,7 +6730,7 @@ func (x *LendRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LendRequest.ProtoReflect.Descriptor instead.
 func (*LendRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{64}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{65}
 }
 
 func (x *LendRequest) GetNode() string {
@@ -6690,7 +6785,7 @@ type LentStage struct {
 
 func (x *LentStage) Reset() {
 	*x = LentStage{}
-	mi := &file_distorch_v1_control_proto_msgTypes[65]
+	mi := &file_distorch_v1_control_proto_msgTypes[66]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6702,7 +6797,7 @@ func (x *LentStage) String() string {
 func (*LentStage) ProtoMessage() {}
 
 func (x *LentStage) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[65]
+	mi := &file_distorch_v1_control_proto_msgTypes[66]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6715,7 +6810,7 @@ func (x *LentStage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LentStage.ProtoReflect.Descriptor instead.
 func (*LentStage) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{65}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{66}
 }
 
 func (x *LentStage) GetDeployment() string {
@@ -6790,7 +6885,7 @@ type LendResponse struct {
 
 func (x *LendResponse) Reset() {
 	*x = LendResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[66]
+	mi := &file_distorch_v1_control_proto_msgTypes[67]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6802,7 +6897,7 @@ func (x *LendResponse) String() string {
 func (*LendResponse) ProtoMessage() {}
 
 func (x *LendResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[66]
+	mi := &file_distorch_v1_control_proto_msgTypes[67]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6815,7 +6910,7 @@ func (x *LendResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LendResponse.ProtoReflect.Descriptor instead.
 func (*LendResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{66}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{67}
 }
 
 func (x *LendResponse) GetNode() string {
@@ -6883,7 +6978,7 @@ type RemoveNodeRequest struct {
 
 func (x *RemoveNodeRequest) Reset() {
 	*x = RemoveNodeRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[67]
+	mi := &file_distorch_v1_control_proto_msgTypes[68]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6895,7 +6990,7 @@ func (x *RemoveNodeRequest) String() string {
 func (*RemoveNodeRequest) ProtoMessage() {}
 
 func (x *RemoveNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[67]
+	mi := &file_distorch_v1_control_proto_msgTypes[68]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6908,7 +7003,7 @@ func (x *RemoveNodeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveNodeRequest.ProtoReflect.Descriptor instead.
 func (*RemoveNodeRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{67}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{68}
 }
 
 func (x *RemoveNodeRequest) GetName() string {
@@ -6926,7 +7021,7 @@ type RemoveNodeResponse struct {
 
 func (x *RemoveNodeResponse) Reset() {
 	*x = RemoveNodeResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[68]
+	mi := &file_distorch_v1_control_proto_msgTypes[69]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6938,7 +7033,7 @@ func (x *RemoveNodeResponse) String() string {
 func (*RemoveNodeResponse) ProtoMessage() {}
 
 func (x *RemoveNodeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[68]
+	mi := &file_distorch_v1_control_proto_msgTypes[69]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6951,7 +7046,7 @@ func (x *RemoveNodeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveNodeResponse.ProtoReflect.Descriptor instead.
 func (*RemoveNodeResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{68}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{69}
 }
 
 // CordonRequest keeps new stages off a node, or lets them on it again.
@@ -6967,7 +7062,7 @@ type CordonRequest struct {
 
 func (x *CordonRequest) Reset() {
 	*x = CordonRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[69]
+	mi := &file_distorch_v1_control_proto_msgTypes[70]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6979,7 +7074,7 @@ func (x *CordonRequest) String() string {
 func (*CordonRequest) ProtoMessage() {}
 
 func (x *CordonRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[69]
+	mi := &file_distorch_v1_control_proto_msgTypes[70]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6992,7 +7087,7 @@ func (x *CordonRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CordonRequest.ProtoReflect.Descriptor instead.
 func (*CordonRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{69}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{70}
 }
 
 func (x *CordonRequest) GetNode() string {
@@ -7034,7 +7129,7 @@ type CordonResponse struct {
 
 func (x *CordonResponse) Reset() {
 	*x = CordonResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[70]
+	mi := &file_distorch_v1_control_proto_msgTypes[71]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7046,7 +7141,7 @@ func (x *CordonResponse) String() string {
 func (*CordonResponse) ProtoMessage() {}
 
 func (x *CordonResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[70]
+	mi := &file_distorch_v1_control_proto_msgTypes[71]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7059,7 +7154,7 @@ func (x *CordonResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CordonResponse.ProtoReflect.Descriptor instead.
 func (*CordonResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{70}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{71}
 }
 
 func (x *CordonResponse) GetNode() string {
@@ -7094,7 +7189,7 @@ type Staying struct {
 
 func (x *Staying) Reset() {
 	*x = Staying{}
-	mi := &file_distorch_v1_control_proto_msgTypes[71]
+	mi := &file_distorch_v1_control_proto_msgTypes[72]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7106,7 +7201,7 @@ func (x *Staying) String() string {
 func (*Staying) ProtoMessage() {}
 
 func (x *Staying) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[71]
+	mi := &file_distorch_v1_control_proto_msgTypes[72]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7119,7 +7214,7 @@ func (x *Staying) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Staying.ProtoReflect.Descriptor instead.
 func (*Staying) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{71}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{72}
 }
 
 func (x *Staying) GetDeployment() string {
@@ -7150,7 +7245,7 @@ type ListModelsRequest struct {
 
 func (x *ListModelsRequest) Reset() {
 	*x = ListModelsRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[72]
+	mi := &file_distorch_v1_control_proto_msgTypes[73]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7162,7 +7257,7 @@ func (x *ListModelsRequest) String() string {
 func (*ListModelsRequest) ProtoMessage() {}
 
 func (x *ListModelsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[72]
+	mi := &file_distorch_v1_control_proto_msgTypes[73]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7175,7 +7270,7 @@ func (x *ListModelsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListModelsRequest.ProtoReflect.Descriptor instead.
 func (*ListModelsRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{72}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{73}
 }
 
 func (x *ListModelsRequest) GetGraphOf() string {
@@ -7221,7 +7316,7 @@ type ModelStatus struct {
 
 func (x *ModelStatus) Reset() {
 	*x = ModelStatus{}
-	mi := &file_distorch_v1_control_proto_msgTypes[73]
+	mi := &file_distorch_v1_control_proto_msgTypes[74]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7233,7 +7328,7 @@ func (x *ModelStatus) String() string {
 func (*ModelStatus) ProtoMessage() {}
 
 func (x *ModelStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[73]
+	mi := &file_distorch_v1_control_proto_msgTypes[74]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7246,7 +7341,7 @@ func (x *ModelStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ModelStatus.ProtoReflect.Descriptor instead.
 func (*ModelStatus) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{73}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{74}
 }
 
 func (x *ModelStatus) GetRecord() *ModelRecord {
@@ -7316,7 +7411,7 @@ type ModelCopy struct {
 
 func (x *ModelCopy) Reset() {
 	*x = ModelCopy{}
-	mi := &file_distorch_v1_control_proto_msgTypes[74]
+	mi := &file_distorch_v1_control_proto_msgTypes[75]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7328,7 +7423,7 @@ func (x *ModelCopy) String() string {
 func (*ModelCopy) ProtoMessage() {}
 
 func (x *ModelCopy) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[74]
+	mi := &file_distorch_v1_control_proto_msgTypes[75]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7341,7 +7436,7 @@ func (x *ModelCopy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ModelCopy.ProtoReflect.Descriptor instead.
 func (*ModelCopy) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{74}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{75}
 }
 
 func (x *ModelCopy) GetNode() string {
@@ -7418,7 +7513,7 @@ type HashRequest struct {
 
 func (x *HashRequest) Reset() {
 	*x = HashRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[75]
+	mi := &file_distorch_v1_control_proto_msgTypes[76]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7430,7 +7525,7 @@ func (x *HashRequest) String() string {
 func (*HashRequest) ProtoMessage() {}
 
 func (x *HashRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[75]
+	mi := &file_distorch_v1_control_proto_msgTypes[76]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7443,7 +7538,7 @@ func (x *HashRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HashRequest.ProtoReflect.Descriptor instead.
 func (*HashRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{75}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{76}
 }
 
 func (x *HashRequest) GetModel() string {
@@ -7470,7 +7565,7 @@ type HashProgress struct {
 
 func (x *HashProgress) Reset() {
 	*x = HashProgress{}
-	mi := &file_distorch_v1_control_proto_msgTypes[76]
+	mi := &file_distorch_v1_control_proto_msgTypes[77]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7482,7 +7577,7 @@ func (x *HashProgress) String() string {
 func (*HashProgress) ProtoMessage() {}
 
 func (x *HashProgress) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[76]
+	mi := &file_distorch_v1_control_proto_msgTypes[77]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7495,7 +7590,7 @@ func (x *HashProgress) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HashProgress.ProtoReflect.Descriptor instead.
 func (*HashProgress) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{76}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{77}
 }
 
 func (x *HashProgress) GetModel() string {
@@ -7558,7 +7653,7 @@ type FetchRequest struct {
 
 func (x *FetchRequest) Reset() {
 	*x = FetchRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[77]
+	mi := &file_distorch_v1_control_proto_msgTypes[78]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7570,7 +7665,7 @@ func (x *FetchRequest) String() string {
 func (*FetchRequest) ProtoMessage() {}
 
 func (x *FetchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[77]
+	mi := &file_distorch_v1_control_proto_msgTypes[78]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7583,7 +7678,7 @@ func (x *FetchRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FetchRequest.ProtoReflect.Descriptor instead.
 func (*FetchRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{77}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{78}
 }
 
 func (x *FetchRequest) GetNode() string {
@@ -7615,7 +7710,7 @@ type FetchProgress struct {
 
 func (x *FetchProgress) Reset() {
 	*x = FetchProgress{}
-	mi := &file_distorch_v1_control_proto_msgTypes[78]
+	mi := &file_distorch_v1_control_proto_msgTypes[79]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7627,7 +7722,7 @@ func (x *FetchProgress) String() string {
 func (*FetchProgress) ProtoMessage() {}
 
 func (x *FetchProgress) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[78]
+	mi := &file_distorch_v1_control_proto_msgTypes[79]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7640,7 +7735,7 @@ func (x *FetchProgress) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FetchProgress.ProtoReflect.Descriptor instead.
 func (*FetchProgress) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{78}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{79}
 }
 
 func (x *FetchProgress) GetModel() string {
@@ -7699,7 +7794,7 @@ type UnusedFile struct {
 
 func (x *UnusedFile) Reset() {
 	*x = UnusedFile{}
-	mi := &file_distorch_v1_control_proto_msgTypes[79]
+	mi := &file_distorch_v1_control_proto_msgTypes[80]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7711,7 +7806,7 @@ func (x *UnusedFile) String() string {
 func (*UnusedFile) ProtoMessage() {}
 
 func (x *UnusedFile) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[79]
+	mi := &file_distorch_v1_control_proto_msgTypes[80]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7724,7 +7819,7 @@ func (x *UnusedFile) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UnusedFile.ProtoReflect.Descriptor instead.
 func (*UnusedFile) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{79}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{80}
 }
 
 func (x *UnusedFile) GetNode() string {
@@ -7772,7 +7867,7 @@ type ListModelsResponse struct {
 
 func (x *ListModelsResponse) Reset() {
 	*x = ListModelsResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[80]
+	mi := &file_distorch_v1_control_proto_msgTypes[81]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7784,7 +7879,7 @@ func (x *ListModelsResponse) String() string {
 func (*ListModelsResponse) ProtoMessage() {}
 
 func (x *ListModelsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[80]
+	mi := &file_distorch_v1_control_proto_msgTypes[81]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7797,7 +7892,7 @@ func (x *ListModelsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListModelsResponse.ProtoReflect.Descriptor instead.
 func (*ListModelsResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{80}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{81}
 }
 
 func (x *ListModelsResponse) GetModels() []*ModelStatus {
@@ -7825,7 +7920,7 @@ type PlanRequest struct {
 
 func (x *PlanRequest) Reset() {
 	*x = PlanRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[81]
+	mi := &file_distorch_v1_control_proto_msgTypes[82]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7837,7 +7932,7 @@ func (x *PlanRequest) String() string {
 func (*PlanRequest) ProtoMessage() {}
 
 func (x *PlanRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[81]
+	mi := &file_distorch_v1_control_proto_msgTypes[82]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7850,7 +7945,7 @@ func (x *PlanRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlanRequest.ProtoReflect.Descriptor instead.
 func (*PlanRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{81}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{82}
 }
 
 func (x *PlanRequest) GetSpec() *DeploymentSpec {
@@ -7892,7 +7987,7 @@ type PlanOptions struct {
 
 func (x *PlanOptions) Reset() {
 	*x = PlanOptions{}
-	mi := &file_distorch_v1_control_proto_msgTypes[82]
+	mi := &file_distorch_v1_control_proto_msgTypes[83]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7904,7 +7999,7 @@ func (x *PlanOptions) String() string {
 func (*PlanOptions) ProtoMessage() {}
 
 func (x *PlanOptions) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[82]
+	mi := &file_distorch_v1_control_proto_msgTypes[83]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7917,7 +8012,7 @@ func (x *PlanOptions) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlanOptions.ProtoReflect.Descriptor instead.
 func (*PlanOptions) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{82}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{83}
 }
 
 func (x *PlanOptions) GetMaxNodes() int32 {
@@ -7999,7 +8094,7 @@ type PlanResponse struct {
 
 func (x *PlanResponse) Reset() {
 	*x = PlanResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[83]
+	mi := &file_distorch_v1_control_proto_msgTypes[84]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8011,7 +8106,7 @@ func (x *PlanResponse) String() string {
 func (*PlanResponse) ProtoMessage() {}
 
 func (x *PlanResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[83]
+	mi := &file_distorch_v1_control_proto_msgTypes[84]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8024,7 +8119,7 @@ func (x *PlanResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlanResponse.ProtoReflect.Descriptor instead.
 func (*PlanResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{83}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{84}
 }
 
 func (x *PlanResponse) GetPlan() *Plan {
@@ -8093,7 +8188,7 @@ type DeployRequest struct {
 
 func (x *DeployRequest) Reset() {
 	*x = DeployRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[84]
+	mi := &file_distorch_v1_control_proto_msgTypes[85]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8105,7 +8200,7 @@ func (x *DeployRequest) String() string {
 func (*DeployRequest) ProtoMessage() {}
 
 func (x *DeployRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[84]
+	mi := &file_distorch_v1_control_proto_msgTypes[85]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8118,7 +8213,7 @@ func (x *DeployRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeployRequest.ProtoReflect.Descriptor instead.
 func (*DeployRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{84}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{85}
 }
 
 func (x *DeployRequest) GetSpec() *DeploymentSpec {
@@ -8145,7 +8240,7 @@ type DeployResponse struct {
 
 func (x *DeployResponse) Reset() {
 	*x = DeployResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[85]
+	mi := &file_distorch_v1_control_proto_msgTypes[86]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8157,7 +8252,7 @@ func (x *DeployResponse) String() string {
 func (*DeployResponse) ProtoMessage() {}
 
 func (x *DeployResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[85]
+	mi := &file_distorch_v1_control_proto_msgTypes[86]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8170,7 +8265,7 @@ func (x *DeployResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeployResponse.ProtoReflect.Descriptor instead.
 func (*DeployResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{85}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{86}
 }
 
 func (x *DeployResponse) GetSpec() *DeploymentSpec {
@@ -8213,7 +8308,7 @@ type DeploymentStatus struct {
 
 func (x *DeploymentStatus) Reset() {
 	*x = DeploymentStatus{}
-	mi := &file_distorch_v1_control_proto_msgTypes[86]
+	mi := &file_distorch_v1_control_proto_msgTypes[87]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8225,7 +8320,7 @@ func (x *DeploymentStatus) String() string {
 func (*DeploymentStatus) ProtoMessage() {}
 
 func (x *DeploymentStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[86]
+	mi := &file_distorch_v1_control_proto_msgTypes[87]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8238,7 +8333,7 @@ func (x *DeploymentStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeploymentStatus.ProtoReflect.Descriptor instead.
 func (*DeploymentStatus) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{86}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{87}
 }
 
 func (x *DeploymentStatus) GetSpec() *DeploymentSpec {
@@ -8358,7 +8453,7 @@ type FasterPlan struct {
 
 func (x *FasterPlan) Reset() {
 	*x = FasterPlan{}
-	mi := &file_distorch_v1_control_proto_msgTypes[87]
+	mi := &file_distorch_v1_control_proto_msgTypes[88]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8370,7 +8465,7 @@ func (x *FasterPlan) String() string {
 func (*FasterPlan) ProtoMessage() {}
 
 func (x *FasterPlan) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[87]
+	mi := &file_distorch_v1_control_proto_msgTypes[88]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8383,7 +8478,7 @@ func (x *FasterPlan) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FasterPlan.ProtoReflect.Descriptor instead.
 func (*FasterPlan) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{87}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{88}
 }
 
 func (x *FasterPlan) GetStepSeconds() float64 {
@@ -8422,7 +8517,7 @@ type Quarantine struct {
 
 func (x *Quarantine) Reset() {
 	*x = Quarantine{}
-	mi := &file_distorch_v1_control_proto_msgTypes[88]
+	mi := &file_distorch_v1_control_proto_msgTypes[89]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8434,7 +8529,7 @@ func (x *Quarantine) String() string {
 func (*Quarantine) ProtoMessage() {}
 
 func (x *Quarantine) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[88]
+	mi := &file_distorch_v1_control_proto_msgTypes[89]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8447,7 +8542,7 @@ func (x *Quarantine) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Quarantine.ProtoReflect.Descriptor instead.
 func (*Quarantine) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{88}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{89}
 }
 
 func (x *Quarantine) GetNode() string {
@@ -8510,7 +8605,7 @@ type TierStats struct {
 
 func (x *TierStats) Reset() {
 	*x = TierStats{}
-	mi := &file_distorch_v1_control_proto_msgTypes[89]
+	mi := &file_distorch_v1_control_proto_msgTypes[90]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8522,7 +8617,7 @@ func (x *TierStats) String() string {
 func (*TierStats) ProtoMessage() {}
 
 func (x *TierStats) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[89]
+	mi := &file_distorch_v1_control_proto_msgTypes[90]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8535,7 +8630,7 @@ func (x *TierStats) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TierStats.ProtoReflect.Descriptor instead.
 func (*TierStats) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{89}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{90}
 }
 
 func (x *TierStats) GetKind() BlockTier_Kind {
@@ -8645,7 +8740,7 @@ type StageStats struct {
 
 func (x *StageStats) Reset() {
 	*x = StageStats{}
-	mi := &file_distorch_v1_control_proto_msgTypes[90]
+	mi := &file_distorch_v1_control_proto_msgTypes[91]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8657,7 +8752,7 @@ func (x *StageStats) String() string {
 func (*StageStats) ProtoMessage() {}
 
 func (x *StageStats) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[90]
+	mi := &file_distorch_v1_control_proto_msgTypes[91]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8670,7 +8765,7 @@ func (x *StageStats) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StageStats.ProtoReflect.Descriptor instead.
 func (*StageStats) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{90}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{91}
 }
 
 func (x *StageStats) GetNode() string {
@@ -8900,7 +8995,7 @@ type MemberStats struct {
 
 func (x *MemberStats) Reset() {
 	*x = MemberStats{}
-	mi := &file_distorch_v1_control_proto_msgTypes[91]
+	mi := &file_distorch_v1_control_proto_msgTypes[92]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8912,7 +9007,7 @@ func (x *MemberStats) String() string {
 func (*MemberStats) ProtoMessage() {}
 
 func (x *MemberStats) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[91]
+	mi := &file_distorch_v1_control_proto_msgTypes[92]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8925,7 +9020,7 @@ func (x *MemberStats) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MemberStats.ProtoReflect.Descriptor instead.
 func (*MemberStats) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{91}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{92}
 }
 
 func (x *MemberStats) GetNode() string {
@@ -8994,7 +9089,7 @@ type StatusRequest struct {
 
 func (x *StatusRequest) Reset() {
 	*x = StatusRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[92]
+	mi := &file_distorch_v1_control_proto_msgTypes[93]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9006,7 +9101,7 @@ func (x *StatusRequest) String() string {
 func (*StatusRequest) ProtoMessage() {}
 
 func (x *StatusRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[92]
+	mi := &file_distorch_v1_control_proto_msgTypes[93]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9019,7 +9114,7 @@ func (x *StatusRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusRequest.ProtoReflect.Descriptor instead.
 func (*StatusRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{92}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{93}
 }
 
 func (x *StatusRequest) GetName() string {
@@ -9046,7 +9141,7 @@ type StatusResponse struct {
 
 func (x *StatusResponse) Reset() {
 	*x = StatusResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[93]
+	mi := &file_distorch_v1_control_proto_msgTypes[94]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9058,7 +9153,7 @@ func (x *StatusResponse) String() string {
 func (*StatusResponse) ProtoMessage() {}
 
 func (x *StatusResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[93]
+	mi := &file_distorch_v1_control_proto_msgTypes[94]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9071,7 +9166,7 @@ func (x *StatusResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusResponse.ProtoReflect.Descriptor instead.
 func (*StatusResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{93}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{94}
 }
 
 func (x *StatusResponse) GetDeployments() []*DeploymentStatus {
@@ -9097,7 +9192,7 @@ type UndeployRequest struct {
 
 func (x *UndeployRequest) Reset() {
 	*x = UndeployRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[94]
+	mi := &file_distorch_v1_control_proto_msgTypes[95]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9109,7 +9204,7 @@ func (x *UndeployRequest) String() string {
 func (*UndeployRequest) ProtoMessage() {}
 
 func (x *UndeployRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[94]
+	mi := &file_distorch_v1_control_proto_msgTypes[95]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9122,7 +9217,7 @@ func (x *UndeployRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UndeployRequest.ProtoReflect.Descriptor instead.
 func (*UndeployRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{94}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{95}
 }
 
 func (x *UndeployRequest) GetName() string {
@@ -9140,7 +9235,7 @@ type UndeployResponse struct {
 
 func (x *UndeployResponse) Reset() {
 	*x = UndeployResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[95]
+	mi := &file_distorch_v1_control_proto_msgTypes[96]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9152,7 +9247,7 @@ func (x *UndeployResponse) String() string {
 func (*UndeployResponse) ProtoMessage() {}
 
 func (x *UndeployResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[95]
+	mi := &file_distorch_v1_control_proto_msgTypes[96]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9165,7 +9260,7 @@ func (x *UndeployResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UndeployResponse.ProtoReflect.Descriptor instead.
 func (*UndeployResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{95}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{96}
 }
 
 type VersionRequest struct {
@@ -9176,7 +9271,7 @@ type VersionRequest struct {
 
 func (x *VersionRequest) Reset() {
 	*x = VersionRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[96]
+	mi := &file_distorch_v1_control_proto_msgTypes[97]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9188,7 +9283,7 @@ func (x *VersionRequest) String() string {
 func (*VersionRequest) ProtoMessage() {}
 
 func (x *VersionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[96]
+	mi := &file_distorch_v1_control_proto_msgTypes[97]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9201,7 +9296,7 @@ func (x *VersionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VersionRequest.ProtoReflect.Descriptor instead.
 func (*VersionRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{96}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{97}
 }
 
 type VersionResponse struct {
@@ -9216,7 +9311,7 @@ type VersionResponse struct {
 
 func (x *VersionResponse) Reset() {
 	*x = VersionResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[97]
+	mi := &file_distorch_v1_control_proto_msgTypes[98]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9228,7 +9323,7 @@ func (x *VersionResponse) String() string {
 func (*VersionResponse) ProtoMessage() {}
 
 func (x *VersionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[97]
+	mi := &file_distorch_v1_control_proto_msgTypes[98]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9241,7 +9336,7 @@ func (x *VersionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VersionResponse.ProtoReflect.Descriptor instead.
 func (*VersionResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{97}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{98}
 }
 
 func (x *VersionResponse) GetVersion() string {
@@ -9285,7 +9380,7 @@ type ComfyWorkerRecord struct {
 
 func (x *ComfyWorkerRecord) Reset() {
 	*x = ComfyWorkerRecord{}
-	mi := &file_distorch_v1_control_proto_msgTypes[98]
+	mi := &file_distorch_v1_control_proto_msgTypes[99]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9297,7 +9392,7 @@ func (x *ComfyWorkerRecord) String() string {
 func (*ComfyWorkerRecord) ProtoMessage() {}
 
 func (x *ComfyWorkerRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[98]
+	mi := &file_distorch_v1_control_proto_msgTypes[99]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9310,7 +9405,7 @@ func (x *ComfyWorkerRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ComfyWorkerRecord.ProtoReflect.Descriptor instead.
 func (*ComfyWorkerRecord) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{98}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{99}
 }
 
 func (x *ComfyWorkerRecord) GetName() string {
@@ -9363,7 +9458,7 @@ type ComfyWorker struct {
 
 func (x *ComfyWorker) Reset() {
 	*x = ComfyWorker{}
-	mi := &file_distorch_v1_control_proto_msgTypes[99]
+	mi := &file_distorch_v1_control_proto_msgTypes[100]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9375,7 +9470,7 @@ func (x *ComfyWorker) String() string {
 func (*ComfyWorker) ProtoMessage() {}
 
 func (x *ComfyWorker) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[99]
+	mi := &file_distorch_v1_control_proto_msgTypes[100]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9388,7 +9483,7 @@ func (x *ComfyWorker) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ComfyWorker.ProtoReflect.Descriptor instead.
 func (*ComfyWorker) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{99}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{100}
 }
 
 func (x *ComfyWorker) GetRecord() *ComfyWorkerRecord {
@@ -9486,7 +9581,7 @@ type AddComfyWorkerRequest struct {
 
 func (x *AddComfyWorkerRequest) Reset() {
 	*x = AddComfyWorkerRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[100]
+	mi := &file_distorch_v1_control_proto_msgTypes[101]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9498,7 +9593,7 @@ func (x *AddComfyWorkerRequest) String() string {
 func (*AddComfyWorkerRequest) ProtoMessage() {}
 
 func (x *AddComfyWorkerRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[100]
+	mi := &file_distorch_v1_control_proto_msgTypes[101]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9511,7 +9606,7 @@ func (x *AddComfyWorkerRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AddComfyWorkerRequest.ProtoReflect.Descriptor instead.
 func (*AddComfyWorkerRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{100}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{101}
 }
 
 func (x *AddComfyWorkerRequest) GetName() string {
@@ -9544,7 +9639,7 @@ type AddComfyWorkerResponse struct {
 
 func (x *AddComfyWorkerResponse) Reset() {
 	*x = AddComfyWorkerResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[101]
+	mi := &file_distorch_v1_control_proto_msgTypes[102]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9556,7 +9651,7 @@ func (x *AddComfyWorkerResponse) String() string {
 func (*AddComfyWorkerResponse) ProtoMessage() {}
 
 func (x *AddComfyWorkerResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[101]
+	mi := &file_distorch_v1_control_proto_msgTypes[102]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9569,7 +9664,7 @@ func (x *AddComfyWorkerResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AddComfyWorkerResponse.ProtoReflect.Descriptor instead.
 func (*AddComfyWorkerResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{101}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{102}
 }
 
 func (x *AddComfyWorkerResponse) GetWorker() *ComfyWorker {
@@ -9587,7 +9682,7 @@ type ListComfyWorkersRequest struct {
 
 func (x *ListComfyWorkersRequest) Reset() {
 	*x = ListComfyWorkersRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[102]
+	mi := &file_distorch_v1_control_proto_msgTypes[103]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9599,7 +9694,7 @@ func (x *ListComfyWorkersRequest) String() string {
 func (*ListComfyWorkersRequest) ProtoMessage() {}
 
 func (x *ListComfyWorkersRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[102]
+	mi := &file_distorch_v1_control_proto_msgTypes[103]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9612,7 +9707,7 @@ func (x *ListComfyWorkersRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListComfyWorkersRequest.ProtoReflect.Descriptor instead.
 func (*ListComfyWorkersRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{102}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{103}
 }
 
 type ListComfyWorkersResponse struct {
@@ -9625,7 +9720,7 @@ type ListComfyWorkersResponse struct {
 
 func (x *ListComfyWorkersResponse) Reset() {
 	*x = ListComfyWorkersResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[103]
+	mi := &file_distorch_v1_control_proto_msgTypes[104]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9637,7 +9732,7 @@ func (x *ListComfyWorkersResponse) String() string {
 func (*ListComfyWorkersResponse) ProtoMessage() {}
 
 func (x *ListComfyWorkersResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[103]
+	mi := &file_distorch_v1_control_proto_msgTypes[104]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9650,7 +9745,7 @@ func (x *ListComfyWorkersResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListComfyWorkersResponse.ProtoReflect.Descriptor instead.
 func (*ListComfyWorkersResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{103}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{104}
 }
 
 func (x *ListComfyWorkersResponse) GetWorkers() []*ComfyWorker {
@@ -9676,7 +9771,7 @@ type RemoveComfyWorkerRequest struct {
 
 func (x *RemoveComfyWorkerRequest) Reset() {
 	*x = RemoveComfyWorkerRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[104]
+	mi := &file_distorch_v1_control_proto_msgTypes[105]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9688,7 +9783,7 @@ func (x *RemoveComfyWorkerRequest) String() string {
 func (*RemoveComfyWorkerRequest) ProtoMessage() {}
 
 func (x *RemoveComfyWorkerRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[104]
+	mi := &file_distorch_v1_control_proto_msgTypes[105]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9701,7 +9796,7 @@ func (x *RemoveComfyWorkerRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveComfyWorkerRequest.ProtoReflect.Descriptor instead.
 func (*RemoveComfyWorkerRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{104}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{105}
 }
 
 func (x *RemoveComfyWorkerRequest) GetName() string {
@@ -9719,7 +9814,7 @@ type RemoveComfyWorkerResponse struct {
 
 func (x *RemoveComfyWorkerResponse) Reset() {
 	*x = RemoveComfyWorkerResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[105]
+	mi := &file_distorch_v1_control_proto_msgTypes[106]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9731,7 +9826,7 @@ func (x *RemoveComfyWorkerResponse) String() string {
 func (*RemoveComfyWorkerResponse) ProtoMessage() {}
 
 func (x *RemoveComfyWorkerResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[105]
+	mi := &file_distorch_v1_control_proto_msgTypes[106]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9744,7 +9839,7 @@ func (x *RemoveComfyWorkerResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveComfyWorkerResponse.ProtoReflect.Descriptor instead.
 func (*RemoveComfyWorkerResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{105}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{106}
 }
 
 // EventsRequest asks for what has happened.
@@ -9762,7 +9857,7 @@ type EventsRequest struct {
 
 func (x *EventsRequest) Reset() {
 	*x = EventsRequest{}
-	mi := &file_distorch_v1_control_proto_msgTypes[106]
+	mi := &file_distorch_v1_control_proto_msgTypes[107]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9774,7 +9869,7 @@ func (x *EventsRequest) String() string {
 func (*EventsRequest) ProtoMessage() {}
 
 func (x *EventsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[106]
+	mi := &file_distorch_v1_control_proto_msgTypes[107]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9787,7 +9882,7 @@ func (x *EventsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EventsRequest.ProtoReflect.Descriptor instead.
 func (*EventsRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{106}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{107}
 }
 
 func (x *EventsRequest) GetFollow() bool {
@@ -9851,7 +9946,7 @@ type EventRecord struct {
 
 func (x *EventRecord) Reset() {
 	*x = EventRecord{}
-	mi := &file_distorch_v1_control_proto_msgTypes[107]
+	mi := &file_distorch_v1_control_proto_msgTypes[108]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9863,7 +9958,7 @@ func (x *EventRecord) String() string {
 func (*EventRecord) ProtoMessage() {}
 
 func (x *EventRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[107]
+	mi := &file_distorch_v1_control_proto_msgTypes[108]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9876,7 +9971,7 @@ func (x *EventRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EventRecord.ProtoReflect.Descriptor instead.
 func (*EventRecord) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{107}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{108}
 }
 
 func (x *EventRecord) GetUnixNanos() int64 {
@@ -9960,7 +10055,7 @@ type EventsResponse struct {
 
 func (x *EventsResponse) Reset() {
 	*x = EventsResponse{}
-	mi := &file_distorch_v1_control_proto_msgTypes[108]
+	mi := &file_distorch_v1_control_proto_msgTypes[109]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9972,7 +10067,7 @@ func (x *EventsResponse) String() string {
 func (*EventsResponse) ProtoMessage() {}
 
 func (x *EventsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_control_proto_msgTypes[108]
+	mi := &file_distorch_v1_control_proto_msgTypes[109]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9985,7 +10080,7 @@ func (x *EventsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EventsResponse.ProtoReflect.Descriptor instead.
 func (*EventsResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_control_proto_rawDescGZIP(), []int{108}
+	return file_distorch_v1_control_proto_rawDescGZIP(), []int{109}
 }
 
 func (x *EventsResponse) GetEvents() []*EventRecord {
@@ -10099,8 +10194,7 @@ const file_distorch_v1_control_proto_rawDesc = "" +
 	"\n" +
 	"DevicePeer\x12\x16\n" +
 	"\x06device\x18\x01 \x01(\tR\x06device\x12(\n" +
-	"\x10bytes_per_second\x18\x02 \x01(\x01R\x0ebytesPerSecond\"\xf3\n" +
-	"\n" +
+	"\x10bytes_per_second\x18\x02 \x01(\x01R\x0ebytesPerSecond\"\x90\v\n" +
 	"\n" +
 	"NodeRecord\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x12\n" +
@@ -10141,7 +10235,8 @@ const file_distorch_v1_control_proto_rawDesc = "" +
 	"\x03kv8\x18\xd4\x02 \x01(\bR\x03kv8\x12\x19\n" +
 	"\aislands\x18\xcc\x03 \x01(\bR\aislands\x12#\n" +
 	"\revicts_to_ram\x18\x90\x03 \x01(\bR\vevictsToRam\x12$\n" +
-	"\revicts_partly\x18\x80\x05 \x01(\bR\fevictsPartly\x12%\n" +
+	"\revicts_partly\x18\x80\x05 \x01(\bR\fevictsPartly\x12\x1b\n" +
+	"\breplicas\x18\xda\x05 \x01(\bR\breplicas\x12%\n" +
 	"\x0eadmits_by_cost\x18\xd6\x03 \x01(\bR\fadmitsByCost\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
@@ -10381,7 +10476,7 @@ const file_distorch_v1_control_proto_rawDesc = "" +
 	"\x03RAM\x10\x03\x12\n" +
 	"\n" +
 	"\x06REMOTE\x10\x04\x12\b\n" +
-	"\x04DISK\x10\x05\"\x97\a\n" +
+	"\x04DISK\x10\x05\"\xb5\a\n" +
 	"\x05Stage\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\tR\x04node\x12\x1b\n" +
 	"\tnode_name\x18\x02 \x01(\tR\bnodeName\x12\x16\n" +
@@ -10408,7 +10503,8 @@ const file_distorch_v1_control_proto_rawDesc = "" +
 	"\bexchange\x18\xa2\x01 \x01(\tR\bexchange\x12 \n" +
 	"\vhead_groups\x18\xdc\x01 \x01(\rR\n" +
 	"headGroups\x12\x1b\n" +
-	"\bpipeline\x18\xa3\x01 \x01(\rR\bpipeline\x12\x15\n" +
+	"\bpipeline\x18\xa3\x01 \x01(\rR\bpipeline\x12\x1c\n" +
+	"\ton_demand\x18\xda\x05 \x01(\bR\bonDemand\x12\x15\n" +
 	"\x05alike\x18\xcb\x01 \x01(\bR\x05alike\x12(\n" +
 	"\x05ranks\x18\xf0\x01 \x03(\v2\x11.distorch.v1.RankR\x05ranks\x12\x13\n" +
 	"\x04sums\x18\xf1\x01 \x01(\bR\x04sums\x12\x0f\n" +
@@ -10483,7 +10579,7 @@ const file_distorch_v1_control_proto_rawDesc = "" +
 	"\brevision\x18\x05 \x01(\x03R\brevision\x12\x16\n" +
 	"\x06device\x18\x06 \x01(\tR\x06device\x12\x14\n" +
 	"\x05donor\x18\a \x01(\bR\x05donor\x12\x12\n" +
-	"\x04file\x18< \x01(\tR\x04file\"\xca\v\n" +
+	"\x04file\x18< \x01(\tR\x04file\"\xe9\v\n" +
 	"\x04Plan\x12\x1e\n" +
 	"\n" +
 	"deployment\x18\x01 \x01(\tR\n" +
@@ -10519,7 +10615,8 @@ const file_distorch_v1_control_proto_rawDesc = "" +
 	"\bby_turns\x18o \x01(\bR\abyTurns\x12\x15\n" +
 	"\x05cause\x18\x96\x01 \x01(\tR\x05cause\x12\x17\n" +
 	"\x06beside\x18\x97\x01 \x01(\bR\x06beside\x12\x1b\n" +
-	"\brelieves\x18\x98\x01 \x01(\x04R\brelieves\x12\x15\n" +
+	"\brelieves\x18\x98\x01 \x01(\x04R\brelieves\x12\x1d\n" +
+	"\tamendment\x18\xda\x05 \x01(\x04R\tamendment\x12\x15\n" +
 	"\x05spent\x18\x99\x01 \x01(\x04R\x05spent\x12\x1d\n" +
 	"\tobjective\x18\xb4\x01 \x01(\tR\tobjective\x12\x0f\n" +
 	"\x02kv\x18\xd4\x02 \x01(\tR\x02kv\x12\x17\n" +
@@ -10541,10 +10638,15 @@ const file_distorch_v1_control_proto_rawDesc = "" +
 	"\x06in_ram\x18\x02 \x01(\v2\x11.distorch.v1.PlanR\x05inRam\x12\x18\n" +
 	"\awaiting\x18\x03 \x01(\bR\awaiting\x12\x1d\n" +
 	"\n" +
-	"blocked_by\x18\x04 \x03(\tR\tblockedBy\"A\n" +
+	"blocked_by\x18\x04 \x03(\tR\tblockedBy\"o\n" +
 	"\vClaimRecord\x12\x18\n" +
 	"\aclients\x18\x01 \x03(\tR\aclients\x12\x18\n" +
-	"\aprocess\x18\x02 \x01(\tR\aprocess\"I\n" +
+	"\aprocess\x18\x02 \x01(\tR\aprocess\x12,\n" +
+	"\x06demand\x18\xda\x05 \x01(\v2\x13.distorch.v1.DemandR\x06demand\"W\n" +
+	"\x06Demand\x12\x14\n" +
+	"\x05ready\x18\x01 \x01(\rR\x05ready\x12\x1a\n" +
+	"\bexpected\x18\x02 \x01(\rR\bexpected\x12\x1b\n" +
+	"\tany_class\x18\x03 \x01(\bR\banyClass\"I\n" +
 	"\n" +
 	"FreeRecord\x12#\n" +
 	"\rdeployment_id\x18\x01 \x01(\tR\fdeploymentId\x12\x16\n" +
@@ -11026,7 +11128,7 @@ func file_distorch_v1_control_proto_rawDescGZIP() []byte {
 }
 
 var file_distorch_v1_control_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
-var file_distorch_v1_control_proto_msgTypes = make([]protoimpl.MessageInfo, 116)
+var file_distorch_v1_control_proto_msgTypes = make([]protoimpl.MessageInfo, 117)
 var file_distorch_v1_control_proto_goTypes = []any{
 	(BlockTier_Kind)(0),               // 0: distorch.v1.BlockTier.Kind
 	(Observed_State)(0),               // 1: distorch.v1.Observed.State
@@ -11073,108 +11175,109 @@ var file_distorch_v1_control_proto_goTypes = []any{
 	(*Plan)(nil),                      // 42: distorch.v1.Plan
 	(*Eviction)(nil),                  // 43: distorch.v1.Eviction
 	(*ClaimRecord)(nil),               // 44: distorch.v1.ClaimRecord
-	(*FreeRecord)(nil),                // 45: distorch.v1.FreeRecord
-	(*CacheStatus)(nil),               // 46: distorch.v1.CacheStatus
-	(*Observed)(nil),                  // 47: distorch.v1.Observed
-	(*WeightsCopy)(nil),               // 48: distorch.v1.WeightsCopy
-	(*TokenRecord)(nil),               // 49: distorch.v1.TokenRecord
-	(*ClientRecord)(nil),              // 50: distorch.v1.ClientRecord
-	(*CreateTokenRequest)(nil),        // 51: distorch.v1.CreateTokenRequest
-	(*CreateTokenResponse)(nil),       // 52: distorch.v1.CreateTokenResponse
-	(*ListTokensRequest)(nil),         // 53: distorch.v1.ListTokensRequest
-	(*ListTokensResponse)(nil),        // 54: distorch.v1.ListTokensResponse
-	(*RevokeTokenRequest)(nil),        // 55: distorch.v1.RevokeTokenRequest
-	(*RevokeTokenResponse)(nil),       // 56: distorch.v1.RevokeTokenResponse
-	(*ListNodesRequest)(nil),          // 57: distorch.v1.ListNodesRequest
-	(*NodeStatus)(nil),                // 58: distorch.v1.NodeStatus
-	(*NodeSigns)(nil),                 // 59: distorch.v1.NodeSigns
-	(*AbsentNode)(nil),                // 60: distorch.v1.AbsentNode
-	(*ListNodesResponse)(nil),         // 61: distorch.v1.ListNodesResponse
-	(*MeasureLinkRequest)(nil),        // 62: distorch.v1.MeasureLinkRequest
-	(*DiagnoseRequest)(nil),           // 63: distorch.v1.DiagnoseRequest
-	(*Finding)(nil),                   // 64: distorch.v1.Finding
-	(*PeerReach)(nil),                 // 65: distorch.v1.PeerReach
-	(*DiagnoseResponse)(nil),          // 66: distorch.v1.DiagnoseResponse
-	(*LendRequest)(nil),               // 67: distorch.v1.LendRequest
-	(*LentStage)(nil),                 // 68: distorch.v1.LentStage
-	(*LendResponse)(nil),              // 69: distorch.v1.LendResponse
-	(*RemoveNodeRequest)(nil),         // 70: distorch.v1.RemoveNodeRequest
-	(*RemoveNodeResponse)(nil),        // 71: distorch.v1.RemoveNodeResponse
-	(*CordonRequest)(nil),             // 72: distorch.v1.CordonRequest
-	(*CordonResponse)(nil),            // 73: distorch.v1.CordonResponse
-	(*Staying)(nil),                   // 74: distorch.v1.Staying
-	(*ListModelsRequest)(nil),         // 75: distorch.v1.ListModelsRequest
-	(*ModelStatus)(nil),               // 76: distorch.v1.ModelStatus
-	(*ModelCopy)(nil),                 // 77: distorch.v1.ModelCopy
-	(*HashRequest)(nil),               // 78: distorch.v1.HashRequest
-	(*HashProgress)(nil),              // 79: distorch.v1.HashProgress
-	(*FetchRequest)(nil),              // 80: distorch.v1.FetchRequest
-	(*FetchProgress)(nil),             // 81: distorch.v1.FetchProgress
-	(*UnusedFile)(nil),                // 82: distorch.v1.UnusedFile
-	(*ListModelsResponse)(nil),        // 83: distorch.v1.ListModelsResponse
-	(*PlanRequest)(nil),               // 84: distorch.v1.PlanRequest
-	(*PlanOptions)(nil),               // 85: distorch.v1.PlanOptions
-	(*PlanResponse)(nil),              // 86: distorch.v1.PlanResponse
-	(*DeployRequest)(nil),             // 87: distorch.v1.DeployRequest
-	(*DeployResponse)(nil),            // 88: distorch.v1.DeployResponse
-	(*DeploymentStatus)(nil),          // 89: distorch.v1.DeploymentStatus
-	(*FasterPlan)(nil),                // 90: distorch.v1.FasterPlan
-	(*Quarantine)(nil),                // 91: distorch.v1.Quarantine
-	(*TierStats)(nil),                 // 92: distorch.v1.TierStats
-	(*StageStats)(nil),                // 93: distorch.v1.StageStats
-	(*MemberStats)(nil),               // 94: distorch.v1.MemberStats
-	(*StatusRequest)(nil),             // 95: distorch.v1.StatusRequest
-	(*StatusResponse)(nil),            // 96: distorch.v1.StatusResponse
-	(*UndeployRequest)(nil),           // 97: distorch.v1.UndeployRequest
-	(*UndeployResponse)(nil),          // 98: distorch.v1.UndeployResponse
-	(*VersionRequest)(nil),            // 99: distorch.v1.VersionRequest
-	(*VersionResponse)(nil),           // 100: distorch.v1.VersionResponse
-	(*ComfyWorkerRecord)(nil),         // 101: distorch.v1.ComfyWorkerRecord
-	(*ComfyWorker)(nil),               // 102: distorch.v1.ComfyWorker
-	(*AddComfyWorkerRequest)(nil),     // 103: distorch.v1.AddComfyWorkerRequest
-	(*AddComfyWorkerResponse)(nil),    // 104: distorch.v1.AddComfyWorkerResponse
-	(*ListComfyWorkersRequest)(nil),   // 105: distorch.v1.ListComfyWorkersRequest
-	(*ListComfyWorkersResponse)(nil),  // 106: distorch.v1.ListComfyWorkersResponse
-	(*RemoveComfyWorkerRequest)(nil),  // 107: distorch.v1.RemoveComfyWorkerRequest
-	(*RemoveComfyWorkerResponse)(nil), // 108: distorch.v1.RemoveComfyWorkerResponse
-	(*EventsRequest)(nil),             // 109: distorch.v1.EventsRequest
-	(*EventRecord)(nil),               // 110: distorch.v1.EventRecord
-	(*EventsResponse)(nil),            // 111: distorch.v1.EventsResponse
-	nil,                               // 112: distorch.v1.Workload.DimsEntry
-	nil,                               // 113: distorch.v1.Rates.DequantiseBytesPerSecondEntry
-	nil,                               // 114: distorch.v1.NodeRecord.LabelsEntry
-	nil,                               // 115: distorch.v1.ModelRecord.HyperParametersEntry
-	nil,                               // 116: distorch.v1.LoRA.HyperParametersEntry
-	nil,                               // 117: distorch.v1.Plan.KernelsEntry
-	nil,                               // 118: distorch.v1.DeploymentStatus.ReplacementsEntry
-	(*durationpb.Duration)(nil),       // 119: google.protobuf.Duration
-	(*Model)(nil),                     // 120: distorch.v1.Model
+	(*Demand)(nil),                    // 45: distorch.v1.Demand
+	(*FreeRecord)(nil),                // 46: distorch.v1.FreeRecord
+	(*CacheStatus)(nil),               // 47: distorch.v1.CacheStatus
+	(*Observed)(nil),                  // 48: distorch.v1.Observed
+	(*WeightsCopy)(nil),               // 49: distorch.v1.WeightsCopy
+	(*TokenRecord)(nil),               // 50: distorch.v1.TokenRecord
+	(*ClientRecord)(nil),              // 51: distorch.v1.ClientRecord
+	(*CreateTokenRequest)(nil),        // 52: distorch.v1.CreateTokenRequest
+	(*CreateTokenResponse)(nil),       // 53: distorch.v1.CreateTokenResponse
+	(*ListTokensRequest)(nil),         // 54: distorch.v1.ListTokensRequest
+	(*ListTokensResponse)(nil),        // 55: distorch.v1.ListTokensResponse
+	(*RevokeTokenRequest)(nil),        // 56: distorch.v1.RevokeTokenRequest
+	(*RevokeTokenResponse)(nil),       // 57: distorch.v1.RevokeTokenResponse
+	(*ListNodesRequest)(nil),          // 58: distorch.v1.ListNodesRequest
+	(*NodeStatus)(nil),                // 59: distorch.v1.NodeStatus
+	(*NodeSigns)(nil),                 // 60: distorch.v1.NodeSigns
+	(*AbsentNode)(nil),                // 61: distorch.v1.AbsentNode
+	(*ListNodesResponse)(nil),         // 62: distorch.v1.ListNodesResponse
+	(*MeasureLinkRequest)(nil),        // 63: distorch.v1.MeasureLinkRequest
+	(*DiagnoseRequest)(nil),           // 64: distorch.v1.DiagnoseRequest
+	(*Finding)(nil),                   // 65: distorch.v1.Finding
+	(*PeerReach)(nil),                 // 66: distorch.v1.PeerReach
+	(*DiagnoseResponse)(nil),          // 67: distorch.v1.DiagnoseResponse
+	(*LendRequest)(nil),               // 68: distorch.v1.LendRequest
+	(*LentStage)(nil),                 // 69: distorch.v1.LentStage
+	(*LendResponse)(nil),              // 70: distorch.v1.LendResponse
+	(*RemoveNodeRequest)(nil),         // 71: distorch.v1.RemoveNodeRequest
+	(*RemoveNodeResponse)(nil),        // 72: distorch.v1.RemoveNodeResponse
+	(*CordonRequest)(nil),             // 73: distorch.v1.CordonRequest
+	(*CordonResponse)(nil),            // 74: distorch.v1.CordonResponse
+	(*Staying)(nil),                   // 75: distorch.v1.Staying
+	(*ListModelsRequest)(nil),         // 76: distorch.v1.ListModelsRequest
+	(*ModelStatus)(nil),               // 77: distorch.v1.ModelStatus
+	(*ModelCopy)(nil),                 // 78: distorch.v1.ModelCopy
+	(*HashRequest)(nil),               // 79: distorch.v1.HashRequest
+	(*HashProgress)(nil),              // 80: distorch.v1.HashProgress
+	(*FetchRequest)(nil),              // 81: distorch.v1.FetchRequest
+	(*FetchProgress)(nil),             // 82: distorch.v1.FetchProgress
+	(*UnusedFile)(nil),                // 83: distorch.v1.UnusedFile
+	(*ListModelsResponse)(nil),        // 84: distorch.v1.ListModelsResponse
+	(*PlanRequest)(nil),               // 85: distorch.v1.PlanRequest
+	(*PlanOptions)(nil),               // 86: distorch.v1.PlanOptions
+	(*PlanResponse)(nil),              // 87: distorch.v1.PlanResponse
+	(*DeployRequest)(nil),             // 88: distorch.v1.DeployRequest
+	(*DeployResponse)(nil),            // 89: distorch.v1.DeployResponse
+	(*DeploymentStatus)(nil),          // 90: distorch.v1.DeploymentStatus
+	(*FasterPlan)(nil),                // 91: distorch.v1.FasterPlan
+	(*Quarantine)(nil),                // 92: distorch.v1.Quarantine
+	(*TierStats)(nil),                 // 93: distorch.v1.TierStats
+	(*StageStats)(nil),                // 94: distorch.v1.StageStats
+	(*MemberStats)(nil),               // 95: distorch.v1.MemberStats
+	(*StatusRequest)(nil),             // 96: distorch.v1.StatusRequest
+	(*StatusResponse)(nil),            // 97: distorch.v1.StatusResponse
+	(*UndeployRequest)(nil),           // 98: distorch.v1.UndeployRequest
+	(*UndeployResponse)(nil),          // 99: distorch.v1.UndeployResponse
+	(*VersionRequest)(nil),            // 100: distorch.v1.VersionRequest
+	(*VersionResponse)(nil),           // 101: distorch.v1.VersionResponse
+	(*ComfyWorkerRecord)(nil),         // 102: distorch.v1.ComfyWorkerRecord
+	(*ComfyWorker)(nil),               // 103: distorch.v1.ComfyWorker
+	(*AddComfyWorkerRequest)(nil),     // 104: distorch.v1.AddComfyWorkerRequest
+	(*AddComfyWorkerResponse)(nil),    // 105: distorch.v1.AddComfyWorkerResponse
+	(*ListComfyWorkersRequest)(nil),   // 106: distorch.v1.ListComfyWorkersRequest
+	(*ListComfyWorkersResponse)(nil),  // 107: distorch.v1.ListComfyWorkersResponse
+	(*RemoveComfyWorkerRequest)(nil),  // 108: distorch.v1.RemoveComfyWorkerRequest
+	(*RemoveComfyWorkerResponse)(nil), // 109: distorch.v1.RemoveComfyWorkerResponse
+	(*EventsRequest)(nil),             // 110: distorch.v1.EventsRequest
+	(*EventRecord)(nil),               // 111: distorch.v1.EventRecord
+	(*EventsResponse)(nil),            // 112: distorch.v1.EventsResponse
+	nil,                               // 113: distorch.v1.Workload.DimsEntry
+	nil,                               // 114: distorch.v1.Rates.DequantiseBytesPerSecondEntry
+	nil,                               // 115: distorch.v1.NodeRecord.LabelsEntry
+	nil,                               // 116: distorch.v1.ModelRecord.HyperParametersEntry
+	nil,                               // 117: distorch.v1.LoRA.HyperParametersEntry
+	nil,                               // 118: distorch.v1.Plan.KernelsEntry
+	nil,                               // 119: distorch.v1.DeploymentStatus.ReplacementsEntry
+	(*durationpb.Duration)(nil),       // 120: google.protobuf.Duration
+	(*Model)(nil),                     // 121: distorch.v1.Model
 }
 var file_distorch_v1_control_proto_depIdxs = []int32{
-	112, // 0: distorch.v1.Workload.dims:type_name -> distorch.v1.Workload.DimsEntry
+	113, // 0: distorch.v1.Workload.dims:type_name -> distorch.v1.Workload.DimsEntry
 	5,   // 1: distorch.v1.Rates.uncertainty:type_name -> distorch.v1.RateUncertainty
-	113, // 2: distorch.v1.Rates.dequantise_bytes_per_second:type_name -> distorch.v1.Rates.DequantiseBytesPerSecondEntry
+	114, // 2: distorch.v1.Rates.dequantise_bytes_per_second:type_name -> distorch.v1.Rates.DequantiseBytesPerSecondEntry
 	4,   // 3: distorch.v1.Device.rates:type_name -> distorch.v1.Rates
 	6,   // 4: distorch.v1.Device.feedback:type_name -> distorch.v1.Feedback
 	10,  // 5: distorch.v1.Device.peers:type_name -> distorch.v1.DevicePeer
 	9,   // 6: distorch.v1.Device.unlike_rows:type_name -> distorch.v1.UnlikeRows
 	8,   // 7: distorch.v1.Device.kernels:type_name -> distorch.v1.KernelTrial
 	7,   // 8: distorch.v1.NodeRecord.devices:type_name -> distorch.v1.Device
-	114, // 9: distorch.v1.NodeRecord.labels:type_name -> distorch.v1.NodeRecord.LabelsEntry
+	115, // 9: distorch.v1.NodeRecord.labels:type_name -> distorch.v1.NodeRecord.LabelsEntry
 	12,  // 10: distorch.v1.NodeRecord.lost:type_name -> distorch.v1.LostDevice
 	13,  // 11: distorch.v1.NodeRecord.seen_devices:type_name -> distorch.v1.SeenDevice
-	119, // 12: distorch.v1.PeerLink.round_trip:type_name -> google.protobuf.Duration
-	119, // 13: distorch.v1.LinkRecord.latency:type_name -> google.protobuf.Duration
+	120, // 12: distorch.v1.PeerLink.round_trip:type_name -> google.protobuf.Duration
+	120, // 13: distorch.v1.LinkRecord.latency:type_name -> google.protobuf.Duration
 	14,  // 14: distorch.v1.LinkRecord.peers:type_name -> distorch.v1.PeerLink
-	119, // 15: distorch.v1.BlameRecord.probation:type_name -> google.protobuf.Duration
-	119, // 16: distorch.v1.BlameRecord.duration:type_name -> google.protobuf.Duration
-	120, // 17: distorch.v1.ModelRecord.graph:type_name -> distorch.v1.Model
+	120, // 15: distorch.v1.BlameRecord.probation:type_name -> google.protobuf.Duration
+	120, // 16: distorch.v1.BlameRecord.duration:type_name -> google.protobuf.Duration
+	121, // 17: distorch.v1.ModelRecord.graph:type_name -> distorch.v1.Model
 	20,  // 18: distorch.v1.ModelRecord.weights:type_name -> distorch.v1.WeightEntry
-	115, // 19: distorch.v1.ModelRecord.hyper_parameters:type_name -> distorch.v1.ModelRecord.HyperParametersEntry
+	116, // 19: distorch.v1.ModelRecord.hyper_parameters:type_name -> distorch.v1.ModelRecord.HyperParametersEntry
 	24,  // 20: distorch.v1.HolderRecord.blocks:type_name -> distorch.v1.ContentBlock
 	23,  // 21: distorch.v1.HolderRecord.others:type_name -> distorch.v1.HolderCopy
 	24,  // 22: distorch.v1.HolderCopy.blocks:type_name -> distorch.v1.ContentBlock
-	116, // 23: distorch.v1.LoRA.hyper_parameters:type_name -> distorch.v1.LoRA.HyperParametersEntry
+	117, // 23: distorch.v1.LoRA.hyper_parameters:type_name -> distorch.v1.LoRA.HyperParametersEntry
 	28,  // 24: distorch.v1.RecordedModel.files:type_name -> distorch.v1.RecordedFile
 	3,   // 25: distorch.v1.DeploymentSpec.workload:type_name -> distorch.v1.Workload
 	25,  // 26: distorch.v1.DeploymentSpec.pins:type_name -> distorch.v1.Pin
@@ -11198,113 +11301,114 @@ var file_distorch_v1_control_proto_depIdxs = []int32{
 	42,  // 44: distorch.v1.Plan.former:type_name -> distorch.v1.Plan
 	36,  // 45: distorch.v1.Plan.speedup:type_name -> distorch.v1.Speedup
 	37,  // 46: distorch.v1.Plan.comfyui_alone:type_name -> distorch.v1.ComfyUIAlone
-	117, // 47: distorch.v1.Plan.kernels:type_name -> distorch.v1.Plan.KernelsEntry
+	118, // 47: distorch.v1.Plan.kernels:type_name -> distorch.v1.Plan.KernelsEntry
 	27,  // 48: distorch.v1.Plan.recorded:type_name -> distorch.v1.RecordedModel
 	43,  // 49: distorch.v1.Plan.eviction:type_name -> distorch.v1.Eviction
 	42,  // 50: distorch.v1.Eviction.in_ram:type_name -> distorch.v1.Plan
-	1,   // 51: distorch.v1.Observed.state:type_name -> distorch.v1.Observed.State
-	48,  // 52: distorch.v1.Observed.copy:type_name -> distorch.v1.WeightsCopy
-	119, // 53: distorch.v1.WeightsCopy.left:type_name -> google.protobuf.Duration
-	119, // 54: distorch.v1.TokenRecord.ttl:type_name -> google.protobuf.Duration
-	119, // 55: distorch.v1.CreateTokenRequest.ttl:type_name -> google.protobuf.Duration
-	50,  // 56: distorch.v1.ListTokensResponse.clients:type_name -> distorch.v1.ClientRecord
-	11,  // 57: distorch.v1.NodeStatus.record:type_name -> distorch.v1.NodeRecord
-	15,  // 58: distorch.v1.NodeStatus.link:type_name -> distorch.v1.LinkRecord
-	59,  // 59: distorch.v1.NodeStatus.signs:type_name -> distorch.v1.NodeSigns
-	58,  // 60: distorch.v1.ListNodesResponse.nodes:type_name -> distorch.v1.NodeStatus
-	60,  // 61: distorch.v1.ListNodesResponse.absent:type_name -> distorch.v1.AbsentNode
-	2,   // 62: distorch.v1.Finding.severity:type_name -> distorch.v1.Finding.Severity
-	119, // 63: distorch.v1.PeerReach.round_trip:type_name -> google.protobuf.Duration
-	64,  // 64: distorch.v1.DiagnoseResponse.findings:type_name -> distorch.v1.Finding
-	65,  // 65: distorch.v1.DiagnoseResponse.peers:type_name -> distorch.v1.PeerReach
-	119, // 66: distorch.v1.LendRequest.duration:type_name -> google.protobuf.Duration
-	119, // 67: distorch.v1.LendResponse.took:type_name -> google.protobuf.Duration
-	119, // 68: distorch.v1.LendResponse.left:type_name -> google.protobuf.Duration
-	68,  // 69: distorch.v1.LendResponse.stages:type_name -> distorch.v1.LentStage
-	74,  // 70: distorch.v1.CordonResponse.staying:type_name -> distorch.v1.Staying
-	21,  // 71: distorch.v1.ModelStatus.record:type_name -> distorch.v1.ModelRecord
-	77,  // 72: distorch.v1.ModelStatus.copies:type_name -> distorch.v1.ModelCopy
-	48,  // 73: distorch.v1.FetchProgress.copy:type_name -> distorch.v1.WeightsCopy
-	76,  // 74: distorch.v1.ListModelsResponse.models:type_name -> distorch.v1.ModelStatus
-	82,  // 75: distorch.v1.ListModelsResponse.unused:type_name -> distorch.v1.UnusedFile
-	29,  // 76: distorch.v1.PlanRequest.spec:type_name -> distorch.v1.DeploymentSpec
-	85,  // 77: distorch.v1.PlanRequest.options:type_name -> distorch.v1.PlanOptions
-	42,  // 78: distorch.v1.PlanResponse.plan:type_name -> distorch.v1.Plan
-	86,  // 79: distorch.v1.PlanResponse.second:type_name -> distorch.v1.PlanResponse
-	29,  // 80: distorch.v1.DeployRequest.spec:type_name -> distorch.v1.DeploymentSpec
-	29,  // 81: distorch.v1.DeployResponse.spec:type_name -> distorch.v1.DeploymentSpec
-	29,  // 82: distorch.v1.DeployResponse.second:type_name -> distorch.v1.DeploymentSpec
-	29,  // 83: distorch.v1.DeploymentStatus.spec:type_name -> distorch.v1.DeploymentSpec
-	42,  // 84: distorch.v1.DeploymentStatus.plan:type_name -> distorch.v1.Plan
-	47,  // 85: distorch.v1.DeploymentStatus.observed:type_name -> distorch.v1.Observed
-	93,  // 86: distorch.v1.DeploymentStatus.stages:type_name -> distorch.v1.StageStats
-	89,  // 87: distorch.v1.DeploymentStatus.second:type_name -> distorch.v1.DeploymentStatus
-	90,  // 88: distorch.v1.DeploymentStatus.faster:type_name -> distorch.v1.FasterPlan
-	118, // 89: distorch.v1.DeploymentStatus.replacements:type_name -> distorch.v1.DeploymentStatus.ReplacementsEntry
-	91,  // 90: distorch.v1.DeploymentStatus.quarantines:type_name -> distorch.v1.Quarantine
-	90,  // 91: distorch.v1.DeploymentStatus.former:type_name -> distorch.v1.FasterPlan
-	46,  // 92: distorch.v1.DeploymentStatus.cache:type_name -> distorch.v1.CacheStatus
-	0,   // 93: distorch.v1.TierStats.kind:type_name -> distorch.v1.BlockTier.Kind
-	119, // 94: distorch.v1.TierStats.stall:type_name -> google.protobuf.Duration
-	119, // 95: distorch.v1.TierStats.transfer:type_name -> google.protobuf.Duration
-	119, // 96: distorch.v1.StageStats.compute:type_name -> google.protobuf.Duration
-	6,   // 97: distorch.v1.StageStats.feedback:type_name -> distorch.v1.Feedback
-	92,  // 98: distorch.v1.StageStats.tiers:type_name -> distorch.v1.TierStats
-	119, // 99: distorch.v1.StageStats.stall:type_name -> google.protobuf.Duration
-	119, // 100: distorch.v1.StageStats.switch_time:type_name -> google.protobuf.Duration
-	94,  // 101: distorch.v1.StageStats.members:type_name -> distorch.v1.MemberStats
-	89,  // 102: distorch.v1.StatusResponse.deployments:type_name -> distorch.v1.DeploymentStatus
-	101, // 103: distorch.v1.ComfyWorker.record:type_name -> distorch.v1.ComfyWorkerRecord
-	102, // 104: distorch.v1.AddComfyWorkerResponse.worker:type_name -> distorch.v1.ComfyWorker
-	102, // 105: distorch.v1.ListComfyWorkersResponse.workers:type_name -> distorch.v1.ComfyWorker
-	110, // 106: distorch.v1.EventsResponse.events:type_name -> distorch.v1.EventRecord
-	99,  // 107: distorch.v1.Control.Version:input_type -> distorch.v1.VersionRequest
-	51,  // 108: distorch.v1.Control.CreateToken:input_type -> distorch.v1.CreateTokenRequest
-	53,  // 109: distorch.v1.Control.ListTokens:input_type -> distorch.v1.ListTokensRequest
-	55,  // 110: distorch.v1.Control.RevokeToken:input_type -> distorch.v1.RevokeTokenRequest
-	57,  // 111: distorch.v1.Control.ListNodes:input_type -> distorch.v1.ListNodesRequest
-	62,  // 112: distorch.v1.Control.MeasureLink:input_type -> distorch.v1.MeasureLinkRequest
-	63,  // 113: distorch.v1.Control.Diagnose:input_type -> distorch.v1.DiagnoseRequest
-	67,  // 114: distorch.v1.Control.Lend:input_type -> distorch.v1.LendRequest
-	70,  // 115: distorch.v1.Control.RemoveNode:input_type -> distorch.v1.RemoveNodeRequest
-	72,  // 116: distorch.v1.Control.Cordon:input_type -> distorch.v1.CordonRequest
-	75,  // 117: distorch.v1.Control.ListModels:input_type -> distorch.v1.ListModelsRequest
-	78,  // 118: distorch.v1.Control.Hash:input_type -> distorch.v1.HashRequest
-	80,  // 119: distorch.v1.Control.Fetch:input_type -> distorch.v1.FetchRequest
-	84,  // 120: distorch.v1.Control.Plan:input_type -> distorch.v1.PlanRequest
-	87,  // 121: distorch.v1.Control.Deploy:input_type -> distorch.v1.DeployRequest
-	95,  // 122: distorch.v1.Control.Status:input_type -> distorch.v1.StatusRequest
-	97,  // 123: distorch.v1.Control.Undeploy:input_type -> distorch.v1.UndeployRequest
-	103, // 124: distorch.v1.Control.AddComfyWorker:input_type -> distorch.v1.AddComfyWorkerRequest
-	105, // 125: distorch.v1.Control.ListComfyWorkers:input_type -> distorch.v1.ListComfyWorkersRequest
-	107, // 126: distorch.v1.Control.RemoveComfyWorker:input_type -> distorch.v1.RemoveComfyWorkerRequest
-	109, // 127: distorch.v1.Control.Events:input_type -> distorch.v1.EventsRequest
-	100, // 128: distorch.v1.Control.Version:output_type -> distorch.v1.VersionResponse
-	52,  // 129: distorch.v1.Control.CreateToken:output_type -> distorch.v1.CreateTokenResponse
-	54,  // 130: distorch.v1.Control.ListTokens:output_type -> distorch.v1.ListTokensResponse
-	56,  // 131: distorch.v1.Control.RevokeToken:output_type -> distorch.v1.RevokeTokenResponse
-	61,  // 132: distorch.v1.Control.ListNodes:output_type -> distorch.v1.ListNodesResponse
-	14,  // 133: distorch.v1.Control.MeasureLink:output_type -> distorch.v1.PeerLink
-	66,  // 134: distorch.v1.Control.Diagnose:output_type -> distorch.v1.DiagnoseResponse
-	69,  // 135: distorch.v1.Control.Lend:output_type -> distorch.v1.LendResponse
-	71,  // 136: distorch.v1.Control.RemoveNode:output_type -> distorch.v1.RemoveNodeResponse
-	73,  // 137: distorch.v1.Control.Cordon:output_type -> distorch.v1.CordonResponse
-	83,  // 138: distorch.v1.Control.ListModels:output_type -> distorch.v1.ListModelsResponse
-	79,  // 139: distorch.v1.Control.Hash:output_type -> distorch.v1.HashProgress
-	81,  // 140: distorch.v1.Control.Fetch:output_type -> distorch.v1.FetchProgress
-	86,  // 141: distorch.v1.Control.Plan:output_type -> distorch.v1.PlanResponse
-	88,  // 142: distorch.v1.Control.Deploy:output_type -> distorch.v1.DeployResponse
-	96,  // 143: distorch.v1.Control.Status:output_type -> distorch.v1.StatusResponse
-	98,  // 144: distorch.v1.Control.Undeploy:output_type -> distorch.v1.UndeployResponse
-	104, // 145: distorch.v1.Control.AddComfyWorker:output_type -> distorch.v1.AddComfyWorkerResponse
-	106, // 146: distorch.v1.Control.ListComfyWorkers:output_type -> distorch.v1.ListComfyWorkersResponse
-	108, // 147: distorch.v1.Control.RemoveComfyWorker:output_type -> distorch.v1.RemoveComfyWorkerResponse
-	111, // 148: distorch.v1.Control.Events:output_type -> distorch.v1.EventsResponse
-	128, // [128:149] is the sub-list for method output_type
-	107, // [107:128] is the sub-list for method input_type
-	107, // [107:107] is the sub-list for extension type_name
-	107, // [107:107] is the sub-list for extension extendee
-	0,   // [0:107] is the sub-list for field type_name
+	45,  // 51: distorch.v1.ClaimRecord.demand:type_name -> distorch.v1.Demand
+	1,   // 52: distorch.v1.Observed.state:type_name -> distorch.v1.Observed.State
+	49,  // 53: distorch.v1.Observed.copy:type_name -> distorch.v1.WeightsCopy
+	120, // 54: distorch.v1.WeightsCopy.left:type_name -> google.protobuf.Duration
+	120, // 55: distorch.v1.TokenRecord.ttl:type_name -> google.protobuf.Duration
+	120, // 56: distorch.v1.CreateTokenRequest.ttl:type_name -> google.protobuf.Duration
+	51,  // 57: distorch.v1.ListTokensResponse.clients:type_name -> distorch.v1.ClientRecord
+	11,  // 58: distorch.v1.NodeStatus.record:type_name -> distorch.v1.NodeRecord
+	15,  // 59: distorch.v1.NodeStatus.link:type_name -> distorch.v1.LinkRecord
+	60,  // 60: distorch.v1.NodeStatus.signs:type_name -> distorch.v1.NodeSigns
+	59,  // 61: distorch.v1.ListNodesResponse.nodes:type_name -> distorch.v1.NodeStatus
+	61,  // 62: distorch.v1.ListNodesResponse.absent:type_name -> distorch.v1.AbsentNode
+	2,   // 63: distorch.v1.Finding.severity:type_name -> distorch.v1.Finding.Severity
+	120, // 64: distorch.v1.PeerReach.round_trip:type_name -> google.protobuf.Duration
+	65,  // 65: distorch.v1.DiagnoseResponse.findings:type_name -> distorch.v1.Finding
+	66,  // 66: distorch.v1.DiagnoseResponse.peers:type_name -> distorch.v1.PeerReach
+	120, // 67: distorch.v1.LendRequest.duration:type_name -> google.protobuf.Duration
+	120, // 68: distorch.v1.LendResponse.took:type_name -> google.protobuf.Duration
+	120, // 69: distorch.v1.LendResponse.left:type_name -> google.protobuf.Duration
+	69,  // 70: distorch.v1.LendResponse.stages:type_name -> distorch.v1.LentStage
+	75,  // 71: distorch.v1.CordonResponse.staying:type_name -> distorch.v1.Staying
+	21,  // 72: distorch.v1.ModelStatus.record:type_name -> distorch.v1.ModelRecord
+	78,  // 73: distorch.v1.ModelStatus.copies:type_name -> distorch.v1.ModelCopy
+	49,  // 74: distorch.v1.FetchProgress.copy:type_name -> distorch.v1.WeightsCopy
+	77,  // 75: distorch.v1.ListModelsResponse.models:type_name -> distorch.v1.ModelStatus
+	83,  // 76: distorch.v1.ListModelsResponse.unused:type_name -> distorch.v1.UnusedFile
+	29,  // 77: distorch.v1.PlanRequest.spec:type_name -> distorch.v1.DeploymentSpec
+	86,  // 78: distorch.v1.PlanRequest.options:type_name -> distorch.v1.PlanOptions
+	42,  // 79: distorch.v1.PlanResponse.plan:type_name -> distorch.v1.Plan
+	87,  // 80: distorch.v1.PlanResponse.second:type_name -> distorch.v1.PlanResponse
+	29,  // 81: distorch.v1.DeployRequest.spec:type_name -> distorch.v1.DeploymentSpec
+	29,  // 82: distorch.v1.DeployResponse.spec:type_name -> distorch.v1.DeploymentSpec
+	29,  // 83: distorch.v1.DeployResponse.second:type_name -> distorch.v1.DeploymentSpec
+	29,  // 84: distorch.v1.DeploymentStatus.spec:type_name -> distorch.v1.DeploymentSpec
+	42,  // 85: distorch.v1.DeploymentStatus.plan:type_name -> distorch.v1.Plan
+	48,  // 86: distorch.v1.DeploymentStatus.observed:type_name -> distorch.v1.Observed
+	94,  // 87: distorch.v1.DeploymentStatus.stages:type_name -> distorch.v1.StageStats
+	90,  // 88: distorch.v1.DeploymentStatus.second:type_name -> distorch.v1.DeploymentStatus
+	91,  // 89: distorch.v1.DeploymentStatus.faster:type_name -> distorch.v1.FasterPlan
+	119, // 90: distorch.v1.DeploymentStatus.replacements:type_name -> distorch.v1.DeploymentStatus.ReplacementsEntry
+	92,  // 91: distorch.v1.DeploymentStatus.quarantines:type_name -> distorch.v1.Quarantine
+	91,  // 92: distorch.v1.DeploymentStatus.former:type_name -> distorch.v1.FasterPlan
+	47,  // 93: distorch.v1.DeploymentStatus.cache:type_name -> distorch.v1.CacheStatus
+	0,   // 94: distorch.v1.TierStats.kind:type_name -> distorch.v1.BlockTier.Kind
+	120, // 95: distorch.v1.TierStats.stall:type_name -> google.protobuf.Duration
+	120, // 96: distorch.v1.TierStats.transfer:type_name -> google.protobuf.Duration
+	120, // 97: distorch.v1.StageStats.compute:type_name -> google.protobuf.Duration
+	6,   // 98: distorch.v1.StageStats.feedback:type_name -> distorch.v1.Feedback
+	93,  // 99: distorch.v1.StageStats.tiers:type_name -> distorch.v1.TierStats
+	120, // 100: distorch.v1.StageStats.stall:type_name -> google.protobuf.Duration
+	120, // 101: distorch.v1.StageStats.switch_time:type_name -> google.protobuf.Duration
+	95,  // 102: distorch.v1.StageStats.members:type_name -> distorch.v1.MemberStats
+	90,  // 103: distorch.v1.StatusResponse.deployments:type_name -> distorch.v1.DeploymentStatus
+	102, // 104: distorch.v1.ComfyWorker.record:type_name -> distorch.v1.ComfyWorkerRecord
+	103, // 105: distorch.v1.AddComfyWorkerResponse.worker:type_name -> distorch.v1.ComfyWorker
+	103, // 106: distorch.v1.ListComfyWorkersResponse.workers:type_name -> distorch.v1.ComfyWorker
+	111, // 107: distorch.v1.EventsResponse.events:type_name -> distorch.v1.EventRecord
+	100, // 108: distorch.v1.Control.Version:input_type -> distorch.v1.VersionRequest
+	52,  // 109: distorch.v1.Control.CreateToken:input_type -> distorch.v1.CreateTokenRequest
+	54,  // 110: distorch.v1.Control.ListTokens:input_type -> distorch.v1.ListTokensRequest
+	56,  // 111: distorch.v1.Control.RevokeToken:input_type -> distorch.v1.RevokeTokenRequest
+	58,  // 112: distorch.v1.Control.ListNodes:input_type -> distorch.v1.ListNodesRequest
+	63,  // 113: distorch.v1.Control.MeasureLink:input_type -> distorch.v1.MeasureLinkRequest
+	64,  // 114: distorch.v1.Control.Diagnose:input_type -> distorch.v1.DiagnoseRequest
+	68,  // 115: distorch.v1.Control.Lend:input_type -> distorch.v1.LendRequest
+	71,  // 116: distorch.v1.Control.RemoveNode:input_type -> distorch.v1.RemoveNodeRequest
+	73,  // 117: distorch.v1.Control.Cordon:input_type -> distorch.v1.CordonRequest
+	76,  // 118: distorch.v1.Control.ListModels:input_type -> distorch.v1.ListModelsRequest
+	79,  // 119: distorch.v1.Control.Hash:input_type -> distorch.v1.HashRequest
+	81,  // 120: distorch.v1.Control.Fetch:input_type -> distorch.v1.FetchRequest
+	85,  // 121: distorch.v1.Control.Plan:input_type -> distorch.v1.PlanRequest
+	88,  // 122: distorch.v1.Control.Deploy:input_type -> distorch.v1.DeployRequest
+	96,  // 123: distorch.v1.Control.Status:input_type -> distorch.v1.StatusRequest
+	98,  // 124: distorch.v1.Control.Undeploy:input_type -> distorch.v1.UndeployRequest
+	104, // 125: distorch.v1.Control.AddComfyWorker:input_type -> distorch.v1.AddComfyWorkerRequest
+	106, // 126: distorch.v1.Control.ListComfyWorkers:input_type -> distorch.v1.ListComfyWorkersRequest
+	108, // 127: distorch.v1.Control.RemoveComfyWorker:input_type -> distorch.v1.RemoveComfyWorkerRequest
+	110, // 128: distorch.v1.Control.Events:input_type -> distorch.v1.EventsRequest
+	101, // 129: distorch.v1.Control.Version:output_type -> distorch.v1.VersionResponse
+	53,  // 130: distorch.v1.Control.CreateToken:output_type -> distorch.v1.CreateTokenResponse
+	55,  // 131: distorch.v1.Control.ListTokens:output_type -> distorch.v1.ListTokensResponse
+	57,  // 132: distorch.v1.Control.RevokeToken:output_type -> distorch.v1.RevokeTokenResponse
+	62,  // 133: distorch.v1.Control.ListNodes:output_type -> distorch.v1.ListNodesResponse
+	14,  // 134: distorch.v1.Control.MeasureLink:output_type -> distorch.v1.PeerLink
+	67,  // 135: distorch.v1.Control.Diagnose:output_type -> distorch.v1.DiagnoseResponse
+	70,  // 136: distorch.v1.Control.Lend:output_type -> distorch.v1.LendResponse
+	72,  // 137: distorch.v1.Control.RemoveNode:output_type -> distorch.v1.RemoveNodeResponse
+	74,  // 138: distorch.v1.Control.Cordon:output_type -> distorch.v1.CordonResponse
+	84,  // 139: distorch.v1.Control.ListModels:output_type -> distorch.v1.ListModelsResponse
+	80,  // 140: distorch.v1.Control.Hash:output_type -> distorch.v1.HashProgress
+	82,  // 141: distorch.v1.Control.Fetch:output_type -> distorch.v1.FetchProgress
+	87,  // 142: distorch.v1.Control.Plan:output_type -> distorch.v1.PlanResponse
+	89,  // 143: distorch.v1.Control.Deploy:output_type -> distorch.v1.DeployResponse
+	97,  // 144: distorch.v1.Control.Status:output_type -> distorch.v1.StatusResponse
+	99,  // 145: distorch.v1.Control.Undeploy:output_type -> distorch.v1.UndeployResponse
+	105, // 146: distorch.v1.Control.AddComfyWorker:output_type -> distorch.v1.AddComfyWorkerResponse
+	107, // 147: distorch.v1.Control.ListComfyWorkers:output_type -> distorch.v1.ListComfyWorkersResponse
+	109, // 148: distorch.v1.Control.RemoveComfyWorker:output_type -> distorch.v1.RemoveComfyWorkerResponse
+	112, // 149: distorch.v1.Control.Events:output_type -> distorch.v1.EventsResponse
+	129, // [129:150] is the sub-list for method output_type
+	108, // [108:129] is the sub-list for method input_type
+	108, // [108:108] is the sub-list for extension type_name
+	108, // [108:108] is the sub-list for extension extendee
+	0,   // [0:108] is the sub-list for field type_name
 }
 
 func init() { file_distorch_v1_control_proto_init() }
@@ -11320,7 +11424,7 @@ func file_distorch_v1_control_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_distorch_v1_control_proto_rawDesc), len(file_distorch_v1_control_proto_rawDesc)),
 			NumEnums:      3,
-			NumMessages:   116,
+			NumMessages:   117,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -532,6 +532,8 @@ type ForwardRequest struct {
 	Tensors       []*Tensor              `protobuf:"bytes,5,rep,name=tensors,proto3" json:"tensors,omitempty"`           // x, timestep
 	Deadline      *durationpb.Duration   `protobuf:"bytes,6,opt,name=deadline,proto3" json:"deadline,omitempty"`
 	LoraStrengths map[string]float32     `protobuf:"bytes,7,rep,name=lora_strengths,json=loraStrengths,proto3" json:"lora_strengths,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"fixed32,2,opt,name=value"` // of this forward, over those of the run
+	ReplicaNode   string                 `protobuf:"bytes,730,opt,name=replica_node,json=replicaNode,proto3" json:"replica_node,omitempty"`                                                                                 // name of the node whose replica should compute it; empty: any
+	ReplicaOnly   bool                   `protobuf:"varint,731,opt,name=replica_only,json=replicaOnly,proto3" json:"replica_only,omitempty"`                                                                                // it fails if that node has no working replica
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -613,6 +615,20 @@ func (x *ForwardRequest) GetLoraStrengths() map[string]float32 {
 		return x.LoraStrengths
 	}
 	return nil
+}
+
+func (x *ForwardRequest) GetReplicaNode() string {
+	if x != nil {
+		return x.ReplicaNode
+	}
+	return ""
+}
+
+func (x *ForwardRequest) GetReplicaOnly() bool {
+	if x != nil {
+		return x.ReplicaOnly
+	}
+	return false
 }
 
 type StageTiming struct {
@@ -4204,7 +4220,7 @@ const file_distorch_v1_data_proto_rawDesc = "" +
 	"\atensors\x18\x02 \x03(\v2\x13.distorch.v1.TensorR\atensors\x12\x16\n" +
 	"\x06digest\x18\x03 \x01(\tR\x06digest\"1\n" +
 	"\x17PutConditioningResponse\x12\x16\n" +
-	"\x06digest\x18\x01 \x01(\tR\x06digest\"\xf1\x02\n" +
+	"\x06digest\x18\x01 \x01(\tR\x06digest\"\xb9\x03\n" +
 	"\x0eForwardRequest\x12\x10\n" +
 	"\x03run\x18\x01 \x01(\tR\x03run\x12\x12\n" +
 	"\x04step\x18\x02 \x01(\rR\x04step\x12\x16\n" +
@@ -4212,7 +4228,9 @@ const file_distorch_v1_data_proto_rawDesc = "" +
 	"\fconditioning\x18\x04 \x01(\tR\fconditioning\x12-\n" +
 	"\atensors\x18\x05 \x03(\v2\x13.distorch.v1.TensorR\atensors\x125\n" +
 	"\bdeadline\x18\x06 \x01(\v2\x19.google.protobuf.DurationR\bdeadline\x12U\n" +
-	"\x0elora_strengths\x18\a \x03(\v2..distorch.v1.ForwardRequest.LoraStrengthsEntryR\rloraStrengths\x1a@\n" +
+	"\x0elora_strengths\x18\a \x03(\v2..distorch.v1.ForwardRequest.LoraStrengthsEntryR\rloraStrengths\x12\"\n" +
+	"\freplica_node\x18\xda\x05 \x01(\tR\vreplicaNode\x12\"\n" +
+	"\freplica_only\x18\xdb\x05 \x01(\bR\vreplicaOnly\x1a@\n" +
 	"\x12LoraStrengthsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\x02R\x05value:\x028\x01\"\x88\x02\n" +
