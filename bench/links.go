@@ -429,7 +429,7 @@ func (b *linkBench) shaped(ctx context.Context) error {
 
 // unlike has one core compute less than the other.
 func (b *linkBench) unlike(ctx context.Context) error {
-	end, err := slowed(b.c.Process("b").PID(), linksSlow)
+	end, err := slowed(linksSlow, b.c.Process("b").PID())
 	if err != nil {
 		return err
 	}

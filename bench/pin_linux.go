@@ -43,7 +43,19 @@ func pinned() (func(native.Queue), string, error) {
 // pinnedTo is native.Config.Begin for a device that computes and copies on core number n
 // of this process's.
 func pinnedTo(n int) (func(native.Queue), error) {
-	var all unix.CPUSet
+	one, err := nthCore(n)
+	if err != nil {
+		return nil, err
+	}
+	return func(native.Queue) {
+		runtime.LockOSThread()
+		_ = unix.SchedSetaffinity(0, one) // a core of our own set
+	}, nil
+}
+
+// nthCore returns a set with core number n of this process's cores.
+func nthCore(n int) (*unix.CPUSet, error) {
+	var all, one unix.CPUSet
 	if err := unix.SchedGetaffinity(0, &all); err != nil {
 		return nil, fmt.Errorf("cores of this process: %w", err)
 	}
@@ -52,12 +64,8 @@ func pinnedTo(n int) (func(native.Queue), error) {
 			continue
 		}
 		if n--; n < 0 {
-			return func(native.Queue) {
-				runtime.LockOSThread()
-				var one unix.CPUSet
-				one.Set(core)
-				_ = unix.SchedSetaffinity(0, &one) // a core of our own set
-			}, nil
+			one.Set(core)
+			return &one, nil
 		}
 	}
 	return nil, errors.New("this process has too few cores")
@@ -73,21 +81,31 @@ func pin(c *cluster.Cluster, names ...string) (string, error) {
 	if all.Count() < len(names) {
 		return fmt.Sprintf("%d cores for all", all.Count()), nil
 	}
-	core := -1
-	for _, name := range names {
-		for core++; !all.IsSet(core); core++ {
-		}
-		var one unix.CPUSet
-		one.Set(core)
-		tasks, err := os.ReadDir(fmt.Sprintf("/proc/%d/task", c.Process(name).PID()))
-		if err != nil {
-			return "", fmt.Errorf("threads of %s: %w", name, err)
-		}
-		for _, t := range tasks { // those that it starts later have their starter's
-			if id, err := strconv.Atoi(t.Name()); err == nil {
-				_ = unix.SchedSetaffinity(id, &one) // a thread that ended meanwhile
-			}
+	for i, name := range names {
+		if err := pinTree(c.Process(name).PID(), i); err != nil {
+			return "", fmt.Errorf("%s: %w", name, err)
 		}
 	}
 	return fmt.Sprintf("each agent on a core of its own, of %d", all.Count()), nil
+}
+
+// pinTree binds a process and its descendants to core number n of this process's cores. Threads and
+// processes that they start later inherit the core.
+func pinTree(pid, n int) error {
+	one, err := nthCore(n)
+	if err != nil {
+		return err
+	}
+	for _, process := range processTree(pid) {
+		tasks, err := os.ReadDir(fmt.Sprintf("/proc/%d/task", process))
+		if err != nil && process == pid {
+			return fmt.Errorf("list the threads: %w", err)
+		}
+		for _, t := range tasks {
+			if id, err := strconv.Atoi(t.Name()); err == nil {
+				_ = unix.SchedSetaffinity(id, one) // the thread may have ended
+			}
+		}
+	}
+	return nil
 }

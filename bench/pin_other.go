@@ -19,3 +19,5 @@ func pinned() (func(native.Queue), string, error) {
 func pin(*cluster.Cluster, ...string) (string, error) { return "cores as the system chooses", nil }
 
 func pinnedTo(int) (func(native.Queue), error) { return nil, nil } //nolint:nilnil // threads run where the system has them
+
+func pinTree(int, int) error { return nil }

@@ -13,8 +13,8 @@ import (
 // groupsOfProcesses is where Linux has its control groups.
 const groupsOfProcesses = "/sys/fs/cgroup"
 
-// slowed has a process use a part of a core, by a control group of its own, until end.
-func slowed(pid int, part float64) (end func(), err error) {
+// slowed limits processes to a part of one core until end is called. It uses a control group.
+func slowed(part float64, pids ...int) (end func(), err error) {
 	const period = 10_000 // µs
 	quota := strconv.Itoa(int(period * part))
 	parent, limits := groupsOfProcesses, [][2]string{{"cpu.max", quota + " " + strconv.Itoa(period)}}
@@ -26,10 +26,15 @@ func slowed(pid int, part float64) (end func(), err error) {
 		return nil, fmt.Errorf("control group for a slow core: %w; run as root", err)
 	}
 	end = func() {
-		_ = os.WriteFile(filepath.Join(parent, "cgroup.procs"), []byte(strconv.Itoa(pid)), 0)
+		for _, pid := range pids {
+			_ = os.WriteFile(filepath.Join(parent, "cgroup.procs"), []byte(strconv.Itoa(pid)), 0)
+		}
 		_ = os.Remove(dir) // a group that is not empty stays until its process ends
 	}
-	for _, l := range append(limits, [2]string{"cgroup.procs", strconv.Itoa(pid)}) {
+	for _, pid := range pids {
+		limits = append(limits, [2]string{"cgroup.procs", strconv.Itoa(pid)})
+	}
+	for _, l := range limits {
 		if err := os.WriteFile(filepath.Join(dir, l[0]), []byte(l[1]), 0); err != nil {
 			end()
 			return nil, fmt.Errorf("control group for a slow core: %w", err)

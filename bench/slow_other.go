@@ -7,6 +7,6 @@ package main
 
 import "errors"
 
-func slowed(int, float64) (end func(), err error) {
+func slowed(float64, ...int) (end func(), err error) {
 	return nil, errors.New("a core is slowed by Linux's control groups")
 }

@@ -1,0 +1,299 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package main
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/distorch/distorch/bench/cluster"
+	"github.com/distorch/distorch/internal/netns"
+)
+
+const (
+	householdScript = "comfyui/tests/bench_household.py"
+	// householdLink is too slow for sequence parallelism of the benchmark's models, in bits per second.
+	householdLink = 100e6
+)
+
+// household is a ComfyUI and the cluster that it uses. The coordinator and the first agent are on
+// ComfyUI's host.
+type household struct {
+	cluster *cluster.Cluster // nil for ComfyUI alone
+	comfy   *comfyUI
+	writer  promptWriter
+}
+
+// householdBench compares ComfyUI alone, with one agent and with two. Each has its own processes,
+// which are idle while another is measured.
+type householdBench struct {
+	*options
+	*report
+	files           string // the parent of the folders models and input
+	alone, one, two *household
+}
+
+// householdPart is one comparison. prompts returns the prompts of a round, which must differ from
+// those of other rounds, because ComfyUI caches results.
+type householdPart struct {
+	name    string
+	prompts func(w promptWriter, round int) []promptGraph
+	compare func(*householdBench, context.Context, householdPart) error
+	target  float64
+}
+
+func householdParts() []householdPart {
+	gain, cost := (*householdBench).compareAgents, (*householdBench).compareWithComfyUI
+	image := func(request func(round int) imageRequest) func(promptWriter, int) []promptGraph {
+		return func(w promptWriter, round int) []promptGraph { return []promptGraph{w.image(request(round))} }
+	}
+	whole := func(model string) func(promptWriter, int) []promptGraph {
+		return image(func(round int) imageRequest { return imageRequest{model: model, text: strconv.Itoa(round)} })
+	}
+	return []householdPart{
+		{"a whole prompt, hand-written", whole("flux"), cost, 1.03},
+		{"a whole prompt, recorded", whole("unet"), cost, 1.03},
+		{"after a new LoRA strength", image(func(round int) imageRequest {
+			return imageRequest{model: "unet", lora: 0.5 + float64(round)/20}
+		}), cost, 1.1},
+		{"after a larger size", image(func(round int) imageRequest {
+			return imageRequest{model: "unet", extraPixels: 16 * (round + 1)}
+		}), cost, 1.1},
+		{"after another ControlNet", image(func(round int) imageRequest {
+			return imageRequest{model: "unet", controlNet: fmt.Sprint("control_", round)}
+		}), cost, 1.1},
+		{"eight queued prompts", func(w promptWriter, round int) []promptGraph { return w.queue(round, 8) }, gain, 1.75},
+		{"a batch of four", image(func(round int) imageRequest { return imageRequest{model: "flux", seed: round, batch: 4} }), gain, 1.75},
+		{"16 VAE tiles", func(w promptWriter, round int) []promptGraph { return []promptGraph{w.tiles(round)} }, gain, 1.6},
+		{"six context windows", func(w promptWriter, round int) []promptGraph { return []promptGraph{w.windows(round)} }, gain, 1.6},
+		// This part comes last, because the cluster remembers that the agent was slow.
+		{"12 prompts, one agent at half speed", func(w promptWriter, round int) []promptGraph { return w.queue(round, 12) }, (*householdBench).compareUnequal, 0.85},
+	}
+}
+
+// householdFigures measures what one ComfyUI gains from a second PC, and what distorch costs on one PC.
+func householdFigures(ctx context.Context, o *options, r *report) (err error) {
+	if o.comfyui == "" {
+		return errors.New("give a checkout of ComfyUI with -comfyui, and its Python with -python")
+	}
+	b := &householdBench{options: o, report: r, files: filepath.Join(o.dir, "household")}
+	write := exec.CommandContext(ctx, o.python, "-B", filepath.FromSlash(householdScript), o.comfyui, b.files, strconv.Itoa(o.rounds+1))
+	if out, err := write.CombinedOutput(); err != nil {
+		return fmt.Errorf("write the model files: %w\n%s", err, out)
+	}
+	defer func() { err = errors.Join(err, b.alone.stop(), b.one.stop(), b.two.stop()) }()
+	r.note("random weights in f32, %d steps at %d pixels; PyTorch agents of one core each; %.0f Mbit/s", householdSteps, householdPixels, householdLink/1e6)
+	var failed []error
+	for _, p := range householdParts() {
+		if !o.parts.MatchString(p.name) {
+			continue
+		}
+		if err := p.compare(b, ctx, p); err != nil {
+			failed = append(failed, fmt.Errorf("%s: %w", p.name, err))
+		}
+	}
+	return errors.Join(failed...)
+}
+
+// startWithAgents starts a cluster and its ComfyUI, unless *into has them already.
+func (b *householdBench) startWithAgents(ctx context.Context, into **household, names ...string) (err error) {
+	if *into != nil {
+		return nil
+	}
+	python, err := filepath.Abs(b.python)
+	if err != nil {
+		return err
+	}
+	h := &household{writer: promptWriter{moved: map[string]nodeInputs{}}}
+	defer func() {
+		if err != nil {
+			err = errors.Join(err, h.stop())
+		}
+	}()
+	h.cluster, err = cluster.Start(ctx, cluster.Config{
+		Binary: b.binary, Dir: b.dir, Models: filepath.Join(b.files, "models"),
+		Env:     []string{"DISTORCH_AGENT_ENGINE=torch", "DISTORCH_AGENT_TORCH_PYTHON=" + python, "DISTORCH_LOG_LEVEL=info"},
+		Network: netns.Options{Hosts: 2, BitsPerSecond: householdLink},
+	})
+	if err != nil {
+		return err
+	}
+	for host, name := range names {
+		if err := h.cluster.Join(ctx, host, cluster.Member{Name: name, Threads: 1}); err != nil {
+			return err
+		}
+		if err := pinTree(h.cluster.Process(name).PID(), host); err != nil {
+			return err
+		}
+	}
+	if err := b.hashFiles(ctx, h.cluster); err != nil {
+		return err
+	}
+	line, err := h.cluster.Command(ctx, "token", "create", "--client", "bench")
+	if err != nil {
+		return err
+	}
+	if h.comfy, err = startComfyUI(ctx, b.options, h.cluster.Network.Hosts()[0], "8188", b.files, strings.TrimSpace(string(line))); err != nil {
+		return err
+	}
+	for stock, moved := range movedLoaders {
+		if h.writer.moved[stock], err = h.comfy.defaults(ctx, moved.class); err != nil {
+			return err
+		}
+	}
+	*into = h
+	return nil
+}
+
+// hashFiles waits until the agents have hashed their files, which would otherwise take a part of their cores.
+func (b *householdBench) hashFiles(ctx context.Context, c *cluster.Cluster) error {
+	files, err := filepath.Glob(filepath.Join(b.files, "models", "*", "*.safetensors"))
+	for _, file := range files {
+		if filepath.Base(filepath.Dir(file)) != "loras" {
+			_, failed := c.Command(ctx, "models", "verify", filepath.Base(file))
+			err = errors.Join(err, failed)
+		}
+	}
+	return err
+}
+
+// startAlone starts a ComfyUI without the node pack on the first agent's core.
+func (b *householdBench) startAlone(ctx context.Context) error {
+	if err := b.startWithAgents(ctx, &b.one, "den"); err != nil || b.alone != nil {
+		return err
+	}
+	comfy, err := startComfyUI(ctx, b.options, b.one.cluster.Network.Hosts()[0], "8189", b.files, "")
+	if err != nil {
+		return err
+	}
+	b.alone = &household{comfy: comfy}
+	return pinTree(comfy.process.PID(), 0)
+}
+
+func (h *household) stop() (err error) {
+	if h != nil && h.comfy != nil {
+		err = h.comfy.stop()
+	}
+	if h != nil && h.cluster != nil {
+		err = errors.Join(err, h.cluster.Stop())
+	}
+	return err
+}
+
+// householdRounds has the results of one side, by round. The first round includes loading.
+type householdRounds struct {
+	times   []time.Duration
+	outputs [][]string
+}
+
+// warm returns the times without the first round.
+func (r *householdRounds) warm() []time.Duration { return r.times[1:] }
+
+// measure runs a part's rounds on two households in turn.
+func (b *householdBench) measure(ctx context.Context, p householdPart, baseline, candidate *household) (base, got *householdRounds, err error) {
+	side := func(h *household, results *householdRounds) side {
+		return func(ctx context.Context) (time.Duration, error) {
+			took, outputs, err := h.comfy.run(ctx, p.prompts(h.writer, len(results.times)))
+			results.times, results.outputs = append(results.times, took), append(results.outputs, outputs)
+			return took, err
+		}
+	}
+	base, got = &householdRounds{}, &householdRounds{}
+	if _, err := alternate(ctx, b.rounds, side(baseline, base), side(candidate, got)); err != nil {
+		return nil, nil, err
+	}
+	all := slices.Sorted(slices.Values(slices.Concat(got.outputs...)))
+	if len(all) == 0 || len(slices.Compact(slices.Clone(all))) != len(all) {
+		return nil, nil, errors.New("different prompts gave the same output or none, so equal outputs would prove nothing")
+	}
+	return base, got, nil
+}
+
+func (b *householdBench) compareWithComfyUI(ctx context.Context, p householdPart) error {
+	if err := b.startAlone(ctx); err != nil {
+		return err
+	}
+	alone, one, err := b.measure(ctx, p, b.alone, b.one)
+	if err != nil {
+		return err
+	}
+	b.figure(p.name+": one agent ÷ ComfyUI alone", medianRatio(alone.warm(), one.warm()), target{p.target, true},
+		"%s and %s", seconds(median(one.warm())), seconds(median(alone.warm())))
+	return nil
+}
+
+// measureGain returns how many times as fast two agents are as one, and a description of the times.
+func (b *householdBench) measureGain(ctx context.Context, p householdPart) (gain float64, detail string, err error) {
+	one, two, err := b.measure(ctx, p, b.one, b.two)
+	if err != nil {
+		return 0, "", err
+	}
+	for round := range one.outputs {
+		if !slices.Equal(one.outputs[round], two.outputs[round]) {
+			return 0, "", fmt.Errorf("in round %d, the outputs of two agents differ from those of one", round)
+		}
+	}
+	return medianRatio(two.warm(), one.warm()), fmt.Sprintf("%s and %s; with loading, %s and %s; identical outputs",
+		seconds(median(two.warm())), seconds(median(one.warm())), seconds(two.times[0]), seconds(one.times[0])), nil
+}
+
+func (b *householdBench) startBoth(ctx context.Context) error {
+	if err := b.startWithAgents(ctx, &b.one, "den"); err != nil {
+		return err
+	}
+	return b.startWithAgents(ctx, &b.two, "den", "attic")
+}
+
+func (b *householdBench) compareAgents(ctx context.Context, p householdPart) error {
+	if err := b.startBoth(ctx); err != nil {
+		return err
+	}
+	gain, detail, err := b.measureGain(ctx, p)
+	if err != nil {
+		return err
+	}
+	b.figure(p.name+": speed of two agents ÷ one", gain, target{want: p.target}, "%s", detail)
+	return nil
+}
+
+func (b *householdBench) compareUnequal(ctx context.Context, p householdPart) error {
+	const slow = 0.5
+	if err := b.startBoth(ctx); err != nil {
+		return err
+	}
+	end, err := slowed(slow, processTree(b.two.cluster.Process("attic").PID())...)
+	if err != nil {
+		return err
+	}
+	defer end()
+	gain, detail, err := b.measureGain(ctx, p)
+	if err != nil {
+		return err
+	}
+	b.figure(p.name+": speed ÷ the sum of both", gain/(1+slow), target{want: p.target}, "%s", detail)
+	return nil
+}
+
+// processTree returns a process and its descendants, such as an agent and its PyTorch workers.
+func processTree(pid int) []int {
+	tree := []int{pid}
+	lists, _ := filepath.Glob(fmt.Sprintf("/proc/%d/task/*/children", pid)) // the pattern is valid
+	for _, list := range lists {
+		text, _ := os.ReadFile(list) // a thread may have ended
+		for field := range strings.FieldsSeq(string(text)) {
+			if child, err := strconv.Atoi(field); err == nil {
+				tree = append(tree, processTree(child)...)
+			}
+		}
+	}
+	return tree
+}

@@ -1,0 +1,256 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package main
+
+import (
+	"bytes"
+	"context"
+	"crypto/sha256"
+	"encoding/binary"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"image"
+	"image/draw"
+	"image/png"
+	"io"
+	"maps"
+	"net/http"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/distorch/distorch/bench/cluster"
+	"github.com/distorch/distorch/internal/backoff"
+	"github.com/distorch/distorch/internal/netns"
+)
+
+const (
+	// comfyUIWithin limits ComfyUI's start, and each group of prompts.
+	comfyUIWithin = 5 * time.Minute
+	// comfyUIPoll is long, because each poll takes CPU time from the agents. Times come from the history.
+	comfyUIPoll = 200 * time.Millisecond
+)
+
+// comfyUI is a real ComfyUI process on a host of a test network, and a client of its HTTP API.
+type comfyUI struct {
+	process *cluster.Process
+	base    string // its folder of models, outputs and settings
+	url     string
+	client  *http.Client
+}
+
+// startComfyUI starts the checkout o.comfyui with the models and inputs below files. With a
+// connection line it has the node pack.
+func startComfyUI(ctx context.Context, o *options, host *netns.Host, port, files, connection string) (*comfyUI, error) {
+	base, err := prepareComfyUI(o.dir, files, connection != "")
+	if err != nil {
+		return nil, err
+	}
+	python, err := filepath.Abs(o.python)
+	if err != nil {
+		return nil, err
+	}
+	// On a CPU, ComfyUI's default attention is slower than the one that it uses on a GPU.
+	cmd := exec.CommandContext(context.WithoutCancel(ctx), python, "-B", "main.py", "--cpu", "--use-pytorch-cross-attention",
+		"--port", port, "--base-directory", base, "--database-url", "sqlite:///"+filepath.Join(base, "user", "comfyui.db"), "--disable-api-nodes")
+	cmd.Dir = o.comfyui
+	cmd.Env = append(os.Environ(), "OMP_NUM_THREADS=1", "PYTHONDONTWRITEBYTECODE=1", "DISTORCH_CONNECTION="+connection)
+	process, err := cluster.Launch(host, "ComfyUI", filepath.Join(base, "log.txt"), cmd)
+	if err != nil {
+		return nil, err
+	}
+	c := &comfyUI{process, base, "http://127.0.0.1:" + port, &http.Client{Transport: &http.Transport{DialContext: host.Dial}}}
+	err = c.await(ctx, func() (bool, error) { return c.call(ctx, "/system_stats", nil, new(any)) == nil, nil })
+	if err != nil {
+		return nil, errors.Join(err, c.stop())
+	}
+	return c, nil
+}
+
+// prepareComfyUI creates a base directory below dir, and returns its path.
+func prepareComfyUI(dir, files string, hasPack bool) (string, error) {
+	base, err := os.MkdirTemp(dir, "comfyui-")
+	if err != nil {
+		return "", err
+	}
+	links := map[string]string{"models": filepath.Join(files, "models"), "input": filepath.Join(files, "input")}
+	if hasPack {
+		links[filepath.Join("custom_nodes", "distorch")], err = filepath.Abs("comfyui")
+	}
+	for _, name := range []string{"custom_nodes", "user"} {
+		err = errors.Join(err, os.Mkdir(filepath.Join(base, name), 0o700))
+	}
+	for name, target := range links {
+		err = errors.Join(err, os.Symlink(target, filepath.Join(base, name)))
+	}
+	return base, err
+}
+
+func (c *comfyUI) stop() error {
+	c.client.CloseIdleConnections()
+	return c.process.Process.Stop(10 * time.Second)
+}
+
+// await polls isDone until it returns true, ComfyUI exits or comfyUIWithin has passed.
+func (c *comfyUI) await(ctx context.Context, isDone func() (bool, error)) error {
+	ctx, cancel := context.WithTimeout(ctx, comfyUIWithin)
+	defer cancel()
+	for {
+		done, err := isDone()
+		if done {
+			return nil
+		}
+		backoff.Sleep(ctx, comfyUIPoll)
+		if err = errors.Join(err, c.process.Exit(), ctx.Err()); err != nil {
+			return fmt.Errorf("wait for ComfyUI: %w\n%s", err, strings.Join(c.process.Tail(30), "\n"))
+		}
+	}
+}
+
+// call sends body as JSON, or a GET request if it is nil, and decodes the answer.
+func (c *comfyUI) call(ctx context.Context, path string, body, answer any) error {
+	method, text := http.MethodGet, []byte(nil)
+	if body != nil {
+		var err error
+		if text, err = json.Marshal(body); err != nil {
+			return err
+		}
+		method = http.MethodPost
+	}
+	request, err := http.NewRequestWithContext(ctx, method, c.url+path, bytes.NewReader(text))
+	if err != nil {
+		return err
+	}
+	response, err := c.client.Do(request)
+	if err != nil {
+		return err
+	}
+	defer response.Body.Close()
+	if text, err = io.ReadAll(response.Body); err != nil {
+		return err
+	}
+	if response.StatusCode != http.StatusOK {
+		return fmt.Errorf("ComfyUI answered %s with %s: %.1000s", path, response.Status, text)
+	}
+	return json.Unmarshal(text, answer)
+}
+
+// defaults returns the values that a node of this class has when it is added in the page.
+func (c *comfyUI) defaults(ctx context.Context, class string) (nodeInputs, error) {
+	var classes map[string]struct {
+		Input struct{ Required, Optional map[string][]any }
+	}
+	if err := c.call(ctx, "/object_info/"+class, nil, &classes); err != nil {
+		return nil, err
+	}
+	info, ok := classes[class]
+	if !ok {
+		return nil, fmt.Errorf("ComfyUI has no node %s:\n%s", class, strings.Join(c.process.Tail(30), "\n"))
+	}
+	values := nodeInputs{}
+	for _, inputs := range []map[string][]any{info.Input.Required, info.Input.Optional} {
+		for name, spec := range inputs {
+			if settings, ok := spec[len(spec)-1].(map[string]any); ok && settings["default"] != nil {
+				values[name] = settings["default"]
+			}
+		}
+	}
+	return values, nil
+}
+
+// historyEntry is the record of an ended prompt.
+type historyEntry struct {
+	Outputs map[string]struct {
+		Images, Latents []struct{ Filename, Subfolder string }
+	}
+	Status struct {
+		Messages [][2]json.RawMessage // each has a type and its data
+	}
+}
+
+// ended returns when the prompt succeeded, or its error.
+func (e *historyEntry) ended() (time.Time, error) {
+	for _, m := range e.Status.Messages {
+		switch string(m[0]) {
+		case `"execution_success"`:
+			var data struct{ Timestamp int64 }
+			err := json.Unmarshal(m[1], &data)
+			return time.UnixMilli(data.Timestamp), err
+		case `"execution_error"`:
+			return time.Time{}, fmt.Errorf("a prompt failed: %.2000s", m[1])
+		}
+	}
+	return time.Time{}, errors.New("a prompt was interrupted")
+}
+
+// run queues all prompts at once. It returns the time until the last one had ended, and a digest
+// of the values of each saved image and latent, in order.
+func (c *comfyUI) run(ctx context.Context, prompts []promptGraph) (time.Duration, []string, error) {
+	begin, ids := time.Now(), make([]string, len(prompts))
+	for i, prompt := range prompts {
+		var answer struct {
+			ID string `json:"prompt_id"`
+		}
+		if err := c.call(ctx, "/prompt", map[string]any{"prompt": prompt, "client_id": "bench"}, &answer); err != nil {
+			return 0, nil, err
+		}
+		ids[i] = answer.ID
+	}
+	var end time.Time
+	var digests []string
+	entries := map[string]historyEntry{}
+	for _, id := range slices.Backward(ids) { // the last prompt ends last, so only its history is polled
+		err := c.await(ctx, func() (bool, error) {
+			err := c.call(ctx, "/history/"+id, nil, &entries)
+			_, ok := entries[id]
+			return ok, err
+		})
+		if err != nil {
+			return 0, nil, err
+		}
+	}
+	for _, id := range ids {
+		entry := entries[id]
+		var err error
+		if end, err = entry.ended(); err != nil {
+			return 0, nil, err
+		}
+		for _, node := range slices.Sorted(maps.Keys(entry.Outputs)) {
+			for _, f := range slices.Concat(entry.Outputs[node].Images, entry.Outputs[node].Latents) {
+				values, err := readOutput(filepath.Join(c.base, "output", f.Subfolder, f.Filename))
+				if err != nil {
+					return 0, nil, err
+				}
+				digests = append(digests, fmt.Sprintf("%x", sha256.Sum256(values)))
+			}
+		}
+	}
+	return end.Sub(begin), digests, nil
+}
+
+// readOutput returns the pixels of a PNG file or the tensor of a latent file, without their metadata.
+func readOutput(file string) ([]byte, error) {
+	data, err := os.ReadFile(file)
+	if err != nil {
+		return nil, err
+	}
+	if filepath.Ext(file) == ".png" {
+		decoded, err := png.Decode(bytes.NewReader(data))
+		if err != nil {
+			return nil, fmt.Errorf("%s: %w", file, err)
+		}
+		pixels := image.NewRGBA(decoded.Bounds())
+		draw.Draw(pixels, pixels.Rect, decoded, image.Point{}, draw.Src)
+		return pixels.Pix, nil
+	}
+	const lengthBytes = 8 // a safetensors file begins with the length of its header
+	if len(data) < lengthBytes || binary.LittleEndian.Uint64(data) >= uint64(len(data)-lengthBytes) {
+		return nil, fmt.Errorf("%s contains no tensor", file)
+	}
+	return data[lengthBytes+binary.LittleEndian.Uint64(data):], nil
+}
