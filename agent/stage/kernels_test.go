@@ -17,6 +17,7 @@ import (
 	"github.com/distorch/distorch/agent/stage/stagetest"
 	"github.com/distorch/distorch/model/checkpoint"
 	"github.com/distorch/distorch/model/lora"
+	"github.com/distorch/distorch/model/tensor"
 )
 
 // mixedFile opens the golden FLUX with layers in every format that a kernel multiplies.
@@ -79,8 +80,35 @@ func checkLinearKernels(t *testing.T, e *torchtest.Products) {
 	}
 }
 
+// checkCodesStayInPlace runs a plan in the stored form. A stage whose kernels multiply the codes must
+// copy no weights during a forward, whereas a stage without the kernels copies all of them.
+func checkCodesStayInPlace(t *testing.T, e *torchtest.Products) {
+	s, b := opened(t, e.Limited(0), torchtest.StreamsDevice), newBox(t, 0, 0, 0)
+	file, err := checkpoint.Open(stagetest.ScaledFP8(t, goldenFile(t, "dev", "model.safetensors").Path()))
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer file.Close()
+	run := func(stored bool, kernels string) (out []byte, copies uint64, peak tensor.Bytes) {
+		cfg := b.config()
+		cfg.Session, cfg.Checkpoint, cfg.Stored, cfg.Kernels = s, stage.Checkpoint{File: file}, stored, kernels
+		st := load(t, cfg, nil)
+		defer st.Close()
+		out, traffic := output(t, s, st, 0), st.Traffic()
+		return out, traffic.Total().Uses, st.Need().Device
+	}
+	want, _, packedPeak := run(false, "fp8=torch")
+	if got, copies, peak := run(true, "fp8=torch"); !bytes.Equal(got, want) || copies > 0 || peak != packedPeak {
+		t.Errorf("with the kernel: %d copies, a peak of %v instead of %v, equal output: %t", copies, peak, packedPeak, bytes.Equal(got, want))
+	}
+	if _, copies, _ := run(true, ""); copies == 0 {
+		t.Error("weights that need dequantisation were not kept in the stored form")
+	}
+}
+
 func TestLinearKernelsOnPyTorch(t *testing.T) {
 	e := torchtest.NewProducts(t, torch.Config{Threads: 1})
+	t.Run("codes stay in place", func(t *testing.T) { checkCodesStayInPlace(t, e) })
 	t.Run("tiers and LoRAs", func(t *testing.T) { checkLinearKernels(t, e) })
 	t.Run("take-over of int8 codes", func(t *testing.T) { takeOverInt8(t, opened(t, e.Limited(0), torchtest.StreamsDevice)) })
 }

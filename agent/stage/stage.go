@@ -58,7 +58,7 @@ type Config struct {
 	// Launches replace the program's own segments, for callers that use Issue. They are at the
 	// workload's dimensions. Nil selects the program's segments.
 	Launches    []graph.Launch
-	Stored      bool // keep weights in the file's format and dequantise them for each use
+	Stored      bool // keep weights in the file's format and dequantise them for each use, if that saves memory
 	Slots       int  // staging slots for dequantising; at least 1 is used
 	InFlight    int  // input and output regions
 	Keeps       int  // step-cache entries; 0 derives the number from InFlight
@@ -229,6 +229,7 @@ func Load(ctx context.Context, cfg Config) (_ *Stage, err error) {
 	if err := st.prepareLaunches(ctx, list); err != nil {
 		return nil, err
 	}
+	st.cfg.Stored = cfg.Stored && !st.packsInPlannedMemory()
 	st.dropUnusable()
 	if err := st.assignTiers(); err != nil {
 		return nil, err

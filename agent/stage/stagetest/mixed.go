@@ -20,6 +20,18 @@ import (
 // have the given value. The matrices must have a multiple of 64 columns.
 func MixedFormats(t testing.TB, file string, inputScale float32) string {
 	t.Helper()
+	return quantiseBlocks(t, file, inputScale, func(layer int) int { return layer })
+}
+
+// ScaledFP8 is MixedFormats with all matrices of the blocks in fp8, of which none demands full precision.
+func ScaledFP8(t testing.TB, file string) string {
+	t.Helper()
+	return quantiseBlocks(t, file, 0.02, func(layer int) int { return 5*layer + 3 })
+}
+
+// quantiseBlocks writes the copy. number maps the index of a matrix to its number in quantisedLayer.
+func quantiseBlocks(t testing.TB, file string, inputScale float32, number func(int) int) string {
+	t.Helper()
 	f, err := checkpoint.Open(file)
 	if err != nil {
 		t.Fatal(err)
@@ -29,7 +41,7 @@ func MixedFormats(t testing.TB, file string, inputScale float32) string {
 	layers := 0
 	for _, x := range f.Tensors() {
 		if len(x.Shape) == 2 && strings.Contains(x.Name, "blocks.") {
-			all = append(all, quantisedLayer(strings.TrimSuffix(x.Name, ".weight"), x.Shape, layers, inputScale)...)
+			all = append(all, quantisedLayer(strings.TrimSuffix(x.Name, ".weight"), x.Shape, number(layers), inputScale)...)
 			layers++
 			continue
 		}
