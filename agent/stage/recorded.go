@@ -35,19 +35,24 @@ func (st *Stage) NewRecordedRun(ctx context.Context, text []byte, kept []int) (*
 	if st.cfg.Recorded == nil {
 		return nil, fmt.Errorf("%w: the stage runs a hand-written graph", engine.ErrRefused)
 	}
-	g, err := recording.Parse(text)
-	if err != nil {
-		return nil, fmt.Errorf("%w: %w", engine.ErrRefused, err)
+	key := newGraphKey(text, kept)
+	compiled, isCached := st.idleGraphs.take(key)
+	if !isCached {
+		g, err := recording.Parse(text)
+		if err != nil {
+			return nil, fmt.Errorf("%w: %w", engine.ErrRefused, err)
+		}
+		bound, err := st.cfg.Recorded.Bind(g, kept, st.cfg.Program.Compute)
+		if err != nil {
+			return nil, fmt.Errorf("%w: %w", engine.ErrRefused, err)
+		}
+		compiled.program = bound.Program
 	}
-	bound, err := st.cfg.Recorded.Bind(g, kept, st.cfg.Program.Compute)
-	if err != nil {
-		return nil, fmt.Errorf("%w: %w", engine.ErrRefused, err)
-	}
-	r, err := st.newRun(ctx, bound.Program)
+	r, err := st.newRun(ctx, compiled)
 	if err != nil {
 		return nil, err
 	}
-	r.share = r.workRatio()
+	r.share, r.graphKey = r.workRatio(), &key
 	return r, nil
 }
 

@@ -5,6 +5,7 @@ package stage_test
 
 import (
 	"bytes"
+	"context"
 	"errors"
 	"math"
 	"path/filepath"
@@ -158,6 +159,8 @@ func TestRecordedStageOnPyTorch(t *testing.T) {
 	if st.Close(); used(s) != 0 {
 		t.Errorf("%v are in use in the end", used(s))
 	}
+	merged.Rows = plannedRows
+	checkGraphsAreCompiledOnce(t, s, merged)
 }
 
 func expectNear(t *testing.T, raw []byte, want []float32) {
@@ -170,5 +173,65 @@ func expectNear(t *testing.T, raw []byte, want []float32) {
 		if !(math.Abs(float64(got[i]-want[i])) < 1e-3) {
 			t.Fatalf("element %d is %v, want %v", i, got[i], want[i])
 		}
+	}
+}
+
+// compileCounter counts the programs that a session has compiled, and those that were released.
+type compileCounter struct {
+	engine.Session
+	compiled, released atomic.Int64
+}
+
+type countedProgram struct {
+	engine.Program
+	counter *compileCounter
+}
+
+func (p *countedProgram) Release() { p.counter.released.Add(1) }
+
+func (c *compileCounter) Compile(ctx context.Context, s *graph.Segment) (engine.Program, error) {
+	p, err := c.Session.Compile(ctx, s)
+	c.compiled.Add(1)
+	return &countedProgram{p, c}, err
+}
+
+func (c *compileCounter) Run(p engine.Program, w engine.Buffer, at tensor.Bytes, scratch engine.Buffer, b []engine.Binding, after ...engine.Event) engine.Event {
+	return c.Session.Run(p.(*countedProgram).Program, w, at, scratch, b, after...)
+}
+
+func (c *compileCounter) Pack(p engine.Program, dst engine.Buffer, at tensor.Bytes, src engine.Buffer, w []engine.Weight, after ...engine.Event) engine.Event {
+	return c.Session.Pack(p.(*countedProgram).Program, dst, at, src, w, after...)
+}
+
+// checkGraphsAreCompiledOnce runs graphs repeatedly, each time in a new run, as the calls of a text encoder do.
+func checkGraphsAreCompiledOnce(t *testing.T, session engine.Session, g recordedtest.Chain) {
+	s, table := &compileCounter{Session: session}, g.Table(t)
+	program, err := graph.Specialise(table.Model(), nil, tensor.F32)
+	if err != nil {
+		t.Fatal(err)
+	}
+	st := load(t, stage.Config{
+		Session: s, Checkpoint: stage.Checkpoint{File: openRecordedFile(t, g), Made: table.IsPrepared}, Program: program, Recorded: table,
+		Blocks: recordedtest.Blocks, Head: true, Tail: true,
+	}, nil)
+	const segments, graphs = recordedtest.Blocks + 2, 6 // more graphs than a stage keeps
+	for g.Factor = 1; g.Factor <= graphs; g.Factor++ {
+		before := s.compiled.Load()
+		for range 2 {
+			got, err := runRecorded(t, st, g, g.Inputs(0))
+			if err != nil {
+				t.Fatal(err)
+			}
+			expectNear(t, got, g.Expect(0))
+		}
+		if n := s.compiled.Load() - before; n != segments {
+			t.Errorf("two runs of one graph compiled %d segments, want %d", n, segments)
+		}
+	}
+	if s.released.Load() == 0 {
+		t.Error("the stage keeps every graph")
+	}
+	if st.Close(); s.released.Load() != s.compiled.Load() {
+		t.Errorf("%d of %d programs were released", s.released.Load(), s.compiled.Load())
 	}
 }

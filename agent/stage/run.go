@@ -34,6 +34,7 @@ type Run struct {
 	issued    atomic.Uint64 // the last event on the queue
 	splits    *splitPlan    // nil until the first forward that may use the step cache
 	share     float64       // Result.Share of a forward without the step cache
+	graphKey  *graphKey     // of a recorded graph whose programs outlive the run; nil otherwise
 }
 
 // NewRun specialises the stage for a request that fits its workload. The
@@ -46,23 +47,23 @@ func (st *Stage) NewRun(ctx context.Context, dims graph.Dims) (*Run, error) {
 	if err != nil {
 		return nil, err
 	}
-	return st.newRun(ctx, p)
+	return st.newRun(ctx, compiledGraph{program: p})
 }
 
-// newRun compiles the stage's launches of a program that has the stage's weights.
-func (st *Stage) newRun(ctx context.Context, p *graph.Program) (_ *Run, err error) {
-	r := &Run{stage: st, program: p, constants: stepcache.Constants{}, share: 1}
+// newRun returns a run of a program that has the stage's weights. It compiles the stage's launches
+// unless g has them.
+func (st *Stage) newRun(ctx context.Context, g compiledGraph) (_ *Run, err error) {
+	p := g.program
+	r := &Run{stage: st, program: p, launches: g.launches, programs: g.programs, constants: stepcache.Constants{}, share: 1}
 	defer func() {
 		if err != nil {
 			r.Close()
 		}
 	}()
-	if r.launches, err = p.Stage(st.cfg.FirstBlock, st.cfg.Blocks, st.cfg.Head, st.cfg.Tail); err != nil {
-		return nil, err
-	}
-	r.launches = st.withChoice(0, r.launches)
-	if err := r.compile(ctx); err != nil {
-		return nil, err
+	if r.programs == nil {
+		if err := r.compile(ctx); err != nil {
+			return nil, err
+		}
 	}
 	for i, l := range r.launches {
 		if c := r.programs[i]; c.Scratch() > st.work.scratchBytes {
@@ -83,9 +84,13 @@ func (st *Stage) newRun(ctx context.Context, p *graph.Program) (_ *Run, err erro
 	return r, nil
 }
 
-// compile fills r.programs. After an error it holds those that Close must release.
+// compile fills r.launches and r.programs. After an error the latter holds those that Close must release.
 func (r *Run) compile(ctx context.Context) (err error) {
-	if r.stage.cfg.Recorded != nil {
+	c := &r.stage.cfg
+	if r.launches, err = r.program.Stage(c.FirstBlock, c.Blocks, c.Head, c.Tail); err != nil {
+		return err
+	}
+	if r.launches = r.stage.withChoice(0, r.launches); c.Recorded != nil {
 		return r.compileRecorded(ctx)
 	}
 	compiled := map[*graph.Segment]engine.Program{}
@@ -131,8 +136,12 @@ func (r *Run) Close() {
 	r.stage.drain(&r.issued)
 	r.cache.Free()
 	r.constants.Free()
-	releasePrograms(r.programs)
-	r.programs = nil
+	if r.graphKey != nil {
+		r.stage.idleGraphs.put(compiledGraph{*r.graphKey, r.program, r.launches, r.programs})
+	} else {
+		releasePrograms(r.programs)
+	}
+	r.programs, r.graphKey = nil, nil
 }
 
 // releasePrograms frees compiled segments in an engine that keeps them. Without that, a

@@ -126,6 +126,7 @@ type Stage struct {
 	programs    map[*graph.Segment]engine.Program
 	issued      atomic.Uint64 // the last event on the compute queue
 	releaseOnce sync.Once     // of programs
+	idleGraphs  idleGraphs
 
 	// mu is held while a launch is issued and while blocks change tiers.
 	mu           longlock.RWMutex
@@ -306,6 +307,7 @@ func (st *Stage) Close() {
 	for i := range st.launches {
 		st.launches[i].freeWeights()
 	}
+	st.idleGraphs.close()
 	if st.cfg.Recorded != nil { // every change of a LoRA's strength compiles its preparations again
 		st.releaseOnce.Do(func() { releasePrograms(slices.Collect(maps.Values(st.programs))) })
 	}
