@@ -94,7 +94,7 @@ class Case(TorchDispatchMode):
         inputs.copy_(self.inputs.view(-1))
         before = whole[SLOT_BYTES:].clone()
         try:
-            program.run(packed[: program.packed], [inputs, output])
+            program.run(program.view_weights(packed[: program.packed]), [inputs, output])
         finally:
             assert torch.equal(whole[SLOT_BYTES:], before), "the piece has changed its weights or its inputs"
         return output[: len(memory(self.want))].view(self.want.dtype).as_strided(self.want.shape, self.want.stride())

@@ -11,6 +11,7 @@ from __future__ import annotations
 import hashlib
 import json
 import math
+import operator
 import threading
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
@@ -46,10 +47,10 @@ class Executable:
         self.piece = piece
         self.steps = plan_steps(piece, block)
 
-    def run(self, weight: Callable[[int], Any], inputs: Sequence[Tensor], output: Tensor) -> None:
-        """Computes the piece. The inputs and the output are flat uint8 tensors."""
+    def run(self, weights: Sequence[Any], inputs: Sequence[Tensor], output: Tensor) -> None:
+        """Computes the piece. weights follows piece.weights. The inputs and the output are flat uint8 tensors."""
         piece = self.piece
-        values: list[Any] = [weight(i) for i in piece.weights]
+        values: list[Any] = list(weights)
         for binding, offset, layout in piece.inputs:
             flat = inputs[binding][offset : offset + layout.end]
             if len(values) in piece.written or flat.storage_offset() % layout.dtype.itemsize:
@@ -172,9 +173,12 @@ def simple_step(kernel: Any, operands: Sequence[int], value: int, layout: Layout
     """Returns a faster step for the usual case: one new result that is never written into, and no indices."""
     dtype, shape, strides, _ = layout
     has_gaps = layout.extent != layout.elements
+    # For one operand, itemgetter returns a sequence only if it is given a slice.
+    first = operands[0] if operands else 0
+    select = operator.itemgetter(*operands) if len(operands) > 1 else operator.itemgetter(slice(first, first + len(operands)))
 
     def run(values: list[Any]) -> None:
-        out = kernel(*[values[i] for i in operands])
+        out = kernel(*select(values))
         if has_gaps or out.stride() != strides or out.shape != shape or out.dtype is not dtype or out.storage_offset():
             out = lay_out(out, layout, must_copy=False)
         values[value] = out
@@ -229,6 +233,7 @@ class Program(program.Block):
         coded = frozenset({*self.layouts, *self.codes})
         self.setup = json.dumps([device.id, segment["kernels"], segment["roles"], segment["codes"]])
         self.executable = None
+        self.bound: dict[tuple[int, int], list[Any]] = {}  # results of view_weights, by buffer and offset
         if recorded["piece"]:
             limits = pieces.Limits(self.plain, coded, self.input_bytes, self.output_bytes, segment["arena"])
             self.executable = self.load(recorded["piece"], limits)
@@ -258,8 +263,11 @@ class Program(program.Block):
             return 3 * emulation.PART_BYTES
         return attention.PART_BYTES if self.device.attention(self.compute) == "math" else 0
 
-    def weight_reader(self, packed: Tensor) -> Callable[[int], Any]:
-        """Returns a function that gives the weights in a packed block by their index."""
+    def view_weights(self, packed: Tensor, executable: Executable | None = None) -> list[Any]:
+        """Returns the weights in a packed block that a piece reads. The default is the segment's own piece."""
+        executable = executable or self.executable
+        if executable is None:
+            raise ValueError("a segment of a block table cannot run without a graph")
         typed = {dtype: packed.view(dtype) for dtype in set(self.dtypes)}
 
         def weight(i: int) -> Any:
@@ -268,16 +276,15 @@ class Program(program.Block):
             dtype, shape, strides, _ = self.plain[i]
             return typed[dtype].as_strided(shape, strides, typed[dtype].storage_offset() + self.weights[i][1] // dtype.itemsize)
 
-        return weight
+        return [weight(i) for i in executable.piece.weights]
 
     def prepare(self, packed: Tensor, fresh: set[int]) -> None:
         """Overwrites the prepared weights among those that were just packed. The others were prepared before."""
         for i, executable in self.prepared.items():
             if i in fresh:
-                executable.run(self.weight_reader(packed), (), packed[self.weights[i][1] :])
+                executable.run(self.view_weights(packed, executable), (), packed[self.weights[i][1] :])
 
-    def run(self, packed: Tensor, bound: Sequence[Tensor]) -> None:
-        """Computes the segment. bound has its inputs and then its output, as flat uint8 tensors."""
-        if self.executable is None:
-            raise ValueError("a segment of a block table cannot run without a graph")
-        self.executable.run(self.weight_reader(packed), bound[:-1], bound[-1])
+    def run(self, weights: Sequence[Any], bound: Sequence[Tensor]) -> None:
+        """Computes the segment with a result of view_weights. bound has its inputs and its output, as flat uint8 tensors."""
+        assert self.executable is not None
+        self.executable.run(weights, bound[:-1], bound[-1])

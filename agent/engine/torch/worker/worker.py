@@ -667,6 +667,10 @@ class Worker:
         if isinstance(p, program.Program):
             for buffer in list(self.buffers.values()):
                 buffer.users.difference_update([user for user in list(buffer.users) if user[0] is p])
+        elif p is not None:
+            for key in list(p.bound):
+                if buffer := self.buffers.get(key[0]):
+                    buffer.users.discard((p, key))
 
     def do(self, s, cmd):
         getattr(self, "do_" + cmd["op"])(s, cmd)
@@ -740,9 +744,18 @@ class Worker:
         if cmd["t"] and not (scratch := self.buffers[cmd["t"]]).host and scratch.flat.numel():
             self.unbind(scratch)
             scratch.flat = empty
-        places = zip([cmd["w"], *cmd["b"]], [p.packed, *p.input_bytes, p.output_bytes])
-        packed, *bound = (self.buffers[b].part(at, n) if n else empty for (b, at), n in places)
-        p.run(packed, bound)
+        places = zip(cmd["b"], [*p.input_bytes, p.output_bytes])
+        bound = [self.buffers[b].part(at, n) if n else empty for (b, at), n in places]
+        p.run(self.bind_weights(p, *cmd["w"]) if p.packed else p.view_weights(empty), bound)
+
+    def bind_weights(self, p, b, at):
+        """Returns the views of a recorded segment's weights. They are kept until the buffer or the program is freed."""
+        weights = p.bound.get((b, at))
+        if weights is None:
+            buffer = self.buffers[b]
+            weights = p.bound[b, at] = p.view_weights(buffer.part(at, p.packed))
+            buffer.users.add((p, (b, at)))
+        return weights
 
     def do_run(self, s, cmd):
         p = s.programs[cmd["p"]]
