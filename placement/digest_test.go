@@ -65,6 +65,8 @@ func TestDigestSeesEveryFigure(t *testing.T) {
 		"same rows":      func(p *Problem) { p.Constraints.SameRows = true },
 		"K and V":        func(p *Problem) { p.Constraints.KV = KVInt8 },
 		"wide":           func(p *Problem) { p.Nodes[1].Wide = true },
+		"client":         func(p *Problem) { p.Nodes[1].HasClient = true },
+		"in codes":       func(p *Problem) { p.Nodes[1].Devices[0].InCodes = true },
 		"no loans":       func(p *Problem) { p.Nodes[1].NoLoans = true },
 		"fit":            func(p *Problem) { p.Constraints.Fit = FitStrict },
 		"degree":         func(p *Problem) { p.Constraints.MaxDegree = 2 },

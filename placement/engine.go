@@ -75,16 +75,20 @@ func ceilDiv(n Bytes, g int) Bytes { return (n + Bytes(g) - 1) / Bytes(g) }
 // partSeconds prices a cost: products at the measured rate but not faster than their weights can be read, attention at
 // its own rate, all else at memory bandwidth.
 func partSeconds(c Cost, d *Device, rate Rate) seconds {
-	read := c.Weights
-	if c.Staging > 0 {
-		read = c.Staging
-	}
-	linear := max(c.Linear/rate.Linear, float64(read)/d.Memory)
+	linear := max(c.Linear/rate.Linear, readSeconds(c, d))
 	s := seconds{compute: linear + c.Attention/rate.Attention + float64(c.Elementwise)/d.Memory}
-	if c.Expansion > 0 {
+	if c.Expansion > 0 && !d.InCodes {
 		s.expansion = float64(c.Expansion) / d.Expansion
 	}
 	return s
+}
+
+// readSeconds returns the time in which a device's products read the weights of a part.
+func readSeconds(c Cost, d *Device) float64 {
+	if c.Staging > 0 && !d.InCodes {
+		return float64(c.Staging) / d.Memory
+	}
+	return float64(c.Weights) / d.Memory
 }
 
 // fabric is the interconnect over which a group's collectives run.

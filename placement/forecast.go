@@ -86,7 +86,7 @@ func (e *engine) gatewayNodes() []int {
 // edge is the hop between the endpoint and an engine.
 func (f *searchSpace) edge(e *engine, size Bytes) (seconds, spread float64) {
 	for _, i := range e.gatewayNodes() {
-		if t := hopCost(size, f.nodes[i].Link); t >= seconds {
+		if t := hopCost(size, f.endpointLinks[i]); t >= seconds {
 			seconds, spread = t, f.nodes[i].Link.spread()
 		}
 	}

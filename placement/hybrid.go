@@ -50,8 +50,8 @@ func (f *searchSpace) lowerBoundOf(c groupCandidates, forced bool) *lowerBound {
 	low, _ := f.model.boundaryRange()
 	usable := f.usableNodes()
 	for _, i := range usable {
-		link := f.nodes[i].Link
-		in, out, l.hop = min(in, hopCost(f.model.Input, link)), min(out, hopCost(f.model.Output, link)), min(l.hop, hopCost(low, link))
+		link := f.endpointLinks[i]
+		in, out, l.hop = min(in, hopCost(f.model.Input, link)), min(out, hopCost(f.model.Output, link)), min(l.hop, hopCost(low, f.nodes[i].Link))
 		for _, d := range f.nodes[i].computing(f.model) {
 			rate, _ := d.rate(f.model.ComputeDType, f.model.Tokens)
 			head, tail = min(head, partSeconds(f.model.Head, d, rate).compute), min(tail, partSeconds(f.model.Tail, d, rate).compute)

@@ -112,7 +112,7 @@ func (f *searchSpace) bestSingleNode(m mode) []stagePart {
 	s := shapeOf(f.model)
 	for _, i := range f.usableNodes() {
 		for _, o := range f.table(i, f.model.maxBoundary()).parts.at(first|last, s.cells()-1) {
-			if v := m.of(o.s+endpointHops(f.model, f.nodes[i].Link, first|last), o.x); v < best {
+			if v := m.of(o.s+endpointHops(f.model, f.endpointLinks[i], first|last), o.x); v < best {
 				best, out = v, nil
 				for _, st := range f.nodeConfigs(i, f.model.maxBoundary())[o.config].stages(first|last, s.n1, s.n2, o.x) {
 					out = append(out, stagePart{st.engine, st.x, st.y})
@@ -170,7 +170,7 @@ func (f *searchSpace) isStar() bool {
 	}
 	for _, list := range f.islandMembers() {
 		for _, i := range list {
-			if f.nodes[i].Link != f.nodes[list[0]].Link {
+			if f.nodes[i].Link != f.nodes[list[0]].Link || f.nodes[i].HasClient != f.nodes[list[0]].HasClient {
 				return false
 			}
 		}

@@ -91,7 +91,7 @@ func (l *orderSearch) link(from, to int, size Bytes) float64 {
 func (l *orderSearch) edge(host int, size Bytes) float64 {
 	t := 0.0
 	for _, i := range l.members(host) {
-		t = max(t, hopCost(size, l.f.nodes[i].Link))
+		t = max(t, hopCost(size, l.f.endpointLinks[i]))
 	}
 	return t
 }

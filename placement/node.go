@@ -27,6 +27,8 @@ type Node struct {
 	Load     float64 // bytes/s from disk into memory when a stage loads; 0 when it was not measured
 	HasModel bool    // whether the checkpoint lies in one of its model directories
 	Rejected Reason  // set by the caller when the node cannot be used: draining, old protocol, missing operation
+	// HasClient is set if the client, such as ComfyUI, and the endpoint run on this node's machine. See [EndpointLinks].
+	HasClient bool
 
 	RAM         Bytes   // host memory that may keep streamed weights; 0 when the node does not stream from it
 	PageableRAM Bytes   // the part of RAM beyond the budget for pinning, which is used last
@@ -106,6 +108,7 @@ type Device struct {
 	Expansion   float64 // stored bytes/s expanded into a staging buffer
 	Memory      float64 // bytes/s of memory bandwidth
 	Overlap     bool    // expansion into a second slot runs beside compute
+	InCodes     bool    // it multiplies quantised weights as they are stored, so no block is expanded for it
 
 	InRAM            bool    // a GPU whose memory is a part of the host's, which it cannot stream from
 	HostToDevice     float64 // bytes/s from host memory; 0 when weights cannot be streamed to it

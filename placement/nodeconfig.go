@@ -32,7 +32,7 @@ func (d *Device) specKey() string {
 	b = append(b, '|')
 	b = append(b, d.Class...)
 	b = append(b, '|')
-	for _, f := range []float64{d.Expansion, d.Memory, d.HostToDevice, d.PageableToDevice, d.Peer, d.Spread, float64(boolInt(d.Overlap)), float64(boolInt(d.InRAM)), float64(boolInt(d.AnyRows))} {
+	for _, f := range []float64{d.Expansion, d.Memory, d.HostToDevice, d.PageableToDevice, d.Peer, d.Spread, float64(boolInt(d.Overlap)), float64(boolInt(d.InRAM)), float64(boolInt(d.AnyRows)), float64(boolInt(d.InCodes))} {
 		b = strconv.AppendFloat(append(b, ' '), f, 'x', -1, 64)
 	}
 	b = append(b, d.Source...)

@@ -409,7 +409,7 @@ func (s *solver) improveOnOneNode(m mode, numerics string, best *Single) {
 	for _, i := range f.usableNodes() {
 		t := f.table(i, f.model.maxBoundary())
 		for _, o := range t.parts.at(first|last, shape.cells()-1) {
-			v := m.of(o.s+endpointHops(f.model, f.nodes[i].Link, first|last), o.x)
+			v := m.of(o.s+endpointHops(f.model, f.endpointLinks[i], first|last), o.x)
 			if best.Fits && v >= best.StepSeconds {
 				continue
 			}
@@ -532,7 +532,7 @@ func (f *searchSpace) equivalenceKey(i int) string {
 	n := &f.nodes[i]
 	rack, racked := f.racks[i]
 	island, fabric := f.islands[i]
-	return fmt.Sprint(f.keys[i], n.Link, n.Lend, n.Load, n.Member, n.Cards, n.Wide, n.NoLoans, rack, racked, island, fabric)
+	return fmt.Sprint(f.keys[i], n.Link, n.HasClient, n.Lend, n.Load, n.Member, n.Cards, n.Wide, n.NoLoans, rack, racked, island, fabric)
 }
 
 // heldBy is "blocks 0-3 are" of a node's stages.

@@ -153,6 +153,9 @@ func (d digester) node(n Node) {
 	if n.Member {
 		d.add("member")
 	}
+	if n.HasClient {
+		d.add("client")
+	}
 	if n.Cards {
 		d.add("cards")
 	}
@@ -170,6 +173,9 @@ func (d digester) node(n Node) {
 		d.add(v.ID, string(v.Kind), strconv.FormatBool(v.Overlap), v.Model, v.Class, string(v.Source))
 		if v.InRAM {
 			d.add("in RAM")
+		}
+		if v.InCodes {
+			d.add("in codes")
 		}
 		if v.AnyRows {
 			d.add("any rows")

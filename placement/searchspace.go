@@ -15,6 +15,7 @@ type searchSpace struct {
 	problem         Problem
 	model           Model // what the search sees: one or two runs
 	nodes           []Node
+	endpointLinks   []Link   // per node
 	barred          []Reason // per node
 	auto            *automaton
 	onlyClass       string                   // numerics class that every engine must have, or empty
@@ -47,7 +48,7 @@ func newSearchSpace(p Problem, nodes []Node, m Model) *searchSpace {
 		problem: p, model: m, nodes: nodes, auto: newAutomaton(len(m.Runs) == 2), tables: map[string]*table{}, keys: make([]string, len(nodes)),
 		lostNodes: map[int]bool{}, islands: map[int]int{}, racks: map[int]int{}, pairs: map[[2]NodeID]*PeerLink{}, lowerBoundSpace: &lazySpace{}, seqGroupCache: map[string]*seqGroup{},
 	}
-	f.barred = p.eligible(nodes, m)
+	f.barred, f.endpointLinks = p.eligible(nodes, m), EndpointLinks(nodes)
 	for g, group := range p.Groups {
 		for _, id := range group.Nodes {
 			i := indexOf(nodes, id)
@@ -237,7 +238,7 @@ func (f *searchSpace) units(v linkModel) []unit {
 			continue
 		}
 		t := f.table(i, v.boundary)
-		out = append(out, unit{members: []*host{{classOf(t, fmt.Sprintf("%p", t), f.nodes[i].Link, v.hop(i)), []int{i}}}})
+		out = append(out, unit{members: []*host{{classOf(t, fmt.Sprintf("%p", t), f.endpointLinks[i], v.hop(i)), []int{i}}}})
 	}
 	for g := range f.problem.Groups {
 		list := members[g]
@@ -245,19 +246,19 @@ func (f *searchSpace) units(v linkModel) []unit {
 			continue
 		}
 		// One hop for all, so that they stand together in the order of hops.
-		hop, worst := v.hop(list[0]), f.nodes[list[0]].Link
+		hop, worst := v.hop(list[0]), f.endpointLinks[list[0]]
 		for _, i := range list {
 			if h := v.hop(i); (h < hop) == v.optimistic {
 				hop = h
 			}
-			if l := f.nodes[i].Link; hopCost(f.model.Input, l) > hopCost(f.model.Input, worst) {
+			if l := f.endpointLinks[i]; hopCost(f.model.Input, l) > hopCost(f.model.Input, worst) {
 				worst = l
 			}
 		}
 		u := unit{}
 		for _, i := range list {
 			t := f.table(i, v.boundary)
-			u.members = append(u.members, &host{classOf(t, fmt.Sprintf("%p", t), f.nodes[i].Link, hop), []int{i}})
+			u.members = append(u.members, &host{classOf(t, fmt.Sprintf("%p", t), f.endpointLinks[i], hop), []int{i}})
 		}
 		if configs := f.islandConfigs(f.problem.Groups[g], list); len(configs) > 0 {
 			t := newTable(shapeOf(f.model), configs)
@@ -270,7 +271,7 @@ func (f *searchSpace) units(v linkModel) []unit {
 			t.table = newTable(shapeOf(f.model), []nodeConfig{{engines: []*engine{f.groupEngine(t)}}})
 		}
 		lead := t.nodes[0]
-		out = append(out, unit{members: []*host{{classOf(t.table, fmt.Sprintf("%p", t), f.nodes[lead].Link, v.hop(lead)), t.nodes}}})
+		out = append(out, unit{members: []*host{{classOf(t.table, fmt.Sprintf("%p", t), f.endpointLinks[lead], v.hop(lead)), t.nodes}}})
 	}
 	return out
 }

@@ -423,7 +423,7 @@ func (f *searchSpace) chooseLeader(nodes []int) []int {
 		}
 		rate, _ := d.rate(f.model.ComputeDType, f.model.Tokens)
 		a, b := partSeconds(f.model.Head, d, rate), partSeconds(f.model.Tail, d, rate)
-		if t := a.compute + a.expansion + b.compute + b.expansion + endpointHops(f.model, f.nodes[i].Link, first|last); t < least {
+		if t := a.compute + a.expansion + b.compute + b.expansion + endpointHops(f.model, f.endpointLinks[i], first|last); t < least {
 			least, lead = t, k
 		}
 	}
@@ -569,11 +569,7 @@ func (f *searchSpace) memberDevice(i, n int) (*Device, Rate) {
 
 // loadOf is what a block takes of a device.
 func loadOf(c Cost, d *Device, r Rate) load {
-	read := c.Weights
-	if c.Staging > 0 {
-		read = c.Staging
-	}
-	return load{partSeconds(c, d, r).compute, c.Attention / r.Attention, float64(read) / d.Memory}
+	return load{partSeconds(c, d, r).compute, c.Attention / r.Attention, readSeconds(c, d)}
 }
 
 // mean is what the mean of all blocks takes of a device.

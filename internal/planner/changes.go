@@ -45,22 +45,38 @@ func (q *Question) placeChanged(base *Placed, o placement.Objective, changes []s
 	if len(base.Forms) == 0 {
 		return nil, base.Err
 	}
-	plan, _, err := Fastest(len(base.Forms), func(i int) (*placement.Plan, error) {
-		s := whatif.Scenario{Problem: base.Forms[i]}
-		s.Problem.Objective = o
-		q.Limits.tighten(&s.Problem.Constraints) // an added node may reach a limit
-		for _, change := range changes {
-			var err error
-			if s, err = whatif.Apply(s, change, editOptions(s.Problem, base.Setup)); err != nil {
-				return nil, err
-			}
+	forms, err := q.changedForms(base, o, changes)
+	if err != nil {
+		return nil, err
+	}
+	return placeForms(forms, func(*placement.Problem) {})
+}
+
+// changedForms returns the problem of each weight form after changes.
+func (q *Question) changedForms(base *Placed, o placement.Objective, changes []string) (forms []placement.Problem, err error) {
+	for _, p := range base.Forms {
+		p.Objective = o
+		q.Limits.tighten(&p.Constraints) // an added node may reach a limit
+		if p, err = applyChanges(p, changes, base.Setup); err != nil {
+			return nil, err
 		}
-		if s.Problem.Constraints.Split == placement.SplitTensor && base.TensorGroups != nil {
-			s.Problem.Groups = base.TensorGroups
+		if p.Constraints.Split == placement.SplitTensor && base.TensorGroups != nil {
+			p.Groups = base.TensorGroups
 		}
-		return placement.Place(withoutIdleLimits(s.Problem), placement.Options{SkipLosses: true})
-	})
-	return plan, err
+		forms = append(forms, withoutIdleLimits(p))
+	}
+	return forms, nil
+}
+
+// applyChanges edits a problem. The setup gives added devices their rates. The zero setup keeps the catalogue's.
+func applyChanges(p placement.Problem, changes []string, setup arithmetic.Setup) (_ placement.Problem, err error) {
+	s := whatif.Scenario{Problem: p}
+	for _, change := range changes {
+		if s, err = whatif.Apply(s, change, editOptions(s.Problem, setup)); err != nil {
+			return p, err
+		}
+	}
+	return s.Problem, nil
 }
 
 // editOptions returns the options for editing a problem. They keep its block tables, because only the source can make
@@ -78,6 +94,9 @@ func editOptions(p placement.Problem, setup arithmetic.Setup) whatif.Options {
 			}
 			d := e.Device("")
 			d.AnyRows = anyRows
+			if setup.Work.DType == "" { // the plain rates
+				return d, nil
+			}
 			return setup.Device(d)
 		},
 		Table:     func(whatif.Tables) (placement.Model, []placement.Batch, error) { return p.Model, p.Batches, nil },

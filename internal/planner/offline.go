@@ -59,6 +59,7 @@ func (s *Offline) Place(t whatif.Tables, o placement.Objective, limits Limits, d
 	}
 	p := forms[form]
 	out := &Placed{Problem: p, Plan: plan, Err: err, Forms: forms, Model: p.Model.Name, DType: string(p.Model.ComputeDType), Stored: string(p.Model.StoredDType)}
+	out.Baseline, out.FirstNode = baseline, s.Cluster.First
 	if out.Setup, out.Machines = baseline.Setup, s.Cluster.Nodes; plan == nil {
 		return out, nil
 	}

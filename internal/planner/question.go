@@ -7,6 +7,7 @@ import (
 	"cmp"
 	"fmt"
 
+	"github.com/distorch/distorch/internal/kernels"
 	"github.com/distorch/distorch/internal/planner/arithmetic"
 	"github.com/distorch/distorch/placement"
 	"github.com/distorch/distorch/placement/gantt"
@@ -56,6 +57,8 @@ type Placed struct {
 	Setup        arithmetic.Setup     // gives the devices that a change adds their rates
 	Machines     []placement.Node     // with all their memory, and with the plain rates of every dtype
 	ComfyUIAlone *report.ComfyUIAlone // nil if no node has a GPU
+	Baseline     arithmetic.Baseline  // forecasts ComfyUI alone; without its nodes, the verdict has no comparison
+	FirstNode    placement.NodeID     // that is assumed to run ComfyUI; empty: the first of the problem
 }
 
 // Options are the parts of a question that are the same for every source.
@@ -70,6 +73,13 @@ type Options struct {
 	// ReportUsual makes [Report.Plan] describe the verdict's request instead of the question's tables and objective.
 	// An objective that the user gave is kept.
 	ReportUsual bool
+
+	// ComfyUINode is the id or name of the node on which ComfyUI runs. If it is empty, that is the node with
+	// [placement.Node.HasClient], or else the first node.
+	ComfyUINode        string
+	ComfyUINodeAssumed bool              // the caller has only assumed that the node with the client has it
+	ComfyUIHasNoAgent  bool              // ComfyUI's machine is unknown, so the verdict has no comparison with it
+	LoaderPrecision    kernels.Precision // of that comparison; empty: comfyui, or fastest if the source has it
 
 	Verdict bool // compare with one machine, with a queue and with each kind of plan
 	Explain bool // search for runner-up plans, other programs' plans and the most helpful upgrades

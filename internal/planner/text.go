@@ -8,6 +8,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/distorch/distorch/internal/planner/workflow"
 	"github.com/distorch/distorch/placement"
 )
 
@@ -24,7 +25,7 @@ func (v *Verdict) sentence(machines []machine) string {
 	case OutcomeOneMachine:
 		return fmt.Sprintf("%s is the only usable PC, so there is nothing to compare.", v.Baseline.Name)
 	case OutcomeSlower:
-		return fmt.Sprintf("With these options one %s is %s on %s alone.", noun, compareSpeed(v.Speedup, true), v.Baseline.Name)
+		return fmt.Sprintf("With these options one %s is %s on %s alone.", noun, workflow.CompareSpeed(v.Speedup, true), v.Baseline.Name)
 	case OutcomeFaster:
 		return v.fasterSentence(others)
 	}
@@ -33,7 +34,7 @@ func (v *Verdict) sentence(machines []machine) string {
 		verb = "does"
 	}
 	if v.Outcome == OutcomeQueueOnly {
-		return fmt.Sprintf("%s %s not speed up one %s; a queue is %s on %s alone.", ListNames(others), verb, noun, compareSpeed(v.QueueSpeedup, true), v.Baseline.Name)
+		return fmt.Sprintf("%s %s not speed up one %s; a queue is %s on %s alone.", ListNames(others), verb, noun, workflow.CompareSpeed(v.QueueSpeedup, true), v.Baseline.Name)
 	}
 	return fmt.Sprintf("%s %s not speed up one %s or a queue; %s alone is as fast.", ListNames(others), verb, noun, v.Baseline.Name)
 }
@@ -44,7 +45,7 @@ func (v *Verdict) fasterSentence(others []string) string {
 	if len(v.Nodes) == 1 {
 		subject = "The GPUs of " + v.Nodes[0] + " make"
 	}
-	text := fmt.Sprintf("%s one %s %s %s alone; a queue is %s.", subject, v.Request.noun(), compareSpeed(v.Speedup, true), v.Baseline.Name, compareSpeed(v.QueueSpeedup, false))
+	text := fmt.Sprintf("%s one %s %s %s alone; a queue is %s.", subject, v.Request.noun(), workflow.CompareSpeed(v.Speedup, true), v.Baseline.Name, workflow.CompareSpeed(v.QueueSpeedup, false))
 	idle := slices.DeleteFunc(others, func(name string) bool { return len(v.Nodes) == 1 || slices.Contains(v.Nodes, name) })
 	if len(idle) > 0 {
 		text += fmt.Sprintf(" One %s does not use %s.", v.Request.noun(), ListNames(idle))
@@ -57,26 +58,18 @@ func (c Change) sentence(r Request) string {
 	if !c.Fits {
 		return "the model does not fit."
 	}
-	return fmt.Sprintf("one %s is %s (%s, %s); a queue is %s.", r.noun(), compareSpeed(c.Speedup, false), placement.PerStep(c.StepSeconds), FormatDuration(c.ImageSeconds), compareSpeed(c.QueueSpeedup, false))
+	return fmt.Sprintf("one %s is %s (%s, %s); a queue is %s.", r.noun(), workflow.CompareSpeed(c.Speedup, false), placement.PerStep(c.StepSeconds), FormatDuration(c.ImageSeconds), workflow.CompareSpeed(c.QueueSpeedup, false))
 }
 
-// compareSpeed words a speed-up, such as "16 % faster" or "2.0 times as fast". With object, it ends in "than" or "as".
-func compareSpeed(speedup float64, object bool) string {
-	text, link := "no faster", " than"
-	switch {
-	case speedup >= 1.95:
-		text, link = fmt.Sprintf("%.1f times as fast", speedup), " as"
-	case speedup >= minGain:
-		text = fmt.Sprintf("%.0f %% faster", 100*(speedup-1))
-	case speedup <= 1/1.95:
-		text, link = fmt.Sprintf("%.1f times as slow", 1/speedup), " as"
-	case speedup <= 1/minGain:
-		text = fmt.Sprintf("%.0f %% slower", 100*(1/speedup-1))
+// describeChange states the effect of a change on a whole image and on the queue of one ComfyUI. Without a comparison,
+// it states the effect on the steps.
+func (v *Verdict) describeChange(c Change) string {
+	if v.Comparison == nil || c.Comparison == nil {
+		return c.Text
 	}
-	if object {
-		return text + link
-	}
-	return text
+	before, after := v.Comparison.Distorch, c.Comparison.Distorch
+	return fmt.Sprintf("one %s is %s now (%s), and a queue is %s.", v.Request.noun(), workflow.CompareSpeed(before.ImageSeconds/after.ImageSeconds, true),
+		FormatDuration(after.ImageSeconds), workflow.CompareSpeed(before.QueueImageSeconds/after.QueueImageSeconds, false))
 }
 
 // ListNames joins up to four names, or three and the number of the others.
@@ -131,19 +124,30 @@ func (r Request) String() string {
 	return strings.Join(parts, ", ") + ", without guidance (CFG 1)"
 }
 
-// Lines returns the verdict for a terminal: the outcome, the effect of each change, the request and the forecast.
+// Lines returns the verdict for a terminal: the outcome, the effect of each change and the request. Without a
+// comparison with ComfyUI, the forecast follows.
 func (v *Verdict) Lines() []string {
 	lines := []string{"Verdict:  " + v.Text}
+	if c := v.Comparison; c != nil {
+		if lines[0] = "Verdict:  " + c.Text; c.Advice() != "" {
+			lines = append(lines, "Keep:     "+c.Advice())
+		}
+	}
 	for _, c := range v.WhatIf {
-		lines = append(lines, fmt.Sprintf("What if:  %s: %s", c.Change, c.Text))
+		lines = append(lines, fmt.Sprintf("What if:  %s: %s", c.Change, v.describeChange(c)))
 	}
 	if v.Outcome == OutcomeOneMachine && len(v.WhatIf) == 0 {
 		lines = append(lines, "Try:      --what-if 'add node new: rtx4090,ram=64GB,nic=2.5gbps' for the gain from a second PC")
 	}
 	lines = append(lines, "Request:  "+v.Request.String())
-	if v.Outcome == OutcomeDoesNotFit {
+	if v.Outcome == OutcomeDoesNotFit || v.Comparison != nil {
 		return lines
 	}
+	return append(lines, v.ForecastLines()...)
+}
+
+// ForecastLines returns the forecast for the steps alone, with the diffusion model on the cluster.
+func (v *Verdict) ForecastLines() []string {
 	step := placement.PerStep(v.StepSeconds)
 	if v.StepSeconds < 1 { // ComfyUI shows fast steps as a rate
 		step += fmt.Sprintf(" = %.2f it/s", 1/v.StepSeconds)
@@ -151,18 +155,16 @@ func (v *Verdict) Lines() []string {
 	if v.Band.High > v.Band.Low && v.Band.Low > 0 {
 		step += fmt.Sprintf(" (expect %s to %s)", placement.Seconds(v.Band.Low), placement.Seconds(v.Band.High))
 	}
-	lines = append(lines, fmt.Sprintf("Forecast: %s; %s per %s, without loading, text encoder and VAE", step, FormatDuration(v.ImageSeconds), v.Request.noun()))
-	if v.ComfyUIAlone != nil {
+	lines := []string{fmt.Sprintf("Forecast: %s; %s per %s, without loading, text encoder and VAE", step, FormatDuration(v.ImageSeconds), v.Request.noun())}
+	reached, queued, setup := v.ImageSeconds, float64(v.Request.Steps)*v.QueueStepSeconds, "given several at once"
+	if v.Comparison != nil {
+		reached, setup = min(reached, v.Comparison.Distorch.QueueImageSeconds), "shared by several ComfyUIs"
+	} else if v.ComfyUIAlone != nil {
 		lines = append(lines, "ComfyUI:  alone, "+v.ComfyUIAlone.String())
 	}
-	if w := v.Workflow; w != nil && w.Baseline.LoadSeconds > w.LoadSeconds {
-		lines = append(lines, fmt.Sprintf("Swapping: a whole %s, with text encoder and VAE, is %s with %s",
-			v.Request.noun(), compareSpeed(w.Baseline.ImageSeconds/w.ImageSeconds, true), w.Baseline))
-	}
 	const worthRedeploying = 1.1
-	if v.StepSeconds/v.QueueStepSeconds >= worthRedeploying {
-		lines = append(lines, fmt.Sprintf("Queue:    %s per %s, if deployed with --objective throughput and given several at once",
-			FormatDuration(float64(v.Request.Steps)*v.QueueStepSeconds), v.Request.noun()))
+	if reached/queued >= worthRedeploying {
+		lines = append(lines, fmt.Sprintf("Queue:    %s per %s, if deployed with --objective throughput and %s", FormatDuration(queued), v.Request.noun(), setup))
 	}
 	if v.Caveat != "" {
 		lines = append(lines, "Caveat:   "+v.Caveat)
@@ -205,7 +207,7 @@ func (v *Verdict) KindTable() (header []string, rows [][]string) {
 	return []string{"PLAN", "STEP", strings.ToUpper(v.Request.noun()), "SPEED", "QUEUE", "ON"}, rows
 }
 
-// WorkflowTable returns the forecast for a whole image as the cells of a table. The verdict must have a workflow.
-func (v *Verdict) WorkflowTable() (header []string, rows [][]string) {
-	return v.Workflow.Table(v.Request.noun(), FormatDuration)
+// ComparisonTable returns the comparison with ComfyUI alone as the cells of a table. The verdict must have one.
+func (v *Verdict) ComparisonTable() (header []string, rows [][]string) {
+	return v.Comparison.Table(v.Request.noun(), FormatDuration)
 }

@@ -26,7 +26,7 @@ const (
 )
 
 // minGain is the smallest speed-up that counts as one.
-const minGain = 1.02
+const minGain = workflow.MinSpeedup
 
 // Request is the request that a verdict is about.
 type Request struct {
@@ -68,6 +68,8 @@ type Change struct {
 	Fits   bool   `json:"fits"`
 	Times
 	Text string `json:"text"`
+	// Comparison is the verdict's comparison for the changed cluster.
+	Comparison *workflow.Comparison `json:"comparison,omitempty"`
 }
 
 // Verdict says whether several machines help with a request. Its speed-ups compare with the baseline.
@@ -86,6 +88,9 @@ type Verdict struct {
 
 	ComfyUIAlone *report.ComfyUIAlone `json:"comfyui_alone,omitempty"` // nil if no node has a GPU
 	Workflow     *workflow.Report     `json:"workflow,omitempty"`      // nil if the sizes of the text encoder and VAE are not known
+	// Comparison has the gain of one ComfyUI over ComfyUI alone. It is nil if no node has a GPU, or ComfyUI's machine
+	// has no agent.
+	Comparison *workflow.Comparison `json:"comparison,omitempty"`
 }
 
 // request describes the verdict's request.
@@ -132,8 +137,12 @@ func (q *Question) verdict(placed *Placed) *Verdict {
 	}
 	v.Outcome = v.outcome(len(c.machines))
 	v.Text = v.sentence(c.machines)
+	v.Comparison = q.compareWithComfyUI(placed, v.Request)
 	if q.Limits.reachableOn(placed.Problem.Nodes) != (Limits{}) {
-		v.Text = "Within the given limits: " + v.Text
+		const prefix = "Within the given limits: "
+		if v.Text = prefix + v.Text; v.Comparison != nil {
+			v.Comparison.Text = prefix + v.Comparison.Text
+		}
 	}
 	v.WhatIf, v.Workflow = q.changes(placed, v, c.forwards), q.placeWorkflow(placed, v.Request)
 	return v
@@ -141,14 +150,7 @@ func (q *Question) verdict(placed *Placed) *Verdict {
 
 // placeWorkflow forecasts a whole image, with the text encoder and VAE of the published model.
 func (q *Question) placeWorkflow(placed *Placed, r Request) *workflow.Report {
-	c := workflow.Cluster{Problem: placed.Problem, Plan: placed.Plan, Stored: placed.Problem.Model, Machines: placed.Machines}
-	if len(placed.Forms) > 0 {
-		c.Stored = placed.Forms[len(placed.Forms)-1].Model
-	}
-	c.Replan = func(edit func(*placement.Problem)) (*placement.Plan, error) { return placeForms(placed.Forms, edit) }
-	words, _, _ := ParseWorkload(r.Workload) // the source has accepted it
-	request := workflow.Request{Model: q.Usual.Published, Words: words, Steps: r.Steps, IsQuantised: placed.Setup.Work.Model.Quantised}
-	return workflow.NewReport(c, request, placed.ComfyUIAlone)
+	return workflow.NewReport(placed.workflowCluster(), q.workflowRequest(placed, r), placed.ComfyUIAlone)
 }
 
 func throughput() placement.Objective {
@@ -182,6 +184,10 @@ func (q *Question) changes(placed *Placed, v *Verdict, forwards float64) (out []
 	if err != nil {
 		return nil
 	}
+	var comparisons []*workflow.Comparison
+	if v.Comparison != nil {
+		comparisons = q.compareChanges(placed, v.Request)
+	}
 	for i, row := range steps {
 		if i == 0 || row.OtherWork || queues[i].OtherWork {
 			continue
@@ -191,7 +197,9 @@ func (q *Question) changes(placed *Placed, v *Verdict, forwards float64) (out []
 			c.QueueStepSeconds = min(row.StepSeconds, forwards*queues[i].StepSeconds)
 		}
 		c.complete(v.Request.Steps, v.Times)
-		c.Text = c.sentence(v.Request)
+		if c.Text = c.sentence(v.Request); i < len(comparisons) {
+			c.Comparison = comparisons[i]
+		}
 		out = append(out, c)
 	}
 	return out

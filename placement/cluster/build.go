@@ -99,6 +99,14 @@ func (r *reader) cluster(top *mapping) Cluster {
 			b.nodes(m)
 		}
 	}
+	if len(b.out.Nodes) > 0 {
+		b.out.First = b.out.Nodes[0].ID
+	}
+	if v := top.has["comfyui"]; v != nil {
+		if id, ok := b.find("comfyui", v.text, v.at); ok {
+			b.out.Nodes[b.index[string(id)]].HasClient = true
+		}
+	}
 	if v := top.has["links"]; v != nil {
 		seen := map[[2]placement.NodeID]int{}
 		for _, m := range v.maps {

@@ -38,6 +38,18 @@ type Cluster struct {
 	Nodes  []placement.Node
 	Links  []placement.PeerLink
 	Groups []placement.Group
+	// First is the node that the file lists first. It is empty if that is also the first of Nodes.
+	First placement.NodeID
+}
+
+// WithClient returns a cluster in which a node has the client. If none has it, the first node is assumed to.
+func (c Cluster) WithClient() (_ Cluster, isAssumed bool) {
+	if len(c.Nodes) == 0 || slices.ContainsFunc(c.Nodes, func(n placement.Node) bool { return n.HasClient }) {
+		return c, false
+	}
+	c.Nodes = slices.Clone(c.Nodes)
+	c.Nodes[max(0, slices.IndexFunc(c.Nodes, func(n placement.Node) bool { return n.ID == c.First }))].HasClient = true
+	return c, true
 }
 
 // Problem is one thing wrong with a file and the way out.
@@ -113,6 +125,9 @@ func (c Cluster) sorted() Cluster {
 		}
 	}
 	slices.SortStableFunc(out.Nodes, func(a, b placement.Node) int { return cmp.Compare(a.ID, b.ID) })
+	if slices.IndexFunc(out.Nodes, func(n placement.Node) bool { return n.ID == c.First }) > 0 {
+		out.First = c.First
+	}
 	slices.SortStableFunc(out.Links, func(a, b placement.PeerLink) int {
 		return cmp.Or(cmp.Compare(a.From, b.From), cmp.Compare(a.To, b.To))
 	})

@@ -134,6 +134,7 @@ func fileTable() *table {
 	return &table{name: "cluster file", about: "The top-level keys.", fields: []field{
 		{key: "nodes", kind: objects, of: nodeTable(), most: maxNodes, required: true, about: "the machines"},
 		{key: "version", kind: number, low: 1, high: 1, whole: true, about: "version of the file format", fallback: "1"},
+		{key: "comfyui", kind: text, fallback: "none; the verdict assumes the first node", about: "name of the node on which ComfyUI and the coordinator run; inputs and results of that node do not cross the network"},
 		{key: "links", kind: objects, of: linkTable(), most: maxLinks, about: "measured links, which replace the estimates from the nodes' network cards"},
 		{key: "groups", kind: objects, of: groupTable(), most: maxGroups, about: "racks and islands"},
 	}}

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"math"
 	"reflect"
+	"slices"
 	"strconv"
 	"strings"
 
@@ -25,6 +26,12 @@ func Marshal(c Cluster) ([]byte, error) {
 	}
 	top := &entry{}
 	top.put("version", "1")
+	if i := slices.IndexFunc(c.Nodes, func(n placement.Node) bool { return n.HasClient }); i >= 0 {
+		top.text("comfyui", c.Nodes[i].Name)
+	}
+	if i := slices.IndexFunc(c.Nodes, func(n placement.Node) bool { return n.ID == c.First }); i > 0 {
+		c.Nodes = slices.Concat(c.Nodes[i:i+1], c.Nodes[:i], c.Nodes[i+1:])
+	}
 	nodes := top.list("nodes")
 	for _, n := range c.Nodes {
 		nodes.Content = append(nodes.Content, nodeEntry(n).node())

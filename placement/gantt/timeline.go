@@ -259,9 +259,9 @@ func inputHop(plan *placement.Plan, problem placement.Problem, r placement.Pipel
 			m = b.Model
 		}
 	}
-	for _, n := range problem.Nodes {
-		if n.ID == stages[0].Node && len(stages[0].Island) == 0 {
-			return float64(m.Input)/n.Link.BytesPerSecond + n.Link.Latency
+	for i, link := range placement.EndpointLinks(problem.Nodes) {
+		if problem.Nodes[i].ID == stages[0].Node && len(stages[0].Island) == 0 {
+			return float64(m.Input)/link.BytesPerSecond + link.Latency
 		}
 	}
 	rest := r.Forward

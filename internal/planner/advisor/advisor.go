@@ -171,6 +171,9 @@ func (in *inputs) resolve(q Question) (s *scenario, err error) {
 	if s.hardware, err = buildHardware(q, in.base); err != nil {
 		return nil, err
 	}
+	if s.hardware, err = s.hardware.withComfyUI(q.ComfyUI); err != nil {
+		return nil, err
+	}
 	return s, s.resolveRequest()
 }
 
@@ -229,7 +232,8 @@ func (s *scenario) question() planner.Question {
 	if source.Arithmetic.Precision == kernels.Exact {
 		source.Arithmetic.Precision = "" // as a deployment's spec has it
 	}
-	return planner.Question{Source: source, Tables: s.tables, Objective: s.objective, Usual: s.model.Usual(), Options: planner.Options{Steps: s.q.Steps, Canceled: s.canceled}}
+	options := planner.Options{Steps: s.q.Steps, Canceled: s.canceled, LoaderPrecision: kernels.Precision(s.q.Precision)}
+	return planner.Question{Source: source, Tables: s.tables, Objective: s.objective, Usual: s.model.Usual(), Options: options}
 }
 
 // place returns the best plan, or nil if the model does not fit.

@@ -20,6 +20,7 @@ import (
 const (
 	gib             = 1 << 30
 	clusterFileName = "cluster.yaml"
+	shortFileHeader = "version: 1\nnodes:\n"
 	defaultNetwork  = "1gbps"
 	defaultRAM      = 32 * gib
 
@@ -56,6 +57,26 @@ func marshalHardware(c cluster.Cluster) (*hardware, error) {
 		return nil, err
 	}
 	return parseHardware(string(file))
+}
+
+// withComfyUI returns the hardware with ComfyUI on the named machine. An empty name changes nothing.
+func (h *hardware) withComfyUI(name string) (*hardware, error) {
+	n := h.node(name)
+	switch {
+	case name == "" || n != nil && n.HasClient:
+		return h, nil
+	case n == nil:
+		return nil, fmt.Errorf("comfyui names the machine %.80q, which the question does not have; choose one of its machines", name)
+	}
+	if rest, ok := strings.CutPrefix(h.file, shortFileHeader); ok && !strings.Contains(rest, "comfyui") { // keeps a short file short
+		return parseHardware(strings.Replace(shortFileHeader, "nodes:", fmt.Sprintf("comfyui: %q\nnodes:", name), 1) + rest)
+	}
+	c := h.Cluster
+	c.Nodes = slices.Clone(c.Nodes)
+	for i := range c.Nodes {
+		c.Nodes[i].HasClient = c.Nodes[i].ID == n.ID
+	}
+	return marshalHardware(c)
 }
 
 // node returns the node of a name, or nil. h may be nil.
@@ -109,7 +130,10 @@ func buildHardware(q Question, base *hardware) (*hardware, error) {
 	if isFromCatalogue {
 		return parseHardware(shortFile(q.Machines, q.Network))
 	}
-	if base != nil {
+	if c.First = c.Nodes[0].ID; base != nil {
+		if slices.ContainsFunc(c.Nodes, func(n placement.Node) bool { return n.ID == cmp.Or(base.First, base.Nodes[0].ID) }) {
+			c.First = cmp.Or(base.First, base.Nodes[0].ID)
+		}
 		keepConnections(&c, base.Cluster, q.Network == "")
 	}
 	return marshalHardware(c)
@@ -137,7 +161,7 @@ func checkMachines(machines []Machine) error {
 // shortFile writes machines with GPUs of the catalogue in the form that a user would write.
 func shortFile(machines []Machine, network string) string {
 	var b strings.Builder
-	b.WriteString("version: 1\nnodes:\n")
+	b.WriteString(shortFileHeader)
 	for _, m := range machines {
 		size := cmp.Or(m.RAM, defaultRAM)
 		ram := fmt.Sprintf("%dGiB", size/gib)

@@ -12,7 +12,6 @@ import (
 
 	"github.com/distorch/distorch/internal/planner"
 	"github.com/distorch/distorch/placement"
-	"github.com/distorch/distorch/placement/report"
 )
 
 // minSaving is the smallest fraction of a step that counts as a gain.
@@ -22,7 +21,8 @@ const doesNotFit = "The model does not fit on these machines."
 
 // answerPlan computes the best plan, or the shortfall and the changes that make the model fit.
 func answerPlan(s *scenario, out *Answer) error {
-	r, err := planner.Answer(s.question())
+	q := s.question()
+	r, err := planner.Answer(q)
 	if r == nil {
 		return err
 	}
@@ -40,24 +40,11 @@ func answerPlan(s *scenario, out *Answer) error {
 	f.Memory, sources, out.Troubles = s.describeDevices(&plan.Plan)
 	f.Measured, f.Basis = describeSources(sources)
 	out.Fits, out.Plan, out.Forecast = true, r, f
-	out.Headline = fmt.Sprintf("It fits. One %s of %s takes about %s, without loading, text encoder and VAE.%s",
-		s.noun(), count(s.q.Steps, "step"), planner.FormatDuration(f.ImageSeconds), compareWithComfyUI(plan.ComfyUIAlone))
-	return nil
-}
-
-// compareWithComfyUI returns a sentence with a leading space, or nothing if no machine has a GPU.
-func compareWithComfyUI(c *report.ComfyUIAlone) string {
-	switch {
-	case c == nil:
-		return ""
-	case !c.Fits:
-		return " ComfyUI alone cannot run it on any of these machines."
-	case c.Speedup >= 1.05:
-		return fmt.Sprintf(" That is %.1f times as fast as ComfyUI alone on %s.", c.Speedup, c.NodeName)
-	case c.Speedup > 0.95:
-		return fmt.Sprintf(" ComfyUI alone on %s is about as fast.", c.NodeName)
+	out.Headline = fmt.Sprintf("It fits. One %s of %s takes about %s, without loading, text encoder and VAE.", s.noun(), count(s.q.Steps, "step"), planner.FormatDuration(f.ImageSeconds))
+	if out.Comparison, err = q.CompareWithComfyUI(); out.Comparison != nil {
+		out.Headline = fmt.Sprintf("It fits. One %s of %s takes about %s. %s", s.noun(), count(s.q.Steps, "step"), planner.FormatDuration(out.Comparison.Distorch.ImageSeconds), out.Comparison.Text)
 	}
-	return fmt.Sprintf(" ComfyUI alone on %s is faster.", c.NodeName)
+	return err
 }
 
 // describeDevices returns the memory of each device that computes, the sources of the rates that the plan uses, and a
@@ -157,7 +144,7 @@ const kindComfyUI planner.Kind = "comfyui"
 // describeKind returns the title of a kind of plan, and a line on how it works.
 func describeKind(kind planner.Kind, noun string) (title, detail string) {
 	text := map[planner.Kind][2]string{
-		kindComfyUI:          {"ComfyUI alone", "Without distorch, on the fastest GPU"},
+		kindComfyUI:          {"ComfyUI alone", "Without distorch, on the fastest GPU of its machine"},
 		planner.KindOneHost:  {"One machine", "Weights that do not fit on the GPU are streamed"},
 		planner.KindLayers:   {"Split the layers", "Pipeline parallelism: adds memory, but the GPUs take turns"},
 		planner.KindTokens:   {"Split the tokens", "Sequence parallelism: each GPU computes a part of the " + noun},
@@ -182,14 +169,18 @@ func answerSplits(s *scenario, out *Answer) error {
 	}
 	v, steps := r.Verdict, float64(s.q.Steps)
 	out.Fits, out.Plan, out.Headline = true, r, strings.TrimSpace(v.Text+" "+v.Caveat)
+	if out.Comparison = v.Comparison; v.Comparison != nil {
+		out.Headline = strings.TrimSpace(v.Comparison.Text + " " + v.Caveat)
+	}
 	rows := slices.Clone(v.Kinds)
 	if v.Kind == planner.KindMixed {
 		rows = append(rows, planner.KindPlan{Kind: v.Kind, Fits: true, Times: v.Times, Nodes: v.Nodes})
 	}
-	if c := v.ComfyUIAlone; c != nil {
-		alone := planner.KindPlan{Kind: kindComfyUI, Reason: "no single machine has enough memory"}
-		if c.Fits {
-			alone = planner.KindPlan{Kind: kindComfyUI, Fits: true, Times: planner.Times{StepSeconds: c.StepSeconds, QueueStepSeconds: c.StepSeconds}, Nodes: []string{c.NodeName}}
+	if c := v.Comparison; c != nil {
+		alone := planner.KindPlan{Kind: kindComfyUI, Reason: c.Node + " has no GPU with enough memory"}
+		if c.Alone != nil {
+			step := c.Alone.StepsSeconds / steps
+			alone = planner.KindPlan{Kind: kindComfyUI, Fits: true, Times: planner.Times{StepSeconds: step, QueueStepSeconds: step}, Nodes: []string{c.Node}}
 		}
 		rows = slices.Insert(rows, 0, alone)
 	}

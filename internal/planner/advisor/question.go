@@ -21,6 +21,7 @@ import (
 
 	"github.com/distorch/distorch/internal/planner"
 	"github.com/distorch/distorch/internal/planner/header"
+	"github.com/distorch/distorch/internal/planner/workflow"
 )
 
 // Stage is a part of an answer. A page asks for the stages in turn, because the first takes one search and the others
@@ -46,6 +47,7 @@ type Question struct {
 	ClusterFile string    `json:"cluster_file,omitempty"`
 	Machines    []Machine `json:"machines,omitempty"`
 	Network     string    `json:"network,omitempty"`
+	ComfyUI     string    `json:"comfyui,omitempty"` // the name of ComfyUI's machine; empty: as in the cluster, or else the first
 
 	Model        string          `json:"model,omitempty"`
 	ClusterModel string          `json:"cluster_model,omitempty"`
@@ -91,11 +93,12 @@ type Answer struct {
 	Headline string         `json:"headline"`
 	Troubles []Trouble      `json:"troubles"`
 
-	Forecast  *Forecast       `json:"forecast,omitempty"`
-	Shortfall *Shortfall      `json:"shortfall,omitempty"`
-	Plan      *planner.Report `json:"plan,omitempty"`
-	Splits    []Split         `json:"splits"`
-	Options   []Option        `json:"options"`
+	Forecast   *Forecast            `json:"forecast,omitempty"`
+	Comparison *workflow.Comparison `json:"comparison,omitempty"` // with ComfyUI alone, in the stages plan and splits
+	Shortfall  *Shortfall           `json:"shortfall,omitempty"`
+	Plan       *planner.Report      `json:"plan,omitempty"`
+	Splits     []Split              `json:"splits"`
+	Options    []Option             `json:"options"`
 
 	ClusterFile string `json:"cluster_file"`
 	Command     string `json:"command"`

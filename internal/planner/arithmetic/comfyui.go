@@ -42,6 +42,12 @@ type gpu struct {
 	placement.Device
 }
 
+// OnNode returns the baseline for a ComfyUI that runs on one node.
+func (b Baseline) OnNode(id placement.NodeID) Baseline {
+	b.Nodes = slices.DeleteFunc(slices.Clone(b.Nodes), func(n placement.Node) bool { return n.ID != id })
+	return b
+}
+
 // Compare returns the forecast for ComfyUI alone beside a plan's step time, or nil if no node has a usable GPU. The
 // notes say whether the precision makes the plan much slower.
 func (b Baseline) Compare(o placement.Objective, planSeconds float64) (alone *report.ComfyUIAlone, notes []string) {

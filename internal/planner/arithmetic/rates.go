@@ -20,6 +20,7 @@ const normShare = 1.5
 // KernelRates must be those of the work's dtype. A kernel without a rate counts as the reference.
 func (w Work) Apply(d placement.Device, c linear.Choice) placement.Device {
 	d.Expansion = w.expansionRate(d, c)
+	d.InCodes = w.Model.Quantised && len(c.Kernels) > 0 && !c.Int8 && w.dequantiseSeconds(c, func(format) float64 { return 1 }) == 0
 	d.Kernels, d.Rates = c.Kernels.String(), slices.Clone(d.Rates)
 	for i := range d.Rates {
 		if r := &d.Rates[i]; r.DType == w.DType {

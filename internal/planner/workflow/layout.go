@@ -8,7 +8,6 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/distorch/distorch/internal/plaintext"
 	"github.com/distorch/distorch/placement"
 )
 
@@ -27,9 +26,10 @@ type Layout struct {
 	DecodeSeconds     float64    `json:"decode_seconds"`
 	ImageSeconds      float64    `json:"image_seconds"`       // the sum of these four
 	TransferSeconds   float64    `json:"transfer_seconds"`    // the part of ImageSeconds that is spent on the network
-	QueueImageSeconds float64    `json:"queue_image_seconds"` // per image, when two ComfyUIs share the deployments
+	QueueImageSeconds float64    `json:"queue_image_seconds"` // per image, from two ComfyUIs; in a [Comparison], from one
 
 	moveSeconds float64
+	options     []Option // of the parts on the cluster
 }
 
 // add records the place of a part and the time of all its calls.
@@ -64,22 +64,20 @@ func (l Layout) Equal(o Layout) bool {
 }
 
 // String is, for example, "text encoder on attic/cuda:0; diffusion model and VAE on den/cuda:0".
-func (l Layout) String() string {
-	const maxNamed = 2
-	titles := map[Role]string{TextEncoder: "text encoder", Diffusion: "diffusion model", VAE: "VAE"}
+func (l Layout) String() string { return l.describe(len(l.Parts) > 1) }
+
+// describe lists the places of the parts. isComplete is set if these are all parts of a workflow.
+func (l Layout) describe(isComplete bool) string {
 	var places []string
 	parts := map[string][]string{}
 	for _, p := range l.Parts {
-		place := fmt.Sprintf("%d devices", len(p.Devices))
-		if len(p.Devices) <= maxNamed {
-			place = strings.Join(plaintext.First(p.Devices, maxNamed, func(d Device) string { return d.Node + "/" + d.ID }), " and ")
-		}
+		place := listDevices(p.Devices)
 		if parts[place] == nil {
 			places = append(places, place)
 		}
-		parts[place] = append(parts[place], titles[p.Role])
+		parts[place] = append(parts[place], p.Role.title())
 	}
-	if len(places) == 1 {
+	if len(places) == 1 && isComplete {
 		return "all on " + places[0]
 	}
 	for i, place := range places {

@@ -22,8 +22,8 @@ type Cluster struct {
 	Machines []placement.Node
 }
 
-// problem returns the workflow of the diffusion model with a text encoder and a VAE.
-func (c Cluster) problem(encoder, vae placement.Model, steps int) Problem {
+// problem returns the workflow of the parts that have a table.
+func (c Cluster) problem(tables map[Role]placement.Model, steps int) Problem {
 	p := Problem{Memory: map[Device]placement.Bytes{}, RAM: map[string]placement.Bytes{}}
 	seconds := map[Device]float64{}
 	for _, n := range c.Problem.Nodes {
@@ -47,21 +47,38 @@ func (c Cluster) problem(encoder, vae placement.Model, steps int) Problem {
 		}
 		return c.option(c.Replan(func(q *placement.Problem) { q.Nodes = restrict(q.Nodes, devices) }))
 	}}
-	p.Parts = []Part{c.part(TextEncoder, encoder), diffusion, c.part(VAE, tiled(vae, p))}
+	if p.Parts, p.Replica = []Part{diffusion}, c.replica; len(tables) > 1 {
+		var largest placement.Bytes
+		for _, d := range p.Devices {
+			largest = max(largest, p.Memory[d])
+		}
+		p.Parts = []Part{c.part(TextEncoder, tables[TextEncoder]), diffusion, c.part(VAE, tiled(tables[VAE], largest))}
+	}
+	if given := c.Problem.Constraints; given.MaxNodes > 0 || given.MaxPipelines > 0 {
+		p.MaxReplicas = min(cmp.Or(given.MaxNodes, given.MaxPipelines), cmp.Or(given.MaxPipelines, given.MaxNodes))
+	}
 	return p
+}
+
+// replica implements [Problem.Replica].
+func (c Cluster) replica(d Device, taken placement.Bytes) (Option, bool) {
+	return c.option(c.Replan(func(q *placement.Problem) {
+		q.Nodes = restrict(q.Nodes, []Device{d})
+		for _, n := range q.Nodes {
+			for k := range n.Devices {
+				n.Devices[k].Allocatable = max(0, n.Devices[k].Allocatable-taken)
+			}
+		}
+	}))
 }
 
 func isGPU(d placement.Device) bool { return d.Kind == placement.KindGPU }
 
-// tiled returns a VAE's table with activations that fit on the largest device. ComfyUI decodes in tiles if they do not.
-// The work of the tiles' overlap is not counted.
-func tiled(vae placement.Model, p Problem) placement.Model {
-	var largest placement.Bytes
-	for _, d := range p.Devices {
-		largest = max(largest, p.Memory[d])
-	}
-	if vae.Runs = slices.Clone(vae.Runs); vae.Weights()+vae.Runs[0].Block.Scratch > largest {
-		vae.Runs[0].Block.Scratch = max(0, largest-vae.Weights()) / 2
+// tiled returns a VAE's table with activations that fit into a device's memory. ComfyUI decodes in tiles if they do
+// not. The work of the tiles' overlap is not counted.
+func tiled(vae placement.Model, memory placement.Bytes) placement.Model {
+	if vae.Runs = slices.Clone(vae.Runs); vae.Weights()+vae.Runs[0].Block.Scratch > memory {
+		vae.Runs[0].Block.Scratch = max(0, memory-vae.Weights()) / 2
 	}
 	return vae
 }
@@ -75,7 +92,7 @@ func (c Cluster) part(role Role, m placement.Model) Part {
 		for k := range n.Devices {
 			d := &n.Devices[k]
 			if _, plain, found := find(c.Machines, Device{n.Label(), d.ID}); found {
-				d.Rates, d.Memory, d.Expansion = plain.Rates, plain.Memory, plain.Expansion
+				d.Rates, d.Memory, d.Expansion, d.InCodes = plain.Rates, plain.Memory, plain.Expansion, false
 			}
 		}
 	}
@@ -99,13 +116,17 @@ func find(nodes []placement.Node, want Device) (node placement.Node, device plac
 	return node, device, false
 }
 
-// restrict returns the nodes that have some of the devices, with only those. Nil devices allow all.
+// restrict returns the nodes that have some of the devices, with only those. Nil devices allow all. A node with the
+// client always remains, because its link limits the others.
 func restrict(nodes []placement.Node, devices []Device) (out []placement.Node) {
 	for _, n := range nodes {
 		n.Devices = slices.DeleteFunc(slices.Clone(n.Devices), func(d placement.Device) bool {
 			return devices != nil && !slices.Contains(devices, Device{n.Label(), d.ID})
 		})
-		if len(n.Devices) > 0 {
+		if len(n.Devices) == 0 {
+			n.Rejected, n.Lend = placement.Reason{Kind: placement.ReasonExcluded}, 0
+		}
+		if len(n.Devices) > 0 || n.HasClient {
 			out = append(out, n)
 		}
 	}
@@ -156,7 +177,7 @@ func (c Cluster) option(plan *placement.Plan, err error) (Option, bool) {
 
 // NewOption returns an option with a plan's times. The caller adds its memory and the time to return from RAM.
 func NewOption(plan *placement.Plan) Option {
-	o := Option{Call: plan.StepSeconds, Transfer: plan.Parts.Hops, FromDisk: plan.LoadSeconds}
+	o := Option{Call: plan.StepSeconds, Transfer: plan.Parts.Hops, FromDisk: plan.LoadSeconds, IsReplicated: len(plan.Pipelines) > 1}
 	forwards := 1.0 // that a stage computes in one call
 	if plan.Objective == string(placement.ObjectivePair) && len(plan.Pipelines) < 2 {
 		forwards = 2

@@ -5,7 +5,8 @@
 // do not fit on a GPU together evict each other in every image, so a slower device can be the faster place for one.
 //
 // [Place] makes the decision, for the coordinator's reconciler and for `distorch plan`. [NewReport] calls it with the
-// published sizes of a model's parts, and adds the forecast for ComfyUI alone.
+// published sizes of a model's parts, and adds the forecast for ComfyUI alone. [Compare] answers whether one ComfyUI
+// gains from the cluster, and which parts should stay inside it.
 //
 // The planner and the reconciler import it. It is pure: it must not import os, net, context, a logger or a clock.
 package workflow
@@ -39,6 +40,10 @@ const (
 // Roles returns the roles in the order in which an image uses them.
 func Roles() []Role { return []Role{TextEncoder, Diffusion, VAE} }
 
+func (r Role) title() string {
+	return map[Role]string{TextEncoder: "text encoder", Diffusion: "diffusion model", VAE: "VAE"}[r]
+}
+
 // Device names a device of a node.
 type Device struct {
 	Node string `json:"node_name"`
@@ -62,6 +67,8 @@ type Option struct {
 	FromRAM  float64 // to return after an eviction to RAM; 0: it cannot be evicted to RAM
 	FromDisk float64 // to return after it was unloaded
 	Move     float64 // once, to get there from its present place
+
+	IsReplicated bool // each of its pipelines can run a prompt of its own
 }
 
 // Devices returns the devices whose memory the option uses.
@@ -89,6 +96,11 @@ type Problem struct {
 	Devices []Device // that may compute, the fastest first
 	Memory  map[Device]placement.Bytes
 	RAM     map[string]placement.Bytes // by node
+
+	// Replica places a copy of the diffusion model on one device, of which other parts take some bytes. Only [Compare]
+	// calls it. Nil allows no copies.
+	Replica     func(d Device, taken placement.Bytes) (Option, bool)
+	MaxReplicas int // 0 means no limit
 }
 
 // Decision is the result of [Place].

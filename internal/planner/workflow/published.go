@@ -101,9 +101,9 @@ func Tables(r Request) (encoders, vae placement.Model, ok bool) {
 // encoderTable returns one table for all encoders, because ComfyUI loads them as one model.
 func (c companions) encoderTable(r Request) placement.Model {
 	m := placement.Model{ComputeDType: "f32", StoredDType: "bf16"}
-	stored := placement.Bytes(bf16Bytes)
+	var stored, dequantised placement.Bytes = bf16Bytes, 0 // per weight; only the agent dequantises in a pass of its own
 	if r.IsQuantised {
-		m.StoredDType, stored = "f8_e4m3", 1
+		m.StoredDType, stored, dequantised = "f8_e4m3", 1, 1
 	}
 	var titles []string
 	for _, e := range c.encoders {
@@ -113,8 +113,9 @@ func (c companions) encoderTable(r Request) placement.Model {
 		}
 		state := tokens * e.width * f32Bytes
 		m.Runs = append(m.Runs, placement.Run{Name: e.title, Count: e.layers, Boundary: state, Block: placement.Cost{
-			Weights: stored * e.layerParameters, Staging: f32Bytes * e.layerParameters, Expansion: stored * e.layerParameters,
-			Linear: 2 * float64(tokens*e.layerParameters), Attention: 4 * float64(tokens*tokens*e.width),
+			Weights: stored * e.layerParameters, Staging: f32Bytes * e.layerParameters, Expansion: dequantised * e.layerParameters,
+			Elementwise: (stored + f32Bytes) * e.layerParameters, // ComfyUI and the agent cast every weight in every call
+			Linear:      2 * float64(tokens*e.layerParameters), Attention: 4 * float64(tokens*tokens*e.width),
 			Scratch: 2*state + 3*tokens*e.hidden*f32Bytes, // the state and its norm; the MLP's gate, input and product
 		}})
 		m.Head.Weights += bf16Bytes * e.otherParameters

@@ -18,7 +18,7 @@ const (
 
 // Forecast returns the times of a layout. options has the placement of each of the problem's parts.
 func (p Problem) Forecast(options []Option) Layout {
-	var l Layout
+	l := Layout{options: options}
 	for i, o := range options {
 		calls := float64(p.Parts[i].Calls)
 		l.add(p.Parts[i].Role, o.Devices(), calls*o.Call)

@@ -125,6 +125,12 @@ func (f *planFlags) question(cmd *cobra.Command, spec *pb.DeploymentSpec, m plan
 		c.Pins = append(c.Pins, placement.Pin{Node: p.GetNode(), Ranged: true, First: int(p.GetFirstBlock()), Count: int(p.GetBlocks())})
 	}
 	settings := arithmetic.Settings{Precision: kernels.Precision(spec.GetPrecision()), Int8: spec.GetCompute() != ""}
+	if f.cluster != "" && q.ReportUsual { // all of the text shares the assumptions of the verdict
+		if !settings.Int8 && !cmd.Flags().Changed("precision") {
+			settings.Precision = kernels.ComfyUI
+		}
+		nodes, q.ComfyUINodeAssumed = nodes.WithClient()
+	}
 	if settings.Forced, err = kernels.ParseForced(spec.GetKernels()); err != nil {
 		return q, cmdutil.UsageError(fmt.Errorf("--kernels: %w", err))
 	}

@@ -35,10 +35,10 @@ func TestClusterFileTakesEveryArithmetic(t *testing.T) {
 	}
 }
 
-func TestPlanSaysWhenComfyUIAloneIsFaster(t *testing.T) {
+func TestPlanSaysWhenExactPrecisionIsSlow(t *testing.T) {
 	t.Parallel()
-	out := planOnTwoPCs("--model z-image-turbo --stored int8_convrot").stdout
-	if strings.Count(out, "on den (cuda:0); distorch would not be faster") != 1 || !strings.Contains(out, "note: precision exact takes about") {
+	out := planOnTwoPCs("--model z-image-turbo --stored int8_convrot --precision exact").stdout
+	if !strings.Contains(out, "Against ComfyUI alone on den") || !strings.Contains(out, "note: precision exact takes about") {
 		t.Errorf("plan prints:\n%s", out)
 	}
 }

@@ -57,19 +57,21 @@ func writeReport(env *cmdutil.Env, f *planFlags, r *planner.Report, reasons bool
 }
 
 func writeVerdict(p *cmdutil.Printer, v *planner.Verdict) {
-	for _, line := range v.Lines() {
-		p.Line("%s", line)
-	}
-	p.Line("")
-	if header, rows := v.KindTable(); len(rows) > 0 {
-		p.Table(header, rows)
-		p.Line("")
-	}
-	if v.Workflow != nil {
-		p.Table(v.WorkflowTable())
-		for _, line := range v.Workflow.Lines() {
+	writeParagraph := func(lines []string) {
+		for _, line := range lines {
 			p.Line("%s", line)
 		}
+		p.Line("")
+	}
+	writeParagraph(v.Lines())
+	if v.Comparison != nil {
+		p.Table(v.ComparisonTable())
+		writeParagraph(v.Comparison.Lines())
+		p.Line("The rest is about the steps alone, and compares distorch with distorch on one machine.")
+		writeParagraph(v.ForecastLines())
+	}
+	if header, rows := v.KindTable(); len(rows) > 0 {
+		p.Table(header, rows)
 		p.Line("")
 	}
 }

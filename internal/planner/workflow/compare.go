@@ -1,0 +1,222 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package workflow
+
+import (
+	"cmp"
+	"fmt"
+	"math"
+	"slices"
+
+	"github.com/distorch/distorch/placement"
+)
+
+const (
+	// callSeconds is the fixed cost of one call from ComfyUI to the cluster.
+	callSeconds = 0.005
+	// queuePrompts is the length of the queue that a comparison forecasts.
+	queuePrompts = 200
+	// minImageSpeedup is the lowest speed of one image, relative to ComfyUI alone, that a faster queue justifies.
+	minImageSpeedup = 0.97
+	// keepGain is the smallest speed-up for which a part stays inside ComfyUI.
+	keepGain = 1.01
+)
+
+// Comparison is the forecast for one ComfyUI with the cluster against the same ComfyUI alone.
+type Comparison struct {
+	Text          string `json:"text"` // see [Comparison.Sentence]
+	Node          string `json:"comfyui_node"`
+	IsNodeAssumed bool   `json:"comfyui_node_assumed"`
+	Precision     string `json:"precision"` // of the loader
+
+	// The speed-ups are for one whole image and for a long queue. They are 0 if Alone is nil.
+	Speedup      float64 `json:"speedup"`
+	QueueSpeedup float64 `json:"queue_speedup"`
+	// Keep lists the parts that are faster inside ComfyUI. Distorch has them there.
+	Keep         []Role   `json:"keep_in_comfyui"`
+	QueueDevices []Device `json:"queue_devices"` // that sample the prompts of a queue
+	Distorch     Layout   `json:"distorch"`
+	Alone        *Layout  `json:"comfyui_alone,omitempty"` // nil if ComfyUI alone cannot run the workflow
+
+	// The assumed sizes. They are nil if they are not known, and the layouts then have only the steps.
+	TextEncoder *Size `json:"text_encoder,omitempty"`
+	VAE         *Size `json:"vae,omitempty"`
+}
+
+// Compare decides which parts of a workflow stay inside ComfyUI, places the others with [Place], and compares the
+// result with ComfyUI alone. It weighs one image and a queue equally. The result is nil if neither the cluster nor
+// ComfyUI can run the workflow. The caller sets Text, IsNodeAssumed and Precision.
+func Compare(p Problem, c ComfyUI) *Comparison {
+	p.Parts = slices.Clone(p.Parts)
+	var roles []Role
+	for i := range p.Parts {
+		p.Parts[i].Place, roles = cachedWithCallCost(p.Parts[i].Place), append(roles, p.Parts[i].Role)
+	}
+	p.Replica = cachedReplicas(p.Replica)
+	var best *Comparison
+	alone := c.layout()
+	if alone != nil {
+		best = &Comparison{Keep: roles, QueueDevices: []Device{c.device()}, Distorch: *alone}
+	}
+	// Without the diffusion model, the cluster would put the other parts on its fastest GPU, where they gain nothing.
+	for _, kept := range [][]Role{{}, {TextEncoder}, {VAE}, {TextEncoder, VAE}} {
+		if len(kept) > 0 && alone == nil || slices.ContainsFunc(kept, func(r Role) bool { return !slices.Contains(roles, r) }) {
+			continue
+		}
+		candidate := p.forecastKeeping(c, kept)
+		if candidate == nil || alone != nil && alone.ImageSeconds < minImageSpeedup*candidate.Distorch.ImageSeconds {
+			continue
+		}
+		if best == nil || candidate.cost() < best.cost() {
+			best = candidate
+		}
+	}
+	if best == nil {
+		return nil
+	}
+	if best.Node, best.Alone = c.Node.Label(), alone; alone != nil {
+		best.Speedup, best.QueueSpeedup = alone.ImageSeconds/best.Distorch.ImageSeconds, alone.ImageSeconds/best.Distorch.QueueImageSeconds
+	}
+	return best
+}
+
+// cost is the geometric mean of the times of one image and of a queued one, with a penalty for each part that stays.
+func (c *Comparison) cost() float64 {
+	cost := math.Sqrt(c.Distorch.ImageSeconds * c.Distorch.QueueImageSeconds)
+	if slices.Contains(c.Keep, Diffusion) { // the other parts only follow it
+		return cost * keepGain
+	}
+	for range c.Keep {
+		cost *= keepGain
+	}
+	return cost
+}
+
+// forecastKeeping returns the forecast with some parts inside ComfyUI, or nil if another part fits nowhere.
+func (p Problem) forecastKeeping(c ComfyUI, kept []Role) *Comparison {
+	p.Parts = slices.DeleteFunc(slices.Clone(p.Parts), func(part Part) bool { return slices.Contains(kept, part.Role) })
+	d := Place(p)
+	if d == nil {
+		return nil
+	}
+	out := &Comparison{Keep: kept, Distorch: c.withLocalParts(d.Chosen, kept)}
+	q := queue{busy: map[Device]float64{}, taken: map[Device]placement.Bytes{}, layout: out.Distorch}
+	for _, part := range c.Parts {
+		if slices.Contains(kept, part.Role) {
+			q.busy[c.device()] += part.Seconds
+		}
+	}
+	for i, o := range d.Chosen.options {
+		if p.Parts[i].Role == Diffusion {
+			q.first, q.steps = o, float64(p.Parts[i].Calls)
+			continue
+		}
+		for _, u := range o.Uses {
+			q.busy[u.Device] += o.Busy
+			q.taken[u.Device] += u.Peak
+		}
+	}
+	out.Distorch.QueueImageSeconds, out.QueueDevices = q.forecast(q.replicas(p))
+	return out
+}
+
+// queue is a long queue of one ComfyUI. Each replica of the diffusion model samples whole prompts, while the text
+// encoder and the VAE serve all prompts from their places.
+type queue struct {
+	layout Layout
+	first  Option // the diffusion model's placement for one image
+	steps  float64
+	busy   map[Device]float64         // seconds per prompt in which a device runs other parts
+	taken  map[Device]placement.Bytes // by other parts
+}
+
+// replicas returns the placements that sample prompts. The first is the one that is loaded already.
+func (q queue) replicas(p Problem) []Option {
+	var added []Option
+	used := q.first.Devices()
+	for _, d := range p.Devices {
+		taken := q.taken[d]
+		if slices.Contains(used, d) {
+			if taken = 0; !q.first.IsReplicated { // the layout has counted the evictions there
+				continue
+			}
+		}
+		if o, fits := p.Replica(d, taken); fits {
+			if slices.Contains(used, d) {
+				o.FromDisk = 0
+			}
+			added = append(added, o)
+		}
+	}
+	slices.SortStableFunc(added, func(a, b Option) int { return cmp.Compare(a.Call, b.Call) })
+	if !q.first.IsReplicated {
+		added = slices.Insert(added, 0, q.first)
+	} else if len(added) == 0 {
+		added = []Option{q.first}
+	}
+	return added[:min(len(added), cmp.Or(p.MaxReplicas, len(added)))]
+}
+
+// forecast returns the time per prompt, and the devices that sample.
+func (q queue) forecast(replicas []Option) (seconds float64, devices []Device) {
+	var jobs []float64
+	serial, start := q.layout.LoadSeconds, 0.0
+	for i, o := range replicas {
+		jobs = append(jobs, q.steps*o.Call)
+		for _, d := range o.Devices() {
+			serial += q.busy[d] * jobs[0] / jobs[i] // the same share of the first replica's throughput
+		}
+		if i > 0 {
+			start = max(start, o.FromDisk)
+		}
+	}
+	_, counts := schedule(jobs, serial, queuePrompts, start)
+	for i, o := range replicas {
+		if counts[i] > 0 {
+			devices = append(devices, o.Devices()...)
+		}
+	}
+	// Prompts are encoded one after another, and so are decoded.
+	seconds = max(QueueSeconds(jobs, serial, queuePrompts, start)/queuePrompts, q.layout.EncodeSeconds, q.layout.DecodeSeconds)
+	if seconds >= q.layout.ImageSeconds {
+		return q.layout.ImageSeconds, q.first.Devices()
+	}
+	return seconds, devices
+}
+
+// placed is the result of a placement.
+type placed struct {
+	Option
+	fits bool
+}
+
+// cachedWithCallCost returns a [Part.Place] that adds the fixed cost of a call, and searches once for each argument.
+func cachedWithCallCost(place func([]Device) (Option, bool)) func([]Device) (Option, bool) {
+	cache := map[string]placed{}
+	return func(devices []Device) (Option, bool) {
+		key := fmt.Sprintf("%q", devices)
+		p, isCached := cache[key]
+		if !isCached {
+			p.Option, p.fits = place(devices)
+			p.Call += callSeconds
+			cache[key] = p
+		}
+		return p.Option, p.fits
+	}
+}
+
+// cachedReplicas is like cachedWithCallCost for [Problem.Replica], which may be nil.
+func cachedReplicas(place func(Device, placement.Bytes) (Option, bool)) func(Device, placement.Bytes) (Option, bool) {
+	cache := map[Use]placed{}
+	return func(d Device, taken placement.Bytes) (Option, bool) {
+		key := Use{Device: d, Peak: taken}
+		p, isCached := cache[key]
+		if !isCached && place != nil {
+			p.Option, p.fits = place(d, taken)
+			p.Call += callSeconds
+			cache[key] = p
+		}
+		return p.Option, p.fits
+	}
+}
