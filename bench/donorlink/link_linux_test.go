@@ -8,7 +8,6 @@ import (
 	"errors"
 	"math/rand/v2"
 	"testing"
-	"time"
 
 	"go.uber.org/goleak"
 
@@ -20,8 +19,8 @@ import (
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
-// Blocks come over a link of 1 Gbit/s at its rate, and over one of 100 Mbit/s
-// sooner when they are compressed, with the same bits.
+// TestRates checks that a block crosses the shaped link with identical bytes, and that fewer bytes
+// cross it when it is compressed. The package netns tests the rate itself.
 func TestRates(t *testing.T) {
 	e, err := native.New(native.Config{ISA: isa.Supported()[0], Threads: 1})
 	if err != nil {
@@ -50,7 +49,14 @@ func TestRates(t *testing.T) {
 		v := tensor.BF16FromF32(float32(r.NormFloat64()) / 50)
 		block[i], block[i+1] = byte(v), byte(v>>8)
 	}
-	read := func(compressed bool) time.Duration {
+	sent := func() uint64 {
+		n, err := l.network.Hosts()[1].Sent()
+		if err != nil {
+			t.Fatal(err)
+		}
+		return n
+	}
+	read := func(compressed bool) (linkBytes uint64) {
 		c, err := l.Claim(t.Context(), []tensor.Bytes{tensor.Bytes(len(block))}, compressed)
 		if err != nil {
 			t.Fatal(err)
@@ -59,32 +65,22 @@ func TestRates(t *testing.T) {
 		if err := c.Store(t.Context(), 0, block); err != nil {
 			t.Fatal(err)
 		}
-		got := make([]byte, len(block))
-		best := time.Hour
-		for range 3 {
-			clear(got)
-			begin := time.Now()
-			if err := c.Reader(0).Read(t.Context(), got); err != nil {
-				t.Fatal(err)
-			}
-			best = min(best, time.Since(begin))
-			if !bytes.Equal(got, block) {
-				t.Fatal("bytes differ")
-			}
+		got, before := make([]byte, len(block)), sent()
+		if err := c.Reader(0).Read(t.Context(), got); err != nil {
+			t.Fatal(err)
 		}
-		return best
+		if !bytes.Equal(got, block) {
+			t.Fatal("bytes differ")
+		}
+		return sent() - before
 	}
-	plain := read(false)
-	t.Logf("1 Gbit/s: %v for %d bytes, %.0f %% of the link", plain, len(block), 100*float64(len(block))*8/1e9/plain.Seconds())
-	if plain < 20*time.Millisecond {
-		t.Error("the link is not shaped")
+	if plain := read(false); plain < uint64(len(block)) {
+		t.Errorf("a block of %d bytes bypassed the link, which carried %d bytes", len(block), plain)
 	}
 	if err := l.SetRate(100e6); err != nil {
 		t.Fatal(err)
 	}
-	plain, compressed := read(false), read(true)
-	t.Logf("100 Mbit/s: plain %v, compressed %v", plain, compressed)
-	if compressed >= plain {
-		t.Error("compression does not pay")
+	if compressed := read(true); compressed >= uint64(len(block)) {
+		t.Errorf("the link carried %d bytes for a compressed block of %d", compressed, len(block))
 	}
 }

@@ -17,6 +17,7 @@ import (
 	"sync"
 	"testing"
 	"testing/fstest"
+	"testing/synctest"
 	"time"
 
 	"github.com/distorch/distorch/coordinator"
@@ -149,15 +150,17 @@ func (r *rig) accessAnswers() {
 	}
 	r.expectRefusal(503, "no access to the cluster's state", "watch", "POST", "/v1/links", nil)
 	r.expectRefusal(503, "no access to the cluster's state", "", "POST", "/v1/session", codeBody(strings.Repeat("0", 32)))
-	storeless := newRig(r.T, func(c *Config) {
-		c.Clients = clients{identity.SecretHash("page"): {Name: "page", Scopes: []coordinator.Scope{coordinator.ScopeInvite}, Expires: time.Now().Add(time.Hour)}}
-		c.Limits.Stall = shortStall
+	synctest.Test(r.T, func(t *testing.T) {
+		storeless := newVirtualRig(t, func(c *Config) {
+			c.Clients = clients{identity.SecretHash("page"): {Name: "page", Scopes: []coordinator.Scope{coordinator.ScopeInvite}, Expires: time.Now().Add(time.Hour)}}
+			c.Limits.Stall = shortStall
+		})
+		storeless.api = r.api
+		storeless.expectRefusal(503, "no access to the cluster's state", "page", "GET", "/v1/invites/0123", nil)
+		if got := storeless.answer(storeless.beginOnLoopback("/v1/session"), "POST", "/v1/session"); got.status != http.StatusRequestTimeout {
+			t.Errorf("a code that does not arrive: %d %s", got.status, got.body)
+		}
 	})
-	storeless.api = r.api
-	storeless.expectRefusal(503, "no access to the cluster's state", "page", "GET", "/v1/invites/0123", nil)
-	if got := storeless.answer(storeless.beginOnLoopback("/v1/session"), "POST", "/v1/session"); got.status != http.StatusRequestTimeout {
-		r.Errorf("a code that does not arrive: %d %s", got.status, got.body)
-	}
 }
 
 // beginOnLoopback sends the header of a POST whose body never comes.
@@ -256,7 +259,7 @@ func (r *rig) sendWith(token, method, path string, body []byte, header ...string
 	if host := req.Header.Get("Host"); host != "" {
 		req.Host = host
 	}
-	res := must(http.DefaultClient.Do(req))
+	res := must(r.client.Do(req))
 	defer res.Body.Close()
 	a := reply{res.StatusCode, res.Header, must(io.ReadAll(res.Body))}
 	r.api.check(r.T, method, path, a)

@@ -23,6 +23,8 @@ import (
 
 	"github.com/distorch/distorch/coordinator"
 	"github.com/distorch/distorch/coordinator/endpoint"
+	"github.com/distorch/distorch/internal/memnet"
+	"github.com/distorch/distorch/internal/network"
 	"github.com/distorch/distorch/model/arch"
 	"github.com/distorch/distorch/model/arch/flux"
 	"github.com/distorch/distorch/model/graph"
@@ -280,9 +282,24 @@ type rig struct {
 	server  *Server
 	address string
 	api     *api
+	dialer  func(ctx context.Context, protocol, address string) (net.Conn, error)
+	client  *http.Client
 }
 
 func newRig(t *testing.T, change ...func(*Config)) *rig {
+	t.Helper()
+	return newRigOn(context.Background(), t, change...)
+}
+
+// newVirtualRig returns a rig on an in-memory network, for a test that waits for a timeout. t must
+// belong to a synctest bubble.
+func newVirtualRig(t *testing.T, change ...func(*Config)) *rig {
+	t.Helper()
+	return newRigOn(network.With(context.Background(), new(memnet.Network)), t, change...)
+}
+
+// newRigOn returns a rig on the network of a context.
+func newRigOn(on context.Context, t *testing.T, change ...func(*Config)) *rig {
 	t.Helper()
 	cfg := Config{Clients: testClients(), BlobDir: t.TempDir()}
 	c := newCluster()
@@ -294,11 +311,15 @@ func newRig(t *testing.T, change ...func(*Config)) *rig {
 	if err != nil {
 		t.Fatal(err)
 	}
-	ln, err := net.Listen("tcp", "127.0.0.1:0")
+	ln, err := network.ListenConfig{}.Listen(on, "tcp", "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)
 	}
-	ctx, cancel := context.WithCancel(context.Background())
+	dial := func(_ context.Context, protocol, address string) (net.Conn, error) {
+		return network.Dialer{}.DialContext(on, protocol, address)
+	}
+	client := &http.Client{Transport: &http.Transport{DialContext: dial}}
+	ctx, cancel := context.WithCancel(on)
 	done := make(chan error, 1)
 	go func() { done <- s.Run(ctx, ln) }()
 	t.Cleanup(func() {
@@ -306,9 +327,9 @@ func newRig(t *testing.T, change ...func(*Config)) *rig {
 		if err := <-done; err != nil {
 			t.Error(err)
 		}
-		http.DefaultClient.CloseIdleConnections()
+		client.CloseIdleConnections()
 	})
-	return &rig{T: t, cluster: c, server: s, address: ln.Addr().String(), api: readAPI(t)}
+	return &rig{T: t, cluster: c, server: s, address: ln.Addr().String(), api: readAPI(t), dialer: dial, client: client}
 }
 
 // reply is an answer, read whole.
@@ -342,7 +363,7 @@ func (r *rig) do(token, method, path string, body []byte) reply {
 
 func (r *rig) send(req *http.Request) reply {
 	r.Helper()
-	res, err := http.DefaultClient.Do(req)
+	res, err := r.client.Do(req)
 	if err != nil {
 		r.Fatalf("%s %s: %v", req.Method, req.URL.Path, err)
 	}

@@ -176,7 +176,7 @@ func TestClosingCancels(t *testing.T) {
 		<-began
 		cancel()
 	}()
-	if res, err := http.DefaultClient.Do(r.request(ctx, "all", "POST", forwardPath, pack(t, map[string]string{"run": "r"}, usualInputs()...))); err == nil {
+	if res, err := r.client.Do(r.request(ctx, "all", "POST", forwardPath, pack(t, map[string]string{"run": "r"}, usualInputs()...))); err == nil {
 		_ = res.Body.Close()
 		t.Errorf("answered %d", res.StatusCode)
 	}

@@ -5,9 +5,9 @@ package web
 
 import (
 	"fmt"
-	"net"
 	"net/http"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/distorch/distorch/model/tensor"
@@ -26,9 +26,11 @@ func (r *rig) idle() bool {
 // TestSlowClients: those that send nothing, stop in the middle, or leave hold no
 // memory and no slot for longer than Stall; those that go on slowly are served
 // as long as they are not too slow.
-func TestSlowClients(t *testing.T) {
+func TestSlowClients(t *testing.T) { synctest.Test(t, testSlowClients) }
+
+func testSlowClients(t *testing.T) {
 	const stall = 100 * time.Millisecond
-	r := newRig(t, func(c *Config) { c.Limits.Stall, c.Limits.BytesPerSecond = stall, 100 })
+	r := newVirtualRig(t, func(c *Config) { c.Limits.Stall, c.Limits.BytesPerSecond = stall, 100 })
 	whole := pack(t, map[string]string{"run": "r"}, usualInputs()...)
 
 	stalled := r.begin("POST", forwardPath, len(whole), whole[:50])
@@ -65,15 +67,14 @@ func TestSlowClients(t *testing.T) {
 
 // TestClientThatNeverReads: an answer larger than the buffers between is cut off
 // after Stall.
-func TestClientThatNeverReads(t *testing.T) {
-	r := newRig(t, func(c *Config) { c.Limits.Stall = 200 * time.Millisecond })
+func TestClientThatNeverReads(t *testing.T) { synctest.Test(t, testClientThatNeverReads) }
+
+func testClientThatNeverReads(t *testing.T) {
+	r := newVirtualRig(t, func(c *Config) { c.Limits.Stall = 200 * time.Millisecond })
 	in := usualInputs()
 	in[0].shape = tensor.Shape{1, 4, 1024, 1024} // 16 MiB
 	whole := pack(t, map[string]string{"run": "r"}, in...)
 	conn := r.begin("POST", forwardPath, len(whole), nil)
-	if err := conn.(*net.TCPConn).SetReadBuffer(4096); err != nil {
-		t.Fatal(err)
-	}
 	if _, err := conn.Write(whole); err != nil {
 		t.Fatal(err)
 	}

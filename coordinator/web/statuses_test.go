@@ -15,6 +15,7 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"google.golang.org/grpc/codes"
@@ -28,7 +29,7 @@ import (
 // dial is a connection for requests that a proper client does not make.
 func (r *rig) dial() net.Conn {
 	r.Helper()
-	conn, err := net.Dial("tcp", r.address)
+	conn, err := r.dialer(r.Context(), "tcp", r.address)
 	if err != nil {
 		r.Fatal(err)
 	}
@@ -178,7 +179,7 @@ func TestEveryDocumentedAnswer(t *testing.T) {
 	r.deploymentActionAnswers()
 	r.historyAnswers()
 	r.traceAnswers()
-	r.slowAnswers()
+	synctest.Test(t, r.slowAnswers)
 	r.limitedAnswers(blob)
 	r.forwardAnswers(body)
 	r.recordedAnswers()
@@ -216,14 +217,12 @@ func TestWrongTypes(t *testing.T) {
 	}
 }
 
-// shortStall is a Limits.Stall for tests that wait for it. It also limits the write of the answer, so it
-// must be longer than the scheduling delays of a busy machine.
+// shortStall is a Limits.Stall for tests that wait for it in virtual time.
 const shortStall = 400 * time.Millisecond
 
 // slowAnswers are to bodies that do not come.
-func (r *rig) slowAnswers() {
-	r.Helper()
-	slow := newRig(r.T, func(c *Config) { c.Limits.Stall = shortStall })
+func (r *rig) slowAnswers(t *testing.T) {
+	slow := newVirtualRig(t, func(c *Config) { c.Limits.Stall = shortStall })
 	slow.api = r.api
 	stalled := map[[2]string]net.Conn{}
 	for _, c := range [][2]string{
@@ -234,8 +233,11 @@ func (r *rig) slowAnswers() {
 	}
 	for c, conn := range stalled {
 		if a := slow.answer(conn, c[0], c[1]); a.status != http.StatusRequestTimeout {
-			r.Errorf("%s %s: %d %s", c[0], c[1], a.status, a.body)
+			t.Errorf("%s %s: %d %s", c[0], c[1], a.status, a.body)
 		}
+	}
+	if a := slow.answer(slow.beginQuestion(100), "POST", "/v1/what-if"); a.status != http.StatusRequestTimeout {
+		t.Errorf("a question that stalls: %d", a.status)
 	}
 }
 

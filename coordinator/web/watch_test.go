@@ -12,6 +12,7 @@ import (
 	"strings"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/distorch/distorch/coordinator"
@@ -26,10 +27,14 @@ func (c *revocable) Client([sha256.Size]byte) (Client, bool) {
 }
 
 // newWatchRig returns a rig whose only source publishes each value from the channel as the object thing/one.
+// With a stall limit, t must belong to a synctest bubble.
 func newWatchRig(t *testing.T, stall time.Duration) (*rig, *revocable, chan<- string) {
 	t.Helper()
-	tokens, values := &revocable{}, make(chan string)
-	r := newRig(t, func(cfg *Config) { cfg.Clients, cfg.Limits.Stall, cfg.Dashboard.Page.Digest = tokens, stall, "abc" })
+	tokens, values, start := &revocable{}, make(chan string), newRig
+	if stall > 0 {
+		start = newVirtualRig
+	}
+	r := start(t, func(cfg *Config) { cfg.Clients, cfg.Limits.Stall, cfg.Dashboard.Page.Digest = tokens, stall, "abc" })
 	r.do("", "GET", "/healthz", nil) // Run has read its hub when it answers
 	r.server.hub = live.NewHub(slog.New(slog.DiscardHandler), func(ctx context.Context, publish live.Publish) {
 		publish("thing", nil)
@@ -48,7 +53,7 @@ func newWatchRig(t *testing.T, stall time.Duration) (*rig, *revocable, chan<- st
 
 func (r *rig) openStream(t *testing.T) *bufio.Reader {
 	t.Helper()
-	res, err := http.DefaultClient.Do(r.request(t.Context(), "page", "GET", "/v1/watch", nil)) //nolint:bodyclose // closed by the cleanup
+	res, err := r.client.Do(r.request(t.Context(), "page", "GET", "/v1/watch", nil)) //nolint:bodyclose // closed by the cleanup
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -97,7 +102,9 @@ func TestWatchSendsThePageDigest(t *testing.T) {
 	}
 }
 
-func TestWatchDropsAStalledReader(t *testing.T) {
+func TestWatchDropsAStalledReader(t *testing.T) { synctest.Test(t, testWatchDropsAStalledReader) }
+
+func testWatchDropsAStalledReader(t *testing.T) {
 	r, _, values := newWatchRig(t, 200*time.Millisecond)
 	r.openStream(t)
 	values <- strings.Repeat("x", 16<<20) // more than the buffers of a socket

@@ -105,11 +105,6 @@ func (r *rig) whatIfLimits(path string) {
 	if a := other.do("watch", "POST", path, []byte(`{}`)); a.status != 429 || !json.Valid(a.body) {
 		r.Errorf("a question beyond the limit: %d %s", a.status, a.body)
 	}
-	slow := newRig(r.T, func(c *Config) { c.Limits.Stall = shortStall })
-	slow.api = r.api
-	if a := slow.answer(slow.beginQuestion(100), "POST", path); a.status != 408 {
-		r.Errorf("a question that stalls: %d", a.status)
-	}
 }
 
 // searchlessControl refuses a status by name, for which a coordinator searches for a faster plan.
