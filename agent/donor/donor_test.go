@@ -14,6 +14,7 @@ import (
 	"strings"
 	"sync"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"go.uber.org/goleak"
@@ -22,6 +23,8 @@ import (
 	"google.golang.org/grpc/credentials/insecure"
 
 	"github.com/distorch/distorch/agent/engine"
+	"github.com/distorch/distorch/internal/memnet"
+	"github.com/distorch/distorch/internal/network"
 	"github.com/distorch/distorch/model/tensor"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/transport"
@@ -54,6 +57,8 @@ func (r ram) HostAccount() (used, peak, limit tensor.Bytes) { return r.Use() }
 
 // cables are the connections of a process, which a test can cut.
 type cables struct {
+	virtual *memnet.Network // nil for real sockets
+
 	mu    sync.Mutex
 	conns []net.Conn
 	pull  bool
@@ -65,8 +70,10 @@ func (c *cables) dial(ctx context.Context, addr string) (net.Conn, error) {
 	if c.pull {
 		return nil, errors.New("the cable is pulled")
 	}
-	var d net.Dialer
-	conn, err := d.DialContext(ctx, "tcp", addr)
+	if c.virtual != nil {
+		ctx = network.With(ctx, c.virtual)
+	}
+	conn, err := network.Dialer{}.DialContext(ctx, "tcp", addr)
 	if err == nil {
 		c.conns = append(c.conns, conn)
 	}
@@ -424,15 +431,22 @@ func TestRestartedDonor(t *testing.T) {
 	}
 }
 
-func TestDeadDonor(t *testing.T) {
-	d := newDonor(t, listen(t, "127.0.0.1:0"), 8<<20, 0, 2)
+func TestDeadDonor(t *testing.T) { synctest.Test(t, testDeadDonor) }
+
+func testDeadDonor(t *testing.T) {
+	link := &cables{virtual: new(memnet.Network)}
+	ln, err := link.virtual.Listen("127.0.0.1:0")
+	if err != nil {
+		t.Fatal(err)
+	}
+	d := newDonor(t, ln, 8<<20, 0, 2)
 	d.Plans(plan(4, 1))
-	c := claim(t, owner(t, &cables{}, 1), want(d, 4, 1<<20))
+	c := claim(t, owner(t, link, 1), want(d, 4, 1<<20))
 	defer c.Close()
 	fill(t, c)
 	d.stop()
 	began := time.Now()
-	err := c.Reader(0).Read(t.Context(), make([]byte, 1<<20))
+	err = c.Reader(0).Read(t.Context(), make([]byte, 1<<20))
 	if _, ok := errors.AsType[transport.ErrPeerUnreachable](err); !ok && !errors.Is(err, ErrLost) || time.Since(began) > 3*time.Second {
 		t.Errorf("after %v: %v", time.Since(began), err)
 	}

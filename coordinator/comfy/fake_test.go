@@ -11,7 +11,6 @@ import (
 	"encoding/json"
 	"fmt"
 	"io"
-	"net"
 	"net/http"
 	"net/url"
 	"os"
@@ -21,6 +20,8 @@ import (
 	"sync"
 	"testing"
 	"time"
+
+	"github.com/distorch/distorch/internal/network"
 )
 
 // script plays a worker's part in one run.
@@ -275,6 +276,12 @@ func recording(t testing.TB, name string) (items []recorded) {
 // serve runs a server until the test ends and returns its address.
 func serve(t testing.TB, cfg Config) (*Server, string) {
 	t.Helper()
+	return serveOn(context.Background(), t, cfg)
+}
+
+// serveOn is serve on the network of a context.
+func serveOn(on context.Context, t testing.TB, cfg Config) (*Server, string) {
+	t.Helper()
 	if cfg.Dir == "" {
 		cfg.Dir = t.TempDir()
 	}
@@ -282,7 +289,7 @@ func serve(t testing.TB, cfg Config) (*Server, string) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	l, err := (&net.ListenConfig{}).Listen(t.Context(), "tcp", "127.0.0.1:0")
+	l, err := network.ListenConfig{}.Listen(on, "tcp", "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -18,11 +18,14 @@ import (
 	"path/filepath"
 	"runtime"
 	"strings"
-	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/coder/websocket"
+
+	"github.com/distorch/distorch/internal/memnet"
+	"github.com/distorch/distorch/internal/network"
 )
 
 // endless is a body of n bytes that is made as it is read.
@@ -216,63 +219,44 @@ func (d *discard) WriteHeader(status int)      { d.status = status }
 
 // TestSocketThatNeverReads: it is dropped when its backlog is full, and neither the
 // run nor other clients wait for it.
-func TestSocketThatNeverReads(t *testing.T) {
+func TestSocketThatNeverReads(t *testing.T) { synctest.Test(t, testSocketThatNeverReads) }
+
+func testSocketThatNeverReads(t *testing.T) {
 	const frames, size = 100, 1 << 20
 	picture := append([]byte{0, 0, 0, 1, 0, 0, 0, 1}, make([]byte, size)...)
-	var sleeper atomic.Pointer[socket]
-	s, base := serve(t, Config{Backend: newFake(t, 1, func(_ context.Context, _ *Prompt, sink Sink, _ <-chan struct{}) error {
-		taken := func() bool { // by the writer, which hangs when it takes longer
-			k := sleeper.Load()
-			for end := time.Now().Add(200 * time.Millisecond); time.Now().Before(end); runtime.Gosched() {
-				k.mu.Lock()
-				n := len(k.waiting)
-				k.mu.Unlock()
-				if n == 0 {
-					return true
-				}
-			}
-			return false
-		}
-		for taken() {
-			sink.Binary(picture)
-		}
+	memory := new(memnet.Network)
+	s, base := serveOn(network.With(context.Background(), memory), t, Config{Backend: newFake(t, 1, func(_ context.Context, _ *Prompt, sink Sink, _ <-chan struct{}) error {
 		for range frames {
 			sink.Binary(picture)
+			time.Sleep(time.Millisecond) // lets the writer block on the full connection
 		}
 		return nil
 	})})
-	// A socket with a small buffer that says hello and then nothing.
-	c, err := (&net.Dialer{}).DialContext(t.Context(), "tcp", strings.TrimPrefix(base, "http://"))
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer c.Close()
-	fmt.Fprintf(c, "GET /ws?clientId=sleeper HTTP/1.1\r\nHost: 127.0.0.1\r\nConnection: Upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Version: 13\r\nSec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n\r\n")
-	joined := func() bool {
-		s.hub.mu.Lock()
-		defer s.hub.mu.Unlock()
-		k := s.hub.sockets["sleeper"]
-		if k != nil {
-			sleeper.Store(k)
+	web := &http.Client{Transport: &http.Transport{
+		DialContext: func(ctx context.Context, _, address string) (net.Conn, error) { return memory.Dial(ctx, address) },
+	}}
+	defer web.CloseIdleConnections()
+	dial := func(id string) *websocket.Conn {
+		c, _, err := websocket.Dial(t.Context(), base+"/ws?clientId="+id, &websocket.DialOptions{HTTPClient: web})
+		if err != nil {
+			t.Fatal(err)
 		}
-		return k != nil
+		t.Cleanup(func() { _ = c.CloseNow() })
+		return c
 	}
-	for !joined() {
-		runtime.Gosched()
-	}
-	other := connect(t, base, "other", false)
-	post(t, base+"/prompt", imagePrompt("a", `,"client_id":"sleeper"`), http.StatusOK)
+	dial("sleeper") // and never reads
+	other := &client{t, dial("other")}
+	resp, err := web.Post(base+"/prompt", "application/json", bytes.NewReader(imagePrompt("a", `,"client_id":"sleeper"`)))
+	answered(t, resp, err, http.StatusOK)
+	time.Sleep(writeTime / 2) // so the backlog must have ended the socket, and not the timeout of a write
 	waitRecord(t, s, "a")
-	start := time.Now()
-	for joined() { // until its writer is done
-		runtime.Gosched()
+	s.hub.mu.Lock()
+	isJoined := s.hub.sockets["sleeper"] != nil
+	s.hub.mu.Unlock()
+	if isJoined {
+		t.Error("the socket was not dropped")
 	}
-	if waited := time.Since(start); waited > writeTime/2 {
-		t.Errorf("dropped after %s", waited)
-	}
-	soon, cancel := context.WithTimeout(t.Context(), 10*time.Second)
-	defer cancel()
-	if s.sockets.Acquire(soon, int64(s.cfg.MaxSockets)-1) != nil {
+	if !s.sockets.TryAcquire(int64(s.cfg.MaxSockets) - 1) {
 		t.Error("the dropped socket still counts")
 	}
 	for { // the other client got everything

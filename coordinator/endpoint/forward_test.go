@@ -8,6 +8,7 @@ import (
 	"errors"
 	"strings"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"google.golang.org/grpc/codes"
@@ -163,7 +164,9 @@ func TestRepeats(t *testing.T) {
 
 // TestPatience: a caller that gives up learns what it waited for; nothing is refused
 // that has begun.
-func TestPatience(t *testing.T) {
+func TestPatience(t *testing.T) { synctest.Test(t, testPatience) }
+
+func testPatience(t *testing.T) {
 	s, w := newStages(t)
 	must(t, s, w.forward(s, "r", 0))
 	none := &pb.Plan{Deployment: "d", DeploymentId: w.now.Plan.DeploymentId, Epoch: 2, Infeasible: "needs 2 GB more on c"}

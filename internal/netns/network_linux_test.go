@@ -10,9 +10,12 @@ import (
 	"net"
 	"net/netip"
 	"os/exec"
+	"slices"
 	"strings"
 	"testing"
 	"time"
+
+	"github.com/vishvananda/netlink"
 )
 
 // newNetwork makes a network that ends with the test.
@@ -197,8 +200,15 @@ func TestRateLimit(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	if got := transfer(); got < 110e6 {
-		t.Errorf("with the limit lifted the link carried %.0f Mbit/s", got/1e6)
+	transfer()
+	// A busy machine may be slower than the limit, so the queues show that it is lifted.
+	for _, h := range n.Hosts() {
+		for nl, link := range map[*netlink.Handle]netlink.Link{h.nl: h.link, n.nl: h.port} {
+			queues, err := nl.QdiscList(link)
+			if err != nil || slices.ContainsFunc(queues, func(q netlink.Qdisc) bool { return q.Type() == "tbf" }) {
+				t.Errorf("after lifting the limit, %s has the queues %v: %v", link.Attrs().Name, queues, err)
+			}
+		}
 	}
 }
 

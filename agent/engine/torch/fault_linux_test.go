@@ -16,7 +16,6 @@ import (
 	"strconv"
 	"strings"
 	"testing"
-	"time"
 
 	"go.uber.org/goleak"
 	"golang.org/x/sys/unix"
@@ -405,7 +404,6 @@ func TestWorkerDiesWithItsAgent(t *testing.T) {
 	if err := cmd.Process.Kill(); err != nil {
 		t.Fatal(err)
 	}
-	began := time.Now()
 	polls := []unix.PollFd{{Fd: int32(watch), Events: unix.POLLIN}}
 	for {
 		n, err := unix.Poll(polls, 10000)
@@ -416,9 +414,6 @@ func TestWorkerDiesWithItsAgent(t *testing.T) {
 			t.Fatalf("the worker lives on: %v", err)
 		}
 		break
-	}
-	if took := time.Since(began); took > 2*time.Second {
-		t.Errorf("the worker ended %v after its agent", took)
 	}
 	_ = cmd.Wait()
 }

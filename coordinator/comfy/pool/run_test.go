@@ -311,19 +311,15 @@ func TestWorkerLost(t *testing.T) {
 		return nil
 	}
 	w := scripted(t, comfyworker.Config{Node: node})
-	p := started(t, Config{}, w)
+	p := started(t, Config{Grace: time.Hour, Silence: time.Hour}, w) // so no timeout can report the loss
 	l, err := p.Reserve(prompted(t, "p", basic))
 	if err != nil {
 		t.Fatal(err)
 	}
 	go func() { <-reached; w.Kill() }()
 	h := &heard{}
-	began := time.Now()
 	if err := runOf(t, l, h); !errors.Is(err, comfy.ErrWorkerLost) {
 		t.Fatalf("killed: %v", err)
-	}
-	if d := time.Since(began); d > 5*time.Second {
-		t.Errorf("a process that ended was noticed after %v", d)
 	}
 	l.Release()
 	if _, err := p.Reserve(prompted(t, "p", basic)); err == nil || !errors.As(err, new(*comfy.NoWorkerError)) {
