@@ -58,7 +58,7 @@ CROSS := windows/amd64 darwin/arm64 linux/arm64
 # The systems that a release has binaries for.
 SYSTEMS := linux/amd64 $(CROSS)
 
-.PHONY: help build install build-ucx dist site image image-push quickstart test test-all test-rest test-race test-torch test-ucx test-pack test-page chromium screenshots bench-page test-chart test-image test-chaos chaos chaos-queue test-s3 test-kube kube-programs test-comfyui fuzz test-golden test-comfy-clients test-comfy-worker lint lint-python lint-page lint-fix bench bench-real bench-start bench-recovery bench-venv proto generate check-generated cross clean $(BIN)/distorch $(BIN)/distorch-chaos
+.PHONY: help build install build-ucx dist site image image-push quickstart test test-all python-packages test-race test-torch test-ucx test-pack test-page chromium screenshots bench-page test-chart test-image test-chaos chaos chaos-queue test-s3 test-kube kube-programs test-comfyui fuzz test-golden test-comfy-clients test-comfy-worker lint lint-python lint-page lint-fix bench bench-real bench-start bench-recovery bench-venv proto generate check-generated cross clean $(BIN)/distorch $(BIN)/distorch-chaos
 
 help: ## list the targets
 	@sed -n 's/^\([a-z-]*\):.*## \(.*\)/\1	\2/p' $(MAKEFILE_LIST) | expand -t 18
@@ -126,11 +126,9 @@ packages-except = $$($(GO) list $(PKG) | grep -vE '^github.com/distorch/distorch
 test: ## all tests that need only Go; PKG=./store for some packages, SEED=N for another order and other random inputs
 	$(TESTSUM) -skip PyTorch $(TESTFLAGS) $(call packages-except,agent/engine/torch)
 
-test-all: test test-rest ## make test, then race detector, PyTorch, node pack, chart, image, page and chaos
-
-# The Python suites use one core each, so two run at a time. The chaos suite runs alone, because it
-# aims faults at short phases.
-test-rest: ## the suites of test-all without make test
+# The Python suites use one core each, so two run at a time. No other suite runs beside the chaos
+# suite, because it aims faults at short phases. .ci/run has the same suites.
+test-all: test ## make test, then race detector, PyTorch, node pack, chart, image, page and chaos
 	$(MAKE) --no-print-directory test-race
 	$(MAKE) --no-print-directory -j2 $(if $(filter output-sync,$(.FEATURES)),--output-sync) test-torch test-pack test-chart test-image
 	$(MAKE) --no-print-directory test-page PAGE_TESTS=short
@@ -353,6 +351,8 @@ bench-recovery: $(BIN)/distorch ## what a lost machine costs, and what watching 
 	$(GO) run ./bench recovery -page $(BENCHFLAGS)
 
 bench-venv: $(CACHE)/venv/.done ## PyTorch from PyPI for tests and `make bench` (5.4 GB)
+
+python-packages: $(CACHE)/venv/.kitchen $(CACHE)/venv/.pillow ## install the Python packages of test-torch and test-pack
 
 $(CACHE)/venv/.done:
 	python3 -m venv $(CACHE)/venv
