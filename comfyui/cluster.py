@@ -29,6 +29,7 @@ LIST_TIMEOUT = 4.0
 PLANNED_MODELS = 8  # models whose forecast is asked for
 DEPLOYMENT = " (deployment)"
 NOTHING = "(no cluster)"
+DEMO = "distorch_demo.safetensors"  # built into every agent, which lists it after its first use
 ANY = "(any model)"  # what examples name, which cannot know a cluster's files
 USUAL = {"width": 1024, "height": 1024, "text_tokens": 512, "batch": 1, "in_flight": 2}
 
@@ -53,7 +54,9 @@ class Listing:
         found = [d["name"] + DEPLOYMENT for d in self.deployments] + [
             m["name"] for m in self.models if not m.get("problem")
         ]
-        return list(dict.fromkeys(found)) or [NOTHING]  # a replaced file may be listed beside its successor
+        if self.problem:
+            return [NOTHING]  # coordinators recognise an unconnected worker by this menu
+        return list(dict.fromkeys([*found, DEMO]))  # a replaced file may be listed beside its successor
 
     def tooltip(self) -> str:
         if self.problem:
@@ -370,7 +373,9 @@ class Target:
                 "conflict",
                 {"feasible": False} if state == "infeasible" else None,
             )
-        if state != "ready":
+        if state == "loading":
+            self._report(describe_loading(d))
+        elif state != "ready":
             self._report(f"deployment {self.part} is {state}" + (f": {message}" if message else ""))
         elif d.get("replaced") and not self.owned:
             log.warning("distorch: deployment %s: %s", self.part, message)
@@ -438,6 +443,19 @@ class Target:
         return self.cluster.client().send("PUT", path, self._spec(workload, wanted), 120, call, PATIENCE_SECONDS)
 
 
+def describe_loading(deployment: dict) -> str:
+    """Returns a line such as "Loading flux1-dev on den: 3.1 GB of 11.9 GB"."""
+    stages = deployment.get("plan") or []
+    nodes = dict.fromkeys(m.get("node", "") for stage in stages for m in stage.get("members") or [stage])
+    model = _bare((deployment.get("spec") or {}).get("model") or deployment.get("name", ""))
+    text = f"Loading {model} on {', '.join(nodes) or 'the cluster'}"
+    if deployment.get("loading_detail"):
+        return f"{text}: {deployment['loading_detail']}"
+    if deployment.get("total_bytes"):
+        return f"{text}: {size(deployment.get('loaded_bytes', 0))} of {size(deployment['total_bytes'])}"
+    return text
+
+
 def _list_files(client: Client) -> list[dict]:
     """Returns the cluster's files. An older coordinator lists none."""
     try:
@@ -482,6 +500,11 @@ def size(v: float) -> str:
         if v >= scale:
             return f"{v / scale:.3g} {unit}"
     return f"{v:.0f} B"
+
+
+def memory_size(v: float) -> str:
+    """Formats RAM or GPU memory in the binary units that the dashboard and `distorch nodes` use."""
+    return f"{v / 2**30:.1f} GiB" if v >= 2**30 else f"{v / 2**20:.0f} MiB"
 
 
 def _bare(name: str) -> str:

@@ -10,7 +10,7 @@ import urllib.parse
 
 from . import diffusion, gantt, outcome, same, stale
 from . import precision as precisions
-from .cluster import ANY, DEPLOYMENT, NOTHING, USUAL, Cluster, seconds, size
+from .cluster import ANY, DEMO, DEPLOYMENT, NOTHING, USUAL, Cluster, memory_size, seconds, size
 from .errors import ClusterError, shown
 
 CATEGORY = "distorch"
@@ -35,6 +35,7 @@ def loader_choice():
     known = CLUSTER.listing()
     files = [name for folder in diffusion.FOLDERS for name in known.file_names(folder)]
     names = [name for name in dict.fromkeys([*known.names(), *files]) if name != NOTHING]
+    names.sort(key=DEMO.__eq__)  # the first entry is the default, which should be one of the user's models
     return (names or [NOTHING], {"tooltip": known.tooltip()})
 
 
@@ -248,7 +249,7 @@ def status_text() -> str:
                 lines.append(f"    {d.get('name', '')}: no longer used: {d['lost']}")
                 continue
             lines.append(
-                f"    {d.get('name', '')}: {d.get('model') or d.get('kind', '')}, {size(d.get('memory') or 0)}, {size(d.get('free') or 0)} free; {', '.join(d.get('class') or [])}"
+                f"    {d.get('name', '')}: {d.get('model') or d.get('kind', '')}, {memory_size(d.get('memory') or 0)}, {memory_size(d.get('free') or 0)} free; {', '.join(d.get('class') or [])}"
             )
     lines += ["", "models"]
     for m in listed(client.get("/v1/models"), "models"):

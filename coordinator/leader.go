@@ -184,6 +184,6 @@ func (c *Coordinator) apply(ctx context.Context, l *store.Leadership, st *store.
 
 func planChanged(p *pb.Plan, e reconcile.Effect) event.PlanChanged {
 	out := convert.PlanEvent(p)
-	out.Cause, out.Why, out.NoRoom = e.Cause, e.Why, p.GetInfeasible()
+	out.Cause, out.Trigger, out.Why, out.NoRoom = e.Cause, e.Trigger, e.Why, p.GetInfeasible()
 	return out
 }

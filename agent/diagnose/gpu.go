@@ -11,6 +11,7 @@ import (
 	"strings"
 
 	"github.com/distorch/distorch/agent/device"
+	"github.com/distorch/distorch/internal/bytesize"
 	"github.com/distorch/distorch/model/tensor"
 )
 
@@ -50,9 +51,9 @@ func describe(g device.GPU) string {
 	var parts []string
 	switch {
 	case g.MemoryFree > 0 || g.MemoryUsed > 0:
-		parts = append(parts, fmt.Sprintf("%v, %v free", g.MemoryTotal, g.MemoryFree))
+		parts = append(parts, fmt.Sprintf("%s, %s free", bytesize.Memory(g.MemoryTotal), bytesize.Memory(g.MemoryFree)))
 	case g.MemoryTotal > 0:
-		parts = append(parts, g.MemoryTotal.String())
+		parts = append(parts, bytesize.Memory(g.MemoryTotal))
 	}
 	if generation := cmp.Or(g.PCIe.MaxGeneration, g.PCIe.Generation); generation > 0 {
 		parts = append(parts, fmt.Sprintf("PCIe %d x%d", generation, cmp.Or(g.PCIe.Width, g.PCIe.MaxWidth)))
@@ -264,7 +265,7 @@ func instances(_ Facts, g device.GPU) *Finding {
 		Mend: "sudo nvidia-smi -i " + id(g) + " -mig 0 for the whole GPU, or CUDA_VISIBLE_DEVICES=" + g.MIG.Instances[0].UUID + " for one instance"}
 }
 
-// names lists processes: "python3 (pid 4242, 10.7 GB)", the largest first.
+// names lists processes: "python3 (pid 4242, 10.0 GiB)", the largest first.
 func names(all []device.Process) string {
 	sorted := slices.Clone(all)
 	slices.SortStableFunc(sorted, func(a, b device.Process) int { return cmp.Compare(b.Memory, a.Memory) })
@@ -276,7 +277,7 @@ func names(all []device.Process) string {
 		}
 		s := fmt.Sprintf("%s (pid %d", cmp.Or(p.Name, "a process"), p.PID)
 		if p.Memory > 0 {
-			s += ", " + p.Memory.String()
+			s += ", " + bytesize.Memory(p.Memory)
 		}
 		out = append(out, s+")")
 	}
@@ -301,7 +302,7 @@ func memoryInUse(f Facts, g device.GPU) *Finding {
 		return nil
 	}
 	const reserve = "raise this GPU's reserve in agent.devices"
-	found := &Finding{Severity: Warning, Text: fmt.Sprintf("%v of %v is in use", used, g.MemoryTotal), Mend: "stop the programs that use it, or " + reserve}
+	found := &Finding{Severity: Warning, Text: fmt.Sprintf("%s of %s is in use", bytesize.Memory(used), bytesize.Memory(g.MemoryTotal)), Mend: "stop the programs that use it, or " + reserve}
 	if by := others(g); len(by) > 0 {
 		found.Text += " by " + names(by)
 		// Windows lists the desktop and system processes too, all without their memory.

@@ -10,6 +10,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/distorch/distorch/internal/bytesize"
 	"github.com/distorch/distorch/model/tensor"
 )
 
@@ -29,9 +30,9 @@ func epoch() time.Time { return time.Date(2025, 1, 1, 0, 0, 0, 0, time.UTC) }
 // memory looks at RAM.
 func memory(f Facts) []Finding {
 	r := f.RAM
-	out := Finding{Severity: OK, Check: CheckMemory, Text: fmt.Sprintf("%v, %v free", r.Total, r.Available)}
+	out := Finding{Severity: OK, Check: CheckMemory, Text: fmt.Sprintf("%s, %s free", bytesize.Memory(r.Total), bytesize.Memory(r.Available))}
 	if r.Asked > 0 {
-		out.Text += fmt.Sprintf("; agent.memory %v", r.Asked)
+		out.Text += "; agent.memory " + bytesize.Memory(r.Asked)
 	}
 	switch {
 	case r.Error != "":

@@ -379,7 +379,7 @@ class Texts(case.Connected):
             "cluster c at 127.0.0.1",
             "client studio",
             "a: ready",
-            "cpu: cpu, 8 GB, 4 GB free; native/1/bf16",
+            "cpu: cpu, 7.5 GiB, 3.7 GiB free; native/1/bf16",
             "tiny.safetensors: flux dev",
             "there: ready, 250 ms per step",
             "last run: 2 model calls",

@@ -108,7 +108,7 @@ async function offer({ cluster, machine, address }) {
 	for (;;) {
 		const line = await app.extensionManager.dialog.prompt({
 			title: `distorch runs on ${machine} (${address})`,
-			message: `To use its cluster here, type \`distorch token create --client ${client}\` on ${machine} and paste the line that it prints.`,
+			message: `Paste the connection line that "distorch token create --client" printed. If you have none, run this on ${machine}: distorch token create --client ${client}`,
 		});
 		if (line == null) {
 			localStorage.setItem(DECLINED, JSON.stringify([...said, cluster]));

@@ -155,6 +155,13 @@ func (w *reconciler) unload(e *entry, reason string) {
 	}
 }
 
+// discard unloads an entry whose stages are of no further use. Unlike an eviction, that is not for lack of memory.
+func (w *reconciler) discard(e *entry, why cause) {
+	for _, s := range e.specs {
+		w.setPlan(w.evictedPlan(s, &Eviction{Reason: why.text}), cause{class: event.CauseUnloaded, text: why.text, trigger: why.class})
+	}
+}
+
 // evictToRAM moves an entry from its GPUs to RAM, or leaves it there with another reason.
 func (w *reconciler) evictToRAM(e *entry, reason string) {
 	for i, s := range e.specs {
@@ -230,7 +237,7 @@ func (w *reconciler) reconcileCached(spec *Spec) (handled, changed bool) {
 	case spec.Cache.ClaimedAt == 0:
 		return true, w.reconcileIdle(e)
 	case e.isInRAM() && w.otherFormWait(spec) != nil:
-		w.unload(e, "another deployment has loaded the same weights")
+		w.discard(e, cause{class: event.CauseChanged, text: "another deployment has loaded the same weights"})
 		return false, true
 	case e.isInRAM():
 		return w.resume(e)
@@ -245,17 +252,17 @@ func (w *reconciler) reconcileIdle(e *entry) (changed bool) {
 	if !e.isResident() && !e.isInRAM() {
 		// A plan that was waiting or refused is outdated without a request.
 		if changed = slices.ContainsFunc(e.plans, func(p *Plan) bool { return p != nil && (p.Eviction == nil || p.Eviction.Waiting) }); changed {
-			w.unload(e, "no client asks for it")
+			w.discard(e, cause{class: event.CauseChanged, text: "no client asks for it"})
 		}
 		return changed
 	}
 	// An unreachable node keeps its memory, and may answer again before the next request.
 	if why := w.unusable(e); why != (cause{}) && why.class != event.CauseUnreachable {
-		w.unload(e, why.text)
+		w.discard(e, why)
 		return true
 	}
 	if other := w.otherFormClaimed(e); other != "" {
-		w.unload(e, "deployment "+other+" loads the same weights")
+		w.discard(e, cause{class: event.CauseChanged, text: "deployment " + other + " loads the same weights"})
 		return true
 	}
 	reason := freed
@@ -303,7 +310,7 @@ func (w *reconciler) unusable(e *entry) cause {
 func (w *reconciler) resume(e *entry) (handled, changed bool) {
 	first := e.specs[0]
 	if w.unusable(e) != (cause{}) || w.isOutdated(e) {
-		w.unload(e, "its plan is outdated")
+		w.discard(e, cause{class: event.CauseChanged, text: "its plan is outdated"})
 		return false, true
 	}
 	w.setResumed(e)

@@ -20,6 +20,7 @@ type Effect struct {
 	Plan       *Plan // nil: delete the plan, its spec is gone
 	Why        string
 	Cause      event.Cause // the class of Why
+	Trigger    event.Cause // see event.PlanChanged
 	Turn       int         // effects of equal ones may be made in any order, those of lower ones first
 	// Of a model whose record gets another graph; there is no deployment then.
 	Model string // id
@@ -44,7 +45,7 @@ func Step(s Snapshot) []Effect {
 		}
 	}
 	for name, p := range w.next {
-		out = append(out, Effect{Deployment: name, Plan: p, Why: w.why[name].text, Cause: w.why[name].class})
+		out = append(out, Effect{Deployment: name, Plan: p, Why: w.why[name].text, Cause: w.why[name].class, Trigger: w.why[name].trigger})
 	}
 	wanted := map[string]bool{}
 	for i := range w.specs {
@@ -135,6 +136,8 @@ type cause struct {
 	class event.Cause
 	text  string
 	lost  string // name of the node that is not there any more
+
+	trigger event.Cause // see event.PlanChanged
 }
 
 // short says it to who waits for the next plan.
@@ -199,13 +202,13 @@ func (w *reconciler) staleAssignment(p *Plan, s *Stage) cause {
 	n := w.node[s.Node]
 	switch {
 	case n == nil:
-		return cause{event.CauseLeft, "node " + s.Name + " left the cluster", s.Name}
+		return cause{class: event.CauseLeft, text: "node " + s.Name + " left the cluster", lost: s.Name}
 	case n.Incarnation != s.Incarnation:
 		return cause{class: event.CauseRestarted, text: "node " + s.Name + " restarted"}
 	case n.Address != s.Address:
 		return cause{class: event.CauseMoved, text: "node " + s.Name + " has another address"}
 	case w.nodeQuarantine(n) != nil:
-		return cause{event.CauseUnreachable, "node " + s.Name + " cannot be reached at " + n.Address + ": " + w.nodeQuarantine(n).Why, s.Name}
+		return cause{class: event.CauseUnreachable, text: "node " + s.Name + " cannot be reached at " + n.Address + ": " + w.nodeQuarantine(n).Why, lost: s.Name}
 	}
 	for _, name := range s.devices() {
 		if n.device(name) == nil {
@@ -244,13 +247,13 @@ func (w *reconciler) staleTier(n *Node, s *Stage) cause {
 		keeper := "node " + t.Name + ", which keeps blocks, "
 		switch {
 		case o == nil:
-			return cause{event.CauseLeft, keeper + "left the cluster", t.Name}
+			return cause{class: event.CauseLeft, text: keeper + "left the cluster", lost: t.Name}
 		case o.Incarnation != t.Incarnation:
 			return cause{class: event.CauseRestarted, text: keeper + "restarted"}
 		case o.Address != t.Address:
 			return cause{class: event.CauseMoved, text: keeper + "has another address"}
 		case w.nodeQuarantine(o) != nil:
-			return cause{event.CauseUnreachable, keeper + "cannot be reached: " + w.nodeQuarantine(o).Why, t.Name}
+			return cause{class: event.CauseUnreachable, text: keeper + "cannot be reached: " + w.nodeQuarantine(o).Why, lost: t.Name}
 		}
 	}
 	return cause{}

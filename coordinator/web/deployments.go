@@ -13,6 +13,7 @@ import (
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	"github.com/distorch/distorch/coordinator/internal/deployments"
+	"github.com/distorch/distorch/coordinator/internal/readiness"
 	"github.com/distorch/distorch/coordinator/view"
 	"github.com/distorch/distorch/internal/nodename"
 	"github.com/distorch/distorch/placement/report"
@@ -167,6 +168,7 @@ type deploymentView struct {
 
 	ComfyUIAlone *report.ComfyUIAlone `json:"comfyui_alone,omitempty"`
 	Recorded     *view.Recorded       `json:"recorded,omitempty"`
+	Detail       string               `json:"loading_detail,omitempty"`
 }
 
 func newDeploymentView(d *pb.DeploymentStatus) deploymentView {
@@ -177,6 +179,7 @@ func newDeploymentView(d *pb.DeploymentStatus) deploymentView {
 		Location: d.GetCache().GetLocation(), Second: d.Spec.GetSecond(), First: d.Spec.GetFirst(), Quarantines: view.Quarantines(d), Former: view.FormerPlan(d), Notes: p.GetNotes(),
 	}
 	v.ComfyUIAlone, v.Recorded = view.ComfyUIAlone(p), view.NewRecorded(d.Spec.GetRecorded())
+	v.Detail = readiness.LoadingDetail(d)
 	v.ModelID, v.Content, v.Replaced = d.Spec.GetModel(), p.GetContent(), len(d.GetReplacements()) > 0
 	if next := d.GetReplacements()[v.ModelID]; v.Client != "" && next != "" && next != v.ModelID {
 		v.Spec.Model = v.ModelID // the name means the new file, and older node packs compare names

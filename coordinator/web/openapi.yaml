@@ -1528,6 +1528,7 @@ components:
               state_text: {type: string}
               text: {type: string}
               cached: {type: boolean, description: "POST /v1/free unloads it"}
+              label: {type: string, description: "the title, with the role of a part"}
     DeploymentOverview:
       type: object
       required: [headline, troubles]
@@ -1584,11 +1585,12 @@ components:
                           text: {type: string}
     LiveDeployment:
       type: object
-      required: [name, title, description, role, role_text, state, state_text, headline, troubles, machines, machines_text, progress, parts, unload, reasons, if_lost, upgrades, upgrades_note, searching]
+      required: [name, title, label, description, role, role_text, state, state_text, headline, troubles, machines, machines_text, progress, parts, unload, reasons, if_lost, upgrades, upgrades_note, searching]
       additionalProperties: false
       properties:
         name: {type: string}
         title: {type: string, description: "the name, or the model's file if a client chose the name"}
+        label: {type: string, description: "the title, with the role if the model's parts could have equal titles"}
         description: {type: string}
         role: {type: string, description: "diffusion, text_encoder, vae or another part of a workflow"}
         role_text: {type: string}
@@ -2205,6 +2207,7 @@ components:
               notes: {type: array, items: {type: string}}
         loaded_bytes: {type: integer}
         total_bytes: {type: integer}
+        loading_detail: {type: string, description: "for people: the failover or the download that it waits for"}
         second: {type: string, description: "of a pair: the deployment of its second model, which comes and goes with this one"}
         first: {type: string, description: "of a pair's second deployment: the first one"}
         quarantines:

@@ -56,7 +56,7 @@ func (s *Server) summary(w http.ResponseWriter, r *http.Request, _ Client) error
 func summariseMachines(all []machines.Machine, models []deployments.Model) []machineSummary {
 	titles := map[string]string{}
 	for _, m := range models {
-		titles[m.Name] = m.Title
+		titles[m.Name] = m.Label
 	}
 	out := []machineSummary{}
 	for _, m := range all {

@@ -65,6 +65,15 @@ func Binary(n int64) string {
 	return strings.TrimSuffix(strings.TrimRight(number, "0"), ".") + " " + name
 }
 
+// Memory formats an amount of RAM or GPU memory, which vendors and drivers count in binary units:
+// "23.3 GiB", or "512 MiB" below 1 GiB.
+func Memory[T ~int64 | ~uint64](n T) string {
+	if n < 1<<30 {
+		return fmt.Sprintf("%.0f MiB", float64(n)/(1<<20))
+	}
+	return fmt.Sprintf("%.1f GiB", float64(n)/(1<<30))
+}
+
 // Exact formats n in the largest unit that divides it: "6GB", "512MiB". If both units of one power
 // divide it, preferBinary decides.
 func Exact(n uint64, preferBinary bool) string {

@@ -49,6 +49,8 @@ type PlanChanged struct {
 	NoRoom     string        `json:"no_room,omitempty"`   // why there are no stages
 	Pipelines  int           `json:"pipelines,omitempty"` // where there are several
 	Split      string        `json:"split,omitempty"`     // what devices share of a stage: tokens, tensor, sums
+	// Trigger is set with CauseUnloaded if the plan became unusable, and is the class of Why. It is empty for an eviction.
+	Trigger Cause `json:"trigger,omitempty"`
 }
 
 // Kind implements Event.

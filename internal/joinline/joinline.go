@@ -16,7 +16,7 @@ const (
 	downloads = "https://github.com/distorch/distorch/releases/latest/download/"
 	image     = "ghcr.io/distorch/distorch"
 
-	installFromSource = "go install github.com/distorch/distorch/cmd/distorch@main"
+	installFromSource = "go install github.com/distorch/distorch/cmd/distorch@"
 )
 
 // System has the commands for one operating system or container runtime.
@@ -49,9 +49,10 @@ func Systems(token, version string) []System {
 	}
 	release := regexp.MustCompile(`^v?(\d+\.\d+\.\d+)$`).FindStringSubmatch(version)
 	if release == nil { // only releases have install scripts and an image
+		revision, caveat := sourceRevision(version)
 		for i := range all {
-			all[i].Install = installFromSource
-			all[i].Note += " This cluster was built from source, so the first command needs Go 1.26, and Go's `bin` folder on the PATH."
+			all[i].Install = installFromSource + revision
+			all[i].Note += " This cluster was built from source, so the first command needs Go 1.26, and Go's `bin` folder on the PATH." + caveat
 		}
 		return all
 	}
@@ -60,6 +61,19 @@ func Systems(token, version string) []System {
 		Join: "echo " + quoted + "docker run -i --network host -v distorch:/var/lib/distorch " + image + ":" + release[1] + " " + join,
 		Note: "This image has no PyTorch, so the machine computes on its CPU and donates RAM. A GPU needs an image with PyTorch.",
 	})
+}
+
+// sourceRevision returns the commit of a version such as 0.2.0+7622bbe2c9f3. The caveat is a sentence with a leading
+// space if installing that revision does not give the coordinator's program.
+func sourceRevision(version string) (revision, caveat string) {
+	switch m := regexp.MustCompile(`\+([0-9a-f]{12,40})(\.dirty)?$`).FindStringSubmatch(version); {
+	case m == nil:
+		return "main", " The coordinator's commit is not known. If the versions differ, copy the coordinator's program instead."
+	case m[2] != "":
+		return m[1], " The coordinator has uncommitted changes, which this command does not install."
+	default:
+		return m[1], ""
+	}
 }
 
 // FixOfCaution returns the fix in a token's caution as a sentence, or the whole caution if it has no separate fix.

@@ -86,6 +86,9 @@ func ListNames(names []string) string {
 
 // FormatDuration shows seconds, in minutes from 100 s on.
 func FormatDuration(seconds float64) string {
+	if seconds >= 99.95*60 {
+		return fmt.Sprintf("%.1f h", seconds/3600)
+	}
 	if seconds >= 99.95 {
 		return fmt.Sprintf("%.1f min", seconds/60)
 	}

@@ -77,7 +77,17 @@ func (u *Upstream) dial(ctx context.Context, _, _ string) (net.Conn, error) {
 		u.mu.Unlock()
 		return conn, nil
 	}
-	return nil, fmt.Errorf("no coordinator answers; start one with `distorch up` (%s)", strings.Join(failures, "; "))
+	return nil, &DialError{addresses, failures}
+}
+
+// DialError is the error of an Upstream that reaches no coordinator.
+type DialError struct {
+	Addresses []string
+	Failures  []string // the address and the error of each attempt
+}
+
+func (e *DialError) Error() string {
+	return fmt.Sprintf("no coordinator answers; start one with `distorch up` (%s)", strings.Join(e.Failures, "; "))
 }
 
 func (u *Upstream) dialOne(ctx context.Context, address string) (net.Conn, error) {

@@ -10,6 +10,8 @@ import (
 	"net/http"
 	"slices"
 	"strings"
+
+	"github.com/distorch/distorch/model/naming"
 )
 
 // What the node pack's loader shows when it lists no model.
@@ -135,7 +137,8 @@ func (p *Pool) packProblem(w *worker) string {
 		chosen, _ := p.choose(ours.models, m)
 		return chosen != ""
 	}
-	if len(p.models) > 0 && !slices.Contains(ours.models, noCluster) && !slices.ContainsFunc(p.cluster(), isListed) {
+	isEmpty := slices.Contains(ours.models, noCluster) || slices.Equal(ours.models, []string{naming.BuiltInDemo})
+	if len(p.models) > 0 && !isEmpty && !slices.ContainsFunc(p.cluster(), isListed) {
 		return "its node pack lists no model of this cluster; if it is connected to another one" + connectAdvice(w.registration.Name)
 	}
 	return connectionProblem(w.registration.Name, w.classes[p.cfg.Loader].raw)

@@ -32,6 +32,7 @@ import (
 type Deployment struct {
 	Name         string         `json:"name"`
 	Title        string         `json:"title"`
+	Label        string         `json:"label"`
 	Description  string         `json:"description"`
 	Role         string         `json:"role"`
 	RoleText     string         `json:"role_text"`
@@ -103,7 +104,7 @@ func StateOf(d *pb.DeploymentStatus) string {
 func describe(st *store.State, d *pb.DeploymentStatus, found findings) *Deployment {
 	spec, p := d.GetSpec(), d.GetPlan()
 	v := &Deployment{
-		Name: spec.GetName(), Title: titleOf(spec), Description: describeSpec(spec), Role: roleOf(spec), RoleText: describeRole(spec),
+		Name: spec.GetName(), Title: titleOf(spec), Label: labelOf(spec), Description: describeSpec(spec), Role: roleOf(spec), RoleText: describeRole(spec),
 		State: StateOf(d), Unload: unloadAction(d),
 		Machines: []string{}, Progress: []Progress{}, Parts: []string{}, Reasons: []string{}, IfLost: []Loss{}, Upgrades: []Upgrade{},
 	}
@@ -152,11 +153,30 @@ func titleOf(spec *pb.DeploymentSpec) string {
 	return cmp.Or(strings.TrimSuffix(file, path.Ext(file)), file)
 }
 
+// labelOf returns the title, with the role of a client's part. The parts of one checkpoint have equal titles.
+func labelOf(spec *pb.DeploymentSpec) string {
+	if spec.GetClient() == "" || roleOf(spec) == reconcile.PartDiffusion {
+		return titleOf(spec)
+	}
+	return titleOf(spec) + " (" + describeRole(spec) + ")"
+}
+
 // describeSpec returns a line such as "wan.safetensors in bf16 · up to 832 × 480, 81 frames".
 func describeSpec(spec *pb.DeploymentSpec) string {
 	parts := []string{cmp.Or(spec.GetModelName(), spec.GetModel())}
-	if r := view.NewRecorded(spec.GetRecorded()); r != nil && len(r.Files) > 0 {
-		parts[0] = r.FileNames()
+	var files []string
+	uploads := 0
+	for _, f := range spec.GetRecorded().GetFiles() {
+		if f.GetBrought() {
+			uploads++
+		} else {
+			files = append(files, f.GetName())
+		}
+	}
+	if len(files) > 0 {
+		parts[0] = strings.Join(files, ", ")
+	} else if uploads > 0 {
+		parts[0], uploads = "A model from ComfyUI", uploads-1
 	}
 	if spec.GetDtype() != "" {
 		parts[0] += " in " + spec.GetDtype()
@@ -168,13 +188,30 @@ func describeSpec(spec *pb.DeploymentSpec) string {
 		}
 		parts = append(parts, size)
 	}
-	if n := len(spec.GetLoras()); n > 0 {
-		parts = append(parts, plaintext.Count(n, "LoRA"))
+	if text := describeLoRAs(spec.GetLoras(), uploads); text != "" {
+		parts = append(parts, text)
 	}
 	if spec.GetClient() != "" {
 		parts = append(parts, "loaded by "+spec.GetClient())
 	}
 	return strings.Join(parts, " · ")
+}
+
+// describeLoRAs names the LoRAs that are files of the cluster, and counts the others. ComfyUI gives a model the tensors
+// of a LoRA without the file's name, so uploads have no name that a user knows.
+func describeLoRAs(loras []*pb.LoRA, uploads int) string {
+	var names []string
+	for _, l := range loras {
+		if l.GetBrought() {
+			uploads++
+		} else {
+			names = append(names, "LoRA "+path.Base(l.GetName()))
+		}
+	}
+	if uploads > 0 {
+		names = append(names, plaintext.Count(uploads, "LoRA")+" from ComfyUI")
+	}
+	return listAnd(names, maxNamed)
 }
 
 func describeState(state string, d *pb.DeploymentStatus) string {

@@ -11,6 +11,7 @@ import (
 	"strings"
 
 	"github.com/distorch/distorch/coordinator/internal/records"
+	"github.com/distorch/distorch/internal/bytesize"
 	"github.com/distorch/distorch/internal/timeline"
 	"github.com/distorch/distorch/placement"
 	"github.com/distorch/distorch/placement/cluster"
@@ -206,7 +207,7 @@ func upgradesOf(gains []report.Gain) []Upgrade {
 			u.Change = fmt.Sprintf("%.3g Gbit/s on %s", g.BytesPerSecond*8/1e9/cluster.LineShare, cmp.Or(g.Node, "every machine"))
 			u.Cost = "Faster network adapters"
 		case "device_memory":
-			u.Change, u.Cost = fmt.Sprintf("%.0f GB more memory on %s of %s", float64(g.Bytes)/1e9, g.Device, g.Node), "A larger GPU, or fewer other models on it"
+			u.Change, u.Cost = fmt.Sprintf("%s more memory on %s of %s", bytesize.Memory(g.Bytes), g.Device, g.Node), "A larger GPU, or fewer other models on it"
 		case "ram":
 			u.Cost = "More RAM"
 		}

@@ -30,7 +30,7 @@ func overviewOf(objects map[string]*Deployment) Overview {
 		counts[d.State]++
 		if len(d.Troubles) > 0 && d.Troubles[0].Level == live.Error && len(o.Troubles) < maxTroubles {
 			t := d.Troubles[0]
-			t.What, t.Href = d.Title+": "+t.What, "#/deployments/"+url.PathEscape(name)
+			t.What, t.Href = d.Label+": "+t.What, "#/deployments/"+url.PathEscape(name)
 			o.Troubles = append(o.Troubles, t)
 		}
 	}

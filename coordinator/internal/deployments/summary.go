@@ -16,6 +16,7 @@ type Model struct {
 	StateText string `json:"state_text"`
 	Text      string `json:"text"`
 	IsCached  bool   `json:"cached"` // POST /v1/free unloads it
+	Label     string `json:"label"`
 }
 
 // LoadedModels describes the deployments that hold memory or ask for it.
@@ -26,7 +27,7 @@ func LoadedModels(all []*pb.DeploymentStatus) []Model {
 		if state == view.Evicted && d.GetCache().GetLocation() == view.Unloaded {
 			continue
 		}
-		m := Model{d.GetSpec().GetName(), titleOf(d.GetSpec()), describeState(state, d), describeRole(d.GetSpec()), d.GetCache() != nil}
+		m := Model{d.GetSpec().GetName(), titleOf(d.GetSpec()), describeState(state, d), describeRole(d.GetSpec()), d.GetCache() != nil, labelOf(d.GetSpec())}
 		if hasStages(d) {
 			m.Text += " on " + listAnd(records.PlanNodes(d.GetPlan()), maxNamed)
 		}

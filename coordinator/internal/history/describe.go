@@ -22,11 +22,15 @@ var removalTitles = map[event.Cause]string{
 
 func describeRemoval(e *Entry, f facts) {
 	e.Category, e.Level, e.Title, e.Cause = Eviction, Info, "Deployment "+f.Deployment+removalTitles[f.Cause], sentence(f.Why)
-	if f.Cause == event.CauseRemoved || f.Cause == event.CauseWaiting {
+	if f.Cause == event.CauseRemoved || f.Cause == event.CauseWaiting || f.Trigger != "" {
 		e.Category = Plan
 	}
 	if f.Cause == event.CauseRemoved {
 		e.Cause = ""
+	}
+	if isFailure(f.Trigger) {
+		e.Machine = machineIn(f.Why)
+		e.Cause = describeFailure(f.Trigger, f.Why)
 	}
 }
 
@@ -62,7 +66,7 @@ func describe(e *Entry, r *record) {
 	case "device_changed":
 		e.Category = Machine
 		if f.Lost != "" {
-			e.Title, e.Cause = fmt.Sprintf("Machine %s lost %s", f.Node, f.Device), errorSentence(f.Lost)
+			e.Title, e.Cause = fmt.Sprintf("Machine %s lost %s", f.Node, f.Device), "The device failed, or the process that computes on it ended or hung."
 			e.Fix, e.Command = "Check the GPU's driver, power supply and temperature.", "distorch doctor"
 		}
 	case "leading":

@@ -153,7 +153,7 @@ func (x *explainer) explainPlan(r *record) {
 	e := t.entry
 	if isFailure(f.Cause) && !t.entry.isUnplaced {
 		e.Machine = cmp.Or(machineIn(f.Why), e.Machine)
-		e.Cause = describeFailure(f, e.Machine)
+		e.Cause = describeFailure(f.Cause, f.Why)
 	}
 	if f.NoRoom != "" {
 		t.entry.isUnplaced = true
@@ -182,11 +182,16 @@ func machineIn(why string) string {
 	return strings.TrimSuffix(name, ",")
 }
 
-func describeFailure(f facts, machine string) string {
-	if f.Cause == event.CauseUnreachable && machineIn(f.Why) != "" {
+// describeFailure returns a failure as a sentence, without the error of the network or the device.
+// The entry's events keep that error.
+func describeFailure(cause event.Cause, why string) string {
+	switch machine := machineIn(why); {
+	case cause == event.CauseUnreachable && machine != "":
 		return "Machine " + machine + " stopped answering."
+	case cause == event.CauseDevice:
+		why, _, _ = strings.Cut(why, ": ")
 	}
-	return sentence(f.Why)
+	return sentence(why)
 }
 
 func describePlanCause(f facts) string {

@@ -36,6 +36,21 @@ var (
 	unplaced    = event.PlanChanged{Deployment: "flux", Epoch: 2, Cause: event.CauseLeft, Why: "node den left the cluster", NoRoom: "it needs 24 GB"}
 )
 
+func TestOnlyLackOfMemoryIsAnEviction(t *testing.T) {
+	const raw = "node attic lost device cpu: torch worker: the device was lost: it ended: signal: killed"
+	page := logOf(t,
+		event.PlanChanged{Deployment: "a", Cause: event.CauseUnloaded, Why: "wan needed its memory"},
+		event.PlanChanged{Deployment: "b", Cause: event.CauseUnloaded, Trigger: event.CauseChanged, Why: "the deployment changed"},
+		event.PlanChanged{Deployment: "c", Cause: event.CauseUnloaded, Trigger: event.CauseDevice, Why: raw},
+	).Page(Query{Limit: defaultLimit}, start)
+	if want := "1 eviction in the last 24 hours."; page.Headline != want {
+		t.Errorf("got %q, want %q", page.Headline, want)
+	}
+	if e := page.Entries[0]; e.Cause != "Machine attic lost device cpu." || e.Machine != "attic" || !strings.Contains(e.Events[0].Text, raw) {
+		t.Errorf("the cause must be a sentence, and the event must keep the error: %+v", e)
+	}
+}
+
 // process numbers its events like a journal, gap apart.
 type process struct {
 	name     string

@@ -55,6 +55,7 @@ type facts struct {
 	Client          string           `json:"client"`
 	Change          event.NodeChange `json:"change"`
 	Cause           event.Cause      `json:"cause"`
+	Trigger         event.Cause      `json:"trigger"`
 	Outcome         event.Outcome    `json:"outcome"`
 	Why             string           `json:"why"`
 	NoRoom          string           `json:"no_room"`
@@ -120,7 +121,7 @@ func (r *record) event() *pb.EventRecord {
 func (r *record) class() string {
 	class := r.Kind + " " + strconv.Itoa(int(r.Level)) + " " + string(r.facts.Change)
 	if r.Kind == kindPlanChanged { // the cause of other kinds is free text
-		class += string(r.facts.Cause)
+		class += string(r.facts.Cause + r.facts.Trigger)
 	}
 	return class
 }

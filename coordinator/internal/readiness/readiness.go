@@ -66,6 +66,23 @@ func Recovery(st *store.State, p *pb.Plan) string {
 	return strings.Join(parts, ", ")
 }
 
+// LoadingDetail returns why a deployment takes longer to load than reading its weights does: it is recovering, or a
+// node is downloading the weights. It returns "" otherwise.
+func LoadingDetail(d *pb.DeploymentStatus) string {
+	if d.GetReady() {
+		return ""
+	}
+	if d.GetPlan().GetFormer() != nil {
+		return d.GetMessage()
+	}
+	for _, o := range d.GetObserved() {
+		if o.GetCopy() != nil && o.GetEpoch() == d.GetPlan().GetEpoch() {
+			return copyProgress(o.GetCopy())
+		}
+	}
+	return ""
+}
+
 // copyProgress describes a node's download of weights, such as "copied 6.1 of 11.9 GB from desktop,
 // 52 s left".
 func copyProgress(c *pb.WeightsCopy) string {
@@ -171,7 +188,7 @@ func StageProblem(st *store.State, p *pb.Plan, s *pb.Stage) string {
 		o = beside
 	}
 	if o.GetDeploymentId() != p.GetDeploymentId() || o.GetEpoch() != p.GetEpoch() || o.GetIncarnation() != s.GetIncarnation() {
-		return "it has not begun to load"
+		return "waiting for its agent"
 	}
 	switch o.GetState() {
 	case pb.Observed_READY:

@@ -171,6 +171,8 @@ export type ClientSummary = {
   models: Array<{
     /** POST /v1/free unloads it */
     cached: boolean;
+    /** the title, with the role of a part */
+    label?: string;
     name: string;
     state_text: string;
     text: string;
@@ -237,6 +239,8 @@ export type Deployment = {
   };
   generation: number;
   loaded_bytes: number;
+  /** for people: the failover or the download that it waits for */
+  loading_detail?: string;
   /** the memory that holds a client's deployment */
   location?: "gpu" | "ram" | "unloaded";
   loras: Array<{
@@ -603,6 +607,8 @@ export type LiveDeployment = {
     machines: string;
     text: string;
   }>;
+  /** the title, with the role if the model's parts could have equal titles */
+  label: string;
   layout?: DeploymentLayout;
   machines: Array<string>;
   machines_text: string;

@@ -17,6 +17,7 @@ import (
 	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
 	"github.com/distorch/distorch/cmd/internal/output"
 	"github.com/distorch/distorch/coordinator"
+	"github.com/distorch/distorch/internal/bytesize"
 	"github.com/distorch/distorch/internal/nodename"
 	"github.com/distorch/distorch/placement/cluster"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
@@ -225,7 +226,7 @@ func (v nodeView) row() []string {
 		if d.InRAM {
 			memory = append(memory, "shared")
 		} else {
-			memory = append(memory, fmt.Sprintf("%s of %s", output.Bytes(d.Allocatable), output.Bytes(d.Memory)))
+			memory = append(memory, fmt.Sprintf("%s of %s", bytesize.Memory(d.Allocatable), bytesize.Memory(d.Memory)))
 		}
 		compute = append(compute, strings.TrimPrefix(fmt.Sprintf("%d %s", d.Threads, d.ISA), "0 ")) // a GPU has no threads
 		for i, r := range d.Rates {
@@ -474,7 +475,7 @@ func writeUnusedGPUs(w io.Writer, nodes []nodeView) error {
 			}
 			memory := ""
 			if s.Memory > 0 {
-				memory = ", " + output.Bytes(s.Memory)
+				memory = ", " + bytesize.Memory(s.Memory)
 			}
 			text := fmt.Sprintf("%s: %s %s%s: seen, not used: %s", n.Name, s.Model, s.PCI, memory, s.Reason)
 			if s.Blocked {

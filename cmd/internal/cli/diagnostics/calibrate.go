@@ -29,6 +29,7 @@ import (
 	"github.com/distorch/distorch/cmd/internal/cli/help"
 	"github.com/distorch/distorch/cmd/internal/config"
 	"github.com/distorch/distorch/cmd/internal/output"
+	"github.com/distorch/distorch/internal/bytesize"
 	"github.com/distorch/distorch/internal/kernels"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
@@ -239,7 +240,7 @@ func diskResult(folder string, d measure.Disk, err error) (calibration.Disk, err
 func (v *calibrationView) write(w io.Writer) error {
 	p := &cmdutil.Printer{W: w}
 	id := v.Identity
-	p.Line("%s: %d cores, %s; %s with %d threads of %s", cmp.Or(id.CPU, id.Platform), id.Cores, output.Bytes(id.MemoryBytes), id.Device, id.Threads, id.ISA)
+	p.Line("%s: %d cores, %s; %s with %d threads of %s", cmp.Or(id.CPU, id.Platform), id.Cores, bytesize.Memory(id.MemoryBytes), id.Device, id.Threads, id.ISA)
 	var rows [][]string
 	for _, r := range v.Rates {
 		rows = append(rows, []string{

@@ -95,7 +95,7 @@ func TestServe(t *testing.T) {
 	first.Close()
 	expect("200 second", nil)
 	second.Close()
-	expect(`503 {"error":{"code":"unavailable","message":"no coordinator answers`, nil)
+	expect(`503 {"error":{"code":"unavailable","message":"no coordinator answers at 127.0.0.1:`, nil)
 	stop()
 	if err := <-done; err != nil {
 		t.Error(err)

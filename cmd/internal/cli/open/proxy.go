@@ -5,10 +5,13 @@ package open
 
 import (
 	"encoding/json"
+	"errors"
+	"fmt"
 	"log/slog"
 	"net/http"
 	"net/http/httputil"
 
+	"github.com/distorch/distorch/cmd/internal/client"
 	"github.com/distorch/distorch/internal/sameorigin"
 	"github.com/distorch/distorch/transport/identity"
 )
@@ -22,6 +25,9 @@ func newProxy(up http.RoundTripper) http.Handler {
 		FlushInterval: -1, // streams are not buffered
 		ErrorLog:      slog.NewLogLogger(slog.DiscardHandler, slog.LevelDebug),
 		ErrorHandler: func(w http.ResponseWriter, _ *http.Request, err error) {
+			if e, ok := errors.AsType[*client.DialError](err); ok && len(e.Addresses) > 0 { // the page shows it in a banner
+				err = fmt.Errorf("no coordinator answers at %s; start it with `distorch up`, or run `distorch doctor`", e.Addresses[0])
+			}
 			writeError(w, http.StatusServiceUnavailable, "unavailable", err)
 		},
 	}

@@ -6,6 +6,7 @@ import { percent, rate, seconds } from "../../format";
 import { href } from "../../router";
 import { objects } from "../../state/live";
 import { Card, Legend, Name, Sentence, visible } from "../../ui";
+import { labelOf } from "../deployment/common";
 
 /** The number of links in the list before the rest is collapsed. */
 const MAX_LISTED = 6;
@@ -16,8 +17,8 @@ const LEGEND = [
 ];
 
 function describeUse(link: Link): string {
-  const waits = link.waits.map((wait) => `${wait.deployment} waits ${percent(wait.share)} of a call`);
-  return waits.join(", ") || link.deployments.join(", ");
+  const waits = link.waits.map((wait) => `${labelOf(wait.deployment)} waits ${percent(wait.share)} of a call`);
+  return waits.join(", ") || link.deployments.map(labelOf).join(", ");
 }
 
 /** The network between the machines: a matrix of all links, or in a large cluster a list of those in use. */

@@ -7,6 +7,7 @@ import { ago, clock, gib, percent, rate } from "../../format";
 import { replaceQuery } from "../../router";
 import { now, objects } from "../../state/live";
 import { Name, Status } from "../../ui";
+import { labelOf } from "../deployment/common";
 import { MachineDetails } from "./MachineDetails";
 import { MemoryBar, OTHER_OWNERS } from "./Memory";
 
@@ -167,7 +168,7 @@ function Now({ machine }: { machine: Machine }) {
 /** Names the deployment that is running with its step, or else the loaded ones. */
 function Work({ deployments }: { deployments: string[] }) {
   const run = deployments.map((name) => objects.activity.value.get(name)).find((activity) => activity?.running);
-  if (!run) return <Name name={`Holds ${deployments.join(", ")}`} />;
+  if (!run) return <Name name={`Holds ${deployments.map(labelOf).join(", ")}`} />;
   const step = run.steps ? `${Math.min(run.step + 1, run.steps)} of ${run.steps}` : run.step + 1;
-  return <Name name={`${run.deployment}, step ${step}`} />;
+  return <Name name={`${labelOf(run.deployment)}, step ${step}`} />;
 }

@@ -5,6 +5,7 @@ import { useMemo, useState } from "preact/hooks";
 import type { Machine } from "../../api.gen";
 import { objects } from "../../state/live";
 import { Card, Empty, Legend, Name, ownerColour } from "../../ui";
+import { labelOf } from "../deployment/common";
 import { MachineRow, type RowProps } from "./MachineRow";
 import { OTHER_OWNERS } from "./Memory";
 
@@ -20,7 +21,7 @@ function legendOf(machines: Machine[]) {
   const kinds = new Set<string>(owners.map((owner) => owner.kind));
   const hasUnused = owners.some((owner) => (owner.used_bytes ?? owner.bytes) < owner.bytes);
   return [
-    ...names.map((label) => ({ label, colour: ownerColour(label) })),
+    ...names.map((name) => ({ label: labelOf(name), colour: ownerColour(name) })),
     ...(hasUnused ? [{ label: "Planned, not in use", class: "fill-half" }] : []),
     ...Object.entries(OTHER_OWNERS).flatMap(([kind, item]) => (kinds.has(kind) ? item : [])),
     { label: "Free", class: "fill-free" },
@@ -29,9 +30,8 @@ function legendOf(machines: Machine[]) {
 
 function matches(machine: Machine, filter: string): boolean {
   const labels = Object.entries(machine.labels ?? {}).map((pair) => pair.join("="));
-  const text = [machine.name, machine.state, machine.hardware, ...machine.deployments, ...labels]
-    .join(" ")
-    .toLowerCase();
+  const models = machine.deployments.flatMap((name) => [name, labelOf(name)]);
+  const text = [machine.name, machine.state, machine.hardware, ...models, ...labels].join(" ").toLowerCase();
   return filter.split(/\s+/).every((word) => text.includes(word.toLowerCase()));
 }
 

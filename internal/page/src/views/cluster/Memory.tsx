@@ -4,6 +4,7 @@
 import type { Memory, MemoryOwner } from "../../api.gen";
 import { gib } from "../../format";
 import { Name, ownerColour, visible } from "../../ui";
+import { labelOf } from "../deployment/common";
 
 /** The label and the fill of the owners that are no deployment. */
 export const OTHER_OWNERS = {
@@ -20,7 +21,7 @@ function otherOwner({ kind }: MemoryOwner) {
 function ownerLabel(owner: MemoryOwner): string {
   const suffix =
     owner.kind === "evicted" ? ", kept after eviction" : owner.kind === "donated" ? ", for another machine" : "";
-  return otherOwner(owner)?.label ?? `${owner.name}${suffix}`;
+  return otherOwner(owner)?.label ?? `${labelOf(owner.name ?? "")}${suffix}`;
 }
 
 /** Fills an owner's part. The part that a deployment has planned and does not use now is pale. */
@@ -52,7 +53,7 @@ export function MemoryBar({ memory, largest = 0, thin }: { memory: Memory; large
         <Fill
           key={`${owner.kind} ${owner.name}`}
           owner={owner}
-          text={thin ? undefined : `${owner.name} · ${gib(owner.bytes)}`}
+          text={thin ? undefined : `${labelOf(owner.name ?? "")} · ${gib(owner.bytes)}`}
         />
       ))}
       {memory.free_bytes > 0 && <span class="fill-free" style={{ "--n": memory.free_bytes }} />}

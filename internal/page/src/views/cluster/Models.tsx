@@ -4,11 +4,12 @@
 import { href } from "../../router";
 import { isLoaded, objects } from "../../state/live";
 import { Card, Loading, Name, ownerColour } from "../../ui";
+import { RoleTag } from "../deployment/common";
 import { UnloadButton } from "../deployment/Unload";
 
 /** Lists the deployments, each with its Unload button. */
 export function Models() {
-  const all = [...objects.deployment.value.values()].sort((a, b) => a.name.localeCompare(b.name));
+  const all = [...objects.deployment.value.values()].sort((a, b) => a.label.localeCompare(b.label));
   return (
     <Card title="Models">
       {!isLoaded("deployment") && <Loading />}
@@ -24,7 +25,8 @@ export function Models() {
             <div>
               <a href={href(["deployments", deployment.name])}>
                 <Name name={deployment.title} />
-              </a>
+              </a>{" "}
+              <RoleTag deployment={deployment} />
               <small>
                 <Name name={[deployment.state_text, deployment.machines_text].filter(Boolean).join(" · ")} />
               </small>

@@ -6,7 +6,7 @@ import { seconds } from "../../format";
 import { href } from "../../router";
 import { objects } from "../../state/live";
 import { Card, Empty, Name, ownerColour, PageHead, Troubles } from "../../ui";
-import { DeploymentStatus, partsOf } from "./common";
+import { DeploymentStatus, partsOf, RoleTag } from "./common";
 import { UnloadButton } from "./Unload";
 
 /** All deployments, with each encoder and VAE below its model. */
@@ -62,7 +62,7 @@ function Entry({ deployment: d }: { deployment: LiveDeployment }) {
         <a href={href(["deployments", d.name])}>
           <Name name={d.title} />
         </a>
-        {(d.part_of || !isModel) && <span class="tag">{d.role_text}</span>}
+        <RoleTag deployment={d} />
         <p class="soft">
           <Name name={d.state === "ready" ? `${d.description} · on ${d.machines_text}` : d.headline} />
         </p>

@@ -20,7 +20,7 @@ export function UnloadButton({
   small?: boolean;
   onDone?: () => void;
 }) {
-  const title = visible(deployment.title);
+  const title = visible(deployment.label);
   const label = deployment.state_text === "Unloaded" ? "Remove" : "Unload";
   return (
     <Action

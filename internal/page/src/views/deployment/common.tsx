@@ -25,3 +25,13 @@ export function DeploymentStatus({ deployment }: { deployment: LiveDeployment })
 export function partsOf(deployment: LiveDeployment): LiveDeployment[] {
   return deployment.parts.flatMap((name) => objects.deployment.value.get(name) ?? []);
 }
+
+/** Returns the name by which all views call a deployment. Clients generate names that no user knows. */
+export function labelOf(name: string): string {
+  return objects.deployment.value.get(name)?.label ?? name;
+}
+
+/** Names a deployment's role, unless it is the diffusion model of its workflow. */
+export function RoleTag({ deployment: d }: { deployment: LiveDeployment }) {
+  return d.part_of || d.role !== "diffusion" ? <span class="tag">{d.role_text}</span> : null;
+}

@@ -6,7 +6,7 @@ import { useId, useState } from "preact/hooks";
 import type { HistoryEntry } from "../../api.gen";
 import { now } from "../../state/live";
 import { Card, Command, Sentence, Status } from "../../ui";
-import { categoryNames, tones } from "./labels";
+import { categoryNames, titleOf, tones } from "./labels";
 
 const timeFormat = new Intl.DateTimeFormat("en-GB", { timeStyle: "medium" });
 const dayFormat = new Intl.DateTimeFormat("en-GB", { weekday: "long", day: "numeric", month: "long" });
@@ -46,6 +46,8 @@ export function Entries({ entries }: { entries: readonly HistoryEntry[] }) {
 function Row({ entry }: { entry: HistoryEntry }) {
   const [isOpen, setOpen] = useState(false);
   const titleId = useId();
+  // The cause is a summary, and the event has the error as it was reported.
+  const hasError = entry.cause !== undefined && entry.machine !== undefined && entry.events[0]?.text.includes(": ");
   return (
     <li class={`history-${entry.level}`}>
       <Time at={entry.time} />
@@ -55,7 +57,7 @@ function Row({ entry }: { entry: HistoryEntry }) {
       </Status>
       <div class="history-text">
         <p id={titleId} class="history-title">
-          <Sentence text={entry.title} />{" "}
+          <Sentence text={titleOf(entry)} />{" "}
           {entry.last_time && (
             <span class="tag">
               {entry.count.toLocaleString("en")} times until <Time at={entry.last_time} />
@@ -83,7 +85,7 @@ function Row({ entry }: { entry: HistoryEntry }) {
           </ol>
         )}
       </div>
-      {entry.events.length > 1 && (
+      {(entry.events.length > 1 || hasError) && (
         <button
           type="button"
           class="small quiet"
@@ -91,7 +93,7 @@ function Row({ entry }: { entry: HistoryEntry }) {
           aria-describedby={titleId}
           onClick={() => setOpen(!isOpen)}
         >
-          {entry.events.length} events
+          {entry.events.length > 1 ? `${entry.events.length} events` : "Details"}
         </button>
       )}
     </li>

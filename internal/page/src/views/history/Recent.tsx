@@ -4,7 +4,7 @@
 import { clock } from "../../format";
 import { isLoaded, objects } from "../../state/live";
 import { Card, Loading, Sentence, Status } from "../../ui";
-import { tones } from "./labels";
+import { titleOf, tones } from "./labels";
 import "./history.css";
 
 /** A card with the newest entries of the history. */
@@ -24,7 +24,7 @@ export function RecentHistory({ limit = 5 }: { limit?: number }) {
                 {entry.level !== "info" && <span class="sr-only">{entry.level}: </span>}
               </Status>
               <div>
-                <Sentence text={entry.title} />
+                <Sentence text={titleOf(entry)} />
                 {entry.count > 1 && <span class="soft"> ({entry.count.toLocaleString("en")} times)</span>}
                 {entry.cause && (
                   <small>

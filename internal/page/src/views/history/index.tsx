@@ -6,6 +6,7 @@ import type { HistoryCategory, HistoryPage } from "../../api.gen";
 import { href, replaceQuery, type ViewProps } from "../../router";
 import { connection, objects } from "../../state/live";
 import { Empty, Failure, Loading, PageHead, Segmented, Troubles, visible } from "../../ui";
+import { labelOf } from "../deployment/common";
 import { Entries } from "./Entries";
 import { categoryNames } from "./labels";
 import { useFetched } from "./useFetched";
@@ -60,13 +61,13 @@ interface PartProps {
 function Filters({ page, query }: PartProps) {
   const set = (name: string, value: string) =>
     replaceQuery(pick(new URLSearchParams({ ...pick(query, FILTERS), [name]: value }), FILTERS));
-  const select = (name: string, all: string, values: string[], labelOf = visible) => {
+  const select = (name: string, all: string, values: string[], nameOf = visible) => {
     const value = query.get(name) ?? "";
     return (
       <select aria-label={`Filter by ${name}`} value={value} onChange={(e) => set(name, e.currentTarget.value)}>
         {[...new Set(["", ...values, value])].map((option) => (
           <option key={option} value={option}>
-            {option ? labelOf(option) : all}
+            {option ? nameOf(option) : all}
           </option>
         ))}
       </select>
@@ -97,7 +98,7 @@ function Filters({ page, query }: PartProps) {
         )}
         {select("level", "All levels", ["warning", "error"], (level) => (level === "error" ? "Errors" : "Problems"))}
         {select("machine", "All machines", page.machines)}
-        {select("deployment", "All deployments", page.deployments)}
+        {select("deployment", "All deployments", page.deployments, (name) => visible(labelOf(name)))}
       </div>
     </div>
   );

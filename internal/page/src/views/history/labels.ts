@@ -2,6 +2,7 @@
 // SPDX-License-Identifier: Apache-2.0
 
 import type { HistoryCategory, HistoryEntry } from "../../api.gen";
+import { labelOf } from "../deployment/common";
 
 /** The name of one entry's category, and that of the filter for it. */
 export const categoryNames: Record<HistoryCategory, readonly [entry: string, filter: string]> = {
@@ -20,3 +21,12 @@ export const tones = { info: "idle", warning: "waiting", error: "error" } as con
   HistoryEntry["level"],
   string
 >;
+
+/** Returns an entry's title, in which its deployment has the name that the other views use. */
+export function titleOf({ title, deployment }: HistoryEntry): string {
+  if (!deployment) return title;
+  return title
+    .split(" ")
+    .map((word) => (word === deployment ? labelOf(word) : word))
+    .join(" ");
+}

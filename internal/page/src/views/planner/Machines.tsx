@@ -20,6 +20,11 @@ function gpuLabel(gpu: PlannerGPU, catalogue: PlannerCatalogue): string {
   return catalogue.gpus.find(({ id }) => id === gpu.device)?.label ?? (gpu.name || gpu.existing || "");
 }
 
+/** A machine that computes on its CPU has size 0, because its RAM counts as the CPU's memory. */
+function ramLabel(size: number): string {
+  return size > 0 ? `${gib(size)} RAM` : "RAM as it is now";
+}
+
 function describe(machine: PlannerMachine, catalogue: PlannerCatalogue): string {
   const runs = countRuns(machine.gpus.map((gpu) => gpuLabel(gpu, catalogue)));
   return runs.map(([label, count]) => (count > 1 ? `${count} × ${label}` : label)).join(", ");
@@ -168,7 +173,7 @@ function MachineFields({ machine, backend, onChange }: MachineProps) {
         value={String(ram)}
         onChange={(size) => onChange({ ...machine, ram_bytes: Number(size) })}
       >
-        <Options choices={sizes.map((size) => ({ id: String(size), label: `${gib(size)} RAM` }))} />
+        <Options choices={sizes.map((size) => ({ id: String(size), label: ramLabel(size) }))} />
       </Select>
       <button
         ref={addButton}
