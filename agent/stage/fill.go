@@ -24,9 +24,9 @@ type filler struct {
 	*Stage
 	raw, second engine.Buffer
 	donors      map[engine.DeviceID]engine.Session
-	expansion   tensor.Bytes      // device memory that Pack may take
-	claims      []remoteSlot      // by launch
-	previous    map[place]*launch // of the previous stage; resident is nil once taken over or evicted
+	expansion   tensor.Bytes // device memory that Pack may take
+	claims      []remoteSlot // by launch
+	overlaps    overlaps
 }
 
 // remoteSlot is a launch's place in another node's RAM.
@@ -38,10 +38,10 @@ type remoteSlot struct {
 // fill loads every launch's weights into their tier. It allocates only memory that a
 // load without a previous stage allocates too, and evicts blocks of the previous stage
 // when they are in the way. So it succeeds whenever such a load would.
-func (st *Stage) fill(ctx context.Context) (err error) {
+func (st *Stage) fill(ctx context.Context, shared overlaps) (err error) {
 	rests := st.placements()
 	f := &filler{
-		Stage: st, donors: map[engine.DeviceID]engine.Session{}, claims: make([]remoteSlot, len(st.launches)), previous: st.previousLaunches(), expansion: st.expansion(),
+		Stage: st, donors: map[engine.DeviceID]engine.Session{}, claims: make([]remoteSlot, len(st.launches)), overlaps: shared, expansion: st.expansion(),
 	}
 	for _, t := range st.cfg.Tiers {
 		if t.Kind == offload.Donor {
@@ -96,11 +96,16 @@ func (f *filler) prefetch() {
 	var names []string
 	for i := range f.launches {
 		l := &f.launches[i]
-		if old := f.previous[l.place()]; l.rest.Kind != offload.Disk && l.resident == nil && (old == nil || old.resident == nil) {
-			for k := range l.weights {
+		if l.rest.Kind == offload.Disk || l.resident != nil {
+			continue
+		}
+		f.overlaps.markKept(l)
+		for k := range l.weights {
+			if !l.weights[k].Kept {
 				names = append(names, l.weights[k].Name)
 			}
 		}
+		l.clearKept()
 	}
 	f.cfg.Checkpoint.Ahead(names)
 }
@@ -169,12 +174,9 @@ func (f *filler) claim(ctx context.Context) error {
 }
 
 // loadLaunch loads a launch's weights into their tier.
-func (f *filler) loadLaunch(ctx context.Context, i int, l *launch) (err error) {
+func (f *filler) loadLaunch(ctx context.Context, i int, l *launch) error {
 	if l.rest.Kind == offload.Disk {
 		return f.onDisk(l)
-	}
-	if l.resident, err = f.allocateEvicting(l); err != nil {
-		return err
 	}
 	if taken, err := f.takeOver(ctx, l); taken || err != nil {
 		return err

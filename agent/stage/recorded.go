@@ -4,12 +4,10 @@
 package stage
 
 import (
-	"bytes"
 	"cmp"
 	"context"
 	"errors"
 	"fmt"
-	"slices"
 
 	"golang.org/x/sync/errgroup"
 
@@ -108,20 +106,4 @@ func isPackedAlike(a, b *graph.Segment, i, k int) bool {
 	v, w := x.Weights[i], y.Weights[k]
 	v.Rows = w.Rows // they change only the work
 	return v == w
-}
-
-// isPreparedAlike reports whether two recorded segments have the same weights and overwrite them
-// with the same values. Only then are prepared weights taken over, because packing any other weight
-// of the block would prepare them a second time.
-func isPreparedAlike(a, b *graph.Segment) bool {
-	x, y := a.Recorded(), b.Recorded()
-	if x == nil || y == nil || len(a.Weights) != len(b.Weights) {
-		return false
-	}
-	for i, w := range a.Weights {
-		if w.Name != b.Weights[i].Name || !w.Shape.Equal(b.Weights[i].Shape) || !isPackedAlike(a, b, i, i) {
-			return false
-		}
-	}
-	return slices.EqualFunc(x.Prepare, y.Prepare, func(p, q graph.Preparation) bool { return p.Weight == q.Weight && bytes.Equal(p.Piece, q.Piece) })
 }

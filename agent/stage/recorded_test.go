@@ -26,14 +26,14 @@ import (
 	"github.com/distorch/distorch/model/tensor"
 )
 
-// plannedRows is the size for which the test's stages are loaded.
-const plannedRows = 8
+// plannedRows is the size for which the tests' stages are loaded, and largerRows that of a later plan.
+const plannedRows, largerRows = 8, 32
 
 // openRecordedFile returns one checkpoint with the weights of a graph's model and LoRA.
 func openRecordedFile(t *testing.T, g recordedtest.Chain) counted {
 	t.Helper()
 	var all []safetensors.Data
-	for file, tensors := range map[string][]safetensors.Data{g.File: recordedtest.Weights(), g.LoRA: recordedtest.LoRAWeights()} {
+	for file, tensors := range map[string][]safetensors.Data{g.File: recordedtest.Weights(), g.LoRA: recordedtest.LoRAWeights(), g.Control: recordedtest.Weights()} {
 		for _, d := range tensors {
 			d.Name = recording.WeightName(file, d.Name)
 			all = append(all, d)
@@ -78,7 +78,7 @@ func runRecorded(t *testing.T, st *stage.Stage, g recordedtest.Chain, inputs [][
 	copy(conditioning.Host(), kept)
 	clear(st.Outputs[0].Host())
 	res, err := r.Do(t.Context(), stage.Forward{Conditioning: conditioning})
-	if wantShare := map[int]float64{plannedRows: 1, plannedRows - 1: 0.875}[g.Rows]; err == nil && math.Abs(res.Share-wantShare) > 1e-9 {
+	if wantShare := map[int]float64{plannedRows: 1, largerRows: 1, plannedRows - 1: 0.875}[g.Rows]; err == nil && math.Abs(res.Share-wantShare) > 1e-9 {
 		t.Errorf("%d rows count as %v of the forecast work, want %v", g.Rows, res.Share, wantShare)
 	}
 	return bytes.Clone(bound.Outputs(st.Outputs[0].Host())[0]), err
@@ -118,7 +118,7 @@ func TestRecordedStageOnPyTorch(t *testing.T) {
 		}
 		file.read.Store(0)
 		st, err = stage.Load(t.Context(), stage.Config{
-			Session: s, Checkpoint: stage.Checkpoint{File: file, Made: table.IsPrepared}, Program: program, Recorded: table,
+			Session: s, Checkpoint: stage.Checkpoint{File: file}, Program: program, Recorded: table,
 			Blocks: recordedtest.Blocks, Head: true, Tail: true, Tiers: c.tiers, Stored: c.stored, Previous: st,
 		})
 		if err != nil {

@@ -111,10 +111,11 @@ func (f *filler) makeRoomFor(need offload.Need) {
 func (f *filler) allocateEvicting(l *launch) (engine.Buffer, error) {
 	f.makeRoomFor(f.needAt(l))
 	b, err := f.allocateAt(l)
-	if !errors.Is(err, engine.ErrNoMemory) || len(f.previous) == 0 {
+	held := f.previousLaunches()
+	if !errors.Is(err, engine.ErrNoMemory) || len(held) == 0 {
 		return b, err
 	}
-	for _, old := range f.previous {
+	for _, old := range held {
 		old.freeWeights()
 	}
 	return f.allocateAt(l)

@@ -231,11 +231,11 @@ func Load(ctx context.Context, cfg Config) (_ *Stage, err error) {
 		return nil, err
 	}
 	st.cfg.Stored = cfg.Stored && !st.packsInPlannedMemory()
-	st.dropUnusable()
+	shared := st.findOverlaps()
 	if err := st.assignTiers(); err != nil {
 		return nil, err
 	}
-	if err := st.fill(ctx); err != nil {
+	if err := st.fill(ctx, shared); err != nil {
 		return nil, err
 	}
 	if err := st.allocate(); err != nil {

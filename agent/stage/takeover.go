@@ -55,50 +55,6 @@ func (st *Stage) release() {
 	st.claims, st.file = nil, nil
 }
 
-// place names a launch within a model.
-type place struct {
-	segment    string
-	run, index int
-}
-
-func (l *launch) place() place {
-	if l.Segment.Recorded() != nil { // its name is unique, and another block table may have more blocks before it
-		return place{segment: l.Segment.Name}
-	}
-	return place{l.Segment.Name, l.Run, l.Index}
-}
-
-// previousLaunches returns the previous stage's launches whose weights can be taken over.
-func (st *Stage) previousLaunches() map[place]*launch {
-	prev := st.cfg.Previous
-	if prev == nil || prev.session != st.session || prev.cfg.Stored != st.cfg.Stored || prev.cfg.Storage != st.cfg.Storage || !prev.choice.PacksLike(st.choice) {
-		return nil
-	}
-	out := map[place]*launch{}
-	for i := range prev.launches {
-		if l := &prev.launches[i]; l.resident != nil {
-			out[l.place()] = l
-		}
-	}
-	return out
-}
-
-// dropUnusable frees the previous stage's blocks that this stage cannot take over.
-func (st *Stage) dropUnusable() {
-	if st.cfg.Previous == nil {
-		return
-	}
-	earlier, usable := st.previousLaunches(), map[*launch]bool{}
-	for i := range st.launches {
-		usable[earlier[st.launches[i].place()]] = true
-	}
-	for i := range st.cfg.Previous.launches {
-		if l := &st.cfg.Previous.launches[i]; !usable[l] {
-			l.freeWeights()
-		}
-	}
-}
-
 // freeWeights frees the buffer that holds the launch's weights, if it has one.
 func (l *launch) freeWeights() {
 	if l.resident != nil {
@@ -115,16 +71,12 @@ func (f *filler) moveUnchanged(ctx context.Context) error {
 	var pending []*launch
 	for i := range f.launches {
 		l := &f.launches[i]
-		old := f.previous[l.place()]
-		if old == nil {
-			continue
-		}
-		switch unchanged, usable := f.compare(l, old); {
-		case !usable:
-			old.freeWeights()
-		case unchanged && l.rest == old.rest:
+		switch old, isUnchanged := f.sameLayout(l); {
+		case l.rest.Kind == offload.Remote || l.rest.Kind == offload.Disk:
+			f.overlaps.drop(l)
+		case isUnchanged && l.rest == old.rest:
 			l.resident, old.resident = old.resident, nil
-		case unchanged:
+		case isUnchanged:
 			pending = append(pending, l)
 		}
 	}
@@ -141,19 +93,22 @@ func (f *filler) moveUnchanged(ctx context.Context) error {
 	return nil
 }
 
-// compare reports whether l consists of exactly old's bytes, and whether it can use
-// any of them.
-func (f *filler) compare(l, old *launch) (unchanged, usable bool) {
-	if l.rest.Kind == offload.Remote || l.rest.Kind == offload.Disk {
-		return false, false
+// sameLayout returns the previous stage's launch whose buffer has l's size and all their common
+// weights at l's offsets, if no other launch needs that buffer. Otherwise old is nil. isUnchanged
+// reports that it has all of l's weights.
+func (f *filler) sameLayout(l *launch) (old *launch, isUnchanged bool) {
+	all := f.overlaps.of[l]
+	if len(all) != 1 {
+		return nil, false
 	}
-	defer l.clearKept()
-	moves, kept := f.common(l, old)
-	unchanged = kept == len(l.weights) && kept == len(old.weights) && f.storedBytes(l, l.rest) == old.resident.Bytes() && isInPlace(moves)
-	return unchanged, len(moves) > 0
+	o := all[0]
+	if o.old.resident == nil || f.overlaps.users[o.old] > 1 || f.storedBytes(l, l.rest) != o.old.resident.Bytes() || !isInPlace(o.moves) {
+		return nil, false
+	}
+	return o.old, len(o.weights) == len(l.weights)
 }
 
-// clearKept resets the marks of common, so that a later Pack packs every weight.
+// clearKept resets the marks of markKept, so that a later Pack packs every weight.
 func (l *launch) clearKept() {
 	for i := range l.weights {
 		l.weights[i].Kept = false
@@ -163,7 +118,7 @@ func (l *launch) clearKept() {
 // moveWhole copies an unchanged block to its new tier and frees the old buffer. If the
 // allocation fails for lack of memory, the block is left to takeOver.
 func (f *filler) moveWhole(ctx context.Context, l *launch) error {
-	old := f.previous[l.place()]
+	old := f.overlaps.of[l][0].old
 	b, err := f.allocateAt(l)
 	if errors.Is(err, engine.ErrNoMemory) {
 		return nil
@@ -185,17 +140,27 @@ type move struct {
 	from, to, n tensor.Bytes
 }
 
-// takeOver fills l.resident from the previous stage's copy of the block and reads the
-// weights that this copy lacks. It returns false if there is no such copy.
-func (f *filler) takeOver(ctx context.Context, l *launch) (bool, error) {
-	old := f.previous[l.place()]
-	if old == nil || old.resident == nil {
+// takeOver allocates l.resident, fills it with the weights that the previous stage has, and reads
+// the others. If the layout stays the same, it overwrites the changed weights in the old buffer and
+// allocates nothing. It returns false, with an empty buffer, if the previous stage has none of the
+// weights.
+func (f *filler) takeOver(ctx context.Context, l *launch) (taken bool, err error) {
+	defer f.overlaps.drop(l)
+	defer l.clearKept()
+	f.makeRoomFor(offload.Need{}) // for Pack
+	if old, _ := f.sameLayout(l); old != nil && old.rest == l.rest {
+		sources := f.overlaps.markKept(l)
+		l.resident, old.resident = old.resident, nil
+		return true, f.merge(ctx, l, sources)
+	}
+	if l.resident, err = f.allocateEvicting(l); err != nil {
+		return false, err
+	}
+	sources := f.overlaps.markKept(l)
+	if len(sources) == 0 {
 		return false, nil
 	}
-	defer old.freeWeights()
-	defer l.clearKept()
-	moves, _ := f.common(l, old)
-	return true, f.merge(ctx, l, old, moves)
+	return true, f.merge(ctx, l, sources)
 }
 
 // isInPlace reports whether all moves keep their offsets.
@@ -206,38 +171,6 @@ func isInPlace(moves []move) bool {
 		}
 	}
 	return true
-}
-
-// common marks the weights that both launches have, and says where they lie.
-func (f *filler) common(l, old *launch) (moves []move, kept int) {
-	if l.quantised() != old.quantised() || l.Segment.Compute != old.Segment.Compute {
-		return nil, 0
-	}
-	at, ok := f.weightOffsets(l)
-	was, ok2 := f.cfg.Previous.weightOffsets(old)
-	if !ok || !ok2 {
-		return nil, 0
-	}
-	index := make(map[string]int, len(old.weights))
-	for i := range old.weights {
-		index[old.weights[i].Name] = i
-	}
-	for i := range l.weights {
-		w := &l.weights[i]
-		k, ok := index[w.Name]
-		if !ok || !f.same(l, old, i, k) {
-			continue
-		}
-		from, n := was(k)
-		to, m := at(i)
-		if n != m {
-			continue
-		}
-		w.Kept = true
-		kept++
-		moves = append(moves, move{from, to, n})
-	}
-	return coalesce(moves), kept
 }
 
 // coalesce merges adjacent moves. A gap smaller than the alignment holds no weight.
@@ -251,18 +184,6 @@ func coalesce(all []move) (out []move) {
 		out = append(out, m)
 	}
 	return out
-}
-
-// same says whether weight i of a launch is weight k of the one before.
-func (f *filler) same(l, old *launch, i, k int) bool {
-	w, o := &l.weights[i], &old.weights[k]
-	if w.DType != o.DType || !w.Shape.Equal(o.Shape) || w.Scale != o.Scale || w.InputScale != o.InputScale || l.formats[i] != old.formats[k] {
-		return false
-	}
-	if !isPackedAlike(l.Segment, old.Segment, i, k) {
-		return false
-	}
-	return !f.cfg.Checkpoint.made(w.Name) && !f.cfg.Previous.cfg.Checkpoint.made(w.Name) || isPreparedAlike(l.Segment, old.Segment)
 }
 
 // weightOffsets returns a function that locates each weight of a launch in its buffer.
@@ -280,16 +201,20 @@ func (st *Stage) weightOffsets(l *launch) (func(i int) (offset, n tensor.Bytes),
 	return p.Placed, true
 }
 
-// merge copies the common weights from the previous launch and reads the others from the file.
-func (f *filler) merge(ctx context.Context, l, old *launch, moves []move) error {
+// merge copies the kept weights from their sources and reads the others from the file.
+func (f *filler) merge(ctx context.Context, l *launch, sources []weightSource) error {
 	s := f.session
 	to := l.resident
 	if !f.cfg.Stored && l.rest.Kind != offload.Device {
 		to = f.staging.slots[0] // Pack lays out on the device
 	}
 	var last engine.Event
-	for _, m := range moves {
-		last = s.Fetch(to, m.to, old.resident, m.from, m.n, last)
+	for _, from := range sources {
+		for _, m := range from.moves {
+			if from.buffer != to {
+				last = s.Fetch(to, m.to, from.buffer, m.from, m.n, last)
+			}
+		}
 	}
 	src, err := f.readMissing(ctx, l)
 	if err != nil {

@@ -9,10 +9,12 @@ package recordedtest
 
 import (
 	"bytes"
+	"cmp"
 	"encoding/binary"
 	"encoding/json"
 	"fmt"
 	"math"
+	"slices"
 	"testing"
 
 	"github.com/distorch/distorch/internal/recording"
@@ -38,6 +40,12 @@ type Chain struct {
 	LoRA   string // name of the file that has LoRAWeights, or empty
 	Rows   int
 	Factor float64
+	// Strength multiplies the LoRA. Zero means 1.
+	Strength float64
+	// Control is the id of a second file that has Weights, or empty. Like a ControlNet, its blocks have
+	// the names of the model's. Each computes tanh(linear(c)), beginning with x, and adds it to h
+	// before the model's block.
+	Control string
 	// Extra is a call with one tensor argument and one result. If it is not nil, it is applied to the
 	// last h.
 	Extra map[string]any
@@ -110,21 +118,38 @@ func (c Chain) JSON(t testing.TB) []byte {
 			weights = append(weights, []any{1, d.Name, "float32", d.Shape})
 		}
 	}
+	controlWeights := len(weights)
+	if c.Control != "" {
+		for _, d := range Weights() {
+			weights = append(weights, []any{len(files), d.Name, "float32", d.Shape})
+		}
+		files = append(files, c.Control)
+	}
 	var calls, ops []any
 	x := len(weights)
 	apply := func(call map[string]any, args ...int) int {
 		calls, ops = append(calls, call), append(ops, append([]int{len(calls)}, args...))
 		return x + 2 + len(ops)
 	}
-	value, first := x, 0
+	layer := func(in, weight, bias int) int {
+		out := apply(Call("linear.default", h, Tensor(h), Tensor(w), Tensor([]any{"float32", []int{Width}, []int{1}, 0})), in, weight, bias)
+		return apply(Call("tanh.default", h, Tensor(h)), out)
+	}
+	value, control, first := x, x, 0
 	for b := range Blocks {
 		weight := 2 * b
 		if c.LoRA != "" && b == loraBlock {
 			delta := apply(Call("mm.default", w, Tensor(Layout(Width, rank)), Tensor(Layout(rank, Width))), 2*Blocks, 2*Blocks+1)
+			if c.Strength != 0 {
+				delta = apply(Call("mul.Tensor", w, Tensor(w), c.Strength), delta)
+			}
 			weight = apply(Call("add.Tensor", w, Tensor(w), Tensor(w)), weight, delta)
 		}
-		value = apply(Call("linear.default", h, Tensor(h), Tensor(w), Tensor([]any{"float32", []int{Width}, []int{1}, 0})), value, weight, 2*b+1)
-		value = apply(Call("tanh.default", h, Tensor(h)), value)
+		if c.Control != "" {
+			control = layer(control, controlWeights+2*b, controlWeights+2*b+1)
+			value = apply(Call("add.Tensor", h, Tensor(h), Tensor(h)), control, value)
+		}
+		value = layer(value, weight, 2*b+1)
 		value = apply(Call("add.Tensor", h, Tensor(h), Tensor(h)), value, x+1)
 		switch b {
 		case 0:
@@ -184,25 +209,28 @@ func (c Chain) Inputs(seed int) [][]byte {
 // Expect returns the first output for Inputs(seed), computed in float64.
 func (c Chain) Expect(seed int) []float32 {
 	h, context := values(300+2*seed, c.Rows*Width, 1), values(301+2*seed, c.Rows*Width, 1)
+	control := h
 	for b := range Blocks {
-		w, add, next := matrix(b), bias(b), make([]float32, len(h))
+		w, next := matrix(b), make([]float32, len(h))
+		if c.Control != "" {
+			control, h = computeLayer(control, w, bias(b)), slices.Clone(h)
+			for i := range h {
+				h[i] += control[i]
+			}
+		}
 		if up, down := loraUp(), loraDown(); c.LoRA != "" && b == loraBlock {
 			for i := range w {
 				for k := range rank {
-					w[i] += up[i/Width*rank+k] * down[k*Width+i%Width]
+					w[i] += float32(cmp.Or(c.Strength, 1)) * up[i/Width*rank+k] * down[k*Width+i%Width]
 				}
 			}
 		}
-		for i := range next {
+		for i, y := range computeLayer(h, w, bias(b)) {
 			row, column := i/Width, i%Width
-			sum := float64(add[column])
-			for k := range Width {
-				sum += float64(h[row*Width+k]) * float64(w[column*Width+k])
-			}
 			if b == shuffleBlock {
 				row = c.Rows - 1 - row
 			}
-			next[row*Width+column] = float32(math.Tanh(sum)) + context[i]
+			next[row*Width+column] = y + context[i]
 		}
 		h = next
 	}
@@ -210,6 +238,20 @@ func (c Chain) Expect(seed int) []float32 {
 		h[i] *= float32(c.Factor)
 	}
 	return h
+}
+
+// computeLayer returns tanh(linear(h)).
+func computeLayer(h, w, add []float32) []float32 {
+	out := make([]float32, len(h))
+	for i := range out {
+		row, column := i/Width, i%Width
+		sum := float64(add[column])
+		for k := range Width {
+			sum += float64(h[row*Width+k]) * float64(w[column*Width+k])
+		}
+		out[i] = float32(math.Tanh(sum))
+	}
+	return out
 }
 
 // Bytes returns a U8 tensor.

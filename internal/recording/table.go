@@ -180,10 +180,20 @@ func (t *Table) Source(name string) (file, tensorName string) {
 	return t.Files[t.Weights[i].File], t.Weights[i].Tensor
 }
 
-// IsPrepared reports whether a weight is overwritten after it has been packed.
-func (t *Table) IsPrepared(name string) bool {
+// Preparation identifies the value that overwrites a weight after it has been packed, by its
+// operations and the full ids of the files that they read. It is empty if the weight stays as its
+// file has it. Two tables that return the same text prepare the same value.
+func (t *Table) Preparation(name string) string {
 	i, ok := t.byName[name]
-	return ok && t.Weights[i].Recipe != nil
+	if !ok || t.Weights[i].Recipe == nil {
+		return ""
+	}
+	r := t.Weights[i].Recipe
+	parts := []string{r.Key}
+	for _, w := range r.Piece.Weights { // tableModel has checked the indices
+		parts = append(parts, t.Files[t.Weights[w].File])
+	}
+	return strings.Join(parts, " ")
 }
 
 // Stored returns the dtype that each weight has in its file, by name.

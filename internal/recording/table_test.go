@@ -94,7 +94,7 @@ func TestLoopingModelIsOneBlock(t *testing.T) {
 func TestLoRAIsMergedAtLoad(t *testing.T) {
 	m := transformer{tokens: 32, lora: "mul.Scalar"}
 	table := tableOf(t, m.graph(t))
-	if !table.IsPrepared(WeightName(modelFile, "blocks.2.mlp.weight")) || table.IsPrepared(WeightName(modelFile, "final.weight")) {
+	if table.Preparation(WeightName(modelFile, "blocks.2.mlp.weight")) == "" || table.Preparation(WeightName(modelFile, "final.weight")) != "" {
 		t.Error("exactly the patched weights should be prepared")
 	}
 	for _, s := range must(table.Bind(m.graph(t), nil, tensor.F32))(t).Program.Segments() {

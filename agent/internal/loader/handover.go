@@ -101,7 +101,7 @@ func (h *Deployment) HandOver(seats []store.Seat) Handover {
 			if !ok || out[i] != nil || !h.readsSameBytes(h.before) || k >= len(was) {
 				continue
 			}
-			if n := sharedBlocks(h.before.Plan.Stages[was[k]], h.Plan.Stages[i]); n > most {
+			if n := h.sharedBlocks(h.before.Plan.Stages[was[k]], h.Plan.Stages[i]); n > most {
 				best, most = i, n
 			}
 		}
@@ -128,12 +128,17 @@ func (h *Deployment) readsSameBytes(other *Deployment) bool {
 }
 
 // sharedBlocks counts the blocks that two stages hold on the same device in the same form.
-// Sequence-parallel and tensor-parallel stages share none.
-func sharedBlocks(a, b *pb.Stage) int {
+// Sequence-parallel and tensor-parallel stages share none. Another block table numbers its blocks
+// differently, so two such stages count as sharing at least one, and the load compares their weights.
+func (h *Deployment) sharedBlocks(a, b *pb.Stage) int {
 	if len(a.Members)+len(b.Members)+len(a.Ranks)+len(b.Ranks) > 0 || a.Device != b.Device || a.Stored != b.Stored || a.Storage != b.Storage || a.Compute != b.Compute {
 		return 0
 	}
-	return int(min(a.FirstBlock+a.Blocks, b.FirstBlock+b.Blocks)) - int(max(a.FirstBlock, b.FirstBlock))
+	n := int(min(a.FirstBlock+a.Blocks, b.FirstBlock+b.Blocks)) - int(max(a.FirstBlock, b.FirstBlock))
+	if h.Plan.Graph != h.before.Plan.Graph {
+		return max(n, 1)
+	}
+	return n
 }
 
 // take removes and returns a stage, which the caller must close. It returns nil if there is none.

@@ -54,7 +54,7 @@ func (o *Opener) openRecorded(ctx context.Context, p *pb.Plan, compute tensor.DT
 	if s := sources[p.Model]; s != nil {
 		o.Files.InUse.Opened(p, s, stamp)
 	}
-	m.Checkpoint = stage.Checkpoint{File: all, Stamp: stamp, Made: m.Table.IsPrepared, Ahead: prefetcher(m.Table, sources)}
+	m.Checkpoint = stage.Checkpoint{File: all, Stamp: stamp, Ahead: prefetcher(m.Table, sources)}
 	return nil
 }
 
