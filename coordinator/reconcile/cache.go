@@ -78,6 +78,16 @@ func (e *entry) isInRAM() bool {
 // are written one by one, so a snapshot may show one model in each place.
 func (e *entry) loadedPlan(i int) *Plan { return cmp.Or(e.plans[i].evictedToRAM(), e.plans[i]) }
 
+// hasChanged reports whether a spec of a loaded entry is of a later generation than its stages.
+func (e *entry) hasChanged() bool {
+	for i, spec := range e.specs {
+		if !e.loadedPlan(i).of(spec) {
+			return true
+		}
+	}
+	return false
+}
+
 // isBusy reports whether runs use the entry, so that it must not be evicted.
 func (e *entry) isBusy() bool { return e.use().ClaimedAt != 0 && e.isResident() }
 
@@ -176,7 +186,7 @@ func (w *reconciler) canEvictToRAM(e *entry) bool {
 		if p.evictedToRAM() != nil {
 			continue
 		}
-		if !p.hasStages() || e.pending[i] != nil || !w.supportsRAMCopy(p) || w.staleReason(e.specs[i], p) != (cause{}) {
+		if !p.hasStages() || e.pending[i] != nil || !w.supportsRAMCopy(p) || w.staleReason(e.specs[i].asPlanned(p), p) != (cause{}) {
 			return false
 		}
 	}
@@ -283,14 +293,15 @@ func (w *reconciler) reconcileIdle(e *entry) (changed bool) {
 }
 
 // unusable returns why the stages that an entry has on devices or in RAM cannot serve its
-// next run, or the zero cause.
+// next run, or the zero cause. A later generation of its spec is no such reason: a client writes it
+// just before its claim, and the next plan takes the weights over.
 func (w *reconciler) unusable(e *entry) cause {
 	for i, spec := range e.specs {
 		p := e.loadedPlan(i)
 		if !p.hasStages() {
 			return cause{class: event.CauseRoom, text: "only one model of the pair was loaded"}
 		}
-		if why := w.staleReason(spec, p); why != (cause{}) {
+		if why := w.staleReason(spec.asPlanned(p), p); why != (cause{}) {
 			return why
 		}
 		if why := w.refusal(p); why != "" {
@@ -306,12 +317,16 @@ func (w *reconciler) unusable(e *entry) cause {
 }
 
 // resume brings a claimed entry back from RAM with the stages that it had, or has it wait for
-// them. If a new placement is better, it unloads the entry and reports it as not handled.
+// them. If a new placement is better, it unloads the entry and reports it as not handled. An entry
+// whose spec has changed is not handled either, and stays in RAM until its next plan takes over.
 func (w *reconciler) resume(e *entry) (handled, changed bool) {
 	first := e.specs[0]
 	if w.unusable(e) != (cause{}) || w.isOutdated(e) {
 		w.discard(e, cause{class: event.CauseChanged, text: "its plan is outdated"})
 		return false, true
+	}
+	if e.hasChanged() {
+		return false, false
 	}
 	w.setResumed(e)
 	others := w.loadedEntries(first)
@@ -384,6 +399,9 @@ func (w *reconciler) isOutdated(e *entry) bool {
 		return false // saves a search on the way to a fast switch
 	}
 	spec, had := e.specs[0], e.loadedPlan(0)
+	if !had.of(spec) {
+		return false // keepLoadedStages compares its stages with the best ones
+	}
 	best := w.try(spec, nil, append(w.loadedEntries(spec), e))
 	if !best.fits() {
 		return false

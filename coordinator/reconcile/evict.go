@@ -45,6 +45,7 @@ type attempt struct {
 	*Proposal             // nil: the current plan refused the same inputs
 	state     *reconciler // with the unloaded entries restored
 	yields    bool        // other deployments lose pipelines
+	stays     bool        // a changed deployment keeps the devices that have its weights
 }
 
 func (a attempt) fits() bool { return a.Proposal != nil && a.Err == nil }
@@ -57,7 +58,8 @@ func (w *reconciler) try(spec *Spec, now *Plan, unloaded []*entry) attempt {
 	for _, e := range unloaded {
 		trial.restore(e)
 	}
-	return attempt{p, trial, !maps.Equal(trial.next, w.next)}
+	kept := planToKeep(spec, now)
+	return attempt{p, trial, !maps.Equal(trial.next, w.next), p != nil && kept != nil && hasSameDevices(kept, &p.Plan)}
 }
 
 // tryToMatch is try, aiming at a plan that is as good as the best one. Placement may prefer
@@ -94,9 +96,9 @@ func (w *reconciler) lossesOf(spec *Spec, p *Plan) []Loss {
 }
 
 // isAsGoodAs reports whether an attempt offloads no more than the best one, has the same
-// numerics, and is slower by the margin at most.
+// numerics, stays on its devices if that one does, and is slower by the margin at most.
 func (a attempt) isAsGoodAs(best attempt, margin float64) bool {
-	return a.fits() && (!a.yields || best.yields) && a.Plan.Numerics == best.Plan.Numerics &&
+	return a.fits() && (!a.yields || best.yields) && (a.stays || !best.stays) && a.Plan.Numerics == best.Plan.Numerics &&
 		offloadedBytes(&a.Plan) <= offloadedBytes(&best.Plan) && a.Plan.imageSeconds() <= best.Plan.imageSeconds()*(1+margin)
 }
 
@@ -169,6 +171,9 @@ func (w *reconciler) proposeEvicting(spec *Spec, now *Plan) *Proposal {
 
 func (w *reconciler) waitingProposal(spec *Spec, now *Plan, wait *Eviction) *Proposal {
 	p := w.evictedPlan(spec, &Eviction{Reason: wait.Reason, Waiting: true, BlockedBy: wait.BlockedBy})
+	if inRAM := now.evictedToRAM(); inRAM != nil {
+		p.Eviction.InRAM = new(*inRAM) // effects must not point into the snapshot
+	}
 	p.Barred = w.excludedNodes(spec, now)
 	w.why[spec.Name] = cause{class: event.CauseWaiting, text: wait.Reason}
 	return &Proposal{Plan: p, Err: errWaiting}

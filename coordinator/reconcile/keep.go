@@ -4,8 +4,12 @@
 package reconcile
 
 import (
+	"cmp"
 	"fmt"
+	"slices"
 
+	"github.com/distorch/distorch/internal/recording"
+	"github.com/distorch/distorch/model/graph"
 	"github.com/distorch/distorch/placement"
 )
 
@@ -14,13 +18,32 @@ import (
 // over, and would read all of them for others.
 const keepGain = 1
 
-// planToKeep returns the plan whose stages a deployment should keep if they can run: its plan from
-// before its LoRAs changed. It may be nil.
+// planToKeep returns the plan whose stages a deployment should keep if they can run: the one that it
+// has on devices or in RAM from before its LoRAs, workload or block table changed. It may be nil.
 func planToKeep(spec *Spec, now *Plan) *Plan {
-	if now == nil || len(now.Stages) == 0 || now.of(spec) || now.DeploymentID != spec.ID || now.Model != spec.Model || spec.manual() {
+	p := loadedPlan(spec, cmp.Or(now.evictedToRAM(), now))
+	// Agents hand over no weights of a sequence-parallel stage, and a partition would lose its members.
+	isSequenceParallel := func(s Stage) bool { return len(s.Members) > 0 && !s.island() }
+	if p == nil || p.of(spec) || spec.manual() || slices.ContainsFunc(p.Stages, isSequenceParallel) {
 		return nil
 	}
-	return now
+	return p
+}
+
+// asPlanned returns the spec with the generation of a plan whose weights its next plan can take over.
+// For any other plan it returns the spec itself.
+func (s *Spec) asPlanned(p *Plan) *Spec {
+	if loadedPlan(s, p) == nil || p.of(s) {
+		return s
+	}
+	earlier := *s
+	earlier.Generation, earlier.LoRAs, earlier.Recorded = p.Generation, p.LoRAs, p.Recorded
+	return &earlier
+}
+
+// hasSameDevices reports whether two plans compute on the same devices, in the same order.
+func hasSameDevices(a, b *Plan) bool {
+	return slices.EqualFunc(a.assignments(), b.assignments(), func(x, y Stage) bool { return x.Node == y.Node && x.Device == y.Device })
 }
 
 // keepLoadedStages places the weights in their current form on their current stages, unless other
@@ -36,7 +59,56 @@ func (w *reconciler) keepLoadedStages(in *inputs) (*placement.Plan, placement.Pr
 			return nil, problem, form, fmt.Errorf("node %s has nothing loaded any more", s.Name)
 		}
 	}
-	current := &placement.Plan{Stages: in.table.forecastPartition(in.keep.Stages)}
+	current := &placement.Plan{Stages: in.table.forecastPartition(in.keptStages())}
 	d, err := placement.Decide(problem, current, keepGain, placement.Options{})
 	return d.Plan, problem, form, err
+}
+
+// keptStages returns the stages of the plan to keep, with the block numbers of the present model. A new
+// block table may have other blocks, such as a ControlNet's. Each stage then begins at the same weights
+// as before, and gets the new blocks up to the next stage.
+func (in *inputs) keptStages() []Stage {
+	if in.keep.Recorded == nil || in.keep.Graph == in.model.Digest {
+		return in.keep.Stages
+	}
+	blocks := in.model.Graph.Runs // a recorded model has one block per run
+	var old []graph.Run
+	if slices.ContainsFunc(in.keep.Stages, func(s Stage) bool { return s.First > 0 }) {
+		table, err := recording.DecodeTable(in.keep.Recorded.Blocks)
+		if err != nil {
+			return in.keep.Stages
+		}
+		old = table.Model().Runs
+	}
+	stages := slices.Clone(in.keep.Stages)
+	end := len(blocks)
+	for i := range slices.Backward(stages) {
+		s := &stages[i]
+		if s.First > 0 {
+			s.First = firstCommonBlock(old[min(s.First, len(old)):], blocks)
+		}
+		s.Blocks, end = end-s.First, cmp.Or(s.First, len(blocks))
+	}
+	return stages
+}
+
+// firstCommonBlock returns the index of the block that has the largest weight of the first old block
+// that still exists, or len(blocks) if none does.
+func firstCommonBlock(old, blocks []graph.Run) int {
+	size := func(w graph.Weight) int64 {
+		n, _ := w.Shape.Elements() // the table has bounded it
+		return n
+	}
+	for i := range old {
+		if len(old[i].Block.Weights) == 0 {
+			continue
+		}
+		largest := slices.MaxFunc(old[i].Block.Weights, func(a, b graph.Weight) int { return cmp.Compare(size(a), size(b)) })
+		for k := range blocks {
+			if slices.ContainsFunc(blocks[k].Block.Weights, func(w graph.Weight) bool { return w.Name == largest.Name }) {
+				return k
+			}
+		}
+	}
+	return len(blocks)
 }

@@ -36,6 +36,24 @@ func (p *partPlacement) allows(n *Node, device string) bool {
 	return p == nil || (p.only == nil || slices.Contains(p.only, d)) && !slices.Contains(p.excluded, d)
 }
 
+// allowing returns the restriction without its objections to the devices of a plan, which may be nil.
+func (p *partPlacement) allowing(kept *Plan) *partPlacement {
+	if kept == nil || !p.isRestricted() {
+		return p
+	}
+	out := &partPlacement{only: slices.Clone(p.only), excluded: slices.Clone(p.excluded), note: p.note}
+	for _, s := range kept.assignments() {
+		for _, id := range s.devices() {
+			d := workflow.Device{Node: cmp.Or(s.Name, s.Node), ID: id}
+			out.excluded = slices.DeleteFunc(out.excluded, func(o workflow.Device) bool { return o == d })
+			if out.only != nil {
+				out.only = append(out.only, d)
+			}
+		}
+	}
+	return out
+}
+
 // reason returns why the entry must not compute on a node, or the zero reason.
 func (p *partPlacement) reason(n *Node) placement.Reason {
 	if !p.isRestricted() || slices.ContainsFunc(n.computingDevices(), func(d *Device) bool { return p.allows(n, d.Name) }) {
@@ -239,8 +257,7 @@ func (w *reconciler) partOption(spec *Spec, devices []workflow.Device) (workflow
 			}
 		}
 	}
-	sameDevice := func(a, b Stage) bool { return a.Node == b.Node && a.Device == b.Device }
-	if loaded := cmp.Or(now.evictedToRAM(), now); loaded != nil && slices.EqualFunc(loaded.assignments(), out.assignments(), sameDevice) {
+	if loaded := cmp.Or(now.evictedToRAM(), now); loaded != nil && hasSameDevices(loaded, &out) {
 		o.Move = 0
 	}
 	return o, true

@@ -103,7 +103,7 @@ func (w *reconciler) proposeWithin(spec *Spec, now *Plan, limits planner.Limits)
 	}
 	in.keep = planToKeep(spec, now)
 	in.turns = in.keep != nil && in.keep.ByTurns
-	in.before = loadedPlan(spec, now)
+	in.before, in.part = cmp.Or(in.keep, loadedPlan(spec, now)), in.part.allowing(in.keep)
 	best, problem, err := w.fitAroundPartitions(&out.Plan, in)
 	if err != nil && in.keep != nil {
 		in.keep, in.cuts, in.turns = nil, newWithheldByForm(), false
