@@ -211,7 +211,7 @@ func checkGraphsAreCompiledOnce(t *testing.T, session engine.Session, g recorded
 		t.Fatal(err)
 	}
 	st := load(t, stage.Config{
-		Session: s, Checkpoint: stage.Checkpoint{File: openRecordedFile(t, g), Made: table.IsPrepared}, Program: program, Recorded: table,
+		Session: s, Checkpoint: stage.Checkpoint{File: openRecordedFile(t, g)}, Program: program, Recorded: table,
 		Blocks: recordedtest.Blocks, Head: true, Tail: true,
 	}, nil)
 	const segments, graphs = recordedtest.Blocks + 2, 6 // more graphs than a stage keeps
