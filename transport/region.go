@@ -63,6 +63,7 @@ type Region struct {
 	fence  sync.RWMutex
 	buf    []byte
 	source io.ReaderAt // instead of buf: read when a peer reads, never written
+	sink   Sink        // instead of buf: takes what a peer writes, never read
 	area   *area       // that buf lies in; nil: it is other memory
 	areaAt uint64
 	closed bool
@@ -253,10 +254,16 @@ func (r *Region) place(h *header, p payload) error {
 	}
 	defer r.mayWait(p)()
 	at := h.offset + h.position
-	if err := p.land(h, r.buf[at:at+uint64(h.payload)]); err != nil {
-		return fmt.Errorf("bytes %d to %d of transfer %d: %w: %w", h.position, h.position+uint64(h.payload), h.transfer, err, ErrChecksum)
+	land := func(dst []byte) error {
+		if err := p.land(h, dst); err != nil {
+			return fmt.Errorf("bytes %d to %d of transfer %d: %w: %w", h.position, h.position+uint64(h.payload), h.transfer, err, ErrChecksum)
+		}
+		return nil
 	}
-	return nil
+	if r.sink != nil {
+		return r.sink.Place(h.imm, at, int(h.payload), land)
+	}
+	return land(r.buf[at : at+uint64(h.payload)])
 }
 
 // complete queues the completion unless the region is gone.
