@@ -11,14 +11,17 @@ costs time and nothing else.
 
 from __future__ import annotations
 
+import functools
 import hashlib
 import http.client
+import io
 import json
 import socket
 import ssl
 import sys
 import threading
 import time
+import traceback
 from concurrent.futures import ThreadPoolExecutor
 
 from . import discovery
@@ -31,6 +34,8 @@ PATIENCE_SECONDS = 20.0  # of what a sampling needs, for a coordinator that star
 FROZEN_SECONDS = 5.0  # in which a coordinator answers something, or another one is asked
 AGAIN_SECONDS = 0.5  # between attempts on a cluster that does not answer
 ANSWER_LIMIT = 1 << 31  # bytes
+STREAM_LIMIT = 1 << 36  # bytes of an answer that goes directly into tensors
+READ_BYTES = 1 << 26  # of one read: some versions of the ssl module refuse buffers of 2 GiB
 LOOK_SECONDS = 10.0  # between searches of the local network for a cluster whose addresses do not answer
 ADDRESS_LIMIT = 16  # of one cluster's coordinators
 IDLE_LIMIT = 16  # connections kept open
@@ -145,10 +150,13 @@ class Client:
         return _object(self.call(method, path, body, {"Content-Type": "application/json"}, timeout, patience, call))
 
     def call(
-        self, method, path, body=b"", headers=None, timeout: float = 30, patience: float = 0, call: Call | None = None
-    ) -> bytearray:
+        self, method, path, body=b"", headers=None, timeout: float = 30, patience: float = 0, call: Call | None = None, read=None
+    ):
         """The body of the answer. A cluster that cannot be reached, or is being stopped, is
         tried again for patience seconds; timeout is the longest silence of one that can.
+
+        With read, the body of a successful answer is streamed, and the result is that of
+        read(fill, length), as in wire.read. A body that is cut off is read again from its start.
         """
         call = call or Call()
         lost = None  # since when nobody answers: what was under way before may have taken long
@@ -159,7 +167,7 @@ class Client:
                 call.check()
                 at = (first + i) % len(addresses)
                 try:
-                    status, answer = self._once(at, method, path, body, headers, timeout, call)
+                    status, answer = self._once(at, method, path, body, headers, timeout, call, read)
                 except (OSError, http.client.HTTPException) as e:
                     call.check()
                     lost = lost or time.monotonic()
@@ -183,7 +191,7 @@ class Client:
             if call.cancelled.wait(AGAIN_SECONDS):
                 call.check()
 
-    def _once(self, at, method, path, body, headers, timeout, call):
+    def _once(self, at, method, path, body, headers, timeout, call, read=None):
         conn, reused = self._take(at)
         call._connection = conn
         ended, frozen = threading.Event(), threading.Event()
@@ -191,11 +199,11 @@ class Client:
             threading.Thread(target=self._watch, args=(at, conn, ended, frozen), name="distorch-watch", daemon=True).start()
         try:
             try:
-                found = self._exchange(conn, method, path, body, headers, timeout)
+                found = self._exchange(conn, method, path, body, headers, timeout, read)
             except CLOSED:
                 if not reused or call.cancelled.is_set() or frozen.is_set():
                     raise
-                found = self._exchange(conn, method, path, body, headers, timeout)  # closed while it was idle
+                found = self._exchange(conn, method, path, body, headers, timeout, read)  # closed while it was idle
         finally:
             ended.set()
             call._connection = None
@@ -259,7 +267,7 @@ class Client:
                 return
         conn.close()
 
-    def _exchange(self, conn, method, path, body, headers, timeout):
+    def _exchange(self, conn, method, path, body, headers, timeout, read=None):
         try:
             if conn.sock is None:
                 conn.connect()
@@ -272,8 +280,11 @@ class Client:
             )
             answer = conn.getresponse()
             self._learn(answer.getheader("Distorch-Coordinators") or "")
+            if read is not None and answer.status < 400:
+                return answer.status, _stream(answer, read)
             return answer.status, _read(answer, method)
-        except BaseException:
+        except BaseException as e:
+            traceback.clear_frames(e.__traceback__)  # the error would keep a partial body in memory during the retry
             conn.close()
             raise
 
@@ -331,14 +342,28 @@ def _read(answer, method) -> bytearray:
         return bytearray(body)
     if answer.length > ANSWER_LIMIT:
         raise ClusterError(f"the cluster's answer has {answer.length} bytes, more than {ANSWER_LIMIT}", "internal")
-    body, at = bytearray(answer.length), 0
-    view = memoryview(body)
-    while at < len(body):
-        n = answer.readinto(view[at:])
-        if n <= 0:
-            raise http.client.IncompleteRead(b"", len(body) - at)
-        at += n
+    body = bytearray(answer.length)
+    _fill(answer, memoryview(body))
     return body
+
+
+def _stream(answer, read):
+    if answer.length is None:  # a proxy has removed Content-Length
+        body = _read(answer, "GET")
+        return read(io.BytesIO(body).readinto, len(body))
+    if answer.length > STREAM_LIMIT:
+        raise ClusterError(f"the cluster's answer has {answer.length} bytes, more than {STREAM_LIMIT}", "internal")
+    return read(functools.partial(_fill, answer), answer.length)
+
+
+def _fill(answer, view: memoryview):
+    """Fills view with the next bytes of an answer's body, or raises IncompleteRead."""
+    at = 0
+    while at < len(view):
+        n = answer.readinto(view[at : at + READ_BYTES])
+        if n <= 0:
+            raise http.client.IncompleteRead(b"", len(view) - at)
+        at += n
 
 
 def _object(body):

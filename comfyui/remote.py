@@ -447,8 +447,8 @@ class Request:
         }
         body = wire.pack(tensors, {**common, **metadata})
         headers = {"Content-Type": "application/octet-stream", **self.of.headers}
-        answer = self.client.call("POST", path, body, headers, deadline + SILENCE_SECONDS, PATIENCE_SECONDS, self.call)
-        tensors, said = wire.unpack(answer)
+        timeout = deadline + SILENCE_SECONDS
+        tensors, said = self.client.call("POST", path, body, headers, timeout, PATIENCE_SECONDS, self.call, wire.read)
         parts = self._read(tensors)
         self.of.take(said, time.monotonic() - begin)
         return parts

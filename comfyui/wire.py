@@ -10,6 +10,8 @@ against the bytes before it makes a tensor.
 
 from __future__ import annotations
 
+import ctypes
+import io
 import json
 import math
 
@@ -31,6 +33,7 @@ NAMES = {v: k for k, v in DTYPES.items()}
 
 HEADER_LIMIT = 16 << 20  # bytes of the JSON header
 DIMENSIONS_LIMIT = 16
+SKIP_BYTES = 1 << 20  # read at a time between tensors
 
 
 class Malformed(ValueError):
@@ -66,13 +69,22 @@ def pack(tensors: dict, metadata: dict | None = None) -> bytearray:
 
 def unpack(body) -> tuple[dict, dict]:
     """Tensors (on the CPU, copied) and metadata of a file, or Malformed."""
-    if len(body) < 8:
-        raise Malformed(f"{len(body)} bytes are too few for a safetensors file")
-    n = int.from_bytes(body[:8], "little")
-    if n > HEADER_LIMIT or 8 + n > len(body):
-        raise Malformed(f"a header of {n} bytes in a file of {len(body)}")
+    return read(io.BytesIO(body).readinto, len(body))
+
+
+def read(fill, length: int) -> tuple[dict, dict]:
+    """Reads a file of length bytes from a stream. Returns its tensors, on the CPU, and its metadata.
+
+    fill(view) must fill a memoryview with the next bytes, or raise. The bytes go directly into the
+    tensors, so a large file is in memory only once. Raises Malformed for an invalid file.
+    """
+    if length < 8:
+        raise Malformed(f"{length} bytes are too few for a safetensors file")
+    n = int.from_bytes(_read_bytes(fill, 8), "little")
+    if n > HEADER_LIMIT or 8 + n > length:
+        raise Malformed(f"a header of {n} bytes in a file of {length}")
     try:
-        header = json.loads(bytes(body[8 : 8 + n]))
+        header = json.loads(_read_bytes(fill, n))
     except ValueError as e:
         raise Malformed(f"the header is not JSON: {e}") from None
     if not isinstance(header, dict):
@@ -80,10 +92,34 @@ def unpack(body) -> tuple[dict, dict]:
     metadata = header.pop("__metadata__", {})
     if not isinstance(metadata, dict):
         raise Malformed("__metadata__ is not a JSON object")
-    return {name: _tensor(name, entry, body, 8 + n) for name, entry in header.items()}, metadata
+    size = length - 8 - n
+    entries = {name: _check_entry(name, entry, size) for name, entry in header.items()}
+    tensors, at = {}, 0
+    for name, (dtype, shape, begin, end) in sorted(entries.items(), key=lambda item: item[1][2:]):
+        if begin < at and begin < end:
+            raise Malformed(f"tensor {name} overlaps another one at byte {begin}")
+        tensors[name] = t = torch.empty(shape, dtype=dtype, device="cpu")
+        if begin < end:
+            _skip(fill, begin - at)
+            fill(memoryview((ctypes.c_char * (end - begin)).from_address(t.data_ptr())).cast("B"))
+            at = end
+    _skip(fill, size - at)
+    return {name: tensors[name] for name in header}, metadata
 
 
-def _tensor(name, entry, body, start):
+def _read_bytes(fill, n: int) -> bytearray:
+    data = bytearray(n)
+    fill(memoryview(data))
+    return data
+
+
+def _skip(fill, n: int):
+    for at in range(0, n, SKIP_BYTES):
+        _read_bytes(fill, min(n - at, SKIP_BYTES))
+
+
+def _check_entry(name, entry, size: int):
+    """Returns a tensor's dtype, shape and byte range, which lies within size bytes of data."""
     try:
         dtype, shape, (begin, end) = DTYPES[entry["dtype"]], entry["shape"], entry["data_offsets"]
         sound = all(type(v) is int and v >= 0 for v in [*shape, begin, end])
@@ -91,10 +127,6 @@ def _tensor(name, entry, body, start):
         sound = False
     if not sound or len(shape) > DIMENSIONS_LIMIT:
         raise Malformed(f"tensor {name}: entry {str(entry)[:200]}")
-    count = math.prod(shape)
-    if end - begin != count * dtype.itemsize or start + end > len(body):
-        raise Malformed(f"tensor {name}: {dtype} {shape} in bytes {begin} to {end} of {len(body) - start}")
-    if count == 0:
-        return torch.empty(shape, dtype=dtype)
-    raw = torch.frombuffer(body, dtype=torch.uint8, count=end - begin, offset=start + begin)
-    return raw.clone().view(dtype).reshape(shape)
+    if end - begin != math.prod(shape) * dtype.itemsize or end > size:
+        raise Malformed(f"tensor {name}: {dtype} {shape} in bytes {begin} to {end} of {size}")
+    return dtype, shape, begin, end
