@@ -81,7 +81,8 @@ func runRecorded(t *testing.T, st *stage.Stage, g recordedtest.Chain, inputs [][
 	if wantShare := map[int]float64{plannedRows: 1, largerRows: 1, plannedRows - 1: 0.875}[g.Rows]; err == nil && math.Abs(res.Share-wantShare) > 1e-9 {
 		t.Errorf("%d rows count as %v of the forecast work, want %v", g.Rows, res.Share, wantShare)
 	}
-	return bytes.Clone(bound.Outputs(st.Outputs[0].Host())[0]), err
+	at := bound.OutputRanges()[0]
+	return bytes.Clone(st.Outputs[0].Host()[at.Offset:][:at.Length]), err
 }
 
 // TestRecordedStageOnPyTorch replaces one stage by the next on a device with its own memory. Every

@@ -4,7 +4,6 @@
 package endpoint
 
 import (
-	"bytes"
 	"context"
 	"errors"
 	"time"
@@ -195,18 +194,27 @@ func (o *owner) cancelAttempt(a runcore.Drop) {
 		return
 	}
 	f.cancel()
+	p.outputs[f.Slot].expect(0, 0)
 	if s := o.findSession(a.Link); s != nil {
 		s.send(&pb.StageCommand{Command: &pb.StageCommand_Cancel{Cancel: &pb.ForwardID{
 			Run: f.run.id, Step: f.forward.Step, Branch: f.forward.Branch, Slot: uint32(f.Slot), Sequence: f.Sequence}}})
 	}
 }
 
-// answer returns the output to a caller. It copies the output, because the slot may be reused.
+// answer returns the output to a caller. Callers of the same forward share its buffer.
 func (o *owner) answer(a runcore.Answer) {
 	c := o.calls[a.Call]
 	p := o.plans[pipelineID{a.Attempt.Epoch, a.Attempt.Pipeline}]
 	f := p.findAttempt(uint32(a.Attempt.Slot), a.Attempt.Sequence)
-	if c == nil || f == nil {
+	if f == nil {
+		return
+	}
+	defer func() {
+		if o.findCall(f.forward) == nil { // no other caller needs the output
+			p.outputs[f.Slot].expect(0, 0)
+		}
+	}()
+	if c == nil {
 		return
 	}
 	delete(o.calls, a.Call)
@@ -219,10 +227,12 @@ func (o *owner) answer(a runcore.Answer) {
 			f.timing[i] = &pb.StageTiming{Node: p.stages[i].NodeName, NodeId: p.stages[i].Node}
 		}
 	}
-	c.done <- outcome{answer: &Answer{
-		Out: bytes.Clone(p.outputs[f.Slot].buf[:f.bytes]), Shape: f.shape, Plan: p.Plan, Pipeline: p.number, Stages: f.timing,
+	answer := &Answer{
+		Shape: f.shape, Plan: p.Plan, Pipeline: p.number, Stages: f.timing,
 		Queued: f.began.Sub(c.queuedAt), Attempts: a.Tries, Class: a.Class, Delay: why, lost: f.lost, weights: p.Weights, attempted: f.began,
-	}}
+	}
+	answer.SetOutput(p.outputs[f.Slot].retain(), int64(f.bytes))
+	c.done <- outcome{answer: answer}
 }
 
 // refuse ends a call with the core's error. After repeated failures, it prefers the stage's last

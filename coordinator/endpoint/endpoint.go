@@ -25,6 +25,7 @@ import (
 	"github.com/distorch/distorch/coordinator/internal/fileversion"
 	"github.com/distorch/distorch/internal/event"
 	"github.com/distorch/distorch/internal/recording"
+	"github.com/distorch/distorch/internal/spool"
 	"github.com/distorch/distorch/model/graph"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/transport"
@@ -87,6 +88,8 @@ type Config struct {
 	RunIdle time.Duration
 	// ConditioningBytes limits the size of the conditioning cache.
 	ConditioningBytes int64
+	// Results holds outputs until their answers are closed. Nil keeps all of them in memory.
+	Results *spool.Store
 }
 
 // Server implements distorchv1.EndpointServer.
@@ -140,6 +143,9 @@ func New(cfg Config) (*Server, error) {
 // MaxRuns returns the limit on open runs. At the limit, the least recently used idle run is
 // evicted.
 func (s *Server) MaxRuns() int { return s.cfg.MaxRuns }
+
+// Results returns Config.Results.
+func (s *Server) Results() *spool.Store { return s.cfg.Results }
 
 // newServer applies the defaults and returns a Server whose wire the caller must set.
 func newServer(cfg Config) (*Server, error) {

@@ -16,6 +16,7 @@ import (
 	"github.com/distorch/distorch/coordinator/runcore"
 	"github.com/distorch/distorch/internal/event"
 	"github.com/distorch/distorch/internal/nodename"
+	"github.com/distorch/distorch/internal/spool"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 
@@ -70,9 +71,11 @@ func (f *Forward) checkPlan(p *pb.Plan) error {
 // runKey returns CLIENT/NAME, which identifies the run within its deployment.
 func (f *Forward) runKey() string { return f.Client + "/" + f.Run }
 
-// Answer is a forward's output and where it came from.
+// Answer is a forward's output and where it came from. Close it after use.
 type Answer struct {
-	Out      []byte // F32, or the packed outputs of a recorded graph
+	// Out is F32, or the packed outputs of a recorded graph. It is read-only. It is nil if
+	// Config.Results has put the output on disk, and Output reads it in both cases.
+	Out      []byte
 	Shape    []int64
 	Plan     *pb.Plan
 	Pipeline int               // the pipeline that computed it
@@ -84,6 +87,8 @@ type Answer struct {
 	Numerics string // description of the run's numerics, for users
 	Delay    string // why it took longer than usual, for users; empty if it did not
 
+	buffer    *spool.Buffer       // holds the output; nil if only Out does
+	size      int64               // of the output in buffer, without padding
 	lost      map[string]string   // why members were lost during the forward, by node id
 	weights   fileversion.Version // weights that computed it; zero if another coordinator checked them
 	attempted time.Time           // when the successful attempt started
@@ -114,6 +119,7 @@ func (s *Server) Ask(ctx context.Context, f *Forward) (result *Answer, _ error) 
 	}
 	done := event.ForwardDone{Deployment: f.Deployment, Run: f.Run, Step: f.Step, Branch: f.Branch, Outcome: outcomeOf(err), Seconds: time.Since(began).Seconds()}
 	if err != nil {
+		answer.Close()
 		done.Why = err.Error()
 		s.cfg.Events.Emit(done)
 		return nil, err
@@ -291,6 +297,7 @@ func (o *owner) wait(ctx context.Context, c *call) (*Answer, error) {
 		}
 	case <-ctx.Done():
 	}
+	defer c.discardAnswer()
 	waited := make(chan string, 1)
 	if !o.post(func() { waited <- o.cancelCall(c) }) {
 		return nil, context.Cause(ctx)
@@ -300,6 +307,15 @@ func (o *owner) wait(ctx context.Context, c *call) (*Answer, error) {
 		return nil, &WaitedError{context.Cause(ctx), why}
 	case <-o.closed:
 		return nil, context.Cause(ctx)
+	}
+}
+
+// discardAnswer closes an answer that arrived while the call was being cancelled.
+func (c *call) discardAnswer() {
+	select {
+	case out := <-c.done:
+		out.answer.Close()
+	default:
 	}
 }
 

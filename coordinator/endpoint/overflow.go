@@ -5,6 +5,7 @@ package endpoint
 
 import (
 	"encoding/binary"
+	"errors"
 	"fmt"
 	"slices"
 	"strings"
@@ -15,6 +16,8 @@ import (
 // viaF16 marks the numerics class of a GPU that multiplies bf16 operands in f16.
 const viaF16 = "/via-f16"
 
+var errNotFinite = errors.New("a value is not finite")
+
 // checkOverflow returns an *InputError if an answer that was computed with f16 has infinities or
 // NaN. A client would decode them to a black image.
 func checkOverflow(a *Answer) error {
@@ -22,9 +25,18 @@ func checkOverflow(a *Answer) error {
 	emulating := slices.IndexFunc(p.GetStages(), func(s *pb.Stage) bool {
 		return int(s.Pipeline) == a.Pipeline && strings.Contains(s.NumericsClass, viaF16)
 	})
-	switch {
-	case p.GetDtype() != "f16" && emulating < 0, isFinite(a.Out):
+	if p.GetDtype() != "f16" && emulating < 0 {
 		return nil
+	}
+	err := a.EachChunk(0, a.Output().Size(), func(values []byte) error {
+		if !isFinite(values) {
+			return errNotFinite
+		}
+		return nil
+	})
+	switch {
+	case !errors.Is(err, errNotFinite):
+		return err
 	case p.GetDtype() == "f16":
 		return &InputError{fmt.Errorf("the output of deployment %s is not finite, probably because %s overflows in f16; use the dtype bf16, which also runs on RTX 20 GPUs",
 			p.GetDeployment(), p.GetModelName())}

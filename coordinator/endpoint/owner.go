@@ -162,6 +162,7 @@ func (o *owner) run() {
 			fn()
 		case <-clock.C:
 			o.drainInbox()
+			o.reportTransfers()
 			o.step(runcore.Tick{})
 		case <-changed:
 			o.refresh()

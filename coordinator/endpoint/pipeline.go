@@ -163,7 +163,7 @@ const (
 
 func loraNeed(id string) string { return "LoRA " + id }
 
-// registerOutputs allocates an output buffer for each slot and registers it with the transport.
+// registerOutputs registers an output region for each slot.
 func (p *pipeline) registerOutputs() error {
 	for i := range p.attempts {
 		o := &output{pipeline: p, slot: i}
@@ -176,7 +176,7 @@ func (p *pipeline) registerOutputs() error {
 	return nil
 }
 
-// release cancels all attempts, frees the output buffers and forgets the announced runs.
+// release cancels all attempts, deregisters the output regions and forgets the announced runs.
 func (p *pipeline) release() {
 	for slot := range p.attempts {
 		p.clearSlot(slot)
@@ -188,13 +188,14 @@ func (p *pipeline) release() {
 	clear(p.runs)
 }
 
-// clearSlot cancels and removes the attempt in a slot.
+// clearSlot cancels and removes the attempt in a slot, and drops its output.
 func (p *pipeline) clearSlot(slot int) {
 	f := p.attempts[slot]
 	if f == nil {
 		return
 	}
 	p.attempts[slot] = nil
+	p.outputs[slot].expect(0, 0)
 	f.cancel()
 	if f.run == nil {
 		return

@@ -52,6 +52,8 @@ type stages struct {
 	// or that nothing comes of it.
 	onWrite func(n int) error
 	done    func(*pb.StageDone) // if not nil, changes what stages say of a forward
+	// deliver, if not nil, sends the output instead of the last stage.
+	deliver func(out *output, imm transport.Immediate, data []byte)
 }
 
 // place is where an output is written.
@@ -148,8 +150,8 @@ func (w *stages) kill(node string) {
 func (w *stages) address() string                 { return "me" }
 func (w *stages) serve(ctx context.Context) error { <-ctx.Done(); return nil }
 
-func (w *stages) register(o *output, bytes int, _ *pb.Stage, _ uint64) error {
-	o.buf, o.key, o.free = make([]byte, bytes), &pb.RemoteKey{Key: make([]byte, 16)}, func() {}
+func (w *stages) register(o *output, _ int, _ *pb.Stage, _ uint64) error {
+	o.key, o.free = &pb.RemoteKey{Key: make([]byte, 16)}, func() {}
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.outputs[place{o.pipeline.depID, o.pipeline.Plan.Epoch, o.pipeline.first, o.slot}] = o
@@ -282,11 +284,19 @@ func (w *stages) write(_ context.Context, st *pb.Stage, _ transport.RemoteKey, i
 		w.done(done)
 	}
 	tell(&pb.StageEvent{Event: &pb.StageEvent_Done{Done: done}})
-	p.owner.post(func() { // it is the owner's until the answer
-		copy(out.buf, inputs[1])
-		p.owner.handleOutput(out, imm.Sequence)
-	})
+	if w.deliver != nil {
+		w.deliver(out, imm, inputs[1])
+	} else if out.Place(imm, 0, int(out.expected()), func(dst []byte) error { copy(dst, inputs[1]); return nil }) == nil {
+		out.arrived(imm.Sequence)
+	}
 	return nil
+}
+
+// expected returns the size of the output that a slot waits for.
+func (o *output) expected() uint64 {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	return o.want
 }
 
 func floats(name string, shape ...int64) *pb.Tensor {

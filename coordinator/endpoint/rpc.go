@@ -292,14 +292,28 @@ func (s *Server) PutConditioning(ctx context.Context, req *pb.PutConditioningReq
 
 // Forward runs one forward of a run: x and timestep in, prediction out.
 func (s *Server) Forward(ctx context.Context, req *pb.ForwardRequest) (*pb.ForwardResponse, error) {
-	b, err := s.lookupRun(ctx, req.Run)
+	res, a, err := s.forwardRequest(ctx, req)
 	if err != nil {
 		return nil, err
+	}
+	defer a.Close()
+	if res.Out.Data, err = wholeOutput(a); err != nil {
+		return nil, toStatus(err)
+	}
+	return res, nil
+}
+
+// forwardRequest runs a forward of a gRPC client. The response lacks the output's bytes, which are
+// in the answer.
+func (s *Server) forwardRequest(ctx context.Context, req *pb.ForwardRequest) (*pb.ForwardResponse, *Answer, error) {
+	b, err := s.lookupRun(ctx, req.Run)
+	if err != nil {
+		return nil, nil, err
 	}
 	limit := maxForwardTime
 	switch d := req.Deadline.AsDuration(); {
 	case d < 0:
-		return nil, status.Errorf(codes.InvalidArgument, "deadline of %s: give the remaining time, or omit it for %s", d, limit)
+		return nil, nil, status.Errorf(codes.InvalidArgument, "deadline of %s: give the remaining time, or omit it for %s", d, limit)
 	case d > 0:
 		limit = min(limit, d)
 	}
@@ -314,22 +328,22 @@ func (s *Server) Forward(ctx context.Context, req *pb.ForwardRequest) (*pb.Forwa
 	}
 	unhold, err := s.holdCached(ctx, &f, true)
 	if err != nil {
-		return nil, toStatus(err)
+		return nil, nil, toStatus(err)
 	}
 	defer unhold()
 	a, err := s.Ask(ctx, &f)
 	if err != nil {
-		return nil, toStatus(err)
+		return nil, nil, toStatus(err)
 	}
 	res := &pb.ForwardResponse{
-		Out:    &pb.Tensor{Name: "out", Dtype: "F32", Shape: a.Shape, Data: a.Out},
+		Out:    &pb.Tensor{Name: "out", Dtype: "F32", Shape: a.Shape},
 		Queued: durationpb.New(a.Queued), Stages: a.Stages, Total: durationpb.New(a.Total),
 		Attempts: uint32(a.Attempts), NumericsClass: a.Class, Delay: a.Delay, Pipeline: uint32(a.Pipeline),
 	}
 	if a.Plan.GetEpoch() != b.deployment.Plan.GetEpoch() {
 		res.Plan = a.Plan
 	}
-	return res, nil
+	return res, a, nil
 }
 
 // EndRun ends a run and returns the counters of its stages.

@@ -6,7 +6,6 @@ package endpoint
 import (
 	"context"
 	"errors"
-	"sync"
 
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/transport"
@@ -22,7 +21,7 @@ type wire interface {
 	stats(ctx context.Context, st *pb.Stage, deploymentID string) ([]*pb.StageStats, error)
 	// write sends the inputs of a forward to a slot of the first stage.
 	write(ctx context.Context, st *pb.Stage, slot transport.RemoteKey, inputs [][]byte, imm transport.Immediate) error
-	// register allocates an output buffer that the last stage may write to.
+	// register makes an output writable for the last stage.
 	register(o *output, bytes int, last *pb.Stage, epoch uint64) error
 	// address is where the last stage reaches this process.
 	address() string
@@ -34,39 +33,6 @@ type wire interface {
 type stream interface {
 	Send(*pb.StageCommand) error
 	Recv() (*pb.StageEvent, error)
-}
-
-// output is the memory for the output of one slot. The last stage writes it.
-type output struct {
-	pipeline *pipeline
-	slot     int
-	buf      []byte
-	key      *pb.RemoteKey
-	free     func()
-
-	mu       sync.Mutex
-	sequence uint64 // sequence number of the expected attempt, or 0
-	want     uint64 // expected size in bytes
-}
-
-// expect sets the only attempt whose output is accepted.
-func (o *output) expect(sequence, bytes uint64) {
-	o.mu.Lock()
-	defer o.mu.Unlock()
-	o.sequence, o.want = sequence, bytes
-}
-
-// accept validates a frame before its first byte is written to the buffer.
-func (o *output) accept(imm transport.Immediate, total uint64) error {
-	o.mu.Lock()
-	defer o.mu.Unlock()
-	return o.pipeline.checkFrame(o.slot, o.sequence, o.want, imm, total)
-}
-
-// arrived notifies the owner that the output is complete.
-func (o *output) arrived(sequence uint64) {
-	w := o.pipeline.owner
-	w.post(func() { w.handleOutput(o, sequence) })
 }
 
 // network implements wire with package transport.
@@ -123,23 +89,14 @@ func (n *network) write(ctx context.Context, st *pb.Stage, slot transport.Remote
 }
 
 func (n *network) register(o *output, bytes int, last *pb.Stage, epoch uint64) error {
-	buf, free, err := transport.Alloc(bytes)
-	if err != nil {
-		return err
-	}
-	r, err := n.host.Register(buf, transport.OnQueue(n.queue), transport.WithTag(o),
+	r, err := n.host.RegisterSink(o, uint64(bytes), transport.OnQueue(n.queue), transport.WithTag(o),
 		transport.ForPeer(transport.NodeID(last.Node)), transport.AtEpoch(epoch), transport.Whole(),
 		transport.WithAccept(func(_ transport.Peer, _ transport.RegionInfo, imm transport.Immediate, total uint64) error {
 			return o.accept(imm, total)
 		}))
 	if err != nil {
-		free()
 		return err
 	}
-	o.buf, o.key = buf, r.Key().Proto()
-	o.free = func() {
-		r.Deregister()
-		free()
-	}
+	o.key, o.free = r.Key().Proto(), r.Deregister
 	return nil
 }

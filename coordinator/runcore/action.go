@@ -41,7 +41,7 @@ type (
 
 // Actions for callers.
 type (
-	// Answer returns the output to a call. Copy the output before the next action, which may reuse the
+	// Answer returns the output to a call. Take the output before the next action, which may reuse the
 	// slot.
 	Answer struct {
 		Call    uint64

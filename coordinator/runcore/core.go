@@ -124,6 +124,8 @@ func (c *Core) handleStageEvent(e Event) {
 		}
 	case Arrived:
 		c.handleArrived(e)
+	case Receiving:
+		c.handleReceiving(e)
 	case Done:
 		if f := c.forwardOnLink(e.Link, e.Attempt); f != nil {
 			f.unfinished = slices.DeleteFunc(f.unfinished, func(l *link) bool { return l.Link == e.Link })

@@ -79,6 +79,11 @@ type (
 		Node    string
 		Attempt Attempt
 	}
+	// Receiving reports that more bytes of an output have arrived from a pipeline.
+	Receiving struct {
+		Epoch    uint64
+		Pipeline int
+	}
 	// Done reports that a member has computed its part.
 	Done struct {
 		Link    Link
@@ -110,6 +115,7 @@ func (Attached) event()  {}
 func (Pong) event()      {}
 func (Down) event()      {}
 func (Arrived) event()   {}
+func (Receiving) event() {}
 func (Done) event()      {}
 func (Unreached) event() {}
 func (Failed) event()    {}

@@ -214,6 +214,16 @@ func (c *Core) reportSuspect(l *link, b Blame) {
 	c.emit(b)
 }
 
+// handleReceiving restarts the stall timeout of all forwards on a pipeline. One of them is sending
+// its output, and the outputs of the others wait for the same connection.
+func (c *Core) handleReceiving(e Receiving) {
+	for _, f := range c.forwards {
+		if f.plan != nil && f.plan.Epoch == e.Epoch && f.plan.Pipeline == e.Pipeline {
+			f.lastProgress = c.now
+		}
+	}
+}
+
 // checkStalls reports a stage that holds a forward too long although its node answers. The timeout
 // doubles with each stall of the forward, up to a factor of 64, so that a slow stage can finish if no
 // other node can take over.

@@ -16,6 +16,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/distorch/distorch/internal/spool"
 	"github.com/distorch/distorch/model/safetensors"
 	"github.com/distorch/distorch/model/tensor"
 )
@@ -33,6 +34,7 @@ type budget struct {
 	most   int64
 	all    int64
 	client map[string]int64
+	shared *spool.Store // also counts results; may be nil
 }
 
 func newBudget(most int64) *budget { return &budget{most: most, client: map[string]int64{}} }
@@ -41,7 +43,7 @@ func newBudget(most int64) *budget { return &budget{most: most, client: map[stri
 func (b *budget) take(client string, n int64) (release func(), err error) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	if b.all+n > b.most || b.client[client]+n > b.most/2 {
+	if b.all+n > b.most || b.client[client]+n > b.most/2 || !b.shared.Reserve(n) {
 		return nil, fail(CodeBusy, "requests of %d bytes are in memory, %d of them from client %s; this one of %d bytes exceeds the limit, so send it again when some have been answered", b.all, b.client[client], client, n)
 	}
 	b.all += n
@@ -52,6 +54,7 @@ func (b *budget) take(client string, n int64) (release func(), err error) {
 			b.mu.Lock()
 			defer b.mu.Unlock()
 			b.all -= n
+			b.shared.Release(n)
 			if b.client[client] -= n; b.client[client] == 0 {
 				delete(b.client, client)
 			}

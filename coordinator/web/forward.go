@@ -447,6 +447,7 @@ func (s *Server) serveForward(w http.ResponseWriter, r *http.Request, c Client, 
 		}
 		return err
 	}
+	defer res.Close()
 	return f.reply(w, res, time.Since(began))
 }
 
@@ -488,26 +489,7 @@ func newTimingView(res *endpoint.Answer, took time.Duration) timingView {
 	return v
 }
 
-// outputs returns the tensors of an answer.
-func (f *forwardRequest) outputs(res *endpoint.Answer) ([]safetensors.Data, error) {
-	if f.recorded != nil {
-		return f.recorded.outputs(res)
-	}
-	elements := len(res.Out) / tensor.F32.Size()
-	data := res.Out
-	if f.xType != tensor.F32 {
-		values := make([]float32, elements)
-		if err := tensor.ToF32(values, res.Out, tensor.F32); err != nil {
-			return nil, err
-		}
-		data = make([]byte, elements*f.xType.Size())
-		if err := tensor.PutFloats(data, values, f.xType); err != nil {
-			return nil, err
-		}
-	}
-	return []safetensors.Data{{Entry: safetensors.Entry{Name: "out", DType: f.xType, Shape: res.Shape}, Bytes: data}}, nil
-}
-
+// reply writes the response to a forward.
 func (f *forwardRequest) reply(w http.ResponseWriter, res *endpoint.Answer, took time.Duration) error {
 	outputs, err := f.outputs(res)
 	if err != nil {
@@ -536,7 +518,9 @@ func (f *forwardRequest) reply(w http.ResponseWriter, res *endpoint.Answer, took
 	w.WriteHeader(http.StatusOK)
 	_, _ = w.Write(header) // an error means that the client has gone
 	for _, t := range outputs {
-		_, _ = w.Write(t.Bytes)
+		if t.writeTo(w, res) != nil {
+			break // the body is shorter than its Content-Length, so net/http closes the connection
+		}
 	}
 	return nil
 }

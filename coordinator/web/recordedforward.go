@@ -275,12 +275,13 @@ func (c *graphCache) add(g cachedGraph) {
 }
 
 // outputs splits an answer into U8 tensors that are named by their index.
-func (r *recordedRequest) outputs(res *endpoint.Answer) (out []safetensors.Data, err error) {
-	if want := r.bound.Program.Output.Bytes; tensor.Bytes(len(res.Out)) != want {
-		return nil, fmt.Errorf("it has %d bytes instead of %d; install the same distorch on all coordinators", len(res.Out), int64(want))
+func (r *recordedRequest) outputs(res *endpoint.Answer) (out []outputTensor, err error) {
+	if size, want := res.Output().Size(), int64(r.bound.Program.Output.Bytes); size != want {
+		return nil, fmt.Errorf("it has %d bytes instead of %d; install the same distorch on all coordinators", size, want)
 	}
-	for i, data := range r.bound.Outputs(res.Out) {
-		out = append(out, safetensors.Data{Entry: safetensors.Entry{Name: strconv.Itoa(i), DType: tensor.U8, Shape: tensor.Shape{int64(len(data))}}, Bytes: data})
+	for i, at := range r.bound.OutputRanges() {
+		entry := safetensors.Entry{Name: strconv.Itoa(i), DType: tensor.U8, Shape: tensor.Shape{at.Length}}
+		out = append(out, outputTensor{Entry: entry, offset: at.Offset, length: at.Length})
 	}
 	return out, nil
 }

@@ -21,6 +21,7 @@ import (
 	"github.com/distorch/distorch/coordinator/endpoint"
 	"github.com/distorch/distorch/coordinator/internal/live"
 	"github.com/distorch/distorch/coordinator/internal/sessions"
+	"github.com/distorch/distorch/internal/spool"
 	"github.com/distorch/distorch/model/arch"
 	"github.com/distorch/distorch/model/tensor"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
@@ -59,6 +60,9 @@ type Forwards interface {
 	MaxRuns() int
 }
 
+// DefaultMemoryBytes is the default of Limits.MemoryBytes.
+const DefaultMemoryBytes = 1 << 30
+
 // Limits of the endpoint. A field that is 0 has its default.
 type Limits struct {
 	ForwardBytes int64 `json:"forward_bytes"` // of a forward's body: 256 MiB
@@ -95,7 +99,7 @@ func (l Limits) withDefaults() Limits {
 	fill(&l.ForwardBytes, 256<<20)
 	fill(&l.BlobBytes, 4<<30)
 	fill(&l.StoreBytes, 8<<30)
-	fill(&l.MemoryBytes, 1<<30)
+	fill(&l.MemoryBytes, DefaultMemoryBytes)
 	fill(&l.BytesPerSecond, 128<<10)
 	count(&l.Forwards, 256)
 	count(&l.Connections, 512)
@@ -120,6 +124,8 @@ type Config struct {
 	Log          *slog.Logger
 	Dashboard    Dashboard
 	Farm         Farm // nil: the ComfyUI API is off
+	// Results is the store of Forwards, whose memory budget request bodies share. It may be nil.
+	Results *spool.Store
 }
 
 // Server is the endpoint.
@@ -169,6 +175,7 @@ func New(cfg Config) (*Server, error) {
 		return nil, err
 	}
 	s.memory = newBudget(s.limits.MemoryBytes)
+	s.memory.shared = cfg.Results
 	s.conns = connections{most: s.limits.Connections, perHost: map[string]int{}, isProxied: len(cfg.Dashboard.Page.Origins) > 0}
 	s.hub = s.newHub()
 	for _, r := range s.routes() {

@@ -46,7 +46,7 @@ var arrows = map[string][]string{
 }
 
 // everywhere may be imported by any package.
-var everywhere = []string{"internal/backoff", "internal/batch", "internal/blobstore", "internal/bytesize", "internal/comfyfolders", "internal/comfyinstall", "internal/digestdir", "internal/diskspace", "internal/edits", "internal/event", "internal/filecache", "internal/home", "internal/joinline", "internal/kernels", "internal/linear", "internal/longlock", "internal/network", "internal/nodename", "internal/plaintext", "internal/pyinstall", "internal/recording", "internal/records", "internal/sameorigin", "internal/svg", "internal/wholefile"}
+var everywhere = []string{"internal/backoff", "internal/batch", "internal/blobstore", "internal/bytesize", "internal/comfyfolders", "internal/comfyinstall", "internal/digestdir", "internal/diskspace", "internal/edits", "internal/event", "internal/filecache", "internal/home", "internal/joinline", "internal/kernels", "internal/linear", "internal/longlock", "internal/network", "internal/nodename", "internal/plaintext", "internal/pyinstall", "internal/recording", "internal/records", "internal/sameorigin", "internal/spool", "internal/svg", "internal/wholefile"}
 
 // inTests may be imported by tests besides.
 var inTests = []string{"bench/cluster", "bench/clusters", "internal/comfyworker", "internal/memnet", "internal/netns", "internal/recordedtest"}

@@ -242,11 +242,14 @@ func (b *Bound) pack(inputs [][]byte, slots []slot, size tensor.Bytes) ([]byte, 
 // Inputs returns the number of the graph's inputs.
 func (b *Bound) Inputs() int { return b.graph.inputs }
 
-// Outputs splits the program's whole output into the graph's outputs, without copying.
-func (b *Bound) Outputs(output []byte) [][]byte {
-	out := make([][]byte, len(b.cut.outputSlots))
+// Range is a range of bytes in the program's whole output.
+type Range struct{ Offset, Length int64 }
+
+// OutputRanges returns where the graph's outputs lie in the program's whole output.
+func (b *Bound) OutputRanges() []Range {
+	out := make([]Range, len(b.cut.outputSlots))
 	for i, s := range b.cut.outputSlots {
-		out[i] = output[s.offset : s.offset+b.graph.memory(s.memory)]
+		out[i] = Range{int64(s.offset), int64(b.graph.memory(s.memory))}
 	}
 	return out
 }

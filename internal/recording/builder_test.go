@@ -253,7 +253,8 @@ func runBound(t failer, table *Table, g *Graph, kept []int) (out []uint32) {
 		runPiece(t, s.Recorded().Piece, weights, inputs, output)
 		inputs = [][]byte{output}
 	}
-	for _, o := range bound.Outputs(inputs[0]) {
+	for _, at := range bound.OutputRanges() {
+		o := inputs[0][at.Offset:][:at.Length]
 		out = append(out, binary.LittleEndian.Uint32(o))
 	}
 	return out

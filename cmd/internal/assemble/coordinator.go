@@ -33,6 +33,7 @@ import (
 	"github.com/distorch/distorch/coordinator/endpoint"
 	"github.com/distorch/distorch/coordinator/patches"
 	"github.com/distorch/distorch/coordinator/web"
+	"github.com/distorch/distorch/internal/spool"
 	"github.com/distorch/distorch/model/graph"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
@@ -213,10 +214,14 @@ func (c Coordinator) wire(ctx context.Context, ca *identity.CA, members *ha.Memb
 	if err != nil {
 		return err
 	}
-	relay := ha.NewRelay(members)
+	results, err := spool.Open(filepath.Join(c.Dir.Path(), "results"), web.DefaultMemoryBytes)
+	if err != nil {
+		return err
+	}
+	relay := ha.NewRelay(members, results)
 	defer relay.Close()
 	ep, err = endpoint.New(endpoint.Config{
-		Driven: relay.Forward, CutOff: members.IsPartitioned,
+		Driven: relay.Forward, CutOff: members.IsPartitioned, Results: results,
 		Plans: co, Blame: co.Blame, Events: sink, Transport: n.Host(), Address: n.Address, Log: c.Log, Silence: c.Config.Transport.SilenceLimit, Allow: authorizeRun,
 		Hello: &pb.Hello{
 			Node: n.ID(), Incarnation: n.Incarnation(), OpSet: graph.OpSet,
@@ -270,7 +275,7 @@ func (c Coordinator) newWebServer(co *coordinator.Coordinator, ep *endpoint.Serv
 	}
 	ws, err := web.New(web.Config{
 		Control: co, Forwards: ep, Clients: clients, BlobDir: filepath.Join(c.Dir.Path(), "blobs"), LoRAs: brought, Log: c.Log, Coordinators: all,
-		Dashboard: dashboard, Farm: ui,
+		Dashboard: dashboard, Farm: ui, Results: ep.Results(),
 	})
 	return brought, ws, err
 }
@@ -307,6 +312,7 @@ func (p parts) registerServices(cfg *config.Config) {
 	})
 	pb.RegisterRemovalsServer(to, &coordinator.Removals{Store: p.store})
 	pb.RegisterEndpointServer(to, p.endpoint)
+	pb.RegisterEndpointStreamServer(to, p.endpoint.StreamService())
 	pb.RegisterActivityServiceServer(to, &ha.ActivityService{Marshal: p.endpoint.MarshalActivities})
 	pb.RegisterCoordinatorsServer(to, p.service)
 	pb.RegisterSupportServer(to, &support.Server{Config: cfg, Relay: p.relayCollect})

@@ -20,6 +20,7 @@ import (
 
 	"github.com/distorch/distorch/coordinator/endpoint"
 	"github.com/distorch/distorch/internal/backoff"
+	"github.com/distorch/distorch/internal/spool"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/transport"
 )
@@ -31,6 +32,7 @@ const maxRemoteRuns = 256
 // coordinator at a time.
 type Relay struct {
 	members *Membership
+	results *spool.Store
 	routes  routes
 
 	mu     sync.Mutex
@@ -39,9 +41,9 @@ type Relay struct {
 	recent []string // keys of runs, the newest last
 }
 
-// NewRelay returns a relay to the coordinators of a membership.
-func NewRelay(m *Membership) *Relay {
-	return &Relay{members: m, conns: map[string]*grpc.ClientConn{}, runs: map[string]*pb.BeginRunResponse{}}
+// NewRelay returns a relay to the coordinators of a membership. It keeps their outputs in results.
+func NewRelay(m *Membership, results *spool.Store) *Relay {
+	return &Relay{members: m, results: results, conns: map[string]*grpc.ClientConn{}, runs: map[string]*pb.BeginRunResponse{}}
 }
 
 // Close closes all connections.
@@ -169,7 +171,7 @@ func (r *Relay) send(ctx context.Context, id string, f *endpoint.Forward, condit
 		if err != nil {
 			return nil, r.classify(ctx, id, err)
 		}
-		res, err := to.Forward(call, &pb.ForwardRequest{
+		res, answer, err := r.callForward(call, conn, &pb.ForwardRequest{
 			Run: run.Run, Step: f.Step, Branch: f.Branch, Conditioning: f.Conditioning, Tensors: f.Tensors, LoraStrengths: strengths,
 		})
 		switch code := status.Code(err); {
@@ -178,10 +180,10 @@ func (r *Relay) send(ctx context.Context, id string, f *endpoint.Forward, condit
 			if res.Plan != nil {
 				plan = res.Plan
 			}
-			return &endpoint.Answer{
-				Out: res.Out.GetData(), Shape: res.Out.GetShape(), Plan: plan, Pipeline: int(res.Pipeline), Stages: res.Stages,
-				Queued: res.Queued.AsDuration(), Total: res.Total.AsDuration(), Attempts: int(res.Attempts), Class: res.NumericsClass, Delay: res.Delay,
-			}, nil
+			answer.Shape, answer.Plan, answer.Pipeline, answer.Stages = res.Out.GetShape(), plan, int(res.Pipeline), res.Stages
+			answer.Queued, answer.Total = res.Queued.AsDuration(), res.Total.AsDuration()
+			answer.Attempts, answer.Class, answer.Delay = int(res.Attempts), res.NumericsClass, res.Delay
+			return answer, nil
 		case tries > 1:
 		case code == codes.NotFound:
 			r.forget(key)
@@ -193,6 +195,29 @@ func (r *Relay) send(ctx context.Context, id string, f *endpoint.Forward, condit
 		}
 		return nil, r.classify(ctx, id, err)
 	}
+}
+
+// callForward runs a forward at another coordinator. It returns the response, and an answer that has only
+// its output. The output is streamed, unless that coordinator is older and sends it in one message.
+func (r *Relay) callForward(ctx context.Context, conn grpc.ClientConnInterface, req *pb.ForwardRequest) (*pb.ForwardResponse, *endpoint.Answer, error) {
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel() // ends a stream that was not read to its end
+	stream, err := pb.NewEndpointStreamClient(conn).Forward(ctx, req)
+	if err == nil {
+		var res *pb.ForwardResponse
+		var answer *endpoint.Answer
+		if res, answer, err = endpoint.ReceiveStream(stream.Recv, r.results); err == nil {
+			return res, answer, nil
+		}
+	}
+	if status.Code(err) != codes.Unimplemented {
+		return nil, nil, err
+	}
+	res, err := pb.NewEndpointClient(conn).Forward(ctx, req)
+	if err != nil {
+		return nil, nil, err
+	}
+	return res, &endpoint.Answer{Out: res.Out.GetData()}, nil
 }
 
 const (

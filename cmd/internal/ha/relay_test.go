@@ -30,7 +30,7 @@ func TestGivenUpElsewhere(t *testing.T) {
 		err  error
 		gone bool
 	}{{final.Err(), false}, {status.Error(codes.Unavailable, "connection refused"), true}, {status.Error(codes.Canceled, "the connection is closing"), true}, {status.Error(codes.InvalidArgument, "x"), false}} {
-		got := NewRelay(nil).classify(t.Context(), "n", c.err)
+		got := NewRelay(nil, nil).classify(t.Context(), "n", c.err)
 		if !errors.Is(got, c.err) || errors.Is(got, endpoint.ErrDriverGone) != c.gone {
 			t.Errorf("%v is told as %v", c.err, got)
 		}
@@ -40,7 +40,7 @@ func TestGivenUpElsewhere(t *testing.T) {
 // TestRelayIsWell: a coordinator that does not reach the driver either keeps its connection,
 // on which it answers other forwards.
 func TestRelayIsWell(t *testing.T) {
-	r := NewRelay(nil)
+	r := NewRelay(nil, nil)
 	conn, err := grpc.NewClient("passthrough:///relay", grpc.WithTransportCredentials(insecure.NewCredentials()))
 	if err != nil {
 		t.Fatal(err)

@@ -93,7 +93,7 @@ func (x StageFault_Kind) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use StageFault_Kind.Descriptor instead.
 func (StageFault_Kind) EnumDescriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{24, 0}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{25, 0}
 }
 
 // Tensor is a small tensor at the client's edge: row-major, little-endian.
@@ -1089,6 +1089,67 @@ func (x *EndRunResponse) GetStages() []*StageStats {
 	return nil
 }
 
+// ForwardChunk has response and output_bytes in the first message, and data in all others.
+type ForwardChunk struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Response      *ForwardResponse       `protobuf:"bytes,1,opt,name=response,proto3" json:"response,omitempty"` // out has no data
+	OutputBytes   uint64                 `protobuf:"varint,2,opt,name=output_bytes,json=outputBytes,proto3" json:"output_bytes,omitempty"`
+	Data          []byte                 `protobuf:"bytes,3,opt,name=data,proto3" json:"data,omitempty"` // the next bytes of the output
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ForwardChunk) Reset() {
+	*x = ForwardChunk{}
+	mi := &file_distorch_v1_data_proto_msgTypes[13]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ForwardChunk) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ForwardChunk) ProtoMessage() {}
+
+func (x *ForwardChunk) ProtoReflect() protoreflect.Message {
+	mi := &file_distorch_v1_data_proto_msgTypes[13]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ForwardChunk.ProtoReflect.Descriptor instead.
+func (*ForwardChunk) Descriptor() ([]byte, []int) {
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{13}
+}
+
+func (x *ForwardChunk) GetResponse() *ForwardResponse {
+	if x != nil {
+		return x.Response
+	}
+	return nil
+}
+
+func (x *ForwardChunk) GetOutputBytes() uint64 {
+	if x != nil {
+		return x.OutputBytes
+	}
+	return 0
+}
+
+func (x *ForwardChunk) GetData() []byte {
+	if x != nil {
+		return x.Data
+	}
+	return nil
+}
+
 // RemoteKey lets a peer write one registered memory region, or read it where it
 // was registered for that.
 type RemoteKey struct {
@@ -1102,7 +1163,7 @@ type RemoteKey struct {
 
 func (x *RemoteKey) Reset() {
 	*x = RemoteKey{}
-	mi := &file_distorch_v1_data_proto_msgTypes[13]
+	mi := &file_distorch_v1_data_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1114,7 +1175,7 @@ func (x *RemoteKey) String() string {
 func (*RemoteKey) ProtoMessage() {}
 
 func (x *RemoteKey) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[13]
+	mi := &file_distorch_v1_data_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1127,7 +1188,7 @@ func (x *RemoteKey) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoteKey.ProtoReflect.Descriptor instead.
 func (*RemoteKey) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{13}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *RemoteKey) GetRegion() uint64 {
@@ -1165,7 +1226,7 @@ type Hello struct {
 
 func (x *Hello) Reset() {
 	*x = Hello{}
-	mi := &file_distorch_v1_data_proto_msgTypes[14]
+	mi := &file_distorch_v1_data_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1177,7 +1238,7 @@ func (x *Hello) String() string {
 func (*Hello) ProtoMessage() {}
 
 func (x *Hello) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[14]
+	mi := &file_distorch_v1_data_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1190,7 +1251,7 @@ func (x *Hello) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Hello.ProtoReflect.Descriptor instead.
 func (*Hello) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{14}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *Hello) GetNode() string {
@@ -1245,7 +1306,7 @@ type AttachRequest struct {
 
 func (x *AttachRequest) Reset() {
 	*x = AttachRequest{}
-	mi := &file_distorch_v1_data_proto_msgTypes[15]
+	mi := &file_distorch_v1_data_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1257,7 +1318,7 @@ func (x *AttachRequest) String() string {
 func (*AttachRequest) ProtoMessage() {}
 
 func (x *AttachRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[15]
+	mi := &file_distorch_v1_data_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1270,7 +1331,7 @@ func (x *AttachRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AttachRequest.ProtoReflect.Descriptor instead.
 func (*AttachRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{15}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *AttachRequest) GetHello() *Hello {
@@ -1340,7 +1401,7 @@ type AttachResponse struct {
 
 func (x *AttachResponse) Reset() {
 	*x = AttachResponse{}
-	mi := &file_distorch_v1_data_proto_msgTypes[16]
+	mi := &file_distorch_v1_data_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1352,7 +1413,7 @@ func (x *AttachResponse) String() string {
 func (*AttachResponse) ProtoMessage() {}
 
 func (x *AttachResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[16]
+	mi := &file_distorch_v1_data_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1365,7 +1426,7 @@ func (x *AttachResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AttachResponse.ProtoReflect.Descriptor instead.
 func (*AttachResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{16}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *AttachResponse) GetHello() *Hello {
@@ -1397,7 +1458,7 @@ type ForwardID struct {
 
 func (x *ForwardID) Reset() {
 	*x = ForwardID{}
-	mi := &file_distorch_v1_data_proto_msgTypes[17]
+	mi := &file_distorch_v1_data_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1409,7 +1470,7 @@ func (x *ForwardID) String() string {
 func (*ForwardID) ProtoMessage() {}
 
 func (x *ForwardID) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[17]
+	mi := &file_distorch_v1_data_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1422,7 +1483,7 @@ func (x *ForwardID) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ForwardID.ProtoReflect.Descriptor instead.
 func (*ForwardID) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{17}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *ForwardID) GetRun() string {
@@ -1480,7 +1541,7 @@ type BeginStageRun struct {
 
 func (x *BeginStageRun) Reset() {
 	*x = BeginStageRun{}
-	mi := &file_distorch_v1_data_proto_msgTypes[18]
+	mi := &file_distorch_v1_data_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1492,7 +1553,7 @@ func (x *BeginStageRun) String() string {
 func (*BeginStageRun) ProtoMessage() {}
 
 func (x *BeginStageRun) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[18]
+	mi := &file_distorch_v1_data_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1505,7 +1566,7 @@ func (x *BeginStageRun) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BeginStageRun.ProtoReflect.Descriptor instead.
 func (*BeginStageRun) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{18}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *BeginStageRun) GetRun() string {
@@ -1540,7 +1601,7 @@ type RunReady struct {
 
 func (x *RunReady) Reset() {
 	*x = RunReady{}
-	mi := &file_distorch_v1_data_proto_msgTypes[19]
+	mi := &file_distorch_v1_data_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1552,7 +1613,7 @@ func (x *RunReady) String() string {
 func (*RunReady) ProtoMessage() {}
 
 func (x *RunReady) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[19]
+	mi := &file_distorch_v1_data_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1565,7 +1626,7 @@ func (x *RunReady) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RunReady.ProtoReflect.Descriptor instead.
 func (*RunReady) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{19}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *RunReady) GetRun() string {
@@ -1600,7 +1661,7 @@ type ConditioningReady struct {
 
 func (x *ConditioningReady) Reset() {
 	*x = ConditioningReady{}
-	mi := &file_distorch_v1_data_proto_msgTypes[20]
+	mi := &file_distorch_v1_data_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1612,7 +1673,7 @@ func (x *ConditioningReady) String() string {
 func (*ConditioningReady) ProtoMessage() {}
 
 func (x *ConditioningReady) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[20]
+	mi := &file_distorch_v1_data_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1625,7 +1686,7 @@ func (x *ConditioningReady) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConditioningReady.ProtoReflect.Descriptor instead.
 func (*ConditioningReady) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{20}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *ConditioningReady) GetRun() string {
@@ -1665,7 +1726,7 @@ type StageCommand struct {
 
 func (x *StageCommand) Reset() {
 	*x = StageCommand{}
-	mi := &file_distorch_v1_data_proto_msgTypes[21]
+	mi := &file_distorch_v1_data_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1677,7 +1738,7 @@ func (x *StageCommand) String() string {
 func (*StageCommand) ProtoMessage() {}
 
 func (x *StageCommand) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[21]
+	mi := &file_distorch_v1_data_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1690,7 +1751,7 @@ func (x *StageCommand) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StageCommand.ProtoReflect.Descriptor instead.
 func (*StageCommand) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{21}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *StageCommand) GetCommand() isStageCommand_Command {
@@ -1794,7 +1855,7 @@ type StageDone struct {
 
 func (x *StageDone) Reset() {
 	*x = StageDone{}
-	mi := &file_distorch_v1_data_proto_msgTypes[22]
+	mi := &file_distorch_v1_data_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1806,7 +1867,7 @@ func (x *StageDone) String() string {
 func (*StageDone) ProtoMessage() {}
 
 func (x *StageDone) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[22]
+	mi := &file_distorch_v1_data_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1819,7 +1880,7 @@ func (x *StageDone) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StageDone.ProtoReflect.Descriptor instead.
 func (*StageDone) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{22}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *StageDone) GetForward() *ForwardID {
@@ -1882,7 +1943,7 @@ type LostMember struct {
 
 func (x *LostMember) Reset() {
 	*x = LostMember{}
-	mi := &file_distorch_v1_data_proto_msgTypes[23]
+	mi := &file_distorch_v1_data_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1894,7 +1955,7 @@ func (x *LostMember) String() string {
 func (*LostMember) ProtoMessage() {}
 
 func (x *LostMember) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[23]
+	mi := &file_distorch_v1_data_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1907,7 +1968,7 @@ func (x *LostMember) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LostMember.ProtoReflect.Descriptor instead.
 func (*LostMember) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{23}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *LostMember) GetNode() string {
@@ -1939,7 +2000,7 @@ type StageFault struct {
 
 func (x *StageFault) Reset() {
 	*x = StageFault{}
-	mi := &file_distorch_v1_data_proto_msgTypes[24]
+	mi := &file_distorch_v1_data_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1951,7 +2012,7 @@ func (x *StageFault) String() string {
 func (*StageFault) ProtoMessage() {}
 
 func (x *StageFault) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[24]
+	mi := &file_distorch_v1_data_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1964,7 +2025,7 @@ func (x *StageFault) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StageFault.ProtoReflect.Descriptor instead.
 func (*StageFault) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{24}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *StageFault) GetForward() *ForwardID {
@@ -2020,7 +2081,7 @@ type StageEvent struct {
 
 func (x *StageEvent) Reset() {
 	*x = StageEvent{}
-	mi := &file_distorch_v1_data_proto_msgTypes[25]
+	mi := &file_distorch_v1_data_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2032,7 +2093,7 @@ func (x *StageEvent) String() string {
 func (*StageEvent) ProtoMessage() {}
 
 func (x *StageEvent) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[25]
+	mi := &file_distorch_v1_data_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2045,7 +2106,7 @@ func (x *StageEvent) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StageEvent.ProtoReflect.Descriptor instead.
 func (*StageEvent) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{25}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *StageEvent) GetEvent() isStageEvent_Event {
@@ -2182,7 +2243,7 @@ type DonateRequest struct {
 
 func (x *DonateRequest) Reset() {
 	*x = DonateRequest{}
-	mi := &file_distorch_v1_data_proto_msgTypes[26]
+	mi := &file_distorch_v1_data_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2194,7 +2255,7 @@ func (x *DonateRequest) String() string {
 func (*DonateRequest) ProtoMessage() {}
 
 func (x *DonateRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[26]
+	mi := &file_distorch_v1_data_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2207,7 +2268,7 @@ func (x *DonateRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DonateRequest.ProtoReflect.Descriptor instead.
 func (*DonateRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{26}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *DonateRequest) GetHello() *Hello {
@@ -2283,7 +2344,7 @@ type Donation struct {
 
 func (x *Donation) Reset() {
 	*x = Donation{}
-	mi := &file_distorch_v1_data_proto_msgTypes[27]
+	mi := &file_distorch_v1_data_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2295,7 +2356,7 @@ func (x *Donation) String() string {
 func (*Donation) ProtoMessage() {}
 
 func (x *Donation) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[27]
+	mi := &file_distorch_v1_data_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2308,7 +2369,7 @@ func (x *Donation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Donation.ProtoReflect.Descriptor instead.
 func (*Donation) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{27}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *Donation) GetHello() *Hello {
@@ -2367,7 +2428,7 @@ type DonorCommand struct {
 
 func (x *DonorCommand) Reset() {
 	*x = DonorCommand{}
-	mi := &file_distorch_v1_data_proto_msgTypes[28]
+	mi := &file_distorch_v1_data_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2379,7 +2440,7 @@ func (x *DonorCommand) String() string {
 func (*DonorCommand) ProtoMessage() {}
 
 func (x *DonorCommand) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[28]
+	mi := &file_distorch_v1_data_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2392,7 +2453,7 @@ func (x *DonorCommand) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DonorCommand.ProtoReflect.Descriptor instead.
 func (*DonorCommand) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{28}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *DonorCommand) GetCommand() isDonorCommand_Command {
@@ -2465,7 +2526,7 @@ type DonorEvent struct {
 
 func (x *DonorEvent) Reset() {
 	*x = DonorEvent{}
-	mi := &file_distorch_v1_data_proto_msgTypes[29]
+	mi := &file_distorch_v1_data_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2477,7 +2538,7 @@ func (x *DonorEvent) String() string {
 func (*DonorEvent) ProtoMessage() {}
 
 func (x *DonorEvent) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[29]
+	mi := &file_distorch_v1_data_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2490,7 +2551,7 @@ func (x *DonorEvent) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DonorEvent.ProtoReflect.Descriptor instead.
 func (*DonorEvent) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{29}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *DonorEvent) GetEvent() isDonorEvent_Event {
@@ -2565,7 +2626,7 @@ type MeetRequest struct {
 
 func (x *MeetRequest) Reset() {
 	*x = MeetRequest{}
-	mi := &file_distorch_v1_data_proto_msgTypes[30]
+	mi := &file_distorch_v1_data_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2577,7 +2638,7 @@ func (x *MeetRequest) String() string {
 func (*MeetRequest) ProtoMessage() {}
 
 func (x *MeetRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[30]
+	mi := &file_distorch_v1_data_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2590,7 +2651,7 @@ func (x *MeetRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MeetRequest.ProtoReflect.Descriptor instead.
 func (*MeetRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{30}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *MeetRequest) GetHello() *Hello {
@@ -2654,7 +2715,7 @@ type MeetResponse struct {
 
 func (x *MeetResponse) Reset() {
 	*x = MeetResponse{}
-	mi := &file_distorch_v1_data_proto_msgTypes[31]
+	mi := &file_distorch_v1_data_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2666,7 +2727,7 @@ func (x *MeetResponse) String() string {
 func (*MeetResponse) ProtoMessage() {}
 
 func (x *MeetResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[31]
+	mi := &file_distorch_v1_data_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2679,7 +2740,7 @@ func (x *MeetResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MeetResponse.ProtoReflect.Descriptor instead.
 func (*MeetResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{31}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *MeetResponse) GetHello() *Hello {
@@ -2715,7 +2776,7 @@ type MemberConditioning struct {
 
 func (x *MemberConditioning) Reset() {
 	*x = MemberConditioning{}
-	mi := &file_distorch_v1_data_proto_msgTypes[32]
+	mi := &file_distorch_v1_data_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2727,7 +2788,7 @@ func (x *MemberConditioning) String() string {
 func (*MemberConditioning) ProtoMessage() {}
 
 func (x *MemberConditioning) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[32]
+	mi := &file_distorch_v1_data_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2740,7 +2801,7 @@ func (x *MemberConditioning) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MemberConditioning.ProtoReflect.Descriptor instead.
 func (*MemberConditioning) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{32}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *MemberConditioning) GetRun() string {
@@ -2784,7 +2845,7 @@ type MemberForward struct {
 
 func (x *MemberForward) Reset() {
 	*x = MemberForward{}
-	mi := &file_distorch_v1_data_proto_msgTypes[33]
+	mi := &file_distorch_v1_data_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2796,7 +2857,7 @@ func (x *MemberForward) String() string {
 func (*MemberForward) ProtoMessage() {}
 
 func (x *MemberForward) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[33]
+	mi := &file_distorch_v1_data_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2809,7 +2870,7 @@ func (x *MemberForward) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MemberForward.ProtoReflect.Descriptor instead.
 func (*MemberForward) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{33}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *MemberForward) GetRun() string {
@@ -2889,7 +2950,7 @@ type MemberPart struct {
 
 func (x *MemberPart) Reset() {
 	*x = MemberPart{}
-	mi := &file_distorch_v1_data_proto_msgTypes[34]
+	mi := &file_distorch_v1_data_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2901,7 +2962,7 @@ func (x *MemberPart) String() string {
 func (*MemberPart) ProtoMessage() {}
 
 func (x *MemberPart) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[34]
+	mi := &file_distorch_v1_data_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2914,7 +2975,7 @@ func (x *MemberPart) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MemberPart.ProtoReflect.Descriptor instead.
 func (*MemberPart) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{34}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *MemberPart) GetMember() uint32 {
@@ -2964,7 +3025,7 @@ type MemberOpened struct {
 
 func (x *MemberOpened) Reset() {
 	*x = MemberOpened{}
-	mi := &file_distorch_v1_data_proto_msgTypes[35]
+	mi := &file_distorch_v1_data_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2976,7 +3037,7 @@ func (x *MemberOpened) String() string {
 func (*MemberOpened) ProtoMessage() {}
 
 func (x *MemberOpened) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[35]
+	mi := &file_distorch_v1_data_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2989,7 +3050,7 @@ func (x *MemberOpened) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MemberOpened.ProtoReflect.Descriptor instead.
 func (*MemberOpened) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{35}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *MemberOpened) GetKey() *RemoteKey {
@@ -3019,7 +3080,7 @@ type MemberDone struct {
 
 func (x *MemberDone) Reset() {
 	*x = MemberDone{}
-	mi := &file_distorch_v1_data_proto_msgTypes[36]
+	mi := &file_distorch_v1_data_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3031,7 +3092,7 @@ func (x *MemberDone) String() string {
 func (*MemberDone) ProtoMessage() {}
 
 func (x *MemberDone) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[36]
+	mi := &file_distorch_v1_data_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3044,7 +3105,7 @@ func (x *MemberDone) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MemberDone.ProtoReflect.Descriptor instead.
 func (*MemberDone) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{36}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *MemberDone) GetAttempt() uint64 {
@@ -3093,7 +3154,7 @@ type MemberFault struct {
 
 func (x *MemberFault) Reset() {
 	*x = MemberFault{}
-	mi := &file_distorch_v1_data_proto_msgTypes[37]
+	mi := &file_distorch_v1_data_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3105,7 +3166,7 @@ func (x *MemberFault) String() string {
 func (*MemberFault) ProtoMessage() {}
 
 func (x *MemberFault) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[37]
+	mi := &file_distorch_v1_data_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3118,7 +3179,7 @@ func (x *MemberFault) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MemberFault.ProtoReflect.Descriptor instead.
 func (*MemberFault) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{37}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *MemberFault) GetAttempt() uint64 {
@@ -3160,7 +3221,7 @@ type MeetCommand struct {
 
 func (x *MeetCommand) Reset() {
 	*x = MeetCommand{}
-	mi := &file_distorch_v1_data_proto_msgTypes[38]
+	mi := &file_distorch_v1_data_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3172,7 +3233,7 @@ func (x *MeetCommand) String() string {
 func (*MeetCommand) ProtoMessage() {}
 
 func (x *MeetCommand) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[38]
+	mi := &file_distorch_v1_data_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3185,7 +3246,7 @@ func (x *MeetCommand) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MeetCommand.ProtoReflect.Descriptor instead.
 func (*MeetCommand) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{38}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *MeetCommand) GetCommand() isMeetCommand_Command {
@@ -3321,7 +3382,7 @@ type MeetEvent struct {
 
 func (x *MeetEvent) Reset() {
 	*x = MeetEvent{}
-	mi := &file_distorch_v1_data_proto_msgTypes[39]
+	mi := &file_distorch_v1_data_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3333,7 +3394,7 @@ func (x *MeetEvent) String() string {
 func (*MeetEvent) ProtoMessage() {}
 
 func (x *MeetEvent) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[39]
+	mi := &file_distorch_v1_data_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3346,7 +3407,7 @@ func (x *MeetEvent) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MeetEvent.ProtoReflect.Descriptor instead.
 func (*MeetEvent) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{39}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *MeetEvent) GetEvent() isMeetEvent_Event {
@@ -3460,7 +3521,7 @@ type StageStatsRequest struct {
 
 func (x *StageStatsRequest) Reset() {
 	*x = StageStatsRequest{}
-	mi := &file_distorch_v1_data_proto_msgTypes[40]
+	mi := &file_distorch_v1_data_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3472,7 +3533,7 @@ func (x *StageStatsRequest) String() string {
 func (*StageStatsRequest) ProtoMessage() {}
 
 func (x *StageStatsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[40]
+	mi := &file_distorch_v1_data_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3485,7 +3546,7 @@ func (x *StageStatsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StageStatsRequest.ProtoReflect.Descriptor instead.
 func (*StageStatsRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{40}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *StageStatsRequest) GetDeploymentId() string {
@@ -3512,7 +3573,7 @@ type StageStatsResponse struct {
 
 func (x *StageStatsResponse) Reset() {
 	*x = StageStatsResponse{}
-	mi := &file_distorch_v1_data_proto_msgTypes[41]
+	mi := &file_distorch_v1_data_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3524,7 +3585,7 @@ func (x *StageStatsResponse) String() string {
 func (*StageStatsResponse) ProtoMessage() {}
 
 func (x *StageStatsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[41]
+	mi := &file_distorch_v1_data_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3537,7 +3598,7 @@ func (x *StageStatsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StageStatsResponse.ProtoReflect.Descriptor instead.
 func (*StageStatsResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{41}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *StageStatsResponse) GetStages() []*StageStats {
@@ -3568,7 +3629,7 @@ type NodeUsage struct {
 
 func (x *NodeUsage) Reset() {
 	*x = NodeUsage{}
-	mi := &file_distorch_v1_data_proto_msgTypes[42]
+	mi := &file_distorch_v1_data_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3580,7 +3641,7 @@ func (x *NodeUsage) String() string {
 func (*NodeUsage) ProtoMessage() {}
 
 func (x *NodeUsage) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[42]
+	mi := &file_distorch_v1_data_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3593,7 +3654,7 @@ func (x *NodeUsage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeUsage.ProtoReflect.Descriptor instead.
 func (*NodeUsage) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{42}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *NodeUsage) GetUptimeSeconds() float64 {
@@ -3647,7 +3708,7 @@ type DeviceUsage struct {
 
 func (x *DeviceUsage) Reset() {
 	*x = DeviceUsage{}
-	mi := &file_distorch_v1_data_proto_msgTypes[43]
+	mi := &file_distorch_v1_data_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3659,7 +3720,7 @@ func (x *DeviceUsage) String() string {
 func (*DeviceUsage) ProtoMessage() {}
 
 func (x *DeviceUsage) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[43]
+	mi := &file_distorch_v1_data_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3672,7 +3733,7 @@ func (x *DeviceUsage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeviceUsage.ProtoReflect.Descriptor instead.
 func (*DeviceUsage) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{43}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *DeviceUsage) GetName() string {
@@ -3737,7 +3798,7 @@ type ShareRequest struct {
 
 func (x *ShareRequest) Reset() {
 	*x = ShareRequest{}
-	mi := &file_distorch_v1_data_proto_msgTypes[44]
+	mi := &file_distorch_v1_data_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3749,7 +3810,7 @@ func (x *ShareRequest) String() string {
 func (*ShareRequest) ProtoMessage() {}
 
 func (x *ShareRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[44]
+	mi := &file_distorch_v1_data_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3762,7 +3823,7 @@ func (x *ShareRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShareRequest.ProtoReflect.Descriptor instead.
 func (*ShareRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{44}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *ShareRequest) GetModel() string {
@@ -3803,7 +3864,7 @@ type ShareResponse struct {
 
 func (x *ShareResponse) Reset() {
 	*x = ShareResponse{}
-	mi := &file_distorch_v1_data_proto_msgTypes[45]
+	mi := &file_distorch_v1_data_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3815,7 +3876,7 @@ func (x *ShareResponse) String() string {
 func (*ShareResponse) ProtoMessage() {}
 
 func (x *ShareResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[45]
+	mi := &file_distorch_v1_data_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3828,7 +3889,7 @@ func (x *ShareResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShareResponse.ProtoReflect.Descriptor instead.
 func (*ShareResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{45}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *ShareResponse) GetHello() *Hello {
@@ -3884,7 +3945,7 @@ type SharedFile struct {
 
 func (x *SharedFile) Reset() {
 	*x = SharedFile{}
-	mi := &file_distorch_v1_data_proto_msgTypes[46]
+	mi := &file_distorch_v1_data_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3896,7 +3957,7 @@ func (x *SharedFile) String() string {
 func (*SharedFile) ProtoMessage() {}
 
 func (x *SharedFile) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[46]
+	mi := &file_distorch_v1_data_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3909,7 +3970,7 @@ func (x *SharedFile) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SharedFile.ProtoReflect.Descriptor instead.
 func (*SharedFile) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{46}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *SharedFile) GetName() string {
@@ -3936,7 +3997,7 @@ type LookRequest struct {
 
 func (x *LookRequest) Reset() {
 	*x = LookRequest{}
-	mi := &file_distorch_v1_data_proto_msgTypes[47]
+	mi := &file_distorch_v1_data_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3948,7 +4009,7 @@ func (x *LookRequest) String() string {
 func (*LookRequest) ProtoMessage() {}
 
 func (x *LookRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[47]
+	mi := &file_distorch_v1_data_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3961,7 +4022,7 @@ func (x *LookRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LookRequest.ProtoReflect.Descriptor instead.
 func (*LookRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{47}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *LookRequest) GetNames() []string {
@@ -3982,7 +4043,7 @@ type LookResponse struct {
 
 func (x *LookResponse) Reset() {
 	*x = LookResponse{}
-	mi := &file_distorch_v1_data_proto_msgTypes[48]
+	mi := &file_distorch_v1_data_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3994,7 +4055,7 @@ func (x *LookResponse) String() string {
 func (*LookResponse) ProtoMessage() {}
 
 func (x *LookResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[48]
+	mi := &file_distorch_v1_data_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4007,7 +4068,7 @@ func (x *LookResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LookResponse.ProtoReflect.Descriptor instead.
 func (*LookResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{48}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *LookResponse) GetUnused() []*UnusedFile {
@@ -4026,7 +4087,7 @@ type ProbeRequest struct {
 
 func (x *ProbeRequest) Reset() {
 	*x = ProbeRequest{}
-	mi := &file_distorch_v1_data_proto_msgTypes[49]
+	mi := &file_distorch_v1_data_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4038,7 +4099,7 @@ func (x *ProbeRequest) String() string {
 func (*ProbeRequest) ProtoMessage() {}
 
 func (x *ProbeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[49]
+	mi := &file_distorch_v1_data_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4051,7 +4112,7 @@ func (x *ProbeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ProbeRequest.ProtoReflect.Descriptor instead.
 func (*ProbeRequest) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{49}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *ProbeRequest) GetPayload() []byte {
@@ -4070,7 +4131,7 @@ type ProbeResponse struct {
 
 func (x *ProbeResponse) Reset() {
 	*x = ProbeResponse{}
-	mi := &file_distorch_v1_data_proto_msgTypes[50]
+	mi := &file_distorch_v1_data_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4082,7 +4143,7 @@ func (x *ProbeResponse) String() string {
 func (*ProbeResponse) ProtoMessage() {}
 
 func (x *ProbeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[50]
+	mi := &file_distorch_v1_data_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4095,7 +4156,7 @@ func (x *ProbeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ProbeResponse.ProtoReflect.Descriptor instead.
 func (*ProbeResponse) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{50}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *ProbeResponse) GetBytes() uint64 {
@@ -4113,7 +4174,7 @@ type DonorCommand_Release struct {
 
 func (x *DonorCommand_Release) Reset() {
 	*x = DonorCommand_Release{}
-	mi := &file_distorch_v1_data_proto_msgTypes[55]
+	mi := &file_distorch_v1_data_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4125,7 +4186,7 @@ func (x *DonorCommand_Release) String() string {
 func (*DonorCommand_Release) ProtoMessage() {}
 
 func (x *DonorCommand_Release) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[55]
+	mi := &file_distorch_v1_data_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4138,7 +4199,7 @@ func (x *DonorCommand_Release) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DonorCommand_Release.ProtoReflect.Descriptor instead.
 func (*DonorCommand_Release) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{28, 0}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{29, 0}
 }
 
 type DonorEvent_Released struct {
@@ -4149,7 +4210,7 @@ type DonorEvent_Released struct {
 
 func (x *DonorEvent_Released) Reset() {
 	*x = DonorEvent_Released{}
-	mi := &file_distorch_v1_data_proto_msgTypes[56]
+	mi := &file_distorch_v1_data_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4161,7 +4222,7 @@ func (x *DonorEvent_Released) String() string {
 func (*DonorEvent_Released) ProtoMessage() {}
 
 func (x *DonorEvent_Released) ProtoReflect() protoreflect.Message {
-	mi := &file_distorch_v1_data_proto_msgTypes[56]
+	mi := &file_distorch_v1_data_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4174,7 +4235,7 @@ func (x *DonorEvent_Released) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DonorEvent_Released.ProtoReflect.Descriptor instead.
 func (*DonorEvent_Released) Descriptor() ([]byte, []int) {
-	return file_distorch_v1_data_proto_rawDescGZIP(), []int{29, 0}
+	return file_distorch_v1_data_proto_rawDescGZIP(), []int{30, 0}
 }
 
 var File_distorch_v1_data_proto protoreflect.FileDescriptor
@@ -4270,7 +4331,11 @@ const file_distorch_v1_data_proto_rawDesc = "" +
 	"\rEndRunRequest\x12\x10\n" +
 	"\x03run\x18\x01 \x01(\tR\x03run\"A\n" +
 	"\x0eEndRunResponse\x12/\n" +
-	"\x06stages\x18\x01 \x03(\v2\x17.distorch.v1.StageStatsR\x06stages\"K\n" +
+	"\x06stages\x18\x01 \x03(\v2\x17.distorch.v1.StageStatsR\x06stages\"\x7f\n" +
+	"\fForwardChunk\x128\n" +
+	"\bresponse\x18\x01 \x01(\v2\x1c.distorch.v1.ForwardResponseR\bresponse\x12!\n" +
+	"\foutput_bytes\x18\x02 \x01(\x04R\voutputBytes\x12\x12\n" +
+	"\x04data\x18\x03 \x01(\fR\x04data\"K\n" +
 	"\tRemoteKey\x12\x16\n" +
 	"\x06region\x18\x01 \x01(\x04R\x06region\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\fR\x03key\x12\x14\n" +
@@ -4513,7 +4578,9 @@ const file_distorch_v1_data_proto_rawDesc = "" +
 	"\bBeginRun\x12\x1c.distorch.v1.BeginRunRequest\x1a\x1d.distorch.v1.BeginRunResponse\x12\\\n" +
 	"\x0fPutConditioning\x12#.distorch.v1.PutConditioningRequest\x1a$.distorch.v1.PutConditioningResponse\x12D\n" +
 	"\aForward\x12\x1b.distorch.v1.ForwardRequest\x1a\x1c.distorch.v1.ForwardResponse\x12A\n" +
-	"\x06EndRun\x12\x1a.distorch.v1.EndRunRequest\x1a\x1b.distorch.v1.EndRunResponse2\xe0\x03\n" +
+	"\x06EndRun\x12\x1a.distorch.v1.EndRunRequest\x1a\x1b.distorch.v1.EndRunResponse2U\n" +
+	"\x0eEndpointStream\x12C\n" +
+	"\aForward\x12\x1b.distorch.v1.ForwardRequest\x1a\x19.distorch.v1.ForwardChunk0\x012\xe0\x03\n" +
 	"\fStageService\x12H\n" +
 	"\x05Stats\x12\x1e.distorch.v1.StageStatsRequest\x1a\x1f.distorch.v1.StageStatsResponse\x12?\n" +
 	"\x05Drive\x12\x19.distorch.v1.StageCommand\x1a\x17.distorch.v1.StageEvent(\x010\x01\x12A\n" +
@@ -4547,7 +4614,7 @@ func file_distorch_v1_data_proto_rawDescGZIP() []byte {
 }
 
 var file_distorch_v1_data_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_distorch_v1_data_proto_msgTypes = make([]protoimpl.MessageInfo, 57)
+var file_distorch_v1_data_proto_msgTypes = make([]protoimpl.MessageInfo, 58)
 var file_distorch_v1_data_proto_goTypes = []any{
 	(StageFault_Kind)(0),            // 0: distorch.v1.StageFault.Kind
 	(*Tensor)(nil),                  // 1: distorch.v1.Tensor
@@ -4563,193 +4630,197 @@ var file_distorch_v1_data_proto_goTypes = []any{
 	(*ForwardResponse)(nil),         // 11: distorch.v1.ForwardResponse
 	(*EndRunRequest)(nil),           // 12: distorch.v1.EndRunRequest
 	(*EndRunResponse)(nil),          // 13: distorch.v1.EndRunResponse
-	(*RemoteKey)(nil),               // 14: distorch.v1.RemoteKey
-	(*Hello)(nil),                   // 15: distorch.v1.Hello
-	(*AttachRequest)(nil),           // 16: distorch.v1.AttachRequest
-	(*AttachResponse)(nil),          // 17: distorch.v1.AttachResponse
-	(*ForwardID)(nil),               // 18: distorch.v1.ForwardID
-	(*BeginStageRun)(nil),           // 19: distorch.v1.BeginStageRun
-	(*RunReady)(nil),                // 20: distorch.v1.RunReady
-	(*ConditioningReady)(nil),       // 21: distorch.v1.ConditioningReady
-	(*StageCommand)(nil),            // 22: distorch.v1.StageCommand
-	(*StageDone)(nil),               // 23: distorch.v1.StageDone
-	(*LostMember)(nil),              // 24: distorch.v1.LostMember
-	(*StageFault)(nil),              // 25: distorch.v1.StageFault
-	(*StageEvent)(nil),              // 26: distorch.v1.StageEvent
-	(*DonateRequest)(nil),           // 27: distorch.v1.DonateRequest
-	(*Donation)(nil),                // 28: distorch.v1.Donation
-	(*DonorCommand)(nil),            // 29: distorch.v1.DonorCommand
-	(*DonorEvent)(nil),              // 30: distorch.v1.DonorEvent
-	(*MeetRequest)(nil),             // 31: distorch.v1.MeetRequest
-	(*MeetResponse)(nil),            // 32: distorch.v1.MeetResponse
-	(*MemberConditioning)(nil),      // 33: distorch.v1.MemberConditioning
-	(*MemberForward)(nil),           // 34: distorch.v1.MemberForward
-	(*MemberPart)(nil),              // 35: distorch.v1.MemberPart
-	(*MemberOpened)(nil),            // 36: distorch.v1.MemberOpened
-	(*MemberDone)(nil),              // 37: distorch.v1.MemberDone
-	(*MemberFault)(nil),             // 38: distorch.v1.MemberFault
-	(*MeetCommand)(nil),             // 39: distorch.v1.MeetCommand
-	(*MeetEvent)(nil),               // 40: distorch.v1.MeetEvent
-	(*StageStatsRequest)(nil),       // 41: distorch.v1.StageStatsRequest
-	(*StageStatsResponse)(nil),      // 42: distorch.v1.StageStatsResponse
-	(*NodeUsage)(nil),               // 43: distorch.v1.NodeUsage
-	(*DeviceUsage)(nil),             // 44: distorch.v1.DeviceUsage
-	(*ShareRequest)(nil),            // 45: distorch.v1.ShareRequest
-	(*ShareResponse)(nil),           // 46: distorch.v1.ShareResponse
-	(*SharedFile)(nil),              // 47: distorch.v1.SharedFile
-	(*LookRequest)(nil),             // 48: distorch.v1.LookRequest
-	(*LookResponse)(nil),            // 49: distorch.v1.LookResponse
-	(*ProbeRequest)(nil),            // 50: distorch.v1.ProbeRequest
-	(*ProbeResponse)(nil),           // 51: distorch.v1.ProbeResponse
-	nil,                             // 52: distorch.v1.BeginRunRequest.DimsEntry
-	nil,                             // 53: distorch.v1.BeginRunRequest.LoraStrengthsEntry
-	nil,                             // 54: distorch.v1.ForwardRequest.LoraStrengthsEntry
-	nil,                             // 55: distorch.v1.BeginStageRun.DimsEntry
-	(*DonorCommand_Release)(nil),    // 56: distorch.v1.DonorCommand.Release
-	(*DonorEvent_Released)(nil),     // 57: distorch.v1.DonorEvent.Released
-	(*Plan)(nil),                    // 58: distorch.v1.Plan
-	(*durationpb.Duration)(nil),     // 59: google.protobuf.Duration
-	(*StageStats)(nil),              // 60: distorch.v1.StageStats
-	(*ContentBlock)(nil),            // 61: distorch.v1.ContentBlock
-	(*UnusedFile)(nil),              // 62: distorch.v1.UnusedFile
-	(*MeasureLinkRequest)(nil),      // 63: distorch.v1.MeasureLinkRequest
-	(*LendRequest)(nil),             // 64: distorch.v1.LendRequest
-	(*DiagnoseRequest)(nil),         // 65: distorch.v1.DiagnoseRequest
-	(*HashRequest)(nil),             // 66: distorch.v1.HashRequest
-	(*FetchRequest)(nil),            // 67: distorch.v1.FetchRequest
-	(*EventsRequest)(nil),           // 68: distorch.v1.EventsRequest
-	(*PeerLink)(nil),                // 69: distorch.v1.PeerLink
-	(*LendResponse)(nil),            // 70: distorch.v1.LendResponse
-	(*DiagnoseResponse)(nil),        // 71: distorch.v1.DiagnoseResponse
-	(*HashProgress)(nil),            // 72: distorch.v1.HashProgress
-	(*FetchProgress)(nil),           // 73: distorch.v1.FetchProgress
-	(*EventsResponse)(nil),          // 74: distorch.v1.EventsResponse
+	(*ForwardChunk)(nil),            // 14: distorch.v1.ForwardChunk
+	(*RemoteKey)(nil),               // 15: distorch.v1.RemoteKey
+	(*Hello)(nil),                   // 16: distorch.v1.Hello
+	(*AttachRequest)(nil),           // 17: distorch.v1.AttachRequest
+	(*AttachResponse)(nil),          // 18: distorch.v1.AttachResponse
+	(*ForwardID)(nil),               // 19: distorch.v1.ForwardID
+	(*BeginStageRun)(nil),           // 20: distorch.v1.BeginStageRun
+	(*RunReady)(nil),                // 21: distorch.v1.RunReady
+	(*ConditioningReady)(nil),       // 22: distorch.v1.ConditioningReady
+	(*StageCommand)(nil),            // 23: distorch.v1.StageCommand
+	(*StageDone)(nil),               // 24: distorch.v1.StageDone
+	(*LostMember)(nil),              // 25: distorch.v1.LostMember
+	(*StageFault)(nil),              // 26: distorch.v1.StageFault
+	(*StageEvent)(nil),              // 27: distorch.v1.StageEvent
+	(*DonateRequest)(nil),           // 28: distorch.v1.DonateRequest
+	(*Donation)(nil),                // 29: distorch.v1.Donation
+	(*DonorCommand)(nil),            // 30: distorch.v1.DonorCommand
+	(*DonorEvent)(nil),              // 31: distorch.v1.DonorEvent
+	(*MeetRequest)(nil),             // 32: distorch.v1.MeetRequest
+	(*MeetResponse)(nil),            // 33: distorch.v1.MeetResponse
+	(*MemberConditioning)(nil),      // 34: distorch.v1.MemberConditioning
+	(*MemberForward)(nil),           // 35: distorch.v1.MemberForward
+	(*MemberPart)(nil),              // 36: distorch.v1.MemberPart
+	(*MemberOpened)(nil),            // 37: distorch.v1.MemberOpened
+	(*MemberDone)(nil),              // 38: distorch.v1.MemberDone
+	(*MemberFault)(nil),             // 39: distorch.v1.MemberFault
+	(*MeetCommand)(nil),             // 40: distorch.v1.MeetCommand
+	(*MeetEvent)(nil),               // 41: distorch.v1.MeetEvent
+	(*StageStatsRequest)(nil),       // 42: distorch.v1.StageStatsRequest
+	(*StageStatsResponse)(nil),      // 43: distorch.v1.StageStatsResponse
+	(*NodeUsage)(nil),               // 44: distorch.v1.NodeUsage
+	(*DeviceUsage)(nil),             // 45: distorch.v1.DeviceUsage
+	(*ShareRequest)(nil),            // 46: distorch.v1.ShareRequest
+	(*ShareResponse)(nil),           // 47: distorch.v1.ShareResponse
+	(*SharedFile)(nil),              // 48: distorch.v1.SharedFile
+	(*LookRequest)(nil),             // 49: distorch.v1.LookRequest
+	(*LookResponse)(nil),            // 50: distorch.v1.LookResponse
+	(*ProbeRequest)(nil),            // 51: distorch.v1.ProbeRequest
+	(*ProbeResponse)(nil),           // 52: distorch.v1.ProbeResponse
+	nil,                             // 53: distorch.v1.BeginRunRequest.DimsEntry
+	nil,                             // 54: distorch.v1.BeginRunRequest.LoraStrengthsEntry
+	nil,                             // 55: distorch.v1.ForwardRequest.LoraStrengthsEntry
+	nil,                             // 56: distorch.v1.BeginStageRun.DimsEntry
+	(*DonorCommand_Release)(nil),    // 57: distorch.v1.DonorCommand.Release
+	(*DonorEvent_Released)(nil),     // 58: distorch.v1.DonorEvent.Released
+	(*Plan)(nil),                    // 59: distorch.v1.Plan
+	(*durationpb.Duration)(nil),     // 60: google.protobuf.Duration
+	(*StageStats)(nil),              // 61: distorch.v1.StageStats
+	(*ContentBlock)(nil),            // 62: distorch.v1.ContentBlock
+	(*UnusedFile)(nil),              // 63: distorch.v1.UnusedFile
+	(*MeasureLinkRequest)(nil),      // 64: distorch.v1.MeasureLinkRequest
+	(*LendRequest)(nil),             // 65: distorch.v1.LendRequest
+	(*DiagnoseRequest)(nil),         // 66: distorch.v1.DiagnoseRequest
+	(*HashRequest)(nil),             // 67: distorch.v1.HashRequest
+	(*FetchRequest)(nil),            // 68: distorch.v1.FetchRequest
+	(*EventsRequest)(nil),           // 69: distorch.v1.EventsRequest
+	(*PeerLink)(nil),                // 70: distorch.v1.PeerLink
+	(*LendResponse)(nil),            // 71: distorch.v1.LendResponse
+	(*DiagnoseResponse)(nil),        // 72: distorch.v1.DiagnoseResponse
+	(*HashProgress)(nil),            // 73: distorch.v1.HashProgress
+	(*FetchProgress)(nil),           // 74: distorch.v1.FetchProgress
+	(*EventsResponse)(nil),          // 75: distorch.v1.EventsResponse
 }
 var file_distorch_v1_data_proto_depIdxs = []int32{
-	52, // 0: distorch.v1.BeginRunRequest.dims:type_name -> distorch.v1.BeginRunRequest.DimsEntry
-	53, // 1: distorch.v1.BeginRunRequest.lora_strengths:type_name -> distorch.v1.BeginRunRequest.LoraStrengthsEntry
-	2,  // 2: distorch.v1.BeginRunRequest.recording:type_name -> distorch.v1.Recording
-	58, // 3: distorch.v1.BeginRunResponse.plan:type_name -> distorch.v1.Plan
-	1,  // 4: distorch.v1.PutConditioningRequest.tensors:type_name -> distorch.v1.Tensor
-	1,  // 5: distorch.v1.ForwardRequest.tensors:type_name -> distorch.v1.Tensor
-	59, // 6: distorch.v1.ForwardRequest.deadline:type_name -> google.protobuf.Duration
-	54, // 7: distorch.v1.ForwardRequest.lora_strengths:type_name -> distorch.v1.ForwardRequest.LoraStrengthsEntry
-	59, // 8: distorch.v1.StageTiming.compute:type_name -> google.protobuf.Duration
-	59, // 9: distorch.v1.StageTiming.waiting:type_name -> google.protobuf.Duration
-	9,  // 10: distorch.v1.StageTiming.spans:type_name -> distorch.v1.StageSpans
-	10, // 11: distorch.v1.StageSpans.devices:type_name -> distorch.v1.DeviceSpans
-	1,  // 12: distorch.v1.ForwardResponse.out:type_name -> distorch.v1.Tensor
-	8,  // 13: distorch.v1.ForwardResponse.stages:type_name -> distorch.v1.StageTiming
-	59, // 14: distorch.v1.ForwardResponse.total:type_name -> google.protobuf.Duration
-	59, // 15: distorch.v1.ForwardResponse.queued:type_name -> google.protobuf.Duration
-	58, // 16: distorch.v1.ForwardResponse.plan:type_name -> distorch.v1.Plan
-	60, // 17: distorch.v1.EndRunResponse.stages:type_name -> distorch.v1.StageStats
-	15, // 18: distorch.v1.AttachRequest.hello:type_name -> distorch.v1.Hello
-	14, // 19: distorch.v1.AttachRequest.outputs:type_name -> distorch.v1.RemoteKey
-	15, // 20: distorch.v1.AttachResponse.hello:type_name -> distorch.v1.Hello
-	14, // 21: distorch.v1.AttachResponse.slots:type_name -> distorch.v1.RemoteKey
-	55, // 22: distorch.v1.BeginStageRun.dims:type_name -> distorch.v1.BeginStageRun.DimsEntry
-	2,  // 23: distorch.v1.BeginStageRun.recording:type_name -> distorch.v1.Recording
-	16, // 24: distorch.v1.StageCommand.attach:type_name -> distorch.v1.AttachRequest
-	19, // 25: distorch.v1.StageCommand.begin_run:type_name -> distorch.v1.BeginStageRun
-	5,  // 26: distorch.v1.StageCommand.conditioning:type_name -> distorch.v1.PutConditioningRequest
-	18, // 27: distorch.v1.StageCommand.cancel:type_name -> distorch.v1.ForwardID
-	18, // 28: distorch.v1.StageDone.forward:type_name -> distorch.v1.ForwardID
-	59, // 29: distorch.v1.StageDone.compute:type_name -> google.protobuf.Duration
-	59, // 30: distorch.v1.StageDone.waiting:type_name -> google.protobuf.Duration
-	24, // 31: distorch.v1.StageDone.lost:type_name -> distorch.v1.LostMember
-	9,  // 32: distorch.v1.StageDone.spans:type_name -> distorch.v1.StageSpans
-	18, // 33: distorch.v1.StageFault.forward:type_name -> distorch.v1.ForwardID
-	0,  // 34: distorch.v1.StageFault.kind:type_name -> distorch.v1.StageFault.Kind
-	17, // 35: distorch.v1.StageEvent.attached:type_name -> distorch.v1.AttachResponse
-	59, // 36: distorch.v1.StageEvent.heartbeat:type_name -> google.protobuf.Duration
-	20, // 37: distorch.v1.StageEvent.run_ready:type_name -> distorch.v1.RunReady
-	21, // 38: distorch.v1.StageEvent.conditioning_ready:type_name -> distorch.v1.ConditioningReady
-	23, // 39: distorch.v1.StageEvent.done:type_name -> distorch.v1.StageDone
-	25, // 40: distorch.v1.StageEvent.fault:type_name -> distorch.v1.StageFault
-	60, // 41: distorch.v1.StageEvent.stats:type_name -> distorch.v1.StageStats
-	15, // 42: distorch.v1.DonateRequest.hello:type_name -> distorch.v1.Hello
-	15, // 43: distorch.v1.Donation.hello:type_name -> distorch.v1.Hello
-	14, // 44: distorch.v1.Donation.key:type_name -> distorch.v1.RemoteKey
-	59, // 45: distorch.v1.Donation.keep:type_name -> google.protobuf.Duration
-	27, // 46: distorch.v1.DonorCommand.request:type_name -> distorch.v1.DonateRequest
-	59, // 47: distorch.v1.DonorCommand.heartbeat:type_name -> google.protobuf.Duration
-	56, // 48: distorch.v1.DonorCommand.release:type_name -> distorch.v1.DonorCommand.Release
-	28, // 49: distorch.v1.DonorEvent.granted:type_name -> distorch.v1.Donation
-	59, // 50: distorch.v1.DonorEvent.heartbeat:type_name -> google.protobuf.Duration
-	57, // 51: distorch.v1.DonorEvent.released:type_name -> distorch.v1.DonorEvent.Released
-	15, // 52: distorch.v1.MeetRequest.hello:type_name -> distorch.v1.Hello
-	15, // 53: distorch.v1.MeetResponse.hello:type_name -> distorch.v1.Hello
-	14, // 54: distorch.v1.MeetResponse.inputs:type_name -> distorch.v1.RemoteKey
-	35, // 55: distorch.v1.MemberForward.parts:type_name -> distorch.v1.MemberPart
-	14, // 56: distorch.v1.MemberPart.key:type_name -> distorch.v1.RemoteKey
-	14, // 57: distorch.v1.MemberOpened.key:type_name -> distorch.v1.RemoteKey
-	59, // 58: distorch.v1.MemberDone.compute:type_name -> google.protobuf.Duration
-	59, // 59: distorch.v1.MemberDone.waiting:type_name -> google.protobuf.Duration
-	31, // 60: distorch.v1.MeetCommand.request:type_name -> distorch.v1.MeetRequest
-	59, // 61: distorch.v1.MeetCommand.heartbeat:type_name -> google.protobuf.Duration
-	19, // 62: distorch.v1.MeetCommand.begin_run:type_name -> distorch.v1.BeginStageRun
-	33, // 63: distorch.v1.MeetCommand.conditioning:type_name -> distorch.v1.MemberConditioning
-	34, // 64: distorch.v1.MeetCommand.forward:type_name -> distorch.v1.MemberForward
-	32, // 65: distorch.v1.MeetEvent.met:type_name -> distorch.v1.MeetResponse
-	59, // 66: distorch.v1.MeetEvent.heartbeat:type_name -> google.protobuf.Duration
-	20, // 67: distorch.v1.MeetEvent.run_ready:type_name -> distorch.v1.RunReady
-	36, // 68: distorch.v1.MeetEvent.opened:type_name -> distorch.v1.MemberOpened
-	37, // 69: distorch.v1.MeetEvent.done:type_name -> distorch.v1.MemberDone
-	38, // 70: distorch.v1.MeetEvent.fault:type_name -> distorch.v1.MemberFault
-	60, // 71: distorch.v1.StageStatsResponse.stages:type_name -> distorch.v1.StageStats
-	43, // 72: distorch.v1.StageStatsResponse.usage:type_name -> distorch.v1.NodeUsage
-	44, // 73: distorch.v1.NodeUsage.devices:type_name -> distorch.v1.DeviceUsage
-	15, // 74: distorch.v1.ShareResponse.hello:type_name -> distorch.v1.Hello
-	47, // 75: distorch.v1.ShareResponse.files:type_name -> distorch.v1.SharedFile
-	61, // 76: distorch.v1.ShareResponse.blocks:type_name -> distorch.v1.ContentBlock
-	14, // 77: distorch.v1.SharedFile.key:type_name -> distorch.v1.RemoteKey
-	62, // 78: distorch.v1.LookResponse.unused:type_name -> distorch.v1.UnusedFile
-	3,  // 79: distorch.v1.Endpoint.BeginRun:input_type -> distorch.v1.BeginRunRequest
-	5,  // 80: distorch.v1.Endpoint.PutConditioning:input_type -> distorch.v1.PutConditioningRequest
-	7,  // 81: distorch.v1.Endpoint.Forward:input_type -> distorch.v1.ForwardRequest
-	12, // 82: distorch.v1.Endpoint.EndRun:input_type -> distorch.v1.EndRunRequest
-	41, // 83: distorch.v1.StageService.Stats:input_type -> distorch.v1.StageStatsRequest
-	22, // 84: distorch.v1.StageService.Drive:input_type -> distorch.v1.StageCommand
-	16, // 85: distorch.v1.StageService.Attach:input_type -> distorch.v1.AttachRequest
-	63, // 86: distorch.v1.StageService.MeasureLink:input_type -> distorch.v1.MeasureLinkRequest
-	29, // 87: distorch.v1.StageService.Donate:input_type -> distorch.v1.DonorCommand
-	39, // 88: distorch.v1.StageService.Meet:input_type -> distorch.v1.MeetCommand
-	64, // 89: distorch.v1.StageService.Lend:input_type -> distorch.v1.LendRequest
-	65, // 90: distorch.v1.NodeService.Diagnose:input_type -> distorch.v1.DiagnoseRequest
-	66, // 91: distorch.v1.NodeService.Hash:input_type -> distorch.v1.HashRequest
-	48, // 92: distorch.v1.NodeService.Look:input_type -> distorch.v1.LookRequest
-	45, // 93: distorch.v1.NodeService.Share:input_type -> distorch.v1.ShareRequest
-	67, // 94: distorch.v1.NodeService.Fetch:input_type -> distorch.v1.FetchRequest
-	68, // 95: distorch.v1.NodeService.Events:input_type -> distorch.v1.EventsRequest
-	50, // 96: distorch.v1.Bulk.Write:input_type -> distorch.v1.ProbeRequest
-	50, // 97: distorch.v1.Bulk.Read:input_type -> distorch.v1.ProbeRequest
-	50, // 98: distorch.v1.Bulk.Probe:input_type -> distorch.v1.ProbeRequest
-	4,  // 99: distorch.v1.Endpoint.BeginRun:output_type -> distorch.v1.BeginRunResponse
-	6,  // 100: distorch.v1.Endpoint.PutConditioning:output_type -> distorch.v1.PutConditioningResponse
-	11, // 101: distorch.v1.Endpoint.Forward:output_type -> distorch.v1.ForwardResponse
-	13, // 102: distorch.v1.Endpoint.EndRun:output_type -> distorch.v1.EndRunResponse
-	42, // 103: distorch.v1.StageService.Stats:output_type -> distorch.v1.StageStatsResponse
-	26, // 104: distorch.v1.StageService.Drive:output_type -> distorch.v1.StageEvent
-	17, // 105: distorch.v1.StageService.Attach:output_type -> distorch.v1.AttachResponse
-	69, // 106: distorch.v1.StageService.MeasureLink:output_type -> distorch.v1.PeerLink
-	30, // 107: distorch.v1.StageService.Donate:output_type -> distorch.v1.DonorEvent
-	40, // 108: distorch.v1.StageService.Meet:output_type -> distorch.v1.MeetEvent
-	70, // 109: distorch.v1.StageService.Lend:output_type -> distorch.v1.LendResponse
-	71, // 110: distorch.v1.NodeService.Diagnose:output_type -> distorch.v1.DiagnoseResponse
-	72, // 111: distorch.v1.NodeService.Hash:output_type -> distorch.v1.HashProgress
-	49, // 112: distorch.v1.NodeService.Look:output_type -> distorch.v1.LookResponse
-	46, // 113: distorch.v1.NodeService.Share:output_type -> distorch.v1.ShareResponse
-	73, // 114: distorch.v1.NodeService.Fetch:output_type -> distorch.v1.FetchProgress
-	74, // 115: distorch.v1.NodeService.Events:output_type -> distorch.v1.EventsResponse
-	51, // 116: distorch.v1.Bulk.Write:output_type -> distorch.v1.ProbeResponse
-	51, // 117: distorch.v1.Bulk.Read:output_type -> distorch.v1.ProbeResponse
-	51, // 118: distorch.v1.Bulk.Probe:output_type -> distorch.v1.ProbeResponse
-	99, // [99:119] is the sub-list for method output_type
-	79, // [79:99] is the sub-list for method input_type
-	79, // [79:79] is the sub-list for extension type_name
-	79, // [79:79] is the sub-list for extension extendee
-	0,  // [0:79] is the sub-list for field type_name
+	53,  // 0: distorch.v1.BeginRunRequest.dims:type_name -> distorch.v1.BeginRunRequest.DimsEntry
+	54,  // 1: distorch.v1.BeginRunRequest.lora_strengths:type_name -> distorch.v1.BeginRunRequest.LoraStrengthsEntry
+	2,   // 2: distorch.v1.BeginRunRequest.recording:type_name -> distorch.v1.Recording
+	59,  // 3: distorch.v1.BeginRunResponse.plan:type_name -> distorch.v1.Plan
+	1,   // 4: distorch.v1.PutConditioningRequest.tensors:type_name -> distorch.v1.Tensor
+	1,   // 5: distorch.v1.ForwardRequest.tensors:type_name -> distorch.v1.Tensor
+	60,  // 6: distorch.v1.ForwardRequest.deadline:type_name -> google.protobuf.Duration
+	55,  // 7: distorch.v1.ForwardRequest.lora_strengths:type_name -> distorch.v1.ForwardRequest.LoraStrengthsEntry
+	60,  // 8: distorch.v1.StageTiming.compute:type_name -> google.protobuf.Duration
+	60,  // 9: distorch.v1.StageTiming.waiting:type_name -> google.protobuf.Duration
+	9,   // 10: distorch.v1.StageTiming.spans:type_name -> distorch.v1.StageSpans
+	10,  // 11: distorch.v1.StageSpans.devices:type_name -> distorch.v1.DeviceSpans
+	1,   // 12: distorch.v1.ForwardResponse.out:type_name -> distorch.v1.Tensor
+	8,   // 13: distorch.v1.ForwardResponse.stages:type_name -> distorch.v1.StageTiming
+	60,  // 14: distorch.v1.ForwardResponse.total:type_name -> google.protobuf.Duration
+	60,  // 15: distorch.v1.ForwardResponse.queued:type_name -> google.protobuf.Duration
+	59,  // 16: distorch.v1.ForwardResponse.plan:type_name -> distorch.v1.Plan
+	61,  // 17: distorch.v1.EndRunResponse.stages:type_name -> distorch.v1.StageStats
+	11,  // 18: distorch.v1.ForwardChunk.response:type_name -> distorch.v1.ForwardResponse
+	16,  // 19: distorch.v1.AttachRequest.hello:type_name -> distorch.v1.Hello
+	15,  // 20: distorch.v1.AttachRequest.outputs:type_name -> distorch.v1.RemoteKey
+	16,  // 21: distorch.v1.AttachResponse.hello:type_name -> distorch.v1.Hello
+	15,  // 22: distorch.v1.AttachResponse.slots:type_name -> distorch.v1.RemoteKey
+	56,  // 23: distorch.v1.BeginStageRun.dims:type_name -> distorch.v1.BeginStageRun.DimsEntry
+	2,   // 24: distorch.v1.BeginStageRun.recording:type_name -> distorch.v1.Recording
+	17,  // 25: distorch.v1.StageCommand.attach:type_name -> distorch.v1.AttachRequest
+	20,  // 26: distorch.v1.StageCommand.begin_run:type_name -> distorch.v1.BeginStageRun
+	5,   // 27: distorch.v1.StageCommand.conditioning:type_name -> distorch.v1.PutConditioningRequest
+	19,  // 28: distorch.v1.StageCommand.cancel:type_name -> distorch.v1.ForwardID
+	19,  // 29: distorch.v1.StageDone.forward:type_name -> distorch.v1.ForwardID
+	60,  // 30: distorch.v1.StageDone.compute:type_name -> google.protobuf.Duration
+	60,  // 31: distorch.v1.StageDone.waiting:type_name -> google.protobuf.Duration
+	25,  // 32: distorch.v1.StageDone.lost:type_name -> distorch.v1.LostMember
+	9,   // 33: distorch.v1.StageDone.spans:type_name -> distorch.v1.StageSpans
+	19,  // 34: distorch.v1.StageFault.forward:type_name -> distorch.v1.ForwardID
+	0,   // 35: distorch.v1.StageFault.kind:type_name -> distorch.v1.StageFault.Kind
+	18,  // 36: distorch.v1.StageEvent.attached:type_name -> distorch.v1.AttachResponse
+	60,  // 37: distorch.v1.StageEvent.heartbeat:type_name -> google.protobuf.Duration
+	21,  // 38: distorch.v1.StageEvent.run_ready:type_name -> distorch.v1.RunReady
+	22,  // 39: distorch.v1.StageEvent.conditioning_ready:type_name -> distorch.v1.ConditioningReady
+	24,  // 40: distorch.v1.StageEvent.done:type_name -> distorch.v1.StageDone
+	26,  // 41: distorch.v1.StageEvent.fault:type_name -> distorch.v1.StageFault
+	61,  // 42: distorch.v1.StageEvent.stats:type_name -> distorch.v1.StageStats
+	16,  // 43: distorch.v1.DonateRequest.hello:type_name -> distorch.v1.Hello
+	16,  // 44: distorch.v1.Donation.hello:type_name -> distorch.v1.Hello
+	15,  // 45: distorch.v1.Donation.key:type_name -> distorch.v1.RemoteKey
+	60,  // 46: distorch.v1.Donation.keep:type_name -> google.protobuf.Duration
+	28,  // 47: distorch.v1.DonorCommand.request:type_name -> distorch.v1.DonateRequest
+	60,  // 48: distorch.v1.DonorCommand.heartbeat:type_name -> google.protobuf.Duration
+	57,  // 49: distorch.v1.DonorCommand.release:type_name -> distorch.v1.DonorCommand.Release
+	29,  // 50: distorch.v1.DonorEvent.granted:type_name -> distorch.v1.Donation
+	60,  // 51: distorch.v1.DonorEvent.heartbeat:type_name -> google.protobuf.Duration
+	58,  // 52: distorch.v1.DonorEvent.released:type_name -> distorch.v1.DonorEvent.Released
+	16,  // 53: distorch.v1.MeetRequest.hello:type_name -> distorch.v1.Hello
+	16,  // 54: distorch.v1.MeetResponse.hello:type_name -> distorch.v1.Hello
+	15,  // 55: distorch.v1.MeetResponse.inputs:type_name -> distorch.v1.RemoteKey
+	36,  // 56: distorch.v1.MemberForward.parts:type_name -> distorch.v1.MemberPart
+	15,  // 57: distorch.v1.MemberPart.key:type_name -> distorch.v1.RemoteKey
+	15,  // 58: distorch.v1.MemberOpened.key:type_name -> distorch.v1.RemoteKey
+	60,  // 59: distorch.v1.MemberDone.compute:type_name -> google.protobuf.Duration
+	60,  // 60: distorch.v1.MemberDone.waiting:type_name -> google.protobuf.Duration
+	32,  // 61: distorch.v1.MeetCommand.request:type_name -> distorch.v1.MeetRequest
+	60,  // 62: distorch.v1.MeetCommand.heartbeat:type_name -> google.protobuf.Duration
+	20,  // 63: distorch.v1.MeetCommand.begin_run:type_name -> distorch.v1.BeginStageRun
+	34,  // 64: distorch.v1.MeetCommand.conditioning:type_name -> distorch.v1.MemberConditioning
+	35,  // 65: distorch.v1.MeetCommand.forward:type_name -> distorch.v1.MemberForward
+	33,  // 66: distorch.v1.MeetEvent.met:type_name -> distorch.v1.MeetResponse
+	60,  // 67: distorch.v1.MeetEvent.heartbeat:type_name -> google.protobuf.Duration
+	21,  // 68: distorch.v1.MeetEvent.run_ready:type_name -> distorch.v1.RunReady
+	37,  // 69: distorch.v1.MeetEvent.opened:type_name -> distorch.v1.MemberOpened
+	38,  // 70: distorch.v1.MeetEvent.done:type_name -> distorch.v1.MemberDone
+	39,  // 71: distorch.v1.MeetEvent.fault:type_name -> distorch.v1.MemberFault
+	61,  // 72: distorch.v1.StageStatsResponse.stages:type_name -> distorch.v1.StageStats
+	44,  // 73: distorch.v1.StageStatsResponse.usage:type_name -> distorch.v1.NodeUsage
+	45,  // 74: distorch.v1.NodeUsage.devices:type_name -> distorch.v1.DeviceUsage
+	16,  // 75: distorch.v1.ShareResponse.hello:type_name -> distorch.v1.Hello
+	48,  // 76: distorch.v1.ShareResponse.files:type_name -> distorch.v1.SharedFile
+	62,  // 77: distorch.v1.ShareResponse.blocks:type_name -> distorch.v1.ContentBlock
+	15,  // 78: distorch.v1.SharedFile.key:type_name -> distorch.v1.RemoteKey
+	63,  // 79: distorch.v1.LookResponse.unused:type_name -> distorch.v1.UnusedFile
+	3,   // 80: distorch.v1.Endpoint.BeginRun:input_type -> distorch.v1.BeginRunRequest
+	5,   // 81: distorch.v1.Endpoint.PutConditioning:input_type -> distorch.v1.PutConditioningRequest
+	7,   // 82: distorch.v1.Endpoint.Forward:input_type -> distorch.v1.ForwardRequest
+	12,  // 83: distorch.v1.Endpoint.EndRun:input_type -> distorch.v1.EndRunRequest
+	7,   // 84: distorch.v1.EndpointStream.Forward:input_type -> distorch.v1.ForwardRequest
+	42,  // 85: distorch.v1.StageService.Stats:input_type -> distorch.v1.StageStatsRequest
+	23,  // 86: distorch.v1.StageService.Drive:input_type -> distorch.v1.StageCommand
+	17,  // 87: distorch.v1.StageService.Attach:input_type -> distorch.v1.AttachRequest
+	64,  // 88: distorch.v1.StageService.MeasureLink:input_type -> distorch.v1.MeasureLinkRequest
+	30,  // 89: distorch.v1.StageService.Donate:input_type -> distorch.v1.DonorCommand
+	40,  // 90: distorch.v1.StageService.Meet:input_type -> distorch.v1.MeetCommand
+	65,  // 91: distorch.v1.StageService.Lend:input_type -> distorch.v1.LendRequest
+	66,  // 92: distorch.v1.NodeService.Diagnose:input_type -> distorch.v1.DiagnoseRequest
+	67,  // 93: distorch.v1.NodeService.Hash:input_type -> distorch.v1.HashRequest
+	49,  // 94: distorch.v1.NodeService.Look:input_type -> distorch.v1.LookRequest
+	46,  // 95: distorch.v1.NodeService.Share:input_type -> distorch.v1.ShareRequest
+	68,  // 96: distorch.v1.NodeService.Fetch:input_type -> distorch.v1.FetchRequest
+	69,  // 97: distorch.v1.NodeService.Events:input_type -> distorch.v1.EventsRequest
+	51,  // 98: distorch.v1.Bulk.Write:input_type -> distorch.v1.ProbeRequest
+	51,  // 99: distorch.v1.Bulk.Read:input_type -> distorch.v1.ProbeRequest
+	51,  // 100: distorch.v1.Bulk.Probe:input_type -> distorch.v1.ProbeRequest
+	4,   // 101: distorch.v1.Endpoint.BeginRun:output_type -> distorch.v1.BeginRunResponse
+	6,   // 102: distorch.v1.Endpoint.PutConditioning:output_type -> distorch.v1.PutConditioningResponse
+	11,  // 103: distorch.v1.Endpoint.Forward:output_type -> distorch.v1.ForwardResponse
+	13,  // 104: distorch.v1.Endpoint.EndRun:output_type -> distorch.v1.EndRunResponse
+	14,  // 105: distorch.v1.EndpointStream.Forward:output_type -> distorch.v1.ForwardChunk
+	43,  // 106: distorch.v1.StageService.Stats:output_type -> distorch.v1.StageStatsResponse
+	27,  // 107: distorch.v1.StageService.Drive:output_type -> distorch.v1.StageEvent
+	18,  // 108: distorch.v1.StageService.Attach:output_type -> distorch.v1.AttachResponse
+	70,  // 109: distorch.v1.StageService.MeasureLink:output_type -> distorch.v1.PeerLink
+	31,  // 110: distorch.v1.StageService.Donate:output_type -> distorch.v1.DonorEvent
+	41,  // 111: distorch.v1.StageService.Meet:output_type -> distorch.v1.MeetEvent
+	71,  // 112: distorch.v1.StageService.Lend:output_type -> distorch.v1.LendResponse
+	72,  // 113: distorch.v1.NodeService.Diagnose:output_type -> distorch.v1.DiagnoseResponse
+	73,  // 114: distorch.v1.NodeService.Hash:output_type -> distorch.v1.HashProgress
+	50,  // 115: distorch.v1.NodeService.Look:output_type -> distorch.v1.LookResponse
+	47,  // 116: distorch.v1.NodeService.Share:output_type -> distorch.v1.ShareResponse
+	74,  // 117: distorch.v1.NodeService.Fetch:output_type -> distorch.v1.FetchProgress
+	75,  // 118: distorch.v1.NodeService.Events:output_type -> distorch.v1.EventsResponse
+	52,  // 119: distorch.v1.Bulk.Write:output_type -> distorch.v1.ProbeResponse
+	52,  // 120: distorch.v1.Bulk.Read:output_type -> distorch.v1.ProbeResponse
+	52,  // 121: distorch.v1.Bulk.Probe:output_type -> distorch.v1.ProbeResponse
+	101, // [101:122] is the sub-list for method output_type
+	80,  // [80:101] is the sub-list for method input_type
+	80,  // [80:80] is the sub-list for extension type_name
+	80,  // [80:80] is the sub-list for extension extendee
+	0,   // [0:80] is the sub-list for field type_name
 }
 
 func init() { file_distorch_v1_data_proto_init() }
@@ -4758,14 +4829,14 @@ func file_distorch_v1_data_proto_init() {
 		return
 	}
 	file_distorch_v1_control_proto_init()
-	file_distorch_v1_data_proto_msgTypes[21].OneofWrappers = []any{
+	file_distorch_v1_data_proto_msgTypes[22].OneofWrappers = []any{
 		(*StageCommand_Attach)(nil),
 		(*StageCommand_BeginRun)(nil),
 		(*StageCommand_Conditioning)(nil),
 		(*StageCommand_Cancel)(nil),
 		(*StageCommand_EndRun)(nil),
 	}
-	file_distorch_v1_data_proto_msgTypes[25].OneofWrappers = []any{
+	file_distorch_v1_data_proto_msgTypes[26].OneofWrappers = []any{
 		(*StageEvent_Attached)(nil),
 		(*StageEvent_Heartbeat)(nil),
 		(*StageEvent_RunReady)(nil),
@@ -4774,17 +4845,17 @@ func file_distorch_v1_data_proto_init() {
 		(*StageEvent_Fault)(nil),
 		(*StageEvent_Stats)(nil),
 	}
-	file_distorch_v1_data_proto_msgTypes[28].OneofWrappers = []any{
+	file_distorch_v1_data_proto_msgTypes[29].OneofWrappers = []any{
 		(*DonorCommand_Request)(nil),
 		(*DonorCommand_Heartbeat)(nil),
 		(*DonorCommand_Release_)(nil),
 	}
-	file_distorch_v1_data_proto_msgTypes[29].OneofWrappers = []any{
+	file_distorch_v1_data_proto_msgTypes[30].OneofWrappers = []any{
 		(*DonorEvent_Granted)(nil),
 		(*DonorEvent_Heartbeat)(nil),
 		(*DonorEvent_Released_)(nil),
 	}
-	file_distorch_v1_data_proto_msgTypes[38].OneofWrappers = []any{
+	file_distorch_v1_data_proto_msgTypes[39].OneofWrappers = []any{
 		(*MeetCommand_Request)(nil),
 		(*MeetCommand_Heartbeat)(nil),
 		(*MeetCommand_BeginRun)(nil),
@@ -4793,7 +4864,7 @@ func file_distorch_v1_data_proto_init() {
 		(*MeetCommand_Cancel)(nil),
 		(*MeetCommand_EndRun)(nil),
 	}
-	file_distorch_v1_data_proto_msgTypes[39].OneofWrappers = []any{
+	file_distorch_v1_data_proto_msgTypes[40].OneofWrappers = []any{
 		(*MeetEvent_Met)(nil),
 		(*MeetEvent_Heartbeat)(nil),
 		(*MeetEvent_RunReady)(nil),
@@ -4807,9 +4878,9 @@ func file_distorch_v1_data_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_distorch_v1_data_proto_rawDesc), len(file_distorch_v1_data_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   57,
+			NumMessages:   58,
 			NumExtensions: 0,
-			NumServices:   4,
+			NumServices:   5,
 		},
 		GoTypes:           file_distorch_v1_data_proto_goTypes,
 		DependencyIndexes: file_distorch_v1_data_proto_depIdxs,

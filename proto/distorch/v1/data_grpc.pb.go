@@ -246,6 +246,117 @@ var Endpoint_ServiceDesc = grpc.ServiceDesc{
 }
 
 const (
+	EndpointStream_Forward_FullMethodName = "/distorch.v1.EndpointStream/Forward"
+)
+
+// EndpointStreamClient is the client API for EndpointStream service.
+//
+// For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
+//
+// EndpointStream is served beside Endpoint, for outputs of any size. Older coordinators lack it.
+type EndpointStreamClient interface {
+	// Forward is Endpoint.Forward with the output in chunks.
+	Forward(ctx context.Context, in *ForwardRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[ForwardChunk], error)
+}
+
+type endpointStreamClient struct {
+	cc grpc.ClientConnInterface
+}
+
+func NewEndpointStreamClient(cc grpc.ClientConnInterface) EndpointStreamClient {
+	return &endpointStreamClient{cc}
+}
+
+func (c *endpointStreamClient) Forward(ctx context.Context, in *ForwardRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[ForwardChunk], error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	stream, err := c.cc.NewStream(ctx, &EndpointStream_ServiceDesc.Streams[0], EndpointStream_Forward_FullMethodName, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	x := &grpc.GenericClientStream[ForwardRequest, ForwardChunk]{ClientStream: stream}
+	if err := x.ClientStream.SendMsg(in); err != nil {
+		return nil, err
+	}
+	if err := x.ClientStream.CloseSend(); err != nil {
+		return nil, err
+	}
+	return x, nil
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type EndpointStream_ForwardClient = grpc.ServerStreamingClient[ForwardChunk]
+
+// EndpointStreamServer is the server API for EndpointStream service.
+// All implementations must embed UnimplementedEndpointStreamServer
+// for forward compatibility.
+//
+// EndpointStream is served beside Endpoint, for outputs of any size. Older coordinators lack it.
+type EndpointStreamServer interface {
+	// Forward is Endpoint.Forward with the output in chunks.
+	Forward(*ForwardRequest, grpc.ServerStreamingServer[ForwardChunk]) error
+	mustEmbedUnimplementedEndpointStreamServer()
+}
+
+// UnimplementedEndpointStreamServer must be embedded to have
+// forward compatible implementations.
+//
+// NOTE: this should be embedded by value instead of pointer to avoid a nil
+// pointer dereference when methods are called.
+type UnimplementedEndpointStreamServer struct{}
+
+func (UnimplementedEndpointStreamServer) Forward(*ForwardRequest, grpc.ServerStreamingServer[ForwardChunk]) error {
+	return status.Error(codes.Unimplemented, "method Forward not implemented")
+}
+func (UnimplementedEndpointStreamServer) mustEmbedUnimplementedEndpointStreamServer() {}
+func (UnimplementedEndpointStreamServer) testEmbeddedByValue()                        {}
+
+// UnsafeEndpointStreamServer may be embedded to opt out of forward compatibility for this service.
+// Use of this interface is not recommended, as added methods to EndpointStreamServer will
+// result in compilation errors.
+type UnsafeEndpointStreamServer interface {
+	mustEmbedUnimplementedEndpointStreamServer()
+}
+
+func RegisterEndpointStreamServer(s grpc.ServiceRegistrar, srv EndpointStreamServer) {
+	// If the following call panics, it indicates UnimplementedEndpointStreamServer was
+	// embedded by pointer and is nil.  This will cause panics if an
+	// unimplemented method is ever invoked, so we test this at initialization
+	// time to prevent it from happening at runtime later due to I/O.
+	if t, ok := srv.(interface{ testEmbeddedByValue() }); ok {
+		t.testEmbeddedByValue()
+	}
+	s.RegisterService(&EndpointStream_ServiceDesc, srv)
+}
+
+func _EndpointStream_Forward_Handler(srv interface{}, stream grpc.ServerStream) error {
+	m := new(ForwardRequest)
+	if err := stream.RecvMsg(m); err != nil {
+		return err
+	}
+	return srv.(EndpointStreamServer).Forward(m, &grpc.GenericServerStream[ForwardRequest, ForwardChunk]{ServerStream: stream})
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type EndpointStream_ForwardServer = grpc.ServerStreamingServer[ForwardChunk]
+
+// EndpointStream_ServiceDesc is the grpc.ServiceDesc for EndpointStream service.
+// It's only intended for direct use with grpc.RegisterService,
+// and not to be introspected or modified (even as a copy)
+var EndpointStream_ServiceDesc = grpc.ServiceDesc{
+	ServiceName: "distorch.v1.EndpointStream",
+	HandlerType: (*EndpointStreamServer)(nil),
+	Methods:     []grpc.MethodDesc{},
+	Streams: []grpc.StreamDesc{
+		{
+			StreamName:    "Forward",
+			Handler:       _EndpointStream_Forward_Handler,
+			ServerStreams: true,
+		},
+	},
+	Metadata: "distorch/v1/data.proto",
+}
+
+const (
 	StageService_Stats_FullMethodName       = "/distorch.v1.StageService/Stats"
 	StageService_Drive_FullMethodName       = "/distorch.v1.StageService/Drive"
 	StageService_Attach_FullMethodName      = "/distorch.v1.StageService/Attach"

@@ -168,7 +168,7 @@ func clearClusterState(dir identity.Dir) error {
 	}
 	// Calibrations and checkpoint hashes belong to the machine, so they are kept.
 	// So are the user's uploads, results and workflows.
-	names := []string{"etcd", backup.OthersFile, "blobs", "patches", "copies", "history"}
+	names := []string{"etcd", backup.OthersFile, "blobs", "patches", "copies", "history", "results"}
 	for _, name := range blobs.ClusterState() {
 		names = append(names, filepath.Join(blobs.Folder, name))
 	}
