@@ -40,6 +40,7 @@ func (a *Agent) describe(ctx context.Context) *pb.NodeRecord {
 		HostMemoryBytes: uint64(max(0, a.cfg.Memory-overhead)), DiskBytesPerSecond: load.PerSecond,
 		HostBusBytesPerSecond: a.rates.SharedBus(),
 		Turns:                 true,
+		Replicas:              true,
 		EvictsToRam:           true,
 		Copies:                true,
 		Beside:                true,

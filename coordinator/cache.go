@@ -6,8 +6,10 @@ package coordinator
 import (
 	"context"
 	"errors"
+	"time"
 
 	"github.com/distorch/distorch/coordinator/endpoint"
+	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 
 // FreeRequest has the fields of ComfyUI's POST /free.
@@ -45,6 +47,24 @@ func (c *Coordinator) Hold(ctx context.Context, deployment, run string, begun bo
 		err = toStatus(err)
 	}
 	return release, err
+}
+
+// Replicas returns a deployment's status without asking its agents. Unless demand is nil, it first
+// records the independent work of the client of OnBehalf, for which a cache entry may gain replicas.
+// Errors are gRPC's.
+func (c *Coordinator) Replicas(ctx context.Context, deployment string, demand *pb.Demand) (*pb.DeploymentStatus, error) {
+	st, _, err := c.State(ctx)
+	if err != nil {
+		return nil, err
+	}
+	spec := st.Specs[deployment].Value
+	if spec == nil {
+		return nil, toStatus(unknownDeployment(st, deployment))
+	}
+	if demand != nil {
+		c.cache.SetDemand(spec, clientOf(ctx), demand, time.Now())
+	}
+	return c.statusOf(st, deployment), nil
 }
 
 // EndRun releases the cache entries that a client's run holds.

@@ -148,7 +148,7 @@ func (c *Coordinator) reconcile(ctx context.Context, l *store.Leadership, st *st
 				mu.Lock()
 				defer mu.Unlock()
 				errs = append(errs, err)
-				overcommits = overcommits || err != nil && (e.Cause == event.CauseEvicted || e.Cause == event.CauseUnloaded || e.Cause == event.CauseWaiting)
+				overcommits = overcommits || err != nil && (e.Amends || e.Cause == event.CauseEvicted || e.Cause == event.CauseUnloaded || e.Cause == event.CauseWaiting)
 				return nil
 			})
 		}
@@ -168,6 +168,13 @@ func (c *Coordinator) apply(ctx context.Context, l *store.Leadership, st *store.
 		}
 		c.cfg.Events.Emit(event.PlanChanged{Deployment: e.Deployment, Cause: e.Cause, Why: e.Why})
 		return nil
+	}
+	if e.Amends {
+		err := store.AmendReplicas(ctx, l, records.Before(st, e.Deployment), convert.PlanToProto(e.Plan))
+		if err == nil {
+			c.log.Info("replicas changed", "deployment", e.Deployment, "epoch", e.Plan.Epoch, "reason", e.Why)
+		}
+		return err
 	}
 	model := store.Unchanged(store.ModelKey(e.Plan.Model), st.Models[e.Plan.Model].Revision) // whose graph the plan names
 	conditions := []store.Condition{model}

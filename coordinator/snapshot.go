@@ -21,6 +21,7 @@ func (c *Coordinator) snapshot(st *store.State) reconcile.Snapshot {
 	s := reconcile.Snapshot{
 		Protocol: c.protocol(), Models: c.graphs.ForPlanning(st), Blames: quarantine.ForPlanning(st),
 		Pipelines: c.allCoordinators((*pb.CoordinatorRecord).GetPipelines), Islands: c.allCoordinators((*pb.CoordinatorRecord).GetIslands),
+		Replicas: c.allCoordinators((*pb.CoordinatorRecord).GetReplicas),
 	}
 	names, digests := modelfiles.Names(st), map[string]string{}
 	for i := range s.Models {

@@ -86,11 +86,12 @@ func (c *Coordinator) stageStats(ctx context.Context, p *pb.Plan) []*pb.StageSta
 	ctx, cancel := context.WithTimeout(ctx, statsTimeout)
 	defer cancel()
 	asked := map[string]bool{}
+	_, overHTTPS := Client(ctx)
 	var mu sync.Mutex
 	var all []*pb.StageStats
 	var wg sync.WaitGroup
 	for _, s := range p.GetStages() {
-		if asked[s.GetNode()] {
+		if asked[s.GetNode()] || overHTTPS && s.GetOnDemand() { // a frozen replica must not delay a client's run
 			continue
 		}
 		asked[s.GetNode()] = true

@@ -34,7 +34,7 @@ func (o *owner) enqueue(c *call) {
 	for _, id := range f.LoRAs {
 		needs[loraNeed(id)] = 1
 	}
-	ask := runcore.Ask{Call: c.id, Ticks: int(2 * maxForwardTime / o.server.tick), Forward: c.key, Needs: needs, Class: f.Class}
+	ask := runcore.Ask{Call: c.id, Ticks: int(2 * maxForwardTime / o.server.tick), Forward: c.key, Needs: needs, Class: f.Class, Binding: f.Binding}
 	ask.Epoch = o.epoch()
 	o.step(ask)
 	if o.changed == nil {
@@ -218,6 +218,7 @@ func (o *owner) answer(a runcore.Answer) {
 		return
 	}
 	delete(o.calls, a.Call)
+	o.measure(p, f)
 	why := c.planMessage
 	if why == "" && a.Tries > 1 && c.lastErr != nil {
 		why = c.lastErr.Error()

@@ -46,6 +46,8 @@ type Forward struct {
 	Steps        uint32 // number of steps that the client plans for the run; 0 if unknown
 	Label        string // text that users know the run by; may be empty
 
+	Binding runcore.Binding // the replica that should compute it
+
 	pinned *runParameters // set for a run without a name, which is pinned to one plan
 }
 

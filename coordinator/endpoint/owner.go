@@ -36,6 +36,8 @@ type owner struct {
 	events     []runcore.Event
 	stepping   bool        // step is performing the core's actions
 	newest     []*pipeline // the pipelines of the newest plan that was ready
+	amendment  uint64      // of that plan's on-demand replicas
+	loading    []string    // the last runcore.Loading
 	unready    bool        // the core was told that the deployment is not ready
 	plans      map[pipelineID]*pipeline
 	calls      map[uint64]*call
@@ -650,13 +652,16 @@ func (o *owner) applyDeployment(d Deployment, err error) {
 			o.step(runcore.NoPlan{Why: err.Error(), Never: true})
 			return
 		}
-		o.newest = all
+		o.newest, o.amendment = all, d.Plan.Amendment
 		for _, p := range all {
 			o.plans[pipelineID{d.Plan.Epoch, p.number}] = p
 		}
 		o.announcePipelines(d, false)
 		maps.DeleteFunc(o.plans, func(at pipelineID, p *pipeline) bool { return at.epoch != d.Plan.Epoch && !p.hasSession() })
-	case d.Plan.Epoch == o.epoch():
+	case d.Plan.Epoch == o.epoch() && d.Plan.Amendment >= o.amendment:
+		if d.Plan.Amendment > o.amendment {
+			o.amend(d)
+		}
 		o.announcePipelines(d, o.unready) // the plan is ready again, or another pipeline has loaded
 	}
 }
@@ -673,6 +678,8 @@ func (o *owner) epoch() uint64 {
 // that it has already announced only if again is set.
 func (o *owner) announcePipelines(d Deployment, again bool) {
 	o.unready = false
+	o.announceLoading()
+	defer o.announceLoading()
 	for _, p := range o.newest {
 		if slices.Contains(d.Loading, p.number) || p.loaded && !again {
 			continue

@@ -47,7 +47,7 @@ func (h *pinnedRun) notify(err error) {
 // pinRun pins a run to the first loaded pipeline. ready receives nil when every stage has accepted
 // the run, or an error.
 func (o *owner) pinRun(b *runParameters, ready chan error) {
-	i := slices.IndexFunc(o.newest, func(p *pipeline) bool { return p.loaded })
+	i := slices.IndexFunc(o.newest, func(p *pipeline) bool { return p.loaded && !p.isOnDemand() })
 	if i < 0 || o.epoch() != b.deployment.Plan.Epoch {
 		ready <- fmt.Errorf("deployment %s is being placed again; start the run when it is ready", o.name)
 		return

@@ -33,7 +33,8 @@ type pipeline struct {
 	outputs          []*output  // by slot; nil while nothing is attached
 	attempts         []*attempt // by slot
 	runs             map[string]*stageRun
-	uses             uint64      // logical clock for stageRun.used
+	uses             uint64 // logical clock for stageRun.used
+	lastAnswerAt     time.Time
 	unreachableRanks [][2]string // node pairs of ranks that failed to connect since the last output
 }
 
@@ -52,6 +53,7 @@ type attempt struct {
 	began        time.Time
 	sentAt       time.Time // when the write of its inputs started
 	sent         bool
+	isMeasured   bool
 	starved      bool            // it waits for memory at a stage
 	evictedAll   bool            // all runs were evicted for it
 	ctx          context.Context // of the write
@@ -126,6 +128,7 @@ func slotsOf(p *pb.Plan) int { return int(max(p.GetWorkload().GetInFlight(), 1))
 func (p *pipeline) planEvent() runcore.Plan {
 	n := runcore.Plan{Epoch: p.Plan.Epoch, Pipeline: p.number, Slots: slotsOf(p.Plan), Room: runcore.Needs{}}
 	n.Class, n.Branches = numerics.Class(p.Plan, p.number, nil)
+	n.OnDemand, n.OtherClass = p.isOnDemand(), numerics.IsOtherClass(p.Plan, p.number)
 	slowest, all := 0.0, 0.0
 	for _, s := range p.stages {
 		n.Stages = append(n.Stages, []runcore.Member{{Node: s.Node, Name: s.NodeName, Incarnation: s.Incarnation}})

@@ -50,6 +50,7 @@ func Code(err error) codes.Code {
 	var full *FullError
 	var notReady *NotReadyError
 	var lacks *runcore.LacksError
+	var noReplica *runcore.NoReplicaError
 	switch {
 	case errors.As(err, &input):
 		return codes.InvalidArgument
@@ -57,7 +58,7 @@ func Code(err error) codes.Code {
 		return codes.FailedPrecondition
 	case errors.As(err, &full), errors.Is(err, runcore.ErrBusy):
 		return codes.ResourceExhausted
-	case errors.Is(err, errEnded):
+	case errors.Is(err, errEnded), errors.As(err, &noReplica):
 		return codes.Aborted
 	case errors.Is(err, context.Canceled):
 		return codes.Canceled
@@ -323,6 +324,7 @@ func (s *Server) forwardRequest(ctx context.Context, req *pb.ForwardRequest) (*p
 	f := b.Forward
 	f.Step, f.Branch, f.Conditioning, f.Tensors = req.Step, req.Branch, req.Conditioning, req.Tensors
 	f.Strengths = append(f.Strengths[:1:1], req.LoraStrengths)
+	f.Binding = runcore.Binding{Node: req.ReplicaNode, Only: req.ReplicaOnly}
 	if b.isPinned {
 		f.pinned = b
 	}
@@ -340,7 +342,7 @@ func (s *Server) forwardRequest(ctx context.Context, req *pb.ForwardRequest) (*p
 		Queued: durationpb.New(a.Queued), Stages: a.Stages, Total: durationpb.New(a.Total),
 		Attempts: uint32(a.Attempts), NumericsClass: a.Class, Delay: a.Delay, Pipeline: uint32(a.Pipeline),
 	}
-	if a.Plan.GetEpoch() != b.deployment.Plan.GetEpoch() {
+	if a.Plan.GetEpoch() != b.deployment.Plan.GetEpoch() || a.Plan.GetAmendment() != b.deployment.Plan.GetAmendment() {
 		res.Plan = a.Plan
 	}
 	return res, a, nil

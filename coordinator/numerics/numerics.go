@@ -66,7 +66,26 @@ func (h *History) Answered(a Answer) string {
 		h.flown = map[uint32]flight{}
 	}
 	h.flown[a.Branch] = now
+	if h.changed == "" && IsOtherClass(p, a.Pipeline) {
+		return fmt.Sprintf("equals one device (%s)", strings.Replace(joined(now.classes), "/"+p.GetDtype(), "", 1))
+	}
 	return cmp.Or(h.changed, p.GetNumerics())
+}
+
+// isOnDemand reports whether a pipeline of a plan is an on-demand replica.
+func isOnDemand(p *pb.Plan, pipeline int) bool {
+	return slices.ContainsFunc(stages(p, pipeline), (*pb.Stage).GetOnDemand)
+}
+
+// IsOtherClass reports whether a pipeline is an on-demand replica whose output is not bit-identical
+// to that of the plan's first pipeline.
+func IsOtherClass(p *pb.Plan, pipeline int) bool {
+	if !isOnDemand(p, pipeline) {
+		return false
+	}
+	own, _ := Class(p, pipeline, nil)
+	first, _ := Class(p, 0, nil)
+	return own != first
 }
 
 // stages are those of a pipeline of a plan.
@@ -225,12 +244,12 @@ func Class(p *pb.Plan, pipeline int, flown []*pb.StageTiming) (class string, bra
 		return joined(classes(stages(p, n), flown))
 	}
 	own := of(pipeline)
-	if p.GetObjective() != string(placement.ObjectivePair) {
+	if p.GetObjective() != string(placement.ObjectivePair) || isOnDemand(p, pipeline) {
 		return own, 0
 	}
 	var all []string
 	unlike := false
-	for n := 0; len(stages(p, n)) > 0; n++ {
+	for n := 0; len(stages(p, n)) > 0 && !isOnDemand(p, n); n++ {
 		all = append(all, of(n))
 		unlike = unlike || all[n] != own
 	}

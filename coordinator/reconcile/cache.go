@@ -20,6 +20,7 @@ type CacheUse struct {
 	Clients   []string // that claim it; an empty name is an operator
 	// Free asks for its eviction from the GPUs as soon as it is idle, Unload also from RAM.
 	Free, Unload bool
+	Demand       Demand // zero while it is idle
 }
 
 // Eviction explains a plan without stages: the deployment was evicted from the GPUs, or it

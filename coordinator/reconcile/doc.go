@@ -9,7 +9,7 @@
 // only the planner, placement and model, and has no wire format, store, clock, network or logger.
 // The same snapshot gives the same effects, whatever the order of its records. Once the effects are
 // applied, Step returns none, except that a corrected graph takes a second step to reach the
-// model's deployments.
+// model's deployments, and that on-demand replicas are added in a step without other effects.
 //
 // Step keeps a running plan until one of its nodes leaves, restarts or fails, its model's graph is
 // corrected, or its spec changes. Faster proposes moves to better plans. A deployment that fits

@@ -40,7 +40,7 @@ func (w *reconciler) formerOf(spec *Spec, now *Plan, displaced bool) *Plan {
 		}
 	}
 	former := *now
-	former.Barred, former.Cause, former.Resumes = nil, "", 0
+	former.Barred, former.Cause, former.Resumes, former.Replicas = nil, "", 0, nil
 	return &former
 }
 
@@ -251,7 +251,8 @@ func (w *reconciler) returnEffects(spec *Spec, now, p *Plan) []Effect {
 			return nil
 		}
 	}
-	var out []Effect
+	trial.next[spec.Name] = p
+	out := trial.displaced()
 	for i := range w.specs {
 		if name := w.specs[i].Name; name != spec.Name && trial.next[name] != nil {
 			if spec.Cache != nil && w.specs[i].Cache.LastUsed > spec.Cache.LastUsed {

@@ -149,6 +149,8 @@ type Plan struct {
 
 	Eviction *Eviction // set if the model cache is the reason that there are no stages
 	Resumes  uint64    // epoch of the plan evicted to RAM that has the same stages; 0: none
+	// Replicas are the on-demand replicas. Their stages are not in Stages.
+	Replicas []Replica
 	// Former is the plan that the deployment had before a failure or a drain; nil if none moved it.
 	Former *Plan
 	// Recorded is nil if the plan runs its model's hand-written graph.

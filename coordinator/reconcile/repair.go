@@ -38,7 +38,7 @@ func (w *reconciler) loadedBlocks(before *Plan, s *Stage) (blocks int) {
 	if before == nil {
 		return 0
 	}
-	seats := before.assignments()
+	seats := before.withReplicas(before.Replicas...).assignments()
 	for i := range seats {
 		o := &seats[i]
 		if o.Node == s.Node && o.Incarnation == s.Incarnation && o.Device == s.Device && o.Stored == s.Stored && o.Storage == s.Storage && o.Compute == s.Compute && o.Kernels == s.Kernels && len(o.Members) == len(s.Members) && !o.island() && slices.Equal(o.devices(), s.devices()) && w.failure(before, o) == nil {

@@ -37,6 +37,8 @@ type Snapshot struct {
 	Pipelines bool
 	// Islands says that every coordinator runs plans whose members share weights.
 	Islands bool
+	// Replicas reports that every coordinator runs plans with on-demand replicas.
+	Replicas bool
 }
 
 // Versions is a range of protocol versions, both ends included.
@@ -159,6 +161,7 @@ type Node struct {
 	Islands     bool    // its devices may share weights with those of other nodes
 	Turns       bool    // models of a pair may have its devices by turns
 	EvictsToRAM bool    // it keeps the stages of evicted cache entries in its RAM
+	Replicas    bool    // its stages keep serving when on-demand replicas join or leave their plan
 	Copies      bool    // it reads models that it has no file of from other nodes
 	Link        *Link   // nil: not measured
 	Peers       []PeerLink
@@ -314,6 +317,7 @@ type reconciler struct {
 	trials      int                   // that are left; see outOfMemoryError
 	many        bool                  // see Snapshot.Pipelines
 	islanded    bool                  // see Snapshot.Islands
+	onDemand    bool                  // see Snapshot.Replicas
 	awaited     map[[2]string]*Spec   // by node and device: the first deployment that waits for it
 	tables      map[string]*costTable // see tableOf; copies of the reconciler share it
 	// parts caches partPlacementOf by deployment, and copies share it too. Nil restricts no deployment.
@@ -326,6 +330,7 @@ func newReconciler(s Snapshot) *reconciler {
 		tables:   map[string]*costTable{},
 		parts:    map[string]*partPlacement{},
 		draining: s.Draining,
+		onDemand: s.Replicas,
 		absent:   s.Absent,
 		flapping: s.Flapping,
 		nodes:    slices.SortedFunc(slices.Values(s.Nodes), func(a, b Node) int { return cmp.Compare(a.ID, b.ID) }),

@@ -22,6 +22,8 @@ type Effect struct {
 	Cause      event.Cause // the class of Why
 	Trigger    event.Cause // see event.PlanChanged
 	Turn       int         // effects of equal ones may be made in any order, those of lower ones first
+	// Amends means that only the on-demand replicas change. The plan keeps its epoch, and Cause is empty.
+	Amends bool
 	// Of a model whose record gets another graph; there is no deployment then.
 	Model string // id
 	Graph *graph.Model
@@ -44,6 +46,7 @@ func Step(s Snapshot) []Effect {
 			break
 		}
 	}
+	out = append(out, w.reconcileReplicas()...)
 	for name, p := range w.next {
 		out = append(out, Effect{Deployment: name, Plan: p, Why: w.why[name].text, Cause: w.why[name].class, Trigger: w.why[name].trigger})
 	}
@@ -70,6 +73,8 @@ func Step(s Snapshot) []Effect {
 func (w *reconciler) orderEffects(e Effect) int {
 	old := w.stored[e.Deployment]
 	switch {
+	case e.Amends: // other plans count on the memory of removed replicas
+		return -2
 	case e.Model != "", e.Cause == event.CauseUnloaded: // evictions to RAM need the RAM of unloaded entries
 		return -1
 	case e.Plan == nil, len(e.Plan.Stages) == 0:

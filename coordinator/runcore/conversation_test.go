@@ -17,8 +17,10 @@ import (
 // does; refresh them with -rewrite. Pings are not shown.
 //
 //	plan EPOCH[/PIPELINE] SLOTS CLASS STAGE... [waitLimit=N] [takes=N] [branches=N] [room=(NAME:N,...)]: a stage is NODE[.INCARNATION], shared ones NODE+NODE
+//	    [replica=same|other]: it is an on-demand replica, of the first pipeline's class or another
+//	retire EPOCH PIPELINE, loading [NODE], measured EPOCH PIPELINE COST
 //	noplan [never] [why=(words)], restart
-//	ask CALL TICKS CLIENT/RUN STEP[.BRANCH] INPUTS [class=C] [exact] [needs=(NAME:N,...)] [epoch=N], cancel CALL, hold CLIENT/RUN, end CLIENT/RUN, waits CALL
+//	ask CALL TICKS CLIENT/RUN STEP[.BRANCH] INPUTS [class=C] [exact] [needs=(NAME:N,...)] [epoch=N] [on=NODE] [only=NODE], cancel CALL, hold CLIENT/RUN, end CLIENT/RUN, waits CALL
 //	tick N [NODE...]: of which these answer pings
 //	ok NODE...: they answer what they were asked last, attach or ping; apart NODE: only a ping beside its session
 //	silent, refused, restarted, unready NODE: its session or the attach ends; misses NODE PEER: as it does not reach a peer
@@ -134,6 +136,7 @@ func (s *script) event(cmd string, w []string, options map[string]string) Event 
 		if options["branches"] != "" {
 			p.Branches = s.number(options["branches"])
 		}
+		p.OnDemand, p.OtherClass = options["replica"] != "", options["replica"] == "other"
 		for _, stage := range w[3 : len(w)-2] {
 			var all []Member
 			for m := range strings.SplitSeq(stage, "+") {
@@ -142,7 +145,7 @@ func (s *script) event(cmd string, w []string, options map[string]string) Event 
 			}
 			p.Stages = append(p.Stages, all)
 		}
-		s.plans = append(s.plans, p)
+		s.plans = append([]Plan{p}, s.plans...) // a replica may have the number of a retired one
 		return p
 	case "noplan":
 		return NoPlan{Why: options["why"], Never: never}
@@ -152,10 +155,17 @@ func (s *script) event(cmd string, w []string, options map[string]string) Event 
 			Call: uint64(s.number(w[0])), Ticks: s.number(w[1]), Needs: s.needs(options["needs"]), Class: options["class"],
 			Forward: Forward{Run: w[2], Step: uint32(s.number(step)), Branch: uint32(s.number(branch[:1])), Inputs: w[4], Exact: exact},
 		}
+		e.Binding = Binding{Node: options["on"] + options["only"], Only: options["only"] != ""}
 		if options["epoch"] != "" {
 			e.Epoch = uint64(s.number(options["epoch"]))
 		}
 		return e
+	case "retire":
+		return Retire{uint64(s.number(w[0])), s.number(w[1])}
+	case "loading":
+		return Loading{w[:len(w)-2]}
+	case "measured":
+		return Measured{uint64(s.number(w[0])), s.number(w[1]), float64(s.number(w[2]))}
 	case "cancel":
 		return Cancel{uint64(s.number(w[0]))}
 	case "hold":

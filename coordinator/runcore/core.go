@@ -23,12 +23,15 @@ type Core struct {
 	lastCounted  int        // tick of the last counted heartbeat
 	noPlanReason string     // last known reason why no plan serves; a Plan event clears it
 	infeasible   bool       // no plan will come unless the cluster changes
+	loading      []string   // see Loading
+	measurements int        // number of Measured events
 	actions      []Action
 }
 
 // plan is the state of one pipeline of a plan.
 type plan struct {
 	Plan
+	replicaState
 	links          []*link
 	active         bool       // its links are attached or are being attached
 	inFlight       []*forward // by slot; nil if the slot is free
@@ -70,6 +73,12 @@ func (c *Core) Step(e Event) []Action {
 		c.addPlan(e)
 	case NoPlan:
 		c.noPlanReason, c.infeasible = e.Why, e.Never
+	case Retire:
+		c.retire(e)
+	case Loading:
+		c.loading = e.Nodes
+	case Measured:
+		c.measure(e)
 	case Ask:
 		c.enqueue(e)
 	case Cancel:
@@ -294,6 +303,7 @@ func (c *Core) dispatch() {
 	c.startQueued(first.Epoch)
 	if first.Epoch == c.newestEpoch() {
 		c.refuseUnsupported(first)
+		c.refuseUnbindable()
 	}
 }
 

@@ -40,6 +40,13 @@ func (e *LacksError) Error() string {
 	return fmt.Sprintf("the plan of epoch %d has no room for the forward's %s", e.Epoch, e.Need)
 }
 
+// NoReplicaError reports that a forward accepts only the replica on a node that has no working one.
+type NoReplicaError struct{ Node string }
+
+func (e *NoReplicaError) Error() string {
+	return fmt.Sprintf("node %.80q has no working replica of the deployment; send the forward without a binding", e.Node)
+}
+
 // NoRoomError reports why the deployment cannot run at all.
 type NoRoomError struct{ Why string }
 

@@ -16,6 +16,20 @@ type (
 		Why   string
 		Never bool // no node has enough memory: runs that have not begun are refused
 	}
+	// Retire reports that an on-demand replica has left its plan. A later one may get its number.
+	Retire struct {
+		Epoch    uint64
+		Pipeline int
+	}
+	// Loading names the nodes of the newest plan's pipelines that have not loaded yet.
+	Loading struct{ Nodes []string }
+	// Measured reports how long a pipeline was busy with a forward. Cost is in any unit that makes
+	// forwards of different sizes comparable.
+	Measured struct {
+		Epoch    uint64
+		Pipeline int
+		Cost     float64
+	}
 )
 
 // Events of clients.
@@ -26,6 +40,7 @@ type (
 		Ticks   int    // time until the call's deadline
 		Forward Forward
 		Needs   Needs
+		Binding Binding
 		// Class is the numerics class of the run's first answer, if the client knows it.
 		Class string
 		// Epoch is the newest epoch that the caller has seen. The forward is not refused for something that
@@ -107,6 +122,9 @@ type (
 func (Plan) event()      {}
 func (Tick) event()      {}
 func (NoPlan) event()    {}
+func (Retire) event()    {}
+func (Loading) event()   {}
+func (Measured) event()  {}
 func (Ask) event()       {}
 func (Cancel) event()    {}
 func (Hold) event()      {}

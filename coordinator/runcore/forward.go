@@ -36,6 +36,8 @@ type forward struct {
 	Forward
 	run          *run
 	needs        Needs
+	binding      Binding
+	queuedAt     int    // tick at which it was first asked for
 	epoch        uint64 // newest epoch that any of its callers has seen
 	calls        []call
 	plan         *plan   // nil while it is queued
@@ -67,7 +69,7 @@ func (c *Core) enqueue(e Ask) {
 		c.emit(Refuse{e.Call, ErrBusy})
 		return
 	}
-	f := &forward{Forward: e.Forward, run: c.touchRun(e.Forward.Run), needs: e.Needs, epoch: e.Epoch, calls: []call{k}}
+	f := &forward{Forward: e.Forward, run: c.touchRun(e.Forward.Run), needs: e.Needs, binding: e.Binding, queuedAt: c.now, epoch: e.Epoch, calls: []call{k}}
 	if f.run.class == "" { // the run is new, or began at another coordinator
 		f.run.class = e.Class
 	}
@@ -96,7 +98,9 @@ func (c *Core) startAttempt(f *forward, p *plan, slot int) {
 	if f.attempt.Epoch != p.Epoch {
 		f.failures = 0
 	}
-	f.run.lastClass, f.run.lastPipeline[f.Branch%trackedBranches] = p.Class, p.Pipeline+1
+	if f.run.lastPipeline[f.Branch%trackedBranches] = p.Pipeline + 1; !p.OtherClass { // other rows of the run stay in their class
+		f.run.lastClass = p.Class
+	}
 	p.seq[slot]++
 	p.inFlight[slot], p.abandoned[slot] = f, false
 	f.plan, f.attempt, f.lastProgress, f.missingParts, f.unfinished, f.class = p, Attempt{p.Epoch, p.Pipeline, slot, p.seq[slot]}, c.now, nil, slices.Clone(p.links), ""
@@ -152,6 +156,9 @@ func (c *Core) answerIfComplete(f *forward) {
 // numerics class, it is retried or refused instead.
 func (c *Core) answer(f *forward) {
 	r, p := f.run, f.plan
+	if f.binding.Only {
+		p.avoidUntil = max(p.avoidUntil, c.now+reservationTime)
+	}
 	if p.degradedClass = f.class; p.degradedClass != "" {
 		p.retryPlannedAt = c.now + degradedRetryDelay
 	}
@@ -178,6 +185,7 @@ func (c *Core) answer(f *forward) {
 // retryOrFail handles an error that affects only this forward. It retries the forward, preferably
 // on another pipeline, and refuses it after maxFailures failures.
 func (c *Core) retryOrFail(f *forward, e Failed) {
+	f.plan.avoidUntil = c.now + failureBackoff
 	if f.failures++; f.failures < maxFailures {
 		f.lastFailedOn = f.plan
 		c.requeue(f)

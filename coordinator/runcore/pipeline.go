@@ -11,13 +11,9 @@ import (
 // choosePipeline returns the pipeline that would finish a forward first, and a free slot on it. It
 // returns nil if the forward must wait for a slot, for stages to attach, or for another plan.
 func (c *Core) choosePipeline(f *forward) (best *plan, slot int) {
-	for _, p := range c.candidates {
-		if f.Exact && f.run.class != "" && f.run.beganDegraded != p && !c.mayProduce(p, f.run.class) || p.unmetNeed(f.needs) != "" || !f.matchesAffinity(p, c.candidates) {
-			continue
-		}
-		if best == nil || f.comparePipelines(p, best) < 0 {
-			best = p
-		}
+	best, shouldWait := c.boundPipeline(f)
+	if best == nil && !shouldWait && !f.binding.Only {
+		best = c.bestPipeline(f)
 	}
 	if best == nil {
 		return nil, -1
@@ -27,6 +23,25 @@ func (c *Core) choosePipeline(f *forward) (best *plan, slot int) {
 		return nil, -1
 	}
 	return best, slot
+}
+
+// bestPipeline returns the pipeline that suits an unbound forward best, or nil.
+func (c *Core) bestPipeline(f *forward) (best *plan) {
+	for _, p := range c.candidates {
+		if p.OtherClass || !c.canTake(p, f) || !f.matchesAffinity(p, c.candidates) {
+			continue
+		}
+		if best == nil || c.comparePipelines(f, p, best) < 0 {
+			best = p
+		}
+	}
+	return best
+}
+
+// canTake reports whether a pipeline meets a forward's needs, and has its numerics class if it is exact.
+func (c *Core) canTake(p *plan, f *forward) bool {
+	hasClass := !f.Exact || f.run.class == "" || f.run.beganDegraded == p || c.mayProduce(p, f.run.class)
+	return hasClass && p.unmetNeed(f.needs) == ""
 }
 
 // degradedRetryDelay is the number of ticks after which a pipeline that answered without one of its
@@ -47,13 +62,14 @@ func (p *plan) readySlot() int {
 }
 
 // comparePipelines returns a negative number if p suits the forward better than q. It prefers, in
-// this order, a pipeline on which the forward did not last fail, an earlier finish, a free slot,
-// and the branch's last pipeline, which has its conditioning.
-func (f *forward) comparePipelines(p, q *plan) int {
+// this order, a pipeline on which the forward did not last fail, one that is not avoided, an earlier
+// finish, a free slot, and the branch's last pipeline, which has its conditioning.
+func (c *Core) comparePipelines(f *forward, p, q *plan) int {
 	at := f.run.lastPipeline[f.Branch%trackedBranches] - 1
 	return cmp.Or(
 		trueFirst(f.lastFailedOn == q, f.lastFailedOn == p),
-		cmp.Compare(p.finishTime(), q.finishTime()),
+		trueFirst(c.isAvoided(q), c.isAvoided(p)),
+		cmp.Compare(c.finishTime(p), c.finishTime(q)),
 		trueFirst(p.readySlot() >= 0, q.readySlot() >= 0),
 		trueFirst(at == p.Pipeline, at == q.Pipeline),
 	)
@@ -71,14 +87,14 @@ func trueFirst(p, q bool) int {
 }
 
 // finishTime estimates how long one more forward would take, in the unit of Plan.Takes.
-func (p *plan) finishTime() int {
+func (c *Core) finishTime(p *plan) float64 {
 	before := p.queued
 	for _, f := range p.inFlight {
 		if f != nil {
 			before++
 		}
 	}
-	return max(p.Takes, 1) + before*max(p.Every, 1)
+	return c.slowdown(p) * float64(max(p.Takes, 1)+before*max(p.Every, 1))
 }
 
 // matchesAffinity reports whether a forward may use a pipeline. If branches are pinned, it must be
@@ -89,7 +105,7 @@ func (f *forward) matchesAffinity(p *plan, pipelines []*plan) bool {
 		if p.Branches > 0 {
 			return p.Pipeline == int(f.Branch)%p.Branches
 		}
-		return p.Class == cmp.Or(f.run.lastClass, f.run.class)
+		return !p.OtherClass && p.Class == cmp.Or(f.run.lastClass, f.run.class)
 	}
 	return own(p) || !slices.ContainsFunc(pipelines, own)
 }

@@ -29,6 +29,9 @@ type Plan struct {
 	// Branches is the number of pipelines if their numerics differ. Each branch of a run is then pinned
 	// to one pipeline. 0 means that branches are not pinned.
 	Branches int
+	// OnDemand marks a replica that may leave within the epoch. If OtherClass is set too, its numerics
+	// class is not that of the first pipeline, and it takes only the forwards that are bound to it.
+	OnDemand, OtherClass bool
 }
 
 // Needs are a forward's requirements, by name: its size in the model's dimensions, and 1 for each

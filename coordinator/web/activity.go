@@ -34,7 +34,7 @@ type trackedForwards interface {
 	Deployment(ctx context.Context, name string) (endpoint.Deployment, error)
 }
 
-// readRunHeaders reads the run's number of steps and its label.
+// readRunHeaders reads the run's number of steps, its label and its binding.
 func (f *forwardRequest) readRunHeaders(h http.Header) (err error) {
 	if text := h.Get(headerSteps); text != "" {
 		n, err := strconv.ParseUint(text, 10, 32)
@@ -46,7 +46,8 @@ func (f *forwardRequest) readRunHeaders(h http.Header) (err error) {
 	if f.label, err = url.PathUnescape(h.Get(headerLabel)); err != nil {
 		return fail(CodeBadRequest, "header %s %.40q: give percent-encoded UTF-8", headerLabel, h.Get(headerLabel))
 	}
-	return nil
+	f.binding, err = readBinding(h)
+	return err
 }
 
 // activities returns the activity of every existing deployment that has had a forward, at any

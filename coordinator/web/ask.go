@@ -41,7 +41,7 @@ func (s *Server) ask(ctx context.Context, client, deployment string, f *forwardR
 				return nil, err
 			}
 			ask.Client, ask.Deployment, ask.Moves = client, deployment, true
-			ask.Steps, ask.Label = f.steps, f.label
+			ask.Steps, ask.Label, ask.Binding = f.steps, f.label, f.binding
 			answer, err := s.cfg.Forwards.Ask(ctx, ask)
 			_, lacks := errors.AsType[*runcore.LacksError](err)
 			_, gone := errors.AsType[*endpoint.MissingError](err)

@@ -19,6 +19,7 @@ import (
 	"time"
 
 	"github.com/distorch/distorch/coordinator/endpoint"
+	"github.com/distorch/distorch/coordinator/runcore"
 	"github.com/distorch/distorch/coordinator/view"
 	"github.com/distorch/distorch/internal/nodename"
 	"github.com/distorch/distorch/model/arch"
@@ -43,6 +44,7 @@ type forwardRequest struct {
 	step, branch uint32
 	steps        uint32 // of the run; 0 if unknown
 	label        string
+	binding      runcore.Binding
 	blob         string // sha256 of the conditioning's blob, or none
 	loras        []loraUse
 	dims         map[string]int64
@@ -509,6 +511,8 @@ func (f *forwardRequest) reply(w http.ResponseWriter, res *endpoint.Answer, took
 		"epoch":    strconv.FormatUint(res.Plan.GetEpoch(), 10),
 		"attempt":  strconv.Itoa(res.Attempts),
 		"delay":    res.Delay,
+
+		"replica_class": replicaClass(res),
 	})
 	if err != nil {
 		return fmt.Errorf("output: %w", err)

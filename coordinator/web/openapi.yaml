@@ -581,6 +581,8 @@ paths:
   /v1/deployments/{name}/forward:
     parameters:
       - {$ref: "#/components/parameters/Name"}
+      - {$ref: "#/components/parameters/Replica"}
+      - {$ref: "#/components/parameters/ReplicaOnly"}
       - {$ref: "#/components/parameters/Steps"}
       - {$ref: "#/components/parameters/Label"}
     post:
@@ -612,7 +614,7 @@ paths:
             for each node that computed), speedup (JSON or null: whether the model fits on
             a single node, the best one's node_name, and how many times as fast as it the
             plan is forecast to be for one forward and for a pair), numerics (the sentence), class (of the numerics that
-            the run began with), epoch, attempt (2 and more: a node was lost or the
+            the run began with), replica_class (of the replica that computed this forward), epoch, attempt (2 and more: a node was lost or the
             plan changed, and the forward was repeated), and delay (why it took longer, for
             people; empty where it did not).
           content: {application/octet-stream: {}}
@@ -630,6 +632,8 @@ paths:
   /v1/deployments/{name}/recorded:
     parameters:
       - {$ref: "#/components/parameters/Name"}
+      - {$ref: "#/components/parameters/Replica"}
+      - {$ref: "#/components/parameters/ReplicaOnly"}
       - {$ref: "#/components/parameters/Steps"}
       - {$ref: "#/components/parameters/Label"}
     post:
@@ -660,6 +664,40 @@ paths:
         "499": {$ref: "#/components/responses/Canceled"}
         "503": {$ref: "#/components/responses/Unavailable"}
         "504": {$ref: "#/components/responses/Deadline"}
+  /v1/deployments/{name}/replicas:
+    parameters:
+      - {$ref: "#/components/parameters/Name"}
+    get:
+      summary: The replicas of a deployment. Scope run.
+      responses:
+        "200":
+          description: Forwards without a binding stay in the numerics class of the first replica.
+          content: {application/json: {schema: {$ref: "#/components/schemas/Replicas"}}}
+        "401": {$ref: "#/components/responses/Unauthenticated"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        "404": {$ref: "#/components/responses/NotFound"}
+    post:
+      summary: Reports independent work, for which a cache entry may gain replicas. Scope deploy.
+      description: The demand counts for 10 s, and only while a run uses the deployment. Operators' deployments ignore it.
+      requestBody:
+        required: true
+        content:
+          application/json:
+            schema:
+              type: object
+              additionalProperties: false
+              properties:
+                ready: {type: integer, minimum: 0, description: Forwards that could be in flight together.}
+                expected: {type: integer, minimum: 0, description: Forwards that are still to come.}
+                any_class: {type: boolean, description: They may run in another numerics class.}
+      responses:
+        "200":
+          description: The replicas at this moment. New ones appear in later answers.
+          content: {application/json: {schema: {$ref: "#/components/schemas/Replicas"}}}
+        "400": {$ref: "#/components/responses/BadRequest"}
+        "401": {$ref: "#/components/responses/Unauthenticated"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        "404": {$ref: "#/components/responses/NotFound"}
   /v1/forwards/{id}/cancel:
     parameters:
       - name: id
@@ -1071,6 +1109,18 @@ components:
       in: header
       description: The number of steps that the client plans for the run. The dashboard shows progress by it.
       schema: {type: integer, minimum: 0}
+    Replica:
+      name: Distorch-Replica
+      in: header
+      description: |
+        The percent-encoded name of the node whose replica should compute the forward. It waits up to
+        5 s for a replica that is loading. Without a working replica there, any other one computes it.
+      schema: {type: string}
+    ReplicaOnly:
+      name: Distorch-Replica-Only
+      in: header
+      description: The forward gets 409 instead of another replica. Forwards without a binding avoid the replica meanwhile.
+      schema: {type: string, enum: ["1"]}
     Label:
       name: Distorch-Label
       in: header
@@ -1093,6 +1143,23 @@ components:
     Unavailable: {description: A node or the deployment is unavailable., content: {application/json: {schema: {$ref: "#/components/schemas/Error"}}}}
     Deadline: {description: The forward did not finish within its deadline., content: {application/json: {schema: {$ref: "#/components/schemas/Error"}}}}
   schemas:
+    Replicas:
+      type: object
+      required: [replicas]
+      properties:
+        replicas:
+          type: array
+          items:
+            type: object
+            additionalProperties: false
+            required: [nodes, numerics_class, compute_seconds, transfer_seconds, ready, on_demand]
+            properties:
+              nodes: {type: array, items: {type: string}}
+              numerics_class: {type: string}
+              compute_seconds: {type: number, description: The forecast for one forward on its slowest stage.}
+              transfer_seconds: {type: number, description: The forecast for the transfers of one forward.}
+              ready: {type: boolean}
+              on_demand: {type: boolean, description: "It was added on demand, and is removed when its memory is needed."}
     Digest: {type: string, pattern: "^[0-9a-f]{64}$"}
     Part: {enum: [diffusion, text_encoder, vae, clip_vision, controlnet, model_patch, upscale_model]}
     Scope: {enum: [run, deploy, lend, record, watch, operate, invite]}

@@ -50,6 +50,7 @@ type cluster struct {
 	plan     *pb.Plan
 	notReady string
 	graph    *graph.Model
+	demand   *pb.Demand // of the last call of Replicas
 
 	kept      map[string][]*pb.Tensor // conditionings, by digest
 	put       int                     // of them, sent

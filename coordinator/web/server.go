@@ -224,6 +224,8 @@ func (s *Server) routes() []route {
 		{method: "HEAD", pattern: "/v1/blobs/{sha256}", scope: run, serve: s.headBlob},
 		{method: "POST", pattern: "/v1/deployments/{name}/forward", scope: run, serve: s.forward},
 		{method: "POST", pattern: "/v1/deployments/{name}/recorded", scope: run, serve: s.recordedForward},
+		{method: "GET", pattern: "/v1/deployments/{name}/replicas", scope: run, serve: s.replicas},
+		{method: "POST", pattern: "/v1/deployments/{name}/replicas", scope: deploy, serve: s.replicas},
 		{method: "POST", pattern: "/v1/forwards/{id}/cancel", scope: run, serve: s.cancel},
 		{method: "DELETE", pattern: "/v1/runs/{run}", scope: run, serve: s.endRun},
 		{method: "POST", pattern: "/v1/free", scope: run, serve: s.free},

@@ -180,6 +180,7 @@ func TestEveryDocumentedAnswer(t *testing.T) {
 	r.historyAnswers()
 	r.traceAnswers()
 	synctest.Test(t, r.slowAnswers)
+	r.replicaAnswers()
 	r.limitedAnswers(blob)
 	r.forwardAnswers(body)
 	r.recordedAnswers()

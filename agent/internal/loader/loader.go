@@ -110,7 +110,7 @@ func (f *Reconciler) Update(c store.Change[*pb.Plan]) {
 		clear(f.want)
 	}
 	for _, e := range c.Entries {
-		f.want[NameOf(e.Value)] = e.Value
+		f.want[NameOf(e.Value)] = withoutLaterReplicas(e.Value, f.NodeID)
 	}
 	for _, key := range c.Deleted {
 		// /distorch/deployments/<name>/plan or next

@@ -173,6 +173,7 @@ func (r *Relay) send(ctx context.Context, id string, f *endpoint.Forward, condit
 		}
 		res, answer, err := r.callForward(call, conn, &pb.ForwardRequest{
 			Run: run.Run, Step: f.Step, Branch: f.Branch, Conditioning: f.Conditioning, Tensors: f.Tensors, LoraStrengths: strengths,
+			ReplicaNode: f.Binding.Node, ReplicaOnly: f.Binding.Only,
 		})
 		switch code := status.Code(err); {
 		case err == nil:

@@ -51,6 +51,7 @@ func PlanToProto(p *reconcile.Plan) *pb.Plan {
 	for i := range p.Stages {
 		out.Stages = append(out.Stages, stageToProto(&p.Stages[i]))
 	}
+	out.Stages = appendReplicas(out.Stages, p.Replicas)
 	for _, u := range p.Unused {
 		out.Unused = append(out.Unused, &pb.UnusedNode{Node: u.Node, NodeId: u.ID, Reason: u.Reason})
 	}
@@ -157,9 +158,7 @@ func PlanFromProto(name string, p *pb.Plan) reconcile.Plan {
 		former := PlanFromProto(name, p.GetFormer())
 		out.Former = &former
 	}
-	for _, s := range p.GetStages() {
-		out.Stages = append(out.Stages, stageFromProto(s))
-	}
+	out.Stages, out.Replicas = stagesFromProto(p.GetStages())
 	for _, u := range p.GetUnused() {
 		out.Unused = append(out.Unused, reconcile.Unused{Node: u.GetNode(), ID: u.GetNodeId(), Reason: u.GetReason()})
 	}
@@ -234,7 +233,9 @@ func evictionToProto(e *reconcile.Eviction) *pb.Eviction {
 	}
 	out := &pb.Eviction{Reason: e.Reason, Waiting: e.Waiting, BlockedBy: e.BlockedBy}
 	if e.InRAM != nil {
-		out.InRam = PlanToProto(e.InRAM)
+		kept := *e.InRAM
+		kept.Replicas = nil // they are unloaded
+		out.InRam = PlanToProto(&kept)
 	}
 	return out
 }

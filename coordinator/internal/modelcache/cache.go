@@ -56,6 +56,9 @@ func (cl *Cache) Use(st *store.State, spec *pb.DeploymentSpec) *reconcile.CacheU
 	entry := EntryName(spec)
 	use := &reconcile.CacheUse{LastUsed: cl.lastUsed(st, entry)}
 	use.Clients, use.ClaimedAt = cl.claimants(st, entry)
+	if use.ClaimedAt != 0 {
+		use.Demand = claimedDemand(st, entry)
+	}
 	if r := st.Frees[entry].Value; r != nil && r.GetDeploymentId() == st.Specs[entry].Value.GetId() {
 		use.Free, use.Unload = true, r.GetUnload()
 	}

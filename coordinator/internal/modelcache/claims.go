@@ -16,6 +16,7 @@ import (
 	"time"
 
 	"golang.org/x/sync/errgroup"
+	"google.golang.org/protobuf/proto"
 
 	"github.com/distorch/distorch/coordinator/endpoint"
 	"github.com/distorch/distorch/coordinator/internal/holds"
@@ -56,8 +57,9 @@ type Cache struct {
 	mu      sync.Mutex
 	holds   holds.Table
 	records map[string]*pb.ClaimRecord // by entry: stored, or about to be
-	serial  uint64                     // makes each claim differ from earlier ones on its entry
-	usedAt  map[string]int64           // by entry: the newest revision at which any coordinator claimed it
+	demands map[demandKey]timedDemand
+	serial  uint64           // makes each claim differ from earlier ones on its entry
+	usedAt  map[string]int64 // by entry: the newest revision at which any coordinator claimed it
 }
 
 // New returns a cache without holds.
@@ -65,7 +67,7 @@ func New(cfg Config) (*Cache, error) {
 	lease, err := cfg.Store.NewLease(store.LeaseConfig{TTL: ClaimTTL})
 	return &Cache{
 		Config: cfg, lease: lease, process: rand.Text(), wake: make(chan struct{}, 1),
-		records: map[string]*pb.ClaimRecord{}, usedAt: map[string]int64{},
+		records: map[string]*pb.ClaimRecord{}, usedAt: map[string]int64{}, demands: map[demandKey]timedDemand{},
 	}, err
 }
 
@@ -116,7 +118,7 @@ func (cl *Cache) changes(st *store.State, now time.Time) (out map[string]*pb.Cla
 	cl.mu.Lock()
 	defer cl.mu.Unlock()
 	cl.holds.Expire(now, func(entry string) holds.Phase { return phaseOf(st, entry) })
-	wanted := cl.holds.Claims()
+	wanted, demands := cl.holds.Claims(), cl.largestDemands(now)
 	out = map[string]*pb.ClaimRecord{}
 	for entry := range cl.records {
 		if wanted[entry] == nil {
@@ -125,9 +127,9 @@ func (cl *Cache) changes(st *store.State, now time.Time) (out map[string]*pb.Cla
 		}
 	}
 	for entry, clients := range wanted {
-		if old := cl.records[entry]; !slices.Equal(old.GetClients(), clients) {
+		if old := cl.records[entry]; !slices.Equal(old.GetClients(), clients) || !proto.Equal(old.GetDemand(), demands[entry]) {
 			cl.serial++
-			out[entry] = &pb.ClaimRecord{Clients: clients, Process: cmp.Or(old.GetProcess(), fmt.Sprint(cl.process, "-", cl.serial))}
+			out[entry] = &pb.ClaimRecord{Clients: clients, Demand: demands[entry], Process: cmp.Or(old.GetProcess(), fmt.Sprint(cl.process, "-", cl.serial))}
 			cl.records[entry] = out[entry]
 		}
 	}

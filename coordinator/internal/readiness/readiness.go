@@ -127,6 +127,9 @@ func Check(st *store.State, d *pb.DeploymentStatus) (ready bool, message string,
 			pipelines++
 		}
 		what := StageProblem(st, p, s.Stage)
+		if b := quarantine.OfNode(st, s.GetNode(), s.GetIncarnation()); what == "" && b != nil && s.GetOnDemand() {
+			what = b.GetWhy()
+		}
 		if what == "" || IsLostMember(st, s) {
 			continue
 		}
@@ -149,9 +152,10 @@ func Check(st *store.State, d *pb.DeploymentStatus) (ready bool, message string,
 }
 
 // Refusal returns why a node refused the recorded graph of a plan, or "". Waiting does not fix that.
+// The plan serves without an on-demand replica that refused it.
 func Refusal(st *store.State, p *pb.Plan) string {
 	for _, s := range store.Seats(p) {
-		if o := records.Observation(st, p, s); o.GetState() == pb.Observed_FAILED && o.GetRefused() {
+		if o := records.Observation(st, p, s); o.GetState() == pb.Observed_FAILED && o.GetRefused() && !s.GetOnDemand() {
 			return "node " + s.GetNodeName() + " refused its graph: " + records.Truncate(o.GetMessage(), records.MaxMessage)
 		}
 	}

@@ -306,6 +306,10 @@ func asksForSequenceParallelism(s *pb.DeploymentSpec) bool {
 
 // startMove has a better plan loaded, beside the serving plan or in its place.
 func (m *Mover) startMove(ctx context.Context, st *store.State, name string, b *reconcile.Better) error {
+	st, err := m.removeDisplaced(ctx, st, &b.Plan, b.Beside)
+	if err != nil {
+		return err
+	}
 	model := store.Unchanged(store.ModelKey(b.Plan.Model), st.Models[b.Plan.Model].Revision)
 	if b.Beside {
 		written, err := store.WriteNext(ctx, m.Leadership, records.Before(st, name), convert.PlanToProto(&b.Plan), model)
@@ -323,6 +327,26 @@ func (m *Mover) startMove(ctx context.Context, st *store.State, name string, b *
 	}
 	m.emitMove(written.Value, false)
 	return nil
+}
+
+// removeDisplaced removes the on-demand replicas whose memory a plan needs. It returns a state in
+// which the plan can be written, or store.ErrConflict if its deployment has changed meanwhile.
+func (m *Mover) removeDisplaced(ctx context.Context, st *store.State, p *reconcile.Plan, beside bool) (*store.State, error) {
+	amendsOwn := false
+	for _, e := range reconcile.Displaced(m.Snapshot(st), p, beside) {
+		if err := m.Apply(ctx, m.Leadership, st, e); err != nil {
+			return nil, err
+		}
+		amendsOwn = amendsOwn || e.Deployment == p.Deployment
+	}
+	if !amendsOwn {
+		return st, nil
+	}
+	now, err := m.Store.ReadState(ctx)
+	if name := p.Deployment; err == nil && (now.Specs[name].Revision != st.Specs[name].Revision || now.Plans[name].Value.GetEpoch() != st.Plans[name].Value.GetEpoch()) {
+		err = store.ErrConflict
+	}
+	return now, err
 }
 
 // DescribeFaster describes a better plan than the serving one, and when it is taken. It returns nil

@@ -1,0 +1,241 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package assemble
+
+import (
+	"bytes"
+	"context"
+	"encoding/json"
+	"fmt"
+	"io"
+	"log/slog"
+	"net/http"
+	"slices"
+	"strconv"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"google.golang.org/grpc"
+
+	"github.com/distorch/distorch/agent/engine"
+	"github.com/distorch/distorch/agent/engine/native"
+	"github.com/distorch/distorch/model/safetensors"
+	"github.com/distorch/distorch/model/tensor"
+	pb "github.com/distorch/distorch/proto/distorch/v1"
+)
+
+// replicaPC is an agent whose forwards can be held in the middle.
+type replicaPC struct {
+	*process
+	hold    atomic.Pointer[chan struct{}] // segments wait until it is closed; nil: they do not wait
+	waiting atomic.Int32
+}
+
+// holdForwards stops the agent's forwards after their next segment, until release is called.
+func (pc *replicaPC) holdForwards() (release func()) {
+	gate := make(chan struct{})
+	pc.hold.Store(&gate)
+	return func() { pc.hold.Store(nil); close(gate) }
+}
+
+// otherClass is an engine that reports another numerics class.
+type otherClass struct{ engine.Engine }
+
+type otherClassSession struct{ engine.Session }
+
+func (e otherClass) Open(ctx context.Context, id engine.DeviceID) (engine.Session, error) {
+	s, err := e.Engine.Open(ctx, id)
+	return otherClassSession{s}, err
+}
+
+func (e otherClass) Devices(ctx context.Context) ([]engine.Device, error) {
+	all, err := e.Engine.Devices(ctx)
+	for i := range all {
+		all[i] = withOtherClass(all[i])
+	}
+	return all, err
+}
+
+func (s otherClassSession) Device() engine.Device { return withOtherClass(s.Session.Device()) }
+
+func withOtherClass(d engine.Device) engine.Device {
+	d.Class = func(t tensor.DType) string { return strings.Replace(native.Class(t), "/1/", "/1-other/", 1) }
+	return d
+}
+
+// replicaRig is a cluster in which a client has loaded the demo model on the PC a.
+type replicaRig struct {
+	*testing.T
+	conn   *grpc.ClientConn
+	client *webClient
+	inputs []*pb.Tensor
+	pcs    map[string]*replicaPC
+	steps  atomic.Int32
+	want   string // the output on a alone
+}
+
+// replicaAnswer is the result of one forward.
+type replicaAnswer struct {
+	status                int
+	out, node             string
+	class, epoch, attempt string
+}
+
+func newReplicaRig(t *testing.T) *replicaRig {
+	r := &replicaRig{T: t, conn: operator(t, startCoordinator(t, testConfig(t.TempDir()))), pcs: map[string]*replicaPC{}}
+	r.start("a", false)
+	r.client = newWebClient(t, r.conn, "comfy")
+	cond, step := request(t, "large red circle on blue")
+	r.inputs = slices.Concat(cond, step)
+	spec := demoSpec()
+	spec["split"] = "layers"
+	r.client.json("PUT", "/v1/deployments/demo", spec)
+	r.want = r.forward(0, nil).out
+	return r
+}
+
+func (r *replicaRig) start(name string, hasOtherClass bool) {
+	pc, cfg := &replicaPC{}, testConfig(r.TempDir())
+	cfg.Agent.Name = name
+	cpu, err := native.New(native.Config{Threads: 1, Memory: 1 << 30})
+	if err != nil {
+		r.Fatal(err)
+	}
+	var e engine.Engine = hooked{cpu, func(engine.Program, []engine.Binding) {
+		if gate := pc.hold.Load(); gate != nil {
+			pc.waiting.Add(1)
+			<-*gate
+		}
+	}}
+	if hasOtherClass {
+		e = otherClass{e}
+	}
+	dir, secret := openDir(r.T, cfg.DataDir), token(r.T, r.conn)
+	pc.process = start(r.T, "agent "+name, func(ctx context.Context, ready func(string)) error {
+		if err := JoinCluster(ctx, dir, secret, name); err != nil {
+			return err
+		}
+		return Agent{Config: cfg, Dir: dir, Version: "test", Log: slog.New(slog.DiscardHandler), Measure: rates, Engine: e, Ready: ready}.Run(ctx)
+	})
+	r.pcs[name] = pc
+}
+
+// forward runs one forward of a branch. It may be called from any goroutine.
+func (r *replicaRig) forward(branch int, header map[string]string) (a replicaAnswer) {
+	metadata := map[string]string{"run": "batch", "step": strconv.Itoa(int(r.steps.Add(1))), "branch": strconv.Itoa(branch)}
+	req := r.client.request(r.Context(), "POST", "/v1/deployments/demo/forward", safetensorsOf(r, tensor.F32, metadata, r.inputs...))
+	for key, value := range header {
+		req.Header.Set(key, value)
+	}
+	res, err := r.client.http.Do(req)
+	if err != nil {
+		r.Error(err)
+		return a
+	}
+	defer res.Body.Close()
+	raw, _ := io.ReadAll(res.Body)
+	f, err := safetensors.Parse(bytes.NewReader(raw))
+	if a.status = res.StatusCode; err != nil {
+		return a
+	}
+	var shares []struct {
+		Node string `json:"node_name"`
+	}
+	m := f.Metadata()
+	out, _, _ := f.Read("out")
+	if err := json.Unmarshal([]byte(m["shares"]), &shares); err != nil || len(shares) != 1 {
+		r.Errorf("the shares of a forward are %s", m["shares"])
+		return a
+	}
+	return replicaAnswer{a.status, string(out), shares[0].Node, m["replica_class"], m["epoch"], m["attempt"]}
+}
+
+// begin starts a forward, and returns the channel of its answer.
+func (r *replicaRig) begin(branch int, header map[string]string) <-chan replicaAnswer {
+	answer := make(chan replicaAnswer, 1)
+	go func() { answer <- r.forward(branch, header) }()
+	return answer
+}
+
+// demand reports a large batch, and returns the ready replicas.
+func (r *replicaRig) demand(anyClass bool) string {
+	var ready []string
+	for _, v := range r.client.json("POST", "/v1/deployments/demo/replicas", map[string]any{"ready": 4, "expected": 1e5, "any_class": anyClass})["replicas"].([]any) {
+		if replica := v.(map[string]any); replica["ready"] == true {
+			ready = append(ready, fmt.Sprint(replica["nodes"]))
+		}
+	}
+	return strings.Join(ready, "")
+}
+
+func (r *replicaRig) awaitReplicas(anyClass bool, want string) {
+	r.Helper()
+	eventually(r.T, "the replicas "+want, func() bool { return r.demand(anyClass) == want })
+}
+
+// check fails unless an answer has the output of one PC, and came from a node in the first epoch.
+func (r *replicaRig) check(what string, a replicaAnswer, node, attempt string) {
+	r.Helper()
+	if a.status != http.StatusOK || a.node != node || a.epoch != "1" || a.attempt != attempt || a.out != r.want {
+		r.Errorf("%s: status %d from node %q, epoch %s, attempt %s, bit-identical: %v", what, a.status, a.node, a.epoch, a.attempt, a.out == r.want)
+	}
+}
+
+// TestReplicasOnDemand: replicas join and leave while the first one is in the middle of a forward.
+func TestReplicasOnDemand(t *testing.T) { simulate(t, testReplicasOnDemand) }
+
+func testReplicasOnDemand(t *testing.T) {
+	r := newReplicaRig(t)
+	r.start("b", false)
+	r.start("c", true)
+	r.check("before any demand", r.forward(0, nil), "a", "1")
+	a, b := r.pcs["a"], r.pcs["b"]
+	onC := map[string]string{"Distorch-Replica": "c"}
+
+	release := sync.OnceFunc(a.holdForwards())
+	defer release()
+	held := r.begin(0, nil)
+	eventually(t, "a forward on a", func() bool { return a.waiting.Load() > 0 })
+	phase(t, "a replica of the same class joins", func(t *testing.T) {
+		r.awaitReplicas(false, "[a][b]")
+		r.check("the second forward", r.forward(1, nil), "b", "1")
+		if got := r.demand(false); got != "[a][b]" {
+			t.Errorf("the replicas for one numerics class are %s", got)
+		}
+	})
+	phase(t, "a replica of another class takes only bound forwards", func(t *testing.T) {
+		r.awaitReplicas(true, "[a][b][c]")
+		bound := r.forward(2, onC)
+		if r.check("a bound forward", bound, "c", "1"); !strings.Contains(bound.class, "-other") {
+			t.Errorf("its class is %s", bound.class)
+		}
+		r.check("an unbound forward", r.forward(1, nil), "b", "1")
+	})
+	releaseB := b.holdForwards()
+	lost := r.begin(1, nil)
+	eventually(t, "a forward on b", func() bool { return b.waiting.Load() > 0 })
+	time.AfterFunc(time.Second, releaseB)
+	b.stop()
+	phase(t, "the others go on when a replica is lost", func(t *testing.T) {
+		r.awaitReplicas(true, "[a][c]")
+		r.check("a bound forward", r.forward(2, onC), "c", "1")
+		release()
+		r.check("the forward that was on a all the time", <-held, "a", "1")
+		r.check("the forward that was on b", <-lost, "a", "2")
+		r.check("a forward that is bound to b", r.forward(1, map[string]string{"Distorch-Replica": "b"}), "a", "1")
+		if got := r.forward(1, map[string]string{"Distorch-Replica": "b", "Distorch-Replica-Only": "1"}); got.status != http.StatusConflict {
+			t.Errorf("a forward that accepts only b has status %d", got.status)
+		}
+	})
+	phase(t, "a lost replica leaves the plan when the run has ended", func(t *testing.T) {
+		r.client.json("DELETE", "/v1/runs/batch", nil)
+		await(t, r.conn, "two stages", func(s *pb.DeploymentStatus) bool { return len(s.Plan.Stages) == 2 && len(s.Loading) == 0 })
+		if got := r.forward(2, onC); got.node != "c" || got.out != r.want {
+			t.Errorf("the renumbered replica: status %d from node %q", got.status, got.node)
+		}
+	})
+}

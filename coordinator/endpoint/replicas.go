@@ -1,0 +1,76 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package endpoint
+
+import (
+	"slices"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/distorch/distorch/coordinator/runcore"
+	pb "github.com/distorch/distorch/proto/distorch/v1"
+)
+
+// amend follows a change of the on-demand replicas within the newest epoch. Pipelines that stay the
+// same keep their sessions and forwards.
+func (o *owner) amend(d Deployment) {
+	all, err := newPipelines(o, d)
+	if err != nil {
+		o.server.log.Warn("cannot use the deployment's replicas", "deployment", o.name, "error", err)
+		return
+	}
+	for _, old := range o.newest {
+		if i := slices.IndexFunc(all, old.isSameAs); i >= 0 {
+			all[i] = old
+			continue
+		}
+		o.step(runcore.Retire{Epoch: old.Plan.Epoch, Pipeline: old.number})
+		delete(o.plans, pipelineID{old.Plan.Epoch, old.number})
+	}
+	o.newest, o.amendment = all, d.Plan.Amendment
+	for _, p := range all {
+		o.plans[pipelineID{d.Plan.Epoch, p.number}] = p
+	}
+}
+
+// isSameAs reports whether two pipelines of an epoch are served by the same loaded stages.
+func (p *pipeline) isSameAs(q *pipeline) bool {
+	if !p.isOnDemand() || !q.isOnDemand() {
+		return p.number == q.number && p.isOnDemand() == q.isOnDemand()
+	}
+	return p.first == q.first && slices.EqualFunc(p.stages, q.stages, func(a, b *pb.Stage) bool { return proto.Equal(a, b) })
+}
+
+func (p *pipeline) isOnDemand() bool { return p.stages[0].OnDemand }
+
+// announceLoading tells the core the nodes of the newest plan's pipelines that it does not know yet.
+func (o *owner) announceLoading() {
+	var nodes []string
+	for _, p := range o.newest {
+		if !p.loaded {
+			for _, s := range p.stages {
+				nodes = append(nodes, s.NodeName)
+			}
+		}
+	}
+	if !slices.Equal(nodes, o.loading) {
+		o.loading = nodes
+		o.step(runcore.Loading{Nodes: nodes})
+	}
+}
+
+// measure tells the core how long a pipeline was busy with an answered attempt, including transfers.
+// The time is divided by the output's size, because the forwards of a deployment differ in size.
+func (o *owner) measure(p *pipeline, f *attempt) {
+	now, began := time.Now(), f.sentAt
+	if p.lastAnswerAt.After(began) {
+		began = p.lastAnswerAt
+	}
+	p.lastAnswerAt = now
+	if !f.isMeasured { // an attempt may answer several calls
+		f.isMeasured = true
+		o.step(runcore.Measured{Epoch: p.Plan.Epoch, Pipeline: p.number, Cost: now.Sub(began).Seconds() / float64(max(f.bytes, 1))})
+	}
+}

@@ -1,0 +1,374 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package reconcile
+
+import (
+	"cmp"
+	"fmt"
+	"maps"
+	"math"
+	"slices"
+	"strings"
+
+	"github.com/distorch/distorch/internal/planner/workflow"
+	"github.com/distorch/distorch/placement"
+)
+
+// An on-demand replica is a further pipeline of a cache entry, on one node that its plan does not
+// use. It joins and leaves within the plan's epoch, so the other pipelines keep serving.
+//
+// All other decisions see Plan.Stages only, and count the memory of replicas as free. Step then
+// removes the replicas whose memory was taken. A replica therefore never evicts or delays anything.
+
+const (
+	// minReplicaGain is the fraction by which a replica must shorten a round of forwards.
+	minReplicaGain = 0.05
+	// maxReplicaTrials bounds the devices on which one Step tries to place a deployment's replicas.
+	maxReplicaTrials = 16
+)
+
+// Demand is the independent work that clients have for a cache entry.
+type Demand struct {
+	Ready    int  // forwards that could be in flight together
+	Expected int  // forwards that are still to come
+	AnyClass bool // they may run in another numerics class than the plan's
+}
+
+// Replica is the stages of one on-demand replica.
+type Replica []Stage
+
+// withReplicas returns a copy of a plan whose stages include those of the replicas.
+func (p *Plan) withReplicas(replicas ...Replica) *Plan {
+	out := *p
+	out.Stages, out.Replicas = slices.Concat(p.Stages, slices.Concat(replicas...)), nil
+	return &out
+}
+
+// asPlan returns a copy of p that has only the replica's stages.
+func (r Replica) asPlan(p *Plan) *Plan {
+	out := *p
+	out.Stages, out.Replicas = r, nil
+	return &out
+}
+
+func (r Replica) label() string { return cmp.Or(r[0].Name, r[0].Node) }
+
+// mayHaveReplicas reports whether a deployment's plan may have on-demand replicas.
+func (w *reconciler) mayHaveReplicas(spec *Spec, p *Plan) bool {
+	if !w.onDemand || spec.Cache == nil || spec.manual() || len(spec.Pins) > 0 || spec.Rebalance == RebalanceNever || !p.hasStages() || !p.of(spec) {
+		return false
+	}
+	return !slices.ContainsFunc(p.assignments(), func(s Stage) bool { return w.node[s.Node] != nil && !w.node[s.Node].Replicas })
+}
+
+// replicaSet holds the decisions about all replicas during one Step.
+type replicaSet struct {
+	*reconciler // a copy, in which each plan includes the replicas that were kept or added so far
+
+	base     *reconciler
+	replicas map[string][]Replica // by deployment
+	reasons  map[string][]string  // for each change, by deployment
+	// kernels holds the next Plan.Kernels of the deployments that gain a replica, perhaps of a new class.
+	kernels map[string]map[string]string
+}
+
+// newReplicaSet returns the replicas that can stay in the plans which have no pending successor.
+func (w *reconciler) newReplicaSet() *replicaSet {
+	s := &replicaSet{reconciler: w.without(nil), base: w, replicas: map[string][]Replica{}, reasons: map[string][]string{}, kernels: map[string]map[string]string{}}
+	s.stored = maps.Clone(w.stored)
+	s.parts = nil // a replica may use the memory that the other parts of its workflow leave
+	for _, spec := range w.byRecentUse() {
+		if w.next[spec.Name] == nil {
+			s.keepWorking(spec)
+		}
+	}
+	return s
+}
+
+// set records a deployment's replicas, and counts their memory as used.
+func (s *replicaSet) set(name string, replicas []Replica) {
+	plans := s.stored
+	if s.next[name] != nil {
+		plans = s.next
+	}
+	s.replicas[name], plans[name] = replicas, s.base.plan(name).withReplicas(replicas...)
+}
+
+// reconcileReplicas gives the pending plans their replicas, and returns the amendments of the other
+// plans. It adds replicas only if nothing else changes, because their memory must be free already.
+func (w *reconciler) reconcileReplicas() []Effect {
+	s := w.newReplicaSet()
+	specs := w.byRecentUse()
+	for _, spec := range specs {
+		if p := w.next[spec.Name]; p != nil {
+			s.carryOver(spec)
+			p.Replicas = s.replicas[spec.Name]
+		}
+	}
+	if len(w.next) == 0 && len(s.reasons) == 0 {
+		for _, spec := range specs {
+			s.grow(spec)
+		}
+	}
+	return s.amendments()
+}
+
+// byRecentUse returns the specs in the order in which their replicas get memory.
+func (w *reconciler) byRecentUse() []*Spec {
+	var specs []*Spec
+	for i := range w.specs {
+		specs = append(specs, &w.specs[i])
+	}
+	use := func(s *Spec) CacheUse { return *cmp.Or(s.Cache, &CacheUse{}) }
+	slices.SortStableFunc(specs, func(a, b *Spec) int { return cmp.Compare(use(b).LastUsed, use(a).LastUsed) })
+	return specs
+}
+
+// amendments returns the effects that change the replicas of stored plans.
+func (s *replicaSet) amendments() (out []Effect) {
+	for _, name := range slices.Sorted(maps.Keys(s.reasons)) {
+		p := *s.base.stored[name]
+		if p.Replicas = s.replicas[name]; s.kernels[name] != nil {
+			p.Kernels = s.kernels[name]
+		}
+		out = append(out, Effect{Deployment: name, Plan: &p, Amends: true, Why: strings.Join(s.reasons[name], "; ")})
+	}
+	return out
+}
+
+// keepWorking keeps the replicas of a stored plan that still work and fit.
+//
+// The removal of a replica renumbers the later ones, which interrupts their forwards. So while runs
+// use the deployment, a lost replica stays in the plan, without serving, unless it is the last.
+func (s *replicaSet) keepWorking(spec *Spec) {
+	p := s.base.stored[spec.Name]
+	if p == nil || len(p.Replicas) == 0 {
+		return
+	}
+	var kept []Replica
+	for i, r := range p.Replicas {
+		why := s.lossReason(spec, p, r)
+		isWorking := func(later Replica) bool { return s.lossReason(spec, p, later) == "" }
+		if why != "" && spec.Cache != nil && spec.Cache.ClaimedAt != 0 && slices.ContainsFunc(p.Replicas[i+1:], isWorking) {
+			why = ""
+		}
+		if why = cmp.Or(why, s.yieldReason(spec, p, r)); why != "" {
+			s.reasons[spec.Name] = append(s.reasons[spec.Name], fmt.Sprintf("the replica on %s is removed: %s", r.label(), why))
+			continue
+		}
+		kept = append(kept, r)
+	}
+	s.set(spec.Name, kept)
+}
+
+// lossReason returns why a replica of a stored plan cannot serve, or "".
+func (s *replicaSet) lossReason(spec *Spec, p *Plan, r Replica) string {
+	for i := range r {
+		if c := s.staleStage(p, &r[i]); c != (cause{}) {
+			return c.text
+		}
+	}
+	return s.staleCopy(spec, r.asPlan(p))
+}
+
+// yieldReason returns why a replica must free its memory, or "".
+func (s *replicaSet) yieldReason(spec *Spec, p *Plan, r Replica) string {
+	n := s.node[r[0].Node]
+	switch {
+	case !s.mayHaveReplicas(spec, p):
+		return "the deployment cannot have replicas"
+	case n == nil || n.Incarnation != r[0].Incarnation: // it holds no memory
+		return ""
+	case s.leaveReason(n) != "":
+		return s.leaveReason(n)
+	case s.base.nexts[spec.Name].uses(n.ID) || !s.fitsBeside(spec, r.asPlan(p)):
+		return "its memory is needed"
+	}
+	return ""
+}
+
+// carryOver places the replicas of a replaced plan on the same devices for its successor, so that
+// their agents keep the weights.
+func (s *replicaSet) carryOver(spec *Spec) {
+	p, old := s.base.next[spec.Name], loadedPlan(spec, s.base.stored[spec.Name])
+	if old == nil || !s.mayHaveReplicas(spec, p) {
+		return
+	}
+	var kept []Replica
+	for _, r := range old.Replicas {
+		if p.uses(r[0].Node) || slices.ContainsFunc(r, func(st Stage) bool { return s.staleStage(old, &st) != (cause{}) }) {
+			continue
+		}
+		c := s.placeReplica(spec, p, s.node[r[0].Node], r[0].Device)
+		if c != nil && (spec.numerics() != placement.NumericsOne || hasClassOf(c.Stages, p)) {
+			kept = append(kept, c.Stages)
+		}
+	}
+	s.set(spec.Name, kept)
+}
+
+// grow adds the replicas that the demand for a deployment justifies, the fastest first.
+func (s *replicaSet) grow(spec *Spec) {
+	p := s.base.stored[spec.Name]
+	if !s.mayHaveReplicas(spec, p) || s.nexts[spec.Name] != nil {
+		return
+	}
+	d := spec.Cache.Demand
+	d.AnyClass = d.AnyClass && spec.numerics() != placement.NumericsOne
+	isUsable := func(stages []Stage) bool { return d.AnyClass || hasClassOf(stages, p) }
+	var seconds []float64
+	for _, stages := range p.Pipelines() {
+		seconds = append(seconds, forwardSeconds(stages))
+	}
+	for _, r := range s.replicas[spec.Name] {
+		if isUsable(r) && s.lossReason(spec, p, r) == "" {
+			seconds = append(seconds, forwardSeconds(r))
+		}
+	}
+	if d.Ready <= len(seconds) {
+		return
+	}
+	candidates := slices.DeleteFunc(s.candidates(spec, p), func(c *Plan) bool { return !isUsable(c.Stages) })
+	for _, c := range d.choose(seconds, candidates) {
+		r := Replica(c.Stages)
+		s.set(spec.Name, append(slices.Clone(s.replicas[spec.Name]), r))
+		s.kernels[spec.Name] = c.Kernels
+		s.reasons[spec.Name] = append(s.reasons[spec.Name], fmt.Sprintf("a replica is added on %s for %d independent forwards", r.label(), d.Ready))
+	}
+}
+
+// candidates returns a plan for each device that could hold a further replica, the fastest first.
+func (s *replicaSet) candidates(spec *Spec, p *Plan) (plans []*Plan) {
+	trials := 0
+	for i := range s.nodes {
+		n := &s.nodes[i]
+		if s.plan(spec.Name).uses(n.ID) || s.nodeProblem(spec, n, p.Barred) != "" {
+			continue
+		}
+		for _, d := range n.computingDevices() {
+			if trials++; trials > maxReplicaTrials {
+				break
+			}
+			if c := s.placeReplica(spec, p, n, d.Name); c != nil {
+				plans = append(plans, c)
+			}
+		}
+	}
+	slices.SortStableFunc(plans, func(a, b *Plan) int { return cmp.Compare(forwardSeconds(a.Stages), forwardSeconds(b.Stages)) })
+	return plans
+}
+
+// placeReplica returns the plan of one replica of p in the free memory of a device and its node, or nil.
+func (s *replicaSet) placeReplica(spec *Spec, p *Plan, n *Node, device string) *Plan {
+	if !n.Replicas || !n.Pipelines || s.leaveReason(n) != "" {
+		return nil
+	}
+	out := draft(spec, nil)
+	in, err := s.inputs(&out, spec, s.withFailedLoaders(spec, p.Barred))
+	if err != nil {
+		return nil
+	}
+	partner := s.partner(spec)
+	in.part = &partPlacement{only: []workflow.Device{{Node: n.label(), ID: device}}}
+	in.trial, in.alone, in.layers, in.turns = true, true, true, p.ByTurns || partner != nil && partner.ByTurns
+	if _, _, err := s.placeWithinMemory(&out, in); err != nil {
+		return nil
+	}
+	// Agents check the files against the contents that p names.
+	if !slices.Equal(out.nodes(), []string{n.ID}) || s.staleCopy(spec, Replica(out.Stages).asPlan(p)) != "" || !s.fitsBeside(spec, Replica(out.Stages).asPlan(p)) {
+		return nil
+	}
+	return &out
+}
+
+// hasClassOf reports whether a pipeline's output is bit-identical to that of all pipelines of a plan.
+func hasClassOf(stages []Stage, p *Plan) bool {
+	own := (&Plan{Stages: stages}).spread()[0]
+	return !slices.ContainsFunc(p.spread(), func(class string) bool { return class != own })
+}
+
+// forwardSeconds returns the interval between the results of a busy pipeline. A stage's output stands
+// in for the size of its input.
+func forwardSeconds(stages []Stage) (seconds float64) {
+	for i := range stages {
+		f := stages[i].Forecast
+		seconds = max(seconds, f.Compute+f.Expand+f.Stall+2*f.Hop)
+	}
+	return seconds
+}
+
+// choose returns the candidates that are worth loading, at most one per node. present has the seconds
+// per forward of the existing replicas. A candidate may gain only together with later ones: four
+// forwards take two rounds on two or three replicas, and one round on four.
+func (d Demand) choose(present []float64, candidates []*Plan) (chosen []*Plan) {
+	var passedOver []*Plan
+	for _, c := range candidates {
+		if slices.ContainsFunc(slices.Concat(chosen, passedOver), func(p *Plan) bool { return p.uses(c.Stages[0].Node) }) {
+			continue
+		}
+		switch present := withSecondsOf(present, chosen); {
+		case d.isWorth(present, []*Plan{c}):
+			chosen = append(chosen, c)
+		case d.isWorth(present, append(passedOver, c)):
+			chosen, passedOver = append(append(chosen, passedOver...), c), nil
+		default:
+			passedOver = append(passedOver, c)
+		}
+	}
+	return chosen
+}
+
+// withSecondsOf returns a copy of seconds with the seconds per forward of further replicas.
+func withSecondsOf(seconds []float64, replicas []*Plan) []float64 {
+	seconds = slices.Clone(seconds)
+	for _, p := range replicas {
+		seconds = append(seconds, forwardSeconds(p.Stages))
+	}
+	return seconds
+}
+
+// isWorth reports whether further replicas save more time than they take to load. The present ones
+// keep working during the load.
+func (d Demand) isWorth(present []float64, added []*Plan) bool {
+	load := 0.0
+	for _, p := range added {
+		load = max(load, each+p.Forecast.Load)
+	}
+	before, after := roundSeconds(present, d.Ready), roundSeconds(withSecondsOf(present, added), d.Ready)
+	gain := 1 - after/before
+	remaining := before*float64(d.Expected)/float64(d.Ready) - load
+	return gain >= minReplicaGain && gain*remaining >= load
+}
+
+// roundSeconds returns how long replicas take for a number of forwards, if each forward goes to the
+// replica that finishes it first (list scheduling).
+func roundSeconds(seconds []float64, forwards int) (last float64) {
+	busy := make([]float64, len(seconds))
+	for range forwards {
+		best := 0
+		last = math.Inf(1)
+		for i, s := range seconds {
+			if busy[i]+s < last {
+				best, last = i, busy[i]+s
+			}
+		}
+		busy[best] = last
+	}
+	return last
+}
+
+// Displaced returns the amendments that remove the replicas whose memory a plan needs. They must be
+// written before a plan that Step did not return. With beside, the deployment's plan keeps serving.
+func Displaced(snapshot Snapshot, p *Plan, beside bool) []Effect {
+	w := newReconciler(snapshot)
+	if beside {
+		w.nexts[p.Deployment] = p
+	} else {
+		w.next[p.Deployment] = p
+	}
+	return w.displaced()
+}
+
+// displaced returns the amendments that the pending plans need.
+func (w *reconciler) displaced() []Effect { return w.newReplicaSet().amendments() }

@@ -1,0 +1,121 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package web
+
+import (
+	"context"
+	"net/http"
+	"net/url"
+	"slices"
+
+	"github.com/distorch/distorch/coordinator"
+	"github.com/distorch/distorch/coordinator/endpoint"
+	"github.com/distorch/distorch/coordinator/numerics"
+	"github.com/distorch/distorch/coordinator/runcore"
+	pb "github.com/distorch/distorch/proto/distorch/v1"
+)
+
+// Headers that bind a forward to a replica. They are not metadata, because older coordinators refuse
+// unknown metadata.
+const (
+	headerReplica     = "Distorch-Replica"
+	headerReplicaOnly = "Distorch-Replica-Only"
+)
+
+// Limits of a demand.
+const (
+	maxReady    = 256
+	maxExpected = 1 << 24
+)
+
+// replicator is the optional part of Control that adds replicas on demand.
+type replicator interface {
+	Replicas(ctx context.Context, deployment string, demand *pb.Demand) (*pb.DeploymentStatus, error)
+}
+
+var _ replicator = (*coordinator.Coordinator)(nil)
+
+// readBinding returns the replica that a forward's headers ask for.
+func readBinding(h http.Header) (runcore.Binding, error) {
+	node, err := url.PathUnescape(h.Get(headerReplica))
+	if err != nil || len(node) > maxMetaValue {
+		return runcore.Binding{}, fail(CodeBadRequest, "header %s %.40q: give the percent-encoded name of a node", headerReplica, h.Get(headerReplica))
+	}
+	only := h.Get(headerReplicaOnly)
+	if only != "" && (only != "1" || node == "") {
+		return runcore.Binding{}, fail(CodeBadRequest, "header %s %.40q: give 1 together with %s, or omit it", headerReplicaOnly, only, headerReplica)
+	}
+	return runcore.Binding{Node: node, Only: only != ""}, nil
+}
+
+// replicaView is one replica of a deployment. The times are forecasts for one forward.
+type replicaView struct {
+	Nodes    []string `json:"nodes"`
+	Class    string   `json:"numerics_class"`
+	Compute  float64  `json:"compute_seconds"` // of its slowest stage
+	Transfer float64  `json:"transfer_seconds"`
+	Ready    bool     `json:"ready"`
+	OnDemand bool     `json:"on_demand"`
+}
+
+// newReplicaViews returns the replicas of a deployment. Pipelines with pinned branches count as one.
+func newReplicaViews(d *pb.DeploymentStatus) []replicaView {
+	views, stages := []replicaView{}, d.GetPlan().GetStages()
+	for i, s := range stages {
+		class, branches := numerics.Class(d.Plan, int(s.Pipeline), nil)
+		if i == 0 || s.Pipeline != stages[i-1].Pipeline && branches == 0 {
+			views = append(views, replicaView{Class: class, Ready: d.Ready, OnDemand: s.OnDemand})
+		}
+		v, f := &views[len(views)-1], s.GetForecast()
+		v.Ready = v.Ready && !slices.Contains(d.Loading, s.Pipeline)
+		v.Compute = max(v.Compute, (f.GetComputeSeconds()+f.GetExpandSeconds()+f.GetStallSeconds())/float64(max(branches, 1)))
+		v.Transfer = max(v.Transfer, 2*f.GetHopSeconds())
+		v.addNode(s.NodeName)
+		for _, m := range s.Members {
+			v.addNode(m.NodeName)
+		}
+	}
+	return views
+}
+
+func (v *replicaView) addNode(name string) {
+	if !slices.Contains(v.Nodes, name) {
+		v.Nodes = append(v.Nodes, name)
+	}
+}
+
+// demandBody is a client's independent work for a deployment.
+type demandBody struct {
+	Ready    uint32 `json:"ready"`
+	Expected uint32 `json:"expected"`
+	AnyClass bool   `json:"any_class"`
+}
+
+// replicas answers with a deployment's replicas. A POST first records the client's demand.
+func (s *Server) replicas(w http.ResponseWriter, r *http.Request, _ Client) error {
+	control, ok := s.cfg.Control.(replicator)
+	if !ok {
+		return noRoute(r)
+	}
+	var demand *pb.Demand
+	if r.Method == http.MethodPost {
+		var b demandBody
+		if err := s.readJSON(w, r, "a demand for replicas", &b); err != nil {
+			return err
+		}
+		demand = &pb.Demand{Ready: min(b.Ready, maxReady), Expected: min(b.Expected, maxExpected), AnyClass: b.AnyClass}
+	}
+	d, err := control.Replicas(r.Context(), r.PathValue("name"), demand)
+	if err != nil {
+		return err
+	}
+	writeJSON(w, http.StatusOK, map[string]any{"replicas": newReplicaViews(d)})
+	return nil
+}
+
+// replicaClass returns the numerics class of the pipeline that computed an answer.
+func replicaClass(a *endpoint.Answer) string {
+	class, _ := numerics.Class(a.Plan, a.Pipeline, a.Stages)
+	return class
+}
