@@ -10,14 +10,14 @@ import contextlib
 import logging
 import math
 import threading
-from collections.abc import Callable, Iterator
-from typing import Any
+from collections.abc import Callable, Hashable, Iterator
+from typing import Any, NamedTuple
 
 import comfy.model_management
 import torch
 from comfy.patcher_extension import WrappersMP
 
-from . import easycache, forms, recording, refuse
+from . import easycache, forms, recording, refuse, replicas, rows
 from .errors import shown
 
 log = logging.getLogger("distorch")
@@ -26,24 +26,57 @@ log = logging.getLogger("distorch")
 # so that the output depends neither on the plan nor on free memory.
 MAX_BATCH_BYTES = 1 << 30
 BYTES_PER_CELL = 0.01 * (1 << 20)  # ComfyUI's estimate with fused attention, per latent cell and byte of the dtype
+MAX_THREADS = 16  # parts of a step that are in flight together
+USUAL_STEPS = 20  # of a sampler that does not tell its number
 
 Options = dict[str, Any]
+
+
+class _Part(NamedTuple):
+    """One list of conditions of a step, for the whole batch or for one row."""
+
+    condition: int  # index of the list
+    row: int | None
+    conds: list[Any]  # the argument that computes it alone
+
+    @property
+    def key(self) -> Hashable:
+        """The key of its recorded branch."""
+        return replicas.RowBranch(self.condition, self.row) if self.row else self.condition
+
+    def of(self, batch: torch.Tensor) -> torch.Tensor:
+        """Returns its rows of a tensor."""
+        return batch if self.row is None else rows.row_of(batch, self.row)
 
 
 @shown
 def compute(executor: Any, model: Any, conds: list[Any], x_in: Any, timestep: Any, model_options: Options) -> Any:
     """The CALC_COND_BATCH wrapper."""
 
-    def run(selected: list[Any], options: Options, sigma: Any = timestep) -> Any:
-        return executor(model, selected, x_in, sigma, options)
+    def run(selected: list[Any], options: Options, sigma: Any = timestep, x: Any = x_in) -> Any:
+        return executor(model, selected, x, sigma, options)
 
     state = forms.of(model)
     if state is None:  # a guider's second model may be local
         return run(conds, model_options)
     if state.is_recording:
-        is_apart = _are_recorded_apart(state, model, conds, x_in, model_options)
-        return _compute_recorded(state, run, conds, x_in, timestep, model_options, is_apart)
+        parts = _find_recorded_parts(state, model, conds, x_in, model_options)
+        if parts and state.recorded_run is not None:
+            _announce(state.recorded_run, len(parts), len({p.row for p in parts}), model_options)
+        return _compute_recorded(state, run, conds, x_in, timestep, model_options, parts)
+    if state.remote.run is not None:
+        _announce(state.remote.run, x_in.shape[0] * sum(map(bool, conds)), x_in.shape[0], model_options)
     return _compute_hand_written(state.remote, run, conds, x_in, model_options)
+
+
+def _announce(run: Any, forwards: int, batch: int, options: Options) -> None:
+    """Gives a run the number of independent forwards of each step, for which its deployment may gain replicas.
+
+    With patches or context windows, the rows may be parts of one image. They then stay in one numerics class.
+    """
+    images = 1 if "context_handler" in options or _has_patches(options) else batch
+    steps = int(run.headers.get("Distorch-Steps", USUAL_STEPS)) - run.step - 1
+    run.routing.expect(replicas.Demand(forwards, forwards * max(steps, 1), images > 1), images)
 
 
 def _compute_hand_written(remote: Any, run: Callable[..., Any], conds: list[Any], x_in: Any, options: Options) -> Any:
@@ -58,49 +91,58 @@ def _compute_hand_written(remote: Any, run: Callable[..., Any], conds: list[Any]
     if is_ordered and not easycache.can_overlap([c[0] for c in given]):
         return run(conds, options)
 
-    def part(index: int, selected: list[Any], stop: threading.Event, started: threading.Event) -> Any:
+    def compute_part(part: _Part, stop: threading.Event, started: threading.Event) -> Any:
         remote.interrupts.stop, remote.interrupts.started = stop, started
-        return run(selected, _copy_options(options))
+        return run(part.conds, _copy_options(options))
 
-    return _overlap(part, conds, x_in, is_ordered)
+    return _overlap(compute_part, _split(conds), x_in, is_ordered)
 
 
 def _compute_recorded(
-    state: forms.Forms, run: Any, conds: list[Any], x_in: Any, timestep: Any, options: Options, is_apart: bool
+    state: forms.Forms, run: Any, conds: list[Any], x_in: Any, timestep: Any, options: Options, parts: list[_Part]
 ) -> Any:
-    """Records one graph for all conditions or one for each, with the ControlNets in it."""
+    """Records a graph for each part, or one for everything if there are no parts. The ControlNets are in the graphs."""
     deployment: Any = state.deployment
     if state.is_first_step and not state.is_modified:
-        batches = list(_select_each(conds).values()) if is_apart else [conds]
+        batches = [p for p in parts if not p.row] or [_Part(0, None, conds)]  # all rows have the same graph
         for sigma, bare in _find_late_steps(conds, timestep, options.get("transformer_options") or {}):
             for batch in batches:
                 with contextlib.suppress(_Announced):
-                    recording.call(_Announcer(deployment), run, batch, _copy_options(bare), sigma)
+                    recording.call(_Announcer(deployment), run, batch.conds, _copy_options(bare), batch.of(sigma), batch.of(x_in))
     state.is_first_step = False
-    if not is_apart:
+    if not parts:
         return state.record(run, conds, options)
 
-    def part(index: int, selected: list[Any], stop: threading.Event, started: threading.Event) -> Any:
+    def compute_part(part: _Part, stop: threading.Event, started: threading.Event) -> Any:
+        sigma, x = part.of(timestep), part.of(x_in)
+
         def record() -> Any:
-            result = run(selected, _copy_options(options))
+            result = run(part.conds, _copy_options(options), sigma, x)
             started.set()  # the model's Python is not thread-safe, so only the cluster's work overlaps
             return result
 
-        return state.record_on(deployment.branch(index, stop), record)
+        return state.record_on(deployment.branch(part.key, stop), record)
 
-    return _overlap(part, conds, x_in, is_ordered=True)
+    return _overlap(compute_part, parts, x_in, is_ordered=True)
 
 
-def _are_recorded_apart(state: forms.Forms, model: Any, conds: list[Any], x_in: Any, options: Options) -> bool:
-    """Patches may combine rows, as NAG does, or keep state between them. So their conditions stay together."""
+def _find_recorded_parts(state: forms.Forms, model: Any, conds: list[Any], x_in: Any, options: Options) -> list[_Part]:
+    """Returns the parts of a step that are recorded apart, or none if it is one graph.
+
+    The result changes the rounding, so it depends only on the workflow. Patches may combine rows, as NAG does, or keep
+    state between them. So their conditions stay together.
+    """
     given = [c for c in conds if c]
-    if len(given) < 2 or state.is_modified or _has_patches(options):
-        return False
+    if not given or state.is_modified or _has_patches(options):
+        return []
     if any(c.get("hooks") is not None or c.get("gligen") is not None for listed in given for c in listed):
-        return False
+        return []
+    if state.records_apart and x_in.shape[0] > 1 and rows.are_independent(conds):
+        return [part for row in range(x_in.shape[0]) for part in _split(rows.select(conds, row), row)]
     cells = sum(map(len, given)) * x_in.shape[0] * math.prod(x_in.shape[2:])
     dtype = model.manual_cast_dtype or model.get_dtype()
-    return cells * dtype.itemsize * BYTES_PER_CELL * model.memory_usage_factor > MAX_BATCH_BYTES or not _is_one_batch(given)
+    is_large = cells * dtype.itemsize * BYTES_PER_CELL * model.memory_usage_factor > MAX_BATCH_BYTES
+    return _split(conds) if len(given) > 1 and (state.records_apart or is_large or not _is_one_batch(given)) else []
 
 
 def _has_patches(options: Options) -> bool:
@@ -157,9 +199,9 @@ def _copy_options(options: Options) -> Options:
     return {**options, "transformer_options": dict(options.get("transformer_options") or {})}
 
 
-def _select_each(conds: list[Any]) -> dict[int, list[Any]]:
-    """Returns for each list of conditions, by its index, the argument that computes it alone."""
-    return {i: [c if j == i else None for j in range(len(conds))] for i, c in enumerate(conds) if c}
+def _split(conds: list[Any], row: int | None = None) -> list[_Part]:
+    """Returns a part for each list of conditions."""
+    return [_Part(i, row, [c if j == i else None for j in range(len(conds))]) for i, c in enumerate(conds) if c]
 
 
 def _is_one_batch(conds: list[Any]) -> bool:
@@ -170,29 +212,33 @@ def _is_one_batch(conds: list[Any]) -> bool:
     return all(first.keys() == o.keys() and all(v.can_concat(o[k]) for k, v in first.items()) for o in others)
 
 
-def _overlap(part: Callable[..., Any], conds: list[Any], x_in: torch.Tensor, is_ordered: bool) -> list[torch.Tensor]:
-    """Calls part(index, selected, stop, started) in a thread for each list of conditions, and awaits an interrupt.
+def _overlap(compute_part: Callable[..., Any], parts: list[_Part], x_in: torch.Tensor, is_ordered: bool) -> list[torch.Tensor]:
+    """Calls compute_part(part, stop, started) in a thread for each part, and awaits an interrupt.
 
-    If is_ordered is set, each call waits until the previous one has set its started event.
+    Returns the prediction for each list of conditions. If is_ordered is set, each call waits until the previous one has
+    set its started event.
     """
     inference, stop = torch.is_inference_mode_enabled(), threading.Event()
 
-    def run(index: int, selected: list[Any], previous: threading.Event | None, started: threading.Event) -> Any:
+    def run(part: _Part, previous: threading.Event | None, started: threading.Event) -> Any:
         try:
             if is_ordered and previous is not None:
                 previous.wait()
+            if stop.is_set():
+                return None
             with torch.inference_mode(inference), torch.no_grad():
-                return part(index, selected, stop, started)[index]
+                return compute_part(part, stop, started)[part.condition]
         finally:
             started.set()
 
-    with concurrent.futures.ThreadPoolExecutor(len(conds), "distorch-cond") as threads:
-        futures, previous = {}, None
-        for index, selected in _select_each(conds).items():
+    with concurrent.futures.ThreadPoolExecutor(min(len(parts), MAX_THREADS), "distorch-cond") as threads:
+        futures, previous = [], None
+        for part in parts:
             started = threading.Event()
-            futures[index], previous = threads.submit(run, index, selected, previous, started), started
+            futures.append(threads.submit(run, part, previous, started))
+            previous = started
         try:
-            waiting = set(futures.values())
+            waiting = set(futures)
             while waiting:
                 done, waiting = concurrent.futures.wait(waiting, 0.01, concurrent.futures.FIRST_EXCEPTION)
                 for future in done:
@@ -201,4 +247,5 @@ def _overlap(part: Callable[..., Any], conds: list[Any], x_in: torch.Tensor, is_
         except BaseException:
             stop.set()
             raise
-    return [futures[i].result() if i in futures else torch.zeros_like(x_in) for i in range(len(conds))]
+    results = [[f.result() for p, f in zip(parts, futures) if p.condition == i] for i in range(len(parts[0].conds))]
+    return [torch.cat(found) if found else torch.zeros_like(x_in) for found in results]

@@ -24,7 +24,7 @@ from . import inputs, inside, recording, refuse
 from .errors import ClusterError, shown
 from .merging import Merger
 from .recording.deployment import Deployment, NoRoom
-from .remote import RemoteModel, not_compiled
+from .remote import RemoteModel, Run, not_compiled
 
 HAND_WRITTEN, RECORDED = "hand-written", "recorded"
 ATTRIBUTE = "distorch_forms"  # of the BaseModel
@@ -49,6 +49,8 @@ class Forms:
         self.refused = False  # a sampling was refused for a patch, which may be on ComfyUI's cached MODEL
         self.is_modified = False  # a node has changed or replaced modules for the running sampling
         self.is_first_step = False
+        self.recorded_run: Run | None = None  # of the running sampling
+        self.records_apart = False  # the loader's record_apart
         self.reasons: list[str] = []  # why the running sampling of a known family is recorded
         self.watch = remote.watch if remote else inside.Watch(own)
         for name in _public_methods(type(own)):

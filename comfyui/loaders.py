@@ -252,6 +252,7 @@ class LoadCheckpoint(Loader):
         for output, label in (("clip", "text encoder"), ("vae", "VAE")):
             tooltip = f"Places the {label} by hand, as allocation does for the diffusion model."
             inputs["optional"][f"{output}_allocation"] = ("STRING", {"default": "", "tooltip": tooltip})
+        inputs["optional"].update(nodes.replica_inputs())
         return inputs
 
     @shown
@@ -261,8 +262,10 @@ class LoadCheckpoint(Loader):
             **nodes.wanted(inputs.get("dtype", "default"), 0, ""),
             **placement(inputs),
             **precision.spec_of(inputs.get("precision", precision.EXACT), inputs.get("kernels", "")),
+            **nodes.replica_spec(inputs.get("numerics", nodes.STABLE), inputs.get("run_on", "")),
         }
         model = diffusion.load_file(nodes.CLUSTER, self.FOLDER, inputs[self.INPUT], options)
+        model.forms.records_apart = inputs.get("record_apart", False)
         embeddings = folder_paths.get_folder_paths("embeddings")
         with loading.loading(nodes.CLUSTER):
             loaded = comfy.sd.load_checkpoint_guess_config(file, embedding_directory=embeddings, output_model=False)

@@ -17,6 +17,7 @@ CATEGORY = "distorch"
 WORKLOAD = "DISTORCH_WORKLOAD"
 GB = 1 << 30  # as virtual VRAM is given in everywhere
 DTYPES = diffusion.DTYPES
+STABLE, ONE = "stable", "one"  # values of the input numerics
 
 log = logging.getLogger("distorch")
 
@@ -85,6 +86,45 @@ def wanted(dtype: str, virtual_vram_gb: float, allocation: str) -> dict:
     return out
 
 
+def replica_inputs() -> dict:
+    """Returns the last optional inputs of the loaders of diffusion models.
+
+    The default of record_apart applies to nodes that are added in the page. It is off in a prompt without the input,
+    and in a saved workflow: see web/distorch.js.
+    """
+    record_apart = (
+        "Records each condition and each image of a batch as a graph of its own, so that several PCs can compute them. "
+        "It changes the rounding slightly. It does not affect models that run as hand-written graphs."
+    )
+    numerics = (
+        "stable lets whole images run on GPUs that round differently. "
+        "one keeps every image identical to that of a single device, and may leave PCs idle."
+    )
+    run_on = "The name of the only PC that computes the model, to repeat an image that ran there. If empty, distorch decides."
+    return {
+        "record_apart": ("BOOLEAN", {"default": True, "advanced": True, "tooltip": record_apart}),
+        "numerics": ([STABLE, ONE], {"default": STABLE, "advanced": True, "tooltip": numerics}),
+        "run_on": ("STRING", {"default": "", "advanced": True, "tooltip": run_on}),
+    }
+
+
+def replica_spec(numerics: str, run_on: str) -> dict:
+    """Returns the fields of a deployment's spec for the inputs numerics and run_on."""
+    if numerics not in (STABLE, ONE):
+        raise ClusterError(f"numerics {numerics!r} is unknown; use stable or one", "bad_request")
+    spec = {"numerics": ONE} if numerics == ONE else {}
+    if name := run_on.strip():
+        names = sorted(node["name"] for node in CLUSTER.client().get("/v1/nodes")["nodes"])
+        if name not in names:
+            raise ClusterError(
+                f"run_on: the cluster has no running PC {name} ({', '.join(names) or 'it has none'}); start its agent, or clear run_on",
+                "bad_request",
+            )
+        if others := [other for other in names if other != name]:
+            spec["excludes"] = others
+    return spec
+
+
 class LoadDiffusionModel:
     DESCRIPTION = "Loads a diffusion model on a distorch cluster. Choose a model file, or a deployment (a model that is already loaded). A model file is loaded at the first step, when the image size is known, or at once if a workload is connected."
     CATEGORY, FUNCTION = CATEGORY, "load"
@@ -97,6 +137,7 @@ class LoadDiffusionModel:
             "optional": {
                 "workload": (WORKLOAD, {"tooltip": "The largest image or video to reserve memory for. Without it, the size at the first step is used."}),
                 **precisions.inputs(),
+                **replica_inputs(),
             },
             "hidden": {"instead_of": ("STRING", {})},  # a file of this ComfyUI, as the coordinator's API gives it
         }
@@ -115,9 +156,23 @@ class LoadDiffusionModel:
         return f"{weights} {GENERATIONS.current(model)}"
 
     @shown
-    def load(self, model, dtype, virtual_vram_gb, allocation, workload=None, instead_of="", precision=precisions.EXACT, kernels=""):
-        options = {**wanted(dtype, virtual_vram_gb, allocation), **precisions.spec_of(precision, kernels)}
+    def load(
+        self,
+        model,
+        dtype,
+        virtual_vram_gb,
+        allocation,
+        workload=None,
+        instead_of="",
+        precision=precisions.EXACT,
+        kernels="",
+        record_apart=False,
+        numerics=STABLE,
+        run_on="",
+    ):
+        options = {**wanted(dtype, virtual_vram_gb, allocation), **precisions.spec_of(precision, kernels), **replica_spec(numerics, run_on)}
         loaded = self._load(model, options, workload, instead_of)
+        loaded[0].forms.records_apart = record_apart
         GENERATIONS.track(model, loaded[0].forms)
         return loaded
 
@@ -172,7 +227,7 @@ def load_deployment(name: str, options: dict, workload):
     asked = options.pop("precision", precisions.EXACT)  # a new loader has one before its user chooses the deployment
     if options or workload:
         raise ClusterError(
-            f"deployment {name} is already loaded, so dtype, virtual VRAM, allocation, kernels and workload do not apply to it: reset these inputs, or choose the model file instead",
+            f"deployment {name} is already loaded, so dtype, virtual VRAM, allocation, kernels, numerics, run_on and workload do not apply to it: reset these inputs, or choose the model file instead",
             "bad_request",
         )
     found = CLUSTER.deployment(name)

@@ -264,7 +264,7 @@ def sample_recorded(guider, sample, reasons: list[str], headers: dict):
     state.is_modified = is_changed or bool(injected) or any(map(refuse.inside, patcher.object_patches))
     state.reasons, state.is_first_step = reasons, True
     form = "recorded graph, because " + (f"of {', '.join(reasons)}" if reasons else "the model has no hand-written one")
-    run = Run(headers=headers)
+    run = state.recorded_run = Run(headers=headers)
     run.choices = speed.choices(options, state.watch.compiled)
     run.wanted = precision.with_choices(deployment.target.wanted, options)
     run.notices.append(form)
@@ -274,7 +274,7 @@ def sample_recorded(guider, sample, reasons: list[str], headers: dict):
         with state.using(forms.RECORDED), deployment.running(run, run.wanted):
             return sample_and_report(sample, run, deployment.target, patcher.load_device, form)
     finally:
-        state.reasons = []
+        state.reasons, state.recorded_run = [], None
         patcher.unpatch_model(unpatch_weights=False)
         if not is_changed:
             state.watch.accept()  # the model's own code may have stored caches in its modules
@@ -284,6 +284,7 @@ def sample_and_report(sample, run: Run, target, device: torch.device, form: str)
     """Runs a sampling as one run of the cluster. Shows and logs which PCs computed it, and what that gained."""
     share = sharing.Sharing(target, device)
     share.before()
+    run.routing.begin_sampling()
     log.info("distorch: %s: %s", target.part, form)
     if notice := versions.take_notice():
         log.warning("distorch: %s", notice)
@@ -291,6 +292,9 @@ def sample_and_report(sample, run: Run, target, device: torch.device, form: str)
     late.show("\n".join(run.notices))  # replaces the previous image's line
     try:
         result = sample()
+        for placed in run.routing.describe():
+            log.info("distorch: %s", placed)
+            run.notices.append(placed)
         target.cluster.last_image = run.outcome.to_image(target.part, target.needed)
         if line := run.outcome.describe():
             log.info("distorch: %s", line)

@@ -25,7 +25,7 @@ import comfy.model_management
 from comfy.patcher_extension import WrapperExecutor
 
 from . import cluster as clusters
-from . import easycache, inputs, inside, late, lora, outcome, precision, refuse, speed, wire
+from . import easycache, inputs, inside, late, lora, outcome, precision, refuse, replicas, speed, wire
 from .client import PATIENCE_SECONDS, Call, digest
 from .errors import Cancelled, ClusterError, Unreachable
 
@@ -68,6 +68,24 @@ class Run:
         self._heard, self._news = set(), []
         self.notices: list[str] = []  # all news of the run
         self.outcome = outcome.Outcome()
+        self.routing = replicas.Routing()
+        self._rows: dict[int, int] = {}  # the batch row of each branch
+
+    @property
+    def node(self) -> str:
+        """The PC whose replica computes the run, or "" for the one that finishes each forward first."""
+        return self.routing.node
+
+    @node.setter
+    def node(self, name: str):
+        self.routing.node = name
+
+    def expect(self, ready: int, expected: int, any_class: bool = False):
+        """Announces independent forwards. Each forward of the run then reports them: see replicas.demand."""
+        self.routing.expect(replicas.Demand(ready, expected, any_class))
+
+    def row_of(self, branch: int) -> int:
+        return self._rows.get(branch, 0)
 
     def place(self, cond: int, condition, row: int) -> tuple[int, int]:
         """(step, branch) of a forward: a branch for each condition and row, which counts its
@@ -85,6 +103,7 @@ class Run:
                     else next(i for i in range(2, 1 << 16) if i not in taken)
                 )
                 self._branches[key] = branch
+                self._rows[branch] = condition.row if isinstance(condition, replicas.RowBranch) else row
             step = self._steps.get(branch, 0)
             self._steps[branch] = step + 1
             self.step = max(self.step, step)
@@ -158,6 +177,7 @@ class RemoteModel:
         self.target, self.info, self.dtype, self.own = target, info, dtype, own
         self.watch = inside.Watch(own)
         self.run: Run | None = None
+        self.intercept = None  # replaces _gather while it is set
         self.interrupts, self.digests = Interrupts(), lora.Digests()
         self._conditionings, self._lock = [], threading.Lock()
 
@@ -336,9 +356,15 @@ class RemoteModel:
 
     def _gather(self, rows, loras, run) -> list[list[torch.Tensor]]:
         """Runs the forwards together."""
+        if self.intercept is not None:
+            return self.intercept(rows, loras, run)
+        return gather(*self.start(rows, loras, run), self.interrupts.stop)
+
+    def start(self, rows, loras, run) -> tuple[list["Forward"], list]:
+        """Sends the forwards. Returns them and their futures."""
         client = self.target.cluster.client()
         forwards = [Forward(self, client, row, loras, run) for row in rows]
-        return gather(forwards, [client.threads.submit(f.run) for f in forwards], self.interrupts.stop)
+        return forwards, [client.threads.submit(f.run) for f in forwards]
 
     def conditioning(self, row: "Row") -> tuple[str, dict]:
         """Digest of a row's conditioning. ComfyUI makes these tensors anew for each step
@@ -446,11 +472,13 @@ class Request:
             "deadline_ms": str(int(deadline * 1e3)),
         }
         body = wire.pack(tensors, {**common, **metadata})
-        headers = {"Content-Type": "application/octet-stream", **self.of.headers}
+        row = self.of.row_of(self.branch)
+        headers = {"Content-Type": "application/octet-stream", **self.of.headers, **self.of.routing.route(self.target, row)}
         timeout = deadline + SILENCE_SECONDS
         tensors, said = self.client.call("POST", path, body, headers, timeout, PATIENCE_SECONDS, self.call, wire.read)
         parts = self._read(tensors)
         self.of.take(said, time.monotonic() - begin)
+        self.of.routing.record(self.target, row, headers, said, sum(t.nbytes for t in parts))
         return parts
 
 

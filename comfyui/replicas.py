@@ -1,0 +1,300 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Asks the cluster for replicas of a deployment, lists them, and binds runs and batch rows to them.
+
+The coordinator adds a replica when the reported work repays its loading time. It sends an unbound forward to the
+replica that finishes it first, within the numerics class of the first replica. Only a binding reaches another class.
+"""
+
+from __future__ import annotations
+
+import collections
+import dataclasses
+import json
+import logging
+import statistics
+import threading
+import time
+import urllib.parse
+import weakref
+from typing import Any, NamedTuple
+
+from .errors import ClusterError
+
+log = logging.getLogger("distorch")
+
+HEADER, HEADER_ONLY = "Distorch-Replica", "Distorch-Replica-Only"
+REPEAT_SECONDS = 0.5  # between two requests with the same demand
+TIMEOUT_SECONDS = 2.0
+MAX_SIZES = 8  # output sizes of a deployment whose measurements are kept
+SAMPLES = 3  # the fastest of so many forwards counts, because the first ones are slow
+# A row cannot leave a replica of another class, so that replica counts as this much slower than expected.
+OTHER_CLASS_MARGIN = 1.1
+
+Metadata = dict[str, str]
+
+
+@dataclasses.dataclass(frozen=True)
+class Replica:
+    """One copy of a deployment's model."""
+
+    nodes: tuple[str, ...]  # names of its PCs
+    numerics: str  # its numerics class
+    seconds: float  # per forward
+    is_ready: bool
+
+    @property
+    def node(self) -> str:
+        """The name by which a run is bound to it."""
+        return self.nodes[0]
+
+
+class Demand(NamedTuple):
+    ready: int  # forwards that could be in flight together
+    expected: int  # forwards that are still to come
+    any_class: bool
+
+
+class RowBranch(NamedTuple):
+    """The key of a recorded branch that computes one condition of one batch row."""
+
+    condition: int
+    row: int
+
+
+class _Deployment:
+    """What this process knows about the replicas of one deployment. Any thread may use it."""
+
+    def __init__(self, name: str) -> None:
+        self._path = f"/v1/deployments/{urllib.parse.quote(name, safe='')}/replicas"
+        self._lock = threading.Lock()
+        self._listed: list[dict[str, Any]] = []
+        self._sent: dict[bool, tuple[float, int]] = {}  # time and Demand.ready of the last request, by any_class
+        self._measured: dict[int, dict[str, collections.deque[float]]] = {}  # by size, the latest last, and by PC
+        # Independent forwards that ran without an on-demand replica. As many are expected to follow, so that many
+        # short batches justify a replica as one long batch does (the ski rental rule).
+        self._missed = 0
+
+    def send(self, cluster: Any, wanted: Demand) -> None:
+        """Sends a demand in the background, unless an equal one was sent a moment ago."""
+        with self._lock:
+            now = time.monotonic()
+            at, ready = self._sent.get(wanted.any_class, (now, 0))
+            if wanted.ready <= ready and now - at < REPEAT_SECONDS:
+                return
+            self._sent[wanted.any_class] = now, wanted.ready
+            body = wanted._replace(expected=max(0, wanted.expected) + self._missed)._asdict()
+        threading.Thread(target=self.fetch, args=(cluster, body), name="distorch-replicas", daemon=True).start()
+
+    def fetch(self, cluster: Any, body: dict[str, Any] | None = None) -> None:
+        """Updates the list. It is empty after an error, such as that of an older coordinator."""
+        try:
+            client = cluster.client()
+            answer = client.send("POST", self._path, body, TIMEOUT_SECONDS) if body else client.get(self._path, TIMEOUT_SECONDS)
+        except ClusterError as e:
+            log.debug("distorch: cannot list replicas: %s", e)
+            answer = {}
+        with self._lock:
+            self._listed = answer.get("replicas") or []
+            if any(r["on_demand"] for r in self._listed):
+                self._missed = 0
+
+    def record(self, node: str, size: int, seconds: float, is_independent: bool) -> None:
+        """Adds the computing time of a forward whose output has size bytes."""
+        with self._lock:
+            self._missed += is_independent
+            times = self._measured[size] = self._measured.pop(size, {})
+            times.setdefault(node, collections.deque(maxlen=SAMPLES)).append(seconds)
+            if len(self._measured) > MAX_SIZES:
+                del self._measured[next(iter(self._measured))]
+
+    def replicas(self) -> list[Replica]:
+        """Returns the replicas, with times for the latest size. Unmeasured ones get the others' mean correction."""
+        with self._lock:
+            listed, times = self._listed, next(reversed(self._measured.values()), {})
+            factors = {
+                i: min(times[r["nodes"][0]]) / r["compute_seconds"]
+                for i, r in enumerate(listed)
+                if r["nodes"][0] in times and r["compute_seconds"] > 0
+            }
+        usual = statistics.fmean(factors.values()) if factors else 1.0
+        return [
+            Replica(
+                nodes=tuple(r["nodes"]),
+                numerics=r["numerics_class"],
+                seconds=r["compute_seconds"] * factors.get(i, usual) + r["transfer_seconds"],
+                is_ready=r["ready"],
+            )
+            for i, r in enumerate(listed)
+        ]
+
+
+class _Binding(NamedTuple):
+    node: str = ""
+    is_strict: bool = False
+    includes_parts: bool = False
+
+
+class _Process:
+    """The state of this process."""
+
+    def __init__(self) -> None:
+        self.lock = threading.Lock()
+        self.deployments: weakref.WeakKeyDictionary[Any, dict[str, _Deployment]] = weakref.WeakKeyDictionary()
+        self.binding = _Binding()
+        self.sampling_targets: list[Any] = []
+
+
+_process = _Process()
+
+
+def _deployment_of(target: Any) -> _Deployment:
+    with _process.lock:
+        known = _process.deployments.setdefault(target.cluster, {})
+        if target.part not in known:
+            known[target.part] = _Deployment(target.part)
+        return known[target.part]
+
+
+def demand(target: Any, ready: int, expected: int, *, any_class: bool) -> None:
+    """Reports independent work for a Target, without blocking. The coordinator forgets it after 10 s.
+
+    Set any_class only for whole prompts and batch rows, never for parts of one image.
+    """
+    if ready > 1 and getattr(target, "owned", True):
+        _deployment_of(target).send(target.cluster, Demand(ready, expected, any_class))
+
+
+def list_replicas(target: Any, *, refresh: bool = False) -> list[Replica]:
+    """Returns the replicas of a Target as of the latest demand, or with refresh as of now.
+
+    Unbound runs use the numerics class of the first one. The list is empty if the coordinator is too old.
+    """
+    deployment = _deployment_of(target)
+    if refresh:
+        deployment.fetch(target.cluster)
+    return deployment.replicas()
+
+
+def count_ready(target: Any) -> int:
+    """Returns the number of replicas that take unbound forwards, which is at least 1."""
+    listed = list_replicas(target)
+    return max(1, sum(r.is_ready and r.numerics == listed[0].numerics for r in listed))
+
+
+def bind(node: str, *, strict: bool = False, parts: bool = False) -> None:
+    """Binds the later forwards of this process's samplings to the replica on a PC. An empty name ends that.
+
+    With strict, they fail with the code "conflict" instead of using another replica. With parts, text encoders and
+    VAEs prefer that PC too, within their numerics class.
+    """
+    _process.binding = _Binding(node, strict, parts)
+
+
+def last_sampling_targets() -> list[Any]:
+    """Returns the Targets that the running or latest sampling has used."""
+    return list(_process.sampling_targets)
+
+
+def assign_rows(listed: list[Replica], rows: int) -> list[str]:
+    """Returns the PC that each row of a batch is bound to, or "" for a row in the first replica's class.
+
+    Each row goes to the replica that finishes it first (list scheduling), so a slow replica may get none.
+    """
+    usable = [r for i, r in enumerate(listed) if r.is_ready or i == 0]
+    names = ["" if r.numerics == listed[0].numerics else r.node for r in usable]
+    if not any(names):
+        return [""] * rows
+    seconds = [r.seconds * (OTHER_CLASS_MARGIN if name else 1) for r, name in zip(usable, names)]
+    finish, assigned = list(seconds), []
+    for _ in range(rows):
+        best = finish.index(min(finish))
+        finish[best] += seconds[best]
+        assigned.append(names[best])
+    return assigned
+
+
+class Routing:
+    """Chooses the replicas for the forwards of one run. Any thread may use it."""
+
+    def __init__(self) -> None:
+        self.node = ""  # binds the whole run
+        self._lock = threading.Lock()
+        self._is_sampling = False
+        self._demand: Demand | None = None
+        self._rows = 1  # that may run in different classes
+        self._assigned: dict[str, list[str]] = {}  # the result of assign_rows, by deployment
+        self._lost: set[str] = set()  # PCs that did not take a bound forward; the run does not return to them
+        self._computed: dict[tuple[str, str], set[int]] = {}  # rows, by PC and class
+
+    def begin_sampling(self) -> None:
+        self._is_sampling, _process.sampling_targets = True, []
+
+    def expect(self, wanted: Demand, rows: int = 1) -> None:
+        """Sets the run's demand, unless it has a larger one. rows is the size of a batch of independent images."""
+        with self._lock:
+            self._rows = rows
+            if self._demand is None or wanted.ready >= self._demand.ready:
+                self._demand = wanted
+
+    def route(self, target: Any, row: int) -> dict[str, str]:
+        """Returns the HTTP headers of a forward, and reports the run's demand. The deployment must be placed."""
+        binding = _process.binding
+        with self._lock:
+            if self._is_sampling and target not in _process.sampling_targets:
+                _process.sampling_targets.append(target)
+            node = self.node or (binding.node if self._is_sampling else _preferred_node(target, binding))
+            is_strict = self._is_sampling and binding.is_strict and node == binding.node
+            if not node and self._demand is not None:
+                demand(target, self._demand.ready, self._demand.expected, any_class=self._demand.any_class)
+                node = self._node_of_row(target, row)
+            if not node or node in self._lost and not is_strict:
+                return {}
+        return {HEADER: urllib.parse.quote(node), **({HEADER_ONLY: "1"} if is_strict else {})}
+
+    def _node_of_row(self, target: Any, row: int) -> str:
+        """The rows are assigned once, so that each stays in its class for all steps. The caller holds the lock."""
+        if target.part not in self._assigned:
+            is_divisible = self._rows > 1 and target.owned
+            self._assigned[target.part] = assign_rows(list_replicas(target, refresh=True), self._rows) if is_divisible else []
+        assigned = self._assigned[target.part]
+        return assigned[row] if row < len(assigned) == self._rows else ""
+
+    def record(self, target: Any, row: int, headers: dict[str, str], metadata: Metadata, size: int) -> None:
+        """Records the answer to a forward that had these headers. size is the number of its output's bytes."""
+        stages = _stages_of(metadata)
+        if not stages:
+            return
+        nodes, bound = [name for name, _ in stages], urllib.parse.unquote(headers.get(HEADER, ""))
+        with self._lock:
+            if bound and bound not in nodes:
+                self._lost.add(bound)
+            elif bound and bound in self._assigned.get(target.part, ()):
+                self._computed.setdefault((bound, metadata.get("replica_class", "")), set()).add(row)
+            is_independent = self._demand is not None and self._demand.ready > 1
+        _deployment_of(target).record(nodes[0], size, max(seconds for _, seconds in stages), is_independent)
+
+    def describe(self) -> list[str]:
+        """Returns a line for each PC that computed rows of the batch in another numerics class."""
+        with self._lock:
+            return [
+                f"{'image' if len(rows) == 1 else 'images'} {', '.join(str(row + 1) for row in sorted(rows))} of the batch "
+                f"ran on {node} (numerics class {numerics}); to repeat that, set run_on to {node} in the loader"
+                for (node, numerics), rows in sorted(self._computed.items())
+            ]
+
+
+def _preferred_node(target: Any, binding: _Binding) -> str:
+    """Returns the PC that the process's binding chooses for a text encoder or VAE, or ""."""
+    listed = list_replicas(target) if binding.includes_parts else []
+    is_there = any(r.node == binding.node and r.is_ready and r.numerics == listed[0].numerics for r in listed)
+    return binding.node if is_there else ""
+
+
+def _stages_of(metadata: Metadata) -> list[tuple[str, float]]:
+    """Returns the PC and the seconds of computing of each stage of an answer. It is empty if they are missing."""
+    try:
+        return [(str(s["node_name"]), float(s["compute_seconds"])) for s in json.loads(metadata["timing"])["stages"]]
+    except (KeyError, TypeError, ValueError):
+        return []

@@ -1,0 +1,67 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Splits ComfyUI's conditions for a batch into those for each of its rows."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import torch
+
+# ComfyUI's classes of conditions whose tensors are repeated or cut to the size of the batch.
+TENSOR_CLASSES = ("CONDRegular", "CONDNoiseShape", "CONDCrossAttn", "CONDList")
+FRAME_COUNT = "num_video_frames"  # of video models whose rows are the frames of one video
+
+Condition = dict[str, Any]
+
+
+def are_independent(conds: list[Any]) -> bool:
+    """Returns whether each row of a batch can be computed alone. Anything unknown keeps the rows together."""
+    return all(_is_divisible(condition) for listed in conds for condition in listed or [])
+
+
+def select(conds: list[Any], row: int) -> list[Any]:
+    """Returns the conditions for a batch that consists of one row. are_independent must hold."""
+    return [listed and [_select_condition(condition, row) for condition in listed] for listed in conds]
+
+
+def row_of(tensor: torch.Tensor, row: int) -> torch.Tensor:
+    """Returns one row of a tensor that ComfyUI would repeat to the size of the batch."""
+    return tensor if tensor.shape[0] == 1 else tensor[row % tensor.shape[0]].unsqueeze(0).clone()
+
+
+def _is_divisible(condition: Condition) -> bool:
+    values = condition.get("model_conds") or {}
+    return FRAME_COUNT not in values and all(map(_is_known, values.values())) and _has_one_hint(condition.get("control"))
+
+
+def _is_known(value: Any) -> bool:
+    name = type(value).__name__
+    if name == "CONDConstant":
+        return value.cond is None or isinstance(value.cond, (bool, int, float, str))
+    tensors = value.cond if name == "CONDList" else [getattr(value, "cond", None)]
+    return name in TENSOR_CLASSES and all(torch.is_tensor(t) and t.dim() > 0 for t in tensors)
+
+
+def _has_one_hint(control: Any) -> bool:
+    """Returns whether a chain of ControlNets gives all rows the same images. They cache them for one batch."""
+    while control is not None:
+        hints = [getattr(control, "cond_hint_original", None), *getattr(control, "extra_concat_orig", ())]
+        if not all(torch.is_tensor(hint) and hint.shape[0] == 1 for hint in hints):
+            return False
+        control = getattr(control, "previous_controlnet", None)
+    return True
+
+
+def _select_condition(condition: Condition, row: int) -> Condition:
+    selected = {**condition, "model_conds": {k: _select_value(v, row) for k, v in condition["model_conds"].items()}}
+    if "mask" in condition:
+        selected["mask"] = row_of(condition["mask"], row)
+    return selected
+
+
+def _select_value(value: Any, row: int) -> Any:
+    if isinstance(value.cond, list):
+        return type(value)([row_of(t, row) for t in value.cond])
+    return type(value)(row_of(value.cond, row)) if torch.is_tensor(value.cond) else value
