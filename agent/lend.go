@@ -40,8 +40,9 @@ func (a *Agent) lending() serve.Lending {
 				a.reclaimMemory(ctx, u)
 			}
 		},
-		Bus:    a.rates.HostToDevice,
-		GiveUp: a.stepCaches.GiveUp,
+		Bus:       a.rates.HostToDevice,
+		GiveUp:    a.stepCaches.GiveUp,
+		EvictIdle: a.stepCaches.EvictIdle,
 		Changed: func(device string, lent tensor.Bytes) {
 			a.cfg.Events.Emit(event.MemoryLent{On: a.eventSource(), Device: device, Bytes: uint64(lent)})
 		},

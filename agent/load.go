@@ -88,11 +88,6 @@ func (a *Agent) loadStage(
 	if from.Strict {
 		fit = offload.Strict
 	}
-	reserve := u.tracker().UnusedReserve()
-	if u.info.Unified {
-		reserve = 0 // its account is without
-	}
-	reserve = max(reserve, a.serve.UnusedLoan(s.Device))
 	if c := s.Compute; c != "" && c != computeInt8 {
 		return nil, fmt.Errorf("this agent does not support the compute mode %q; update it", c)
 	}
@@ -106,7 +101,7 @@ func (a *Agent) loadStage(
 		Session: session, Checkpoint: model.Checkpoint, Program: model.Program, Recorded: model.Table,
 		FirstBlock: int(s.FirstBlock), Blocks: int(s.Blocks), Head: s.Head, Tail: s.Tail,
 		Stored: s.Stored, Slots: int(s.Slots), InFlight: int(p.Workload.GetInFlight()),
-		Tiers: tiers, Ring: int(s.Ring), Storage: s.Storage, Int8: s.Compute == computeInt8, Kernels: s.Kernels, Fit: fit, Reserve: reserve,
+		Tiers: tiers, Ring: int(s.Ring), Storage: s.Storage, Int8: s.Compute == computeInt8, Kernels: s.Kernels, Fit: fit, Reserve: a.reserveOf(u),
 		Keeper: &a.stepCaches, Lent: func() tensor.Bytes { return a.serve.UnusedLoan(s.Device) },
 		Turns: p.Pair != "", Aside: s.Aside,
 		Previous: from.Previous, Outgoing: from.Outgoing, Progress: report, Log: a.log,
@@ -138,6 +133,15 @@ func (a *Agent) loadStage(
 		return nil, err
 	}
 	return h, nil
+}
+
+// reserveOf returns the memory that a stage must leave free in a device's account.
+func (a *Agent) reserveOf(u *localDevice) tensor.Bytes {
+	lent := a.serve.UnusedLoan(string(u.info.ID))
+	if u.info.Unified { // its account excludes the reserve
+		return lent
+	}
+	return max(u.tracker().UnusedReserve(), lent)
 }
 
 // prepareDevice returns a device and its session for a stage that is about to load.
@@ -203,7 +207,7 @@ func (a *Agent) startProgress(ctx context.Context, p *pb.Plan, from *planmodel.M
 
 // resumeStage brings an evicted stage back to its device and serves it.
 func (a *Agent) resumeStage(ctx context.Context, p *pb.Plan, s store.Seat, st *stage.Stage) (loader.Stage, error) {
-	_, session, err := a.prepareDevice(s.Device)
+	u, session, err := a.prepareDevice(s.Device)
 	if err != nil {
 		return nil, err
 	}
@@ -216,6 +220,9 @@ func (a *Agent) resumeStage(ctx context.Context, p *pb.Plan, s store.Seat, st *s
 			return nil, err
 		}
 		defer end()
+		if err := st.EvictOthers(ctx, a.reserveOf(u)); err != nil {
+			return nil, err
+		}
 		if err := st.ReturnFromRAM(ctx, a.serve.UnusedLoan(s.Device)); err != nil {
 			return nil, err
 		}

@@ -42,6 +42,7 @@ func (a *Agent) describe(ctx context.Context) *pb.NodeRecord {
 		Turns:                 true,
 		Replicas:              true,
 		EvictsToRam:           true,
+		EvictsPartly:          true,
 		Copies:                true,
 		Beside:                true,
 		Members:               true,

@@ -38,6 +38,9 @@ type Lending struct {
 	Bus func(name string) float64
 	// GiveUp evicts and disables the step caches until resume is called. It may be nil.
 	GiveUp func() (resume func())
+	// EvictIdle evicts the weights that evicted models retain on a device, until free bytes are unused.
+	// It may be nil.
+	EvictIdle func(ctx context.Context, session engine.Session, free tensor.Bytes) error
 	// Changed is called when the amount lent of a device changes. It may be nil.
 	Changed func(device string, lent tensor.Bytes)
 }
@@ -217,6 +220,11 @@ func (l *lender) lend(ctx context.Context, req *pb.LendRequest, session engine.S
 	if want <= had { // asked before: the time is the new one
 		l.set(device, &loan{had, until})
 		return nil
+	}
+	if l.cfg.EvictIdle != nil {
+		if err := l.cfg.EvictIdle(ctx, session, want); err != nil {
+			return status.Errorf(codes.Unavailable, "node %s: %s", l.node, err)
+		}
 	}
 	used, limit := account(session)
 	free, can := max(limit-used, 0), tensor.Bytes(0)

@@ -17,15 +17,10 @@ import (
 // as far as the device has memory for them now. Forwards continue with bit-identical output. It
 // returns the number of blocks. No stage may be loading.
 func (k *Keeper) Reclaim(ctx context.Context, session engine.Session) (blocks int, err error) {
-	k.mu.Lock()
-	var stages []*Stage
-	for st := range k.stages {
-		if st.session == session && len(st.moved) > 0 {
-			stages = append(stages, st)
+	for _, st := range k.stagesIn(session) {
+		if len(st.moved) == 0 {
+			continue
 		}
-	}
-	k.mu.Unlock()
-	for _, st := range stages {
 		n, stageErr := st.reclaim(ctx)
 		blocks, err = blocks+n, errors.Join(err, stageErr)
 	}

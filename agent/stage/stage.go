@@ -141,6 +141,9 @@ type Stage struct {
 	pendingBytes tensor.Bytes // that the stage may still allocate
 
 	moveMu longlock.RWMutex // serialises operations that move weights between device and RAM
+
+	uncopied  tensor.Bytes  // see LimitRAMCopies; guarded by moveMu
+	evictedAt atomic.Uint64 // orders the last evictions of the keeper's stages
 }
 
 // staging holds the prefetch ring and its buffers. It is empty if all blocks are resident.
@@ -232,7 +235,7 @@ func Load(ctx context.Context, cfg Config) (_ *Stage, err error) {
 	}
 	st.cfg.Stored = cfg.Stored && !st.packsInPlannedMemory()
 	shared := st.findOverlaps()
-	if err := st.assignTiers(); err != nil {
+	if err := st.assignTiers(ctx); err != nil {
 		return nil, err
 	}
 	if err := st.fill(ctx, shared); err != nil {
@@ -301,6 +304,8 @@ func (st *Stage) HostBuffer(n tensor.Bytes) (engine.Buffer, error) {
 func (st *Stage) Close() {
 	st.cfg.Keeper.remove(st)
 	st.cache.Clear()
+	st.moveMu.Lock() // the keeper may be evicting its weights
+	defer st.moveMu.Unlock()
 	st.mu.Lock()
 	defer st.mu.Unlock()
 	st.release()

@@ -7,6 +7,7 @@ import (
 	"errors"
 	"math"
 	"sync"
+	"sync/atomic"
 
 	"github.com/zeebo/blake3"
 
@@ -18,11 +19,13 @@ import (
 )
 
 // Keeper coordinates the step caches of a node's stages. The caches use only spare memory, so any
-// allocation that runs short evicts them.
+// allocation that runs short evicts them. It does the same for the weights that evicted stages retain.
 type Keeper struct {
 	mu     longlock.RWMutex
 	stages map[*Stage]bool
 	paused int
+
+	evictions atomic.Uint64 // counts them
 }
 
 // GiveUp evicts the step caches of all stages and disables them until resume is called. The caller

@@ -23,6 +23,8 @@ import (
 func (st *Stage) strip() {
 	st.cfg.Keeper.remove(st)
 	st.cache.Clear()
+	st.moveMu.Lock() // the keeper may be evicting its weights
+	defer st.moveMu.Unlock()
 	st.mu.Lock()
 	defer st.mu.Unlock()
 	for i := range st.launches {
@@ -45,7 +47,7 @@ func (st *Stage) release() {
 	}
 	st.hostMemory.Free()
 	st.work.memory.Free()
-	st.freeRAMCopies()
+	st.freeRAMCopies(len(st.launches))
 	for _, c := range st.claims {
 		c.Close()
 	}

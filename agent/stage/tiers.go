@@ -4,6 +4,7 @@
 package stage
 
 import (
+	"context"
 	"fmt"
 
 	"github.com/distorch/distorch/agent/engine"
@@ -47,13 +48,16 @@ func (st *Stage) planned() ([]offload.Rest, []*offload.Tier, error) {
 }
 
 // assignTiers decides where each launch's weights go, given the memory that is free now.
-func (st *Stage) assignTiers() error {
+func (st *Stage) assignTiers(ctx context.Context) error {
 	rests, _, err := st.planned()
 	if err != nil {
 		return err
 	}
 	needs := func(rests []offload.Rest) offload.Need { return st.byAccount(st.needs(rests)) }
 	st.evictOutgoing(needs(rests))
+	if err := st.evictRetained(ctx, needs(rests)); err != nil {
+		return err
+	}
 	settled, moved, err := offload.Settle(rests, st.movable(), st.room(), st.cfg.Fit, !st.session.Device().InRAM(), needs)
 	if err != nil {
 		return fmt.Errorf("blocks %d-%d on %s: %w", st.cfg.FirstBlock, st.cfg.FirstBlock+st.cfg.Blocks-1, st.session.Device().ID, err)
@@ -69,6 +73,24 @@ func (st *Stage) assignTiers() error {
 		st.cfg.Log.Warn("memory is short, so blocks are offloaded to a slower tier than planned", "device", string(st.session.Device().ID), "moved", offload.Describe(moved))
 	}
 	return nil
+}
+
+// evictRetained evicts the weights that idle stages retain on the stage's device and on its donors, until
+// the planned layout fits.
+func (st *Stage) evictRetained(ctx context.Context, need offload.Need) error {
+	if st.session.Device().InRAM() {
+		return nil
+	}
+	k, held := st.cfg.Keeper, st.heldMemory()
+	for _, t := range st.cfg.Tiers {
+		if t.Kind == offload.Donor {
+			id := t.Donor.Device().ID
+			if err := k.EvictIdle(ctx, t.Donor, need.Donors[id]-held.Donors[id]); err != nil {
+				return err
+			}
+		}
+	}
+	return k.EvictIdle(ctx, st.session, need.Device-held.Device+st.cfg.Reserve+k.pending(st))
 }
 
 // Moved lists the blocks that are in a slower tier than configured because memory was short.
@@ -92,7 +114,10 @@ func (st *Stage) byAccount(n offload.Need) offload.Need {
 }
 
 // room returns the memory that the stage may occupy once the previous stage is gone.
-func (st *Stage) room() offload.Room {
+func (st *Stage) room() offload.Room { return st.free(st.heldMemory()) }
+
+// heldMemory returns the allocated memory that a load may count on, minus Config.Beside.
+func (st *Stage) heldMemory() offload.Need {
 	// The stage's need counts expansion memory, which the session may hold already.
 	held := offload.Need{Device: min(st.heldExpansion(), st.expansion()), Donors: map[engine.DeviceID]tensor.Bytes{}}
 	for _, l := range st.previousLaunches() {
@@ -107,7 +132,7 @@ func (st *Stage) room() offload.Room {
 	}
 	held.Device -= st.cfg.Beside.Device
 	held.Host -= st.cfg.Beside.Host
-	return st.free(held)
+	return held
 }
 
 // free returns what the accounts have left beyond the reserve, plus extra. The values of

@@ -7,6 +7,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"time"
 
 	"github.com/distorch/distorch/agent/engine"
@@ -32,20 +33,21 @@ func (st *Stage) Yield(ctx context.Context) (err error) {
 	defer st.cfg.Keeper.GiveUp()()
 	st.drain(&st.issued)
 	if st.cfg.Aside {
-		if err := st.makeRAMCopies(ctx); err != nil { // it takes long, and mu is for those who only ask
+		if err := st.makeRAMCopies(ctx, 0); err != nil { // it takes long, and mu is for those who only ask
 			return err
 		}
 	}
-	st.vacate()
+	st.vacate(0)
 	return nil
 }
 
-// vacate frees the device's memory and makes the stage idle. The caller holds moveMu.
-func (st *Stage) vacate() {
+// vacate frees the device's memory, except the weights of the launches before first, and makes the stage
+// idle. The caller holds moveMu.
+func (st *Stage) vacate(first int) {
 	st.mu.Lock()
 	defer st.mu.Unlock()
 	st.closeRing()
-	for i := range st.launches {
+	for i := first; i < len(st.launches); i++ {
 		if l := &st.launches[i]; l.rest.Kind == offload.Device {
 			l.freeWeights()
 		}
@@ -76,14 +78,14 @@ func (st *Stage) Idle() bool {
 	return st.idle
 }
 
-// makeRAMCopies copies the resident weights to RAM. Weights never change, so each is copied once.
-// The caller holds moveMu.
-func (st *Stage) makeRAMCopies(ctx context.Context) error {
+// makeRAMCopies copies the resident weights of the launches from first on to RAM. Weights never change,
+// so each is copied once. The caller holds moveMu.
+func (st *Stage) makeRAMCopies(ctx context.Context, first int) error {
 	if st.session.Device().InRAM() {
 		return nil
 	}
 	var last engine.Event
-	for i := range st.launches {
+	for i := first; i < len(st.launches); i++ {
 		l := &st.launches[i]
 		if l.rest.Kind != offload.Device || l.resident == nil || l.ramCopy != nil {
 			continue
@@ -100,14 +102,15 @@ func (st *Stage) makeRAMCopies(ctx context.Context) error {
 		last = st.session.Fetch(b, 0, l.resident, 0, n, last)
 	}
 	if err := st.session.Wait(context.WithoutCancel(ctx), last); err != nil {
-		st.freeRAMCopies()
+		st.freeRAMCopies(len(st.launches))
 		return fmt.Errorf("keep weights in RAM: %w", err)
 	}
 	return nil
 }
 
-func (st *Stage) freeRAMCopies() {
-	for i := range st.launches {
+// freeRAMCopies frees the copies of the launches before end.
+func (st *Stage) freeRAMCopies(end int) {
+	for i := range end {
 		if l := &st.launches[i]; l.ramCopy != nil {
 			l.ramCopy.Free()
 			l.ramCopy = nil
@@ -119,21 +122,26 @@ func (st *Stage) freeRAMCopies() {
 // It leaves free bytes of the device unused and offloads the blocks that then do not fit, as Lend
 // does. After an error the stage is still idle.
 func (st *Stage) Resume(ctx context.Context, free tensor.Bytes) (took time.Duration, err error) {
+	if err := st.EvictOthers(ctx, free); err != nil {
+		return 0, err
+	}
 	st.moveMu.Lock()
 	defer st.moveMu.Unlock()
 	if !st.idle {
 		return 0, nil
 	}
-	began := time.Now()
+	began, retained := time.Now(), st.residentBytes()
 	defer st.cfg.Keeper.GiveUp()()
 	defer func() {
 		if err != nil {
-			st.vacate()
+			st.vacate(st.firstEvicted(retained))
 			err = fmt.Errorf("take device %s back: %w", st.session.Device().ID, err)
 		}
 	}()
 	if free > 0 && !st.session.Device().InRAM() {
-		st.makeRoom(free)
+		if err := st.makeRoom(ctx, free); err != nil {
+			return 0, err
+		}
 	}
 	if err := st.refill(ctx); err != nil { // without mu, as in Yield
 		return 0, err
@@ -160,24 +168,27 @@ func (st *Stage) activate() error {
 }
 
 // makeRoom offloads blocks to RAM until free bytes of the device would remain unused.
-func (st *Stage) makeRoom(free tensor.Bytes) {
+func (st *Stage) makeRoom(ctx context.Context, free tensor.Bytes) error {
 	used, _, limit := st.session.Account()
-	if limit == 0 {
-		return
+	over := st.missingBytes() - (limit - used - free)
+	if limit == 0 || over <= 0 {
+		return nil
 	}
-	was := st.placements()
-	over := st.onDevice(was) + st.work.memory.Bytes - (limit - used - free)
-	if over <= 0 {
-		return
+	chosen, now, _ := st.chooseToOffload(st.placements(), over)
+	if len(chosen) > 0 { // some may be retained
+		if err := st.makeRAMCopies(ctx, slices.Min(chosen)); err != nil {
+			return err
+		}
 	}
-	chosen, now, _ := st.chooseToOffload(was, over)
 	st.mu.Lock()
 	defer st.mu.Unlock()
 	for _, i := range chosen {
 		l := &st.launches[i]
+		l.freeWeights()
 		l.rest, l.resident, l.ramCopy = now[i], l.ramCopy, nil
 	}
 	st.lent = append(st.lent, chosen...)
+	return nil
 }
 
 // refill transfers the resident weights back to the device.
@@ -203,6 +214,9 @@ func (st *Stage) refill(ctx context.Context) error {
 			return errors.Join(context.Cause(ctx), wait())
 		}
 		if l.ramCopy == nil {
+			if !st.cfg.Turns {
+				return errors.Join(errWeightsDropped, wait())
+			}
 			if !read { // RAM may be too full for the read buffers if it holds all weights
 				if err := f.allocateReadBuffers(rests); err != nil {
 					return errors.Join(err, wait())

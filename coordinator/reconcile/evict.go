@@ -233,6 +233,9 @@ func (w *reconciler) evictForPlan(target *entry, running bool) *Eviction {
 	wait := w.enqueue(target, busy, running)
 	if wait == nil {
 		w.keepInRAM(evicted, reason)
+		if more := w.withIdleNeighbours(others, evicted); len(more) > len(evicted) {
+			w.keepInRAM(more, reason)
+		}
 		return nil
 	}
 	for _, e := range others {
@@ -292,23 +295,33 @@ func describeClients(names []string) string {
 	return strings.Join(out, " and ")
 }
 
-// keepInRAM takes the entries off their devices. As many as fit stay in RAM, the first ones first.
+// keepInRAM evicts the entries. As much of them as fits stays on their GPUs and in RAM, the first ones
+// first.
 func (w *reconciler) keepInRAM(entries []*entry, reason string) {
 	for _, e := range entries {
 		w.unload(e, reason)
 	}
+	var partial []*entry
 	for _, e := range entries {
 		switch {
-		case !e.isResident():
-			w.restore(e)
-		case w.canEvictToRAM(e):
+		case !w.canEvictToRAM(e):
+			continue
+		case w.evictsPartly(e):
+			if w.evictPartly(e, reason) {
+				partial = append(partial, e)
+			}
+			continue
+		case e.isResident():
 			w.evictToRAM(e, reason)
 		default:
-			continue
+			w.restore(e)
 		}
 		if w.overcommits(e, e) {
 			w.unload(e, reason+", and RAM is full")
 		}
+	}
+	for _, e := range partial {
+		w.settleEviction(e)
 	}
 }
 
@@ -331,22 +344,7 @@ func (w *reconciler) addRAMCopy(own *entry, spec *Spec, p *Plan) {
 // overcommits reports whether the pending plans of all deployments together exceed a device or
 // a node's RAM that both entries use.
 func (w *reconciler) overcommits(e, target *entry) bool {
-	plansOf := func(specs []*Spec) (plans []*Plan) {
-		for _, s := range specs {
-			if p := w.plan(s.Name); p != nil {
-				plans = append(plans, p)
-			}
-			if p := w.nexts[s.Name]; p != nil && w.next[s.Name] == nil {
-				plans = append(plans, p)
-			}
-		}
-		return plans
-	}
-	specs := make([]*Spec, len(w.specs))
-	for i := range w.specs {
-		specs[i] = &w.specs[i]
-	}
-	everything, own, wanted := plansOf(specs), plansOf(e.specs), plansOf(target.specs)
+	everything, own, wanted := w.plansOf(w.allSpecs()), w.plansOf(e.specs), w.plansOf(target.specs)
 	for i := range w.nodes {
 		n := &w.nodes[i]
 		if !slices.ContainsFunc(own, func(p *Plan) bool { return p.touches(n.ID) }) {
@@ -364,6 +362,27 @@ func (w *reconciler) overcommits(e, target *entry) bool {
 		}
 	}
 	return false
+}
+
+// plansOf returns the pending plans of deployments, with those that are loaded beside them.
+func (w *reconciler) plansOf(specs []*Spec) (plans []*Plan) {
+	for _, s := range specs {
+		if p := w.plan(s.Name); p != nil {
+			plans = append(plans, p)
+		}
+		if p := w.nexts[s.Name]; p != nil && w.next[s.Name] == nil {
+			plans = append(plans, p)
+		}
+	}
+	return plans
+}
+
+func (w *reconciler) allSpecs() []*Spec {
+	specs := make([]*Spec, len(w.specs))
+	for i := range w.specs {
+		specs[i] = &w.specs[i]
+	}
+	return specs
 }
 
 // nameHolders adds to a refusal for lack of memory which deployments hold some. p may be nil.

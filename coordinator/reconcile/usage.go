@@ -97,7 +97,7 @@ func (w *reconciler) usedBy(n *Node, p *Plan) usage {
 	if evicted := p.evictedToRAM(); evicted != nil {
 		for i := range evicted.Stages {
 			if s := &evicted.Stages[i]; s.Node == n.ID {
-				u.host += s.Forecast.HostPeakBytes + s.Forecast.RAMCopyBytes
+				u.host += s.Forecast.HostPeakBytes + s.ramCopyBytes()
 			}
 		}
 	}
@@ -110,7 +110,7 @@ func (w *reconciler) usedBy(n *Node, p *Plan) usage {
 			u.host += n.inRAM(s.Device, s.Forecast.PeakBytes) + s.Forecast.HostPeakBytes
 			u.idle[s.Device] += s.Forecast.Idle
 			if s.RAMCopy {
-				u.host += s.Forecast.RAMCopyBytes
+				u.host += s.ramCopyBytes()
 			}
 			if !s.RAMCopy || !s.Aside { // turns use the same copy
 				u.aside += s.Forecast.HostIdle

@@ -6,9 +6,11 @@ package loader
 import (
 	"context"
 	"errors"
+	"math"
 	"slices"
 
 	"github.com/distorch/distorch/agent/stage"
+	"github.com/distorch/distorch/model/tensor"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
 )
@@ -18,25 +20,33 @@ func (h *Deployment) staysInRAM(want *pb.Plan) bool {
 	return !h.failed && samePlan(want.GetEviction().GetInRam(), h.Plan)
 }
 
-// evictToRAM moves the stages that the plans want in RAM off their devices. Stages that cannot
-// be kept are freed, and their next load reads the file.
+// evictToRAM moves the stages that the plans want in RAM off their devices, except the weights that they
+// may retain. Stages that cannot be kept are freed, and their next load reads the file. A deployment's
+// report stays until its devices are free, because a request to free memory waits for that.
 func (f *Reconciler) evictToRAM(ctx context.Context, want map[string]*pb.Plan) {
 	for name, h := range f.loaded {
-		if h.inRAM || !h.staysInRAM(want[name]) {
+		p := want[name]
+		if !h.staysInRAM(p) || h.evictedBy == p.Epoch {
 			continue
 		}
-		if err := h.evictToRAM(ctx); err != nil {
+		h.evictedBy = p.Epoch
+		retained, err := h.evictToRAM(ctx, p.Eviction.InRam)
+		if err != nil {
 			h.close()
 			delete(f.loaded, name)
 			f.Log.Warn("cannot keep the evicted model in RAM; its next use reads the file", "deployment", name, "error", err)
 		} else {
-			f.Log.Info("stages evicted to RAM", "deployment", name, "epoch", h.Plan.Epoch)
+			f.Log.Info("stages evicted to RAM", "deployment", name, "epoch", h.Plan.Epoch, "retained_bytes", retained)
 		}
-		f.Withdraw(ctx, name)
+		if retained == 0 {
+			f.Withdraw(ctx, name)
+		}
 	}
 }
 
-func (h *Deployment) evictToRAM(ctx context.Context) error {
+// evictToRAM evicts the stages within the limits of a plan that has them, and returns the most bytes that
+// stay on their devices.
+func (h *Deployment) evictToRAM(ctx context.Context, limits *pb.Plan) (retained uint64, err error) {
 	// Stop serving all stages first, so that none is resumed by a late forward.
 	var stages []*stage.Stage
 	for i, s := range h.Stages {
@@ -47,15 +57,27 @@ func (h *Deployment) evictToRAM(ctx context.Context) error {
 		}
 	}
 	if len(stages) < len(h.Stages) || slices.Contains(stages, nil) {
-		return errNotEvictable
+		return 0, errNotEvictable
 	}
-	for _, st := range stages {
-		if err := st.EvictToRAM(ctx); err != nil {
-			return err
+	for i, st := range stages {
+		s := limits.Stages[h.Indices[i]]
+		if err := evictStage(ctx, st, s); err != nil {
+			return 0, err
 		}
+		retained += s.RetainedBytes
 	}
-	h.inRAM = true
-	return nil
+	return retained, nil
+}
+
+func evictStage(ctx context.Context, st *stage.Stage, s *pb.Stage) error {
+	st.LimitRAMCopies(tensor.Bytes(s.UncopiedBytes))
+	switch {
+	case s.RetainedBytes == 0 && s.UncopiedBytes == 0:
+		return st.EvictToRAM(ctx)
+	case s.RetainedBytes >= s.GetForecast().GetRamCopyBytes(): // the engine may pad the weights more than forecast
+		return st.EvictPartly(ctx, math.MaxInt64)
+	}
+	return st.EvictPartly(ctx, tensor.Bytes(s.RetainedBytes))
 }
 
 var errNotEvictable = errors.New("a stage that several devices share cannot be evicted to RAM")

@@ -35,7 +35,8 @@ type Deployment struct {
 	Stages  []Stage
 	Indices []int // of the stages in the plan
 	failed  bool
-	inRAM   bool // its stages are evicted to RAM
+	// evictedBy is the epoch of the last plan that evicted the stages to RAM, or 0.
+	evictedBy uint64
 	// Versions identify the files that the stages were loaded from, by id.
 	Versions map[string]modelfiles.Version
 	before   *Deployment // this node's stages of the previous plan, during the load
