@@ -280,7 +280,7 @@ func (w *reconciler) reconcileIdle(e *entry) (changed bool) {
 	if !e.use().Free {
 		reason = "the other model of its pair was evicted"
 	}
-	switch leaves := e.isResident() && (e.use().Free || e.isInRAM()); {
+	switch leaves := e.isResident() && (e.use().Free || e.isInRAM()) || e.use().Free && e.retainsWeights(); {
 	case e.use().Unload, leaves && !w.canEvictToRAM(e):
 		w.unload(e, reason)
 	case leaves:
@@ -344,6 +344,7 @@ func (w *reconciler) resume(e *entry) (handled, changed bool) {
 	}
 	wait := w.evictForPlan(e, false)
 	if wait == nil {
+		w.growRAMCopies(e, (*Stage).wholeCopy)
 		return true, true
 	}
 	if w.unload(e, "other GPUs are free"); w.isPlaceable(first) {
@@ -369,7 +370,11 @@ func (w *reconciler) setResumed(e *entry) {
 		p := *evicted.evictedToRAM()
 		p.Resumes, p.Cause, p.Stages = p.Epoch, "", slices.Clone(p.Stages)
 		for i := range p.Stages {
-			p.Stages[i].RAMCopy = true
+			s := &p.Stages[i]
+			s.Uncopied = max(s.Uncopied, s.wholeCopy()-s.neededRAM()) // the entries that it evicts get RAM first
+			if s.RAMCopy, s.Retained = true, 0; s.Aside || !w.node[s.Node].EvictsPartly {
+				s.Uncopied = 0
+			}
 		}
 		w.setPlan(p, cause{class: event.CauseRequested, text: "a request brings it back from RAM"})
 	}

@@ -281,7 +281,7 @@ func TestModelCacheProperties(t *testing.T) {
 			coarse.Hidden, coarse.Heads, coarse.MLP, coarse.Double, coarse.Single = 7680, 60, 30720, 3, 6
 			c.snapshot.Models[0] = testModel("flux-bf16", coarse, tensor.BF16)
 			for i := range 1 + r.IntN(2) {
-				c.cacheNode(fmt.Sprint("n", i), 30e9+r.Uint64N(70e9), 12e9+r.Uint64N(45e9))
+				c.cacheNode(fmt.Sprint("n", i), 30e9+r.Uint64N(70e9), 12e9+r.Uint64N(45e9)).EvictsPartly = seed%2 == 1
 			}
 			var claimed []string
 			settle := func(word string) {

@@ -301,15 +301,10 @@ func (w *reconciler) keepInRAM(entries []*entry, reason string) {
 	for _, e := range entries {
 		w.unload(e, reason)
 	}
-	var partial []*entry
+	w.evictPartly(slices.DeleteFunc(slices.Clone(entries), func(e *entry) bool { return !w.evictsPartly(e) }), reason)
 	for _, e := range entries {
 		switch {
-		case !w.canEvictToRAM(e):
-			continue
-		case w.evictsPartly(e):
-			if w.evictPartly(e, reason) {
-				partial = append(partial, e)
-			}
+		case !w.canEvictToRAM(e) || w.evictsPartly(e):
 			continue
 		case e.isResident():
 			w.evictToRAM(e, reason)
@@ -319,9 +314,6 @@ func (w *reconciler) keepInRAM(entries []*entry, reason string) {
 		if w.overcommits(e, e) {
 			w.unload(e, reason+", and RAM is full")
 		}
-	}
-	for _, e := range partial {
-		w.settleEviction(e)
 	}
 }
 

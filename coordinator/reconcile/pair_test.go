@@ -32,7 +32,8 @@ func (c *cluster) room(t *testing.T) {
 			t.Errorf("plans take %d bytes of %s's RAM, which has %d", use.host, n.Name, n.hostMemory())
 		}
 		for k := range n.Devices {
-			if d := &n.Devices[k]; use.devices[d.Name] > n.memory(d) {
+			d := &n.Devices[k]
+			if use.devices[d.Name] += retainedOn(n, d, plans); use.devices[d.Name] > n.memory(d) {
 				t.Errorf("plans take %d bytes of %s/%s, which has %d", use.devices[d.Name], n.Name, d.Name, n.memory(d))
 			}
 		}

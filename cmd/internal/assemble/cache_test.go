@@ -12,6 +12,7 @@ import (
 	"net/http"
 	"os"
 	"path/filepath"
+	"regexp"
 	"slices"
 	"strconv"
 	"strings"
@@ -128,7 +129,7 @@ func testCacheSwitchesModels(t *testing.T) {
 	r.load(c, "demo")
 	r.image(c, "demo")
 	r.expect(c, "a:evicted:ram demo:ready:gpu")
-	if v := c.json("GET", "/v1/deployments/a", nil); v["message"] != "in RAM until its next use: deployment demo needed its memory" {
+	if v := c.json("GET", "/v1/deployments/a", nil); !regexp.MustCompile(`^in RAM until its next use: deployment demo needed its memory; [\d.]+ MB of its weights stay on the GPU$`).MatchString(v["message"].(string)) {
 		t.Errorf("message: %v", v["message"])
 	}
 
@@ -144,7 +145,7 @@ func testCacheSwitchesModels(t *testing.T) {
 	restore()
 
 	r.expect(c, "a:evicted:ram demo:ready:gpu")
-	if v := c.json("POST", "/v1/free", nil); fmt.Sprint(v) != "map[deferred:[] freed:[demo]]" {
+	if v := c.json("POST", "/v1/free", nil); fmt.Sprint(v) != "map[deferred:[] freed:[a demo]]" { // a retains weights
 		t.Errorf("free: %v", v)
 	}
 	r.expect(c, "a:evicted:ram demo:evicted:ram")
@@ -154,6 +155,54 @@ func testCacheSwitchesModels(t *testing.T) {
 	r.expect(c, "a:evicted:unloaded demo:evicted:unloaded")
 	if r.image(c, "demo") != want {
 		t.Error("the model gives another output after a restart")
+	}
+}
+
+func TestCacheEntryGrowsWithoutReading(t *testing.T) { simulate(t, testCacheEntryGrowsWithoutReading) }
+
+// A larger request takes over the weights of an idle entry, whether they are on the GPU or partly in RAM.
+func testCacheEntryGrowsWithoutReading(t *testing.T) {
+	dir, path, _ := ownCopy(t)
+	r := newCacheRig(t, func(c *config.Config) { c.Models.Dirs, c.Agent.Devices[0].Memory = []string{dir}, 30e6 })
+	c := newWebClient(t, r.conn, "comfy")
+	r.load(c, "a")
+	want := r.image(c, "a")
+	grow := func(textTokens int64) {
+		t.Helper()
+		defer scrambleUnnoticed(t, path)()
+		before, spec := c.json("GET", "/v1/deployments/a", nil)["generation"], demoSpec()
+		spec["workload"] = map[string]int64{"width": 64, "height": 64, "text_tokens": textTokens, "batch": 1}
+		if v := c.json("POST", "/v1/deployments", map[string]any{"name": "a", "spec": spec}); v["generation"] == before {
+			t.Fatalf("the deployment has not changed: %v", v)
+		}
+		if r.image(c, "a") != want {
+			t.Errorf("the model was read again for %d text tokens", textTokens)
+		}
+	}
+	grow(16)
+	r.load(c, "b")
+	r.image(c, "b")
+	r.expect(c, "a:evicted:ram b:ready:gpu")
+	grow(32)
+}
+
+func TestCacheRetainsWeightsWithoutRAM(t *testing.T) { simulate(t, testCacheRetainsWeightsWithoutRAM) }
+
+// Two models take turns on a PC whose RAM holds neither. Each keeps its first blocks on the GPU.
+func testCacheRetainsWeightsWithoutRAM(t *testing.T) {
+	r := newCacheRig(t, func(c *config.Config) { c.Agent.Memory, c.Agent.Devices[0].Memory = 108e6, 30e6 })
+	c := newWebClient(t, r.conn, "comfy")
+	r.load(c, "a")
+	want := r.image(c, "a")
+	r.load(c, "b")
+	for _, turn := range [][2]string{{"b", "a:evicted:ram b:ready:gpu"}, {"a", "a:ready:gpu b:evicted:ram"}, {"b", "a:evicted:ram b:ready:gpu"}} {
+		if r.image(c, turn[0]) != want {
+			t.Errorf("%s gives another output", turn[0])
+		}
+		r.expect(c, turn[1])
+	}
+	if v := c.json("POST", "/v1/free", nil); fmt.Sprint(v) != "map[deferred:[] freed:[a b]]" {
+		t.Errorf("free: %v", v)
 	}
 }
 

@@ -16,12 +16,19 @@ import (
 // tenant is the memory that a deployment's plans reserve on one node.
 type tenant struct {
 	name, id string
-	evicted  bool              // only its weights are kept, in RAM
+	evicted  bool              // only its weights are kept, in RAM or on the GPU
 	computes map[string]bool   // by device
 	devices  map[string]uint64 // bytes by device
 	idle     map[string]uint64 // bytes by device, while the other model of its pair has the device
 	ram      uint64            // without donated
 	donated  uint64            // RAM for its stages on other nodes
+}
+
+func (t tenant) ownerKind() string {
+	if t.evicted {
+		return OwnerEvicted
+	}
+	return OwnerDeployment
 }
 
 // tenantsByNode returns the tenants of each registered node, in the order of the deployments. A plan
@@ -57,6 +64,7 @@ func addPlan(st *store.State, name string, p *pb.Plan, byNode map[string]*tenant
 	for _, s := range store.Seats(cmp.Or(evicted, p)) {
 		t := on(s.GetNode())
 		if evicted != nil {
+			t.devices[s.GetDevice()] += s.GetRetainedBytes()
 			continue
 		}
 		t.computes[s.GetDevice()] = true
@@ -111,7 +119,7 @@ func gpuMemory(d *pb.Device, tenants []tenant, sample Sample) *Memory {
 			planned = t.idle[d.GetName()]
 		}
 		if planned > 0 {
-			owners = append(owners, Owner{Kind: OwnerDeployment, Name: t.name, Planned: planned})
+			owners = append(owners, Owner{Kind: t.ownerKind(), Name: t.name, Planned: planned})
 		}
 	}
 	own := d.GetOverheadBytes()
@@ -141,12 +149,8 @@ func ramMemory(r *pb.NodeRecord, tenants []tenant, sample Sample) *Memory {
 	}
 	var local, donated []Owner
 	for _, t := range tenants {
-		kind := OwnerDeployment
-		if t.evicted {
-			kind = OwnerEvicted
-		}
 		if t.ram > 0 {
-			local = append(local, Owner{Kind: kind, Name: t.name, Planned: t.ram})
+			local = append(local, Owner{Kind: t.ownerKind(), Name: t.name, Planned: t.ram})
 		}
 		if t.donated > 0 {
 			donated = append(donated, Owner{Kind: OwnerDonated, Name: t.name, Planned: t.donated})

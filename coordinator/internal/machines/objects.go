@@ -86,7 +86,7 @@ type UnusedGPU struct {
 // Kinds of owner.
 const (
 	OwnerDeployment = "deployment"
-	OwnerEvicted    = "evicted" // weights of an evicted deployment, kept in RAM
+	OwnerEvicted    = "evicted" // weights of an evicted deployment, kept in RAM or on the GPU
 	OwnerDonated    = "donated" // blocks that a stage on another machine has offloaded
 	OwnerLent       = "lent"    // left to ComfyUI or another borrower
 	OwnerOthers     = "others"  // other programs

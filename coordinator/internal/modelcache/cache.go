@@ -14,6 +14,7 @@ import (
 
 	"github.com/distorch/distorch/coordinator/reconcile"
 	"github.com/distorch/distorch/coordinator/view"
+	"github.com/distorch/distorch/model/tensor"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
 )
@@ -93,6 +94,14 @@ func LocationOf(st *store.State, entry string) string {
 	return location
 }
 
+// retainedBytes returns the weights that an evicted plan keeps on its GPUs.
+func retainedBytes(p *pb.Plan) (n tensor.Bytes) {
+	for _, s := range p.GetEviction().GetInRam().GetStages() {
+		n += tensor.Bytes(s.GetRetainedBytes())
+	}
+	return n
+}
+
 // Describe adds to a status where a cache entry is, and why a deployment is evicted or waits.
 func (cl *Cache) Describe(st *store.State, d *pb.DeploymentStatus) {
 	eviction := d.Plan.GetEviction()
@@ -110,6 +119,9 @@ func (cl *Cache) Describe(st *store.State, d *pb.DeploymentStatus) {
 	case view.CacheState(d) != view.Evicted:
 	case d.Cache.Location == view.InRAM:
 		d.Message = "in RAM until its next use: " + eviction.GetReason()
+		if n := retainedBytes(d.Plan); n > 0 {
+			d.Message += fmt.Sprintf("; %v of its weights stay on the GPU", n)
+		}
 	default:
 		d.Message = "unloaded until its next use: " + cmp.Or(eviction.GetReason(), "no client asks for it")
 	}
@@ -132,7 +144,8 @@ func (cl *Cache) DescribeQueue(st *store.State, d *pb.DeploymentStatus, client s
 // isFreed reports whether an entry is off the GPUs and, with unload, out of RAM.
 func isFreed(st *store.State, entry string, unload bool) bool {
 	location := LocationOf(st, entry)
-	return location == view.Unloaded || location == view.InRAM && !unload
+	isOnGPU := func(name string) bool { return retainedBytes(st.Plans[name].Value) > 0 }
+	return location == view.Unloaded || location == view.InRAM && !unload && !slices.ContainsFunc(namesOf(st, entry), isOnGPU)
 }
 
 // freeProgress sorts entries into freed and deferred ones. pending reports that an idle entry
