@@ -306,6 +306,7 @@ class Target:
         self.part = name  # the deployment of this model, when it is placed
         self.notices: list[str] = []  # about the precision of the deployment, when it is ready
         self.waiting = ""  # why the deployment is not ready, while ready() waits for it
+        self.is_blocked = False  # ready() waits for another run to end
 
     @property
     def owned(self) -> bool:
@@ -334,7 +335,7 @@ class Target:
                 try:
                     self._await(need, needs, call, run, wanted or self.wanted)
                 finally:
-                    self.waiting, self._failed_since = "", None
+                    self.waiting, self.is_blocked, self._failed_since = "", False, None
                 self._run, self._needs = run, [*needs, need]
             return self.part
 
@@ -351,8 +352,10 @@ class Target:
             except ClusterError as e:
                 if e.code != "busy":
                     raise
+                self.is_blocked = True
                 self._report(str(e))
             else:
+                self.is_blocked = False
                 if self._is_ready(call):
                     return
             if call.cancelled.wait(BUSY_SECONDS):

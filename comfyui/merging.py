@@ -38,7 +38,7 @@ class Merger:
     """Changes the modules that all clones of a patcher share, and undoes the changes."""
 
     def __init__(self, deployment: Deployment) -> None:
-        self._deployment = deployment
+        self.deployment = deployment
         self._undo: list[tuple[dict[str, Any], str, Any]] = []
         self._revision: object = None  # the patches_uuid of _merged
         self._merged: dict[str, torch.Tensor] = {}
@@ -114,7 +114,7 @@ class Merger:
 
         for key in sorted(values):
             _map_tensors(values[key], key, collect)
-        weights = self._deployment.bring(tensors) if tensors else {}
+        weights = self.deployment.bring(tensors) if tensors else {}
         return {key: _map_tensors(value, key, lambda name, _: weights[name]) for key, value in values.items()}
 
 

@@ -34,9 +34,11 @@ ALL = 1e30  # bytes: more than any device has
 class Sharing:
     """What one sampling on a MODEL does about the local GPUs."""
 
+    is_enabled = True  # false in a child that samples ahead, which must not take back memory that ComfyUI uses
+
     def __init__(self, target, device: torch.device):
         self.target, self.device = target, device
-        self.shared = self._shared() if device.type != "cpu" else []
+        self.shared = self._shared() if self.is_enabled and device.type != "cpu" else []
 
     def _shared(self) -> list[tuple[str, str]]:
         """(node, device) of the cluster that are the device which ComfyUI uses."""

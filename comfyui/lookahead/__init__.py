@@ -1,0 +1,51 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Samples queued prompts ahead on idle PCs. docs/guides/queue-ahead.md describes the behaviour.
+
+A child process for each idle PC runs a queued prompt up to its output nodes. At the prompt's turn, ComfyUI finds the
+results in its cache, and runs the rest. A second executor in ComfyUI's own process would be unsafe, because progress,
+interrupts and the random generator are global.
+
+graph, forecast, schedule and pool decide without ComfyUI. dispatcher owns the state. hooks, turn and local run on
+ComfyUI's execution thread. child and worker run in a child.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import sys
+from collections.abc import Callable
+from typing import Any
+
+from .process import CHILD_VARIABLE
+
+log = logging.getLogger("distorch")
+
+OLD_COMFYUI = "Queued prompts are not sampled ahead: this ComfyUI's cache takes no outside results; update ComfyUI"
+
+_read_status: Callable[[], dict[str, Any]] | None = None
+
+
+def install() -> None:
+    """Connects to ComfyUI's server. It does nothing in a script, or in a child."""
+    global _read_status
+    server = getattr(getattr(sys.modules.get("server"), "PromptServer", None), "instance", None)
+    if getattr(server, "prompt_queue", None) is None or os.environ.get(CHILD_VARIABLE):
+        return
+    # The cache got this method together with cache providers.
+    if not hasattr(getattr(sys.modules.get("comfy_execution.caching"), "BasicCache", None), "set_local"):
+        log.info("distorch: %s", OLD_COMFYUI)
+        _read_status = lambda: {"prompts": [], "note": OLD_COMFYUI}  # noqa: E731
+        return
+    from .hooks import Hooks
+
+    hooks = Hooks(server)
+    hooks.install()
+    _read_status = hooks.dispatcher.status
+
+
+def status() -> dict[str, Any]:
+    """Returns which PC works on which prompt, and a sentence about what prevents sampling ahead. Any thread may call it."""
+    return _read_status() if _read_status else {"prompts": [], "note": ""}

@@ -1,0 +1,448 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Owns the state of sampling ahead, and gives queued prompts to children.
+
+ComfyUI's execution thread reports the running prompt, the children's threads report their jobs, and one thread of
+this module plans. No thread uses the network or waits for a child while it holds the lock.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import heapq
+import logging
+import threading
+import time
+from collections.abc import Callable
+from typing import Any
+
+from .. import progress
+from . import graph, payload, schedule, settings
+from .catalog import Catalog, read_list
+from .channel import Message
+from .forecast import HERE, Forecast, Pace
+from .graph import Plan, Prompt
+from .local import Held
+from .machines import Demand, Machines, Survey
+from .pool import Job, Pool, backoff_seconds
+from .process import Child
+from .stamps import Stamper, Unrepeatable
+
+log = logging.getLogger("distorch")
+
+WINDOW = 32  # queued prompts that are considered
+MAX_RESULT_BYTES = 1 << 30  # no job starts while the waiting results are larger
+MAX_CHILDREN = 7
+BUSY_SECONDS, IDLE_SECONDS = 0.25, 30.0  # between two plans without an event, with and without work
+
+
+@dataclasses.dataclass(eq=False)
+class Queued:
+    """A prompt in ComfyUI's queue, or the running one."""
+
+    id: str
+    number: float
+    prompt: Prompt
+    plan: Plan
+    previews: str | None  # the preview method that the prompt asks for
+    is_refused: bool = False  # a job for it failed, or could not be made
+
+
+@dataclasses.dataclass(eq=False)
+class Running:
+    item: Queued
+    pace: Pace
+    served_at: float | None = None  # when ComfyUI got the results of a job
+    machine: str = ""  # of that job
+
+
+class Dispatcher:
+    def __init__(self, queue: Any, clock: Callable[[], float] = time.monotonic) -> None:
+        self.clock, self.stamper = clock, Stamper()
+        self.lock = threading.Condition()  # notified when a job changes
+        self.running: Running | None = None
+        self.held: dict[str, Held] = {}  # by the digest of the node
+        self._queue, self._wake = queue, threading.Event()
+        self._thread: threading.Thread | None = None
+        self._catalog: Catalog | None = None
+        self._items: dict[int, Queued] = {}  # by the identity of the prompt's dict, which they keep alive
+        self._window: list[Queued] = []  # the next prompts that use the same models as _latest
+        self._latest: Queued | None = None  # the running prompt, or the last one
+        self._targets: dict[frozenset[str], list[Any]] = {}  # of the samplers of _latest, by their loaders
+        self._parts: list[Any] = []
+        self._jobs: dict[str, Job] = {}  # by Plan.key
+        self._failures: dict[str, tuple[int, float]] = {}  # by PC: how many in a row, and when to try again
+        self._pool, self._forecast, self._survey = Pool(self._start_child), Forecast(), Survey()
+        self._machines, self._epoch = Machines(), 0
+        self._note = self._logged_note = ""
+
+    def wake(self) -> None:
+        self._wake.set()
+
+    # The following methods are for ComfyUI's execution thread.
+
+    def reset(self) -> None:
+        """Forgets what ComfyUI has dropped with its cache, and has the children do the same."""
+        with self.lock:
+            self.stamper, self._epoch = Stamper(), self._epoch + 1
+            self.held.clear()
+            for job in list(self._jobs.values()):
+                self._drop(job)
+
+    def begin(self, prompt: Prompt, prompt_id: str, extra_data: dict[str, Any], execute_outputs: list[str]) -> Running:
+        """Takes the arguments of ComfyUI's PromptExecutor.execute."""
+        allowed = read_list()
+        with self.lock:
+            if self._catalog is None or self._catalog.allowed != allowed:
+                self._catalog, self._items = Catalog(allowed), {}
+            item = self._find_item((0, prompt_id, prompt, extra_data, execute_outputs))
+            if self._latest is None or self._latest.plan.models != item.plan.models:
+                self._targets, self._parts, self._machines = {}, [], Machines(spare_count=self._machines.spare_count)
+            if self._latest is None or self._latest.plan.kind != item.plan.kind:
+                self._failures, self._note = {}, ""
+            running = self.running = Running(item, Pace(self.clock()))
+            self._latest = item
+            if self._thread is None and item.plan.models:
+                self._thread = threading.Thread(target=self._plan_forever, name="distorch-lookahead", daemon=True)
+                self._thread.start()
+        self.wake()
+        self.stamper.note_files(prompt, item.plan)
+        return running
+
+    def record_step(self, running: Running, sampler: str, value: float, total: float, targets: list[Any]) -> None:
+        with self.lock:
+            plan = running.item.plan
+            self._targets[plan.loaders[sampler]] = targets
+            running.pace.record_step(self.clock(), sampler, value, total)
+            self._forecast.record_pace(plan, HERE, running.pace)
+            if self._window or running.pace.done <= 1:
+                self.wake()
+
+    def end(self, running: Running, is_success: bool) -> None:
+        with self.lock:
+            plan, now = running.item.plan, self.clock()
+            if is_success and running.served_at is None:
+                self._forecast.record_end(now, plan, HERE, running.pace)
+            elif is_success and running.served_at is not None:
+                self._forecast.record_after(plan, now - running.served_at)
+            self.running = None
+
+    def set_parts(self, targets: list[Any]) -> None:
+        """Sets the cluster.Target of each text encoder and VAE of the latest prompt."""
+        with self.lock:
+            self._parts = targets
+
+    def report_unsupported(self, note: str) -> None:
+        """Reports why this ComfyUI cannot sample ahead, if prompts are queued."""
+        with self.lock:
+            if self._queue.queue:
+                self._report(note)
+
+    def find_job(self, running: Running) -> Job | None:
+        with self.lock:
+            return self._jobs.get(running.item.plan.key)
+
+    def is_worth_waiting(self, job: Job) -> bool:
+        """Returns whether the running prompt ends sooner by waiting for its job. The caller holds the lock."""
+        now, plan = self.clock(), job.plan
+        if job.is_done or self._forecast.is_stalled(now, plan, job.machine, job.pace):
+            return False
+        entry = schedule.Entry(self._forecast.seconds(plan, HERE), self._forecast.seconds_after(plan), {})
+        waited = now - self.running.pace.start if self.running else 0.0
+        remaining = self._forecast.remaining(now, plan, job.machine, job.pace)
+        return schedule.is_worth_waiting(entry, remaining) and waited <= 2 * entry.seconds_here
+
+    def release(self, running: Running, job: Job, is_used: bool) -> None:
+        """Ends the running prompt's job, whether or not its results were used."""
+        with self.lock:
+            if is_used:
+                running.served_at, running.machine = self.clock(), job.machine
+            elif not job.is_done and self._forecast.is_stalled(self.clock(), job.plan, job.machine, job.pace):
+                self._count_failure(job, "it made no progress")
+            self._drop(job)
+            running.pace = Pace(self.clock())
+        self.wake()
+
+    def find_missing_inputs(self, running: Running) -> list[Queued]:
+        """Returns the prompts that a PC could start during the running one, if ComfyUI computed their inputs now."""
+        with self.lock:
+            self._read_queue()
+            if not any(item.plan.inputs for item in self._window) or not self._pool.is_ready:
+                return []
+            before = (1 - schedule.TOLERANCE) * self._first_turn()
+            planned = self._schedule(needs_inputs=False).assignments
+            items = [self._window[assignment.index] for assignment in planned if assignment.start_in < before]
+            return [item for item in items if not self._has_inputs(item.plan)]
+
+    def refuse(self, item: Queued, reason: str) -> None:
+        """Leaves a prompt to ComfyUI. An empty reason is not reported."""
+        with self.lock:
+            item.is_refused = True
+            if reason:
+                self._report(f"a queued prompt is not sampled ahead: {reason}")
+
+    def status(self) -> dict[str, Any]:
+        with self.lock:
+            items = [self.running.item] if self.running else []
+            is_active = bool(self._jobs or self._window and self._machines.seconds)
+            return {"prompts": [self._describe(i) for i in items + self._window if is_active], "note": self._note}
+
+    # The following methods plan. Unless they take the lock, the caller holds it.
+
+    def _plan_forever(self) -> None:
+        timeout = None
+        while True:
+            self._wake.wait(timeout)
+            self._wake.clear()
+            try:
+                timeout = self._plan()
+            except Exception:  # ComfyUI computes every prompt that has no result
+                log.exception("distorch: cannot plan the queued prompts")
+                timeout = IDLE_SECONDS
+                time.sleep(IDLE_SECONDS)
+
+    def _plan(self) -> float | None:
+        """Starts and cancels jobs. Returns the seconds until the next call, or None if only an event can need one."""
+        is_enabled = settings.is_enabled()
+        with self.lock:
+            if self.running is None and self._queue.currently_running:
+                return BUSY_SECONDS  # a prompt has left the queue and has not begun, or the reverse
+            self._read_queue(is_enabled)
+            demand = self._describe_demand()
+            needs_survey = is_enabled and bool(self._targets or self._pool)
+        machines = self._survey.read(self.clock(), demand) if needs_survey else Machines()
+        with self.lock:
+            if self.running is None and self._queue.currently_running:
+                return BUSY_SECONDS
+            self._read_queue(is_enabled)
+            self._set_machines(machines if demand.models == self._describe_demand().models else Machines(spare_count=machines.spare_count))
+            self._yield_to_running()
+            starts = self._choose_starts()
+        for item, machine in starts:
+            self._start(item, machine)
+        with self.lock:
+            if self._latest is not None and self._latest.plan.results:
+                latest = self._latest
+                self._pool.warm_up(self.clock(), lambda: self._make_warm_up(latest))
+            if self._pool.is_busy or self._window and machines.spare_count:
+                return BUSY_SECONDS
+            return IDLE_SECONDS if self._pool else None
+
+    def _find_item(self, entry: tuple[Any, ...]) -> Queued:
+        number, prompt_id, prompt, extra, outputs = entry[:5]
+        if id(prompt) not in self._items:
+            assert self._catalog is not None
+            plan = graph.make_plan(prompt, outputs, self._catalog.classify)
+            self._items[id(prompt)] = Queued(prompt_id, number, prompt, plan, extra.get("preview_method"))
+        return self._items[id(prompt)]
+
+    def _read_queue(self, is_enabled: bool = True) -> None:
+        """Updates the window, and drops the jobs and inputs that no prompt needs any more.
+
+        The window ends before a prompt with other models. Those may need the memory or the PC that a job would use.
+        """
+        with self._queue.mutex:
+            entries = heapq.nsmallest(WINDOW, self._queue.queue, key=lambda entry: entry[:2]) if is_enabled else []
+            if self.running is None and self._queue.currently_running:
+                return
+        items = [self._find_item(entry) for entry in entries]
+        current = [self.running.item] if self.running else []
+        self._items = {id(item.prompt): item for item in current + items}
+        models = self._latest.plan.models if self._latest else None
+        count = next((i for i, item in enumerate(items) if not models or item.plan.models != models), len(items))
+        self._window = items[:count]
+        active, wanted = ({item.plan.key for item in current + found} for found in (self._window, items))
+        for key, job in list(self._jobs.items()):
+            if key not in (wanted if job.is_done else active):
+                self._drop(job)
+        users = [*filter(None, [self._latest]), *items]
+        needed = {item.plan.digests[node] for item in users for node in item.plan.inputs}
+        self.held = {digest: held for digest, held in self.held.items() if digest in needed}
+        if not self._window and not self.running:
+            self._logged_note = ""
+
+    def _describe_demand(self) -> Demand:
+        plans = [item.plan for item in self._window if self._is_eligible(item)]
+        latest = self._latest.plan if self._latest else None
+        is_known = latest is not None and len(self._targets) >= len(set(latest.loaders.values()))
+        return Demand(
+            models=[target for targets in self._targets.values() for target in targets] if is_known else [],
+            parts=self._parts,
+            prompts=len(plans) + (self.running is not None),
+            forwards=sum(plan.steps * plan.forwards_per_step for plan in plans),
+            has_one_class=any(plan.has_one_class for plan in plans),
+        )
+
+    def _set_machines(self, machines: Machines) -> None:
+        assert self._catalog is not None
+        self._machines, now = machines, self.clock()
+        self._forecast.set_machines(now, {HERE: machines.home_seconds, **machines.seconds})
+        can_help = any(self._is_eligible(item) for item in [*filter(None, [self._latest]), *self._window])
+        wanted = max(1, machines.replica_count) if can_help and machines.home else 0
+        self._pool.resize(now, wanted, min(MAX_CHILDREN, machines.spare_count))
+        obstacles = [self._catalog.obstacle or item.plan.obstacle for item in self._window]
+        if machines.spare_count and any(obstacles):
+            self._report(f"queued prompts are not sampled ahead: {next(filter(None, obstacles))}")
+
+    def _is_eligible(self, item: Queued) -> bool:
+        return bool(item.plan.results and not item.is_refused and self._catalog and not self._catalog.obstacle)
+
+    def _has_inputs(self, plan: Plan) -> bool:
+        return all(plan.digests[node] in self.held for node in plan.inputs)
+
+    def _first_turn(self) -> float:
+        if self.running is None:
+            return 0.0
+        plan, now = self.running.item.plan, self.clock()
+        if self.running.served_at is not None:
+            return max(0.0, self._forecast.seconds_after(plan) - (now - self.running.served_at))
+        if job := self._jobs.get(plan.key):
+            return self._ready_in(job) + self._forecast.seconds_after(plan)
+        return self._forecast.remaining(now, plan, HERE, self.running.pace)
+
+    def _ready_in(self, job: Job) -> float:
+        return 0.0 if job.is_done else self._forecast.remaining(self.clock(), job.plan, job.machine, job.pace)
+
+    def _schedule(self, needs_inputs: bool) -> schedule.Schedule:
+        now, entries = self.clock(), []
+        free_in = {pc: max(0.0, self._failures.get(pc, (0, now))[1] - now) for pc in self._machines.seconds}
+        free_in.update((j.machine, self._ready_in(j)) for j in self._jobs.values() if not j.is_done and j.machine in free_in)
+        sampled = self._latest.plan.sampler_digests if self._latest else set()
+        for item in self._window:
+            plan, after = item.plan, self._forecast.seconds_after(item.plan)
+            job, shared = self._jobs.get(plan.key), plan.sampler_digests & sampled
+            if shared == plan.sampler_digests:  # ComfyUI's cache will have them
+                entries.append(schedule.Entry(after, after, {}))
+                continue
+            is_free = not shared and self._is_eligible(item) and (not needs_inputs or self._has_inputs(plan))
+            seconds_on = {pc: self._forecast.seconds(plan, pc) for pc in free_in if is_free}
+            ready_in = self._ready_in(job) if job else None
+            entries.append(schedule.Entry(self._forecast.seconds(plan, HERE), after, seconds_on, ready_in))
+            sampled |= plan.sampler_digests
+        return schedule.assign(self._first_turn(), entries, free_in)
+
+    def _is_blocked(self) -> bool:
+        targets = [*self._parts, *(target for found in self._targets.values() for target in found)]
+        return any(target.is_blocked for target in targets)
+
+    def _yield_to_running(self) -> None:
+        """Cancels the jobs that hold up the running prompt, which may need their memory or a new plan."""
+        if not self._is_blocked():
+            return
+        for job in [job for job in self._jobs.values() if not job.is_done and not job.results]:
+            if self._ready_in(job) > schedule.BLOCKED_WAIT * self._forecast.seconds(job.plan, HERE):
+                self._count_failure(job, "the running prompt needs its memory")
+                self._drop(job)
+
+    def _choose_starts(self) -> list[tuple[Queued, str]]:
+        """Cancels the jobs that ComfyUI will not wait for, and returns those to start now."""
+        if not self._window or not self._machines.seconds or self._is_blocked():
+            return []
+        planned = self._schedule(needs_inputs=True)
+        for job in (self._jobs[self._window[index].plan.key] for index in planned.too_late):
+            if not job.results:
+                self._drop(job)
+        if sum(len(data) for job in self._jobs.values() for data in job.results.values()) >= MAX_RESULT_BYTES:
+            return []
+        busy = {job.machine for job in self._jobs.values() if not job.is_done}
+        starts = [(self._window[a.index], a.machine) for a in planned.assignments if not a.start_in and a.machine not in busy]
+        return starts[: self._pool.idle_count]
+
+    def _start(self, item: Queued, machine: str) -> None:
+        """Stamps a prompt's inputs and starts its job. It takes the lock."""
+        plan = item.plan
+        try:
+            stamps = self.stamper.stamp(item.prompt, plan, plan.results)
+            with self.lock:
+                self.held = {key: held for key, held in self.held.items() if held.is_current(stamps)}
+                if not self._has_inputs(plan):
+                    return
+                outputs = {node: self.held[plan.digests[node]].outputs for node in plan.inputs}
+            inputs = {n: payload.encode(v, f"the output of {graph.describe_node(item.prompt, n)}") for n, v in outputs.items()}
+        except (Unrepeatable, TypeError, payload.TooLarge) as e:
+            self.refuse(item, str(e))
+            self.wake()
+            return
+        job = Job(plan, machine, stamps, Pace(self.clock()), self._machines.other_classes.get(machine, ""))
+        request = self._make_request(item, plan.child_prompt, list(plan.results))
+        with self.lock:
+            has_begun = self._latest is item
+            if not has_begun and self._pool.start(job, {**request, "machine": machine}, inputs):
+                self._jobs[plan.key] = job
+
+    def _make_request(self, item: Queued, prompt: Prompt, targets: list[str]) -> Message:
+        assert self._catalog is not None
+        return {
+            "prompt": prompt,
+            "targets": targets,
+            "results": targets,
+            "modules": self._catalog.find_modules(item.plan.child_prompt),
+            "previews": item.previews,
+            "machine": "",
+            "epoch": self._epoch,
+        }
+
+    def _make_warm_up(self, item: Queued) -> Message:
+        """Returns the request that imports a workflow's nodes and runs the cluster's loaders."""
+        loaders = graph.find_cluster_loaders(item.plan.child_prompt)
+        return {**self._make_request(item, loaders, list(loaders)), "results": []}
+
+    def _start_child(self) -> Child:
+        assert self._catalog is not None
+        return Child(settings.describe_comfyui(self._catalog.packs), self._on_message)
+
+    def _on_message(self, child: Child, message: Message, data: bytes) -> None:
+        """Handles a child's message. It takes the lock."""
+        with self.lock:
+            now = self.clock()
+            job = self._pool.receive(now, child, message, data)
+            if job is not None:
+                self._forecast.record_pace(job.plan, job.machine, job.pace)
+                if job.is_done:
+                    self._finish(now, job)
+            self.lock.notify_all()
+        if message["type"] in ("ready", "progress", "end", "exit"):
+            self.wake()
+
+    def _finish(self, now: float, job: Job) -> None:
+        if not job.error:
+            self._forecast.record_end(now, job.plan, job.machine, job.pace)
+            self._failures.pop(job.machine, None)
+            self._note = ""
+        elif not job.results:
+            self._count_failure(job, job.error)
+            self._drop(job)
+
+    def _count_failure(self, job: Job, reason: str) -> None:
+        count = self._failures.get(job.machine, (0, 0.0))[0] + 1
+        self._failures[job.machine] = count, self.clock() + backoff_seconds(count)
+        for item in self._items.values():
+            item.is_refused |= item.plan.key == job.plan.key
+        self._report(f"ComfyUI computes a queued prompt itself, because its job on {job.machine} failed: {reason}")
+
+    def _drop(self, job: Job) -> None:
+        self._pool.cancel(self.clock(), job)
+        if self._jobs.get(job.plan.key) is job:
+            del self._jobs[job.plan.key]
+
+    def _report(self, note: str) -> None:
+        """Shows a line in the sidebar, and logs it once until the queue is empty."""
+        self._note = note[0].upper() + note[1:]
+        if note != self._logged_note:
+            self._logged_note = note
+            log.info("distorch: %s", note)
+
+    def _describe(self, item: Queued) -> dict[str, Any]:
+        plan, job = item.plan, self._jobs.get(item.plan.key)
+        machine, state, step, steps = "", "waiting", 0, plan.steps
+        if job is not None:
+            machine, step, steps = job.machine, job.pace.done, job.pace.count_steps(plan)
+            state = "done" if job.is_done else "encoding" if not step else "sampling" if step < steps else "decoding"
+        elif self.running is not None and self.running.item is item:
+            machine, state = self.running.machine or ", ".join(self._machines.home), "running"
+            steps = self.running.pace.count_steps(plan)
+            step = steps if self.running.machine else self.running.pace.done
+        label = progress.find_prompt(item.prompt, next(iter(plan.loaders), None))[: progress.LABEL_CHARACTERS]
+        described = {"id": item.id, "number": item.number, "label": label, "machine": machine, "state": state}
+        return {**described, "step": step, "steps": steps}

@@ -1,0 +1,155 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Forecasts how long a prompt takes on each PC, from the progress of earlier ones. The caller supplies the clock.
+
+A prompt has three phases: the head before its first step (loading and encoding), the steps, and the tail after them
+(decoding and saving). The speed of a PC is taken from the steps alone, because the other phases may include loading.
+"""
+
+from __future__ import annotations
+
+import collections
+import dataclasses
+import statistics
+from collections.abc import Mapping
+
+from .graph import Plan
+
+HERE = ""  # in place of a PC's name: ComfyUI itself, with the first replica
+MAX_KINDS = 64
+SAMPLES = 3  # of a phase; the shortest counts
+SLOWDOWN_SECONDS = 600.0  # how long a PC's measured speed is trusted, so that a PC that was busy gets work again
+GRACE_SECONDS = 0.5  # added to twice the expected time between two reports before a child counts as hung
+
+
+class Pace:
+    """The progress of one prompt in one process."""
+
+    def __init__(self, now: float) -> None:
+        self.start = self.last_report = self.first_step = self.last_step = now
+        self._progress: dict[str, tuple[float, float]] = {}  # steps done and in all, by sampler
+        self._gaps: collections.deque[float] = collections.deque(maxlen=9)
+
+    @property
+    def done(self) -> int:
+        return int(sum(value for value, _ in self._progress.values()))
+
+    @property
+    def step_seconds(self) -> float | None:
+        return statistics.median_low(self._gaps) if self._gaps else None
+
+    def count_steps(self, plan: Plan) -> int:
+        """Returns the steps of all samplers. It is exact once each of them has reported."""
+        reported = int(sum(total for _, total in self._progress.values()))
+        return reported if len(self._progress) >= max(1, len(plan.loaders)) else max(reported, plan.steps)
+
+    def record_step(self, now: float, sampler: str, value: float, total: float) -> None:
+        previous = self._progress.get(sampler)
+        if not self._progress:
+            self.first_step = now
+        if previous is not None and value > previous[0]:
+            self._gaps.append((now - self.last_step) / (value - previous[0]))
+        self._progress[sampler] = value, total
+        self.last_report = self.last_step = now
+
+
+@dataclasses.dataclass
+class _Kind:
+    """The measurements of prompts that take equally long."""
+
+    step_seconds: float | None = None  # in ComfyUI
+    steps: int | None = None
+    phases: dict[str, collections.deque[float]] = dataclasses.field(default_factory=dict)
+
+    def add(self, phase: str, seconds: float) -> None:
+        self.phases.setdefault(phase, collections.deque(maxlen=SAMPLES)).append(max(0.0, seconds))
+
+    def get(self, phase: str, min_samples: int = 1) -> float | None:
+        samples = self.phases.get(phase, ())
+        return min(samples) if len(samples) >= min_samples else None
+
+
+class Forecast:
+    def __init__(self) -> None:
+        self._kinds: dict[str, _Kind] = {}  # the most recently used last
+        self._forward_seconds: Mapping[str, float] = {}
+        self._slowdowns: dict[str, tuple[float, float]] = {}  # by PC: step time over ComfyUI's, and when it was seen
+
+    def set_machines(self, now: float, forward_seconds: Mapping[str, float]) -> None:
+        """Sets the cluster's forecast of a forward for HERE and for each other PC."""
+        self._forward_seconds = forward_seconds
+        self._slowdowns = {pc: seen for pc, seen in self._slowdowns.items() if now - seen[1] < SLOWDOWN_SECONDS}
+
+    def record_pace(self, plan: Plan, machine: str, pace: Pace) -> None:
+        """Learns from the steps that a prompt has made so far."""
+        kind, seconds = self._kind(plan), pace.step_seconds
+        if seconds is None:
+            return
+        if machine == HERE:
+            kind.step_seconds = seconds
+        elif kind.step_seconds:
+            self._slowdowns[machine] = seconds / kind.step_seconds, pace.last_step
+        else:
+            kind.step_seconds = seconds / self._slowdown(machine)
+
+    def record_end(self, now: float, plan: Plan, machine: str, pace: Pace) -> None:
+        """Learns from a prompt that was computed to its end."""
+        if pace.done:
+            kind, place = self._kind(plan), "here" if machine == HERE else "ahead"
+            kind.steps = pace.done
+            kind.add(f"head {place}", pace.first_step - pace.start - self._step(plan, machine, pace))
+            kind.add(f"tail {place}", now - pace.last_step)
+
+    def record_after(self, plan: Plan, seconds: float) -> None:
+        """Learns how long ComfyUI needed for a prompt after it had the results."""
+        self._kind(plan).add("after", seconds)
+
+    def seconds_after(self, plan: Plan) -> float:
+        return self._kind(plan).get("after") or 0.0
+
+    def seconds(self, plan: Plan, machine: str) -> float:
+        """Returns the duration of a prompt that has not started."""
+        return self.remaining(0.0, plan, machine, Pace(0.0))
+
+    def remaining(self, now: float, plan: Plan, machine: str, pace: Pace) -> float:
+        steps = pace.count_steps(plan) if pace.done else self._kind(plan).steps or plan.steps
+        until_report = max(0.0, self._gap(plan, machine, pace) - (now - (pace.last_step if pace.done else pace.start)))
+        if pace.done >= steps:
+            return until_report
+        later_steps = steps - pace.done - 1
+        return until_report + later_steps * self._step(plan, machine, pace) + self._phase(plan, machine, "tail")
+
+    def is_stalled(self, now: float, plan: Plan, machine: str, pace: Pace) -> bool:
+        """Returns whether the next report of a prompt is overdue."""
+        gap = max(self._gap(plan, machine, pace), self._step(plan, machine, pace))
+        return now - pace.last_report > 2 * gap + GRACE_SECONDS
+
+    def _gap(self, plan: Plan, machine: str, pace: Pace) -> float:
+        """Returns the time from the latest step to the next one, or to the end."""
+        if not pace.done:
+            return self._phase(plan, machine, "head") + self._step(plan, machine, pace)
+        if pace.done >= pace.count_steps(plan):
+            return self._phase(plan, machine, "tail")
+        return self._step(plan, machine, pace)
+
+    def _phase(self, plan: Plan, machine: str, name: str) -> float:
+        kind, min_samples = self._kind(plan), 2 if name == "head" else 1  # the first head includes loading the model
+        ahead = None if machine == HERE else kind.get(f"{name} ahead", min_samples)
+        return (kind.get(f"{name} here", min_samples) or 0.0) if ahead is None else ahead
+
+    def _step(self, plan: Plan, machine: str, pace: Pace) -> float:
+        here = self._kind(plan).step_seconds or plan.forwards_per_step * self._forward_seconds.get(HERE, 0.0)
+        return pace.step_seconds or here * self._slowdown(machine)
+
+    def _slowdown(self, machine: str) -> float:
+        if machine in self._slowdowns:
+            return self._slowdowns[machine][0]
+        here, there = self._forward_seconds.get(HERE), self._forward_seconds.get(machine)
+        return there / here if here and there else 1.0
+
+    def _kind(self, plan: Plan) -> _Kind:
+        kind = self._kinds[plan.kind] = self._kinds.pop(plan.kind, _Kind())
+        if len(self._kinds) > MAX_KINDS:
+            del self._kinds[next(iter(self._kinds))]
+        return kind

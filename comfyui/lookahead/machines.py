@@ -1,0 +1,116 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Finds the PCs that can sample ahead, and asks the cluster for replicas on them."""
+
+from __future__ import annotations
+
+import dataclasses
+import math
+from collections.abc import Sequence
+from typing import Any
+
+from .. import nodes, parts, replicas
+from ..errors import ClusterError
+from . import graph
+
+NODES_SECONDS = 5.0  # between two readings of the cluster's PCs
+REPLICAS_SECONDS = 1.0  # between two attempts to list replicas
+DEMAND_SECONDS = 2.0  # between two repetitions of a demand that the cluster has met
+TIMEOUT_SECONDS = 3.0
+
+
+@dataclasses.dataclass(frozen=True)
+class Machines:
+    """The PCs of one workflow."""
+
+    home: tuple[str, ...] = ()  # those of the first replicas, which ComfyUI's own prompts use
+    home_seconds: float = 0.0  # per forward
+    seconds: dict[str, float] = dataclasses.field(default_factory=dict)  # per forward, by the other ready PCs
+    other_classes: dict[str, str] = dataclasses.field(default_factory=dict)  # of the PCs whose rounding differs
+    replica_count: int = 0  # of the other PCs, including those that still load
+    spare_count: int = 0  # of the other PCs that could hold a replica
+
+
+@dataclasses.dataclass(frozen=True)
+class Demand:
+    """The work that waits for the cluster."""
+
+    models: Sequence[Any]  # the cluster.Target of each diffusion model
+    parts: Sequence[Any]  # those of text encoders and VAEs
+    prompts: int  # that could be sampled now, including the running one
+    forwards: int
+    has_one_class: bool
+
+
+def combine(listed: Sequence[Sequence[Any]], usable: set[str]) -> Machines:
+    """Returns the PCs that have a replica of every model. listed has each model's replicas, the first one first."""
+    if not listed or not all(listed):
+        return Machines(spare_count=max(0, len(usable) - 1))
+    home = tuple(dict.fromkeys(name for found in listed for name in found[0].nodes))
+    others = [{r.node: r for r in found[1:] if not set(r.nodes) & set(home)} for found in listed]
+    names = set(others[0]).intersection(*others)
+    ready = [name for name in sorted(names) if all(found[name].is_ready for found in others)]
+    return Machines(
+        home=home,
+        home_seconds=max(found[0].seconds for found in listed),
+        seconds={name: max(found[name].seconds for found in others) for name in ready},
+        other_classes={
+            name: found[name].numerics
+            for first, found in zip(listed, others)
+            for name in ready
+            if found[name].numerics != first[0].numerics
+        },
+        replica_count=len(names),
+        spare_count=len(names | usable - set(home)),
+    )
+
+
+def find_usable(listed: Sequence[dict[str, Any]]) -> set[str]:
+    """Returns the PCs of /v1/nodes that have a GPU, or all PCs with a device if none has a GPU."""
+    devices = [(node["name"], device.get("kind")) for node in listed for device in node.get("devices") or []]
+    return {name for name, kind in devices if kind != "cpu"} or {name for name, _ in devices}
+
+
+def find_parts(prompt: graph.Prompt, cache: Any) -> list[Any]:
+    """Returns the cluster.Target of each text encoder and VAE that a prompt's loaders have put into ComfyUI's cache."""
+    entries = filter(None, map(cache.get_local, graph.find_cluster_loaders(prompt)))
+    patchers = (getattr(value, "patcher", None) for entry in entries for values in entry.outputs for value in values)
+    return [p.attachments[parts.MERGER].deployment.target for p in patchers if isinstance(p, parts.PartPatcher)]
+
+
+class Survey:
+    """Reads the cluster at a bounded rate. One thread uses it."""
+
+    def __init__(self) -> None:
+        self._usable: set[str] = set()
+        self._nodes_due = self._replicas_due = self._demand_due = -math.inf
+
+    def read(self, now: float, demand: Demand) -> Machines:
+        if now >= self._nodes_due:
+            self._nodes_due = now + NODES_SECONDS
+            try:
+                answer = nodes.CLUSTER.client().get("/v1/nodes", TIMEOUT_SECONDS)
+                self._usable = find_usable(nodes.listed(answer, "nodes"))
+            except ClusterError:
+                pass  # the running prompt reports the reason
+        if len(self._usable) < 2:
+            return Machines()
+        known = [replicas.list_replicas(target) for target in demand.models]
+        if not all(known) and now >= self._replicas_due:
+            self._replicas_due = now + REPLICAS_SECONDS
+            known = [replicas.list_replicas(target, refresh=True) for target in demand.models]
+        machines = combine(known, self._usable)
+        is_satisfied = len(machines.seconds) >= min(machines.spare_count, demand.prompts - 1)
+        if demand.prompts > 1 and (now >= self._demand_due or not is_satisfied):
+            self._demand_due = now + DEMAND_SECONDS
+            _ask_for_replicas(demand, len(machines.seconds))
+        return machines
+
+
+def _ask_for_replicas(demand: Demand, ready_count: int) -> None:
+    """Asks for the other parts only after the diffusion model, which needs the memory more."""
+    for target in demand.models:
+        replicas.demand(target, demand.prompts, demand.forwards, any_class=not demand.has_one_class)
+    for target in demand.parts:
+        replicas.demand(target, min(demand.prompts, ready_count + 1), demand.prompts, any_class=False)

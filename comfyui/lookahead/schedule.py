@@ -1,0 +1,84 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Assigns queued prompts to idle PCs by list scheduling in queue order. It is a pure function of forecasts.
+
+All times are seconds from now. A prompt's turn is the time at which ComfyUI has finished the prompts before it.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Mapping, Sequence
+
+MIN_SAVED_SECONDS = 0.2  # a shorter sampling does not repay the transfer of its results
+# The following are fractions of the time that a result saves.
+TOLERANCE = 0.1  # the error of a forecast: a result that is this late counts as on time
+LAST_WAIT = 0.7  # the lateness allowed at the end of the queue, where no later prompt could be taken instead
+MAX_WAIT = 0.9  # ComfyUI computes a prompt itself if the result is later than this
+BLOCKED_WAIT = 0.25  # how long the running prompt waits for a job that holds memory that it needs
+SLOW = 1.25  # a PC is slow if it needs more than this multiple of ComfyUI's time
+
+
+@dataclasses.dataclass(frozen=True)
+class Entry:
+    """The forecasts for one queued prompt."""
+
+    seconds_here: float  # in ComfyUI, without a result
+    seconds_after: float  # in ComfyUI, with a result
+    seconds_on: Mapping[str, float]  # by the PCs that may take it
+    ready_in: float | None = None  # when the result is complete, if a PC has taken the prompt
+
+    @property
+    def seconds_saved(self) -> float:
+        return self.seconds_here - self.seconds_after
+
+
+@dataclasses.dataclass(frozen=True)
+class Assignment:
+    index: int  # in the queue
+    machine: str
+    start_in: float
+
+
+@dataclasses.dataclass(frozen=True)
+class Schedule:
+    assignments: list[Assignment]
+    too_late: list[int]  # indices of taken prompts that ComfyUI will not wait for
+
+
+def is_worth_waiting(entry: Entry, seconds: float) -> bool:
+    """Returns whether waiting for a result ends a prompt sooner than computing it in ComfyUI."""
+    return seconds <= max(0.0, MAX_WAIT * entry.seconds_saved)
+
+
+def assign(first_turn: float, queue: Sequence[Entry], free_in: Mapping[str, float]) -> Schedule:
+    """Gives each prompt to the PC that finishes it first, if that is before its turn.
+
+    free_in has the time at which each PC becomes idle. The later assignments of a PC are included, because they move
+    the turns of the prompts behind them.
+    """
+    schedule, free, turn = Schedule([], []), dict(free_in), first_turn
+    for index, entry in enumerate(queue):
+        ready = entry.ready_in
+        if ready is None:
+            is_last = len(queue) - index <= len(free)
+            ends = [(free[pc] + seconds, pc) for pc, seconds in entry.seconds_on.items() if pc in free]
+            timely = [(end, pc) for end, pc in ends if end <= turn + _allowed_wait(entry, pc, is_last)]
+            if timely and entry.seconds_saved >= MIN_SAVED_SECONDS:
+                ready, machine = min(timely)
+                schedule.assignments.append(Assignment(index, machine, free[machine]))
+                free[machine] = ready
+        elif not is_worth_waiting(entry, ready - turn):
+            schedule.too_late.append(index)
+            ready = None
+        turn = turn + entry.seconds_here if ready is None else max(turn, ready) + entry.seconds_after
+    return schedule
+
+
+def _allowed_wait(entry: Entry, machine: str, is_last: bool) -> float:
+    if not is_last:
+        return TOLERANCE * entry.seconds_saved
+    if entry.seconds_on[machine] <= SLOW * entry.seconds_here:
+        return LAST_WAIT * entry.seconds_saved
+    return min(TOLERANCE * entry.seconds_on[machine], LAST_WAIT * entry.seconds_saved)

@@ -1,0 +1,333 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""The parts of sampling ahead that need no ComfyUI, in virtual time. tests/real/queue_ahead.py has the rest."""
+
+import contextlib
+import io
+import os
+import pathlib
+import random
+import signal
+import socket
+import subprocess
+import sys
+import tempfile
+import types
+import unittest
+import unittest.mock
+
+from comfyui import lookahead
+from comfyui.lookahead import channel, graph, machines, pool, process, schedule
+from comfyui.lookahead.forecast import HERE, Forecast, Pace
+from comfyui.lookahead.graph import NodeClass
+from comfyui.replicas import Replica
+
+CLASSES = {
+    "DistorchLoadDiffusionModel": NodeClass(("MODEL",), is_ours=True),
+    "DistorchLoadCLIP": NodeClass(("CLIP",), is_ours=True),
+    "DistorchLoadVAE": NodeClass(("VAE",), is_ours=True),
+    "UNETLoader": NodeClass(("MODEL",)),
+    "CLIPLoader": NodeClass(("CLIP",)),
+    "VAELoader": NodeClass(("VAE",)),
+    "ModelPatchLoader": NodeClass(("MODEL_PATCH",)),
+    "ApplyPatch": NodeClass(("MODEL",)),
+    "LoraLoader": NodeClass(("MODEL", "CLIP")),
+    "CLIPTextEncode": NodeClass(("CONDITIONING",)),
+    "KSampler": NodeClass(("LATENT",)),
+    "VAEDecode": NodeClass(("IMAGE",)),
+    "CreateVideo": NodeClass(("VIDEO",)),
+    "Switch": NodeClass(("COMFY_MATCHTYPE_V3",), is_lazy=True),
+    "Foreign": NodeClass(("CONDITIONING",), is_allowed=False),
+    "Save": NodeClass((), is_allowed=False),
+}
+
+
+def node(class_type, **inputs):
+    return {"class_type": class_type, "inputs": inputs}
+
+
+def sampler(**changes):
+    return node("KSampler", **{"model": ["model", 0], "positive": ["text", 0], "seed": 1, "steps": 4, **changes})
+
+
+def plan(**changes):
+    prompt = {
+        "model": node("DistorchLoadDiffusionModel", model="flux"),
+        "clip": node("DistorchLoadCLIP"),
+        "vae": node("DistorchLoadVAE"),
+        "text": node("CLIPTextEncode", clip=["clip", 0], text="a lighthouse"),
+        "sampler": sampler(),
+        "decode": node("VAEDecode", samples=["sampler", 0], vae=["vae", 0]),
+        "save": node("Save", images=["decode", 0]),
+        **changes,
+    }
+    return graph.make_plan(prompt, ["save"], CLASSES.__getitem__)
+
+
+class Plans(unittest.TestCase):
+    def test_child_encodes_samples_and_decodes(self):
+        found = plan()
+        self.assertEqual((found.results, found.inputs, found.obstacle), (("sampler", "decode"), (), ""))
+        self.assertEqual(set(found.child_prompt), {"model", "clip", "vae", "text", "sampler", "decode"})
+
+    def test_local_models_stay_in_comfyui(self):
+        found = plan(clip=node("CLIPLoader"), vae=node("VAELoader"))
+        self.assertEqual((found.results, found.inputs), (("sampler",), ("text",)))
+        self.assertEqual(set(found.child_prompt), {"model", "text", "sampler"})
+        self.assertEqual(found.child_prompt["text"], node(graph.INPUT_NODE))
+
+    def test_lora_with_local_encoder_patches_only_the_model(self):
+        found = plan(
+            clip=node("CLIPLoader"),
+            lora=node("LoraLoader", model=["model", 0], clip=["clip", 0]),
+            text=node("CLIPTextEncode", clip=["lora", 1]),
+            sampler=sampler(model=["lora", 0]),
+        )
+        self.assertEqual(found.inputs, ("text",))
+        self.assertEqual(found.child_prompt["lora"], node("LoraLoader", model=["model", 0], clip=None))
+
+    def test_obstacle_names_the_node(self):
+        patch = {"file": node("ModelPatchLoader"), "patch": node("ApplyPatch", model=["model", 0], patch=["file", 0])}
+        for changes, text in (
+            ({"text": node("Foreign")}, "node text (Foreign) is not allowed"),
+            ({**patch, "sampler": sampler(model=["patch", 0])}, "node file (ModelPatchLoader) loads a model in ComfyUI"),
+            ({"model": node("DistorchLoadDiffusionModel", run_on="den")}, "chooses a PC"),
+        ):
+            with self.subTest(text):
+                self.assertEqual(plan(**changes).results, ())
+                self.assertIn(text, plan(**changes).obstacle)
+
+    def test_local_diffusion_model_is_left_alone(self):
+        found = plan(model=node("UNETLoader"))
+        self.assertEqual((found.results, found.models, found.obstacle), ((), frozenset(), ""))
+
+    def test_results_are_data(self):
+        found = plan(video=node("CreateVideo", images=["decode", 0]), save=node("Save", video=["video", 0]))
+        self.assertEqual(found.results, ("sampler", "decode"))
+
+    def test_sampler_behind_a_switch_may_never_run(self):
+        self.assertEqual(plan(switch=node("Switch", a=["decode", 0]), save=node("Save", images=["switch", 0])).results, ())
+
+    def test_key_and_kind(self):
+        usual, seed, steps = plan(), plan(sampler=sampler(seed=2)), plan(sampler=sampler(steps=8))
+        self.assertEqual(len({usual.key, seed.key, steps.key}), 3)
+        self.assertEqual(usual.key, plan(save=node("Save", images=["decode", 0], prefix="other")).key)
+        self.assertEqual(usual.kind, seed.kind)
+        self.assertNotEqual(usual.kind, steps.kind)
+        self.assertNotEqual(usual.models, plan(model=node("DistorchLoadDiffusionModel", model="wan")).models)
+
+
+def simulate(prompts, slowdowns, start_delay=0.02):
+    """Returns when each prompt ends. ComfyUI needs 1 s for one, and the schedule is made again at every event."""
+    now, ends, ready, busy_until, running_until = 0.0, [], {}, dict.fromkeys(slowdowns, 0.0), 1.0
+    while True:
+        first = len(ends) + 1
+        seconds_on = {pc: slowdown + start_delay for pc, slowdown in slowdowns.items()}
+        queue = [schedule.Entry(1.0, 0.0, seconds_on, max(0, ready[i] - now) if i in ready else None) for i in range(first, prompts)]
+        free_in = {pc: max(0.0, until - now) for pc, until in busy_until.items()}
+        for a in schedule.assign(running_until - now, queue, free_in).assignments:
+            if not a.start_in:
+                ready[first + a.index] = busy_until[a.machine] = now + seconds_on[a.machine]
+        now = min([running_until, *(until for until in busy_until.values() if until > now)])
+        while now == running_until:
+            ends.append(now)
+            if len(ends) == prompts:
+                return ends
+            running_until = max(now, ready[len(ends)]) if len(ends) in ready else now + 1
+
+
+class Schedules(unittest.TestCase):
+    def test_equal_pcs_share_a_queue(self):
+        for others in (1, 2, 3):
+            for delay in (0.02, 0.15):
+                with self.subTest(others=others, delay=delay):
+                    ends = simulate(4 * (others + 1), {f"pc{i}": 1.0 for i in range(others)}, delay)
+                    self.assertLessEqual(ends[-1], 4 * (1 + delay) + 1e-9)
+
+    def test_half_speed_adds_half(self):
+        self.assertLess(simulate(12, {"attic": 2.0})[-1], 12 / 1.5 / 0.95)
+
+    def test_slow_pc_takes_a_prompt_further_down(self):
+        entry = schedule.Entry(1.0, 0.0, {"attic": 3.0})
+        self.assertEqual(schedule.assign(1.0, [entry] * 5, {"attic": 0.0}).assignments[0].index, 2)
+        self.assertEqual(schedule.assign(1.0, [entry] * 2, {"attic": 0.0}).assignments, [])
+
+    def test_no_prompt_ends_later_than_without(self):
+        rng = random.Random(1)
+        for _ in range(200):
+            slowdowns = {f"pc{i}": rng.uniform(0.3, 8) for i in range(rng.randint(1, 3))}
+            for index, end in enumerate(simulate(rng.randint(1, 20), slowdowns, rng.uniform(0, 0.5))):
+                self.assertLessEqual(end, index + 1 + 1e-9, slowdowns)
+
+    def test_long_queue_reaches_the_sum_of_the_speeds(self):
+        for slowdown in (0.5, 1.0, 1.1, 1.5, 2.5, 6.0):
+            self.assertGreater(100 / simulate(100, {"attic": slowdown})[-1], 0.9 * (1 + 1 / slowdown), slowdown)
+
+    def test_late_result_is_given_up(self):
+        self.assertEqual(schedule.assign(1.0, [schedule.Entry(1.0, 0.0, {}, ready_in=2.5)], {}).too_late, [0])
+
+    def test_short_prompt_is_not_worth_it(self):
+        entry = schedule.Entry(0.1, 0.0, {"attic": 0.1})
+        self.assertEqual(schedule.assign(1.0, [entry], {"attic": 0.0}).assignments, [])
+
+
+class Forecasts(unittest.TestCase):
+    def setUp(self):
+        self.plan, self.forecast = plan(), Forecast()
+        self.forecast.set_machines(0, {HERE: 0.5, "attic": 1.0})
+
+    def sample(self, machine, step, steps=4, head=0.0):
+        pace = Pace(0.0)
+        for i in range(1, steps + 1):
+            pace.record_step(head + i * step, "sampler", i, 4)
+            self.forecast.record_pace(self.plan, machine, pace)
+        return pace
+
+    def test_cluster_forecast_is_used_until_steps_are_measured(self):
+        self.assertEqual([self.forecast.seconds(self.plan, pc) for pc in (HERE, "attic")], [2.0, 4.0])
+        self.sample(HERE, 1.0)
+        self.assertEqual(self.forecast.seconds(self.plan, "attic"), 8.0)
+        self.sample("attic", 3.0)
+        self.assertEqual(self.forecast.seconds(self.plan, "attic"), 12.0)
+        self.forecast.set_machines(1000, {HERE: 0.5, "attic": 1.0})
+        self.assertEqual(self.forecast.seconds(self.plan, "attic"), 8.0, "an old measurement expires")
+
+    def test_loading_is_not_counted(self):
+        self.forecast.record_end(65.0, self.plan, HERE, self.sample(HERE, 1.0, head=60.0))
+        self.assertEqual(self.forecast.seconds(self.plan, HERE), 5.0)
+
+    def test_remaining_time_and_stall(self):
+        pace = self.sample("attic", 1.0, steps=2)
+        self.assertEqual(self.forecast.remaining(2.25, self.plan, "attic", pace), 1.75)
+        self.assertEqual([self.forecast.is_stalled(now, self.plan, "attic", pace) for now in (4.0, 5.0)], [False, True])
+
+
+class Machines(unittest.TestCase):
+    def test_pc_needs_a_ready_replica_of_every_model(self):
+        def replicas(*names, loading=""):
+            return [Replica(tuple(name.split("+")), "class", 1.0, name != loading) for name in names]
+
+        usable = {"den", "attic", "shed", "loft"}
+        found = machines.combine([replicas("den", "attic", "shed", "loft"), replicas("den", "attic", "shed", loading="shed")], usable)
+        self.assertEqual((list(found.seconds), found.replica_count, found.spare_count), (["attic"], 2, 3))
+        self.assertEqual(machines.combine([replicas("den+attic")], {"den", "attic"}).spare_count, 0)
+
+    def test_other_numerics_class_is_named(self):
+        listed = [Replica((name,), numerics, 1.0, True) for name, numerics in (("den", "a"), ("attic", "b"), ("shed", "a"))]
+        self.assertEqual(machines.combine([listed], set()).other_classes, {"attic": "b"})
+
+    def test_pc_without_gpu_is_not_usable_beside_a_gpu(self):
+        listed = [{"name": "den", "devices": [{"kind": "cuda"}, {"kind": "cpu"}]}, {"name": "nas", "devices": [{"kind": "cpu"}]}]
+        self.assertEqual(machines.find_usable(listed), {"den"})
+
+
+class FakeChild:
+    pid = 1
+
+    def __init__(self):
+        self.sent, self.is_stopped = [], False
+
+    def send(self, message, payload=b""):
+        self.sent.append(message["type"])
+
+    def stop(self):
+        self.is_stopped = True
+
+
+class Pools(unittest.TestCase):
+    def setUp(self):
+        self.children = []
+        self.pool = pool.Pool(lambda: self.children.append(FakeChild()) or self.children[-1])
+        self.job = pool.Job(plan(), "attic", {}, Pace(0.0))
+
+    def start_job(self):
+        self.pool.resize(0, 1, 1)
+        self.assertFalse(self.pool.start(self.job, {}, {}), "the child is still starting")
+        self.pool.receive(0, self.children[0], {"type": "ready"}, b"")
+        self.assertTrue(self.pool.start(self.job, {}, {}))
+
+    def test_no_child_without_a_spare_pc(self):
+        self.pool.resize(0, 1, 0)
+        self.assertEqual(self.children, [])
+        self.pool.resize(0, 3, 3)
+        self.pool.resize(0, 1, 0)
+        self.assertEqual([child.is_stopped for child in self.children], [True] * 3)
+
+    def test_child_that_ignores_a_cancellation_is_replaced(self):
+        self.start_job()
+        self.pool.cancel(0, self.job)
+        self.assertIsNone(self.pool.receive(1, self.children[0], {"type": "result", "node": "sampler"}, b"late"))
+        with self.assertLogs("distorch", "WARNING"):
+            self.pool.resize(pool.CANCEL_SECONDS + 1, 1, 1)
+        self.assertEqual(([child.is_stopped for child in self.children], self.job.results), ([True, False], {}))
+
+    def test_crashing_child_is_restarted_with_backoff(self):
+        self.start_job()
+        with self.assertLogs("distorch", "WARNING"):
+            for now in range(100):
+                self.pool.receive(now, self.children[-1], {"type": "exit", "text": "exit code 1"}, b"")
+                self.pool.resize(now, 1, 1)
+        self.assertTrue(self.job.is_done and self.job.error)
+        self.assertEqual(len(self.children), 7)
+
+
+# A parent with one child, whose import of ComfyUI connects to a port, sends its pid and then runs HANG.
+PARENT = """
+import sys, time, types
+package = sys.modules["lookahead"] = types.ModuleType("lookahead")
+package.__path__ = [sys.argv[1]]
+from lookahead import process
+process.Child({"argv": [], "path": [sys.argv[2], *sys.path]}, lambda *args: None)
+time.sleep(60)
+"""
+IMPORT = """
+import ctypes, os, signal, socket, time
+link = socket.create_connection(("127.0.0.1", {port}))
+{before}
+link.sendall(b"%d\\n" % os.getpid())
+{hang}
+"""
+
+
+class Processes(unittest.TestCase):
+    def test_comfyui_without_cache_providers_gets_one_line(self):
+        instance = types.SimpleNamespace(prompt_queue=object())
+        modules = {"server": types.SimpleNamespace(PromptServer=types.SimpleNamespace(instance=instance))}
+        with unittest.mock.patch.dict(sys.modules, modules), unittest.mock.patch.object(lookahead, "_read_status", None):
+            with self.assertLogs("distorch", "INFO") as logs:
+                lookahead.install()
+            self.assertEqual(lookahead.status(), {"prompts": [], "note": lookahead.OLD_COMFYUI})
+        self.assertEqual(len(logs.output), 1)
+
+    def test_channel_checks_lengths(self):
+        pipe = io.BytesIO()
+        channel.send(pipe, {"type": "result"}, b"abc")
+        self.assertEqual(channel.receive(io.BytesIO(pipe.getvalue())), ({"type": "result"}, b"abc"))
+        with self.assertRaises(EOFError):
+            channel.receive(io.BytesIO(pipe.getvalue()[:-1]))
+        with self.assertRaisesRegex(ValueError, "too large"):
+            channel.receive(io.BytesIO(channel.LENGTHS.pack(2, 1 << 60) + b"{}"))
+
+    def test_killed_parent_leaves_no_child(self):
+        cases = {"the closed pipe": ("", "time.sleep(60)")}
+        if sys.platform == "linux":
+            cases["the closed pipe"] = "ctypes.CDLL(None).prctl(1, 0)", "time.sleep(60)"
+            cases["the kernel, if it is stopped"] = "", "os.kill(os.getpid(), signal.SIGSTOP)"
+        for name, (before, hang) in cases.items():
+            with self.subTest(name), tempfile.TemporaryDirectory() as folder, socket.create_server(("127.0.0.1", 0)) as server:
+                server.settimeout(30)
+                pathlib.Path(folder, "comfy.py").write_text(IMPORT.format(port=server.getsockname()[1], before=before, hang=hang))
+                with subprocess.Popen([sys.executable, "-B", "-c", PARENT, os.path.dirname(process.PROGRAM), folder]) as parent:
+                    try:
+                        link = server.accept()[0]
+                        link.settimeout(30)
+                        pid = int(link.recv(100))
+                    finally:
+                        parent.kill()
+                with link, contextlib.suppress(ConnectionResetError):
+                    try:
+                        self.assertEqual(link.recv(1), b"")
+                    except socket.timeout:
+                        os.kill(pid, signal.SIGTERM if sys.platform == "win32" else signal.SIGKILL)
+                        raise
