@@ -10,6 +10,7 @@ import hashlib
 import json
 import os
 import socket
+import queue
 import ssl
 import threading
 import urllib.parse
@@ -112,6 +113,7 @@ class Server:
         self.flying, self.most = 0, 0
         self.connections, self.closed = [], False
         self.gate = threading.Event()  # forwards wait for it
+        self.replicas, self.demands = None, queue.Queue()  # without replicas, it lacks their route
         self.told = {}  # more metadata of each answer
         self.gate.set()
         self.entered = threading.Semaphore(0)
@@ -301,7 +303,14 @@ class Handler(BaseHTTPRequestHandler):
             return self.fail(404, "not_found", f"no deployment {parts[2]} here")
         if len(parts) == 3:
             return self.reply(200, s.deployment(parts[2]))
-        return self.forward(body)
+        return self.replicas(body) if parts[3] == "replicas" else self.forward(body)
+
+    def replicas(self, body):
+        if self.state.replicas is None:
+            return self.fail(404, "not_found", "there is no route " + self.path)
+        if body:
+            self.state.demands.put(json.loads(body))
+        return self.reply(200, {"replicas": self.state.replicas})
 
     def forward(self, body):
         s = self.state
