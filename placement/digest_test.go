@@ -41,6 +41,8 @@ func TestDigestSeesEveryFigure(t *testing.T) {
 		"scratch":        func(p *Problem) { p.Model.Runs[0].Block.Scratch++ },
 		"collective":     func(p *Problem) { p.Model.Runs[0].Block.Collective++ },
 		"repeated":       func(p *Problem) { p.Model.Runs[0].Block.Repeated++ },
+		"issue":          func(p *Problem) { p.Model.Runs[0].Block.Issue++ },
+		"minimum step":   func(p *Problem) { p.Model.MinStep++ },
 		"objective":      func(p *Problem) { p.Objective.Kind = ObjectivePair },
 		"size":           func(p *Problem) { p.Objective.Size = 3 },
 		"batch":          func(p *Problem) { p.Batches[0].Size = 3 },

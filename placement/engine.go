@@ -77,6 +77,11 @@ func ceilDiv(n Bytes, g int) Bytes { return (n + Bytes(g) - 1) / Bytes(g) }
 func partSeconds(c Cost, d *Device, rate Rate) seconds {
 	linear := max(c.Linear/rate.Linear, readSeconds(c, d))
 	s := seconds{compute: linear + c.Attention/rate.Attention + float64(c.Elementwise)/d.Memory}
+	if d.Kind == KindGPU {
+		s.compute = max(s.compute, c.Issue)
+	} else {
+		s.compute += c.Issue
+	}
 	if c.Expansion > 0 && !d.InCodes {
 		s.expansion = float64(c.Expansion) / d.Expansion
 	}

@@ -215,7 +215,7 @@ func foldRuns(runs []Run, dearest bool) Run {
 		a, b := &out.Block, r.Block
 		kept := bytes(a.Weights-a.Spare, b.Weights-b.Spare)
 		a.Weights, a.Staging, a.Expansion = bytes(a.Weights, b.Weights), bytes(a.Staging, b.Staging), bytes(a.Expansion, b.Expansion)
-		a.Linear, a.Attention = flops(a.Linear, b.Linear), flops(a.Attention, b.Attention)
+		a.Linear, a.Attention, a.Issue = flops(a.Linear, b.Linear), flops(a.Attention, b.Attention), flops(a.Issue, b.Issue)
 		a.Elementwise, a.Scratch, a.Collective = bytes(a.Elementwise, b.Elementwise), bytes(a.Scratch, b.Scratch), bytes(a.Collective, b.Collective)
 		a.Spare, a.Repeated = a.Weights-kept, bytes(a.Repeated, b.Repeated)
 		a.Query, a.KeyValue = bytes(a.Query, b.Query), bytes(a.KeyValue, b.KeyValue)

@@ -32,6 +32,7 @@ type Model struct {
 	fold         *fold   // where Runs counts some of the true ones as one
 	Heads        int     // attention heads: tensor parallel degrees divide it; 0 when the model cannot be split so
 	Lesser       float64 // part of the tokens, such as the text's, that one member of a group can have all of
+	MinStep      float64 // seconds in which the client prepares a forward while the cluster computes it
 }
 
 // Run is a number of identical blocks.
@@ -56,6 +57,7 @@ type Cost struct {
 	Query       Bytes   // Q of all tokens that attend each other in one block
 	KeyValue    Bytes   // K and V of these tokens, which a group that shares them exchanges; 0 where they cannot be shared out
 	Spare       Bytes   // of Weights, what only Model.Lesser takes: members without these tokens do without it
+	Issue       float64 // seconds in which the host issues the operations; a GPU computes meanwhile, and a CPU does not
 }
 
 // Blocks is the number of blocks of all runs.
@@ -117,6 +119,9 @@ func (m Model) Validate() error {
 	if !(m.Lesser >= 0 && m.Lesser < 1) {
 		return bad("lesser tokens", "%g of all: must be 0 or more, and less than 1", m.Lesser)
 	}
+	if !(m.MinStep >= 0 && m.MinStep <= maxOverheadSeconds) {
+		return bad("minimum step", "%g s is out of range", m.MinStep)
+	}
 	if len(m.Runs) < 1 || len(m.Runs) > maxRuns {
 		return bad("runs", "%d runs of blocks: must be 1 to %d", len(m.Runs), maxRuns)
 	}
@@ -168,6 +173,9 @@ func (c Cost) invalid() string {
 	}
 	if c.Spare > c.Weights {
 		return "spare weights are more than all weights"
+	}
+	if !(c.Issue >= 0 && c.Issue <= maxOverheadSeconds) {
+		return fmt.Sprintf("%g s of issuing is out of range", c.Issue)
 	}
 	if !(c.Linear >= 0 && c.Linear <= maxFLOPs) {
 		return fmt.Sprintf("%g linear FLOPs is out of range", c.Linear)

@@ -33,6 +33,7 @@ func Place(p Problem, opt Options) (*Plan, error) {
 	if !opt.SkipLosses {
 		plan.IfLost, err = s.losses(plan)
 	}
+	p.applyMinStep(plan)
 	return plan, err
 }
 

@@ -70,6 +70,10 @@ func (d digester) model(m Model) {
 	if m.Lesser > 0 {
 		d.floats(m.Lesser)
 	}
+	if m.MinStep > 0 {
+		d.add("min step")
+		d.floats(m.MinStep)
+	}
 	d.floats(m.Tokens)
 	d.cost(m.Head)
 	d.cost(m.Tail)
@@ -127,6 +131,10 @@ func (d digester) cost(c Cost) {
 	d.floats(c.Linear, c.Attention)
 	if c.KeyValue > 0 {
 		d.ints(int64(c.Query), int64(c.KeyValue))
+	}
+	if c.Issue > 0 {
+		d.add("issue")
+		d.floats(c.Issue)
 	}
 	if c.Repeated > 0 {
 		d.add("repeated")
@@ -204,6 +212,14 @@ func (e *CutError) Error() string { return "cut: " + e.Problem }
 // constraints; it does not search. Stages of several pipelines keep theirs. Errors: those of [Place], *[CutError] and
 // *[MisfitError].
 func Reprice(p Problem, stages []Stage) (*Plan, error) {
+	plan, err := repriceStages(p, stages)
+	if err == nil {
+		p.applyMinStep(plan)
+	}
+	return plan, err
+}
+
+func repriceStages(p Problem, stages []Stage) (*Plan, error) {
 	if err := p.validate(); err != nil {
 		return nil, err
 	}
@@ -452,6 +468,7 @@ func completeKept(p Problem, kept, best *Plan, opt Options) error {
 	}
 	var err error
 	kept.IfLost, err = s.losses(kept)
+	p.applyMinStep(kept)
 	return err
 }
 

@@ -8,6 +8,8 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/distorch/distorch/internal/recording"
+	"github.com/distorch/distorch/model/graph"
 	"github.com/distorch/distorch/placement"
 )
 
@@ -22,6 +24,7 @@ const maxBlockKinds = 3
 func (t *costTable) groupBlocks() {
 	kinds := clusterBlocks(t.packed.Runs)
 	for _, m := range []*placement.Model{&t.packed, &t.stored, &t.own[formPacked], &t.own[formStored]} {
+		addOverheads(m, t.program)
 		costs := map[int]placement.Cost{}
 		var runs []placement.Run
 		for i, r := range m.Runs {
@@ -38,6 +41,20 @@ func (t *costTable) groupBlocks() {
 		}
 		m.Runs = runs
 	}
+}
+
+// addOverheads adds the costs for each operation to a table that still has a run for each block.
+func addOverheads(m *placement.Model, p *graph.Program) {
+	total := 0
+	issue := func(s *graph.Segment) float64 {
+		total += s.Recorded().Operations
+		return recording.IssueSeconds(s.Recorded().Operations)
+	}
+	m.Head.Issue, m.Tail.Issue = issue(p.Head), issue(p.Tail)
+	for i := range m.Runs {
+		m.Runs[i].Block.Issue = issue(p.Runs[i].Block)
+	}
+	m.MinStep = recording.RecordSeconds(total)
 }
 
 // blockCluster is a set of runs with the mean of their weights and FLOPs, relative to those of all runs.
@@ -104,11 +121,11 @@ func meanCost(runs []placement.Run, kinds []int, kind int) (c placement.Cost) {
 		if b := r.Block; kinds[i] == kind {
 			n++
 			c.Weights, c.Expansion, c.Elementwise = c.Weights+b.Weights, c.Expansion+b.Expansion, c.Elementwise+b.Elementwise
-			c.Linear, c.Attention = c.Linear+b.Linear, c.Attention+b.Attention
+			c.Linear, c.Attention, c.Issue = c.Linear+b.Linear, c.Attention+b.Attention, c.Issue+b.Issue
 			c.Scratch, c.Staging = max(c.Scratch, b.Scratch), max(c.Staging, b.Staging)
 		}
 	}
 	c.Weights, c.Expansion, c.Elementwise = (c.Weights+n-1)/n, c.Expansion/n, c.Elementwise/n
-	c.Linear, c.Attention = c.Linear/float64(n), c.Attention/float64(n)
+	c.Linear, c.Attention, c.Issue = c.Linear/float64(n), c.Attention/float64(n), c.Issue/float64(n)
 	return c
 }
