@@ -12,6 +12,10 @@ const (
 	// together is how soon after another a copy still counts as following it: what
 	// the system slept too long is not paid twice.
 	together = time.Millisecond
+	// minSleep is how far copies may run ahead of the link before one waits. An idle Go process sleeps
+	// for at least 1 ms, which would make a copy of a few kilobytes a hundred times too slow. The time
+	// that is not slept stays in link.free, so the rate holds over several copies.
+	minSleep = time.Millisecond / 2
 	// pace is how long one piece of a copy takes.
 	pace                     = time.Millisecond
 	leastPiece, largestPiece = 64 << 10, 4 << 20
@@ -37,7 +41,9 @@ func (l *link) move(n int, do func(at, n int) error) error {
 		if err := do(at, m); err != nil {
 			return err
 		}
-		time.Sleep(time.Until(until))
+		if ahead := time.Until(until); ahead > minSleep {
+			time.Sleep(ahead)
+		}
 	}
 	return nil
 }
