@@ -30,6 +30,9 @@ const (
 	// minGain is the fraction of a forward that must be lost before repartitioning, which has its own
 	// cost. Losses below noiseFloor in one forward are ignored.
 	minGain, noiseFloor = 0.03, 0.005
+	// noiseSeconds is the smallest loss in one forward that counts. Below it, scheduling noise would
+	// repartition short forwards again and again, and each new partition compiles its programs.
+	noiseSeconds = 0.002
 	// minTokenShare is the smallest fraction of tokens that the planned heads must leave to a member.
 	minTokenShare = 0.02
 	// slowRatio and slowSeconds say how much slower than the leader alone a group's forward may be.
@@ -106,7 +109,8 @@ func (p *balancer) split(w work, here []bool) partition {
 	heads, tokens := p.even(w, here)
 	out := partition{work: w, parts: w.layOut(tokens), heads: heads}
 	if p.holds(w, here) {
-		if saves := p.slowest(&p.last)/p.slowest(&out) - 1; saves > noiseFloor {
+		before, after := p.slowest(&p.last), p.slowest(&out)
+		if saves := before/after - 1; saves > noiseFloor && before-after > noiseSeconds {
 			p.missed += saves
 		}
 		if p.missed <= minGain {

@@ -183,3 +183,15 @@ func TestPartOfWhatWasPlanned(t *testing.T) {
 		t.Errorf("by heads: %v and %v", a, b)
 	}
 }
+
+func TestNoiseDoesNotRepartitionShortForwards(t *testing.T) {
+	for seconds, isKept := range map[float64]bool{0.001: true, 1: false} {
+		p, w, here := newBalancer([]float64{0.5, 0.5}, nil), work{tokens: 100}, []bool{true, true}
+		d := p.split(w, here)
+		p.learn(0, &d, seconds)
+		p.learn(1, &d, 1.5*seconds)
+		if next := p.split(w, here); (next.parts[0] == d.parts[0]) != isKept {
+			t.Errorf("forwards of %g s: the partition went from %v to %v", seconds, d.parts, next.parts)
+		}
+	}
+}

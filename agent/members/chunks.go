@@ -3,7 +3,11 @@
 
 package members
 
-import "github.com/distorch/distorch/internal/backoff"
+import (
+	"time"
+
+	"github.com/distorch/distorch/internal/backoff"
+)
 
 // chunkTuner chooses the number of chunks in which members finish each block. With several chunks
 // the first rows are sent sooner, but small matrices are slower. That pays off when members wait
@@ -30,6 +34,15 @@ const (
 	// in forwards.
 	minTrialBackoff, maxTrialBackoff = 16, 1 << 10
 )
+
+// exchangeLatency is the wait for each block that even a fast link has. More chunks cannot hide
+// it, and they add messages.
+const exchangeLatency = 500 * time.Microsecond
+
+// avoidableWait returns the part of a forward's wait that several chunks might hide.
+func avoidableWait(waited time.Duration, blocks uint64) time.Duration {
+	return max(waited-time.Duration(blocks)*exchangeLatency, 0)
+}
 
 // chunks is the number for the next forward.
 func (e *chunkTuner) chunks(tokens int64) int {

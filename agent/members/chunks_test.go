@@ -3,7 +3,10 @@
 
 package members
 
-import "testing"
+import (
+	"testing"
+	"time"
+)
 
 // Members that wait for each other end their blocks in chunks, for as long as that helps.
 func TestEnding(t *testing.T) {
@@ -34,5 +37,15 @@ func TestEnding(t *testing.T) {
 	}
 	if tries == 0 || tries > 12 {
 		t.Errorf("many chunks were taken for %d of 200 forwards in which they saved nothing", tries)
+	}
+}
+
+func TestLatencyAloneTriesNoChunks(t *testing.T) {
+	for waited, want := range map[time.Duration]int{2 * time.Millisecond: 1, 20 * time.Millisecond: manyChunks} {
+		var e chunkTuner
+		e.learn(20, 1, (waited + time.Millisecond).Seconds(), avoidableWait(waited, 6).Seconds())
+		if got := e.chunks(20); got != want {
+			t.Errorf("%d chunks after a wait of %v in six blocks, want %d", got, waited, want)
+		}
 	}
 }

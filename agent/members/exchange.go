@@ -63,7 +63,7 @@ type arrival struct{ attempt, item uint64 }
 // open lets the others write, by a new key.
 func (b *inbox) open() (transport.RemoteKey, error) {
 	b.close()
-	r, err := b.host.Register(b.memory, transport.OnQueue(b.queue), transport.WithTag(b), transport.AtEpoch(b.imm.Epoch), transport.WithAccept(b.accept))
+	r, err := b.host.RegisterSink(b, uint64(len(b.memory)), transport.OnQueue(b.queue), transport.WithTag(b), transport.AtEpoch(b.imm.Epoch), transport.WithAccept(b.accept))
 	if err != nil {
 		return transport.RemoteKey{}, err
 	}
@@ -100,7 +100,9 @@ func (b *inbox) accept(peer transport.Peer, _ transport.RegionInfo, imm transpor
 
 // arrived counts rows that are whole.
 func (b *inbox) arrived(c transport.Completion) {
-	b.count(c.Region, arrival{c.Imm.Sequence, uint64(c.Imm.Branch)<<32 | uint64(c.Imm.Step)}, c.Length)
+	if c.Imm.MicroBatch != bundleMark {
+		b.count(c.Region, arrival{c.Imm.Sequence, uint64(c.Imm.Branch)<<32 | uint64(c.Imm.Step)}, c.Length)
+	}
 }
 
 func (b *inbox) count(region *transport.Region, a arrival, bytes uint64) {
@@ -110,6 +112,11 @@ func (b *inbox) count(region *transport.Region, a arrival, bytes uint64) {
 		return
 	}
 	b.got[a] += bytes
+	b.wake()
+}
+
+// wake notifies the goroutines in await. The caller holds mu.
+func (b *inbox) wake() {
 	close(b.changed)
 	b.changed = make(chan struct{})
 }
@@ -145,11 +152,12 @@ func (b *inbox) await(ctx context.Context, a arrival, bytes uint64) error {
 
 // target is another member of an attempt.
 type target struct {
-	member int
-	addr   string
-	node   transport.NodeID
-	key    transport.RemoteKey
-	local  *inbox // its inbox if it is in this process; otherwise nil
+	member  int
+	addr    string
+	node    transport.NodeID
+	key     transport.RemoteKey
+	local   *inbox // its inbox if it is in this process; otherwise nil
+	bundles bool   // it accepts bundles, unlike older releases
 }
 
 // exchange sends and receives one member's rows during one attempt.
@@ -176,6 +184,9 @@ func (b *inbox) exchange(ctx context.Context, fail context.CancelCauseFunc, send
 	b.begin(attempt)
 	for _, t := range others {
 		q := &queue{target: t, wake: make(chan struct{}, writers)}
+		if t.bundles && t.local == nil {
+			q.bundleBytes = min(maxBundleBytes, len(b.memory)) // a transfer must fit into the region
+		}
 		x.queues = append(x.queues, q)
 		for range writers {
 			x.wg.Go(func() { x.write(q) })
@@ -215,20 +226,12 @@ func (x *exchange) flush() {
 
 func (x *exchange) write(q *queue) {
 	for {
-		m, ok := q.take(x.ctx)
-		if !ok {
+		messages := q.take(x.ctx)
+		if messages == nil {
 			return
 		}
-		imm := x.imm
-		imm.Step, imm.Branch = uint32(m.Item), uint32(m.Item>>32)
-		rows := x.box.memory[m.At : m.At+m.Bytes]
-		var err error
 		x.sending.start()
-		if q.local != nil {
-			err = q.local.writeLocal(q.key, m, rows, imm.Sequence)
-		} else {
-			err = x.box.host.WriteImm(x.ctx, q.addr, q.node, q.key, uint64(m.At), [][]byte{rows}, imm)
-		}
+		err := x.transfer(q, messages)
 		x.sending.stop()
 		if errors.Is(err, transport.ErrClosed) {
 			x.fail(errLeaving)
@@ -240,10 +243,27 @@ func (x *exchange) write(q *queue) {
 	}
 }
 
+// transfer writes one message, or several in a bundle, to a member.
+func (x *exchange) transfer(q *queue, messages []group.Message) error {
+	imm, m := x.imm, messages[0]
+	at, data := uint64(m.At), x.box.memory[m.At:m.At+m.Bytes]
+	switch {
+	case q.local != nil:
+		return q.local.writeLocal(q.key, m, data, imm.Sequence)
+	case len(messages) > 1:
+		at, data = 0, appendBundle(nil, x.box.memory, messages)
+		imm.MicroBatch, imm.Step = bundleMark, uint32(len(data))
+	default:
+		imm.Step, imm.Branch = uint32(m.Item), uint32(m.Item>>32)
+	}
+	return x.box.host.WriteImm(x.ctx, q.addr, q.node, q.key, at, [][]byte{data}, imm)
+}
+
 // queue holds the messages for one member, which are sent in the order of need.
 type queue struct {
 	target
-	wake chan struct{} // holds a token for each writer that may look
+	wake        chan struct{} // holds a token for each writer that may look
+	bundleBytes int           // limit of a bundle; 0 sends every message alone
 
 	mu    sync.Mutex
 	left  []group.Message
@@ -273,27 +293,30 @@ func (q *queue) end() {
 	}
 }
 
-// take waits for a message; it is false when none will come.
-func (q *queue) take(ctx context.Context) (m group.Message, ok bool) {
+// take waits for the most urgent message, and returns it with the next ones that fit into its
+// bundle. It returns nil when no more will come.
+func (q *queue) take(ctx context.Context) []group.Message {
 	for {
 		q.mu.Lock()
 		if len(q.left) > 0 {
-			m = slices.MinFunc(q.left, func(a, b group.Message) int {
+			slices.SortFunc(q.left, func(a, b group.Message) int {
 				return cmp.Or(cmp.Compare(a.Item, b.Item), cmp.Compare(a.At, b.At))
 			})
-			q.left = slices.DeleteFunc(q.left, func(o group.Message) bool { return o == m })
+			n := countBundled(q.left, q.bundleBytes)
+			taken := q.left[:n:n]
+			q.left = q.left[n:]
 			q.mu.Unlock()
-			return m, true
+			return taken
 		}
 		ended := q.ended
 		q.mu.Unlock()
 		if ended {
-			return m, false
+			return nil
 		}
 		select {
 		case <-q.wake:
 		case <-ctx.Done():
-			return m, false
+			return nil
 		}
 	}
 }

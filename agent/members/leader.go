@@ -396,12 +396,12 @@ func (t *attempt) begin(here []bool) (msg *pb.MemberForward, others []target) {
 	g.change(func() {
 		g.attempt++
 		t.attempt, g.now = g.attempt, t
-		msg = &pb.MemberForward{Run: t.run.id, Attempt: t.attempt, Parts: []*pb.MemberPart{{Key: g.key.Proto()}}}
+		msg = &pb.MemberForward{Run: t.run.id, Attempt: t.attempt, Parts: []*pb.MemberPart{{Key: g.key.Proto(), Bundles: true}}}
 		for _, p := range g.peers {
 			m := &pb.MemberPart{Member: uint32(p.member)}
 			if here[p.member] {
-				others = append(others, target{p.member, p.at.Address, p.node, p.key, g.server.localInbox(g.memberKey(p.member))})
-				m.Key = p.key.Proto()
+				others = append(others, target{p.member, p.at.Address, p.node, p.key, g.server.localInbox(g.memberKey(p.member)), p.bundles})
+				m.Key, m.Bundles = p.key.Proto(), p.bundles
 			}
 			msg.Parts = append(msg.Parts, m)
 		}
@@ -463,7 +463,7 @@ func (t *attempt) learn(res group.Result, chunks int, others []target) {
 		g.last = t
 		t.recordTiming(0, timing{res.Compute - res.Waited, res.Waited})
 		g.balancer.recordLeader(r.dims, &t.partition, (res.Compute - res.Waited).Seconds())
-		g.chunking.learn(r.Tokens(), chunks, res.Compute.Seconds(), res.Waited.Seconds())
+		g.chunking.learn(r.Tokens(), chunks, res.Compute.Seconds(), avoidableWait(res.Waited, res.Blocks).Seconds())
 		slow := len(others) > 0 && g.balancer.isSlowerThanAlone(r.Tokens(), res.Compute.Seconds())
 		for _, o := range others {
 			if slow {

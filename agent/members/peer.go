@@ -30,6 +30,7 @@ const (
 // peer is the leader's view of a follower. Group.mu guards the mutable fields.
 type peer struct {
 	overlaps bool // the follower supports redundant keys and the shared tail, unlike older releases
+	bundles  bool // the follower accepts bundles, unlike older releases
 
 	group  *Group
 	member int
@@ -134,7 +135,7 @@ func (p *peer) runSession(parent context.Context) error {
 			g.reconnected(p.member)
 		}
 		p.tried, p.why, p.out, p.end, p.inputs, p.missedBeats = true, nil, out, end, inputs, 0
-		p.overlaps = met.GetOverlap()
+		p.overlaps, p.bundles = met.GetOverlap(), met.GetBundles()
 		p.key, p.cancelled, p.after, p.runs, p.conditionings = transport.RemoteKey{}, 0, 0, map[string]error{}, map[conditioningKey]bool{}
 		for id, r := range g.runs {
 			p.send(beginRun(id, r))

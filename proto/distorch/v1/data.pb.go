@@ -2709,6 +2709,7 @@ type MeetResponse struct {
 	Hello         *Hello                 `protobuf:"bytes,1,opt,name=hello,proto3" json:"hello,omitempty"`
 	Inputs        *RemoteKey             `protobuf:"bytes,2,opt,name=inputs,proto3" json:"inputs,omitempty"`      // where the leader writes what the stage gets
 	Overlap       bool                   `protobuf:"varint,520,opt,name=overlap,proto3" json:"overlap,omitempty"` // the member supports redundant_keys and shared_tail of MemberForward
+	Bundles       bool                   `protobuf:"varint,700,opt,name=bundles,proto3" json:"bundles,omitempty"` // the member accepts several small messages in one write
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2760,6 +2761,13 @@ func (x *MeetResponse) GetInputs() *RemoteKey {
 func (x *MeetResponse) GetOverlap() bool {
 	if x != nil {
 		return x.Overlap
+	}
+	return false
+}
+
+func (x *MeetResponse) GetBundles() bool {
+	if x != nil {
+		return x.Bundles
 	}
 	return false
 }
@@ -2939,6 +2947,7 @@ func (x *MemberForward) GetCut() uint64 {
 // MemberPart is what one member does of a forward.
 type MemberPart struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
+	Bundles       bool                   `protobuf:"varint,700,opt,name=bundles,proto3" json:"bundles,omitempty"` // as in MeetResponse
 	Member        uint32                 `protobuf:"varint,1,opt,name=member,proto3" json:"member,omitempty"`
 	FirstRow      uint64                 `protobuf:"varint,2,opt,name=first_row,json=firstRow,proto3" json:"first_row,omitempty"` // of the joint sequence
 	Rows          uint64                 `protobuf:"varint,3,opt,name=rows,proto3" json:"rows,omitempty"`
@@ -2976,6 +2985,13 @@ func (x *MemberPart) ProtoReflect() protoreflect.Message {
 // Deprecated: Use MemberPart.ProtoReflect.Descriptor instead.
 func (*MemberPart) Descriptor() ([]byte, []int) {
 	return file_distorch_v1_data_proto_rawDescGZIP(), []int{35}
+}
+
+func (x *MemberPart) GetBundles() bool {
+	if x != nil {
+		return x.Bundles
+	}
+	return false
 }
 
 func (x *MemberPart) GetMember() uint32 {
@@ -4471,11 +4487,12 @@ const file_distorch_v1_data_proto_rawDesc = "" +
 	"\x05epoch\x18\x04 \x01(\x04R\x05epoch\x12\x14\n" +
 	"\x05stage\x18\x05 \x01(\rR\x05stage\x12\x16\n" +
 	"\x06member\x18\x06 \x01(\rR\x06member\x12-\n" +
-	"\x12expect_incarnation\x18\a \x01(\tR\x11expectIncarnation\"\x83\x01\n" +
+	"\x12expect_incarnation\x18\a \x01(\tR\x11expectIncarnation\"\x9e\x01\n" +
 	"\fMeetResponse\x12(\n" +
 	"\x05hello\x18\x01 \x01(\v2\x12.distorch.v1.HelloR\x05hello\x12.\n" +
 	"\x06inputs\x18\x02 \x01(\v2\x16.distorch.v1.RemoteKeyR\x06inputs\x12\x19\n" +
-	"\aoverlap\x18\x88\x04 \x01(\bR\aoverlap\"R\n" +
+	"\aoverlap\x18\x88\x04 \x01(\bR\aoverlap\x12\x19\n" +
+	"\abundles\x18\xbc\x05 \x01(\bR\abundles\"R\n" +
 	"\x12MemberConditioning\x12\x10\n" +
 	"\x03run\x18\x01 \x01(\tR\x03run\x12\x16\n" +
 	"\x06digest\x18\x02 \x01(\tR\x06digest\x12\x12\n" +
@@ -4490,9 +4507,10 @@ const file_distorch_v1_data_proto_rawDesc = "" +
 	"\x0eredundant_keys\x18\x88\x04 \x01(\bR\rredundantKeys\x12 \n" +
 	"\vshared_tail\x18\x89\x04 \x01(\bR\n" +
 	"sharedTail\x12\x11\n" +
-	"\x03cut\x18\xcc\x03 \x01(\x06R\x03cut\"\x96\x01\n" +
+	"\x03cut\x18\xcc\x03 \x01(\x06R\x03cut\"\xb1\x01\n" +
 	"\n" +
-	"MemberPart\x12\x16\n" +
+	"MemberPart\x12\x19\n" +
+	"\abundles\x18\xbc\x05 \x01(\bR\abundles\x12\x16\n" +
 	"\x06member\x18\x01 \x01(\rR\x06member\x12\x1b\n" +
 	"\tfirst_row\x18\x02 \x01(\x04R\bfirstRow\x12\x12\n" +
 	"\x04rows\x18\x03 \x01(\x04R\x04rows\x12(\n" +
