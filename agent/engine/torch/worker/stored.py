@@ -277,6 +277,12 @@ def expand(out, raw, dtype, scale):
     if dtype in PLAIN and scale == 1:
         out.copy_(raw.view(PLAIN[dtype]))
         return
+    if dtype in FLOAT8 and out.device.type in ("cpu", "cuda"):
+        # Every compute dtype holds the codes exactly, and PyTorch multiplies by a number in float32.
+        out.copy_(raw.view(getattr(torch, FLOAT8[dtype])))
+        if scale != 1:
+            out.mul_(scale)
+        return
     per, width, convert = BLOCKS.get(dtype, (1, 1, None))
     if dtype in PLAIN:
         width = PLAIN[dtype].itemsize
