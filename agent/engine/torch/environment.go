@@ -16,12 +16,25 @@ var secretName = regexp.MustCompile(`(?i)TOKEN(_|$)|SECRET|PASSW|PASSPHRASE|CRED
 // urlWithUser matches a URL with a user name or a password, such as that of a proxy.
 var urlWithUser = regexp.MustCompile(`://[^/\s]*@`)
 
+// allocatorSettings returns variables that avoid page faults for tensors in RAM. Only Linux reads them.
+//
+// By default, glibc unmaps a thread's heap as soon as it is empty. The worker computes on threads, so
+// every block could fault in all its temporaries again.
+func allocatorSettings() []string {
+	return []string{
+		"MALLOC_ARENA_MAX=1",
+		"MALLOC_MMAP_THRESHOLD_=" + strconv.Itoa(32<<20),  // glibc's maximum; larger tensors are unmapped when freed
+		"MALLOC_TRIM_THRESHOLD_=" + strconv.Itoa(128<<20), // the most that stays free at the end of the heap
+		"THP_MEM_ALLOC_ENABLE=1",                          // PyTorch asks for huge pages
+	}
+}
+
 // environment returns the variables of a worker: those of this process, without any that would
 // change its Python or that may hold a secret. The worker computes graphs from clients. An allowlist
 // is not possible, because drivers and libraries read variables of many names.
 func environment(threads int) []string {
 	// Most Radeon GPUs have fused attention only with this variable. The user's own value comes later and wins.
-	out := []string{"TORCH_ROCM_AOTRITON_ENABLE_EXPERIMENTAL=1"}
+	out := append([]string{"TORCH_ROCM_AOTRITON_ENABLE_EXPERIMENTAL=1"}, allocatorSettings()...)
 	for _, kv := range os.Environ() {
 		name, value, _ := strings.Cut(kv, "=")
 		if strings.HasPrefix(name, "PYTHON") || strings.HasPrefix(name, "DISTORCH_") || secretName.MatchString(name) || urlWithUser.MatchString(value) {
