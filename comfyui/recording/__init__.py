@@ -6,9 +6,12 @@
 The graph format is described in docs/reference/recorded-graphs.md.
 """
 
+from . import shortcuts
 from .api import call, is_recording, is_remote, redeclare, trace, weight
 from .graph import Graph
 from .recorder import Backend
 from .refusal import Refused
+
+shortcuts.install()
 
 __all__ = ["Backend", "Graph", "Refused", "call", "is_recording", "is_remote", "redeclare", "trace", "weight"]

@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import collections
 import hashlib
 import json
 from collections.abc import Callable, Sequence
@@ -16,6 +17,10 @@ from . import calls
 from .calls import Call, Layout, TensorType
 
 VERSION = 1
+MAX_RECENT_GRAPHS = 8  # whose encoding is remembered
+
+# The arguments and the result of _encode, the newest first.
+_recent: collections.deque[tuple[dict[str, Any], list[str], tuple[bytes, str]]] = collections.deque(maxlen=MAX_RECENT_GRAPHS)
 
 # An operation has its position in the recording order, its call and its tensor arguments.
 Operation = tuple[int, Call, Sequence["Value"]]
@@ -125,8 +130,9 @@ def build(outputs: Sequence[Value]) -> Graph:
     weights: dict[tuple, int] = {}
     numbers: dict[Value, int] = {}
     for v in leaves:
-        if type(v.source) is Weight:
-            entry = files.setdefault(v.source.file, len(files)), v.source.name, *v.type.layout[:2]
+        if type(source := v.source) is Weight:
+            layout = v.type.layout
+            entry = files.setdefault(source.file, len(files)), source.name, layout.dtype, layout.shape
             numbers[v] = weights.setdefault(entry, len(weights))
     inputs = [v for v in leaves if type(v.source) is Input]
     numbers.update((v, len(weights) + i) for i, v in enumerate(inputs))
@@ -136,11 +142,15 @@ def build(outputs: Sequence[Value]) -> Graph:
     first: dict[int, int] = {}  # an operation's position to the number of its first result
     rows, count = [], len(weights) + len(inputs)
     for position, call, arguments in ops:
-        row = [first[v.source[0]] + v.index if type(v.source) is tuple else numbers[v] for v in arguments]
+        row = [0]
+        for v in arguments:  # before Python 3.12, a comprehension costs a function call
+            source = v.source
+            row.append(first[source[0]] + v.index if type(source) is tuple else numbers[v])
         if position in needless:
-            first[position] = row[0]
+            first[position] = row[1]
             continue
-        rows.append([texts.setdefault(call.text, len(texts)), *row])
+        row[0] = texts.setdefault(call.text, len(texts))
+        rows.append(row)
         if not call.writes:
             first[position] = count
             count += len(call.results)
@@ -152,10 +162,20 @@ def build(outputs: Sequence[Value]) -> Graph:
         "ops": rows,
         "outputs": [first[v.source[0]] + v.index if type(v.source) is tuple else numbers[v] for v in outputs],
     }
-    head = json.dumps(rest, separators=(",", ":"), check_circular=False)
-    text = f'{head[:-1]},"calls":[{",".join(texts)}]}}'.encode()
-    digest = hashlib.sha256(text).hexdigest()
+    text, digest = _encode(rest, list(texts))
     return Graph(text, digest, [v.source for v in inputs], [v.type.layout for v in outputs], list(files))
+
+
+def _encode(fields: dict[str, Any], call_texts: list[str]) -> tuple[bytes, str]:
+    """Returns a graph's JSON and its digest. Comparing with recent graphs is ten times as fast as encoding."""
+    for known_fields, known_texts, encoded in tuple(_recent):
+        if known_texts == call_texts and known_fields == fields:
+            return encoded
+    head = json.dumps(fields, separators=(",", ":"), check_circular=False)
+    text = f'{head[:-1]},"calls":[{",".join(call_texts)}]}}'.encode()
+    encoded = text, hashlib.sha256(text).hexdigest()
+    _recent.appendleft((fields, call_texts, encoded))
+    return encoded
 
 
 def _find_needless_copies(ops: Sequence[Operation], outputs: Sequence[Value]) -> set[int]:

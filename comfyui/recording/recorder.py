@@ -51,7 +51,7 @@ _EMPTY |= {id(aten.empty_strided.default), id(aten.new_empty_strided.default)}
 _ZEROS = _EMPTY | {id(aten.zeros.default), id(aten.zeros_like.default), id(aten.new_zeros.default)}
 
 _positions = itertools.count()
-_chosen: dict[tuple, Any] = {}  # the result of rewrites.choose, by the key that _scan builds
+chosen: dict[tuple, Any] = {}  # the result of rewrites.choose, by the key that scan builds
 
 
 class Backend(Protocol):
@@ -61,7 +61,7 @@ class Backend(Protocol):
         """Returns the bytes of each output, as a uint8 tensor that owns its storage."""
 
 
-def _scan(args: Iterable[Any], key: list[Any], tensors: list[torch.Tensor]) -> None:
+def scan(args: Iterable[Any], key: list[Any], tensors: list[torch.Tensor]) -> None:
     """Appends the tensors of arguments, and everything that the types of the results depend on."""
     for a in args:
         kind = type(a)
@@ -72,7 +72,7 @@ def _scan(args: Iterable[Any], key: list[Any], tensors: list[torch.Tensor]) -> N
             key.append(a)
         elif kind is list or kind is tuple:
             key.append("[")
-            _scan(a, key, tensors)
+            scan(a, key, tensors)
             key.append("]")
         elif isinstance(a, torch.Tensor):
             tensors.append(a)
@@ -81,6 +81,13 @@ def _scan(args: Iterable[Any], key: list[Any], tensors: list[torch.Tensor]) -> N
             key.append((repr(a),))  # 1, 1.0 and True are equal, and so are 0.0 and -0.0
         else:
             key.append(None if kind is torch.Generator else a)
+
+
+def remember(key: tuple, call: Any) -> None:
+    """Adds an entry to chosen, which is cleared when it is full."""
+    if len(chosen) >= MAX_CACHED_CALLS:
+        chosen.clear()
+    chosen[key] = call
 
 
 def _holds_zeros(t: torch.Tensor) -> bool:
@@ -130,6 +137,7 @@ class Recorder(TorchDispatchMode):
         super().__init__()
         self.backend, self.outer = backend, outer
         self.reads = 0
+        self.depth = -1  # the length of PyTorch's stack of dispatch modes while this one is on top
         self.has_returned, self.has_ended = threading.Event(), threading.Event()  # the function, and the whole call
         self.observe: Callable[[int, torch.UntypedStorage], None] | None = None  # is told of every event
         self._events = 0
@@ -152,9 +160,11 @@ class Recorder(TorchDispatchMode):
             return function(*args, **kwargs)
         # `with self` would also set global flags, which threads restore in the wrong order.
         torch._C._push_on_torch_dispatch_stack(self)
+        depth, self.depth = self.depth, torch._C._len_torch_dispatch_stack()
         try:
             return function(*args, **kwargs)
         finally:
+            self.depth = depth
             torch._C._pop_torch_dispatch_stack(None)
 
     def __torch_dispatch__(self, op: Any, types: Any, args: Sequence[Any] = (), kwargs: Any = None) -> Any:
@@ -166,10 +176,10 @@ class Recorder(TorchDispatchMode):
         """Records or computes an operation. This is the fast path, for arguments that are all in the graph."""
         key: list[Any] = [id(op)]
         tensors: list[Any] = []
-        _scan(args, key, tensors)
+        scan(args, key, tensors)
         if kwargs:
             key += kwargs
-            _scan(kwargs.values(), key, tensors)
+            scan(kwargs.values(), key, tensors)
         values, owner = [], None
         for t in tensors:
             if type(t) is not Remote:
@@ -182,9 +192,9 @@ class Recorder(TorchDispatchMode):
                 break
             values.append(value)
         else:
-            call = _chosen.get(tuple(key))
+            call = chosen.get(tuple(key))
             if type(call) is Call:
-                return self._record(call, tensors, values, owner)
+                return self.record(call, tensors, values, owner)
             if call is not None:
                 return call(self, op, args, kwargs or {})
         return self._dispatch_mixed(op, args, kwargs or {}, tensors, key)
@@ -203,11 +213,10 @@ class Recorder(TorchDispatchMode):
             if op.is_view and not args[0].is_inference() and type(args[0]) is not Remote:
                 return op(*args, **kwargs)  # autograd accepts no Remote as a view of such a tensor
             return self.dispatch(op, map_tensors(self._make_usable, args), map_tensors(self._make_usable, kwargs))
-        call = _chosen.get(tuple(key))
+        call = chosen.get(tuple(key))
         if call is None:
-            if len(_chosen) >= MAX_CACHED_CALLS:
-                _chosen.clear()
-            call = _chosen[tuple(key)] = rewrites.choose(op, args, kwargs, type_of)
+            call = rewrites.choose(op, args, kwargs, type_of)
+            remember(tuple(key), call)
         if not isinstance(call, Call):
             return call(self, op, args, kwargs)
         if real := [tensors[i] for i in call.writes if type(tensors[i]) is not Remote]:
@@ -250,9 +259,9 @@ class Recorder(TorchDispatchMode):
     def _record_mixed(self, call: Call, tensors: list) -> Any:
         values = [t._value if type(t) is Remote else self._make_input(t) for t in tensors]
         is_persistent = all((v.base or v).owner is None for v in values)
-        return self._record(call, tensors, values, None if is_persistent else self)
+        return self.record(call, tensors, values, None if is_persistent else self)
 
-    def _record(self, call: Call, tensors: list, values: list[Value], owner: Recorder | None) -> Any:
+    def record(self, call: Call, tensors: list, values: list[Value], owner: Recorder | None) -> Any:
         """Records a call. owner is None if all its arguments are persistent."""
         if call.returns_self:
             return tensors[0]
@@ -340,8 +349,8 @@ class Recorder(TorchDispatchMode):
                 value.source = (value.source[0], *cast.source[1:])
                 return target
         key = (type_of(target), type_of(source))
-        call = _chosen.get(key) or Call(aten.copy_.default, (target, source), {}, type_of, target.device)
-        _chosen[key] = call
+        call = chosen.get(key) or Call(aten.copy_.default, (target, source), {}, type_of, target.device)
+        chosen[key] = call
         return self._record_mixed(call, [target, source])
 
     def _compute_here(self, op: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
@@ -407,9 +416,9 @@ class Recorder(TorchDispatchMode):
         layout, dtype = of.layout, calls.NAMED[of.layout.dtype]
         shape = layout.shape if layout == calls.contiguous_layout(layout.shape, dtype) else (layout.extent,)
         key = ("zeros", shape, dtype, of.device)
-        call = _chosen.get(key) or Call(aten.zeros.default, [shape], {"dtype": dtype, "device": of.device}, type_of, of.device)
-        _chosen[key] = call
-        zeros = self._record(call, [], [], self)
+        call = chosen.get(key) or Call(aten.zeros.default, [shape], {"dtype": dtype, "device": of.device}, type_of, of.device)
+        chosen[key] = call
+        zeros = self.record(call, [], [], self)
         return self.dispatch(aten.as_strided.default, (zeros, layout.shape, layout.strides, 0), None)._value
 
     def _take_over(self, t: torch.Tensor) -> None:
@@ -478,7 +487,9 @@ class Recorder(TorchDispatchMode):
 
     def live_tensors(self) -> list[Remote]:
         """Returns the Remotes that Python still holds, and whose values this recorder has yet to compute."""
-        return [t for ref in self._made if (t := ref()) is not None and root_of(t).owner is self]
+        alive = [t for t in map(weakref.ref.__call__, self._made) if t is not None]
+        self._made = list(map(weakref.ref, alive))  # a call asks several times
+        return [t for t in alive if root_of(t).owner is self]
 
     def find_state(self, results: Iterable[Remote]) -> set[Value]:
         """Returns the roots of the live tensors that are neither results nor written back to real tensors."""

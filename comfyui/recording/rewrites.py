@@ -41,7 +41,7 @@ def choose(op: Any, args: Sequence[Any], kwargs: dict[str, Any], type_of: TypeOf
     if rewrite := _BY_NAME.get(packet) or _BY_NAME.get(name):
         return rewrite
     if packet in _DROPOUTS and not (args[1] and args[2]):
-        return _return_self
+        return return_self
     if packet in ("index", "index_put_", "index_put") and _needs_nonzero(packet, args):
         return _replace_masks
     if torch.Tag.inplace_view in op.tags:
@@ -93,11 +93,11 @@ def _choose_cast(op: Any, args: Sequence[Any], kwargs: dict[str, Any], type_of: 
     if named.get("copy") or op is aten._to_copy.default or options and not copy.is_copy:
         return copy
     if device == source.device:
-        return _return_self
+        return return_self
     return lambda recorder, op, args, kwargs: recorder.move(args[0], copy)
 
 
-def _return_self(recorder: Recorder, op: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
+def return_self(recorder: Recorder, op: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
     return args[0]
 
 
@@ -195,7 +195,7 @@ _BY_NAME: dict[str, Rewrite] = {
     **dict.fromkeys(("type_as", "to.other"), _cast_like),
     **dict.fromkeys(("expand_as", "view_as", "reshape_as"), _decompose),  # the other tensor only gives a shape
     **dict.fromkeys(("rand_like", "randn_like", "randint_like", "normal_", "uniform_", "exponential_"), _draw_like),
-    **dict.fromkeys(("detach_", "pin_memory", "_pin_memory", "lift_fresh"), _return_self),
+    **dict.fromkeys(("detach_", "pin_memory", "_pin_memory", "lift_fresh"), return_self),
     **dict.fromkeys(("conj", "_conj"), _conjugate),
     **dict.fromkeys(("index_fill", "index_fill_"), _fill_by_index),
     "copy_": lambda recorder, op, args, kwargs: recorder.copy(args[0], args[1]),
