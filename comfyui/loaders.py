@@ -13,7 +13,7 @@ import comfy.utils
 import folder_paths
 import nodes as comfy_nodes
 
-from . import diffusion, nodes, parts, precision, same
+from . import diffusion, nodes, parts, precision, revisions, same
 from .cluster import NOTHING, Target, deployment_name
 from .errors import ClusterError, shown
 from .recording import headers, loading
@@ -71,8 +71,7 @@ class Loader:
 
     @classmethod
     def revision(cls, name: str) -> str:
-        file = loading.path(nodes.CLUSTER, cls.FOLDER, name)
-        return f"{file.id}:{(nodes.CLUSTER.check(file.id) or {}).get('revision', '')}"
+        return revisions.resolve(nodes.CLUSTER, cls.FOLDER, name, lambda: loading.path(nodes.CLUSTER, cls.FOLDER, name).id)
 
     @classmethod
     def file_names(cls, inputs: dict[str, Any]) -> list[str]:

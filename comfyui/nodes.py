@@ -8,7 +8,7 @@ from __future__ import annotations
 import logging
 import urllib.parse
 
-from . import diffusion, gantt, outcome, same, stale
+from . import diffusion, gantt, outcome, revisions, same, stale
 from . import precision as precisions
 from .cluster import ANY, DEMO, DEPLOYMENT, NOTHING, USUAL, Cluster, memory_size, seconds, size
 from .errors import ClusterError, shown
@@ -209,13 +209,15 @@ def find(choice: str) -> tuple:
 
 def revision(choice: str) -> str:
     """Returns a text that changes whenever an entry of the loader's menu comes to mean other weights."""
+    if known := revisions.check_known(CLUSTER, "", choice):  # a file without a hand-written graph
+        return known
     try:
         return CLUSTER.revision(choice)
     except ClusterError:
         file = find(choice)[2]
         if file is None:
             raise
-        return f"{file.id}:{(CLUSTER.check(file.id) or {}).get('revision', '')}"
+        return revisions.resolve(CLUSTER, "", choice, lambda: file.id)
 
 
 def model_of(deployment: dict) -> dict:

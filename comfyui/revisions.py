@@ -1,0 +1,35 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Finds out with one request whether a loader's file was replaced. ComfyUI asks that before every prompt."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from .cluster import Cluster
+from .errors import ClusterError
+
+_ids: dict[tuple[str, str], str] = {}  # the file that a name meant last, by folder and name
+
+
+def check_known(cluster: Cluster, folder: str, name: str) -> str | None:
+    """Returns the revision of a file that resolve() has found, or None if the name may mean another one now."""
+    if (folder, name) not in _ids:
+        return None
+    try:
+        found = cluster.check(name)
+    except ClusterError as e:
+        if e.code not in ("not_found", "bad_request", "conflict"):
+            raise
+        found = None
+    return f"{found['id']}:{found['revision']}" if found and found["id"] == _ids[folder, name] else None
+
+
+def resolve(cluster: Cluster, folder: str, name: str, find_id: Callable[[], str]) -> str:
+    """Returns a text that changes when a file is replaced. find_id fetches the header, and is called only if needed."""
+    if revision := check_known(cluster, folder, name):
+        return revision
+    file_id = _ids[folder, name] = find_id()
+    # Several folders may have files of this name. Then only the id finds the right one.
+    return check_known(cluster, folder, name) or f"{file_id}:{(cluster.check(file_id) or {}).get('revision', '')}"
