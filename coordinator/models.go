@@ -14,6 +14,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/reflect/protoreflect"
 
 	"github.com/distorch/distorch/coordinator/internal/agents"
 	"github.com/distorch/distorch/coordinator/internal/convert"
@@ -93,13 +94,10 @@ func (c *Coordinator) ListModels(ctx context.Context, req *pb.ListModelsRequest)
 		if modelfiles.HasNoGraph(st.Models[id].Value) && (!req.GetAllFiles() || len(compared.Holders[id]) == 0) {
 			continue
 		}
-		r, ok := proto.Clone(st.Models[id].Value).(*pb.ModelRecord)
-		if !ok || id != req.GetGraphOf() && modelfiles.IsOverwritten(st, compared, id) {
+		if id != req.GetGraphOf() && modelfiles.IsOverwritten(st, compared, id) {
 			continue
 		}
-		if id != req.GetGraphOf() {
-			r.Graph, r.Weights, r.PackedWeights, r.PackedPatches = nil, nil, nil, nil
-		}
+		r := cloneModelRecord(st.Models[id].Value, id == req.GetGraphOf())
 		r.Name = names[id]
 		m := &pb.ModelStatus{Record: r, Copies: compared.Copies(id), Folders: compared.Folders(id)}
 		m.Difference = modelfiles.Difference(r.GetName(), m.Copies)
@@ -118,6 +116,20 @@ func (c *Coordinator) ListModels(ctx context.Context, req *pb.ListModelsRequest)
 	}
 	slices.SortStableFunc(out.Models, compareModels)
 	return out, nil
+}
+
+// cloneModelRecord returns a copy of a record. Without withGraph it leaves out the graph and the
+// lists of weights, which take far longer to copy than the rest.
+func cloneModelRecord(r *pb.ModelRecord, withGraph bool) *pb.ModelRecord {
+	shallow := &pb.ModelRecord{}
+	r.ProtoReflect().Range(func(field protoreflect.FieldDescriptor, v protoreflect.Value) bool {
+		shallow.ProtoReflect().Set(field, v)
+		return true
+	})
+	if !withGraph {
+		shallow.Graph, shallow.Weights, shallow.PackedWeights, shallow.PackedPatches = nil, nil, nil, nil
+	}
+	return proto.CloneOf(shallow)
 }
 
 // compareModels orders models by name, with the built-in demo last. Clients take the first
