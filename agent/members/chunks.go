@@ -13,13 +13,14 @@ import (
 // the first rows are sent sooner, but small matrices are slower. That pays off when members wait
 // for each other. It is pure.
 type chunkTuner struct {
-	whole  bool // always use one chunk, because the output depends on the number of rows
-	tokens int64
-	many   bool
-	tried  int     // forwards since the number changed
-	one    float64 // seconds of the last forward with one chunk
-	rest   int     // forwards until many are tried again
-	again  int     // the backoff after the next unsuccessful trial
+	whole   bool // always use one chunk, because the output depends on the number of rows
+	tokens  int64
+	many    bool
+	tried   int     // forwards since the number changed
+	one     float64 // seconds of the faster of the last two forwards with one chunk
+	stalled float64 // seconds of the last forward with one chunk if the leader waited in it; otherwise 0
+	rest    int     // forwards until many are tried again
+	again   int     // the backoff after the next unsuccessful trial
 }
 
 const (
@@ -60,8 +61,13 @@ func (e *chunkTuner) learn(tokens int64, chunks int, seconds, waited float64) {
 	e.tried++
 	switch {
 	case chunks == 1:
-		if e.one, e.rest = seconds, max(e.rest-1, 0); e.rest == 0 && !e.whole && waited > minWaitFraction*seconds {
-			e.many, e.tried = true, 0
+		// One forward is not enough. The first one compiles, and any trial would beat it.
+		before := e.stalled
+		if e.stalled = 0; waited > minWaitFraction*seconds {
+			e.stalled = seconds
+		}
+		if e.one, e.rest = min(before, e.stalled), max(e.rest-1, 0); e.rest == 0 && !e.whole && e.one > 0 {
+			e.many, e.tried, e.stalled = true, 0, 0
 		}
 	case e.tried == trialForwards && seconds >= e.one:
 		e.giveUp()

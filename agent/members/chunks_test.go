@@ -43,9 +43,23 @@ func TestEnding(t *testing.T) {
 func TestLatencyAloneTriesNoChunks(t *testing.T) {
 	for waited, want := range map[time.Duration]int{2 * time.Millisecond: 1, 20 * time.Millisecond: manyChunks} {
 		var e chunkTuner
-		e.learn(20, 1, (waited + time.Millisecond).Seconds(), avoidableWait(waited, 6).Seconds())
+		for range 2 {
+			e.learn(20, 1, (waited + time.Millisecond).Seconds(), avoidableWait(waited, 6).Seconds())
+		}
 		if got := e.chunks(20); got != want {
 			t.Errorf("%d chunks after a wait of %v in six blocks, want %d", got, waited, want)
 		}
+	}
+}
+
+func TestSlowFirstForwardDoesNotChooseChunks(t *testing.T) {
+	var e chunkTuner
+	e.learn(1000, 1, 10, 5)
+	for range 1 + trialForwards {
+		chunks := e.chunks(1000)
+		e.learn(1000, chunks, 1+float64(chunks)/10, 0.5)
+	}
+	if got := e.chunks(1000); got != 1 {
+		t.Errorf("%d chunks, although they are slower than one", got)
 	}
 }
