@@ -3,7 +3,7 @@
 
 """distorch for ComfyUI: a MODEL whose forward runs on a cluster."""
 
-from . import loaders, lookahead, page
+from . import heap, loaders, lookahead, page
 from .demo import DemoPicture, DemoText
 from .nodes import ClusterStatus, LoadDiffusionModel, Plan, Workload
 from .text import SaveConditioning
@@ -39,5 +39,6 @@ NODE_DISPLAY_NAME_MAPPINGS = {
 
 page.serve()
 lookahead.install()
+heap.freeze_startup_objects()
 
 __all__ = ["NODE_CLASS_MAPPINGS", "NODE_DISPLAY_NAME_MAPPINGS", "WEB_DIRECTORY"]
