@@ -86,6 +86,7 @@ func sections() []section {
 		{"links", "two agents that share tokens over slow links, and on unlike cores", linkFigures},
 		{"agents", "three agents against one, forecasts against measurements", agentFigures},
 		{"endpoint", "the HTTPS endpoint: overhead, both branches of CFG, load", endpointFigures},
+		{"household-step", "the fixed cost of a step, with one member and with two", fixedCostFigures},
 		{"spans", "what spans and an open page add to a step of 50 ms", spanFigures},
 		{"pipelines", "both forwards of a step with guidance on an agent each", pipelineFigures},
 		{"failover", "failover onto a full GPU, and the return to the former plan", failoverFigures},

@@ -101,8 +101,13 @@ func fillFloat8(dst []byte, key, first uint64, factor, offset float32) {
 }
 
 // Write writes a file of random weights; names are resolved.
-func Write(path string, entries []safetensors.Entry) (err error) {
-	header, size, err := safetensors.Header(entries, nil)
+func Write(path string, entries []safetensors.Entry) error {
+	return WriteWithMetadata(path, entries, nil)
+}
+
+// WriteWithMetadata is Write for a file with safetensors metadata.
+func WriteWithMetadata(path string, entries []safetensors.Entry, metadata map[string]string) (err error) {
+	header, size, err := safetensors.Header(entries, metadata)
 	if err != nil {
 		return err
 	}

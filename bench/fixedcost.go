@@ -1,0 +1,197 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package main
+
+import (
+	"bytes"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"strconv"
+	"time"
+
+	"github.com/distorch/distorch/bench/cluster"
+	"github.com/distorch/distorch/bench/weights"
+	"github.com/distorch/distorch/model/arch"
+	"github.com/distorch/distorch/model/arch/flux"
+	"github.com/distorch/distorch/model/safetensors"
+	"github.com/distorch/distorch/model/tensor"
+)
+
+const (
+	fixedCostPixels = 64 // 16 image tokens
+	fixedCostText   = 5  // tokens
+	fixedCostSteps  = 20 // of one round
+	fixedCostLimit  = 5  // milliseconds
+
+	shortStepPixels = 384 // at which the demo model's step takes tens of milliseconds
+)
+
+// fixedCostModel has the demo model's blocks and heads, and so its exchanges, but almost no arithmetic.
+func fixedCostModel() flux.Model {
+	return flux.Model{Channels: 4, Hidden: 64, Heads: 2, MLP: 64, Context: 64, Vector: 64, Double: 2, Single: 4, Axes: []int64{8, 12, 12}, Guidance: true}
+}
+
+// fixedCostFigures measures the part of a step that does not shrink with the work. It is the whole
+// time that an HTTPS client waits for a step with almost no work. Nothing is subtracted.
+func fixedCostFigures(ctx context.Context, o *options, r *report) error {
+	models := filepath.Join(o.dir, "fixed-cost-models")
+	if err := os.Mkdir(models, 0o700); err != nil {
+		return err
+	}
+	defer os.RemoveAll(models)
+	entries := weights.Entries(fixedCostModel().Build(arch.Options{}), func(string) tensor.DType { return tensor.BF16 })
+	if err := weights.WriteWithMetadata(filepath.Join(models, "fixed.safetensors"), entries, map[string]string{"axes_dim": "8,12,12"}); err != nil {
+		return err
+	}
+	demo, err := os.ReadFile(filepath.Join("demo", "demo.safetensors"))
+	if err == nil {
+		err = os.WriteFile(filepath.Join(models, "demo.safetensors"), demo, 0o600)
+	}
+	if err != nil {
+		return fmt.Errorf("copy the demo model; run this in the repository's root: %w", err)
+	}
+	gpu := []string{"--device", "cpu off", "--device", "sim:0 memory=192MiB h2d=400MB/s threads=1"}
+	return errors.Join(
+		withTwoAgents(ctx, o, models, nil, func(b stepBench) error { return b.measureFixedCost(ctx, r, "CPUs") }),
+		withTwoAgents(ctx, o, models, gpu, func(b stepBench) error {
+			return errors.Join(b.measureFixedCost(ctx, r, "simulated GPUs"), b.measureShortStep(ctx, r))
+		}),
+	)
+}
+
+// stepBench is a cluster with the agents a and b, and its client.
+type stepBench struct {
+	*cluster.Cluster
+	web    *cluster.Web
+	rounds int
+}
+
+// withTwoAgents calls measure with a cluster whose agents have the given flags.
+func withTwoAgents(ctx context.Context, o *options, models string, flags []string, measure func(stepBench) error) (err error) {
+	c, err := startCluster(ctx, o, models, 0, cluster.Member{Name: "a", Threads: 1, Args: flags}, cluster.Member{Name: "b", Threads: 1, Args: flags})
+	if err != nil {
+		return err
+	}
+	defer func() { err = errors.Join(err, c.Stop()) }()
+	w, err := c.Web(ctx)
+	if err != nil {
+		return err
+	}
+	defer w.Close()
+	return measure(stepBench{c, w, o.rounds})
+}
+
+// measureFixedCost reports a step with one member and with two.
+func (b stepBench) measureFixedCost(ctx context.Context, r *report, devices string) error {
+	one, err := b.deploySteps(ctx, "fixed", fixedCostModel(), fixedCostPixels, 1)
+	if err != nil {
+		return err
+	}
+	two, err := b.deploySteps(ctx, "fixed", fixedCostModel(), fixedCostPixels, 2)
+	if err != nil {
+		return err
+	}
+	times, err := alternate(ctx, b.rounds, one.runRound, two.runRound)
+	if err != nil {
+		return err
+	}
+	if !bytes.Equal(one.output, two.output) {
+		return errors.New("the output of two members differs from that of one")
+	}
+	for i, members := range []string{"one member", "two members"} {
+		r.figure(fmt.Sprintf("fixed cost of a step in ms, %s, %s", members, devices), float64(median(times[i]))/float64(time.Millisecond), target{fixedCostLimit, true},
+			"a whole step over HTTPS on loopback; 2+4 blocks of width 64, 21 tokens; bit-identical output")
+	}
+	return nil
+}
+
+// measureShortStep compares a short step of the demo model on two members with its forecast, which
+// has no term for a fixed cost.
+func (b stepBench) measureShortStep(ctx context.Context, r *report) error {
+	two, err := b.deploySteps(ctx, "demo", flux.Model{Channels: 16, Context: 64, Vector: 64}, shortStepPixels, 2)
+	if err != nil {
+		return err
+	}
+	times, err := alternate(ctx, b.rounds, two.runRound)
+	if err != nil {
+		return err
+	}
+	took := median(times[0])
+	r.row("the demo model's step on two simulated GPUs ÷ its forecast", fmt.Sprintf("%.2f", took.Seconds()/two.forecast), "",
+		"%s, forecast %.4g s; sequence parallelism at %d²", seconds(took), two.forecast, shortStepPixels)
+	return nil
+}
+
+// stepRunner runs the steps of one deployment.
+type stepRunner struct {
+	web           *cluster.Web
+	ask           ask
+	conditioning  string // digest
+	members, step int
+
+	output   []byte  // of the last step
+	forecast float64 // seconds of a step
+}
+
+// deploySteps deploys a model on one or two members.
+func (b stepBench) deploySteps(ctx context.Context, file string, model flux.Model, pixels int64, members int) (_ *stepRunner, err error) {
+	name, workload := fmt.Sprint(file, "-", members), fmt.Sprintf("%dx%[1]d,tokens=%d", pixels, fixedCostText)
+	split := []string{"--split", "tokens"}
+	if members == 1 {
+		split = []string{"--split", "layers", "--exclude", "b"}
+	}
+	if _, err := b.Command(ctx, append([]string{"deploy", name, "--wait", "--model", file + ".safetensors", "--workload", workload}, split...)...); err != nil {
+		return nil, err
+	}
+	s := &stepRunner{web: b.web, ask: fluxAsk(name, model, pixels, fixedCostText, tensor.F32), members: members}
+	s.conditioning, err = s.ask.prepare(ctx, b.web)
+	return s, err
+}
+
+// runRound returns the median time of fixedCostSteps steps.
+func (s *stepRunner) runRound(ctx context.Context) (time.Duration, error) {
+	var times []time.Duration
+	for range fixedCostSteps {
+		s.step++
+		body, err := s.ask.body(map[string]string{"run": s.ask.deployment, "step": strconv.Itoa(s.step), "conditioning": s.conditioning})
+		if err != nil {
+			return 0, err
+		}
+		began := time.Now()
+		answer, err := s.web.Call(ctx, "POST", "/v1/deployments/"+s.ask.deployment+"/forward", body)
+		times = append(times, time.Since(began))
+		if err == nil {
+			err = s.readAnswer(answer)
+		}
+		if err != nil {
+			return 0, err
+		}
+	}
+	return median(times), nil
+}
+
+// readAnswer keeps an answer's output and forecast. It returns an error if a member was left out.
+func (s *stepRunner) readAnswer(answer []byte) error {
+	f, err := safetensors.Parse(bytes.NewReader(answer))
+	if err != nil {
+		return err
+	}
+	var shares []json.RawMessage
+	var forecast struct {
+		Step float64 `json:"step_seconds"`
+	}
+	if err := errors.Join(json.Unmarshal([]byte(f.Metadata()["shares"]), &shares), json.Unmarshal([]byte(f.Metadata()["forecast"]), &forecast)); err != nil {
+		return err
+	}
+	if len(shares) != s.members {
+		return fmt.Errorf("%d of %d members have computed step %d of %s", len(shares), s.members, s.step, s.ask.deployment)
+	}
+	s.forecast = forecast.Step
+	s.output, _, err = f.Read("out")
+	return err
+}
