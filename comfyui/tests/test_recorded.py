@@ -17,7 +17,7 @@ from comfy import model_base, model_detection
 from local_backend import LocalBackend
 from test_lora import LoRAAdapter
 
-from comfyui import batching, diffusion, recording
+from comfyui import batching, diffusion, recording, rows
 from comfyui.cluster import Target
 from comfyui.recording import headers
 from comfyui.recording.deployment import NoRoom
@@ -189,6 +189,20 @@ class Recorded(case.Connected):
             self.backend.compute = lambda graph: (both.wait(), compute(graph))[1]
             torch.testing.assert_close(self.sample(scaled, cfg=2.0, steps=1), batched)
         self.assertEqual(len(self.backend.graphs), 4)
+
+    def test_record_apart_gives_each_row_and_condition_a_forward(self):
+        scaled = self.model.clone()
+        scaled.model_options["transformer_options"]["rope_options"] = {"scale_x": 2.0}
+        batched = self.sample(scaled, cfg=2.0, steps=1, batch=3)
+        self.assertEqual(len(self.backend.graphs), 1)  # a prompt without the input keeps one graph
+        self.model.forms.records_apart = True
+        self.sample(self.patched(), cfg=2.0, steps=1, batch=3)
+        self.assertEqual(len(self.backend.graphs), 2)  # a patch may combine rows
+        together, compute = threading.Barrier(6, timeout=60), self.backend.compute
+        self.backend.compute = lambda graph: (together.wait(), compute(graph))[1]
+        with mock.patch.object(rows, "TENSOR_CLASSES", ("Held",)):  # the double's class of conditions
+            torch.testing.assert_close(self.sample(scaled, cfg=2.0, steps=1, batch=3), batched)
+        self.assertEqual(len({g.digest for g in self.backend.graphs[2:]}), 1)
 
     def test_methods_outside_a_sampling_are_recorded(self):
         inner = self.model.model.diffusion_model

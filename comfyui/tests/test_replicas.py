@@ -1,0 +1,170 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Demands for replicas, the binding of runs and rows, and the recording of rows apart."""
+
+from __future__ import annotations
+
+import collections
+import json
+import types
+import unittest
+from typing import Any
+from unittest import mock
+
+import case
+import server
+import torch
+
+from comfyui import nodes, replicas, rows
+from comfyui.replicas import Replica
+
+MODEL = "tiny"
+WAIT_SECONDS = 60  # for an event that must happen
+
+
+def listed(node: str, numerics: str, seconds: float = 1.0, is_ready: bool = True) -> dict[str, Any]:
+    """Returns a replica as the coordinator lists it."""
+    times = {"compute_seconds": seconds, "transfer_seconds": 0.0}
+    return {"nodes": [node], "numerics_class": numerics, **times, "ready": is_ready, "on_demand": node != "a"}
+
+
+class AssignRows(unittest.TestCase):
+    def test_each_row_goes_where_it_finishes_first(self) -> None:
+        for others, want in (
+            ([], "----"),
+            ([("b", "x", 1.0, True)], "----"),  # the coordinator divides one class
+            ([("b", "y", 1.0, True)], "-b-b"),
+            ([("b", "y", 2.0, True)], "--b-"),
+            ([("b", "y", 3.9, True)], "----"),  # too close to be sure
+            ([("b", "y", 1.0, False)], "----"),
+            ([("b", "x", 1.0, True), ("c", "y", 2.0, True)], "----"),
+            ([("b", "y", 1.0, True), ("c", "z", 1.5, True)], "-bc-"),
+        ):
+            with self.subTest(others):
+                found = [Replica(("a",), "x", 1.0, True), *(Replica((n,), *rest) for n, *rest in others)]
+                self.assertEqual("".join(node or "-" for node in replicas.assign_rows(found, 4)), want)
+
+
+class Sampling(case.Connected):
+    def setUp(self) -> None:
+        super().setUp()
+        self.server.replicas = [listed("a", "x"), listed("b", "y")]
+        self.model = self.load(MODEL)
+        self.seconds = {"a": 1.0, "b": 1.0}  # of the PCs that are alive
+        self.sent: list[tuple[int, str]] = []  # branch and binding of each forward
+        self.addCleanup(replicas.bind, "")
+        client = self.cluster.client()
+        self.enterContext(mock.patch.object(client, "call", self.answering_as_replicas(client.call)))
+
+    def answering_as_replicas(self, call: Any) -> Any:
+        def answer(method: str, path: str, *args: Any, **kwargs: Any) -> Any:
+            found = call(method, path, *args, **kwargs)
+            if not path.endswith("/forward"):
+                return found
+            body, headers = args[:2]
+            bound = headers.get(replicas.HEADER, "")
+            header = json.loads(bytes(body[8 : 8 + int.from_bytes(body[:8], "little")]))
+            self.sent.append((int(header["__metadata__"]["branch"]), bound + "!" * (replicas.HEADER_ONLY in headers)))
+            node = bound if bound in self.seconds else "a"
+            timing = json.dumps({"stages": [{"node_name": node, "compute_seconds": self.seconds[node]}]})
+            return found[0], {**found[1], "timing": timing, "replica_class": {"a": "x", "b": "y"}[node]}
+
+        return answer
+
+    def bindings(self, **arguments: Any) -> list[list[str]]:
+        """Samples, and returns the bindings of each branch's steps, sorted."""
+        self.sent.clear()
+        self.sample(self.model, **arguments)
+        by_branch = collections.defaultdict(list)
+        for branch, bound in self.sent:
+            by_branch[branch].append(bound)
+        return sorted(by_branch.values())
+
+    def test_rows_stay_in_their_class_and_are_named(self) -> None:
+        with self.assertLogs("distorch", "INFO") as logs:
+            self.assertEqual(self.bindings(batch=4, cfg=2.0), [[""] * 3] * 4 + [["b"] * 3] * 4)
+        self.assertIn("images 2, 4 of the batch ran on b (numerics class y); to repeat that, set run_on to b", str(logs.output))
+        self.assertEqual(self.server.demands.get(timeout=WAIT_SECONDS), {"ready": 8, "expected": 24, "any_class": True})
+
+    def test_the_conditions_of_one_image_stay_in_one_class(self) -> None:
+        self.assertEqual(self.bindings(cfg=2.0), [[""] * 3] * 2)
+        self.assertEqual(self.server.demands.get(timeout=WAIT_SECONDS), {"ready": 2, "expected": 6, "any_class": False})
+
+    def test_rows_that_may_be_parts_of_one_image_stay_in_one_class(self) -> None:
+        self.model.model_options["context_handler"] = None
+        self.assertEqual(self.bindings(batch=2), [[""] * 3] * 2)
+
+    def test_a_pc_that_was_slower_than_forecast_gets_no_row_of_the_next_batch(self) -> None:
+        self.seconds["b"] = 5.0
+        self.assertEqual(self.bindings(batch=2), [[""] * 3, ["b"] * 3])
+        self.assertEqual([r.seconds for r in replicas.list_replicas(self.model.remote.target)], [1.0, 5.0])
+        self.assertEqual(self.bindings(batch=2), [[""] * 3] * 2)
+
+    def test_a_row_does_not_return_to_a_lost_pc(self) -> None:
+        del self.seconds["b"]
+        self.assertEqual(self.bindings(batch=2), [[""] * 3, ["b", "", ""]])
+
+    def test_a_bound_process_sends_all_rows_to_its_pc(self) -> None:
+        replicas.bind("b", strict=True)
+        self.assertEqual(self.bindings(batch=2), [["b!"] * 3] * 2)
+        self.assertEqual(replicas.last_sampling_targets(), [self.model.remote.target])
+        self.assertNotIn("replicas", str(self.server.requests))
+
+    def test_an_older_coordinator_computes_the_batch(self) -> None:
+        self.server.replicas = None
+        self.assertEqual(self.bindings(batch=2), [[""] * 3] * 2)
+        self.assertEqual(replicas.count_ready(self.model.remote.target), 1)
+
+    def test_the_loader_passes_on_numerics_and_run_on(self) -> None:
+        pcs = {"nodes": [{"name": name} for name in "abc"]}
+        with mock.patch.object(self.cluster.client(), "get", return_value=pcs):
+            self.assertEqual(nodes.replica_spec("stable", ""), {})
+            self.assertEqual(nodes.replica_spec("one", " b "), {"numerics": "one", "excludes": ["a", "c"]})
+            with self.assertRaisesRegex(nodes.ClusterError, r"no running PC d \(a, b, c\)"):
+                nodes.replica_spec("stable", "d")
+        self.sample(nodes.LoadDiffusionModel().load(MODEL, "default", 0.0, "", numerics="one")[0])
+        self.assertEqual(self.server.deployments["studio-tiny"]["numerics"], "one")
+
+
+class CONDRegular:
+    def __init__(self, cond: Any) -> None:
+        self.cond = cond
+
+
+class CONDList(CONDRegular):
+    pass
+
+
+class CONDConstant(CONDRegular):
+    pass
+
+
+class OtherPacksCondition(CONDRegular):
+    pass
+
+
+class Rows(unittest.TestCase):
+    def test_a_row_gets_its_own_conditions(self) -> None:
+        three, two = torch.arange(3.0)[:, None], torch.arange(2.0)[:, None]
+        values = {"text": CONDRegular(three), "references": CONDList([two, three[:1]]), "method": CONDConstant("index")}
+        conds = [[{"model_conds": values, "mask": two}], None]
+        self.assertTrue(rows.are_independent(conds))
+        (selected,), absent = rows.select(conds, 5)
+        got = {name: value.cond for name, value in selected["model_conds"].items()}
+        self.assertEqual((got["text"].item(), [t.item() for t in got["references"]], got["method"]), (2, [1, 0], "index"))
+        self.assertEqual((selected["mask"].item(), absent), (1, None))
+
+    def test_unknown_conditions_keep_the_rows_together(self) -> None:
+        def control(images: int, previous: Any = None) -> Any:
+            return types.SimpleNamespace(cond_hint_original=torch.ones(images, 3), previous_controlnet=previous)
+
+        self.assertTrue(rows.are_independent([[{"control": control(1, control(1))}]]))
+        for condition in (
+            {"control": control(1, control(2))},
+            {"model_conds": {"num_video_frames": CONDConstant(14)}},
+            {"model_conds": {"latent_shapes": CONDConstant([(2, 16)])}},
+            {"model_conds": {"text": OtherPacksCondition(torch.ones(2))}},
+        ):
+            with self.subTest(condition):
+                self.assertFalse(rows.are_independent([[condition]]))
