@@ -43,11 +43,12 @@ class Replica:
     numerics: str  # its numerics class
     seconds: float  # per forward
     is_ready: bool
+    name: str = ""  # such as den/cuda:1 for a further replica on the PC den
 
     @property
     def node(self) -> str:
         """The name by which a run is bound to it."""
-        return self.nodes[0]
+        return self.name or self.nodes[0]
 
 
 class Demand(NamedTuple):
@@ -63,6 +64,14 @@ class RowBranch(NamedTuple):
     row: int
 
 
+class _Stage(NamedTuple):
+    """One stage of an answer."""
+
+    node: str
+    device: str  # such as den/cuda:1
+    seconds: float  # of computing
+
+
 class _Deployment:
     """What this process knows about the replicas of one deployment. Any thread may use it."""
 
@@ -71,7 +80,7 @@ class _Deployment:
         self._lock = threading.Lock()
         self._listed: list[dict[str, Any]] = []
         self._sent: dict[bool, tuple[float, int]] = {}  # time and Demand.ready of the last request, by any_class
-        self._measured: dict[int, dict[str, collections.deque[float]]] = {}  # by size, the latest last, and by PC
+        self._measured: dict[int, dict[str, collections.deque[float]]] = {}  # by size, the latest last, and by name
         # Independent forwards that ran without an on-demand replica. As many are expected to follow, so that many
         # short batches justify a replica as one long batch does (the ski rental rule).
         self._missed = 0
@@ -100,12 +109,13 @@ class _Deployment:
             if any(r["on_demand"] for r in self._listed):
                 self._missed = 0
 
-    def record(self, node: str, size: int, seconds: float, is_independent: bool) -> None:
+    def record(self, stage: _Stage, size: int, seconds: float, is_independent: bool) -> None:
         """Adds the computing time of a forward whose output has size bytes."""
         with self._lock:
             self._missed += is_independent
             times = self._measured[size] = self._measured.pop(size, {})
-            times.setdefault(node, collections.deque(maxlen=SAMPLES)).append(seconds)
+            name = stage.device if any(r["name"] == stage.device for r in self._listed) else stage.node
+            times.setdefault(name, collections.deque(maxlen=SAMPLES)).append(seconds)
             if len(self._measured) > MAX_SIZES:
                 del self._measured[next(iter(self._measured))]
 
@@ -114,9 +124,9 @@ class _Deployment:
         with self._lock:
             listed, times = self._listed, next(reversed(self._measured.values()), {})
             factors = {
-                i: min(times[r["nodes"][0]]) / r["compute_seconds"]
+                i: min(times[r["name"]]) / r["compute_seconds"]
                 for i, r in enumerate(listed)
-                if r["nodes"][0] in times and r["compute_seconds"] > 0
+                if r["name"] in times and r["compute_seconds"] > 0
             }
         usual = statistics.fmean(factors.values()) if factors else 1.0
         return [
@@ -125,6 +135,7 @@ class _Deployment:
                 numerics=r["numerics_class"],
                 seconds=r["compute_seconds"] * factors.get(i, usual) + r["transfer_seconds"],
                 is_ready=r["ready"],
+                name=r["name"],
             )
             for i, r in enumerate(listed)
         ]
@@ -266,14 +277,14 @@ class Routing:
         stages = _stages_of(metadata)
         if not stages:
             return
-        nodes, bound = [name for name, _ in stages], urllib.parse.unquote(headers.get(HEADER, ""))
+        bound = urllib.parse.unquote(headers.get(HEADER, ""))
         with self._lock:
-            if bound and bound not in nodes:
+            if bound and not any(bound in (s.node, s.device) for s in stages):
                 self._lost.add(bound)
             elif bound and bound in self._assigned.get(target.part, ()):
                 self._computed.setdefault((bound, metadata.get("replica_class", "")), set()).add(row)
             is_independent = self._demand is not None and self._demand.ready > 1
-        _deployment_of(target).record(nodes[0], size, max(seconds for _, seconds in stages), is_independent)
+        _deployment_of(target).record(stages[0], size, max(s.seconds for s in stages), is_independent)
 
     def describe(self) -> list[str]:
         """Returns a line for each PC that computed rows of the batch in another numerics class."""
@@ -292,9 +303,10 @@ def _preferred_node(target: Any, binding: _Binding) -> str:
     return binding.node if is_there else ""
 
 
-def _stages_of(metadata: Metadata) -> list[tuple[str, float]]:
-    """Returns the PC and the seconds of computing of each stage of an answer. It is empty if they are missing."""
+def _stages_of(metadata: Metadata) -> list[_Stage]:
+    """Returns the stages of an answer, or none if its timing is missing."""
     try:
-        return [(str(s["node_name"]), float(s["compute_seconds"])) for s in json.loads(metadata["timing"])["stages"]]
+        stages = json.loads(metadata["timing"])["stages"]
+        return [_Stage(s["node_name"], f"{s['node_name']}/{s['device']}", float(s["compute_seconds"])) for s in stages]
     except (KeyError, TypeError, ValueError):
         return []

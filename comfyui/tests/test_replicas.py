@@ -26,7 +26,7 @@ WAIT_SECONDS = 60  # for an event that must happen
 def listed(node: str, numerics: str, seconds: float = 1.0, is_ready: bool = True) -> dict[str, Any]:
     """Returns a replica as the coordinator lists it."""
     times = {"compute_seconds": seconds, "transfer_seconds": 0.0}
-    return {"nodes": [node], "numerics_class": numerics, **times, "ready": is_ready, "on_demand": node != "a"}
+    return {"name": node, "nodes": [node], "numerics_class": numerics, **times, "ready": is_ready, "on_demand": node != "a"}
 
 
 class AssignRows(unittest.TestCase):
@@ -67,7 +67,7 @@ class Sampling(case.Connected):
             header = json.loads(bytes(body[8 : 8 + int.from_bytes(body[:8], "little")]))
             self.sent.append((int(header["__metadata__"]["branch"]), bound + "!" * (replicas.HEADER_ONLY in headers)))
             node = bound if bound in self.seconds else "a"
-            timing = json.dumps({"stages": [{"node_name": node, "compute_seconds": self.seconds[node]}]})
+            timing = json.dumps({"stages": [{"node_name": node, "device": "cpu", "compute_seconds": self.seconds[node]}]})
             return found[0], {**found[1], "timing": timing, "replica_class": {"a": "x", "b": "y"}[node]}
 
         return answer

@@ -131,7 +131,7 @@ func (p *pipeline) planEvent() runcore.Plan {
 	n.OnDemand, n.OtherClass = p.isOnDemand(), numerics.IsOtherClass(p.Plan, p.number)
 	slowest, all := 0.0, 0.0
 	for _, s := range p.stages {
-		n.Stages = append(n.Stages, []runcore.Member{{Node: s.Node, Name: s.NodeName, Incarnation: s.Incarnation}})
+		n.Stages = append(n.Stages, []runcore.Member{{Node: s.Node, Name: ReplicaName(s), Incarnation: s.Incarnation}})
 		f := s.GetForecast()
 		takes := f.GetComputeSeconds() + f.GetExpandSeconds() + f.GetStallSeconds()
 		slowest, all = max(slowest, takes+f.GetSwitchSeconds()), all+takes

@@ -13,6 +13,15 @@ import (
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 
+// ReplicaName returns the name by which forwards are bound to a stage's pipeline. It is the node's name,
+// followed by the device's if the stage is a further replica on that node.
+func ReplicaName(s *pb.Stage) string {
+	if s.GetReportedAs() != "" {
+		return s.GetNodeName() + "/" + s.GetDevice()
+	}
+	return s.GetNodeName()
+}
+
 // amend follows a change of the on-demand replicas within the newest epoch. Pipelines that stay the
 // same keep their sessions and forwards.
 func (o *owner) amend(d Deployment) {
@@ -51,7 +60,7 @@ func (o *owner) announceLoading() {
 	for _, p := range o.newest {
 		if !p.loaded {
 			for _, s := range p.stages {
-				nodes = append(nodes, s.NodeName)
+				nodes = append(nodes, ReplicaName(s))
 			}
 		}
 	}

@@ -68,7 +68,9 @@ type Stage struct {
 	HeadGroups      int    // in which heads are dealt out, where those are exchanged
 	KV              string // int8: members give each other K and V in 8 bits
 	Ranks           []Rank // devices of its node that share its weights, its own first; none where it is alone, or of an island
-	Sums            bool   // these add parts of sums
+	// ReportedAs is the Observed.Deployment of an on-demand replica that shares its node with other stages of the plan.
+	ReportedAs string
+	Sums       bool // these add parts of sums
 
 	// Retained is the most bytes of weights that stay on the GPU while the plan is evicted. Placement
 	// counts that memory as free.

@@ -15,7 +15,7 @@ import (
 	"github.com/distorch/distorch/placement"
 )
 
-// An on-demand replica is a further pipeline of a cache entry, on one node that its plan does not
+// An on-demand replica is a further pipeline of a cache entry, on a device that its plan does not
 // use. It joins and leaves within the plan's epoch, so the other pipelines keep serving.
 //
 // All other decisions see Plan.Stages only, and count the memory of replicas as free. Step then
@@ -52,7 +52,7 @@ func (r Replica) asPlan(p *Plan) *Plan {
 	return &out
 }
 
-func (r Replica) label() string { return cmp.Or(r[0].Name, r[0].Node) }
+func (r Replica) label() string { return cmp.Or(r[0].Name, r[0].Node) + "/" + r[0].Device }
 
 // mayHaveReplicas reports whether a deployment's plan may have on-demand replicas.
 func (w *reconciler) mayHaveReplicas(spec *Spec, p *Plan) bool {
@@ -86,13 +86,54 @@ func (w *reconciler) newReplicaSet() *replicaSet {
 	return s
 }
 
-// set records a deployment's replicas, and counts their memory as used.
-func (s *replicaSet) set(name string, replicas []Replica) {
+// add records a replica of a deployment, and counts its memory as used.
+func (s *replicaSet) add(name string, r Replica) {
 	plans := s.stored
 	if s.next[name] != nil {
 		plans = s.next
 	}
-	s.replicas[name], plans[name] = replicas, s.base.plan(name).withReplicas(replicas...)
+	s.replicas[name], plans[name] = append(s.replicas[name], r), plans[name].withReplicas(r)
+}
+
+// hasMemoryFor reports whether a replica fits beside all plans and the replicas that were recorded so far.
+func (s *replicaSet) hasMemoryFor(spec *Spec, r Replica) bool {
+	var all []*Plan
+	for i := range s.specs {
+		name := s.specs[i].Name
+		if p := s.plan(name); p != nil {
+			all = append(all, p)
+		}
+		if p := s.nexts[name]; p != nil && s.next[name] == nil {
+			all = append(all, p)
+		}
+	}
+	return s.fits(spec, r.asPlan(s.plan(spec.Name)), all)
+}
+
+// usesDevice reports whether a plan computes on a device or keeps blocks there.
+func (p *Plan) usesDevice(node, device string) bool {
+	return slices.ContainsFunc(p.assignments(), func(s Stage) bool {
+		isDonor := slices.ContainsFunc(s.Tiers, func(t Tier) bool { return t.Kind == placement.TierDonor && t.Device == device })
+		return s.Node == node && (isDonor || slices.Contains(s.devices(), device))
+	})
+}
+
+// tryAdd adds a placed replica to a deployment if it still fits, and reports whether it did.
+//
+// Clients bind forwards by the name of a node. A replica that shares its node with other stages is
+// therefore added only in the plan's numerics class, where it needs no binding.
+func (s *replicaSet) tryAdd(spec *Spec, r Replica) bool {
+	if s.plan(spec.Name).uses(r[0].Node) {
+		if len(r) > 1 || !hasClassOf(r, s.base.plan(spec.Name)) {
+			return false
+		}
+		r[0].ReportedAs = spec.Name + "~" + r[0].Device
+	}
+	fits := s.hasMemoryFor(spec, r)
+	if fits {
+		s.add(spec.Name, r)
+	}
+	return fits
 }
 
 // reconcileReplicas gives the pending plans their replicas, and returns the amendments of the other
@@ -146,7 +187,6 @@ func (s *replicaSet) keepWorking(spec *Spec) {
 	if p == nil || len(p.Replicas) == 0 {
 		return
 	}
-	var kept []Replica
 	for i, r := range p.Replicas {
 		why := s.lossReason(spec, p, r)
 		isWorking := func(later Replica) bool { return s.lossReason(spec, p, later) == "" }
@@ -157,9 +197,8 @@ func (s *replicaSet) keepWorking(spec *Spec) {
 			s.reasons[spec.Name] = append(s.reasons[spec.Name], fmt.Sprintf("the replica on %s is removed: %s", r.label(), why))
 			continue
 		}
-		kept = append(kept, r)
+		s.add(spec.Name, r)
 	}
-	s.set(spec.Name, kept)
 }
 
 // lossReason returns why a replica of a stored plan cannot serve, or "".
@@ -182,7 +221,7 @@ func (s *replicaSet) yieldReason(spec *Spec, p *Plan, r Replica) string {
 		return ""
 	case s.leaveReason(n) != "":
 		return s.leaveReason(n)
-	case s.base.nexts[spec.Name].uses(n.ID) || !s.fitsBeside(spec, r.asPlan(p)):
+	case !s.hasMemoryFor(spec, r):
 		return "its memory is needed"
 	}
 	return ""
@@ -195,17 +234,15 @@ func (s *replicaSet) carryOver(spec *Spec) {
 	if old == nil || !s.mayHaveReplicas(spec, p) {
 		return
 	}
-	var kept []Replica
 	for _, r := range old.Replicas {
-		if p.uses(r[0].Node) || slices.ContainsFunc(r, func(st Stage) bool { return s.staleStage(old, &st) != (cause{}) }) {
+		if slices.ContainsFunc(r, func(st Stage) bool { return s.staleStage(old, &st) != (cause{}) }) {
 			continue
 		}
 		c := s.placeReplica(spec, p, s.node[r[0].Node], r[0].Device)
 		if c != nil && (spec.numerics() != placement.NumericsOne || hasClassOf(c.Stages, p)) {
-			kept = append(kept, c.Stages)
+			s.tryAdd(spec, c.Stages)
 		}
 	}
-	s.set(spec.Name, kept)
 }
 
 // grow adds the replicas that the demand for a deployment justifies, the fastest first.
@@ -229,10 +266,14 @@ func (s *replicaSet) grow(spec *Spec) {
 	if d.Ready <= len(seconds) {
 		return
 	}
-	candidates := slices.DeleteFunc(s.candidates(spec, p), func(c *Plan) bool { return !isUsable(c.Stages) })
+	candidates := slices.DeleteFunc(s.candidates(spec, p), func(c *Plan) bool {
+		return !isUsable(c.Stages) || s.plan(spec.Name).uses(c.Stages[0].Node) && !hasClassOf(c.Stages, p)
+	})
 	for _, c := range d.choose(seconds, candidates) {
 		r := Replica(c.Stages)
-		s.set(spec.Name, append(slices.Clone(s.replicas[spec.Name]), r))
+		if !s.tryAdd(spec, r) {
+			continue
+		}
 		s.kernels[spec.Name] = c.Kernels
 		s.reasons[spec.Name] = append(s.reasons[spec.Name], fmt.Sprintf("a replica is added on %s for %d independent forwards", r.label(), d.Ready))
 	}
@@ -243,10 +284,13 @@ func (s *replicaSet) candidates(spec *Spec, p *Plan) (plans []*Plan) {
 	trials := 0
 	for i := range s.nodes {
 		n := &s.nodes[i]
-		if s.plan(spec.Name).uses(n.ID) || s.nodeProblem(spec, n, p.Barred) != "" {
+		if s.nodeProblem(spec, n, p.Barred) != "" {
 			continue
 		}
 		for _, d := range n.computingDevices() {
+			if s.plan(spec.Name).usesDevice(n.ID, d.Name) {
+				continue
+			}
 			if trials++; trials > maxReplicaTrials {
 				break
 			}
@@ -261,7 +305,7 @@ func (s *replicaSet) candidates(spec *Spec, p *Plan) (plans []*Plan) {
 
 // placeReplica returns the plan of one replica of p in the free memory of a device and its node, or nil.
 func (s *replicaSet) placeReplica(spec *Spec, p *Plan, n *Node, device string) *Plan {
-	if !n.Replicas || !n.Pipelines || s.leaveReason(n) != "" {
+	if !n.Replicas || !n.Pipelines || s.leaveReason(n) != "" || s.plan(spec.Name).usesDevice(n.ID, device) {
 		return nil
 	}
 	out := draft(spec, nil)
@@ -271,12 +315,12 @@ func (s *replicaSet) placeReplica(spec *Spec, p *Plan, n *Node, device string) *
 	}
 	partner := s.partner(spec)
 	in.part = &partPlacement{only: []workflow.Device{{Node: n.label(), ID: device}}}
-	in.trial, in.alone, in.layers, in.turns = true, true, true, p.ByTurns || partner != nil && partner.ByTurns
+	in.trial, in.alone, in.layers, in.beside, in.turns = true, true, true, true, p.ByTurns || partner != nil && partner.ByTurns
 	if _, _, err := s.placeWithinMemory(&out, in); err != nil {
 		return nil
 	}
 	// Agents check the files against the contents that p names.
-	if !slices.Equal(out.nodes(), []string{n.ID}) || s.staleCopy(spec, Replica(out.Stages).asPlan(p)) != "" || !s.fitsBeside(spec, Replica(out.Stages).asPlan(p)) {
+	if !slices.Equal(out.nodes(), []string{n.ID}) || out.Stages[0].Device != device || s.staleCopy(spec, Replica(out.Stages).asPlan(p)) != "" {
 		return nil
 	}
 	return &out
@@ -298,15 +342,12 @@ func forwardSeconds(stages []Stage) (seconds float64) {
 	return seconds
 }
 
-// choose returns the candidates that are worth loading, at most one per node. present has the seconds
+// choose returns the candidates that are worth loading. present has the seconds
 // per forward of the existing replicas. A candidate may gain only together with later ones: four
 // forwards take two rounds on two or three replicas, and one round on four.
 func (d Demand) choose(present []float64, candidates []*Plan) (chosen []*Plan) {
 	var passedOver []*Plan
 	for _, c := range candidates {
-		if slices.ContainsFunc(slices.Concat(chosen, passedOver), func(p *Plan) bool { return p.uses(c.Stages[0].Node) }) {
-			continue
-		}
 		switch present := withSecondsOf(present, chosen); {
 		case d.isWorth(present, []*Plan{c}):
 			chosen = append(chosen, c)

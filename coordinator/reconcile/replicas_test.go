@@ -67,6 +67,13 @@ func TestReplicasAreAdded(t *testing.T) {
 	t.Parallel()
 	batch, rows := Demand{Ready: 4, Expected: 400}, Demand{Ready: 4, Expected: 400, AnyClass: true}
 	otherClass := func(c *cluster) { c.find("b").Devices[0].Classes = []string{"torch/2/y/bf16"} }
+	secondGPU := func(class string) func(*cluster) {
+		return func(c *cluster) {
+			gpu := c.find("a").Devices[0]
+			gpu.Name, gpu.Classes = "cuda:1", []string{class}
+			c.find("a").Devices = append(c.find("a").Devices, gpu)
+		}
+	}
 	slowDisk := func(c *cluster) { c.find("b").Load = 2e7 }
 	more := func(names ...string) func(*cluster) { return func(c *cluster) { c.addPCs(names...) } }
 	spec := func(change func(*Spec)) func(*cluster) { return func(c *cluster) { change(&c.snapshot.Specs[0]) } }
@@ -84,6 +91,8 @@ func TestReplicasAreAdded(t *testing.T) {
 		{"three PCs for six forwards", Demand{Ready: 6, Expected: 600}, more("c"), "b c"},
 		{"three PCs take two rounds for four forwards, as two do", batch, more("c"), "b"},
 		{"four PCs take one round", batch, more("c", "d", "e"), "b c d"},
+		{"a second GPU in the first PC", Demand{Ready: 6, Expected: 600}, secondGPU("torch/2/x/bf16"), "a b"},
+		{"a second GPU of another class", Demand{Ready: 6, Expected: 600, AnyClass: true}, secondGPU("torch/2/y/bf16"), "b"},
 		{"half the speed", batch, slowedBy(2), "b"},
 		{"too slow for one of four forwards", batch, slowedBy(5), ""},
 		{"the same PC for a long queue", Demand{Ready: 12, Expected: 4000}, slowedBy(5), "b"},

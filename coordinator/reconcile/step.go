@@ -266,7 +266,7 @@ func (w *reconciler) staleTier(n *Node, s *Stage) cause {
 
 // failure is what a stage's node says if it could not do what the plan asks.
 func (w *reconciler) failure(p *Plan, s *Stage) *Observed {
-	o := w.observed[[2]string{p.Deployment, s.Node}]
+	o := w.observed[[2]string{cmp.Or(s.ReportedAs, p.Deployment), s.Node}]
 	if o == nil || !o.Failed || o.DeploymentID != p.DeploymentID || o.Epoch != p.Epoch || o.Incarnation != s.Incarnation {
 		return nil
 	}

@@ -1113,8 +1113,8 @@ components:
       name: Distorch-Replica
       in: header
       description: |
-        The percent-encoded name of the node whose replica should compute the forward. It waits up to
-        5 s for a replica that is loading. Without a working replica there, any other one computes it.
+        The percent-encoded name of the replica that should compute the forward. It waits up to
+        5 s for a replica that is loading. If it does not work, any other one computes it.
       schema: {type: string}
     ReplicaOnly:
       name: Distorch-Replica-Only
@@ -1152,8 +1152,9 @@ components:
           items:
             type: object
             additionalProperties: false
-            required: [nodes, numerics_class, compute_seconds, transfer_seconds, ready, on_demand]
+            required: [name, nodes, numerics_class, compute_seconds, transfer_seconds, ready, on_demand]
             properties:
+              name: {type: string, description: "The name of its first node, or NODE/DEVICE for a further replica on a node."}
               nodes: {type: array, items: {type: string}}
               numerics_class: {type: string}
               compute_seconds: {type: number, description: The forecast for one forward on its slowest stage.}

@@ -51,6 +51,7 @@ func readBinding(h http.Header) (runcore.Binding, error) {
 
 // replicaView is one replica of a deployment. The times are forecasts for one forward.
 type replicaView struct {
+	Name     string   `json:"name"`
 	Nodes    []string `json:"nodes"`
 	Class    string   `json:"numerics_class"`
 	Compute  float64  `json:"compute_seconds"` // of its slowest stage
@@ -65,7 +66,7 @@ func newReplicaViews(d *pb.DeploymentStatus) []replicaView {
 	for i, s := range stages {
 		class, branches := numerics.Class(d.Plan, int(s.Pipeline), nil)
 		if i == 0 || s.Pipeline != stages[i-1].Pipeline && branches == 0 {
-			views = append(views, replicaView{Class: class, Ready: d.Ready, OnDemand: s.OnDemand})
+			views = append(views, replicaView{Name: endpoint.ReplicaName(s), Class: class, Ready: d.Ready, OnDemand: s.OnDemand})
 		}
 		v, f := &views[len(views)-1], s.GetForecast()
 		v.Ready = v.Ready && !slices.Contains(d.Loading, s.Pipeline)

@@ -57,13 +57,13 @@ func TestReplicaViews(t *testing.T) {
 	}{
 		"two stages and a replica that loads": {
 			&pb.Plan{Stages: []*pb.Stage{stage("a", 0, "x", 1), stage("b", 0, "x", 2), stage("c", 1, "y", 4)}},
-			`[{"nodes":["a","b"],"numerics_class":"x","compute_seconds":2,"transfer_seconds":0.5,"ready":true,"on_demand":false},` +
-				`{"nodes":["c"],"numerics_class":"y","compute_seconds":4,"transfer_seconds":0.5,"ready":false,"on_demand":true}]`,
+			`[{"name":"a","nodes":["a","b"],"numerics_class":"x","compute_seconds":2,"transfer_seconds":0.5,"ready":true,"on_demand":false},` +
+				`{"name":"c","nodes":["c"],"numerics_class":"y","compute_seconds":4,"transfer_seconds":0.5,"ready":false,"on_demand":true}]`,
 		},
 		"pinned branches count as one": {
 			&pb.Plan{Objective: "pair", Stages: []*pb.Stage{stage("a", 0, "x", 1), stage("b", 1, "y", 2), stage("c", 2, "y", 4)}},
-			`[{"nodes":["a","b"],"numerics_class":"x | y","compute_seconds":1,"transfer_seconds":0.5,"ready":false,"on_demand":false},` +
-				`{"nodes":["c"],"numerics_class":"y","compute_seconds":4,"transfer_seconds":0.5,"ready":true,"on_demand":true}]`,
+			`[{"name":"a","nodes":["a","b"],"numerics_class":"x | y","compute_seconds":1,"transfer_seconds":0.5,"ready":false,"on_demand":false},` +
+				`{"name":"c","nodes":["c"],"numerics_class":"y","compute_seconds":4,"transfer_seconds":0.5,"ready":true,"on_demand":true}]`,
 		},
 	} {
 		got, err := json.Marshal(newReplicaViews(&pb.DeploymentStatus{Plan: c.plan, Ready: true, Loading: []uint32{1}}))

@@ -83,8 +83,13 @@ type Reconciler struct {
 }
 
 // NameOf returns the name under which a plan is reported. A deployment's next plan, which loads
-// beside the current one, has a different name.
-func NameOf(p *pb.Plan) string { return store.Observing(p.Deployment, p.Beside) }
+// beside the current one, has a different name, and so has the view of a replica: see setWanted.
+func NameOf(p *pb.Plan) string {
+	if n := len(p.Stages); n > 0 && p.Stages[n-1].ReportedAs != "" {
+		return p.Stages[n-1].ReportedAs
+	}
+	return store.Observing(p.Deployment, p.Beside)
+}
 
 // errPlanReplaced cancels the load of a plan that is no longer current.
 var errPlanReplaced = errors.New("the plan was replaced while it was being loaded")
@@ -111,13 +116,13 @@ func (f *Reconciler) Update(c store.Change[*pb.Plan]) {
 		clear(f.want)
 	}
 	for _, e := range c.Entries {
-		f.want[NameOf(e.Value)] = withoutLaterReplicas(e.Value, f.NodeID)
+		f.setWanted(e.Value)
 	}
 	for _, key := range c.Deleted {
 		// /distorch/deployments/<name>/plan or next
 		parts := strings.Split(strings.Trim(key, "/"), "/")
 		if len(parts) == 4 {
-			delete(f.want, store.Observing(parts[2], parts[3] == "next"))
+			f.deleteWanted(parts[2], parts[3] == "next")
 		}
 	}
 	if f.OnPlans != nil {

@@ -7,7 +7,6 @@ import (
 	"bytes"
 	"context"
 	"encoding/json"
-	"fmt"
 	"io"
 	"log/slog"
 	"net/http"
@@ -23,6 +22,7 @@ import (
 
 	"github.com/distorch/distorch/agent/engine"
 	"github.com/distorch/distorch/agent/engine/native"
+	"github.com/distorch/distorch/cmd/internal/config"
 	"github.com/distorch/distorch/model/safetensors"
 	"github.com/distorch/distorch/model/tensor"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
@@ -67,15 +67,14 @@ func withOtherClass(d engine.Device) engine.Device {
 	return d
 }
 
-// replicaRig is a cluster in which a client has loaded the demo model on the PC a.
+// replicaRig is a cluster in which a client has loaded the demo model on one device.
 type replicaRig struct {
 	*testing.T
 	conn   *grpc.ClientConn
 	client *webClient
 	inputs []*pb.Tensor
-	pcs    map[string]*replicaPC
 	steps  atomic.Int32
-	want   string // the output on a alone
+	want   string // the output of that device
 }
 
 // replicaAnswer is the result of one forward.
@@ -85,25 +84,27 @@ type replicaAnswer struct {
 	class, epoch, attempt string
 }
 
-func newReplicaRig(t *testing.T) *replicaRig {
-	r := &replicaRig{T: t, conn: operator(t, startCoordinator(t, testConfig(t.TempDir()))), pcs: map[string]*replicaPC{}}
-	r.start("a", false)
-	r.client = newWebClient(t, r.conn, "comfy")
-	cond, step := request(t, "large red circle on blue")
-	r.inputs = slices.Concat(cond, step)
+// layeredDemoSpec rules out sequence parallelism, which would leave no device for a replica.
+func layeredDemoSpec() map[string]any {
 	spec := demoSpec()
 	spec["split"] = "layers"
-	r.client.json("PUT", "/v1/deployments/demo", spec)
+	return spec
+}
+
+func newReplicaRig(t *testing.T, conn *grpc.ClientConn) *replicaRig {
+	cond, step := request(t, "large red circle on blue")
+	r := &replicaRig{T: t, conn: conn, client: newWebClient(t, conn, "comfy"), inputs: slices.Concat(cond, step)}
+	r.client.json("PUT", "/v1/deployments/demo", layeredDemoSpec())
 	r.want = r.forward(0, nil).out
 	return r
 }
 
-func (r *replicaRig) start(name string, hasOtherClass bool) {
-	pc, cfg := &replicaPC{}, testConfig(r.TempDir())
+func startReplicaPC(t *testing.T, conn *grpc.ClientConn, name string, hasOtherClass bool) *replicaPC {
+	pc, cfg := &replicaPC{}, testConfig(t.TempDir())
 	cfg.Agent.Name = name
 	cpu, err := native.New(native.Config{Threads: 1, Memory: 1 << 30})
 	if err != nil {
-		r.Fatal(err)
+		t.Fatal(err)
 	}
 	var e engine.Engine = hooked{cpu, func(engine.Program, []engine.Binding) {
 		if gate := pc.hold.Load(); gate != nil {
@@ -114,14 +115,14 @@ func (r *replicaRig) start(name string, hasOtherClass bool) {
 	if hasOtherClass {
 		e = otherClass{e}
 	}
-	dir, secret := openDir(r.T, cfg.DataDir), token(r.T, r.conn)
-	pc.process = start(r.T, "agent "+name, func(ctx context.Context, ready func(string)) error {
+	dir, secret := openDir(t, cfg.DataDir), token(t, conn)
+	pc.process = start(t, "agent "+name, func(ctx context.Context, ready func(string)) error {
 		if err := JoinCluster(ctx, dir, secret, name); err != nil {
 			return err
 		}
 		return Agent{Config: cfg, Dir: dir, Version: "test", Log: slog.New(slog.DiscardHandler), Measure: rates, Engine: e, Ready: ready}.Run(ctx)
 	})
-	r.pcs[name] = pc
+	return pc
 }
 
 // forward runs one forward of a branch. It may be called from any goroutine.
@@ -166,10 +167,10 @@ func (r *replicaRig) demand(anyClass bool) string {
 	var ready []string
 	for _, v := range r.client.json("POST", "/v1/deployments/demo/replicas", map[string]any{"ready": 4, "expected": 1e5, "any_class": anyClass})["replicas"].([]any) {
 		if replica := v.(map[string]any); replica["ready"] == true {
-			ready = append(ready, fmt.Sprint(replica["nodes"]))
+			ready = append(ready, replica["name"].(string))
 		}
 	}
-	return strings.Join(ready, "")
+	return strings.Join(ready, " ")
 }
 
 func (r *replicaRig) awaitReplicas(anyClass bool, want string) {
@@ -189,11 +190,11 @@ func (r *replicaRig) check(what string, a replicaAnswer, node, attempt string) {
 func TestReplicasOnDemand(t *testing.T) { simulate(t, testReplicasOnDemand) }
 
 func testReplicasOnDemand(t *testing.T) {
-	r := newReplicaRig(t)
-	r.start("b", false)
-	r.start("c", true)
-	r.check("before any demand", r.forward(0, nil), "a", "1")
-	a, b := r.pcs["a"], r.pcs["b"]
+	conn := operator(t, startCoordinator(t, testConfig(t.TempDir())))
+	a := startReplicaPC(t, conn, "a", false)
+	r := newReplicaRig(t, conn)
+	b := startReplicaPC(t, conn, "b", false)
+	startReplicaPC(t, conn, "c", true)
 	onC := map[string]string{"Distorch-Replica": "c"}
 
 	release := sync.OnceFunc(a.holdForwards())
@@ -201,14 +202,14 @@ func testReplicasOnDemand(t *testing.T) {
 	held := r.begin(0, nil)
 	eventually(t, "a forward on a", func() bool { return a.waiting.Load() > 0 })
 	phase(t, "a replica of the same class joins", func(t *testing.T) {
-		r.awaitReplicas(false, "[a][b]")
+		r.awaitReplicas(false, "a b")
 		r.check("the second forward", r.forward(1, nil), "b", "1")
-		if got := r.demand(false); got != "[a][b]" {
+		if got := r.demand(false); got != "a b" {
 			t.Errorf("the replicas for one numerics class are %s", got)
 		}
 	})
 	phase(t, "a replica of another class takes only bound forwards", func(t *testing.T) {
-		r.awaitReplicas(true, "[a][b][c]")
+		r.awaitReplicas(true, "a b c")
 		bound := r.forward(2, onC)
 		if r.check("a bound forward", bound, "c", "1"); !strings.Contains(bound.class, "-other") {
 			t.Errorf("its class is %s", bound.class)
@@ -221,7 +222,7 @@ func testReplicasOnDemand(t *testing.T) {
 	time.AfterFunc(time.Second, releaseB)
 	b.stop()
 	phase(t, "the others go on when a replica is lost", func(t *testing.T) {
-		r.awaitReplicas(true, "[a][c]")
+		r.awaitReplicas(true, "a c")
 		r.check("a bound forward", r.forward(2, onC), "c", "1")
 		release()
 		r.check("the forward that was on a all the time", <-held, "a", "1")
@@ -238,4 +239,26 @@ func testReplicasOnDemand(t *testing.T) {
 			t.Errorf("the renumbered replica: status %d from node %q", got.status, got.node)
 		}
 	})
+}
+
+// TestReplicaOnSecondGPU: a PC loads and frees a replica on its second GPU while the first keeps its stage.
+func TestReplicaOnSecondGPU(t *testing.T) { simulate(t, testReplicaOnSecondGPU) }
+
+func testReplicaOnSecondGPU(t *testing.T) {
+	pc := newCacheRig(t, func(c *config.Config) {
+		c.Agent.Devices = append(c.Agent.Devices, config.Device{Name: "sim:1", Memory: 26e6, H2D: 4e8})
+	})
+	r := newReplicaRig(t, pc.conn)
+	r.awaitReplicas(false, "pc pc/sim:1")
+	r.check("a forward on the second GPU", r.forward(1, map[string]string{"Distorch-Replica": "pc/sim:1", "Distorch-Replica-Only": "1"}), "pc", "1")
+
+	r.client.json("PUT", "/v1/deployments/other", layeredDemoSpec())
+	if v := r.client.json("GET", "/v1/deployments/other?wait=60s", nil); v["state"] != "ready" {
+		t.Fatalf("the model that needs the replica's memory: %v", v)
+	}
+	r.check("a forward after the replica has left", r.forward(0, nil), "pc", "1")
+	status := await(t, r.conn, "the first replica alone", func(s *pb.DeploymentStatus) bool { return len(s.Plan.Stages) == 1 })
+	if len(status.Stages) != 1 || status.Stages[0].Forwards != 2 {
+		t.Errorf("the first replica was loaded again, and has lost its count of 2 forwards: %v", status.Stages)
+	}
 }

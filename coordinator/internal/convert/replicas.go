@@ -17,7 +17,7 @@ func appendReplicas(stages []*pb.Stage, replicas []reconcile.Replica) []*pb.Stag
 		pipeline := stages[len(stages)-1].Pipeline + 1
 		for i := range r {
 			s := stageToProto(&r[i])
-			s.Pipeline, s.OnDemand = pipeline, true
+			s.Pipeline, s.OnDemand, s.ReportedAs = pipeline, true, r[i].ReportedAs
 			stages = append(stages, s)
 		}
 	}
@@ -34,7 +34,9 @@ func stagesFromProto(all []*pb.Stage) (stages []reconcile.Stage, replicas []reco
 		if len(replicas) == 0 || all[i-1].GetPipeline() != s.GetPipeline() {
 			replicas = append(replicas, nil)
 		}
-		replicas[len(replicas)-1] = append(replicas[len(replicas)-1], stageFromProto(s))
+		stage := stageFromProto(s)
+		stage.ReportedAs = s.GetReportedAs()
+		replicas[len(replicas)-1] = append(replicas[len(replicas)-1], stage)
 	}
 	return stages, replicas
 }

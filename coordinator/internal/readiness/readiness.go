@@ -186,9 +186,9 @@ func StageProblem(st *store.State, p *pb.Plan, s *pb.Stage) string {
 	case n.Value.GetIncarnation() != s.GetIncarnation():
 		return "the node restarted"
 	}
-	o := st.Observed[store.NodeOf{Of: p.GetDeployment(), Node: s.GetNode()}].Value
+	o := st.Observed[store.NodeOf{Of: cmp.Or(s.GetReportedAs(), p.GetDeployment()), Node: s.GetNode()}].Value
 	// A plan that was loaded beside another has just taken its place.
-	if beside := st.Observed[store.NodeOf{Of: store.Observing(p.GetDeployment(), true), Node: s.GetNode()}].Value; p.GetRelieves() != 0 && beside.GetEpoch() == p.GetEpoch() {
+	if beside := st.Observed[store.NodeOf{Of: store.Observing(p.GetDeployment(), true), Node: s.GetNode()}].Value; p.GetRelieves() != 0 && !s.GetOnDemand() && beside.GetEpoch() == p.GetEpoch() {
 		o = beside
 	}
 	if o.GetDeploymentId() != p.GetDeploymentId() || o.GetEpoch() != p.GetEpoch() || o.GetIncarnation() != s.GetIncarnation() {

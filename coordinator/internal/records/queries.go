@@ -29,7 +29,7 @@ func UsesDrainingNode(st *store.State, deployment string) bool {
 
 // Observation returns the report of a device assignment's node about exactly this plan, or nil.
 func Observation(st *store.State, p *pb.Plan, s store.Seat) *pb.Observed {
-	o := st.Observed[store.NodeOf{Of: store.Observing(p.GetDeployment(), p.GetBeside()), Node: s.GetNode()}].Value
+	o := st.Observed[store.NodeOf{Of: cmp.Or(s.GetReportedAs(), store.Observing(p.GetDeployment(), p.GetBeside())), Node: s.GetNode()}].Value
 	if o.GetEpoch() != p.GetEpoch() || o.GetDeploymentId() != p.GetDeploymentId() || o.GetIncarnation() != s.GetIncarnation() {
 		return nil
 	}

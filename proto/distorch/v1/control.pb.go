@@ -3524,6 +3524,9 @@ type Stage struct {
 	// It belongs to an on-demand replica: a pipeline that joins and leaves its plan within an epoch.
 	// Such stages follow all others.
 	OnDemand bool `protobuf:"varint,730,opt,name=on_demand,json=onDemand,proto3" json:"on_demand,omitempty"`
+	// Set for an on-demand replica on a node that has other stages of the plan. The node loads it
+	// separately, and reports it under this name instead of the deployment's.
+	ReportedAs string `protobuf:"bytes,731,opt,name=reported_as,json=reportedAs,proto3" json:"reported_as,omitempty"`
 	// Of members: the rows of each must have the bits that one device gives them, and a member
 	// whose rows have others fails to load.
 	Alike bool `protobuf:"varint,203,opt,name=alike,proto3" json:"alike,omitempty"`
@@ -3736,6 +3739,13 @@ func (x *Stage) GetOnDemand() bool {
 		return x.OnDemand
 	}
 	return false
+}
+
+func (x *Stage) GetReportedAs() string {
+	if x != nil {
+		return x.ReportedAs
+	}
+	return ""
 }
 
 func (x *Stage) GetAlike() bool {
@@ -10476,7 +10486,7 @@ const file_distorch_v1_control_proto_rawDesc = "" +
 	"\x03RAM\x10\x03\x12\n" +
 	"\n" +
 	"\x06REMOTE\x10\x04\x12\b\n" +
-	"\x04DISK\x10\x05\"\xb5\a\n" +
+	"\x04DISK\x10\x05\"\xd7\a\n" +
 	"\x05Stage\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\tR\x04node\x12\x1b\n" +
 	"\tnode_name\x18\x02 \x01(\tR\bnodeName\x12\x16\n" +
@@ -10504,7 +10514,9 @@ const file_distorch_v1_control_proto_rawDesc = "" +
 	"\vhead_groups\x18\xdc\x01 \x01(\rR\n" +
 	"headGroups\x12\x1b\n" +
 	"\bpipeline\x18\xa3\x01 \x01(\rR\bpipeline\x12\x1c\n" +
-	"\ton_demand\x18\xda\x05 \x01(\bR\bonDemand\x12\x15\n" +
+	"\ton_demand\x18\xda\x05 \x01(\bR\bonDemand\x12 \n" +
+	"\vreported_as\x18\xdb\x05 \x01(\tR\n" +
+	"reportedAs\x12\x15\n" +
 	"\x05alike\x18\xcb\x01 \x01(\bR\x05alike\x12(\n" +
 	"\x05ranks\x18\xf0\x01 \x03(\v2\x11.distorch.v1.RankR\x05ranks\x12\x13\n" +
 	"\x04sums\x18\xf1\x01 \x01(\bR\x04sums\x12\x0f\n" +
