@@ -45,6 +45,14 @@ func (p *Plan) withReplicas(replicas ...Replica) *Plan {
 	return &out
 }
 
+// includingReplicas returns copies of plans whose stages include those of their own replicas.
+func includingReplicas(plans []*Plan) (out []*Plan) {
+	for _, p := range plans {
+		out = append(out, p.withReplicas(p.Replicas...))
+	}
+	return out
+}
+
 // asPlan returns a copy of p that has only the replica's stages.
 func (r Replica) asPlan(p *Plan) *Plan {
 	out := *p

@@ -182,6 +182,9 @@ func TestReplicasOutliveTheirPlan(t *testing.T) {
 	if c.settle(t); c.plan("d").Epoch != 2 || c.replicaNodes("d") != "b" {
 		t.Errorf("after a change of size: epoch %d, replicas on %q", c.plan("d").Epoch, c.replicaNodes("d"))
 	}
+	if taken := Taken("n-b", c.plan("d"))["cuda:0"]; taken < 20e9 {
+		t.Errorf("the replica is shown with %d bytes", taken)
+	}
 	other := *c.plan("d").Replicas[0].asPlan(c.plan("d"))
 	if effects := Displaced(c.snapshot, &other, true); len(effects) != 1 || len(effects[0].Plan.Replicas) > 0 {
 		t.Errorf("a plan that loads beside it on b displaces %s", show(effects))

@@ -77,13 +77,13 @@ func (w *reconciler) used(node string, plans ...*Plan) usage {
 // Taken is what plans use of a node's devices together, by name.
 func Taken(node string, plans ...*Plan) map[string]uint64 {
 	w := reconciler{node: map[string]*Node{node: {ID: node}}}
-	return w.used(node, plans...).devices
+	return w.used(node, includingReplicas(plans)...).devices
 }
 
 // TakenOfRAM is what plans use of the node's RAM together.
 func (n *Node) TakenOfRAM(plans ...*Plan) uint64 {
 	w := reconciler{node: map[string]*Node{n.ID: n}}
-	return w.used(n.ID, plans...).host
+	return w.used(n.ID, includingReplicas(plans)...).host
 }
 
 // touches says whether a plan has a stage or blocks on a node, evicted to its RAM or not.

@@ -31,7 +31,7 @@ type Binding struct {
 // replicaState is what a pipeline records for the choice among replicas.
 type replicaState struct {
 	avoidUntil int     // tick until which unbound forwards avoid it
-	cost       float64 // measured cost divided by the forecast; 0: not measured
+	cost       float64 // measured cost divided by the forecast; 0: measured less than twice
 	lastCost   float64 // the same, of the latest measurement alone
 	measuredAt int     // Core.measurements at its latest measurement
 }
@@ -46,16 +46,13 @@ func (c *Core) retire(e Retire) {
 }
 
 // measure records a pipeline's speed. It keeps the faster of the last two measurements, so that one
-// slow forward, such as the first, does not count for long.
+// slow forward, such as the first, does not count.
 func (c *Core) measure(e Measured) {
 	for _, p := range c.plans {
 		if p.Epoch == e.Epoch && p.Pipeline == e.Pipeline && e.Cost > 0 {
 			cost := e.Cost / float64(max(p.Every, 1))
-			if p.cost = cost; p.lastCost > 0 {
-				p.cost = min(cost, p.lastCost)
-			}
 			c.measurements++
-			p.lastCost, p.measuredAt = cost, c.measurements
+			p.cost, p.lastCost, p.measuredAt = min(cost, p.lastCost), cost, c.measurements
 		}
 	}
 }

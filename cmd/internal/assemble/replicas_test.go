@@ -22,6 +22,7 @@ import (
 
 	"github.com/distorch/distorch/agent/engine"
 	"github.com/distorch/distorch/agent/engine/native"
+	"github.com/distorch/distorch/agent/engine/native/isa"
 	"github.com/distorch/distorch/cmd/internal/config"
 	"github.com/distorch/distorch/model/safetensors"
 	"github.com/distorch/distorch/model/tensor"
@@ -79,9 +80,9 @@ type replicaRig struct {
 
 // replicaAnswer is the result of one forward.
 type replicaAnswer struct {
-	status                int
-	out, node             string
-	class, epoch, attempt string
+	status                          int
+	out, node                       string
+	class, numerics, epoch, attempt string
 }
 
 // layeredDemoSpec rules out sequence parallelism, which would leave no device for a replica.
@@ -102,7 +103,8 @@ func newReplicaRig(t *testing.T, conn *grpc.ClientConn) *replicaRig {
 func startReplicaPC(t *testing.T, conn *grpc.ClientConn, name string, hasOtherClass bool) *replicaPC {
 	pc, cfg := &replicaPC{}, testConfig(t.TempDir())
 	cfg.Agent.Name = name
-	cpu, err := native.New(native.Config{Threads: 1, Memory: 1 << 30})
+	sets := isa.Supported()
+	cpu, err := native.New(native.Config{ISA: sets[len(sets)-1], Threads: 1, Memory: 1 << 30})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -152,7 +154,7 @@ func (r *replicaRig) forward(branch int, header map[string]string) (a replicaAns
 		r.Errorf("the shares of a forward are %s", m["shares"])
 		return a
 	}
-	return replicaAnswer{a.status, string(out), shares[0].Node, m["replica_class"], m["epoch"], m["attempt"]}
+	return replicaAnswer{a.status, string(out), shares[0].Node, m["replica_class"], m["numerics"], m["epoch"], m["attempt"]}
 }
 
 // begin starts a forward, and returns the channel of its answer.
@@ -211,8 +213,8 @@ func testReplicasOnDemand(t *testing.T) {
 	phase(t, "a replica of another class takes only bound forwards", func(t *testing.T) {
 		r.awaitReplicas(true, "a b c")
 		bound := r.forward(2, onC)
-		if r.check("a bound forward", bound, "c", "1"); !strings.Contains(bound.class, "-other") {
-			t.Errorf("its class is %s", bound.class)
+		if r.check("a bound forward", bound, "c", "1"); bound.class != "native/1-other/bf16" || bound.numerics != "equals one device (native/1-other)" {
+			t.Errorf("its class is %s, and its numerics are %s", bound.class, bound.numerics)
 		}
 		r.check("an unbound forward", r.forward(1, nil), "b", "1")
 	})
