@@ -9,9 +9,9 @@ import tracemalloc
 import unittest
 from typing import Any
 
+import case
 import torch
 
-import case
 from comfyui import wire
 
 
