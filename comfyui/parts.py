@@ -20,6 +20,7 @@ import comfy.model_patcher
 import torch
 
 from . import merging, recording, refuse
+from .deferred import loops, prefetch
 from .errors import ClusterError, shown
 from .recording import loading
 from .recording.deployment import Deployment, NoRoom
@@ -94,14 +95,24 @@ def connect_vae(vae: Any, deployment: Deployment) -> None:
     # With chunked I/O, the uninitialised output buffer would be uploaded as an input.
     vae.first_stage_model.comfy_has_chunked_io = False
     _wrap_methods(vae.first_stage_model, functools.partial(_run_or_tile, deployment))
+    loops.connect(vae.patcher.model, deployment)
     stock = type(vae)
 
     @shown
-    def decode(self: Any, *args: Any, **kwargs: Any) -> Any:
+    def decode(self: Any, samples_in: Any, *args: Any, **kwargs: Any) -> Any:
+        if prefetch.is_rehearsing():
+            return loops.run_batch(self, stock.decode, samples_in, *args, **kwargs)
         with loading.assuming_memory(_largest_memory(deployment)):  # for the size of a video's tiles
-            return stock.decode(self, *args, **kwargs)
+            return loops.run_batch(self, stock.decode, samples_in, *args, **kwargs)
 
-    vae.__class__ = type(stock.__name__, (stock,), {"decode": decode, "get_sd": _refuse_weights})
+    def encode(self: Any, pixel_samples: Any, *args: Any, **kwargs: Any) -> Any:
+        return loops.run_batch(self, stock.encode, pixel_samples, *args, **kwargs)
+
+    def tiled(name: str) -> Runner:
+        return lambda self, *args, **kwargs: loops.run_passes(self, getattr(stock, name), *args, **kwargs)
+
+    methods = {"decode": decode, "encode": encode, "get_sd": _refuse_weights}
+    vae.__class__ = type(stock.__name__, (stock,), {**methods, **{name: tiled(name) for name in loops.TILED_METHODS}})
 
 
 def connect_clip_vision(vision: Any, deployment: Deployment) -> None:
@@ -113,6 +124,7 @@ def connect_clip_vision(vision: Any, deployment: Deployment) -> None:
 def connect_upscaler(upscaler: Any, deployment: Deployment) -> None:
     _adopt(upscaler.patcher, deployment)
     _wrap_methods(upscaler.model, functools.partial(_run_or_tile, deployment))
+    loops.connect(upscaler.patcher.model, deployment)
 
 
 def connect_controlnet(control: Any, deployment: Deployment) -> None:
@@ -202,7 +214,7 @@ def _join_or_run(deployment: Deployment, function: Any, /, *args: Any, **kwargs:
 def _run_or_tile(deployment: Deployment, function: Any, /, *args: Any, **kwargs: Any) -> Any:
     """Reports a graph that fits nowhere as ComfyUI's out-of-memory error, after which ComfyUI uses smaller tiles."""
     try:
-        return recording.call(deployment, function, *args, **kwargs)
+        return prefetch.call(deployment, function, *args, **kwargs)
     except NoRoom as e:
         log.info("distorch: %s", e)
         raise comfy.model_management.OOM_EXCEPTION(str(e)) from None

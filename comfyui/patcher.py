@@ -15,6 +15,7 @@ from comfy.patcher_extension import WrappersMP
 
 from . import batching, bypass, forms, inside, late, lora, lora_shapes, merging, precision, recording, refuse, sharing
 from . import progress, speed, versions
+from .deferred import windows
 from .errors import ClusterError, shown
 from .remote import RemoteModel, Run, end, tokens
 
@@ -324,6 +325,7 @@ def least(conditions: dict) -> dict:
 def build(model, remote: RemoteModel | None, deployment, obstacle: str = "") -> RemotePatcher:
     """Returns the MODEL for a BaseModel whose weights have no memory. The other arguments are those of Forms."""
     forms.Forms(model, remote, deployment, obstacle)
+    windows.install()
     model.device = None  # left to the patcher
     # No memory of ComfyUI's is used, so nothing is to be reserved, moved out or split.
     model.memory_required = lambda *args, **kwargs: 0

@@ -75,6 +75,8 @@ def call(backend: Backend, function: Callable, /, *args: Any, **kwargs: Any) -> 
     outer = recorder.thread.recorder
     if outer is not None and (outer.backend is None or _parent(outer.backend) is _parent(backend)):
         return function(*args, **kwargs)
+    if outer is None and (intercept := getattr(_parent(backend), "intercept", None)):
+        return intercept(backend, function, args, kwargs)
     with _recording(backend) as active, contextlib.ExitStack() as stack:
         if observe := getattr(backend, "observe", None):
             active.observe = stack.enter_context(observe())

@@ -170,7 +170,7 @@ class Branch:
     """
 
     def __init__(self, parent: Deployment, key: Hashable, stop: threading.Event | None):
-        self.parent, self._key, self._stop = parent, key, stop
+        self.parent, self.key, self._stop = parent, key, stop
         self._prediction: Prediction | None = None
         self._ahead: RecordedForward | None = None  # the forward of the prediction
 
@@ -179,7 +179,7 @@ class Branch:
         """Surrounds one recorded call. Yields the observer of its events, which sends a predicted forward ahead."""
         sampling = self.parent.sampling
         if sampling is not None:
-            self._prediction = sampling.histories[self._key].predictor.predict(self._send_ahead)
+            self._prediction = sampling.histories[self.key].predictor.predict(self._send_ahead)
         try:
             yield self._prediction.observe if self._prediction else None
         finally:
@@ -188,7 +188,7 @@ class Branch:
 
     def _send_ahead(self, graph: Graph) -> None:
         sampling = self.parent.sampling
-        if sampling is not None and sampling.histories[self._key].predictor.is_reliable:
+        if sampling is not None and sampling.histories[self.key].predictor.is_reliable:
             self._ahead = self._send(graph, sampling)
 
     def _cancel_ahead(self) -> None:
@@ -197,34 +197,30 @@ class Branch:
             self._ahead = None
 
     def _send(self, graph: Graph, sampling: _Sampling) -> RecordedForward:
-        kept = sampling.histories[self._key].kept.choose(graph)
-        return RecordedForward(self.parent.target, sampling.run, self._key, graph, kept)
+        kept = sampling.histories[self.key].kept.choose(graph)
+        return RecordedForward(self.parent.target, sampling.run, self.key, graph, kept)
 
     def compute(self, graph: Graph) -> list[torch.Tensor]:
         """Returns the bytes of a graph's outputs. It raises NoRoom if the graph fits nowhere."""
         sampling = self.parent.sampling
         if sampling is None:
-            return self._compute_alone(graph)
+            with self.parent.session() as session:
+                return session.compute(graph)
         prediction, self._prediction = self._prediction, None
-        if not sampling.histories[self._key].predictor.learn(graph, prediction):
+        if not sampling.histories[self.key].predictor.learn(graph, prediction):
             self._cancel_ahead()
         self.parent.start_with(graph)
         forward, self._ahead = self._ahead or self._send(graph, sampling), None
-        return self._wait(forward)
+        return self.wait(forward)
 
-    def _compute_alone(self, graph: Graph) -> list[torch.Tensor]:
-        """Computes a graph in a run of its own, as for a text encoder or a VAE."""
-        target, run = self.parent.target, remote.Run()
-        target.drop_earlier_graphs(lambda blob: blob.files != graph.files)
-        with sharing.yielding_gpu(target):
-            try:
-                return self._wait(RecordedForward(target, run, self._key, graph, {}))
-            finally:
-                target.end_run(run)
-                log.info("distorch: %s: %s", target.part, "; ".join(filter(None, (run.summary(), run.outcome.describe()))))
-                remote.end(target.cluster, run)
+    def send(self, graph: Graph) -> RecordedForward:
+        """Starts a forward of the running sampling, whose outputs wait returns."""
+        assert self.parent.sampling is not None
+        self.parent.start_with(graph)
+        return self._send(graph, self.parent.sampling)
 
-    def _wait(self, forward: RecordedForward) -> list[torch.Tensor]:
+    def wait(self, forward: RecordedForward) -> list[torch.Tensor]:
+        """Returns the bytes of a forward's outputs. It raises NoRoom if the graph fits nowhere."""
         try:
             return remote.gather([forward], [forward.future], self._stop)[0]
         except ClusterError as e:
@@ -234,6 +230,40 @@ class Branch:
             if is_too_large:
                 raise NoRoom(str(e), e.code, e.details) from None
             raise
+
+
+class Session(Branch):
+    """The backend for one run outside a sampling, such as the call of a text encoder or all tiles of an image."""
+
+    def __init__(self, parent: Deployment, run: remote.Run):
+        super().__init__(parent, 0, None)
+        self.run = run
+        self._digests: set[str] = set()  # of the run's graphs
+
+    def expect(self, graph: Graph) -> None:
+        """Adds a graph to the next request for a deployment."""
+        self._digests.add(graph.digest)
+        self.parent.expect(graph)
+
+    def send(self, graph: Graph) -> RecordedForward:
+        self._digests.add(graph.digest)
+        self.parent.target.drop_earlier_graphs(lambda blob: blob.files != graph.files)
+        return RecordedForward(self.parent.target, self.run, self.key, graph, {})
+
+    def compute(self, graph: Graph) -> list[torch.Tensor]:
+        try:
+            return self.wait(self.send(graph))
+        except NoRoom:
+            if self._digests == {graph.digest}:
+                raise
+        return self.compute_without_others(graph)
+
+    def compute_without_others(self, graph: Graph) -> list[torch.Tensor]:
+        """Computes a graph with a plan that need not hold the run's other graphs."""
+        self._digests.clear()
+        self.parent.target.drop_graphs(lambda blob: blob.key != graph.digest)
+        self.parent.target.forget()
+        return self.wait(self.send(graph))
 
 
 class Deployment(Branch):
@@ -246,6 +276,8 @@ class Deployment(Branch):
         self.sampling: _Sampling | None = None
         self._first_graph = ""  # the digest with which the latest sampling began
         self._has_started = False
+        # If set, recording.call returns intercept(backend, function, args, kwargs) for this deployment's branches.
+        self.intercept: Callable[..., Any] | None = None
 
     def branch(self, key: Hashable, stop: threading.Event | None = None) -> Branch:
         """Returns a backend for another thread. key is equal in all steps: 0 is positive, 1 is negative.
@@ -264,6 +296,19 @@ class Deployment(Branch):
         finally:
             self.sampling = outer
             self.target.end_run(run)
+
+    @contextlib.contextmanager
+    def session(self) -> Iterator[Session]:
+        """Yields the backend of a new run, and ends that run."""
+        target, run = self.target, remote.Run()
+        with sharing.yielding_gpu(target):
+            try:
+                yield Session(self, run)
+            finally:
+                target.end_run(run)
+                summary = "; ".join(filter(None, (run.summary(), run.outcome.describe())))
+                log.info("distorch: %s: %s", target.part, summary)
+                remote.end(target.cluster, run)
 
     def start_with(self, graph: Graph) -> None:
         """Forgets the previous sampling's graphs if this one begins differently, since its patches may differ."""

@@ -142,9 +142,9 @@ class Nodes(unittest.TestCase):
     def setUp(self):
         self.file = {"weight": torch.randn(WIDTH, WIDTH), "bias": torch.randn(WIDTH)}
         self.cluster = FakeCluster(self.file)
-        patch = mock.patch.object(nodes, "CLUSTER", self.cluster)
-        patch.start()
-        self.addCleanup(patch.stop)
+        for patch in (mock.patch.object(nodes, "CLUSTER", self.cluster), mock.patch("comfyui.remote.end")):
+            patch.start()
+            self.addCleanup(patch.stop)
 
     def load(self, **inputs):
         return loaders.LoadVAE().load(**{"vae_name": "a.safetensors", **inputs})[0]
@@ -153,10 +153,10 @@ class Nodes(unittest.TestCase):
         vae, x, seen = self.load(virtual_vram_gb=1.0), torch.randn(2, WIDTH), []
 
         def compute(own, graph):
-            seen.append((own.target.name, own.target.wanted))
+            seen.append((own.parent.target.name, own.parent.target.wanted))
             return LocalBackend({"id1": self.file}).compute(graph)
 
-        with mock.patch.object(deployment.Deployment, "compute", compute):
+        with mock.patch.object(deployment.Session, "compute", compute):
             self.assertTrue(torch.equal(vae.decode(x), torch.nn.functional.linear(x, *self.file.values())))
         self.assertEqual(seen, [("comfyui-vae-a", {"virtual_vram": 1 << 30})])
         self.assertEqual(vae.patcher.clone().model_size(), 1)
@@ -164,7 +164,7 @@ class Nodes(unittest.TestCase):
             vae.get_sd()
 
     def test_vae_that_fits_nowhere_is_out_of_memory(self):
-        with mock.patch.object(deployment.Deployment, "compute", side_effect=deployment.NoRoom("it fits nowhere")):
+        with mock.patch.object(deployment.Session, "compute", side_effect=deployment.NoRoom("it fits nowhere")):
             with self.assertRaisesRegex(comfy.model_management.OOM_EXCEPTION, "it fits nowhere"):
                 self.load().decode(torch.ones(WIDTH))
 

@@ -70,8 +70,13 @@ class Guider:
 
     def denoised(self, model, x, sigma, options):
         conds = [self.conds["positive"], self.conds["negative"] if self.cfg != 1 else None]
-        cond, uncond = wrapped(calc_cond_batch, WrappersMP.CALC_COND_BATCH, options)(model, conds, x, sigma, options)
+        arguments, handler = (model, conds, x, sigma, options), options.get("context_handler")
+        cond, uncond = handler.execute(calc_with_wrappers, *arguments) if handler else calc_with_wrappers(*arguments)
         return cond if self.cfg == 1 else uncond + (cond - uncond) * self.cfg
+
+
+def calc_with_wrappers(model, conds, x, sigma, options):
+    return wrapped(calc_cond_batch, WrappersMP.CALC_COND_BATCH, options)(model, conds, x, sigma, options)
 
 
 def calc_cond_batch(model, conds, x, sigma, options):

@@ -1,0 +1,208 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Runs ComfyUI's own nodes on one agent in sequence, then on two agents, and then while one of them is killed.
+
+Usage: overlap_cases.py COMFYUI DISTORCH FOLDER [CASE ...]. All three results must be bit-identical.
+"""
+
+import asyncio
+import contextlib
+import importlib
+import json
+import logging
+import os
+import pathlib
+import shutil
+import signal
+import sys
+import time
+import traceback
+from unittest import mock
+
+HERE = pathlib.Path(__file__).resolve().parent
+COMFYUI, DISTORCH, FOLDER = (pathlib.Path(arg).resolve() for arg in sys.argv[1:4])
+SELECTED, MODELS = sys.argv[4:], FOLDER / "models"
+(FOLDER / "custom_nodes").mkdir(parents=True)
+sys.path[:0] = [str(COMFYUI)]  # first, because the other checks have modules named nodes and server
+sys.path += [str(HERE / "classes"), str(HERE.parents[2])]
+sys.argv[1:] = ["--cpu", "--use-pytorch-cross-attention", "--base-directory", str(FOLDER)]
+importlib.import_module("comfy.options").enable_args_parsing()
+
+import comfy.sample  # noqa: E402
+import comfy.utils  # noqa: E402
+import diffusion_cases  # noqa: E402
+import execution  # noqa: E402
+import harness  # noqa: E402
+import nodes  # noqa: E402
+import small  # noqa: E402
+import spandrel.architectures.Compact  # noqa: E402
+import torch  # noqa: E402
+import vae_cases  # noqa: E402
+from cluster import Cluster  # noqa: E402
+from harness import noise  # noqa: E402
+
+WAN_SIZES = {"dim": 128, "num_heads": 1, "ffn_dim": 2048, "num_layers": 3, "in_dim": 16, "out_dim": 16, "text_dim": 48}
+WAN = diffusion_cases.Model("WAN21_T2V", WAN_SIZES, None)
+SIX_WINDOWS = {"context_length": 4, "context_overlap": 1, "context_schedule": "standard_static", "dim": 2}
+MANY_FORWARDS = 10_000
+ATTEMPTS = 20  # of a case on two agents, until the second replica has been loaded
+
+
+def run_node(name: str, **lists):
+    """Runs a node as ComfyUI's executor does, once for each item of its input lists."""
+    cls = nodes.NODE_CLASS_MAPPINGS[name]
+    v3_data = {"hidden_inputs": {}}
+    return asyncio.run(execution.get_output_data("prompt", "1", cls(), lists, v3_data=v3_data))[0]
+
+
+def tiled(name: str, size: int, **inputs):
+    sizes = {"tile_size": [size], "overlap": [16], "temporal_size": [64], "temporal_overlap": [8]}
+    return run_node(name, **sizes, **inputs)
+
+
+def latent(*shape, seed=0):
+    return {"samples": noise(*shape, seed=seed)}
+
+
+def with_vae(file: str, run):
+    def prepare(side):
+        vae = side.node("VAELoader", "DistorchLoadVAE", vae_name=file)[0]
+        return lambda: run([vae])
+
+    return (vae_cases.SD if file == "image.safetensors" else vae_cases.WAN).shrink, prepare
+
+
+def upscale(side):
+    model = side.node("UpscaleModelLoader", "DistorchLoadUpscaleModel", model_name="compact.safetensors")[0]
+    images = [small.image(1, 48, 1400), small.image(2, 48, 900, seed=1)]
+    return lambda: run_node("ImageUpscaleWithModel", upscale_model=[model], image=images)
+
+
+def windows(is_recorded: bool, cfg: float, fuse_method: str):
+    def prepare(side):
+        inputs = {"model": WAN.file, "dtype": "f32", "virtual_vram_gb": 0.0, "allocation": ""}
+        model = WAN.load(side) if is_recorded else side.node("", "DistorchLoadDiffusionModel", **inputs)[0]
+        rest = {"context_stride": 1, "closed_loop": False, "fuse_method": fuse_method, "freenoise": False}
+        model = small.run_node("ContextWindowsManual", model=model, **SIX_WINDOWS, **rest)
+        x, conds = noise(1, 16, 19, 16, 16), (WAN._condition(1), WAN._condition(2))
+        return lambda: comfy.sample.sample(model, x, 2, cfg, "euler", "simple", *conds, x * 0, disable_pbar=True)
+
+    return WAN.shrink, prepare
+
+
+IMAGE, VIDEO = "image.safetensors", "video.safetensors"
+CASES = {
+    "decode-tiled": with_vae(IMAGE, lambda vae: tiled("VAEDecodeTiled", 64, vae=vae, samples=[latent(1, 4, 8, 20)])),
+    "encode-tiled": with_vae(IMAGE, lambda vae: tiled("VAEEncodeTiled", 64, vae=vae, pixels=[small.image(1, 64, 160)])),
+    "decode-batch": with_vae(IMAGE, lambda vae: run_node("VAEDecode", vae=vae, samples=[latent(6, 4, 8, 8)])),
+    "encode-batch": with_vae(IMAGE, lambda vae: run_node("VAEEncode", vae=vae, pixels=[small.image(6, 64, 64)])),
+    "decode-list": with_vae(
+        IMAGE, lambda vae: run_node("VAEDecode", vae=vae, samples=[latent(1, 4, 8, 6 + i, seed=i) for i in range(6)])
+    ),
+    "decode-video": with_vae(
+        VIDEO, lambda vae: tiled("VAEDecodeTiled", 64, vae=vae, samples=[latent(1, 16, 2, 14, 18)])
+    ),
+    "upscale": (contextlib.nullcontext, upscale),
+    "windows": windows(False, 1.0, "pyramid"),
+    "windows-guided": windows(False, 2.0, "relative"),
+    "windows-recorded": windows(True, 1.0, "pyramid"),
+}
+
+
+def write_models():
+    WAN.write(MODELS)
+    harness.save(MODELS / "vae" / IMAGE, vae_cases.SD.build())
+    harness.save(MODELS / "vae" / VIDEO, vae_cases.WAN.build())
+    upscaler = spandrel.architectures.Compact.Compact(num_feat=16, num_conv=4, upscale=2)
+    harness.save(MODELS / "upscale_models" / "compact.safetensors", upscaler.state_dict())
+
+
+class Household:
+    """Two equal agents. Agent b is cordoned while a case runs on one agent."""
+
+    def __init__(self, cluster: Cluster):
+        self.cluster, self.answers, self.on_answer = cluster, [], None
+        engine = {"DISTORCH_AGENT_ENGINE": "torch", "DISTORCH_AGENT_TORCH_PYTHON": sys.executable}
+        cluster.env.update(engine, DISTORCH_AGENT_TORCH_EXCLUDE_KERNELS="all")
+        cluster.agent("a", "2GB")
+        shutil.copytree(cluster.folder / "a" / "calibration", cluster.folder / "b" / "calibration")
+        (cluster.folder / "b").chmod(0o700)
+        os.environ["DISTORCH_CONNECTION"] = cluster.connection("overlap")
+        self.pack = importlib.import_module("comfyui")
+        # Small models repay no replica, and on loopback the planner would use both agents for each forward.
+        demand, spec = self.pack.replicas.demand, self.pack.cluster.Target._spec
+        self.pack.replicas.demand = lambda target, ready, _, **rest: demand(target, ready, MANY_FORWARDS, **rest)
+        self.pack.cluster.Target._spec = lambda *args: {**spec(*args), "split": "layers"}
+
+    def observe(self, run) -> list[torch.Tensor]:
+        """Returns the tensors of a run, and keeps the metadata of its answers."""
+        take, self.answers = self.pack.remote.Run.take, []
+
+        def keep(of, metadata, *args):
+            self.answers.append(metadata)
+            if self.on_answer is not None:
+                self.on_answer()
+            return take(of, metadata, *args)
+
+        with mock.patch.object(self.pack.remote.Run, "take", keep):
+            return harness.flatten(run())
+
+    def list_replicas(self) -> set[tuple[str, ...]]:
+        """Returns the agents that computed each forward of the last run."""
+        return {tuple(share["node_name"] for share in json.loads(a["shares"])) for a in self.answers}
+
+    def kill_once(self):
+        self.on_answer = None
+        if (agent := self.cluster.agents.pop("b", None)) is not None:
+            agent.kill()
+
+    def check(self, prepare) -> str:
+        if "b" not in self.cluster.agents:
+            self.cluster.agent("b", "2GB")
+        self.cluster.undeploy_all()
+        self.cluster.command("cordon", "b")
+        run, deferred = prepare(harness.Side(self.pack)), self.pack.deferred
+        with mock.patch.object(deferred.pacing, "has_capacity", return_value=False):
+            want, calls = self.observe(run), len(self.answers)
+        assert all(t.isfinite().all() and t.std() > 0 for t in want), "the result is constant or not finite"
+        self.cluster.command("uncordon", "b")
+        for _ in range(ATTEMPTS):
+            harness.assert_identical(self.observe(run), want, "on two agents")
+            assert len(self.answers) == calls, f"{len(self.answers)} forwards instead of {calls}"
+            if self.list_replicas() == {("a",), ("b",)}:
+                break
+        else:
+            raise AssertionError(f"the forwards ran on {self.list_replicas()}, not on two replicas")
+        assert len({a["class"] for a in self.answers}) == 1, "the forwards have several numerics classes"
+        self.on_answer = self.kill_once
+        harness.assert_identical(self.observe(run), want, "after an agent was killed")
+        assert "b" not in self.cluster.agents, "no agent was killed"
+        return f"{calls} forwards"
+
+
+def main() -> int:
+    signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))  # so that the cluster is stopped
+    logging.disable(logging.WARNING)
+    comfy.utils.PROGRESS_BAR_ENABLED = False
+    small.load_extra_nodes()
+    asyncio.run(nodes.load_custom_node(str(COMFYUI / "comfy_extras" / "nodes_context_windows.py")))
+    write_models()
+    cluster, failed = Cluster(DISTORCH, FOLDER / "cluster", [MODELS]), 0
+    try:
+        household = Household(cluster)
+        for name in SELECTED or CASES:
+            (shrink, prepare), began = CASES[name], time.monotonic()
+            try:
+                with shrink(), torch.inference_mode():
+                    outcome = f"equal, {household.check(prepare)}"
+            except Exception:
+                outcome, failed = f"FAILED\n{traceback.format_exc()}", failed + 1
+            print(f"{name:20} {time.monotonic() - began:5.1f} s  {outcome}", flush=True)
+    finally:
+        cluster.stop()
+    return 1 if failed else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())
