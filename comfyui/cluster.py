@@ -16,7 +16,7 @@ import threading
 import time
 import urllib.parse
 
-from . import connection, precision
+from . import connection, machine, precision
 from .client import PATIENCE_SECONDS, Call, Client
 from .errors import ClusterError
 
@@ -125,6 +125,7 @@ class Cluster:
         with self._lock:
             self._listing = known
         if not known.problem:
+            machine.THIS.report(client)
             known.forecasts = self._forecasts(client, known)
 
     def _forecasts(self, client, known):
@@ -343,6 +344,7 @@ class Target:
         """Waits until the deployment is loaded. Asking again keeps this run's turn, and deploys
         the model again if it was removed meanwhile.
         """
+        machine.THIS.report(self.cluster.client())
         while True:
             self.notices = []
             try:

@@ -3,8 +3,10 @@
 
 """The line that ends each sampling: which PCs computed, and what that gained.
 
-Both come with the answers to the run's forwards. The gain is a ratio of two forecasts for
-the deployment's workload: a step on the best single PC, and a step of the plan that ran.
+Both come with the answers to the run's forwards. The gain is a ratio of two forecasts for the deployment's
+workload: a step in ComfyUI alone on this machine, and a step of the plan that ran. If the cluster has not
+measured this machine's GPU, the best single PC takes its place. A measurement is never part of a ratio,
+because an error of the forecast would then appear as a gain or a loss.
 """
 
 from __future__ import annotations
@@ -16,6 +18,8 @@ import math
 import threading
 import time
 from typing import Any
+
+from . import machine
 
 SAME_SPEED = 0.05  # a gain or loss below this fraction counts as none
 
@@ -31,16 +35,32 @@ def _parse(metadata: dict[str, str], key: str, kind: type) -> Any:
 
 @dataclasses.dataclass(frozen=True)
 class Image:
-    """A finished sampling, for the sidebar tab."""
+    """A finished sampling, for the sidebar tab. It holds only plain data, so that it can come from another process."""
 
     deployment: str
-    workload: tuple[tuple[str, int], ...]  # empty if the size is not known
-    seconds: float  # from the first model call to the last answer
-    calls: int
-    is_paired: bool  # two calls were in flight together
-    best_machine: str  # the fastest single machine; empty if the model fits on none
+    workload: dict[str, int]  # empty if the size is not known
+    seconds: float  # measured, from the first model call to the last answer
     shares: str  # the machines that computed
-    summary: str  # the gain by the forecasts alone
+    summary: str  # the rest of the line, as a headline
+    rival: str = ""  # such as "ComfyUI alone"; empty if there is no ratio
+    speedup: float = 0.0  # over the rival, by the forecasts
+
+
+@dataclasses.dataclass(frozen=True)
+class _Gain:
+    text: str
+    rival: str = ""
+    speedup: float = 0.0
+
+
+def _compare(speedup: float, rival: str) -> _Gain:
+    if speedup >= 1 + SAME_SPEED:
+        text = f"{speedup:.1f} times as fast as"
+    elif 1 / speedup >= 1 + SAME_SPEED:
+        text = f"takes {1 / speedup:.1f} times as long as"
+    else:
+        text = "no faster than"
+    return _Gain(f"{text} {rival} (forecast)", rival, speedup)
 
 
 class Outcome:
@@ -49,11 +69,12 @@ class Outcome:
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._shares: dict[str, float] = collections.defaultdict(float)  # summed over forwards, by node name
+        self._classes: dict[str, dict[str, None]] = collections.defaultdict(dict)  # node names, by numerics class
         self._epochs: set[str] = set()
-        self._speedup: dict[str, Any] = {}
+        self._pipelines: set[str] = set()
+        self._last: dict[str, str] = {}  # metadata
         self._in_flight = 0
         self._paired = False  # at least two forwards were in flight together, as with CFG
-        self._calls = 0
         self._start, self._end = math.inf, 0.0  # by time.perf_counter
 
     def count_in_flight(self, change: int) -> None:
@@ -65,19 +86,21 @@ class Outcome:
     def record(self, metadata: dict[str, str], seconds: float = 0.0) -> None:
         """Adds one answer and the time that it took. An older coordinator reports the stages' nodes but no shares."""
         nodes = _parse(metadata, "shares", list) or _parse(metadata, "timing", dict).get("stages") or []
+        numerics = metadata.get("replica_class") or metadata.get("class", "")
         with self._lock:
-            self._calls, self._end = self._calls + 1, time.perf_counter()
+            self._last, self._end = metadata, time.perf_counter()
             self._start = min(self._start, self._end - seconds)
             for node in nodes:
                 if isinstance(node, dict) and node.get("node_name"):
                     self._shares[str(node["node_name"])] += node.get("share") or 0.0
+                    self._classes[numerics][str(node["node_name"])] = None
             self._epochs.add(metadata.get("epoch", ""))
-            self._speedup = _parse(metadata, "speedup", dict)
+            self._pipelines.add(metadata.get("pipeline", "0"))
 
     def describe(self) -> str:
         """Returns the line, which is empty if no answer named a node."""
         with self._lock:
-            return "; ".join(part for part in (self._describe_shares(), self._gain()) if part)
+            return "; ".join(part for part in (self._describe_shares(), self._gain().text) if part)
 
     def to_image(self, deployment: str, workload: dict[str, int]) -> Image | None:
         """Returns the record of a finished sampling, or None if the cluster computed nothing."""
@@ -87,13 +110,12 @@ class Outcome:
             gain = self._gain()
             return Image(
                 deployment=deployment,
-                workload=tuple(sorted(workload.items())),
+                workload=dict(workload),
                 seconds=self._end - self._start,
-                calls=self._calls,
-                is_paired=self._paired,
-                best_machine=self._speedup.get("node_name", ""),
                 shares=self._describe_shares(),
-                summary=gain[:1].upper() + gain[1:],
+                summary=gain.text[:1].upper() + gain.text[1:],
+                rival=gain.rival,
+                speedup=gain.speedup,
             )
 
     def _describe_shares(self) -> str:
@@ -102,22 +124,55 @@ class Outcome:
         total = sum(share for _, share in shares)
         return ", ".join(f"{name} {100 * share / total:.0f} %" if total else name for name, share in shares)
 
-    def _gain(self) -> str:
-        """Returns the comparison with a single PC, or "" if it is not known. The caller holds the lock."""
+    def _gain(self) -> _Gain:
+        """Returns the second part of the line, whose text is empty if nothing is known. The caller holds the lock."""
+        if not self._shares:
+            return _Gain("")
         if len(self._epochs) > 1:
-            return "the plan changed during the run"
-        if self._speedup.get("fits") is False:
-            return "the model does not fit on one PC"
-        best, ratio = self._speedup.get("node_name"), self._speedup.get("pair" if self._paired else "forward")
+            return _Gain("the plan changed during the run")
+        if len(self._classes) > 1 or not self._is_forecast():
+            return _Gain(self._describe_replicas())
+        if set(self._shares) <= set(machine.THIS.nodes):
+            return _Gain("this machine computed everything")
+        return self._compare_with_comfyui() or self._compare_with_best_machine()
+
+    def _is_forecast(self) -> bool:
+        """Returns whether the plan's forecast describes this run. It does not cover replicas that were added later."""
+        if self._pipelines == {"0"}:
+            return True
+        forecast = _parse(self._last, "forecast", dict)
+        is_pair_parallel = forecast.get("pair_s", math.inf) < 2 * (1 - SAME_SPEED) * forecast.get("step_s", 0)
+        return self._pipelines == {"0", "1"} and self._paired and is_pair_parallel
+
+    def _describe_replicas(self) -> str:
+        """Names the numerics class of each PC, because equal seeds give equal images only within a class."""
+        if len(self._classes) > 1:
+            return "numerics class " + ", ".join(f"{c} on {' and '.join(on)}" for c, on in self._classes.items())
+        text = "on a replica" if len(self._pipelines) == 1 else f"on {len(self._pipelines)} replicas"
+        numerics = next(iter(self._classes))
+        return f"{text}, in numerics class {numerics}" if numerics else text
+
+    def _compare_with_comfyui(self) -> _Gain | None:
+        """Returns None if there is no forecast for ComfyUI on this machine."""
+        forwards = _parse(self._last, "comfyui", dict)
+        known = [forwards[name] for name in machine.THIS.nodes if name in forwards]
+        planned = _parse(self._last, "forecast", dict).get("pair_s" if self._paired else "step_s")
+        if not known or not planned:
+            return None
+        if not any(known):
+            return _Gain("too large for ComfyUI alone")
+        return _compare(min(filter(None, known)) * (2 if self._paired else 1) / planned, "ComfyUI alone")
+
+    def _compare_with_best_machine(self) -> _Gain:
+        speedup = _parse(self._last, "speedup", dict)
+        if speedup.get("fits") is False:
+            return _Gain("the model does not fit on one PC")
+        best, ratio = speedup.get("node_name"), speedup.get("pair" if self._paired else "forward")
         if not ratio:
-            return ""
-        if ratio >= 1 + SAME_SPEED:
-            return f"{ratio:.1f} times as fast as {best} alone (forecast)"
-        if list(self._shares) == [best]:
-            return "no gain from other PCs"
-        if 1 / ratio >= 1 + SAME_SPEED:
-            return f"takes {1 / ratio:.1f} times as long as {best} alone (forecast)"
-        return f"no faster than {best} alone (forecast)"
+            return _Gain("")
+        if list(self._shares) == [best] and ratio < 1 + SAME_SPEED:
+            return _Gain("no gain from other PCs")
+        return _compare(ratio, f"{best} alone")
 
 
 def describe_machines(deployment: dict[str, Any]) -> str:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import sys
 
-from . import connection, discovery, nodes, sidebar, unload
+from . import comparison, connection, discovery, nodes, sidebar, unload
 from .client import Client
 from .errors import ClusterError
 
@@ -37,6 +37,15 @@ def connect(line: str) -> dict:
     return {"cluster": hello.get("cluster", ""), "address": name}
 
 
+def compare(model: str) -> dict:
+    """Returns the parts of a model's workflow that are forecast to be faster in ComfyUI: none without a forecast."""
+    try:
+        found = comparison.for_model(nodes.CLUSTER.client(), model)
+    except ClusterError:
+        found = {}
+    return {"keep_in_comfyui": found.get("keep_in_comfyui") or []}
+
+
 def serve():
     """Adds the routes to ComfyUI's server; without one, as in scripts, nobody asks."""
     server = getattr(sys.modules.get("server"), "PromptServer", None)
@@ -54,6 +63,10 @@ def serve():
     @routes.get("/distorch/sidebar")
     async def _sidebar(request):
         return web.json_response(await asyncio.to_thread(sidebar.describe, nodes.CLUSTER))
+
+    @routes.get("/distorch/comparison")
+    async def _comparison(request):
+        return web.json_response(await asyncio.to_thread(compare, request.query.get("model", "")))
 
     @routes.post("/distorch/unload")
     async def _unload(request):

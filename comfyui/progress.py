@@ -1,10 +1,11 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Describes a sampling for the dashboard: its number of steps, and the beginning of its prompt."""
+"""Describes a sampling for the dashboard: its number of steps, its LoRAs and the beginning of its prompt."""
 
 from __future__ import annotations
 
+import pathlib
 import sys
 import urllib.parse
 from typing import Any
@@ -49,12 +50,28 @@ def count_steps(sampler: Any, sigmas: Any) -> int:
 
 
 def find_running_prompt() -> str:
-    """Returns the positive prompt of the node that ComfyUI is executing, or "" if it is unknown."""
+    """Returns the LoRAs and the positive prompt of the node that ComfyUI is executing, or "" if they are unknown."""
     server = getattr(getattr(sys.modules.get("server"), "PromptServer", None), "instance", None)
     running = getattr(getattr(server, "prompt_queue", None), "currently_running", {})
     for item in list(running.values()):  # (number, id, nodes, ...)
-        return find_prompt(item[2], getattr(server, "last_node_id", None))
+        node_id = getattr(server, "last_node_id", None)
+        loras = ", ".join(find_loras(item[2], node_id))
+        return " · ".join(filter(None, (loras and f"LoRA {loras}", find_prompt(item[2], node_id))))
     return ""
+
+
+def find_loras(nodes: dict[str, Any], node_id: Any) -> list[str]:
+    """Returns the names of the LoRAs on a node's model. ComfyUI gives the model only their tensors."""
+    names: list[str] = []
+    for _ in range(MAX_DEPTH):
+        inputs = nodes.get(str(node_id), {}).get("inputs", {})
+        if isinstance(file := inputs.get("lora_name"), str) and inputs.get("strength_model") != 0:
+            names.insert(0, pathlib.PureWindowsPath(file).stem)
+        link = inputs.get("model") or inputs.get("guider")
+        if not isinstance(link, list):
+            break
+        node_id = link[0]
+    return names
 
 
 def find_prompt(nodes: dict[str, Any], node_id: Any) -> str:

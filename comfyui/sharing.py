@@ -3,8 +3,7 @@
 
 """One GPU for ComfyUI and an agent beside it.
 
-A node of the cluster is on this machine when its address is one of this
-machine's: a socket can be bound to it. Before a sampling ComfyUI's models leave
+machine.py finds the cluster's nodes on this machine. Before a sampling ComfyUI's models leave
 the GPUs that such a node has, and what was lent goes back to the agent; after
 it, ComfyUI borrows memory as it needs it (borrowing.py).
 """
@@ -14,8 +13,6 @@ from __future__ import annotations
 import contextlib
 import functools
 import logging
-import os
-import socket
 from collections.abc import Iterator
 
 import torch
@@ -24,10 +21,10 @@ import comfy.model_management
 
 from . import borrowing
 from .errors import ClusterError
+from .machine import is_local
 
 log = logging.getLogger("distorch")
 
-VARIABLE = "DISTORCH_LOCAL_NODES"  # names of nodes on this machine, where addresses cannot tell (containers); "none"
 ALL = 1e30  # bytes: more than any device has
 
 
@@ -126,22 +123,3 @@ def gpu_uuid(device: torch.device) -> str:
 
 def plain_uuid(uuid) -> str:
     return str(uuid or "").lower().removeprefix("gpu-")
-
-
-def is_local(node: dict) -> bool:
-    named = os.environ.get(VARIABLE)
-    if named is not None:
-        return node.get("name") in [n.strip() for n in named.split(",")]
-    host, _, _ = str(node.get("address") or "").rpartition(":")
-    return bool(host) and own_address(host.strip("[]"))
-
-
-def own_address(host: str) -> bool:
-    """Whether an address is this machine's: only its own can be bound to."""
-    try:
-        family, kind, proto, _, where = socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)[0]
-        with socket.socket(family, kind, proto) as s:
-            s.bind(where)
-        return True
-    except OSError:
-        return False

@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""The content of the sidebar tab: machines, memory, loaded models and the gain of the last image.
+"""The content of the sidebar tab: the queue, the gain of the last image, loaded models and machines.
 
 The browser gets only this content. The connection line and its token stay in this process.
 """
@@ -9,17 +9,15 @@ The browser gets only this content. The connection line and its token stay in th
 from __future__ import annotations
 
 import functools
-import urllib.parse
 from typing import Any
 
-from . import connection, outcome, sharing
+from . import comparison, connection, lookahead, outcome
 from .client import Client
 from .cluster import Cluster, lacks_route, seconds
 from .errors import ClusterError
+from .machine import is_local
 
 TIMEOUT_SECONDS = 10
-# The settings of a deployment that affect its speed on one machine.
-SETTINGS = ("model", "dtype", "storage", "compute", "precision", "kernels", "objective")
 
 
 def describe(cluster: Cluster) -> dict[str, Any]:
@@ -28,7 +26,7 @@ def describe(cluster: Cluster) -> dict[str, Any]:
         return _problem(
             "no_connection",
             "No cluster is connected.",
-            "Run this command on the coordinator's machine. Paste the line that it prints into ComfyUI's settings, under distorch.",
+            "Paste a connection line into ComfyUI's settings, under distorch. If you have none, run this command on the coordinator's machine.",
             "distorch token create --client comfyui",
         )
     try:
@@ -41,10 +39,12 @@ def describe(cluster: Cluster) -> dict[str, Any]:
         return _problem("error", "The cluster cannot be read.", str(e))
     machines = summary.get("machines") or []
     for machine in machines:
-        machine["local"] = sharing.is_local(machine)
+        machine["local"] = is_local(machine)
     content = {"state": "ready", "machines": machines, "models": summary.get("models") or []}
+    content["lookahead"] = lookahead.status()
     if image := cluster.last_image:
-        content["image"] = _describe_image(client, image, machines)
+        content["image"] = _describe_image(image)
+        content["comparison"] = _describe_comparison(client, image, machines)
     return content
 
 
@@ -60,56 +60,44 @@ def _problem(state: str, what: str, fix: str, command: str = "") -> dict[str, An
     return {"state": state, "problem": {"what": what, "fix": fix, "command": command}}
 
 
-def _describe_image(client: Client, image: outcome.Image, machines: list[dict[str, Any]]) -> dict[str, Any]:
-    """Compares an image's measured time with the forecast for this machine alone. If this machine is
-    not in the cluster, the fastest single machine takes its place.
-    """
-    rows = [{"label": "Measured on the cluster", "seconds": image.seconds, "text": seconds(image.seconds)}]
-    local = [m["name"] for m in machines if m["local"] and m.get("memories")]
-    name = local[0] if local and image.best_machine not in local else image.best_machine
-    headline = image.summary
-    if name and image.workload:
-        others = tuple(m["name"] for m in machines if m["name"] != name and m.get("memories"))
-        who = "this machine" if name in local else name
-        try:
-            call = _forecast_call(client, image, others)
-        except ClusterError:  # the next poll asks again
-            return {"headline": headline, "detail": "", "rows": rows}
-        if call is None:
-            headline = f"The model does not fit on {who} alone"
-        elif call > 0:
-            alone = call * image.calls
-            rows.append({"label": f"Forecast for {who} alone", "seconds": alone, "text": seconds(alone)})
-            headline = _compare(image.seconds, alone, who)
-    return {"headline": headline, "detail": image.shares, "rows": rows}
+def _describe_image(image: outcome.Image) -> dict[str, Any]:
+    """Returns the line after the last image in parts. Its rows are forecast times relative to each other."""
+    rows = []
+    if image.speedup:
+        rows = [{"label": "With distorch", "time": 1.0}, {"label": image.rival, "time": image.speedup}]
+    detail = f"Sampling took {seconds(image.seconds)}" + (f" on {image.shares}." if image.shares else ".")
+    return {"headline": image.summary or "Computed on the cluster", "detail": detail, "rows": rows}
+
+
+def _describe_comparison(client: Client, image: outcome.Image, machines: list[dict[str, Any]]) -> dict[str, Any]:
+    """Returns the forecast for a whole image and a queue of the last image's model. It is empty if there is none."""
+    ready = tuple(m["name"] for m in machines if m.get("state") == "ready")
+    if len(ready) < 2:
+        return {}
+    try:
+        found = _request_comparison(client, image.deployment, (tuple(sorted(image.workload.items())), ready))
+    except ClusterError:  # the next poll asks again
+        return {}
+    if not found.get("comfyui_alone"):
+        return {}
+
+    def row(label: str, time: float) -> dict[str, Any]:
+        return {"label": label, "time": time, "text": seconds(time)}
+
+    rows = [
+        row("One image", found["distorch"]["image_seconds"]),
+        row("Each image of a queue", found["distorch"]["queue_image_seconds"]),
+        row("ComfyUI alone", found["comfyui_alone"]["image_seconds"]),
+    ]
+    return {"text": found["text"], "rows": rows}
 
 
 @functools.lru_cache(maxsize=1)
-def _forecast_call(client: Client, image: outcome.Image, excludes: tuple[str, ...]) -> float | None:
-    """Returns the forecast seconds of one model call without some machines, at the image's own size.
-
-    It is None if the model does not fit, and 0 if the deployment is gone.
-    """
-    name = urllib.parse.quote(image.deployment, safe="")
+def _request_comparison(client: Client, deployment: str, _inputs: object) -> dict[str, Any]:
+    """Caches the comparison until the image's size or the machines change, because it takes several searches."""
     try:
-        deployment = client.get(f"/v1/deployments/{name}", TIMEOUT_SECONDS)
+        return comparison.for_deployment(client, deployment)
     except ClusterError as e:
         if e.code == "not_found":
-            return 0
+            return {}
         raise
-    if deployment.get("recorded"):  # planning it needs its graphs
-        return 0
-    spec = {key: value for key, value in deployment["spec"].items() if key in SETTINGS}
-    spec.update(workload=dict(image.workload), excludes=list(excludes))
-    plan = client.send("POST", f"/v1/plan?deployment={name}", spec, TIMEOUT_SECONDS)
-    if not plan.get("feasible"):
-        return None
-    return float(plan["forecast"]["pair_s"] / 2 if image.is_paired else plan["forecast"]["step_s"])
-
-
-def _compare(measured: float, alone: float, who: str) -> str:
-    if alone >= measured * (1 + outcome.SAME_SPEED):
-        return f"{alone / measured:.1f} times as fast as {who} alone"
-    if measured >= alone * (1 + outcome.SAME_SPEED):
-        return f"Took {measured / alone:.1f} times as long as {who} alone"
-    return f"As fast as {who} alone"

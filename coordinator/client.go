@@ -195,6 +195,9 @@ func (c *Coordinator) RevokeToken(ctx context.Context, req *pb.RevokeTokenReques
 		if err != nil && !errors.Is(err, store.ErrNotFound) {
 			return nil, toStatus(err)
 		}
+		if err := c.forgetClientMachine(ctx, name); err != nil {
+			c.log.Warn("cannot remove the record of a revoked client's machine", "client", name, "error", err)
+		}
 		c.log.Info("client token revoked", "client", name)
 		c.cfg.Events.Emit(history.TokenChanged{Role: "client", Client: name, Revoked: true})
 		return &pb.RevokeTokenResponse{}, nil

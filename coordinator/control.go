@@ -134,11 +134,12 @@ func (c *Coordinator) ListNodes(ctx context.Context, req *pb.ListNodesRequest) (
 			models[of.Node] = append(models[of.Node], cmp.Or(names[of.Of], of.Of))
 		}
 	}
-	out := &pb.ListNodesResponse{Absent: records.Absent(st)}
+	out, comfyUI := &pb.ListNodesResponse{Absent: records.Absent(st)}, clientMachine(st, "")
 	for id, e := range st.Nodes {
 		slices.Sort(models[id])
 		out.Nodes = append(out.Nodes, &pb.NodeStatus{
 			Record: e.Value, Link: st.Links[id].Value, Models: models[id], Cordoned: st.Cordons[id].Value != nil, Draining: records.IsDraining(st, id),
+			RunsComfyui: comfyUI.Has(e.Value.GetName()),
 		})
 	}
 	if req.GetSigns() {

@@ -41,6 +41,9 @@ func (c *Coordinator) Plan(ctx context.Context, req *pb.PlanRequest) (*pb.PlanRe
 		return nil, err
 	}
 	asked := operatorSpec(st, req.GetSpec())
+	if asked != nil {
+		asked.Client = clientOf(ctx) // the plan is for that client's machine
+	}
 	spec, p, err := c.proposeWithScan(ctx, st, asked)
 	if err != nil {
 		return nil, toStatus(err)
@@ -228,7 +231,7 @@ func (c *Coordinator) propose(st *store.State, in *pb.DeploymentSpec, beside ...
 	for _, b := range beside {
 		b.addTo(&s)
 	}
-	p := reconcile.Propose(s, c.specForPlanning(spec.GetName(), spec))
+	p := reconcile.Propose(s, c.specForPlanning(st, spec.GetName(), spec))
 	if p.Err != nil && !reconcile.Infeasible(p.Err) {
 		return nil, nil, &InvalidError{p.Err}
 	}

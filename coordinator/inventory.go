@@ -27,6 +27,7 @@ func Inventory(nodes []*pb.NodeStatus, beside ...*pb.DeploymentStatus) clusterfi
 		id := n.GetRecord().GetId()
 		r := convert.NodeFromProto(id, store.Entry[*pb.NodeRecord]{Value: n.GetRecord()}, n.GetLink())
 		one, used := representable(r.Inventory()), reconcile.Taken(id, plans...)
+		one.HasClient = n.GetRunsComfyui()
 		if one.RAM > 0 {
 			one.RAM -= min(one.RAM, placement.Bytes(r.TakenOfRAM(plans...)))
 			one.Lend = min(one.Lend, one.RAM)

@@ -36,7 +36,7 @@ func (c *Coordinator) snapshot(st *store.State) reconcile.Snapshot {
 	}
 	s.Holders = modelfiles.Holders(st)
 	for name, e := range st.Specs {
-		spec := c.specForPlanning(name, e.Value)
+		spec := c.specForPlanning(st, name, e.Value)
 		spec.Cache = c.cache.Use(st, e.Value)
 		s.Specs = append(s.Specs, spec)
 	}
@@ -66,8 +66,9 @@ func (c *Coordinator) snapshot(st *store.State) reconcile.Snapshot {
 }
 
 // specForPlanning converts a spec, with the model that its block table describes if it has one.
-func (c *Coordinator) specForPlanning(name string, p *pb.DeploymentSpec) reconcile.Spec {
+func (c *Coordinator) specForPlanning(st *store.State, name string, p *pb.DeploymentSpec) reconcile.Spec {
 	spec := convert.SpecFromProto(name, p)
+	spec.ComfyUI = clientMachine(st, p.GetClient())
 	if spec.Recorded != nil {
 		spec.Recorded.Model = c.tables.Get(p.GetRecorded()).Model
 	}

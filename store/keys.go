@@ -22,6 +22,7 @@ import (
 //	tokens/<id>, names/<name>  a coordinator; agents cannot read them
 //	comfy/workers/<name>       a coordinator; agents cannot read them
 //	clients/<name>             a coordinator; agents cannot read them
+//	client-machines/<name>     a coordinator; agents cannot read them
 //	codes/<hash>               a coordinator; agents cannot read them
 //	left/<id>                  the leader; agents cannot read them
 //	removed/<id>               a coordinator, by RemoveNode or RepeatRemoval
@@ -48,6 +49,7 @@ const (
 	kindNames       = "names"
 	kindComfy       = "comfy"
 	kindClients     = "clients"
+	kindMachines    = "client-machines"
 	kindCodes       = "codes"
 	kindLeft        = "left"
 	kindRemoved     = "removed"
@@ -161,6 +163,11 @@ func ObservedKey(deployment, node string) Key[*distorchv1.Observed] {
 // ClientKey is a client of the HTTPS endpoint; write it with Update.
 func ClientKey(name string) Key[*distorchv1.ClientRecord] {
 	return newKey[*distorchv1.ClientRecord](kindClients, name)
+}
+
+// ClientMachineKey is the machine on which a client runs. Write it with Put.
+func ClientMachineKey(name string) Key[*distorchv1.ClientMachine] {
+	return newKey[*distorchv1.ClientMachine](kindMachines, name)
 }
 
 // Clients are all clients of the HTTPS endpoint, expired ones too.

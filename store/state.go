@@ -41,6 +41,8 @@ type State struct {
 	Nexts    map[string]Entry[*distorchv1.Plan]
 	Claims   map[NodeOf]Entry[*distorchv1.ClaimRecord] // Of a cache entry, by coordinator
 	Frees    map[string]Entry[*distorchv1.FreeRecord]
+
+	ClientMachines map[string]Entry[*distorchv1.ClientMachine] // by client
 }
 
 func newState() *State {
@@ -59,6 +61,8 @@ func newState() *State {
 		Nexts:    map[string]Entry[*distorchv1.Plan]{},
 		Claims:   map[NodeOf]Entry[*distorchv1.ClaimRecord]{},
 		Frees:    map[string]Entry[*distorchv1.FreeRecord]{},
+
+		ClientMachines: map[string]Entry[*distorchv1.ClientMachine]{},
 	}
 }
 
@@ -80,6 +84,8 @@ func (st *State) clone() *State {
 		Nexts:    maps.Clone(st.Nexts),
 		Claims:   maps.Clone(st.Claims),
 		Frees:    maps.Clone(st.Frees),
+
+		ClientMachines: maps.Clone(st.ClientMachines),
 	}
 }
 
@@ -171,6 +177,8 @@ func (st *State) apply(key string, kv *mvccpb.KeyValue) (known bool, err error) 
 		err = take(st.Claims, NodeOf{p[1], p[2]}, kv)
 	case len(p) == 2 && p[0] == kindFrees:
 		err = take(st.Frees, p[1], kv)
+	case len(p) == 2 && p[0] == kindMachines:
+		err = take(st.ClientMachines, p[1], kv)
 	default:
 		return false, nil
 	}

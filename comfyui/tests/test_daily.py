@@ -22,7 +22,7 @@ import test_cluster
 import torch
 from test_cluster import kohya, patches, sample
 
-from comfyui import client, cluster, connection, nodes, unload, wire
+from comfyui import client, cluster, connection, machine, nodes, unload, wire
 
 GPU = "sim:0 memory=14MB h2d=20MB/s threads=1"
 WAIT_SECONDS = 120
@@ -80,6 +80,9 @@ class Daily(unittest.TestCase):
 
     @classmethod
     def setUpClass(cls) -> None:
+        remote = unittest.mock.patch.dict(os.environ, {machine.VARIABLE: "none"})  # the agents stand for other PCs
+        remote.start()
+        cls.addClassCleanup(remote.stop)
         cls.pcs = FullGPUs()
         cls.addClassCleanup(cls.pcs.close)
         cls.studio = ComfyUI(cls.pcs.tell("token", "create", "--client", "studio"))

@@ -53,5 +53,5 @@ class QwenImage21(unittest.TestCase):
         expected = recorded["out"]
         self.assertLess((out - expected).abs().max() / expected.abs().max(), tolerance)
         self.assertRegex(
-            model.run.outcome.describe(), r"^[ab] \d+ %.*; (no gain from other PCs|.* alone \(forecast\))$"
+            model.run.outcome.describe(), r"^[ab] \d+ %.*; this machine computed everything$"
         )

@@ -15,12 +15,14 @@ from comfyui import NODE_CLASS_MAPPINGS, nodes
 from comfyui.cluster import Listing
 
 THERE, BACK = "distorch.moveLoadersToCluster", "distorch.moveLoadersBack"
-CLUSTER_FILES = {"text_encoders": ["l.sft", "t5/xxl.sft"], "vae": ["ae.sft", "remote.sft"]}
+ALL = "distorch.moveAllLoadersToCluster"
+CLUSTER_FILES = {"checkpoints": ["all.sft"], "text_encoders": ["l.sft", "t5/xxl.sft"], "vae": ["ae.sft", "remote.sft"]}
 CLIPS = [["l.sft", "t5\\xxl.sft"]]
 STOCK = {
     "UNETLoader": {"unet_name": [["flux/dev.sft"]], "weight_dtype": [["default", "fp8_e4m3fn"]]},
     "CLIPLoader": {"clip_name": CLIPS, "type": [["sd3", "wan"]]},
     "DualCLIPLoader": {"clip_name1": CLIPS, "clip_name2": CLIPS, "type": ["COMBO", {"options": ["sdxl", "flux"]}]},
+    "CheckpointLoaderSimple": {"ckpt_name": [["all.sft"]]},
     "VAELoader": {"vae_name": [["ae.sft", "local.sft"]]},
     "VAELoaderMultiGPU": {"vae_name": [["ae.sft"]], "device": [["cuda:0", "cuda:1"]]},
 }
@@ -30,13 +32,14 @@ def node(number, kind, *values, **more):
     return {"id": number, "type": kind, "pos": [number, 7], "widgets_values": list(values), "inputs": [], **more}
 
 
-def run(workflow, *commands):
+def run(workflow, *commands, faster_here=None):
     """Returns the workflow and the message after each command."""
     files = [{"folder": folder, "name": name} for folder, names in CLUSTER_FILES.items() for name in names]
     with mock.patch.object(nodes.CLUSTER, "listing", return_value=Listing([{"id": "m", "name": "dev.sft"}], files=files)):
         definitions = {name: {"input": c.INPUT_TYPES()} for name, c in NODE_CLASS_MAPPINGS.items() if "Load" in name}
     definitions.update({name: {"input": {"required": inputs}} for name, inputs in STOCK.items()})
-    case = json.dumps({"definitions": definitions, "workflow": {"links": [], **workflow}, "commands": commands})
+    case = {"definitions": definitions, "workflow": {"links": [], **workflow}, "commands": commands}
+    case = json.dumps({**case, "fasterHere": faster_here or {}})
     script = pathlib.Path(__file__).with_name("move_loaders.mjs")
     return json.loads(subprocess.check_output(["node", script], input=case, text=True))
 
@@ -58,10 +61,29 @@ class MoveLoaders(unittest.TestCase):
         there, back = run(workflow, THERE, BACK)
         model, clip, vae, _ = there["workflow"]["nodes"]
         self.assertEqual((model["type"], model["widgets_values"][0]), ("DistorchLoadDiffusionModel", "dev.sft"))
+        self.assertEqual(model["widgets_values"][4:7], ["comfyui", "", True])  # precision, kernels and record_apart
         self.assertEqual(clip["widgets_values"][:5], ["l.sft", "t5/xxl.sft", "(none)", "(none)", "flux"])
         self.assertEqual((vae["type"], vae["widgets_values"]), ("DistorchLoadVAE", ["ae.sft", "default", 0, ""]))
         self.assertEqual((there["toast"]["summary"], there["toast"]["detail"]), ("Moved 3 loaders to the cluster", ""))
         self.assertEqual(summary(back["workflow"]), summary(workflow))
+
+    def test_a_part_that_is_faster_in_comfyui_stays(self):
+        loaders = [node(1, "UNETLoader", "flux/dev.sft"), node(2, "CLIPLoader", "l.sft", "wan"), node(3, "VAELoader", "ae.sft")]
+        advised, forced = run({"nodes": loaders}, THERE, ALL, faster_here={"dev.sft": ["vae"]})
+        kinds = [n["type"] for n in advised["workflow"]["nodes"]]
+        self.assertEqual(kinds, ["DistorchLoadDiffusionModel", "DistorchLoadCLIP", "VAELoader"])
+        self.assertIn("VAELoader (#3) stays: its VAE is forecast to be faster in ComfyUI.", advised["toast"]["detail"])
+        self.assertEqual(forced["workflow"]["nodes"][2]["type"], "DistorchLoadVAE")
+
+    def test_a_checkpoint_goes_with_its_diffusion_model(self):
+        workflow = {"nodes": [node(1, "CheckpointLoaderSimple", "all.sft")]}
+        for parts, kind, text in (
+            (["vae"], "DistorchLoadCheckpoint", "A separate ComfyUI loader for its VAE"),
+            (["diffusion"], "CheckpointLoaderSimple", "its diffusion model is forecast to be faster"),
+        ):
+            (result,) = run(workflow, THERE, faster_here={"all.sft": parts})
+            self.assertEqual(result["workflow"]["nodes"][0]["type"], kind)
+            self.assertIn(text, result["toast"]["detail"])
 
     def test_placement_survives_a_round_trip(self):
         workflow = {"nodes": [node(1, "DistorchLoadVAE", "ae.sft", "f32", 0, "attic/cuda:0,*")]}

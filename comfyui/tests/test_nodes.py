@@ -18,7 +18,7 @@ import torch
 import case
 import comfyui
 import server
-from comfyui import client, cluster, connection, gantt, nodes, sharing, wire
+from comfyui import client, cluster, connection, gantt, machine, nodes, sharing, wire
 from comfyui.demo import DemoPicture, DemoText
 from comfyui.errors import ClusterError
 
@@ -203,7 +203,7 @@ def freeze(frozen, thawed):
 class Loader(case.Connected):
     def test_menu(self):
         names, options = nodes.LoadDiffusionModel.INPUT_TYPES()["required"]["model"]
-        self.assertEqual(names, ["there (deployment)", "tiny.safetensors"])
+        self.assertEqual(names, ["there (deployment)", "tiny.safetensors", cluster.DEMO])
         self.assertIn("there (deployment): ready, 250 ms per step", options["tooltip"])
         self.assertNotIn("64c9", options["tooltip"], "a LoRA is no model to load")
         self.assertTrue(nodes.LoadDiffusionModel.VALIDATE_INPUTS("anything"))
@@ -442,9 +442,9 @@ class Memory(case.Connected):
     """GPUs that ComfyUI and an agent share; the device is made up."""
 
     def test_own_addresses(self):
-        self.assertTrue(sharing.own_address("127.0.0.1"))
-        self.assertFalse(sharing.own_address("192.0.2.1"))
-        self.assertFalse(sharing.own_address("no.such.host.invalid"))
+        self.assertTrue(machine.own_address("127.0.0.1"))
+        self.assertFalse(machine.own_address("192.0.2.1"))
+        self.assertFalse(machine.own_address("no.such.host.invalid"))
 
 
 class Demo(unittest.TestCase):

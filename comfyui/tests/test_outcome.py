@@ -14,7 +14,7 @@ from unittest import mock
 import case
 import server
 
-from comfyui import nodes, outcome
+from comfyui import machine, nodes, outcome
 
 BOTH = [{"node_name": "attic", "share": 0.37}, {"node_name": "den", "share": 0.63}]
 DEN = [{"node_name": "den", "share": 1.0}]
@@ -28,7 +28,48 @@ def answer(shares: list[dict[str, Any]], forward: float | None, epoch: int = 1) 
     return {"shares": json.dumps(shares), "epoch": str(epoch), "speedup": json.dumps(speedup)}
 
 
+def beside_comfyui(shares: list[dict[str, Any]], alone: float, **more: str) -> dict[str, str]:
+    """Returns the metadata of a plan that takes 1 s for one forward or a pair. ComfyUI on den takes alone seconds."""
+    forecasts = {"forecast": json.dumps({"step_s": 1, "pair_s": 1}), "comfyui": json.dumps({"den": alone, "attic": 9})}
+    return {**answer(shares, 3), **forecasts, "class": "ada", "pipeline": "0", **more}
+
+
 class Line(unittest.TestCase):
+    def line(self, answers: list[dict[str, str]], local: tuple[str, ...] = (), in_flight: int = 1) -> str:
+        run = outcome.Outcome()
+        run.count_in_flight(in_flight)
+        for metadata in answers:
+            run.record(metadata)
+        with mock.patch.object(machine.THIS, "nodes", local):
+            return run.describe()
+
+    def test_the_ratio_compares_with_comfyui_on_this_machine(self) -> None:
+        for alone, local, in_flight, expected in (
+            (1.5, "den", 1, "1.5 times as fast as ComfyUI alone (forecast)"),
+            (1.5, "den", 2, "3.0 times as fast as ComfyUI alone (forecast)"),
+            (0.5, "den", 1, "takes 2.0 times as long as ComfyUI alone (forecast)"),
+            (0.0, "den", 1, "too large for ComfyUI alone"),
+            (1.5, "attic", 1, "9.0 times as fast as ComfyUI alone (forecast)"),
+            (1.5, "laptop", 1, "3.0 times as fast as den alone (forecast)"),
+        ):
+            line = self.line([beside_comfyui(BOTH, alone)], (local,), in_flight)
+            self.assertEqual(line, f"den 63 %, attic 37 %; {expected}")
+
+    def test_no_ratio_if_this_machine_computed_everything(self) -> None:
+        self.assertEqual(self.line([beside_comfyui(DEN, 0.1)], ("den",)), "den 100 %; this machine computed everything")
+
+    def test_replicas_are_named_with_their_class(self) -> None:
+        attic = [{"node_name": "attic", "share": 1.0}]
+        first = beside_comfyui(DEN, 1)
+        equal, other = (beside_comfyui(attic, 1, pipeline="1", replica_class=c) for c in ("ada", "ampere"))
+        for answers, in_flight, expected in (
+            ([other], 1, "attic 100 %; on a replica, in numerics class ampere"),
+            ([first, other], 2, "den 50 %, attic 50 %; numerics class ada on den, ampere on attic"),
+            ([first, equal], 1, "den 50 %, attic 50 %; on 2 replicas, in numerics class ada"),
+            ([first, equal], 2, "den 50 %, attic 50 %; 2.0 times as fast as ComfyUI alone (forecast)"),
+        ):
+            self.assertEqual(self.line(answers, ("den",), in_flight), expected)
+
     def test_wording(self) -> None:
         older = {"timing": json.dumps({"stages": [{"node_name": "den"}, {"node_name": "attic"}]})}
         attic = [{"node_name": "attic", "share": 1.0}]
@@ -46,10 +87,7 @@ class Line(unittest.TestCase):
             ([{"shares": "[1]", "speedup": "{"}], ""),
         ):
             with self.subTest(expected):
-                run = outcome.Outcome()
-                for metadata in answers:
-                    run.record(metadata)
-                self.assertEqual(run.describe(), expected)
+                self.assertEqual(self.line(answers), expected)
 
 
 class Sampling(case.Connected):

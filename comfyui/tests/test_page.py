@@ -23,7 +23,7 @@ def widgets(name):
     return [
         (key, options.get("default"))
         for key, (kind, options) in {**inputs["required"], **inputs["optional"]}.items()
-        if isinstance(kind, list) or kind in ("STRING", "FLOAT")
+        if isinstance(kind, list) or kind in ("STRING", "FLOAT", "BOOLEAN")
     ]
 
 
@@ -46,6 +46,11 @@ class Page(case.Connected):
         opened = self.open([{"type": name, "widgets_values": values} for name, values, *_ in cases])["workflow"]
         self.assertEqual([(node["precision"], node["kernels"]) for node in opened], [c[2:] for c in cases])
 
+    def test_only_new_loaders_record_apart(self):
+        saved = [None, OLD_VALUES, [*OLD_VALUES, "comfyui", ""], [*OLD_VALUES, "comfyui", "", True]]
+        opened = self.open([{"type": LOADER, "widgets_values": values} for values in saved])["workflow"]
+        self.assertEqual([node["record_apart"] for node in opened], [True, False, False, True])
+
     def test_precision_of_prompts(self):
         prompt = {
             "1": {"class_type": LOADER, "inputs": {"model": "tiny.safetensors"}},
@@ -53,5 +58,5 @@ class Page(case.Connected):
             "3": {"class_type": "KSampler", "inputs": {"steps": 4}},
         }
         opened = self.open(prompt=prompt)["prompt"]
-        prompt["1"]["inputs"]["precision"] = "exact"
+        prompt["1"]["inputs"].update(precision="exact", record_apart=False)
         self.assertEqual(opened, prompt)

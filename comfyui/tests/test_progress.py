@@ -30,6 +30,15 @@ class Describe(unittest.TestCase):
         for node in ("5", "9", None):
             self.assertEqual(progress.find_prompt(NODES, node), "")
 
+    def test_loras_are_named_in_their_order(self) -> None:
+        nodes: dict[str, Any] = {
+            "1": {"inputs": {"lora_name": "styles\\ink.safetensors", "model": ["0", 0]}},
+            "2": {"inputs": {"lora_name": "off.safetensors", "strength_model": 0, "model": ["1", 0]}},
+            "3": {"inputs": {"lora_name": "film.safetensors", "model": ["2", 0]}},
+            "4": {"inputs": {"guider": ["3", 0]}},
+        }
+        self.assertEqual(progress.find_loras(nodes, "4"), ["ink", "film"])
+
     def test_every_model_call_is_a_step(self) -> None:
         def sample_heun() -> None: ...
 

@@ -99,7 +99,7 @@ class RecordedOnCluster(unittest.TestCase):
         forwards = [size for _, path, size in sent if path.endswith("/recorded")]
         self.assertEqual(len(forwards), 3)  # each forward that was sent ahead was used
         self.assertLess(max(forwards), self.context.nbytes)
-        self.assertEqual(sum(method == "PUT" for method, _, _ in sent), 1)  # the context
+        self.assertEqual(sum(method == "PUT" and "/blobs/" in path for method, path, _ in sent), 1)  # the context
 
     def test_a_larger_graph_is_placed_again(self):
         backend, run = self.deployment(), remote.Run()

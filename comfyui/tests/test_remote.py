@@ -125,13 +125,13 @@ class Sampling(case.Connected):
     def test_conditioning_goes_once(self):
         self.sample(self.load(), 3.0, steps=4)
         self.assertEqual(len(self.server.blobs), 2)
-        self.assertEqual(sum(m == "PUT" for m, _ in self.server.requests), 2)
+        self.assertEqual(sum(m == "PUT" and "/blobs/" in path for m, path in self.server.requests), 2)
         self.assertFalse(any("context" in m for m, _ in self.server.forwards))
 
     def test_rows_wait_for_one_blob(self):
         patcher = self.load().clone()
         self.sample(patcher, batch=6, steps=1)
-        self.assertEqual(sum(m == "PUT" for m, _ in self.server.requests), 1)
+        self.assertEqual(sum(m == "PUT" and "/blobs/" in path for m, path in self.server.requests), 1)
 
     def test_dropped_blobs_go_again(self):
         patcher = self.load()

@@ -4,13 +4,12 @@
 """The content of the sidebar tab. tests/real/sidebar_tab.py checks it in ComfyUI's page."""
 
 import json
-import os
 from unittest import mock
 
 import case
 import server
 
-from comfyui import sidebar
+from comfyui import page, sidebar
 from comfyui.client import Client
 
 MACHINES = [{"name": name, "state": "ready", "address": "127.0.0.1:1", "memories": [{}]} for name in ("a", "b")]
@@ -18,13 +17,13 @@ MACHINES = [{"name": name, "state": "ready", "address": "127.0.0.1:1", "memories
 
 class Sidebar(case.Connected):
     def describe(self):
-        """Returns the content for a cluster of two machines, of which b is this one."""
+        """Returns the content for a cluster of two machines, of which a is this one."""
         get = Client.get
 
         def with_summary(client, path, *args, **kwargs):
             return {"machines": MACHINES, "models": []} if path == "/v1/summary" else get(client, path, *args, **kwargs)
 
-        with mock.patch.object(Client, "get", with_summary), mock.patch.dict(os.environ, {sidebar.sharing.VARIABLE: "b"}):
+        with mock.patch.object(Client, "get", with_summary):
             return sidebar.describe(self.cluster)
 
     def test_problems(self):
@@ -36,20 +35,41 @@ class Sidebar(case.Connected):
         self.connect("")
         self.assertEqual(sidebar.describe(self.cluster)["state"], "no_connection")
 
-    def test_the_gain_compares_with_this_machine_at_the_size_of_the_image(self):
+    def sample_on(self, node):
+        shares = json.dumps([{"node_name": node, "share": 1}])
+        self.server.told = {"shares": shares, "comfyui": '{"a": 3}', "forecast": '{"step_s": 2}'}
+        self.sample(self.load())
+
+    def test_the_ratio_is_one_of_two_forecasts(self):
         self.assertNotIn("image", self.describe())
-        self.sample(self.load(), steps=3)
-        with mock.patch.object(Client, "send", autospec=True, side_effect=Client.send) as send:
-            content = self.describe()
-            self.describe()
-        (plan,) = [call.args[3] for call in send.call_args_list if call.args[2].startswith("/v1/plan")]
-        self.assertEqual((plan["excludes"], plan["workload"]["width"]), (["a"], 64))
-        measured, alone = content["image"]["rows"]
-        self.assertGreater(measured["seconds"], 0)
-        self.assertEqual((alone["label"], alone["seconds"]), ("Forecast for this machine alone", 0.75))
+        self.sample_on("b")
+        content = self.describe()
+        self.assertEqual(content["image"]["headline"], "1.5 times as fast as ComfyUI alone (forecast)")
+        self.assertEqual([row["time"] for row in content["image"]["rows"]], [1, 1.5])
+        self.assertRegex(content["image"]["detail"], r"^Sampling took .* on b 100 %")
         self.assertNotIn(server.TOKEN, json.dumps(content))
 
-    def test_a_model_that_does_not_fit_on_this_machine(self):
-        self.sample(self.load())
-        self.server.plan = {"feasible": False}
-        self.assertEqual(self.describe()["image"]["headline"], "The model does not fit on this machine alone")
+    def test_no_ratio_if_this_machine_computed_everything(self):
+        self.sample_on("a")
+        image = self.describe()["image"]
+        self.assertEqual((image["headline"], image["rows"]), ("This machine computed everything", []))
+
+    def answer_plans(self, node):
+        layouts = {"distorch": {"image_seconds": 9, "queue_image_seconds": 5}, "comfyui_alone": {"image_seconds": 10}}
+        found = {"text": "A queue gains.", "comfyui_node": node, "keep_in_comfyui": ["vae"], **layouts}
+        self.server.plan = {"feasible": True, "report": {"verdict": {"comparison": found}}}
+
+    def test_the_verdict_is_requested_once(self):
+        self.sample_on("b")
+        self.answer_plans("a")
+        with mock.patch.object(Client, "send", autospec=True, side_effect=Client.send) as send:
+            self.describe()
+            shown = self.describe()["comparison"]
+        self.assertEqual([call.args[2] for call in send.call_args_list], ["/v1/plan?verdict=true&deployment=there"])
+        self.assertEqual((shown["text"], [row["time"] for row in shown["rows"]]), ("A queue gains.", [9, 5, 10]))
+
+    def test_move_loaders_uses_only_a_verdict_about_this_machine(self):
+        self.assertEqual(page.compare("tiny"), {"keep_in_comfyui": []})  # an older coordinator
+        for node, parts in (("a", ["vae"]), ("b", [])):
+            self.answer_plans(node)
+            self.assertEqual(page.compare("tiny"), {"keep_in_comfyui": parts})

@@ -63,28 +63,37 @@ function show(node, text) {
 	node.setDirtyCanvas?.(true, true);
 }
 
-// These nodes' precision is "comfyui" when they are added. Workflows that were saved without the
-// input get "exact", so that their images stay the same.
-const WITH_PRECISION = ["DistorchLoadDiffusionModel", "DistorchPlan"];
-const PRECISIONS = ["comfyui", "exact", "fastest"];
+// Inputs whose default changes the image, by node class. Workflows that were saved without such an
+// input get its value `before`, so that their images stay the same.
+const PRECISION = { name: "precision", values: ["comfyui", "exact", "fastest"], before: "exact" };
+const RECORD_APART = { name: "record_apart", values: [true, false], before: false };
+const LATER_INPUTS = {
+	DistorchLoadDiffusionModel: [PRECISION, RECORD_APART],
+	DistorchLoadCheckpoint: [RECORD_APART],
+	DistorchPlan: [PRECISION],
+};
 
-// Sets the precision of a node that was saved without it. Saved values are positional, and an
-// older Plan node may have its text where the precision is now.
-function keepSavedPrecision(node, saved) {
-	const at = node.widgets?.findIndex((w) => w.name === "precision") ?? -1;
-	const values = saved?.widgets_values;
-	if (at >= 0 && !PRECISIONS.includes(values?.[at] ?? values?.precision)) {
-		node.widgets[at].value = "exact";
+// Sets the inputs that a node was saved without. Saved values are positional, and an older Plan
+// node may have its text where the precision is now.
+function keepSavedBehaviour(node, inputs, saved) {
+	for (const { name, values, before } of inputs) {
+		const at = node.widgets?.findIndex((w) => w.name === name) ?? -1;
+		if (at >= 0 && !values.includes(saved?.widgets_values?.[at] ?? saved?.widgets_values?.[name])) {
+			node.widgets[at].value = before;
+		}
 	}
 }
 
 // Does the same for workflows in the API format. The page builds those from new nodes, and has no hook for it.
-function keepPrecisionOfPrompts() {
+function keepBehaviourOfPrompts() {
 	const load = app.loadApiJson;
 	if (!load) {
 		return;
 	}
-	const complete = (node) => (WITH_PRECISION.includes(node?.class_type) ? { ...node, inputs: { precision: "exact", ...node.inputs } } : node);
+	const complete = (node) => {
+		const inputs = LATER_INPUTS[node?.class_type];
+		return inputs ? { ...node, inputs: { ...Object.fromEntries(inputs.map(({ name, before }) => [name, before])), ...node.inputs } } : node;
+	};
 	app.loadApiJson = function (prompt, ...rest) {
 		return load.call(this, Object.fromEntries(Object.entries(prompt).map(([id, node]) => [id, complete(node)])), ...rest);
 	};
@@ -140,7 +149,7 @@ async function offers() {
 
 app.registerExtension({
 	name: "distorch",
-	init: keepPrecisionOfPrompts,
+	init: keepBehaviourOfPrompts,
 	setup() {
 		offers().catch((e) => console.warn("distorch:", e)); // not awaited: the page goes on while a question stands
 	},
@@ -164,13 +173,21 @@ app.registerExtension({
 				}
 			},
 		},
+		{
+			id: "distorch.sampleAhead",
+			category: ["distorch", "Queue", "Sample ahead"],
+			name: "Sample queued prompts on idle PCs",
+			type: "boolean",
+			defaultValue: true,
+			tooltip: "While one prompt runs, other PCs of the cluster sample the next ones, where that is forecast to be faster. Order, history and saved files stay the same.",
+		},
 	],
 	beforeRegisterNodeDef(nodeType, nodeData) {
-		if (WITH_PRECISION.includes(nodeData.name)) {
+		if (nodeData.name in LATER_INPUTS) {
 			const configured = nodeType.prototype.onConfigure;
 			nodeType.prototype.onConfigure = function (saved) {
 				configured?.apply(this, arguments);
-				keepSavedPrecision(this, saved);
+				keepSavedBehaviour(this, LATER_INPUTS[nodeData.name], saved);
 			};
 		}
 		if (!TEXTS.includes(nodeData.name)) {

@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: GPL-3.0-or-later
 
-// Two commands that exchange the loaders of the open workflow. They edit the serialised workflow,
+// Commands that exchange the loaders of the open workflow. They edit the serialised workflow,
 // in which nodes keep their ids, so links, positions, groups and subgraphs need no change.
 
 import { api } from "../../scripts/api.js";
@@ -26,6 +26,16 @@ const PAIRS = [
 	["ModelPatchLoader", "DistorchLoadModelPatch", single("name")],
 	["UpscaleModelLoader", "DistorchLoadUpscaleModel", single("model_name")],
 ];
+// The parts of a workflow that the pack's classes load, as the cluster's forecast names them.
+const PARTS = {
+	DistorchLoadDiffusionModel: ["diffusion"],
+	DistorchLoadCheckpoint: ["diffusion", "text_encoder", "vae"],
+	DistorchLoadCLIP: ["text_encoder"],
+	DistorchLoadVAE: ["vae"],
+};
+const PART_NAMES = { diffusion: "diffusion model", text_encoder: "text encoder", vae: "VAE" };
+const MAX_COMPARED_MODELS = 4;
+const MOVE_ALL = "Move all loaders to the distorch cluster";
 const MULTI_GPU = /(DisTorch2?)?MultiGPU$/;
 const NO_FILE = "(none)";
 const BEFORE = "distorch_moved_from"; // a node's property: its class and values before the last move
@@ -125,8 +135,9 @@ function instanceValues(node, graph, instances) {
 	});
 }
 
-// Moves one node. Returns true, the reason why it stays, or undefined for a node that is not concerned.
-function moveNode(node, graph, graphs, definitions, toCluster) {
+// Moves one node, unless it loads one of the parts in fasterHere. A checkpoint goes with its diffusion model.
+// Returns true, the part that is faster here, another reason why it stays, or undefined for a node that is not concerned.
+function moveNode(node, graph, graphs, definitions, toCluster, fasterHere) {
 	const definition = definitions[node.type];
 	const values = Object.fromEntries((definition ? widgetsOf(definition) : []).map((w, i) => [w.name, node.widgets_values?.[i] ?? w.initial]));
 	const instances = graphs.flatMap((g) => g.nodes).filter((n) => n.type === graph.id);
@@ -135,6 +146,10 @@ function moveNode(node, graph, graphs, definitions, toCluster) {
 	const targets = targetsOf(node, values, toCluster);
 	if (targets.length === 0) {
 		return toCluster && /Loader/.test(node.type) && !/lora/i.test(node.type) ? "distorch has no such loader" : undefined;
+	}
+	const part = PARTS[targets[0].type]?.[0];
+	if (fasterHere.includes(part)) {
+		return { part };
 	}
 	if (!definition) {
 		return "its node pack is not installed";
@@ -165,33 +180,71 @@ function graphsOf(workflow) {
 	return [workflow, ...(workflow.definitions?.subgraphs ?? []).flatMap(graphsOf)];
 }
 
-async function moveLoaders(toCluster) {
-	const definitions = await api.getNodeDefs();
+// Returns a copy of the open workflow with its loaders moved, and the name and result of each node that is concerned.
+function movedWorkflow(definitions, toCluster, fasterHere) {
 	const workflow = JSON.parse(JSON.stringify((app.rootGraph ?? app.graph).serialize()));
 	const graphs = graphsOf(workflow);
-	const left = [];
-	let moved = 0;
-	for (const graph of graphs) {
-		for (const node of graph.nodes) {
+	const results = graphs.flatMap((graph) =>
+		graph.nodes.map((node) => {
 			const name = `${node.title ?? definitions[node.type]?.display_name ?? node.type} (#${node.id})`;
-			const result = moveNode(node, graph, graphs, definitions, toCluster);
-			if (result === true) {
-				moved++;
-			} else if (result) {
-				left.push(`${name} stays: ${result}.`);
-			}
+			return { node, name, result: moveNode(node, graph, graphs, definitions, toCluster, fasterHere) };
+		}),
+	);
+	return { workflow, results: results.filter(({ result }) => result) };
+}
+
+// Returns the parts that are forecast to be faster in ComfyUI with each of the workflow's diffusion models.
+async function partsFasterHere(definitions) {
+	const { workflow } = movedWorkflow(definitions, true, []); // it has the cluster's names of the files
+	const loaders = graphsOf(workflow)
+		.flatMap((graph) => graph.nodes)
+		.filter((node) => PARTS[node.type]?.includes("diffusion"));
+	const models = [...new Set(loaders.map((node) => node.widgets_values?.[0]))].slice(0, MAX_COMPARED_MODELS);
+	const ask = async (model) => {
+		try {
+			const answer = await api.fetchApi(`/distorch/comparison?model=${encodeURIComponent(model)}`);
+			return answer.ok ? (await answer.json()).keep_in_comfyui : [];
+		} catch {
+			return []; // without a forecast, every loader moves
 		}
+	};
+	const answers = await Promise.all(models.map(ask));
+	return (answers[0] ?? []).filter((part) => answers.every((parts) => parts.includes(part)));
+}
+
+// Returns a sentence about a node that stays, or that takes a part to the cluster which is faster here.
+function describeResult({ node, name, result }, fasterHere) {
+	if (result.part) {
+		return `${name} stays: its ${PART_NAMES[result.part]} is forecast to be faster in ComfyUI.`;
 	}
+	if (result !== true) {
+		return `${name} stays: ${result}.`;
+	}
+	const parts = (PARTS[node.type] ?? []).filter((part) => fasterHere.includes(part)).map((part) => PART_NAMES[part]);
+	return parts.length ? `${name} moved whole. A separate ComfyUI loader for its ${parts.join(" and ")} is forecast to be faster.` : "";
+}
+
+async function moveLoaders(toCluster, isForced = false) {
+	const definitions = await api.getNodeDefs();
+	const fasterHere = toCluster && !isForced ? await partsFasterHere(definitions) : [];
+	const { workflow, results } = movedWorkflow(definitions, toCluster, fasterHere);
+	const moved = results.filter(({ result }) => result === true).length;
 	if (moved > 0) {
 		await app.refreshComboInNodes?.(); // the page's menus may be older than the definitions
 		await app.loadGraphData(workflow, true, false, app.extensionManager.workflow?.activeWorkflow);
 	}
+	const lines = results.map((result) => describeResult(result, fasterHere)).filter(Boolean);
+	if (results.some(({ result }) => result.part)) {
+		lines.push(`"${MOVE_ALL}" ignores the forecast.`);
+	}
+	const hasProblem = results.some(({ result }) => typeof result === "string");
 	const summary = `Moved ${moved} ${moved === 1 ? "loader" : "loaders"} ${toCluster ? "to the cluster" : "back to this ComfyUI"}`;
-	app.extensionManager.toast.add({ severity: left.length ? "warn" : "success", summary, detail: left.join("\n"), life: left.length ? 30000 : 5000 });
+	app.extensionManager.toast.add({ severity: hasProblem ? "warn" : "success", summary, detail: lines.join("\n"), life: lines.length ? 30000 : 5000 });
 }
 
 const COMMANDS = [
 	{ id: "distorch.moveLoadersToCluster", label: "Move loaders to the distorch cluster", function: () => moveLoaders(true) },
+	{ id: "distorch.moveAllLoadersToCluster", label: MOVE_ALL, function: () => moveLoaders(true, true) },
 	{ id: "distorch.moveLoadersBack", label: "Move loaders back from the distorch cluster", function: () => moveLoaders(false) },
 ];
 

@@ -11,9 +11,14 @@ import { app } from "../../scripts/app.js";
  * @typedef {{ name: string, total_bytes: number, free_bytes: number, owners: Owner[] }} Memory
  * @typedef {{ name: string, state: string, local: boolean, memories: Memory[] }} Machine
  * @typedef {{ name: string, title: string, state_text: string, text: string, cached: boolean }} Model
- * @typedef {{ headline: string, detail: string, rows: { label: string, seconds: number, text: string }[] }} LastImage
+ * @typedef {{ label: string, time: number, text?: string }} Row
+ * @typedef {{ headline: string, detail: string, rows: Row[] }} LastImage
+ * @typedef {{ text?: string, rows?: Row[] }} Comparison
+ * @typedef {{ number: number, label: string, machine: string, state: string, step: number, steps: number }} Prompt
+ * @typedef {{ note: string, prompts: Prompt[] }} Lookahead
  * @typedef {{ what: string, fix: string, command?: string }} Problem
- * @typedef {{ problem?: Problem, machines?: Machine[], models?: Model[], image?: LastImage }} Content
+ * @typedef {{ image?: LastImage, comparison?: Comparison, lookahead?: Lookahead }} Work
+ * @typedef {Work & { problem?: Problem, machines?: Machine[], models?: Model[] }} Content
  */
 
 const POLL_MILLISECONDS = 2000;
@@ -78,21 +83,67 @@ function colourOf(models, deployment) {
   return COLOURS[models.findIndex((m) => m.name === deployment) % COLOURS.length] ?? "var(--distorch-other)";
 }
 
+/**
+ * Returns a bar for each time. The last row is the one that the others are compared with.
+ * @param {Row[]} rows
+ */
+function drawTimes(rows) {
+  const longest = Math.max(...rows.map((row) => row.time));
+  return rows.flatMap((row, i) => {
+    const colour = i < rows.length - 1 ? "var(--distorch-accent)" : "var(--distorch-other)";
+    return [
+      pair(isolated(row.label), row.text ?? ""),
+      element("div", "distorch-bar", fill(colour, row.time / longest)),
+    ];
+  });
+}
+
 /** @param {LastImage | undefined} image */
 function drawImage(image) {
   if (!image) return [element("p", "distorch-soft", "Generate an image to see what the cluster gains.")];
-  const longest = Math.max(...image.rows.map((row) => row.seconds));
   return [
     element("p", "distorch-headline", isolated(image.headline)),
-    ...image.rows.flatMap((row, i) => [
-      pair(isolated(row.label), row.text),
-      element(
-        "div",
-        "distorch-bar",
-        fill(i === 0 ? "var(--distorch-accent)" : "var(--distorch-other)", row.seconds / longest),
-      ),
-    ]),
-    element("p", "distorch-soft", "Sampling only.", isolated(image.detail && ` Computed by ${image.detail}.`)),
+    ...drawTimes(image.rows),
+    element("p", "distorch-soft", isolated(image.detail)),
+  ];
+}
+
+/** @param {Comparison} comparison */
+function drawComparison({ text = "", rows = [] }) {
+  if (rows.length === 0) return [];
+  return [
+    element("h3", "", "Forecast for this model"),
+    ...drawTimes(rows),
+    element("p", "distorch-soft", isolated(text)),
+  ];
+}
+
+/** @param {Prompt} prompt */
+function drawPrompt({ label, machine, state, step, steps }) {
+  const isSampling = ["running", "sampling"].includes(state) && steps > 0;
+  const progress = isSampling ? `step ${step} of ${steps}` : state === "done" ? "ready for its turn" : state;
+  const colour = state === "done" ? "var(--distorch-other)" : "var(--distorch-accent)";
+  const title = element("span", "", element("b", "", isolated(machine || "This ComfyUI")));
+  if (state === "running") title.append(" · current prompt");
+  return element(
+    "div",
+    "distorch-item",
+    pair(title, element("span", "distorch-soft", progress)),
+    element("div", "distorch-bar", fill(colour, state === "done" ? 1 : step / Math.max(steps, 1))),
+    element("p", "distorch-soft distorch-one-line", isolated(label)),
+  );
+}
+
+/** @param {Lookahead | undefined} lookahead */
+function drawQueue(lookahead) {
+  const { prompts = [], note = "" } = lookahead ?? {};
+  if (prompts.length === 0 && !note) return [];
+  const started = prompts.filter((prompt) => prompt.state !== "waiting");
+  const notes = [started.length < prompts.length ? "Further prompts are waiting for a free PC." : "", note];
+  return [
+    element("h3", "", "Queue"),
+    ...started.map(drawPrompt),
+    ...notes.filter(Boolean).map((text) => element("p", "distorch-item distorch-soft", isolated(text))),
   ];
 }
 
@@ -180,11 +231,14 @@ function mount(container) {
     element("div", ""),
     element("div", ""),
   ];
+  const [queue, comparison] = [element("section", ""), element("section", "")];
   const [button, result] = [document.createElement("button"), element("p", "distorch-soft")];
   const sections = element(
     "div",
     "",
+    queue,
     element("section", "", element("h3", "", "Last image"), image),
+    comparison,
     element("section", "", element("div", "distorch-pair", element("h3", "", "Loaded models"), button), models, result),
     element("section", "", element("h3", "", "Machines"), machines),
   );
@@ -211,7 +265,9 @@ function mount(container) {
     button.hidden = !loaded.some((model) => model.cached);
     if (!button.hidden) result.replaceChildren();
     problem.replaceChildren(...(content.problem ? drawProblem(content.problem) : []));
+    queue.replaceChildren(...drawQueue(content.lookahead));
     image.replaceChildren(...drawImage(content.image));
+    comparison.replaceChildren(...drawComparison(content.comparison ?? {}));
     models.replaceChildren(...drawModels(loaded));
     machines.replaceChildren(...(content.machines ?? []).map((machine) => drawMachine(machine, loaded)));
     if (!machines.firstChild) machines.append(element("p", "distorch-soft", "No machine has joined the cluster."));

@@ -254,6 +254,7 @@ func bytesIn(n uint64) placement.Bytes { return placement.Bytes(min(n, math.MaxI
 
 func (w *reconciler) convert(n *Node, in *inputs, form int, slack placement.Bytes) placement.Node {
 	out := n.bare()
+	out.HasClient = in.spec.ComfyUI.isLocal(n)
 	rate, copied, has := w.readSource(in, n)
 	out.HasModel, out.Member = has, w.many && n.member(in.dtype) // a coordinator that knows no pipelines counts no members
 	out.Cards, out.Wide = w.many && n.Sharing >= sharing, in.spec.KV != "" && !n.KV8

@@ -148,6 +148,9 @@ type Plan struct {
 	Speedup *planner.Speedup // over the best single node; nil if it is not known
 	// ComfyUIAlone is the forecast for ComfyUI without distorch. It is nil if no node has a GPU.
 	ComfyUIAlone *report.ComfyUIAlone
+	// ComfyUIForwards has the seconds of one forward in ComfyUI alone, by the name of the node on whose machine it runs.
+	// 0 means that the model does not fit there. Nodes without a GPU have no entry.
+	ComfyUIForwards map[string]float64
 
 	Eviction *Eviction // set if the model cache is the reason that there are no stages
 	Resumes  uint64    // epoch of the plan evicted to RAM that has the same stages; 0: none

@@ -34,7 +34,7 @@ func (p *Proposal) Ask(opt planner.Options, stored placement.DType) (*Proposal, 
 		loras = append(loras, l.Name)
 	}
 	q := planner.Question{
-		Source: source, Objective: p.spec.Objective, Options: opt, Usual: planner.UsualRequest(source.params, path.Base(p.Plan.ModelName), loras...),
+		Source: source, Objective: p.spec.Objective, Options: p.state.withClientMachine(opt, p.spec.ComfyUI), Usual: planner.UsualRequest(source.params, path.Base(p.Plan.ModelName), loras...),
 		Tables: whatif.Tables{Workload: planner.FormatWorkload(p.spec.Workload.Dims), DType: placement.DType(p.Plan.DType), Stored: stored},
 	}
 	source.proposals[liveRequest{q.Tables.Workload, q.Tables.DType, "", "", q.Objective.Word(), planner.Limits{}}] = p
@@ -74,8 +74,11 @@ func (s *liveSource) Place(t whatif.Tables, o placement.Objective, limits planne
 	}
 	out := p.describe()
 	for i := range p.state.nodes {
-		out.Machines = append(out.Machines, p.state.nodes[i].Inventory())
+		machine := p.state.nodes[i].Inventory()
+		machine.HasClient = p.spec.ComfyUI.isLocal(&p.state.nodes[i])
+		out.Machines = append(out.Machines, machine)
 	}
+	out.Baseline = p.state.comfyUIBaseline(p.in)
 	if p.Err == nil || placement.Infeasible(p.Err) && !p.spec.manual() {
 		out.Forms, out.TensorGroups = p.forms()
 	}

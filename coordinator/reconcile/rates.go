@@ -53,9 +53,17 @@ func (in *inputs) setup() arithmetic.Setup {
 
 // compareWithComfyUI gives a plan the forecast for ComfyUI alone, which would have all memory of its PC.
 func (w *reconciler) compareWithComfyUI(out *Plan, in *inputs) {
-	if out.ComfyUIAlone = nil; in.trial {
+	if out.ComfyUIAlone, out.ComfyUIForwards = nil, nil; in.trial {
 		return
 	}
+	b := w.comfyUIBaseline(in)
+	alone, notes := b.Compare(in.spec.Objective, out.Forecast.Step)
+	out.ComfyUIAlone, out.Notes = alone, append(out.Notes, notes...)
+	out.ComfyUIForwards = comfyUIForwards(b, in.spec.ComfyUI)
+}
+
+// comfyUIBaseline returns the cost model of ComfyUI alone for a deployment.
+func (w *reconciler) comfyUIBaseline(in *inputs) arithmetic.Baseline {
 	b := arithmetic.Baseline{
 		Setup: in.setup(), Stored: in.table.own[formStored], MayDequantise: slices.Contains(in.forms(), formPacked),
 		Correction: func(node placement.NodeID, device string, set kernels.Set) float64 {
@@ -77,6 +85,5 @@ func (w *reconciler) compareWithComfyUI(out *Plan, in *inputs) {
 			b.Nodes = append(b.Nodes, node)
 		}
 	}
-	alone, notes := b.Compare(in.spec.Objective, out.Forecast.Step)
-	out.ComfyUIAlone, out.Notes = alone, append(out.Notes, notes...)
+	return b
 }

@@ -263,6 +263,8 @@ type Spec struct {
 	Cache *CacheUse
 	// Recorded is nil if the deployment runs its model's hand-written graph.
 	Recorded *Recorded
+	// ComfyUI is the machine of the client that made the deployment.
+	ComfyUI *ClientMachine
 }
 
 // manual says whether a person wrote where blocks rest.

@@ -286,7 +286,11 @@ func (s *Server) plan(w http.ResponseWriter, r *http.Request, c Client) error {
 	if err != nil {
 		return err
 	}
-	p, err := s.cfg.Control.Plan(r.Context(), &pb.PlanRequest{Spec: spec})
+	req := &pb.PlanRequest{Spec: spec}
+	if r.URL.Query().Get("verdict") == "true" {
+		req.Options = &pb.PlanOptions{DefaultWorkload: spec.GetName() == ""}
+	}
+	p, err := s.cfg.Control.Plan(r.Context(), req)
 	if err != nil {
 		return err
 	}

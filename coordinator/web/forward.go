@@ -506,6 +506,8 @@ func (f *forwardRequest) reply(w http.ResponseWriter, res *endpoint.Answer, took
 		"forecast": jsonText(newForecastView(res.Plan.GetForecast())),
 		"shares":   jsonText(view.Shares(res.Plan, res.Pipeline, res.Stages)),
 		"speedup":  jsonText(view.SpeedupOf(res.Plan)),
+		"comfyui":  jsonText(res.Plan.GetComfyuiForwardSeconds()),
+		"pipeline": strconv.Itoa(res.Pipeline),
 		"numerics": res.Numerics,
 		"class":    res.Class,
 		"epoch":    strconv.FormatUint(res.Plan.GetEpoch(), 10),

@@ -429,11 +429,30 @@ paths:
         "409": {$ref: "#/components/responses/Conflict"}
         "429": {$ref: "#/components/responses/Busy"}
         "503": {$ref: "#/components/responses/Unavailable"}
+  /v1/client/machine:
+    put:
+      summary: Report which nodes run on this client's machine. Later plans and comparisons with ComfyUI alone use it. Scope run.
+      requestBody:
+        required: true
+        content:
+          application/json:
+            schema: {type: object, additionalProperties: false, properties: {nodes: {type: array, items: {type: string}, description: "names; empty if the machine has no agent"}}}
+      responses:
+        "200":
+          description: The report is stored.
+          content: {application/json: {schema: {type: object, required: [nodes], additionalProperties: false, properties: {nodes: {type: array, items: {type: string}}}}}}
+        "400": {$ref: "#/components/responses/BadRequest"}
+        "401": {$ref: "#/components/responses/Unauthenticated"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        "404": {$ref: "#/components/responses/NotFound"}
+        "408": {$ref: "#/components/responses/Timeout"}
+        "413": {$ref: "#/components/responses/TooLarge"}
   /v1/plan:
     post:
       summary: Plan a deployment without changing anything. Scope run.
       parameters:
         - {name: deployment, in: query, description: "An existing deployment that the plan would replace. Its memory counts as free.", schema: {type: string}}
+        - {name: verdict, in: query, description: "If true, the report has the verdict of `distorch plan`. That is about the spec's workload if a deployment is named, and otherwise about the model's usual request.", schema: {type: boolean}}
       requestBody: {$ref: "#/components/requestBodies/Spec"}
       responses:
         "200":
@@ -613,7 +632,9 @@ paths:
             the schema Forecast), shares (JSON: node_name, node_id and share of the blocks
             for each node that computed), speedup (JSON or null: whether the model fits on
             a single node, the best one's node_name, and how many times as fast as it the
-            plan is forecast to be for one forward and for a pair), numerics (the sentence), class (of the numerics that
+            plan is forecast to be for one forward and for a pair), comfyui (JSON or null: the forecast
+            seconds of one forward in ComfyUI alone, by node name, and 0 where the model does not fit), pipeline (the
+            index of the replica that computed), numerics (the sentence), class (of the numerics that
             the run began with), replica_class (of the replica that computed this forward), epoch, attempt (2 and more: a node was lost or the
             plan changed, and the forward was repeated), and delay (why it took longer, for
             people; empty where it did not).
@@ -2375,6 +2396,7 @@ components:
         cluster_file: {type: string, description: start from the text of a cluster file}
         machines: {type: array, maxItems: 128, items: {$ref: "#/components/schemas/PlannerMachine"}, description: "default: all machines of the cluster or the file"}
         network: {type: string, description: "the id of a network for all machines. Default: existing machines keep their own, and new ones get that of the fastest existing machine or else 1gbps."}
+        comfyui: {type: string, description: "the name of the machine on which ComfyUI runs; default: as in the cluster or the file, or else the first"}
         model: {type: string, description: "the id of a published model; default: flux1-dev"}
         cluster_model: {type: string, description: "the id of a model of this cluster, which replaces model"}
         checkpoint: {$ref: "#/components/schemas/PlannerCheckpoint"}
@@ -2447,6 +2469,7 @@ components:
         headline: {type: string, description: the answer of this stage in a sentence or two}
         troubles: {type: array, items: {$ref: "#/components/schemas/Trouble"}}
         forecast: {$ref: "#/components/schemas/PlannerForecast"}
+        comparison: {$ref: "#/components/schemas/PlannerComparison"}
         shortfall:
           type: object
           description: in the stage plan, if the model does not fit
@@ -2493,6 +2516,24 @@ components:
               used_bytes: {type: integer}
               total_bytes: {type: integer}
               offloaded_bytes: {type: integer, description: "weights in RAM, on disk or on another device"}
+    PlannerComparison:
+      type: object
+      description: One ComfyUI with the cluster against ComfyUI alone. It is the verdict's comparison, whose further fields docs/schema/plan.schema.json describes.
+      required: [text, comfyui_node, speedup, queue_speedup, keep_in_comfyui, distorch]
+      properties:
+        text: {type: string}
+        comfyui_node: {type: string}
+        speedup: {type: number, description: "of one whole image; 0 if ComfyUI alone cannot run it"}
+        queue_speedup: {type: number}
+        keep_in_comfyui: {type: array, items: {enum: [text_encoder, diffusion, vae]}, description: the parts that are faster inside ComfyUI}
+        distorch: {$ref: "#/components/schemas/PlannerImageTimes"}
+        comfyui_alone: {$ref: "#/components/schemas/PlannerImageTimes"}
+    PlannerImageTimes:
+      type: object
+      required: [image_seconds, queue_image_seconds]
+      properties:
+        image_seconds: {type: number, description: "with loading, text encoder and VAE if their sizes are known"}
+        queue_image_seconds: {type: number, description: for each image of a long queue from one ComfyUI}
     PlannerSplit:
       type: object
       required: [kind, title, detail, fits, best, step_seconds, image_seconds, queue_step_seconds, queue_image_seconds, machines]

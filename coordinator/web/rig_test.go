@@ -180,6 +180,13 @@ func (c *cluster) Undeploy(_ context.Context, r *pb.UndeployRequest) (*pb.Undepl
 	return &pb.UndeployResponse{}, nil
 }
 
+func (c *cluster) SetClientMachine(_ context.Context, nodes []string) error {
+	if len(nodes) > 0 && nodes[0] == "x" {
+		return status.Error(codes.NotFound, "there is no node x")
+	}
+	return nil
+}
+
 func (c *cluster) Lend(_ context.Context, r *pb.LendRequest) (*pb.LendResponse, error) {
 	if r.Node != "a" {
 		return nil, status.Errorf(codes.NotFound, "no node %q here", r.Node)

@@ -206,6 +206,7 @@ func (s *Server) routes() []route {
 		{method: "GET", pattern: "/healthz", open: true, serve: s.healthz},
 		{method: "GET", pattern: "/v1", serve: s.about},
 		{method: "GET", pattern: "/v1/openapi.yaml", serve: s.openAPI},
+		{method: "PUT", pattern: "/v1/client/machine", scope: run, serve: s.setClientMachine},
 		{method: "GET", pattern: "/v1/nodes", scope: run, serve: s.nodes},
 		{method: "DELETE", pattern: "/v1/nodes/{name}", operator: "distorch nodes remove NAME"},
 		{method: "GET", pattern: "/v1/models", scope: run, serve: s.models},

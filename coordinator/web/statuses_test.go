@@ -156,6 +156,10 @@ func TestEveryDocumentedAnswer(t *testing.T) {
 		{"POST", "/v1/free", []byte(`{"unload_models":true,"free_memory":true}`), 200},
 		{"POST", "/v1/free", []byte(`{"free_memory":1}`), 400},
 		{"POST", "/v1/free", large, 413},
+		{"PUT", "/v1/client/machine", []byte(`{"nodes":["a"]}`), 200},
+		{"PUT", "/v1/client/machine", []byte(`{"nodes":"a"}`), 400},
+		{"PUT", "/v1/client/machine", []byte(`{"nodes":["x"]}`), 404},
+		{"PUT", "/v1/client/machine", large, 413},
 		{"POST", "/v1/models/demo/check", []byte(`{}`), 200},
 		{"POST", "/v1/models/demo/check", []byte(`{"version":1}`), 400},
 		{"POST", "/v1/models/missing/check", []byte(`{}`), 404},
@@ -228,7 +232,7 @@ func (r *rig) slowAnswers(t *testing.T) {
 	stalled := map[[2]string]net.Conn{}
 	for _, c := range [][2]string{
 		{"POST", "/v1/plan"}, {"PUT", "/v1/deployments/d"}, {"POST", "/v1/lend"}, {"POST", "/v1/free"}, {"PUT", filled("/v1/blobs/{sha256}")}, {"POST", forwardPath}, {"POST", recordedPath},
-		{"POST", "/v1/deployments"}, {"POST", "/v1/models/demo/check"},
+		{"POST", "/v1/deployments"}, {"POST", "/v1/models/demo/check"}, {"PUT", "/v1/client/machine"},
 	} {
 		stalled[c] = slow.begin(c[0], c[1], 100, []byte("some"))
 	}

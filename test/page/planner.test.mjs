@@ -54,6 +54,23 @@ test("the saved cluster file and the shown command give the page's answer", asyn
   assert.equal(step, `${Number(report.step_seconds.toPrecision(3))} s`);
 });
 
+test("the comparison is with ComfyUI on the chosen machine", async () => {
+  await show(page, twoPCs.replace("attic&gpu=rtx3090", "attic&gpu=rtx4090"));
+  const alone = () => page.getByText("ComfyUI alone takes").textContent();
+  assert.equal(await field(page, "ComfyUI runs on").inputValue(), "den");
+  const onDen = await alone();
+  await field(page, "ComfyUI runs on").selectOption("attic");
+  await settle(page);
+  assert.match(page.url(), /&comfyui=attic&/);
+  assert.match(await page.locator(".page-answer").textContent(), /ComfyUI alone on attic/);
+  assert.notEqual(await alone(), onDen);
+
+  await press(page, button(page, "Remove attic"));
+  await settle(page);
+  assert.doesNotMatch(page.url(), /comfyui=/);
+  assert.equal(await alone(), onDen);
+});
+
 slowTest("a changed question cancels the old one, whose answer is marked until it is replaced", async () => {
   await show(page, twoPCs);
   const before = await figures(page);

@@ -34,8 +34,8 @@ try {
   await tab.getByText("Generate an image").waitFor();
 
   assert.ok((await page.request.post(`${url}/api/prompt`, { data: { prompt } })).ok());
-  await tab.getByText("Forecast for this machine alone").waitFor();
-  await tab.getByText("Measured on the cluster").waitFor();
+  await tab.getByText("This machine computed everything").waitFor();
+  await tab.getByText("Sampling took").waitFor();
   const colours = [];
   for (const palette of ["light", "dark"]) {
     await page.evaluate((id) => window.app.extensionManager.setting.set("Comfy.ColorPalette", id), palette);

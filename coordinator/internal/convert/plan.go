@@ -41,6 +41,7 @@ func PlanToProto(p *reconcile.Plan) *pb.Plan {
 		if a := p.ComfyUIAlone; a != nil {
 			out.ComfyuiAlone = &pb.ComfyUIAlone{NodeName: a.NodeName, Device: a.Device, StepSeconds: a.StepSeconds, Kernels: a.Kernels, Advice: a.Advice}
 		}
+		out.ComfyuiForwardSeconds = p.ComfyUIForwards
 		out.Certificate = &pb.Certificate{Optimal: c.Optimal, LowerBoundSeconds: c.LowerBound, Gap: c.Gap}
 	}
 	if p.Former != nil {
@@ -153,7 +154,7 @@ func PlanFromProto(name string, p *pb.Plan) reconcile.Plan {
 	if s := p.GetSpeedup(); s != nil {
 		out.Speedup = &planner.Speedup{Node: s.NodeName, Forward: s.Forward, Pair: s.Pair}
 	}
-	out.ComfyUIAlone = view.ComfyUIAlone(p)
+	out.ComfyUIAlone, out.ComfyUIForwards = view.ComfyUIAlone(p), p.GetComfyuiForwardSeconds()
 	if p.GetFormer() != nil {
 		former := PlanFromProto(name, p.GetFormer())
 		out.Former = &former

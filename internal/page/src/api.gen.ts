@@ -850,6 +850,31 @@ export type PlanComfyuiAlone = {
   step_seconds?: number;
 };
 
+/** one ComfyUI with the cluster against the same ComfyUI alone */
+export type PlanComparison = {
+  /** absent if ComfyUI alone cannot run the workflow */
+  comfyui_alone?: PlanWorkflowLayout;
+  comfyui_node: string;
+  comfyui_node_assumed: boolean;
+  distorch: PlanWorkflowLayout;
+  /** the parts that are faster inside ComfyUI */
+  keep_in_comfyui: Array<"text_encoder" | "diffusion" | "vae">;
+  /** of the loader */
+  precision: string;
+  /** that sample the prompts of a queue */
+  queue_devices: Array<{
+    device: string;
+    node_name: string;
+  }>;
+  /** of a long queue; 0 without comfyui_alone */
+  queue_speedup: number;
+  /** of one whole image; 0 without comfyui_alone */
+  speedup: number;
+  text: string;
+  text_encoder?: PlanWorkflowSize;
+  vae?: PlanWorkflowSize;
+};
+
 export type PlanForecast = {
   compute_seconds: number;
   /** of stored weights, not hidden behind compute */
@@ -1202,6 +1227,7 @@ export type PlanVerdict = {
   /** what a deployment needs to get this plan */
   caveat?: string;
   comfyui_alone?: PlanComfyuiAlone;
+  comparison?: PlanComparison;
   /** all steps, without loading, text encoder and VAE */
   image_seconds?: number;
   kind?: "one_host" | "layers" | "tokens" | "tensor" | "replicas" | "mixed";
@@ -1245,6 +1271,7 @@ export type PlanVerdict = {
   text: string;
   what_if?: Array<{
     change: string;
+    comparison?: PlanComparison;
     fits: boolean;
     /** all steps, without loading, text encoder and VAE */
     image_seconds?: number;
@@ -1322,7 +1349,7 @@ export type PlanWorkflowLayout = {
   /** of the parts that the previous image has evicted */
   load_seconds: number;
   parts: Array<PlanWorkflowPart>;
-  /** per image, when two ComfyUIs share the deployments */
+  /** per image, when two ComfyUIs share the deployments; in a comparison, in a long queue of one ComfyUI */
   queue_image_seconds: number;
   steps_seconds: number;
   /** the part of image_seconds that is spent on the network */
@@ -1348,6 +1375,7 @@ export type PlannerAnswer = {
   cluster_file: string;
   /** the command that gives the same answer from that file */
   command: string;
+  comparison?: PlannerComparison;
   fits: boolean;
   forecast?: PlannerForecast;
   /** the answer of this stage in a sentence or two */
@@ -1443,6 +1471,19 @@ export type PlannerCluster = {
   question: PlannerQuestion;
 };
 
+/** One ComfyUI with the cluster against ComfyUI alone. It is the verdict's comparison, whose further fields docs/schema/plan.schema.json describes. */
+export type PlannerComparison = {
+  comfyui_alone?: PlannerImageTimes;
+  comfyui_node: string;
+  distorch: PlannerImageTimes;
+  /** the parts that are faster inside ComfyUI */
+  keep_in_comfyui: Array<"text_encoder" | "diffusion" | "vae">;
+  queue_speedup: number;
+  /** of one whole image; 0 if ComfyUI alone cannot run it */
+  speedup: number;
+  text: string;
+};
+
 /** in the stage plan, if the model fits */
 export type PlannerForecast = {
   /** a sentence that says where the rates come from */
@@ -1481,6 +1522,13 @@ export type PlannerGPU = {
   name?: string;
   /** dense bf16 or f16 TFLOP/s, with sums in f32 */
   tflops?: number;
+};
+
+export type PlannerImageTimes = {
+  /** with loading, text encoder and VAE if their sizes are known */
+  image_seconds: number;
+  /** for each image of a long queue from one ComfyUI */
+  queue_image_seconds: number;
 };
 
 export type PlannerMachine = {
@@ -1531,6 +1579,8 @@ export type PlannerQuestion = {
   cluster_file?: string;
   /** the id of a model of this cluster, which replaces model */
   cluster_model?: string;
+  /** the name of the machine on which ComfyUI runs; default: as in the cluster or the file, or else the first */
+  comfyui?: string;
   /** the id of a format of the weights; default: bf16 for a published model, and otherwise the file's */
   format?: string;
   /** absent in the answer for a model of images */
@@ -1715,6 +1765,22 @@ export type QueueWorker = {
   problem?: string;
   prompt?: QueuePrompt;
   state: "idle" | "running" | "foreign" | "closing" | "missing";
+};
+
+export type Replicas = {
+  replicas: Array<{
+    /** The forecast for one forward on its slowest stage. */
+    compute_seconds: number;
+    /** The name of its first node, or NODE/DEVICE for a further replica on a node. */
+    name: string;
+    nodes: Array<string>;
+    numerics_class: string;
+    /** It was added on demand, and is removed when its memory is needed. */
+    on_demand: boolean;
+    ready: boolean;
+    /** The forecast for the transfers of one forward. */
+    transfer_seconds: number;
+  }>;
 };
 
 /** The last finished run. */

@@ -4610,7 +4610,9 @@ type Plan struct {
 	Former       *Plan         `protobuf:"bytes,430,opt,name=former,proto3" json:"former,omitempty"`
 	Speedup      *Speedup      `protobuf:"bytes,500,opt,name=speedup,proto3" json:"speedup,omitempty"`                               // missing in the plans of older coordinators
 	ComfyuiAlone *ComfyUIAlone `protobuf:"bytes,510,opt,name=comfyui_alone,json=comfyuiAlone,proto3" json:"comfyui_alone,omitempty"` // missing in the plans of older coordinators
-	Precision    string        `protobuf:"bytes,511,opt,name=precision,proto3" json:"precision,omitempty"`                           // as the deployment has it
+	// Seconds of one forward in ComfyUI alone, by the name of the node on whose machine it runs; 0: the model does not fit.
+	ComfyuiForwardSeconds map[string]float64 `protobuf:"bytes,740,rep,name=comfyui_forward_seconds,json=comfyuiForwardSeconds,proto3" json:"comfyui_forward_seconds,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"fixed64,2,opt,name=value"`
+	Precision             string             `protobuf:"bytes,511,opt,name=precision,proto3" json:"precision,omitempty"` // as the deployment has it
 	// The deployment's kernels, by the numerics class of a device without them. An entry never
 	// changes while the deployment exists, so that equal GPUs keep one class.
 	Kernels       map[string]string `protobuf:"bytes,512,rep,name=kernels,proto3" json:"kernels,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
@@ -4893,6 +4895,13 @@ func (x *Plan) GetSpeedup() *Speedup {
 func (x *Plan) GetComfyuiAlone() *ComfyUIAlone {
 	if x != nil {
 		return x.ComfyuiAlone
+	}
+	return nil
+}
+
+func (x *Plan) GetComfyuiForwardSeconds() map[string]float64 {
+	if x != nil {
+		return x.ComfyuiForwardSeconds
 	}
 	return nil
 }
@@ -6060,9 +6069,10 @@ type NodeStatus struct {
 	Record        *NodeRecord            `protobuf:"bytes,1,opt,name=record,proto3" json:"record,omitempty"`
 	Link          *LinkRecord            `protobuf:"bytes,2,opt,name=link,proto3" json:"link,omitempty"`
 	Models        []string               `protobuf:"bytes,3,rep,name=models,proto3" json:"models,omitempty"`
-	Cordoned      bool                   `protobuf:"varint,130,opt,name=cordoned,proto3" json:"cordoned,omitempty"` // it gets no new stages
-	Draining      bool                   `protobuf:"varint,131,opt,name=draining,proto3" json:"draining,omitempty"` // and those that it has are moved away
-	Signs         *NodeSigns             `protobuf:"bytes,132,opt,name=signs,proto3" json:"signs,omitempty"`        // with ListNodesRequest.signs
+	Cordoned      bool                   `protobuf:"varint,130,opt,name=cordoned,proto3" json:"cordoned,omitempty"`                          // it gets no new stages
+	Draining      bool                   `protobuf:"varint,131,opt,name=draining,proto3" json:"draining,omitempty"`                          // and those that it has are moved away
+	Signs         *NodeSigns             `protobuf:"bytes,132,opt,name=signs,proto3" json:"signs,omitempty"`                                 // with ListNodesRequest.signs
+	RunsComfyui   bool                   `protobuf:"varint,740,opt,name=runs_comfyui,json=runsComfyui,proto3" json:"runs_comfyui,omitempty"` // the ComfyUI that reported its machine last runs on this node's machine
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -6137,6 +6147,13 @@ func (x *NodeStatus) GetSigns() *NodeSigns {
 		return x.Signs
 	}
 	return nil
+}
+
+func (x *NodeStatus) GetRunsComfyui() bool {
+	if x != nil {
+		return x.RunsComfyui
+	}
+	return false
 }
 
 // NodeSigns are three signs of life, each of which can be wrong by itself.
@@ -10591,7 +10608,7 @@ const file_distorch_v1_control_proto_rawDesc = "" +
 	"\brevision\x18\x05 \x01(\x03R\brevision\x12\x16\n" +
 	"\x06device\x18\x06 \x01(\tR\x06device\x12\x14\n" +
 	"\x05donor\x18\a \x01(\bR\x05donor\x12\x12\n" +
-	"\x04file\x18< \x01(\tR\x04file\"\xe9\v\n" +
+	"\x04file\x18< \x01(\tR\x04file\"\x9a\r\n" +
 	"\x04Plan\x12\x1e\n" +
 	"\n" +
 	"deployment\x18\x01 \x01(\tR\n" +
@@ -10635,13 +10652,17 @@ const file_distorch_v1_control_proto_rawDesc = "" +
 	"\x06shared\x18\x86\x03 \x01(\tR\x06shared\x12*\n" +
 	"\x06former\x18\xae\x03 \x01(\v2\x11.distorch.v1.PlanR\x06former\x12/\n" +
 	"\aspeedup\x18\xf4\x03 \x01(\v2\x14.distorch.v1.SpeedupR\aspeedup\x12?\n" +
-	"\rcomfyui_alone\x18\xfe\x03 \x01(\v2\x19.distorch.v1.ComfyUIAloneR\fcomfyuiAlone\x12\x1d\n" +
+	"\rcomfyui_alone\x18\xfe\x03 \x01(\v2\x19.distorch.v1.ComfyUIAloneR\fcomfyuiAlone\x12e\n" +
+	"\x17comfyui_forward_seconds\x18\xe4\x05 \x03(\v2,.distorch.v1.Plan.ComfyuiForwardSecondsEntryR\x15comfyuiForwardSeconds\x12\x1d\n" +
 	"\tprecision\x18\xff\x03 \x01(\tR\tprecision\x129\n" +
 	"\akernels\x18\x80\x04 \x03(\v2\x1e.distorch.v1.Plan.KernelsEntryR\akernels\x12$\n" +
 	"\rawaits_trials\x18\xb0\x04 \x01(\bR\fawaitsTrials\x127\n" +
 	"\brecorded\x18\x92\x04 \x01(\v2\x1a.distorch.v1.RecordedModelR\brecorded\x122\n" +
 	"\beviction\x18\x90\x03 \x01(\v2\x15.distorch.v1.EvictionR\beviction\x12\x19\n" +
-	"\aresumes\x18\x91\x03 \x01(\x04R\aresumes\x1a:\n" +
+	"\aresumes\x18\x91\x03 \x01(\x04R\aresumes\x1aH\n" +
+	"\x1aComfyuiForwardSecondsEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\x01R\x05value:\x028\x01\x1a:\n" +
 	"\fKernelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\x85\x01\n" +
@@ -10745,7 +10766,7 @@ const file_distorch_v1_control_proto_rawDesc = "" +
 	"\x06client\x18\x01 \x01(\tR\x06client\"\x15\n" +
 	"\x13RevokeTokenResponse\")\n" +
 	"\x10ListNodesRequest\x12\x15\n" +
-	"\x05signs\x18\x82\x01 \x01(\bR\x05signs\"\xeb\x01\n" +
+	"\x05signs\x18\x82\x01 \x01(\bR\x05signs\"\x8f\x02\n" +
 	"\n" +
 	"NodeStatus\x12/\n" +
 	"\x06record\x18\x01 \x01(\v2\x17.distorch.v1.NodeRecordR\x06record\x12+\n" +
@@ -10753,7 +10774,8 @@ const file_distorch_v1_control_proto_rawDesc = "" +
 	"\x06models\x18\x03 \x03(\tR\x06models\x12\x1b\n" +
 	"\bcordoned\x18\x82\x01 \x01(\bR\bcordoned\x12\x1b\n" +
 	"\bdraining\x18\x83\x01 \x01(\bR\bdraining\x12-\n" +
-	"\x05signs\x18\x84\x01 \x01(\v2\x16.distorch.v1.NodeSignsR\x05signs\"\x94\x01\n" +
+	"\x05signs\x18\x84\x01 \x01(\v2\x16.distorch.v1.NodeSignsR\x05signs\x12\"\n" +
+	"\fruns_comfyui\x18\xe4\x05 \x01(\bR\vrunsComfyui\"\x94\x01\n" +
 	"\tNodeSigns\x12#\n" +
 	"\rlease_seconds\x18\x01 \x01(\x01R\fleaseSeconds\x12,\n" +
 	"\x12lease_left_seconds\x18\x02 \x01(\x01R\x10leaseLeftSeconds\x12\x1c\n" +
@@ -11140,7 +11162,7 @@ func file_distorch_v1_control_proto_rawDescGZIP() []byte {
 }
 
 var file_distorch_v1_control_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
-var file_distorch_v1_control_proto_msgTypes = make([]protoimpl.MessageInfo, 117)
+var file_distorch_v1_control_proto_msgTypes = make([]protoimpl.MessageInfo, 118)
 var file_distorch_v1_control_proto_goTypes = []any{
 	(BlockTier_Kind)(0),               // 0: distorch.v1.BlockTier.Kind
 	(Observed_State)(0),               // 1: distorch.v1.Observed.State
@@ -11260,10 +11282,11 @@ var file_distorch_v1_control_proto_goTypes = []any{
 	nil,                               // 115: distorch.v1.NodeRecord.LabelsEntry
 	nil,                               // 116: distorch.v1.ModelRecord.HyperParametersEntry
 	nil,                               // 117: distorch.v1.LoRA.HyperParametersEntry
-	nil,                               // 118: distorch.v1.Plan.KernelsEntry
-	nil,                               // 119: distorch.v1.DeploymentStatus.ReplacementsEntry
-	(*durationpb.Duration)(nil),       // 120: google.protobuf.Duration
-	(*Model)(nil),                     // 121: distorch.v1.Model
+	nil,                               // 118: distorch.v1.Plan.ComfyuiForwardSecondsEntry
+	nil,                               // 119: distorch.v1.Plan.KernelsEntry
+	nil,                               // 120: distorch.v1.DeploymentStatus.ReplacementsEntry
+	(*durationpb.Duration)(nil),       // 121: google.protobuf.Duration
+	(*Model)(nil),                     // 122: distorch.v1.Model
 }
 var file_distorch_v1_control_proto_depIdxs = []int32{
 	113, // 0: distorch.v1.Workload.dims:type_name -> distorch.v1.Workload.DimsEntry
@@ -11278,12 +11301,12 @@ var file_distorch_v1_control_proto_depIdxs = []int32{
 	115, // 9: distorch.v1.NodeRecord.labels:type_name -> distorch.v1.NodeRecord.LabelsEntry
 	12,  // 10: distorch.v1.NodeRecord.lost:type_name -> distorch.v1.LostDevice
 	13,  // 11: distorch.v1.NodeRecord.seen_devices:type_name -> distorch.v1.SeenDevice
-	120, // 12: distorch.v1.PeerLink.round_trip:type_name -> google.protobuf.Duration
-	120, // 13: distorch.v1.LinkRecord.latency:type_name -> google.protobuf.Duration
+	121, // 12: distorch.v1.PeerLink.round_trip:type_name -> google.protobuf.Duration
+	121, // 13: distorch.v1.LinkRecord.latency:type_name -> google.protobuf.Duration
 	14,  // 14: distorch.v1.LinkRecord.peers:type_name -> distorch.v1.PeerLink
-	120, // 15: distorch.v1.BlameRecord.probation:type_name -> google.protobuf.Duration
-	120, // 16: distorch.v1.BlameRecord.duration:type_name -> google.protobuf.Duration
-	121, // 17: distorch.v1.ModelRecord.graph:type_name -> distorch.v1.Model
+	121, // 15: distorch.v1.BlameRecord.probation:type_name -> google.protobuf.Duration
+	121, // 16: distorch.v1.BlameRecord.duration:type_name -> google.protobuf.Duration
+	122, // 17: distorch.v1.ModelRecord.graph:type_name -> distorch.v1.Model
 	20,  // 18: distorch.v1.ModelRecord.weights:type_name -> distorch.v1.WeightEntry
 	116, // 19: distorch.v1.ModelRecord.hyper_parameters:type_name -> distorch.v1.ModelRecord.HyperParametersEntry
 	24,  // 20: distorch.v1.HolderRecord.blocks:type_name -> distorch.v1.ContentBlock
@@ -11313,114 +11336,115 @@ var file_distorch_v1_control_proto_depIdxs = []int32{
 	42,  // 44: distorch.v1.Plan.former:type_name -> distorch.v1.Plan
 	36,  // 45: distorch.v1.Plan.speedup:type_name -> distorch.v1.Speedup
 	37,  // 46: distorch.v1.Plan.comfyui_alone:type_name -> distorch.v1.ComfyUIAlone
-	118, // 47: distorch.v1.Plan.kernels:type_name -> distorch.v1.Plan.KernelsEntry
-	27,  // 48: distorch.v1.Plan.recorded:type_name -> distorch.v1.RecordedModel
-	43,  // 49: distorch.v1.Plan.eviction:type_name -> distorch.v1.Eviction
-	42,  // 50: distorch.v1.Eviction.in_ram:type_name -> distorch.v1.Plan
-	45,  // 51: distorch.v1.ClaimRecord.demand:type_name -> distorch.v1.Demand
-	1,   // 52: distorch.v1.Observed.state:type_name -> distorch.v1.Observed.State
-	49,  // 53: distorch.v1.Observed.copy:type_name -> distorch.v1.WeightsCopy
-	120, // 54: distorch.v1.WeightsCopy.left:type_name -> google.protobuf.Duration
-	120, // 55: distorch.v1.TokenRecord.ttl:type_name -> google.protobuf.Duration
-	120, // 56: distorch.v1.CreateTokenRequest.ttl:type_name -> google.protobuf.Duration
-	51,  // 57: distorch.v1.ListTokensResponse.clients:type_name -> distorch.v1.ClientRecord
-	11,  // 58: distorch.v1.NodeStatus.record:type_name -> distorch.v1.NodeRecord
-	15,  // 59: distorch.v1.NodeStatus.link:type_name -> distorch.v1.LinkRecord
-	60,  // 60: distorch.v1.NodeStatus.signs:type_name -> distorch.v1.NodeSigns
-	59,  // 61: distorch.v1.ListNodesResponse.nodes:type_name -> distorch.v1.NodeStatus
-	61,  // 62: distorch.v1.ListNodesResponse.absent:type_name -> distorch.v1.AbsentNode
-	2,   // 63: distorch.v1.Finding.severity:type_name -> distorch.v1.Finding.Severity
-	120, // 64: distorch.v1.PeerReach.round_trip:type_name -> google.protobuf.Duration
-	65,  // 65: distorch.v1.DiagnoseResponse.findings:type_name -> distorch.v1.Finding
-	66,  // 66: distorch.v1.DiagnoseResponse.peers:type_name -> distorch.v1.PeerReach
-	120, // 67: distorch.v1.LendRequest.duration:type_name -> google.protobuf.Duration
-	120, // 68: distorch.v1.LendResponse.took:type_name -> google.protobuf.Duration
-	120, // 69: distorch.v1.LendResponse.left:type_name -> google.protobuf.Duration
-	69,  // 70: distorch.v1.LendResponse.stages:type_name -> distorch.v1.LentStage
-	75,  // 71: distorch.v1.CordonResponse.staying:type_name -> distorch.v1.Staying
-	21,  // 72: distorch.v1.ModelStatus.record:type_name -> distorch.v1.ModelRecord
-	78,  // 73: distorch.v1.ModelStatus.copies:type_name -> distorch.v1.ModelCopy
-	49,  // 74: distorch.v1.FetchProgress.copy:type_name -> distorch.v1.WeightsCopy
-	77,  // 75: distorch.v1.ListModelsResponse.models:type_name -> distorch.v1.ModelStatus
-	83,  // 76: distorch.v1.ListModelsResponse.unused:type_name -> distorch.v1.UnusedFile
-	29,  // 77: distorch.v1.PlanRequest.spec:type_name -> distorch.v1.DeploymentSpec
-	86,  // 78: distorch.v1.PlanRequest.options:type_name -> distorch.v1.PlanOptions
-	42,  // 79: distorch.v1.PlanResponse.plan:type_name -> distorch.v1.Plan
-	87,  // 80: distorch.v1.PlanResponse.second:type_name -> distorch.v1.PlanResponse
-	29,  // 81: distorch.v1.DeployRequest.spec:type_name -> distorch.v1.DeploymentSpec
-	29,  // 82: distorch.v1.DeployResponse.spec:type_name -> distorch.v1.DeploymentSpec
-	29,  // 83: distorch.v1.DeployResponse.second:type_name -> distorch.v1.DeploymentSpec
-	29,  // 84: distorch.v1.DeploymentStatus.spec:type_name -> distorch.v1.DeploymentSpec
-	42,  // 85: distorch.v1.DeploymentStatus.plan:type_name -> distorch.v1.Plan
-	48,  // 86: distorch.v1.DeploymentStatus.observed:type_name -> distorch.v1.Observed
-	94,  // 87: distorch.v1.DeploymentStatus.stages:type_name -> distorch.v1.StageStats
-	90,  // 88: distorch.v1.DeploymentStatus.second:type_name -> distorch.v1.DeploymentStatus
-	91,  // 89: distorch.v1.DeploymentStatus.faster:type_name -> distorch.v1.FasterPlan
-	119, // 90: distorch.v1.DeploymentStatus.replacements:type_name -> distorch.v1.DeploymentStatus.ReplacementsEntry
-	92,  // 91: distorch.v1.DeploymentStatus.quarantines:type_name -> distorch.v1.Quarantine
-	91,  // 92: distorch.v1.DeploymentStatus.former:type_name -> distorch.v1.FasterPlan
-	47,  // 93: distorch.v1.DeploymentStatus.cache:type_name -> distorch.v1.CacheStatus
-	0,   // 94: distorch.v1.TierStats.kind:type_name -> distorch.v1.BlockTier.Kind
-	120, // 95: distorch.v1.TierStats.stall:type_name -> google.protobuf.Duration
-	120, // 96: distorch.v1.TierStats.transfer:type_name -> google.protobuf.Duration
-	120, // 97: distorch.v1.StageStats.compute:type_name -> google.protobuf.Duration
-	6,   // 98: distorch.v1.StageStats.feedback:type_name -> distorch.v1.Feedback
-	93,  // 99: distorch.v1.StageStats.tiers:type_name -> distorch.v1.TierStats
-	120, // 100: distorch.v1.StageStats.stall:type_name -> google.protobuf.Duration
-	120, // 101: distorch.v1.StageStats.switch_time:type_name -> google.protobuf.Duration
-	95,  // 102: distorch.v1.StageStats.members:type_name -> distorch.v1.MemberStats
-	90,  // 103: distorch.v1.StatusResponse.deployments:type_name -> distorch.v1.DeploymentStatus
-	102, // 104: distorch.v1.ComfyWorker.record:type_name -> distorch.v1.ComfyWorkerRecord
-	103, // 105: distorch.v1.AddComfyWorkerResponse.worker:type_name -> distorch.v1.ComfyWorker
-	103, // 106: distorch.v1.ListComfyWorkersResponse.workers:type_name -> distorch.v1.ComfyWorker
-	111, // 107: distorch.v1.EventsResponse.events:type_name -> distorch.v1.EventRecord
-	100, // 108: distorch.v1.Control.Version:input_type -> distorch.v1.VersionRequest
-	52,  // 109: distorch.v1.Control.CreateToken:input_type -> distorch.v1.CreateTokenRequest
-	54,  // 110: distorch.v1.Control.ListTokens:input_type -> distorch.v1.ListTokensRequest
-	56,  // 111: distorch.v1.Control.RevokeToken:input_type -> distorch.v1.RevokeTokenRequest
-	58,  // 112: distorch.v1.Control.ListNodes:input_type -> distorch.v1.ListNodesRequest
-	63,  // 113: distorch.v1.Control.MeasureLink:input_type -> distorch.v1.MeasureLinkRequest
-	64,  // 114: distorch.v1.Control.Diagnose:input_type -> distorch.v1.DiagnoseRequest
-	68,  // 115: distorch.v1.Control.Lend:input_type -> distorch.v1.LendRequest
-	71,  // 116: distorch.v1.Control.RemoveNode:input_type -> distorch.v1.RemoveNodeRequest
-	73,  // 117: distorch.v1.Control.Cordon:input_type -> distorch.v1.CordonRequest
-	76,  // 118: distorch.v1.Control.ListModels:input_type -> distorch.v1.ListModelsRequest
-	79,  // 119: distorch.v1.Control.Hash:input_type -> distorch.v1.HashRequest
-	81,  // 120: distorch.v1.Control.Fetch:input_type -> distorch.v1.FetchRequest
-	85,  // 121: distorch.v1.Control.Plan:input_type -> distorch.v1.PlanRequest
-	88,  // 122: distorch.v1.Control.Deploy:input_type -> distorch.v1.DeployRequest
-	96,  // 123: distorch.v1.Control.Status:input_type -> distorch.v1.StatusRequest
-	98,  // 124: distorch.v1.Control.Undeploy:input_type -> distorch.v1.UndeployRequest
-	104, // 125: distorch.v1.Control.AddComfyWorker:input_type -> distorch.v1.AddComfyWorkerRequest
-	106, // 126: distorch.v1.Control.ListComfyWorkers:input_type -> distorch.v1.ListComfyWorkersRequest
-	108, // 127: distorch.v1.Control.RemoveComfyWorker:input_type -> distorch.v1.RemoveComfyWorkerRequest
-	110, // 128: distorch.v1.Control.Events:input_type -> distorch.v1.EventsRequest
-	101, // 129: distorch.v1.Control.Version:output_type -> distorch.v1.VersionResponse
-	53,  // 130: distorch.v1.Control.CreateToken:output_type -> distorch.v1.CreateTokenResponse
-	55,  // 131: distorch.v1.Control.ListTokens:output_type -> distorch.v1.ListTokensResponse
-	57,  // 132: distorch.v1.Control.RevokeToken:output_type -> distorch.v1.RevokeTokenResponse
-	62,  // 133: distorch.v1.Control.ListNodes:output_type -> distorch.v1.ListNodesResponse
-	14,  // 134: distorch.v1.Control.MeasureLink:output_type -> distorch.v1.PeerLink
-	67,  // 135: distorch.v1.Control.Diagnose:output_type -> distorch.v1.DiagnoseResponse
-	70,  // 136: distorch.v1.Control.Lend:output_type -> distorch.v1.LendResponse
-	72,  // 137: distorch.v1.Control.RemoveNode:output_type -> distorch.v1.RemoveNodeResponse
-	74,  // 138: distorch.v1.Control.Cordon:output_type -> distorch.v1.CordonResponse
-	84,  // 139: distorch.v1.Control.ListModels:output_type -> distorch.v1.ListModelsResponse
-	80,  // 140: distorch.v1.Control.Hash:output_type -> distorch.v1.HashProgress
-	82,  // 141: distorch.v1.Control.Fetch:output_type -> distorch.v1.FetchProgress
-	87,  // 142: distorch.v1.Control.Plan:output_type -> distorch.v1.PlanResponse
-	89,  // 143: distorch.v1.Control.Deploy:output_type -> distorch.v1.DeployResponse
-	97,  // 144: distorch.v1.Control.Status:output_type -> distorch.v1.StatusResponse
-	99,  // 145: distorch.v1.Control.Undeploy:output_type -> distorch.v1.UndeployResponse
-	105, // 146: distorch.v1.Control.AddComfyWorker:output_type -> distorch.v1.AddComfyWorkerResponse
-	107, // 147: distorch.v1.Control.ListComfyWorkers:output_type -> distorch.v1.ListComfyWorkersResponse
-	109, // 148: distorch.v1.Control.RemoveComfyWorker:output_type -> distorch.v1.RemoveComfyWorkerResponse
-	112, // 149: distorch.v1.Control.Events:output_type -> distorch.v1.EventsResponse
-	129, // [129:150] is the sub-list for method output_type
-	108, // [108:129] is the sub-list for method input_type
-	108, // [108:108] is the sub-list for extension type_name
-	108, // [108:108] is the sub-list for extension extendee
-	0,   // [0:108] is the sub-list for field type_name
+	118, // 47: distorch.v1.Plan.comfyui_forward_seconds:type_name -> distorch.v1.Plan.ComfyuiForwardSecondsEntry
+	119, // 48: distorch.v1.Plan.kernels:type_name -> distorch.v1.Plan.KernelsEntry
+	27,  // 49: distorch.v1.Plan.recorded:type_name -> distorch.v1.RecordedModel
+	43,  // 50: distorch.v1.Plan.eviction:type_name -> distorch.v1.Eviction
+	42,  // 51: distorch.v1.Eviction.in_ram:type_name -> distorch.v1.Plan
+	45,  // 52: distorch.v1.ClaimRecord.demand:type_name -> distorch.v1.Demand
+	1,   // 53: distorch.v1.Observed.state:type_name -> distorch.v1.Observed.State
+	49,  // 54: distorch.v1.Observed.copy:type_name -> distorch.v1.WeightsCopy
+	121, // 55: distorch.v1.WeightsCopy.left:type_name -> google.protobuf.Duration
+	121, // 56: distorch.v1.TokenRecord.ttl:type_name -> google.protobuf.Duration
+	121, // 57: distorch.v1.CreateTokenRequest.ttl:type_name -> google.protobuf.Duration
+	51,  // 58: distorch.v1.ListTokensResponse.clients:type_name -> distorch.v1.ClientRecord
+	11,  // 59: distorch.v1.NodeStatus.record:type_name -> distorch.v1.NodeRecord
+	15,  // 60: distorch.v1.NodeStatus.link:type_name -> distorch.v1.LinkRecord
+	60,  // 61: distorch.v1.NodeStatus.signs:type_name -> distorch.v1.NodeSigns
+	59,  // 62: distorch.v1.ListNodesResponse.nodes:type_name -> distorch.v1.NodeStatus
+	61,  // 63: distorch.v1.ListNodesResponse.absent:type_name -> distorch.v1.AbsentNode
+	2,   // 64: distorch.v1.Finding.severity:type_name -> distorch.v1.Finding.Severity
+	121, // 65: distorch.v1.PeerReach.round_trip:type_name -> google.protobuf.Duration
+	65,  // 66: distorch.v1.DiagnoseResponse.findings:type_name -> distorch.v1.Finding
+	66,  // 67: distorch.v1.DiagnoseResponse.peers:type_name -> distorch.v1.PeerReach
+	121, // 68: distorch.v1.LendRequest.duration:type_name -> google.protobuf.Duration
+	121, // 69: distorch.v1.LendResponse.took:type_name -> google.protobuf.Duration
+	121, // 70: distorch.v1.LendResponse.left:type_name -> google.protobuf.Duration
+	69,  // 71: distorch.v1.LendResponse.stages:type_name -> distorch.v1.LentStage
+	75,  // 72: distorch.v1.CordonResponse.staying:type_name -> distorch.v1.Staying
+	21,  // 73: distorch.v1.ModelStatus.record:type_name -> distorch.v1.ModelRecord
+	78,  // 74: distorch.v1.ModelStatus.copies:type_name -> distorch.v1.ModelCopy
+	49,  // 75: distorch.v1.FetchProgress.copy:type_name -> distorch.v1.WeightsCopy
+	77,  // 76: distorch.v1.ListModelsResponse.models:type_name -> distorch.v1.ModelStatus
+	83,  // 77: distorch.v1.ListModelsResponse.unused:type_name -> distorch.v1.UnusedFile
+	29,  // 78: distorch.v1.PlanRequest.spec:type_name -> distorch.v1.DeploymentSpec
+	86,  // 79: distorch.v1.PlanRequest.options:type_name -> distorch.v1.PlanOptions
+	42,  // 80: distorch.v1.PlanResponse.plan:type_name -> distorch.v1.Plan
+	87,  // 81: distorch.v1.PlanResponse.second:type_name -> distorch.v1.PlanResponse
+	29,  // 82: distorch.v1.DeployRequest.spec:type_name -> distorch.v1.DeploymentSpec
+	29,  // 83: distorch.v1.DeployResponse.spec:type_name -> distorch.v1.DeploymentSpec
+	29,  // 84: distorch.v1.DeployResponse.second:type_name -> distorch.v1.DeploymentSpec
+	29,  // 85: distorch.v1.DeploymentStatus.spec:type_name -> distorch.v1.DeploymentSpec
+	42,  // 86: distorch.v1.DeploymentStatus.plan:type_name -> distorch.v1.Plan
+	48,  // 87: distorch.v1.DeploymentStatus.observed:type_name -> distorch.v1.Observed
+	94,  // 88: distorch.v1.DeploymentStatus.stages:type_name -> distorch.v1.StageStats
+	90,  // 89: distorch.v1.DeploymentStatus.second:type_name -> distorch.v1.DeploymentStatus
+	91,  // 90: distorch.v1.DeploymentStatus.faster:type_name -> distorch.v1.FasterPlan
+	120, // 91: distorch.v1.DeploymentStatus.replacements:type_name -> distorch.v1.DeploymentStatus.ReplacementsEntry
+	92,  // 92: distorch.v1.DeploymentStatus.quarantines:type_name -> distorch.v1.Quarantine
+	91,  // 93: distorch.v1.DeploymentStatus.former:type_name -> distorch.v1.FasterPlan
+	47,  // 94: distorch.v1.DeploymentStatus.cache:type_name -> distorch.v1.CacheStatus
+	0,   // 95: distorch.v1.TierStats.kind:type_name -> distorch.v1.BlockTier.Kind
+	121, // 96: distorch.v1.TierStats.stall:type_name -> google.protobuf.Duration
+	121, // 97: distorch.v1.TierStats.transfer:type_name -> google.protobuf.Duration
+	121, // 98: distorch.v1.StageStats.compute:type_name -> google.protobuf.Duration
+	6,   // 99: distorch.v1.StageStats.feedback:type_name -> distorch.v1.Feedback
+	93,  // 100: distorch.v1.StageStats.tiers:type_name -> distorch.v1.TierStats
+	121, // 101: distorch.v1.StageStats.stall:type_name -> google.protobuf.Duration
+	121, // 102: distorch.v1.StageStats.switch_time:type_name -> google.protobuf.Duration
+	95,  // 103: distorch.v1.StageStats.members:type_name -> distorch.v1.MemberStats
+	90,  // 104: distorch.v1.StatusResponse.deployments:type_name -> distorch.v1.DeploymentStatus
+	102, // 105: distorch.v1.ComfyWorker.record:type_name -> distorch.v1.ComfyWorkerRecord
+	103, // 106: distorch.v1.AddComfyWorkerResponse.worker:type_name -> distorch.v1.ComfyWorker
+	103, // 107: distorch.v1.ListComfyWorkersResponse.workers:type_name -> distorch.v1.ComfyWorker
+	111, // 108: distorch.v1.EventsResponse.events:type_name -> distorch.v1.EventRecord
+	100, // 109: distorch.v1.Control.Version:input_type -> distorch.v1.VersionRequest
+	52,  // 110: distorch.v1.Control.CreateToken:input_type -> distorch.v1.CreateTokenRequest
+	54,  // 111: distorch.v1.Control.ListTokens:input_type -> distorch.v1.ListTokensRequest
+	56,  // 112: distorch.v1.Control.RevokeToken:input_type -> distorch.v1.RevokeTokenRequest
+	58,  // 113: distorch.v1.Control.ListNodes:input_type -> distorch.v1.ListNodesRequest
+	63,  // 114: distorch.v1.Control.MeasureLink:input_type -> distorch.v1.MeasureLinkRequest
+	64,  // 115: distorch.v1.Control.Diagnose:input_type -> distorch.v1.DiagnoseRequest
+	68,  // 116: distorch.v1.Control.Lend:input_type -> distorch.v1.LendRequest
+	71,  // 117: distorch.v1.Control.RemoveNode:input_type -> distorch.v1.RemoveNodeRequest
+	73,  // 118: distorch.v1.Control.Cordon:input_type -> distorch.v1.CordonRequest
+	76,  // 119: distorch.v1.Control.ListModels:input_type -> distorch.v1.ListModelsRequest
+	79,  // 120: distorch.v1.Control.Hash:input_type -> distorch.v1.HashRequest
+	81,  // 121: distorch.v1.Control.Fetch:input_type -> distorch.v1.FetchRequest
+	85,  // 122: distorch.v1.Control.Plan:input_type -> distorch.v1.PlanRequest
+	88,  // 123: distorch.v1.Control.Deploy:input_type -> distorch.v1.DeployRequest
+	96,  // 124: distorch.v1.Control.Status:input_type -> distorch.v1.StatusRequest
+	98,  // 125: distorch.v1.Control.Undeploy:input_type -> distorch.v1.UndeployRequest
+	104, // 126: distorch.v1.Control.AddComfyWorker:input_type -> distorch.v1.AddComfyWorkerRequest
+	106, // 127: distorch.v1.Control.ListComfyWorkers:input_type -> distorch.v1.ListComfyWorkersRequest
+	108, // 128: distorch.v1.Control.RemoveComfyWorker:input_type -> distorch.v1.RemoveComfyWorkerRequest
+	110, // 129: distorch.v1.Control.Events:input_type -> distorch.v1.EventsRequest
+	101, // 130: distorch.v1.Control.Version:output_type -> distorch.v1.VersionResponse
+	53,  // 131: distorch.v1.Control.CreateToken:output_type -> distorch.v1.CreateTokenResponse
+	55,  // 132: distorch.v1.Control.ListTokens:output_type -> distorch.v1.ListTokensResponse
+	57,  // 133: distorch.v1.Control.RevokeToken:output_type -> distorch.v1.RevokeTokenResponse
+	62,  // 134: distorch.v1.Control.ListNodes:output_type -> distorch.v1.ListNodesResponse
+	14,  // 135: distorch.v1.Control.MeasureLink:output_type -> distorch.v1.PeerLink
+	67,  // 136: distorch.v1.Control.Diagnose:output_type -> distorch.v1.DiagnoseResponse
+	70,  // 137: distorch.v1.Control.Lend:output_type -> distorch.v1.LendResponse
+	72,  // 138: distorch.v1.Control.RemoveNode:output_type -> distorch.v1.RemoveNodeResponse
+	74,  // 139: distorch.v1.Control.Cordon:output_type -> distorch.v1.CordonResponse
+	84,  // 140: distorch.v1.Control.ListModels:output_type -> distorch.v1.ListModelsResponse
+	80,  // 141: distorch.v1.Control.Hash:output_type -> distorch.v1.HashProgress
+	82,  // 142: distorch.v1.Control.Fetch:output_type -> distorch.v1.FetchProgress
+	87,  // 143: distorch.v1.Control.Plan:output_type -> distorch.v1.PlanResponse
+	89,  // 144: distorch.v1.Control.Deploy:output_type -> distorch.v1.DeployResponse
+	97,  // 145: distorch.v1.Control.Status:output_type -> distorch.v1.StatusResponse
+	99,  // 146: distorch.v1.Control.Undeploy:output_type -> distorch.v1.UndeployResponse
+	105, // 147: distorch.v1.Control.AddComfyWorker:output_type -> distorch.v1.AddComfyWorkerResponse
+	107, // 148: distorch.v1.Control.ListComfyWorkers:output_type -> distorch.v1.ListComfyWorkersResponse
+	109, // 149: distorch.v1.Control.RemoveComfyWorker:output_type -> distorch.v1.RemoveComfyWorkerResponse
+	112, // 150: distorch.v1.Control.Events:output_type -> distorch.v1.EventsResponse
+	130, // [130:151] is the sub-list for method output_type
+	109, // [109:130] is the sub-list for method input_type
+	109, // [109:109] is the sub-list for extension type_name
+	109, // [109:109] is the sub-list for extension extendee
+	0,   // [0:109] is the sub-list for field type_name
 }
 
 func init() { file_distorch_v1_control_proto_init() }
@@ -11436,7 +11460,7 @@ func file_distorch_v1_control_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_distorch_v1_control_proto_rawDesc), len(file_distorch_v1_control_proto_rawDesc)),
 			NumEnums:      3,
-			NumMessages:   117,
+			NumMessages:   118,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

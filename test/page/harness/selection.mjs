@@ -16,7 +16,9 @@ const count = (kind) => () => {
 process.on("exit", () => {
   if (leftOut.tests + leftOut.suites > 0) {
     const file = basename(process.argv[1]);
-    console.log(`${file}: slow cases left out: ${leftOut.tests}; slow suites: ${leftOut.suites}. PAGE_TESTS=all runs them.`);
+    console.log(
+      `${file}: slow cases left out: ${leftOut.tests}; slow suites: ${leftOut.suites}. PAGE_TESTS=all runs them.`,
+    );
   }
 });
 

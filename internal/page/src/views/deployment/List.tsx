@@ -66,6 +66,12 @@ function Entry({ deployment: d }: { deployment: LiveDeployment }) {
         <p class="soft">
           <Name name={d.state === "ready" ? `${d.description} · on ${d.machines_text}` : d.headline} />
         </p>
+        {activity?.label && (
+          <p class="soft">
+            {activity.running ? "Now: " : "Last run: "}
+            <Name name={activity.label} />
+          </p>
+        )}
       </div>
       <div>
         <DeploymentStatus deployment={d} />

@@ -2,7 +2,7 @@
 // SPDX-License-Identifier: Apache-2.0
 
 import { useEffect, useRef, useState } from "preact/hooks";
-import type { PlannerCheckpoint, PlannerQuestion } from "../../api.gen";
+import type { PlannerCheckpoint, PlannerMachine, PlannerQuestion } from "../../api.gen";
 import { errorMessage, Name, Segmented, Sentence, visible } from "../../ui";
 import { limits, requestSizes, type State } from "./address";
 import type { Backend } from "./backend";
@@ -24,8 +24,8 @@ interface Props {
 const sizeLabels = { width: "Width", height: "Height", frames: "Frames", steps: "Steps" };
 
 /** Returns the question without its model and without the settings whose defaults depend on the model. */
-export function withoutModel({ live, machines, network, precision }: PlannerQuestion): PlannerQuestion {
-  return { live, machines, network, precision };
+export function withoutModel({ live, machines, comfyui, network, precision }: PlannerQuestion): PlannerQuestion {
+  return { live, machines, comfyui, network, precision };
 }
 
 function StartSelect({ backend: { catalogue, cluster }, onChange }: Pick<Props, "backend" | "onChange">) {
@@ -155,16 +155,35 @@ function ModelFields({ state, resolved, backend, files, onChange, onCheckpoint }
   );
 }
 
+/** Returns a predicate that holds for the names of the machines. */
+const isIn = (machines: PlannerMachine[]) => (name?: string) => machines.some((machine) => machine.name === name);
+
 export function Form(props: Props) {
   const { state, resolved, backend, onChange } = props;
   const { question } = state;
   const change = (changed: PlannerQuestion) => onChange({ ...state, question: { ...question, ...changed } });
   const models = [...backend.catalogue.models, ...(backend.cluster?.models ?? [])];
   const usual = models.find(({ id }) => id === (question.cluster_model ?? question.model)) ?? resolved;
+  const machines = question.machines ?? [];
+  const changeMachines = (changed: PlannerMachine[]) =>
+    change({ machines: changed, comfyui: [question.comfyui].find(isIn(changed)) });
   return (
     <form class="card planner-form" aria-label="Question" onSubmit={(event) => event.preventDefault()}>
       <StartSelect backend={backend} onChange={onChange} />
-      <Machines machines={question.machines ?? []} backend={backend} onChange={(machines) => change({ machines })} />
+      <Machines machines={machines} backend={backend} onChange={changeMachines} />
+      {machines.length > 1 && (
+        <fieldset>
+          <legend>ComfyUI runs on</legend>
+          <Select
+            bare
+            label="ComfyUI runs on"
+            value={[question.comfyui, resolved.comfyui].find(isIn(machines)) ?? machines[0]?.name ?? ""}
+            onChange={(comfyui) => change({ comfyui })}
+          >
+            <Options choices={machines.map(({ name }) => ({ id: name, label: visible(name) }))} />
+          </Select>
+        </fieldset>
+      )}
       <fieldset>
         <legend>Network</legend>
         <Select

@@ -86,6 +86,7 @@ function Actions({ plan, link }: { plan: Part; link: string }) {
 function Summary({ plan, onClick }: { plan: Part; onClick: () => void }) {
   const { answer, error } = plan;
   const forecast = answer?.forecast;
+  const image = answer?.comparison?.distorch ?? forecast;
   const figure = forecast ? `${forecastTime(forecast.step_seconds)} per step` : answer ? "Does not fit" : "Forecast";
   return (
     <button type="button" class={`planner-summary ${plan.old ? "planner-old" : ""}`} onClick={onClick}>
@@ -94,7 +95,7 @@ function Summary({ plan, onClick }: { plan: Part; onClick: () => void }) {
         <small>
           {error
             ? visible(error)
-            : (stateLabel(plan) ?? (forecast && `${forecastTime(forecast.image_seconds)} per ${answer.noun}`))}
+            : (stateLabel(plan) ?? (image && `${forecastTime(image.image_seconds)} per ${answer?.noun}`))}
         </small>
       </span>
       Details
@@ -166,7 +167,7 @@ export function Planner({ backend, query, notices = [] }: Props) {
           <Summary plan={plan} onClick={showResult} />
           <Form
             state={state}
-            resolved={answer?.question ?? {}}
+            resolved={{ comfyui: answer?.comparison?.comfyui_node, ...answer?.question }}
             backend={backend}
             files={[...checkpoints.keys()]}
             onChange={change}

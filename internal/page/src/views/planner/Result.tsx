@@ -3,7 +3,7 @@
 
 import type { ComponentChildren } from "preact";
 import { useState } from "preact/hooks";
-import type { PlannerAnswer, PlannerForecast, PlannerQuestion, PlannerSplit } from "../../api.gen";
+import type { PlannerAnswer, PlannerComparison, PlannerForecast, PlannerQuestion, PlannerSplit } from "../../api.gen";
 import { gib } from "../../format";
 import { Name, Sentence } from "../../ui";
 import type { Part } from "./answers";
@@ -73,7 +73,7 @@ function Splits({ answer }: { answer: PlannerAnswer }) {
         <tr>
           <th scope="col">Kind of split</th>
           <th scope="col">Per step</th>
-          <th scope="col">Per {answer.noun}</th>
+          <th scope="col">All steps</th>
           <th scope="col">In a queue</th>
         </tr>
       </thead>
@@ -95,16 +95,35 @@ function Figure({ value, unit, children }: { value: string; unit: string; childr
   );
 }
 
-function Figures({ answer: { forecast, shortfall, noun } }: { answer: PlannerAnswer }) {
+/** Shows a whole image and a queue from one ComfyUI, each against ComfyUI alone. */
+function ComparedFigures({ comparison, noun }: { comparison: PlannerComparison; noun: string }) {
+  const { distorch, comfyui_alone: alone, queue_speedup: gain } = comparison;
+  return (
+    <>
+      <Figure value={forecastTime(distorch.image_seconds)} unit={`per ${noun}`}>
+        {alone ? `ComfyUI alone takes ${forecastTime(alone.image_seconds)}` : "ComfyUI alone cannot run it"}
+      </Figure>
+      <Figure value={forecastTime(distorch.queue_image_seconds)} unit="in a queue">
+        {alone ? `${gain.toFixed(2)} × the speed of ComfyUI alone` : `For each ${noun}, from one ComfyUI`}
+      </Figure>
+    </>
+  );
+}
+
+function Figures({ answer: { forecast, comparison, shortfall, noun } }: { answer: PlannerAnswer }) {
   if (forecast) {
     return (
       <>
         <Figure value={forecastTime(forecast.step_seconds)} unit="per step">
           Likely {forecastTime(forecast.low_seconds)} to {forecastTime(forecast.high_seconds)}
         </Figure>
-        <Figure value={forecastTime(forecast.image_seconds)} unit={`per ${noun}`}>
-          Without loading, text encoder and VAE
-        </Figure>
+        {comparison ? (
+          <ComparedFigures comparison={comparison} noun={noun} />
+        ) : (
+          <Figure value={forecastTime(forecast.image_seconds)} unit={`per ${noun}`}>
+            Without loading, text encoder and VAE
+          </Figure>
+        )}
       </>
     );
   }

@@ -104,6 +104,7 @@ export function encode({ question, file, deployment }: State, backend: Backend):
     ["from", question.live ? "cluster" : undefined],
     ["deployment", question.live ? deployment : undefined],
     ...encodeMachines(question, backend),
+    ["comfyui", question.comfyui],
     ["network", question.network],
     file
       ? ["file", file]
@@ -204,6 +205,9 @@ function readSetting(state: State, key: string, value: string, { catalogue, clus
     case "deployment":
       state.deployment = value;
       return question.live === true;
+    case "comfyui":
+      question.comfyui = value;
+      return true;
     case "file":
       state.file = value;
       return value !== "";
@@ -253,5 +257,10 @@ export function decode(query: URLSearchParams, backend: Backend): Decoded {
   }
   const machines = reader.finish(state.ignored);
   state.question.machines = machines.length > 0 ? machines : start.machines;
+  const { comfyui } = state.question;
+  if (comfyui !== undefined && !state.question.machines?.some(({ name }) => name === comfyui)) {
+    state.ignored.push(`comfyui=${comfyui}`);
+    state.question.comfyui = undefined;
+  }
   return state;
 }

@@ -1,0 +1,43 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Asks the cluster how a whole image and a queue compare with ComfyUI alone on this machine.
+
+It is the comparison of `distorch plan` and of the dashboard's Planner.
+"""
+
+from __future__ import annotations
+
+import urllib.parse
+from typing import Any
+
+from . import machine
+from .client import Client
+from .cluster import USUAL
+
+TIMEOUT_SECONDS = 20
+# The settings of a deployment that affect its speed.
+SETTINGS = ("model", "with", "dtype", "storage", "compute", "precision", "kernels", "objective", "excludes", "workload")
+
+
+def for_model(client: Client, model: str) -> dict[str, Any]:
+    """Returns the comparison for a model file with a new loader's settings. It is empty if there is no forecast."""
+    return _request(client, "", {"model": model, "workload": USUAL, "precision": "comfyui"})
+
+
+def for_deployment(client: Client, name: str) -> dict[str, Any]:
+    """Returns the comparison for a deployment's model and size. It is empty if there is no forecast."""
+    quoted = urllib.parse.quote(name, safe="")
+    deployment = client.get(f"/v1/deployments/{quoted}", TIMEOUT_SECONDS)
+    if deployment.get("recorded"):  # planning it needs its graphs
+        return {}
+    spec = {key: value for key, value in deployment["spec"].items() if key in SETTINGS}
+    return _request(client, f"&deployment={quoted}", spec)
+
+
+def _request(client: Client, query: str, spec: dict[str, Any]) -> dict[str, Any]:
+    machine.THIS.report(client)
+    plan = client.send("POST", f"/v1/plan?verdict=true{query}", spec, TIMEOUT_SECONDS)
+    verdict = (plan.get("report") or {}).get("verdict") or {}  # an older coordinator ignores the query
+    found: dict[str, Any] = verdict.get("comparison") or {}
+    return found if found.get("comfyui_node") in machine.THIS.nodes else {}

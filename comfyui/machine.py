@@ -1,0 +1,81 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Finds the cluster's nodes that run on this machine, and reports them to the coordinator.
+
+The coordinator then knows which transfers need no network, and with which GPU a plan has to be compared.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import socket
+import threading
+import time
+from collections.abc import Callable
+from typing import Any
+
+from .client import Client
+from .errors import ClusterError
+
+VARIABLE = "DISTORCH_LOCAL_NODES"  # names of nodes on this machine, where addresses cannot tell (containers); "none"
+REFRESH_SECONDS = 30.0  # an agent may start after ComfyUI
+TIMEOUT_SECONDS = 4.0
+
+log = logging.getLogger("distorch")
+
+
+def is_local(node: dict[str, Any]) -> bool:
+    """Returns whether a listed node runs on this machine."""
+    named = os.environ.get(VARIABLE)
+    if named is not None:
+        return node.get("name") in [n.strip() for n in named.split(",")]
+    host, _, _ = str(node.get("address") or "").rpartition(":")
+    return bool(host) and own_address(host.strip("[]"))
+
+
+def own_address(host: str) -> bool:
+    """Returns whether an address is this machine's. A socket can be bound only to those."""
+    try:
+        family, kind, proto, _, where = socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)[0]
+        with socket.socket(family, kind, proto) as s:
+            s.bind(where)
+    except OSError:
+        return False
+    return True
+
+
+class Machine:
+    """This machine in one cluster. Its methods may be called from any thread."""
+
+    def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
+        self.nodes: tuple[str, ...] = ()  # names of the local nodes, as of the last report
+        self._clock = clock
+        self._lock = threading.Lock()
+        self._client: Client | None = None
+        self._due = 0.0
+        self._reported: tuple[str, ...] | None = None
+
+    def report(self, client: Client) -> None:
+        """Updates nodes if they are outdated, and reports a change. A failure costs only speed, so it is not raised."""
+        with self._lock:
+            if client is not self._client:
+                self._client, self._reported, self.nodes = client, None, ()
+            elif self._clock() < self._due:
+                return
+            self._due = self._clock() + REFRESH_SECONDS
+            try:
+                self._update(client)
+            except ClusterError as e:  # an older coordinator has no such route
+                log.debug("distorch: this machine was not reported to the cluster: %s", e)
+
+    def _update(self, client: Client) -> None:
+        listed = client.get("/v1/nodes", TIMEOUT_SECONDS).get("nodes") or []
+        self.nodes = tuple(sorted(n["name"] for n in listed if n.get("devices") and is_local(n)))
+        if self.nodes != self._reported:
+            client.send("PUT", "/v1/client/machine", {"nodes": self.nodes}, TIMEOUT_SECONDS)
+            self._reported = self.nodes
+
+
+THIS = Machine()

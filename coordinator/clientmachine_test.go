@@ -1,0 +1,51 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package coordinator
+
+import (
+	"testing"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/distorch/distorch/model/tensor"
+	pb "github.com/distorch/distorch/proto/distorch/v1"
+	"github.com/distorch/distorch/store"
+)
+
+func TestPlansUseTheMachineOfTheirClient(t *testing.T) { simulate(t, testClientMachine) }
+
+func testClientMachine(t *testing.T) {
+	c := newCluster(t)
+	co := c.new("b:7801")
+	put(c, store.ModelKey("m1"), modelRecord("m1", "flux.safetensors", tiny, tensor.F32))
+	c.join("m1", map[string]float64{"a": 64e9, "b": 64e9})
+	step := func(client string) float64 {
+		t.Helper()
+		out, err := co.Plan(OnBehalf(t.Context(), client), &pb.PlanRequest{Spec: spec("", "m1")})
+		if err != nil {
+			t.Fatal(err)
+		}
+		return out.GetPlan().GetForecast().GetStepSeconds()
+	}
+	unknown := step("studio")
+	for _, report := range [][2]string{{"laptop", "a"}, {"studio", "b"}} {
+		if err := co.SetClientMachine(OnBehalf(t.Context(), report[0]), report[1:]); err != nil {
+			t.Fatal(err)
+		}
+	}
+	if got := step("studio"); got >= unknown {
+		t.Errorf("beside the coordinator a step takes %g s, and %g s over the network", got, unknown)
+	}
+	if got := step("laptop"); got != unknown {
+		t.Errorf("through a coordinator on another machine a step takes %g s, want %g s", got, unknown)
+	}
+	nodes, err := co.ListNodes(AsOperator(t.Context()), &pb.ListNodesRequest{})
+	if inventory := Inventory(nodes.GetNodes()).Nodes; err != nil || inventory[0].HasClient || !inventory[1].HasClient {
+		t.Errorf("the inventory must name the machine of the last report, b: %v, %v", inventory, err)
+	}
+	if err := co.SetClientMachine(OnBehalf(t.Context(), "studio"), []string{"c"}); status.Code(err) != codes.NotFound {
+		t.Errorf("a report of an unknown node: %v", err)
+	}
+}

@@ -1,0 +1,60 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package reconcile
+
+import (
+	"slices"
+
+	"github.com/distorch/distorch/internal/planner"
+	"github.com/distorch/distorch/internal/planner/arithmetic"
+	"github.com/distorch/distorch/placement"
+)
+
+// maxComparedNodes is the size of a cluster up to which a plan has ComfyUI's forecast for every node.
+const maxComparedNodes = 8
+
+// ClientMachine is the machine on which a client's ComfyUI runs. Nil means that it is not known.
+type ClientMachine struct {
+	Nodes          []string // names of the agents on it
+	HasCoordinator bool     // the client's coordinator runs there too
+}
+
+// Has reports whether the node of a name runs on the machine.
+func (m *ClientMachine) Has(name string) bool { return m != nil && slices.Contains(m.Nodes, name) }
+
+// isLocal reports whether a forward reaches a node without the network. Every forward passes through the coordinator,
+// so ComfyUI, the coordinator and the node must be on one machine.
+func (m *ClientMachine) isLocal(n *Node) bool { return m.Has(n.Name) && m.HasCoordinator }
+
+// withClientMachine makes a question's comparison one with ComfyUI on its real machine, if that is known.
+func (w *reconciler) withClientMachine(opt planner.Options, m *ClientMachine) planner.Options {
+	if m == nil {
+		return opt
+	}
+	for i := range w.nodes {
+		n := &w.nodes[i]
+		if m.Has(n.Name) && (opt.ComfyUINode == "" || slices.ContainsFunc(n.computingDevices(), (*Device).own)) {
+			opt.ComfyUINode = n.ID
+		}
+	}
+	opt.ComfyUIHasNoAgent = opt.ComfyUINode == ""
+	return opt
+}
+
+// comfyUIForwards returns [Plan.ComfyUIForwards]. ComfyUIs on several machines may share a deployment, so it covers
+// every node of a small cluster.
+func comfyUIForwards(b arithmetic.Baseline, m *ClientMachine) (seconds map[string]float64) {
+	for _, n := range b.Nodes {
+		if len(b.Nodes) > maxComparedNodes && !m.Has(n.Name) {
+			continue
+		}
+		if alone, _ := b.OnNode(n.ID).Compare(placement.Objective{}, 1); alone != nil {
+			if seconds == nil {
+				seconds = map[string]float64{}
+			}
+			seconds[n.Label()] = alone.StepSeconds
+		}
+	}
+	return seconds
+}

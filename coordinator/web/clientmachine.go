@@ -1,0 +1,38 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package web
+
+import (
+	"context"
+	"net/http"
+
+	"github.com/distorch/distorch/coordinator"
+)
+
+// machineRegistry is the optional part of Control that records where clients run.
+type machineRegistry interface {
+	SetClientMachine(ctx context.Context, nodes []string) error
+}
+
+var _ machineRegistry = (*coordinator.Coordinator)(nil)
+
+// setClientMachine records the nodes on the client's machine. That is no setting of a deployment, so clients on
+// different machines still share one.
+func (s *Server) setClientMachine(w http.ResponseWriter, r *http.Request, _ Client) error {
+	registry, ok := s.cfg.Control.(machineRegistry)
+	if !ok {
+		return noRoute(r)
+	}
+	var b struct {
+		Nodes []string `json:"nodes"`
+	}
+	if err := s.readJSON(w, r, "the client's machine", &b); err != nil {
+		return err
+	}
+	if err := registry.SetClientMachine(r.Context(), b.Nodes); err != nil {
+		return err
+	}
+	writeJSON(w, http.StatusOK, map[string][]string{"nodes": append([]string{}, b.Nodes...)})
+	return nil
+}
