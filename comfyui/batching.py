@@ -17,7 +17,7 @@ import comfy.model_management
 import torch
 from comfy.patcher_extension import WrappersMP
 
-from . import easycache, forms, recording, refuse, replicas, rows
+from . import easycache, forms, interrupt, recording, refuse, replicas, rows
 from .errors import shown
 
 log = logging.getLogger("distorch")
@@ -238,14 +238,11 @@ def _overlap(compute_part: Callable[..., Any], parts: list[_Part], x_in: torch.T
             futures.append(threads.submit(run, part, previous, started))
             previous = started
         try:
-            waiting = set(futures)
-            while waiting:
-                done, waiting = concurrent.futures.wait(waiting, 0.01, concurrent.futures.FIRST_EXCEPTION)
-                for future in done:
-                    future.result()
+            for _ in interrupt.until_done(futures):
                 comfy.model_management.throw_exception_if_processing_interrupted()
         except BaseException:
             stop.set()
+            interrupt.wake()
             raise
     results = [[f.result() for p, f in zip(parts, futures) if p.condition == i] for i in range(len(parts[0].conds))]
     return [torch.cat(found) if found else torch.zeros_like(x_in) for found in results]

@@ -10,7 +10,6 @@ interrupt meanwhile.
 
 from __future__ import annotations
 
-import concurrent.futures
 import json
 import logging
 import math
@@ -25,7 +24,7 @@ import comfy.model_management
 from comfy.patcher_extension import WrapperExecutor
 
 from . import cluster as clusters
-from . import easycache, inputs, inside, late, lora, outcome, precision, refuse, replicas, speed, wire
+from . import easycache, inputs, inside, interrupt, late, lora, outcome, precision, refuse, replicas, speed, wire
 from .client import PATIENCE_SECONDS, Call, digest
 from .errors import Cancelled, ClusterError, Unreachable
 
@@ -35,7 +34,6 @@ DEADLINE_SECONDS = (
     300.0  # of one forward, and ten times its forecast: a plan may change meanwhile, and weights be loaded
 )
 SILENCE_SECONDS = 60.0  # that the cluster may be late in keeping the deadline
-POLL_SECONDS = 0.01
 BUSY_SECONDS = 0.25  # until a forward that found no room asks again
 REMEMBERED = 16  # conditionings of which the digest is kept
 BRANCHES = 1 << 12  # conditions and rows that a run tells apart
@@ -539,19 +537,14 @@ class Forward(Request):
 def gather(forwards: list[Request], futures: list, stop: threading.Event | None) -> list[list[torch.Tensor]]:
     """Waits for forwards of one run. Cancels all of them when one fails or the user interrupts.
 
-    With stop, that event takes the place of ComfyUI's interrupt.
+    With stop, that event takes the place of ComfyUI's interrupt. Call interrupt.wake after setting it.
     """
     first, run = forwards[0], forwards[0].of
     lookout = late.Lookout(first.client, first.target, run.seconds / max(1, run.forwards))
     run.outcome.count_in_flight(len(forwards))
     try:
-        while True:
+        for _ in interrupt.until_done(futures):
             lookout.look()
-            done, waiting = concurrent.futures.wait(futures, POLL_SECONDS, concurrent.futures.FIRST_EXCEPTION)
-            for f in done:
-                f.result()
-            if not waiting:
-                return [f.result() for f in futures]
             if stop is None:
                 comfy.model_management.throw_exception_if_processing_interrupted()
             elif stop.is_set():
@@ -559,6 +552,7 @@ def gather(forwards: list[Request], futures: list, stop: threading.Event | None)
             overdue = [f for f in forwards if time.monotonic() > (f.end or math.inf)]
             if overdue:
                 raise overdue[0].named(ClusterError("no answer within the deadline", "deadline"))
+        return [f.result() for f in futures]
     except BaseException:
         for f in forwards:
             f.call.cancel()

@@ -322,6 +322,7 @@ class WithoutGuidance(case.Connected):
         self.assertNotIn("dims", self.server.forwards[0][0])
 
 
+@unittest.mock.patch("comfyui.interrupt.POLL_SECONDS", 60)  # the interrupt must wake the sampler
 class Interrupt(case.Connected):
     def interrupt(self, negative):
         patcher, caught = self.load(), []
@@ -338,7 +339,7 @@ class Interrupt(case.Connected):
         for _ in range(2):
             self.assertTrue(self.server.entered.acquire(timeout=10))
         begin = time.monotonic()
-        mm.interrupted.set()
+        mm.interrupt_current_processing()
         sampler.join(10)
         self.assertFalse(sampler.is_alive())
         self.assertIsInstance(caught[0][0], mm.InterruptProcessingException)

@@ -28,6 +28,10 @@ def unet_offload_device():
     return torch.device("cpu")
 
 
+def interrupt_current_processing(value=True):
+    (interrupted.set if value else interrupted.clear)()
+
+
 def throw_exception_if_processing_interrupted():
     if interrupted.is_set():
         interrupted.clear()
