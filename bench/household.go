@@ -7,6 +7,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"math"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -29,6 +30,7 @@ const (
 // ComfyUI's host.
 type household struct {
 	cluster *cluster.Cluster // nil for ComfyUI alone
+	web     *cluster.Web
 	comfy   *comfyUI
 	writer  promptWriter
 }
@@ -45,38 +47,43 @@ type householdBench struct {
 // householdPart is one comparison. prompts returns the prompts of a round, which must differ from
 // those of other rounds, because ComfyUI caches results.
 type householdPart struct {
-	name    string
-	prompts func(w promptWriter, round int) []promptGraph
-	compare func(*householdBench, context.Context, householdPart) error
-	target  float64
+	name     string
+	compare  func(*householdBench, context.Context, householdPart) error
+	target   float64
+	prompts  func(w promptWriter, round int) []promptGraph
+	forecast householdForecast // only of a gain
 }
 
 func householdParts() []householdPart {
-	gain, cost := (*householdBench).compareAgents, (*householdBench).compareWithComfyUI
-	image := func(request func(round int) imageRequest) func(promptWriter, int) []promptGraph {
-		return func(w promptWriter, round int) []promptGraph { return []promptGraph{w.image(request(round))} }
+	type prompts = func(promptWriter, int) []promptGraph
+	single := func(prompt func(promptWriter, int) promptGraph) prompts {
+		return func(w promptWriter, round int) []promptGraph { return []promptGraph{prompt(w, round)} }
 	}
-	whole := func(model string) func(promptWriter, int) []promptGraph {
-		return image(func(round int) imageRequest { return imageRequest{model: model, text: strconv.Itoa(round)} })
+	image := func(request func(round int) imageRequest) prompts {
+		return single(func(w promptWriter, round int) promptGraph { return w.image(request(round)) })
 	}
+	queue := func(count int) prompts {
+		return func(w promptWriter, round int) []promptGraph { return w.queue(round, count) }
+	}
+	cost := func(name string, target float64, request func(round int) imageRequest) householdPart {
+		return householdPart{name: name, compare: (*householdBench).compareWithComfyUI, target: target, prompts: image(request)}
+	}
+	gain := (*householdBench).compareAgents
+	batch := image(func(round int) imageRequest { return imageRequest{model: "flux", seed: round, batch: 4} })
 	return []householdPart{
-		{"a whole prompt, hand-written", whole("flux"), cost, 1.03},
-		{"a whole prompt, recorded", whole("unet"), cost, 1.03},
-		{"after a new LoRA strength", image(func(round int) imageRequest {
-			return imageRequest{model: "unet", lora: 0.5 + float64(round)/20}
-		}), cost, 1.1},
-		{"after a larger size", image(func(round int) imageRequest {
-			return imageRequest{model: "unet", extraPixels: 16 * (round + 1)}
-		}), cost, 1.1},
-		{"after another ControlNet", image(func(round int) imageRequest {
+		cost("a whole prompt, hand-written", 1.03, func(round int) imageRequest { return imageRequest{model: "flux", text: strconv.Itoa(round)} }),
+		cost("a whole prompt, recorded", 1.03, func(round int) imageRequest { return imageRequest{model: "unet", text: strconv.Itoa(round)} }),
+		cost("after a new LoRA strength", 1.1, func(round int) imageRequest { return imageRequest{model: "unet", lora: 0.5 + float64(round)/20} }),
+		cost("after a larger size", 1.1, func(round int) imageRequest { return imageRequest{model: "unet", extraPixels: 16 * (round + 1)} }),
+		cost("after another ControlNet", 1.1, func(round int) imageRequest {
 			return imageRequest{model: "unet", controlNet: fmt.Sprint("control_", round)}
-		}), cost, 1.1},
-		{"eight queued prompts", func(w promptWriter, round int) []promptGraph { return w.queue(round, 8) }, gain, 1.75},
-		{"a batch of four", image(func(round int) imageRequest { return imageRequest{model: "flux", seed: round, batch: 4} }), gain, 1.75},
-		{"16 VAE tiles", func(w promptWriter, round int) []promptGraph { return []promptGraph{w.tiles(round)} }, gain, 1.6},
-		{"six context windows", func(w promptWriter, round int) []promptGraph { return []promptGraph{w.windows(round)} }, gain, 1.6},
+		}),
+		{"eight queued prompts", gain, 1.75, queue(8), queueForecast(8)},
+		{"a batch of four", gain, 1.75, batch, batchForecast(4)},
+		{"16 VAE tiles", gain, 1.6, single(promptWriter.tiles), tilesForecast()},
+		{"six context windows", gain, 1.6, single(promptWriter.windows), windowsForecast()},
 		// This part comes last, because the cluster remembers that the agent was slow.
-		{"12 prompts, one agent at half speed", func(w promptWriter, round int) []promptGraph { return w.queue(round, 12) }, (*householdBench).compareUnequal, 0.85},
+		{"12 prompts, one agent at half speed", (*householdBench).compareUnequal, 0.85, queue(12), queueForecast(12)},
 	}
 }
 
@@ -138,6 +145,9 @@ func (b *householdBench) startWithAgents(ctx context.Context, into **household, 
 	if err := b.hashFiles(ctx, h.cluster); err != nil {
 		return err
 	}
+	if h.web, err = h.cluster.WebAs(ctx, "forecasts"); err != nil {
+		return err
+	}
 	line, err := h.cluster.Command(ctx, "token", "create", "--client", "bench")
 	if err != nil {
 		return err
@@ -180,10 +190,16 @@ func (b *householdBench) startAlone(ctx context.Context) error {
 }
 
 func (h *household) stop() (err error) {
-	if h != nil && h.comfy != nil {
+	if h == nil {
+		return nil
+	}
+	if h.comfy != nil {
 		err = h.comfy.stop()
 	}
-	if h != nil && h.cluster != nil {
+	if h.web != nil {
+		h.web.Close()
+	}
+	if h.cluster != nil {
 		err = errors.Join(err, h.cluster.Stop())
 	}
 	return err
@@ -231,19 +247,31 @@ func (b *householdBench) compareWithComfyUI(ctx context.Context, p householdPart
 	return nil
 }
 
-// measureGain returns how many times as fast two agents are as one, and a description of the times.
-func (b *householdBench) measureGain(ctx context.Context, p householdPart) (gain float64, detail string, err error) {
+// reportGain reports how many times as fast two agents are as one, divided by unit, and the error of
+// its forecast.
+func (b *householdBench) reportGain(ctx context.Context, p householdPart, figure string, unit float64) error {
 	one, two, err := b.measure(ctx, p, b.one, b.two)
 	if err != nil {
-		return 0, "", err
+		return err
 	}
 	for round := range one.outputs {
 		if !slices.Equal(one.outputs[round], two.outputs[round]) {
-			return 0, "", fmt.Errorf("in round %d, the outputs of two agents differ from those of one", round)
+			return fmt.Errorf("in round %d, the outputs of two agents differ from those of one", round)
 		}
 	}
-	return medianRatio(two.warm(), one.warm()), fmt.Sprintf("%s and %s; with loading, %s and %s; identical outputs",
-		seconds(median(two.warm())), seconds(median(one.warm())), seconds(two.times[0]), seconds(one.times[0])), nil
+	gain := medianRatio(two.warm(), one.warm())
+	b.figure(p.name+": "+figure, gain/unit, target{want: p.target}, "%s and %s; with loading, %s and %s; identical outputs",
+		seconds(median(two.warm())), seconds(median(one.warm())), seconds(two.times[0]), seconds(one.times[0]))
+	slow, err := b.one.forecast(ctx, p.forecast)
+	if err != nil {
+		return err
+	}
+	fast, err := b.two.forecast(ctx, p.forecast)
+	if err != nil {
+		return err
+	}
+	b.figure(p.name+": error of the forecast gain", math.Abs(slow/fast/gain-1), target{0.1, true}, "forecast %.3g, measured %.3g", slow/fast, gain)
+	return nil
 }
 
 func (b *householdBench) startBoth(ctx context.Context) error {
@@ -257,12 +285,7 @@ func (b *householdBench) compareAgents(ctx context.Context, p householdPart) err
 	if err := b.startBoth(ctx); err != nil {
 		return err
 	}
-	gain, detail, err := b.measureGain(ctx, p)
-	if err != nil {
-		return err
-	}
-	b.figure(p.name+": speed of two agents ÷ one", gain, target{want: p.target}, "%s", detail)
-	return nil
+	return b.reportGain(ctx, p, "speed of two agents ÷ one", 1)
 }
 
 func (b *householdBench) compareUnequal(ctx context.Context, p householdPart) error {
@@ -275,12 +298,7 @@ func (b *householdBench) compareUnequal(ctx context.Context, p householdPart) er
 		return err
 	}
 	defer end()
-	gain, detail, err := b.measureGain(ctx, p)
-	if err != nil {
-		return err
-	}
-	b.figure(p.name+": speed ÷ the sum of both", gain/(1+slow), target{want: p.target}, "%s", detail)
-	return nil
+	return b.reportGain(ctx, p, "speed ÷ the sum of both", 1+slow)
 }
 
 // processTree returns a process and its descendants, such as an agent and its PyTorch workers.

@@ -10,7 +10,7 @@ import (
 )
 
 const (
-	householdSteps  = 4
+	householdSteps  = 3
 	householdPixels = 256
 	// A video of 97 frames has six windows of 17 frames that overlap by 4.
 	householdWindows, windowSteps = 6, 2

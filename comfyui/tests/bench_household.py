@@ -20,7 +20,7 @@ from bench_forward import import_comfyui
 TEXT_WIDTH = 768  # of CLIP-L, which encodes the text for all three diffusion models
 FLUX = dict(
     in_channels=16, out_channels=16, vec_in_dim=TEXT_WIDTH, context_in_dim=TEXT_WIDTH, hidden_size=768, num_heads=6,
-    depth=3, depth_single_blocks=4, axes_dim=[16, 56, 56], mlp_ratio=4.0, theta=10000, patch_size=2, qkv_bias=True,
+    depth=2, depth_single_blocks=3, axes_dim=[16, 56, 56], mlp_ratio=4.0, theta=10000, patch_size=2, qkv_bias=True,
     guidance_embed=True, txt_ids_dims=[],
 )  # fmt: skip
 UNET = dict(
