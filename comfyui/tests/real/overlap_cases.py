@@ -154,10 +154,11 @@ class Household:
 
     def kill_once(self):
         self.on_answer = None
-        if (agent := self.cluster.agents.pop("b", None)) is not None:
+        if (agent := self.cluster.agents.pop("b", None)) is not None:  # several threads may get here
             agent.kill()
 
-    def check(self, prepare) -> str:
+    def check(self, prepare, has_sizes: bool) -> str:
+        """has_sizes is set for a list of images of different sizes, which may need a new plan."""
         if "b" not in self.cluster.agents:
             self.cluster.agent("b", "2GB")
         self.cluster.undeploy_all()
@@ -166,7 +167,10 @@ class Household:
         with mock.patch.object(deferred.pacing, "has_capacity", return_value=False):
             want, calls = self.observe(run), len(self.answers)
         assert all(t.isfinite().all() and t.std() > 0 for t in want), "the result is constant or not finite"
+        self.cluster.undeploy_all()
         self.cluster.command("uncordon", "b")
+        harness.assert_identical(self.observe(run), want, "in a new deployment")
+        assert has_sizes or len({a["epoch"] for a in self.answers}) == 1, "a later tile or window needed a new plan"
         for _ in range(ATTEMPTS):
             harness.assert_identical(self.observe(run), want, "on two agents")
             assert len(self.answers) == calls, f"{len(self.answers)} forwards instead of {calls}"
@@ -195,7 +199,7 @@ def main() -> int:
             (shrink, prepare), began = CASES[name], time.monotonic()
             try:
                 with shrink(), torch.inference_mode():
-                    outcome = f"equal, {household.check(prepare)}"
+                    outcome = f"equal, {household.check(prepare, has_sizes=name.endswith('-list'))}"
             except Exception:
                 outcome, failed = f"FAILED\n{traceback.format_exc()}", failed + 1
             print(f"{name:20} {time.monotonic() - began:5.1f} s  {outcome}", flush=True)
