@@ -272,14 +272,17 @@ class Dispatcher:
             prompts=len(plans) + (self.running is not None),
             forwards=sum(plan.steps * plan.forwards_per_step for plan in plans),
             has_one_class=any(plan.has_one_class for plan in plans),
+            has_child=self._pool.is_ready,
         )
 
     def _set_machines(self, machines: Machines) -> None:
         assert self._catalog is not None
         self._machines, now = machines, self.clock()
         self._forecast.set_machines(now, {HERE: machines.home_seconds, **machines.seconds})
-        can_help = any(self._is_eligible(item) for item in [*filter(None, [self._latest]), *self._window])
-        wanted = max(1, machines.replica_count) if can_help and machines.home else 0
+        # With an idle PC the first child starts before there is a queue, because it needs seconds to start.
+        early = [self._latest] if self._latest and machines.has_idle else []
+        can_help = machines.home and any(map(self._is_eligible, early + self._window))
+        wanted = max(1, machines.replica_count) if can_help else 0
         self._pool.resize(now, wanted, min(MAX_CHILDREN, machines.spare_count))
         obstacles = [self._catalog.obstacle or item.plan.obstacle for item in self._window]
         if machines.spare_count and any(obstacles):

@@ -29,7 +29,11 @@ class Machines:
     seconds: dict[str, float] = dataclasses.field(default_factory=dict)  # per forward, by the other ready PCs
     other_classes: dict[str, str] = dataclasses.field(default_factory=dict)  # of the PCs whose rounding differs
     replica_count: int = 0  # of the other PCs, including those that still load
-    spare_count: int = 0  # of the other PCs that could hold a replica
+    spare_count: int = 0  # of the usable PCs but one; those that share each step now may get replicas later
+
+    @property
+    def has_idle(self) -> bool:
+        return 0 < len(self.home) <= self.spare_count
 
 
 @dataclasses.dataclass(frozen=True)
@@ -41,6 +45,7 @@ class Demand:
     prompts: int  # that could be sampled now, including the running one
     forwards: int
     has_one_class: bool
+    has_child: bool  # that is ready
 
 
 def combine(listed: Sequence[Sequence[Any]], usable: set[str]) -> Machines:
@@ -48,7 +53,7 @@ def combine(listed: Sequence[Sequence[Any]], usable: set[str]) -> Machines:
     if not listed or not all(listed):
         return Machines(spare_count=max(0, len(usable) - 1))
     home = tuple(dict.fromkeys(name for found in listed for name in found[0].nodes))
-    others = [{r.node: r for r in found[1:] if not set(r.nodes) & set(home)} for found in listed]
+    others = [{r.node: r for r in found[1:] if r.node not in home} for found in listed]
     names = set(others[0]).intersection(*others)
     ready = [name for name in sorted(names) if all(found[name].is_ready for found in others)]
     return Machines(
@@ -62,14 +67,20 @@ def combine(listed: Sequence[Sequence[Any]], usable: set[str]) -> Machines:
             if found[name].numerics != first[0].numerics
         },
         replica_count=len(names),
-        spare_count=len(names | usable - set(home)),
+        spare_count=max(len(names), len(usable) - 1),
     )
 
 
 def find_usable(listed: Sequence[dict[str, Any]]) -> set[str]:
-    """Returns the PCs of /v1/nodes that have a GPU, or all PCs with a device if none has a GPU."""
-    devices = [(node["name"], device.get("kind")) for node in listed for device in node.get("devices") or []]
-    return {name for name, kind in devices if kind != "cpu"} or {name for name, _ in devices}
+    """Returns the PCs of /v1/nodes that have a GPU, or all PCs with a device if none has a GPU.
+
+    A further GPU of a PC counts as a PC, with the name of its replica, such as "den/cuda:1".
+    """
+    usable = set()
+    for node in listed:
+        gpus = [device["name"] for device in node.get("devices") or [] if device.get("kind") != "cpu"]
+        usable.update(f"{node['name']}/{gpu}" if i else node["name"] for i, gpu in enumerate(gpus))
+    return usable or {node["name"] for node in listed if node.get("devices")}
 
 
 def find_parts(prompt: graph.Prompt, cache: Any) -> list[Any]:
@@ -97,12 +108,15 @@ class Survey:
         if len(self._usable) < 2:
             return Machines()
         known = [replicas.list_replicas(target) for target in demand.models]
-        if not all(known) and now >= self._replicas_due:
+        is_outdated = demand.prompts > 1 and now >= self._demand_due + DEMAND_SECONDS  # a demand updates the list
+        if (is_outdated or not all(known)) and now >= self._replicas_due:
             self._replicas_due = now + REPLICAS_SECONDS
             known = [replicas.list_replicas(target, refresh=True) for target in demand.models]
         machines = combine(known, self._usable)
         is_satisfied = len(machines.seconds) >= min(machines.spare_count, demand.prompts - 1)
-        if demand.prompts > 1 and (now >= self._demand_due or not is_satisfied):
+        # PCs that share each step are faster together than one of them, until a child can use the other.
+        is_useful = demand.prompts > 1 and (demand.has_child or machines.has_idle)
+        if is_useful and (now >= self._demand_due or not is_satisfied):
             self._demand_due = now + DEMAND_SECONDS
             _ask_for_replicas(demand, len(machines.seconds))
         return machines

@@ -200,7 +200,7 @@ class Forecasts(unittest.TestCase):
     def test_remaining_time_and_stall(self):
         pace = self.sample("attic", 1.0, steps=2)
         self.assertEqual(self.forecast.remaining(2.25, self.plan, "attic", pace), 1.75)
-        self.assertEqual([self.forecast.is_stalled(now, self.plan, "attic", pace) for now in (4.0, 5.0)], [False, True])
+        self.assertEqual([self.forecast.is_stalled(at, self.plan, "attic", pace) for at in (4.0, 5.0)], [False, True])
 
 
 class Machines(unittest.TestCase):
@@ -211,15 +211,18 @@ class Machines(unittest.TestCase):
         usable = {"den", "attic", "shed", "loft"}
         found = machines.combine([replicas("den", "attic", "shed", "loft"), replicas("den", "attic", "shed", loading="shed")], usable)
         self.assertEqual((list(found.seconds), found.replica_count, found.spare_count), (["attic"], 2, 3))
-        self.assertEqual(machines.combine([replicas("den+attic")], {"den", "attic"}).spare_count, 0)
+        self.assertTrue(found.has_idle)
+        shared = machines.combine([replicas("den+attic")], {"den", "attic"})
+        self.assertEqual((shared.has_idle, shared.spare_count), (False, 1))
 
     def test_other_numerics_class_is_named(self):
         listed = [Replica((name,), numerics, 1.0, True) for name, numerics in (("den", "a"), ("attic", "b"), ("shed", "a"))]
         self.assertEqual(machines.combine([listed], set()).other_classes, {"attic": "b"})
 
     def test_pc_without_gpu_is_not_usable_beside_a_gpu(self):
-        listed = [{"name": "den", "devices": [{"kind": "cuda"}, {"kind": "cpu"}]}, {"name": "nas", "devices": [{"kind": "cpu"}]}]
-        self.assertEqual(machines.find_usable(listed), {"den"})
+        cpu, *gpus = ({"name": name, "kind": name[:4]} for name in ("cpu", "cuda:0", "cuda:1"))
+        listed = [{"name": "den", "devices": [*gpus, cpu]}, {"name": "nas", "devices": [cpu]}]
+        self.assertEqual(machines.find_usable(listed), {"den", "den/cuda:1"})
 
 
 class FakeChild:
@@ -265,9 +268,9 @@ class Pools(unittest.TestCase):
     def test_crashing_child_is_restarted_with_backoff(self):
         self.start_job()
         with self.assertLogs("distorch", "WARNING"):
-            for now in range(100):
-                self.pool.receive(now, self.children[-1], {"type": "exit", "text": "exit code 1"}, b"")
-                self.pool.resize(now, 1, 1)
+            for second in range(100):
+                self.pool.receive(second, self.children[-1], {"type": "exit", "text": "exit code 1"}, b"")
+                self.pool.resize(second, 1, 1)
         self.assertTrue(self.job.is_done and self.job.error)
         self.assertEqual(len(self.children), 7)
 
