@@ -127,18 +127,11 @@ func (s *Store) ReadState(ctx context.Context) (*State, error) {
 	}
 	ctx, cancel := s.call(ctx)
 	defer cancel()
-	resp, err := s.client.Get(ctx, root, clientv3.WithPrefix())
+	records, err := s.readRecords(ctx)
 	if err != nil {
-		return nil, fmt.Errorf("read the cluster's state: %w", explain(err))
+		return nil, err
 	}
-	st := newState()
-	st.Revision = resp.Header.Revision
-	for _, kv := range resp.Kvs {
-		if _, err := st.apply(string(kv.Key), kv); err != nil {
-			return nil, err
-		}
-	}
-	return st, nil
+	return records.state()
 }
 
 func parts(key string) []string {

@@ -1,0 +1,37 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package store
+
+import (
+	"testing"
+
+	distorchv1 "github.com/distorch/distorch/proto/distorch/v1"
+)
+
+func TestReadStateDecodesAModelOnce(t *testing.T) { simulate(t, testReadStateDecodesAModelOnce) }
+
+func testReadStateDecodesAModelOnce(t *testing.T, b *bench) {
+	reader, writer := b.coordinator(t), b.coordinator(t)
+	readAfter := func(_ int64, writeErr error) *State {
+		t.Helper()
+		st, err := reader.ReadState(t.Context())
+		if writeErr != nil || err != nil {
+			t.Fatal(writeErr, err)
+		}
+		return st
+	}
+	first := readAfter(Put(t.Context(), writer, ModelKey("m"), &distorchv1.ModelRecord{Name: "old"}))
+	withSpec := readAfter(Put(t.Context(), writer, SpecKey("d"), &distorchv1.DeploymentSpec{Name: "d"}))
+	if withSpec.Models["m"].Value != first.Models["m"].Value || len(withSpec.Specs) != 1 || len(first.Specs) != 0 {
+		t.Errorf("another record was written: got %+v after %+v", withSpec, first)
+	}
+	records := reader.lastRead.Load()
+	if again := readAfter(0, nil); reader.lastRead.Load() != records || again.Specs["d"].Value.GetName() != "d" {
+		t.Errorf("nothing was written, but the records were transferred again, or are wrong: %+v", again)
+	}
+	renamed := readAfter(Put(t.Context(), writer, ModelKey("m"), &distorchv1.ModelRecord{Name: "new"}))
+	if renamed.Models["m"].Value.GetName() != "new" || first.Models["m"].Value.GetName() != "old" {
+		t.Errorf("the model was renamed: got %+v after %+v", renamed, first)
+	}
+}
