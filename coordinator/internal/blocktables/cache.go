@@ -25,6 +25,7 @@ import (
 type Decoded struct {
 	Table *recording.Table // nil if Model has a Problem
 	Model *reconcile.Model
+	sizes *stateSizes
 }
 
 // Cache holds the decoded tables of the cluster's specs. It is safe for concurrent use, and its zero
@@ -68,7 +69,7 @@ func decode(blocks []byte) Decoded {
 	return Decoded{t, &reconcile.Model{
 		Graph: t.Model(), Digest: t.Digest(), Stored: t.Stored(), Products: t.Products(),
 		RecordingVersion: recording.Version, Activation: float64(t.Activation),
-	}}
+	}, &stateSizes{}}
 }
 
 // Fit is how well a table suits a client's graphs.
@@ -88,15 +89,13 @@ func (d Decoded) Fit(part string, graphs []*recording.Graph) (Fit, error) {
 	}
 	var state tensor.Bytes // the largest that leaves a block; all other sizes grow with it
 	for _, g := range graphs {
-		bound, err := d.Table.Bind(g, nil, tensor.F32)
+		size, err := d.sizes.get(d.Table, g)
 		if errors.Is(err, recording.ErrUnplaced) {
 			return Unplaced, nil
 		} else if err != nil {
 			return Unplaced, err
 		}
-		for _, r := range bound.Program.Runs {
-			state = max(state, r.State[0].Bytes)
-		}
+		state = max(state, size)
 	}
 	if float64(state)*partOptions[part].Headroom <= 0.75*float64(d.Table.Limits.State) {
 		return Oversized, nil
