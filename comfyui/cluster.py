@@ -346,11 +346,12 @@ class Target:
         """
         machine.THIS.report(self.cluster.client())
         while True:
-            self.notices = []
+            self.notices, status = [], None
             try:
                 if self.owned:
                     found = self._acquire(need, earlier, call, run, wanted)
                     self.part = found["second"] if self.pair and self.pair["second"] else found["name"]
+                    status = found if not self.pair and found.get("state") == "ready" else None
             except ClusterError as e:
                 if e.code != "busy":
                     raise
@@ -358,14 +359,15 @@ class Target:
                 self._report(str(e))
             else:
                 self.is_blocked = False
-                if self._is_ready(call):
+                if self._is_ready(call, status):
                     return
             if call.cancelled.wait(BUSY_SECONDS):
                 call.check()
 
-    def _is_ready(self, call) -> bool:
+    def _is_ready(self, call, status: dict | None) -> bool:
+        """status is the deployment as the coordinator has just described it. Without it, the coordinator is asked."""
         try:
-            d = self.cluster.deployment(self.part, call, self.WAIT)
+            d = status or self.cluster.deployment(self.part, call, self.WAIT)
         except ClusterError as e:
             if e.code == "not_found" and self.owned:
                 return False

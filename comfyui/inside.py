@@ -78,6 +78,17 @@ class Watch:
         self._copies = [copy.copy(v) for v in self._live]
         self._root_copy = self._root_attributes()
 
+    def accept_changes(self):
+        """Does the same as accept, but takes only a millisecond if nothing has changed."""
+        if not self._is_unchanged():
+            self.accept()
+
+    def _is_unchanged(self) -> bool:
+        try:
+            return self._live == self._copies and self._root_attributes() == self._root_copy
+        except (RuntimeError, ClusterError):  # a tensor was replaced, and tensors without memory cannot be compared
+            return False
+
     def _root_attributes(self) -> dict:
         return {key: value for key, value in vars(self._root).items() if key not in UNWATCHED}
 
@@ -110,11 +121,8 @@ class Watch:
 
     def changes(self) -> dict[tuple[str, str], object]:
         """New values by part and attribute; None where one is gone."""
-        try:
-            if self._live == self._copies and self._root_attributes() == self._root_copy:
-                return {}
-        except (RuntimeError, ClusterError):  # a tensor was replaced, and tensors without memory cannot be compared
-            pass
+        if self._is_unchanged():
+            return {}
         self._tidy()
         now = dict(self._now())
         found = {at: _value(v) for at, v in now.items() if at not in self._was or not _same(v, self._was[at])}

@@ -102,7 +102,7 @@ def connect_vae(vae: Any, deployment: Deployment) -> None:
     def decode(self: Any, samples_in: Any, *args: Any, **kwargs: Any) -> Any:
         if prefetch.is_rehearsing():
             return loops.run_batch(self, stock.decode, samples_in, *args, **kwargs)
-        with loading.assuming_memory(_largest_memory(deployment)):  # for the size of a video's tiles
+        with loading.assuming_memory(functools.partial(_largest_memory, deployment)):  # for the size of a video's tiles
             return loops.run_batch(self, stock.decode, samples_in, *args, **kwargs)
 
     def encode(self: Any, pixel_samples: Any, *args: Any, **kwargs: Any) -> Any:

@@ -278,7 +278,7 @@ def sample_recorded(guider, sample, reasons: list[str], headers: dict):
         state.reasons, state.recorded_run = [], None
         patcher.unpatch_model(unpatch_weights=False)
         if not is_changed:
-            state.watch.accept()  # the model's own code may have stored caches in its modules
+            state.watch.accept_changes()  # the model's own code may have stored caches in its modules
 
 
 def sample_and_report(sample, run: Run, target, device: torch.device, form: str):

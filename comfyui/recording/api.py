@@ -77,6 +77,11 @@ def call(backend: Backend, function: Callable, /, *args: Any, **kwargs: Any) -> 
         return function(*args, **kwargs)
     if outer is None and (intercept := getattr(_parent(backend), "intercept", None)):
         return intercept(backend, function, args, kwargs)
+    with _collector.paused():  # until the recorded values are freed, so that no collection has to visit them
+        return _record_and_compute(backend, function, args, kwargs)
+
+
+def _record_and_compute(backend: Backend, function: Callable, args: tuple, kwargs: dict[str, Any]) -> Any:
     with _recording(backend) as active, contextlib.ExitStack() as stack:
         if observe := getattr(backend, "observe", None):
             active.observe = stack.enter_context(observe())

@@ -50,7 +50,7 @@ ATTENTION = "comfy.ldm.modules.attention"
 
 class _Thread(threading.local):
     load: _Load | None = None
-    memory: int | None = None
+    memory: Callable[[], int] | None = None
 
 
 _thread = _Thread()
@@ -77,9 +77,9 @@ def loading(cluster: Cluster, dtype: torch.dtype | None = None, allocate: bool =
 
 
 @contextlib.contextmanager
-def assuming_memory(size: int) -> Iterator[None]:
-    """Makes ComfyUI size its tiles for a device of this many bytes in this thread."""
-    outer, _thread.memory = _thread.memory, size
+def assuming_memory(find_size: Callable[[], int]) -> Iterator[None]:
+    """Makes ComfyUI size its tiles for a device of find_size() bytes in this thread. Most decodes never ask."""
+    outer, _thread.memory = _thread.memory, functools.cache(find_size)
     try:
         yield
     finally:
@@ -250,7 +250,9 @@ def _override_devices() -> None:
 def _total_memory(original: Any, dev: Any = None, torch_total_too: bool = False) -> Any:
     if dev != CPU or torch_total_too:
         return original(dev, torch_total_too)
-    return RECORDING_MEMORY if recording.is_recording() else _thread.memory
+    if recording.is_recording() or _thread.memory is None:
+        return RECORDING_MEMORY
+    return _thread.memory() or original(dev, torch_total_too)
 
 
 def _create_patcher(original: Any, patcher: Any, *args: Any, **kwargs: Any) -> None:
