@@ -6,12 +6,13 @@
 The graph format is described in docs/reference/recorded-graphs.md.
 """
 
-from . import shortcuts
+from . import shortcuts, widening
 from .api import call, is_recording, is_remote, redeclare, trace, weight
 from .graph import Graph
 from .recorder import Backend
 from .refusal import Refused
 
 shortcuts.install()
+widening.install()
 
 __all__ = ["Backend", "Graph", "Refused", "call", "is_recording", "is_remote", "redeclare", "trace", "weight"]
