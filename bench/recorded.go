@@ -15,6 +15,7 @@ import (
 	"time"
 
 	"github.com/distorch/distorch/bench/cluster"
+	"github.com/distorch/distorch/internal/recording"
 )
 
 // recordedScript runs ComfyUI's side. Like comfyForwardScript, it is not embedded.
@@ -35,6 +36,9 @@ func recordedFigures(ctx context.Context, o *options, r *report) (err error) {
 	defer func() { err = errors.Join(err, comfy.close()) }()
 	if o.parts.MatchString("recording") { // first, because it measures the process's peak memory
 		err = recordingFigures(ctx, o, r, comfy)
+	}
+	if o.parts.MatchString("sdxl") {
+		err = errors.Join(err, operationFigures(ctx, o, r, comfy))
 	}
 	if o.parts.MatchString("step") {
 		err = errors.Join(err, recordedStepFigures(ctx, o, r, comfy))
@@ -106,6 +110,38 @@ func recordingFigures(ctx context.Context, o *options, r *report, comfy *torch) 
 	for i, baseline := range []string{"on meta tensors", "with blocks 16 wide"} {
 		r.figure("recording FLUX.1 ÷ ComfyUI's forward "+baseline, medianRatio(times[i+1], times[0]), target{3, true},
 			"%s and %s; %d operations at 1024×1024", seconds(median(times[0])), seconds(median(times[i+1])), full.Operations)
+	}
+	return nil
+}
+
+// operationFigures measures the fixed costs of SDXL's operations in ComfyUI and in the worker. The
+// baseline is ComfyUI's forward of a narrow SDXL, which has the same operations and little arithmetic.
+func operationFigures(ctx context.Context, o *options, r *report, comfy *torch) (err error) {
+	var sdxl recordedAnswer
+	if err := comfy.ask(map[string]any{"op": "load_sdxl"}, &sdxl); err != nil {
+		return err
+	}
+	c, err := loadRecorded(ctx, o, comfy, "narrow", new(recordedAnswer))
+	if err != nil {
+		return err
+	}
+	defer func() { err = errors.Join(err, c.Stop()) }()
+	times, err := alternate(ctx, o.rounds,
+		recordedSide(comfy, "forward", "narrow_sdxl"), recordedSide(comfy, "forward", "sdxl"), recordedSide(comfy, "compute", "worker"))
+	if err != nil {
+		return err
+	}
+	for i, f := range []struct {
+		name            string
+		limit, forecast float64
+	}{
+		{"recording SDXL", 3, recording.RecordSeconds(1)},
+		{"the worker's forward of a narrow SDXL", 1.1, recording.IssueSeconds(1)},
+	} {
+		took := median(times[i+1])
+		r.figure(f.name+" ÷ ComfyUI's narrow forward", medianRatio(times[0], times[i+1]), target{f.limit, true},
+			"%s and %s; %.1f µs for each of %d operations; the forecast assumes %.0f µs",
+			seconds(took), seconds(median(times[0])), 1e6*took.Seconds()/float64(sdxl.Operations), sdxl.Operations, 1e6*f.forecast)
 	}
 	return nil
 }

@@ -16,6 +16,7 @@ import os
 import sys
 import time
 from pathlib import Path
+from unittest import mock
 
 from bench_forward import serve
 
@@ -23,6 +24,13 @@ FULL = dict(hidden_size=3072, num_heads=24, depth=19, depth_single_blocks=38, ax
 # As many operations as FULL, with almost no arithmetic. Its time is that of ComfyUI's Python and PyTorch's dispatcher.
 NARROW = dict(FULL, hidden_size=16, num_heads=2, axes_dim=[4, 2, 2])
 MEDIUM = dict(FULL, hidden_size=1024, num_heads=8, depth=4, depth_single_blocks=8)
+SDXL = dict(
+    image_size=32, in_channels=4, out_channels=4, model_channels=320, num_head_channels=64, context_dim=2048, adm_in_channels=2816,
+    num_res_blocks=[2, 2, 2], channel_mult=[1, 2, 4], transformer_depth=[0, 0, 2, 2, 10, 10], transformer_depth_middle=10,
+    transformer_depth_output=[0, 0, 0, 2, 2, 2, 10, 10, 10], num_classes="sequential", use_spatial_transformer=True,
+    use_linear_in_transformer=True, legacy=False,
+)  # fmt: skip
+NARROW_SDXL = dict(SDXL, model_channels=32, num_head_channels=32, context_dim=16, adm_in_channels=16)
 STEPS = 3  # of one round; the first is not timed
 
 
@@ -50,7 +58,7 @@ class Recorded:
             importlib.import_module(name)
         self.pack = sys.modules["comfyui"]
         self.backend = NoBackend()
-        self.sides, self.outputs = {}, {}
+        self.sides, self.outputs, self.deployment = {}, {}, None
 
     def _flux(self, sizes, dtype, device):
         fixed = dict(in_channels=16, out_channels=16, vec_in_dim=768, context_in_dim=4096, mlp_ratio=4.0, theta=10000)
@@ -59,6 +67,18 @@ class Recorded:
         for i, t in enumerate(model.state_dict().values() if device == "cpu" else ()):
             t.copy_(self._noise(*t.shape, seed=i) * (t[0].numel() ** -0.5 if t.dim() > 1 else 0.3))
         return model
+
+    def _unet(self, sizes, dtype, device):
+        unet = self.comfy.ldm.modules.diffusionmodules.openaimodel.UNetModel
+        model = unet(**sizes, dtype=dtype, device=device, operations=self.comfy.ops.disable_weight_init)
+        for t in model.state_dict().values():
+            t.zero_()
+        return model.eval().requires_grad_(False)
+
+    def _unet_arguments(self, sizes, side, text, dtype):
+        """Returns the arguments of a step with guidance."""
+        shapes = dict(x=(2, 4, side, side), timesteps=(2,), context=(2, text, sizes["context_dim"]), y=(2, sizes["adm_in_channels"]))
+        return {name: self._noise(*shape).to(dtype) for name, shape in shapes.items()}
 
     def _noise(self, *shape, seed=0):
         return self.torch.randn(shape, generator=self.torch.Generator().manual_seed(seed))
@@ -103,6 +123,43 @@ class Recorded:
         ):
             self.sides[name] = lambda model=baseline, given=arguments: model(**given, transformer_options={})
         return {"growth": growth, "operations": len(json.loads(self.backend.graph.text)["ops"])}
+
+    def load_sdxl(self, request):
+        """Builds SDXL without weights, and a narrow one that computes here."""
+        recording, f16, f32 = self.pack.recording, self.torch.float16, self.torch.float32
+        model, given = self._unet(SDXL, f16, "meta"), self._unet_arguments(SDXL, 128, 77, f16)
+        model.load_state_dict({k: recording.weight("0" * 64, k, t.shape, f16) for k, t in model.state_dict().items()}, assign=True)
+        narrow, few = self._unet(NARROW_SDXL, f32, "cpu"), self._unet_arguments(NARROW_SDXL, 4, 1, f32)
+        self.sides["sdxl"] = lambda: recording.call(self.backend, model, **given, transformer_options={})
+        self.sides["narrow_sdxl"] = lambda: narrow(**few, transformer_options={})
+        self.sides["sdxl"]()
+        return {"operations": len(json.loads(self.backend.graph.text)["ops"])}
+
+    def write_narrow(self, request):
+        self.comfy.utils.save_torch_file(self._unet(NARROW_SDXL, self.torch.float32, "cpu").state_dict(), request["file"])
+        os.utime(request["file"], (time.time() - 86400,) * 2)  # see write_full
+        return {}
+
+    def load_narrow(self, request):
+        """Loads the narrow SDXL on the cluster. ComfyUI's loader would not recognise it."""
+        os.environ["DISTORCH_CONNECTION"] = request["connection"]
+        loading, cluster, f32 = self.pack.recording.loading, self.pack.nodes.CLUSTER, self.torch.float32
+        model, few = self._unet(NARROW_SDXL, f32, "meta"), self._unet_arguments(NARROW_SDXL, 4, 1, f32)
+        file = loading.path(cluster, "diffusion_models", os.path.basename(request["file"]))
+        model.load_state_dict(loading.Reader(cluster, f32).read(file)[0], assign=True)
+        self.deployment = self.pack.loaders.create_deployment("diffusion", file.header, {})
+        self.sides["worker"] = lambda: self.pack.recording.call(self.deployment, model, **few, transformer_options={})
+        return {}
+
+    def compute(self, request):
+        """Returns the time for which the agent computed the last forward of a run."""
+        run = self.pack.remote.Run()
+        with self.deployment.running(run), mock.patch.object(run, "take", wraps=run.take) as take:
+            for _ in range(STEPS):
+                self.sides[request["side"]]()
+        self.pack.remote.end(self.pack.nodes.CLUSTER, run)
+        (stage,) = json.loads(take.call_args.args[0]["timing"])["stages"]
+        return {"seconds": stage["compute_seconds"]}
 
     def forward(self, request):
         begin = time.perf_counter()
