@@ -60,7 +60,7 @@ class _HandWrittenCall:
         for forward in self._forwards:
             forward.call.cancel()
 
-    def placeholder(self) -> list[list[torch.Tensor]]:
+    def make_zeros(self) -> list[list[torch.Tensor]]:
         """A single latent's answer may have fewer channels than its input, so one channel is left to broadcast."""
         latents = [[t for name, t in row.step.items() if name.partition(".")[0] == "x"] for row in self._rows]
         return [[torch.zeros_like(t if len(parts) > 1 else t[:, :1]) for t in parts] for parts in latents]
@@ -204,7 +204,7 @@ class _HandWrittenStep(_Step):
     def _rehearse(self, *args: Any) -> Any:
         call = _HandWrittenCall(self._owner, *args)
         self._add_call(call)
-        return call.placeholder()
+        return call.make_zeros()
 
     def _collect(self, *args: Any) -> Any:
         call = self._take_call(lambda call: call.matches(args[0]))
@@ -221,7 +221,7 @@ class _RecordedStep(_Step):
         branch, function, positional, keywords = args
         recorded = deferral.record(branch, function, *positional, **keywords)
         self._add_call(_RecordedCall(branch, recorded))
-        return recorded.placeholder()
+        return recorded.make_zeros()
 
     def _collect(self, *args: Any) -> Any:
         branch: Branch = args[0]

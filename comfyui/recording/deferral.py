@@ -43,7 +43,7 @@ class Recorded:
         """Returns what recording.call would have returned. outputs is the backend's answer to the graph."""
         return self._fill([data.to(device).untyped_storage() for data, device in zip(outputs, self._devices)])
 
-    def placeholder(self) -> Any:
+    def make_zeros(self) -> Any:
         """Returns a result with the right shapes. Its tensors are zeros, unless the call has been computed."""
         outputs = self.graph.outputs if self.graph else ()
         return self.result([torch.zeros(of.bytes, dtype=torch.uint8) for of in outputs])
