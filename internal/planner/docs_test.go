@@ -7,12 +7,14 @@ import (
 	"flag"
 	"fmt"
 	"os"
+	"slices"
 	"strings"
 	"testing"
 
 	"github.com/google/go-cmp/cmp"
 
 	"github.com/distorch/distorch/internal/planner"
+	"github.com/distorch/distorch/internal/planner/workflow"
 	"github.com/distorch/distorch/placement"
 	"github.com/distorch/distorch/placement/blocktable"
 	"github.com/distorch/distorch/placement/cluster"
@@ -50,36 +52,52 @@ func checkTable(t *testing.T, file, name, want string) {
 	}
 }
 
+// gainsTable compares one ComfyUI in some households with ComfyUI alone.
 func gainsTable(t *testing.T) string {
 	var b strings.Builder
-	b.WriteString("| two PCs | network | model | step on one PC | step on two | gain for one image | gain for a queue |\n|---|---|---|---|---|---|---|\n")
-	for _, c := range []struct{ first, second, network, nic, title, model string }{
-		{"RTX 3090", "RTX 3090", "1 GbE", "1gbps", "WAN 2.2 14B", "wan2.2-14b-fp8"},
-		{"RTX 5070 Ti", "RTX 4070 Ti Super", "1 GbE", "1gbps", "Qwen-Image", "qwen-image-fp8"},
-		{"RTX 3090", "RTX 3090", "10 GbE", "10gbps", "WAN 2.2 14B Lightning", "wan2.2-14b-lightning-fp8"},
-		{"RTX 3090", "RTX 3090", "1 GbE", "1gbps", "FLUX.1 dev", "flux1-dev-fp8"},
-		{"RTX 4090", "RTX 3060", "2.5 GbE", "2.5gbps", "WAN 2.2 14B", "wan2.2-14b-fp8"},
-		{"RTX 4090", "RTX 4060 Laptop", "Wi-Fi 6", "wifi6", "Z-Image-Turbo", "z-image-turbo-fp8"},
-	} {
-		v := answer(t, question(t, c.model, pcs(t, c.nic, c.first, c.second))).Verdict
-		gain := func(speedup float64) string {
-			if speedup < 1.02 {
-				return "none"
-			}
-			return fmt.Sprintf("%.2fx", speedup)
-		}
-		gpus, guidance := c.first+" + "+c.second, "CFG 1"
-		if c.first == c.second {
-			gpus = "2 x " + c.first
-		}
-		if v.Request.Guidance {
-			guidance = "with guidance"
-		}
-		fmt.Fprintf(&b, "| %s | %s | %s, %s | %s | %s | %s | %s |\n", gpus, c.network, c.title, guidance,
-			placement.Seconds(v.Baseline.StepSeconds), placement.Seconds(v.StepSeconds), gain(v.Speedup), gain(v.QueueSpeedup))
+	models := [][2]string{
+		{"Z-Image-Turbo", "z-image-turbo"}, {"FLUX.2 klein 9B", "flux2-klein-9b-fp8"}, {"Qwen-Image-Edit", "qwen-image-edit-fp8"},
+		{"WAN 2.2 Lightning", "wan2.2-14b-lightning-fp8"}, {"LTX-2 distilled", "ltx-2-distilled-fp8"},
 	}
-	b.WriteString("\nEach PC has 64 GB of RAM. The models are fp8 files at their [usual sizes](docs/reference/models.md).\n")
+	b.WriteString("| speed of one image / of a queue |")
+	for _, m := range models {
+		fmt.Fprintf(&b, " %s |", m[0])
+	}
+	b.WriteString("\n|---|" + strings.Repeat("---|", len(models)) + "\n")
+	for _, h := range []struct {
+		title   string
+		cluster cluster.Cluster
+	}{
+		{"2 x RTX 3060, 1 GbE", household(t, "1gbps", "rtx3060-12gb", "rtx3060-12gb")},
+		{"RTX 5070 Ti + 3080, 2.5 GbE", household(t, "2.5gbps", "rtx5070ti", "rtx3080")},
+		{"RTX 4090 + 3060, 1 GbE", household(t, "1gbps", "rtx4090", "rtx3060-12gb")},
+		{"RTX 4070 + M4 Max, 1 GbE", household(t, "1gbps", "rtx4070", "m4-max")},
+		{"RTX 3090 + 3060 in one PC", household(t, "1gbps", "rtx3090}, {device: rtx3060-12gb")},
+	} {
+		fmt.Fprintf(&b, "| %s |", h.title)
+		for _, m := range models {
+			fmt.Fprintf(&b, " %s |", gainCell(compare(t, m[1], h.cluster)))
+		}
+		b.WriteString("\n")
+	}
+	b.WriteString("\nSpeeds are relative to ComfyUI alone on the first GPU, with text encoder and VAE. The queue has 200 prompts from one ComfyUI. " +
+		"With \"no gain\", the loaders stay in ComfyUI. The first PC has 64 GB of RAM, and the second 32 GB. " +
+		"The models have their [usual sizes](docs/reference/models.md), and are fp8 files except Z-Image. Only Qwen-Image-Edit uses guidance.\n")
 	return b.String()
+}
+
+// gainCell shows the speed-ups of a comparison. Those of 1.2 or more are bold.
+func gainCell(c *workflow.Comparison) string {
+	if slices.Contains(c.Keep, workflow.Diffusion) {
+		return "no gain"
+	}
+	show := func(speedup float64) string {
+		if speedup >= 1.195 {
+			return fmt.Sprintf("**%.2fx**", speedup)
+		}
+		return fmt.Sprintf("%.2fx", speedup)
+	}
+	return show(c.Speedup) + " / " + show(c.QueueSpeedup)
 }
 
 // modelsTable has a row for each group of published models with equal figures.

@@ -128,6 +128,9 @@ func (s *Offline) notes(p placement.Problem, plan *placement.Plan) (notes []stri
 	if how, _ := numericsCondition(plan, p.Constraints); how != "" && s.NoteNumerics {
 		notes = append(notes, "a deployment gets this plan "+how+"; --numerics stable shows what it gets otherwise")
 	}
+	if s.Model.Usual().IsRecorded {
+		notes = append(notes, "it runs as a recorded model, which is split by layers only and needs PyTorch on the agents; ComfyUI's recording limits its speed")
+	}
 	if p.Objective.Kind == placement.ObjectiveLatency && s.Model.Usual().Guidance {
 		notes = append(notes, guidanceNote(p))
 	}

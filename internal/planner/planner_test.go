@@ -43,7 +43,7 @@ func pcs(t *testing.T, nic string, gpus ...string) cluster.Cluster {
 // question is what `distorch plan --model MODEL --cluster FILE` asks.
 func question(t *testing.T, model string, c cluster.Cluster) planner.Question {
 	t.Helper()
-	m, err := planner.LookupPublished(model)
+	m, _, err := planner.LookupModel(model)
 	if err != nil {
 		t.Fatal(err)
 	}

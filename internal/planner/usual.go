@@ -19,11 +19,12 @@ import (
 
 // Usual is the request that people commonly make of a model.
 type Usual struct {
-	Published string // the name of the published model; empty if the model is none
-	Workload  string // as ParseWorkload reads it, without references; empty if the model is no published one
-	Reference bool   // the model edits one reference image of the output's size
-	Guidance  bool   // a step runs two forwards, for the positive and the negative prompt
-	Steps     int
+	Published  string // the name of the published model; empty if the model is none
+	Workload   string // as ParseWorkload reads it, without references; empty if the model is no published one
+	Reference  bool   // the model edits one reference image of the output's size
+	Guidance   bool   // a step runs two forwards, for the positive and the negative prompt
+	Steps      int
+	IsRecorded bool // the model runs as a recorded model
 }
 
 // defaultSteps is the default of ComfyUI's KSampler.

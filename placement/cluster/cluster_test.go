@@ -51,6 +51,33 @@ func TestLeast(t *testing.T) {
 	}
 }
 
+// TestComfyUIsMachine: the named node has the client, or else the one that the file lists first is assumed to.
+func TestComfyUIsMachine(t *testing.T) {
+	const nodes = "nodes: [{name: den, devices: [{device: rtx3090}]}, {name: attic, devices: [{device: rtx3090}]}]\n"
+	for key, want := range map[string]string{"": "den", "comfyui: attic\n": "attic"} {
+		c, err := cluster.Parse("x", []byte(key+nodes))
+		if err != nil {
+			t.Fatal(err)
+		}
+		written, err := cluster.Marshal(c)
+		if err != nil {
+			t.Fatal(err)
+		}
+		if c, err = cluster.Parse("x", written); err != nil {
+			t.Fatal(err)
+		}
+		c, isAssumed := c.WithClient()
+		for _, n := range c.Nodes {
+			if n.HasClient != (n.Name == want) || isAssumed != (key == "") {
+				t.Errorf("%q: %s has the client: %t, assumed: %t", key, n.Name, n.HasClient, isAssumed)
+			}
+		}
+	}
+	if _, err := cluster.Parse("x", []byte("comfyui: dem\n"+nodes)); err == nil || !strings.Contains(err.Error(), `comfyui names node "dem"`) {
+		t.Errorf("a misspelt name gives %v", err)
+	}
+}
+
 // TestAsPeopleType: names and words that are on boxes and in other programs.
 func TestAsPeopleType(t *testing.T) {
 	const clean = "nodes: [{name: a, nic: 2.5gbps, disk: nvme, has_model: true, devices: [{device: rtx3090}]}]"

@@ -104,12 +104,12 @@ func (a Advisor) findModel(q *Question, in *inputs) (needed []header.Range, err 
 	case q.ClusterModel != "":
 		q.Model = ""
 	default:
-		p, err := planner.LookupPublished(cmp.Or(q.Model, defaultModel))
+		m, title, err := planner.LookupModel(cmp.Or(q.Model, defaultModel))
 		if err != nil {
 			return nil, err
 		}
-		q.Model, q.Format = cmp.Or(q.Model, defaultModel), cmp.Or(q.Format, formatID(p.Stored), "bf16")
-		in.model, in.title, in.modelFlag = newCachedModel(p), p.Known.Title, q.Model
+		q.Model, q.Format = cmp.Or(q.Model, defaultModel), cmp.Or(q.Format, formatID(m.Defaults(whatif.Tables{}).Stored))
+		in.model, in.title, in.modelFlag = newCachedModel(m), title, q.Model
 		return nil, nil
 	}
 	in.model, in.title, in.modelFlag = newCachedModel(file), header.ShortName(file.Path), file.Path

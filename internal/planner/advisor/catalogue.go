@@ -179,6 +179,9 @@ func NewCatalogue() (*Catalogue, error) {
 		}
 		c.Models, titles[name] = append(c.Models, DescribeModel(name, p.Known.Title, p)), p.Known.Title
 	}
+	for _, u := range planner.UNets() {
+		c.Models = append(c.Models, DescribeModel(u.Name, u.Title, u))
+	}
 	rows, err := validation.Rows()
 	if err != nil {
 		return nil, err

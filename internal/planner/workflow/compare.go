@@ -131,22 +131,25 @@ type queue struct {
 	taken  map[Device]placement.Bytes // by other parts
 }
 
-// replicas returns the placements that sample prompts. The first is the one that is loaded already.
+// replicas returns the placements that sample prompts: the loaded ones, and one on each node that these do not use.
 func (q queue) replicas(p Problem) []Option {
 	var added []Option
 	used := q.first.Devices()
-	for _, d := range p.Devices {
-		taken := q.taken[d]
-		if slices.Contains(used, d) {
-			if taken = 0; !q.first.IsReplicated { // the layout has counted the evictions there
-				continue
-			}
+	for _, d := range used {
+		if !q.first.IsReplicated {
+			break
 		}
-		if o, fits := p.Replica(d, taken); fits {
-			if slices.Contains(used, d) {
-				o.FromDisk = 0
-			}
+		if o, fits := p.Replica(d, 0); fits { // the layout has counted the evictions there
+			o.FromDisk = 0
 			added = append(added, o)
+		}
+	}
+	for _, d := range p.Devices {
+		if slices.ContainsFunc(used, func(other Device) bool { return other.Node == d.Node }) {
+			continue
+		}
+		if o, fits := p.Replica(d, q.taken[d]); fits {
+			added, used = append(added, o), append(used, d)
 		}
 	}
 	slices.SortStableFunc(added, func(a, b Option) int { return cmp.Compare(a.Call, b.Call) })

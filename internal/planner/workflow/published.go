@@ -66,6 +66,8 @@ func companionsOf(model string) (companions, bool) {
 		{"z-image", []encoder{qwen3Small()}, fluxVAE(), 1},
 		{"lumina2", []encoder{gemma2()}, fluxVAE(), 1},
 		{"sd3.5-", []encoder{clipL(), clipG(), t5XXL()}, fluxVAE(), 1},
+		{"sdxl", []encoder{clipL(), clipG()}, sdVAE(), 1},
+		{"sd1.5", []encoder{clipL()}, sdVAE(), 1},
 		{"hunyuan-video", []encoder{clipL(), llama3()}, hunyuanVAE(), 1},
 		{"ltxv-", []encoder{t5XXL()}, ltxVAE(), 1},
 		{"ltx-2", []encoder{gemma3()}, ltxVAE(), 2},
@@ -76,6 +78,13 @@ func companionsOf(model string) (companions, bool) {
 		}
 	}
 	return companions{}, false
+}
+
+// sdVAE returns the decoder of SDXL and SD 1.5. It differs from FLUX.1's only in its 4 latent channels.
+func sdVAE() decoder {
+	d := fluxVAE()
+	d.title, d.latent = "SD VAE", d.latent/4
+	return d
 }
 
 // Request is the image or video that a report is about.

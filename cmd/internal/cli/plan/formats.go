@@ -82,7 +82,7 @@ func planUnheldModel(env *cmdutil.Env, cmd *cobra.Command, spec *pb.DeploymentSp
 	if info, err := os.Stat(spec.Model); err == nil && info.Mode().IsRegular() && (f.needsExplanation(cmd) || f.needsOptions(cmd)) {
 		return offlinePlan(env, cmd, f, spec)
 	}
-	if _, err := planner.LookupPublished(spec.Model); err != nil {
+	if _, _, err := planner.LookupModel(spec.Model); err != nil {
 		return refused
 	}
 	o, err := env.Connect(cmd)

@@ -28,6 +28,9 @@ import (
 
 // completeModels returns the models of a spec, each with its LoRAs: the first one, and the second one of a pair.
 func completeModels(cmd *cobra.Command, first planner.Model, spec *pb.DeploymentSpec) ([]planner.Model, error) {
+	if first.Usual().IsRecorded && (spec.GetWith() != "" || len(spec.GetLoras()) > 0) {
+		return nil, cmdutil.UsageError(fmt.Errorf("model %s is planned as a recorded model, without a pair or LoRAs: remove --with and --lora", spec.GetModel()))
+	}
 	if spec.GetWith() == "" {
 		m, err := addLoRAs(first, spec.GetLoras())
 		return []planner.Model{m}, err
@@ -41,6 +44,9 @@ func completeModels(cmd *cobra.Command, first planner.Model, spec *pb.Deployment
 	if !strings.EqualFold(spec.GetWith(), experts.Words[1]) {
 		if models[1], err = findPlanModel(cmd, spec.GetWith()); err != nil {
 			return nil, err
+		}
+		if models[1].Usual().IsRecorded {
+			return nil, cmdutil.UsageError(fmt.Errorf("--with %s: it is not one of a pair; name the other half of the pair", spec.GetWith()))
 		}
 	}
 	if other := asHeader(models[1]).Params; other.Arch() != params.Arch() {

@@ -32,15 +32,15 @@ func findPlanModel(cmd *cobra.Command, ref string) (planner.Model, error) {
 	if err == nil && info.Mode().IsRegular() {
 		return openHeader(ref)
 	}
-	published, unknown := planner.LookupPublished(ref)
+	published, _, unknown := planner.LookupModel(ref)
 	isFileName := checkpoint.Stem(ref) != ref
 	if unknown == nil {
 		if isFileName {
-			fmt.Fprintf(cmd.ErrOrStderr(), "distorch: no file %s here: this is a plan for the published model %s\n", output.Clean(ref), published.Known.Name)
+			fmt.Fprintf(cmd.ErrOrStderr(), "distorch: no file %s here: this is a plan for the published model %s\n", output.Clean(ref), published.Usual().Published)
 		}
 		return published, nil
 	}
-	if _, err := planner.LookupPublished(header.ShortName(ref)); err == nil {
+	if _, _, err := planner.LookupModel(header.ShortName(ref)); err == nil {
 		return nil, cmdutil.UsageError(fmt.Errorf("--model %s: no such file here; --model %s plans for the published one", ref, header.ShortName(ref)))
 	}
 	if err == nil || strings.ContainsAny(ref, `/\`) || isFileName {
