@@ -19,6 +19,8 @@ const (
 	queuePrompts = 200
 	// minImageSpeedup is the lowest speed of one image, relative to ComfyUI alone, that a faster queue justifies.
 	minImageSpeedup = 0.97
+	// minReplicaShare is the smallest share of a queue for which the coordinator adds a replica.
+	minReplicaShare = 0.05
 	// keepGain is the smallest speed-up for which a part stays inside ComfyUI.
 	keepGain = 1.01
 )
@@ -158,7 +160,13 @@ func (q queue) replicas(p Problem) []Option {
 	} else if len(added) == 0 {
 		added = []Option{q.first}
 	}
-	return added[:min(len(added), cmp.Or(p.MaxReplicas, len(added)))]
+	rate := 0.0
+	for i, o := range added {
+		if rate += 1 / o.Call; i == p.MaxReplicas && i > 0 || 1/o.Call < minReplicaShare*rate && !slices.Contains(q.first.Devices(), o.Uses[0].Device) {
+			return added[:i]
+		}
+	}
+	return added
 }
 
 // forecast returns the time per prompt, and the devices that sample.

@@ -45,8 +45,15 @@ func (l *Layout) add(role Role, devices []Device, seconds float64) {
 	}
 }
 
-// cost is the time of an image with its share of the time to move the parts.
-func (l Layout) cost() float64 { return l.ImageSeconds + l.moveSeconds/paybackImages }
+// cost is the time of an image with its share of the time to move the parts, and with a penalty for taking the nodes
+// that replicas could use. The coordinator does not apply it to a diffusion model without other parts.
+func (l Layout) cost() float64 {
+	cost := l.ImageSeconds + l.moveSeconds/paybackImages
+	if len(l.options) > 1 && slices.ContainsFunc(l.options, Option.joinsNodes) {
+		cost *= minGroupGain
+	}
+	return cost
+}
 
 // DevicesOf returns the devices of a part, or nil if the workflow has no such part.
 func (l Layout) DevicesOf(role Role) []Device {

@@ -25,6 +25,9 @@ const (
 	paybackImages = 100
 	// minGain is the smallest speed-up for which a part leaves the fastest GPU.
 	minGain = 1.005
+	// minGroupGain is the smallest speed-up of an image for which one step is divided between nodes. A queue gains
+	// more from these nodes as replicas.
+	minGroupGain = 1.1
 )
 
 // Role is the task of a part.
@@ -79,6 +82,11 @@ func (o Option) Devices() (out []Device) {
 		}
 	}
 	return out
+}
+
+// joinsNodes reports whether several nodes work on one forward.
+func (o Option) joinsNodes() bool {
+	return !o.IsReplicated && slices.ContainsFunc(o.Uses, func(u Use) bool { return u.Node != o.Uses[0].Node })
 }
 
 // Part is a model of a workflow.
