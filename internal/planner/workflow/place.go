@@ -58,7 +58,7 @@ type Use struct {
 	Device
 	Peak    placement.Bytes // of the device
 	RAM     placement.Bytes // of the node, while the part is loaded
-	RAMCopy placement.Bytes // of the node in addition, if the part is evicted to RAM
+	RAMCopy placement.Bytes // the weights on the device, which take RAM as far as they are evicted
 }
 
 // Option is one placement of a part. Its times are seconds.
@@ -67,7 +67,7 @@ type Option struct {
 	Call     float64 // of one call, with its transfers
 	Transfer float64 // the part of Call that is spent on the network
 	Busy     float64 // the part of Call in which its devices can take no other call
-	FromRAM  float64 // to return after an eviction to RAM; 0: it cannot be evicted to RAM
+	FromRAM  float64 // to return after all its weights were evicted to RAM; 0: it cannot be evicted to RAM
 	FromDisk float64 // to return after it was unloaded
 	Move     float64 // once, to get there from its present place
 

@@ -4,6 +4,7 @@
 package workflow
 
 import (
+	"maps"
 	"slices"
 
 	"github.com/distorch/distorch/placement"
@@ -26,6 +27,9 @@ func (p Problem) Forecast(options []Option) Layout {
 		l.moveSeconds += o.Move
 	}
 	s := &simulation{Problem: p, options: options}
+	for _, o := range options {
+		s.evicted, s.copied = append(s.evicted, make([]placement.Bytes, len(o.Uses))), append(s.copied, make([]placement.Bytes, len(o.Uses)))
+	}
 	s.run(1, 1) // loads the parts for the first time
 	_, l.LoadSeconds = s.run(1, 1)
 	l.ImageSeconds += l.LoadSeconds
@@ -39,7 +43,9 @@ func (p Problem) Forecast(options []Option) Layout {
 type simulation struct {
 	Problem
 	options []Option
-	loaded  []int // parts, the most recently used first
+	loaded  []int // parts, the most recently used first; some of their weights may be evicted
+	// For each part and each of its uses: the bytes of weights that have left the device, and those that RAM holds.
+	evicted, copied [][]placement.Bytes
 }
 
 // client is a ComfyUI.
@@ -110,8 +116,8 @@ func (s *simulation) next(clients []client) (first *client) {
 	return first
 }
 
-// load makes a part the most recently used one, and evicts the least recently used parts that do not fit beside it.
-// It returns the loading time, or false if it would have to evict a running part.
+// load makes a part the most recently used one, and evicts from the least recently used parts what does not fit beside
+// it. It returns the loading time, or false if it would have to evict a running part.
 func (s *simulation) load(part int, clients []client) (seconds float64, ok bool) {
 	kept := []int{part}
 	for _, c := range clients {
@@ -121,16 +127,73 @@ func (s *simulation) load(part int, clients []client) (seconds float64, ok bool)
 			}
 		}
 	}
-	for _, other := range s.loaded {
-		if with := append(slices.Clone(kept), other); !slices.Contains(kept, other) && s.fitTogether(with) {
-			kept = with
+	seconds = s.reloadSeconds(part)
+	clear(s.evicted[part])
+	free := freeMemory{maps.Clone(s.Memory), maps.Clone(s.RAM)}
+	for _, running := range kept {
+		free.take(s.options[running].Uses)
+	}
+	for _, idle := range s.loaded {
+		if !slices.Contains(kept, idle) && s.shrink(idle, free) {
+			kept = append(kept, idle)
 		}
 	}
-	if !slices.Contains(s.loaded, part) {
-		seconds = s.reloadSeconds(part)
-	}
 	s.loaded = kept
+	s.copyToRAM(free.ram)
 	return seconds, true
+}
+
+// freeMemory is the memory that the parts kept so far leave, by device and by node.
+type freeMemory struct {
+	devices map[Device]placement.Bytes
+	ram     map[string]placement.Bytes
+}
+
+func (f freeMemory) take(uses []Use) {
+	for _, u := range uses {
+		f.devices[u.Device] -= u.Peak
+		f.ram[u.Node] -= u.RAM
+	}
+}
+
+// shrink fits an idle part into the free memory, and takes that memory. The part releases its working memory, and only
+// the weights that still do not fit are evicted. It returns false if the part must be unloaded instead.
+func (s *simulation) shrink(part int, free freeMemory) bool {
+	o := s.options[part]
+	if slices.ContainsFunc(o.Uses, func(u Use) bool {
+		isAlone := free.devices[u.Device] == s.Memory[u.Device]
+		return u.RAM > 0 && u.RAM > free.ram[u.Node] && free.ram[u.Node] < s.RAM[u.Node] || o.FromRAM == 0 && u.Peak > free.devices[u.Device] && !isAlone
+	}) {
+		return false
+	}
+	uses := slices.Clone(o.Uses)
+	for i := range uses {
+		if u := &uses[i]; o.FromRAM > 0 {
+			u.Peak = max(0, min(u.RAMCopy-s.evicted[part][i], free.devices[u.Device]))
+			s.evicted[part][i] = u.RAMCopy - u.Peak
+		}
+	}
+	free.take(uses)
+	return true
+}
+
+// copyToRAM gives the evicted weights a copy in the free RAM of their nodes. A copy stays when its weights return.
+func (s *simulation) copyToRAM(free map[string]placement.Bytes) {
+	for part, o := range s.options {
+		if !slices.Contains(s.loaded, part) {
+			clear(s.copied[part])
+		}
+		for i, u := range o.Uses {
+			s.copied[part][i] = max(0, min(s.copied[part][i], free[u.Node]))
+			free[u.Node] -= s.copied[part][i]
+		}
+	}
+	for _, part := range s.loaded {
+		for i, u := range s.options[part].Uses {
+			more := max(0, min(s.evicted[part][i]-s.copied[part][i], free[u.Node]))
+			s.copied[part][i], free[u.Node] = s.copied[part][i]+more, free[u.Node]-more
+		}
+	}
 }
 
 // fitTogether reports whether the last of the parts fits beside the others.
@@ -148,18 +211,18 @@ func (s *simulation) fitTogether(parts []int) bool {
 	})
 }
 
-// reloadSeconds returns the time to load an evicted part. It comes from RAM if its nodes can keep a copy of every part
-// that they have, and from disk otherwise.
-func (s *simulation) reloadSeconds(part int) float64 {
-	ram := map[string]placement.Bytes{}
-	for _, o := range s.options {
-		for _, u := range o.Uses {
-			ram[u.Node] += u.RAM + u.RAMCopy
-		}
-	}
+// reloadSeconds returns the time to bring back a part's evicted weights. Those without a copy in RAM come from disk.
+func (s *simulation) reloadSeconds(part int) (seconds float64) {
 	o := s.options[part]
-	if o.FromRAM == 0 || slices.ContainsFunc(o.Uses, func(u Use) bool { return ram[u.Node] > s.RAM[u.Node] }) {
+	if !slices.Contains(s.loaded, part) {
 		return max(o.FromDisk, o.FromRAM)
 	}
-	return o.FromRAM
+	for i, u := range o.Uses {
+		if evicted := s.evicted[part][i]; evicted > 0 {
+			copied := min(evicted, s.copied[part][i])
+			fromDisk := max(o.FromDisk/float64(u.RAMCopy+u.RAM), o.FromRAM/float64(u.RAMCopy)) // per byte
+			seconds = max(seconds, float64(copied)*o.FromRAM/float64(u.RAMCopy)+float64(evicted-copied)*fromDisk)
+		}
+	}
+	return seconds
 }

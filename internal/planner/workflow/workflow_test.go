@@ -57,14 +57,15 @@ func TestPlace(t *testing.T) {
 		image, baseline float64
 	}{
 		"all fit":                       {pcs{encoder: 5, diffusion: 14, ram: 64, slowdown: 5}, together, 10.6, 10.6},
-		"the encoder leaves":            {pcs{encoder: 15, diffusion: 14, ram: 64, slowdown: 5}, encoderAway, 11, 13.5},
-		"without RAM, swaps read files": {pcs{encoder: 15, diffusion: 14, ram: 16, slowdown: 5}, encoderAway, 11, 39.6},
-		"the other GPU is too slow":     {pcs{encoder: 15, diffusion: 14, ram: 64, slowdown: 50}, together, 13.5, 13.5},
-		"a move does not pay":           {pcs{encoder: 15, diffusion: 14, ram: 64, slowdown: 5, move: 300}, together, 13.5, 13.5},
+		"the encoder leaves":            {pcs{encoder: 15, diffusion: 14, ram: 64, slowdown: 5}, encoderAway, 11, 12.8},
+		"without RAM, swaps read files": {pcs{encoder: 15, diffusion: 14, ram: 16, slowdown: 5}, encoderAway, 11, 18.2},
+		"the other GPU is too slow":     {pcs{encoder: 15, diffusion: 14, ram: 64, slowdown: 50}, together, 12.8, 12.8},
+		"a move does not pay":           {pcs{encoder: 15, diffusion: 14, ram: 64, slowdown: 5, move: 300}, together, 12.8, 12.8},
 		"both leave": {
-			pcs{encoder: 10, diffusion: 23, ram: 64, slowdown: 2}, "text encoder and VAE on weak/cuda:0; diffusion model on fast/cuda:0", 11.2, 14.3,
+			pcs{encoder: 10, diffusion: 23, ram: 64, slowdown: 2}, "text encoder and VAE on weak/cuda:0; diffusion model on fast/cuda:0", 11.2, 13.3,
 		},
-		"swaps cost more than both GPUs gain": {pcs{encoder: 15, diffusion: 14, ram: 64, slowdown: 5, spreadStep: 0.9}, encoderAway, 11, 13.5},
+		"swaps cost more than both GPUs gain":          {pcs{encoder: 15, diffusion: 14, ram: 64, slowdown: 5, spreadStep: 0.9}, encoderAway, 11, 12.8},
+		"a small gain does not take the replica's GPU": {pcs{encoder: 5, diffusion: 14, ram: 64, slowdown: 5, spreadStep: 0.95}, together, 10.6, 10.6},
 		"both GPUs gain, and all fit": {
 			pcs{encoder: 5, diffusion: 14, ram: 64, slowdown: 5, spreadStep: 0.9},
 			"text encoder and VAE on fast/cuda:0; diffusion model on fast/cuda:0 and weak/cuda:0", 9.6, 10.6,
@@ -85,8 +86,8 @@ func TestPlace(t *testing.T) {
 
 func TestQueue(t *testing.T) {
 	d := Place(pcs{encoder: 15, diffusion: 14, ram: 64, slowdown: 5}.problem())
-	// Two clients that take turns on one GPU share each of four swaps. Three of them begin during a decoding.
-	if got, want := d.Baseline.QueueImageSeconds, 10.6+(4*2.9-3*0.5)/8; math.Abs(got-want) > 1e-9 {
+	// Two clients that take turns on one GPU share each of four swaps of 2 x 9 GB. Three begin during a decoding.
+	if got, want := d.Baseline.QueueImageSeconds, 10.6+(4*1.8-3*0.5)/8; math.Abs(got-want) > 1e-9 {
 		t.Errorf("one GPU: %g s per image, want %g s", got, want)
 	}
 	// One client's encoding overlaps with the other's work, but the fast GPU's own work remains.
@@ -107,6 +108,16 @@ func TestComfyUIEvictsOnlyTheExcess(t *testing.T) {
 	} {
 		if got := reloadedBytes(c.weights, c.limits); got != c.want {
 			t.Errorf("weights %v within %v: %g bytes are loaded again, want %g", c.weights, c.limits, got, c.want)
+		}
+	}
+}
+
+// TestClusterEvictsLikeComfyUI: with enough RAM, the model cache loads the bytes that ComfyUI would.
+func TestClusterEvictsLikeComfyUI(t *testing.T) {
+	for encoder := placement.Bytes(1); encoder <= 24; encoder++ {
+		want := reloadedBytes([]float64{float64(encoder), 14, 4}, []float64{24, 24, 24}) / 10
+		if got := Place(pcs{encoder: encoder, diffusion: 14, ram: 64, slowdown: 5}.problem()).Baseline.LoadSeconds; math.Abs(got-want) > 1e-9 {
+			t.Errorf("an encoder of %d GB: loading takes %g s, want %g s", encoder, got, want)
 		}
 	}
 }
