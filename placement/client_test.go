@@ -1,11 +1,13 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package placement
+package placement_test
 
 import (
 	"math"
 	"testing"
+
+	. "github.com/distorch/distorch/placement"
 )
 
 // TestClientNodeNeedsNoNetwork: of two equal nodes, the one with the client gets the model, and pays no hops.

@@ -12,6 +12,7 @@ import (
 	"strings"
 
 	"github.com/distorch/distorch/internal/planner/arithmetic"
+	"github.com/distorch/distorch/model/tensor"
 	"github.com/distorch/distorch/placement"
 	"github.com/distorch/distorch/placement/whatif"
 )
@@ -99,11 +100,12 @@ func (u *UNet) Table(t whatif.Tables, size int) (placement.Model, int, error) {
 			return placement.Model{}, 0, fmt.Errorf("model %s: workload %q: it takes only WxH, batch and tokens", u.Name, t.Workload)
 		}
 	}
-	bytesOf := map[placement.DType]placement.Bytes{"f16": 2, "bf16": 2, "f32": 4}
-	element := bytesOf[t.DType]
-	if element == 0 || bytesOf[t.Stored] == 0 {
-		return placement.Model{}, 0, fmt.Errorf("model %s cannot be planned in %s, stored as %s; choose f16, bf16 or f32 for both", u.Name, t.DType, t.Stored)
+	element := map[placement.DType]placement.Bytes{"f16": 2, "bf16": 2, "f32": 4}[t.DType]
+	stored, err := tensor.ParseDType(strings.ToUpper(string(t.Stored)))
+	if element == 0 || err != nil {
+		return placement.Model{}, 0, fmt.Errorf("model %s cannot be planned in %s, stored as %s; compute in f16, bf16 or f32", u.Name, t.DType, t.Stored)
 	}
+	storedElements, storedBytes := stored.Block()
 	const (
 		pixelsPerLatent = 64 / 4 // per element of the latent
 		pixelsPerToken  = 256    // where most of the work is done
@@ -114,14 +116,18 @@ func (u *UNet) Table(t whatif.Tables, size int) (placement.Model, int, error) {
 	scaled := func(elements float64) placement.Bytes { return placement.Bytes(rows*area*elements) * element }
 	latent, context := placement.Bytes(rows*pixels/pixelsPerLatent)*element, placement.Bytes(rows)*u.sizes.context*element
 	m := placement.Model{
-		Name: u.Name, ComputeDType: t.DType, StoredDType: t.DType, Tokens: rows * pixels / pixelsPerToken,
+		Name: u.Name, ComputeDType: t.DType, StoredDType: t.Stored, Tokens: rows * pixels / pixelsPerToken,
 		Head: placement.Cost{Weights: u.sizes.otherParameters * element}, Vec: context, Input: latent, Output: latent,
 	}
 	for _, b := range u.sizes.blocks {
-		m.Runs = append(m.Runs, placement.Run{Name: b.name, Count: 1, Boundary: scaled(b.boundary), Block: placement.Cost{
+		c := placement.Cost{
 			Weights: b.parameters * element, Linear: rows * area * b.linear, Attention: rows * area * area * b.attention,
 			Elementwise: scaled(b.elementwise), Scratch: scaled(b.boundary + liveResults*b.largest),
-		}})
+		}
+		if weights := b.parameters * placement.Bytes(storedBytes) / placement.Bytes(storedElements); weights < c.Weights {
+			c.Weights, c.Staging, c.Expansion = weights, c.Weights, c.Weights
+		}
+		m.Runs = append(m.Runs, placement.Run{Name: b.name, Count: 1, Boundary: scaled(b.boundary), Block: c})
 	}
 	return m, max(1, int(inFlight)), nil
 }

@@ -108,7 +108,7 @@ func (a Advisor) findModel(q *Question, in *inputs) (needed []header.Range, err 
 		if err != nil {
 			return nil, err
 		}
-		q.Model, q.Format = cmp.Or(q.Model, defaultModel), cmp.Or(q.Format, formatID(m.Defaults(whatif.Tables{}).Stored))
+		q.Model, q.Format = cmp.Or(q.Model, defaultModel), cmp.Or(q.Format, formatID(m.Defaults(whatif.Tables{DType: "bf16"}).Stored))
 		in.model, in.title, in.modelFlag = newCachedModel(m), title, q.Model
 		return nil, nil
 	}

@@ -19,6 +19,8 @@ const (
 	queuePrompts = 200
 	// minImageSpeedup is the lowest speed of one image, relative to ComfyUI alone, that a faster queue justifies.
 	minImageSpeedup = 0.97
+	// maxReplicas is the number of prompts that the node pack samples at once.
+	maxReplicas = 8
 	// minReplicaShare is the smallest share of a queue for which the coordinator adds a replica.
 	minReplicaShare = 0.05
 	// keepGain is the smallest speed-up for which a part stays inside ComfyUI.
@@ -162,7 +164,9 @@ func (q queue) replicas(p Problem) []Option {
 	}
 	rate := 0.0
 	for i, o := range added {
-		if rate += 1 / o.Call; i == p.MaxReplicas && i > 0 || 1/o.Call < minReplicaShare*rate && !slices.Contains(q.first.Devices(), o.Uses[0].Device) {
+		rate += 1 / o.Call
+		isLoaded := slices.Contains(q.first.Devices(), o.Uses[0].Device)
+		if i == min(cmp.Or(p.MaxReplicas, maxReplicas), maxReplicas) || !isLoaded && 1/o.Call < minReplicaShare*rate {
 			return added[:i]
 		}
 	}
