@@ -17,6 +17,7 @@ import (
 	"github.com/distorch/distorch/internal/kernels"
 	"github.com/distorch/distorch/internal/planner"
 	"github.com/distorch/distorch/internal/planner/workflow"
+	"github.com/distorch/distorch/internal/recording"
 	"github.com/distorch/distorch/placement"
 	"github.com/distorch/distorch/placement/catalogue"
 	"github.com/distorch/distorch/placement/cluster"
@@ -171,5 +172,10 @@ func TestUNetsByName(t *testing.T) {
 	// SDXL's U-Net has 2.57 billion parameters. Each GPU computes one condition.
 	if v := r.Verdict; math.Abs(float64(r.Plan.Weights)/2/2.57e9-1) > 0.01 || v.Kind != planner.KindReplicas || v.Comparison.Speedup < 1.5 || v.Kinds[2].Fits {
 		t.Errorf("weights of %s, %+v, %+v", r.Plan.Weights, v.Kinds, v.Comparison)
+	}
+	// On fast GPUs, a step cannot be shorter than the recording of both conditions, so SD 1.5 gains nothing for an image.
+	v := answer(t, question(t, "sd1.5", household(t, "1gbps", "rtx5090", "rtx5090"))).Verdict
+	if least := recording.RecordSeconds(2 * 1150); v.StepSeconds < least || v.Kinds[4].StepSeconds < least || v.Comparison.Speedup > 1 {
+		t.Errorf("a step takes %g s, and recording %g s; %+v, %+v", v.StepSeconds, least, v.Kinds, v.Comparison)
 	}
 }

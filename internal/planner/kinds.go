@@ -208,7 +208,8 @@ func (c *comparison) replicas() KindPlan {
 	case limit < 2:
 		return KindPlan{Kind: KindReplicas, Reason: "the limits allow one copy"}
 	}
-	out := KindPlan{Kind: KindReplicas, Fits: true, Times: Times{StepSeconds: copies[int(c.forwards)-1].forward}}
+	step := max(copies[int(c.forwards)-1].forward, c.forwards*c.base.Problem.Model.MinStep)
+	out := KindPlan{Kind: KindReplicas, Fits: true, Times: Times{StepSeconds: step}}
 	rate := 0.0 // forwards per second
 	for _, m := range copies[:min(limit, len(copies))] {
 		rate += 1 / m.queue

@@ -12,6 +12,7 @@ import (
 	"strings"
 
 	"github.com/distorch/distorch/internal/planner/arithmetic"
+	"github.com/distorch/distorch/internal/recording"
 	"github.com/distorch/distorch/model/tensor"
 	"github.com/distorch/distorch/placement"
 	"github.com/distorch/distorch/placement/whatif"
@@ -122,12 +123,14 @@ func (u *UNet) Table(t whatif.Tables, size int) (placement.Model, int, error) {
 	for _, b := range u.sizes.blocks {
 		c := placement.Cost{
 			Weights: b.parameters * element, Linear: rows * area * b.linear, Attention: rows * area * area * b.attention,
-			Elementwise: scaled(b.elementwise), Scratch: scaled(b.boundary + liveResults*b.largest),
+			Elementwise: scaled(b.elementwise), Scratch: scaled(b.boundary + liveResults*b.largest), Issue: recording.IssueSeconds(b.operations),
 		}
 		if weights := b.parameters * placement.Bytes(storedBytes) / placement.Bytes(storedElements); weights < c.Weights {
 			c.Weights, c.Staging, c.Expansion = weights, c.Weights, c.Weights
 		}
 		m.Runs = append(m.Runs, placement.Run{Name: b.name, Count: 1, Boundary: scaled(b.boundary), Block: c})
+		m.MinStep += recording.RecordSeconds(b.operations)
 	}
+	m.Runs = GroupBlocks(m.Runs, ClusterBlocks(m.Runs))
 	return m, max(1, int(inFlight)), nil
 }

@@ -56,7 +56,7 @@ const (
 
 // DequantiseBytes returns the bytes that unfused dequantisation to 16 bits moves on a GPU per weight.
 func DequantiseBytes(kind kernels.FormatKind) float64 {
-	return kernels.FormatRates{FP8: 19, Int8: 21, Packed: 24, Lookup: 40, Rotated: 65}.Of(kind)
+	return kernels.FormatRates{FP8: 7, Int8: 21, Packed: 24, Lookup: 40, Rotated: 65}.Of(kind)
 }
 
 // DequantiseRates returns the rates of unfused dequantisation on a GPU with this memory bandwidth, in bytes/s.

@@ -87,7 +87,7 @@ func TestKernelsFollowTheGPUAndTheFormat(t *testing.T) {
 
 // The blocks of FLUX.1 have 11.83e9 weights, and an RTX 3090 moves 0.85 × 936 GB/s.
 func TestDequantisationCostsByFormat(t *testing.T) {
-	for stored, bytes := range map[string]float64{"fp8": 19, "q8_0": 21, "q4_k": 24, "nvfp4": 40, "int8_convrot": 65} {
+	for stored, bytes := range map[string]float64{"fp8": 7, "q8_0": 21, "q4_k": 24, "nvfp4": 40, "int8_convrot": 65} {
 		want := 11.83e9 * bytes / (0.85 * 936e9)
 		if got := flux(t, pcs("rtx3090"), stored, kernels.Exact).Stages[0].Expansion; !near(got, want, 0.01) {
 			t.Errorf("%s: %.3f s of dequantisation, want %.3f s", stored, got, want)

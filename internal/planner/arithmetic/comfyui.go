@@ -51,13 +51,6 @@ func (b Baseline) OnNode(id placement.NodeID) Baseline {
 // Compare returns the forecast for ComfyUI alone beside a plan's step time, or nil if no node has a usable GPU. The
 // notes say whether the precision makes the plan much slower.
 func (b Baseline) Compare(o placement.Objective, planSeconds float64) (alone *report.ComfyUIAlone, notes []string) {
-	best, forward, hasGPU := b.fastestGPU()
-	switch {
-	case !hasGPU:
-		return nil, nil
-	case math.IsInf(forward, 1):
-		return &report.ComfyUIAlone{}, nil
-	}
 	forwards := 1
 	switch o.Kind {
 	case placement.ObjectivePair:
@@ -65,6 +58,17 @@ func (b Baseline) Compare(o placement.Objective, planSeconds float64) (alone *re
 	case placement.ObjectiveBatch:
 		forwards = max(1, o.Size)
 	case placement.ObjectiveLatency, placement.ObjectiveThroughput:
+	}
+	b.Stored.Runs = slices.Clone(b.Stored.Runs)
+	for i := range b.Stored.Runs {
+		b.Stored.Runs[i].Block.Issue /= float64(forwards) // ComfyUI issues them as one batch
+	}
+	best, forward, hasGPU := b.fastestGPU()
+	switch {
+	case !hasGPU:
+		return nil, nil
+	case math.IsInf(forward, 1):
+		return &report.ComfyUIAlone{}, nil
 	}
 	alone = &report.ComfyUIAlone{
 		Fits: true, NodeName: best.node.Label(), Device: best.ID, StepSeconds: float64(forwards) * forward, Kernels: b.comfyUIChoice(best).Kernels.String(),

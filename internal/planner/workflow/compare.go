@@ -55,7 +55,7 @@ func Compare(p Problem, c ComfyUI) *Comparison {
 	p.Parts = slices.Clone(p.Parts)
 	var roles []Role
 	for i := range p.Parts {
-		p.Parts[i].Place, roles = cachedWithCallCost(p.Parts[i].Place), append(roles, p.Parts[i].Role)
+		p.Parts[i].Place, roles = cachedWithCallCost(p.Parts[i]), append(roles, p.Parts[i].Role)
 	}
 	p.Replica = cachedReplicas(p.Replica)
 	var best *Comparison
@@ -105,10 +105,10 @@ func (p Problem) forecastKeeping(c ComfyUI, kept []Role) *Comparison {
 		return nil
 	}
 	out := &Comparison{Keep: kept, Distorch: c.withLocalParts(d.Chosen, kept)}
-	q := queue{busy: map[Device]float64{}, taken: map[Device]placement.Bytes{}, layout: out.Distorch}
+	q := queue{busy: map[Role]float64{}, taken: map[Device]placement.Bytes{}, layout: out.Distorch}
 	for _, part := range c.Parts {
 		if slices.Contains(kept, part.Role) {
-			q.busy[c.device()] += part.Seconds
+			q.busy[part.Role] = part.Seconds
 		}
 	}
 	for i, o := range d.Chosen.options {
@@ -116,8 +116,8 @@ func (p Problem) forecastKeeping(c ComfyUI, kept []Role) *Comparison {
 			q.first, q.steps = o, float64(p.Parts[i].Calls)
 			continue
 		}
+		q.busy[p.Parts[i].Role] = o.Busy
 		for _, u := range o.Uses {
-			q.busy[u.Device] += o.Busy
 			q.taken[u.Device] += u.Peak
 		}
 	}
@@ -131,7 +131,7 @@ type queue struct {
 	layout Layout
 	first  Option // the diffusion model's placement for one image
 	steps  float64
-	busy   map[Device]float64         // seconds per prompt in which a device runs other parts
+	busy   map[Role]float64           // seconds per prompt in which another part occupies its devices
 	taken  map[Device]placement.Bytes // by other parts
 }
 
@@ -176,15 +176,20 @@ func (q queue) replicas(p Problem) []Option {
 // forecast returns the time per prompt, and the devices that sample.
 func (q queue) forecast(replicas []Option) (seconds float64, devices []Device) {
 	var jobs []float64
-	serial, start := q.layout.LoadSeconds, 0.0
+	serial, start := q.layout.LoadSeconds+q.layout.DecodeSeconds, 0.0 // ComfyUI waits for every decoding
 	for i, o := range replicas {
-		jobs = append(jobs, q.steps*o.Call)
-		for _, d := range o.Devices() {
-			serial += q.busy[d] * jobs[0] / jobs[i] // the same share of the first replica's throughput
+		shared := func(role Role) float64 { // the seconds per prompt that a part takes from this replica
+			if slices.ContainsFunc(q.layout.DevicesOf(role), func(d Device) bool { return slices.Contains(o.Devices(), d) }) {
+				return q.busy[role]
+			}
+			return 0
 		}
+		jobs = append(jobs, q.steps*o.Call+q.layout.EncodeSeconds-shared(TextEncoder)) // it waits for its own encoding
+		taken := shared(TextEncoder)
 		if i > 0 {
-			start = max(start, o.FromDisk)
+			taken, start = taken+shared(VAE), max(start, o.FromDisk)
 		}
+		serial += taken * jobs[0] / jobs[i] // as the same share of the first replica's throughput
 	}
 	_, counts := schedule(jobs, serial, queuePrompts, start)
 	for i, o := range replicas {
@@ -192,8 +197,7 @@ func (q queue) forecast(replicas []Option) (seconds float64, devices []Device) {
 			devices = append(devices, o.Devices()...)
 		}
 	}
-	// Prompts are encoded one after another, and so are decoded.
-	seconds = max(QueueSeconds(jobs, serial, queuePrompts, start)/queuePrompts, q.layout.EncodeSeconds, q.layout.DecodeSeconds)
+	seconds = max(QueueSeconds(jobs, serial, queuePrompts, start)/queuePrompts, q.busy[TextEncoder])
 	if seconds >= q.layout.ImageSeconds {
 		return q.layout.ImageSeconds, q.first.Devices()
 	}
@@ -207,14 +211,14 @@ type placed struct {
 }
 
 // cachedWithCallCost returns a [Part.Place] that adds the fixed cost of a call, and searches once for each argument.
-func cachedWithCallCost(place func([]Device) (Option, bool)) func([]Device) (Option, bool) {
+func cachedWithCallCost(part Part) func([]Device) (Option, bool) {
 	cache := map[string]placed{}
 	return func(devices []Device) (Option, bool) {
 		key := fmt.Sprintf("%q", devices)
 		p, isCached := cache[key]
 		if !isCached {
-			p.Option, p.fits = place(devices)
-			p.Call += callSeconds
+			p.Option, p.fits = part.Place(devices)
+			p.Call += callSeconds + part.Recording
 			cache[key] = p
 		}
 		return p.Option, p.fits

@@ -8,6 +8,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/distorch/distorch/internal/recording"
 	"github.com/distorch/distorch/placement"
 )
 
@@ -53,6 +54,8 @@ func (c Cluster) problem(tables map[Role]placement.Model, steps int) Problem {
 			largest = max(largest, p.Memory[d])
 		}
 		p.Parts = []Part{c.part(TextEncoder, tables[TextEncoder]), diffusion, c.part(VAE, tiled(tables[VAE], largest))}
+		const operationsPerLayer = 42 // counted on CLIP-L
+		p.Parts[0].Recording = recording.RecordSeconds(operationsPerLayer * tables[TextEncoder].Blocks())
 	}
 	if given := c.Problem.Constraints; given.MaxNodes > 0 || given.MaxPipelines > 0 {
 		p.MaxReplicas = min(cmp.Or(given.MaxNodes, given.MaxPipelines), cmp.Or(given.MaxPipelines, given.MaxNodes))

@@ -93,6 +93,8 @@ func (o Option) joinsNodes() bool {
 type Part struct {
 	Role  Role
 	Calls int // per image: the sampler's steps, or 1
+	// Recording is the time in which ComfyUI records a call before it sends it, in seconds. Only [Compare] counts it.
+	Recording float64
 	// Place returns the fastest placement on the given devices, or false if the part does not fit there. Nil means all
 	// devices. A part that the user has placed returns that placement for any devices.
 	Place func([]Device) (Option, bool)

@@ -35,7 +35,7 @@ func (c pcs) problem() Problem {
 		return o
 	}
 	part := func(role Role, calls int, size placement.Bytes, seconds float64) Part {
-		return Part{role, calls, func(devices []Device) (Option, bool) {
+		return Part{Role: role, Calls: calls, Place: func(devices []Device) (Option, bool) {
 			if devices == nil && role == Diffusion && c.spreadStep > 0 {
 				return Option{Uses: []Use{{Device: fast, Peak: size}, {Device: weak, Peak: size}}, Call: c.spreadStep, Busy: c.spreadStep, FromDisk: float64(size)}, true
 			}
