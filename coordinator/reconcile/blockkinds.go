@@ -24,6 +24,9 @@ func (t *costTable) groupBlocks() {
 func addOverheads(m *placement.Model, p *graph.Program) {
 	total := 0
 	issue := func(s *graph.Segment) float64 {
+		if s.Recorded() == nil {
+			return 0
+		}
 		total += s.Recorded().Operations
 		return recording.IssueSeconds(s.Recorded().Operations)
 	}

@@ -143,6 +143,14 @@ func TestOnePCKeepsItsLoaders(t *testing.T) {
 	}
 }
 
+// TestGroupBecomesReplicasForAQueue: on a fast link one image is divided by tokens, and a queue still doubles.
+func TestGroupBecomesReplicasForAQueue(t *testing.T) {
+	c := compare(t, "wan2.2-14b-lightning-fp8", household(t, "10gbps", "rtx3090", "rtx3090"))
+	if c.Speedup < 1.3 || c.Speedup > 1.6 || c.QueueSpeedup < 1.9 {
+		t.Errorf("one video gains %.2f, and a queue %.2f", c.Speedup, c.QueueSpeedup)
+	}
+}
+
 // TestFP8KernelPaysNoDequantisation: a GPU without the fp8 kernel does not slow down a GPU that has it.
 func TestFP8KernelPaysNoDequantisation(t *testing.T) {
 	step := func(gpus ...string) float64 {

@@ -122,6 +122,12 @@ func (p Problem) forecastKeeping(c ComfyUI, kept []Role) *Comparison {
 		}
 	}
 	out.Distorch.QueueImageSeconds, out.QueueDevices = q.forecast(q.replicas(p))
+	if q.first.IsGroup {
+		q.first.IsReplicated = true
+		if seconds, devices := q.forecast(q.replicas(p)); seconds < out.Distorch.QueueImageSeconds {
+			out.Distorch.QueueImageSeconds, out.QueueDevices = seconds, devices
+		}
+	}
 	return out
 }
 
@@ -135,26 +141,31 @@ type queue struct {
 	taken  map[Device]placement.Bytes // by other parts
 }
 
-// replicas returns the placements that sample prompts: the loaded ones, and one on each node that these do not use.
+// replicas returns the placements that sample prompts: the loaded ones, and one on each other device. A further device
+// of a node must have the numerics class of the first replica.
 func (q queue) replicas(p Problem) []Option {
 	var added []Option
-	used := q.first.Devices()
-	for _, d := range used {
-		if !q.first.IsReplicated {
-			break
-		}
-		if o, fits := p.Replica(d, 0); fits { // the layout has counted the evictions there
-			o.FromDisk = 0
-			added = append(added, o)
-		}
+	var sampling []Device
+	loaded, class := q.first.Devices(), ""
+	if !q.first.IsReplicated {
+		sampling, class = q.first.Devices(), q.first.Class
 	}
 	for _, d := range p.Devices {
-		if slices.ContainsFunc(used, func(other Device) bool { return other.Node == d.Node }) {
+		taken, isLoaded := q.taken[d], slices.Contains(loaded, d)
+		if slices.Contains(sampling, d) || len(added) == maxReplicas {
 			continue
 		}
-		if o, fits := p.Replica(d, q.taken[d]); fits {
-			added, used = append(added, o), append(used, d)
+		if isLoaded { // the layout has counted the evictions there
+			taken = 0
 		}
+		o, fits := p.Replica(d, taken)
+		if !fits || o.Class != class && slices.ContainsFunc(sampling, d.isOnSameNode) {
+			continue
+		}
+		if isLoaded && !q.first.IsGroup {
+			o.FromDisk = 0
+		}
+		added, sampling, class = append(added, o), append(sampling, d), cmp.Or(class, o.Class)
 	}
 	slices.SortStableFunc(added, func(a, b Option) int { return cmp.Compare(a.Call, b.Call) })
 	if !q.first.IsReplicated {

@@ -186,9 +186,10 @@ func NewOption(plan *placement.Plan) Option {
 		forwards = 2
 	}
 	for _, s := range plan.Stages {
+		o.Class = cmp.Or(o.Class, s.Class)
 		busy := forwards * (s.Compute + s.Expansion + s.Stall)
 		if len(s.Members) > 0 { // they also wait for each other
-			busy = o.Call - o.Transfer
+			busy, o.IsGroup = o.Call-o.Transfer, len(plan.Stages) == 1
 		}
 		o.Busy = min(o.Call, max(o.Busy, busy))
 	}

@@ -26,7 +26,7 @@ const (
 	// minGain is the smallest speed-up for which a part leaves the fastest GPU.
 	minGain = 1.005
 	// minGroupGain is the smallest speed-up of an image for which one step is divided between nodes. A queue gains
-	// more from these nodes as replicas.
+	// more from these nodes as replicas, and each switch between both loads the model again.
 	minGroupGain = 1.1
 )
 
@@ -53,6 +53,8 @@ type Device struct {
 	ID   string `json:"device"`
 }
 
+func (d Device) isOnSameNode(other Device) bool { return d.Node == other.Node }
+
 // Use is the memory that a part takes on one device and its node.
 type Use struct {
 	Device
@@ -71,7 +73,9 @@ type Option struct {
 	FromDisk float64 // to return after it was unloaded
 	Move     float64 // once, to get there from its present place
 
-	IsReplicated bool // each of its pipelines can run a prompt of its own
+	Class        string // the numerics class of its first stage
+	IsReplicated bool   // each of its pipelines can run a prompt of its own
+	IsGroup      bool   // its devices share tokens, and each becomes a replica if that is faster for a queue
 }
 
 // Devices returns the devices whose memory the option uses.
