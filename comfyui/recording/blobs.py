@@ -8,6 +8,7 @@ from __future__ import annotations
 import collections
 import functools
 import weakref
+import zlib
 from typing import Any
 
 import torch
@@ -49,6 +50,20 @@ class Blob:
 
 # Brought files by their name in graphs. The weights of a file keep it alive.
 _brought: weakref.WeakValueDictionary[str, Blob] = weakref.WeakValueDictionary()
+# The same files by _fingerprint. A file keeps its tensors alive, so their ids are not reused.
+_by_fingerprint: weakref.WeakValueDictionary[tuple[Any, ...], Blob] = weakref.WeakValueDictionary()
+
+
+def _fingerprint(tensors: dict[str, torch.Tensor]) -> tuple[Any, ...]:
+    """Returns a key that is equal for the same tensor objects, unless one has been changed in place.
+
+    ComfyUI keeps a LoRA's tensors while its strength changes. Packing and hashing them again would take several times
+    as long as their CRC. Tensors of inference mode have no version counter.
+    """
+    crc = 0
+    for t in tensors.values():
+        crc = zlib.crc32(t.detach().to("cpu").contiguous().view(-1).view(torch.uint8).numpy().data, crc)
+    return (crc, *((name, id(t), t.dtype, t.shape) for name, t in tensors.items()))
 
 
 def bring(tensors: dict[str, torch.Tensor]) -> dict[str, torch.Tensor]:
@@ -57,8 +72,8 @@ def bring(tensors: dict[str, torch.Tensor]) -> dict[str, torch.Tensor]:
     Small tensors, and those with a dtype that no weight has, are returned unchanged.
     """
     large = {k: t for k, t in tensors.items() if t.dtype in api.WEIGHT_DTYPES and t.numel() > MAX_SMALL_ELEMENTS}
-    blob = Blob(large)
     with calls.unrecorded():
+        blob = _by_fingerprint.setdefault(_fingerprint(large), Blob(large))
         file = PREFIX + blob.digest
     blob = _brought.setdefault(file, blob)
     weights = {k: api.weight(file, k, t.shape, t.dtype, functools.partial(blob.read, k)) for k, t in large.items()}

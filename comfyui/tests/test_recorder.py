@@ -315,6 +315,19 @@ class Weights(Case):
         self.assertTrue(torch.equal(self.call(torch.add, self.w, brought["up"]), self.real + up))
         self.assertRegex(self.backend.graphs[0].files[1], "^blob:[0-9a-f]{64}$")
 
+    def test_a_file_is_hashed_again_only_if_its_tensors_change(self):
+        tensors = {"up": noise(8, 8, seed=4).t()}
+        with mock.patch.object(blobs, "digest", wraps=blobs.digest) as digest:
+            brought = [self.backend.bring(tensors), self.backend.bring(dict(tensors))]
+            self.assertEqual(digest.call_count, 1)
+            tensors["up"].neg_()
+            brought.append(self.backend.bring(tensors))
+        for weights in brought:
+            self.call(torch.add, self.w, weights["up"])
+        first, again, changed = (graph.files[1] for graph in self.backend.graphs)
+        self.assertEqual(first, again)
+        self.assertNotEqual(first, changed)
+
 
 class Refusals(Case):
     def test_refusals_name_the_cause_and_the_line(self):
