@@ -123,8 +123,10 @@ func (w *reconciler) retainWeights(e *entry, reason string) {
 		}
 		w.setPlan(w.evictedPlan(spec, &eviction), cause{class: event.CauseEvicted, text: reason})
 		for k := range kept.Stages {
-			if s := &kept.Stages[k]; !e.use().Free {
-				s.Retained = min(e.weightsOnGPU(i, k), w.spareGPUMemory(s))
+			s := &kept.Stages[k]
+			n := min(e.weightsOnGPU(i, k), w.spareGPUMemory(s))
+			if holdsBlock := n >= s.wholeCopy()/uint64(max(s.Blocks, 1)); holdsBlock && !e.use().Free {
+				s.Retained = n
 			}
 		}
 	}
