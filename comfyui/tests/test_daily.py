@@ -22,7 +22,7 @@ import test_cluster
 import torch
 from test_cluster import kohya, patches, sample
 
-from comfyui import client, cluster, connection, machine, nodes, unload, wire
+from comfyui import client, cluster, comparison, connection, machine, nodes, unload, wire
 
 GPU = "sim:0 memory=14MB h2d=20MB/s threads=1"
 WAIT_SECONDS = 120
@@ -192,6 +192,16 @@ class Daily(unittest.TestCase):
         self.assertTrue(is_offloading(self.deployment()))
         self.assertTrue(torch.equal(image(model, 64, 128), portrait))
         self.assertFalse(is_offloading(self.deployment()), "one large image slows all later ones")
+
+    def test_comparisons_are_with_comfyui_on_this_machine(self) -> None:
+        with (
+            unittest.mock.patch.dict(os.environ, {machine.VARIABLE: "b"}),
+            unittest.mock.patch.object(machine, "THIS", machine.Machine()),
+        ):
+            image(self.studio.load("demo"))
+            assert self.studio.last_image is not None
+            self.assertEqual(self.studio.last_image.rival, "ComfyUI alone")
+            self.assertEqual(comparison.for_deployment(self.studio.own, "studio-demo")["comfyui_node"], "b")
 
     def test_clients_share_a_model(self) -> None:
         first, second = with_loras(self.studio.load("demo"), 1), with_loras(self.attic.load("demo"), 2)

@@ -71,7 +71,7 @@ function Splits({ answer }: { answer: PlannerAnswer }) {
     <table class="planner-splits">
       <thead>
         <tr>
-          <th scope="col">Kind of split</th>
+          <th scope="col">Kind of split, sampling only</th>
           <th scope="col">Per step</th>
           <th scope="col">All steps</th>
           <th scope="col">In a queue</th>
