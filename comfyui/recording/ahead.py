@@ -17,6 +17,7 @@ from . import calls
 from .graph import Graph
 
 MAX_GRAPHS = 4  # that are remembered; patches such as PAG alternate between graphs
+MAX_KNOWN_GRAPHS = 64  # whose changing inputs are remembered across runs
 
 
 def is_equal(a: torch.Tensor, b: torch.Tensor) -> bool:
@@ -61,7 +62,12 @@ class Prediction:
 class Predictor:
     """Learns the sequence of graphs of one branch of one run."""
 
-    def __init__(self) -> None:
+    def __init__(self, known: dict[str, set[int]] | None = None) -> None:
+        """known has the inputs that changed in earlier runs, by digest, and gets those of this run.
+
+        With it, the second step need not wait for constants that Python makes late.
+        """
+        self._known = {} if known is None else known
         # By digest: the latest graph, and the inputs that have changed. None means that it was seen only once.
         self._graphs: dict[str, tuple[Graph, set[int] | None]] = {}
         self._successors: dict[str, str] = {}
@@ -81,10 +87,13 @@ class Predictor:
         is_right = prediction is not None and prediction.matches(graph)
         if prediction is not None:
             self.is_reliable = is_right
-        previous, changing = self._graphs.pop(graph.digest, (None, None))
+        previous, changing = self._graphs.pop(graph.digest, (None, self._known.get(graph.digest)))
         if previous is not None and (changing is None or not is_right):
             pairs = enumerate(zip(previous.inputs, graph.inputs))
             changing = (changing or set()) | {i for i, (a, b) in pairs if not is_equal(a.data, b.data)}
+            if len(self._known) >= MAX_KNOWN_GRAPHS:
+                self._known.clear()
+            self._known[graph.digest] = changing
         self._graphs[graph.digest] = graph, changing
         self._successors[self._last], self._last = graph.digest, graph.digest
         if len(self._graphs) > MAX_GRAPHS:

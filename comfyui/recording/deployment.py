@@ -30,6 +30,8 @@ MAX_GRAPHS = 8  # of one request for a deployment
 MIN_CHECKED_BYTES = 16 << 20  # of a forward's inputs; smaller ones are sent without asking for the limit
 OLD_COORDINATOR = "the coordinator is too old to run recorded models; install this node pack's version of distorch on every PC"
 
+_changing_inputs: dict[str, set[int]] = {}  # shared by the predictors of all runs
+
 
 class NoRoom(ClusterError):
     """A graph fits on no device of the cluster, or its inputs exceed the coordinator's limit."""
@@ -152,7 +154,7 @@ class _History:
     """What the forwards of one branch of a run teach about the next one."""
 
     def __init__(self) -> None:
-        self.kept, self.predictor = blobs.KeptInputs(), Predictor()
+        self.kept, self.predictor = blobs.KeptInputs(), Predictor(_changing_inputs)
 
 
 class _Sampling:

@@ -366,9 +366,9 @@ class Limits(Case):
 
 
 class Prediction(Case):
-    def predict(self, functions):
+    def predict(self, functions, known=None):
         """Returns for each step whether a prediction was sent and whether it was right."""
-        test, predictor, steps = self, ahead.Predictor(), []
+        test, predictor, steps = self, ahead.Predictor(known), []
 
         class Backend:
             def observe(self):
@@ -394,8 +394,10 @@ class Prediction(Case):
             is_early.append(backend.sent)
             return (x - y) * torch.full((8,), 3.0)
 
-        self.assertEqual(self.predict([step] * 4), [(False, False)] + [(True, True)] * 3)
-        self.assertEqual(is_early, [False, False, True, True])
+        known = {}
+        for _ in range(2):
+            self.assertEqual(self.predict([step] * 4, known), [(False, False)] + [(True, True)] * 3)
+        self.assertEqual(is_early, [False, False, True, True] + [False, True, True, True])
 
     def test_nothing_is_sent_while_graphs_keep_changing(self):
         steps = self.predict([lambda _, x, i=i: x @ self.w * min(i, 4) for i in range(7)])
