@@ -20,6 +20,7 @@ type balancer struct {
 	last     partition
 	missed   float64    // forwards' worth of time that a new partition would have saved
 	slow     int        // forwards in a row that the first member would have done sooner alone
+	losing   int        // the same for a smaller loss
 	dims     graph.Dims // of the first member's last forward
 	alone    float64    // seconds that it would have taken for all of that
 }
@@ -38,6 +39,9 @@ const (
 	// slowRatio and slowSeconds say how much slower than the leader alone a group's forward may be.
 	// After slowForwards such forwards in a row, the followers are quarantined.
 	slowRatio, slowSeconds, slowForwards = 1.25, 0.5, 3
+	// lossRatio, lossSeconds and lossForwards are the same for a smaller loss. It must last until a
+	// trial of several chunks is over.
+	lossRatio, lossSeconds, lossForwards = 1.05, 0.1, 3 + trialForwards
 )
 
 // work describes the work of one forward.
@@ -83,7 +87,7 @@ func (d *partition) load(member int) float64 {
 	return own*(1-d.attention) + float64(d.tokens)*d.attention*d.heads[member]
 }
 
-// learn records a member's compute time. The first measurement also rescales the planned speeds of
+// learn records a member's time for its tokens. The first measurement also rescales the planned speeds of
 // the others.
 func (p *balancer) learn(member int, d *partition, seconds float64) {
 	if d.parts[member].Len() <= 0 || !(seconds > 0) {
@@ -201,18 +205,22 @@ func (p *balancer) timeout(dims graph.Dims) float64 {
 }
 
 // isSlowerThanAlone reports whether the leader alone would have been faster than the group in the
-// recent forwards.
-func (p *balancer) isSlowerThanAlone(tokens int64, seconds float64) bool {
-	alone := float64(tokens) / p.speed[0]
-	if !p.measured[0] || seconds < alone*slowRatio || seconds < alone+slowSeconds {
-		p.slow = 0
+// recent forwards. It follows recordLeader. A small loss counts only if isIdentical says that the
+// leader alone computes the same output.
+func (p *balancer) isSlowerThanAlone(seconds float64, isIdentical bool) bool {
+	count := func(n int, ratio, margin float64) int {
+		if p.alone == 0 || seconds < p.alone*ratio || seconds < p.alone+margin {
+			return 0
+		}
+		return n + 1
+	}
+	if p.slow = count(p.slow, slowRatio, slowSeconds); isIdentical {
+		p.losing = count(p.losing, lossRatio, lossSeconds)
+	}
+	if p.slow < slowForwards && p.losing < lossForwards {
 		return false
 	}
-	p.slow++
-	if p.slow < slowForwards {
-		return false
-	}
-	p.slow = 0
+	p.slow, p.losing = 0, 0
 	return true
 }
 

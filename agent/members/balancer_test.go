@@ -6,6 +6,7 @@ package members
 import (
 	"slices"
 	"testing"
+	"time"
 
 	"github.com/distorch/distorch/model/graph"
 	"github.com/distorch/distorch/model/graph/shares"
@@ -87,12 +88,12 @@ func TestFirstMemberHasTokens(t *testing.T) {
 // Where the way between members is slow, the first one alone is faster.
 func TestAloneWhereLinksAreSlow(t *testing.T) {
 	p := newBalancer([]float64{0.5, 0.5}, nil)
-	p.learnt(0, 500, 1)
+	p.alone = 2
 	for _, c := range []struct {
 		seconds float64
 		alone   bool
 	}{{1.1, false}, {2.2, false}, {3, false}, {3, false}, {3, true}, {1.1, false}, {3, false}} {
-		if got := p.isSlowerThanAlone(1000, c.seconds); got != c.alone {
+		if got := p.isSlowerThanAlone(c.seconds, false); got != c.alone {
 			t.Errorf("a forward of %v s where the first member takes 2 s: alone %v", c.seconds, got)
 		}
 	}
@@ -192,6 +193,39 @@ func TestNoiseDoesNotRepartitionShortForwards(t *testing.T) {
 		p.learn(1, &d, 1.5*seconds)
 		if next := p.split(w, here); (next.parts[0] == d.parts[0]) != isKept {
 			t.Errorf("forwards of %g s: the partition went from %v to %v", seconds, d.parts, next.parts)
+		}
+	}
+}
+
+func TestLastingSmallLossEndsGroup(t *testing.T) {
+	for _, isIdentical := range []bool{true, false} {
+		p := &balancer{alone: 0.55}
+		for n := 1; n <= 2*lossForwards; n++ {
+			if got := p.isSlowerThanAlone(0.8, isIdentical); got != (isIdentical && n%lossForwards == 0) {
+				t.Errorf("forward %d, identical output %v: alone %v", n, isIdentical, got)
+			}
+		}
+	}
+}
+
+// The leader attends all heads, so the follower sends Q, K and V of its tokens.
+func TestIdleFollowerGetsTokensOnlyOnFastLink(t *testing.T) {
+	for _, c := range []struct {
+		sendPerToken time.Duration
+		min, max     int64
+	}{{2 * time.Millisecond, 150, 200}, {10 * time.Microsecond, 450, 520}} {
+		p, w, here := newBalancer([]float64{0.82, 0.18}, []float64{1, 0}), work{tokens: 1000}, []bool{true, true}
+		var d partition
+		for range 10 {
+			d = p.split(w, here)
+			const computePerToken = 600 * time.Microsecond
+			leader, follower := time.Duration(d.parts[0].Len()), time.Duration(d.parts[1].Len())
+			step := max(leader*computePerToken, follower*(computePerToken+c.sendPerToken))
+			p.learn(0, &d, timing{leader * computePerToken, step - leader*computePerToken}.cost(follower*c.sendPerToken/3).Seconds())
+			p.learn(1, &d, timing{follower * computePerToken, step - follower*computePerToken}.cost(follower*c.sendPerToken).Seconds())
+		}
+		if got := d.parts[1].Len(); got < c.min || got > c.max {
+			t.Errorf("sending takes %v per token: the follower has %d tokens, want %d to %d", c.sendPerToken, got, c.min, c.max)
 		}
 	}
 }

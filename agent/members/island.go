@@ -168,7 +168,7 @@ func (r *rankRun) try(parent context.Context, f stage.Forward) (stage.Result, er
 	}
 	g.change(func() {
 		g.last = t
-		t.recordTiming(0, timing{res.Compute - res.Waited, res.Waited})
+		t.recordTiming(0, timing{res.Compute - res.Waited, res.Waited}, t.sending)
 	})
 	return stage.Result{Blocks: res.Blocks, Compute: res.Compute, Share: 1, Devices: t.deviceTimes(res)}, nil // as in forecasts, gathers are a part of it
 }

@@ -344,11 +344,12 @@ type attempt struct {
 	devices  []stage.DeviceTime // of the followers; guarded by Group.mu
 }
 
-// recordTiming records how long a member took. The caller holds Group.mu.
-func (t *attempt) recordTiming(member int, x timing) {
+// recordTiming records how long a member took, and for how long it was sending. The caller holds
+// Group.mu.
+func (t *attempt) recordTiming(member int, x timing, sending time.Duration) {
 	t.group.timings[member] = x
 	if !t.group.tensorParallel {
-		t.group.balancer.learn(member, &t.partition, x.compute.Seconds())
+		t.group.balancer.learn(member, &t.partition, x.cost(sending).Seconds())
 	}
 }
 
@@ -461,16 +462,11 @@ func (t *attempt) learn(res group.Result, chunks int, others []target) {
 	g, r := t.group, t.run
 	g.change(func() {
 		g.last = t
-		t.recordTiming(0, timing{res.Compute - res.Waited, res.Waited})
+		t.recordTiming(0, timing{res.Compute - res.Waited, res.Waited}, t.sending)
 		g.balancer.recordLeader(r.dims, &t.partition, (res.Compute - res.Waited).Seconds())
 		g.chunking.learn(r.Tokens(), chunks, res.Compute.Seconds(), avoidableWait(res.Waited, res.Blocks).Seconds())
-		slow := len(others) > 0 && g.balancer.isSlowerThanAlone(r.Tokens(), res.Compute.Seconds())
-		for _, o := range others {
-			if slow {
-				g.quarantineFailed(o.member, errSlowLink)
-			} else {
-				g.recordSuccess(o.member)
-			}
+		if len(others) > 0 {
+			g.judgeFollowers(others, res.Compute.Seconds())
 		}
 	})
 }

@@ -61,6 +61,11 @@ type conditioningKey struct {
 // timing is how long a member computed and waited in its last forward.
 type timing struct{ compute, waiting time.Duration }
 
+// cost returns the time that a member's tokens took: its computing, and the part of its waiting
+// that its own sending explains. A member behind a slow link is idle too, but more tokens would
+// only give it more to send.
+func (t timing) cost(sending time.Duration) time.Duration { return t.compute + min(t.waiting, sending) }
+
 var errNotConnected = errors.New("it is not connected yet")
 
 // keepConnected connects to the follower and reconnects after each failure, until ctx ends.

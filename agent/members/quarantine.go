@@ -73,6 +73,22 @@ func (g *Group) reconnected(member int) {
 	}
 }
 
+// judgeFollowers quarantines the followers of a forward that took so many seconds if the leader is
+// faster alone. A forward that lost time does not count as a success. The caller holds mu.
+func (g *Group) judgeFollowers(followers []target, seconds float64) {
+	isSlow := g.balancer.isSlowerThanAlone(seconds, g.batchInvariant || g.plan.Stages[g.imm.Stage].Alike)
+	if isSlow {
+		g.server.log.Warn("the leader is faster alone, so the other members pause", "deployment", g.plan.Deployment, "seconds", seconds, "seconds_alone", g.balancer.alone)
+	}
+	for _, o := range followers {
+		if isSlow {
+			g.quarantineFailed(o.member, errSlowLink)
+		} else if g.balancer.slow+g.balancer.losing == 0 {
+			g.recordSuccess(o.member)
+		}
+	}
+}
+
 // recordSuccess counts a successful forward with a member. The caller holds mu.
 func (g *Group) recordSuccess(member int) {
 	a := g.quarantined[member]

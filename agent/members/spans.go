@@ -67,7 +67,7 @@ func stalled(st *stage.Stage) time.Duration {
 // recordFollower records a follower's report, which has just arrived. The caller holds Group.mu.
 func (t *attempt) recordFollower(member int, d *pb.MemberDone) {
 	compute, waiting := d.Compute.AsDuration(), d.Waiting.AsDuration()
-	t.recordTiming(member, timing{compute, waiting})
+	t.recordTiming(member, timing{compute, waiting}, time.Duration(d.SendingNanos))
 	if len(t.devices) < len(t.group.peers) {
 		t.devices = append(t.devices, stage.DeviceTime{
 			Member: member, Ended: time.Now(), Elapsed: compute + waiting,
