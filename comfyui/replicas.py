@@ -289,11 +289,14 @@ class Routing:
     def describe(self) -> list[str]:
         """Returns a line for each PC that computed rows of the batch in another numerics class."""
         with self._lock:
-            return [
-                f"{'image' if len(rows) == 1 else 'images'} {', '.join(str(row + 1) for row in sorted(rows))} of the batch "
-                f"ran on {node} (numerics class {numerics}); to repeat that, set run_on to {node} in the loader"
-                for (node, numerics), rows in sorted(self._computed.items())
-            ]
+            return [_describe_rows(rows, *where, where[0] in self._lost) for where, rows in sorted(self._computed.items())]
+
+
+def _describe_rows(rows: set[int], node: str, numerics: str, is_lost: bool) -> str:
+    images = f"{'image' if len(rows) == 1 else 'images'} {', '.join(str(row + 1) for row in sorted(rows))} of the batch"
+    if is_lost:
+        return f"{images} began on {node} (numerics class {numerics}) and continued in another class, because that replica was lost"
+    return f"{images} ran on {node} (numerics class {numerics}); to repeat that, set run_on to {node} in the loader"
 
 
 def _preferred_node(target: Any, binding: _Binding) -> str:

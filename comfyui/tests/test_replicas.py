@@ -13,7 +13,6 @@ from typing import Any
 from unittest import mock
 
 import case
-import server
 import torch
 
 from comfyui import nodes, replicas, rows
@@ -55,7 +54,7 @@ class Sampling(case.Connected):
         self.sent: list[tuple[int, str]] = []  # branch and binding of each forward
         self.addCleanup(replicas.bind, "")
         client = self.cluster.client()
-        self.enterContext(mock.patch.object(client, "call", self.answering_as_replicas(client.call)))
+        client.call = self.answering_as_replicas(client.call)
 
     def answering_as_replicas(self, call: Any) -> Any:
         def answer(method: str, path: str, *args: Any, **kwargs: Any) -> Any:
@@ -102,8 +101,10 @@ class Sampling(case.Connected):
         self.assertEqual(self.bindings(batch=2), [[""] * 3] * 2)
 
     def test_a_row_does_not_return_to_a_lost_pc(self) -> None:
-        del self.seconds["b"]
-        self.assertEqual(self.bindings(batch=2), [[""] * 3, ["b", "", ""]])
+        with self.assertLogs("distorch", "INFO") as logs:
+            bindings = self.bindings(batch=2, callback=lambda *_: self.seconds.pop("b", None))
+        self.assertEqual(bindings, [[""] * 3, ["b", "b", ""]])
+        self.assertIn("image 2 of the batch began on b (numerics class y) and continued in another class", str(logs.output))
 
     def test_a_bound_process_sends_all_rows_to_its_pc(self) -> None:
         replicas.bind("b", strict=True)

@@ -19,7 +19,7 @@ import (
 // use. It joins and leaves within the plan's epoch, so the other pipelines keep serving.
 //
 // All other decisions see Plan.Stages only, and count the memory of replicas as free. Step then
-// removes the replicas whose memory was taken. A replica therefore never evicts or delays anything.
+// removes the replicas whose memory was taken. A replica therefore never evicts or delays a plan.
 
 const (
 	// minReplicaGain is the fraction by which a replica must shorten a round of forwards.
@@ -81,13 +81,14 @@ type replicaSet struct {
 	kernels map[string]map[string]string
 }
 
-// newReplicaSet returns the replicas that can stay in the plans which have no pending successor.
-func (w *reconciler) newReplicaSet() *replicaSet {
+// newReplicaSet returns the replicas that can stay in the plans which have no pending successor. It
+// leaves those of the postponed deployments undecided.
+func (w *reconciler) newReplicaSet(postponed ...*Spec) *replicaSet {
 	s := &replicaSet{reconciler: w.without(nil), base: w, replicas: map[string][]Replica{}, reasons: map[string][]string{}, kernels: map[string]map[string]string{}}
 	s.stored = maps.Clone(w.stored)
 	s.parts = nil // a replica may use the memory that the other parts of its workflow leave
 	for _, spec := range w.byRecentUse() {
-		if w.next[spec.Name] == nil {
+		if w.next[spec.Name] == nil && !slices.Contains(postponed, spec) {
 			s.keepWorking(spec)
 		}
 	}
@@ -155,10 +156,33 @@ func (w *reconciler) reconcileReplicas() []Effect {
 			p.Replicas = s.replicas[spec.Name]
 		}
 	}
-	if len(w.next) == 0 && len(s.reasons) == 0 {
-		for _, spec := range specs {
-			s.grow(spec)
+	if len(w.next) > 0 || len(s.reasons) > 0 {
+		return s.amendments()
+	}
+	for _, spec := range specs {
+		if removals := w.displaceIdleReplicas(spec); len(removals) > 0 {
+			return removals
 		}
+		s.grow(spec)
+	}
+	return s.amendments()
+}
+
+// displaceIdleReplicas returns the removals of idle entries' replicas whose memory a deployment's
+// demand needs. Only entries of the same role give way, because the others may be parts of its workflow.
+func (w *reconciler) displaceIdleReplicas(spec *Spec) []Effect {
+	rivals := slices.DeleteFunc(w.byRecentUse(), func(o *Spec) bool {
+		p := w.stored[o.Name]
+		return o.Cache == nil || o.Cache.ClaimedAt != 0 || o.role() != spec.role() || p == nil || len(p.Replicas) == 0
+	})
+	if spec.Cache == nil || spec.Cache.ClaimedAt == 0 || len(rivals) == 0 {
+		return nil
+	}
+	s := w.newReplicaSet(rivals...)
+	s.grow(spec)
+	delete(s.reasons, spec.Name) // the next Step adds its replicas, when the memory is free
+	for _, o := range rivals {
+		s.keepWorking(o)
 	}
 	return s.amendments()
 }

@@ -136,6 +136,30 @@ func TestReplicasEvictNothing(t *testing.T) {
 	}
 }
 
+func TestIdleReplicasGiveWayToDemand(t *testing.T) {
+	t.Parallel()
+	c := newCluster()
+	c.snapshot.Replicas = true
+	c.cacheNode("a", 64e9, holdsTwo).Replicas = true
+	c.play(t, "other +d")
+	c.addPCs("b")
+	c.find("b").Load = 1e8
+	batch := Demand{Ready: 4, Expected: 400}
+	c.setDemand("d", batch)
+	c.settle(t)
+	c.claim("other")
+	c.setDemand("other", Demand{Ready: 2, Expected: 2})
+	c.release("d")
+	c.setDemand("d", Demand{})
+	if effects := c.settle(t); len(effects) > 0 || c.replicaNodes("d") != "b" {
+		t.Errorf("a demand that repays no load displaced a replica: %s", show(effects))
+	}
+	c.setDemand("other", batch)
+	if c.settle(t); c.replicaNodes("d") != "" || c.replicaNodes("other") != "b" {
+		t.Errorf("replicas of the idle entry on %q, and of the busy one on %q", c.replicaNodes("d"), c.replicaNodes("other"))
+	}
+}
+
 func TestReplicasAreRemoved(t *testing.T) {
 	t.Parallel()
 	fail := func(c *cluster, node string) {
