@@ -64,7 +64,7 @@ def compute(executor: Any, model: Any, conds: list[Any], x_in: Any, timestep: An
         if parts and state.recorded_run is not None:
             _announce(state.recorded_run, len(parts), len({p.row for p in parts}), model_options)
         return _compute_recorded(state, run, conds, x_in, timestep, model_options, parts)
-    if state.remote.run is not None:
+    if state.remote is not None and state.remote.run is not None:
         _announce(state.remote.run, x_in.shape[0] * sum(map(bool, conds)), x_in.shape[0], model_options)
     return _compute_hand_written(state.remote, run, conds, x_in, model_options)
 

@@ -41,14 +41,14 @@ def _is_known(value: Any) -> bool:
     if name == "CONDConstant":
         return value.cond is None or isinstance(value.cond, (bool, int, float, str))
     tensors = value.cond if name == "CONDList" else [getattr(value, "cond", None)]
-    return name in TENSOR_CLASSES and all(torch.is_tensor(t) and t.dim() > 0 for t in tensors)
+    return name in TENSOR_CLASSES and all(isinstance(t, torch.Tensor) and t.dim() > 0 for t in tensors)
 
 
 def _has_one_hint(control: Any) -> bool:
     """Returns whether a chain of ControlNets gives all rows the same images. They cache them for one batch."""
     while control is not None:
         hints = [getattr(control, "cond_hint_original", None), *getattr(control, "extra_concat_orig", ())]
-        if not all(torch.is_tensor(hint) and hint.shape[0] == 1 for hint in hints):
+        if not all(isinstance(hint, torch.Tensor) and hint.shape[0] == 1 for hint in hints):
             return False
         control = getattr(control, "previous_controlnet", None)
     return True
