@@ -306,6 +306,7 @@ class Target:
         self._failed_since = None
         self.part = name  # the deployment of this model, when it is placed
         self.notices: list[str] = []  # about the precision of the deployment, when it is ready
+        self.demand_query = ""  # describes the work of a run that is about to begin: see replicas.Routing.query
         self.waiting = ""  # why the deployment is not ready, while ready() waits for it
         self.is_blocked = False  # ready() waits for another run to end
 
@@ -413,7 +414,7 @@ class Target:
 
         def request(spec: dict) -> dict:
             client = self.cluster.client()
-            return client.send("POST", "/v1/deployments", {**body, "spec": spec}, ACQUIRE_SECONDS, call, PATIENCE_SECONDS)
+            return client.send("POST", "/v1/deployments" + self.demand_query, {**body, "spec": spec}, ACQUIRE_SECONDS, call, PATIENCE_SECONDS)
 
         try:
             found, knows_precision = precision.send(request, self._spec({**need, **in_flight}, wanted))

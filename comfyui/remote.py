@@ -497,6 +497,7 @@ class Forward(Request):
         return super().named(e)
 
     def _prepare(self) -> str:
+        self.target.demand_query = "" if self.of.forwards else self.of.routing.query(self.target)
         name = self.target.ready(self.model.need(self.row, self.of.least), self.call, self.of.id, self.of.wanted)
         self.of.notify(self.target.notices)
         self.conditioning, held = self.model.conditioning(self.row) if self.row.conditions else ("", {})

@@ -84,11 +84,18 @@ class _Deployment:
         # Independent forwards that ran without an on-demand replica. As many are expected to follow, so that many
         # short batches justify a replica as one long batch does (the ski rental rule).
         self._missed = 0
+        self._single = 0  # forwards since the last batch or queue, for the same rule
+
+    def query(self, wanted: Demand) -> str:
+        """Returns a demand as the query of a URL."""
+        with self._lock:
+            expected = wanted.expected + (self._missed if wanted.any_class else self._single)
+        return f"?ready={wanted.ready}&expected={expected}&any_class={str(wanted.any_class).lower()}"
 
     def send(self, cluster: Any, wanted: Demand) -> None:
         """Sends a demand in the background, unless an equal one was sent a moment ago."""
         with self._lock:
-            now = time.monotonic()
+            now, self._single = time.monotonic(), 0 if wanted.any_class else self._single
             at, ready = self._sent.get(wanted.any_class, (now, 0))
             if wanted.ready <= ready and now - at < REPEAT_SECONDS:
                 return
@@ -112,7 +119,7 @@ class _Deployment:
     def record(self, stage: _Stage, size: int, seconds: float, is_independent: bool) -> None:
         """Adds the computing time of a forward whose output has size bytes."""
         with self._lock:
-            self._missed += is_independent
+            self._missed, self._single = self._missed + is_independent, self._single + 1
             times = self._measured[size] = self._measured.pop(size, {})
             name = stage.device if any(r["name"] == stage.device for r in self._listed) else stage.node
             times.setdefault(name, collections.deque(maxlen=SAMPLES)).append(seconds)
@@ -248,6 +255,15 @@ class Routing:
             self._rows = rows
             if self._demand is None or wanted.ready >= self._demand.ready:
                 self._demand = wanted
+
+    def query(self, target: Any) -> str:
+        """Returns the query with which a run that has not begun requests its deployment. A bound run has none.
+
+        By it, the coordinator chooses between devices that share each forward and a replica on each of them.
+        """
+        if self._demand is None or self.node or _process.binding.node:
+            return ""
+        return _deployment_of(target).query(self._demand)
 
     def route(self, target: Any, row: int) -> dict[str, str]:
         """Returns the HTTP headers of a forward, and reports the run's demand. The deployment must be placed."""

@@ -45,6 +45,9 @@ type AcquireRequest struct {
 	// Enter is called last, with the names of the chosen deployment and of a pair's second one.
 	// change reports that Acquire is about to place it again. An error ends Acquire.
 	Enter func(deployments []string, change bool) error
+	// Demand is the work of a run that has not begun; nil otherwise. For it, the deployment may switch
+	// between a group of devices and a replica on each.
+	Demand *pb.Demand
 	// Recordings are the graphs that the deployment must admit, if Spec.Recorded is set.
 	Recordings Recordings
 }
@@ -89,7 +92,12 @@ func (c *Coordinator) Acquire(ctx context.Context, req AcquireRequest) (string, 
 	case err != nil:
 		return "", err
 	case shared == nil:
+		a.want = cmp.Or(c.regrouped(a, a.want), a.want)
 		return a.want.Name, c.deployAcquired(ctx, a)
+	}
+	// A switch only gains speed, so it does not wait for other runs.
+	if other := c.regrouped(a, shared); other != nil && a.Enter([]string{shared.Name}, true) == nil {
+		shared, reload = other, true
 	}
 	return shared.Name, c.resize(ctx, a, shared, reload)
 }

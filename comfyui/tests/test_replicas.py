@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import collections
 import json
+import re
 import types
 import unittest
 from typing import Any
@@ -111,6 +112,17 @@ class Sampling(case.Connected):
         self.assertEqual(self.bindings(batch=2), [["b!"] * 3] * 2)
         self.assertEqual(replicas.last_sampling_targets(), [self.model.remote.target])
         self.assertNotIn("replicas", str(self.server.requests))
+
+    def test_a_run_describes_its_work_when_it_asks_for_its_deployment(self) -> None:
+        client = self.cluster.client()
+        with mock.patch.object(client, "send", wraps=client.send) as send:
+            self.bindings(batch=2)
+            self.bindings()
+            self.bindings()
+        queries = [c.args[1].partition("?")[2] for c in send.call_args_list if c.args[1].startswith("/v1/deployments?")]
+        self.assertEqual(queries[0], "ready=2&expected=6&any_class=true")
+        first, second = (int(re.fullmatch(r"ready=1&expected=(\d+)&any_class=false", q)[1]) for q in queries[1:])
+        self.assertEqual(second, first + 3)  # earlier single images count too
 
     def test_an_older_coordinator_computes_the_batch(self) -> None:
         self.server.replicas = None

@@ -24,7 +24,7 @@ func planToKeep(spec *Spec, now *Plan) *Plan {
 	p := loadedPlan(spec, cmp.Or(now.evictedToRAM(), now))
 	// Agents hand over no weights of a sequence-parallel stage, and a partition would lose its members.
 	isSequenceParallel := func(s Stage) bool { return len(s.Members) > 0 && !s.island() }
-	if p == nil || p.of(spec) || spec.manual() || slices.ContainsFunc(p.Stages, isSequenceParallel) {
+	if p == nil || p.of(spec) || spec.manual() || p.PrefersReplicas != spec.PrefersReplicas || slices.ContainsFunc(p.Stages, isSequenceParallel) {
 		return nil
 	}
 	return p

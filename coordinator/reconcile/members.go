@@ -102,7 +102,7 @@ func (s *Spec) split() placement.Split {
 		return placement.SplitTensor
 	case s.Split != "":
 		return placement.Split(s.Split)
-	case s.manual() || len(s.Pins) > 0 || s.Pair != "":
+	case s.manual() || len(s.Pins) > 0 || s.Pair != "" || s.PrefersReplicas:
 		return placement.SplitLayers
 	}
 	return placement.SplitAuto

@@ -190,6 +190,7 @@ type inputs struct {
 	beside   bool // the plan that runs keeps its memory
 	turns    bool // the other model of a pair leaves devices to this one
 	near     bool // only nodes with a file of the model have a part
+	spans    bool // a spec that prefers replicas may use several nodes, because it fits on none alone
 	layers   bool // nobody shares tokens
 
 	counted []placement.Bytes // for each stage by placement, of its device

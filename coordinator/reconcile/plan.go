@@ -154,6 +154,8 @@ type Plan struct {
 
 	Eviction *Eviction // set if the model cache is the reason that there are no stages
 	Resumes  uint64    // epoch of the plan evicted to RAM that has the same stages; 0: none
+	// PrefersReplicas is as its spec has it.
+	PrefersReplicas bool
 	// Replicas are the on-demand replicas. Their stages are not in Stages.
 	Replicas []Replica
 	// Former is the plan that the deployment had before a failure or a drain; nil if none moved it.

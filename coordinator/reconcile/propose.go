@@ -162,7 +162,7 @@ func draft(spec *Spec, barred []Barred) Plan {
 	p := Plan{
 		Deployment: spec.Name, DeploymentID: spec.ID, Generation: spec.Generation,
 		Model: spec.Model, Workload: spec.Workload, DType: spec.DType, Barred: barred, Fit: spec.Fit, Pair: spec.Pair, Objective: spec.Objective.Word(), KV: spec.KV,
-		Precision: spec.planPrecision(), Recorded: spec.Recorded,
+		Precision: spec.planPrecision(), Recorded: spec.Recorded, PrefersReplicas: spec.PrefersReplicas,
 	}
 	if spec.manual() {
 		p.Fit = string(placement.FitStrict)
@@ -298,6 +298,9 @@ func (w *reconciler) problem(in *inputs, form int) placement.Problem {
 		o = placement.Objective{}
 	}
 	c.MaxPipelines = w.pipelines(o)
+	if in.spec.PrefersReplicas && !in.spans && in.cut == nil {
+		c.MaxNodes = 1
+	}
 	if in.layers {
 		c.Split = placement.SplitLayers
 	}
@@ -336,6 +339,10 @@ func (w *reconciler) onlyOwn(in *inputs) bool {
 // requested parallel group.
 func (w *reconciler) placeWithFallback(in *inputs) (*placement.Plan, placement.Problem, int, error) {
 	best, problem, form, err := w.placeBestForm(in)
+	if in.spec.PrefersReplicas && !in.spans && Infeasible(err) {
+		in.spans = true
+		best, problem, form, err = w.placeBestForm(in)
+	}
 	if s := in.spec.split(); s != placement.SplitTokens && s != placement.SplitTensor || in.layers {
 		return best, problem, form, err
 	}

@@ -256,6 +256,9 @@ type Spec struct {
 	Precision kernels.Precision // empty: exact
 	Kernels   string            // that the user forces, as kernels.ParseForced reads them
 
+	// PrefersReplicas keeps the plan on one node if it fits there, without stages that devices share.
+	PrefersReplicas bool
+
 	// Pair is the name of the second deployment of two whose models are used one at a
 	// time; empty: it is none of such.
 	Pair string

@@ -91,8 +91,12 @@ func (s *Server) acquire(w http.ResponseWriter, r *http.Request, c Client) error
 	if err != nil {
 		return err
 	}
+	demand, err := readDemand(r.URL.Query())
+	if err != nil {
+		return err
+	}
 	name, err := control.Acquire(r.Context(), coordinator.AcquireRequest{
-		Spec: spec, Also: b.Also, Version: b.Version, File: b.File, Lock: &s.acquiring, Recordings: recordings,
+		Spec: spec, Demand: demand, Also: b.Also, Version: b.Version, File: b.File, Lock: &s.acquiring, Recordings: recordings,
 		Enter: func(deployments []string, change bool) error {
 			run := endpoint.OpenRun{Client: c.Name, Deployment: deployments[0], Name: b.Run}
 			if err := s.turns.enter(run, runs.OpenRuns(deployments), change, time.Now()); err != nil || b.Run == "" {

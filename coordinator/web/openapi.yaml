@@ -478,6 +478,13 @@ paths:
         "403": {$ref: "#/components/responses/Forbidden"}
     post:
       summary: Find or create a deployment that can serve a run's request. Clients with the same model and settings share one. Scope deploy.
+      description: |
+        The query describes the work of a run that has not begun, as the body of POST /v1/deployments/{name}/replicas
+        does. If no other run is open, the deployment may then switch between a group of devices and a replica on each.
+      parameters:
+        - {name: ready, in: query, schema: {type: integer, minimum: 0}}
+        - {name: expected, in: query, schema: {type: integer, minimum: 0}}
+        - {name: any_class, in: query, schema: {type: boolean}}
       requestBody:
         required: true
         content:

@@ -8,6 +8,7 @@ import (
 	"net/http"
 	"net/url"
 	"slices"
+	"strconv"
 
 	"github.com/distorch/distorch/coordinator"
 	"github.com/distorch/distorch/coordinator/endpoint"
@@ -93,6 +94,23 @@ type demandBody struct {
 	AnyClass bool   `json:"any_class"`
 }
 
+func (b demandBody) proto() *pb.Demand {
+	return &pb.Demand{Ready: min(b.Ready, maxReady), Expected: min(b.Expected, maxExpected), AnyClass: b.AnyClass}
+}
+
+// readDemand returns the demand in a URL's query, or nil. Older coordinators ignore the query.
+func readDemand(q url.Values) (*pb.Demand, error) {
+	if !q.Has("ready") {
+		return nil, nil
+	}
+	ready, readyErr := strconv.ParseUint(q.Get("ready"), 10, 32)
+	expected, expectedErr := strconv.ParseUint(q.Get("expected"), 10, 32)
+	if readyErr != nil || expectedErr != nil {
+		return nil, fail(CodeBadRequest, "ready=%.20s and expected=%.20s: give two whole numbers, or omit both", q.Get("ready"), q.Get("expected"))
+	}
+	return demandBody{uint32(ready), uint32(expected), q.Get("any_class") == "true"}.proto(), nil
+}
+
 // replicas answers with a deployment's replicas. A POST first records the client's demand.
 func (s *Server) replicas(w http.ResponseWriter, r *http.Request, _ Client) error {
 	control, ok := s.cfg.Control.(replicator)
@@ -105,7 +123,7 @@ func (s *Server) replicas(w http.ResponseWriter, r *http.Request, _ Client) erro
 		if err := s.readJSON(w, r, "a demand for replicas", &b); err != nil {
 			return err
 		}
-		demand = &pb.Demand{Ready: min(b.Ready, maxReady), Expected: min(b.Expected, maxExpected), AnyClass: b.AnyClass}
+		demand = b.proto()
 	}
 	d, err := control.Replicas(r.Context(), r.PathValue("name"), demand)
 	if err != nil {

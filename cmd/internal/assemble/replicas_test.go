@@ -23,6 +23,7 @@ import (
 	"github.com/distorch/distorch/agent/engine"
 	"github.com/distorch/distorch/agent/engine/native"
 	"github.com/distorch/distorch/agent/engine/native/isa"
+	"github.com/distorch/distorch/agent/measure"
 	"github.com/distorch/distorch/cmd/internal/config"
 	"github.com/distorch/distorch/model/safetensors"
 	"github.com/distorch/distorch/model/tensor"
@@ -101,8 +102,7 @@ func newReplicaRig(t *testing.T, conn *grpc.ClientConn) *replicaRig {
 }
 
 func startReplicaPC(t *testing.T, conn *grpc.ClientConn, name string, hasOtherClass bool) *replicaPC {
-	pc, cfg := &replicaPC{}, testConfig(t.TempDir())
-	cfg.Agent.Name = name
+	pc := &replicaPC{}
 	sets := isa.Supported()
 	cpu, err := native.New(native.Config{ISA: sets[len(sets)-1], Threads: 1, Memory: 1 << 30})
 	if err != nil {
@@ -117,14 +117,31 @@ func startReplicaPC(t *testing.T, conn *grpc.ClientConn, name string, hasOtherCl
 	if hasOtherClass {
 		e = otherClass{e}
 	}
-	dir, secret := openDir(t, cfg.DataDir), token(t, conn)
-	pc.process = start(t, "agent "+name, func(ctx context.Context, ready func(string)) error {
-		if err := JoinCluster(ctx, dir, secret, name); err != nil {
+	pc.process = startPC(t, conn, name, Agent{Measure: rates, Engine: e})
+	return pc
+}
+
+// startSlowPC starts an agent that is slow enough to gain clearly from sharing tokens.
+func startSlowPC(t *testing.T, conn *grpc.ClientConn, name string) {
+	startPC(t, conn, name, Agent{Measure: func(ctx context.Context, s engine.Session, d tensor.DType) ([]measure.Rates, error) {
+		all, err := rates(ctx, s, d)
+		all[0].Linear /= 4
+		return all, err
+	}})
+}
+
+// startPC starts an agent with the rates and the engine of a.
+func startPC(t *testing.T, conn *grpc.ClientConn, name string, a Agent) *process {
+	a.Config, a.Version, a.Log = testConfig(t.TempDir()), "test", slog.New(slog.DiscardHandler)
+	a.Config.Agent.Name, a.Dir = name, openDir(t, a.Config.DataDir)
+	secret := token(t, conn)
+	return start(t, "agent "+name, func(ctx context.Context, ready func(string)) error {
+		if err := JoinCluster(ctx, a.Dir, secret, name); err != nil {
 			return err
 		}
-		return Agent{Config: cfg, Dir: dir, Version: "test", Log: slog.New(slog.DiscardHandler), Measure: rates, Engine: e, Ready: ready}.Run(ctx)
+		a.Ready = ready
+		return a.Run(ctx)
 	})
-	return pc
 }
 
 // forward runs one forward of a branch. It may be called from any goroutine.
@@ -150,7 +167,7 @@ func (r *replicaRig) forward(branch int, header map[string]string) (a replicaAns
 	}
 	m := f.Metadata()
 	out, _, _ := f.Read("out")
-	if err := json.Unmarshal([]byte(m["shares"]), &shares); err != nil || len(shares) != 1 {
+	if err := json.Unmarshal([]byte(m["shares"]), &shares); err != nil || len(shares) == 0 {
 		r.Errorf("the shares of a forward are %s", m["shares"])
 		return a
 	}
@@ -262,5 +279,47 @@ func testReplicaOnSecondGPU(t *testing.T) {
 	status := await(t, r.conn, "the first replica alone", func(s *pb.DeploymentStatus) bool { return len(s.Plan.Stages) == 1 })
 	if len(status.Stages) != 1 || status.Stages[0].Forwards != 2 {
 		t.Errorf("the first replica was loaded again, and has lost its count of 2 forwards: %v", status.Stages)
+	}
+}
+
+// TestGroupGivesWayToReplicas: two PCs share the tokens of single images, and hold a replica each for a
+// batch. They switch only between runs, and the output stays the same.
+func TestGroupGivesWayToReplicas(t *testing.T) { simulate(t, testGroupGivesWayToReplicas) }
+
+func testGroupGivesWayToReplicas(t *testing.T) {
+	conn := operator(t, startCoordinator(t, testConfig(t.TempDir())))
+	startSlowPC(t, conn, "a")
+	startSlowPC(t, conn, "b")
+	cond, step := request(t, "large red circle on blue")
+	r := &replicaRig{T: t, conn: conn, client: newWebClient(t, conn, "comfy"), inputs: slices.Concat(cond, step)}
+	const single, batch = "?ready=1&expected=100000", "?ready=4&expected=100000&any_class=true"
+	isGroupFor := func(run, query string) bool {
+		r.client.json("POST", "/v1/deployments"+query, map[string]any{"name": "demo", "run": run, "spec": demoSpec()})
+		status := await(t, conn, "a loaded plan", ready)
+		t.Logf("%s: prefers replicas: %v, %v", query, status.Spec.PrefersReplicas, status.Plan.Forecast)
+		return len(status.Plan.Stages[0].Members) > 1
+	}
+	if !isGroupFor("batch", single) {
+		t.Fatal("the PCs do not share the tokens of a single image")
+	}
+	want := r.forward(0, nil).out
+	if !isGroupFor("next", batch) {
+		t.Error("the group was dissolved while another run was open")
+	}
+	r.client.json("DELETE", "/v1/runs/next", nil)
+	r.client.json("DELETE", "/v1/runs/batch", nil)
+	if isGroupFor("batch", batch) {
+		t.Fatal("the group stays for a batch")
+	}
+	eventually(t, "a replica on each PC", func() bool { return len(r.demand(true)) == len("a b") })
+	for _, node := range []string{"a", "b"} {
+		if got := r.forward(0, map[string]string{"Distorch-Replica": node, "Distorch-Replica-Only": "1"}).out; got != want || got == "" {
+			t.Errorf("the replica on %s has another output than the group", node)
+		}
+	}
+	r.client.json("DELETE", "/v1/runs/batch", nil)
+	time.Sleep(time.Minute) // the demand expires
+	if !isGroupFor("batch", single) {
+		t.Error("single images do not get the group back")
 	}
 }

@@ -27,7 +27,7 @@ func PlanToProto(p *reconcile.Plan) *pb.Plan {
 		Loras: lorasToProto(p.LoRAs),
 		Fit:   p.Fit, Notes: p.Notes, Content: p.Content, Graph: p.Graph, Pair: p.Pair, ByTurns: p.ByTurns, Cause: records.Truncate(p.Cause, records.MaxMessage),
 		Objective: p.Objective, Kv: p.KV, Shared: p.Shared, Precision: string(p.Precision), Kernels: p.Kernels, AwaitsTrials: p.AwaitsTrials,
-		Eviction: evictionToProto(p.Eviction), Resumes: p.Resumes, Recorded: recordedToProto(p),
+		Eviction: evictionToProto(p.Eviction), Resumes: p.Resumes, PrefersReplicas: p.PrefersReplicas, Recorded: recordedToProto(p),
 	}
 	if len(p.Stages) > 0 {
 		f, c := p.Forecast, p.Certificate
@@ -148,7 +148,7 @@ func PlanFromProto(name string, p *pb.Plan) reconcile.Plan {
 		LoRAs: LoRAsFromProto(p.GetLoras()),
 		Fit:   p.GetFit(), Notes: p.GetNotes(), Content: p.GetContent(), Graph: p.GetGraph(),
 		Pair: p.GetPair(), ByTurns: p.GetByTurns(), Cause: p.GetCause(), Objective: p.GetObjective(), KV: p.GetKv(), Shared: p.GetShared(),
-		Eviction: evictionFromProto(name, p.GetEviction()), Resumes: p.GetResumes(), Recorded: recordedFromProto(p.GetRecorded()),
+		Eviction: evictionFromProto(name, p.GetEviction()), Resumes: p.GetResumes(), PrefersReplicas: p.GetPrefersReplicas(), Recorded: recordedFromProto(p.GetRecorded()),
 		Precision: kernels.Precision(p.GetPrecision()), Kernels: p.GetKernels(), AwaitsTrials: p.GetAwaitsTrials(),
 	}
 	if s := p.GetSpeedup(); s != nil {
@@ -308,7 +308,7 @@ func SpecFromProto(name string, p *pb.DeploymentSpec) reconcile.Spec {
 		LoRAs:      LoRAsFromProto(p.GetLoras()),
 		Allocation: p.GetAllocation(), Compat: p.GetCompat(), VirtualVRAM: p.GetVirtualVramBytes(), Fit: p.GetFit(),
 		Reserve: p.GetReserveBytes(), Storage: p.GetStorage(), Compute: p.GetCompute(),
-		Pair: p.GetSecond(), Split: p.GetSplit(), Numerics: p.GetNumerics(), KV: p.GetKv(), Rebalance: p.GetRebalance(),
+		Pair: p.GetSecond(), Split: p.GetSplit(), Numerics: p.GetNumerics(), KV: p.GetKv(), Rebalance: p.GetRebalance(), PrefersReplicas: p.GetPrefersReplicas(),
 		Precision: kernels.Precision(p.GetPrecision()), Kernels: p.GetKernels(), Recorded: recordedFromProto(p.GetRecorded()),
 	}
 	if s.Recorded != nil {

@@ -57,6 +57,17 @@ func (cl *Cache) largestDemands(now time.Time) map[string]*pb.Demand {
 	return out
 }
 
+// LargestDemand returns the larger of a run's own demand and those recorded for its deployment.
+func (cl *Cache) LargestDemand(spec *pb.DeploymentSpec, own *pb.Demand, now time.Time) reconcile.Demand {
+	cl.mu.Lock()
+	defer cl.mu.Unlock()
+	return demandFromProto(largerDemand(own, cl.largestDemands(now)[EntryName(spec)]))
+}
+
+func demandFromProto(d *pb.Demand) reconcile.Demand {
+	return reconcile.Demand{Ready: int(d.GetReady()), Expected: int(d.GetExpected()), AnyClass: d.GetAnyClass()}
+}
+
 // largerDemand returns the demand with more independent work. Either may be nil.
 func largerDemand(a, b *pb.Demand) *pb.Demand {
 	size := func(d *pb.Demand) (n uint64) {
@@ -82,5 +93,5 @@ func claimedDemand(st *store.State, entry string) reconcile.Demand {
 			d = largerDemand(d, e.Value.GetDemand())
 		}
 	}
-	return reconcile.Demand{Ready: int(d.GetReady()), Expected: int(d.GetExpected()), AnyClass: d.GetAnyClass()}
+	return demandFromProto(d)
 }

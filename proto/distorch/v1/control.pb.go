@@ -2949,13 +2949,16 @@ type DeploymentSpec struct {
 	Split     string `protobuf:"bytes,160,opt,name=split,proto3" json:"split,omitempty"`         // what may be cut: layers, tokens, tensor, sums; empty: whatever is faster with the same bits
 	// any: tokens may be shared, too, by devices that give their rows other bits than one
 	// device would; one: all blocks have one numerics class; empty: neither.
-	Numerics      string         `protobuf:"bytes,202,opt,name=numerics,proto3" json:"numerics,omitempty"`
-	Kv            string         `protobuf:"bytes,340,opt,name=kv,proto3" json:"kv,omitempty"`               // int8: nodes that share tokens give each other K and V in 8 bits; empty: as they are
-	Precision     string         `protobuf:"bytes,510,opt,name=precision,proto3" json:"precision,omitempty"` // comfyui, exact, fastest; empty: exact
-	Kernels       string         `protobuf:"bytes,511,opt,name=kernels,proto3" json:"kernels,omitempty"`     // kernels that the user forces, such as attention=int8
-	Recorded      *RecordedModel `protobuf:"bytes,530,opt,name=recorded,proto3" json:"recorded,omitempty"`   // absent: the deployment runs the graph of the model's record
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Numerics  string         `protobuf:"bytes,202,opt,name=numerics,proto3" json:"numerics,omitempty"`
+	Kv        string         `protobuf:"bytes,340,opt,name=kv,proto3" json:"kv,omitempty"`               // int8: nodes that share tokens give each other K and V in 8 bits; empty: as they are
+	Precision string         `protobuf:"bytes,510,opt,name=precision,proto3" json:"precision,omitempty"` // comfyui, exact, fastest; empty: exact
+	Kernels   string         `protobuf:"bytes,511,opt,name=kernels,proto3" json:"kernels,omitempty"`     // kernels that the user forces, such as attention=int8
+	Recorded  *RecordedModel `protobuf:"bytes,530,opt,name=recorded,proto3" json:"recorded,omitempty"`   // absent: the deployment runs the graph of the model's record
+	// The plan stays on one node, so that other devices are free for replicas. The coordinator sets
+	// and clears it between the runs of a cache entry.
+	PrefersReplicas bool `protobuf:"varint,730,opt,name=prefers_replicas,json=prefersReplicas,proto3" json:"prefers_replicas,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *DeploymentSpec) Reset() {
@@ -3196,6 +3199,13 @@ func (x *DeploymentSpec) GetRecorded() *RecordedModel {
 		return x.Recorded
 	}
 	return nil
+}
+
+func (x *DeploymentSpec) GetPrefersReplicas() bool {
+	if x != nil {
+		return x.PrefersReplicas
+	}
+	return false
 }
 
 type StageForecast struct {
@@ -4595,16 +4605,17 @@ type Plan struct {
 	Graph string `protobuf:"bytes,100,opt,name=graph,proto3" json:"graph,omitempty"`
 	// Of a model of a pair: the second one's deployment. By_turns: it has no memory of
 	// its own on devices where the other one is, so that they take turns there.
-	Pair      string `protobuf:"bytes,110,opt,name=pair,proto3" json:"pair,omitempty"`
-	ByTurns   bool   `protobuf:"varint,111,opt,name=by_turns,json=byTurns,proto3" json:"by_turns,omitempty"`
-	Cause     string `protobuf:"bytes,150,opt,name=cause,proto3" json:"cause,omitempty"`          // why it took the place of the one before: "node b lost"
-	Beside    bool   `protobuf:"varint,151,opt,name=beside,proto3" json:"beside,omitempty"`       // of /deployments/<name>/next: it is loaded while the plan serves, whose place it takes then
-	Relieves  uint64 `protobuf:"varint,152,opt,name=relieves,proto3" json:"relieves,omitempty"`   // epoch of the plan whose place it took so: its stages go on until no endpoint drives them
-	Amendment uint64 `protobuf:"varint,730,opt,name=amendment,proto3" json:"amendment,omitempty"` // number of changes of its on-demand replicas within this epoch
-	Spent     uint64 `protobuf:"varint,153,opt,name=spent,proto3" json:"spent,omitempty"`         // epoch of the last next plan that was given up: no other gets it
-	Objective string `protobuf:"bytes,180,opt,name=objective,proto3" json:"objective,omitempty"`  // as the deployment has it; empty: latency
-	Kv        string `protobuf:"bytes,340,opt,name=kv,proto3" json:"kv,omitempty"`                // as the deployment has it; a coordinator that does not know it leaves it out
-	Shared    string `protobuf:"bytes,390,opt,name=shared,proto3" json:"shared,omitempty"`        // why tokens are shared, for people; empty where they are not
+	Pair            string `protobuf:"bytes,110,opt,name=pair,proto3" json:"pair,omitempty"`
+	ByTurns         bool   `protobuf:"varint,111,opt,name=by_turns,json=byTurns,proto3" json:"by_turns,omitempty"`
+	Cause           string `protobuf:"bytes,150,opt,name=cause,proto3" json:"cause,omitempty"`                                             // why it took the place of the one before: "node b lost"
+	Beside          bool   `protobuf:"varint,151,opt,name=beside,proto3" json:"beside,omitempty"`                                          // of /deployments/<name>/next: it is loaded while the plan serves, whose place it takes then
+	Relieves        uint64 `protobuf:"varint,152,opt,name=relieves,proto3" json:"relieves,omitempty"`                                      // epoch of the plan whose place it took so: its stages go on until no endpoint drives them
+	PrefersReplicas bool   `protobuf:"varint,731,opt,name=prefers_replicas,json=prefersReplicas,proto3" json:"prefers_replicas,omitempty"` // as the deployment has it
+	Amendment       uint64 `protobuf:"varint,730,opt,name=amendment,proto3" json:"amendment,omitempty"`                                    // number of changes of its on-demand replicas within this epoch
+	Spent           uint64 `protobuf:"varint,153,opt,name=spent,proto3" json:"spent,omitempty"`                                            // epoch of the last next plan that was given up: no other gets it
+	Objective       string `protobuf:"bytes,180,opt,name=objective,proto3" json:"objective,omitempty"`                                     // as the deployment has it; empty: latency
+	Kv              string `protobuf:"bytes,340,opt,name=kv,proto3" json:"kv,omitempty"`                                                   // as the deployment has it; a coordinator that does not know it leaves it out
+	Shared          string `protobuf:"bytes,390,opt,name=shared,proto3" json:"shared,omitempty"`                                           // why tokens are shared, for people; empty where they are not
 	// The plan that the deployment had before a failure or a drain moved it. The deployment returns
 	// to it when its nodes are back. It has no former plan of its own.
 	Former       *Plan         `protobuf:"bytes,430,opt,name=former,proto3" json:"former,omitempty"`
@@ -4841,6 +4852,13 @@ func (x *Plan) GetRelieves() uint64 {
 		return x.Relieves
 	}
 	return 0
+}
+
+func (x *Plan) GetPrefersReplicas() bool {
+	if x != nil {
+		return x.PrefersReplicas
+	}
+	return false
 }
 
 func (x *Plan) GetAmendment() uint64 {
@@ -10417,7 +10435,7 @@ const file_distorch_v1_control_proto_rawDesc = "" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x18\n" +
 	"\abrought\x18\x03 \x01(\bR\abrought\x12\x18\n" +
-	"\acontent\x18\x04 \x01(\tR\acontent\"\xf4\x06\n" +
+	"\acontent\x18\x04 \x01(\tR\acontent\"\xa0\a\n" +
 	"\x0eDeploymentSpec\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1e\n" +
 	"\n" +
@@ -10454,7 +10472,8 @@ const file_distorch_v1_control_proto_rawDesc = "" +
 	"\x02kv\x18\xd4\x02 \x01(\tR\x02kv\x12\x1d\n" +
 	"\tprecision\x18\xfe\x03 \x01(\tR\tprecision\x12\x19\n" +
 	"\akernels\x18\xff\x03 \x01(\tR\akernels\x127\n" +
-	"\brecorded\x18\x92\x04 \x01(\v2\x1a.distorch.v1.RecordedModelR\brecorded\"\xcc\x04\n" +
+	"\brecorded\x18\x92\x04 \x01(\v2\x1a.distorch.v1.RecordedModelR\brecorded\x12*\n" +
+	"\x10prefers_replicas\x18\xda\x05 \x01(\bR\x0fprefersReplicas\"\xcc\x04\n" +
 	"\rStageForecast\x12'\n" +
 	"\x0fcompute_seconds\x18\x01 \x01(\x01R\x0ecomputeSeconds\x12%\n" +
 	"\x0eexpand_seconds\x18\x02 \x01(\x01R\rexpandSeconds\x12\x1f\n" +
@@ -10608,7 +10627,7 @@ const file_distorch_v1_control_proto_rawDesc = "" +
 	"\brevision\x18\x05 \x01(\x03R\brevision\x12\x16\n" +
 	"\x06device\x18\x06 \x01(\tR\x06device\x12\x14\n" +
 	"\x05donor\x18\a \x01(\bR\x05donor\x12\x12\n" +
-	"\x04file\x18< \x01(\tR\x04file\"\x9a\r\n" +
+	"\x04file\x18< \x01(\tR\x04file\"\xc6\r\n" +
 	"\x04Plan\x12\x1e\n" +
 	"\n" +
 	"deployment\x18\x01 \x01(\tR\n" +
@@ -10644,7 +10663,8 @@ const file_distorch_v1_control_proto_rawDesc = "" +
 	"\bby_turns\x18o \x01(\bR\abyTurns\x12\x15\n" +
 	"\x05cause\x18\x96\x01 \x01(\tR\x05cause\x12\x17\n" +
 	"\x06beside\x18\x97\x01 \x01(\bR\x06beside\x12\x1b\n" +
-	"\brelieves\x18\x98\x01 \x01(\x04R\brelieves\x12\x1d\n" +
+	"\brelieves\x18\x98\x01 \x01(\x04R\brelieves\x12*\n" +
+	"\x10prefers_replicas\x18\xdb\x05 \x01(\bR\x0fprefersReplicas\x12\x1d\n" +
 	"\tamendment\x18\xda\x05 \x01(\x04R\tamendment\x12\x15\n" +
 	"\x05spent\x18\x99\x01 \x01(\x04R\x05spent\x12\x1d\n" +
 	"\tobjective\x18\xb4\x01 \x01(\tR\tobjective\x12\x0f\n" +

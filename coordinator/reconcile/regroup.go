@@ -1,0 +1,79 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package reconcile
+
+import "slices"
+
+// minRegroupGain is the fraction by which the other layout must be faster. Forecasts waver by less.
+const minRegroupGain = 0.1
+
+// IsGrouped reports whether each run of a plan needs several devices or nodes: they share a stage,
+// hold the stages of one pipeline, or have a branch each.
+func (p *Plan) IsGrouped() bool {
+	isShared := func(s Stage) bool { return len(s.Members) > 1 || len(s.Ranks) > 1 }
+	spansNodes := func(stages []Stage) bool { return stages[0].Node != stages[len(stages)-1].Node }
+	return slices.ContainsFunc(p.Stages, isShared) || slices.ContainsFunc(p.Pipelines(), spansNodes) || p.unlike() != ""
+}
+
+// PrefersReplicas returns the Spec.PrefersReplicas with which a cache entry finishes a demand sooner.
+// inFlight is the number of forwards that one of its runs has ready.
+//
+// A group of devices computes one forward faster than a single device, but independent forwards are
+// faster with a replica on each. A change loads the weights again, so it must save more time than that.
+func PrefersReplicas(snapshot Snapshot, spec Spec, d Demand, inFlight int) bool {
+	current := spec.PrefersReplicas
+	spec.PrefersReplicas, spec.Cache = false, &CacheUse{ClaimedAt: 1, Demand: d}
+	snapshot.Specs = append(slices.DeleteFunc(slices.Clone(snapshot.Specs), func(s Spec) bool { return s.Name == spec.Name }), spec)
+	grouped := Propose(snapshot, spec)
+	if grouped.Err != nil || !grouped.Plan.IsGrouped() {
+		return current
+	}
+	spec.PrefersReplicas = true
+	whole := Propose(snapshot, spec)
+	if whole.Err != nil || whole.Plan.IsGrouped() {
+		return false
+	}
+	w := newReconciler(snapshot)
+	isLoaded := w.stored[spec.Name].hasStages()
+	seconds, replicaLoad := w.secondsWithReplicas(&spec, &whole.Plan)
+	apart, together := roundSeconds(seconds, max(d.Ready, 1))/float64(max(d.Ready, 1)), groupSeconds(&grouped.Plan, inFlight)
+	repays := func(before, after, load float64) bool {
+		return after*(1+minRegroupGain) <= before && (before-after)*float64(d.Expected) >= load
+	}
+	reload := func(p *Plan) float64 {
+		if !isLoaded {
+			return 0
+		}
+		return each + p.Forecast.Load
+	}
+	if current {
+		return !repays(apart, together, reload(&grouped.Plan))
+	}
+	keepsClass := d.AnyClass || whole.Plan.Numerics == grouped.Plan.Numerics
+	return keepsClass && replicaLoad > 0 && repays(together, apart, reload(&whole.Plan)+replicaLoad)
+}
+
+// groupSeconds returns the seconds per forward of a grouped plan. Only the forwards of one run
+// overlap there, because queued prompts reach a single replica one at a time.
+func groupSeconds(p *Plan, inFlight int) float64 {
+	if inFlight > 1 && p.Forecast.Pair > 0 {
+		return p.Forecast.Pair / 2
+	}
+	return p.Forecast.Forward
+}
+
+// secondsWithReplicas returns the seconds per forward of a plan's pipelines and of the replicas that its
+// demand would add, and how long those take to load. It makes p the deployment's stored plan.
+func (w *reconciler) secondsWithReplicas(spec *Spec, p *Plan) (seconds []float64, load float64) {
+	w.stored[spec.Name] = p
+	s := w.newReplicaSet()
+	s.grow(spec)
+	for _, stages := range p.Pipelines() {
+		seconds = append(seconds, forwardSeconds(stages))
+	}
+	for _, r := range s.replicas[spec.Name] {
+		seconds, load = append(seconds, forwardSeconds(r)), max(load, each+r[0].Forecast.Load)
+	}
+	return seconds, load
+}

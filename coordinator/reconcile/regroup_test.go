@@ -1,0 +1,85 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package reconcile
+
+import "testing"
+
+// newGroupCluster returns two equal PCs that share the tokens of the claimed cache entry d.
+func newGroupCluster(t *testing.T) *cluster {
+	t.Helper()
+	c := newCluster()
+	c.snapshot.Replicas = true
+	for _, name := range []string{"a", "b"} {
+		n := c.node(name, 60e9)
+		n.Members, n.Replicas, n.Load, n.Link.BytesPerSecond = true, true, 1e8, 8e6
+	}
+	c.deploy(fluxSpec(Spec{Cache: &CacheUse{ClaimedAt: 1}}))
+	if c.step(t); !c.plan("d").IsGrouped() {
+		t.Fatalf("the PCs share no stage: %+v", c.plan("d").Stages)
+	}
+	return c
+}
+
+func (c *cluster) setPrefersReplicas(to bool) {
+	c.snapshot.Specs[0].PrefersReplicas = to
+	c.snapshot.Specs[0].Generation++
+}
+
+func TestGroupGivesWayToReplicas(t *testing.T) {
+	t.Parallel()
+	queue := Demand{Ready: 8, Expected: 1600, AnyClass: true}
+	for _, tc := range []struct {
+		name          string
+		current, want bool
+		demand        Demand
+		change        func(*cluster)
+	}{
+		{"a queue", false, true, queue, nil},
+		{"a single image", false, false, Demand{Ready: 1, Expected: 2000}, nil},
+		{"a queue too short for the load", false, false, Demand{Ready: 2, Expected: 8, AnyClass: true}, nil},
+		{"an agent without replicas", false, false, queue, func(c *cluster) { c.find("b").Replicas = false }},
+		{"an explicit split", false, false, queue, func(c *cluster) { c.snapshot.Specs[0].Split = "tokens" }},
+		{"the next queue", true, true, queue, nil},
+		{"a short image after a queue", true, true, Demand{Ready: 1, Expected: 2}, nil},
+		{"many single images after a queue", true, false, Demand{Ready: 1, Expected: 2000}, nil},
+	} {
+		c := newGroupCluster(t)
+		if tc.current {
+			c.setPrefersReplicas(true)
+			c.settle(t)
+		}
+		if tc.change != nil {
+			tc.change(c)
+		}
+		if got := PrefersReplicas(c.snapshot, c.snapshot.Specs[0], tc.demand, 1); got != tc.want {
+			t.Errorf("%s: it prefers replicas: %v; the plan takes %+v", tc.name, got, c.plan("d").Forecast)
+		}
+	}
+}
+
+func TestGroupReturnsAfterReplicas(t *testing.T) {
+	t.Parallel()
+	c := newGroupCluster(t)
+	c.setPrefersReplicas(true)
+	c.setDemand("d", Demand{Ready: 8, Expected: 1600})
+	if c.settle(t); c.plan("d").IsGrouped() || len(c.plan("d").Replicas) != 1 {
+		t.Errorf("for a queue: %+v, replicas on %q", c.plan("d").Stages, c.replicaNodes("d"))
+	}
+	c.setPrefersReplicas(false)
+	c.setDemand("d", Demand{})
+	if c.settle(t); !c.plan("d").IsGrouped() || len(c.plan("d").Replicas) > 0 {
+		t.Errorf("for single images: %+v, replicas on %q", c.plan("d").Stages, c.replicaNodes("d"))
+	}
+}
+
+func TestPreferenceForReplicasYieldsToMemory(t *testing.T) {
+	t.Parallel()
+	c := newCluster()
+	c.node("a", 16e9)
+	c.node("b", 16e9)
+	c.deploy(fluxSpec(Spec{PrefersReplicas: true}))
+	if c.step(t); len(c.plan("d").nodes()) != 2 {
+		t.Errorf("a model that fits on no single PC: %s %+v", c.plan("d").Infeasible, c.plan("d").Stages)
+	}
+}
