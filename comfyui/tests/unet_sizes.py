@@ -19,7 +19,7 @@ from torch.utils._pytree import tree_leaves
 
 sys.path.insert(0, sys.argv.pop())
 sys.argv += ["--cpu", "--use-pytorch-cross-attention"]
-import comfy.options
+import comfy.options  # noqa: E402
 
 comfy.options.enable_args_parsing()
 import comfy.ops  # noqa: E402
