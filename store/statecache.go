@@ -5,6 +5,7 @@ package store
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"fmt"
 
@@ -31,15 +32,14 @@ type decodedModel struct {
 
 // readRecords returns the current records. It is linearizable, as it always asks etcd for its revision.
 func (s *Store) readRecords(ctx context.Context) (*stateRead, error) {
-	last := s.lastRead.Load()
-	if last == nil {
-		last = &stateRead{}
-	} else if resp, err := s.client.Get(ctx, root, clientv3.WithPrefix(), clientv3.WithCountOnly()); err != nil {
-		return nil, fmt.Errorf("read the cluster's state: %w", explain(err))
-	} else if resp.Header.Revision == last.revision {
+	last := cmp.Or(s.lastRead.Load(), &stateRead{})
+	resp, err := s.client.Get(ctx, root, clientv3.WithPrefix(), clientv3.WithCountOnly())
+	if err == nil && resp.Header.Revision == last.revision {
 		return last, nil
 	}
-	resp, err := s.client.Get(ctx, root, clientv3.WithPrefix())
+	if err == nil {
+		resp, err = s.client.Get(ctx, root, clientv3.WithPrefix())
+	}
 	if err != nil {
 		return nil, fmt.Errorf("read the cluster's state: %w", explain(err))
 	}

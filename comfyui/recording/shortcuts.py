@@ -88,13 +88,13 @@ def _learn(active: Recorder, key: tuple[Any, ...], tensors: list[Any], run: Call
         seen.append((chosen.get(tuple(op_key)), given, result))
         return result
 
-    if "dispatch" in vars(active):  # a rewrite calls a method while another one is being learned
+    if "dispatch" in active.__dict__:  # a rewrite calls a method while another one is being learned
         return run()
-    vars(active)["dispatch"] = dispatch
+    active.__dict__["dispatch"] = dispatch
     try:
         out = run()
     finally:
-        del vars(active)["dispatch"]
+        del active.__dict__["dispatch"]
     call, given, result = seen[0] if len(seen) == 1 else (None, [], None)
     is_plain = type(call) is Call or call is rewrites.return_self
     is_same = result is out and list(map(id, given)) == list(map(id, tensors))
