@@ -42,7 +42,7 @@ class Precision(case.Connected):
         spec = body.get("spec", body)
         if not self.knows_precision and (field := next((f for f in precision.FIELDS if f in spec), None)):
             raise nodes.ClusterError(f'the spec is not valid for this route: json: unknown field "{field}"', "bad_request")
-        if path != "/v1/deployments":
+        if path.partition("?")[0] != "/v1/deployments":
             return self.send(method, path, body, *rest)
         self.specs.append(spec)
         self.server.deployments[body["name"]] = spec
