@@ -14,15 +14,17 @@ import (
 // balancer partitions tokens by the members' speeds in tokens per second. It starts with the
 // plan's shares and then uses measurements. It is pure.
 type balancer struct {
-	speed    []float64 // by member
-	measured []bool
-	heads    []float64 // parts of the attention, as planned; nil: each attends its own tokens
-	last     partition
-	missed   float64    // forwards' worth of time that a new partition would have saved
-	slow     int        // forwards in a row that the first member would have done sooner alone
-	losing   int        // the same for a smaller loss
-	dims     graph.Dims // of the first member's last forward
-	alone    float64    // seconds that it would have taken for all of that
+	speed         []float64 // by member
+	measured      []bool
+	heads         []float64 // parts of the attention, as planned; nil: each attends its own tokens
+	last          partition
+	missed        float64    // forwards' worth of time that a new partition would have saved
+	slow          int        // forwards in a row that the first member would have done sooner alone
+	losing        int        // the same for a smaller loss
+	dims          graph.Dims // of the first member's last forward
+	alone         float64    // seconds that it would have taken for all of that
+	measuredAlone float64    // seconds of its last forward without the others at dims; 0 if there was none
+	doubtful      int        // forwards in a row whose gain over alone was within that estimate's error
 }
 
 const (
@@ -42,6 +44,9 @@ const (
 	// lossRatio, lossSeconds and lossForwards are the same for a smaller loss. It must last until a
 	// trial of several chunks is over.
 	lossRatio, lossSeconds, lossForwards = 1.05, 0.1, 3 + trialForwards
+	// doubtfulRatio is the fraction of the estimated time alone from which a group may be losing. The
+	// estimate scales up the leader's fixed costs too, so it is too long.
+	doubtfulRatio = 0.8
 )
 
 // work describes the work of one forward.
@@ -189,10 +194,29 @@ func (w work) layOut(tokens []float64) []shares.Span {
 
 // recordLeader records the leader's compute time for its part of a forward.
 func (p *balancer) recordLeader(dims graph.Dims, d *partition, seconds float64) {
-	if part := d.load(0); part > 0 && seconds > 0 {
-		p.dims, p.alone = dims, seconds*float64(d.tokens)/part
+	part := d.load(0)
+	if !(part > 0 && seconds > 0) {
+		return
+	}
+	if !maps.Equal(dims, p.dims) {
+		p.dims, p.measuredAlone, p.doubtful = dims, 0, 0
+	}
+	p.alone = seconds * float64(d.tokens) / part
+	if d.parts[0].Len() == d.tokens {
+		p.measuredAlone, p.doubtful = seconds, 0
 	}
 }
+
+// recordDoubt counts a forward of the group in which the leader waited, and whose gain is doubtful.
+func (p *balancer) recordDoubt(seconds, waited float64) {
+	if p.doubtful++; waited < lossSeconds || seconds < doubtfulRatio*p.alone {
+		p.doubtful = 0
+	}
+}
+
+// needsTimeAlone reports whether the leader should compute the next forward alone, to measure
+// what the group gains. That happens once for each size.
+func (p *balancer) needsTimeAlone() bool { return p.measuredAlone == 0 && p.doubtful >= lossForwards }
 
 // timeout returns how many seconds the leader waits for the others in one forward. That is long
 // enough to compute the forward alone and to detect an unresponsive member. It is 0 for dimensions
@@ -208,8 +232,12 @@ func (p *balancer) timeout(dims graph.Dims) float64 {
 // recent forwards. It follows recordLeader. A small loss counts only if isIdentical says that the
 // leader alone computes the same output.
 func (p *balancer) isSlowerThanAlone(seconds float64, isIdentical bool) bool {
+	alone := p.alone
+	if p.measuredAlone > 0 {
+		alone = min(alone, p.measuredAlone)
+	}
 	count := func(n int, ratio, margin float64) int {
-		if p.alone == 0 || seconds < p.alone*ratio || seconds < p.alone+margin {
+		if alone == 0 || seconds < alone*ratio || seconds < alone+margin {
 			return 0
 		}
 		return n + 1

@@ -229,3 +229,25 @@ func TestIdleFollowerGetsTokensOnlyOnFastLink(t *testing.T) {
 		}
 	}
 }
+
+// A leader with a third of the tokens has fixed costs, so its time alone is overestimated.
+func TestDoubtfulGainIsMeasured(t *testing.T) {
+	for alone, isEnded := range map[float64]bool{0.8: true, 1.9: false} {
+		p, w := newBalancer([]float64{1. / 3, 2. / 3}, nil), work{tokens: 300}
+		group, leader := p.split(w, []bool{true, true}), p.split(w, []bool{true, false})
+		trials, ended := 0, false
+		for range 2*lossForwards + 1 {
+			if p.needsTimeAlone() {
+				trials++
+				p.recordLeader(nil, &leader, alone)
+				continue
+			}
+			p.recordLeader(nil, &group, 0.6)
+			p.recordDoubt(1.7, 1.1)
+			ended = p.isSlowerThanAlone(1.7, true) || ended
+		}
+		if trials != 1 || ended != isEnded {
+			t.Errorf("%g s alone against 1.7 s: %d forwards alone, ended %v", alone, trials, ended)
+		}
+	}
+}

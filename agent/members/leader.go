@@ -266,6 +266,9 @@ func (r *groupRun) Do(ctx context.Context, f stage.Forward) (stage.Result, error
 			return stage.Result{}, err
 		}
 		lost = append(lost, r.group.disconnected()...)
+		if r.needsTimeAlone() {
+			clear(here[1:])
+		}
 		dealt, err := r.choosePartition(ctx, here)
 		if err != nil {
 			return stage.Result{}, err
@@ -279,6 +282,14 @@ func (r *groupRun) Do(ctx context.Context, f stage.Forward) (stage.Result, error
 		res.Lost = dealt.missing(lost)
 		return res, err
 	}
+}
+
+// needsTimeAlone reports whether the leader computes the run's next forward alone, to measure it.
+func (r *groupRun) needsTimeAlone() bool {
+	g := r.group
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	return g.balancer.needsTimeAlone() && maps.Equal(r.dims, g.balancer.dims)
 }
 
 // idleMembers returns the members that have no tokens.
@@ -347,9 +358,13 @@ type attempt struct {
 // recordTiming records how long a member took, and for how long it was sending. The caller holds
 // Group.mu.
 func (t *attempt) recordTiming(member int, x timing, sending time.Duration) {
-	t.group.timings[member] = x
-	if !t.group.tensorParallel {
-		t.group.balancer.learn(member, &t.partition, x.cost(sending).Seconds())
+	g := t.group
+	if g.timings[member] = x; g.tensorParallel {
+		return
+	}
+	// While the followers pause, the leader's speed lacks the link's cost and cannot be compared with theirs.
+	if t.parts[0].Len() < t.tokens || len(g.quarantined) == 0 && !g.balancer.needsTimeAlone() {
+		g.balancer.learn(member, &t.partition, x.cost(sending).Seconds())
 	}
 }
 
@@ -466,7 +481,7 @@ func (t *attempt) learn(res group.Result, chunks int, others []target) {
 		g.balancer.recordLeader(r.dims, &t.partition, (res.Compute - res.Waited).Seconds())
 		g.chunking.learn(r.Tokens(), chunks, res.Compute.Seconds(), avoidableWait(res.Waited, res.Blocks).Seconds())
 		if len(others) > 0 {
-			g.judgeFollowers(others, res.Compute.Seconds())
+			g.judgeFollowers(others, res.Compute.Seconds(), res.Waited.Seconds())
 		}
 	})
 }

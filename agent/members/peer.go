@@ -62,9 +62,11 @@ type conditioningKey struct {
 type timing struct{ compute, waiting time.Duration }
 
 // cost returns the time that a member's tokens took: its computing, and the part of its waiting
-// that its own sending explains. A member behind a slow link is idle too, but more tokens would
-// only give it more to send.
-func (t timing) cost(sending time.Duration) time.Duration { return t.compute + min(t.waiting, sending) }
+// that the link explains. That is its own sending, and as much again for the answers. A member
+// behind a slow link is idle too, but more tokens would only give it more to send.
+func (t timing) cost(sending time.Duration) time.Duration {
+	return t.compute + min(t.waiting, 2*sending)
+}
 
 var errNotConnected = errors.New("it is not connected yet")
 

@@ -73,12 +73,16 @@ func (g *Group) reconnected(member int) {
 	}
 }
 
-// judgeFollowers quarantines the followers of a forward that took so many seconds if the leader is
-// faster alone. A forward that lost time does not count as a success. The caller holds mu.
-func (g *Group) judgeFollowers(followers []target, seconds float64) {
-	isSlow := g.balancer.isSlowerThanAlone(seconds, g.batchInvariant || g.plan.Stages[g.imm.Stage].Alike)
+// judgeFollowers quarantines the followers of a forward if the leader is faster alone.
+// A forward that lost time does not count as a success. The caller holds mu.
+func (g *Group) judgeFollowers(followers []target, seconds, waited float64) {
+	isIdentical := g.batchInvariant || g.plan.Stages[g.imm.Stage].Alike
+	if isIdentical {
+		g.balancer.recordDoubt(seconds, waited)
+	}
+	isSlow := g.balancer.isSlowerThanAlone(seconds, isIdentical)
 	if isSlow {
-		g.server.log.Warn("the leader is faster alone, so the other members pause", "deployment", g.plan.Deployment, "seconds", seconds, "seconds_alone", g.balancer.alone)
+		g.server.log.Warn("the leader is faster alone, so the other members pause", "deployment", g.plan.Deployment, "seconds", seconds)
 	}
 	for _, o := range followers {
 		if isSlow {
