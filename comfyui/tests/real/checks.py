@@ -19,6 +19,7 @@ import farm
 import input_rules
 import like_comfyui
 import lora_files
+import overlap
 import patches
 import report
 import sidebar_tab
@@ -617,7 +618,7 @@ class EveryClass(Check):
         self.assertEqual(code, 0, "a class differs from ComfyUI, or has neither a case nor a reason")
 
 
-ORDER = (sidebar_tab.SidebarTab, Equality, HalfPrecision, like_comfyui.LikeComfyUI, Queue, Refusals, speed_nodes.SpeedNodes, Asked, patches.Patches, Families, input_rules.InputRules, lora_files.LoRAFiles, Text, Workflows, Borrowing, Lost, Day, farm.Farm, EveryClass)
+ORDER = (sidebar_tab.SidebarTab, Equality, HalfPrecision, like_comfyui.LikeComfyUI, Queue, Refusals, speed_nodes.SpeedNodes, Asked, patches.Patches, overlap.Overlap, Families, input_rules.InputRules, lora_files.LoRAFiles, Text, Workflows, Borrowing, Lost, Day, farm.Farm, EveryClass)
 
 
 def stopped(number, _):
@@ -642,7 +643,7 @@ def run(a) -> int:
             folder.mkdir(parents=True)
         began = time.monotonic()
         world = Check.world = World(pathlib.Path(sys.executable), a.comfyui, a.distorch, folder)
-        sidebar_tab.SidebarTab.world = farm.Farm.world = world
+        sidebar_tab.SidebarTab.world = farm.Farm.world = overlap.Overlap.world = world
         patches.Patches.world = lora_files.LoRAFiles.world = speed_nodes.SpeedNodes.world = input_rules.InputRules.world = like_comfyui.LikeComfyUI.world = world
         try:
             if a.write_workflows:
