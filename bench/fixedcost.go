@@ -56,12 +56,12 @@ func fixedCostFigures(ctx context.Context, o *options, r *report) error {
 		return fmt.Errorf("copy the demo model; run this in the repository's root: %w", err)
 	}
 	gpu := []string{"--device", "cpu off", "--device", "sim:0 memory=192MiB h2d=400MB/s threads=1"}
-	return errors.Join(
-		withTwoAgents(ctx, o, models, nil, func(b stepBench) error { return b.measureFixedCost(ctx, r, "CPUs") }),
-		withTwoAgents(ctx, o, models, gpu, func(b stepBench) error {
-			return errors.Join(b.measureFixedCost(ctx, r, "simulated GPUs"), b.measureShortStep(ctx, r))
-		}),
-	)
+	measure := func(devices string, flags ...string) error {
+		return withTwoAgents(ctx, o, models, flags, func(b stepBench) error {
+			return errors.Join(b.measureFixedCost(ctx, r, devices), b.measureShortStep(ctx, r, devices))
+		})
+	}
+	return errors.Join(measure("CPUs"), measure("simulated GPUs", gpu...))
 }
 
 // stepBench is a cluster with the agents a and b, and its client.
@@ -110,20 +110,25 @@ func (b stepBench) measureFixedCost(ctx context.Context, r *report, devices stri
 	return nil
 }
 
-// measureShortStep compares a short step of the demo model on two members with its forecast, which
-// has no term for a fixed cost.
-func (b stepBench) measureShortStep(ctx context.Context, r *report) error {
-	two, err := b.deploySteps(ctx, "demo", flux.Model{Channels: 16, Context: 64, Vector: 64}, shortStepPixels, 2)
+// measureShortStep compares a short step of the demo model on two members with its forecast. The
+// forecast has no term for a fixed cost, nor for the copies of K and V between GPU and host.
+func (b stepBench) measureShortStep(ctx context.Context, r *report, devices string) error {
+	inputs := flux.Model{Channels: 16, Context: 64, Vector: 64}
+	one, err := b.deploySteps(ctx, "demo", inputs, shortStepPixels, 1)
 	if err != nil {
 		return err
 	}
-	times, err := alternate(ctx, b.rounds, two.runRound)
+	two, err := b.deploySteps(ctx, "demo", inputs, shortStepPixels, 2)
 	if err != nil {
 		return err
 	}
-	took := median(times[0])
-	r.row("the demo model's step on two simulated GPUs ÷ its forecast", fmt.Sprintf("%.2f", took.Seconds()/two.forecast), "",
-		"%s, forecast %.4g s; sequence parallelism at %d²", seconds(took), two.forecast, shortStepPixels)
+	times, err := alternate(ctx, b.rounds, one.runRound, two.runRound)
+	if err != nil {
+		return err
+	}
+	alone, took := median(times[0]), median(times[1])
+	r.row("the demo model's step ÷ its forecast, two members, "+devices, fmt.Sprintf("%.2f", took.Seconds()/two.forecast), "",
+		"%s, forecast %.4g s, at %d²; one member %s, forecast %.4g s", seconds(took), two.forecast, shortStepPixels, seconds(alone), one.forecast)
 	return nil
 }
 
