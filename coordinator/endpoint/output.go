@@ -69,16 +69,24 @@ func (o *output) Place(imm transport.Immediate, offset uint64, n int, fill func(
 	if err == nil {
 		err = buffer.Fill(int64(offset), n, fill)
 	}
-	if _, ok := errors.AsType[*spool.DiskError](err); ok {
-		w := o.pipeline.owner
-		go w.post(func() { w.handleDiskError(o, imm.Sequence, err) }) // the owner may be waiting for this call in Deregister
-	}
 	o.mu.Lock()
 	defer o.mu.Unlock()
-	if err == nil && o.sequence == imm.Sequence {
+	_, isDiskError := errors.AsType[*spool.DiskError](err)
+	switch {
+	case isDiskError && imm.Sequence != o.sequence: // expect has closed the buffer, which makes a write to its file fail
+		return o.abortedError(imm.Sequence)
+	case isDiskError:
+		w := o.pipeline.owner
+		go w.post(func() { w.handleDiskError(o, imm.Sequence, err) }) // the owner may be waiting for this call in Deregister
+	case err == nil && imm.Sequence == o.sequence:
 		o.received += uint64(n)
 	}
 	return err
+}
+
+// abortedError refuses a chunk of an attempt that is no longer expected.
+func (o *output) abortedError(sequence uint64) error {
+	return fmt.Errorf("%w: the forward with sequence %d has left slot %d", transport.ErrAborted, sequence, o.slot)
 }
 
 // bufferFor returns the buffer of the expected attempt, and creates it on the first call.
@@ -86,7 +94,7 @@ func (o *output) bufferFor(sequence uint64) (_ *spool.Buffer, err error) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	if sequence == 0 || sequence != o.sequence {
-		return nil, fmt.Errorf("%w: the forward with sequence %d has left slot %d", transport.ErrAborted, sequence, o.slot)
+		return nil, o.abortedError(sequence)
 	}
 	if o.buffer == nil {
 		o.buffer, err = o.pipeline.owner.server.cfg.Results.Create(int64(o.want))

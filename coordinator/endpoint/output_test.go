@@ -105,6 +105,36 @@ func TestFailoverDuringOutput(t *testing.T) {
 	})
 }
 
+func TestChunkOfDroppedAttemptIsNoDiskError(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s, w := newSpooled(t, t.TempDir(), 0)
+		retried, placed := make(chan struct{}), make(chan error, 1)
+		isFirst := true
+		w.deliver = func(out *output, imm transport.Immediate, data []byte) {
+			if isFirst { // its only chunk stalls until the retry has begun
+				isFirst = false
+				go func() { placed <- out.Place(imm, 0, len(data), func([]byte) error { <-retried; return nil }) }()
+				return
+			}
+			time.Sleep(time.Millisecond) // the first attempt's file is deleted
+			close(retried)
+			if err := <-placed; !errors.Is(err, transport.ErrAborted) {
+				t.Errorf("the chunk of the dropped attempt: %v", err)
+			}
+			time.Sleep(time.Millisecond)
+			placeBytes(out, imm, 0, data)
+			out.arrived(imm.Sequence)
+		}
+		f := w.forward(s, "r", 0)
+		a, err := s.Ask(t.Context(), f)
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer a.Close()
+		requireOutput(t, a, f.Tensors[0].Data)
+	})
+}
+
 func TestCancelDuringOutputFreesBuffer(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s, w := newSpooled(t, t.TempDir(), 0)
