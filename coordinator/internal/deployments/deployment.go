@@ -93,11 +93,17 @@ func StateOf(d *pb.DeploymentStatus) string {
 		return Infeasible
 	}
 	for _, o := range d.Observed {
-		if o.State == pb.Observed_FAILED && o.Epoch == p.GetEpoch() && o.DeploymentId == p.GetDeploymentId() {
+		if o.State == pb.Observed_FAILED && o.Epoch == p.GetEpoch() && o.DeploymentId == p.GetDeploymentId() && !isReplicaNode(p, o.Node) {
 			return Failed
 		}
 	}
 	return Loading
+}
+
+// isReplicaNode reports whether a node's report under the deployment's name is that of an on-demand
+// replica. The plan serves without such a replica.
+func isReplicaNode(p *pb.Plan, node string) bool {
+	return slices.ContainsFunc(p.GetStages(), func(s *pb.Stage) bool { return s.Node == node && s.OnDemand && s.ReportedAs == "" })
 }
 
 // describe returns the live object of a deployment, without its parts.
