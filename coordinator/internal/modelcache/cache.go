@@ -10,6 +10,7 @@ import (
 	"fmt"
 	"maps"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/distorch/distorch/coordinator/reconcile"
@@ -157,7 +158,8 @@ func (cl *Cache) freeProgress(st *store.State, entries []string, unload bool) (r
 	for _, entry := range entries {
 		reported, used := false, held[entry] != nil
 		for of := range st.Observed {
-			reported = reported || slices.Contains(namesOf(st, entry), of.Of)
+			deployment, _, _ := strings.Cut(of.Of, "~") // a node reports a further replica as DEPLOYMENT~DEVICE
+			reported = reported || slices.Contains(namesOf(st, entry), deployment)
 		}
 		for of := range st.Claims { // the own record lags behind the holds
 			used = used || of.Of == entry && of.Node != cl.Self
