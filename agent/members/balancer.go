@@ -20,7 +20,7 @@ type balancer struct {
 	last          partition
 	missed        float64    // forwards' worth of time that a new partition would have saved
 	slow          int        // forwards in a row that the first member would have done sooner alone
-	losing        int        // the same for a smaller loss
+	losing        int        // consecutive forwards that were slower than that by at least lossRatio
 	dims          graph.Dims // of the first member's last forward
 	alone         float64    // seconds that it would have taken for all of that
 	measuredAlone float64    // seconds of its last forward without the others at dims; 0 if there was none
@@ -229,8 +229,8 @@ func (p *balancer) timeout(dims graph.Dims) float64 {
 }
 
 // isSlowerThanAlone reports whether the leader alone would have been faster than the group in the
-// recent forwards. It follows recordLeader. A small loss counts only if isIdentical says that the
-// leader alone computes the same output.
+// recent forwards. It follows recordLeader. A small loss counts only with isIdentical, which means
+// that the leader alone computes bit-identical output.
 func (p *balancer) isSlowerThanAlone(seconds float64, isIdentical bool) bool {
 	alone := p.alone
 	if p.measuredAlone > 0 {

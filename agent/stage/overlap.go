@@ -17,8 +17,8 @@ type overlap struct {
 	moves   []move
 }
 
-// overlaps says where the previous stage holds the weights of a stage that is being loaded. The zero
-// value has none.
+// overlaps locates the weights of a stage that is being loaded in the buffers of the previous stage.
+// The zero value is empty.
 type overlaps struct {
 	of    map[*launch][]overlap // by new launch
 	users map[*launch]int       // by previous launch: the new launches that still need it
@@ -119,7 +119,7 @@ func (l *launch) candidates(holders map[string][]*launch) (all []*launch) {
 	return all
 }
 
-// match marks the unmarked weights of l that old has too, and returns where they lie.
+// match marks the unmarked weights of l that old has too, and returns their offsets.
 func (st *Stage) match(l, old *launch) overlap {
 	o := overlap{old: old}
 	if l.quantised() != old.quantised() || l.Segment.Compute != old.Segment.Compute {

@@ -25,7 +25,7 @@ type Keeper struct {
 	stages map[*Stage]bool
 	paused int
 
-	evictions atomic.Uint64 // counts them
+	evictions atomic.Uint64 // number of evictions so far; see Stage.evictedAt
 }
 
 // GiveUp evicts the step caches of all stages and disables them until resume is called. The caller

@@ -154,7 +154,7 @@ type Plan struct {
 
 	Eviction *Eviction // set if the model cache is the reason that there are no stages
 	Resumes  uint64    // epoch of the plan evicted to RAM that has the same stages; 0: none
-	// PrefersReplicas is as its spec has it.
+	// PrefersReplicas is a copy of Spec.PrefersReplicas.
 	PrefersReplicas bool
 	// Replicas are the on-demand replicas. Their stages are not in Stages.
 	Replicas []Replica

@@ -5,7 +5,7 @@ package reconcile
 
 import "slices"
 
-// minRegroupGain is the fraction by which the other layout must be faster. Forecasts waver by less.
+// minRegroupGain is the fraction by which the other layout must be faster. Forecasts vary by less.
 const minRegroupGain = 0.1
 
 // IsGrouped reports whether each run of a plan needs several devices or nodes: they share a stage,

@@ -169,19 +169,19 @@ func (w *reconciler) reconcileReplicas() []Effect {
 }
 
 // displaceIdleReplicas returns the removals of idle entries' replicas whose memory a deployment's
-// demand needs. Only entries of the same role give way, because the others may be parts of its workflow.
+// demand needs. Only entries of the same role lose replicas, because the others may be parts of its workflow.
 func (w *reconciler) displaceIdleReplicas(spec *Spec) []Effect {
-	rivals := slices.DeleteFunc(w.byRecentUse(), func(o *Spec) bool {
+	idle := slices.DeleteFunc(w.byRecentUse(), func(o *Spec) bool {
 		p := w.stored[o.Name]
 		return o.Cache == nil || o.Cache.ClaimedAt != 0 || o.role() != spec.role() || p == nil || len(p.Replicas) == 0
 	})
-	if spec.Cache == nil || spec.Cache.ClaimedAt == 0 || len(rivals) == 0 {
+	if spec.Cache == nil || spec.Cache.ClaimedAt == 0 || len(idle) == 0 {
 		return nil
 	}
-	s := w.newReplicaSet(rivals...)
+	s := w.newReplicaSet(idle...)
 	s.grow(spec)
 	delete(s.reasons, spec.Name) // the next Step adds its replicas, when the memory is free
-	for _, o := range rivals {
+	for _, o := range idle {
 		s.keepWorking(o)
 	}
 	return s.amendments()
