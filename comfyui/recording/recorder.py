@@ -15,6 +15,7 @@ import logging
 import threading
 import weakref
 from collections.abc import Callable, Iterable, Sequence
+from numbers import Number
 from typing import Any, Protocol
 
 import torch
@@ -79,6 +80,8 @@ def scan(args: Iterable[Any], key: list[Any], tensors: list[torch.Tensor]) -> No
             key.append(type_of(a))
         elif kind is float or kind is bool or kind is complex:
             key.append((repr(a),))  # 1, 1.0 and True are equal, and so are 0.0 and -0.0
+        elif isinstance(a, Number):  # a NumPy scalar, which shortcuts.py sees before PyTorch converts it
+            key.append((kind, repr(a)))
         else:
             key.append(None if kind is torch.Generator else a)
 

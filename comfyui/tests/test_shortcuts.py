@@ -46,6 +46,16 @@ class Shortcuts(Case):
             self.assert_like_local(use_all_methods)
         self.assertLess(count, dispatched / 2)
 
+    def test_numpy_scalar_is_not_taken_for_an_equal_integer(self):
+        def multiply(w):
+            counts = (w * 100).to(torch.int32)
+            return counts * 2, counts * numpy.float64(2), (w * 0).view(torch.int32), (w * numpy.float64(-0.0)).view(torch.int32)
+
+        for _ in range(3):  # the first calls learn
+            got = self.call(multiply, self.w)
+            self.assertEqual([t.dtype for t in got[:2]], [torch.int32, torch.float32])
+            self.assertFalse(torch.equal(*got[2:]))
+
     def test_another_mode_sees_every_operation(self):
         class Subtracting(TorchDispatchMode):
             def __torch_dispatch__(self, op, types, args=(), kwargs=None):
