@@ -39,6 +39,7 @@ class Job:
     pace: Pace
     other_class: str = ""  # the numerics class of the PC, if ComfyUI's own prompts have another one
     results: dict[str, bytes] = dataclasses.field(default_factory=dict)  # by node id
+    random_state: dict[str, str] | None = None  # of the child's generators, after the latest result
     events: list[Message] = dataclasses.field(default_factory=list)  # that ComfyUI has not shown yet
     preview: tuple[Message, bytes] | None = None  # the latest progress event with an image
     error: str = ""
@@ -54,7 +55,7 @@ class Job:
         if "preview" in message:
             self.preview = message, payload
         elif kind == "result":
-            self.results[message["node"]] = payload
+            self.results[message["node"]], self.random_state = payload, message.get("random_state")
         elif kind == "refusal":
             self.error = message["text"]
             if message.get("is_fatal"):

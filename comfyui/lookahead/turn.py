@@ -15,7 +15,7 @@ from comfy_execution import progress
 from PIL import Image
 
 from .. import nodes, outcome, replicas
-from . import graph, payload
+from . import graph, payload, randomness
 from .channel import Message
 from .dispatcher import Dispatcher, Queued, Running
 from .local import Evaluator, Held, Unavailable
@@ -61,6 +61,8 @@ class Turn(progress.ProgressHandler):
         self._is_following = False
         try:
             self._prepare_inputs(node_id)
+        except Exception:  # ComfyUI would report it as an error of the running sampler
+            log.exception("distorch: cannot prepare the queued prompts; ComfyUI computes them itself")
         finally:
             self._is_following = True
 
@@ -89,9 +91,13 @@ class Turn(progress.ProgressHandler):
             if job.stamps != self._stamp(self._item, self._plan.results):  # the job may have read it during the wait
                 log.info("distorch: a file of this prompt was replaced after it was sampled ahead; it is sampled again")
                 return
-            for node, data in list(job.results.items()):
+            with self._dispatcher.lock:
+                results, random_state = dict(job.results), job.random_state
+            for node, data in results.items():
                 self._store(node, payload.decode(data))
                 is_used = True
+            if is_used and random_state:
+                randomness.restore_state(random_state)
             if is_used:
                 self._name_machine(job)
         finally:

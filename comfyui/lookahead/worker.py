@@ -21,7 +21,7 @@ import nodes
 
 from .. import nodes as our_nodes
 from .. import replicas, sharing
-from . import channel, graph, machines, payload
+from . import channel, graph, machines, payload, randomness
 from .channel import Message
 
 MAX_OUTPUTS = 64  # of a node
@@ -160,8 +160,9 @@ class Worker:
             self._unsent.remove(node)
             if image := our_nodes.CLUSTER.last_image:
                 self.report({"type": "image", "image": dataclasses.asdict(image)})
+            message = {"type": "result", "node": node, "random_state": randomness.read_state()}
             try:
-                self.report({"type": "result", "node": node}, payload.encode(entry.outputs, "its output"))
+                self.report(message, payload.encode(entry.outputs, "its output"))
             except (TypeError, payload.TooLarge) as e:
                 self.report({"type": "refusal", "text": f"{graph.describe_node(self._job['prompt'], node)}: {e}"})
 
