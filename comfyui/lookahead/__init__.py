@@ -24,6 +24,7 @@ from .process import CHILD_VARIABLE
 log = logging.getLogger("distorch")
 
 OLD_COMFYUI = "Queued prompts are not sampled ahead: this ComfyUI's cache takes no outside results; update ComfyUI"
+UNKNOWN_COMFYUI = "Queued prompts are not sampled ahead: this ComfyUI's executor is unknown; update the node pack"
 
 _read_status: Callable[[], dict[str, Any]] | None = None
 
@@ -39,10 +40,15 @@ def install() -> None:
         log.info("distorch: %s", OLD_COMFYUI)
         _read_status = lambda: {"prompts": [], "note": OLD_COMFYUI}  # noqa: E731
         return
-    from .hooks import Hooks
+    try:
+        from .hooks import Hooks
 
-    hooks = Hooks(server)
-    hooks.install()
+        hooks = Hooks(server)
+        hooks.install()
+    except (ImportError, AttributeError) as e:  # ComfyUI would otherwise drop all nodes of the pack
+        log.warning("distorch: %s (%s)", UNKNOWN_COMFYUI, e)
+        _read_status = lambda: {"prompts": [], "note": UNKNOWN_COMFYUI}  # noqa: E731
+        return
     _read_status = hooks.dispatcher.status
 
 

@@ -28,7 +28,10 @@ EXCLUDED_MODULES = {
 EXCLUDED_CLASSES = {"DistorchReceive"}
 EXCLUDING_FLAGS = ("OUTPUT_NODE", "API_NODE", "HAS_INTERMEDIATE_OUTPUT", "NOT_IDEMPOTENT")
 # Modules of ComfyUI in which a replaced function changes the images of ComfyUI's own nodes.
-SAMPLING_MODULES = ("nodes", "comfy.sample", "comfy.samplers", "comfy.sampler_helpers", "comfy.sd1_clip", "comfy.lora")
+SAMPLING_MODULES = (
+    *("nodes", "comfy.sample", "comfy.samplers", "comfy.sampler_helpers"),
+    *("comfy.sd1_clip", "comfy.lora", "comfy.model_base", "comfy.model_sampling"),
+)
 
 
 def find_pack(file: str) -> str:
@@ -64,10 +67,14 @@ class Catalog:
         self.allowed = allowed
         self._own_pack = find_pack(__file__)
         self._classes: dict[str, NodeClass] = {}
-        patching = _find_patching_packs() - {self._own_pack}
+        patching = self._patching = _find_patching_packs() - {self._own_pack}
         self.packs = [self._own_pack, *sorted(patching)]  # that a child imports at its start
         unlisted = sorted(_pack_name(pack) for pack in patching if _pack_name(pack) not in allowed)
         self.obstacle = f"the pack {unlisted[0]} changes ComfyUI's sampling and is not in {LIST_FILE}" if unlisted else ""
+
+    def is_current(self, allowed: frozenset[str]) -> bool:
+        """Returns False if the user's list has changed, or a pack has replaced or restored a function meanwhile."""
+        return allowed == self.allowed and _find_patching_packs() - {self._own_pack} == self._patching
 
     def classify(self, name: str) -> NodeClass:
         if name not in self._classes:
@@ -103,4 +110,5 @@ def _find_patching_packs() -> set[str]:
     """Returns the packs that have replaced a function or method in SAMPLING_MODULES. A child would lack the change."""
     members = [value for name in SAMPLING_MODULES if name in sys.modules for value in vars(sys.modules[name]).values()]
     members += [value for cls in members if inspect.isclass(cls) for value in vars(cls).values()]
-    return {find_pack(value.__code__.co_filename) for value in members if inspect.isfunction(value)} - {""}
+    files = {value.__code__.co_filename for value in members if inspect.isfunction(value)}
+    return set(map(find_pack, files)) - {""}

@@ -94,8 +94,11 @@ class Dispatcher:
         """Takes the arguments of ComfyUI's PromptExecutor.execute."""
         allowed = read_list()
         with self.lock:
-            if self._catalog is None or self._catalog.allowed != allowed:
+            if self._catalog is None or not self._catalog.is_current(allowed):
                 self._catalog, self._items = Catalog(allowed), {}
+            if self._catalog.obstacle:  # a pack may replace a function when one of its nodes first runs
+                for job in list(self._jobs.values()):
+                    self._drop(job)
             item = self._find_item((0, prompt_id, prompt, extra_data, execute_outputs))
             if self._latest is None or self._latest.plan.models != item.plan.models:
                 self._targets, self._parts, self._machines = {}, [], Machines(spare_count=self._machines.spare_count)

@@ -28,9 +28,11 @@ def is_enabled() -> bool:
 def describe_comfyui(packs: list[str]) -> dict[str, Any]:
     """Returns the first message to a child. The flags matter because the noise of some samplers depends on the device."""
     listed = folder_paths.folder_names_and_paths.items()
+    # ComfyUI's folder comes first. Other packs put their folders in front of it, and many have a nodes.py.
+    root = os.path.dirname(os.path.abspath(folder_paths.__file__))
     return {
         "argv": sys.argv,
-        "path": [str(path) for path in sys.path],
+        "path": [root, *(str(path) for path in sys.path)],
         "model_folders": {name: [[str(path) for path in paths], sorted(kinds)] for name, (paths, kinds) in listed},
         "folders": {name: getattr(folder_paths, f"get_{name}_directory")() for name in FOLDERS},
         "packs": packs,
