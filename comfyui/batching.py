@@ -27,7 +27,7 @@ log = logging.getLogger("distorch")
 MAX_BATCH_BYTES = 1 << 30
 BYTES_PER_CELL = 0.01 * (1 << 20)  # ComfyUI's estimate with fused attention, per latent cell and byte of the dtype
 MAX_THREADS = 16  # parts of a step that are in flight together
-USUAL_STEPS = 20  # of a sampler that does not tell its number
+USUAL_STEPS = 20  # assumed for a sampler that does not report its number of steps
 
 Options = dict[str, Any]
 

@@ -42,25 +42,25 @@ class Image:
     seconds: float  # measured, from the first model call to the last answer
     shares: str  # the machines that computed
     summary: str  # the rest of the line, as a headline
-    rival: str = ""  # such as "ComfyUI alone"; empty if there is no ratio
-    speedup: float = 0.0  # over the rival, by the forecasts
+    baseline: str = ""  # such as "ComfyUI alone"; empty if there is no ratio
+    speedup: float = 0.0  # over the baseline, by the forecasts
 
 
 @dataclasses.dataclass(frozen=True)
 class _Gain:
     text: str
-    rival: str = ""
+    baseline: str = ""
     speedup: float = 0.0
 
 
-def _compare(speedup: float, rival: str) -> _Gain:
+def _compare(speedup: float, baseline: str) -> _Gain:
     if speedup >= 1 + SAME_SPEED:
         text = f"{speedup:.1f} times as fast as"
     elif 1 / speedup >= 1 + SAME_SPEED:
         text = f"takes {1 / speedup:.1f} times as long as"
     else:
         text = "no faster than"
-    return _Gain(f"{text} {rival} (forecast)", rival, speedup)
+    return _Gain(f"{text} {baseline} (forecast)", baseline, speedup)
 
 
 class Outcome:
@@ -114,7 +114,7 @@ class Outcome:
                 seconds=self._end - self._start,
                 shares=self._describe_shares(),
                 summary=gain.text[:1].upper() + gain.text[1:],
-                rival=gain.rival,
+                baseline=gain.baseline,
                 speedup=gain.speedup,
             )
 

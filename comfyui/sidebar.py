@@ -64,7 +64,7 @@ def _describe_image(image: outcome.Image) -> dict[str, Any]:
     """Returns the line after the last image in parts. Its rows are forecast times relative to each other."""
     rows = []
     if image.speedup:
-        rows = [{"label": "With distorch", "time": 1.0}, {"label": image.rival, "time": image.speedup}]
+        rows = [{"label": "With distorch", "time": 1.0}, {"label": image.baseline, "time": image.speedup}]
     detail = f"Sampling took {seconds(image.seconds)}" + (f" on {image.shares}." if image.shares else ".")
     return {"headline": image.summary or "Computed on the cluster", "detail": detail, "rows": rows}
 

@@ -200,7 +200,7 @@ class Daily(unittest.TestCase):
         ):
             image(self.studio.load("demo"))
             assert self.studio.last_image is not None
-            self.assertEqual(self.studio.last_image.rival, "ComfyUI alone")
+            self.assertEqual(self.studio.last_image.baseline, "ComfyUI alone")
             self.assertEqual(comparison.for_deployment(self.studio.own, "studio-demo")["comfyui_node"], "b")
 
     def test_clients_share_a_model(self) -> None:
