@@ -34,7 +34,7 @@ func TestStoppedInOrder(t *testing.T) {
 	done := make(chan error, 1)
 	go func() { done <- s.Run(ctx, ln) }()
 	defer http.DefaultClient.CloseIdleConnections()
-	r := &rig{T: t, cluster: c, server: s, address: ln.Addr().String(), api: readAPI(t)}
+	r := &rig{T: t, cluster: c, server: s, address: ln.Addr().String(), api: readAPI(t), client: http.DefaultClient}
 	a := r.forward(map[string]string{"run": "r"})
 	if e := a.failure(t); a.status != http.StatusServiceUnavailable || e.Code != CodeUnavailable || e.Message != "the coordinator is being stopped; retry when it is back, or use another coordinator" {
 		t.Errorf("%d %+v", a.status, e)
