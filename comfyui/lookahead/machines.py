@@ -76,7 +76,7 @@ def find_usable(listed: Sequence[dict[str, Any]]) -> set[str]:
 
     A further GPU of a PC counts as a PC, with the name of its replica, such as "den/cuda:1".
     """
-    usable = set()
+    usable: set[str] = set()
     for node in listed:
         gpus = [device["name"] for device in node.get("devices") or [] if device.get("kind") != "cpu"]
         usable.update(f"{node['name']}/{gpu}" if i else node["name"] for i, gpu in enumerate(gpus))

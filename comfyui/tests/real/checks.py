@@ -21,6 +21,7 @@ import like_comfyui
 import lora_files
 import overlap
 import patches
+import queue_ahead
 import report
 import sidebar_tab
 import speed_nodes
@@ -618,7 +619,7 @@ class EveryClass(Check):
         self.assertEqual(code, 0, "a class differs from ComfyUI, or has neither a case nor a reason")
 
 
-ORDER = (sidebar_tab.SidebarTab, Equality, HalfPrecision, like_comfyui.LikeComfyUI, Queue, Refusals, speed_nodes.SpeedNodes, Asked, patches.Patches, overlap.Overlap, Families, input_rules.InputRules, lora_files.LoRAFiles, Text, Workflows, Borrowing, Lost, Day, farm.Farm, EveryClass)
+ORDER = (sidebar_tab.SidebarTab, Equality, HalfPrecision, like_comfyui.LikeComfyUI, Queue, Refusals, speed_nodes.SpeedNodes, Asked, patches.Patches, overlap.Overlap, Families, input_rules.InputRules, lora_files.LoRAFiles, Text, Workflows, Borrowing, queue_ahead.QueueAhead, Lost, Day, farm.Farm, EveryClass)
 
 
 def stopped(number, _):
@@ -630,6 +631,7 @@ def run(a) -> int:
     Asked.record, EveryClass.options = a.write_nodes, a
     suite = unittest.TestSuite()
     for case in ORDER:
+        case = queue_ahead.choose_checks(a.comfyui) if case is queue_ahead.QueueAhead else case
         for name in unittest.defaultTestLoader.getTestCaseNames(case):
             if not a.only or any(part in f"{case.__name__}.{name}" for part in a.only):
                 suite.addTest(case(name))
@@ -643,7 +645,7 @@ def run(a) -> int:
             folder.mkdir(parents=True)
         began = time.monotonic()
         world = Check.world = World(pathlib.Path(sys.executable), a.comfyui, a.distorch, folder)
-        sidebar_tab.SidebarTab.world = farm.Farm.world = overlap.Overlap.world = world
+        sidebar_tab.SidebarTab.world = farm.Farm.world = overlap.Overlap.world = queue_ahead.Base.world = world
         patches.Patches.world = lora_files.LoRAFiles.world = speed_nodes.SpeedNodes.world = input_rules.InputRules.world = like_comfyui.LikeComfyUI.world = world
         try:
             if a.write_workflows:

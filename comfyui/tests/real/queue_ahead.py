@@ -1,0 +1,346 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Queued prompts are sampled ahead on the second PC, and bad input still ends with the right images.
+
+Each check holds the last step of a first prompt, so the child works ahead for as long as the check needs.
+"""
+
+import contextlib
+import itertools
+import json
+import unittest
+
+import psutil
+import torch
+from graph import Graph
+from PIL import Image
+from processes import wait_for
+from safetensors.torch import save_file
+from world import MODEL, World
+
+STEPS, MILLISECONDS, SIDE = 8, 40, 32
+TEXT = "large red circle on blue"
+TEXTS = [f"small {colour} circle on {ground}" for colour in ("red", "green") for ground in ("blue", "white", "black")]
+ALLOWED = ["DistorchTestPaced", "DistorchTestLoadEncoder", "VAELoader"]
+WAIT_SECONDS = 60
+NUMBERS = itertools.count()
+
+
+def choose_checks(checkout):
+    """Returns the class of checks for a ComfyUI with cache providers, or for an older one."""
+    return QueueAhead if (checkout / "comfy_execution" / "cache_provider.py").exists() else QueueAheadUnsupported
+
+
+class Base(unittest.TestCase):
+    world: World
+
+    @classmethod
+    def setUpClass(cls):
+        cls.comfy, cls.expected = cls.world.comfy, {}
+        cls.input, cls.list = cls.comfy.base / "input", cls.comfy.base / "user" / "distorch-lookahead.txt"
+        cls.list.write_text("# a comment\n" + "\n".join(ALLOWED), encoding="utf-8")
+        cls.world.cluster.undeploy_all()
+
+    @classmethod
+    def tearDownClass(cls):
+        cls.list.unlink()
+        cls.comfy.post("/free", {"free_memory": True})  # drops the MODEL that DistorchTestPaced has changed
+        cls.world.cluster.undeploy_all()
+
+    def setUp(self):
+        (self.input / "journal").write_text("", encoding="utf-8")
+        self.log_start = self.comfy.process.log.stat().st_size
+        self.addCleanup(self.release)
+        self.addCleanup(self.comfy.post, "/queue", {"clear": True})
+
+    def prompt(self, seed, tag=None, text=TEXT, is_local=False, latent=None, lora=None, dtype="f32", is_paced=True):
+        """Returns a prompt that saves an image. A new tag keeps ComfyUI's cache from answering it."""
+        g = Graph()
+        model = g.add(self.world.loader, model=MODEL, dtype=dtype, virtual_vram_gb=0.0, allocation="")
+        clip = g.add("DistorchTestLoadEncoder") if is_local else None
+        if lora:
+            model = g.add("LoraLoaderModelOnly", model=model, lora_name=lora, strength_model=1.0)
+        g.tag = tag or f"p{next(NUMBERS)}"
+        model = g.add("DistorchTestPaced", model=model, tag=g.tag, milliseconds=MILLISECONDS * is_paced)
+        words = g.add("CLIPTextEncode", clip=clip, text=text) if is_local else g.add("DistorchDemoText", prompt=text)
+        start = g.add("LoadLatent", latent=latent) if latent else g.add("EmptySD3LatentImage", width=SIDE, height=SIDE, batch_size=1)
+        g.sampler = g.add(
+            "KSampler", model=model, positive=g.add("FluxGuidance", conditioning=words, guidance=3.5), negative=words,
+            latent_image=start, seed=seed, steps=STEPS, cfg=1.0, sampler_name="euler_ancestral", scheduler="simple",
+            denoise=0.5 if latent else 1.0)
+        if is_local:
+            image = g.add("VAEDecode", samples=g.sampler, vae=g.add("VAELoader", vae_name="random_qwen_image.safetensors"))
+        else:
+            image = g.add("DistorchDemoPicture", samples=g.sampler, enlarge=1)
+        g.output = g.add("SaveImage", images=image, filename_prefix=f"ahead/{g.tag}")[0]
+        g.recipe = {"seed": seed, "text": text, "is_local": is_local, "latent": latent, "lora": lora, "dtype": dtype}
+        return g
+
+    def queue(self, prompts, **extra):
+        runs = [self.comfy.queue(g, **extra) for g in prompts]
+        for g, run in zip(prompts, runs):
+            run.graph = g
+        return runs
+
+    def queue_behind_held(self, prompts):
+        """Queues prompts behind one like them, which stays in its last step until release."""
+        first = self.prompt(**{**prompts[0].recipe, "seed": 99})
+        (self.input / f"hold-{first.tag}").touch()
+        return self.queue([first, *prompts])
+
+    def release(self):
+        for file in self.input.glob("hold-*"):
+            file.unlink()
+
+    def journal(self, event, process):
+        lines = [line.split() for line in (self.input / "journal").read_text(encoding="utf-8").splitlines()]
+        return [line[1] for line in lines if len(line) == 4 and (line[0], line[2]) == (event, process)]
+
+    def wait_for_child(self, event, count=1):
+        """Returns the tags of the prompts that have reached an event in a child."""
+        wait_for(f"{count} prompts to {event} in a child", WAIT_SECONDS, lambda: len(self.journal(event, "child")) >= count)
+        return self.journal(event, "child")
+
+    def status(self):
+        return self.comfy.get("/distorch/sidebar")["lookahead"]
+
+    def wait_for_results(self, count=1):
+        """Returns the sidebar's entries of the prompts whose results are complete."""
+
+        def find():
+            done = [entry for entry in self.status()["prompts"] if entry["state"] == "done"]
+            return done if len(done) >= count else None
+
+        return wait_for(f"the results of {count} prompts", WAIT_SECONDS, find, 0.2)
+
+    def wait_for_machines(self, count):
+        """Returns the PCs that work on queued prompts."""
+
+        def find():
+            found = {entry["machine"] for entry in self.status()["prompts"][1:]} - {""}
+            return found if len(found) >= count else None
+
+        return wait_for(f"jobs on {count} PCs", WAIT_SECONDS, find, 0.2)
+
+    def find_child(self, tag):
+        lines = (self.input / "journal").read_text(encoding="utf-8").splitlines()
+        return psutil.Process(next(int(line.split()[3]) for line in lines if line.startswith(f"start {tag} child")))
+
+    def log(self):
+        return self.comfy.process.log.read_bytes()[self.log_start :].decode(errors="replace")
+
+    def children(self):
+        found = psutil.Process(self.comfy.process.popen.pid).children()
+        return [child for child in found if child.status() != psutil.STATUS_ZOMBIE]
+
+    def image(self, run):
+        self.comfy.finish(run)
+        self.assertEqual(run.status, "success", run.error)
+        (saved,) = run.outputs[run.graph.output]["images"]
+        with Image.open(self.comfy.base / "output" / saved["subfolder"] / saved["filename"]) as image:
+            return image.tobytes(), image.info
+
+    def assert_right_images(self, runs):
+        """Compares each image with that of the same prompt queued alone."""
+        self.release()
+        images = [self.image(run)[0] for run in runs]
+        self.assertNotIn("Traceback", self.log().replace("!!!\nTraceback", "").partition("the paced node raises")[0])
+        for run, image in zip(runs, images):
+            key = json.dumps(run.graph.recipe)
+            if key not in self.expected:
+                self.expected[key] = self.image(*self.queue([self.prompt(**run.graph.recipe, is_paced=False)]))[0]
+            self.assertEqual(image, self.expected[key], run.graph.recipe)
+        self.assertEqual(len(set(images)), len({json.dumps(run.graph.recipe) for run in runs}))
+
+    def six(self, **options):
+        return [self.prompt(seed, **options) for seed in range(6)]
+
+
+class QueueAheadUnsupported(Base):
+    def test_comfyui_computes_the_queue(self):
+        self.assert_right_images(self.queue(self.six()))
+        self.assertEqual(self.children(), [])
+        self.assertIn("update ComfyUI", self.status()["note"])
+
+
+class QueueAhead(Base):
+    def setUp(self):
+        super().setUp()
+        if not self.has_replica():
+            self.load_replicas(1)
+
+    def has_replica(self):
+        return any(len(self.world.cluster.plan_nodes(d["name"])) > 1 for d in self.world.cluster.deployments())
+
+    def load_replicas(self, count):
+        """Loads replicas, and has ComfyUI measure their steps."""
+        long, usual = ([self.prompt(seed) for seed in range(32)] for _ in range(2))
+        for g in long:  # the demo model is so fast that only a very long queue repays a replica
+            g[g.sampler[0]]["inputs"]["steps"] = 5000
+        for prompts, wait in ((long, self.wait_for_machines), (usual, self.wait_for_results)):
+            first, *_ = self.queue_behind_held(prompts)
+            wait(count)
+            self.comfy.post("/queue", {"clear": True})
+            self.release()
+            self.image(first)
+        (self.input / "journal").write_text("", encoding="utf-8")
+
+    def test_a_queue_is_as_without(self):
+        runs = self.queue_behind_held(self.six())
+        done = self.wait_for_results(2)
+        self.assertEqual({entry["label"] for entry in done}, {TEXT})
+        self.assertNotIn(self.status()["prompts"][0]["machine"], {"", *(entry["machine"] for entry in done)})
+        (child,) = self.children()
+        self.assertEqual([c for c in child.net_connections() if c.status == psutil.CONN_LISTEN], [])
+        self.assertEqual([f.path for f in child.open_files() if f.path.startswith(str(self.comfy.base / "user"))], [])
+        self.assert_right_images(runs)
+        ids = [run.id for run in runs]
+        self.assertEqual([id for id in self.comfy.get("/history") if id in ids], ids)
+        ahead = [run for run in runs if run.id in {entry["id"] for entry in done}]
+        for run in ahead:
+            g, sampler = run.graph, run.graph.sampler[0]
+            self.assertNotIn(g.tag, self.journal("start", "comfyui"))
+            self.assertEqual(len(list((self.comfy.base / "output" / "ahead").glob(f"{g.tag}_*"))), 1)
+            self.assertEqual([e[2]["node"] for e in run.all("executed") if e[2]["output"]], [g.output])
+            self.assertIn(sampler, [e[2]["node"] for e in run.all("executing")])
+            self.assertNotIn(sampler, run.first("execution_cached")[2]["nodes"])
+            self.assertEqual([(e[2]["node"], e[2]["value"]) for e in run.all("progress")], [(sampler, i + 1) for i in range(STEPS)])
+            self.assertEqual(run.previews[-1][1][:2], b"\xff\xd8")
+            self.assertIn(done[0]["machine"], run.texts[-1])
+            saved, usual = (json.loads(self.image(r)[1]["prompt"]) for r in (run, runs[0]))
+            self.assertEqual({n: v["inputs"] for n, v in saved.items()}, {n: v["inputs"] for n, v in g.items()})
+            self.assertEqual(*({n: v.get("is_changed") for n, v in found.items()} for found in (saved, usual)))
+
+    def test_b_local_encoder_and_vae(self):
+        self.image(*self.queue([self.prompt(0, is_local=True)]))
+        model = self.prompt(98, is_local=True)
+        (self.input / f"hold-{model.tag}").touch()
+        first, *runs = self.queue([model, *(self.prompt(1, text=text, is_local=True) for text in TEXTS)])
+        wait_for("the held step", WAIT_SECONDS, lambda: model.tag in self.journal("start", "comfyui"))
+        (self.input / f"hold-{runs[0].graph.tag}").touch()
+        (self.input / f"hold-{model.tag}").unlink()
+        self.wait_for_child("start")
+        self.release()
+        self.image(runs[-1])
+        self.assertEqual(self.journal("load", "child") + self.journal("encode", "child"), [])
+        encoded = self.journal("encode", "comfyui")
+        self.assertEqual(sorted(encoded), sorted(text.replace(" ", "-") for text in (TEXT, *TEXTS)))
+        self.assert_right_images([first, *runs])
+
+    def test_c_deleted_and_moved(self):
+        (self.input / "hold-child").touch()
+        runs = self.queue_behind_held([*self.six(), *self.six()])
+        (tag,) = self.wait_for_child("start")
+        deleted = next(run for run in runs if run.graph.tag == tag)
+        self.comfy.delete(deleted)
+        self.wait_for_child("start", 2)  # so the held job was cancelled
+        (self.input / "hold-child").unlink()
+        id = self.wait_for_results()[0]["id"]
+        moved = next(run for run in runs if run.id == id)
+        (front,) = self.queue([moved.graph], front=True)
+        self.comfy.delete(moved)
+        self.assert_right_images([front, *(run for run in runs if run not in (deleted, moved))])
+        self.assertNotIn(front.graph.tag, self.journal("start", "comfyui"))
+        self.assertEqual(list((self.comfy.base / "output" / "ahead").glob(f"{tag}_*")), [])
+
+    def test_d_replaced_input_file(self):
+        def write(seed):
+            latent = torch.randn(1, 16, SIDE // 8, SIDE // 8, generator=torch.Generator().manual_seed(seed))
+            save_file({"latent_tensor": latent, "latent_format_version_0": torch.tensor([])}, self.input / "start.latent")
+
+        write(1)
+        runs = self.queue_behind_held(self.six(latent="start.latent"))
+        self.wait_for_results()
+        write(2)
+        self.assert_right_images(runs[1:])
+        self.assertIn("was replaced after it was sampled ahead", self.log())
+
+    def test_e_replaced_lora(self):
+        folder = self.comfy.base / "models" / "loras"
+        (folder / "ahead.safetensors").write_bytes((folder / "kohya.safetensors").read_bytes())
+        runs = self.queue_behind_held(self.six(lora="ahead.safetensors"))
+        done = {entry["id"] for entry in self.wait_for_results()}
+        (folder / "ahead.safetensors").write_bytes((folder / "peft.safetensors").read_bytes())
+        self.assert_right_images(runs)
+        self.assertLessEqual({run.graph.tag for run in runs if run.id in done}, set(self.journal("start", "comfyui")))
+        self.assertIn("may still hold ahead.safetensors", self.log())
+
+    def test_f_node_raises(self):
+        failing = [self.prompt(seed, f"p{next(NUMBERS)}-raises") for seed in range(3)]
+        runs = self.queue_behind_held([*failing, *self.six()])
+        self.wait_for_results()
+        self.assertTrue(self.journal("end", "child")[0].endswith("raises"))
+        self.assert_right_images([runs[0], *runs[4:]])
+        for run in map(self.comfy.finish, runs[1:4]):
+            self.assertEqual((run.error["node_id"], run.error["exception_type"]), (run.graph.sampler[0], "ValueError"))
+
+    def test_g_interrupt_ends_one_prompt(self):
+        runs = self.queue_behind_held(self.six())
+        done = {entry["id"] for entry in self.wait_for_results()}
+        self.comfy.interrupt()
+        self.assertEqual(self.comfy.finish(runs[0]).status, "interrupted")
+        self.assert_right_images(runs[1:])
+        self.assertEqual({run.graph.tag for run in runs if run.id in done} & set(self.journal("start", "comfyui")), set())
+
+    def test_h_unlisted_node_is_named(self):
+        prompts = self.six()[:3]
+        for g in prompts:
+            g["3"] = {"class_type": "DistorchTestWords", "inputs": {"text": TEXT}}
+        runs = self.queue_behind_held(prompts)
+        wait_for("the note", WAIT_SECONDS, lambda: "node 3 (DistorchTestWords)" in self.status()["note"], 0.2)
+        self.assert_right_images(runs)
+        self.assertEqual(self.log().count("node 3 (DistorchTestWords) is not allowed in distorch-lookahead.txt"), 1)
+        self.assertEqual(self.journal("start", "child"), [])
+
+    def test_i_alternating_models(self):
+        runs = self.queue([self.prompt(seed, dtype=dtype) for seed in range(2) for dtype in ("f32", "bf16")])
+        self.assert_right_images(runs)
+        self.assertEqual(self.journal("start", "child"), [])
+
+    def test_j_200_prompts(self):
+        runs = self.queue_behind_held([self.prompt(seed % 6) for seed in range(200)])
+        self.wait_for_results(3)
+        self.assertLessEqual(len(self.status()["prompts"]), 33)
+        self.comfy.post("/queue", {"delete": [run.id for run in runs[7:]]})
+        self.assert_right_images(runs[:7])
+        self.assertEqual(self.status()["prompts"], [])
+
+    def test_k_hung_child(self):
+        (self.input / "hold-child").touch()
+        runs = self.queue_behind_held(self.six())
+        tag = self.wait_for_child("start")[0]
+        child = self.find_child(tag)
+        child.suspend()
+        self.assert_right_images(runs)
+        self.assertIn(tag, self.journal("end", "comfyui"))
+        with contextlib.suppress(psutil.NoSuchProcess):  # ComfyUI kills it if it ignores the cancellation for long
+            child.resume()
+
+    def test_l_three_pcs_and_one_is_lost(self):
+        cluster = self.world.cluster
+        cluster.agent("spare", "1GB")
+        self.load_replicas(2)
+        (self.input / "hold-child").touch()
+        runs = self.queue_behind_held([*self.six(), *self.six()])
+        self.wait_for_child("start", 2)
+        self.assertIn("spare", self.wait_for_machines(2))
+        cluster.agents.pop("spare").kill()
+        self.assert_right_images(runs)
+
+    def test_m_killed_child(self):
+        (self.input / "hold-child").touch()
+        runs = self.queue_behind_held(self.six())
+        tag = self.wait_for_child("start")[0]
+        child = self.find_child(tag)
+        child.kill()
+        self.assert_right_images(runs)
+        self.assertIn(tag, self.journal("end", "comfyui"))
+        self.assertIn("the process that samples ahead failed", self.log())
+
+    def test_n_setting_turns_it_off(self):
+        self.comfy.post("/settings", {"distorch.sampleAhead": False})
+        self.addCleanup(self.comfy.post, "/settings", {"distorch.sampleAhead": True})
+        self.assert_right_images(self.queue(self.six()[:3]))
+        self.assertEqual(self.journal("start", "child"), [])
+        wait_for("the child to end", WAIT_SECONDS, lambda: not self.children())
