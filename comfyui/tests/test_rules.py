@@ -12,7 +12,7 @@ import sys
 import unittest
 
 PACK = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
-INSTALLED = {"torch", "numpy", "PIL", "aiohttp", "comfy", "comfy_execution", "folder_paths", "nodes", "spandrel"}
+INSTALLED = {"torch", "numpy", "PIL", "aiohttp", "comfy", "comfy_execution", "execution", "folder_paths", "nodes", "spandrel"}
 UNIX = {"fcntl", "grp", "posix", "pty", "pwd", "resource", "syslog", "termios", "tty"}
 UNIX_CALLS = {
     "fork",
@@ -33,7 +33,7 @@ UNIX_CALLS = {
 class Imports(unittest.TestCase):
     def test_imports(self):
         found = set()
-        for path in [p for folder in ("", "deferred", "recording") for p in glob.glob(os.path.join(PACK, folder, "*.py"))]:
+        for path in [p for folder in ("", "deferred", "lookahead", "recording") for p in glob.glob(os.path.join(PACK, folder, "*.py"))]:
             with open(path, encoding="utf-8") as f:
                 tree = ast.parse(f.read(), path)
             for node in ast.walk(tree):
