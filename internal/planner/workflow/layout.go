@@ -49,10 +49,17 @@ func (l *Layout) add(role Role, devices []Device, seconds float64) {
 // that replicas could use. The coordinator does not apply it to a diffusion model without other parts.
 func (l Layout) cost() float64 {
 	cost := l.ImageSeconds + l.moveSeconds/paybackImages
-	if len(l.options) > 1 && slices.ContainsFunc(l.options, Option.joinsNodes) {
-		cost *= minGroupGain
+	penalty := 1.0
+	for _, o := range l.options {
+		switch {
+		case len(l.options) == 1 || !o.joinsNodes():
+		case o.IsGroup:
+			penalty = max(penalty, minExchangeGain)
+		default:
+			penalty = max(penalty, minGroupGain)
+		}
 	}
-	return cost
+	return cost * penalty
 }
 
 // DevicesOf returns the devices of a part, or nil if the workflow has no such part.

@@ -28,6 +28,9 @@ const (
 	// minGroupGain is the smallest speed-up of an image for which one step is divided between nodes. A queue gains
 	// more from these nodes as replicas, and each switch between both loads the model again.
 	minGroupGain = 1.1
+	// minExchangeGain is the same for nodes that exchange data in every block. A smaller gain means that the link is
+	// busy for most of a step, so that a small error in the link's forecast turns the gain into a loss.
+	minExchangeGain = 1.25
 )
 
 // Role is the task of a part.
