@@ -12,7 +12,7 @@ const (
 	// together is how soon after another a copy still counts as following it: what
 	// the system slept too long is not paid twice.
 	together = time.Millisecond
-	// minSleep is how far copies may run ahead of the link before one waits. An idle Go process sleeps
+	// minSleep is how far small copies may run ahead of the link before one waits. An idle Go process sleeps
 	// for at least 1 ms, which would make a copy of a few kilobytes a hundred times too slow. The time
 	// that is not slept stays in link.free, so the rate holds over several copies.
 	minSleep = time.Millisecond / 2
@@ -41,7 +41,7 @@ func (l *link) move(n int, do func(at, n int) error) error {
 		if err := do(at, m); err != nil {
 			return err
 		}
-		if ahead := time.Until(until); ahead > minSleep {
+		if ahead := time.Until(until); ahead > minSleep || n >= leastPiece {
 			time.Sleep(ahead)
 		}
 	}
