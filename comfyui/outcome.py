@@ -145,12 +145,13 @@ class Outcome:
         return self._pipelines == {"0", "1"} and self._paired and is_pair_parallel
 
     def _describe_replicas(self) -> str:
-        """Names the numerics class of each PC, because equal seeds give equal images only within a class."""
+        """Names the numerics classes if they differ, because equal seeds give equal images only within a class.
+
+        lookahead/turn.py names the class of a whole prompt that ran in another one than the first replica's.
+        """
         if len(self._classes) > 1:
             return "numerics class " + ", ".join(f"{c} on {' and '.join(on)}" for c, on in self._classes.items())
-        text = "on a replica" if len(self._pipelines) == 1 else f"on {len(self._pipelines)} replicas"
-        numerics = next(iter(self._classes))
-        return f"{text}, in numerics class {numerics}" if numerics else text
+        return "on a replica" if len(self._pipelines) == 1 else f"on {len(self._pipelines)} replicas"
 
     def _compare_with_comfyui(self) -> _Gain | None:
         """Returns None if there is no forecast for ComfyUI on this machine."""

@@ -17,7 +17,7 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from .. import progress
+from .. import progress, replicas
 from . import graph, payload, schedule, settings
 from .catalog import Catalog, read_list
 from .channel import Message
@@ -106,12 +106,19 @@ class Dispatcher:
                 self._failures, self._note = {}, ""
             running = self.running = Running(item, Pace(self.clock()))
             self._latest = item
+            if not self._jobs and not self._queue.queue:  # a binding of the last queue may be left
+                replicas.bind("")
             if self._thread is None and item.plan.models:
                 self._thread = threading.Thread(target=self._plan_forever, name="distorch-lookahead", daemon=True)
                 self._thread.start()
         self.wake()
         self.stamper.note_files(prompt, item.plan)
         return running
+
+    def begin_sampling(self) -> None:
+        with self.lock:
+            self._read_queue()
+            self._bind_running(is_between_samplings=True)
 
     def record_step(self, running: Running, sampler: str, value: float, total: float, targets: list[Any]) -> None:
         with self.lock:
@@ -130,6 +137,7 @@ class Dispatcher:
             elif is_success and running.served_at is not None:
                 self._forecast.record_after(plan, now - running.served_at)
             self.running = None
+        self.wake()
 
     def set_parts(self, targets: list[Any]) -> None:
         """Sets the cluster.Target of each text encoder and VAE of the latest prompt."""
@@ -212,6 +220,7 @@ class Dispatcher:
             if self.running is None and self._queue.currently_running:
                 return BUSY_SECONDS  # a prompt has left the queue and has not begun, or the reverse
             self._read_queue(is_enabled)
+            self._bind_running()
             demand = self._describe_demand()
             needs_survey = is_enabled and bool(self._targets or self._pool)
         machines = self._survey.read(self.clock(), demand) if needs_survey else Machines()
@@ -221,6 +230,7 @@ class Dispatcher:
             self._read_queue(is_enabled)
             self._set_machines(machines if demand.models == self._describe_demand().models else Machines(spare_count=machines.spare_count))
             self._yield_to_running()
+            self._bind_running()
             starts = self._choose_starts()
         for item, machine in starts:
             self._start(item, machine)
@@ -275,7 +285,6 @@ class Dispatcher:
             prompts=len(plans) + (self.running is not None),
             forwards=sum(plan.steps * plan.forwards_per_step for plan in plans),
             has_one_class=any(plan.has_one_class for plan in plans),
-            has_child=self._pool.is_ready,
         )
 
     def _set_machines(self, machines: Machines) -> None:
@@ -327,6 +336,20 @@ class Dispatcher:
             entries.append(schedule.Entry(self._forecast.seconds(plan, HERE), after, seconds_on, ready_in))
             sampled |= plan.sampler_digests
         return schedule.assign(self._first_turn(), entries, free_in)
+
+    def _bind_running(self, is_between_samplings: bool = False) -> None:
+        """Keeps ComfyUI's own sampling, encoding and decoding on its PC while the other PCs have jobs to do.
+
+        Otherwise the cluster sends them to any PC that is between two steps. The binding does not change during a
+        sampling if a PC has another numerics class, because that could move a row of a batch to another class.
+        """
+        machines = self._machines
+        if machines.other_classes and self.running is not None and not is_between_samplings:
+            return
+        has_work = any(not job.is_done for job in self._jobs.values()) or (
+            self._pool.is_ready and bool(self._schedule(needs_inputs=False).assignments)
+        )
+        replicas.bind(machines.home[0] if has_work and len(machines.home) == 1 else "", parts=True)
 
     def _is_blocked(self) -> bool:
         targets = [*self._parts, *(target for found in self._targets.values() for target in found)]

@@ -45,7 +45,6 @@ class Demand:
     prompts: int  # that could be sampled now, including the running one
     forwards: int
     has_one_class: bool
-    has_child: bool  # that is ready
 
 
 def combine(listed: Sequence[Sequence[Any]], usable: set[str]) -> Machines:
@@ -114,9 +113,7 @@ class Survey:
             known = [replicas.list_replicas(target, refresh=True) for target in demand.models]
         machines = combine(known, self._usable)
         is_satisfied = len(machines.seconds) >= min(machines.spare_count, demand.prompts - 1)
-        # PCs that share each step are faster together than one of them, until a child can use the other.
-        is_useful = demand.prompts > 1 and (demand.has_child or machines.has_idle)
-        if is_useful and (now >= self._demand_due or not is_satisfied):
+        if demand.prompts > 1 and (now >= self._demand_due or not is_satisfied):
             self._demand_due = now + DEMAND_SECONDS
             _ask_for_replicas(demand, len(machines.seconds))
         return machines

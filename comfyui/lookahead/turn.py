@@ -60,6 +60,7 @@ class Turn(progress.ProgressHandler):
             return
         self._is_following = False
         try:
+            self._dispatcher.begin_sampling()
             self._prepare_inputs(node_id)
         except Exception:  # ComfyUI would report it as an error of the running sampler
             log.exception("distorch: cannot prepare the queued prompts; ComfyUI computes them itself")

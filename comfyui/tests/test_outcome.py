@@ -58,14 +58,14 @@ class Line(unittest.TestCase):
     def test_no_ratio_if_this_machine_computed_everything(self) -> None:
         self.assertEqual(self.line([beside_comfyui(DEN, 0.1)], ("den",)), "den 100 %; this machine computed everything")
 
-    def test_replicas_are_named_with_their_class(self) -> None:
+    def test_replicas_are_named_with_classes_that_differ(self) -> None:
         attic = [{"node_name": "attic", "share": 1.0}]
         first = beside_comfyui(DEN, 1)
         equal, other = (beside_comfyui(attic, 1, pipeline="1", replica_class=c) for c in ("ada", "ampere"))
         for answers, in_flight, expected in (
-            ([other], 1, "attic 100 %; on a replica, in numerics class ampere"),
+            ([other], 1, "attic 100 %; on a replica"),
             ([first, other], 2, "den 50 %, attic 50 %; numerics class ada on den, ampere on attic"),
-            ([first, equal], 1, "den 50 %, attic 50 %; on 2 replicas, in numerics class ada"),
+            ([first, equal], 1, "den 50 %, attic 50 %; on 2 replicas"),
             ([first, equal], 2, "den 50 %, attic 50 %; 2.0 times as fast as ComfyUI alone (forecast)"),
         ):
             self.assertEqual(self.line(answers, ("den",), in_flight), expected)

@@ -306,6 +306,15 @@ class QueueAhead(Base):
         self.assert_right_images(runs[:7])
         self.assertEqual(self.status()["prompts"], [])
 
+    def test_k_comfyui_stays_on_its_pc(self):
+        (self.input / "hold-child").touch()
+        runs = self.queue_behind_held([self.prompt(seed % 6) for seed in range(12)])
+        self.wait_for_child("start")
+        home = self.status()["prompts"][0]["machine"]
+        (self.input / f"hold-{runs[0].graph.tag}").unlink()
+        self.assertIn(f"{home} 100 %", self.comfy.finish(runs[1]).texts[-1])
+        self.assert_right_images(runs)
+
     def test_k_hung_child(self):
         (self.input / "hold-child").touch()
         runs = self.queue_behind_held(self.six())
