@@ -235,6 +235,8 @@ func TestPlanRoundTrip(t *testing.T) {
 	n := 0
 	fill(reflect.ValueOf(&p).Elem(), &n)
 	p.Barred[0].Lifted = false // derived from the quarantine records for each snapshot
+	// Only a replica's stage has another name, and a replica's pipeline follows those of the plan.
+	p.Stages[0].ReportedAs, p.Replicas[0][0].Pipeline = "", p.Stages[0].Pipeline+1
 	if diff := cmp.Diff(p, convert.PlanFromProto(p.Deployment, convert.PlanToProto(&p))); diff != "" {
 		t.Error(diff)
 	}
