@@ -13,6 +13,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/distorch/distorch/agent/device"
+	"github.com/distorch/distorch/agent/engine"
 	"github.com/distorch/distorch/agent/measure"
 	"github.com/distorch/distorch/model/graph"
 	"github.com/distorch/distorch/model/tensor"
@@ -24,9 +25,6 @@ import (
 // overhead is the memory that the process uses outside the account: the Go runtime, connection
 // buffers and kernel scratch space.
 const overhead = 96 * tensor.MB
-
-// simulatedOverhead is the native kernels' scratch space on a simulated device.
-const simulatedOverhead = tensor.MiB
 
 // describe builds the node's record.
 func (a *Agent) describe(ctx context.Context) *pb.NodeRecord {
@@ -84,7 +82,7 @@ func (a *Agent) describeDevice(u *localDevice) *pb.Device {
 	case u.info.Unified:
 		d.OverheadBytes = uint64(overhead)
 	case u.info.Simulated:
-		d.OverheadBytes = uint64(simulatedOverhead)
+		d.OverheadBytes = uint64(engine.SimulatedOverhead)
 	}
 	if m := device.CPUModel(); m != "" && u.info.ID == "cpu" {
 		d.Model = m

@@ -158,3 +158,7 @@ type Session interface {
 	HostAccount() (used, peak, limit tensor.Bytes)
 	Close() error
 }
+
+// SimulatedOverhead is the most memory of a simulated device that its kernels use beside a segment's
+// values. Plans reserve it, because the coordinator does not know the kernels.
+const SimulatedOverhead = tensor.MiB

@@ -45,6 +45,9 @@ type Config struct {
 	// Host gives n bytes, zero and aligned, to each HostBuffer of 1 MiB or more, and what
 	// frees them; nil: they are like any other.
 	Host func(n int) (b []byte, free func(), err error)
+	// MaxKernelScratch limits the kernels' share of a program's Scratch; 0: no limit. Kernels that need
+	// more use a buffer of their session, which no account includes.
+	MaxKernelScratch tensor.Bytes
 }
 
 // Engine is the native engine with one instruction set.

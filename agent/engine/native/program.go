@@ -85,7 +85,12 @@ func (s *session) Compile(_ context.Context, seg *graph.Segment) (engine.Program
 func (p *program) Segment() *graph.Segment { return p.segment }
 
 // Scratch is the arena and, after it, what the kernels use.
-func (p *program) Scratch() tensor.Bytes { return alignUp(p.segment.Arena) + p.kernel }
+func (p *program) Scratch() tensor.Bytes {
+	if limit := p.session.engine.cfg.MaxKernelScratch; limit > 0 {
+		return alignUp(p.segment.Arena) + min(p.kernel, limit)
+	}
+	return alignUp(p.segment.Arena) + p.kernel
+}
 
 // PackedBytes is one block's weights as Run takes them.
 func (p *program) PackedBytes() tensor.Bytes { return p.packed }
@@ -186,6 +191,12 @@ func (p *program) bind(weights engine.Buffer, at tensor.Bytes, scratch engine.Bu
 			return nil, err
 		}
 		f.arena, f.scratch = all[:alignUp(p.segment.Arena)], all[alignUp(p.segment.Arena):]
+	}
+	if tensor.Bytes(len(f.scratch)) < p.kernel {
+		if tensor.Bytes(len(f.kernelScratch)) < p.kernel {
+			f.kernelScratch = make([]byte, p.kernel)
+		}
+		f.scratch = f.kernelScratch
 	}
 	for _, set := range []struct {
 		ids []graph.ValueID

@@ -53,6 +53,8 @@ type session struct {
 	pool    *pool // of the compute queue
 	copiers *pool // of the copy queue
 	expand  expansion
+	// kernelScratch serves programs above Config.MaxKernelScratch. Only the compute queue uses it.
+	kernelScratch []byte
 
 	mu       sync.Mutex
 	cond     *sync.Cond

@@ -67,7 +67,9 @@ func New(cfg Config) (*Engine, error) {
 			return nil, fmt.Errorf("simulated device %s: rates must be 0 (no limit) or above", d.Name)
 		}
 		d.Threads = max(d.Threads, 1)
-		n, err := native.New(native.Config{ISA: cfg.ISA, Threads: d.Threads, Copiers: 1, Memory: d.Memory, Mend: fix, Begin: cfg.Begin})
+		n, err := native.New(native.Config{
+			ISA: cfg.ISA, Threads: d.Threads, Copiers: 1, Memory: d.Memory, Mend: fix, Begin: cfg.Begin, MaxKernelScratch: engine.SimulatedOverhead,
+		})
 		if err != nil {
 			return nil, fmt.Errorf("simulated device %s: %w", d.Name, err)
 		}

@@ -4,6 +4,7 @@
 package sim_test
 
 import (
+	"bytes"
 	"cmp"
 	"context"
 	"errors"
@@ -200,4 +201,23 @@ func TestSessions(t *testing.T) {
 		t.Cleanup(func() { _ = s.Close() })
 		return s
 	})
+}
+
+// A plan that fills a device must load, so wide layers may not take more than plans reserve.
+func TestKernelsStayWithinTheOverhead(t *testing.T) {
+	e, seg := machine(t, engine.NewAccount(0, "")), enginetest.Matrix(t, 256, 8, 2048, tensor.F32)
+	cpu, device := open(t, e, native.CPU), open(t, e, "sim:0")
+	for s, isAbove := range map[engine.Session]bool{cpu: true, device: false} {
+		p, err := s.Compile(t.Context(), seg)
+		if err != nil {
+			t.Fatal(err)
+		}
+		if kernels := p.Scratch() - seg.Arena; kernels > engine.SimulatedOverhead != isAbove {
+			t.Errorf("the kernels take %v on %s", kernels, s.Device().ID)
+		}
+	}
+	operands := enginetest.Draw(seg, false)
+	if got, want := enginetest.Execute(t, device, seg, operands), enginetest.Execute(t, cpu, seg, operands); !bytes.Equal(got[0], want[0]) {
+		t.Error("the output differs from the CPU's")
+	}
 }
