@@ -8,6 +8,7 @@ of ComfyUI's modules, and holds the GIL for several hundred milliseconds. Meanwh
 an interrupt or the prompt's end, and no thread can send a forward to the cluster.
 """
 
+import atexit
 import gc
 
 
@@ -19,3 +20,4 @@ def freeze_startup_objects() -> None:
     """
     gc.collect()  # frozen garbage would never be freed
     gc.freeze()
+    atexit.register(gc.unfreeze)  # extension modules report objects that outlive the last collection as leaks
