@@ -220,14 +220,14 @@ def _overlap(compute_part: Callable[..., Any], parts: list[_Part], x_in: torch.T
     """
     inference, stop = torch.is_inference_mode_enabled(), threading.Event()
 
-    def run(part: _Part, previous: threading.Event | None, started: threading.Event) -> Any:
+    def run(index: int, selected: _Part, previous: threading.Event | None, started: threading.Event) -> Any:
         try:
             if is_ordered and previous is not None:
                 previous.wait()
             if stop.is_set():
                 return None
             with torch.inference_mode(inference), torch.no_grad():
-                return compute_part(part, stop, started)[part.condition]
+                return compute_part(selected, stop, started)[index]
         finally:
             started.set()
 
@@ -235,7 +235,7 @@ def _overlap(compute_part: Callable[..., Any], parts: list[_Part], x_in: torch.T
         futures, previous = [], None
         for part in parts:
             started = threading.Event()
-            futures.append(threads.submit(run, part, previous, started))
+            futures.append(threads.submit(run, part.condition, part, previous, started))
             previous = started
         try:
             for _ in interrupt.until_done(futures):
