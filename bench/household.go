@@ -4,6 +4,7 @@
 package main
 
 import (
+	"bytes"
 	"context"
 	"errors"
 	"fmt"
@@ -17,6 +18,7 @@ import (
 	"time"
 
 	"github.com/distorch/distorch/bench/cluster"
+	"github.com/distorch/distorch/internal/backoff"
 	"github.com/distorch/distorch/internal/netns"
 )
 
@@ -71,6 +73,10 @@ func householdParts() []householdPart {
 	gain := (*householdBench).compareAgents
 	batch := image(func(round int) imageRequest { return imageRequest{model: "flux", seed: round, batch: 4} })
 	return []householdPart{
+		{"eight queued prompts", gain, 1.75, queue(8), queueForecast(8)},
+		{"a batch of four", gain, 1.75, batch, batchForecast(4)},
+		{"16 VAE tiles", gain, 1.6, single(promptWriter.tiles), tilesForecast()},
+		{"six context windows", gain, 1.6, single(promptWriter.windows), windowsForecast()},
 		cost("a whole prompt, hand-written", 1.03, func(round int) imageRequest { return imageRequest{model: "flux", text: strconv.Itoa(round)} }),
 		cost("a whole prompt, recorded", 1.03, func(round int) imageRequest { return imageRequest{model: "unet", text: strconv.Itoa(round)} }),
 		cost("after a new LoRA strength", 1.1, func(round int) imageRequest { return imageRequest{model: "unet", lora: 0.5 + float64(round)/20} }),
@@ -78,10 +84,6 @@ func householdParts() []householdPart {
 		cost("after another ControlNet", 1.1, func(round int) imageRequest {
 			return imageRequest{model: "unet", controlNet: fmt.Sprint("control_", round)}
 		}),
-		{"eight queued prompts", gain, 1.75, queue(8), queueForecast(8)},
-		{"a batch of four", gain, 1.75, batch, batchForecast(4)},
-		{"16 VAE tiles", gain, 1.6, single(promptWriter.tiles), tilesForecast()},
-		{"six context windows", gain, 1.6, single(promptWriter.windows), windowsForecast()},
 		// This part comes last, because the cluster remembers that the agent was slow.
 		{"12 prompts, one agent at half speed", (*householdBench).compareUnequal, 0.85, queue(12), queueForecast(12)},
 	}
@@ -105,6 +107,7 @@ func householdFigures(ctx context.Context, o *options, r *report) (err error) {
 			continue
 		}
 		if err := p.compare(b, ctx, p); err != nil {
+			r.note("%s failed: %v", p.name, err)
 			failed = append(failed, fmt.Errorf("%s: %w", p.name, err))
 		}
 	}
@@ -128,7 +131,11 @@ func (b *householdBench) startWithAgents(ctx context.Context, into **household, 
 	}()
 	h.cluster, err = cluster.Start(ctx, cluster.Config{
 		Binary: b.binary, Dir: b.dir, Models: filepath.Join(b.files, "models"),
-		Env:     []string{"DISTORCH_AGENT_ENGINE=torch", "DISTORCH_AGENT_TORCH_PYTHON=" + python, "DISTORCH_LOG_LEVEL=info"},
+		Env: []string{
+			"DISTORCH_AGENT_ENGINE=torch", "DISTORCH_AGENT_TORCH_PYTHON=" + python, "DISTORCH_LOG_LEVEL=info",
+			// On a CPU this kernel ties with the reference, so its trial would give equal agents different numerics classes.
+			"DISTORCH_AGENT_TORCH_EXCLUDE_KERNELS=norm=kitchen",
+		},
 		Network: netns.Options{Hosts: 2, BitsPerSecond: householdLink},
 	})
 	if err != nil {
@@ -220,6 +227,9 @@ func (b *householdBench) measure(ctx context.Context, p householdPart, baseline,
 		return func(ctx context.Context) (time.Duration, error) {
 			took, outputs, err := h.comfy.run(ctx, p.prompts(h.writer, len(results.times)))
 			results.times, results.outputs = append(results.times, took), append(results.outputs, outputs)
+			if err == nil && baseline == b.alone && h == candidate {
+				err = h.awaitIdleAgent(ctx)
+			}
 			return took, err
 		}
 	}
@@ -232,6 +242,31 @@ func (b *householdBench) measure(ctx context.Context, p householdPart, baseline,
 		return nil, nil, errors.New("different prompts gave the same output or none, so equal outputs would prove nothing")
 	}
 	return base, got, nil
+}
+
+// awaitIdleAgent waits until the first agent uses no CPU time. An agent may calibrate again a second
+// after its last run, which would slow the ComfyUI that has the same core.
+func (h *household) awaitIdleAgent(ctx context.Context) error {
+	const idleTicks = 3 // of 10 ms each, in one poll
+	ticks := func() (sum int) {
+		for _, pid := range processTree(h.cluster.Process("den").PID()) {
+			text, _ := os.ReadFile(fmt.Sprintf("/proc/%d/stat", pid)) // the process may have ended
+			// The user and system times are the 12th and 13th fields after the program's name.
+			if fields := strings.Fields(string(text[bytes.LastIndexByte(text, ')')+1:])); len(fields) > 12 {
+				user, _ := strconv.Atoi(fields[11])
+				system, _ := strconv.Atoi(fields[12])
+				sum += user + system
+			}
+		}
+		return sum
+	}
+	last := -idleTicks - 1
+	backoff.Sleep(ctx, 1100*time.Millisecond)
+	return h.comfy.await(ctx, func() (bool, error) {
+		before := last
+		last = ticks()
+		return last-before <= idleTicks, nil
+	})
 }
 
 func (b *householdBench) compareWithComfyUI(ctx context.Context, p householdPart) error {
