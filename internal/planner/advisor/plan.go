@@ -10,7 +10,9 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/distorch/distorch/internal/kernels"
 	"github.com/distorch/distorch/internal/planner"
+	"github.com/distorch/distorch/internal/planner/workflow"
 	"github.com/distorch/distorch/placement"
 )
 
@@ -155,10 +157,20 @@ func describeKind(kind planner.Kind, noun string) (title, detail string) {
 	return text[0], text[1]
 }
 
+// compareAtChosenPrecision returns the comparison with ComfyUI alone at the question's precision. The
+// command's comparison has that precision already, unless it is exact.
+func (s *scenario) compareAtChosenPrecision(ofCommand *workflow.Comparison) (*workflow.Comparison, error) {
+	q := s.question()
+	if q.LoaderPrecision != kernels.Exact {
+		return ofCommand, nil
+	}
+	return q.CompareWithComfyUI()
+}
+
 // answerSplits compares the best plan of each kind with ComfyUI alone.
 func answerSplits(s *scenario, out *Answer) error {
 	q := s.question()
-	q.Verdict = true
+	q.Verdict, q.LoaderPrecision = true, "" // as in the command, whose JSON out.Plan must equal
 	r, err := planner.Answer(q)
 	if r == nil {
 		return err
@@ -169,14 +181,17 @@ func answerSplits(s *scenario, out *Answer) error {
 	}
 	v, steps := r.Verdict, float64(s.q.Steps)
 	out.Fits, out.Plan, out.Headline = true, r, strings.TrimSpace(v.Text+" "+v.Caveat)
-	if out.Comparison = v.Comparison; v.Comparison != nil {
-		out.Headline = strings.TrimSpace(v.Comparison.Text + " " + v.Caveat)
+	if out.Comparison, err = s.compareAtChosenPrecision(v.Comparison); err != nil {
+		return err
+	}
+	if out.Comparison != nil {
+		out.Headline = strings.TrimSpace(out.Comparison.Text + " " + v.Caveat)
 	}
 	rows := slices.Clone(v.Kinds)
 	if v.Kind == planner.KindMixed {
 		rows = append(rows, planner.KindPlan{Kind: v.Kind, Fits: true, Times: v.Times, Nodes: v.Nodes})
 	}
-	if c := v.Comparison; c != nil {
+	if c := out.Comparison; c != nil {
 		alone := planner.KindPlan{Kind: kindComfyUI, Reason: c.Node + " has no GPU with enough memory"}
 		if c.Alone != nil {
 			step := c.Alone.StepsSeconds / steps
