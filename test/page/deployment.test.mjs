@@ -75,7 +75,13 @@ test("the headline gives way to a measurement that is far slower than the foreca
   const coordinator = await ScriptedCoordinator.start();
   t.after(() => coordinator.stop());
   const demo = { name: "demo", title: "demo", description: "", state: "ready", headline: "Forecast to be fast." };
-  Object.assign(demo, { troubles: [], progress: [], parts: [], unload: { consequence: "", command: "" } });
+  Object.assign(demo, {
+    label: "demo",
+    troubles: [],
+    progress: [],
+    parts: [],
+    unload: { consequence: "", command: "" },
+  });
   coordinator.objects = { deployment: { demo }, activity: {}, history: {} };
   const other = await openPage(browser, coordinator.link("/deployments/demo"));
   t.after(() => other.context().close());
