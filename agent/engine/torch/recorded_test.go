@@ -16,6 +16,7 @@ import (
 
 	"github.com/distorch/distorch/agent/engine"
 	"github.com/distorch/distorch/agent/engine/native"
+	"github.com/distorch/distorch/agent/engine/torch"
 	"github.com/distorch/distorch/agent/engine/torch/torchtest"
 	"github.com/distorch/distorch/internal/kernels"
 	"github.com/distorch/distorch/internal/linear"
@@ -38,6 +39,21 @@ func TestPackHasTheSameOperations(t *testing.T) {
 func TestRecordedChecks(t *testing.T) {
 	if out, err := exec.CommandContext(t.Context(), torchtest.Python(t), "-I", "-B", "testdata/check_recorded.py").CombinedOutput(); err != nil {
 		t.Fatalf("%v\n%s", err, out)
+	}
+}
+
+// checksWithoutCompiler derives the results of a norm, and ends the worker if that imports PyTorch's compiler.
+const checksWithoutCompiler = `
+import sys, calls, torch, worker
+calls.derive(lambda x: torch.native_layer_norm(x[0], [8], None, None, 1e-5), [calls.layout_of(torch.empty(4, 8))])
+assert "torch._dynamo" not in sys.modules, "the check has imported the compiler"
+main = worker.main
+`
+
+func TestChecksDoNotImportTheCompiler(t *testing.T) {
+	e := torchtest.Engine(t, torch.Config{Threads: 1, More: []torch.Module{{Name: "check", Text: checksWithoutCompiler}}})
+	if _, err := e.Devices(t.Context()); err != nil {
+		t.Fatal(err)
 	}
 }
 

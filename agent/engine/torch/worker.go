@@ -84,8 +84,11 @@ const (
 // packages out, where PyTorch may be. A terminal or a service manager signals the worker together
 // with its agent, which still needs it to finish its runs, so the worker ignores those signals.
 // On Linux it closes the descriptors that the agent itself has inherited, which may hold secrets.
+// The imports create many objects that live for good, so the garbage collector is off during them
+// and ignores those objects afterwards.
 const bootstrap = `
-import os, signal, sys
+import gc, os, signal, sys
+gc.disable()
 for fd in map(int, os.listdir("/proc/self/fd") if os.path.isdir("/proc/self/fd") else ()):
     try:
         if fd > 3 and os.get_inheritable(fd): os.close(fd)
@@ -120,6 +123,8 @@ for name, source in boot["modules"]:
     m.__file__ = "<distorch %s.py>" % name
     sys.modules[name] = m
     exec(compile(source, m.__file__, "exec"), m.__dict__)
+gc.freeze()
+gc.enable()
 m.main(boot["config"])
 `
 

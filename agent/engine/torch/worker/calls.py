@@ -7,8 +7,11 @@ Calls come from clients and are untrusted. docs/reference/recorded-graphs.md has
 
 from __future__ import annotations
 
+import gc
 import math
 import re
+import sys
+import types
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
@@ -290,6 +293,23 @@ def count_einsum_terms(equation: str, operands: Sequence[Layout]) -> int:
         for label, n in zip(labels, layout.shape):
             sizes[label] = max(sizes.get(label, 0), n)
     return math.prod(sizes.values())
+
+
+def _avoid_dynamo_import() -> None:
+    """Keeps PyTorch's shape functions from importing its compiler, which takes seconds and which a worker never uses.
+
+    At its first call, each of them hides itself from the compiler and caches the result in an attribute. This fills in
+    that attribute. A PyTorch without this cache imports the compiler as usual.
+    """
+    module = sys.modules.get("torch._compile")
+    for f in gc.get_referrers(vars(module)) if module else ():
+        if isinstance(f, types.FunctionType) and "fn" in f.__code__.co_freevars and f.__closure__:
+            wrapped = f.__closure__[f.__code__.co_freevars.index("fn")].cell_contents
+            if isinstance(wrapped, types.FunctionType):
+                vars(wrapped).setdefault("__dynamo_disable", wrapped)
+
+
+_avoid_dynamo_import()
 
 
 def derive(call: Callable[[list[torch.Tensor]], Any], operands: Sequence[Layout]) -> list[Result]:
