@@ -5,6 +5,9 @@ package torch
 
 import (
 	"context"
+	"time"
+
+	"github.com/distorch/distorch/agent/engine"
 )
 
 // PID is the process of the worker that an engine runs.
@@ -14,4 +17,20 @@ func PID(ctx context.Context, e *Engine) (int, error) {
 		return 0, err
 	}
 	return w.cmd.Process.Pid, nil
+}
+
+// BackdateProgress makes a session's last progress older by d, as if that time had passed.
+func BackdateProgress(of engine.Session, d time.Duration) {
+	s, _ := of.(*session)
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.progress = s.progress.Add(-d)
+}
+
+// BackdateLastAnswer makes the last answer of a session's worker older by d.
+func BackdateLastAnswer(of engine.Session, d time.Duration) {
+	s, _ := of.(*session)
+	s.worker.mu.Lock()
+	defer s.worker.mu.Unlock()
+	s.worker.heard = s.worker.heard.Add(-d)
 }

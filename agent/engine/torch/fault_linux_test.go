@@ -16,6 +16,7 @@ import (
 	"strconv"
 	"strings"
 	"testing"
+	"time"
 
 	"go.uber.org/goleak"
 	"golang.org/x/sys/unix"
@@ -220,8 +221,7 @@ func TestFaultyWorkers(t *testing.T) {
 		"device gone":  "unspecified launch failure",
 	} {
 		t.Run(name, func(t *testing.T) {
-			waitLimit := map[string]float64{"hangs": 0.01, "mute": 0.005}[name]
-			e := faulty(t, name, waitLimit)
+			e := faulty(t, name, 1)
 			s, err := e.Open(t.Context(), cpu)
 			if err != nil {
 				t.Fatal(err)
@@ -232,6 +232,12 @@ func TestFaultyWorkers(t *testing.T) {
 			}
 			first := s.Copy(b, 0, b, 500, 100)
 			last := s.Fetch(b, 0, b, 500, 100, first)
+			switch name {
+			case "hangs":
+				torch.BackdateProgress(s, time.Hour)
+			case "mute":
+				torch.BackdateLastAnswer(s, time.Hour)
+			}
 			for _, event := range []engine.Event{last, first} {
 				if err := s.Wait(t.Context(), event); !errors.Is(err, engine.ErrLost) || !strings.Contains(err.Error(), says) {
 					t.Errorf("got %v, want one with %q", err, says)
