@@ -21,11 +21,13 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+	"sync"
 )
 
 // journal has a line for each seed that was tried, so that a run goes on where the
 // one before it stopped. What another build did does not count.
 type journal struct {
+	mu         sync.Mutex // serialises add; the other methods run before or after the trials
 	dir, build string
 	known      map[uint64]*record
 	again      bool
@@ -71,6 +73,8 @@ func (j *journal) passed(seed uint64) bool {
 }
 
 func (j *journal) add(r *record) error {
+	j.mu.Lock()
+	defer j.mu.Unlock()
 	r.Build = j.build
 	j.known[r.Seed], j.fresh[r.Seed] = r, true
 	line, err := json.Marshal(r)

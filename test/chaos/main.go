@@ -27,6 +27,9 @@ import (
 	"syscall"
 	"time"
 
+	"golang.org/x/sync/errgroup"
+
+	"github.com/distorch/distorch/bench/cluster"
 	"github.com/distorch/distorch/internal/netns"
 	"github.com/distorch/distorch/model/tensor"
 )
@@ -48,6 +51,7 @@ func run(ctx context.Context, args []string) error {
 	dir := flags.String("dir", filepath.FromSlash(".cache/chaos"), "`folder` for what is known of each seed, and for logs of those that failed")
 	memory := flags.Int64("memory", 190, "`MB` for each agent of the setup \"layers\"")
 	coordinators := flags.Int("coordinators", 1, "`number` of coordinators; with three the one that leads has the faults, or whose etcd does")
+	clusters := flags.Int("clusters", 2, "`number` of setups that run at the same time")
 	possible := flags.Bool("where-possible", false, "end well where this system or user cannot make network namespaces")
 	keep := flags.Bool("keep-logs", false, "keep the logs of seeds that pass too")
 	again := flags.Bool("again", false, "do seeds again that this build has passed")
@@ -73,7 +77,7 @@ func run(ctx context.Context, args []string) error {
 	}
 	cfg := worldConfig{binary: *binary, dir: *dir, memory: tensor.Bytes(*memory) * 1e6, coordinators: *coordinators, keepLogs: *keep}
 	began := time.Now()
-	if err := trials(ctx, cfg, j, from, to); *possible && errors.Is(err, netns.ErrUnsupported) {
+	if err := trials(ctx, cfg, j, from, to, max(1, *clusters)); *possible && errors.Is(err, netns.ErrUnsupported) {
 		fmt.Println("chaos is left out:", err)
 		return nil
 	} else if err != nil {
@@ -87,9 +91,29 @@ func run(ctx context.Context, args []string) error {
 	return j.summary(os.Stdout, from, to)
 }
 
-// trials does the seeds that the journal does not have, on a new cluster wherever
-// the one before is not sound.
-func trials(ctx context.Context, cfg worldConfig, j *journal, from, to uint64) (err error) {
+// trials runs the seeds that the journal does not have, on up to clusters clusters at a time.
+func trials(ctx context.Context, cfg worldConfig, j *journal, from, to uint64, clusters int) error {
+	all := groupBySetup(from, to, setups(cfg.memory), j.passed)
+	if len(all) == 0 {
+		return nil
+	}
+	if err := writeModels(cfg.models()); err != nil {
+		return err
+	}
+	if err := cluster.Calibrate(ctx, cfg.binary, cfg.calibrated()); err != nil {
+		return err
+	}
+	group, ctx := errgroup.WithContext(ctx)
+	group.SetLimit(clusters)
+	for _, series := range all {
+		group.Go(func() error { return runSeries(ctx, cfg, j, series) })
+	}
+	return group.Wait()
+}
+
+// runSeries runs trials of one setup in order on one cluster, so that leaks add up. It starts a new
+// cluster after a trial that leaves the old one unusable.
+func runSeries(ctx context.Context, cfg worldConfig, j *journal, series []trial) (err error) {
 	var w *world
 	leave := func() error {
 		if w == nil {
@@ -100,16 +124,9 @@ func trials(ctx context.Context, cfg worldConfig, j *journal, from, to uint64) (
 		return err
 	}
 	defer func() { err = errors.Join(err, leave()) }()
-	all, kinds := setups(cfg.memory), faults()
-	for seed := from; seed <= to; seed++ {
-		if j.passed(seed) {
-			continue
-		}
-		t := trialOf(seed, all, kinds)
-		if w != nil && w.setup != t.setup {
-			if err := leave(); err != nil {
-				return err
-			}
+	for _, t := range series {
+		if ctx.Err() != nil {
+			return context.Cause(ctx)
 		}
 		if w == nil {
 			began := time.Now()
@@ -126,7 +143,7 @@ func trials(ctx context.Context, cfg worldConfig, j *journal, from, to uint64) (
 			r.Seen = r.story.brief()
 		}
 		if len(r.Wrong) > 0 || cfg.keepLogs {
-			w.keepLogs(j.folder(seed), r)
+			w.keepLogs(j.folder(t.seed), r)
 		}
 		if !sound {
 			if err := leave(); err != nil {

@@ -70,6 +70,24 @@ func trialOf(seed uint64, all []*setup, faults []*fault) trial {
 	return t
 }
 
+// groupBySetup returns the trials of a span of seeds as series of consecutive trials with the same
+// setup. It leaves out the seeds that have passed.
+func groupBySetup(from, to uint64, all []*setup, hasPassed func(seed uint64) bool) (series [][]trial) {
+	kinds := faults()
+	for seed := from; seed <= to; seed++ {
+		if hasPassed(seed) {
+			continue
+		}
+		t := trialOf(seed, all, kinds)
+		if n := len(series); n > 0 && series[n-1][0].setup == t.setup {
+			series[n-1] = append(series[n-1], t)
+		} else {
+			series = append(series, []trial{t})
+		}
+	}
+	return series
+}
+
 // dealOutage returns trial number index of a setup with its own faults. The faults take turns,
 // and each of them alternates between a long and a short outage.
 func dealOutage(seed, index uint64, s *setup) trial {

@@ -7,6 +7,7 @@ package main
 
 import (
 	"encoding/json"
+	"slices"
 	"strings"
 	"testing"
 
@@ -32,6 +33,20 @@ func TestDealHasAll(t *testing.T) {
 	}
 	if a, b := deal(17, all), deal(17, all); a != b {
 		t.Errorf("a seed is dealt as %v and as %v", a.hold, b.hold)
+	}
+}
+
+func TestGroupBySetup(t *testing.T) {
+	var got [][]uint64
+	for _, series := range groupBySetup(23, 30, setups(1), func(seed uint64) bool { return seed == 26 }) {
+		var seeds []uint64
+		for _, trial := range series {
+			seeds = append(seeds, trial.seed)
+		}
+		got = append(got, seeds)
+	}
+	if want := [][]uint64{{23, 24}, {25, 27, 28}, {29, 30}}; !slices.EqualFunc(got, want, slices.Equal) {
+		t.Errorf("series %v, want %v", got, want)
 	}
 }
 

@@ -67,7 +67,7 @@ type world struct {
 	c            *cluster.Cluster
 	web          *cluster.Web
 	coordinators int
-	dir          string // outlives the cluster, for logs
+	dir          string // of this cluster alone; close removes it
 	disks        map[string]*disk
 	original     *cluster.Deployment // before the fault
 	outages      map[string]int      // by node, since the coordinators started
@@ -86,10 +86,15 @@ type worldConfig struct {
 	keepLogs     bool // of seeds that pass too
 }
 
+// models returns the folder that writeModels fills.
+func (c worldConfig) models() string { return filepath.Join(c.dir, "models") }
+
+// calibrated returns the folder that cluster.Calibrate fills.
+func (c worldConfig) calibrated() string { return filepath.Join(c.dir, "calibrated") }
+
 func newWorld(ctx context.Context, cfg worldConfig, s *setup) (_ *world, err error) {
-	w := &world{setup: s, coordinators: cfg.coordinators, dir: cfg.dir, disks: map[string]*disk{}, outages: map[string]int{}}
-	models := filepath.Join(cfg.dir, "models")
-	if err := writeModels(models); err != nil {
+	w := &world{setup: s, coordinators: cfg.coordinators, disks: map[string]*disk{}, outages: map[string]int{}}
+	if w.dir, err = os.MkdirTemp(cfg.dir, "world-"); err != nil {
 		return nil, err
 	}
 	defer func() {
@@ -97,14 +102,10 @@ func newWorld(ctx context.Context, cfg worldConfig, s *setup) (_ *world, err err
 			err = errors.Join(err, w.close())
 		}
 	}()
-	calibrated := filepath.Join(cfg.dir, "calibrated")
-	if err := cluster.Calibrate(ctx, cfg.binary, calibrated); err != nil {
-		return nil, err
-	}
 	w.c, err = cluster.Start(ctx, cluster.Config{
-		Binary: cfg.binary, Dir: cfg.dir, Models: models, Calibrated: calibrated, Network: netns.Options{Hosts: s.clientHost() + 1},
+		Binary: cfg.binary, Dir: w.dir, Models: cfg.models(), Calibrated: cfg.calibrated(), Network: netns.Options{Hosts: s.clientHost() + 1},
 		Coordinators: cfg.coordinators, Client: s.clientHost(),
-		Env: []string{"DISTORCH_CHAOS_CLOCK=" + clockFile(cfg.dir), "DISTORCH_LOG_LEVEL=info"},
+		Env: []string{"DISTORCH_CHAOS_CLOCK=" + clockFile(w.dir), "DISTORCH_LOG_LEVEL=info"},
 		State: func(name string) (string, error) {
 			d, err := newDisk()
 			if err != nil {
@@ -235,7 +236,7 @@ func (w *world) close() error {
 	for _, d := range w.disks {
 		errs = append(errs, d.root.Close())
 	}
-	return errors.Join(errs...)
+	return errors.Join(append(errs, os.RemoveAll(w.dir))...)
 }
 
 // until asks again and again whether something is so; what it last saw is in the
