@@ -15,6 +15,7 @@ import {
   openSync,
   readdirSync,
   readFileSync,
+  renameSync,
   rmSync,
   writeFileSync,
 } from "node:fs";
@@ -47,18 +48,40 @@ export async function until(what, check, timeout = 120_000) {
   throw new Error(`timed out after ${timeout / 1000} s waiting for ${what}`);
 }
 
+// These ports are below those of outgoing connections, which could take one during a restart.
+const ports = { first: 11_000, end: 20_000, blockSize: 250 };
+let ownBlock;
 let portsTried = 0;
 
-/** Returns a free address. Its port is below those of outgoing connections, which could take it during a restart. */
-export async function freeAddress() {
-  for (let tries = 0; tries < 1000; tries++) {
-    const port = 11_000 + ((process.pid * 97 + portsTried++) % 9000);
-    const server = createServer().listen(port, "127.0.0.1");
-    const isFree = await once(server, "listening").catch(() => false);
-    await new Promise((done) => server.close(done));
-    if (isFree) return `127.0.0.1:${port}`;
+/** Returns a server that listens on a port, or undefined if the port is taken. */
+function listenOn(port) {
+  const server = createServer().listen(port, "127.0.0.1");
+  return once(server, "listening").then(
+    () => server,
+    () => undefined,
+  );
+}
+
+/** Reserves a block of ports against other test files by keeping its first port open, and returns that port. */
+async function reserveBlock() {
+  for (let port = ports.first; port < ports.end; port += ports.blockSize) {
+    if ((await listenOn(port))?.unref()) return port;
   }
-  throw new Error("no port from 11000 to 19999 is free");
+  throw new Error(`no block of ports from ${ports.first} to ${ports.end - 1} is free`);
+}
+
+/** Returns a free address that no other test file will use. */
+export async function freeAddress() {
+  ownBlock ??= reserveBlock();
+  const first = (await ownBlock) + 1;
+  for (let tries = 1; tries < ports.blockSize; tries++) {
+    const port = first + (portsTried++ % (ports.blockSize - 1));
+    const server = await listenOn(port);
+    if (!server) continue;
+    await new Promise((done) => server.close(done));
+    return `127.0.0.1:${port}`;
+  }
+  throw new Error(`no port from ${first} to ${first + ports.blockSize - 2} is free`);
 }
 
 /** Returns the name of the machine with an index: studio, den, attic, pc-04, ... */
@@ -118,7 +141,10 @@ export class Cluster {
     await this.#start(name, [...args, ...gpus.flatMap((gpu) => ["--device", gpu])], { DISTORCH_DATA_DIR: dataDir });
     // Correction factors belong to one agent. The other names that are left out are temporary files.
     for (const file of readdirSync(own).filter((name) => /^[0-9a-f]+\.json$/.test(name))) {
-      cpSync(join(own, file), join(shared, file), { force: false });
+      if (existsSync(join(shared, file))) continue;
+      const partial = `${shared}-${process.pid}.part`; // another test file may be copying the folder
+      cpSync(join(own, file), partial);
+      renameSync(partial, join(shared, file));
     }
   }
 
