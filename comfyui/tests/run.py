@@ -13,6 +13,8 @@ import sys
 import tempfile
 import unittest
 
+from real import calibrations
+
 HERE = os.path.dirname(os.path.abspath(__file__))
 
 
@@ -21,7 +23,7 @@ def main():
     sys.path[:0] = [os.path.join(HERE, "double"), os.path.dirname(os.path.dirname(HERE)), HERE]
     os.environ.pop("DISTORCH_CONNECTION", None)
     os.environ["MKL_CBWR"] = "AUTO,STRICT"  # as in the agents' workers, so that results can be compared bit for bit
-    with tempfile.TemporaryDirectory() as user:
+    with tempfile.TemporaryDirectory() as user, calibrations.sharing():
         os.environ["DISTORCH_TEST_USER"] = user
         import torch
 

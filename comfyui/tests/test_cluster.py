@@ -7,8 +7,10 @@ on the demo checkpoint. Only ComfyUI is a double.
 
 import math
 import os
+import pathlib
 import re
 import shutil
+import signal
 import socket
 import subprocess
 import tempfile
@@ -21,8 +23,9 @@ import torch
 
 import comfy.model_management as mm
 from comfy.samplers import Guider
-from comfyui import client, connection, nodes, wire
+from comfyui import client, connection, interrupt, nodes, wire
 from comfyui.demo import DemoText
+from real import calibrations
 
 ROOT = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
 BIN = os.environ.get("DISTORCH_BIN", os.path.join(ROOT, "bin", "distorch"))
@@ -100,6 +103,12 @@ class Cluster:
         self.coordinate()
 
     def run(self, name, *args):
+        if args[0] != "agent":
+            return self.launch(name, *args)
+        with calibrations.starting_agent(pathlib.Path(self.dir, name)):
+            return self.launch(name, *args)
+
+    def launch(self, name, *args):
         ready = os.path.join(self.dir, name + ".ready")
         if os.path.exists(ready):
             os.remove(ready)
@@ -395,29 +404,32 @@ class Picture(unittest.TestCase):
         patcher = load()
         large = torch.randn(1, 16, 64, 64, generator=torch.Generator().manual_seed(1))
         sample(patcher, large, steps=1)  # placed for it
-        caught, begun = [], threading.Event()
+        steps, until_done = [], interrupt.until_done
 
-        def run():
-            try:
-                sample(
-                    patcher,
-                    large,
-                    cfg=3.0,
-                    steps=50,
-                    negative="small blue square on white",
-                    callback=lambda i, x: begun.set(),
-                )
-            except BaseException as e:
-                caught.append((e, time.monotonic()))
+        def signal_agents(number):
+            for agent in cluster.agents.values():
+                agent.send_signal(number)
 
-        sampler = threading.Thread(target=run)
-        sampler.start()
-        self.assertTrue(begun.wait(60))
-        begin = time.monotonic()
-        mm.interrupted.set()
-        sampler.join(30)
-        self.assertIsInstance(caught[0][0], mm.InterruptProcessingException)
-        self.assertLess(caught[0][1] - begin, 1.0)
+        def freeze(i, x):
+            """Keeps the next step from ending, so that only the interrupt can end the sampling."""
+            steps.append(i)
+            signal_agents(signal.SIGSTOP)
+
+        def interrupt_while_waiting(futures):
+            for _ in until_done(futures):
+                yield
+                if steps:
+                    mm.interrupted.set()
+
+        try:
+            with (
+                unittest.mock.patch.object(interrupt, "until_done", interrupt_while_waiting),
+                self.assertRaises(mm.InterruptProcessingException),
+            ):
+                sample(patcher, large, cfg=3.0, steps=50, negative="small blue square on white", callback=freeze)
+        finally:
+            signal_agents(signal.SIGCONT)
+        self.assertEqual(steps, [0])
         self.assertTrue(torch.isfinite(sample(patcher, self.noise, steps=2)).all())
 
     def test_plan_and_status(self):
@@ -552,8 +564,13 @@ class Picture(unittest.TestCase):
             torch.equal(sample(patcher, self.noise, steps=6, callback=lose([where], 2)), want),
             "losing a node changed the picture",
         )
-        with (
-            unittest.mock.patch("comfyui.remote.DEADLINE_SECONDS", 4.0),
-            self.assertRaisesRegex(RuntimeError, "deployment tests-demo, step 3: .*queue the prompt again"),
-        ):
-            sample(patcher, self.noise, steps=6, callback=lose(list(cluster.agents), 1))
+
+        def lose_all(i, x0):
+            if i == 1:  # the short deadline applies only to the step that cannot be answered
+                lose(list(cluster.agents), i)(i, x0)
+                deadline.start()
+
+        deadline = unittest.mock.patch("comfyui.remote.DEADLINE_SECONDS", 4.0)
+        self.addCleanup(deadline.stop)
+        with self.assertRaisesRegex(RuntimeError, "deployment tests-demo, step 3: .*queue the prompt again"):
+            sample(patcher, self.noise, steps=6, callback=lose_all)

@@ -9,7 +9,6 @@ import shutil
 import socket
 import sys
 import threading
-import time
 import unittest
 import unittest.mock
 
@@ -179,13 +178,20 @@ class Connections(case.Connected):
             self.assertEqual(s.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT), 15000)
 
     def test_menus_do_not_wait(self):
+        released, fetched = threading.Event(), threading.Event()
+        self.addCleanup(released.set)
+
+        def fetch(_):
+            released.wait(60)
+            fetched.set()
+
         with (
-            unittest.mock.patch.object(cluster.Cluster, "_fetch", lambda self: time.sleep(5)),
+            unittest.mock.patch.object(cluster.Cluster, "_fetch", fetch),
             unittest.mock.patch("comfyui.cluster.FIRST_SECONDS", 0.05),
         ):
-            begin = time.monotonic()
-            comfyui.NODE_CLASS_MAPPINGS["DistorchLoadDiffusionModel"].INPUT_TYPES()
-            self.assertLess(time.monotonic() - begin, 1)
+            inputs = comfyui.NODE_CLASS_MAPPINGS["DistorchLoadDiffusionModel"].INPUT_TYPES()
+        self.assertFalse(fetched.is_set(), "the menu waited for the cluster")
+        self.assertIn("has not answered yet", inputs["required"]["model"][1]["tooltip"])
 
 
 def freeze(frozen, thawed):

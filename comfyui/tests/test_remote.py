@@ -322,7 +322,7 @@ class WithoutGuidance(case.Connected):
         self.assertNotIn("dims", self.server.forwards[0][0])
 
 
-@unittest.mock.patch("comfyui.interrupt.POLL_SECONDS", 60)  # the interrupt must wake the sampler
+@unittest.mock.patch("comfyui.interrupt.POLL_SECONDS", None)  # the interrupt must wake the sampler
 class Interrupt(case.Connected):
     def interrupt(self, negative):
         patcher, caught = self.load(), []
@@ -331,19 +331,18 @@ class Interrupt(case.Connected):
             try:
                 self.sample(patcher, 3.0, server.condition(), negative)
             except BaseException as e:  # ComfyUI's interrupt is no Exception in newer versions
-                caught.append((e, time.monotonic()))
+                caught.append(e)
 
         self.server.gate.clear()
         sampler = threading.Thread(target=run)
         sampler.start()
         for _ in range(2):
             self.assertTrue(self.server.entered.acquire(timeout=10))
-        begin = time.monotonic()
         mm.interrupt_current_processing()
         sampler.join(10)
         self.assertFalse(sampler.is_alive())
-        self.assertIsInstance(caught[0][0], mm.InterruptProcessingException)
-        self.assertLess(caught[0][1] - begin, 0.5)
+        self.assertIsInstance(caught[0], mm.InterruptProcessingException)
+        self.assertEqual(self.server.flying, 2, "the sampler waited for an answer")
         self.server.gate.set()
         self.assertTrue(until(lambda: self.server.flying == 0))
         self.assertLess(
@@ -422,13 +421,15 @@ class Faults(case.Connected):
     def test_patience_begins_with_the_loss(self):
         """A forward that took longer than that is asked for again all the same."""
 
+        now = [time.monotonic()]
+
         def late(h, m):
-            threading.Event().wait(0.6)
+            now[0] += 60
             h.fail(503, "unavailable", "the coordinator is being stopped")
             return True
 
         self.server.fault = late
-        with unittest.mock.patch("comfyui.remote.PATIENCE_SECONDS", 0.5):
+        with unittest.mock.patch("comfyui.client.time", types.SimpleNamespace(monotonic=lambda: now[0])):
             self.sample(self.load(), steps=1)
 
     def test_lost_in_the_middle(self):
@@ -440,10 +441,13 @@ class Faults(case.Connected):
             self.sample(patcher, callback=lambda i, x: self.server.close() if i == 1 else None)
 
     def test_slow(self):
+        ended = threading.Event()
+        self.addCleanup(ended.set)
+
         def stall(h, m):
             h.reply(200, b"\x10", "application/octet-stream", length=5000)
             h.wfile.flush()
-            threading.Event().wait(2)
+            ended.wait(60)
             h.close_connection = True
 
         patcher = self.load()
