@@ -29,6 +29,16 @@ def arguments():
     return p.parse_args()
 
 
+def cache_bytecode(folder: pathlib.Path):
+    """Makes Python keep bytecode outside the checkout, here and in child processes.
+
+    The checkout must not be written to. Without this cache, each start of ComfyUI would compile all its source.
+    """
+    os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
+    os.environ["PYTHONPYCACHEPREFIX"] = sys.pycache_prefix = str(folder)
+    sys.dont_write_bytecode = False
+
+
 def main() -> int:
     a = arguments()
     a.comfyui, a.distorch = a.comfyui.resolve(), a.distorch.resolve()
@@ -37,6 +47,7 @@ def main() -> int:
             print(f"there is no {need}", file=sys.stderr)
             return 2
     if a.prepared:
+        cache_bytecode(a.venv.resolve() / "bytecode")
         import checks  # which needs what the environment has
 
         return checks.run(a)

@@ -3,6 +3,7 @@
 
 """The checks, in the order in which they run; the last ones lose agents."""
 
+import functools
 import json
 import pathlib
 import signal
@@ -14,6 +15,7 @@ import time
 import unittest
 
 import asked
+import calibrations
 import day
 import farm
 import input_rules
@@ -25,6 +27,7 @@ import queue_ahead
 import report
 import sidebar_tab
 import speed_nodes
+import timing
 import workflows
 from graph import DISABLED, Graph
 from PIL import Image, ImageChops, ImageStat
@@ -37,6 +40,7 @@ from world import BF16, DEMO, F32, MODEL, STEPS, Sampling, World
 F32_LIMIT = 1e-4
 BF16_LIMIT = 2e-2
 SEEDS = 9
+SELECTED_CLASS_SECONDS = 60  # the estimate for each value of --classes
 INTERRUPT = 0.35  # of a step's time, of which 0.7 is left when the interrupt comes
 
 KOHYA = ("LoraLoaderModelOnly", "kohya.safetensors", 0.8)
@@ -587,8 +591,7 @@ class Lost(Check):
             a = g.save(how.add(g, self.world.remote(g, "frail")), "lost")
             b = g.save(how.add(g, self.world.local(g)), "lost")
             run = self.comfy.queue(g)
-            while len(run.all("progress")) < 30 and not run.first("execution_error"):
-                time.sleep(0.005)
+            wait_for("step 30", 300, lambda: len(run.all("progress")) >= 30 or run.first("execution_error"), 0.005)
             killed = time.monotonic()
             cluster.agents.pop(lost).kill()
             self.comfy.finish(run)
@@ -619,26 +622,62 @@ class EveryClass(Check):
         self.assertEqual(code, 0, "a class differs from ComfyUI, or has neither a case nor a reason")
 
 
-ORDER = (sidebar_tab.SidebarTab, Equality, HalfPrecision, like_comfyui.LikeComfyUI, Queue, Refusals, speed_nodes.SpeedNodes, Asked, patches.Patches, overlap.Overlap, Families, input_rules.InputRules, lora_files.LoRAFiles, Text, Workflows, Borrowing, queue_ahead.QueueAhead, Lost, Day, farm.Farm, EveryClass)
+# The classes of checks in order, each with its approximate seconds on one core.
+ORDER = {
+    sidebar_tab.SidebarTab: 40,
+    Equality: 120,
+    HalfPrecision: 50,
+    like_comfyui.LikeComfyUI: 100,
+    Queue: 30,
+    Refusals: 10,
+    speed_nodes.SpeedNodes: 20,
+    Asked: 90,
+    patches.Patches: 120,
+    overlap.Overlap: 120,
+    Families: 40,
+    input_rules.InputRules: 20,
+    lora_files.LoRAFiles: 30,
+    Text: 10,
+    Workflows: 10,
+    Borrowing: 10,
+    queue_ahead.QueueAhead: 200,
+    Lost: 20,
+    Day: 120,
+    farm.Farm: 70,
+    EveryClass: 900,
+}
 
 
 def stopped(number, _):
     raise SystemExit(128 + number)
 
 
+def select(a) -> tuple[unittest.TestSuite, float, int]:
+    """Returns the selected checks, their estimated seconds, and the number of the others."""
+    suite, estimate, left_out = unittest.TestSuite(), 0.0, 0
+    for case, seconds in ORDER.items():
+        if case is EveryClass and a.classes:
+            seconds = SELECTED_CLASS_SECONDS * len(a.classes)
+        case = queue_ahead.choose_checks(a.comfyui) if case is queue_ahead.QueueAhead else case
+        names = unittest.defaultTestLoader.getTestCaseNames(case)
+        chosen = [name for name in names if not a.only or any(part in f"{case.__name__}.{name}" for part in a.only)]
+        suite.addTests(map(case, chosen))
+        estimate += seconds * len(chosen) / len(names)
+        left_out += len(names) - len(chosen)
+    return suite, estimate, left_out
+
+
 def run(a) -> int:
     signal.signal(signal.SIGTERM, stopped)  # so that what was started is ended
+    sys.stdout.reconfigure(line_buffering=True)  # keeps the order with the output of child processes
     Asked.record, EveryClass.options = a.write_nodes, a
-    suite = unittest.TestSuite()
-    for case in ORDER:
-        case = queue_ahead.choose_checks(a.comfyui) if case is queue_ahead.QueueAhead else case
-        for name in unittest.defaultTestLoader.getTestCaseNames(case):
-            if not a.only or any(part in f"{case.__name__}.{name}" for part in a.only):
-                suite.addTest(case(name))
-    if not suite.countTestCases():
+    suite, estimate, left_out = select(a)
+    selected = suite.countTestCases()
+    if not selected:
         print(f"no check is called {' or '.join(a.only)}")
         return 2
-    with tempfile.TemporaryDirectory(prefix="distorch-test-comfyui-") as temporary:
+    print(f"checks: {selected} selected, {left_out} left out. They take {timing.describe_estimate(estimate)}.")
+    with tempfile.TemporaryDirectory(prefix="distorch-test-comfyui-") as temporary, calibrations.sharing():
         folder = pathlib.Path(temporary)
         if a.keep:
             folder = a.keep.resolve()
@@ -651,13 +690,14 @@ def run(a) -> int:
             if a.write_workflows:
                 workflows.write(world.comfy.get("/object_info"))
             print(f"ComfyUI {world.comfy.version}, {'its own loader' if world.stock else 'an explicit unet_config'} for the local model; ready after {time.monotonic() - began:.0f} s", flush=True)
-            result = unittest.TextTestRunner(verbosity=2).run(suite)
-            if not result.wasSuccessful():
-                print("ComfyUI's log ends with\n" + world.comfy.process.tail())
+            timed = functools.partial(timing.TimedResult, recover=world.recover)
+            result = unittest.TextTestRunner(sys.stdout, verbosity=2, resultclass=timed).run(suite)
         finally:
             world.stop()
     print(f"\nComfyUI {world.comfy.version}: relative L2 of the final latent of {STEPS} steps, remote from local, unless another thing is named; {time.monotonic() - began:.0f} s")
     print(report.table())
-    passed = result.testsRun - len({str(t) for t, _ in result.failures + result.errors})
-    print(f"{passed} passed, {result.testsRun - passed} failed")
+    print(result.describe_times())
+    for test, _ in result.failures + result.errors:
+        print(f"FAILED: {test}")
+    print(f"{result.passed} passed, {selected - result.passed} failed")
     return 0 if result.wasSuccessful() and not result.skipped else 1

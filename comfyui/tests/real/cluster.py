@@ -8,6 +8,7 @@ import os
 import pathlib
 import subprocess
 
+import calibrations
 from processes import Process, wait_for
 
 START_SECONDS = 60
@@ -38,8 +39,9 @@ class Cluster:
         """An agent that computes on one thread of the CPU."""
         token = self.folder / f"{name}.token"
         self.command("token", "create", "--out", token, "--force")
-        self.agents[name], _ = self._start(name, [
-            "agent", "--name", name, "--listen", "127.0.0.1:0", "--join-file", token, "--models", self.models, "--memory", memory, "--threads", "1", *flags])
+        with calibrations.starting_agent(self.folder / name):
+            self.agents[name], _ = self._start(name, [
+                "agent", "--name", name, "--listen", "127.0.0.1:0", "--join-file", token, "--models", self.models, "--memory", memory, "--threads", "1", *flags])
 
     def command(self, *args) -> str:
         """What a command of an operator prints."""

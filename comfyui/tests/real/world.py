@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 import loras
 from cluster import Cluster
 from graph import Graph
+from processes import wait_for
 from report import distance
 from server import ComfyUI
 
@@ -18,6 +19,7 @@ PACK = HERE.parents[1]
 DEMO = HERE.parents[2] / "demo"
 LOADER = "Load Diffusion Model (distorch)"  # its display name
 STEPS = 20
+FLAGS = ["--use-pytorch-cross-attention"]
 
 # Two deployments, each cut in the middle over both agents.
 F32, BF16 = "test-f32", "test-bf16"
@@ -84,7 +86,7 @@ class World:
             self.cluster.deploy(F32, WORKLOAD, "f32", PINS)
             self.cluster.deploy(BF16, WORKLOAD, "bf16", PINS)
             self.line = self.cluster.connection("comfyui")
-            self.comfy = self.boot("comfyui", ["--use-pytorch-cross-attention"])
+            self.comfy = self.boot("comfyui", FLAGS)
             self.loader = next((c for c, info in self.comfy.get("/object_info").items() if info["display_name"] == LOADER), None)
             if self.loader is None:
                 raise RuntimeError(f"ComfyUI has no node {LOADER!r}; its log ends with\n{self.comfy.process.tail()}")
@@ -126,6 +128,21 @@ class World:
         a, b = g.save(how.add(g, self.remote(g, remote)), "remote"), g.save(how.add(g, self.local(g)), "local")
         run = self.comfy.run(g)
         return distance(run.latent(self.comfy, a), run.latent(self.comfy, b))
+
+    def recover(self):
+        """Prepares ComfyUI for the next check after a failure: running, idle and connected."""
+        print("ComfyUI's log ends with\n" + self.comfy.process.tail(15), flush=True)
+        if self.comfy.process.alive():
+            try:
+                self.connect(self.comfy, self.line)
+                self.comfy.post("/queue", {"clear": True})
+                self.comfy.interrupt()
+                wait_for("an empty queue", 30, lambda: not self.comfy.get("/queue")["queue_running"])
+                return
+            except OSError as e:
+                print(f"ComfyUI is restarted, because it does not stop its prompt: {e}", flush=True)
+        self.comfy.stop()
+        self.comfy = self.boot(self.comfy.base.name + "-again", FLAGS)
 
     def stop(self):
         if self.comfy:
