@@ -699,5 +699,5 @@ def run(a) -> int:
     print(result.describe_times())
     for test, _ in result.failures + result.errors:
         print(f"FAILED: {test}")
-    print(f"{result.passed} passed, {selected - result.passed} failed")
-    return 0 if result.wasSuccessful() and not result.skipped else 1
+    print(f"{result.passed} passed, {selected - result.passed} failed or did not run")
+    return 0 if result.wasSuccessful() and result.passed == selected else 1

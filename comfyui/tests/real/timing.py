@@ -5,6 +5,7 @@
 
 import collections
 import math
+import signal
 import time
 import unittest
 from collections.abc import Callable
@@ -30,6 +31,12 @@ class TimedResult(unittest.TextTestResult):
         self.passed = 0
         self._recover, self._since = recover, time.monotonic()
         self._printed: set[int] = set()
+        signal.signal(signal.SIGTERM, self._terminate)
+
+    def _terminate(self, number: int, _: object) -> None:
+        """Ends the run. unittest would take SystemExit for the failure of one check, and start the next."""
+        self.stop()
+        raise SystemExit(128 + number)
 
     def addSuccess(self, test: unittest.TestCase) -> None:  # noqa: N802
         super().addSuccess(test)
@@ -47,7 +54,8 @@ class TimedResult(unittest.TextTestResult):
         self._since = now
         if self._list_new_problems():
             self.printErrors()
-            self._recover()
+            if not self.shouldStop:
+                self._recover()
 
     def printErrors(self) -> None:  # noqa: N802
         problems = self._list_new_problems()
