@@ -58,7 +58,7 @@ CROSS := windows/amd64 darwin/arm64 linux/arm64
 # The systems that a release has binaries for.
 SYSTEMS := linux/amd64 $(CROSS)
 
-.PHONY: help build install build-ucx dist site image image-push quickstart test test-all python-packages test-race test-torch test-ucx test-pack test-page chromium screenshots bench-page test-chart test-image test-chaos chaos chaos-queue test-s3 test-kube kube-programs test-comfyui fuzz test-golden test-comfy-clients test-comfy-worker lint lint-python lint-page lint-fix bench bench-real bench-start bench-recovery bench-venv proto generate check-generated cross clean $(BIN)/distorch $(BIN)/distorch-chaos
+.PHONY: help build install build-ucx dist site image image-push quickstart test test-all python-packages test-race test-torch test-torch-engine test-torch-named test-torch-repeated test-ucx test-pack test-page chromium screenshots bench-page test-chart test-image test-chaos chaos chaos-queue test-s3 test-kube kube-programs test-comfyui fuzz test-golden test-comfy-clients test-comfy-worker lint lint-python lint-page lint-fix bench bench-real bench-start bench-recovery bench-venv proto generate check-generated cross clean $(BIN)/distorch $(BIN)/distorch-chaos
 
 help: ## list the targets
 	@sed -n 's/^\([a-z-]*\):.*## \(.*\)/\1	\2/p' $(MAKEFILE_LIST) | expand -t 18
@@ -117,20 +117,24 @@ quickstart: $(BIN)/distorch ## one picture on three agents, then on one; NETNS=1
 
 # Four packages and four tests run at a time even on two cores, because many tests wait for I/O.
 # Tests allocate and drop large buffers, so they run faster with less garbage collection.
-TESTSUM = GOGC=400 $(GO) run ./internal/testsum -p 4 -parallel 4 -shuffle=$(SEED) -timeout=20m
+# Linking takes about a second per package, so $(call testsum,NAME) keeps the binaries in .cache/tests/NAME.
+testsum = GOGC=400 $(GO) run ./internal/testsum -binaries '$(CACHE)/tests/$1' -p 4 -parallel 4 -shuffle=$(SEED) -timeout=20m
 PKG ?= ./...
 any-of = $(subst $() ,|,$(strip $1))
-packages-except = $$($(GO) list $(PKG) | grep -vE '^github.com/distorch/distorch/($(call any-of,$1))(/|$$)')
+# The slowest packages start first, so that no core is idle at the end.
+SLOWEST := cmd/internal/assemble cmd/internal/cli/plan placement cmd/distorch verify agent/stage internal/planner coordinator/reconcile transport
+packages-except = $$($(GO) list $(PKG) | grep -vE '^github.com/distorch/distorch/($(call any-of,$1))(/|$$)' | \
+	sed -E 's%^github.com/distorch/distorch/($(call any-of,$(SLOWEST)))$$%!&%' | LC_ALL=C sort | tr -d '!')
 
 # A test that needs Python has "PyTorch" in its name, or belongs to the torch engine.
 test: ## all tests that need only Go; PKG=./store for some packages, SEED=N for another order and other random inputs
-	$(TESTSUM) -skip PyTorch $(TESTFLAGS) $(call packages-except,agent/engine/torch)
+	$(call testsum,go) -skip PyTorch $(TESTFLAGS) -- $(call packages-except,agent/engine/torch)
 
-# The Python suites use one core each, so two run at a time. No other suite runs beside the chaos
+# The Python suites use one core each and often wait, so three run at a time. No other suite runs beside the chaos
 # suite, because it aims faults at short phases. .ci/run has the same suites.
 test-all: test ## make test, then race detector, PyTorch, node pack, chart, image, page and chaos
 	$(MAKE) --no-print-directory test-race
-	$(MAKE) --no-print-directory -j2 $(if $(filter output-sync,$(.FEATURES)),--output-sync) test-torch test-pack test-chart test-image
+	$(MAKE) --no-print-directory -j3 $(if $(filter output-sync,$(.FEATURES)),--output-sync) test-torch test-pack test-chart test-image
 	$(MAKE) --no-print-directory test-page PAGE_TESTS=short
 	$(MAKE) --no-print-directory test-chaos
 
@@ -140,21 +144,39 @@ NO_RACE := agent/engine bench cmd/internal/cli/plan coordinator/reconcile coordi
 # The same holds for these tests of concurrent packages.
 NO_RACE_TESTS := PyTorch TestVerify TestSmallDevice TestMeasureLeavesNothing TestPlanChangeNeedsNoMore TestScripts/(plan|allocation|calibrate|compare|forecast)
 
-# Fewer tests run at a time here, because the detector slows those that use real time.
+# These packages are compiled without the detector's instrumentation, which slows a loop over
+# numbers tenfold. They compute on their arguments, mostly in assembly or in device memory, where
+# the detector sees nothing anyway. Their callers stay instrumented, and so do all locks and
+# channels. A race is missed only if one of its two accesses is inside these packages.
+UNINSTRUMENTED := $(addprefix ./agent/engine/native/,attention int8mul matmul vector) ./model/numeric ./model/sampling ./model/tensor \
+	./placement/... github.com/klauspost/compress/...
+
+# Fewer tests run at a time here, because the detector slows those that use real time. By default
+# it also makes every process sleep for 1 s at its exit, and the scripts start hundreds.
 test-race: ## the concurrent packages again, under the race detector (needs a C compiler)
 	@command -v $$($(GO) env CC) >/dev/null || { echo 'make test-race needs a C compiler: install gcc or clang' >&2; exit 2; }
-	CGO_ENABLED=1 CGO_CFLAGS="$${CGO_CFLAGS:--O2 -g -Wno-deprecated-declarations}" \
-		$(TESTSUM) -race -p 2 -parallel 2 -skip '$(call any-of,$(NO_RACE_TESTS))' $(TESTFLAGS) $(call packages-except,$(NO_RACE))
+	CGO_ENABLED=1 CGO_CFLAGS="$${CGO_CFLAGS:--O2 -g -Wno-deprecated-declarations}" GORACE="atexit_sleep_ms=0 $$GORACE" \
+		$(call testsum,race) -race $(patsubst %,-gcflags=%=-race=false,$(UNINSTRUMENTED)) -p 2 -parallel 2 \
+		-skip '$(call any-of,$(NO_RACE_TESTS))' $(TESTFLAGS) -- $(call packages-except,$(NO_RACE))
 
 # The tests of agent/stage and verify run again with PyTorch in place of the native engine. These
 # choose their engine themselves, so that a second run would be the same as the first.
 NOT_REPEATED := PyTorch PlanChange Tiers TakeOver KeepingByTurns Cycles LoRA Connected Shares Ranks
 
-test-torch: export DISTORCH_TEST_PYTHON := $(CACHE)/venv/bin/python
-test-torch: $(CACHE)/venv/.kitchen ## the torch engine, and the tests that depend on the engine again, on PyTorch's CPU
-	$(TESTSUM) $(TESTFLAGS) ./agent/engine/torch
-	$(TESTSUM) -run PyTorch $(TESTFLAGS) $$(grep -rl --include='*_test.go' '^func Test.*PyTorch' ./agent ./cmd ./internal ./transport ./verify | sed 's|/[^/]*$$||' | grep -v engine/torch | sort -u)
-	DISTORCH_TEST_ENGINE=torch $(TESTSUM) -skip '$(call any-of,$(NOT_REPEATED))' $(TESTFLAGS) ./agent/stage ./verify
+TORCH_SUITES := test-torch-engine test-torch-named test-torch-repeated
+test-torch: $(TORCH_SUITES) ## the torch engine, and the tests that depend on the engine again, on PyTorch's CPU
+$(TORCH_SUITES): export DISTORCH_TEST_PYTHON := $(CACHE)/venv/bin/python
+$(TORCH_SUITES): $(CACHE)/venv/.kitchen
+
+# Each has its own binaries, because make -j runs them at the same time.
+test-torch-engine:
+	$(call testsum,$@) $(TESTFLAGS) -- ./agent/engine/torch
+
+test-torch-named:
+	$(call testsum,$@) -run PyTorch $(TESTFLAGS) -- $$(grep -rl --include='*_test.go' '^func Test.*PyTorch' ./agent ./cmd ./internal ./transport ./verify | sed 's|/[^/]*$$||' | grep -v engine/torch | sort -u)
+
+test-torch-repeated:
+	DISTORCH_TEST_ENGINE=torch $(call testsum,$@) -skip '$(call any-of,$(NOT_REPEATED))' $(TESTFLAGS) -- ./agent/stage ./verify
 
 test-ucx: ## the transport by UCX, over its TCP and its shared memory; no RDMA device is needed
 	$(UCX)
