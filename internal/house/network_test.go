@@ -5,8 +5,8 @@ package house
 
 import (
 	"go/ast"
-	"go/parser"
-	"go/token"
+	"path"
+	"path/filepath"
 	"regexp"
 	"slices"
 	"strings"
@@ -72,10 +72,7 @@ func TestNetworkSeam(t *testing.T) {
 			if strings.HasSuffix(file, "_test.go") {
 				continue
 			}
-			f, err := parser.ParseFile(token.NewFileSet(), file, nil, parser.SkipObjectResolution)
-			if err != nil {
-				t.Fatal(err)
-			}
+			_, f := parse(t, path.Join(p.ImportPath, filepath.Base(file)))
 			for _, use := range socketUses(f) {
 				key := p.ImportPath + " " + use
 				if used[key] = true; socketExceptions[key] == "" {

@@ -39,9 +39,19 @@ type goPackage struct {
 	tests      []string // imports of tests
 }
 
+// The tree is listed and parsed once. Tests share the results, and must not change them.
+var (
+	listedPackages []*goPackage
+	fileSet        = token.NewFileSet()
+	parsedFiles    = map[string]*ast.File{} // by name from the root
+)
+
 func packages(t *testing.T) []*goPackage {
 	t.Helper()
-	cmd := exec.CommandContext(t.Context(), "go", "list", "-e", "-json", "./...")
+	if listedPackages != nil {
+		return listedPackages
+	}
+	cmd := exec.CommandContext(t.Context(), "go", "list", "-e", "-find", "-json=Dir,ImportPath,Name,Doc", "./...")
 	cmd.Dir = root
 	cmd.Stderr = os.Stderr
 	out, err := cmd.Output()
@@ -64,6 +74,7 @@ func packages(t *testing.T) []*goPackage {
 	if len(pkgs) < 5 {
 		t.Fatalf("go list found %d packages", len(pkgs))
 	}
+	listedPackages = pkgs
 	return pkgs
 }
 
@@ -155,10 +166,12 @@ var generated = regexp.MustCompile(`(?m)^(//|#) Code generated .* DO NOT EDIT\.$
 
 func parse(t *testing.T, name string) (*token.FileSet, *ast.File) {
 	t.Helper()
-	set := token.NewFileSet()
-	f, err := parser.ParseFile(set, filepath.Join(root, filepath.FromSlash(name)), nil, parser.ParseComments)
-	if err != nil {
-		t.Fatal(err)
+	if parsedFiles[name] == nil {
+		f, err := parser.ParseFile(fileSet, filepath.Join(root, filepath.FromSlash(name)), nil, parser.ParseComments|parser.SkipObjectResolution)
+		if err != nil {
+			t.Fatal(err)
+		}
+		parsedFiles[name] = f
 	}
-	return set, f
+	return fileSet, parsedFiles[name]
 }
