@@ -13,6 +13,8 @@ import (
 const (
 	firstPeerBackoff = 10 * time.Second
 	maxPeerBackoff   = 10 * time.Minute
+	// minRenewDelay is the lifetime of a rail whose backoff ended during its handshake.
+	minRenewDelay = time.Second
 )
 
 // peerBackoffs tracks the peers with which a faster transport (shared memory or RDMA) has failed. Rails avoid
@@ -70,7 +72,11 @@ func (r *rail) renewAfter(d time.Duration) {
 	if d <= 0 {
 		return
 	}
-	if last := r.renewal.Swap(time.AfterFunc(d, r.interrupt)); last != nil {
+	afterFunc := r.afterFunc
+	if afterFunc == nil {
+		afterFunc = time.AfterFunc
+	}
+	if last := r.renewal.Swap(afterFunc(d, r.interrupt)); last != nil {
 		last.Stop()
 	}
 }

@@ -120,6 +120,7 @@ func (h *Host) agree(r *rail, peer NodeID, ours, their greeting) {
 	both := ours.features & their.features
 	r.clear, r.summed = both&featureClear != 0, both&featureUnsummed == 0
 	r.pieced = both&featurePieces != 0
+	r.afterFunc = h.cfg.afterFunc
 	l := h.lends()
 	if l == nil || ours.place != their.place || ours.place == [16]byte{} {
 		if r.clear {
@@ -128,6 +129,9 @@ func (h *Host) agree(r *rail, peer NodeID, ours, their greeting) {
 		wait := h.far.remaining(peer)
 		if their.place == h.place && their.place != [16]byte{} {
 			wait = max(wait, h.far.remaining(""))
+			if l != nil { // a backoff kept shared memory out of our greeting, and may have ended since
+				wait = max(wait, minRenewDelay)
+			}
 		}
 		r.renewDelay = max(wait, h.port.backoffRemaining(peer))
 		return

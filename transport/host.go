@@ -59,6 +59,8 @@ type Config struct {
 	openFabric func() (fabric, error) // nil: RDMA, where this build knows it
 	// releaseTimeout replaces sourceGrace after a failed transfer, in tests that count connections.
 	releaseTimeout time.Duration
+	// afterFunc replaces time.AfterFunc for the renewal of rails, in tests.
+	afterFunc func(time.Duration, func()) *time.Timer
 }
 
 const (

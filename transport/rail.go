@@ -63,6 +63,7 @@ type rail struct {
 
 	renewDelay time.Duration // after which another rail may do better
 	renewal    atomic.Pointer[time.Timer]
+	afterFunc  func(time.Duration, func()) *time.Timer // starts renewal; nil for time.AfterFunc
 
 	sending sync.Mutex
 	slow    atomic.Bool // the last long payload took a while

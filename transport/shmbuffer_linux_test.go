@@ -173,30 +173,60 @@ func TestShelvesGoBack(t *testing.T) {
 	}
 }
 
-// Processes that do without shared memory since it has failed once look again, also where
-// their connections stand all the while.
+// After a failure of shared memory, processes try it again when the backoff ends, even if their
+// connections stay open all the time.
 func TestSharedMemoryAgain(t *testing.T) {
 	parallel(t)
-	a, b, addr := (&fixture{t: t, ca: newTestCA(t), rails: true, near: true}).pair(nil, nil)
+	const backoff = time.Hour
+	renewals := make(chan func(), 1000)
+	a, b, addr := (&fixture{t: t, ca: newTestCA(t), rails: true, near: true}).pair(nil, func(c *Config) {
+		c.afterFunc = func(d time.Duration, renew func()) *time.Timer {
+			if d > backoff {
+				t.Errorf("a rail is renewed after %v, later than the backoff ends", d)
+			}
+			renewals <- renew
+			return time.NewTimer(d)
+		}
+	})
 	r, _ := register(t, b, 10)
-	until := time.Now().Add(time.Second)
-	b.far.of = map[NodeID]peerBackoff{"a": {until: until}}
-	shelves := func() int {
-		if err := a.WriteImm(t.Context(), addr, "b", r.Key(), 0, [][]byte{{1}}, Immediate{}); err != nil {
-			t.Fatal(err)
+	setBackoff := func(d time.Duration) {
+		b.far.mu.Lock()
+		defer b.far.mu.Unlock()
+		b.far.of = map[NodeID]peerBackoff{"a": {until: time.Now().Add(d)}}
+	}
+	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+	defer cancel()
+	buffersAfterWrite := func() int {
+		if err := a.WriteImm(ctx, addr, "b", r.Key(), 0, [][]byte{{1}}, Immediate{}); err != nil {
+			t.Fatal("waiting for shared memory:", err)
 		}
 		l := a.lends()
 		l.mu.Lock()
 		defer l.mu.Unlock()
 		return len(l.shelves)
 	}
-	if n := shelves(); n > 0 && time.Now().Before(until) {
-		t.Errorf("%d shelves although it has failed", n)
+	setBackoff(backoff)
+	if n := buffersAfterWrite(); n > 0 {
+		t.Errorf("%d shared-memory buffers during the backoff", n)
 	}
-	for limit := time.Now().Add(20 * time.Second); shelves() == 0; <-time.After(20 * time.Millisecond) {
-		if time.Now().After(limit) {
-			t.Fatal("they never look again")
+	setBackoff(0)
+	for buffersAfterWrite() == 0 {
+		for len(renewals) > 0 {
+			(<-renewals)()
 		}
+	}
+}
+
+// A backoff can end after a host has sent its greeting and before it has the peer's.
+func TestBackoffEndsDuringHandshake(t *testing.T) {
+	parallel(t)
+	a, b, _ := (&fixture{t: t, ca: newTestCA(t), rails: true, near: true}).pair(nil, nil)
+	b.far.recordFailure("a")
+	ours := b.greeting("a")
+	clear(b.far.of)
+	var r rail
+	if b.agree(&r, "a", ours, a.greeting("b")); r.shm != nil || r.renewDelay <= 0 {
+		t.Errorf("the rail has the buffer %v and is renewed after %v, want no buffer and a renewal", r.shm, r.renewDelay)
 	}
 }
 
