@@ -18,6 +18,7 @@ import (
 	"strings"
 	"sync"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"google.golang.org/grpc"
@@ -218,6 +219,7 @@ func scrambleUnnoticed(t *testing.T, path string) (restore func()) {
 		t.Fatal(err)
 	}
 	write := func(half []byte) {
+		synctest.Wait() // a busy agent could see the file before its time is set back
 		f, err := os.OpenFile(path, os.O_WRONLY, 0)
 		if err != nil {
 			t.Fatal(err)
