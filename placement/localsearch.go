@@ -19,10 +19,11 @@ type orderSearch struct {
 	f       *searchSpace
 	mode    mode
 	blocks  int
+	shape   shape
 	limit   float64              // on stages and links
 	priced  map[int][][]option   // per host: by role and the blocks from and to
 	chains  map[chained][]option // of configs with several engines
-	tables  map[int]*table       // per host
+	tables  []*table             // per host
 	configs map[int][]nodeConfig // per host, with its own devices
 	rounds  int                  // cuts that may still be made
 	swift   []float64            // see [searchSpace.minBlockSeconds]
@@ -36,7 +37,8 @@ const longOrder = 30
 
 func (f *searchSpace) newOrderSearch(m mode) *orderSearch {
 	return &orderSearch{
-		f: f, mode: m, blocks: f.model.Blocks(), priced: map[int][][]option{}, chains: map[chained][]option{}, tables: map[int]*table{}, configs: map[int][]nodeConfig{}, rounds: laneRounds,
+		f: f, mode: m, blocks: f.model.Blocks(), shape: shapeOf(f.model), rounds: laneRounds,
+		priced: map[int][][]option{}, chains: map[chained][]option{}, tables: make([]*table, len(f.nodes)+len(f.problem.Groups)), configs: map[int][]nodeConfig{},
 	}
 }
 
@@ -52,7 +54,7 @@ func (l *orderSearch) members(host int) []int {
 func (l *orderSearch) table(host int) *table {
 	if l.tables[host] == nil {
 		if g := host - len(l.f.nodes); g >= 0 {
-			l.tables[host] = newTable(shapeOf(l.f.model), l.f.islandConfigs(l.f.problem.Groups[g], l.members(host)))
+			l.tables[host] = newTable(l.shape, l.f.islandConfigs(l.f.problem.Groups[g], l.members(host)))
 		} else {
 			l.tables[host] = l.f.table(host, l.f.model.maxBoundary())
 		}
@@ -100,9 +102,7 @@ func (l *orderSearch) edge(host int, size Bytes) float64 {
 func (l *orderSearch) options(host, from, to int, r role) []option {
 	f := l.f
 	if f.model.fold == nil {
-		s := shapeOf(f.model)
-		x, y := s.region(f.model.split(from, to-from))
-		return l.table(host).parts.at(r, x*s.width()+y)
+		return l.table(host).parts.at(r, l.shape.cell(from, to))
 	}
 	side := l.blocks + 1
 	priced := l.priced[host]
@@ -452,9 +452,11 @@ func (f *searchSpace) localSearchStep(used, usable []int, l *orderSearch, try fu
 func (f *searchSpace) orders(usable []int) [][]int {
 	byMemory, byLink := slices.Clone(usable), slices.Clone(usable)
 	slices.SortStableFunc(byMemory, func(a, b int) int { return cmp.Compare(f.offer(b), f.offer(a)) })
-	slices.SortStableFunc(byLink, func(a, b int) int {
-		return cmp.Compare(f.minHop(a, f.model.maxBoundary()), f.minHop(b, f.model.maxBoundary()))
-	})
+	hops := make([]float64, len(f.nodes))
+	for _, i := range usable {
+		hops[i] = f.minHop(i, f.model.maxBoundary())
+	}
+	slices.SortStableFunc(byLink, func(a, b int) int { return cmp.Compare(hops[a], hops[b]) })
 	var out [][]int
 	for _, o := range [][]int{byMemory, byLink} {
 		back := slices.Clone(o)

@@ -104,6 +104,12 @@ func (f *searchSpace) cutParts(cuts []cut, m mode) ([]stagePart, *Stage) {
 	return best, nil
 }
 
+// cell returns the table index of the blocks in [from, to).
+func (s shape) cell(from, to int) int {
+	x := min(to, s.n1) - min(from, s.n1)
+	return x*s.width() + to - from - x
+}
+
 // region is x and y of blocks per run.
 func (s shape) region(blocks [2]int) (x, y int) {
 	if s.n1 == 0 {
