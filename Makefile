@@ -168,6 +168,9 @@ test-torch: $(TORCH_SUITES) ## the torch engine, and the tests that depend on th
 $(TORCH_SUITES): export DISTORCH_TEST_PYTHON := $(CACHE)/venv/bin/python
 $(TORCH_SUITES): $(CACHE)/venv/.kitchen
 
+# PyTorch's idle threads would spin, and take the cores from the other tests.
+$(TORCH_SUITES) test-golden: export OMP_WAIT_POLICY := passive
+
 # Each has its own binaries, because make -j runs them at the same time.
 test-torch-engine:
 	$(call testsum,$@) $(TESTFLAGS) -- ./agent/engine/torch
