@@ -93,7 +93,7 @@ func (st *State) clone() *State {
 // change, all of one transaction at once. It is for a coordinator: agents may
 // not read everything. It ends like Watch.
 func (s *Store) WatchState(ctx context.Context, fn func(*State) error) error {
-	state := newState()
+	state, records := newState(), &stateRead{}
 	return s.follow(ctx, root, func(b batch) error {
 		next := newState()
 		if !b.reset {
@@ -112,7 +112,8 @@ func (s *Store) WatchState(ctx context.Context, fn func(*State) error) error {
 			changed = changed || known
 		}
 		next.Revision = b.revision
-		state = next
+		state, records = next, records.advance(b, next)
+		s.lastRead.Store(records)
 		if !changed {
 			return nil
 		}

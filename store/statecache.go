@@ -8,6 +8,7 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"maps"
 
 	"go.etcd.io/etcd/api/v3/mvccpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
@@ -15,14 +16,15 @@ import (
 	distorchv1 "github.com/distorch/distorch/proto/distorch/v1"
 )
 
-// stateRead is etcd's answer to one read of the whole state. It is immutable.
+// stateRead is the records of the whole state at one revision. It is immutable.
 //
 // One prompt of a client reads the state dozens of times, and the model records with their graphs
-// are most of its bytes. They are therefore transferred only after a write, and decoded only once.
+// are most of its bytes. They are therefore decoded only once, and are transferred only after a write
+// that WatchState has not received yet.
 type stateRead struct {
 	revision int64
-	others   []*mvccpb.KeyValue      // all records but the models
-	models   map[string]decodedModel // by id
+	others   map[string]*mvccpb.KeyValue // all records but the models, by key
+	models   map[string]decodedModel     // by id
 }
 
 type decodedModel struct {
@@ -43,24 +45,53 @@ func (s *Store) readRecords(ctx context.Context) (*stateRead, error) {
 	if err != nil {
 		return nil, fmt.Errorf("read the cluster's state: %w", explain(err))
 	}
-	next := &stateRead{revision: resp.Header.Revision, models: map[string]decodedModel{}}
+	next := &stateRead{revision: resp.Header.Revision, others: map[string]*mvccpb.KeyValue{}, models: map[string]decodedModel{}}
 	for _, kv := range resp.Kvs {
-		p := parts(string(kv.Key))
-		if len(p) != 2 || p[0] != kindModels {
-			next.others = append(next.others, kv)
+		id, isModel := modelOfKey(string(kv.Key))
+		if !isModel {
+			next.others[string(kv.Key)] = kv
 			continue
 		}
-		m, isKnown := last.models[p[1]]
+		m, isKnown := last.models[id]
 		if !isKnown || m.entry.Revision != kv.ModRevision || !bytes.Equal(m.encoded, kv.Value) {
 			m.encoded = kv.Value
 			if m.entry, err = decode[*distorchv1.ModelRecord](kv); err != nil {
 				return nil, err
 			}
 		}
-		next.models[p[1]] = m
+		next.models[id] = m
 	}
 	s.lastRead.Store(next)
 	return next, nil
+}
+
+// modelOfKey returns the id in the key of a model record.
+func modelOfKey(key string) (id string, isModel bool) {
+	p := parts(key)
+	return p[len(p)-1], len(p) == 2 && p[0] == kindModels
+}
+
+// advance returns the records after a batch of a watch. st is the state after that batch.
+func (r *stateRead) advance(b batch, st *State) *stateRead {
+	next := &stateRead{revision: b.revision, others: map[string]*mvccpb.KeyValue{}, models: map[string]decodedModel{}}
+	if !b.reset {
+		maps.Copy(next.others, r.others)
+		maps.Copy(next.models, r.models)
+	}
+	for _, key := range b.deleted {
+		if id, isModel := modelOfKey(key); isModel {
+			delete(next.models, id)
+		}
+		delete(next.others, key)
+	}
+	for _, kv := range b.put {
+		if id, isModel := modelOfKey(string(kv.Key)); isModel {
+			next.models[id] = decodedModel{kv.Value, st.Models[id]}
+		} else {
+			next.others[string(kv.Key)] = kv
+		}
+	}
+	return next
 }
 
 // state returns a new State, which shares only the model records with other states.
@@ -70,8 +101,8 @@ func (r *stateRead) state() (*State, error) {
 	for id, m := range r.models {
 		st.Models[id] = m.entry
 	}
-	for _, kv := range r.others {
-		if _, err := st.apply(string(kv.Key), kv); err != nil {
+	for key, kv := range r.others {
+		if _, err := st.apply(key, kv); err != nil {
 			return nil, err
 		}
 	}

@@ -4,6 +4,7 @@
 package store
 
 import (
+	"context"
 	"testing"
 
 	distorchv1 "github.com/distorch/distorch/proto/distorch/v1"
@@ -33,5 +34,42 @@ func testReadStateDecodesAModelOnce(t *testing.T, b *bench) {
 	renamed := readAfter(Put(t.Context(), writer, ModelKey("m"), &distorchv1.ModelRecord{Name: "new"}))
 	if renamed.Models["m"].Value.GetName() != "new" || first.Models["m"].Value.GetName() != "old" {
 		t.Errorf("the model was renamed: got %+v after %+v", renamed, first)
+	}
+}
+
+func TestReadStateUsesTheRecordsOfTheWatch(t *testing.T) {
+	simulate(t, testReadStateUsesTheRecordsOfTheWatch)
+}
+
+func testReadStateUsesTheRecordsOfTheWatch(t *testing.T, b *bench) {
+	reader, writer := b.coordinator(t), b.coordinator(t)
+	ctx, cancel := context.WithCancel(t.Context())
+	seen, ended := make(chan struct{}, 8), make(chan error)
+	go func() { ended <- reader.WatchState(ctx, func(*State) error { seen <- struct{}{}; return nil }) }()
+	defer func() { cancel(); <-ended }()
+	<-seen
+	readAfter := func(_ any, writeErr error) *State {
+		t.Helper()
+		if writeErr != nil {
+			t.Fatal(writeErr)
+		}
+		<-seen
+		records := reader.lastRead.Load()
+		st, err := reader.ReadState(ctx)
+		if err != nil || reader.lastRead.Load() != records {
+			t.Fatalf("the records were transferred again, or not read: %v", err)
+		}
+		return st
+	}
+	readAfter(Put(ctx, writer, ModelKey("m"), &distorchv1.ModelRecord{Name: "model"}))
+	both := readAfter(Put(ctx, writer, SpecKey("d"), &distorchv1.DeploymentSpec{Name: "d"}))
+	if both.Models["m"].Value.GetName() != "model" || both.Specs["d"].Value.GetName() != "d" {
+		t.Errorf("a model and a spec were written: got %+v", both)
+	}
+	if st := readAfter(writer.client.Delete(ctx, ModelKey("m").name)); len(st.Models) != 0 || len(st.Specs) != 1 {
+		t.Errorf("the model was deleted: got %+v", st)
+	}
+	if st := readAfter(writer.client.Delete(ctx, SpecKey("d").name)); len(st.Specs) != 0 {
+		t.Errorf("the spec was deleted: got %+v", st)
 	}
 }

@@ -84,7 +84,7 @@ type Store struct {
 	gone       func(ctx context.Context, id string) bool
 	lost       func() error
 	stands     atomic.Pointer[Leadership] // or stood last, for an election
-	lastRead   atomic.Pointer[stateRead]  // of ReadState; nil before the first
+	lastRead   atomic.Pointer[stateRead]  // of ReadState or WatchState; nil before the first
 
 	removalKey []byte
 
