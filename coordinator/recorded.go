@@ -35,8 +35,12 @@ type Recordings struct {
 // RecordSpec returns a copy of a spec with the block table of the graphs, for Plan and Deploy. The spec
 // names the part. Errors are gRPC's.
 func (c *Coordinator) RecordSpec(ctx context.Context, spec *pb.DeploymentSpec, r Recordings) (*pb.DeploymentSpec, error) {
+	st, err := c.read(ctx)
+	if err != nil {
+		return nil, err
+	}
 	spec = proto.CloneOf(spec)
-	headers, err := c.readHeaders(ctx, spec, r)
+	headers, err := c.readHeaders(ctx, st, spec, r)
 	if err != nil {
 		return nil, toStatus(err)
 	}
@@ -48,7 +52,7 @@ func (c *Coordinator) RecordSpec(ctx context.Context, spec *pb.DeploymentSpec, r
 }
 
 // readHeaders validates and completes a recorded spec, and returns the headers of its graphs' files.
-func (c *Coordinator) readHeaders(ctx context.Context, spec *pb.DeploymentSpec, r Recordings) (blocktables.Headers, error) {
+func (c *Coordinator) readHeaders(ctx context.Context, st *store.State, spec *pb.DeploymentSpec, r Recordings) (blocktables.Headers, error) {
 	if !c.allCoordinators((*pb.CoordinatorRecord).GetRecorded) {
 		return nil, status.Error(codes.FailedPrecondition, "a coordinator of the cluster is too old for recorded models; install this version of distorch on all that `distorch coordinators` lists")
 	}
@@ -56,7 +60,9 @@ func (c *Coordinator) readHeaders(ctx context.Context, spec *pb.DeploymentSpec, 
 		return nil, &InvalidError{err}
 	}
 	held, uploaded := blocktables.Files(r.Graphs)
-	headers, err := blocktables.ReadHeaders(ctx, held, c.FileHeader)
+	headers, err := blocktables.ReadHeaders(ctx, held, func(ctx context.Context, id string) (*pb.FileHeaderResponse, error) {
+		return c.headers.Header(ctx, st, id)
+	})
 	if err != nil {
 		return nil, err
 	}
@@ -82,7 +88,7 @@ func (c *Coordinator) acquireRecorded(ctx context.Context, st *store.State, req 
 	}
 	a := &acquisition{AcquireRequest: req, want: operatorSpec(st, req.Spec)}
 	a.Version = "" // graphs name their files by id
-	headers, err := c.readHeaders(ctx, a.want, req.Recordings)
+	headers, err := c.readHeaders(ctx, st, a.want, req.Recordings)
 	if err != nil {
 		return "", err
 	}

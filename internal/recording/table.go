@@ -227,7 +227,9 @@ func (t *Table) Cover(old *Table) *Table {
 		return t
 	}
 	j := t.tableJSON
-	j.Limits = j.Limits.cover(old.Limits)
+	if j.Limits = j.Limits.cover(old.Limits); j.Limits == t.Limits {
+		return t
+	}
 	if larger, err := seal(&j); err == nil {
 		return larger
 	}
