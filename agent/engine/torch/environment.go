@@ -23,9 +23,9 @@ var urlWithUser = regexp.MustCompile(`://[^/\s]*@`)
 func allocatorSettings() []string {
 	return []string{
 		"MALLOC_ARENA_MAX=1",
-		"MALLOC_MMAP_THRESHOLD_=" + strconv.Itoa(32<<20),  // glibc's maximum; larger tensors are unmapped when freed
-		"MALLOC_TRIM_THRESHOLD_=" + strconv.Itoa(128<<20), // the most that stays free at the end of the heap
-		"THP_MEM_ALLOC_ENABLE=1",                          // PyTorch asks for huge pages
+		"MALLOC_MMAP_THRESHOLD_=" + strconv.Itoa(32<<20), // glibc's maximum; larger tensors are unmapped when freed
+		"MALLOC_TRIM_THRESHOLD_=" + strconv.Itoa(1<<30),  // free heap that stays until worker/heap.py releases it
+		"THP_MEM_ALLOC_ENABLE=1",                         // PyTorch asks for huge pages
 	}
 }
 

@@ -41,6 +41,7 @@ func embedded() ([]Module, error) {
 	}
 	for _, name := range []string{ // Each module comes after those that it imports.
 		"driver",
+		"heap",
 		"kernels",
 		"stored",
 		"int8",

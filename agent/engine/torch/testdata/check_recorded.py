@@ -5,6 +5,7 @@
 from __future__ import annotations
 
 import copy
+import gc
 import importlib
 import json
 import pathlib
@@ -12,6 +13,7 @@ import random
 import sys
 import types
 import unittest
+import weakref
 from collections.abc import Callable, Iterator
 from typing import Any
 from unittest import mock
@@ -24,7 +26,7 @@ WORKER = pathlib.Path(__file__).parent.parent / "worker"
 sys.path.insert(0, str(WORKER))
 sys.modules["operations_source"] = types.ModuleType("operations_source")
 vars(sys.modules["operations_source"])["TEXT"] = (WORKER / "operations.txt").read_text()
-attention, calls, pieces, recorded = map(importlib.import_module, ("attention", "calls", "pieces", "recorded"))
+attention, calls, heap, pieces, recorded = map(importlib.import_module, ("attention", "calls", "heap", "pieces", "recorded"))
 aten = torch.ops.aten
 CPU = types.SimpleNamespace(id="cpu", torch=torch.device("cpu"), product_dtype=lambda d: d, attention=lambda *_: "flash")
 SLOT_BYTES = 1 << 14  # of each input and output
@@ -323,6 +325,30 @@ class Test(unittest.TestCase):
             case.run()
         self.assertEqual([seen[name] for name in ("scatter_add.default", "index_put_.default", "add.Tensor")], [True, True, False])
         self.assertFalse(torch._C._get_deterministic_fill_uninitialized_memory())
+
+
+class Heap(unittest.TestCase):
+    def test_late_imports_are_frozen_without_garbage(self) -> None:
+        self.addCleanup(gc.unfreeze)
+        freezer, module, garbage = heap.Freezer(), types.ModuleType("late"), types.ModuleType("garbage")
+        vars(garbage)["cycle"], find_garbage = garbage, weakref.ref(garbage)
+        del garbage
+        for count, is_visited in ((1, True), (heap.MIN_NEW_MODULES, False)):
+            with mock.patch.dict(sys.modules, {f"late{i}": module for i in range(count)}):
+                freezer.freeze_new_modules()
+            self.assertEqual(any(found is module for found in gc.get_objects()), is_visited)
+        self.assertIsNone(find_garbage())
+
+    def test_it_is_trimmed_once_after_the_last_work(self) -> None:
+        clock, trim = mock.Mock(return_value=0.0), mock.Mock(wraps=heap.trim_heap)
+        trimmer, counts = heap.Trimmer(clock, trim), []
+        for works in (False, True, True, False, False, False, False):
+            if works:
+                trimmer.note_work()
+            clock.return_value += 0.4 * heap.IDLE_SECONDS
+            trimmer.trim_if_idle()
+            counts.append(trim.call_count)
+        self.assertEqual(counts, [0, 0, 0, 0, 1, 1, 1])
 
 
 if __name__ == "__main__":

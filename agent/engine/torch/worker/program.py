@@ -8,6 +8,7 @@ as they are used ("temporaries"); everything else lies in the arena, where its p
 numbers; nothing that came over the wire is pasted into it but numbers that were checked.
 """
 
+import functools
 import math
 
 import torch
@@ -47,6 +48,12 @@ TOOLS = {
 
 def up(n, to=ALIGN):
     return -(-n // to) * to
+
+
+@functools.lru_cache(128)
+def compile_source(source):
+    """Returns the code of a segment. Each run compiles its segments again, and they rarely differ from the last run's."""
+    return compile(source, "<segment>", "exec")
 
 
 def clean(st):
@@ -153,7 +160,7 @@ class Program(Block):
             scope["int8_attention"] = self.kernels["attention"].attend
         if "norm" in self.kernels:
             scope.update(self.kernels["norm"].functions)
-        exec(compile(self.source, "<segment>", "exec"), scope)  # noqa: S102: our own text
+        exec(compile_source(self.source), scope)  # noqa: S102: our own text
         self.make = scope["bind"]
 
     def text(self):

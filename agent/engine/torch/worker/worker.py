@@ -36,6 +36,7 @@ import attention  # noqa: E402
 import calls  # noqa: E402
 import emulation  # noqa: E402
 import driver  # noqa: E402
+import heap  # noqa: E402
 import int8  # noqa: E402
 import kernels  # noqa: E402
 import program  # noqa: E402
@@ -293,6 +294,7 @@ class Session:
         if fault:
             out.update(root=fault[0], kind=fault[1], err=fault[2])
         self.worker.send(out)
+        self.worker.trimmer.note_work()
 
     def attempt(self, cmd):
         """Does cmd; the answer is its fault."""
@@ -483,6 +485,7 @@ class Worker:
         self.out = threading.Lock()
         self.received, self.fds = bytearray(), collections.deque()
         self.sessions, self.buffers = {}, {}
+        self.freezer, self.trimmer = heap.Freezer(), heap.Trimmer()
         self.checker = Lane()  # Checking a client's graph must not delay heartbeats or the work of other sessions.
 
     def send(self, msg):
@@ -551,10 +554,12 @@ class Worker:
             answer = getattr(self, "ask_" + msg["op"])(msg)
         except Exception as err:  # noqa: BLE001: the asker is told
             answer = failure(err)
+        self.freezer.freeze_new_modules()
         if answer is not None:
             self.send({"op": "reply", "q": msg["q"], **answer})
 
     def ask_ping(self, msg):
+        self.trimmer.trim_if_idle()
         return {}
 
     def ask_open(self, msg):
