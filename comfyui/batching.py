@@ -10,6 +10,7 @@ import contextlib
 import logging
 import math
 import threading
+import weakref
 from collections.abc import Callable, Hashable, Iterator
 from typing import Any, NamedTuple
 
@@ -63,6 +64,8 @@ def compute(executor: Any, model: Any, conds: list[Any], x_in: Any, timestep: An
         parts = _find_recorded_parts(state, model, conds, x_in, model_options)
         if parts and state.recorded_run is not None:
             _announce(state.recorded_run, len(parts), len({p.row for p in parts}), model_options)
+        if state.is_first_step and state.deployment is not None:
+            state.deployment.begin_steps(_describe_setup(model, conds, x_in, parts))
         return _compute_recorded(state, run, conds, x_in, timestep, model_options, parts)
     if state.remote is not None and state.remote.run is not None:
         _announce(state.remote.run, x_in.shape[0] * sum(map(bool, conds)), x_in.shape[0], model_options)
@@ -124,6 +127,22 @@ def _compute_recorded(
         return state.record_on(deployment.branch(part.key, stop), record)
 
     return _overlap(compute_part, parts, x_in, is_ordered=True)
+
+
+def _describe_setup(model: Any, conds: list[Any], x_in: Any, parts: list[_Part]) -> object:
+    """Returns a value that is equal for two samplings if their first steps are likely to have the same graphs.
+
+    ComfyUI caches the outputs of nodes, so a patcher or a ControlNet stays the same object until its inputs change.
+    """
+
+    def refer(value: Any) -> object:
+        return None if value is None else weakref.ref(value)
+
+    def describe(cond: dict[str, Any]) -> object:
+        shapes = {name: getattr(getattr(v, "cond", v), "shape", None) for name, v in (cond.get("model_conds") or {}).items()}
+        return refer(cond.get("control")), cond.get("area"), shapes
+
+    return refer(model.current_patcher), x_in.shape, len(parts), [[describe(c) for c in listed or []] for listed in conds]
 
 
 def _find_recorded_parts(state: forms.Forms, model: Any, conds: list[Any], x_in: Any, options: Options) -> list[_Part]:

@@ -8,7 +8,7 @@ A prediction is only a request that may be cancelled. The recorded graph decides
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Hashable
 
 import torch
 
@@ -19,10 +19,22 @@ from .graph import Graph
 MAX_GRAPHS = 4  # that are remembered; patches such as PAG alternate between graphs
 MAX_KNOWN_GRAPHS = 64  # whose changing inputs are remembered across runs
 
+ChangingInputs = dict[Hashable, set[int]]  # indices of the inputs that differ between steps, by find_input_origins
+
 
 def is_equal(a: torch.Tensor, b: torch.Tensor) -> bool:
     """Returns whether two uint8 tensors have the same bytes."""
     return a is b or a.numel() == b.numel() and torch.equal(words(a), words(b))
+
+
+def find_input_origins(graph: Graph) -> Hashable:
+    """Returns the events that give a graph its inputs. They stay the same after a new size, LoRA or strength."""
+    return tuple(given.origin for given in graph.inputs)
+
+
+def find_changed_inputs(before: Graph, after: Graph) -> set[int]:
+    """Returns the indices of the inputs that differ between two graphs with the same digest."""
+    return {i for i, (a, b) in enumerate(zip(before.inputs, after.inputs)) if not is_equal(a.data, b.data)}
 
 
 class Prediction:
@@ -62,8 +74,8 @@ class Prediction:
 class Predictor:
     """Learns the sequence of graphs of one branch of one run."""
 
-    def __init__(self, known: dict[str, set[int]] | None = None) -> None:
-        """known has the inputs that changed in earlier runs, by digest, and gets those of this run.
+    def __init__(self, known: ChangingInputs | None = None) -> None:
+        """known has the inputs that changed in earlier runs, and gets those of this run.
 
         With it, the second step need not wait for constants that Python makes late.
         """
@@ -87,17 +99,48 @@ class Predictor:
         is_right = prediction is not None and prediction.matches(graph)
         if prediction is not None:
             self.is_reliable = is_right
-        previous, changing = self._graphs.pop(graph.digest, (None, self._known.get(graph.digest)))
+        origins = find_input_origins(graph)
+        previous, changing = self._graphs.pop(graph.digest, (None, self._known.get(origins)))
         if previous is not None and (changing is None or not is_right):
-            pairs = enumerate(zip(previous.inputs, graph.inputs))
-            changing = (changing or set()) | {i for i, (a, b) in pairs if not is_equal(a.data, b.data)}
+            changing = (changing or set()) | find_changed_inputs(previous, graph)
             if len(self._known) >= MAX_KNOWN_GRAPHS:
                 self._known.clear()
-            self._known[graph.digest] = changing
+            self._known[origins] = changing
         self._graphs[graph.digest] = graph, changing
         self._successors[self._last], self._last = graph.digest, graph.digest
         if len(self._graphs) > MAX_GRAPHS:
             oldest = next(iter(self._graphs))
             del self._graphs[oldest]
             self._successors.pop(oldest, None)
+        return is_right
+
+
+class FirstStepPredictor:
+    """Predicts the first step of a branch from the first step of the previous sampling. It has Predictor's methods."""
+
+    def __init__(self, known: ChangingInputs) -> None:
+        """known is that of the Predictors of the later steps."""
+        self._known = known
+        self._graph: Graph | None = None
+        self._changing: set[int] = set()  # inputs that have differed between samplings
+        self.is_reliable = True
+
+    def predict(self, on_complete: Callable[[Graph], None]) -> Prediction | None:
+        if self._graph is None:
+            return None
+        origins = [given.origin or 0 for given in self._graph.inputs]
+        changing = self._known.get(find_input_origins(self._graph), set(range(len(origins)))) | self._changing
+        # Taking every earlier input as well delays nothing, and covers a new prompt text.
+        last = max((origins[i] for i in changing), default=0)
+        return Prediction(self._graph, {i for i, origin in enumerate(origins) if origin <= last}, on_complete)
+
+    def learn(self, graph: Graph, prediction: Prediction | None) -> bool:
+        """Remembers a recorded graph, and returns whether the prediction was right."""
+        is_right = prediction is not None and prediction.matches(graph)
+        self.is_reliable = is_right or prediction is None
+        if self._graph is None or self._graph.digest != graph.digest:
+            self._changing = set()
+        elif not is_right:
+            self._changing |= find_changed_inputs(self._graph, graph)
+        self._graph = graph
         return is_right

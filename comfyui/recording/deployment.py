@@ -20,7 +20,7 @@ from ..client import Call
 from ..cluster import Target
 from ..errors import ClusterError
 from . import blobs
-from .ahead import Prediction, Predictor
+from .ahead import ChangingInputs, FirstStepPredictor, Prediction, Predictor
 from .blobs import Blob, GraphBlob
 from .graph import Graph
 
@@ -30,7 +30,7 @@ MAX_GRAPHS = 8  # of one request for a deployment
 MIN_CHECKED_BYTES = 16 << 20  # of a forward's inputs; smaller ones are sent without asking for the limit
 OLD_COORDINATOR = "the coordinator is too old to run recorded models; install this node pack's version of distorch on every PC"
 
-_changing_inputs: dict[str, set[int]] = {}  # shared by the predictors of all runs
+_changing_inputs: ChangingInputs = {}  # shared by the predictors of all runs
 
 
 class NoRoom(ClusterError):
@@ -155,6 +155,7 @@ class _History:
 
     def __init__(self) -> None:
         self.kept, self.predictor = blobs.KeptInputs(), Predictor(_changing_inputs)
+        self.has_stepped = False  # a forward has followed Deployment.begin_steps
 
 
 class _Sampling:
@@ -163,6 +164,22 @@ class _Sampling:
     def __init__(self, run: remote.Run):
         self.run = run
         self.histories: dict[Hashable, _History] = collections.defaultdict(_History)
+        self.first_steps: dict[Hashable, FirstStepPredictor] | None = None  # by branch; set by Deployment.begin_steps
+
+    def find_predictor(self, branch: Hashable) -> Predictor | FirstStepPredictor:
+        """Returns the predictor of a branch's next forward."""
+        history = self.histories[branch]
+        if self.first_steps is None or history.has_stepped:
+            return history.predictor
+        return self.first_steps.setdefault(branch, FirstStepPredictor(_changing_inputs))
+
+    def learn(self, branch: Hashable, graph: Graph, prediction: Prediction | None) -> bool:
+        """Remembers a branch's recorded graph, and returns whether the prediction was right."""
+        history, predictor = self.histories[branch], self.find_predictor(branch)
+        if predictor is not history.predictor:
+            history.has_stepped = True
+            history.predictor.learn(graph, None)
+        return predictor.learn(graph, prediction)
 
 
 class Branch:
@@ -181,7 +198,7 @@ class Branch:
         """Surrounds one recorded call. Yields the observer of its events, which sends a predicted forward ahead."""
         sampling = self.parent.sampling
         if sampling is not None:
-            self._prediction = sampling.histories[self.key].predictor.predict(self._send_ahead)
+            self._prediction = sampling.find_predictor(self.key).predict(self._send_ahead)
         try:
             yield self._prediction.observe if self._prediction else None
         finally:
@@ -190,7 +207,7 @@ class Branch:
 
     def _send_ahead(self, graph: Graph) -> None:
         sampling = self.parent.sampling
-        if sampling is not None and sampling.histories[self.key].predictor.is_reliable:
+        if sampling is not None and sampling.find_predictor(self.key).is_reliable:
             self._ahead = self._send(graph, sampling)
 
     def _cancel_ahead(self) -> None:
@@ -209,7 +226,7 @@ class Branch:
             with self.parent.session() as session:
                 return session.compute(graph)
         prediction, self._prediction = self._prediction, None
-        if not sampling.histories[self.key].predictor.learn(graph, prediction):
+        if not sampling.learn(self.key, graph, prediction):
             self._cancel_ahead()
         self.parent.start_with(graph)
         forward, self._ahead = self._ahead or self._send(graph, sampling), None
@@ -278,6 +295,8 @@ class Deployment(Branch):
         self.sampling: _Sampling | None = None
         self._first_graph = ""  # the digest with which the latest sampling began
         self._has_started = False
+        self._setup: object = None  # of the latest call of begin_steps
+        self._first_steps: dict[Hashable, FirstStepPredictor] = {}  # for that setup, by branch
         # If set, recording.call returns intercept(backend, function, args, kwargs) for this deployment's branches.
         self.intercept: Callable[..., Any] | None = None
 
@@ -311,6 +330,17 @@ class Deployment(Branch):
                 summary = "; ".join(filter(None, (run.summary(), run.outcome.describe())))
                 log.info("distorch: %s: %s", target.part, summary)
                 remote.end(target.cluster, run)
+
+    def begin_steps(self, setup: object) -> None:
+        """Marks the start of the running sampling's first step. setup describes its patches and shapes.
+
+        If the previous sampling had an equal setup, the first step is sent ahead too. Otherwise that could load weights
+        that are no longer wanted.
+        """
+        if setup != self._setup:
+            self._setup, self._first_steps = setup, {}
+        if self.sampling is not None:
+            self.sampling.first_steps = self._first_steps
 
     def start_with(self, graph: Graph) -> None:
         """Forgets the previous sampling's graphs if this one begins differently, since its patches may differ."""

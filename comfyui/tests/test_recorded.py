@@ -44,6 +44,8 @@ class Backend(LocalBackend):
         super().__init__()
         self.target, self.expected = Target(cluster, "recorded"), []
         self.expect, self.running = self.expected.append, lambda *args: contextlib.nullcontext()
+        self.setups = []
+        self.begin_steps = self.setups.append
 
     def branch(self, key, stop):
         return self
@@ -126,6 +128,12 @@ class Recorded(case.Connected):
             self.assertIn("recorded graph, because of the model patch double_block", text)
         self.assertTrue(torch.equal(self.sample(self.model, steps=1), plain))
         self.assertEqual(len(self.server.forwards), 2)
+
+    def test_samplings_have_equal_setups_until_a_patch_or_a_shape_changes(self):
+        model = self.patched()
+        for sampled, options in ((model, {}), (model, {}), (model, {"cfg": 2.0}), (model, {"batch": 2}), (self.patched(), {})):
+            self.sample(sampled, steps=2, **options)
+        self.assertEqual([setup == self.backend.setups[0] for setup in self.backend.setups], [True, True, False, False, False])
 
     def test_a_patch_that_appears_later_restarts_the_sampling(self):
         def patch_late(apply, args):

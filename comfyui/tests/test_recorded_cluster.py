@@ -101,6 +101,21 @@ class RecordedOnCluster(unittest.TestCase):
         self.assertLess(max(forwards), self.context.nbytes)
         self.assertEqual(sum(method == "PUT" and "/blobs/" in path for method, path, _ in sent), 1)  # the context
 
+    def test_the_first_step_is_sent_ahead_only_after_an_equal_setup(self):
+        backend, client, was_ahead = self.deployment(), self.cluster.client(), []
+        compute = backend.compute
+        backend.compute = lambda graph: (was_ahead.append(backend._ahead is not None), compute(graph))[1]
+        with unittest.mock.patch.object(client, "call", wraps=client.call) as call:
+            for seed, setup in enumerate("aab"):
+                run = remote.Run()
+                with backend.running(run):
+                    backend.begin_steps(setup)
+                    self.assert_step(backend, seed)
+                    self.assert_step(backend, seed + 10)
+                client.call("DELETE", f"/v1/runs/{run.id}")
+        self.assertEqual(was_ahead, [False, True, True, True, False, True])
+        self.assertEqual(sum(c.args[1].endswith("/recorded") for c in call.call_args_list), 6)
+
     def test_a_larger_graph_is_placed_again(self):
         backend, run = self.deployment(), remote.Run()
         self.addCleanup(remote.end, self.cluster, run)

@@ -366,9 +366,9 @@ class Limits(Case):
 
 
 class Prediction(Case):
-    def predict(self, functions, known=None):
+    def predict(self, functions, known=None, predictor=None):
         """Returns for each step whether a prediction was sent and whether it was right."""
-        test, predictor, steps = self, ahead.Predictor(known), []
+        test, predictor, steps = self, predictor or ahead.Predictor(known), []
 
         class Backend:
             def observe(self):
@@ -388,16 +388,35 @@ class Prediction(Case):
     def test_inputs_that_are_used_late_are_known_early(self):
         is_early = []
 
-        def step(backend, x):
+        def step(backend, x, strength):
             scaled = x * 2
-            y = scaled[:1] @ self.w
+            y = scaled[:1] @ self.w * strength
             is_early.append(backend.sent)
             return (x - y) * torch.full((8,), 3.0)
 
         known = {}
-        for _ in range(2):
-            self.assertEqual(self.predict([step] * 4, known), [(False, False)] + [(True, True)] * 3)
+        for strength in (0.5, 0.6):  # which is part of the graph
+            steps = [lambda backend, x, strength=strength: step(backend, x, strength)] * 4
+            self.assertEqual(self.predict(steps, known), [(False, False)] + [(True, True)] * 3)
         self.assertEqual(is_early, [False, False, True, True] + [False, True, True, True])
+
+    def test_a_first_step_is_sent_early_with_a_new_text_and_learns_a_late_input(self):
+        known, is_early = {}, []
+
+        def first_step(text, scale):
+            def step(backend, x):
+                y = torch.full((8,), text) @ self.w + x * 2
+                is_early.append(backend.sent)
+                return y * torch.full((8,), scale)
+
+            return step
+
+        self.predict([first_step(1.0, 1.0)] * 2, known)
+        is_early.clear()
+        samplings = [first_step(*given) for given in ((1.0, 1.0), (2.0, 1.0), (2.0, 2.0), (2.0, 3.0), (2.0, 4.0))]
+        steps = self.predict(samplings, predictor=ahead.FirstStepPredictor(known))
+        self.assertEqual(steps, [(False, False), (True, True), (True, False), (False, True), (True, True)])
+        self.assertEqual(is_early, [False, True, True, False, False])
 
     def test_nothing_is_sent_while_graphs_keep_changing(self):
         steps = self.predict([lambda _, x, i=i: x @ self.w * min(i, 4) for i in range(7)])
