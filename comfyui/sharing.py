@@ -3,9 +3,9 @@
 
 """One GPU for ComfyUI and an agent beside it.
 
-machine.py finds the cluster's nodes on this machine. Before a sampling ComfyUI's models leave
-the GPUs that such a node has, and what was lent goes back to the agent; after
-it, ComfyUI borrows memory as it needs it (borrowing.py).
+machine.py finds the cluster's nodes on this machine. Before a sampling, ComfyUI unloads the weights
+that occupy planned memory of such a node's GPU, and returns its loans. After the sampling, ComfyUI
+borrows memory as it needs it (borrowing.py).
 """
 
 from __future__ import annotations
@@ -35,6 +35,7 @@ class Sharing:
 
     def __init__(self, target, device: torch.device):
         self.target, self.device = target, device
+        self.spare_bytes = 0  # of the GPU that no plan uses; 0 if the plan may change
         self.shared = self._shared() if self.is_enabled and device.type != "cpu" else []
 
     def _shared(self) -> list[tuple[str, str]]:
@@ -46,7 +47,10 @@ class Sharing:
             return []
         found = [(n["name"], same_gpu(self.device, n.get("devices") or [])) for n in nodes.get("nodes") or [] if is_local(n)]
         # A GPU that ComfyUI has filled is listed as lost, and is in no plan until it is freed.
-        return [(node, d["name"]) for node, d in found if d and (used is None or d.get("lost") or (node, d["name"]) in used)]
+        shared = [(node, d) for node, d in found if d and (used is None or d.get("lost") or (node, d["name"]) in used)]
+        if used is not None and len(shared) == 1:
+            self.spare_bytes = shared[0][1].get("free") or 0
+        return [(node, d["name"]) for node, d in shared]
 
     def _used(self) -> set | None:
         """Devices that the deployment's plan names; None where it may be placed anew."""
@@ -66,13 +70,31 @@ class Sharing:
         borrowing.disable()
         if not self.shared:
             return
+        if self.spare_bytes:
+            self._unload_beyond(self.spare_bytes)
+            if not self._return_loans():
+                return
         comfy.model_management.free_memory(ALL, self.device)
+        for failure in self._return_loans():  # it costs only speed
+            log.warning("distorch: %s", failure)
+
+    def _unload_beyond(self, limit_bytes: int):
+        """Unloads ComfyUI's weights until at most limit_bytes remain, so that a text encoder can stay for the next prompt."""
+        management = comfy.model_management
+        held = sum(m.loaded_size() for m in management.loaded_models() if m and m.load_device == self.device)
+        if held > limit_bytes:
+            management.free_memory(management.get_free_memory(self.device) + held - limit_bytes, self.device)
+
+    def _return_loans(self) -> list[str]:
+        """Gives unused memory back to the agents. Returns the failures, which mean that too little is free."""
         comfy.model_management.soft_empty_cache()
+        failures = []
         for node, device in self.shared:
             try:
                 lend(self.target.cluster, {"node": node, "device": device, "restore": True})
-            except ClusterError as e:  # it costs only speed
-                log.warning("distorch: %s/%s: %s", node, device, e)
+            except ClusterError as e:
+                failures.append(f"{node}/{device}: {e}")
+        return failures
 
     def after(self):
         if self.shared:

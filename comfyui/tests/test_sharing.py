@@ -75,6 +75,27 @@ class Shared(case.Connected):
                 with sharing.yielding_gpu(self.target):
                     self.assertEqual((len(model_management.freed), len(self.sent)), (unloads, unloads))
 
+    def test_comfyui_keeps_weights_in_memory_that_no_plan_uses(self):
+        encoder = SimpleNamespace(load_device=GPU, loaded_size=lambda: 8 * GB)
+        ready = {"plan": [{"node": "a", "device": "cuda:0"}]}
+
+        def freed_for(spare_bytes, deployment):
+            self.devices[0]["free"] = spare_bytes
+            with (
+                mock.patch.multiple(model_management, loaded_models=lambda: [None, encoder], freed=[], free_bytes=GB),
+                mock.patch.object(self.cluster, "deployment", return_value=deployment),
+            ):
+                sharing.Sharing(cluster.Target(self.cluster, "there"), GPU).before()
+                return [required for required, _ in model_management.freed]
+
+        self.assertEqual(freed_for(9 * GB, ready), [])
+        self.assertEqual(self.sent, [{"node": "a", "device": "cuda:0", "restore": True}])
+        self.assertEqual(freed_for(5 * GB, ready), [4 * GB], "3 GB more than is free")
+        self.assertEqual(freed_for(0, ready), [sharing.ALL])
+        self.assertEqual(freed_for(9 * GB, {**ready, "state": "evicted"}), [sharing.ALL])
+        with mock.patch.object(self.cluster.client(), "send", side_effect=[ClusterError("the memory is in use"), None]):
+            self.assertEqual(freed_for(9 * GB, ready), [sharing.ALL])
+
     def test_takes_less_if_the_agent_has_less(self):
         sharing.Sharing(self.target, GPU).after()
         self.lendable = 9 * GB
