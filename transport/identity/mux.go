@@ -15,6 +15,8 @@ import (
 	"syscall"
 	"time"
 
+	"golang.org/x/time/rate"
+
 	"github.com/distorch/distorch/internal/backoff"
 )
 
@@ -24,6 +26,8 @@ const (
 	defaultMaxPerHost       = 128
 	acceptBacklog           = 128
 	maxAcceptDelay          = time.Second
+	refusalLogInterval      = time.Minute
+	refusalLogBurst         = 5
 )
 
 // MuxConfig configures a Mux. The zero value of each limit means its default.
@@ -42,7 +46,8 @@ type MuxConfig struct {
 // Mux splits one port's TLS connections by negotiated protocol. A slow or
 // silent client costs one slot for HandshakeTimeout and delays nobody.
 type Mux struct {
-	cfg MuxConfig
+	cfg      MuxConfig
+	refusals *rate.Limiter // of log lines
 
 	mu      sync.Mutex
 	subs    map[string]*subListener
@@ -68,7 +73,7 @@ func NewMux(cfg MuxConfig) (*Mux, error) {
 	if cfg.MaxPerHost <= 0 {
 		cfg.MaxPerHost = defaultMaxPerHost
 	}
-	return &Mux{cfg: cfg, subs: map[string]*subListener{}, pending: map[string]int{}}, nil
+	return &Mux{cfg: cfg, refusals: rate.NewLimiter(rate.Every(refusalLogInterval), refusalLogBurst), subs: map[string]*subListener{}, pending: map[string]int{}}, nil
 }
 
 // Addr is the port's address.
@@ -169,13 +174,18 @@ func (m *Mux) serve(ctx context.Context, raw net.Conn, host string) {
 	defer m.leave(host)
 	conn := tls.Server(raw, m.cfg.TLS)
 	if err := m.admit(ctx, conn); err != nil {
-		level := slog.LevelInfo
-		if errors.Is(err, io.EOF) || errors.Is(err, syscall.ECONNRESET) { // somebody looked whether the port is open
-			level = slog.LevelDebug
-		}
-		m.cfg.Logger.Log(ctx, level, "connection refused", "remote", raw.RemoteAddr().String(), "error", err)
+		m.cfg.Logger.Log(ctx, m.refusalLevel(err, time.Now()), "connection refused", "remote", raw.RemoteAddr().String(), "error", err)
 		_ = raw.Close()
 	}
+}
+
+// refusalLevel returns the log level of a refused connection. Port probes are debug messages, and so are refusals beyond
+// the rate limit, because a client with a wrong certificate retries without end.
+func (m *Mux) refusalLevel(err error, now time.Time) slog.Level {
+	if errors.Is(err, io.EOF) || errors.Is(err, syscall.ECONNRESET) || !m.refusals.AllowN(now, 1) {
+		return slog.LevelDebug
+	}
+	return slog.LevelInfo
 }
 
 func (m *Mux) admit(ctx context.Context, conn *tls.Conn) error {
