@@ -8,6 +8,7 @@ import (
 
 	"github.com/distorch/distorch/internal/planner"
 	"github.com/distorch/distorch/internal/planner/arithmetic"
+	"github.com/distorch/distorch/internal/planner/workflow"
 	"github.com/distorch/distorch/placement"
 )
 
@@ -26,6 +27,43 @@ func (m *ClientMachine) Has(name string) bool { return m != nil && slices.Contai
 // isLocal reports whether a forward reaches a node without the network. Every forward passes through the coordinator,
 // so ComfyUI, the coordinator and the node must be on one machine.
 func (m *ClientMachine) isLocal(n *Node) bool { return m.Has(n.Name) && m.HasCoordinator }
+
+// preferClientMachine moves the new plan of a cache entry to the devices of ComfyUI's machine, unless it has the gain
+// that [workflow.Option.RequiredGain] asks for. It changes out and in, and returns the chosen plan with its problem.
+func (w *reconciler) preferClientMachine(out *Plan, in *inputs, best *placement.Plan, problem placement.Problem) (*placement.Plan, placement.Problem) {
+	spec := in.spec
+	isSplitForced := spec.split() != placement.SplitAuto && spec.split() != placement.SplitLayers
+	if spec.Cache == nil || spec.manual() || len(spec.Pins) > 0 || in.keep != nil || isSplitForced {
+		return best, problem
+	}
+	o := workflow.NewOption(best)
+	o.Uses, o.IsRemote = w.usesOf(out), workflow.IsRemote(best, problem.Nodes)
+	home := &partPlacement{only: w.clientDevices(in), note: "placed on ComfyUI's machine, because other machines would gain too little"}
+	if o.RequiredGain() == 1 || home.only == nil {
+		return best, problem
+	}
+	plan, restricted := *out, *in
+	restricted.cuts, restricted.part = newWithheldByForm(), home
+	local, localProblem, err := w.fitAroundPartitions(&plan, &restricted)
+	if err != nil || local.StepSeconds > o.RequiredGain()*best.StepSeconds {
+		return best, problem
+	}
+	*out, *in = plan, restricted
+	return local, localProblem
+}
+
+// clientDevices returns the devices of ComfyUI's machine that a deployment may use, or nil.
+func (w *reconciler) clientDevices(in *inputs) (devices []workflow.Device) {
+	for i := range w.nodes {
+		n := &w.nodes[i]
+		for _, d := range n.computingDevices() {
+			if in.spec.ComfyUI.isLocal(n) && in.part.allows(n, d.Name) {
+				devices = append(devices, workflow.Device{Node: n.label(), ID: d.Name})
+			}
+		}
+	}
+	return devices
+}
 
 // withClientMachine makes a question's comparison one with ComfyUI on its real machine, if that is known.
 func (w *reconciler) withClientMachine(opt planner.Options, m *ClientMachine) planner.Options {

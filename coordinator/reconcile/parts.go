@@ -244,12 +244,13 @@ func (w *reconciler) partOption(spec *Spec, devices []workflow.Device) (workflow
 	if in.trial = true; !spec.manual() && len(spec.Pins) == 0 {
 		in.part = &partPlacement{only: devices}
 	}
-	placed, _, err := w.fitAroundPartitions(&out, in)
+	placed, problem, err := w.fitAroundPartitions(&out, in)
 	if err != nil {
 		return workflow.Option{}, false
 	}
 	o := workflow.NewOption(placed)
 	o.Uses, o.Move = w.usesOf(&out), out.Forecast.Load
+	o.IsRemote = spec.role() == workflow.Diffusion && workflow.IsRemote(placed, problem.Nodes)
 	if w.supportsRAMCopy(&out) {
 		for _, s := range out.Stages {
 			if rate := w.node[s.Node].device(s.Device).HostToDevice; rate > 0 {

@@ -109,6 +109,9 @@ func (w *reconciler) proposeWithin(spec *Spec, now *Plan, limits planner.Limits)
 		in.keep, in.cuts, in.turns = nil, newWithheldByForm(), false
 		best, problem, err = w.fitAroundPartitions(&out.Plan, in)
 	}
+	if err == nil {
+		best, problem = w.preferClientMachine(&out.Plan, in, best, problem)
+	}
 	best, problem, err = w.repair(&out.Plan, in, best, problem, err)
 	best, problem, err = w.share(&out.Plan, in, best, problem, err)
 	if err != nil && Infeasible(err) {

@@ -45,18 +45,14 @@ func (l *Layout) add(role Role, devices []Device, seconds float64) {
 	}
 }
 
-// cost is the time of an image with its share of the time to move the parts, and with a penalty for taking the nodes
-// that replicas could use. The coordinator does not apply it to a diffusion model without other parts.
+// cost is the time of an image with its share of the time to move the parts, and with the gain that its
+// placements must have.
 func (l Layout) cost() float64 {
 	cost := l.ImageSeconds + l.moveSeconds/paybackImages
 	penalty := 1.0
 	for _, o := range l.options {
-		switch {
-		case len(l.options) == 1 || !o.joinsNodes():
-		case o.IsGroup:
-			penalty = max(penalty, minExchangeGain)
-		default:
-			penalty = max(penalty, minGroupGain)
+		if len(l.options) > 1 {
+			penalty = max(penalty, o.RequiredGain())
 		}
 	}
 	return cost * penalty

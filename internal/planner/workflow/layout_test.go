@@ -19,6 +19,8 @@ func TestDividedStepsMustGainEnough(t *testing.T) {
 		"tokens within one PC":       {Option{Uses: []Use{den, den}, IsGroup: true}, 1.05, true},
 		"layers with a small gain":   {Option{Uses: []Use{den, attic}}, 1.05, false},
 		"layers":                     {Option{Uses: []Use{den, attic}}, 1.15, true},
+		"an equal GPU in another PC": {Option{Uses: []Use{attic}, IsRemote: true}, 1.05, false},
+		"a faster GPU in another PC": {Option{Uses: []Use{attic}, IsRemote: true}, 1.15, true},
 		"a replica for guidance":     {Option{Uses: []Use{den, attic}, IsReplicated: true}, 1.05, true},
 	} {
 		divided := Layout{ImageSeconds: 1 / c.gain, options: []Option{encoder, c.diffusion}}

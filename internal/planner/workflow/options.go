@@ -43,10 +43,12 @@ func (c Cluster) problem(tables map[Role]placement.Model, steps int) Problem {
 	}
 	slices.SortStableFunc(p.Devices, func(a, b Device) int { return cmp.Compare(seconds[a], seconds[b]) })
 	diffusion := Part{Role: Diffusion, Calls: steps, Place: func(devices []Device) (Option, bool) {
-		if devices == nil {
-			return c.option(c.Plan, nil)
+		plan, err := c.Plan, error(nil)
+		if devices != nil {
+			plan, err = c.Replan(func(q *placement.Problem) { q.Nodes = restrict(q.Nodes, devices) })
 		}
-		return c.option(c.Replan(func(q *placement.Problem) { q.Nodes = restrict(q.Nodes, devices) }))
+		o, fits := c.option(plan, err)
+		return o, fits
 	}}
 	if p.Parts, p.Replica = []Part{diffusion}, c.replica; len(tables) > 1 {
 		var largest placement.Bytes
@@ -176,6 +178,17 @@ func (c Cluster) option(plan *placement.Plan, err error) (Option, bool) {
 		o.FromRAM = 0
 	}
 	return o, true
+}
+
+// IsRemote reports whether one of the nodes has the client, and a plan has no stage there.
+func IsRemote(plan *placement.Plan, nodes []placement.Node) (isRemote bool) {
+	for _, n := range nodes {
+		if n.HasClient && slices.ContainsFunc(plan.Stages, func(s placement.Stage) bool { return s.Node == n.ID }) {
+			return false
+		}
+		isRemote = isRemote || n.HasClient
+	}
+	return isRemote
 }
 
 // NewOption returns an option with a plan's times. The caller adds its memory and the time to return from RAM.

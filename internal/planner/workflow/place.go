@@ -31,6 +31,9 @@ const (
 	// minExchangeGain is the same for nodes that exchange data in every block. A smaller gain means that the link is
 	// busy for most of a step, so that a small error in the link's forecast turns the gain into a loss.
 	minExchangeGain = 1.25
+	// minRemoteGain is the same for a diffusion model that leaves ComfyUI's node. ComfyUI's own prompts are the critical
+	// path of a queue, and calibrations of equal GPUs differ by several percent.
+	minRemoteGain = 1.1
 )
 
 // Role is the task of a part.
@@ -78,6 +81,7 @@ type Option struct {
 
 	Class        string // the numerics class of its first stage
 	IsReplicated bool   // each of its pipelines can run a prompt of its own
+	IsRemote     bool   // ComfyUI's node is known, and the diffusion model does not compute there
 	IsGroup      bool   // its devices share tokens, and each becomes a replica if that is faster for a queue
 }
 
@@ -94,6 +98,19 @@ func (o Option) Devices() (out []Device) {
 // joinsNodes reports whether several nodes work on one forward.
 func (o Option) joinsNodes() bool {
 	return !o.IsReplicated && slices.ContainsFunc(o.Uses, func(u Use) bool { return u.Node != o.Uses[0].Node })
+}
+
+// RequiredGain returns the speed-up that a part must have in this placement to be preferred to one on ComfyUI's node.
+func (o Option) RequiredGain() float64 {
+	switch {
+	case o.joinsNodes() && o.IsGroup:
+		return minExchangeGain
+	case o.joinsNodes():
+		return minGroupGain
+	case o.IsRemote:
+		return minRemoteGain
+	}
+	return 1
 }
 
 // Part is a model of a workflow.
@@ -177,7 +194,7 @@ func Place(p Problem) *Decision {
 func (p Problem) diffusionOptions(part Part, spread Option) (options []Option, devices []Device) {
 	fast := p.Devices[:min(len(p.Devices), maxFastDevices)]
 	options = part.aloneOn(fast)
-	slices.SortStableFunc(options, func(a, b Option) int { return cmp.Compare(a.Call, b.Call) })
+	slices.SortStableFunc(options, func(a, b Option) int { return cmp.Compare(a.Call*a.RequiredGain(), b.Call*b.RequiredGain()) })
 	options = append(options, spread)
 	devices = append([]Device{options[0].Uses[0].Device}, fast...)
 	var used, unused []Device
