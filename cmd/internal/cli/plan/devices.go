@@ -11,6 +11,7 @@ import (
 
 	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
 	"github.com/distorch/distorch/cmd/internal/output"
+	"github.com/distorch/distorch/internal/bytesize"
 	"github.com/distorch/distorch/placement"
 	"github.com/distorch/distorch/placement/catalogue"
 )
@@ -72,7 +73,7 @@ distorch devices -o json`,
 			}
 			memory := "the host's"
 			if e.Memory > 0 {
-				memory = e.Memory.String()
+				memory = bytesize.Memory(e.Memory)
 			}
 			views = append(views, v)
 			rows = append(rows, []string{e.Name, e.Title, memory, output.Rate(e.Memrate, "B"), strings.Join(peaks, ", "), e.PCIe.String(), e.Source})
