@@ -8,7 +8,10 @@ import (
 	"errors"
 	"time"
 
+	"google.golang.org/protobuf/proto"
+
 	"github.com/distorch/distorch/coordinator/endpoint"
+	"github.com/distorch/distorch/coordinator/reconcile"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 
@@ -51,7 +54,7 @@ func (c *Coordinator) Hold(ctx context.Context, deployment, run string, begun bo
 
 // Replicas returns a deployment's status without asking its agents. Unless demand is nil, it first
 // records the independent work of the client of OnBehalf, for which a cache entry may gain replicas.
-// Errors are gRPC's.
+// The compute times of its stages follow the devices' present speeds. Errors are gRPC's.
 func (c *Coordinator) Replicas(ctx context.Context, deployment string, demand *pb.Demand) (*pb.DeploymentStatus, error) {
 	st, _, err := c.State(ctx)
 	if err != nil {
@@ -64,7 +67,16 @@ func (c *Coordinator) Replicas(ctx context.Context, deployment string, demand *p
 	if demand != nil {
 		c.cache.SetDemand(spec, clientOf(ctx), demand, time.Now())
 	}
-	return c.statusOf(st, deployment), nil
+	d := c.statusOf(st, deployment)
+	d.Plan = proto.CloneOf(d.Plan)
+	if seconds := reconcile.CurrentComputeSeconds(c.snapshot(st), deployment); len(seconds) == len(d.Plan.GetStages()) {
+		for i, s := range d.Plan.GetStages() {
+			if s.Forecast != nil {
+				s.Forecast.ComputeSeconds = seconds[i]
+			}
+		}
+	}
+	return d, nil
 }
 
 // EndRun releases the cache entries that a client's run holds.

@@ -4,6 +4,7 @@
 package reconcile
 
 import (
+	"cmp"
 	"slices"
 
 	"github.com/distorch/distorch/internal/kernels"
@@ -43,6 +44,47 @@ func (in *inputs) correction(d *Device) float64 {
 		set = recording.FeedbackKernels(set)
 	}
 	return d.correction(in.dtype, set, in.size)
+}
+
+// CurrentComputeSeconds returns the compute time of each stage of a deployment's plan, by the latest calibrations and
+// correction factors. A plan keeps those of its creation. A stage of several devices keeps the plan's time, and so does a
+// part of the model after a new calibration. The result is nil without a plan.
+func CurrentComputeSeconds(s Snapshot, deployment string) (seconds []float64) {
+	w := newReconciler(s)
+	w.parts = nil // nothing is placed
+	at, now := slices.IndexFunc(w.specs, func(s Spec) bool { return s.Name == deployment }), w.stored[deployment]
+	if at < 0 || !now.hasStages() {
+		return nil
+	}
+	out := draft(&w.specs[at], nil)
+	in, err := w.inputs(&out, &w.specs[at], nil)
+	if err != nil {
+		return nil
+	}
+	for i := range now.Stages {
+		seconds = append(seconds, w.currentComputeSeconds(in, &now.Stages[i]))
+	}
+	return seconds
+}
+
+func (w *reconciler) currentComputeSeconds(in *inputs, s *Stage) float64 {
+	n, f := w.node[s.Node], s.Forecast
+	if n == nil || n.device(s.Device) == nil {
+		return f.Compute
+	}
+	d := n.device(s.Device)
+	if d.Calibration == f.Calibration && len(s.Members)+len(s.Ranks) == 0 {
+		return f.Compute * in.correction(d) / cmp.Or(f.Correction, 1)
+	}
+	form := formPacked
+	if s.Stored {
+		form = formStored
+	}
+	seconds, hasRate := in.withRates(d.bare(in.dtype), d).ComputeSeconds(in.table.model(form, d.own()))
+	if !hasRate || !s.Head || !s.Tail || len(s.Members)+len(s.Ranks) > 0 {
+		return f.Compute
+	}
+	return seconds
 }
 
 // setup returns the deployment's arithmetic, for devices that have no trial results because they are hypothetical.

@@ -5,6 +5,7 @@ package reconcile
 
 import (
 	"math"
+	"slices"
 	"testing"
 )
 
@@ -91,5 +92,32 @@ func TestPlansAreCorrected(t *testing.T) {
 	x, y := before.Plan.Stages[0].Forecast, after.Plan.Stages[0].Forecast
 	if x.Correction != 1 || y.Correction != 1.25 || y.Calibration != "0123" || math.Abs(y.Compute/x.Compute-1.25) > 1e-9 || y.Hop != x.Hop {
 		t.Errorf("before %+v, after %+v", x, y)
+	}
+}
+
+func TestCurrentComputeSecondsFollowTheDevice(t *testing.T) {
+	t.Parallel()
+	c := newCluster()
+	d := c.gpuNode("a", 48e9, 64e9).device("cuda:0")
+	c.deploy(fluxSpec(Spec{}))
+	c.step(t)
+	planned := c.plan("d").Stages[0].Forecast.Compute
+	check := func(what string, factor float64) {
+		t.Helper()
+		if got := CurrentComputeSeconds(c.snapshot, "d"); len(got) != 1 || math.Abs(got[0]/planned/factor-1) > 0.01 {
+			t.Errorf("%s: %v s, want %g times %g s", what, got, factor, planned)
+		}
+	}
+	check("as planned", 1)
+	d.Feedback = []Feedback{{DType: "bf16", Elements: activation(c.snapshot.Models[0].Graph, Workload{Dims: words(512)}), Ratio: 0.5}}
+	check("with a correction factor", 0.5)
+	d.Feedback, d.Calibration, d.Rates = nil, "later", slices.Clone(d.Rates)
+	for i := range d.Rates {
+		r := &d.Rates[i]
+		r.Linear, r.Attention, r.Elementwise = r.Linear/2, r.Attention/2, r.Elementwise/2
+	}
+	check("calibrated at half the speed", 2)
+	if got := CurrentComputeSeconds(c.snapshot, "unknown"); got != nil {
+		t.Errorf("an unknown deployment has the times %v", got)
 	}
 }
