@@ -88,6 +88,12 @@ func (x *forward) await(ctx context.Context, item uint64, at tensor.Bytes, of fu
 	return err
 }
 
+// poller is the optional part of an Exchange that saves the goroutine and the timer of a wait.
+type poller interface {
+	// HasArrived reports whether Await would return at once.
+	HasArrived(item uint64, n int64) bool
+}
+
 // receive waits until other members' rows are in host memory, and returns their ranges.
 func (x *forward) receive(ctx context.Context, item uint64, of func(member int) []shares.Stretch) (others []shares.Stretch, err error) {
 	missing := tensor.Bytes(0)
@@ -101,6 +107,9 @@ func (x *forward) receive(ctx context.Context, item uint64, of func(member int) 
 	}
 	if missing == 0 {
 		return nil, nil
+	}
+	if inbox, canPoll := x.f.Exchange.(poller); canPoll && inbox.HasArrived(item, int64(missing)) {
+		return others, nil
 	}
 	idle := x.watchIdle(ctx)
 	if err := x.f.Exchange.Await(ctx, item, int64(missing)); err != nil {

@@ -163,6 +163,7 @@ func (x *forward) issue(ctx context.Context, launch int, p *program, i, from, to
 	if p != nil {
 		prog = p.Program
 		x.res.work += p.work
+		bound = make([]engine.Binding, 0, len(p.arguments))
 		for _, a := range p.arguments {
 			b, err := x.bind(a, i, from, to)
 			if err != nil {

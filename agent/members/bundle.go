@@ -6,6 +6,7 @@ package members
 import (
 	"encoding/binary"
 	"fmt"
+	"slices"
 
 	"github.com/distorch/distorch/agent/group"
 	"github.com/distorch/distorch/model/graph/shares"
@@ -39,6 +40,11 @@ func countBundled(messages []group.Message, limit int) int {
 
 // appendBundle appends the messages and their rows in window to dst.
 func appendBundle(dst, window []byte, messages []group.Message) []byte {
+	size := 0
+	for _, m := range messages {
+		size += recordHeaderBytes + int(m.Bytes)
+	}
+	dst = slices.Grow(dst, size)
 	for _, m := range messages {
 		for _, field := range []uint64{m.Item, uint64(m.At), uint64(m.Bytes)} {
 			dst = binary.LittleEndian.AppendUint64(dst, field)

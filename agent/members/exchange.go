@@ -204,6 +204,13 @@ func (x *exchange) Send(to int, m group.Message) {
 	}
 }
 
+// HasArrived reports whether n bytes of an item are in the window.
+func (x *exchange) HasArrived(item uint64, n int64) bool {
+	x.box.mu.Lock()
+	defer x.box.mu.Unlock()
+	return x.box.got[arrival{x.imm.Sequence, item}] >= uint64(n)
+}
+
 // Await implements group.Exchange.
 func (x *exchange) Await(ctx context.Context, item uint64, n int64) error {
 	began := time.Now()
