@@ -29,6 +29,7 @@ const (
 	fixedCostLimit  = 5  // milliseconds
 
 	shortStepPixels = 384 // at which the demo model's step takes tens of milliseconds
+	shortSteps      = 3   // of one round
 )
 
 // fixedCostModel has the demo model's blocks and heads, and so its exchanges, but almost no arithmetic.
@@ -57,6 +58,9 @@ func fixedCostFigures(ctx context.Context, o *options, r *report) error {
 	}
 	gpu := []string{"--device", "cpu off", "--device", "sim:0 memory=192MiB h2d=400MB/s threads=1"}
 	measure := func(devices string, flags ...string) error {
+		if !o.parts.MatchString(devices) {
+			return nil
+		}
 		return withTwoAgents(ctx, o, models, flags, func(b stepBench) error {
 			return errors.Join(b.measureFixedCost(ctx, r, devices), b.measureShortStep(ctx, r, devices))
 		})
@@ -138,6 +142,7 @@ type stepRunner struct {
 	ask           ask
 	conditioning  string // digest
 	members, step int
+	steps         int // of one round
 
 	output   []byte  // of the last step
 	forecast float64 // seconds of a step
@@ -153,15 +158,18 @@ func (b stepBench) deploySteps(ctx context.Context, file string, model flux.Mode
 	if _, err := b.Command(ctx, append([]string{"deploy", name, "--wait", "--model", file + ".safetensors", "--workload", workload}, split...)...); err != nil {
 		return nil, err
 	}
-	s := &stepRunner{web: b.web, ask: fluxAsk(name, model, pixels, fixedCostText, tensor.F32), members: members}
+	s := &stepRunner{web: b.web, ask: fluxAsk(name, model, pixels, fixedCostText, tensor.F32), members: members, steps: fixedCostSteps}
+	if pixels == shortStepPixels {
+		s.steps = shortSteps
+	}
 	s.conditioning, err = s.ask.prepare(ctx, b.web)
 	return s, err
 }
 
-// runRound returns the median time of fixedCostSteps steps.
+// runRound returns the median time of a round's steps.
 func (s *stepRunner) runRound(ctx context.Context) (time.Duration, error) {
 	var times []time.Duration
-	for range fixedCostSteps {
+	for range s.steps {
 		s.step++
 		body, err := s.ask.body(map[string]string{"run": s.ask.deployment, "step": strconv.Itoa(s.step), "conditioning": s.conditioning})
 		if err != nil {

@@ -4,7 +4,6 @@
 package main
 
 import (
-	"bytes"
 	"context"
 	"errors"
 	"fmt"
@@ -84,6 +83,9 @@ func householdParts() []householdPart {
 		cost("after another ControlNet", 1.1, func(round int) imageRequest {
 			return imageRequest{model: "unet", controlNet: fmt.Sprint("control_", round)}
 		}),
+		{name: "an interrupt during a step", compare: (*householdBench).measureInterrupt, target: 20, prompts: image(func(round int) imageRequest {
+			return imageRequest{model: "flux", seed: 100 + round}
+		})},
 		// This part comes last, because the cluster remembers that the agent was slow.
 		{"12 prompts, one agent at half speed", (*householdBench).compareUnequal, 0.85, queue(12), queueForecast(12)},
 	}
@@ -247,26 +249,45 @@ func (b *householdBench) measure(ctx context.Context, p householdPart, baseline,
 // awaitIdleAgent waits until the first agent uses no CPU time. An agent may calibrate again a second
 // after its last run, which would slow the ComfyUI that has the same core.
 func (h *household) awaitIdleAgent(ctx context.Context) error {
-	const idleTicks = 3 // of 10 ms each, in one poll
-	ticks := func() (sum int) {
-		for _, pid := range processTree(h.cluster.Process("den").PID()) {
-			text, _ := os.ReadFile(fmt.Sprintf("/proc/%d/stat", pid)) // the process may have ended
-			// The user and system times are the 12th and 13th fields after the program's name.
-			if fields := strings.Fields(string(text[bytes.LastIndexByte(text, ')')+1:])); len(fields) > 12 {
-				user, _ := strconv.Atoi(fields[11])
-				system, _ := strconv.Atoi(fields[12])
-				sum += user + system
-			}
-		}
-		return sum
-	}
-	last := -idleTicks - 1
+	const idle = 30 * time.Millisecond // of CPU time in one poll
+	last := -2 * idle
 	backoff.Sleep(ctx, 1100*time.Millisecond)
 	return h.comfy.await(ctx, func() (bool, error) {
 		before := last
-		last = ticks()
-		return last-before <= idleTicks, nil
+		last = 0
+		for _, pid := range processTree(h.cluster.Process("den").PID()) {
+			used, _ := cluster.CPUTimeOf(pid) // the process may have ended
+			last += used
+		}
+		return last-before <= idle, nil
 	})
+}
+
+// measureInterrupt reports the time from an interrupt in the middle of a step to the end of its prompt.
+func (b *householdBench) measureInterrupt(ctx context.Context, p householdPart) error {
+	if err := b.startWithAgents(ctx, &b.one, "den"); err != nil {
+		return err
+	}
+	var whole time.Duration
+	var times []time.Duration
+	const warmRounds = 2 // the first loads the models, and the second gives the time of a prompt
+	for round := range warmRounds + b.rounds {
+		prompts := p.prompts(b.one.writer, round)
+		var took time.Duration
+		var err error
+		if round < warmRounds {
+			whole, _, err = b.one.comfy.run(ctx, prompts)
+		} else {
+			took, err = b.one.comfy.interruptAfter(ctx, prompts[0], whole*2/5)
+			times = append(times, took)
+		}
+		if err != nil {
+			return err
+		}
+	}
+	b.figure(p.name+": ms until the prompt has ended", float64(median(times))/float64(time.Millisecond), target{p.target, true},
+		"at most %s; a whole prompt takes %s", seconds(slices.Max(times)), seconds(whole))
+	return nil
 }
 
 func (b *householdBench) compareWithComfyUI(ctx context.Context, p householdPart) error {
@@ -297,15 +318,11 @@ func (b *householdBench) reportGain(ctx context.Context, p householdPart, figure
 	gain := medianRatio(two.warm(), one.warm())
 	b.figure(p.name+": "+figure, gain/unit, target{want: p.target}, "%s and %s; with loading, %s and %s; identical outputs",
 		seconds(median(two.warm())), seconds(median(one.warm())), seconds(two.times[0]), seconds(one.times[0]))
-	slow, err := b.one.forecast(ctx, p.forecast)
+	forecast, err := b.two.forecastGain(ctx, p.forecast)
 	if err != nil {
 		return err
 	}
-	fast, err := b.two.forecast(ctx, p.forecast)
-	if err != nil {
-		return err
-	}
-	b.figure(p.name+": error of the forecast gain", math.Abs(slow/fast/gain-1), target{0.1, true}, "forecast %.3g, measured %.3g", slow/fast, gain)
+	b.figure(p.name+": error of the forecast gain", math.Abs(forecast/gain-1), target{0.1, true}, "forecast %.3g, measured %.3g", forecast, gain)
 	return nil
 }
 
@@ -313,7 +330,7 @@ func (b *householdBench) startBoth(ctx context.Context) error {
 	if err := b.startWithAgents(ctx, &b.one, "den"); err != nil {
 		return err
 	}
-	return b.startWithAgents(ctx, &b.two, "den", "attic")
+	return b.startWithAgents(ctx, &b.two, householdAgents()...)
 }
 
 func (b *householdBench) compareAgents(ctx context.Context, p householdPart) error {

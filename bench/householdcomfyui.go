@@ -21,6 +21,7 @@ import (
 	"os/exec"
 	"path/filepath"
 	"slices"
+	"strconv"
 	"strings"
 	"time"
 
@@ -112,7 +113,7 @@ func (c *comfyUI) await(ctx context.Context, isDone func() (bool, error)) error 
 	}
 }
 
-// call sends body as JSON, or a GET request if it is nil, and decodes the answer.
+// call sends body as JSON, or a GET request if it is nil, and decodes the answer unless that is nil.
 func (c *comfyUI) call(ctx context.Context, path string, body, answer any) error {
 	method, text := http.MethodGet, []byte(nil)
 	if body != nil {
@@ -136,6 +137,9 @@ func (c *comfyUI) call(ctx context.Context, path string, body, answer any) error
 	}
 	if response.StatusCode != http.StatusOK {
 		return fmt.Errorf("ComfyUI answered %s with %s: %.1000s", path, response.Status, text)
+	}
+	if answer == nil {
+		return nil
 	}
 	return json.Unmarshal(text, answer)
 }
@@ -173,11 +177,11 @@ type historyEntry struct {
 	}
 }
 
-// ended returns when the prompt succeeded, or its error.
-func (e *historyEntry) ended() (time.Time, error) {
+// ended returns the time of the message with which the prompt should have ended, or the prompt's error.
+func (e *historyEntry) ended(want string) (time.Time, error) {
 	for _, m := range e.Status.Messages {
 		switch string(m[0]) {
-		case `"execution_success"`:
+		case strconv.Quote(want):
 			var data struct{ Timestamp int64 }
 			err := json.Unmarshal(m[1], &data)
 			return time.UnixMilli(data.Timestamp), err
@@ -185,7 +189,45 @@ func (e *historyEntry) ended() (time.Time, error) {
 			return time.Time{}, fmt.Errorf("a prompt failed: %.2000s", m[1])
 		}
 	}
-	return time.Time{}, errors.New("a prompt was interrupted")
+	return time.Time{}, fmt.Errorf("a prompt ended without the message %s", want)
+}
+
+// queue queues a prompt, and returns its id.
+func (c *comfyUI) queue(ctx context.Context, prompt promptGraph) (string, error) {
+	var answer struct {
+		ID string `json:"prompt_id"`
+	}
+	err := c.call(ctx, "/prompt", map[string]any{"prompt": prompt, "client_id": "bench"}, &answer)
+	return answer.ID, err
+}
+
+// awaitHistory waits until a prompt has ended, and adds its record to entries.
+func (c *comfyUI) awaitHistory(ctx context.Context, id string, entries map[string]historyEntry) error {
+	return c.await(ctx, func() (bool, error) {
+		err := c.call(ctx, "/history/"+id, nil, &entries)
+		_, ok := entries[id]
+		return ok, err
+	})
+}
+
+// interruptAfter queues a prompt and interrupts it after a delay. It returns the time from then until the prompt had ended.
+func (c *comfyUI) interruptAfter(ctx context.Context, prompt promptGraph, delay time.Duration) (time.Duration, error) {
+	id, err := c.queue(ctx, prompt)
+	if err != nil {
+		return 0, err
+	}
+	backoff.Sleep(ctx, delay)
+	asked, entries := time.Now(), map[string]historyEntry{}
+	if err := c.call(ctx, "/interrupt", struct{}{}, nil); err != nil {
+		return 0, err
+	}
+	backoff.Sleep(ctx, comfyUIPoll) // a poll would compete with the interrupt
+	if err := c.awaitHistory(ctx, id, entries); err != nil {
+		return 0, err
+	}
+	entry := entries[id]
+	end, err := entry.ended("execution_interrupted")
+	return end.Sub(asked), err
 }
 
 // run queues all prompts at once. It returns the time until the last one had ended, and a digest
@@ -193,31 +235,23 @@ func (e *historyEntry) ended() (time.Time, error) {
 func (c *comfyUI) run(ctx context.Context, prompts []promptGraph) (time.Duration, []string, error) {
 	begin, ids := time.Now(), make([]string, len(prompts))
 	for i, prompt := range prompts {
-		var answer struct {
-			ID string `json:"prompt_id"`
-		}
-		if err := c.call(ctx, "/prompt", map[string]any{"prompt": prompt, "client_id": "bench"}, &answer); err != nil {
+		var err error
+		if ids[i], err = c.queue(ctx, prompt); err != nil {
 			return 0, nil, err
 		}
-		ids[i] = answer.ID
 	}
 	var end time.Time
 	var digests []string
 	entries := map[string]historyEntry{}
 	for _, id := range slices.Backward(ids) { // the last prompt ends last, so only its history is polled
-		err := c.await(ctx, func() (bool, error) {
-			err := c.call(ctx, "/history/"+id, nil, &entries)
-			_, ok := entries[id]
-			return ok, err
-		})
-		if err != nil {
+		if err := c.awaitHistory(ctx, id, entries); err != nil {
 			return 0, nil, err
 		}
 	}
 	for _, id := range ids {
 		entry := entries[id]
 		var err error
-		if end, err = entry.ended(); err != nil {
+		if end, err = entry.ended("execution_success"); err != nil {
 			return 0, nil, err
 		}
 		for _, node := range slices.Sorted(maps.Keys(entry.Outputs)) {

@@ -8,11 +8,12 @@ import (
 	"encoding/json"
 	"fmt"
 	"net/http"
+	"slices"
 
 	"github.com/distorch/distorch/internal/planner/workflow"
 )
 
-// replicaTimes has the coordinator's forecast of one forward on each replica, in seconds.
+// replicaTimes has the coordinator's forecast of one forward on each agent, in seconds.
 type replicaTimes struct{ diffusion, vae []float64 }
 
 // householdForecast forecasts the time of a part's round, with the function that the verdict of
@@ -50,19 +51,25 @@ func windowsForecast() householdForecast {
 	}}
 }
 
-// forecast returns the forecast of a round on the household's current replicas, in seconds.
-func (h *household) forecast(ctx context.Context, f householdForecast) (seconds float64, err error) {
-	var times replicaTimes
-	if times.diffusion, err = h.forwardSeconds(ctx, f.diffusion); err != nil {
+// householdAgents returns the names of the agents. The first is on ComfyUI's host.
+func householdAgents() []string { return []string{"den", "attic"} }
+
+// forecastGain returns how many times as fast a round is forecast to be on all agents as on the first.
+// Both times come from one cluster, because the calibrations of two clusters differ.
+func (h *household) forecastGain(ctx context.Context, f householdForecast) (gain float64, err error) {
+	var all replicaTimes
+	if all.diffusion, err = h.forwardSeconds(ctx, f.diffusion); err != nil {
 		return 0, err
 	}
-	if times.vae, err = h.forwardSeconds(ctx, f.vae); err != nil {
+	if all.vae, err = h.forwardSeconds(ctx, f.vae); err != nil {
 		return 0, err
 	}
-	return f.seconds(times), nil
+	first := replicaTimes{all.diffusion[:min(1, len(all.diffusion))], all.vae[:min(1, len(all.vae))]}
+	return f.seconds(first) / f.seconds(all), nil
 }
 
-// forwardSeconds returns the forecast of a forward on each replica of a deployment, or nil for an empty name.
+// forwardSeconds returns the forecast of a deployment's forward on each agent, or nil for an empty name. An agent
+// without a replica gets the time of the first replica, so that a missing replica shows as an error of the forecast.
 func (h *household) forwardSeconds(ctx context.Context, deployment string) (seconds []float64, err error) {
 	if deployment == "" {
 		return nil, nil
@@ -71,16 +78,17 @@ func (h *household) forwardSeconds(ctx context.Context, deployment string) (seco
 	if err != nil {
 		return nil, err
 	}
-	var answer struct {
-		Replicas []struct {
-			Compute  float64 `json:"compute_seconds"`
-			Transfer float64 `json:"transfer_seconds"`
-		}
+	type replica struct {
+		Nodes    []string
+		Compute  float64 `json:"compute_seconds"`
+		Transfer float64 `json:"transfer_seconds"`
 	}
+	var answer struct{ Replicas []replica }
 	if err := json.Unmarshal(body, &answer); err != nil || len(answer.Replicas) == 0 {
 		return nil, fmt.Errorf("deployment %s lists no replicas: %.200s", deployment, body)
 	}
-	for _, r := range answer.Replicas {
+	for _, agent := range householdAgents() {
+		r := answer.Replicas[max(0, slices.IndexFunc(answer.Replicas, func(r replica) bool { return slices.Contains(r.Nodes, agent) }))]
 		seconds = append(seconds, r.Compute+r.Transfer)
 	}
 	return seconds, nil

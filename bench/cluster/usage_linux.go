@@ -20,8 +20,10 @@ func (p *Process) PeakMemory() (tensor.Bytes, error) { return statusOf(p.PID(), 
 func (p *Process) HeldMemory() (tensor.Bytes, error) { return statusOf(p.PID(), "VmRSS:") }
 
 // CPUTime is what the process has used, in ticks of 10 ms.
-func (p *Process) CPUTime() (time.Duration, error) {
-	pid := p.PID()
+func (p *Process) CPUTime() (time.Duration, error) { return CPUTimeOf(p.PID()) }
+
+// CPUTimeOf is [Process.CPUTime] for any process.
+func CPUTimeOf(pid int) (time.Duration, error) {
 	text, err := os.ReadFile(fmt.Sprintf("/proc/%d/stat", pid))
 	if err != nil {
 		return 0, err

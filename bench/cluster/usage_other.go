@@ -22,3 +22,6 @@ func (*Process) HeldMemory() (tensor.Bytes, error) { return 0, errLinux }
 
 // CPUTime is read on Linux alone.
 func (*Process) CPUTime() (time.Duration, error) { return 0, errLinux }
+
+// CPUTimeOf is read on Linux alone.
+func CPUTimeOf(int) (time.Duration, error) { return 0, errLinux }
