@@ -133,11 +133,7 @@ func (b *householdBench) startWithAgents(ctx context.Context, into **household, 
 	}()
 	h.cluster, err = cluster.Start(ctx, cluster.Config{
 		Binary: b.binary, Dir: b.dir, Models: filepath.Join(b.files, "models"),
-		Env: []string{
-			"DISTORCH_AGENT_ENGINE=torch", "DISTORCH_AGENT_TORCH_PYTHON=" + python, "DISTORCH_LOG_LEVEL=info",
-			// On a CPU this kernel ties with the reference, so its trial would give equal agents different numerics classes.
-			"DISTORCH_AGENT_TORCH_EXCLUDE_KERNELS=norm=kitchen",
-		},
+		Env:     []string{"DISTORCH_AGENT_ENGINE=torch", "DISTORCH_AGENT_TORCH_PYTHON=" + python, "DISTORCH_LOG_LEVEL=info"},
 		Network: netns.Options{Hosts: 2, BitsPerSecond: householdLink},
 	})
 	if err != nil {

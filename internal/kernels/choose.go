@@ -67,6 +67,10 @@ type Device struct {
 	Kind string // cpu, cuda, rocm, xpu or mps
 }
 
+// hasNativeKernels reports whether comfy-kitchen has compiled kernels for the device. Its other back
+// end consists of PyTorch's operations, so its norms are as fast as the reference's.
+func (d Device) hasNativeKernels() bool { return d.Kind == "cuda" || d.Kind == "rocm" }
+
 // Choose returns the kernels that a device runs for a model. The trials are the device's, in the
 // deployment's compute dtype. The forced set comes from ParseForced, and overrides the precision.
 //
@@ -83,7 +87,7 @@ func Choose(p Precision, forced Set, m Model, d Device, trials Trials) Set {
 		case name == UseReference:
 			name = ""
 		case name == UseFastest, name == "" && p == Fastest:
-			name = trials.fastest(k.Role)
+			name = trials.fastest(k.Role, d)
 		case name == "" && p == ComfyUI:
 			name = likeComfyUI(k.Role, m, d, trials)
 		}
@@ -97,14 +101,17 @@ func Choose(p Precision, forced Set, m Model, d Device, trials Trials) Set {
 // likeComfyUI returns the kernel that gives ComfyUI's default arithmetic for a role, or "" for the
 // reference arithmetic. It follows pick_operations in ComfyUI's comfy/ops.py.
 //
-// ComfyUI multiplies a quantised layer in its own format wherever the device can, without timing it.
-// That changes the values noticeably, so such a kernel is chosen even if it is slower. Fused norms
-// and dequantisation change only roundings, and are chosen if they are faster.
+// Like ComfyUI, it ignores the kernels' times. Timing noise would otherwise give equal machines, or
+// two deployments on one machine, different numerics classes.
 func likeComfyUI(role Role, m Model, d Device, trials Trials) string {
 	var k Kernel
 	switch role {
-	case Norm, Dequantise:
-		return trials.fastest(role)
+	case Norm:
+		if d.hasNativeKernels() {
+			k = Kernel{Norm, "kitchen"}
+		}
+	case Dequantise:
+		k = Kernel{Dequantise, "triton"}
 	case Attention:
 		if m.PrefersInt8Attention { // otherwise it needs a switch or a node
 			k = Kernel{Attention, "int8"}
@@ -130,8 +137,11 @@ func likeComfyUI(role Role, m Model, d Device, trials Trials) string {
 func (t Trial) isCorrect() bool { return t.Reason == "" || t.Slower }
 
 // fastest returns the name of a role's fastest kernel that passed, or "" if none did. It ignores
-// kernels that only a newer agent knows.
-func (ts Trials) fastest(role Role) string {
+// kernels that only a newer agent knows, and norms that could win only by timing noise.
+func (ts Trials) fastest(role Role, d Device) string {
+	if role == Norm && !d.hasNativeKernels() {
+		return ""
+	}
 	var best Trial
 	for _, k := range Candidates() {
 		if t, ok := ts.Find(k); ok && k.Role == role && t.Reason == "" && (best.Name == "" || t.Speedup > best.Speedup) {

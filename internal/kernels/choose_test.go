@@ -39,7 +39,7 @@ func TestChoose(t *testing.T) {
 		{"", "", int8, "cuda", passed, ""},
 		{kernels.Exact, "", int8, "cuda", passed, ""},
 		{kernels.ComfyUI, "", plain, "cuda", passed, "norm=kitchen"},
-		{kernels.ComfyUI, "", marked, "cuda", slower, "attention=int8"},
+		{kernels.ComfyUI, "", marked, "cuda", slower, "attention=int8,norm=kitchen"},
 		{kernels.ComfyUI, "", marked, "cuda", wrong, ""},
 		{kernels.ComfyUI, "attention=reference", marked, "cuda", passed, "norm=kitchen"},
 		{kernels.Exact, "", marked, "cuda", passed, ""},
@@ -47,13 +47,16 @@ func TestChoose(t *testing.T) {
 		{kernels.ComfyUI, "", int8, "cpu", slower, "int8=kitchen"},
 		{kernels.ComfyUI, "", int8, "cuda", wrong, ""},
 		{kernels.ComfyUI, "", int8, "cuda", nil, ""},
-		{kernels.ComfyUI, "", scaled, "cuda", slower, "fp8=torch,nvfp4=kitchen"},
-		{kernels.ComfyUI, "", scaled, "rocm", slower, "fp8=torch"},
+		{kernels.ComfyUI, "", scaled, "cuda", slower, "fp8=torch,norm=kitchen,nvfp4=kitchen"},
+		{kernels.ComfyUI, "", scaled, "rocm", slower, "fp8=torch,norm=kitchen"},
 		{kernels.ComfyUI, "", scaled, "cpu", slower, ""},
 		{kernels.ComfyUI, "", unscaled, "cuda", passed, "dequantise=triton,norm=kitchen"},
 		{kernels.ComfyUI, "fp8=fastest,norm=reference", unscaled, "cuda", passed, "dequantise=triton,fp8=torch"},
 		{kernels.Fastest, "", unscaled, "cuda", passed, "attention=int8,dequantise=triton,fp8=torch,norm=kitchen"},
 		{kernels.Fastest, "", int8, "cuda", slower, ""},
+		{kernels.Fastest, "", int8, "cpu", passed, "attention=int8,int8=kitchen"},
+		{kernels.ComfyUI, "", plain, "cpu", passed, ""},
+		{kernels.ComfyUI, "norm=kitchen", plain, "cpu", slower, "norm=kitchen"},
 		{kernels.Exact, "attention=fastest", plain, "cuda", wrong, ""},
 		{kernels.Exact, "attention=int8,int8=kitchen", plain, "cuda", wrong, "attention=int8"},
 	} {
@@ -63,6 +66,20 @@ func TestChoose(t *testing.T) {
 		}
 		if got := kernels.Choose(c.precision, forced, c.model, kernels.Device{Kind: c.kind}, c.trials).String(); got != c.want {
 			t.Errorf("%s with %q for %+v on %s: got %q, want %q", c.precision, c.forced, c.model, c.kind, got, c.want)
+		}
+	}
+}
+
+func TestPrecisionComfyUIIgnoresTimes(t *testing.T) {
+	faster := trialsWith(func(t *kernels.Trial) { t.Speedup = 1.01 })
+	slower := trialsWith(func(t *kernels.Trial) { t.Speedup, t.Reason, t.Slower = 0.99, "slower", true })
+	m := kernels.ModelOf([]string{"I8_B64", "F8_E4M3", "F8_MX32", "F4_NV64"}, true)
+	m.PrefersInt8Attention = true
+	for _, kind := range []string{"cpu", "cuda", "rocm", "xpu", "mps"} {
+		d := kernels.Device{Kind: kind}
+		a, b := kernels.Choose(kernels.ComfyUI, nil, m, d, faster), kernels.Choose(kernels.ComfyUI, nil, m, d, slower)
+		if len(a) == 0 || a.String() != b.String() {
+			t.Errorf("on %s, a close win gives %q and a close loss %q", kind, a, b)
 		}
 	}
 }
