@@ -92,11 +92,11 @@ func (c *Coordinator) Acquire(ctx context.Context, req AcquireRequest) (string, 
 	case err != nil:
 		return "", err
 	case shared == nil:
-		a.want = cmp.Or(c.regrouped(a, a.want), a.want)
+		a.want = cmp.Or(c.regrouped(ctx, a, a.want), a.want)
 		return a.want.Name, c.deployAcquired(ctx, a)
 	}
 	// A switch only gains speed, so it does not wait for other runs.
-	if other := c.regrouped(a, shared); other != nil && a.Enter([]string{shared.Name}, true) == nil {
+	if other := c.regrouped(ctx, a, shared); other != nil && a.Enter([]string{shared.Name}, true) == nil {
 		shared, reload = other, true
 	}
 	return shared.Name, c.resize(ctx, a, shared, reload)

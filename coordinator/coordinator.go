@@ -224,6 +224,10 @@ func (c *Coordinator) State(ctx context.Context) (*store.State, <-chan struct{},
 // Blame reports a node or link that stopped forwards. Plans exclude it for a while. Blame
 // returns at once.
 func (c *Coordinator) Blame(b endpoint.Blame) {
+	if b.Deployment != "" {
+		c.monitor.ReportRefusal(health.Key{Node: b.Node, Subject: b.Deployment}, b.Incarnation, b.Why)
+		return
+	}
 	c.monitor.Report(health.Report{Node: b.Node, Peer: b.Peer, Incarnation: b.Incarnation, Reason: b.Why, Silent: b.Silent, Alone: b.Alone})
 }
 

@@ -4,6 +4,7 @@
 package coordinator
 
 import (
+	"context"
 	"time"
 
 	"google.golang.org/protobuf/proto"
@@ -16,7 +17,8 @@ import (
 
 // regrouped returns a copy of a client's spec that switches between a group of devices and a replica
 // on each, or nil if the spec suits the run that begins. It searches for plans only if it might switch.
-func (c *Coordinator) regrouped(a *acquisition, spec *pb.DeploymentSpec) *pb.DeploymentSpec {
+func (c *Coordinator) regrouped(ctx context.Context, a *acquisition, spec *pb.DeploymentSpec) *pb.DeploymentSpec {
+	isShared := c.cache.RecordUse(a.st, spec, clientOf(ctx), time.Now())
 	if a.Demand == nil || spec.GetSplit() != "" || spec.GetKv() != "" || spec.GetWith() != "" || spec.GetRebalance() == reconcile.RebalanceNever {
 		return nil
 	}
@@ -29,7 +31,7 @@ func (c *Coordinator) regrouped(a *acquisition, spec *pb.DeploymentSpec) *pb.Dep
 	}
 	out := proto.CloneOf(spec)
 	out.Objective = specs.Objective(a.st.Models[spec.Model].Value, spec)
-	out.PrefersReplicas = reconcile.PrefersReplicas(c.snapshot(a.st), c.specForPlanning(a.st, spec.Name, out), d, int(a.Demand.GetReady()))
+	out.PrefersReplicas = reconcile.PrefersReplicas(c.snapshot(a.st), c.specForPlanning(a.st, spec.Name, out), d, int(a.Demand.GetReady()), isShared)
 	if out.PrefersReplicas == spec.PrefersReplicas {
 		return nil
 	}

@@ -75,7 +75,7 @@ func (o *owner) startAttempt(a runcore.Write) {
 		return
 	}
 	if c.attempted {
-		o.server.cfg.Events.Emit(event.ForwardRepeated{Deployment: o.name, Run: c.forward.Run, Step: c.forward.Step, Why: c.retryReason()})
+		o.server.cfg.Events.Emit(event.ForwardRepeated{Deployment: o.name, Run: c.forward.Run, Step: c.forward.Step, Why: c.retryReason(a)})
 	}
 	c.attempted = true
 	p.clearSlot(slot)
@@ -102,8 +102,10 @@ func (o *owner) startAttempt(a runcore.Write) {
 }
 
 // retryReason returns why a forward is being retried.
-func (c *call) retryReason() string {
+func (c *call) retryReason(a runcore.Write) string {
 	switch {
+	case a.IsBackup:
+		return "it is overdue on a replica, and another one is idle"
 	case c.planMessage != "":
 		return c.planMessage
 	case c.lastErr != nil:
@@ -219,6 +221,7 @@ func (o *owner) answer(a runcore.Answer) {
 	}
 	delete(o.calls, a.Call)
 	o.measure(p, f)
+	o.reportRefusals(c.forward)
 	why := c.planMessage
 	if why == "" && a.Tries > 1 && c.lastErr != nil {
 		why = c.lastErr.Error()

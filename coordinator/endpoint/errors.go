@@ -128,4 +128,7 @@ type Blame struct {
 	Silent bool
 	// Alone means that no other node answered either, so the endpoint itself may be partitioned.
 	Alone bool
+	// Deployment is set to a deployment's id if the node works, but its on-demand replica refuses a graph
+	// that the deployment's first pipeline computes.
+	Deployment string
 }

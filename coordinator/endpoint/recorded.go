@@ -222,8 +222,13 @@ func (s *Server) trimRelayedGraphs(r *run, id string) {
 }
 
 // failRefused ends the calls of an attempt whose graph a stage has refused. The graph is at fault,
-// so nothing is retried and no node is reported.
+// so nothing is retried and no node is reported. After the refusal of an on-demand replica, whose device
+// or PyTorch may differ, another pipeline gets the forward.
 func (o *owner) failRefused(f *attempt, why error) {
+	if p := o.plans[pipelineID{f.Epoch, f.Pipeline}]; p.isOnDemand() && p.sessions[0] != nil {
+		o.passOnRefused(p, f, why)
+		return
+	}
 	// The error must not wrap a *Fault, which tells clients to retry.
 	o.failCalls(func(c *call) bool { return c.key == f.forward }, &InputError{errors.New(why.Error())})
 }

@@ -127,6 +127,37 @@ func TestRefusedGraphIsFinalAndBlamesNoNode(t *testing.T) {
 	w.until("two writes and no report", func() bool { return w.writes == 2 && len(w.underSuspicion) == 0 })
 }
 
+func TestReplicaThatRefusesAGraphIsReported(t *testing.T) {
+	for _, isGraphAtFault := range []bool{false, true} {
+		s, w := newRecordedStages(t)
+		replica := planOf(1, "native/1/f32", "c").Stages[0]
+		replica.Pipeline, replica.OnDemand = 1, true
+		w.now.Plan.Stages = append(w.now.Plan.Stages, replica)
+		w.onWrite = func(n int) error {
+			if n == 1 || isGraphAtFault {
+				return fault{&pb.StageFault{Kind: pb.StageFault_REFUSED, Message: "an operation is missing"}}
+			}
+			return nil
+		}
+		f := w.recordedForward(s, chain, 0, 0)
+		f.Binding.Node = "c"
+		a, err := s.Ask(t.Context(), f)
+		if isGraphAtFault {
+			if Code(err) != codes.InvalidArgument {
+				t.Errorf("a graph that both refuse ended with %v", err)
+			}
+			w.until("two writes and no report", func() bool { return w.writes == 2 && len(w.underSuspicion) == 0 })
+			continue
+		}
+		if err != nil || a.Pipeline != 0 {
+			t.Fatalf("the forward that only the replica refuses: %v, %v", a, err)
+		}
+		w.until("a report of the replica", func() bool {
+			return len(w.underSuspicion) == 1 && w.underSuspicion[0].Node == "n-c" && w.underSuspicion[0].Deployment == w.now.Plan.DeploymentId
+		})
+	}
+}
+
 func TestRecordedForwardMovesToTheNextPlan(t *testing.T) {
 	s, w := newRecordedStages(t)
 	next := planOf(2, "native/1/f32", "a", "c")

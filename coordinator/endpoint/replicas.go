@@ -83,3 +83,24 @@ func (o *owner) measure(p *pipeline, f *attempt) {
 		o.step(runcore.Measured{Epoch: p.Plan.Epoch, Pipeline: p.number, Cost: now.Sub(began).Seconds() / float64(max(f.bytes, 1))})
 	}
 }
+
+// refusal is a graph that an on-demand replica does not accept.
+type refusal struct{ program, why string }
+
+// passOnRefused has the core repeat an attempt that an on-demand replica has refused on another pipeline.
+func (o *owner) passOnRefused(p *pipeline, f *attempt, why error) {
+	p.refusal, f.call.lastErr = &refusal{f.call.forward.programKey(), why.Error()}, why
+	o.step(runcore.Failed{Link: p.sessions[0].link, Attempt: f.Attempt, Why: why.Error(), IsRefusal: true})
+}
+
+// reportRefusals reports the replicas that have refused the graph of an answered forward. The answer shows
+// that the graph is not at fault.
+func (o *owner) reportRefusals(answered *Forward) {
+	for _, p := range o.newest {
+		if p.refusal == nil || p.refusal.program != answered.programKey() || o.server.cfg.Blame == nil {
+			continue
+		}
+		o.server.cfg.Blame(Blame{Node: p.stages[0].Node, Incarnation: p.stages[0].Incarnation, Why: p.refusal.why, Deployment: p.Plan.DeploymentId})
+		p.refusal = nil
+	}
+}

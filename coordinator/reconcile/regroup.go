@@ -3,7 +3,12 @@
 
 package reconcile
 
-import "slices"
+import (
+	"slices"
+
+	"github.com/distorch/distorch/internal/planner/workflow"
+	"github.com/distorch/distorch/placement"
+)
 
 // minRegroupGain is the fraction by which the other layout must be faster. Forecasts vary by less.
 const minRegroupGain = 0.1
@@ -17,12 +22,17 @@ func (p *Plan) IsGrouped() bool {
 }
 
 // PrefersReplicas returns the Spec.PrefersReplicas with which a cache entry finishes a demand sooner.
-// inFlight is the number of forwards that one of its runs has ready.
+// inFlight is the number of forwards that one of its runs has ready. isShared means that other clients
+// use the deployment too. Their single images would be slower without the group.
 //
 // A group of devices computes one forward faster than a single device, but independent forwards are
 // faster with a replica on each. A change loads the weights again, so it must save more time than that.
-func PrefersReplicas(snapshot Snapshot, spec Spec, d Demand, inFlight int) bool {
+// It may change the numerics class only for a single client, and never under placement.NumericsOne.
+func PrefersReplicas(snapshot Snapshot, spec Spec, d Demand, inFlight int, isShared bool) bool {
 	current := spec.PrefersReplicas
+	if isShared && !current {
+		return false
+	}
 	spec.PrefersReplicas, spec.Cache = false, &CacheUse{ClaimedAt: 1, Demand: d}
 	snapshot.Specs = append(slices.DeleteFunc(slices.Clone(snapshot.Specs), func(s Spec) bool { return s.Name == spec.Name }), spec)
 	grouped := Propose(snapshot, spec)
@@ -36,8 +46,19 @@ func PrefersReplicas(snapshot Snapshot, spec Spec, d Demand, inFlight int) bool 
 	}
 	w := newReconciler(snapshot)
 	isLoaded := w.stored[spec.Name].hasStages()
+	from, to := &grouped.Plan, &whole.Plan
+	if current {
+		from, to = to, from
+	}
+	if isLoaded {
+		from = w.stored[spec.Name]
+	}
+	mayChangeClass := (current || d.AnyClass) && !isShared && spec.numerics() != placement.NumericsOne
+	if from.Numerics != to.Numerics && !mayChangeClass {
+		return current
+	}
 	seconds, replicaLoad := w.secondsWithReplicas(&spec, &whole.Plan)
-	apart, together := roundSeconds(seconds, max(d.Ready, 1))/float64(max(d.Ready, 1)), groupSeconds(&grouped.Plan, inFlight)
+	apart, together := workflow.QueueSeconds(seconds, 0, max(d.Ready, 1), 0)/float64(max(d.Ready, 1)), groupSeconds(&grouped.Plan, inFlight)
 	repays := func(before, after, load float64) bool {
 		return after*(1+minRegroupGain) <= before && (before-after)*float64(d.Expected) >= load
 	}
@@ -50,8 +71,7 @@ func PrefersReplicas(snapshot Snapshot, spec Spec, d Demand, inFlight int) bool 
 	if current {
 		return !repays(apart, together, reload(&grouped.Plan))
 	}
-	keepsClass := d.AnyClass || whole.Plan.Numerics == grouped.Plan.Numerics
-	return keepsClass && replicaLoad > 0 && repays(together, apart, reload(&whole.Plan)+replicaLoad)
+	return replicaLoad > 0 && repays(together, apart, reload(&whole.Plan)+replicaLoad)
 }
 
 // groupSeconds returns the seconds per forward of a grouped plan. Only the forwards of one run

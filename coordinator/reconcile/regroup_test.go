@@ -3,7 +3,11 @@
 
 package reconcile
 
-import "testing"
+import (
+	"testing"
+
+	"github.com/distorch/distorch/placement"
+)
 
 // newGroupCluster returns two equal PCs that share the tokens of the claimed cache entry d.
 func newGroupCluster(t *testing.T) *cluster {
@@ -52,8 +56,42 @@ func TestGroupGivesWayToReplicas(t *testing.T) {
 		if tc.change != nil {
 			tc.change(c)
 		}
-		if got := PrefersReplicas(c.snapshot, c.snapshot.Specs[0], tc.demand, 1); got != tc.want {
+		if got := PrefersReplicas(c.snapshot, c.snapshot.Specs[0], tc.demand, 1, false); got != tc.want {
 			t.Errorf("%s: it prefers replicas: %v; the plan takes %+v", tc.name, got, c.plan("d").Forecast)
+		}
+	}
+}
+
+func TestSwitchProtectsOtherClientsAndTheNumericsClass(t *testing.T) {
+	t.Parallel()
+	for _, tc := range []struct {
+		name                                 string
+		current, isShared, changesClass, one bool
+		want                                 bool
+	}{
+		{name: "a queue changes the class", changesClass: true, want: true},
+		{name: "not with numerics one", changesClass: true, one: true},
+		{name: "numerics one within a class", one: true, want: true},
+		{name: "another client uses the group", isShared: true},
+		{name: "the group returns for two clients", current: true, isShared: true},
+		{name: "not in another class", current: true, isShared: true, changesClass: true, want: true},
+		{name: "nor with numerics one", current: true, one: true, changesClass: true, want: true},
+		{name: "but for a single client", current: true, changesClass: true},
+	} {
+		c, d := newGroupCluster(t), Demand{Ready: 8, Expected: 1600, AnyClass: true}
+		if tc.current {
+			c.setPrefersReplicas(true)
+			c.settle(t)
+			d = Demand{Ready: 1, Expected: 2000}
+		}
+		if tc.changesClass {
+			c.plan("d").Numerics = "equals one device (another class)"
+		}
+		if tc.one {
+			c.snapshot.Specs[0].Numerics = string(placement.NumericsOne)
+		}
+		if got := PrefersReplicas(c.snapshot, c.snapshot.Specs[0], d, 1, tc.isShared); got != tc.want {
+			t.Errorf("%s: it prefers replicas: %v", tc.name, got)
 		}
 	}
 }

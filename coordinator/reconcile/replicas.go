@@ -7,7 +7,6 @@ import (
 	"cmp"
 	"fmt"
 	"maps"
-	"math"
 	"slices"
 	"strings"
 
@@ -253,6 +252,8 @@ func (s *replicaSet) yieldReason(spec *Spec, p *Plan, r Replica) string {
 		return ""
 	case s.leaveReason(n) != "":
 		return s.leaveReason(n)
+	case s.subjectQuarantine(n, spec.ID) != nil:
+		return "node " + n.Name + " failed: " + s.subjectQuarantine(n, spec.ID).Why
 	case !s.hasMemoryFor(spec, r):
 		return "its memory is needed"
 	}
@@ -408,27 +409,26 @@ func (d Demand) isWorth(present []float64, added []*Plan) bool {
 	for _, p := range added {
 		load = max(load, each+p.Forecast.Load)
 	}
-	before, after := roundSeconds(present, d.Ready), roundSeconds(withSecondsOf(present, added), d.Ready)
+	before, after := workflow.QueueSeconds(present, 0, d.Ready, 0), workflow.QueueSeconds(withSecondsOf(present, added), 0, d.Ready, 0)
 	gain := 1 - after/before
 	remaining := before*float64(d.Expected)/float64(d.Ready) - load
 	return gain >= minReplicaGain && gain*remaining >= load
 }
 
-// roundSeconds returns how long replicas take for a number of forwards, if each forward goes to the
-// replica that finishes it first (list scheduling).
-func roundSeconds(seconds []float64, forwards int) (last float64) {
-	busy := make([]float64, len(seconds))
-	for range forwards {
-		best := 0
-		last = math.Inf(1)
-		for i, s := range seconds {
-			if busy[i]+s < last {
-				best, last = i, busy[i]+s
-			}
-		}
-		busy[best] = last
+// DelaysReplicas reports whether the demand for a deployment would get a further replica if its next plan
+// were abandoned. That plan takes over only when the deployment is idle, so its devices would stay unused
+// until the demand ends.
+func DelaysReplicas(snapshot Snapshot, deployment string) bool {
+	w := newReconciler(snapshot)
+	delete(w.nexts, deployment)
+	i := slices.IndexFunc(w.specs, func(s Spec) bool { return s.Name == deployment })
+	if i < 0 {
+		return false
 	}
-	return last
+	s := w.newReplicaSet()
+	before := len(s.replicas[deployment])
+	s.grow(&w.specs[i])
+	return len(s.replicas[deployment]) > before
 }
 
 // Displaced returns the amendments that remove the replicas whose memory a plan needs. They must be

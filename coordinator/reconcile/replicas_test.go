@@ -194,6 +194,19 @@ func TestReplicasAreRemoved(t *testing.T) {
 	}
 }
 
+func TestRefusingReplicaGivesWayToAnotherPC(t *testing.T) {
+	t.Parallel()
+	c := newReplicaCluster(t, "b", "c")
+	c.setDemand("d", Demand{Ready: 2, Expected: 400})
+	if c.settle(t); c.replicaNodes("d") != "b" {
+		t.Fatalf("replicas on %q", c.replicaNodes("d"))
+	}
+	c.snapshot.Blames = []Blame{{Node: "n-b", Incarnation: "b1", Peer: c.plan("d").DeploymentID, Why: "it lacks an operation"}}
+	if c.settle(t); c.replicaNodes("d") != "c" || c.plan("d").Epoch != 1 {
+		t.Errorf("after the refusal: replicas on %q in epoch %d", c.replicaNodes("d"), c.plan("d").Epoch)
+	}
+}
+
 func TestReplicasOutliveTheirPlan(t *testing.T) {
 	t.Parallel()
 	c := newReplicaCluster(t, "b")

@@ -31,6 +31,8 @@ type (
 		Link    Link
 		Attempt Attempt
 		Forward Forward
+		// IsBackup means that another attempt of the forward is still in flight, and overdue.
+		IsBackup bool
 	}
 	// Drop cancels an attempt at one member of a stage.
 	Drop struct {

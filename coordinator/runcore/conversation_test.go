@@ -24,7 +24,7 @@ import (
 //	tick N [NODE...]: of which these answer pings
 //	ok NODE...: they answer what they were asked last, attach or ping; apart NODE: only a ping beside its session
 //	silent, refused, restarted, unready NODE: its session or the attach ends; misses NODE PEER: as it does not reach a peer
-//	arrived, done, failed, unreached NODE: about the newest attempt; output [ATTEMPT]: all of it arrives
+//	arrived, done, failed, declined, unreached NODE: about the newest attempt; output [ATTEMPT]: all of it arrives
 //	without [CLASS]: from here on stages are computed without somebody who shares them, in that class; or by all again
 func TestConversations(t *testing.T) {
 	datadriven.Walk(t, "testdata/conversations", func(t *testing.T, path string) {
@@ -188,8 +188,8 @@ func (s *script) event(cmd string, w []string, options map[string]string) Event 
 		return Done{link, s.try, s.without}
 	case "unreached":
 		return Unreached{link, s.try}
-	case "failed":
-		return Failed{link, s.try, "out of memory"}
+	case "failed", "declined":
+		return Failed{link, s.try, "out of memory", cmd == "declined"}
 	}
 	return nil
 }

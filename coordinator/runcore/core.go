@@ -301,6 +301,7 @@ func (c *Core) dispatch() {
 	}
 	c.removePlans(func(o *plan) bool { return o.Epoch < first.Epoch && !o.hasInFlight() })
 	c.startQueued(first.Epoch)
+	c.startBackups()
 	if first.Epoch == c.newestEpoch() {
 		c.refuseUnsupported(first)
 		c.refuseUnbindable()

@@ -116,6 +116,9 @@ type (
 		Link    Link
 		Attempt Attempt
 		Why     string
+		// IsRefusal means that an on-demand replica does not accept the forward's graph. The forward goes
+		// to another pipeline, and this does not count as a failure.
+		IsRefusal bool
 	}
 )
 

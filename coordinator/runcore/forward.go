@@ -50,6 +50,11 @@ type forward struct {
 	failures     int      // Failed events in the epoch of the latest attempt
 	lastFailedOn *plan    // pipeline to avoid on a retry
 	stalls       int      // number of stall timeouts
+	refusedBy    []*plan  // on-demand replicas that do not accept its graph
+
+	backup    *forward // its backup in flight, or nil
+	hadBackup bool     // the latest attempt has got its one backup
+	original  *forward // set in a backup, which has no calls and is not in Core.forwards
 }
 
 type call struct {
@@ -101,13 +106,16 @@ func (c *Core) startAttempt(f *forward, p *plan, slot int) {
 	if f.run.lastPipeline[f.Branch%trackedBranches] = p.Pipeline + 1; !p.OtherClass { // other rows of the run stay in their class
 		f.run.lastClass = p.Class
 	}
+	if !p.hasInFlight() {
+		p.busySince = c.now
+	}
 	p.seq[slot]++
 	p.inFlight[slot], p.abandoned[slot] = f, false
 	f.plan, f.attempt, f.lastProgress, f.missingParts, f.unfinished, f.class = p, Attempt{p.Epoch, p.Pipeline, slot, p.seq[slot]}, c.now, nil, slices.Clone(p.links), ""
-	f.attempts++
+	f.attempts, f.hadBackup = f.attempts+1, false
 	for _, l := range p.links {
 		if l.Stage == 0 {
-			c.emit(Write{l.Link, f.attempt, f.Forward})
+			c.emit(Write{l.Link, f.attempt, f.Forward, f.original != nil})
 		}
 		if l.Stage == len(p.Stages)-1 {
 			f.missingParts = append(f.missingParts, l.Node)
@@ -155,7 +163,12 @@ func (c *Core) answerIfComplete(f *forward) {
 // answer returns a forward's output to its callers. If an exact forward was computed with the wrong
 // numerics class, it is retried or refused instead.
 func (c *Core) answer(f *forward) {
+	if f.original != nil {
+		f = c.adoptBackup(f)
+	}
+	c.cancelBackup(f)
 	r, p := f.run, f.plan
+	p.lastRun, p.lastTicks, p.busySince, p.wasOvertaken = r, c.now-p.busySince, c.now, false
 	if f.binding.Only {
 		p.avoidUntil = max(p.avoidUntil, c.now+reservationTime)
 	}
@@ -183,9 +196,14 @@ func (c *Core) answer(f *forward) {
 }
 
 // retryOrFail handles an error that affects only this forward. It retries the forward, preferably
-// on another pipeline, and refuses it after maxFailures failures.
+// on another pipeline, and refuses it after maxFailures failures. A failed backup is only cancelled.
 func (c *Core) retryOrFail(f *forward, e Failed) {
 	f.plan.avoidUntil = c.now + failureBackoff
+	if e.IsRefusal || f.original != nil {
+		f.refusedBy = append(f.refusedBy, f.plan)
+		c.requeue(f)
+		return
+	}
 	if f.failures++; f.failures < maxFailures {
 		f.lastFailedOn = f.plan
 		c.requeue(f)
@@ -210,8 +228,11 @@ func (c *Core) requeueAll(p *plan) {
 }
 
 // requeue cancels a forward's attempt and frees its slot. The forward is queued again, and dispatch
-// retries it when a pipeline is available.
+// retries it when a pipeline is available. A backup ends instead.
 func (c *Core) requeue(f *forward) {
+	if c.cancelBackup(f); f.original != nil {
+		f.original.backup = nil
+	}
 	for _, l := range f.plan.links {
 		if l.state == up {
 			c.emit(Drop{l.Link, f.attempt})

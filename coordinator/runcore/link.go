@@ -217,9 +217,11 @@ func (c *Core) reportSuspect(l *link, b Blame) {
 // handleReceiving restarts the stall timeout of all forwards on a pipeline. One of them is sending
 // its output, and the outputs of the others wait for the same connection.
 func (c *Core) handleReceiving(e Receiving) {
-	for _, f := range c.forwards {
-		if f.plan != nil && f.plan.Epoch == e.Epoch && f.plan.Pipeline == e.Pipeline {
-			f.lastProgress = c.now
+	for _, p := range c.plans {
+		for _, f := range p.inFlight {
+			if f != nil && p.Epoch == e.Epoch && p.Pipeline == e.Pipeline {
+				f.lastProgress = c.now
+			}
 		}
 	}
 }

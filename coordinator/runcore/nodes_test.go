@@ -289,7 +289,7 @@ func (w *world) compute(out output) {
 				hangs = true
 				continue
 			case out.forward.Inputs[0] == 'p', w.broken[x] > w.now:
-				w.say(x, Failed{l, try, "it cannot be computed"}, took)
+				w.say(x, Failed{Link: l, Attempt: try, Why: "it cannot be computed"}, took)
 			case peer >= 0:
 				w.say(x, Unreached{l, try}, took+15)
 			default:

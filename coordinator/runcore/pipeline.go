@@ -41,7 +41,7 @@ func (c *Core) bestPipeline(f *forward) (best *plan) {
 // canTake reports whether a pipeline meets a forward's needs, and has its numerics class if it is exact.
 func (c *Core) canTake(p *plan, f *forward) bool {
 	hasClass := !f.Exact || f.run.class == "" || f.run.beganDegraded == p || c.mayProduce(p, f.run.class)
-	return hasClass && p.unmetNeed(f.needs) == ""
+	return hasClass && p.unmetNeed(f.needs) == "" && !slices.Contains(f.refusedBy, p)
 }
 
 // degradedRetryDelay is the number of ticks after which a pipeline that answered without one of its

@@ -66,6 +66,7 @@ func (w *world) place() {
 		if p.Pipeline, p.Takes, p.Every = i, w.IntN(9), w.IntN(9); i > 0 && w.IntN(2) == 0 {
 			p.Class = names[w.IntN(2)]
 		}
+		p.OnDemand = len(w.plans[epoch]) > 0 && p.Class == n.Class && w.seed%3 > 0
 		if p.Stages = w.stagesOf(among); len(p.Stages) > 0 {
 			w.plans[epoch] = append(w.plans[epoch], p)
 		}

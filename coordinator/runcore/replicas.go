@@ -34,6 +34,12 @@ type replicaState struct {
 	cost       float64 // measured cost divided by the forecast; 0: measured less than twice
 	lastCost   float64 // the same, of the latest measurement alone
 	measuredAt int     // Core.measurements at its latest measurement
+	busySince  int     // tick at which it began its oldest forward in flight
+	lastRun    *run    // of its latest answer
+	lastTicks  int     // for which it was busy with that answer
+	// wasOvertaken means that a backup has finished first since that answer. Its speed is then unknown, so
+	// its forwards get their backups without delay.
+	wasOvertaken bool
 }
 
 // retire removes a pipeline that has left its plan, and requeues its forwards.

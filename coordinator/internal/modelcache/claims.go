@@ -58,8 +58,9 @@ type Cache struct {
 	holds   holds.Table
 	records map[string]*pb.ClaimRecord // by entry: stored, or about to be
 	demands map[demandKey]timedDemand
-	serial  uint64           // makes each claim differ from earlier ones on its entry
-	usedAt  map[string]int64 // by entry: the newest revision at which any coordinator claimed it
+	users   map[userKey]time.Time // the latest request
+	serial  uint64                // makes each claim differ from earlier ones on its entry
+	usedAt  map[string]int64      // by entry: the newest revision at which any coordinator claimed it
 }
 
 // New returns a cache without holds.
@@ -67,7 +68,7 @@ func New(cfg Config) (*Cache, error) {
 	lease, err := cfg.Store.NewLease(store.LeaseConfig{TTL: ClaimTTL})
 	return &Cache{
 		Config: cfg, lease: lease, process: rand.Text(), wake: make(chan struct{}, 1),
-		records: map[string]*pb.ClaimRecord{}, usedAt: map[string]int64{}, demands: map[demandKey]timedDemand{},
+		records: map[string]*pb.ClaimRecord{}, usedAt: map[string]int64{}, demands: map[demandKey]timedDemand{}, users: map[userKey]time.Time{},
 	}, err
 }
 

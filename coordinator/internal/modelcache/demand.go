@@ -6,6 +6,7 @@ package modelcache
 import (
 	"maps"
 	"math/bits"
+	"slices"
 	"time"
 
 	"github.com/distorch/distorch/coordinator/internal/holds"
@@ -39,6 +40,28 @@ func (cl *Cache) SetDemand(spec *pb.DeploymentSpec, client string, d *pb.Demand,
 	cl.update(func(*holds.Table) {
 		cl.demands[demandKey{EntryName(spec), client, d.GetAnyClass()}] = timedDemand{rounded, now.Add(demandLifetime)}
 	})
+}
+
+// sharingTime is how long a client counts as a user of an entry after its latest request for it.
+const sharingTime = 10 * time.Minute
+
+type userKey struct{ entry, client string }
+
+// RecordUse records that a client requests a deployment, and reports whether another client uses it too.
+// The clients of other coordinators count only while they claim it.
+func (cl *Cache) RecordUse(st *store.State, spec *pb.DeploymentSpec, client string, now time.Time) (isShared bool) {
+	entry := EntryName(spec)
+	clients, _ := cl.claimants(st, entry)
+	cl.mu.Lock()
+	defer cl.mu.Unlock()
+	maps.DeleteFunc(cl.users, func(_ userKey, at time.Time) bool { return now.Sub(at) > sharingTime })
+	cl.users[userKey{entry, client}] = now
+	for user := range cl.users {
+		if user.entry == entry {
+			clients = append(clients, user.client)
+		}
+	}
+	return slices.ContainsFunc(clients, func(other string) bool { return other != client })
 }
 
 // roundDown keeps the three highest bits of a count, so that a countdown rarely rewrites the claim.
@@ -83,6 +106,11 @@ func largerDemand(a, b *pb.Demand) *pb.Demand {
 		return b
 	}
 	return a
+}
+
+// HasDemand reports whether a client has independent work for a deployment.
+func HasDemand(st *store.State, spec *pb.DeploymentSpec) bool {
+	return claimedDemand(st, EntryName(spec)).Ready > 1
 }
 
 // claimedDemand returns the largest demand that any coordinator has stored for an entry.

@@ -10,6 +10,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/distorch/distorch/proto/distorch/v1"
+	"github.com/distorch/distorch/store"
 )
 
 func TestLargestDemandCountsUntilItExpires(t *testing.T) {
@@ -22,6 +23,30 @@ func TestLargestDemandCountsUntilItExpires(t *testing.T) {
 		got := cl.largestDemands(start.Add(time.Duration(i+1) * demandLifetime))
 		if !proto.Equal(got["d"], want) || len(got) > 1 {
 			t.Errorf("after %d lifetimes the demands are %v, want %v", i+1, got, want)
+		}
+	}
+}
+
+func TestEntryIsSharedWhileAnotherClientUsesIt(t *testing.T) {
+	cl := &Cache{Config: Config{Self: "one"}, users: map[userKey]time.Time{}}
+	st := &store.State{Claims: map[store.NodeOf]store.Entry[*pb.ClaimRecord]{
+		{Of: "claimed", Node: "two"}: {Value: &pb.ClaimRecord{Clients: []string{"attic"}}},
+	}}
+	for i, use := range []struct {
+		entry, client string
+		at            time.Duration
+		want          bool
+	}{
+		{"d", "den", 0, false},
+		{"d", "den", 0, false},
+		{"other", "attic", 0, false},
+		{"claimed", "den", 0, true},
+		{"d", "attic", time.Minute, true},
+		{"d", "den", sharingTime, true},
+		{"d", "den", sharingTime + 2*time.Minute, false},
+	} {
+		if got := cl.RecordUse(st, &pb.DeploymentSpec{Name: use.entry}, use.client, time.Unix(0, 0).Add(use.at)); got != use.want {
+			t.Errorf("use %d, %+v: shared is %v", i, use, got)
 		}
 	}
 }

@@ -9,6 +9,7 @@ package monitor
 
 import (
 	"context"
+	"crypto/rand"
 	"log/slog"
 	"sync"
 	"time"
@@ -49,7 +50,7 @@ type Config struct {
 type Monitor struct {
 	Config
 	// Reports queues the reported failures for Run.
-	Reports chan health.Report
+	Reports chan health.Event
 
 	mu      sync.Mutex
 	core    *health.Detector
@@ -58,16 +59,24 @@ type Monitor struct {
 
 // New returns a monitor that knows no node yet.
 func New(cfg Config) *Monitor {
-	return &Monitor{Config: cfg, Reports: make(chan health.Report, 256), core: health.New(), expired: map[string]string{}}
+	return &Monitor{Config: cfg, Reports: make(chan health.Event, 256), core: health.New(), expired: map[string]string{}}
 }
 
 // Observe passes a new state to the failure detector.
 func (m *Monitor) Observe(st *store.State) { m.step(quarantine.Cluster(st)) }
 
 // Report queues a reported failure and returns at once.
-func (m *Monitor) Report(r health.Report) {
+func (m *Monitor) Report(r health.Report) { m.enqueue(r) }
+
+// ReportRefusal queues the report that a node's on-demand replica refuses the work of a deployment. The
+// node is quarantined for that deployment, as after a failed load. It does not block.
+func (m *Monitor) ReportRefusal(k health.Key, incarnation, reason string) {
+	m.enqueue(health.Failure{Key: k, Kind: health.Load, Incarnation: incarnation, Attempt: rand.Text(), Reason: reason})
+}
+
+func (m *Monitor) enqueue(e health.Event) {
 	select {
-	case m.Reports <- r:
+	case m.Reports <- e:
 	default: // the queue is full, and a lasting fault is reported again
 	}
 }

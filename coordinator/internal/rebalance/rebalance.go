@@ -18,6 +18,7 @@ import (
 	"time"
 
 	"github.com/distorch/distorch/coordinator/internal/convert"
+	"github.com/distorch/distorch/coordinator/internal/modelcache"
 	"github.com/distorch/distorch/coordinator/internal/monitor"
 	"github.com/distorch/distorch/coordinator/internal/quarantine"
 	"github.com/distorch/distorch/coordinator/internal/records"
@@ -148,6 +149,9 @@ func (m *Mover) Advance(ctx context.Context, st *store.State, name string) error
 			loaded = false
 		}
 	}
+	if stays && !leaves && yieldsToDemand(st, name) && reconcile.DelaysReplicas(m.Snapshot(st), name) {
+		stays, why = false, "a batch or a queue gains more from a replica"
+	}
 	w := m.usageOf(ctx, st, name, false)
 	if !stays {
 		w.Backoff = backoff.Next(w.Backoff)
@@ -169,6 +173,13 @@ func (m *Mover) Advance(ctx context.Context, st *store.State, name string) error
 	w.notBefore = time.Now().Add(cooldown)
 	m.emitMove(written.Value, leaves)
 	return nil
+}
+
+// yieldsToDemand reports whether a faster plan could take over only after the independent work that a
+// client has for the deployment. Replicas can use its devices meanwhile.
+func yieldsToDemand(st *store.State, name string) bool {
+	spec := st.Specs[name].Value
+	return spec.GetRebalance() != reconcile.RebalanceLive && modelcache.HasDemand(st, spec)
 }
 
 func (m *Mover) emitMove(p *pb.Plan, left bool) {
@@ -295,7 +306,7 @@ func (m *Mover) shouldMove(ctx context.Context, st *store.State, name string, b 
 	if mode == "" && (!b.Keeps(&now) || b.Joins(&now) && !asksForSequenceParallelism(st.Specs[name].Value)) || !b.Beside && !b.Grows && mode == reconcile.RebalanceLive || !b.Pays(m.usageOf(ctx, st, name, true).steps) {
 		return false
 	}
-	return b.Beside || b.Grows || m.isIdle(ctx, st, name)
+	return b.Grows || (b.Leaves != "" || !yieldsToDemand(st, name)) && (b.Beside || m.isIdle(ctx, st, name))
 }
 
 // asksForSequenceParallelism reports whether a spec asks for nodes that each hold all weights and
