@@ -469,12 +469,22 @@ class Request:
             "branch": str(self.branch),
             "deadline_ms": str(int(deadline * 1e3)),
         }
-        body = wire.pack(tensors, {**common, **metadata})
-        row = self.of.row_of(self.branch)
-        headers = {"Content-Type": "application/octet-stream", **self.of.headers, **self.of.routing.route(self.target, row)}
         timeout = deadline + SILENCE_SECONDS
-        tensors, said = self.client.call("POST", path, body, headers, timeout, PATIENCE_SECONDS, self.call, wire.read)
-        parts = self._read(tensors)
+
+        def send(routed: dict, changed: dict, call: Call) -> tuple[dict, dict]:
+            body = wire.pack(tensors, {**common, **metadata, **changed})
+            headers = {"Content-Type": "application/octet-stream", **self.of.headers, **routed}
+            return self.client.call("POST", path, body, headers, timeout, PATIENCE_SECONDS, call, wire.read)
+
+        def repeat(routed: dict, branch: int, call: Call) -> tuple[dict, int]:
+            outputs, said = send(routed, {"id": uuid.uuid4().hex, "branch": str(branch)}, call)
+            return said, sum(t.nbytes for t in self._read(outputs))
+
+        row = self.of.row_of(self.branch)
+        headers = self.of.routing.route(self.target, row)
+        with self.of.routing.measuring(self.target, repeat):
+            outputs, said = send(headers, {}, self.call)
+        parts = self._read(outputs)
         self.of.take(said, time.monotonic() - begin)
         self.of.routing.record(self.target, row, headers, said, sum(t.nbytes for t in parts))
         return parts

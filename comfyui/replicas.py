@@ -10,6 +10,7 @@ replica that finishes it first, within the numerics class of the first replica. 
 from __future__ import annotations
 
 import collections
+import contextlib
 import dataclasses
 import json
 import logging
@@ -18,9 +19,12 @@ import threading
 import time
 import urllib.parse
 import weakref
+from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
+from .client import Call
 from .errors import ClusterError
+from .wire import Malformed
 
 log = logging.getLogger("distorch")
 
@@ -31,8 +35,12 @@ MAX_SIZES = 8  # output sizes of a deployment whose measurements are kept
 SAMPLES = 3  # the fastest of so many forwards counts, because the first ones are slow
 # A row cannot leave a replica of another class, so that replica counts as this much slower than expected.
 OTHER_CLASS_MARGIN = 1.1
+TRIALS = 2  # forwards that one run repeats on a replica to measure it
+TRIAL_BRANCH = (1 << 16) - 1  # the last branch, which no condition gets
 
 Metadata = dict[str, str]
+# Sends a forward again with other headers and another branch. Returns the answer's metadata and output bytes.
+Repeat = Callable[[dict[str, str], int, Call], tuple[Metadata, int]]
 
 
 @dataclasses.dataclass(frozen=True)
@@ -44,6 +52,7 @@ class Replica:
     seconds: float  # per forward
     is_ready: bool
     name: str = ""  # such as den/cuda:1 for a further replica on the PC den
+    is_measured: bool = True  # False: seconds relies on its forecast
 
     @property
     def node(self) -> str:
@@ -129,23 +138,31 @@ class _Deployment:
     def replicas(self) -> list[Replica]:
         """Returns the replicas, with times for the latest size. Unmeasured ones get the others' mean correction."""
         with self._lock:
-            listed, times = self._listed, next(reversed(self._measured.values()), {})
-            factors = {
-                i: min(times[r["name"]]) / r["compute_seconds"]
-                for i, r in enumerate(listed)
-                if r["name"] in times and r["compute_seconds"] > 0
-            }
+            listed = self._listed
+            sizes = [_corrections(listed, times) for times in reversed(self._measured.values())]
+        factors: dict[str, float] = {}
+        for size in sizes:  # an earlier size gives the speeds relative to a replica that was measured with both
+            scale = next((factors[name] / size[name] for name in size if name in factors), None if factors else 1.0)
+            if scale is not None:
+                factors = {**{name: factor * scale for name, factor in size.items()}, **factors}
         usual = statistics.fmean(factors.values()) if factors else 1.0
         return [
             Replica(
                 nodes=tuple(r["nodes"]),
                 numerics=r["numerics_class"],
-                seconds=r["compute_seconds"] * factors.get(i, usual) + r["transfer_seconds"],
+                seconds=r["compute_seconds"] * factors.get(r["name"], usual) + r["transfer_seconds"],
                 is_ready=r["ready"],
                 name=r["name"],
+                is_measured=r["name"] in factors,
             )
-            for i, r in enumerate(listed)
+            for r in listed
         ]
+
+
+def _corrections(listed: list[dict[str, Any]], times: dict[str, collections.deque[float]]) -> dict[str, float]:
+    """Returns the measured time of each replica divided by its forecast."""
+    forecasts = {r["name"]: r["compute_seconds"] for r in listed if r["compute_seconds"] > 0}
+    return {name: min(found) / forecasts[name] for name, found in times.items() if name in forecasts and min(found) > 0}
 
 
 class _Binding(NamedTuple):
@@ -218,9 +235,10 @@ def last_sampling_targets() -> list[Any]:
 def assign_rows(listed: list[Replica], rows: int) -> list[str]:
     """Returns the PC that each row of a batch is bound to, or "" for a row in the first replica's class.
 
-    Each row goes to the replica that finishes it first (list scheduling), so a slow replica may get none.
+    Each row goes to the replica that finishes it first (list scheduling), so a slow replica may get none. A row
+    cannot leave another class, so such a replica gets none until it has been measured: see Routing.measuring.
     """
-    usable = [r for i, r in enumerate(listed) if r.is_ready or i == 0]
+    usable = [r for i, r in enumerate(listed) if i == 0 or r.is_ready and (r.is_measured or r.numerics == listed[0].numerics)]
     names = ["" if r.numerics == listed[0].numerics else r.node for r in usable]
     if not any(names):
         return [""] * rows
@@ -245,6 +263,9 @@ class Routing:
         self._assigned: dict[str, list[str]] = {}  # the result of assign_rows, by deployment
         self._lost: set[str] = set()  # PCs that did not take a bound forward; the run does not return to them
         self._computed: dict[tuple[str, str], set[int]] = {}  # rows, by PC and class
+        self._trials: collections.Counter[tuple[str, str]] = collections.Counter()  # by deployment and replica
+        self._has_answer = False
+        self._is_in_trial = False
 
     def begin_sampling(self) -> None:
         self._is_sampling, _process.sampling_targets = True, []
@@ -288,6 +309,45 @@ class Routing:
         assigned = self._assigned[target.part]
         return assigned[row] if row < len(assigned) == self._rows else ""
 
+    @contextlib.contextmanager
+    def measuring(self, target: Any, repeat: Repeat) -> Iterator[None]:
+        """Surrounds a forward of a batch, and repeats it on an unmeasured replica of another class.
+
+        The run does not wait for this trial, and discards its output. The end of the run cancels it.
+        """
+        call = Call()
+        if node := self._begin_trial(target):
+            threading.Thread(target=self._run_trial, args=(target, node, repeat, call), name="distorch-trial", daemon=True).start()
+        try:
+            yield
+        except BaseException:
+            call.cancel()
+            raise
+
+    def _begin_trial(self, target: Any) -> str:
+        """Returns the replica to try now, or "". The run's first answer fixes its class, so it must not be a trial's."""
+        with self._lock:
+            if self._is_in_trial or not self._has_answer or not self._assigned.get(target.part):
+                return ""
+            listed = list_replicas(target)
+            for r in listed:
+                count = self._trials[target.part, r.node]
+                if r.is_ready and r.numerics != listed[0].numerics and count < TRIALS and (count or not r.is_measured):
+                    self._trials[target.part, r.node], self._is_in_trial = count + 1, True
+                    return r.node
+        return ""
+
+    def _run_trial(self, target: Any, node: str, repeat: Repeat, call: Call) -> None:
+        try:
+            metadata, size = repeat({HEADER: urllib.parse.quote(node), HEADER_ONLY: "1"}, TRIAL_BRANCH, call)
+            if stages := _stages_of(metadata):
+                _deployment_of(target).record(stages[0], size, max(s.seconds for s in stages), is_independent=False)
+        except (ClusterError, Malformed) as e:
+            log.debug("distorch: cannot measure the replica on %s: %s", node, e)
+        finally:
+            with self._lock:
+                self._is_in_trial = False
+
     def record(self, target: Any, row: int, headers: dict[str, str], metadata: Metadata, size: int) -> None:
         """Records the answer to a forward that had these headers. size is the number of its output's bytes."""
         stages = _stages_of(metadata)
@@ -295,6 +355,7 @@ class Routing:
             return
         bound = urllib.parse.unquote(headers.get(HEADER, ""))
         with self._lock:
+            self._has_answer = True
             if bound and not any(bound in (s.node, s.device) for s in stages):
                 self._lost.add(bound)
             elif bound and bound in self._assigned.get(target.part, ()):

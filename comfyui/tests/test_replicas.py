@@ -8,6 +8,7 @@ from __future__ import annotations
 import collections
 import json
 import re
+import threading
 import types
 import unittest
 from typing import Any
@@ -38,6 +39,7 @@ class AssignRows(unittest.TestCase):
             ([("b", "y", 2.0, True)], "--b-"),
             ([("b", "y", 3.9, True)], "----"),  # too close to be sure
             ([("b", "y", 1.0, False)], "----"),
+            ([("b", "y", 1.0, True, "", False)], "----"),  # only forecast
             ([("b", "x", 1.0, True), ("c", "y", 2.0, True)], "----"),
             ([("b", "y", 1.0, True), ("c", "z", 1.5, True)], "-bc-"),
         ):
@@ -53,6 +55,7 @@ class Sampling(case.Connected):
         self.model = self.load(MODEL)
         self.seconds = {"a": 1.0, "b": 1.0}  # of the PCs that are alive
         self.sent: list[tuple[int, str]] = []  # branch and binding of each forward
+        self.trials: list[tuple[int, str]] = []
         self.addCleanup(replicas.bind, "")
         client = self.cluster.client()
         client.call = self.answering_as_replicas(client.call)
@@ -65,7 +68,9 @@ class Sampling(case.Connected):
             body, headers = args[:2]
             bound = headers.get(replicas.HEADER, "")
             header = json.loads(bytes(body[8 : 8 + int.from_bytes(body[:8], "little")]))
-            self.sent.append((int(header["__metadata__"]["branch"]), bound + "!" * (replicas.HEADER_ONLY in headers)))
+            branch = int(header["__metadata__"]["branch"])
+            sent = self.trials if branch == replicas.TRIAL_BRANCH else self.sent
+            sent.append((branch, bound + "!" * (replicas.HEADER_ONLY in headers)))
             node = bound if bound in self.seconds else "a"
             timing = json.dumps({"stages": [{"node_name": node, "device": "cpu", "compute_seconds": self.seconds[node]}]})
             return found[0], {**found[1], "timing": timing, "replica_class": {"a": "x", "b": "y"}[node]}
@@ -81,11 +86,27 @@ class Sampling(case.Connected):
             by_branch[branch].append(bound)
         return sorted(by_branch.values())
 
+    def measure_replicas(self) -> None:
+        """Samples a first batch. Each step waits for the trial that it has started."""
+
+        def await_trial(*_: Any) -> None:
+            for thread in threading.enumerate():
+                if thread.name == "distorch-trial":
+                    thread.join(WAIT_SECONDS)
+
+        self.assertEqual(self.bindings(batch=2, callback=await_trial), [[""] * 3] * 2)
+        self.assertEqual(self.trials, [(replicas.TRIAL_BRANCH, "b!")] * replicas.TRIALS)
+
     def test_rows_stay_in_their_class_and_are_named(self) -> None:
+        self.measure_replicas()
+        self.assertEqual(self.server.demands.get(timeout=WAIT_SECONDS), {"ready": 2, "expected": 6, "any_class": True})
         with self.assertLogs("distorch", "INFO") as logs:
             self.assertEqual(self.bindings(batch=4, cfg=2.0), [[""] * 3] * 4 + [["b"] * 3] * 4)
         self.assertIn("images 2, 4 of the batch ran on b (numerics class y); to repeat that, set run_on to b", str(logs.output))
-        self.assertEqual(self.server.demands.get(timeout=WAIT_SECONDS), {"ready": 8, "expected": 24, "any_class": True})
+        while (sent := self.server.demands.get(timeout=WAIT_SECONDS))["ready"] == 2:
+            pass  # the first batch has repeated its demand
+        self.assertEqual((sent["ready"], sent["any_class"]), (8, True))
+        self.assertEqual(len(self.trials), replicas.TRIALS)
 
     def test_the_conditions_of_one_image_stay_in_one_class(self) -> None:
         self.assertEqual(self.bindings(cfg=2.0), [[""] * 3] * 2)
@@ -95,13 +116,21 @@ class Sampling(case.Connected):
         self.model.model_options["context_handler"] = None
         self.assertEqual(self.bindings(batch=2), [[""] * 3] * 2)
 
-    def test_a_pc_that_was_slower_than_forecast_gets_no_row_of_the_next_batch(self) -> None:
+    def test_a_pc_that_is_slower_than_forecast_gets_no_row(self) -> None:
         self.seconds["b"] = 5.0
-        self.assertEqual(self.bindings(batch=2), [[""] * 3, ["b"] * 3])
+        self.measure_replicas()
         self.assertEqual([r.seconds for r in replicas.list_replicas(self.model.remote.target)], [1.0, 5.0])
         self.assertEqual(self.bindings(batch=2), [[""] * 3] * 2)
 
+    def test_a_measured_speed_holds_for_another_size(self) -> None:
+        self.seconds["b"] = 5.0
+        self.measure_replicas()
+        target, timing = self.model.remote.target, {"stages": [{"node_name": "a", "device": "cpu", "compute_seconds": 3.0}]}
+        replicas.Routing().record(target, 0, {}, {"timing": json.dumps(timing)}, size=1)
+        self.assertEqual([(r.seconds, r.is_measured) for r in replicas.list_replicas(target)], [(3.0, True), (15.0, True)])
+
     def test_a_row_does_not_return_to_a_lost_pc(self) -> None:
+        self.measure_replicas()
         with self.assertLogs("distorch", "INFO") as logs:
             bindings = self.bindings(batch=2, callback=lambda *_: self.seconds.pop("b", None))
         self.assertEqual(bindings, [[""] * 3, ["b", "b", ""]])
