@@ -198,7 +198,14 @@ func (c *Coordinator) shrinkRecorded(ctx context.Context, a *acquisition, header
 
 // proposeTable plans a table with headroom, or one for exactly the wanted graphs if that plan is better.
 func (c *Coordinator) proposeTable(ctx context.Context, a *acquisition, headers blocktables.Headers, roomy *recording.Table) (sized, error) {
-	best, err := c.proposeWorkload(ctx, a.st, blocktables.WithTable(a.want, roomy), a.want.Workload)
+	propose := func(t *recording.Table) (sized, error) {
+		spec := blocktables.WithTable(a.want, t)
+		if a.Spec.GetWorkload().GetInFlight() == 0 {
+			blocktables.SetDefaultInFlight(spec, t)
+		}
+		return c.proposeWorkload(ctx, a.st, spec, spec.Workload)
+	}
+	best, err := propose(roomy)
 	if err != nil || slices.Equal(burden.Count(best.proposals), []int{0, 0, 0, 1}) { // one stage that has all blocks
 		return best, err
 	}
@@ -206,7 +213,7 @@ func (c *Coordinator) proposeTable(ctx context.Context, a *acquisition, headers 
 	if err != nil {
 		return best, &InvalidError{err}
 	}
-	tight, err := c.proposeWorkload(ctx, a.st, blocktables.WithTable(a.want, table), a.want.Workload)
+	tight, err := propose(table)
 	if err != nil || best.isWorseThan(tight) || best.proposals[0].Err != nil {
 		return tight, err
 	}

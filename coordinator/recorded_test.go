@@ -111,7 +111,8 @@ func testAcquireRecorded(t *testing.T) {
 		{"two", "diffusion", recordedtest.Chain{Rows: 256}, "one-diffusion generation 2, 2 in flight, 6 blocks, 1 files"},
 		{"one", "diffusion", recordedtest.Chain{Rows: 64}, "one-diffusion generation 2, 2 in flight, 6 blocks, 1 files"},
 		{"one", "diffusion", recordedtest.Chain{Rows: 64, LoRA: "blob:" + loraDigest}, "one-diffusion generation 3, 2 in flight, 6 blocks, 2 files"},
-		{"one", "vae", recordedtest.Chain{Rows: 64}, "one-vae generation 1, 1 in flight, 1 blocks, 1 files"},
+		{"one", "vae", recordedtest.Chain{Rows: 64}, "one-vae generation 1, 2 in flight, 1 blocks, 1 files"},
+		{"one", "vae", recordedtest.Chain{Rows: 1 << 16}, "one-vae generation 2, 1 in flight, 1 blocks, 1 files"},
 		{"two", "text_encoder", recordedtest.Chain{Rows: 8}, "two-text_encoder generation 1, 1 in flight, 6 blocks, 1 files"},
 		{"one", "text_encoder", recordedtest.Chain{Rows: 30}, "two-text_encoder generation 1, 1 in flight, 6 blocks, 1 files"},
 	} {
@@ -129,8 +130,8 @@ func testAcquireRecorded(t *testing.T) {
 			t.Errorf("step %d: the status has the block table", i)
 		}
 	}
-	if c.changes != 5 {
-		t.Errorf("%d changes were announced, want 5", c.changes)
+	if c.changes != 6 {
+		t.Errorf("%d changes were announced, want 6", c.changes)
 	}
 
 	// An operator deploys it again from its status, which lacks the table.

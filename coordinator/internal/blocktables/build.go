@@ -54,6 +54,20 @@ func CompleteSpec(spec *pb.DeploymentSpec) error {
 	return nil
 }
 
+// maxOverlappedBytes is the size of a forward's inputs and outputs up to which a second slot costs little memory.
+const maxOverlappedBytes = 64 * tensor.MiB
+
+// SetDefaultInFlight sets the number of slots of a VAE or an upscale model whose client has given none. With two,
+// an image or tile is computed while the previous one is transferred. A video has only one.
+func SetDefaultInFlight(spec *pb.DeploymentSpec, t *recording.Table) {
+	if part := spec.Recorded.Part; part != "vae" && part != "upscale_model" || spec.Workload.InFlight > 2 {
+		return
+	}
+	if spec.Workload.InFlight = 2; t.Limits.Inputs+t.Limits.Output > maxOverlappedBytes {
+		spec.Workload.InFlight = 1
+	}
+}
+
 // Files returns the sorted ids of the cluster's files that graphs name, and the SHA-256 of the uploaded ones.
 func Files(graphs []*recording.Graph) (held, uploaded []string) {
 	for _, g := range graphs {
