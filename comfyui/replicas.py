@@ -356,10 +356,12 @@ class Routing:
         bound = urllib.parse.unquote(headers.get(HEADER, ""))
         with self._lock:
             self._has_answer = True
-            if bound and not any(bound in (s.node, s.device) for s in stages):
+            numerics = metadata.get("replica_class", "")
+            is_replaced = any(node == bound and other != numerics for node, other in self._computed)  # by another GPU of the PC
+            if is_replaced or bound and not any(bound in (s.node, s.device) for s in stages):
                 self._lost.add(bound)
             elif bound and bound in self._assigned.get(target.part, ()):
-                self._computed.setdefault((bound, metadata.get("replica_class", "")), set()).add(row)
+                self._computed.setdefault((bound, numerics), set()).add(row)
             is_independent = self._demand is not None and self._demand.ready > 1
         _deployment_of(target).record(stages[0], size, max(s.seconds for s in stages), is_independent)
 

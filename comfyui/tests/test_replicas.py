@@ -55,6 +55,7 @@ class Sampling(case.Connected):
         self.model = self.load(MODEL)
         self.seconds = {"a": 1.0, "b": 1.0}  # of the PCs that are alive
         self.sent: list[tuple[int, str]] = []  # branch and binding of each forward
+        self.classes = {"a": "x", "b": "y"}
         self.trials: list[tuple[int, str]] = []
         self.addCleanup(replicas.bind, "")
         client = self.cluster.client()
@@ -73,7 +74,7 @@ class Sampling(case.Connected):
             sent.append((branch, bound + "!" * (replicas.HEADER_ONLY in headers)))
             node = bound if bound in self.seconds else "a"
             timing = json.dumps({"stages": [{"node_name": node, "device": "cpu", "compute_seconds": self.seconds[node]}]})
-            return found[0], {**found[1], "timing": timing, "replica_class": {"a": "x", "b": "y"}[node]}
+            return found[0], {**found[1], "timing": timing, "replica_class": self.classes[node]}
 
         return answer
 
@@ -135,6 +136,13 @@ class Sampling(case.Connected):
             bindings = self.bindings(batch=2, callback=lambda *_: self.seconds.pop("b", None))
         self.assertEqual(bindings, [[""] * 3, ["b", "b", ""]])
         self.assertIn("image 2 of the batch began on b (numerics class y) and continued in another class", str(logs.output))
+
+    def test_a_replica_that_takes_the_name_of_a_removed_one_is_noticed(self) -> None:
+        self.measure_replicas()
+        with self.assertLogs("distorch", "INFO") as logs:
+            self.bindings(batch=2, callback=lambda *_: self.classes.update(b="z"))
+        self.assertIn("began on b (numerics class y) and continued in another class", str(logs.output))
+        self.assertNotIn("to repeat that", str(logs.output))
 
     def test_a_bound_process_sends_all_rows_to_its_pc(self) -> None:
         replicas.bind("b", strict=True)
