@@ -644,7 +644,7 @@ ORDER = {
     Lost: 20,
     Day: 120,
     farm.Farm: 70,
-    EveryClass: 900,
+    EveryClass: 1200,
 }
 
 
