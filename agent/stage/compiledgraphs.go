@@ -16,24 +16,43 @@ import (
 // maxIdleGraphs bounds the compiled graphs that a stage keeps for later runs.
 const maxIdleGraphs = 4
 
-// graphKey identifies a recorded graph together with its kept inputs.
+// graphKey identifies a recorded graph with its kept inputs, or the dimensions of a hand-written one.
 type graphKey [sha256.Size]byte
 
 func newGraphKey(text []byte, kept []int) graphKey {
 	return sha256.Sum256(fmt.Appendf(nil, "%x %v", sha256.Sum256(text), kept))
 }
 
-// compiledGraph is a recorded graph that is bound to a stage's table and compiled. It holds no
-// device memory.
+func newDimsKey(dims graph.Dims) graphKey {
+	return sha256.Sum256(fmt.Append(nil, dims)) // fmt sorts the keys
+}
+
+// compiledGraph is a graph that is specialised for a request and compiled. It holds no device
+// memory.
 type compiledGraph struct {
 	key      graphKey
 	program  *graph.Program
 	launches []graph.Launch
 	programs []engine.Program
+	splits   *splitPlan // nil unless a forward has asked for the step cache
 }
 
-// idleGraphs is an LRU cache of the compiled graphs of finished runs. Each call of a text encoder or
-// a VAE is a run, and would otherwise parse, bind and compile the same graph again. A graph belongs
+func (g compiledGraph) release() { releasePrograms(slices.Concat(g.programs, g.splits.programs())) }
+
+// releasePrograms frees compiled segments in an engine that keeps them. Without that, a
+// client whose graph differs in every step would exhaust the engine's memory.
+func releasePrograms(programs []engine.Program) {
+	released := map[engine.Program]bool{}
+	for _, p := range programs {
+		if held, ok := p.(interface{ Release() }); ok && !released[p] {
+			released[p] = true
+			held.Release()
+		}
+	}
+}
+
+// idleGraphs is an LRU cache of the compiled graphs of finished runs. Each sampling, and each call of a
+// text encoder or a VAE, is a run that would otherwise compile the same graph again. A graph belongs
 // either to one run or to the cache. The zero value is ready, and it is safe for concurrent use.
 type idleGraphs struct {
 	mu       sync.Mutex
@@ -63,7 +82,7 @@ func (c *idleGraphs) put(g compiledGraph) {
 		c.graphs = slices.Delete(c.graphs, 0, 1)
 	}
 	c.mu.Unlock()
-	releasePrograms(evicted.programs)
+	evicted.release()
 }
 
 // close releases all graphs, including those that are put later.
@@ -73,6 +92,6 @@ func (c *idleGraphs) close() {
 	c.graphs, c.isClosed = nil, true
 	c.mu.Unlock()
 	for _, g := range graphs {
-		releasePrograms(g.programs)
+		g.release()
 	}
 }

@@ -451,3 +451,33 @@ func TestKeepingKeysAndValues(t *testing.T) {
 		st.Close()
 	}
 }
+
+func TestALaterRunCompilesNothing(t *testing.T) {
+	cfg := family(t, filepath.Join("..", "..", "model", "arch", "testdata", "golden", "wan", "flf2v", "model.safetensors"))
+	counter := &compileCounter{Session: session(t, 0)}
+	cfg.Session, cfg.Keeper = counter, &stage.Keeper{}
+	s := newSteps(t, cfg)
+	whole := counter.compiled.Load()
+	if _, err := s.do(t, step{}, nil); err != nil || counter.compiled.Load() == whole {
+		t.Fatalf("the step cache compiled no parts: %v", err)
+	}
+	withParts := counter.compiled.Load()
+	s.runs[0].Close()
+	var err error
+	if s.runs[0], err = s.stage.NewRun(t.Context(), smallest(cfg.Program.Model)); err != nil {
+		t.Fatal(err)
+	}
+	got, err := s.do(t, step{given: 1, x: 1}, nil)
+	s.anew = true
+	want, wantErr := s.do(t, step{run: 1, given: 1, x: 1}, nil)
+	if err != nil || wantErr != nil || !bytes.Equal(got, want) {
+		t.Errorf("the later run has another output: %v, %v", err, wantErr)
+	}
+	if n := counter.compiled.Load() - withParts; n != 0 {
+		t.Errorf("the later run compiled %d segments", n)
+	}
+	ofStage := whole / 3 // the stage and each of its two runs have compiled all segments
+	if s.close(); counter.released.Load() != withParts-ofStage {
+		t.Errorf("%d of the runs' %d programs were released", counter.released.Load(), withParts-ofStage)
+	}
+}

@@ -34,7 +34,7 @@ type Run struct {
 	issued    atomic.Uint64 // the last event on the queue
 	splits    *splitPlan    // nil until the first forward that may use the step cache
 	share     float64       // Result.Share of a forward without the step cache
-	graphKey  *graphKey     // of a recorded graph whose programs outlive the run; nil otherwise
+	graphKey  *graphKey     // under which the programs outlive the run; nil if creating the run failed
 }
 
 // NewRun specialises the stage for a request that fits its workload. The
@@ -43,18 +43,28 @@ func (st *Stage) NewRun(ctx context.Context, dims graph.Dims) (*Run, error) {
 	if st.cfg.Recorded != nil {
 		return nil, errNeedsRecording
 	}
-	p, err := st.cfg.Program.Within(dims)
+	key := newDimsKey(dims)
+	compiled, isCached := st.idleGraphs.take(key)
+	if !isCached {
+		p, err := st.cfg.Program.Within(dims)
+		if err != nil {
+			return nil, err
+		}
+		compiled.program = p
+	}
+	r, err := st.newRun(ctx, compiled)
 	if err != nil {
 		return nil, err
 	}
-	return st.newRun(ctx, compiledGraph{program: p})
+	r.graphKey = &key
+	return r, nil
 }
 
 // newRun returns a run of a program that has the stage's weights. It compiles the stage's launches
 // unless g has them.
 func (st *Stage) newRun(ctx context.Context, g compiledGraph) (_ *Run, err error) {
 	p := g.program
-	r := &Run{stage: st, program: p, launches: g.launches, programs: g.programs, constants: stepcache.Constants{}, share: 1}
+	r := &Run{stage: st, program: p, launches: g.launches, programs: g.programs, splits: g.splits, constants: stepcache.Constants{}, share: 1}
 	defer func() {
 		if err != nil {
 			r.Close()
@@ -136,24 +146,14 @@ func (r *Run) Close() {
 	r.stage.drain(&r.issued)
 	r.cache.Free()
 	r.constants.Free()
+	g := compiledGraph{program: r.program, launches: r.launches, programs: r.programs, splits: r.splits}
 	if r.graphKey != nil {
-		r.stage.idleGraphs.put(compiledGraph{*r.graphKey, r.program, r.launches, r.programs})
+		g.key = *r.graphKey
+		r.stage.idleGraphs.put(g)
 	} else {
-		releasePrograms(r.programs)
+		g.release()
 	}
-	r.programs, r.graphKey = nil, nil
-}
-
-// releasePrograms frees compiled segments in an engine that keeps them. Without that, a
-// client whose graph differs in every step would exhaust the engine's memory.
-func releasePrograms(programs []engine.Program) {
-	released := map[engine.Program]bool{}
-	for _, p := range programs {
-		if held, ok := p.(interface{ Release() }); ok && !released[p] {
-			released[p] = true
-			held.Release()
-		}
-	}
+	r.programs, r.splits, r.graphKey = nil, nil, nil
 }
 
 // Program is the specialisation.

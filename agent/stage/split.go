@@ -47,6 +47,19 @@ type splitPlan struct {
 	compiled map[*graph.Parted]*splitLaunch // nil: whole
 }
 
+// programs returns the compiled parts, some of which may be nil. k may be nil.
+func (k *splitPlan) programs() (all []engine.Program) {
+	if k == nil {
+		return nil
+	}
+	for _, c := range k.compiled {
+		if c != nil {
+			all = append(all, c.once, c.each)
+		}
+	}
+	return all
+}
+
 // planSplits splits the run's launches and compiles the parts.
 func (r *Run) planSplits(ctx context.Context) {
 	names, err := r.program.Steady(r.stage.cfg.Head, r.stage.cfg.FirstBlock)
