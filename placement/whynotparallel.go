@@ -44,7 +44,7 @@ func unshared(p Problem) (why string, advice []string) {
 	slices.Sort(members)
 	switch {
 	case !f.model.divisible():
-		return "the tokens of this model belong together", nil
+		return "this model's blocks cannot be divided by tokens", nil
 	case c.MaxNodes == 1 && len(able) > 1:
 		return "sharing tokens takes 2 nodes and max nodes is 1", []string{"allow 2 nodes"}
 	case len(able) < leastTeam:

@@ -118,7 +118,7 @@ func (q *Question) comparePlaced(placed Placed, r Request) *workflow.Comparison 
 	alone, _ := placed.Baseline.OnNode(node.ID).Compare(q.stepObjective(), placed.Plan.StepSeconds)
 	c := workflow.NewComparison(placed.workflowCluster(), q.workflowRequest(&placed, r), node.Label(), alone)
 	if c != nil {
-		c.Text, c.IsNodeAssumed, c.Precision = c.Sentence(r.noun()), isAssumed || q.ComfyUINodeAssumed, string(cmp.Or(placed.Setup.Precision, kernels.Exact))
+		c.IsNodeAssumed, c.Precision = isAssumed || q.ComfyUINodeAssumed, string(cmp.Or(placed.Setup.Precision, kernels.Exact))
 	}
 	return c
 }
@@ -174,5 +174,5 @@ func (p *Placed) workflowCluster() workflow.Cluster {
 
 func (q *Question) workflowRequest(placed *Placed, r Request) workflow.Request {
 	words, _, _ := ParseWorkload(r.Workload) // the source has accepted it
-	return workflow.Request{Model: q.Usual.Published, Words: words, Steps: r.Steps, IsQuantised: placed.Setup.Work.Model.Quantised}
+	return workflow.Request{Model: q.Usual.Published, Words: words, Steps: r.Steps, Noun: r.noun(), IsQuantised: placed.Setup.Work.Model.Quantised}
 }

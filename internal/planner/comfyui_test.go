@@ -7,6 +7,7 @@ import (
 	"flag"
 	"fmt"
 	"math"
+	"regexp"
 	"slices"
 	"strings"
 	"testing"
@@ -77,6 +78,9 @@ func TestNoPairOfGPUsLoses(t *testing.T) {
 		counts[fmt.Sprint("keep ", c.Keep)]++
 		if share < 0.9 {
 			counts["queue below 0.9"]++
+			if c.Alone.LoadSeconds == 0 && c.Alone.ImageSeconds > 2 {
+				r.Errorf("a queue has %.2f of both speeds, although ComfyUI's GPU holds all parts and an image takes %.1f s", share, c.Alone.ImageSeconds)
+			}
 			if *listExceptions {
 				t.Logf("%.2f %s %v %s, ComfyUI alone takes %.1f s and %.1f s, keep %v, %v", share, model, pair, nic, 1/speeds[0], 1/speeds[1], c.Keep, c.Distorch)
 			}
@@ -85,6 +89,22 @@ func TestNoPairOfGPUsLoses(t *testing.T) {
 	t.Log(counts)
 	if kept := counts[fmt.Sprint("keep ", workflow.Roles())]; kept > counts["all"]/2 {
 		t.Errorf("in %d of %d cases the speed holds only because all parts stay inside ComfyUI", kept, counts["all"])
+	}
+}
+
+// TestShortImagesKeepTheGainOfAQueue: the text encoder stays loaded in ComfyUI, so one image is within the limit.
+func TestShortImagesKeepTheGainOfAQueue(t *testing.T) {
+	c := compare(t, "flux2-klein-9b-fp8", household(t, "1gbps", "a100-40g-pcie", "rtx3090"))
+	if !slices.Contains(c.Keep, workflow.TextEncoder) || c.Distorch.LoadSeconds != 0 || c.Speedup < 0.97 || c.QueueSpeedup < 1.2 {
+		t.Errorf("%+v", c)
+	}
+}
+
+func TestVerdictNamesAQueuesGainThatCostsOneImageTooMuch(t *testing.T) {
+	c := compare(t, "flux2-klein-9b-fp8", household(t, "1gbps", "mi300x", "rtx5090"))
+	want := regexp.MustCompile(`moving all loaders makes a queue \d+ % faster, but one image \d+ % slower`)
+	if !slices.Equal(c.Keep, workflow.Roles()) || !want.MatchString(c.Text) {
+		t.Errorf("keep %v: %s", c.Keep, c.Text)
 	}
 }
 

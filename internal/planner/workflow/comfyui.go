@@ -74,7 +74,7 @@ func (c ComfyUI) layout() *Layout {
 
 // loadSeconds returns the loading time of one round through parts that share the GPU. Only as many weights as
 // necessary are evicted. They return from RAM, or from disk as far as RAM cannot hold all parts. With isFlushed, an
-// agent computes on this GPU, and the node pack unloads all of ComfyUI's parts before that.
+// agent loads a part on this GPU in every round, and the node pack unloads all of ComfyUI's parts before that.
 func (c ComfyUI) loadSeconds(parts []LocalPart, isFlushed bool) float64 {
 	var weights, limits []float64
 	total := 0.0
@@ -116,7 +116,7 @@ func (c ComfyUI) withLocalParts(cluster Layout, kept []Role) Layout {
 	}
 	slices.SortStableFunc(l.Parts, func(a, b Location) int { return slices.Index(Roles(), a.Role) - slices.Index(Roles(), b.Role) })
 	if len(kept) > 0 {
-		seconds := c.loadSeconds(sharing, agent.Weights > 0)
+		seconds := c.loadSeconds(sharing, agent.Weights > 0 && cluster.LoadSeconds > 0)
 		l.LoadSeconds, l.ImageSeconds = l.LoadSeconds+seconds, l.ImageSeconds+seconds
 	}
 	return l

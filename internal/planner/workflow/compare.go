@@ -29,7 +29,7 @@ const (
 
 // Comparison is the forecast for one ComfyUI with the cluster against the same ComfyUI alone.
 type Comparison struct {
-	Text          string `json:"text"` // see [Comparison.Sentence]
+	Text          string `json:"text"` // one sentence
 	Node          string `json:"comfyui_node"`
 	IsNodeAssumed bool   `json:"comfyui_node_assumed"`
 	Precision     string `json:"precision"` // of the loader
@@ -50,8 +50,8 @@ type Comparison struct {
 
 // Compare decides which parts of a workflow stay inside ComfyUI, places the others with [Place], and compares the
 // result with ComfyUI alone. It weighs one image and a queue equally. The result is nil if neither the cluster nor
-// ComfyUI can run the workflow. The caller sets Text, IsNodeAssumed and Precision.
-func Compare(p Problem, c ComfyUI) *Comparison {
+// ComfyUI can run the workflow. noun is "image" or "video". The caller sets IsNodeAssumed and Precision.
+func Compare(p Problem, c ComfyUI, noun string) *Comparison {
 	p.Parts = slices.Clone(p.Parts)
 	var roles []Role
 	for i := range p.Parts {
@@ -59,6 +59,7 @@ func Compare(p Problem, c ComfyUI) *Comparison {
 	}
 	p.Replica = cachedReplicas(p.Replica)
 	var best *Comparison
+	var allMoved *Layout
 	alone := c.layout()
 	if alone != nil {
 		best = &Comparison{Keep: roles, QueueDevices: []Device{c.device()}, Distorch: *alone}
@@ -69,6 +70,9 @@ func Compare(p Problem, c ComfyUI) *Comparison {
 			continue
 		}
 		candidate := p.forecastKeeping(c, kept)
+		if candidate != nil && len(kept) == 0 {
+			allMoved = &candidate.Distorch
+		}
 		if candidate == nil || alone != nil && alone.ImageSeconds < minImageSpeedup*candidate.Distorch.ImageSeconds {
 			continue
 		}
@@ -82,6 +86,7 @@ func Compare(p Problem, c ComfyUI) *Comparison {
 	if best.Node, best.Alone = c.Node.Label(), alone; alone != nil {
 		best.Speedup, best.QueueSpeedup = alone.ImageSeconds/best.Distorch.ImageSeconds, alone.ImageSeconds/best.Distorch.QueueImageSeconds
 	}
+	best.Text = best.sentence(noun, allMoved)
 	return best
 }
 

@@ -51,9 +51,7 @@ func (l Layout) cost() float64 {
 	cost := l.ImageSeconds + l.moveSeconds/paybackImages
 	penalty := 1.0
 	for _, o := range l.options {
-		if len(l.options) > 1 {
-			penalty = max(penalty, o.RequiredGain())
-		}
+		penalty = max(penalty, o.RequiredGain())
 	}
 	return cost * penalty
 }

@@ -48,6 +48,7 @@ func (c Cluster) problem(tables map[Role]placement.Model, steps int) Problem {
 			plan, err = c.Replan(func(q *placement.Problem) { q.Nodes = restrict(q.Nodes, devices) })
 		}
 		o, fits := c.option(plan, err)
+		o.IsRemote = fits && IsRemote(plan, c.Problem.Nodes)
 		return o, fits
 	}}
 	if p.Parts, p.Replica = []Part{diffusion}, c.replica; len(tables) > 1 {

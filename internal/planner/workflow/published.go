@@ -92,6 +92,7 @@ type Request struct {
 	Model string           // the name of a published model
 	Words map[string]int64 // its workload: width, height, frames, batch and text_tokens
 	Steps int
+	Noun  string // "image" or "video"
 	// IsQuantised is set if the diffusion model's file is quantised. The text encoder is then assumed to be in fp8, and
 	// otherwise in bf16.
 	IsQuantised bool

@@ -14,6 +14,9 @@ import (
 // MinSpeedup is the smallest speed-up that counts as one.
 const MinSpeedup = 1.02
 
+// minQueueOnlyGain is the smallest speed-up of a queue that is mentioned although it slows one image too much.
+const minQueueOnlyGain = 1.1
+
 // CompareSpeed words a speed-up, such as "16 % faster" or "2.0 times as fast". With object, it ends in "than" or "as".
 func CompareSpeed(speedup float64, object bool) string {
 	text, link := "no faster", " than"
@@ -33,11 +36,14 @@ func CompareSpeed(speedup float64, object bool) string {
 	return text
 }
 
-// Sentence states the comparison. noun is "image" or "video".
-func (c *Comparison) Sentence(noun string) string {
+// sentence states the comparison. allMoved has all parts on the cluster, and is nil if they do not fit there.
+func (c *Comparison) sentence(noun string, allMoved *Layout) string {
 	switch {
 	case c.Alone == nil:
 		return fmt.Sprintf("ComfyUI alone cannot make this %s on %s, but it can with distorch.", noun, c.Node)
+	case c.isAllKept() && allMoved != nil && c.Alone.ImageSeconds >= minQueueOnlyGain*allMoved.QueueImageSeconds:
+		return fmt.Sprintf("Against ComfyUI alone on %s, moving all loaders makes a queue %s, but one %s %s.", c.Node,
+			CompareSpeed(c.Alone.ImageSeconds/allMoved.QueueImageSeconds, false), noun, CompareSpeed(c.Alone.ImageSeconds/allMoved.ImageSeconds, false))
 	case c.isAllKept():
 		return fmt.Sprintf("Against ComfyUI alone on %s, distorch speeds up neither one %s nor a queue.", c.Node, noun)
 	}
