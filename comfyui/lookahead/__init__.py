@@ -7,8 +7,8 @@ A child process for each idle PC runs a queued prompt up to its output nodes. At
 results in its cache, and runs the rest. A second executor in ComfyUI's own process would be unsafe, because progress,
 interrupts and the random generator are global.
 
-graph, forecast, schedule and pool decide without ComfyUI. dispatcher owns the state. hooks, turn and local run on
-ComfyUI's execution thread. child and worker run in a child.
+graph, fingerprints, forecast, schedule, reasons and pool decide without ComfyUI. dispatcher owns the state. hooks, turn
+and local run on ComfyUI's execution thread. child and worker run in a child.
 """
 
 from __future__ import annotations

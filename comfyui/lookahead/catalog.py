@@ -5,14 +5,16 @@
 
 from __future__ import annotations
 
-import inspect
 import os
 import sys
+import threading
+from collections.abc import Collection
 from typing import Any
 
 import folder_paths
 import nodes
 
+from . import fingerprints
 from .graph import LIST_FILE, NodeClass, Prompt
 
 ATTRIBUTE = "DISTORCH_LOOKAHEAD"  # a node class sets it to True or False to decide for itself
@@ -27,11 +29,6 @@ EXCLUDED_MODULES = {
 }
 EXCLUDED_CLASSES = {"DistorchReceive"}
 EXCLUDING_FLAGS = ("OUTPUT_NODE", "API_NODE", "HAS_INTERMEDIATE_OUTPUT", "NOT_IDEMPOTENT")
-# Modules of ComfyUI in which a replaced function changes the images of ComfyUI's own nodes.
-SAMPLING_MODULES = (
-    *("nodes", "comfy.sample", "comfy.samplers", "comfy.sampler_helpers"),
-    *("comfy.sd1_clip", "comfy.lora", "comfy.model_base", "comfy.model_sampling"),
-)
 
 
 def find_pack(file: str) -> str:
@@ -67,14 +64,9 @@ class Catalog:
         self.allowed = allowed
         self._own_pack = find_pack(__file__)
         self._classes: dict[str, NodeClass] = {}
-        patching = self._patching = _find_patching_packs() - {self._own_pack}
-        self.packs = [self._own_pack, *sorted(patching)]  # that a child imports at its start
-        unlisted = sorted(_pack_name(pack) for pack in patching if _pack_name(pack) not in allowed)
-        self.obstacle = f"the pack {unlisted[0]} changes ComfyUI's sampling and is not in {LIST_FILE}" if unlisted else ""
-
-    def is_current(self, allowed: frozenset[str]) -> bool:
-        """Returns False if the user's list has changed, or a pack has replaced or restored a function meanwhile."""
-        return allowed == self.allowed and _find_patching_packs() - {self._own_pack} == self._patching
+        owners = {find_pack(_source_file(cls)) for name, cls in list(nodes.NODE_CLASS_MAPPINGS.items()) if name in allowed}
+        # A child imports these at its start. They are in ComfyUI's order, because one patch may wrap another.
+        self.packs = [pack for pack in _list_packs() if pack in (self._own_pack, *owners) or _pack_name(pack) in allowed]
 
     def classify(self, name: str) -> NodeClass:
         if name not in self._classes:
@@ -83,6 +75,7 @@ class Catalog:
             self._classes[name] = NodeClass(
                 outputs=tuple(str(kind) if isinstance(kind, str) else "COMBO" for kind in cls.RETURN_TYPES),
                 is_allowed=self._is_allowed(name, cls),
+                is_unknown=self._is_unknown(name, cls),
                 is_ours=find_pack(_source_file(cls)) == self._own_pack,
                 is_lazy=lazy_check is not None and not lazy_check.__module__.startswith("comfy_api."),
             )
@@ -94,21 +87,72 @@ class Catalog:
         paths = {find_pack(file) or file for file in map(_source_file, classes)}
         return sorted(paths - {nodes.__file__, *self.packs})
 
+    def _is_unknown(self, name: str, cls: Any) -> bool:
+        pack = find_pack(_source_file(cls))
+        is_listed = getattr(cls, ATTRIBUTE, None) is True or bool({name, _pack_name(pack)} & self.allowed)
+        return pack not in ("", self._own_pack) and not is_listed
+
     def _is_allowed(self, name: str, cls: Any) -> bool:
         if name in EXCLUDED_CLASSES or any(getattr(cls, flag, False) for flag in EXCLUDING_FLAGS):
             return False
         if isinstance(choice := getattr(cls, ATTRIBUTE, None), bool):
             return choice
         file = _source_file(cls)
-        if pack := find_pack(file):
-            return pack == self._own_pack or bool({name, _pack_name(pack)} & self.allowed)
+        if find_pack(file):
+            return not self._is_unknown(name, cls)
         folder, module = os.path.split(file)
         return file == nodes.__file__ or os.path.basename(folder) == "comfy_extras" and module not in EXCLUDED_MODULES
 
 
-def _find_patching_packs() -> set[str]:
-    """Returns the packs that have replaced a function or method in SAMPLING_MODULES. A child would lack the change."""
-    members = [value for name in SAMPLING_MODULES if name in sys.modules for value in vars(sys.modules[name]).values()]
-    members += [value for cls in members if inspect.isclass(cls) for value in vars(cls).values()]
-    files = {value.__code__.co_filename for value in members if inspect.isfunction(value)}
-    return set(map(find_pack, files)) - {""}
+def make_scanner() -> fingerprints.Scanner:
+    return fingerprints.Scanner(os.path.dirname(folder_paths.__file__), find_pack)
+
+
+class Comparer:
+    """Compares the code of this process with a child's. Any thread may use it."""
+
+    def __init__(self) -> None:
+        self._lock, self._scanner = threading.Lock(), make_scanner()
+        self._writers: dict[str, str] = {}  # the pack that assigns to a name
+        self._read_files: set[str] = set()
+        self._module_count = 0  # when _writers was updated
+
+    def find_obstacle(self, theirs: fingerprints.Table, classes: Collection[str], packs: Collection[str]) -> str:
+        """Returns why the child would compute these node classes differently, or "". The child has imported packs."""
+        with self._lock:
+            found = fingerprints.find_difference(self._scanner.scan(theirs), theirs, classes, self._find_writer)
+        if found is None:
+            return ""
+        name = found.name.rpartition(os.sep)[2].partition(".#")[0]
+        if not found.pack:
+            return f"{name} was patched or updated after ComfyUI had imported it"
+        if found.pack in packs:
+            return f"the pack {_pack_name(found.pack)} changes {name} while ComfyUI runs"
+        return f"the pack {_pack_name(found.pack)} changes {name} and is not in {LIST_FILE}"
+
+    def _find_writer(self, name: str) -> str:
+        if self._module_count != len(sys.modules):
+            self._module_count, packs = len(sys.modules), _list_packs()
+            packs.pop(find_pack(__file__), None)
+            for pack, files in packs.items():
+                for file in set(files) - self._read_files:
+                    self._read_source(pack, file)
+        return self._writers.get(name, "")
+
+    def _read_source(self, pack: str, file: str) -> None:
+        self._read_files.add(file)
+        try:
+            with open(file, encoding="utf-8", errors="replace") as source:
+                self._writers.update(dict.fromkeys(fingerprints.find_assigned_names(source.read()), pack))
+        except OSError:
+            pass  # the pack was removed while ComfyUI runs
+
+
+def _list_packs() -> dict[str, list[str]]:
+    """Returns the imported source files of each pack, in the order in which ComfyUI imported the packs."""
+    packs: dict[str, list[str]] = {}
+    for module in list(sys.modules.values()):
+        file = fingerprints.file_of(module)
+        if file.endswith(".py") and (pack := find_pack(file)):
+            packs.setdefault(pack, []).append(file)
+    return packs

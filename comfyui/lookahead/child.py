@@ -9,6 +9,8 @@ It does not run ComfyUI's main.py, so it opens no port, database or log file, an
 from __future__ import annotations
 
 import asyncio
+import concurrent.futures
+import contextlib
 import ctypes
 import importlib
 import importlib.util
@@ -21,6 +23,8 @@ import types
 from typing import IO, Any
 
 PR_SET_PDEATHSIG = 1
+IMPORT_NICENESS = 4  # a higher one would starve the import on a busy PC
+THREAD_PRIORITY_LOWEST = -2  # of the Windows API
 
 
 def take_pipes() -> tuple[IO[bytes], IO[bytes]]:
@@ -69,6 +73,15 @@ def install_server() -> None:
     vars(module)["PromptServer"] = type("PromptServer", (), {"instance": instance})
 
 
+def lower_priority() -> None:
+    """Lowers the CPU priority of the calling thread alone. Linux does not let a process raise it again."""
+    if sys.platform == "linux":
+        with contextlib.suppress(OSError):
+            os.nice(IMPORT_NICENESS)
+    elif sys.platform == "win32":
+        ctypes.WinDLL("kernel32").SetThreadPriority(ctypes.c_void_p(-2), THREAD_PRIORITY_LOWEST)  # -2 is this thread
+
+
 def import_comfyui(setup: dict[str, Any]) -> None:
     sys.argv, sys.path[:] = setup["argv"], setup["path"]
     importlib.import_module("comfy.options").enable_args_parsing()
@@ -82,9 +95,14 @@ def import_comfyui(setup: dict[str, Any]) -> None:
     import nodes
 
     asyncio.run(nodes.init_public_apis())
-    for pack in setup["packs"]:
-        if not asyncio.run(nodes.load_custom_node(pack, set(nodes.NODE_CLASS_MAPPINGS))):
-            raise SystemExit(f"cannot import {pack}")
+
+
+def import_packs(packs: list[str]) -> None:
+    """Skips a pack that cannot be imported. ComfyUI then finds that its patches or nodes are missing."""
+    import nodes
+
+    for pack in packs:
+        asyncio.run(nodes.load_custom_node(pack, set(nodes.NODE_CLASS_MAPPINGS)))
 
 
 def main() -> None:
@@ -94,7 +112,10 @@ def main() -> None:
     inbox: queue.SimpleQueue[Any] = queue.SimpleQueue()
     threading.Thread(target=read_until_closed, args=(channel, incoming, inbox), daemon=True).start()
     setup, _ = inbox.get()
-    import_comfyui(setup)
+    # The import takes seconds of CPU time, which the running prompt and a local agent need more.
+    with concurrent.futures.ThreadPoolExecutor(1, initializer=lower_priority) as background:
+        background.submit(import_comfyui, setup).result()
+    import_packs(setup["packs"])
     importlib.import_module(setup["package"] + ".worker").Worker(outgoing).serve(inbox)
 
 

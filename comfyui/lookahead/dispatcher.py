@@ -18,8 +18,8 @@ from collections.abc import Callable
 from typing import Any
 
 from .. import progress, replicas
-from . import graph, payload, schedule, settings
-from .catalog import Catalog, read_list
+from . import fingerprints, graph, payload, reasons, schedule, settings
+from .catalog import Catalog, Comparer, read_list
 from .channel import Message
 from .forecast import HERE, Forecast, Pace
 from .graph import Plan, Prompt
@@ -66,6 +66,10 @@ class Dispatcher:
         self._queue, self._wake = queue, threading.Event()
         self._thread: threading.Thread | None = None
         self._catalog: Catalog | None = None
+        self._comparer = Comparer()
+        self._is_compared = False  # with the code of a child
+        self._code_obstacle = ""  # why a child computes differently
+        self._is_enabled = True
         self._items: dict[int, Queued] = {}  # by the identity of the prompt's dict, which they keep alive
         self._window: list[Queued] = []  # the next prompts that use the same models as _latest
         self._latest: Queued | None = None  # the running prompt, or the last one
@@ -93,19 +97,16 @@ class Dispatcher:
     def begin(self, prompt: Prompt, prompt_id: str, extra_data: dict[str, Any], execute_outputs: list[str]) -> Running:
         """Takes the arguments of ComfyUI's PromptExecutor.execute."""
         allowed = read_list()
+        if self._code_obstacle:  # the pack may have removed its patch
+            self._is_compared = False
+            self._compare_with_child()
         with self.lock:
-            if self._catalog is None or not self._catalog.is_current(allowed):
-                self._catalog, self._items = Catalog(allowed), {}
-            if self._catalog.obstacle:  # a pack may replace a function when one of its nodes first runs
-                for job in list(self._jobs.values()):
-                    self._drop(job)
+            if self._catalog is None or self._catalog.allowed != allowed:
+                self._set_catalog(Catalog(allowed))
             item = self._find_item((0, prompt_id, prompt, extra_data, execute_outputs))
-            if self._latest is None or self._latest.plan.models != item.plan.models:
-                self._targets, self._parts, self._machines = {}, [], Machines(spare_count=self._machines.spare_count)
-            if self._latest is None or self._latest.plan.kind != item.plan.kind:
-                self._failures, self._note = {}, ""
             running = self.running = Running(item, Pace(self.clock()))
-            self._latest = item
+            if not item.plan.is_empty:
+                self._set_latest(item)
             if not self._jobs and not self._queue.queue:  # a binding of the last queue may be left
                 replicas.bind("")
             if self._thread is None and item.plan.models:
@@ -154,6 +155,22 @@ class Dispatcher:
         with self.lock:
             return self._jobs.get(running.item.plan.key)
 
+    def check_code(self, code: fingerprints.Table, plan: Plan) -> bool:
+        """Returns whether a child with these fingerprints computes as ComfyUI does now. If not, no job starts."""
+        assert self._catalog is not None
+        classes = {node["class_type"] for node in plan.child_prompt.values()}
+        obstacle = self._comparer.find_obstacle(code, classes, self._catalog.packs)
+        with self.lock:
+            if self._code_obstacle and not obstacle:
+                self._note = ""
+            self._code_obstacle, self._is_compared = obstacle, True
+            if obstacle and (self._jobs or self._window):
+                self._report(f"queued prompts are not sampled ahead: {obstacle}")
+                self.held.clear()  # they may be older than the patch
+                for job in list(self._jobs.values()):
+                    self._drop(job)
+        return not obstacle
+
     def is_worth_waiting(self, job: Job) -> bool:
         """Returns whether the running prompt ends sooner by waiting for its job. The caller holds the lock."""
         now, plan = self.clock(), job.plan
@@ -197,32 +214,55 @@ class Dispatcher:
         with self.lock:
             items = [self.running.item] if self.running else []
             is_active = bool(self._jobs or self._window and self._machines.seconds)
-            return {"prompts": [self._describe(i) for i in items + self._window if is_active], "note": self._note}
+            return {"prompts": [self._describe(i) for i in items + self._window if is_active], "note": self._note or self._explain()}
 
     # The following methods plan. Unless they take the lock, the caller holds it.
 
+    def _set_catalog(self, catalog: Catalog) -> None:
+        if self._catalog is not None and self._catalog.packs != catalog.packs:
+            self._pool.resize(self.clock(), 0, 0)  # a new child imports the packs in the right order
+            self._code_obstacle, self._is_compared, self._note = "", False, ""
+        self._catalog, self._items = catalog, {}
+
+    def _set_latest(self, item: Queued) -> None:
+        if self._latest is None or self._latest.plan.models != item.plan.models:
+            self._targets, self._parts, self._machines = {}, [], Machines(spare_count=self._machines.spare_count)
+        if self._latest is None or self._latest.plan.kind != item.plan.kind:
+            self._failures, self._note = {}, ""
+        self._latest = item
+
+    def _compare_with_child(self) -> None:
+        """Prevents jobs whose results would be discarded, if that is due and prompts are queued. It takes the lock."""
+        with self.lock:
+            code, latest = self._pool.code, self._latest
+            if code is None:  # the next child may be equal
+                self._code_obstacle, self._is_compared = "", False
+        if code is not None and latest is not None and not self._is_compared and self._queue.queue:
+            self.check_code(code, latest.plan)
+
     def _plan_forever(self) -> None:
-        timeout = None
+        timeout, failures = None, 0
         while True:
             self._wake.wait(timeout)
             self._wake.clear()
             try:
-                timeout = self._plan()
+                timeout, failures = self._plan(), 0
             except Exception:  # ComfyUI computes every prompt that has no result
                 log.exception("distorch: cannot plan the queued prompts")
-                timeout = IDLE_SECONDS
-                time.sleep(IDLE_SECONDS)
+                timeout, failures = BUSY_SECONDS, failures + 1
+                time.sleep(backoff_seconds(failures))
 
     def _plan(self) -> float | None:
         """Starts and cancels jobs. Returns the seconds until the next call, or None if only an event can need one."""
-        is_enabled = settings.is_enabled()
+        is_enabled = self._is_enabled = settings.is_enabled()
+        self._compare_with_child()
         with self.lock:
             if self.running is None and self._queue.currently_running:
                 return BUSY_SECONDS  # a prompt has left the queue and has not begun, or the reverse
             self._read_queue(is_enabled)
             self._bind_running()
             demand = self._describe_demand()
-            needs_survey = is_enabled and bool(self._targets or self._pool)
+            needs_survey = is_enabled and bool(self._targets or self._pool or self._window)
         machines = self._survey.read(self.clock(), demand) if needs_survey else Machines()
         with self.lock:
             if self.running is None and self._queue.currently_running:
@@ -246,7 +286,10 @@ class Dispatcher:
         number, prompt_id, prompt, extra, outputs = entry[:5]
         if id(prompt) not in self._items:
             assert self._catalog is not None
-            plan = graph.make_plan(prompt, outputs, self._catalog.classify)
+            try:
+                plan = graph.make_plan(prompt, outputs, self._catalog.classify)
+            except Exception as e:  # a node of another pack may declare anything
+                plan = graph.make_empty_plan(f"its nodes cannot be analysed ({e!r})")
             self._items[id(prompt)] = Queued(prompt_id, number, prompt, plan, extra.get("preview_method"))
         return self._items[id(prompt)]
 
@@ -262,6 +305,7 @@ class Dispatcher:
         items = [self._find_item(entry) for entry in entries]
         current = [self.running.item] if self.running else []
         self._items = {id(item.prompt): item for item in current + items}
+        items = [item for item in items if not item.plan.is_empty]
         models = self._latest.plan.models if self._latest else None
         count = next((i for i, item in enumerate(items) if not models or item.plan.models != models), len(items))
         self._window = items[:count]
@@ -288,20 +332,19 @@ class Dispatcher:
         )
 
     def _set_machines(self, machines: Machines) -> None:
-        assert self._catalog is not None
         self._machines, now = machines, self.clock()
         self._forecast.set_machines(now, {HERE: machines.home_seconds, **machines.seconds})
-        # With an idle PC the first child starts before there is a queue, because it needs seconds to start.
-        early = [self._latest] if self._latest and machines.has_idle else []
-        can_help = machines.home and any(map(self._is_eligible, early + self._window))
-        wanted = max(1, machines.replica_count) if can_help else 0
+        # A child needs seconds of CPU time to start, so only a queue starts one. It does not wait for a replica.
+        wanted = max(1, machines.replica_count) if any(map(self._is_eligible, self._window)) else 0
         self._pool.resize(now, wanted, min(MAX_CHILDREN, machines.spare_count))
-        obstacles = [self._catalog.obstacle or item.plan.obstacle for item in self._window]
+        obstacles = [self._code_obstacle or item.plan.obstacle for item in self._window]
         if machines.spare_count and any(obstacles):
             self._report(f"queued prompts are not sampled ahead: {next(filter(None, obstacles))}")
+        elif machines.spare_count and (skipped := [item for item in self._items.values() if item.plan.is_empty]):
+            self._report(f"a queued prompt is not sampled ahead: {skipped[0].plan.obstacle}")
 
     def _is_eligible(self, item: Queued) -> bool:
-        return bool(item.plan.results and not item.is_refused and self._catalog and not self._catalog.obstacle)
+        return bool(item.plan.results and not item.is_refused and not self._code_obstacle)
 
     def _has_inputs(self, plan: Plan) -> bool:
         return all(plan.digests[node] in self.held for node in plan.inputs)
@@ -389,8 +432,8 @@ class Dispatcher:
                     return
                 outputs = {node: self.held[plan.digests[node]].outputs for node in plan.inputs}
             inputs = {n: payload.encode(v, f"the output of {graph.describe_node(item.prompt, n)}") for n, v in outputs.items()}
-        except (Unrepeatable, TypeError, payload.TooLarge) as e:
-            self.refuse(item, str(e))
+        except Exception as e:  # the IS_CHANGED of any node may raise
+            self.refuse(item, str(e) if isinstance(e, (Unrepeatable, TypeError, payload.TooLarge)) else repr(e))
             self.wake()
             return
         job = Job(plan, machine, stamps, Pace(self.clock()), self._machines.other_classes.get(machine, ""))
@@ -461,6 +504,19 @@ class Dispatcher:
         if note != self._logged_note:
             self._logged_note = note
             log.info("distorch: %s", note)
+
+    def _explain(self) -> str:
+        """Returns why no PC works on a queued prompt, or "" if there is no queue or a PC does."""
+        if self._jobs or not self._queue.queue or self._latest is None or not self._latest.plan.models:
+            return ""
+        state = reasons.State(
+            is_enabled=self._is_enabled,
+            has_same_models=bool(self._window),
+            has_new_samplers=any(item.plan.sampler_digests - self._latest.plan.sampler_digests for item in self._window),
+            has_child=self._pool.is_ready,
+            has_inputs=any(self._has_inputs(item.plan) for item in self._window),
+        )
+        return reasons.explain(state, self._machines)
 
     def _describe(self, item: Queued) -> dict[str, Any]:
         plan, job = item.plan, self._jobs.get(item.plan.key)

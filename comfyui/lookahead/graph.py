@@ -33,6 +33,7 @@ LIST_FILE = "distorch-lookahead.txt"  # in ComfyUI's user directory: one allowed
 class NodeClass:
     outputs: tuple[str, ...]  # types
     is_allowed: bool = True  # it has no side effects, so it may run before its prompt's turn
+    is_unknown: bool = False  # it belongs to another pack and is not on the user's list, so it may patch ComfyUI
     is_ours: bool = False  # the models that it loads are on the cluster
     is_lazy: bool = False  # it decides at run time which inputs it needs
 
@@ -53,6 +54,10 @@ class Plan:
     child_prompt: Prompt
     key: str  # equal for prompts with the same results
     obstacle: str  # names the node that prevents all results, or is empty
+
+    @property
+    def is_empty(self) -> bool:
+        return not self.digests
 
     @property
     def sampler_digests(self) -> set[str]:
@@ -96,6 +101,11 @@ def describe_node(prompt: Prompt, node: str) -> str:
 def make_plan(prompt: Prompt, outputs: Iterable[str], classify: Callable[[str], NodeClass]) -> Plan:
     """Returns the plan of a validated prompt. outputs are the ids of the output nodes that it runs."""
     return _Planner(prompt, list(outputs), classify).plan()
+
+
+def make_empty_plan(obstacle: str) -> Plan:
+    """Returns the plan of a prompt that cannot be analysed, so that ComfyUI computes all of it."""
+    return dataclasses.replace(make_plan({}, [], lambda _: NodeClass(())), obstacle=obstacle)
 
 
 def _digest(value: Any) -> str:
@@ -201,6 +211,9 @@ class _Planner:
         loaders = sorted({loader for node in self.samplers for loader in self.loaders[node]})
         settings = [self.prompt[loader]["inputs"] for loader in loaders]
         obstacle = next((self.blocked[node] for node in self.samplers if node in self.blocked and not results), "")
+        if results and (beside := [node for node in self.order if self.classes[node].is_unknown and node not in self.sampled]):
+            # ComfyUI may run it before the sampler, but after the child's result has been accepted.
+            results, obstacle = [], f"{describe_node(self.prompt, beside[0])} is not allowed in {LIST_FILE}"
         if pinned := [loader for loader, inputs in zip(loaders, settings) if inputs.get("run_on")]:
             results, obstacle = [], f"{describe_node(self.prompt, pinned[0])} chooses a PC in run_on"
         child_prompt = self.make_child_prompt(results)

@@ -85,4 +85,5 @@ class Hooks:
             if running is not None:
                 self.dispatcher.end(running, executor.success)
                 with _logging_errors():
-                    self.dispatcher.set_parts(machines.find_parts(running.item.plan.child_prompt, executor.caches.outputs))
+                    if not running.item.plan.is_empty:
+                        self.dispatcher.set_parts(machines.find_parts(running.item.plan.child_prompt, executor.caches.outputs))

@@ -11,6 +11,7 @@ import logging
 from collections.abc import Callable
 from typing import Any
 
+from . import fingerprints
 from .channel import Message
 from .forecast import Pace
 from .graph import Plan
@@ -39,6 +40,7 @@ class Job:
     pace: Pace
     other_class: str = ""  # the numerics class of the PC, if ComfyUI's own prompts have another one
     results: dict[str, bytes] = dataclasses.field(default_factory=dict)  # by node id
+    code: fingerprints.Table = dataclasses.field(default_factory=dict)  # of the child, at the latest result
     random_state: dict[str, str] | None = None  # of the child's generators, after the latest result
     events: list[Message] = dataclasses.field(default_factory=list)  # that ComfyUI has not shown yet
     preview: tuple[Message, bytes] | None = None  # the latest progress event with an image
@@ -70,6 +72,7 @@ class _Slot:
     deadline: float | None  # at which the child is killed
     is_ready: bool = False
     is_warm: bool = False  # it has been given the loaders of a workflow
+    code: fingerprints.Table = dataclasses.field(default_factory=dict)  # replaced, never changed
     job_id: int = 0  # 0 while it is idle
     job: Job | None = None  # None while it warms up, or ends a cancelled job
 
@@ -95,6 +98,11 @@ class Pool:
     @property
     def is_busy(self) -> bool:
         return self.idle_count < len(self)
+
+    @property
+    def code(self) -> fingerprints.Table | None:
+        """The fingerprints of a child that is ready."""
+        return next((slot.code for slot in self._slots if slot.is_ready), None)
 
     def resize(self, now: float, min_children: int, max_children: int) -> None:
         """Starts and stops children, and kills those that have missed a deadline."""
@@ -144,7 +152,10 @@ class Pool:
         elif message["type"] == "ready":
             slot.is_ready, slot.deadline = True, None
             log.info("distorch: process %d is ready to sample queued prompts on another PC", child.pid)
+        elif message["type"] == "code":
+            slot.code = {**slot.code, **fingerprints.from_json(message["changes"])}
         elif job is not None:
+            job.code = slot.code if message["type"] == "result" else job.code
             job.record(now, message, payload)
         if message["type"] == "end":
             slot.job_id, slot.job, slot.deadline = 0, None, None

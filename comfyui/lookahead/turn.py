@@ -93,7 +93,9 @@ class Turn(progress.ProgressHandler):
                 log.info("distorch: a file of this prompt was replaced after it was sampled ahead; it is sampled again")
                 return
             with self._dispatcher.lock:
-                results, random_state = dict(job.results), job.random_state
+                results, random_state, code = dict(job.results), job.random_state, job.code
+            if results and not self._dispatcher.check_code(code, self._plan):
+                return
             for node, data in results.items():
                 self._store(node, payload.decode(data))
                 is_used = True

@@ -21,7 +21,7 @@ import nodes
 
 from .. import nodes as our_nodes
 from .. import replicas, sharing
-from . import channel, graph, machines, payload, randomness
+from . import catalog, channel, fingerprints, graph, machines, payload, randomness
 from .channel import Message
 
 MAX_OUTPUTS = 64  # of a node
@@ -64,6 +64,8 @@ class Worker:
         self._cancelled = 0  # the id of the latest job that the parent has cancelled
         self._has_listed_parts = False  # in this job
         self._modules: set[str] = set()
+        self._scanner = catalog.make_scanner()
+        self._reported: fingerprints.Table = {}
         self._server = sys.modules["server"].PromptServer.instance
         self._server.send_sync, self._server.send_progress_text = self._on_event, self._on_text
         # The classic cache keeps only the outputs of the latest job.
@@ -81,6 +83,7 @@ class Worker:
         """Runs one job after another until the process ends."""
         jobs: queue.SimpleQueue[tuple[Message, dict[str, bytes]]] = queue.SimpleQueue()
         threading.Thread(target=self._read, args=(inbox, jobs), daemon=True).start()
+        self._report_code()
         self.report({"type": "ready"})
         while True:
             job, inputs = jobs.get()
@@ -96,6 +99,13 @@ class Worker:
     def report(self, message: Message, data: bytes = b"") -> None:
         with self._pipe_lock:
             channel.send(self._pipe, {**message, "id": self._job["id"]}, data)
+
+    def _report_code(self) -> None:
+        """Sends the fingerprints that have changed. A node may have imported a module, or patched a function."""
+        table = self._scanner.scan()
+        if changes := fingerprints.find_changes(table, self._reported):
+            self.report({"type": "code", "changes": changes})
+        self._reported = table
 
     def _read(self, inbox: queue.SimpleQueue[tuple[Message, bytes]], jobs: queue.SimpleQueue[Any]) -> None:
         inputs: dict[str, bytes] = {}
@@ -157,6 +167,7 @@ class Worker:
             entry = self._executor.caches.outputs.get_local(node)
             if entry is None:
                 continue
+            self._report_code()
             self._unsent.remove(node)
             if image := our_nodes.CLUSTER.last_image:
                 self.report({"type": "image", "image": dataclasses.asdict(image)})

@@ -39,6 +39,7 @@ CLASSES = {
     "CreateVideo": NodeClass(("VIDEO",)),
     "Switch": NodeClass(("COMFY_MATCHTYPE_V3",), is_lazy=True),
     "Foreign": NodeClass(("CONDITIONING",), is_allowed=False),
+    "ForeignSave": NodeClass((), is_allowed=False, is_unknown=True),
     "Save": NodeClass((), is_allowed=False),
 }
 
@@ -62,7 +63,7 @@ def plan(**changes):
         "save": node("Save", images=["decode", 0]),
         **changes,
     }
-    return graph.make_plan(prompt, ["save"], CLASSES.__getitem__)
+    return graph.make_plan(prompt, {"save", "show"} & set(prompt), CLASSES.__getitem__)
 
 
 class Plans(unittest.TestCase):
@@ -92,11 +93,15 @@ class Plans(unittest.TestCase):
         for changes, text in (
             ({"text": node("Foreign")}, "node text (Foreign) is not allowed"),
             ({**patch, "sampler": sampler(model=["patch", 0])}, "node file (ModelPatchLoader) loads a model in ComfyUI"),
+            ({"show": node("ForeignSave", text=["text", 0])}, "node show (ForeignSave) is not allowed"),
             ({"model": node("DistorchLoadDiffusionModel", run_on="den")}, "chooses a PC"),
         ):
             with self.subTest(text):
                 self.assertEqual(plan(**changes).results, ())
                 self.assertIn(text, plan(**changes).obstacle)
+
+    def test_unknown_node_may_follow_the_sampler(self):
+        self.assertEqual(plan(show=node("ForeignSave", images=["decode", 0])).results, ("sampler", "decode"))
 
     def test_local_diffusion_model_is_left_alone(self):
         found = plan(model=node("UNETLoader"))
@@ -118,13 +123,13 @@ class Plans(unittest.TestCase):
         self.assertNotEqual(usual.models, plan(model=node("DistorchLoadDiffusionModel", model="wan")).models)
 
 
-def simulate(prompts, slowdowns, start_delay=0.02):
-    """Returns when each prompt ends. ComfyUI needs 1 s for one, and the schedule is made again at every event."""
+def simulate(prompts, slowdowns, start_delay=0.02, after=0.0):
+    """Returns when each prompt ends. ComfyUI needs 1 s for one, or after seconds with a result."""
     now, ends, ready, busy_until, running_until = 0.0, [], {}, dict.fromkeys(slowdowns, 0.0), 1.0
     while True:
         first = len(ends) + 1
         seconds_on = {pc: slowdown + start_delay for pc, slowdown in slowdowns.items()}
-        queue = [schedule.Entry(1.0, 0.0, seconds_on, max(0, ready[i] - now) if i in ready else None) for i in range(first, prompts)]
+        queue = [schedule.Entry(1.0, after, seconds_on, max(0, ready[i] - now) if i in ready else None) for i in range(first, prompts)]
         free_in = {pc: max(0.0, until - now) for pc, until in busy_until.items()}
         for a in schedule.assign(running_until - now, queue, free_in).assignments:
             if not a.start_in:
@@ -134,7 +139,7 @@ def simulate(prompts, slowdowns, start_delay=0.02):
             ends.append(now)
             if len(ends) == prompts:
                 return ends
-            running_until = max(now, ready[len(ends)]) if len(ends) in ready else now + 1
+            running_until = max(now, ready[len(ends)]) + after if len(ends) in ready else now + 1
 
 
 class Schedules(unittest.TestCase):
@@ -147,6 +152,13 @@ class Schedules(unittest.TestCase):
 
     def test_half_speed_adds_half(self):
         self.assertLess(simulate(12, {"attic": 2.0})[-1], 12 / 1.5 / 0.95)
+
+    def test_twelve_prompts_with_either_pc_at_half_speed(self):
+        for slowdown in (2.0, 0.5):
+            for delay in (0.0, 0.05, 0.1):
+                with self.subTest(slowdown=slowdown, delay=delay):
+                    end = simulate(12, {"attic": slowdown}, delay * min(1, slowdown), after=0.04 * min(1, slowdown))[-1]
+                    self.assertGreater(12 / end, 0.85 * (1 + 1 / slowdown))
 
     def test_slow_pc_takes_a_prompt_further_down(self):
         entry = schedule.Entry(1.0, 0.0, {"attic": 3.0})

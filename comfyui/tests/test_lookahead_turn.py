@@ -9,17 +9,17 @@ import io
 import os
 import sys
 import threading
+import tracemalloc
 import types
 import unittest
 from unittest import mock
 
-import comfy.samplers
 import folder_paths
 import torch
-from test_lookahead import CLASSES, node, plan
+from test_lookahead import CLASSES, FakeChild, node, plan, sampler
 
 from comfyui import lookahead
-from comfyui.lookahead import channel, pool
+from comfyui.lookahead import channel, machines, pool
 from comfyui.lookahead.forecast import Pace
 
 PACKS = os.path.join(os.sep, "custom_nodes")
@@ -59,6 +59,7 @@ class Turns(Case):
     def test_nodes_after_the_sampler_draw_the_noise_that_follows_its_seed(self):
         worker = object.__new__(self.load("worker").Worker)
         worker._pipe, worker._pipe_lock, worker._job, worker._unsent = io.BytesIO(), threading.Lock(), {"id": 1}, ["sampler"]
+        worker._report_code = lambda: None
         torch.manual_seed(7)
         latent = torch.randn(4)
         worker._executor = mock.Mock(caches=types.SimpleNamespace(outputs=Cache(sampler=CacheEntry(None, [[latent]]))))
@@ -74,6 +75,13 @@ class Turns(Case):
         self.assertTrue(torch.equal(cache["sampler"].outputs[0][0], latent))
         self.assertTrue(torch.equal(torch.randn(4), want))
 
+    def test_result_of_other_code_is_discarded(self):
+        job = pool.Job(plan(), "attic", {}, Pace(0.0), results={"sampler": self.load("payload").encode([[1]], "")})
+        turn, dispatcher, cache = self.make_turn(job)
+        dispatcher.check_code.return_value = False
+        turn.begin()
+        self.assertEqual(cache, {})
+
     def test_broken_queued_prompt_does_not_fail_the_running_one(self):
         turn, dispatcher, _ = self.make_turn(None)
         dispatcher.find_missing_inputs.side_effect = KeyError("a link to a missing node")
@@ -82,24 +90,112 @@ class Turns(Case):
             turn.start_handler("sampler", None, "id")
 
 
+class Dispatching(Case):
+    """A dispatcher with one idle PC, whose child is ready. The test calls its planning step."""
+
+    def setUp(self):
+        super().setUp()
+        self.module, self.child = self.load("dispatcher"), FakeChild()
+        self.queue = types.SimpleNamespace(queue=[], currently_running={}, mutex=threading.Lock())
+        self.patch(mock.patch.object(self.module.Catalog, "classify", lambda self, name: CLASSES[name]))
+        self.patch(mock.patch.multiple(self.module, Child=lambda *args: self.child, replicas=mock.Mock(), settings=mock.Mock()))
+        self.dispatcher = self.module.Dispatcher(self.queue, clock=lambda: 0.0)
+        self.dispatcher._thread = self.dispatcher.stamper = self.dispatcher._survey = self.mock = mock.Mock()
+        self.dispatcher._comparer = self.mock
+        self.mock.find_obstacle.return_value = ""
+        self.mock.read.return_value = machines.Machines(("den",), 1.0, {"attic": 1.0}, {}, 1, 1)
+
+    def prompt(self, seed, **changes):
+        return {**plan(sampler=sampler(seed=seed)).child_prompt, "save": node("Save", images=["decode", 0]), **changes}
+
+    def start(self, prompts):
+        self.queue.queue = [(i, str(i), prompt, {}, ["save"]) for i, prompt in enumerate(prompts, 1)]
+        self.dispatcher.begin(self.prompt(0), "0", {}, ["save"])
+        self.dispatcher._plan()
+        self.receive("ready")
+
+    def receive(self, kind, data=b"", **fields):
+        self.dispatcher._on_message(self.child, {"type": kind, "error": "", **fields}, data)
+        self.dispatcher._plan()
+
+    def started(self):
+        return [entry["id"] for entry in self.dispatcher.status()["prompts"][1:] if entry["machine"]]
+
+    def test_prompt_that_cannot_be_planned_affects_only_itself(self):
+        with self.assertLogs("distorch", "INFO") as logs:
+            self.start([self.prompt(1, text=node("Unknown")), self.prompt(2)])
+        self.assertIn("its nodes cannot be analysed (KeyError('Unknown'))", logs.output[0])
+        self.assertEqual(self.started(), ["2"])
+        self.dispatcher.begin(self.queue.queue.pop(0)[2], "1", {}, ["save"])
+        self.dispatcher._plan()
+        self.assertEqual(self.started(), ["2"])
+
+    def test_node_whose_state_cannot_be_read_affects_only_its_prompt(self):
+        self.mock.stamp.side_effect = [RuntimeError("the node is asynchronous"), {}]
+        self.start([self.prompt(seed) for seed in (1, 2, 3)])
+        self.receive("end")
+        self.assertEqual(self.started(), ["2"])
+
+    def test_only_a_queue_starts_a_child(self):
+        self.start([])
+        self.dispatcher.record_step(self.dispatcher.running, "sampler", 1, 4, [])
+        self.dispatcher._plan()
+        self.assertEqual(len(self.dispatcher._pool), 0)
+        self.mock.read.return_value = machines.Machines(spare_count=1)  # the model is still loading
+        self.start([self.prompt(1)])
+        self.assertEqual(len(self.dispatcher._pool), 1)
+
+    def test_no_job_while_the_code_differs(self):
+        self.mock.find_obstacle.return_value = "the pack other changes comfy.sample.sample"
+        self.start([self.prompt(1)])
+        self.assertEqual(self.started(), [])
+        self.assertIn("the pack other", self.dispatcher.status()["note"])
+        self.mock.find_obstacle.return_value = ""
+        self.dispatcher.begin(self.prompt(0), "0", {}, ["save"])
+        self.receive("end")  # of the warm-up
+        self.assertEqual((self.started(), self.dispatcher.status()["note"]), (["1"], ""))
+
+    def test_sidebar_gives_the_reason(self):
+        self.start([self.prompt(1, model=node("DistorchLoadDiffusionModel", model="wan"))])
+        self.assertIn("another diffusion model", self.dispatcher.status()["note"])
+        self.queue.queue = [(1, "1", self.prompt(1), {}, ["save"])]
+        for found, reason in (
+            (machines.Machines(), "no second PC"),
+            (machines.Machines(("den", "attic"), spare_count=1), "share each step"),
+            (machines.Machines(("den",), spare_count=1), "no other PC has the model"),
+            (machines.Machines(("den",), spare_count=1, replica_count=1), "is loading the model"),
+            (machines.Machines(("den",), 1.0, {"attic": 9.0}, {}, 1, 1), "is starting"),
+        ):
+            self.mock.read.return_value = found
+            self.dispatcher._plan()
+            self.assertIn(reason, self.dispatcher.status()["note"])
+        self.receive("ready")
+        self.assertIn("sooner itself", self.dispatcher.status()["note"])
+
+    def test_memory_of_200_prompts_is_bounded(self):
+        size, max_bytes = 1 << 20, 4 << 20
+        self.patch(mock.patch.object(self.module, "MAX_RESULT_BYTES", max_bytes))
+        self.start([self.prompt(seed) for seed in range(1, 201)])
+        tracemalloc.start()
+        self.addCleanup(tracemalloc.stop)
+        used = 0
+        for _ in range(20):
+            while self.dispatcher._pool.is_busy:  # the child outruns ComfyUI
+                self.receive("result", bytes(size), node="sampler")
+                self.receive("end")
+            running = self.dispatcher.begin(self.queue.queue.pop(0)[2], "", {}, ["save"])
+            if self.dispatcher.find_job(running):
+                used += 1
+                self.dispatcher.release(running, self.dispatcher.find_job(running), is_used=True)
+            self.dispatcher._plan()
+        self.assertGreater(used * size, 2 * max_bytes)
+        self.assertLess(tracemalloc.get_traced_memory()[1], max_bytes + 2 * size)
+        self.queue.queue.clear()
+        self.dispatcher._plan()
+        self.assertLess(tracemalloc.get_traced_memory()[0], size)
+
+
 class Start(Case):
-    def test_pack_that_patches_sampling_later_discards_results(self):
-        module = self.load("dispatcher")
-        dispatcher, job = module.Dispatcher(mock.Mock()), pool.Job(plan(), "attic", {}, Pace(0.0))
-        dispatcher._thread = dispatcher.stamper = mock.Mock()
-        self.patch(mock.patch.object(module.Catalog, "classify", lambda self, name: CLASSES[name]))
-        prompt = {**job.plan.child_prompt, "save": node("Save", images=["decode", 0])}
-
-        def has_result():
-            dispatcher._jobs[job.plan.key] = job
-            return dispatcher.find_job(dispatcher.begin(prompt, "id", {}, ["save"])) is job
-
-        self.assertTrue(has_result())
-        replacement = eval(compile("lambda: None", os.path.join(PACKS, "other", "patch.py"), "eval"))
-        with mock.patch.object(comfy.samplers, "sampling_function", replacement, create=True):
-            self.assertFalse(has_result())
-        self.assertTrue(has_result())
-
     def test_child_finds_comfyui_before_the_modules_of_other_packs(self):
         folders = {f"get_{name}_directory": str for name in ("input", "temp")}
         self.patch(mock.patch.multiple(folder_paths, create=True, folder_names_and_paths={}, **folders))
