@@ -9,8 +9,10 @@ Each check holds the last step of a first prompt, so the child works ahead for a
 import contextlib
 import itertools
 import json
+import re
 import unittest
 
+import patches
 import psutil
 import torch
 from graph import Graph
@@ -22,7 +24,8 @@ from world import MODEL, World
 STEPS, MILLISECONDS, SIDE = 8, 40, 32
 TEXT = "large red circle on blue"
 TEXTS = [f"small {colour} circle on {ground}" for colour in ("red", "green") for ground in ("blue", "white", "black")]
-ALLOWED = ["DistorchTestPaced", "DistorchTestLoadEncoder", "VAELoader"]
+ALLOWED = ["DistorchTestPaced", "DistorchTestLoadEncoder", "DistorchTestFamilyText", "VAELoader"]
+UNET = "unet.safetensors"  # a small SD 1.5, which has no hand-written graph
 WAIT_SECONDS = 60
 NUMBERS = itertools.count()
 
@@ -34,16 +37,19 @@ def choose_checks(checkout):
 
 class Base(unittest.TestCase):
     world: World
+    saves_latents = False  # beside the images, whose eight bits hide a difference in rounding
 
     @classmethod
     def setUpClass(cls):
         cls.comfy, cls.expected = cls.world.comfy, {}
         cls.input, cls.list = cls.comfy.base / "input", cls.comfy.base / "user" / "distorch-lookahead.txt"
         cls.list.write_text("# a comment\n" + "\n".join(ALLOWED), encoding="utf-8")
+        cls.agents = contextlib.ExitStack()
         cls.world.cluster.undeploy_all()
 
     @classmethod
     def tearDownClass(cls):
+        cls.agents.close()
         cls.list.unlink()
         cls.comfy.post("/free", {"free_memory": True})  # drops the MODEL that DistorchTestPaced has changed
         cls.world.cluster.undeploy_all()
@@ -54,10 +60,12 @@ class Base(unittest.TestCase):
         self.addCleanup(self.release)
         self.addCleanup(self.comfy.post, "/queue", {"clear": True})
 
-    def prompt(self, seed, tag=None, text=TEXT, is_local=False, latent=None, lora=None, dtype="f32", is_paced=True):
+    def prompt(self, seed, tag=None, text=TEXT, is_local=False, latent=None, lora=None, dtype="f32", is_paced=True, **loader):
         """Returns a prompt that saves an image. A new tag keeps ComfyUI's cache from answering it."""
+        if loader.get("model") == UNET:
+            return self.recorded_prompt(seed, is_paced)
         g = Graph()
-        model = g.add(self.world.loader, model=MODEL, dtype=dtype, virtual_vram_gb=0.0, allocation="")
+        model = g.add(self.world.loader, model=MODEL, dtype=dtype, virtual_vram_gb=0.0, allocation="", **loader)
         clip = g.add("DistorchTestLoadEncoder") if is_local else None
         if lora:
             model = g.add("LoraLoaderModelOnly", model=model, lora_name=lora, strength_model=1.0)
@@ -74,7 +82,20 @@ class Base(unittest.TestCase):
         else:
             image = g.add("DistorchDemoPicture", samples=g.sampler, enlarge=1)
         g.output = g.add("SaveImage", images=image, filename_prefix=f"ahead/{g.tag}")[0]
+        g.latent = g.save(g.sampler, g.tag) if self.saves_latents else None
         g.recipe = {"seed": seed, "text": text, "is_local": is_local, "latent": latent, "lora": lora, "dtype": dtype}
+        return g
+
+    def recorded_prompt(self, seed, is_paced):
+        g = Graph()
+        g.tag, g.recipe = f"p{next(NUMBERS)}", {"seed": seed, "model": UNET}
+        model = g.add(self.world.loader, model=UNET, dtype="f32", virtual_vram_gb=0.0, allocation="", record_apart=True)
+        model = g.add("DistorchTestPaced", model=model, tag=g.tag, milliseconds=MILLISECONDS * is_paced)
+        positive, negative = (g.add("DistorchTestFamilyText", family="unet", seed=text, extra="") for text in (1, 2))
+        g.sampler = g.add(
+            "KSampler", model=model, positive=positive, negative=negative, latent_image=[positive[0], 1], seed=seed,
+            steps=STEPS, cfg=7.0, sampler_name="euler_ancestral", scheduler="karras", denoise=1.0)
+        g.output = g.save(g.sampler, g.tag)
         return g
 
     def queue(self, prompts, **extra):
@@ -137,6 +158,8 @@ class Base(unittest.TestCase):
     def image(self, run):
         self.comfy.finish(run)
         self.assertEqual(run.status, "success", run.error)
+        if "latents" in run.outputs[run.graph.output]:
+            return run.latent(self.comfy, run.graph.output).numpy().tobytes(), {}
         (saved,) = run.outputs[run.graph.output]["images"]
         with Image.open(self.comfy.base / "output" / saved["subfolder"] / saved["filename"]) as image:
             return image.tobytes(), image.info
@@ -173,9 +196,9 @@ class QueueAhead(Base):
     def has_replica(self):
         return any(len(self.world.cluster.plan_nodes(d["name"])) > 1 for d in self.world.cluster.deployments())
 
-    def load_replicas(self, count):
+    def load_replicas(self, count, **options):
         """Loads replicas, and has ComfyUI measure their steps."""
-        long, usual = ([self.prompt(seed) for seed in range(32)] for _ in range(2))
+        long, usual = ([self.prompt(seed, **options) for seed in range(32)] for _ in range(2))
         for g in long:  # the demo model is so fast that only a very long queue repays a replica
             g[g.sampler[0]]["inputs"]["steps"] = 5000
         for prompts, wait in ((long, self.wait_for_machines), (usual, self.wait_for_results)):
@@ -293,6 +316,23 @@ class QueueAhead(Base):
         self.assertEqual(self.log().count("node 3 (DistorchTestWords) is not allowed in distorch-lookahead.txt"), 1)
         self.assertEqual(self.journal("start", "child"), [])
 
+    def test_h_patch_of_an_earlier_prompt_is_named(self):
+        def patch(factor):
+            g = Graph()
+            g.add("DistorchTestPatchSampler", factor=factor)
+            return g
+
+        self.addCleanup(self.comfy.run, patch(1.0))
+        self.addCleanup(self.release)
+        self.addCleanup(self.expected.clear)
+        self.expected.clear()
+        runs = self.queue_behind_held(self.six())
+        done = {entry["id"] for entry in self.wait_for_results()}
+        self.queue([patch(0.5)], front=True)
+        self.assert_right_images(runs[1:])
+        self.assertLessEqual({run.graph.tag for run in runs if run.id in done}, set(self.journal("start", "comfyui")))
+        self.assertEqual(self.log().count("the pack distorch-test changes comfy.k_diffusion.sampling.sample_euler_ancestral"), 1)
+
     def test_i_alternating_models(self):
         runs = self.queue([self.prompt(seed, dtype=dtype) for seed in range(2) for dtype in ("f32", "bf16")])
         self.assert_right_images(runs)
@@ -353,3 +393,42 @@ class QueueAhead(Base):
         self.assert_right_images(self.queue(self.six()[:3]))
         self.assertEqual(self.journal("start", "child"), [])
         wait_for("the child to end", WAIT_SECONDS, lambda: not self.children())
+
+    def add_torch_agent(self, name):
+        if name not in self.world.cluster.agents:
+            self.agents.enter_context(patches.torch_agent(self.world.cluster, name))
+
+    def test_o_other_numerics_class(self):
+        self.add_torch_agent("torch")
+        self.saves_latents = True
+        self.load_replicas(2)
+        (self.input / "hold-child").touch()
+        runs = self.queue_behind_held([self.prompt(seed) for seed in range(12)])
+        self.wait_for_child("start", 2)
+        (self.input / "hold-child").unlink()
+        self.wait_for_results(4)
+        self.release()
+        for run in runs:
+            self.image(run)
+        named = {run.id: re.search(r"\(numerics class .*set run_on to (\S+)", "".join(run.texts)) for run in runs}
+        self.assert_right_images([run for run in runs if not named[run.id]])
+        other = next(run for run in runs if named[run.id])
+        repeated = self.prompt(other.graph.recipe["seed"], is_paced=False, run_on=named[other.id][1])
+        usual = self.prompt(other.graph.recipe["seed"], is_paced=False)
+        latents = [self.latent(run) for run in (other, *self.queue([usual, repeated]))]
+        self.assertEqual([torch.equal(latents[0], latent) for latent in latents[1:]], [False, True])
+
+    def latent(self, run):
+        return self.comfy.finish(run).latent(self.comfy, run.graph.latent)
+
+    def test_p_recorded_model(self):
+        for name in ("torch", "torch2"):
+            self.add_torch_agent(name)
+        g = Graph()
+        g.add("DistorchTestFamilyFile", model=g.add("DistorchTestFamily", family="unet"))
+        self.comfy.run(g)
+        self.load_replicas(1, model=UNET)
+        runs = self.queue_behind_held(self.six(model=UNET))
+        done = {entry["id"] for entry in self.wait_for_results(2)}
+        self.assert_right_images(runs)
+        self.assertEqual({run.graph.tag for run in runs if run.id in done} & set(self.journal("start", "comfyui")), set())

@@ -9,12 +9,16 @@ They append lines to the file "journal" in ComfyUI's input folder, and wait whil
 import os
 import time
 
+import comfy.k_diffusion.sampling
 import comfy.model_management
 import folder_paths
 
 import nodes
 
+from . import families
+
 PROCESS = "child" if os.environ.get("DISTORCH_LOOKAHEAD_CHILD") else "comfyui"
+SAMPLER = comfy.k_diffusion.sampling.sample_euler_ancestral
 
 
 def path(name):
@@ -51,7 +55,7 @@ class Paced:
             return args["denoised"]
 
         # On loopback both agents would share each step, and neither would be idle.
-        model.remote.target.wanted.update(split="layers", objective="latency")
+        (model.remote or model.forms.deployment).target.wanted.update(split="layers", objective="latency")
         patched = model.clone()
         patched.set_model_sampler_post_cfg_function(after_step)
         return (patched,)
@@ -80,4 +84,25 @@ class LoadEncoder:
         return (Encoder(),)
 
 
-NODES = {"DistorchTestPaced": Paced, "DistorchTestLoadEncoder": LoadEncoder}
+class PatchSampler:
+    """Patches a sampler for all later prompts, as some packs do. A factor of 1 removes the patch."""
+
+    RETURN_TYPES, FUNCTION, CATEGORY, OUTPUT_NODE = (), "patch", "distorch/test", True
+
+    @classmethod
+    def INPUT_TYPES(cls):
+        return {"required": {"factor": ("FLOAT", {})}}
+
+    def patch(self, factor):
+        def scaled(*args, **kwargs):
+            return SAMPLER(*args, **kwargs) * factor
+
+        comfy.k_diffusion.sampling.sample_euler_ancestral = SAMPLER if factor == 1 else scaled
+        return ()
+
+
+if PROCESS == "child":  # ComfyUI learns these shapes from a node that does not run here
+    unet = families.config("unet").get_model({}, "").diffusion_model
+    families.SHAPES[families.shapes(unet.state_dict())] = "unet"
+
+NODES = {"DistorchTestPaced": Paced, "DistorchTestLoadEncoder": LoadEncoder, "DistorchTestPatchSampler": PatchSampler}
