@@ -164,7 +164,7 @@ class Dispatcher:
             if self._code_obstacle and not obstacle:
                 self._note = ""
             self._code_obstacle, self._is_compared = obstacle, True
-            if obstacle and (self._jobs or self._window):
+            if obstacle and (self._jobs or self._list_waiting()):
                 self._report(f"queued prompts are not sampled ahead: {obstacle}")
                 self.held.clear()  # they may be older than the patch
                 for job in list(self._jobs.values()):
@@ -335,13 +335,18 @@ class Dispatcher:
         self._machines, now = machines, self.clock()
         self._forecast.set_machines(now, {HERE: machines.home_seconds, **machines.seconds})
         # A child needs seconds of CPU time to start, so only a queue starts one. It does not wait for a replica.
-        wanted = max(1, machines.replica_count) if any(map(self._is_eligible, self._window)) else 0
+        waiting = self._list_waiting()
+        wanted = max(1, machines.replica_count) if any(map(self._is_eligible, waiting)) else 0
         self._pool.resize(now, wanted, min(MAX_CHILDREN, machines.spare_count))
-        obstacles = [self._code_obstacle or item.plan.obstacle for item in self._window]
+        obstacles = [self._code_obstacle or item.plan.obstacle for item in waiting]
         if machines.spare_count and any(obstacles):
             self._report(f"queued prompts are not sampled ahead: {next(filter(None, obstacles))}")
         elif machines.spare_count and (skipped := [item for item in self._items.values() if item.plan.is_empty]):
             self._report(f"a queued prompt is not sampled ahead: {skipped[0].plan.obstacle}")
+
+    def _list_waiting(self) -> list[Queued]:
+        """Returns the window without the prompt that an idle ComfyUI is about to begin."""
+        return self._window if self.running else self._window[1:]
 
     def _is_eligible(self, item: Queued) -> bool:
         return bool(item.plan.results and not item.is_refused and not self._code_obstacle)

@@ -140,6 +140,9 @@ class Dispatching(Case):
         self.start([])
         self.dispatcher.record_step(self.dispatcher.running, "sampler", 1, 4, [])
         self.dispatcher._plan()
+        self.dispatcher.end(self.dispatcher.running, is_success=True)
+        self.queue.queue = [(1, "1", self.prompt(1), {}, ["save"])]  # a single prompt passes through the queue
+        self.dispatcher._plan()
         self.assertEqual(len(self.dispatcher._pool), 0)
         self.mock.read.return_value = machines.Machines(spare_count=1)  # the model is still loading
         self.start([self.prompt(1)])
