@@ -640,7 +640,7 @@ ORDER = {
     Text: 10,
     Workflows: 10,
     Borrowing: 10,
-    queue_ahead.QueueAhead: 200,
+    queue_ahead.QueueAhead: 260,
     Lost: 20,
     Day: 120,
     farm.Farm: 70,
