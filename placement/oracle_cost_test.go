@@ -139,7 +139,7 @@ func (b bench) stageFilled(s *seat, from, to int, fill func(*work) bool) work {
 			read = float64(c.Staging)
 		}
 		g := float64(share)
-		w.compute += (math.Max(c.Linear/linear, read/own.Memory) + c.Attention/attention + float64(c.Elementwise)/own.Memory) / g
+		w.compute += (max(c.Linear/linear, read/own.Memory) + c.Attention/attention + float64(c.Elementwise)/own.Memory) / g
 		if share > 1 {
 			w.compute += 2*(g-1)/g*float64(c.Collective)/s.rate + 2*(g-1)*s.latency
 		}
@@ -190,7 +190,7 @@ func (b bench) stageFilled(s *seat, from, to int, fill func(*work) bool) work {
 		w.fits, w.slots, w.peak, w.weights = true, one, peak, resident
 		w.seconds = w.compute + w.expansion
 		if two, _ := memory(none, 2, 0); one == 1 && s.figures.Overlap && b.rules.Slots != 1 && w.expansion > 0 && two <= s.free {
-			w.slots, w.peak, w.seconds = 2, two, math.Max(w.compute, w.expansion)
+			w.slots, w.peak, w.seconds = 2, two, max(w.compute, w.expansion)
 		}
 		return w
 	}
@@ -257,7 +257,7 @@ func (s *seat) fill(x *work) bool {
 		if left > 0 {
 			return false
 		}
-		x.stream = math.Max(x.stream, seconds)
+		x.stream = max(x.stream, seconds)
 		if i == 0 {
 			x.taken = taken
 		}

@@ -167,7 +167,7 @@ func (o *oracle) several(fronts map[uint][]run, used uint, chosen []uint, best *
 		if n == 2 {
 			a, ta := least(chosen[0], func(r run) float64 { return r.s })
 			b, tb := least(chosen[1], func(r run) float64 { return r.s })
-			best.offer(math.Max(a, b), used, 2, 1, ta|tb)
+			best.offer(max(a, b), used, 2, 1, ta|tb)
 		}
 	case ObjectiveThroughput:
 		sum, traits := 0.0, trait(0)
@@ -187,7 +187,7 @@ func (o *oracle) several(fronts map[uint][]run, used uint, chosen []uint, best *
 			}
 			for b := 1; b <= left; b++ {
 				v, t := least(chosen[i], func(r run) float64 { return r.s + float64(b-1)*r.x })
-				share(i+1, left-b, math.Max(worst, v), traits|t)
+				share(i+1, left-b, max(worst, v), traits|t)
 			}
 		}
 		share(0, max(o.p.Objective.Size, 1), 0, 0)

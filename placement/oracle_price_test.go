@@ -73,11 +73,11 @@ type sum struct {
 
 func (t *sum) add(r run, p Pipeline, micro int) {
 	t.s, t.x, t.pipelines = r.s, r.x, t.pipelines+1
-	t.worst = math.Max(t.worst, r.s)
+	t.worst = max(t.worst, r.s)
 	t.rate += 1 / r.x
 	t.shares += p.Share
 	t.micro = max(t.micro, micro)
-	t.finished = math.Max(t.finished, r.s+float64(p.Share-1)*r.x)
+	t.finished = max(t.finished, r.s+float64(p.Share-1)*r.x)
 }
 
 func (t *sum) value(o Objective) (float64, error) {
@@ -127,7 +127,7 @@ func (a *atlas) pipeline(index int, stages []Stage, class *string) (run, uint, e
 			r.s += a.outside(here, a.model.Input)
 		} else {
 			t := a.between(last, here, a.boundaryBehind(at-1))
-			r.s, r.x = r.s+t, math.Max(r.x, t)
+			r.s, r.x = r.s+t, max(r.x, t)
 		}
 		for i, s := range stages[from:to] {
 			if s.Pipeline != index || s.First != at || s.Blocks < 1 || at+s.Blocks > a.blocks() || s.Head != (at == 0) || s.Tail != (at+s.Blocks == a.blocks()) {
@@ -135,7 +135,7 @@ func (a *atlas) pipeline(index int, stages []Stage, class *string) (run, uint, e
 			}
 			if i > 0 {
 				t := linkTime(a.boundaryBehind(at-1), w.hops[i-1].rate, w.hops[i-1].latency)
-				r.s, r.x = r.s+t, math.Max(r.x, t)
+				r.s, r.x = r.s+t, max(r.x, t)
 			}
 			c := a.stage(w.seats[i], at, at+s.Blocks)
 			if membersBorrow(s) {
@@ -146,7 +146,7 @@ func (a *atlas) pipeline(index int, stages []Stage, class *string) (run, uint, e
 			if err := agrees(s, c, w.seats[i]); err != nil {
 				return r, 0, fmt.Errorf("%s: %w", describe(stages[from:to]), err)
 			}
-			r.s, r.x = r.s+c.seconds, math.Max(r.x, c.seconds)
+			r.s, r.x = r.s+c.seconds, max(r.x, c.seconds)
 			at += s.Blocks
 		}
 		last, from = here, to
@@ -214,5 +214,5 @@ func agrees(s Stage, c work, at *seat) error {
 }
 
 func near(a, b float64) bool {
-	return a == b || math.Abs(a-b) <= 1e-9*math.Max(math.Abs(a), math.Abs(b))
+	return a == b || math.Abs(a-b) <= 1e-9*max(math.Abs(a), math.Abs(b))
 }

@@ -5,7 +5,6 @@ package placement_test
 
 import (
 	"fmt"
-	"math"
 	"slices"
 
 	. "github.com/distorch/distorch/placement"
@@ -69,9 +68,9 @@ func (o *oracle) borrows(s *seat, stage Stage, x *work) bool {
 			continue
 		case TierRemote:
 			n := o.lender(t.Where)
-			rate = math.Min(n.Link.BytesPerSecond/float64(o.debts.users[t.Where]), o.p.Nodes[s.node].Link.BytesPerSecond) / float64(o.debts.devices[stage.Node])
+			rate = min(n.Link.BytesPerSecond/float64(o.debts.users[t.Where]), o.p.Nodes[s.node].Link.BytesPerSecond) / float64(o.debts.devices[stage.Node])
 			if s.figures.Kind != KindCPU {
-				rate = math.Min(rate, s.figures.HostToDevice)
+				rate = min(rate, s.figures.HostToDevice)
 			}
 		default:
 			i := slices.IndexFunc(s.shelves[0], func(h shelf) bool { return h.kind == t.Kind && (h.kind != TierDonor || h.name == t.Where) })

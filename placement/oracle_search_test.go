@@ -6,7 +6,6 @@ package placement_test
 import (
 	"cmp"
 	"fmt"
-	"math"
 	"slices"
 	"strings"
 
@@ -114,7 +113,7 @@ func (o *oracle) between(from, to place, size Bytes) float64 {
 	t := 0.0
 	for _, a := range o.members(from) {
 		for _, b := range o.members(to) {
-			t = math.Max(t, o.hop(a, b, size))
+			t = max(t, o.hop(a, b, size))
 		}
 	}
 	return t
@@ -124,7 +123,7 @@ func (o *oracle) between(from, to place, size Bytes) float64 {
 func (o *oracle) outside(p place, size Bytes) float64 {
 	t := 0.0
 	for _, i := range o.members(p) {
-		t = math.Max(t, star(size, o.p.Nodes[i]))
+		t = max(t, star(size, o.p.Nodes[i]))
 	}
 	return t
 }
@@ -148,11 +147,11 @@ func (o *oracle) hop(from, to int, size Bytes) float64 {
 	if l, ok := o.links[[2]NodeID{a.ID, b.ID}]; ok {
 		return linkTime(size, l.BytesPerSecond, l.Latency)
 	}
-	t := math.Max(star(size, a), star(size, b))
+	t := max(star(size, a), star(size, b))
 	if o.rack[from] != o.rack[to] {
 		for _, g := range []int{o.rack[from], o.rack[to]} {
 			if g >= 0 {
-				t = math.Max(t, linkTime(size, o.p.Groups[g].BytesPerSecond, o.p.Groups[g].Latency))
+				t = max(t, linkTime(size, o.p.Groups[g].BytesPerSecond, o.p.Groups[g].Latency))
 			}
 		}
 	}
@@ -241,9 +240,9 @@ func (a *atlas) part(at, from, to int) []run {
 				if seat > 0 {
 					h := w.hops[seat-1]
 					t := linkTime(a.boundaryBehind(at-1), h.rate, h.latency)
-					next.s, next.x = next.s+t, math.Max(next.x, t)
+					next.s, next.x = next.s+t, max(next.x, t)
 				}
-				next.s, next.x = next.s+c.seconds, math.Max(next.x, c.seconds)
+				next.s, next.x = next.s+c.seconds, max(next.x, c.seconds)
 				if c.ring > 0 {
 					next.traits |= usesStream
 				}
@@ -288,12 +287,12 @@ func (a *atlas) walk(enter func(at, last int, used uint, r run) bool, done func(
 				with.s += a.outside(next, a.model.Input)
 			} else {
 				t := a.between(a.places[last], next, a.boundaryBehind(at-1))
-				with.s, with.x = with.s+t, math.Max(with.x, t)
+				with.s, with.x = with.s+t, max(with.x, t)
 			}
 			for end := at + 1; end <= total; end++ {
 				for _, r := range a.part(i, at, end) {
 					a.trail = append(a.trail, leg{i, at, end, r.way})
-					extend(end, i, used|next.mask, run{s: with.s + r.s, x: math.Max(with.x, r.x), traits: with.traits | r.traits})
+					extend(end, i, used|next.mask, run{s: with.s + r.s, x: max(with.x, r.x), traits: with.traits | r.traits})
 					a.trail = a.trail[:len(a.trail)-1]
 				}
 			}

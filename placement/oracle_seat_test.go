@@ -53,10 +53,10 @@ func hostShelves(n Node, d Device, g int) []shelf {
 	}
 	ram := d.HostToDevice
 	if n.HostBus > 0 {
-		ram = math.Min(ram, n.HostBus/float64(g))
+		ram = min(ram, n.HostBus/float64(g))
 	}
 	return append(out, shelf{TierRAM, "ram", int64(n.RAM) / int64(g), ram},
-		shelf{TierDisk, "disk", math.MaxInt64, math.Min(n.Disk/float64(g), d.HostToDevice)})
+		shelf{TierDisk, "disk", math.MaxInt64, min(n.Disk/float64(g), d.HostToDevice)})
 }
 
 // ordered drops what has no rate or no room and puts the fastest first, keeping the order of equals.
@@ -83,7 +83,7 @@ func (o *oracle) alone(node int, d Device) *seat {
 		slices.SortFunc(donors, func(a, b Device) int { return strings.Compare(a.ID, b.ID) })
 		for _, other := range donors {
 			if other.Kind == KindGPU && other.ID != d.ID {
-				shelves = append(shelves, shelf{TierDonor, other.ID, o.room(other), math.Min(d.Peer, other.Peer)})
+				shelves = append(shelves, shelf{TierDonor, other.ID, o.room(other), min(d.Peer, other.Peer)})
 			}
 		}
 	}
@@ -195,7 +195,7 @@ func (o *oracle) chain(node int, devices []Device, free func(Device) int64, add 
 	for i, d := range devices {
 		seats = append(seats, o.among(node, d, len(devices), free(d)))
 		if i > 0 {
-			hops = append(hops, hopInside{math.Min(devices[i-1].Peer, d.Peer), o.p.Nodes[node].PeerLatency})
+			hops = append(hops, hopInside{min(devices[i-1].Peer, d.Peer), o.p.Nodes[node].PeerLatency})
 		}
 		if classOf(d, 1) != class {
 			class = mixedClasses
@@ -287,7 +287,7 @@ func (o *oracle) islandWays(nodes []int, g Group) []way {
 		}
 		slices.Sort(s.devices)
 		if !alone {
-			s.rate = math.Min(s.rate, set[0].Peer)
+			s.rate = min(s.rate, set[0].Peer)
 		}
 		if s.rate == 0 {
 			continue

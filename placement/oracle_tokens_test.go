@@ -42,7 +42,7 @@ func (s *sharer) figures(c Cost) (all, attention, read float64) {
 		bytes = float64(c.Staging)
 	}
 	attention, read = c.Attention/s.score, bytes/s.device.Memory
-	return math.Max(c.Linear/s.linear, read) + attention + float64(c.Elementwise)/s.device.Memory, attention, read
+	return max(c.Linear/s.linear, read) + attention + float64(c.Elementwise)/s.device.Memory, attention, read
 }
 
 // rounds is by how much making 8 bits of K and V holds up what is sent, and what it takes of a processor's time.
@@ -66,13 +66,13 @@ func (g *crowd) time(s *sharer, chunks, share, all, attention, read, q, kv float
 	open := 0.8*share*(all-attention)/chunks + share*attention/4
 	back := 0.0
 	if h := s.part; h >= 0 {
-		back = share*(all-attention) + h*attention/4 + math.Max(share*(1-h), (1-share)*h)*q/s.nic + g.wait
+		back = share*(all-attention) + h*attention/4 + max(share*(1-h), (1-share)*h)*q/s.nic + g.wait
 		own = h*attention + share*(all-attention)
 		open = 0.8*share*(all-attention)/chunks + h*attention/4
 		in = (1-share)*h*(q+kv) + share*(1-h)*q
 		out = share*(1-h)*(q+kv) + (1-share)*h*q
 	}
-	return max(own+busy, read, back, open+math.Max(in, out)/s.nic+g.wait+rounding)
+	return max(own+busy, read, back, open+max(in, out)/s.nic+g.wait+rounding)
 }
 
 // block is the mean time of the last member: before the first block none ends in chunks.
@@ -83,17 +83,17 @@ func (g *crowd) block(c Cost) float64 {
 		all, attention, read := s.figures(c)
 		own := g.time(s, 1, s.share, all, attention, read, float64(c.Query), float64(c.KeyValue))
 		if g.chunks > 1 && s.part < 0 && g.eight == 0 { // It can compute K and V of all tokens instead.
-			own = math.Min(own, math.Max(read, s.share*all+(1-s.share)*(all-attention)/6))
+			own = min(own, max(read, s.share*all+(1-s.share)*(all-attention)/6))
 		}
-		first = math.Max(first, own)
-		other = math.Max(other, g.time(s, g.chunks, s.share, all, attention, read, float64(c.Query), float64(c.KeyValue)))
+		first = max(first, own)
+		other = max(other, g.time(s, g.chunks, s.share, all, attention, read, float64(c.Query), float64(c.KeyValue)))
 	}
-	return (math.Max(first, other) + (g.blocks-1)*other) / g.blocks
+	return (max(first, other) + (g.blocks-1)*other) / g.blocks
 }
 
-// span are the least and most shares with which a convex time stays within t; false where there are none.
-func span(time func(share float64) float64, t float64) (least, most float64, ok bool) {
-	low, high := 0.0, 1.0 // around the fastest share
+// fastestShare returns the share that minimises a convex time, by ternary search.
+func fastestShare(time func(share float64) float64) float64 {
+	low, high := 0.0, 1.0
 	for range 90 {
 		a, b := low+(high-low)/3, high-(high-low)/3
 		if time(a) <= time(b) {
@@ -108,6 +108,12 @@ func span(time func(share float64) float64, t float64) (least, most float64, ok 
 			best = s
 		}
 	}
+	return best
+}
+
+// span returns the smallest and largest share with which a convex time stays within t, and false if
+// there is none. best is the fastest share.
+func span(time func(share float64) float64, best, t float64) (least, most float64, ok bool) {
 	if time(best) > t {
 		return 0, 0, false
 	}
@@ -148,11 +154,15 @@ func (g *crowd) divide(m Model) {
 		}
 	}
 	least, most := make([]float64, len(g.members)), make([]float64, len(g.members))
+	fastest := make([]float64, len(g.members))
+	for i := range fastest {
+		fastest[i] = fastestShare(time(i))
+	}
 	fits := func(t float64) bool {
 		a, b := 0.0, 0.0
 		for i := range g.members {
 			var ok bool
-			if least[i], most[i], ok = span(time(i), t); !ok {
+			if least[i], most[i], ok = span(time(i), fastest[i], t); !ok {
 				return false
 			}
 			a, b = a+least[i], b+most[i]
@@ -161,7 +171,7 @@ func (g *crowd) divide(m Model) {
 	}
 	low, high := 0.0, 0.0
 	for i := range g.members {
-		high = math.Max(high, time(i)(1/float64(len(g.members)))*(1+1e-12))
+		high = max(high, time(i)(1/float64(len(g.members)))*(1+1e-12))
 	}
 	for range 60 {
 		if middle := (low + high) / 2; fits(middle) {
@@ -235,7 +245,7 @@ func (o *oracle) crowdOf(m Model, nodes []int, heads bool) *crowd {
 		if o.inside != nil {
 			s.nic, wait = o.inside(i, nodes)
 		}
-		g.members, g.wait = append(g.members, s), math.Max(g.wait, wait)
+		g.members, g.wait = append(g.members, s), max(g.wait, wait)
 	}
 	lead := 0
 	for k := range nodes {

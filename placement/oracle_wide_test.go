@@ -115,7 +115,7 @@ func TestOracleWide(t *testing.T) {
 			optimal += boolInt(plan.Certificate.Optimal)
 			if over := plan.StepSeconds/want.value - 1; over > 1e-9 {
 				gaps++
-				gap = math.Max(gap, over)
+				gap = max(gap, over)
 				if over > mostOver {
 					report(t, failed, c.name, seed, p, plan, fmt.Errorf("%.1f %% over the optimum %.12g: %s", 100*over, want.value, want.how))
 				}
