@@ -332,7 +332,7 @@ lint-page: $(CACHE)/page/.done ## strict TypeScript and Biome on the web page an
 
 PAGE_TESTS ?= all
 test-page: $(BIN)/distorch site chromium ## the dashboard and the hardware guide in Chromium, on real clusters; PAGE_TESTS=short for fewer cases
-	PAGE_TESTS=$(PAGE_TESTS) DISTORCH_BIN=$(CURDIR)/$(BIN)/distorch node --test --test-reporter=spec --test-concurrency=1 test/page/*.test.mjs
+	PAGE_TESTS=$(PAGE_TESTS) DISTORCH_BIN=$(CURDIR)/$(BIN)/distorch node --test --test-reporter=spec --test-concurrency=2 test/page/*.test.mjs
 
 screenshots: $(BIN)/distorch chromium ## the dashboard's images in docs/img, from a real cluster with simulated GPUs
 	node test/page/screenshots.mjs
