@@ -97,7 +97,8 @@ class Predictor:
     def learn(self, graph: Graph, prediction: Prediction | None) -> bool:
         """Remembers a recorded graph, and returns whether the prediction was right."""
         is_right = prediction is not None and prediction.matches(graph)
-        if prediction is not None:
+        # An incomplete prediction sent nothing. A ControlNet causes one, as it prepares its hint in the first step.
+        if prediction is not None and prediction.graph is not None:
             self.is_reliable = is_right
         origins = find_input_origins(graph)
         previous, changing = self._graphs.pop(graph.digest, (None, self._known.get(origins)))

@@ -418,6 +418,16 @@ class Prediction(Case):
         self.assertEqual(steps, [(False, False), (True, True), (True, False), (False, True), (True, True)])
         self.assertEqual(is_early, [False, True, True, False, False])
 
+    def test_preparations_in_the_first_step_cost_only_the_second_prediction(self):
+        hint = []
+
+        def step(_, x):
+            if not hint:
+                hint.append(torch.ones(8) * 2 * 3)
+            return (x * 2) @ self.w + hint[0]
+
+        self.assertEqual(self.predict([step] * 4), [(False, False)] * 2 + [(True, True)] * 2)
+
     def test_nothing_is_sent_while_graphs_keep_changing(self):
         steps = self.predict([lambda _, x, i=i: x @ self.w * min(i, 4) for i in range(7)])
         self.assertEqual([sent for sent, _ in steps], [False, True, False, False, False, False, True])
