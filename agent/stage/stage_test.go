@@ -52,8 +52,12 @@ func (s *source) ReadAt(p []byte, at int64) (int, error) {
 	s.left--
 	n, err := s.Reader.ReadAt(p, at)
 	s.total += int64(n)
-	for i := range n {
-		s.read[at+int64(i)] = true
+	if n > 0 { // Filled by copying, because the race detector makes a loop over bytes very slow.
+		read := s.read[at:][:n]
+		read[0] = true
+		for filled := 1; filled < n; filled *= 2 {
+			copy(read[filled:], read[:filled])
+		}
 	}
 	return n, err
 }
